@@ -7,7 +7,7 @@ that answers on neither is listed in `unreached`, and only the work on that node
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -75,6 +75,8 @@ class Context:
     """The nodes that appear to be powered off."""
     via: Via = Via.AUTO
     first_inventory: FirstInventory = field(default_factory=FirstInventory)
+    boot_checks: dict[str, Callable[[], None]] = field(default_factory=dict)
+    """For each VM that has just run its setup script, by UUID, a check that raises NodeFailed if it has rebooted."""
 
     @property
     def is_dry_run(self) -> bool:

@@ -13,7 +13,7 @@ from homelab.planning.data_disk import MOUNTED_DIRS
 FSTAB = "/etc/fstab"
 IMAGE_MOUNTS = frozenset({"/", "/boot", "/boot/efi"})
 DATA_MOUNT = "/var/lib/homelab/data"
-"""The mount point of the data disk. Each of the FOLDERS has the same path below it as in the OS."""
+"""The mount point of the data disk. Each of MOUNTED_DIRS has the same path below it as in the OS."""
 SYSTEM_ID = "/var/lib/homelab/system-id"
 DATA_ID = f"{DATA_MOUNT}/system-id"
 """SYSTEM_ID and DATA_ID have the same content in the OS on which k3s last ran."""
@@ -22,7 +22,8 @@ DATA_ID = f"{DATA_MOUNT}/system-id"
 OPTIONS = "nofail,private,x-systemd.device-timeout=300s"
 DIRECTORY_ENTRIES = tuple(f"{DATA_MOUNT}{folder} {folder} none bind,nofail 0 0" for folder in MOUNTED_DIRS)
 LONGHORN_DIR = "/var/lib/longhorn"
-"""The only one of the FOLDERS at which the user may mount a different disk."""
+"""The only one of MOUNTED_DIRS at which the user may mount a different disk."""
+MOVE_LONGHORN_HINT = 'To use your own disk, follow "Move Longhorn to its own disk" in RUNBOOK.md.'
 BEFORE_K3S = ("x-systemd.before=k3s.service", "x-systemd.before=k3s-agent.service")
 """Makes k3s wait for a mount. With `nofail` alone, pods could write to the directory underneath it."""
 DATA_DISK_SOURCE = re.compile(rf"^([ \t]*)[^#\s]\S*(?=[ \t]+{DATA_MOUNT}[ \t])", re.MULTILINE)
@@ -61,6 +62,12 @@ class FstabEntry(NamedTuple):
 
     def has(self, option: str) -> bool:
         return option in self.options.split(",")
+
+    def is_same_mount(self, other: FstabEntry) -> bool:
+        """Check whether the entries differ at most in the options that homelab adds."""
+        differing_options = set(self.options.split(",")) ^ set(other.options.split(","))
+        is_same = (self.source, self.place, self.kind) == (other.source, other.place, other.kind)
+        return is_same and differing_options <= {"nofail", *BEFORE_K3S}
 
     def with_options(self, *options: str) -> FstabEntry:
         return self._replace(options=",".join(dict.fromkeys((*self.options.split(","), *options))))
@@ -149,15 +156,17 @@ def list_data_directories(text: str) -> tuple[str, ...]:
     return (*(path for path in MOUNTED_DIRS if not (has_user_mount and path == LONGHORN_DIR)), *list_host_paths(text))
 
 
+def has_longhorn_conflict(text: str) -> bool:
+    """Check whether the user has an entry for Longhorn's directory that loses to homelab's at each boot."""
+    entries = [line for line in parse_fstab(text) if line.place == LONGHORN_DIR]
+    return any(line.is_user_entry for line in entries) and entries[0].is_ours
+
+
 def with_data_directories(text: str) -> str:
-    """Return the fstab with entries for exactly those of the FOLDERS that belong on the data disk."""
-    lines = text.splitlines()
+    """Return the fstab with an entry for each of MOUNTED_DIRS that belongs on the data disk."""
     directories = list_data_directories(text)
     required = [line for path, line in zip(MOUNTED_DIRS, DIRECTORY_ENTRIES, strict=True) if path in directories]
-    kept = [line for line in lines if line in required or line not in DIRECTORY_ENTRIES]
-    if kept != lines:
-        text = "\n".join([*kept, ""])
-    return with_lines(text, *(line for line in required if line not in lines))
+    return with_lines(text, *(line for line in required if line not in text.splitlines()))
 
 
 def with_lines(text: str, *lines: str) -> str:

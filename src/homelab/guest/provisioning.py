@@ -1,19 +1,28 @@
-"""Provisions a new OS before k3s starts on it: defaults, packages, the setup script, and finally the marker."""
+"""Provisions a new OS before k3s starts on it, in the same order for a new VM, a rebuild and a restore.
 
-from homelab.clients.ssh.files import SudoRunner, get_text
+1. Mount the data disk without its directories, restore the SSH host keys, and mount the other local disks.
+2. Install the defaults and the packages.
+3. Run the setup scripts, and reboot if they ask for that.
+4. Write the marker, which records what the OS now contains.
+5. Restore the user's data, and merge it with what the scripts wrote.
+"""
+
+from typing import NamedTuple, Protocol
+
+from homelab.clients.ssh.files import SudoRunner
 from homelab.clients.ssh.shell import Shell
-from homelab.config.setup_scripts import combined_digest, read_scripts
+from homelab.config.setup_scripts import SetupScript, combined_digest, read_scripts
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, NodeFailed
 from homelab.guest.cloud_init import wait_for_cloud_init
 from homelab.guest.defaults import apply_defaults
 from homelab.guest.files.scan_os_disk import MARKER
-from homelab.guest.login import EnsureMounted, has_new_os
+from homelab.guest.login import MountedShell, has_new_os
 from homelab.guest.packages import PackageInstaller
-from homelab.guest.script_runner import ScriptRunner
 from homelab.guest.user_data import os_scan
 from homelab.model import NodePlan, Outcome, VmFacts
-from homelab.model.settings import ScriptSource
+from homelab.model.settings import NodeConfig, ScriptSource, Step
+from homelab.planning.data_disk import MountResult
 from homelab.state import vm_notes
 
 STATE_DIR = "/var/lib/homelab"
@@ -23,12 +32,29 @@ MACHINE_ID = "/etc/machine-id"
 """systemd writes this file during the first boot."""
 
 
+class ConnectedGuest(NamedTuple):
+    """A login to a VM whose OS may not have taken over the data disk yet."""
+
+    shell: Shell
+    disk: MountResult
+
+
+class DataDiskSteps(Protocol):
+    """The work on the data disk that provisioning needs. `DataDisks` implements and describes it."""
+
+    def mount_disk(self, node: NodeConfig, vm: VmFacts) -> ConnectedGuest: ...
+
+    def restore_host_keys(self, vm: VmFacts, guest: ConnectedGuest) -> ConnectedGuest: ...
+
+    def take_over(self, node: NodeConfig, vm: VmFacts, guest: ConnectedGuest) -> MountedShell: ...
+
+
 class Provisioner:
     """Provisions each new OS once. Different VMs can be provisioned in parallel."""
 
-    def __init__(self, context: Context, ensure_mounted: EnsureMounted, packages: PackageInstaller) -> None:
+    def __init__(self, context: Context, data_disks: DataDiskSteps, packages: PackageInstaller) -> None:
         self._context = context
-        self._ensure_mounted = ensure_mounted
+        self._data_disks = data_disks
         self._packages = packages
         self._progress = context.report.progress
         self._warnings: dict[str, tuple[Outcome, ...]] = {}
@@ -41,50 +67,80 @@ class Provisioner:
         if not has_new_os(vm):
             return ()
         if vm.config.uuid not in self._warnings:
-            shell = self._login(plan, vm)
-            self._warnings[vm.config.uuid] = self._provision(plan, vm, shell) if shell else ()
+            guest = self._login(plan, vm)
+            self._warnings[vm.config.uuid] = self._provision(plan, vm, guest) if guest else ()
         return self._warnings[vm.config.uuid]
 
-    def _login(self, plan: NodePlan, vm: VmFacts) -> Shell | None:
+    def check_boot(self, vm: VmFacts) -> None:
+        """Raise NodeFailed if the VM has rebooted unexpectedly since this run started its setup script."""
+        if check := self._context.boot_checks.get(vm.config.uuid):
+            check()
+
+    def find_cause(self, vm: VmFacts, error: HomelabError) -> HomelabError:
+        """Stop watching a failed VM. Return the error for an unexpected reboot if it had one, and otherwise `error`."""
+        check = self._context.boot_checks.pop(vm.config.uuid, None)
+        try:
+            if check and not isinstance(error, Interrupted):
+                check()
+        except HomelabError as cause:
+            return cause if isinstance(cause, NodeFailed) else error
+        return error
+
+    def _login(self, plan: NodePlan, vm: VmFacts) -> ConnectedGuest | None:
         """Log in and mount the data disk. Return None if that fails for a VM that is usable without a login."""
         try:
-            return self._ensure_mounted(plan.config, vm)
+            return self._data_disks.mount_disk(plan.config, vm)
         except Interrupted:
             raise
         except HomelabError as error:
-            if self._context.config.k3s.are_members_wanted or self._script_sources(plan):
+            is_rebuild = vm_notes.read(vm.config).rebuild is not None
+            if is_rebuild or self._context.config.k3s.are_members_wanted or self._script_sources(plan):
                 raise
             self._packages.skip(plan, vm, error)
             return None
 
-    def _provision(self, plan: NodePlan, vm: VmFacts, shell: Shell) -> tuple[Outcome, ...]:
-        name = plan.config.vm_name
-        if _has_marker(shell):
+    def _provision(self, plan: NodePlan, vm: VmFacts, guest: ConnectedGuest) -> tuple[Outcome, ...]:
+        # An earlier version restored k3s before the script, so a reboot may have started it. In a rebuild, that OS
+        # still needs everything but the marker.
+        has_run_k3s = not guest.disk.needs_takeover and _has_run_k3s(guest.shell)
+        if _has_marker(guest.shell) or (has_run_k3s and vm_notes.read(vm.config).rebuild is None):
+            self._data_disks.take_over(plan.config, vm, guest)
             return ()
-        # During a rebuild, k3s starts by itself if the VM reboots. That OS still needs everything but the marker.
-        has_run_k3s = _has_run_k3s(shell)
-        if has_run_k3s and vm_notes.read(vm.config).rebuild is None:
-            return ()
+        if not self._context.config.request.skips_setup_script:
+            self._context.config.require(Step.SETUP_SCRIPT, plan.config.number)
         scripts = read_scripts(self._script_sources(plan))
+        guest = self._data_disks.restore_host_keys(vm, guest)
         problem = None
         if not has_run_k3s:  # cloud-init's last stage would wait for k3s
-            self._progress(f"{name}: waiting for cloud-init to finish")
-            problem = wait_for_cloud_init(name, shell, self._context.clock)
-        runner = ScriptRunner(shell, name, self._context.clock, self._context.report)
+            self._progress(f"{plan.config.vm_name}: waiting for cloud-init to finish")
+            problem = wait_for_cloud_init(plan.config.vm_name, guest.shell, self._context.clock)
+        self._install(plan, vm, guest.shell, scripts)
+        if scripts:  # the VM may have rebooted
+            guest = self._data_disks.mount_disk(plan.config, vm)
+        self._record_scripts(vm, combined_digest(scripts))
+        if not has_run_k3s and _is_recent(guest.shell):
+            _write_marker(guest.shell)
+        self._data_disks.take_over(plan.config, vm, guest)
+        return Outcome.noted(plan.label, problem)
+
+    def _install(self, plan: NodePlan, vm: VmFacts, shell: Shell, scripts: tuple[SetupScript, ...]) -> None:
+        """Install everything up to step 3. Without scripts or CLOUD_PACKAGES, packages follow beside the join."""
+        from homelab.guest.setup import OsSetup  # noqa: PLC0415
+        from homelab.guest.user_data.restore_mounts import mount_local_disks  # noqa: PLC0415
+
+        setup = OsSetup(self._context, shell, plan.config.vm_name)
         if scripts:
-            runner.wait_for_earlier_script()
+            setup.runner.wait_for_earlier_script()
         elif plan.config.setup_scripts:
-            runner.stop()
-            self._context.report.warn(f"{name}: the setup script was skipped")
+            setup.runner.stop()
+            self._context.report.warn(f"{plan.config.vm_name}: the setup script was skipped")
         apply_defaults(shell)
         if scripts or plan.config.packages:
+            mount_local_disks(shell)
             self._packages.install(plan, vm, shell)
-        for script in scripts:
-            runner.run(script)
-        self._record_scripts(vm, combined_digest(scripts))
-        if not has_run_k3s and _is_recent(shell):
-            _write_marker(shell)
-        return Outcome.noted(plan.label, problem)
+        if scripts:
+            self._context.boot_checks[vm.config.uuid] = setup.check_boot
+            setup.run(scripts)
 
     def _script_sources(self, plan: NodePlan) -> tuple[ScriptSource, ...]:
         return () if self._context.config.request.skips_setup_script else plan.config.setup_scripts
@@ -98,7 +154,7 @@ class Provisioner:
 
 
 def _has_marker(shell: Shell) -> bool:
-    return get_text(shell, MARKER) is not None
+    return SudoRunner(shell).run(["ls", MARKER]).exit_code == 0
 
 
 def _has_run_k3s(shell: Shell) -> bool:

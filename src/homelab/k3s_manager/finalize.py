@@ -49,6 +49,7 @@ class Finalizer:
 
     def give_up(self, plan: NodePlan, vm: VmFacts, facts: K3sFacts, error: HomelabError) -> tuple[Outcome, ...]:
         """Return the failure for a VM that could not join, and release its claim and role for other VMs and runs."""
+        error = self._k3s.provisioner.find_cause(vm, error)
         vm_tags.release_claim(self._context, vm)
         unresponsive = None if isinstance(error, Interrupted) else self._k3s.guests.hanging.get(vm.config.uuid)
         if unresponsive and facts.problem:  # k3s may not answer because this is its server
@@ -141,6 +142,7 @@ class Finalizer:
         """Install missing packages and report full disks. If no cluster is configured, also mark the VM finished."""
         try:
             self._context.journal.interruption.check()
+            self._k3s.provisioner.check_boot(vm)
             agent = query_agent(self._context.pve, vm)
             outcomes = self._k3s.package_installer.finish(plan, vm) if needs_packages(self._context, vm, agent) else ()
         except Interrupted:

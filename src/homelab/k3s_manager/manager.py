@@ -61,7 +61,7 @@ class K3sManager(DeprecatedK3sMethods):
         self._guests = GuestAccess(context)
         self.data_disks = DataDisks(context, self.guests)
         self.package_installer = PackageInstaller(context, self.data_disks.ensure_mounted)
-        self.provisioner = Provisioner(context, self.data_disks.ensure_mounted, self.package_installer)
+        self.provisioner = Provisioner(context, self.data_disks, self.package_installer)
         self._joining = Joiner(context, self.servers, self.members, self.roles, self.data_disks)
         self.addresses = ServerAddresses(context.config, self.servers)
         self.risks = DataRiskAssessor(context, self.servers, self.guests)

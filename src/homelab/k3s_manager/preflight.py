@@ -1,16 +1,23 @@
 """Checks that a VM will be able to join the cluster before it is created or rebuilt."""
 
+from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
-from homelab.errors import HomelabError, Interrupted, NodeFailed, Problem, join_hints
+from homelab.errors import HomelabError, Interrupted, NodeFailed, Problem, join_hints, run_hint
 from homelab.k3s_manager.cluster import k3s_config
 from homelab.k3s_manager.cluster.flag_checks import check_flags
 from homelab.k3s_manager.manager import K3sManager
+from homelab.k3s_manager.membership.join_checks import check_vpn
 from homelab.model import (
     K3sFacts,
     K3sNode,
     Plan,
 )
 from homelab.model.settings import Role
+
+INSTALL_TAILSCALE = run_hint(
+    "Add this line to the script that VM_SETUP_SCRIPT names, then run again:",
+    "curl -fsSL https://tailscale.com/install.sh | sh",
+)
 
 
 def check_joinable(context: Context, k3s: K3sManager) -> None:
@@ -68,6 +75,7 @@ def check_replaceable(context: Context, k3s: K3sManager, name: str) -> None:
         k3s.keep_away_from(name)
         check_joinable(context, k3s)
         k3s.joining.join_configs.check_shared_config(name)
+        _check_vpn_is_installable(context, name, k3s.last_facts.node(name))
         for version in k3s.joining.join_configs.versions():
             k3s.joining.releases.bring(version)
 
@@ -84,9 +92,32 @@ def check_can_rejoin(context: Context, k3s: K3sManager, name: str) -> None:
         raise
     except HomelabError as error:
         context.report.progress(f"{name}: continuing without a response from the cluster: {error}")
-    if node and any(setting.startswith("vpn-auth") for setting in node.settings or ()):
-        raise k3s.joining.join_configs.missing_vpn_error(name)
+    _check_vpn_is_installable(context, name, node)
     check_data_dir(name, node)
+
+
+def _check_vpn_is_installable(context: Context, name: str, node: K3sNode | None) -> None:
+    """Raise NodeFailed if the node needs Tailscale, and nothing could install it on a new OS."""
+    config = next((block for block in context.config.nodes if block.vm_name == name), None)
+    if config is None or not _uses_vpn(node):
+        return
+    has_script = config.setup_scripts and not context.config.request.skips_setup_script
+    if not has_script and not any(package.startswith("tailscale") for package in config.packages):
+        why = "they use Tailscale (vpn-auth), which a fresh Ubuntu does not have"
+        raise NodeFailed(f"{name}: a rebuilt VM could not reach the other k3s nodes", why, INSTALL_TAILSCALE)
+
+
+def check_software(k3s: K3sManager, shell: Shell, name: str) -> None:
+    """Raise NodeFailed if the provisioned new OS of a k3s node lacks software that the node is known to need."""
+    if _uses_vpn(k3s.last_facts.node(name)):
+        try:
+            check_vpn(shell, name)
+        except NodeFailed as error:
+            raise error.reworded(error.what, error.why, INSTALL_TAILSCALE) from error
+
+
+def _uses_vpn(node: K3sNode | None) -> bool:
+    return node is not None and any(setting.startswith("vpn-auth") for setting in node.settings or ())
 
 
 def check_data_dir(name: str, node: K3sNode | None) -> None:

@@ -65,8 +65,14 @@ class MountResult(Enum):
     IN_USE = "in use"
     FOUND_LATE = "found late"
     """The OS did not find the disk at boot, so k3s did not start with it."""
-    NEW_SYSTEM = "by a new system"
-    """A new OS has taken over the previous one's data, including its SSH host keys."""
+    UNUSED = "unused"
+    """No OS has used the disk yet. This one has to take it over."""
+    OTHER_OS = "other OS"
+    """Another OS used the disk last. This one has to take it over, with that OS's data and SSH host keys."""
+
+    @property
+    def needs_takeover(self) -> bool:
+        return self in (MountResult.UNUSED, MountResult.OTHER_OS)
 
 
 def is_in_use(config: VmConfig) -> bool:

@@ -17,6 +17,7 @@ from support.scenarios.saved_home import FIRST, SavedHome
 from support.scenarios.world import NAME, ONLY_PVE3, ready_members
 
 MARKER = "/var/lib/homelab/provisioned"
+REGISTRIES = "/etc/rancher/k3s/registries.yaml"
 RUNS = "/root/runs"
 
 
@@ -162,13 +163,14 @@ def test_script_that_exceeds_the_time_limit_keeps_the_vm_from_joining(
     assert NAME not in ready_members(lab)
 
 
-def test_os_on_which_a_reboot_started_k3s_early_gets_its_script_but_no_marker(
+def test_os_on_which_version_1_8_1_restored_k3s_first_gets_its_script_but_no_marker_after_a_reboot(
     lab: Lab, homelab: Homelab, tmp_path: Path
 ) -> None:
     lab.reset("healthy", without="pve1+pve2")
     script = write_script(tmp_path / "setup.sh", f"echo late >>{RUNS}")
-    with killed_at_command("sysctl"):
-        homelab("--replace", NAME, VM_SETUP_SCRIPT=script, **ONLY_PVE3)
+    with killed_at_command("systemctl start --no-block k3s"):
+        homelab("--replace", NAME, **ONLY_PVE3)
+    lab.shell(NAME, f"rm -r {MARKER} /var/lib/homelab/setup")
     lab.shell("pve3", "qm stop 100; qm start 100; sleep 60")
 
     run = homelab(VM_SETUP_SCRIPT=script, **ONLY_PVE3)
@@ -185,8 +187,10 @@ def test_restore_uses_the_copy_in_the_backup_and_shows_how_to_extract_it(
     script = tmp_path / "my scripts" / "setup.sh"
     script.parent.mkdir()
     settings = {"NODE_ENABLED_2": "0", "NODE_ENABLED_3": "0"}
-    home = SavedHome(lab, homelab, VM_SETUP_SCRIPT=write_script(script, f"echo saved >>{RUNS}"), **settings)
+    line = f"echo saved >>{RUNS}; mkdir -p /etc/rancher/k3s; echo '# script' >{REGISTRIES}"
+    home = SavedHome(lab, homelab, VM_SETUP_SCRIPT=write_script(script, line), **settings)
     assert home("create-cluster").exit_code == 0
+    lab.shell(FIRST, f"echo '# mine' >{REGISTRIES}")
     home.save()
     shutil.rmtree(script.parent)
     assert "VM_SETUP_SCRIPT (the setup script" in home("backup", "--dry-run").out
@@ -196,9 +200,11 @@ def test_restore_uses_the_copy_in_the_backup_and_shows_how_to_extract_it(
 
     assert run.exit_code == 0, run.text
     assert lab.shell(FIRST, f"cat {RUNS}") == "saved\n"
+    assert lab.shell(FIRST, f"cat {REGISTRIES} /var/lib/homelab/setup/files{REGISTRIES}") == "# mine\n# script\n"
+    assert f"uses the saved version of {REGISTRIES}" in run.text
     extract = run.err.partition("To extract it, run:\n")[2].splitlines()[0].strip()
     subprocess.run(["sh", "-c", extract], check=True, env={"HOME": str(homelab.home), "PATH": os.environ["PATH"]})
-    assert script.read_text() == f"echo saved >>{RUNS}\n"
+    assert script.read_text() == f"{line}\n"
 
 
 @pytest.mark.skipif("not config.getoption('--real-guests')")
@@ -224,4 +230,4 @@ def test_script_may_install_packages_cut_the_connection_and_leave_processes_behi
     assert run.exit_code == 0, run.text
     assert run.err.count("setup script: still running") == 1
     assert lab.shell(NAME, "pgrep -x sleep -a | grep 4321 || true") == ""
-    assert lab.shell(NAME, f"ls {MARKER}; stat -c %a /var/lib/homelab/setup/*").split() == [MARKER, "700"]
+    assert lab.shell(NAME, f"ls {MARKER}; stat -c %a /var/lib/homelab/setup/*/").split() == [MARKER, "700"]

@@ -198,5 +198,4 @@ def test_vm_needs_tailscale_to_join_a_cluster_that_uses_it(lab: Lab, homelab: Ho
     kept = homelab("--replace", NAME, K3S_ROLE_3="agent", **ONLY_PVE3)
 
     assert f"{NAME}: a rebuilt VM could not reach the other k3s nodes" in kept.text
-    assert "run again, and install Tailscale in the new VM" in kept.text
-    assert " delete-vm pve3 100" in kept.text
+    assert "VM_SETUP_SCRIPT" in kept.text

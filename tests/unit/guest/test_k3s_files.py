@@ -142,7 +142,7 @@ def test_credentials_keep_their_modes_and_can_be_restored_first(root: Path, tmp_
     (root / "keys/my nas").chmod(0o640)
     saved(root)
 
-    k3s_files.select(Disk(str(tmp_path / "new")), only_credentials=True)
+    k3s_files.select(Disk(str(tmp_path / "new")), "credentials")
 
     with tarfile.open(k3s_files.SELECTION) as archive:
         assert {member.name: member.mode for member in archive} == {"/keys": 0o700, "/keys/my nas": 0o640}
@@ -155,7 +155,7 @@ def test_archive_of_an_earlier_version_does_not_overwrite_files_of_the_new_os(ro
             archive.addfile(tarfile.TarInfo(name), io.BytesIO())
     plant(root, {DPKG_LIST: "/etc/owned.conf\n", "/etc/fstab": "nas:/ /srv/nas nfs defaults"})
 
-    k3s_files.select(Disk(str(root)), only_credentials=False)
+    k3s_files.select(Disk(str(root)), "all")
 
     assert files_in(k3s_files.SELECTION) == {"/etc/audit.yaml"}
 

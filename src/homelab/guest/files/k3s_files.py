@@ -4,8 +4,8 @@ homelab installs this program in each VM. Joins and backups import its `*_refere
 that all three follow one rule. It needs Python 3.10 and PyYAML, which cloud-init and netplan bring to every Ubuntu
 cloud image.
 
-    k3s_files.py save [ROOT]             write ARCHIVE, from this OS or from the one mounted at ROOT
-    k3s_files.py select all|credentials  write SELECTION, the part of ARCHIVE that may be extracted on this OS
+    k3s_files.py save [ROOT]  write ARCHIVE, from this OS or from the one mounted at ROOT
+    k3s_files.py select PART  write SELECTION with what may be extracted on this OS: all, credentials or host-keys
 """
 
 # The emulator provides `os` to programs in a guest, but not `pathlib`.
@@ -35,11 +35,12 @@ CONFIG = "/etc/rancher/k3s/config.yaml"
 REGISTRIES = "/etc/rancher/k3s/registries.yaml"
 UNITS = ("/etc/systemd/system/k3s.service", "/etc/systemd/system/k3s-agent.service")
 UNIT_FILES = ("/etc/systemd/system/k3s*", "/etc/systemd/system/k3s*.d/*")
+HOST_KEYS = "/etc/ssh/ssh_host_*"
 INSTALLED_FILES = (
     *UNIT_FILES,
     *("/etc/systemd/system/multi-user.target.wants/k3s*", "/etc/default/k3s*", "/etc/sysconfig/k3s*"),
     *("/usr/local/bin/k3s-*", "/usr/local/bin/kubectl", "/usr/local/bin/crictl", "/usr/local/bin/ctr"),
-    "/etc/ssh/ssh_host_*",
+    HOST_KEYS,
 )
 """What the k3s installer creates outside the data disk, and the host keys that identify the VM."""
 PRESERVED_ELSEWHERE = (
@@ -505,7 +506,7 @@ def save(disk: Disk) -> None:
     write_archive(ARCHIVE, members)
 
 
-def select(disk: Disk, *, only_credentials: bool) -> None:
+def select(disk: Disk, part: str) -> None:
     """Write the members that may be extracted on this OS. Archives of earlier versions also hold files of packages.
 
     Existing directories keep their modes, since a wrong mode on a home directory prevents SSH logins.
@@ -514,7 +515,9 @@ def select(disk: Disk, *, only_credentials: bool) -> None:
     selected: Members = {}
     for path in disk.portable(members):
         info, _ = members[path]
-        if only_credentials and info.pax_headers.get("comment") != CREDENTIALS_MARK["comment"]:
+        if part == "host-keys" and not fnmatch.fnmatch(path, HOST_KEYS):
+            continue
+        if part == "credentials" and info.pax_headers.get("comment") != CREDENTIALS_MARK["comment"]:
             continue
         if not os.path.isdir(disk.root + path):
             selected[path] = members[path]
@@ -564,10 +567,10 @@ def main(arguments: list[str]) -> None:
             save(Disk("/"))
         case ["save", root]:
             save(Disk(root))
-        case ["select", "all" | "credentials" as part]:
-            select(Disk("/"), only_credentials=part == "credentials")
+        case ["select", "all" | "credentials" | "host-keys" as part]:
+            select(Disk("/"), part)
         case _:
-            sys.exit("usage: k3s_files.py save [ROOT] | select all|credentials")
+            sys.exit("usage: k3s_files.py save [ROOT] | select all|credentials|host-keys")
 
 
 if __name__ == "__main__":

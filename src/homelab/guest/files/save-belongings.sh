@@ -3,7 +3,11 @@ cmp -s /var/lib/homelab/system-id /var/lib/homelab/data/system-id || exit 1 # th
 mkdir -p /var/lib/homelab/data/belongings && cd /var/lib/homelab/data/belongings || exit 1
 rm -f final
 lsblk -rnpo NAME,UUID >uuids
-cp -p /etc/fstab fstab.new && sync -f fstab.new && mv fstab.new fstab || exit 1
+# During a shutdown, disks may be unmounted already, so the last list is extended unless fstab has changed since.
+systemctl is-system-running | grep -q stopping && cmp -s /etc/fstab fstab || rm -f mounted
+findmnt -rno TARGET,UUID >>mounted
+cp /var/lib/homelab/setup/merges.json merges.new 2>/dev/null || echo '[]' >merges.new
+cp -p /etc/fstab fstab.new && sync -f fstab.new && mv fstab.new fstab && mv merges.new merges.json || exit 1
 date +%s >saved-at.new
 sh /var/lib/homelab/save-system-files.sh
 python3 -I /var/lib/homelab/record_pod_mounts.py

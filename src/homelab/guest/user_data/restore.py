@@ -1,4 +1,4 @@
-"""Restores the mounts and the files in /home that a VM's previous OS saved, and records the result."""
+"""Restores the files in /home that a VM's previous OS saved, and records what the current OS has received."""
 
 import json
 from collections.abc import Collection, Mapping
@@ -6,22 +6,15 @@ from typing import Any, NamedTuple
 
 from homelab.clients.ssh.files import SudoRunner, get_text, put_short_files
 from homelab.clients.ssh.shell import Shell
-from homelab.guest.files.scan_os_disk import ARCHIVE_FILE, COVERED_FILES_FLAG
+from homelab.guest.files.scan_os_disk import ARCHIVE_FILE
 from homelab.guest.fstab import (
     DATA_ID,
     DATA_MOUNT,
-    FSTAB,
     LONGHORN_DIR,
-    list_data_directories,
-    list_host_paths,
-    misplaced_host_paths,
-    with_host_paths,
 )
-from homelab.guest.login import InstallPackage
-from homelab.guest.mounts import read_mounts, restrict_fstab, warn_of_removed_mount, write_fstab
+from homelab.guest.mounts import read_mounts
 from homelab.guest.paths import is_below
 from homelab.guest.user_data import os_scan
-from homelab.guest.user_data.mounts import check_mounts, find_missing_entries, list_user_entries, with_mounts
 from homelab.guest.user_data.save import SAVE_TIMEOUT_S, USER_DATA_DIR, read_scan
 from homelab.model.os_changes import SCAN_VERSION, OsScan
 from homelab.planning.data_disk import MOUNTED_DIRS
@@ -31,12 +24,22 @@ from homelab.state.vm_notes import format_time
 RESULT_FILE = "/var/lib/homelab/belongings.json"
 """Stores the result of the restore, because a later run may be the one that reports it."""
 KEPT_ARCHIVES = f"{DATA_MOUNT}/os-changes"
-MOUNT_TIMEOUT_S = 100
-"""Longer than the 90 s that systemd waits for an unresponsive share."""
 UNREADABLE = "/home/"
 """In the list of omitted paths, this means that some files could not be copied."""
 FREE_SPACE_FACTOR = 2
 """The OS disk needs this multiple of the copy's size as free space."""
+
+
+class MergedFiles(NamedTuple):
+    """The files in which the setup script and the saved data differed, each with the path of the version that lost."""
+
+    kept: Mapping[str, str] = {}
+    replaced: Mapping[str, str] = {}
+
+    @staticmethod
+    def from_json(document: Any) -> "MergedFiles":
+        fields = dict(document)
+        return MergedFiles(dict(fields.get("kept", {})), dict(fields.get("replaced", {})))
 
 
 class RestoredUserData(NamedTuple):
@@ -58,6 +61,11 @@ class RestoredUserData(NamedTuple):
     """The last scan of the previous OS disk, or None if it is unknown what changed there."""
     archive: str = ""
     """The path of the archive with the small files that the scan found, if there is one."""
+    merged: MergedFiles = MergedFiles()
+    occupied: tuple[str, ...] = ()
+    """The mount points whose entries are commented out, because they would hide preserved files."""
+    unused_entries: Mapping[str, str] = {}
+    """The reason for each mount point of which a second entry is commented out."""
 
     @property
     def is_scan_final(self) -> bool:
@@ -72,19 +80,9 @@ class RestoredUserData(NamedTuple):
         return not (self.scan.changes or self.scan.may_have_covered_files or self.left_out)
 
 
-def restore_user_data(shell: Shell, install: InstallPackage) -> None:
-    """Restore what the data disk has from the previous OS. This can be repeated until the OS takes over the disk.
-
-    What cannot be restored is only recorded. Raises HomelabError if the VM does not answer or its disk is full.
-    """
+def record_result(shell: Shell, result: RestoredUserData) -> None:
+    """Store the result in the VM, together with the last scan of the previous OS. Raises HomelabError."""
     root = SudoRunner(shell)
-    result = RestoredUserData()
-    saved_at = (get_text(shell, f"{USER_DATA_DIR}/saved-at") or "").strip()
-    if saved_at.isdigit():
-        is_final = root.run(["cmp", "-s", f"{USER_DATA_DIR}/final", DATA_ID]).exit_code == 0
-        # /home comes first, because it may hold the credentials of a share.
-        result = _restore_home(shell, RestoredUserData(float(saved_at), is_final))
-    result = _restore_mounts(shell, install, result)
     scan = read_scan(shell)
     result = result._replace(scan=scan, archive=_keep_archive(root, scan) if scan else "")
     put_short_files(root, {RESULT_FILE: json.dumps(_to_json(result))})
@@ -100,7 +98,16 @@ def _keep_archive(root: SudoRunner, scan: OsScan) -> str:
 # --- /home ------------------------------------------------------------------------------------------------------------
 
 
-def _restore_home(shell: Shell, result: RestoredUserData) -> RestoredUserData:
+def restore_home(shell: Shell) -> RestoredUserData:
+    """Restore the copy of /home, if there is one, and return the result. This can be repeated. Raises HomelabError."""
+    saved_at = (get_text(shell, f"{USER_DATA_DIR}/saved-at") or "").strip()
+    if not saved_at.isdigit():
+        return RestoredUserData()
+    is_final = SudoRunner(shell).run(["cmp", "-s", f"{USER_DATA_DIR}/final", DATA_ID]).exit_code == 0
+    return _copy_home(shell, RestoredUserData(float(saved_at), is_final))
+
+
+def _copy_home(shell: Shell, result: RestoredUserData) -> RestoredUserData:
     """Copy the saved files. If this OS has a file too, as after `undo`, the older version is kept as a backup."""
     root = SudoRunner(shell)
     saved = f"{USER_DATA_DIR}/home"
@@ -140,57 +147,13 @@ def _find(root: SudoRunner, directory: str, *tests: str, last: str = "") -> list
     return result.stdout.split("\0")[:-1]
 
 
-# --- mounts -----------------------------------------------------------------------------------------------------------
-
-
-def _restore_mounts(shell: Shell, install: InstallPackage, result: RestoredUserData) -> RestoredUserData:
-    root = SudoRunner(shell)
-    saved = get_text(shell, f"{USER_DATA_DIR}/fstab") or ""
-    if saved:  # before any line with a password is written
-        restrict_fstab(shell, like=f"{USER_DATA_DIR}/fstab")
-    for path in misplaced_host_paths(saved):
-        warn_of_removed_mount(shell, path)
-    if host_paths := list_host_paths(saved):  # they are mounted together with the directories of k3s
-        fstab = get_text(shell, FSTAB) or ""
-        added = sorted(set(host_paths).difference(list_host_paths(fstab)))
-        if any(_find(root, path, "-type", "f", last="-quit") for path in added):
-            put_short_files(root, {COVERED_FILES_FLAG: ""})
-        write_fstab(shell, with_host_paths(fstab, host_paths))
-        result = result._replace(came=(*host_paths, *result.came))
-    saved_mount_points = {line.place for line in list_user_entries(saved)}
-    if not saved_mount_points:
-        return result
-    rows = (row.split() for row in root.run(["cat", f"{USER_DATA_DIR}/uuids"]).stdout.splitlines())
-    fstab = get_text(shell, FSTAB) or ""
-    lines = find_missing_entries(saved, fstab, {row[0]: row[1] for row in rows if len(row) == 2})
-    mounts = list(check_mounts(root, lines, install))
-    if mounts:
-        fstab = with_mounts(fstab, mounts)
-        write_fstab(shell, fstab)
-    devices = read_mounts(shell)
-    if LONGHORN_DIR not in list_data_directories(fstab) and devices.get(LONGHORN_DIR) == devices.get(DATA_MOUNT):
-        root.run(["umount", LONGHORN_DIR])  # an OS from before the rebuild mounted it at boot
-    automatic = (line for line in list_user_entries(fstab) if line.kind != "swap" and not line.has("noauto"))
-    mount_points = [line.place for line in automatic if line.place in saved_mount_points]
-    root.run(["systemctl", "daemon-reload"], timeout_s=MOUNT_TIMEOUT_S)
-    if mount_points:
-        root.run(["timeout", str(MOUNT_TIMEOUT_S), "systemctl", "start", *mount_points], timeout_s=MOUNT_TIMEOUT_S + 30)
-    devices = read_mounts(shell)
-    disabled = {
-        mount.line.place: f"{mount.obstacle}, so its fstab entry is commented out" for mount in mounts if mount.obstacle
-    }
-    failed = {path: "mounting it failed" for path in mount_points if path not in devices}
-    mounted = tuple(path for path in mount_points if path in devices)
-    return result._replace(came=(*mounted, *result.came), not_mounted=disabled | failed)
-
-
 # --- the report -------------------------------------------------------------------------------------------------------
 
 
 def read_restore_result(shell: Shell) -> RestoredUserData:
     """Read the result of the restore. Raises HomelabError.
 
-    It is empty if the OS has no data disk, if it is the first OS to use that disk, or if the file is damaged.
+    It is empty if the OS had nothing to restore or merge, or if the file is damaged.
     """
     try:
         return _from_json(safe_json.read(get_text(shell, RESULT_FILE) or ""))
@@ -208,6 +171,9 @@ def _to_json(result: RestoredUserData) -> dict[str, object]:
         "beside": result.beside,
         "scan": result.scan and os_scan.to_json(result.scan),
         "archive": result.archive,
+        "merged": {"kept": result.merged.kept, "replaced": result.merged.replaced},
+        "occupied": result.occupied,
+        "unused_entries": result.unused_entries,
     }
 
 
@@ -221,6 +187,9 @@ def _from_json(document: Any) -> RestoredUserData:
         beside=tuple(document["beside"]),
         scan=os_scan.from_json(document.get("scan")),
         archive=str(document.get("archive", "")),
+        merged=MergedFiles.from_json(document.get("merged", {})),
+        occupied=tuple(document.get("occupied", ())),
+        unused_entries=dict(document.get("unused_entries", {})),
     )
 
 

@@ -1,5 +1,7 @@
 """The scripts that save k3s' files outside the data disk for a VM's next OS, and the commands that restore them."""
 
+from typing import Literal
+
 from homelab.guest.files import read_file
 from homelab.guest.files.k3s_files import SELECTION
 
@@ -25,7 +27,6 @@ def save_command(root: str) -> list[str]:
     return [*_RUN, "save", root]
 
 
-def restore_commands(*, only_credentials: bool = False) -> list[list[str]]:
-    """Return the commands that restore the saved files, or only those that fstab needs. They need SCRIPTS."""
-    select = [*_RUN, "select", "credentials" if only_credentials else "all"]
-    return [select, ["tar", "-xPf", SELECTION], ["rm", "-f", SELECTION]]
+def restore_commands(part: Literal["all", "credentials", "host-keys"]) -> list[list[str]]:
+    """Return the commands that restore a part of the saved files. The credentials are fstab's. They need SCRIPTS."""
+    return [[*_RUN, "select", part], ["tar", "-xPf", SELECTION], ["rm", "-f", SELECTION]]

@@ -32,7 +32,7 @@ class RollingResult(NamedTuple):
     """Why the next step was not started. None if all ran, or if the last step's work stopped the operation.
 
     It is Interrupted after Ctrl-C. It is TimedOut, with the reasons as its `why`, if the cluster did not become
-    healthy.
+    healthy. It is NodeFailed if a VM has rebooted after its setup script, which the next one would do too.
     """
 
 
@@ -50,6 +50,9 @@ def run_rolling(
         try:
             context.journal.interruption.check()
             _wait_until_healthy(context, step, wait, steady_s if index else 0)
+            while context.boot_checks:
+                _, check_boot = context.boot_checks.popitem()
+                check_boot()
         except HomelabError as error:
             return RollingResult(index, error)
         if not step.work():

@@ -4,7 +4,8 @@ from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
 from homelab.errors import BeingMoved, UnusableDisk, run_hint
 from homelab.guest import apt
-from homelab.guest.login import MIN_TIMEOUT_S, GuestAccess, MountedShell
+from homelab.guest.login import MIN_TIMEOUT_S, GuestAccess, MountedShell, has_new_os
+from homelab.guest.provisioning import ConnectedGuest
 from homelab.k3s_manager.data_disk.mount import mount_data_disk
 from homelab.model import VmFacts
 from homelab.model.settings import NodeConfig, deduplicate_packages
@@ -36,65 +37,75 @@ class DataDisks:
         This may format a new disk, restore k3s, /home and the host key on a new OS, install packages, and write the
         VM's notes. A dry run only connects. `least_s` is the minimum time to wait for SSH.
 
-        Raises UnusableDisk if a rebuild has yet to copy the data from the old OS disk, and other HomelabErrors if the
-        connection or the mount fails.
+        Raises UnusableDisk if a rebuild has yet to copy the data from the old OS disk or to run the setup script, and
+        other HomelabErrors if the connection or the mount fails.
         """
-        self._connect_and_mount(node, vm, least_s)
-        shell = self._guests.session(vm)
-        if shell is None:
-            why = "its k3s data is still on the old OS disk"
-            raise UnusableDisk(
-                f"the rebuild of {vm.title} is unfinished", why, run_hint("To finish it, run:", command())
-            )
-        return shell
+        if session := self._guests.session(vm):
+            return session
+        guest = self.mount_disk(node, vm, least_s)
+        has_script = node.setup_scripts and not self._context.config.request.skips_setup_script
+        if guest.disk is MountResult.OTHER_OS and has_script and has_new_os(vm):
+            raise _unfinished_rebuild_error(vm, "its setup script has to run before its data is restored")
+        return self.take_over(node, vm, guest)
 
     def mount_for_copy(self, node: NodeConfig, vm: VmFacts) -> Shell:
-        """Like `ensure_mounted`, but accept a VM whose data is still on the old OS disk, so that it can be copied."""
-        return self._connect_and_mount(node, vm, MIN_TIMEOUT_S)
+        """Connect and mount only the data disk, so that it can be filled from the old OS disk."""
+        return self.mount_disk(node, vm).shell
 
     def mount_again(self, node: NodeConfig, vm: VmFacts) -> None:
         """Reconnect and check the mounts again, after a restart or after the data has moved to the data disk."""
         self._guests.drop_session(vm)
         self.ensure_mounted(node, vm)
 
-    def _connect_and_mount(self, node: NodeConfig, vm: VmFacts, least_s: float) -> Shell:
-        """Return a shell, and keep it as the VM's session unless the data is still waiting to be copied."""
-        if session := self._guests.session(vm):
-            return session
-        is_dry_run = self._context.is_dry_run
+    # --- the steps of `ensure_mounted`, between which a new OS is provisioned ------------------------------------
+
+    def mount_disk(self, node: NodeConfig, vm: VmFacts, least_s: float = MIN_TIMEOUT_S) -> ConnectedGuest:
+        """Connect to the VM and mount its data disk, but restore nothing from it. This may format a new disk."""
         shell = self._guests.connect_and_store_key(node, vm, least_s)
-        use = MountResult.NOT_YET
-        if find_data_drive(vm.config) and not is_dry_run:
-            shell, use = self._mount(node, vm, shell)
-        if use is not MountResult.NOT_YET or is_dry_run or not _awaits_copy(vm):
-            self._guests.keep_session(vm, MountedShell(shell))
-        return shell
-
-    def _mount(self, node: NodeConfig, vm: VmFacts, shell: Shell) -> tuple[Shell, MountResult]:
-        """Mount the data disk. Return its state and a shell that expects the host key that the VM has afterwards."""
-        clock = self._context.clock
+        if find_data_drive(vm.config) is None or self._context.is_dry_run:
+            return ConnectedGuest(shell, MountResult.NOT_YET)
         record = vm_notes.read(vm.config)
-
-        def install(package: str) -> None:
-            apt.install(shell, deduplicate_packages([package, *node.packages]), clock)
 
         def mount() -> MountResult | str:
             try:
-                return mount_data_disk(
-                    shell, vm.title, may_format=record.is_data_disk_new, rebuild=record.rebuild, install=install
-                )
+                return mount_data_disk(shell, vm.title, may_format=record.is_data_disk_new, rebuild=record.rebuild)
             except BeingMoved as error:
                 return str(error)
 
-        wait = Wait(f"{vm.title}: k3s is still stopped", SWITCH_TIMEOUT_S, clock)
-        use = wait_for(mount, lambda result: isinstance(result, MountResult), wait)
-        if use is MountResult.FOUND_LATE:
+        wait = Wait(f"{vm.title}: k3s is still stopped", SWITCH_TIMEOUT_S, self._context.clock)
+        disk = MountResult(wait_for(mount, lambda result: isinstance(result, MountResult), wait))
+        if disk is MountResult.FOUND_LATE:
             self.found_late.add(vm.config.uuid)
-        if use is MountResult.NEW_SYSTEM or record.rebuild:
-            shell = self._guests.follow_host_key(vm, shell)
-        if use is not MountResult.NOT_YET and not is_use_recorded(vm.config):
-            self._record_use(vm)
-        return shell, use if isinstance(use, MountResult) else MountResult.NOT_YET
+        return ConnectedGuest(shell, disk)
+
+    def restore_host_keys(self, vm: VmFacts, guest: ConnectedGuest) -> ConnectedGuest:
+        """Restore the SSH host keys of the previous OS, if there was one. Return a login that expects them."""
+        if guest.disk is not MountResult.OTHER_OS:
+            return guest
+        from homelab.k3s_manager.data_disk import takeover  # noqa: PLC0415
+
+        takeover.restore_host_keys(guest.shell, vm.title)
+        return guest._replace(shell=self._guests.follow_host_key(vm, guest.shell))
+
+    def take_over(self, node: NodeConfig, vm: VmFacts, guest: ConnectedGuest) -> MountedShell:
+        """Restore k3s and the user's data unless this OS has them, and keep the shell as the VM's session."""
+        shell, disk = guest
+        if disk is MountResult.NOT_YET and _awaits_copy(vm) and not self._context.is_dry_run:
+            raise _unfinished_rebuild_error(vm, "its k3s data is still on the old OS disk")
+        if disk.needs_takeover:
+            from homelab.k3s_manager.data_disk import takeover  # noqa: PLC0415
+
+            def install(package: str) -> None:
+                apt.install(guest.shell, deduplicate_packages([package, *node.packages]), self._context.clock)
+
+            takeover.take_over(shell, vm, install, self._context.clock.now(), is_first_os=disk is MountResult.UNUSED)
+        if disk is not MountResult.NOT_YET:
+            if disk is MountResult.OTHER_OS or vm_notes.read(vm.config).rebuild:
+                shell = self._guests.follow_host_key(vm, shell)
+            if not is_use_recorded(vm.config):
+                self._record_use(vm)
+        self._guests.keep_session(vm, MountedShell(shell))
+        return MountedShell(shell)
 
     def _record_use(self, vm: VmFacts) -> None:
         """Record in the VM's notes that its data disk is in use and must never be formatted again."""
@@ -103,6 +114,10 @@ class DataDisks:
         if record.data_disk:
             self._guests.keys.save_data_disk(record.config.uuid, record.data_disk)
         vm_notes.save(pve, vm, record)
+
+
+def _unfinished_rebuild_error(vm: VmFacts, why: str) -> UnusableDisk:
+    return UnusableDisk(f"the rebuild of {vm.title} is unfinished", why, run_hint("To finish it, run:", command()))
 
 
 def _awaits_copy(vm: VmFacts) -> bool:

@@ -1,39 +1,35 @@
-"""Mounts a VM's data disk, and restores k3s from it on a new OS."""
+"""Mounts a VM's data disk and the directories on it."""
 
+import logging
 from collections.abc import Sequence
-from uuid import uuid4
 
 from homelab.clients.ssh.files import SudoRunner, get_text, put_short_files
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import BeingMoved, UnusableDisk, join_hints, run_hint
-from homelab.guest.files.k3s_files import ARCHIVE
 from homelab.guest.fstab import (
     DATA_ID,
     DATA_MOUNT,
     FSTAB,
+    LONGHORN_DIR,
+    MOVE_LONGHORN_HINT,
     SYSTEM_ID,
     has_disk_by_uuid,
+    has_longhorn_conflict,
     list_data_directories,
     with_data_directories,
     with_data_disk,
 )
-from homelab.guest.login import InstallPackage, MountedShell
+from homelab.guest.login import MountedShell
 from homelab.guest.mounts import read_mounts, remove_misplaced_mounts, write_fstab
-from homelab.guest.user_data.restore import restore_user_data
-from homelab.guest.user_data.system_files import BEFORE_K3S, K3S_FILES, SCRIPTS, restore_commands
-from homelab.k3s_manager.cluster.k3s_config import DEFAULT_DATA_DIR
+from homelab.guest.user_data.system_files import SCRIPTS
 from homelab.k3s_manager.cluster.server import SUDO_PASSWORD, passwordless_sudo_command
-from homelab.k3s_manager.service.download import BINARY
 from homelab.k3s_manager.service.install import ETCD_NAME_FILE, read_unit_states, remove_service, write_etcd_tombstone
 from homelab.k3s_manager.service.stop import is_stopped_for_shutdown
 from homelab.model import Rebuild
 from homelab.planning.data_disk import MOUNTED_DIRS, SERIAL, MountResult
 
-UNIT_FILES = tuple(
-    f"/etc/systemd/system/{name}"
-    for unit in ("k3s.service", "k3s-agent.service")
-    for name in (unit, f"{unit}.env", f"{unit}.d", f"multi-user.target.wants/{unit}")
-)
+logger = logging.getLogger(__name__)
+
 CLAIM_DATA_DISK = (["sync", "-f", SYSTEM_ID], ["cp", SYSTEM_ID, DATA_ID], ["sync", "-f", DATA_ID])
 """The commands that allow k3s to run on this OS and on no other.
 
@@ -49,13 +45,11 @@ DETECT_ATTEMPTS = 5
 COPY_TIMEOUT_S = 6 * 3600
 
 
-def mount_data_disk(
-    shell: Shell, title: str, *, may_format: bool, rebuild: Rebuild | None, install: InstallPackage
-) -> MountResult:
-    """Mount the data disk and return its state. On an OS that has not used it yet, restore k3s and the user data.
+def mount_data_disk(shell: Shell, title: str, *, may_format: bool, rebuild: Rebuild | None) -> MountResult:
+    """Mount the data disk and return its state. Its directories are mounted only on the OS that used it last.
 
-    Nothing is restored while `rebuild` still has to fill the disk from the old OS disk. This can be repeated. Raises
-    BeingMoved while `homelab data-disk` is switching over, and NodeFailed if the disk cannot be used.
+    The disk is not ready for a takeover while `rebuild` still has to fill it from the old OS disk. This can be
+    repeated. Raises BeingMoved while `homelab data-disk` is switching over, and NodeFailed if the disk cannot be used.
     """
     root = SudoRunner(shell)
     compared = root.run(["cmp", "-s", SYSTEM_ID, DATA_ID])
@@ -65,47 +59,38 @@ def mount_data_disk(
         )
         raise UnusableDisk(f"{title}: cannot check the data disk", "sudo requires a password", cure)
     fstab = (get_text(shell, FSTAB) or "") if compared.exit_code == 0 else ""
+    if has_longhorn_conflict(fstab):
+        message = "%s: your fstab entry for %s is ignored at boot, because that directory is on the data disk. %s"
+        logger.warning(message, title, LONGHORN_DIR, MOVE_LONGHORN_HINT)
     if compared.exit_code == 0 and are_mounted(shell, DATA_MOUNT, *list_data_directories(fstab)):
         remove_misplaced_mounts(shell, fstab)
         if not has_disk_by_uuid(fstab):
             _write_uuid_to_fstab(shell, title, read_mounts(shell)[DATA_MOUNT])
-            _run_all(root, title, ["systemctl", "daemon-reload"])
+            run_all(root, title, ["systemctl", "daemon-reload"])
         return MountResult.IN_USE
     if root.run(["systemctl", "is-active", SWITCH_UNIT]).stdout.strip() in ("active", "activating"):
         raise BeingMoved(f"{title}: k3s is stopped while its data is moved to the data disk", "", "Run again later.")
     _mount_disk(shell, title, may_format=may_format)
-    is_in_use = root.run(["ls", DATA_ID]).exit_code == 0
-    # If the first directory is mounted, all have been copied, although the last ones may not be mounted yet.
-    if not is_in_use and not are_mounted(shell, MOUNTED_DIRS[0]):
-        if (rebuild and rebuild.copies_data) or read_unit_states(shell, title):
-            return MountResult.NOT_YET
-        # left by an abandoned migration
-        _run_all(root, title, ["rm", "-rf", *(f"{DATA_MOUNT}{path}" for path in MOUNTED_DIRS)])
-        non_empty = [path for path in MOUNTED_DIRS if root.run(["ls", "-A", path]).stdout.strip()]
-        _run_all(root, title, *build_copy_commands(non_empty), timeout_s=COPY_TIMEOUT_S)
-    has_run_here = is_in_use and root.run(["cmp", "-s", SYSTEM_ID, DATA_ID]).exit_code == 0
-    if is_in_use and not has_run_here:
-        if rebuild and rebuild.copies_host_paths:
-            return MountResult.NOT_YET
-        put_short_files(root, SCRIPTS)
-        _run_all(root, title, *restore_commands(only_credentials=True))  # the user's mounts need them
-        restore_user_data(shell, install)
-    _mount_directories(shell, title)
-    if has_run_here:
-        return MountResult.FOUND_LATE
-    if is_in_use:
-        _restore_system_files(root, title)
-    put_short_files(root, {**K3S_FILES, SYSTEM_ID: uuid4().hex})
-    _run_all(root, title, *CLAIM_DATA_DISK, ["sh", BEFORE_K3S], ["systemctl", "daemon-reload"])
-    return MountResult.NEW_SYSTEM if is_in_use else MountResult.IN_USE
+    if get_text(shell, DATA_ID) is None:
+        # If the first directory is mounted, all have been copied, although the last ones may not be mounted yet.
+        if are_mounted(shell, MOUNTED_DIRS[0]):
+            return MountResult.UNUSED
+        has_data_to_copy = (rebuild and rebuild.copies_data) or read_unit_states(shell, title)
+        return MountResult.NOT_YET if has_data_to_copy else MountResult.UNUSED
+    if root.run(["cmp", "-s", SYSTEM_ID, DATA_ID]).exit_code:
+        return MountResult.NOT_YET if rebuild and rebuild.copies_host_paths else MountResult.OTHER_OS
+    mount_directories(shell, title, get_text(shell, FSTAB) or "")
+    return MountResult.FOUND_LATE
 
 
-def _mount_directories(shell: Shell, title: str) -> None:
-    fstab = remove_misplaced_mounts(shell, get_text(shell, FSTAB) or "")
-    if unmounted := [path for path in list_data_directories(fstab) if not are_mounted(shell, path)]:
+def mount_directories(shell: Shell, title: str, fstab: str) -> None:
+    """Mount the directories of k3s and pods from the data disk. `fstab` is its present text. Raises HomelabError."""
+    fstab = remove_misplaced_mounts(shell, fstab)
+    devices = read_mounts(shell)
+    if unmounted := [path for path in list_data_directories(fstab) if devices.get(path, "") != devices.get(DATA_MOUNT)]:
         if (text := with_data_directories(fstab)) != fstab:
             write_fstab(shell, text)
-        _run_all(SudoRunner(shell), title, *build_mount_commands(unmounted))
+        run_all(SudoRunner(shell), title, *build_mount_commands(unmounted))
         _check_mounted(shell, title, *unmounted)
 
 
@@ -118,7 +103,7 @@ def _mount_disk(shell: Shell, title: str, *, may_format: bool) -> None:
     device = _find_disk(shell, title)
     fs_type = root.run(["blkid", "-p", "-o", "value", "-s", "TYPE", device]).stdout.strip()
     if not fs_type and may_format:
-        _run_all(root, title, ["mkfs.ext4", "-q", "-L", SERIAL, device], timeout_s=FORMAT_TIMEOUT_S)
+        run_all(root, title, ["mkfs.ext4", "-q", "-L", SERIAL, device], timeout_s=FORMAT_TIMEOUT_S)
     elif fs_type != "ext4":
         why = f"it contains {fs_type or 'no readable file system'}"
         format_command = f"{shell.login} sudo mkfs.ext4 -L {SERIAL} {device}"
@@ -128,11 +113,11 @@ def _mount_disk(shell: Shell, title: str, *, may_format: bool) -> None:
         )
         raise UnusableDisk(f"{title}: cannot use the data disk", why, cure)
     _write_uuid_to_fstab(shell, title, device)
-    _run_all(root, title, ["mkdir", "-p", DATA_MOUNT], ["systemctl", "daemon-reload"])
+    run_all(root, title, ["mkdir", "-p", DATA_MOUNT], ["systemctl", "daemon-reload"])
     mounted = root.run(["mount", DATA_MOUNT], timeout_s=STEP_TIMEOUT_S)
     # mount fails if systemd got there first
     _check_mounted(shell, title, DATA_MOUNT, why=mounted.stderr.strip()[-300:])
-    _run_all(root, title, ["chmod", "700", DATA_MOUNT])  # it contains host keys and tokens
+    run_all(root, title, ["chmod", "700", DATA_MOUNT])  # it contains host keys and tokens
 
 
 def _find_disk(shell: Shell, title: str) -> str:
@@ -173,7 +158,7 @@ def _write_uuid_to_fstab(shell: Shell, title: str, device: str) -> None:
     before = get_text(shell, FSTAB) or ""
     if (text := with_data_disk(before, uuid)) != before:
         put_short_files(root, SCRIPTS)
-        _run_all(root, title, ["sync", "-f", *SCRIPTS])
+        run_all(root, title, ["sync", "-f", *SCRIPTS])
         write_fstab(shell, text)
 
 
@@ -199,18 +184,6 @@ def build_mount_commands(directories: Sequence[str]) -> list[list[str]]:
     return [mkdir, ["systemctl", "daemon-reload"], ["systemctl", "start", *directories]]
 
 
-def _restore_system_files(root: SudoRunner, title: str) -> None:
-    """Restore the previous OS's files from outside the data disk, replacing any k3s installation on this OS."""
-    if root.run(["ls", ARCHIVE]).exit_code == 0:  # otherwise k3s has never run
-        _run_all(root, title, ["rm", "-rf", *UNIT_FILES], *restore_commands())
-    # The k3s uninstall script deletes this directory, but not the saved copies of the units.
-    if root.run(["ls", f"{DATA_MOUNT}{DEFAULT_DATA_DIR}"]).exit_code:
-        _run_all(root, title, ["rm", "-rf", *UNIT_FILES])
-    elif root.run(["ls", f"{DATA_MOUNT}/k3s"]).exit_code == 0:
-        _run_all(root, title, ["cp", "-p", f"{DATA_MOUNT}/k3s", f"{BINARY}.new"], ["mv", f"{BINARY}.new", BINARY])
-    _run_all(root, title, ["systemctl", "daemon-reload"], ["systemctl", "restart", "ssh"])
-
-
 def start_k3s(shell: MountedShell, title: str) -> bool:
     """Start k3s if it is enabled but did not start at boot, without waiting. Return whether it was off.
 
@@ -226,7 +199,7 @@ def start_k3s(shell: MountedShell, title: str) -> bool:
         was_stopped = was_stopped and not is_stopped_for_shutdown(shell)
         if state == "active" or was_stopped or root.run(["systemctl", "is-enabled", f"{unit}.service"]).exit_code:
             continue
-        _run_all(root, title, ["systemctl", "start", "--no-block", unit])
+        run_all(root, title, ["systemctl", "start", "--no-block", unit])
         was_off = was_off or state != "activating"  # if activating, it is waiting for other servers or retrying
     return was_off
 
@@ -254,7 +227,7 @@ def _check_mounted(shell: Shell, title: str, *paths: str, why: str = "") -> None
         raise _unusable_disk_error(shell, title, why or f"{' and '.join(paths)} could not be mounted")
 
 
-def _run_all(root: SudoRunner, title: str, *commands: Sequence[str], timeout_s: float = STEP_TIMEOUT_S) -> None:
+def run_all(root: SudoRunner, title: str, *commands: Sequence[str], timeout_s: float = STEP_TIMEOUT_S) -> None:
     """Run commands in the VM in order. Raises UnusableDisk at the first one that fails."""
     for argv in commands:
         result = root.run(argv, timeout_s=timeout_s)

@@ -266,6 +266,7 @@ def _copy_commands(to_copy: OldDiskContents) -> Iterator[str]:
     )
     if to_copy.folders:  # otherwise k3s is already on the data disk
         yield f"cp -p {OLD_ROOT}{BINARY} {DATA_MOUNT}/k3s"
+    yield f"cmp -s {OLD_ROOT}{FSTAB} {USER_DATA_DIR}/fstab || rm -f {USER_DATA_DIR}/mounted"  # it would be outdated
     yield shlex.join(system_files.save_command(OLD_ROOT))
     yield f"sync -f {DATA_MOUNT}"
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from homelab.clients.kubernetes import build_api_url
 from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
-from homelab.errors import HomelabError, NodeFailed, join_hints, run_hint
+from homelab.errors import HomelabError, NodeFailed, join_hints
 from homelab.k3s_manager.cluster import args_file, ca, k3s_config, roles
 from homelab.k3s_manager.cluster.server import K3sServer, parse_version
 from homelab.k3s_manager.cluster.server_pool import ServerPool
@@ -27,7 +27,6 @@ from homelab.k3s_manager.service.install import JoinConfig
 from homelab.model import K3sNode, NodePlan, VmFacts
 from homelab.model.k3s_args import Flags
 from homelab.model.settings import Role, Secret, Step, is_address
-from homelab.runtime.invocation import command
 
 NO_ANSWER = (7, join_checks.TIMED_OUT)
 """The exit codes of curl for an address at which nothing accepts the connection."""
@@ -189,7 +188,7 @@ class JoinConfigBuilder:
         return list(dict.fromkeys(versions))
 
     def check_shared_config(self, name: str) -> None:
-        """Raise NodeFailed if a replacement for the named VM would lack a setting, its server role or its VPN."""
+        """Raise NodeFailed if a replacement for the named VM would lack a setting, its server role."""
         shared = self.credentials().inherited
         node = self._servers.node(name)
         config = next((host for host in self._context.config.nodes if host.vm_name == name), None)
@@ -199,22 +198,6 @@ class JoinConfigBuilder:
             _, why, cure = shared.obstacle.problem
             cure = join_hints(cure, f"To rebuild the VM as an agent instead, set {config.key('K3S_ROLE')}=agent.")
             raise NodeFailed(f"{name} is a k3s server, but a new VM could not join as a server", why, cure)
-        if shared.has_vpn and node:
-            raise self.missing_vpn_error(name)
-
-    def missing_vpn_error(self, name: str) -> NodeFailed:
-        """Return the error for a VM that reaches the other nodes through a VPN, which a new OS would not have."""
-        vm = next((row for row in self._context.pve.cluster_vms() if row.name.lower() == name), None)
-        delete = command(f"delete-vm {vm.node} {vm.vmid}" if vm else "delete-vm NODE VMID")
-        return NodeFailed(
-            f"{name}: a rebuilt VM could not reach the other k3s nodes",
-            "they use Tailscale (vpn-auth), which a fresh Ubuntu does not have",
-            run_hint(
-                "To rebuild it anyway, delete the VM, run again, and install Tailscale in the new VM. To "
-                "delete it, run:",
-                delete,
-            ),
-        )
 
     def _read_credentials(self, server: K3sServer) -> JoinCredentials:
         ca_pem = server.authority_pem()

@@ -12,6 +12,7 @@ from homelab.errors import NodeFailed, join_hints, run_hint
 from homelab.guest.address import net0_mac
 from homelab.guest.cloud_init import wait_for_cloud_init
 from homelab.guest.login import GuestAccess, MountedShell
+from homelab.guest.user_data import script_files
 from homelab.k3s_manager.backup import archive, node_config, restorability, restore
 from homelab.k3s_manager.backup.manifest import SavedNode
 from homelab.k3s_manager.cluster import ca, k3s_config, roles
@@ -50,6 +51,7 @@ from homelab.state.restore_progress import RestoreProgress, RestoreStep
 from homelab.state.trust_store import ClusterStore
 from homelab.state.vm_notes import format_time
 from homelab.vm_manager.rebuild.disk_swap import clear_stale_rebuild
+from homelab.vm_manager.rebuild.user_data import describe_merge
 
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
 
@@ -205,6 +207,10 @@ class ClusterRestorer:
             zones=(old_vm.node if old_vm else "", vm.node),
         )
         config = node_config.adapt(saved, destination)
+        if target.config.setup_scripts:
+            merged = script_files.keep_differing(shell, {file.path: file.content for file in config.files})
+            for outcome in describe_merge(target.config.label, target.name, merged):
+                report.warn(str(outcome))
         restore.write_config(shell, target.name, config.files, destination.data_dir, self._manifest.made_at)
         for omission in config.omitted:
             report.warn(describe_omission(omission))

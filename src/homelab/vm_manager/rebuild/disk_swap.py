@@ -8,8 +8,10 @@ from typing import NamedTuple
 from homelab.clients.proxmox.client import Proxmox
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, InUse, NodeFailed, RolledBack, join_hints, run_hint
+from homelab.guest.apt import AptLocked
 from homelab.guest.provisioning import MAX_OS_AGE_S
 from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.preflight import check_software
 from homelab.model import (
     CLAIM_DURATION_S,
     TAG_UNFINISHED,
@@ -102,7 +104,7 @@ class DiskSwapper:
         except InUse as error:  # a VM that is in use cannot be rolled back either
             raise HalfRebuilt(f"the rebuild of {vm.title} is unfinished", str(error), error.cure) from error
         except HomelabError as error:
-            raise self._roll_back_after_failure(vm, rebuild, error) from error
+            raise self._roll_back_after_failure(vm, rebuild, self._k3s.provisioner.find_cause(vm, error)) from error
 
     def begin(self, node: NodePlan, disk: SystemDisk, boot_id: str, *, copies_host_paths: bool) -> Rebuild:
         """Record the VM's current state in its notes for a rollback, unless an earlier run did, and return it.
@@ -181,10 +183,12 @@ class DiskSwapper:
             copy = copy_k3s_data if rebuild.copies_data else copy_host_paths
             vm = copy(self._context, self._k3s, node._replace(facts=node.facts._replace(vm=vm)), rebuild)
         self._k3s.guests.forget(vm)
-        self._k3s.data_disks.ensure_mounted(node.config, vm)
+        self._k3s.provisioner.provision(node, vm)
+        shell = self._k3s.data_disks.ensure_mounted(node.config, vm)
         if is_in_use(vm.config):
             host_paths.check_pod_mounts(self._context, self._k3s, node, vm)
-        self._k3s.provisioner.provision(node, vm)
+        if rebuild.is_new:
+            check_software(self._k3s, shell, node.config.vm_name)
         return vm
 
     def _has_recorded_login(self, host: str, vmid: int) -> bool:
@@ -216,7 +220,7 @@ class DiskSwapper:
             # If the VM never started, the image may not be at fault: the host could be out of memory.
             has_run = has_new_disk and self._pve.status_when_unlocked(vm.node, vm.vmid).status == "running"
             has_worked = has_run and rebuild.reads_old_disk and self._has_recorded_login(vm.node, vm.vmid)
-            self.roll_back(vm, rebuild, is_image_bad=has_run and not has_worked)
+            self.roll_back(vm, rebuild, is_image_bad=has_run and not has_worked and not isinstance(failure, AptLocked))
         except Interrupted:
             raise
         except HomelabError as error:

@@ -4,10 +4,11 @@ import shlex
 from collections.abc import Iterator, Sequence
 
 from homelab.context import Context
-from homelab.errors import HomelabError, Interrupted, run_hint
-from homelab.guest.fstab import FSTAB
+from homelab.errors import HomelabError, Interrupted, join_hints, run_hint
+from homelab.guest.fstab import FSTAB, LONGHORN_DIR, MOVE_LONGHORN_HINT
+from homelab.guest.login import has_new_os
 from homelab.guest.user_data import os_scan, save
-from homelab.guest.user_data.restore import UNREADABLE, RestoredUserData, read_restore_result
+from homelab.guest.user_data.restore import UNREADABLE, MergedFiles, RestoredUserData, read_restore_result
 from homelab.k3s_manager import K3sManager
 from homelab.model import DAILY_S, TAG_UNFINISHED, NodePlan, Outcome, Rebuild, Status, VmFacts
 from homelab.model.os_changes import SCAN_VERSION, Change, ChangeKind
@@ -83,9 +84,14 @@ def _install_hourly_job(context: Context, k3s: K3sManager, plan: NodePlan, vm: V
 def summarize(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
     """Report what a rebuild or undo has preserved and what it has not. Return nothing if the VM kept its OS.
 
-    If nothing exists only on the old disk, record that in the VM's notes, which allows the disk to expire.
+    If nothing exists only on the old disk, record that in the VM's notes, which allows the disk to expire. For a new
+    VM, only warn about the mounts of its setup script that cannot be used.
     """
     rebuild = vm_notes.read(vm.config).rebuild
+    if rebuild is None and plan.config.setup_scripts and has_new_os(vm) and (shell := k3s.guests.session(vm)):
+        # These are not outcomes, which `create-cluster` and `restore` discard before their second pass.
+        for problem in _preserved(plan, read_restore_result(shell)):
+            context.report.warn(join_hints(str(problem), problem.cure))
     if rebuild is None or not plan.is_write or not (rebuild.is_new or is_in_use(vm.config)):
         return ()
     restored = read_restore_result(k3s.data_disks.ensure_mounted(plan.config, vm))
@@ -127,6 +133,26 @@ def _preserved(plan: NodePlan, restored: RestoredUserData) -> Iterator[Outcome]:
         mount = command("ssh", plan.config.vm_name, "sudo mount -a")
         cure = run_hint(f"Fix the cause and check the entry in {FSTAB}. Then run:", mount)
         yield Outcome(plan.label, Status.SKIPPED, f"{title} cannot mount {path}", why, cure)
+    for path in restored.occupied:
+        why = "it would hide a directory that homelab preserves, so the entry is commented out"
+        cure = MOVE_LONGHORN_HINT if path == LONGHORN_DIR else "Mount the disk or share at an empty directory instead."
+        yield Outcome(plan.label, Status.SKIPPED, f"{title} does not use your fstab entry for {path}", why, cure)
+    for path, why in restored.unused_entries.items():
+        yield Outcome(plan.label, Status.OK, f"{title} has a second fstab entry for {path} as a comment", why)
+    yield from describe_merge(plan.label, title, restored.merged)
+
+
+def describe_merge(label: str, title: str, merged: MergedFiles) -> Iterator[Outcome]:
+    """Yield the lines that say which version of a file is in use where the setup script and the saved data differ."""
+    for files, winner, loser in (
+        (merged.kept, "saved", "setup script's"),
+        (merged.replaced, "setup script's", "saved"),
+    ):
+        if files:
+            path, other_version = next(iter(files.items()))
+            place = f"in {other_version}" if len(files) == 1 else f"below {other_version.removesuffix(path)}"
+            what = f"{title} uses the {winner} version of {os_scan.join_names(os_scan.printable_paths(files))}"
+            yield Outcome(label, Status.OK, what, f"the {loser} version is {os_scan.join_names([place])}")
 
 
 def _not_preserved(plan: NodePlan, vm: VmFacts, rebuild: Rebuild, restored: RestoredUserData) -> Iterator[Outcome]:

@@ -1,0 +1,98 @@
+"""Lets an OS take over a VM's data disk: restores k3s and the user's data on it, and allows k3s to start there."""
+
+from collections.abc import Sequence
+from uuid import uuid4
+
+from homelab.clients.ssh.files import SudoRunner, put_short_files
+from homelab.clients.ssh.shell import Shell
+from homelab.guest.files.k3s_files import ARCHIVE
+from homelab.guest.fstab import DATA_MOUNT, SYSTEM_ID, list_host_paths
+from homelab.guest.login import InstallPackage, has_new_os
+from homelab.guest.user_data import script_files
+from homelab.guest.user_data.fstab_merge import SavedFstab
+from homelab.guest.user_data.restore import RestoredUserData, record_result, restore_home
+from homelab.guest.user_data.restore_mounts import MountRestorer, read_saved_fstab
+from homelab.guest.user_data.system_files import BEFORE_K3S, K3S_FILES, SCRIPTS, restore_commands
+from homelab.k3s_manager.cluster.k3s_config import DEFAULT_DATA_DIR
+from homelab.k3s_manager.data_disk.mount import (
+    CLAIM_DATA_DISK,
+    COPY_TIMEOUT_S,
+    are_mounted,
+    build_copy_commands,
+    mount_directories,
+    run_all,
+)
+from homelab.k3s_manager.service.download import BINARY
+from homelab.model import VmFacts
+from homelab.planning.data_disk import MOUNTED_DIRS
+from homelab.state import vm_notes
+
+UNIT_FILES = tuple(
+    f"/etc/systemd/system/{name}"
+    for unit in ("k3s.service", "k3s-agent.service")
+    for name in (unit, f"{unit}.env", f"{unit}.d", f"multi-user.target.wants/{unit}")
+)
+RESTART_SSH = ["systemctl", "restart", "ssh"]
+
+
+def restore_host_keys(shell: Shell, title: str) -> None:
+    """Give a blank OS the SSH host keys of the previous one. Raises HomelabError."""
+    root = SudoRunner(shell)
+    put_short_files(root, SCRIPTS)
+    run_all(root, title, *restore_commands("host-keys"), RESTART_SSH)
+
+
+def take_over(shell: Shell, vm: VmFacts, install: InstallPackage, now: float, *, is_first_os: bool) -> None:
+    """Restore what the mounted data disk has, merge it with what the setup script wrote, and claim the disk.
+
+    An OS that returns after a rollback or undo gets back the files that a later merge replaced. What cannot be restored
+    is only recorded. This can be repeated until the disk is claimed. Raises HomelabError.
+    """
+    root = SudoRunner(shell)
+    title = vm.title
+    saved = SavedFstab() if is_first_os else read_saved_fstab(shell)
+    pod_dirs = list_host_paths(saved.text)
+    script = script_files.set_aside(shell, (*MOUNTED_DIRS, *pod_dirs), saved.entries()) if has_new_os(vm) else None
+    is_rollback = not has_new_os(vm) and vm_notes.read(vm.config).rebuild is None
+    mounts = MountRestorer(shell, saved, script, is_rollback=is_rollback)
+    mounts.unmount_displaced()
+
+    result = RestoredUserData()
+    if is_first_os:
+        _fill_directories(shell, title, mounts.data_directories)
+    else:
+        put_short_files(root, SCRIPTS)
+        run_all(root, title, *restore_commands("credentials"))
+        result = restore_home(shell)
+    mount_directories(shell, title, mounts.write(install))
+    if not is_first_os:
+        _restore_system_files(root, title)
+
+    merged = script_files.merge(shell, vm_notes.format_time(now).replace(":", ""), pod_dirs, mounts.script_entries)
+    result = mounts.mount(result._replace(merged=merged))  # after the merge, which may change their credentials
+    if script or not is_first_os:
+        record_result(shell, result)
+    put_short_files(root, {**K3S_FILES, SYSTEM_ID: uuid4().hex})
+    run_all(root, title, *CLAIM_DATA_DISK, ["sh", BEFORE_K3S], ["systemctl", "daemon-reload"])
+
+
+def _fill_directories(shell: Shell, title: str, directories: Sequence[str]) -> None:
+    """Copy what the OS has in these directories to an unused data disk, replacing what an abandoned migration left."""
+    if are_mounted(shell, MOUNTED_DIRS[0]):  # then all have been copied, although the last ones may not be mounted yet
+        return
+    root = SudoRunner(shell)
+    run_all(root, title, ["rm", "-rf", *(f"{DATA_MOUNT}{path}" for path in MOUNTED_DIRS)])
+    non_empty = [path for path in directories if root.run(["ls", "-A", path]).stdout.strip()]
+    run_all(root, title, *build_copy_commands(non_empty), timeout_s=COPY_TIMEOUT_S)
+
+
+def _restore_system_files(root: SudoRunner, title: str) -> None:
+    """Restore the previous OS's files from outside the data disk, replacing any k3s installation on this OS."""
+    if root.run(["ls", ARCHIVE]).exit_code == 0:  # otherwise k3s has never run
+        run_all(root, title, ["rm", "-rf", *UNIT_FILES], *restore_commands("all"))
+    # The k3s uninstall script deletes this directory, but not the saved copies of the units.
+    if root.run(["ls", f"{DATA_MOUNT}{DEFAULT_DATA_DIR}"]).exit_code:
+        run_all(root, title, ["rm", "-rf", *UNIT_FILES])
+    elif root.run(["ls", f"{DATA_MOUNT}/k3s"]).exit_code == 0:
+        run_all(root, title, ["cp", "-p", f"{DATA_MOUNT}/k3s", f"{BINARY}.new"], ["mv", f"{BINARY}.new", BINARY])
+    run_all(root, title, ["systemctl", "daemon-reload"], RESTART_SSH)
