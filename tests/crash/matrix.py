@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from crash import home_data
+from crash import home_data, setup_script
 from crash.arena import Arena
 from crash.end_state import differences, end_state, macs, node_uids
 from crash.points import CrashPoint, Killer, Moment, Recorder
@@ -56,7 +56,9 @@ def is_worth_trying(point: CrashPoint, via: str) -> bool:
 
 
 def _end(arena: Arena, story: Story, known: Mapping[str, str]) -> dict[str, str]:
-    return end_state(arena.lab, known) | (home_data.contents(arena.lab, story.data_on) if story.data_on else {})
+    data = home_data.contents(arena.lab, story.data_on) if story.data_on else {}
+    merged = setup_script.contents(arena.lab) if story.has_changed_script else {}
+    return end_state(arena.lab, known) | data | merged
 
 
 def crash(arena: Arena, reference: Reference, point: CrashPoint, *, is_other_machine: bool = False) -> list[str]:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from crash import home_data
+from crash import home_data, setup_script
 from crash.arena import LED_ELSEWHERE, Arena
 from crash.processes import Ended
 from support.scenarios.one_host import ONE_HOST
@@ -47,12 +47,15 @@ class Story:
     saved: tuple[str, ...] = ()
     data_on: str = ""
     works_once: bool = False
+    has_changed_script: bool = False
 
     def begin(self, arena: Arena) -> None:
         """The world before the first run."""
         arena.begin(self.seed, self.options)
         if self.data_on:
             home_data.plant(arena.lab, self.data_on)
+        if self.has_changed_script:
+            setup_script.build_edit_and_change(arena)
         if self.first:
             assert arena.homelab(*self.first.split()).exit_code == 0
         if self.typed:
@@ -108,6 +111,7 @@ _ALL = (
     Story("stuck-server", "stopped-server"),
     Story("stuck-one-disk", "stopped", ONE_DISK),
     Story("stuck-server-one-disk", "stopped-server", ONE_DISK),
+    Story("setup-script", "healthy", settings=setup_script.SETTINGS, typed="qm shutdown 102", has_changed_script=True),
     Story("folders", "healthy", typed="qm stop 102", data_on=AGENT),
     Story("folders-one-disk", "healthy", ONE_DISK, typed="qm stop 102", data_on=AGENT),
     Story("old-disk", "healthy", ONE_DISK, typed="qm stop 102", faults=NO_BOOT, lasts=True, data_on=AGENT),
