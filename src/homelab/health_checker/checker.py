@@ -456,9 +456,9 @@ def _leftover_test_vms(node: NodeFacts, inventory: VmInventory) -> tuple[int, ..
 def find_live_copy(vm: VmFacts, k3s: K3sFacts) -> str:
     """Return the name of a stopped VM's Node if it is Ready, which means that a copy runs elsewhere, or "".
 
-    A copy has the same Node because a restored backup keeps the system UUID.
+    A copy has the same Node because a restored backup keeps the system UUID. Its boot would void the mark of `stop`.
     """
-    nodes = () if vm.is_running else k3s.nodes
+    nodes = [node for node in k3s.nodes if node.stopped_at is None and not vm.is_running]
     return next((node.name for node in nodes if node.is_ready and node.system_uuid == vm.config.uuid != ""), "")
 
 

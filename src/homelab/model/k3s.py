@@ -173,7 +173,8 @@ class K3sFacts(NamedTuple):
 
     @property
     def healthy_voters(self) -> tuple[K3sNode, ...]:
-        return tuple(node for node in self.voters if node.is_ready and node.is_etcd_healthy)
+        """The voters that work. One that `stop` has just taken down is still Ready."""
+        return tuple(node for node in self.voters if node.is_ready and node.is_etcd_healthy and node.stopped_at is None)
 
     def has_quorum_after_removal(self, node: K3sNode, *, extra_voters: int = 0) -> bool:
         """Return whether etcd keeps its quorum if this node is removed.

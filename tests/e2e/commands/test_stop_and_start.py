@@ -26,7 +26,8 @@ def test_host_is_rebooted_between_stop_and_start(lab, homelab):
     assert (stop.exit_code, "2 of 3 servers remain" in stop.text) == (0, True), stop.text
     assert k3s(lab)["nodes"][SECOND]["unschedulable"]
     assert "homelab-keep" in vm_on(lab, "pve2")[1]["config"]["tags"]
-    assert homelab().exit_code == 0
+    assert "would lose quorum" in homelab("--replace", NAME).err
+    assert homelab("--cron").exit_code == 0
     assert "stopped on purpose" in homelab("status").text
     for words in (["renew"], ["upgrade"], ["restart", "pve3"]):
         refused = homelab(*words)

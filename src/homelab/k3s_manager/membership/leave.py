@@ -315,7 +315,7 @@ class MembershipChanges:
 
 def check_quorum_during_restart(node: K3sNode, nodes: tuple[K3sNode, ...]) -> None:
     """Raise StillMember if etcd would lose its quorum during this server's restart because another server is down."""
-    down = [other.name for other in nodes if other != node and not _is_healthy_for_etcd(other)]
+    down = [other.name for other in nodes if other != node and _is_missing_from_etcd(other)]
     if node.is_etcd_voter and down and not K3sFacts(is_wanted=True, nodes=nodes).has_quorum_while_off(node):
         why = f"etcd would lose quorum, because these servers are already down: {', '.join(down)}"
         cure = join_hints(
@@ -323,6 +323,10 @@ def check_quorum_during_restart(node: K3sNode, nodes: tuple[K3sNode, ...]) -> No
             run_hint("Only if a server is permanently gone, remove it:", "kubectl delete node NAME"),
         )
         raise StillMember(f"cannot restart {node.name} now", why, cure)
+
+
+def _is_missing_from_etcd(node: K3sNode) -> bool:
+    return not _is_healthy_for_etcd(node) or (node.is_etcd and node.stopped_at is not None)
 
 
 def _is_healthy_for_etcd(node: K3sNode) -> bool:

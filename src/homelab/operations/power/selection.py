@@ -75,10 +75,9 @@ def require_startable(context: Context, k3s: K3sManager, node: NodeFacts, verb: 
         raise NodeFailed(what, "it was restored from a backup or snapshot, so its etcd data is stale", cure)
 
     def list_copies(cluster: K3sFacts) -> list[str]:
-        member = cluster.node(find_live_copy(vm, cluster))
-        return [member.name] if member and member.stopped_at is None else []
+        return [find_live_copy(vm, cluster)]
 
-    if list_copies(wait_for_node_status(context, k3s, k3s.last_facts, list_copies)):
+    if find_live_copy(vm, wait_for_node_status(context, k3s, k3s.last_facts, list_copies)):
         cure = run_hint("To find the copy, run:", f"kubectl get node {node.config.vm_name} -o wide")
         raise NodeFailed(what, "its k3s node is Ready, so a copy of it is running elsewhere", cure)
 
