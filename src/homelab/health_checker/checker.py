@@ -185,7 +185,8 @@ class VMHealthChecker(DeprecatedHealthMethods):
         try:
             row = find_node_vm(node, inventory)
             if row and (problem := self._unreached.get(row.node)):
-                return _unknown(node, Problem(f"the VM is on {row.node}, which is unreachable", "", problem.cure))
+                reason = f"the VM is on {row.node}, which is unreachable"
+                return NodeFacts(node, Verdict.UNKNOWN, reason, problem.cure, unreachable_host=row.node)
             return self._observe_vm(node, row) if row else self._observe_absence(node, inventory)
         except HomelabError as error:
             return _unknown(node, error.problem)

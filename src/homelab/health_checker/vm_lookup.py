@@ -83,4 +83,4 @@ def _corrected_vm_name(node: NodeConfig) -> str:
     """Return the name that the VM would have if `.env` used the node's name in Proxmox."""
     written = node.vm_named_after
     label = re.sub("[.:%]", "-", written) if is_address(written) else written.partition(".")[0]
-    return node.vm_name.replace(label.lower().replace("_", "-"), node.name.lower())
+    return node.vm_name.replace(label.lower().replace("_", "-"), node.home.lower())

@@ -184,6 +184,8 @@ class NodeFacts(NamedTuple):
     """The VMIDs of start-test VMs that a killed run left behind."""
     may_be_off: bool = False
     """The node is off, and that does not count as a failure."""
+    unreachable_host: str = ""
+    """The node that lists the VM, if it is not that of the block and cannot be reached."""
     data_migration: DataMigration = DataMigration.NONE
     stakes: RiskAssessment | None = None
     """Assessed only for VMs that may be started or deleted."""

@@ -27,6 +27,9 @@ def _with_record(node: NodeFacts, k3s: K3sFacts) -> NodeFacts:
         stopped_at = downtime.since if downtime and downtime.is_stop and not node.vm.is_running else None
         return node._replace(downtime=downtime, stopped_at=stopped_at)
     member = k3s.node(node.config.vm_name)
+    if member and member.stopped_at is not None and node.unreachable_host:  # it was migrated, and stopped there
+        block = node.config._replace(name=node.unreachable_host, migrated_from=node.config.home)
+        node = node._replace(config=block, verdict=Verdict.UNREACHABLE)
     return node._replace(stopped_at=member.stopped_at) if member and node.verdict is Verdict.UNREACHABLE else node
 
 

@@ -2,7 +2,10 @@
 
 import pytest
 
-from support.scenarios.world import NAME, k3s
+from support.scenarios.world import ALL_MEMBERS, NAME, k3s, ready_members, system_disk
+
+BLOCK_KEYS = ("NODE", "NODE_HOST", "STORAGE", "IMG_STORAGE", "CPU_RATIO", "MEMORY_RATIO", "NETWORK_IFACES")
+WITHOUT_OTHER_BLOCKS = {f"{key}_{number}": None for key in BLOCK_KEYS for number in (1, 2)} | {"PVE_IPS": None}
 
 
 @pytest.fixture(autouse=True)
@@ -63,3 +66,49 @@ def test_vm_on_another_node_that_is_off_is_told_so(lab, homelab):
         "pve3: no changes were made: the VM is on pve1, which is unreachable\n  Check that the node is powered on"
         in run.err
     )
+
+
+def test_vm_is_rebuilt_on_a_node_without_a_block_and_keeps_its_storage_bridge_and_size(lab, homelab):
+    lab.shell("pve3", "qm migrate 102 pve1 --online --with-local-disks --targetstorage local-lvm")
+    lab.power_off(102)
+    before = lab.snapshot()["vms"][102]
+
+    run = homelab(**WITHOUT_OTHER_BLOCKS, NETWORK_IFACES_3="vmbr7")
+
+    assert run.exit_code == 0, run.text
+    after = lab.snapshot()["vms"][102]
+    assert (after["node"], ready_members(lab)) == ("pve1", ALL_MEMBERS)
+    assert system_disk(after) != system_disk(before)
+    assert after["config"]["scsi0"].startswith("local-lvm:")
+    assert all(after["config"][key] == before["config"][key] for key in ("cores", "memory", "net0"))
+
+
+def test_trust_covers_a_node_without_a_block_only_if_it_has_one_of_the_vms(lab, homelab):
+    migrate(lab)
+
+    run = homelab("trust", **WITHOUT_OTHER_BLOCKS)
+
+    addresses = lab.look(lambda world: {name: node.address for name, node in world.nodes.items()})
+    assert [name for name, address in addresses.items() if address in run.out] == ["pve1", "pve3"]
+
+
+def test_stopping_the_new_host_includes_the_vm_and_runs_succeed_while_that_host_is_off(lab, homelab):
+    migrate(lab)
+    assert homelab("stop", "pve1", **WITHOUT_OTHER_BLOCKS).exit_code == 0
+    assert lab.snapshot()["vms"][102]["status"] == "stopped"
+    lab.fault("node-down", node="pve1")
+
+    run = homelab(**WITHOUT_OTHER_BLOCKS)
+
+    assert run.exit_code == 0, run.text
+    assert "stopped on purpose" in run.out
+
+
+def test_rebuilt_vm_without_a_guest_agent_is_recognized_after_its_disk_was_renamed(lab, homelab):
+    assert homelab("--replace", NAME).exit_code == 0
+    lab.shell("pve3", "qm migrate 102 pve1 --online --with-local-disks --targetstorage local-lvm")
+    lab.fault("agent-missing", vm=NAME)
+
+    run = homelab("restart", NAME)
+
+    assert run.exit_code == 0, run.text
