@@ -23,8 +23,8 @@ from crash.arena import Arena
 from crash.processes import Endless
 from crash.stories import STORIES, WIRES
 from crash.world_run import WorldRun
-from crash.worlds import Setting, settings_of_worlds
-from pvelab.lab import LabBroken, LabSpec, nodes_called
+from crash.worlds import WORLD_SPEC, Setting, settings_of_worlds
+from pvelab.lab import LabBroken
 from support.cores import stay_on_core
 from support.quiet_ssh import leave_packets_unlogged
 
@@ -174,7 +174,7 @@ def _work(todo: Queue[Job | None], done: Queue[Result], base_seed: int, core: in
     """One core: an arena for stories and one for worlds."""
     stay_on_core(core)
     leave_packets_unlogged()
-    with Arena() as arena, Arena(LabSpec(nodes=nodes_called("4"))) as wide:
+    with Arena() as arena, Arena(WORLD_SPEC) as wide:
         stories = _Stories(arena)
         while job := todo.get():
             try:

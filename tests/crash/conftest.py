@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from crash.arena import Arena
-from pvelab.lab import LabSpec, nodes_called
+from crash.worlds import WORLD_SPEC
 from support.tracing import threads_unwatched
 
 
@@ -19,7 +19,7 @@ def arena() -> Iterator[Arena]:
 @pytest.fixture(scope="session")
 def wide_arena() -> Iterator[Arena]:
     """One with four nodes."""
-    yield from _arena(Arena(LabSpec(nodes=nodes_called("4"))))
+    yield from _arena(Arena(WORLD_SPEC))
 
 
 def _arena(arena: Arena) -> Iterator[Arena]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -28,7 +27,6 @@ from crash.worlds import (
 )
 from pvelab.admin import SeedFailed
 from pvelab.lab import Arrival, Request
-from pvelab.state import Interface
 
 SETTLED_S = 120.0
 DAY_S = 86_400.0
@@ -97,15 +95,21 @@ class WorldRun:
             self._run(step)
 
     def _migrate(self, step: Migrate) -> None:
-        """Migrate the VM to the target's own storage, which renames its volumes. Proxmox may refuse that."""
+        """Migrate the VM, unless it is there already or in a state that Proxmox or the emulator cannot migrate."""
         lab = self.arena.lab
-        second_bridge = Interface("vmbr1", ports="none")  # some VMs have a card on it
-        lab.look(lambda world: world.nodes[step.target].interfaces.setdefault("vmbr1", second_bridge))
-        options = f"--online --with-local-disks --targetstorage {lab.spec.node(step.target).disk_storage}"
+        storage = lab.spec.node(step.node).disk_storage + ("2" if step.changes_storage else "")
         for vmid, vm in self._own_vms().items():
-            if _name(vm) == OURS + step.node:
-                with suppress(SeedFailed):
-                    lab.shell(vm["node"], f"qm migrate {vmid} {step.target} {options}")
+            if _name(vm) != OURS + step.node or vm["node"] == step.target:
+                continue
+            try:
+                lab.shell(
+                    vm["node"], f"qm migrate {vmid} {step.target} --online --with-local-disks --targetstorage {storage}"
+                )
+            except SeedFailed:
+                if self.setting.condition[step.node] in CHANGES_LATER and UNFINISHED not in vm["config"].get(
+                    "tags", ""
+                ):
+                    raise
         self.arena.pass_time(30.0)
 
     def _run_during(self, outage: Outage) -> None:

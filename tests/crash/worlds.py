@@ -11,8 +11,25 @@ from hypothesis import strategies as st
 from crash.arena import LED_ELSEWHERE
 from crash.points import Moment
 from crash.stories import NO_BUS, NO_KVM
+from pvelab.spec import LOCAL, LOCAL_LVM, LOCAL_ZFS, VMDATA, LabSpec, nodes_called
 
 NODES = ("pve1", "pve2", "pve3", "pve4")
+_DISK_STORAGES = (LOCAL_LVM, LOCAL_ZFS, VMDATA)
+_TWINS = tuple(replace(one, name=f"{one.name}2", path=one.path and f"{one.path}2") for one in _DISK_STORAGES)
+WORLD_SPEC = LabSpec(
+    nodes=tuple(
+        replace(
+            node,
+            cpus=8,
+            memory_mib=32_768,
+            memory_ratio=0.125,
+            storages=(LOCAL, *_DISK_STORAGES, *_TWINS),
+            bridges=("vmbr0", "vmbr1"),
+        )
+        for node in nodes_called(",".join(NODES))
+    )
+)
+"""Every node can take every VM, on the same storage or on a twin of it."""
 FOREIGN_VMIDS = (102, 103, 104, 200, 9000)
 SIMILAR_NAMES = ("k3s-vm-pve", "k3s-vm-pve10", "k3s-vm-pve1-old", "vm-pve2", "k3s-vm-pve3x", "web")
 
@@ -99,6 +116,7 @@ class Migrate:
 
     node: str
     target: str
+    changes_storage: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,7 +203,7 @@ _outages = st.builds(Outage, st.sampled_from(OUTAGES), _nodes, st.sampled_from((
 def _migrations(draw: st.DrawFn) -> tuple[Step, ...]:
     """Return a migration, after which the VM often stops, and often one of the two hosts fails."""
     node, target, *_ = draw(st.permutations(NODES))
-    steps: list[Step] = [Migrate(node, target)]
+    steps: list[Step] = [Migrate(node, target, changes_storage=draw(st.booleans()))]
     if draw(st.booleans()):
         steps.append(Switch(node, is_by_person=draw(st.booleans())))
     if draw(st.booleans()):

@@ -17,6 +17,11 @@ def migrate(lab):
     lab.shell("pve3", "pvesm set vmdata --nodes pve1,pve3; qm migrate 102 pve1 --online --with-local-disks")
 
 
+def migrate_to_another_storage(lab):
+    lab.shell("pve3", "pvesm add dir ssd --path /mnt/ssd --content images --nodes pve1")
+    lab.shell("pve3", "qm migrate 102 pve1 --online --with-local-disks --targetstorage ssd")
+
+
 @pytest.mark.parametrize(("settings", "warns"), [({}, True), ({"NODE_OFTEN_OFF_3": "1"}, False)])
 def test_run_succeeds_while_the_old_host_is_off(lab, homelab, settings, warns):
     migrate(lab)
@@ -69,7 +74,7 @@ def test_vm_on_another_node_that_is_off_is_told_so(lab, homelab):
 
 
 def test_vm_is_rebuilt_on_a_node_without_a_block_and_keeps_its_storage_bridge_and_size(lab, homelab):
-    lab.shell("pve3", "qm migrate 102 pve1 --online --with-local-disks --targetstorage local-lvm")
+    migrate_to_another_storage(lab)
     lab.power_off(102)
     before = lab.snapshot()["vms"][102]
 
@@ -79,7 +84,7 @@ def test_vm_is_rebuilt_on_a_node_without_a_block_and_keeps_its_storage_bridge_an
     after = lab.snapshot()["vms"][102]
     assert (after["node"], ready_members(lab)) == ("pve1", ALL_MEMBERS)
     assert system_disk(after) != system_disk(before)
-    assert after["config"]["scsi0"].startswith("local-lvm:")
+    assert after["config"]["scsi0"].startswith("ssd:")
     assert all(after["config"][key] == before["config"][key] for key in ("cores", "memory", "net0"))
 
 
@@ -106,7 +111,7 @@ def test_stopping_the_new_host_includes_the_vm_and_runs_succeed_while_that_host_
 
 def test_rebuilt_vm_without_a_guest_agent_is_recognized_after_its_disk_was_renamed(lab, homelab):
     assert homelab("--replace", NAME).exit_code == 0
-    lab.shell("pve3", "qm migrate 102 pve1 --online --with-local-disks --targetstorage local-lvm")
+    migrate_to_another_storage(lab)
     lab.fault("agent-missing", vm=NAME)
 
     run = homelab("restart", NAME)
