@@ -45,7 +45,7 @@ async def systemctl(guest: GuestMachine, process: Process) -> int:
         process.complain(f"Failed to {verb} {' '.join(names)}: Interactive authentication required.")
         return 1
     if verb in ("reboot", "poweroff"):
-        return _reboot(guest, process, stays_off=verb == "poweroff")
+        return _shut_down(guest, process, stays_off=verb == "poweroff")
     if verb == "list-jobs" and "--no-legend" in options:
         return _list_jobs(guest, process)
     if verb == "is-system-running":
@@ -75,10 +75,10 @@ async def reboot(guest: GuestMachine, process: Process) -> int:
     """reboot [now]"""
     if process.argv[1:] not in ([], ["now"]):
         raise Misused("no options are known here")
-    return _reboot(guest, process)
+    return _shut_down(guest, process)
 
 
-def _reboot(guest: GuestMachine, process: Process, *, stays_off: bool = False) -> int:
+def _shut_down(guest: GuestMachine, process: Process, *, stays_off: bool = False) -> int:
     """It begins as soon as the command has ended."""
     if process.user != "root":
         return _complain(process, "Call to Reboot failed: Interactive authentication required.", 1)
@@ -86,13 +86,13 @@ def _reboot(guest: GuestMachine, process: Process, *, stays_off: bool = False) -
     if finish is None:
         raise Misused("the lab does not reboot this machine")
 
-    def reboot_when_stopped() -> None:
+    def finish_when_stopped() -> None:
         if guest.systemd.is_stopping_services:
-            guest.after(_POLL_S, reboot_when_stopped)
+            guest.after(_POLL_S, finish_when_stopped)
         else:
             finish()
 
-    guest.after(_SHUTDOWN_S + guest.systemd.begin_shutdown(), reboot_when_stopped)
+    guest.after(_SHUTDOWN_S + guest.systemd.begin_shutdown(), finish_when_stopped)
     return 0
 
 
