@@ -61,16 +61,17 @@ def run(
     if isinstance(procedure, int):
         return procedure
     _require_quorum(context, procedure)
+    show = report.note if report.is_json else report.say
     for text in procedure.plan:
-        report.say(text)
+        show(text)
     if context.is_dry_run:
         return procedure.preview() if procedure.preview else ExitCode.OK
     try:
         if not (is_confirmed or _confirm(context, procedure)):
-            report.say(NOTHING_CHANGED)
+            show(NOTHING_CHANGED)
             return ExitCode.FAILED
     except KeyboardInterrupt:
-        report.say(NOTHING_CHANGED)
+        show(NOTHING_CHANGED)
         return ExitCode.INTERRUPTED
     _execute(context, procedure)
     return procedure.conclude() if procedure.conclude else report.finish()
