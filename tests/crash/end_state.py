@@ -14,6 +14,7 @@ _VMID = re.compile(r"(?<=vm-)\d+(?=-)|(?<=:)\d+(?=/vm-)")
 _TIME = re.compile(r"\b(\d{10}(\.\d+)?|\d{4}-\d\d-\d\d[T ]\d\d:\d\d(:\d\d)?Z?)\b")
 _CLUSTER = re.compile(r"(?<=member of k3s cluster )[0-9a-f]+")
 _GENERATION = re.compile(r"(?<=, generation )[0-9a-f-]{36}")
+_BOOT_ID = re.compile(r'(?<="boot_id": ")[0-9a-f-]{36}')
 _HOST_KEY = re.compile(r"(?<=SSH host key of ).+?: \S+ \S+")
 TOP_PARTS = 3
 _CHANCE = ("smbios1", "vmgenid", "meta", "digest")
@@ -116,7 +117,7 @@ def _plain(option: str, text: str, known: Mapping[str, str], names: Mapping[str,
     if option == "description":  # a run that goes on writes the same lines in another order
         text = "\n\n".join(sorted(text.split("\n\n")))
     text = _GENERATION.sub("UUID", _CLUSTER.sub("HASH", _TIME.sub("TIME", text)))
-    return _HOST_KEY.sub("UUID: KEY", text)
+    return _HOST_KEY.sub("UUID: KEY", _BOOT_ID.sub("UUID", text))
 
 
 def _owned(text: str, names: Mapping[str, str]) -> str:

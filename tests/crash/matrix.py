@@ -80,6 +80,8 @@ def crash(arena: Arena, reference: Reference, point: CrashPoint, *, is_other_mac
         arena.forget()
         arena.pass_time(ANOTHER_MACHINE_S)
     problems = _still_in_trouble(arena, reference, before) if reference.story.lasts else []
+    if reference.story.plain_run_follows and (plain := arena.homelab("--via", reference.via)).exit_code:
+        problems.append(f"a plain run ended with {plain.exit_code}: {last_lines(plain)}")
     runs = _run_again(arena, reference)
     arena.pass_time(SETTLED_S)
     problems += [problem for run in runs for problem in never_said(run)]

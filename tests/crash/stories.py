@@ -29,7 +29,7 @@ class Story:
     not a plain run. `first`: a command that was run well before, and `typed`: what a person then typed on pve3.
     `saved`: the nodes whose VMs Proxmox has saved; they come back from that after the faults, and are not started.
     `data_on`: the VM on which a person has files. `works_once`: the command is refused after it has succeeded, and
-    suggests a plain run instead.
+    suggests a plain run instead. `plain_run_follows`: after a kill, a plain run comes before the command is repeated.
     """
 
     name: str
@@ -47,6 +47,7 @@ class Story:
     saved: tuple[str, ...] = ()
     data_on: str = ""
     works_once: bool = False
+    plain_run_follows: bool = False
     has_changed_script: bool = False
 
     def begin(self, arena: Arena) -> None:
@@ -128,6 +129,8 @@ _ALL = (
     Story("same-member", "healthy", ONE_DISK, first="data-disk k3s-vm-pve3", typed="qm stop 102"),
     _RENEW,
     replace(_RENEW, name="renew-packages", data_on=AGENT),
+    Story("stop", "healthy", command=f"stop {AGENT}", plain_run_follows=True),
+    Story("start", "healthy", first=f"stop {AGENT}", command=f"start {AGENT}", plain_run_follows=True),
     Story("upgrade", "healthy", command="upgrade --to v1.34 --yes"),
     Story("rollback", "healthy", first="upgrade --to v1.33.10+k3s1 --yes", command="restore --rollback --yes"),
     Story("k3s-args", "self-founded", settings={"K3S_SERVER_ARGS": "--disable traefik"}, command="--yes"),
