@@ -86,6 +86,11 @@ PROPERTY_STRINGS: Mapping[str, Mapping[str, Property]] = {
         "order": {**_TEXT, "format": "pve-boot-devices"},
     },
     "pve-qm-cicustom": {"meta": _SNIPPET, "network": _SNIPPET, "user": _SNIPPET, "vendor": _SNIPPET},
+    "pve-qm-hostpci": {
+        "host": {**_TEXT, "default_key": 1, "pattern": "[0-9a-f:.;]+"},
+        "mapping": {**_TEXT, "format": "pve-configid"},
+        **dict.fromkeys(("pcie", "rombar", "x-vga"), _FLAG),
+    },
     "pve-qm-ipconfig": {
         "gw": {**_TEXT, "format": "ipv4", "requires": "ip"},
         "gw6": {**_TEXT, "format": "ipv6", "requires": "ip6"},

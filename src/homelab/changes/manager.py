@@ -49,6 +49,10 @@ class ChangeManager:
         self._context = context
         self._k3s = k3s
         self._settings = [setting(context, k3s) for setting in SETTINGS]
+        if any(node.options for node in context.config.nodes):
+            from homelab.changes.vm_options import VmOptions  # noqa: PLC0415 (most setups never need the schema)
+
+            self._settings.append(VmOptions(context, k3s))
 
     def find(self, plan: Plan) -> Plan:
         """Return the plan with the changes of each VM. Read-only, and free of requests if nothing differs."""

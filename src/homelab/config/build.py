@@ -26,6 +26,7 @@ from homelab.config.parsers import (
 from homelab.config.stated import list_stated
 from homelab.config.virtual_ip import find_virtual_ip_conflicts
 from homelab.errors import ConfigError, Problem, join_hints
+from homelab.model.proxmox import VmConfig
 from homelab.model.settings import (
     DEFAULT_BACKUP_CONFIG,
     ApiConfig,
@@ -41,6 +42,7 @@ from homelab.model.settings import (
     SigningKey,
     SshConfig,
     Via,
+    VmOption,
     deduplicate_packages,
     is_address,
 )
@@ -252,6 +254,8 @@ def _read_entry(
     values["VM_SETUP_SCRIPT_n"] = tuple(
         ScriptSource(key, texts.env_dir / path) for key, path in scripts.items() if path
     )
+    own_options = values["VM_OPTIONS_n"] if texts.get(f"VM_OPTIONS_{number}") else None
+    values["VM_OPTIONS_n"] = _combine_options(defaults["VM_OPTIONS_n"] or {}, own_options or {}, number)
     address_problem = invalid.pop(f"CLOUD_IP_CONFIG_{number}", None)
     problems = list(invalid.values())
     set_keys = {key.name for key in GENERAL_KEYS if texts.get(key.name)}
@@ -279,6 +283,14 @@ def _read_entry(
                 )
             )
     return NodeEntry(number, values, problems, address_problem, is_vm_named, invalid_keys, set_keys=frozenset(set_keys))
+
+
+def _combine_options(general: Mapping[str, str], own: Mapping[str, str], number: int) -> tuple[VmOption, ...]:
+    """Return a VM's options. VM_OPTIONS_n wins for each option that both keys have."""
+    return tuple(
+        VmOption(name, value, f"VM_OPTIONS_{number}" if name in own else "VM_OPTIONS")
+        for name, value in {**general, **own}.items()
+    )
 
 
 def _list_inherited_keys(texts: RawValues, number: int) -> list[str]:
@@ -317,7 +329,7 @@ def _repeated_node_problem(entry: NodeEntry, first: NodeEntry) -> Problem:
 
 
 def _add_duplicate_problems(texts: RawValues, entries: Sequence[NodeEntry]) -> None:
-    """Add a problem to each block that has the VMID or VM name of an earlier one, and clear such a VM name."""
+    """Add a problem to each block that has the VMID, MAC address or VM name of an earlier one. Clear such a name."""
     taken: dict[tuple[str, object], str] = {}
     node_keys = {entry.node.lower(): f"NODE_{entry.number}" for entry in reversed(entries)}
 
@@ -333,6 +345,9 @@ def _add_duplicate_problems(texts: RawValues, entries: Sequence[NodeEntry]) -> N
         vmid_key = f"VMID_{entry.number}"
         cure = f"Set {vmid_key} to the VMID of this block's own VM, or remove it."
         entry.problems.extend(duplicate("VMID", entry.values["VMID_n"], vmid_key, cure))
+        for card, mac in VmConfig({option.name: option.value for option in entry.values["VM_OPTIONS_n"]}).macs.items():
+            cure = f"Give each network card a MAC address of its own, in VM_OPTIONS_{entry.number}."
+            entry.problems.extend(duplicate("MAC address", mac, f"--{card} of NODE_{entry.number}", cure))
         name = entry.values["VM_NAME_n"]
         name_key = f"VM_NAME_{entry.number}"
         source_key = name_key if texts.get(name_key) else f"NODE_{entry.number}"

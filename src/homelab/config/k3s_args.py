@@ -96,10 +96,10 @@ def has_secret_flag(key: str, text: str) -> bool:
         return False
 
 
-def _split_words(text: str, role: Role) -> list[str]:
-    """Split the text as a shell would, and drop a leading `k3s server` or `k3s agent`."""
-    if len(text) > MAX_LENGTH:
-        raise BadValue(f"it is longer than {MAX_LENGTH} characters", EXAMPLE)
+def split_command_line(text: str, example: str, max_length: int = MAX_LENGTH) -> list[str]:
+    """Split pasted text into words as a shell would, without expanding anything. Raises BadValue."""
+    if len(text) > max_length:
+        raise BadValue(f"it is longer than {max_length} characters", example)
     text = _join_lines(text.translate(TYPOGRAPHY))
     if not text.isprintable():
         raise BadValue("it contains an invisible character", "the same flags, but type them instead of pasting them")
@@ -110,7 +110,13 @@ def _split_words(text: str, role: Role) -> list[str]:
                 _join_lines(words[0])
             )  # python-dotenv does not remove typographic quotes around the whole value
     except ValueError:
-        raise BadValue("a closing quote is missing", EXAMPLE) from None
+        raise BadValue("a closing quote is missing", example) from None
+    return words
+
+
+def _split_words(text: str, role: Role) -> list[str]:
+    """Split the text, and drop a leading `k3s server` or `k3s agent`."""
+    words = split_command_line(text, EXAMPLE)
     if words and re.match(r"curl$|sh$|(INSTALL_)?K3S_\w+=", words[0]):
         raise BadValue("it contains the install command", "only the flags from that command, such as --disable traefik")
     while words and re.fullmatch(rf"sudo|([^-=][^=]*/|/)?k3s|{role.value}|--?", words[0]):

@@ -47,6 +47,12 @@ class Key(NamedTuple):
         return f"{self.name.removesuffix('_n')}_{number}"
 
 
+def _parse_vm_options(text: str) -> dict[str, str]:
+    from homelab.config.vm_options import parse_options  # noqa: PLC0415 (most setups never need the schema)
+
+    return parse_options(text)
+
+
 KEYS = (
     # --- Proxmox API
     Key("API_TOKEN", "api.token", parsers.api_token, is_essential=True),
@@ -77,6 +83,7 @@ KEYS = (
     Key("CLOUD_IP_CONFIG_n", "node.ip_config", parsers.ip_config, blocks=NEW_OS),
     Key("CLOUD_PACKAGES_n", "node.packages", parsers.packages, blocks=NEW_OS),
     Key("VM_SETUP_SCRIPT_n", "node.setup_scripts", files.file_path, blocks=(Step.SETUP_SCRIPT,)),
+    Key("VM_OPTIONS_n", "node.options", _parse_vm_options, is_free_form=True, blocks=NEW_OS),
     Key("VM_NAME_n", "node.vm_name", parsers.dns_label, blocks=WHICH_VM, is_essential=True),
     Key("VMID_n", "node.vmid", whole_number(100, 999_999_999), blocks=WHICH_VM, is_essential=True),
     Key("K3S_ROLE_n", "node.role", one_of(Role), "auto", blocks=NEW_NODE),
@@ -90,6 +97,7 @@ KEYS = (
     Key("VM_NAME_TEMPLATE", "", parsers.vm_name_template, "k3s-vm-{node}", blocks=WHICH_VM, is_essential=True),
     Key("VM_DISK_SIZE", "", parsers.disk_size, "200G", blocks=NEW_OS),
     Key("VM_CPU_TYPE", "guest.cpu_type", parsers.cpu_type, "host", blocks=NEW_OS),
+    Key("VM_OPTIONS", "", _parse_vm_options, is_free_form=True, blocks=NEW_OS),
     Key("VM_START_TIMEOUT", "guest.start_timeout_s", parsers.seconds, "180"),
     Key("VM_SETUP_SCRIPT", "", files.file_path, blocks=(Step.SETUP_SCRIPT,)),
     Key("HOST_RESERVE_MIB", "policy.host_reserve_mib", parsers.memory_size(0), "2048", blocks=NEW_OS),

@@ -23,4 +23,5 @@ def list_stated(node: NodeConfig, set_keys: Container[str]) -> StatedValues:
     }
     stated = {name: str(value) for name, value in values.items() if name in set_keys}
     stated["STORAGE"] = node.disk_storage
+    stated |= {option.source: option.value for option in node.options}
     return tuple(stated.items())

@@ -13,7 +13,7 @@ from homelab.model.history import KnownImage, PreservedSettings, PreviousOs
 from homelab.model.k3s import K3sFacts, K3sNode
 from homelab.model.proxmox import EMPTY_MAPPING, MEMBER_TAGS
 from homelab.model.results import Outcome, strip_name_prefix
-from homelab.model.settings import NodeConfig
+from homelab.model.settings import NodeConfig, VmOption
 
 
 class Action(Enum):
@@ -318,6 +318,7 @@ class VmSpec(NamedTuple):
     carried: PreservedSettings | None = None
     data_gib: int = 0
     """The size of the data disk, or 0 if the VM gets none."""
+    options: tuple[VmOption, ...] = ()
     nameserver: str | None = None
     """The DNS servers, if they are not those of CLOUD_NAMESERVER."""
     edits: Mapping[str, str] = EMPTY_MAPPING

@@ -96,6 +96,19 @@ StatedValues = tuple[tuple[str, str], ...]
 """What `.env` states for one VM, as pairs of a name and a text. Most names are keys without their number."""
 
 
+class VmOption(NamedTuple):
+    """An option of `qm set`, and the key of `.env` that declares it."""
+
+    name: str
+    value: str
+    key: str
+
+    @property
+    def source(self) -> str:
+        """The option's name among the stated values of a block."""
+        return f"VM_OPTIONS --{self.name}"
+
+
 class NodeConfig(NamedTuple):
     """One numbered block of `.env`: a VM, and the Proxmox node `name` on which it runs."""
 
@@ -129,6 +142,8 @@ class NodeConfig(NamedTuple):
     """The node name in `.env` from which the VM's name is derived. Empty if VM_NAME_n is set."""
     setup_scripts: tuple[ScriptSource, ...] = ()
     """VM_SETUP_SCRIPT and VM_SETUP_SCRIPT_n, in the order in which they run."""
+    options: tuple[VmOption, ...] = ()
+    """VM_OPTIONS together with VM_OPTIONS_n."""
     shares_node: bool = False
     """Another block of `.env` puts a VM on the same Proxmox node."""
     has_default_memory_share: bool = False
@@ -160,6 +175,10 @@ class NodeConfig(NamedTuple):
     def label(self) -> str:
         """The name that identifies this VM in results and progress: that of its node, unless that is ambiguous."""
         return self.vm_name if self.shares_node or self.is_migrated else self.name
+
+    @property
+    def option_names(self) -> frozenset[str]:
+        return frozenset(option.name for option in self.options)
 
     def key(self, name: str) -> str:
         """Return this node's `.env` key. For node 2, key("STORAGE") is STORAGE_2."""

@@ -28,7 +28,7 @@ from homelab.model.settings import ApiToken, Config, Operation, Request, Stopped
 from homelab.planning import guards
 from homelab.planning.data_disk import is_in_use, is_restored
 from homelab.planning.downtime import start_hint
-from homelab.planning.guards import combine_guards, has_joined_k3s
+from homelab.planning.guards import combine_guards, describe_user_hardware, has_joined_k3s
 from homelab.planning.renew import plan_updates
 from homelab.runtime.durations import format_rough_duration
 from homelab.runtime.invocation import command
@@ -590,6 +590,9 @@ def _plan_unfinished(node: NodeFacts, config: Config) -> NodePlan:
         return NodePlan(node, Action.NOTHING, f"{node.reason}; stopped by {_format_user(task)} ({task.kind})")
     if node.found.status.status == "running" or not node.power.has_never_run:
         return NodePlan(node, Action.FINISH, node.reason)
+    guarded_options = {*describe_user_hardware(node.found, None), "protection"} & node.found.config.values.keys()
+    if guarded_options & node.config.option_names:
+        return NodePlan(node, Action.FINISH, node.reason)  # it has got its VM_OPTIONS, which forbid deleting it
     if node.guards:
         return plan_guarded(node)
     if has_just_booted(node) and not node.found.status.lock:

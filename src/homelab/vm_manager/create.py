@@ -34,6 +34,7 @@ from homelab.vm_manager.delete import check_unchanged, delete_vm, refuse_if_guar
 from homelab.vm_manager.preflight.runner import require_resources
 from homelab.vm_manager.provision import (
     VmidPool,
+    add_options,
     build_spec,
     check_leftover_disks,
     create_vm,
@@ -133,6 +134,7 @@ class VmCreator:
         vm = self._unlock(node) if node.facts.found.status.lock else node.facts.found
         if vm.status.status == "stopped" and node.facts.power.last_vm_start_time is None:
             size_bytes = os_disk_bytes(vm.config, node.config.disk_bytes)
+            add_options(self.pve, vm.node, vm.vmid, node.config.options)
             prepare_first_start(self.pve, self.config.guest, vm.node, vm.vmid, size_bytes)
             self.pve.start_vm(vm.node, vm.vmid, timeout_s=self.config.guest.start_timeout_s)
         elif not vm.is_running:

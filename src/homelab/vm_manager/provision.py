@@ -2,7 +2,7 @@
 
 import logging
 import threading
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -23,7 +23,7 @@ from homelab.model import (
     VmSize,
     VmSpec,
 )
-from homelab.model.settings import GuestConfig
+from homelab.model.settings import GuestConfig, VmOption
 from homelab.planning import data_disk, values, vm_spec
 from homelab.state import vm_notes
 from homelab.state.journal import Journal, record_creation
@@ -106,6 +106,7 @@ def build_spec(pve: Proxmox, node: NodePlan, size: VmSize) -> VmSpec:
         ip_config=node_config.ip_config,
         carried=vm_spec.find_preserved_settings(node),
         data_gib=0 if existing_vm else sizes.data_gib,
+        options=node_config.options,
         nameserver=node_config.nameserver,
         edits=values.find_edits(node_config, existing_vm.config, size) if existing_vm else {},
     )
@@ -131,6 +132,7 @@ def create_vm(
     """
     spec, missing_pool = _create(pve, journal, guest, spec, image, vmids)
     try:
+        add_options(pve, spec.node, spec.vmid, spec.options)
         prepare_first_start(pve, guest, spec.node, spec.vmid, spec.disk_bytes)
         pve.start_vm(spec.node, spec.vmid, timeout_s=guest.start_timeout_s)
     except DEFINITE_FAILURES as error:
@@ -138,6 +140,14 @@ def create_vm(
             _delete_failed(pve, spec)
         raise
     return spec.vmid, missing_pool
+
+
+def add_options(pve: Proxmox, node: str, vmid: int, options: Sequence[VmOption]) -> None:
+    """Give a new VM its VM_OPTIONS before its first start. Safe to repeat."""
+    if options:
+        from homelab.vm_manager.vm_options import apply_options  # noqa: PLC0415
+
+        apply_options(pve, pve.vm(node, vmid), options)
 
 
 def prepare_first_start(
@@ -160,6 +170,11 @@ def _create(
         numbered = spec if spec.vmid else spec._replace(vmid=vmids.next_free(spec))
         refuse_duplicate(pve, spec)
         parameters = vm_spec.build_vm_parameters(numbered, guest, image)
+        if spec.options:
+            from homelab.planning.vm_options import choose_cloud_init_slot  # noqa: PLC0415
+
+            cloud_init_slot = choose_cloud_init_slot(spec.options, VmConfig(parameters))
+            parameters[cloud_init_slot] = parameters.pop("ide2")
         parameters["description"] = vm_notes.render_notes(_first_record(VmConfig(parameters), spec, image, journal))
         path = image.source if image.needs_root else None
         try:
@@ -233,10 +248,14 @@ def refuse_duplicate(pve: Proxmox, spec: VmSpec) -> None:
 
 def _delete_failed(pve: Proxmox, spec: VmSpec) -> None:
     """Remove a VM that never ran. If that fails, the next run continues with it."""
+    if any(f"vm-{spec.vmid}-" in option.value for option in spec.options):
+        return  # Proxmox would delete that existing disk with the VM
     try:
         config = pve.vm_config(spec.node, spec.vmid)
         status = pve.vm_status(spec.node, spec.vmid)
         if config.name == spec.name and TAG_UNFINISHED in config.tags and status.status == "stopped":
+            if config.is_protected and any(option.name == "protection" for option in spec.options):
+                pve.set_vm(spec.node, spec.vmid, {"protection": "0"})
             pve.delete_vm(spec.node, spec.vmid)
     except HomelabError as error:
         logger.warning("VM %s (vmid=%s) is left unfinished for the next run: %s", spec.name, spec.vmid, error)

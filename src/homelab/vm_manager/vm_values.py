@@ -6,10 +6,9 @@ from collections.abc import Mapping
 from homelab.clients.proxmox.client import Proxmox
 from homelab.model import DRIVE_KEY, VmConfig, VmFacts
 from homelab.model.downtime import Downtime, SpareDisk
+from homelab.planning.vm_options import NEW_DISK
 from homelab.state import vm_notes
 
-NEW_DISK = re.compile(r"[^:]+:[0-9.]+")
-"""A volume such as tank:300, for which Proxmox allocates a disk."""
 CLOUD_INIT_VOLUME = re.compile(r"(?P<storage>[^:]+):(?:\d+/)?vm-\d+-cloudinit(?:\.\w+)?")
 NEVER_PENDING = re.compile(r"unused\d+|description|tags|lock|cipassword")
 

@@ -67,6 +67,8 @@ OTHER_VALUES = {
     "CLOUD_UPGRADE": "1",
     "CLOUD_PACKAGES": "cifs-utils",
     "CLOUD_PACKAGES_n": "cifs-utils",
+    "VM_OPTIONS": "--balloon 0",
+    "VM_OPTIONS_n": "--machine q35",
     "VM_SETUP_SCRIPT": "setup.sh",
     "VM_SETUP_SCRIPT_n": "setup.sh",
     "ISO_URL": "https://example.org/other.img",

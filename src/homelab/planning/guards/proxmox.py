@@ -1,7 +1,7 @@
 """The Proxmox guards against deleting or rebuilding a VM: its state, its disks and its attachments."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 
 from homelab.errors import join_hints, run_hint
 from homelab.model import (
@@ -34,12 +34,12 @@ def proxmox_guards(vm: VmFacts, expected_name: str, attached: Attachments) -> tu
 
 
 def rebuild_guards(
-    vm: VmFacts, expected_name: str, attached: Attachments, *, is_named: bool = False
+    vm: VmFacts, expected_name: str, attached: Attachments, *, is_named: bool = False, declared: Container[str] = ()
 ) -> tuple[Guard, ...]:
     """Return the Proxmox guards against rebuilding the VM. A rebuild keeps everything except the OS.
 
     Disks and hardware that the user has added need drivers or mounts that a new OS lacks. Such a VM is rebuilt only if
-    the user named it (`is_named`).
+    the user named it (`is_named`), or if VM_OPTIONS has all of them (`declared`).
     """
     in_use = {drive.volume for drive in vm.config.drives if drive not in vm.config.unused_drives}
     missing = attached.missing_disks
@@ -55,7 +55,7 @@ def rebuild_guards(
             guards.append(_unreadable_config_guard(vm))
         cure = run_hint("To rebuild the VM anyway, run:", command("--replace", vm.config.name))
         added = describe_user_hardware(vm, attached.current_config)
-        guards += [Guard(sentence, cure) for key, sentence in added.items() if not key.startswith("unused")]
+        guards += [Guard(added[key], cure) for key in added if not (key in declared or key.startswith("unused"))]
     return tuple(guards)
 
 

@@ -58,7 +58,7 @@ def find_rebuild_guards(
     name = node.vm_name
     is_undo = request.operation is Operation.UNDO
     consent = "" if is_undo else allow_data_loss_command(name)
-    host_guards = rebuild_guards(vm, name, stakes.attached, is_named=request.is_named)
+    host_guards = rebuild_guards(vm, name, stakes.attached, is_named=request.is_named, declared=node.option_names)
     if stakes.keeps_member and not stakes.is_bootstrapping:
         return (*host_guards, *same_node_guards(vm, k3s, stakes.risks, consent))
     cluster_guards = _find_removal_guards(vm, k3s, stakes, consent)

@@ -70,7 +70,7 @@ def run_preflight_checks(
         # start again as root, who has all privileges
         preflight = NodePreflight(context, images, _with_vlans(pve, node), reads)
     node_config = preflight.wanted
-    vm = preflight.rebuilt_vm
+    vm = _without_declared(preflight.rebuilt_vm, node_config)
     joins_k3s = config.k3s.are_members_wanted
     run, plan, doctor = CheckLevel
     checks: tuple[tuple[CheckLevel, Callable[[], object]], ...] = (
@@ -79,6 +79,7 @@ def run_preflight_checks(
         (run, lambda: _check_disk_space(preflight, image_bytes)),
         (run, lambda: preflight.cores),
         (run, lambda: preflight.memory_mib),
+        (run, lambda: _check_vm_options(preflight) if node_config.options else None),
         (run, lambda: vm_config.check_balloon(node_config, vm, preflight.size) if vm else None),
         (run, lambda: vm_config.check_vcpus(node_config, vm, preflight.size) if vm else None),
         (run, lambda: vm_config.check_sockets(node_config, vm, preflight.size, preflight.host) if vm else None),
@@ -123,6 +124,18 @@ def _check_settings(context: Context, node: NodePlan) -> None:
         config.require(Step.SETUP_SCRIPT, number)
     if node.facts.vm and not config.request.for_vm(number).has_operation:
         config.require(Step.REBUILD, number)
+
+
+def _check_vm_options(preflight: NodePreflight) -> None:
+    from homelab.vm_manager.preflight.vm_options import find_problem_of_new_os  # noqa: PLC0415
+
+    preflight.add(find_problem_of_new_os(preflight))
+
+
+def _without_declared(vm: VmFacts | None, block: NodeConfig) -> VmFacts | None:
+    """Return the VM without the limits on its size that VM_OPTIONS replaces. Those have a check of their own."""
+    replaced = dict.fromkeys(block.option_names & {"balloon", "sockets", "vcpus"}, "")
+    return vm._replace(config=vm.config._replace(values={**vm.config.values, **replaced})) if vm else None
 
 
 def check_setup_scripts(context: Context, node: NodePlan) -> None:

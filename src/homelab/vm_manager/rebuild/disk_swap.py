@@ -25,7 +25,7 @@ from homelab.model import (
     VmFacts,
     VmSpec,
 )
-from homelab.model.settings import GuestConfig
+from homelab.model.settings import GuestConfig, VmOption
 from homelab.planning.data_disk import is_in_use, is_rebuild_mark_stale, with_use_recorded
 from homelab.planning.vm_spec import build_rebuild_settings
 from homelab.runtime.invocation import command
@@ -58,6 +58,15 @@ class SystemDisk(NamedTuple):
     """The size to which a new disk is grown."""
     settings: Mapping[str, str] = {}
     """The VM settings that are applied together with a new disk."""
+    options: tuple[VmOption, ...] = ()
+
+    def list_changed_keys(self, config: VmConfig) -> list[str]:
+        """Return the keys of the VM's configuration that the settings and the options change."""
+        if not self.options:
+            return list(self.settings)
+        from homelab.vm_manager.vm_options import merge_options  # noqa: PLC0415
+
+        return list(merge_options(self.options, config, self.settings))
 
 
 def new_system_disk(spec: VmSpec, image: ImageOnNode, guest: GuestConfig, vm: VmFacts) -> SystemDisk:
@@ -70,6 +79,7 @@ def new_system_disk(spec: VmSpec, image: ImageOnNode, guest: GuestConfig, vm: Vm
         image=image.known,
         size_bytes=spec.disk_bytes,
         settings=build_rebuild_settings(spec, guest, vm.config),
+        options=spec.options,
     )
 
 
@@ -118,7 +128,7 @@ class DiskSwapper:
         rebuild = record.rebuild or self._describe_rebuild(vm, config, disk, boot_id)._replace(
             copies_data=node.facts.data_migration is DataMigration.FROM_OLD_DISK, copies_host_paths=copies_host_paths
         )
-        current_settings = {key: config.values.get(key) for key in disk.settings}
+        current_settings = {key: config.values.get(key) for key in disk.list_changed_keys(config)}
         rebuild = rebuild._replace(settings={**current_settings, **rebuild.settings})
         if rebuild.is_lost:  # a disk of the same name may get another key
             record = record._replace(noted_key=None, is_key_unseen=False)
@@ -172,7 +182,11 @@ class DiskSwapper:
                 host, vmid, rebuild.drive, drive_spec, import_path=disk.import_path, is_old_disk_missing=rebuild.is_lost
             )
         if self._pve.status_when_unlocked(host, vmid).status != "running":
-            if disk.settings:
+            if disk.options:
+                from homelab.vm_manager.vm_options import apply_options  # noqa: PLC0415
+
+                apply_options(self._pve, self._pve.vm(host, vmid), disk.options, disk.settings)
+            elif disk.settings:
                 self._pve.set_vm(host, vmid, disk.settings)
             # Setting the password again would make cloud-init generate new host keys.
             if disk.is_new and not (rebuild.reads_old_disk and self._has_recorded_login(host, vmid)):
@@ -291,6 +305,11 @@ class DiskSwapper:
 
     def _restore_settings(self, vm: VmFacts, rebuild: Rebuild, *, is_image_bad: bool) -> None:
         """Restore the settings that the rebuild changed, and clear the rebuild from the VM's notes and tags."""
+        for block in self._context.config.nodes:
+            if block.options and block.vm_name == vm.config.name.lower():
+                from homelab.vm_manager.vm_options import roll_back_options  # noqa: PLC0415
+
+                roll_back_options(self._pve, self._pve.vm(vm.node, vm.vmid), block.options, rebuild.settings)
         config = self._pve.vm_config(vm.node, vm.vmid)
         previous = {key: text for key, text in rebuild.settings.items() if CHANGEABLE_KEYS.fullmatch(key)}
         to_restore = {

@@ -1,0 +1,114 @@
+"""VM_OPTIONS and VM_OPTIONS_n. An option that is removed from `.env` stays on the VM."""
+
+import re
+from collections.abc import Iterator, Mapping
+
+from homelab.changes.vm_setting import VmSetting, by_rebuild
+from homelab.errors import HomelabError, Interrupted, Problem
+from homelab.model import NodePlan, Outcome, Plan, Status, VmConfig
+from homelab.model.change import Approval, Change, Impact, VmEdit
+from homelab.model.plan import VmChange
+from homelab.model.settings import NodeConfig, Role, VmOption
+from homelab.model.vm_schema import format_value, parse_value
+from homelab.planning.values import find_card_edits
+from homelab.planning.vm_options import WITHOUT_RESTART, find_edits, list_unused_sizes, needs_root, with_edits
+from homelab.planning.vm_spec import static_address
+from homelab.vm_manager.applied import record_applied
+from homelab.vm_manager.preflight.vm_options import find_problem
+from homelab.vm_manager.vm_options import apply_options
+
+MAY_BE_SECRET = re.compile("passw|secret|token", re.IGNORECASE)
+
+
+def compare(block: NodeConfig, current: VmConfig) -> Iterator[Change]:
+    """Yield a change for each declared option that the VM lacks."""
+    edits = find_edits(block.options, current)
+    cloud_init_move = {name: value for name, value in edits.items() if name not in block.option_names}
+    for option in (option for option in block.options if option.name in edits):
+        values = {option.name: edits[option.name], **(cloud_init_move if option.name in ("machine", "bios") else {})}
+        change = _describe(option, current.values.get(option.name, ""), edits[option.name])
+        if option.name in WITHOUT_RESTART:
+            yield change._replace(approval=Approval.ATTENDED)
+        elif _changes_lease(values, current):
+            yield by_rebuild(change._replace(notes=("With another MAC address, DHCP assigns another address.",)), block)
+        else:
+            notes = ("The cloud-init drive moves from IDE to SCSI.",) if len(values) > 1 else ()
+            edit = VmEdit(values, needs_root(values, current))
+            yield change._replace(impact=Impact.VM_RESTART, detail=edit, notes=notes)
+
+
+def _changes_lease(values: Mapping[str, str], current: VmConfig) -> bool:
+    has_new_mac = with_edits(current, values).macs.get("net0") != current.macs.get("net0")
+    return has_new_mac and not static_address(current.values.get("ipconfig0", ""))
+
+
+def _describe(option: VmOption, old: str, new: str) -> Change:
+    """Return the change with only the tags or properties that differ."""
+    name = option.name
+    if name == "tags":
+        added = VmConfig({name: new}).tags - VmConfig({name: old}).tags
+        return Change(option.key, name, "", ", ".join(sorted(added)), source=option.source)
+    before = parse_value(name, old)
+    after = parse_value(name, new)
+    texts = [
+        format_value(name, {key: value for key, value in own.items() if other.get(key) != value})
+        for own, other in ((before, after), (after, before))
+    ]
+    old, new = ("(not shown)" if name == "args" and MAY_BE_SECRET.search(text) else text for text in texts)
+    return Change(option.key, name, old, new, source=option.source)
+
+
+def _list_changed(vm: NodePlan) -> tuple[VmOption, ...]:
+    sources = {change.source for change in vm.changes if change.is_applicable}
+    return tuple(option for option in vm.config.options if option.source in sources)
+
+
+class VmOptions(VmSetting):
+    """The Proxmox options that have no key of their own."""
+
+    keys = ("VM_OPTIONS",)
+
+    def compare(self, vm: NodePlan, current: VmConfig) -> Iterator[Change]:
+        for change in compare(vm.config, current):
+            yield change._replace(approval=Approval.INCLUDED) if vm.gets_new_os else change
+
+    def may_be_pending(self, vm: NodePlan) -> bool:
+        return any(vm.config.is_edited(option.source) for option in vm.config.options)
+
+    def list_for_new_node(self, vm: NodePlan, _role: Role) -> list[Change]:
+        return [] if vm.facts.vm else [_describe(option, "", option.value) for option in vm.config.options]
+
+    def check(self, plan: Plan) -> Iterator[VmChange]:
+        """Options depend on each other, so one that cannot be applied holds back all others of its VM."""
+        for vm in plan.changed_vms:
+            problem = self._find_problem(vm) if _list_changed(vm) else None
+            for change in vm.changes:
+                yield vm, change.refused(problem) if problem and change.is_applicable else change
+
+    def _find_problem(self, vm: NodePlan) -> Problem | None:
+        found = vm.facts.found
+        block = vm.config._replace(options=_list_changed(vm))
+        current = self.context.pve.vm_config(found.node, found.vmid, is_current=True)
+        size = {name: str(value) for name, value in (("cores", block.cores), ("memory", block.memory_mib)) if value}
+        planned = with_edits(current, size | find_card_edits(block, current))
+        return find_problem(self.context, block, found.vmid, planned)
+
+    def apply(self, plan: Plan) -> None:
+        """Apply the options that need no restart. The others are part of the VM's one restart."""
+        pve = self.context.pve
+        for vm in plan.changed_vms:
+            try:
+                apply_options(pve, pve.vm(vm.facts.found.node, vm.facts.found.vmid), _list_changed(vm))
+            except Interrupted:
+                raise
+            except HomelabError as error:
+                self.context.report.add([Outcome.failed(vm.label, error.problem)])
+                continue
+            record_applied(self.context, vm, [change.source for change in vm.changes])
+            applied = " and ".join(f"{change.subject} {change.new}" for change in vm.changes)
+            self.context.report.add([Outcome(vm.label, Status.CHANGED, f"{vm.facts.vm_title} now has {applied}")])
+
+    def review(self, plan: Plan) -> Problem | None:
+        unused = [text for vm in plan.nodes if vm.facts.vm for text in list_unused_sizes(vm.config, vm.facts.vm.config)]
+        cure = "Resize or move the disk in Proxmox, or put its present storage and size into .env."
+        return Problem("VM_OPTIONS does not resize or move a disk", "; ".join(unused), cure) if unused else None
