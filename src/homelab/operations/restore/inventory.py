@@ -10,7 +10,7 @@ from homelab.context import Context
 from homelab.context.vm_inventory import VmInventory
 from homelab.errors import HomelabError, or_none
 from homelab.health_checker.kept_values import resolve_block
-from homelab.k3s_manager.backup.manifest import Backup, SavedNode
+from homelab.k3s_manager.backup.manifest import Backup, SavedNode, SavedVm
 from homelab.k3s_manager.backup.restorability import find_first_server_candidates
 from homelab.k3s_manager.cluster.vm_membership import membership_of
 from homelab.k3s_manager.membership.bootstrap import K3S_PORT
@@ -51,6 +51,10 @@ class RestoreTarget(NamedTuple):
     def name(self) -> str:
         """The name of the VM and its Node."""
         return self.config.vm_name
+
+    @property
+    def saved_vm(self) -> SavedVm | None:
+        return self.member.vm if self.member else None
 
     @property
     def is_new(self) -> bool:
@@ -176,7 +180,7 @@ def take_inventory(
 
 def _with_kept_values(context: Context, target: RestoreTarget) -> RestoreTarget:
     """Return the target with the values that a new VM keeps from the one in the backup."""
-    saved = target.member.vm if target.member else None
+    saved = target.saved_vm
     if saved is None or not target.needs_creation:
         return target
     block = resolve_block(context, target.config, saved.config, may_get_disk=True)

@@ -39,7 +39,7 @@ from homelab.model import (
     VmFacts,
 )
 from homelab.model.settings import Role, Secret
-from homelab.operations.restore import passes
+from homelab.operations.restore import hardware, passes
 from homelab.operations.restore.checks import NEW_ADDRESS_HINT, choose_first_server, describe_address_fix
 from homelab.operations.restore.inventory import RestoreInventory, RestoreTarget
 from homelab.operations.restore.messages import describe_omission, volumes_to_block
@@ -87,7 +87,7 @@ class ClusterRestorer:
                 record_deletion(context.journal, target.name, target.config.name, preserved)
         vms = {target.config.number: target.facts.found for target in targets if not target.needs_creation}
         if len(vms) < len(targets):
-            vms |= passes.create_vms(context, self._inventory.blocks_to_create)
+            vms |= self._create_with_hardware([target for target in targets if target.needs_creation])
         context.journal.interruption.check()
         if missing := [target.config for target in targets if target.config.number not in vms]:
             disable_settings = " ".join(f"{node.key('NODE_ENABLED')}=0" for node in missing)
@@ -95,6 +95,18 @@ class ClusterRestorer:
             raise NodeFailed(
                 "the cluster is not restored yet", why, f"Fix the errors above, or set {disable_settings}."
             )
+        return vms
+
+    def _create_with_hardware(self, targets: Sequence[RestoreTarget]) -> dict[int, VmFacts]:
+        """Create the VMs. One that fails is tried again with less of its saved hardware, which must not block this."""
+        context = self._context
+        attempts = [hardware.list_attempts(context, target.config, target.saved_vm) for target in targets]
+        vms = passes.create_vms(context, [blocks.pop(0) for blocks in attempts])
+        while retried := [blocks.pop(0) for blocks in attempts if blocks and blocks[0].number not in vms]:
+            context.journal.interruption.check()
+            names = ", ".join(block.vm_name for block in retried)
+            context.report.say(f"Trying to create {names} again, with less of the hardware from the backup.")
+            vms |= passes.create_vms(context, retried)
         return vms
 
     def start_cluster(self, vms: dict[int, VmFacts]) -> None:

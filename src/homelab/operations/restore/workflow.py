@@ -19,7 +19,7 @@ from homelab.k3s_manager.service.download import create_downloader
 from homelab.model import Outcome
 from homelab.model.settings import Config, Role, Secret, is_address
 from homelab.operations import create_cluster, kubeconfig, runner
-from homelab.operations.restore import messages, passes, setup_scripts, vzdump
+from homelab.operations.restore import hardware, messages, passes, setup_scripts, vzdump
 from homelab.operations.restore.checks import NOT_RESTORED, find_blockers
 from homelab.operations.restore.inventory import RestoreInventory, take_inventory
 from homelab.operations.restore.request import RestoreRequest
@@ -107,7 +107,7 @@ def _show_plan(context: Context, inventory: RestoreInventory, progress: RestoreP
     new_vms = [target.name for target in inventory.places if target.needs_creation]
     for problem in messages.describe_driver_volumes(inventory.backup.manifest, new_vms):
         context.report.say(f"  Volumes: {problem}.")
-    for warning in messages.list_warnings(inventory):
+    for warning in (*messages.list_warnings(inventory), *hardware.predict_losses(context, inventory.places)):
         context.report.warn(warning)
     version = context.config.k3s.version
     if version not in (None, inventory.backup.manifest.k3s_release):
@@ -195,6 +195,8 @@ def _join_others(context: Context, backup: Backup, progress: RestoreProgress) ->
         report.add([Outcome.failed("k3s", error.problem)])
     new_vms = _list_created_vms(context.config, progress)
     for warning in messages.list_omissions(backup, new_vms):  # a resumed restore has not shown the plan
+        report.warn(warning)
+    for warning in hardware.find_losses(context, backup.manifest, new_vms):
         report.warn(warning)
     conclusion = _conclude(passes.scope(context, server=progress.server_address), saved_message)
     exit_code = report.finish(conclusion)

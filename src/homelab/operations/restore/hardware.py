@@ -1,0 +1,162 @@
+"""Gives a restored VM the Proxmox settings and devices of the VM in the backup, and lists what it did not get."""
+
+import shlex
+from collections.abc import Container, Iterable, Iterator
+from functools import partial
+from itertools import count
+
+from homelab.config.parsers import BadValue
+from homelab.config.vm_options import parse_options
+from homelab.context import Context
+from homelab.errors import join_hints, or_none
+from homelab.k3s_manager.backup.manifest import Manifest, SavedVm
+from homelab.model import DRIVE_KEY, MIB, NET_KEY, VmConfig, VmSize, parse_property_string
+from homelab.model.settings import NodeConfig, VmOption
+from homelab.model.vm_schema import SCHEMAS, family_of, format_value, parse_value
+from homelab.operations.restore.inventory import RestoreTarget
+from homelab.operations.restore.messages import describe_omission
+from homelab.planning import data_disk
+from homelab.planning.guards import find_user_drives
+from homelab.planning.values import format_gib, get_size_bytes, name_network
+from homelab.planning.vm_options import find_cloud_init_drive, find_edits, merge, sketch_new_vm, with_edits
+from homelab.state.legacy.snippets import OLD_SNIPPET
+from homelab.vm_manager.preflight.vm_options import find_problem
+
+ORIGIN = "the backup"
+ALREADY_PRESERVED = ("tags", "startup", "net", "ipconfig")
+RUNS_CODE = ("args", "hookscript", "cicustom")
+HOST_BOUND = ("hostpci", "usb", "virtiofs", "serial", "parallel", "hugepages", "affinity")
+PREREQUISITES = ("machine", "numa", "sockets")
+"""The options that others depend on."""
+
+
+def list_attempts(context: Context, block: NodeConfig, saved: SavedVm | None) -> list[NodeConfig]:
+    """Return the blocks to try in turn: with the saved hardware, without its host devices, and as `.env` has it."""
+    equipped = with_saved_hardware(context, block, saved) if saved else block
+    kept = (option for option in equipped.options if option.key != ORIGIN or family_of(option.name) not in HOST_BOUND)
+    return list(dict.fromkeys((equipped, equipped._replace(options=tuple(kept)), block)))
+
+
+def with_saved_hardware(context: Context, block: NodeConfig, saved: SavedVm) -> NodeConfig:
+    """Return the block with the saved network cards and options that its host can provide. `.env` wins."""
+    block = block._replace(bridges=(*block.bridges, *_list_further_bridges(context, block, saved.config)))
+    new_vm = _sketch(context, block, saved)
+    for option in list_saved_options(block, saved.config):
+        if is_portable(option, is_same_host=saved.node == block.name) and find_edits([option], new_vm):
+            candidate = _add_option(block, option)
+            if _is_possible(context, candidate, new_vm):
+                block = candidate
+    return block
+
+
+def predict_losses(context: Context, targets: Iterable[RestoreTarget]) -> Iterator[str]:
+    """Yield a warning for whatever the VMs that have to be created will lack."""
+    for target in targets:
+        if target.needs_creation and (saved := target.saved_vm):
+            block = with_saved_hardware(context, target.config, saved)
+            new_vm = _sketch(context, block, saved)
+            yield from list_losses(target.config, saved.config, with_edits(new_vm, find_edits(block.options, new_vm)))
+
+
+def find_losses(context: Context, manifest: Manifest, new_vms: Container[str]) -> Iterator[str]:
+    """Yield a warning for whatever the VMs with these names lack, now that they exist."""
+    saved = {member.name: member.vm for member in manifest.members if member.vm and member.name in new_vms}
+    for block in context.config.nodes_in_run:
+        vmid = context.result.running.get(block.number)
+        if vmid and block.vm_name in saved and (restored := or_none(partial(context.pve.vm_config, block.name, vmid))):
+            yield from list_losses(block, saved[block.vm_name].config, restored)
+
+
+def _sketch(context: Context, block: NodeConfig, saved: SavedVm) -> VmConfig:
+    memory_mib = block.memory_mib or saved.config.memory_bytes // MIB
+    size = VmSize(block.cores or saved.config.cores, memory_mib, block.disk_bytes)
+    return sketch_new_vm(block, context.config.guest, size)
+
+
+def _is_possible(context: Context, block: NodeConfig, new_vm: VmConfig) -> bool:
+    return bool(or_none(lambda: find_problem(context, block, 0, new_vm) is None))
+
+
+def _add_option(block: NodeConfig, saved: VmOption) -> NodeConfig:
+    options = {option.name: option for option in block.options}
+    declared = options.get(saved.name)
+    if declared is None:
+        options[saved.name] = saved
+    elif saved.name != "efidisk0":
+        options[saved.name] = declared._replace(value=merge(declared, saved.value) or saved.value)
+    return block._replace(options=tuple(options.values()))
+
+
+def _list_further_bridges(context: Context, block: NodeConfig, saved: VmConfig) -> Iterator[str]:
+    """Yield the bridges of the saved cards beyond the block's, up to the first one that the host lacks."""
+    for position in count(len(block.bridges)):
+        name = parse_property_string(saved.values.get(f"net{position}", "")).get("bridge", "")
+        bridges = or_none(lambda: context.pve.bridges(block.name)) if name else None
+        if not any(bridge.name == name and bridge.is_active for bridge in bridges or ()):
+            return
+        yield name
+
+
+# --- pure functions ---------------------------------------------------------------------------------------------------
+
+
+def list_saved_options(block: NodeConfig, saved: VmConfig) -> Iterator[VmOption]:
+    """Yield the saved settings as the options of a new VM, without its network cards and additional disks."""
+    for name in sorted(saved.values.keys() & SCHEMAS.keys(), key=lambda name: (name not in PREREQUISITES, name)):
+        value = saved.values[name]
+        if not (family_of(name) in ALREADY_PRESERVED or DRIVE_KEY.fullmatch(name) or OLD_SNIPPET.fullmatch(value)):
+            yield VmOption(name, value, ORIGIN)
+    efi_disk = next((drive for drive in saved.drives if drive.key == "efidisk0"), None)
+    drives = {"scsi0": saved.system_drive, data_disk.SLOTS[0]: data_disk.find_data_drive(saved), "efidisk0": efi_disk}
+    for slot, drive in drives.items():
+        if drive:
+            known = SCHEMAS[slot].rules.keys() - {"format"}
+            properties = {key: value for key, value in drive.options.items() if key in known}
+            volume = {"file": f"{block.disk_storage}:1"} if drive is efi_disk else {}
+            yield VmOption(slot, format_value(slot, volume | properties), ORIGIN)
+
+
+def is_portable(option: VmOption, *, is_same_host: bool) -> bool:
+    """Return True if the saved option is safe to set without asking.
+
+    A PCI address never is, because after a repair of the host it may be that of the host's own disk or network card.
+    """
+    try:
+        parse_options(f"--{option.name}={shlex.quote(option.value)}")
+    except BadValue:
+        return False
+    properties = parse_value(option.name, option.value)
+    names_host_part = "host" in properties or properties.get("", "").startswith("/dev/") or option.name == "affinity"
+    if names_host_part:
+        return is_same_host and family_of(option.name) != "hostpci"
+    return option.name not in RUNS_CODE
+
+
+def list_losses(block: NodeConfig, saved: VmConfig, restored: VmConfig) -> Iterator[str]:
+    """Yield a warning for the hardware that the restored VM lacks, and one for each additional disk."""
+    name = block.vm_name
+    declared = block.option_names
+    lost = {
+        option.name: "..." if option.name == "args" else option.value  # QEMU's arguments may contain a secret
+        for option in list_saved_options(block, saved)
+        if option.name not in declared and merge(option, restored.values.get(option.name, ""))
+    }
+    for drive in saved.drives:
+        has_medium = drive.is_cdrom and drive.volume != "none" and drive != find_cloud_init_drive(saved)
+        if has_medium and drive.key not in declared:
+            lost[drive.key] = f"{drive.volume},media=cdrom"
+    if lost:
+        options = " ".join(f"--{option} {value}" for option, value in lost.items())
+        cure = f"If {block.name} can provide them, add them to {block.key('VM_OPTIONS')}."
+        yield join_hints(describe_omission(f"some Proxmox options of {name} ({options})"), cure)
+    for card in sorted(filter(NET_KEY.fullmatch, saved.values.keys() - restored.values.keys())):
+        yield describe_omission(f"the network card {card} of {name}, which was on {name_network(saved.values[card])}")
+    if "tpmstate0" in saved.values:
+        yield describe_omission(f"the TPM state of {name} (tpmstate0)")
+    for disk in (disk for disk in find_user_drives(saved) if disk not in saved.unused_drives):
+        title = f"the disk {disk.key} of {name} ({disk.volume}, {format_gib(get_size_bytes(disk))})"
+        if disk.key not in declared:
+            cure = f"To attach it or a new disk, add --{disk.key} to {block.key('VM_OPTIONS')}."
+            yield join_hints(describe_omission(title), cure)
+        elif not any(disk.volume in option.value for option in block.options):
+            yield describe_omission(f"the data on {title}. The VM gets the disk that VM_OPTIONS declares")
