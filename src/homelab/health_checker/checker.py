@@ -29,7 +29,7 @@ from homelab.health_checker.power_history import (
     was_restored_since,
     without_migration_stops,
 )
-from homelab.health_checker.risks import RiskAssessor
+from homelab.health_checker.risks import RiskAssessor, identify_disks
 from homelab.health_checker.vm_lookup import (
     is_from_homelab,
     is_parked,
@@ -62,7 +62,7 @@ from homelab.model import (
     VmRow,
 )
 from homelab.model.proxmox import MIGRATE_TASK
-from homelab.model.settings import ApiToken, NodeConfig, StoppedVm
+from homelab.model.settings import ApiToken, NodeConfig, Operation, StoppedVm
 from homelab.planning import data_disk, guards
 from homelab.planning.downtime import note_downtime
 from homelab.runtime.thread_pool import ThreadPool
@@ -211,6 +211,8 @@ class VMHealthChecker(DeprecatedHealthMethods):
 
     def _observe_vm(self, node: NodeConfig, row: VmRow) -> NodeFacts:
         vm = self._read_vm(row)
+        if vm_notes.read(vm.config).rebuild or self._config.request.for_vm(node.number).operation is Operation.UNDO:
+            vm = identify_disks(self._context, vm).vm
         verdict, reason, cure = power_verdict(vm)
         facts = NodeFacts(node, verdict, reason, cure, vm)
         is_left_alone = verdict is Verdict.HEALTHY or (verdict is Verdict.STOPPED and is_parked(vm))

@@ -1,6 +1,7 @@
 """Assesses what deleting or rebuilding a VM would affect. Read-only. The guards judge the result."""
 
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from homelab.context import Context
 from homelab.errors import or_none
@@ -28,7 +29,18 @@ from homelab.planning.data_disk import is_in_use, is_restored
 from homelab.planning.vm_spec import configured_address, static_address
 from homelab.runtime.invocation import command
 from homelab.runtime.thread_pool import ThreadPool
+from homelab.state import vm_notes
 from homelab.state.journal import find_bootstrap_uuid, read_vm_history
+
+if TYPE_CHECKING:
+    from homelab.health_checker.old_disks import DiskIdentifier
+
+
+def identify_disks(context: Context, vm: VmFacts) -> "DiskIdentifier":
+    """Return a DiskIdentifier. This is for modules that every run loads, since most runs need none."""
+    from homelab.health_checker.old_disks import DiskIdentifier  # noqa: PLC0415
+
+    return DiskIdentifier(context, vm)
 
 
 class RiskAssessor:
@@ -50,7 +62,11 @@ class RiskAssessor:
 
     def reasons_against_deleting(self, vm: VmFacts, expected_name: str, cluster: K3sFacts) -> tuple[Guard, ...]:
         """Return the guards against deleting the VM that the command-line options do not override."""
+        vm = vm_notes.preview(vm, identify_disks(self._context, vm).disown_unidentified())
         stakes = self._assess_deletion(vm, expected_name, cluster)
+        if current := stakes.attached.current_config:  # it must name the same old OS disks
+            current = current._replace(values={**current.values, "description": vm.config.notes})
+            stakes = stakes._replace(attached=replace(stakes.attached, current_config=current))
         number = next((node.number for node in self._context.config.nodes if node.vm_name == expected_name), None)
         is_in_env = number is not None and vm.config.name.lower() == expected_name
         consent = command(f"delete-vm {vm.node} {vm.vmid} --allow-data-loss {expected_name if is_in_env else vm.vmid}")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from homelab.model.downtime import Downtime, SpareDisk
@@ -118,6 +118,8 @@ class VmRecord(NamedTuple):
     only_copies: frozenset[str] = frozenset()
     """The old OS disks that hold files which were not preserved. They are never deleted because of their age."""
     redundant_disks: frozenset[RedundantDisk] = frozenset()
+    migrated_disks: Mapping[int, int] = {}
+    """The values of `migrated_at`, by the time at which each OS was replaced."""
 
     downtime: Downtime | None = None
     spare_disks: tuple[SpareDisk, ...] = ()
@@ -271,6 +273,10 @@ class VmRecord(NamedTuple):
         old_systems = (old for old in renamed if old.volume in unused)
         return next((old for old in old_systems if data_disk is None or old.replaced_at >= data_disk.since), None)
 
+    def migrated_at(self, old: PreviousOs) -> int:
+        """Return the hosts' time at the end of the migration that gave this disk its recorded name, or 0."""
+        return self.migrated_disks.get(int(old.replaced_at), 0)
+
     def is_redundant(self, old: PreviousOs) -> bool:
         """Return whether this OS's disk holds nothing unique. An OS that has run again has a later `replaced_at`."""
         return self.find_redundant_disk(old) is not None
@@ -308,7 +314,7 @@ class VmRecord(NamedTuple):
         return self._replace(replaced_systems=tuple(remaining), redundant_disks=redundant)
 
     def _current_volume_name(self, recorded_volume: str) -> str:
-        """Return the current name of a recorded volume after its storage was renamed or the VM was migrated.
+        """Return the current name of a recorded volume after its storage was renamed.
 
         The disk is matched by its number, which does not change. That is reliable enough to try booting from the disk,
         but not to delete it.

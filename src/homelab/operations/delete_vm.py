@@ -7,7 +7,7 @@ from homelab.context import Context
 from homelab.context.extra_hosts import connect_extra_hosts
 from homelab.context.prompts import NO_TERMINAL, TypedName
 from homelab.errors import ExitCode, HomelabError, NodeFailed, NotThere, join_hints, run_hint
-from homelab.health_checker.risks import RiskAssessor
+from homelab.health_checker.risks import RiskAssessor, identify_disks
 from homelab.health_checker.vm_lookup import misspelled_node_problem
 from homelab.k3s_manager import K3sManager
 from homelab.model import Guard, VmFacts
@@ -57,7 +57,7 @@ def delete(context: Context, request: DeletionRequest, *, is_confirmed: bool) ->
     context.require_quorum(host)
     expected_name = _expected_name(context, vm)
     block = next((node for node in context.config.nodes if node.vm_name == vm.config.name.lower()), None)
-    for line in describe_vm(vm):
+    for line in describe_vm(vm_notes.preview(vm, identify_disks(context, vm).disown_unidentified())):
         report.say(line)
     check_guards = partial(_refuse_if_guarded, context, k3s, expected_name, vm, request)
     membership = check_guards()

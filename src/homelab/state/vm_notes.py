@@ -89,6 +89,12 @@ def save(
     return vm._replace(config=config)
 
 
+def preview(vm: VmFacts, record: VmRecord) -> VmFacts:
+    """Return the VM as it would be after saving the record."""
+    config = record.config
+    return vm._replace(config=config._replace(values={**config.values, **changed_settings(record)}))
+
+
 def changed_settings(record: VmRecord) -> dict[str, str]:
     """Return the settings in which the record differs from the config that it was read from."""
     values = {}
@@ -112,6 +118,7 @@ IMAGE_PATTERN = r"image (?P<sum>[0-9a-f]{8,64})(?: of (?P<when>\S+))?"
 ANY = _line_pattern(".*")
 REPLACED = _line_pattern(r"replaced (?P<when>\S+)")
 OLD_SYSTEM = _line_pattern(r"old system disk (?P<volume>\S+) \((?P<size>\S+)\), replaced (?P<when>\S+)")
+MIGRATED_DISK = _line_pattern(r"disk replaced (?P<when>\S+) was migrated (?P<migrated>\S+)")
 IMAGE_ON = _line_pattern(rf"{IMAGE_PATTERN} is on (?P<volume>\S+)")
 ONLY_COPIES = _line_pattern(r"files that did not come along are on (?P<volumes>\S+(?: \S+)*)")
 REDUNDANT_DISK = _line_pattern(
@@ -168,16 +175,7 @@ def _record_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
     """Yield the pattern and the content of each line of the record."""
     if record.replaced_at is not None:
         yield REPLACED, f"replaced {format_time(record.replaced_at)}"
-    for old in record.replaced_systems:
-        yield OLD_SYSTEM, f"old system disk {old.volume} ({old.size}), replaced {format_time(old.replaced_at)}"
-        if old.image:
-            yield IMAGE_ON, f"{_format_image(old.image)} is on {old.volume}"
-        if old.setup_script:
-            yield SETUP_SCRIPT_ON, f"setup script {old.setup_script} ran on {old.volume}"
-    if record.only_copies:
-        yield ONLY_COPIES, f"files that did not come along are on {' '.join(sorted(record.only_copies))}"
-    for disk in sorted(record.redundant_disks):
-        yield REDUNDANT_DISK, _format_redundant_disk(disk)
+    yield from _old_disk_lines(record)
     if record.refused_image:
         yield REFUSED_IMAGE, f"not renewed with image {record.refused_image[:IMAGE_DIGITS]}"
     if record.image:
@@ -200,6 +198,22 @@ def _record_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
         yield REBUILD, f"rebuilding {json.dumps(_rebuild_to_json(rebuild))}"
     if record.claim:
         yield CLAIM, f"being made by {record.claim.owner} until {format_time(record.claim.until)}"
+
+
+def _old_disk_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
+    for old in record.replaced_systems:
+        yield OLD_SYSTEM, f"old system disk {old.volume} ({old.size}), replaced {format_time(old.replaced_at)}"
+        if old.image:
+            yield IMAGE_ON, f"{_format_image(old.image)} is on {old.volume}"
+        if old.setup_script:
+            yield SETUP_SCRIPT_ON, f"setup script {old.setup_script} ran on {old.volume}"
+    for old in record.old_systems:
+        if migrated_at := record.migrated_at(old):
+            yield MIGRATED_DISK, f"disk replaced {format_time(old.replaced_at)} was migrated {format_time(migrated_at)}"
+    if record.only_copies:
+        yield ONLY_COPIES, f"files that did not come along are on {' '.join(sorted(record.only_copies))}"
+    for disk in sorted(record.redundant_disks):
+        yield REDUNDANT_DISK, _format_redundant_disk(disk)
 
 
 def _data_disk_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
@@ -300,6 +314,7 @@ def _parse_notes(text: str) -> VmRecord:
             PreviousOs(line["volume"], line["size"], at, images.get(line["volume"]), scripts.get(line["volume"], ""))
             for line, at in dated(OLD_SYSTEM)
         ),
+        migrated_disks={int(at): int(parse_time(line["migrated"]) or 0) for line, at in dated(MIGRATED_DISK)},
         only_copies=frozenset(first(ONLY_COPIES)["volumes"].split()),
         redundant_disks=frozenset(
             RedundantDisk(line["volume"], int(at), int(line["written"] or 0), int(line["scan"] or 1))

@@ -67,7 +67,7 @@ def delete_vm(
             members.changes.remove(name, uuid)
     check_unchanged(pve, stopped)
     if keeps_added_disks:
-        return delete_all_but_added_disks(pve, stopped)
+        return delete_all_but_added_disks(pve, vm)
     pve.delete_vm(vm.node, vm.vmid)
     return None
 
@@ -121,7 +121,9 @@ def delete_all_but_added_disks(pve: Proxmox, vm: VmFacts) -> VmConfig | None:
     """
     node = vm.node
     vmid = vm.vmid
-    config = pve.vm_config(node, vmid)
+    # The caller has identified the old OS disks in `vm`. The stored notes may have their names before a migration.
+    identified = vm_notes.read(vm.config)._replace(config=pve.vm_config(node, vmid))
+    config = vm_notes.save(pve, vm, identified).config
     added = guards.find_user_drives(config)
     volumes = {drive.volume for drive in added}
     config = vm_notes.save(pve, vm, _without_old_disks(vm_notes.read(config), volumes)).config
@@ -176,8 +178,11 @@ def strip_managed_notes(text: str) -> str:
     return vm_notes.strip_record(text).replace(DESCRIPTION, "").strip()
 
 
-def find_disk_users(pve: Proxmox, config: VmConfig, vmid: int) -> dict[str, str]:
-    """Return, by volume, the other VMs that also use or may use a disk of this VM. Raises HomelabError."""
+def find_disk_users(pve: Proxmox, config: VmConfig, vmid: int, *, local_to: str = "") -> dict[str, str]:
+    """Return, by volume, the other VMs that also use or may use a disk of this VM. Raises HomelabError.
+
+    If the disks are `local_to` a node, a VM on another node does not count merely because it cannot be read.
+    """
     volumes = [drive.volume for drive in config.drives if not drive.is_cdrom]
     users: dict[str, str] = {}
     if not volumes:
@@ -191,7 +196,7 @@ def find_disk_users(pve: Proxmox, config: VmConfig, vmid: int) -> dict[str, str]
         except NotThere:
             continue
         except HomelabError:
-            used = set(volumes)
+            used = set(volumes) if local_to in ("", row.node) else set()
             title = f"{title} (its config cannot be read) possibly"
         users |= {volume: title for volume in volumes if volume in used}
     return users

@@ -351,9 +351,9 @@ class ProxmoxQueries:
             return False
         return get_text(task_status, "status") == "running"
 
-    def task_log(self, node: str, upid: str) -> tuple[str, ...]:
-        """Return the first 500 lines of a task's log."""
-        lines = expect_list(self._read(node, f"/nodes/{node}/tasks/{upid}/log", {"limit": 500}), "task log")
+    def task_log(self, node: str, upid: str, *, limit: int = 500) -> tuple[str, ...]:
+        """Return the first `limit` lines of a task's log."""
+        lines = expect_list(self._read(node, f"/nodes/{node}/tasks/{upid}/log", {"limit": limit}), "task log")
         return tuple(get_text(row, "t") for row in lines)
 
     def next_vmid(self) -> int:

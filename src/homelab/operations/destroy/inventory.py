@@ -12,7 +12,7 @@ from homelab.context.cluster_lock import POOL
 from homelab.errors import HomelabError, NotThere, Problem, join_hints, run_hint
 from homelab.health_checker.checker import power_verdict
 from homelab.health_checker.power_history import TASK_HISTORY_LIMIT
-from homelab.health_checker.risks import RiskAssessor
+from homelab.health_checker.risks import RiskAssessor, identify_disks
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.vm_membership import membership_of
 from homelab.model import Guard, K3sFacts, KnownCluster, Verdict, VmFacts, VmRow
@@ -24,6 +24,7 @@ from homelab.operations.destroy.storage_files import StorageFile
 from homelab.planning import guards
 from homelab.runtime.invocation import command
 from homelab.runtime.thread_pool import ThreadPool
+from homelab.state import vm_notes
 from homelab.state.destroy_progress import DestroyRecord, find_unfinished_destroy
 from homelab.state.trust_store import ClusterStore
 from homelab.vm_manager.decommission import mark_down_nodes
@@ -251,6 +252,7 @@ def _find_visibility_problems(context: Context) -> Iterator[Problem]:
 
 def _assess_vm(context: Context, k3s: K3sManager, facts: K3sFacts, vms: Sequence[VmFacts], vm: VmFacts) -> ManagedVm:
     """Return the VM with its volumes, its newest backup, and all guards except those for the cluster as a whole."""
+    vm = vm_notes.preview(vm, identify_disks(context, vm).disown_unidentified())
     verdict, why, cure = power_verdict(vm)
     known = k3s.cluster
     vm_guards = [*plan.disabled_node_guards(vm, context.config.nodes), *plan.config_guards(vm)]

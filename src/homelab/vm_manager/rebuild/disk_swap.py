@@ -10,6 +10,7 @@ from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, InUse, NodeFailed, RolledBack, join_hints, run_hint
 from homelab.guest.apt import AptLocked
 from homelab.guest.provisioning import MAX_OS_AGE_S
+from homelab.health_checker.risks import identify_disks
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.preflight import check_software
 from homelab.model import (
@@ -23,6 +24,7 @@ from homelab.model import (
     Rebuild,
     VmConfig,
     VmFacts,
+    VmRecord,
     VmSpec,
 )
 from homelab.model.settings import GuestConfig, VmOption
@@ -122,7 +124,7 @@ class DiskSwapper:
         The arguments are described on `Rebuild`.
         """
         vm = node.facts.found
-        record = vm_notes.load(self._pve, vm)
+        record = self._load_record(vm)
         config = record.config
         self._k3s.guests.store_key_for_disk(config)
         rebuild = record.rebuild or self._describe_rebuild(vm, config, disk, boot_id)._replace(
@@ -139,6 +141,10 @@ class DiskSwapper:
         vm_notes.save(self._pve, vm, record._replace(replaced_at=rebuild.at, rebuild=rebuild, claim=claim, tags=tags))
         self.begun.add(node.label)
         return rebuild
+
+    def _load_record(self, vm: VmFacts) -> VmRecord:
+        """Fetch the VM's record, with the names that migrations have given its old OS disks."""
+        return identify_disks(self._context, vm._replace(config=self._pve.vm_config(vm.node, vm.vmid))).record
 
     def _describe_rebuild(self, vm: VmFacts, config: VmConfig, disk: SystemDisk, boot_id: str) -> Rebuild:
         drive = config.system_drive
@@ -252,7 +258,7 @@ class DiskSwapper:
 
     def accept(self, vm: VmFacts) -> VmFacts:
         """Mark an earlier run's rebuild as finished, so that it can be undone. Return the updated VM."""
-        return vm_notes.save(self._pve, vm, vm_notes.load(self._pve, vm).finished())
+        return vm_notes.save(self._pve, vm, self._load_record(vm).finished())
 
     def give_up(self, vm: VmFacts, rebuild: Rebuild, reason: HomelabError) -> None:
         """Roll back an earlier run's rebuild that cannot continue. Raise HalfRebuilt if the disk is already swapped."""
@@ -266,7 +272,7 @@ class DiskSwapper:
 
         `is_image_bad` means that the new OS ran but was unusable. The image is then recorded as refused.
         The new OS disk is deleted, unless someone may have used that OS: it accepted a login, and either the user asked
-        for the rollback (`is_undo`) or the rebuild was left unfinished for hours.
+        for the rollback (`is_undo`) or the rebuild was left unfinished for hours. It is also kept after a migration.
         """
         host = vm.node
         vmid = vm.vmid
@@ -279,18 +285,24 @@ class DiskSwapper:
         has_new_disk = self.has_new_disk(vm, rebuild)
         # If someone started the VM in the meantime, the swap is pending until its next stop.
         is_swap_pending = not has_new_disk and failed_volume != rebuild.volume
+        may_be_renamed = False
         if has_new_disk:
             if rebuild.is_lost or rebuild.volume not in {drive.volume for drive in config.unused_drives}:
                 cure = run_hint(f"To see which disks the VM has, run on {host}:", f"qm config {vmid}")
                 raise NodeFailed(
                     f"cannot roll back {vm.title}", f"its old OS disk {rebuild.volume} no longer exists", cure
                 )
+            if vm_notes.read(vm.config).rebuild:  # an earlier run began it, so the VM may have been migrated since
+                disks = identify_disks(self._context, vm._replace(config=config))
+                disks.require_bootable(rebuild.old_system)
+                may_be_renamed = disks.may_be_renamed(rebuild.old_system)
             self._progress(f"{host}: rolling back VM {vm.config.name} to its old OS disk")
             self._pve.stop_vm(host, vmid)
             self._k3s.guests.log_out(vm)
         if has_new_disk or is_swap_pending:
             was_reachable = has_new_disk and not rebuild.reads_old_disk and vm_notes.read(config).host_key != ""
-            may_be_used = was_reachable and (is_undo or self._journal.now - rebuild.at > MAX_OS_AGE_S)
+            is_late = is_undo or self._journal.now - rebuild.at > MAX_OS_AGE_S
+            may_be_used = may_be_renamed or (was_reachable and is_late)
             if rebuild.is_new and may_be_used:
                 self._context.report.warn(
                     f"{vm.title} keeps {failed_volume} as an unused disk, because you may have stored files on that OS"
@@ -339,6 +351,8 @@ class DiskSwapper:
         volume = find_detached_disk(self._journal, vm.node, vm.vmid, since=rebuild.at)
         if not volume:
             return
+        if vm_notes.read(vm.config).rebuild and identify_disks(self._context, vm).may_be_renamed(rebuild.old_system):
+            return  # the name in the journal may mean another disk now
         config = self._pve.vm_config(vm.node, vm.vmid)
         unused = next((drive.key for drive in config.unused_drives if drive.volume == volume), "")
         if unused:
