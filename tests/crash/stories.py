@@ -126,6 +126,7 @@ _ALL = (
     Story("half-built", "half-built", keeps_macs=False),
     Story("delete", "healthy", is_deletion=True, ends_in=(0, 3)),
     Story("data-disk", "healthy", ONE_DISK, command="data-disk k3s-vm-pve3"),
+    Story("prune", "healthy", first="renew k3s-vm-pve3", command="prune --yes"),
     Story("same-member", "healthy", ONE_DISK, first="data-disk k3s-vm-pve3", typed="qm stop 102"),
     _RENEW,
     replace(_RENEW, name="renew-packages", data_on=AGENT),

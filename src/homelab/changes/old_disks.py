@@ -7,7 +7,6 @@ from homelab.model import Plan
 from homelab.model.change import Approval, Change
 from homelab.model.plan import VmChange
 from homelab.state.vm_notes import format_time
-from homelab.vm_manager import disk_retention
 
 KEY = "KEEP_OLD_DISK_DAYS"
 
@@ -18,13 +17,19 @@ class OldDisks(Setting):
     keys = (KEY,)
 
     def find(self, plan: Plan) -> Iterator[VmChange]:
+        if self.context.config.policy.keep_old_disk_days is None:
+            return
+        from homelab.vm_manager import disk_expiry  # noqa: PLC0415 - most setups do not need it
+
         for vm in plan.nodes:
-            for disk in disk_retention.list_expired(self.context, vm, plan.k3s):
+            for disk in disk_expiry.list_expired(self.context, vm, plan.k3s):
                 note = f"This deletes the disk ({disk.size}), which was in use until {format_time(disk.replaced_at)}."
                 change = Change(KEY, "old OS disk", disk.volume, "", notes=(note,), detail=disk)
                 yield vm, change._replace(approval=Approval.AUTOMATIC, fails_status=True)
 
     def apply(self, plan: Plan) -> None:
+        from homelab.vm_manager import disk_expiry  # noqa: PLC0415
+
         for vm in plan.changed_vms:
             if not self.context.result.has_failed(vm.label):  # the user may want to roll back
-                self.context.report.add(disk_retention.delete_expired(self.context, vm, vm.facts.found))
+                self.context.report.add(disk_expiry.delete_expired(self.context, vm, vm.facts.found))

@@ -50,6 +50,7 @@ COMMANDS: Mapping[str, Command] = {
     "data-disk": Command("data_disk", _MAINTAIN, "NAME", "Move the k3s data of an older VM to a separate disk"),
     "backup": Command("backup", _BACK_UP, "", "Back up the k3s cluster to a file"),
     "restore": Command("restore.command", _BACK_UP, "FILE", "Restore the k3s cluster from a backup"),
+    "prune": Command("prune", _REMOVE, "[NAME]", "Delete the old OS disks that rebuilds have left"),
     "delete-vm": Command("delete_vm", _REMOVE, "NAME", "Remove a VM from k3s and delete it"),
     "forget-cluster": Command("forget_cluster", _REMOVE, "", "Forget a k3s cluster that you replaced or abandoned"),
     "destroy": Command("destroy", _REMOVE, "", "Delete everything that homelab created"),

@@ -9,7 +9,7 @@ from homelab.cli.suggestions import suggest_command
 from homelab.runtime.invocation import program_command
 
 HELP = "help"
-PLANNABLE_COMMANDS = ("create-cluster", "upgrade", "renew", "stop", "start", "restart", "backup")
+PLANNABLE_COMMANDS = ("create-cluster", "upgrade", "renew", "stop", "start", "restart", "backup", "prune")
 """The commands for which `plan COMMAND` is another name for `COMMAND --dry-run`."""
 
 

@@ -19,7 +19,6 @@ from homelab.model import (
 )
 from homelab.state import journal
 from homelab.state.legacy.snippets import remove_old_snippet
-from homelab.vm_manager import disk_retention
 from homelab.vm_manager.applied import record_pass
 from homelab.vm_manager.create import VmCreator
 from homelab.vm_manager.os_update import install_updates
@@ -118,4 +117,6 @@ class VmManager:
         """Delete the old OS disks that the plan lists."""
         if self.context.config.policy.keep_old_disk_days is None:
             return ()
-        return disk_retention.delete_expired(self.context, node, vm)
+        from homelab.vm_manager import disk_expiry  # noqa: PLC0415 - most setups do not need it
+
+        return disk_expiry.delete_expired(self.context, node, vm)

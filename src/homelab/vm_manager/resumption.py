@@ -45,6 +45,7 @@ RULES: Mapping[str, Rule] = {
     "data-disk": _REPAIRS._replace(waits_for=_UNSETTLED),
     "renew": _REPAIRS._replace(waits_for=_UNSETTLED | {WorkKind.UPGRADE, WorkKind.REBUILD}, resumes_rebuilds=True),
     "upgrade": _REPAIRS._replace(waits_for=_UNSETTLED | {WorkKind.REBUILD}),
+    "prune": Rule(),  # other work may need the space in order to finish
     "backup": Rule(frozenset({WorkKind.RESTORE, WorkKind.ROLLBACK, WorkKind.CLUSTER_CREATION})),
     "restore": Rule(frozenset({WorkKind.DESTROY})),
     "restore --rollback": Rule(frozenset({WorkKind.DESTROY, WorkKind.RESTORE}), may_follow_destroy=False),

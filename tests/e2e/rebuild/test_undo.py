@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from pvelab.lab import Lab
-from support.scenarios.harness import Homelab, Run, over_api_and_ssh, with_two_disks_and_one
+from support.scenarios.harness import Homelab, over_api_and_ssh, with_two_disks_and_one
 from support.scenarios.interruptions import killed, left_over, tags
 from support.scenarios.long_waits import with_sparse_polling
 from support.scenarios.one_disk import PHOTO
@@ -255,10 +255,7 @@ def test_killed_rebuild_can_be_undone_at_once(lab: Lab, homelab: Homelab, reques
     assert "nothing to do" in homelab("status").out
 
 
-def test_status_lists_the_old_disk_and_undo_asks_first_and_makes_its_delete_command_fail(
-    lab: Lab, homelab: Homelab
-) -> None:
-    """After the undo, the slot in that command holds the disk of the newer OS."""
+def test_status_lists_the_old_disk_and_undo_asks_first_and_fails_after_a_prune(lab: Lab, homelab: Homelab) -> None:
     lab.reset("stopped")
     old, _, _ = seen(lab)
     homelab()
@@ -267,10 +264,9 @@ def test_status_lists_the_old_disk_and_undo_asks_first_and_makes_its_delete_comm
     status = homelab("status")
 
     assert re.search(rf"\({old},\s+10G,\s+[\d.]+\sGiB\s+written\)", status.out), status.out
-    assert told_deletion(status).startswith("qm set 102 --delete unused0")
+    assert "prune k3s-vm-pve3" in status.out
     (row,) = (row for row in json.loads(homelab("status", "--json").out)["nodes"] if row["node"] == "pve3")
     assert [(one["drive"], one["volume"], one["size"]) for one in row["old_systems"]] == [("unused0", old, "10G")]
-    command = told_deletion(status)
     there = uuids(lab)
 
     declined = homelab.at_terminal("n\n", "undo", PVE3)
@@ -283,17 +279,10 @@ def test_status_lists_the_old_disk_and_undo_asks_first_and_makes_its_delete_comm
     assert homelab.at_terminal("y\n", "undo", PVE3).exit_code == 0
 
     assert vm_on(lab, "pve3")[1]["config"]["unused0"] == new
-    assert "file change" in lab.shell("pve3", f"{command} 2>&1 || echo refused")
     assert seen(lab)[:2] == (old, {new})
-    lab.shell("pve3", told_deletion(homelab("status")))
+    assert homelab("prune", PVE3, "--allow-data-loss", "--yes").exit_code == 0
     assert new not in homelab("status").out
     assert homelab("undo", PVE3, "--yes").exit_code == 3
-
-
-def told_deletion(status: Run) -> str:
-    """The command that `status` shows for deleting an old disk on pve3."""
-    (command,) = re.findall(r"To delete it, run on pve3:\n +(.*)", status.out)
-    return str(command)
 
 
 def test_vm_without_k3s_is_rebuilt_and_undone_and_undo_changes_nothing_once_the_other_disk_is_gone(

@@ -15,17 +15,10 @@ IN_SNAPSHOT = UNNEEDED._replace(snapshots=("before",))
 
 
 @pytest.mark.parametrize(
-    ("newest_first", "deleted"),
-    [
-        ([FOR_UNDO], ["unused0"]),
-        ([FOR_UNDO, UNNEEDED, ONLY_COPY, UNNEEDED, IN_SNAPSHOT], ["unused1,unused3"]),
-        ([FOR_UNDO, ONLY_COPY, ONLY_COPY], ["unused2"]),
-        ([IN_SNAPSHOT], []),
-    ],
+    ("disk", "commands"),
+    [(UNNEEDED, ["prune"]), (FOR_UNDO, ["undo", "prune"]), (ONLY_COPY, ["prune"]), (IN_SNAPSHOT, [])],
 )
-def test_at_most_one_deletion_command_is_printed(newest_first: list[KeptDisk], deleted: list[str]) -> None:
-    disks = [disk._replace(drive=f"unused{number}") for number, disk in enumerate(newest_first)]
+def test_only_commands_that_apply_to_the_disk_are_suggested(disk: KeptDisk, commands: list[str]) -> None:
+    ((_, cure),) = describe([disk], "k3s-vm-pve1", 60)
 
-    cures = "\n".join(cure for _, cure in describe(disks, "k3s-vm-pve1", 100, 60))
-
-    assert re.findall(r"qm set 100 --delete (\S+) --digest d1", cures) == deleted
+    assert re.findall(r"(\w+) k3s-vm-pve1", cure) == commands

@@ -4,9 +4,10 @@ import pytest
 
 from homelab.model import MIB, DataDisk, PreviousOs, VmConfig, VolumeRow
 from homelab.model.vm_record import RedundantDisk
+from homelab.planning.disk_identity import is_disk_of
+from homelab.planning.disk_retention import find_expired_systems
 from homelab.planning.vm_spec import DESCRIPTION
 from homelab.state.vm_notes import format_time, render_notes
-from homelab.vm_manager.disk_retention import find_expired_systems, is_disk_of
 from unit.recorded import noted, record_in
 
 DAY_S = 86_400

@@ -204,7 +204,7 @@ def _pool_too_full_error(
     added = "a copy of the k3s data and a new OS disk" if is_data_copied else "a new OS disk next to the old one"
     unused = ", ".join(drive.volume for drive in vm.config.unused_drives if drive.volume.startswith(f"{pool.name}:"))
     unused_hint = unused and run_hint(
-        f"The VM does not use {unused}. To see how to delete old OS disks, run:", command("status")
+        f"The VM does not use {unused}. To review and delete old OS disks, run:", command("prune", vm.config.name)
     )
     excess_gib = ceil((headroom_bytes(pool) - left_bytes) / GIB)
     if pool.kind == "zfspool":

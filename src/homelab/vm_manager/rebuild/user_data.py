@@ -4,6 +4,7 @@ import shlex
 from collections.abc import Iterator, Sequence
 
 from homelab.context import Context
+from homelab.context.lifecycle import cache_root
 from homelab.errors import HomelabError, Interrupted, join_hints, run_hint
 from homelab.guest.fstab import FSTAB, LONGHORN_DIR, MOVE_LONGHORN_HINT
 from homelab.guest.login import has_new_os
@@ -14,7 +15,7 @@ from homelab.model import DAILY_S, TAG_UNFINISHED, NodePlan, Outcome, Rebuild, S
 from homelab.model.os_changes import SCAN_VERSION, Change, ChangeKind
 from homelab.planning.data_disk import find_data_drive, is_in_use
 from homelab.runtime.invocation import command
-from homelab.state import vm_notes
+from homelab.state import left_behind, vm_notes
 from homelab.state.vm_notes import format_time
 from homelab.vm_manager.disk_retention import mark_redundant
 from homelab.vm_manager.rebuild import os_changes
@@ -180,6 +181,7 @@ def _not_preserved(plan: NodePlan, vm: VmFacts, rebuild: Rebuild, restored: Rest
     if scan and scan.version < SCAN_VERSION:
         listed.append("any directory that you moved out of /home, which the scan of an earlier homelab could miss")
     if listed:
+        left_behind.save(cache_root(), vm, rebuild.old_system, "; ".join(listed))
         what = f"{vm.title}: {subject} were not kept and exist only on its old OS disk {rebuild.volume}"
         yield Outcome(plan.label, Status.SKIPPED, what, "; ".join(listed), _recovery_hint(plan, vm, rebuild, paths))
 

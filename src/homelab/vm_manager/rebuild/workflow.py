@@ -16,7 +16,7 @@ from homelab.errors import (
     join_hints,
     run_hint,
 )
-from homelab.health_checker.risks import RiskAssessor
+from homelab.health_checker.risks import RiskAssessor, identify_disks
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.preflight import check_can_rejoin, check_replaceable
 from homelab.model import (
@@ -25,6 +25,7 @@ from homelab.model import (
     ImageOnNode,
     NodePlan,
     Outcome,
+    PreviousOs,
     Rebuild,
     Status,
     Verdict,
@@ -92,7 +93,7 @@ class RebuildWorkflow:
             cure = run_hint("To list the old OS disks that remain, run:", command("status"))
             raise NodeFailed(f"cannot roll back {node.facts.vm_title}", "its previous OS disk no longer exists", cure)
         what = f"was rolled back to the OS that it ran until {format_time(old.replaced_at)}"
-        return self._switch_os(node, partial(self._find_old_disk, old.volume), what)
+        return self._switch_os(node, partial(self._find_old_disk, old), what)
 
     def finish(self, node: NodePlan, begun: Rebuild) -> NodeResult:
         """Resume a rebuild or undo that an earlier run started.
@@ -156,18 +157,10 @@ class RebuildWorkflow:
             self.creator.probe_host(spec)
         return new_system_disk(spec, image, self.config.guest, vm)
 
-    def _find_old_disk(self, volume: str, node: NodePlan) -> SystemDisk:
-        """Return the previous OS disk. Raise NodeFailed if its volume is gone, before the VM is shut down."""
-        vm = node.facts.found
-        storage = volume.partition(":")[0]
-        existing = self.pve.list_vm_disks(vm.node, storage, vm.vmid)
-        if existing is not None and volume not in {row.volume for row in existing}:
-            raise NodeFailed(
-                f"cannot roll back {node.facts.vm_title}",
-                f"its previous OS disk is missing from its storage ({volume})",
-                f"Check that {storage} is mounted on {vm.node}.",
-            )
-        return SystemDisk(volume)
+    def _find_old_disk(self, old: PreviousOs, node: NodePlan) -> SystemDisk:
+        """Return the previous OS disk. Raise NodeFailed if it cannot be identified, before the VM is shut down."""
+        identify_disks(self.context, node.facts.found).require_bootable(old)
+        return SystemDisk(old.volume)
 
     def _refuse_if_guarded(self, node: NodePlan) -> None:
         """Check the guards again, and raise NodeFailed if one applies."""
@@ -199,7 +192,7 @@ class RebuildWorkflow:
             remarks.append(
                 f"{title} keeps its old disk ({old.volume}, {old.size}), which may hold the only copy of some files"
             )
-            hints.append(run_hint("To see how to delete the old disk, run:", command("status")))
+            hints.append(run_hint("To review and delete the old disk, run:", command("prune", node.config.vm_name)))
         change = Outcome(node.label, Status.CHANGED, f"{title} {what}", cure=join_hints(*hints), is_advice=True)
         return NodeResult((change, *(Outcome(node.label, Status.OK, remark) for remark in remarks)), vm)
 

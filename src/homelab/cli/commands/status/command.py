@@ -88,7 +88,7 @@ def _print_status(config: Config, via: Via, report: Report, clock: Clock) -> int
         virtual_ip = virtual_ip_summary.read_status(opened, k3s, plan)
         vms = [node.facts.vm for node in plan.nodes if node.facts.vm]
         with ThreadPool() as pool:
-            disks = pool.map(lambda vm: old_disks.read_kept_disks(opened.pve, vm), vms)
+            disks = pool.map(lambda vm: old_disks.read_kept_disks(opened, vm), vms)
             kept_disks = dict(zip((vm.vmid for vm in vms), disks, strict=True))
         vm_backups = backup_status.read_statuses(opened, vms, with_jobs=True)
         cluster_backup = backup.read_cluster_backup_status(opened, k3s.cluster, plan.k3s)
@@ -500,7 +500,7 @@ def print_table(status: StatusSnapshot, report: Report) -> None:
     for outcome in status.pending:
         _print_with_cures(report, "", str(outcome), [outcome.cure])
     for row in status.rows:
-        for text, cure in old_disks.describe(row.old_systems, row.vm or "", row.vmid or 0, status.now):
+        for text, cure in old_disks.describe(row.old_systems, row.vm or "", status.now):
             _print_with_cures(report, "", text, [cure])
     if status.critical_nodes:
         report.say(f"The k3s cluster stops if Proxmox node {' or '.join(status.critical_nodes)} fails.")

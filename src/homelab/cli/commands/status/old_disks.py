@@ -4,7 +4,9 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from homelab.clients.proxmox.client import Proxmox
+from homelab.context import Context
 from homelab.errors import join_hints, or_none, run_hint
+from homelab.health_checker.old_disks import DiskIdentifier
 from homelab.model import GIB, VmFacts
 from homelab.runtime.durations import format_rough_duration
 from homelab.runtime.invocation import command
@@ -55,9 +57,10 @@ def list_kept_disks(vm: VmFacts) -> tuple[KeptDisk, ...]:
     )
 
 
-def read_kept_disks(pve: Proxmox, vm: VmFacts) -> tuple[KeptDisk, ...]:
+def read_kept_disks(context: Context, vm: VmFacts) -> tuple[KeptDisk, ...]:
     """Return the VM's old OS disks with their usage and snapshots, as far as these can be read."""
-    disks = list_kept_disks(vm)
+    pve = context.pve
+    disks = list_kept_disks(DiskIdentifier(context, vm).vm)
     snapshots = (or_none(lambda: pve.snapshot_volumes(vm.node, vm.vmid)) if disks else None) or {}
     return tuple(
         disk._replace(
@@ -75,12 +78,8 @@ def _read_used_bytes(pve: Proxmox, vm: VmFacts, volume: str) -> int:
     return sum(row.used_bytes for row in rows if row.volume == volume)
 
 
-def describe(disks: Sequence[KeptDisk], vm_name: str, vmid: int, now: float) -> list[tuple[str, str]]:
-    """Return a text and a cure for each of a VM's old OS disks, which must be sorted newest first.
-
-    Only one cure has a deletion command, because any change to the VM invalidates the digest in the others.
-    """
-    deleted_first = _choose_disks_to_delete(disks)
+def describe(disks: Sequence[KeptDisk], vm_name: str, now: float) -> list[tuple[str, str]]:
+    """Return a text and a cure for each of a VM's old OS disks."""
     descriptions = []
     for disk in disks:
         age = format_rough_duration(now - disk.replaced_at)
@@ -88,7 +87,7 @@ def describe(disks: Sequence[KeptDisk], vm_name: str, vmid: int, now: float) -> 
         cure = join_hints(
             "" if disk.is_redundant else "It may hold the only copy of some files, so it never expires.",
             run_hint("To roll back to it, run:", command(f"undo {vm_name}")) if disk.is_next else "",
-            _deletion_hint(disk, deleted_first, vmid),
+            _deletion_hint(disk, vm_name),
         )
         descriptions.append(
             (f"{vm_name} keeps an old OS disk, replaced {age} ago ({disk.volume}, {disk.size}{usage})", cure)
@@ -96,19 +95,7 @@ def describe(disks: Sequence[KeptDisk], vm_name: str, vmid: int, now: float) -> 
     return descriptions
 
 
-def _choose_disks_to_delete(disks: Sequence[KeptDisk]) -> list[KeptDisk]:
-    """Return all deletable disks that nothing needs any more. If there are none, return the oldest deletable one."""
-    deletable = [disk for disk in disks if not disk.snapshots]
-    return [disk for disk in deletable if disk.is_redundant and not disk.is_next] or deletable[-1:]
-
-
-def _deletion_hint(disk: KeptDisk, deleted_first: Sequence[KeptDisk], vmid: int) -> str:
+def _deletion_hint(disk: KeptDisk, vm_name: str) -> str:
     if disk.snapshots:
         return f"It cannot be deleted until these snapshots of the VM are deleted: {', '.join(disk.snapshots)}."
-    if disk != deleted_first[-1]:
-        return ""
-    others = "".join(f" and {other.volume}" for other in deleted_first[:-1])
-    drives = ",".join(other.drive for other in deleted_first)
-    return run_hint(
-        f"To delete it{others}, run on {disk.node}:", f"qm set {vmid} --delete {drives} --digest {disk.digest}"
-    )
+    return run_hint("To review and delete it, run:", command("prune", vm_name))
