@@ -166,6 +166,12 @@ def no_default_route(site: Site, machine: str = ALL) -> None:
     _plant(site, machine, Ailment.NO_ROUTE)
 
 
+@FAULTS.add("dead-address")
+def dead_address(site: Site, address: str = "192.0.2.1", machine: str = ALL) -> None:
+    """No gateway or DNS server answers at this address."""
+    _plant(site, machine, Ailment.DEAD_ADDRESS, address)
+
+
 @FAULTS.add("sudo-password")
 def sudo_password(site: Site, machine: str) -> None:
     """sudo asks for a password on a running machine."""

@@ -62,6 +62,7 @@ BEYOND_SCHEMA: dict[str, dict[str, Any]] = {
     **_mapping_methods("pci"),
     **_mapping_methods("usb"),
     **_mapping_methods("dir"),
+    "/nodes/{node}/capabilities/qemu/cpu": {"GET": _takes({"node": _TEXT})},
     "/nodes/{node}/hardware/pci": {
         "GET": {
             **_takes({"node": _TEXT, "pci-class-blacklist": _OPTIONAL_TEXT}, ["perm", "/", ["Sys.Audit"]]),

@@ -187,6 +187,9 @@ class Container:
         for disk in disks:
             if disk.image not in self._loops:
                 self.run(self._attach(disk))
+            elif disk.image.stat().st_size < disk.size_bytes:
+                os.truncate(disk.image, disk.size_bytes)
+                call("losetup", "--set-capacity", f"/dev/loop{os.minor(os.fstat(self._loops[disk.image]).st_rdev)}")
 
     def listen(self, port: int) -> socket.socket:
         """A socket on all the guest's addresses: one stays in the network in which its thread was when it was made."""

@@ -24,6 +24,7 @@ BEYOND_EXTRACT: Mapping[tuple[str, str], frozenset[str]] = {
     ("GET", "/cluster/mapping/dir"): frozenset(),
     ("GET", "/cluster/mapping/pci"): frozenset(),
     ("GET", "/cluster/mapping/usb"): frozenset(),
+    ("GET", "/nodes/{node}/capabilities/qemu/cpu"): frozenset(),
     ("GET", "/nodes/{node}/hardware/pci"): frozenset({"pci-class-blacklist"}),
     ("GET", "/access/users"): frozenset({"enabled", "full"}),
     ("GET", "/access/users/root@pam/token"): frozenset(),

@@ -16,6 +16,7 @@ class Ailment(Enum):
     WALL = "a Wall"
     CLOCK = "seconds by which the clock is ahead"
     NO_ROUTE = "no default route"
+    DEAD_ADDRESS = "the address of a gateway or DNS server that does not answer"
     NO_VRRP = "a firewall drops VRRP"
     NO_CGROUP = "no memory cgroup"
     CONTAINERD = "containerd ends"

@@ -70,6 +70,8 @@ class Boot:
         if mac not in seed.addresses:
             return nic
         address, prefix = seed.addresses[mac]
+        if address:
+            nic = replace(nic, gateway=seed.gateways.get(mac, ""), name_servers=seed.name_servers)
         leased = "" if address else self.leases.ask(self.guest.machine_id, mac)
         return replace(nic, address=address or leased, prefix=prefix, is_up=True, is_dynamic=not address)
 

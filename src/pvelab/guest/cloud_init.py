@@ -57,6 +57,8 @@ class Seed:
     config: dict[str, Any]
     addresses: dict[str, tuple[str, int]]
     warnings: list[str] = field(default_factory=list)
+    gateways: dict[str, str] = field(default_factory=dict)
+    name_servers: tuple[str, ...] = ()
 
 
 def read_seed(documents: Mapping[str, str]) -> Seed:
@@ -76,9 +78,13 @@ def read_seed(documents: Mapping[str, str]) -> Seed:
     config = read("vendor") | read("user")
     if unknown := sorted(map(str, config.keys() - _KNOWN)):
         warnings.append(f"cloud-config failed schema validation! ({', '.join(unknown)})")
-    cards = [one for one in read("network").get("config", []) if one["type"] == "physical"]
-    addresses = {one["mac_address"].lower(): _address(part) for one in cards for part in one.get("subnets") or []}
-    return Seed(str(read("meta").get("instance-id", "nocloud")), config, addresses, warnings)
+    network = read("network").get("config", [])
+    cards = [one for one in network if one["type"] == "physical"]
+    subnets = [(one["mac_address"].lower(), part) for one in cards for part in one.get("subnets") or []]
+    addresses = {mac: _address(part) for mac, part in subnets}
+    gateways = {mac: part.get("gateway", "") for mac, part in subnets if part["type"] == "static"}
+    servers = tuple(server for one in network if one["type"] == "nameserver" for server in one.get("address") or ())
+    return Seed(str(read("meta").get("instance-id", "nocloud")), config, addresses, warnings, gateways, servers)
 
 
 def _address(subnet: Mapping[str, Any]) -> tuple[str, int]:

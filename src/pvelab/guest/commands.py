@@ -15,8 +15,8 @@ from pvelab.guest.journal import journalctl
 from pvelab.guest.k3s_installer import install, killall, uninstall
 from pvelab.guest.k3s_service import k3s_program
 from pvelab.guest.machine import GuestCommand
-from pvelab.guest.mounts import blkid, df, findmnt, lsblk, mkfs_ext4, mount, resize2fs, umount
-from pvelab.guest.network import ip
+from pvelab.guest.mounts import blkid, blockdev, df, findmnt, lsblk, mkfs_ext4, mount, resize2fs, umount
+from pvelab.guest.network import getent, ip
 from pvelab.guest.python import python3
 from pvelab.guest.sysctl import sysctl
 from pvelab.guest.systemctl import reboot, systemctl, systemd_run
@@ -76,6 +76,7 @@ GUEST_COMMANDS: Mapping[str, GuestCommand] = MappingProxyType(
         "apt-get": apt_get,
         "apt-mark": apt_mark,
         "blkid": blkid,
+        "blockdev": blockdev,
         "cat": cat,
         "cloud-init": cloud_init,
         "cp": cp,
@@ -87,6 +88,7 @@ GUEST_COMMANDS: Mapping[str, GuestCommand] = MappingProxyType(
         "flock": flock,
         "dpkg": dpkg,
         "dpkg-query": dpkg_query,
+        "getent": getent,
         "hostnamectl": hostnamectl,
         "ip": ip,
         "journalctl": journalctl,

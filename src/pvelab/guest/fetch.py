@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 CLIENT_PORT = 2379
 ETCD_PORTS = (CLIENT_PORT, PEER_PORT)
 """Both want a certificate of whoever asks; without a quorum the first accepts connections and never answers."""
+DISCARD_PORT = 9
+"""Nothing listens there."""
 _SILENCE_S = 60.0
 """Real seconds without a byte after which a transfer is taken for stuck, however busy this machine is."""
 _TIMEOUT = aiohttp.ClientTimeout(total=None, sock_connect=_SILENCE_S, sock_read=_SILENCE_S)
@@ -90,6 +92,8 @@ async def fetch(guest: GuestMachine, inquiry: Inquiry) -> Answer:
         return _ask_self(guest, inquiry, port)
     if not host.replace(".", "").isdigit():
         raise NoAnswer(Trouble.RESOLVE)
+    if port == DISCARD_PORT:
+        raise NoAnswer(Trouble.CONNECT)
     if wall := guest.wall(host, port):
         raise NoAnswer(Trouble.TIMEOUT if wall.is_silent else Trouble.CONNECT)
     if port in ETCD_PORTS and clusters.etcd_at(host):

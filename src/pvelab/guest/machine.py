@@ -40,6 +40,9 @@ class Nic:
     is_up: bool = False
     is_dynamic: bool = False
     card: str = ""
+    gateway: str = ""
+    """Like `name_servers`, this is empty if DHCP provides it."""
+    name_servers: tuple[str, ...] = ()
 
     @property
     def link_local(self) -> str:

@@ -265,6 +265,17 @@ async def blkid(guest: GuestMachine, process: Process) -> int:
     return 0
 
 
+async def blockdev(guest: GuestMachine, process: Process) -> int:
+    """`blockdev --getsize64 DEVICE`"""
+    if process.argv[1:-1] != ["--getsize64"]:
+        raise Misused("only --getsize64 DEVICE is known here")
+    if name := guest.devices.at(process.path(process.argv[-1])):
+        process.print(str(guest.devices.disks[name].volume.size_bytes))
+        return 0
+    process.complain(f"blockdev: cannot open {process.argv[-1]}: No such file or directory")
+    return 1
+
+
 async def resize2fs(guest: GuestMachine, process: Process) -> int:
     """`resize2fs DEVICE`: its file system gets as large as the disk"""
     _, words = read_options(process)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from pvelab import iproute
 from pvelab.guest.ailments import Ailment
 from pvelab.iproute import LOOPBACK, Address, Link, link_local
+from pvelab.machine import Misused
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine, Nic
@@ -21,10 +22,39 @@ _FIRST_SLOT = 18
 
 
 async def ip(guest: GuestMachine, process: Process) -> int:
-    """`ip -j address show`, `ip route show [default]` and `ip -4 address flush label PATTERN`."""
+    """`ip -j address show`, `ip route show [default]`, `ip neighbour show` and `ip -4 address flush label PATTERN`."""
     if process.argv[1:-1] == ["-4", "address", "flush", "label"] and process.user == "root":
         return 0  # the emulated keepalived never leaves its address behind
-    return iproute.ip(process, {"address": iproute.addresses(links(guest)), "route": _show_routes(guest)})
+    topics = {
+        "address": iproute.addresses(links(guest)),
+        "neighbour": iproute.neighbours(_list_gateways(guest)),
+        "route": _show_routes(guest),
+    }
+    return iproute.ip(process, topics)
+
+
+async def getent(guest: GuestMachine, process: Process) -> int:
+    """`getent hosts NAME`. A DNS server that answers knows every name outside of .invalid."""
+    if process.argv[1:-1] != ["hosts"]:
+        raise Misused("only `hosts NAME` is known here")
+    name = process.argv[-1]
+    servers = {server for nic in guest.hardware.nics for server in nic.name_servers}
+    is_silent = bool(servers) and servers <= set(guest.ails(Ailment.DEAD_ADDRESS))
+    if is_silent or guest.ails(Ailment.OFFLINE) or name.endswith(".invalid"):
+        return 2
+    process.print(f"192.0.2.80      {name}")
+    return 0
+
+
+def _list_gateways(guest: GuestMachine) -> Iterator[iproute.Neighbour]:
+    for nic in guest.hardware.nics:
+        if nic.address:
+            state = "FAILED" if _gateway_of(nic) in guest.ails(Ailment.DEAD_ADDRESS) else "REACHABLE"
+            yield iproute.Neighbour(_gateway_of(nic), nic.name, "02:00:00:00:00:01", state)
+
+
+def _gateway_of(nic: Nic) -> str:
+    return nic.gateway or nic.address.rsplit(".", 1)[0] + ".254"
 
 
 def _show_routes(guest: GuestMachine) -> iproute.Topic:
@@ -41,8 +71,7 @@ def _routes(guest: GuestMachine) -> Iterator[str]:
     """The IPv4 routes as `ip route` prints them."""
     with_address = [nic for nic in guest.hardware.nics if nic.address]
     for nic in with_address[:1] if not guest.ails(Ailment.NO_ROUTE) else ():
-        gateway = nic.address.rsplit(".", 1)[0] + ".254"
-        yield f"default via {gateway} dev {nic.name} proto dhcp src {nic.address} metric 100 "
+        yield f"default via {_gateway_of(nic)} dev {nic.name} proto dhcp src {nic.address} metric 100 "
     for nic in with_address:
         network = ipaddress.ip_interface(f"{nic.address}/{nic.prefix}").network
         yield f"{network} dev {nic.name} proto kernel scope link src {nic.address} metric 100 "

@@ -8,6 +8,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
+from pvelab.formats import CPU_MODELS
 from pvelab.routes.call import Call, route
 from pvelab.rules import cloudinit, status
 from pvelab.state import Interface, Node
@@ -85,6 +86,12 @@ def node_status(call: Call) -> dict[str, Any]:
 def time(call: Call) -> dict[str, Any]:
     now = int(call.world.clock.now() + call.node.clock_skew_s)
     return {"localtime": now, "time": now, "timezone": "UTC"}
+
+
+@route("GET", "/nodes/{node}/capabilities/qemu/cpu")
+def list_cpu_types(_call: Call) -> list[dict[str, Any]]:
+    """The built-in types, without their vendors."""
+    return [{"name": name, "custom": 0} for name in sorted(CPU_MODELS)]
 
 
 @route("GET", "/nodes/{node}/dns")

@@ -53,6 +53,7 @@ def _grow(world: World, node: Node, vm: Vm, params: Mapping[str, str], task: Tas
         drive["size"] = format_size(size_bytes)
         vm.config[option] = drives.show(world, option, drive)
         configs.save(world, vm)
+        world.guests.disks_changed(vm)
 
 
 async def make_template(world: World, node: Node, params: Mapping[str, str], who: Who) -> str:
