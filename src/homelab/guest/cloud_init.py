@@ -1,4 +1,4 @@
-"""Waits for a VM's cloud-init, parses its status, and configures it to keep the SSH host keys."""
+"""Waits for a VM's cloud-init, parses its status, and keeps it from resetting the OS later."""
 
 import hashlib
 import re
@@ -9,11 +9,13 @@ from typing import Any
 from homelab.clients.ssh.files import FileTarget, SudoRunner, put_file
 from homelab.clients.ssh.host_keys import ChangedHostKey
 from homelab.clients.ssh.shell import Shell
-from homelab.errors import HomelabError, NodeFailed, Problem, TimedOut, join_hints, run_hint
+from homelab.errors import NodeFailed, Problem, TimedOut, join_hints, run_hint
+from homelab.guest.files import read_file
 from homelab.guest.login import CONNECTION_ERRORS
 from homelab.runtime import safe_json
 from homelab.runtime.clock import Clock, Wait, wait_for
 
+CONFIG_FILE = "/etc/cloud/cloud.cfg.d/99-homelab.cfg"
 CLOUD_INIT_TIMEOUT_S = 900
 FINAL_STATES = frozenset({"done", "error", "disabled", "degraded done"})
 IGNORED_KINDS = frozenset({"DEPRECATED"})
@@ -61,15 +63,20 @@ def wait_for_cloud_init(name: str, shell: Shell, clock: Clock) -> Problem | None
     return None
 
 
-def preserve_host_keys(shell: Shell) -> None:
-    """Configure cloud-init never to regenerate the SSH host keys. Errors are ignored.
+def keep_os_settings(shell: Shell) -> bool:
+    """Configure cloud-init to leave host keys, apt sources and the password alone when the VM gets a new instance ID.
 
-    Proxmox passes the node's DNS servers to cloud-init. When they change, cloud-init treats the VM as a new instance.
+    Return False if the password cannot be protected, because that would override another file's `bootcmd`. Raises
+    HomelabError.
     """
-    content = b"ssh_deletekeys: false\n"
-    path = "/etc/cloud/cloud.cfg.d/99-homelab.cfg"
-    with suppress(HomelabError):
-        put_file(SudoRunner(shell), FileTarget(path, hashlib.sha256(content).hexdigest(), "0644", 30), content)
+    root = SudoRunner(shell)
+    with_bootcmd = root.run(["grep", "-rls", "--include=*.cfg", "^bootcmd:", "/etc/cloud"]).stdout.splitlines()
+    is_free = set(with_bootcmd) <= {CONFIG_FILE}
+    text = read_file("homelab-cloud-init.cfg")
+    content = (text if is_free else text.partition("bootcmd:")[0]).encode()
+    if with_bootcmd != [CONFIG_FILE]:
+        put_file(root, FileTarget(CONFIG_FILE, hashlib.sha256(content).hexdigest(), "0644", 30), content)
+    return is_free
 
 
 def _read_status(shell: Shell) -> tuple[int, str]:

@@ -6,9 +6,9 @@ from contextlib import contextmanager, suppress
 
 from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
-from homelab.errors import HomelabError, Interrupted, join_hints, run_hint
+from homelab.errors import HomelabError, Interrupted, join_hints, or_none, run_hint
 from homelab.guest.apt import AGENT_PACKAGE, AptLocked, install
-from homelab.guest.cloud_init import preserve_host_keys
+from homelab.guest.cloud_init import keep_os_settings
 from homelab.guest.login import EnsureMounted, has_new_os
 from homelab.guest.qemu_agent import AgentStatus, has_agent_enabled, query_agent
 from homelab.model import DAILY_S, NodePlan, Outcome, Status, VmFacts
@@ -105,7 +105,7 @@ class PackageInstaller:
         packages = deduplicate_packages([*STORAGE_PACKAGES, *agent, *node.packages])
         waiting = f"{vm.config.name}: waiting for another program to release the apt lock"
         try:
-            preserve_host_keys(shell)
+            or_none(lambda: keep_os_settings(shell))
             missing = install(shell, packages, self._context.clock, lambda _: self._say(waiting))
         except Interrupted:
             raise

@@ -5,6 +5,7 @@ from contextlib import suppress
 
 from homelab.context import Context
 from homelab.errors import HomelabError, InUse, Misunderstood, Undecided, or_none, run_hint
+from homelab.guest.cloud_init import keep_os_settings
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.parsers import STOP_MARK, format_stop_mark
 from homelab.k3s_manager.cluster.server_pool import SERVER_FAILURES
@@ -89,6 +90,11 @@ class VmDowntime:
             self._kubectl("annotate", "node", member.name, f"{STOP_MARK}={mark}", "--overwrite")
         if adds_cordon:
             self._kubectl("cordon", self.node.vm_name)
+
+    def prepare_cloud_init(self) -> None:
+        """Try to make a new instance ID harmless, which any start can bring. Older VMs are not prepared for it."""
+        if self.vm.is_running and (self.member is None or self.member.is_ready):
+            or_none(lambda: keep_os_settings(self._k3s.guests.connect(self.node, self.vm)))
 
     def drain(self) -> None:
         self._context.journal.interruption.check()

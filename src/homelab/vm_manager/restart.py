@@ -137,6 +137,8 @@ class VmRestarter:
 
     def _take_down(self, restart: Restart, steps: VmDowntime, downtime: Downtime) -> None:
         drains = not restart.is_hung and steps.can_drain()
+        if not restart.is_hung:
+            steps.prepare_cloud_init()
         steps.begin(downtime, drains=drains)
         if drains:
             steps.drain()

@@ -403,7 +403,8 @@ class Scan:
         self._generated = compile_patterns(GENERATED)
         self._standard = compile_patterns(STANDARD_DIRECTORIES)
         self._of_cloud_init = compile_patterns(WRITTEN_BY_CLOUD_INIT)
-        self._cloud_init_at = cloud_init_time(disk)
+        self._cloud_init_at = cloud_init_time(disk, of_network=False)
+        self._cloud_init_network_at = cloud_init_time(disk, of_network=True)
         self._system_files = archived_system_files()
         self._pod_mounts = read_json(POD_MOUNTS_FILE, [])
         boundaries = (*self.skipped, *self._system_files, *self._pod_mounts)
@@ -479,7 +480,8 @@ class Scan:
             return False
         if path == "/etc/localtime" and self.disk.link_target(path).endswith("/UTC"):  # tzdata's updates rewrite it
             return False
-        if status.st_ctime <= self._cloud_init_at and self._of_cloud_init.fullmatch(path):
+        written_at = self._cloud_init_network_at if path.startswith("/etc/netplan/") else self._cloud_init_at
+        if status.st_ctime <= written_at and self._of_cloud_init.fullmatch(path):
             return False
         is_link = stat.S_ISLNK(status.st_mode)
         if self._system_files.get(path) == (0 if is_link else status.st_size, int(status.st_mtime)):
@@ -605,9 +607,10 @@ def first_boot_time(disk: Disk, provisioned_at: float) -> float:
     return machine_id.st_mtime if machine_id and machine_id.st_mtime <= provisioned_at else 0
 
 
-def cloud_init_time(disk: Disk) -> float:
-    """Return when cloud-init last ran a module that runs once for each instance."""
-    directories = (f"/var/lib/cloud/instances/{name}/sem" for name in disk.names("/var/lib/cloud/instances"))
+def cloud_init_time(disk: Disk, *, of_network: bool) -> float:
+    """Return when cloud-init last set up a new instance. For some instances, it only configured the network."""
+    instances = (f"/var/lib/cloud/instances/{name}" for name in disk.names("/var/lib/cloud/instances"))
+    directories = (f"{path}/sem" for path in instances if of_network or not disk.status(f"{path}/homelab-network-only"))
     return max((disk.changed_at(f"{path}/{name}") for path in directories for name in disk.names(path)), default=0)
 
 

@@ -98,6 +98,7 @@ class _Stop:
         for vm in vms:
             if vm.record and vm.record.previous:
                 VmRestarter(context, self.k3s).settle(vm)
+            vm.prepare_cloud_init()
             vm.begin(Downtime(context.clock.now(), is_stop=True), drains=vm in drained)
         for vm in drained:
             with context.report.at_work(vm.node.label):
