@@ -1,6 +1,7 @@
 """Builds the plan's list of changes from all settings, and hands each change back to its setting to be applied."""
 
 from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 from homelab.changes.address import Address
 from homelab.changes.disks import DiskSize, OsStorage
@@ -14,7 +15,7 @@ from homelab.changes.setup_scripts import SetupScripts
 from homelab.changes.size import Size
 from homelab.changes.taints import Taints
 from homelab.changes.virtual_ip import VirtualIp
-from homelab.changes.vm_setting import by_rebuild, limit_to_edits
+from homelab.changes.vm_setting import limit_to_edits
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, or_none
 from homelab.k3s_manager import K3sManager
@@ -23,7 +24,11 @@ from homelab.k3s_manager.finalize import RETRY_CURE
 from homelab.model import Action, NodePlan, Outcome, Plan, Status
 from homelab.model.change import Approval, Impact
 from homelab.model.plan import VmChange
+from homelab.planning.downtime import find_rolling_blocker
 from homelab.report.change_messages import CLUSTER, list_unapplied
+
+if TYPE_CHECKING:
+    from homelab.changes.vm_restart import VmRestarts
 
 SETTINGS: tuple[type[Setting], ...] = (
     K3sRelease,
@@ -40,6 +45,21 @@ SETTINGS: tuple[type[Setting], ...] = (
     SetupScripts,
 )
 """In the order in which their changes are listed and applied."""
+
+
+def hold_back_restarts(plan: Plan) -> Plan:
+    """Postpone all restarts while a VM is stopped on purpose, and those of VMs if one of them is refused."""
+    blocker = find_rolling_blocker(plan.all_facts)
+    is_refused = any(change.error and change.impact is Impact.VM_RESTART for _, change in plan.changes)
+    changes = []
+    for vm, change in plan.changes:
+        if change.needs_approval and change.impact > Impact.NONE and blocker:
+            note = f"This has to wait, because {blocker.why}."
+            change = change._replace(approval=Approval.POSTPONED, notes=(note,), cure=blocker.cure)
+        elif change.needs_approval and change.impact is Impact.VM_RESTART and is_refused:
+            change = change._replace(approval=Approval.POSTPONED, cure="Fix the error, then run again.")
+        changes.append((vm, change))
+    return plan.with_changes(changes)
 
 
 class ChangeManager:
@@ -68,10 +88,6 @@ class ChangeManager:
                 if vm.config.number in roles
                 for change in setting.list_for_new_node(vm, roles[vm.config.number])
             ]
-        changes = [
-            (vm, by_rebuild(change, vm.config) if change.is_applicable and change.vm_edit else change)
-            for vm, change in changes
-        ]
         return self._with_changes(plan, changes)
 
     def check(self, plan: Plan) -> Plan:
@@ -85,7 +101,10 @@ class ChangeManager:
             except HomelabError as error:
                 changes += [(vm, change.refused(error.problem)) for vm, change in own.changes]
         is_unattended = self._context.config.request.is_unattended
-        return self._with_changes(plan, changes).postpone(lambda change: is_unattended and change.needs_approval)
+        plan = self._with_changes(plan, changes).postpone(lambda change: is_unattended and change.needs_approval)
+        if any(change.is_applicable and change.vm_edit for _, change in plan.changes):
+            plan = self._with_changes(plan, list(self._load_restarts().check(plan)))
+        return hold_back_restarts(plan)
 
     def identify_goal(self, plan: Plan) -> list[str]:
         """Return texts that stay the same while these changes are applied to one VM after another."""
@@ -117,17 +136,25 @@ class ChangeManager:
         """Apply all changes of the plan, and report the outcomes. After a failed restart, no other one is begun."""
         report = self._context.report
         has_restart_failed = False
-        for setting, own in self._split(plan):
+        steps = [(setting.apply, own) for setting, own in self._split(plan.select(lambda change: not change.vm_edit))]
+        if (edits := plan.select(lambda change: change.vm_edit is not None)).changes:
+            steps.append((self._load_restarts().apply, edits))
+        for apply, own in steps:
             restarts = own.impact > Impact.NONE
             if self._context.journal.interruption.is_requested or (restarts and has_restart_failed):
                 report.add(list_unapplied(own.changes))
                 continue
             failures_before = report.result.count(Status.FAILED)
             try:
-                setting.apply(own)
+                apply(own)
             except HomelabError as error:
                 report.add([Outcome.failed(CLUSTER, error.problem._replace(cure=error.cure or RETRY_CURE))])
             has_restart_failed |= restarts and report.result.count(Status.FAILED) > failures_before
+
+    def _load_restarts(self) -> "VmRestarts":
+        from homelab.changes.vm_restart import VmRestarts  # noqa: PLC0415 - slow to load, and rarely needed
+
+        return VmRestarts(self._context, self._k3s)
 
     def _with_changes(self, plan: Plan, changes: list[VmChange]) -> Plan:
         config = self._context.config

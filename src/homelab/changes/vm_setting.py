@@ -67,6 +67,8 @@ def limit_to_edits(change: Change, block: NodeConfig, config: Config) -> Change:
         return change._replace(error=None, notes=(note, *change.notes), cure=change.error.cure)
     if change.approval is Approval.QUESTION and not is_edited:
         cure = run_hint("To apply this, run on a terminal:", command("run", block.vm_name))
+        if change.vm_edit:
+            cure = run_hint("To apply this, run:", command("restart", block.vm_name))
         return change._replace(approval=Approval.INTERACTIVE, cure=cure)
     return change
 

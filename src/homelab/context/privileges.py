@@ -1,7 +1,7 @@
 """Lists the privileges that an API token needs for a node's VM, and finds those that it lacks. Read-only."""
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -197,7 +197,7 @@ def check_token(pve: Proxmox, token: ApiToken | None, scope: VmScope) -> Privile
     """
     if token is None or pve.uses_ssh(scope.node):
         return PrivilegeCheck()
-    missing = _find_missing(pve, scope)
+    missing = find_missing(pve, scope)
     blocking = [need for need in missing if not _is_optional(pve, scope.node, need)]
     optional = [need for need in missing if need not in blocking]
     denied = _denied_tags(pve, scope) if AUDIT_CLUSTER not in missing else ()
@@ -237,7 +237,7 @@ def missing_privileges_error(pve: Proxmox, config: Config, refusal: Refused) -> 
         for node in nodes:
             image = choose_image_storage(pve, node, ())
             scope = VmScope(node.name, 0, node.disk_storage, image, node.bridges, cpu_type=config.guest.cpu_type)
-            missing |= dict.fromkeys(_find_missing(pve, scope))
+            missing |= dict.fromkeys(find_missing(pve, scope))
     except HomelabError:
         return refusal
     if not missing:
@@ -271,9 +271,10 @@ def choose_image_storage(pve: Proxmox, node: NodeConfig, visible: Sequence[Stora
     return choice[0].name if choice else DEFAULT_IMAGE_STORAGE
 
 
-def _find_missing(pve: Proxmox, scope: VmScope) -> list[RequiredPrivilege]:
+def find_missing(pve: Proxmox, scope: VmScope, among: Container[str] | None = None) -> list[RequiredPrivilege]:
     """Return the required privileges that are not granted. VNets are excluded (see `_list_vnets`)."""
     needed = list_required_privileges(scope, parse_major_version(pve.release(scope.node)))
+    needed = tuple(need for need in needed if among is None or need.privilege in among)
     paths = tuple(dict.fromkeys(need.path for need in needed))
     with ThreadPool(MAX_PARALLEL_READS) as pool:
         granted = dict(zip(paths, pool.map(partial(pve.granted, node=scope.node), paths), strict=True))
@@ -331,6 +332,6 @@ def check_privileges(
             kept_tags=old_tags if is_rebuilt else frozenset(),
             has_start_order=preserved is not None and "startup" in preserved.kept and not is_rebuilt,
             is_join_wanted=config.k3s.are_members_wanted,
-            cpu_type=config.guest.cpu_type,
+            cpu_type=node_config.cpu_type,
         ),
     )

@@ -12,7 +12,7 @@ from homelab.model import Outcome, Plan, Status
 from homelab.model.change import Approval, Impact
 from homelab.operations import runner
 from homelab.operations.runner import Procedure, SafetyBackup
-from homelab.report.change_messages import CLUSTER, IMPACT_VERBS, format_confirmation, list_unapplied
+from homelab.report.change_messages import CLUSTER, describe_downtime, format_confirmation, list_unapplied
 from homelab.report.text import count_of
 from homelab.state import args_backup
 from homelab.state.k3s_change import list_unfinished_changes
@@ -28,12 +28,10 @@ def confirm_and_apply(context: Context, plan: Plan, *, is_confirmed: bool) -> No
     k3s = K3sManager(context)
     manager = ChangeManager(context, k3s)
     with report.at_work(text="checking the changes"):
-        plan = manager.refresh(plan)
+        plan = manager.refresh(plan).postpone(lambda change: is_confirmed and change.approval is Approval.INTERACTIVE)
         plan = manager.check(plan.select(lambda change: change.needs_approval or change.stays_pending))
     if not (is_confirmed or Prompter(report).can_prompt):
         plan = plan.postpone(lambda change: change.approval is not Approval.COUNTDOWN)
-    if is_confirmed:
-        plan = plan.postpone(lambda change: change.approval is Approval.INTERACTIVE)
     context.result.update_changes(plan)
     plan = plan.select(lambda change: change.needs_approval)
     if not plan.changes:
@@ -43,7 +41,7 @@ def confirm_and_apply(context: Context, plan: Plan, *, is_confirmed: bool) -> No
         lambda: manager.apply(plan),
         plan=[*format_confirmation(plan.changes), *_announce_restarts(plan)],
         confirmation=_choose_confirmation(context, plan),
-        backup=_describe_backup(context, k3s, manager, plan) if plan.impact > Impact.NONE else None,
+        backup=_describe_backup(context, k3s, manager, plan) if _needs_backup(plan) else None,
     )
     try:
         if not runner.carry_out(context, procedure, is_confirmed=is_confirmed):
@@ -64,11 +62,17 @@ def _choose_confirmation(context: Context, plan: Plan) -> Confirmation | None:
     return Countdown("Starting", context.clock) if Approval.COUNTDOWN in approvals else None
 
 
+def _needs_backup(plan: Plan) -> bool:
+    return plan.impact > Impact.NONE and plan.k3s.is_wanted
+
+
 def _announce_restarts(plan: Plan) -> list[str]:
-    if plan.impact is Impact.NONE:
-        return []
-    nodes = count_of(len(_list_restarted(plan)), "node")
-    return [f"This run will back up the cluster and {IMPACT_VERBS[plan.impact]} on {nodes}, one at a time."]
+    steps = ["back up the cluster"] if _needs_backup(plan) else []
+    if nodes := _list_restarted(plan.select(lambda change: change.impact is Impact.K3S_RESTART)):
+        steps.append(f"restart k3s on {count_of(len(nodes), 'node')}")
+    if vms := _list_restarted(plan.select(lambda change: change.impact is Impact.VM_RESTART)):
+        steps.append(f"restart {count_of(len(vms), 'VM')}")
+    return [f"This run will {' and '.join(steps)}, one at a time.{describe_downtime(plan.changes)}"] if steps else []
 
 
 def _list_restarted(plan: Plan) -> set[str]:
@@ -84,4 +88,5 @@ def _describe_backup(context: Context, k3s: K3sManager, manager: ChangeManager, 
         earlier = args_backup.find(context.journal, goal)
         return earlier.path if earlier and names < earlier.nodes and directory.has_file(earlier.path) else None
 
-    return SafetyBackup(PURPOSE, k3s, find_earlier, lambda path: args_backup.record(context.journal, goal, path, names))
+    purpose = PURPOSE if plan.impact is Impact.K3S_RESTART else "change of VM settings"
+    return SafetyBackup(purpose, k3s, find_earlier, lambda path: args_backup.record(context.journal, goal, path, names))

@@ -40,6 +40,18 @@ def describe_with_impact(changes: Sequence[Change]) -> str:
     return describe(changes) if impact is Impact.NONE else f"{describe(changes)} and {IMPACT_VERBS[impact]}"
 
 
+def summarize(changes: Iterable[Change]) -> str:
+    """Return a phrase such as `cores 2 -> 4, memory 8 GiB -> 16 GiB`."""
+    return ", ".join(f"{change.subject} {_format_values(change)}" for change in changes)
+
+
+def describe_downtime(changes: Iterable[VmChange]) -> str:
+    """Return a sentence about the VMs that will restart, with a leading space, or an empty string."""
+    names = {vm.config.vm_name for vm, change in changes if change.is_applicable and change.impact is Impact.VM_RESTART}
+    where = min(names) if len(names) == 1 else "each VM"
+    return f" Apps on {where} move or are down while it restarts." if names else ""
+
+
 def list_notes(changes: Iterable[Change]) -> list[str]:
     return list(dict.fromkeys(note for change in changes for note in change.notes))
 

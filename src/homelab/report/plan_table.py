@@ -53,7 +53,8 @@ def format_summary(result: RunResult, k3s: K3sFacts) -> str:
         parts.append(f"{unchanged} unchanged")
     if errors := result.count(Status.FAILED):
         parts.append(count_of(errors, "error"))
-    return f"Plan: {', '.join(parts) or 'no VMs'}. Nothing was changed."
+    downtime = change_messages.describe_downtime(result.plan.changes if result.plan else ())
+    return f"Plan: {', '.join(parts) or 'no VMs'}.{downtime} Nothing was changed."
 
 
 def _choose_action(node: NodePlan, k3s: K3sFacts, result: RunResult) -> str:

@@ -11,9 +11,12 @@ from homelab.k3s_manager import K3sManager
 from homelab.model import Drive, NodePlan, Outcome, Status, VmFacts
 from homelab.planning.data_disk import find_data_drive
 from homelab.planning.values import format_gib, get_size_bytes
+from homelab.runtime.clock import Wait, wait_for
+from homelab.runtime.invocation import command
 from homelab.vm_manager import applied
 from homelab.vm_manager.preflight.storage import is_thin, reserved_bytes
 
+NOTICE_TIMEOUT_S = 30
 RESIZE_TIMEOUT_S = 1800
 
 
@@ -61,14 +64,21 @@ class DiskGrower:
             context.report.progress(f"{node.label}: growing the data disk")
             applied.record_growth(context, node)
             config = self._pve.resize_disk(vm.node, vm.vmid, _require_data_drive(vm).key, size_bytes)
+            size_bytes = get_size_bytes(find_data_drive(config))
             self._grow_file_system(vm, shell, size_bytes)
         applied.record_applied(context, node, ["VM_DISK_SIZE"])
-        size = format_gib(get_size_bytes(find_data_drive(config)))
+        size = format_gib(size_bytes)
         return Outcome(node.label, Status.CHANGED, f"the data disk of {node.config.vm_name} was grown to {size}")
 
-    def _grow_file_system(self, vm: VmFacts, shell: Shell, _size_bytes: int) -> None:
+    def _grow_file_system(self, vm: VmFacts, shell: Shell, size_bytes: int) -> None:
         root = SudoRunner(shell)
         device = root.run(["findmnt", "-fno", "SOURCE", DATA_MOUNT]).stdout.strip()
+        cure = run_hint("To make it notice, run:", command("restart", vm.config.name))
+        wait_for(
+            lambda: root.run(["blockdev", "--getsize64", device]).stdout.strip(),
+            lambda text: text.isdecimal() and int(text) >= size_bytes,
+            Wait(f"{vm.title} does not see the new size of its disk", NOTICE_TIMEOUT_S, self._context.clock, cure),
+        )
         result = root.run(["resize2fs", device], timeout_s=RESIZE_TIMEOUT_S)
         if result.exit_code:
             cure = join_hints(

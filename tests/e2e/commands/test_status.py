@@ -228,8 +228,9 @@ def test_size_that_differs_from_env_is_shown_with_the_command_that_applies_it(ho
 
     run = homelab("status", "pve3", VM_MEMORY_3="2048")
 
-    assert f"VM_MEMORY_3 is not applied to {NAME} yet: change the memory from" in run.out
-    assert f"homelab --replace {NAME}\n" in without_commands(run.out)
+    assert f"VM_MEMORY_3 is not applied to {NAME} yet" in run.text
+    assert "change the memory from" in run.out
+    assert f"homelab restart {NAME}\n" in without_commands(run.out)
 
 
 def test_json_has_numbers_and_times(homelab, lab):

@@ -111,11 +111,11 @@ def test_plan_status_and_doctor_list_the_same_changes_and_keep_their_exit_codes(
     assert changes_in(plan) == changes_in(status) == json.loads(doctor.out)["changes"]
     assert [(change["key"], change["new"], change["impact"]) for change in changes_in(plan)[SERVER]] == [
         ("K3S_SERVER_ARGS", "--disable=traefik", "k3s_restart"),
-        ("VM_MEMORY_1", "3 GiB", "rebuild"),
+        ("VM_MEMORY_1", "3 GiB", "vm_restart"),
     ]
     for name in ("plan", "status", "doctor"):
         text = homelab(name, **keys).text
-        assert all(words in text for words in ("--disable=traefik", "uninstalls Traefik", "to 3 GiB")), text
+        assert all(words in text for words in ("--disable=traefik", "uninstalls Traefik", " 3 GiB")), text
 
 
 def test_plan_of_a_new_cluster_shows_what_each_vm_gets(lab, homelab, vip, tmp_path):

@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 
 from homelab.changes import address, disks, network, size
+from homelab.changes.vm_restart import merge_values
 from homelab.config.build import RawValues, build
 from homelab.model import GIB, MIB, VmConfig, VmSize
-from homelab.model.change import Impact
+from homelab.model.change import Change, Impact, VmEdit
 from homelab.model.settings import NodeConfig, Via
 from homelab.planning import values
 from homelab.state import applied_values
@@ -182,3 +183,12 @@ def test_damaged_record_counts_as_none(tmp_path, text):
     next(tmp_path.glob("applied/*")).write_text(text)
 
     assert applied_values.read(tmp_path, VmConfig(VM)) is None
+
+
+def test_one_restart_combines_a_new_bridge_with_other_properties_of_the_card():
+    block, vm = resolve("NETWORK_IFACES_1=vmbr1")
+    option = Change("VM_OPTIONS", "net0", "", "queues=4", detail=VmEdit({"net0": f"{VM['net0']},queues=4"}))
+    changes = [*network.compare(block, vm), option]
+
+    for ordered in (changes, changes[::-1]):
+        assert merge_values(ordered, vm) == {"net0": f"{CARD.replace('vmbr2', 'vmbr1')},queues=4"}

@@ -182,6 +182,11 @@ class ProxmoxQueries:
         dns = expect_object(self._read(node, f"/nodes/{node}/dns"), "node DNS")
         return tuple(filter(None, (get_text(dns, f"dns{number}") for number in (1, 2, 3))))
 
+    def cpu_types(self, node: str) -> tuple[str, ...]:
+        """Return the names of the CPU types. Custom ones are listed only with the privilege to see them."""
+        rows = parsers.expect_list(self._read(node, f"/nodes/{node}/capabilities/qemu/cpu"), "CPU types")
+        return tuple(get_text(row, "name") for row in rows)
+
     def vms(self, node: str) -> tuple[VmRow, ...]:
         return parsers.parse_node_vms(self._read(node, f"/nodes/{node}/qemu"), node)
 

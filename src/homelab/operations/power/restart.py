@@ -1,27 +1,33 @@
-"""Restarts the VMs that the user names, one at a time."""
+"""Restarts the VMs that the user names, one at a time, and applies how they differ from `.env`."""
 
 from collections.abc import Sequence
 from functools import partial
 
+from homelab.changes.manager import ChangeManager
+from homelab.changes.vm_restart import VmRestarts
 from homelab.context import Context
 from homelab.context.prompts import Question
 from homelab.errors import NodeFailed
 from homelab.k3s_manager import K3sManager
-from homelab.model import Action, Facts, NodeFacts, NodePlan, Verdict
+from homelab.model import Action, Facts, NodeFacts, NodePlan, Plan, Verdict
+from homelab.model.change import Impact
 from homelab.operations import runner
 from homelab.operations.power import selection
 from homelab.operations.runner import Procedure
 from homelab.planning.downtime import count_remaining_servers, describe_outage, find_rolling_blocker, is_server
+from homelab.report.change_messages import format_confirmation, list_pending
 from homelab.report.text import Conclusion
-from homelab.vm_manager.restart import Restart, VmRestarter
+from homelab.vm_manager.restart import Restart
 
 
 def restart_vms(context: Context, names: Sequence[str], *, is_confirmed: bool) -> int:
     """Restart the named VMs, or all of them without `names`, and return the exit code."""
-    return runner.run(context, "restart", partial(_plan_restart, context, names), is_confirmed=is_confirmed)
+    return runner.run(
+        context, "restart", partial(_plan_restart, context, names, is_confirmed=is_confirmed), is_confirmed=is_confirmed
+    )
 
 
-def _plan_restart(context: Context, names: Sequence[str]) -> Procedure:
+def _plan_restart(context: Context, names: Sequence[str], *, is_confirmed: bool) -> Procedure:
     k3s = K3sManager(context)
     facts = selection.observe(context, k3s)
     nodes = selection.select_vms(context, facts, "restart", names)
@@ -32,17 +38,44 @@ def _plan_restart(context: Context, names: Sequence[str]) -> Procedure:
         raise NodeFailed("nothing was restarted", blocker.why, blocker.cure)
     for node in nodes:
         selection.require_startable(context, k3s, node, "restart")
+    manager = ChangeManager(context, k3s)
+    plan = _find_changes(manager, nodes, facts).postpone(lambda change: not (change.vm_edit or is_confirmed))
+    applicable = plan.select(lambda change: change.is_applicable)
+    restarter = VmRestarts(context, k3s)
     restarts = [
-        Restart(NodePlan(node, Action.KEEP, node.reason), skips_gate=_skips_gate(node, nodes, facts)) for node in nodes
+        restarter.describe(vm)._replace(skips_gate=_skips_gate(vm.facts, nodes, facts))
+        for vm in applicable.select(lambda change: change.vm_edit is not None).nodes
     ]
+
+    def work() -> None:
+        if restarter.restart_all(restarts):
+            manager.apply(applicable.select(lambda change: change.vm_edit is None))
+        context.report.add(list_pending(plan))
+
     outages = list(filter(None, (describe_outage([node], facts) for node in nodes)))
     return Procedure(
-        work=partial(VmRestarter(context, k3s).restart_all, restarts) if restarts else None,
-        plan=outages,
+        work=work if restarts else None,
+        plan=[*format_confirmation(applicable.changes), *_list_side_effects(restarter, restarts), *outages],
         confirmation=Question("Restart anyway?") if outages else None,
         preview=partial(selection.describe_dry_run, context, "restart", nodes),
         conclude=partial(context.report.finish, Conclusion("Restarted" if restarts else "Nothing to restart")),
     )
+
+
+def _find_changes(manager: ChangeManager, nodes: Sequence[NodeFacts], facts: Facts) -> Plan:
+    """Return the VMs with their changes in Proxmox. Raise NodeFailed if an edit cannot be applied to a healthy one."""
+    vms = tuple(NodePlan(node, Action.START if node.is_down else Action.KEEP, node.reason) for node in nodes)
+    plan = manager.find(Plan(vms, facts.k3s, others=tuple(node for node in facts.nodes if node not in nodes)))
+    plan = manager.check(plan.select(lambda change: bool(change.source or change.vm_edit)))
+    for vm, change in plan.changes:
+        if change.error and change.impact is Impact.VM_RESTART and vm.facts.verdict is Verdict.HEALTHY:
+            raise NodeFailed(*change.error)
+    return plan
+
+
+def _list_side_effects(restarter: VmRestarts, restarts: Sequence[Restart]) -> list[str]:
+    """Return the side effects for the VMs without changes. The others have them among their changes' notes."""
+    return [note for restart in restarts if not restart.values for note in restarter.read_side_effects(restart.node)]
 
 
 def _skips_gate(node: NodeFacts, selected: Sequence[NodeFacts], facts: Facts) -> bool:

@@ -578,7 +578,8 @@ def list_next_steps(status: StatusSnapshot) -> list[tuple[list[str], str, tuple[
     nodes_by_step: dict[tuple[str, tuple[str, ...]], list[str]] = {}
     for row in status.rows:
         notes = change_messages.list_notes(change for change in row.changes if change.is_applicable)
-        hints = (*(problem.cure for problem in row.problems), row.alternative, *notes)
+        commands = (change.cure for change in row.changes if change.approval is Approval.INTERACTIVE)
+        hints = (*(problem.cure for problem in row.problems), row.alternative, *notes, *commands)
         cures = tuple(dict.fromkeys(filter(None, hints)))
         nodes_by_step.setdefault((row.next_run, cures), []).append(row.label or row.node)
     steps = [(nodes, text, cures) for (text, cures), nodes in nodes_by_step.items()]

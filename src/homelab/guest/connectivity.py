@@ -1,0 +1,54 @@
+"""Tests whether a VM reaches its gateway and resolves names. A k3s node can be Ready without either."""
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+
+from homelab.clients.ssh.shell import Shell
+from homelab.errors import NodeFailed, TimedOut
+from homelab.runtime.clock import Clock, Wait, wait_for
+
+TEST_NAME = "registry-1.docker.io"
+"""Where k3s pulls its images from. The name is only looked up."""
+DISCARD_PORT = 9
+SETTLE_TIMEOUT_S = 30
+
+
+def _reaches_gateway(family: str, shell: Shell) -> bool:
+    """Send a packet to the gateway, and return whether its MAC address was found. A router may well ignore pings."""
+    route = re.search(r"\bvia (\S+) dev (\S+)", shell.run(["ip", family, "route", "show", "default"]).stdout)
+    if route is None:
+        return False
+    gateway, device = route.groups()
+    host = f"[{gateway}%25{device}]" if ":" in gateway else gateway
+    shell.run(["curl", "-s", "--noproxy", "*", "--max-time", "1", f"http://{host}:{DISCARD_PORT}"])
+    return "lladdr" in shell.run(["ip", "neighbour", "show", "to", gateway]).stdout
+
+
+def _resolves_name(shell: Shell) -> bool:
+    try:
+        return shell.run(["getent", "hosts", TEST_NAME], timeout_s=60).exit_code == 0
+    except TimedOut:
+        return False
+
+
+ABILITIES: Mapping[str, Callable[[Shell], bool]] = {
+    "reach its gateway": partial(_reaches_gateway, "-4"),
+    "reach its IPv6 gateway": partial(_reaches_gateway, "-6"),
+    f"resolve the name {TEST_NAME}": _resolves_name,
+}
+
+
+def list_abilities(shell: Shell) -> list[str]:
+    """Return what the VM can do now."""
+    return [ability for ability, test in ABILITIES.items() if test(shell)]
+
+
+def require_abilities(shell: Shell, abilities: Sequence[str], clock: Clock) -> None:
+    """Raise NodeFailed unless the VM soon can do all of these again."""
+    for ability in abilities:
+        what = f"it can no longer {ability}"
+        try:
+            wait_for(partial(ABILITIES[ability], shell), bool, Wait(what, SETTLE_TIMEOUT_S, clock))
+        except TimedOut as error:
+            raise NodeFailed(what, "", "") from error

@@ -1,0 +1,51 @@
+"""Changes in place with real ext4 and cloud-init. The harness, not cloud-init, configures the guest's network.
+
+CI does not run this. To run it:
+
+    scripts/real-guests stories tests/e2e/maintenance/test_changing_vms_on_real_linux.py -n0
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from support.scenarios.on_real_linux import BOOT_ID, succeeds
+from support.scenarios.world import NAME, ONLY_PVE3, ready_members
+
+pytestmark = pytest.mark.skipif("not config.getoption('--real-guests')")
+
+AS_IN_1_8_1 = "echo 'ssh_deletekeys: false' > /etc/cloud/cloud.cfg.d/99-homelab.cfg"
+OS_SETTINGS = "cat /etc/ssh/ssh_host_*.pub /etc/apt/sources.list ~ubuntu/.ssh/authorized_keys; grep ubuntu /etc/shadow"
+INSTANCE_ID = "cat /var/lib/cloud/data/instance-id"
+
+
+@pytest.fixture
+def env(lab, homelab) -> dict[str, str]:
+    address = f"ip={lab.network.guest(150)}/24,gw={lab.network.guest(254)}"
+    settings = {"CLOUD_IP_CONFIG_3": address, "VM_DISK_SIZE": "8G", **ONLY_PVE3}
+    succeeds(homelab, **settings)
+    return settings
+
+
+def test_file_system_grows_while_the_vm_runs_and_keeps_its_data(lab, homelab, env):
+    lab.shell(NAME, "head -c 5M /dev/urandom > /var/lib/rancher/file")
+    unchanged = f"sha256sum /var/lib/rancher/file {BOOT_ID}"
+    before = lab.shell(NAME, unchanged)
+
+    succeeds(homelab, "--yes", **env, VM_DISK_SIZE_3="16G")
+
+    assert int(lab.shell(NAME, "df -B1G --output=size /var/lib/rancher").split()[-1]) == 8
+    assert lab.shell(NAME, unchanged) == before
+
+
+def test_new_dns_server_leaves_host_keys_apt_sources_and_password_alone(lab, homelab, env):
+    lab.shell(NAME, f"{AS_IN_1_8_1}; echo ubuntu:by-hand | chpasswd; echo '# mine' >> /etc/apt/sources.list")
+    settings = lab.shell(NAME, OS_SETTINGS)
+    instance_id = lab.shell(NAME, INSTANCE_ID)
+
+    succeeds(homelab, "--yes", **env, CLOUD_NAMESERVER=lab.network.guest(253))
+
+    assert "done" in lab.shell(NAME, "cloud-init status --wait")
+    assert lab.shell(NAME, INSTANCE_ID) != instance_id
+    assert lab.shell(NAME, OS_SETTINGS) == settings
+    assert NAME in ready_members(lab)
