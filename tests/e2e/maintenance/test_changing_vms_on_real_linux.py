@@ -24,6 +24,7 @@ def env(lab, homelab) -> dict[str, str]:
     address = f"ip={lab.network.guest(150)}/24,gw={lab.network.guest(254)}"
     settings = {"CLOUD_IP_CONFIG_3": address, "VM_DISK_SIZE": "8G", **ONLY_PVE3}
     succeeds(homelab, **settings)
+    lab.shell(NAME, "rm -f /etc/resolv.conf; echo 'nameserver 127.0.0.1' > /etc/resolv.conf")
     return settings
 
 

@@ -374,6 +374,18 @@ def test_added_login_key_is_reported_even_after_cloud_init_has_run_again(image):
     assert image.changes() == [("file", keys)]
 
 
+def test_edited_apt_sources_are_reported_after_cloud_init_has_only_changed_the_network(image):
+    image.provision()
+    image.write("/etc/apt/sources.list", "mine")
+    image.write("/etc/netplan/50-cloud-init.yaml")
+    image.write("/var/lib/cloud/instances/2/sem/config_ssh")
+    image.write("/var/lib/cloud/instances/2/homelab-network-only")
+
+    ((_, path),) = image.changes()
+
+    assert path.startswith("/etc/apt")
+
+
 def test_directory_of_a_pod_is_reported_even_among_the_logs(ubuntu, monkeypatch):
     ubuntu.write("/var/lib/homelab/mounts.json", '["/var/log", "/var/log/pods", "/var/log/app"]')
     monkeypatch.setattr(scan_os_disk, "POD_MOUNTS_FILE", str(ubuntu.path("/var/lib/homelab/mounts.json")))
