@@ -40,7 +40,7 @@ from homelab.errors import (
 )
 from homelab.guest.address import find_routable_address, link_local_address, net0_mac
 from homelab.guest.qemu_agent import is_agent_responding, lacks_agent
-from homelab.model import MEMBER_TAGS, TAG_UNFINISHED, RecordedHostKey, VmConfig, VmFacts
+from homelab.model import MEMBER_TAGS, TAG_UNFINISHED, RecordedHostKey, VmConfig, VmFacts, VmRecord
 from homelab.model.settings import NodeConfig
 from homelab.planning import vm_spec
 from homelab.planning.data_disk import find_data_drive
@@ -95,6 +95,15 @@ def has_new_os(vm: VmFacts) -> bool:
         return True
     has_new_disk = rebuild.is_lost or vm.config.volume(rebuild.drive) != rebuild.volume
     return rebuild.is_new and has_new_disk
+
+
+def _key_of_renamed_disk(record: VmRecord) -> str:
+    """Return the key that the notes have for this VM under a disk name that a migration has changed, or ""."""
+    if record.noted_key is None or record.rebuild:
+        return ""
+    uuid, _, volume = record.noted_key.system.partition(" on ")
+    is_other_os = not volume or any(drive.volume == volume for drive in record.config.unused_drives)
+    return "" if uuid != record.config.uuid or is_other_os else record.noted_key.key
 
 
 def _agent_delay_s(vm: VmFacts) -> float:
@@ -485,7 +494,7 @@ class GuestAccess(DeprecatedGuestsMethods):
         """
         record = vm_notes.read(vm.config)
         rebuild = record.rebuild if find_data_drive(vm.config) else None
-        known = [self.keys.load(record.system_id) or record.host_key]
+        known = [self.keys.load(record.system_id) or record.host_key or _key_of_renamed_disk(record)]
         if known[0] and rebuild:  # an earlier run may have restored the host keys of the previous OS
             known.append(self.keys.load(f"{vm.config.uuid} on {rebuild.volume}") or rebuild.host_key)
         try:
