@@ -3,6 +3,8 @@
 from collections.abc import Container, Iterator, Mapping
 
 from homelab.changes.setting import Setting
+from homelab.errors import HomelabError, Interrupted
+from homelab.k3s_manager.service import install
 from homelab.model import NodePlan, Plan
 from homelab.model.change import Approval, Change
 from homelab.model.plan import VmChange
@@ -47,4 +49,16 @@ class Labels(Setting):
 
     def apply(self, plan: Plan) -> None:
         for vm in plan.changed_vms:
+            for change in vm.changes:
+                if change.new == f"{ZONE_LABEL}={vm.name}" and change.old:
+                    self._store_zone(vm, change)
             self.context.report.add(self.k3s.members.set_values(vm, "label", [change.new for change in vm.changes]))
+
+    def _store_zone(self, vm: NodePlan, change: Change) -> None:
+        try:
+            with self.context.report.at_work(vm.label):
+                install.replace_label(self.k3s.guests.connect(vm.config, vm.facts.found), change.old, change.new)
+        except Interrupted:
+            raise
+        except HomelabError as error:
+            self.context.report.warn(f"{vm.config.vm_name} may return to its old zone when k3s restarts: {error}")

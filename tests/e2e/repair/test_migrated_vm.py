@@ -1,5 +1,7 @@
 """Stories of a VM that its owner has migrated to another node."""
 
+import shutil
+
 import pytest
 
 from support.scenarios.world import ALL_MEMBERS, NAME, k3s, ready_members, system_disk
@@ -109,11 +111,22 @@ def test_stopping_the_new_host_includes_the_vm_and_runs_succeed_while_that_host_
     assert "stopped on purpose" in run.out
 
 
+@pytest.mark.skipif(not shutil.which("ssh"), reason="needs the ssh client")
 def test_rebuilt_vm_without_a_guest_agent_is_recognized_after_its_disk_was_renamed(lab, homelab):
     assert homelab("--replace", NAME).exit_code == 0
     migrate_to_another_storage(lab)
     lab.fault("agent-missing", vm=NAME)
 
-    run = homelab("restart", NAME)
+    run = homelab("ssh", NAME, "true")
 
     assert run.exit_code == 0, run.text
+
+
+def test_new_zone_survives_a_restart_of_k3s(lab, homelab):
+    migrate(lab)
+    assert homelab().exit_code == 0
+
+    lab.shell(NAME, "systemctl restart k3s-agent")
+
+    assert k3s(lab)["nodes"][NAME]["labels"]["topology.kubernetes.io/zone"] == "pve1"
+    assert "zone=pve1" in lab.shell(NAME, "cat /etc/rancher/k3s/config.yaml")

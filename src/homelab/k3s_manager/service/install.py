@@ -395,6 +395,14 @@ def render_restored_config(join_config: JoinConfig, restored: str) -> str:
     return restored.splitlines(keepends=True)[0] + yaml.safe_dump(settings, sort_keys=False)
 
 
+def replace_label(shell: Shell, old: str, new: str) -> None:
+    """Replace a label that homelab has written to config.yaml, from which k3s sets it again at every start."""
+    text = get_text(shell, CONFIG) or ""
+    edited = text.replace(f"\n- {old}\n", f"\n- {new}\n")
+    if edited != text:
+        put_private_file(SudoRunner(shell), CONFIG, edited.encode())
+
+
 def render_config(join_config: JoinConfig) -> str:
     """Render the config.yaml for an installation. Only servers get `shared_flags`."""
     token = join_config.token.reveal()
