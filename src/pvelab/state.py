@@ -382,12 +382,20 @@ class World:
     """By user: each question about privileges, as those of which one would have done."""
     is_split: bool = False
     """The members do not hear one another, though their APIs answer."""
+    expected_votes: int = 0
+    """What `pvecm expected` has set. It lasts until a node boots."""
+    removed_nodes: set[str] = field(default_factory=set)
+
+    @property
+    def members(self) -> list[Node]:
+        """The nodes that `pvecm delnode` has not removed."""
+        return [node for name, node in self.nodes.items() if name not in self.removed_nodes]
 
     @property
     def is_quorate(self) -> bool:
         """More than half of the members are up, and hear one another."""
-        heard = 1 if self.is_split else sum(node.is_heard for node in self.nodes.values())
-        return 2 * heard > len(self.nodes)
+        heard = 1 if self.is_split else sum(node.is_heard for node in self.members)
+        return 2 * heard > (self.expected_votes or len(self.members))
 
     def is_writable_on(self, node: Node | None) -> bool:
         """Return whether /etc/pve accepts writes on this node, or with None on the majority."""

@@ -39,3 +39,17 @@ def test_ha_recovers_only_managed_vms_whose_disks_the_other_nodes_have(lab):
     lab.wait_until(lambda: lab.snapshot()["vms"][200]["status"] == "running")
     states = [(vm["node"], vm["hastate"]) for vm in read(lab, "pve1", "/cluster/resources --type vm")]
     assert states == [("pve1", "started"), ("pve1", "error"), ("pve3", "ignored")]
+
+
+def test_last_node_regains_quorum_and_still_lists_the_vms_of_a_removed_node(lab):
+    lab.shell("pve3", "qm create 200")
+    lab.fault("node-down", node="pve2")
+    lab.fault("node-down", node="pve3")
+    with pytest.raises(SeedFailed, match="no quorum"):
+        lab.shell("pve1", "pvecm delnode pve3")
+
+    lab.shell("pve1", "pvecm expected 1; pvecm delnode pve3")
+
+    assert view_of(lab, "pve1") == (1, ["pve1"])
+    assert [member["name"] for member in read(lab, "pve1", "/cluster/status")[1:]] == ["pve1", "pve2"]
+    assert [row["node"] for row in read(lab, "pve1", "/cluster/resources") if row.get("vmid") == 200] == ["pve3"]

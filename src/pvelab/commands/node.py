@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from pvelab import iproute
 from pvelab.api import Api
 from pvelab.commands import ha_manager, pvesm, pvesr, pveum, qm
+from pvelab.commands.pvecm import pvecm
 from pvelab.commands.pvesh import pvesh
 from pvelab.commands.pvesh_reader import perl, pvesh_start_s
 from pvelab.commands.tool import single_command, tool_command
@@ -35,6 +36,7 @@ def equip(world: World, neighbourhood: Neighbourhood | None = None) -> None:
             **network,
             "ha-manager": _slow(tool_command("ha-manager", ha_manager.HA_MANAGER, {}, api, node), node),
             "perl": perl,
+            "pvecm": _slow(partial(pvecm, world), node),
             "pvesh": _slow(pvesh(api, node), node, pvesh_start_s.get),
             "pvesm": _slow(tool_command("pvesm", pvesm.PVESM, {}, api, node), node),
             "pvesr": _slow(tool_command("pvesr", pvesr.PVESR, {}, api, node), node),

@@ -49,11 +49,11 @@ def cluster_status(call: Call) -> list[dict[str, Any]]:
             "online": int(status.is_online(world, node, call.node)),
             "type": "node",
         }
-        for node in world.nodes.values()
+        for node in world.members
     ]
     if not world.cluster_name:
         return members
-    count = len(world.nodes)
+    count = len(members)
     head = {
         "id": "cluster",
         "name": world.cluster_name,

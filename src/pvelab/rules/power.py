@@ -229,6 +229,7 @@ def node_went_down(world: World, node: Node) -> None:
 def node_came_up(world: World, node: Node) -> None:
     """The node has booted; VMs with onboot are started, each by a task of root's, but for those that are locked."""
     node.is_up = True
+    world.expected_votes = 0
     node.booted_at = world.clock.now()
     for vm in world.vms.values():
         if vm.node == node.hostname and vm.config.get("onboot") == "1" and not {"template", "lock"} & vm.config.keys():
