@@ -4,7 +4,6 @@ import ipaddress
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import pairwise
 from pathlib import Path, PurePosixPath
 from types import MappingProxyType
 from typing import Any, NamedTuple
@@ -178,25 +177,17 @@ def find_invalid_numbers(texts: RawValues) -> list[Problem]:
 
 
 def number_warnings(texts: RawValues) -> list[str]:
-    """Return warnings about skipped numbers, and about the keys of a node whose NODE_n is not set."""
+    """Return warnings about the keys of a node whose NODE_n is not set."""
     numbers = list_node_numbers(texts)
     unused: dict[int, list[str]] = {}
     for key in sorted(filter(texts.get, texts.by_key)):
         name, _, number = key.rpartition("_")
         if f"{name}_n" in NAMES and is_node_number(number) and int(number) not in numbers:
             unused.setdefault(int(number), []).append(key)
-    warnings = [
+    return [
         f"NODE_{number} is not set, so {', '.join(keys)} {'is' if len(keys) == 1 else 'are'} not used"
         for number, keys in sorted(unused.items())
     ]
-    mentioned = [number for number in sorted({0, *numbers, *unused}) if number <= numbers[-1]]
-    for before, after in pairwise(mentioned):
-        if after - before > 1:
-            first = f"NODE_{before + 1}"
-            last = f"NODE_{after - 1}"
-            missing = f"{first} is" if first == last else f"{first} to {last} are"
-            warnings.append(f"{missing} missing, but the nodes with higher numbers are still used")
-    return warnings
 
 
 def _numbers_in_keys(texts: RawValues) -> list[str]:

@@ -139,13 +139,10 @@ def test_node_keys_override_general_keys() -> None:
     assert (second.api_port, second.ssh_port, second.disk_bytes, second.ip_config) == (443, 22, 30 * 1024**3, "ip=dhcp")
 
 
-def test_gap_in_the_numbers_is_warned_about_and_later_nodes_are_read() -> None:
+def test_gap_in_the_numbers_is_no_problem_and_later_nodes_are_read() -> None:
     config = read(TWO_NODES, {"NODE_4": "a", "STORAGE_4": "local", "NODE_9": "b", "STORAGE_9": "local"})
     assert [node.number for node in config.nodes] == [1, 2, 4, 9]
-    assert config.warnings == (
-        "NODE_3 is missing, but the nodes with higher numbers are still used",
-        "NODE_5 to NODE_8 are missing, but the nodes with higher numbers are still used",
-    )
+    assert config.warnings == ()
 
 
 def test_keys_of_a_number_without_a_node_are_warned_about() -> None:
