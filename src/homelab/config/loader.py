@@ -67,6 +67,11 @@ def load(named: Path | None, via: Via, environment: Mapping[str, str] | None = N
     return replace(config, unusable=settings, notices=tuple(notices))
 
 
+def load_with_edits(named: Path | None, via: Via, edits: Mapping[str, str]) -> Config:
+    """Load the configuration as it will be once these keys are set. Raises ConfigError."""
+    return load(named, via, {**os.environ, **edits})
+
+
 def skip_foreign_file(named: Path | None, *, is_read_only: bool) -> Path | None:
     """Return homelab's `.env` if the file of another program comes first in the search path, and otherwise `named`.
 

@@ -54,10 +54,16 @@ def set_key(path: Path, key: str, value: str, backup_suffix: str) -> Path:
 
     Raises OSError or UnicodeDecodeError, in which case the file is unchanged.
     """
+    return set_keys(path, {key: value}, backup_suffix)
+
+
+def set_keys(path: Path, values: Mapping[str, str], backup_suffix: str) -> Path:
+    """Set several keys as set_key does, with one write and one backup."""
     old = path.read_bytes()
-    return _write(
-        path, old, with_key(_decode_losslessly(old), key, value).encode("utf-8", "surrogateescape"), backup_suffix
-    )
+    text = _decode_losslessly(old)
+    for key, value in values.items():
+        text = with_key(text, key, value)
+    return _write(path, old, text.encode("utf-8", "surrogateescape"), backup_suffix)
 
 
 def append(path: Path, lines: Sequence[str], backup_suffix: str) -> Path:
