@@ -118,6 +118,9 @@ def show_plan(context: Context, managers: Managers) -> Plan:
     if any(node.awaits_cni for node in plan.k3s.nodes):
         plan = plan._replace(warnings=(*plan.warnings, WAITING_FOR_CNI))
     if context.is_dry_run:
+        from homelab.health_checker import vms_without_block
+
+        plan = plan._replace(warnings=(*plan.warnings, *vms_without_block.list_warnings(context, plan)))
         plan = note_unfinished(context, managers.changes.check(plan))
         plan = plan._replace(warnings=(*(work.warning for work in context.result.unfinished), *plan.warnings))
         plan = os_changes.with_previews(context, managers.k3s, plan)

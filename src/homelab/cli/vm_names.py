@@ -10,7 +10,7 @@ from homelab.errors import CannotBegin, ConfigError, HomelabError, NodeFailed, P
 from homelab.health_checker import VMHealthChecker
 from homelab.main import Managers
 from homelab.model import NodeFacts, Verdict
-from homelab.model.settings import Config, RequestByName, Via
+from homelab.model.settings import Config, NodeConfig, RequestByName, Via
 from homelab.report import Report
 from homelab.runtime.clock import Clock
 
@@ -32,19 +32,22 @@ def find_named_vm(context: Context, command: str, name: str) -> NodeFacts:
 
     Raise CannotBegin for an unknown name, and HomelabError if the VM's state cannot be determined.
     """
-    config = context.config
     health = _create_health_checker(context)
     inventory = health.inventory()
-    vmids = _find_vmids(config, inventory)
-    number = node_names.find_one_vm(config, command, name, vmids)
+    facts = health.observe_node(find_named_block(context.config, command, name, inventory), inventory)
+    if facts.vm is None and facts.verdict is not Verdict.ABSENT:
+        raise NodeFailed(f"cannot find VM {facts.config.vm_name}", facts.reason, facts.cure)
+    return facts
+
+
+def find_named_block(config: Config, command: str, name: str, inventory: VmInventory) -> NodeConfig:
+    """Return the block that the name refers to. Raise CannotBegin if there is none, or NodeFailed if invalid."""
+    number = node_names.find_one_vm(config, command, name, _find_vmids(config, inventory))
     if isinstance(number, Problem):
         raise CannotBegin(*number)
     if problem := next((node.problems[0] for node in config.dropped if node.number == number), None):
         raise NodeFailed(*problem)
-    facts = health.observe_node(next(node for node in config.nodes if node.number == number), inventory)
-    if facts.vm is None and facts.verdict is not Verdict.ABSENT:
-        raise NodeFailed(f"cannot find VM {facts.config.vm_name}", facts.reason, facts.cure)
-    return facts
+    return next(node for node in config.nodes if node.number == number)
 
 
 def _create_health_checker(context: Context) -> VMHealthChecker:

@@ -23,4 +23,5 @@ def connect_extra_hosts(context: Context, names: Collection[str]) -> Context:
     found = MemberConnector(context.via, context.shells, report.fallback, clock, trust).connect(known, names)
     pve = Proxmox(found.links, clock, context.marker.write, LockWait(context.clock, report.progress))
     pve.listed_vms = context.pve.listed_vms
+    pve.abandoned = context.pve.abandoned
     return replace(context, pve=pve, unreached=found.problems, silent=found.silent)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.discovery import DiscoveredNodes, MemberConnector, MembersHidden, find_nodes
+from homelab.clients.proxmox.discovery import DiscoveredNodes, MemberConnector, MembersHidden, find_nodes, is_env_entry
 from homelab.clients.proxmox.vm_locks import LockWait
 from homelab.clients.ssh.options import SshSettings
 from homelab.clients.ssh.shell import SshPool
@@ -24,7 +24,7 @@ from homelab.context.privileges import missing_privileges_error
 from homelab.context.prompts import Prompter
 from homelab.context.quorum import find_quorum_problem
 from homelab.context.trust import TrustManager
-from homelab.context.vm_inventory import FirstInventory, read_inventory
+from homelab.context.vm_inventory import FirstInventory, VmInventory, read_inventory
 from homelab.errors import HomelabError, Locked, NoNodeReached, Problem, Refused, Unreachable, join_hints
 from homelab.model import ClusterStatus, RunResult
 from homelab.model.settings import Config, Request, Role, Secret, Via, VmRequest
@@ -37,6 +37,7 @@ from homelab.state.directory import (
     create_state_dir,
     find_state_dir,
     find_state_dir_by_identity,
+    has_abandoned_vms,
     hold_lock,
     is_identified,
     read_lock_holder,
@@ -86,6 +87,12 @@ class Context:
     def result(self) -> RunResult:
         """Return what the command has planned and achieved so far."""
         return self.report.result
+
+    def is_offline(self, node: str) -> bool:
+        """Return whether neither this machine nor the other Proxmox nodes could reach the node at the start."""
+        if self.cluster is None or is_env_entry(node):
+            return False
+        return node not in self.pve.links and node not in self.cluster.online_names
 
     def require_quorum(self, node: str = "") -> None:
         """Raise HomelabError if the cluster, or this node, had no quorum when the command began. Sends no request."""
@@ -139,13 +146,15 @@ def opened(config: Config, via: Via, report: Report, clock: Clock, *, is_dry_run
                 record_cluster(state_dir, cluster)
             connector = MemberConnector(via, shells, report.fallback, clock, identities)
             with report.at_work(text="connecting to the Proxmox nodes"):
+                abandoned = _review_abandoned_vms(discovered, clock, state_dir, report, is_dry_run=is_dry_run)
                 discovered, inventory = follow_vms(
-                    discovered, connector.connect, lambda nodes: read_inventory(Proxmox(nodes.links, clock))
+                    discovered, connector.connect, lambda nodes: _list_vms(nodes, clock, abandoned)
                 )
             cluster_lock = ClusterLock(Proxmox(discovered.links, clock), clock, journal.owner, report.note, journal)
             interruptible_clock = InterruptibleClock(clock, journal.interruption, report.refresh_steps)
             pve = Proxmox(discovered.links, clock, cluster_lock.write, LockWait(interruptible_clock, report.progress))
             pve.listed_vms = inventory.rows
+            pve.abandoned = abandoned
             release_timeout_s = None
             try:
                 yield Context(
@@ -175,6 +184,22 @@ def opened(config: Config, via: Via, report: Report, clock: Clock, *, is_dry_run
             finally:
                 if not is_dry_run:
                     start_thread(cluster_lock.release, "marker").wait(release_timeout_s)
+
+
+def _review_abandoned_vms(
+    nodes: DiscoveredNodes, clock: Clock, state_dir: Path, report: Report, *, is_dry_run: bool
+) -> frozenset[tuple[str, int]]:
+    if not has_abandoned_vms(state_dir):
+        return frozenset()
+    from homelab.context import abandoned  # noqa: PLC0415 - most setups have never lost a host
+
+    return abandoned.review(Proxmox(nodes.links, clock), nodes.status, state_dir, report, is_dry_run=is_dry_run)
+
+
+def _list_vms(nodes: DiscoveredNodes, clock: Clock, abandoned: frozenset[tuple[str, int]]) -> VmInventory:
+    pve = Proxmox(nodes.links, clock)
+    pve.abandoned = abandoned
+    return read_inventory(pve)
 
 
 def _find_nodes(

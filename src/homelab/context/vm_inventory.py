@@ -82,6 +82,11 @@ def _vm_by_vmid(node: NodeConfig, vmid: int, inventory: VmInventory, named: tupl
     row = inventory.numbered(vmid)
     if row and not row.name and inventory.unread:
         raise NodeFailed(inventory.unread.what, inventory.unread.why, inventory.unread.cure)
+    if row and row.is_abandoned:
+        why = f"it belongs to the VM that was given up on {row.node}"
+        raise NodeFailed(
+            f"{node.key('VMID')}={vmid} is taken", why, f"Remove {node.key('VMID')}, or set it to a free ID."
+        )
     if row is None and named:
         raise NodeFailed(
             f"{node.key('VMID')}={vmid} does not exist",

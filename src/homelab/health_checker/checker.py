@@ -187,6 +187,9 @@ class VMHealthChecker(DeprecatedHealthMethods):
             if row and (problem := self._unreached.get(row.node)):
                 reason = f"the VM is on {row.node}, which is unreachable"
                 return NodeFacts(node, Verdict.UNKNOWN, reason, problem.cure, unreachable_host=row.node)
+            if row and self._context.is_offline(row.node):
+                reason = f"the VM is on {row.node}, which has left the Proxmox cluster"
+                return NodeFacts(node, Verdict.UNKNOWN, reason, unreachable_host=row.node)
             return self._observe_vm(node, row) if row else self._observe_absence(node, inventory)
         except HomelabError as error:
             return _unknown(node, error.problem)
@@ -350,6 +353,10 @@ class VMHealthChecker(DeprecatedHealthMethods):
 
     def _judge(self, node: NodeFacts, k3s: K3sFacts, inventory: VmInventory) -> NodeFacts:
         """Return the node's facts with its final verdict, taking k3s into account."""
+        if node.vm is None and node.verdict in (Verdict.UNREACHABLE, Verdict.UNKNOWN):
+            from homelab.health_checker import dead_hosts  # noqa: PLC0415 - most runs reach every node
+
+            return dead_hosts.add_advice(self._context, node, k3s, inventory)
         if copy := self._live_copy(node, k3s):
             reason = (
                 f"{node.reason}, but its k3s node is Ready: either it has only just stopped, or a copy of it is "

@@ -11,7 +11,7 @@ from homelab.model.settings import Config, NodeConfig, is_address
 def unassigned_vms(node: str, config: Config, inventory: VmInventory) -> tuple[VmRow, ...]:
     """Return the VMs on a Proxmox node whose names belong to no block of `.env`, not even to an invalid one."""
     claimed = {other.vm_name for other in config.nodes} | {other.vm_name for other in config.dropped if other.vm_name}
-    rows = (row for row in inventory.rows if row.node == node and not row.is_container)
+    rows = (row for row in inventory.rows if row.node == node and not (row.is_container or row.is_abandoned))
     return tuple(row for row in rows if row.name.lower() not in claimed)
 
 

@@ -54,6 +54,10 @@ class ClusterStatus(NamedTuple):
     is_quorate: bool
 
     @property
+    def online_names(self) -> frozenset[str]:
+        return frozenset(member.name for member in self.members if member.is_online)
+
+    @property
     def offline_names(self) -> frozenset[str]:
         return frozenset(member.name for member in self.members if not member.is_online)
 
@@ -69,6 +73,10 @@ class HostStatus(NamedTuple):
     version: str
     root_free_bytes: int | None = None
     """The free space of the root file system, which holds /var/tmp. None if unknown."""
+
+
+ABANDONED_NAME = "(abandoned)"
+"""Stands in for the name of a VM that was given up with its host. It keeps its VMID, but no block can match it."""
 
 
 class VmRow(NamedTuple):
@@ -89,6 +97,14 @@ class VmRow(NamedTuple):
     """Not part of either listing. Only set once clients.proxmox.queries has read the VM's config."""
     is_ha_resource: bool = False
     """Only set in the cluster-wide listing."""
+    tags: frozenset[str] = frozenset()
+    """Only set in the cluster-wide listing, which has them even while the node is offline."""
+    has_statistics: bool = True
+    """False for a new VM, and from five minutes after the last report of its node."""
+
+    @property
+    def is_abandoned(self) -> bool:
+        return self.name == ABANDONED_NAME
 
 
 class StorageUsage(NamedTuple):

@@ -1,21 +1,24 @@
 """Removes one VM from k3s and deletes it, unless a guard forbids that."""
 
+from collections.abc import Iterator
 from functools import partial
 from typing import NamedTuple
 
 from homelab.context import Context
 from homelab.context.extra_hosts import connect_extra_hosts
-from homelab.context.prompts import NO_TERMINAL, TypedName
+from homelab.context.prompts import NO_TERMINAL, Prompter, TypedName
 from homelab.errors import ExitCode, HomelabError, NodeFailed, NotThere, join_hints, run_hint
+from homelab.health_checker.dead_hosts import HOST_IS_GONE, suggest_if_gone
 from homelab.health_checker.risks import RiskAssessor, identify_disks
 from homelab.health_checker.vm_lookup import misspelled_node_problem
 from homelab.k3s_manager import K3sManager
-from homelab.model import Guard, VmFacts
+from homelab.model import DeletionRisks, Guard, K3sFacts, VmFacts, VmRow
 from homelab.model.settings import NodeConfig
-from homelab.operations import runner
+from homelab.operations import env_edits, runner
 from homelab.operations.runner import Procedure
 from homelab.planning import guards
-from homelab.state import vm_notes
+from homelab.runtime.invocation import command
+from homelab.state import abandoned_vms, vm_notes
 from homelab.state.vm_notes import format_time
 from homelab.vm_manager.decommission import DeletionImpact, decommission_vm, read_deletion_impact
 from homelab.vm_manager.delete import find_remaining_disks, refuse_if_guarded
@@ -35,7 +38,7 @@ class DeletionRequest(NamedTuple):
     name: str
     is_forced: bool
     accepts_data_loss: bool
-    """--allow-data-loss names the VMID. If it names a block, that is part of `Config.request`."""
+    """--allow-data-loss names the VM as the command does. Any other name of its block is part of `Config.request`."""
 
 
 def delete(context: Context, request: DeletionRequest, *, is_confirmed: bool) -> int:
@@ -47,6 +50,7 @@ def delete(context: Context, request: DeletionRequest, *, is_confirmed: bool) ->
     k3s = K3sManager(context)
     refuse_changed_identity(context.pve, host)
     settle_unfinished(context, "delete-vm")
+    _refuse_if_offline(context, request)
     vm = None if vmid is None else _find_vm(context, host, vmid)
     if vm is None:
         context.marker.note_pools(context.pve.resources().pools)  # a killed run may have left its lock behind
@@ -56,33 +60,66 @@ def delete(context: Context, request: DeletionRequest, *, is_confirmed: bool) ->
         raise NodeFailed(*problem)
     context.require_quorum(host)
     expected_name = _expected_name(context, vm)
-    block = next((node for node in context.config.nodes if node.vm_name == vm.config.name.lower()), None)
+    is_abandoned = (vm.node, vm.vmid) in context.pve.abandoned
+    block = None if is_abandoned else find_block(context, vm)
+    has_left_k3s = is_abandoned and not _has_rejoined(context, k3s, vm)
     for line in describe_vm(vm_notes.preview(vm, identify_disks(context, vm).disown_unidentified())):
         report.say(line)
-    check_guards = partial(_refuse_if_guarded, context, k3s, expected_name, vm, request)
+    check_guards = partial(_refuse_if_guarded, context, k3s, expected_name, vm, request, has_left_k3s=has_left_k3s)
     membership = check_guards()
     if data := membership.risks.data:
         report.say(f"  k3s volumes that exist only on this VM: {len(data)} ({'; '.join(data[: guards.MAX_LISTED])})")
-    if local_files := os_changes.describe_local_files(context, k3s, vm):
+    if local_files := not is_abandoned and os_changes.describe_local_files(context, k3s, vm):
         report.say(f"  your changes on its OS disk: {local_files}")
+    for line in describe_remaining_servers(vm, membership.cluster):
+        report.say(line)
 
-    def delete_and_report() -> None:
+    def delete_and_check() -> None:
         impact = membership if is_confirmed else check_guards()  # things may have changed while the prompt was open
         if cluster_problem := request.is_forced and impact.cluster.problem:
             remove_command = f"kubectl delete node {vm.config.name.lower() or expected_name}"
             hint = run_hint("The VM's k3s node stays in the cluster. To remove it later, run:", remove_command)
             report.problem(cluster_problem._replace(cure=hint), "warning")
-        with report.at_work(block.label if block else vm.node):
-            decommission_vm(context, vm, None if cluster_problem else impact, check_guards)
-        report.say(f"Deleted {vm.title} on {vm.node}.{_recreation_note(block)}")
+        with report.at_work(block.label if block else vm.node, vm_name=vm.config.name):
+            decommission_vm(context, vm, None if cluster_problem or has_left_k3s else impact, check_guards)
         if problem := find_remaining_disks(context.pve, vm):
             report.problem(problem, "warning")
 
-    procedure = Procedure(delete_and_report, confirmation=_build_confirmation(vm))
+    disk_count = sum(not drive.is_cdrom for drive in vm.config.drives)
+    disks = {0: "", 1: " with its disk"}.get(disk_count, f" with its {disk_count} disks")
+    procedure = Procedure(delete_and_check, confirmation=build_confirmation(vm, f"delete it{disks}"))
     if not runner.carry_out(context, procedure, is_confirmed=is_confirmed):
         report.say("Nothing was deleted.")
         return ExitCode.FAILED
+    report.say(f"Deleted {vm.title} on {vm.node}.")
+    if block and not offer_to_disable(context, block, "it is not created again", is_confirmed=is_confirmed):
+        report.say(_recreation_note(block))
     return ExitCode.INTERRUPTED if context.journal.interruption.is_requested else ExitCode.OK
+
+
+def find_block(context: Context, vm: VmFacts) -> NodeConfig | None:
+    """Return the VM's block. A block that has another VM of the same name does not count."""
+    name = vm.config.name.lower()
+    block = next((node for node in context.config.nodes if node.vm_name == name), None)
+    has_namesake = any(row.name.lower() == name and row.vmid != vm.vmid for row in context.pve.listed_vms)
+    return None if block and has_namesake and block.vmid != vm.vmid else block
+
+
+def _refuse_if_offline(context: Context, request: DeletionRequest) -> None:
+    host = request.host
+    if context.is_offline(host):
+        problem = context.unreached[host]
+        names = (host, request.name) if request.name.isdecimal() else (request.name,)
+        hint = suggest_if_gone(context, [host], "run", command("delete-vm", *names, HOST_IS_GONE))
+        raise NodeFailed(problem.what, problem.why, join_hints(problem.cure, hint))
+
+
+def _has_rejoined(context: Context, k3s: K3sManager, vm: VmFacts) -> bool:
+    """Return whether an abandoned VM may have a k3s node again. A restored replacement has the same UUID."""
+    if any(row.name.lower() == vm.config.name.lower() for row in context.pve.listed_vms):
+        return False
+    cluster = k3s.observe()
+    return cluster.problem is not None or cluster.has_member(vm)
 
 
 def _expected_name(context: Context, vm: VmFacts) -> str:
@@ -90,17 +127,24 @@ def _expected_name(context: Context, vm: VmFacts) -> str:
     name = vm.config.name.lower()
     has_block = any(block.vm_name == name for block in context.config.nodes)
     names_on_node = [block.vm_name for block in context.config.nodes if block.name == vm.node]
+    if (vm.node, vm.vmid) in context.pve.abandoned:
+        return name
     if name in names_on_node or not names_on_node or (name and vm.is_ours and not has_block):
         return name
     return names_on_node[0]
 
 
 def _refuse_if_guarded(
-    context: Context, k3s: K3sManager, expected_name: str, vm: VmFacts, request: DeletionRequest
+    context: Context, k3s: K3sManager, expected_name: str, vm: VmFacts, request: DeletionRequest, *, has_left_k3s: bool
 ) -> DeletionImpact:
     """Check all guards and return the VM's k3s membership. Raise NodeFailed with every reason not to delete it."""
-    membership = read_deletion_impact(context, k3s, vm)
+    if has_left_k3s:
+        membership = DeletionImpact(k3s, K3sFacts(is_wanted=False), DeletionRisks(), (), leaves_first=False)
+    else:
+        membership = read_deletion_impact(context, k3s, vm)
     reasons = RiskAssessor(context, k3s).reasons_against_deleting(vm, expected_name, membership.cluster)
+    if has_left_k3s:
+        reasons = (*(guard for guard in reasons if not guard.is_of_k3s), *_find_old_data_guards(context, vm))
     if request.accepts_data_loss:
         reasons = guards.respected_by_allow_data_loss(reasons)
     if not vm.is_ours:
@@ -117,12 +161,55 @@ def _refuse_if_guarded(
     return membership
 
 
-def _recreation_note(block: NodeConfig | None) -> str:
-    if block is None or not block.is_enabled:
-        return ""
+def _find_old_data_guards(context: Context, vm: VmFacts) -> Iterator[Guard]:
+    record = abandoned_vms.find(context.folder, vm.node, vm.vmid, vm.config.uuid)
+    if record is None or record.may_have_data:
+        consent = command(f"delete-vm {vm.node} {vm.vmid} --allow-data-loss {vm.vmid}")
+        why = "its disks may hold the volumes that were lost with its host"
+        yield Guard(why, run_hint("To accept the loss, run:", consent), is_data=True)
+
+
+def offer_to_disable(context: Context, block: NodeConfig, purpose: str, *, is_confirmed: bool) -> bool:
+    """Offer to disable the block, and return whether it is disabled now.
+
+    With --yes, nothing is asked or edited, because scripts delete a VM in order to have it created again.
+    """
+    if not block.is_enabled:
+        return True
+    key = block.key("NODE_ENABLED")
+    prompter = Prompter(context.report)
+    if is_confirmed or context.journal.interruption.is_requested or not prompter.can_prompt:
+        return False
+    if env_edits.find_editable_file(context.config, {key: "0"}) is None:
+        return False
+    if not prompter.agreed((), f"Set {key}=0 in .env, so that {purpose}?", default=True):
+        return False
+    try:
+        backup = env_edits.write(context, {key: "0"})
+    except NodeFailed as error:
+        context.report.problem(error.problem, "warning")
+        return False
+    context.report.say(f"Updated .env (backup: {backup.name}).")
+    return True
+
+
+def _recreation_note(block: NodeConfig) -> str:
     if misspelled_node_problem(block):  # a new VM is never named after a misspelled node
-        return f" To have the next run create it again, set {block.key('VM_NAME')}={block.vm_name}."
-    return " The next run will create it again."
+        return f"To have the next run create it again, set {block.key('VM_NAME')}={block.vm_name}."
+    return f"The next run will create it again. To prevent that, set {block.key('NODE_ENABLED')}=0 in .env."
+
+
+def describe_remaining_servers(vm: VmFacts, cluster: K3sFacts) -> Iterator[str]:
+    """Yield how many failures the cluster survives without this VM, if it is an etcd voter."""
+    count = sum(voter.system_uuid != vm.config.uuid for voter in cluster.voters)
+    if count == len(cluster.voters):
+        return
+    if count == 1:
+        yield "This leaves 1 server, so the cluster stops if it fails."
+    elif count == 2:
+        yield "This leaves 2 servers, so the cluster stops if either fails."
+    else:
+        yield f"This leaves {count} servers, so the cluster survives the failure of {(count - 1) // 2}."
 
 
 def describe_vm(vm: VmFacts) -> list[str]:
@@ -145,17 +232,16 @@ def describe_vm(vm: VmFacts) -> list[str]:
     ]
 
 
-def _build_confirmation(vm: VmFacts) -> TypedName:
+def build_confirmation(vm: VmFacts, action: str) -> TypedName:
     """Return the request to type the VM's name, or its VMID if it has none."""
     refusal = NodeFailed(f"cannot delete {vm.title}", NO_TERMINAL, "Add --yes to delete it without confirmation.")
-    text = f"Delete VM {vm.vmid} with its disks? Type its {'name' if vm.config.name else 'VMID'} to confirm"
+    text = f"Type the VM's {'name' if vm.config.name else 'VMID'} to {action}"
     return TypedName(text, vm.config.name or str(vm.vmid), refusal)
 
 
-def _find_vm(context: Context, host: str, vmid: int) -> VmFacts | None:
-    """Return the VM, or None if it does not exist. Raise NodeFailed if it is a container or on another node."""
-    pve = context.pve
-    row = next((row for row in pve.cluster_vms() if row.vmid == vmid), None)
+def find_row(context: Context, host: str, vmid: int) -> VmRow | None:
+    """Return the VM's row, if Proxmox lists it. Raise NodeFailed if it is a container or on another node."""
+    row = next((row for row in context.pve.cluster_vms() if row.vmid == vmid), None)
     if row and (row.node != host or row.is_container):
         found = (
             "a container"
@@ -164,8 +250,14 @@ def _find_vm(context: Context, host: str, vmid: int) -> VmFacts | None:
         )
         cure = run_hint(f"To find the right VMID, run on {host}:", "qm list")
         raise NodeFailed("nothing was deleted", f"{vmid} is {found}", cure)
+    return row
+
+
+def _find_vm(context: Context, host: str, vmid: int) -> VmFacts | None:
+    """Return the VM, or None if it does not exist. Raises the errors of `find_row`."""
+    find_row(context, host, vmid)
     try:
-        return pve.vm(host, vmid)
+        return context.pve.vm(host, vmid)
     except NotThere:
         return None
     except HomelabError as error:

@@ -22,6 +22,7 @@ from homelab.runtime import private_files, safe_json
 
 
 CLUSTER_FILE = "cluster.json"
+ABANDONED_VMS_FILE = "abandoned-vms.json"
 OWNER_FILE = "owner"
 MACHINE_FILE = "machine"
 MACHINE_ID = Path("/etc/machine-id")
@@ -132,6 +133,10 @@ def _stored_clusters(root: Path) -> list[tuple[ProxmoxClusterId, Path]]:
 def _new_state_dir(root: Path, cluster: ProxmoxClusterId) -> Path:
     parts = [*sorted(cluster.nodes), "", *sorted(cluster.addresses), *filter(None, [cluster.identity])]
     return root / hashlib.sha256("\n".join(parts).encode()).hexdigest()[:16]
+
+
+def has_abandoned_vms(state_dir: Path) -> bool:
+    return os.path.lexists(state_dir / ABANDONED_VMS_FILE)
 
 
 def read_owner_id(state_dir: Path) -> str:

@@ -426,6 +426,11 @@ def record_leaving_node(journal: Journal, uuid: str, node: FormerNode) -> None:
     journal.note(LEFT_K3S, uuid=uuid, role=node.role, labels=node.labels, taints=node.taints)
 
 
+def record_predecessor(journal: Journal, vm: str, node: FormerNode) -> None:
+    """Record the role, labels and taints of a lost VM's k3s node for the next VM with this name."""
+    journal.note(LEFT_K3S, vm=vm, role=node.role, labels=node.labels, taints=node.taints)
+
+
 def find_former_node(journal: Journal, vm: str, config: VmConfig | None) -> FormerNode | None:
     """Return the role, labels and taints that the VM's k3s node had when it left the cluster.
 

@@ -131,10 +131,16 @@ def decommission_vm(
         if k3s and not isinstance(error, Interrupted):
             _uncordon(context, k3s, vm)
         raise
-    close_changes(context.journal, vm.config.uuid)
-    if vm.config.uuid == find_bootstrap_uuid(context.journal) != "":
-        end_cluster_creation(context.journal)  # so that create-cluster checks for other clusters again
+    if (vm.node, vm.vmid) not in pve.abandoned:  # otherwise, its UUID may be that of its replacement
+        end_vm_records(context, vm.config.uuid)
     return leftover_config
+
+
+def end_vm_records(context: Context, uuid: str) -> None:
+    """End the unfinished work on a VM that is gone."""
+    close_changes(context.journal, uuid)
+    if uuid == find_bootstrap_uuid(context.journal) != "":
+        end_cluster_creation(context.journal)  # so that create-cluster checks for other clusters again
 
 
 def _uncordon(context: Context, k3s: K3sManager, vm: VmFacts) -> None:

@@ -5,12 +5,17 @@ import argparse
 from homelab.cli.command_table import DELETE_VM
 from homelab.cli.common import App
 from homelab.cli.options import VM_NAME_HELP, CommandParser, add_connection_options
-from homelab.cli.vm_names import find_named_vm
+from homelab.cli.vm_names import find_named_block, find_named_vm
+from homelab.config.node_names import node_numbers_by_name
 from homelab.context import Context
 from homelab.context.prompts import Prompter
+from homelab.context.vm_inventory import find_node_vm, read_inventory
 from homelab.errors import CannotBegin, NodeFailed, run_hint
+from homelab.health_checker.dead_hosts import HOST_IS_GONE, find_host
+from homelab.model import TAG
 from homelab.model.settings import RequestByName, is_address
-from homelab.operations.delete_vm import DeletionRequest, delete
+from homelab.operations import delete_lost_vm, delete_vm
+from homelab.operations.delete_vm import DeletionRequest
 from homelab.runtime.invocation import command
 
 
@@ -38,19 +43,30 @@ def add_arguments(parser: CommandParser) -> None:
         metavar="NAME",
         help="accept the loss of the k3s volumes that exist only on this VM",
     )
+    parser.add_argument(
+        HOST_IS_GONE,
+        action="store_true",
+        help="its Proxmox node is dead for good: remove the VM from k3s and give it up",
+    )
     add_connection_options(parser)
     parser.parse_argv = parser.parse_intermixed_args
 
 
 def run(args: argparse.Namespace, app: App) -> int:
     """Delete the VM. The help text lists the exit codes."""
-    # The VMID of the VM to delete needs no block in .env, so it is not resolved like the other names.
-    names = tuple(name for name in args.allow_data_loss if not (name == args.vm and name.isdecimal()))
+    # The VM to delete needs no block in .env, so its name or VMID is not resolved like the other names.
+    own_name = args.vm or args.name
+    names = tuple(name for name in args.allow_data_loss if name != own_name)
     with app.open_context(RequestByName(data_loss=names)) as context:
         host, vmid, name = _select_vm(context, args, will_prompt=not args.yes and Prompter(app.report).can_confirm)
         request = DeletionRequest(
-            host, vmid, name, is_forced=args.force, accepts_data_loss=str(vmid) in args.allow_data_loss
+            host,
+            vmid,
+            name,
+            is_forced=args.force,
+            accepts_data_loss=bool({own_name, str(vmid)} & {*args.allow_data_loss}),
         )
+        delete = delete_lost_vm.delete if args.host_is_gone else delete_vm.delete
         return delete(context, request, is_confirmed=args.yes)
 
 
@@ -64,16 +80,30 @@ def _select_vm(context: Context, args: argparse.Namespace, *, will_prompt: bool)
         host = _find_host(context, args.name)
         if args.vm.isdecimal():
             return host, int(args.vm), args.vm
-        facts = find_named_vm(context, DELETE_VM, args.vm)
-    else:
-        facts = find_named_vm(context, DELETE_VM, args.name)
-        node = facts.config
-        host = node.name
-        if not will_prompt and args.name.lower() != node.vm_name and not args.name.isdecimal():
-            why = f"{args.name} is a Proxmox node, and deleting a VM without confirmation requires the VM's own name"
-            cure = run_hint("To delete the node's VM, run:", command(DELETE_VM, node.vm_name, "--yes"))
-            raise CannotBegin("nothing was deleted", why, cure)
-    return host, facts.vm.vmid if facts.vm else None, facts.config.vm_name
+        _, vmid, vm_name = _find_by_name(context, args.vm)
+        return host, vmid, vm_name
+    host, vmid, vm_name = _find_by_name(context, args.name)
+    if not will_prompt and args.name.lower() != vm_name and not args.name.isdecimal():
+        why = f"{args.name} is a Proxmox node, and deleting a VM without confirmation requires the VM's own name"
+        retry = command(DELETE_VM, vm_name, *[HOST_IS_GONE] * args.host_is_gone, "--yes")
+        raise CannotBegin("nothing was deleted", why, run_hint("To delete the node's VM, run:", retry))
+    return host, vmid, vm_name
+
+
+def _find_by_name(context: Context, name: str) -> tuple[str, int | None, str]:
+    """Return the node, VMID and name of a block's VM, or else of the one VM of homelab that has this name."""
+    inventory = read_inventory(context.pve)
+    is_in_env = name.isdecimal() or name.lower() in node_numbers_by_name(context.config)
+    rows = [row for row in inventory.named(name.lower()) if TAG in row.tags] if name and not is_in_env else []
+    if len(rows) > 1:
+        choices = (command(DELETE_VM, row.node, str(row.vmid)) for row in rows)
+        raise CannotBegin("nothing was deleted", f"several VMs are named {name}", run_hint("Run one of:", *choices))
+    if rows:
+        return rows[0].node, rows[0].vmid, name.lower()
+    block = find_named_block(context.config, DELETE_VM, name, inventory)
+    host = find_host(block, inventory)
+    vm = find_node_vm(block, inventory) if context.is_offline(host) else find_named_vm(context, DELETE_VM, name).vm
+    return host, vm.vmid if vm else None, block.vm_name
 
 
 def _find_host(context: Context, name: str) -> str:
@@ -86,6 +116,7 @@ def _find_host(context: Context, name: str) -> str:
             return node.name
     if problem := next((node.problems[0] for node in context.config.dropped if name == node.name), None):
         raise NodeFailed(problem.what, problem.why, problem.cure)
+    matching_names |= {row.node for row in context.pve.listed_vms if row.node == name}  # it may have left the cluster
     if matching_names:
         return min(matching_names)
     names = ", ".join(node.name for node in context.config.hosts)

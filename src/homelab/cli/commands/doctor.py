@@ -112,7 +112,8 @@ def _check_node(context: Context, node: NodePlan, checked: NodePreflight | None)
     name = node.label
     facts = node.facts
     if checked is None:
-        return [Finding(name, context.unreached[node.name])]
+        unreached = context.unreached[node.name]
+        return [Finding(name, unreached._replace(cure=facts.cure or unreached.cure))]
     findings = checked.findings
     if api_error := context.pve.link(node.name).trouble:
         fallback = Problem(f"{name}: using SSH instead of the API", str(api_error), api_error.cure)

@@ -4,6 +4,7 @@ import ipaddress
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
+from urllib.parse import unquote
 
 from homelab.errors import Misunderstood
 from homelab.model import (
@@ -172,6 +173,8 @@ def parse_cluster_vms(data: Any) -> tuple[VmRow, ...]:
             pool=get_text(row, "pool"),
             memory_bytes=get_int(row, "maxmem", 0),
             is_running=get_text(row, "status") == "running",
+            tags=VmConfig({"tags": get_text(row, "tags")}).tags,
+            has_statistics="name" in row,
             is_ha_resource=get_text(row, "hastate") != "",
         )
         for row in guests
@@ -246,6 +249,15 @@ def parse_vm_status(data: Any) -> VmStatus:
 def parse_vm_config(data: Any) -> VmConfig:
     row = expect_object(data, "VM config")
     return VmConfig({key: get_text(row, key) for key in row if key != "digest"}, get_text(row, "digest"))
+
+
+def parse_vm_config_file(text: str) -> VmConfig:
+    """Parse a VM's file in /etc/pve, without its snapshots and pending changes. The comments are the VM's notes."""
+    lines = text.partition("\n[")[0].split("\n")
+    settings = (line.partition(":") for line in lines if not line.startswith("#"))
+    values = {key: value.strip() for key, separator, value in settings if separator}
+    notes = "\n".join(unquote(line[1:]) for line in lines if line.startswith("#"))
+    return VmConfig(values | ({"description": notes} if notes else {}))
 
 
 def parse_storages(data: Any, node: str) -> tuple[StorageState, ...]:

@@ -49,6 +49,7 @@ from homelab.model import (
     VmStatus,
     VolumeRow,
 )
+from homelab.model.proxmox import ABANDONED_NAME
 from homelab.runtime import safe_json
 from homelab.runtime.clock import Clock, Wait, wait_for
 from homelab.runtime.thread_pool import ThreadPool
@@ -80,6 +81,8 @@ class ProxmoxQueries:
         self.links = links
         self.listed_vms: tuple[VmRow, ...] = ()
         """The guests that `resources` returned last."""
+        self.abandoned: frozenset[tuple[str, int]] = frozenset()
+        """The node and VMID of each VM that the listings show as ABANDONED_NAME."""
         self._clock = clock
         self._record = record
         self._cache: dict[tuple[str, ...], tuple[float, Any]] = {}
@@ -144,13 +147,23 @@ class ProxmoxQueries:
     def resources(self) -> Resources:
         """Return the VMs, containers, pools and storages, using a single request."""
         data = self._read("", "/cluster/resources")
-        guests = parsers.parse_cluster_vms(data)
+        guests = self._mark_abandoned(parsers.parse_cluster_vms(data))
         self.listed_vms = guests
         return Resources(guests, parsers.parse_pools(data), parsers.parse_storage_usage(data))
 
     def cluster_vms(self) -> tuple[VmRow, ...]:
         """Return the VMs and containers that the token may see. A newly created VM may not have a name here yet."""
-        return parsers.parse_cluster_vms(self._read("", "/cluster/resources", {"type": "vm"}))
+        return self._mark_abandoned(parsers.parse_cluster_vms(self._read("", "/cluster/resources", {"type": "vm"})))
+
+    def _mark_abandoned(self, rows: Iterable[VmRow]) -> tuple[VmRow, ...]:
+        return tuple(
+            row._replace(name=ABANDONED_NAME) if (row.node, row.vmid) in self.abandoned else row for row in rows
+        )
+
+    def offline_vm_config(self, node: str, vmid: int) -> VmConfig:
+        """Return the config of a VM on an offline node, read from /etc/pve on another node over SSH."""
+        file = f"/etc/pve/nodes/{node}/qemu-server/{vmid}.conf"
+        return parsers.parse_vm_config_file(run_checked(self._any_root(), ["cat", file]))
 
     def offline_vms(self, node: str) -> tuple[VmRow, ...]:
         """Return the VMs of an offline node with their names and UUIDs, read from /etc/pve on another node over SSH."""
@@ -188,7 +201,7 @@ class ProxmoxQueries:
         return tuple(get_text(row, "name") for row in rows)
 
     def vms(self, node: str) -> tuple[VmRow, ...]:
-        return parsers.parse_node_vms(self._read(node, f"/nodes/{node}/qemu"), node)
+        return self._mark_abandoned(parsers.parse_node_vms(self._read(node, f"/nodes/{node}/qemu"), node))
 
     def vm_status(self, node: str, vmid: int) -> VmStatus:
         """Return the VM's current status. Raises NotThere if the node has no such VM."""

@@ -73,7 +73,7 @@ def _check_no_vm_has_uuid(pve: Proxmox, node: K3sNode) -> None:
         )
     offline: OfflineVms = {}
     for row in pve.cluster_vms():
-        if row.is_container:
+        if row.is_container or row.is_abandoned:
             continue
         identity = identify_vm(pve, row, offline)
         if identity is None and any(current.vmid == row.vmid for current in pve.cluster_vms()):

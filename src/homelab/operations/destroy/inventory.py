@@ -91,7 +91,7 @@ def take_inventory(context: Context, k3s: K3sManager) -> DestroyInventory:
     pve = context.pve
     names = {node.vm_name for node in context.config.nodes}
     resources = pve.resources()
-    rows = [row for row in resources.guests if not row.is_container]
+    rows = [row for row in resources.guests if not (row.is_container or row.is_abandoned)]
     with ThreadPool() as pool:
         k3s_future = pool.submit(k3s.observe)
         vm_results = dict(zip(rows, pool.map(partial(_read_vm, context), rows), strict=True))

@@ -122,7 +122,7 @@ def find_address_holder(
     guests = [guest for guest in guests if own is None or guest.row.vmid != own.vmid]
     if holder := next((guest for guest in guests if address in guest.addresses), None):
         return str(holder)
-    macs = _answering_macs(address, pve, node, ssh_port, own.config.macs.values() if own else ())
+    macs = find_answering_macs(address, pve, node, ssh_port, own.config.macs.values() if own else ())
     if own and own.is_running:
         is_configured = address in parse_static_addresses(own.config.values.get("ipconfig0", ""))
         macs = tuple(mac for mac in macs if mac not in own.config.macs.values() and not (is_configured and not mac))
@@ -140,6 +140,8 @@ def read_guest_networks(pve: Proxmox) -> list[GuestNetwork]:
     """Return all VMs and containers in the cluster whose settings can be read, except templates."""
 
     def read(row: VmRow) -> GuestNetwork | None:
+        if row.is_abandoned and not row.is_running:  # its replacement may have its address
+            return None
         try:
             settings = pve.network_settings(row)
         except HomelabError:
@@ -156,7 +158,9 @@ def read_neighbours(pve: Proxmox, node: str) -> frozenset[str]:
     return frozenset(line.split()[0] for line in lines if " lladdr " in line)
 
 
-def _answering_macs(address: str, pve: Proxmox, node: str, ssh_port: int, own_macs: Collection[str]) -> tuple[str, ...]:
+def find_answering_macs(
+    address: str, pve: Proxmox, node: str, ssh_port: int, own_macs: Collection[str]
+) -> tuple[str, ...]:
     """Return the MAC addresses that answer the node at this address, with "" for a machine behind a router.
 
     `own_macs` count only if the ping is answered, because the entry of a VM stays REACHABLE for up to 45 s after the

@@ -83,13 +83,13 @@ def test_status_that_makes_no_sense_is_misunderstood(data: Any) -> None:
 def test_cluster_lists_vms_and_containers_and_nothing_else() -> None:
     data = [
         {"type": "qemu", "vmid": 100, "node": "pve1", "name": "a"},
-        {"type": "qemu", "vmid": "101", "node": "pve2"},
+        {"type": "qemu", "vmid": "101", "node": "pve2", "tags": "a;b"},
         {"type": "lxc", "vmid": 102, "node": "pve1", "name": "c", "pool": "prod"},
         {"type": "storage", "node": "pve1"},
     ]
     assert read("/cluster/resources", data).cluster_vms() == (
         VmRow(100, "pve1", "a"),
-        VmRow(101, "pve2", ""),
+        VmRow(101, "pve2", "", tags=frozenset("ab"), has_statistics=False),
         VmRow(102, "pve1", "c", is_container=True, pool="prod"),
     )
 

@@ -18,6 +18,7 @@ from homelab.context import Context
 from homelab.context.lifecycle import locate_state_dir
 from homelab.errors import ExitCode, HomelabError, Problem, join_hints, run_hint
 from homelab.guest.address import find_known_address
+from homelab.health_checker import vms_without_block
 from homelab.health_checker.unfinished import note_unfinished
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster import roles
@@ -136,7 +137,9 @@ def observe(context: Context, k3s: K3sManager) -> tuple[Plan, dict[str, str]]:
     managers = Managers.create(context, k3s)
     plan = main.make_plan(context, managers)
     plan = note_unfinished(context, managers.changes.check(managers.changes.find(plan)))
-    plan = plan._replace(warnings=(*plan.warnings, *k3s.check_certificates(plan)))
+    plan = plan._replace(
+        warnings=(*plan.warnings, *k3s.check_certificates(plan), *vms_without_block.list_warnings(context, plan))
+    )
     with ThreadPool() as pool:
         addresses = pool.map(lambda node: _find_address(context.pve, node.facts, plan.k3s), plan.nodes)
         return plan, dict(zip((node.label for node in plan.nodes), addresses, strict=True))

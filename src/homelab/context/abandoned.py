@@ -1,0 +1,61 @@
+"""Checks at the start of a command what has become of the VMs that were given up with their host."""
+
+from pathlib import Path
+
+from homelab.clients.proxmox.queries import ProxmoxQueries
+from homelab.errors import HomelabError, NotThere, join_hints, or_none, run_hint
+from homelab.model import ClusterStatus, VmFacts
+from homelab.report import Report
+from homelab.runtime.invocation import command
+from homelab.state import abandoned_vms
+from homelab.state.abandoned_vms import AbandonedVm
+
+
+def review(
+    pve: ProxmoxQueries, cluster: ClusterStatus | None, state_dir: Path, report: Report, *, is_dry_run: bool
+) -> frozenset[tuple[str, int]]:
+    """Return the node and VMID of those that may still exist. Warn of those that are back, and forget deleted ones."""
+    recorded = abandoned_vms.load(state_dir)
+    responding = {*pve.links, *(cluster.online_names if cluster else ())}
+    remaining = []
+    for record in recorded:
+        is_back = record.node in responding
+        may_exist = _check_returned(pve, record, report) if is_back else not _is_unlisted(pve, record)
+        if may_exist:
+            remaining.append(record)
+    if remaining != recorded and not is_dry_run:
+        abandoned_vms.save(state_dir, remaining)
+    return frozenset((record.node, record.vmid) for record in remaining)
+
+
+def _is_unlisted(pve: ProxmoxQueries, record: AbandonedVm) -> bool:
+    rows = or_none(pve.cluster_vms)
+    if rows is None or any((row.node, row.vmid) == (record.node, record.vmid) for row in rows):
+        return False
+    return bool(or_none(pve.sees_all_vms))
+
+
+def _check_returned(pve: ProxmoxQueries, record: AbandonedVm, report: Report) -> bool:
+    """Return whether the VM may exist on its host, which responds again. Warn if it does."""
+    try:
+        vm = pve.vm(record.node, record.vmid)
+    except NotThere:
+        return False
+    except HomelabError:
+        return True
+    if vm.config.uuid != record.uuid:
+        return False
+    report.warn(_describe_return(record, vm))
+    return True
+
+
+def _describe_return(record: AbandonedVm, vm: VmFacts) -> str:
+    lines = [f"{vm.node} is back with the old {vm.title}, which homelab no longer manages"]
+    if vm.status.status != "stopped" or vm.config.starts_on_boot:
+        danger = (
+            f"It can duplicate an address or start a second k3s cluster. To keep it off, run this on {vm.node} now:"
+        )
+        lines.append(run_hint(danger, f"qm stop {vm.vmid}", f"qm set {vm.vmid} --onboot 0"))
+    consent = [f"--allow-data-loss {vm.vmid}"] if record.may_have_data else []
+    delete = command("delete-vm", vm.node, str(vm.vmid), *consent)
+    return join_hints(*lines, run_hint("When you need nothing more from its disks, delete it:", delete))

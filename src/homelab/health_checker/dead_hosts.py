@@ -1,0 +1,94 @@
+"""Says what to do about a VM whose Proxmox node may never come back. Read-only."""
+
+from collections import Counter
+
+from homelab.context import Context
+from homelab.context.vm_inventory import VmInventory, find_node_vm
+from homelab.errors import join_hints, or_none, run_hint
+from homelab.model import TAG_SERVER, K3sFacts, NodeFacts, ProxmoxHost
+from homelab.model.settings import NodeConfig
+from homelab.runtime.invocation import command
+from homelab.state.trust_store import ClusterStore
+
+HOST_IS_GONE = "--host-is-gone"
+
+
+def find_host(block: NodeConfig, inventory: VmInventory) -> str:
+    """Return the node on which Proxmox lists the block's VM, or otherwise the block's own node."""
+    row = or_none(lambda: find_node_vm(block, inventory))
+    return row.node if row else block.name
+
+
+def choose_spare_host(context: Context) -> ProxmoxHost | None:
+    """Return the online node that has the fewest of this setup's VMs, and of those the most free memory."""
+    vm_counts = Counter(block.name for block in context.config.nodes if block.is_enabled)
+    online = [host for host in (context.cluster.members if context.cluster else ()) if host.is_online]
+
+    def rank(host: ProxmoxHost) -> tuple[int, int]:
+        status = or_none(lambda: context.pve.host(host.name))
+        return vm_counts[host.name], -status.memory_free_bytes if status else 0
+
+    return min(online, key=rank, default=None)
+
+
+def add_advice(context: Context, node: NodeFacts, k3s: K3sFacts, inventory: VmInventory) -> NodeFacts:
+    """Add the procedure for a dead host to the cure of a VM whose host has been offline for a while."""
+    block = node.config
+    host = find_host(block, inventory)
+    if node.may_be_off or not block.is_enabled or not context.is_offline(host):
+        return node
+    if host == block.name and any(row.node == host and row.has_statistics for row in inventory.rows):
+        return node  # it may only be rebooting
+    if k3s.problem and has_lost_etcd_quorum(context, inventory):
+        hint = suggest_restore(context, inventory)
+    elif inventory.named(block.vm_name) or k3s.node(block.vm_name):
+        hint = suggest_removal(context, block.vm_name, host)
+    elif host in context.silent:
+        hint = f"If {host} is gone for good, set {block.key('NODE_ENABLED')}=0, or move its block to another node."
+    else:
+        return node
+    return node._replace(cure=join_hints(node.cure, hint))
+
+
+def has_lost_etcd_quorum(context: Context, inventory: VmInventory) -> bool:
+    """Return whether at least half of the k3s servers, as remembered or else as tagged, are on offline nodes."""
+    cluster = or_none(ClusterStore(context.folder).load)
+    servers = {server.name for server in cluster.servers} if cluster else set()
+    if not servers:
+        tagged = {row.name.lower() for row in inventory.rows if TAG_SERVER in row.tags}
+        servers = tagged & {block.vm_name for block in context.config.nodes}
+    hosts = [find_host(block, inventory) for block in context.config.nodes if block.vm_name in servers]
+    return bool(servers) and 2 * sum(map(context.is_offline, hosts)) >= len(servers)
+
+
+def suggest_removal(context: Context, vm_name: str, host: str) -> str:
+    return suggest_if_gone(context, [host], "remove its VM from k3s", command("delete-vm", vm_name, HOST_IS_GONE))
+
+
+def suggest_restore(context: Context, inventory: VmInventory) -> str:
+    places = list_places(context, inventory)
+    restore = command("restore", "latest", *places.values())
+    return suggest_if_gone(context, list(places), "restore the cluster from a backup", restore) if places else ""
+
+
+def list_places(context: Context, inventory: VmInventory) -> dict[str, str]:
+    """Return, for each offline node with a VM, the option that restores its VMs on a node that is online."""
+    spare = choose_spare_host(context)
+    places = {}
+    for block in sorted(context.config.nodes, key=lambda block: block.is_enabled):
+        host = find_host(block, inventory)
+        if spare and context.is_offline(host) and (block.is_enabled or inventory.named(block.vm_name)):
+            places[host] = f"--place {host}={spare.name if context.is_offline(block.name) else block.name}"
+    return places
+
+
+def suggest_if_gone(context: Context, hosts: list[str], action: str, command_line: str) -> str:
+    """Return a hint for the case that the hosts are dead. Without Proxmox quorum, it first says how to regain that."""
+    condition = f"If {' and '.join(hosts)} {'is' if len(hosts) == 1 else 'are'} gone for good"
+    if context.cluster is None or context.cluster.is_quorate:
+        return run_hint(f"{condition}, {action}:", command_line)
+    online = sorted(context.cluster.online_names)
+    return join_hints(
+        run_hint(f"{condition}, first regain quorum on {' or '.join(online)}:", f"pvecm expected {len(online)}"),
+        run_hint(f"Then {action}:", command_line),
+    )

@@ -1,0 +1,170 @@
+"""`delete-vm --host-is-gone`: removes the VM of a dead host from k3s, and frees its name for a replacement."""
+
+from collections.abc import Iterator
+
+from homelab.context import Context
+from homelab.context.vm_inventory import VmInventory, read_inventory
+from homelab.errors import ExitCode, HomelabError, NodeFailed, join_hints, run_hint
+from homelab.health_checker import dead_hosts
+from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.cluster.roles import to_former_node
+from homelab.model import K3sFacts, K3sNode, VmConfig, VmFacts
+from homelab.model.settings import NodeConfig
+from homelab.operations import delete_vm, env_edits, runner
+from homelab.operations.delete_vm import DeletionRequest
+from homelab.operations.runner import Procedure
+from homelab.planning import guards
+from homelab.runtime.invocation import command
+from homelab.state.journal import record_predecessor
+from homelab.vm_manager import lost_vms
+from homelab.vm_manager.decommission import DeletionImpact, end_vm_records, mark_down_nodes, read_deletion_impact
+from homelab.vm_manager.delete import refuse_if_guarded
+from homelab.vm_manager.resumption import settle_unfinished
+
+UNLISTED = 0
+"""The VMID of a VM whose configuration has already been removed from Proxmox."""
+
+
+def delete(context: Context, request: DeletionRequest, *, is_confirmed: bool) -> int:
+    """Check that the host is dead, ask for confirmation and remove the VM from k3s. Return the exit code."""
+    report = context.report
+    host = request.host
+    if context.cluster and host in context.cluster.online_names:
+        cure = f"To delete a VM on a working host, omit {dead_hosts.HOST_IS_GONE}."
+        raise NodeFailed(f"{host} is not gone", "the Proxmox cluster reports it as online", cure)
+    context.require_quorum()
+    settle_unfinished(context, "delete-vm")
+    k3s = K3sManager(context)
+    inventory = read_inventory(context.pve)
+    context.marker.note_pools(inventory.pools)  # a killed run may have left its lock behind
+    vm = _find_vm(context, k3s, request, inventory)
+    if vm is None:
+        report.say(f"VM {request.name} does not exist or was already given up, so there is nothing to delete.")
+        return delete_vm.EXIT_NOT_FOUND
+    block = delete_vm.find_block(context, vm)
+    if not (block or vm.is_ours or request.is_forced):
+        cure = "Check that it is the right VM. To give it up anyway, add --force."
+        raise NodeFailed(f"cannot give up {vm.title}", "it has no block in .env, and lacks the tag homelab", cure)
+    impact = _check(context, k3s, vm, inventory)
+    for line in _describe_loss(context, vm, impact, inventory):
+        report.say(line)
+
+    def remove() -> None:
+        current = impact if is_confirmed else _check(context, k3s, vm, inventory)  # the host may be back by now
+        with report.at_work(block.label if block else host, vm_name=vm.config.name):
+            _remove(context, vm, current)
+
+    procedure = Procedure(remove, confirmation=delete_vm.build_confirmation(vm, "give it up for good"))
+    if not runner.carry_out(context, procedure, is_confirmed=is_confirmed):
+        report.say(runner.NOTHING_CHANGED)
+        return ExitCode.FAILED
+    report.say(f"Removed {vm.config.name} from the cluster. homelab will never start that VM again.")
+    if block and block.is_enabled and block.name != host:
+        report.say(run_hint(f"To create its replacement on {block.name}, run:", command()))
+    elif block:
+        is_disabled = delete_vm.offer_to_disable(context, block, f"runs skip {host}", is_confirmed=is_confirmed)
+        report.say(_advise_on_replacement(context, block, is_disabled=is_disabled))
+    for hint in _advise_on_server_list(vm, impact.cluster):
+        report.say(hint)
+    if vm.vmid != UNLISTED:
+        report.say(lost_vms.advise_on_node_removal(context, host))
+    return ExitCode.INTERRUPTED if context.journal.interruption.is_requested else ExitCode.OK
+
+
+def _find_vm(context: Context, k3s: K3sManager, request: DeletionRequest, inventory: VmInventory) -> VmFacts | None:
+    """Return the VM as Proxmox knows it, or else as k3s does. Return None if neither does."""
+    if problem := inventory.problem or inventory.unread:
+        raise HomelabError(*problem)
+    if request.vmid is not None:
+        row = delete_vm.find_row(context, request.host, request.vmid)
+        return lost_vms.read_lost_vm(context, row) if row and not row.is_abandoned else None
+    cluster = k3s.observe()
+    _require_k3s(context, request.name, cluster, inventory)
+    node = cluster.node(request.name)
+    if node is None:
+        return None
+    config = VmConfig({"name": node.name, "smbios1": f"uuid={node.system_uuid}"})
+    return VmFacts(request.host, UNLISTED, lost_vms.LOST, config)
+
+
+def _check(context: Context, k3s: K3sManager, vm: VmFacts, inventory: VmInventory) -> DeletionImpact:
+    """Return what the removal means for k3s. Raise NodeFailed if the VM may be running, or if etcd needs it."""
+    impact = read_deletion_impact(context, k3s, vm)
+    node = _find_node(vm, impact.cluster)
+    if node and node.is_ready:
+        raise lost_vms.still_alive_error(vm.node, f"the k3s node {node.name} is Ready")
+    lost_vms.refuse_if_alive(context, vm.node, [*lost_vms.list_static_addresses(vm), *(node.addresses if node else ())])
+    _require_k3s(context, vm.config.name, impact.cluster, inventory)
+    if impact.risks.other_cluster:
+        why = f"it is a member of another k3s cluster ({impact.risks.other_cluster})"
+        raise NodeFailed(f"cannot give up {vm.title}", why, "Select the .env of that cluster with --env.")
+    # Another server has responded, even if K3S_EXISTING_NODE_IP lists only the lost one.
+    cluster = mark_down_nodes(context, impact.cluster._replace(server_address=""), [vm])
+    refuse_if_guarded(vm, guards.loss_guards(vm, cluster, impact.risks))
+    return impact
+
+
+def _require_k3s(context: Context, name: str, cluster: K3sFacts, inventory: VmInventory) -> None:
+    if cluster.problem is None:
+        return
+    what = f"cannot remove {name} from k3s"
+    restore_hint = dead_hosts.suggest_restore(context, inventory)
+    if dead_hosts.has_lost_etcd_quorum(context, inventory):
+        raise NodeFailed(what, "too few of the cluster's servers are left for a quorum", restore_hint)
+    cure = join_hints(cluster.problem.cure, "Restore only if most servers cannot be started again.", restore_hint)
+    raise NodeFailed(what, str(cluster.problem), cure)
+
+
+def _find_node(vm: VmFacts, cluster: K3sFacts) -> K3sNode | None:
+    return next((node for node in cluster.nodes if node.system_uuid == vm.config.uuid), None)
+
+
+def _remove(context: Context, vm: VmFacts, impact: DeletionImpact) -> None:
+    """Remove the Node and the etcd member. The VM is recorded last, so that an interrupted command finds it again."""
+    name = vm.config.name.lower()
+    uuid = vm.config.uuid
+    changes = impact.k3s.changes
+    with changes.prepared(uuid, is_running=False):
+        context.pve.require_quorum(next(iter(context.pve.links)))
+        if node := _find_node(vm, impact.cluster):
+            record_predecessor(context.journal, name, to_former_node(node))
+        changes.remove(name, uuid)
+    end_vm_records(context, uuid)
+    if vm.vmid != UNLISTED:
+        lost_vms.abandon(context, vm, may_have_data=impact.risks.data != ())
+
+
+def _describe_loss(context: Context, vm: VmFacts, impact: DeletionImpact, inventory: VmInventory) -> Iterator[str]:
+    yield f"Neither {vm.node} nor its VM {vm.config.name} responds."
+    if spare := dead_hosts.choose_spare_host(context):
+        yield from lost_vms.suggest_recovery(vm, inventory, spare.name)
+    if node := _find_node(vm, impact.cluster):
+        yield f"Its k3s node{' and its etcd member' if node.is_etcd else ''} will be removed."
+    if impact.risks.data is None:
+        yield "Its volumes cannot be listed. Any that existed only on this VM are lost."
+    elif impact.risks.data:
+        yield "These volumes existed only on this VM, and a replacement will not have their data:"
+        yield from (f"  {volume}" for volume in impact.risks.data)
+    yield from delete_vm.describe_remaining_servers(vm, impact.cluster)
+    yield lost_vms.warn_of_return(vm.node)
+
+
+def _advise_on_replacement(context: Context, block: NodeConfig, *, is_disabled: bool) -> str:
+    enabled_key = block.key("NODE_ENABLED")
+    hints = [] if is_disabled else [f"To go on without it, set {enabled_key}=0 in .env."]
+    if spare := dead_hosts.choose_spare_host(context):
+        edits = lost_vms.plan_replacement(context, [block], spare) | ({enabled_key: "1"} if is_disabled else {})
+        text = f"To replace it on {spare.name} under the same name, set these values in .env:"
+        hints += [run_hint(text, *env_edits.format_lines(edits)), run_hint("Then run:", command())]
+    return join_hints(*hints)
+
+
+def _advise_on_server_list(vm: VmFacts, cluster: K3sFacts) -> Iterator[str]:
+    """Yield how to reach the cluster from now on, if the lost VM is the server that is tried first."""
+    node = _find_node(vm, cluster)
+    if node and set(cluster.listed[:1]) & {node.name, *node.addresses}:
+        others = [
+            other.addresses[0] for other in cluster.nodes if other.is_server and other.is_ready and other.addresses
+        ]
+        yield run_hint("To stop trying the lost server, set this in .env:", f"K3S_EXISTING_NODE_IP={','.join(others)}")
+        yield run_hint("If kubectl used that server, run:", command("kubeconfig"))

@@ -1,0 +1,32 @@
+"""Sets keys in `.env` on behalf of an operation."""
+
+from collections.abc import Mapping
+from pathlib import Path
+
+from homelab.config import writer
+from homelab.context import Context
+from homelab.errors import NodeFailed, run_hint
+from homelab.model.settings import Config
+from homelab.state.vm_notes import format_time
+
+
+def format_lines(edits: Mapping[str, str]) -> list[str]:
+    return [f"{key}={text}" for key, text in edits.items()]
+
+
+def find_editable_file(config: Config, edits: Mapping[str, str]) -> Path | None:
+    """Return `.env`, or None if there is none or the environment overrides one of these keys."""
+    return None if any(map(writer.is_in_environment, edits)) else config.file
+
+
+def write(context: Context, edits: Mapping[str, str]) -> Path:
+    """Set the keys, and return the path of the file's backup. Raise NodeFailed with the lines to set manually."""
+    cure = run_hint("Set these values yourself:", *format_lines(edits))
+    file = find_editable_file(context.config, edits)
+    if file is None:
+        raise NodeFailed("cannot change the settings", "they come from environment variables", cure)
+    try:
+        return writer.set_keys(file, edits, format_time(context.clock.now()).replace(":", "-"))
+    except (OSError, UnicodeDecodeError) as error:
+        why = (error.strerror if isinstance(error, OSError) else None) or "it is not a text file"
+        raise NodeFailed(f"cannot write {file}", why, cure) from error

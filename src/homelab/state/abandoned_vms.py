@@ -1,0 +1,60 @@
+"""Remembers the VMs that were given up with their host, for as long as Proxmox lists them."""
+
+import json
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from homelab.errors import Misunderstood
+from homelab.runtime import safe_json
+from homelab.state.directory import ABANDONED_VMS_FILE, replace_file, state_dir_error
+
+
+class AbandonedVm(NamedTuple):
+    """A VM that homelab must neither start nor take for the VM of a block.
+
+    Proxmox reuses VMIDs, and a restored VM has the UUID of the lost one, so neither identifies it alone.
+    """
+
+    name: str
+    node: str
+    vmid: int
+    uuid: str
+    may_have_data: bool
+    """Its disks may hold the only copy of a volume."""
+
+
+def load(state_dir: Path) -> list[AbandonedVm]:
+    """Return the recorded VMs. Raises HomelabError if the file cannot be read."""
+    path = state_dir / ABANDONED_VMS_FILE
+    try:
+        rows: Any = safe_json.read(path.read_bytes())
+        return [
+            AbandonedVm(str(row["name"]), str(row["node"]), int(row["vmid"]), str(row["uuid"]), bool(row["data"]))
+            for row in rows
+        ]
+    except FileNotFoundError:
+        return []
+    except OSError as error:
+        raise state_dir_error(state_dir, error) from error
+    except (ValueError, KeyError, TypeError) as error:
+        cure = "Check that Proxmox no longer lists the VMs of a dead host. Then delete the file and try again."
+        raise Misunderstood("cannot read which VMs were lost with their host", f"{path} is damaged", cure) from error
+
+
+def save(state_dir: Path, vms: Iterable[AbandonedVm]) -> None:
+    """Replace the recorded VMs. Raises HomelabError."""
+    rows = [
+        {"name": vm.name, "node": vm.node, "vmid": vm.vmid, "uuid": vm.uuid, "data": vm.may_have_data} for vm in vms
+    ]
+    if rows:
+        replace_file(state_dir / ABANDONED_VMS_FILE, json.dumps(rows))
+        return
+    try:
+        (state_dir / ABANDONED_VMS_FILE).unlink(missing_ok=True)
+    except OSError as error:
+        raise state_dir_error(state_dir, error) from error
+
+
+def find(state_dir: Path, node: str, vmid: int, uuid: str) -> AbandonedVm | None:
+    return next((vm for vm in load(state_dir) if (vm.node, vm.vmid, vm.uuid) == (node, vmid, uuid)), None)

@@ -1,0 +1,128 @@
+"""Gives up a VM whose Proxmox node is dead. Used by `delete-vm --host-is-gone` and `restore --place`."""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+from homelab.config.block_moves import NONE, plan_move
+from homelab.context import Context
+from homelab.context.extra_hosts import connect_extra_hosts
+from homelab.context.vm_inventory import VmInventory
+from homelab.errors import NodeFailed, join_hints, or_none, run_hint
+from homelab.model import EMPTY_MAPPING, ProxmoxHost, VmFacts, VmRow, VmStatus
+from homelab.model.settings import NodeConfig, is_address
+from homelab.planning.vm_spec import parse_static_addresses
+from homelab.state import abandoned_vms
+from homelab.state.abandoned_vms import AbandonedVm
+from homelab.vm_manager.preflight.addresses import find_answering_macs
+from homelab.vm_manager.preflight.storage import accepts_vm_disks
+
+LOST = VmStatus("stopped", "stopped", "", 0, is_ha_managed=False, memory_bytes=0)
+
+
+def read_lost_vm(context: Context, row: VmRow) -> VmFacts:
+    """Return the VM as the surviving nodes know it. Raise NodeFailed if Proxmox HA may start it on one of them."""
+    vm = VmFacts(row.node, row.vmid, LOST, context.pve.offline_vm_config(row.node, row.vmid), row.pool)
+    if row.is_ha_resource:
+        cure = run_hint("If HA cannot recover it, run this on a Proxmox node:", f"ha-manager remove vm:{vm.vmid}")
+        raise NodeFailed(f"cannot give up {vm.title}", "Proxmox HA may restart it on another node", cure)
+    return vm
+
+
+def list_static_addresses(vm: VmFacts) -> list[str]:
+    settings = (text for key, text in vm.config.values.items() if key.startswith("ipconfig"))
+    return [address for text in settings for address in parse_static_addresses(text)]
+
+
+def refuse_if_alive(context: Context, host: str, vm_addresses: Iterable[str]) -> None:
+    """Raise HomelabError unless the host and its VMs are silent, because a host that is only cut off looks dead too."""
+    if sign := _find_sign_of_life(connect_extra_hosts(context, [host]), host, vm_addresses):
+        raise still_alive_error(host, sign)
+
+
+def still_alive_error(host: str, sign: str) -> NodeFailed:
+    cure = f"If {host} is only cut off, repair its network. Otherwise, power it off and try again in a minute."
+    return NodeFailed(f"{host} may still be running", sign, cure)
+
+
+def _find_sign_of_life(context: Context, host: str, vm_addresses: Iterable[str]) -> str:
+    pve = context.pve
+    member = next((member for member in pve.members() if member.name == host), None)
+    if host in pve.links or (member and host not in context.silent):
+        return "it responds"
+    if member and member.is_online:
+        return "the Proxmox cluster reports it as online"
+    host_addresses = [block.host or "" for block in context.config.hosts if block.name == host]
+    owners = dict.fromkeys([*host_addresses, member.address if member else ""], "its address")
+    owners |= dict.fromkeys(vm_addresses, "its VM's address")
+    witnesses = [node for node in pve.links if pve.has_root(node)]
+    if not witnesses:
+        why = "that needs SSH to a surviving Proxmox node"
+        raise NodeFailed(f"cannot check that {host} is off", why, "Allow root to log in there with your SSH key.")
+    for address in filter(is_address, owners):
+        for witness in witnesses:
+            if find_answering_macs(address, pve, witness, context.config.ssh.guest_port, ()):
+                return f"{owners[address]} {address} answers from {witness}"
+    return ""
+
+
+def abandon(context: Context, vm: VmFacts, *, may_have_data: bool) -> None:
+    """Record that the VM is given up, and end the interrupted writes to it. Raises HomelabError."""
+    record = AbandonedVm(vm.config.name.lower(), vm.node, vm.vmid, vm.config.uuid, may_have_data)
+    abandoned_vms.save(context.folder, [*abandoned_vms.load(context.folder), record])
+    for write in context.journal.unfinished():
+        if write.node == vm.node and write.vmid in (0, vm.vmid):
+            context.journal.end(write.number, "host-is-gone")
+
+
+def plan_replacement(
+    context: Context, blocks: Sequence[NodeConfig], target: ProxmoxHost, chosen: Mapping[str, str] = EMPTY_MAPPING
+) -> dict[str, str]:
+    """Return the edits of `.env` that move the blocks to `target`. `chosen` has new names for storages and bridges.
+
+    By default, an additional card whose bridge is missing there is left out. A node without a block offers its largest
+    local storage in place of a missing one.
+    """
+    pve = context.pve
+    defaults: dict[str, str] = {}
+    if bridges := {bridge.name for bridge in or_none(lambda: pve.bridges(target.name)) or ()}:
+        additional = {network.partition(".")[0] for block in blocks for network in block.bridges[1:]}
+        defaults |= dict.fromkeys(additional - bridges, NONE)
+    if all(block.home != target.name for block in context.config.nodes):
+        storages = list(filter(accepts_vm_disks, or_none(lambda: pve.storages(target.name)) or ()))
+        missing = {block.disk_storage for block in blocks} - {storage.name for storage in storages}
+        if best := max(storages, key=lambda storage: (not storage.is_shared, storage.free_bytes), default=None):
+            defaults |= dict.fromkeys(missing, best.name)
+    return plan_move(context.config, {block.number for block in blocks}, target, {**defaults, **chosen})
+
+
+def suggest_recovery(vm: VmFacts, inventory: VmInventory, target: str) -> Iterator[str]:
+    """Yield how to move the VM to `target` if all its disks are shared. Source: pmxcfs.adoc, "Recovery"."""
+    shared = {storage.name for storage in inventory.storages if storage.is_shared and storage.node == target}
+    disks = [drive for drive in vm.config.drives if not drive.is_cdrom and drive not in vm.config.unused_drives]
+    if disks and all(disk.volume.partition(":")[0] in shared for disk in disks):
+        yield run_hint(
+            f"The disks of {vm.config.name} are on shared storage. To keep the VM with its data instead, make sure "
+            f"that {vm.node} is off, and run on {target}:",
+            f"mv /etc/pve/nodes/{vm.node}/qemu-server/{vm.vmid}.conf /etc/pve/nodes/{target}/qemu-server/",
+            f"qm start {vm.vmid}",
+        )
+
+
+def warn_of_return(host: str) -> str:
+    return (
+        f"{host} must stay off the network until it is reinstalled. Its old VMs would start at boot, and could rejoin, "
+        "duplicate an address or start a second k3s cluster."
+    )
+
+
+def advise_on_node_removal(context: Context, host: str) -> str:
+    """Return the steps that remove a dead node from Proxmox. Source: pvecm.adoc, "Remove a Cluster Node"."""
+    is_member = context.cluster is not None and host in context.cluster.offline_names
+    return join_hints(
+        f'Proxmox still lists the guests of {host}. Before you remove the node, read "Remove a Cluster Node" in the '
+        "Proxmox manual, recover its other guests, and remove its replication jobs and any QDevice.",
+        run_hint(
+            "Then run on a remaining node:",
+            *([f"pvecm delnode {host}"] if is_member else []),
+            f"rm -r /etc/pve/nodes/{host}",
+        ),
+    )
