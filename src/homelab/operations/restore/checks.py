@@ -96,6 +96,8 @@ def _check_vms_usable(inventory: RestoreInventory) -> Iterator[Problem]:
         facts = target.facts
         vm = target.facts.vm
         disable_hint = f"To restore without {target.name}, set {target.config.key('NODE_ENABLED')}=0."
+        if _first_server_candidates(inventory) == [target]:  # no restore is possible without it
+            disable_hint = ""
         if facts.verdict in (Verdict.UNREACHABLE, Verdict.UNKNOWN):
             what = f"cannot use {vm.title}" if vm else f"cannot confirm that VM {target.name} is stopped or deleted"
             yield Problem(what, facts.reason, join_hints(facts.cure, disable_hint))

@@ -206,7 +206,7 @@ def _find_stray_vms(
     target_vmids = {target.facts.vm.vmid for target in targets if target.facts.vm}
     offline: OfflineVms = {}
     for row in sorted(inventory.rows, key=lambda row: row.is_running):
-        if row.is_container or row.vmid in target_vmids:
+        if row.is_container or row.vmid in target_vmids or (row.is_abandoned and not row.is_running):
             continue
         with suppress(HomelabError):
             if (identity := identify_vm(pve, row, offline)) and identity.uuid and identity.uuid in uuids:

@@ -3,6 +3,7 @@
 from typing import NamedTuple
 
 from homelab.operations.restore.keyring import Keyring
+from homelab.operations.restore.relocation import Relocation
 
 
 class RestoreRequest(NamedTuple):
@@ -13,3 +14,4 @@ class RestoreRequest(NamedTuple):
     off: tuple[str, ...] = ()
     """The k3s nodes that are off and will stay off, according to the user."""
     allows_new_address: bool = False
+    relocation: Relocation = Relocation()

@@ -1,27 +1,30 @@
 """Restores a lost cluster: checks, confirms, starts the first server, and joins the other VMs."""
 
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from homelab.context import Context
 from homelab.context.prompts import NO_TERMINAL, Prompter, Question, TypedName
+from homelab.context.vm_inventory import read_inventory
 from homelab.errors import RESUME_CURE, CannotBegin, ExitCode, HomelabError, Interrupted, Problem, join_hints, run_hint
+from homelab.health_checker import dead_hosts
 from homelab.health_checker.unfinished import list_unfinished
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.backup import archive
 from homelab.k3s_manager.backup.manifest import Backup
-from homelab.k3s_manager.backup.restorability import NEW_ADDRESS_OPTION
+from homelab.k3s_manager.backup.restorability import NEW_ADDRESS_OPTION, NO_SERVER_VM
 from homelab.k3s_manager.finalize import describe_cluster, list_final_states
 from homelab.k3s_manager.service.download import create_downloader
-from homelab.model import Outcome
+from homelab.model import Outcome, Verdict
 from homelab.model.settings import Config, Role, Secret, is_address
 from homelab.operations import create_cluster, kubeconfig, runner
-from homelab.operations.restore import hardware, messages, passes, setup_scripts, vzdump
+from homelab.operations.restore import hardware, messages, passes, relocation, setup_scripts, vzdump
 from homelab.operations.restore.checks import NOT_RESTORED, find_blockers
 from homelab.operations.restore.inventory import RestoreInventory, take_inventory
+from homelab.operations.restore.relocation import Relocation
 from homelab.operations.restore.request import RestoreRequest
 from homelab.operations.restore.steps import ClusterRestorer
 from homelab.operations.runner import Procedure
@@ -34,6 +37,7 @@ from homelab.state.restore_progress import RestoreProgress, RestoreStep
 from homelab.state.trust_store import ClusterStore
 from homelab.state.upgrade_progress import record_upgrade_end
 from homelab.state.vm_notes import format_time
+from homelab.vm_manager import lost_vms
 from homelab.vm_manager.resumption import settle_unfinished
 
 INTERRUPTED = Outcome.failed("k3s", Problem("the restore is not finished", "it was interrupted", RESUME_CURE))
@@ -64,19 +68,23 @@ def run(context: Context, backup: Backup, file: Path, request: RestoreRequest) -
     settle_unfinished(context, "restore")
     if progress.server_address and not progress.is_begun:  # the restore of another backup has started its cluster
         return report.refuse_to_start([work.refusal for work in list_unfinished(context)])
+    if progress.server_address and request.relocation.hosts:
+        cure = "Finish the restore without --place. It then says how to replace the VMs of a dead host."
+        raise CannotBegin("cannot use --place", "the restored cluster is already running", cure)
     if progress.server_address:
         return _join_others(context, backup, progress)
+    context = relocation.hide_vms(context, request.relocation)
     inspect = partial(take_inventory, context, backup, progress, allows_new_address=request.allows_new_address)
     inventory = inspect()
     if problems := find_blockers(inventory, context.config) or tuple(_check_vm_creation(context, inventory, progress)):
         if inventory.is_cluster_running and not context.is_dry_run:
             _abandon_unfinished(context)
-        return report.refuse_to_start(problems)
-    _show_plan(context, inventory, progress)
+        return report.refuse_to_start(_with_place_hint(context, inventory, problems))
+    _show_plan(context, inventory, progress, request.relocation)
     if context.is_dry_run:
         return ExitCode.OK
     context.require_quorum()
-    if not progress.is_begun or inventory.has_old_servers:
+    if not progress.is_begun or inventory.has_old_servers or request.relocation.hosts:
         if not _is_confirmed(context, inventory, request):
             report.say(runner.NOTHING_CHANGED)
             return ExitCode.FAILED
@@ -85,7 +93,26 @@ def run(context: Context, backup: Backup, file: Path, request: RestoreRequest) -
             return report.refuse_to_start(problems)
     if not _start_cluster(context, inventory, file, progress, request):
         return report.finish()
-    return _join_others(context, backup, progress)
+    listed_hosts = (host.name for host in request.relocation.hosts if host.vms)
+    return _join_others(
+        context, backup, progress, [lost_vms.advise_on_node_removal(context, host) for host in listed_hosts]
+    )
+
+
+def _with_place_hint(context: Context, inventory: RestoreInventory, problems: Sequence[Problem]) -> Sequence[Problem]:
+    """Add the options that restore the VMs of offline nodes elsewhere, if those nodes are in the way."""
+    *others, last = problems
+    unseen = (
+        target.facts for target in inventory.places if target.facts.verdict in (Verdict.UNREACHABLE, Verdict.UNKNOWN)
+    )
+    causes = {NO_SERVER_VM, *(facts.reason for facts in unseen)}
+    if not any(problem.why in causes for problem in problems):
+        return problems
+    places = dead_hosts.list_places(context, read_inventory(context.pve))
+    if not places:
+        return problems
+    hint = dead_hosts.suggest_if_gone(context, list(places), "add this to the command", " ".join(places.values()))
+    return [*others, last._replace(cure=join_hints(last.cure, hint))]
 
 
 def _abandon_unfinished(context: Context) -> None:
@@ -99,7 +126,9 @@ def _abandon_unfinished(context: Context) -> None:
         context.report.say("The cluster is running, so the unfinished restore on this machine was cancelled.")
 
 
-def _show_plan(context: Context, inventory: RestoreInventory, progress: RestoreProgress) -> None:
+def _show_plan(context: Context, inventory: RestoreInventory, progress: RestoreProgress, moves: Relocation) -> None:
+    for hint in moves.alternatives:
+        context.report.say(hint)
     if not progress.is_begun:
         vzdump.suggest_vm_backups(context, inventory)
     for line in messages.describe_plan(inventory):
@@ -107,6 +136,8 @@ def _show_plan(context: Context, inventory: RestoreInventory, progress: RestoreP
     new_vms = [target.name for target in inventory.places if target.needs_creation]
     for problem in messages.describe_driver_volumes(inventory.backup.manifest, new_vms):
         context.report.say(f"  Volumes: {problem}.")
+    for line in relocation.describe(moves):
+        context.report.say(line)
     for warning in (*messages.list_warnings(inventory), *hardware.predict_losses(context, inventory.places)):
         context.report.warn(warning)
     version = context.config.k3s.version
@@ -132,7 +163,7 @@ def _is_confirmed(context: Context, inventory: RestoreInventory, request: Restor
 
     Raise CannotBegin if a prompt is needed and there is no terminal.
     """
-    names = [name for name in inventory.external_servers if name not in request.off]
+    names = [name for name in inventory.external_servers if name not in (*request.off, *request.relocation.vm_names)]
     no_terminal_error = CannotBegin(
         NOT_RESTORED,
         f"Proxmox cannot confirm that the k3s server {' and '.join(names)} is off, and {NO_TERMINAL}",
@@ -152,6 +183,7 @@ def _start_cluster(
     report = context.report
 
     def begin() -> None:
+        relocation.apply(context, request.relocation)
         progress.begin(str(file.absolute()), [NEW_ADDRESS_OPTION] if request.allows_new_address else [])
         destroyed.remove_marker(context.folder)
 
@@ -171,7 +203,7 @@ def _start_cluster(
     return True
 
 
-def _join_others(context: Context, backup: Backup, progress: RestoreProgress) -> int:
+def _join_others(context: Context, backup: Backup, progress: RestoreProgress, advice: Sequence[str] = ()) -> int:
     """Join the other VMs, set this machine up to use the cluster, and return the exit code.
 
     Later runs finish whatever fails here.
@@ -199,7 +231,7 @@ def _join_others(context: Context, backup: Backup, progress: RestoreProgress) ->
     for warning in hardware.find_losses(context, backup.manifest, new_vms):
         report.warn(warning)
     conclusion = _conclude(passes.scope(context, server=progress.server_address), saved_message)
-    exit_code = report.finish(conclusion)
+    exit_code = report.finish(conclusion._replace(notes=[*conclusion.notes, *advice]))
     end_cluster_records(context.journal)
     return exit_code
 

@@ -6,6 +6,7 @@ from functools import partial
 from homelab import context
 from homelab.cli.commands.backup import load_backup_settings
 from homelab.cli.commands.restore import write_env
+from homelab.cli.commands.restore.places import apply_places
 from homelab.cli.common import App
 from homelab.cli.options import SKIP_SETUP_SCRIPT_HELP, CommandParser, add_connection_options, parse_path
 from homelab.errors import CannotBegin
@@ -58,11 +59,12 @@ def run(args: argparse.Namespace, app: App) -> int:
     with handle_termination_signals(), request.keyring.decrypted(path) as args.file:
         backup = archive.read(args.file)
         settings = write_env.load_or_write_settings(backup, args, app.report, app.clock)
+        settings, moves = apply_places(app, settings, backup, write_env.collect_places(args.place), args.address)
         settings = workflow.with_setup_scripts(
             settings, backup, args.file, app.report, are_skipped=args.skip_setup_script
         )
         with context.opened(settings, app.via, app.report, app.clock, is_dry_run=args.dry_run) as opened:
-            return workflow.run(opened, backup, args.file, request)
+            return workflow.run(opened, backup, args.file, request._replace(relocation=moves))
 
 
 def _run_rollback(args: argparse.Namespace, app: App, request: RestoreRequest) -> int:

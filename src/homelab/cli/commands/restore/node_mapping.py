@@ -10,6 +10,7 @@ from homelab.cli.commands.init.defaults import DEFAULT_BRIDGE, DiscoveredNode
 from homelab.cli.commands.init.prompts import Prompts
 from homelab.cli.commands.init.write_env import SERVERS_KEY
 from homelab.config import parsers
+from homelab.config.block_moves import NONE
 from homelab.config.build import CONNECTION_KEYS, INHERITED_KEYS
 from homelab.config.parsers import BadValue
 from homelab.errors import CannotBegin, join_hints
@@ -20,7 +21,6 @@ from homelab.operations.restore.checks import NOT_RESTORED
 from homelab.vm_manager.preflight.storage import accepts_vm_disks
 
 PLACE_OPTION = "--place"
-NONE = "none"
 
 
 @dataclass(slots=True)

@@ -14,9 +14,10 @@ from homelab.cli.commands.init.defaults import EnvBlock, EnvSetting
 from homelab.cli.commands.init.discovery import ClusterDiscovery
 from homelab.cli.commands.init.prompts import Prompts
 from homelab.cli.commands.init.write_env import CONNECTION_KEYS, NewEnvFile, connection_block, only_in_environment
-from homelab.cli.commands.restore.node_mapping import NONE, PLACE_OPTION, NameMapper, find_unapplied, map_to_new_nodes
+from homelab.cli.commands.restore.node_mapping import PLACE_OPTION, NameMapper, map_to_new_nodes
 from homelab.clients.proxmox.discovery import find_member
 from homelab.config import files, writer
+from homelab.config.block_moves import NONE
 from homelab.config.build import TOKEN_KEYS
 from homelab.config.env_file import SECRET_KEYS, node_number_of
 from homelab.config.files import format_for_shell
@@ -42,7 +43,7 @@ CERTIFICATE_KEYS = ("PROXMOX_CA_BUNDLE", "PROXMOX_FINGERPRINT_")
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     address_help = "a Proxmox node for which to write .env from the backup, if Proxmox was reinstalled or .env is lost"
     parser.add_argument("address", nargs="?", default="", metavar="ADDRESS", help=address_help)
-    place_help = f"with ADDRESS: replace the node, storage or bridge OLD with NEW, or with `{NONE}` (repeatable)"
+    place_help = f"replace the lost node, storage or bridge OLD with NEW, or with `{NONE}` (repeatable)"
     parser.add_argument(
         PLACE_OPTION, action="append", default=[], type=_parse_mapping, metavar="OLD=NEW", help=place_help
     )
@@ -55,7 +56,7 @@ def _parse_mapping(text: str) -> tuple[str, str]:
     return old, new
 
 
-def _collect_places(pairs: Sequence[tuple[str, str]]) -> dict[str, str]:
+def collect_places(pairs: Sequence[tuple[str, str]]) -> dict[str, str]:
     """Return the new name for each old one. Raise CannotBegin if an old name has two."""
     places = dict(pairs)
     for old, new in pairs:
@@ -72,14 +73,13 @@ def load_or_write_settings(backup: Backup, args: argparse.Namespace, report: Rep
         prompts = Prompts(questions, uses_defaults=args.yes or not questions.can_prompt)
         with report.details():
             return config.load(_ensure_env_file(backup, args, prompts, clock), Via(args.via))
-    if args.place or not (
+    if not (
         writer.find_existing_file(args.env) or any(map(node_number_of, writer.read_existing_settings(None).values))
     ):
-        why = f"{PLACE_OPTION} needs an ADDRESS" if args.place else "there is no .env"
         retry_command = command("restore", shlex.quote(str(args.file.absolute())), "ADDRESS")
         raise CannotBegin(
             NOT_RESTORED,
-            why,
+            "there is no .env",
             run_hint("To write .env from the backup, add the address of a Proxmox node:", retry_command),
         )
     return config.load(args.env, Via(args.via))
@@ -88,7 +88,7 @@ def load_or_write_settings(backup: Backup, args: argparse.Namespace, report: Rep
 def _ensure_env_file(backup: Backup, args: argparse.Namespace, prompts: Prompts, clock: Clock) -> Path:
     """Write `.env`, unless the existing one already works with this Proxmox cluster, and return its path."""
     report = prompts.questions.report
-    places = _collect_places(args.place)
+    places = collect_places(args.place)
     existing = writer.find_existing_file(args.env)
     path = existing or config.choose_new_env_path(args.env)
     old_config = _try_load(existing)
@@ -108,7 +108,6 @@ def _ensure_env_file(backup: Backup, args: argparse.Namespace, prompts: Prompts,
         )
         first = connection.first_node(args.address)
         if old_config and _matches_cluster(old_config, first, connection):
-            _refuse_unapplied(places, backup, old_config, path)
             return path
         _refuse_if_servers_run(backup)
         if base_config.api.token and not connection.accepts(base_config.api.token, first):
@@ -161,20 +160,6 @@ def _matches_cluster(settings: Config, first: FirstNode, connection: FirstNodeCo
     token = settings.api.token
     are_members = all(find_member(node, first.members) for node in settings.nodes_in_run)
     return are_members and token is not None and connection.accepts(token, first)
-
-
-def _refuse_unapplied(places: Mapping[str, str], backup: Backup, settings: Config, path: Path) -> None:
-    """Raise CannotBegin if --place disagrees with a working `.env`, which may be newer than the one in the backup."""
-    if places and (unapplied := find_unapplied(places, backup.env, settings.texts)):
-        raise CannotBegin(
-            f"cannot use {PLACE_OPTION} {unapplied[0]}",
-            f"{format_for_shell(path)} works with this Proxmox installation, so it decides where the VMs are created",
-            join_hints(
-                "To move a VM, change its NODE_n and NODE_HOST_n in that file, and keep its name with VM_NAME_n.",
-                "To use another storage or bridge, change IMG_STORAGE_n or NETWORK_IFACES_n.",
-                f"Then run the command without {PLACE_OPTION}.",
-            ),
-        )
 
 
 def _refuse_if_servers_run(backup: Backup) -> None:

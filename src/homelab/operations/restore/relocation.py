@@ -1,0 +1,136 @@
+"""`restore --place OLD=NEW` for a dead node of a Proxmox cluster that otherwise still works."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import NamedTuple
+
+from homelab.config.block_moves import NONE, list_replaceable
+from homelab.context import Context
+from homelab.context.vm_inventory import FirstInventory, VmInventory, read_inventory
+from homelab.errors import CannotBegin, HomelabError, run_hint
+from homelab.health_checker.dead_hosts import find_host
+from homelab.k3s_manager.backup.manifest import Backup
+from homelab.model import EMPTY_MAPPING, ProxmoxHost, VmFacts
+from homelab.model.settings import NodeConfig
+from homelab.operations import env_edits
+from homelab.vm_manager import lost_vms
+
+
+class DeadHost(NamedTuple):
+    """A Proxmox node whose VMs the restore gives up."""
+
+    name: str
+    blocks: tuple[NodeConfig, ...]
+    vms: tuple[VmFacts, ...]
+    """The VMs of these blocks that Proxmox still lists."""
+    vm_addresses: tuple[str, ...]
+
+
+class Relocation(NamedTuple):
+    """What the --place options mean for dead hosts. It is empty if they name none."""
+
+    hosts: tuple[DeadHost, ...] = ()
+    edits: Mapping[str, str] = EMPTY_MAPPING
+    """The keys to set in `.env`."""
+    used_places: frozenset[str] = frozenset()
+    alternatives: tuple[str, ...] = ()
+    """How VMs could be recovered without a restore."""
+
+    @property
+    def vms(self) -> list[VmFacts]:
+        return [vm for host in self.hosts for vm in host.vms]
+
+    @property
+    def vm_names(self) -> list[str]:
+        return [block.vm_name for host in self.hosts for block in host.blocks]
+
+
+def plan(context: Context, backup: Backup, places: Mapping[str, str]) -> Relocation:
+    """Find the offline nodes among the --place options, and where their blocks go. Read-only. Raises HomelabError."""
+    inventory = read_inventory(context.pve)
+    candidates = (_inspect(context, backup, inventory, old, new) for old, new in places.items())
+    hosts = tuple(host for host in candidates if host)
+    edits: dict[str, str] = {}
+    used_places = {host.name for host in hosts}
+    alternatives: list[str] = []
+    for new in dict.fromkeys(places[host.name] for host in hosts):
+        sources = [host for host in hosts if places[host.name] == new]
+        blocks = [block for host in sources for block in host.blocks]
+        if new == NONE:
+            edits |= {block.key("NODE_ENABLED"): "0" for block in blocks if block.is_enabled}
+            continue
+        target = _find_target(context, sources[0].name, new)
+        names = {name for block in blocks for name in list_replaceable(block)}
+        keys = {name: key for name in names for key in (name, f"{new}:{name}") if key in places}
+        used_places |= set(keys.values())
+        replacements = {name: places[key] for name, key in keys.items()}
+        if any(replacements.get(block.bridges[0].partition(".")[0]) == NONE for block in blocks):
+            raise CannotBegin("cannot use --place", "a VM needs its first network card", "Name a bridge for it.")
+        edits |= lost_vms.plan_replacement(context, blocks, target, replacements)
+        edits |= {block.key("NODE_ENABLED"): "1" for block in blocks if not block.is_enabled}
+        for vm in (vm for host in sources for vm in host.vms):
+            alternatives += lost_vms.suggest_recovery(vm, inventory, new)
+    relocation = Relocation(hosts, edits, frozenset(used_places), tuple(alternatives))
+    check(context, relocation)
+    return relocation
+
+
+def _inspect(context: Context, backup: Backup, inventory: VmInventory, old: str, new: str) -> DeadHost | None:
+    """Return the node `old` if it is offline and has VMs to move or to give up."""
+    if not context.is_offline(old):
+        return None
+    members = {member.name: member for member in backup.manifest.members}
+    blocks = tuple(
+        block
+        for block in context.config.nodes
+        if find_host(block, inventory) == old and (block.is_enabled or block.vm_name in members)
+    )
+    rows = [row for block in blocks for row in inventory.named(block.vm_name) if row.node == old]
+    if not rows and not any(block.is_enabled or new != NONE for block in blocks):
+        return None
+    context.require_quorum()
+    if problem := inventory.problem or inventory.unread:
+        raise HomelabError(*problem)
+    vms = tuple(lost_vms.read_lost_vm(context, row) for row in rows)
+    addresses = [address for vm in vms for address in lost_vms.list_static_addresses(vm)]
+    addresses += [
+        address for block in blocks if block.vm_name in members for address in members[block.vm_name].addresses
+    ]
+    return DeadHost(old, blocks, vms, tuple(addresses))
+
+
+def _find_target(context: Context, old: str, new: str) -> ProxmoxHost:
+    online = {host.name: host for host in context.pve.members() if host.is_online}
+    if new not in online:
+        cure = f"Use --place {old}=NEW, where NEW is one of {', '.join([*sorted(online), NONE])}."
+        raise CannotBegin(f"cannot use --place {old}={new}", "no such Proxmox node is online", cure)
+    return online[new]
+
+
+def check(context: Context, relocation: Relocation) -> None:
+    """Raise HomelabError if one of the hosts may still be running."""
+    for host in relocation.hosts:
+        lost_vms.refuse_if_alive(context, host.name, host.vm_addresses)
+
+
+def hide_vms(context: Context, relocation: Relocation) -> Context:
+    """Treat the VMs as given up for the rest of this command. Return the context without its earlier list of VMs."""
+    context.pve.abandoned |= {(vm.node, vm.vmid) for vm in relocation.vms}
+    return replace(context, first_inventory=FirstInventory())
+
+
+def describe(relocation: Relocation) -> Iterator[str]:
+    """Yield the consequences to show before the confirmation."""
+    if relocation.edits:
+        yield run_hint("These values will be set in .env:", *env_edits.format_lines(relocation.edits))
+    yield from (lost_vms.warn_of_return(host.name) for host in relocation.hosts)
+
+
+def apply(context: Context, relocation: Relocation) -> None:
+    """Edit `.env` and give up the VMs, after a last check. The same options find whatever an interruption leaves."""
+    check(context, relocation)
+    if relocation.edits:
+        backup = env_edits.write(context, relocation.edits)
+        context.report.say(f"Updated .env (backup: {backup.name}).")
+    for vm in relocation.vms:
+        lost_vms.abandon(context, vm, may_have_data=True)  # volumes may have been created since the backup

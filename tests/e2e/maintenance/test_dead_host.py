@@ -1,0 +1,202 @@
+"""A Proxmox host dies for good, and the user does only what homelab prints."""
+
+import re
+import shlex
+from contextlib import suppress
+
+import pytest
+
+from pvelab.lab import Lab, LabSpec, NotSettled
+from pvelab.spec import PVE1, PVE2
+from support.scenarios.harness import Homelab
+from support.scenarios.interruptions import killed_at_command
+from support.scenarios.long_waits import with_sparse_polling
+from support.scenarios.saved_home import FIRST, SavedHome
+from support.scenarios.world import address, ready_members, voters
+
+SECOND = "k3s-vm-pve2"
+THIRD = "k3s-vm-pve3"
+GIVE_UP = ("delete-vm", THIRD, "--host-is-gone", "--yes")
+pytestmark = with_sparse_polling
+
+
+def lose(lab, *hosts):
+    """Power the hosts off, and wait until Proxmox has forgotten the names of their VMs."""
+    for host in hosts:
+        lab.fault("node-down", node=host)
+    wait_five_minutes(lab)
+
+
+def wait_five_minutes(lab):
+    with suppress(NotSettled):
+        lab.wait_until(lambda: False, 320)
+
+
+def hinted(run, start):
+    """Return the words of the last printed command that contains `start`, from there on."""
+    return shlex.split(re.findall(rf"\b{start}\b.*", str(run.text))[-1])
+
+
+def set_printed_values(home, run):
+    values = dict(re.findall(r"^ +([A-Z0-9_]+)=(.*)$", str(run.out), re.MULTILINE))
+    kept = [line for line in home.env_file.read_text().splitlines() if line.partition("=")[0] not in values]
+    home.env_file.write_text("\n".join([*kept, *map("=".join, values.items())]))
+
+
+def hosts_of(lab, name):
+    return sorted(vm["node"] for vm in lab.snapshot()["vms"].values() if vm["config"]["name"] == name)
+
+
+def succeeds(run):
+    assert run.exit_code == 0, run.text
+    return run
+
+
+@pytest.fixture
+def three_servers(lab, homelab):
+    lab.reset("self-founded", servers=3)
+    return SavedHome(lab, homelab)
+
+
+@pytest.fixture
+def two_hosts(shared_clock, tmp_path, capsys):
+    lab = Lab(LabSpec(nodes=(PVE1, PVE2)), folder=tmp_path / "lab", clock=shared_clock)
+    lab.start("self-founded", servers=1)
+    yield SavedHome(lab, Homelab(lab, shared_clock, tmp_path, capsys))
+    lab.stop()
+
+
+def test_three_hosts_lose_one_and_return_to_three_servers(lab, three_servers):
+    home = three_servers
+    home.add_volume(THIRD, "photos")
+    lab.shell(FIRST, f"k3s kubectl label node {THIRD} disk=fast")
+    lose(lab, "pve3")
+
+    removal = succeeds(home.typing(f"{THIRD}\n\n", *hinted(home(), "delete-vm")))
+
+    assert voters(lab) == [FIRST, SECOND]
+    assert "photos" in removal.out
+    assert "NODE_ENABLED_3=0" in home.env_file.read_text()
+    succeeds(home("status"))
+
+    set_printed_values(home, removal)
+    lab.shell("pve1", shlex.join(hinted(removal, "pvecm")))
+    succeeds(home())
+
+    assert voters(lab) == [FIRST, SECOND, THIRD]
+    assert '"fast"' in lab.shell(FIRST, f"k3s kubectl get node {THIRD} -o json")
+    succeeds(home("status"))
+    assert home(*GIVE_UP).exit_code == 1  # the name now means the replacement
+
+
+def test_two_hosts_restore_their_only_server_and_survive_the_return_of_its_host(two_hosts):
+    home = two_hosts.save()
+    lab = home.lab
+    lose(lab, "pve1")
+    failed = home()
+    restore = hinted(failed, "restore")
+    settings = home.env_file.read_text()
+
+    assert "pvecm expected 1" in home(*restore, "--yes").err
+    lab.shell("pve2", shlex.join(hinted(failed, "pvecm")))
+    assert hinted(home("delete-vm", FIRST, "--host-is-gone", "--yes"), "restore") == restore
+    assert "--place pve1=pve2" in home.restore().text
+    succeeds(home(*restore, "--dry-run"))
+    assert home.env_file.read_text() == settings
+
+    succeeds(home.typing("y\n", *restore))
+
+    assert hosts_of(lab, FIRST) == ["pve1", "pve2"]
+    succeeds(home("status"))
+
+    lab.clear_faults()
+    warned = home("plan")
+    lab.shell("pve1", shlex.join(hinted(warned, "qm stop")))
+    succeeds(home())
+    assert lab.snapshot()["vms"][100]["status"] == "stopped"
+    assert home("delete-vm", "pve1", "100", "--yes", "--force").exit_code == 1
+    succeeds(home(*hinted(warned, "delete-vm"), "--yes"))
+
+    assert hosts_of(lab, FIRST) == ["pve2"]
+    assert lab.shell(FIRST, "k3s kubectl get configmaps -n default -o name").split() == ["configmap/early"]
+    assert succeeds(home()).text.count("already in cluster, skipping") == 2
+    assert not list(home.homelab.state_folder().glob("abandoned*"))
+
+
+def test_only_listed_server_is_given_up_and_can_be_deleted_when_its_host_returns(lab, homelab):
+    lab.reset("self-founded", servers=3)
+    home = SavedHome(lab, homelab, K3S_EXISTING_NODE_IP=address(lab, THIRD))
+    succeeds(home())
+    lose(lab, "pve3")
+    removal = succeeds(home(*GIVE_UP))
+    assert "NODE_ENABLED" not in home.env_file.read_text()
+    set_printed_values(home, removal)
+    lab.clear_faults()
+    wait_five_minutes(lab)  # for the old VM to rejoin
+
+    succeeds(home(*hinted(home("plan"), "delete-vm"), "--yes"))
+
+    assert (hosts_of(lab, THIRD), voters(lab)) == ([], [FIRST, SECOND])
+
+
+def test_host_that_is_only_cut_off_is_not_given_up(lab, three_servers):
+    home = three_servers.save()
+    lab.fault("cut-off", node="pve3", unnoticed=0)
+    lab.fault("api-down", node="pve3")
+    lab.fault("ssh-refused", node="pve3")
+
+    assert f"the k3s node {THIRD} is Ready" in home(*GIVE_UP, "--force").err
+    lab.shell(THIRD, "systemctl stop k3s")
+    assert "answers from pve1" in home(*GIVE_UP, "--force").err
+    assert "answers from pve1" in home.restore("--place", "pve3=pve2").err
+    assert voters(lab) == [FIRST, SECOND, THIRD]
+
+
+def test_vm_whose_address_answers_is_not_given_up(lab, three_servers):
+    lab.shell("pve3", f"qm set 102 --ipconfig0 ip={address(lab, SECOND)}/16; qm stop 102")
+    lose(lab, "pve3")
+
+    assert "its VM's address" in three_servers(*GIVE_UP).err
+    assert voters(lab) == [FIRST, SECOND, THIRD]
+
+
+def test_vm_on_shared_storage_is_offered_for_recovery_before_the_question(lab, three_servers):
+    lab.shell("pve3", "pvesm add nfs nas --server nas --export /vms --content images; qm stop 102")
+    lab.shell("pve3", "qm disk move 102 scsi0 nas; qm disk move 102 scsi20 nas")
+    lose(lab, "pve3")
+
+    declined = three_servers.typing("no\n", "delete-vm", THIRD, "--host-is-gone")
+
+    assert "mv /etc/pve/nodes/pve3/qemu-server/102.conf /etc/pve/nodes/pve2/qemu-server/" in declined.out
+    assert (declined.exit_code, voters(lab)) == (1, [FIRST, SECOND, THIRD])
+
+
+def test_block_that_was_moved_first_gets_its_server_although_the_removal_was_killed(lab, homelab):
+    lab.reset("self-founded", servers=3)
+    moved = {key: None for key in lab.env if key.endswith("_3")}
+    home = SavedHome(lab, homelab, **moved | {"NODE_3": "pve2", "VM_NAME_3": THIRD})
+    lose(lab, "pve3")
+    lab.shell("pve1", "pvecm delnode pve3")
+    removal = hinted(home("plan"), "delete-vm")
+
+    with killed_at_command("delete secret"):
+        home(*removal, "--yes")
+    succeeds(home(*removal, "--yes"))
+    succeeds(home())
+
+    assert voters(lab) == [FIRST, SECOND, THIRD]
+    assert hosts_of(lab, THIRD) == ["pve2", "pve3"]
+
+
+def test_killed_restore_on_another_host_is_resumed_by_the_same_command(lab, homelab):
+    lab.reset("self-founded", servers=1)
+    home = SavedHome(lab, homelab, VMID_1="100").save()
+    lose(lab, "pve1", "pve3")
+    lab.shell("pve2", "pvecm expected 1")
+    places = ("--place", "pve1=pve2", "--place", "pve3=none")
+
+    with killed_at_command("--cluster-reset"):
+        home.restore(*places)
+    succeeds(home.restore(*places))
+
+    assert ready_members(lab) == {FIRST, SECOND}
