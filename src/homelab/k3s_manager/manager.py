@@ -48,9 +48,11 @@ class K3sManager(DeprecatedK3sMethods):
     """The cluster at K3S_EXISTING_NODE_IP. If that is not set, no server is contacted and no VM joins."""
 
     @shows_call(f"{OPENED}K3sManager(context)")
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, *, fallback_servers: Sequence[str] = ()) -> None:
+        """`fallback_servers` are the addresses to use if K3S_EXISTING_NODE_IP is not set."""
+        settings = context.config.k3s
         self._context = context
-        self._config = context.config.k3s
+        self._config = settings._replace(existing_servers=settings.existing_servers or tuple(fallback_servers))
         self._progress = context.report.progress
         self.memory = ClusterStore(context.folder, is_read_only=context.is_dry_run)
         self._stopped_servers = StoppedServers(context.pve)

@@ -70,7 +70,7 @@ class Joiner:
             context.clock,
             self._progress,
             context.journal,
-            context.config.k3s.is_join_wanted,
+            servers.config.is_join_wanted,
             assigned.record_role,
             context.report.warn,
         )

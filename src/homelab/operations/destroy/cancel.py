@@ -2,9 +2,8 @@
 
 from homelab.context import Context
 from homelab.errors import ExitCode, HomelabError, join_hints, run_hint
-from homelab.k3s_manager import K3sManager
 from homelab.operations.destroy.inventory import (
-    with_known_servers,
+    create_k3s_manager,
 )
 from homelab.runtime.invocation import command
 from homelab.state import destroyed
@@ -31,7 +30,7 @@ def keep_rest(context: Context) -> int:
     if record is None:
         context.report.say("There is no interrupted `destroy` to cancel.")
         return ExitCode.OK
-    if record.concerns(context.config) and (problem := K3sManager(with_known_servers(context)).observe().problem):
+    if record.concerns(context.config) and (problem := create_k3s_manager(context).observe().problem):
         cure = problem.cure
         if record.ending_uuids:
             cure = join_hints(

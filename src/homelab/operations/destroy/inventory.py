@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
@@ -16,7 +15,7 @@ from homelab.health_checker.risks import RiskAssessor, identify_disks
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.vm_membership import membership_of
 from homelab.model import Guard, K3sFacts, KnownCluster, Verdict, VmFacts, VmRow
-from homelab.model.settings import is_address
+from homelab.operations.create_cluster import list_server_addresses
 from homelab.operations.destroy import plan, scope, storage_files
 from homelab.operations.destroy.plan import ClusterRemoval, ManagedVm
 from homelab.operations.destroy.scope import ExcludedVm, Exclusion
@@ -291,14 +290,10 @@ def _assess_vm(context: Context, k3s: K3sManager, facts: K3sFacts, vms: Sequence
     return ManagedVm(vm, reasons, data, backup, risks.nodeless_members, local_files, vm.config.name.lower() in names)
 
 
-def with_known_servers(context: Context) -> Context:
-    """Return a context with the stored servers if `.env` lists none, as during an unfinished `create-cluster`."""
-    k3s = context.config.k3s
+def create_k3s_manager(context: Context) -> K3sManager:
+    """Return a manager that uses the remembered servers if `.env` lists none, as during `create-cluster`."""
     known = load_known_cluster(context)
-    if k3s.existing_servers or known is None:
-        return context
-    addresses = tuple(next(filter(is_address, server.addresses), server.name) for server in known.servers)
-    return replace(context, config=replace(context.config, k3s=k3s._replace(existing_servers=addresses)))
+    return K3sManager(context, fallback_servers=list_server_addresses(known) if known else ())
 
 
 def load_known_cluster(context: Context) -> KnownCluster | None:

@@ -9,7 +9,6 @@ from homelab.context import Context
 from homelab.context.extra_hosts import connect_extra_hosts
 from homelab.context.prompts import NO_TERMINAL, TypedName
 from homelab.errors import CannotBegin, ExitCode, HomelabError, Problem, join_hints, run_hint
-from homelab.k3s_manager import K3sManager
 from homelab.model import VmFacts
 from homelab.model.settings import ApiToken, Step
 from homelab.operations import runner
@@ -17,8 +16,8 @@ from homelab.operations.destroy import api_token, messages
 from homelab.operations.destroy.cleanup import describe_tokens_and_local_files, finish, finish_without_deleting
 from homelab.operations.destroy.deletion import Deletion
 from homelab.operations.destroy.inventory import (
+    create_k3s_manager,
     take_inventory,
-    with_known_servers,
 )
 from homelab.operations.destroy.local_files import Schedule
 from homelab.operations.runner import Procedure
@@ -33,7 +32,7 @@ from homelab.vm_manager.resumption import settle_unfinished
 def destroy(context: Context, schedule: Schedule, *, confirmed_node: str | None) -> int:
     """Show what is deleted and kept, confirm, delete, and return the exit code. `confirmed_node` is that of --yes."""
     report = context.report
-    k3s = K3sManager(with_known_servers(context))
+    k3s = create_k3s_manager(context)
     context.config.require(Step.DESTROY)  # without its variable, a name may be that of another cluster's VM
     _refuse_other_destroy(context)
     settle_unfinished(context, "destroy")
@@ -42,7 +41,7 @@ def destroy(context: Context, schedule: Schedule, *, confirmed_node: str | None)
         connected = connect_extra_hosts(context, [vm.node for vm in inventory.covered])
         if connected is not context:
             context = connected
-            k3s = K3sManager(with_known_servers(context))
+            k3s = create_k3s_manager(context)
             inventory = take_inventory(context, k3s)
         token = None if inventory.is_shared else api_token.find_token_to_delete(context)
     if inventory.is_empty and token is None:
