@@ -5,7 +5,18 @@ from functools import partial
 from typing import NamedTuple
 
 from homelab.context import Context
-from homelab.errors import HomelabError, Interrupted, NodeFailed, RolledBack, TimedOut, join_hints, or_none, run_hint
+from homelab.errors import (
+    HomelabError,
+    Interrupted,
+    NodeFailed,
+    Refused,
+    RolledBack,
+    TaskFailed,
+    TimedOut,
+    join_hints,
+    or_none,
+    run_hint,
+)
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster import disruption
 from homelab.k3s_manager.cluster.rolling import RollingStep, run_rolling
@@ -119,7 +130,11 @@ class VmRestarter:
         if steps.vm.is_running and not downtime.needs_verification and _comes_back(steps):
             return
         if steps.vm.status.status == "stopped":
-            vm_values.roll_back_values(self._pve, steps.vm, downtime)
+            try:
+                vm_values.roll_back_values(self._pve, steps.vm, downtime)
+            except (Refused, TaskFailed) as error:  # otherwise nothing could ever start the VM
+                self._report.warn(f"{steps.vm.title} keeps its new settings, because the rollback failed: {error}")
+                return
             self._warn_of_lost_changes(steps.vm, downtime)
         else:
             if steps.member and steps.member.is_ready:
