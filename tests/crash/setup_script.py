@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from crash.arena import Arena
 from pvelab.lab import Lab
-from support.scenarios.world import NAME, ONLY_PVE3
+from support.scenarios.world import NAME, ONLY_PVE3, vm_on
 
 SETTINGS = {"VM_SETUP_SCRIPT": "setup.sh", **ONLY_PVE3}
 DISK = "/dev/disk/by-id/scsi-0QEMU_QEMU_HARDDISK_drive-scsi1"
@@ -21,7 +21,11 @@ def build_edit_and_change(arena: Arena) -> None:
     for directory in (*DIRECTORIES, "/mnt/data"):
         arena.lab.shell(NAME, f"echo '# mine' > {directory}/edited.conf")
     _write(arena, "v2")
-    arena.pass_time(25 * 3600)  # a VM that was rebuilt within a day is only started
+
+
+def rebuild_arguments(lab: Lab) -> list[str]:
+    """A VM with an extra disk is rebuilt only if it is named, and naming it after the swap would rebuild it again."""
+    return [] if "unused1" in vm_on(lab, "pve3")[1]["config"] else ["--replace", NAME]
 
 
 def contents(lab: Lab) -> dict[str, str]:

@@ -71,6 +71,8 @@ class Story:
         if self.is_deletion:
             return arena.delete(AGENT_NODE, AGENT_VMID, "--yes", "--via", via, **self.settings)
         words = [str(max(arena.backups())) if word == FILE else word for word in self.command.split()]
+        if self.has_changed_script:
+            words = setup_script.rebuild_arguments(arena.lab)
         ended = arena.homelab(*words, "--via", via, **self.settings)
         if self.works_once and ended.exit_code == 1:
             return arena.homelab("--via", via, **self.settings)
