@@ -113,7 +113,7 @@ class Vm(Files):
             self.move(f"{DATA_DISK}/rancher", "/etc/rancher")
         for path, (_, content) in k3s_files.read_archive(self.root + k3s_files.ARCHIVE).items():
             self.write(path, content.decode())
-        result = program.merge(self, next(self._ids), [], {})
+        result = program.merge(self, [], {})
         self.write(program.SYSTEM_ID, next(self._ids))
         self.copy(program.SYSTEM_ID, DATA_ID)
         if is_accepted:

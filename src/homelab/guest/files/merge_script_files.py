@@ -396,8 +396,8 @@ def read_last_os(files: Files) -> str:
 # --- after the user's data is restored --------------------------------------------------------------------------------
 
 
-def merge(files: Files, name: str, pod_dirs: list[str], fstab_entries: dict[str, str]) -> dict[str, object]:
-    """Bring the user's data to the state that belongs to this OS, which for a new OS means a new merge called `name`.
+def merge(files: Files, pod_dirs: list[str], fstab_entries: dict[str, str]) -> dict[str, object]:
+    """Bring the user's data to the state that belongs to this OS, which for a new OS means a new merge.
 
     Return the files that were `kept` although the script's differ and those that were `replaced`, each with the path of
     its other version.
@@ -411,6 +411,7 @@ def merge(files: Files, name: str, pod_dirs: list[str], fstab_entries: dict[str,
         if output["digest"] or output["files"] or not output["previous_os"]:
             planned = plan_merge(files, output, read_last_merge(files, inherited), pod_dirs)
             planned["fstab_entries"].update(fstab_entries)
+            name = choose_merge_name(files)
             files.write(f"{MERGES_DIR}/{name}.json", json.dumps(planned))
             history.append(name)
         files.write(HISTORY_FILE, json.dumps(history))
@@ -428,6 +429,12 @@ def merge(files: Files, name: str, pod_dirs: list[str], fstab_entries: dict[str,
         "kept": {path: SCRIPT_FILES_DIR + path for path in own["kept"]},
         "replaced": {path: f"{MERGES_DIR}/{history[-1]}/saved{path}" for path in replaced},
     }
+
+
+def choose_merge_name(files: Files) -> str:
+    """Return the next unused number."""
+    names = (name.removesuffix(".json") for name in files.names(MERGES_DIR))
+    return str(max((int(name) for name in names if name.isdecimal()), default=0) + 1)
 
 
 def plan_merge(files: Files, output: ScriptOutput, previous: Merge | None, pod_dirs: Collection[str]) -> Merge:

@@ -42,10 +42,10 @@ def set_aside(shell: Shell, data_dirs: Collection[str], mount_points: Collection
     return _run(shell, "set-aside", parse, data_dirs=list(data_dirs), mount_points=list(mount_points))
 
 
-def merge(shell: Shell, name: str, pod_dirs: Collection[str], entries: Mapping[str, FstabEntry]) -> MergedFiles:
+def merge(shell: Shell, pod_dirs: Collection[str], entries: Mapping[str, FstabEntry]) -> MergedFiles:
     """Merge the files that were set aside and record the script's fstab `entries`, or revert a later OS's merge."""
     fstab_entries = {place: str(entry) for place, entry in entries.items()}
-    return _run(shell, "merge", MergedFiles.from_json, name=name, pod_dirs=list(pod_dirs), fstab_entries=fstab_entries)
+    return _run(shell, "merge", MergedFiles.from_json, pod_dirs=list(pod_dirs), fstab_entries=fstab_entries)
 
 
 def keep_differing(shell: Shell, contents: Mapping[str, bytes]) -> MergedFiles:

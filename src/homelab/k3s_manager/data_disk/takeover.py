@@ -42,7 +42,7 @@ def restore_host_keys(shell: Shell, title: str) -> None:
     run_all(root, title, *restore_commands("host-keys"), RESTART_SSH)
 
 
-def take_over(shell: Shell, vm: VmFacts, install: InstallPackage, now: float, *, is_first_os: bool) -> None:
+def take_over(shell: Shell, vm: VmFacts, install: InstallPackage, *, is_first_os: bool) -> None:
     """Restore what the mounted data disk has, merge it with what the setup script wrote, and claim the disk.
 
     An OS that returns after a rollback or undo gets back the files that a later merge replaced. What cannot be restored
@@ -68,7 +68,7 @@ def take_over(shell: Shell, vm: VmFacts, install: InstallPackage, now: float, *,
     if not is_first_os:
         _restore_system_files(root, title)
 
-    merged = script_files.merge(shell, vm_notes.format_time(now).replace(":", ""), pod_dirs, mounts.script_entries)
+    merged = script_files.merge(shell, pod_dirs, mounts.script_entries)
     result = mounts.mount(result._replace(merged=merged))  # after the merge, which may change their credentials
     if script or not is_first_os:
         record_result(shell, result)
