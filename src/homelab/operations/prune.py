@@ -55,6 +55,7 @@ class _Pruner:
         health = VMHealthChecker(context, K3sManager(context))
         with self._report.at_work(text="checking the old OS disks"):
             inventory = health.inventory()
+            context.marker.note_pools(inventory.pools)  # a killed run may have left its lock behind
             for node in context.config.nodes_in_run:
                 self._inspect(health.observe_node(node, inventory))
         count = sum(len(found.chosen) for found in self._vms)

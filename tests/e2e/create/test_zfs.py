@@ -40,6 +40,6 @@ def test_status_prints_one_working_command_for_the_old_disks_outside_snapshots(l
 
     assert len(re.findall(r"GiB\s+written", status.out)) == 2, status.out
     assert status.out.count("until these snapshots of the VM are deleted: before.") == 1
-    (deletion,) = re.findall(r"qm set 101 .*", status.out)
-    lab.shell("pve2", deletion)
+    (deletion,) = re.findall(r" (prune \S+)", status.out)
+    assert "the snapshot before contains it" in homelab(*deletion.split(), "--yes").out
     assert [key for key in lab.snapshot()["vms"][101]["config"] if key.startswith("unused")] == ["unused0"]
