@@ -132,6 +132,7 @@ _ALL = (
     Story("same-member", "healthy", ONE_DISK, first="data-disk k3s-vm-pve3", typed="qm stop 102"),
     _RENEW,
     replace(_RENEW, name="renew-packages", data_on=AGENT),
+    Story("resize", "healthy", settings={"VM_MEMORY_3": "3G"}, command=f"restart {AGENT}", plain_run_follows=True),
     Story("stop", "healthy", command=f"stop {AGENT}", plain_run_follows=True),
     Story("start", "healthy", first=f"stop {AGENT}", command=f"start {AGENT}", plain_run_follows=True),
     Story("upgrade", "healthy", command="upgrade --to v1.34 --yes"),
