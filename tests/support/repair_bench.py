@@ -169,7 +169,7 @@ def measure(scenario: str, via: str) -> Repair:
         try:
             lab.write_env(home / ".env")
             # An earlier rebuild leaves the image on the node, and this machine knows the cluster.
-            _run_homelab(home, clock, "--via", via, "--replace", HOSTS[scenario])
+            run_homelab(home, clock, "--via", via, "--replace", HOSTS[scenario])
             clock.advance(2 * 86_400)
             power_off(lab, HOSTS[scenario])
             stopped_at = clock.now()
@@ -199,10 +199,10 @@ def _measure_run(lab: Lab, clock: OverlappingClock, home: Path, vmid: int, via: 
     started_at = clock.now()
     with (
         patch("pvelab.rules.disks.copy_parts", wraps=copy_parts) as disk_import,
-        _silent_addresses(lab, clock, note_timeout),
+        silent_addresses(lab, clock, note_timeout),
         clock.running(lambda: lab.look(stages.watch)),
     ):
-        _run_homelab(home, clock, "--via", via)
+        run_homelab(home, clock, "--via", via)
     lab.look(lambda world: setattr(world.clock, "timer", None))
     if lab.system_disk(vmid) == old_disk or "Ready" not in stages.reached_at:
         raise SystemExit(f"VM {vmid} was not rebuilt, or did not become Ready")
@@ -221,7 +221,7 @@ def _describe(arrival: Arrival) -> str:
 
 
 @contextmanager
-def _silent_addresses(lab: Lab, clock: OverlappingClock, on_timeout: Callable[[Any], None]) -> Iterator[None]:
+def silent_addresses(lab: Lab, clock: OverlappingClock, on_timeout: Callable[[Any], None]) -> Iterator[None]:
     """Let a connection to an address that no machine has time out. The loopback interface would refuse it at once."""
     connect = socket.socket.connect
 
@@ -249,7 +249,7 @@ def _silent_addresses(lab: Lab, clock: OverlappingClock, on_timeout: Callable[[A
         yield
 
 
-def _run_homelab(home: Path, clock: OverlappingClock, *arguments: str) -> None:
+def run_homelab(home: Path, clock: OverlappingClock, *arguments: str) -> None:
     output = io.StringIO()
     with (
         patch.dict(os.environ, {"HOME": str(home), "PATH": os.environ["PATH"]}, clear=True),
