@@ -1,9 +1,9 @@
 """VM_OPTIONS and VM_OPTIONS_n. An option that is removed from `.env` stays on the VM."""
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
-from homelab.changes.vm_setting import VmSetting, by_rebuild
+from homelab.changes.vm_setting import VmSetting
 from homelab.errors import HomelabError, Interrupted, Problem
 from homelab.model import NodePlan, Outcome, Plan, Status, VmConfig
 from homelab.model.change import Approval, Change, Impact, VmEdit
@@ -11,8 +11,14 @@ from homelab.model.plan import VmChange
 from homelab.model.settings import NodeConfig, Role, VmOption
 from homelab.model.vm_schema import format_value, parse_value
 from homelab.planning.values import find_card_edits
-from homelab.planning.vm_options import WITHOUT_RESTART, find_edits, list_unused_sizes, needs_root, with_edits
-from homelab.planning.vm_spec import static_address
+from homelab.planning.vm_options import (
+    WITHOUT_RESTART,
+    changes_lease,
+    find_edits,
+    list_unused_sizes,
+    needs_root,
+    with_edits,
+)
 from homelab.vm_manager.applied import record_applied
 from homelab.vm_manager.preflight.vm_options import find_problem
 from homelab.vm_manager.vm_options import apply_options
@@ -29,17 +35,12 @@ def compare(block: NodeConfig, current: VmConfig) -> Iterator[Change]:
         change = _describe(option, current.values.get(option.name, ""), edits[option.name])
         if option.name in WITHOUT_RESTART:
             yield change._replace(approval=Approval.ATTENDED)
-        elif _changes_lease(values, current):
-            yield by_rebuild(change._replace(notes=("With another MAC address, DHCP assigns another address.",)), block)
-        else:
-            notes = ("The cloud-init drive moves from IDE to SCSI.",) if len(values) > 1 else ()
-            edit = VmEdit(values, needs_root(values, current))
-            yield change._replace(impact=Impact.VM_RESTART, detail=edit, notes=notes)
-
-
-def _changes_lease(values: Mapping[str, str], current: VmConfig) -> bool:
-    has_new_mac = with_edits(current, values).macs.get("net0") != current.macs.get("net0")
-    return has_new_mac and not static_address(current.values.get("ipconfig0", ""))
+            continue
+        notes = ["The cloud-init drive moves from IDE to SCSI."] if len(values) > 1 else []
+        if changes_lease(values, current):
+            notes.append("With another MAC address, DHCP may assign another address.")
+        edit = VmEdit(values, needs_root(values, current))
+        yield change._replace(impact=Impact.VM_RESTART, detail=edit, notes=tuple(notes))
 
 
 def _describe(option: VmOption, old: str, new: str) -> Change:
@@ -55,7 +56,7 @@ def _describe(option: VmOption, old: str, new: str) -> Change:
         for own, other in ((before, after), (after, before))
     ]
     old, new = ("(not shown)" if name == "args" and MAY_BE_SECRET.search(text) else text for text in texts)
-    return Change(option.key, name, old, new, source=option.source)
+    return Change(option.key, f"{name} option", old, new, source=option.source)
 
 
 def _list_changed(vm: NodePlan) -> tuple[VmOption, ...]:
@@ -106,7 +107,7 @@ class VmOptions(VmSetting):
                 continue
             record_applied(self.context, vm, [change.source for change in vm.changes])
             applied = " and ".join(f"{change.subject} {change.new}" for change in vm.changes)
-            self.context.report.add([Outcome(vm.label, Status.CHANGED, f"{vm.facts.vm_title} now has {applied}")])
+            self.context.report.add([Outcome(vm.label, Status.CHANGED, f"{vm.facts.vm_title} now has the {applied}")])
 
     def review(self, plan: Plan) -> Problem | None:
         unused = [text for vm in plan.nodes if vm.facts.vm for text in list_unused_sizes(vm.config, vm.facts.vm.config)]

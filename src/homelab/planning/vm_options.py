@@ -4,12 +4,25 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 
 from homelab.errors import Problem, join_hints, run_hint
-from homelab.model import DRIVE_KEY, GIB, MIB, NET_KEY, Drive, ImageOnNode, VmConfig, VmSize, VmSpec
+from homelab.model import (
+    DRIVE_KEY,
+    GIB,
+    MIB,
+    NET_KEY,
+    TAG,
+    TAG_AGENT,
+    TAG_SERVER,
+    Drive,
+    ImageOnNode,
+    VmConfig,
+    VmSize,
+    VmSpec,
+)
 from homelab.model.settings import GuestConfig, NodeConfig, VmOption
 from homelab.model.vm_schema import SCHEMAS, TEXT, family_of, format_value, parse_value
 from homelab.planning import data_disk
 from homelab.planning.values import format_gib, get_size_bytes
-from homelab.planning.vm_spec import build_vm_parameters
+from homelab.planning.vm_spec import build_vm_parameters, static_address
 
 WITHOUT_RESTART = frozenset({"tags", "onboot", "startup", "protection"})
 """The options that only Proxmox reads, so that they take effect while the VM runs."""
@@ -78,6 +91,12 @@ def _to_comparable(name: str, key: str, value: str) -> object:
 
 def with_edits(vm: VmConfig, edits: Mapping[str, str]) -> VmConfig:
     return VmConfig({name: value for name, value in {**vm.values, **edits}.items() if value})
+
+
+def changes_lease(edits: Mapping[str, str], vm: VmConfig) -> bool:
+    """Return True if the VM gets its address by DHCP, and the edits give it another MAC address."""
+    has_new_mac = with_edits(vm, edits).macs.get("net0") != vm.macs.get("net0")
+    return has_new_mac and not static_address(vm.values.get("ipconfig0", ""))
 
 
 def sketch_new_vm(block: NodeConfig, guest: GuestConfig, size: VmSize) -> VmConfig:
@@ -182,6 +201,11 @@ def find_conflicts(block: NodeConfig, vmid: int, vm: VmConfig, edits: Mapping[st
                 "If VM_OPTIONS has --protection 1, remove it until the drive is attached.",
             )
             yield refuse(block, name, "a rollback could not detach a drive from a protected VM", cure)
+    may_be_server = TAG_SERVER in vm.tags or not vm.tags & {TAG, TAG_AGENT}
+    if may_be_server and changes_lease(edits, vm):
+        why = "DHCP may assign another address to the new MAC address, and a k3s server must keep its address"
+        cure = f"First make its present address static in {block.key('CLOUD_IP_CONFIG')}, or remove macaddr=."
+        yield refuse(block, "net0", why, cure)
     for names, why, cure in _find_unmet_requirements(after):
         yield from (refuse(block, name, why, cure) for name in names if name in edits)
 

@@ -102,13 +102,28 @@ def test_root_is_needed_only_where_proxmox_demands_it(options, needs_root):
     assert vm_options.needs_root(find_edits(read_block(options).options, VM), VM) is needs_root
 
 
+@pytest.mark.parametrize(
+    ("tags", "ip_config", "is_refused"),
+    [
+        ("homelab;homelab-server", "ip=dhcp", True),
+        ("terraform", "ip=dhcp", True),
+        ("homelab;homelab-server", "ip=192.0.2.5/24", False),
+        ("homelab;homelab-agent", "ip=dhcp", False),
+    ],
+)
+def test_server_keeps_its_mac_address_under_dhcp(tags, ip_config, is_refused):
+    block = read_block("--net0 macaddr=BC:24:11:00:00:0B")
+    vm = with_edits(VM, {"tags": tags, "ipconfig0": ip_config})
+    assert any(vm_options.find_conflicts(block, 100, vm, find_edits(block.options, vm))) is is_refused
+
+
 def test_each_change_shows_its_difference_and_takes_the_gentlest_step():
     block = read_block("--tags gpu --scsi0 discard=ignore --args '-spice password=x' --net0 macaddr=BC:24:11:00:00:0B")
     assert [(change.old, change.new, change.impact) for change in compare(block, VM)] == [
         ("", "gpu", Impact.NONE),
         ("discard=on", "discard=ignore", Impact.VM_RESTART),
         ("", "(not shown)", Impact.VM_RESTART),
-        ("macaddr=BC:24:11:00:00:0A", "macaddr=BC:24:11:00:00:0B", Impact.REBUILD),
+        ("macaddr=BC:24:11:00:00:0A", "macaddr=BC:24:11:00:00:0B", Impact.VM_RESTART),
     ]
 
 
