@@ -95,9 +95,14 @@ def published(release: str) -> Published:
     return Published(release, root)
 
 
+def find_beyond_extract(method: str, path: str) -> frozenset[str] | None:
+    """The parameters of a method that only BEYOND_EXTRACT has."""
+    return BEYOND_EXTRACT.get((method, re.sub(r"^/nodes/[^/]+", "/nodes/{node}", path.rstrip("/"))))
+
+
 def request_problems(release: str, method: str, path: str, params: Mapping[str, str]) -> list[str]:
     """What a release would refuse of METHOD path with these parameters; nothing if all is well."""
-    beyond = BEYOND_EXTRACT.get((method, re.sub(r"^/nodes/[^/]+", "/nodes/{node}", path.rstrip("/"))))
+    beyond = find_beyond_extract(method, path)
     if beyond is not None:
         return [f"{name}: no such parameter" for name in params if name not in beyond]
     found = published(release).find(method, path)

@@ -140,7 +140,7 @@ def _pvesh(release: str, argv: Sequence[str], node: str) -> list[str]:
     if len(argv) < 3 or argv[1] not in _VERBS:
         raise Misspelt(f"there is no {' '.join(argv[:2])}")
     method, path = _VERBS[argv[1]], argv[2].replace("/nodes/localhost", f"/nodes/{node}")
-    if (method, path) in schema_check.BEYOND_EXTRACT:
+    if schema_check.find_beyond_extract(method, path) is not None:
         return []
     found = published(release).find(method, path)
     if found is None:
