@@ -5,6 +5,7 @@ import shlex
 from collections.abc import Iterable, Iterator, Mapping
 
 from homelab.clients.proxmox.devices import list_mappings, list_pci_addresses
+from homelab.clients.proxmox.ssh_transport import run_checked
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, Problem, join_hints, run_hint
 from homelab.model import GIB, VmConfig
@@ -156,7 +157,7 @@ class OptionCheck:
         if request := NEW_DISK.fullmatch(volume):
             return self._check_storage(request["storage"])
         if volume.startswith("/"):
-            exists = self._pve.root(self._host).run(["test", "-e", volume]).exit_code == 0
+            exists = run_checked(self._pve.root(self._host), ["stat", "-c", "%s", volume], good=(0, 1)) != ""
         else:
             exists = any(row.volume == volume for row in self._pve.storage_content(self._host, volume.split(":")[0]))
         return None if exists else (f"{volume} was not found on {self._host}", "")
