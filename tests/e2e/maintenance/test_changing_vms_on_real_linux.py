@@ -7,6 +7,8 @@ CI does not run this. To run it:
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from support.scenarios.on_real_linux import BOOT_ID, succeeds
@@ -17,6 +19,12 @@ pytestmark = pytest.mark.skipif("not config.getoption('--real-guests')")
 AS_IN_1_8_1 = "echo 'ssh_deletekeys: false' > /etc/cloud/cloud.cfg.d/99-homelab.cfg"
 OS_SETTINGS = "cat /etc/ssh/ssh_host_*.pub /etc/apt/sources.list ~ubuntu/.ssh/authorized_keys; grep ubuntu /etc/shadow"
 INSTANCE_ID = "cat /var/lib/cloud/data/instance-id"
+CAP_SYS_RESOURCE = 1 << 24
+
+
+def may_resize_mounted() -> bool:
+    capabilities = Path("/proc/self/status").read_text().partition("CapBnd:")[2].split()[0]
+    return bool(int(capabilities, 16) & CAP_SYS_RESOURCE)
 
 
 @pytest.fixture
@@ -28,6 +36,7 @@ def env(lab, homelab) -> dict[str, str]:
     return settings
 
 
+@pytest.mark.skipif(not may_resize_mounted(), reason="growing a mounted ext4 needs CAP_SYS_RESOURCE")
 def test_file_system_grows_while_the_vm_runs_and_keeps_its_data(lab, homelab, env):
     lab.shell(NAME, "head -c 5M /dev/urandom > /var/lib/rancher/file")
     unchanged = f"sha256sum /var/lib/rancher/file {BOOT_ID}"
