@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from functools import cache, partial
 
+from homelab.changes.manager import ChangeManager
 from homelab.clients.proxmox.vm_locks import is_backup_running
 from homelab.context import Context
 from homelab.context.prompts import Countdown
@@ -28,6 +29,7 @@ from homelab.planning.renew import (
     with_customizations,
     without_rebuild,
 )
+from homelab.report.change_messages import format_confirmation
 from homelab.report.text import count_of
 from homelab.runtime.clock import minute_of_day
 from homelab.runtime.durations import format_duration
@@ -54,11 +56,12 @@ def _plan_renewal(context: Context) -> Procedure:
     with report.at_work(text="scanning the OS disks"), ThreadPool() as pool:
         steps = list(pool.map(lambda step: _with_scan(context, k3s, step), steps))
         steps = list(pool.map(lambda step: _with_room_for_data(context, k3s, step), steps))
+    plan = _with_changes(context, k3s, plan, steps)
     _record_plan(context, plan, steps)
     pending = [step for step in steps if step.work is not RenewalKind.NOTHING]
     procedure = Procedure(
         work=None,
-        plan=[step.description for step in steps],
+        plan=[*(step.description for step in steps), *format_confirmation(plan.changes)],
         preview=partial(_preview, context, k3s, pending),
     )
     if not pending:
@@ -68,6 +71,15 @@ def _plan_renewal(context: Context) -> Procedure:
         work=partial(_run_steps, context, k3s, pending),
         plan=[*procedure.plan, _describe_downtime(context, pending)],
         confirmation=Countdown(f"Renewing {count_of(len(pending), 'VM')}", context.clock),
+    )
+
+
+def _with_changes(context: Context, k3s: K3sManager, plan: Plan, steps: Sequence[RenewalStep]) -> Plan:
+    """Return the plan with the Proxmox settings that its rebuilds change."""
+    rebuilt = frozenset(step.node.config.number for step in steps if step.work is RenewalKind.FRESH)
+    found = ChangeManager(_context_for_renewal(context, rebuilt), k3s).find(plan)
+    return plan.with_changes(
+        (vm, change) for vm, change in found.changes if change.source and vm.config.number in rebuilt
     )
 
 

@@ -36,10 +36,13 @@ def test_rebuild_and_restore_keep_what_was_set_in_proxmox(lab, homelab):
 def test_rebuild_without_a_record_applies_the_ratio_and_shows_it(lab, homelab):
     lab.reset("healthy")
     vmid, vm = vm_on(lab, "pve3")
-    power_off(lab, "pve3")
     change(lab, vmid, memory="3072")
+    assert "3 GiB -> 4 GiB" in homelab("plan", "renew", "pve3").out
+    power_off(lab, "pve3")
 
-    (listed,) = json.loads(homelab("--json").out)["nodes"][2]["changes"]
+    run = homelab("--json")
 
+    (listed,) = json.loads(run.out)["nodes"][2]["changes"]
+    assert "memory 3 GiB -> 4 GiB" in run.out
     assert (listed["key"], listed["old"], listed["impact"]) == ("MEMORY_RATIO_3", "3 GiB", "rebuild")
     assert vm_on(lab, "pve3")[1]["config"]["memory"] == vm["config"]["memory"]

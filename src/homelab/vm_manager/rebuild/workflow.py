@@ -31,8 +31,10 @@ from homelab.model import (
     Verdict,
     VmFacts,
 )
+from homelab.model.change import Approval
 from homelab.planning.data_disk import is_in_use
 from homelab.planning.guards import respected_by_allow_data_loss
+from homelab.report.change_messages import summarize
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
 from homelab.state.vm_notes import format_time
@@ -180,6 +182,8 @@ class RebuildWorkflow:
         had_data_disk = is_in_use(node.facts.found.config) or not is_in_use(vm.config)  # required for undo
         hints = []
         remarks = []
+        if included := [change for change in node.changes if change.source and change.approval is Approval.INCLUDED]:
+            remarks.append(f"{title} has new settings from .env: {summarize(included)}")
         if rebuild and not (rebuild.is_lost or rebuild.copies_data) and had_data_disk:
             hints.append(run_hint("To undo this, run:", command("undo", node.config.vm_name)))
         # A data disk preserves the host keys.
