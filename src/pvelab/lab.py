@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import Any, ClassVar, Self, TypeVar
 
 from pvelab import k3s_servers, seeds
-from pvelab.admin import Admin
+from pvelab.admin import Admin, SeedFailed
 from pvelab.clock import SharedClock
 from pvelab.environment import OF_THE_HOME, PORTS_AND_TRUST, dotenv_text
 from pvelab.guest.guests import Guests
@@ -24,12 +24,16 @@ from pvelab.requestlog import Request
 from pvelab.rules import configs, drives, power
 from pvelab.site import Setting, Site
 from pvelab.snapshot import snapshot
-from pvelab.spec import PACE_DEMO, PACE_TEST, LabSpec, nodes_called
+from pvelab.spec import LOCAL, LOCAL_LVM, LOCAL_ZFS, PACE_DEMO, PACE_TEST, VMDATA, LabSpec, nodes_called
 from pvelab.state import Action, Token, World
 
 __all__ = [
+    "LOCAL",
+    "LOCAL_LVM",
+    "LOCAL_ZFS",
     "PACE_DEMO",
     "PACKAGES",
+    "VMDATA",
     "Action",
     "Arrival",
     "Lab",
@@ -37,6 +41,7 @@ __all__ = [
     "LabSpec",
     "NotSettled",
     "Request",
+    "SeedFailed",
     "nodes_called",
 ]
 """What programs and tests that use a lab need; the rest of the package is its inside."""

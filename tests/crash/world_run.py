@@ -25,8 +25,7 @@ from crash.worlds import (
     Switch,
     Wait,
 )
-from pvelab.admin import SeedFailed
-from pvelab.lab import Arrival, Request
+from pvelab.lab import Arrival, Request, SeedFailed
 
 SETTLED_S = 120.0
 DAY_S = 86_400.0

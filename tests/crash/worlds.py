@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from crash.arena import LED_ELSEWHERE
 from crash.points import Moment
 from crash.stories import NO_BUS, NO_KVM
-from pvelab.spec import LOCAL, LOCAL_LVM, LOCAL_ZFS, VMDATA, LabSpec, nodes_called
+from pvelab.lab import LOCAL, LOCAL_LVM, LOCAL_ZFS, VMDATA, LabSpec, nodes_called
 
 NODES = ("pve1", "pve2", "pve3", "pve4")
 _DISK_STORAGES = (LOCAL_LVM, LOCAL_ZFS, VMDATA)

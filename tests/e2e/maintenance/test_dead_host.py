@@ -7,7 +7,6 @@ from contextlib import suppress
 import pytest
 
 from pvelab.lab import Lab, LabSpec, NotSettled
-from pvelab.spec import PVE1, PVE2
 from support.scenarios.harness import Homelab
 from support.scenarios.interruptions import killed_at_command
 from support.scenarios.long_waits import with_sparse_polling
@@ -60,7 +59,7 @@ def three_servers(lab, homelab):
 
 @pytest.fixture
 def two_hosts(shared_clock, tmp_path, capsys):
-    lab = Lab(LabSpec(nodes=(PVE1, PVE2)), folder=tmp_path / "lab", clock=shared_clock)
+    lab = Lab(LabSpec(nodes=LabSpec().nodes[:2]), folder=tmp_path / "lab", clock=shared_clock)
     lab.start("self-founded", servers=1)
     yield SavedHome(lab, Homelab(lab, shared_clock, tmp_path, capsys))
     lab.stop()

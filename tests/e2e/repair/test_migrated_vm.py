@@ -95,7 +95,7 @@ def test_trust_covers_a_node_without_a_block_only_if_it_has_one_of_the_vms(lab, 
 
     run = homelab("trust", **WITHOUT_OTHER_BLOCKS)
 
-    addresses = lab.look(lambda world: {name: node.address for name, node in world.nodes.items()})
+    addresses = {f"pve{number}": lab.network.node(number) for number in (1, 2, 3)}
     assert [name for name, address in addresses.items() if address in run.out] == ["pve1", "pve3"]
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from support.scenarios.world import NAME, asked, k3s, ready_members, uuids, work_on
+from support.scenarios.world import NAME, asked, before, k3s, ready_members, uuids, work_on
 
 DELETE = ("delete-vm", NAME, "--yes")
 
@@ -36,19 +36,14 @@ def state_of(lab):
 )
 def test_lost_quorum_leaves_every_vm_running_and_in_the_cluster(lab, homelab, words, is_lost):
     lab.reset("self-founded", servers=1)
-    before = state_of(lab)
-
-    def split(arrival):
-        if is_lost(arrival):
-            lab.look(lambda world: setattr(world, "is_split", True))
-
-    lab.on_request(split)
+    state = state_of(lab)
+    before(lab, is_lost, lambda: lab.fault("no-quorum"))
 
     run = homelab(*words)
 
     assert run.exit_code in (1, 3), run.text
     assert "the Proxmox cluster has no quorum" in run.text
-    assert state_of(lab) == before
+    assert state_of(lab) == state
 
 
 @pytest.mark.parametrize(("fault", "said"), [("no-quorum", "has no quorum"), ("cut-off", "pve3 is disconnected")])
@@ -70,23 +65,23 @@ def test_known_loss_of_quorum_is_a_warning_and_no_question_is_asked(lab, homelab
 def test_stopped_vm_on_a_node_that_is_cut_off_is_left_alone(lab, homelab, unnoticed_s):
     lab.reset("stopped")
     lab.fault("cut-off", node="pve3", unnoticed=unnoticed_s)
-    before = lab.snapshot()["vms"][102]
+    state = lab.snapshot()["vms"][102]
 
     run = homelab()
 
     assert run.exit_code == 3, run.text
     assert unnoticed_s or "pve3 is disconnected from the Proxmox cluster" in run.err
-    assert lab.snapshot()["vms"][102] == before
+    assert lab.snapshot()["vms"][102] == state
 
 
 def test_vm_on_the_majority_is_repaired_while_the_first_node_is_cut_off(lab, homelab):
     lab.reset("stopped")
     lab.fault("cut-off", node="pve1")
-    before = uuids(lab)
+    state = uuids(lab)
 
     run = homelab()
 
     assert run.exit_code == 0, run.text
-    assert uuids(lab)[102] != before[102]
+    assert uuids(lab)[102] != state[102]
     assert NAME in ready_members(lab)
     assert not lab.snapshot()["pools"]
