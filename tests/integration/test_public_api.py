@@ -43,6 +43,17 @@ def context(lab, shared_clock, tmp_path, monkeypatch):
         yield context
 
 
+def test_keep_member_sets_missing_labels(context):
+    k3s = K3sManager(context)
+    plan = vm_manager.plan(context.config, VMHealthChecker(context, k3s).observe())
+    node = plan.nodes[-1]
+    labelled = node._replace(facts=node.facts._replace(config=node.config._replace(labels=(("disk", "ssd"),))))
+
+    k3s.keep_member(labelled, node.facts.found, plan.k3s)
+
+    assert k3s.observe().node(node.config.vm_name).labels["disk"] == "ssd"
+
+
 def test_deprecated_method_warns_at_its_caller(context):
     with pytest.warns(DeprecationWarning, match=r"K3sManager\.unreachable_servers is deprecated") as caught:
         assert K3sManager(context).unreachable_servers() == ()

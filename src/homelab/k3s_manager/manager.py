@@ -17,7 +17,7 @@ from homelab.k3s_manager.cluster.agent_discovery import GuestAgentDiscovery
 from homelab.k3s_manager.cluster.api_reader import ApiReader
 from homelab.k3s_manager.cluster.node_sync import NodeSync, is_ready_member
 from homelab.k3s_manager.cluster.parsers import find_unlabelled_nodes
-from homelab.k3s_manager.cluster.roles import RoleAssignment
+from homelab.k3s_manager.cluster.roles import RoleAssignment, missing_labels
 from homelab.k3s_manager.cluster.server import K3sStarting, ServerState
 from homelab.k3s_manager.cluster.server_addresses import ServerAddresses
 from homelab.k3s_manager.cluster.server_pool import ClusterStarting, ServerPool
@@ -222,6 +222,17 @@ class K3sManager(DeprecatedK3sMethods):
             done.set()
 
     def keep_member(self, plan: NodePlan, vm: VmFacts, facts: K3sFacts) -> tuple[Outcome, ...]:
+        """Wait until the VM's existing Node is Ready, and set its labels. Return no outcomes if the VM has to join.
+
+        This is for other programs. A run sets labels from its list of changes instead.
+        """
+        name = plan.config.vm_name
+        outcomes = self._wait_for_member(plan, vm, facts)
+        if outcomes and (node := facts.node(name) or self.servers.node(name)):
+            outcomes += self.members.set_values(plan, "label", missing_labels(plan.config, node))
+        return outcomes
+
+    def _wait_for_member(self, plan: NodePlan, vm: VmFacts, facts: K3sFacts) -> tuple[Outcome, ...]:
         """Wait until the VM's existing Node is Ready. Return no outcomes if the VM has to join instead.
 
         This does not log in to a VM that was a Ready node before the run.
@@ -229,12 +240,12 @@ class K3sManager(DeprecatedK3sMethods):
         has_left = vm.config.uuid in self.changes.removed  # since `facts` were read
         node = facts.node(plan.config.vm_name) if facts.is_known and not has_left else None
         if plan.was_running and node and is_ready_member(node, vm):
-            return (*self.members.keep(plan, node), *self.members.apply_settings(plan, node))
+            return (*self.members.keep(plan, node), *self.members.check_role(plan, node))
         return self.joining.keep_member(plan, vm, facts)
 
     def ensure_member(self, plan: NodePlan, vm: VmFacts, facts: K3sFacts) -> tuple[Outcome, ...]:
         """Make the VM a Ready node of the cluster, and join it if it is not a node yet. Raises HomelabError."""
-        if outcomes := self.keep_member(plan, vm, facts):
+        if outcomes := self._wait_for_member(plan, vm, facts):
             return outcomes
         shell = self.data_disks.ensure_mounted(plan.config, vm)
         self._context.report.add(self.joining.wait_for_cloud_init(plan, vm, shell))  # reported even if the join fails

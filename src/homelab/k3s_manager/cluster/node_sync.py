@@ -102,7 +102,7 @@ class NodeSync:
         self._journal.note(NODE_SETTINGS_APPLIED, uuid=vm.config.uuid)
         return (Outcome(plan.label, Status.CHANGED, f"{name} now has {what}"),) if commands else ()
 
-    def apply_settings(self, plan: NodePlan, node: K3sNode) -> tuple[Outcome, ...]:
+    def check_role(self, plan: NodePlan, node: K3sNode) -> tuple[Outcome, ...]:
         """Return a warning if the Node's role differs from that in `.env`."""
         return Outcome.noted(plan.label, roles.check_role_matches(plan, roles.role_of(node)))
 

@@ -106,7 +106,7 @@ class Joiner:
         if node and node.system_uuid == vm.config.uuid:
             if outcomes := self._wait_for_member(plan, vm, node, facts):
                 self._members.uncordon(node)
-                return (*started, *outcomes, *self._members.apply_settings(plan, node))
+                return (*started, *outcomes, *self._members.check_role(plan, node))
             self._progress(f"{name}: no longer in the cluster, joining it again")
         else:
             _check_not_under_another_name(plan, vm, nodes)
@@ -337,7 +337,7 @@ class Joiner:
         settings: tuple[Outcome, ...] = ()
         with suppress(HomelabError):  # the next run sets the labels
             if node := self._servers.node(name):
-                settings = () if role_problem else self._members.apply_settings(plan, node)
+                settings = () if role_problem else self._members.check_role(plan, node)
                 settings += self._members.complete(plan, node)
         pending_restart = self.join_configs.credentials().inherited.pending_restart if role is Role.SERVER else None
         notes = (*Outcome.noted(plan.label, role_problem), *Outcome.noted(plan.label, pending_restart))
