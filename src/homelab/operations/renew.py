@@ -59,8 +59,7 @@ def _plan_renewal(context: Context) -> Procedure:
     plan = _with_changes(context, k3s, plan, steps)
     _record_plan(context, plan, steps)
     pending = [step for step in steps if step.work is not RenewalKind.NOTHING]
-    procedure = Procedure(
-        work=None,
+    procedure = _build_procedure(context, k3s, pending)._replace(
         plan=[*(step.description for step in steps), *format_confirmation(plan.changes)],
         preview=partial(_preview, context, k3s, pending),
     )
@@ -68,7 +67,6 @@ def _plan_renewal(context: Context) -> Procedure:
         return procedure
     report.resumed_by = command("renew", *(step.name for step in pending if step.is_named))
     return procedure._replace(
-        work=partial(_run_steps, context, k3s, pending),
         plan=[*procedure.plan, _describe_downtime(context, pending)],
         confirmation=Countdown(f"Renewing {count_of(len(pending), 'VM')}", context.clock),
     )
@@ -163,7 +161,7 @@ def renew_next_due_vm(context: Context) -> None:
             continue
         scanned = _with_scan(context, k3s, step)
         if scanned.work is not RenewalKind.NOTHING:
-            runner.carry_out(context, Procedure(partial(_run_steps, context, k3s, [scanned])))
+            runner.carry_out(context, _build_procedure(context, k3s, [scanned]))
             return
         context.report.note(f"{step.name} was not renewed: {scanned.why}")
 
@@ -236,6 +234,12 @@ def _with_room_for_data(context: Context, k3s: K3sManager, step: RenewalStep) ->
 
 
 # --- execution --------------------------------------------------------------------------------------------------------
+
+
+def _build_procedure(context: Context, k3s: K3sManager, steps: Sequence[RenewalStep]) -> Procedure:
+    """Leave the lock to the first step, so that another machine can repair the cluster that this step waits for."""
+    work = partial(runner.shield, context, partial(_run_steps, context, k3s, steps))
+    return Procedure(work if steps else None, protects_itself=True)
 
 
 def _run_steps(context: Context, k3s: K3sManager, steps: Sequence[RenewalStep]) -> None:

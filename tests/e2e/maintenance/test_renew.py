@@ -313,6 +313,8 @@ def test_second_vm_to_be_replaced_waits_only_for_a_cluster_that_was_well(lab: La
 
 def test_next_vm_waits_until_the_cluster_is_well(lab: Lab, homelab: Homelab, old_home: dict[str, str]) -> None:
     degrade_a_volume(lab)
+    locks: list[str] = []
+    before(lab, "POST /pools.*", lambda: locks.append("taken"))
 
     plan, by_hand, at_night = homelab("plan", "renew"), homelab("renew"), homelab("--cron", **UNATTENDED)
 
@@ -321,3 +323,4 @@ def test_next_vm_waits_until_the_cluster_is_well(lab: Lab, homelab: Homelab, old
     for run in (by_hand, at_night):
         assert "k3s-vm-pve3 was not renewed yet: Longhorn is rebuilding 1 volume (pvc-1)" in run.out
     assert systems(lab) == old_home
+    assert not locks, "another machine must be able to repair the cluster during the wait"
