@@ -131,6 +131,15 @@ def ubuntu(image):
     return image
 
 
+def test_new_permissions_of_a_provisioned_file_are_listed(any_image):
+    any_image.write("/usr/local/bin/backup")
+    any_image.provision()
+
+    any_image.path("/usr/local/bin/backup").chmod(0o700)
+
+    assert any_image.changes() == [("file", "/usr/local/bin/backup")]
+
+
 GENERATED_FILES = (
     *("/etc/xml/catalog", "/etc/xml/polkitd.xml.old", "/etc/sgml/xml-core.cat", "/var/lib/xml-core/polkitd"),
     *("/var/lib/sgml-base/supercatalog", "/usr/libexec/kubernetes/kubelet-plugins/volume/exec/nodeagent~uds/uds"),

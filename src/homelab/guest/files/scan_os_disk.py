@@ -256,9 +256,9 @@ class Disk:
         return self.link_target(path) or self.md5(path)
 
     def inventory_entry(self, path: str, status: os.stat_result) -> str:
-        """Return the type and the fingerprint of a file or link, or an empty string if it has disappeared."""
+        """Return the type, mode, owner and fingerprint of a file or link, or "" if it has disappeared."""
         try:
-            return f"{'link' if stat.S_ISLNK(status.st_mode) else 'file'} {self.fingerprint(path)}"
+            return f"{status.st_mode:o} {status.st_uid}:{status.st_gid} {self.fingerprint(path)}"
         except FileNotFoundError:
             return ""
 
