@@ -372,7 +372,7 @@ def test_doctor_prints_findings_as_before(capsys: pytest.CaptureFixture[str]) ->
     printed = json.loads(capsys.readouterr().out)
     assert printed.pop("vms") == printed["findings"][0].pop("vms") == ["k3s-vm-pve1"]
     assert printed.pop("changes") == {}
-    assert printed.pop("unfinished") == []
+    assert printed.pop("unfinished") == printed.pop("warnings") == []
     assert printed == OLD_DOCTOR
 
 

@@ -458,6 +458,7 @@ def test_finding_that_nodes_share_is_told_once(capsys: Captured) -> None:
     assert told == {
         "changes": {},
         "unfinished": [],
+        "warnings": [],
         "exit_code": 1,
         "nodes": ["pve1", "pve2"],
         "vms": ["k3s-vm-pve1", "k3s-vm-pve2"],

@@ -228,6 +228,7 @@ def print_result(
                 "findings": entries,
                 "changes": changes,
                 "unfinished": unfinished_to_json(unfinished),
+                "warnings": list(report.warnings),
             }
         )
     elif not report.is_quiet or nodes_by_finding:
