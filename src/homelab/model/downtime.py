@@ -23,7 +23,6 @@ class Downtime(NamedTuple):
     """The user's pending changes in Proxmox, which any shutdown applies."""
     new_disks: Mapping[str, str] = EMPTY_MAPPING
     """The disks that the restart allocates, as STORAGE:GIB by slot."""
-    needs_root: bool = False
     needs_verification: bool = False
     """A Ready node does not prove that the new values work, so an interrupted restart is rolled back."""
 

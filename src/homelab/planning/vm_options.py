@@ -28,6 +28,7 @@ WITHOUT_RESTART = frozenset({"tags", "onboot", "startup", "protection"})
 """The options that only Proxmox reads, so that they take effect while the VM runs."""
 NEW_DISK = re.compile(r"(?P<storage>[^:]+):(?P<gib>[0-9.]+)")
 """A volume such as tank:300, for which Proxmox allocates a disk."""
+CLOUD_INIT_VOLUME = re.compile(r"(?P<storage>[^:]+):(?:\d+/)?vm-\d+-cloudinit(?:\.\w+)?")
 ALLOCATION_PROPERTIES = ("file", "format", "efitype", "pre-enrolled-keys", "version")
 DEVICE_PROPERTIES = ("host", "mapping", "dirid")
 MAPPING_KINDS = {"hostpci": "pci", "usb": "usb", "virtiofs": "dir"}

@@ -12,6 +12,7 @@ from typing import Any, Protocol
 from urllib.parse import quote, unquote
 
 from homelab.model import (
+    DRIVE_KEY,
     Claim,
     DataDisk,
     KnownImage,
@@ -346,7 +347,6 @@ def _downtime_to_json(downtime: Downtime) -> dict[str, object]:
         "previous": dict(downtime.previous),
         "pending": dict(downtime.pending),
         "new_disks": dict(downtime.new_disks),
-        "root": downtime.needs_root,
         "verify": downtime.needs_verification,
     }
     return {key: value for key, value in fields.items() if value}
@@ -367,7 +367,6 @@ def _downtime_or_none(line: Mapping[str, str]) -> Downtime | None:
             previous=_read_texts(fields.get("previous", {})),
             pending=_read_texts(fields.get("pending", {})),
             new_disks=_read_texts(fields.get("new_disks", {})),
-            needs_root=bool(fields.get("root")),
             needs_verification=bool(fields.get("verify")),
         )
     except (ValueError, AttributeError):
@@ -417,6 +416,8 @@ def _rebuild_from_json(fields: Mapping[str, Any]) -> Rebuild:
     image = fields["image"]
     if at is None:
         raise ValueError("it has no time")
+    if not DRIVE_KEY.fullmatch(fields["drive"]):  # a rollback writes to this key, perhaps as root
+        raise ValueError("it names no disk slot")
     return Rebuild(
         at=at,
         drive=str(fields["drive"]),

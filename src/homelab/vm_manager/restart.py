@@ -129,6 +129,9 @@ class VmRestarter:
             return
         if steps.vm.is_running and not downtime.needs_verification and _comes_back(steps):
             return
+        downtime = vm_values.limit_to_harmless(downtime, steps.vm, steps.node.option_names, self._report)
+        if not self._has_new_values(steps.vm, downtime):
+            return
         if steps.vm.status.status == "stopped":
             try:
                 vm_values.roll_back_values(self._pve, steps.vm, downtime)
@@ -146,7 +149,7 @@ class VmRestarter:
 
     def _describe(self, restart: Restart, vm: VmFacts) -> Downtime:
         now = self._context.clock.now()
-        downtime = Downtime(now, needs_root=restart.needs_root, needs_verification=restart.verify is not None)
+        downtime = Downtime(now, needs_verification=restart.verify is not None)
         current, upcoming = self._pve.current_and_pending_config(vm.node, vm.vmid)
         return vm_values.with_previous_values(downtime, restart.values, current, upcoming)
 
@@ -164,7 +167,7 @@ class VmRestarter:
     def _bring_up(self, restart: Restart, steps: VmDowntime, downtime: Downtime) -> None:
         try:
             values = vm_values.with_spare_disks(restart.values, steps.vm)
-            vm_values.write_values(self._pve, steps.vm, values, as_root=restart.needs_root)
+            vm_values.write_values(self._pve, steps.vm, values)
             steps.power_on()
             steps.wait_until_back()
             if restart.verify:
@@ -199,7 +202,7 @@ class VmRestarter:
         steps.power_on()
         steps.wait_until_back()
         try:
-            vm_values.write_values(self._pve, steps.vm, downtime.pending, as_root=downtime.needs_root)
+            vm_values.write_values(self._pve, steps.vm, downtime.pending)
         except HomelabError:
             self._warn_of_lost_changes(steps.vm, downtime)
 

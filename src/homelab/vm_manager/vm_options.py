@@ -3,12 +3,13 @@
 from collections.abc import Mapping, Sequence
 
 from homelab.clients.proxmox.client import Proxmox
+from homelab.context import Context
 from homelab.model import VmConfig, VmFacts
 from homelab.model.downtime import Downtime
 from homelab.model.proxmox import EMPTY_MAPPING
 from homelab.model.settings import VmOption
-from homelab.planning.vm_options import NEW_DISK, find_cloud_init_drive, find_edits, needs_root, with_edits
-from homelab.vm_manager.vm_values import roll_back_values, with_spare_disks, write_values
+from homelab.planning.vm_options import NEW_DISK, find_cloud_init_drive, find_edits, with_edits
+from homelab.vm_manager.vm_values import limit_to_harmless, roll_back_values, with_spare_disks, write_values
 
 
 def merge_options(options: Sequence[VmOption], config: VmConfig, settings: Mapping[str, str]) -> dict[str, str]:
@@ -25,15 +26,15 @@ def apply_options(
     `settings` go into the same request, because Proxmox checks the memory and `balloon` against each other.
     """
     values = merge_options(options, vm.config, settings)
-    write_values(pve, vm, with_spare_disks(values, vm), as_root=needs_root(values, vm.config))
+    write_values(pve, vm, with_spare_disks(values, vm))
 
 
 def roll_back_options(
-    pve: Proxmox, vm: VmFacts, options: Sequence[VmOption], recorded: Mapping[str, str | None]
+    context: Context, vm: VmFacts, options: Sequence[VmOption], recorded: Mapping[str, str | None], *, is_trusted: bool
 ) -> None:
     """Put back the values that a rebuild has recorded. A disk that it added stays in the VM as an unused disk.
 
-    The record is in the VM's notes, which people other than root can edit, so only declared options count.
+    `is_trusted` means that this run read the values from the VM's configuration, and not from its notes.
     """
     declared = VmConfig({option.name: option.value for option in options})
     before = VmConfig({name: text or "" for name, text in recorded.items()})
@@ -42,5 +43,7 @@ def roll_back_options(
     previous = {name: text for name, text in before.values.items() if name in names}
     added = (drive for drive in declared.drives if previous.get(drive.key) == "")
     new_disks = {drive.key: drive.volume for drive in added if NEW_DISK.fullmatch(drive.volume)}
-    as_root = needs_root(previous, vm.config)
-    roll_back_values(pve, vm, Downtime(0, previous=previous, new_disks=new_disks, needs_root=as_root))
+    downtime = Downtime(0, previous=previous, new_disks=new_disks)
+    if not is_trusted:
+        downtime = limit_to_harmless(downtime, vm, declared.values, context.report)
+    roll_back_values(context.pve, vm, downtime)

@@ -1,15 +1,16 @@
 """Writes the Proxmox settings of a restart to a VM that is off, and puts the previous ones back."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 
 from homelab.clients.proxmox.client import Proxmox
 from homelab.model import DRIVE_KEY, VmConfig, VmFacts
 from homelab.model.downtime import Downtime, SpareDisk
-from homelab.planning.vm_options import NEW_DISK
+from homelab.planning.noted_values import keep_harmless
+from homelab.planning.vm_options import CLOUD_INIT_VOLUME, NEW_DISK, needs_root
+from homelab.report import Report
 from homelab.state import vm_notes
 
-CLOUD_INIT_VOLUME = re.compile(r"(?P<storage>[^:]+):(?:\d+/)?vm-\d+-cloudinit(?:\.\w+)?")
 NEVER_PENDING = re.compile(r"unused\d+|description|tags|lock|cipassword")
 
 
@@ -38,6 +39,19 @@ def with_spare_disks(values: Mapping[str, str], vm: VmFacts) -> dict[str, str]:
     return result
 
 
+def limit_to_harmless(noted: Downtime, vm: VmFacts, declared: Container[str], report: Report) -> Downtime:
+    """Return a record from the notes without the values that a rollback must not take from there, and warn of those."""
+    previous = keep_harmless(noted.previous, vm.config, declared)
+    if kept := sorted(list_rollback_values(noted, vm.config).keys() - previous.keys()):
+        report.warn(
+            f"{vm.title} keeps its new {', '.join(kept)}, because the previous values are only in its notes, which "
+            "others may edit. If you need them back, set them in Proxmox."
+        )
+    # The shutdown has applied the pending changes, so the VM's configuration confirms them.
+    applied = {key: vm.config.values.get(key, "") for key in previous}
+    return noted._replace(previous=previous, pending=dict(sorted(noted.pending.items() & applied.items())))
+
+
 def list_rollback_values(downtime: Downtime, config: VmConfig) -> dict[str, str]:
     """Return what to write so that the VM has its previous settings. A disk is never exchanged for another one."""
     values = {}
@@ -55,8 +69,9 @@ def list_rollback_values(downtime: Downtime, config: VmConfig) -> dict[str, str]
     return values
 
 
-def write_values(pve: Proxmox, vm: VmFacts, values: Mapping[str, str], *, as_root: bool) -> None:
-    """Write the values. Drives are detached first, because a VM cannot have two cloud-init drives."""
+def write_values(pve: Proxmox, vm: VmFacts, values: Mapping[str, str]) -> None:
+    """Write the values, as root if necessary. Drives are detached first, since a VM has only one cloud-init drive."""
+    as_root = needs_root(values, vm.config)
     detached = {key: value for key, value in values.items() if DRIVE_KEY.fullmatch(key) and not value}
     others = {key: value for key, value in values.items() if key not in detached}
     for part in (detached, others):
@@ -72,4 +87,4 @@ def roll_back_values(pve: Proxmox, vm: VmFacts, downtime: Downtime) -> None:
         if volume := record.config.volume(slot):
             spares[slot] = SpareDisk(slot, request, volume, vm.node)
     vm_notes.save(pve, vm, record._replace(spare_disks=tuple(spares.values())))
-    write_values(pve, vm, list_rollback_values(downtime, record.config), as_root=downtime.needs_root)
+    write_values(pve, vm._replace(config=record.config), list_rollback_values(downtime, record.config))

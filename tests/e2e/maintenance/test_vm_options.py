@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 
 import pytest
 
@@ -92,6 +93,31 @@ def test_failed_change_is_rolled_back_and_its_retry_reuses_the_disk(lab, run_wit
     assert config_of(lab)["scsi1"].startswith(spare)
     assert config_of(lab)["net0"].startswith(before["net0"])
     assert_has_hardware(lab, run_with)
+
+
+@pytest.mark.usefixtures("agent")
+def test_interrupted_restart_takes_no_option_for_root_from_the_notes(lab, run_with):
+    before = settings_of(lab)
+    with killed("POST", f"/nodes/pve3/qemu/{VMID}/status/start"):
+        run_with(HARDWARE, "--yes")
+    notes = config_of(lab)["description"].replace('"previous": {', '"previous": {"args": "-no-hpet", ')
+    lab.shell("pve3", f"qm stop {VMID}; qm set {VMID} --description {shlex.quote(notes)}")
+
+    run = run_with(HARDWARE, "start", NAME)
+
+    assert run.exit_code == 0 and "keeps its new args" in run.text, run.text
+    assert settings_of(lab) == before
+
+
+@pytest.mark.usefixtures("agent")
+def test_restart_rolls_back_a_pending_device_that_only_root_may_remove(lab, run_with):
+    lab.shell("pve3", f"qm set {VMID} --hostpci0 01:00")
+    lab.fault("bad-config", option="hostpci0")
+
+    run = run_with("", "restart", NAME)
+
+    assert "was rolled back" in run.text and "CLI fallback" not in run.text, run.text
+    assert NAME in ready_members(lab)
 
 
 @pytest.mark.usefixtures("agent")

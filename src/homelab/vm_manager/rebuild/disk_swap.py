@@ -40,7 +40,7 @@ from homelab.vm_manager.rebuild.copy_old_disk import copy_host_paths, copy_k3s_d
 
 CHANGEABLE_KEYS = re.compile(r"cores|memory|cpu|net\d+|ciuser|sshkeys|ciupgrade|nameserver|ipconfig0")
 ADDABLE_KEYS = re.compile(r"agent|serial0|ide\d")
-"""The settings that a rebuild may change (CHANGED) or only add (ADDED). Other keys in the notes are ignored."""
+"""The settings that a rebuild may change or only add. Other keys in the notes are ignored."""
 
 
 class HalfRebuilt(NodeFailed):
@@ -105,10 +105,12 @@ class DiskSwapper:
         self._progress = context.report.progress
         self.begun: set[str] = set()
         """The nodes whose VM has been switched off for a rebuild."""
+        self._seen_settings: dict[int, Mapping[str, str | None]] = {}
+        """The settings that this run found in each VM before changing them, by VMID."""
 
     @contextmanager
     def roll_back_on_error(self, vm: VmFacts, rebuild: Rebuild) -> Iterator[None]:
-        """Roll back on an error in the block and raise TakenBack, or raise HalfRebuilt if the next run must resume."""
+        """Roll back on an error in the block and raise RolledBack, or raise HalfRebuilt if the next run must resume."""
         try:
             yield
         except (Interrupted, HalfRebuilt):
@@ -131,6 +133,7 @@ class DiskSwapper:
             copies_data=node.facts.data_migration is DataMigration.FROM_OLD_DISK, copies_host_paths=copies_host_paths
         )
         current_settings = {key: config.values.get(key) for key in disk.list_changed_keys(config)}
+        self._seen_settings.setdefault(vm.vmid, current_settings)
         rebuild = rebuild._replace(settings={**current_settings, **rebuild.settings})
         if rebuild.is_lost:  # a disk of the same name may get another key
             record = record._replace(noted_key=None, is_key_unseen=False)
@@ -321,7 +324,9 @@ class DiskSwapper:
             if block.options and block.vm_name == vm.config.name.lower():
                 from homelab.vm_manager.vm_options import roll_back_options  # noqa: PLC0415
 
-                roll_back_options(self._pve, self._pve.vm(vm.node, vm.vmid), block.options, rebuild.settings)
+                current = self._pve.vm(vm.node, vm.vmid)
+                is_trusted = rebuild.settings == self._seen_settings.get(vm.vmid)
+                roll_back_options(self._context, current, block.options, rebuild.settings, is_trusted=is_trusted)
         config = self._pve.vm_config(vm.node, vm.vmid)
         previous = {key: text for key, text in rebuild.settings.items() if CHANGEABLE_KEYS.fullmatch(key)}
         to_restore = {
