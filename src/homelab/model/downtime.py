@@ -34,5 +34,6 @@ class SpareDisk(NamedTuple):
     request: str
     """What was asked for, as STORAGE:GIB."""
     volume: str
-    host: str
-    """The VM's Proxmox node. After a migration, the volume's name may mean another disk."""
+    size: str
+    detached_at: float
+    """The hosts' time at which the volume had this name."""

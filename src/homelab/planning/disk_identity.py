@@ -8,7 +8,8 @@ from collections.abc import Mapping, Sequence
 from enum import Enum
 from typing import NamedTuple
 
-from homelab.model import MIB, PreviousOs, VmRecord, VolumeRow
+from homelab.model import MIB, PreviousOs, VmConfig, VmRecord, VolumeRow
+from homelab.model.downtime import SpareDisk
 from homelab.model.sizes import format_size
 from homelab.model.vm_record import NO_DISK
 
@@ -133,6 +134,17 @@ def judge(old: PreviousOs, evidence: Evidence) -> Match:
     if evidence.has_same_bytes or (is_disk_of(old, row) and not evidence.was_copied):
         return Match.PROVEN
     return _judge_unproven(old, row, evidence)
+
+
+def identify_spare(spare: SpareDisk, history: MigrationHistory, unused: Sequence[VolumeRow]) -> str:
+    """Return the spare disk's current name, or an empty string if in doubt, since a setup script may format it."""
+    disk = PreviousOs(spare.volume, spare.size, spare.detached_at)
+    blank = VmRecord(VmConfig({}))  # the name is traced from the start each time
+    if not history.covers(blank, disk):
+        return ""
+    volume, migrated_at = _trace(blank, disk, history)
+    evidence = Evidence(unused, is_traced=True, named_at=migrated_at or spare.detached_at, was_copied=bool(migrated_at))
+    return volume if judge(disk._replace(volume=volume), evidence).allows_deletion else ""
 
 
 def _judge_unproven(old: PreviousOs, row: VolumeRow, evidence: Evidence) -> Match:

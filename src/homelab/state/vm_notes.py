@@ -148,7 +148,9 @@ CLUSTER = _line_pattern(
 DUE = _line_pattern(r"due for a new system since (?P<when>\S+), generation (?P<generation>\S+)")
 REBUILD = _line_pattern(r"rebuilding (?P<fields>\{.*\})")
 DOWNTIME = _line_pattern(r"(?:(?P<stop>stopped on purpose)|restarting) since (?P<when>\S+) (?P<fields>\{.*\})")
-SPARE_DISK = _line_pattern(r"disk (?P<volume>\S+) on (?P<host>\S+) was allocated for (?P<slot>\w+)=(?P<request>\S+)")
+SPARE_DISK = _line_pattern(
+    r"spare disk (?P<volume>\S+) \((?P<size>\S+)\) for (?P<slot>\w+)=(?P<request>\S+), detached (?P<when>\S+)"
+)
 CLAIM = _line_pattern(r"being made by (?P<owner>\S+) until (?P<when>\S+)")
 
 
@@ -249,7 +251,8 @@ def _downtime_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
         state = "stopped on purpose" if downtime.is_stop else "restarting"
         yield DOWNTIME, f"{state} since {format_time(downtime.since)} {json.dumps(_downtime_to_json(downtime))}"
     for spare in record.spare_disks:
-        yield SPARE_DISK, f"disk {spare.volume} on {spare.host} was allocated for {spare.slot}={spare.request}"
+        purpose = f"for {spare.slot}={spare.request}, detached {format_time(spare.detached_at)}"
+        yield SPARE_DISK, f"spare disk {spare.volume} ({spare.size}) {purpose}"
 
 
 def _format_redundant_disk(disk: RedundantDisk) -> str:
@@ -323,7 +326,7 @@ def _parse_notes(text: str) -> VmRecord:
         ),
         downtime=_downtime_or_none(first(DOWNTIME)),
         spare_disks=tuple(
-            SpareDisk(line["slot"], line["request"], line["volume"], line["host"]) for line in SPARE_DISK.finditer(text)
+            SpareDisk(line["slot"], line["request"], line["volume"], line["size"], at) for line, at in dated(SPARE_DISK)
         ),
         hourly_job=HourlyJob(int(job["version"]), job["volume"]) if job["volume"] else None,
         virtual_ip=VirtualIp(vip["address"], int(vip["id"]), vip["volume"]) if vip["address"] else None,

@@ -166,7 +166,7 @@ class VmRestarter:
 
     def _bring_up(self, restart: Restart, steps: VmDowntime, downtime: Downtime) -> None:
         try:
-            values = vm_values.with_spare_disks(restart.values, steps.vm)
+            values = vm_values.with_spare_disks(self._pve, steps.vm, restart.values)
             vm_values.write_values(self._pve, steps.vm, values)
             steps.power_on()
             steps.wait_until_back()

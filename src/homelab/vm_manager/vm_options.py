@@ -26,7 +26,7 @@ def apply_options(
     `settings` go into the same request, because Proxmox checks the memory and `balloon` against each other.
     """
     values = merge_options(options, vm.config, settings)
-    write_values(pve, vm, with_spare_disks(values, vm))
+    write_values(pve, vm, with_spare_disks(pve, vm, values))
 
 
 def roll_back_options(

@@ -4,8 +4,11 @@ import re
 from collections.abc import Container, Mapping
 
 from homelab.clients.proxmox.client import Proxmox
+from homelab.errors import or_none
+from homelab.health_checker.migrations import read_history
 from homelab.model import DRIVE_KEY, VmConfig, VmFacts
 from homelab.model.downtime import Downtime, SpareDisk
+from homelab.planning.disk_identity import follow_migrations, identify_spare
 from homelab.planning.noted_values import keep_harmless
 from homelab.planning.vm_options import CLOUD_INIT_VOLUME, NEW_DISK, needs_root
 from homelab.report import Report
@@ -28,15 +31,21 @@ def with_previous_values(
     return downtime._replace(previous=previous, pending=pending, new_disks=new_disks)
 
 
-def with_spare_disks(values: Mapping[str, str], vm: VmFacts) -> dict[str, str]:
+def with_spare_disks(pve: Proxmox, vm: VmFacts, values: Mapping[str, str]) -> dict[str, str]:
     """Return the values with each request for a new disk replaced by the disk that an earlier attempt allocated."""
-    record = vm_notes.read(vm.config)
-    available = {drive.volume for drive in vm.config.unused_drives} - {old.volume for old in record.old_systems}
     result = dict(values)
-    for spare in record.spare_disks:
-        if spare.host == vm.node and spare.volume in available and VmConfig(values).volume(spare.slot) == spare.request:
-            result[spare.slot] = values[spare.slot].replace(spare.request, spare.volume, 1)
+    for spare in vm_notes.read(vm.config).spare_disks:
+        if VmConfig(values).volume(spare.slot) == spare.request and (volume := _find_spare(pve, vm, spare)):
+            result[spare.slot] = values[spare.slot].replace(spare.request, volume, 1)
     return result
+
+
+def _find_spare(pve: Proxmox, vm: VmFacts, spare: SpareDisk) -> str:
+    history = read_history(pve, vm)
+    old_systems = follow_migrations(vm_notes.read(vm.config), history).old_systems
+    available = {drive.volume for drive in vm.config.unused_drives} - {old.volume for old in old_systems}
+    rows = or_none(lambda: pve.list_vm_disks(vm.node, spare.request.partition(":")[0], vm.vmid)) or ()
+    return identify_spare(spare, history, [row for row in rows if row.volume in available])
 
 
 def limit_to_harmless(noted: Downtime, vm: VmFacts, declared: Container[str], report: Report) -> Downtime:
@@ -83,8 +92,8 @@ def roll_back_values(pve: Proxmox, vm: VmFacts, downtime: Downtime) -> None:
     """Put the previous settings back. A disk that the restart allocated stays in the VM as an unused disk."""
     record = vm_notes.load(pve, vm)
     spares = {spare.slot: spare for spare in record.spare_disks}
-    for slot, request in downtime.new_disks.items():
-        if volume := record.config.volume(slot):
-            spares[slot] = SpareDisk(slot, request, volume, vm.node)
+    for drive in record.config.drives:
+        if (request := downtime.new_disks.get(drive.key)) and (now := or_none(lambda: pve.host_time(vm.node))):
+            spares[drive.key] = SpareDisk(drive.key, request, drive.volume, drive.options.get("size", "?"), now)
     vm_notes.save(pve, vm, record._replace(spare_disks=tuple(spares.values())))
     write_values(pve, vm._replace(config=record.config), list_rollback_values(downtime, record.config))

@@ -28,7 +28,7 @@ DAMAGED = 'homelab: restarting since 2026-01-02T03:04:05Z {"previous": 3}'
 
 def test_record_is_read_back_and_leaves_the_users_notes_alone():
     downtime = Downtime(1e9, False, "boot", True, True, {"args": 'a "b"\n'}, {"cores": ""}, {"scsi1": "x:3"}, True)
-    spares = (SpareDisk("scsi1", "x:3", "x:vm-100-disk-2", "pve1"),)
+    spares = (SpareDisk("scsi1", "x:3", "x:vm-100-disk-2", "3G", 1e9),)
     record = vm_notes.read(VmConfig({"description": "mine"}))._replace(downtime=downtime, spare_disks=spares)
 
     stored = vm_notes.read(VmConfig({"description": vm_notes.render_notes(record)}))

@@ -1,13 +1,21 @@
 """Which values the rollback of a restart writes, and when a retry may use an earlier disk."""
 
+from types import SimpleNamespace
+
 import pytest
 
-from homelab.model import VmConfig
-from homelab.model.downtime import Downtime
+from homelab.model import GIB, VmConfig, VolumeRow
+from homelab.model.downtime import Downtime, SpareDisk
+from homelab.planning.disk_identity import Migration, MigrationHistory, identify_spare
 from homelab.vm_manager.vm_values import list_rollback_values, with_spare_disks
 from unit.builders import vm
 
 DISK = "tank:vm-107-disk-2"
+OTHER = "tank:vm-107-disk-3"
+
+
+def row(volume, gib=300, created_at=None):
+    return VolumeRow(volume, "images", gib * GIB, 107, changed_at=created_at)
 
 
 @pytest.mark.parametrize(
@@ -27,17 +35,30 @@ def test_rollback_restores_settings_and_never_exchanges_a_disk(previous, now, wr
 
 
 @pytest.mark.parametrize(
-    ("wanted", "host", "unused", "written"),
+    ("history", "unused", "found"),
     [
-        ("tank:300,ssd=1", "pve1", DISK, f"{DISK},ssd=1"),
-        ("tank:3000", "pve1", DISK, "tank:3000"),
-        ("tank:300", "pve2", DISK, "tank:300"),
-        ("tank:300", "pve1", "", "tank:300"),
+        (MigrationHistory(), [row(DISK)], DISK),
+        (MigrationHistory(), [], ""),
+        (MigrationHistory(), [row(DISK, gib=16)], ""),
+        (MigrationHistory(), [row(DISK, created_at=2000)], ""),
+        (MigrationHistory((Migration(2000, 2100, {DISK: OTHER, OTHER: DISK}),)), [row(DISK), row(OTHER)], OTHER),
+        (MigrationHistory(known_since=2000), [row(DISK)], ""),
     ],
-    ids=["same", "other-size", "migrated", "deleted"],
+    ids=["same", "deleted", "other-size", "name-reused", "names-swapped", "history-lost"],
 )
-def test_spare_disk_is_used_only_for_the_same_request_on_the_same_host(wanted, host, unused, written):
-    notes = f"homelab: disk {DISK} on pve1 was allocated for scsi1=tank:300"
-    found = vm({"description": notes, "unused0": unused}, node=host)
+def test_spare_disk_is_not_trusted_by_its_name(history, unused, found):
+    assert identify_spare(SpareDisk("scsi1", "tank:300", DISK, "300G", 1000), history, unused) == found
 
-    assert with_spare_disks({"scsi1": wanted}, found) == {"scsi1": written}
+
+@pytest.mark.parametrize(
+    ("wanted", "unused", "written"),
+    [("tank:300,ssd=1", DISK, f"{DISK},ssd=1"), ("tank:3000", DISK, "tank:3000"), ("tank:300", "", "tank:300")],
+    ids=["same", "other-size", "not-in-the-vm"],
+)
+def test_spare_disk_is_used_only_for_the_same_request(monkeypatch, wanted, unused, written):
+    monkeypatch.setattr("homelab.vm_manager.vm_values.read_history", lambda *_: MigrationHistory())
+    pve = SimpleNamespace(list_vm_disks=lambda *_: [row(DISK)])
+    notes = f"homelab: spare disk {DISK} (300G) for scsi1=tank:300, detached 2026-01-02T03:04:05Z"
+    found = vm({"description": notes, "unused0": unused})
+
+    assert with_spare_disks(pve, found, {"scsi1": wanted}) == {"scsi1": written}
