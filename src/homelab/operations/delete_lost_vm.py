@@ -155,7 +155,10 @@ def _advise_on_replacement(context: Context, block: NodeConfig, *, is_disabled: 
     if spare := dead_hosts.choose_spare_host(context):
         edits = lost_vms.plan_replacement(context, [block], spare) | ({enabled_key: "1"} if is_disabled else {})
         text = f"To replace it on {spare.name} under the same name, set these values in .env:"
-        hints += [run_hint(text, *env_edits.format_lines(edits)), run_hint("Then run:", command())]
+        hints.append(run_hint(text, *env_edits.format_lines(edits)))
+        if (key := block.key("VM_OPTIONS")) in {option.key for option in block.options}:
+            hints.append(f"Also adapt {key} to {spare.name}, where a PCI address or a path may mean another device.")
+        hints.append(run_hint("Then run:", command()))
     return join_hints(*hints)
 
 

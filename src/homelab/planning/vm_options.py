@@ -183,8 +183,31 @@ def refuse(block: NodeConfig, name: str, why: str, cure: str = "") -> Problem:
     return Problem(f"{block.label}: {what}", why, cure or f"Correct or remove --{name} in {key}.")
 
 
+def find_foreign_devices(block: NodeConfig, vm: VmConfig, old_host: str) -> Iterator[Problem]:
+    """Yield the options that would add a device by the address that it has on another host.
+
+    On the block's present host, that address may belong to the host's own disk or network card.
+    """
+    for option in block.options if old_host != block.name else ():
+        address = _find_host_address(option.name, option.value)
+        if address and not _find_host_address(option.name, vm.values.get(option.name, "")):
+            why = f"the VM comes from {old_host}, and {address} may be another device on {block.name}"
+            stable_name = "a path in /dev/disk/by-id" if DRIVE_KEY.fullmatch(option.name) else "mapping=NAME"
+            yield refuse(block, option.name, why, f"Remove --{option.name} from {option.key}, or use {stable_name}.")
+
+
+def _find_host_address(name: str, text: str) -> str:
+    """Return the value's PCI address or disk path, unless it means the same device on every host."""
+    properties = parse_value(name, text)
+    if family_of(name) == "hostpci":
+        return properties.get("host", "")
+    path = properties.get("file", "")
+    return path if path.startswith("/") and not re.match("/dev/disk/by-(id|uuid|partuuid)/", path) else ""
+
+
 def find_conflicts(block: NodeConfig, vmid: int, vm: VmConfig, edits: Mapping[str, str]) -> Iterator[Problem]:
     """Yield the edits that Proxmox would reject, that would keep the VM from starting, or that endanger a disk."""
+    yield from find_foreign_devices(block, vm, block.home)
     after = with_edits(vm, edits)
     for name in filter(edits.get, edits):
         properties = parse_value(name, edits[name])

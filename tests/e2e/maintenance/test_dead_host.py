@@ -199,3 +199,26 @@ def test_killed_restore_on_another_host_is_resumed_by_the_same_command(lab, home
     succeeds(home.restore(*places))
 
     assert ready_members(lab) == {FIRST, SECOND}
+
+
+def test_restore_onto_a_node_without_a_block_checks_the_options_and_keeps_the_virtual_ip(lab, homelab):
+    lab.reset("self-founded", servers=1)
+    succeeds(homelab("delete-vm", THIRD, "--yes", "--force"))
+    virtual_ip = f"{address(lab, FIRST).rpartition('.')[0]}.240"
+    home = SavedHome(lab, homelab, K3S_VIP=virtual_ip, **{key: None for key in lab.env if key.endswith("_3")})
+    succeeds(home("--yes"))
+    home.save()
+    lose(lab, "pve1")
+    settings = home.env_file.read_text()
+    for options, words in (("--hostpci0 01:00", "another device on pve3"), ("--scsi1 gone:3", "no active storage")):
+        home.env_file.write_text(f'{settings}\nVM_OPTIONS_1="{options}"\n')
+        assert words in home.restore("--place", "pve1=pve3").text
+        assert home.env_file.read_text().startswith(settings)
+    home.env_file.write_text(settings)
+
+    succeeds(home.restore("--place", "pve1=pve3"))
+
+    assert hosts_of(lab, FIRST) == ["pve1", "pve3"]
+    assert ready_members(lab) == {FIRST, SECOND}
+    assert virtual_ip in lab.shell(FIRST, "ip -j address show")
+    succeeds(home("status"))

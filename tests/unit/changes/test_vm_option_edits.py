@@ -154,3 +154,17 @@ def test_restore_lists_a_lost_card_and_the_data_of_a_declared_disk():
     card, disk = list_losses(read_block("--scsi1 tank:300"), saved, VM)
     assert "net1" in card
     assert "the data on the disk scsi1" in disk
+
+
+@pytest.mark.parametrize(
+    ("options", "is_refused"),
+    [
+        ("--hostpci1 02:00", True),
+        ("--scsi2 /dev/sdb", True),
+        ("--hostpci0 01:00,rombar=1 --hostpci1 mapping=gpu --scsi2 /dev/disk/by-id/ata-X --scsi3 tank:3", False),
+    ],
+)
+def test_migrated_vm_gets_no_device_by_its_address_on_the_old_host(options, is_refused):
+    block = read_block(options)._replace(name="pve2", migrated_from="pve1")
+
+    assert any(vm_options.find_conflicts(block, 100, VM, find_edits(block.options, VM))) is is_refused

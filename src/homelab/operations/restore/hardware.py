@@ -8,7 +8,7 @@ from itertools import count
 from homelab.config.parsers import BadValue
 from homelab.config.vm_options import parse_options
 from homelab.context import Context
-from homelab.errors import join_hints, or_none
+from homelab.errors import Problem, join_hints, or_none
 from homelab.k3s_manager.backup.manifest import Manifest, SavedVm
 from homelab.model import DRIVE_KEY, MIB, NET_KEY, VmConfig, VmSize, parse_property_string
 from homelab.model.settings import NodeConfig, VmOption
@@ -18,7 +18,14 @@ from homelab.operations.restore.messages import describe_omission
 from homelab.planning import data_disk
 from homelab.planning.guards import find_user_drives
 from homelab.planning.values import format_gib, get_size_bytes, name_network
-from homelab.planning.vm_options import find_cloud_init_drive, find_edits, merge, sketch_new_vm, with_edits
+from homelab.planning.vm_options import (
+    find_cloud_init_drive,
+    find_edits,
+    find_foreign_devices,
+    merge,
+    sketch_new_vm,
+    with_edits,
+)
 from homelab.state.legacy.snippets import OLD_SNIPPET
 from homelab.vm_manager.preflight.vm_options import find_problem
 
@@ -47,6 +54,13 @@ def with_saved_hardware(context: Context, block: NodeConfig, saved: SavedVm) -> 
             if _is_possible(context, candidate, new_vm):
                 block = candidate
     return block
+
+
+def find_blockers(targets: Iterable[RestoreTarget]) -> Iterator[Problem]:
+    """Yield the declared options that are unsafe because their VM is created on another host."""
+    for target in targets:
+        if target.needs_creation and (saved := target.saved_vm):
+            yield from find_foreign_devices(target.config, VmConfig({}), saved.node)
 
 
 def predict_losses(context: Context, targets: Iterable[RestoreTarget]) -> Iterator[str]:

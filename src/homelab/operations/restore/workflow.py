@@ -154,6 +154,7 @@ def _check_vm_creation(context: Context, inventory: RestoreInventory, progress: 
     releases.check(inventory.backup.manifest.k3s_release)
     releases.install_script()
     if not progress.is_begun and any(target.facts.vm is None for target in inventory.places):
+        yield from hardware.find_blockers(inventory.places)
         plan = passes.plan_vms(context, inventory.blocks_to_create)
         yield from (problem for node in plan.nodes if not node.is_write for problem in node.problems)
 
