@@ -149,5 +149,6 @@ def test_restore_and_destroy_ignore_the_tag_of_a_stop(lab, homelab):
     assert not any("homelab-keep" in vm["config"]["tags"] for vm in lab.snapshot()["vms"].values())
 
     assert homelab("stop", NAME).exit_code == 0
+    assert f"{NAME} is stopped on purpose" in homelab("backup").out
     assert homelab("destroy", "--yes", "pve1").exit_code == 0
     assert not lab.snapshot()["vms"]

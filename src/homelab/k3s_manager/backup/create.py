@@ -146,11 +146,13 @@ class BackupWriter:
     # --- the nodes -------------------------------------------------------------------------------------------
 
     def _log_in(self, node: K3sNode) -> Shell:
+        managed = self._vms.get(node.system_uuid)
+        if managed and managed.is_stopped_on_purpose:
+            raise NodeFailed(f"{node.name} is stopped on purpose", cure=managed.cure)  # it stays Ready for a while
         if not node.is_ready:
             cure = run_hint("To see why, run:", f"kubectl describe node {node.name}")
             raise NodeFailed(f"{node.name} is not Ready", cure=cure)
         if node.name not in self._shells:
-            managed = self._vms.get(node.system_uuid)
             self._shells[node.name] = log_in_to_node(self._context, self._guests.connect, node, managed)
         return self._shells[node.name]
 
