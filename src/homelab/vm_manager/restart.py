@@ -24,13 +24,12 @@ from homelab.k3s_manager.membership.leave import check_quorum_during_restart
 from homelab.model import NodePlan, Outcome, Status, VmFacts
 from homelab.model.downtime import Downtime
 from homelab.model.proxmox import EMPTY_MAPPING
+from homelab.planning.data_disk import CPU_MANAGER_STATE
 from homelab.runtime.invocation import command
 from homelab.vm_manager import vm_values
 from homelab.vm_manager.downtime import VmDowntime, require_control
 
 CPU_COUNT_KEYS = frozenset({"cores", "sockets", "vcpus"})
-CPU_MANAGER_STATE = "/var/lib/kubelet/cpu_manager_state"
-"""With the static CPU policy, the kubelet does not start if this file was written for another number of CPUs."""
 
 
 class Restart(NamedTuple):

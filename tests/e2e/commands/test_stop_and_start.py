@@ -152,3 +152,16 @@ def test_restore_and_destroy_ignore_the_tag_of_a_stop(lab, homelab):
     assert f"{NAME} is stopped on purpose" in homelab("backup").out
     assert homelab("destroy", "--yes", "pve1").exit_code == 0
     assert not lab.snapshot()["vms"]
+
+
+def test_forced_rebuild_with_other_cores_ends_the_stop_and_removes_the_cpu_state(lab, homelab):
+    lab.reset("self-founded", servers=1)
+    lab.shell(NAME, "echo old > /var/lib/kubelet/cpu_manager_state")
+    assert homelab("stop", NAME).exit_code == 0
+
+    run = homelab("--force-replace", NAME, VM_CORES_3="1")
+
+    assert run.exit_code == 0, run.text
+    assert "cpu_manager_state" not in lab.shell(NAME, "ls /var/lib/kubelet")
+    assert "homelab-keep" not in vm_on(lab, "pve3")[1]["config"]["tags"]
+    assert not k3s(lab)["nodes"][NAME]["unschedulable"]

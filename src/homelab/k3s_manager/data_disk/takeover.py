@@ -24,7 +24,7 @@ from homelab.k3s_manager.data_disk.mount import (
 )
 from homelab.k3s_manager.service.download import BINARY
 from homelab.model import VmFacts
-from homelab.planning.data_disk import MOUNTED_DIRS
+from homelab.planning.data_disk import CPU_MANAGER_STATE, MOUNTED_DIRS
 from homelab.state import vm_notes
 
 UNIT_FILES = tuple(
@@ -89,7 +89,8 @@ def _fill_directories(shell: Shell, title: str, directories: Sequence[str]) -> N
 def _restore_system_files(root: SudoRunner, title: str) -> None:
     """Restore the previous OS's files from outside the data disk, replacing any k3s installation on this OS."""
     if root.run(["ls", ARCHIVE]).exit_code == 0:  # otherwise k3s has never run
-        run_all(root, title, ["rm", "-rf", *UNIT_FILES], *restore_commands("all"))
+        # A rebuild or its rollback may have changed the number of CPUs.
+        run_all(root, title, ["rm", "-rf", *UNIT_FILES, CPU_MANAGER_STATE], *restore_commands("all"))
     # The k3s uninstall script deletes this directory, but not the saved copies of the units.
     if root.run(["ls", f"{DATA_MOUNT}{DEFAULT_DATA_DIR}"]).exit_code:
         run_all(root, title, ["rm", "-rf", *UNIT_FILES])
