@@ -67,7 +67,7 @@ class Admin:
         """Wait until k3s's own pods run."""
         await self._until(self._runs_pods, "start of the cluster's pods")
 
-    async def create_vm(self, spec: NodeSpec, **own: str) -> Vm:
+    async def create_vm(self, spec: NodeSpec, slot: str = "scsi0", /, **own: str) -> Vm:
         """Make a node's VM from the cloud image, with settings of its `own` beside the usual ones.
 
         It is not started, and its disk is as large as the image.
@@ -76,7 +76,7 @@ class Admin:
         vmid = max(world.vms, default=FIRST_VMID - 1) + 1
         node = world.nodes[spec.name]
         node.files.provide(_IMAGE_ON_NODE, self.site.image)
-        await self.task("POST", f"/nodes/{spec.name}/qemu", vmid=str(vmid), **self._settings(spec) | own)
+        await self.task("POST", f"/nodes/{spec.name}/qemu", vmid=str(vmid), **self._settings(spec, slot) | own)
         node.files.remove(_IMAGE_ON_NODE)
         return world.vms[vmid]
 
@@ -110,8 +110,9 @@ class Admin:
             raise SeedFailed(f"{machine.hostname}: {line!r} ended with {result.exit_code}: {result.err.decode()}")
         return result.out.decode()
 
-    def _settings(self, spec: NodeSpec) -> dict[str, str]:
+    def _settings(self, spec: NodeSpec, slot: str) -> dict[str, str]:
         storage = spec.disk_storage or spec.storage
+        iothread = ",iothread=1" if slot.startswith(("scsi", "virtio")) else ""
         found = {
             "name": f"k3s-vm-{spec.name}",
             "cores": str(max(1, int(spec.cpus * spec.cpu_ratio))),
@@ -119,9 +120,9 @@ class Admin:
             "cpu": "host",
             "ostype": "l26",
             "scsihw": "virtio-scsi-single",
-            "scsi0": f"{storage}:0,import-from={_IMAGE_ON_NODE},discard=on,iothread=1",
+            slot: f"{storage}:0,import-from={_IMAGE_ON_NODE},discard=on{iothread}",
             "ide2": f"{storage}:cloudinit",
-            "boot": "order=scsi0",
+            "boot": f"order={slot}",
             "serial0": "socket",
             "agent": "1",
             "onboot": "1",

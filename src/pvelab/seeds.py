@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from pvelab import vm_faults
+from pvelab import template_clones, vm_faults
 from pvelab.admin import Admin
 from pvelab.catalogue import Catalogue, UnknownChoice
 from pvelab.homelab_vms import HOURLY_JOB, HomelabVms
@@ -109,6 +109,17 @@ async def self_founded(site: Site, servers: int = VOTERS, disks: int = DISKS) ->
     for position, vm in enumerate(vms[1:], start=1):
         await ours.join(vm, "server" if position < servers else "agent")
     await Admin(site).wait_for_pods()
+
+
+@SEEDS.add("template-clones")
+async def cloned(site: Site, servers: int = 1, agent: int = 1) -> None:
+    """A k3s cluster that homelab did not build. kube-1, kube-2 and so on are full or linked clones of templates.
+
+    They differ in disk slot, user and cloud-init snippet. One server uses SQLite. agent=0 omits the guest agent.
+    """
+    if servers < 1:
+        raise UnknownChoice(f"servers={servers}: give 1 or more")
+    await template_clones.build(site, servers, has_agent=bool(agent))
 
 
 @SEEDS.add("unjoined", plan=Unjoined)

@@ -219,6 +219,7 @@ QM = (
     Entry("qm cloudinit dump <vmid> <type>", "GET", f"{VM}/cloudinit/dump", dump_cloudinit),
     Entry("qm cloudinit pending <vmid>", "GET", f"{VM}/cloudinit", pending),
     Entry("qm cloudinit update <vmid>", "PUT", f"{VM}/cloudinit"),
+    Entry("qm clone <vmid> <newid> [OPTIONS]", "POST", f"{VM}/clone"),
     Entry("qm config <vmid> [OPTIONS]", "GET", f"{VM}/config", config),
     Entry("qm create <vmid> [OPTIONS]", "POST", VMS, write, asked_later=_PASSWORD),
     Entry("qm destroy <vmid> [OPTIONS]", "DELETE", VM),

@@ -12,6 +12,7 @@ from pvelab.machine import AgentError, AgentSilent
 from pvelab.routes.call import Call, route
 from pvelab.rules import (
     backups,
+    clones,
     cloudinit,
     configs,
     creation,
@@ -112,6 +113,7 @@ for method, path, work in (
     ("DELETE", VM, creation.destroy),
     ("POST", "/nodes/{node}/vzdump", backups.back_up),
     ("PUT", f"{VM}/resize", reshaping.resize),
+    ("POST", f"{VM}/clone", clones.clone),
     ("POST", f"{VM}/template", reshaping.make_template),
     ("POST", f"{VM}/migrate", ha.unless_managed(migration.migrate)),
     ("POST", f"{VM}/move_disk", transfers.move),

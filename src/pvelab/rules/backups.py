@@ -225,7 +225,7 @@ async def restore(world: World, node: Node, params: Mapping[str, str], who: Who,
             vm.config.pop("lock", None)
             configs.save(world, vm)
             raise
-        vm.config = {**_restored(world, archive.config, made, is_unique=params.get("unique") == "1"), **options}
+        vm.config = {**copy_config(world, archive.config, made, is_unique=params.get("unique") == "1"), **options}
         vm.firewall = {part: [dict(row) for row in rows] for part, rows in archive.firewall.items()} or vm.firewall
         configs.save_firewall(world, vm)
         configs.save(world, vm)
@@ -302,8 +302,8 @@ def _new_disk(place: Place, vmid: int, saved: SavedDisk | None, log: Log) -> str
     return volume.volid
 
 
-def _restored(world: World, config: Mapping[str, str], made: Mapping[str, str], *, is_unique: bool) -> dict[str, str]:
-    """The configuration of a backup for the VM that is made from it; a disk that was not saved becomes a note."""
+def copy_config(world: World, config: Mapping[str, str], made: Mapping[str, str], *, is_unique: bool) -> dict[str, str]:
+    """The configuration of a restored or cloned VM with its new volumes; a disk that was not saved becomes a note."""
     found = dict(config)
     for option, value in config.items():
         if option in made:

@@ -54,7 +54,7 @@ def parse(storage: Storage, name: str) -> VolumeName:
     """A volume's name as the storage understands it. Raises ApiError."""
     if not storages.in_folder(storage):
         return _parse_block_name(storage, name)
-    match = re.fullmatch(r"(\d+)/(\S+)", name)
+    match = re.fullmatch(r"(?:\d+/base-[^/\s]+/)?(\d+)/(\S+)", name)
     if match:
         form = IMAGE_NAME.fullmatch(match[2])
         if not form:
@@ -91,6 +91,8 @@ def file_format(content: str, file: str) -> str:
 
 
 def _parse_block_name(storage: Storage, name: str) -> VolumeName:
+    if storage.type == "zfspool" and name.startswith("base-"):  # a linked clone is BASE/NAME
+        name = posixpath.basename(name)
     match = BLOCK_NAME.fullmatch(name)
     if not match:
         kind = "zfs" if storage.type == "zfspool" else "lvm"
