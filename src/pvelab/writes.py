@@ -14,7 +14,8 @@ _ASSIGNMENT = re.compile(r"[A-Za-z_]\w*=")
 
 _READERS = frozenset(
     {"blkid", "cat", "cd", "cmp", "date", "df", "dpkg-query", "du", "echo", "exit", "false", "findmnt", "grep"}
-    | {"hostname", "journalctl", "ls", "lsblk", "ping", "printf", "sha256sum", "sleep", "stat", "sync", "tail"}
+    | {"hostname", "journalctl", "ls", "lsblk", "ping", "printf", "sleep", "stat", "sync", "tail"}
+    | {"sha256sum", "sha512sum"}
     | {"blockdev", "getent", "true", "uname", "whoami"}
 )
 _READING_VERBS: dict[str, frozenset[str]] = {

@@ -120,7 +120,7 @@ def make(pve: Proxmox, wired: Wired) -> None:
 def test_vm_lives_from_image_to_removal(wired: Wired, pve: Proxmox) -> None:
     before = wired.lab.snapshot()
     volume = pve.upload(wired.upload("pve1"))
-    assert pve.file_sha256("pve1", pve.image_path("pve1", volume)) == wired.upload("pve1").sha256
+    assert pve.hash_file("pve1", pve.image_path("pve1", volume)) == wired.upload("pve1").sha256
     made = pve.create_vm("pve1", params(wired.lab), import_path=pve.image_path("pve1", volume))
     assert made.tags == {"homelab", "homelab-unfinished"}
     pve.set_password("pve1", VMID, Secret(CANARY))

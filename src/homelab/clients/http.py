@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, TypeVar
 
 from homelab.errors import HomelabError, join_hints
+from homelab.model.checksums import get_algorithm
 from homelab.runtime import activity, private_files
 from homelab.runtime.clock import Clock
 
@@ -74,7 +75,9 @@ class DownloadSource(NamedTuple):
                 "Compare IMAGE_SHA256 with the SHA256SUMS file published with the image, or remove the key.",
                 "If the checksum is right, set ISO_URL to another mirror.",
             )
-        return DownloadFailed(f"cannot download {self.url}", f"its sha256 is {actual}, expected {expected}", cure)
+        return DownloadFailed(
+            f"cannot download {self.url}", f"its {get_algorithm(expected)} is {actual}, expected {expected}", cure
+        )
 
     def interrupted(self, why: str) -> TemporaryDownloadFailure:
         cure = f"Try again. If it keeps failing, set {self.setting} to another mirror or check HTTPS_PROXY."
@@ -234,16 +237,16 @@ def send(method: str, url: str, **content: Any) -> str:
     return "" if response.status_code < 300 else f"it answered {response.status_code} {response.reason}"
 
 
-def hash_file(path: Path) -> str:
-    """Return the file's SHA-256 in hex. Raises OSError."""
+def hash_file(path: Path, algorithm: str = "sha256") -> str:
+    """Return the file's checksum in hex. Raises OSError."""
     with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
+        return hashlib.file_digest(file, algorithm).hexdigest()
 
 
 def has_sha256(path: Path, sha256: str) -> bool:
-    """Return whether the file exists and has this SHA-256."""
+    """Return whether the file exists and has this SHA-256 or SHA-512."""
     try:
-        return hash_file(path) == sha256.lower()
+        return hash_file(path, get_algorithm(sha256)) == sha256.lower()
     except OSError:
         return False
 
@@ -300,7 +303,7 @@ def _finish_download(
     Removes the partial file if its checksum is wrong or it is empty.
     """
     try:
-        resumed_at, actual_sha256 = _download_remainder(source, partial, file, on_progress)
+        resumed_at, actual_sha256 = _download_remainder(source, partial, file, get_algorithm(sha256), on_progress)
         if sha256 is not None and actual_sha256 != sha256.lower():
             partial.remove()
             if resumed_at:
@@ -328,21 +331,25 @@ def remove_other_versions(target: Path, pattern: str, clock: Clock) -> None:
 
 
 def _download_remainder(
-    source: DownloadSource, partial: _PartialFile, file: BufferedRandom, on_progress: Callable[[int, int], None] | None
+    source: DownloadSource,
+    partial: _PartialFile,
+    file: BufferedRandom,
+    algorithm: str,
+    on_progress: Callable[[int, int], None] | None,
 ) -> tuple[int, str]:
     """Download to the end of the file and flush it to disk.
 
-    Returns the position at which the download was resumed (0 if it started over), and the SHA-256 of the whole file.
+    Returns the position at which the download was resumed (0 if it started over), and the checksum of the whole file.
     """
     existing_bytes = file.seek(0, os.SEEK_END)
     version = partial.read_version(source.url) if existing_bytes else ""
     headers = {"Range": f"bytes={existing_bytes}-", "If-Range": version} if version else {}
     with _get(source, headers, (PARTIAL, RANGE_NOT_SATISFIABLE) if version else ()) as response:
         position = _resume_offset(source, partial, response, existing_bytes)
-        digest = hashlib.sha256()
+        digest = hashlib.new(algorithm)
         if position:
             file.seek(0)
-            digest = hashlib.file_digest(file, "sha256")
+            digest = hashlib.file_digest(file, algorithm)
         else:
             file.truncate(0)
             partial.record_version(source.url, response)

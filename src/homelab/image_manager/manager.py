@@ -14,6 +14,7 @@ from homelab.context.lifecycle import cache_root
 from homelab.errors import HomelabError, Interrupted, NodeFailed, TimedOut, Undecided, Unreachable
 from homelab.image_manager.source import ImageSource, create_progress_callback
 from homelab.model import DAY_S, Action, ImageOnNode, KnownImage, NodePlan, Plan, StorageState
+from homelab.model.checksums import get_algorithm
 from homelab.model.settings import NodeConfig
 from homelab.runtime.keyed_locks import KeyedLocks
 
@@ -67,7 +68,7 @@ def remove_older_images(pve: Proxmox, node: str, location: StorageLocation) -> t
 def _remove_unused(pve: Proxmox, node: str, volume: str, checksum: str) -> bool:
     if not checksum or pve.is_used_by_vms(node, volume):
         return False
-    if not pve.file_sha256(node, pve.image_path(node, volume)).startswith(checksum):
+    if not image_storage.has_checksum_prefix(pve, node, pve.image_path(node, volume), checksum):
         return False
     pve.delete_volume(node, volume)
     return True
@@ -198,7 +199,8 @@ class ImageManager:
             return False
         try:
             path = self.pve.image_path(node.name, location.volume)
-            return self.pve.file_sha256(node.name, path) == self._source.published().sha256
+            checksum = self._source.published().sha256
+            return self.pve.hash_file(node.name, path, get_algorithm(checksum)) == checksum
         except HomelabError:
             return False
 

@@ -83,9 +83,11 @@ def why_unusable(head: bytes, name: str, *, is_format_from_name: bool) -> str:
 
 
 CHECKSUMS_FILE = "SHA256SUMS"
+DEBIAN_CHECKSUMS_FILE = "SHA512SUMS"
+DEBIAN_SITES = ("https://cloud.debian.org/", "https://cdimage.debian.org/")
 SIGNATURE_SUFFIX = ".gpg"
-GNU_LINE = re.compile(r"(?P<sum>[0-9a-fA-F]{64})[ \t]+[*]?(?:\./)?(?P<name>\S+)")
-BSD_LINE = re.compile(r"SHA256 ?\((?P<name>[^)]+)\) ?= ?(?P<sum>[0-9a-fA-F]{64})")
+GNU_LINE = re.compile(r"(?P<sum>[0-9a-fA-F]{64}|[0-9a-fA-F]{128})[ \t]+[*]?(?:\./)?(?P<name>\S+)")
+BSD_LINE = re.compile(r"SHA(?:256|512) ?\((?P<name>[^)]+)\) ?= ?(?P<sum>[0-9a-fA-F]{64}|[0-9a-fA-F]{128})")
 CHECKSUM_CURE = (
     "Set IMAGE_SHA256 to the image's checksum, or set IMAGE_UNVERIFIED=1 to use the image without verification."
 )
@@ -94,6 +96,9 @@ SIGNATURE_CURE = join_hints(
     "to the HTTPS address of its checksum list.",
     CHECKSUM_CURE,
 )
+LIST_CURE = join_hints(
+    "If the list has another name, such as SHA512SUMS, set IMAGE_SHA256SUMS_URL to its address.", CHECKSUM_CURE
+)
 RETRY_AFTER_S = 5.0
 
 
@@ -101,10 +106,12 @@ def fetch_published_checksum(image: ImageConfig, clock: Clock, attempts: int = h
     """Read the image's checksum from a trusted list. Raises HomelabError.
 
     The list is the SHA256SUMS file beside the image, signed by IMAGE_SIGNING_KEY or, by default, Ubuntu's key. If no
-    key is set, a list at IMAGE_SHA256SUMS_URL needs no signature, because its HTTPS server is trusted.
+    key is set, a list at IMAGE_SHA256SUMS_URL needs no signature, because its HTTPS server is trusted. Nor does
+    the SHA512SUMS on Debian's own servers, because Debian does not sign the lists of its cloud images.
     """
-    url = image.sums_url or f"{image.url.rpartition('/')[0]}/{CHECKSUMS_FILE}"
-    if image.sums_url and image.signing_key is None:
+    is_debian = image.url.startswith(DEBIAN_SITES)
+    url = image.sums_url or f"{image.url.rpartition('/')[0]}/{DEBIAN_CHECKSUMS_FILE if is_debian else CHECKSUMS_FILE}"
+    if (image.sums_url or is_debian) and image.signing_key is None:
         response = _fetch(url, CHECKSUM_CURE, clock, attempts)
         return KnownImage(_checksum_in_list(image, url, response.content), response.modified_at)
     try:
@@ -116,7 +123,7 @@ def fetch_published_checksum(image: ImageConfig, clock: Clock, attempts: int = h
 
 
 def _signed_checksum(image: ImageConfig, url: str, clock: Clock, attempts: int) -> KnownImage:
-    sums = _fetch(url, CHECKSUM_CURE, clock, attempts).content
+    sums = _fetch(url, LIST_CURE, clock, attempts).content
     detached_signature = _fetch(url + SIGNATURE_SUFFIX, SIGNATURE_CURE, clock, attempts).content
     signed_at = signature.verify_signature(
         sums, detached_signature, image.signing_key or signature.load_ubuntu_key(), clock.now()
@@ -134,10 +141,10 @@ def _fetch(url: str, alternative: str, clock: Clock, attempts: int) -> http.Smal
 def _checksum_in_list(image: ImageConfig, url: str, sums: bytes) -> str:
     """Return the image's checksum from a list in sha256sum or BSD format. Raises HomelabError if it is not listed."""
     name = image.url.rpartition("/")[2]
-    for line in sums.decode("utf-8", "replace").splitlines():
-        match = GNU_LINE.fullmatch(line.strip()) or BSD_LINE.fullmatch(line.strip())
-        if match and match["name"] == name:
-            return match["sum"].lower()
+    lines = map(str.strip, sums.decode("utf-8", "replace").splitlines())
+    matches = (GNU_LINE.fullmatch(line) or BSD_LINE.fullmatch(line) for line in lines)
+    if checksums := [match["sum"].lower() for match in matches if match and match["name"] == name]:
+        return min(checksums, key=len)  # existing VMs have recorded the SHA-256
     raise HomelabError(f"cannot find a checksum for {name}", f"it is not listed in {url}", CHECKSUM_CURE)
 
 

@@ -50,7 +50,7 @@ class KnownImage(NamedTuple):
     """The image that a VM was created from."""
 
     sha256: str
-    """The checksum, or only its first digits."""
+    """The checksum, or only its first digits. It is a SHA-512 if the publisher lists no SHA-256."""
     published_at: float | None = None
     """The Unix time of publication, or None if unknown."""
 

@@ -84,10 +84,11 @@ async def tail(process: Process, options: Options, name: str) -> None:
 
 
 async def checksum(process: Process, _options: Options, name: str) -> None:
-    """sha256sum [NAME...]"""
+    """sha256sum or sha512sum [NAME...]"""
+    algorithm = process.argv[0].rpartition("/")[2].removesuffix("sum")
     is_input, files = name == "-", process.machine.files
     content = Memory(await process.read()) if is_input else files.content(process.path(name), process.user)
-    process.print(f"{await asyncio.to_thread(content.digest)}  {name}")
+    process.print(f"{await asyncio.to_thread(content.digest, algorithm)}  {name}")
 
 
 async def echo(process: Process) -> int:
@@ -433,6 +434,7 @@ COMMANDS: Mapping[str, Command] = MappingProxyType(
         "sed": sed,
         "sh": sh,
         "sha256sum": _for_each(checksum, "{}", reads_input=True),
+        "sha512sum": _for_each(checksum, "{}", reads_input=True),
         "sleep": sleep,
         "stat": _for_each(stat, "cannot statx '{}'", "Lc:"),
         "sudo": sudo,

@@ -94,7 +94,7 @@ class Node:
     def image_path(self, _node: str, volume: str) -> str:
         return f"/{volume}"
 
-    def file_sha256(self, _node: str, _path: str) -> str:
+    def hash_file(self, _node: str, _path: str, _algorithm: str) -> str:
         return self.sha256
 
     def delete_volume(self, _node: str, volume: str) -> None:

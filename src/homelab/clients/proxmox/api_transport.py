@@ -24,6 +24,7 @@ from homelab.clients.proxmox.parsers import expect_text, invalid_response
 from homelab.clients.proxmox.tls import CertificateVerifier, HandshakeFailed, TlsConnectionPool, TlsTrust
 from homelab.clients.proxmox.transport import ApiBusy, ChangedCertificate, Params, TargetUnreachable, Upload, parse_node
 from homelab.errors import HomelabError, Refused, Undecided, Unreachable, join_hints, run_hint
+from homelab.model.checksums import get_algorithm
 from homelab.model.settings import ApiToken
 from homelab.runtime import activity, safe_json
 from homelab.runtime.clock import Clock
@@ -296,7 +297,7 @@ class ApiTransport:
             encoder = MultipartEncoder(
                 [
                     ("content", upload.place.content),
-                    ("checksum-algorithm", "sha256"),
+                    ("checksum-algorithm", get_algorithm(upload.sha256)),
                     ("checksum", upload.sha256),
                     ("filename", (upload.place.filename, file, "application/octet-stream")),
                 ]

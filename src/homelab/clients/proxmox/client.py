@@ -33,6 +33,7 @@ from homelab.errors import (
     run_hint,
 )
 from homelab.model import DRIVE_KEY, MIB, VmConfig, VmStatus, parse_property_string
+from homelab.model.checksums import get_algorithm
 from homelab.model.proxmox import has_setting
 from homelab.model.settings import Secret
 from homelab.model.sizes import format_size, parse_size
@@ -438,7 +439,7 @@ class Proxmox(ProxmoxQueries):
             "content": location.content,
             "filename": location.filename,
             "checksum": sha256,
-            "checksum-algorithm": "sha256",
+            "checksum-algorithm": get_algorithm(sha256),
         }
         try:
             self._write(
@@ -485,9 +486,9 @@ class Proxmox(ProxmoxQueries):
         """Return the volume's path on the node. Needs root over SSH."""
         return self.root(node).path_of(volume)
 
-    def file_sha256(self, node: str, path: str) -> str:
-        """Return the SHA-256 of a file on the node, which reads the whole file. Needs root over SSH."""
-        return hash_remote_file(self.root(node), path, 600)
+    def hash_file(self, node: str, path: str, algorithm: str = "sha256") -> str:
+        """Return the checksum of a file on the node, which reads the whole file. Needs root over SSH."""
+        return hash_remote_file(self.root(node), path, 600, algorithm)
 
     def _volume_size(self, node: str, volume: str) -> int | None:
         """Return the volume's file size in bytes, or None if the storage does not list it."""

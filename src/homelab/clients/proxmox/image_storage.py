@@ -8,6 +8,7 @@ from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.transport import StorageLocation
 from homelab.errors import NodeFailed, run_hint
 from homelab.model import MIB, StorageState
+from homelab.model.checksums import ALGORITHMS
 from homelab.model.settings import NodeConfig
 from homelab.runtime.invocation import command
 
@@ -95,3 +96,8 @@ def _candidates(node: NodeConfig, storages: Sequence[StorageState]) -> list[Stor
     if node.image_storage:
         return [storage for storage in storages if storage.name == node.image_storage]
     return sorted(storages, key=lambda storage: (storage.name != node.storage, storage.name != "local", storage.name))
+
+
+def has_checksum_prefix(pve: Proxmox, node: str, path: str, prefix: str) -> bool:
+    """Return whether the digits in a file's name are the start of its SHA-256 or SHA-512."""
+    return any(pve.hash_file(node, path, algorithm).startswith(prefix) for algorithm in ALGORITHMS)

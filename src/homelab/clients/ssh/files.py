@@ -12,11 +12,12 @@ from typing import NamedTuple, Protocol
 
 from homelab.clients.ssh.shell import CommandResult, Readable, Shell, outcome_unknown_error
 from homelab.errors import HomelabError, Misunderstood, Refused, TimedOut, Undecided, run_hint
+from homelab.model.checksums import get_algorithm
 
 logger = logging.getLogger(__name__)
 
-SHA256 = re.compile(r"\\?([0-9a-f]{64})\s")
-"""The output of sha256sum. It starts with a backslash if the file name contains one."""
+CHECKSUM = re.compile(r"\\?([0-9a-f]{64}|[0-9a-f]{128})\s")
+"""The output of sha256sum or sha512sum. It starts with a backslash if the file name contains one."""
 PRIVATE_MODE = "0600"
 """The mode with which mktemp creates files."""
 
@@ -106,7 +107,7 @@ def put_file(root: RootRunner, target: FileTarget, content: bytes | Readable) ->
     temporary_path = _create_temporary_file(root, target.path, what)
     try:
         _output(root, dd_command(temporary_path), what, stdin=content, timeout_s=target.timeout_s)
-        actual_sha256 = hash_remote_file(root, temporary_path, target.timeout_s)
+        actual_sha256 = hash_remote_file(root, temporary_path, target.timeout_s, get_algorithm(target.sha256))
         if actual_sha256 != target.sha256:
             why = f"the file was corrupted in transfer (sha256 {actual_sha256}, expected {target.sha256})"
             raise Refused(what, why, "Try again.", status=1)
@@ -146,16 +147,16 @@ def remove_parts(root: RootRunner, path: str) -> None:
             raise
 
 
-def hash_remote_file(root: RootRunner, path: str, timeout_s: float) -> str:
+def hash_remote_file(root: RootRunner, path: str, timeout_s: float, algorithm: str = "sha256") -> str:
     """Return the checksum of a file on the machine. Raises the same errors as put_file."""
     what = f"{root.where}: {path} cannot be checked"
-    stdout = _output(root, ["sha256sum", path], what, timeout_s=timeout_s)
-    match = SHA256.match(stdout)
+    stdout = _output(root, [f"{algorithm}sum", path], what, timeout_s=timeout_s)
+    match = CHECKSUM.match(stdout)
     if match is None:
         raise Misunderstood(
             what,
-            f"expected a hash from sha256sum, got {stdout[:80]!r}",
-            "Run sha256sum on that machine and check its output.",
+            f"expected a hash from {algorithm}sum, got {stdout[:80]!r}",
+            f"Run {algorithm}sum on that machine and check its output.",
         )
     return match[1]
 

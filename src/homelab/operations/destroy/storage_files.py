@@ -6,6 +6,7 @@ from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from homelab.clients.proxmox.backups import find_last_backup
+from homelab.clients.proxmox.image_storage import has_checksum_prefix
 from homelab.context import Context
 from homelab.errors import HomelabError, NodeFailed, Problem, run_hint
 from homelab.model import StorageState, VmFacts
@@ -68,7 +69,7 @@ def delete_file(context: Context, file: StorageFile) -> None:
         if pve.is_used_by_vms(file.node, file.volume):
             raise NodeFailed(what, "a VM uses it", cure)
         path = pve.image_path(file.node, file.volume) if file.checksum else ""
-        if path and not pve.file_sha256(file.node, path).startswith(file.checksum):
+        if path and not has_checksum_prefix(pve, file.node, path, file.checksum):
             raise NodeFailed(what, "its checksum does not match the one in its name", cure)
     elif ":import/" not in file.volume:  # VMs are created from import files, but never use them
         raise NodeFailed(what, f"homelab needs SSH access to {file.node} to check whether a VM uses it", cure)

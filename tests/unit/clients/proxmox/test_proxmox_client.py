@@ -334,7 +334,7 @@ def test_path_and_checksum_are_asked_of_root() -> None:
     pve, transport = proxmox({})
     transport.respond = lambda _: done(f"{'00ff' * 16}  /x\n")
     assert pve.image_path("pve1", VOLUME) == f"/store/{VOLUME}"
-    assert pve.file_sha256("pve1", "/x") == "00ff" * 16
+    assert pve.hash_file("pve1", "/x") == "00ff" * 16
 
 
 # --- pools -----------------------------------------------------------------------------------------------------------
