@@ -16,7 +16,7 @@ from homelab.report.change_messages import summarize
 from homelab.vm_manager.applied import record_applied
 from homelab.vm_manager.downtime import require_control
 from homelab.vm_manager.preflight.restart import RestartPreflight
-from homelab.vm_manager.preflight.vm_config import custom_cloud_init_files
+from homelab.vm_manager.preflight.vm_config import list_snippet_warnings
 from homelab.vm_manager.restart import Restart, VmRestarter
 
 NETWORK_KEY = re.compile(r"(?:net|ipconfig)\d+|nameserver|searchdomain")
@@ -47,8 +47,7 @@ def list_side_effects(vm: VmFacts, current: VmConfig, upcoming: VmConfig, values
     ]
     if pending:
         yield f"The restart of {vm.config.name} also applies its pending changes in Proxmox: {'; '.join(pending)}."
-    if snippets := custom_cloud_init_files(vm):
-        yield f"cloud-init may run the snippets of {vm.config.name} again: {', '.join(snippets.values())}."
+    yield from list_snippet_warnings(vm)
 
 
 class VmRestarts:

@@ -19,6 +19,7 @@ from homelab.report.text import Conclusion
 from homelab.runtime.invocation import command
 from homelab.runtime.thread_pool import ThreadPool
 from homelab.vm_manager.downtime import VmDowntime, require_control
+from homelab.vm_manager.preflight.vm_config import list_snippet_warnings
 from homelab.vm_manager.restart import VmRestarter
 
 
@@ -40,10 +41,11 @@ def _plan_stop(context: Context, names: Sequence[str], *, is_confirmed: bool) ->
             require_control(node.found, "stop")
             nodes.append(node)
     outage = describe_outage(nodes, facts)
+    snippets = [f"At the next start, {warning}" for node in nodes for warning in list_snippet_warnings(node.found)]
     stop = _Stop(context, k3s, facts, nodes, names, may_lose_quorum=is_confirmed or bool(outage))
     return Procedure(
         work=stop.carry_out if nodes else None,
-        plan=list(filter(None, (outage, stop.describe_volumes()))),
+        plan=list(filter(None, (outage, stop.describe_volumes(), *snippets))),
         confirmation=Question("Stop anyway?" if names else "Stop the whole cluster?") if outage else None,
         preview=partial(selection.describe_dry_run, context, "drain and stop" if names else "stop", nodes),
         conclude=partial(stop.conclude, selected),

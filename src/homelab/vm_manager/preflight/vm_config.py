@@ -73,6 +73,12 @@ def custom_cloud_init_files(vm: VmFacts) -> dict[str, str]:
     return {} if OLD_SNIPPET.fullmatch(cicustom) else parse_property_string(cicustom)
 
 
+def list_snippet_warnings(vm: VmFacts) -> list[str]:
+    """Return the warning for a VM with snippets that is about to boot, which may give it a new instance ID."""
+    snippets = ", ".join(custom_cloud_init_files(vm).values())
+    return [f"cloud-init may run the snippets of {vm.config.name} again: {snippets}."] if snippets else []
+
+
 def check_custom_cloud_init_file(
     pve: Proxmox, node: NodeConfig, vm: VmFacts, kind: str, user: str, keys: Collection[str]
 ) -> None:
