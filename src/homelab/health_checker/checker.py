@@ -357,6 +357,8 @@ class VMHealthChecker(DeprecatedHealthMethods):
             from homelab.health_checker import dead_hosts  # noqa: PLC0415 - most runs reach every node
 
             return dead_hosts.add_advice(self._context, node, k3s, inventory)
+        if node.vm and (problem := self._find_clone_problem(node.vm, k3s, inventory)):
+            return _unknown(node.config, problem)
         if copy := self._live_copy(node, k3s):
             reason = (
                 f"{node.reason}, but its k3s node is Ready: either it has only just stopped, or a copy of it is "
@@ -382,6 +384,15 @@ class VMHealthChecker(DeprecatedHealthMethods):
             node = self._assessor.of_node(node, k3s)
             return node._replace(stakes=node.stakes and node.stakes._replace(name_lookup_problem=inventory.unread))
         return node
+
+    def _find_clone_problem(self, vm: VmFacts, k3s: K3sFacts, inventory: VmInventory) -> Problem | None:
+        """A clone that has become a k3s node under its own name is no threat to the original."""
+        own_node = k3s.node(vm.config.name.lower())
+        if own_node and own_node.system_uuid == vm.config.uuid:
+            return None
+        from homelab.health_checker import clones  # noqa: PLC0415 - most VMs are k3s nodes
+
+        return clones.find_clone_problem(self._pve, vm, inventory)
 
     def _data_disk_problem(self, node: NodeFacts, known: DataDisk, k3s: K3sFacts) -> Problem | None:
         """Return the problem with the VM's data disk, if there is one to report.

@@ -1,0 +1,28 @@
+"""A clone of one of homelab's VMs never takes over the k3s node of the original."""
+
+from support.scenarios.world import ALL_MEMBERS, ready_members, work_on
+
+BLOCK = {"NODE_4": "pve3", "VM_NAME_4": "worker", "VM_MEMORY_4": "2G", "VM_DISK_SIZE_4": "32G"}
+
+
+def test_clone_is_refused_and_the_hint_adds_a_node(lab, homelab):
+    lab.reset("healthy")
+    lab.shell("pve3", "qm clone 102 150 --name worker")
+
+    for verb in ("run", "start", "--replace", "--force-replace"):
+        run = homelab(verb, "worker", **BLOCK)
+        assert run.exit_code != 0, run.text
+        assert "is a copy of k3s-vm-pve3" in run.text
+        assert "qm destroy 150" in run.text
+    assert work_on(lab) == []
+
+    lab.shell("pve3", "qm destroy 150")
+    run = homelab("run", "worker", **BLOCK)
+    assert ready_members(lab) == {*ALL_MEMBERS, "worker"}, run.text
+
+
+def test_copy_counts_as_restored_once_the_original_is_gone(lab, homelab):
+    lab.reset("stopped")
+    lab.shell("pve3", "qm clone 102 150 --name k3s-vm-pve3 && qm destroy 102")
+
+    assert "restored from a backup" in homelab("plan").text
