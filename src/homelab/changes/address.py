@@ -1,13 +1,17 @@
 """The changes that give a VM another address: a new static one or, under DHCP, another bridge or VLAN."""
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 
 from homelab.changes.vm_setting import VmSetting, by_rebuild, explain_unedited
-from homelab.model import NodePlan, VmConfig, parse_property_string
-from homelab.model.change import Change
+from homelab.errors import NodeFailed, join_hints
+from homelab.model import TAG_SERVER, K3sFacts, NodePlan, Plan, VmConfig, VmFacts, parse_property_string
+from homelab.model.change import Approval, Change, Impact, VmEdit
+from homelab.model.plan import VmChange
 from homelab.model.settings import NodeConfig
+from homelab.planning.guards import combine_guards, k3s_guards
 from homelab.planning.values import GATEWAY_OF, find_card_edits, name_network
-from homelab.planning.vm_spec import static_address
+from homelab.planning.vm_spec import changes_address, static_address
+from homelab.vm_manager.preflight.addresses import check_address
 
 SUBJECTS = ("address", "network")
 
@@ -34,6 +38,41 @@ def compare(block: NodeConfig, current: VmConfig) -> Iterator[Change]:
         yield by_rebuild(change, block)
 
 
+def gets_network_from_proxmox(vm: VmConfig) -> bool:
+    """Return False if a restart would not pass new settings on. A `meta` snippet freezes cloud-init's instance ID."""
+    snippets = parse_property_string(vm.values.get("cicustom", ""))
+    return any("cloudinit" in drive.volume for drive in vm.drives) and not snippets.keys() & {"network", "meta"}
+
+
+def choose_step(change: Change, block: NodeConfig, vm: VmFacts, k3s: K3sFacts, known: Container[str]) -> Change:
+    """Return the change with the mildest step that applies it safely. k3s knows the VM by the addresses in `known`."""
+    is_server = k3s.role_tag(vm) == TAG_SERVER
+    address = static_address(block.ip_config)
+    is_accepted = address is not None and (address in known if is_server else k3s.has_member(vm))
+    keeps_network = all(other.subject == "address" for other in compare(block, vm.config))
+    if change.subject == "address" and is_accepted and keeps_network and gets_network_from_proxmox(vm.config):
+        if is_server and static_address(vm.config.values.get("ipconfig0", "")) not in (None, address):
+            change = change._replace(notes=())  # editing `.env` alone would not make etcd accept the present address
+        edit = VmEdit({"ipconfig0": block.ip_config})
+        return change._replace(impact=Impact.VM_RESTART, approval=Approval.QUESTION, cure="", detail=edit)
+    return change._replace(cure=_advise_on_server(change.cure, block, vm, k3s)) if is_server else change
+
+
+def _advise_on_server(rebuild_hint: str, block: NodeConfig, vm: VmFacts, k3s: K3sFacts) -> str:
+    from homelab.planning.new_address import describe_move  # noqa: PLC0415 - few runs need it
+
+    if not changes_address(block, vm.config):
+        key = block.key("CLOUD_IP_CONFIG")
+        caveat = f"A k3s server needs the same address from DHCP afterwards. To move it, set a static one in {key}."
+        return rebuild_hint if static_address(block.ip_config) else join_hints(caveat, rebuild_hint)
+    if k3s.is_only_server(vm):
+        return describe_move(block, vm, k3s)
+    if guards := k3s_guards(vm, k3s):
+        why, cure = combine_guards(guards)
+        return join_hints(f"This takes a rebuild, which is not possible yet, because {why}.", cure)
+    return rebuild_hint
+
+
 class Address(VmSetting):
     """The address of the VM. network.py has the changes to the same keys that leave it as it is."""
 
@@ -41,6 +80,26 @@ class Address(VmSetting):
 
     def owns(self, change: Change) -> bool:
         return super().owns(change) and change.subject in SUBJECTS
+
+    def find(self, plan: Plan) -> list[VmChange]:
+        changes = []
+        for node, change in super().find(plan):
+            if node.ends_running and not node.gets_new_os:
+                vm = node.facts.found
+                change = choose_step(change, node.config, vm, plan.k3s, self.k3s.addresses.last_known(vm, plan.k3s))
+            if node.problem and change.cure and change.cure in node.problem.cure:
+                change = change._replace(cure="The error for this VM says how to apply it.")
+            changes.append((node, change))
+        return changes
+
+    def check(self, plan: Plan) -> Iterator[VmChange]:
+        for node, change in plan.changes:
+            try:
+                if change.vm_edit:
+                    check_address(self.context.pve, node, plan.k3s, self.context.config.ssh.guest_port)
+            except NodeFailed as error:
+                change = change.refused(error.problem)
+            yield node, change
 
     def compare(self, vm: NodePlan, current: VmConfig) -> Iterator[Change]:
         return compare(vm.config, current)

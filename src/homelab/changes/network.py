@@ -26,7 +26,7 @@ def compare(block: NodeConfig, current: VmConfig) -> Iterator[Change]:
             change = Change(block.key("NETWORK_IFACES"), "bridge", old, name_network(card), source="NETWORK_IFACES")
             yield explain_unedited(_by_restart(change, option, card), block, ",".join(filter(None, networks)))
     for change in _compare_cloud_init(block, current, is_moving="address" in with_address):
-        yield change if _gets_network_from_proxmox(current) else by_rebuild(change, block)
+        yield change if address.gets_network_from_proxmox(current) else by_rebuild(change, block)
 
 
 def _compare_cloud_init(block: NodeConfig, current: VmConfig, *, is_moving: bool) -> Iterator[Change]:
@@ -48,12 +48,6 @@ def _compare_cloud_init(block: NodeConfig, current: VmConfig, *, is_moving: bool
 
 def _by_restart(change: Change, option: str, value: str) -> Change:
     return change._replace(impact=Impact.VM_RESTART, detail=VmEdit({option: value}))
-
-
-def _gets_network_from_proxmox(vm: VmConfig) -> bool:
-    """Return False if a restart would not pass new settings on. A `meta` snippet freezes cloud-init's instance ID."""
-    snippets = parse_property_string(vm.values.get("cicustom", ""))
-    return any("cloudinit" in drive.volume for drive in vm.drives) and not snippets.keys() & {"network", "meta"}
 
 
 class Network(VmSetting):

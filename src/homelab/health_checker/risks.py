@@ -26,7 +26,7 @@ from homelab.model import (
 from homelab.model.settings import NodeConfig, Operation, Role
 from homelab.planning import guards
 from homelab.planning.data_disk import is_in_use, is_restored
-from homelab.planning.vm_spec import configured_address, static_address
+from homelab.planning.vm_spec import changes_address
 from homelab.runtime.invocation import command
 from homelab.runtime.thread_pool import ThreadPool
 from homelab.state import vm_notes
@@ -227,7 +227,7 @@ class RiskAssessor:
 
     def _has_new_address(self, node: NodeConfig, vm: VmFacts) -> bool:
         """Return whether a server's address differs, or will differ, from its Node's. Return False if unknown."""
-        if configured_address(node, vm.config) != static_address(node.ip_config):
+        if changes_address(node, vm.config):
             return True
         address = find_known_address(self._pve, vm.node, vm.vmid, vm.config, is_running=vm.is_running)
         k3s_node = or_none(lambda: self._k3s.servers.node_of(vm.config.uuid)) if address else None

@@ -112,6 +112,8 @@ class K3sFacts(NamedTuple):
     """The query failed because a server has not finished starting."""
     is_stopped_on_purpose: bool = False
     """The query failed because `stop` has taken too many servers down."""
+    is_diagnosed: bool = False
+    """`problem` names a fault of the servers' VMs, which says more than the error of any later query."""
 
     @property
     def is_known(self) -> bool:
@@ -137,6 +139,11 @@ class K3sFacts(NamedTuple):
         """Return whether the VM is a server, according to its k3s node or to earlier runs."""
         servers = {*self.known_servers, *(node.system_uuid for node in self.nodes if node.is_server)}
         return vm.config.uuid in servers - {""}
+
+    def is_only_server(self, vm: VmFacts) -> bool:
+        """Return whether the VM is the cluster's only server, according to k3s or to earlier runs."""
+        server_count = sum(node.is_server for node in self.nodes) or len(self.known_servers)
+        return server_count == 1 and self.knows_as_server(vm)
 
     def role_tag(self, vm: VmFacts) -> str:
         """Return the tag for the VM's role, or an empty string.

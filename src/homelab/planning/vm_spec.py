@@ -252,6 +252,11 @@ def configured_address(node: NodeConfig, config: VmConfig) -> str | None:
     return static_address(config.values.get("ipconfig0", node.ip_config))
 
 
+def changes_address(node: NodeConfig, config: VmConfig) -> bool:
+    """Return whether `.env` gives the VM another static address, or switches it to or from DHCP."""
+    return configured_address(node, config) != static_address(node.ip_config)
+
+
 KEPT_KEYS = re.compile(r"description|startup|ipconfig[1-9]\d*")
 KEPT_NET_OPTIONS = ("tag", "trunks", "rate", "queues", "firewall", "mtu")
 """The network card options that `.env` does not control, such as the VLAN."""

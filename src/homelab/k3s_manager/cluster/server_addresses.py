@@ -4,7 +4,7 @@ from collections.abc import Collection, Sequence
 
 from homelab.errors import join_hints, run_hint
 from homelab.k3s_manager.cluster.server_pool import ServerPool
-from homelab.model import K3sNode, KnownServer
+from homelab.model import K3sFacts, K3sNode, KnownServer, VmFacts
 from homelab.model.settings import Config, is_address
 from homelab.runtime.invocation import command
 
@@ -54,6 +54,12 @@ class ServerAddresses:
         matches = [server for server in self._known_servers if server.uuid == uuid and uuid]
         matches = matches or [server for server in self._known_servers if server.name == node.name]
         return matches[0].addresses if matches else ()
+
+    def last_known(self, vm: VmFacts, cluster: K3sFacts) -> tuple[str, ...]:
+        """Return the IP addresses of the VM's Node or, without one, those that earlier runs saw if it is a server."""
+        current = [node.addresses for node in cluster.nodes if node.system_uuid == vm.config.uuid]
+        earlier = [server.addresses for server in self._known_servers if server.uuid == vm.config.uuid]
+        return tuple(filter(is_address, next(iter(current or earlier), ())))
 
     @property
     def _known_servers(self) -> tuple[KnownServer, ...]:

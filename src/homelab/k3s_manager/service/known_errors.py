@@ -166,7 +166,10 @@ KNOWN_ERRORS = (
     KnownError(
         ("not a member of the etcd cluster",),
         "the address of the VM has changed since it joined etcd",
-        join_hints("Give the VM its old address with a DHCP reservation.", run_hint("Or rebuild the VM:", "{replace}")),
+        join_hints(
+            "Give the VM its old address with a DHCP reservation, or put it into CLOUD_IP_CONFIG_n and run again.",
+            run_hint("Or, if two other servers are healthy, rebuild the VM:", "{replace}"),
+        ),
         is_temporary=True,
     ),
     KnownError(

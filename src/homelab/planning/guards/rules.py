@@ -19,6 +19,7 @@ from homelab.planning.guards.k3s import (
 )
 from homelab.planning.guards.overrides import apply_overrides, respected_by_demotion
 from homelab.planning.guards.proxmox import proxmox_guards, rebuild_guards
+from homelab.planning.vm_spec import changes_address
 from homelab.runtime.invocation import command
 
 
@@ -69,7 +70,21 @@ def find_rebuild_guards(
         cluster_guards = (*data_migration_guards(vm), *prepend_data_cure(cluster_guards, migrate_cure))
     if node.role is Role.AGENT or is_undo:
         cluster_guards = respected_by_demotion(cluster_guards)
+    elif cluster_guards and k3s.knows_as_server(vm) and changes_address(node, vm.config):
+        cluster_guards = _blame_new_address(cluster_guards, vm, node, k3s)
     return (*host_guards, *cluster_guards)
+
+
+def _blame_new_address(guards: tuple[Guard, ...], vm: VmFacts, node: NodeConfig, k3s: K3sFacts) -> tuple[Guard, ...]:
+    """Return the guards of a server that has to leave the cluster only because of its new address."""
+    from homelab.planning.new_address import describe_move  # noqa: PLC0415 - few runs need it
+
+    cause = f"{node.key('CLOUD_IP_CONFIG')} changes its address"
+    if k3s.is_only_server(vm):
+        sentence = f"{cause}, and a rebuild cannot move the only k3s server"
+        return (Guard(sentence, describe_move(node, vm, k3s), is_of_k3s=True),)
+    first, *others = guards
+    return (first._replace(sentence=f"{cause}, so it has to join the cluster again, but {first.sentence}"), *others)
 
 
 def _find_removal_guards(vm: VmFacts, k3s: K3sFacts, stakes: RiskAssessment, consent: str) -> tuple[Guard, ...]:

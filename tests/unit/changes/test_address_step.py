@@ -1,0 +1,52 @@
+"""Which step gives a VM a new address."""
+
+import pytest
+
+from homelab.changes.address import choose_step, compare
+from homelab.model import K3sFacts
+from homelab.model.change import Impact
+from unit.builders import agent_node, k3s_cluster, k3s_node, node_config, servers, vm
+
+NAME = "k3s-vm-pve1"
+NEW = "ip=192.0.2.6/24,gw=192.0.2.1"
+AGENT = k3s_cluster(agent_node(NAME))
+ONLY_SERVER = K3sFacts(is_wanted=True, nodes=(k3s_node(NAME),))
+
+
+def choose(k3s, ip_config=NEW, known="192.0.2.5", **values):
+    block = node_config(ip_config=ip_config)
+    found = vm({"ipconfig0": "ip=192.0.2.5/24,gw=192.0.2.1", **values})
+    (change,) = compare(block, found.config)
+    return choose_step(change, block, found, k3s, [known])
+
+
+@pytest.mark.parametrize(
+    ("k3s", "arguments", "impact"),
+    [
+        (AGENT, {}, Impact.VM_RESTART),
+        (AGENT, {"ip_config": "ip=dhcp"}, Impact.REBUILD),
+        (AGENT, {"cicustom": "network=local:snippets/net.yaml"}, Impact.REBUILD),
+        (k3s_cluster(), {}, Impact.REBUILD),
+        (ONLY_SERVER, {}, Impact.REBUILD),
+        (ONLY_SERVER, {"ipconfig0": "ip=dhcp", "known": "192.0.2.6"}, Impact.VM_RESTART),
+    ],
+)
+def test_restart_applies_only_an_address_that_k3s_accepts(k3s, arguments, impact):
+    assert choose(k3s, **arguments).impact is impact
+
+
+@pytest.mark.parametrize(
+    ("k3s", "advised", "omitted"),
+    [
+        (ONLY_SERVER, "--cluster-reset", "--replace"),
+        (ONLY_SERVER._replace(nodes=(k3s_node(NAME, is_etcd=False),)), "qm set 107", "--cluster-reset"),
+        (k3s_cluster(k3s_node(NAME), *servers(1)), "make another node a server", "To apply this now"),
+        (k3s_cluster(k3s_node(NAME), *servers(2)), "To apply this now", "--cluster-reset"),
+        (k3s_cluster(k3s_node(NAME), *servers(2, is_ready=False)), "back to Ready", "--replace"),
+    ],
+)
+def test_advice_for_a_server_fits_its_cluster(k3s, advised, omitted):
+    cure = choose(k3s).cure
+
+    assert advised in cure
+    assert omitted not in cure
