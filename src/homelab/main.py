@@ -24,7 +24,7 @@ from homelab.k3s_manager.cluster.role_preview import list_new_cluster_warnings, 
 from homelab.k3s_manager.cluster.roles import check_roles
 from homelab.k3s_manager.finalize import Finalizer
 from homelab.k3s_manager.preflight import add_join_warnings
-from homelab.model import K3sFacts, NodePlan, Plan, RunResult, VmFacts
+from homelab.model import K3sFacts, NodePlan, Plan, RunResult, Verdict, VmFacts
 from homelab.report import change_messages
 from homelab.runtime.clock import Clock
 from homelab.vm_manager import VmManager, disk_retention, parallel, resumption
@@ -64,7 +64,7 @@ class Managers:
 class Operations(Protocol):
     """The steps of a run that are built on this module. operations/run.py provides them."""
 
-    def offer_rebuilds(self) -> None: ...
+    def repair_unresponsive_vms(self, plan: Plan) -> None: ...
     def confirm_and_apply_changes(self, plan: Plan) -> None: ...
     def renew_next_due_vm(self) -> None: ...
     def suggest_restore_if_servers_are_lost(self, plan: Plan) -> None: ...
@@ -81,8 +81,8 @@ def run(context: Context, operations: Operations) -> int:
         return report.finish()
     if is_waiting_for_vm and not context.journal.interruption.is_requested:
         finish_k3s_changes(context)
-    if result.unresponsive:
-        operations.offer_rebuilds()
+    if result.plan and result.unresponsive:
+        operations.repair_unresponsive_vms(result.plan)
     if result.plan and not (context.is_dry_run or context.journal.interruption.is_requested):
         if any(change.needs_approval for _, change in result.plan.changes):
             operations.confirm_and_apply_changes(result.plan)
@@ -136,6 +136,10 @@ def show_plan(context: Context, managers: Managers) -> Plan:
 def make_plan(context: Context, managers: Managers) -> Plan:
     """Decide what a run would do. Read-only."""
     facts = managers.health.observe()
+    if any(node.verdict is Verdict.JOINING for node in facts.nodes):
+        from homelab.health_checker.diagnosis import diagnose
+
+        facts = diagnose(context, managers.k3s, facts)
     plan = vm_manager.plan(context.config, facts)
     if any(node.is_write for node in plan.nodes):
         plan = managers.preflight.check(plan)  # privileges, storage, memory, bridges, addresses and the image

@@ -157,7 +157,7 @@ KEYS = (
     ),
     Key("K3S_AIRGAP_IMAGES", "k3s.is_airgapped", boolean, "0", blocks=NEW_NODE),
     # --- limits of a run
-    Key("STOPPED_VM", "policy.stopped_vm", one_of(StoppedVm), "replace", blocks=(Step.REBUILD,)),
+    Key("STOPPED_VM", "policy.stopped_vm", one_of(StoppedVm), "replace", blocks=(Step.REBUILD, Step.RESTART_HUNG)),
     Key("MAX_REPLACEMENTS", "policy.max_replacements", whole_number(0, 10_000), "1", blocks=(Step.REBUILD,)),
     Key("MAX_PARALLEL", "policy.max_parallel", whole_number(1, 64), "8"),
     # --- automatic renewal

@@ -576,6 +576,17 @@ def _login_refused_error(pve: Proxmox, vm: VmFacts, refused: LoginRefused) -> No
     return NodeFailed(f"{vm.title} rejected the SSH login from this machine", refused.why, cure)
 
 
+def describe_console(vm: VmFacts) -> str:
+    return run_hint(f"To open its console, run this on {vm.node}:", f"qm terminal {vm.vmid}")
+
+
+def describe_restart(vm: VmFacts) -> str:
+    """Return the hint to restart the VM, or "" if `restart` would refuse it."""
+    if vm.status.is_ha_managed or vm.status.lock or TAG_UNFINISHED in vm.config.tags:
+        return ""
+    return run_hint("To restart the VM, run:", command("restart", vm.config.name))
+
+
 def _no_response_problem(vm: VmFacts, why: str, hint: str) -> Problem:
     may_be_booting = vm.status.uptime_s < MAX_FIRST_BOOT_S
     booting = "The VM may still be booting. Run the same command again in a few minutes." if may_be_booting else ""
@@ -585,7 +596,8 @@ def _no_response_problem(vm: VmFacts, why: str, hint: str) -> Problem:
         join_hints(
             booting,
             hint,
-            run_hint(f"To open its console, run this on {vm.node}:", f"qm terminal {vm.vmid}"),
+            describe_console(vm),
+            describe_restart(vm),
             run_hint("To rebuild the VM, run:", command("--replace", vm.config.name)),
         ),
     )

@@ -15,6 +15,7 @@ from homelab.model import DAILY_S, NodePlan, Outcome, Status, VmFacts
 from homelab.model.settings import NodeConfig, deduplicate_packages
 from homelab.runtime.invocation import command
 from homelab.runtime.thread_pool import ThreadPool
+from homelab.state import hangs
 from homelab.state.journal import Journal
 
 STORAGE_PACKAGES = ("nfs-common", "open-iscsi")
@@ -114,6 +115,8 @@ class PackageInstaller:
             if isinstance(error, AptLocked):
                 self._record_failure(node, vm, _missing_packages_outcome(node, vm, missing, shell.login))
                 raise
+        if agent and AGENT_PACKAGE not in missing:
+            or_none(lambda: hangs.record_agent(self._context.journal, vm))
         if missing:
             self._record_failure(node, vm, _missing_packages_outcome(node, vm, missing, shell.login))
         else:

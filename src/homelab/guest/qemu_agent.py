@@ -23,6 +23,15 @@ def is_agent_responding(pve: Proxmox, vm: VmFacts) -> bool:
     return True
 
 
+def is_agent_silent(pve: Proxmox, vm: VmFacts) -> bool:
+    """Check whether Proxmox itself reports that the guest agent does not answer. Any other failure proves nothing."""
+    try:
+        pve.agent_interfaces(vm.node, vm.vmid)
+    except HomelabError as error:
+        return isinstance(error, Refused) and "guest agent is not running" in str(error)
+    return False
+
+
 class AgentStatus(NamedTuple):
     """The result of querying a VM's guest agent."""
 

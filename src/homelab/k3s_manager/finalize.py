@@ -1,12 +1,13 @@
 """Performs the last steps for each VM and for the cluster: recording the new state and reporting the result."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 from homelab.context import Context
-from homelab.errors import HomelabError, Interrupted, join_hints, run_hint
+from homelab.errors import HomelabError, Interrupted, Unreachable, join_hints, run_hint
 from homelab.guest.disk_usage import report_full_disks
 from homelab.guest.packages import needs_packages
-from homelab.guest.qemu_agent import query_agent
+from homelab.guest.qemu_agent import AgentStatus, has_agent_enabled, is_agent_responding, query_agent
 from homelab.k3s_manager.cluster import vm_tags
 from homelab.k3s_manager.cluster.node_sync import dhcp_reservation_advice
 from homelab.k3s_manager.cluster.roles import even_voters_warning, find_server_candidates, role_of, third_server_advice
@@ -30,7 +31,7 @@ from homelab.planning.data_disk import find_data_drive, is_in_use, is_use_record
 from homelab.report.plan_messages import K3S_SKIPPED
 from homelab.report.text import count_of
 from homelab.runtime.invocation import command
-from homelab.state import vm_notes
+from homelab.state import hangs, vm_notes
 from homelab.state.journal import find_bootstrap_uuid
 from homelab.state.legacy import disk_names
 from homelab.state.trust_store import GuestKeyStore
@@ -54,8 +55,9 @@ class Finalizer:
         unresponsive = None if isinstance(error, Interrupted) else self._k3s.guests.hanging.get(vm.config.uuid)
         if unresponsive and facts.problem:  # k3s may not answer because this is its server
             error = unresponsive
-        if error is unresponsive and (plan.was_running or plan.action is Action.START):  # otherwise it was just rebuilt
-            self._context.result.unresponsive[plan.config.number] = error.problem
+        elif facts.problem and facts.is_diagnosed and isinstance(error, Unreachable):
+            error = error.reworded(*facts.problem)
+        self._record_hang(plan, vm, error, is_unanswered=error is unresponsive)
         what = error.what
         name = plan.config.vm_name
         if vm.config.uuid not in self._members_seen:
@@ -70,6 +72,15 @@ class Finalizer:
             )
             cure = join_hints(cure, rebuild)
         return (Outcome(plan.label, Status.FAILED, what, error.why, cure),)
+
+    def _record_hang(self, plan: NodePlan, vm: VmFacts, error: HomelabError, *, is_unanswered: bool) -> None:
+        """Record whether a VM that has failed is unresponsive, for the end of this run and for later ones."""
+        if plan.facts.is_hung and self._k3s.guests.session(vm) is None:
+            is_unanswered = True  # under DHCP, the login may have failed earlier, for lack of an address
+        if is_unanswered and (plan.was_running or plan.action is Action.START):  # otherwise it was just rebuilt
+            self._context.result.unresponsive[plan.config.number] = error.problem
+        with suppress(HomelabError):  # the failure may be that the journal cannot be written
+            hangs.record_state(self._context.journal, vm, is_hung=is_unanswered and plan.facts.is_silent)
 
     def note_member(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
         """Record the VM's cluster in Proxmox, and restore the user's settings from its previous Node."""
@@ -144,12 +155,23 @@ class Finalizer:
             self._context.journal.interruption.check()
             self._k3s.provisioner.check_boot(vm)
             agent = query_agent(self._context.pve, vm)
+            self._record_signs_of_life(vm, agent)
             outcomes = self._k3s.package_installer.finish(plan, vm) if needs_packages(self._context, vm, agent) else ()
         except Interrupted:
             return ()
         k3s_node = before.node(plan.config.vm_name) if plan.was_running else None
         outcomes += tuple(report_full_disks(plan.label, vm, agent.file_systems, k3s_node))
         return outcomes if self._config.is_join_wanted else (*outcomes, *self._mark_finished(plan.label, vm))
+
+    def _record_signs_of_life(self, vm: VmFacts, agent: AgentStatus) -> None:
+        """Record that the VM does not hang, and whether it has a guest agent whose silence would mean something."""
+        journal = self._context.journal
+        is_unasked = self._context.config.request.is_unattended and not vm.is_ours and has_agent_enabled(vm)
+        must_ask = is_unasked and hangs.is_agent_record_due(journal, vm)
+        with suppress(HomelabError):  # a healthy run does not depend on a writable journal
+            hangs.record_state(journal, vm, is_hung=False)
+            if agent.file_systems or (must_ask and is_agent_responding(self._context.pve, vm)):
+                hangs.record_agent(journal, vm)
 
     def _mark_finished(self, node: str, vm: VmFacts) -> tuple[Outcome, ...]:
         if TAG_UNFINISHED not in vm.config.tags:

@@ -198,6 +198,10 @@ class NodeFacts(NamedTuple):
     """The record of a stop or restart in the VM's notes."""
     stopped_at: float | None = None
     """When `stop` took the VM down, if it is still off. While its host is unreachable, its k3s node says so."""
+    is_silent: bool = False
+    """The VM has had time to boot, but its k3s shows no sign of life, and Proxmox reports its guest agent as silent."""
+    is_hung: bool = False
+    """The VM is silent, and its SSH port accepts no connection either."""
 
     @property
     def is_stopped_on_purpose(self) -> bool:

@@ -107,6 +107,13 @@ class NodePlan(NamedTuple):
         return (self.problem, *self.more) if self.problem else ()
 
     @property
+    def advice(self) -> str:
+        """Return how to prevent the planned change, or how to repair a hung VM."""
+        if self.is_write:
+            return self.alternative
+        return self.facts.cure if self.facts.is_hung else ""
+
+    @property
     def config(self) -> NodeConfig:
         return self.facts.config
 

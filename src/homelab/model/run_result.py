@@ -1,7 +1,7 @@
 """The result of a command's work on the VMs, and the exit code that follows from it."""
 
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from homelab.errors import ExitCode, Problem
@@ -28,7 +28,7 @@ class RunResult:
     usable_vms: dict[int, VmFacts] = field(default_factory=dict)
     """The VMs that the latest pass left running and provisioned."""
     unresponsive: dict[int, Problem] = field(default_factory=dict)
-    """The VMs that run but do not respond, and that a rebuild may repair."""
+    """The VMs that run but do not respond, and that a restart or a rebuild may repair."""
     roles: dict[int, Role] = field(default_factory=dict)
     """The k3s role that each VM would have. Only a dry run fills this in."""
     unfinished: tuple[UnfinishedWork, ...] = ()
@@ -56,10 +56,14 @@ class RunResult:
         with self._lock:
             self._outcomes += outcomes
 
-    def keep_only_changes(self) -> None:
-        """Drop all outcomes except changes, before a pass that examines every VM again."""
+    def keep_only_changes(self, nodes: Container[str] | None = None) -> None:
+        """Drop all outcomes except changes, before a pass that examines these VMs again, or by default all."""
         with self._lock:
-            self._outcomes = [outcome for outcome in self._outcomes if outcome.status is Status.CHANGED]
+            self._outcomes = [
+                outcome
+                for outcome in self._outcomes
+                if outcome.status is Status.CHANGED or (nodes is not None and outcome.node not in nodes)
+            ]
 
     def revise(self, outdated: Outcome, current: Outcome) -> None:
         """Replace an outcome that no longer holds."""

@@ -44,6 +44,13 @@ class StoppedVm(Enum):
     KEEP = "keep"
 
 
+class HungVm(Enum):
+    """HUNG_VM: what a scheduled run does with a VM that is running but responds to nothing."""
+
+    RESTART = "restart"
+    REPORT = "report"
+
+
 class Role(Enum):
     """K3S_ROLE_n: the VM's role in the k3s cluster."""
 
@@ -306,6 +313,8 @@ class Policy(NamedTuple):
     keep_old_disk_days: int | None = None
     """Previous OS disks are deleted after this many days, or never if it is None."""
     renew_window: TimeWindow | None = None
+    hung_vm: HungVm | None = None
+    """If it is None, a hung VM is restarted unless `stopped_vm` is KEEP."""
 
 
 class NotificationConfig(NamedTuple):
@@ -358,6 +367,7 @@ class Step(Enum):
 
     NEW_OS = "create or rebuild a VM"
     REBUILD = "rebuild a stopped VM"
+    RESTART_HUNG = "restart a hung VM"
     SETUP_SCRIPT = "run the setup script"
     NEW_CLUSTER = "create a cluster"
     JOIN = "add a k3s node"

@@ -63,10 +63,10 @@ class _LazyOperations:
     context: Context
     is_confirmed: bool
 
-    def offer_rebuilds(self) -> None:
+    def repair_unresponsive_vms(self, plan: Plan) -> None:
         from homelab.operations import unresponsive_vms  # noqa: PLC0415
 
-        unresponsive_vms.offer_rebuilds(self.context, self.context.result)
+        unresponsive_vms.repair(self.context, plan)
 
     def confirm_and_apply_changes(self, plan: Plan) -> None:
         from homelab.operations import changes  # noqa: PLC0415

@@ -1,34 +1,156 @@
-"""Offers to rebuild each running but unresponsive VM at the end of an interactive run."""
+"""Repairs the VMs that a run has found running but unresponsive: by a restart, or interactively by a rebuild."""
+
+from collections.abc import Collection
+from functools import partial
 
 from homelab import main
 from homelab.context import Context
 from homelab.context.prompts import Prompter
-from homelab.errors import Problem
+from homelab.context.quorum import find_quorum_problem
+from homelab.errors import HomelabError, Problem, or_none
+from homelab.guest.login import describe_restart
+from homelab.guest.qemu_agent import is_agent_responding
+from homelab.k3s_manager import K3sManager
 from homelab.main import Managers
-from homelab.model import Action, NodePlan, Outcome, RunResult
-from homelab.model.settings import Operation, VmRequest
+from homelab.model import Action, NodePlan, Outcome, Plan, Status, VmFacts
+from homelab.model.settings import NodeConfig, Operation, VmRequest
+from homelab.operations import runner
+from homelab.operations.power.selection import require_startable
+from homelab.operations.runner import Procedure
+from homelab.planning.hung_vm import Hang, list_objections
+from homelab.state import hangs
+from homelab.vm_manager.restart import Restart, VmRestarter
+
+RESTART_EFFECT = "A restart keeps the OS and all disks. If the VM does not shut down, it is forced off."
 
 
-def offer_rebuilds(context: Context, result: RunResult) -> None:
-    """Prompt for each unresponsive VM, and rebuild it as `--replace NAME` would if the user agrees.
-
-    Do not prompt for a VM whose rebuild a guard forbids. Stop after the first rebuild that fails.
-    """
-    report = context.report
-    questions = Prompter(context.report)
-    if not questions.can_prompt:
-        return
-    for node in context.config.nodes:
-        if node.number not in result.unresponsive or context.journal.interruption.is_requested:
+def repair(context: Context, plan: Plan) -> None:
+    """Restart a hung VM in a scheduled run, or offer the repairs on a terminal. Stop after a rebuild that fails."""
+    for node in plan.nodes:
+        if node.config.number not in context.result.unresponsive or context.journal.interruption.is_requested:
             continue
-        rebuild_context = context.asking({node.number: VmRequest(Operation.REBUILD)})
-        (plan,) = main.make_plan(rebuild_context, Managers.create(rebuild_context)).nodes
-        if plan.action is not Action.REPLACE:
-            report.add(Outcome.failed(node.label, problem) for problem in plan.problems)
-        elif questions.agreed(_describe_rebuild(plan, result.unresponsive[node.number]), f"Rebuild {node.vm_name}?"):
-            result.drop_failures(node.label)
-            if main.reconcile(rebuild_context).has_failed(node.label):
+        if context.config.request.is_unattended:
+            _restart_if_due(context, plan, node)
+        elif Prompter(context.report).can_prompt and not _offer_repairs(context, plan, node):
+            return
+
+
+# --- scheduled runs ---------------------------------------------------------------------------------------------------
+
+
+def _restart_if_due(context: Context, plan: Plan, node: NodePlan) -> None:
+    if node.was_running and _check_conditions(context, plan, node):
+        _restart(context, plan, node)
+
+
+def _check_conditions(context: Context, plan: Plan, node: NodePlan) -> bool:
+    """Return whether a scheduled run may restart the VM, and report the reason if not."""
+    vm = node.facts.found
+    hung = (other for other in plan.all_facts if other.is_hung or other.config.number in context.result.unresponsive)
+    hang = Hang(
+        node.facts,
+        plan.k3s,
+        hangs.read_history(context.journal, vm),
+        other_hung_vms=[other.config.vm_name for other in hung if other.label != node.label],
+        has_quorum=find_quorum_problem(context.cluster, vm.node) is None,
+        has_active_task=or_none(lambda: bool(context.pve.tasks(vm.node, vmid=vm.vmid, is_active=True))),
+        unavailable_storages=or_none(lambda: _list_unavailable_storages(context, vm)),
+    )
+    if objection := next(list_objections(hang, context.config), ""):
+        what = f"{node.config.vm_name} was not restarted automatically"
+        context.report.add([Outcome(node.label, Status.SKIPPED, what, objection, describe_restart(vm))])
+    return not objection
+
+
+def _list_unavailable_storages(context: Context, vm: VmFacts) -> list[str]:
+    volumes = (drive.volume for drive in vm.config.drives if drive not in vm.config.unused_drives)
+    needed = {volume.partition(":")[0] for volume in volumes if ":" in volume and not volume.startswith("/")}
+    return sorted(needed - {storage.name for storage in context.pve.storages(vm.node) if storage.is_active})
+
+
+# --- the restart ------------------------------------------------------------------------------------------------------
+
+
+def _restart(context: Context, plan: Plan, node: NodePlan) -> None:
+    """Restart the VM under the lock. If it comes back, repeat the pass for the VMs that failed because of it."""
+    result = context.result
+    try:
+        runner.carry_out(context, Procedure(partial(_restart_if_still_hung, context, node.config)))
+    except HomelabError as error:
+        what = f"{node.config.vm_name} could not be repaired by a restart"
+        context.report.add([Outcome(node.label, Status.FAILED, what, str(error), error.cure)])
+    if node.config.number not in result.unresponsive and not context.journal.interruption.is_requested:
+        waiting = (vm for vm in plan.nodes if plan.k3s.problem and vm.action is Action.KEEP and vm.was_running)
+        others = [vm for vm in waiting if not vm.problem and vm.config.number not in result.unresponsive]
+        _repeat_pass(context, [node, *others])
+
+
+def _restart_if_still_hung(context: Context, block: NodeConfig) -> None:
+    """Look again, because the pass or the question may have taken long. Raises HomelabError."""
+    scoped = context.asking({block.number: VmRequest()})
+    managers = Managers.create(scoped)
+    plan = main.make_plan(scoped, managers)
+    (node,) = plan.nodes
+    vm = node.facts.vm
+    if vm is None or not vm.is_running:
+        return
+    if not plan.k3s.has_ready(vm):
+        if context.config.request.is_unattended:
+            if not _check_conditions(context, plan, node):
                 return
+            hangs.record_restart(context.journal, vm)
+        require_startable(context, managers.k3s, node.facts, "restart")
+        restart = Restart(node, summary="it had stopped responding", is_hung=True)
+        context.report.add([VmRestarter(context, managers.k3s).restart(restart)])
+    del context.result.unresponsive[block.number]
+
+
+def _repeat_pass(context: Context, nodes: Collection[NodePlan]) -> None:
+    context.result.keep_only_changes({node.label for node in nodes})
+    main.reconcile(context.asking({node.config.number: VmRequest() for node in nodes}))
+
+
+# --- interactive runs -------------------------------------------------------------------------------------------------
+
+
+def _offer_repairs(context: Context, plan: Plan, node: NodePlan) -> bool:
+    """Offer a restart, and a rebuild if a restart is impossible or does not help. Return False if the rebuild fails."""
+    unresponsive = context.result.unresponsive
+    block = node.config
+    problem = unresponsive[block.number]
+    if _may_restart_help(context, plan, node):
+        if not Prompter(context.report).agreed((str(problem), RESTART_EFFECT), f"Restart {block.vm_name}?"):
+            return True
+        _restart(context, plan, node)
+        if block.number not in unresponsive or context.journal.interruption.is_requested:
+            return True
+        if is_agent_responding(context.pve, node.facts.found):  # the OS works, and k3s may be waiting for other servers
+            return True
+        problem = Problem(f"The restart did not bring {block.vm_name} back.", "", "")
+    return _offer_rebuild(context, block, problem)
+
+
+def _may_restart_help(context: Context, plan: Plan, node: NodePlan) -> bool:
+    """Return False if this run has only just started the VM, its node is Ready, or `restart` would refuse it."""
+    if not node.was_running or plan.k3s.has_ready(node.facts.found):
+        return False
+    try:
+        require_startable(context, K3sManager(context), node.facts, "restart")
+    except HomelabError:
+        return False
+    return True
+
+
+def _offer_rebuild(context: Context, block: NodeConfig, problem: Problem) -> bool:
+    """Rebuild the VM as `--replace NAME` would, if the guards and the user agree. Return False if that fails."""
+    rebuild_context = context.asking({block.number: VmRequest(Operation.REBUILD)})
+    (plan,) = main.make_plan(rebuild_context, Managers.create(rebuild_context)).nodes
+    if plan.action is not Action.REPLACE:
+        context.report.add(Outcome.failed(block.label, refusal) for refusal in plan.problems)
+    elif Prompter(context.report).agreed(_describe_rebuild(plan, problem), f"Rebuild {block.vm_name}?"):
+        context.result.drop_failures(block.label)
+        return not main.reconcile(rebuild_context).has_failed(block.label)
+    return True
 
 
 def _describe_rebuild(plan: NodePlan, problem: Problem) -> tuple[str, ...]:

@@ -43,6 +43,8 @@ def format_announcement(node: NodePlan) -> str:
 
 def describe_action(node: NodePlan, k3s: K3sFacts) -> str:
     """Return the verb for what a run does with the VM, such as `create`, `rebuild`, `join` or `keep`."""
+    if node.action is Action.KEEP and node.facts.is_hung:
+        return "restart after asking"
     if _joins(node, k3s):
         return "start k3s" if k3s.has_lost(node.facts.found) else "join"
     return ACTION_VERBS.get(node.action, node.action.value)

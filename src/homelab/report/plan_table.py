@@ -60,7 +60,7 @@ def format_summary(result: RunResult, k3s: K3sFacts) -> str:
 def _choose_action(node: NodePlan, k3s: K3sFacts, result: RunResult) -> str:
     if node.problem and not node.is_write:
         return BLOCKED
-    if node.action is Action.KEEP and node.config.number in result.roles and not k3s.nodes:
+    if node.action is Action.KEEP and node.config.number in result.roles and not (k3s.nodes or node.facts.is_hung):
         return "join"
     action = plan_messages.describe_action(node, k3s)
     if action in UNCHANGED and node.applicable_changes:

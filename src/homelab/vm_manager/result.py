@@ -33,6 +33,8 @@ def report_kept(node: NodePlan) -> NodeResult:
         return NodeResult(
             (Outcome(node.label, Status.SKIPPED, f"{node.facts.vm_title} is left unchanged: {node.reason}"),)
         )
+    if node.facts.is_hung:  # the attempt to log in reports on it
+        return NodeResult((), running)
     return NodeResult((report_running(node, node.reason),), running)
 
 

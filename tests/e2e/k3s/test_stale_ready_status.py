@@ -49,7 +49,7 @@ def test_vm_that_hangs_is_not_called_ready_just_after_the_other_servers_came_bac
     assert status.exit_code == 1, status.text
     assert f"the k3s node {NAME} is not Ready" in status.out
     assert "pve1, pve2: nothing to do" in status.out
-    assert "  start k3s  " in homelab("plan").out
+    assert "  restart after asking  " in homelab("plan").out
 
 
 def test_run_after_a_power_cut_ends_with_members_that_run_and_the_next_one_waits_for_nothing(

@@ -1,4 +1,4 @@
-"""Stories of members that hang at a later boot: `running` for Proxmox, and rebuilt only after a yes."""
+"""Stories of members that hang at a later boot: `running` for Proxmox, and repaired only after a yes."""
 
 from __future__ import annotations
 
@@ -8,29 +8,23 @@ import pytest
 
 from pvelab.lab import Lab
 from support.scenarios.harness import Homelab
+from support.scenarios.long_waits import with_sparse_polling
 from support.scenarios.world import (
     ALL_MEMBERS,
     NAME,
     ONLY_PVE3,
     address_of,
     change,
+    hang,
     ready_members,
     until_not_ready,
     uuids,
-    vm_on,
 )
 
 QUICK = {"VM_START_TIMEOUT": "30"}
 HANGS = f"VM {NAME} (vmid=102) is running but not responding"
-QUESTION = f"Rebuild {NAME}? [y/N]"
-
-
-def hang(lab: Lab, node: str = "pve3") -> None:
-    """The VM's present system hangs at a boot; a new one would come up."""
-    vmid, vm = vm_on(lab, node)
-    lab.fault("stuck-boot", vm=vm["config"]["name"])
-    lab.shell(node, f"qm stop {vmid}; qm start {vmid}")
-    lab.clear_faults()
+QUESTION = f"Restart {NAME}? [y/N]"
+REBUILD_QUESTION = f"Rebuild {NAME}? [y/N]"
 
 
 @pytest.fixture
@@ -59,11 +53,22 @@ def test_vm_whose_host_key_is_not_known_here(lab: Lab, homelab: Homelab, has_sta
     assert "--tags" not in run.err
 
 
-def test_yes_at_the_terminal_rebuilds_it(lab: Lab, homelab: Homelab, old: dict[int, str]) -> None:
-    run = homelab.at_terminal("y\n", **QUICK)
+@with_sparse_polling
+def test_yes_at_the_terminal_restarts_it(lab: Lab, homelab: Homelab, old: dict[int, str]) -> None:
+    run = homelab.at_terminal("y\ny\n", **QUICK)
+
+    assert (run.exit_code, ready_members(lab), uuids(lab)) == (0, ALL_MEMBERS, old), run.text
+    assert REBUILD_QUESTION not in run.err
+
+
+@with_sparse_polling
+def test_rebuild_is_offered_if_the_restart_does_not_help(lab: Lab, homelab: Homelab, old: dict[int, str]) -> None:
+    lab.fault("broken-system", vm=NAME)
+
+    run = homelab.at_terminal("y\ny\n", **QUICK)
 
     assert (run.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), run.text
-    assert QUESTION in run.err
+    assert REBUILD_QUESTION in run.err
     assert [vmid for vmid, system in uuids(lab).items() if system != old[vmid]] == [102]
     assert "3 of 3 VMs running" in run.out
     assert f"undo {NAME}" in run.out
@@ -89,13 +94,15 @@ def test_scheduled_run_asks_nobody_and_names_the_command(lab: Lab, homelab: Home
     assert (homelab(*told[1].split()).exit_code, ready_members(lab)) == (0, ALL_MEMBERS)
 
 
+@with_sparse_polling
 def test_vm_that_may_not_be_rebuilt_is_not_asked_about(lab: Lab, homelab: Homelab, old: dict[int, str]) -> None:
     change(lab, 102, tags="homelab;homelab-agent;homelab-keep")
+    lab.fault("broken-system", vm=NAME)
 
     run = homelab.at_terminal("y\n", **QUICK)
 
     assert (run.exit_code, uuids(lab)) == (3, old), run.text
-    assert QUESTION not in run.err
+    assert REBUILD_QUESTION not in run.err
     assert "): it has the tag homelab-keep" in run.err and "cannot rebuild VM " in run.err
 
 
@@ -109,7 +116,7 @@ def test_nor_is_one_whose_guest_agent_answers(lab: Lab, homelab: Homelab) -> Non
 
     assert run.exit_code == 3, run.text
     assert HANGS in run.err
-    assert QUESTION not in run.err
+    assert "[y/N]" not in run.err
 
 
 def test_nor_one_that_this_run_has_made(lab: Lab, homelab: Homelab) -> None:
@@ -119,9 +126,10 @@ def test_nor_one_that_this_run_has_made(lab: Lab, homelab: Homelab) -> None:
     run = homelab.at_terminal("y\n", **QUICK)
 
     assert HANGS in run.err
-    assert QUESTION not in run.err
+    assert "[y/N]" not in run.err
 
 
+@with_sparse_polling
 def test_only_server_is_named_as_the_reason_why_k3s_does_not_answer(lab: Lab, homelab: Homelab) -> None:
     lab.reset("self-founded", servers=1)
     assert homelab().exit_code == 0

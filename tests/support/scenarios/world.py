@@ -155,6 +155,14 @@ def never_joined(lab: Lab) -> None:
             change(lab, vmid, description="", tags=";".join(tags))
 
 
+def hang(lab: Lab, node: str = "pve3") -> None:
+    """Restart the VM so that it hangs in this one boot."""
+    vmid, vm = vm_on(lab, node)
+    lab.fault("stuck-boot", vm=vm["config"]["name"])
+    lab.shell(node, f"qm stop {vmid}; qm start {vmid}")
+    lab.clear_faults()
+
+
 def until_not_ready(lab: Lab, name: str) -> None:
     """Let time pass until the cluster has noticed that a member does not answer."""
     lab.wait_until(lambda: name not in ready_members(lab))

@@ -8,6 +8,7 @@ from homelab.changes.vm_restart import VmRestarts
 from homelab.context import Context
 from homelab.context.prompts import Question
 from homelab.errors import NodeFailed
+from homelab.health_checker.diagnosis import diagnose
 from homelab.k3s_manager import K3sManager
 from homelab.model import Action, Facts, NodeFacts, NodePlan, Plan, Verdict
 from homelab.model.change import Impact
@@ -29,7 +30,7 @@ def restart_vms(context: Context, names: Sequence[str], *, is_confirmed: bool) -
 
 def _plan_restart(context: Context, names: Sequence[str], *, is_confirmed: bool) -> Procedure:
     k3s = K3sManager(context)
-    facts = selection.observe(context, k3s)
+    facts = diagnose(context, k3s, selection.observe(context, k3s))
     nodes = selection.select_vms(context, facts, "restart", names)
     nodes = [node for node in nodes if names or (node.config.is_enabled and not node.is_kept_off)]
     nodes.sort(key=lambda node: (node.verdict is Verdict.HEALTHY, not is_server(node, facts.k3s)))
@@ -52,7 +53,8 @@ def _plan_restart(context: Context, names: Sequence[str], *, is_confirmed: bool)
             manager.apply(applicable.select(lambda change: change.vm_edit is None))
         context.report.add(list_pending(plan))
 
-    outages = list(filter(None, (describe_outage([node], facts) for node in nodes)))
+    in_service = () if facts.k3s.is_diagnosed else nodes  # a cluster that is known to be down has nothing to lose
+    outages = list(filter(None, (describe_outage([node], facts) for node in in_service)))
     return Procedure(
         work=work if restarts else None,
         plan=[*format_confirmation(applicable.changes), *_list_side_effects(restarter, restarts), *outages],

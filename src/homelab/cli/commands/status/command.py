@@ -213,7 +213,7 @@ class StatusRow(NamedTuple):
     label: str = ""
     """See NodeConfig.label."""
     alternative: str = ""
-    """See NodePlan.alternative."""
+    """See NodePlan.advice."""
 
 
 def build_node_row(plan: NodePlan, k3s: K3sFacts, address: str) -> StatusRow:
@@ -227,7 +227,7 @@ def build_node_row(plan: NodePlan, k3s: K3sFacts, address: str) -> StatusRow:
         label=node.label,
         state=describe_state(node, k3s_node, k3s),
         next_run=describe_next_run(plan, k3s),
-        alternative=plan.alternative if plan.is_write else "",
+        alternative=plan.advice,
         is_in_desired_state=_is_in_desired_state(plan, k3s),
         problems=plan.problems,
         verdict=node.verdict,
@@ -283,6 +283,8 @@ def describe_state(node: NodeFacts, k3s_node: K3sNode | None, k3s: K3sFacts) -> 
     where = f" on {node.vm.node}" if node.vm.node != node.config.home else ""
     if not node.vm.is_running:
         return f"{node.vm.status.qmpstatus or node.vm.status.status}{where}"
+    if node.is_hung:
+        return f"hung{where}"
     if k3s_node is None:
         return f"running{where}{', not in k3s' if k3s.is_known else ''}"
     name = f" as {k3s_node.name}" if k3s_node.name != node.vm.config.name.lower() else ""
@@ -320,6 +322,8 @@ def _describe_action(plan: NodePlan, k3s: K3sFacts) -> str:
         return f"a run would {ACTION_DESCRIPTIONS[plan.action]}: {plan.reason}{note}"
     if plan.problem:
         return _join_problems(plan.label, plan.problems)
+    if plan.facts.is_hung:
+        return f"the VM is {plan.facts.reason}"
     if k3s.problem and plan.ends_running:
         return f"{NOTHING_TO_DO} until k3s is reachable"
     if _would_join(plan):

@@ -1,0 +1,74 @@
+"""Finds out why a running VM is not a Ready node: it hangs, or it is a server with another address. Read-only."""
+
+from collections.abc import Sequence
+
+from homelab.clients.tcp_probe import TcpProber
+from homelab.context import Context
+from homelab.errors import Problem, join_hints
+from homelab.guest.login import describe_console, describe_restart
+from homelab.guest.qemu_agent import is_agent_silent
+from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.membership.bootstrap import K3S_PORT
+from homelab.model import Facts, K3sFacts, NodeFacts, Verdict
+from homelab.planning.downtime import is_k3s_down_without
+from homelab.planning.new_address import describe_moved_server
+from homelab.planning.vm_spec import configured_address
+from homelab.runtime.thread_pool import ThreadPool
+from homelab.state import hangs
+
+SYMPTOM = "not responding to SSH or its guest agent, so it appears to hang"
+
+
+def diagnose(context: Context, k3s: K3sManager, facts: Facts) -> Facts:
+    """Return the facts with the hung VMs marked. If k3s is down because of its servers, its problem says so."""
+    cluster = facts.k3s
+    if cluster.problem and is_k3s_down_without([node for node in facts.nodes if node.is_off], facts):
+        return facts
+    with ThreadPool() as pool:
+        nodes = tuple(pool.map(lambda node: _examine(context, k3s, node, cluster), facts.nodes))
+    if cluster.problem:
+        servers = [node for node in nodes if node.vm and cluster.knows_as_server(node.vm)]
+        causes = [cause for node in servers if (cause := _find_cause(k3s, node))]
+        if causes and 2 * len(causes) >= len(cluster.known_servers):
+            why = "; ".join(map(str, causes))
+            cure = join_hints(*(cause.cure for cause in causes))
+            cluster = cluster._replace(problem=cluster.problem._replace(why=why, cure=cure), is_diagnosed=True)
+    return facts._replace(nodes=nodes, k3s=cluster)
+
+
+def _examine(context: Context, k3s: K3sManager, node: NodeFacts, cluster: K3sFacts) -> NodeFacts:
+    config = context.config
+    if node.verdict is not Verdict.JOINING or config.request.for_vm(node.config.number).has_operation:
+        return node
+    vm = node.found
+    is_booting = vm.status.uptime_s < config.guest.start_timeout_s
+    if is_booting or not (cluster.problem or cluster.has_lost(vm)) or not is_agent_silent(context.pve, vm):
+        return node
+    static = configured_address(node.config, vm.config)
+    addresses = (static,) if static else k3s.addresses.last_known(vm, cluster)
+    open_ports = _find_open_ports(addresses, (config.ssh.guest_port, K3S_PORT))
+    if cluster.problem and K3S_PORT in open_ports:
+        return node
+    if open_ports or not addresses:
+        return node._replace(is_silent=True)
+    if cluster.problem and not hangs.read_history(context.journal, vm).has_agent:
+        return node._replace(is_silent=True)  # a healthy VM without an agent looks like this from another network
+    cure = join_hints(describe_restart(vm), describe_console(vm))
+    reason = f"running but {SYMPTOM}" if cluster.problem else f"{node.reason}, and the VM is {SYMPTOM}"
+    return node._replace(is_silent=True, is_hung=True, reason=reason, cure=cure)
+
+
+def _find_open_ports(addresses: Sequence[str], ports: Sequence[int]) -> set[int]:
+    targets = [(address, port) for address in addresses for port in ports]
+    probes = TcpProber()
+    probes.start(targets)
+    probes.wait_until(probes.all_done)
+    return {port for address, port in targets if probes.is_open((address, port))}
+
+
+def _find_cause(k3s: K3sManager, server: NodeFacts) -> Problem | None:
+    if server.is_hung:
+        return Problem(f"the server {server.config.vm_name} is {SYMPTOM}", "", server.cure)
+    if server.verdict is not Verdict.JOINING:
+        return None
+    return describe_moved_server(server.config, server.found, k3s.addresses.last_known(server.found, k3s.last_facts))

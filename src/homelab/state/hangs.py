@@ -1,0 +1,71 @@
+"""The journal entries from which scheduled runs decide whether to restart a hung VM."""
+
+from typing import NamedTuple
+
+from homelab.model import DAY_S, VmFacts
+from homelab.state import vm_notes
+from homelab.state.journal import Journal
+
+AGENT_SEEN = "agent-seen"
+HANG_SEEN = "hang-seen"
+HANG_ENDED = "hang-ended"
+HANG_RESTART = "hang-restart"
+AGENT_REFRESH_S = 7 * DAY_S
+"""The journal drops old entries, so the one about the guest agent is written again after this time."""
+UPTIME_TOLERANCE_S = 600
+"""How old a VM's uptime may be when it is compared with the time of a restart."""
+
+
+class HangHistory(NamedTuple):
+    """What earlier runs on this machine know about a VM."""
+
+    has_agent: bool = False
+    """Its present OS is known to have a guest agent."""
+    hung_for_s: float = 0
+    """The time since a run first found it hung."""
+    since_restart_s: float | None = None
+    """The time since a scheduled run last restarted it."""
+
+
+def read_history(journal: Journal, vm: VmFacts) -> HangHistory:
+    """Return the VM's history. A restart that was interrupted before it stopped the VM does not count."""
+    restart = journal.latest((HANG_RESTART,), uuid=vm.config.uuid)
+    since_restart_s = journal.now - restart["at"] if restart else None
+    if since_restart_s is not None and vm.status.uptime_s > since_restart_s + UPTIME_TOLERANCE_S:
+        since_restart_s = None
+    return HangHistory(_find_agent_age_s(journal, vm) is not None, _find_hang_age_s(journal, vm) or 0, since_restart_s)
+
+
+def is_agent_record_due(journal: Journal, vm: VmFacts) -> bool:
+    age_s = _find_agent_age_s(journal, vm)
+    return age_s is None or age_s > AGENT_REFRESH_S
+
+
+def record_agent(journal: Journal, vm: VmFacts) -> None:
+    """Record that the VM's present OS has a guest agent."""
+    if is_agent_record_due(journal, vm):
+        journal.note(AGENT_SEEN, system=vm_notes.read(vm.config).system_id)
+
+
+def record_state(journal: Journal, vm: VmFacts, *, is_hung: bool) -> None:
+    """Record when a hang begins or ends. If the VM was started again in the meantime, a new hang begins."""
+    age_s = _find_hang_age_s(journal, vm)
+    if is_hung and (age_s is None or not 0 <= age_s <= vm.status.uptime_s):
+        journal.note(HANG_SEEN, uuid=vm.config.uuid)
+    elif not is_hung and age_s is not None:
+        journal.note(HANG_ENDED, uuid=vm.config.uuid)
+
+
+def record_restart(journal: Journal, vm: VmFacts) -> None:
+    """Record that a scheduled run is about to restart the VM."""
+    journal.note(HANG_RESTART, uuid=vm.config.uuid)
+
+
+def _find_agent_age_s(journal: Journal, vm: VmFacts) -> float | None:
+    entry = journal.latest((AGENT_SEEN,), system=vm_notes.read(vm.config).system_id)
+    return journal.now - entry["at"] if entry else None
+
+
+def _find_hang_age_s(journal: Journal, vm: VmFacts) -> float | None:
+    entry = journal.latest((HANG_SEEN, HANG_ENDED), uuid=vm.config.uuid)
+    return journal.now - entry["at"] if entry and entry["event"] == HANG_SEEN else None

@@ -1,0 +1,96 @@
+"""When a scheduled run restarts a hung VM."""
+
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from homelab.errors import Problem, Refused, TimedOut
+from homelab.guest.qemu_agent import is_agent_silent
+from homelab.model import K3sFacts, Verdict
+from homelab.model.downtime import Downtime
+from homelab.model.settings import HungVm, StoppedVm
+from homelab.planning.hung_vm import Hang, list_objections
+from homelab.state.hangs import HangHistory
+from unit.builders import DAY_S, OTHER_UUID, UUID, agent_node, config, k3s_cluster, node_facts, past, vm
+
+NODE = node_facts(Verdict.JOINING, vm(), is_silent=True)
+LOST = agent_node("k3s-vm-pve1", is_ready=False)
+CORDONED = k3s_cluster(LOST._replace(is_cordoned=True))
+DOWN = K3sFacts(is_wanted=True, problem=Problem("cannot query k3s", "", ""))
+HISTORY = HangHistory(has_agent=True, hung_for_s=1200)
+DUE = Hang(NODE, k3s_cluster(LOST), HISTORY, (), has_quorum=True, has_active_task=False, unavailable_storages=())
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {},
+        {"k3s": DOWN._replace(known_servers=(UUID,))},
+        {"history": HISTORY._replace(since_restart_s=DAY_S)},
+        {"k3s": CORDONED, "node": NODE._replace(past=past(has_cordoned=True))},
+    ],
+)
+def test_vm_that_meets_every_condition_is_restarted(changes):
+    assert not list(list_objections(DUE._replace(**changes), config()))
+
+
+@pytest.mark.parametrize(
+    ("changes", "words"),
+    [
+        ({"history": HISTORY._replace(hung_for_s=1199)}, "20 minutes"),
+        ({"history": HISTORY._replace(has_agent=False)}, "seen its guest agent"),
+        ({"history": HISTORY._replace(since_restart_s=DAY_S - 1)}, "24 hours"),
+        ({"k3s": k3s_cluster(LOST._replace(is_ready=True))}, "does not confirm"),
+        ({"k3s": k3s_cluster()}, "does not confirm"),
+        ({"k3s": DOWN}, "does not confirm"),
+        ({"k3s": DOWN._replace(known_servers=(OTHER_UUID,))}, "does not confirm"),
+        ({"k3s": DOWN._replace(known_servers=(UUID, OTHER_UUID))}, "does not confirm"),
+        ({"k3s": CORDONED}, "cordoned"),
+        ({"node": NODE._replace(is_silent=False)}, "unreachable from this machine"),
+        ({"node": NODE._replace(has_stale_etcd_data=True)}, "stale"),
+        ({"node": NODE._replace(downtime=Downtime(0))}, "not finished"),
+        ({"node": NODE._replace(vm=vm(is_ha_managed=True))}, "HA"),
+        ({"node": NODE._replace(vm=vm(lock="backup"))}, "locked (backup)"),
+        ({"node": NODE._replace(vm=vm({"tags": "homelab;homelab-keep"}))}, "homelab-keep"),
+        ({"other_hung_vms": ["k3s-vm-pve2"]}, "k3s-vm-pve2"),
+        ({"has_quorum": False}, "quorum"),
+        ({"has_active_task": True}, "task is running"),
+        ({"has_active_task": None}, "tasks cannot be read"),
+        ({"unavailable_storages": ["nas"]}, "storage nas"),
+        ({"unavailable_storages": None}, "storages cannot be read"),
+    ],
+)
+def test_each_condition_alone_prevents_the_restart(changes, words):
+    (objection,) = list_objections(DUE._replace(**changes), config())
+
+    assert words in objection
+
+
+@pytest.mark.parametrize(
+    ("hung_vm", "stopped_vm", "is_refused"),
+    [
+        (None, StoppedVm.START, False),
+        (None, StoppedVm.KEEP, True),
+        (HungVm.RESTART, StoppedVm.KEEP, False),
+        (HungVm.REPORT, StoppedVm.REPLACE, True),
+    ],
+)
+def test_hung_vm_key_wins_over_stopped_vm(hung_vm, stopped_vm, is_refused):
+    assert any(list_objections(DUE, config(hung_vm=hung_vm, stopped_vm=stopped_vm))) is is_refused
+
+
+@pytest.mark.parametrize(
+    ("error", "is_silent"),
+    [
+        (None, False),
+        (Refused("GET", "QEMU guest agent is not running", status=500), True),
+        (Refused("GET", "No QEMU guest agent configured", status=500), False),
+        (Refused("GET", "Permission check failed", status=403), False),
+        (TimedOut("GET", "no response"), False),
+    ],
+)
+def test_agent_is_silent_only_if_proxmox_says_so(error, is_silent):
+    pve = SimpleNamespace(agent_interfaces=Mock(side_effect=error))
+
+    assert is_agent_silent(pve, vm()) is is_silent
