@@ -1,5 +1,7 @@
 """A setting with an undefined variable blocks the steps that would use it, and repairs continue."""
 
+import json
+
 import pytest
 
 from support.scenarios.restore_small_home import ONE_NODE
@@ -15,6 +17,16 @@ def run_with(lab, homelab):
         return homelab.with_file(lab.write_env(homelab.home / "lab.env", **ONE_NODE, **settings), {}, *arguments)
 
     return run
+
+
+@pytest.mark.parametrize("command", ["status", "doctor"])
+def test_json_has_the_warning_and_the_usual_exit_code(lab, run_with, command):
+    lab.reset("self-founded", servers=1)
+
+    result = json.loads(run_with(command, "--json", BACKUP_RECIPIENTS="${AGE_KEY}").out)
+
+    assert result["exit_code"] == 0
+    assert any("AGE_KEY is not defined" in warning for warning in result["warnings"])
 
 
 def test_no_backup_is_written_without_its_recipients(lab, homelab, run_with):

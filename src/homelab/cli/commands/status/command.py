@@ -113,7 +113,7 @@ def _print_status(config: Config, via: Via, report: Report, clock: Clock) -> int
     for warning in status.warnings:
         report.warn(warning)
     if report.is_json:
-        report.say_json(to_json(status))
+        report.say_json(to_json(status._replace(warnings=report.warnings)))
     elif not report.is_quiet or status.exit_code:
         print_table(status, report)
         for line in run_history.describe_last_scheduled_run(config.file, clock.now()):
