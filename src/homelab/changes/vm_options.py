@@ -16,7 +16,6 @@ from homelab.planning.vm_options import (
     changes_lease,
     find_edits,
     list_unused_sizes,
-    needs_root,
     with_edits,
 )
 from homelab.vm_manager.applied import record_applied
@@ -39,8 +38,7 @@ def compare(block: NodeConfig, current: VmConfig) -> Iterator[Change]:
         notes = ["The cloud-init drive moves from IDE to SCSI."] if len(values) > 1 else []
         if changes_lease(values, current):
             notes.append("With another MAC address, DHCP may assign another address.")
-        edit = VmEdit(values, needs_root(values, current))
-        yield change._replace(impact=Impact.VM_RESTART, detail=edit, notes=tuple(notes))
+        yield change._replace(impact=Impact.VM_RESTART, detail=VmEdit(values), notes=tuple(notes))
 
 
 def _describe(option: VmOption, old: str, new: str) -> Change:

@@ -101,8 +101,7 @@ class VmRestarts:
     def describe(self, vm: NodePlan) -> Restart:
         """Return the restart that applies all changes of the VM, each of which must have a `VmEdit`."""
         values = merge_values(vm.changes, vm.facts.found.config)
-        needs_root = any(change.vm_edit and change.vm_edit.needs_root for change in vm.changes)
-        restart = Restart(vm, values, summarize(vm.changes), needs_root)
+        restart = Restart(vm, values, summarize(vm.changes))
         if not (vm.facts.found.is_running and any(map(NETWORK_KEY.fullmatch, values))):
             return restart
         guard = NetworkGuard(self._context, self._k3s, vm)

@@ -43,7 +43,6 @@ class VmEdit(NamedTuple):
 
     values: Mapping[str, str]
     """The complete value of each Proxmox option."""
-    needs_root: bool = False
 
 
 class Change(NamedTuple):

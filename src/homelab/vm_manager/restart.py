@@ -40,8 +40,6 @@ class Restart(NamedTuple):
     """The complete Proxmox values to write while the VM is off. An empty one deletes the setting."""
     summary: str = ""
     """What changes or why the VM is restarted, for the result."""
-    needs_root: bool = False
-    """Only root may write some of the values."""
     prepare: Callable[[VmFacts], object] | None = None
     """Runs before anything is changed. A HomelabError cancels the restart."""
     verify: Callable[[VmFacts], object] | None = None
