@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from homelab.model import Action, K3sFacts, NodePlan, Outcome, RunResult, Status
+from homelab.model.change import Approval
 from homelab.model.settings import Role
 from homelab.report import change_messages, plan_messages
 from homelab.report.text import Row, count_of, line_row
@@ -64,7 +65,8 @@ def _choose_action(node: NodePlan, k3s: K3sFacts, result: RunResult) -> str:
         return "join"
     action = plan_messages.describe_action(node, k3s)
     if action in UNCHANGED and node.applicable_changes:
-        return change_messages.IMPACT_VERBS[max(change.impact for change in node.applicable_changes)]
+        impacts = [change.impact for change in node.applicable_changes if change.approval is not Approval.INTERACTIVE]
+        return change_messages.IMPACT_VERBS[max(impacts)] if impacts else "confirm"
     return action
 
 
@@ -90,6 +92,8 @@ def _list_details(node: NodePlan, role: Role | None, *, is_new_cluster: bool) ->
     yield from map(str, node.preview)
     changes = [change for change in node.changes if not change.stays_pending]
     yield from change_messages.format_table(changes)
+    if keys := dict.fromkeys(change.key for change in changes if change.approval is Approval.INTERACTIVE):
+        yield f"A run applies {' and '.join(keys)} only if you confirm that on a terminal, and not with --yes."
     yield from change_messages.list_notes(changes)
 
 
