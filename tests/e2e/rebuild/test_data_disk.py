@@ -125,8 +125,8 @@ def test_vm_that_is_down_is_brought_up_as_it_is_before_it_gets_a_data_disk(
     lab.shell("pve3", f"{switch_off} {vmid}")
 
     refused = homelab("data-disk", PVE3)
-    (command,) = re.findall(rf"(?i)on pve3[^\n]*:\s+(qm \w+ {vmid})", refused.err)
-    lab.shell("pve3", command)
+    assert f" start {PVE3}" in refused.err
+    assert homelab("start", PVE3).exit_code == 0
 
     assert homelab("data-disk", PVE3).exit_code == 0, refused.text
     assert system_disk(vm_on(lab, "pve3")[1]) == system_disk(vm)
