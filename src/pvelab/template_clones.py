@@ -26,8 +26,8 @@ class Style(NamedTuple):
 
 
 STYLES = (
-    Style("virtio0", "ops", is_linked=True, has_snippet=True),
     Style("scsi0", "ops", is_linked=False, has_snippet=False),
+    Style("virtio0", "ops", is_linked=True, has_snippet=True),
     Style("sata0", "ansible", is_linked=True, has_snippet=False),
 )
 
