@@ -257,9 +257,11 @@ def _not_proxmox_error(api: tcp_probe.Endpoint, error: Unreachable, why: str) ->
 
 
 def parse_address(text: str) -> str:
-    """Parse a host with an optional API port, also from a browser's address bar: https://192.168.4.11:8006/."""
+    """Parse a host with an optional API port, also as root@HOST or as a URL such as https://192.168.4.11:8006/."""
+    if "@" in text.partition("/")[0].removeprefix("root@"):
+        raise BadValue("only root@ may precede it", "the address alone, with SSH_USER set in the environment")
     try:
-        host, port = api_address(text)
+        host, port = api_address(text.removeprefix("root@"))
     except BadValue as bad:
         raise BadValue("it is neither an address nor a host name", "an address such as 192.168.4.11") from bad
     return join_host_port(host, port)
