@@ -40,7 +40,7 @@ class Labels(Setting):
         changes: list[VmChange] = []
         for vm, node in plan.members:
             changes += [(vm, change) for change in compare(vm.config, node.labels)]
-            if vm.facts.found.node == vm.name:
+            if vm.facts.found.node == vm.name and not vm.facts.is_adopted:
                 changes += [(vm, change) for change in compare_zone(vm.config, node.labels, hosts)]
         return changes
 

@@ -40,7 +40,15 @@ from homelab.errors import (
 )
 from homelab.guest.address import find_routable_address, link_local_address, net0_mac
 from homelab.guest.qemu_agent import is_agent_responding, lacks_agent
-from homelab.model import MEMBER_TAGS, TAG_UNFINISHED, RecordedHostKey, VmConfig, VmFacts, VmRecord
+from homelab.model import (
+    MEMBER_TAGS,
+    TAG_UNFINISHED,
+    RecordedHostKey,
+    VmConfig,
+    VmFacts,
+    VmRecord,
+    parse_property_string,
+)
 from homelab.model.settings import NodeConfig
 from homelab.planning import vm_spec
 from homelab.planning.data_disk import find_data_drive
@@ -95,6 +103,11 @@ def has_new_os(vm: VmFacts) -> bool:
         return True
     has_new_disk = rebuild.is_lost or vm.config.volume(rebuild.drive) != rebuild.volume
     return rebuild.is_new and has_new_disk
+
+
+def get_cloud_init_user(config: VmConfig) -> str:
+    """Return the user in the VM's cloud-init settings, or "" if there is none or a snippet overrides it."""
+    return "" if "user" in parse_property_string(config.values.get("cicustom", "")) else config.values.get("ciuser", "")
 
 
 def _key_of_renamed_disk(record: VmRecord) -> str:
@@ -378,8 +391,10 @@ class GuestAccess(DeprecatedGuestsMethods):
         return NodeFailed(*problem) if is_agent_responding(self.pve, vm) else VmUnresponsive(*problem)
 
     def _user(self, vm: VmFacts) -> str:
-        """Return the user that homelab created the VM with, even if `.env` has changed since."""
+        """Return the user that the VM was created or adopted with, even if `.env` has changed since."""
         configured = self.config.guest.user
+        if any(node.is_adopted and node.vm_name == vm.config.name.lower() for node in self.config.nodes):
+            return get_cloud_init_user(vm.config) or configured
         return vm.config.values.get("ciuser", configured) if vm.is_ours else configured
 
     def _query_address(self, vm: VmFacts, shell: Shell, trust: PinnedKey | TrustOnFirstUse, *, stores_key: bool) -> str:

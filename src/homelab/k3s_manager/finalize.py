@@ -91,6 +91,8 @@ class Finalizer:
             return (*outcomes, *self._record_role(plan, vm))
         if find_data_drive(vm.config) and not is_use_recorded(vm.config) and not vm.status.lock:
             self._record_data_disk_use(plan, vm)
+        if plan.facts.is_adopted and not find_data_drive(vm.config):  # even its notes stay as they are
+            return outcomes
         is_server = self._k3s.last_facts.knows_as_server(vm)
         if vm.is_ours and not (is_server or MEMBER_TAGS & vm.config.tags):  # a run was killed during the join
             self._k3s.joining.join_configs.delete_agent_token(plan.config.vm_name)

@@ -236,6 +236,11 @@ class NodeFacts(NamedTuple):
         return self.verdict is Verdict.UNFINISHED and self.past.rebuild is None
 
     @property
+    def is_adopted(self) -> bool:
+        """True if the block is marked as adopted, and the VM does not run an OS that homelab installed."""
+        return self.config.is_adopted and self.vm is not None and not (self.vm.is_ours and self.past.image)
+
+    @property
     def is_down(self) -> bool:
         return self.verdict in (Verdict.STOPPED, Verdict.PAUSED)
 

@@ -168,6 +168,8 @@ class NodeConfig(NamedTuple):
     """The VM's own memory, if it wins over `memory_ratio`."""
     migrated_from: str = ""
     """The node in NODE_n, if the VM was found on another one. The connection settings still describe this node."""
+    is_adopted: bool = False
+    """Another tool created the VM. NodeFacts.is_adopted says whether it has been converted since."""
 
     @property
     def is_migrated(self) -> bool:

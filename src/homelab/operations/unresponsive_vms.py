@@ -127,6 +127,8 @@ def _offer_repairs(context: Context, plan: Plan, node: NodePlan) -> bool:
         if is_agent_responding(context.pve, node.facts.found):  # the OS works, and k3s may be waiting for other servers
             return True
         problem = Problem(f"The restart did not bring {block.vm_name} back.", "", "")
+    if node.facts.is_adopted:  # only a command that names it may rebuild it
+        return True
     return _offer_rebuild(context, block, problem)
 
 

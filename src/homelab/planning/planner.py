@@ -152,6 +152,8 @@ def _format_user(task: TaskRow) -> str:
 
 def _replace(node: NodeFacts, reason: str, rule: Rule) -> NodePlan:
     """Plan a rebuild, or a start if a guard, a rebuild within 24 hours or a cause outside the VM rules it out."""
+    if node.is_adopted:
+        return plan_start(node, f"{node.reason}; an adopted VM is rebuilt only on request", rule)
     if node.guards:
         return plan_guarded(node, rule)
     if node.power.start_failure and node.power.start_failure.is_outside_vm:

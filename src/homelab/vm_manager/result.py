@@ -42,7 +42,9 @@ def report_running(node: NodePlan, state: str) -> Outcome:
     """Return the row of a VM that keeps running. `state` describes it unless it is healthy."""
     vm = node.facts.found
     remarks = []
-    if not vm.is_ours:
+    if node.facts.is_adopted:
+        remarks.append("adopted")
+    elif not vm.is_ours:
         remarks.append("not created by homelab")
     if vm.status.lock:
         remarks.append(f"locked: {vm.status.lock}")

@@ -49,6 +49,7 @@ OTHER_VALUES = {
     "K3S_LABELS_n": "disk=ssd",
     "K3S_TAINTS_n": "gpu=true:NoSchedule",
     "NODE_ENABLED_n": "0",
+    "VM_ADOPTED_n": "1",
     "NODE_OFTEN_OFF_n": "1",
     "SSH_PORT_n": "2222",
     "PROXMOX_FINGERPRINT_n": "AB" * 32,
