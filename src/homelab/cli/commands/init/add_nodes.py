@@ -10,13 +10,14 @@ from typing import NamedTuple
 
 from homelab import config
 from homelab.cli.commands.init import api_token
+from homelab.cli.commands.init.adoption import USER_KEY, Adoption
 from homelab.cli.commands.init.connection import UNAUTHORIZED, FirstNode, FirstNodeConnector, parse_address_argument
 from homelab.cli.commands.init.defaults import EnvBlock, render_block
 from homelab.cli.commands.init.discovery import ClusterDiscovery
 from homelab.cli.commands.init.node_keys import ExistingNodes
 from homelab.cli.commands.init.prompts import Declined, Prompts
 from homelab.cli.commands.init.vm_layout import divide_node
-from homelab.cli.commands.init.write_env import CONNECTION_KEYS, SERVERS_KEY
+from homelab.cli.commands.init.write_env import CONNECTION_KEYS, SERVERS_KEY, servers_block
 from homelab.clients.proxmox.api_transport import UnknownCertificate
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.discovery import DiscoveredNodes, find_nodes, is_cluster_member
@@ -41,6 +42,7 @@ from homelab.model import ProxmoxHost
 from homelab.model.settings import Config, NodeConfig, Via, is_address
 from homelab.runtime.clock import Clock, format_date
 from homelab.runtime.invocation import command
+from homelab.state.trust_store import TrustStore
 from homelab.state.vm_notes import format_time
 
 CLUSTER_INDEPENDENT_KEYS = (SERVERS_KEY, *(key for key in CONNECTION_KEYS if key != "PROXMOX_CA_BUNDLE"))
@@ -88,10 +90,12 @@ def load_current_env(env_file: Path | None) -> CurrentEnvFile | None:
     return CurrentEnvFile(path, written, config.load(path, via), via)
 
 
-def add_new_nodes(file: CurrentEnvFile, address: str, prompts: Prompts, clock: Clock, vm_count: int = 1) -> list[str]:
+def add_new_nodes(
+    file: CurrentEnvFile, address: str, prompts: Prompts, clock: Clock, vm_count: int = 1, *, adopts: bool = False
+) -> list[str]:
     """Show the settings for new VMs, append them if the user agrees, and return the Proxmox node of each.
 
-    Every Proxmox node gets at least `vm_count` VMs.
+    Every Proxmox node gets at least `vm_count` VMs. With `adopts`, the k3s cluster's VMs are added instead.
     `address` is a machine that the user expects to be new, or empty. A deleted API token is recreated first, after
     confirmation. Raise NotWanted if there are new nodes and nothing was written, or another HomelabError on failure.
     """
@@ -120,13 +124,18 @@ def add_new_nodes(file: CurrentEnvFile, address: str, prompts: Prompts, clock: C
             discovery,
             FirstNodeConnector(_non_interactive(prompts), file.config, shells, identities, clock),
         )
-        blocks = _propose_blocks(file, discovery, host_overrides, prompts, shells, clock, vm_count=vm_count)
+        inventory = _open_inventory(file, discovery, prompts, shells, clock)
+        if adopts:
+            blocks = _adopt_vms(file, discovery, inventory, identities.store)
+        else:
+            blocks = _propose_blocks(file, discovery, host_overrides, inventory, vm_count)
     if not blocks:
         return []
     arguments = [shlex.quote(address)] if address else []
     arguments += ["--vms-per-node", str(vm_count)] if vm_count > 1 else []
+    arguments += ["--adopt"] if adopts else []
     _show_and_write(file, blocks, arguments, prompts, clock)
-    return [block[0].value for block in blocks]
+    return [block[0].value for block in blocks if block[0].key.startswith("NODE_")]
 
 
 def backup_suffix(clock: Clock) -> str:
@@ -244,24 +253,51 @@ def _name_variants(text: str) -> set[str]:
     return {name, name if is_address(name) else name.partition(".")[0]} - {""}
 
 
+def _open_inventory(
+    file: CurrentEnvFile, discovery: DiscoveredNodes, prompts: Prompts, shells: SshPool, clock: Clock
+) -> ClusterDiscovery:
+    members = [
+        member._replace(is_online=member.is_online or member.is_local, is_local=False)  # a new one may have answered
+        for member in (discovery.status.members if discovery.status else ())
+    ]
+    name, link = next(iter(discovery.links.items()))
+    pve = Proxmox(discovery.links, clock)
+    root = link.root if pve.has_root(name) else None
+    return ClusterDiscovery(prompts, file.config, shells, FirstNode(name, "", tuple(members), pve, root))
+
+
+def _adopt_vms(
+    file: CurrentEnvFile, discovery: DiscoveredNodes, inventory: ClusterDiscovery, trust_store: TrustStore
+) -> list[EnvBlock]:
+    """Return a block for each k3s VM that has none, and the cluster's settings if the file lacks them."""
+    others = ExistingNodes(discovery.config, file.written.values, file.written.commented_out)
+    servers = ",".join(file.config.k3s.existing_servers)
+    user = file.config.guest.user if servers or USER_KEY in others.values else ""
+    adopted = Adoption(inventory, inventory.nodes(inventory.first.members), others, trust_store, user).adopt_all(
+        servers
+    )
+    if adopted is None:
+        return []
+    if not servers:
+        names = ", ".join(block.vm_name for block in others.nodes)
+        inventory.prompts.say(f"A run will also add {names} to this cluster, unless you remove their blocks.")
+    general = [*([] if servers else servers_block(adopted.servers)), *([] if user else [adopted.user_setting])]
+    return [general, *adopted.blocks] if general else adopted.blocks
+
+
 def _propose_blocks(
     file: CurrentEnvFile,
     discovery: DiscoveredNodes,
     hosts: dict[str, str],
-    prompts: Prompts,
-    shells: SshPool,
-    clock: Clock,
-    *,
+    inventory: ClusterDiscovery,
     vm_count: int,
 ) -> list[EnvBlock]:
     """Return a block of settings for each missing VM, using the next free numbers.
 
     Raise NotWanted if none of the new nodes is usable yet.
     """
-    members = [
-        member._replace(is_online=member.is_online or member.is_local, is_local=False)  # a new one may have answered
-        for member in (discovery.status.members if discovery.status else ())
-    ]
+    prompts = inventory.prompts
+    members = inventory.first.members
     known = {node.name for node in discovery.config.nodes} | {node.name for node in discovery.config.dropped}
     new = find_new_hosts(members, known, file.written.commented_out)
     for name, key in new.commented_out.items():
@@ -273,10 +309,7 @@ def _propose_blocks(
     if new.members:
         names = ", ".join(member.name for member in new.members)
         prompts.say(f"Found Proxmox nodes that are not in {file.place} yet: {names}.")
-    name, link = next(iter(discovery.links.items()))
-    pve = Proxmox(discovery.links, clock)
-    root = link.root if pve.has_root(name) else None
-    inventory = ClusterDiscovery(prompts, file.config, shells, FirstNode(name, "", tuple(members), pve, root))
+    pve = inventory.first.pve
     nodes = [
         node._replace(host=hosts.get(node.name, node.host)) for node in inventory.examined([*new.members, *growing])
     ]

@@ -5,18 +5,19 @@ If `.env` already exists, it adds the nodes that have joined the cluster since.
 
 import argparse
 import shlex
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from homelab import config
 from homelab.cli.command_table import CREATE_CLUSTER
 from homelab.cli.commands import doctor
-from homelab.cli.commands.init import vm_layout
+from homelab.cli.commands.init import adoption, stopped_vms, vm_layout
 from homelab.cli.commands.init.add_nodes import CurrentEnvFile, add_new_nodes, load_current_env
 from homelab.cli.commands.init.connection import FirstNodeConnector
-from homelab.cli.commands.init.defaults import unique_vm_name_block, vm_names
+from homelab.cli.commands.init.defaults import DiscoveredNode, EnvBlock, unique_vm_name_block, vm_names
 from homelab.cli.commands.init.discovery import ClusterDiscovery
 from homelab.cli.commands.init.k3s_settings import SettingsRecovery
 from homelab.cli.commands.init.node_keys import ExistingNodes
@@ -30,6 +31,7 @@ from homelab.cli.commands.init.write_env import (
 )
 from homelab.cli.common import App
 from homelab.cli.options import CommandParser, parse_path
+from homelab.config import writer
 from homelab.config.files import format_for_shell
 from homelab.config.k3s_args import has_secret_flag
 from homelab.config.parsers import BadValue
@@ -42,6 +44,7 @@ from homelab.report import Report
 from homelab.runtime.clock import Clock, format_date, handle_termination_signals
 from homelab.runtime.invocation import command, use_env_file
 from homelab.state import destroyed
+from homelab.state.trust_store import TrustStore
 
 DESCRIPTION = """\
 Create a .env file for your Proxmox cluster, or add new Proxmox nodes to an
@@ -59,6 +62,9 @@ each new node and appends them after you confirm. It keeps a backup and does not
 change the rest of the file. Without a terminal, it only prints the settings
 unless you pass --yes. With --vms-per-node, it also adds VMs to the listed nodes
 that have fewer.
+
+If your VMs already form a k3s cluster, init offers to adopt them as they are.
+With --yes or an existing .env, it does so only if you pass --adopt.
 
 After destroy, run init to recreate the API token and allow new VMs again."""
 EPILOG = """\
@@ -88,6 +94,17 @@ class InitOptions:
     uses_defaults: bool
     is_example: bool
     vms_per_node: int | None = None
+    adopts: bool = False
+
+
+class ChosenVms(NamedTuple):
+    """The VMs of a new file, and the servers of the k3s cluster that they belong to or will join."""
+
+    blocks: list[EnvBlock]
+    names: set[str]
+    servers: str
+    are_managed: bool = False
+    are_adopted: bool = False
 
 
 def add_arguments(parser: CommandParser) -> None:
@@ -97,7 +114,9 @@ def add_arguments(parser: CommandParser) -> None:
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("address", nargs="?", default="", metavar="ADDRESS", help="address of any one Proxmox node")
     parser.add_argument("--env", type=parse_path, metavar="FILE", help="the file to write")
-    parser.add_argument(
+    vms = parser.add_mutually_exclusive_group()
+    vms.add_argument("--adopt", action="store_true", help="add the VMs of an existing k3s cluster as they are")
+    vms.add_argument(
         "--vms-per-node", type=_parse_vm_count, metavar="N", help="divide each Proxmox node among N VMs (default: 1)"
     )
     parser.add_argument("--yes", action="store_true", help="accept all defaults without prompting")
@@ -114,7 +133,7 @@ def _parse_vm_count(text: str) -> int:
 
 def run(args: argparse.Namespace, app: App) -> int:
     """Write or extend `.env`. Return one of the exit codes in EPILOG."""
-    options = InitOptions(args.address, args.env, args.yes, args.example, args.vms_per_node)
+    options = InitOptions(args.address, args.env, args.yes, args.example, args.vms_per_node, args.adopt)
     report = app.report
     clock = app.clock
     if options.is_example:
@@ -126,25 +145,32 @@ def run(args: argparse.Namespace, app: App) -> int:
             if existing := load_current_env(options.env_file):
                 with report.details():
                     prompts = create_prompts(options, report)
-                    names = add_new_nodes(existing, options.address, prompts, clock, options.vms_per_node or 1)
+                    names = add_new_nodes(
+                        existing, options.address, prompts, clock, options.vms_per_node or 1, adopts=options.adopts
+                    )
                 interrupt_message = "interrupted"
                 if clear_destroy_marker(existing.config):
                     run_doctor(existing.path, report, clock, existing.via)
                     report.say(describe_next_step(is_joining=existing.config.k3s.is_join_wanted, via=existing.via))
+                elif options.adopts:
+                    report.say(adoption.describe_next_steps() if names else "There are no further VMs to adopt.")
                 else:
                     report_added_nodes(existing, names, report, clock)
                 return ExitCode.OK
             with report.details():
-                path, is_joining, has_managed_vms = write_first_file(options, report, clock)
+                path, vms = write_first_file(options, report, clock)
             report.say(f"Wrote {format_for_shell(path)}.")
             with suppress(ConfigError):  # doctor reports it
                 clear_destroy_marker(config.load(path, Via.AUTO))
             interrupt_message = "interrupted"
             if report.result.is_interrupted:
                 return ExitCode.INTERRUPTED
+            if not (vms.are_managed or vms.are_adopted or writer.is_in_environment(stopped_vms.KEY)):
+                stopped_vms.ask_about_stopped_vms(create_prompts(options, report), path)
             with use_env_file(None if config.is_default_file(path) else path):
                 run_doctor(path, report, clock)
-                report.say(describe_next_step(is_joining=is_joining, is_found=has_managed_vms))
+                next_step = describe_next_step(is_joining=bool(vms.servers), is_found=vms.are_managed)
+                report.say(adoption.describe_next_steps() if vms.are_adopted else next_step)
             return ExitCode.OK
     except ConfigError as error:
         for problem in error.problems:
@@ -161,17 +187,15 @@ def run(args: argparse.Namespace, app: App) -> int:
         return report.abort(error)
 
 
-def write_first_file(options: InitOptions, report: Report, clock: Clock) -> tuple[Path, bool, bool]:
-    """Inspect the cluster, prompt for settings, and write `.env` after confirmation.
-
-    Return its path, whether the VMs will join an existing k3s cluster, and whether homelab has created VMs before.
-    """
+def write_first_file(options: InitOptions, report: Report, clock: Clock) -> tuple[Path, ChosenVms]:
+    """Inspect the cluster, prompt for settings, and write `.env` after confirmation. Return its path and VMs."""
     path = config.choose_new_env_path(options.env_file)
     prompts = create_prompts(options, report)
     if not prompts.can_answer:
         address = shlex.quote(options.address) if options.address else "ADDRESS"
-        count_option = ["--vms-per-node", str(options.vms_per_node)] if options.vms_per_node else []
-        cure = run_hint("To accept all defaults, run:", command("init", address, *count_option, "--yes"))
+        vm_options = ["--vms-per-node", str(options.vms_per_node)] if options.vms_per_node else []
+        vm_options += ["--adopt"] if options.adopts else []
+        cure = run_hint("To accept all defaults, run:", command("init", address, *vm_options, "--yes"))
         raise CannotBegin("init cannot prompt for settings", "there is no terminal", cure)
     base_config, environment = config.load_without_file()
     report.secrets = lifecycle.collect_secrets(base_config, report)
@@ -191,28 +215,66 @@ def write_first_file(options: InitOptions, report: Report, clock: Clock) -> tupl
                 "create a separate .env for each machine, with the same k3s server:\n  "
                 f"{command('--env FILE init ADDRESS')}"
             )
-        pve = first_node.pve
-        reserve_mib = base_config.policy.host_reserve_mib
-        vm_count = options.vms_per_node or 1
-        if len(first_node.members) == 1 and not options.vms_per_node:
-            vm_count = vm_layout.ask_vm_count(prompts, pve, nodes[0], reserve_mib)
-        vms = [vm for node in nodes for vm in vm_layout.divide_node(pve, node, vm_count, reserve_mib)]
-        node_blocks = inventory.blocks(vms, ExistingNodes(base_config))
-        managed_servers = "" if environment.get(SERVERS_KEY) else inventory.find_managed_servers(identities.store)
-        servers = inventory.servers(nodes, environment.get(SERVERS_KEY, ""), managed_servers)
-        is_name_at_risk = servers and len(first_node.members) == 1
-        if name_block := unique_vm_name_block(nodes[0], pve.cluster_vms()) if is_name_at_risk else []:
-            node_blocks = [*vm_layout.rename_vms(node_blocks, *vm_names(nodes[0])), name_block]
-        names = {name for vm in vms for name in inventory.possible_vm_names(vm)}
-        recovered = SettingsRecovery(pve, prompts).recover(names, servers.split(","))
+        vms = choose_vms(options, inventory, nodes, environment, identities.store)
+        recovered = SettingsRecovery(first_node.pve, prompts).recover(vms.names, vms.servers.split(","))
         secrets = [setting for setting in recovered if has_secret_flag(setting.key, setting.value)]
-        k3s_block = [*servers_block(servers), *(setting for setting in recovered if setting not in secrets)]
-        blocks = [connection_block(environment), k3s_block, *node_blocks]
+        k3s_block = [*servers_block(vms.servers), *(setting for setting in recovered if setting not in secrets)]
+        blocks = [connection_block(environment), k3s_block, *vms.blocks]
         file = NewEnvFile(
             prompts, path, format_date(clock.now()), blocks, only_in_environment(environment), secrets=secrets
         )
         file.confirm_and_write(first_node, base_config)
-    return path, bool(servers), bool(servers and managed_servers)
+    return path, vms
+
+
+def choose_vms(
+    options: InitOptions,
+    inventory: ClusterDiscovery,
+    nodes: Sequence[DiscoveredNode],
+    environment: Mapping[str, str],
+    trust_store: TrustStore,
+) -> ChosenVms:
+    """Return the VMs of an existing k3s cluster if the user adopts them, and otherwise new ones for each node."""
+    servers = ",".join(inventory.general.k3s.existing_servers)
+    user = environment.get(adoption.USER_KEY, "")
+    takeover = adoption.Adoption(inventory, nodes, ExistingNodes(inventory.general), trust_store, user)
+    adopted = takeover.adopt_all(servers) if options.adopts else takeover.offer(servers)
+    if adopted is None and options.adopts:
+        raise Declined("No node of the k3s cluster can be adopted, so nothing was written.")
+    if adopted is None:
+        proposed = propose_vms(options, inventory, nodes, environment.get(SERVERS_KEY, ""), trust_store)
+        # Without guest agents, the cluster is found only after the user has named a server.
+        if proposed.servers not in ("", servers) and not proposed.are_managed:
+            adopted = takeover.offer(proposed.servers)
+        if adopted is None:
+            return proposed
+    blocks = [[] if user else [adopted.user_setting], *adopted.blocks]
+    return ChosenVms(blocks, adopted.names, adopted.servers, are_adopted=True)
+
+
+def propose_vms(
+    options: InitOptions,
+    inventory: ClusterDiscovery,
+    nodes: Sequence[DiscoveredNode],
+    configured_servers: str,
+    trust_store: TrustStore,
+) -> ChosenVms:
+    """Prompt for the number of VMs on each node, their addresses and the k3s cluster to join."""
+    is_standalone = len(inventory.first.members) == 1
+    pve = inventory.first.pve
+    reserve_mib = inventory.general.policy.host_reserve_mib
+    vm_count = options.vms_per_node or 1
+    if is_standalone and not options.vms_per_node:
+        vm_count = vm_layout.ask_vm_count(inventory.prompts, pve, nodes[0], reserve_mib)
+    vms = [vm for node in nodes for vm in vm_layout.divide_node(pve, node, vm_count, reserve_mib)]
+    node_blocks = inventory.blocks(vms, ExistingNodes(inventory.general))
+    managed_servers = "" if configured_servers else inventory.find_managed_servers(trust_store)
+    servers = inventory.servers(nodes, configured_servers, managed_servers)
+    is_name_at_risk = servers and is_standalone
+    if name_block := unique_vm_name_block(nodes[0], pve.cluster_vms()) if is_name_at_risk else []:
+        node_blocks = [*vm_layout.rename_vms(node_blocks, *vm_names(nodes[0])), name_block]
+    names = {name for vm in vms for name in inventory.possible_vm_names(vm)}
+    return ChosenVms(node_blocks, names, servers, are_managed=bool(servers and managed_servers))
 
 
 def clear_destroy_marker(settings: Config) -> bool:

@@ -1,0 +1,133 @@
+"""Finds an existing k3s cluster, and matches its nodes to Proxmox VMs by UUID. It changes no VM."""
+
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+from typing import NamedTuple
+
+from homelab.cli.commands.init.discovery import ClusterDiscovery
+from homelab.clients.ssh.host_keys import HostKey, KeyRefused, known_hosts_name
+from homelab.clients.ssh.shell import Shell
+from homelab.errors import HomelabError, Interrupted, Problem, or_none, run_hint
+from homelab.guest.address import find_known_address
+from homelab.guest.login import HOST_KEY_FILE, describe_adding_key, get_cloud_init_user
+from homelab.guest.qemu_agent import has_agent_enabled
+from homelab.k3s_manager.cluster.server import K3sServer
+from homelab.model import K3sNode, VmFacts
+from homelab.model.settings import is_address
+from homelab.runtime.thread_pool import ThreadPool
+from homelab.state.trust_store import TrustStore
+
+SERVER_CA = "/var/lib/rancher/k3s/server/tls/server-ca.crt"
+"""A public file that only a k3s server has. No command is run in a VM without it, unless the user names that VM."""
+FIRST_ACCOUNT = re.compile(r"^([a-z_][a-z0-9_-]*):[^:]*:1000:", re.MULTILINE)
+
+
+class NodeVm(NamedTuple):
+    """A k3s node and the VM in which it runs."""
+
+    node: K3sNode
+    vm: VmFacts
+
+
+def get_address(node: K3sNode) -> str:
+    return next(filter(is_address, node.addresses), "")
+
+
+def match_node(node: K3sNode, vms: Sequence[VmFacts]) -> NodeVm | Problem:
+    """Return the node with its VM, or the reason why no block can describe it."""
+    what = f"Skipping the k3s node {node.name}"
+    matches = [vm for vm in vms if vm.config.uuid == node.system_uuid != ""]
+    if not matches:
+        return Problem(what, "no reachable VM in this Proxmox cluster has its UUID", "")
+    if len(matches) > 1:
+        why = f"the VMs {', '.join(str(vm.vmid) for vm in matches)} all have its UUID"
+        return Problem(what, why, "Give each copy a new UUID (Options > SMBIOS settings in Proxmox).")
+    (vm,) = matches
+    if "." in node.name:
+        return Problem(what, "homelab does not support node names with dots", "")
+    if vm.config.name.lower() != node.name:
+        cure = run_hint(f"To rename the VM, run this on {vm.node}:", f"qm set {vm.vmid} --name {node.name}")
+        return Problem(what, f"its VM is named {vm.config.name}, and the two names must match", cure)
+    return NodeVm(node, vm)
+
+
+@dataclass(frozen=True)
+class K3sSearch:
+    """Recognizes k3s servers through their guest agents, and asks them for their nodes over SSH."""
+
+    discovery: ClusterDiscovery
+    trust_store: TrustStore
+
+    @cached_property
+    def vms(self) -> list[VmFacts]:
+        """The VMs that can be read."""
+        first = self.discovery.first
+        online = {member.name for member in first.members if member.is_online or member.is_local}
+        rows = [row for row in first.pve.cluster_vms() if row.node in online and not row.is_container]
+        with ThreadPool() as pool:
+            vms = pool.map(lambda row: or_none(lambda: first.pve.vm(row.node, row.vmid)), rows)
+            return [vm for vm in vms if vm and not vm.config.is_template]
+
+    def find_nodes(self, servers: str, candidates: Sequence[VmFacts]) -> tuple[K3sNode, ...]:
+        """Return the nodes of the cluster with these servers, or otherwise of the only one among the `candidates`."""
+        for address in servers.split(",") if servers else self._find_servers(candidates):
+            vm = next((vm for vm in self.vms if vm.is_running and self._find_address(vm) == address), None)
+            shell = self.log_in(address, self.find_user(vm) if vm else self.discovery.general.guest.user, vm)
+            try:
+                if shell:
+                    return K3sServer(shell, address).nodes()
+            except Interrupted:
+                raise
+            except HomelabError as error:
+                self.discovery.prompts.show_error(error)
+        return ()
+
+    def log_in(self, address: str, user: str, vm: VmFacts | None) -> Shell | None:
+        """Return a shell, or print why there is none. Store the host key that the guest agent or the user confirms."""
+        port = self.discovery.general.ssh.guest_port
+        key = self._read_file(vm, HOST_KEY_FILE) if vm else ""
+        with suppress(HomelabError, ValueError):
+            self.trust_store.keep_host_key(known_hosts_name(address, port), str(HostKey.parse(key)))
+        shell = self.discovery.shells.server(address, port, user)
+        try:
+            shell.connect()
+        except Interrupted:
+            raise
+        except HomelabError as error:
+            cure = error.cure
+            if vm and key and isinstance(error, KeyRefused):
+                cure = describe_adding_key(self.discovery.first.pve, vm.node, vm.vmid, vm.config, error)
+            what = f"Cannot log in to the k3s node {vm.config.name if vm else address}, which an adoption requires"
+            self.discovery.prompts.show_error(HomelabError(what, str(error), cure))
+            return None
+        return shell
+
+    def find_user(self, vm: VmFacts) -> str:
+        """Return the user that cloud-init or the installer created, or CLOUD_USER if that is unknown."""
+        if user := get_cloud_init_user(vm.config):
+            return user
+        account = FIRST_ACCOUNT.search(self._read_file(vm, "/etc/passwd"))
+        return account[1] if account else self.discovery.general.guest.user
+
+    def _read_file(self, vm: VmFacts, path: str) -> str:
+        """Return the file's text, or "" if the guest agent does not provide it."""
+        if not (vm.is_running and has_agent_enabled(vm)):
+            return ""
+        return or_none(lambda: self.discovery.first.pve.agent_file_read(vm.node, vm.vmid, path)) or ""
+
+    def _find_address(self, vm: VmFacts) -> str:
+        return find_known_address(self.discovery.first.pve, vm.node, vm.vmid, vm.config)
+
+    def _find_servers(self, candidates: Sequence[VmFacts]) -> list[str]:
+        """Return the addresses of the k3s servers, unless they belong to several clusters."""
+        with ThreadPool() as pool:
+            authorities = list(pool.map(lambda vm: self._read_file(vm, SERVER_CA), candidates))
+        servers = {self._find_address(vm): vm for vm, found in zip(candidates, authorities, strict=True) if found}
+        if len(set(authorities) - {""}) > 1:
+            names = ", ".join(f"{vm.config.name} ({address})" for address, vm in servers.items())
+            self.discovery.prompts.say(f"Found the servers of several k3s clusters: {names}.")
+            return []
+        return list(filter(None, servers))

@@ -1,0 +1,34 @@
+"""Asks the owner of a new setup what a run should do with a stopped VM.
+
+The question comes last and needs no answer, so that a script which types only the other answers still works.
+"""
+
+from pathlib import Path
+
+from homelab.cli.commands.init.prompts import Prompts
+from homelab.context.prompts import NO
+
+KEY = "STOPPED_VM"
+PATIENCE_S = 60
+
+
+def ask_about_stopped_vms(prompts: Prompts, path: Path) -> None:
+    """Append STOPPED_VM=start to the file that was just written, if the user prefers that."""
+    if prompts.uses_defaults:
+        return
+    prompts.explain(
+        "",
+        "When you run homelab and a VM is stopped, it can rebuild the VM or only start it.",
+        "A rebuild installs a fresh OS and keeps the k3s data, which also repairs a VM that no longer boots.",
+    )
+    answer = prompts.questions.optional_answer("Rebuild stopped VMs? [Y/n] ", PATIENCE_S)
+    if answer.lower() not in (*NO, "start"):
+        prompts.say(f"Stopped VMs will be rebuilt. To start them instead, set {KEY}=start.")
+        return
+    try:
+        with path.open("a", encoding="utf-8") as file:
+            file.write(f"\n# Start a stopped VM, and rebuild it only if that fails.\n{KEY}=start\n")
+    except OSError as error:
+        prompts.say(f"Cannot write {path}: {error.strerror}. Add {KEY}=start to it manually.")
+    else:
+        prompts.say(f"Added {KEY}=start.")

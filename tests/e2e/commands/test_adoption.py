@@ -1,0 +1,153 @@
+"""init takes over the VMs of a cluster that was built from template clones."""
+
+import pytest
+
+from support.scenarios.one_disk import member, with_photo
+from support.scenarios.world import ready_members, until_not_ready
+
+NAMES = {"kube-1", "kube-2", "kube-3"}
+SERVER_VMID = 101
+ZFS_CLONE_VMID = 103
+AGENT_VMID = 105
+
+
+@pytest.fixture
+def env_file(homelab):
+    return homelab.home / "new.env"
+
+
+@pytest.fixture
+def run(lab, homelab, env_file):
+    """Run a command with the file that init writes, and check its exit code."""
+
+    def run(*words, typed=None, exit_code=0):
+        unknown = ("CLOUD_USER", "K3S_EXISTING_NODE_IP", "VM_DISK_SIZE")
+        environment = {key: value for key, value in lab.env_before_init.items() if key not in unknown}
+        result = homelab.without_file(environment, "--env", str(env_file), *words, typed=typed)
+        assert result.exit_code == exit_code, result.text
+        return result
+
+    return run
+
+
+@pytest.fixture
+def adopted(lab, run):
+    lab.reset("template-clones")
+    run("init", lab.network.node(1), "--adopt", "--yes")
+
+
+def config_of(lab, vmid):
+    return lab.snapshot()["vms"][vmid]["config"]
+
+
+def stop_agent(lab):
+    lab.shell("pve3", f"qm stop {AGENT_VMID}")
+    until_not_ready(lab, "kube-3")
+
+
+def test_adoption_and_the_first_runs_change_nothing(lab, run, env_file):
+    lab.reset("template-clones", servers=3)
+    before = lab.snapshot()["vms"]
+
+    offer = run("init", f"root@{lab.network.node(1)}", typed="\n\n")
+    writes = list(lab.writes)
+
+    assert "Found 3 k3s VMs that homelab did not create. Add them as they are? [Y/n]" in offer.text
+    assert env_file.read_text().count("VM_ADOPTED_") == 3
+    assert "Plan: 3 unchanged" in run("plan").text
+    for words in (["--yes"], ["status"], ["renew"]):
+        run(*words)
+    assert lab.writes == writes
+    assert lab.snapshot()["vms"] == before
+
+
+def test_yes_alone_adopts_nothing_and_the_hint_does(lab, run, env_file):
+    lab.reset("template-clones")
+
+    run("init", lab.network.node(1), "--adopt", exit_code=2)
+    assert "init --adopt" in run("init", lab.network.node(1), "--yes").text
+    assert "kube-" not in env_file.read_text()
+
+    run("init", "--adopt", "--yes")
+    run("init", "--adopt", "--yes")
+    assert env_file.read_text().count("VM_ADOPTED_") == 3
+    assert "is healthy, skipping" in run("run", "kube-3").text
+
+
+def test_vm_with_another_name_than_its_node_is_added_after_renaming(lab, run, env_file):
+    lab.reset("template-clones")
+    lab.shell("pve3", f"qm set {AGENT_VMID} --name worker")
+    rename = f"qm set {AGENT_VMID} --name kube-3"
+
+    assert rename in run("init", lab.network.node(1), "--adopt", "--yes").text
+    assert "kube-3" not in env_file.read_text()
+
+    lab.shell("pve3", rename)
+    run("init", "--adopt", "--yes")
+    assert "Plan: 3 unchanged" in run("plan").text
+
+
+def test_user_is_read_from_the_vm_if_a_snippet_overrides_ciuser(lab, run, env_file):
+    lab.reset("template-clones")
+    lab.shell("pve1", "printf '#cloud-config\\nuser: ops\\n' > /var/lib/vz/snippets/user.yaml")
+    lab.shell("pve1", f"qm set {SERVER_VMID} --ciuser ignored --cicustom user=local:snippets/user.yaml")
+
+    run("init", lab.network.node(1), "--adopt", "--yes")
+
+    assert "CLOUD_USER=ops" in env_file.read_text()
+    run("backup")
+
+
+def test_vms_without_guest_agents_are_found_over_ssh(lab, run):
+    lab.reset("template-clones", agent=0)
+    server = config_of(lab, SERVER_VMID)["ipconfig0"].removeprefix("ip=").partition("/")[0]
+
+    run("init", lab.network.node(1), "--adopt", typed=f"{server}\ny\ny\ny\n\n")
+
+    run("backup")
+    run("upgrade", "--yes")
+    assert ready_members(lab) == NAMES
+
+
+@pytest.mark.usefixtures("adopted")
+def test_stopped_vm_is_only_started_before_its_conversion_and_after_undo(lab, run):
+    disk = config_of(lab, AGENT_VMID)["sata0"]
+    stop_agent(lab)
+    run("--yes")
+    assert (config_of(lab, AGENT_VMID)["sata0"], ready_members(lab)) == (disk, NAMES)
+
+    run("data-disk", "kube-3")
+    run("renew", "kube-3")
+    assert "adopted" not in run("run", "kube-3").text
+
+    run("undo", "kube-3", "--yes")
+    stop_agent(lab)
+    assert "an adopted VM is rebuilt only on request" in run("plan").text
+
+
+@pytest.mark.usefixtures("adopted")
+def test_linked_clone_and_only_server_are_converted_with_their_data(lab, run):
+    with_photo(lab, "kube-2")
+    before = member(lab, "kube-2")
+
+    assert "may run the snippets of kube-2 again" in run("stop", "kube-2", "--yes").text
+    run("start", "kube-2")
+    assert "may run the snippets of kube-2 again" in run("restart", "kube-2", "--yes").text
+    run("data-disk", "kube-2")
+    run("renew", "kube-2")
+    run("data-disk", "kube-1")
+    run("renew", "kube-1")
+
+    assert (member(lab, "kube-2"), ready_members(lab)) == (before, NAMES)
+    assert "base-" not in config_of(lab, ZFS_CLONE_VMID)["virtio0"]
+    assert "base-" in config_of(lab, ZFS_CLONE_VMID)["unused0"]
+
+
+@pytest.mark.parametrize(("answer", "starts"), [("n\n", True), ("", False)], ids=["start", "no-answer"])
+def test_new_setup_is_asked_last_about_stopped_vms(lab, run, env_file, answer, starts):
+    lab.reset("bare")
+
+    result = run("init", lab.network.node(1), typed=f"\n\n\n{answer}")
+
+    assert result.text.count("Rebuild stopped VMs?") == 1
+    assert ("STOPPED_VM=start" in env_file.read_text()) is starts
