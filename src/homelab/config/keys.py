@@ -9,7 +9,7 @@ from typing import NamedTuple
 from homelab.config import files, k3s_args, parsers, recipients
 from homelab.config.parsers import boolean, one_of, port, whole_number
 from homelab.config.virtual_ip import parse_virtual_ip
-from homelab.model.settings import Role, Secret, Step, StoppedVm
+from homelab.model.settings import HungVm, Role, Secret, Step, StoppedVm
 
 NEW_OS = (Step.NEW_OS,)
 WHICH_VM = (Step.NEW_OS, Step.DESTROY)
@@ -159,6 +159,7 @@ KEYS = (
     Key("K3S_AIRGAP_IMAGES", "k3s.is_airgapped", boolean, "0", blocks=NEW_NODE),
     # --- limits of a run
     Key("STOPPED_VM", "policy.stopped_vm", one_of(StoppedVm), "replace", blocks=(Step.REBUILD, Step.RESTART_HUNG)),
+    Key("HUNG_VM", "policy.hung_vm", one_of(HungVm), blocks=(Step.RESTART_HUNG,)),
     Key("MAX_REPLACEMENTS", "policy.max_replacements", whole_number(0, 10_000), "1", blocks=(Step.REBUILD,)),
     Key("MAX_PARALLEL", "policy.max_parallel", whole_number(1, 64), "8"),
     # --- automatic renewal

@@ -25,7 +25,7 @@ from homelab.errors import ConfigError, Problem, join_hints, or_none, run_hint
 from homelab.model.settings import Config, NotificationConfig, Via
 from homelab.runtime import invocation
 
-PROTECTING_KEYS = ("STOPPED_VM", "MAX_REPLACEMENTS", "BACKUP_RECIPIENTS")
+PROTECTING_KEYS = ("STOPPED_VM", "HUNG_VM", "MAX_REPLACEMENTS", "BACKUP_RECIPIENTS")
 """Keys that limit rebuilds or encrypt backups. Misspelling one is an error, because the user relies on it."""
 
 

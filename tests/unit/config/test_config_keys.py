@@ -92,6 +92,7 @@ OTHER_VALUES = {
     "K3S_ARTIFACT_URL": "https://example.org/releases",
     "K3S_AIRGAP_IMAGES": "1",
     "STOPPED_VM": "start",
+    "HUNG_VM": "report",
     "MAX_REPLACEMENTS": "2",
     "MAX_PARALLEL": "2",
     "KEEP_OLD_DISK_DAYS": "30",
