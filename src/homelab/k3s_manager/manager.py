@@ -12,6 +12,7 @@ from homelab.errors import HomelabError, Problem, TimedOut, or_none
 from homelab.guest.login import GuestAccess
 from homelab.guest.packages import PackageInstaller
 from homelab.guest.provisioning import Provisioner
+from homelab.guest.qemu_agent import is_agent_responding
 from homelab.k3s_manager.cluster import ca, certificates
 from homelab.k3s_manager.cluster.agent_discovery import GuestAgentDiscovery
 from homelab.k3s_manager.cluster.api_reader import ApiReader
@@ -191,6 +192,10 @@ class K3sManager(DeprecatedK3sMethods):
         if self.servers.is_unlisted(server):
             return self._config.existing_servers[0], answer._replace(host_name="")
         return server.address, answer
+
+    def is_responsive(self, vm: VmFacts) -> bool:
+        """Return True if the VM was a Ready node when the cluster was last read, or if its guest agent answers."""
+        return self.last_facts.has_ready(vm) or is_agent_responding(self._context.pve, vm)
 
     def check_certificates(self, plan: Plan) -> list[str]:
         """Return a warning for each node whose k3s certificates expire soon."""

@@ -23,8 +23,8 @@ from homelab.vm_manager.applied import record_pass
 from homelab.vm_manager.create import VmCreator
 from homelab.vm_manager.os_update import install_updates
 from homelab.vm_manager.rebuild.add_data_disk import move_to_data_disk
-from homelab.vm_manager.rebuild.disk_swap import clear_stale_rebuild
 from homelab.vm_manager.rebuild.workflow import RebuildWorkflow
+from homelab.vm_manager.recovery import clear_stale_rebuild
 from homelab.vm_manager.result import NodeResult, report_kept
 from homelab.vm_manager.start import VmStarter
 

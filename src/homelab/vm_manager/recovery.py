@@ -1,4 +1,4 @@
-"""Completes or cleans up writes to Proxmox that earlier runs left unfinished, before the nodes are examined."""
+"""Completes or cleans up writes to Proxmox that earlier runs left unfinished."""
 
 import logging
 import re
@@ -7,7 +7,9 @@ from collections.abc import Callable, Collection
 from homelab.clients.proxmox.client import Proxmox
 from homelab.context import Context
 from homelab.errors import HomelabError, NodeFailed, NotThere, Unreachable, join_hints, run_hint
-from homelab.model import CREATE_TASKS, TAG_UNFINISHED, TaskRow, VmConfig, VmCreation
+from homelab.model import CREATE_TASKS, TAG_UNFINISHED, TaskRow, VmConfig, VmCreation, VmFacts
+from homelab.planning.data_disk import is_rebuild_mark_stale
+from homelab.state import vm_notes
 from homelab.state.journal import Journal, PendingWrite, find_creation
 
 
@@ -311,3 +313,11 @@ def _created_volumes(pve: Proxmox, creation: VmCreation) -> list[str]:
     """Return the volumes that the creation added to its storage, or none if the earlier contents are unknown."""
     rows = pve.list_vm_disks(creation.node, creation.storage, creation.vmid) or ()
     return [row.volume for row in rows if creation.found is not None and row.volume not in creation.found]
+
+
+def clear_stale_rebuild(pve: Proxmox, vm: VmFacts) -> VmFacts:
+    """Clear the rebuild markers of a VM restored from a mid-rebuild backup or snapshot. Return the updated VM."""
+    if not is_rebuild_mark_stale(vm.config):
+        return vm
+    record = vm_notes.read(vm.config)
+    return vm_notes.save(pve, vm, record.roll_back()._replace(tags=record.tags - {TAG_UNFINISHED}))

@@ -50,8 +50,8 @@ from homelab.state.journal import record_deletion, record_leaving_node
 from homelab.state.restore_progress import RestoreProgress, RestoreStep
 from homelab.state.trust_store import ClusterStore
 from homelab.state.vm_notes import format_time
-from homelab.vm_manager.rebuild.disk_swap import clear_stale_rebuild
 from homelab.vm_manager.rebuild.user_data import describe_merge
+from homelab.vm_manager.recovery import clear_stale_rebuild
 
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
 

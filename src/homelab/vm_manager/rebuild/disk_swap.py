@@ -5,7 +5,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from homelab.clients.proxmox.client import Proxmox
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, InUse, NodeFailed, RolledBack, join_hints, run_hint
 from homelab.guest.apt import AptLocked
@@ -28,7 +27,7 @@ from homelab.model import (
     VmSpec,
 )
 from homelab.model.settings import GuestConfig, VmOption
-from homelab.planning.data_disk import is_in_use, is_rebuild_mark_stale, with_use_recorded
+from homelab.planning.data_disk import is_in_use, with_use_recorded
 from homelab.planning.vm_spec import build_rebuild_settings
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
@@ -83,14 +82,6 @@ def new_system_disk(spec: VmSpec, image: ImageOnNode, guest: GuestConfig, vm: Vm
         settings=build_rebuild_settings(spec, guest, vm.config),
         options=spec.options,
     )
-
-
-def clear_stale_rebuild(pve: Proxmox, vm: VmFacts) -> VmFacts:
-    """Clear the rebuild markers of a VM restored from a mid-rebuild backup or snapshot. Return the updated VM."""
-    if not is_rebuild_mark_stale(vm.config):
-        return vm
-    record = vm_notes.read(vm.config)
-    return vm_notes.save(pve, vm, record.roll_back()._replace(tags=record.tags - {TAG_UNFINISHED}))
 
 
 class DiskSwapper:

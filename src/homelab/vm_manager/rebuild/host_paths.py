@@ -6,7 +6,6 @@ from homelab.clients.proxmox.client import Proxmox
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, NodeFailed, join_hints, run_hint
 from homelab.guest.paths import is_below
-from homelab.guest.qemu_agent import is_agent_responding
 from homelab.guest.user_data.restore import find_missing_mounts
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.data_disk.host_paths import move_to_data_disk
@@ -30,7 +29,7 @@ def migrate_host_paths(context: Context, k3s: K3sManager, plan: NodePlan, *, may
     """
     vm = plan.facts.found
     are_paths_unknown = k3s.last_facts.problem is not None
-    if not may_read_old_disk or (vm.is_running and is_responsive(context, k3s, vm)):
+    if not may_read_old_disk or (vm.is_running and k3s.is_responsive(vm)):
         _move_host_paths(context, k3s, plan)
         return may_read_old_disk and are_paths_unknown
     return are_paths_unknown or not vm_notes.read(vm.config).has_hourly_job or bool(pending_host_paths(k3s, vm))
@@ -51,10 +50,6 @@ def skip_host_paths(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
     if (drive := vm.config.system_drive) and (pending := pending_host_paths(k3s, vm)):
         record_only_copy(context.pve, vm, drive.volume)
         context.report.warn(f"{vm.config.name}: pods will see {', '.join(pending)} as stored on the previous OS disk")
-
-
-def is_responsive(context: Context, k3s: K3sManager, vm: VmFacts) -> bool:
-    return k3s.last_facts.has_ready(vm) or is_agent_responding(context.pve, vm)
 
 
 def _move_host_paths(context: Context, k3s: K3sManager, plan: NodePlan) -> None:

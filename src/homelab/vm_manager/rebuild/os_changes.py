@@ -23,7 +23,6 @@ from homelab.runtime.thread_pool import ThreadPool
 from homelab.state import vm_notes
 from homelab.state.os_scans import CachedScan, ScanCache
 from homelab.state.vm_notes import format_time
-from homelab.vm_manager.rebuild.host_paths import is_responsive
 
 CACHE_REFRESH_S = 25 * 60
 """A VM scans its disk every hour, and scheduled runs are half an hour apart."""
@@ -39,7 +38,7 @@ def scan_now(k3s: K3sManager, config: NodeConfig, vm: VmFacts) -> OsScan:
 
 def latest_scan(context: Context, k3s: K3sManager, config: NodeConfig, vm: VmFacts) -> OsScan | None:
     """Scan the disk if the VM answers, and otherwise return its last known scan. Return None if there is neither."""
-    if vm.is_running and is_responsive(context, k3s, vm):
+    if vm.is_running and k3s.is_responsive(vm):
         try:
             return scan_now(k3s, config, vm)
         except Interrupted:

@@ -19,7 +19,6 @@ from homelab.state import left_behind, vm_notes
 from homelab.state.vm_notes import format_time
 from homelab.vm_manager.disk_retention import mark_redundant
 from homelab.vm_manager.rebuild import os_changes
-from homelab.vm_manager.rebuild.host_paths import is_responsive
 
 JOB_NOT_INSTALLED = "no-hourly-job"
 """The journal's event for a VM in which the hourly job could not be installed."""
@@ -31,7 +30,7 @@ EARLIER_SETUP_SCRIPT = Change(ChangeKind.SETUP, "by the earlier setup script")
 def save_before_shutdown(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
     """Run the hourly job in an OS that is about to be replaced. If that fails, the result gives the age of the copy."""
     vm = plan.facts.found
-    if not is_in_use(vm.config) or not is_responsive(context, k3s, vm):
+    if not is_in_use(vm.config) or not k3s.is_responsive(vm):
         return
     try:
         shell = k3s.guests.connect(plan.config, vm)
