@@ -250,9 +250,10 @@ class DeprecatedK3sMethods:
 
     @deprecated
     def note_obstacles(self, plan: Plan) -> Plan:
+        from homelab.k3s_manager.cluster.flag_checks import check_flags
         from homelab.k3s_manager.preflight import add_join_warnings
 
-        return add_join_warnings(self._context, self._k3s, plan)
+        return add_join_warnings(self._context, self._k3s, check_flags(self._context, plan))
 
     @deprecated
     def settings_problems(self, facts: K3sFacts) -> tuple[Problem, ...]:

@@ -9,7 +9,7 @@ if __name__ == "__main__":  # before the imports below, so that --help and an ea
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import NoReturn, Protocol
+from typing import TYPE_CHECKING, NoReturn, Protocol
 
 from homelab import network_validator, vm_manager
 from homelab.changes.manager import ChangeManager
@@ -20,32 +20,33 @@ from homelab.health_checker.unfinished import note_unfinished
 from homelab.image_manager import ImageManager
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.cni import WAITING_FOR_CNI
+from homelab.k3s_manager.cluster.flag_checks import check_flags
 from homelab.k3s_manager.cluster.role_preview import list_new_cluster_warnings, preview_roles
 from homelab.k3s_manager.cluster.roles import check_roles
 from homelab.k3s_manager.finalize import Finalizer
-from homelab.k3s_manager.preflight import add_join_warnings
 from homelab.model import K3sFacts, NodePlan, Plan, RunResult, Verdict, VmFacts
 from homelab.report import change_messages
 from homelab.runtime.clock import Clock
 from homelab.vm_manager import VmManager, disk_retention, parallel, resumption
 from homelab.vm_manager.k3s_recovery import finish_k3s_changes
-from homelab.vm_manager.preflight.runner import Preflight
-from homelab.vm_manager.rebuild import host_paths, os_changes, user_data
+from homelab.vm_manager.rebuild import os_changes, user_data
 from homelab.vm_manager.result import report_running
-from homelab.vm_manager.virtual_ip.workflow import VirtualIpWorkflow
+
+if TYPE_CHECKING:
+    from homelab.vm_manager.preflight.runner import Preflight
+    from homelab.vm_manager.virtual_ip.workflow import VirtualIpWorkflow
 
 
 @dataclass(frozen=True)
 class Managers:
     """The collaborators of one pass. They cache what they have seen, so each pass needs a new set."""
 
+    context: Context
     health: VMHealthChecker
     images: ImageManager
-    preflight: Preflight
     vms: VmManager
     k3s: K3sManager
     finalizer: Finalizer
-    virtual_ip: VirtualIpWorkflow
     changes: ChangeManager
 
     @classmethod
@@ -54,11 +55,23 @@ class Managers:
         k3s = k3s or K3sManager(context)
         health = VMHealthChecker(context, k3s)
         images = ImageManager(context)
-        preflight = Preflight(context, images, check_bridges=network_validator.check)
         vms = VmManager(context, health, images, k3s)
         finalizer = Finalizer(context, k3s)
-        virtual_ip = VirtualIpWorkflow(context, k3s)
-        return cls(health, images, preflight, vms, k3s, finalizer, virtual_ip, ChangeManager(context, k3s))
+        return cls(context, health, images, vms, k3s, finalizer, ChangeManager(context, k3s))
+
+    @property
+    def preflight(self) -> Preflight:
+        """Load the checks that precede a change to a VM."""
+        from homelab.vm_manager.preflight.runner import Preflight
+
+        return Preflight(self.context, self.images, check_bridges=network_validator.check)
+
+    @property
+    def virtual_ip(self) -> VirtualIpWorkflow:
+        """Load the workflow that sets up the virtual IP."""
+        from homelab.vm_manager.virtual_ip.workflow import VirtualIpWorkflow
+
+        return VirtualIpWorkflow(self.context, self.k3s)
 
 
 class Operations(Protocol):
@@ -113,7 +126,11 @@ def show_plan(context: Context, managers: Managers) -> Plan:
     creates_cluster = context.config.k3s.is_new_cluster
     plan = make_plan(context, managers)
     plan = managers.images.note_age(plan)
-    plan = add_join_warnings(context, managers.k3s, plan)
+    plan = check_flags(context, plan)
+    if any(node.makes_vm for node in plan.nodes):
+        from homelab.k3s_manager.preflight import add_join_warnings
+
+        plan = add_join_warnings(context, managers.k3s, plan)
     plan = managers.changes.find(plan)
     if any(node.awaits_cni for node in plan.k3s.nodes):
         plan = plan._replace(warnings=(*plan.warnings, WAITING_FOR_CNI))
@@ -202,8 +219,11 @@ def apply_node(context: Context, managers: Managers, node: NodePlan, before: K3s
         report.add(user_data.ensure_hourly_job(context, k3s, node, vm))
         if cluster.is_wanted:
             report.add(managers.finalizer.note_member(node, vm))
+        if cluster.is_wanted and node.is_write:
             report.add(managers.virtual_ip.restore(node, vm))
         if cluster.is_wanted and not before.is_known:
+            from homelab.vm_manager.rebuild import host_paths
+
             _revise_unknown_state(context, node)
             report.add(host_paths.report_lost_host_paths(context, k3s, node, vm))
         report.add(managers.finalizer.finish(node, vm, cluster))  # installs missing packages

@@ -1,6 +1,7 @@
 """K3S_SERVER_ARGS and K3S_AGENT_ARGS: rewrites the drop-in of each node whose flags differ, and restarts k3s."""
 
 from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING
 
 from homelab.changes.setting import Setting
 from homelab.clients.ssh.files import get_text
@@ -8,7 +9,6 @@ from homelab.errors import HomelabError, Interrupted, Problem, run_hint
 from homelab.k3s_manager.cluster import args_file, k3s_config
 from homelab.k3s_manager.cluster.roles import role_of
 from homelab.k3s_manager.cluster.server import K3sServer
-from homelab.k3s_manager.options.drop_ins import DropInChange, DropInUpdater
 from homelab.model import K3sNode, NodePlan, Outcome, Plan
 from homelab.model.change import Approval, Change, Impact
 from homelab.model.k3s_args import COMPONENTS, Flag, Flags
@@ -16,6 +16,9 @@ from homelab.model.plan import VmChange
 from homelab.model.settings import Role, Secret, Step
 from homelab.report.change_messages import CLUSTER
 from homelab.state import agent_flags
+
+if TYPE_CHECKING:
+    from homelab.k3s_manager.options.drop_ins import DropInChange
 
 SERVER_KEY = args_file.key_of(Role.SERVER)
 SUBJECT = "k3s flag"
@@ -70,6 +73,8 @@ class K3sFlags(Setting):
 
     def apply(self, plan: Plan) -> None:
         """Restart one node at a time. Agents that fetch a changed flag come last, and are recorded until then."""
+        from homelab.k3s_manager.options.drop_ins import DropInUpdater  # noqa: PLC0415 - rarely needed
+
         journal = self.context.journal
         nodes = [(vm, node) for vm, node in plan.members if vm.changes]
         sources = [node for vm, node in nodes if node.is_server and any(map(_is_fetched, vm.changes))]
@@ -147,7 +152,9 @@ class K3sFlags(Setting):
             return [_refuse(change, conflict) for change in changes], None
         return changes, after
 
-    def _rewrite(self, vm: NodePlan, node: K3sNode) -> DropInChange:
+    def _rewrite(self, vm: NodePlan, node: K3sNode) -> "DropInChange":
+        from homelab.k3s_manager.options.drop_ins import DropInChange  # noqa: PLC0415 - rarely needed
+
         keys = " and ".join(dict.fromkeys(change.key for change in vm.changes))
         if not self._is_outdated(node):  # it only has to restart
             text = get_text(self.k3s.data_disks.ensure_mounted(vm.config, vm.facts.found), args_file.PATH) or ""

@@ -11,7 +11,6 @@ from homelab.model.settings import Role
 from homelab.planning.virtual_ip import Member, VirtualIpPlan
 from homelab.state import virtual_ips
 from homelab.vm_manager.virtual_ip import inventory, summary
-from homelab.vm_manager.virtual_ip.workflow import VirtualIpWorkflow
 
 KEY = "K3S_VIP"
 SUBJECT = "virtual IP"
@@ -41,6 +40,8 @@ class VirtualIp(Setting):
         return [(vm, change.refused(problem) if problem else change) for vm, change in plan.changes]
 
     def apply(self, plan: Plan) -> None:
+        from homelab.vm_manager.virtual_ip.workflow import VirtualIpWorkflow  # noqa: PLC0415 - rarely needed
+
         VirtualIpWorkflow(self.context, self.k3s).apply(inventory.plan_changes(self.context, plan), plan.k3s)
 
     def review(self, plan: Plan) -> Problem | None:

@@ -86,7 +86,7 @@ class Finalizer:
         """Record the VM's cluster in Proxmox, and restore the user's settings from its previous Node."""
         outcomes = self._k3s.members.take_over(plan, vm)
         self._members_seen.add(vm.config.uuid)
-        if vm.config.uuid in self._k3s.joining.started_uuids or TAG_UNFINISHED in vm.config.tags:
+        if self._k3s.has_started_install(vm) or TAG_UNFINISHED in vm.config.tags:
             self._k3s.joining.join_configs.delete_agent_token(plan.config.vm_name)
             return (*outcomes, *self._record_role(plan, vm))
         if find_data_drive(vm.config) and not is_use_recorded(vm.config) and not vm.status.lock:

@@ -3,6 +3,7 @@
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING
 
 from homelab.clients import kubeconfig
 from homelab.clients.ssh.shell import Shell
@@ -26,8 +27,6 @@ from homelab.k3s_manager.cluster.stopped_servers import StoppedServers
 from homelab.k3s_manager.cluster.vm_membership import MembershipReader
 from homelab.k3s_manager.data_disk.access import DataDisks
 from homelab.k3s_manager.data_disk.data_risks import DataRiskAssessor
-from homelab.k3s_manager.membership.join import Joiner
-from homelab.k3s_manager.membership.leave import MembershipChanges
 from homelab.model import (
     TAG_SERVER,
     K3sFacts,
@@ -39,8 +38,13 @@ from homelab.model import (
 )
 from homelab.model.settings import is_address
 from homelab.runtime.clock import Backoff, Wait, wait_for
+from homelab.runtime.lazy import Lazy
 from homelab.state.journal import find_bootstrap_uuid
 from homelab.state.trust_store import ClusterStore
+
+if TYPE_CHECKING:
+    from homelab.k3s_manager.membership.join import Joiner
+    from homelab.k3s_manager.membership.leave import MembershipChanges
 
 STARTUP_TIMEOUT_S = 60
 
@@ -65,7 +69,7 @@ class K3sManager(DeprecatedK3sMethods):
         self.data_disks = DataDisks(context, self.guests)
         self.package_installer = PackageInstaller(context, self.data_disks.ensure_mounted)
         self.provisioner = Provisioner(context, self.data_disks, self.package_installer)
-        self._joining = Joiner(context, self.servers, self.members, self.roles, self.data_disks)
+        self._joining = Lazy(self._load_joiner)
         self.addresses = ServerAddresses(context.config, self.servers)
         self.risks = DataRiskAssessor(context, self.servers, self.guests)
         self.last_facts = K3sFacts(is_wanted=self._config.is_join_wanted)
@@ -77,12 +81,12 @@ class K3sManager(DeprecatedK3sMethods):
         return self._guests
 
     @property
-    def joining(self) -> Joiner:
-        """Return the component that joins VMs to the cluster."""
-        return self._joining
+    def joining(self) -> "Joiner":
+        """Return the component that joins VMs to the cluster, which is loaded on first use."""
+        return self._joining.get()
 
     @property
-    def changes(self) -> MembershipChanges:
+    def changes(self) -> "MembershipChanges":
         """Return the component that drains and removes nodes."""
         return self.joining.changes
 
@@ -90,6 +94,15 @@ class K3sManager(DeprecatedK3sMethods):
     def cluster(self) -> KnownCluster | None:
         """Return the cluster that has answered in this run, or else the one that an earlier run saved."""
         return self.servers.cluster or self.servers.known
+
+    def has_started_install(self, vm: VmFacts) -> bool:
+        """Return True if this run has started to install k3s in the VM."""
+        return self._joining.is_created and vm.config.uuid in self.joining.started_uuids
+
+    def _load_joiner(self) -> "Joiner":
+        from homelab.k3s_manager.membership.join import Joiner  # noqa: PLC0415 - an idle run does not need it
+
+        return Joiner(self._context, self.servers, self.members, self.roles, self.data_disks)
 
     def _create_server_pool(self) -> ServerPool:
         known = None
@@ -242,7 +255,7 @@ class K3sManager(DeprecatedK3sMethods):
 
         This does not log in to a VM that was a Ready node before the run.
         """
-        has_left = vm.config.uuid in self.changes.removed  # since `facts` were read
+        has_left = self._joining.is_created and vm.config.uuid in self.changes.removed  # since `facts` were read
         node = facts.node(plan.config.vm_name) if facts.is_known and not has_left else None
         if plan.was_running and node and is_ready_member(node, vm):
             return (*self.members.keep(plan, node), *self.members.check_role(plan, node))

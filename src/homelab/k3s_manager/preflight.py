@@ -4,7 +4,6 @@ from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, NodeFailed, Problem, join_hints, run_hint
 from homelab.k3s_manager.cluster import k3s_config
-from homelab.k3s_manager.cluster.flag_checks import check_flags
 from homelab.k3s_manager.manager import K3sManager
 from homelab.k3s_manager.membership.join_checks import check_vpn
 from homelab.model import (
@@ -30,9 +29,8 @@ def check_joinable(context: Context, k3s: K3sManager) -> None:
 def add_join_warnings(context: Context, k3s: K3sManager, plan: Plan) -> Plan:
     """Return the plan with a warning if it creates VMs that could not join now.
 
-    They are still created, unless `check_flags` finds that the cause is in `.env`.
+    They are still created, unless `check_flags` has found that the cause is in `.env`.
     """
-    plan = check_flags(context, plan)
     if not plan.k3s.is_known or not any(node.makes_vm and not node.facts.keeps_member for node in plan.nodes):
         return plan
     try:

@@ -1,11 +1,11 @@
 """Applies the plan of each node: creates, starts, rebuilds, finishes or keeps its VM."""
 
 from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
 from homelab.context import Context
 from homelab.errors import (
     HomelabError,
-    Interrupted,
 )
 from homelab.health_checker import VMHealthChecker
 from homelab.image_manager import ImageManager
@@ -17,16 +17,15 @@ from homelab.model import (
     Plan,
     VmFacts,
 )
+from homelab.runtime.lazy import Lazy
 from homelab.state import journal
 from homelab.state.legacy.snippets import remove_old_snippet
 from homelab.vm_manager.applied import record_pass
-from homelab.vm_manager.create import VmCreator
-from homelab.vm_manager.os_update import install_updates
-from homelab.vm_manager.rebuild.add_data_disk import move_to_data_disk
-from homelab.vm_manager.rebuild.workflow import RebuildWorkflow
 from homelab.vm_manager.recovery import clear_stale_rebuild
 from homelab.vm_manager.result import NodeResult, report_kept
-from homelab.vm_manager.start import VmStarter
+
+if TYPE_CHECKING:
+    from homelab.vm_manager.actions import VmActions
 
 
 class VmManager:
@@ -36,13 +35,24 @@ class VmManager:
         self.context = context
         self.pve = context.pve
         self.k3s = k3s
-        self.creator = VmCreator(context, images, k3s)
-        self.starter = VmStarter(context, health)
-        self.rebuild_workflow = RebuildWorkflow(context, k3s, self.creator, self.starter)
+        self._health = health
+        self._images = images
+        self._actions = Lazy(self._load_actions)
+
+    @property
+    def actions(self) -> "VmActions":
+        """Return the component that changes VMs, which is loaded on first use."""
+        return self._actions.get()
+
+    def _load_actions(self) -> "VmActions":
+        from homelab.vm_manager.actions import VmActions  # noqa: PLC0415 - an idle run does not need it
+
+        return VmActions(self.context, self._health, self._images, self.k3s)
 
     def reserve_vmids(self, plan: Plan) -> None:
         """Reserve the VMIDs of new VMs, so that they follow the order of the nodes."""
-        self.creator.reserve_vmids(plan)
+        if any(node.is_write for node in plan.nodes):
+            self.actions.creator.reserve_vmids(plan)
 
     def provision(self, node: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
         """Provision the VM's OS if it is new, and return the warnings. Raises HomelabError if k3s must not start."""
@@ -61,7 +71,7 @@ class VmManager:
                 from homelab.vm_manager import comeback  # noqa: PLC0415 - rarely needed
 
                 node = comeback.prepare(self.context, self.k3s, node)
-            result = self._apply(node)
+            result = self.actions.apply(node) if node.is_write or node.facts.test_vms else report_kept(node)
             record_pass(self.context, node, result.running)
             if result.running:
                 journal.end_recreation(self.context.journal, node.config.vm_name, result.running.config)
@@ -76,42 +86,6 @@ class VmManager:
         from homelab.vm_manager import comeback  # noqa: PLC0415 - rarely needed
 
         return comeback.conclude(self.context, self.k3s, node, vm)
-
-    def _apply(self, node: NodePlan) -> NodeResult:
-        self.creator.remove_leftover_probes(node)
-        match node.action:
-            case Action.CREATE:
-                return self.creator.create(node)
-            case Action.REPLACE:
-                return self.creator.make_again(node) if node.facts.is_half_made else self.rebuild_workflow.replace(node)
-            case Action.START:
-                return self.starter.start(node)
-            case Action.FINISH:
-                pending_rebuild = node.facts.past.rebuild
-                return (
-                    self.rebuild_workflow.finish(node, pending_rebuild)
-                    if pending_rebuild
-                    else self.creator.finish(node)
-                )
-            case Action.UNDO:
-                return self.rebuild_workflow.undo(node)
-            case Action.MOVE_DATA:
-                return self._move_data(node)
-            case Action.PATCH:
-                outcome = install_updates(self.context, self.k3s, node)
-                return NodeResult((outcome,), self.pve.vm(node.facts.found.node, node.facts.found.vmid))
-            case Action.KEEP | Action.NOTHING:
-                return report_kept(node)
-
-    def _move_data(self, node: NodePlan) -> NodeResult:
-        vm = node.facts.found
-        try:
-            outcome = move_to_data_disk(self.context, self.k3s, node)
-        except Interrupted:
-            raise
-        except HomelabError as error:
-            outcome = Outcome.failed(node.label, error.problem)
-        return NodeResult((outcome,), self.pve.vm(vm.node, vm.vmid))
 
     def delete_old_disks(self, node: NodePlan, vm: VmFacts) -> Iterable[Outcome]:
         """Delete the old OS disks that the plan lists."""
