@@ -50,6 +50,10 @@ def anchors(text):
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings(text)}
 
 
+def links(text):
+    return set(re.findall(r"\]\(#([^)]+)\)", text))
+
+
 def commands():
     """Return the arguments of each `homelab` command in the manual, without the optional ones of a synopsis."""
     lines = re.findall(r"^ *(?:\$ )?homelab\b(.*)$", "\n".join(CODE.findall(BOTH)), re.MULTILINE)
@@ -92,21 +96,23 @@ def test_link_leads_somewhere(page, target):
     assert not anchor or anchor in anchors((PROJECT / (path or page)).read_text(encoding="utf-8"))
 
 
-def test_table_of_contents_links_every_section_scenario_and_symptom():
+def test_table_of_tasks_links_every_task():
     runbook = PAGES["RUNBOOK.md"]
-    contents, _, body = runbook.partition("\n## Contents\n")[2].partition("\n## ")
-    symptoms = body.partition("\n## Troubleshooting\n")[2].partition("\n## ")[0]
-    expected = {
-        *re.findall(r"^## (.+)$", f"## {body}", re.MULTILINE),
-        *re.findall(r"^### (Scenario .+)$", body, re.MULTILINE),
-        *re.findall(r"^### (.+)$", symptoms, re.MULTILINE),
-    }
+    table = runbook.split("\n## I want to…\n")[1].partition("\n## ")[0]
+    tasks = runbook[runbook.index("\n## Set up\n") : runbook.index("\n## Troubleshooting\n")]
 
-    assert expected - set(re.findall(r"\[(.+)\]\(#", contents)) == set()
+    assert anchors(CODE.sub("", tasks)) - links(table) == set()
 
 
-def test_sections_that_messages_refer_to_exist():
+def test_index_of_the_reference_links_every_section():
+    index, marker, sections = PAGES["RUNBOOK.md"].split("\n## Reference\n")[1].partition("\n### ")
+
+    assert anchors(CODE.sub("", marker + sections)) == links(index)
+
+
+def test_sections_that_messages_and_settings_refer_to_exist():
     text = "\n".join(file.read_text(encoding="utf-8") for file in (PROJECT / "src").rglob("*.py"))
+    text += (PROJECT / ".env.example").read_text(encoding="utf-8").replace("\n# ", " ")
     titles = set(re.findall(r'"([^"{\n]+)" in RUNBOOK\.md', text))
 
     assert titles

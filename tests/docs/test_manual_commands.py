@@ -56,8 +56,21 @@ def script(folder, lines):
     return str(file)
 
 
+def output_in_readme(command):
+    return README.split(f"```console\n$ {command}\n")[1].partition("```")[0]
+
+
+def test_plan_in_the_readme_is_that_of_the_resize_it_describes(environment, tmp_path):
+    edits = " ".join(re.findall(r"`(VM_\w+=\w+)`", README.partition("\n## ")[0]))
+    lines = f'homelab --quiet\nprintf "%s\\n" {edits} >> "$HOMELAB_ENV"\nhomelab plan'
+
+    done = ended(in_lab("healthy", "bash", script(tmp_path, lines)), environment)
+
+    assert (done.returncode, done.stdout, done.stderr) == (0, output_in_readme("homelab plan"), "")
+
+
 def test_output_shown_is_that_of_a_run_with_nothing_to_do(environment):
-    shown = README.partition("```console\n")[2].partition("```")[0].removeprefix("$ homelab\n")
+    shown = output_in_readme("homelab")
 
     done = ended(in_lab("healthy", "homelab"), environment)
 
@@ -104,7 +117,7 @@ def test_first_screen_of_the_readme_shows_how_to_try_install_and_test(command):
 
 @needs_clients
 def test_commands_typed_in_the_lab_end_well_and_repair_what_they_break(environment, tmp_path):
-    first, inside = BLOCK.findall(RUNBOOK.partition("\n## Try it in the emulator\n")[2])
+    first, inside = BLOCK.findall(RUNBOOK.partition("\n### Try it in the emulator\n")[2])
     assert first.strip() == START
 
     done = ended(in_lab("healthy", "bash", script(tmp_path, inside)), environment)

@@ -14,7 +14,7 @@ RECIPE = "Create a least-privilege API token"
 
 def recipe(release: str) -> list[str]:
     """The commands of the RUNBOOK for a release, for a cluster that has disks on local-lvm and vmdata, too."""
-    section = RUNBOOK.read_text().partition(f"## {RECIPE}\n")[2].partition("\n## ")[0]
+    section = RUNBOOK.read_text().partition(f"## {RECIPE}\n")[2].partition("\n##")[0]
     (block,) = re.findall(r"```bash\n(.*?)```", section, re.DOTALL)
     (before_9, since_9) = re.findall(r"On Proxmox VE 8, `(.+?)` takes the place of `(.+?)`", section)[0]
     lines = (block if release.startswith("9") else block.replace(since_9, before_9)).splitlines()
