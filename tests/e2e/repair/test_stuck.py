@@ -144,18 +144,19 @@ def test_server_vm_with_one_disk_that_is_down_while_another_voter_is_down_too_is
     assert ready_members(lab) == ALL_MEMBERS
 
 
+@pytest.mark.parametrize(("words", "result"), [((), "started"), (("--replace", "pve1"), "rebuilt")])
 def test_server_vm_that_is_down_while_another_voter_is_down_too_comes_back_as_the_same_voter(
-    lab: Lab, homelab: Homelab
+    lab: Lab, homelab: Homelab, words: tuple[str, ...], result: str
 ) -> None:
     lab.reset("stopped-server")
     lab.shell("k3s-vm-pve2", "systemctl stop k3s")
     lab.shell("k3s-server", "sleep 60")
     members = k3s(lab)["members"]
 
-    run = homelab()
+    run = homelab(*words)
 
     assert run.exit_code == 0, run.text
-    assert "VM k3s-vm-pve1 (vmid=100) rebuilt" in run.out
+    assert f"VM k3s-vm-pve1 (vmid=100) {result}" in run.out
     assert (k3s(lab)["members"], k3s(lab)["lost_writes"], ready_members(lab)) == (members, [], ALL_MEMBERS)
 
 
