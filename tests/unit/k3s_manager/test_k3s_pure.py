@@ -193,6 +193,13 @@ def test_a_server_that_is_made_anew_is_no_further_voter() -> None:
     assert plan_for(again, cluster=cluster).warnings == ("one before",)
 
 
+def test_sqlite_server_with_a_stated_role_can_be_rebuilt() -> None:
+    server = node_plan(Action.REPLACE, node_facts(Verdict.HEALTHY, vm(), config=node_config(1, role=SERVER)))
+    cluster = K3sFacts(is_wanted=True, nodes=(replace(SQLITE, name=server.config.vm_name),))
+
+    assert plan_for(server, cluster=cluster).nodes == (server,)
+
+
 def test_no_vm_is_made_to_become_a_server_of_a_cluster_without_etcd() -> None:
     cluster = K3sFacts(is_wanted=True, nodes=(SQLITE,))
     down = node_plan(

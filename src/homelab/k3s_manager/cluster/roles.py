@@ -319,6 +319,9 @@ def _check_node(node: NodePlan, nodes: Sequence[K3sNode]) -> NodePlan:
     """Drop a new VM that cannot join as the server it should be."""
     if not node.makes_vm:
         return node
+    servers = {(other.name, other.system_uuid) for other in nodes if other.is_server}
+    if node.facts.vm and (node.config.vm_name, node.facts.vm.config.uuid) in servers:
+        return node
     problem = check_can_be_server(node, nodes) if node.config.role is Role.SERVER else None
     return node.dropped(problem) if problem else node
 
