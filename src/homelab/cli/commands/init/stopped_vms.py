@@ -6,6 +6,7 @@ The question comes last and needs no answer, so that a script which types only t
 from pathlib import Path
 
 from homelab.cli.commands.init.prompts import Prompts
+from homelab.config import writer
 from homelab.context.prompts import NO
 
 KEY = "STOPPED_VM"
@@ -26,8 +27,7 @@ def ask_about_stopped_vms(prompts: Prompts, path: Path) -> None:
         prompts.say(f"Stopped VMs will be rebuilt. To start them instead, set {KEY}=start.")
         return
     try:
-        with path.open("a", encoding="utf-8") as file:
-            file.write(f"\n# Start a stopped VM, and rebuild it only if that fails.\n{KEY}=start\n")
+        writer.append_to_new_file(path, ["# Start a stopped VM, and rebuild it only if that fails.", f"{KEY}=start"])
     except OSError as error:
         prompts.say(f"Cannot write {path}: {error.strerror}. Add {KEY}=start to it manually.")
     else:
