@@ -3,6 +3,7 @@
 import logging
 import threading
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 from homelab.clients.proxmox import image_storage
 from homelab.clients.proxmox.client import Proxmox
@@ -12,11 +13,14 @@ from homelab.compat import OPENED, shows_call
 from homelab.context import Context
 from homelab.context.lifecycle import cache_root
 from homelab.errors import HomelabError, Interrupted, NodeFailed, TimedOut, Undecided, Unreachable
-from homelab.image_manager.source import ImageSource, create_progress_callback
 from homelab.model import DAY_S, Action, ImageOnNode, KnownImage, NodePlan, Plan, StorageState
 from homelab.model.checksums import get_algorithm
 from homelab.model.settings import NodeConfig
 from homelab.runtime.keyed_locks import KeyedLocks
+from homelab.runtime.lazy import Lazy
+
+if TYPE_CHECKING:
+    from homelab.image_manager.source import ImageSource
 
 # --- the age of a VM's image ------------------------------------------------------------------------------------------
 
@@ -94,7 +98,7 @@ class ImageManager:
         self.say = context.report.progress
         self.slots = threading.Semaphore(context.config.policy.max_parallel)
         self._is_dry_run = context.is_dry_run
-        self._source = ImageSource(self.image, cache_root(), self.clock, self.say)
+        self._lazy_source = Lazy(self._load_source)
         self._node_locks = KeyedLocks()
         self._volume_locks = KeyedLocks()
         self._ready_locations: dict[tuple[str, str | None], StorageLocation] = {}
@@ -119,6 +123,15 @@ class ImageManager:
             self._check_file(location)
             image_storage.check_free_space(node, node_storages, location, self._source.size_bytes())
         return location
+
+    @property
+    def _source(self) -> "ImageSource":
+        return self._lazy_source.get()
+
+    def _load_source(self) -> "ImageSource":
+        from homelab.image_manager.source import ImageSource  # noqa: PLC0415 - an idle run does not need it
+
+        return ImageSource(self.image, cache_root(), self.clock, self.say)
 
     def _check_file(self, location: StorageLocation) -> None:
         try:
@@ -214,6 +227,8 @@ class ImageManager:
         self._source.check_format(location.filename)
         if not self.image.is_unverified and self._download_on_node(node, location):
             return
+        from homelab.image_manager.source import create_progress_callback  # noqa: PLC0415 - see _load_source
+
         progress = create_progress_callback(f"{node.name}: uploading {self.image.name}", self.say, self.clock)
         upload = Upload(self._source.local_copy(), node.name, location, self._source.published().sha256, progress)
         try:

@@ -10,7 +10,7 @@ from homelab.context import Context, lifecycle
 from homelab.errors import run_hint
 from homelab.model import Plan
 from homelab.model.settings import DEFAULT_REQUEST, Config, Request, Via
-from homelab.report import Report, notifications
+from homelab.report import Report
 from homelab.runtime.clock import Clock
 from homelab.runtime.invocation import command
 
@@ -91,6 +91,8 @@ class _LazyOperations:
 
 def _notify(env_file: Path | None, report: Report, code: int, now: float) -> None:
     """Send the result of an unattended run to PING_URL and NOTIFY_URL, even if `.env` is invalid."""
+    from homelab.report import notifications  # noqa: PLC0415 - only scheduled runs need it
+
     end = notifications.RunSummary(code, report.printed, report.in_full())
     messages_dir = lifecycle.state_root() / "messages"
     for problem in notifications.send(

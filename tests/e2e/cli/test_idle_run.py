@@ -7,9 +7,11 @@ from support.scenarios.shell import Shell
 ONLY_FOR_CHANGES = {
     "homelab.changes.vm_restart",
     "homelab.guest.setup",
+    "homelab.image_manager.source",
     "homelab.k3s_manager.data_disk.migrate",
     "homelab.k3s_manager.membership.join",
     "homelab.k3s_manager.membership.leave",
+    "homelab.k3s_manager.service.install",
     "homelab.k3s_manager.service.readiness",
     "homelab.k3s_manager.service.transaction",
     "homelab.operations.runner",

@@ -6,7 +6,6 @@ from homelab.errors import BeingMoved, UnusableDisk, run_hint
 from homelab.guest import apt
 from homelab.guest.login import MIN_TIMEOUT_S, GuestAccess, MountedShell, has_new_os
 from homelab.guest.provisioning import ConnectedGuest
-from homelab.k3s_manager.data_disk.mount import mount_data_disk
 from homelab.model import VmFacts
 from homelab.model.settings import NodeConfig, deduplicate_packages
 from homelab.planning.data_disk import MountResult, find_data_drive, is_use_recorded, with_use_recorded
@@ -61,6 +60,8 @@ class DataDisks:
 
     def mount_disk(self, node: NodeConfig, vm: VmFacts, least_s: float = MIN_TIMEOUT_S) -> ConnectedGuest:
         """Connect to the VM and mount its data disk, but restore nothing from it. This may format a new disk."""
+        from homelab.k3s_manager.data_disk.mount import mount_data_disk  # noqa: PLC0415 - an idle run does not log in
+
         shell = self._guests.connect_and_store_key(node, vm, least_s)
         if find_data_drive(vm.config) is None or self._context.is_dry_run:
             return ConnectedGuest(shell, MountResult.NOT_YET)
