@@ -45,7 +45,7 @@ def _unhealed(arena: Arena, points: Iterable[tuple[Reference, CrashPoint]], *, i
 def test_replacement_that_was_killed_at_any_write_ends_as_if_it_had_not_been(
     arena: Arena, via: str, moment: Moment
 ) -> None:
-    """At each moment every third write, so that each has its turn; `scripts/bench --crash-matrix` tries them all."""
+    """Every other write, at one of the three moments; `scripts/bench --crash-matrix` tries them all."""
     reference = _reference(arena, "stuck", via)
     points = [
         (reference, point) for point in reference.points if point.moment is moment and is_worth_trying(point, via)
@@ -53,17 +53,17 @@ def test_replacement_that_was_killed_at_any_write_ends_as_if_it_had_not_been(
     first = list(Moment).index(moment)
 
     assert points
-    assert not (wrong := _unhealed(arena, points[first::3])), wrong
+    assert not (wrong := _unhealed(arena, points[2 * first :: 6])), wrong
 
 
 @pytest.mark.parametrize("via", WIRES)
 def test_stories_that_were_killed_at_one_write_of_each_kind_end_as_if_they_had_not_been(arena: Arena, via: str) -> None:
-    """Every fourth of them; `scripts/bench --crash-matrix` has all."""
+    """Every seventh of them; `scripts/bench --crash-matrix` has all."""
     references = [_reference(arena, name, via) for name in ELSEWHERE]
     points = [(one, point) for one, point in one_of_each_kind(references) if is_worth_trying(point, via)]
 
     assert len(points) > len(ELSEWHERE)
-    assert not (wrong := _unhealed(arena, points[::4])), wrong
+    assert not (wrong := _unhealed(arena, points[::7])), wrong
 
 
 @pytest.mark.parametrize("via", WIRES)

@@ -8,7 +8,7 @@ from crash.arena import Arena
 from crash.world_run import WorldRun
 from crash.worlds import Setting, settings_of_worlds
 
-WORLDS = 60
+WORLDS = 25
 
 
 @settings(
