@@ -1,6 +1,9 @@
 """Stories that are told twice: in the lab by scripts/test, and with real Linux in the VMs by scripts/real-guests.
 
 There they take real time, a minute or two for each VM. So they have few VMs, and wait for events, never for a time.
+CI uses real guests for those marked `real_guests`. To use them for all:
+
+    scripts/real-guests stories tests/e2e/rebuild/test_on_real_linux.py
 """
 
 from __future__ import annotations
@@ -25,8 +28,6 @@ from support.scenarios.world import (
     vm_on,
     voters,
 )
-
-pytestmark = pytest.mark.real_guests
 
 VOLUME = "/var/lib/rancher/k3s/storage/pvc-1"
 ON_9 = "/dev/disk/by-id/scsi-0QEMU_QEMU_HARDDISK_drive-scsi20"
@@ -58,6 +59,7 @@ def system(lab: Lab) -> str:
 @pytest.mark.parametrize(
     ("release", "disk", "trouble"), [("8.4", ON_8, "stop"), ("9.2", ON_9, "suspend")], ids=["8", "9"]
 )
+@pytest.mark.real_guests
 def test_vm_is_made_and_joins_and_is_recreated_when_it_is_stuck(
     lab: Lab, homelab: Homelab, release: str, disk: str, trouble: str
 ) -> None:
@@ -94,6 +96,7 @@ def test_three_servers_make_a_cluster(lab: Lab, homelab: Homelab) -> None:
     assert [vm["tags"] for vm in vms] == ["homelab;homelab-server"] * 3
 
 
+@pytest.mark.real_guests
 def test_vm_is_renewed_and_gets_its_earlier_system_back(lab: Lab, homelab: Homelab) -> None:
     succeeds(homelab, **ONLY_PVE3)
     add_volume(lab)
@@ -126,6 +129,7 @@ def test_vm_is_renewed_and_gets_its_earlier_system_back(lab: Lab, homelab: Homel
     assert read(lab, f"{APP}/state") == "second"
 
 
+@pytest.mark.real_guests
 def test_renewal_leaves_a_system_with_things_of_its_owner_and_installs_updates(lab: Lab, homelab: Homelab) -> None:
     succeeds(homelab, **ONLY_PVE3)
     add_volume(lab)
@@ -139,6 +143,7 @@ def test_renewal_leaves_a_system_with_things_of_its_owner_and_installs_updates(l
     assert lab.shell(NAME, f"cat {BOOT_ID}") != boot
 
 
+@pytest.mark.real_guests
 def test_hosts_go_from_proxmox_8_to_9_between_two_runs(lab: Lab, homelab: Homelab) -> None:
     lab.fault("hosts-upgraded", to="8.4")
     succeeds(homelab, **ONLY_PVE3)
@@ -201,6 +206,7 @@ def test_member_that_restarted_itself_five_times_is_upgraded_like_any_other(lab:
     assert NAME in ready_members(lab)
 
 
+@pytest.mark.real_guests
 def test_vm_of_an_earlier_version_that_is_stuck_gets_a_data_disk_and_a_new_system(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy", disks=1, datastore="sqlite", without="pve1+pve2")
     add_volume(lab)
@@ -215,6 +221,7 @@ def test_vm_of_an_earlier_version_that_is_stuck_gets_a_data_disk_and_a_new_syste
     assert (member(lab), mounts_of_k3s(lab)) == (before, 1)
 
 
+@pytest.mark.real_guests
 def test_vm_of_an_earlier_version_that_no_longer_boots_is_read_by_its_new_system(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy", disks=1, datastore="sqlite", without="pve1+pve2")
     add_volume(lab)
