@@ -19,7 +19,7 @@ def add_arguments(parser: CommandParser) -> None:
     parser.description = (
         "Create, start or rebuild the VMs in .env as needed, and join them to the k3s\n"
         "cluster. Healthy VMs are not rebuilt, so you can run this at any time.\n"
-        "If a change in .env restarts k3s, it asks or counts down first.\n"
+        "If a change in .env restarts k3s or a VM, it asks or counts down first.\n"
         "This is the default command: `run` is optional unless a NAME follows."
     )
     parser.epilog = (

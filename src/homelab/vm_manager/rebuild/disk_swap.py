@@ -50,7 +50,7 @@ class SystemDisk(NamedTuple):
     """The disk that a VM should boot from."""
 
     disk: str
-    """The disk in the form that `Proxmox.put_disk` accepts."""
+    """The disk as a value for a slot in the VM's configuration."""
     is_new: bool = False
     """False for a disk that the VM already has."""
     import_path: str | None = None

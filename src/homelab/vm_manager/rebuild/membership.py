@@ -39,7 +39,7 @@ class OsSwitcher:
     def change(self, node: NodePlan, disk: SystemDisk, check_guards: Callable[[], object]) -> VmFacts:
         """Boot the VM from another disk, or resume an earlier run's attempt to do so. Return the updated VM.
 
-        On failure, raises TakenBack after a rollback, or HalfRebuilt if the next run must resume. Any other error is
+        On failure, raises RolledBack after a rollback, or HalfRebuilt if the next run must resume. Any other error is
         raised before the VM is changed. `check_guards` must raise NodeFailed if the VM has to stay as it is.
         """
         vm = node.facts.found

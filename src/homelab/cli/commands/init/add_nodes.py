@@ -97,7 +97,7 @@ def add_new_nodes(
 
     Every Proxmox node gets at least `vm_count` VMs. With `adopts`, the k3s cluster's VMs are added instead.
     `address` is a machine that the user expects to be new, or empty. A deleted API token is recreated first, after
-    confirmation. Raise NotWanted if there are new nodes and nothing was written, or another HomelabError on failure.
+    confirmation. Raise Declined if there are new nodes and nothing was written, or another HomelabError on failure.
     """
     report = prompts.questions.report
     report.secrets = lifecycle.collect_secrets(file.config, report)
@@ -294,7 +294,7 @@ def _propose_blocks(
 ) -> list[EnvBlock]:
     """Return a block of settings for each missing VM, using the next free numbers.
 
-    Raise NotWanted if none of the new nodes is usable yet.
+    Raise Declined if none of the new nodes is usable yet.
     """
     prompts = inventory.prompts
     members = inventory.first.members
@@ -333,7 +333,7 @@ def _group_blocks_by_node(written: Config, discovered: Config) -> dict[str, list
 def _show_and_write(
     file: CurrentEnvFile, blocks: Sequence[EnvBlock], arguments: Sequence[str], prompts: Prompts, clock: Clock
 ) -> None:
-    """Show the new lines and append them to `.env` after confirmation. Raise NotWanted if they are not written."""
+    """Show the new lines and append them to `.env` after confirmation. Raise Declined if they are not written."""
     report = prompts.questions.report
     lines = [f"# Added by homelab init on {format_date(clock.now())}"]
     lines += [line for block in blocks for line in ("", *render_block(block))][1:]

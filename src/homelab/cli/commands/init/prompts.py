@@ -66,7 +66,7 @@ class Prompts:
                 self.say(f"  Invalid answer: {bad.why}. Enter {bad.wanted}.")
 
     def confirm(self, question: str) -> None:
-        """Raise NotWanted unless the user agrees to a write."""
+        """Raise Declined unless the user agrees to a write."""
         if not self.ask(question, "yes", parse_yes_or_no):
             raise Declined("Nothing was written.")
 

@@ -98,7 +98,7 @@ class NewEnvFile:
             self._write(first.token, reason)
 
     def _confirm(self, token: ApiToken | None, reason: str) -> None:
-        """Show the file. Raise NotWanted unless the user confirms it."""
+        """Show the file. Raise Declined unless the user confirms it."""
         say = self.prompts.say
         redacted = [setting._replace(value=REDACTED.reveal()) for setting in self.secrets]
         self.prompts.show(
