@@ -13,12 +13,13 @@ import yaml
 
 from homelab.clients.ssh.files import PRIVATE_MODE, FileTarget, SudoRunner, put_file, put_private_file
 from homelab.context import Context
+from homelab.errors import NodeFailed
 from homelab.k3s_manager.backup import restore
 from homelab.k3s_manager.backup.rollback_point import RollbackPoint
 from homelab.k3s_manager.membership.bootstrap import K3S_PORT
 from homelab.k3s_manager.service import install
 from homelab.k3s_manager.service.download import COPY_TIMEOUT_S, ReleaseDownloader
-from homelab.k3s_manager.service.readiness import WaitTarget, wait_until_ready
+from homelab.k3s_manager.service.readiness import NotReady, WaitTarget, wait_until_ready
 from homelab.k3s_manager.service.session import NodeSession
 from homelab.k3s_manager.service.transaction import abandon_change, why_other_release
 from homelab.model import K3sNode
@@ -161,7 +162,12 @@ class ClusterRollback:
                 install.restart_service(machine.shell, machine.unit)
             log = partial(install.read_service_log, machine.shell, machine.unit, since)
             awaited = WaitTarget(name, None, log, why_pending=partial(self._why_pending, started_at))
-            wait_until_ready(partial(self._find_node, name), awaited, self._context.clock, START_TIMEOUT_S)
+            try:
+                wait_until_ready(partial(self._find_node, name), awaited, self._context.clock, START_TIMEOUT_S)
+            except NotReady as error:
+                if error.known is None:
+                    raise
+                raise NodeFailed(f"{name} did not become Ready", str(error), error.cure) from error
 
     def _find_node(self, name: str) -> K3sNode | None:
         return next((node for node in self._first.k3s.nodes() if node.name == name), None)
