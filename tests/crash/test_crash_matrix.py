@@ -57,7 +57,7 @@ def test_replacement_that_was_killed_at_any_write_ends_as_if_it_had_not_been(
 
 
 @pytest.mark.parametrize("via", WIRES)
-def test_stories_that_were_killed_at_one_write_of_each_kind_end_as_if_they_had_not_been(arena: Arena, via: str) -> None:
+def test_scenarios_killed_at_one_write_of_each_kind_reach_the_normal_end_state(arena: Arena, via: str) -> None:
     """Every seventh of them; `scripts/bench --crash-matrix` has all."""
     references = [_reference(arena, name, via) for name in ELSEWHERE]
     points = [(one, point) for one, point in one_of_each_kind(references) if is_worth_trying(point, via)]
@@ -97,7 +97,7 @@ def test_files_and_node_are_those_of_before_when_a_run_was_killed_while_it_read_
     assert not (wrong := _unhealed(arena, [(reference, point)])), wrong
 
 
-def test_upgrade_that_was_killed_ends_with_the_new_release_everywhere_and_nobody_cordoned(arena: Arena) -> None:
+def test_killed_upgrade_ends_with_the_new_release_everywhere_and_no_node_cordoned(arena: Arena) -> None:
     """With a program exchanged, a Node being drained, the last one cordoned; `scripts/bench` has all writes."""
     reference = without_crash(arena, STORIES["upgrade"], "ssh")
     drains = [

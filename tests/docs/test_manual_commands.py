@@ -116,7 +116,7 @@ def test_first_screen_of_the_readme_shows_how_to_try_install_and_test(command):
 
 
 @needs_clients
-def test_commands_typed_in_the_lab_end_well_and_repair_what_they_break(environment, tmp_path):
+def test_documented_emulator_commands_succeed_and_repair_what_they_break(environment, tmp_path):
     first, inside = BLOCK.findall(RUNBOOK.partition("\n### Try it in the emulator\n")[2])
     assert first.strip() == START
 
@@ -147,7 +147,7 @@ def welcome(process):
 
 
 @needs_clients
-def test_commands_that_the_lab_prints_work_from_another_terminal(staying_lab, environment):
+def test_commands_that_the_emulator_prints_work_from_another_terminal(staying_lab, environment):
     lines = welcome(staying_lab)
     examples = [line for line in lines if line.startswith(("curl ", "ssh ", "homelab "))]
     assert len(examples) == 3

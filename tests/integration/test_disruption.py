@@ -57,12 +57,12 @@ def reasons(manager: K3sManager) -> dict[str, tuple[str, ...]]:
     return {name: told for name, told in found.items() if told}
 
 
-def test_in_a_home_where_all_is_well_any_machine_may_go_down(manager: K3sManager) -> None:
+def test_any_machine_of_a_healthy_cluster_may_go_down(manager: K3sManager) -> None:
     assert reasons(manager) == {}
     assert read_ready_pods(manager.servers)[COREDNS] == 1
 
 
-def test_server_that_is_off_is_waited_for_except_by_itself(lab: Lab, manager: K3sManager) -> None:
+def test_stopped_server_blocks_every_member_except_itself(lab: Lab, manager: K3sManager) -> None:
     power_off(lab, "pve2")
     until_not_ready(lab, SECOND)
 
@@ -128,7 +128,7 @@ def test_answer_that_is_not_understood_lets_no_machine_go(lab: Lab, manager: K3s
     assert reason.startswith("cannot check the health of the cluster: cannot parse a Kubernetes object")
 
 
-def test_only_server_of_a_home_may_go_down_though_nothing_can_move_elsewhere(
+def test_only_server_may_go_down_although_no_pod_can_move(
     lab: Lab, shared_clock: SteppingClock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lab.reset("self-founded", servers=1)

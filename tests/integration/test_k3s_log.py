@@ -177,7 +177,7 @@ def no_containerd(lab: Lab) -> str:
         (no_containerd, {}, "containerd exits every time k3s starts it"),
     ],
 )
-def test_trouble_of_k3s_is_known_by_its_log(
+def test_k3s_problem_is_diagnosed_from_its_log(
     session_lab: Lab, plant: Callable[[Lab], str], seed: dict[str, Any], cause: str
 ) -> None:
     session_lab.reset("unjoined", **seed)

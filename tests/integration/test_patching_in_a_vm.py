@@ -38,7 +38,7 @@ def test_updates_wait_until_ubuntu_has_installed_its_own(lab: Lab, shell: Shell,
         os_update.install_updates(shell, shared_clock, said.append)
 
 
-def test_without_internet_nobody_says_that_there_are_no_updates(lab: Lab, shell: Shell) -> None:
+def test_offline_vm_is_not_reported_as_up_to_date(lab: Lab, shell: Shell) -> None:
     lab.fault("no-internet", machine=NAME)
 
     with pytest.raises(HomelabError, match=r"cannot download the package lists: .*Temporary failure resolving"):

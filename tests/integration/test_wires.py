@@ -231,7 +231,7 @@ def test_bad_certificates_lead_to_ssh_with_one_word_for_each_node(wired: Wired) 
     assert all("certificate verify failed" in reason for _, reason in wired.said)
 
 
-def test_api_that_goes_away_in_between_leads_to_ssh(wired: Wired) -> None:
+def test_api_outage_during_a_run_falls_back_to_ssh(wired: Wired) -> None:
     with wired.proxmox(Via.AUTO) as pve:
         make(pve, wired)
         wired.lab.fault("api-down", node="pve1")

@@ -156,7 +156,7 @@ def test_the_order_of_starting_is_the_hosts_matter(lab: Lab) -> None:
     assert said == "403 Permission check failed (/, Sys.Modify)"
 
 
-def test_a_disk_grows_only_for_whoever_may_take_space_there(lab: Lab) -> None:
+def test_growing_a_disk_requires_the_privilege_to_allocate_space(lab: Lab) -> None:
     vm = api(lab).nodes("pve1").qemu
     ended(lab, vm.post(vmid=100, scsi0="local-lvm:1"))
     lab.fault("token-lacks", privileges="Datastore.AllocateSpace", path="/storage/local-lvm")
@@ -164,7 +164,7 @@ def test_a_disk_grows_only_for_whoever_may_take_space_there(lab: Lab) -> None:
     assert said == "403 Permission check failed (/storage/local-lvm, Datastore.AllocateSpace)"
 
 
-def test_what_goes_into_a_pool_is_given_by_whoever_may_say_who_uses_it(lab: Lab) -> None:
+def test_adding_to_a_pool_requires_the_privilege_to_modify_permissions(lab: Lab) -> None:
     ended(lab, api(lab).nodes("pve1").qemu.post(vmid=100))
     pve = service(lab)
     grant(lab, "/pool", "PVEPoolAdmin")
@@ -182,7 +182,7 @@ def test_what_goes_into_a_pool_is_given_by_whoever_may_say_who_uses_it(lab: Lab)
     )
 
 
-def test_a_backup_is_removed_by_whoever_may_back_up_its_vm(lab: Lab) -> None:
+def test_removing_a_backup_requires_the_backup_privilege_on_its_vm(lab: Lab) -> None:
     pve = service(lab)
     volume = "local:backup/vzdump-qemu-100-2026_11_22-10_00_00.vma.zst"
     lab.look(lambda world: world.nodes["pve1"].files.write(f"/var/lib/vz/dump/{volume.partition('/')[2]}", b"x"))
@@ -194,7 +194,7 @@ def test_a_backup_is_removed_by_whoever_may_back_up_its_vm(lab: Lab) -> None:
     assert ended(lab, backup.delete()) == "OK"
 
 
-def test_a_cpu_model_made_by_hand_is_for_whoever_may_use_it(of_release: Lab) -> None:
+def test_custom_cpu_model_requires_permission_to_use_it(of_release: Lab) -> None:
     of_release.reset()
     is_9 = of_release.spec.pve_version == "9.2"
     create = api(of_release).nodes("pve1").qemu.post
@@ -209,7 +209,7 @@ def test_a_cpu_model_made_by_hand_is_for_whoever_may_use_it(of_release: Lab) -> 
     api(of_release).nodes("pve1").qemu(101).config.put(cpu="custom-lab,flags=+aes")
 
 
-def test_a_disk_is_made_with_a_vm_by_whoever_may_make_both(lab: Lab) -> None:
+def test_creating_a_vm_with_a_disk_requires_privileges_for_both(lab: Lab) -> None:
     lab.fault("token-lacks", privileges="VM.Config.Disk+VM.Config.CDROM")
     ended(lab, api(lab).nodes("pve1").qemu.post(vmid=100, scsi0="local-lvm:1", ide2="local-lvm:cloudinit"))
     said = refusal(api(lab).nodes("pve1").qemu(100).config.put, ide2="none,media=cdrom")
@@ -272,7 +272,7 @@ def test_pools_are_listed_by_pool_audit_alone(lab: Lab) -> None:
     assert [one["poolid"] for one in pve.pools.get()] == ["mark"]
 
 
-def test_what_is_deleted_takes_the_permissions_on_it_along(lab: Lab) -> None:
+def test_deleting_an_object_removes_its_permissions(lab: Lab) -> None:
     pve = api(lab)
     pve.pools.post(poolid="home")
     pve.storage.post(storage="far", type="dir", path="/srv/far", content="images")

@@ -22,7 +22,7 @@ def typed(lab: Lab, line: str, node: str = "pve1") -> tuple[int, str]:
         return out.channel.recv_exit_status(), text
 
 
-def test_every_member_finds_its_own_folder_in_the_shared_one(lab: Lab) -> None:
+def test_every_member_finds_its_own_directory_in_the_shared_one(lab: Lab) -> None:
     lab.reset("healthy")
     assert typed(lab, "ls /etc/pve/qemu-server")[1] == "100.conf\n"
     assert typed(lab, "ls /etc/pve/local/qemu-server", "pve3")[1] == "102.conf\n"
@@ -31,7 +31,7 @@ def test_every_member_finds_its_own_folder_in_the_shared_one(lab: Lab) -> None:
     assert typed(lab, "grep -c ring0_addr /etc/pve/corosync.conf")[1] == "3\n"
 
 
-def test_a_node_tells_its_links_and_what_the_lab_does_not_have(lab: Lab) -> None:
+def test_a_node_reports_its_links_and_what_the_emulator_does_not_have(lab: Lab) -> None:
     shown = {one["ifname"]: one for one in json.loads(typed(lab, "ip -j a")[1])}
     assert shown.keys() >= {"lo", "eno1", "vmbr0"}
     assert shown["eno1"]["master"] == "vmbr0"

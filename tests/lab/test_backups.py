@@ -191,7 +191,7 @@ def test_node_that_goes_down_during_a_backup_leaves_the_vm_locked(cluster):
     assert (status(lab), backups(lab)) == (("stopped", "backup"), [])
 
 
-def test_whoever_may_back_up_a_vm_may_restore_it_and_no_other(cluster):
+def test_backup_privilege_allows_restoring_only_that_vm(cluster):
     lab = cluster
     archive = back_up(lab)
     lab.shell("pve3", "qm stop 102; pveum user add keeper@pve; pveum user token add keeper@pve test --privsep 0")

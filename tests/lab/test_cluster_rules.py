@@ -60,7 +60,7 @@ def refusal(stage: Stage, method: str, path: str, **params: str) -> str:
     return caught.value.reason
 
 
-def test_volume_on_lvmthin_has_neither_folder_nor_ending(stage: Stage) -> None:
+def test_volume_on_lvmthin_has_no_directory_or_extension(stage: Stage) -> None:
     assert create(stage, scsi0="local-lvm:0,import-from=local:import/disk.qcow2", ide2="local-lvm:cloudinit") == "OK"
     assert stage.config()["scsi0"] == "local-lvm:vm-100-disk-0,size=64M"
     assert stage.config()["ide2"] == "local-lvm:vm-100-cloudinit,media=cdrom"
@@ -123,7 +123,7 @@ def test_node_that_is_off_is_offline_in_every_list(stage: Stage) -> None:
     assert {item["name"]: item["online"] for item in members} == {"pve1": 1, "pve2": 1, "pve3": 0}
 
 
-def test_vm_is_locked_while_it_is_made(stage: Stage) -> None:
+def test_vm_is_locked_while_it_is_created(stage: Stage) -> None:
     reply = stage.ask("POST", "/nodes/pve1/qemu", params={"vmid": "100", "name": "web"})
     upid = reply.json["data"]
     shown = stage.ask("GET", "/nodes/pve1/qemu/100/status/current").json["data"]
@@ -187,7 +187,7 @@ def test_interrupted_create_leaves_no_vm(stage: Stage) -> None:
     assert 100 not in stage.world.vms
 
 
-def test_pool_is_made_once(stage: Stage) -> None:
+def test_pool_is_created_once(stage: Stage) -> None:
     assert stage.ask("POST", "/pools", params={"poolid": "lock", "comment": "me"}).json == {"data": None}
     assert stage.ask("POST", "/pools", params={"poolid": "lock"}).reason == (
         "create pool failed: pool 'lock' already exists"
@@ -221,7 +221,7 @@ def test_upload_with_its_checksum_is_verified(stage: Stage) -> None:
     assert str(stage.wait_for(reply.json["data"]).exitstatus).startswith("checksum mismatch: got '")
 
 
-def test_date_header_tells_the_nodes_own_time(stage: Stage) -> None:
+def test_date_header_reports_the_nodes_own_time(stage: Stage) -> None:
     stage.world.nodes["pve1"].clock_skew_s = 3600
     sent = parsedate_to_datetime(stage.ask("GET", "/version").headers["Date"])
     assert abs(sent.timestamp() - stage.clock.now() - 3600) < 2
@@ -255,7 +255,7 @@ def test_answer_can_be_replaced(stage: Stage) -> None:
     assert 100 not in stage.world.vms
 
 
-def test_hanging_request_is_never_answered_and_costs_no_lab_time(stage: Stage) -> None:
+def test_hanging_request_is_never_answered_and_costs_no_emulator_time(stage: Stage) -> None:
     stage.world.hooks.intercept = AsyncMock(return_value=Action("hang"))
     before = stage.clock.now()
     with pytest.raises(TimeoutError):

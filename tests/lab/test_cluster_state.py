@@ -98,7 +98,7 @@ def test_two_of_three_members_are_a_majority_one_is_not(lab: Lab, pve: ProxmoxAP
 # --- without the cluster file system ---
 
 
-def test_an_empty_etc_pve_leaves_nobody_to_ask(lab: Lab, pve: ProxmoxAPI) -> None:
+def test_empty_etc_pve_makes_api_requests_fail(lab: Lab, pve: ProxmoxAPI) -> None:
     make(lab)
     lab.fault("config-missing", node="pve1")
     assert on_node(lab, "ls /etc/pve") == (0, "", "")
@@ -111,7 +111,7 @@ def test_an_empty_etc_pve_leaves_nobody_to_ask(lab: Lab, pve: ProxmoxAPI) -> Non
     assert refusal(api(lab, "pve2").nodes("pve1").qemu.get) == said
 
 
-def test_the_other_members_hold_a_node_without_it_for_offline_and_go_on(lab: Lab) -> None:
+def test_other_members_see_a_node_without_etc_pve_as_offline_and_keep_working(lab: Lab) -> None:
     make(lab)
     lab.fault("config-missing", node="pve1")
     other = api(lab, "pve2")

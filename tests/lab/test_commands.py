@@ -54,7 +54,7 @@ def test_description_is_shown_on_one_line(stage: Stage) -> None:
     assert "description: first%3A line%0Asecond\n" in stage.line("qm config 100").out
 
 
-def test_command_waits_for_its_task_in_lab_time(stage: Stage) -> None:
+def test_command_waits_for_its_task_in_emulator_time(stage: Stage) -> None:
     _vm(stage)
     before = stage.look(lambda world: world.clock.now())
     assert stage.line("qm start 100 && qm status 100").out.endswith("status: running\n")
@@ -79,7 +79,7 @@ def test_suspended_vm_is_paused_for_qm_and_running_for_the_api(stage: Stage) -> 
         ("pvesh ls /nodes", "ERROR: unknown command 'pvesh ls'\n"),
     ],
 )
-def test_command_that_the_lab_does_not_have_is_refused_by_name(stage: Stage, line: str, complaint: str) -> None:
+def test_command_that_the_emulator_does_not_have_is_refused_by_name(stage: Stage, line: str, complaint: str) -> None:
     ran = stage.line(line)
     assert (ran.exit_code, ran.out, ran.err) == (255, "", complaint)
 

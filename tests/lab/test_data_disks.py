@@ -139,7 +139,7 @@ def test_uuid_that_no_disk_has_cannot_be_mounted(vm):
     assert say(vm, f"mount {DATA}") == (f"mount: {DATA}: can't find UUID=1-2.\n", 1)
 
 
-def test_disk_that_cannot_be_plugged_in_while_the_vm_runs_is_there_after_its_next_start(vm):
+def test_disk_that_cannot_be_plugged_in_while_the_vm_runs_exists_after_its_next_start(vm):
     vm.fault("no-disk-hotplug")
     pve = api(vm, "pve3").nodes("pve3").qemu(100)
     assert ended(vm, pve.config.post(scsi1="vmdata:1,serial=later")) == "OK"
@@ -278,7 +278,7 @@ def seconds(lab, line):
     return lab.look(lambda world: world.clock.now()) - before
 
 
-def test_folder_is_copied_at_the_speed_of_the_disk_and_only_what_changed_a_second_time(vm):
+def test_directory_is_copied_at_the_speed_of_the_disk_and_only_what_changed_a_second_time(vm):
     prepare(vm)
     vm.shell(VM, "umount /var/lib/rancher")
     vm.fault("pod-data", machine=VM, gib=2)
@@ -359,7 +359,7 @@ def test_service_mounts_what_it_needs_or_is_not_started(vm):
     assert journal == ["Dependency failed for test.service - Test.", failed]
 
 
-def test_service_starts_on_the_system_disk_while_systemd_does_not_know_the_new_fstab(vm):
+def test_service_starts_on_the_os_disk_while_systemd_does_not_know_the_new_fstab(vm):
     add_service(vm, NEEDS_DISK)
     vm.shell(VM, f"printf '{FSTAB}' > /etc/fstab; systemctl start test")
     assert "rancher" not in vm.shell(VM, "cat /proc/mounts")

@@ -31,7 +31,7 @@ def test_command_sees_nothing_of_the_callers_settings(tool, monkeypatch, capfd, 
     assert capfd.readouterr() == ("/lab None\ntrouble\n", "")
 
 
-def test_command_that_does_not_end_breaks_the_story(tool, monkeypatch, tmp_path):
+def test_command_that_does_not_end_fails_the_scenario(tool, monkeypatch, tmp_path):
     tool("import time; time.sleep(60)")
     monkeypatch.setattr(stage, "COMMAND_TIMEOUT_S", 0.1)
 

@@ -241,7 +241,7 @@ def test_a_dropped_copy_leaves_a_part_of_the_file(lab: Lab) -> None:
     assert 0 < len(files.read("/root/copy")) < 1 << 20
 
 
-def test_a_dropped_command_goes_on_without_its_client(lab: Lab) -> None:
+def test_a_dropped_command_continues_without_its_client(lab: Lab) -> None:
     lab.fault("on", do="ssh-drop", command="qm create")
     assert on_node(lab, "qm create 100 --name one --scsi0 local-lvm:1").returncode == 255
     lab.wait_until(lambda: lab.look(lambda world: 100 in world.vms and "scsi0" in world.vms[100].config))
@@ -292,7 +292,7 @@ def test_a_star_stands_for_one_part_of_a_path(lab: Lab) -> None:
         api(lab).nodes("pve1").get()
 
 
-def test_the_server_outside_and_the_guests_can_be_hit_as_well(lab: Lab) -> None:
+def test_faults_also_apply_to_the_external_server_and_guests(lab: Lab) -> None:
     existing = lab.env["K3S_EXISTING_NODE_IP"]
     lab.fault("on", do="refuse", node="k3s-server", command="k3s token")
     assert ssh(lab, f"ubuntu@{existing}", "hostname").stdout == "k3s-server\n"
@@ -302,7 +302,7 @@ def test_the_server_outside_and_the_guests_can_be_hit_as_well(lab: Lab) -> None:
     assert knock(existing, 2222) == "open"
 
 
-def test_a_reset_of_the_lab_forgets_what_was_to_happen(lab: Lab) -> None:
+def test_emulator_reset_clears_pending_faults(lab: Lab) -> None:
     lab.fault("on", do="error", path="/version")
     lab.fault("on", do="refuse", command="hostname")
     on_node(lab, "hostname")

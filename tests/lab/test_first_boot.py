@@ -50,13 +50,13 @@ def test_later_boot_has_nothing_to_complain_of(made):
     assert said(made, "cloud-init status") == (["status: done"], 0)
 
 
-def test_nothing_installs_the_guest_agent_by_itself(made):
+def test_nothing_installs_the_guest_agent_automatically(made):
     booted(made, 300)
     with pytest.raises(SeedFailed, match="QEMU guest agent is not running"):
         made.shell("pve3", "pvesh create /nodes/pve3/qemu/102/agent/ping")
 
 
-def test_agent_is_installed_by_hand_and_answers_once_its_unit_is_started(made):
+def test_agent_is_installed_manually_and_answers_once_its_unit_is_started(made):
     booted(made)
     assert said(made, "apt-get install -y qemu-guest-agent")[0][-1] == "E: Unable to locate package qemu-guest-agent"
 

@@ -70,7 +70,7 @@ def test_guest_is_reached_through_any_node_by_the_address_that_follows_from_its_
         ("k3s-vm-pve3", "Temporary failure in name resolution", 0),
     ],
 )
-def test_target_that_is_not_there_is_refused_as_openssh_does(lab: Lab, target, said, after_s):
+def test_target_that_does_not_exist_is_refused_as_openssh_does(lab: Lab, target, said, after_s):
     lab.reset("unjoined")
     started = lab.look(lambda world: world.clock.now())
     host = target.format(guest=link_local(mac(lab, 100)), octet=lab.network.octet)
@@ -93,7 +93,7 @@ def test_guest_that_is_off_or_in_another_vlan_is_not_reached(lab: Lab):
     assert "Connection timed out" in jump(lab, guest).stderr
 
 
-def test_connection_to_a_guest_that_is_booting_is_tried_until_it_is_there(lab: Lab):
+def test_connection_to_a_booting_guest_is_retried_until_it_is_up(lab: Lab):
     lab.reset("unjoined")
     lab.shell("pve3", "qm stop 100 && qm start 100")
 

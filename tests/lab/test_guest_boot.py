@@ -96,7 +96,7 @@ def test_agent_runs_commands_and_reads_files(tmp_path: Path) -> None:
     play(tmp_path, scenario)
 
 
-def test_output_of_the_agent_is_cut_at_16_mib_and_its_bytes_are_taken_for_characters(tmp_path: Path) -> None:
+def test_agent_output_is_cut_at_16_mib_and_its_bytes_are_treated_as_characters(tmp_path: Path) -> None:
     async def scenario(bench: Bench) -> None:
         vm = bench.vm()
         await bench.booted(vm)
@@ -135,7 +135,7 @@ def test_same_disk_keeps_identity_and_address_over_a_power_cut(tmp_path: Path) -
     play(tmp_path, scenario)
 
 
-def test_new_disk_is_a_fresh_system_at_the_same_address(tmp_path: Path) -> None:
+def test_new_disk_is_a_fresh_os_at_the_same_address(tmp_path: Path) -> None:
     async def scenario(bench: Bench) -> None:
         vm = bench.vm()
         before = await bench.booted(vm)
@@ -176,7 +176,7 @@ def test_static_address_is_used_instead_of_a_lease(tmp_path: Path) -> None:
     play(tmp_path, scenario)
 
 
-def test_address_outside_the_lab_leaves_the_guest_out_of_reach(tmp_path: Path) -> None:
+def test_address_outside_the_emulator_leaves_the_guest_out_of_reach(tmp_path: Path) -> None:
     async def scenario(bench: Bench) -> None:
         machine = await bench.booted(bench.vm(ipconfig0="ip=192.0.2.7/24,gw=192.0.2.1"))
         await bench.guests.settled()
@@ -255,7 +255,7 @@ def test_boot_stands_still_while_the_vm_is_paused(tmp_path: Path) -> None:
         ("#cloud-config\nruncmd:\n  - [touch, /root/was-here]\n", 2, "done"),
     ],
 )
-def test_cloud_init_tells_success_errors_and_recoverable_errors_apart(
+def test_cloud_init_distinguishes_success_errors_and_recoverable_errors(
     tmp_path: Path, vendor: str, code: int, status: str
 ) -> None:
     async def scenario(bench: Bench) -> None:

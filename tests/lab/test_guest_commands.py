@@ -23,7 +23,7 @@ async def refused(machine: GuestMachine, line: str, user: str = "root") -> tuple
     return result.exit_code, result.err.decode()
 
 
-def test_systemctl_tells_unknown_inactive_and_active_apart(tmp_path: Path) -> None:
+def test_systemctl_distinguishes_unknown_inactive_and_active(tmp_path: Path) -> None:
     async def scenario(bench: Bench) -> None:
         machine = await bench.booted(bench.vm())
         assert await output(machine, "systemctl is-active ssh; systemctl is-enabled ssh") == "active\nenabled\n"
@@ -220,7 +220,7 @@ def test_ages_are_short_as_kubectl_writes_them(seconds: int, shown: str) -> None
     assert age("2025-01-01T00:00:00Z", 1_735_689_600 + seconds) == shown
 
 
-def test_guest_tells_its_address_and_those_that_k3s_has_made(lab: Lab) -> None:
+def test_guest_reports_its_address_and_those_that_k3s_has_created(lab: Lab) -> None:
     lab.reset("healthy")
     shown = json.loads(lab.shell("k3s-vm-pve3", "ip -j -4 addr show"))
     found = {link["ifname"]: link["addr_info"][0]["local"] for link in shown}

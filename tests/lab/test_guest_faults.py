@@ -104,13 +104,13 @@ def test_wall_keeps_a_guest_from_the_server(booted: Lab, mode: str, code: int, s
     booted.wait_until(lambda: is_ready(booted))
 
 
-def test_etcd_of_a_server_that_runs_wants_a_certificate_of_whoever_asks(booted: Lab) -> None:
+def test_etcd_of_a_running_server_requires_a_client_certificate(booted: Lab) -> None:
     asked = f"curl -sk --max-time 5 https://{booted.k3s_servers['k3s-server']}"
     codes = [booted.shell(NAME, f"{asked}:{port} || echo $?") for port in (2379, 2380, 2381)]
     assert codes == ["56\n", "56\n", "7\n"]
 
 
-def test_server_that_reaches_no_peer_stays_a_learner_and_is_taken_out(booted: Lab) -> None:
+def test_server_that_reaches_no_peer_stays_a_learner_and_is_removed(booted: Lab) -> None:
     booted.fault("wall", machine=NAME, port=2380)
     assert (
         booted.shell(NAME, f"curl -sk --max-time 5 https://{booted.k3s_servers['k3s-server']}:2380; echo $?") == "28\n"
@@ -133,7 +133,7 @@ def test_clock_that_is_wrong_shows_and_k3s_trusts_no_certificate_from_its_future
     assert "x509: certificate has expired or is not yet valid: current time" in journal(booted)
 
 
-def test_small_skew_keeps_nobody_from_an_old_cluster(booted: Lab) -> None:
+def test_small_clock_skew_does_not_block_a_join(booted: Lab) -> None:
     booted.fault("clock-skew", machine=NAME, seconds=-600)
     join(booted)
     booted.wait_until(lambda: is_ready(booted))
@@ -214,7 +214,7 @@ def test_images_that_were_pushed_make_a_registry_needless(booted: Lab) -> None:
     assert [pod["status"]["phase"] for pod in pods["items"]] == ["Running"]
 
 
-def test_archive_of_another_release_is_no_help(booted: Lab) -> None:
+def test_archive_of_another_release_fails_to_import(booted: Lab) -> None:
     booted.fault("k3s-trouble", kind="no-registry", machine=NAME)
     booted.shell(NAME, "mkdir -p /var/lib/rancher/k3s/agent/images")
     booted.shell(NAME, "echo half > /var/lib/rancher/k3s/agent/images/k3s-airgap-images-amd64.tar.zst")
@@ -263,7 +263,7 @@ def test_guest_that_gets_a_new_lease_is_the_same_machine_at_another_address(lab:
 
 
 @pytest.mark.parametrize(("servers", "is_left"), [(1, False), (3, True)])
-def test_server_with_a_new_address_is_no_member_of_its_etcd(lab: Lab, servers: int, is_left: bool) -> None:
+def test_server_with_a_new_address_is_not_a_member_of_its_etcd(lab: Lab, servers: int, is_left: bool) -> None:
     lab.reset("fresh", servers=servers)
     first = list(lab.k3s_servers)[-1]
     lab.fault("new-address", machine=first)
@@ -276,7 +276,7 @@ def test_server_with_a_new_address_is_no_member_of_its_etcd(lab: Lab, servers: i
         assert "NotReady" not in lab.shell("k3s-server", "k3s kubectl get nodes k3s-server2")
 
 
-def test_sqlite_server_with_a_new_address_goes_on_there(lab: Lab) -> None:
+def test_sqlite_server_with_a_new_address_continues_there(lab: Lab) -> None:
     lab.reset("fresh", datastore="sqlite")
     lab.fault("new-address", machine="k3s-server")
     passes(lab, 30)

@@ -29,7 +29,7 @@ def ip(line):
     return code, process.out.decode(), process.err.decode()
 
 
-def test_links_are_told_as_by_iproute2():
+def test_links_are_reported_as_by_iproute2():
     printed = ip("ip -j -4 addr show")[1]
     assert json.loads(printed)[1:] == json.loads(ONLY_ETH0)
     assert ONLY_ETH0[1:] in printed

@@ -244,7 +244,7 @@ def test_silent_kubelet_is_not_ready_after_40_seconds_and_ready_again_when_back(
     assert ready(cluster, "agent")
 
 
-def test_agent_is_told_when_its_node_was_deleted(cluster: Cluster, timer: HandTimer) -> None:
+def test_agent_is_notified_when_its_node_is_deleted(cluster: Cluster, timer: HandTimer) -> None:
     deleted = start(cluster, "agent", 5)
     cluster.store.delete("nodes", "agent")
     timer.advance(20)

@@ -48,7 +48,7 @@ def test_script_makes_the_unit_of_an_agent(tmp_path: Path) -> None:
         (HERE, f"Executable k3s binary not found at {BINARY}"),
     ],
 )
-def test_script_installs_only_what_is_there(tmp_path: Path, env: str, text: str) -> None:
+def test_script_fails_when_the_binary_is_missing(tmp_path: Path, env: str, text: str) -> None:
     async def scenario(_bench: Bench, machine: GuestMachine) -> None:
         machine.files.remove(BINARY)
         result = await shell(machine, f"{env} {SCRIPT}")
@@ -110,7 +110,7 @@ def test_script_cut_short_installs_nothing(tmp_path: Path) -> None:
     play_in_guest(tmp_path, scenario)
 
 
-def test_script_says_outside_the_lab_that_it_is_a_stand_in() -> None:
+def test_script_says_outside_the_emulator_that_it_is_a_stand_in() -> None:
     done = subprocess.run(["sh", "-s"], input=INSTALL_SCRIPT, capture_output=True, text=True, check=False)
     assert done.returncode == 1
     assert "works only in guests of pvelab" in done.stderr

@@ -207,7 +207,7 @@ def test_three_servers_survive_one_and_stop_answering_without_two(tmp_path: Path
     play(tmp_path, scenario)
 
 
-def test_deleting_a_dead_servers_node_takes_its_member_along(tmp_path: Path) -> None:
+def test_deleting_the_node_of_a_dead_server_removes_its_etcd_member(tmp_path: Path) -> None:
     async def scenario(bench: Bench) -> None:
         existing, _, third = await three_servers(bench)
         bench.guests.power_off(third)
@@ -359,7 +359,7 @@ def test_server_started_without_a_server_to_join_founds_a_cluster_of_its_own(tmp
 
 
 @pytest.mark.parametrize("is_off", [False, True], ids=["running", "off"])
-def test_removed_member_goes_on_without_etcd_and_joins_anew_when_it_is_started_again(
+def test_removed_member_continues_without_etcd_and_rejoins_when_it_is_started_again(
     tmp_path: Path, is_off: bool
 ) -> None:
     async def scenario(bench: Bench) -> None:
@@ -387,7 +387,7 @@ def test_removed_member_goes_on_without_etcd_and_joins_anew_when_it_is_started_a
     play(tmp_path, scenario)
 
 
-def test_tombstone_makes_k3s_set_its_old_database_aside_and_join_anew(tmp_path: Path) -> None:
+def test_tombstone_makes_k3s_set_its_old_database_aside_and_rejoin(tmp_path: Path) -> None:
     async def scenario(bench: Bench) -> None:
         existing = await server_up(bench)
         machine = await bench.booted(bench.vm(100, "second"))

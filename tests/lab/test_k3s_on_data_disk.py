@@ -71,7 +71,7 @@ def membership(lab, vm):
     ],
     ids=["server of three", "only server", "first server of three", "agent"],
 )
-def test_member_with_a_new_system_is_the_same_member(lab, seed, options, node, unit):
+def test_member_with_a_new_os_is_the_same_member(lab, seed, options, node, unit):
     lab.reset(seed, disks=1, **options)
     vm, vmid = move_to_data_disk(lab, node, unit)
     before = membership(lab, vm)

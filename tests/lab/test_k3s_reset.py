@@ -33,7 +33,7 @@ def moved(lab: Lab) -> Lab:
     return lab
 
 
-def test_server_that_was_reset_goes_on_alone_and_the_others_join_again(moved: Lab) -> None:
+def test_server_that_was_reset_continues_alone_and_the_others_join_again(moved: Lab) -> None:
     refused = said(moved, SECOND, RESET)
     assert refused.endswith('remove server from configuration before resetting"\n1\n')
     moved.shell(SECOND, WITHOUT_SERVER)
@@ -62,7 +62,7 @@ def test_server_that_was_reset_goes_on_alone_and_the_others_join_again(moved: La
     moved.wait_until(lambda: voters(moved) == [SECOND, THIRD])
 
 
-def test_server_that_a_reset_elsewhere_left_out_waits_for_its_etcd_and_is_not_told(lab: Lab) -> None:
+def test_server_left_out_of_a_reset_waits_for_etcd_without_a_removal_notice(lab: Lab) -> None:
     lab.reset("fresh", servers=3)
     for name in ("k3s-server2", "k3s-server3"):
         lab.shell(name, "systemctl stop k3s")
@@ -95,7 +95,7 @@ def test_etcd_without_its_quorum_accepts_connections_on_port_2379_and_never_answ
         (RESET, "the lab does not emulate two clusters with the same data"),
     ],
 )
-def test_what_is_no_plain_reset_is_refused_by_name(lab: Lab, line: str, complaint: str) -> None:
+def test_unsupported_reset_is_refused_by_name(lab: Lab, line: str, complaint: str) -> None:
     lab.reset("fresh", servers=3)
     lab.shell("k3s-server", "systemctl stop k3s")
     assert complaint in said(lab, "k3s-server", line)

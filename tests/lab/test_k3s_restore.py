@@ -131,7 +131,7 @@ def test_restored_nodes_are_ready_until_they_are_missed_and_an_agent_needs_its_s
 
 
 @pytest.mark.parametrize("has_gate", [False, True])
-def test_pod_starts_on_an_empty_folder_unless_a_file_is_in_its_place(lab: Lab, has_gate: bool) -> None:
+def test_pod_starts_on_an_empty_directory_unless_a_file_is_in_its_place(lab: Lab, has_gate: bool) -> None:
     lab.fault("pod-on", node=OUTSIDE, kind="local-path")
     save_and_wipe(lab)
     if has_gate:

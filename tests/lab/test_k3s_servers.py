@@ -57,7 +57,7 @@ def test_sqlite_server_has_no_etcd_and_the_vms_of_a_healthy_cluster_are_agents(l
     assert (refused["code"], refused["message"]) == (400, "etcd datastore disabled")
 
 
-def test_servers_with_one_database_are_one_cluster_without_etcd_and_go_on_after_a_restart(lab: Lab) -> None:
+def test_servers_with_one_database_are_one_cluster_without_etcd_and_continue_after_a_restart(lab: Lab) -> None:
     lab.reset("healthy", datastore="postgres", servers=2)
     lab.shell("k3s-server2", "systemctl restart k3s")
     assert k3s(lab)["members"] == {}
@@ -72,7 +72,7 @@ def test_nodes_show_how_k3s_was_started_without_secrets(lab: Lab) -> None:
     assert shown == '["server","--datastore-endpoint","********","--disable","traefik"]'
 
 
-def test_server_deploys_its_own_idea_of_the_packaged_components_unless_told_to_skip_them(lab: Lab) -> None:
+def test_server_deploys_its_own_packaged_components_unless_configured_to_skip_them(lab: Lab) -> None:
     lab.reset("fresh", flags="data-dir=/srv/k3s")
     show = "k3s kubectl -n kube-system get configmap local-path-config -o json"
     assert "/srv/k3s/storage" in lab.shell("k3s-server", show)
@@ -84,7 +84,7 @@ def test_server_deploys_its_own_idea_of_the_packaged_components_unless_told_to_s
     assert "/mnt/ssd" in lab.shell("k3s-server", show)
 
 
-def test_healthy_vms_are_agents_where_three_servers_are_there_already(lab: Lab) -> None:
+def test_healthy_vms_are_agents_where_three_servers_already_exist(lab: Lab) -> None:
     lab.reset("healthy", servers=3)
     assert voters(lab) == ["k3s-server", "k3s-server2", "k3s-server3"]
     assert sum(node["ready"] for node in k3s(lab)["nodes"].values()) == 6
@@ -101,7 +101,9 @@ def test_healthy_vms_are_agents_where_three_servers_are_there_already(lab: Lab) 
         ({"flags": "flannel-backend"}, "write name=value"),
     ],
 )
-def test_what_the_lab_cannot_found_is_refused_by_name(lab: Lab, options: dict[str, Any], said: str) -> None:
+def test_cluster_that_the_emulator_cannot_create_is_refused_by_name(
+    lab: Lab, options: dict[str, Any], said: str
+) -> None:
     with pytest.raises(UnknownChoice, match=said):
         lab.reset("fresh", **options)
 
@@ -137,7 +139,7 @@ def test_self_founded_cluster_has_no_server_that_is_not_ours(lab: Lab) -> None:
     assert key not in (lab.folder / "ssh" / "known_hosts").read_text()
 
 
-def test_three_servers_go_on_without_one_and_answer_nothing_without_two(lab: Lab) -> None:
+def test_three_servers_continue_without_one_and_answer_nothing_without_two(lab: Lab) -> None:
     lab.reset("fresh", servers=3)
     lab.fault("server-off", machine="k3s-server2")
     assert "k3s-server3" in lab.shell("k3s-server", "k3s kubectl get nodes")
@@ -150,7 +152,7 @@ def test_three_servers_go_on_without_one_and_answer_nothing_without_two(lab: Lab
     lab.wait_until(lambda: all(node["ready"] for node in k3s(lab)["nodes"].values()))
 
 
-def test_deleted_server_is_no_member_any_more_and_ends(lab: Lab) -> None:
+def test_deleted_server_loses_its_membership_and_exits(lab: Lab) -> None:
     lab.reset("fresh", servers=3)
     lab.shell("k3s-server", "k3s kubectl delete node k3s-server3 --timeout=60s")
     assert voters(lab) == ["k3s-server", "k3s-server2"]
@@ -165,7 +167,7 @@ def test_etcdctl_is_not_shipped_and_snapshots_are_taken_by_k3s(lab: Lab) -> None
     assert "on-demand-k3s-server-" in lab.shell("k3s-server", "ls /var/lib/rancher/k3s/server/db/snapshots")
 
 
-def test_first_server_on_a_new_disk_founds_a_second_cluster_unless_told_to_join(lab: Lab) -> None:
+def test_first_server_on_a_new_disk_creates_a_second_cluster_unless_configured_to_join(lab: Lab) -> None:
     lab.reset("self-founded")
     first = lab.k3s_servers["k3s-vm-pve2"]
     token = lab.shell("k3s-vm-pve2", "cat /var/lib/rancher/k3s/server/token")

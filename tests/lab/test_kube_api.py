@@ -100,7 +100,7 @@ def test_a_table_is_given_where_it_is_wanted_first(client: Client) -> None:
     assert (listed["kind"], listed["items"][0]["metadata"]["name"]) == ("NodeList", "k3s-server")
 
 
-def test_what_is_not_there_is_not_found(client: Client) -> None:
+def test_missing_object_returns_not_found(client: Client) -> None:
     assert status(client.ask("GET", "/api/v1/nodes/nobody")) == (404, "NotFound", 'nodes "nobody" not found')
     assert status(client.ask("GET", "/apis/apps/v1/namespaces/default/daemonsets/x"))[2] == (
         'daemonsets.apps "x" not found'
@@ -118,7 +118,7 @@ def test_what_is_not_there_is_not_found(client: Client) -> None:
         )
 
 
-def test_what_the_lab_does_not_do_is_refused_by_name(client: Client) -> None:
+def test_what_the_emulator_does_not_do_is_refused_by_name(client: Client) -> None:
     for method, path in (
         ("POST", "/api/v1/nodes"),
         ("DELETE", "/api/v1/nodes"),

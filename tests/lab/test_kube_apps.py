@@ -26,7 +26,7 @@ def pods(lab):
     return json.loads(lab.shell("k3s-server", "kubectl get pods -o json"))["items"]
 
 
-def test_deployment_gets_its_pods_after_a_while_and_takes_them_along(lab, kubectl):
+def test_deployment_gets_its_pods_after_a_delay_and_deleting_it_removes_them(lab, kubectl):
     assert kubectl("create deployment web --image=nginx --replicas=2") == "deployment.apps/web created\n"
     assert pods(lab) == []
     assert 'deployments.apps "web" already exists' in kubectl("create deployment web --image=nginx")

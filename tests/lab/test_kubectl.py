@@ -159,7 +159,7 @@ def test_every_server_answers_for_the_cluster(kubectl: Kubectl) -> None:
     )
 
 
-def test_version_and_resources_are_told(kubectl: Kubectl) -> None:
+def test_version_and_resources_are_reported(kubectl: Kubectl) -> None:
     assert "v1.33.5+k3s1" in kubectl("version")
     resources = [row.split() for row in kubectl("api-resources", "--no-headers").splitlines()]
     assert ["nodes", "no", "v1", "false", "Node"] in resources
@@ -170,7 +170,7 @@ def test_node_is_described(kubectl: Kubectl) -> None:
     assert "KubeletReady" in described and "svclb-traefik" in described
 
 
-def test_labels_are_set_and_taken_away(kubectl: Kubectl) -> None:
+def test_labels_are_set_and_removed(kubectl: Kubectl) -> None:
     assert kubectl("label", "node", AGENT, "homelab/zone=a", "other=b") == f"node/{AGENT} labeled\n"
     for label in (kubectl.refused, kubectl.refused_over_ssh):
         refusal = label("label", "node", AGENT, "homelab/zone=b")
@@ -248,7 +248,7 @@ def test_a_deleted_node_goes_with_its_password_and_its_member(kubectl: Kubectl) 
     assert kubectl("delete", "node", MEMBER, "--ignore-not-found") == ""
 
 
-def test_what_is_not_there_or_not_served_is_refused_by_name(kubectl: Kubectl) -> None:
+def test_missing_or_unsupported_resource_is_refused_by_name(kubectl: Kubectl) -> None:
     assert kubectl.refused("get", "node", "nobody") == 'Error from server (NotFound): nodes "nobody" not found\n'
     assert kubectl.refused("get", "widgets") == 'error: the server doesn\'t have a resource type "widgets"\n'
     assert "field label not supported: spec.foo" in kubectl.refused("get", "nodes", "--field-selector", "spec.foo=1")
@@ -291,9 +291,7 @@ def create(kubectl: Kubectl, version: str, kind: str, name: str, **fields: objec
         ("middlewares.traefik.containo.us", "traefik.containo.us/v1alpha1", "Middleware"),
     ],
 )
-def test_a_custom_kind_is_unknown_until_somebody_has_installed_it(
-    kubectl: Kubectl, resource: str, version: str, kind: str
-) -> None:
+def test_custom_kind_is_unknown_until_installed(kubectl: Kubectl, resource: str, version: str, kind: str) -> None:
     unknown = f'error: the server doesn\'t have a resource type "{resource.partition(".")[0]}"\n'
     for refused in (kubectl.refused, kubectl.refused_over_ssh):
         assert refused("get", resource, "-A", "-o", "json") == unknown
@@ -393,9 +391,7 @@ def test_kubeconfig_of_a_cluster_that_is_gone_does_not_trust_this_one(kubectl: K
         ("local-path", "", ""),
     ],
 )
-def test_drain_names_a_pod_in_its_way_until_it_is_told_to_go_on(
-    kubectl: Kubectl, kind: str, said: str, cure: str
-) -> None:
+def test_drain_reports_a_blocking_pod_until_overridden(kubectl: Kubectl, kind: str, said: str, cure: str) -> None:
     kubectl.lab.fault("pod-on", node=AGENT, kind=kind)
     if said:
         assert said in kubectl.refused("drain", AGENT, "--ignore-daemonsets", "--timeout=5s")

@@ -96,7 +96,7 @@ def test_requests_are_listed_and_only_changes_count_as_writes(lab: Lab) -> None:
     assert [one.what for one in lab.writes] == ["POST /pools", "cat /etc/hostname; echo x > /root/x"]
 
 
-def test_a_reset_forgets_what_was_made_and_asked_but_keeps_keys_and_addresses(lab: Lab) -> None:
+def test_reset_clears_resources_and_requests_but_keeps_keys_and_addresses(lab: Lab) -> None:
     before, env = lab.snapshot(), lab.env
     api(lab).pools.post(poolid="mine")
     api(lab).nodes("pve1").qemu.post(vmid=100, name="made")
@@ -109,7 +109,7 @@ def test_a_reset_forgets_what_was_made_and_asked_but_keeps_keys_and_addresses(la
     assert version(lab).ok
 
 
-def test_a_lab_leaves_nothing_behind() -> None:
+def test_an_emulator_leaves_nothing_behind() -> None:
     with Lab() as lab:
         folder = lab.folder
         assert version(lab).ok
@@ -130,7 +130,7 @@ def test_the_written_file_has_the_variables_less_those_left_out(lab: Lab, tmp_pa
     }
 
 
-def test_everything_the_lab_writes_is_in_its_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_everything_the_emulator_writes_is_in_its_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "nowhere"))
     with Lab(folder=tmp_path / "lab") as lab:
         paths = [value for value in lab.env.values() if value.startswith("/")]
@@ -145,7 +145,7 @@ def test_waiting_lets_the_labs_time_pass(lab: Lab) -> None:
         lab.wait_until(lambda: False, timeout_s=2)
 
 
-def test_what_is_waited_for_may_look_into_the_lab(lab: Lab) -> None:
+def test_wait_condition_may_inspect_the_emulator(lab: Lab) -> None:
     lab.wait_until(lambda: lab.snapshot()["vms"] == {}, timeout_s=1)
 
 
@@ -155,7 +155,7 @@ def test_waiting_also_works_in_real_time() -> None:
         lab.wait_until(lambda: lab.look(lambda world: 100 in world.vms), timeout_s=20)
 
 
-def test_a_lab_has_the_nodes_it_is_given() -> None:
+def test_an_emulator_has_the_nodes_it_is_given() -> None:
     with Lab(LabSpec(nodes=nodes_called("alpha,beta,gamma,delta"))) as lab:
         assert lab.env["NODE_4"] == "delta"
         assert version(lab, "delta").ok
@@ -171,7 +171,7 @@ def test_an_unknown_seed_is_refused_and_nothing_is_left_running(lab: Lab) -> Non
     assert not other.folder.exists()
 
 
-def test_a_lab_that_finds_no_network_says_so_and_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_emulator_that_finds_no_network_says_so_and_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(network, "_LAST_OCTET", 0)
     lab = Lab()
     with pytest.raises(network.NoNetworkFree):
@@ -198,7 +198,7 @@ def test_guests_are_neighbours_of_a_node_once_it_has_pinged_them(lab: Lab) -> No
 
 
 @pytest.mark.parametrize("is_shared", [True, False])
-def test_what_fails_inside_the_lab_is_said_at_the_next_reset(is_shared: bool) -> None:
+def test_what_fails_inside_the_emulator_is_reported_at_the_next_reset(is_shared: bool) -> None:
     with Lab(clock=SteppingClock() if is_shared else None) as lab:
         lab.look(lambda world: world.clock.after(1.0, lambda: world.nodes.__delitem__("nobody")))
         due = lab.look(lambda world: world.clock.now()) + (1.0 if is_shared else 0.05)

@@ -37,7 +37,7 @@ def in_lab(folder, script):
     )
 
 
-def test_schedule_kubeconfig_and_destroy_stay_in_the_lab(own, tmp_path, capfd):
+def test_schedule_kubeconfig_and_destroy_stay_in_the_emulator(own, tmp_path, capfd):
     before = files(own)
     typed = [f"{HOMELAB} schedule", "crontab -l", f"{HOMELAB} kubeconfig", f"{HOMELAB} schedule --off"]
 
@@ -50,7 +50,7 @@ def test_schedule_kubeconfig_and_destroy_stay_in_the_lab(own, tmp_path, capfd):
 
 
 @pytest.mark.skipif(not shutil.which("ssh", path="/usr/bin:/bin"), reason="OpenSSH is the user's own")
-def test_openssh_uses_the_lab_s_home_although_it_ignores_the_variable(own, tmp_path, capfd):  # noqa: ARG001
+def test_openssh_uses_the_emulator_home_directory_although_it_ignores_the_variable(own, tmp_path, capfd):  # noqa: ARG001
     keys = tmp_path / "lab" / "home" / ".ssh"
     typed = [
         "ssh -G pve1 | grep -e ^identityfile -e ^userknownhostsfile",
@@ -67,7 +67,7 @@ def test_openssh_uses_the_lab_s_home_although_it_ignores_the_variable(own, tmp_p
     assert (keys / "id_ed25519.pub").exists()
 
 
-def test_folder_with_the_person_s_env_is_refused_and_that_of_an_earlier_lab_is_not(own, tmp_path, capfd):
+def test_directory_with_the_users_env_is_refused_and_that_of_an_earlier_emulator_is_not(own, tmp_path, capfd):
     before = files(own)
 
     assert in_lab(own, "true") == 2

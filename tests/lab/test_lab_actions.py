@@ -15,7 +15,7 @@ def running_tasks(lab, node):
     return [(task["type"], task["id"]) for task in json.loads(found)]
 
 
-def test_what_happens_before_a_request_may_use_the_lab_and_is_done_when_the_request_is_carried_out(lab):
+def test_action_before_a_request_may_use_the_emulator_and_finishes_first(lab):
     def make_a_vm(request):
         if "qm list" in request.command_line:
             lab.shell("pve1", "qm create 100 --name first")
@@ -25,7 +25,7 @@ def test_what_happens_before_a_request_may_use_the_lab_and_is_done_when_the_requ
     assert "first" in ssh(lab, f"root@{address(lab)}", "qm list").stdout
 
 
-def test_listener_that_fails_is_told_at_the_next_reset(lab):
+def test_listener_that_fails_is_reported_at_the_next_reset(lab):
     def fails(_request):
         raise ValueError("a mistake in a test")
 
@@ -36,7 +36,7 @@ def test_listener_that_fails_is_told_at_the_next_reset(lab):
         lab.reset()
 
 
-def test_something_happens_later_and_may_use_the_lab(lab):
+def test_something_happens_later_and_may_use_the_emulator(lab):
     lab.later(20, lambda: lab.shell("pve1", "touch /root/later"))
     lab.shell("pve1", "sleep 19")
     assert "/root/later" not in lab.files("pve1")
@@ -73,7 +73,7 @@ def test_token_of_a_file_is_accepted(lab):
     assert len(answer.json()["data"]) == 3
 
 
-def test_task_of_somebody_runs_until_it_is_repaired_and_ended_ones_are_forgotten(lab):
+def test_foreign_task_runs_until_repaired_and_finished_tasks_are_forgotten(lab):
     lab.shell("pve3", "qm create 100")
     lab.fault("task-runs", node="pve3", kind="vzdump", vmid=100)
     assert running_tasks(lab, "pve3") == [("vzdump", "100")]

@@ -59,7 +59,7 @@ def test_a_typed_number_becomes_a_number() -> None:
         ("bake", {"what": "x", "minutes": "soon"}, "minutes=soon: give a number"),
     ],
 )
-def test_what_is_not_there_is_refused_with_what_is(name: str, options: dict[str, str], said: str) -> None:
+def test_unknown_name_is_refused_with_the_available_names(name: str, options: dict[str, str], said: str) -> None:
     with pytest.raises(UnknownChoice) as refused:
         THINGS.choose(name, options)
     assert str(refused.value) == said

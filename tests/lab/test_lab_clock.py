@@ -24,7 +24,7 @@ def test_at_a_pace_a_second_takes_a_hundredth() -> None:
     assert 0.009 < asyncio.run(story()) < 0.8
 
 
-def test_with_a_shared_clock_what_is_due_happens_in_order_while_somebody_sleeps() -> None:
+def test_shared_clock_runs_due_events_in_order_during_a_sleep() -> None:
     async def story() -> list[str]:
         clock = LabClock(asyncio.get_running_loop(), SteppingClock(1000.0))
         seen: list[str] = []

@@ -23,7 +23,7 @@ PAPERS = Papers(
 )
 
 
-def test_the_default_lab_names_every_node_with_its_storages_and_bridges() -> None:
+def test_the_default_emulator_names_every_node_with_its_storages_and_bridges() -> None:
     network = claim_network()
     network.release()
     found = environment(LabSpec(), network, PAPERS)

@@ -36,7 +36,7 @@ def test_inside_proxmox_alone_there_is_no_env_yet(capfd: pytest.CaptureFixture[s
     assert re.fullmatch(r"1  127[.\d]+\n", capfd.readouterr().out)
 
 
-def test_a_command_runs_inside_with_the_labs_variables_and_a_home_of_its_own(
+def test_command_runs_with_the_emulator_variables_and_its_own_home_directory(
     capfd: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     script = 'echo "$NODE_3"; echo "$HOME"; test -d "$HOME"; exit $(( $? + 7 ))'
@@ -84,7 +84,9 @@ def test_a_command_that_does_not_exist_or_is_killed_ends_as_in_a_shell(capsys: p
         (["--pace", "-1"], "expected a number above 0"),
     ],
 )
-def test_wrong_words_are_said_and_end_in_2(words: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_arguments_are_reported_and_exit_with_2(
+    words: list[str], said: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main([*words, "--", "true"]) == 2
     assert said in capsys.readouterr().err
 
@@ -107,7 +109,7 @@ def test_it_prints_where_everything_is_and_runs_until_interrupted(tmp_path: Path
     assert (tmp_path / ".env").read_text().startswith("API_TOKEN=")
 
 
-def test_it_tidies_up_when_it_is_told_to_end(tmp_path: Path) -> None:
+def test_emulator_cleans_up_when_terminated(tmp_path: Path) -> None:
     words = [sys.executable, "-m", "pvelab", "--nodes", "1", "--pace", "test"]
     environment = {"PATH": "/usr/bin:/bin", "TMPDIR": str(tmp_path)}
     with subprocess.Popen(words, stdout=subprocess.PIPE, text=True, cwd="src", env=environment) as process:

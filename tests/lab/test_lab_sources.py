@@ -152,12 +152,12 @@ def test_an_unknown_path_is_404_and_every_request_is_logged(served: Served) -> N
     assert served.log.writes == []
 
 
-def test_nothing_outside_the_folder_is_served(served: Served, tmp_path: Path) -> None:
+def test_nothing_outside_the_directory_is_served(served: Served, tmp_path: Path) -> None:
     (tmp_path / "secret").write_text("x")
     assert requests.get(f"{served.url}/%2e%2e/secret", timeout=5).status_code == 404
 
 
-def test_a_truncated_image_breaks_off_in_the_middle(served: Served) -> None:
+def test_truncated_image_download_stops_halfway(served: Served) -> None:
     served.publish(bytes(400_000))
     served.sources.damaged[IMAGE] = Damage.TRUNCATED
     with pytest.raises(requests.exceptions.ChunkedEncodingError):

@@ -21,7 +21,7 @@ def vm(lab, vmid=102):
     return lab.snapshot()["vms"][vmid]
 
 
-def test_running_vm_goes_on_without_a_boot_on_the_other_node_with_its_disks(lab):
+def test_running_vm_continues_without_a_boot_on_the_other_node_with_its_disks(lab):
     boot_id = lab.shell(VM, "cat /proc/sys/kernel/random/boot_id")
 
     said = lab.shell("pve3", f"{ON_BOTH}; {LIVE}")

@@ -33,7 +33,7 @@ def address_of(lab: Lab, vmid: int) -> str:
     return lab.look(look)
 
 
-def test_table_has_nobody_until_the_node_has_exchanged_packets_with_them(lab: Lab) -> None:
+def test_table_lists_a_neighbour_only_after_packets_were_exchanged(lab: Lab) -> None:
     lab.reset("healthy")
     address = address_of(lab, 102)
     assert table(lab, node="pve1") == table(lab, node="pve3") == {}
@@ -116,7 +116,7 @@ def test_fault_makes_the_nodes_forget_a_machine(lab: Lab) -> None:
     assert address in table(lab)
 
 
-def test_planted_entries_stand_until_somebody_answers_and_a_foreign_machine_does(lab: Lab) -> None:
+def test_injected_entries_remain_until_a_machine_answers(lab: Lab) -> None:
     lab.reset("healthy")
     theirs, foreign = address_of(lab, 102), lab.network.guest(88)
     lab.fault("neighbour", address=theirs, vm="k3s-vm-pve1")

@@ -47,7 +47,7 @@ def identity(lab):
 
 
 @pytest.mark.parametrize("way", ["api", "shell"])
-def test_new_system_disk_is_a_fresh_system_and_the_old_disk_brings_back_the_old_one(cluster, way):
+def test_new_os_disk_is_a_fresh_os_and_the_old_disk_brings_back_the_old_one(cluster, way):
     lab = cluster
 
     def set_disk(value):
@@ -78,7 +78,7 @@ def test_new_system_disk_is_a_fresh_system_and_the_old_disk_brings_back_the_old_
     lab.wait_until(lambda: lab.snapshot()["k3s"][0]["nodes"][VM]["ready"])
 
 
-def test_disk_for_a_running_vm_waits_for_its_next_stop_and_can_be_taken_back_until_then(cluster):
+def test_disk_for_a_running_vm_is_pending_until_its_next_stop_and_can_be_reverted(cluster):
     lab = cluster
     before = identity(lab)
     assert "can't unplug bootdisk 'scsi0'" in ended(lab, pve(lab).config.post(scsi0=NEW_DISK))
@@ -124,7 +124,7 @@ def test_import_that_is_cut_off_leaves_a_volume_without_a_name_and_settings_that
     assert config.get(current=1)["cores"] == 2
 
 
-def test_caller_who_waits_for_a_long_copy_is_sent_away_after_30_seconds_and_the_disk_is_put_in_all_the_same(cluster):
+def test_long_copy_times_out_after_30_seconds_and_the_disk_is_still_attached(cluster):
     lab = cluster
     lab.shell("pve3", "qm shutdown 102")
     lab.fault("slow-imports", seconds=90)
@@ -182,7 +182,7 @@ def test_old_disk_stays_known_while_its_storage_is_disabled_and_is_not_put_back_
     assert disks(lab)["scsi0"] == OLD
 
 
-def test_new_system_that_never_comes_up_is_exchanged_for_the_old_one_once_that_is_allowed(cluster):
+def test_new_os_that_never_comes_up_is_exchanged_for_the_old_one_once_that_is_allowed(cluster):
     lab = cluster
     lab.fault("stuck-first-boot", vm=VM)
     lab.shell("pve3", f"qm shutdown 102; qm set 102 --scsi0 {NEW_DISK}; qm start 102")
@@ -202,7 +202,7 @@ def test_new_system_that_never_comes_up_is_exchanged_for_the_old_one_once_that_i
     lab.wait_until(lambda: pve(lab).agent("ping").post() is not None)
 
 
-def test_with_both_system_disks_plugged_in_a_start_may_bring_up_the_old_system(cluster):
+def test_with_both_os_disks_plugged_in_a_start_may_bring_up_the_old_os(cluster):
     lab = cluster
     lab.shell(VM, "touch /root/old")
     lab.shell("pve3", f"qm shutdown 102; qm set 102 --scsi0 {NEW_DISK}; qm set 102 --scsi7 {OLD}")

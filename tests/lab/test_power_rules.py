@@ -29,7 +29,7 @@ def test_forced_shutdown_of_a_paused_vm_cuts_its_power(stage: Stage) -> None:
     assert stage.ask("GET", f"{VM}/status/current").json["data"]["status"] == "stopped"
 
 
-def test_forced_shutdown_of_a_paused_vm_is_told_by_hand(stage: Stage) -> None:
+def test_forced_shutdown_of_a_paused_vm_prints_a_notice_on_the_command_line(stage: Stage) -> None:
     _start(stage, paused=True)
     ran = stage.shell(["qm", "shutdown", "100", "--forceStop", "1"])
     assert (ran.exit_code, ran.err) == (0, "VM is paused - stop instead of shutdown\n")
@@ -55,12 +55,12 @@ def test_token_may_not_start_with_roots_options(stage: Stage, name: str) -> None
     assert reply.json["errors"] == {name: "Only root may use this option."}
 
 
-def test_locked_vm_is_no_template_at_once(stage: Stage) -> None:
+def test_locked_vm_is_refused_as_a_template_immediately(stage: Stage) -> None:
     stage.as_root("PUT", f"{VM}/config", {"lock": "backup"})
     assert stage.outcome("POST", f"{VM}/template") == ("VM is locked (backup)", [])
 
 
-def test_vm_with_snapshots_is_no_template(stage: Stage) -> None:
+def test_vm_with_snapshots_cannot_become_a_template(stage: Stage) -> None:
     stage.as_root("PUT", f"{VM}/config", {"delete": "scsi0"})
     stage.as_root("POST", f"{VM}/snapshot", {"snapname": "one"})
     assert stage.outcome("POST", f"{VM}/template")[0] == "unable to create template, because VM contains snapshots"

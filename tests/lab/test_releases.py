@@ -39,14 +39,14 @@ def refusal(call: object, **params: object) -> object:
     return refused.value.errors or refused.value.content
 
 
-def test_the_version_is_told_alike_on_both_wires(running: Lab, pve: ProxmoxAPI) -> None:
+def test_version_is_the_same_on_both_transports(running: Lab, pve: ProxmoxAPI) -> None:
     told = pve.version.get()
     assert told["release"] == release(running)
     shown = ssh(running, f"root@{address(running)}", "pvesh get /version --output-format json").stdout
     assert json.loads(shown) == told
 
 
-def test_import_content_is_there_since_8_3_where_the_admin_enabled_it(running: Lab, pve: ProxmoxAPI) -> None:
+def test_import_content_exists_since_8_3_where_the_admin_enabled_it(running: Lab, pve: ProxmoxAPI) -> None:
     has_import = release(running) != "8.2"
     assert "import" not in pve.nodes("pve1").storage("local").status.get()["content"].split(",")
     pve.storage("local").put(content="iso,images,import")

@@ -64,7 +64,7 @@ def test_every_request_refused_by_the_schema_is_found_fault_with() -> None:
     assert [case["id"] for case in refused if not problems(case)] == []
 
 
-def test_no_command_that_ended_well_is_found_fault_with() -> None:
+def test_successful_commands_pass_the_schema_check() -> None:
     ended_well = [case for case in recorded("cli") if case["response"]["rc"] == 0]
     assert len(ended_well) > 80
     assert {case["id"]: problems(case) for case in ended_well if problems(case)} == {}
@@ -124,6 +124,6 @@ def test_a_command_with_a_slip_in_it_is_found_in_both_releases(argv: tuple[str, 
     assert all(finding in one for one in found)
 
 
-def test_parameters_that_nobody_read_are_not_judged() -> None:
+def test_unread_parameters_are_not_checked() -> None:
     request = Request("api", "pve1", "create", "POST", "/nodes/pve1/qemu", {}, status=401)
     assert request_findings([request]) == []

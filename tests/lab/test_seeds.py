@@ -113,14 +113,14 @@ def test_healthy_can_leave_nodes_out(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize(("by", "newest_task"), [("crash", "qmstart"), ("stop", "qmstop")])
-def test_stopped_is_healthy_but_for_the_agent_vm(lab: Lab, by: str, newest_task: str) -> None:
+def test_stopped_is_healthy_except_for_the_agent_vm(lab: Lab, by: str, newest_task: str) -> None:
     lab.reset("stopped", by=by)
     assert states(lab) == ALL_RUN | {"k3s-vm-pve3": "stopped"}
     assert ready(lab)["k3s-vm-pve3"] is False
     assert api(lab).nodes("pve3").tasks.get(vmid=102)[0]["type"] == newest_task
 
 
-def test_stopped_server_is_healthy_but_for_one_server(lab: Lab) -> None:
+def test_stopped_server_is_healthy_except_for_one_server(lab: Lab) -> None:
     lab.reset("stopped-server")
     assert states(lab) == ALL_RUN | {"k3s-vm-pve1": "stopped"}
     assert ready(lab) == {"k3s-server": True, "k3s-vm-pve1": False, "k3s-vm-pve2": True, "k3s-vm-pve3": True}
@@ -201,7 +201,7 @@ def test_an_option_that_makes_no_sense_is_refused(lab: Lab, seed: str, options: 
 
 
 @pytest.mark.parametrize("seed", ["healthy", "self-founded", "half-built"])
-def test_notes_of_each_vm_with_the_tag_homelab_say_that_homelab_has_made_it(lab: Lab, seed: str) -> None:
+def test_notes_of_each_vm_with_the_tag_homelab_say_that_homelab_has_created_it(lab: Lab, seed: str) -> None:
     """As those that homelab makes do."""
     lab.reset(seed)
 
@@ -211,7 +211,7 @@ def test_notes_of_each_vm_with_the_tag_homelab_say_that_homelab_has_made_it(lab:
     assert [one["description"].partition(".")[0] for one in configs] == ["Made by homelab"] * 3
 
 
-def test_a_seed_is_the_same_every_time_but_for_secrets(lab: Lab) -> None:
+def test_a_seed_is_the_same_every_time_except_for_secrets(lab: Lab) -> None:
     def vms():
         """Their notes have the hash of the cluster's CA, a host key and the time, which are new each time."""
         found = lab.snapshot()["vms"]

@@ -75,7 +75,7 @@ def test_environment_is_minimal() -> None:
     assert {line.partition("=")[0] for line in result.out.decode().splitlines()} == {"HOME", "PATH", "USER"}
 
 
-def test_programs_that_ran_are_told_with_their_files() -> None:
+def test_executed_programs_are_recorded_with_their_files() -> None:
     executed = run_on_plain_machine("echo hi > /tmp/x; sudo -n env A=1 cat < /tmp/x >> /tmp/y", "ubuntu").executed
     assert executed == (
         Executed(("echo", "hi"), "ubuntu", ("/tmp/x",)),

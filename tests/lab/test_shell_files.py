@@ -63,7 +63,7 @@ def test_other_user_is_kept_out(files: FileSystem) -> None:
     assert files.entry("/home/ubuntu/new").owner == "ubuntu"
 
 
-def test_sticky_folder_protects_the_files_of_others(files: FileSystem) -> None:
+def test_sticky_directory_protects_the_files_of_others(files: FileSystem) -> None:
     files.make_folder("/tmp", mode=0o1777)
     files.write("/tmp/a", b"")
     with pytest.raises(PermissionError):
@@ -80,7 +80,7 @@ def test_links_are_followed_and_parents_resolved(files: FileSystem) -> None:
     assert files.names("/etc/link/..") == ["real"]
 
 
-def test_rename_replaces_and_refuses_a_folder_into_itself(files: FileSystem) -> None:
+def test_rename_replaces_and_refuses_a_directory_into_itself(files: FileSystem) -> None:
     files.write("/etc/a", b"one")
     files.write("/etc/b", b"two")
     files.rename("/etc/a", "/etc/b")
@@ -89,7 +89,7 @@ def test_rename_replaces_and_refuses_a_folder_into_itself(files: FileSystem) -> 
         files.rename("/var", "/var/lib/var")
 
 
-def test_folder_with_content_is_removed_only_as_a_tree(files: FileSystem) -> None:
+def test_directory_with_content_is_removed_only_as_a_tree(files: FileSystem) -> None:
     files.provide("/var/lib/x/y", b"")
     with pytest.raises(OSError, match="Directory not empty"):
         files.remove_folder("/var/lib/x")
@@ -107,7 +107,7 @@ def test_file_that_is_being_written_is_empty_until_it_is_closed(files: FileSyste
     assert files.content("/etc/big").digest() == hashlib.sha256(b"x" * 2_500_000).hexdigest()
 
 
-def test_appending_keeps_what_is_there(files: FileSystem) -> None:
+def test_appending_keeps_existing_content(files: FileSystem) -> None:
     files.write("/etc/a", b"one")
     writer = files.open_writer("/etc/a", append=True)
     writer.write(b" two")

@@ -162,7 +162,7 @@ def test_many_commands_at_once_are_all_answered(served: Use[list[int]]) -> None:
     assert served(many) == [2, 0] * 5
 
 
-def test_command_whose_client_goes_away_goes_on_with_its_input_ended(served: Use[bytes]) -> None:
+def test_command_continues_with_closed_input_after_its_client_disconnects(served: Use[bytes]) -> None:
     def go_away(server: Server) -> bytes:
         client = server.client()
         given, _, _ = client.exec_command("cat > /tmp/half && sleep 5 && mv /tmp/half /tmp/whole")

@@ -27,7 +27,7 @@ def test_path_of_a_storage_is_absolute(stage: Stage) -> None:
     assert reply.json["errors"] == {"path": "invalid format - value does not look like a valid absolute path\n"}
 
 
-def test_type_that_the_lab_does_not_have_is_refused_by_name(stage: Stage) -> None:
+def test_type_that_the_emulator_does_not_have_is_refused_by_name(stage: Stage) -> None:
     reply = stage.ask("POST", "/storage", params={"storage": "far", "type": "lvm", "vgname": "group"})
     assert (reply.status, reply.reason) == (501, "Storage type 'lvm' not implemented")
 

@@ -111,7 +111,7 @@ def test_an_orphan_takes_its_number_from_the_next_vm(lab: Lab, pve: ProxmoxAPI) 
     assert left == ["local-lvm:vm-100-disk-0"]
 
 
-def test_disks_are_made_in_the_order_of_their_names_efi_first_and_tpm_between(lab: Lab, pve: ProxmoxAPI) -> None:
+def test_disks_are_created_in_the_order_of_their_names_efi_first_and_tpm_between(lab: Lab, pve: ProxmoxAPI) -> None:
     efi, tpm = "local-lvm:1,efitype=4m", "local-lvm:1,version=v2.0"
     assert make(lab, virtio0="local-lvm:1", scsi0="local-lvm:1", tpmstate0=tpm, efidisk0=efi, bios="ovmf") == "OK"
     numbers = {name: drive(pve, name).partition(",")[0][-1] for name in ("efidisk0", "scsi0", "tpmstate0", "virtio0")}
@@ -136,7 +136,7 @@ def test_a_shared_storage_is_one_for_all_nodes(lab: Lab, pve: ProxmoxAPI, share:
     assert [one["volid"] for one in pve.nodes("pve1").storage(share).content.get()] == ["share:100/vm-100-disk-0.qcow2"]
 
 
-def test_a_shared_storage_whose_server_is_away_is_not_online(lab: Lab, pve: ProxmoxAPI, share: str) -> None:
+def test_a_shared_storage_whose_server_is_unavailable_is_not_online(lab: Lab, pve: ProxmoxAPI, share: str) -> None:
     assert make(lab, 100, scsi0=f"{share}:1") == "OK"
     lab.fault("storage-offline", storage=share)
     shown = pve.nodes("pve2").storage(share).status.get()
@@ -199,7 +199,9 @@ def test_an_upload_lies_in_var_tmp_until_its_task_has_ended(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize(("node", "storage"), [("pve1", "local-lvm"), ("pve2", "local-zfs"), ("pve1", "local")])
-def test_freeing_a_volume_that_is_not_there_is_no_error(lab: Lab, pve: ProxmoxAPI, node: str, storage: str) -> None:
+def test_freeing_a_volume_that_does_not_exist_is_not_an_error(
+    lab: Lab, pve: ProxmoxAPI, node: str, storage: str
+) -> None:
     name = "100/vm-100-disk-7.raw" if storage == "local" else "vm-100-disk-7"
     assert ended(lab, pve.nodes(node).storage(storage).content(f"{storage}:{name}").delete()) == "OK"
     code, out, _ = on_node(lab, f"pvesm free {storage}:{name}", node)
@@ -215,7 +217,7 @@ def test_a_storage_that_was_disabled_takes_disks_again_once_it_is_enabled(lab: L
     assert make(lab, scsi0="local-lvm:1") == "OK"
 
 
-def test_a_disk_of_a_storage_that_is_not_on_the_node_cannot_be_made(lab: Lab) -> None:
+def test_a_disk_of_a_storage_that_is_not_on_the_node_cannot_be_created(lab: Lab) -> None:
     assert make(lab, scsi0="local-zfs:1") == "storage 'local-zfs' is not available on node 'pve1'"
 
 

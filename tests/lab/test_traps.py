@@ -60,7 +60,7 @@ def test_a_trap_sees_requests_on_both_wires_and_lets_them_through(lab: Lab) -> N
     assert len(trap.came) == 2
 
 
-def test_who_cuts_a_connection_is_told_after_the_work_and_before_the_client_is(lab: Lab) -> None:
+def test_disconnect_callback_runs_after_the_work_and_before_the_client_notices(lab: Lab) -> None:
     cut: list[bool] = []
     action = Action("reset-after", when_cut=lambda: cut.append(100 in lab.snapshot()["vms"]))
     lab.on_request(Trap(action).take)

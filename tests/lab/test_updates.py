@@ -24,7 +24,7 @@ def said(lab, line):
     return lines, int(code)
 
 
-def test_updates_are_known_once_the_lists_are_there_and_a_new_kernel_wants_a_reboot(vm):
+def test_updates_are_known_once_the_lists_exist_and_a_new_kernel_wants_a_reboot(vm):
     vm.shell(NAME, "rm -rf /var/lib/apt/lists")
     assert said(vm, UPGRADE)[0][-1] == "0 upgraded, 0 newly installed, 0 to remove and 0 not upgraded."
 
@@ -73,7 +73,7 @@ def test_packages_that_others_need_are_not_called_manual_and_own_their_files(vm)
     )
 
 
-def test_folder_of_a_package_stays_as_old_as_the_image_when_the_package_is_updated(vm):
+def test_directory_of_a_package_stays_as_old_as_the_image_when_the_package_is_updated(vm):
     times = "stat -c '%W %Z' /usr/share/doc/openssl /usr/share/doc/curl /etc/os-release"
     before = said(vm, times)
     assert len(set(before[0])) == 1

@@ -11,7 +11,7 @@ from pvelab.api import Api
 from replay.stage import Stage
 
 
-def test_token_made_by_hand_is_shown_once_and_works(stage: Stage) -> None:
+def test_token_created_on_the_command_line_is_shown_once_and_works(stage: Stage) -> None:
     rows = json.loads(stage.line("pveum user token add root@pam homelab --privsep 0 --output-format json").out)
     assert (rows["full-tokenid"], rows["info"]) == ("root@pam!homelab", {"privsep": "0"})
     assert rows["value"] == stage.look(lambda world: world.tokens["root@pam!homelab"].secret)
@@ -48,7 +48,7 @@ def test_who_may_see_tokens(stage: Stage, who: str, path: str, status: int, reas
     assert (reply.status, reply.reason) == (status, reason)
 
 
-def test_token_by_api_has_its_own_privileges_unless_told(stage: Stage) -> None:
+def test_token_created_by_api_has_separate_privileges_by_default(stage: Stage) -> None:
     made = stage.ask("POST", "/access/users/svc@pve/token/new", params={"expire": "2000000000"}).json["data"]
     assert made["full-tokenid"] == "svc@pve!new"
     assert made["info"] == {"expire": "2000000000", "privsep": 1}
@@ -56,7 +56,7 @@ def test_token_by_api_has_its_own_privileges_unless_told(stage: Stage) -> None:
     assert listed["new"] == {"expire": 2000000000, "privsep": 1, "tokenid": "new"}
 
 
-def test_role_is_made_and_changed_and_gives_what_it_holds(stage: Stage) -> None:
+def test_role_is_created_and_changed_and_gives_what_it_holds(stage: Stage) -> None:
     assert stage.line("pveum role add Own --privs 'Sys.Audit VM.Audit'").exit_code == 0
     assert stage.line("pveum acl modify / --roles Own --tokens 'root@pam!sep'").exit_code == 0
     assert stage.ask("GET", "/nodes/pve1/status", "sep-token").status == 200
@@ -104,7 +104,7 @@ def test_privilege_that_holds_on_one_path_alone_is_shown_so(stage: Stage) -> Non
     assert below["/vms/100"]["VM.Audit"] == 1
 
 
-def test_whoever_may_make_vms_may_say_who_uses_them(stage: Stage) -> None:
+def test_privilege_to_create_vms_allows_granting_access_to_them(stage: Stage) -> None:
     given = {"path": "/vms/100", "roles": "PVEVMAdmin", "users": "svc@pve"}
     assert stage.ask("PUT", "/access/acl", "svc-token", params=given).status == 200
     denied = stage.ask("PUT", "/access/acl", "svc-token", params={**given, "path": "/vms"})
@@ -134,7 +134,7 @@ def test_user_sees_the_tasks_of_their_tokens_and_a_token_its_own_alone(stage: St
     assert seen_by(Who("svc@pve", "another")) == seen_by(Who("other@pve")) == []
 
 
-def test_privileges_are_given_and_taken_by_hand(stage: Stage) -> None:
+def test_privileges_are_granted_and_revoked_on_the_command_line(stage: Stage) -> None:
     assert stage.ask("GET", "/nodes/pve1/status", "sep-token").status == 403
     assert stage.line("pveum acl modify / --roles PVEAuditor --tokens 'root@pam!sep'").exit_code == 0
     assert stage.ask("GET", "/nodes/pve1/status", "sep-token").status == 200
@@ -143,13 +143,13 @@ def test_privileges_are_given_and_taken_by_hand(stage: Stage) -> None:
     assert stage.ask("GET", "/nodes/pve1/status", "sep-token").status == 403
 
 
-def test_user_is_made_once(stage: Stage) -> None:
+def test_user_is_created_once(stage: Stage) -> None:
     assert stage.line("pveum user add new@pve").exit_code == 0
     again = stage.line("pveum user add new@pve")
     assert (again.exit_code, again.err) == (255, "create user failed: user 'new@pve' already exists\n")
 
 
-def test_user_that_is_not_there(stage: Stage) -> None:
+def test_unknown_user_is_refused(stage: Stage) -> None:
     assert stage.line("pveum user token list nobody@pve").err == "no such user ('nobody@pve')\n"
 
 
@@ -170,7 +170,7 @@ def test_path_and_parameters_may_not_contradict_each_other(stage: Stage) -> None
         ({"roles": "PVEAuditor", "tokens": "nobody@pve!none"}, "no such user ('nobody@pve')"),
     ],
 )
-def test_role_is_given_to_somebody_who_exists(stage: Stage, params: dict[str, str], reason: str) -> None:
+def test_role_can_be_granted_only_to_an_existing_principal(stage: Stage, params: dict[str, str], reason: str) -> None:
     reply = stage.ask("PUT", "/access/acl", params={"path": "/vms", **params})
     assert (reply.status, reply.reason) == (500, f"ACL update failed: {reason}")
 

@@ -27,7 +27,7 @@ def test_a_guest_gets_the_host_name_that_is_given(capfd):
 
 
 @pytest.mark.parametrize("choice", [choice for choice, _ in FAULTS.described()])
-def test_no_value_of_an_option_breaks_the_lab(lab, choice):
+def test_no_value_of_an_option_breaks_the_emulator(lab, choice):
     name, usual = parse_choice(choice)
     for option in usual:
         for value in ("", "nonsense", "-1", "nan", "all"):

@@ -42,7 +42,7 @@ def taken(path):
 
 
 @pytest.mark.parametrize(("folder", "allowed"), ALLOWED.items(), ids=ALLOWED)
-def test_nothing_is_taken_from_inside_the_tool_or_the_lab(folder, allowed):
+def test_scenarios_import_no_internals_of_the_tool_or_the_emulator(folder, allowed):
     files = sorted(path for path in (PROJECT / folder).rglob("*.py") if path.name != ABOUT_IMPORTS)
     used = {(path.name, name) for path in files for name in taken(path) if name.startswith(("homelab", "pvelab"))}
 

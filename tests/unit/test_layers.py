@@ -181,7 +181,7 @@ def test_operations_lock_back_up_and_shield_only_through_the_runner() -> None:
     assert used == {"operations.runner": steps}
 
 
-def test_only_the_clock_sleeps_and_tells_the_time() -> None:
+def test_only_the_clock_sleeps_and_reads_the_time() -> None:
     used = violations(lambda module: uses_of(MODULES[module], "time") - {"monotonic"})
 
     assert used == {"runtime.clock": {"sleep", "time"}}
@@ -194,7 +194,7 @@ def test_programs_for_guests_need_neither_homelab_nor_a_newer_python_than_ubuntu
         assert "homelab" not in imported_packages(path)
 
 
-def test_the_lab_does_not_need_its_demo() -> None:
+def test_the_emulator_does_not_need_its_demo() -> None:
     demo = SOURCE / "pvelab" / "demo"
     needs = {str(path) for path in LAB_FILES for name in imports(path) if name.startswith("pvelab.demo")}
 

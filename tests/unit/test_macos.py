@@ -91,7 +91,7 @@ def test_missing_python_and_pip_are_named_for_homebrew(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("program", [pvelab.demo.__main__, pvelab.__main__], ids=["demo", "lab"])
-def test_demo_and_lab_say_in_one_sentence_that_they_need_linux(program, monkeypatch, capsys):
+def test_demo_and_emulator_say_in_one_sentence_that_they_need_linux(program, monkeypatch, capsys):
     be_a_mac(monkeypatch)
 
     assert program.main([]) == 2

@@ -14,11 +14,11 @@ DOWN = BridgeState("vmbr1", is_active=False)
 
 
 @pytest.mark.parametrize("wanted", [("vmbr0",), ("vmbr0", "vmbr25gbe"), ("vmbr25gbe", "vmbr25gbe")])
-def test_bridges_that_are_there_and_up_are_no_problem(wanted: tuple[str, ...]) -> None:
+def test_bridges_that_exist_and_are_up_pass(wanted: tuple[str, ...]) -> None:
     assert find_bridge_problems(node_config(bridges=wanted), [UP, LAN, DOWN]) == ()
 
 
-def test_a_missing_bridge_is_named_with_those_that_are_there_and_the_key() -> None:
+def test_a_missing_bridge_is_named_with_those_that_exist_and_the_key() -> None:
     (problem,) = find_bridge_problems(node_config(2, bridges=("vmbr0", "vmbr7", "vmbr8")), [LAN, UP])
 
     assert problem.what == "pve2: bridge vmbr7, vmbr8 is missing"
@@ -39,7 +39,7 @@ def test_a_bridge_that_is_down_is_a_problem_with_the_command_that_brings_it_up()
     assert "ifup vmbr1" in problem.cure
 
 
-def test_bridges_that_are_missing_and_bridges_that_are_down_are_told_together() -> None:
+def test_bridges_that_are_missing_and_bridges_that_are_down_are_reported_together() -> None:
     missing, down = find_bridge_problems(node_config(bridges=("vmbr1", "vmbr9")), [UP, DOWN])
 
     assert (missing.what, down.what) == ("pve1: bridge vmbr9 is missing", "pve1: bridge vmbr1 is down")

@@ -47,7 +47,7 @@ HALF_A_PAIR = r'{"name": "\ud800"}'
     ],
     ids=lambda text: repr(text[:12]),
 )
-def test_text_that_is_no_json_is_a_value_error(text: str | bytes) -> None:
+def test_invalid_json_is_a_value_error(text: str | bytes) -> None:
     with pytest.raises(ValueError):
         safe_json.read(text)
 
@@ -109,7 +109,7 @@ def test_flag_that_is_neither_yes_nor_no_is_misunderstood(value: object) -> None
 
 
 @pytest.mark.parametrize("value", ["-", "pve1", "192.0.2.1/24", "192.0.2.1\n", "\0", "x" * 100_000, 1, ["192.0.2.1"]])
-def test_address_that_is_none_is_misunderstood(value: object) -> None:
+def test_invalid_address_is_rejected(value: object) -> None:
     with pytest.raises(Misunderstood, match="the field 'ip'"):
         parsers.parse_cluster_status([{"type": "node", "name": "pve1", "ip": value}])
     with pytest.raises(Misunderstood, match="the field 'ip-address'"):
@@ -128,7 +128,7 @@ def test_vm_whose_making_has_a_senseless_time_counts_as_without_one(ctime: str) 
 
 
 @pytest.mark.parametrize("size", ["", "G", "-1G", "1e9", "9" * 5000, "\u0663G", "1.G", "x" * 100_000])
-def test_disk_size_that_is_none_is_misunderstood(size: str) -> None:
+def test_invalid_disk_size_is_rejected(size: str) -> None:
     with pytest.raises(Misunderstood, match="a disk size") as said:
         parse_size(size)
     assert len(said.value.why) < 200
@@ -250,7 +250,7 @@ def test_file_whose_check_prints_nonsense_is_removed_and_not_put_in_place(tmp_pa
 
 
 @pytest.mark.parametrize("odd", ["", "var/lib", "/a\n/b", "/\x00", "/\ufffd", "rbd:pool/x"])
-def test_volume_whose_path_is_none_is_not_written(odd: str) -> None:
+def test_volume_with_an_invalid_path_is_not_written(odd: str) -> None:
     ssh, _ = node({"pvesm": odd})
     with pytest.raises(Misunderstood, match=r"pvesm path local:snippets/v\.yaml"):
         ssh.path_of("local:snippets/v.yaml")
@@ -263,6 +263,6 @@ def test_output_of_pvesh_that_is_not_utf_8_is_misunderstood() -> None:
 
 
 @pytest.mark.parametrize("line", ["", "a", "a b", "ssh-rsa AAAAC3NzaC1lZDI1NTE5AAAAIA==", "ssh-ed25519 <html>", "ü ü"])
-def test_line_that_is_no_public_key_is_a_value_error(line: str) -> None:
+def test_line_that_is_not_a_public_key_is_a_value_error(line: str) -> None:
     with pytest.raises(ValueError):
         HostKey.parse(line)

@@ -84,7 +84,7 @@ def test_pip_and_poetry_see_no_active_environment_and_no_rule_against_installing
     assert (seen["PIP_USER"], seen["PIP_CERT"]) == ("0", "/c")
 
 
-def test_script_that_another_python_started_goes_on_in_the_projects_own(tmp_path: Path) -> None:
+def test_script_started_by_another_python_continues_in_the_project_interpreter(tmp_path: Path) -> None:
     scripts = tmp_path / "project" / "scripts"
     scripts.mkdir(parents=True)
     for name in ("delete_vm.py", "own_python.py"):

@@ -16,7 +16,7 @@ def test_without_a_sleep_no_time_passes() -> None:
     assert [clock.now(), clock.now()] == [1000.0, 1000.0]
 
 
-def test_a_sleep_moves_the_time_at_once_and_then_tells_the_listeners_in_order() -> None:
+def test_sleep_advances_time_immediately_and_notifies_listeners_in_order() -> None:
     clock = SteppingClock(1000.0)
     seen: list[tuple[str, float]] = []
     clock.subscribe(lambda: seen.append(("first", clock.now())))

@@ -44,13 +44,13 @@ def test_report_that_a_full_disk_does_not_take_stands_on_standard_error(shell):
 @pytest.mark.parametrize(
     "line", ['"$@" >&-', '"$@" >&- 2>&-', '"$@" > /dev/full 2> /dev/full', '"$@" | true; exit ${PIPESTATUS[0]}']
 )
-def test_run_whose_report_nobody_wants_does_its_work_and_says_nothing(shell, line):
+def test_run_with_discarded_output_succeeds_silently(shell, line):
     run = through_sh(shell, line)
 
     assert (run.exit_code, run.text) == (0, "")
 
 
-def test_current_folder_that_is_gone_is_not_needed(shell):
+def test_deleted_working_directory_does_not_affect_a_run(shell):
     (shell.home / ".config" / "homelab").mkdir(parents=True)
     (shell.home / "lab.env").rename(shell.home / ".config" / "homelab" / ".env")
     gone = 'mkdir gone && cd gone && rmdir ../gone && exec "$@"'
@@ -64,7 +64,7 @@ def test_current_folder_that_is_gone_is_not_needed(shell):
 # --- nothing can be stored ---------------------------------------------------------------------------------------
 
 
-def test_run_that_cannot_store_what_it_saw_of_the_cluster_reports_all_the_same(lab, homelab):
+def test_run_that_cannot_store_the_cluster_state_still_reports(lab, homelab):
     lab.reset("healthy")
     assert homelab().exit_code == 0
     (homelab.state_folder() / "k3s.json").unlink()
@@ -138,7 +138,7 @@ def test_second_ctrl_c_while_a_node_hangs_ends_the_run_with_its_report(lab, tmp_
     ]
 
 
-def test_run_that_ended_by_itself_counts_as_no_interrupted_one(lab, homelab):
+def test_run_that_exited_normally_does_not_count_as_interrupted(lab, homelab):
     lab.reset("unjoined")
     lab.fault("join-fails", how="k3s-crash")
     first, second = homelab("--node", "pve3"), homelab("--node", "pve3")

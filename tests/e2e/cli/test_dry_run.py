@@ -40,7 +40,7 @@ def test_plan_says_the_same_as_a_dry_run(homelab, lab):
 CANNOT_JOIN = "warning: new VMs cannot join k3s: cannot read the k3s join token"
 
 
-def test_that_new_vms_cannot_join_is_said_beforehand_and_they_are_made_all_the_same(homelab, lab):
+def test_new_vms_that_cannot_join_are_created_after_a_warning(homelab, lab):
     lab.fault("server-token", how="missing")
 
     planned = homelab("plan", "--node", "pve3")

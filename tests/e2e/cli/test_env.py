@@ -147,7 +147,7 @@ def test_node_whose_key_lacks_its_number_is_not_left_out_in_silence(lab, homelab
     assert homelab.with_file(env_file, {}).exit_code == 0
 
 
-def test_node_taken_out_of_the_file_rests_and_the_others_go_on(lab, homelab):
+def test_node_removed_from_the_file_is_skipped_and_the_others_continue(lab, homelab):
     lab.reset("healthy")
 
     run = homelab(NODE_3=None)
@@ -190,7 +190,7 @@ def test_server_with_a_static_address_may_be_listed_as_server(lab, homelab):
 # --- sizes -------------------------------------------------------------------------------------------------------
 
 
-def test_share_of_the_memory_that_is_too_small_for_a_vm_is_told_with_its_result(lab, homelab):
+def test_memory_share_too_small_for_a_vm_is_reported_with_the_resulting_size(lab, homelab):
     run = homelab("--node", "pve3", MEMORY_RATIO_3="0.05")
 
     assert run.exit_code == 1, run.text
@@ -219,7 +219,7 @@ def shortest_file(lab, homelab, *, without=""):
     }
 
 
-def test_shortest_file_brings_a_member_in_a_home_without_name_server(lab, homelab):
+def test_minimal_file_creates_a_member_on_a_network_without_dns(lab, homelab):
     give_home_the_key(lab, homelab)
     env_file, environment = shortest_file(lab, homelab)
 
@@ -229,7 +229,7 @@ def test_shortest_file_brings_a_member_in_a_home_without_name_server(lab, homela
     assert ready_members(lab) == {"k3s-server", "k3s-vm-pve1"}
 
 
-def test_node_that_no_name_server_knows_is_told_with_the_key_to_set(lab, homelab):
+def test_unresolvable_node_is_reported_with_the_key_to_set(lab, homelab):
     env_file, environment = shortest_file(lab, homelab, without="NODE_HOST_1")
 
     run = homelab.with_file(env_file, environment)

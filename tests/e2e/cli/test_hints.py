@@ -15,7 +15,7 @@ def one_server_and_two_agents(lab):
     lab.shell("k3s-vm-pve2", f"echo {WORDS.strip()} > {FILE}")
 
 
-def test_agent_that_became_the_second_server_has_its_files_back_by_the_command_that_is_told(lab, homelab):
+def test_suggested_command_restores_the_files_of_an_agent_that_became_the_second_server(lab, homelab):
     one_server_and_two_agents(lab)
     old = system_disk(vm_on(lab, "pve2")[1])
     made = homelab("--replace", "k3s-vm-pve2", K3S_ROLE_2="server")
@@ -32,7 +32,7 @@ def test_agent_that_became_the_second_server_has_its_files_back_by_the_command_t
     assert (voters(lab), ready_members(lab)) == (["k3s-vm-pve1"], ALL)
 
 
-def test_one_of_two_servers_is_made_an_agent_by_the_command_that_is_told(lab, homelab):
+def test_suggested_command_turns_one_of_two_servers_into_an_agent(lab, homelab):
     lab.reset("self-founded", servers=2, disks=1)
     refused = homelab("--force-replace", "k3s-vm-pve2")
     assert voters(lab) == ["k3s-vm-pve1", "k3s-vm-pve2"]
@@ -45,7 +45,7 @@ def test_one_of_two_servers_is_made_an_agent_by_the_command_that_is_told(lab, ho
     assert (voters(lab), ready_members(lab)) == (["k3s-vm-pve1"], ALL)
 
 
-def test_server_that_has_left_and_whose_new_system_does_not_boot_joins_again_with_its_old_one(lab, homelab):
+def test_server_that_has_left_and_whose_new_os_does_not_boot_joins_again_with_its_old_one(lab, homelab):
     lab.reset("self-founded", servers=2)
     there = uuids(lab)
     lab.fault("stuck-first-boot")

@@ -7,7 +7,7 @@ from support.scenarios.world import ready_members, uuids
 LINE = "K3S_EXISTING_NODE_IP"
 
 
-def test_line_of_the_cluster_that_is_missing_is_told_by_every_command_and_brings_it_back(lab, homelab):
+def test_missing_cluster_setting_is_suggested_by_every_command_and_restores_access(lab, homelab):
     lab.reset("self-founded")
     assert homelab().exit_code == 0
     there = uuids(lab)
@@ -26,7 +26,7 @@ def test_line_of_the_cluster_that_is_missing_is_told_by_every_command_and_brings
     assert ready_members(lab) == {"k3s-vm-pve1", "k3s-vm-pve2", "k3s-vm-pve3"}
 
 
-def test_second_cluster_is_not_created_and_no_command_that_removes_k3s_is_told(lab, homelab):
+def test_second_cluster_is_not_created_and_uninstalling_k3s_is_not_suggested(lab, homelab):
     """Also on a machine that remembers nothing."""
     lab.reset("self-founded")
 

@@ -48,7 +48,7 @@ def test_two_vms_down_are_a_power_cut_also_where_the_run_is_about_one_of_them(la
     assert "probably after a power cut" in run.out
 
 
-def test_trouble_on_the_other_nodes_is_not_this_runs(lab: Lab, homelab: Homelab) -> None:
+def test_problems_on_unselected_nodes_do_not_affect_the_run(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     lab.fault("node-down", node="pve3")
 
@@ -144,7 +144,7 @@ def test_vm_that_was_replaced_within_a_day_is_started_until_a_person_names_it(
     assert uuids(lab)[102] != before[102]
 
 
-def test_io_error_is_no_hindrance_when_a_person_names_the_vm(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_io_error_does_not_block_the_rebuild_of_a_named_vm(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("unknown")
     never_joined(lab)
     before = uuids(lab)

@@ -52,7 +52,7 @@ def test_json_is_all_there_is_on_stdout_and_carries_the_exit_code(
 
 
 @pytest.mark.core
-def test_quiet_says_nothing_when_all_is_well(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_quiet_prints_nothing_when_everything_is_healthy(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy")
 
     run = homelab("--quiet", "--via", via)
@@ -123,7 +123,7 @@ def test_node_with_wrong_keys_of_its_own_is_left_out_and_the_others_are_finished
     assert not [request for request in lab.writes if request.node == "pve2"]
 
 
-def test_gap_in_the_numbers_is_no_end_and_is_warned_about(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_gap_in_node_numbers_warns_and_later_nodes_are_processed(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy")
 
     run = homelab("--via", via, **{key: None for key in lab.env if key.endswith("_2")})
@@ -144,7 +144,7 @@ def test_wrong_usage_is_exit_code_2_and_contacts_nothing(lab: Lab, homelab: Home
     assert lab.requests == []
 
 
-def test_help_is_no_error(homelab: Homelab) -> None:
+def test_help_exits_with_zero(homelab: Homelab) -> None:
     assert homelab("--help").exit_code == 0
 
 

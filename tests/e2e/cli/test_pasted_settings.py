@@ -22,7 +22,7 @@ def with_lines(lab, homelab):
 
 
 @pytest.mark.parametrize("letter", ["N", "n"])
-def test_new_node_pasted_from_the_runbook_stops_the_run_and_gets_its_number_told(lab, with_lines, letter):
+def test_new_node_pasted_from_the_runbook_stops_the_run_and_reports_the_missing_number(lab, with_lines, letter):
     run = with_lines(*(line.replace("_N=", f"_{letter}=") for line in NEW_NODE))
 
     assert run.exit_code == 2

@@ -81,7 +81,7 @@ def test_in_a_log_each_step_has_a_line_and_each_minute_of_waiting_another(lab, h
 
 
 @pytest.mark.parametrize("words", [("--cron",), ("--quiet",), ("--json",)])
-def test_no_program_is_told_of_minutes(lab, homelab, words):
+def test_output_for_programs_has_no_elapsed_time(lab, homelab, words):
     lab.fault("stuck-boot")
 
     run = homelab(*words, **STUCK)

@@ -34,7 +34,7 @@ def test_vm_to_be_replaced_is_named_by_its_vmid(homelab):
 
 
 @pytest.mark.parametrize("words", [("--replace",), ("renew",), ("ssh",), ("delete-vm", "--yes", "--force")])
-def test_vmid_of_somebody_else_s_vm_is_refused_and_those_of_ours_are_listed(lab, homelab, words):
+def test_vmid_of_a_foreign_vm_is_refused_and_managed_vms_are_listed(lab, homelab, words):
     twin(lab, 150, "pve3", "nas")
     before = lab.snapshot()["vms"]
 

@@ -94,7 +94,7 @@ def test_three_nodes_become_a_cluster_whose_first_server_a_plain_run_rebuilds(la
     assert "already in cluster, skipping" in home().text
 
 
-def test_why_no_node_is_reached_is_said(lab, home):
+def test_unreachable_nodes_are_reported_with_the_cause(lab, home):
     lab.fault("bad-certificate")
 
     refused = home("create-cluster", "--via", "api")
@@ -187,7 +187,7 @@ def test_killed_creation_is_resumed_by_the_same_command(lab, homelab, interrupti
     ],
     ids=["making-vms", "creating-cluster", "joining-others"],
 )
-def test_after_ctrl_c_every_command_names_the_one_that_goes_on(lab, homelab, moment, vm_count):
+def test_after_ctrl_c_every_command_suggests_how_to_resume(lab, homelab, moment, vm_count):
     home = home_with(lab, homelab, vm_count)
     before(lab, moment, Ending(signal.SIGINT).give)
 
@@ -207,7 +207,7 @@ def test_after_ctrl_c_every_command_names_the_one_that_goes_on(lab, homelab, mom
     assert len(home.servers_in_env()) == vm_count
 
 
-def test_cluster_that_is_not_finished_is_told_in_json_too(lab, small_home):
+def test_cluster_that_is_not_finished_is_reported_in_json_too(lab, small_home):
     before(lab, lambda one: "install-k3s.sh" in one.command_line, Ending(signal.SIGINT).give)
 
     problems = {one["what"]: one["cure"] for one in json.loads(small_home("create-cluster", "--json").out)["outcomes"]}
@@ -226,7 +226,7 @@ def commands_in(run):
     return re.findall(r"To (?:abandon the existing cluster|uninstall the existing k3s), .*\n\s+(.+)", run.err)
 
 
-def test_server_that_became_ready_after_its_founding_was_broken_off_is_never_deleted(lab, home):
+def test_server_that_became_ready_after_an_interrupted_cluster_creation_is_never_deleted(lab, home):
     before(
         lab,
         lambda arrival: "restart --no-block k3s" in arrival.command_line,
@@ -270,7 +270,7 @@ def test_cluster_that_env_names_is_given_up_by_the_command_that_is_shown(lab, ho
     assert home.servers_in_env() == [""]
 
 
-def test_create_cluster_in_a_home_that_has_one_tells_how_to_use_it_and_removes_no_k3s(lab, homelab):
+def test_create_cluster_with_an_existing_cluster_explains_how_to_use_it_and_keeps_k3s(lab, homelab):
     lab.reset("healthy")
 
     refused = homelab("create-cluster")
@@ -388,7 +388,7 @@ def used_by_kubectl(*files):
 
 
 @pytest.mark.parametrize("is_same_file", [True, False])
-def test_kubectl_goes_on_talking_to_the_owner_s_other_cluster_of_that_name(lab, homelab, is_same_file):
+def test_kubectl_keeps_using_the_users_other_cluster_of_the_same_name(lab, homelab, is_same_file):
     lab.reset("healthy")
     theirs, path = homelab.home / "work.yaml", homelab.home / "mine.yaml"
     theirs.write_text(lab.kubeconfig("foreign").read_text().replace("default", "homelab"))
@@ -406,7 +406,7 @@ def test_kubectl_goes_on_talking_to_the_owner_s_other_cluster_of_that_name(lab, 
     assert names == (["homelab", "homelab-2"] if is_same_file else ["homelab-2"])
 
 
-def test_file_that_is_no_kubeconfig_is_left_alone(homelab):
+def test_file_that_is_not_a_kubeconfig_is_left_alone(homelab):
     path = homelab.home / "notes.txt"
     path.write_text("- what I wanted to remember\n")
 

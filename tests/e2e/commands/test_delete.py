@@ -174,7 +174,7 @@ def test_node_may_be_named_as_in_env(lab: Lab, homelab: Homelab, name: str) -> N
     assert f"Deleted VM k3s-vm-pve3 (vmid={vmid}) on pve3.\n" in run.out
 
 
-def test_vm_not_made_by_homelab_needs_force(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_vm_not_created_by_homelab_needs_force(lab: Lab, homelab: Homelab, via: str) -> None:
     vmid, _ = vm_on(lab, "pve3")
     change(lab, vmid, tags="web")
 
@@ -213,7 +213,7 @@ def test_data_disk_forbids_deleting_until_forced(lab: Lab, homelab: Homelab, via
     assert lab.writes == []
 
 
-def test_server_among_three_voters_is_taken_out_of_etcd_before_it_is_deleted(
+def test_server_among_three_voters_is_removed_from_etcd_before_it_is_deleted(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
     vmid, _ = vm_on(lab, "pve2")
@@ -268,7 +268,7 @@ def two_voters(lab: Lab, homelab: Homelab) -> None:
     assert voters(lab) == ["k3s-server", "k3s-vm-pve1"]
 
 
-def test_one_of_two_voters_leaves_etcd_while_it_still_runs_and_the_other_goes_on(
+def test_one_of_two_voters_leaves_etcd_while_it_still_runs_and_the_other_continues(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
     two_voters(lab, homelab)
@@ -367,7 +367,7 @@ def test_server_stays_on_when_no_other_one_could_take_it_out_of_the_cluster(lab:
     assert "k3s-vm-pve1" in ready_members(lab)
 
 
-def test_member_that_cannot_be_taken_out_of_the_cluster_runs_on(lab: Lab, homelab: Homelab) -> None:
+def test_member_that_cannot_be_removed_from_the_cluster_keeps_running(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     lab.fault("on", do="error", command="k3s kubectl delete node", node="k3s-server", text="no answer")
 
@@ -437,7 +437,7 @@ def test_task_of_a_deletion_that_was_killed_is_waited_for(lab: Lab, homelab: Hom
     assert open_writes(homelab) == 0
 
 
-def test_member_of_k3s_is_not_touched_while_a_run_of_another_machine_goes_on(lab: Lab, homelab: Homelab) -> None:
+def test_k3s_member_is_untouched_while_a_run_from_another_machine_is_active(lab: Lab, homelab: Homelab) -> None:
     vmid, _ = vm_on(lab, "pve3")
     lab.shell(
         "pve1", "pvesh create /pools --poolid homelab-run --comment 'homelab: run of other until 2099-01-01T00:00:00Z'"

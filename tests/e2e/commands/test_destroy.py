@@ -127,7 +127,7 @@ def test_after_a_trial_proxmox_is_as_it_was_before(lab: Lab, created: Trial, via
 
 
 @pytest.mark.core
-def test_same_settings_make_everything_anew_with_a_token_made_by_hand(lab: Lab, created: Trial) -> None:
+def test_same_settings_create_everything_again_with_a_manually_created_token(lab: Lab, created: Trial) -> None:
     created(*YES)
     made = lab.shell("pve1", "pveum user token add root@pam homelab --privsep 0 --output-format json")
     text = re.sub(
@@ -143,7 +143,7 @@ def test_same_settings_make_everything_anew_with_a_token_made_by_hand(lab: Lab, 
     assert state(lab) == created.before
 
 
-def test_command_that_deletes_the_settings_leaves_no_copy_and_init_begins_anew(lab: Lab, created: Trial) -> None:
+def test_command_that_deletes_the_settings_leaves_no_copy_and_init_starts_over(lab: Lab, created: Trial) -> None:
     told = re.search(r"writes new ones, run:\n +rm (.*)", created(*YES).out)
     assert told
     for path in told[1].split():
@@ -171,7 +171,7 @@ def test_token_of_an_earlier_init_is_named_with_the_command_that_removes_it(lab:
     assert state(lab) == trial.before
 
 
-def test_trial_that_was_broken_off_leaves_nothing_either(lab: Lab, homelab: Homelab) -> None:
+def test_interrupted_trial_is_removed_completely(lab: Lab, homelab: Homelab) -> None:
     lab.reset("bare")
     seen = state(lab)
     env_file = lab.write_env(homelab.home / ".env", KUBECONFIG=None, NODE_ENABLED_3="0")
@@ -186,7 +186,7 @@ def test_trial_that_was_broken_off_leaves_nothing_either(lab: Lab, homelab: Home
 
 
 @pytest.mark.core
-def test_vms_stay_while_nobody_can_say_whether_their_cluster_has_other_members(lab: Lab, trial: Trial) -> None:
+def test_vms_are_kept_while_it_is_unknown_whether_their_cluster_has_other_members(lab: Lab, trial: Trial) -> None:
     power_off(lab, "pve1", "pve2", "pve3")
 
     run = trial(*YES)
@@ -224,7 +224,7 @@ def test_vms_of_a_cluster_that_is_lost_go_once_it_is_forgotten(lab: Lab, trial: 
 DESTROYED = "no changes were made: `homelab destroy` has deleted the VMs of this setup"
 
 
-def test_runs_make_nothing_although_root_could_by_ssh_until_init_has_made_a_new_token(lab: Lab, trial: Trial) -> None:
+def test_runs_create_nothing_even_over_root_ssh_until_init_creates_a_new_token(lab: Lab, trial: Trial) -> None:
     assert re.search(r"To start over with a new API token, run:\n.* init\n", trial(*YES).out)
     assert re.search(r"If destroy deleted the token, create it again:\n.* init\n", trial("--via", "api").err)
     strict = trial.env_file.read_text()  # with a CA of its own, root does not stand in for a token
@@ -252,9 +252,7 @@ def test_runs_make_nothing_although_root_could_by_ssh_until_init_has_made_a_new_
     assert state(lab) == trial.before
 
 
-def test_run_by_hand_asks_before_it_makes_anew_what_has_gone_beside_a_vm_that_stayed(
-    lab: Lab, homelab: Homelab
-) -> None:
+def test_interactive_run_asks_before_creating_vms_again_after_a_partial_destroy(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     change(lab, 100, protection="1")
     assert homelab(*YES).exit_code == 3
@@ -319,7 +317,7 @@ def test_command_that_deletes_the_added_disks_deletes_no_later_vm_with_the_same_
     assert list(lab.snapshot()["vms"]) == [102]
 
 
-def test_added_disk_with_the_name_of_a_deleted_system_disk_survives_too(lab: Lab, trial: Trial) -> None:
+def test_added_disk_with_the_name_of_a_deleted_os_disk_survives_too(lab: Lab, trial: Trial) -> None:
     """Proxmox gives names again, and the VM's notes go on to name the disk that was deleted."""
     assert trial("--replace", "pve3").exit_code == 0
     old = vm_on(lab, "pve3")[1]["config"]["unused0"]
@@ -350,7 +348,7 @@ def test_added_disk_that_another_vm_uses_is_not_offered_for_deletion(lab: Lab, h
     assert disk in lab.snapshot()["volumes"]["pve3/vmdata"]
 
 
-def test_vm_stays_while_another_one_uses_its_system_disk(lab: Lab, preset: Trial) -> None:
+def test_vm_stays_while_another_one_uses_its_os_disk(lab: Lab, preset: Trial) -> None:
     disk = system_disk(vm_on(lab, "pve3")[1])
     lab.shell("pve3", f"qm create 900 --name nas --memory 512 --scsi0 {disk}")
 
@@ -387,7 +385,7 @@ def test_vms_of_other_people_lose_nothing_but_tags_and_notes_of_homelab(lab: Lab
     assert set(after["volumes"]["pve3/vmdata"]) == {"vmdata:500/vm-500-disk-0.raw", "vmdata:501/vm-501-disk-0.raw"}
 
 
-def test_vm_that_got_its_system_from_homelab_but_was_made_by_a_person_stays(lab: Lab, preset: Trial) -> None:
+def test_vm_created_by_a_user_and_rebuilt_by_homelab_is_kept(lab: Lab, preset: Trial) -> None:
     """It has the tag homelab since then, and the disk of its own system as an unused one."""
     change(lab, 102, tags="mine", description="my NAS")
     own = system_disk(vm_on(lab, "pve3")[1])
@@ -434,7 +432,7 @@ def test_backup_that_a_person_has_restored_to_another_vmid_stays(lab: Lab, trial
     assert trial("destroy").out == NOTHING_LEFT
 
 
-def test_restored_copy_of_a_server_is_not_taken_for_the_server(lab: Lab, homelab: Homelab) -> None:
+def test_restored_copy_of_a_server_is_not_mistaken_for_the_server(lab: Lab, homelab: Homelab) -> None:
     """It is off, and has the name and the UUID of the other one, which etcd needs for its quorum."""
     lab.reset("healthy")
     copy = restore_copy(lab, "pve2")
@@ -457,7 +455,7 @@ def test_vm_that_was_restored_to_its_own_vmid_goes(lab: Lab, homelab: Homelab) -
 
 
 @pytest.mark.parametrize("notes", ["", "rack 2"], ids=["as-made", "rewritten-by-a-person"])
-def test_vm_that_was_recreated_is_judged_as_it_was_before(lab: Lab, homelab: Homelab, notes: str) -> None:
+def test_rebuild_does_not_change_whether_a_vm_is_kept(lab: Lab, homelab: Homelab, notes: str) -> None:
     lab.reset("self-founded")
     if notes:
         change(lab, 102, description=notes)
@@ -482,9 +480,7 @@ def test_vm_that_was_recreated_is_judged_as_it_was_before(lab: Lab, homelab: Hom
     ],
     ids=["keep", "protection", "snapshot"],
 )
-def test_vm_that_is_to_stay_is_named_and_goes_on_in_its_cluster(
-    lab: Lab, trial: Trial, command: str, told: str
-) -> None:
+def test_kept_vm_is_named_and_remains_in_its_cluster(lab: Lab, trial: Trial, command: str, told: str) -> None:
     vmid, _ = vm_on(lab, "pve2")
     lab.shell("pve2", command.format(vmid))
 
@@ -513,7 +509,7 @@ def test_vm_of_a_node_that_is_left_alone_stays_and_is_named(lab: Lab, preset: Tr
 # --- a k3s cluster with other members ---------------------------------------------------------------------------------
 
 
-def test_vm_that_homelab_has_only_joined_goes_on_in_its_cluster(lab: Lab, preset: Trial) -> None:
+def test_vm_that_homelab_only_joined_remains_in_its_cluster(lab: Lab, preset: Trial) -> None:
     """Its owner has made it, so it has not the tag homelab."""
     change(lab, 101, tags="homelab-server;web")
     config = vm_on(lab, "pve2")[1]["config"]
@@ -527,7 +523,7 @@ def test_vm_that_homelab_has_only_joined_goes_on_in_its_cluster(lab: Lab, preset
     assert now == {key: text for key, text in config.items() if key != "description"} | {"tags": "web"}
 
 
-def test_cluster_with_a_server_elsewhere_goes_on_without_the_vms(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_cluster_with_a_server_elsewhere_continues_without_the_vms(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy")
     assert ready_members(lab) == ALL_MEMBERS
 
@@ -607,7 +603,7 @@ def test_server_that_has_to_stay_after_all_takes_pods_again(lab: Lab, homelab: H
     ],
     ids=["stop", "deletion", "token"],
 )
-def test_same_command_goes_on_where_it_was_killed(lab: Lab, trial: Trial, killing: Callable[[], Any]) -> None:
+def test_same_command_resumes_where_it_was_killed(lab: Lab, trial: Trial, killing: Callable[[], Any]) -> None:
     with killing():
         trial(*YES)
 
@@ -617,7 +613,7 @@ def test_same_command_goes_on_where_it_was_killed(lab: Lab, trial: Trial, killin
     assert state(lab) == trial.before
 
 
-def test_same_command_goes_on_after_it_was_killed_while_deleting_the_image(lab: Lab, created: Trial) -> None:
+def test_same_command_resumes_after_being_killed_while_deleting_the_image(lab: Lab, created: Trial) -> None:
     with killed_at_command("pvesm free"):
         created(*YES)
 
@@ -627,7 +623,7 @@ def test_same_command_goes_on_after_it_was_killed_while_deleting_the_image(lab: 
     assert state(lab) == created.before
 
 
-def test_run_makes_nothing_anew_after_a_destroy_that_was_broken_off(lab: Lab, trial: Trial) -> None:
+def test_run_creates_nothing_after_an_interrupted_destroy(lab: Lab, trial: Trial) -> None:
     with killed("DELETE", "/nodes/pve1/qemu/100", after=True):
         trial(*YES)
     left = lab.snapshot()["vms"].keys()
@@ -648,9 +644,7 @@ def test_run_makes_nothing_anew_after_a_destroy_that_was_broken_off(lab: Lab, tr
     assert len(ready_members(lab)) == 3
 
 
-def test_what_is_left_of_a_cluster_without_quorum_is_kept_once_its_last_server_goes_on_alone(
-    lab: Lab, trial: Trial
-) -> None:
+def test_remainder_of_a_cluster_without_quorum_is_kept_once_its_last_server_runs_alone(lab: Lab, trial: Trial) -> None:
     with killed("DELETE", "/nodes/pve2/qemu/101", after=True):
         trial(*YES)
 
@@ -777,7 +771,9 @@ def crontab(homelab: Homelab) -> Path:
     return homelab.home / "crontab"
 
 
-def test_own_schedule_ends_first_and_that_of_other_settings_goes_on(lab: Lab, homelab: Homelab, crontab: Path) -> None:
+def test_own_schedule_is_removed_first_and_that_of_other_settings_is_kept(
+    lab: Lab, homelab: Homelab, crontab: Path
+) -> None:
     lab.reset("healthy", without="pve2+pve3", datastore="sqlite")
     environment = {"PATH": f"{homelab.home}/bin:/usr/bin:/bin"}
     env_file, others = (lab.write_env(homelab.home / name) for name in ("lab.env", "other.env"))
@@ -794,7 +790,7 @@ def test_own_schedule_ends_first_and_that_of_other_settings_goes_on(lab: Lab, ho
     assert run.out.index("homelab is no longer scheduled") < run.out.index("Deleted ")
 
 
-def test_nothing_is_deleted_while_a_line_of_the_user_s_own_would_make_it_anew(
+def test_nothing_is_deleted_while_a_custom_crontab_line_would_create_it_again(
     lab: Lab, homelab: Homelab, crontab: Path
 ) -> None:
     lab.reset("healthy")

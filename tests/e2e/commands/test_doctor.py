@@ -76,7 +76,7 @@ def test_faults_are_named_over_ssh_too_each_for_itself(homelab: Homelab, lab: La
     assert lab.writes[planted:] == []
 
 
-def test_token_that_may_not_have_a_node_fetch_files_is_no_finding(homelab: Homelab, lab: Lab) -> None:
+def test_token_without_the_download_privilege_passes_the_checks(homelab: Homelab, lab: Lab) -> None:
     lab.fault("token-lacks", privileges="Sys.AccessNetwork+Sys.Modify")
 
     assert homelab("doctor").out.splitlines() == HEALTHY
@@ -90,7 +90,7 @@ def test_nodes_that_are_off_by_choice_or_not_named_are_not_looked_at(homelab: Ho
 
 
 @pytest.mark.parametrize("via", ["auto", "ssh"])
-def test_node_that_is_on_and_whose_ssh_does_not_answer_is_told_so(homelab: Homelab, lab: Lab, via: str) -> None:
+def test_running_node_with_unresponsive_ssh_is_reported(homelab: Homelab, lab: Lab, via: str) -> None:
     lab.fault("ssh-refused", node="pve3")
 
     (told,) = examined(homelab("doctor", "--json", "--via", via))
@@ -109,7 +109,7 @@ def test_no_node_is_fine_where_the_token_is_refused_and_none_was_looked_at(homel
     assert run.out.splitlines()[-1] == "Checked 0 nodes: 1 problem found. Nothing was changed."
 
 
-def test_machine_that_has_the_name_of_a_vm_in_k3s_is_told(homelab: Homelab, lab: Lab) -> None:
+def test_machine_that_has_the_name_of_a_vm_in_k3s_is_reported(homelab: Homelab, lab: Lab) -> None:
     lab.reset("healthy")
     lab.shell("pve3", "qm set 102 --name renamed")
     lab.move_vm(102, "pve2")
@@ -120,7 +120,7 @@ def test_machine_that_has_the_name_of_a_vm_in_k3s_is_told(homelab: Homelab, lab:
     assert "kubectl get node k3s-vm-pve3" in told["cure"]
 
 
-def test_findings_are_told_in_a_table_with_the_cure_below_each(homelab: Homelab, lab: Lab) -> None:
+def test_findings_are_reported_in_a_table_with_the_fix_below_each(homelab: Homelab, lab: Lab) -> None:
     lab.fault("storage-full", node="pve2", storage="local-zfs")
 
     run = homelab("doctor", "--quiet")
@@ -137,9 +137,7 @@ def test_findings_are_told_in_a_table_with_the_cure_below_each(homelab: Homelab,
     assert homelab("doctor", "--quiet").text == ""
 
 
-def test_run_tells_everything_that_is_amiss_on_a_node_and_writes_nothing_there(
-    homelab: Homelab, lab: Lab, via: str
-) -> None:
+def test_run_reports_every_problem_on_a_node_and_writes_nothing_there(homelab: Homelab, lab: Lab, via: str) -> None:
     lab.fault("bridge-missing", node="pve1", bridge="vmbr1")
     lab.fault("storage-full", node="pve1", storage="local-lvm")
 

@@ -185,7 +185,7 @@ def test_server_with_an_unknown_host_key_may_still_live(lab, homelab, stranger):
     assert not memory_of(homelab).exists()
 
 
-def test_server_tells_that_it_is_gone_once_its_host_key_is_trusted(homelab, lab, stranger):
+def test_server_confirms_that_the_cluster_is_gone_once_its_host_key_is_trusted(homelab, lab, stranger):
     where = address(lab, OUTSIDE)
     homelab.at_terminal("y\n" * 9, "trust", **{**stranger, "K3S_EXISTING_NODE_IP": where})
 
@@ -198,7 +198,7 @@ def test_server_tells_that_it_is_gone_once_its_host_key_is_trusted(homelab, lab,
 
 
 @pytest.mark.parametrize("lost", ["server", "server/db"], ids=["another CA", "the same CA"])
-def test_cluster_that_was_made_anew_at_the_same_address_takes_the_place_of_the_old_one(lab, homelab, lost):
+def test_new_cluster_at_the_same_address_replaces_the_old_one(lab, homelab, lost):
     lab.reset("healthy")
     assert homelab().exit_code == 0
     silence(lab)
@@ -216,7 +216,7 @@ def test_cluster_that_was_made_anew_at_the_same_address_takes_the_place_of_the_o
     assert ALL_MEMBERS in [{name for name, node in nodes.items() if node["ready"]} for nodes in clusters]
 
 
-def test_stale_mark_of_a_vm_is_forgotten_while_the_listed_cluster_goes_on(lab, homelab):
+def test_stale_mark_of_a_vm_is_forgotten_while_the_listed_cluster_continues(lab, homelab):
     lab.reset("healthy")
     assert homelab().exit_code == 0
     before = json.loads(memory_of(homelab).read_text())

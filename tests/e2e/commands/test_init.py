@@ -119,7 +119,7 @@ def test_defaults_lead_to_a_cluster_with_static_addresses_that_a_new_laptop_find
     assert "3 of 3 VMs running; 0 changed, 0 failed" in run.out
 
 
-def test_answers_lead_to_a_cluster_that_is_there_and_a_run_joins_it(lab, homelab, init, new_file):
+def test_answers_select_an_existing_cluster_and_a_run_joins_it(lab, homelab, init, new_file):
     server = lab.env["K3S_EXISTING_NODE_IP"]
 
     made = init(answers=[lab.network.node(2), "", server, ""])
@@ -168,7 +168,7 @@ def test_file_as_notepad_saves_it_is_found(homelab):
 
 
 @pytest.mark.parametrize("named_by", ["option", "environment", "search"])
-def test_file_that_is_there_is_named_at_once_and_stays_as_it_is(lab, homelab, init, new_file, named_by):
+def test_existing_file_is_reported_immediately_and_left_unchanged(lab, homelab, init, new_file, named_by):
     path = homelab.home / ".env" if named_by == "search" else new_file
     path.write_text("THEIRS=1\n")
     environment = around(lab) | ({"HOMELAB_ENV": str(path)} if named_by == "environment" else {})
@@ -186,7 +186,7 @@ def test_file_that_is_there_is_named_at_once_and_stays_as_it_is(lab, homelab, in
 
 
 @pytest.mark.parametrize("is_checkout", [True, False])
-def test_without_a_name_the_file_is_in_the_project_s_own_folder_or_in_the_home(lab, homelab, monkeypatch, is_checkout):
+def test_default_file_is_in_the_project_directory_or_the_home_directory(lab, homelab, monkeypatch, is_checkout):
     project = homelab.home / "project"
     project.mkdir()
     monkeypatch.setattr("homelab.runtime.invocation.IS_CHECKOUT", is_checkout)
@@ -269,7 +269,7 @@ def press_ctrl_c():
     time.sleep(0.5)
 
 
-def test_ctrl_c_while_the_token_is_made_leaves_nothing(lab, init, new_file):
+def test_ctrl_c_while_the_token_is_created_leaves_nothing(lab, init, new_file):
     before(lab, r".*pveum user token add.*", press_ctrl_c)
 
     run = init(lab.network.node(1), "--yes")
@@ -355,7 +355,7 @@ def test_file_that_is_not_wanted_is_not_written(lab, init, new_file):
 # --- who is asked, and whom is believed ---------------------------------------------------------------------------
 
 
-def test_without_a_terminal_it_says_at_once_how_to_go_on(lab, init, new_file):
+def test_without_a_terminal_it_says_at_once_how_to_continue(lab, init, new_file):
     run = init(lab.network.node(1))
 
     assert run.exit_code == 2, run.text
@@ -373,7 +373,7 @@ def test_which_node_has_to_be_said_where_no_usual_name_is_known(lab, init):
 
 
 @pytest.mark.parametrize("is_machine", [True, False])
-def test_address_of_no_proxmox_node_is_said_to_be_one(lab, init, new_file, is_machine):
+def test_address_that_is_not_a_proxmox_node_is_reported(lab, init, new_file, is_machine):
     """Nobody is asked to let this machine in there as root."""
     given = lab.network.outside(1) if is_machine else lab.network.outside(77)
 
@@ -408,7 +408,7 @@ def test_each_host_key_is_asked_about_once(lab, homelab, init, new_file):
 
 
 @pytest.mark.parametrize("arguments", [{}, {"answers": ["n"]}])
-def test_host_key_that_nobody_vouches_for_ends_it(lab, init, new_file, arguments):
+def test_unverified_host_key_stops_init(lab, init, new_file, arguments):
     run = init(lab.network.node(1), *([] if arguments else ["--yes"]), environment=around(lab, *TRUST), **arguments)
 
     assert run.exit_code == 1, run.text
@@ -417,7 +417,7 @@ def test_host_key_that_nobody_vouches_for_ends_it(lab, init, new_file, arguments
     assert_nothing_left(lab, new_file)
 
 
-def test_node_that_was_installed_anew_is_believed_once_a_person_has_compared(lab, homelab, init):
+def test_reinstalled_node_is_trusted_after_the_user_confirms_its_key(lab, homelab, init):
     known = homelab.home / "known_hosts"
     lines = (line.split() for line in Path(lab.env["SSH_KNOWN_HOSTS"]).read_text().splitlines())
     keys = {name: (kind, key) for name, kind, key, *_ in lines}
@@ -439,7 +439,7 @@ def token_made_by_hand(lab):
     return re.search(r'"value": ?"([^"]+)"', printed)[1]
 
 
-def test_with_a_token_made_by_hand_the_api_is_enough(lab, homelab, init, new_file):
+def test_manually_created_token_needs_only_the_api(lab, homelab, init, new_file):
     lab.fault("ssh-refused")
     secret = token_made_by_hand(lab)
 
@@ -486,7 +486,7 @@ def test_addresses_of_guests_that_are_off_and_of_other_machines_are_not_proposed
     assert found == [f"ip={last(lab, number)}/16,gw={lab.network.gateway}" for number in (249, 250, 251)]
 
 
-def test_address_of_a_node_whose_vm_is_there_already_is_not_proposed(lab, init, new_file):
+def test_address_of_a_node_whose_vm_already_exists_is_not_proposed(lab, init, new_file):
     lab.reset("bare")
     lab.shell("pve2", "qm create 300 --name k3s-vm-pve2")
     lab.wait_until(lambda: "k3s-vm-pve2" in lab.shell("pve1", "pvesh get /cluster/resources --type vm"))
@@ -500,7 +500,7 @@ def test_address_of_a_node_whose_vm_is_there_already_is_not_proposed(lab, init, 
     assert found == {"CLOUD_IP_CONFIG_1": f"ip={first}", "CLOUD_IP_CONFIG_3": f"ip={lab.network.node(4)}"}
 
 
-def test_other_addresses_can_be_wanted_if_nobody_has_them(lab, init, new_file):
+def test_other_addresses_can_be_chosen_if_they_are_free(lab, init, new_file):
     lab.shell("pve2", f"qm create 300 --name nas --ipconfig0 ip={lab.network.guest(60)}/16")
     answers = ["10.1.2.3", "here", lab.network.node(2), lab.network.guest(60), lab.network.guest(59), "", ""]
 
@@ -513,7 +513,7 @@ def test_other_addresses_can_be_wanted_if_nobody_has_them(lab, init, new_file):
     assert found == [f"ip={lab.network.guest(number)}" for number in (59, 61, 62)]
 
 
-def test_with_dhcp_it_is_said_how_the_addresses_are_kept(lab, init, new_file):
+def test_choosing_dhcp_explains_how_to_reserve_the_addresses(lab, init, new_file):
     made = init(lab.network.node(1), answers=["dhcp", "", ""])
 
     assert made.exit_code == 0, made.text
@@ -521,7 +521,7 @@ def test_with_dhcp_it_is_said_how_the_addresses_are_kept(lab, init, new_file):
     assert "CLOUD_IP_CONFIG" not in new_file.read_text()
 
 
-def test_proxmox_node_is_not_taken_for_a_k3s_server_and_a_silent_one_only_if_it_is_meant(lab, init, new_file):
+def test_proxmox_node_is_rejected_as_k3s_server_and_a_silent_address_needs_confirmation(lab, init, new_file):
     silent = lab.network.outside(77)
 
     made = init(lab.network.node(1), answers=["", lab.network.node(2), silent, silent, ""])

@@ -95,7 +95,7 @@ def test_members_that_the_report_names_are_those_that_kubectl_shows(
     assert changed == {name for name, _ in JOINED.findall(told(run))}
 
 
-def test_server_with_a_new_system_is_the_node_that_kubectl_showed_before(lab: Lab, homelab: Homelab) -> None:
+def test_server_with_a_new_os_is_the_node_that_kubectl_showed_before(lab: Lab, homelab: Homelab) -> None:
     lab.reset("stopped-server")
     uid = kubectl(lab, "get", "node", "k3s-vm-pve1")["metadata"]["uid"]
 
@@ -123,7 +123,7 @@ def test_deleted_vm_leaves_nothing_that_kubectl_shows_and_comes_back(lab: Lab, h
     assert_seen_as_told(lab, run)
 
 
-def test_vm_that_is_told_not_to_have_joined_is_no_node_for_kubectl(lab: Lab, homelab: Homelab) -> None:
+def test_vm_reported_as_not_joined_is_not_listed_by_kubectl(lab: Lab, homelab: Homelab) -> None:
     lab.reset("unjoined")
     lab.fault("join-fails", how="k3s-crash", vm="k3s-vm-pve3")
 

@@ -88,7 +88,7 @@ def test_user_who_has_set_kubeconfig_gets_no_file_that_would_change_the_current_
     assert not default.exists()
 
 
-def test_folder_that_cannot_be_made_is_a_warning(homelab, default):
+def test_directory_that_cannot_be_created_is_a_warning(homelab, default):
     default.parent.touch()
 
     run = homelab("kubeconfig")
@@ -136,7 +136,7 @@ def test_destroy_deletes_the_file_with_its_cluster_unless_the_user_has_changed_i
     assert ("On this machine: ~/.kube/config" in run.out) != is_changed
 
 
-def test_destroy_leaves_the_file_of_a_cluster_that_goes_on(lab, homelab, default):
+def test_destroy_keeps_the_file_of_a_surviving_cluster(lab, homelab, default):
     lab.reset("healthy", without="pve2+pve3", datastore="sqlite")
     homelab("kubeconfig")
     assert homelab("--node", "pve1").exit_code == 0
@@ -146,7 +146,7 @@ def test_destroy_leaves_the_file_of_a_cluster_that_goes_on(lab, homelab, default
 
 
 @pytest.mark.parametrize(("system", "said"), [("linux", "snap install kubectl"), ("darwin", "brew install kubectl")])
-def test_machine_without_kubectl_is_told_where_to_get_it(lab, homelab, monkeypatch, system, said):
+def test_missing_kubectl_is_reported_with_where_to_get_it(lab, homelab, monkeypatch, system, said):
     homelab("kubeconfig")  # loads the libraries, which look at the platform
     monkeypatch.setattr("sys.platform", system)
 

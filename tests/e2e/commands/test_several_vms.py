@@ -67,7 +67,7 @@ def test_init_on_one_host_leads_to_three_nodes_and_one_is_rebuilt_alone(standalo
     assert ready_members(lab) == ALL_THREE
 
 
-def test_every_command_tells_the_vms_of_one_host_apart(lab, homelab):
+def test_every_command_distinguishes_the_vms_of_one_host(lab, homelab):
     lab.reset("bare")
     settings = dict(ONE_HOST)
 

@@ -52,7 +52,7 @@ def test_vm_of_a_node_that_runs_leave_out_is_reached(homelab):
     assert homelab("ssh", "pve2", "hostname", NODE_ENABLED_2="0").out == "k3s-vm-pve2\n"
 
 
-def test_vm_that_is_stopped_or_not_there_is_said_to_be(lab, homelab):
+def test_stopped_or_missing_vm_is_reported(lab, homelab):
     lab.power_off(vm_on(lab, "pve2")[0])
     change(lab, vm_on(lab, "pve3")[0], name="mine")
 
@@ -74,7 +74,7 @@ def test_vm_without_its_public_host_key_is_not_entered_unchecked(lab, homelab):
     assert "cannot read the SSH host key of VM k3s-vm-pve2" in run.err
 
 
-def test_machine_without_ssh_is_told_so(homelab):
+def test_missing_ssh_client_is_reported(homelab):
     run = homelab.with_file(homelab._env_file({}), {"PATH": str(homelab.home)}, "ssh", "pve1")
 
     assert run.exit_code == 1

@@ -68,7 +68,7 @@ def test_healthy_home_is_a_line_for_each_node_and_nothing_to_do(homelab, lab, vi
 
 
 @pytest.mark.parametrize("settings", [{}, NO_JOIN], ids=["with-k3s", "without"])
-def test_but_for_backups_no_more_is_read_than_by_a_run_with_nothing_to_do(homelab, lab, settings):
+def test_status_reads_no_more_than_an_idle_run_except_for_backups(homelab, lab, settings):
     def at_home():
         return sum(request.via != "http" for request in lab.requests)
 
@@ -213,7 +213,7 @@ def test_situation_is_seen_at_a_glance_and_contradicts_no_run(
     }.items()
 
 
-def test_address_is_that_of_the_guest_agent_where_k3s_does_not_tell_it(homelab, lab):
+def test_address_comes_from_the_guest_agent_when_k3s_does_not_report_it(homelab, lab):
     lab.reset("healthy")
     lab.fault("agent-missing", vm="k3s-vm-pve2")
 
@@ -257,7 +257,7 @@ def test_only_the_node_that_is_named_is_shown(homelab, lab):
     assert len(run.out.partition("Cluster backup: ")[0].splitlines()) == 4
 
 
-def test_warnings_of_a_run_are_told_too(homelab, lab):
+def test_warnings_of_a_run_are_reported_too(homelab, lab):
     lab.reset("healthy")
 
     run = homelab("status", "--json", STORAGE_9="local")
@@ -316,7 +316,7 @@ def downloads(lab):
     return [request.path for request in lab.requests if request.via == "http"]
 
 
-def test_newer_image_and_releases_are_told_and_asked_for_once_a_day(homelab, lab):
+def test_newer_image_and_releases_are_reported_and_checked_once_a_day(homelab, lab):
     lab.reset("healthy")
     for node, vmid in (("pve2", 101), ("pve3", 102)):
         lab.shell(node, f"qm set {vmid} --description 'homelab: image 0123456789ab of 2025-07-01T00:00:00Z'")
@@ -344,7 +344,7 @@ def test_newer_image_and_releases_are_told_and_asked_for_once_a_day(homelab, lab
     [{"K3S_VERSION": "v1.33.5+k3s1"}, {"K3S_CHANNEL_URL": None}, NO_JOIN],
     ids=["chosen", "mirror-without-a-list", "no-cluster"],
 )
-def test_home_that_does_not_follow_the_channels_is_told_of_no_release(homelab, lab, settings):
+def test_setup_that_does_not_follow_the_channels_shows_no_newer_release(homelab, lab, settings):
     lab.reset("healthy")
 
     run = homelab("status", "--json", **settings)

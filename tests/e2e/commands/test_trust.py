@@ -67,7 +67,7 @@ def test_person_vouches_for_each_host_key_once_and_the_nodes_for_their_certifica
     assert (listed.count("trusted: known_hosts"), listed.count("trusted: confirmed earlier")) == (4, 3)
 
 
-def test_nobody_is_asked_where_nobody_watches(lab: Lab, homelab: Homelab) -> None:
+def test_noninteractive_run_does_not_prompt(lab: Lab, homelab: Homelab) -> None:
     at_terminal = [homelab.at_terminal("y\n" * 9, option, **STRANGE) for option in ("--cron", "--quiet", "--json")]
 
     for run in (homelab(**STRANGE), *at_terminal):
@@ -120,7 +120,7 @@ def test_ssh_alone_suffices(homelab: Homelab) -> None:
     assert "API" not in run.out
 
 
-def test_what_is_not_reached_or_contradicts_env_is_told_without_a_question(lab: Lab, homelab: Homelab) -> None:
+def test_unreachable_node_or_conflict_with_env_is_reported_without_a_prompt(lab: Lab, homelab: Homelab) -> None:
     lab.fault("api-down", node="pve3")
     lab.fault("ssh-refused", node="pve1")
     node = {f"NODE_HOST_{number}": lab.network.node(number) for number in (1, 2, 3)}
@@ -140,7 +140,7 @@ def test_what_is_not_reached_or_contradicts_env_is_told_without_a_question(lab: 
 
 
 @pytest.mark.parametrize("is_refused", [False, True], ids=["via-api", "ssh-refused"])
-def test_run_by_hand_asks_about_each_unknown_certificate_once_where_ssh_is_not_to_be_had(
+def test_interactive_run_asks_once_about_each_unknown_certificate_when_ssh_is_unavailable(
     lab: Lab, homelab: Homelab, is_refused: bool
 ) -> None:
     lab.reset("healthy")
@@ -157,7 +157,7 @@ def test_run_by_hand_asks_about_each_unknown_certificate_once_where_ssh_is_not_t
     assert "CLI fallback" not in agreed.text + later.text
 
 
-def test_run_by_hand_offers_each_unknown_host_key_once(lab: Lab, homelab: Homelab) -> None:
+def test_interactive_run_offers_each_unknown_host_key_once(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
 
     declined = homelab.at_terminal("n\n" * 9, "--via", "ssh", SSH_KNOWN_HOSTS=None)
@@ -169,7 +169,7 @@ def test_run_by_hand_offers_each_unknown_host_key_once(lab: Lab, homelab: Homela
     assert homelab("--via", "ssh", SSH_KNOWN_HOSTS=None).exit_code == 0
 
 
-def test_changed_certificate_stops_its_node_where_ssh_does_not_tell_whose_it_is(lab: Lab, homelab: Homelab) -> None:
+def test_changed_certificate_blocks_its_node_when_ssh_cannot_verify_it(lab: Lab, homelab: Homelab) -> None:
     trusted(homelab)
     before = certificate(lab, 1)
     lab.fault("new-certificate", node="pve1")

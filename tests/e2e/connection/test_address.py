@@ -38,7 +38,7 @@ def test_vm_whose_agent_never_answers_is_found_through_its_node_and_known_the_ne
         ("no-ipv6", "on pve3:\n    sysctl -w net.ipv6.conf.vmbr0.disable_ipv6=0"),
     ],
 )
-def test_where_a_node_does_not_lead_to_its_guests_a_new_vm_with_dhcp_is_not_made_and_that_is_said_at_once(
+def test_new_dhcp_vm_is_refused_immediately_when_the_node_cannot_reach_its_guests(
     lab, homelab, shared_clock, fault, cure
 ):
     lab.fault(fault, node="pve3")
@@ -146,7 +146,7 @@ def test_vlan_may_be_named_as_linux_names_it(lab, homelab, via):
     assert ("is healthy, skipping." in again.out, "NETWORK_IFACES_3" in again.text) == (True, False), again.text
 
 
-def test_vm_moves_to_a_vlan_with_its_next_system(lab, homelab):
+def test_vm_moves_to_a_vlan_at_its_next_rebuild(lab, homelab):
     settings = {**ONLY_PVE3, **static(lab, 77)}
     assert homelab(**settings).exit_code == 0
     card = vm_on(lab, "pve3")[1]["config"]["net0"]

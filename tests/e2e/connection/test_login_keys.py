@@ -29,7 +29,7 @@ def other(homelab):
     return path.with_name("other.pub")
 
 
-def test_vm_that_this_machine_could_not_log_in_to_is_not_made_until_the_told_command_was_run(lab, homelab, via, other):
+def test_vm_that_would_reject_this_machine_is_not_created_until_the_suggested_command_is_run(lab, homelab, via, other):
     settings = {**ONLY_PVE3, "SSH_PUBKEY_PATH": str(other)}
 
     run = homelab("--via", via, **settings)
@@ -46,7 +46,7 @@ def test_vm_that_this_machine_could_not_log_in_to_is_not_made_until_the_told_com
     assert (plan.exit_code, "Plan: 1 to create" in plan.out) == (0, True), plan.text
 
 
-def test_told_command_adds_the_key_also_to_a_file_that_does_not_end_its_last_line(lab, homelab, other):
+def test_suggested_command_adds_the_key_to_a_file_without_a_final_newline(lab, homelab, other):
     """As an editor leaves it. Otherwise the VM would take the added key for a comment of the one before it."""
     other.write_text(other.read_text().strip())
     settings = {**ONLY_PVE3, "SSH_PUBKEY_PATH": str(other)}
@@ -107,7 +107,7 @@ def paste(lab, homelab, command):
     assert process.returncode == 0
 
 
-def test_new_machine_is_told_the_command_that_lets_it_log_in_to_a_k3s_server(lab, homelab, new_machine):
+def test_new_machine_gets_a_command_that_authorizes_it_on_a_k3s_server(lab, homelab, new_machine):
     address = address_of(lab, "pve1")
     new_machine["K3S_EXISTING_NODE_IP"] = f"{address},{lab.env['K3S_EXISTING_NODE_IP']}"
     keys = "/home/ubuntu/.ssh/authorized_keys"
@@ -129,7 +129,7 @@ def test_new_machine_is_told_the_command_that_lets_it_log_in_to_a_k3s_server(lab
     assert f"skipping {address}" not in homelab(**new_machine).err
 
 
-def test_new_machine_is_told_the_command_that_lets_it_log_in_to_a_vm_that_is_to_join(lab, homelab, new_machine):
+def test_new_machine_gets_a_command_that_authorizes_it_on_a_joining_vm(lab, homelab, new_machine):
     take_out(lab, NAME)
     new_machine["K3S_EXISTING_NODE_IP"] = address_of(lab, "pve1")
 
@@ -143,7 +143,7 @@ def test_new_machine_is_told_the_command_that_lets_it_log_in_to_a_vm_that_is_to_
     assert ready_members(lab) == ALL_MEMBERS
 
 
-def test_where_the_vm_of_a_k3s_server_has_another_user_that_is_said_before_the_command(lab, homelab):
+def test_different_user_on_a_k3s_server_vm_is_mentioned_before_the_command(lab, homelab):
     lab.reset("healthy")
     trusting(homelab.home)
 
@@ -155,7 +155,7 @@ def test_where_the_vm_of_a_k3s_server_has_another_user_that_is_said_before_the_c
     assert re.search(r"(?s)no user alice, set CLOUD_USER to an existing user \(ubuntu\)\..*run:\s+ssh ", run.err)
 
 
-def test_new_machine_without_any_key_is_told_to_make_one_first(lab, homelab):
+def test_new_machine_without_a_key_is_advised_to_create_one_first(lab, homelab):
     lab.reset("healthy")
     trusting(homelab.home)
 

@@ -16,7 +16,7 @@ UNNAMED_AFTER_S = 600
 
 
 @over_api_and_ssh
-def test_vm_is_made_on_a_node_while_another_one_is_off(
+def test_one_node_being_off_does_not_block_creating_a_vm_on_another(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock, via: str
 ) -> None:
     lab.reset("healthy")
@@ -104,7 +104,7 @@ def test_vmid_that_env_gives_to_one_node_is_not_taken_by_another(lab: Lab, homel
     assert len(uuids(lab)) == 2
 
 
-def test_node_that_may_be_off_is_no_failure_while_nobody_answers_there(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_node_that_may_be_off_does_not_fail_the_run_while_unreachable(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy")
     lab.fault("node-down", node="pve2")
 

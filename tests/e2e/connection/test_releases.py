@@ -140,7 +140,9 @@ def test_each_privilege_of_the_recipe_that_is_missing_is_the_one_that_doctor_nam
     assert lab.writes == []
 
 
-def test_token_that_may_not_see_disks_is_told_what_a_replacement_without_ssh_takes(lab: Lab, homelab: Homelab) -> None:
+def test_token_that_cannot_see_disks_reports_the_privilege_needed_to_rebuild_without_ssh(
+    lab: Lab, homelab: Homelab
+) -> None:
     lab.reset("healthy")
     token = token_by_runbook(lab)
     lab.fault("ssh-refused")
@@ -153,7 +155,7 @@ def test_token_that_may_not_see_disks_is_told_what_a_replacement_without_ssh_tak
     assert "its disks cannot be read" not in homelab("plan", "--replace", "pve3", API_TOKEN=token).text
 
 
-def test_token_with_few_rights_is_told_all_that_it_lacks_at_once(lab: Lab, homelab: Homelab) -> None:
+def test_all_missing_token_privileges_are_reported_together(lab: Lab, homelab: Homelab) -> None:
     """For the storages and bridges of the configuration, although others are shown to it."""
     lab.shell("pve1", "pvesm add dir backups --path /srv/backups --content iso,backup")
     made = json.loads(lab.shell("pve1", "pveum user token add root@pam few --privsep 1 --output-format json"))

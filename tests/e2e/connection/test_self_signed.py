@@ -81,7 +81,7 @@ def test_api_is_used_without_a_question_or_a_setting(lab, homelab, seed, options
 
 
 @pytest.mark.parametrize("option", ["--cron", "--json", "--quiet"])
-def test_nobody_need_watch(lab, homelab, option):
+def test_self_signed_certificates_work_unattended(lab, homelab, option):
     seeded(lab, "healthy")
 
     run = homelab(option)
@@ -101,7 +101,7 @@ def test_person_is_asked_about_unknown_host_keys_alone(lab, homelab):
     assert "CLI fallback" not in run.text
 
 
-def test_certificate_renewed_during_a_run_is_no_trouble(lab, homelab):
+def test_certificate_renewed_during_a_run_is_accepted(lab, homelab):
     seeded(lab, "healthy", without="pve2")
     before(lab, "POST /nodes/pve2/qemu", lambda: lab.later(1.0, lambda: lab.fault("new-certificate", node="pve2")))
 
@@ -134,7 +134,7 @@ def test_dry_run_uses_what_it_learned_and_stores_nothing(lab, homelab):
 
 
 @pytest.mark.parametrize("file", ["pveproxy-ssl.pem", "pve-ssl.pem"])
-def test_renewed_certificate_goes_on_by_itself(lab, homelab, file):
+def test_renewed_certificate_is_trusted_automatically(lab, homelab, file):
     seeded(lab, "healthy")
     homelab()
     lab.fault("new-certificate", node="pve2", file=file)
@@ -215,7 +215,7 @@ def test_disk_that_the_token_may_not_see_is_not_called_missing(lab, homelab):
 
 
 @pytest.mark.parametrize("is_known", [False, True], ids=["first-run", "later-run"])
-def test_somebody_in_between_gets_no_token_and_the_run_goes_over_ssh(lab, homelab, tmp_path, is_known):
+def test_man_in_the_middle_gets_no_token_and_the_run_uses_ssh(lab, homelab, tmp_path, is_known):
     seeded(lab, "healthy")
     if is_known:
         homelab()

@@ -35,7 +35,7 @@ def test_unknown_host_keys_are_taken_where_ssh_config_says_so(lab, homelab):
     assert lab.env["NODE_HOST_3"] in (folder / "known_hosts").read_text()
 
 
-def test_ssh_config_that_ssh_refuses_is_named_with_its_line_before_a_vm_is_made(lab, homelab, via):
+def test_ssh_config_that_ssh_refuses_is_named_with_its_line_before_a_vm_is_created(lab, homelab, via):
     folder = homelab.home / ".ssh"
     folder.mkdir(mode=0o700)
     (folder / "config").write_text("Host *\n  Prot 2222\n")

@@ -23,7 +23,7 @@ REFUSED = "Proxmox rejected the API token root@pam!lab: 401 Authentication faile
     ],
     ids=["placeholder", "cut-off", "slip"],
 )
-def test_wrong_secret_is_told_and_the_command_in_the_message_makes_a_token_that_works(
+def test_wrong_secret_is_reported_and_the_suggested_command_creates_a_working_token(
     lab: Lab, homelab: Homelab, secret: str, check: str
 ) -> None:
     lab.reset("healthy")

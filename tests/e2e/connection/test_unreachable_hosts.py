@@ -52,7 +52,7 @@ def test_via_api_never_falls_back_and_names_the_settings_that_help(lab: Lab, hom
     assert lab.writes == []
 
 
-def test_unreadable_token_leaves_the_vm_made_and_the_next_run_joins(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_unreadable_token_leaves_the_vm_created_and_the_next_run_joins(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.fault("join-fails", how="token-unreadable")
 
     run = homelab("--via", via, **ONLY_PVE3)
@@ -68,7 +68,9 @@ def test_unreadable_token_leaves_the_vm_made_and_the_next_run_joins(lab: Lab, ho
     assert ready_members(lab) == {"k3s-server", NAME}
 
 
-def test_wrong_existing_node_ip_leaves_the_vm_made_and_the_next_run_joins(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_wrong_existing_node_ip_leaves_the_vm_created_and_the_next_run_joins(
+    lab: Lab, homelab: Homelab, via: str
+) -> None:
     wrong = lab.network.outside(9)
 
     run = homelab("--via", via, K3S_EXISTING_NODE_IP=wrong, **ONLY_PVE3)

@@ -22,7 +22,7 @@ def hold_lock(lab, via, write, times):
 
 
 @over_api_and_ssh
-def test_each_change_that_was_not_begun_is_made_when_the_lock_is_free(lab, homelab, via):
+def test_each_blocked_change_is_applied_once_the_lock_is_free(lab, homelab, via):
     for write in WRITES:
         hold_lock(lab, via, write, times=2)
 

@@ -92,7 +92,7 @@ def test_node_without_room_does_not_keep_another_from_getting_its_vm(lab: Lab, h
         ("/sdn/zones/localnetwork", "SDN.Use on /sdn/zones/localnetwork/vmbr0"),
     ],
 )
-def test_vm_keeps_its_system_with_a_token_that_may_not_give_it_another(
+def test_vm_keeps_its_os_when_the_token_may_not_rebuild_it(
     lab: Lab, homelab: Homelab, without: str, lacks: str
 ) -> None:
     lab.reset("stopped")
@@ -110,7 +110,7 @@ START_ORDER = "qm set 102 --startup order=3"
 RESERVED_TAG = "pvesh set /cluster/options --registered-tags homelab"
 
 
-def test_vm_gets_a_new_system_by_a_token_that_may_not_set_what_it_has_already(lab: Lab, homelab: Homelab) -> None:
+def test_vm_is_rebuilt_with_a_token_that_may_not_set_its_existing_options(lab: Lab, homelab: Homelab) -> None:
     lab.reset("stopped")
     never_joined(lab)
     lab.shell("pve3", f"{START_ORDER} && {RESERVED_TAG}")
@@ -172,9 +172,7 @@ def told_once(lab: Lab) -> None:
     before(lab, "POST .*/download-url", lambda: lab.fault("on", **unanswered))
 
 
-def test_vm_keeps_its_system_while_it_cannot_be_told_whether_the_token_may_give_it_another(
-    lab: Lab, homelab: Homelab
-) -> None:
+def test_vm_keeps_its_os_while_the_token_privileges_are_unknown(lab: Lab, homelab: Homelab) -> None:
     lab.reset("stopped")
     never_joined(lab)
     there = uuids(lab)
@@ -187,7 +185,7 @@ def test_vm_keeps_its_system_while_it_cannot_be_told_whether_the_token_may_give_
     assert "the connection was lost" in run.text
 
 
-def test_first_vm_is_made_where_it_cannot_be_told_again_what_the_token_may_do(lab: Lab, homelab: Homelab) -> None:
+def test_first_vm_is_created_when_the_token_privileges_cannot_be_read_again(lab: Lab, homelab: Homelab) -> None:
     told_once(lab)
 
     run = homelab("--via", "api", **ONLY_PVE3, **NO_JOIN)
@@ -195,9 +193,7 @@ def test_first_vm_is_made_where_it_cannot_be_told_again_what_the_token_may_do(la
     assert (run.exit_code, nodes_with_running_vm(lab)) == (0, ["pve3"]), run.text
 
 
-def test_without_a_public_key_no_vm_is_made_that_nobody_could_log_in_to(
-    lab: Lab, homelab: Homelab, via: str, tmp_path: Path
-) -> None:
+def test_no_vm_is_created_without_a_public_key(lab: Lab, homelab: Homelab, via: str, tmp_path: Path) -> None:
     assert not (tmp_path / ".ssh").exists()
     private = shutil.copy(lab.env["SSH_KEY_PATH"], tmp_path / "alone")
     settings = {**ONLY_PVE3, **NO_JOIN, "SSH_KEY_PATH": str(private), "SSH_PUBKEY_PATH": None}

@@ -54,7 +54,7 @@ def test_vm_that_a_person_restored_after_it_was_deleted_follows_the_rules_again(
     assert "an earlier run had started to rebuild it" not in run.text
 
 
-def test_vm_that_never_ran_is_not_made_again_while_another_is_being_made_that_may_take_its_name(
+def test_vm_that_never_ran_is_not_created_again_while_another_is_being_created_that_may_take_its_name(
     lab: Lab, homelab: Homelab
 ) -> None:
     lab.reset("half-built")
@@ -83,7 +83,7 @@ def test_while_a_backup_is_restored_on_another_node_it_may_be_the_vm_that_is_mis
     assert uuids(lab) == there
 
 
-def test_vm_that_never_ran_is_not_made_again_when_a_second_one_of_its_name_has_come(lab: Lab, homelab: Homelab) -> None:
+def test_vm_that_never_ran_is_not_created_again_when_another_takes_its_name(lab: Lab, homelab: Homelab) -> None:
     lab.reset("half-built")
     _, old = vm_on(lab, "pve3")
     before(lab, "POST /nodes/pve3/storage/local/download-url", lambda: twin(lab, 900, "pve1", NAME))
@@ -95,7 +95,7 @@ def test_vm_that_never_ran_is_not_made_again_when_a_second_one_of_its_name_has_c
     assert vm_on(lab, "pve3")[1]["config"] == old["config"]
 
 
-def test_disks_of_whoever_has_the_vmid_now_are_not_named_as_left_over(lab: Lab, homelab: Homelab) -> None:
+def test_disks_of_a_vm_that_reuses_the_vmid_are_not_reported_as_leftovers(lab: Lab, homelab: Homelab) -> None:
     lab.reset("stopped", disks=1)
     begin_to_replace(lab, homelab, 102)
     lab.shell("pve3", "qm create 102 --name theirs --scsi0 vmdata:4")
@@ -107,7 +107,7 @@ def test_disks_of_whoever_has_the_vmid_now_are_not_named_as_left_over(lab: Lab, 
     assert lab.snapshot()["vms"][102]["config"]["name"] == "theirs"
 
 
-def test_vm_that_never_ran_is_made_by_the_next_run_where_its_creation_fails_after_its_deletion(
+def test_vm_that_never_ran_is_created_by_the_next_run_where_its_creation_fails_after_its_deletion(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
     lab.reset("half-built")

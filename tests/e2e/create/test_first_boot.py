@@ -73,7 +73,7 @@ def test_vm_without_internet_joins_and_its_missing_agent_is_one_line(lab, homela
     assert run.err.count("warning: ") == 1
 
 
-def test_packages_that_ubuntu_installs_by_itself_are_waited_for(lab, homelab):
+def test_packages_that_ubuntu_installs_automatically_are_waited_for(lab, homelab):
     lab.fault("apt-lists-lock", seconds=120)
     lab.fault("apt-lock", seconds=300)
 
@@ -183,7 +183,7 @@ def test_vm_that_one_machine_has_logged_in_to_is_not_new_to_another(lab, homelab
     assert (NAME in ready_members(lab)) != has_new_key
 
 
-def test_vm_that_an_earlier_version_never_got_into_is_let_in_by_the_command_that_is_told(lab, homelab):
+def test_suggested_command_gives_access_to_a_vm_that_an_earlier_version_never_logged_in_to(lab, homelab):
     lab.fault("guest-ssh", machine=NAME)
     homelab(VM_START_TIMEOUT="20", **ONLY_PVE3, **NO_JOIN)
     lab.clear_faults()

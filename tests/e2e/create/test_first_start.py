@@ -35,7 +35,7 @@ def test_cluster_is_created_on_a_machine_whose_k3s_needs_25_minutes(lab: Lab, ho
 
 
 @pytest.mark.parametrize("command", [[], ["create-cluster"]], ids=["join", "create-cluster"])
-def test_k3s_that_crashes_at_every_start_is_told_with_its_reason_within_two_minutes(
+def test_k3s_that_crashes_at_every_start_is_reported_with_its_reason_within_two_minutes(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock, command: list[str]
 ) -> None:
     lab.reset("bare" if command else "unjoined")

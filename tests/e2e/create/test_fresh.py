@@ -66,7 +66,7 @@ def test_second_run_changes_nothing(lab: Lab, homelab: Homelab, via: str) -> Non
 
 
 @pytest.mark.core
-def test_dry_run_names_what_would_be_made_and_writes_nothing(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_dry_run_names_what_would_be_created_and_writes_nothing(lab: Lab, homelab: Homelab, via: str) -> None:
     before = lab.snapshot()
 
     run = homelab("--via", via, "--dry-run")

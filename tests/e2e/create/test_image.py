@@ -58,9 +58,7 @@ def delete_vm(lab: Lab, vmid: int = 100, node: str = "pve3") -> None:
 
 
 @over_api_and_ssh
-def test_image_that_is_there_already_is_not_brought_again_until_it_is_damaged(
-    lab: Lab, homelab: Homelab, via: str
-) -> None:
+def test_existing_image_is_not_transferred_again_unless_damaged(lab: Lab, homelab: Homelab, via: str) -> None:
     homelab("--via", via, **ONE_VM)
     delete_vm(lab)
     before, asked = lab.snapshot()["files"], len(image_requests(lab))
@@ -140,7 +138,7 @@ def test_checksum_of_ones_own_needs_no_list_beside_the_image(lab: Lab, homelab: 
         (sums_of_others, "cannot find a checksum for noble-server-cloudimg-amd64.img: it is not listed in"),
     ],
 )
-def test_image_that_nobody_vouches_for_is_not_used_unless_that_is_allowed(
+def test_unverified_image_is_used_only_when_allowed(
     lab: Lab, homelab: Homelab, via: str, breaks: Callable[[Lab], None], said: str
 ) -> None:
     breaks(lab)
@@ -242,7 +240,7 @@ def test_where_an_upload_is_refused_too_it_is_copied_over_ssh(lab: Lab, homelab:
 @pytest.mark.parametrize(
     ("do", "said"), [("error", "no space left in /var/tmp"), ("reset", "the connection was interrupted")]
 )
-def test_where_nothing_brings_it_the_upload_s_own_trouble_is_told(
+def test_upload_error_is_reported_when_every_transfer_method_fails(
     lab: Lab, homelab: Homelab, do: str, said: str
 ) -> None:
     no_node_downloads(lab)
@@ -372,7 +370,7 @@ def test_once_the_host_key_is_trusted_the_image_is_imported_with_the_storages_un
     assert nodes_with_running_vm(lab) == ["pve2"]
 
 
-def test_by_the_api_alone_the_vm_is_made_and_what_could_not_be_done_is_named(lab: Lab, homelab: Homelab) -> None:
+def test_api_only_run_creates_the_vm_and_reports_the_skipped_steps(lab: Lab, homelab: Homelab) -> None:
     lab.fault("ssh-refused")
 
     run = homelab("--via", "api", **ONE_VM)
@@ -387,7 +385,7 @@ def test_by_the_api_alone_the_vm_is_made_and_what_could_not_be_done_is_named(lab
     assert len(image_requests(lab)) == 1
 
 
-def test_half_image_that_another_process_holds_and_does_nothing_about_stops_nobody(lab: Lab, homelab: Homelab) -> None:
+def test_partial_image_held_by_a_stalled_process_does_not_block_the_run(lab: Lab, homelab: Homelab) -> None:
     no_node_downloads(lab)
     folder = homelab.home / ".cache" / "homelab"
     folder.mkdir(parents=True)

@@ -29,7 +29,7 @@ def with_old_snippet(lab: Lab, vmid: int, name: str = SNIPPET) -> None:
 
 @over_api_and_ssh
 @pytest.mark.parametrize("state", ["member", "unfinished", "stopped"])
-def test_snippet_that_an_earlier_version_gave_a_vm_is_taken_away(lab, homelab, via, state):
+def test_snippet_that_an_earlier_version_gave_a_vm_is_removed(lab, homelab, via, state):
     lab.reset("healthy", disks=1)
     with_old_snippet(lab, 102)
     if state == "unfinished":
@@ -113,7 +113,7 @@ def test_disk_that_proxmox_could_not_remove_with_the_vm_is_named(lab: Lab, homel
 # --- room --------------------------------------------------------------------------------------------------------
 
 
-def test_vm_is_started_where_there_is_no_room_for_a_second_system_disk(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_vm_is_started_where_there_is_no_room_for_a_second_os_disk(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("stopped")
     forget_join(lab)
     there = uuids(lab)

@@ -40,7 +40,7 @@ def test_new_vm_has_what_volumes_need_and_is_not_logged_in_to_again(lab: Lab, ho
     assert seen == []
 
 
-def test_recreated_vm_has_them_and_one_that_is_only_started_or_gone_back_to_is_left_alone(
+def test_rebuilt_vm_gets_the_packages_and_a_started_or_rolled_back_vm_is_unchanged(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
     lab.reset("stopped", disks=1)
@@ -81,9 +81,7 @@ def test_installation_that_was_cut_off_is_finished_by_the_next_run(lab: Lab, hom
     assert packages(lab) == {*FOR_VOLUMES, "qemu-guest-agent"}
 
 
-def test_package_that_there_is_not_is_told_once_and_keeps_out_nothing_else(
-    lab: Lab, homelab: Homelab, via: str
-) -> None:
+def test_unknown_package_is_reported_once_and_does_not_block_the_others(lab: Lab, homelab: Homelab, via: str) -> None:
     settings = {"CLOUD_PACKAGES": "CIFS-utils, nope,", "CLOUD_PACKAGES_3": "jq=1.6*", **ONLY_PVE3}
 
     run = homelab("--via", via, **settings)
@@ -100,7 +98,7 @@ def test_package_that_there_is_not_is_told_once_and_keeps_out_nothing_else(
     assert (again.exit_code, "nope" in again.text, seen) == (0, False, [])
 
 
-def test_cron_tries_in_vain_once_a_day_and_a_run_by_hand_at_once(
+def test_cron_retries_once_a_day_and_an_interactive_run_immediately(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock
 ) -> None:
     lab.fault("no-internet")

@@ -52,7 +52,7 @@ def test_names_on_a_member_that_is_off_hide_no_vm_that_is_listed(lab: Lab, homel
     assert lab.writes == []
 
 
-def test_vm_that_may_be_on_a_member_that_is_off_is_not_made_a_second_time(lab: Lab, homelab: Homelab) -> None:
+def test_vm_that_may_be_on_a_member_that_is_off_is_not_created_a_second_time(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy", without="pve1")
     switch_off_pve3_for_long(lab)
 
@@ -125,7 +125,7 @@ def edited(lab: Lab) -> None:
         (moved_away, "where the VM is now", "on each Proxmox node:\n    qm list"),
     ],
 )
-def test_vm_that_changes_between_the_look_and_the_rebuild_keeps_its_system(
+def test_vm_that_changes_between_inspection_and_rebuild_keeps_its_os(
     lab: Lab, homelab: Homelab, via: str, change: Callable[[Lab], None], said: str, cure: str
 ) -> None:
     lab.reset("stopped")
@@ -146,7 +146,7 @@ def test_vm_that_changes_between_the_look_and_the_rebuild_keeps_its_system(
 
 
 @pytest.mark.parametrize("moment", ["GET /nodes/pve1/qemu", "POST /nodes/pve1/qemu"])
-def test_vm_that_another_run_has_made_meanwhile_is_not_made_a_second_time(
+def test_vm_that_another_run_has_created_meanwhile_is_not_created_a_second_time(
     lab: Lab, homelab: Homelab, via: str, moment: str
 ) -> None:
     before(lab, moment, lambda: twin(lab, 100, "pve1", "K3s-vm-pve1"))
@@ -159,7 +159,7 @@ def test_vm_that_another_run_has_made_meanwhile_is_not_made_a_second_time(
     assert "Try again when the other VM has been created." in run.err
 
 
-def test_while_another_run_makes_a_vm_on_the_node_none_is_made_there(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_no_vm_is_created_on_a_node_while_another_run_creates_one_there(lab: Lab, homelab: Homelab, via: str) -> None:
     before(lab, "GET /nodes/pve1/qemu", lambda: lab.fault("task-runs", node="pve1", kind="qmcreate", vmid=100))
 
     run = homelab("--via", via, NODE_ENABLED_2="0", NODE_ENABLED_3="0", **NO_JOIN)
@@ -169,7 +169,7 @@ def test_while_another_run_makes_a_vm_on_the_node_none_is_made_there(lab: Lab, h
     assert ": another VM is being created on this node" in run.err
 
 
-def test_vm_that_comes_and_goes_while_one_is_made_is_not_in_the_way(lab: Lab, homelab: Homelab) -> None:
+def test_short_lived_vm_does_not_block_a_concurrent_creation(lab: Lab, homelab: Homelab) -> None:
     read = "/nodes/pve2/qemu/300/config"
     before(lab, "POST .*/download-url", lambda: lab.shell("pve2", "qm create 300"))
     before(lab, f"GET {read}", lambda: lab.shell("pve2", "qm destroy 300"))

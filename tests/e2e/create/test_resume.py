@@ -42,7 +42,7 @@ def test_creation_that_was_killed_is_finished_by_the_next_run(
 
 
 @pytest.mark.parametrize("task", ["qmcreate", "qmstart", "download"])
-def test_task_of_a_killed_run_that_goes_on_is_waited_for(lab: Lab, homelab: Homelab, task: str) -> None:
+def test_task_still_running_from_a_killed_run_is_awaited(lab: Lab, homelab: Homelab, task: str) -> None:
     with killed("GET", f"/nodes/pve3/tasks/[^/]*:{task}:[^/]*/status"):
         homelab("--via", "api", **ONLY_PVE3, **NO_JOIN)
 
@@ -55,7 +55,7 @@ def test_task_of_a_killed_run_that_goes_on_is_waited_for(lab: Lab, homelab: Home
     assert open_writes(homelab) == 0
 
 
-def test_creation_that_failed_after_its_run_was_killed_is_begun_anew(lab: Lab, homelab: Homelab) -> None:
+def test_creation_that_failed_after_its_run_was_killed_is_restarted(lab: Lab, homelab: Homelab) -> None:
     lab.fault("task-fails", kind="qmcreate", node="pve3")
     with killed("GET", "/nodes/pve3/tasks/[^/]*:qmcreate:[^/]*/status"):
         homelab("--via", "api", **ONLY_PVE3, **NO_JOIN)
@@ -120,7 +120,7 @@ def test_cluster_that_does_not_show_what_it_is_is_known_by_its_names(lab: Lab, h
 WITHOUT_PVE3: dict[str, str | None] = {"NODE_3": None, "STORAGE_3": None, "IMG_STORAGE_3": None}
 
 
-def test_what_was_begun_on_a_node_that_is_no_longer_configured_is_told_until_it_is_over(
+def test_unfinished_work_on_an_unconfigured_node_is_reported_until_it_is_resolved(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
     lab.reset("healthy", without="pve3")
@@ -155,7 +155,7 @@ def cut_off_creation(lab: Lab, homelab: Homelab, via: str, **settings: str | Non
 
 
 @over_api_and_ssh
-def test_creation_that_a_power_cut_stopped_is_planned_as_new_then_cleared_and_made_again(
+def test_creation_that_a_power_cut_stopped_is_planned_as_new_then_cleared_and_created_again(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
     first = cut_off_creation(lab, homelab, via)
@@ -173,7 +173,7 @@ def test_creation_that_a_power_cut_stopped_is_planned_as_new_then_cleared_and_ma
     assert open_writes(homelab) == 0
 
 
-def test_disk_that_was_there_before_the_creation_stays(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_disk_that_existed_before_the_creation_stays(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.shell("pve3", "pvesm alloc vmdata 100 vm-100-disk-7.raw 1M")
     cut_off_creation(lab, homelab, via, VMID_3="100")
 
@@ -183,7 +183,7 @@ def test_disk_that_was_there_before_the_creation_stays(lab: Lab, homelab: Homela
     assert left_over(lab) == {"pve3/vmdata": ["vmdata:100/vm-100-disk-7.raw"]}
 
 
-def test_without_word_of_what_was_there_before_no_disk_is_removed(lab: Lab, homelab: Homelab) -> None:
+def test_no_disk_is_removed_without_a_record_of_the_earlier_disks(lab: Lab, homelab: Homelab) -> None:
     cut_off_creation(lab, homelab, "api")
     (journal,) = homelab.home.glob("state/homelab/*/journal.jsonl")
     journal.write_text("\n".join(line for line in journal.read_text().splitlines() if '"creating"' not in line))
@@ -195,7 +195,7 @@ def test_without_word_of_what_was_there_before_no_disk_is_removed(lab: Lab, home
     assert tags(lab) == {101: "homelab"}
 
 
-def test_nothing_is_cleared_while_a_run_from_another_machine_goes_on(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_nothing_is_cleaned_up_while_a_run_from_another_machine_is_active(lab: Lab, homelab: Homelab, via: str) -> None:
     cut_off_creation(lab, homelab, via)
     until = "homelab: run of elsewhere until 2199-01-01T00:00:00Z"
     lab.shell("pve1", f"pvesh create /pools --poolid homelab-run --comment '{until}'")
@@ -237,7 +237,7 @@ def test_half_created_vm_is_deleted_by_the_command_that_is_shown(lab: Lab, homel
     assert lab.snapshot()["vms"] == {}
 
 
-def test_lock_of_somebody_elses_creation_is_left_alone(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_lock_of_a_foreign_creation_is_left_alone(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.shell("pve3", "qm create 100 --name theirs && qm set 100 --lock create")
 
     run = homelab("--via", via, **ONLY_PVE3, **NO_JOIN)
@@ -258,7 +258,7 @@ def test_unfinished_vm_with_the_lock_of_its_creation_is_unlocked(lab: Lab, homel
     assert "lock" not in lab.snapshot()["vms"][vmid]["config"]
 
 
-def test_lock_that_somebody_else_has_put_on_an_unfinished_vm_meanwhile_stays(
+def test_lock_that_another_user_has_put_on_an_unfinished_vm_meanwhile_stays(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
     lab.reset("half-built")
@@ -348,7 +348,7 @@ def test_disk_of_a_creation_that_cannot_be_removed_is_named(
 
 
 @over_api_and_ssh
-def test_vm_that_failed_and_cannot_be_taken_away_is_left_for_the_next_run(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_vm_that_failed_and_cannot_be_removed_is_left_for_the_next_run(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.fault("task-fails", kind="qmstart", node="pve3")
     lab.fault("on", do="error", method="DELETE", path="/nodes/pve3/qemu/*", command="qm destroy")
 
@@ -361,7 +361,7 @@ def test_vm_that_failed_and_cannot_be_taken_away_is_left_for_the_next_run(lab: L
     assert tags(lab) == {100: "homelab"}
 
 
-def test_what_was_begun_on_a_node_that_is_away_is_looked_after_later(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_unfinished_work_on_an_unavailable_node_is_completed_later(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy", without="pve3")
     with killed("POST", "/nodes/pve3/qemu/[0-9]+/status/start"):
         homelab("--via", via, **NO_JOIN)

@@ -101,7 +101,7 @@ def test_vm_that_is_down_is_started_instead(lab: Lab, homelab: Homelab) -> None:
     assert "swapping the OS disk" not in run.text
 
 
-def test_settings_that_fit_stay_with_the_new_system(lab: Lab, homelab: Homelab) -> None:
+def test_compatible_settings_survive_a_rebuild(lab: Lab, homelab: Homelab) -> None:
     own_file(lab, "user", with_our_key(lab))
     change(lab, 102, balloon="2048")
     old = uuids(lab)

@@ -43,7 +43,7 @@ HOLDERS = [of_a_k3s_server, of_a_proxmox_node, of_a_vm_that_is_off, of_a_machine
 
 
 @pytest.mark.parametrize("somebody", HOLDERS)
-def test_no_vm_is_made_with_the_address(homelab, lab, via, somebody):
+def test_no_vm_is_created_with_the_address(homelab, lab, via, somebody):
     lab.reset("healthy", without="pve3")
     address, holder = somebody(lab)
     before, written = lab.snapshot(), len(lab.writes)
@@ -59,7 +59,7 @@ def test_no_vm_is_made_with_the_address(homelab, lab, via, somebody):
     assert len(lab.writes) == written
 
 
-def test_by_the_api_alone_the_guest_agent_tells_who_has_the_address(homelab, lab):
+def test_api_only_run_identifies_the_address_holder_through_the_guest_agent(homelab, lab):
     lab.reset("healthy", without="pve3")
     address = address_of(lab, "pve1")
     lab.fault("ssh-refused")

@@ -13,7 +13,7 @@ from support.scenarios.world import NO_JOIN, ONLY_PVE3, change, uuids, vm_on, wo
 
 
 @pytest.mark.parametrize("is_running", [True, False], ids=["running", "off"])
-def test_unfinished_vm_that_has_booted_is_finished_not_made_anew(
+def test_unfinished_vm_that_has_booted_is_finished_not_created_again(
     lab: Lab, homelab: Homelab, via: str, is_running: bool
 ) -> None:
     lab.reset("healthy" if is_running else "stopped")
@@ -50,9 +50,7 @@ def test_half_built_vm_with_the_vmid_of_an_earlier_one_has_not_booted(lab: Lab, 
     assert lab.snapshot()["vms"][102]["config"]["tags"] == "homelab"
 
 
-def test_half_built_vm_whose_making_is_no_longer_on_record_is_started_and_finished(
-    lab: Lab, homelab: Homelab, via: str
-) -> None:
+def test_half_built_vm_without_a_creation_record_is_started_and_finished(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("half-built")
     before = uuids(lab)
     lab.fault("tasks-forgotten")
@@ -134,7 +132,7 @@ def test_half_built_vm_with_a_data_disk_is_kept_and_not_started(lab: Lab, homela
     assert lab.snapshot()["vms"] == before["vms"]
 
 
-def test_vm_that_an_interrupted_run_left_in_the_making_is_waited_for_and_not_made_twice(
+def test_vm_still_being_created_by_an_interrupted_run_is_awaited_and_not_created_twice(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
     params = {"vmid": "100", "name": "k3s-vm-pve3", "tags": "homelab;homelab-unfinished", "scsi0": "vmdata:8"}

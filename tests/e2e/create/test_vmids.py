@@ -10,7 +10,7 @@ from support.scenarios.world import NO_JOIN, before, twin
 
 
 @over_api_and_ssh
-def test_vmid_taken_by_somebody_else_at_the_last_moment_is_left_to_them(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_vmid_taken_by_another_user_at_the_last_moment_is_left_to_them(lab: Lab, homelab: Homelab, via: str) -> None:
     before(lab, "POST /nodes/pve1/qemu", lambda: twin(lab, 100, "pve2", "theirs"))
 
     run = homelab("--via", via, NODE_ENABLED_2="0", NODE_ENABLED_3="0", **NO_JOIN)

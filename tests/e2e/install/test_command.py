@@ -49,7 +49,7 @@ def test_usage_and_commands_in_messages_begin_as_the_user_called_it(typed, envir
     assert cure == f"    {typed} --env FILE init"
 
 
-def test_env_that_is_not_there_can_be_written_as_the_messages_say(tmp_path):
+def test_missing_env_can_be_created_with_the_suggested_commands(tmp_path):
     first = ended("homelab --env new", ACTIVATED, tmp_path).stderr.splitlines()
     assert first[2:4] == ["  To create the file, run:", "    homelab --env new init"]
 

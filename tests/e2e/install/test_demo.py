@@ -58,7 +58,7 @@ def person(tmp_path):
     return Person(tmp_path)
 
 
-def test_list_names_every_story_with_its_promise(capfd):
+def test_list_names_every_scenario_with_its_promise(capfd):
     assert main(["demo", "--list"]) == 0
 
     lines = capfd.readouterr().out.splitlines()
@@ -66,7 +66,7 @@ def test_list_names_every_story_with_its_promise(capfd):
     assert all(line.endswith(".") for line in lines)
 
 
-def test_unknown_story_is_a_usage_error_that_names_the_others(capfd):
+def test_unknown_scenario_is_a_usage_error_that_names_the_others(capfd):
     assert main(["demo", "no-such-story"]) == 2
 
     said = capfd.readouterr().err
@@ -87,7 +87,7 @@ def test_options_before_the_word_demo_are_refused_unless_they_are_its_own(capfd)
 
 
 @pytest.mark.parametrize("via", ["api", "ssh"])
-def test_doctor_names_what_is_amiss_on_both_ways_to_proxmox(via, capfd):
+def test_doctor_reports_problems_over_both_transports(via, capfd):
     assert main(["demo", "doctor", "--via", via]) == 0, capfd.readouterr().out
 
 
@@ -118,7 +118,7 @@ def test_installed_demo_shows_commands_as_they_are_typed_there_and_leaves_nothin
         ("print('all is well')", "the output should contain `is healthy, skipping`"),
     ],
 )
-def test_story_that_ends_otherwise_than_promised_ends_the_demo_with_1(person, does, broken):
+def test_scenario_with_an_unexpected_outcome_exits_with_1(person, does, broken):
     other = person.folder / "other"
     shutil.copytree(SOURCE / "homelab", other / "homelab", ignore=shutil.ignore_patterns("__pycache__"))
     program = other / "homelab" / "main.py"
@@ -131,7 +131,7 @@ def test_story_that_ends_otherwise_than_promised_ends_the_demo_with_1(person, do
     assert f"healthy did not end as expected: {broken}\n" in out
 
 
-def test_clone_without_a_new_library_is_told_how_to_get_it(person, tmp_path):
+def test_clone_missing_a_new_library_shows_how_to_install_it(person, tmp_path):
     without = tmp_path / "without"
     without.mkdir()
     missing = "No module named 'aiohttp'"

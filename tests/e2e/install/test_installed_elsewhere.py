@@ -37,7 +37,7 @@ def dry_run(other_project, tmp_path):
     return run
 
 
-def test_settings_are_those_of_the_current_folder_else_of_the_home_and_never_of_the_other_project(dry_run, tmp_path):
+def test_settings_come_from_the_current_or_home_directory_and_never_from_another_project(dry_run, tmp_path):
     here, at_home = tmp_path / "here" / ".env", tmp_path / "home" / ".config" / "homelab" / ".env"
     assert f"no .env file found: homelab looked for {here}, {at_home}\n" in dry_run()
 

@@ -151,7 +151,7 @@ def test_link_that_leads_nowhere_is_renewed(machine: Machine) -> None:
     assert machine.link.resolve() == machine.poetry
 
 
-def test_machine_without_python_is_told_what_to_install(machine: Machine) -> None:
+def test_missing_python_is_reported_with_what_to_install(machine: Machine) -> None:
     (machine.tools / "python3").unlink()
     done = machine.setup()
     assert done.returncode == 1

@@ -30,7 +30,7 @@ def printed(environment, *words):
     return subprocess.run(command, env=environment, cwd="/", capture_output=True, text=True, check=True).stdout
 
 
-def test_folder_that_was_updated_shows_its_new_version_before_anything_is_installed_again(copy):
+def test_directory_that_was_updated_shows_its_new_version_before_anything_is_installed_again(copy):
     file = copy / "pyproject.toml"
     file.write_text(re.sub(r'(?m)^version = ".*"', 'version = "9.8.7"', file.read_text()))
 
@@ -38,7 +38,7 @@ def test_folder_that_was_updated_shows_its_new_version_before_anything_is_instal
 
 
 @pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")
-def test_folder_inside_another_repository_installs_whole_and_with_its_own_version(copy, tmp_path):
+def test_directory_inside_another_repository_installs_whole_and_with_its_own_version(copy, tmp_path):
     other = "git init -q && git -c user.name=A -c user.email=a@example.org commit -qm x --allow-empty && git tag v7.0.0"
     subprocess.run(["sh", "-c", other], cwd=copy.parent, env={"PATH": "/usr/bin:/bin"}, check=True)
     (copy.parent / ".gitignore").write_text(".env*\n*.gz\n*.asc\nconfig/\nstate/\n")

@@ -245,7 +245,7 @@ def echoed(lab: Lab, secret: str) -> None:
 
 @over_api_and_ssh
 @pytest.mark.parametrize("kind", ["token", "foreign"])
-def test_what_is_said_back_to_the_tool_is_searched_for_secrets(lab: Lab, homelab: Homelab, via: str, kind: str) -> None:
+def test_secrets_echoed_back_to_the_tool_are_redacted(lab: Lab, homelab: Homelab, via: str, kind: str) -> None:
     own = homelab.home / "own-token"
     own.write_text(f"{lab.env['API_TOKEN']}\n")
     kubeconfig = str(lab.kubeconfig(kind))

@@ -43,7 +43,7 @@ def test_host_that_was_down_at_creation_joins_as_an_agent_with_a_warning_about_t
     assert re.search(r"run:\s+K3S_ROLE_2=server K3S_ROLE_3=server .* --replace ", run.err)
 
 
-def test_home_whose_cluster_depends_on_its_first_host_is_told_how_to_have_three_servers(lab, homelab):
+def test_cluster_that_depends_on_its_first_host_gets_advice_on_running_three_servers(lab, homelab):
     lab.reset("bare")
     settings = {"K3S_EXISTING_NODE_IP": one_by_one(homelab)}
 
@@ -171,7 +171,7 @@ def test_new_machine_is_added_to_env_and_a_run_makes_its_vm_and_touches_no_other
     assert {vmid: vm for vmid, vm in lab.snapshot()["vms"].items() if vm["node"] != "pve3"} == vms
 
 
-def test_vm_of_the_new_machine_gets_the_next_address_in_the_row_that_nobody_has(lab, homelab, written):
+def test_vm_of_the_new_machine_gets_the_next_free_address(lab, homelab, written):
     """The next one is a guest's that is off, the one after that answers, and one more belongs to another key."""
     file = written(
         CLOUD_IP_CONFIG_1=static(lab, 60),
@@ -259,7 +259,7 @@ def test_settings_in_the_environment_get_the_lines_there(lab, homelab, written):
     assert "Your nodes are configured in environment variables. Add these settings there too." in run.err
 
 
-def test_env_that_is_wrong_is_told_as_by_a_run(lab, homelab, written):
+def test_invalid_env_is_reported_as_in_a_normal_run(lab, homelab, written):
     file = written(CLOUD_IP_CONFIG_1="192.168.4.300")
 
     run = init(homelab, file, "--yes")
@@ -346,7 +346,7 @@ def test_address_where_no_proxmox_answers_is_named(lab, homelab, written):
     assert file.read_text() == before
 
 
-def test_home_without_an_api_token_goes_on_over_ssh(lab, homelab, written):
+def test_setup_without_an_api_token_continues_over_ssh(lab, homelab, written):
     file, known = written(API_TOKEN=None), tokens(lab)
     before = file.read_text()
 
@@ -402,9 +402,7 @@ def other_lab(shared_clock, tmp_path):
 
 
 @pytest.mark.parametrize("way_in", ["ssh", "api"])
-def test_machine_outside_the_cluster_gets_an_env_of_its_own_by_the_command_that_is_told(
-    lab, other_lab, homelab, written, way_in
-):
+def test_suggested_command_gives_a_machine_outside_the_cluster_its_own_env(lab, other_lab, homelab, written, way_in):
     """Its root lets this machine in, or else its API does not know the token."""
     both = {}
     for key in ("SSH_KNOWN_HOSTS", "PROXMOX_CA_BUNDLE"):

@@ -69,9 +69,7 @@ def test_vm_that_never_answers_is_reported_within_bounded_time_and_left_as_it_is
 
 
 @pytest.mark.core
-def test_vm_made_earlier_whose_host_key_nobody_vouches_for_is_not_logged_in_to(
-    lab: Lab, homelab: Homelab, via: str
-) -> None:
+def test_existing_vm_with_an_unverified_host_key_is_not_logged_in_to(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy", disks=1)
     take_out(lab, NAME)
     lab.fault("agent-missing")
@@ -95,7 +93,7 @@ def test_address_of_another_vm_is_noticed_by_its_host_key(lab: Lab, homelab: Hom
     assert ready_members(lab) == ALL_MEMBERS - {NAME}
 
 
-def test_address_that_env_got_after_the_vm_was_made_is_no_reason_to_give_it_up(lab, homelab):
+def test_address_added_to_env_after_creation_is_reported_as_pending(lab, homelab):
     lab.reset("healthy")
     take_out(lab, NAME)
 
@@ -120,7 +118,7 @@ def test_disk_that_env_wants_larger_can_grow_where_it_is(lab, homelab, disks):
     assert "VM_DISK_SIZE_3" not in homelab(VM_DISK_SIZE="300G").out
 
 
-def test_static_address_at_which_nobody_answers_is_running_not_responding(lab: Lab, homelab: Homelab) -> None:
+def test_silent_static_address_is_reported_as_running_but_not_responding(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     take_out(lab, NAME)
 
@@ -131,7 +129,7 @@ def test_static_address_at_which_nobody_answers_is_running_not_responding(lab: L
     assert nodes_with_running_vm(lab) == ["pve1", "pve2", "pve3"]
 
 
-def test_connection_that_drops_while_the_vm_comes_up_is_made_again(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_connection_dropped_during_boot_is_reopened(lab: Lab, homelab: Homelab, via: str) -> None:
     for command in ("ip -j address", "cloud-init status"):
         lab.fault("on", do="ssh-drop", command=command, node=NAME, times=1)
 

@@ -44,7 +44,7 @@ def test_server_that_has_lost_only_its_unit_keeps_its_place_in_etcd(lab: Lab, ho
 @pytest.mark.parametrize(
     ("disks", "said"), [(2, "cannot check the data disk"), (1, "/etc/rancher/k3s/config.yaml cannot be read")]
 )
-def test_guest_that_wants_a_password_for_sudo_is_told_so(lab: Lab, homelab: Homelab, disks: int, said: str) -> None:
+def test_guest_that_requires_a_sudo_password_is_reported(lab: Lab, homelab: Homelab, disks: int, said: str) -> None:
     lab.reset("healthy", disks=disks)
     take_out(lab, NAME)
     lab.fault("sudo-password", machine=NAME)

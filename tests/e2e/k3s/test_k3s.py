@@ -215,7 +215,7 @@ def test_server_is_not_joined_to_a_cluster_without_etcd(lab: Lab, homelab: Homel
     assert ready_members(lab) == {"k3s-server"}
 
 
-def test_vm_that_is_there_is_not_made_a_server_of_a_cluster_without_etcd(lab: Lab, homelab: Homelab) -> None:
+def test_existing_vm_does_not_become_a_server_of_a_cluster_without_etcd(lab: Lab, homelab: Homelab) -> None:
     lab.reset("unjoined", datastore="sqlite")
 
     run = homelab(K3S_ROLE_3="server", **ONLY_PVE3)
@@ -282,7 +282,7 @@ def test_member_is_given_the_labels_that_it_lacks_once(lab: Lab, homelab: Homela
     assert "has the labels" not in homelab(K3S_LABELS_3="disk=ssd,gpu=").out
 
 
-def test_member_that_cannot_be_labelled_is_a_member_all_the_same(lab: Lab, homelab: Homelab) -> None:
+def test_member_that_cannot_be_labelled_still_joins(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     lab.fault("on", do="error", command="k3s kubectl label", node="k3s-server", status=1, text="Error: forbidden")
 
@@ -307,7 +307,7 @@ def test_even_number_of_servers_is_warned_about_before_and_after_the_join(
     assert last in run.text
 
 
-def test_member_keeps_its_role_until_it_is_made_anew_whatever_is_configured_now(lab: Lab, homelab: Homelab) -> None:
+def test_existing_member_keeps_its_role_when_the_configured_role_changes(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
 
     run = homelab(K3S_ROLE_3="server")
@@ -322,7 +322,7 @@ def test_member_keeps_its_role_until_it_is_made_anew_whatever_is_configured_now(
     assert lab.writes == []
 
 
-def test_running_member_stays_and_is_told_to_run_where_its_replacement_could_not_join(
+def test_running_member_is_kept_and_reported_as_running_when_it_could_not_rejoin_after_a_rebuild(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
     lab.reset("healthy", disks=1)

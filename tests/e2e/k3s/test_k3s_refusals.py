@@ -203,7 +203,7 @@ def test_where_etcd_has_lost_its_quorum_the_other_servers_are_to_be_started(lab:
     assert homelab("doctor", KUBECONFIG=None).exit_code == 0
 
 
-def test_agent_that_is_named_as_the_server_is_told_from_a_server_that_is_stopped(lab: Lab, homelab: Homelab) -> None:
+def test_agent_configured_as_the_server_is_distinguished_from_a_stopped_server(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     trusting(homelab.home)
 
@@ -238,7 +238,7 @@ def test_member_is_not_replaced_while_the_program_of_k3s_cannot_be_downloaded(la
         ("wall", {"port": 2380}, ": the connection timed out", "Open ports 2379 and 2380 between all servers"),
     ],
 )
-def test_what_keeps_k3s_from_a_vm_is_seen_from_inside_before_anything_is_installed(
+def test_obstacles_to_k3s_are_detected_in_the_vm_before_anything_is_installed(
     lab: Lab, homelab: Homelab, fault: str, options: dict[str, Any], said: str, cure: str
 ) -> None:
     lab.reset("unjoined")
@@ -278,7 +278,7 @@ def test_vm_that_calls_itself_otherwise_is_not_joined_under_a_wrong_name(lab: La
 
 
 @pytest.mark.parametrize("is_off", [True, False], ids=["off", "running"])
-def test_server_whose_node_was_deleted_joins_anew_with_its_disk(lab: Lab, homelab: Homelab, is_off: bool) -> None:
+def test_server_whose_node_was_deleted_rejoins_with_its_disk(lab: Lab, homelab: Homelab, is_off: bool) -> None:
     """One that runs goes on as `active`, and has no etcd."""
     lab.reset("healthy")
     if is_off:
@@ -312,7 +312,7 @@ def test_former_server_with_a_newer_etcd_does_not_join_again(lab: Lab, homelab: 
     assert ready_members(lab) == ALL_MEMBERS
 
 
-def test_server_that_etcd_has_taken_out_is_told_with_what_brings_it_back(lab: Lab, homelab: Homelab) -> None:
+def test_server_removed_from_etcd_is_reported_with_a_recovery_command(lab: Lab, homelab: Homelab) -> None:
     lab.reset("fresh", servers=3)
     lab.shell("k3s-server", "kubectl delete node k3s-server3; sleep 30")
 

@@ -135,7 +135,7 @@ def test_guard_that_appears_during_the_drain_keeps_the_vm(lab: Lab, homelab: Hom
     assert not is_cordoned(lab)
 
 
-def test_pod_that_nobody_would_start_again_is_not_ended(lab: Lab, homelab: Homelab) -> None:
+def test_pod_without_a_controller_is_not_evicted(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     create(lab, a_pod("alone"))
     lab.shell("k3s-server", f"kubectl cordon {AGENT}")
@@ -207,7 +207,7 @@ def test_data_is_given_up_by_no_other_option(lab: Lab, homelab: Homelab, option:
     assert uuids(lab) == there
 
 
-def test_deleting_by_hand_needs_the_same_word(lab: Lab, homelab: Homelab) -> None:
+def test_manual_deletion_needs_the_same_data_loss_consent(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     create(lab, a_volume())
 
@@ -243,7 +243,7 @@ def test_vm_without_a_block_is_deleted_without_force_and_is_not_mistaken_for_ano
 
 
 @with_two_disks_and_one
-def test_data_that_cannot_be_read_is_not_taken_for_none(lab: Lab, homelab: Homelab, disks: int) -> None:
+def test_unreadable_data_is_not_treated_as_absent(lab: Lab, homelab: Homelab, disks: int) -> None:
     lab.reset("healthy", disks=disks)
     odd = a_volume()
     odd["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"][0]["matchExpressions"][0]["operator"] = "Near"
@@ -275,7 +275,7 @@ def test_server_is_started_not_deleted_when_etcd_cannot_be_saved(lab: Lab, homel
     assert "sudo k3s etcd-snapshot save" in run.err
 
 
-def test_server_that_the_others_turn_out_to_need_has_its_old_system_back(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_server_that_the_others_turn_out_to_need_is_rolled_back(lab: Lab, homelab: Homelab, via: str) -> None:
     """Another server goes down just as this one has been switched off."""
     lab.reset("healthy", disks=1)
     there = uuids(lab)
@@ -296,7 +296,7 @@ def test_server_that_the_others_turn_out_to_need_has_its_old_system_back(lab: La
     assert uuids(lab)[100] != there[100]
 
 
-def test_ghost_in_etcd_keeps_a_server_from_being_taken_out(lab: Lab, homelab: Homelab) -> None:
+def test_etcd_member_without_a_node_blocks_the_removal_of_a_server(lab: Lab, homelab: Homelab) -> None:
     lab.reset("stopped-server", disks=1)
     cannot_move_data(lab)
     lab.fault("ghost-member", node="gone", ending="deadbeef", up=1)
@@ -309,7 +309,7 @@ def test_ghost_in_etcd_keeps_a_server_from_being_taken_out(lab: Lab, homelab: Ho
     assert nodes_with_running_vm(lab) == ["pve1", "pve2", "pve3"]
 
 
-def test_server_with_a_new_system_joins_when_its_old_member_has_left_etcd(lab: Lab, homelab: Homelab) -> None:
+def test_server_with_a_new_os_joins_when_its_old_member_has_left_etcd(lab: Lab, homelab: Homelab) -> None:
     """The removal is lost again, as k3s may lose it where another server restarts right after it."""
     lab.reset("stopped-server", disks=1)
     cannot_move_data(lab)

@@ -295,7 +295,7 @@ def test_system_uuid_counts_without_case(lab: Lab, homelab: Homelab) -> None:
     assert servers(lab) == set(voters(lab))
 
 
-def test_member_whose_k3s_was_removed_joins_anew(lab: Lab, homelab: Homelab, shared_clock: SteppingClock) -> None:
+def test_member_whose_k3s_was_removed_rejoins(lab: Lab, homelab: Homelab, shared_clock: SteppingClock) -> None:
     lab.reset("healthy")
     lab.shell("k3s-vm-pve3", "k3s-agent-uninstall.sh")
     shared_clock.advance(120)

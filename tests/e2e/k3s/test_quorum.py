@@ -85,7 +85,7 @@ CUTS = [
 
 
 @pytest.mark.parametrize(("method", "path", "after"), CUTS, ids=["note", "start", "before-leaving", "leaving"])
-def test_replacement_of_a_server_that_was_killed_goes_on_and_ends_with_as_many_voters(
+def test_killed_server_rebuild_resumes_and_keeps_the_number_of_voters(
     lab: Lab, homelab: Homelab, via: str, method: str, path: str, after: bool
 ) -> None:
     lab.reset("stopped-server", disks=1)
@@ -121,7 +121,7 @@ def test_server_that_an_earlier_version_had_deleted_is_a_server_again(lab: Lab, 
     assert tags(lab)[vmid] == "homelab;homelab-server"
 
 
-def test_first_server_that_is_made_anew_joins_the_survivors_and_founds_no_cluster(
+def test_first_server_that_is_created_again_joins_the_survivors_and_founds_no_cluster(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
     """k3s-vm-pve1 founded the cluster; K3S_EXISTING_NODE_IP names it first, and the other servers behind it."""
@@ -160,7 +160,7 @@ def test_first_server_that_is_made_anew_joins_the_survivors_and_founds_no_cluste
     ],
     ids=["begun", "not-removed", "not-installed", "not-started"],
 )
-def test_first_server_that_is_cut_off_while_it_is_made_anew_founds_no_cluster_and_ends_among_the_survivors(
+def test_first_server_that_is_cut_off_while_it_is_created_again_founds_no_cluster_and_ends_among_the_survivors(
     lab: Lab, homelab: Homelab, wire: str, cut: AbstractContextManager[None]
 ) -> None:
     lab.reset("self-founded", disks=1)

@@ -116,9 +116,7 @@ def test_shared_address_is_asked_where_the_servers_themselves_do_not_answer(lab:
     assert run.out.count("already in cluster, skipping") == 3
 
 
-def test_server_at_which_the_cluster_is_asked_is_deleted_by_hand_with_the_help_of_the_next(
-    lab: Lab, homelab: Homelab, via: str
-) -> None:
+def test_deleting_the_queried_server_uses_the_next_server(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy")
     trusting(homelab.home)
     first, second = address_of(lab, "pve1"), lab.env["K3S_EXISTING_NODE_IP"]
@@ -132,7 +130,7 @@ def test_server_at_which_the_cluster_is_asked_is_deleted_by_hand_with_the_help_o
     assert voters(lab) == [OUTSIDE, "k3s-vm-pve2"]
 
 
-def test_server_is_not_deleted_by_hand_where_the_next_cannot_be_logged_in_to(lab: Lab, homelab: Homelab) -> None:
+def test_server_is_not_deleted_when_login_to_the_next_server_fails(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     first, second = address_of(lab, "pve1"), lab.env["K3S_EXISTING_NODE_IP"]
     trusting(homelab.home, f"Host {second}", f"  HostName {lab.network.outside(99)}")
@@ -181,7 +179,7 @@ def test_server_with_an_unknown_host_key_is_not_asked_by_its_agent_either(lab: L
     assert ready_members(lab) == ALL_MEMBERS - {NAME}
 
 
-def test_unknown_host_key_of_a_server_that_was_started_is_told_without_waiting(lab, homelab, shared_clock):
+def test_unknown_host_key_of_a_server_that_was_started_is_reported_without_waiting(lab, homelab, shared_clock):
     lab.reset("healthy")
     address = address_of(lab, "pve1")
     lab.shell("pve1", "qm stop 100")
@@ -224,7 +222,7 @@ def test_server_with_a_new_address_is_found_by_its_vm_and_reported(lab: Lab, hom
     assert again.err.count(f"skipping {old}") == 1
 
 
-def test_server_that_was_deleted_for_good_is_to_be_taken_out_of_the_list(lab: Lab, homelab: Homelab) -> None:
+def test_permanently_deleted_server_prompts_advice_to_remove_it_from_the_list(lab: Lab, homelab: Homelab) -> None:
     lab.reset("self-founded")
     trusting(homelab.home)
     first, gone, third = lab.k3s_servers.values()
@@ -385,7 +383,7 @@ def test_vm_of_the_only_server_listed_is_started_and_not_replaced(
     assert "the server at K3S_EXISTING_NODE_IP" in run.out
 
 
-def test_vm_of_the_only_server_listed_is_made_anew_and_joins_a_remembered_one(
+def test_vm_of_the_only_server_listed_is_created_again_and_joins_a_remembered_one(
     lab: Lab, homelab: Homelab, remembered: list[str]
 ) -> None:
     lab.shell("pve1", "qm stop 100 && qm destroy 100")

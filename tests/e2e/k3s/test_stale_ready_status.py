@@ -25,7 +25,7 @@ def standstill(lab: Lab, disks: int) -> None:
 
 @pytest.mark.usefixtures("standstill")
 @pytest.mark.parametrize(("disks", "said"), [(2, "cannot be checked"), (1, "is not joined")])
-def test_vm_that_hangs_is_no_member_once_a_run_has_started_the_other_servers(
+def test_vm_that_hangs_is_not_a_member_once_a_run_has_started_the_other_servers(
     lab: Lab, homelab: Homelab, via: str, said: str
 ) -> None:
     run = homelab("--via", via, VM_START_TIMEOUT="60")

@@ -60,7 +60,7 @@ def test_vm_is_not_rebuilt_into_another_cluster(lab, homelab, other, is_silent, 
 
 
 @pytest.mark.core
-def test_vm_with_a_data_disk_goes_on_in_our_cluster_while_another_one_is_named(lab, homelab, other):
+def test_vm_with_a_data_disk_stays_in_its_cluster_when_another_is_configured(lab, homelab, other):
     def is_ready():
         return lab.snapshot()["k3s"][0]["nodes"][NAME]["ready"]
 
@@ -104,7 +104,7 @@ def test_cluster_whose_ca_was_rotated_is_the_same(lab, homelab):
     assert noted_clusters(lab) == {known["authorities"][0][:12]}
 
 
-def test_while_it_cannot_be_told_which_cluster_was_joined_none_is(lab: Lab, homelab: Homelab) -> None:
+def test_no_cluster_is_joined_while_the_previous_one_is_unknown(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     homelab()
     take_out(lab, NAME)

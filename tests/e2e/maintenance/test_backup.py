@@ -56,7 +56,7 @@ def snapshots_taken(lab: Lab) -> int:
 
 @over_api_and_ssh
 @pytest.mark.core
-def test_one_private_file_has_the_cluster_and_what_made_its_vms(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_one_private_file_holds_the_cluster_and_its_vm_settings(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy")
     lab.fault("pod-on", node="k3s-vm-pve3", kind="local-path")
     volume = "/var/lib/rancher/k3s/storage/pvc-web-0-data"
@@ -142,7 +142,7 @@ def test_dry_run_shows_it_and_writes_nothing(lab: Lab, homelab: Homelab) -> None
     assert not [words for one in lab.requests for words in one.programs if "etcd-snapshot" in words]
 
 
-def test_what_cannot_be_saved_is_said(lab: Lab, homelab: Homelab) -> None:
+def test_cluster_that_cannot_be_backed_up_is_reported(lab: Lab, homelab: Homelab) -> None:
     lab.reset("fresh", datastore="mysql")
 
     external, none = homelab("backup"), homelab("backup", "--json", **NO_JOIN)
@@ -184,7 +184,7 @@ def test_backup_succeeds_and_records_the_gap_if_the_volumes_or_an_agent_cannot_b
     assert all(f"Not included: {gap}" in run.out for gap in gaps)
 
 
-def test_snapshot_that_does_not_arrive_whole_is_no_backup(lab: Lab, homelab: Homelab) -> None:
+def test_incomplete_snapshot_download_fails_the_backup(lab: Lab, homelab: Homelab) -> None:
     lab.reset("fresh")
     lab.fault("on", do="error", command=f"cat {SNAPSHOTS}/*", node="k3s-server", status=1, text="Input/output error")
 
@@ -256,7 +256,7 @@ def test_old_backups_go_but_no_file_of_anybody_else(lab: Lab, homelab: Homelab) 
     assert [path for path in (first, *ours, *others) if not path.exists()] == ours[:2]
 
 
-def test_share_that_is_away_is_told_daily_and_the_run_does_its_work(
+def test_share_that_is_unavailable_is_reported_daily_and_the_run_does_its_work(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock, tmp_path: Path
 ) -> None:
     lab.reset("stopped")
@@ -278,7 +278,7 @@ def test_share_that_is_away_is_told_daily_and_the_run_does_its_work(
     assert (cron(1).exit_code, len(list(share.iterdir()))) == (0, 1)
 
 
-def test_folder_that_cannot_be_written_costs_no_snapshot(
+def test_unwritable_directory_fails_before_a_snapshot_is_taken(
     lab: Lab, homelab: Homelab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lab.reset("healthy")
@@ -320,7 +320,7 @@ def test_backup_that_fails_late_stays_a_failure_and_is_tried_again_after_four_ho
     assert seen == [(3, True, 1), (3, False, 1), (0, False, 2)]
 
 
-def test_cluster_in_a_database_of_its_owner_is_no_trouble_for_scheduled_runs(lab: Lab, homelab: Homelab) -> None:
+def test_external_datastore_does_not_fail_scheduled_runs(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy", datastore="postgres")
     homelab()
 

@@ -72,7 +72,7 @@ def test_backups_that_the_token_may_not_see_are_unknown_and_not_missing(lab: Lab
     assert [backup["exists"] for backup in backups(homelab, API_TOKEN=token).values()] == [None] * 3
 
 
-def test_backups_on_a_storage_that_is_away_are_unknown_and_not_missing(lab: Lab, homelab: Homelab) -> None:
+def test_backups_on_a_storage_that_is_unavailable_are_unknown_and_not_missing(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     lab.shell("pve1", "pvesm add dir nas --path /mnt/nas --content backup --shared 1")
     save(lab, "pve1", 100, hours_ago=2)

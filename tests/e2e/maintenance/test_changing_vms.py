@@ -30,7 +30,7 @@ def list_changes(homelab, **settings: str) -> list[tuple[str, str]]:
     return [(one["subject"], one["new"]) for node in nodes for one in node["changes"]]
 
 
-def test_script_never_applies_a_difference_that_nobody_edited(lab, homelab):
+def test_script_never_applies_a_difference_when_the_setting_was_not_edited(lab, homelab):
     lab.reset("healthy")
     env = {"VM_MEMORY_3": "3G", "VM_DISK_SIZE_3": "300G", "VM_CORES_2": "999"}
     before = lab.snapshot()["vms"]

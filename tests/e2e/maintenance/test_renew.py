@@ -58,7 +58,7 @@ def old_home(lab: Lab) -> dict[str, str]:
     return systems(lab)
 
 
-def test_every_vm_gets_a_fresh_system_agents_first(lab: Lab, homelab: Homelab, old_home: dict[str, str]) -> None:
+def test_every_vm_gets_a_fresh_os_agents_first(lab: Lab, homelab: Homelab, old_home: dict[str, str]) -> None:
     members = membership(lab)
 
     run = homelab("renew")
@@ -160,9 +160,7 @@ def test_image_that_does_not_boot_costs_one_vm_minutes_and_is_not_tried_again(
 
 
 @pytest.mark.parametrize(("step", "other"), [("shutdown", "pve3"), ("start", "pve2")])
-def test_renewal_that_was_killed_goes_on(
-    lab: Lab, homelab: Homelab, old_home: dict[str, str], step: str, other: str
-) -> None:
+def test_killed_renewal_resumes(lab: Lab, homelab: Homelab, old_home: dict[str, str], step: str, other: str) -> None:
     """The VM on pve3 has its turn before the one on pve1, and the VM on pve2 after it."""
     members = membership(lab)
     settings = {"NODE_ENABLED_2" if other == "pve3" else "NODE_ENABLED_3": "0"}
@@ -194,7 +192,7 @@ def test_unattended_runs_renew_one_vm_each_in_their_window(
     assert ready_members(lab) == ALL_MEMBERS
 
 
-def test_vm_whose_system_disk_cannot_be_looked_at_is_not_renewed_at_night(
+def test_vm_whose_os_disk_cannot_be_looked_at_is_not_renewed_at_night(
     lab: Lab, homelab: Homelab, old_home: dict[str, str]
 ) -> None:
     lab.fault("sudo-password", machine="k3s-vm-pve3")
@@ -204,7 +202,7 @@ def test_vm_whose_system_disk_cannot_be_looked_at_is_not_renewed_at_night(
     assert (run.exit_code, systems(lab)) == (0, old_home), run.text
 
 
-def test_image_server_that_is_away_makes_no_night_a_failure(
+def test_unavailable_image_server_does_not_fail_a_nightly_run(
     lab: Lab, homelab: Homelab, old_home: dict[str, str]
 ) -> None:
     lab.fault("sums-broken", how="missing")
@@ -237,7 +235,7 @@ def test_undo_keeps_the_age_of_each_os_and_renew_does_not_retry_the_image_that_w
     assert "k3s-vm-pve3: skip (it already has the newest image)" in homelab("plan", "renew").out
 
 
-def test_system_that_never_ran_is_no_way_to_go(lab: Lab, homelab: Homelab, old_home: dict[str, str]) -> None:
+def test_os_that_never_ran_is_not_a_rollback_target(lab: Lab, homelab: Homelab, old_home: dict[str, str]) -> None:
     with killed("PUT", r"/nodes/pve3/qemu/102/resize"):
         homelab("renew", "pve3")
 
@@ -274,7 +272,7 @@ def test_vm_with_things_of_its_owner_gets_updates_until_it_is_named(
     assert systems(lab)["pve3"] != old_home["pve3"]
 
 
-def test_vm_with_one_disk_that_nobody_has_named_never_joins_anew(lab: Lab, homelab: Homelab) -> None:
+def test_vm_with_one_disk_never_joins_as_a_new_node_unless_named(lab: Lab, homelab: Homelab) -> None:
     """With this hardware, one that is down does if its data cannot come along."""
     lab.reset("healthy", disks=1)
     change(lab, 102, machine="q35")
@@ -299,7 +297,7 @@ def degrade_a_volume(lab: Lab) -> None:
     create(lab, replica)
 
 
-def test_second_vm_to_be_replaced_waits_only_for_a_cluster_that_was_well(lab: Lab, homelab: Homelab) -> None:
+def test_second_vm_to_be_replaced_waits_only_for_a_cluster_that_was_healthy(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     old, both = systems(lab), ("--replace", "pve2", "--replace", "pve3")
     before(lab, "POST /nodes/pve2/qemu/[0-9]+/status/shutdown.*", lambda: degrade_a_volume(lab))
@@ -311,7 +309,7 @@ def test_second_vm_to_be_replaced_waits_only_for_a_cluster_that_was_well(lab: La
     assert renewed(homelab(*both).err) == ["k3s-vm-pve2", "k3s-vm-pve3"]
 
 
-def test_next_vm_waits_until_the_cluster_is_well(lab: Lab, homelab: Homelab, old_home: dict[str, str]) -> None:
+def test_next_vm_waits_until_the_cluster_is_healthy(lab: Lab, homelab: Homelab, old_home: dict[str, str]) -> None:
     degrade_a_volume(lab)
     locks: list[str] = []
     before(lab, "POST /pools.*", lambda: locks.append("taken"))

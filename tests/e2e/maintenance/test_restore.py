@@ -142,7 +142,7 @@ def test_vms_from_proxmox_backups_join_with_their_volumes_and_never_run_their_ol
         assert {"etcd", "token"} <= set(lab.shell(server, f"ls {SERVER_DATA}/db.before-*").split())
 
 
-def test_what_is_left_is_used_and_a_node_that_does_not_come_back_is_taken_out(lab, home):
+def test_surviving_vms_are_reused_and_a_node_that_does_not_return_is_removed(lab, home):
     """One server is stopped, the agent still runs, and the third host is gone with its VM."""
     home.save()
     lab.fault("burnt-down", nodes="pve1+pve3")
@@ -202,7 +202,7 @@ def test_restore_that_is_killed_twice_resumes_and_runs_do_nothing_meanwhile(lab,
     home.assert_is_back()
 
 
-def test_after_ctrl_c_the_command_that_goes_on_is_named(lab, home):
+def test_ctrl_c_prints_the_command_to_resume(lab, home):
     home.save()
     power_off(lab, *NODES)
     before(lab, lambda one: "k3s-killall.sh" in one.command_line, Ending(signal.SIGINT).give)

@@ -169,7 +169,7 @@ def test_changed_host_keys_are_asked_about_and_the_old_env_is_kept_with_its_secr
     assert home.settings["CLOUD_PASSWORD"] == r"'it\'s mine'" and "PROXMOX_CA_BUNDLE" not in home.settings
 
 
-def test_with_fewer_nodes_and_no_terminal_it_says_what_to_give_and_goes_on_after_kills(lab, homelab):
+def test_fewer_nodes_without_a_terminal_require_placement_and_the_restore_resumes_after_kills(lab, homelab):
     home = Home(lab, homelab)
     lab.fault("reinstalled", nodes="one", storage="tank")
     home.restore(typed="y\n")  # the host key is trusted, and then nobody answers any more
@@ -213,7 +213,7 @@ def test_vms_of_three_lost_hosts_are_restored_on_one_spare_machine(lab, homelab)
     assert saved["servers"] == [vm["vm"] for vm in saved["vms"]] == list(VMS)
 
 
-def test_beside_a_cluster_that_lives_no_env_is_written_and_no_token_made(lab, homelab):
+def test_no_env_or_token_is_created_while_the_cluster_is_still_running(lab, homelab):
     home = Home(lab, homelab)
     home.env_file.unlink()
 

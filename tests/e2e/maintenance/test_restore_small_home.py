@@ -159,7 +159,7 @@ def test_cluster_gets_the_k3s_of_the_backup_although_a_newer_etcd_is_wanted_and_
     home.assert_is_back()
 
 
-def test_first_server_that_gets_another_address_is_told_before_k3s_is_installed(lab, home):
+def test_first_server_that_gets_another_address_is_reported_before_k3s_is_installed(lab, home):
     old, mac = address(lab, FIRST), vm_on(lab, "pve1")[1]["config"]["net0"][7:24]
     lab.fault("new-address", machine=FIRST)
     lab.fault("burnt-down")
@@ -224,7 +224,7 @@ def test_restore_names_lost_longhorn_volumes_and_stops_until_the_new_vm_has_tail
     assert "canary" not in stopped.text + run.text
 
 
-def test_vm_that_a_scheduled_run_has_made_meanwhile_is_no_living_server(lab, home):
+def test_vm_created_by_a_scheduled_run_does_not_count_as_a_live_server(lab, home):
     lab.fault("burnt-down")
     assert home("--cron").exit_code == 3
 
@@ -237,7 +237,7 @@ def test_vm_that_a_scheduled_run_has_made_meanwhile_is_no_living_server(lab, hom
     home.assert_is_back()
 
 
-def test_proxmox_backup_is_offered_in_place_of_the_empty_vm_that_a_scheduled_run_has_made(lab, homelab):
+def test_proxmox_backup_is_offered_in_place_of_the_empty_vm_that_a_scheduled_run_has_created(lab, homelab):
     home = with_seeded_etcd(lab, homelab)
     home.add_volume(FIRST, "db-0")
     home.save_vms("pve1")
@@ -268,7 +268,7 @@ def test_old_vm_gets_the_key_of_a_new_computer_before_it_starts(lab, home):
     home.assert_is_back()
 
 
-def test_restore_that_was_broken_off_can_be_given_up(lab, home):
+def test_interrupted_restore_can_be_abandoned(lab, home):
     lab.fault("burnt-down")
     with killed_at_command("install-k3s.sh"):
         home.restore()

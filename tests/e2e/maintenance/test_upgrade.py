@@ -118,7 +118,7 @@ def test_next_line_is_reached_by_way_of_the_last_release_with_the_old_etcd(lab: 
     assert not any(node["unschedulable"] for node in k3s(lab)["nodes"].values())
 
 
-def test_release_that_does_not_start_is_taken_back_and_the_rest_is_left_alone(lab: Lab, homelab: Homelab) -> None:
+def test_release_that_does_not_start_is_rolled_back_and_the_rest_is_left_alone(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     lab.fault("bad-release", version=PATCH, machine="k3s-vm-pve1")
 
@@ -230,7 +230,7 @@ def test_ctrl_c_ends_the_upgrade_after_the_member_that_was_begun(lab: Lab, homel
     assert ready_members(lab) == ALL_MEMBERS
 
 
-def test_upgrade_that_was_killed_goes_on(lab: Lab, homelab: Homelab) -> None:
+def test_killed_upgrade_resumes(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy", without="pve3")
     members = ready_members(lab)
     with killed_at_command("systemctl restart --no-block k3s"):
@@ -244,7 +244,7 @@ def test_upgrade_that_was_killed_goes_on(lab: Lab, homelab: Homelab) -> None:
     assert PRESENT in lab.shell("k3s-server", "cd /usr/local/bin; cp k3s.before k3s; k3s --version")
 
 
-def test_release_that_did_not_start_before_the_upgrade_was_killed_is_taken_back(lab: Lab, homelab: Homelab) -> None:
+def test_release_that_did_not_start_before_the_upgrade_was_killed_is_rolled_back(lab: Lab, homelab: Homelab) -> None:
     lab.reset("fresh")
     homelab()
     lab.fault("bad-release", version=PATCH, machine="k3s-server")
@@ -347,7 +347,7 @@ def test_member_that_is_off_is_named_before_anything_is_upgraded(lab: Lab, homel
     assert releases(lab) == dict.fromkeys(ALL_MEMBERS, PRESENT)
 
 
-def test_server_that_the_upgrade_itself_restarts_is_no_warning(lab: Lab, homelab: Homelab) -> None:
+def test_server_restarted_by_the_upgrade_causes_no_warning(lab: Lab, homelab: Homelab) -> None:
     lab.reset("self-founded")
     homelab()  # remembers the other servers
 
@@ -360,7 +360,7 @@ def test_server_that_the_upgrade_itself_restarts_is_no_warning(lab: Lab, homelab
     assert set(releases(lab).values()) == {PATCH}
 
 
-def test_vm_whose_proxmox_node_is_off_is_not_taken_for_a_machine_outside(lab: Lab, homelab: Homelab) -> None:
+def test_vm_whose_proxmox_node_is_off_is_not_mistaken_for_a_machine_outside(lab: Lab, homelab: Homelab) -> None:
     lab.reset("self-founded")
     lab.fault("node-down", node="pve2")
     until_not_ready(lab, "k3s-vm-pve2")
@@ -373,7 +373,7 @@ def test_vm_whose_proxmox_node_is_off_is_not_taken_for_a_machine_outside(lab: La
     ), run.text
 
 
-def test_only_server_of_a_home_is_upgraded_too(lab: Lab, homelab: Homelab) -> None:
+def test_only_server_of_a_cluster_is_upgraded_too(lab: Lab, homelab: Homelab) -> None:
     lab.reset("self-founded", servers=1)
     present = set(releases(lab))
 
@@ -495,9 +495,7 @@ def test_values_that_a_patch_release_would_ignore_stop_the_upgrade(lab: Lab, hom
     assert "(valuesSecrets) were not checked" in run.err
 
 
-def test_chart_that_k3s_cannot_install_again_is_told_and_is_no_failure_of_the_members(
-    lab: Lab, homelab: Homelab
-) -> None:
+def test_chart_that_k3s_cannot_reinstall_is_reported_without_failing_the_members(lab: Lab, homelab: Homelab) -> None:
     lab.reset("fresh")
     lab.shell("k3s-server", "kubectl -n kube-system delete job helm-install-traefik")
     create(lab, "batch/v1", "Job", "helm-install-traefik", status={"active": 1})

@@ -83,7 +83,7 @@ def test_rebuilt_vm_is_the_same_k3s_node(lab: Lab, homelab: Homelab, via: str, n
     assert "nothing to do" in homelab("status").out
 
 
-def test_new_system_that_got_the_old_host_keys_just_before_the_run_was_killed_is_finished_by_another_machine(
+def test_rebuild_killed_just_after_restoring_the_host_keys_is_finished_by_another_machine(
     lab: Lab, homelab: Homelab
 ) -> None:
     lab.reset("stopped")
@@ -132,7 +132,7 @@ def test_vm_that_is_down_is_brought_up_as_it_is_before_it_gets_a_data_disk(
     assert system_disk(vm_on(lab, "pve3")[1]) == system_disk(vm)
 
 
-def test_k3s_that_was_uninstalled_does_not_come_back_with_a_new_system(lab: Lab, homelab: Homelab) -> None:
+def test_k3s_that_was_uninstalled_does_not_come_back_with_a_new_os(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     lab.shell(PVE3, "k3s-agent-uninstall.sh || k3s-uninstall.sh")
 
@@ -426,7 +426,7 @@ def test_k3s_with_its_data_elsewhere_gets_no_data_disk(lab: Lab, homelab: Homela
     assert "scsi20" not in vm_on(lab, "pve3")[1]["config"]
 
 
-def test_folder_on_a_disk_that_a_person_has_added_is_left_there(lab: Lab, homelab: Homelab) -> None:
+def test_directory_on_a_disk_that_a_user_has_added_is_left_there(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy", disks=1)
     lab.shell("pve3", f"qm set {vm_on(lab, 'pve3')[0]} --scsi1 vmdata:8")
     disk = "/dev/disk/by-id/scsi-0QEMU_QEMU_HARDDISK_drive-scsi1"

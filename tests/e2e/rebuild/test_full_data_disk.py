@@ -6,7 +6,7 @@ from support.scenarios.world import NAME, vm_on
 pytestmark = with_sparse_polling
 
 
-def test_k3s_says_that_there_is_no_space_and_the_run_tells_it(lab, homelab):
+def test_k3s_failure_on_a_full_disk_is_reported(lab, homelab):
     lab.reset("healthy")
     lab.fault("data-disk-full", volume=vm_on(lab, "pve3")[1]["config"]["scsi20"].partition(",")[0])
 

@@ -86,7 +86,7 @@ def test_vm_is_the_same_member_with_its_volumes_and_its_owners_files(
     ],
     ids=["unreadable", "folder-damaged", "damaged"],
 )
-def test_old_system_comes_back_if_its_disk_cannot_be_read_until_somebody_accepts_the_loss(
+def test_unreadable_old_disk_causes_a_rollback_until_the_data_loss_is_accepted(
     lab: Lab, homelab: Homelab, broken: tuple[object, str], command: str, text: str
 ) -> None:
     lab.fault("on", do="error", command=command, status=32, text=text)
@@ -114,7 +114,7 @@ def test_vm_that_would_not_let_a_disk_come_and_go_is_left_as_it_is(
     assert f"qm set 102 {cure}" in run.text
 
 
-def test_k3s_folder_that_is_a_link_is_not_followed_into_the_new_system(lab: Lab, homelab: Homelab) -> None:
+def test_k3s_directory_that_is_a_link_is_not_followed_into_the_new_os(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy", disks=1)
     with_photo(lab, AGENT)
     lab.shell(AGENT, "ln -s /srv /var/lib/longhorn")
@@ -126,7 +126,7 @@ def test_k3s_folder_that_is_a_link_is_not_followed_into_the_new_system(lab: Lab,
     assert "/var/lib/longhorn is a symbolic link" in " ".join(run.text.split())
 
 
-def test_old_system_that_boots_after_a_power_cut_in_the_copy_has_the_last_word(
+def test_data_of_an_old_os_that_boots_after_a_power_cut_during_the_copy_wins(
     lab: Lab, homelab: Homelab, broken: tuple[object, str]
 ) -> None:
     with killed_at_command("umount /run/homelab-old"):
@@ -143,7 +143,7 @@ def test_old_system_that_boots_after_a_power_cut_in_the_copy_has_the_last_word(
     assert disks(lab)["unused0"] == broken[1]
 
 
-def test_undo_takes_back_a_copy_that_was_broken_off(lab: Lab, homelab: Homelab, broken: tuple[object, str]) -> None:
+def test_undo_rolls_back_an_interrupted_copy(lab: Lab, homelab: Homelab, broken: tuple[object, str]) -> None:
     with killed_at_command("umount /run/homelab-old"):
         homelab()
 
@@ -167,7 +167,7 @@ def test_undo_does_not_bring_back_old_data_once_the_copy_counts(
 
 
 @pytest.mark.parametrize("is_repaired", [False, True], ids=["still-hangs", "repaired-by-its-owner"])
-def test_run_that_was_killed_before_the_old_system_was_switched_off_is_finished_unless_that_works_again(
+def test_run_that_was_killed_before_the_old_os_was_switched_off_is_finished_unless_that_works_again(
     lab: Lab, homelab: Homelab, broken: tuple[object, str], is_repaired: bool
 ) -> None:
     with killed("POST", "/nodes/pve3/qemu/102/status/shutdown"):
@@ -183,7 +183,7 @@ def test_run_that_was_killed_before_the_old_system_was_switched_off_is_finished_
     assert (disks(lab)["scsi0"] == broken[1]) == is_repaired
 
 
-def test_vm_of_the_older_script_that_nobody_can_log_in_to_is_the_same_member_too(lab: Lab, homelab: Homelab) -> None:
+def test_legacy_script_vm_without_ssh_access_stays_the_same_member(lab: Lab, homelab: Homelab) -> None:
     """It has neither notes nor a guest agent, so that its address and its host key are unknown."""
     lab.reset("healthy", disks=1)
     with_photo(lab, AGENT)
@@ -197,9 +197,7 @@ def test_vm_of_the_older_script_that_nobody_can_log_in_to_is_the_same_member_too
     assert "iothread" not in vm_on(lab, "pve3")[1]["config"]["scsi20"], "Proxmox would warn of it at each start"
 
 
-def test_only_server_of_a_cluster_that_no_run_has_seen_comes_back_by_the_command_that_is_told(
-    lab: Lab, homelab: Homelab
-) -> None:
+def test_suggested_command_recovers_the_only_server_of_a_previously_unseen_cluster(lab: Lab, homelab: Homelab) -> None:
     lab.reset("self-founded", servers=1, disks=1)
     with_photo(lab, SERVER)
     before, members = member(lab, SERVER), ready_members(lab)

@@ -60,7 +60,7 @@ def system(lab: Lab) -> str:
     ("release", "disk", "trouble"), [("8.4", ON_8, "stop"), ("9.2", ON_9, "suspend")], ids=["8", "9"]
 )
 @pytest.mark.real_guests
-def test_vm_is_made_and_joins_and_is_recreated_when_it_is_stuck(
+def test_vm_is_created_and_joins_and_is_rebuilt_when_stuck(
     lab: Lab, homelab: Homelab, release: str, disk: str, trouble: str
 ) -> None:
     lab.fault("hosts-upgraded", to=release)
@@ -97,7 +97,7 @@ def test_three_servers_make_a_cluster(lab: Lab, homelab: Homelab) -> None:
 
 
 @pytest.mark.real_guests
-def test_vm_is_renewed_and_gets_its_earlier_system_back(lab: Lab, homelab: Homelab) -> None:
+def test_vm_is_renewed_and_rolled_back(lab: Lab, homelab: Homelab) -> None:
     succeeds(homelab, **ONLY_PVE3)
     add_volume(lab)
     add_longhorn_disk(lab, by_uuid=True)
@@ -130,7 +130,7 @@ def test_vm_is_renewed_and_gets_its_earlier_system_back(lab: Lab, homelab: Homel
 
 
 @pytest.mark.real_guests
-def test_renewal_leaves_a_system_with_things_of_its_owner_and_installs_updates(lab: Lab, homelab: Homelab) -> None:
+def test_renewal_keeps_a_customized_os_and_installs_updates(lab: Lab, homelab: Homelab) -> None:
     succeeds(homelab, **ONLY_PVE3)
     add_volume(lab)
     lab.shell(NAME, "echo '@daily root true' > /etc/cron.d/backup; touch /run/reboot-required")
@@ -207,7 +207,7 @@ def test_member_that_restarted_itself_five_times_is_upgraded_like_any_other(lab:
 
 
 @pytest.mark.real_guests
-def test_vm_of_an_earlier_version_that_is_stuck_gets_a_data_disk_and_a_new_system(lab: Lab, homelab: Homelab) -> None:
+def test_vm_of_an_earlier_version_that_is_stuck_gets_a_data_disk_and_a_new_os(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy", disks=1, datastore="sqlite", without="pve1+pve2")
     add_volume(lab)
     before, first_system = member(lab), system(lab)
@@ -222,7 +222,7 @@ def test_vm_of_an_earlier_version_that_is_stuck_gets_a_data_disk_and_a_new_syste
 
 
 @pytest.mark.real_guests
-def test_vm_of_an_earlier_version_that_no_longer_boots_is_read_by_its_new_system(lab: Lab, homelab: Homelab) -> None:
+def test_vm_of_an_earlier_version_that_no_longer_boots_is_read_by_its_new_os(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy", disks=1, datastore="sqlite", without="pve1+pve2")
     add_volume(lab)
     write(lab, "notes", "mine")

@@ -67,7 +67,7 @@ def test_running_vm_with_a_volume_that_is_named_is_the_same_member_too(lab: Lab,
     assert (member(lab, SERVER), ready_members(lab)) == (before, ALL_MEMBERS)
 
 
-def test_vm_that_proxmox_cannot_start_with_its_old_system_is_the_same_member_too(lab: Lab, homelab: Homelab) -> None:
+def test_vm_that_proxmox_cannot_start_with_its_old_os_is_the_same_member_too(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy", disks=1)
     with_photo(lab, AGENT)
     before = member(lab, AGENT)
@@ -83,7 +83,7 @@ def test_vm_that_proxmox_cannot_start_with_its_old_system_is_the_same_member_too
 
 @with_sparse_polling
 @pytest.mark.parametrize("hardware", ["--machine pc", "--machine q35", "--usb0 host=1a86:7523"])
-def test_system_that_no_longer_boots_and_has_no_volumes_stays_the_member_unless_its_hardware_is_untried(
+def test_os_that_no_longer_boots_and_has_no_volumes_stays_the_member_unless_its_hardware_is_untried(
     lab: Lab, homelab: Homelab, hardware: str
 ) -> None:
     lab.reset("stopped", disks=1)
@@ -147,9 +147,7 @@ def test_scheduled_run_leaves_a_long_copy_to_a_manual_run(lab: Lab, homelab: Hom
 
 
 @pytest.mark.parametrize("is_started", [False, True], ids=["off", "started-by-its-owner"])
-def test_server_that_was_rolled_back_does_not_go_on_with_its_old_data_but_joins_anew(
-    lab: Lab, homelab: Homelab, is_started: bool
-) -> None:
+def test_rolled_back_server_discards_its_old_data_and_rejoins(lab: Lab, homelab: Homelab, is_started: bool) -> None:
     lab.reset("healthy", disks=1)
     before = k3s(lab)["nodes"][SERVER]["uid"]
     lab.shell("pve1", "qm snapshot 100 earlier")

@@ -66,7 +66,7 @@ def test_cluster_is_saved_and_comes_back_on_a_new_vm_whose_pod_waits_for_its_vol
 
 
 @pytest.mark.real_guests
-def test_home_and_mounts_come_along_as_they_are(lab: Lab, homelab: Homelab) -> None:
+def test_home_directory_and_mounts_are_preserved_unchanged(lab: Lab, homelab: Homelab) -> None:
     with_one_vm(homelab)
     lab.shell(
         NAME,
@@ -111,7 +111,7 @@ def test_ssh_passes_on_bytes_and_exit_codes_through_sudo(lab: Lab, homelab: Home
     assert homelab("ssh", NAME, "sudo", "sh", "-c", shlex.quote("exit 7"), **ONLY_PVE3).exit_code == 7
 
 
-def test_full_data_disk_is_told_and_grows_as_the_cure_says(lab: Lab, homelab: Homelab) -> None:
+def test_full_data_disk_is_reported_and_the_suggested_fix_grows_it(lab: Lab, homelab: Homelab) -> None:
     with_one_vm(homelab)
     lab.shell(NAME, f"fallocate -l $(($(df -B1 --output=avail {DATA} | tail -n 1) - 99999999)) /var/lib/rancher/large")
 

@@ -99,7 +99,7 @@ def test_one_run_restores_a_cluster_that_the_upgrade_took_down(
     lab.wait_until(lambda: ready_members(lab) == set(VMS))
 
 
-def test_earlier_system_from_before_the_upgrade_comes_back_by_undo(lab: Lab, homelab: Homelab) -> None:
+def test_undo_restores_the_os_from_before_the_upgrade(lab: Lab, homelab: Homelab) -> None:
     reset_on_proxmox_8(lab)
     as_made_by_1_0_0(lab, VMS[2])
     old = system_disk(vm_on(lab, "pve3")[1])

@@ -183,7 +183,7 @@ def test_vm_whose_replacement_turns_out_not_to_be_possible_is_started(lab: Lab, 
     assert "404" in run.out
 
 
-def test_vm_that_is_gone_is_made_as_noted_even_if_its_storage_is_gone_too(lab: Lab, homelab: Homelab) -> None:
+def test_vm_that_is_gone_is_created_as_noted_even_if_its_storage_is_gone_too(lab: Lab, homelab: Homelab) -> None:
     lab.shell("pve3", "mkdir -p /srv/gone && pvesm add dir gone --path /srv/gone --content images")
     there = {"IMG_STORAGE_3": "gone", "VMID_3": "321", **ONLY_PVE3, **NO_JOIN}
     assert homelab(**there).exit_code == 0
@@ -203,7 +203,7 @@ def test_vm_that_is_gone_is_made_as_noted_even_if_its_storage_is_gone_too(lab: L
     assert "homelab: replaced " in config["description"]
 
 
-def test_server_that_was_taken_out_of_the_cluster_and_not_deleted_yet_is_replaced_by_a_server(
+def test_server_that_was_removed_from_the_cluster_and_not_deleted_yet_is_replaced_by_a_server(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
     lab.reset("stopped-server", disks=1)
@@ -219,7 +219,7 @@ def test_server_that_was_taken_out_of_the_cluster_and_not_deleted_yet_is_replace
     assert tags(lab)[vmid] == "homelab;homelab-server"
 
 
-def test_replacement_whose_vmid_somebody_took_meanwhile_gets_another(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_replacement_gets_another_vmid_when_its_own_was_taken(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("stopped", disks=1)
     vmid, old = dress(lab)
     begin_to_replace(lab, homelab, vmid)
@@ -273,7 +273,7 @@ def test_new_member_has_the_labels_and_taints_that_people_gave_the_old_one(
     assert "k3s-vm-pve3 now has the labels and taints of its previous k3s node: " in run.out
 
 
-def test_labels_come_back_if_the_run_is_killed_before_the_new_system_has_joined(lab: Lab, homelab: Homelab) -> None:
+def test_labels_come_back_if_the_run_is_killed_before_the_new_os_has_joined(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy", disks=1)
     lab.shell("k3s-server", "sudo k3s kubectl label node k3s-vm-pve3 zigbee=true")
     with killed_at_command("sh /var/lib/homelab/install-k3s.sh"):
@@ -299,7 +299,7 @@ def test_node_that_could_not_leave_the_cluster_is_given_no_labels(lab: Lab, home
     assert "previous k3s node" not in run.text + homelab().text
 
 
-def test_server_that_is_made_anew_as_an_agent_takes_pods(lab: Lab, homelab: Homelab) -> None:
+def test_server_that_is_created_again_as_an_agent_takes_pods(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     given = "node-role.kubernetes.io/control-plane:NoSchedule CriticalAddonsOnly=true:NoExecute weak=yes:NoSchedule"
     lab.shell("k3s-server", f"sudo k3s kubectl taint node k3s-vm-pve1 {given}")
@@ -311,7 +311,7 @@ def test_server_that_is_made_anew_as_an_agent_takes_pods(lab: Lab, homelab: Home
     assert [taint["key"] for taint in json.loads(shown)["spec"]["taints"]] == ["weak"]
 
 
-def test_label_that_is_taken_out_of_env_does_not_come_back_from_the_old_vm(lab: Lab, homelab: Homelab) -> None:
+def test_label_that_is_removed_from_env_does_not_come_back_from_the_old_vm(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy", disks=1)
     homelab(K3S_LABELS_3="disk=ssd")
     assert homelab("--replace", "pve3", K3S_LABELS_3="disk=ssd").exit_code == 0
@@ -323,7 +323,7 @@ def test_label_that_is_taken_out_of_env_does_not_come_back_from_the_old_vm(lab: 
     assert "disk" not in k3s(lab)["nodes"]["k3s-vm-pve3"]["labels"]
 
 
-def test_vm_that_somebody_starts_after_its_rebuild_was_killed_keeps_its_system(lab: Lab, homelab: Homelab) -> None:
+def test_vm_that_a_user_starts_after_its_rebuild_was_killed_keeps_its_os(lab: Lab, homelab: Homelab) -> None:
     lab.reset("stopped")
     there = uuids(lab)
     with killed(WRITE, CONFIG, after=True):
@@ -377,7 +377,7 @@ def test_network_card_that_a_person_has_added_and_a_tag_set_during_the_rebuild_s
     assert ("net1" in config, config["ipconfig1"]) == (True, "ip=10.9.9.9/24")
 
 
-def test_failed_vm_that_somebody_has_taken_over_is_not_taken_away(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_failed_vm_that_a_user_has_taken_over_is_not_removed(lab: Lab, homelab: Homelab, via: str) -> None:
     before(lab, "POST .*/status/start", lambda: change(lab, 100, name="mine-now"))
     lab.fault("task-fails", kind="qmstart", node="pve3")
 

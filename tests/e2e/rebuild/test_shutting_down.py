@@ -45,7 +45,7 @@ def with_update_of_kernel(lab: Lab) -> None:
     lab.fault("image-renewed", days=30)
 
 
-def test_member_that_gets_a_new_system_does_not_wait_for_its_pods(
+def test_member_that_is_rebuilt_does_not_wait_for_its_pods(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock
 ) -> None:
     lab.reset("healthy")
@@ -83,7 +83,7 @@ def test_member_that_restarts_to_see_its_data_disk_does_not_wait_for_its_pods(
     assert away_s() < WAIT_FOR_PODS_S
 
 
-def test_pods_that_were_not_moved_away_may_end_in_order_before_they_are_killed(lab: Lab, homelab: Homelab) -> None:
+def test_pods_that_were_not_evicted_can_stop_gracefully_before_being_killed(lab: Lab, homelab: Homelab) -> None:
     lab.reset("self-founded", servers=1)
     logged: list[str] = []
     before(lab, r".*k3s-killall\.sh", lambda: logged.append(lab.shell("k3s-vm-pve1", "journalctl -u kubepods.slice")))
@@ -94,7 +94,7 @@ def test_pods_that_were_not_moved_away_may_end_in_order_before_they_are_killed(l
     assert "Removed slice" in logged[0]
 
 
-def test_member_that_cannot_be_logged_in_to_is_shut_down_all_the_same(lab: Lab, homelab: Homelab) -> None:
+def test_member_without_ssh_access_is_still_shut_down(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     old = system_disk(vm_on(lab, "pve3")[1])
     lab.shell(NAME, "rm /home/ubuntu/.ssh/authorized_keys")
@@ -118,7 +118,7 @@ def test_scheduled_run_starts_k3s_that_a_killed_run_had_stopped(lab: Lab, homela
     assert (run.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), run.text
 
 
-def test_only_server_starts_its_k3s_again_by_itself_after_a_killed_run(lab: Lab, homelab: Homelab) -> None:
+def test_only_server_starts_its_k3s_again_automatically_after_a_killed_run(lab: Lab, homelab: Homelab) -> None:
     lab.reset("self-founded", servers=1)
     with killed("POST", r"/nodes/pve1/qemu/\d+/status/shutdown"):
         homelab("renew", "pve1")

@@ -46,7 +46,7 @@ def test_vm_is_renewed_once_that_much_is_free_and_its_old_disk_is_named_the_next
     assert "The VM does not use local-lvm:vm-100-disk-0. " in homelab("plan", "renew", "pve1").out
 
 
-def test_nothing_is_copied_for_a_new_system_that_would_not_start(lab, homelab):
+def test_nothing_is_copied_for_a_new_os_that_would_not_start(lab, homelab):
     change(lab, 100, balloon="8192")
     before = volumes(lab)
 

@@ -103,9 +103,7 @@ def test_undo_where_there_is_nothing_to_go_back_to_says_so(lab: Lab, homelab: Ho
 
 
 @with_two_disks_and_one
-def test_snapshot_of_before_brings_the_old_system_back_and_nothing_is_lost(
-    lab: Lab, homelab: Homelab, disks: int
-) -> None:
+def test_earlier_snapshot_restores_the_old_os_without_data_loss(lab: Lab, homelab: Homelab, disks: int) -> None:
     lab.reset("stopped", disks=disks)
     cannot_move_data(lab)
     lab.shell("pve3", "qm snapshot 102 before")
@@ -186,7 +184,7 @@ def test_node_that_goes_down_while_the_new_disk_is_written_leaves_no_half_of_it(
 
 
 @over_api_and_ssh
-def test_vm_that_somebody_starts_just_before_it_gets_its_new_disk_keeps_its_system(
+def test_vm_that_a_user_starts_just_before_it_gets_its_new_disk_keeps_its_os(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
     """Proxmox refuses to exchange the disk of a running VM, and would do it when the VM stops next."""

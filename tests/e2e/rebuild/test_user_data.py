@@ -39,7 +39,7 @@ def one_agent(lab: Lab) -> None:
 
 
 @pytest.mark.core
-def test_home_comes_along_from_a_vm_that_was_shut_down_but_not_who_may_log_in(lab: Lab, homelab: Homelab) -> None:
+def test_home_directory_of_a_shut_down_vm_is_preserved_except_for_authorized_keys(lab: Lab, homelab: Homelab) -> None:
     keys = read(lab, f"{HOME}/.ssh/authorized_keys")
     lab.shell(NAME, f"mkdir -m 700 {HOME}/bin; echo 'ssh-ed25519 AAAA lodger' | tee -a {HOME}/.ssh/authorized_keys")
     lab.shell(
@@ -105,7 +105,7 @@ def test_undo_neither_rolls_files_back_nor_overwrites_any(lab: Lab, homelab: Hom
     assert (read(lab, f"{LONGHORN}/replica"), NAME in ready_members(lab)) == ("precious", True)
 
 
-def test_mounts_come_along_from_a_vm_of_an_earlier_version_and_the_others_are_named(lab: Lab, homelab: Homelab) -> None:
+def test_mounts_of_a_vm_from_an_earlier_version_are_preserved_or_reported(lab: Lab, homelab: Homelab) -> None:
     as_made_by_1_1_0(lab)
     add_longhorn_disk(lab)
     others = {
@@ -136,7 +136,7 @@ def test_mounts_come_along_from_a_vm_of_an_earlier_version_and_the_others_are_na
     assert (read(lab, f"{LONGHORN}/replica"), NAME in ready_members(lab)) == ("precious", True)
 
 
-def test_vm_of_an_earlier_version_that_is_off_has_made_no_copy(lab: Lab, homelab: Homelab) -> None:
+def test_stopped_vm_from_an_earlier_version_has_no_copy_of_its_user_data(lab: Lab, homelab: Homelab) -> None:
     as_made_by_1_1_0(lab)
     switch_off(lab, "shutdown")
     lab.shell("pve3", f"qm set {VMID} --hotplug network")  # so that its old disk cannot be read
@@ -179,7 +179,7 @@ def test_run_that_is_killed_at_each_step_of_preserving_user_data_is_finished(lab
     assert lab.shell(NAME, f"ls {HOME}; systemctl is-active homelab-belongings") == "notes\nactive\n"
 
 
-def test_folder_of_a_pod_moves_to_the_data_disk_and_never_comes_back_older(
+def test_directory_of_a_pod_moves_to_the_data_disk_and_never_comes_back_older(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock
 ) -> None:
     lab.shell(NAME, f"mkdir -p {APP}/db; echo first > {APP}/db/state")
@@ -211,7 +211,7 @@ def only_server_with_folder(lab: Lab, homelab: Homelab) -> None:
     assert homelab().exit_code == 0
 
 
-def test_folder_that_the_only_server_could_not_name_is_named_afterwards_if_its_old_disk_is_not_read(
+def test_directory_that_the_only_server_could_not_name_is_named_afterwards_if_its_old_disk_is_not_read(
     lab: Lab, homelab: Homelab
 ) -> None:
     only_server_with_folder(lab, homelab)
@@ -226,7 +226,7 @@ def test_folder_that_the_only_server_could_not_name_is_named_afterwards_if_its_o
     assert lab.shell(SERVER, f"cat {APP}/state") == "first\n"
 
 
-def test_only_server_brings_all_folders_that_are_not_ubuntus_but_no_older_state_of_one_that_has_moved(
+def test_only_server_preserves_all_non_ubuntu_directories_except_stale_copies_of_moved_ones(
     lab: Lab, homelab: Homelab
 ) -> None:
     only_server_with_folder(lab, homelab)
@@ -241,7 +241,7 @@ def test_only_server_brings_all_folders_that_are_not_ubuntus_but_no_older_state_
     assert lab.shell(SERVER, f"cat {APP}/state /opt/zigbee/a /srv/www/a") == "second\na\na\n"
 
 
-def test_only_server_whose_old_disk_cannot_be_read_gets_its_new_system_all_the_same(lab: Lab, homelab: Homelab) -> None:
+def test_only_server_with_an_unreadable_old_disk_is_still_rebuilt(lab: Lab, homelab: Homelab) -> None:
     only_server_with_folder(lab, homelab)
     old = system_disk(vm_on(lab, "pve1")[1])
     lab.shell("pve1", "qm stop 100")
@@ -256,9 +256,7 @@ def test_only_server_whose_old_disk_cannot_be_read_gets_its_new_system_all_the_s
     )
 
 
-def test_vm_that_is_off_has_such_a_folder_and_its_latest_home_read_from_its_old_disk(
-    lab: Lab, homelab: Homelab
-) -> None:
+def test_stopped_vm_gets_its_host_path_and_latest_home_directory_from_its_old_disk(lab: Lab, homelab: Homelab) -> None:
     lab.shell(NAME, f"mkdir {APP}; echo first > {APP}/state; sync")
     write(lab, "notes", "mine")
     add_pod(lab, APP)
@@ -273,7 +271,7 @@ def test_vm_that_is_off_has_such_a_folder_and_its_latest_home_read_from_its_old_
     assert read(lab, f"{APP}/state") == "second"
 
 
-def test_old_system_comes_back_if_such_a_folder_cannot_be_read_from_its_disk(lab: Lab, homelab: Homelab) -> None:
+def test_unreadable_host_path_on_the_old_disk_causes_a_rollback(lab: Lab, homelab: Homelab) -> None:
     lab.shell(NAME, f"mkdir {APP}; echo first > {APP}/state")
     add_pod(lab, APP)
     before = vm_on(lab, "pve3")[1]["config"]
@@ -287,9 +285,7 @@ def test_old_system_comes_back_if_such_a_folder_cannot_be_read_from_its_disk(lab
     assert (now["scsi0"], now.keys(), read(lab, f"{APP}/state")) == (before["scsi0"], before.keys(), "first")
 
 
-def test_vm_that_is_off_with_such_a_folder_is_only_started_if_its_hardware_is_untried(
-    lab: Lab, homelab: Homelab
-) -> None:
+def test_stopped_vm_with_a_host_path_is_only_started_if_its_hardware_is_untested(lab: Lab, homelab: Homelab) -> None:
     lab.shell("pve3", f"qm set {VMID} --machine q35")
     add_pod(lab, APP)
     old = system_disk(vm_on(lab, "pve3")[1])
@@ -301,7 +297,7 @@ def test_vm_that_is_off_with_such_a_folder_is_only_started_if_its_hardware_is_un
     assert f"To preserve {APP}, run this while the VM is running" in told
 
 
-def test_vm_keeps_its_system_if_the_folder_cannot_move(lab: Lab, homelab: Homelab) -> None:
+def test_vm_keeps_its_os_if_the_directory_cannot_move(lab: Lab, homelab: Homelab) -> None:
     lab.shell(NAME, f"mkdir /srv/app; ln -s /srv/app {APP}")
     lab.shell(NAME, "mkdir -p /opt/films/a; echo '/srv /opt/films/a none bind' >> /etc/fstab; mount /opt/films/a")
     reasons = {APP: f"{APP} depends on a symbolic link", "/opt/films": "/a is a separate mount point"}
@@ -320,7 +316,7 @@ def test_vm_keeps_its_system_if_the_folder_cannot_move(lab: Lab, homelab: Homela
     )
 
 
-def test_folder_on_a_disk_of_the_owner_stays_there(lab: Lab, homelab: Homelab) -> None:
+def test_directory_on_a_disk_of_the_owner_stays_there(lab: Lab, homelab: Homelab) -> None:
     add_longhorn_disk(lab)
     lab.shell(NAME, f"echo '{LONGHORN} /mnt none bind' >> /etc/fstab; mount /mnt; mkdir /mnt/films; touch /mnt/films/a")
     add_pod(lab, "/mnt/films")
@@ -331,9 +327,7 @@ def test_folder_on_a_disk_of_the_owner_stays_there(lab: Lab, homelab: Homelab) -
 
 
 @pytest.mark.parametrize("place", ["/var/lib/rancher/k3s/storage", "/mnt"], ids=["volumes", "folder-of-a-pod"])
-def test_old_system_comes_back_if_the_new_one_cannot_mount_what_pods_use(
-    lab: Lab, homelab: Homelab, place: str
-) -> None:
+def test_old_os_comes_back_if_the_new_one_cannot_mount_what_pods_use(lab: Lab, homelab: Homelab, place: str) -> None:
     line = f"/srv/own {place} none bind,nofail"
     lab.shell(NAME, f"mkdir -p /srv/own/films {place}; echo '{line}' >> /etc/fstab; mount {place}")
     lab.shell(NAME, f"echo mine > {place}/films/a; sed -i '/srv.own/d' /etc/fstab")
@@ -363,7 +357,7 @@ def test_move_that_is_killed_before_it_is_noted_is_finished_by_the_same_command(
     assert (read(lab, f"{APP}/state"), read(lab, "/etc/fstab").count(f" {APP} ")) == ("second", 1)
 
 
-def test_system_from_before_the_move_does_not_show_a_pod_its_older_folder(lab: Lab, homelab: Homelab) -> None:
+def test_os_from_before_the_move_does_not_show_a_pod_its_older_directory(lab: Lab, homelab: Homelab) -> None:
     lab.shell(NAME, f"mkdir {APP}; echo first > {APP}/state")
     succeeds(homelab, "--replace", NAME)
     lab.shell(NAME, f"mkdir {APP}; echo second > {APP}/state")
@@ -374,7 +368,7 @@ def test_system_from_before_the_move_does_not_show_a_pod_its_older_folder(lab: L
     assert (read(lab, f"{APP}/state"), NAME in ready_members(lab)) == ("second", True)
 
 
-def test_stuck_vm_with_one_disk_brings_all_of_that_along(lab: Lab, homelab: Homelab) -> None:
+def test_stuck_vm_with_one_disk_preserves_all_user_data(lab: Lab, homelab: Homelab) -> None:
     reset_to_one_agent(lab, disks=1)
     write(lab, "notes", "mine")
     lab.shell(NAME, f"mkdir {APP}; echo first > {APP}/state; echo '{HOME} /mnt none bind' >> /etc/fstab")

@@ -98,7 +98,7 @@ def test_failed_move_is_undone_and_k3s_keeps_running(lab: Lab, homelab: Homelab)
     lab.wait_until(lambda: NAME in ready_members(lab))
 
 
-def test_entry_that_hides_a_share_is_removed_from_both_systems(lab: Lab, homelab: Homelab) -> None:
+def test_entry_that_hides_a_share_is_removed_from_the_old_and_new_os(lab: Lab, homelab: Homelab) -> None:
     path = "/mnt/media/films"
     lab.shell(NAME, f"echo '{host_path_line(path)}' >> /etc/fstab; systemctl daemon-reload; systemctl start {path}")
     lab.shell(NAME, f"echo kept > {path}/state; echo 'nas:/media /mnt/media nfs noauto 0 0' >> /etc/fstab")

@@ -128,7 +128,7 @@ def test_vm_in_a_vlan_is_replaced_only_where_the_new_one_can_be_found_there(lab,
     assert "set CLOUD_IP_CONFIG_3 to a static address" in kept.err
 
 
-def test_laptop_without_the_setting_is_told_of_the_cluster_that_there_is(lab, homelab):
+def test_laptop_without_the_setting_reports_the_existing_cluster(lab, homelab):
     lab.reset("self-founded")
 
     run = homelab("create-cluster", KUBECONFIG=None, **NO_JOIN)
@@ -249,7 +249,7 @@ def test_server_gets_the_version_of_the_cluster_whatever_agents_are_to_get(lab, 
     assert "copying k3s v1.33.5+k3s1" in run.err
 
 
-def test_server_that_was_taken_out_while_it_was_off_joins_anew_with_its_disk(lab, homelab, shared_clock):
+def test_server_removed_while_stopped_rejoins_with_its_data_disk(lab, homelab, shared_clock):
     lab.reset("healthy")
     before = uuids(lab)
     lab.shell("pve1", "qm stop 100")

@@ -25,7 +25,7 @@ def fill_data_disk(lab: Lab, left: int) -> None:
 
 
 @over_api_and_ssh
-def test_both_disks_are_told_without_a_login(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_both_disks_are_reported_without_a_login(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.fault("guest-disk-full", machine=NAME)
 
     run = homelab("--via", via)
@@ -37,7 +37,7 @@ def test_both_disks_are_told_without_a_login(lab: Lab, homelab: Homelab, via: st
     assert (work_on(lab), [one for one in lab.requests if one.node == NAME]) == ([], [])
 
 
-def test_vm_with_one_disk_is_told_once(lab: Lab, homelab: Homelab) -> None:
+def test_vm_with_one_disk_is_reported_once(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy", disks=1)
     lab.fault("guest-disk-full", machine=NAME)
 
@@ -71,7 +71,7 @@ def test_scheduled_runs_warn_once_while_it_fills_and_again_when_it_is_full(lab: 
     assert told == [(0, []), (0, ["nearly full"]), (0, []), (3, ["full"])]
 
 
-def test_node_tells_where_the_guest_agent_cannot_be_asked(lab: Lab, homelab: Homelab) -> None:
+def test_node_condition_is_used_when_the_guest_agent_is_unavailable(lab: Lab, homelab: Homelab) -> None:
     lab.shell("pve3", "qm set 102 --agent 0")
     lab.shell("k3s-server", f"kubectl taint node {NAME} node.kubernetes.io/disk-pressure:NoSchedule")
 

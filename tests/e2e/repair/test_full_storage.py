@@ -5,7 +5,7 @@ import re
 from support.scenarios.world import ALL_MEMBERS, ready_members, uuids
 
 
-def test_vm_that_could_not_write_to_its_disk_goes_on_with_what_the_report_says(lab, homelab, via):
+def test_vm_that_could_not_write_to_its_disk_resumes_with_the_suggested_command(lab, homelab, via):
     lab.reset("unknown", state="io-error")
     lab.fault("storage-full", node="pve3", storage="vmdata")
     before = uuids(lab)

@@ -78,7 +78,7 @@ def pool(lab: Lab, vmid: int) -> None:
         (passthrough, "it uses host hardware (hostpci0: "),
     ],
 )
-def test_vm_with_what_a_new_system_may_not_know_is_started_and_not_rebuilt(
+def test_vm_with_hardware_a_new_os_may_not_support_is_started_and_not_rebuilt(
     lab: Lab, homelab: Homelab, via: str, guard: Callable[[Lab, int], None], sentence: str
 ) -> None:
     lab.reset("stopped-server")
@@ -95,9 +95,7 @@ def test_vm_with_what_a_new_system_may_not_know_is_started_and_not_rebuilt(
     assert "--replace k3s-vm-pve1" in run.err
 
 
-def test_vm_with_what_a_new_system_may_not_know_keeps_all_of_it_when_it_is_rebuilt_by_name(
-    lab: Lab, homelab: Homelab
-) -> None:
+def test_vm_with_hardware_a_new_os_may_not_support_keeps_it_when_rebuilt_by_name(lab: Lab, homelab: Homelab) -> None:
     lab.reset("stopped-server")
     forget_join(lab, "pve1")
     for guard in (data_disk, disk_of_the_host, passthrough):
@@ -140,7 +138,7 @@ def belongings(lab: Lab, vmid: int, old_system: str) -> list[object]:
     ],
     ids=["unplugged-disk", "snapshot", "protection", "firewall-permission-and-pool"],
 )
-def test_vm_gets_a_new_system_and_keeps_what_else_it_has(
+def test_rebuilt_vm_keeps_the_rest_of_its_configuration(
     lab: Lab, homelab: Homelab, via: str, additions: list[Callable[[Lab, int], None]]
 ) -> None:
     lab.reset("stopped-server")
@@ -183,9 +181,7 @@ def test_volume_that_a_csi_driver_has_plugged_in_is_neither_missing_nor_in_the_w
     assert "vm-9999-pvc-5bc58ec7" in lab.shell("pve1", "pvesm list local-lvm")
 
 
-def test_system_disk_that_is_plugged_in_twice_is_named_with_the_way_to_take_one_out(
-    lab: Lab, homelab: Homelab, via: str
-) -> None:
+def test_os_disk_attached_twice_is_reported_with_how_to_detach_one(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("stopped-server")
     forget_join(lab, "pve1")
     vmid, vm = vm_on(lab, "pve1")
@@ -255,7 +251,7 @@ def test_guarded_vm_that_was_started_is_as_wanted_once_it_is_a_member_again(
 
 
 @pytest.mark.core
-def test_vm_that_was_joined_keeps_its_system_where_no_cluster_is_named(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_vm_that_was_joined_keeps_its_os_where_no_cluster_is_named(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("stopped", disks=1)
     vmid, _ = vm_on(lab, "pve3")
     change(lab, vmid, tags="homelab;homelab-agent")

@@ -6,7 +6,7 @@ from support.scenarios.saved_home import SavedHome
 from support.scenarios.world import ALL_MEMBERS, ready_members, uuids, vm_on
 
 
-def test_vm_that_ha_has_stopped_is_left_to_it_and_comes_back_by_the_command_that_is_told(lab, homelab):
+def test_vm_that_ha_has_stopped_is_left_to_it_and_comes_back_with_the_suggested_command(lab, homelab):
     lab.reset("healthy")
     lab.shell("pve3", "ha-manager add vm:102; qm shutdown 102")
     lab.wait_until(lambda: vm_on(lab, "pve3")[1]["status"] == "stopped")
@@ -59,7 +59,7 @@ def test_restore_does_not_start_an_ha_resource(lab, homelab):
     assert "state stopped" in lab.shell("pve1", "ha-manager config")
 
 
-def test_replicated_vm_gets_a_new_system_and_keeps_its_job(lab, homelab):
+def test_replicated_vm_is_rebuilt_and_keeps_its_job(lab, homelab):
     lab.reset("healthy")
     lab.shell("pve2", "pvesr create-local-job 101-0 pve1")
     jobs, before = lab.shell("pve2", "pvesr list"), uuids(lab)
@@ -71,7 +71,7 @@ def test_replicated_vm_gets_a_new_system_and_keeps_its_job(lab, homelab):
     assert lab.shell("pve2", "pvesr list") == jobs
 
 
-def test_replicated_vm_is_deleted_after_the_command_that_is_told(lab, homelab):
+def test_replicated_vm_is_deleted_after_the_suggested_command(lab, homelab):
     lab.reset("healthy")
     lab.shell("pve2", "pvesr create-local-job 101-0 pve1")
 

@@ -83,7 +83,7 @@ def test_any_other_answer_keeps_it(lab: Lab, homelab: Homelab, old: dict[int, st
     assert f"--replace {NAME}" in run.err
 
 
-def test_scheduled_run_asks_nobody_and_names_the_command(lab: Lab, homelab: Homelab, old: dict[int, str]) -> None:
+def test_scheduled_run_suggests_the_command_without_prompting(lab: Lab, homelab: Homelab, old: dict[int, str]) -> None:
     run = homelab.at_terminal("y\n", "--cron", **QUICK)
 
     assert (run.exit_code, uuids(lab)) == (3, old), run.text
@@ -119,7 +119,7 @@ def test_nor_is_one_whose_guest_agent_answers(lab: Lab, homelab: Homelab) -> Non
     assert "[y/N]" not in run.err
 
 
-def test_nor_one_that_this_run_has_made(lab: Lab, homelab: Homelab) -> None:
+def test_hanging_vm_created_by_this_run_causes_no_prompt(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy", without="pve3")
     lab.fault("stuck-boot")
 

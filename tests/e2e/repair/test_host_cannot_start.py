@@ -41,7 +41,7 @@ def vms_and_disks(lab):
 
 
 @pytest.mark.parametrize(("via", "name"), [("api", "no-bus"), ("ssh", "no-kvm"), ("api", "storage-gone")])
-def test_stopped_vm_has_its_system_back_until_its_host_can_start_vms_again(lab, homelab, via, name):
+def test_stopped_vm_is_rolled_back_until_its_host_can_start_vms_again(lab, homelab, via, name):
     cause = CAUSES[name]
     lab.reset("stopped")
     before, there = vms_and_disks(lab), uuids(lab)
@@ -81,7 +81,7 @@ def test_after_a_power_cut_a_vm_whose_host_can_start_none_stays(lab, homelab, vi
     assert ready_members(lab) == ALL_MEMBERS
 
 
-def test_under_cron_a_start_that_failed_is_no_reason_to_replace_the_vm_later(lab, homelab, shared_clock, via):
+def test_under_cron_a_start_that_failed_is_not_a_reason_to_replace_the_vm_later(lab, homelab, shared_clock, via):
     lab.reset("stopped")
     before = uuids(lab)
     break_host(lab)
@@ -109,7 +109,7 @@ def test_running_vm_that_a_person_wants_replaced_runs_on(lab, homelab, via):
     assert vms_and_disks(lab) == before
 
 
-def test_paused_vm_goes_on(lab, homelab, via):
+def test_paused_vm_is_resumed(lab, homelab, via):
     lab.reset("paused")
     before = uuids(lab)
     break_host(lab)
@@ -162,7 +162,7 @@ def test_vm_that_a_killed_run_left_with_a_new_disk_has_its_old_one_back(lab, hom
     ],
     ids=["no-privilege", "not-made"],
 )
-def test_paused_vm_goes_on_where_it_cannot_be_told_whether_its_host_could_start_it(lab, homelab, via, trouble):
+def test_paused_vm_is_resumed_when_the_host_start_check_is_inconclusive(lab, homelab, via, trouble):
     lab.reset("paused")
     before = uuids(lab)
     where = {"method": "POST", "path": "/nodes/pve3/qemu"} if via == "api" else {"command": "qm create"}

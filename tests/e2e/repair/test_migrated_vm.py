@@ -62,7 +62,7 @@ def test_scheduled_run_reads_on_the_old_host_who_stopped_the_vm(lab, homelab, is
     assert lab.snapshot()["vms"][102]["status"] == ("stopped" if is_stopped_by_user else "running")
 
 
-def test_vm_on_another_node_that_is_off_is_told_so(lab, homelab):
+def test_vm_on_another_node_that_is_off_is_reported(lab, homelab):
     migrate(lab)
     lab.fault("node-down", node="pve1")
 

@@ -23,7 +23,7 @@ def vms(lab):
     return sorted((vm["node"], vm["config"]["name"]) for vm in lab.snapshot()["vms"].values())
 
 
-def test_no_vm_is_made_beside_a_member_whose_name_is_no_longer_in_the_configuration(homelab, lab, via):
+def test_no_vm_is_created_beside_a_member_whose_name_is_no_longer_configured(homelab, lab, via):
     lab.reset("healthy")
     before = lab.snapshot()
     renamed = {"VM_NAME_3": "k3s-gpu"}
@@ -59,7 +59,7 @@ def test_node_that_is_called_otherwise_in_proxmox_keeps_its_vm(homelab, lab, via
 
 
 @pytest.mark.parametrize("seed", ["bare", "fresh"])
-def test_slip_in_a_nodes_name_is_told_before_the_first_vm_is_made(homelab, lab, via, seed):
+def test_typo_in_a_node_name_is_reported_before_the_first_vm_is_created(homelab, lab, via, seed):
     lab.reset(seed)
     slip = {"NODE_2": "pv2", "NODE_HOST_2": lab.network.node(2)}
 
@@ -93,7 +93,7 @@ def test_name_of_a_vm_counts_also_where_that_of_its_node_is_wrong(homelab, lab):
     assert ("pve1", "k3s-vm-proxmox1") in vms(lab)
 
 
-def test_only_vm_of_a_home_under_another_name_runs_all_the_same(homelab, lab):
+def test_only_vm_under_another_name_still_counts_as_running(homelab, lab):
     lab.reset("healthy")
 
     run = homelab(NODE_ENABLED_1="0", NODE_ENABLED_2="0", VM_NAME_3="k3s-gpu")
@@ -114,7 +114,7 @@ def test_vm_that_was_renamed_in_proxmox_gets_its_name_back(homelab, lab, via):
     assert homelab("--via", via).exit_code == 0
 
 
-def test_member_that_a_person_made_by_hand_is_the_vm_of_its_node(homelab, lab, via):
+def test_manually_created_member_counts_as_the_vm_of_its_node(homelab, lab, via):
     lab.reset("healthy")
     change(lab, 102, tags="")
     before = lab.snapshot()
@@ -146,7 +146,7 @@ def template(lab):
 
 
 @pytest.mark.parametrize("there", [somebody_elses, put_aside, throwaway, template])
-def test_vm_that_is_no_nodes_vm_does_not_count(homelab, lab, via, there):
+def test_vm_that_belongs_to_no_node_is_ignored(homelab, lab, via, there):
     there(lab)
 
     run = homelab("--via", via, **ONLY_PVE3)
@@ -181,7 +181,7 @@ def test_vm_that_was_moved_to_another_node_is_still_that_of_its_own(homelab, lab
     assert vms(lab) == [("pve2", "k3s-vm-pve1"), ("pve2", "k3s-vm-pve2"), ("pve3", "k3s-vm-pve3")]
 
 
-def test_another_vm_is_made_beside_it_where_a_free_vmid_asks_for_one(homelab, lab):
+def test_another_vm_is_created_beside_it_where_a_free_vmid_asks_for_one(homelab, lab):
     lab.reset("healthy")
 
     run = homelab(VM_NAME_3="k3s-gpu", VMID_3="150", VM_MEMORY_3="2048")

@@ -25,7 +25,7 @@ def follow(lab, text):
 
 
 @over_api_and_ssh
-def test_vm_on_a_renamed_storage_is_kept_and_comes_back_by_the_command_that_is_told(lab, homelab, via):
+def test_vm_on_a_renamed_storage_is_kept_and_comes_back_with_the_suggested_command(lab, homelab, via):
     lab.shell("pve3", f"qm stop 102; {RENAME}")
     written = work_on(lab)
 
@@ -40,7 +40,7 @@ def test_vm_on_a_renamed_storage_is_kept_and_comes_back_by_the_command_that_is_t
     assert (again.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), again.text
 
 
-def test_doctor_tells_of_a_renamed_storage_while_the_vm_still_runs_and_undo_finds_the_old_system_there(lab, homelab):
+def test_doctor_reports_a_renamed_storage_while_the_vm_runs_and_undo_finds_the_old_os_there(lab, homelab):
     old = system_disk(vm_on(lab, "pve3")[1])
     assert homelab("--replace", "pve3").exit_code == 0
     lab.shell("pve3", RENAME)
@@ -70,7 +70,7 @@ def test_cloud_init_drive_and_unused_disks_that_stayed_on_a_storage_that_was_rem
     assert ") rebuilt (" in again.out
 
 
-def test_vm_whose_storage_is_lost_for_good_is_made_anew_by_the_commands_that_are_told(lab, homelab):
+def test_vm_whose_storage_is_lost_for_good_is_created_again_with_the_suggested_commands(lab, homelab):
     lab.shell("pve3", f"qm stop 102; pvesm remove vmdata; {NEW_SSD}")
     before = uuids(lab)
 

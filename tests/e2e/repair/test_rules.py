@@ -33,7 +33,7 @@ from support.scenarios.world import (
     ],
 )
 @pytest.mark.parametrize("seed", ["stopped", "paused"])
-def test_vm_that_is_down_by_choice_is_kept_and_that_is_no_trouble(
+def test_deliberately_stopped_vm_is_kept_and_the_run_succeeds(
     lab: Lab, homelab: Homelab, via: str, seed: str, settings: dict[str, str], tags: str, reason: str
 ) -> None:
     lab.reset(seed)
@@ -48,7 +48,7 @@ def test_vm_that_is_down_by_choice_is_kept_and_that_is_no_trouble(
     assert_untouched(lab, before)
 
 
-def test_nothing_is_made_on_a_disabled_node(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_nothing_is_created_on_a_disabled_node(lab: Lab, homelab: Homelab, via: str) -> None:
     run = homelab("--via", via, **ONLY_PVE3, **NO_JOIN)
 
     assert run.exit_code == 0, run.text
@@ -58,7 +58,7 @@ def test_nothing_is_made_on_a_disabled_node(lab: Lab, homelab: Homelab, via: str
 
 @over_api_and_ssh
 @pytest.mark.parametrize("seed", ["stopped", "paused"])
-def test_with_stopped_vm_start_it_goes_on_as_it_was(lab: Lab, homelab: Homelab, via: str, seed: str) -> None:
+def test_stopped_vm_start_setting_starts_the_vm_unchanged(lab: Lab, homelab: Homelab, via: str, seed: str) -> None:
     lab.reset(seed)
     before = uuids(lab)
 
@@ -197,7 +197,9 @@ def test_vm_that_does_not_start_for_want_of_something_on_its_host_is_started_by_
     assert uuids(lab)[102] != before[102]
 
 
-def test_vm_that_does_not_start_since_a_cd_image_is_away_is_not_replaced(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_vm_that_does_not_start_since_a_cd_image_is_unavailable_is_not_replaced(
+    lab: Lab, homelab: Homelab, via: str
+) -> None:
     lab.reset("power-cut")
     forget_join(lab)
     before = uuids(lab)
@@ -211,7 +213,7 @@ def test_vm_that_does_not_start_since_a_cd_image_is_away_is_not_replaced(lab: La
     assert f"poetry run python -m homelab.main --env {homelab.home}/lab.env --replace k3s-vm-pve3" in run.err
 
 
-def test_vm_whose_start_still_goes_on_after_its_time_is_not_replaced(lab: Lab, homelab: Homelab) -> None:
+def test_vm_still_starting_after_the_timeout_is_not_rebuilt(lab: Lab, homelab: Homelab) -> None:
     lab.reset("power-cut")
     before = uuids(lab)
     lab.fault("on", do="task-never-ends", method="POST", path="/nodes/pve3/qemu/102/status/start")
@@ -223,7 +225,7 @@ def test_vm_whose_start_still_goes_on_after_its_time_is_not_replaced(lab: Lab, h
     assert "cannot start VM k3s-vm-pve3 (vmid=102): task qmstart of VM 102 on pve3: timed out after" in run.err
 
 
-def test_vm_that_does_not_start_and_keeps_its_system_is_reported(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_vm_that_does_not_start_and_keeps_its_os_is_reported(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("stopped")
     vmid, vm = vm_on(lab, "pve3")
     change(lab, vmid, scsi1="vmdata:8", net0=vm["config"]["net0"].replace("vmbr0", "vmbr9"))
@@ -247,7 +249,7 @@ def test_vm_that_does_not_start_and_keeps_its_system_is_reported(lab: Lab, homel
         ({"IMG_STORAGE_3": "tank"}, "storage tank does not exist", "Set IMG_STORAGE_3"),
     ],
 )
-def test_vm_whose_replacement_could_not_be_made_is_started_instead(
+def test_vm_that_cannot_be_rebuilt_is_started_instead(
     lab: Lab, homelab: Homelab, via: str, settings: dict[str, str], problem: str, cure: str
 ) -> None:
     lab.reset("stopped")

@@ -83,7 +83,7 @@ def test_server_vm_with_one_disk_that_is_down_is_replaced_and_votes_again_and_et
 
 @pytest.mark.parametrize(("command", "state"), [("qm stop", "stopped"), ("qm suspend", "paused")])
 @pytest.mark.parametrize("is_first_run", [False, True], ids=["known", "first-run"])
-def test_only_k3s_server_with_one_disk_comes_up_and_that_no_k3s_answers_meanwhile_is_no_problem(
+def test_only_k3s_server_with_one_disk_recovers_although_k3s_is_unreachable_meanwhile(
     lab: Lab, homelab: Homelab, command: str, state: str, is_first_run: bool
 ) -> None:
     lab.reset("self-founded", servers=1, disks=1)
@@ -114,7 +114,7 @@ def test_first_run_that_has_to_start_the_only_server_remembers_it(lab: Lab, home
     assert re.search(r"k3s-vm-pve1  rebuild  VM is stopped; .*it is the k3s server", planned.out), planned.text
 
 
-def test_agents_wait_for_their_only_server_however_long_its_new_system_takes(lab: Lab, homelab: Homelab) -> None:
+def test_agents_wait_for_their_only_server_however_long_its_rebuild_takes(lab: Lab, homelab: Homelab) -> None:
     lab.reset("self-founded", servers=1)
     lab.fault("slow-imports", seconds=240)
     lab.shell("pve1", "qm stop 100")
@@ -205,7 +205,7 @@ def boot_ids(lab: Lab) -> dict[str, str]:
     return {node["metadata"]["name"]: node["status"]["nodeInfo"]["bootID"] for node in nodes}
 
 
-def test_ready_from_before_the_vm_went_off_is_not_taken_for_ready_now(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_ready_from_before_the_vm_went_off_is_not_mistaken_for_ready_now(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy")
     power_off(lab, "pve2", "pve3")
     assert ready_members(lab) == ALL_MEMBERS, "k3s has not noticed yet"
@@ -232,7 +232,7 @@ def test_within_ten_minutes_of_a_host_boot_vms_with_onboot_are_left_alone(lab: L
     assert lab.writes == []
 
 
-def test_vm_deleted_by_hand_comes_back_as_a_member(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_vm_deleted_manually_comes_back_as_a_member(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy")
     vmid, before = vm_on(lab, "pve3")
 
@@ -248,7 +248,7 @@ def test_vm_deleted_by_hand_comes_back_as_a_member(lab: Lab, homelab: Homelab, v
     assert ready_members(lab) == ALL_MEMBERS
 
 
-def test_half_built_vm_of_an_interrupted_run_is_made_anew(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_half_built_vm_of_an_interrupted_run_is_created_again(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("half-built")
 
     run = homelab("--via", via)

@@ -22,7 +22,7 @@ def test_stuck_vm_is_replaced_while_another_one_is_parked_by_its_tag(lab, homela
 
 
 @pytest.mark.core
-def test_under_cron_a_vm_that_somebody_switched_off_stays_off_when_another_one_crashes(lab, homelab):
+def test_under_cron_a_vm_that_a_user_switched_off_stays_off_when_another_one_crashes(lab, homelab):
     lab.reset("stopped")
     lab.shell("pve2", "qm stop 101")
     before = uuids(lab)
@@ -35,7 +35,7 @@ def test_under_cron_a_vm_that_somebody_switched_off_stays_off_when_another_one_c
 
 
 @pytest.mark.parametrize("words", [["--dry-run"], []], ids=["dry-run", "run"])
-def test_who_switched_a_vm_off_is_said_before_it_is_replaced_and_how_to_keep_it(lab, homelab, via, words):
+def test_plan_shows_who_stopped_a_vm_and_how_to_prevent_its_rebuild(lab, homelab, via, words):
     lab.reset("stopped", by="stop")
     before = uuids(lab)
 
@@ -76,7 +76,7 @@ def test_vm_that_is_to_stay_off_is_not_started_where_its_forced_replacement_fail
     assert nodes_with_running_vm(lab) == ["pve1", "pve2"]
 
 
-def test_vm_that_is_switched_off_after_its_host_has_booted_is_no_power_cut(lab, homelab, shared_clock):
+def test_vm_stopped_after_its_host_booted_does_not_count_as_a_power_cut(lab, homelab, shared_clock):
     lab.reset("healthy")
     lab.fault("node-down", node="pve3")
     lab.clear_faults()
@@ -89,7 +89,7 @@ def test_vm_that_is_switched_off_after_its_host_has_booted_is_no_power_cut(lab, 
     assert "rebuild  VM is stopped; stopped by root@pam at " in plan.out, plan.text
 
 
-def test_plan_made_right_after_a_vm_went_off_is_that_of_the_run(lab, homelab):
+def test_plan_right_after_a_vm_stops_matches_the_run(lab, homelab):
     """For up to a minute its Node is Ready still."""
     lab.reset("healthy")
     lab.shell("pve3", "qm stop 102")

@@ -34,7 +34,7 @@ def test_of_two_vms_of_one_name_neither_is_touched(lab: Lab, homelab: Homelab, v
     assert_untouched(lab, there)
 
 
-def test_vmid_in_the_configuration_tells_which_of_two_is_meant(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_configured_vmid_selects_between_two_vms(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy")
     vmid, _ = vm_on(lab, "pve3")
     twin(lab, 300, "pve1", "k3s-vm-pve3")
@@ -76,7 +76,7 @@ def only_pve1_but_its_vm_is_on_pve3(homelab: Homelab, via: str) -> Run:
     return homelab("--via", via, VM_NAME_1="k3s-vm-pve3", STOPPED_VM="start", **gone, **NO_JOIN)
 
 
-def test_running_vm_on_another_node_is_left_there_and_that_is_said(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_running_vm_on_another_node_is_left_there_and_reported(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy")
 
     run = only_pve1_but_its_vm_is_on_pve3(homelab, via)
@@ -122,7 +122,7 @@ def test_stopped_vm_of_the_old_script_follows_the_same_rules(lab: Lab, homelab: 
     assert "homelab" in lab.snapshot()["vms"][vmid]["config"]["tags"].split(";")
 
 
-def test_vm_of_the_old_script_is_as_it_was_where_its_new_system_fails(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_legacy_script_vm_is_rolled_back_when_its_new_os_fails(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("stopped", disks=1)
     never_joined(lab)
     vmid, _ = vm_on(lab, "pve3")
@@ -137,7 +137,7 @@ def test_vm_of_the_old_script_is_as_it_was_where_its_new_system_fails(lab: Lab, 
     assert (vm["status"], "tags" in vm["config"], "unused0" in vm["config"]) == ("running", False, False)
 
 
-def test_vm_that_never_ran_is_made_again_without_the_pool_when_that_is_gone_and_that_is_said(
+def test_vm_that_never_ran_is_created_again_without_its_deleted_pool_and_this_is_reported(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
     lab.reset("half-built")

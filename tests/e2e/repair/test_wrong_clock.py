@@ -27,7 +27,7 @@ def lose_power(lab, clock, node):
     ],
     ids=["2020", "hour-behind", "local-time"],
 )
-def test_vm_is_started_and_not_replaced_by_hand_nor_by_cron(lab, homelab, shared_clock, seconds, said):
+def test_vm_is_started_and_not_rebuilt_by_interactive_or_cron_runs(lab, homelab, shared_clock, seconds, said):
     lab.reset("healthy")
     before = uuids(lab)
     lose_power(lab, shared_clock, "pve3")

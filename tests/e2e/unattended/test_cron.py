@@ -71,7 +71,7 @@ def test_vm_that_crashes_is_started_and_is_rebuilt_if_it_crashes_again_within_a_
     assert ready_members(lab) == ALL_MEMBERS
 
 
-def test_vm_that_a_person_made_anew_since_is_started_first_again(lab: Lab, cron: Cron) -> None:
+def test_vm_that_a_user_created_again_since_is_started_first_again(lab: Lab, cron: Cron) -> None:
     lab.reset("stopped")
     vmid, _ = vm_on(lab, "pve3")
     assert cron(is_joined=False).exit_code == 0
@@ -174,7 +174,7 @@ def test_vm_that_crashes_after_a_backup_had_stopped_it_is_started(
     assert "VM k3s-vm-pve3 (vmid=102) started (VM is stopped; an unattended run" in run.out
 
 
-def test_vm_that_somebody_switched_off_during_a_backup_is_left_off(
+def test_vm_that_a_user_switched_off_during_a_backup_is_left_off(
     lab: Lab, cron: Cron, shared_clock: SteppingClock
 ) -> None:
     lab.reset("healthy")
@@ -266,7 +266,7 @@ def test_scheduled_run_finishes_a_rebuild_that_was_killed_with_the_vm_off(
     assert ready_members(lab) == ALL_MEMBERS
 
 
-def test_vm_that_somebody_switched_off_is_left_off_beside_one_that_is_kept_down(lab: Lab, cron: Cron) -> None:
+def test_vm_that_a_user_switched_off_is_left_off_beside_one_that_is_kept_down(lab: Lab, cron: Cron) -> None:
     lab.reset("healthy")
     lab.shell("pve3", "qm stop 102")
     lab.shell("pve2", "qm set 101 --tags 'homelab;homelab-keep'")
@@ -279,7 +279,7 @@ def test_vm_that_somebody_switched_off_is_left_off_beside_one_that_is_kept_down(
     assert lab.snapshot()["vms"] == before
 
 
-def test_what_somebody_switched_off_is_replaced_by_hand_and_by_name(
+def test_vm_stopped_by_a_user_is_rebuilt_interactively_or_by_name(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock
 ) -> None:
     lab.reset("healthy")
@@ -339,7 +339,7 @@ def test_changed_problem_is_reported_at_once(lab: Lab, cron: Cron) -> None:
     assert cron().text == ""
 
 
-def test_trouble_that_stands_is_not_repeated_when_something_else_changes(lab: Lab, cron: Cron) -> None:
+def test_ongoing_problem_is_not_repeated_when_something_else_changes(lab: Lab, cron: Cron) -> None:
     lab.reset("unknown")
     cron()
     lab.power_off(101)
@@ -363,7 +363,7 @@ def test_offline_proxmox_node_is_reported_once(lab: Lab, cron: Cron) -> None:
     assert second.text == ""
 
 
-def test_trouble_of_the_whole_run_is_said_once(lab: Lab, cron: Cron) -> None:
+def test_problem_of_the_whole_run_is_reported_once(lab: Lab, cron: Cron) -> None:
     lab.reset("healthy")
     for node in ("pve1", "pve2", "pve3"):
         lab.fault("node-down", node=node)
@@ -375,7 +375,7 @@ def test_trouble_of_the_whole_run_is_said_once(lab: Lab, cron: Cron) -> None:
     assert second.text == ""
 
 
-def test_cron_with_json_is_one_object_whether_or_not_there_is_news(lab: Lab, cron: Cron) -> None:
+def test_cron_with_json_prints_one_object_even_when_nothing_changed(lab: Lab, cron: Cron) -> None:
     lab.reset("unknown")
 
     first, second = cron("--json"), cron("--json")

@@ -97,7 +97,7 @@ def test_undelivered_message_is_sent_by_the_next_run_and_reported_once_a_day(
     assert unwrapped(late.text).count("cannot reach Proxmox node pve2") == 2
 
 
-def test_wrong_env_is_told_too_and_once_a_day(
+def test_wrong_env_is_reported_too_and_once_a_day(
     lab: Lab, homelab: Homelab, receiver: Receiver, shared_clock: SteppingClock
 ) -> None:
     lab.reset("healthy")

@@ -45,7 +45,7 @@ def test_scheduled_run_waits_for_the_network(homelab, unplug):
 
 
 @pytest.mark.parametrize("nodes", [{}, BY_NAME], ids=["by-address", "by-name"])
-def test_run_without_a_network_notifies_nobody_then_or_later(homelab, unplug, receiver, shared_clock, nodes):
+def test_run_without_a_network_sends_no_notification_then_or_later(homelab, unplug, receiver, shared_clock, nodes):
     urls = {"NOTIFY_URL": f"{receiver.url}/home", "PING_URL": f"{receiver.url}/check"}
     unplug(inf)
     began = shared_clock.now()
@@ -68,7 +68,7 @@ def test_programs_and_people_still_learn_why_nothing_was_done(homelab, unplug):
     assert "network is unreachable" in by_hand.err
 
 
-def test_no_route_to_host_is_trouble_since_macos_says_it_to_programs_that_it_keeps_out(homelab, unplug, shared_clock):
+def test_no_route_to_host_is_an_error_because_macos_returns_it_to_blocked_programs(homelab, unplug, shared_clock):
     unplug(inf, errno.EHOSTUNREACH)
     began = shared_clock.now()
 

@@ -262,7 +262,7 @@ def test_run_checks_whether_it_has_the_lock_if_the_response_is_lost(lab: Lab, ho
     assert pools(lab) == []
 
 
-def test_where_the_token_may_not_make_the_mark_that_is_said(lab: Lab, homelab: Homelab) -> None:
+def test_token_that_cannot_create_the_lock_pool_is_reported(lab: Lab, homelab: Homelab) -> None:
     run = homelab("--via", "api", API_TOKEN=limited_token(lab, ""), **ONLY_PVE3, **NO_JOIN)
 
     assert run.exit_code == 0, run.text
@@ -285,7 +285,7 @@ def test_token_with_a_role_on_all_pools_makes_and_removes_the_mark_in_every_run(
 
 
 @pytest.mark.usefixtures("stopped_vm")
-def test_mark_that_the_token_may_make_but_not_see_is_not_made(lab: Lab, homelab: Homelab) -> None:
+def test_lock_pool_is_not_created_when_the_token_could_not_see_it(lab: Lab, homelab: Homelab) -> None:
     token = limited_token(lab, "")
     lab.shell("pve1", "pveum role add Maker --privs Pool.Allocate")
     permit(lab, "/pool", "Maker")

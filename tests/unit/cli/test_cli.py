@@ -236,7 +236,7 @@ def test_node_or_file_may_be_called_as_a_command(name):
     assert parse_arguments(words)[0] == "run"
 
 
-def test_command_with_options_of_its_own_may_follow_them_and_is_never_taken_for_a_run():
+def test_command_with_options_of_its_own_may_follow_them_and_is_never_mistaken_for_a_run():
     name, args = parse_arguments(["-v", "--env=x.env", "--via", "api", "renew", "pve1"])
 
     assert (name, args.names, args.verbose, args.env, args.via) == ("renew", ["pve1"], True, Path("x.env"), "api")

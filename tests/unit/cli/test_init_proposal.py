@@ -59,7 +59,7 @@ def node(name="pve1", address="192.168.4.11", bridges=(LAN,), its_storage=None):
         ([], None),
     ],
 )
-def test_disk_goes_to_the_storage_with_most_room_that_takes_disks_or_could_be_made_to(storages, best):
+def test_disk_goes_to_the_storage_with_most_space_that_supports_or_could_support_disks(storages, best):
     found = best_storage(storages)
 
     assert (found and found.name) == best

@@ -163,7 +163,7 @@ def test_timer_is_installed_once_and_removed(with_systemd):
     assert with_systemd.schedule("--off") == (0, NOTHING_TO_REMOVE)
 
 
-def test_folders_that_the_user_has_chosen_are_used(with_systemd, monkeypatch):
+def test_directories_that_the_user_has_chosen_are_used(with_systemd, monkeypatch):
     monkeypatch.setenv("XDG_CONFIG_HOME", str(with_systemd.home / "config"))
     monkeypatch.setenv("XDG_STATE_HOME", f"{with_systemd.home}/my state")
 
@@ -225,7 +225,7 @@ def test_units_that_were_written_only_in_part_are_completed_or_removed(with_syst
     assert list(with_systemd.units.iterdir()) == []
 
 
-def test_timer_that_is_off_is_said_and_started_again(with_systemd):
+def test_timer_that_is_off_is_reported_and_started_again(with_systemd):
     with_systemd.schedule()
     (with_systemd.home / "active-homelab.timer").unlink()
 
@@ -246,7 +246,7 @@ def test_timer_is_not_doubled_by_cron_where_systemd_does_not_answer(with_systemd
     assert not with_systemd.crontab.exists()
 
 
-def test_folder_that_cannot_be_written_is_named(with_systemd):
+def test_directory_that_cannot_be_written_is_named(with_systemd):
     (with_systemd.home / ".config").touch()
 
     code, said = with_systemd.schedule()
@@ -282,7 +282,7 @@ def test_line_is_added_to_the_crontab_once_and_removed_with_all_others_kept(with
     assert with_cron.crontab.read_bytes().rstrip() == (before or b"").rstrip()
 
 
-def test_crontab_that_cannot_be_read_is_not_taken_for_an_empty_one(with_cron):
+def test_crontab_that_cannot_be_read_is_not_mistaken_for_an_empty_one(with_cron):
     with_cron.crontab.write_bytes(MAIL)
     with_cron.is_so("broken")
 
@@ -293,7 +293,7 @@ def test_crontab_that_cannot_be_read_is_not_taken_for_an_empty_one(with_cron):
     assert with_cron.crontab.read_bytes() == MAIL
 
 
-def test_crontab_that_is_refused_is_said(machine):
+def test_crontab_that_is_refused_is_reported(machine):
     machine.has(
         crontab='[ "$1" = - ] && { echo "command too long" >&2; exit 1; }\necho "no crontab for me" >&2; exit 1'
     )
@@ -303,7 +303,7 @@ def test_crontab_that_is_refused_is_said(machine):
     assert (code, "`crontab -` failed: command too long\n" in said) == (1, True)
 
 
-def test_line_written_by_hand_is_named_and_neither_doubled_nor_removed(with_systemd):
+def test_custom_crontab_line_is_reported_and_neither_duplicated_nor_removed(with_systemd):
     with_systemd.crontab.write_text(f"# homelab --cron\n{BY_HAND}\n")
 
     code, said = with_systemd.schedule()
@@ -330,7 +330,7 @@ def test_line_for_another_env_is_kept_and_named(with_cron):
 # --- neither, and wrong input -----------------------------------------------------------------------------------------
 
 
-def test_machine_without_systemd_and_cron_is_told_what_to_run(machine):
+def test_machine_without_systemd_or_cron_gets_the_command_to_run(machine):
     code, said = machine.schedule()
 
     assert code == 1
@@ -339,7 +339,7 @@ def test_machine_without_systemd_and_cron_is_told_what_to_run(machine):
     assert machine.schedule("--show")[0] == 1
 
 
-def test_env_that_is_not_there_is_named_and_nothing_scheduled(with_cron):
+def test_env_that_does_not_exist_is_named_and_nothing_scheduled(with_cron):
     code, said = with_cron.schedule(env_file=with_cron.home / "none")
 
     assert (code, f"{with_cron.home}/none cannot be read: No such file" in said) == (2, True)
@@ -459,7 +459,7 @@ def test_without_an_env_no_schedule_is_removed_and_the_command_for_it_is_given(l
     assert " --env ~/'100% mine/.env' schedule --off\n" in capsys.readouterr().err
 
 
-def test_timer_of_an_earlier_version_is_taken_over_for_its_home_only(with_systemd):
+def test_timer_of_an_earlier_version_is_taken_over_only_for_its_own_setup(with_systemd):
     with_systemd.units.mkdir(parents=True)
     service = with_systemd.units / "homelab.service"
     parents = with_systemd.copy_of_env("parents.env")
@@ -493,7 +493,7 @@ def test_line_of_an_earlier_version_is_taken_over_with_its_times_and_gets_no_tim
     "command",
     ["homelab --env=/srv/parents.env", "homelab --env ~/parents.env", "HOMELAB_ENV=$HOME/parents.env homelab"],
 )
-def test_line_written_by_hand_for_another_env_does_not_count_for_this_one(with_cron, command):
+def test_line_written_manually_for_another_env_does_not_count_for_this_one(with_cron, command):
     by_hand = f"@hourly {command} --cron\n"
     with_cron.crontab.write_text(by_hand)
 
@@ -563,7 +563,7 @@ def test_mac_has_a_daemon_for_each_env_and_replaces_one_with_another_command(mac
     assert (mac.schedules(), mac.schedule("--show")[0]) == (of_mine, 0)
 
 
-def test_daemon_that_launchd_has_not_loaded_is_said_and_loaded_again(mac):
+def test_daemon_that_launchd_has_not_loaded_is_reported_and_loaded_again(mac):
     paste(mac.schedule()[1])
     next(mac.home.glob("loaded-*")).unlink()
 
@@ -582,7 +582,7 @@ def test_mac_with_a_line_in_its_crontab_gets_no_daemon_beside_it(mac):
     assert (code, "sudo" in said, "That line does not say which .env it reads" in said) == (0, False, True)
 
 
-def test_env_in_a_folder_that_macos_keeps_daemons_out_of_is_refused(mac):
+def test_env_in_a_directory_that_macos_keeps_daemons_out_of_is_refused(mac):
     (mac.home / "Documents").mkdir()
     env_file = mac.copy_of_env("Documents/.env")
 

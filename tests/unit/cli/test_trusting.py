@@ -114,7 +114,7 @@ def test_store_that_cannot_be_written_is_an_error(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("typed", [b"\xff\n", b""])
-def test_answer_that_is_none_means_no(monkeypatch: pytest.MonkeyPatch, typed: bytes) -> None:
+def test_invalid_answer_means_no(monkeypatch: pytest.MonkeyPatch, typed: bytes) -> None:
     with typing(monkeypatch, typed) as writer:
         os.close(writer)
         assert not Prompter(Report()).agreed(["line"], "question?")
@@ -146,7 +146,7 @@ def typing(patch: pytest.MonkeyPatch, typed: bytes) -> Iterator[int]:
         yield writer
 
 
-def test_without_standard_input_nobody_can_be_asked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prompting_is_impossible_without_standard_input(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stdin", None)
 
     assert not Prompter(Report()).can_prompt
@@ -184,7 +184,7 @@ def test_file_to_compare_with_is_that_of_the_kind_of_key() -> None:
     assert [HostKey(kind, "").file.split("_")[2] for kind in kinds] == ["ed25519", "rsa", "ecdsa"]
 
 
-def test_machine_that_is_known_by_another_kind_of_key_is_told_as_such() -> None:
+def test_machine_that_is_known_by_another_kind_of_key_is_reported_as_such() -> None:
     shown, known = HostKey.parse(_line("ssh-rsa")), HostKey.parse(_line("ssh-ed25519"))
 
     told = describe_host_key(PresentedKey("pve1", 22, "pve1", shown, (known, shown)))

@@ -102,16 +102,14 @@ def test_file_without_checksum_and_length_is_taken_as_it_comes(serve: Callable[.
 @pytest.mark.parametrize(
     "first", [(503, b"", 0), (200, BODY[:1000], len(BODY)), broken(BODY)], ids=["busy", "cut-off", "broken"]
 )
-def test_trouble_that_passes_is_tried_again_after_a_pause(
-    serve: Callable[..., Server], tmp_path: Path, first: Step
-) -> None:
+def test_transient_error_is_retried_after_a_pause(serve: Callable[..., Server], tmp_path: Path, first: Step) -> None:
     server, clock = serve(first, good()), SteppingClock()
     http.fetch(DownloadSource(server.url), tmp_path / "x", sha256=DIGEST, clock=clock)
     assert len(server.asked) == 2
     assert clock.now() == START + http.FIRST_PAUSE_S
 
 
-def test_trouble_that_stays_is_told_after_some_tries(serve: Callable[..., Server], tmp_path: Path) -> None:
+def test_persistent_error_is_reported_after_several_attempts(serve: Callable[..., Server], tmp_path: Path) -> None:
     server = serve((200, BODY[:1000], len(BODY)))
     with pytest.raises(DownloadFailed, match="cut off after") as failed:
         http.fetch(DownloadSource(server.url), tmp_path / "x", clock=SteppingClock())
@@ -129,7 +127,7 @@ def test_trouble_that_stays_is_told_after_some_tries(serve: Callable[..., Server
     ],
     ids=["missing", "html", "html-later", "checksum"],
 )
-def test_wrong_file_is_told_at_once_and_leaves_nothing(
+def test_wrong_file_is_reported_at_once_and_leaves_nothing(
     serve: Callable[..., Server], tmp_path: Path, step: Step, why: str
 ) -> None:
     server = serve(step)
@@ -169,7 +167,7 @@ def test_server_that_hardly_sends_is_given_up_after_some_tries(tmp_path: Path, m
     assert (len(asked), list(tmp_path.iterdir())) == (http.ATTEMPTS, [])
 
 
-def test_server_that_is_not_there_is_told_after_some_tries(tmp_path: Path) -> None:
+def test_unreachable_server_is_reported_after_several_attempts(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
     with pytest.raises(DownloadFailed, match=r"no connection: .*refused"):
@@ -177,21 +175,21 @@ def test_server_that_is_not_there_is_told_after_some_tries(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("url", ["no address", "ftp://127.0.0.1/x", "http://"])
-def test_address_that_is_none_is_told_at_once(tmp_path: Path, url: str) -> None:
+def test_invalid_address_is_reported_immediately(tmp_path: Path, url: str) -> None:
     clock = SteppingClock()
     with pytest.raises(DownloadFailed, match="HTTPS_PROXY is invalid"):
         http.fetch(DownloadSource(url), tmp_path / "x", clock=clock)
     assert clock.now() == START
 
 
-def test_untrusted_server_is_told(tmp_path: Path) -> None:
+def test_untrusted_server_is_reported(tmp_path: Path) -> None:
     from support.https_server import https_server, json_reply
 
     with https_server(tmp_path, lambda _: json_reply()) as server, pytest.raises(DownloadFailed, match="not trusted"):
         http.fetch(DownloadSource(f"https://127.0.0.1:{server.port}/x"), tmp_path / "x", clock=SteppingClock())
 
 
-def test_folder_that_cannot_be_written_is_named(serve: Callable[..., Server], tmp_path: Path) -> None:
+def test_directory_that_cannot_be_written_is_named(serve: Callable[..., Server], tmp_path: Path) -> None:
     (tmp_path / "file").write_text("in the way")
     with pytest.raises(DownloadFailed, match="/file/x: "):
         http.fetch(DownloadSource(serve(good()).url), tmp_path / "file" / "x", clock=SteppingClock())

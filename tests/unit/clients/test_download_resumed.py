@@ -145,7 +145,7 @@ def test_another_version_comes_as_a_whole(serve: Serve, tmp_path: Path) -> None:
     ],
     ids=["other-place", "shorter", "other-rest"],
 )
-def test_a_rest_that_does_not_fit_is_thrown_away_with_what_was_there(serve: Serve, tmp_path: Path, wrong: Step) -> None:
+def test_mismatched_remainder_is_discarded_with_the_partial_file(serve: Serve, tmp_path: Path, wrong: Step) -> None:
     server = serve(half(), wrong, Step(200, BODY, KNOWN))
     assert fetched(server, tmp_path) == BODY
     assert server.asked[-1] == (None, None)
@@ -159,9 +159,7 @@ def test_a_file_that_was_all_there_is_only_put_in_place(serve: Serve, tmp_path: 
 
 
 @pytest.mark.parametrize("note", ["", "no json", "[]", '{"url": "http://other.example/x", "version": "1"}'])
-def test_what_is_there_of_another_file_or_of_nobody_knows_what_is_begun_anew(
-    serve: Serve, tmp_path: Path, note: str
-) -> None:
+def test_partial_download_of_another_or_unknown_file_is_restarted(serve: Serve, tmp_path: Path, note: str) -> None:
     (tmp_path / ".x.img.part").write_bytes(b"something")
     if note:
         (tmp_path / ".x.img.version").write_text(note)
@@ -170,7 +168,7 @@ def test_what_is_there_of_another_file_or_of_nobody_knows_what_is_begun_anew(
     assert server.asked == [(None, None)]
 
 
-def test_without_a_checksum_it_is_gone_on_with_as_well(serve: Serve, tmp_path: Path) -> None:
+def test_download_without_a_checksum_also_resumes(serve: Serve, tmp_path: Path) -> None:
     assert fetched(serve(half(), rest()), tmp_path, None) == BODY
 
 
@@ -190,7 +188,7 @@ def test_what_came_stays_for_the_next_run_and_is_removed_where_nothing_came(serv
     assert [path.name for path in tmp_path.iterdir() if "y" in path.name] == []
 
 
-def test_whoever_waited_for_another_run_takes_what_that_one_brought(tmp_path: Path) -> None:
+def test_run_that_waited_for_another_reuses_its_download(tmp_path: Path) -> None:
     """While the half file is locked by the other run, it grows, and is put in place in the end."""
     half, clock = tmp_path / ".x.img.part", SteppingClock()
     others = half.open("wb")

@@ -65,7 +65,7 @@ def test_the_one_that_k3s_writes_is_read_and_its_key_is_not_shown(tmp_path: Path
     assert "canary" not in repr(found)
 
 
-def test_a_token_does_as_well_as_a_certificate(tmp_path: Path) -> None:
+def test_token_works_in_place_of_a_certificate(tmp_path: Path) -> None:
     found = access(written(tmp_path, document(user={"token": "canary"})))
 
     assert found.token and found.token.reveal() == "canary"
@@ -84,7 +84,7 @@ def test_certificates_may_be_in_files_beside_it(tmp_path: Path) -> None:
     assert (found.authority_pem, found.certificate_pem) == (CA, CERTIFICATE)
 
 
-def test_no_file_is_no_kubeconfig(tmp_path: Path) -> None:
+def test_missing_file_yields_no_credentials(tmp_path: Path) -> None:
     assert read_credentials([tmp_path / "nothing"], []) is None
 
 
@@ -140,7 +140,7 @@ def test_mistake_in_the_entry_of_another_cluster_is_not_in_the_way(tmp_path: Pat
         ({"clusters": [{"name": "default"}]}, "its list of clusters is invalid"),
     ],
 )
-def test_what_cannot_be_used_is_said(tmp_path: Path, changes: dict[str, Any], why: str) -> None:
+def test_unusable_kubeconfig_is_reported_with_the_reason(tmp_path: Path, changes: dict[str, Any], why: str) -> None:
     assert why in refusal(written(tmp_path, {**document(), **changes})).why
 
 
@@ -152,11 +152,11 @@ def test_a_cluster_that_is_not_to_be_verified_is_not_believed(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize(("text", "why"), [("a: [", "it is not YAML"), ("words", "it is not a YAML mapping")])
-def test_a_file_that_is_something_else_is_said_to_be(tmp_path: Path, text: str, why: str) -> None:
+def test_file_that_is_not_a_kubeconfig_is_reported(tmp_path: Path, text: str, why: str) -> None:
     assert refusal(written(tmp_path, text)).why == why
 
 
-def test_a_file_that_cannot_be_read_is_said_to_be(tmp_path: Path) -> None:
+def test_unreadable_file_is_reported(tmp_path: Path) -> None:
     assert refusal(tmp_path).why == "it cannot be read: Is a directory"
 
 

@@ -114,7 +114,7 @@ def locked_key() -> str:
     ).decode()
 
 
-def test_what_tls_cannot_read_is_said_and_no_passphrase_is_asked_for(tmp_path: Path) -> None:
+def test_credentials_that_tls_cannot_read_are_reported_without_a_passphrase_prompt(tmp_path: Path) -> None:
     issued = node_certificate(cluster_authority(), "me", "example.test", "192.0.2.1")
     certificate = issued.write(tmp_path, "me")[0].read_text()
     authority = cluster_authority().certificate_pem.decode()

@@ -42,7 +42,7 @@ def test_name_server_that_does_not_answer_is_not_a_node_that_is_off(monkeypatch:
     is_over.set()
 
 
-def test_time_limit_begins_anew_with_further_addresses() -> None:
+def test_time_limit_starts_over_with_further_addresses() -> None:
     with socket.create_server(("127.0.0.1", 0)) as alive:
         probes = TcpProber(timeout_s=0.5)
         probes._started_at -= 10  # somebody has compared a host key meanwhile

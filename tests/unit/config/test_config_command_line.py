@@ -31,7 +31,7 @@ def test_nothing_asked_means_all_nodes_and_no_replacement() -> None:
     assert all(request().includes_vm(number) for number in (1, 2, 3))
 
 
-def test_nobody_watching_is_passed_on() -> None:
+def test_unattended_flag_is_passed_on() -> None:
     assert with_request(THREE, RequestByName(is_unattended=True)).request == Request(is_unattended=True)
 
 
@@ -68,7 +68,7 @@ def test_request_applies_only_to_the_vm_that_it_names(by_name: RequestByName, ex
     assert [resolved.for_vm(number) for number in (3, 1, None)] == [expected, VmRequest(), VmRequest()]
 
 
-def test_data_that_is_given_up_is_named_like_a_replacement_and_is_none() -> None:
+def test_allow_data_loss_names_a_vm_without_requesting_a_rebuild() -> None:
     named = with_request(THREE, RequestByName(data_loss=("worker", "pve1"))).request
     assert named == Request(vms={1: VmRequest(allow_data_loss=True), 3: VmRequest(allow_data_loss=True)})
 

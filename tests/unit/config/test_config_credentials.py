@@ -139,7 +139,9 @@ def test_credential_that_cannot_be_read_is_a_problem(folder: Path) -> None:
 
 
 @pytest.mark.parametrize(("mode", "is_told"), [(0o600, False), (0o400, False), (0o640, True), (0o604, True)])
-def test_files_with_secrets_that_others_may_read_are_told_with_the_cure(folder: Path, mode: int, is_told: bool) -> None:
+def test_files_with_secrets_that_others_may_read_are_reported_with_the_fix(
+    folder: Path, mode: int, is_told: bool
+) -> None:
     env, own = folder / "my.env", folder / "own"
     loaded(folder, f"CLOUD_PASSWORD=canary\nAPI_TOKEN_FILE={written(own, token('own'), mode)}")
     env.chmod(mode)
@@ -168,7 +170,7 @@ def test_readable_env_file_with_a_secret_k3s_flag_gets_a_warning(folder: Path, l
     assert any("chmod 600" in warning for warning in env_file.read(env).warnings) is warns
 
 
-def test_file_that_is_gone_by_now_is_open_to_nobody(folder: Path) -> None:
+def test_missing_file_causes_no_permission_warning(folder: Path) -> None:
     assert files.warning_if_shared("it", folder / "nowhere") == []
 
 

@@ -149,7 +149,7 @@ def test_public_key_file_is_taken_whole_without_comments(tmp_path: Path) -> None
         (b"\x7fELF\0\0", "not text"),
     ],
 )
-def test_file_that_is_no_public_key_is_refused(tmp_path: Path, content: bytes, why: str) -> None:
+def test_file_that_is_not_a_public_key_is_refused(tmp_path: Path, content: bytes, why: str) -> None:
     (tmp_path / "key.pub").write_bytes(content)
     refused = problem(SSH_PUBKEY_PATH="~/key.pub")
     assert why in refused.why
@@ -179,7 +179,7 @@ def test_public_key_file_that_is_set_and_missing_is_refused() -> None:
 
 
 @pytest.mark.parametrize("path", ["/dev/zero", "~"])
-def test_public_key_path_that_is_no_regular_file_is_refused(path: str) -> None:
+def test_public_key_path_that_is_not_a_regular_file_is_refused(path: str) -> None:
     assert problem(SSH_PUBKEY_PATH=path).why == "the file cannot be read (it is not a regular file)"
 
 
@@ -199,7 +199,7 @@ def test_damaged_default_public_key_is_passed_over_with_a_warning(tmp_path: Path
     assert config.warnings[0].startswith("ignoring the public key ") and "id_ed25519.pub: " in config.warnings[0]
 
 
-def test_ssh_files_that_are_there_are_used(tmp_path: Path) -> None:
+def test_existing_ssh_files_are_used(tmp_path: Path) -> None:
     (tmp_path / "key").touch()
     (tmp_path / "hosts").touch()
     ssh = read(SSH_KEY_PATH="~/key", SSH_KNOWN_HOSTS="~/hosts").ssh
@@ -221,7 +221,7 @@ def test_ssh_files_that_are_missing_are_warned_about(tmp_path: Path) -> None:
     )
 
 
-def test_path_that_is_too_long_for_the_system_is_no_file() -> None:
+def test_overlong_path_is_not_a_file() -> None:
     assert not files.is_file(Path("/" + "x" * 5000))
 
 

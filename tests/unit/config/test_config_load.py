@@ -34,7 +34,7 @@ def node_name(project: Path, text: str, **environment: str) -> str:
     return load(None, Via.AUTO, environment).nodes[0].name
 
 
-def test_package_goes_before_the_project_that_before_the_current_folder_and_that_before_the_home(project):
+def test_search_order_is_package_project_current_directory_then_home_directory(project):
     found = []
     for name, place in {
         "home": "home/.config/homelab",
@@ -53,7 +53,7 @@ def test_named_file_is_read_instead_of_searching(project: Path) -> None:
     assert load(project / "other.env", Via.AUTO, {}).nodes[0].name == "named"
 
 
-def test_installed_package_looks_in_the_current_folder_and_where_the_user_keeps_settings(project, monkeypatch):
+def test_installed_package_looks_in_the_current_directory_and_where_the_user_keeps_settings(project, monkeypatch):
     monkeypatch.setattr(invocation, "IS_CHECKOUT", False)
     assert env_file.search_path() == [project / "elsewhere/.env", project / "home/.config/homelab/.env"]
     monkeypatch.setenv("XDG_CONFIG_HOME", "relative")
@@ -82,7 +82,7 @@ def test_environment_alone_is_enough(project: Path) -> None:
 
 
 @pytest.mark.usefixtures("project")
-def test_variables_of_node_js_are_no_settings_of_a_home_without_env_file() -> None:
+def test_node_js_variables_are_not_settings_when_there_is_no_env_file() -> None:
     with pytest.raises(ConfigError, match=r"no \.env file found"):
         load(None, Via.AUTO, {"NODE_ENV": "production", "NODE_EXTRA_CA_CERTS": "/etc/ca.pem"})
 
@@ -120,7 +120,7 @@ def test_file_is_read_as_python_dotenv_reads_it(
     assert node_name(project, NODE.replace("NODE_1={}", line), **environment) == name
 
 
-def test_file_of_another_system_is_read(project: Path) -> None:
+def test_file_of_another_os_is_read(project: Path) -> None:
     (project / ".env").write_bytes(b"\xef\xbb\xbf" + NODE.format("pve").replace("\n", "\r\n").encode())
     assert load(None, Via.AUTO, {}).nodes[0].name == "pve"
 
@@ -337,7 +337,7 @@ def test_node_at_rest_is_a_warning(project):
     assert load(None, Via.AUTO, {}).warnings == ("NODE_2 is not set, so STORAGE_2 is not used",)
 
 
-def test_key_of_any_node_is_no_slip_of_another(project: Path) -> None:
+def test_key_of_one_node_is_not_flagged_as_a_typo_of_another(project: Path) -> None:
     (project / ".env").write_text(NODE.format("a") + "NODE_12=b\nSTORAGE_12=local\nVM_DISK_SIZE_12=20G\n")
     warnings = load(None, Via.AUTO, {}).warnings
     assert not any("looks like" in warning for warning in warnings)

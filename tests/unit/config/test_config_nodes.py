@@ -139,7 +139,7 @@ def test_node_keys_override_general_keys() -> None:
     assert (second.api_port, second.ssh_port, second.disk_bytes, second.ip_config) == (443, 22, 30 * 1024**3, "ip=dhcp")
 
 
-def test_gap_in_the_numbers_is_no_problem_and_later_nodes_are_read() -> None:
+def test_gap_in_the_numbers_is_not_a_problem_and_later_nodes_are_read() -> None:
     config = read(TWO_NODES, {"NODE_4": "a", "STORAGE_4": "local", "NODE_9": "b", "STORAGE_9": "local"})
     assert [node.number for node in config.nodes] == [1, 2, 4, 9]
     assert config.warnings == ()
@@ -241,7 +241,7 @@ def test_impossible_static_address_of_one_node_is_refused_for_all(address):
     ]
 
 
-def test_impossible_static_address_of_a_node_that_is_taken_out_stops_nobody():
+def test_invalid_static_address_of_a_disabled_node_is_ignored():
     assert len(read(TWO_NODES, {"NODE_ENABLED_2": "0", "CLOUD_IP_CONFIG_2": "192.168.4.53/24"}).nodes) == 2
 
 
@@ -250,7 +250,7 @@ def test_bad_vm_name_of_a_node_is_not_replaced_by_the_template() -> None:
     assert [problem.what for problem in config.dropped[0].problems] == ["VM_NAME_2='k3s.gpu' cannot be used"]
 
 
-def test_node_whose_name_is_too_long_for_a_vm_name_is_told_to_set_one() -> None:
+def test_node_name_too_long_for_a_vm_name_requires_an_explicit_one() -> None:
     config = read(TWO_NODES, {"NODE_3": "n" * 60, "STORAGE_3": "local"})
     (problem,) = config.dropped[0].problems
     assert problem.what == f"cannot derive a VM name from NODE_3='{'n' * 60}'"
@@ -283,7 +283,7 @@ def test_no_node_left_is_refused_with_the_problems_of_all() -> None:
     assert refused({"NODE_1": "a", "NODE_2": "b"}) == ["STORAGE_1 is not set", "STORAGE_2 is not set"]
 
 
-def test_general_problem_is_told_together_with_those_of_single_nodes() -> None:
+def test_general_problem_is_reported_together_with_those_of_single_nodes() -> None:
     assert refused(TWO_NODES, {"VM_DISK_SIZE": "200", "CPU_RATIO_2": "0"}) == [
         "VM_DISK_SIZE='200' cannot be used",
         "CPU_RATIO_2='0' cannot be used",

@@ -278,6 +278,6 @@ def test_vm_name_is_a_dns_label(template: str, node: str, name: str) -> None:
         ("k3s vm {node}", "not a valid host name"),
     ],
 )
-def test_vm_name_that_cannot_be_made_is_refused(template: str, why: str) -> None:
+def test_vm_name_that_cannot_be_derived_is_refused(template: str, why: str) -> None:
     with pytest.raises(BadValue, match=why):
         vm_name(template, "pve")

@@ -139,7 +139,7 @@ def test_file_of_another_editor_is_read_as_any_other(tmp_path: Path, content: by
     ],
     ids=["binary", "huge"],
 )
-def test_file_that_is_no_text_or_endless_is_named(tmp_path: Path, content: bytes, why: str) -> None:
+def test_binary_or_endless_file_is_reported(tmp_path: Path, content: bytes, why: str) -> None:
     (tmp_path / ".env").write_bytes(content)
     with pytest.raises(ConfigError) as error:
         load(tmp_path / ".env", Via.AUTO, {})

@@ -96,12 +96,12 @@ def test_the_guest_agents_privileges_are_those_of_the_release(major, agent):
 
 
 @pytest.mark.parametrize(("release", "major"), [("8.2", 8), ("8.4", 8), ("9.2", 9), ("10.0", 10), ("", 9)])
-def test_names_go_by_the_major_release_and_newer_ones_are_taken_for_the_newest(release, major):
+def test_names_follow_the_major_release_and_newer_releases_use_the_latest_names(release, major):
     assert privileges.parse_major_version(release) == major
     assert privileges.list_required_privileges(WANTED, max(major, 9)) == privileges.list_required_privileges(WANTED, 9)
 
 
-def test_without_a_join_nobody_asks_a_guest_agent():
+def test_guest_agent_privileges_are_not_needed_without_a_join():
     alone = replace(WANTED, is_join_wanted=False)
     assert {need.without for need in privileges.list_required_privileges(alone, 9)} == {
         "",
@@ -127,7 +127,7 @@ def test_root_over_ssh_is_not_asked_for_privileges():
     assert judged(Cluster(nothing), token=None) == privileges.PrivilegeCheck()
 
 
-def test_all_gaps_are_told_at_once_with_the_part_of_the_manual_that_closes_them():
+def test_all_missing_privileges_are_reported_together_with_the_manual_section():
     lacks = {
         "/vms/107": {"VM.Config.Disk", "VM.PowerMgmt"},
         "/sdn/zones/localnetwork/vmbr1": {"SDN.Use"},
@@ -147,7 +147,7 @@ def test_token_of_root_lacks_only_what_privilege_separation_takes_from_it():
     )
 
 
-def test_what_the_run_goes_without_is_told_and_does_not_stop_it():
+def test_missing_optional_privileges_warn_without_stopping_the_run():
     judgement = judged(Cluster({"/pool/homelab-run": {"Pool.Allocate", "Pool.Audit"}}))
 
     assert judgement.problem is None
@@ -181,7 +181,7 @@ def test_a_start_order_is_kept_only_with_leave_to_modify_the_cluster():
 
 
 @pytest.mark.parametrize("cpu_type", ["custom-lab,flags=+aes", "cputype=custom-lab"])
-def test_a_cpu_model_that_somebody_made_takes_leave_to_use_it(cpu_type):
+def test_custom_cpu_model_requires_a_privilege(cpu_type):
     lacks = {"/mapping/cpu/lab": {"Mapping.Use"}, "/nodes": {"Sys.Audit"}}
     assert told(Cluster(lacks), replace(WANTED, cpu_type=cpu_type))[0] == "Mapping.Use on /mapping/cpu/lab"
     assert told(Cluster(lacks, "8.4"), replace(WANTED, cpu_type=cpu_type))[0] == "Sys.Audit on /nodes"
@@ -205,7 +205,7 @@ def test_tags_that_take_more_than_the_vms_options_are_named(rules, denied):
     assert cure.endswith("allow all users to set these tags under Datacenter > Options.")
 
 
-def test_whoever_may_modify_the_cluster_may_give_any_tag():
+def test_privilege_to_modify_the_cluster_allows_any_tag():
     assert judged(Cluster(tags=TagRules("none"), more={"/": {"Sys.Modify": 1}})) == privileges.PrivilegeCheck()
 
 
@@ -222,7 +222,7 @@ def test_what_cannot_be_read_is_not_known():
         judged(Mute())
 
 
-def test_token_that_may_not_see_the_cluster_is_told_all_that_it_lacks_for_the_nodes_of_the_configuration():
+def test_token_that_cannot_see_the_cluster_gets_all_missing_privileges_for_the_configured_nodes():
     nodes = (
         node_config(),
         node_config(2, disk_storage="tank", bridges=("vmbr9",), image_storage="nas"),

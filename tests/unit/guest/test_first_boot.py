@@ -30,7 +30,7 @@ SCRIPT = "('scripts_user', RuntimeError('Runparts: 1 failures'))"
         ({"errors": ["x" * 400]}, "x" * 300 + " ..."),
     ],
 )
-def test_troubles_are_told_without_the_document_around_them_and_deprecations_are_none(said, told):
+def test_errors_are_extracted_from_the_document_and_deprecations_are_ignored(said, told):
     assert cloud_init.describe_errors(json.dumps(said, indent=2)) == told
 
 
@@ -110,7 +110,7 @@ def test_connection_that_drops_during_the_first_boot_is_taken_up_again():
         (None, "its log ends with: no log"),
     ],
 )
-def test_first_boot_that_does_not_end_is_told_with_the_end_of_its_log(log, said):
+def test_first_boot_that_does_not_end_is_reported_with_the_end_of_its_log(log, said):
     def respond(line, _):
         if not line.startswith("tail"):
             return done('{"status": "running", "detail": "modules-final"}')

@@ -44,7 +44,7 @@ def test_data_disk_is_mounted_by_its_uuid_and_all_else_stays(before: str, after:
     assert has_disk_by_uuid(before) == ("UUID=" in before)
 
 
-def test_folders_are_added_once() -> None:
+def test_directories_are_added_once() -> None:
     assert with_data_directories(IMAGE + NEW) == IMAGE + NEW + FOLDERS
     assert with_data_directories(IMAGE + NEW + FOLDERS) == IMAGE + NEW + FOLDERS
 

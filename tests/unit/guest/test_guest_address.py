@@ -24,7 +24,7 @@ def test_address_at_which_its_node_reaches_a_vm_follows_from_its_first_card(net0
     assert link_local_address(vm({"net0": net0}).config) == address
 
 
-def test_agent_shows_addresses_of_other_cards_and_of_nobody_elses_use():
+def test_addresses_of_other_cards_and_unroutable_addresses_are_ignored():
     cards = (
         AgentInterface("eth1", OTHER, ("192.0.2.8",)),
         AgentInterface("eth0", MAC.lower(), ("fe80::1", "2001:db8::7", "169.254.0.1", "192.0.2.7")),
@@ -47,5 +47,5 @@ def test_what_ip_prints_of_a_machine_is_read():
 
 
 @pytest.mark.parametrize("odd", ["", "1: lo: <LOOPBACK,UP>", "{}", "[1]", '[{"ifname": "eth0"}]', "null"])
-def test_what_ip_does_not_print_is_no_interface(odd):
+def test_unexpected_ip_output_yields_no_interfaces(odd):
     assert parse_interfaces(odd) == ()

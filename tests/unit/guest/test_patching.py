@@ -27,7 +27,7 @@ def answering(updated, upgraded, reboot=NO_REBOOT):
     return FakeShell(answer, "192.168.4.212")
 
 
-def test_source_that_does_not_answer_keeps_no_other_update_away():
+def test_unavailable_source_does_not_block_other_updates():
     said = []
     shell = answering(done(HIT, DEAD_SOURCE), done(NOTHING))
 
@@ -37,7 +37,7 @@ def test_source_that_does_not_answer_keeps_no_other_update_away():
     )
 
 
-def test_updates_that_cannot_be_installed_are_told_with_apts_reason():
+def test_updates_that_cannot_be_installed_are_reported_with_apts_reason():
     shell = answering(done(HIT), done(stderr=FULL, exit_code=100))
 
     with pytest.raises(HomelabError, match="cannot install the updates: You don't have enough free space") as failed:
@@ -45,14 +45,14 @@ def test_updates_that_cannot_be_installed_are_told_with_apts_reason():
     assert failed.value.cure.endswith("\n  ssh root@192.168.4.212 'df -h / /boot; sudo apt-get check'")
 
 
-def test_answer_that_is_none_does_not_mean_that_no_reboot_is_needed():
+def test_invalid_answer_does_not_mean_that_no_reboot_is_needed():
     shell = answering(done(HIT), done(NOTHING), done(stderr="sudo: a password is required\n", exit_code=1))
 
     with pytest.raises(HomelabError, match="cannot check whether a reboot is required: sudo: a password is required"):
         os_update.install_updates(shell, SteppingClock(), lambda _: None)
 
 
-def test_connection_that_ends_with_the_system_is_no_failed_reboot():
+def test_connection_closed_by_the_shutdown_is_not_a_failed_reboot():
     def answer(line, _):
         if "boot_id" in line:
             return done("0f2e8a31-6d7c-4b8e-9a51-3c2d1e0f9b8a\n")
@@ -61,7 +61,7 @@ def test_connection_that_ends_with_the_system_is_no_failed_reboot():
     assert os_update.reboot(FakeShell(answer)) == "0f2e8a31-6d7c-4b8e-9a51-3c2d1e0f9b8a"
 
 
-def test_system_that_refuses_to_reboot_says_why():
+def test_os_that_refuses_to_reboot_says_why():
     def answer(line, _):
         if "boot_id" in line:
             return done("0f2e8a31-6d7c-4b8e-9a51-3c2d1e0f9b8a\n")

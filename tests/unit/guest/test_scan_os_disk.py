@@ -541,7 +541,7 @@ def test_unrecognized_state_below_var_lib_is_listed_but_does_not_stop_a_renewal(
 
 @pytest.mark.skipif(not shutil.which("rsync"), reason="needs rsync")
 @pytest.mark.parametrize("name", ["films", "Film [2020].mkv", "a\\b", "a\\[b]", "films ", "what?", "*", "a\nnotes"])
-def test_only_the_large_entry_of_a_home_is_left_out_whatever_its_name(image, name):
+def test_only_the_large_entry_of_a_home_directory_is_skipped_whatever_its_name(image, name):
     image.write(f"/home/ubuntu/{name}/film", "x" * 100_000)
     image.write("/home/ubuntu/notes")
     image.write("/home/ubuntu/whats")
@@ -561,7 +561,7 @@ def test_all_of_home_is_left_out_if_its_small_entries_exceed_the_total(image):
     assert select_home_files.find_too_large(str(image.root), entry_bytes=50_000, all_bytes=90_000) == ["/home"]
 
 
-def test_mount_that_the_kubelet_made_is_traced_to_its_directory_on_the_os_disk():
+def test_mount_that_the_kubelet_created_is_traced_to_its_directory_on_the_os_disk():
     mountinfo = (
         "29 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw\n"
         "61 29 8:16 /var/lib/kubelet /var/lib/kubelet rw,relatime - ext4 /dev/sdb rw\n"

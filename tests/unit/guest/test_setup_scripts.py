@@ -50,7 +50,7 @@ def test_other_bytes_are_not_changed(data: bytes) -> None:
     ],
     ids=["binary", "utf-16-without-bom", "utf-32", "bom-and-binary", "cloud-config", "empty", "large"],
 )
-def test_file_that_is_no_script_is_rejected_with_the_reason(data: bytes, reason: str, tmp_path: Path) -> None:
+def test_file_that_is_not_a_script_is_rejected_with_the_reason(data: bytes, reason: str, tmp_path: Path) -> None:
     (tmp_path / "setup.sh").write_bytes(data)
 
     with pytest.raises(UnusableScript, match=reason) as raised:

@@ -46,7 +46,7 @@ def test_a_token_that_may_not_see_all_vms_makes_no_vm_absent() -> None:
 
 
 @pytest.mark.parametrize(("kind", "verdict"), [("qmcreate", Verdict.UNKNOWN), ("vzdump", Verdict.ABSENT)])
-def test_while_a_vm_is_being_made_on_the_node_none_is_absent_there(kind: str, verdict: Verdict) -> None:
+def test_no_vm_counts_as_absent_while_one_is_being_created_on_the_node(kind: str, verdict: Verdict) -> None:
     running = start_task(NOW - 5, kind=kind, end_time=None, exit_status="")
 
     assert observed(ProxmoxReads(active=[running])).verdict is verdict
@@ -68,13 +68,13 @@ def test_a_vm_without_name_that_has_just_gone_leaves_the_others_visible() -> Non
     assert observed(pve).verdict is Verdict.ABSENT
 
 
-def test_a_vm_of_a_member_that_does_not_answer_is_not_made_a_second_time() -> None:
+def test_a_vm_of_a_member_that_does_not_answer_is_not_created_a_second_time() -> None:
     pve = ProxmoxReads(offline={"pve9": [VmRow(107, "pve9", "k3s-vm-pve1")]}, failing={"vm_status": NO_ANSWER})
 
     assert observed(pve).verdict is Verdict.UNKNOWN
 
 
-def test_a_vm_of_another_name_on_a_member_that_does_not_answer_is_no_hindrance() -> None:
+def test_vm_with_another_name_on_an_unresponsive_member_is_ignored() -> None:
     offline = {"pve9": [VmRow(200, "pve9", "router"), VmRow(201, "pve9", "gone meanwhile")]}
 
     assert observed(ProxmoxReads(offline=offline, vanished=frozenset({201}))).verdict is Verdict.ABSENT
@@ -106,14 +106,14 @@ def test_names_that_cannot_be_read_forbid_deleting_a_vm_that_is_down() -> None:
     assert found.guards[0].cure == "is it switched on?"
 
 
-def test_names_that_cannot_be_read_make_no_vm_absent_and_that_is_said() -> None:
+def test_unreadable_names_give_an_unknown_verdict_with_the_reason() -> None:
     found = observed(ProxmoxReads(**UNREAD))
 
     assert found.verdict is Verdict.UNKNOWN
     assert found.reason == "the names of some VMs cannot be read: no answer: connection refused"
 
 
-def test_vmid_n_of_a_vm_whose_name_cannot_be_read_is_not_taken_for_another_vm() -> None:
+def test_vmid_n_of_a_vm_whose_name_cannot_be_read_is_not_mistaken_for_another_vm() -> None:
     found = observed(ProxmoxReads(**UNREAD), node_config(vmid=200))
 
     assert (found.verdict, found.cure) == (Verdict.UNKNOWN, "is it switched on?")
@@ -121,7 +121,7 @@ def test_vmid_n_of_a_vm_whose_name_cannot_be_read_is_not_taken_for_another_vm() 
 
 
 @pytest.mark.parametrize("name", ["k3s-vm-pve1", ""])
-def test_a_container_is_never_taken_for_the_vm(name: str) -> None:
+def test_a_container_is_never_mistaken_for_the_vm(name: str) -> None:
     container = VmRow(107, "pve1", name, is_container=True)
 
     assert observed(ProxmoxReads(containers=[container])).verdict is Verdict.ABSENT

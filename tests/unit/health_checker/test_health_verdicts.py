@@ -50,7 +50,7 @@ def test_a_running_ready_member_is_healthy() -> None:
     ],
     ids=["no-node", "not-ready", "another-machine", "cannot-be-asked"],
 )
-def test_a_running_vm_that_is_no_proven_ready_member_is_joining(k3s: K3sFacts, reason: str) -> None:
+def test_a_running_vm_that_is_not_a_proven_ready_member_is_joining(k3s: K3sFacts, reason: str) -> None:
     found = observed(ProxmoxReads([vm()]), k3s=k3s)
 
     assert found.verdict is Verdict.JOINING
@@ -80,7 +80,7 @@ def test_a_stopped_vm_is_stopped_with_its_power_history() -> None:
     assert not found.power.host_booted_after_vm
 
 
-def test_a_paused_vm_is_paused_and_its_last_start_is_told_by_its_uptime() -> None:
+def test_paused_vm_is_paused_and_its_last_start_is_derived_from_its_uptime() -> None:
     found = observed(ProxmoxReads([vm(**PAUSED, uptime_s=3600)]))
 
     assert (found.verdict, found.reason) == (Verdict.PAUSED, "VM is paused")
@@ -94,7 +94,7 @@ def test_after_a_boot_of_the_host_the_last_run_of_a_vm_lies_before_it(down: Mapp
     assert found.power.host_booted_after_vm
 
 
-def test_only_starts_that_went_well_count_as_the_last_start() -> None:
+def test_only_successful_starts_count_as_the_last_start() -> None:
     rows = [
         start_task(NOW - 10, exit_status="start failed: exit code 1"),
         start_task(NOW - 20, end_time=None, exit_status=""),
@@ -356,7 +356,7 @@ def test_an_unfinished_vm_whose_start_tasks_cannot_be_read_is_unknown_not_never_
     ],
     ids=["made", "made-and-changed", "started", "migrated", "made-elsewhere", "rotated", "empty"],
 )
-def test_that_a_vm_never_ran_is_told_by_the_task_that_made_it_and_no_start_since(
+def test_vm_with_a_creation_task_and_no_later_start_has_never_run(
     rows: list[tuple[str, int]], has_never_run: bool
 ) -> None:
     made_at = NOW - 3600
@@ -447,7 +447,7 @@ def test_a_vm_that_cannot_be_asked_is_unknown(read: str) -> None:
     assert "connection refused" in found.reason
 
 
-def test_a_vm_that_goes_away_while_it_is_looked_at_is_unknown_not_absent() -> None:
+def test_vm_that_disappears_during_inspection_is_unknown_not_absent() -> None:
     assert observed(ProxmoxReads([vm()], vanished=frozenset({107}))).verdict is Verdict.UNKNOWN
 
 
@@ -459,7 +459,7 @@ def test_when_the_vms_cannot_be_listed_no_vm_is_absent() -> None:
     assert found.cure == "is it switched on?"
 
 
-def test_one_node_in_trouble_does_not_hide_the_others() -> None:
+def test_one_failing_node_does_not_hide_the_others() -> None:
     first, second = vm(**STOPPED), vm(node="pve2", vmid=108)
 
     found = observe(

@@ -33,7 +33,7 @@ NOW = 1_790_446_992.0 + 12 * DAY_S
         (KnownImage("6a81c37564db"), KnownImage("f" * 64, NOW), "ISO_URL has a different image"),
     ],
 )
-def test_what_is_published_now_is_compared_with_what_a_vm_was_made_from(
+def test_what_is_published_now_is_compared_with_what_a_vm_was_created_from(
     made_from: KnownImage, published: KnownImage, said: str
 ) -> None:
     assert manager.describe_image_age(made_from, published) == said
@@ -111,14 +111,12 @@ class Node:
     ],
     ids=["ours", "used", "not-what-it-says", "cannot-tell"],
 )
-def test_an_image_of_before_is_removed_when_it_is_ours_and_nobody_names_it(
-    node: Node, removed: tuple[str, ...]
-) -> None:
+def test_older_image_is_removed_when_it_is_ours_and_unreferenced(node: Node, removed: tuple[str, ...]) -> None:
     assert manager.remove_older_images(cast(Proxmox, node), "pve1", PLACE) == removed
     assert tuple(node.freed) == removed
 
 
-def test_a_long_transfer_tells_how_far_it_is_every_ten_seconds_and_a_short_one_nothing() -> None:
+def test_long_transfer_reports_progress_every_ten_seconds_and_a_short_one_is_silent() -> None:
     said, clock = list[str](), SteppingClock()
     tell = create_progress_callback("download of noble.img", said.append, clock)
     tell(1 << 20, 600 << 20)

@@ -101,7 +101,7 @@ def held(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
     release.set()
 
 
-def test_node_that_fetches_by_itself_does_not_wait_for_the_download_to_this_machine(
+def test_node_that_downloads_directly_does_not_wait_for_the_local_download(
     held: threading.Event,
 ) -> None:
     pve = Storages()
@@ -115,7 +115,7 @@ def test_node_that_fetches_by_itself_does_not_wait_for_the_download_to_this_mach
     assert pve.brought == ["by-api"]
 
 
-def test_size_of_the_disk_in_the_image_is_told_where_it_is_known(
+def test_size_of_the_disk_in_the_image_is_reported_where_it_is_known(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("homelab.clients.http.fetch", lambda *_, **__: 0)
@@ -131,11 +131,11 @@ def test_size_of_the_disk_in_the_image_is_told_where_it_is_known(
         ("a+b.img", "a_b-abababababab.qcow2"),  # Proxmox renames it so
     ],
 )
-def test_import_storage_is_told_the_kind_of_image_that_it_gets(name: str, stored: str) -> None:
+def test_image_on_import_storage_is_named_after_its_format(name: str, stored: str) -> None:
     assert manager(Storages(), name).ensure(BY_API).source == f"local:import/{stored}"
 
 
-def test_image_on_a_shared_storage_is_not_written_again_while_vms_are_made_from_it() -> None:
+def test_image_on_a_shared_storage_is_not_written_again_while_vms_are_created_from_it() -> None:
     pve = Storages(is_shared=True)
     images = manager(pve)
 
@@ -185,7 +185,7 @@ def _no_file(url: str, _count: int) -> FilePrefix:
     raise DownloadFailed(f"download of {url}", "the server answered 404 Not Found", "correct ISO_URL")
 
 
-def test_source_that_fails_stops_nobody_who_has_the_image(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failing_source_does_not_block_a_node_that_has_the_image(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("homelab.clients.http.fetch_prefix", _no_file)
     monkeypatch.setattr("homelab.image_manager.source.fetch_published_checksum", _unpublished)
     kept = Plan((node_plan(Action.KEEP),), facts().k3s)

@@ -74,13 +74,13 @@ def check_way_back(cluster: OneServer, host: str) -> None:
 
 
 @pytest.mark.parametrize("codes", [(7, 56), (127, 127), (0, 255)])
-def test_way_back_is_open_where_anything_answers(codes: tuple[int, int]) -> None:
+def test_return_path_is_open_when_anything_answers(codes: tuple[int, int]) -> None:
     urls = ("https://[2001:db8::1]:2379", "https://[2001:db8::1]:2380")
 
     check_way_back(OneServer(dict(zip(urls, codes, strict=True))), "2001:db8::1")
 
 
-def test_packets_that_are_dropped_on_the_way_back_are_told_with_the_server_that_sent_them() -> None:
+def test_packets_dropped_on_the_return_path_are_reported_with_the_sending_server() -> None:
     with pytest.raises(TimedOut) as told:
         check_way_back(OneServer({"https://192.0.2.9:2379": 28, "https://192.0.2.9:2380": 7}), "192.0.2.9")
 
@@ -88,7 +88,7 @@ def test_packets_that_are_dropped_on_the_way_back_are_told_with_the_server_that_
     assert told.value.why.endswith("last seen: https://192.0.2.9:2379 from root@server: the connection timed out")
 
 
-def test_etcd_that_accepts_connections_and_never_answers_is_no_firewall() -> None:
+def test_etcd_that_accepts_connections_and_never_answers_is_not_mistaken_for_a_firewall() -> None:
     """It has lost its quorum, or a reset on another server has left it out."""
 
     def respond(line: str, _: bytes) -> CommandResult:

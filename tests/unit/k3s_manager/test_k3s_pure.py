@@ -101,7 +101,7 @@ def test_without_a_node_the_tag_says_what_a_vm_was() -> None:
         ("", servers(2), SERVER),
     ],
 )
-def test_vm_that_took_a_place_and_has_not_joined_is_what_was_there_unless_that_place_is_taken(
+def test_unjoined_replacement_vm_inherits_the_previous_role_unless_it_is_taken(
     was: str, others: list[K3sNode], role: Role
 ) -> None:
     facts = replace(node_facts(Verdict.JOINING, vm({"tags": "homelab"})), past=VmHistory(role=was))
@@ -176,7 +176,7 @@ def test_an_only_server_is_warned_about_where_there_are_agents_for_three(second,
 
 
 @pytest.mark.parametrize("is_enabled", [True, False])
-def test_server_that_is_down_for_good_on_a_node_taken_out_is_named(is_enabled: bool) -> None:
+def test_permanently_down_server_on_a_disabled_node_is_reported(is_enabled: bool) -> None:
     lost = k3s_node("k3s-vm-pve1", is_ready=False)
     out = node_plan(Action.NOTHING, node_facts(Verdict.UNREACHABLE, config=node_config(1, is_enabled=is_enabled)))
 
@@ -186,7 +186,7 @@ def test_server_that_is_down_for_good_on_a_node_taken_out_is_named(is_enabled: b
     assert bool(told) is not is_enabled
 
 
-def test_a_server_that_is_made_anew_is_no_further_voter() -> None:
+def test_rebuilt_server_is_not_an_additional_voter() -> None:
     again = node_plan(Action.REPLACE, node_facts(Verdict.STOPPED, vm(**STOPPED)))
     cluster = K3sFacts(is_wanted=True, nodes=(k3s_node("k3s-vm-pve1"), *servers(3)))
 
@@ -200,7 +200,7 @@ def test_sqlite_server_with_a_stated_role_can_be_rebuilt() -> None:
     assert plan_for(server, cluster=cluster).nodes == (server,)
 
 
-def test_no_vm_is_made_to_become_a_server_of_a_cluster_without_etcd() -> None:
+def test_no_vm_is_created_to_become_a_server_of_a_cluster_without_etcd() -> None:
     cluster = K3sFacts(is_wanted=True, nodes=(SQLITE,))
     down = node_plan(
         Action.REPLACE, node_facts(Verdict.STOPPED, vm(**STOPPED), config=node_config(1, role=Role.SERVER))
@@ -222,7 +222,7 @@ def test_where_nothing_is_known_of_the_cluster_nothing_is_foreseen(cluster: K3sF
 # --- labels -------------------------------------------------------------------------------------------------------
 
 
-def test_a_node_s_zone_is_its_proxmox_node_unless_it_is_said_otherwise() -> None:
+def test_zone_defaults_to_the_proxmox_node() -> None:
     own = node_config(1, labels=(("disk", "ssd"),))
     rack = node_config(1, labels=(("topology.kubernetes.io/zone", "rack1"),))
 
@@ -419,7 +419,7 @@ def test_labels_are_set_at_registration_whatever_the_role() -> None:
     assert yaml.safe_load(render_config(labelled))["node-label"] == ["topology.kubernetes.io/zone=pve1", "disk=ssd"]
 
 
-def test_an_agent_is_not_told_what_only_servers_understand() -> None:
+def test_agent_config_omits_server_only_options() -> None:
     assert set(yaml.safe_load(render_config(order(AGENT)))) == {"server", "token", "node-name"}
 
 

@@ -124,7 +124,7 @@ def test_a_known_line_of_the_log_gives_its_cause_and_cure(line: str, cause: str,
     assert found and found[0].is_temporary is not final
 
 
-def test_the_newest_trouble_counts() -> None:
+def test_the_newest_problem_counts() -> None:
     problem = diagnose("k3s-vm-a", f"{PASSWORD_REJECTED}\n{CANNOT_REACH}\n")
 
     assert problem is not None
@@ -132,7 +132,7 @@ def test_the_newest_trouble_counts() -> None:
 
 
 @pytest.mark.parametrize("journal", ["", "Running load balancer k3s-agent-load-balancer\nall is well\n"])
-def test_a_log_without_known_trouble_gives_no_diagnosis(journal: str) -> None:
+def test_log_without_a_known_problem_gives_no_diagnosis(journal: str) -> None:
     assert diagnose("k3s-vm-a", journal) is None
 
 
@@ -193,7 +193,7 @@ def test_an_unknown_end_of_k3s_counts_only_if_it_comes_at_every_start(reason: st
     assert (problem.what, problem.why[: len(why)]) == (what, why)
 
 
-def test_every_trouble_has_a_cause_and_a_cure_and_no_text_hides_behind_another() -> None:
+def test_every_known_error_has_a_cause_and_a_fix_and_no_pattern_shadows_another() -> None:
     assert all(trouble.cause and trouble.cure for trouble in KNOWN_ERRORS)
     assert [
         text
@@ -245,9 +245,7 @@ def test_a_node_without_role_labels_is_an_agent() -> None:
         ({"status": "False", "reason": "NotAMember"}, False, True),
     ],
 )
-def test_a_member_of_etcd_that_does_not_answer_counts_all_the_same(
-    condition: dict[str, str], counts: bool, healthy: bool
-) -> None:
+def test_unresponsive_etcd_member_still_counts(condition: dict[str, str], counts: bool, healthy: bool) -> None:
     conditions = [{"type": "Ready", "status": "True"}, {"type": "EtcdIsVoter", **condition}]
     node = parsed(status={"conditions": conditions})
 
@@ -321,7 +319,7 @@ def test_a_cluster_without_nodes_is_an_empty_list() -> None:
         '{"items": [{"metadata": {"name": "a"}, "status": {"nodeInfo": {"systemUUID": null}}}]}',
     ],
 )
-def test_an_answer_that_is_no_list_of_nodes_is_never_an_empty_cluster(text: str) -> None:
+def test_an_answer_that_is_not_a_list_of_nodes_is_never_an_empty_cluster(text: str) -> None:
     with pytest.raises(Misunderstood, match=r"192\.0\.2\.10"):
         parse_nodes(text, "192.0.2.10")
 
@@ -336,7 +334,7 @@ def test_etcd_members_are_read_with_their_addresses() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "failed to get etcd MemberList", "{}", "[]", '{"members": [1]}'])
-def test_an_answer_that_is_no_list_of_members_is_never_an_empty_one(text: str) -> None:
+def test_an_answer_that_is_not_a_list_of_members_is_never_an_empty_one(text: str) -> None:
     with pytest.raises(Misunderstood, match="etcd members"):
         parse_members(text, "192.0.2.10")
 
@@ -349,6 +347,6 @@ def test_versions_are_in_their_order() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "latest", "v1.33.x+k3s1", "v1.33.4+k3sx"])
-def test_a_version_that_is_none_is_not_guessed(text: str) -> None:
+def test_invalid_version_is_not_guessed(text: str) -> None:
     with pytest.raises(Misunderstood, match="version"):
         parse_version(text)

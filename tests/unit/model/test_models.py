@@ -40,7 +40,7 @@ def test_the_uuid_is_compared_in_lower_case() -> None:
     assert VmConfig({"smbios1": "uuid=0F9F7A3E-1C1D,manufacturer=x"}).uuid == "0f9f7a3e-1c1d"
 
 
-def test_template_is_no_machine_and_has_no_uuid() -> None:
+def test_template_is_not_a_machine_and_has_no_uuid() -> None:
     assert VmConfig({"smbios1": "uuid=0f9f7a3e", "template": "1"}).uuid == ""
 
 
@@ -78,7 +78,7 @@ def test_a_vm_is_ours_by_its_tag(tags: str, is_ours: bool) -> None:
     ],
     ids=["created", "replaced", "started", "finished", "healthy", "kept-off", "disabled", "unreachable"],
 )
-def test_vm_that_runs_in_the_end_is_one_that_is_made_started_or_kept_running(
+def test_vm_that_runs_in_the_end_is_one_that_is_created_started_or_kept_running(
     action: Action, facts: NodeFacts, ends_running: bool
 ) -> None:
     assert node_plan(action, facts).ends_running is ends_running

@@ -31,7 +31,7 @@ def test_its_disk_is_imported_from_the_image_in_the_create_itself() -> None:
     }
 
 
-def test_a_vm_that_replaces_one_of_a_pool_is_made_in_that_pool() -> None:
+def test_a_vm_that_replaces_one_of_a_pool_is_created_in_that_pool() -> None:
     assert "pool" not in parameters()
     assert parameters(replace(SPEC, carried=PreservedSettings(107, pool="prod")))["pool"] == "prod"
 

@@ -54,7 +54,7 @@ def test_where_the_cluster_cannot_be_asked_every_vm_may_be_a_member(cure: str) -
     assert (cure or "K3S_EXISTING_NODE_IP") in guard.cure
 
 
-def test_a_vm_that_is_no_member_may_be_deleted() -> None:
+def test_a_vm_that_is_not_a_member_may_be_deleted() -> None:
     assert k3s_guards(vm(), k3s_cluster(k3s_node("first", system_uuid=OTHER_UUID))) == ()
 
 
@@ -120,7 +120,7 @@ def test_behind_a_name_the_machine_that_answers_is_kept(answered_by: str, is_kep
 
 
 @pytest.mark.parametrize("answered_by", ["", "unheard-of"])
-def test_where_it_cannot_be_told_which_machine_answers_every_server_is_kept(answered_by: str) -> None:
+def test_every_server_is_kept_when_the_responding_machine_is_unknown(answered_by: str) -> None:
     cluster = behind_a_name(answered_by)
     (guard,) = k3s_guards(vm(), cluster)
 
@@ -161,7 +161,7 @@ def test_where_another_voter_is_down_it_is_to_be_brought_back(how: dict[str, boo
         (None, "the list of etcd members cannot be read", "/db/info"),
     ],
 )
-def test_a_server_is_kept_while_etcd_counts_a_member_that_nobody_stands_for(
+def test_server_is_kept_while_etcd_has_a_member_without_a_node(
     nodeless_members: tuple[str, ...] | None, said: str, cure: str
 ) -> None:
     (guard,) = k3s_guards(
@@ -257,7 +257,7 @@ def test_a_server_is_kept_while_another_voter_is_not_healthy() -> None:
     assert "kubectl get nodes" in guard.cure
 
 
-def test_a_learner_is_no_voter_yet() -> None:
+def test_a_learner_is_not_a_voter_yet() -> None:
     cluster = k3s_cluster(k3s_node(NAME), *servers(3, is_etcd_voter=False))
 
     (guard,) = k3s_guards(vm(**STOPPED), cluster)

@@ -33,14 +33,14 @@ def test_size_of_a_vm_is_shared_between_its_disks(size_gib: float, system_gib: f
     assert data_disk.split_disk_size(int(size_gib * GIB)) == (int(system_gib * GIB), data_gib)
 
 
-def test_data_disk_is_told_by_its_serial_in_any_slot() -> None:
+def test_data_disk_is_identified_by_its_serial_in_any_slot() -> None:
     assert data_disk.find_data_drive(config(scsi1=DISK)) is not None
     assert data_disk.find_data_drive(config(scsi20="vmdata:vm-101-disk-1,size=84G")) is None
     assert data_disk.find_free_slot(config(scsi20="x", scsi21="x")) == "scsi22"
 
 
 @pytest.mark.parametrize("text", ["", "My VM\n\nhomelab: image 0123456789ab"])
-def test_notes_name_the_disk_once_and_keep_what_else_is_there(text: str) -> None:
+def test_notes_name_the_disk_once_and_keep_other_content(text: str) -> None:
     new = noted(text, is_data_disk_new=True)
     assert (record_in(new).is_data_disk_new, record_in(new).data_disk) == (True, None)
 
@@ -59,7 +59,7 @@ def test_disk_that_nothing_is_known_of_counts_as_used_and_is_never_formatted() -
     assert not data_disk.is_in_use(config(scsi20=DISK, description=noted("", is_data_disk_new=True)))
 
 
-def test_vm_is_looked_into_again_where_its_system_may_not_find_the_data_disk_by_uuid() -> None:
+def test_vm_is_looked_into_again_where_its_os_may_not_find_the_data_disk_by_uuid() -> None:
     here = {"scsi20": DISK, "vmgenid": KNOWN.generation}
     now = with_disk("", KNOWN)
     assert data_disk.is_use_recorded(config(description=now, **here))
@@ -87,7 +87,7 @@ def test_vm_is_looked_into_again_where_its_system_may_not_find_the_data_disk_by_
     ],
     ids=["well", "without-generation", "restored-member", "restored-alone", "unplugged", "without-serial", "lost"],
 )
-def test_trouble_with_the_data_is_told_with_what_helps(values: dict[str, str], is_shared: bool, told: str) -> None:
+def test_data_problem_is_reported_with_a_fix(values: dict[str, str], is_shared: bool, told: str) -> None:
     found = vm(description=with_disk("", KNOWN), **values)
 
     problem = data_disk.find_data_problem(found, KNOWN, None, is_shared=is_shared)

@@ -54,14 +54,14 @@ def test_an_absent_vm_is_created() -> None:
     assert (decided.action, decided.problem) == (Action.CREATE, None)
 
 
-def test_an_absent_vm_of_a_disabled_node_is_not_created_and_that_is_no_problem() -> None:
+def test_absent_vm_of_a_disabled_node_is_skipped_without_an_error() -> None:
     decided = plan_of(node_facts(Verdict.ABSENT, config=node_config(is_enabled=False)))
 
     assert (decided.action, decided.problem) == (Action.NOTHING, None)
     assert "NODE_ENABLED_1=0" in decided.reason
 
 
-def test_a_vm_in_an_unknown_state_is_kept_and_a_person_is_told() -> None:
+def test_vm_in_an_unknown_state_is_kept_and_reported() -> None:
     decided = plan_of(
         node_facts(Verdict.UNKNOWN, vm(qmpstatus="io-error"), reason="its state is io-error", cure="free some space")
     )
@@ -73,14 +73,14 @@ def test_a_vm_in_an_unknown_state_is_kept_and_a_person_is_told() -> None:
 
 
 @pytest.mark.parametrize("verdict", [Verdict.UNKNOWN, Verdict.UNREACHABLE])
-def test_where_nothing_can_be_told_nothing_is_done_and_a_person_is_told(verdict: Verdict) -> None:
+def test_node_in_an_unknown_state_is_unchanged_and_reported(verdict: Verdict) -> None:
     decided = plan_of(node_facts(verdict, reason="no route to host", cure="is it switched on?"))
 
     assert decided.action is Action.NOTHING
     assert decided.problem == Problem("pve1: no changes were made", "no route to host", "is it switched on?")
 
 
-def test_a_disabled_node_that_is_switched_off_is_no_problem() -> None:
+def test_a_disabled_node_that_is_switched_off_is_not_a_problem() -> None:
     decided = plan_of(node_facts(Verdict.UNREACHABLE, config=node_config(is_enabled=False)))
 
     assert (decided.action, decided.problem) == (Action.NOTHING, None)
@@ -88,7 +88,7 @@ def test_a_disabled_node_that_is_switched_off_is_no_problem() -> None:
 
 
 @pytest.mark.parametrize("verdict", [verdict for verdict in Verdict if verdict is not Verdict.ABSENT])
-def test_the_vm_of_a_disabled_node_is_left_alone_and_that_is_no_problem(verdict: Verdict) -> None:
+def test_the_vm_of_a_disabled_node_is_left_alone_without_an_error(verdict: Verdict) -> None:
     decided = plan_of(node_facts(verdict, vm(), config=node_config(is_enabled=False)))
 
     assert (decided.action, decided.problem) == (Action.NOTHING, None)
@@ -144,7 +144,7 @@ def test_an_unfinished_vm_is_not_deleted_on_a_host_that_has_just_come_up() -> No
     assert plan_of(node_facts(Verdict.UNFINISHED, in_the_making, power=just_up)).action is Action.REPLACE
 
 
-def test_an_unfinished_vm_that_never_booted_is_made_again() -> None:
+def test_an_unfinished_vm_that_never_booted_is_created_again() -> None:
     assert plan_of(unfinished(power=NEVER_BOOTED)).action is Action.REPLACE
 
 
@@ -177,7 +177,7 @@ def test_a_guarded_unfinished_vm_that_never_booted_is_neither_deleted_nor_starte
     ],
     ids=["tag", "disabled"],
 )
-def test_an_unfinished_vm_that_is_to_be_kept_is_left_alone_and_that_is_no_problem(kept: NodeFacts) -> None:
+def test_an_unfinished_vm_that_is_to_be_kept_is_left_alone_without_an_error(kept: NodeFacts) -> None:
     decided = plan_of(kept)
 
     assert (decided.action, decided.problem) == (Action.NOTHING, None)
@@ -323,7 +323,7 @@ def test_replacement_that_was_begun_is_ended_and_counted_before_another_vm_is_re
     assert ("MAX_REPLACEMENTS=1 has been reached" in first.reason) is (most == 1)
 
 
-def test_vm_that_never_ran_is_made_again_and_not_counted() -> None:
+def test_vm_that_never_ran_is_created_again_and_not_counted() -> None:
     gone = node_facts(
         Verdict.ABSENT, number=2, past=VmHistory(replacing=PreservedSettings(108, OTHER_UUID, is_unfinished=True))
     )

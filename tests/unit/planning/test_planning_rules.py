@@ -39,9 +39,7 @@ from unit.planned import GUARDED, JUST_BOOTED, POWER_CUT, plan_of, planned
     ],
     ids=["policy", "tag", "tag-after-boot", "tag-after-power-cut", "tag-and-guards"],
 )
-def test_a_vm_kept_by_choice_stays_down_and_that_is_no_problem(
-    node: NodeFacts, policy: dict[str, Any], said: str
-) -> None:
+def test_a_vm_kept_by_choice_stays_down_without_an_error(node: NodeFacts, policy: dict[str, Any], said: str) -> None:
     decided = plan_of(node, **policy)
 
     assert (decided.action, decided.problem) == (Action.KEEP, None)
@@ -59,9 +57,7 @@ NO_UPTIME = PowerHistory()
     ],
     ids=["8-minutes", "unread"],
 )
-def test_on_a_host_just_up_a_vm_that_starts_by_itself_is_left_to_do_so(
-    power: PowerHistory, said: str, cure: str
-) -> None:
+def test_vm_with_autostart_is_left_to_start_on_a_freshly_booted_host(power: PowerHistory, said: str, cure: str) -> None:
     decided = plan_of(stopped(power=power))
 
     assert decided.action is Action.KEEP
@@ -71,7 +67,7 @@ def test_on_a_host_just_up_a_vm_that_starts_by_itself_is_left_to_do_so(
 
 
 @pytest.mark.parametrize("power", [JUST_BOOTED, NO_UPTIME], ids=["8-minutes", "unread"])
-def test_on_a_host_just_up_a_vm_that_does_not_start_by_itself_is_started_and_not_deleted(power: PowerHistory) -> None:
+def test_vm_without_autostart_is_started_and_not_deleted_on_a_freshly_booted_host(power: PowerHistory) -> None:
     decided = plan_of(stopped(values={"onboot": "0"}, power=power))
 
     assert (decided.action, decided.problem) == (Action.START, None)
@@ -96,7 +92,7 @@ def test_a_vm_that_ran_before_its_host_booted_is_started() -> None:
     [replace(LONG_UP, last_vm_start_time=None), replace(LONG_UP, host_boot_time=None)],
     ids=["start-unknown", "boot-unknown"],
 )
-def test_where_it_cannot_be_told_whether_the_host_booted_since_the_vm_is_started(power: PowerHistory) -> None:
+def test_vm_is_started_when_it_is_unknown_whether_the_host_rebooted(power: PowerHistory) -> None:
     assert plan_of(stopped(power=power)).action is Action.START
 
 
@@ -153,7 +149,7 @@ def test_without_replacements_left_it_is_started_instead() -> None:
     ],
     ids=["by-somebody", "by-homelab", "of-an-earlier-vm", "not"],
 )
-def test_cron_leaves_a_vm_off_whose_node_somebody_has_cordoned(
+def test_cron_leaves_a_vm_off_whose_node_a_user_has_cordoned(
     member: K3sNode, has_cordoned: bool, action: Action
 ) -> None:
     down = stopped(power=LONG_UP, past=past(has_cordoned=has_cordoned))

@@ -103,7 +103,7 @@ def test_without_a_known_newest_image_only_packages_are_updated():
     )
 
 
-def test_what_the_owner_has_on_the_system_disk_is_named_and_stays():
+def test_user_additions_on_the_os_disk_are_reported_and_kept():
     step = with_customizations(work(planned()), "package htop")
 
     assert (step.work, step.why) == (RenewalKind.UPDATES, "a rebuild would not keep package htop")
@@ -130,7 +130,7 @@ def test_agents_come_first_and_the_server_that_answers_last():
     ],
     ids=["old-image", "new-image", "unknown", "updated"],
 )
-def test_age_of_a_system_counts_from_its_image_or_its_last_updates(node, is_old):
+def test_age_of_an_os_counts_from_its_image_or_its_last_updates(node, is_old):
     assert is_due(node, now=1045 * DAY_S, after_days=30) == is_old
 
 
@@ -149,6 +149,6 @@ def test_window_is_read_as_people_write_it(text, inside, outside):
 
 
 @pytest.mark.parametrize("text", ["02:00", "25:00-26:00", "02:70-03:00", "03:00-03:00", "night", "24:30-25", "24-0"])
-def test_window_that_is_none_is_refused(text):
+def test_invalid_window_is_refused(text):
     with pytest.raises(BadValue):
         window(text)

@@ -106,9 +106,7 @@ def test_a_strike_of_the_vm_that_was_replaced_since_does_not_count() -> None:
 
 @pytest.mark.parametrize("kind", ["qmstop", "qmshutdown"])
 @pytest.mark.parametrize(("user", "token_id"), [("me@pve", ""), ("root@pam", ""), ("root@pam", "terraform")])
-def test_a_vm_that_somebody_else_switched_off_stays_off_and_that_is_no_problem(
-    kind: str, user: str, token_id: str
-) -> None:
+def test_a_vm_that_another_user_switched_off_stays_off_without_an_error(kind: str, user: str, token_id: str) -> None:
     decided = plan_of(stopped(power=switched(kind, user, token_id), past=past(unattended_start_at=NOW - 60)))
 
     assert (decided.action, decided.rule, decided.problem) == (Action.KEEP, Rule.PARKED, None)
@@ -125,7 +123,7 @@ def test_a_vm_that_somebody_else_switched_off_stays_off_and_that_is_no_problem(
     ],
     ids=["from-inside", "started-since", "our-token", "our-replacement"],
 )
-def test_a_vm_that_nobody_else_switched_off_is_not_parked(power: PowerHistory, then: Any) -> None:
+def test_vm_not_stopped_by_another_user_is_not_parked(power: PowerHistory, then: Any) -> None:
     assert plan_of(stopped(power=power, past=then)).rule is Rule.UNATTENDED_START
 
 
@@ -147,13 +145,13 @@ def test_what_comes_before_rule_four_comes_before_a_parked_vm() -> None:
     ],
     ids=["tag", "disabled"],
 )
-def test_a_vm_that_is_down_by_choice_is_no_sign_of_a_power_cut(beside: NodeFacts) -> None:
+def test_a_vm_that_is_down_by_choice_is_not_a_sign_of_a_power_cut(beside: NodeFacts) -> None:
     assert planned(stopped(), beside)[0].rule is Rule.UNATTENDED_START
     assert planned(stopped(), beside, request=Request())[0].rule is Rule.BY_HAND
     assert planned(stopped(), beside, stopped(3), request=Request())[0].rule is Rule.POWER_CUT
 
 
-def test_unattended_a_vm_that_somebody_switched_off_is_no_sign_of_a_power_cut() -> None:
+def test_unattended_a_vm_that_a_user_switched_off_is_not_a_sign_of_a_power_cut() -> None:
     parked, crashed = stopped(power=switched("qmstop")), stopped(2)
 
     assert [node.rule for node in planned(parked, crashed)] == [Rule.PARKED, Rule.UNATTENDED_START]
@@ -177,13 +175,13 @@ def test_unattended_a_vm_that_somebody_switched_off_is_no_sign_of_a_power_cut() 
     ],
     ids=["all-off", "one-of-two", "another-is-started", "by-its-tag", "disabled"],
 )
-def test_a_vm_that_somebody_switched_off_is_a_problem_only_if_then_none_runs(
+def test_a_vm_that_a_user_switched_off_is_a_problem_only_if_then_none_runs(
     nodes: list[NodeFacts], problems: list[str]
 ) -> None:
     assert [one.problem.cure for one in planned(*nodes) if one.problem] == problems
 
 
-def test_by_hand_a_vm_that_somebody_switched_off_is_replaced() -> None:
+def test_interactive_run_rebuilds_a_vm_that_a_user_stopped() -> None:
     decided = plan_of(stopped(power=switched("qmstop")), Request())
 
     assert (decided.action, decided.rule) == (Action.REPLACE, Rule.BY_HAND)
@@ -198,7 +196,7 @@ def test_unattended_a_guarded_vm_is_started_each_time_and_never_replaced() -> No
     assert "it has snapshots" in second.problem.why
 
 
-def test_unattended_a_vm_that_somebody_has_worked_on_since_is_started_first_once_more() -> None:
+def test_unattended_a_vm_that_a_user_has_worked_on_since_is_started_first_once_more() -> None:
     then = past(unattended_start_at=1_590_000)
 
     touched = plan_of(stopped(past=replace(then, now=1_600_100), power=switched("qmstart", at=1_600_000)))
@@ -254,7 +252,7 @@ def test_a_vm_that_was_just_replaced_is_started_by_the_other_rules_even_if_its_l
 @pytest.mark.parametrize(
     ("power", "policy"), [(POWER_CUT, {}), (LONG_UP, {"stopped_vm": StoppedVm.START})], ids=["power-cut", "start"]
 )
-def test_only_a_run_by_hand_replaces_a_vm_because_its_last_start_failed(
+def test_only_an_interactive_run_rebuilds_a_vm_because_its_last_start_failed(
     power: PowerHistory, policy: dict[str, Any]
 ) -> None:
     broken = stopped(power=replace(power, start_failure=BROKEN))
@@ -275,7 +273,7 @@ def test_a_vm_that_did_not_start_for_a_cause_outside_of_it_is_started_again(requ
     assert "its last start failed: bridge 'vmbr9' does not exist" in decided.reason
 
 
-def test_a_vm_that_a_person_stopped_and_restored_is_started_by_hand_and_left_alone_by_cron() -> None:
+def test_vm_that_a_user_stopped_and_restored_is_started_interactively_and_left_alone_by_cron() -> None:
     power = replace(switched("qmstop"), last_vm_start_time=None)  # the start before the restore was another VM's
 
     runs = [plan_of(stopped(power=power), request) for request in (CRON, Request())]
@@ -333,7 +331,7 @@ def test_a_vm_that_a_person_names_is_replaced_whatever_its_state(node: NodeFacts
     ],
     ids=["guard", "guard-down", "keep", "grace", "no-quorum", "task", "disabled"],
 )
-def test_what_forbids_that_is_said_with_its_cure_and_nothing_is_done(
+def test_blocked_rebuild_is_reported_with_its_fix_and_nothing_is_done(
     node: NodeFacts, action: Action, reason: str, cure: str
 ) -> None:
     decided = plan_of(node, NAMED)

@@ -24,7 +24,7 @@ NOW = 1_800_000_000.0
         (RunSummary(2, "other", ""), NotificationState("wrong", NOW - 60), "other"),
     ],
 )
-def test_owner_is_told_what_is_new_and_when_all_is_well_again(end, before, expected):
+def test_owner_is_notified_of_new_problems_and_of_recovery(end, before, expected):
     assert select_text(end, before, NOW) == expected
 
 

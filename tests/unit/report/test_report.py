@@ -66,9 +66,7 @@ def test_a_line_is_written_at_once_so_that_those_of_several_nodes_do_not_mix(mon
 
 
 @pytest.mark.parametrize("is_json", [False, True])
-def test_what_the_streams_encoding_has_no_letter_for_is_written_all_the_same(
-    monkeypatch: pytest.MonkeyPatch, is_json: bool
-) -> None:
+def test_characters_outside_the_stream_encoding_are_escaped(monkeypatch: pytest.MonkeyPatch, is_json: bool) -> None:
     written = io.BytesIO()
     stream = io.TextIOWrapper(written, encoding="ascii")
     monkeypatch.setattr(sys, "stdout", stream)
@@ -113,13 +111,13 @@ def test_quiet_leaves_only_what_needs_attention(capsys: Captured) -> None:
     ]
 
 
-def test_cron_that_only_looks_is_told_of_warnings_at_once(capsys: Captured) -> None:
+def test_read_only_cron_run_prints_warnings_immediately(capsys: Captured) -> None:
     Report(is_dry_run=True).warn("NODE_3 is missing")
 
     assert capsys.readouterr().err == "warning: NODE_3 is missing\n"
 
 
-def test_the_fallback_is_said_on_stderr(capsys: Captured) -> None:
+def test_the_fallback_is_reported_on_stderr(capsys: Captured) -> None:
     Report().fallback("pve1", "connection refused")
 
     assert capsys.readouterr() == ("", "pve1: using CLI fallback (connection refused)\n")
@@ -180,7 +178,7 @@ def test_defect_ends_the_run_with_one_line_and_where_it_was_is_a_detail(capsys: 
     assert told.value.exit_code == 1
 
 
-def test_what_has_changed_is_said_at_once_and_what_has_not_is_not(capsys: Captured) -> None:
+def test_only_changes_are_printed_immediately(capsys: Captured) -> None:
     Report().add([OK, CHANGED, FAILED])
 
     assert capsys.readouterr() == ("", f"pve2: {CHANGED.what}\n")
@@ -208,7 +206,7 @@ def test_the_cure_follows_the_error(capsys: Captured) -> None:
     ]
 
 
-def test_a_cause_that_several_nodes_share_is_told_once_with_their_names(capsys: Captured) -> None:
+def test_a_cause_that_several_nodes_share_is_reported_once_with_their_names(capsys: Captured) -> None:
     nodes = [stopped(1), stopped(2), node_facts(Verdict.UNKNOWN, number=3)]
     why = ("the VMs cannot be listed", "look at the token")
     report = Report()
@@ -250,7 +248,7 @@ def test_a_bad_configuration_is_refused_with_every_problem(capsys: Captured) -> 
     ]
 
 
-def test_a_run_that_cannot_go_on_ends_in_1(capsys: Captured) -> None:
+def test_aborted_run_exits_with_1(capsys: Captured) -> None:
     assert Report().abort(NodeFailed("no node answers", "timed out", "is the network up?")) == 1
     assert capsys.readouterr().err.splitlines()[0] == "error: no node answers: timed out"
 
@@ -270,7 +268,9 @@ def test_a_run_that_cannot_go_on_ends_in_1(capsys: Captured) -> None:
     ],
     ids=["healthy", "changed", "kept-by-choice", "one-of-two-failed", "no-vm-runs", "nothing"],
 )
-def test_the_exit_code_tells_wanted_partly_and_failed(outcomes: list[Outcome], running: list[str], code: int) -> None:
+def test_exit_code_distinguishes_success_partial_success_and_failure(
+    outcomes: list[Outcome], running: list[str], code: int
+) -> None:
     report = Report()
     report.add(outcomes)
     report.result.running = dict.fromkeys(int(node.removeprefix("pve")) for node in running)
@@ -288,7 +288,7 @@ def test_vms_on_nodes_that_the_run_is_not_about_count_for_the_exit_code() -> Non
     assert (running.result.exit_code, down.result.exit_code) == (3, 1)
 
 
-def test_a_node_dropped_for_its_own_keys_fails_while_the_others_go_on(capsys: Captured) -> None:
+def test_a_node_dropped_for_its_own_keys_fails_while_the_others_continue(capsys: Captured) -> None:
     report = Report()
     problem = Problem("CPU_RATIO_2=3", "more than 1", "set CPU_RATIO_2 to 1 or less")
     report.dropped(replace(config(), dropped=(DroppedNode(2, "pve2", (problem,)),)))
@@ -328,7 +328,7 @@ def test_a_run_that_found_nothing_says_so(capsys: Captured) -> None:
     assert capsys.readouterr().out == "Done: 0 of 0 VMs running; 0 changed, 0 failed.\n"
 
 
-def test_what_is_to_be_done_is_told_before_it_is_carried_out(capsys: Captured) -> None:
+def test_plan_is_printed_before_it_is_applied(capsys: Captured) -> None:
     Report().show_plan(plan(HEALTHY, ABSENT, warnings=("NODE_3 is missing",)))
 
     assert capsys.readouterr().err.splitlines() == [
@@ -337,7 +337,7 @@ def test_what_is_to_be_done_is_told_before_it_is_carried_out(capsys: Captured) -
     ]
 
 
-def test_a_plan_that_writes_nothing_is_not_told(capsys: Captured) -> None:
+def test_a_plan_that_writes_nothing_is_not_reported(capsys: Captured) -> None:
     Report().show_plan(plan(HEALTHY, UNREACHABLE))
 
     assert capsys.readouterr() == ("", "")
@@ -382,7 +382,7 @@ def test_a_terminal_gets_a_table(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "hunter2" not in shown
 
 
-def test_what_went_well_with_a_reservation_is_a_warning_with_its_cure(capsys: Captured) -> None:
+def test_success_with_a_caveat_is_a_warning_with_its_fix(capsys: Captured) -> None:
     report = Report(is_quiet=True)
     report.add([OK, Outcome("pve2", Status.SKIPPED, "no guest agent", "no snippets", "pvesm set local ...")])
 
@@ -413,7 +413,7 @@ def test_a_secret_that_contains_another_is_masked_whole(capsys: Captured) -> Non
     assert capsys.readouterr().out == "token ***\n"
 
 
-def test_when_nobody_reads_any_more_the_work_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_work_continues_after_the_output_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     reading, writing = os.pipe()
     os.close(reading)
     with os.fdopen(writing, "w") as stream, monkeypatch.context() as patched:
@@ -449,7 +449,7 @@ def test_findings_are_a_table_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> 
     assert [text for text in told if text not in seen] == []
 
 
-def test_finding_that_nodes_share_is_told_once(capsys: Captured) -> None:
+def test_finding_that_nodes_share_is_reported_once(capsys: Captured) -> None:
     problem = Problem("{}: no SSH public key for the VM", "none was found", "make one")
     found = [Finding(node, replace(problem, what=problem.what.format(node))) for node in ("pve1", "pve2")]
 

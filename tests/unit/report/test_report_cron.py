@@ -61,7 +61,7 @@ def test_a_run_in_which_nothing_happened_says_nothing(capsys: Captured) -> None:
     assert told.looked_at == {"", "pve1", "pve2", "k3s"}
 
 
-def test_a_warning_is_said_once(capsys: Captured) -> None:
+def test_a_warning_is_reported_once(capsys: Captured) -> None:
     told = Told()
     run(told, OK)
     assert capsys.readouterr() == ("", "warning: NODE_3 is missing\n")
@@ -70,7 +70,7 @@ def test_a_warning_is_said_once(capsys: Captured) -> None:
     assert capsys.readouterr() == ("", "")
 
 
-def test_what_changed_is_said_with_all_of_its_node_and_nothing_of_the_others(capsys: Captured) -> None:
+def test_change_is_reported_with_all_results_of_its_node_and_none_of_the_others(capsys: Captured) -> None:
     told = Told()
     run(told, FAILED)
     capsys.readouterr()
@@ -82,7 +82,7 @@ def test_what_changed_is_said_with_all_of_its_node_and_nothing_of_the_others(cap
     assert "tank" not in out
 
 
-def test_a_trouble_is_said_with_its_cure_and_while_it_stands_not_again(capsys: Captured) -> None:
+def test_problem_is_reported_with_its_fix_and_not_repeated_while_it_lasts(capsys: Captured) -> None:
     told = Told()
 
     assert run(told, OK, FAILED).result.exit_code == 3
@@ -94,7 +94,7 @@ def test_a_trouble_is_said_with_its_cure_and_while_it_stands_not_again(capsys: C
     assert capsys.readouterr() == ("", "")
 
 
-def test_a_trouble_beside_one_that_stands_is_said_alone(capsys: Captured) -> None:
+def test_new_problem_is_reported_without_the_ongoing_one(capsys: Captured) -> None:
     told = Told()
     run(told, FAILED)
     capsys.readouterr()
@@ -106,7 +106,7 @@ def test_a_trouble_beside_one_that_stands_is_said_alone(capsys: Captured) -> Non
     assert "tank" not in text
 
 
-def test_a_vm_that_is_left_down_is_named_and_is_no_trouble(capsys: Captured) -> None:
+def test_a_vm_that_is_left_down_is_named_and_is_not_a_problem(capsys: Captured) -> None:
     told = Told()
 
     assert run(told, LEFT).result.exit_code == 0
@@ -114,7 +114,7 @@ def test_a_vm_that_is_left_down_is_named_and_is_no_trouble(capsys: Captured) -> 
     assert Notice("pve2", LEFT.what, is_problem=False) in told.known
 
 
-def test_a_program_gets_its_json_whether_or_not_there_is_news(capsys: Captured) -> None:
+def test_json_is_printed_even_when_nothing_changed(capsys: Captured) -> None:
     told = Told()
     run(told, FAILED, is_json=True)
     assert json.loads(capsys.readouterr().out)["exit_code"] == 3
@@ -124,7 +124,7 @@ def test_a_program_gets_its_json_whether_or_not_there_is_news(capsys: Captured) 
     assert (json.loads(out)["exit_code"], err) == (3, "")
 
 
-def test_where_nothing_can_be_remembered_all_is_said(capsys: Captured) -> None:
+def test_everything_is_reported_when_state_cannot_be_stored(capsys: Captured) -> None:
     run(None, FAILED)
     assert "tank" in capsys.readouterr().out
 
@@ -151,7 +151,7 @@ def test_interrupted_before_anything_was_begun_it_says_so(capsys: Captured) -> N
     assert "interrupted" in capsys.readouterr().err
 
 
-def test_a_run_that_cannot_go_on_says_so_once(capsys: Captured) -> None:
+def test_a_run_that_cannot_continue_says_so_once(capsys: Captured) -> None:
     told = Told()
     error = HomelabError("no node answers", "timeout", "is the network up?")
 
@@ -169,7 +169,7 @@ def test_a_wrong_configuration_is_always_said(capsys: Captured) -> None:
         assert "tank" in capsys.readouterr().err
 
 
-def test_by_hand_all_is_said_and_what_is_over_is_forgotten(capsys: Captured) -> None:
+def test_interactive_run_reports_everything_and_forgets_resolved_problems(capsys: Captured) -> None:
     told = Told(known={Notice("pve2", "storage tank is full: 1 GiB is free")})
     report = Report(news=told)
     report.show_plan(Plan((HEALTHY, PARKED), facts().k3s))

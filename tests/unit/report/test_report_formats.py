@@ -144,7 +144,7 @@ def test_json_without_a_plan_is_still_json(capsys: Captured) -> None:
     assert (answer["nodes"], answer["outcomes"], answer["warnings"]) == ([], [], [])
 
 
-def test_json_tells_of_a_configuration_that_is_refused_too(capsys: Captured) -> None:
+def test_json_reports_a_rejected_configuration(capsys: Captured) -> None:
     problems = [Problem("A", "is empty", "set A"), Problem("B", "is canary", "set B")]
     Report(is_json=True, secrets=(Secret("canary"),)).refuse(ConfigError(problems))
 
@@ -159,7 +159,7 @@ def test_json_tells_of_a_configuration_that_is_refused_too(capsys: Captured) -> 
     assert "error: A: is empty" in err
 
 
-def test_json_tells_of_a_run_that_could_not_go_on_or_was_interrupted(capsys: Captured) -> None:
+def test_json_reports_an_aborted_or_interrupted_run(capsys: Captured) -> None:
     report = Report(is_json=True)
 
     assert report.abort(NodeFailed("no node answers", "timed out", "is the network up?")) == 1

@@ -23,7 +23,7 @@ def mode(path: Path) -> int:
     return path.stat().st_mode & 0o777
 
 
-def test_every_folder_that_is_made_is_private_and_one_that_was_there_stays_as_it_is(tmp_path: Path) -> None:
+def test_new_directories_are_private_and_existing_ones_are_unchanged(tmp_path: Path) -> None:
     tmp_path.chmod(0o755)
 
     private_files.create_directory(tmp_path / "state" / "homelab" / "abc")

@@ -31,7 +31,7 @@ def wait(clock: SteppingClock, look: Callable[[], str], timeout_s: float, pace: 
     )
 
 
-def test_what_is_there_already_is_returned_without_any_waiting() -> None:
+def test_available_result_is_returned_without_waiting() -> None:
     clock, looks = SteppingClock(0), list[float]()
 
     assert wait(clock, looking(clock, looks, 0), 60) == "up"
@@ -54,7 +54,7 @@ def test_what_comes_just_at_the_deadline_is_still_seen() -> None:
     assert looks == [0, 4, 8, 10]
 
 
-def test_after_the_deadline_it_is_said_what_was_seen_last_and_what_to_do() -> None:
+def test_timeout_reports_the_last_state_and_the_fix() -> None:
     clock, looks = SteppingClock(0), list[float]()
 
     with pytest.raises(TimedOut) as error:
@@ -98,7 +98,7 @@ def test_a_look_that_takes_longer_than_the_time_allowed_is_repeated_once() -> No
     assert len(looks) == 2
 
 
-def test_real_time_passes_by_itself() -> None:
+def test_real_clock_advances_with_real_time() -> None:
     clock = SystemClock()
     before = time.time()
 

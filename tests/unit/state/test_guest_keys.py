@@ -40,7 +40,7 @@ def test_oldest_are_forgotten(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.parametrize("content", ["", "[1]", '{"u-1": '])
-def test_file_that_is_no_memory_counts_as_none_and_is_written_anew(tmp_path: Path, content: str) -> None:
+def test_invalid_state_file_counts_as_empty_and_is_rewritten(tmp_path: Path, content: str) -> None:
     (tmp_path / trust_store.GUESTS_FILE).write_text(content)
     keys = GuestKeyStore(tmp_path)
     assert keys.load("u-1") == ""
@@ -48,7 +48,7 @@ def test_file_that_is_no_memory_counts_as_none_and_is_written_anew(tmp_path: Pat
     assert keys.load("u-1") == "key"
 
 
-def test_memory_that_cannot_be_written_is_told(tmp_path: Path) -> None:
+def test_unwritable_state_file_is_reported(tmp_path: Path) -> None:
     (tmp_path / "folder").symlink_to(tmp_path / "nowhere")
     with pytest.raises(HomelabError, match="the state directory cannot be used"):
         GuestKeyStore(tmp_path / "folder").keep("u-1", "key")

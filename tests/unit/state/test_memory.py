@@ -53,7 +53,7 @@ def made(root: Path, named: ProxmoxClusterId) -> Path:
 # --- the folder --------------------------------------------------------------------------------------------------
 
 
-def test_folder_is_the_owners_and_stays_the_same(tmp_path: Path) -> None:
+def test_directory_is_private_and_stable(tmp_path: Path) -> None:
     folder = made(tmp_path / "state", cluster("pve2", "pve1"))
 
     assert folder.stat().st_mode & 0o777 == 0o700
@@ -61,14 +61,14 @@ def test_folder_is_the_owners_and_stays_the_same(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("now", [("pve1", "pve2", "pve3"), ("pve1",)], ids=["one more", "one less"])
-def test_folder_is_found_again_when_a_node_comes_or_goes(tmp_path: Path, now: tuple[str, ...]) -> None:
+def test_directory_is_found_again_when_a_node_comes_or_goes(tmp_path: Path, now: tuple[str, ...]) -> None:
     folder = made(tmp_path, cluster("pve1", "pve2"))
 
     assert made(tmp_path, cluster(*now)) == folder
     assert made(tmp_path, cluster("pve2")) == folder
 
 
-def test_folder_is_found_again_when_an_address_comes_or_goes(tmp_path: Path) -> None:
+def test_directory_is_found_again_when_an_address_comes_or_goes(tmp_path: Path) -> None:
     folder = made(tmp_path, cluster("pve1", at=["192.0.2.1", "192.0.2.2"]))
 
     assert made(tmp_path, cluster("pve1", at=["192.0.2.2", "192.0.2.3"])) == folder
@@ -80,7 +80,7 @@ def test_nodes_of_the_same_names_elsewhere_are_another_cluster(tmp_path: Path, a
     assert made(tmp_path, cluster("pve1", at=["192.0.2.1"])) != made(tmp_path, cluster("pve1", at=at))
 
 
-def test_folder_of_exactly_these_nodes_goes_before_one_that_contains_them(tmp_path: Path) -> None:
+def test_directory_of_exactly_these_nodes_goes_before_one_that_contains_them(tmp_path: Path) -> None:
     small, big = tmp_path / "small", tmp_path / "big"
     for one, named in ((small, cluster("pve1")), (big, cluster("pve1", "pve2", "pve3"))):
         create_state_dir(one)
@@ -97,7 +97,7 @@ def shown(identity: str, *at: str) -> ProxmoxClusterId:
     return replace(cluster("pve1", "pve2", at=at), identity=identity)
 
 
-def test_folder_is_found_again_by_what_the_cluster_shows_when_every_address_has_changed(tmp_path: Path) -> None:
+def test_directory_is_found_again_by_what_the_cluster_shows_when_every_address_has_changed(tmp_path: Path) -> None:
     folder = made(tmp_path, shown(HERE, "192.0.2.1"))
 
     assert made(tmp_path, shown(HERE, "198.51.100.1")) == folder
@@ -107,7 +107,7 @@ def test_folder_is_found_again_by_what_the_cluster_shows_when_every_address_has_
 
 
 @pytest.mark.parametrize("at", ["192.0.2.1", "198.51.100.1"], ids=["same-address", "other-address"])
-def test_another_cluster_of_the_same_names_has_a_folder_of_its_own(tmp_path: Path, at: str) -> None:
+def test_another_cluster_of_the_same_names_has_a_directory_of_its_own(tmp_path: Path, at: str) -> None:
     folder = made(tmp_path, shown(HERE, "192.0.2.1"))
 
     assert made(tmp_path, shown(THERE, at)) not in (folder, tmp_path)
@@ -115,7 +115,9 @@ def test_another_cluster_of_the_same_names_has_a_folder_of_its_own(tmp_path: Pat
     assert made(tmp_path, shown(HERE, "192.0.2.1")) == folder
 
 
-def test_folder_of_an_earlier_version_is_known_by_its_names_until_the_cluster_has_shown_itself(tmp_path: Path) -> None:
+def test_directory_of_an_earlier_version_is_known_by_its_names_until_the_cluster_has_shown_itself(
+    tmp_path: Path,
+) -> None:
     (tmp_path / "old").mkdir()
     (tmp_path / "old" / "cluster.json").write_text('{"nodes": ["pve1", "pve2"], "addresses": ["192.0.2.1"]}')
 
@@ -131,18 +133,18 @@ def test_cluster_that_cannot_be_noted_is_an_error(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", ["", "[]", "{}", "[", '{"nodes": 1, "addresses": []}', "\0"])
-def test_folder_whose_nodes_cannot_be_read_is_nobodys(tmp_path: Path, content: str) -> None:
+def test_directory_with_unreadable_nodes_matches_no_cluster(tmp_path: Path, content: str) -> None:
     (tmp_path / "odd").mkdir()
     (tmp_path / "odd" / "cluster.json").write_text(content)
 
     assert directory.find_state_dir(tmp_path, cluster("pve1")).name != "odd"
 
 
-def test_clusters_without_a_common_node_have_folders_of_their_own(tmp_path: Path) -> None:
+def test_clusters_without_a_common_node_have_directories_of_their_own(tmp_path: Path) -> None:
     assert made(tmp_path, cluster("pve1", "pve2")) != made(tmp_path, cluster("pve2", "pve3"))
 
 
-def test_folder_that_cannot_be_made_is_an_error_with_the_key(tmp_path: Path) -> None:
+def test_directory_that_cannot_be_created_is_an_error_with_the_key(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
 
     with pytest.raises(HomelabError, match="the state directory cannot be used") as caught:
@@ -159,7 +161,7 @@ def test_directory_that_cannot_be_listed_is_an_error(tmp_path: Path, monkeypatch
         directory.find_state_dir(tmp_path, cluster("pve1"))
 
 
-def test_looking_for_the_folder_makes_none(tmp_path: Path) -> None:
+def test_looking_up_the_directory_does_not_create_it(tmp_path: Path) -> None:
     assert not directory.find_state_dir(tmp_path / "state", cluster("pve1")).parent.exists()
 
 
@@ -173,7 +175,7 @@ def test_owner_stays_the_same_and_another_machines_is_another(tmp_path: Path) ->
     )
 
 
-def test_folder_that_was_copied_to_another_machine_gets_an_owner_of_its_own(
+def test_directory_that_was_copied_to_another_machine_gets_an_owner_of_its_own(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     owners = []
@@ -185,7 +187,7 @@ def test_folder_that_was_copied_to_another_machine_gets_an_owner_of_its_own(
     assert owners[0] == owners[1] == owners[2] != owners[3] == owners[4]
 
 
-def test_owner_that_a_killed_run_left_empty_is_named_anew(tmp_path: Path) -> None:
+def test_owner_id_left_empty_by_a_killed_run_is_regenerated(tmp_path: Path) -> None:
     folder = made(tmp_path, cluster("pve1"))
     (folder / "owner").write_text("")
 

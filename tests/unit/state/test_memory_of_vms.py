@@ -59,7 +59,7 @@ CARRIED = PreservedSettings(
 )
 
 
-def test_past_of_a_vm_is_told_by_the_notes_about_it(path: Path, clock: SteppingClock) -> None:
+def test_vm_history_is_read_from_its_journal_entries(path: Path, clock: SteppingClock) -> None:
     journal = Journal(path, clock)
     assert read_vm_history(journal, "vm") == VmHistory()
     record_unattended_start(journal, "vm", "u-1")
@@ -157,7 +157,7 @@ def test_labels_that_an_earlier_version_noted_of_a_vm_are_for_the_one_in_its_pla
 
 
 @pytest.mark.parametrize(("tags", "is_known"), [("homelab;homelab-unfinished", True), ("homelab", False)])
-def test_vm_that_an_earlier_version_did_not_delete_gets_the_noted_labels_only_with_a_new_system(
+def test_vm_that_an_earlier_version_did_not_delete_gets_the_noted_labels_only_with_a_new_os(
     path: Path, clock: SteppingClock, tags: str, is_known: bool
 ) -> None:
     journal = begun_by_an_earlier_version(path, clock, labels=["zigbee=true"])
@@ -173,7 +173,7 @@ def test_snippet_that_an_earlier_version_was_writing_is_an_upload(path: Path, cl
     assert [one.what for one in Journal(path, clock).unfinished()] == ["upload of local:snippets/a.yaml"]
 
 
-def test_replacement_that_was_given_up_is_none(path: Path, clock: SteppingClock) -> None:
+def test_abandoned_rebuild_is_ignored(path: Path, clock: SteppingClock) -> None:
     journal = Journal(path, clock)
     record_deletion(journal, "vm", "pve1", CARRIED)
     journal.note("given-up", vm="vm", uuids=())
@@ -219,7 +219,7 @@ def test_vm_is_claimed_by_the_run_of_another_machine_that_makes_it_for_its_time(
 
 
 @pytest.mark.parametrize("text", ["homelab: replaced yesterday", "homelab: replaced 2025-13-09T08:53:21Z", ""])
-def test_time_that_cannot_be_read_is_none(path: Path, clock: SteppingClock, text: str) -> None:
+def test_unreadable_time_is_ignored(path: Path, clock: SteppingClock, text: str) -> None:
     assert journal.read_vm_history(Journal(path, clock), "vm", described(text)).replaced_at is None
 
 
@@ -233,7 +233,7 @@ def test_creation_is_known_by_node_and_vmid(path: Path, clock: SteppingClock) ->
     assert find_creation(journal, "pve1", 108) is None
 
 
-def test_creation_is_none_where_earlier_disks_may_have_been_hidden(path: Path, clock: SteppingClock) -> None:
+def test_creation_is_ignored_when_earlier_disks_may_have_been_hidden(path: Path, clock: SteppingClock) -> None:
     """So that none of them is removed as a leftover."""
     journal = Journal(path, clock)
     record_creation(journal, VmCreation("pve1", 107, "local-lvm", ("local-lvm:vm-107-disk-7",)))
@@ -242,14 +242,14 @@ def test_creation_is_none_where_earlier_disks_may_have_been_hidden(path: Path, c
     assert find_creation(journal, "pve1", 107) is None
 
 
-def test_creation_noted_by_another_version_is_none(path: Path, clock: SteppingClock) -> None:
+def test_creation_recorded_by_another_version_is_ignored(path: Path, clock: SteppingClock) -> None:
     Journal(path, clock).note("creating", node="pve1", vmid=107, storage="local-lvm")
 
     assert journal.find_creation(Journal(path, clock), "pve1", 107) is None
 
 
 @pytest.mark.parametrize("carried", [None, 7, {}, {"vmid": "x"}, {"vmid": 1, "uuid": "", "macs": 3}])
-def test_replacement_noted_by_another_version_is_none(path: Path, clock: SteppingClock, carried: object) -> None:
+def test_rebuild_recorded_by_another_version_is_ignored(path: Path, clock: SteppingClock, carried: object) -> None:
     Journal(path, clock).note("replacing", vm="vm", node="pve1", carried=carried)
 
     assert journal.read_vm_history(Journal(path, clock), "vm").replacing is None
@@ -279,7 +279,7 @@ NO_MEMORIES = ["", "[]", "{}", '{"servers": [1], "authorities": ["ab"]}', '{"ser
 
 
 @pytest.mark.parametrize("text", NO_MEMORIES)
-def test_memory_of_a_cluster_that_is_not_understood_is_not_taken_for_none(tmp_path: Path, text: str) -> None:
+def test_invalid_cluster_record_is_not_treated_as_absent(tmp_path: Path, text: str) -> None:
     kept = ClusterStore(tmp_path)
     kept.path.write_text(text)
 
@@ -289,7 +289,7 @@ def test_memory_of_a_cluster_that_is_not_understood_is_not_taken_for_none(tmp_pa
     assert told.value.cure.endswith(f"try again:\n  rm {kept.path}")
 
 
-def test_memory_of_a_cluster_that_cannot_be_read_is_told_with_the_reason(tmp_path: Path) -> None:
+def test_unreadable_cluster_record_is_reported_with_the_reason(tmp_path: Path) -> None:
     kept = ClusterStore(tmp_path)
     kept.path.mkdir()
 
@@ -297,7 +297,7 @@ def test_memory_of_a_cluster_that_cannot_be_read_is_told_with_the_reason(tmp_pat
         kept.load()
 
 
-def test_folder_that_cannot_be_written_to_is_told(tmp_path: Path) -> None:
+def test_directory_that_cannot_be_written_to_is_reported(tmp_path: Path) -> None:
     (tmp_path / "folder").symlink_to(tmp_path / "gone")
     with pytest.raises(HomelabError) as refused:
         ClusterStore(tmp_path / "folder").keep(SEEN)

@@ -40,7 +40,7 @@ def test_rebuild_is_read_as_it_was_written_beside_what_its_owner_wrote() -> None
 
 
 @pytest.mark.parametrize("line", ["{}", '{"at": "soon"}', '{"at": null, "drive": 1}', "{broken}", "[]"])
-def test_line_that_somebody_has_changed_is_no_rebuild(line: str) -> None:
+def test_edited_line_is_not_read_as_a_rebuild(line: str) -> None:
     assert record_in(f"homelab: rebuilding {line}").rebuild is None
 
 
@@ -68,7 +68,7 @@ def test_rebuild_is_over_once_the_vm_has_come_back_from_a_backup(
     assert vm_notes.read(config(text, vmgenid=now)).is_rebuild_stale is is_over
 
 
-def test_finished_vm_names_its_old_disk_and_the_image_of_its_new_system() -> None:
+def test_finished_vm_names_its_old_disk_and_the_image_of_its_new_os() -> None:
     text = finished(config(noted("rack 2", rebuild=BEGUN)))
 
     assert record_in(text).old_systems == (PreviousOs(OLD, "32G", BEGUN.at),)
@@ -77,7 +77,7 @@ def test_finished_vm_names_its_old_disk_and_the_image_of_its_new_system() -> Non
     assert record_in(text).rebuild is None
 
 
-def test_disk_that_is_lost_is_no_old_system_though_the_new_one_has_its_name() -> None:
+def test_disk_that_is_lost_is_not_an_old_os_though_the_new_one_has_its_name() -> None:
     begun = BEGUN._replace(is_lost=True)
     assert record_in(noted(rebuild=begun)).rebuild == begun
 
@@ -87,7 +87,7 @@ def test_disk_that_is_lost_is_no_old_system_though_the_new_one_has_its_name() ->
     assert vm_notes.read(after).system_id != after.uuid
 
 
-def test_system_that_is_back_is_no_old_one_any_more() -> None:
+def test_restored_os_is_no_longer_listed_as_old() -> None:
     first = finished(config(noted("", rebuild=BEGUN)))
     undone = BEGUN._replace(at=BEGUN.at + 60, disk=f"{NEW},size=32G", is_new=False, image=None)
 
@@ -103,7 +103,7 @@ def test_only_a_disk_that_is_still_in_the_vm_can_come_back() -> None:
     assert vm_notes.read(config(text, unused3=OLD)).previous_system == PreviousOs(OLD, "32G", BEGUN.at)
 
 
-def test_each_system_of_a_vm_has_its_own_name_from_its_first_boot_on() -> None:
+def test_each_os_of_a_vm_has_its_own_name_from_its_first_boot_on() -> None:
     before, during = config("rack 2", volume=OLD), config(noted("rack 2", rebuild=BEGUN))
     after = config(finished(during))
     rolled_back = config(finished(during), volume=OLD)

@@ -32,7 +32,7 @@ def told(journal: Journal, *matters: Notice, looked_at: tuple[str, ...] = ALL) -
     return reported.select_unreported(journal, matters, looked_at, is_told=True)
 
 
-def test_a_trouble_is_new_once_and_again_the_next_day(journal: Journal, clock: SteppingClock) -> None:
+def test_a_problem_is_new_once_and_again_the_next_day(journal: Journal, clock: SteppingClock) -> None:
     assert told(journal, FULL) == (FULL,)
     assert told(journal, FULL) == ()
     clock.advance(DAY_S / 2)
@@ -42,7 +42,7 @@ def test_a_trouble_is_new_once_and_again_the_next_day(journal: Journal, clock: S
     assert told(journal, FULL) == ()
 
 
-def test_trouble_that_ends_each_run_at_once_is_said_once_a_day_too(journal: Journal, clock: SteppingClock) -> None:
+def test_problem_that_ends_each_run_at_once_is_reported_once_a_day_too(journal: Journal, clock: SteppingClock) -> None:
     """Such a run has looked at no node, so that what was told before stands."""
     offline = Notice("", "no node is reached")
     told(journal, Notice("", "the file is open to others", is_problem=False))
@@ -53,7 +53,7 @@ def test_trouble_that_ends_each_run_at_once_is_said_once_a_day_too(journal: Jour
         clock.advance(DAY_S)
 
 
-def test_a_daily_run_that_begins_a_little_earlier_than_yesterday_says_it_all_the_same(
+def test_daily_run_that_starts_slightly_earlier_than_yesterday_still_reports(
     journal: Journal, clock: SteppingClock
 ) -> None:
     told(journal, FULL)
@@ -62,7 +62,7 @@ def test_a_daily_run_that_begins_a_little_earlier_than_yesterday_says_it_all_the
     assert told(journal, FULL) == (FULL,)
 
 
-def test_what_is_no_trouble_is_said_once_for_ever(journal: Journal, clock: SteppingClock) -> None:
+def test_notice_that_is_not_a_problem_is_reported_only_once(journal: Journal, clock: SteppingClock) -> None:
     assert told(journal, PARKED) == (PARKED,)
     clock.advance(10 * DAY_S)
     assert told(journal, PARKED) == ()
@@ -81,7 +81,7 @@ def test_end_of_a_log_makes_nothing_new(journal: Journal) -> None:
     assert told(journal, Notice("pve2", "not Ready; its log ends with: trying again")) == ()
 
 
-def test_trouble_that_was_said_while_the_clock_was_ahead_is_said_again(tmp_path: Path) -> None:
+def test_problem_that_was_reported_while_the_clock_was_ahead_is_reported_again(tmp_path: Path) -> None:
     ahead, right = (Journal(tmp_path / "journal.jsonl", SteppingClock(START + days * DAY_S)) for days in (30, 1))
     told(ahead, FULL)
 
@@ -108,7 +108,7 @@ def test_what_was_not_looked_at_is_not_over(journal: Journal) -> None:
     assert told(journal, FULL, LOST) == (FULL,)
 
 
-def test_by_hand_nothing_counts_as_told_but_what_is_over_is_forgotten(journal: Journal) -> None:
+def test_interactive_run_marks_nothing_as_reported_but_forgets_resolved_problems(journal: Journal) -> None:
     told(journal, LOST)
 
     assert reported.select_unreported(journal, (FULL,), ALL, is_told=False) == (FULL,)
@@ -132,7 +132,7 @@ def test_it_is_known_to_the_next_run(journal: Journal, tmp_path: Path, clock: St
 
 
 @pytest.mark.parametrize("standing", [None, [], {"pve2": "x"}, {"pve2": {"a": "b"}}], ids=repr)
-def test_a_note_that_is_not_understood_counts_as_not_told(journal: Journal, standing: Any) -> None:
+def test_a_note_that_is_not_understood_counts_as_not_reported(journal: Journal, standing: Any) -> None:
     journal.note("told", standing=standing)
 
     assert told(journal, FULL) == (FULL,)

@@ -86,7 +86,7 @@ def test_what_proxmox_shows_to_be_over_is_forgotten(tmp_path: Path, answers: Ans
     ],
     ids=["task", "known-task", "half-made", "disks", "off"],
 )
-def test_what_is_not_over_is_told_with_its_cure(tmp_path: Path, answers: Answers, upid: str, said: str) -> None:
+def test_unfinished_work_is_reported_with_its_fix(tmp_path: Path, answers: Answers, upid: str, said: str) -> None:
     (told,), is_open = looked_at(tmp_path / "journal.jsonl", answers, CREATION, upid=upid)
 
     assert told.startswith(
@@ -108,7 +108,7 @@ def test_what_is_not_over_is_told_with_its_cure(tmp_path: Path, answers: Answers
         ("DELETE /nodes/pve9/storage/local/content/local:import/noble.qcow2", 0, "deletion of a file"),
     ],
 )
-def test_write_that_is_not_over_is_told_in_words(tmp_path: Path, what: str, vmid: int, said: str) -> None:
+def test_unfinished_write_is_described_in_words(tmp_path: Path, what: str, vmid: int, said: str) -> None:
     away = {"GET /cluster/status": Unreachable("pve1", "no route", "")}
 
     (told,), _ = looked_at(tmp_path / "journal.jsonl", away, what, vmid)
@@ -116,7 +116,7 @@ def test_write_that_is_not_over_is_told_in_words(tmp_path: Path, what: str, vmid
     assert told.startswith(f"pve9: an earlier run did not finish the {said}, and the node is no longer in .env")
 
 
-def test_file_that_may_be_left_in_part_is_told_of_once(tmp_path: Path) -> None:
+def test_possibly_partial_file_is_reported_once(tmp_path: Path) -> None:
     (told,), is_open = looked_at(tmp_path / "journal.jsonl", {}, "upload of local:import/noble.qcow2", 0)
 
     assert "on pve9:\n  ls -A $(dirname $(pvesm path local:import/noble.qcow2))" in told

@@ -73,7 +73,7 @@ def test_stays(text: str, keep_days: int | None, settings: dict[str, str]) -> No
     assert found(text, keep_days, **settings) == []
 
 
-def test_next_disk_of_that_name_is_no_old_system() -> None:
+def test_next_disk_of_that_name_is_not_an_old_os() -> None:
     left = render_notes(record_in(notes()).without_old_disks({OLD}))
 
     assert OLD not in left

@@ -153,7 +153,7 @@ def findings(cluster: Cluster, node: NodePlan | None = None, **changes: Any) -> 
     return [f"{finding.severity.value}: {finding.problem.what}" for finding in looked.findings]
 
 
-def test_of_a_node_that_may_be_another_machine_nothing_else_is_said() -> None:
+def test_node_that_may_be_another_machine_has_no_other_findings() -> None:
     changed = ChangedHostKey("SSH to pve1 port 22", "its host key has changed", "compare")
     lost = Cluster(root_is=changed, host_is=changed, storages_are=changed)
 
@@ -173,7 +173,7 @@ def test_node_that_is_fit_has_no_findings_and_its_vm_a_size() -> None:
     assert looked.size == VmSize(4, 16384, 50 * GIB)
 
 
-def test_all_that_is_amiss_is_told_at_once() -> None:
+def test_all_problems_are_reported_together() -> None:
     cluster = Cluster(
         host_is=replace(HOST, version="8.1.4"),
         storages_are=(LOCAL,),
@@ -194,7 +194,7 @@ def test_all_that_is_amiss_is_told_at_once() -> None:
     ]
 
 
-def test_what_cannot_be_read_is_said_and_is_no_yes() -> None:
+def test_unreadable_state_is_reported_and_does_not_pass() -> None:
     cluster = Cluster(host_is=NO_ANSWER, storages_are=NO_ANSWER, bridges_are=NO_ANSWER)
 
     assert findings(cluster) == [
@@ -207,7 +207,7 @@ def test_what_cannot_be_read_is_said_and_is_no_yes() -> None:
     assert len(dropped.problems) == 3
 
 
-def test_what_a_token_is_refused_or_not_shown_for_want_of_a_privilege_is_told_once() -> None:
+def test_access_denied_or_hidden_by_a_missing_privilege_is_reported_once() -> None:
     hidden = Cluster(host_is=FORBIDDEN, bridges_are=())
     lacks_storage = replace(LACKS, hidden=frozenset({"/storage/local-zfs"}))
 
@@ -240,7 +240,7 @@ def test_what_a_token_leaves_undone_is_a_warning_and_privileges_that_cannot_be_r
     assert findings(Cluster(), lacks=NO_ANSWER) == [f"unknown: {NO_ANSWER.what}"]
 
 
-def test_only_the_node_that_is_not_fit_drops_out_and_warnings_stop_nobody() -> None:
+def test_only_the_unfit_node_is_dropped_and_warnings_block_nothing() -> None:
     first, second = node_plan(Action.CREATE), node_plan(Action.CREATE, node_facts(Verdict.ABSENT, number=2))
     bad = replace(first, facts=node_facts(Verdict.ABSENT, config=node_config(bridges=("vmbr7",))))
 
@@ -285,7 +285,7 @@ def test_node_that_gets_no_new_vm_is_not_even_asked(action: Action) -> None:
 @pytest.mark.parametrize(
     ("version", "warns"), [("8.2.2", ""), ("9.2.11", ""), ("9.3.1", "newer"), ("x", "unknown Proxmox VE version")]
 )
-def test_release_that_is_known_is_fine_and_a_newer_one_is_told(version: str, warns: str) -> None:
+def test_release_that_is_known_is_fine_and_a_newer_one_is_reported(version: str, warns: str) -> None:
     told = check_release("pve1", replace(HOST, version=version))
 
     assert warns in str(told) if warns else told is None
@@ -300,7 +300,7 @@ def test_release_before_the_oldest_is_refused(version: str) -> None:
 @pytest.mark.parametrize(
     ("ahead_s", "said"), [(0, ""), (59, ""), (-59, ""), (61.5, "1m 1s ahead"), (-90, "1m 29s behind")]
 )
-def test_clock_that_differs_by_a_minute_is_told(ahead_s: float, said: str) -> None:
+def test_clock_that_differs_by_a_minute_is_reported(ahead_s: float, said: str) -> None:
     cluster = Cluster(ahead_s=ahead_s)
 
     told = check_clock(cast(Proxmox, cluster), "pve1", cluster.now)
@@ -320,7 +320,7 @@ def test_memory_of_guests_that_run_or_start_with_the_host_is_promised() -> None:
     assert committed_memory_bytes(cast(Proxmox, cluster), "pve1", except_vmids=[106]) == 2 + 4 + 16
 
 
-def test_memory_that_is_promised_is_not_given_away() -> None:
+def test_memory_assigned_to_other_guests_is_not_available() -> None:
     cluster = Cluster(guests=(VmRow(101, "pve1", "router"),), from_boot={101: 29 * GIB})
     (finding,) = preflight(cluster).check_node(node_plan(Action.CREATE), facts().k3s).findings
 

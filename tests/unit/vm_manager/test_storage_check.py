@@ -88,7 +88,7 @@ def test_only_disks_that_go_with_the_vm_count_as_free(kind: str, held: str) -> N
         space(storage, old=vm(), disks=Disks(**{held: needed - 1}))
 
 
-def test_a_disk_that_may_outgrow_a_thin_storage_is_told() -> None:
+def test_a_disk_that_may_outgrow_a_thin_storage_is_reported() -> None:
     def told(free_gib: int) -> Problem | None:
         return space(replace(STORAGE, free_bytes=free_gib * GIB))
 

@@ -80,6 +80,6 @@ def test_command_of_ours_that_was_killed_is_undecided_too(ssh: SshTransport) -> 
         run_checked(ssh, ["qm", "unlock", "255-refused"])
 
 
-def test_write_that_succeeds_is_no_error(ssh: SshTransport) -> None:
+def test_write_that_succeeds_is_not_an_error(ssh: SshTransport) -> None:
     method, path, params = CREATION
     assert ssh.call(method, path, {**params, "name": "0-"}) is None

@@ -75,7 +75,7 @@ def test_pinned_fingerprint_is_enough_and_a_wrong_one_is_refused(connect: Connec
     assert len(server.asked) == 1
 
 
-def test_pinned_fingerprint_may_be_that_of_another_node_where_nobody_knows_which_node_this_is(connect: Connect) -> None:
+def test_pinned_fingerprint_may_belong_to_another_node_while_the_node_is_unidentified(connect: Connect) -> None:
     _, server = connect(replies(json_reply("yes")))
     somewhere = ApiAddress("127.0.0.1", server.port, TlsTrust(fingerprint="00:11"))
     with pytest.raises(PinMismatch, match="SSL routines::certificate verify failed: not the pinned"):
@@ -324,7 +324,7 @@ def test_error_without_body_falls_back_on_the_reason_phrase(connect: Connect) ->
         json_reply(status="400 x", message="Parameter verification failed.\n", errors={"upid": "no such task"}),
     ],
 )
-def test_missing_object_is_not_there(connect: Connect, reply: Reply) -> None:
+def test_missing_object_raises_not_found(connect: Connect, reply: Reply) -> None:
     transport, _ = connect(replies(reply))
     with pytest.raises(NotThere):
         transport.call("GET", "/nodes/pve1/qemu/999/config")
@@ -338,7 +338,7 @@ def test_proxy_that_did_not_reach_the_node_meant_is_its_own_kind(connect: Connec
 
 
 @pytest.mark.parametrize("status", [596, 597, 599, 502])
-def test_proxy_trouble_during_a_write_is_undecided(connect: Connect, status: int) -> None:
+def test_proxy_error_during_a_write_leaves_the_outcome_unknown(connect: Connect, status: int) -> None:
     transport, _ = connect(replies(text_reply("", f"{status} broken pipe")))
     with pytest.raises(Undecided):
         transport.call("POST", "/nodes/pve2/qemu")

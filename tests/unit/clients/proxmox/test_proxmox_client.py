@@ -87,7 +87,7 @@ def test_creation_whose_task_is_not_named_is_looked_at_once_nothing_works_on_it(
 
 
 @pytest.mark.parametrize("shown", [{"name": "vm"}, {**MADE, "lock": "create"}, {**MADE, "name": "other"}])
-def test_vm_that_is_not_as_it_was_to_be_made_is_a_failure(shown: dict[str, str]) -> None:
+def test_created_vm_that_differs_from_the_request_is_a_failure(shown: dict[str, str]) -> None:
     pve, _ = proxmox({"POST /nodes/pve1/qemu": UPID, **TASK_OK, CONFIG: shown})
     with pytest.raises(TaskFailed, match="does not show the change"):
         pve.create_vm("pve1", PARAMS)
@@ -107,7 +107,7 @@ def test_create_that_looking_does_not_show_stays_undecided(config: Any) -> None:
     assert writes(transport) == ["POST /nodes/pve1/qemu"]
 
 
-def test_doubt_stays_when_nobody_can_look() -> None:
+def test_outcome_stays_unknown_when_it_cannot_be_checked() -> None:
     pve, _ = proxmox({"POST /nodes/pve1/qemu": LOST, TASKS: Unreachable("GET", "down")})
     with pytest.raises(Undecided):
         pve.create_vm("pve1", PARAMS)
@@ -284,7 +284,7 @@ def test_delete_whose_answer_was_lost_is_decided_by_looking() -> None:
     assert len(writes(transport)) == 1
 
 
-def test_trouble_with_reading_is_never_taken_for_gone() -> None:
+def test_read_error_is_never_mistaken_for_deletion() -> None:
     pve, _ = proxmox({f"DELETE {VM}": UPID, **TASK_OK, CONFIG: Misunderstood("GET", "html")})
     with pytest.raises(Misunderstood):
         pve.delete_vm("pve1", 100)
@@ -378,7 +378,7 @@ def test_program_in_a_guest_is_waited_for() -> None:
     ]
 
 
-def test_program_in_a_guest_that_does_not_end_is_told_without_its_output() -> None:
+def test_program_in_a_guest_that_does_not_end_is_reported_without_its_output() -> None:
     pve, _ = proxmox({f"POST {EXEC}": {"pid": 7}, f"GET {EXEC}-status": {"exited": 0, "out-data": "canary"}})
 
     with pytest.raises(TimedOut) as late:
@@ -390,7 +390,7 @@ def test_program_in_a_guest_that_does_not_end_is_told_without_its_output() -> No
 
 
 @pytest.mark.parametrize(("flag", "size"), [(1, 0), (0, 16 << 20)], ids=["flag", "qemu-8.2"])
-def test_output_that_the_agent_cut_off_is_no_output(flag: int, size: int) -> None:
+def test_output_truncated_by_the_agent_is_rejected(flag: int, size: int) -> None:
     pve, _ = proxmox(
         {
             f"POST {EXEC}": {"pid": 7},
@@ -457,7 +457,7 @@ def test_vm_that_goes_while_the_configs_are_searched_only_makes_it_look_again() 
     assert pve.is_used_by_vms("pve1", "local:snippets/v.yaml") is False
 
 
-def test_configs_that_cannot_be_searched_at_all_are_not_taken_for_free_of_the_name() -> None:
+def test_unsearchable_configs_do_not_prove_that_a_name_is_free() -> None:
     pve, transport = proxmox({"GET /nodes/pve1/storage": []})
     transport.respond = lambda _command: done(stderr="grep: pve2: Input/output error", exit_code=2)
 

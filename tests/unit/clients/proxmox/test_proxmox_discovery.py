@@ -162,7 +162,7 @@ def test_machine_names_itself_where_its_address_is_not_the_clusters(net: Net) ->
     assert len(server.asked) == 1
 
 
-def test_node_that_told_the_members_is_asked_on_over_the_same_connection(net: Net) -> None:
+def test_connection_that_listed_the_members_is_reused(net: Net) -> None:
     server = net.api(says({"pve1": "127.0.0.1"}, "pve1"))
     found = net.find(named("pve1", "127.0.0.1"), server=server)
     found.links["pve1"].call("GET", "/nodes/pve1/qemu")
@@ -187,7 +187,7 @@ def test_other_address_of_a_node_in_pve_ips_is_recognised_by_asking(net: Net) ->
     assert second.asked[-1].path == "/api2/json/nodes/pve2/qemu"
 
 
-def test_node_that_nobody_reaches_is_a_problem_and_the_others_go_on(net: Net) -> None:
+def test_unreachable_node_is_a_problem_and_the_others_continue(net: Net) -> None:
     server = net.api(says({"pve1": "127.0.0.1", "off": "127.0.0.7"}, "pve1"))
     found = net.find(named("pve1"), named("off"), server=server, fallback_addresses=("127.0.0.1",))
     assert list(found.links) == ["pve1"]
@@ -259,7 +259,7 @@ def test_node_of_which_no_name_is_known_is_cured_by_its_address(net: Net) -> Non
 
 
 @pytest.mark.parametrize("count", [1, 2])
-def test_host_keys_that_nobody_vouched_for_have_one_cure(net: Net, count: int) -> None:
+def test_unverified_host_keys_share_one_fix(net: Net, count: int) -> None:
     addresses = ("127.0.0.1", "127.0.0.2")[:count]
     for address in addresses:
         net.ssh(address)
@@ -299,7 +299,7 @@ def test_via_ssh_does_not_knock_at_the_api(net: Net) -> None:
     assert list(found.problems) == ["pve1"]
 
 
-def test_certificate_that_is_not_the_pinned_one_is_told_once_it_is_known_whose_it_is(net: Net) -> None:
+def test_certificate_that_differs_from_the_pin_is_reported_once_its_node_is_identified(net: Net) -> None:
     server = net.api(says({"pve1": "127.0.0.1"}, "pve1"))
     net.ssh()
     net.shells = FakeShells({"127.0.0.1": "pve1"}, {"pve1": "127.0.0.1"})
@@ -337,7 +337,7 @@ def test_missing_token_leaves_ssh(net: Net) -> None:
     assert "API_TOKEN is not set" in net.said[0][1]
 
 
-def test_something_else_at_the_address_is_not_taken_for_proxmox(net: Net) -> None:
+def test_something_else_at_the_address_is_not_mistaken_for_proxmox(net: Net) -> None:
     server = net.api(lambda _: text_reply("<html>"))
     found = net.find(named("pve1", "127.0.0.1"), server=server)
     assert "instead of JSON from Proxmox" in found.problems["pve1"].why
@@ -365,7 +365,7 @@ def test_host_outside_the_cluster_is_a_problem_of_its_own(net: Net, name: str) -
     assert "--env" in problem.cure
 
 
-def test_stranger_of_the_same_name_is_not_taken_for_the_member(net: Net) -> None:
+def test_stranger_of_the_same_name_is_not_mistaken_for_the_member(net: Net) -> None:
     server, api = strangers(net, says({"pve1": "127.0.0.2"}, "pve1"))
     found = net.find(named("pve1", "127.0.0.1"), named("127.0.0.2"), server=server, api=api)
     assert list(found.links) == ["pve1"]
@@ -390,7 +390,7 @@ def drain(end):
             pass
 
 
-def test_stranger_of_the_same_name_that_answers_first_is_not_taken_for_the_member_either(
+def test_stranger_of_the_same_name_that_answers_first_is_not_mistaken_for_the_member_either(
     net: Net, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begin = tcp_probe.start_connecting
@@ -415,7 +415,7 @@ def test_stranger_of_the_same_name_that_answers_first_is_not_taken_for_the_membe
     assert list(found.problems) == ["NODE_2=127.0.0.2"]
 
 
-def test_host_that_does_not_say_whether_it_is_a_member_is_no_part_of_the_run(net: Net) -> None:
+def test_host_with_unknown_membership_is_excluded_from_the_run(net: Net) -> None:
     first = net.api(says({"pve1": "127.0.0.1"}, "pve1"))
     other = net.api(lambda _: text_reply("", "401 Authentication failed!"), "127.0.0.2", first.port)
     bundle = first.ca_bundle.parent / "both.pem"
@@ -432,7 +432,7 @@ def test_cluster_with_most_of_the_configured_nodes_is_the_one(net: Net) -> None:
 
 
 @pytest.mark.parametrize("names", [("pve1", "127.0.0.1"), ("127.0.0.1", "pve1"), ("pve1.a", "pve1.b")])
-def test_second_entry_for_one_node_is_a_problem_and_the_first_goes_on(net: Net, names: tuple[str, str]) -> None:
+def test_second_entry_for_one_node_is_a_problem_and_the_first_continues(net: Net, names: tuple[str, str]) -> None:
     server = net.api(says({"pve1": "127.0.0.1"}, "pve1"))
     found = net.find(*(named(name, "127.0.0.1") for name in names), server=server)
     assert list(found.links) == ["pve1"]
@@ -441,7 +441,7 @@ def test_second_entry_for_one_node_is_a_problem_and_the_first_goes_on(net: Net, 
     assert [node.name for node in found.config.nodes] == ["pve1", f"NODE_2={names[1]}"]
 
 
-def test_name_lookup_that_hangs_holds_nobody_up(net: Net, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hanging_name_lookup_does_not_delay_other_nodes(net: Net, monkeypatch: pytest.MonkeyPatch) -> None:
     server = net.api(says({"pve1": "127.0.0.1"}, "pve1"))
     release, look_up = threading.Event(), socket.getaddrinfo
 
@@ -474,7 +474,7 @@ def test_doors_that_never_answer_end_after_the_time_for_all(net: Net, monkeypatc
     assert "no answer within 5s" in found.problems["pve1"].why
 
 
-def test_one_address_with_a_port_per_node_is_told_apart(net: Net) -> None:
+def test_nodes_at_one_address_are_distinguished_by_port(net: Net) -> None:
     members = {"pve1": "10.0.0.1", "pve2": "10.0.0.2"}
     first = net.api(says(members, "pve1"))
     second = net.api(says(members, "pve2"))

@@ -105,7 +105,7 @@ def test_memory_that_holds_files_is_free_on_older_releases_too() -> None:
     assert read("/nodes/pve1/status", data).host("pve1") == HostStatus(5, 4, 9, 3, "8")
 
 
-def test_number_that_is_none_is_misunderstood() -> None:
+def test_invalid_number_is_rejected() -> None:
     with pytest.raises(Misunderstood, match="'time'"):
         read("/nodes/pve1/time", {"time": "noon"}).host_time("pve1")
     assert read("/nodes/pve1/time", {"time": 1700000000}).host_time("pve1") == 1700000000
@@ -144,7 +144,7 @@ def test_snapshots_are_all_but_the_current_state() -> None:
 FIREWALL = "/nodes/pve1/qemu/100/firewall"
 
 
-def test_what_this_proxmox_does_not_have_is_none() -> None:
+def test_features_missing_from_this_proxmox_read_as_empty() -> None:
     pve, _ = proxmox(
         {
             **{f"GET {FIREWALL}/{name}": NOT_IMPLEMENTED for name in ("rules", "aliases", "ipset")},
@@ -253,7 +253,7 @@ def test_node_that_the_others_do_not_reach_either_is_unreachable_at_once() -> No
         pve.vms("pve1")
 
 
-def test_nobody_answers_for_a_node_that_may_be_another_machine_now() -> None:
+def test_reads_fail_for_a_node_that_may_now_be_another_machine() -> None:
     changed = ChangedIdentity("API", "its certificate has changed", "trust")
     pve, _ = proxmox({"GET /nodes/pve1/qemu": changed}, pve2={"GET /nodes/pve1/qemu": []})
     with pytest.raises(ChangedIdentity):
@@ -317,7 +317,7 @@ def test_guest_file_is_read() -> None:
     assert read(f"{AGENT}/file-read", {"content": "text"}).agent_file_read("pve1", 100, "/etc/hostname") == "text"
 
 
-def test_missing_vm_stays_not_there() -> None:
+def test_missing_vm_still_raises_not_found() -> None:
     with pytest.raises(NotThere):
         read("/nodes/pve1/qemu/9/config", NotThere("GET", "does not exist", status=500)).vm_config("pve1", 9)
 

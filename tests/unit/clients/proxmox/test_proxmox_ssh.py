@@ -205,7 +205,7 @@ def test_json_is_found_in_what_is_printed(stdout: str, data: object) -> None:
     assert ssh.call("GET", "/cluster/nextid") == data
 
 
-def test_output_that_is_no_json_is_misunderstood() -> None:
+def test_output_that_is_not_json_is_rejected() -> None:
     ssh, _ = transport(always("┌────┐\n"))
     with pytest.raises(Misunderstood):
         ssh.call("GET", "/nodes/pve1/qemu")
@@ -233,7 +233,7 @@ CUT = Undecided("SSH", "cut", "look")
 SLOW = TimedOut("SSH", "no end", "look")
 
 
-def test_read_that_was_cut_off_is_made_once_more() -> None:
+def test_interrupted_read_is_retried_once() -> None:
     ssh, shell = transport(failing(CUT))
     assert ssh.call("GET", "/nodes/pve1/qemu") == []
     assert len(shell.commands) == 2
@@ -285,14 +285,14 @@ def test_other_user_goes_through_sudo() -> None:
     assert shell.commands == ["sudo -n hostname", *["sudo -n pvesh get /nodes/pve1/qemu --output-format json"] * 2]
 
 
-def test_root_whose_commands_fail_is_told_nothing_of_sudo() -> None:
+def test_failed_root_command_gives_no_sudo_hint() -> None:
     ssh = SshTransport("pve1", FakeShell(always("", "hostname: not found\n", 127), name=""), "root")
     with pytest.raises(Unreachable, match="`hostname` failed there: hostname: not found") as refused:
         ssh.run(["qm", "unlock", "100"])
     assert "sudo" not in refused.value.cure
 
 
-def test_sudo_that_asks_for_a_password_is_its_own_trouble() -> None:
+def test_sudo_password_prompt_has_its_own_error() -> None:
     ssh, _ = transport(always("", "sudo: a password is required\n", 1), user="admin")
     with pytest.raises(Unreachable, match="a password is required") as refused:
         ssh.connect()
@@ -325,7 +325,7 @@ def upload(tmp_path: Path, seen: list[tuple[int, int]] | None = None, storage: s
     return Upload(source, "pve1", StorageLocation(storage, "iso", "x.img"), digest, lambda *at: told.append(at))
 
 
-def test_upload_arrives_checked_under_its_name_and_tells_its_progress(tmp_path: Path) -> None:
+def test_upload_arrives_checked_under_its_name_and_reports_its_progress(tmp_path: Path) -> None:
     seen = list[tuple[int, int]]()
     ssh, shell = storage()
     assert ssh.put_file(upload(tmp_path, seen)) == "local:iso/x.img"

@@ -80,23 +80,23 @@ def test_failed_task_with_an_unread_log_still_says_why() -> None:
     assert "pvenode task log 'UPID:" in failed.value.cure
 
 
-def test_task_about_a_missing_vm_is_not_there() -> None:
+def test_task_for_a_missing_vm_raises_not_found() -> None:
     with pytest.raises(NotThere):
         wait(stopped("Configuration file 'nodes/pve1/qemu-server/100.conf' does not exist"))
 
 
-def test_task_that_goes_on_times_out_with_its_id_and_last_state() -> None:
+def test_unfinished_task_times_out_with_its_id_and_last_state() -> None:
     with pytest.raises(TimedOut, match="timed out after 1m; last seen: running") as late:
         wait(RUNNING)
     assert UPID in late.value.cure
 
 
 @pytest.mark.parametrize("trouble", [Unreachable("x", "down"), Undecided("x", "cut"), Misunderstood("x", "html")])
-def test_trouble_with_looking_is_borne(trouble: Exception) -> None:
+def test_transient_polling_errors_are_tolerated(trouble: Exception) -> None:
     assert wait(Turns(trouble, RUNNING, trouble, stopped("OK"))) == "OK"
 
 
-def test_trouble_that_stays_is_the_last_thing_seen() -> None:
+def test_persistent_error_is_reported_as_the_last_state() -> None:
     with pytest.raises(TimedOut, match="last seen: x: down"):
         wait(Unreachable("x", "down"))
 
@@ -129,6 +129,6 @@ def test_task_without_subject_is_named_by_kind_and_node() -> None:
         tasks.wait_for_task(transport, upid, clock=SteppingClock(), timeout_s=1)
 
 
-def test_text_that_is_no_task_id_is_misunderstood() -> None:
+def test_invalid_task_id_is_rejected() -> None:
     with pytest.raises(Misunderstood):
         tasks.wait_for_task(FakeTransport({}), "OK", clock=SteppingClock(), timeout_s=1)

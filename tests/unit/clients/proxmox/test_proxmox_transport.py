@@ -98,7 +98,7 @@ def test_without_ssh_there_is_nothing_to_switch_to() -> None:
         _ = node.link.root
 
 
-def test_other_node_behind_the_proxy_that_is_down_is_no_reason_to_switch() -> None:
+def test_other_node_behind_the_proxy_that_is_down_is_not_a_reason_to_switch() -> None:
     behind = TargetUnreachable("GET", "595", "switch it on")
     node = Node({"GET /nodes/pve2/qemu": behind}, {"GET /nodes/pve2/qemu": []})
     with pytest.raises(TargetUnreachable):

@@ -18,7 +18,7 @@ def test_a_bundle_is_loaded_once_for_all_nodes(tmp_path: Path) -> None:
     assert ca_context(bundle) is ca_context(bundle)
 
 
-def test_a_bundle_that_was_replaced_is_read_anew(tmp_path: Path) -> None:
+def test_a_bundle_that_was_replaced_is_read_again(tmp_path: Path) -> None:
     bundle = tmp_path / "pve-root-ca.pem"
     bundle.write_bytes(cluster_authority().certificate_pem)
     before = ca_context(bundle).get_ca_certs(binary_form=True)

@@ -53,7 +53,7 @@ def test_public_half_is_read_from_the_private_key(home, options, passphrase, is_
 
 
 @pytest.mark.parametrize("content", ["", "no key", "-----BEGIN OPENSSH PRIVATE KEY-----\nAAAA\n-----END"])
-def test_file_that_is_no_key_tells_nothing(home, content):
+def test_file_that_is_not_a_key_yields_no_keys(home, content):
     (home / "key").write_text(content)
     assert offered(home / "key") == LoginKeys(frozenset(), (home / "key",), is_complete=False)
 

@@ -75,7 +75,7 @@ def test_file_arrives_whole_with_its_mode_and_nothing_beside_it(shell: Shell, tm
     assert hash_remote_file(shell, str(path), 30) == hashlib.sha256(CONTENT[:1000]).hexdigest()
 
 
-def test_what_only_root_may_read_lies_in_a_folder_that_only_root_may_look_into(shell: Shell, tmp_path: Path) -> None:
+def test_root_only_file_is_stored_in_a_root_only_directory(shell: Shell, tmp_path: Path) -> None:
     new, old = tmp_path / "new" / "config.yaml", tmp_path / "old" / "config.yaml"
     old.parent.mkdir(mode=0o750)
 
@@ -147,7 +147,7 @@ def test_parts_that_killed_runs_left_go_and_nothing_else(shell: Shell, tmp_path:
     assert sorted(path.name for path in folder.iterdir()) == sorted(kept)
 
 
-def test_place_that_cannot_be_written_to_is_told_with_the_words_of_the_machine(shell: Shell, tmp_path: Path) -> None:
+def test_unwritable_path_is_reported_with_the_remote_error(shell: Shell, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
 
     with pytest.raises(Refused) as refused:

@@ -168,7 +168,7 @@ def test_deadline_holds_whatever_is_waited_for(shell: Shell, command: str, timeo
 
 
 @pytest.mark.parametrize(("refuses", "error"), [("session", Unreachable), ("exec", Undecided)])
-def test_server_that_lets_nobody_run_anything_is_named(
+def test_server_that_refuses_all_commands_is_reported(
     tmp_path: Path, key: Path, refuses: str, error: type[Exception]
 ) -> None:
     with ssh_server(key, answer, refuses) as server:
@@ -311,7 +311,7 @@ def test_refused_key_is_called_so_whatever_its_kind(tmp_path: Path, server: SshS
         shells.guest("127.0.0.1", server.port, "root", pinned).run(["x"])
 
 
-def test_key_in_an_older_format_is_written_anew(tmp_path: Path, server: SshServer) -> None:
+def test_key_in_an_older_format_gets_a_command_to_convert_it(tmp_path: Path, server: SshServer) -> None:
     other = tmp_path / "other"
     other.write_bytes(asyncssh.generate_private_key("ssh-rsa").export_private_key("pkcs8-pem"))
     pinned = PinnedKey((HostKey.parse(server.host_key_line),))
@@ -429,7 +429,7 @@ def test_guest_that_does_not_answer_its_node_is_unreachable(shells, server):
         guest.run(["x"])
 
 
-def test_node_that_forwards_nothing_is_told_from_a_guest_that_is_off(tmp_path, key):
+def test_node_without_forwarding_is_distinguished_from_a_stopped_guest(tmp_path, key):
     with ssh_server(key, answer, "forwarding") as server:
         (tmp_path / "known_hosts").write_text(server.known_hosts_line)
         with SshPool(SshSettings("root", key, tmp_path / "known_hosts", tmp_path)) as shells:

@@ -127,7 +127,7 @@ def test_missing_key_file_is_named(tmp_path):
         identities.load(tmp_path / "nowhere", str)
 
 
-def test_wrong_key_and_damage_are_told_apart(path):
+def test_wrong_key_and_damage_are_distinguished(path):
     with (
         pytest.raises(archive.BadBackup, match="not encrypted for this private key"),
         encryption.decrypted(path, [pyrage.x25519.Identity.generate()]),

@@ -36,7 +36,7 @@ def test_mount_point_is_refused_while_it_is_not_mounted(tmp_path, monkeypatch):
     )
 
 
-def test_machine_without_tables_of_mounts_takes_any_folder_that_is_there(tmp_path, monkeypatch):
+def test_machine_without_mount_tables_accepts_any_existing_directory(tmp_path, monkeypatch):
     for table in ("FSTAB", "MOUNTS"):
         monkeypatch.setattr(directory, table, tmp_path / "none")
 
@@ -54,7 +54,7 @@ def test_share_that_never_answers_does_not_hold_the_run(monkeypatch):
     is_back.set()
 
 
-def test_relative_folder_is_refused():
+def test_relative_directory_is_refused():
     with pytest.raises(ConfigError, match="relative path"):
         settings("backups")
 

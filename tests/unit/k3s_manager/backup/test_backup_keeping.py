@@ -26,7 +26,7 @@ def test_a_year_of_daily_backups_leaves_7_days_and_one_of_each_of_4_weeks():
     assert (len(ages), ages[9] - ages[8], ages[10] - ages[9]) == (11, 7, 7)
 
 
-def test_backups_by_hand_do_not_push_out_others():
+def test_manual_backups_do_not_displace_others():
     assert find_expired(ago(*(minute / 1440 for minute in range(30)), 1, 2, 3, 4, 5, 6), NOW) == []
 
 

@@ -281,7 +281,7 @@ def test_files_that_cannot_be_saved_are_listed_with_the_reason(monkeypatch):
     assert [reason in gap for reason, gap in zip(reasons, gaps, strict=True)] == [True] * 4
 
 
-def test_directory_that_cannot_be_listed_is_not_taken_for_empty():
+def test_directory_that_cannot_be_listed_is_not_mistaken_for_empty():
     machine = Machine({})
     machine.find_error += "find: '/var/lib/rancher': Input/output error\n"
 

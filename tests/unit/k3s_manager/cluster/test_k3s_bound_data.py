@@ -105,11 +105,11 @@ def test_volume_is_bound_where_no_other_node_fits_its_affinity(terms: dict[str, 
 @pytest.mark.parametrize(
     ("phase", "counts"), [("Bound", True), ("Released", True), ("Failed", True), ("Available", False)]
 )
-def test_volume_counts_as_long_as_somebody_has_had_it(phase: str, counts: bool) -> None:
+def test_volume_counts_once_it_has_been_claimed(phase: str, counts: bool) -> None:
     assert bool(bound_to("a", NODES, [volume(phase=phase, nodeAffinity=on("a"))], [])) is counts
 
 
-def test_volume_of_nobody_is_named_by_itself() -> None:
+def test_unclaimed_volume_is_listed_by_its_own_name() -> None:
     found = bound_to("a", NODES, [volume(nodeAffinity=on("a"), claimRef=None, storageClassName="")], [])
 
     assert found == ("volume pvc-1 (no storage class)",)
@@ -131,7 +131,7 @@ def test_volume_on_a_host_s_disk_without_affinity_is_where_the_pod_with_its_clai
     ("path", "counts"),
     [("/srv/media", True), ("/", False), ("/dev/dri", False), ("/var/log/pods", False), ("/etc/localtime", False)],
 )
-def test_folder_of_the_host_that_a_pod_has_counts_unless_it_is_the_system_s(path: str, counts: bool) -> None:
+def test_host_path_of_a_pod_counts_unless_it_belongs_to_the_os(path: str, counts: bool) -> None:
     assert bound_to("a", NODES, [], [pod(at(path))]) == ((f"host path {path} (pod default/db)",) if counts else ())
 
 
@@ -211,11 +211,11 @@ def pod_with(*paths: str, **spec: Any) -> dict[str, Any]:
     ],
     ids=["owner", "system", "homes", "odd", "awkward-names", "among-system-directories"],
 )
-def test_only_folders_of_the_owner_may_move_to_the_data_disk(paths: list[str], movable: tuple[str, ...]) -> None:
+def test_only_directories_of_the_owner_may_move_to_the_data_disk(paths: list[str], movable: tuple[str, ...]) -> None:
     assert movable_folders("a", NODES, [], [pod_with(*paths, nodeSelector={HOST: "a"})]) == movable
 
 
-def test_folder_of_a_pod_that_another_node_may_run_does_not_move() -> None:
+def test_directory_of_a_pod_that_another_node_may_run_does_not_move() -> None:
     pods = [pod_with("/srv", "/opt/ha", nodeSelector={HOST: "a"}), pod_with("/srv/media")]
     local = volume(local={"path": "/mnt/disks/one"}, nodeAffinity=on("a"))
 

@@ -35,7 +35,7 @@ def item(kind: str, name: str = "web", **fields: Any) -> dict[str, Any]:
         ({}, ["one-1", "two-2", "gone-3"], "etcd member without a k3s node: gone-3"),
     ],
 )
-def test_members_that_are_not_well_are_named(changes: dict[str, Any], members: list[str], missing: str) -> None:
+def test_members_that_are_not_healthy_are_named(changes: dict[str, Any], members: list[str], missing: str) -> None:
     nodes = [k3s_node("one"), k3s_node("two", **changes), agent_node("agent")]
 
     assert describe_unhealthy(nodes, [EtcdMember(name) for name in members]) == missing

@@ -126,7 +126,7 @@ def test_upgrade_goes_by_these_releases(servers, line, stops):
         ("v1.34.1+k3s1", "v1.39", "k3s v1.39 does not exist: the available versions are v1.31, "),
     ],
 )
-def test_release_that_is_older_or_not_there_is_refused(running, line, said):
+def test_release_that_is_older_or_missing_is_refused(running, line, said):
     with pytest.raises(NodeFailed, match=said):
         resolve_target_release([running], NEWEST, line)
 

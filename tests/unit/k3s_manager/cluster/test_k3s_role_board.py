@@ -45,7 +45,7 @@ def roles(made: RoleAssignment, *plans: NodePlan) -> list[Role]:
         ),
     ],
 )
-def test_role_that_a_machine_has_already_is_made_up_for_by_one_that_has_not_begun(
+def test_existing_role_of_a_machine_is_compensated_by_one_that_has_not_started(
     keeper: NodePlan, kept: Role, others: list[Role], said: str
 ) -> None:
     made, heard = board(ONE, TWO, THREE)
@@ -67,7 +67,7 @@ def test_role_that_was_meant_for_it_changes_nothing() -> None:
     assert (heard, roles(made, TWO, THREE)) == ([], [Role.SERVER, Role.AGENT])
 
 
-def test_where_all_others_have_begun_nobody_makes_up_for_it() -> None:
+def test_role_is_not_compensated_once_all_others_have_started() -> None:
     made, heard = board(ONE, TWO)
     roles(made, ONE, TWO)
 

@@ -186,7 +186,7 @@ def test_question_goes_to_the_next_server_once_the_first_fails() -> None:
     assert asked.look()[1].host_name == "two"
 
 
-def test_failure_of_the_only_server_that_answers_is_told_as_it_is() -> None:
+def test_failure_of_the_only_server_that_answers_is_reported_as_it_is() -> None:
     machines = {ONE: Machine("one")}
     asked = servers(machines)
     asked.look()
@@ -215,7 +215,7 @@ def test_failure_of_the_only_server_that_answers_is_told_as_it_is() -> None:
         ("", "exit code 1", "k3s kubectl get nodes -o json --request-timeout=10s'"),
     ],
 )
-def test_server_that_cannot_list_nodes_is_told_in_the_words_of_k3s_with_a_cure(
+def test_server_that_cannot_list_nodes_is_reported_in_the_words_of_k3s_with_a_fix(
     stderr: str, said: str, cure: str
 ) -> None:
     machine = FakeShell(lambda *_: done(stderr=stderr, exit_code=1), "one")
@@ -237,7 +237,7 @@ def test_where_sudo_asks_for_something_the_line_that_allows_it_is_named(wants: s
     assert "echo 'root ALL=(ALL) NOPASSWD:ALL' | sudo tee /etc/sudoers.d/90-homelab" in failed.value.cure
 
 
-def test_choice_that_was_made_meanwhile_is_taken_over() -> None:
+def test_concurrent_choice_of_server_is_adopted() -> None:
     asked = servers({ONE: Machine("one"), TWO: Machine("two")})
 
     def question(server: K3sServer) -> str:
@@ -250,7 +250,7 @@ def test_choice_that_was_made_meanwhile_is_taken_over() -> None:
 
 
 @pytest.mark.parametrize(("name", "used"), [("one", "two"), ("other", "one")])
-def test_server_that_is_to_go_is_kept_away_from(name: str, used: str) -> None:
+def test_server_being_removed_is_avoided(name: str, used: str) -> None:
     asked = servers({ONE: Machine("one"), TWO: Machine("two")})
 
     asked.keep_away_from(name)
@@ -258,7 +258,7 @@ def test_server_that_is_to_go_is_kept_away_from(name: str, used: str) -> None:
     assert asked.look()[1].host_name == used
 
 
-def test_where_the_server_that_is_to_go_is_the_only_one_that_is_said() -> None:
+def test_avoiding_the_only_server_is_reported() -> None:
     asked = servers({ONE: Machine("one")})
 
     with pytest.raises(Unreachable):
@@ -364,7 +364,7 @@ def test_addresses_that_lead_to_two_clusters_are_refused() -> None:
     assert "K3S_EXISTING_NODE_IP" in refused.value.cure
 
 
-def test_server_that_began_anew_with_the_old_ca_is_not_taken_for_one_of_the_cluster() -> None:
+def test_reinitialized_server_with_the_old_ca_is_not_mistaken_for_a_cluster_member() -> None:
     asked = servers({ONE: Machine("one", uid="new"), TWO: Machine("two")})
 
     with pytest.raises(NodeFailed) as refused:
@@ -373,7 +373,7 @@ def test_server_that_began_anew_with_the_old_ca_is_not_taken_for_one_of_the_clus
     assert refused.value.what == f"the k3s server at {ONE} or {TWO} has the expected CA but different cluster data"
 
 
-def test_server_that_began_anew_is_left_out_where_the_cluster_is_known() -> None:
+def test_reinitialized_server_is_skipped_when_the_cluster_is_known() -> None:
     said: list[str] = []
     known = KnownCluster(ca.cluster_ids(pem("the CA")), uid="uid of the CA")
 
@@ -399,7 +399,7 @@ def test_server_whose_certificates_have_expired_is_to_be_restarted(said: str) ->
     assert refused.value.cure.endswith("on every server:\n  sudo systemctl restart k3s")
 
 
-def test_server_of_another_cluster_is_not_told_what_was_meant_for_the_first_one() -> None:
+def test_server_of_another_cluster_receives_no_commands_meant_for_the_first() -> None:
     machines = {ONE: Machine("one"), TWO: Machine("two", ca="another CA")}
     asked = servers(machines)
     asked.look()
@@ -453,7 +453,7 @@ def test_servers_of_one_cluster_agree_and_who_does_not_answer_says_nothing(machi
     servers(machines).check_single_cluster()
 
 
-def test_a_warning_is_said_once() -> None:
+def test_a_warning_is_reported_once() -> None:
     said: list[str] = []
     asked = servers({TWO: Machine("two")}, said.append)
 
@@ -475,7 +475,7 @@ def test_server_of_the_cluster_of_before_is_known_by_its_ca() -> None:
     assert asked.wrong_cluster_error(ONE, shown_by("another CA")) is not None
 
 
-def test_server_that_lost_its_data_and_began_anew_is_not_taken_for_the_cluster() -> None:
+def test_server_that_lost_its_data_and_started_over_is_not_mistaken_for_the_cluster() -> None:
     asked = servers({})
     asked.known = KnownCluster(ca.cluster_ids(pem("the CA")), uid="uid")
 
@@ -528,7 +528,7 @@ def test_cluster_that_answers_is_ours_only_by_what_is_known_of_the_vms(known, no
 # --- tokens, and room for a newcomer -----------------------------------------------------------------------------
 
 
-def test_only_the_tokens_that_were_made_for_the_machine_are_taken_back() -> None:
+def test_only_the_tokens_created_for_the_machine_are_revoked() -> None:
     made = (
         "TOKEN TTL EXPIRES USAGES DESCRIPTION\n\nabc123 19m soon auth homelab-a x\ndef456 19m soon auth homelab-ab x\n"
     )
@@ -539,7 +539,7 @@ def test_only_the_tokens_that_were_made_for_the_machine_are_taken_back() -> None
     assert [line.partition(" k3s ")[2] for line in machine.commands] == ["token list", "token delete abc123"]
 
 
-def test_k3s_that_makes_no_tokens_has_none_to_take_back_and_is_not_called_broken() -> None:
+def test_k3s_without_token_support_needs_no_revocation_and_is_not_an_error() -> None:
     """The answer is that of v1.22.4."""
     machine = FakeShell(lambda *_: CommandResult(3, "", "No help topic for 'token'\n"))
 
@@ -554,7 +554,7 @@ def item(name: str) -> dict[str, object]:
 
 
 @pytest.mark.parametrize(("nodes", "is_deleted"), [((), True), ((item("a"),), False)])
-def test_password_goes_only_where_nobody_has_the_name(nodes: tuple[object, ...], is_deleted: bool) -> None:
+def test_password_is_deleted_only_when_no_node_has_the_name(nodes: tuple[object, ...], is_deleted: bool) -> None:
     machine = Machine("one", nodes=nodes)
 
     remove_leftovers(servers({ONE: machine}), "a", Role.AGENT)
@@ -582,7 +582,7 @@ def test_cluster_is_named_by_the_hash_of_its_tokens_however_the_ca_is_broken_int
     assert ca.cluster_ids(pem("intermediate") + root)[0] in ca.token_hashes(pem("intermediate") + root)
 
 
-def test_what_is_no_certificate_has_no_hash() -> None:
+def test_invalid_certificate_has_no_hash() -> None:
     broken = "-----BEGIN CERTIFICATE-----\nA\n-----END CERTIFICATE-----\n"
 
     assert ca.cluster_ids(broken) == ()
@@ -622,7 +622,7 @@ def test_vm_that_holds_the_address_is_found() -> None:
     assert found(Guests({100: ONE}, {}), {ONE}, set()) == [("VM 100 on pve1 (through the guest agent)", ONE)]
 
 
-def test_address_that_two_vms_claim_is_nobody_s() -> None:
+def test_address_claimed_by_two_vms_matches_neither() -> None:
     assert found(Guests({100: ONE, 101: ONE}, {}), {ONE}, set()) == []
 
 

@@ -122,7 +122,7 @@ def test_server_that_an_earlier_run_joined_just_now_is_left_to_settle(
         assert clock.now() == began + waited_s
 
 
-def test_where_nobody_says_when_a_server_joined_the_whole_margin_passes() -> None:
+def test_unknown_join_time_waits_for_the_whole_margin() -> None:
     clock = SteppingClock()
     began = clock.now()
 
@@ -216,7 +216,7 @@ def test_a_server_that_is_off_is_not_drained_but_etcd_is_saved() -> None:
 
 
 @pytest.mark.parametrize("words", ["No help topic for 'etcd-snapshot'", "flag provided but not defined: -name"])
-def test_a_release_that_cannot_save_etcd_is_no_hindrance_and_said(words: str) -> None:
+def test_release_without_etcd_snapshots_is_reported_and_does_not_block(words: str) -> None:
     cluster = OneServer([THREE], Remote({"etcd-snapshot": CommandResult(3, "", words)}))
     said: list[str] = []
 
@@ -248,7 +248,7 @@ def test_a_server_does_not_go_before_etcd_is_saved(answer: CommandResult | Excep
     assert "k3s etcd-snapshot save" in error.value.cure
 
 
-def test_a_cluster_that_cannot_be_asked_lets_nobody_go() -> None:
+def test_unreachable_cluster_blocks_removal() -> None:
     with (
         pytest.raises(StillMember, match="no server answers"),
         changes_of(OneServer([MUTE])).prepared(UUID, is_running=True),
@@ -275,7 +275,7 @@ def test_a_machine_that_does_not_go_after_all_takes_pods_again_unless_a_person_f
     assert any("uncordon worker" in line for line in cluster.remote.ran) is not was_cordoned
 
 
-def test_drain_that_cannot_be_told_to_have_ended_lets_nobody_go() -> None:
+def test_drain_with_an_unknown_outcome_blocks_removal() -> None:
     lost = Unreachable("k3s-server", "connection reset")
     answers = {**NO_PODS, "drain": lost, "uncordon": Refused("no", "", status=1)}
     cluster = OneServer([[agent_node("worker")]], Remote(answers))
@@ -300,9 +300,7 @@ def test_drain_that_cannot_be_told_to_have_ended_lets_nobody_go() -> None:
     ],
     ids=["another-down", "another-unhealthy", "one-of-two", "nodeless_members"],
 )
-def test_nobody_is_taken_out_without_whom_the_others_have_no_quorum(
-    nodes: list[K3sNode], listed: CommandResult
-) -> None:
+def test_server_needed_for_quorum_is_not_removed(nodes: list[K3sNode], listed: CommandResult) -> None:
     cluster = OneServer([nodes], Remote({"db/info": listed}))
 
     with pytest.raises(StillMember) as error:
@@ -321,7 +319,7 @@ def test_one_of_two_that_still_runs_may_leave() -> None:
 
 
 @pytest.mark.parametrize("step", ["drain", "remove"])
-def test_machine_without_uuid_is_not_taken_for_one_of_those_that_have_none(step: str) -> None:
+def test_machine_without_uuid_is_not_mistaken_for_one_of_those_that_have_none(step: str) -> None:
     cluster = OneServer([[k3s_node("of-somebody-else", system_uuid=""), *servers(2)]])
 
     with pytest.raises(StillMember, match="without a system UUID") as error:
@@ -335,7 +333,7 @@ def test_machine_without_uuid_is_not_taken_for_one_of_those_that_have_none(step:
 
 
 @pytest.mark.parametrize("cluster", [OneServer([MUTE]), OneServer([THREE], Remote({"db/info": MUTE}))])
-def test_where_the_cluster_cannot_be_asked_nothing_has_been_taken_out(cluster: OneServer) -> None:
+def test_where_the_cluster_cannot_be_asked_nothing_has_been_removed(cluster: OneServer) -> None:
     with pytest.raises(StillMember, match="no server answers"):
         changes_of(cluster).remove("k3s-vm-pve1", UUID)
 
@@ -390,7 +388,7 @@ def test_only_what_can_matter_is_asked(tags: str, node: K3sNode | None, asks_for
     assert " ".join(asked) == asks_for
 
 
-def test_what_cannot_be_read_is_told_from_nothing() -> None:
+def test_unreadable_data_is_distinguished_from_no_data() -> None:
     facts = k3s_cluster(*THREE)
 
     assert read_deletion_risks(cast(ServerPool, OneServer([[]], Remote({"": MUTE}))), vm(), facts) == DeletionRisks(

@@ -96,7 +96,7 @@ def checked(*said: Said) -> float:
     ],
     ids=["well", "a-little-fast", "slow-answer", "server-tells-no-time", "no-date", "no-time", "no-time-later"],
 )
-def test_machine_that_is_well_is_looked_at_once(answer: Said) -> None:
+def test_healthy_machine_is_checked_once(answer: Said) -> None:
     assert checked(answer) == 0
 
 
@@ -108,7 +108,7 @@ def test_machine_that_is_well_is_looked_at_once(answer: Said) -> None:
         (Said(pem=certificate("another")), f"the VM reaches a different cluster at {URL}", "NETWORK_IFACES_n"),
     ],
 )
-def test_lasting_trouble_is_not_waited_for(answer: Said, what: str, cure: str) -> None:
+def test_permanent_problem_fails_without_waiting(answer: Said, what: str, cure: str) -> None:
     with pytest.raises(NodeFailed, match="k3s-vm-a") as failed:
         checked(answer, Said())
     assert failed.value.what == f"{NAME}: {what}"
@@ -127,7 +127,7 @@ def test_lasting_trouble_is_not_waited_for(answer: Said, what: str, cure: str) -
         (Said(time=str(TIME_S + 31)), "the clock of the VM is 31s fast", URL, "NTP"),
     ],
 )
-def test_passing_trouble_is_waited_for_and_then_told(answer: Said, what: str, why: str, cure: str) -> None:
+def test_transient_problem_is_awaited_and_then_reported(answer: Said, what: str, why: str, cure: str) -> None:
     assert 0 < checked(answer, answer, Said()) <= BOOT_TIMEOUT_S
 
     with pytest.raises(NodeFailed) as failed:

@@ -69,7 +69,7 @@ def test_quotes_inside_an_exit_reason_are_shown_without_backslashes() -> None:
     assert find_os_failure(log).endswith('kubelet exited: invalid argument "many"')
 
 
-def test_log_that_cannot_be_read_is_no_failure() -> None:
+def test_log_that_cannot_be_read_is_not_a_failure() -> None:
     assert find_os_failure("-- No entries --\n") == ""
 
 

@@ -101,7 +101,7 @@ def test_files_that_an_earlier_version_was_killed_in_writing_go(installed):
     assert set(shell.files.sizes()) == {CONFIG, INSTALL_SCRIPT, BINARY}
 
 
-def test_script_that_fails_is_told_with_its_words(installed) -> None:
+def test_failing_script_is_reported_with_its_output(installed) -> None:
     with pytest.raises(NodeFailed, match="exit code 3: no systemd"):
         installed(done(stderr="no systemd", exit_code=3))
 

@@ -27,7 +27,7 @@ def test_words_of_a_login_between_the_answers_are_no_unit() -> None:
 @pytest.mark.parametrize(
     ("stderr", "why"), [("Failed to connect to bus\n", "Failed to connect to bus"), ("", "systemctl show: exit code 1")]
 )
-def test_systemd_that_does_not_answer_is_not_taken_for_a_vm_without_k3s(stderr: str, why: str) -> None:
+def test_systemd_that_does_not_answer_is_not_mistaken_for_a_vm_without_k3s(stderr: str, why: str) -> None:
     with pytest.raises(NodeFailed) as error:
         install.inspect_k3s(vm(done(stderr=stderr, exit_code=1)), "a")
 

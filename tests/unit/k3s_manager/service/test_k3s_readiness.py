@@ -34,7 +34,7 @@ from unit.builders import vm
     ],
     ids=["no-log", "log", "empty-log", "words-of-systemd", "known-trouble"],
 )
-def test_machine_that_does_not_come_is_told_with_its_log(journal: str, what: str, why: str) -> None:
+def test_machine_that_does_not_become_ready_is_reported_with_its_log(journal: str, what: str, why: str) -> None:
     with pytest.raises(NotReady) as ended:
         wait_until_ready(lambda: None, WaitTarget("a", vm(), lambda: journal), SteppingClock(), 60)
     assert (ended.value.what, ended.value.why) == (what, why)

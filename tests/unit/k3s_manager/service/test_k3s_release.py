@@ -104,7 +104,7 @@ def test_without_the_wish_for_images_the_binary_is_copied_alone(tmp_path, machin
     ],
     ids=["riscv64", "none", "other-version", "does-not-run", "silent", "truncated", "full", "no-sudo"],
 )
-def test_what_goes_wrong_on_the_machine_is_told(tmp_path, machine, machine_that, said):
+def test_what_goes_wrong_on_the_machine_is_reported(tmp_path, machine, machine_that, said):
     with pytest.raises(HomelabError) as failed:
         Source(tmp_path).releases.copy_to(machine(**machine_that), "a", VERSION)
     assert said in str(failed.value)

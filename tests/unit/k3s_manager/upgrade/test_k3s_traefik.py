@@ -93,7 +93,7 @@ def test_parts_of_a_rule_that_only_traefik_2_reads_are_found(rule, old):
     ("values", "cure"),
     [(None, "create -f -"), ({}, "edit helmchartconfig"), ({"core": {"defaultRuleSyntax": "v2"}}, "")],
 )
-def test_old_rules_pass_once_the_chart_is_told_to_keep_their_syntax(values, cure):
+def test_old_rules_pass_once_the_chart_is_configured_to_keep_their_syntax(values, cure):
     found = refusals_with(values, ("IngressRoute web/photos: HostHeader(`a`)",))
 
     assert [cure in problem.cure for problem in found] == ([True] if cure else [])
