@@ -1,4 +1,4 @@
-"""Answers that nobody can understand, made of those that the lab gives."""
+"""Malformed responses derived from those of the emulator."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The state of the lab after a run, without what differs by chance, so that two of them can be compared."""
+"""The emulator's state after a run, without random details, so that two runs can be compared."""
 
 from __future__ import annotations
 

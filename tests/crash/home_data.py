@@ -1,4 +1,4 @@
-"""What a person has on a VM and must still have afterwards: a volume, a folder of a pod, and a file in /home."""
+"""User data that must survive on a VM: a volume, a pod's host path and a file in /home."""
 
 from __future__ import annotations
 

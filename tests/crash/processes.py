@@ -1,4 +1,4 @@
-"""Runs of the tool as processes of their own, with the lab's clock, to be killed at any moment."""
+"""Runs of the tool as processes of their own, with the emulator's clock, to be killed at any moment."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The stories of `scripts/demo`, as what a person begins with, does, and does again."""
+"""The scenarios of `scripts/demo`, each as an initial state, a command and its repetition."""
 
 from __future__ import annotations
 

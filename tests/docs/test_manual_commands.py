@@ -1,4 +1,4 @@
-"""What the manual shows of the lab and of a run there is typed as it stands, and does what the text says."""
+"""The manual's emulator commands are run verbatim and do what the text says."""
 
 import os
 import re

@@ -1,4 +1,4 @@
-"""The tool in one process with the lab: real sockets, one clock that moves only when somebody waits."""
+"""Runs the tool and the emulator in one process, with real sockets and a clock that advances only during waits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests of single modules of the tool against the lab that the stories have, too."""
+"""Tests of single modules against the same emulator that the scenarios use."""
 
 from __future__ import annotations
 

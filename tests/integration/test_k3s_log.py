@@ -1,4 +1,4 @@
-"""What k3s logs where it cannot join is told with its cause and cure, each trouble as the lab's k3s really has it."""
+"""Each join failure that the emulated k3s logs is reported with its cause and fix."""
 
 from __future__ import annotations
 

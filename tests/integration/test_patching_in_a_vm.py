@@ -1,4 +1,4 @@
-"""Updates are installed in a VM, which then reboots itself, in Ubuntu as the lab has it."""
+"""Updates are installed in an emulated Ubuntu VM, which then reboots."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The client against the lab: the same verbs, the same end, on either wire, also when answers get lost."""
+"""The client gets the same results from the emulator over both transports, even when responses are lost."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One lab and one stage for all tests of this folder, anew before each; their time moves only when a test lets it."""
+"""These tests share one emulator and one stage, reset before each test. Time advances only when a test allows it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Clients of the lab that share no code with it: requests, proxmoxer, OpenSSH's ssh, a bare socket."""
+"""Clients of the emulator that share no code with it: requests, proxmoxer, OpenSSH's ssh, a bare socket."""
 
 from __future__ import annotations
 

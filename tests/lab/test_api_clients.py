@@ -1,4 +1,4 @@
-"""The lab's API as clients that were written for Proxmox VE see it."""
+"""The emulator's API as clients that were written for Proxmox VE see it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who works in the lab meets nothing of the person's own: no setting, no file, no machine."""
+"""Commands in the emulator cannot reach the user's own settings, files or machines."""
 
 import socket
 import subprocess

@@ -1,4 +1,4 @@
-"""Guests of the lab call their disks as a real kernel and udev did, in QEMU with Proxmox' arguments."""
+"""Guests of the emulator call their disks as a real kernel and udev did, in QEMU with Proxmox' arguments."""
 
 import pytest
 

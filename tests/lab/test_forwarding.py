@@ -1,4 +1,4 @@
-"""OpenSSH's client reaches the machines of the home's network through a node, by `ssh -J`."""
+"""OpenSSH's client reaches machines on the local network through a node with `ssh -J`."""
 
 import subprocess
 from contextlib import suppress

@@ -1,4 +1,4 @@
-"""What a guest fetches from the network of the lab."""
+"""What a guest fetches from the network of the emulator."""
 
 import asyncio
 import time

@@ -1,4 +1,4 @@
-"""Faults of single guests and of the k3s cluster show as the real trouble does: exit codes, journal, objects."""
+"""Injected guest and k3s faults look like real ones in exit codes, the journal and objects."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""k3s whose folders are on a data disk: the VM gets a new system disk, and stays the same member."""
+"""k3s whose directories are on a data disk: the VM gets a new OS disk, and stays the same member."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Does the lab's k3s answer as a genuine one did? Each recorded case is played, or has its reason why not."""
+"""Does the emulator's k3s answer as a genuine one did? Each recorded case is played, or has its reason why not."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`k3s server --cluster-reset`, after which one server goes on alone and the others may join again."""
+"""`k3s server --cluster-reset`, after which one server continues alone and the others may join again."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The lab as others use it: started, reset, looked into, written down."""
+"""The emulator's public interface: starting, resetting, inspecting and recording it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A shell of the lab reaches nothing of the person's: no crontab, systemd, keys, kubeconfig, state or `.env`."""
+"""An emulator shell cannot reach the user's crontab, systemd, keys, kubeconfig, state or `.env`."""
 
 import shlex
 import shutil

@@ -1,4 +1,4 @@
-"""The lab's certificates stand up to a strict client, its keys to OpenSSH's formats."""
+"""The emulator's certificates stand up to a strict client, its keys to OpenSSH's formats."""
 
 from __future__ import annotations
 

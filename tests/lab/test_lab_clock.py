@@ -1,4 +1,4 @@
-"""The lab's time: real at a pace, shared with a test, or at once in the past."""
+"""The emulator's time: real at a pace, shared with a test, or at once in the past."""
 
 from __future__ import annotations
 

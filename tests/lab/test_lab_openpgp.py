@@ -1,4 +1,4 @@
-"""The lab's OpenPGP keys and signatures, read by gpgv, which is nobody's here; the others read them by a library."""
+"""Checks the emulator's OpenPGP keys and signatures with the independent gpgv. Other tests use a library."""
 
 from __future__ import annotations
 

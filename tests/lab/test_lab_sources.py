@@ -1,4 +1,4 @@
-"""The lab's image and k3s servers answer as public ones do, and can be broken."""
+"""The emulator's image and k3s servers answer as public ones do, and can be broken."""
 
 from __future__ import annotations
 

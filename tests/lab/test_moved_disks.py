@@ -1,4 +1,4 @@
-"""Disks that get another name or place: what is on them comes along."""
+"""Disks keep their contents when they are renamed or moved."""
 
 import pytest
 

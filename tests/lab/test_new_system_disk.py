@@ -1,4 +1,4 @@
-"""A VM gets another system disk: what Proxmox makes of it, and which system comes up."""
+"""How Proxmox handles a change of a VM's OS disk, and which OS boots."""
 
 import pytest
 from proxmoxer import ResourceException

@@ -1,4 +1,4 @@
-"""Does the lab answer as Proxmox VE 9.2 did? One test per recorded case."""
+"""Does the emulator answer as Proxmox VE 9.2 did? One test per recorded case."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A command line at a machine of the lab ends as with dash 0.5.12 and GNU coreutils 9.1, or is refused by name."""
+"""An emulated command line behaves as with dash 0.5.12 and GNU coreutils 9.1, or is refused by name."""
 
 from __future__ import annotations
 

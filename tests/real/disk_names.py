@@ -1,6 +1,6 @@
 """What a VM calls its disks on Proxmox VE 8 and 9: as recorded, and as a real kernel and udev in QEMU say it now.
 
-`python -m real.disk_names` asks QEMU, and writes the recording anew.
+`python -m real.disk_names` asks QEMU, and writes the recording again.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The files of a real guest for the lab's k3s: those methods of pvelab.shell.files.FileSystem that it uses."""
+"""The files of a real guest for the emulator's k3s: those methods of pvelab.shell.files.FileSystem that it uses."""
 
 from __future__ import annotations
 

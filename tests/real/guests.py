@@ -1,8 +1,8 @@
-"""The lab's guests with real Linux in them: Proxmox and k3s stay emulated, all between them is genuine.
+"""The emulator's guests with real Linux in them: Proxmox and k3s stay emulated, all between them is genuine.
 
 k3s servers outside of Proxmox stay emulated too. What real guests cannot do raises NotImplementedError: snapshots and
-backups of disks. Another system's disk shows what that system has written, and what is written to it then is lost. The
-image is younger than the lab says it is, so `renew` takes its packages for those of the VM's owner.
+backups of disks. The disk of another OS shows what that OS has written, and what is written to it then is lost. The
+image is younger than the emulator says it is, so `renew` takes its packages for those of the VM's owner.
 """
 
 from __future__ import annotations

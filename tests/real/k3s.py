@@ -1,4 +1,4 @@
-"""The lab's k3s in a real guest: what image/k3s is told when it runs there, and the ports that a server has open."""
+"""Emulated k3s in a real guest: the responses to image/k3s when it runs there, and a server's open ports."""
 
 from __future__ import annotations
 

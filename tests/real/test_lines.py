@@ -1,4 +1,4 @@
-"""The lab's guest answers the lines of lines.txt as a real Linux does."""
+"""The emulator's guest answers the lines of lines.txt as a real Linux does."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The recording of what VMs call their disks is true; tests/lab/test_disk_names.py holds the lab to it."""
+"""Verifies the recorded disk names, against which tests/lab/test_disk_names.py checks the emulator."""
 
 import pytest
 

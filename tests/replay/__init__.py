@@ -1,1 +1,1 @@
-"""Recorded questions put to the lab, and its answers compared with the recorded ones."""
+"""Recorded questions put to the emulator, and its answers compared with the recorded ones."""

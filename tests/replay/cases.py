@@ -1,4 +1,4 @@
-"""The recorded cases, as they lie in the folder that PVELAB_RECORDINGS names."""
+"""The recorded cases, as they lie in the directory that PVELAB_RECORDINGS names."""
 
 from __future__ import annotations
 

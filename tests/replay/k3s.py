@@ -1,7 +1,7 @@
-"""What a genuine k3s was asked and answered, with the machines of a lab in the place of the recorded ones.
+"""Requests and responses of a genuine k3s, with emulated machines in place of the recorded ones.
 
 Each line of the recording: `given` in words, the `machine` that ran `request`, and its `response`. Names, addresses and
-versions of the recording become those of the lab; everything else is compared as `matching` does it.
+versions of the recording become those of the emulator; everything else is compared as `matching` does it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Homes for the lab that differ from the default one."""
+"""Emulator setups that differ from the default one."""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""An HTTPS server on loopback that answers as it is told, down to broken-off connections: for tests of the wires."""
+"""A scriptable HTTPS server on loopback for transport tests. It can also drop connections."""
 
 from __future__ import annotations
 

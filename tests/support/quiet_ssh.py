@@ -1,4 +1,4 @@
-"""What SSH costs a story without telling anything: packets that say nothing, a log, and the same question again."""
+"""Removes SSH overhead that adds nothing to a scenario: empty packets, logging and repeated queries."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the lab was asked, held to Proxmox VE's published API description of two releases."""
+"""Checks the emulator's requests against Proxmox VE's published API schemas of two releases."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Is a request one that Proxmox VE's published API description allows? Shares nothing with the lab's own checks."""
+"""Validates a request against Proxmox VE's published API schema, independently of the emulator's own checks."""
 
 from __future__ import annotations
 

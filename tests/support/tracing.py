@@ -1,4 +1,4 @@
-"""What coverage need not watch, as no line of the tool runs there: threads of the lab and of SSH connections, requests.
+"""Turns off coverage where none of the tool's code runs: in emulator threads, SSH threads and requests.
 
 Until Python 3.12 a trace function slows every line down that runs below it, whoever has written it.
 """

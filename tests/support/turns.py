@@ -1,7 +1,7 @@
 """Has the threads of a run take turns in moving the tests' clock, so that none of them is left behind.
 
 Sleeping on that clock costs no real time. A thread that polls would let minutes pass while another one, which the
-kernel happens to serve later, makes a single login: what a story sees would depend on the load of the machine.
+kernel happens to serve later, makes a single login: what a scenario sees would depend on the load of the machine.
 """
 
 from __future__ import annotations

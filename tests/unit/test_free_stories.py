@@ -1,6 +1,6 @@
-"""Stories and crash tests know the tool by what its users may use, and the lab by `pvelab.lab`: both may be rebuilt.
+"""Scenarios and crash tests use only the tool's public interface and `pvelab.lab`, so both can be refactored.
 
-The demo has the tool as a command only.
+The demo uses the tool only as a command.
 """
 
 import ast

@@ -1,4 +1,4 @@
-"""The clock of the tests: still between sleeps, told to all who listen, the same for every thread."""
+"""The test clock advances only during sleeps, notifies all listeners and is shared by every thread."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stories: old-env, bad-env."""
+"""Scenarios: old-env, bad-env."""
 
 from __future__ import annotations
 

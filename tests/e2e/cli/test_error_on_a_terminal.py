@@ -1,4 +1,4 @@
-"""A terminal shows the report and the errors together, so each failure is told once."""
+"""A terminal shows the report and the errors together, so each failure is reported once."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""Stories of people who paste the commands that homelab prints by itself, and have files in their VMs."""
+"""Users with files in their VMs paste the commands that homelab suggests."""
 
 import re
 

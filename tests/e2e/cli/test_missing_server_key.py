@@ -1,4 +1,4 @@
-"""A home whose `.env` has lost the line of its k3s cluster."""
+"""A setup whose `.env` has lost the line of its k3s cluster."""
 
 import re
 

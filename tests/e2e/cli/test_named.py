@@ -1,4 +1,4 @@
-"""Stories of a person who names nodes and VMs: --node, --replace, --force-replace."""
+"""Selecting nodes and VMs by name: --node, --replace and --force-replace."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stories of what a person, a pipe and a program get to see, and what nobody ever sees."""
+"""Output for terminals, pipes and programs, and what must never appear in it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stories of somebody who waits for a run: what it is at, and for how long, can be seen at any time."""
+"""A run always shows its current step and how long that step has taken."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""RUNBOOK's commands for a machine without `.env` or key, typed as they stand: it takes over a home that is there."""
+"""The runbook's commands, run verbatim, let a machine without `.env` or a key take over an existing setup."""
 
 import re
 import shlex

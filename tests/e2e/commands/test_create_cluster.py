@@ -1,4 +1,4 @@
-"""A home with Proxmox machines and no k3s cluster gets one by a command, and only by that command."""
+"""Only `create-cluster` creates a k3s cluster on Proxmox hosts that have none."""
 
 import errno
 import json

@@ -318,7 +318,7 @@ def test_command_that_deletes_the_added_disks_deletes_no_later_vm_with_the_same_
 
 
 def test_added_disk_with_the_name_of_a_deleted_os_disk_survives_too(lab: Lab, trial: Trial) -> None:
-    """Proxmox gives names again, and the VM's notes go on to name the disk that was deleted."""
+    """Proxmox reuses disk names, and the VM's notes still name the deleted disk."""
     assert trial("--replace", "pve3").exit_code == 0
     old = vm_on(lab, "pve3")[1]["config"]["unused0"]
     lab.shell("pve3", "qm set 102 --delete unused0; qm set 102 --scsi1 vmdata:8")

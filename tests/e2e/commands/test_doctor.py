@@ -1,4 +1,4 @@
-"""doctor looks at everything that a run needs, names what is amiss with its cure, and changes nothing."""
+"""`doctor` checks everything that a run needs, reports each problem with its fix, and changes nothing."""
 
 from __future__ import annotations
 

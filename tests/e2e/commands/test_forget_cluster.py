@@ -1,4 +1,4 @@
-"""Stories of a k3s cluster that was rebuilt: a person confirms it, and the VMs join the new one."""
+"""A k3s cluster that was rebuilt: a person confirms it, and the VMs join the new one."""
 
 import json
 import shutil

@@ -1,4 +1,4 @@
-"""`init` on another machine, for a home that homelab has made before."""
+"""`init` on another machine, for a setup that homelab created earlier."""
 
 from support.scenarios.world import change, vm_on
 

@@ -1,4 +1,4 @@
-"""Stories of where a VM is, and whether it is really the VM that answers there."""
+"""Finding a VM's address, and verifying that it is the VM that answers there."""
 
 import pytest
 

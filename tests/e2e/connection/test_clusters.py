@@ -1,4 +1,4 @@
-"""Stories: a node of `.env` is in another cluster, or stands there twice."""
+"""Scenarios: a node of `.env` is in another cluster, or stands there twice."""
 
 from __future__ import annotations
 

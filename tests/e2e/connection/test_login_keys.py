@@ -1,4 +1,4 @@
-"""Stories of VMs that do not know the key with which this machine logs in."""
+"""VMs that do not know the key with which this machine logs in."""
 
 import os
 import re

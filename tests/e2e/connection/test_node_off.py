@@ -1,4 +1,4 @@
-"""A node that is off, hangs or has lost the others does not stop the work on the nodes that are well."""
+"""A node that is off, hung or isolated does not stop the work on healthy nodes."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Stories of every supported release: VMs on a directory, on LVM-thin and on ZFS, and one VM over SSH.
+"""Every supported release: VMs on a directory, on LVM-thin and on ZFS, and one VM over SSH.
 
-Over the API they run with the token that the RUNBOOK has made, so that it may no less than they need.
+Over the API they run with the token that the runbook creates, which shows that its privileges suffice.
 """
 
 from __future__ import annotations

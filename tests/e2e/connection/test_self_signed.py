@@ -1,4 +1,4 @@
-"""A home where Proxmox is as its installer left it: its certificates follow from SSH, and nobody is asked."""
+"""On a default Proxmox installation, certificates are verified over SSH without a prompt."""
 
 import json
 from contextlib import contextmanager

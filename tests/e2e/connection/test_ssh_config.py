@@ -1,4 +1,4 @@
-"""Stories of people whose ssh_config says how a node is reached: homelab goes the way that ssh goes."""
+"""homelab follows the user's ssh_config to reach a node, as ssh does."""
 
 import pytest
 

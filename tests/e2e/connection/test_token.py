@@ -1,4 +1,4 @@
-"""Stories of API tokens that Proxmox does not accept, most often for a slip in `.env`."""
+"""API tokens that Proxmox rejects, usually because of a typo in `.env`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stories: tls, join-fails, bridge-missing, node-down, node-join-fails."""
+"""Scenarios: tls, join-fails, bridge-missing, node-down, node-join-fails."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stories of a VM that somebody else is changing: Proxmox gives up waiting for its lock, and nothing was done."""
+"""A VM that somebody else is changing: Proxmox gives up waiting for its lock, and nothing was done."""
 
 from support.scenarios.harness import over_api_and_ssh
 from support.scenarios.world import NO_JOIN, ONLY_PVE3, nodes_with_running_vm

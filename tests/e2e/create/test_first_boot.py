@@ -1,4 +1,4 @@
-"""Stories of new VMs: on a Proxmox as its installer leaves it, without packages, and when something cuts in."""
+"""The first boot of a VM: on a default Proxmox installation, without packages, and when it is interrupted."""
 
 import re
 import shutil

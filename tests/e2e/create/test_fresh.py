@@ -1,4 +1,4 @@
-"""Stories: fresh, healthy, new-node, no-join."""
+"""Scenarios: fresh, healthy, new-node, no-join."""
 
 from __future__ import annotations
 

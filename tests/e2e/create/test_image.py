@@ -1,4 +1,4 @@
-"""Stories of the cloud image: known by its checksum, brought once, and never half of it."""
+"""The cloud image is identified by its checksum, transferred once and never used when incomplete."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stories of whom the image is believed: a signed list of checksums, its key, and what is newer than before."""
+"""Image verification: the signed list of checksums, its key, and whether it is newer than the previous one."""
 
 from __future__ import annotations
 

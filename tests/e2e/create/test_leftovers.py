@@ -1,4 +1,4 @@
-"""Stories of what runs leave on nodes: files, disks, and the room that they take."""
+"""What runs leave on nodes: files, disks, and the room that they take."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stories of work that was cut off long ago: the next run goes on with it, however much was noted since."""
+"""The next run resumes work that was interrupted long ago, however much the journal has grown since."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""Stories of the packages in VMs: what their volumes need, and what cannot be had."""
+"""Packages in VMs: those that volumes need, and those that are unavailable."""
 
 from __future__ import annotations
 

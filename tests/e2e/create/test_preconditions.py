@@ -1,4 +1,4 @@
-"""Stories of making: what must be seen before a VM is made, deleted or finished, and what stands in its way."""
+"""The checks that must pass before a VM is created, deleted or finished."""
 
 from __future__ import annotations
 

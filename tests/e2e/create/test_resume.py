@@ -1,4 +1,4 @@
-"""Stories of creations that were cut off: the next run finishes or undoes what had been begun."""
+"""Creations that were cut off: the next run finishes or undoes what had been begun."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stories of VMs whose owner has set something in Proxmox with which a new system would fail."""
+"""VMs whose owner has set something in Proxmox with which a new OS would fail."""
 
 from __future__ import annotations
 

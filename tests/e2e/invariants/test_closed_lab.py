@@ -1,4 +1,4 @@
-"""A run against the lab contacts the lab's own addresses, whatever the machines of the real network are called."""
+"""A run against the emulator contacts only the emulator's addresses, whatever the real machines are called."""
 
 import socket
 

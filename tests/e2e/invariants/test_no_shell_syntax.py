@@ -1,4 +1,4 @@
-"""Stories of what other machines are given to run: programs with their arguments, and no shell's language."""
+"""Remote commands consist of programs and arguments, without shell syntax."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ INSTALLING = "sh /var/lib/homelab/install-k3s.sh"
 
 @over_api_and_ssh
 def test_shells_of_other_machines_run_scripts_of_the_tool_and_nothing_else(lab, homelab, via):
-    """The fixture `programs_only` holds every other story to the same."""
+    """The fixture `programs_only` applies the same check to every other scenario."""
     assert homelab("--via", via, KUBECONFIG=None, **ONLY_PVE3).exit_code == 0
     lab.shell("pve3", "qm stop 100")
     assert homelab("--via", via, KUBECONFIG=None, **ONLY_PVE3).exit_code == 0

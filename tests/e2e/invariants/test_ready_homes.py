@@ -1,4 +1,4 @@
-"""The lab's ready homes are as homelab leaves a home, so that stories which begin with them try today's design."""
+"""The emulator's seeds match what homelab creates, so scenarios that start from them test the current design."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""What the tool asks of the API of a fresh cluster, put to an emulator that shares nothing with the lab: fakepve."""
+"""Sends the tool's API requests for a fresh cluster to fakepve, an emulator that shares nothing with pvelab."""
 
 from __future__ import annotations
 

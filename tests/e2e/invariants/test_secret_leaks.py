@@ -1,4 +1,4 @@
-"""What a run leaves anywhere is searched for secrets: here, on nodes, in guests, in what the lab was asked."""
+"""Searches for leaked secrets on this machine, on nodes, in guests and in the emulator's request log."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What an earlier version left behind in the state folder is read, and what it had begun is ended.
+"""What an earlier version left behind in the state directory is read, and what it had begun is ended.
 
 `state_format_1` is what commit 394877c wrote when it was killed twice while it replaced a VM: on pve2 when the Node
 had been drained, on pve3 just after the old VM was deleted.

@@ -279,7 +279,7 @@ def test_vm_that_calls_itself_otherwise_is_not_joined_under_a_wrong_name(lab: La
 
 @pytest.mark.parametrize("is_off", [True, False], ids=["off", "running"])
 def test_server_whose_node_was_deleted_rejoins_with_its_disk(lab: Lab, homelab: Homelab, is_off: bool) -> None:
-    """One that runs goes on as `active`, and has no etcd."""
+    """A running server stays `active` but has no etcd."""
     lab.reset("healthy")
     if is_off:
         lab.shell("k3s-vm-pve2", "systemctl disable --now k3s")

@@ -1,4 +1,4 @@
-"""Stories of VMs that say themselves of which cluster they are members, to machines that do not know it."""
+"""VMs record which cluster they belong to, for machines that do not know it."""
 
 import shutil
 

@@ -61,7 +61,7 @@ def test_new_server_copies_the_settings_and_the_files_that_they_reference(lab: L
     ids=["data-dir", "skip-file"],
 )
 def test_new_server_keeps_the_location_of_volumes(lab: Lab, homelab: Homelab, flags: str, is_skipped: bool) -> None:
-    """They lie on another disk: by the data folder, or by a manifest of the owner, which k3s leaves alone."""
+    """They lie on another disk: by the data directory, or by a manifest of the owner, which k3s leaves alone."""
     lab.reset("unjoined", flags=flags)
     if is_skipped:
         write(lab, "/var/lib/rancher/k3s/server/manifests/local-storage.yaml.skip", "")

@@ -308,7 +308,7 @@ def test_vm_joins_at_a_vip(lab: Lab, homelab: Homelab) -> None:
 
 
 def test_address_that_is_not_in_the_certificate_is_not_used_for_a_join(lab: Lab, homelab: Homelab) -> None:
-    """It leads every VM to the server, as a name in the home's DNS does, or the forwarded port of a router."""
+    """It routes every VM to the server, like a local DNS name or a router's forwarded port."""
     lab.reset("unjoined", servers=2, vip="unnamed")
     listed, own = lab.network.virtual, lab.env["K3S_EXISTING_NODE_IP"].split(",")[0]
     trusting(homelab.home, f"Host {listed}", f"  HostName {own}")

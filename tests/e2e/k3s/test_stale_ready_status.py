@@ -1,4 +1,4 @@
-"""Stories of a cluster that stood still: until it has judged its Nodes anew, they are as Ready as they were before."""
+"""After a cluster outage, Nodes keep their old Ready status until the cluster evaluates them again."""
 
 from __future__ import annotations
 

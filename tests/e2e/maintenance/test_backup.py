@@ -1,4 +1,4 @@
-"""Stories of an owner who wants the cluster in one file: by hand, every day by itself, and told when that fails."""
+"""Backing up the cluster to one file, manually or daily, and reporting failures."""
 
 from __future__ import annotations
 

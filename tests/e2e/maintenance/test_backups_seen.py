@@ -1,4 +1,4 @@
-"""Stories of an owner who wants to know whether the VMs are saved: at a glance, and before apps are stopped."""
+"""Showing whether the VMs have backups, both at a glance and before apps are stopped."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stories of `homelab renew`: VMs with an older system get a fresh one, one after the other."""
+"""`homelab renew` rebuilds VMs that have an older OS, one at a time."""
 
 from __future__ import annotations
 
@@ -273,7 +273,7 @@ def test_vm_with_things_of_its_owner_gets_updates_until_it_is_named(
 
 
 def test_vm_with_one_disk_never_joins_as_a_new_node_unless_named(lab: Lab, homelab: Homelab) -> None:
-    """With this hardware, one that is down does if its data cannot come along."""
+    """With this hardware, a stopped VM joins as a new node if its data cannot be preserved."""
     lab.reset("healthy", disks=1)
     change(lab, 102, machine="q35")
     before(lab, ".*poddisruptionbudgets.*", lambda: cannot_move_data(lab))  # once it is planned, and has its turn

@@ -1,4 +1,4 @@
-"""A home of three servers and an agent burns down, and gets its cluster back from the file that `backup` has made."""
+"""A lost cluster of three servers and an agent is restored from the file that `backup` created."""
 
 import posixpath
 import shlex

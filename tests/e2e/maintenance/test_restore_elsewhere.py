@@ -1,4 +1,4 @@
-"""Proxmox was installed anew, the machine with homelab may be lost too, and Proxmox may have backups of the VMs."""
+"""Proxmox was reinstalled, the machine with homelab may be lost too, and Proxmox may have backups of the VMs."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""A home of one VM gets its cluster back from a backup; and all the cases in which `restore` changes nothing."""
+"""Restoring a cluster of one VM from a backup, and the cases in which `restore` changes nothing."""
 
 import re
 from pathlib import Path

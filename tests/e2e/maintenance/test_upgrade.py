@@ -1,4 +1,4 @@
-"""Stories of an upgrade of k3s: all members get a newer release, one after the other."""
+"""An upgrade of k3s: all members get a newer release, one after the other."""
 
 from __future__ import annotations
 

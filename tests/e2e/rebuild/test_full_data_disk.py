@@ -1,4 +1,4 @@
-"""The story of a VM whose data disk is full when it gets a new system."""
+"""Rebuilding a VM whose data disk is full."""
 
 from support.scenarios.long_waits import with_sparse_polling
 from support.scenarios.world import NAME, vm_on

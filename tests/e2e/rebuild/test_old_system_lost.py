@@ -1,4 +1,4 @@
-"""Stories of VMs with one disk whose system no longer boots: a new one reads their k3s data from the old disk."""
+"""VMs with one disk whose OS no longer boots: a new one reads their k3s data from the old disk."""
 
 from __future__ import annotations
 

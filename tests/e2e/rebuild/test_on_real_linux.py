@@ -1,4 +1,4 @@
-"""Stories that are told twice: in the lab by scripts/test, and with real Linux in the VMs by scripts/real-guests.
+"""Scenarios that run twice: emulated by scripts/test, and with real Linux in the VMs by scripts/real-guests.
 
 There they take real time, a minute or two for each VM. So they have few VMs, and wait for events, never for a time.
 CI uses real guests for those marked `real_guests`. To use them for all:

@@ -90,7 +90,7 @@ def test_rebuild_that_is_killed_repeatedly_resumes_where_it_stopped(lab: Lab, ho
 def test_disk_of_a_killed_import_is_removed_only_if_nothing_writes_to_it(
     lab: Lab, homelab: Homelab, is_cut_off: bool
 ) -> None:
-    """`qm set` goes on after its run was killed, and is no task; so is a PUT whose caller was sent away."""
+    """`qm set` is not a task and keeps running after its run is killed. So does a PUT whose caller timed out."""
     lab.reset("stopped")
     vmid, vm = vm_on(lab, "pve3")
     with killed("POST", CONFIG):

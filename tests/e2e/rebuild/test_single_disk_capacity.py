@@ -1,4 +1,4 @@
-"""Stories of renewing a VM with one disk, whose k3s data is copied first: not unless the new system can follow."""
+"""Renewing a VM with one disk copies its k3s data first, but only if the rebuild can follow."""
 
 import pytest
 

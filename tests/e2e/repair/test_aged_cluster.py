@@ -1,4 +1,4 @@
-"""Stories of a home that has changed since its VMs were made: slower disks, expired certificates, another laptop."""
+"""A setup that has changed since its VMs were created: slower disks, expired certificates or another laptop."""
 
 import pytest
 

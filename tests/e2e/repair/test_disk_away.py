@@ -1,4 +1,4 @@
-"""Stories of a VM whose disk is not there: its storage may only not be mounted."""
+"""A VM's disk is missing, possibly only because its storage is not mounted."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""Stories of a member whose file system is full, while its Node is Ready."""
+"""A member's file system is full while its Node is Ready."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The story of a VM that Proxmox has paused because its storage is full."""
+"""A VM that Proxmox has paused because its storage is full."""
 
 import re
 

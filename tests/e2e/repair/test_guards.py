@@ -1,4 +1,4 @@
-"""Stories of restraint: reasons not to give a VM a new system, each with its cure; it is started instead."""
+"""Guards that start a VM instead of rebuilding it, each with its fix."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stories of VMs that their owner has put under Proxmox HA, or has replicated to another node."""
+"""VMs that their owner has put under Proxmox HA, or has replicated to another node."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""Stories of VMs that run and do not answer: reported, and left as they are until a person names them."""
+"""VMs that run and do not answer: reported, and left as they are until a person names them."""
 
 from __future__ import annotations
 

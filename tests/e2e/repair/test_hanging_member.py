@@ -1,4 +1,4 @@
-"""Stories of members that hang at a later boot: `running` for Proxmox, and repaired only after a yes."""
+"""Members that hang at a later boot: `running` for Proxmox, and repaired only after a yes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stories of a host that can start no VM: the one that is there keeps its system, or has it back."""
+"""On a host that cannot start VMs, an existing VM keeps its OS or is rolled back."""
 
 import re
 import shutil

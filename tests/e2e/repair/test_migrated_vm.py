@@ -1,4 +1,4 @@
-"""Stories of a VM that its owner has migrated to another node."""
+"""A VM that its owner has migrated to another node."""
 
 import shutil
 

@@ -1,4 +1,4 @@
-"""Stories of VMs whose storage has got another name, or is gone, and of disks that were moved to another one."""
+"""VMs whose storage has got another name, or is gone, and of disks that were moved to another one."""
 
 import re
 

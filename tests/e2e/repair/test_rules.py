@@ -1,4 +1,4 @@
-"""Stories of restraint: what is kept by choice, what is started and keeps its system, and how many are replaced."""
+"""Which VMs are deliberately left alone, which are only started, and how many are rebuilt."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stories: stuck, paused, unknown, power-cut, delete, half-built."""
+"""Scenarios: stuck, paused, unknown, power-cut, delete, half-built."""
 
 from __future__ import annotations
 

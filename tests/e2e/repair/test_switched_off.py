@@ -1,4 +1,4 @@
-"""Stories of VMs that a person has switched off: parked for good, or stopped because they were stuck."""
+"""VMs that a person has switched off: parked for good, or stopped because they were stuck."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""Stories of which VM belongs to a node: two of one name, a VMID, one that moved, one of the older script."""
+"""Matching a VM to a node: duplicate names, an explicit VMID, a migrated VM and a VM from the legacy script."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stories of hosts whose clock is wrong, so that nobody knows whether a VM went off before or after a power cut."""
+"""With a wrong host clock, it is unknown whether a VM stopped before or after a power cut."""
 
 import json
 

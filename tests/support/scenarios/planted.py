@@ -1,4 +1,4 @@
-"""What can be amiss before a run: each planted in a lab, with all that doctor has to say of it."""
+"""Problems to inject into the emulator before a run, each with the expected findings of `doctor`."""
 
 from __future__ import annotations
 

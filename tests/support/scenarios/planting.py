@@ -1,4 +1,4 @@
-"""How something that is amiss before a run is planted in a lab."""
+"""Helpers that inject a problem into the emulator before a run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A home that has a backup of its cluster, and what is to be true of it after a restore."""
+"""A setup with a cluster backup, and the checks that must pass after a restore."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A home whose settings lead to another k3s cluster than that of its VMs."""
+"""A setup whose settings point to a different k3s cluster from that of its VMs."""
 
 import re
 

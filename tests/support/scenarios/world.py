@@ -1,4 +1,4 @@
-"""Questions to the lab about what a run left behind."""
+"""Questions to the emulator about what a run left behind."""
 
 from __future__ import annotations
 

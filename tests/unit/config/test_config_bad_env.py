@@ -1,4 +1,4 @@
-"""Twenty broken files: every problem is found at once, each names its key, and nothing secret is told."""
+"""Twenty broken files: all problems are found together, each names its key, and no secret is shown."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is said of updates that cannot be had or installed. How they are installed is tested against the lab."""
+"""Messages about updates that cannot be downloaded or installed. Installation is tested against the emulator."""
 
 import pytest
 

@@ -27,7 +27,7 @@ def test_without_quorum_no_vm_is_absent() -> None:
 
 
 def test_on_a_node_that_the_cluster_has_lost_no_vm_is_absent() -> None:
-    """It may have been installed anew: a VM made there would keep it from joining the cluster again."""
+    """It may have been reinstalled, and a VM created there would prevent it from rejoining the cluster."""
     members = (ProxmoxHost("pve1", "192.0.2.1", is_online=False, is_local=False),)
 
     found = observed(ProxmoxReads(), cluster=replace(QUORATE, members=members))

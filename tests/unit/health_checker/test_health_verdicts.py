@@ -263,7 +263,7 @@ BROKEN = "start failed: QEMU exited with code 1"
 def test_a_failed_start_counts_until_the_vm_is_started_or_changed(
     rows: list[dict[str, Any]], failure: tuple[str, bool] | None
 ) -> None:
-    """The newest task comes first. What may lie outside the VM is told apart."""
+    """The newest task comes first. Causes that may lie outside the VM are distinguished."""
     tasks = [start_task(**{"start_time": NOW - 60 * (ago + 1), **row}) for ago, row in enumerate(rows)]
     logs = {
         "UPID:...": ("kvm: -device nonsense: not found",),
@@ -321,7 +321,7 @@ BACKED_UP = {"status": "running", "qmpstatus": "prelaunch", "lock": "backup"}
 
 @pytest.mark.parametrize("power", [{**STOPPED, "lock": "suspended"}, {**STOPPED, "lock": "backup"}, BACKED_UP])
 def test_a_vm_that_is_to_stay_off_may_be_locked(power: Mapping[str, Any]) -> None:
-    """So that each backup of it is no new trouble in the mails of cron."""
+    """Otherwise cron would mail each backup of the VM as a new problem."""
     found = observed(ProxmoxReads([vm({"tags": "homelab;homelab-keep"}, **power)], active=[start_task(NOW - 5)]))
 
     assert (found.verdict, found.is_off) == (Verdict.STOPPED, True)

@@ -1,4 +1,4 @@
-"""Where the image goes and who waits for whom; the bringing itself is told in the stories of the image."""
+"""Where the image is stored and which node waits for which. The image scenarios cover the transfer itself."""
 
 from __future__ import annotations
 

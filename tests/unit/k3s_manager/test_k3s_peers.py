@@ -1,4 +1,4 @@
-"""Whether a machine reaches etcd on the servers that are there: told by how its curl ends."""
+"""The result of curl shows whether a machine reaches etcd on the existing servers."""
 
 from __future__ import annotations
 

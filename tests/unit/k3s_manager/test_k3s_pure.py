@@ -1,4 +1,4 @@
-"""The pure part of joining: roles, what a failing join's log says, what kubectl prints, what a member is told."""
+"""The pure part of joining: roles, the log of a failed join, kubectl's output and a member's configuration."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a new VM is told, as Proxmox and cloud-init read it."""
+"""The configuration of a new VM, as Proxmox and cloud-init read it."""
 
 from __future__ import annotations
 

@@ -203,7 +203,7 @@ def test_vm_on_which_homelab_runs_is_neither_deleted_nor_rebuilt_however_much_a_
 
 
 def test_what_a_person_has_added_speaks_against_a_rebuild_unless_the_vm_is_named() -> None:
-    """Proxmox gives a new data disk the name of an old system disk that was deleted."""
+    """Proxmox gives a new data disk the name of an old OS disk that was deleted."""
     deleted = "homelab: old system disk tank:vm-107-disk-1 (32G), replaced 2026-12-23T04:26:40Z"
     disks = {"scsi1": "tank:vm-107-disk-1", "unused0": "tank:vm-107-disk-0"}
     found = vm({**disks, "hostpci0": "0000:01:00", "description": deleted})

@@ -1,4 +1,4 @@
-"""What even a person who insists on deleting a VM by hand does not go over: the k3s cluster would be lost with it."""
+"""Guards that even a forced manual deletion cannot override, because the k3s cluster would be lost."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which VM gets a fresh system, which only updates, in what order and when."""
+"""Which VM gets a fresh OS, which only updates, in what order and when."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What those get who are told how unattended runs end."""
+"""Notifications about the results of unattended runs."""
 
 import pytest
 

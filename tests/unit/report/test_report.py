@@ -1,4 +1,4 @@
-"""What a person, a pipe and a program are told, and what the exit code says."""
+"""The report for terminals, pipes and programs, and the exit code."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What cron is told: what changed, what needs a person who does not know yet, and otherwise nothing at all."""
+"""Under cron, only changes and new problems are reported."""
 
 from __future__ import annotations
 

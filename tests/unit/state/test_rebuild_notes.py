@@ -1,4 +1,4 @@
-"""What a rebuild leaves in a VM's notes: enough to go on, to go back, and to find the old disk years later."""
+"""A rebuild records enough in a VM's notes to resume, to roll back, and to find the old disk years later."""
 
 from __future__ import annotations
 

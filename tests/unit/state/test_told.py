@@ -1,4 +1,4 @@
-"""What a person has been told of: once, then daily, forgotten when it is over."""
+"""A problem is reported once, then daily, and is forgotten when it is resolved."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_a_problem_is_new_once_and_again_the_next_day(journal: Journal, clock: S
 
 
 def test_problem_that_ends_each_run_at_once_is_reported_once_a_day_too(journal: Journal, clock: SteppingClock) -> None:
-    """Such a run has looked at no node, so that what was told before stands."""
+    """Such a run has inspected no node, so earlier reports still apply."""
     offline = Notice("", "no node is reached")
     told(journal, Notice("", "the file is open to others", is_problem=False))
 

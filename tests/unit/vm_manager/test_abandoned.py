@@ -1,4 +1,4 @@
-"""What is told of writes on nodes that the configuration names no more, and when they are forgotten."""
+"""How unfinished writes on nodes that are no longer configured are reported, and when they are forgotten."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which old system disks a VM's own configuration gives up."""
+"""Which old OS disks a VM's own configuration gives up."""
 
 import pytest
 

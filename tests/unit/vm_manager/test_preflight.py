@@ -1,4 +1,4 @@
-"""Everything that stands against making a VM on a node is told at once, before anything is written there."""
+"""All obstacles to creating a VM on a node are reported together, before anything is written there."""
 
 from __future__ import annotations
 

@@ -187,7 +187,7 @@ def test_without_ssh_config_the_usual_keys_and_the_agent_are_tried(tmp_path: Pat
 def test_key_that_may_not_be_read_does_not_keep_the_others_from_being_offered(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As after `sudo ssh-keygen`. ssh goes on without it too."""
+    """As after `sudo ssh-keygen`. ssh continues without it too."""
     settings = wanted(tmp_path, "")
     for name in ("id_ed25519", "id_rsa"):
         (tmp_path / ".ssh" / name).write_text("key")
@@ -235,7 +235,7 @@ def test_unusable_ssh_config_is_named(tmp_path: Path) -> None:
 def test_ssh_config_that_others_may_write_comes_with_the_command_that_forbids_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """ssh says so only of the file in the home folder of /etc/passwd."""
+    """ssh says so only of the file in the home directory of /etc/passwd."""
     ssh = tmp_path / "ssh"
     ssh.write_text('#!/bin/sh\necho "Bad owner or permissions on /home/me/.ssh/config" >&2; exit 255\n')
     ssh.chmod(0o700)

@@ -1,4 +1,4 @@
-"""The folder for backups: an empty mount point is not filled, and a place on the saved Proxmox is warned of."""
+"""The backup directory: an empty mount point is not filled, and a location on the same Proxmox causes a warning."""
 
 import threading
 from types import SimpleNamespace

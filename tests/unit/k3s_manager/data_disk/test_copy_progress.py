@@ -1,4 +1,4 @@
-"""What is said while folders are copied to a data disk."""
+"""Progress messages while directories are copied to a data disk."""
 
 from __future__ import annotations
 

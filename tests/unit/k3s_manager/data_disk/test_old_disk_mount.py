@@ -1,4 +1,4 @@
-"""Finding the root partition on an old system disk that has just been plugged in."""
+"""Finding the root partition on an old OS disk that has just been plugged in."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a new k3s cluster is told about the network that it comes to."""
+"""The network settings of a new k3s cluster."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What is looked at inside a machine before k3s is set up: lasting trouble ends it at once, passing one gets time."""
+"""Checks inside a machine before k3s is set up. Permanent problems fail at once, and transient ones are retried."""
 
 from __future__ import annotations
 
