@@ -62,7 +62,7 @@ def commands():
 
 
 @pytest.mark.parametrize("phrase", PROMISED)
-def test_promised_phrase_stands_in_the_runbook(phrase):
+def test_promised_phrase_appears_in_the_runbook(phrase):
     assert phrase in " ".join(PAGES["RUNBOOK.md"].split())
 
 

@@ -167,7 +167,7 @@ def test_node_fetches_an_image_itself(wired: Wired, pve: Proxmox) -> None:
     ],
     ids=["storage", "parameter", "start", "set", "resize", "agent"],
 )
-def test_what_proxmox_refuses_is_the_same_kind_of_error_on_both_wires(
+def test_what_proxmox_refuses_is_the_same_kind_of_error_on_both_transports(
     wired: Wired, pve: Proxmox, act: Callable[[Proxmox, Lab], object], error: type[HomelabError], words: str
 ) -> None:
     with pytest.raises(error, match=words) as refused:
@@ -175,7 +175,7 @@ def test_what_proxmox_refuses_is_the_same_kind_of_error_on_both_wires(
     assert refused.value.cure
 
 
-def test_failed_task_is_the_same_kind_of_error_on_both_wires(wired: Wired, pve: Proxmox) -> None:
+def test_failed_task_is_the_same_kind_of_error_on_both_transports(wired: Wired, pve: Proxmox) -> None:
     make(pve, wired)
     wired.lab.fault("task-fails", kind="qmstart", text="bridge 'vmbr0' does not exist")
     with pytest.raises(TaskFailed, match="bridge 'vmbr0' does not exist") as failed:
@@ -209,7 +209,7 @@ def facts(pve: Proxmox, vms: Mapping[str, int]) -> list[object]:
     return found
 
 
-def test_both_wires_read_the_same(wired: Wired) -> None:
+def test_both_transports_read_the_same(wired: Wired) -> None:
     wired.lab.reset("healthy")
     with wired.proxmox(Via.API) as by_api, wired.proxmox(Via.SSH) as by_ssh:
         vms = {row.node: row.vmid for row in by_api.cluster_vms()}
@@ -284,7 +284,7 @@ QEMU = "/nodes/pve1/qemu"
 VM = f"{QEMU}/{VMID}"
 
 
-def test_create_whose_answer_was_lost_makes_one_vm(wired: Wired) -> None:
+def test_create_whose_answer_was_lost_creates_one_vm(wired: Wired) -> None:
     with wired.proxmox(Via.AUTO) as pve:
         volume = pve.upload(wired.upload("pve1"))
         wanted = params(wired.lab, scsi0=f"local-lvm:0,import-from={volume}")
@@ -294,7 +294,7 @@ def test_create_whose_answer_was_lost_makes_one_vm(wired: Wired) -> None:
     assert wired.said == []
 
 
-def test_create_that_never_arrived_stays_undecided_and_makes_none(wired: Wired) -> None:
+def test_create_that_never_arrived_stays_undecided_and_creates_none(wired: Wired) -> None:
     with wired.proxmox(Via.AUTO) as pve:
         volume = pve.upload(wired.upload("pve1"))
         cut(wired.lab, "POST", QEMU, "reset")

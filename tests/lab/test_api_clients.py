@@ -32,7 +32,7 @@ def proxmox(stage: Stage) -> Iterator[Any]:
         yield client
 
 
-def test_proxmoxer_makes_starts_and_destroys_a_vm(proxmox: Any, stage: Stage) -> None:
+def test_proxmoxer_creates_starts_and_destroys_a_vm(proxmox: Any, stage: Stage) -> None:
     vmid = proxmox.cluster.nextid.get()
     disk = "local:0,import-from=local:import/disk.qcow2"
     stage.wait_for(proxmox.nodes("pve1").qemu.post(vmid=vmid, name="web", memory=512, scsi0=disk, onboot=1))

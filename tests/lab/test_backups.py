@@ -135,7 +135,7 @@ def test_snapshots_unused_disks_and_disks_without_backup_are_not_saved(cluster):
     assert "safe" not in lab.shell("pve3", "pvesh get /nodes/pve3/qemu/102/snapshot --output-format json")
 
 
-def test_backup_outlives_its_vm_and_makes_another_one_beside_it(cluster):
+def test_backup_outlives_its_vm_and_creates_another_one_beside_it(cluster):
     lab = cluster
     lab.shell(VM, "touch /root/mine")
     archive = back_up(lab)

@@ -5,7 +5,7 @@ import subprocess
 import sys
 
 
-def test_the_labs_shell_takes_no_setting_of_the_person(tmp_path):
+def test_the_emulator_shell_takes_no_setting_of_the_user(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as own_node:
         own_node.settimeout(0.1)
         host = f"127.0.0.1:{own_node.getsockname()[1]}"

@@ -298,7 +298,7 @@ def test_shared_storage_holds_the_same_files_for_every_node(stage: Stage) -> Non
     assert {item["volid"] for item in seen[0]} == {"share:iso/a.iso", "share:100/vm-100-disk-0.qcow2"}
 
 
-def test_snapshot_is_listed_and_stands_in_the_configuration(stage: Stage) -> None:
+def test_snapshot_is_listed_and_appears_in_the_configuration(stage: Stage) -> None:
     create(stage, scsi0="local-lvm:1")
     base = "/nodes/pve1/qemu/100/snapshot"
     stage.as_root("POST", base, {"snapname": "before"})

@@ -101,7 +101,7 @@ def test_reset_the_connection_is_cut_before_or_after_the_work(lab: Lab, do: str,
     assert vmids(lab) == left
 
 
-def test_slow_the_answer_takes_that_much_of_the_labs_time(lab: Lab) -> None:
+def test_slow_the_answer_takes_that_much_of_the_emulator_time(lab: Lab) -> None:
     lab.fault("on", do="slow", path="/version", seconds=40)
     before = now(lab)
     assert version(lab).ok
@@ -161,7 +161,7 @@ def test_an_upload_is_cut_in_the_middle(lab: Lab) -> None:
     assert api(lab).nodes("pve1").storage("local").content.get(content="iso") == []
 
 
-def test_a_disk_that_gets_full_refuses_what_comes_on_either_wire(lab: Lab) -> None:
+def test_a_disk_that_gets_full_refuses_what_comes_on_either_transport(lab: Lab) -> None:
     for name in ("pve1", "pve2"):
         lab.look(lambda world, name=name: world.nodes[name].files.write("/root/zeros", bytes(100_000)))
     lab.fault("at", number=1, do="disk-full", node="pve1")
@@ -250,7 +250,7 @@ def test_a_dropped_command_continues_without_its_client(lab: Lab) -> None:
 # --- which requests are hit ---
 
 
-def test_only_the_request_with_the_number_is_hit_whatever_its_wire(lab: Lab) -> None:
+def test_only_the_request_with_the_number_is_hit_whatever_its_transport(lab: Lab) -> None:
     lab.fault("at", number=3, do="error", text="third")
     assert version(lab).ok
     assert on_node(lab, "hostname").returncode == 0

@@ -150,7 +150,7 @@ def test_new_disk_is_a_fresh_os_at_the_same_address(tmp_path: Path) -> None:
     play(tmp_path, scenario)
 
 
-def test_changed_cloud_init_data_makes_new_host_keys_at_the_next_boot(tmp_path: Path) -> None:
+def test_changed_cloud_init_data_creates_new_host_keys_at_the_next_boot(tmp_path: Path) -> None:
     async def scenario(bench: Bench) -> None:
         vm = bench.vm()
         before = await bench.booted(vm)

@@ -31,7 +31,7 @@ def play_in_guest(folder: Path, scenario: Callable[[Bench, GuestMachine], Corout
     play(folder, whole)
 
 
-def test_script_makes_the_unit_of_an_agent(tmp_path: Path) -> None:
+def test_script_creates_the_unit_of_an_agent(tmp_path: Path) -> None:
     async def scenario(_bench: Bench, machine: GuestMachine) -> None:
         await output(machine, f"{NOT_STARTED} INSTALL_K3S_EXEC=agent {SCRIPT}")
         assert (await output(machine, "k3s --version")).startswith(f"k3s version {VERSION} ")

@@ -108,7 +108,7 @@ def test_cluster_that_the_emulator_cannot_create_is_refused_by_name(
         lab.reset("fresh", **options)
 
 
-def test_flags_stand_in_every_servers_configuration(lab: Lab) -> None:
+def test_flags_appear_in_every_servers_configuration(lab: Lab) -> None:
     lab.reset("fresh", servers=2, flags="flannel-backend=host-gw+disable=[servicelb]")
     for name in lab.k3s_servers:
         text = lab.shell(name, "cat /etc/rancher/k3s/config.yaml")

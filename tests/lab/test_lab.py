@@ -70,7 +70,7 @@ def test_what_is_published_can_be_exchanged_and_withdrawn_until_the_next_reset(l
     assert requests.get(url, timeout=5).text == before
 
 
-def test_a_person_at_a_machine_types_as_root_without_being_listed(lab: Lab) -> None:
+def test_a_user_at_a_machine_types_as_root_without_being_listed(lab: Lab) -> None:
     lab.reset("healthy")
     machines = ("pve2", "k3s-vm-pve3", "k3s-server")
     assert [lab.shell(name, "hostname; whoami") for name in machines] == [f"{name}\nroot\n" for name in machines]
@@ -138,7 +138,7 @@ def test_everything_the_emulator_writes_is_in_its_directory(tmp_path: Path, monk
     assert [path.name for path in tmp_path.iterdir()] == ["lab"]
 
 
-def test_waiting_lets_the_labs_time_pass(lab: Lab) -> None:
+def test_waiting_lets_the_emulator_time_pass(lab: Lab) -> None:
     due = lab.look(lambda world: world.clock.now() + 30)
     lab.wait_until(lambda: lab.look(lambda world: world.clock.now() >= due))
     with pytest.raises(NotSettled, match="not so after 2 s"):

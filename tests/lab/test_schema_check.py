@@ -92,7 +92,7 @@ def test_every_command_refused_by_the_schema_is_found_fault_with() -> None:
         ({"memory": "15"}, "current: 15 is below 16"),
     ],
 )
-def test_a_create_with_a_slip_in_it_is_found_in_both_releases(params: dict[str, str], finding: str) -> None:
+def test_a_create_with_a_typo_in_it_is_found_in_both_releases(params: dict[str, str], finding: str) -> None:
     for release in RELEASES:
         [found] = request_problems(release, "POST", "/nodes/pve1/qemu", {"vmid": "100", **params})
         assert found.startswith(finding) or finding in found
@@ -117,7 +117,7 @@ def test_what_only_the_newer_release_has_is_found_in_the_older_one() -> None:
         (("qm", "fly", "100"), "there is no qm fly"),
     ],
 )
-def test_a_command_with_a_slip_in_it_is_found_in_both_releases(argv: tuple[str, ...], finding: str) -> None:
+def test_a_command_with_a_typo_in_it_is_found_in_both_releases(argv: tuple[str, ...], finding: str) -> None:
     request = Request("ssh", "pve1", "a line", programs=(("sudo", "-n", *argv), argv))
     found = request_findings([request])
     assert len(found) == len(RELEASES)

@@ -47,7 +47,7 @@ def no_trap_stays(lab: Lab) -> Iterator[None]:
     lab.clear_faults()
 
 
-def test_a_trap_sees_requests_on_both_wires_and_lets_them_through(lab: Lab) -> None:
+def test_a_trap_sees_requests_on_both_transports_and_lets_them_through(lab: Lab) -> None:
     trap = Trap(None)
     lab.on_request(trap.take)
 

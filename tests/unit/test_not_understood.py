@@ -89,7 +89,7 @@ def test_any_text_is_json_that_can_be_written_again_or_a_value_error(text: str |
     ],
     ids=str,
 )
-def test_row_with_a_senseless_field_is_misunderstood_not_left_out(row: dict[str, Any]) -> None:
+def test_row_with_an_invalid_field_is_rejected_not_left_out(row: dict[str, Any]) -> None:
     with pytest.raises(Misunderstood) as said:
         parsers.parse_cluster_vms([{"type": "qemu", "node": "pve1", "name": "a", **row}])
     assert len(said.value.why) < 200
@@ -102,7 +102,7 @@ def test_name_that_no_vm_can_have_is_one_that_is_not_known() -> None:
 
 
 @pytest.mark.parametrize("value", ["-", 2, "yes", [1], -1])
-def test_flag_that_is_neither_yes_nor_no_is_misunderstood(value: object) -> None:
+def test_flag_that_is_neither_yes_nor_no_is_rejected(value: object) -> None:
     node = {"type": "node", "name": "pve1", "online": value}
     with pytest.raises(Misunderstood, match="online"):
         parsers.parse_cluster_status([node])
@@ -123,7 +123,7 @@ def test_address_is_as_it_is_written(value: str) -> None:
 
 
 @pytest.mark.parametrize("ctime", ["\u00b2", "9" * 5000, "-1", "", "x"])
-def test_vm_whose_making_has_a_senseless_time_counts_as_without_one(ctime: str) -> None:
+def test_vm_whose_creation_has_an_invalid_time_counts_as_without_one(ctime: str) -> None:
     assert parsers.parse_vm_config({"meta": f"creation-qemu=9.0,ctime={ctime}"}).created_at == 0
 
 
@@ -195,7 +195,7 @@ def test_a_parser_understands_an_answer_or_says_what_it_does_not(parser: str, do
     ],
     ids=str,
 )
-def test_node_object_with_a_senseless_field_is_misunderstood(item: dict[str, Any]) -> None:
+def test_node_object_with_an_invalid_field_is_rejected(item: dict[str, Any]) -> None:
     sound: dict[str, Any] = {
         "metadata": {"name": "a"},
         "status": {"nodeInfo": {"systemUUID": "U", "kubeletVersion": "v1"}},
@@ -209,7 +209,7 @@ def test_node_object_with_a_senseless_field_is_misunderstood(item: dict[str, Any
 
 
 @pytest.mark.parametrize("text", ["[" * 1200, "disable: 2024-99-99", "a: !!int x", "\x00", "[1]", "a: b: c"])
-def test_config_of_a_server_that_makes_no_sense_is_misunderstood(text: str) -> None:
+def test_config_of_a_server_that_makes_no_sense_is_rejected(text: str) -> None:
     with pytest.raises(Misunderstood, match=r"cannot parse .*config") as said:
         merge_settings({"config": text}, "")
     assert said.value.cure
@@ -256,7 +256,7 @@ def test_volume_with_an_invalid_path_is_not_written(odd: str) -> None:
         ssh.path_of("local:snippets/v.yaml")
 
 
-def test_output_of_pvesh_that_is_not_utf_8_is_misunderstood() -> None:
+def test_output_of_pvesh_that_is_not_utf_8_is_rejected() -> None:
     ssh = SshTransport("pve1", FakeShell(lambda *_: CommandResult(0, '{"a": "\ufffd"}', "", b'{"a": "\xff"}')), "root")
     with pytest.raises(Misunderstood):
         ssh.call("GET", "/nodes/pve1/qemu")

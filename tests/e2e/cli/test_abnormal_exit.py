@@ -30,7 +30,7 @@ def through_sh(shell, line, *words):
 # --- nobody reads it ---------------------------------------------------------------------------------------------
 
 
-def test_report_that_a_full_disk_does_not_take_stands_on_standard_error(shell):
+def test_report_that_a_full_disk_does_not_take_appears_on_standard_error(shell):
     run = through_sh(shell, '"$@" > /dev/full')
     as_json = through_sh(shell, '"$@" > /dev/full', "--json")
 

@@ -19,7 +19,7 @@ def screen_of(lab, homelab, monkeypatch):
 
 
 @pytest.mark.parametrize("command", ["run", "plan"])
-def test_failure_of_one_node_is_printed_once_with_reason_and_cure(screen_of, command):
+def test_failure_of_one_node_is_printed_once_with_reason_and_fix(screen_of, command):
     run = screen_of(command, CPU_RATIO_2="80%")
 
     assert run.exit_code == 3
@@ -28,7 +28,7 @@ def test_failure_of_one_node_is_printed_once_with_reason_and_cure(screen_of, com
     assert "such as 0.5" in run.err
 
 
-def test_reason_that_several_nodes_share_stands_once_below_the_table(lab, screen_of):
+def test_reason_that_several_nodes_share_appears_once_below_the_table(lab, screen_of):
     lab.reset("fresh")
 
     run = screen_of("plan", ISO_URL=lab.env["ISO_URL"].replace(".img", "-gone.img"))

@@ -98,7 +98,7 @@ def test_names_that_cannot_be_meant_are_exit_code_2_and_contact_nothing(
 
 
 @pytest.mark.parametrize(("via", "name"), [("api", "pve3"), ("ssh", "k3s-vm-pve3")])
-def test_running_vm_is_replaced_when_a_person_names_it(lab: Lab, homelab: Homelab, via: str, name: str) -> None:
+def test_running_vm_is_replaced_when_a_user_names_it(lab: Lab, homelab: Homelab, via: str, name: str) -> None:
     lab.reset("healthy")
     before = uuids(lab)
 
@@ -111,7 +111,7 @@ def test_running_vm_is_replaced_when_a_person_names_it(lab: Lab, homelab: Homela
     assert ready_members(lab) == ALL_MEMBERS
 
 
-def test_what_a_person_names_is_shown_in_the_plan_first(lab: Lab, homelab: Homelab) -> None:
+def test_what_a_user_names_is_shown_in_the_plan_first(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
 
     run = homelab("--replace", "pve3", "--dry-run", "--json")
@@ -122,7 +122,7 @@ def test_what_a_person_names_is_shown_in_the_plan_first(lab: Lab, homelab: Homel
     assert lab.writes == []
 
 
-def test_vm_that_was_replaced_within_a_day_is_started_until_a_person_names_it(
+def test_vm_that_was_replaced_within_a_day_is_started_until_a_user_names_it(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock, via: str
 ) -> None:
     lab.reset("stopped")
@@ -156,7 +156,7 @@ def test_io_error_does_not_block_the_rebuild_of_a_named_vm(lab: Lab, homelab: Ho
     assert nodes_with_running_vm(lab) == ["pve1", "pve2", "pve3"]
 
 
-def test_vm_that_a_person_names_keeps_its_protection_disks_hardware_and_snapshots(
+def test_vm_that_a_user_names_keeps_its_protection_disks_hardware_and_snapshots(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
     lab.reset("healthy")
@@ -176,7 +176,7 @@ def test_vm_that_a_person_names_keeps_its_protection_disks_hardware_and_snapshot
     assert ready_members(lab) == ALL_MEMBERS
 
 
-def test_vm_that_is_to_be_kept_runs_on_though_a_person_names_it(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_vm_that_is_to_be_kept_runs_on_though_a_user_names_it(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy")
     change(lab, 102, tags="homelab;homelab-keep")
     before = uuids(lab)
@@ -192,7 +192,7 @@ def test_vm_that_is_to_be_kept_runs_on_though_a_person_names_it(lab: Lab, homela
 
 
 @pytest.mark.parametrize(("disks", "said"), [(2, "Start the servers that are down"), (1, "it is or was a k3s server")])
-def test_server_is_not_replaced_by_name_while_k3s_says_no_however_much_a_person_insists(
+def test_server_is_not_replaced_by_name_while_k3s_says_no_even_when_forced(
     lab: Lab, homelab: Homelab, disks: int, said: str
 ) -> None:
     lab.reset("stopped-server", disks=disks)
@@ -220,7 +220,7 @@ def test_room_that_is_missing_leaves_the_vm_running(lab: Lab, homelab: Homelab) 
 # --- --force-replace ---------------------------------------------------------------------------------------------
 
 
-def test_vm_that_is_to_be_kept_is_replaced_when_a_person_insists(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_vm_that_is_to_be_kept_is_replaced_when_forced(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy")
     never_joined(lab)
     change(lab, 102, tags="homelab-keep")

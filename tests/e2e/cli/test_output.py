@@ -151,7 +151,7 @@ def test_help_exits_with_zero(homelab: Homelab) -> None:
 # --- interrupted -------------------------------------------------------------------------------------------------
 
 
-def test_interrupted_while_it_looks_ends_in_130(lab: Lab, homelab: Homelab) -> None:
+def test_interrupted_while_it_looks_exits_with_130(lab: Lab, homelab: Homelab) -> None:
     lab.reset("stopped")
     before(lab, "GET /cluster/resources", lambda: os.kill(os.getpid(), signal.SIGINT))
 
@@ -216,7 +216,7 @@ def server_password(lab: Lab) -> str:
     ],
     ids=["api", "ssh", "crash", "rotated", "no-release", "wrong-token", "unused-token"],
 )
-def test_no_secret_is_ever_shown_nor_stands_in_an_argument(
+def test_no_secret_is_ever_shown_nor_appears_in_an_argument(
     lab: Lab, homelab: Homelab, via: str, happens: Callable[[Lab], None], settings: dict[str, str], exit_code: int
 ) -> None:
     settings = {"CLOUD_PASSWORD": "canary pass#1", **settings}
@@ -236,7 +236,7 @@ def test_no_secret_is_ever_shown_nor_stands_in_an_argument(
     assert "canary" not in run.text
 
 
-def test_join_token_lies_in_a_file_that_only_root_reads(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_join_token_is_stored_in_a_file_that_only_root_reads(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("unjoined")
     homelab("--via", via, NODE_ENABLED_1="0", NODE_ENABLED_2="0", K3S_ROLE_3="server")
 

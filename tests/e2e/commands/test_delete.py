@@ -35,7 +35,7 @@ def healthy(lab: Lab) -> None:
 
 @over_api_and_ssh
 @pytest.mark.core
-def test_a_person_is_shown_the_vm_and_asked_for_its_name(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_a_user_is_shown_the_vm_and_asked_for_its_name(lab: Lab, homelab: Homelab, via: str) -> None:
     vmid, _ = vm_on(lab, "pve3")
 
     run = homelab.delete("pve3", str(vmid), "--via", via, answer="k3s-vm-pve3")
@@ -287,7 +287,7 @@ def test_one_of_two_voters_leaves_etcd_while_it_still_runs_and_the_other_continu
     assert "k3s-vm-pve3" in lab.shell("k3s-server", "kubectl get nodes")
 
 
-def test_one_of_two_voters_that_is_off_is_not_deleted_however_much_a_person_insists(lab: Lab, homelab: Homelab) -> None:
+def test_one_of_two_voters_that_is_off_is_not_deleted_even_when_forced(lab: Lab, homelab: Homelab) -> None:
     two_voters(lab, homelab)
     power_off(lab, "pve1")
 
@@ -304,7 +304,7 @@ def test_one_of_two_voters_that_is_off_is_not_deleted_however_much_a_person_insi
     assert homelab.delete("pve1", "100", "--yes", "--force").exit_code == 0
 
 
-def test_voter_while_another_is_down_is_not_deleted_however_much_a_person_insists(lab: Lab, homelab: Homelab) -> None:
+def test_voter_while_another_is_down_is_not_deleted_even_when_forced(lab: Lab, homelab: Homelab) -> None:
     lab.reset("stopped-server")
 
     run = homelab.delete("pve2", "101", "--yes", "--force")
@@ -377,7 +377,7 @@ def test_member_that_cannot_be_removed_from_the_cluster_keeps_running(lab: Lab, 
     assert vm_on(lab, "pve3")[1]["status"] == "running"
 
 
-def test_what_has_changed_while_a_person_was_asked_counts(
+def test_what_has_changed_while_a_user_was_asked_counts(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock
 ) -> None:
     def crash_meanwhile(_question: str) -> str:

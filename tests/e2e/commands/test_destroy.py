@@ -272,7 +272,7 @@ def test_interactive_run_asks_before_creating_vms_again_after_a_partial_destroy(
 
 
 @over_api_and_ssh
-def test_disk_that_a_person_has_added_survives_in_a_vm_of_its_own(lab: Lab, preset: Trial, via: str) -> None:
+def test_disk_that_a_user_has_added_survives_in_a_vm_of_its_own(lab: Lab, preset: Trial, via: str) -> None:
     vmid, _ = vm_on(lab, "pve3")
     lab.shell("pve3", f"qm set {vmid} --scsi1 vmdata:8; qm set {vmid} --scsi2 vmdata:4; qm set {vmid} --delete scsi2")
     config = vm_on(lab, "pve3")[1]["config"]
@@ -418,7 +418,7 @@ def restore_copy(lab: Lab, node: str) -> dict[str, Any]:
     return dict(lab.snapshot()["vms"][200])
 
 
-def test_backup_that_a_person_has_restored_to_another_vmid_stays(lab: Lab, trial: Trial) -> None:
+def test_backup_that_a_user_has_restored_to_another_vmid_stays(lab: Lab, trial: Trial) -> None:
     copy = restore_copy(lab, "pve3")
     with killed("DELETE", "/nodes/pve3/qemu/102", after=True):
         trial(*YES)
@@ -715,7 +715,7 @@ def test_vm_that_runs_on_a_node_that_is_not_reached_is_shown_as_staying(lab: Lab
 # --- the question -----------------------------------------------------------------------------------------------------
 
 
-def test_person_sees_what_would_be_lost_and_types_a_word(lab: Lab, homelab: Homelab) -> None:
+def test_user_sees_what_would_be_lost_and_types_a_word(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     fits = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": ["k3s-vm-pve3"]}]}
     spec = {

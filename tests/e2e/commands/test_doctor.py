@@ -51,7 +51,7 @@ def test_healthy_configuration_has_no_findings_and_nothing_is_written(
 
 
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
-def test_each_fault_is_named_with_its_cure_and_nothing_else(homelab: Homelab, lab: Lab, fault: Fault) -> None:
+def test_each_fault_is_named_with_its_fix_and_nothing_else(homelab: Homelab, lab: Lab, fault: Fault) -> None:
     fault.plant(lab)
     planted = len(lab.writes)
 

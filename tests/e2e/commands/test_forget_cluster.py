@@ -13,7 +13,7 @@ STOP = "sudo systemctl disable --now k3s"
 
 
 @with_one_disk
-def test_cluster_that_was_rebuilt_is_joined_once_a_person_confirms_that(lab, homelab, other):
+def test_cluster_that_was_rebuilt_is_joined_once_a_user_confirms_that(lab, homelab, other):
     ours, theirs = hashes(lab)
     silence(lab)
     power_off(lab, "pve3")

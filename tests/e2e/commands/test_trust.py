@@ -42,7 +42,7 @@ def writes_on(lab: Lab, node: str) -> list[object]:
 
 
 @pytest.mark.core
-def test_person_vouches_for_each_host_key_once_and_the_nodes_for_their_certificates(lab: Lab, homelab: Homelab) -> None:
+def test_user_vouches_for_each_host_key_once_and_the_nodes_for_their_certificates(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
 
     first = homelab.at_terminal("y\n" * 4, "trust", **STRANGE)
@@ -101,7 +101,7 @@ def test_certificate_that_is_not_the_node_s_own_is_not_even_asked_about(lab: Lab
     assert run.out.count("NOT TRUSTED: it is not installed on the node") == 1
 
 
-def test_without_ssh_a_person_vouches_for_certificates(lab: Lab, homelab: Homelab) -> None:
+def test_without_ssh_a_user_vouches_for_certificates(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     lab.fault("ssh-refused")
 

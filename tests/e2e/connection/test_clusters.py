@@ -40,7 +40,7 @@ def test_host_outside_the_cluster_gets_no_vm_and_another_node_gets_one(
     assert other_lab.snapshot()["vms"] == {}
 
 
-def test_node_that_stands_there_twice_gets_one_vm(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_node_that_appears_twice_gets_one_vm(lab: Lab, homelab: Homelab, via: str) -> None:
     address = lab.env["PVE_IPS"].split(",")[0]
     settings = {"NODE_4": address, "STORAGE_4": "local", "VM_NAME_4": "second", "K3S_EXISTING_NODE_IP": None}
     settings |= {"NODE_ENABLED_2": "0", "NODE_ENABLED_3": "0"}

@@ -177,7 +177,7 @@ def empty_agent():
     subprocess.run(["ssh-agent", "-k"], env=variables, capture_output=True, check=True, timeout=10)
 
 
-def test_without_any_ssh_key_the_first_advice_is_to_make_one(lab, homelab):
+def test_without_any_ssh_key_the_first_advice_is_to_create_one(lab, homelab):
     run = homelab("plan", "--via", "ssh", SSH_KEY_PATH=None)
 
     assert "there is no SSH key to log in with: no private key file, and no SSH agent" in run.err

@@ -91,7 +91,7 @@ def test_self_signed_certificates_work_unattended(lab, homelab, option):
     assert certificates_read(lab) == 3
 
 
-def test_person_is_asked_about_unknown_host_keys_alone(lab, homelab):
+def test_user_is_asked_about_unknown_host_keys_alone(lab, homelab):
     seeded(lab, "healthy")
 
     run = homelab.at_terminal("y\n" * 9, SSH_KNOWN_HOSTS=None)
@@ -271,7 +271,7 @@ def test_ca_bundle_alone_decides_where_it_is_set(lab, homelab, tmp_path):
 # --- what earlier versions stored ------------------------------------------------------------------------------------
 
 
-def test_certificates_that_a_person_trusted_before_are_still_trusted(lab, homelab):
+def test_certificates_that_a_user_trusted_before_are_still_trusted(lab, homelab):
     seeded(lab, "healthy")
     folder = homelab.home / "state" / "homelab" / "trust"
     folder.mkdir(parents=True)

@@ -59,7 +59,7 @@ def nothing(_lab: Lab) -> None:
         ),
     ],
 )
-def test_node_without_room_gets_nothing_and_the_cure_is_shown(
+def test_node_without_room_gets_nothing_and_the_fix_is_shown(
     lab: Lab, homelab: Homelab, via: str, breaks: Callable[[Lab], None], settings: dict[str, str], node: str,
     said: str, cure: str,
 ) -> None:  # fmt: skip
@@ -144,7 +144,7 @@ def test_vm_that_never_ran_is_not_deleted_by_a_token_that_may_not_give_the_next_
     assert cure in run.err
 
 
-def test_no_vm_is_begun_by_a_token_that_may_not_make_it(lab: Lab, homelab: Homelab) -> None:
+def test_no_vm_is_begun_by_a_token_that_may_not_create_it(lab: Lab, homelab: Homelab) -> None:
     token = limited_token(lab, "/sdn/zones/localnetwork")
 
     run = homelab("--via", "api", API_TOKEN=token, **NO_JOIN)

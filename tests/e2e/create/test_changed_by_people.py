@@ -30,7 +30,7 @@ def test_disk_and_backup_of_a_vmid_whose_creation_was_never_carried_out_stay(
     assert open_writes(homelab) == 0
 
 
-def test_vm_that_a_person_is_restoring_under_the_vmid_of_a_cut_off_creation_stays(lab: Lab, homelab: Homelab) -> None:
+def test_vm_that_a_user_is_restoring_under_the_vmid_of_a_cut_off_creation_stays(lab: Lab, homelab: Homelab) -> None:
     with killed("POST", "/nodes/pve3/qemu"):
         homelab("--via", "api", **ONLY_PVE3, **NO_JOIN)
     lab.shell("pve3", "qm create 100 --memory 512 && qm set 100 --lock create")
@@ -41,7 +41,7 @@ def test_vm_that_a_person_is_restoring_under_the_vmid_of_a_cut_off_creation_stay
     assert lab.snapshot()["vms"][100]["config"]["lock"] == "create"
 
 
-def test_vm_that_a_person_restored_after_it_was_deleted_follows_the_rules_again(lab: Lab, homelab: Homelab) -> None:
+def test_vm_that_a_user_restored_after_it_was_deleted_follows_the_rules_again(lab: Lab, homelab: Homelab) -> None:
     lab.reset("stopped", disks=1)
     vmid, vm = vm_on(lab, "pve3")
     begin_to_replace(lab, homelab, vmid)
@@ -123,7 +123,7 @@ def test_vm_that_never_ran_is_created_by_the_next_run_where_its_creation_fails_a
     assert vm_on(lab, "pve3")[0] == 102
 
 
-def test_temporary_file_of_a_person_stays(lab: Lab, homelab: Homelab) -> None:
+def test_temporary_file_of_a_user_stays(lab: Lab, homelab: Homelab) -> None:
     with killed("POST", "/nodes/pve3/qemu"):
         homelab("--via", "ssh", **ONLY_PVE3, **NO_JOIN)
     lab.shell("pve3", "echo x > /tmp/homelab.backup.tar")

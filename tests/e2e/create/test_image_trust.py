@@ -38,7 +38,7 @@ def source_requests(lab: Lab) -> list[tuple[str, int]]:
         ("unlisted", "cannot find a checksum for noble-server-cloudimg-amd64.img: it is not listed in "),
     ],
 )
-def test_a_list_of_checksums_that_cannot_be_believed_is_refused_before_the_image_is_fetched(
+def test_a_list_of_checksums_that_cannot_be_trusted_is_refused_before_the_image_is_fetched(
     lab: Lab, homelab: Homelab, how: str, said: str
 ) -> None:
     lab.fault("sums-broken", how=how)
@@ -52,7 +52,7 @@ def test_a_list_of_checksums_that_cannot_be_believed_is_refused_before_the_image
     assert [path for path, _ in source_requests(lab) if path.endswith(".img")] == []
 
 
-def test_a_list_of_checksums_that_cannot_be_believed_stops_what_needs_the_image_and_nothing_else(
+def test_a_list_of_checksums_that_cannot_be_trusted_stops_what_needs_the_image_and_nothing_else(
     lab: Lab, homelab: Homelab
 ) -> None:
     lab.reset("healthy", without="pve3")
@@ -82,7 +82,7 @@ def test_a_forged_list_is_refused_by_a_run_and_by_a_dry_run_and_the_true_one_is_
     assert nodes_with_running_vm(lab) == ["pve3"]
 
 
-def test_without_a_key_of_its_own_only_ubuntu_s_is_believed(lab: Lab, homelab: Homelab) -> None:
+def test_without_a_key_of_its_own_only_ubuntu_s_is_trusted(lab: Lab, homelab: Homelab) -> None:
     run = homelab(**ONE_VM, IMAGE_SIGNING_KEY=None, IMAGE_SIGNING_FINGERPRINT=None)
 
     assert run.exit_code == 1, run.text
@@ -91,7 +91,7 @@ def test_without_a_key_of_its_own_only_ubuntu_s_is_believed(lab: Lab, homelab: H
     assert lab.writes == []
 
 
-def test_a_key_whose_fingerprint_is_another_is_not_believed(lab: Lab, homelab: Homelab) -> None:
+def test_a_key_whose_fingerprint_is_another_is_not_trusted(lab: Lab, homelab: Homelab) -> None:
     run = homelab(**ONE_VM, IMAGE_SIGNING_FINGERPRINT="AB" * 20)
 
     assert run.exit_code == 1, run.text
@@ -113,7 +113,7 @@ def test_files_that_are_being_replaced_are_looked_at_twice(lab: Lab, homelab: Ho
     assert [path for path, _ in source_requests(lab)].count(SUMS) == 2
 
 
-def test_a_list_at_another_address_is_believed_by_its_signature(lab: Lab, homelab: Homelab) -> None:
+def test_a_list_at_another_address_is_trusted_by_its_signature(lab: Lab, homelab: Homelab) -> None:
     folder = lab.folder / "www" / "images"
     for ending in ("", ".gpg"):
         lab.publish(f"/elsewhere/CHECKSUM{ending}", (folder / f"SHA256SUMS{ending}").read_bytes())

@@ -47,7 +47,7 @@ def test_snippet_that_an_earlier_version_gave_a_vm_is_removed(lab, homelab, via,
     assert "homelab-unfinished" not in tags(lab)[102]
 
 
-def test_snippet_that_another_vm_names_or_that_a_person_gave_stays(lab, homelab, via):
+def test_snippet_that_another_vm_names_or_that_a_user_gave_stays(lab, homelab, via):
     lab.reset("healthy", disks=1)
     with_old_snippet(lab, 102)
     lab.shell("pve3", f"qm create 300 --name theirs --cicustom vendor={SNIPPET}")

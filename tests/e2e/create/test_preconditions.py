@@ -14,7 +14,7 @@ from support.scenarios.world import NO_JOIN, before, nodes_with_running_vm, twin
 # --- absent, or only not to be seen ------------------------------------------------------------------------------
 
 
-def test_token_that_may_not_see_vms_makes_none(lab: Lab, homelab: Homelab) -> None:
+def test_token_that_may_not_see_vms_creates_none(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     lab.shell("pve1", "pveum user token modify root@pam lab --privsep 1")
     lab.shell("pve1", "pveum acl modify / --tokens 'root@pam!lab' --roles PVESysAdmin")

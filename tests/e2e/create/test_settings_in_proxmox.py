@@ -54,7 +54,7 @@ def healthy(lab: Lab) -> None:
     lab.reset("healthy")
 
 
-def test_balloon_vcpus_and_own_user_data_each_block_a_rebuild_until_they_are_cured(lab: Lab, homelab: Homelab) -> None:
+def test_balloon_vcpus_and_own_user_data_each_block_a_rebuild_until_they_are_fixed(lab: Lab, homelab: Homelab) -> None:
     change(lab, 102, balloon="3072")
     assert_refused_and_apply_cure(lab, homelab, "its minimum memory is higher (balloon: 3072)", VM_MEMORY_3="2048")
 
@@ -70,7 +70,7 @@ def test_balloon_vcpus_and_own_user_data_each_block_a_rebuild_until_they_are_cur
     assert_rebuilt(lab, homelab, VM_MEMORY_3="2048")
 
 
-def test_sockets_and_missing_vendor_data_each_block_a_rebuild_until_they_are_cured(lab: Lab, homelab: Homelab) -> None:
+def test_sockets_and_missing_vendor_data_each_block_a_rebuild_until_they_are_fixed(lab: Lab, homelab: Homelab) -> None:
     change(lab, 102, sockets="2")
     assert_refused_and_apply_cure(lab, homelab, "it would have that many on each socket (sockets: 2)", VM_CORES_3="2")
 

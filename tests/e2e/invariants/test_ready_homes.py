@@ -93,7 +93,7 @@ def end_while_making_the_last(_lab, homelab):
     ],
     ids=["healthy", "self-founded", "unjoined", "half-built"],
 )
-def test_ready_home_is_as_homelab_makes_it(lab, homelab, begin, make, seed):
+def test_seed_matches_what_homelab_creates(lab, homelab, begin, make, seed):
     lab.reset(begin)
     make(lab, homelab)
     made = home(lab)

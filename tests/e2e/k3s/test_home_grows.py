@@ -144,7 +144,7 @@ def static(lab, number):
     return f"ip={lab.network.guest(number)}/16,gw={lab.network.gateway}"
 
 
-def test_new_machine_is_added_to_env_and_a_run_makes_its_vm_and_touches_no_other(lab, homelab, written):
+def test_new_machine_is_added_to_env_and_a_run_creates_its_vm_and_touches_no_other(lab, homelab, written):
     file = written()
     before, vms, known = file.read_text(), lab.snapshot()["vms"], tokens(lab)
 

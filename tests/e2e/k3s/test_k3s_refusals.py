@@ -343,7 +343,7 @@ def rotated(lab: Lab) -> None:
         (rotated, "the server rejected the token", "the token was rotated"),
     ],
 )
-def test_refusal_of_k3s_is_read_from_the_journal_and_named_with_its_cure(
+def test_refusal_of_k3s_is_read_from_the_journal_and_named_with_its_fix(
     lab: Lab, homelab: Homelab, happens: Callable[[Lab], None], said: str, cure: str
 ) -> None:
     happens(lab)

@@ -164,7 +164,7 @@ def test_member_that_is_not_ready_is_not_drained_in_vain(lab: Lab, homelab: Home
 
 
 @pytest.mark.parametrize("option", ["--force-replace", "--allow-data-loss"])
-def test_vm_with_data_of_its_own_is_started_until_a_person_gives_the_data_up(
+def test_vm_with_data_of_its_own_is_started_until_a_user_gives_the_data_up(
     lab: Lab, homelab: Homelab, via: str, option: str
 ) -> None:
     lab.reset("stopped", disks=1)

@@ -92,7 +92,7 @@ def other_kubeconfig(shared_clock: SteppingClock, tmp_path: Path) -> dict[str, A
         return kubeconfig(other)
 
 
-def test_kubeconfig_of_another_cluster_is_not_believed_wherever_it_points(
+def test_kubeconfig_of_another_cluster_is_not_trusted_wherever_it_points(
     lab: Lab, homelab: Homelab, other_kubeconfig: dict[str, Any]
 ) -> None:
     other_kubeconfig["clusters"][0]["cluster"]["server"] = kubeconfig(lab)["clusters"][0]["cluster"]["server"]

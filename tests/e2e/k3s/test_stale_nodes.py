@@ -57,7 +57,7 @@ def test_ghost_of_an_earlier_machine_is_removed_and_the_new_one_joins(lab: Lab, 
     assert voters(lab) == ["k3s-server", "k3s-vm-pve1", "k3s-vm-pve2"]
 
 
-def test_member_of_another_home_that_is_off_keeps_its_name(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_member_of_another_setup_that_is_off_keeps_its_name(lab: Lab, homelab: Homelab, via: str) -> None:
     """Two Proxmox hosts that are no cluster are both called pve, as their installer proposes."""
     lab.reset("fresh", servers=3)
     lab.fault("server-off", machine="k3s-server3")
@@ -94,7 +94,7 @@ def test_server_that_an_upgrade_has_drained_keeps_its_name(lab: Lab, homelab: Ho
     assert (k3s(lab)["nodes"], k3s(lab)["members"]) == (there["nodes"], there["members"])
 
 
-def test_vm_that_runs_does_not_take_the_name_of_another_home_s_member(lab: Lab, homelab: Homelab) -> None:
+def test_vm_that_runs_does_not_take_the_name_of_another_setups_member(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy", servers=3)
     take_out(lab, NAME)
     change(lab, 102, name="k3s-server3")

@@ -328,7 +328,7 @@ def test_k3s_of_the_backup_that_cannot_be_had_is_not_replaced_by_another(lab, ho
     assert lab.snapshot()["vms"] == {}
 
 
-def test_file_of_another_home_is_refused_with_the_cure(lab, home):
+def test_file_of_another_setup_is_refused_with_the_fix(lab, home):
     others = home.file.rename(home.homelab.home / "others.tar.gz")
     lab.fault("burnt-down")
     assert home("forget-cluster", "--yes").exit_code == 0

@@ -233,7 +233,7 @@ def test_replacement_gets_another_vmid_when_its_own_was_taken(lab: Lab, homelab:
     assert vm["config"]["net0"] == old["net0"]
 
 
-def test_network_card_that_a_person_has_added_keeps_its_address_once_it_is_in_env(lab: Lab, homelab: Homelab) -> None:
+def test_network_card_that_a_user_has_added_keeps_its_address_once_it_is_in_env(lab: Lab, homelab: Homelab) -> None:
     lab.reset("stopped")
     lab.shell("pve3", "qm set 102 --net1 virtio,bridge=vmbr0 --ipconfig1 ip=10.9.9.9/24")
     before = uuids(lab)
@@ -360,7 +360,7 @@ def test_no_second_vm_is_replaced_while_the_replacement_of_one_is_ended(
     assert uuid_of(vm_on(lab, "pve2")[1]) == uuid_of(vm)
 
 
-def test_network_card_that_a_person_has_added_and_a_tag_set_during_the_rebuild_stay(
+def test_network_card_that_a_user_has_added_and_a_tag_set_during_the_rebuild_stay(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
     lab.reset("paused")
@@ -405,7 +405,7 @@ def test_vm_that_is_given_to_ha_while_its_image_comes_is_left_to_ha(lab: Lab, ho
     assert uuids(lab) == there
 
 
-def test_notes_that_a_person_writes_while_the_vm_leaves_the_cluster_stay(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_notes_that_a_user_writes_while_the_vm_leaves_the_cluster_stay(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("stopped", disks=1)
     cannot_move_data(lab)
     before(lab, ".*delete node.*", lambda: change_notes(lab))
@@ -491,7 +491,7 @@ def test_member_that_a_disruption_budget_keeps_does_not_stop_the_next_replacemen
     assert ready_members(lab) == ALL_MEMBERS
 
 
-def test_vm_with_a_running_copy_is_not_replaced_though_a_person_names_it(lab: Lab, homelab: Homelab) -> None:
+def test_vm_with_a_running_copy_is_not_replaced_though_a_user_names_it(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     vmid, vm = vm_on(lab, "pve3")
     lab.move_vm(vmid, "pve2")

@@ -201,7 +201,7 @@ def test_vm_that_a_user_starts_just_before_it_gets_its_new_disk_keeps_its_os(
     assert left_over(lab) == {}
 
 
-def test_what_a_person_has_added_has_the_vm_started_and_kept_when_it_is_named(lab: Lab, homelab: Homelab) -> None:
+def test_what_a_user_has_added_has_the_vm_started_and_kept_when_it_is_named(lab: Lab, homelab: Homelab) -> None:
     lab.reset("stopped")
     lab.shell("pve3", "qm set 102 --scsi1 vmdata:1 --protection 1")
     there = uuids(lab)

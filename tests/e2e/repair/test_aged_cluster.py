@@ -191,7 +191,7 @@ def test_member_that_was_deleted_while_its_host_was_off_joins_again(lab, homelab
     assert ready_members(lab) == {"k3s-server", NAME}
 
 
-def test_cron_leaves_k3s_alone_that_a_person_has_stopped(lab, homelab):
+def test_cron_leaves_k3s_alone_that_a_user_has_stopped(lab, homelab):
     lab.reset("healthy")
     lab.shell(NAME, "systemctl stop k3s-agent")
     until_not_ready(lab, NAME)

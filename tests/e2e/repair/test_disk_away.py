@@ -48,7 +48,7 @@ def test_vm_stays_until_its_storage_is_mounted_again(lab, homelab, via, seed):
     ],
     ids=["directory", "lvm-thin"],
 )
-def test_vm_whose_disk_is_lost_twice_is_rebuilt_each_time_when_a_person_says_so(lab, homelab, seed, disks, node, loss):
+def test_vm_whose_disk_is_lost_twice_is_rebuilt_each_time_when_a_user_says_so(lab, homelab, seed, disks, node, loss):
     lab.reset(seed, disks=disks)
 
     for via in WIRES:
@@ -69,7 +69,7 @@ def test_vm_whose_disk_is_lost_twice_is_rebuilt_each_time_when_a_person_says_so(
     assert vm_on(lab, node)[1] == running
 
 
-def test_vm_that_has_lost_both_disks_stays_as_it_is_until_a_person_gives_up_its_data(lab, homelab):
+def test_vm_that_has_lost_both_disks_stays_as_it_is_until_a_user_gives_up_its_data(lab, homelab):
     lab.reset("stopped")
     lab.shell("pve3", f"rm -r {DISKS}")
     before = vm_on(lab, "pve3")

@@ -46,7 +46,7 @@ def test_vm_with_one_disk_is_reported_once(lab: Lab, homelab: Homelab) -> None:
     assert re.findall(r"error: the (.*) of .*, and (.*)", run.err) == [("OS disk", "k3s is evicting pods")]
 
 
-def test_data_disk_grows_as_the_cure_says(lab: Lab, homelab: Homelab, shared_clock: SteppingClock) -> None:
+def test_data_disk_grows_as_the_fix_says(lab: Lab, homelab: Homelab, shared_clock: SteppingClock) -> None:
     fill_data_disk(lab, GIB // 10)
 
     told = re.search(r"on pve3:\s+(qm resize .*)\s+Then reboot .*\s+.* ssh (\S+) (.*)", homelab().err)

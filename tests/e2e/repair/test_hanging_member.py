@@ -106,7 +106,7 @@ def test_vm_that_may_not_be_rebuilt_is_not_asked_about(lab: Lab, homelab: Homela
     assert "): it has the tag homelab-keep" in run.err and "cannot rebuild VM " in run.err
 
 
-def test_nor_is_one_whose_guest_agent_answers(lab: Lab, homelab: Homelab) -> None:
+def test_vm_whose_guest_agent_answers_causes_no_prompt(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     lab.shell(NAME, "systemctl stop k3s-agent")
     lab.fault("guest-ssh", machine=NAME)

@@ -97,7 +97,7 @@ def test_under_cron_a_start_that_failed_is_not_a_reason_to_replace_the_vm_later(
     assert ready_members(lab) == ALL_MEMBERS
 
 
-def test_running_vm_that_a_person_wants_replaced_runs_on(lab, homelab, via):
+def test_running_vm_that_a_user_wants_replaced_runs_on(lab, homelab, via):
     lab.reset("healthy")
     before = vms_and_disks(lab)
     break_host(lab)
@@ -225,7 +225,7 @@ def test_what_a_killed_run_leaves_of_its_test_is_removed_by_the_next_from_whiche
     assert open_writes(homelab) == 0
 
 
-def test_vm_of_a_person_that_only_has_the_name_of_the_test_stays(lab, homelab):
+def test_vm_of_a_user_that_only_has_the_name_of_the_test_stays(lab, homelab):
     lab.reset("healthy")
     lab.shell("pve3", f"qm create 200 --name {START_TEST_VM} --scsi0 vmdata:1 --tags homelab-unfinished")
     lab.shell("pve3", f"qm create 201 --name {START_TEST_VM}")

@@ -70,7 +70,7 @@ def test_cloud_init_drive_and_unused_disks_that_stayed_on_a_storage_that_was_rem
     assert ") rebuilt (" in again.out
 
 
-def test_vm_whose_storage_is_lost_for_good_is_created_again_with_the_suggested_commands(lab, homelab):
+def test_vm_whose_storage_is_permanently_lost_is_created_again_with_the_suggested_commands(lab, homelab):
     lab.shell("pve3", f"qm stop 102; pvesm remove vmdata; {NEW_SSD}")
     before = uuids(lab)
 

@@ -406,7 +406,7 @@ def test_dry_run_shows_what_cron_would_do(lab: Lab, cron: Cron) -> None:
     assert lab.writes == []
 
 
-def test_vm_that_a_person_pauses_is_resumed_once_and_left_alone_when_it_is_paused_again(
+def test_vm_that_a_user_pauses_is_resumed_once_and_left_alone_when_it_is_paused_again(
     lab: Lab, cron: Cron, via: str
 ) -> None:
     lab.reset("healthy")

@@ -127,7 +127,7 @@ def test_mark_that_cannot_be_read_counts(lab: Lab, homelab: Homelab, comment: st
 
 
 @pytest.mark.parametrize(("disks", "said"), [(2, "cannot be checked"), (1, "is not joined")])
-def test_vm_that_cannot_join_since_the_cluster_does_not_answer_makes_no_mark(
+def test_vm_that_cannot_join_since_the_cluster_does_not_answer_creates_no_mark(
     lab: Lab, homelab: Homelab, via: str, disks: int, said: str
 ) -> None:
     lab.reset("healthy", disks=disks)
@@ -270,7 +270,7 @@ def test_token_that_cannot_create_the_lock_pool_is_reported(lab: Lab, homelab: H
     assert nodes_with_running_vm(lab) == ["pve3"]
 
 
-def test_token_with_a_role_on_all_pools_makes_and_removes_the_mark_in_every_run(lab: Lab, homelab: Homelab) -> None:
+def test_token_with_a_role_on_all_pools_creates_and_removes_the_mark_in_every_run(lab: Lab, homelab: Homelab) -> None:
     token = limited_token(lab, "")
     permit(lab, "/pool", "PVEPoolAdmin")
 
@@ -299,7 +299,7 @@ def test_lock_pool_is_not_created_when_the_token_could_not_see_it(lab: Lab, home
 
 
 @pytest.mark.parametrize("moment", ["resize", "status/start"])
-def test_vm_that_a_run_of_another_machine_is_making_without_a_mark_is_left_to_it_for_half_an_hour(
+def test_vm_that_a_run_of_another_machine_is_creating_without_a_mark_is_left_to_it_for_half_an_hour(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock, via: str, moment: str
 ) -> None:
     method = "PUT" if moment == "resize" else "POST"

@@ -27,7 +27,7 @@ def general_options(words):
     return args.env, args.via, args.dry_run, args.json, args.verbose, args.quiet
 
 
-def test_no_arguments_mean_a_real_run_over_whatever_wire_works() -> None:
+def test_no_arguments_mean_a_real_run_over_whatever_transport_works() -> None:
     assert parse_arguments([])[0] == "run"
     assert general_options([]) == (None, "auto", False, False, False, False)
     assert read_request(args_of([])) == RequestByName()
@@ -108,7 +108,7 @@ def test_option_of_a_run_makes_no_sense_with_a_command(option: list[str], capsys
         ["--cron", "--allow-data-loss", "pve1"],
     ],
 )
-def test_wrong_usage_ends_in_two(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_wrong_usage_exits_with_2(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as end:
         parse_arguments(arguments)
     assert end.value.code == 2
@@ -213,7 +213,7 @@ def test_unknown_command_is_answered_with_the_commands_that_may_be_meant(shown, 
         ("plan undo pve1", "unrecognized arguments: undo pve1"),
     ],
 )
-def test_slip_is_answered_in_one_line_with_what_may_be_meant(shown, typed, said):
+def test_typo_is_answered_in_one_line_with_what_may_be_meant(shown, typed, said):
     assert shown(*typed.split(), exit_code=2).splitlines()[1:] == [f"homelab: error: {said}"]
 
 

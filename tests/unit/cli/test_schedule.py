@@ -367,7 +367,7 @@ def test_variable_that_only_the_shell_defines_is_reported(with_cron, monkeypatch
     assert "in scheduled runs, BACKUP_DIR cannot be used: the variable NAS is not defined" in said
 
 
-def test_wrong_option_ends_in_two(machine):
+def test_wrong_option_exits_with_2(machine):
     assert machine.schedule("--on")[0] == 2
 
 

@@ -198,7 +198,7 @@ def test_machine_that_is_known_by_another_kind_of_key_is_reported_as_such() -> N
 
 
 @pytest.mark.parametrize("first", ["call", "root"])
-def test_node_that_changed_is_not_asked_again_on_either_wire(first: str) -> None:
+def test_node_that_changed_is_not_asked_again_on_either_transport(first: str) -> None:
     changed = ChangedCertificate("API https://pve1:8006", "its certificate has changed", "compare")
     api = FakeTransport({"GET /version": changed})
     ssh = FakeTransport({"GET /version": "ssh"})

@@ -144,7 +144,7 @@ def test_unusable_kubeconfig_is_reported_with_the_reason(tmp_path: Path, changes
     assert why in refusal(written(tmp_path, {**document(), **changes})).why
 
 
-def test_a_cluster_that_is_not_to_be_verified_is_not_believed(tmp_path: Path) -> None:
+def test_a_cluster_that_is_not_to_be_verified_is_not_trusted(tmp_path: Path) -> None:
     content = document()
     content["clusters"][0]["cluster"]["insecure-skip-tls-verify"] = True
 

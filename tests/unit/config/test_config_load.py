@@ -131,7 +131,7 @@ def test_token_with_marks_needs_no_quotes(project: Path) -> None:
     assert token and token.secret.reveal() == "a=b!c#d"
 
 
-def test_key_that_stands_twice_is_warned_about_and_unknown_keys_are_not(project: Path) -> None:
+def test_key_that_appears_twice_is_warned_about_and_unknown_keys_are_not(project: Path) -> None:
     text = NODE.format("pve") + "CLOUD_USER=a\n\n\nOTHER=1\nOTHER=2\nCLOUD_USER=b\n"
     (project / ".env").write_text(text)
     config = load(None, Via.AUTO, {})
@@ -209,7 +209,7 @@ def test_importing_the_configuration_loads_nothing_heavy() -> None:
 # --- keys that look like one of ours -----------------------------------------------------------------------------
 
 
-def test_key_that_looks_like_a_slip_is_a_warning_and_others_are_nobodys_business(project: Path) -> None:
+def test_key_that_looks_like_a_typo_is_a_warning_and_others_are_ignored(project: Path) -> None:
     (project / ".env").write_text(NODE.format("a") + "KUBE_CONFIG=x\nPBS_STORAGE=backup\nSSH_KEY=x\nAPI_TOKEN_ID=y\n")
     warnings = load(None, Via.AUTO, {"STORGE_1": "of-the-environment"}).warnings
     assert warnings == (f"{project}/.env: unknown key KUBE_CONFIG: it looks like KUBECONFIG",)
@@ -222,7 +222,7 @@ def test_key_that_looks_like_a_slip_is_a_warning_and_others_are_nobodys_business
         *(("NODE_ENABLE_1=0", "NODE_ENABLED_1"), ("CPU_RATO_1=0.8", "CPU_RATIO_1")),
     ],
 )
-def test_slip_in_a_key_of_a_node_or_in_one_that_protects_vms_is_refused(project, line, meant):
+def test_typo_in_a_key_of_a_node_or_in_one_that_protects_vms_is_refused(project, line, meant):
     (project / ".env").write_text(NODE.format("a") + line + "\n")
     with pytest.raises(ConfigError) as refused:
         load(None, Via.AUTO, {})
@@ -246,7 +246,7 @@ def test_slip_in_a_key_of_a_node_or_in_one_that_protects_vms_is_refused(project,
         ("NODE_1=a\nSTORAGE_1=local\nNODE2=b\nSTORAGE_2=local\n", "NODE2", "NODE_2"),
     ],
 )
-def test_slip_is_named_beside_what_it_leaves_missing(project: Path, text: str, slip: str, meant: str) -> None:
+def test_typo_is_named_beside_what_it_leaves_missing(project: Path, text: str, slip: str, meant: str) -> None:
     (project / ".env").write_text(text)
     with pytest.raises(ConfigError) as refused:
         load(None, Via.AUTO, {})

@@ -48,7 +48,7 @@ def outcome(values: dict[str, str]) -> Config | ConfigError:
 
 
 @given(values)
-def test_any_values_end_in_a_configuration_or_in_problems_with_cures(changes: dict[str, str]) -> None:
+def test_any_values_end_in_a_configuration_or_in_problems_with_fixes(changes: dict[str, str]) -> None:
     result = outcome(GOOD | changes)
     if isinstance(result, ConfigError):
         assert has_cures(result)
@@ -161,7 +161,7 @@ def test_device_that_never_ends_is_not_read_to_its_end() -> None:
         load(Path("/dev/zero"), Via.AUTO, {})
 
 
-def test_zeros_and_bytes_of_the_environment_that_are_no_text_are_problems_of_their_key() -> None:
+def test_zeros_and_bytes_of_the_environment_that_are_not_text_are_problems_of_their_key() -> None:
     for odd in ("a\0b", os.fsdecode(b"m\xfcller")):
         with pytest.raises(ConfigError) as error:
             load(None, Via.AUTO, {**GOOD, "CLOUD_USER": odd})

@@ -117,7 +117,7 @@ def test_a_vm_without_a_vmid_yet_needs_what_holds_for_all_vms():
     assert judged(on_one_path).problem is None
 
 
-def test_token_with_everything_may_make_the_vm():
+def test_token_with_everything_may_create_the_vm():
     assert judged(Cluster()) == privileges.PrivilegeCheck()
 
 

@@ -168,7 +168,7 @@ def test_vmid_n_of_a_container_is_refused() -> None:
     assert "belongs to another container" in found.reason
 
 
-def test_vmid_n_that_is_free_while_another_vm_has_the_name_makes_no_second_vm() -> None:
+def test_vmid_n_that_is_free_while_another_vm_has_the_name_creates_no_second_vm() -> None:
     found = observed(ProxmoxReads([vm()]), node_config(vmid=105))
 
     assert found.verdict is Verdict.UNKNOWN

@@ -68,7 +68,7 @@ def test_ubuntu_s_list_as_it_was_published_names_the_default_image(
         "-----BEGIN PGP SIGNED MESSAGE-----\nHash: SHA256\n\n# disk.img: 600 bytes\nSHA256 (disk.img) = {sum}",
     ],
 )
-def test_a_list_of_one_s_own_choice_is_believed_as_its_https_server_is(
+def test_a_list_of_one_s_own_choice_is_trusted_as_its_https_server_is(
     publish: Callable[[Mapping[str, bytes]], list[str]], line: str
 ) -> None:
     image = replace(CONFIG.image, url="https://a.example/disk.img", sums_url="https://b.example/CHECKSUM")

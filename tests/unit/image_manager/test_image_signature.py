@@ -43,7 +43,7 @@ def refusal(content: bytes, made: bytes, by: SigningKey, now: float = IN_2020) -
     return str(refused.value)
 
 
-def test_ubuntu_s_list_is_believed_by_the_key_that_comes_with_homelab_though_it_certifies_itself_by_sha1() -> None:
+def test_ubuntu_s_list_is_trusted_by_the_key_that_comes_with_homelab_though_it_certifies_itself_by_sha1() -> None:
     assert verify_signature(SUMS, SUMS_SIGNATURE, load_ubuntu_key(), SIGNED_AT + DAY_S) == SIGNED_AT
     assert load_ubuntu_key().fingerprint == "D2EB44626FDDC30B513D5BB71A5D6C4C7DB87C81"
 
@@ -65,7 +65,7 @@ def test_ubuntu_s_list_is_believed_by_the_key_that_comes_with_homelab_though_it_
     ],
     ids=["other-sum", "longer", "other-key", "empty", "page", "half", "no-signature"],
 )
-def test_what_ubuntu_did_not_sign_is_not_believed(content: bytes, made: bytes, said: str) -> None:
+def test_what_ubuntu_did_not_sign_is_not_trusted(content: bytes, made: bytes, said: str) -> None:
     assert said in refusal(content, made, load_ubuntu_key(), SIGNED_AT)
 
 

@@ -258,7 +258,7 @@ ExecStart=/usr/local/bin/k3s \\
 """
 
 
-def test_token_of_the_agents_is_shared_as_a_secret_and_stands_in_the_file_of_a_server_only() -> None:
+def test_token_of_the_agents_is_shared_as_a_secret_and_appears_in_the_file_of_a_server_only() -> None:
     whole = "K10" + "ab" * 32 + "::"
     password = JoinTokens(Secret(f"{whole}server:one"), Secret(f"{whole}node:canary:two")).agent_password
     found: dict[str, object] = {"agent-token": password}

@@ -112,7 +112,7 @@ CANNOT_REACH = "failed to get CA certs: Get https://192.0.2.10:6443/cacerts: con
         ),
     ],
 )
-def test_a_known_line_of_the_log_gives_its_cause_and_cure(line: str, cause: str, cure: str, final: bool) -> None:
+def test_a_known_line_of_the_log_gives_its_cause_and_fix(line: str, cause: str, cure: str, final: bool) -> None:
     journal = f"Starting k3s agent\n{line}\nsomething else\n"
 
     problem = diagnose("k3s-vm-a", journal)

@@ -103,7 +103,7 @@ def test_a_failure_in_the_report_says_what_why_and_what_to_do() -> None:
     assert outcome == Outcome("pve1", Status.FAILED, "storage is full", "1 GiB is free", "free some space")
 
 
-def test_an_error_shows_its_what_and_why_and_keeps_its_cure_apart() -> None:
+def test_an_error_shows_its_what_and_why_and_keeps_its_fix_apart() -> None:
     error = HomelabError("no route", "timed out", "is it switched on?")
 
     assert str(error) == "no route: timed out"

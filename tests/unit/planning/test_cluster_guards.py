@@ -186,7 +186,7 @@ def test_server_is_kept_while_etcd_has_a_member_without_a_node(
         (None, "homelab cannot check which data is stored on its k3s node"),
     ],
 )
-def test_data_that_only_this_machine_has_forbids_deleting_until_a_person_gives_it_up(
+def test_data_that_only_this_machine_has_forbids_deleting_until_a_user_gives_it_up(
     data: tuple[str, ...] | None, said: str
 ) -> None:
     cluster, consent = k3s_cluster(agent_node(NAME), *servers(1)), f"homelab --allow-data-loss {NAME}"

@@ -160,7 +160,7 @@ def test_the_case_of_its_name_does_not_matter() -> None:
     ],
     ids=["efi-and-tpm", "empty-cd-drive", "old-bootdisk-key", "network-first", "file-as-a-key", "twice", "of-a-pod"],
 )
-def test_its_boot_disk_and_what_belongs_to_the_machine_are_no_data(values: dict[str, str]) -> None:
+def test_its_boot_disk_and_what_belongs_to_the_machine_are_not_data(values: dict[str, str]) -> None:
     assert find_user_drives(vm(values).config) == ()
 
 
@@ -174,7 +174,7 @@ def test_only_the_first_bootable_disk_is_the_boot_disk() -> None:
     assert [drive.key for drive in find_user_drives(found.config)] == ["scsi0"]
 
 
-def test_a_person_who_insists_lifts_all_but_template_protection_and_lock() -> None:
+def test_force_lifts_all_but_template_protection_and_lock() -> None:
     found = vm({"template": "1", "protection": "1", "hostpci0": "0000:01:00", "scsi1": "t:d", "name": "x"}, lock="move")
     stays = respected_by_force_delete(guards_of(found, has_snapshots=True, acl_paths=None))
 
@@ -185,7 +185,7 @@ def test_a_person_who_insists_lifts_all_but_template_protection_and_lock() -> No
     ]
 
 
-def test_a_person_who_insists_on_a_replacement_does_not_lift_what_the_cluster_says() -> None:
+def test_forcing_a_rebuild_does_not_lift_what_the_cluster_says() -> None:
     found = vm({"tags": "homelab;homelab-agent", "scsi1": "t:d", "protection": "1"})
     stays = respected_by_force_replace((*guards_of(found), *k3s_guards(found, K3sFacts(is_wanted=False))))
 
@@ -195,14 +195,14 @@ def test_a_person_who_insists_on_a_replacement_does_not_lift_what_the_cluster_sa
     ]
 
 
-def test_vm_on_which_homelab_runs_is_neither_deleted_nor_rebuilt_however_much_a_person_insists() -> None:
+def test_vm_on_which_homelab_runs_is_neither_deleted_nor_rebuilt_even_when_forced() -> None:
     here = Attachments(runs_homelab=True)
 
     for found in (proxmox_guards(vm(), NAME, here), rebuild_guards(vm(), NAME, here, is_named=True)):
         assert [guard.sentence for guard in respected_by_force_replace(found)] == ["homelab itself is running on it"]
 
 
-def test_what_a_person_has_added_speaks_against_a_rebuild_unless_the_vm_is_named() -> None:
+def test_what_a_user_has_added_speaks_against_a_rebuild_unless_the_vm_is_named() -> None:
     """Proxmox gives a new data disk the name of an old OS disk that was deleted."""
     deleted = "homelab: old system disk tank:vm-107-disk-1 (32G), replaced 2026-12-23T04:26:40Z"
     disks = {"scsi1": "tank:vm-107-disk-1", "unused0": "tank:vm-107-disk-0"}

@@ -152,7 +152,7 @@ def test_an_unfinished_vm_of_which_no_start_is_known_is_finished_unless_it_is_pr
     assert plan_of(unfinished(power=replace(LONG_UP, last_vm_start_time=None))).action is Action.FINISH
 
 
-def test_making_an_unfinished_vm_again_uses_up_no_replacement() -> None:
+def test_creating_an_unfinished_vm_again_uses_up_no_replacement() -> None:
     never_booted = unfinished(power=NEVER_BOOTED)
 
     assert planned(never_booted, stopped(2))[0].action is Action.REPLACE
@@ -240,7 +240,7 @@ def test_the_plan_is_in_the_order_of_n_and_carries_the_warnings() -> None:
     ],
     ids=["create", "replace", "make-again"],
 )
-def test_a_node_that_drops_out_makes_and_deletes_nothing_but_starts_what_is_down(
+def test_a_node_that_drops_out_creates_and_deletes_nothing_but_starts_what_is_down(
     action: Action, node: NodeFacts, then: Action
 ) -> None:
     missing = Problem("bridge vmbr1 is missing", "the node has: vmbr0", "create it")
@@ -261,7 +261,7 @@ def test_a_node_that_drops_out_makes_and_deletes_nothing_but_starts_what_is_down
         (Action.FINISH, False, True),
     ],
 )
-def test_only_create_and_replace_make_a_vm_and_only_keep_and_nothing_write_nothing(
+def test_only_create_and_replace_create_a_vm_and_only_keep_and_nothing_write_nothing(
     action: Action, makes: bool, writes: bool
 ) -> None:
     decided = node_plan(action)

@@ -297,7 +297,7 @@ def test_vm_that_a_user_stopped_and_restored_is_started_interactively_and_left_a
     ],
     ids=["joining", "healthy", "io-error", "paused", "held", "parked", "power-cut"],
 )
-def test_a_vm_that_a_person_names_is_replaced_whatever_its_state(node: NodeFacts) -> None:
+def test_a_vm_that_a_user_names_is_replaced_whatever_its_state(node: NodeFacts) -> None:
     decided = plan_of(node, NAMED, max_replacements=0)
 
     assert (decided.action, decided.rule, decided.problem) == (Action.REPLACE, Rule.ASKED, None)

@@ -28,7 +28,7 @@ def test_cores_are_the_ratio_of_the_threads_rounded_down_but_at_least_one(
 
 @settings(max_examples=100)
 @given(st.integers(1, 512), st.integers(1, 1000))
-def test_cores_are_exact_for_every_ratio_that_a_person_writes(threads: int, thousandths: int) -> None:
+def test_cores_are_exact_for_every_ratio_that_a_user_writes(threads: int, thousandths: int) -> None:
     granted = compute_cores(node_config(cpu_ratio=thousandths / 1000), replace(HOST, threads=threads))
 
     assert granted == max(1, Fraction(threads * thousandths, 1000).__floor__())

@@ -29,7 +29,7 @@ CHANGED = Outcome("pve2", Status.CHANGED, "VM k3s-vm-pve2 (vmid=108) created, ru
 # --- while it runs -----------------------------------------------------------------------------------------------
 
 
-def test_progress_warnings_and_the_fallback_are_no_part_of_the_answer(capsys: Captured) -> None:
+def test_progress_warnings_and_the_fallback_are_not_part_of_the_answer(capsys: Captured) -> None:
     report = Report()
     report.progress("pve1: creating")
     report.warn("NODE_3 is missing")
@@ -197,7 +197,7 @@ def test_steps_on_a_terminal_steer_it_nowhere_and_hold_no_secret(monkeypatch: py
 # --- errors ------------------------------------------------------------------------------------------------------
 
 
-def test_the_cure_follows_the_error(capsys: Captured) -> None:
+def test_the_fix_follows_the_error(capsys: Captured) -> None:
     Report().problem(FULL)
 
     assert capsys.readouterr().err.splitlines() == [
@@ -228,7 +228,7 @@ def test_a_cause_that_several_nodes_share_is_reported_once_with_their_names(caps
     assert out.count("FAILED") == 6
 
 
-def test_an_error_without_a_cure_promises_none(capsys: Captured) -> None:
+def test_an_error_without_a_fix_promises_none(capsys: Captured) -> None:
     Report().problem(Problem("no route", "", ""))
 
     assert capsys.readouterr().err == "error: no route\n"

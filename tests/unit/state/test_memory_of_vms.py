@@ -76,7 +76,7 @@ def described(notes: str) -> VmConfig:
     return VmConfig({"description": notes})
 
 
-def test_what_happened_to_one_machine_is_not_the_past_of_another_that_a_person_gave_its_name(
+def test_what_happened_to_one_machine_is_not_the_past_of_another_that_a_user_gave_its_name(
     path: Path, clock: SteppingClock
 ) -> None:
     journal = Journal(path, clock)
@@ -189,7 +189,7 @@ def test_newest_time_of_a_replacement_in_the_notes_counts(path: Path, clock: Ste
     assert read_vm_history(journal, "vm", described("mine")).replaced_at is None
 
 
-def test_line_in_the_notes_leaves_those_of_a_person_as_they_are() -> None:
+def test_line_in_the_notes_leaves_those_of_a_user_as_they_are() -> None:
     mine = "rack 2\n\nask Bob, he said: homelab: replaced it"
 
     text = noted(noted(f"{mine}\n", replaced_at=START), replaced_at=START + 1)
@@ -207,7 +207,7 @@ def test_line_in_the_notes_leaves_those_of_a_person_as_they_are() -> None:
     ],
     ids=["anothers", "out-of-date", "ours"],
 )
-def test_vm_is_claimed_by_the_run_of_another_machine_that_makes_it_for_its_time(
+def test_vm_is_claimed_by_the_run_of_another_machine_that_creates_it_for_its_time(
     path: Path, clock: SteppingClock, owner: str, until: float, claimed_by: str
 ) -> None:
     journal = Journal(path, clock, owner="desk-2")

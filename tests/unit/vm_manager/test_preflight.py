@@ -231,7 +231,7 @@ def test_a_storage_for_the_image_that_is_hidden_is_not_missed() -> None:
     assert findings(Cluster(), images=NoPlace()) == ["error: pve1: no storage can hold the image"]
 
 
-def test_what_a_token_leaves_undone_is_a_warning_and_privileges_that_cannot_be_read_are_no_yes() -> None:
+def test_what_a_token_leaves_undone_is_a_warning_and_privileges_that_cannot_be_read_do_not_pass() -> None:
     lost = Problem("pve1: not all that is of use", "it lacks Pool.Audit on /pool/homelab-run", "pveum")
     loss = PrivilegeCheck(warning=lost, hidden=frozenset({"/pool/homelab-run"}))
     assert findings(Cluster(), lacks=loss) == ["warning: pve1: not all that is of use"]

@@ -83,7 +83,7 @@ def test_pinned_fingerprint_may_belong_to_another_node_while_the_node_is_unident
     assert server.asked == []
 
 
-def test_untrusted_certificate_is_unreachable_with_both_cures(connect: Connect) -> None:
+def test_untrusted_certificate_is_unreachable_with_both_fixes(connect: Connect) -> None:
     _, server = connect(replies(json_reply("yes")))
     with pytest.raises(Unreachable, match="SSL routines::certificate verify failed") as refused:
         api(server, TlsTrust()).call("POST", "/nodes/pve1/qemu")
@@ -254,13 +254,13 @@ def test_half_an_answer_to_a_write_is_undecided(connect: Connect) -> None:
     ],
     ids=["html", "half-json", "list", "no-data", "redirect"],
 )
-def test_answer_that_is_not_proxmox_is_misunderstood(connect: Connect, reply: Reply) -> None:
+def test_answer_that_is_not_proxmox_is_rejected(connect: Connect, reply: Reply) -> None:
     transport, _ = connect(replies(reply))
     with pytest.raises(Misunderstood, match="instead of JSON from Proxmox"):
         transport.call("GET", "/version")
 
 
-def test_401_names_the_token_and_how_to_make_one(connect: Connect) -> None:
+def test_401_names_the_token_and_how_to_create_one(connect: Connect) -> None:
     date = formatdate(START, usegmt=True)
     transport, _ = connect(replies(text_reply("", "401 Authentication failed!", f"Date: {date}\r\n")))
     with pytest.raises(Refused, match=r"401 Authentication failed!$") as refused:
@@ -393,7 +393,7 @@ def test_upload_whose_task_fails_raises_with_proxmox_words(connect: Connect, tmp
         transport.put_file(upload(tmp_path))
 
 
-def test_upload_without_a_task_is_misunderstood(connect: Connect, tmp_path: Path) -> None:
+def test_upload_without_a_task_is_rejected(connect: Connect, tmp_path: Path) -> None:
     transport, _ = connect(replies(json_reply(None)))
     with pytest.raises(Misunderstood, match="expected text"):
         transport.put_file(upload(tmp_path))

@@ -203,7 +203,7 @@ def test_nothing_at_all_gives_each_node_its_problem(net: Net) -> None:
     assert (found.links, found.status, list(found.problems)) == ({}, None, ["pve1"])
 
 
-def test_untrusted_certificate_makes_ssh_the_wire_from_the_start(net: Net) -> None:
+def test_untrusted_certificate_makes_ssh_the_transport_from_the_start(net: Net) -> None:
     server = net.api(says({"pve1": "127.0.0.1"}, "pve1"))
     net.ssh()
     net.shells = FakeShells({"127.0.0.1": "pve1"}, {"pve1": "127.0.0.1"})
@@ -214,7 +214,7 @@ def test_untrusted_certificate_makes_ssh_the_wire_from_the_start(net: Net) -> No
     assert "SSL routines::certificate verify failed" in reason
 
 
-def test_closed_api_makes_ssh_the_wire_and_via_api_does_not_take_it(net: Net) -> None:
+def test_closed_api_makes_ssh_the_transport_and_via_api_does_not_take_it(net: Net) -> None:
     net.ssh()
     net.shells = FakeShells({"127.0.0.1": "pve1"}, {"pve1": "127.0.0.1"})
     found = net.find(named("pve1", "127.0.0.1"), server=None)
@@ -224,7 +224,7 @@ def test_closed_api_makes_ssh_the_wire_and_via_api_does_not_take_it(net: Net) ->
     assert list(found.problems) == ["pve1"]
 
 
-def test_untrusted_certificate_with_via_api_is_a_problem_with_its_cure(net: Net) -> None:
+def test_untrusted_certificate_with_via_api_is_a_problem_with_its_fix(net: Net) -> None:
     server = net.api(says({"pve1": "127.0.0.1"}, "pve1"))
     found = net.find(named("pve1", "127.0.0.1"), server=server, via=Via.API, api=ApiConfig(TOKEN, None))
     assert "certificate verify failed" in found.problems["pve1"].why
@@ -232,7 +232,7 @@ def test_untrusted_certificate_with_via_api_is_a_problem_with_its_cure(net: Net)
 
 
 @pytest.mark.parametrize("is_given", [True, False], ids=["own-addresses", "pve-ips"])
-def test_untrusted_certificates_are_cured_by_each_node_s_own_key(net: Net, is_given: bool) -> None:
+def test_untrusted_certificates_are_fixed_by_each_node_s_own_key(net: Net, is_given: bool) -> None:
     addresses = ("127.0.0.1", "127.0.0.2")
     members = dict(zip(("pve1", "pve2"), addresses, strict=True))
     server = net.api(says(members, "pve1"))
@@ -252,7 +252,7 @@ def test_untrusted_certificates_are_cured_by_each_node_s_own_key(net: Net, is_gi
         assert ("Check that the node is powered on" in cure) is not is_given
 
 
-def test_node_of_which_no_name_is_known_is_cured_by_its_address(net: Net) -> None:
+def test_node_of_which_no_name_is_known_is_fixed_by_its_address(net: Net) -> None:
     problem = net.find(named("pve1"), server=None).problems["pve1"]
     assert problem.why == "pve1.invalid: name not known; pve1: name not known"
     assert problem.cure == "Set NODE_HOST_1 to the IP address of the Proxmox node."

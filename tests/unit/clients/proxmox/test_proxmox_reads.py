@@ -75,7 +75,7 @@ def test_cluster_without_quorum_says_so() -> None:
 
 
 @pytest.mark.parametrize("data", [None, {}, ["x"], [{"type": "cluster"}]])
-def test_status_that_makes_no_sense_is_misunderstood(data: Any) -> None:
+def test_status_that_makes_no_sense_is_rejected(data: Any) -> None:
     with pytest.raises(Misunderstood):
         parsers.parse_cluster_status(data)
 
@@ -124,7 +124,7 @@ def test_paused_vm_shows_in_qmpstatus_only() -> None:
     assert locked == VmStatus("stopped", "stopped", "backup", 0, False, 0, max_memory_bytes=64 << 20, cpus=1)
 
 
-def test_status_without_a_status_is_misunderstood() -> None:
+def test_status_without_a_status_is_rejected() -> None:
     with pytest.raises(Misunderstood, match="no field 'status'"):
         read("/nodes/pve1/qemu/100/status/current", {}).vm_status("pve1", 100)
 

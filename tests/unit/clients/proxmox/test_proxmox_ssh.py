@@ -79,7 +79,7 @@ def test_node_gets_only_a_few_reads_at_once() -> None:
     assert max(counts) == MAX_PARALLEL_READS
 
 
-def test_password_is_typed_and_stands_in_no_command() -> None:
+def test_password_is_typed_and_appears_in_no_command() -> None:
     ssh, shell = transport(always())
     ssh.call("PUT", "/nodes/pve1/qemu/100/config", {"cipassword": "canary"})
     assert (shell.commands, shell.inputs) == (["qm set 100 --cipassword"], [b"canary\ncanary\n"])
@@ -149,7 +149,7 @@ def recorded(*names: str) -> Iterator[Any]:
 @pytest.mark.parametrize(
     "response", [*recorded("cli-qm.jsonl", "cli-pvesh.jsonl", "cli-pvesm.jsonl", "lvm-thin.jsonl")]
 )
-def test_every_recorded_failure_is_an_answer_with_a_cure(response: dict[str, Any]) -> None:
+def test_every_recorded_failure_is_an_answer_with_a_fix(response: dict[str, Any]) -> None:
     ssh, _ = transport(always(response["stdout"], response["stderr"], response["rc"]))
     with pytest.raises(Refused) as refused:
         ssh.call("POST", "/nodes/pve1/qemu", {"vmid": 100})

@@ -41,7 +41,7 @@ def test_warnings_are_kept_and_logged(caplog: pytest.LogCaptureFixture) -> None:
     assert "WARN: old" in caplog.text
 
 
-def test_failed_task_says_why_with_its_log_and_a_cure() -> None:
+def test_failed_task_says_why_with_its_log_and_a_fix() -> None:
     log = [{"n": 1, "t": "starting"}, {"n": 2, "t": "TASK ERROR: bridge 'vmbr9' does not exist"}]
     with pytest.raises(
         TaskFailed, match="task qmstart of VM 100 on pve1 failed: bridge 'vmbr9' does not exist"
@@ -51,7 +51,7 @@ def test_failed_task_says_why_with_its_log_and_a_cure() -> None:
     assert "NETWORK_IFACES_n" in failed.value.cure
 
 
-def test_privilege_that_only_the_task_misses_is_named_with_its_cure() -> None:
+def test_privilege_that_only_the_task_misses_is_named_with_its_fix() -> None:
     with pytest.raises(TaskFailed) as failed:
         wait(stopped("403 Permission check failed (/vms/100, VM.Config.Disk)"), [])
     assert failed.value.cure.startswith(
@@ -61,7 +61,7 @@ def test_privilege_that_only_the_task_misses_is_named_with_its_cure() -> None:
     )
 
 
-def test_cause_that_stands_in_the_log_only_gives_the_cure() -> None:
+def test_cause_that_appears_in_the_log_only_gives_the_fix() -> None:
     status = "unable to create VM 100 - copy failed: command '/usr/bin/qemu-img convert -p -n' failed: exit code 1"
     log = [
         {"n": 1, "t": "transferred 0.0 B of 3.5 GiB (0.00%)"},

@@ -45,6 +45,6 @@ def test_bundle_is_not_held_to_what_newer_pythons_want(tmp_path: Path, monkeypat
     assert not ca_context(bundle).verify_flags & ssl.VERIFY_X509_STRICT
 
 
-def test_without_a_bundle_the_usual_authorities_are_believed() -> None:
+def test_without_a_bundle_the_usual_authorities_are_trusted() -> None:
     assert ca_context(None) is ca_context(None)
     assert len(ca_context(None).get_ca_certs()) > 10

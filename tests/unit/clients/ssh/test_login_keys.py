@@ -127,7 +127,7 @@ def test_only_a_key_that_certainly_does_not_fit_stands_against_a_vm(home, accept
         assert problem.cure.endswith(f" >> '{home}/my keys.pub'")
 
 
-def test_cure_for_a_key_that_only_the_agent_has_copies_its_public_half(home):
+def test_fix_for_a_key_that_only_the_agent_has_copies_its_public_half(home):
     keys = LoginKeys(frozenset({"mine"}), (home / "lab.pub",), is_complete=True)
     guest = replace(GUEST, public_keys="ssh-ed25519 other", public_keys_file=home / "vm.pub")
 

@@ -271,7 +271,7 @@ def test_machine_is_named_and_its_login_is_what_openssh_accepts(machine: SshTarg
     assert (machine.where, machine.login) == (where, login)
 
 
-def test_wrong_key_is_a_refused_login_with_the_command_to_cure_it(tmp_path: Path, server: SshServer) -> None:
+def test_wrong_key_is_a_refused_login_with_the_command_to_fix_it(tmp_path: Path, server: SshServer) -> None:
     other = tmp_path / "other"
     other.write_bytes(asyncssh.generate_private_key("ssh-ed25519").export_private_key())
     pinned = PinnedKey((HostKey.parse(server.host_key_line),))

@@ -83,7 +83,7 @@ def test_pods_are_waited_for_if_there_were_more_and_are_still_wanted(
     )
 
 
-def test_only_workloads_are_counted_and_one_that_a_person_has_deleted_is_not_waited_for() -> None:
+def test_only_workloads_are_counted_and_one_that_a_user_has_deleted_is_not_waited_for() -> None:
     found = [
         item("StatefulSet", "db", spec={}, status={"readyReplicas": 1}),
         item("Deployment", spec={"replicas": 1}),

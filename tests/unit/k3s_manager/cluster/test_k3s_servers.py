@@ -325,7 +325,7 @@ def test_remembered_server_does_not_stand_in_for_a_listed_one_that_may_be_anothe
 
 
 @pytest.mark.parametrize("ca", ["the CA", "another CA"])
-def test_remembered_server_is_believed_only_with_the_ca_of_the_cluster(ca: str) -> None:
+def test_remembered_server_is_trusted_only_with_the_ca_of_the_cluster(ca: str) -> None:
     asked = servers({THREE: Machine("three", ca=ca)}, known=REMEMBERED)
 
     if ca == "the CA":
@@ -419,7 +419,7 @@ def test_server_over_ssh_is_of_the_cluster_that_was_asked_through_its_api() -> N
         asked.look()
 
 
-def test_server_that_shows_no_ca_is_not_believed_and_the_next_is_asked() -> None:
+def test_server_that_shows_no_ca_is_not_trusted_and_the_next_is_asked() -> None:
     said: list[str] = []
     machines = {ONE: Machine("one", ca=""), TWO: Machine("two")}
 
@@ -432,7 +432,7 @@ def test_server_that_shows_no_ca_is_not_believed_and_the_next_is_asked() -> None
         servers({ONE: machines[ONE]}).nodes()
 
 
-def test_while_the_cluster_of_the_last_run_is_unknown_no_server_is_believed() -> None:
+def test_while_the_cluster_of_the_last_run_is_unknown_no_server_is_trusted() -> None:
     asked = servers({ONE: Machine("one")})
     asked.store_error = Misunderstood("the k3s cluster of the last run is unknown")
 

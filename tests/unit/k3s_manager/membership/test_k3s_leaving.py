@@ -261,7 +261,7 @@ NO_PODS: dict[str, CommandResult | Exception] = {"/pods?": said('{"items": []}')
 
 
 @pytest.mark.parametrize("was_cordoned", [False, True])
-def test_a_machine_that_does_not_go_after_all_takes_pods_again_unless_a_person_forbade_it(was_cordoned: bool) -> None:
+def test_a_machine_that_does_not_go_after_all_takes_pods_again_unless_a_user_forbade_it(was_cordoned: bool) -> None:
     cluster = OneServer([[agent_node("worker", is_cordoned=was_cordoned)]], Remote(NO_PODS))
 
     with (
