@@ -53,6 +53,7 @@ PROGRAMS = (
 )
 INSTALLED_FILES = {
     **{f"{FOLDER}/{name}": name for name in PROGRAMS},
+    "/etc/cloud/cloud.cfg.d/99-homelab.cfg": "homelab-cloud-init.cfg",
     "/etc/cron.d/homelab-belongings": "homelab-belongings.cron",
     "/etc/multipath/conf.d/homelab-longhorn.conf": "homelab-multipath.conf",
     "/etc/sysctl.d/10-homelab-inotify.conf": "homelab-inotify.conf",
@@ -61,10 +62,7 @@ INSTALLED_FILES = {
     "/etc/systemd/system/k3s-agent.service.d/homelab-data.conf": "homelab-data.conf",
 }
 """The names in GUEST_FILES, by their paths in a VM."""
-FILES = {
-    **{path: (GUEST_FILES / name).read_text("utf-8") for path, name in INSTALLED_FILES.items()},
-    "/etc/cloud/cloud.cfg.d/99-homelab.cfg": "ssh_deletekeys: false\n",
-}
+FILES = {path: (GUEST_FILES / name).read_text("utf-8") for path, name in INSTALLED_FILES.items()}
 
 
 @dataclass(frozen=True, slots=True)

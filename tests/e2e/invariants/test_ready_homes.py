@@ -35,6 +35,8 @@ OF_K3S = "/var/lib/rancher/|/var/lib/kubelet/|/etc/rancher/k3s/k3s.yaml|/usr/loc
 """Files in which nothing is homelab's."""
 OF_SCAN = ".*/(provisioned|scan.json)$"
 """Files that differ in homelab's own packages, which the presets install before the marker and homelab after it."""
+MERGE_RECORDS = r"/run/homelab-merge.lock|/var/lib/homelab/(data/merges/|.*/(merges|script-output)\.json$)"
+"""The seeds lack these, like every VM that homelab 1.8.1 built. A VM gets them with its next OS."""
 
 
 def common(text):
@@ -55,7 +57,7 @@ def home(lab):
 
 
 def files(lab, name):
-    paths = [path for path in lab.files(name) if not path.startswith(LEFT_OUT)]
+    paths = [path for path in lab.files(name) if not (path.startswith(LEFT_OUT) or re.match(MERGE_RECORDS, path))]
     modes = lab.shell(name, f"stat -c %a {' '.join(paths)}").split()
     return {
         f"{name}: {mode} {path}": ""
