@@ -123,15 +123,14 @@ def test_node_with_wrong_keys_of_its_own_is_left_out_and_the_others_are_finished
     assert not [request for request in lab.writes if request.node == "pve2"]
 
 
-def test_gap_in_node_numbers_warns_and_later_nodes_are_processed(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_gap_in_node_numbers_is_accepted_and_later_nodes_are_processed(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy")
 
     run = homelab("--via", via, **{key: None for key in lab.env if key.endswith("_2")})
 
     assert run.exit_code == 0, run.text
     assert run.out.count("is healthy, skipping.") == 2
-    assert "warning: " in run.err
-    assert "NODE_2" in run.err
+    assert run.err == ""
 
 
 @pytest.mark.parametrize("words", [("--nonsense",), ("-v", "--quiet"), ("--via", "pigeon"), ("pve1",)])

@@ -13,7 +13,7 @@ from support.scenarios.world import all_ready, change, power_off, vm_on
 VM = "k3s-vm-pve1"
 SEED = 407
 ROUNDS = 4
-SUBJECTS = {"cpu": "CPU type", "nameserver": "DNS servers"}
+SUBJECTS = {"balloon": "balloon option", "numa": "numa option", "cpu": "CPU type", "nameserver": "DNS servers"}
 
 
 def list_choices(lab: Lab) -> tuple[dict[str, list[str]], dict[str, list[str]]]:

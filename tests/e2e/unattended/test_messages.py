@@ -81,6 +81,7 @@ def test_undelivered_message_is_sent_by_the_next_run_and_reported_once_a_day(
 ) -> None:
     lab.reset("healthy")
     lab.fault("node-down", node="pve2")
+    shared_clock.advance(600)  # the message gains a hint about a dead host in the first minutes
     receiver.status = 500
     settings = {"NOTIFY_URL": f"{receiver.url}/home", "BACKUP_DIR": "off"}
     first, second = (homelab("--cron", **settings) for _ in range(2))
