@@ -135,7 +135,8 @@ def one_of_each_kind(references: Sequence[Reference]) -> Iterator[tuple[Referenc
     by_kind: dict[tuple[str, Moment], list[list[tuple[Reference, CrashPoint]]]] = {}
     for reference in references:
         own: dict[tuple[str, Moment], list[tuple[Reference, CrashPoint]]] = {}
-        for point in reference.points:
+        certain = (point for point in reference.points if not point.write.comes_by_the_clock)
+        for point in sorted(certain, key=lambda point: point.write):  # VMs work in parallel, so their order varies
             own.setdefault((point.write.kind, point.moment), []).append((reference, point))
         for kind, same in own.items():
             by_kind.setdefault(kind, []).append(same)

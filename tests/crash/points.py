@@ -67,8 +67,8 @@ class Write:
 
     @property
     def comes_by_the_clock(self) -> bool:
-        """Is it the renewal of the mark for other machines? A run that waits less does not come to it."""
-        return self.what.startswith(("PUT /pools", "pvesh set /pools"))
+        """Does it depend on timing? Only a long run renews its lock, and only a k3s that is not up yet is started."""
+        return self.what.startswith(("PUT /pools", "pvesh set /pools", "systemctl start --no-block k3s"))
 
     @property
     def _is_api(self) -> bool:
