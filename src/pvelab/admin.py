@@ -7,18 +7,18 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
-from pvelab import progress
-from pvelab.api import ROOT_SSH, Api
 from pvelab.guest import kube_nodes
 from pvelab.guest.k3s_installer import BINARY
 from pvelab.guest.k3s_release import k3s_binary
 from pvelab.machine import Machine
+from pvelab.proxmox import workers
+from pvelab.proxmox.api import ROOT_SSH, Api
 from pvelab.spec import NodeSpec
 
 if TYPE_CHECKING:
     from pvelab.guest.existing import ExistingServer
+    from pvelab.proxmox.state import Vm
     from pvelab.site import Site
-    from pvelab.state import Vm
 
 USER = "ubuntu"
 FIRST_VMID = 100
@@ -50,7 +50,7 @@ class Admin:
     async def task(self, method: str, path: str, **params: str) -> None:
         """One call that starts a task, waited for. Raises SeedFailed."""
         upid = await self.call(method, path, **params)
-        task = await progress.wait(self.site.world, upid)
+        task = await workers.wait(self.site.world, upid)
         if task.exitstatus != "OK":
             raise SeedFailed(f"{method} {path}: {task.exitstatus}")
 

@@ -6,9 +6,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Literal
 
 from pvelab.guest.guests import NotRunning
-from pvelab.rules import ha, power, storages
+from pvelab.proxmox.rules import ha, power, storages
+from pvelab.proxmox.state import Capacity, Node, Storage
 from pvelab.shell.files import FileSystem, Mounted
-from pvelab.state import Capacity, Node, Storage
 
 if TYPE_CHECKING:
     from pvelab.door import Door

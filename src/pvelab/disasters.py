@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from pvelab.catalogue import Catalogue, UnknownChoice
-from pvelab.rules import configs, power, storages, volume_names, volumes
+from pvelab.proxmox.rules import configs, power, storages, volume_names, volumes
 from pvelab.spec import LOCAL, LOCAL_LVM, NodeSpec, NoSuchNode, nodes_called
 
 if TYPE_CHECKING:

@@ -7,15 +7,15 @@ from functools import partial
 from typing import TYPE_CHECKING, Literal
 
 from pvelab import breakage, disasters, guest_faults, image_faults, k3s_faults, request_faults, vm_faults
-from pvelab.assembly import PROFILES, upgrade_hosts
 from pvelab.catalogue import Catalogue, UnknownChoice
 from pvelab.identity import TOKEN_NAME, TOKEN_USER
-from pvelab.rules import permissions, storages
-from pvelab.state import Acl, Isolation
+from pvelab.proxmox.installation import PROFILES, upgrade_hosts
+from pvelab.proxmox.rules import permissions, storages
+from pvelab.proxmox.state import Acl, Isolation
 
 if TYPE_CHECKING:
+    from pvelab.proxmox.state import Node, Task
     from pvelab.site import Site
-    from pvelab.state import Node, Task
 
 FAULTS = Catalogue("fault")
 ALL = "all"

@@ -14,7 +14,7 @@ from pvelab.guest.machine import GuestMachine
 from pvelab.machine import Machine
 from pvelab.neighbourhood import Neighbourhood
 from pvelab.network import Network
-from pvelab.state import Node
+from pvelab.proxmox.state import Node
 
 ITSELF = ("localhost", "127.0.0.1", "::1")
 NO_NAME = "Temporary failure in name resolution"

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Literal
 
 from pvelab import breakage
 from pvelab.catalogue import Catalogue, UnknownChoice
-from pvelab.formats import DNS_LABEL
 from pvelab.guest.ailments import ALL, Ailment, Flapping, Wall
 from pvelab.guest.guests import NotRunning
 from pvelab.guest.k3s_release import release_files
 from pvelab.iproute import STATES, Neighbour
 from pvelab.network import SOURCES_PORT
+from pvelab.proxmox.formats import DNS_LABEL
 from pvelab.shell.contents import Hole
 from pvelab.sources import RELEASES_FOLDER, Damage
 from pvelab.spec import GIB, K3S_RELEASES

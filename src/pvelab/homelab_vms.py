@@ -21,13 +21,13 @@ from pvelab.guest.k3s_installer import INSTALL_SCRIPT
 from pvelab.guest.k3s_settings import CONFIG_FILE
 from pvelab.guest.mounts import FSTAB
 from pvelab.network import K3S_PORT
-from pvelab.rules.images import parse_size
+from pvelab.proxmox.rules.images import parse_size
 from pvelab.spec import GIB, NodeSpec
 
 if TYPE_CHECKING:
     from pvelab.machine import Machine
+    from pvelab.proxmox.state import Vm
     from pvelab.site import Site
-    from pvelab.state import Vm
 
 MADE_BY_HOMELAB = "Made by homelab. Its settings come from .env; changes by hand are kept until the VM is replaced."
 """What every VM that homelab makes has in its notes."""

@@ -10,7 +10,7 @@ from fnmatch import fnmatchcase
 from typing import Protocol
 
 from pvelab.machine import Machine
-from pvelab.state import Action
+from pvelab.proxmox.state import Action
 from pvelab.writes import is_api_write, is_command_write
 
 ALL = "all"

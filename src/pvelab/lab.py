@@ -20,12 +20,12 @@ from pvelab.guest.guests import Guests
 from pvelab.guest.ubuntu import PACKAGES
 from pvelab.interception import Arrival, Listener
 from pvelab.network import FIRST_PREFIX, Network
+from pvelab.proxmox.rules import configs, drives, power
+from pvelab.proxmox.state import Action, Token, World
 from pvelab.requestlog import Request
-from pvelab.rules import configs, drives, power
 from pvelab.site import Setting, Site
 from pvelab.snapshot import snapshot
 from pvelab.spec import LOCAL, LOCAL_LVM, LOCAL_ZFS, PACE_DEMO, PACE_TEST, VMDATA, LabSpec, nodes_called
-from pvelab.state import Action, Token, World
 
 __all__ = [
     "LOCAL",

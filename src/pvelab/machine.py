@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     from pvelab.clock import LabClock
+    from pvelab.proxmox.state import Vm, Volume
     from pvelab.shell.files import FileSystem
-    from pvelab.state import Vm, Volume
 
 
 @dataclass(slots=True)

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field, replace
 from pvelab.guest.guests import Guests
 from pvelab.guest.machine import GuestMachine, Nic
 from pvelab.iproute import Neighbour, link_local
-from pvelab.rules import drives
-from pvelab.state import Node, World
+from pvelab.proxmox.rules import drives
+from pvelab.proxmox.state import Node, World
 
 FRESH_S = 60.0
 """An entry that nothing has confirmed for so long is stale. Linux makes that 15 to 45 s by chance (arp(7))."""

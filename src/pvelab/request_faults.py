@@ -10,7 +10,7 @@ from pvelab import breakage
 from pvelab.catalogue import UnknownChoice
 from pvelab.guest_faults import check_machine
 from pvelab.interception import ALL, Aim, Arrival, Trap
-from pvelab.state import Action, Fate
+from pvelab.proxmox.state import Action, Fate
 
 if TYPE_CHECKING:
     from pvelab.site import Site

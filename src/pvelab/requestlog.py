@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from pvelab.guest.k3s_endpoint import Served
+from pvelab.proxmox.state import ApiRequest
 from pvelab.sshd import SshRequest
-from pvelab.state import ApiRequest
 from pvelab.writes import is_api_write, is_program_write
 
 NEVER_TOLD = 255

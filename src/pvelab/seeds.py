@@ -11,12 +11,12 @@ from pvelab.admin import Admin
 from pvelab.catalogue import Catalogue, UnknownChoice
 from pvelab.homelab_vms import HOURLY_JOB, HomelabVms
 from pvelab.k3s_servers import K3sServers, set_up
-from pvelab.rules import configs, power
+from pvelab.proxmox.rules import configs, power
 from pvelab.spec import DAY_S, OLD_NODES, LabSpec, NodeSpec
 
 if TYPE_CHECKING:
+    from pvelab.proxmox.state import Vm
     from pvelab.site import Site
-    from pvelab.state import Vm
 
 SEEDS = Catalogue("seed")
 VOTERS = 3

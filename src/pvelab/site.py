@@ -11,10 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from pvelab import faults, seeds
-from pvelab.assembly import Blueprint, new_world
 from pvelab.catalogue import UnknownChoice
 from pvelab.clock import LabClock, SharedClock
-from pvelab.commands.node import equip
 from pvelab.environment import Papers, environment
 from pvelab.forwarding import destination
 from pvelab.guest import ubuntu
@@ -29,14 +27,16 @@ from pvelab.interception import Traps
 from pvelab.machine import Machine
 from pvelab.neighbourhood import Neighbourhood
 from pvelab.network import K3S_PORT, SOURCES_PORT, Network, claim_network
-from pvelab.node_doors import NodeDoors
 from pvelab.openpgp import SigningKey
+from pvelab.proxmox.commands.node import equip
+from pvelab.proxmox.installation import Blueprint, new_world
+from pvelab.proxmox.listeners import NodeDoors
+from pvelab.proxmox.state import Hooks, World
 from pvelab.qcow2 import qcow2_image
 from pvelab.requestlog import RequestLog
 from pvelab.sources import INSTALLER_PATH, Sources
 from pvelab.spec import DAY_S, IMAGE_BYTES, K3S_RELEASES, K3S_VERSION, LabSpec
 from pvelab.sshd import SshHooks
-from pvelab.state import Hooks, World
 
 Repair = Callable[[], object]
 _IMAGE_SEED = 2404

@@ -9,9 +9,9 @@ from typing import Any
 from pvelab.guest import kube_nodes
 from pvelab.guest.k3s_cluster import Cluster
 from pvelab.guest.kube_objects import Document
-from pvelab.rules import storages, volumes
+from pvelab.proxmox.rules import storages, volumes
+from pvelab.proxmox.state import Node, World
 from pvelab.shell.files import FileSystem
-from pvelab.state import Node, World
 
 FILE_FOLDERS = ("template/iso", "import", "snippets")
 

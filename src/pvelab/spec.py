@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from pvelab.formats import DNS_LABEL
+from pvelab.proxmox.formats import DNS_LABEL
 
 PACE_TEST = 0.008
 """Real seconds per lab second in tests: a first boot of 25 s takes 0.2 s."""

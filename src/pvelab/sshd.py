@@ -15,11 +15,11 @@ from typing import Any
 
 import asyncssh
 
-from pvelab import progress
 from pvelab.clock import in_background
 from pvelab.machine import Account, Executed, Input, Machine, Output
+from pvelab.proxmox import workers
+from pvelab.proxmox.state import Action
 from pvelab.shell.command_line import Terminal, collect
-from pvelab.state import Action
 
 SSH_PORT = 2222
 _WINDOW_BYTES = 8 << 20
@@ -236,7 +236,7 @@ class _Command:
                 self.exit_code = 1
                 await streams.err(_NO_PROMPT)
             elif action.kind != "reset":
-                with progress.fated(action.fate):
+                with workers.fated(action.fate):
                     self.exit_code = await terminal.run(self._text)
                 if out is not streams.out:
                     await streams.out(action.altered(bytes(held)))

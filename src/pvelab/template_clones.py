@@ -8,9 +8,9 @@ from pvelab.admin import Admin
 from pvelab.network import K3S_PORT
 
 if TYPE_CHECKING:
+    from pvelab.proxmox.state import Vm
     from pvelab.site import Site
     from pvelab.spec import NodeSpec
-    from pvelab.state import Vm
 
 SNIPPET = "snippets/k3s-vendor.yaml"
 VENDOR_DATA = b"#cloud-config\npackages: [nfs-common]\n"

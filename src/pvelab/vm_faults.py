@@ -4,17 +4,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from pvelab import breakage, progress
-from pvelab.answers import Who
+from pvelab import breakage
 from pvelab.catalogue import Catalogue, UnknownChoice
-from pvelab.rules import backups
+from pvelab.proxmox import workers
+from pvelab.proxmox.responses import Who
+from pvelab.proxmox.rules import backups
 from pvelab.shell.files import Mounted
 from pvelab.spec import DAY_S, GIB
 
 if TYPE_CHECKING:
     from pvelab.guest.disks import DataDisk
+    from pvelab.proxmox.state import Task, Vm
     from pvelab.site import Site
-    from pvelab.state import Task, Vm
 
 FAULTS = Catalogue("fault")
 UNKNOWN_STATES = ("io-error", "internal-error", "guest-panicked", "prelaunch")
@@ -59,13 +60,13 @@ async def task_runs(site: Site, node: str, kind: str, vmid: int) -> None:
     if node not in site.world.nodes:
         raise UnknownChoice(f"no node {node!r}; there are: {', '.join(site.world.nodes)}")
 
-    async def work(_task: Task) -> progress.Steps:
+    async def work(_task: Task) -> workers.Steps:
         while True:
             yield DAY_S
 
-    job = progress.Job(site.world.nodes[node], kind, str(vmid), Who("root@pam"))
-    task = site.world.tasks[await progress.begin(site.world, job, work)]
-    site.repairs.append(lambda: progress.cut_off(site.world, task))
+    job = workers.Job(site.world.nodes[node], kind, str(vmid), Who("root@pam"))
+    task = site.world.tasks[await workers.begin(site.world, job, work)]
+    site.repairs.append(lambda: workers.cut_off(site.world, task))
 
 
 @FAULTS.add("backup-job")
@@ -74,14 +75,14 @@ async def backup_job(site: Site, node: str, seconds: float = 600.0, vmids: str =
     if node not in site.world.nodes:
         raise UnknownChoice(f"no node {node!r}; there are: {', '.join(site.world.nodes)}")
 
-    async def work(task: Task) -> progress.Steps:
+    async def work(task: Task) -> workers.Steps:
         guests = vmids.replace("+", " ") or "--all 1"
         task.log.append(f"INFO: starting new backup job: vzdump {guests} --storage local --mode snapshot")
         yield float(seconds)
 
-    job = progress.Job(site.world.nodes[node], "vzdump", "", Who("root@pam"))
-    task = site.world.tasks[await progress.begin(site.world, job, work)]
-    site.repairs.append(lambda: progress.cut_off(site.world, task))
+    job = workers.Job(site.world.nodes[node], "vzdump", "", Who("root@pam"))
+    task = site.world.tasks[await workers.begin(site.world, job, work)]
+    site.repairs.append(lambda: workers.cut_off(site.world, task))
 
 
 @FAULTS.add("backup-begins")

@@ -18,13 +18,13 @@ from pvelab.guest.k3s_tokens import ca_hash
 from pvelab.guest.machine import GuestMachine
 from pvelab.machine import Machine
 from pvelab.network import Network, claim_network
+from pvelab.proxmox.rules import cloudinit, storages
+from pvelab.proxmox.state import GIB, Node, Storage, Vm, Volume, World
 from pvelab.qcow2 import qcow2_image
-from pvelab.rules import cloudinit, storages
 from pvelab.shell.command_line import Result, run
 from pvelab.shell.contents import Memory
 from pvelab.shell.coreutils import COMMANDS
 from pvelab.shell.files import FileSystem
-from pvelab.state import GIB, Node, Storage, Vm, Volume, World
 
 PERSON = ssh_key_pair("person@lab")
 VERSION = "v1.33.5+k3s1"

@@ -10,9 +10,9 @@ from proxmoxer import ProxmoxAPI, ResourceException
 from lab.lab_clients import api, ended, token_of
 from pvelab.catalogue import UnknownChoice
 from pvelab.lab import Lab
-from pvelab.rules import permissions
+from pvelab.proxmox.rules import permissions
+from pvelab.proxmox.state import Token, User
 from pvelab.spec import LabSpec
-from pvelab.state import Token, User
 from support.clock import SteppingClock
 
 OWNER, NAME = "svc@pve", "tool"

@@ -8,9 +8,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from pvelab.answers import ApiError
+from pvelab.proxmox.responses import ApiError
+from pvelab.proxmox.state import GIB, Action, ApiRequest, Capacity, Profile
 from pvelab.shell.contents import Hole
-from pvelab.state import GIB, Action, ApiRequest, Capacity, Profile
 from replay.stage import Stage, new_node
 
 STORAGE_CFG = """dir: local

@@ -14,7 +14,7 @@ from pvelab.guest.guests import Guests
 from pvelab.guest.machine import GuestMachine
 from pvelab.lab import Lab
 from pvelab.network import SSH_PORT
-from pvelab.state import World
+from pvelab.proxmox.state import World
 
 NAME = "k3s-vm-pve3"
 """A VM that is there and no member yet."""

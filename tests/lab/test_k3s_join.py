@@ -12,7 +12,7 @@ import pytest
 from lab.guest_world import VERSION, Bench, output, play, shell
 from pvelab.guest.k3s_release import k3s_binary
 from pvelab.guest.machine import GuestMachine
-from pvelab.state import Vm
+from pvelab.proxmox.state import Vm
 
 TOKEN_FILE = "/var/lib/rancher/k3s/server/node-token"
 REJECTED = "Node password rejected, duplicate hostname"

@@ -10,7 +10,7 @@ from pvelab.admin import SeedFailed
 from pvelab.catalogue import UnknownChoice
 from pvelab.guest.guests import Guests
 from pvelab.lab import Lab
-from pvelab.state import World
+from pvelab.proxmox.state import World
 
 NAME = "k3s-vm-pve3"
 

@@ -21,8 +21,8 @@ import pytest
 from lab.shell_machine import PlainMachine, plain_machine
 from pvelab.certs import ssh_key_pair
 from pvelab.machine import Machine
+from pvelab.proxmox.state import Action
 from pvelab.sshd import SshHooks, SshRequest, SshServer
-from pvelab.state import Action
 
 T = TypeVar("T")
 HOST_KEY = ssh_key_pair("root@plain")

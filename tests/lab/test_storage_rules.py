@@ -10,7 +10,7 @@ from proxmoxer import ProxmoxAPI, ResourceException
 
 from lab.lab_clients import address, api, ended, ssh
 from pvelab.lab import Lab
-from pvelab.state import GIB
+from pvelab.proxmox.state import GIB
 
 NFS = {"type": "nfs", "server": "192.0.2.9", "export": "/srv", "content": "iso,images,import,snippets"}
 IMAGE = "noble.qcow2"

@@ -12,7 +12,7 @@ import requests
 from lab.lab_clients import PATIENCE_S, address, ssh, version
 from pvelab.interception import Arrival
 from pvelab.lab import Lab
-from pvelab.state import Action
+from pvelab.proxmox.state import Action
 
 
 @dataclass(slots=True)

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from pvelab.answers import ApiError, Who
-from pvelab.api import Api
+from pvelab.proxmox.api import Api
+from pvelab.proxmox.responses import ApiError, Who
 from replay.stage import Stage
 
 

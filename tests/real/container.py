@@ -34,7 +34,7 @@ _AGENT_PORT = (
     'ENV{SYSTEMD_WANTS}="qemu-guest-agent.service"'
 )
 """This device starts the guest agent at a boot, if that is installed; it listens at a socket in the shared folder."""
-_RULES = "/run/udev/rules.d/10-pvelab.rules"
+_RULES = "/run/udev/rules.d/10-pvelab.proxmox.rules"
 _PARTITION_AT, _PARTITION_BYTES = 1 << 20, 2 << 30
 _numbers = itertools.count()
 

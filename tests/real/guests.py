@@ -25,8 +25,8 @@ from pvelab.guest.disks import DataDisk
 from pvelab.guest.guests import Guests, Inside
 from pvelab.guest.machine import GuestMachine
 from pvelab.machine import Machine
+from pvelab.proxmox.state import Vm, Volume
 from pvelab.shell.command_line import Result
-from pvelab.state import Vm, Volume
 from real.agent import RealAgent
 from real.container import REBOOTED, BlockDevice, Container, NoBoot, make_bridge
 from real.disk_names import udev_rule

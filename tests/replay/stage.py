@@ -20,15 +20,15 @@ from urllib.parse import quote, urlencode
 import paramiko
 
 from pvelab import certs
-from pvelab.api import ROOT_SSH, Api
 from pvelab.clock import LabClock
-from pvelab.commands.node import equip
-from pvelab.http_api import ApiListener, serve_api
 from pvelab.machine import Account
-from pvelab.rules import permissions, storages
+from pvelab.proxmox.api import ROOT_SSH, Api
+from pvelab.proxmox.commands.node import equip
+from pvelab.proxmox.http_api import ApiListener, serve_api
+from pvelab.proxmox.rules import permissions, storages
+from pvelab.proxmox.state import Interface, Node, Task, Token, User, World
 from pvelab.shell.files import FileSystem
 from pvelab.sshd import SshHooks, SshServer
-from pvelab.state import Interface, Node, Task, Token, User, World
 from replay.stand_in import StandIn
 from support.clock import SteppingClock
 

@@ -27,8 +27,8 @@ from unittest.mock import patch
 
 from pvelab.guest import kube_nodes
 from pvelab.lab import Arrival, Lab, LabSpec
-from pvelab.rules.disks import copy_parts
-from pvelab.state import World
+from pvelab.proxmox.rules.disks import copy_parts
+from pvelab.proxmox.state import World
 from support.clock import SteppingClock
 from support.commands import commands
 from support.homes import with_imports
@@ -198,7 +198,7 @@ def _measure_run(lab: Lab, clock: OverlappingClock, home: Path, vmid: int, via: 
     lab.look(lambda world: setattr(world.clock, "timer", clock.timer))
     started_at = clock.now()
     with (
-        patch("pvelab.rules.disks.copy_parts", wraps=copy_parts) as disk_import,
+        patch("pvelab.proxmox.rules.disks.copy_parts", wraps=copy_parts) as disk_import,
         silent_addresses(lab, clock, note_timeout),
         clock.running(lambda: lab.look(stages.watch)),
     ):

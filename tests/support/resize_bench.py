@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from pvelab.lab import Lab, LabSpec
-from pvelab.state import World
+from pvelab.proxmox.state import World
 from support.quiet_ssh import leave_packets_unlogged
 from support.repair_bench import HOSTS, OverlappingClock, Stages, run_homelab, silent_addresses
 from support.scenarios.world import vm_on

@@ -12,7 +12,7 @@ from pvelab.shell.files import FileSystem, Mounted
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import Disk
-    from pvelab.state import Volume
+    from pvelab.proxmox.state import Volume
 
 BUSES = ("scsi", "sata", "ide", "virtio")
 """In the order in which the kernel finds their disks."""

@@ -27,13 +27,13 @@ from pvelab.guest.machine import Disk, GuestMachine, Hardware, Nic, Surroundings
 from pvelab.guest.network import Leases
 from pvelab.machine import AgentSilent, Machine
 from pvelab.network import SSH_PORT, Network
-from pvelab.rules import cloudinit, drives, filling, power, storages, volume_names, volumes
-from pvelab.rules.drives import Drive
-from pvelab.rules.images import QCOW2_MAGIC
+from pvelab.proxmox.rules import cloudinit, drives, filling, power, storages, volume_names, volumes
+from pvelab.proxmox.rules.drives import Drive
+from pvelab.proxmox.rules.images import QCOW2_MAGIC
+from pvelab.proxmox.state import MIB, Vm, Volume, World
 from pvelab.shell.command_line import Result, run
 from pvelab.shell.coreutils import COMMANDS
 from pvelab.sshd import SshHooks, SshServer
-from pvelab.state import MIB, Vm, Volume, World
 
 if TYPE_CHECKING:
     from pvelab.clock import LabClock

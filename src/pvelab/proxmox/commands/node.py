@@ -1,0 +1,81 @@
+"""All commands of a Proxmox VE node, put together."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from pvelab import iproute
+from pvelab.iproute import LOOPBACK, Address, Link, link_local
+from pvelab.machine import Command, Process
+from pvelab.proxmox.api import Api
+from pvelab.proxmox.commands import ha_manager, pvesm, pvesr, pveum, qm
+from pvelab.proxmox.commands.pvecm import pvecm
+from pvelab.proxmox.commands.pvesh import pvesh
+from pvelab.proxmox.commands.pvesh_reader import perl, pvesh_start_s
+from pvelab.proxmox.commands.tool import single_command, tool_command
+from pvelab.proxmox.state import Interface, Node, World
+from pvelab.shell.coreutils import COMMANDS
+
+if TYPE_CHECKING:
+    from pvelab.neighbourhood import Neighbourhood
+
+TOOL_S = 1.0
+
+
+def equip(world: World, neighbourhood: Neighbourhood | None = None) -> None:
+    """Give every node of the world its commands; without `neighbourhood` it has no `ip` and no `ping`."""
+    api = Api(world)
+    for node in world.nodes.values():
+        network: dict[str, Command] = {}
+        if neighbourhood:
+            network = {"ip": partial(_ip, node, neighbourhood), "ping": partial(_ping, node, neighbourhood)}
+        node.commands = {
+            **COMMANDS,
+            **network,
+            "ha-manager": _slow(tool_command("ha-manager", ha_manager.HA_MANAGER, {}, api, node), node),
+            "perl": perl,
+            "pvecm": _slow(partial(pvecm, world), node),
+            "pvesh": _slow(pvesh(api, node), node, pvesh_start_s.get),
+            "pvesm": _slow(tool_command("pvesm", pvesm.PVESM, {}, api, node), node),
+            "pvesr": _slow(tool_command("pvesr", pvesr.PVESR, {}, api, node), node),
+            "pveum": _slow(tool_command("pveum", pveum.PVEUM, pveum.ALIASES, api, node), node),
+            "qmrestore": _slow(single_command(qm.QMRESTORE, api, node), node),
+            "vzdump": _slow(single_command(qm.VZDUMP, api, node), node),
+            "qm": _slow(tool_command("qm", qm.QM, qm.ALIASES, api, node), node),
+        }
+
+
+def _slow(command: Command, node: Node, start_s: Callable[[], float] = lambda: TOOL_S) -> Command:
+    """Each run of these programs loads all of Proxmox VE's Perl modules first."""
+
+    async def run(process: Process) -> int:
+        await node.clock.take(start_s())
+        return await command(process)
+
+    return run
+
+
+async def _ip(node: Node, neighbourhood: Neighbourhood, process: Process) -> int:
+    topics = {"address": iproute.addresses(_links(node)), "neighbour": iproute.neighbours(neighbourhood.seen_by(node))}
+    return iproute.ip(process, topics)
+
+
+async def _ping(node: Node, neighbourhood: Neighbourhood, process: Process) -> int:
+    return iproute.ping(process, node.interfaces, partial(neighbourhood.ping, node))
+
+
+def _links(node: Node) -> list[Link]:
+    """The interfaces of a node, the loopback first; a bridge has the MAC address of its port."""
+    bridges = {port: one.name for one in node.interfaces.values() for port in one.ports.split()}
+    return [LOOPBACK, *(_link(node, one, bridges.get(one.name, "")) for one in node.interfaces.values())]
+
+
+def _link(node: Node, interface: Interface, bridge: str) -> Link:
+    address, _, prefix = interface.cidr.partition("/")
+    found = (Address(address, int(prefix)),) if address else ()
+    if interface.is_active and node.has_ipv6 and not bridge:
+        found = (*found, link_local(node.mac))
+    qdisc = "fq_codel" if bridge else "noqueue"
+    return Link(interface.name, node.mac, found, is_up=interface.is_active, qdisc=qdisc, master=bridge)

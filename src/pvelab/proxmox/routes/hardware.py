@@ -1,0 +1,40 @@
+"""/cluster/mapping and a node's PCI devices. After PVE/API2/Cluster/Mapping and PVE/API2/Hardware of pve-manager."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from pvelab.proxmox.responses import refused
+from pvelab.proxmox.routes.call import Call, route
+from pvelab.proxmox.rules import devices
+
+
+@route("GET", "/nodes/{node}/hardware/pci")
+def list_pci_devices(_call: Call) -> list[dict[str, str]]:
+    return [{"id": address, "device_name": name} for address, name in devices.PCI_DEVICES.items()]
+
+
+def _list_mappings(call: Call, kind: str) -> list[dict[str, Any]]:
+    return [
+        {"id": name, "map": entries}
+        for (own_kind, name), entries in call.world.mappings.items()
+        if own_kind == kind and call.may(f"/mapping/{kind}/{name}", "Mapping.Modify", "Mapping.Use", "Mapping.Audit")
+    ]
+
+
+def _add_mapping(call: Call, kind: str) -> None:
+    name = call.params["id"]
+    if (kind, name) in call.world.mappings:
+        raise refused(f"create hardware mapping failed: {kind} ID '{name}' already defined")
+    call.world.mappings[kind, name] = call.params["map"].split("\0")
+
+
+def _delete_mapping(call: Call, kind: str) -> None:
+    call.world.mappings.pop((kind, call.params["id"]), None)
+
+
+for kind in devices.MAPPING_KINDS.values():
+    route("GET", f"/cluster/mapping/{kind}")(partial(_list_mappings, kind=kind))
+    route("POST", f"/cluster/mapping/{kind}")(partial(_add_mapping, kind=kind))
+    route("DELETE", f"/cluster/mapping/{kind}/{{id}}")(partial(_delete_mapping, kind=kind))

@@ -1,0 +1,341 @@
+"""Backups of VMs, and VMs made again from them.
+
+After VZDump.pm of pve-manager, and VZDump/QemuServer.pm and QemuServer.pm of qemu-server 9.2.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+from pvelab.proxmox import workers
+from pvelab.proxmox.responses import ROOT_SSH, ApiError, WarningLine, Who, bad_parameter, refused
+from pvelab.proxmox.rules import configs, disks, drives, permissions, power, storages, transfers, volume_names, volumes
+from pvelab.proxmox.rules.access import ConfigAccess
+from pvelab.proxmox.rules.volumes import Log, Place
+from pvelab.proxmox.state import Node, Task, Vm, World
+from pvelab.shell.contents import Content, Hole
+
+HEAD_BYTES = 12_288
+"""What an archive has before the data of the disks."""
+ENDINGS = {"gzip": ".gz", "1": ".lzo", "lzo": ".lzo", "zstd": ".zst"}
+NOT_SAVED = frozenset({"lock", "parent"})
+"""What a backup leaves out of a configuration, beside unused disks."""
+LOOK_EVERY_S = 0.5
+STOP_TIMEOUT_S = 600
+
+
+@dataclass(frozen=True, slots=True)
+class SavedDisk:
+    """A disk in a backup; `contents` is what the guest had on it."""
+
+    storage: str
+    format: str
+    size_bytes: int
+    used_bytes: int
+    origin: Content | None
+    contents: object
+
+
+class Archive(Hole):
+    """The file of a backup: a VM's configuration and firewall, and its disks by option. To others it reads as zeros."""
+
+    __slots__ = ("config", "disks", "firewall")
+
+    def __init__(
+        self, config: Mapping[str, str], firewall: Mapping[str, list[dict[str, str]]], saved: Mapping[str, SavedDisk]
+    ) -> None:
+        super().__init__(HEAD_BYTES + sum(disk.used_bytes for disk in saved.values()))
+        self.allocated_bytes = self.size_bytes
+        self.config, self.firewall, self.disks = config, firewall, saved
+
+
+# --- vzdump -----------------------------------------------------------------------------------------------------------
+
+
+async def back_up(world: World, node: Node, params: Mapping[str, str], who: Who) -> str:
+    """POST vzdump of one VM. Returns the UPID, or OK where the VM is on another node. Raises ApiError."""
+    if "vmid" not in params:
+        raise bad_parameter("vmid", "property is missing")
+    vmid, storage = int(params["vmid"]), params.get("storage", "local")
+    vm = world.vms.get(vmid)
+    if vm and vm.node != node.hostname:
+        return "OK"
+    if "storage" in params:
+        permissions.require(world, who, f"/storage/{storage}", "Datastore.AllocateSpace")
+
+    async def work(task: Task) -> workers.Steps:
+        place, log, began = _target(world, node, storage), task.log, world.clock.now()
+        if vm:
+            permissions.require(world, who, f"/vms/{vmid}", "VM.Backup")
+        log.append(f"INFO: starting new backup job: vzdump {_shown(params)}")
+        log.append(f"INFO: Starting Backup of VM {vmid} (qemu)")
+        log.append(f"INFO: Backup started at {_date(began)}")
+        was_on, is_locked, failure = vm is not None and vm.is_running, False, None
+        try:
+            if vm is None:
+                raise refused(f"unable to find VM '{vmid}'")
+            log.append(f"INFO: status = {'running' if was_on else 'stopped'}")
+            _lock(world, vm, "backup")
+            is_locked = True
+            mode = params.get("mode", "snapshot") if was_on else "stop"
+            log.append(f"INFO: backup mode: {mode}")
+            if was_on and mode == "stop":
+                log.append("INFO: stopping virtual guest")
+                asked = {"vmid": str(vmid), "skiplock": "1", "timeout": str(STOP_TIMEOUT_S)}
+                stopping = world.tasks[await power.shutdown(world, node, asked, ROOT_SSH)]
+                while stopping.is_running:
+                    yield LOOK_EVERY_S
+                if vm.is_running:
+                    command = f"qm shutdown {vmid} --skiplock --keepActive --timeout {STOP_TIMEOUT_S}"
+                    raise refused(f"command '{command}' failed: exit code 255")
+            archive = _packed(world, node, vm, log)
+            name = f"backup/vzdump-qemu-{vmid}-{_date(began, '%Y_%m_%d-%H_%M_%S')}.vma"
+            where = volume_names.path(place.storage, name + ENDINGS.get(params.get("compress", "0"), ""))
+            log.append(f"INFO: creating vzdump archive '{where}'")
+            if not vm.is_running:
+                log.append("INFO: starting kvm to execute backup task")
+                power.switch_on(world, node, vm, log, is_frozen=True)
+            if was_on and vm.qmp == "prelaunch":
+                log.append("INFO: resuming VM again")
+                power.let_go(world, vm)
+            for delay_s in disks.copy_parts(world, archive.size_bytes):
+                yield delay_s
+            _write(node, where, archive, began)
+            log.append(f"INFO: archive file size: {archive.size_bytes >> 20}MB")
+        except ApiError as error:
+            failure = error
+        if vm and is_locked:
+            _leave(world, node, vm, log, was_on=was_on)
+        if isinstance(failure, workers.Interrupted):
+            raise failure
+        if failure:
+            log.append(f"ERROR: Backup of VM {vmid} failed - {failure.reason}")
+            log.append(f"INFO: Failed at {_date(world.clock.now())}")
+            log.append("INFO: Backup job finished with errors")
+            raise refused("job errors") from failure
+        took = _date(world.clock.now() - began, "%H:%M:%S")
+        log.append(f"INFO: Finished Backup of VM {vmid} ({took})")
+        log.append(f"INFO: Backup finished at {_date(world.clock.now())}")
+        log.append("INFO: Backup job finished successfully")
+
+    return await workers.begin(world, workers.Job(node, "vzdump", str(vmid), who), work)
+
+
+def _target(world: World, node: Node, name: str) -> Place:
+    """The storage for the archive. Raises ApiError."""
+    try:
+        place = volumes.at(world, node, name)
+    except ApiError as error:
+        raise refused(f"could not activate storage '{name}': {error.reason}") from error
+    if "backup" not in place.storage.content:
+        why = f"can't use storage '{name}' for backups - wrong content type"
+        raise refused(f"could not get storage information for '{name}': {why}")
+    return place
+
+
+def _packed(world: World, node: Node, vm: Vm, log: Log) -> Archive:
+    """The VM as it is now, without snapshots, pending changes and disks that are not to be saved. Raises ApiError."""
+    saved: dict[str, SavedDisk] = {}
+    for option, drive in drives.of_config(world, vm.config):
+        if not drives.volume(drive) or drives.is_cdrom(drive):
+            continue
+        if drive.get("backup") == "0":
+            log.append(f"INFO: exclude disk '{option}' '{drive['file']}' (backup=no)")
+            continue
+        log.append(f"INFO: include disk '{option}' '{drive['file']}' {drive.get('size', '')}".rstrip())
+        storage, name = volume_names.split(drive["file"])
+        volume = volumes.find(volumes.at(world, node, storage), name)
+        if volume is None:
+            raise refused(f"volume '{drive['file']}' does not exist")
+        contents = world.guests.read_disk(volume)
+        saved[option] = SavedDisk(storage, volume.format, volume.size_bytes, volume.used_bytes, volume.origin, contents)
+    for volid in configs.unused(vm).values():
+        log.append(f"INFO: skip unused drive '{volid}' (not included into backup)")
+    left_out = NOT_SAVED | configs.unused(vm).keys()
+    config = {option: value for option, value in vm.config.items() if option not in left_out}
+    return Archive(config, {part: [dict(row) for row in rows] for part, rows in vm.firewall.items()}, saved)
+
+
+def _write(node: Node, where: str, archive: Archive, began: float) -> None:
+    """Put the archive in place, with the time in its name."""
+    try:
+        node.files.make_folder(posixpath.dirname(where), parents=True)
+        node.files.write(where, archive)
+    except OSError as error:
+        raise refused(f"job failed with err -{error.errno} - {error.strerror}") from error
+    node.files.change(where, modified=began)
+
+
+def _leave(world: World, node: Node, vm: Vm, log: Log, *, was_on: bool) -> None:
+    """Unlock the VM and have it on or off as it was before its backup."""
+    vm.config.pop("lock", None)
+    configs.save(world, vm)
+    if not was_on and vm.qmp == "prelaunch":
+        log.append("INFO: stopping kvm after backup task")
+        power.switch_off(world, vm)
+    elif was_on and not vm.is_running:
+        log.append("INFO: restarting vm")
+        power.switch_on(world, node, vm, log)
+
+
+# --- qmrestore --------------------------------------------------------------------------------------------------------
+
+
+async def restore(world: World, node: Node, params: Mapping[str, str], who: Who, options: Mapping[str, str]) -> str:
+    """POST qemu with `archive`: a new VM, or with `force` one that is there. Returns the UPID. Raises ApiError.
+
+    `options` replace those of the backup.
+    """
+    vmid, source = int(params["vmid"]), _find_file(world, node, params["archive"])
+    vm, sorry = world.vms.get(vmid), f"unable to restore VM {vmid} - "
+    if vm and (params.get("force") != "1" or vm.node != node.hostname):
+        raise refused(f"{sorry}VM {vmid} already exists on node '{vm.node}'")
+    vm = vm or Vm(vmid, node.hostname, {}, world.clock.now())
+    try:
+        _lock(world, vm, "create")
+    except ApiError as error:
+        raise refused(f"{sorry}{error.reason}") from error
+    world.vms[vmid] = vm
+
+    async def work(task: Task) -> workers.Steps:
+        made: dict[str, str] = {}
+        try:
+            if vm.config.get("protection") == "1":
+                raise refused(f"{sorry}protection mode enabled")
+            if vm.is_running:
+                raise refused(f"{sorry}vm is running")
+            archive = node.files.content(source)
+            task.log.append(f"restore vma archive: vma extract -v -r /var/tmp/vzdumptmp{task.pid}.fifo {source}")
+            if not isinstance(archive, Archive):
+                raise refused(f"command 'vma extract -v {source}' failed: exit code 133")
+            ConfigAccess(world, who, vmid).check_bridges({**archive.config, **options})
+            targets = _targets(world, node, archive, params.get("storage", ""), who)
+            _take_away(world, node, vm, targets, task.log)
+            for option, place in targets.items():
+                made[option] = _new_disk(place, vmid, archive.disks.get(option), task.log)
+            for delay_s in disks.copy_parts(world, archive.size_bytes):
+                yield delay_s
+        except ApiError:
+            for volid in made.values():
+                _free(world, node, volid, task.log)
+            vm.config.pop("lock", None)
+            configs.save(world, vm)
+            raise
+        vm.config = {**copy_config(world, archive.config, made, is_unique=params.get("unique") == "1"), **options}
+        vm.firewall = {part: [dict(row) for row in rows] for part, rows in archive.firewall.items()} or vm.firewall
+        configs.save_firewall(world, vm)
+        configs.save(world, vm)
+        task.log.append("rescan volumes...")
+        transfers.rescan(world, node, vm, task.log, is_dry=False)
+        if params.get("pool"):
+            world.pools[params["pool"]].vmids.add(vmid)
+        if params.get("start") == "1":
+            task.log.append("Execute autostart")
+            power.switch_on(world, node, vm, task.log)
+
+    return await workers.begin(world, workers.Job(node, "qmrestore", str(vmid), who, vmid), work)
+
+
+def _find_file(world: World, node: Node, archive: str) -> str:
+    """Where the node has the archive, a volume or the path of a file. Raises ApiError."""
+    if archive.startswith("/"):
+        if not node.files.is_file(archive):
+            raise refused(f"can't find file '{archive}'")
+        return archive
+    volumes.require(world, node, archive)
+    storage, name = volume_names.split(archive)
+    return volume_names.path(storages.find(world, storage), name)
+
+
+def _targets(world: World, node: Node, archive: Archive, storage: str, who: Who) -> dict[str, Place]:
+    """The storage for each disk and cloud-init drive of the backup: the given one, or the one it was on."""
+    wanted = {option: disk.storage for option, disk in archive.disks.items()}
+    for option, drive in drives.of_config(world, archive.config):
+        if drives.is_cloudinit(drive):
+            wanted[option] = volume_names.split(drive["file"])[0]
+    found: dict[str, Place] = {}
+    for option, before in sorted(wanted.items()):
+        place = volumes.at(world, node, storage or before)
+        if "images" not in place.storage.content:
+            raise refused(f"Content type 'images' is not available on storage '{place.storage.name}'")
+        permissions.require(world, who, f"/storage/{place.storage.name}", "Datastore.AllocateSpace")
+        found[option] = place
+    return found
+
+
+def _take_away(world: World, node: Node, vm: Vm, slots: Collection[str], log: Log) -> None:
+    """Delete the VM's own disks in these slots, and forget its settings and snapshots; other disks stay volumes."""
+    for option, drive in drives.of_config(world, vm.config):
+        volid = drives.volume(drive)
+        is_disk = not drives.is_cdrom(drive) or drives.is_cloudinit(drive)
+        if option in slots and volid and is_disk and volumes.owner(world, volid) == vm.vmid:
+            _free(world, node, volid, log)
+    vm.config = {"lock": "create", "memory": "128"}
+    for waiting in (vm.pending, vm.unplug, vm.snapshots):
+        waiting.clear()
+    configs.save(world, vm)
+
+
+def _free(world: World, node: Node, volid: str, log: Log) -> None:
+    storage, name = volume_names.split(volid)
+    try:
+        volumes.remove(volumes.at(world, node, storage), name, [])
+    except ApiError as error:
+        log.append(WarningLine(error.reason))
+
+
+def _new_disk(place: Place, vmid: int, saved: SavedDisk | None, log: Log) -> str:
+    """Make a disk with what the backup has of it, or the drive for cloud-init; the volume's id. Raises ApiError."""
+    if saved is None:
+        form = volumes.default_format(place.storage, "qcow2")
+        name = volumes.full_name(place, vmid, f"vm-{vmid}-cloudinit", form)
+        volume = volumes.allocate(place, vmid, name, disks.CLOUDINIT_BYTES, [])
+    else:
+        name = volumes.next_name(place, vmid, form := volumes.default_format(place.storage, saved.format))
+        volume = volumes.allocate(place, vmid, name, saved.size_bytes, [], saved.origin)
+        place.world.guests.write_disk(volume, saved.contents)
+    log.append(f"new volume ID is '{volume.volid}'")
+    return volume.volid
+
+
+def copy_config(world: World, config: Mapping[str, str], made: Mapping[str, str], *, is_unique: bool) -> dict[str, str]:
+    """The configuration of a restored or cloned VM with its new volumes; a disk that was not saved becomes a note."""
+    found = dict(config)
+    for option, value in config.items():
+        if option in made:
+            found[option] = drives.show(world, option, {**drives.parse(world, option, value), "file": made[option]})
+        elif drives.is_drive(option) and drives.parse(world, option, value).get("backup") == "0":
+            del found[option]
+            found["description"] = "\n".join(filter(None, [found.get("description", ""), f"{option}: {value}"]))
+        elif option == "vmgenid" and value != "0":
+            found[option] = configs.new_uuid(world)
+        elif option == "smbios1" and is_unique:
+            found[option] = re.sub("uuid=[^,]*", f"uuid={configs.new_uuid(world)}", value)
+        elif drives.NET.fullmatch(option) and is_unique:
+            found[option] = value.replace(drives.parse_net(world, value)["macaddr"], drives.new_mac(world))
+    return found
+
+
+# --- both -------------------------------------------------------------------------------------------------------------
+
+
+def _lock(world: World, vm: Vm, lock: str) -> None:
+    """Lock a VM that is not locked yet. Raises ApiError."""
+    configs.check_lock(vm)
+    configs.require_writable(world, vm)
+    vm.config["lock"] = lock
+    configs.save(world, vm)
+
+
+def _shown(params: Mapping[str, str]) -> str:
+    """The command line that a call stands for."""
+    given = [f"--{name} {params[name]}" for name in sorted(params.keys() - {"node", "vmid"})]
+    return " ".join([params["vmid"], *given])
+
+
+def _date(moment: float, form: str = "%Y-%m-%d %H:%M:%S") -> str:
+    return datetime.fromtimestamp(moment, UTC).strftime(form)

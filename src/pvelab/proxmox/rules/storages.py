@@ -1,0 +1,247 @@
+"""Storages: /etc/pve/storage.cfg, which nodes have them, and how full they are."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from functools import lru_cache
+
+from pvelab.proxmox.responses import ApiError, refused
+from pvelab.proxmox.state import MIB, Capacity, Node, Storage, World
+from pvelab.shell.files import FileSystem, Mounted
+
+CONFIG = "/storage.cfg"
+RELEASE_BEFORE_IMPORT = "8.2"
+FLAGS = ("disable", "shared", "sparse")
+DATASET_BYTES = 96 * 1024
+"""What an empty ZFS dataset uses."""
+ZVOL_METADATA_BYTES = 2 * MIB
+ZVOL_METADATA_DIVISOR = 64
+
+
+@dataclass(frozen=True, slots=True)
+class Kind:
+    """A type of storage, as its plugin declares it: what it may hold, and its options."""
+
+    content: frozenset[str]
+    required: frozenset[str]
+    optional: frozenset[str]
+
+
+_DISKS = frozenset({"images", "rootdir"})
+_FILES = _DISKS | {"vztmpl", "iso", "backup", "snippets", "import"}
+_OF_EVERY = frozenset({"bwlimit", "content", "disable", "nodes"})
+_OF_FILES = _OF_EVERY | {
+    *("content-dirs", "format", "max-protected-backups", "preallocation", "prune-backups", "snapshot-as-volume-chain"),
+    *("create-base-path", "create-subdirs", "mkdir"),
+}
+KINDS = {
+    "dir": Kind(_FILES | {"none"}, frozenset({"path"}), _OF_FILES | {"is_mountpoint", "shared"}),
+    "nfs": Kind(_FILES, frozenset({"server", "export"}), _OF_FILES | {"options", "path"}),
+    "lvmthin": Kind(_DISKS, frozenset({"thinpool", "vgname"}), _OF_EVERY),
+    "zfspool": Kind(_DISKS, frozenset({"pool"}), _OF_EVERY | {"blocksize", "mountpoint", "sparse"}),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Room:
+    """How full a storage is."""
+
+    total_bytes: int
+    used_bytes: int
+
+    @property
+    def available_bytes(self) -> int:
+        """What is left."""
+        return max(0, self.total_bytes - self.used_bytes)
+
+
+# --- storage.cfg ------------------------------------------------------------------------------------------------------
+
+
+def all_storages(world: World) -> dict[str, Storage]:
+    """Every storage of storage.cfg by name, in the order of the file."""
+    text = world.pve.read(CONFIG).decode() if world.pve.is_file(CONFIG) else ""
+    found = dict(_parse_config(text, world.profile.release))
+    _notice_renames(world, found)
+    return found
+
+
+@lru_cache(maxsize=64)
+def _parse_config(text: str, release: str) -> Mapping[str, Storage]:
+    found: dict[str, Storage] = {}
+    for block in text.split("\n\n"):
+        head, *lines = [line.strip() for line in block.splitlines() if line.strip() and line[0] != "#"] or [""]
+        kind, colon, name = head.partition(":")
+        if colon:
+            options = dict(_option(line) for line in lines)
+            found[name.strip()] = from_options(name.strip(), kind, options, release)
+    return found
+
+
+def _notice_renames(world: World, configured: Mapping[str, Storage]) -> None:
+    """What a storage held that is no longer configured belongs to the one that has the same folder or pool.
+
+    While both are configured, the lab boots a disk only by its first name.
+    """
+    for old in [one for name, one in world.storages_seen.items() if name not in configured]:
+        heir = next((one for one in configured.values() if _location(one) == _location(old)), None)
+        if heir:
+            _hand_over(world, world.storages_seen.pop(old.name).name, heir.name)
+    world.storages_seen |= configured
+
+
+def _location(storage: Storage) -> tuple[str | None, ...]:
+    """Where it keeps its volumes, whatever it is called."""
+    return (storage.type, *(storage.options.get(option) for option in sorted(KINDS[storage.type].required)))
+
+
+def _hand_over(world: World, old: str, new: str) -> None:
+    for node in ("", *world.nodes):
+        if (node, old) in world.capacities:
+            world.capacities[node, new] = world.capacities.pop((node, old))
+        for name, volume in world.volumes.pop((node, old), {}).items():
+            volume.storage = new
+            world.volumes.setdefault((node, new), {})[name] = volume
+    if old in world.shares:
+        world.shares[new] = world.shares.pop(old)
+
+
+def _option(line: str) -> tuple[str, str]:
+    name, _, value = line.partition(" ")
+    return name, value.strip() or ("1" if name in FLAGS else "")
+
+
+def from_options(name: str, kind: str, options: dict[str, str], release: str) -> Storage:
+    """A storage as its section says; content types that its type does not have are left out. Raises ApiError."""
+    if kind not in KINDS:
+        raise ApiError(501, f"Storage type '{kind}' not implemented")
+    possible = KINDS[kind].content - ({"import"} if release == RELEASE_BEFORE_IMPORT else set())
+    return Storage(
+        name=name,
+        type=kind,
+        path=options.get("path", f"/mnt/pve/{name}" if kind == "nfs" else ""),
+        content=tuple(one for one in options.get("content", "images,rootdir").split(",") if one in possible),
+        possible=possible,
+        nodes=frozenset(filter(None, options.get("nodes", "").split(","))),
+        is_disabled=options.get("disable", "0") != "0",
+        is_shared=kind == "nfs" or options.get("shared", "0") != "0",
+        options=options,
+    )
+
+
+def write(world: World, storages: Iterable[Storage]) -> None:
+    """Put storage.cfg in place."""
+    sections = []
+    for storage in storages:
+        options = {name: value for name, value in storage.options.items() if (name, value) != ("disable", "0")}
+        lines = [f"\t{name}" if name == "disable" else f"\t{name} {value}" for name, value in options.items()]
+        sections.append("\n".join([f"{storage.type}: {storage.name}", *lines]) + "\n")
+    world.pve.provide(CONFIG, "\n".join(sections).encode(), mode=0o640)
+
+
+def check_new(kind: str, options: Iterable[str]) -> None:
+    """Refuse options that the type does not have, and one that is missing. Raises ApiError."""
+    if kind in KINDS:
+        _check_known(kind, options)
+        for option in sorted(KINDS[kind].required - set(options)):
+            raise refused(f"missing value for required option '{option}'")
+
+
+def check_change(kind: str, options: Mapping[str, str], deleted: Iterable[str]) -> None:
+    """Refuse what cannot be set or taken away later. Raises ApiError."""
+    _check_known(kind, options)
+    for option in deleted:
+        if option in KINDS[kind].required or option == "path":
+            raise refused(f"unable to delete required option '{option}'")
+        if option not in KINDS[kind].optional:
+            raise refused(f"no such option '{option}'")
+        if option in options:
+            raise refused(f"cannot set and delete property '{option}' at the same time!")
+
+
+def _check_known(kind: str, options: Iterable[str]) -> None:
+    for option in sorted(set(options) - KINDS[kind].optional - KINDS[kind].required):
+        raise refused(f"unexpected property '{option}'")
+
+
+# --- on a node --------------------------------------------------------------------------------------------------------
+
+
+def find(world: World, name: str) -> Storage:
+    """The storage of that name. Raises ApiError."""
+    storage = all_storages(world).get(name)
+    if storage is None:
+        raise refused(f"storage '{name}' does not exist")
+    return storage
+
+
+def usable(world: World, name: str, node: Node) -> Storage:
+    """The storage, if it is enabled and on that node. Raises ApiError."""
+    storage = find(world, name)
+    if storage.is_disabled:
+        raise refused(f"storage '{name}' is disabled")
+    if not is_on(storage, node):
+        raise refused(f"storage '{name}' is not available on node '{node.hostname}'")
+    if name in world.offline_storages:
+        raise refused(f"storage '{name}' is not online")
+    _mount_share(world, storage, node)
+    return storage
+
+
+def is_on(storage: Storage, node: Node) -> bool:
+    """Is the storage meant for that node?"""
+    return not storage.nodes or node.hostname in storage.nodes
+
+
+def in_folder(storage: Storage) -> bool:
+    """Does it keep its volumes as files?"""
+    return storage.type in ("dir", "nfs")
+
+
+def key(storage: Storage, node: Node) -> tuple[str, str]:
+    """Where the world keeps its volumes and capacity: shared ones once, others per node."""
+    return ("" if storage.is_shared else node.hostname, storage.name)
+
+
+def room(world: World, storage: Storage, node: Node) -> Room:
+    """How full it is on that node."""
+    if in_folder(storage):
+        _mount_share(world, storage, node)
+        usage = node.files.usage(storage.path)
+        return Room(usage.total_bytes, usage.used_bytes)
+    capacity = world.capacities.setdefault(key(storage, node), Capacity())
+    volumes = world.volumes.get(key(storage, node), {}).values()
+    held = sum(reserved_bytes(volume.size_bytes) if is_thick(storage) else volume.used_bytes for volume in volumes)
+    used_bytes = min(capacity.total_bytes, capacity.other_bytes + held)
+    if storage.type != "zfspool":
+        return Room(capacity.total_bytes, used_bytes)
+    # Proxmox reports the storage's own dataset, so the other datasets of the pool lower the total.
+    own_bytes = min(used_bytes, held + DATASET_BYTES)
+    return Room(capacity.total_bytes - used_bytes + own_bytes, own_bytes)
+
+
+def reserved_bytes(size_bytes: int) -> int:
+    """Return what a thick ZFS volume of this size reserves with its metadata, on a pool without RAIDZ."""
+    return size_bytes + size_bytes // ZVOL_METADATA_DIVISOR + ZVOL_METADATA_BYTES
+
+
+def dataset(storage: Storage, volume_name: str) -> str:
+    """Return the ZFS dataset of a volume."""
+    return f"{storage.options['pool']}/{volume_name}"
+
+
+def is_thick(storage: Storage) -> bool:
+    """Does a new volume take its whole size at once?"""
+    return storage.type == "zfspool" and storage.options.get("sparse", "0") == "0"
+
+
+def _mount_share(world: World, storage: Storage, node: Node) -> None:
+    """Every node sees the same files of a shared storage, on a file system of its own."""
+    if not (storage.is_shared and in_folder(storage)) or any(one.point == storage.path for one in node.files.mounted):
+        return
+    share = world.shares.setdefault(storage.name, FileSystem(world.clock.now))
+    node.files.make_folder(storage.path, parents=True)
+    node.files.shared[storage.path] = share
+    device = f"{storage.options.get('server', '')}:{storage.options.get('export', '')}"
+    node.files.mounted.append(Mounted(device, storage.type, storage.path, Capacity().total_bytes))
