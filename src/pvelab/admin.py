@@ -7,16 +7,16 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
-from pvelab.guest import kube_nodes
-from pvelab.guest.k3s_installer import BINARY
-from pvelab.guest.k3s_release import k3s_binary
+from pvelab.k3s.installer import BINARY
+from pvelab.k3s.release import k3s_binary
+from pvelab.kubernetes import kube_nodes
 from pvelab.machine import Machine
 from pvelab.proxmox import workers
 from pvelab.proxmox.api import ROOT_SSH, Api
 from pvelab.spec import NodeSpec
 
 if TYPE_CHECKING:
-    from pvelab.guest.existing import ExistingServer
+    from pvelab.guest.external_servers import ExistingServer
     from pvelab.proxmox.state import Vm
     from pvelab.site import Site
 

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Literal
 
 from pvelab import breakage
 from pvelab.catalogue import Catalogue, UnknownChoice
-from pvelab.guest.ailments import ALL, Ailment, Flapping, Wall
+from pvelab.guest.defects import ALL, Ailment, Flapping, Wall
 from pvelab.guest.guests import NotRunning
-from pvelab.guest.k3s_release import release_files
 from pvelab.iproute import STATES, Neighbour
+from pvelab.k3s.release import release_files
 from pvelab.network import SOURCES_PORT
 from pvelab.proxmox.formats import DNS_LABEL
 from pvelab.shell.contents import Hole

@@ -17,9 +17,9 @@ import yaml
 from pvelab.admin import Admin
 from pvelab.catalogue import UnknownChoice
 from pvelab.guest import ubuntu
-from pvelab.guest.k3s_installer import INSTALL_SCRIPT
-from pvelab.guest.k3s_settings import CONFIG_FILE
 from pvelab.guest.mounts import FSTAB
+from pvelab.k3s.installer import INSTALL_SCRIPT
+from pvelab.k3s.settings import CONFIG_FILE
 from pvelab.network import K3S_PORT
 from pvelab.proxmox.rules.images import parse_size
 from pvelab.spec import GIB, NodeSpec

@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Literal
 
 from pvelab import breakage
 from pvelab.catalogue import Catalogue, UnknownChoice
-from pvelab.guest import kube_nodes
-from pvelab.guest.ailments import ALL
-from pvelab.guest.etcd import Member
-from pvelab.guest.k3s_cluster import EVICTION_S
-from pvelab.guest.k3s_settings import DATA_FOLDER
-from pvelab.guest.kube_objects import Document
-from pvelab.guest.kube_pods import new_pod, run_on
+from pvelab.guest.defects import ALL
+from pvelab.k3s.cluster import EVICTION_S
+from pvelab.k3s.etcd import Member
+from pvelab.k3s.settings import DATA_FOLDER
+from pvelab.kubernetes import kube_nodes
+from pvelab.kubernetes.kube_objects import Document
+from pvelab.kubernetes.kube_pods import new_pod, run_on
 
 if TYPE_CHECKING:
-    from pvelab.guest.etcd import Etcd
+    from pvelab.k3s.etcd import Etcd
     from pvelab.site import Site
 
 FAULTS = Catalogue("fault")

@@ -12,13 +12,13 @@ import yaml
 from pvelab.admin import Admin
 from pvelab.catalogue import UnknownChoice
 from pvelab.guest import ubuntu
-from pvelab.guest.clusters import new_authorities
-from pvelab.guest.k3s_settings import CONFIG_FILE, DATA_FOLDER
+from pvelab.k3s.clusters import new_authorities
+from pvelab.k3s.settings import CONFIG_FILE, DATA_FOLDER
 from pvelab.network import K3S_PORT
 from pvelab.spec import MOST_SERVERS
 
 if TYPE_CHECKING:
-    from pvelab.guest.existing import ExistingServer
+    from pvelab.guest.external_servers import ExistingServer
     from pvelab.guest.machine import GuestMachine
     from pvelab.site import Site
 

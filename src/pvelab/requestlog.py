@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from pvelab.guest.k3s_endpoint import Served
+from pvelab.k3s.endpoint import Served
 from pvelab.proxmox.state import ApiRequest
 from pvelab.sshd import SshRequest
 from pvelab.writes import is_api_write, is_program_write

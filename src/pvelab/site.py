@@ -16,14 +16,14 @@ from pvelab.clock import LabClock, SharedClock
 from pvelab.environment import Papers, environment
 from pvelab.forwarding import destination
 from pvelab.guest import ubuntu
-from pvelab.guest.existing import ExistingServer
+from pvelab.guest.external_servers import ExistingServer
 from pvelab.guest.guests import Guests, NotRunning
-from pvelab.guest.k3s_cluster import Cluster
-from pvelab.guest.k3s_installer import INSTALL_SCRIPT
-from pvelab.guest.k3s_release import k3s_binary, kubernetes_minor, release_files, release_of
 from pvelab.guest.machine import GuestMachine
 from pvelab.identity import Identity, known_hosts, new_identity, new_image_key, node_addresses, write_papers
 from pvelab.interception import Traps
+from pvelab.k3s.cluster import Cluster
+from pvelab.k3s.installer import INSTALL_SCRIPT
+from pvelab.k3s.release import k3s_binary, kubernetes_minor, release_files, release_of
 from pvelab.machine import Machine
 from pvelab.neighbourhood import Neighbourhood
 from pvelab.network import K3S_PORT, SOURCES_PORT, Network, claim_network

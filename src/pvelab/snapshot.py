@@ -6,9 +6,9 @@ import posixpath
 from collections.abc import Iterable
 from typing import Any
 
-from pvelab.guest import kube_nodes
-from pvelab.guest.k3s_cluster import Cluster
-from pvelab.guest.kube_objects import Document
+from pvelab.k3s.cluster import Cluster
+from pvelab.kubernetes import kube_nodes
+from pvelab.kubernetes.kube_objects import Document
 from pvelab.proxmox.rules import storages, volumes
 from pvelab.proxmox.state import Node, World
 from pvelab.shell.files import FileSystem

@@ -10,12 +10,12 @@ from urllib.parse import quote
 
 from pvelab.certs import SshKeyPair, ssh_key_pair
 from pvelab.clock import LabClock
-from pvelab.guest.existing import ExistingServer
+from pvelab.guest.external_servers import ExistingServer
 from pvelab.guest.guests import Guests
-from pvelab.guest.k3s_cluster import Cluster
-from pvelab.guest.k3s_release import k3s_binary
-from pvelab.guest.k3s_tokens import ca_hash
 from pvelab.guest.machine import GuestMachine
+from pvelab.k3s.cluster import Cluster
+from pvelab.k3s.release import k3s_binary
+from pvelab.k3s.tokens import ca_hash
 from pvelab.machine import Machine
 from pvelab.network import Network, claim_network
 from pvelab.proxmox.rules import cloudinit, storages

@@ -12,9 +12,9 @@ import pytest
 
 from lab.guest_world import Bench, output, play, shell
 from lab.test_k3s_join import joined_agent, server_up
-from pvelab.guest.kube_pods import new_pod, run_on
-from pvelab.guest.kube_table import age
 from pvelab.guest.machine import GuestMachine
+from pvelab.kubernetes.kube_pods import new_pod, run_on
+from pvelab.kubernetes.kube_table import age
 from pvelab.lab import Lab
 
 

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from pvelab.clock import Callback
-from pvelab.guest import kube_nodes
-from pvelab.guest.k3s_cluster import Cluster, JoinRequest, Refused, Server
-from pvelab.guest.k3s_tokens import TokenProblem, Tokens, ca_hash, parse_token
-from pvelab.guest.kube_nodes import Kubelet
-from pvelab.guest.kube_objects import KubeError
+from pvelab.k3s.cluster import Cluster, JoinRequest, Refused, Server
+from pvelab.k3s.tokens import TokenProblem, Tokens, ca_hash, parse_token
+from pvelab.kubernetes import kube_nodes
+from pvelab.kubernetes.kube_nodes import Kubelet
+from pvelab.kubernetes.kube_objects import KubeError
 
 CA = b"-----BEGIN CERTIFICATE-----\n"
 VERSION = "v1.33.5+k3s1"

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from lab.guest_world import VERSION, Bench, output, play, shell
-from pvelab.guest.k3s_installer import BINARY, INSTALL_SCRIPT
-from pvelab.guest.k3s_release import k3s_binary
 from pvelab.guest.machine import GuestMachine
+from pvelab.k3s.installer import BINARY, INSTALL_SCRIPT
+from pvelab.k3s.release import k3s_binary
 
 HERE = "INSTALL_K3S_SKIP_DOWNLOAD=true"
 NOT_STARTED = f"{HERE} INSTALL_K3S_SKIP_START=true"

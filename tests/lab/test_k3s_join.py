@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from lab.guest_world import VERSION, Bench, output, play, shell
-from pvelab.guest.k3s_release import k3s_binary
 from pvelab.guest.machine import GuestMachine
+from pvelab.k3s.release import k3s_binary
 from pvelab.proxmox.state import Vm
 
 TOKEN_FILE = "/var/lib/rancher/k3s/server/node-token"

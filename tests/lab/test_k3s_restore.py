@@ -14,8 +14,8 @@ from lab.test_guest_faults import passes
 from lab.test_k3s_reset import CONFIG, FIRST, SECOND, THIRD, is_ready, said
 from lab.test_k3s_servers import k3s, voters
 from lab.test_old_data import made, make
-from pvelab.guest.k3s_release import k3s_binary
 from pvelab.guest.python import COPY_DATABASE
+from pvelab.k3s.release import k3s_binary
 from pvelab.lab import Lab
 
 OUTSIDE = "k3s-server"

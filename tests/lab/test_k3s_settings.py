@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 import pytest
 
-from pvelab.guest.k3s_settings import Settings, SettingsProblem, read_settings
+from pvelab.k3s.settings import Settings, SettingsProblem, read_settings
 from pvelab.shell.files import FileSystem
 
 FOLDER = "/etc/rancher/k3s"

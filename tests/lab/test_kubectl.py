@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from pvelab.catalogue import UnknownChoice
-from pvelab.guest.kube_nodes import UNSCHEDULABLE
-from pvelab.guest.kube_objects import Document
+from pvelab.kubernetes.kube_nodes import UNSCHEDULABLE
+from pvelab.kubernetes.kube_objects import Document
 from pvelab.lab import Lab
 from pvelab.requestlog import Request
 

@@ -10,9 +10,9 @@ import pytest
 
 from lab.guest_world import Bench, output, play, shell
 from lab.test_k3s_join import joined_agent, server_up
-from pvelab.guest.kube_containers import TASKS
-from pvelab.guest.kube_pods import new_pod, run_on
 from pvelab.guest.machine import GuestMachine
+from pvelab.kubernetes.kube_containers import TASKS
+from pvelab.kubernetes.kube_pods import new_pod, run_on
 
 DRAIN = "k3s kubectl drain agent --ignore-daemonsets --delete-emptydir-data --timeout=7s"
 PINNED = {"nodeSelector": {"kubernetes.io/hostname": "agent"}}

@@ -1,6 +1,6 @@
 """The emulator edits taints and evicts pods as Kubernetes does."""
 
-from pvelab.guest.kube_pods import new_pod
+from pvelab.kubernetes.kube_pods import new_pod
 from support.scenarios.taints import KUBECTL_STEPS, taints_of
 from support.scenarios.world import create
 

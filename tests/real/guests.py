@@ -19,11 +19,11 @@ from typing import Any, NoReturn
 
 from pvelab.guest.boot import Boot
 from pvelab.guest.cloud_init import Seed
-from pvelab.guest.clusters import Clusters
 from pvelab.guest.commands import BOOT_ID
 from pvelab.guest.disks import DataDisk
 from pvelab.guest.guests import Guests, Inside
 from pvelab.guest.machine import GuestMachine
+from pvelab.k3s.clusters import Clusters
 from pvelab.machine import Machine
 from pvelab.proxmox.state import Vm, Volume
 from pvelab.shell.command_line import Result

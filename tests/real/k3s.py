@@ -14,11 +14,11 @@ from dataclasses import dataclass, field
 from aiohttp import web
 
 from pvelab.door import Listener
-from pvelab.guest.clusters import Endpoint
-from pvelab.guest.k3s_endpoint import K3sServing
-from pvelab.guest.k3s_service import k3s_program
 from pvelab.guest.machine import GuestMachine
 from pvelab.guest.systemd import Program
+from pvelab.k3s.clusters import Endpoint
+from pvelab.k3s.endpoint import K3sServing
+from pvelab.k3s.service import k3s_program
 from pvelab.shell.command_line import run_argv
 
 _ETCD_PORTS = (2379, 2380)

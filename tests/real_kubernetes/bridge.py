@@ -11,10 +11,13 @@ import json
 
 import pytest
 
-from pvelab.guest import guests, k3s_command, k3s_endpoint, kube_api
-from pvelab.guest import kubectl as emulated
-from pvelab.guest.kube_objects import KubeError
+from pvelab.guest import guests
 from pvelab.guest.machine import GuestMachine
+from pvelab.k3s import command as k3s_command
+from pvelab.k3s import endpoint as k3s_endpoint
+from pvelab.kubernetes import kube_api
+from pvelab.kubernetes import kubectl as emulated
+from pvelab.kubernetes.kube_objects import KubeError
 from pvelab.lab import Lab
 from pvelab.machine import Process
 from real_kubernetes.control_plane import ApiError, ControlPlane, Document

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from pvelab.guest import kube_nodes
+from pvelab.kubernetes import kube_nodes
 from pvelab.lab import Arrival, Lab, LabSpec
 from pvelab.proxmox.rules.disks import copy_parts
 from pvelab.proxmox.state import World

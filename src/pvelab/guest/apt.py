@@ -11,7 +11,7 @@ from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING
 
 from pvelab.guest import ubuntu
-from pvelab.guest.ailments import Ailment
+from pvelab.guest.defects import Ailment
 from pvelab.machine import Misused, read_options
 
 if TYPE_CHECKING:

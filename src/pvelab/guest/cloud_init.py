@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import yaml
 
 from pvelab.guest import apt, ubuntu
-from pvelab.guest.ailments import Ailment
+from pvelab.guest.defects import Ailment
 from pvelab.machine import Misused
 from pvelab.shell.command_line import run
 

@@ -12,8 +12,6 @@ from pvelab.guest.cloud_init import cloud_init
 from pvelab.guest.copying import cp, dd, flock, rsync
 from pvelab.guest.fetch import curl
 from pvelab.guest.journal import journalctl
-from pvelab.guest.k3s_installer import install, killall, uninstall
-from pvelab.guest.k3s_service import k3s_program
 from pvelab.guest.machine import GuestCommand
 from pvelab.guest.mounts import blkid, blockdev, df, findmnt, lsblk, mkfs_ext4, mount, resize2fs, umount
 from pvelab.guest.network import getent, ip
@@ -21,6 +19,8 @@ from pvelab.guest.python import python3
 from pvelab.guest.sysctl import sysctl
 from pvelab.guest.systemctl import reboot, systemctl, systemd_run
 from pvelab.guest.systemd import Idle, Program, Run
+from pvelab.k3s.installer import install, killall, uninstall
+from pvelab.k3s.service import k3s_program
 from pvelab.machine import Misused
 from pvelab.shell.coreutils import COMMANDS, show_date
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING
 
-from pvelab.guest.ailments import Ailment
+from pvelab.guest.defects import Ailment
 from pvelab.machine import Misused, read_options
 from pvelab.shell import copies, coreutils
 from pvelab.shell.command_line import find_program, start

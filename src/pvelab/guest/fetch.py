@@ -12,8 +12,8 @@ from urllib.parse import urlsplit
 
 import aiohttp
 
-from pvelab.guest import k3s_endpoint
-from pvelab.guest.k3s_reach import PEER_PORT
+from pvelab.k3s import endpoint as k3s_endpoint
+from pvelab.k3s.join_connection import PEER_PORT
 from pvelab.machine import Misused, read_options
 from pvelab.network import K3S_PORT
 

@@ -12,19 +12,19 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from pvelab.door import Door, Listener
 from pvelab.guest import ubuntu
 from pvelab.guest.agent import Agent
-from pvelab.guest.ailments import ALL, Ailment, Ailments
 from pvelab.guest.boot import Boot
 from pvelab.guest.cloud_init import Seed, read_seed
-from pvelab.guest.clusters import Clusters
 from pvelab.guest.commands import GUEST_COMMANDS, program
+from pvelab.guest.defects import ALL, Ailment, Ailments
 from pvelab.guest.disks import DataDisk, Plugged
 from pvelab.guest.doorkeeper import Doorkeeper
-from pvelab.guest.existing import ExistingServer
-from pvelab.guest.k3s_command import k3s
-from pvelab.guest.k3s_endpoint import K3sServing, Served
-from pvelab.guest.kubectl import kubectl
+from pvelab.guest.external_servers import ExistingServer
 from pvelab.guest.machine import Disk, GuestMachine, Hardware, Nic, Surroundings
 from pvelab.guest.network import Leases
+from pvelab.k3s.clusters import Clusters
+from pvelab.k3s.command import k3s
+from pvelab.k3s.endpoint import K3sServing, Served
+from pvelab.kubernetes.kubectl import kubectl
 from pvelab.machine import AgentSilent, Machine
 from pvelab.network import SSH_PORT, Network
 from pvelab.proxmox.rules import cloudinit, drives, filling, power, storages, volume_names, volumes

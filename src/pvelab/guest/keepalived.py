@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
-from pvelab.guest.ailments import Ailment
+from pvelab.guest.defects import Ailment
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine

@@ -11,16 +11,16 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from pvelab.clock import in_background
-from pvelab.guest.ailments import Ailment, Ailments, Wall
+from pvelab.guest.defects import Ailment, Ailments, Wall
 from pvelab.guest.disks import Devices
 from pvelab.guest.journal import Journal
-from pvelab.guest.k3s_release import version_of
 from pvelab.guest.systemd import Program, Run, Systemd
 from pvelab.iproute import link_local
+from pvelab.k3s.release import version_of
 
 if TYPE_CHECKING:
     from pvelab.clock import Callback, LabClock
-    from pvelab.guest.clusters import Clusters
+    from pvelab.k3s.clusters import Clusters
     from pvelab.machine import Account, Command, Process
     from pvelab.shell.files import FileSystem
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from pvelab import iproute
-from pvelab.guest.ailments import Ailment
+from pvelab.guest.defects import Ailment
 from pvelab.iproute import LOOPBACK, Address, Link, link_local
 from pvelab.machine import Misused
 

@@ -15,7 +15,7 @@ from homelab.k3s_manager.cluster.cni import mark_nodes_awaiting_cni
 from homelab.k3s_manager.cluster.parsers import parse_nodes
 from homelab.k3s_manager.service.stop import CILIUM_SCRIPT, KILLALL, prepare_stop_commands
 from homelab.model.settings import Role
-from pvelab.guest.k3s_help import help_text
+from pvelab.k3s.help import help_text
 from support.fake_shell import FakeShell, done
 from unit.builders import k3s_node
 

@@ -8,15 +8,15 @@ from __future__ import annotations
 import secrets
 from typing import TYPE_CHECKING
 
-from pvelab.guest.go_panic import panic_lines
-from pvelab.guest.k3s_cluster import PREPARING
-from pvelab.guest.k3s_data import Damaged, Saved, key_of, read_snapshot
-from pvelab.guest.k3s_files import Fatal, K3sFiles, log_line
-from pvelab.guest.k3s_release import commit_of, etcd_in
-from pvelab.guest.k3s_service import ENCRYPTED, OTHER_TOKEN
-from pvelab.guest.k3s_settings import Settings, SettingsProblem, read_settings
-from pvelab.guest.k3s_snapshots import NO_S3
-from pvelab.guest.k3s_tokens import ca_hash
+from pvelab.k3s.cluster import PREPARING
+from pvelab.k3s.data import Damaged, Saved, key_of, read_snapshot
+from pvelab.k3s.files import Fatal, K3sFiles, log_line
+from pvelab.k3s.go_panic import panic_lines
+from pvelab.k3s.release import commit_of, etcd_in
+from pvelab.k3s.service import ENCRYPTED, OTHER_TOKEN
+from pvelab.k3s.settings import Settings, SettingsProblem, read_settings
+from pvelab.k3s.snapshots import NO_S3
+from pvelab.k3s.tokens import ca_hash
 from pvelab.machine import Misused
 from pvelab.shell.coreutils import TIMED_OUT
 

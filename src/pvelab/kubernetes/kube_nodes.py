@@ -9,9 +9,9 @@ import secrets
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from pvelab.guest.k3s_release import kubernetes_minor, release_of
-from pvelab.guest.kube_objects import Document
 from pvelab.guest.timestamps import timestamp
+from pvelab.k3s.release import kubernetes_minor, release_of
+from pvelab.kubernetes.kube_objects import Document
 
 SECRETS = "kube-system"
 """The namespace of the Secrets that hold node passwords."""

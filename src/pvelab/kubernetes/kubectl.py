@@ -13,18 +13,18 @@ from urllib.parse import parse_qsl, urlsplit
 
 import yaml
 
-from pvelab.guest import kube_api, kube_pods
-from pvelab.guest.k3s_cluster import API_NOT_READY, ETCD_STOPPED
-from pvelab.guest.k3s_files import KUBECONFIG
-from pvelab.guest.kube_nodes import parse_taint
-from pvelab.guest.kube_objects import KINDS, Document, Kind, KubeError, value_at
-from pvelab.guest.kube_pods import is_finished, owner_kind
-from pvelab.guest.kube_table import cells_of, is_wide
+from pvelab.k3s.cluster import API_NOT_READY, ETCD_STOPPED
+from pvelab.k3s.files import KUBECONFIG
+from pvelab.kubernetes import kube_api, kube_pods
+from pvelab.kubernetes.kube_nodes import parse_taint
+from pvelab.kubernetes.kube_objects import KINDS, Document, Kind, KubeError, value_at
+from pvelab.kubernetes.kube_pods import is_finished, owner_kind
+from pvelab.kubernetes.kube_table import cells_of, is_wide
 from pvelab.machine import read_options
 
 if TYPE_CHECKING:
-    from pvelab.guest.k3s_cluster import Cluster
     from pvelab.guest.machine import GuestMachine
+    from pvelab.k3s.cluster import Cluster
     from pvelab.machine import Process
 
 _FLAGS = ("ignore-not-found", "no-headers", "overwrite", "ignore-daemonsets", "delete-emptydir-data", "force")

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import yaml
 
 from pvelab.guest import cached_yaml
-from pvelab.guest.k3s_help import is_server_flag
+from pvelab.k3s.help import is_server_flag
 
 if TYPE_CHECKING:
     from pvelab.shell.files import FileSystem

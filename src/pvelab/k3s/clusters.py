@@ -14,13 +14,13 @@ from cryptography.x509.oid import NameOID
 from pvelab.certs import Authority, Issued
 from pvelab.door import Door, Listener
 from pvelab.guest.doorkeeper import Doorkeeper
-from pvelab.guest.etcd import Etcd
 from pvelab.guest.forwarder import Forwarder
-from pvelab.guest.k3s_cluster import Cluster, Timer
-from pvelab.guest.k3s_files import CERTIFICATE_S
-from pvelab.guest.k3s_tokens import Tokens, ca_hash
 from pvelab.guest.keepalived import Vrrp
-from pvelab.guest.kube_pods import PodController
+from pvelab.k3s.cluster import Cluster, Timer
+from pvelab.k3s.etcd import Etcd
+from pvelab.k3s.files import CERTIFICATE_S
+from pvelab.k3s.tokens import Tokens, ca_hash
+from pvelab.kubernetes.kube_pods import PodController
 from pvelab.network import K3S_PORT
 
 LOCAL_SERVER = f"https://127.0.0.1:{K3S_PORT}"

@@ -9,25 +9,25 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from pvelab.guest.ailments import Ailment, Flapping
-from pvelab.guest.etcd import Member
-from pvelab.guest.go_panic import panic_lines
-from pvelab.guest.k3s_addons import deploy
-from pvelab.guest.k3s_cluster import ETCD_STOPPED, NODE_LOST_S, PREPARING, Cluster, JoinRequest, Refused, Server
-from pvelab.guest.k3s_data import Damaged, key_of
-from pvelab.guest.k3s_files import K3sFiles, log_line
-from pvelab.guest.k3s_reach import has_peers, reach
-from pvelab.guest.k3s_release import commit_of, etcd_in, etcd_release, requests_shutdown
-from pvelab.guest.k3s_settings import DATA_FOLDER, Settings, SettingsProblem, read_settings, shown_variables
-from pvelab.guest.k3s_tokens import ca_hash
-from pvelab.guest.kube_containers import write_specs
-from pvelab.guest.kube_nodes import Kubelet
+from pvelab.guest.defects import Ailment, Flapping
+from pvelab.k3s.addons import deploy
+from pvelab.k3s.cluster import ETCD_STOPPED, NODE_LOST_S, PREPARING, Cluster, JoinRequest, Refused, Server
+from pvelab.k3s.data import Damaged, key_of
+from pvelab.k3s.etcd import Member
+from pvelab.k3s.files import K3sFiles, log_line
+from pvelab.k3s.go_panic import panic_lines
+from pvelab.k3s.join_connection import has_peers, reach
+from pvelab.k3s.release import commit_of, etcd_in, etcd_release, requests_shutdown
+from pvelab.k3s.settings import DATA_FOLDER, Settings, SettingsProblem, read_settings, shown_variables
+from pvelab.k3s.tokens import ca_hash
+from pvelab.kubernetes.kube_containers import write_specs
+from pvelab.kubernetes.kube_nodes import Kubelet
 from pvelab.shell.contents import Hole
 
 if TYPE_CHECKING:
-    from pvelab.guest.etcd import Etcd
     from pvelab.guest.machine import GuestMachine
     from pvelab.guest.systemd import Program, Run
+    from pvelab.k3s.etcd import Etcd
     from pvelab.machine import Process
 
 CONTACT_S = 1.0

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from pvelab.guest import ubuntu
-from pvelab.guest.k3s_installer import BINARY, KUBECTL, unit_text
-from pvelab.guest.k3s_settings import CONFIG_FILE
 from pvelab.guest.machine import Disk, GuestMachine, Hardware, Nic, Surroundings
 from pvelab.guest.systemd import ADMIN_FOLDER, WANTS_FOLDER
+from pvelab.k3s.installer import BINARY, KUBECTL, unit_text
+from pvelab.k3s.settings import CONFIG_FILE
 
 if TYPE_CHECKING:
     from pvelab.certs import SshKeyPair

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from pvelab.guest import kube_nodes
-from pvelab.guest.kube_objects import Document, ObjectStore, value_at
+from pvelab.kubernetes import kube_nodes
+from pvelab.kubernetes.kube_objects import Document, ObjectStore, value_at
 
 _REQUIRED_AFFINITY = "spec.affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms"
 

@@ -11,13 +11,13 @@ import secrets
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from pvelab.guest import kube_containers, kube_nodes, kube_scheduler
-from pvelab.guest.kube_objects import Document, KubeError, value_at
 from pvelab.guest.timestamps import timestamp
+from pvelab.kubernetes import kube_containers, kube_nodes, kube_scheduler
+from pvelab.kubernetes.kube_objects import Document, KubeError, value_at
 
 if TYPE_CHECKING:
-    from pvelab.guest.k3s_cluster import Cluster
-    from pvelab.guest.kube_nodes import Kubelet
+    from pvelab.k3s.cluster import Cluster
+    from pvelab.kubernetes.kube_nodes import Kubelet
 
 SYSTEM = "kube-system"
 DEPLOYED = ("coredns", "local-path-provisioner", "metrics-server", "traefik")

@@ -6,14 +6,14 @@ import json
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from pvelab.guest.kube_objects import value_at
-from pvelab.guest.kube_pods import EVERYWHERE, packaged_workload
 from pvelab.guest.timestamps import timestamp
+from pvelab.kubernetes.kube_objects import value_at
+from pvelab.kubernetes.kube_pods import EVERYWHERE, packaged_workload
 
 if TYPE_CHECKING:
-    from pvelab.guest.k3s_cluster import Cluster
-    from pvelab.guest.k3s_settings import Settings
-    from pvelab.guest.kube_objects import Document
+    from pvelab.k3s.cluster import Cluster
+    from pvelab.k3s.settings import Settings
+    from pvelab.kubernetes.kube_objects import Document
     from pvelab.shell.files import FileSystem
 
 _NAMESPACE = "kube-system"

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator
 from typing import NamedTuple
 
-from pvelab.guest.kube_objects import Document, ObjectStore, has_fields
+from pvelab.kubernetes.kube_objects import Document, ObjectStore, has_fields
 
 
 class Watched(NamedTuple):

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from pvelab.guest.kube_objects import Document, ObjectStore, value_at
-from pvelab.guest.kube_scheduler import volumes_of
+from pvelab.kubernetes.kube_objects import Document, ObjectStore, value_at
+from pvelab.kubernetes.kube_scheduler import volumes_of
 
 if TYPE_CHECKING:
     from pvelab.shell.files import FileSystem

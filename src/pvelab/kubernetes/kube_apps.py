@@ -10,11 +10,11 @@ import secrets
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from pvelab.guest import kube_nodes, kube_pods, kube_protobuf, kube_scheduler
-from pvelab.guest.kube_objects import Document, Kind, KubeError, value_at
+from pvelab.kubernetes import kube_nodes, kube_pods, kube_protobuf, kube_scheduler
+from pvelab.kubernetes.kube_objects import Document, Kind, KubeError, value_at
 
 if TYPE_CHECKING:
-    from pvelab.guest.k3s_cluster import Cluster
+    from pvelab.k3s.cluster import Cluster
 
 CREATED = ("deployments", "services")
 TRAEFIK_PORTS = frozenset({80, 443})

@@ -7,8 +7,8 @@ import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 
-from pvelab.guest.kube_nodes import condition
-from pvelab.guest.kube_objects import Document, value_at
+from pvelab.kubernetes.kube_nodes import condition
+from pvelab.kubernetes.kube_objects import Document, value_at
 
 Cells = dict[str, str | int]
 _WIDE = frozenset({"Internal-IP", "External-IP", "OS-Image", "Kernel-Version", "Container-Runtime", "Node"})

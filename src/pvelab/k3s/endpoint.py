@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from pvelab.guest.k3s_cluster import API_NOT_READY, ETCD_STOPPED
-from pvelab.guest.kube_api import HEALTH, Request, answer, status_document, watch
-from pvelab.guest.kube_objects import Document, KubeError
+from pvelab.k3s.cluster import API_NOT_READY, ETCD_STOPPED
+from pvelab.kubernetes.kube_api import HEALTH, Request, answer, status_document, watch
+from pvelab.kubernetes.kube_objects import Document, KubeError
 
 if TYPE_CHECKING:
     from pvelab.door import Listener
-    from pvelab.guest.clusters import Endpoint
+    from pvelab.k3s.clusters import Endpoint
 
 _NO_QUORUM_S = 10.0
 

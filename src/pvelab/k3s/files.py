@@ -8,13 +8,13 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from pvelab.certs import certificate_ending_at
-from pvelab.guest.k3s_data import Saved, key_of, read_sqlite, sqlite_file
-from pvelab.guest.k3s_release import IMAGES, release_files
 from pvelab.guest.timestamps import timestamp
+from pvelab.k3s.data import Saved, key_of, read_sqlite, sqlite_file
+from pvelab.k3s.release import IMAGES, release_files
 from pvelab.shell.contents import Memory
 
 if TYPE_CHECKING:
-    from pvelab.guest.k3s_cluster import Cluster
+    from pvelab.k3s.cluster import Cluster
     from pvelab.shell.files import FileSystem
 
 _ARCHIVES = (".tar", ".tar.gz", ".tar.lz4", ".tar.zst", ".tgz", ".tbz", ".tzst")

@@ -8,12 +8,12 @@ from collections.abc import AsyncGenerator, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from pvelab.guest import kube_apps, kube_nodes, kube_pods, kube_watch
-from pvelab.guest.kube_objects import DEFINITIONS, KINDS, Document, Kind, KubeError
-from pvelab.guest.kube_table import table_document
+from pvelab.kubernetes import kube_apps, kube_nodes, kube_pods, kube_watch
+from pvelab.kubernetes.kube_objects import DEFINITIONS, KINDS, Document, Kind, KubeError
+from pvelab.kubernetes.kube_table import table_document
 
 if TYPE_CHECKING:
-    from pvelab.guest.k3s_cluster import Cluster
+    from pvelab.k3s.cluster import Cluster
 
 _PATH = re.compile(
     r"/(?:api|apis/(?P<group>[\w.]+))/(?P<release>v1[a-z0-9]*)(?:/namespaces/(?P<namespace>[^/]+))?/(?P<plural>[a-z]+)"

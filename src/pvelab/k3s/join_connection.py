@@ -9,13 +9,13 @@ import ipaddress
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-from pvelab.guest.k3s_cluster import UNAVAILABLE, Refused, not_connected
 from pvelab.guest.timestamps import timestamp
+from pvelab.k3s.cluster import UNAVAILABLE, Refused, not_connected
 
 if TYPE_CHECKING:
-    from pvelab.guest.clusters import Endpoint
-    from pvelab.guest.k3s_cluster import Cluster
     from pvelab.guest.machine import GuestMachine
+    from pvelab.k3s.cluster import Cluster
+    from pvelab.k3s.clusters import Endpoint
 
 PEER_PORT = 2380
 _TIMEOUT = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)"

@@ -7,17 +7,17 @@ import json
 import posixpath
 from typing import TYPE_CHECKING
 
-from pvelab.guest.k3s_data import Saved, key_of, snapshot_file
-from pvelab.guest.k3s_files import Fatal, log_line
-from pvelab.guest.k3s_settings import read_settings
-from pvelab.guest.kubectl import table
 from pvelab.guest.timestamps import timestamp
+from pvelab.k3s.data import Saved, key_of, snapshot_file
+from pvelab.k3s.files import Fatal, log_line
+from pvelab.k3s.settings import read_settings
+from pvelab.kubernetes.kubectl import table
 from pvelab.machine import read_options
 
 if TYPE_CHECKING:
-    from pvelab.guest.k3s_cluster import Cluster
-    from pvelab.guest.kube_objects import Document
     from pvelab.guest.machine import GuestMachine
+    from pvelab.k3s.cluster import Cluster
+    from pvelab.kubernetes.kube_objects import Document
     from pvelab.machine import Process
 
 VERBS = ("save", "list", "ls", "delete")

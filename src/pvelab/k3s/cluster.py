@@ -11,13 +11,13 @@ from functools import partial
 from typing import Protocol
 
 from pvelab.clock import Callback
-from pvelab.guest import kube_nodes
-from pvelab.guest.etcd import Etcd, EtcdRefusal, Member
-from pvelab.guest.k3s_release import brings_back_members, etcd_in, kubernetes_minor, release_of
-from pvelab.guest.k3s_tokens import Role, TokenProblem, Tokens, is_bootstrap_token, parse_token
-from pvelab.guest.kube_nodes import Kubelet
-from pvelab.guest.kube_objects import KINDS, Document, ObjectStore
 from pvelab.guest.timestamps import timestamp
+from pvelab.k3s.etcd import Etcd, EtcdRefusal, Member
+from pvelab.k3s.release import brings_back_members, etcd_in, kubernetes_minor, release_of
+from pvelab.k3s.tokens import Role, TokenProblem, Tokens, is_bootstrap_token, parse_token
+from pvelab.kubernetes import kube_nodes
+from pvelab.kubernetes.kube_nodes import Kubelet
+from pvelab.kubernetes.kube_objects import KINDS, Document, ObjectStore
 
 LEASES = "kube-node-lease"
 """The namespace in which each kubelet has a Lease with the name of its Node."""

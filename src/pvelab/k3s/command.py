@@ -5,21 +5,21 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING
 
-from pvelab.guest.k3s_files import Fatal, log_line
-from pvelab.guest.k3s_help import help_text
-from pvelab.guest.k3s_release import commit_of, release_of
-from pvelab.guest.k3s_reset import cluster_reset
-from pvelab.guest.k3s_service import unpack_for_command
-from pvelab.guest.k3s_settings import CONFIG_FILE, DATA_FOLDER
-from pvelab.guest.k3s_snapshots import VERBS, etcd_snapshot
-from pvelab.guest.kube_table import short_age
-from pvelab.guest.kubectl import kubectl, seconds, table
 from pvelab.guest.timestamps import timestamp
+from pvelab.k3s.files import Fatal, log_line
+from pvelab.k3s.help import help_text
+from pvelab.k3s.release import commit_of, release_of
+from pvelab.k3s.reset import cluster_reset
+from pvelab.k3s.service import unpack_for_command
+from pvelab.k3s.settings import CONFIG_FILE, DATA_FOLDER
+from pvelab.k3s.snapshots import VERBS, etcd_snapshot
+from pvelab.kubernetes.kube_table import short_age
+from pvelab.kubernetes.kubectl import kubectl, seconds, table
 from pvelab.machine import read_options
 
 if TYPE_CHECKING:
-    from pvelab.guest.k3s_cluster import Cluster
     from pvelab.guest.machine import GuestMachine
+    from pvelab.k3s.cluster import Cluster
     from pvelab.machine import Process
 
 _WORLD_READS_VERSION = (1, 27, 3)

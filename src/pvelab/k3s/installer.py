@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from pvelab.guest.kube_containers import write_specs
+from pvelab.kubernetes.kube_containers import write_specs
 from pvelab.shell.command_line import run_argv
 
 if TYPE_CHECKING:
