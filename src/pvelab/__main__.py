@@ -20,7 +20,7 @@ from pvelab.account import make_account
 from pvelab.catalogue import UnknownChoice, parse_choice
 from pvelab.installation import NEEDS_LINUX, homelab_command, is_on_linux
 from pvelab.lab import Lab
-from pvelab.network import API_PORT, SOURCES_PORT, SSH_PORT, NoNetworkFree
+from pvelab.network.addresses import API_PORT, SOURCES_PORT, SSH_PORT, NoNetworkFree
 
 PACES = {"demo": spec.PACE_DEMO, "test": spec.PACE_TEST, "real": 1.0}
 KEPT = ("PATH", "SHELL", "USER", "LANG", "TERM", "TMPDIR", "VIRTUAL_ENV", "PYTHONPATH")

@@ -10,7 +10,7 @@ from urllib.parse import quote
 from pvelab.k3s.installer import BINARY
 from pvelab.k3s.release import k3s_binary
 from pvelab.kubernetes import kube_nodes
-from pvelab.machine import Machine
+from pvelab.network.machines import Machine
 from pvelab.proxmox import workers
 from pvelab.proxmox.api import ROOT_SSH, Api
 from pvelab.spec import NodeSpec

@@ -11,7 +11,7 @@ from pvelab.proxmox.state import Capacity, Node, Storage
 from pvelab.shell.files import FileSystem, Mounted
 
 if TYPE_CHECKING:
-    from pvelab.door import Door
+    from pvelab.network.listener import Door
     from pvelab.site import Site
 
 Service = Literal["api", "ssh"]

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from pvelab import sources
-from pvelab.network import API_PORT, SOURCES_PORT, SSH_PORT, Network
+from pvelab.downloads import server as sources
+from pvelab.network.addresses import API_PORT, SOURCES_PORT, SSH_PORT, Network
 from pvelab.spec import LabSpec, NodeSpec
 
 PORTS_AND_TRUST = (

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Literal
 
 from pvelab import breakage, disasters, guest_faults, image_faults, k3s_faults, request_faults, vm_faults
 from pvelab.catalogue import Catalogue, UnknownChoice
-from pvelab.identity import TOKEN_NAME, TOKEN_USER
+from pvelab.network.credentials import TOKEN_NAME, TOKEN_USER
 from pvelab.proxmox.installation import PROFILES, upgrade_hosts
 from pvelab.proxmox.rules import permissions, storages
 from pvelab.proxmox.state import Acl, Isolation

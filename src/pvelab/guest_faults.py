@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Literal
 
 from pvelab import breakage
 from pvelab.catalogue import Catalogue, UnknownChoice
+from pvelab.downloads.server import RELEASES_FOLDER, Damage
 from pvelab.guest.defects import ALL, Ailment, Flapping, Wall
 from pvelab.guest.guests import NotRunning
-from pvelab.iproute import STATES, Neighbour
 from pvelab.k3s.release import release_files
-from pvelab.network import SOURCES_PORT
+from pvelab.network.addresses import SOURCES_PORT
+from pvelab.network.iproute import STATES, Neighbour
 from pvelab.proxmox.formats import DNS_LABEL
 from pvelab.shell.contents import Hole
-from pvelab.sources import RELEASES_FOLDER, Damage
 from pvelab.spec import GIB, K3S_RELEASES
 
 if TYPE_CHECKING:

@@ -20,12 +20,12 @@ from pvelab.guest import ubuntu
 from pvelab.guest.mounts import FSTAB
 from pvelab.k3s.installer import INSTALL_SCRIPT
 from pvelab.k3s.settings import CONFIG_FILE
-from pvelab.network import K3S_PORT
+from pvelab.network.addresses import K3S_PORT
 from pvelab.proxmox.rules.images import parse_size
 from pvelab.spec import GIB, NodeSpec
 
 if TYPE_CHECKING:
-    from pvelab.machine import Machine
+    from pvelab.network.machines import Machine
     from pvelab.proxmox.state import Vm
     from pvelab.site import Site
 

@@ -7,10 +7,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, TypeVar
 
 from pvelab.catalogue import UnknownChoice
-from pvelab.identity import IMAGE_KEY_MADE_AT, new_image_key
-from pvelab.openpgp import SigningKey
-from pvelab.qcow2 import qcow2_image
-from pvelab.sources import IMAGE_FOLDER, SIGNATURE_PATH, SUMS_PATH, Damage
+from pvelab.downloads.openpgp import SigningKey
+from pvelab.downloads.qcow2 import qcow2_image
+from pvelab.downloads.server import IMAGE_FOLDER, SIGNATURE_PATH, SUMS_PATH, Damage
+from pvelab.network.credentials import IMAGE_KEY_MADE_AT, new_image_key
 from pvelab.spec import DAY_S, IMAGE_BYTES
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from pvelab.catalogue import UnknownChoice
 from pvelab.guest import ubuntu
 from pvelab.k3s.clusters import new_authorities
 from pvelab.k3s.settings import CONFIG_FILE, DATA_FOLDER
-from pvelab.network import K3S_PORT
+from pvelab.network.addresses import K3S_PORT
 from pvelab.spec import MOST_SERVERS
 
 if TYPE_CHECKING:

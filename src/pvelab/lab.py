@@ -18,11 +18,11 @@ from pvelab.clock import SharedClock
 from pvelab.environment import OF_THE_HOME, PORTS_AND_TRUST, dotenv_text
 from pvelab.guest.guests import Guests
 from pvelab.guest.ubuntu import PACKAGES
-from pvelab.interception import Arrival, Listener
-from pvelab.network import FIRST_PREFIX, Network
+from pvelab.network.addresses import FIRST_PREFIX, Network
+from pvelab.network.interception import Arrival, Listener
+from pvelab.network.request_log import Request
 from pvelab.proxmox.rules import configs, drives, power
 from pvelab.proxmox.state import Action, Token, World
-from pvelab.requestlog import Request
 from pvelab.site import Setting, Site
 from pvelab.snapshot import snapshot
 from pvelab.spec import LOCAL, LOCAL_LVM, LOCAL_ZFS, PACE_DEMO, PACE_TEST, VMDATA, LabSpec, nodes_called

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from pvelab import breakage
 from pvelab.catalogue import UnknownChoice
 from pvelab.guest_faults import check_machine
-from pvelab.interception import ALL, Aim, Arrival, Trap
+from pvelab.network.interception import ALL, Aim, Arrival, Trap
 from pvelab.proxmox.state import Action, Fate
 
 if TYPE_CHECKING:

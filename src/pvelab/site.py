@@ -13,30 +13,30 @@ from typing import Any
 from pvelab import faults, seeds
 from pvelab.catalogue import UnknownChoice
 from pvelab.clock import LabClock, SharedClock
+from pvelab.downloads.openpgp import SigningKey
+from pvelab.downloads.qcow2 import qcow2_image
+from pvelab.downloads.server import INSTALLER_PATH, Sources
 from pvelab.environment import Papers, environment
-from pvelab.forwarding import destination
 from pvelab.guest import ubuntu
 from pvelab.guest.external_servers import ExistingServer
 from pvelab.guest.guests import Guests, NotRunning
 from pvelab.guest.machine import GuestMachine
-from pvelab.identity import Identity, known_hosts, new_identity, new_image_key, node_addresses, write_papers
-from pvelab.interception import Traps
 from pvelab.k3s.cluster import Cluster
 from pvelab.k3s.installer import INSTALL_SCRIPT
 from pvelab.k3s.release import k3s_binary, kubernetes_minor, release_files, release_of
-from pvelab.machine import Machine
-from pvelab.neighbourhood import Neighbourhood
-from pvelab.network import K3S_PORT, SOURCES_PORT, Network, claim_network
-from pvelab.openpgp import SigningKey
+from pvelab.network.addresses import K3S_PORT, SOURCES_PORT, Network, claim_network
+from pvelab.network.credentials import Identity, known_hosts, new_identity, new_image_key, node_addresses, write_papers
+from pvelab.network.interception import Traps
+from pvelab.network.machines import Machine
+from pvelab.network.neighbours import Neighbourhood
+from pvelab.network.request_log import RequestLog
+from pvelab.network.ssh_forwarding import destination
+from pvelab.network.sshd import SshHooks
 from pvelab.proxmox.commands.node import equip
 from pvelab.proxmox.installation import Blueprint, new_world
 from pvelab.proxmox.listeners import NodeDoors
 from pvelab.proxmox.state import Hooks, World
-from pvelab.qcow2 import qcow2_image
-from pvelab.requestlog import RequestLog
-from pvelab.sources import INSTALLER_PATH, Sources
 from pvelab.spec import DAY_S, IMAGE_BYTES, K3S_RELEASES, K3S_VERSION, LabSpec
-from pvelab.sshd import SshHooks
 
 Repair = Callable[[], object]
 _IMAGE_SEED = 2404

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from pvelab.admin import Admin
-from pvelab.network import K3S_PORT
+from pvelab.network.addresses import K3S_PORT
 
 if TYPE_CHECKING:
     from pvelab.proxmox.state import Vm

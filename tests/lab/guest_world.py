@@ -8,19 +8,19 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from pvelab.certs import SshKeyPair, ssh_key_pair
 from pvelab.clock import LabClock
+from pvelab.downloads.qcow2 import qcow2_image
 from pvelab.guest.external_servers import ExistingServer
 from pvelab.guest.guests import Guests
 from pvelab.guest.machine import GuestMachine
 from pvelab.k3s.cluster import Cluster
 from pvelab.k3s.release import k3s_binary
 from pvelab.k3s.tokens import ca_hash
-from pvelab.machine import Machine
-from pvelab.network import Network, claim_network
+from pvelab.network.addresses import Network, claim_network
+from pvelab.network.certs import SshKeyPair, ssh_key_pair
+from pvelab.network.machines import Machine
 from pvelab.proxmox.rules import cloudinit, storages
 from pvelab.proxmox.state import GIB, Node, Storage, Vm, Volume, World
-from pvelab.qcow2 import qcow2_image
 from pvelab.shell.command_line import Result, run
 from pvelab.shell.contents import Memory
 from pvelab.shell.coreutils import COMMANDS

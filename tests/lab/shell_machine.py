@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from pvelab.clock import LabClock
-from pvelab.machine import Account, Command
+from pvelab.network.machines import Account, Command
 from pvelab.shell.command_line import Result, run
 from pvelab.shell.coreutils import COMMANDS
 from pvelab.shell.files import FileSystem

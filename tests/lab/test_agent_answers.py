@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from pvelab.machine import AgentError
+from pvelab.network.machines import AgentError
 from replay.stage import Stage
 
 AGENT = "/nodes/pve1/qemu/100/agent"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from pvelab.machine import Account
+from pvelab.network.machines import Account
 from pvelab.shell.command_line import run
 from replay.stage import Stage
 

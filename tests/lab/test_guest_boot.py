@@ -9,7 +9,7 @@ import asyncssh
 import pytest
 
 from lab.guest_world import PERSON, Bench, output, play, shell
-from pvelab.machine import AgentError, AgentSilent
+from pvelab.network.machines import AgentError, AgentSilent
 
 
 async def log_in(address: str, user: str = "ubuntu") -> asyncssh.SSHClientConnection:

@@ -3,8 +3,8 @@
 import asyncio
 import time
 
+from pvelab.downloads.server import Sources
 from pvelab.lab import Lab
-from pvelab.sources import Sources
 
 BUSY_S = 6.0
 

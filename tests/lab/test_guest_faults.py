@@ -13,7 +13,7 @@ from pvelab.catalogue import UnknownChoice
 from pvelab.guest.guests import Guests
 from pvelab.guest.machine import GuestMachine
 from pvelab.lab import Lab
-from pvelab.network import SSH_PORT
+from pvelab.network.addresses import SSH_PORT
 from pvelab.proxmox.state import World
 
 NAME = "k3s-vm-pve3"

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from pvelab import iproute
-from pvelab.iproute import LOOPBACK, Address, Link, link_local
-from pvelab.machine import Misused, Process
+from pvelab.network import iproute
+from pvelab.network.iproute import LOOPBACK, Address, Link, link_local
+from pvelab.network.machines import Misused, Process
 
 MAC = "bc:24:11:b5:99:b2"
 LEASED = Address("10.9.0.5", 24, metric=100, is_dynamic=True, has_broadcast=True, left_s=3597)

@@ -10,7 +10,7 @@ import requests
 
 from pvelab.catalogue import UnknownChoice
 from pvelab.lab import Lab
-from pvelab.network import SSH_PORT
+from pvelab.network.addresses import SSH_PORT
 
 
 def k3s(lab: Lab) -> dict[str, Any]:

@@ -18,7 +18,7 @@ from pvelab.catalogue import UnknownChoice
 from pvelab.kubernetes.kube_nodes import UNSCHEDULABLE
 from pvelab.kubernetes.kube_objects import Document
 from pvelab.lab import Lab
-from pvelab.requestlog import Request
+from pvelab.network.request_log import Request
 
 pytestmark = pytest.mark.skipif(shutil.which("kubectl") is None, reason="kubectl is not installed")
 SERVER, AGENT, MEMBER = "k3s-server", "k3s-vm-pve3", "k3s-vm-pve2"

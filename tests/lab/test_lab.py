@@ -11,10 +11,10 @@ import pytest
 import requests
 
 from lab.lab_clients import api, ssh, version
-from pvelab import network
 from pvelab.admin import SeedFailed
 from pvelab.catalogue import UnknownChoice
 from pvelab.lab import Lab, LabBroken, NotSettled
+from pvelab.network import addresses as network
 from pvelab.spec import LabSpec, nodes_called
 from support.clock import SteppingClock
 

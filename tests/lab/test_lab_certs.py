@@ -12,7 +12,7 @@ from pathlib import Path
 import asyncssh
 import pytest
 
-from pvelab import certs
+from pvelab.network import certs
 
 
 def handshake(issued: certs.Issued, folder: Path, trusted: bytes, name: str) -> bytes:

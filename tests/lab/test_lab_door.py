@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from pvelab.door import Door, Listener
-from pvelab.network import Network, claim_network
+from pvelab.network.addresses import Network, claim_network
+from pvelab.network.listener import Door, Listener
 
 
 @pytest.fixture

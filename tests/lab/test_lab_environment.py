@@ -8,7 +8,7 @@ import dotenv
 import pytest
 
 from pvelab.environment import Papers, dotenv_text, environment
-from pvelab.network import claim_network
+from pvelab.network.addresses import claim_network
 from pvelab.spec import LOCAL, OLD_NODES, LabSpec, NodeSpec, NoSuchNode, nodes_called
 
 PAPERS = Papers(

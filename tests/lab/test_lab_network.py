@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from pvelab import network
+from pvelab.network import addresses as network
 
 
 def test_two_labs_get_different_networks() -> None:

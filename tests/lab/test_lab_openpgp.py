@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from pvelab.openpgp import SigningKey
+from pvelab.downloads.openpgp import SigningKey
 
 MADE_AT, SIGNED_AT = 1_253_059_109, 1_756_000_000
 KEY = SigningKey("Images <images@lab>", MADE_AT)

@@ -15,11 +15,11 @@ import requests
 from openpgp.composed import DetachedSignature, SignedPublicKey
 from urllib3.exceptions import ReadTimeoutError
 
-from pvelab.network import SOURCES_PORT, claim_network
-from pvelab.openpgp import SigningKey
-from pvelab.qcow2 import qcow2_image
-from pvelab.requestlog import RequestLog
-from pvelab.sources import Damage, Sources
+from pvelab.downloads.openpgp import SigningKey
+from pvelab.downloads.qcow2 import qcow2_image
+from pvelab.downloads.server import Damage, Sources
+from pvelab.network.addresses import SOURCES_PORT, claim_network
+from pvelab.network.request_log import RequestLog
 
 IMAGE = "/images/noble.img"
 KEY = SigningKey("Images <images@lab>", 1_253_059_109)

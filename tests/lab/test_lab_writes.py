@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from pvelab.writes import is_api_write, is_command_write, is_program_write
+from pvelab.network.writes import is_api_write, is_command_write, is_program_write
 
 
 @pytest.mark.parametrize(

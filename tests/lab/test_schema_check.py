@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from pvelab.requestlog import Request
+from pvelab.network.request_log import Request
 from replay.cases import records
 from support.request_check import request_findings
 from support.schema_check import RELEASES, request_problems

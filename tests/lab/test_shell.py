@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from lab.shell_machine import plain_machine, run_on_plain_machine
-from pvelab.machine import Executed
+from pvelab.network.machines import Executed
 from pvelab.shell.command_line import Result, run
 
 CASES = [json.loads(line) for line in Path(__file__).with_name("shell-cases.jsonl").read_text().splitlines()]

@@ -19,10 +19,10 @@ import paramiko
 import pytest
 
 from lab.shell_machine import PlainMachine, plain_machine
-from pvelab.certs import ssh_key_pair
-from pvelab.machine import Machine
+from pvelab.network.certs import ssh_key_pair
+from pvelab.network.machines import Machine
+from pvelab.network.sshd import SshHooks, SshRequest, SshServer
 from pvelab.proxmox.state import Action
-from pvelab.sshd import SshHooks, SshRequest, SshServer
 
 T = TypeVar("T")
 HOST_KEY = ssh_key_pair("root@plain")

@@ -10,8 +10,8 @@ import pytest
 import requests
 
 from lab.lab_clients import PATIENCE_S, address, ssh, version
-from pvelab.interception import Arrival
 from pvelab.lab import Lab
+from pvelab.network.interception import Arrival
 from pvelab.proxmox.state import Action
 
 

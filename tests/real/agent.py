@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from pvelab.guest.machine import GuestMachine
-from pvelab.machine import AgentError, AgentSilent
+from pvelab.network.machines import AgentError, AgentSilent
 
 _PATIENCE_S = 10.0
 _MOST_BYTES = 16 << 20

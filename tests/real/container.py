@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from pvelab.network import SSH_PORT, Network
+from pvelab.network.addresses import SSH_PORT, Network
 from pvelab.shell.command_line import PATH, Result
 
 IMAGE = Path(os.environ.get("REAL_GUESTS_IMAGE", ""))

@@ -24,7 +24,7 @@ from pvelab.guest.disks import DataDisk
 from pvelab.guest.guests import Guests, Inside
 from pvelab.guest.machine import GuestMachine
 from pvelab.k3s.clusters import Clusters
-from pvelab.machine import Machine
+from pvelab.network.machines import Machine
 from pvelab.proxmox.state import Vm, Volume
 from pvelab.shell.command_line import Result
 from real.agent import RealAgent

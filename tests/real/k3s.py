@@ -13,12 +13,12 @@ from dataclasses import dataclass, field
 
 from aiohttp import web
 
-from pvelab.door import Listener
 from pvelab.guest.machine import GuestMachine
 from pvelab.guest.systemd import Program
 from pvelab.k3s.clusters import Endpoint
 from pvelab.k3s.endpoint import K3sServing
 from pvelab.k3s.service import k3s_program
+from pvelab.network.listener import Listener
 from pvelab.shell.command_line import run_argv
 
 _ETCD_PORTS = (2379, 2380)

@@ -19,7 +19,7 @@ from pvelab.kubernetes import kube_api
 from pvelab.kubernetes import kubectl as emulated
 from pvelab.kubernetes.kube_objects import KubeError
 from pvelab.lab import Lab
-from pvelab.machine import Process
+from pvelab.network.machines import Process
 from real_kubernetes.control_plane import ApiError, ControlPlane, Document
 
 

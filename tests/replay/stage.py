@@ -19,16 +19,16 @@ from urllib.parse import quote, urlencode
 
 import paramiko
 
-from pvelab import certs
 from pvelab.clock import LabClock
-from pvelab.machine import Account
+from pvelab.network import certs
+from pvelab.network.machines import Account
+from pvelab.network.sshd import SshHooks, SshServer
 from pvelab.proxmox.api import ROOT_SSH, Api
 from pvelab.proxmox.commands.node import equip
 from pvelab.proxmox.http_api import ApiListener, serve_api
 from pvelab.proxmox.rules import permissions, storages
 from pvelab.proxmox.state import Interface, Node, Task, Token, User, World
 from pvelab.shell.files import FileSystem
-from pvelab.sshd import SshHooks, SshServer
 from replay.stand_in import StandIn
 from support.clock import SteppingClock
 

@@ -7,7 +7,7 @@ import subprocess
 from collections.abc import Mapping
 from typing import Any
 
-from pvelab.machine import AgentError, AgentSilent
+from pvelab.network.machines import AgentError, AgentSilent
 from pvelab.proxmox.state import Vm, Volume, World
 
 STATISTICS = {f"{way}-{what}": 0 for way in ("rx", "tx") for what in ("bytes", "dropped", "errs", "packets")}

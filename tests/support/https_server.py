@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from pvelab.certs import cluster_authority, node_certificate
+from pvelab.network.certs import cluster_authority, node_certificate
 
 
 @dataclass(frozen=True)

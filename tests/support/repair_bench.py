@@ -244,7 +244,7 @@ def silent_addresses(lab: Lab, clock: OverlappingClock, on_timeout: Callable[[An
 
     with (
         patch.object(socket.socket, "connect", slow_connect),
-        patch("pvelab.forwarding.RETRIES_AFTER_S", TUNNEL_RETRIES_S),
+        patch("pvelab.network.ssh_forwarding.RETRIES_AFTER_S", TUNNEL_RETRIES_S),
     ):
         yield
 

@@ -6,7 +6,7 @@ import functools
 import shlex
 from collections.abc import Iterable, Iterator
 
-from pvelab.requestlog import Request
+from pvelab.network.request_log import Request
 from support.schema_check import RELEASES, published, request_problems
 from support.tool_words import TOOLS, command_problems
 

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 
 from pvelab.guest.network import links
 from pvelab.guest.ubuntu import AGENT_UNIT
-from pvelab.machine import AgentError, Process
+from pvelab.network.machines import AgentError, Process
 from pvelab.shell.command_line import Result, find_program, run_argv
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine
-    from pvelab.iproute import Link
+    from pvelab.network.iproute import Link
     from pvelab.shell.files import Usage
 
 _FIRST_PID = 1400

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING
 
 from pvelab.guest import ubuntu
 from pvelab.guest.defects import Ailment
-from pvelab.machine import Misused, read_options
+from pvelab.network.machines import Misused, read_options
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine
-    from pvelab.machine import Process
+    from pvelab.network.machines import Process
 
 AGENT, ISCSI, KERNEL = "qemu-guest-agent", "open-iscsi", "linux-image-virtual"
 VERSIONS = {

@@ -17,12 +17,12 @@ import yaml
 
 from pvelab.guest import apt, ubuntu
 from pvelab.guest.defects import Ailment
-from pvelab.machine import Misused
+from pvelab.network.machines import Misused
 from pvelab.shell.command_line import run
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import CloudInit, Disk, GuestMachine
-    from pvelab.machine import Process
+    from pvelab.network.machines import Process
 
 VERSION = "25.2-0ubuntu1~24.04.1"
 PACKAGE_S = 8.0

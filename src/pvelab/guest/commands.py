@@ -21,12 +21,12 @@ from pvelab.guest.systemctl import reboot, systemctl, systemd_run
 from pvelab.guest.systemd import Idle, Program, Run
 from pvelab.k3s.installer import install, killall, uninstall
 from pvelab.k3s.service import k3s_program
-from pvelab.machine import Misused
+from pvelab.network.machines import Misused
 from pvelab.shell.coreutils import COMMANDS, show_date
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine
-    from pvelab.machine import Process
+    from pvelab.network.machines import Process
 
 
 BOOT_ID = "/proc/sys/kernel/random/boot_id"

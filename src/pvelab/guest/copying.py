@@ -11,13 +11,13 @@ from pathlib import PurePosixPath
 from typing import TYPE_CHECKING
 
 from pvelab.guest.defects import Ailment
-from pvelab.machine import Misused, read_options
+from pvelab.network.machines import Misused, read_options
 from pvelab.shell import copies, coreutils
 from pvelab.shell.command_line import find_program, start
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine
-    from pvelab.machine import Process
+    from pvelab.network.machines import Process
     from pvelab.shell.files import Entry
 
 BYTES_PER_S = 100e6

@@ -14,8 +14,8 @@ from pvelab.k3s.installer import BINARY, KUBECTL, unit_text
 from pvelab.k3s.settings import CONFIG_FILE
 
 if TYPE_CHECKING:
-    from pvelab.certs import SshKeyPair
     from pvelab.clock import LabClock
+    from pvelab.network.certs import SshKeyPair
 
 USER = "ubuntu"
 _DISK_BYTES = 40 << 30

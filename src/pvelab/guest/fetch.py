@@ -14,12 +14,12 @@ import aiohttp
 
 from pvelab.k3s import endpoint as k3s_endpoint
 from pvelab.k3s.join_connection import PEER_PORT
-from pvelab.machine import Misused, read_options
-from pvelab.network import K3S_PORT
+from pvelab.network.addresses import K3S_PORT
+from pvelab.network.machines import Misused, read_options
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine
-    from pvelab.machine import Process
+    from pvelab.network.machines import Process
 
 CLIENT_PORT = 2379
 ETCD_PORTS = (CLIENT_PORT, PEER_PORT)

@@ -9,7 +9,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from pvelab.door import Door, Listener
 from pvelab.guest import ubuntu
 from pvelab.guest.agent import Agent
 from pvelab.guest.boot import Boot
@@ -17,7 +16,6 @@ from pvelab.guest.cloud_init import Seed, read_seed
 from pvelab.guest.commands import GUEST_COMMANDS, program
 from pvelab.guest.defects import ALL, Ailment, Ailments
 from pvelab.guest.disks import DataDisk, Plugged
-from pvelab.guest.doorkeeper import Doorkeeper
 from pvelab.guest.external_servers import ExistingServer
 from pvelab.guest.machine import Disk, GuestMachine, Hardware, Nic, Surroundings
 from pvelab.guest.network import Leases
@@ -25,15 +23,17 @@ from pvelab.k3s.clusters import Clusters
 from pvelab.k3s.command import k3s
 from pvelab.k3s.endpoint import K3sServing, Served
 from pvelab.kubernetes.kubectl import kubectl
-from pvelab.machine import AgentSilent, Machine
-from pvelab.network import SSH_PORT, Network
+from pvelab.network.addresses import SSH_PORT, Network
+from pvelab.network.guest_listeners import Doorkeeper
+from pvelab.network.listener import Door, Listener
+from pvelab.network.machines import AgentSilent, Machine
+from pvelab.network.sshd import SshHooks, SshServer
 from pvelab.proxmox.rules import cloudinit, drives, filling, power, storages, volume_names, volumes
 from pvelab.proxmox.rules.drives import Drive
 from pvelab.proxmox.rules.images import QCOW2_MAGIC
 from pvelab.proxmox.state import MIB, Vm, Volume, World
 from pvelab.shell.command_line import Result, run
 from pvelab.shell.coreutils import COMMANDS
-from pvelab.sshd import SshHooks, SshServer
 
 if TYPE_CHECKING:
     from pvelab.clock import LabClock

@@ -9,11 +9,11 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
-from pvelab.machine import Misused, read_options
+from pvelab.network.machines import Misused, read_options
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine
-    from pvelab.machine import Process
+    from pvelab.network.machines import Process
 
 _KEPT_ENTRIES = 5000
 _MICROSECOND = 1e-6

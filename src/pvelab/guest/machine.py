@@ -15,13 +15,13 @@ from pvelab.guest.defects import Ailment, Ailments, Wall
 from pvelab.guest.disks import Devices
 from pvelab.guest.journal import Journal
 from pvelab.guest.systemd import Program, Run, Systemd
-from pvelab.iproute import link_local
 from pvelab.k3s.release import version_of
+from pvelab.network.iproute import link_local
 
 if TYPE_CHECKING:
     from pvelab.clock import Callback, LabClock
     from pvelab.k3s.clusters import Clusters
-    from pvelab.machine import Account, Command, Process
+    from pvelab.network.machines import Account, Command, Process
     from pvelab.shell.files import FileSystem
 
 T = TypeVar("T")

@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from pvelab.guest.disks import SYSTEM_TYPES, DataDisk
-from pvelab.machine import Misused, read_options
+from pvelab.network.machines import Misused, read_options
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine
-    from pvelab.machine import Process
+    from pvelab.network.machines import Process
     from pvelab.shell.files import FileSystem
 
 FSTAB = "/etc/fstab"

@@ -7,14 +7,14 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from pvelab import iproute
 from pvelab.guest.defects import Ailment
-from pvelab.iproute import LOOPBACK, Address, Link, link_local
-from pvelab.machine import Misused
+from pvelab.network import iproute
+from pvelab.network.iproute import LOOPBACK, Address, Link, link_local
+from pvelab.network.machines import Misused
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine, Nic
-    from pvelab.machine import Process
+    from pvelab.network.machines import Process
 
 LEASE_S = 86_400
 _FIRST_SLOT = 18

@@ -14,11 +14,11 @@ from types import CodeType, SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from pvelab.guest.python_modules import System
-from pvelab.machine import Misused
+from pvelab.network.machines import Misused
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine
-    from pvelab.machine import Process
+    from pvelab.network.machines import Process
 
 COPY_DATABASE = (
     'import sqlite3,sys; s=sqlite3.connect(f"file:{sys.argv[1]}?mode=ro",uri=True); c=sqlite3.connect(sys.argv[2]); '

@@ -19,12 +19,12 @@ import yaml
 
 from pvelab.guest import cached_yaml
 from pvelab.guest.keepalived import socket_module
-from pvelab.machine import Misused
+from pvelab.network.machines import Misused
 from pvelab.shell.command_line import run_argv
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine
-    from pvelab.machine import Process
+    from pvelab.network.machines import Process
 
 _PURE_PATH_FUNCTIONS = ("basename", "dirname", "isabs", "join", "normpath", "split", "splitext")
 _BLOCK_BYTES = 512

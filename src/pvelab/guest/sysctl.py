@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from pvelab.machine import Misused
+from pvelab.network.machines import Misused
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine
-    from pvelab.machine import Process
+    from pvelab.network.machines import Process
 
 CONFIG_DIR = "/etc/sysctl.d"
 _BYTES_PER_WATCH = 1360

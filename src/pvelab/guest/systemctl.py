@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 from pvelab.guest.mounts import MountFailed, SourceMissing, mount_unit, note_failure, reach
 from pvelab.guest.systemd import NoSuchUnit, Unit
 from pvelab.guest.ubuntu import AGENT_UNIT, SSH_UNIT
-from pvelab.machine import Misused, read_options
+from pvelab.network.machines import Misused, read_options
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine
-    from pvelab.machine import Process
+    from pvelab.network.machines import Process
 
 Options = dict[str, str]
 _NOT_RUNNING, _UNKNOWN = 3, 4

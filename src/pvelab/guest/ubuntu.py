@@ -5,12 +5,12 @@ from __future__ import annotations
 import secrets
 from collections.abc import Mapping
 
-from pvelab.certs import SshKeyPair, ssh_key_pair
 from pvelab.clock import LabClock
 from pvelab.guest.journal import Journal
 from pvelab.guest.machine import Disk
 from pvelab.guest.systemd import VENDOR_FOLDER, WANTS_FOLDER
-from pvelab.machine import Account
+from pvelab.network.certs import SshKeyPair, ssh_key_pair
+from pvelab.network.machines import Account
 from pvelab.shell.files import FileSystem, Mounted
 
 SYSTEM_BYTES = 1_900 << 20

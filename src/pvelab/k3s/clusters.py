@@ -11,17 +11,17 @@ from urllib.parse import urlsplit
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
-from pvelab.certs import Authority, Issued
-from pvelab.door import Door, Listener
-from pvelab.guest.doorkeeper import Doorkeeper
-from pvelab.guest.forwarder import Forwarder
 from pvelab.guest.keepalived import Vrrp
 from pvelab.k3s.cluster import Cluster, Timer
 from pvelab.k3s.etcd import Etcd
 from pvelab.k3s.files import CERTIFICATE_S
 from pvelab.k3s.tokens import Tokens, ca_hash
 from pvelab.kubernetes.kube_pods import PodController
-from pvelab.network import K3S_PORT
+from pvelab.network.addresses import K3S_PORT
+from pvelab.network.certs import Authority, Issued
+from pvelab.network.guest_listeners import Doorkeeper
+from pvelab.network.listener import Door, Listener
+from pvelab.network.load_balancer import Forwarder
 
 LOCAL_SERVER = f"https://127.0.0.1:{K3S_PORT}"
 _ALWAYS_NAMED = ("127.0.0.1", "10.43.0.1", "kubernetes", "localhost")

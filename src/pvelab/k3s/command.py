@@ -15,12 +15,12 @@ from pvelab.k3s.settings import CONFIG_FILE, DATA_FOLDER
 from pvelab.k3s.snapshots import VERBS, etcd_snapshot
 from pvelab.kubernetes.kube_table import short_age
 from pvelab.kubernetes.kubectl import kubectl, seconds, table
-from pvelab.machine import read_options
+from pvelab.network.machines import read_options
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine
     from pvelab.k3s.cluster import Cluster
-    from pvelab.machine import Process
+    from pvelab.network.machines import Process
 
 _WORLD_READS_VERSION = (1, 27, 3)
 """The first release in which `k3s --version` does without the settings."""

@@ -21,8 +21,8 @@ from pvelab.kubernetes.kube_api import HEALTH, Request, answer, status_document,
 from pvelab.kubernetes.kube_objects import Document, KubeError
 
 if TYPE_CHECKING:
-    from pvelab.door import Listener
     from pvelab.k3s.clusters import Endpoint
+    from pvelab.network.listener import Listener
 
 _NO_QUORUM_S = 10.0
 

@@ -7,10 +7,10 @@ import secrets
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from pvelab.certs import certificate_ending_at
 from pvelab.guest.timestamps import timestamp
 from pvelab.k3s.data import Saved, key_of, read_sqlite, sqlite_file
 from pvelab.k3s.release import IMAGES, release_files
+from pvelab.network.certs import certificate_ending_at
 from pvelab.shell.contents import Memory
 
 if TYPE_CHECKING:

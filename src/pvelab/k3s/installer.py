@@ -11,7 +11,7 @@ from pvelab.shell.command_line import run_argv
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine
-    from pvelab.machine import Process
+    from pvelab.network.machines import Process
 
 INSTALL_SCRIPT = r"""#!/bin/sh
 # Stand-in for the install script of k3s (https://get.k3s.io), served by pvelab. Guests of the lab have a command,

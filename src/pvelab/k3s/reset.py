@@ -17,12 +17,12 @@ from pvelab.k3s.service import ENCRYPTED, OTHER_TOKEN
 from pvelab.k3s.settings import Settings, SettingsProblem, read_settings
 from pvelab.k3s.snapshots import NO_S3
 from pvelab.k3s.tokens import ca_hash
-from pvelab.machine import Misused
+from pvelab.network.machines import Misused
 from pvelab.shell.coreutils import TIMED_OUT
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine
-    from pvelab.machine import Process
+    from pvelab.network.machines import Process
 
 _RESET = "--cluster-reset"
 _RESET_S = 20.0

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine
     from pvelab.guest.systemd import Program, Run
     from pvelab.k3s.etcd import Etcd
-    from pvelab.machine import Process
+    from pvelab.network.machines import Process
 
 CONTACT_S = 1.0
 CONFIGURED_S = 4.0

@@ -12,13 +12,13 @@ from pvelab.k3s.data import Saved, key_of, snapshot_file
 from pvelab.k3s.files import Fatal, log_line
 from pvelab.k3s.settings import read_settings
 from pvelab.kubernetes.kubectl import table
-from pvelab.machine import read_options
+from pvelab.network.machines import read_options
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine
     from pvelab.k3s.cluster import Cluster
     from pvelab.kubernetes.kube_objects import Document
-    from pvelab.machine import Process
+    from pvelab.network.machines import Process
 
 VERBS = ("save", "list", "ls", "delete")
 NO_S3 = "failed to initialize S3 client: dial tcp: lookup s3.example: no such host"

@@ -20,12 +20,12 @@ from pvelab.kubernetes.kube_nodes import parse_taint
 from pvelab.kubernetes.kube_objects import KINDS, Document, Kind, KubeError, value_at
 from pvelab.kubernetes.kube_pods import is_finished, owner_kind
 from pvelab.kubernetes.kube_table import cells_of, is_wide
-from pvelab.machine import read_options
+from pvelab.network.machines import read_options
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine
     from pvelab.k3s.cluster import Cluster
-    from pvelab.machine import Process
+    from pvelab.network.machines import Process
 
 _FLAGS = ("ignore-not-found", "no-headers", "overwrite", "ignore-daemonsets", "delete-emptydir-data", "force")
 _VALUES = ("request-timeout=", "timeout=", "field-selector=", "raw=", "pod-selector=", "patch=", "type=")

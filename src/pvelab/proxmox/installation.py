@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from pvelab.clock import LabClock
-from pvelab.identity import TOKEN_NAME, TOKEN_USER, Identity
-from pvelab.machine import Account, GuestSide
-from pvelab.network import Network
+from pvelab.network.addresses import Network
+from pvelab.network.credentials import TOKEN_NAME, TOKEN_USER, Identity
+from pvelab.network.machines import Account, GuestSide
 from pvelab.proxmox.rules import storages
 from pvelab.proxmox.state import Capacity, Interface, Node, Profile, Storage, Token, User, World
 from pvelab.shell.files import FileSystem, Mounted

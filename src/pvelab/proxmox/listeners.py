@@ -6,13 +6,13 @@ import ssl
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from pvelab.certs import Issued
-from pvelab.door import Door, Listener
-from pvelab.identity import Identity
-from pvelab.network import API_PORT, SSH_PORT
+from pvelab.network.addresses import API_PORT, SSH_PORT
+from pvelab.network.certs import Issued
+from pvelab.network.credentials import Identity
+from pvelab.network.listener import Door, Listener
+from pvelab.network.sshd import SshHooks, SshServer
 from pvelab.proxmox.http_api import ApiListener, serve_api
 from pvelab.proxmox.state import World
-from pvelab.sshd import SshHooks, SshServer
 
 
 class NodeDoors:

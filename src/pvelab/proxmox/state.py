@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Literal
 
 if TYPE_CHECKING:
     from pvelab.clock import LabClock
-    from pvelab.machine import Account, Command, GuestSide
+    from pvelab.network.machines import Account, Command, GuestSide
     from pvelab.shell.contents import Content
     from pvelab.shell.files import FileSystem
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from functools import lru_cache, partial
 
-from pvelab.machine import Command, Executed, Input, Machine, Misused, Output, Process
+from pvelab.network.machines import Command, Executed, Input, Machine, Misused, Output, Process
 from pvelab.shell.files import FileSystem, Writer
 
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"

@@ -9,7 +9,7 @@ import tarfile
 from collections import Counter
 from collections.abc import Iterator
 
-from pvelab.machine import Misused, Process, read_options
+from pvelab.network.machines import Misused, Process, read_options
 from pvelab.shell.contents import Memory
 from pvelab.shell.files import Entry, FileSystem
 

@@ -15,7 +15,7 @@ from fnmatch import fnmatchcase
 from functools import partial
 from types import MappingProxyType
 
-from pvelab.machine import Command, Misused, Process, read_options
+from pvelab.network.machines import Command, Misused, Process, read_options
 from pvelab.shell.command_line import env, sh, start, sudo
 from pvelab.shell.contents import Memory
 from pvelab.shell.copies import cmp, cp, du, sync, tar

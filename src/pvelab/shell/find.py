@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 
-from pvelab.machine import Misused, Process
+from pvelab.network.machines import Misused, Process
 from pvelab.shell.files import Entry
 
 _ESCAPES = {"0": "\0", "n": "\n", "t": "\t", "\\": "\\"}

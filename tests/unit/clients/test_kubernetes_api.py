@@ -14,7 +14,7 @@ from homelab.clients.kubeconfig import Credentials
 from homelab.clients.kubernetes import KubernetesApi, UntrustedServer
 from homelab.errors import HomelabError, Refused, Undecided, Unreachable
 from homelab.model.settings import Secret
-from pvelab.certs import cluster_authority, node_certificate
+from pvelab.network.certs import cluster_authority, node_certificate
 from support.https_server import Asked, HttpsServer, Reply, https_server, text_reply
 
 PATH = "/api/v1/nodes"

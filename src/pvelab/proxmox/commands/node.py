@@ -6,9 +6,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from pvelab import iproute
-from pvelab.iproute import LOOPBACK, Address, Link, link_local
-from pvelab.machine import Command, Process
+from pvelab.network import iproute
+from pvelab.network.iproute import LOOPBACK, Address, Link, link_local
+from pvelab.network.machines import Command, Process
 from pvelab.proxmox.api import Api
 from pvelab.proxmox.commands import ha_manager, pvesm, pvesr, pveum, qm
 from pvelab.proxmox.commands.pvecm import pvecm
@@ -19,7 +19,7 @@ from pvelab.proxmox.state import Interface, Node, World
 from pvelab.shell.coreutils import COMMANDS
 
 if TYPE_CHECKING:
-    from pvelab.neighbourhood import Neighbourhood
+    from pvelab.network.neighbours import Neighbourhood
 
 TOOL_S = 1.0
 

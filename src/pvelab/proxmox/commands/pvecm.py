@@ -1,6 +1,6 @@
 """pvecm: the two commands with which a cluster carries on without a dead node."""
 
-from pvelab.machine import Process
+from pvelab.network.machines import Process
 from pvelab.proxmox.state import World
 
 

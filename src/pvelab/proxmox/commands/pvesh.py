@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from pvelab.machine import Command, Process
+from pvelab.network.machines import Command, Process
 from pvelab.proxmox import schema
 from pvelab.proxmox.api import Api
 from pvelab.proxmox.commands.options import Properties, UsageRefused, place_arguments, read_options

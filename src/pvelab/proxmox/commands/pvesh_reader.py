@@ -11,8 +11,8 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from contextvars import ContextVar
 
-from pvelab import sshd
-from pvelab.machine import Input, Misused, Process
+from pvelab.network import sshd
+from pvelab.network.machines import Input, Misused, Process
 from pvelab.shell.command_line import collect
 
 PVESH_S = 2.0

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from errno import ECONNREFUSED
 from typing import Any
 
-from pvelab.machine import Command, Process
+from pvelab.network.machines import Command, Process
 from pvelab.proxmox import schema
 from pvelab.proxmox.api import INVALID_PARAMETERS, Api
 from pvelab.proxmox.commands.options import Properties, UsageRefused, Words, place_arguments, read_options

@@ -7,7 +7,7 @@ import hashlib
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
-from pvelab.machine import AgentError, AgentSilent
+from pvelab.network.machines import AgentError, AgentSilent
 from pvelab.proxmox.responses import Answer, ApiError, Who, refused
 from pvelab.proxmox.routes.call import Call, route
 from pvelab.proxmox.rules import (

@@ -18,7 +18,7 @@ from homelab.clients.proxmox.tls import TlsTrust, ca_context
 from homelab.clients.proxmox.transport import ChangedCertificate, StorageLocation, TargetUnreachable, Upload
 from homelab.errors import Misunderstood, NotThere, Refused, TaskFailed, Undecided, Unreachable
 from homelab.model.settings import ApiToken, Secret
-from pvelab.certs import cluster_authority, node_certificate
+from pvelab.network.certs import cluster_authority, node_certificate
 from support.clock import START, SteppingClock
 from support.https_server import Answer, Asked, HttpsServer, Reply, https_server, json_reply, text_reply
 from support.names import without_name_server

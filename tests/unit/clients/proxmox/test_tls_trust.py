@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from homelab.clients.proxmox.tls import ca_context
-from pvelab.certs import cluster_authority
+from pvelab.network.certs import cluster_authority
 
 
 def test_a_bundle_is_loaded_once_for_all_nodes(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from homelab.clients.ssh.shell import CommandResult
 from homelab.errors import Misunderstood
 from homelab.k3s_manager.cluster.certificates import describe_expiry, read_expiry
 from homelab.model import DAY_S, K3sNode
-from pvelab.certs import certificate_ending_at
+from pvelab.network.certs import certificate_ending_at
 
 NOW = 1_800_000_000
 AGENT = K3sNode("one", True, "uuid", "v1.33.5+k3s1", False, False, False, settings={"data-dir": "/srv/k3s"})

@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from pvelab.network import K3S_PORT
+from pvelab.network.addresses import K3S_PORT
 
 _CHUNK_BYTES = 1 << 16
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 
 from pvelab.guest.guests import Guests
 from pvelab.guest.machine import GuestMachine, Nic
-from pvelab.iproute import Neighbour, link_local
+from pvelab.network.iproute import Neighbour, link_local
 from pvelab.proxmox.rules import drives
 from pvelab.proxmox.state import Node, World
 

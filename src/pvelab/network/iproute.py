@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from pvelab.machine import Misused, Process, read_options
+from pvelab.network.machines import Misused, Process, read_options
 
 FOREVER_S = 4294967295
 WRONG_USAGE = 255

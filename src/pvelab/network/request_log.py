@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from pvelab.k3s.endpoint import Served
+from pvelab.network.sshd import SshRequest
+from pvelab.network.writes import is_api_write, is_program_write
 from pvelab.proxmox.state import ApiRequest
-from pvelab.sshd import SshRequest
-from pvelab.writes import is_api_write, is_program_write
 
 NEVER_TOLD = 255
 """The exit status of a command whose client was gone before it ended."""

@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from pvelab import certs
+from pvelab.downloads.openpgp import SigningKey
 from pvelab.environment import Papers
-from pvelab.network import SSH_PORT, Network
-from pvelab.openpgp import SigningKey
+from pvelab.network import certs
+from pvelab.network.addresses import SSH_PORT, Network
 from pvelab.spec import LabSpec
 
 TOKEN_USER, TOKEN_NAME = "root@pam", "lab"

@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import Protocol
 
-from pvelab.machine import Machine
+from pvelab.network.machines import Machine
+from pvelab.network.writes import is_api_write, is_command_write
 from pvelab.proxmox.state import Action
-from pvelab.writes import is_api_write, is_command_write
 
 ALL = "all"
 _BEFORE_COMMAND = re.compile(r"(?:sudo(?: -\S+)* |env (?:\w+=\S* )*|\w+=\S* |exec )*")

@@ -14,9 +14,9 @@ from pathlib import Path, PurePosixPath
 
 from aiohttp import web
 
-from pvelab.openpgp import SigningKey
-from pvelab.requestlog import Request
-from pvelab.web_files import Part, Version, part_of
+from pvelab.downloads.openpgp import SigningKey
+from pvelab.downloads.ranges import Part, Version, part_of
+from pvelab.network.request_log import Request
 
 IMAGE_FOLDER = "/images"
 SUMS_PATH = f"{IMAGE_FOLDER}/SHA256SUMS"

@@ -16,7 +16,7 @@ from typing import Any
 import asyncssh
 
 from pvelab.clock import in_background
-from pvelab.machine import Account, Executed, Input, Machine, Output
+from pvelab.network.machines import Account, Executed, Input, Machine, Output
 from pvelab.proxmox import workers
 from pvelab.proxmox.state import Action
 from pvelab.shell.command_line import Terminal, collect

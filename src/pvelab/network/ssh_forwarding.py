@@ -11,9 +11,9 @@ import os
 from errno import ECONNREFUSED, EHOSTUNREACH, EPERM, ETIMEDOUT
 
 from pvelab.guest.machine import GuestMachine
-from pvelab.machine import Machine
-from pvelab.neighbourhood import Neighbourhood
-from pvelab.network import Network
+from pvelab.network.addresses import Network
+from pvelab.network.machines import Machine
+from pvelab.network.neighbours import Neighbourhood
 from pvelab.proxmox.state import Node
 
 ITSELF = ("localhost", "127.0.0.1", "::1")

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
-from pvelab.door import Door
+from pvelab.network.listener import Door
 
 PATIENCE_S = 1.0
 """Real seconds for which time stands still while doors are being opened."""

@@ -1,0 +1,1 @@
+"""The loopback network: addresses, listeners, SSH, credentials and the log of requests."""
