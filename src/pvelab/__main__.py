@@ -15,9 +15,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from pvelab import faults, seeds, spec
+from pvelab import seeds, spec
 from pvelab.account import make_account
 from pvelab.catalogue import UnknownChoice, parse_choice
+from pvelab.faults import table as faults
 from pvelab.installation import NEEDS_LINUX, homelab_command, is_on_linux
 from pvelab.lab import Lab
 from pvelab.network.addresses import API_PORT, SOURCES_PORT, SSH_PORT, NoNetworkFree

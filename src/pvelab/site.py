@@ -10,13 +10,14 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from pvelab import faults, seeds
+from pvelab import seeds
 from pvelab.catalogue import UnknownChoice
 from pvelab.clock import LabClock, SharedClock
 from pvelab.downloads.openpgp import SigningKey
 from pvelab.downloads.qcow2 import qcow2_image
 from pvelab.downloads.server import INSTALLER_PATH, Sources
 from pvelab.environment import Papers, environment
+from pvelab.faults import table as faults
 from pvelab.guest import ubuntu
 from pvelab.guest.external_servers import ExistingServer
 from pvelab.guest.guests import Guests, NotRunning

@@ -4,7 +4,7 @@ import pytest
 
 from pvelab.__main__ import main
 from pvelab.catalogue import UnknownChoice, parse_choice
-from pvelab.faults import FAULTS
+from pvelab.faults.table import FAULTS
 from pvelab.spec import NoSuchNode
 
 RIGHT = {

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from pvelab import breakage
 from pvelab.catalogue import Catalogue, UnknownChoice
+from pvelab.faults import primitives
 from pvelab.proxmox import workers
 from pvelab.proxmox.responses import Who
 from pvelab.proxmox.rules import backups
@@ -147,7 +147,7 @@ def data_disk_full(site: Site, volume: str, left: int = 0) -> None:
     files = _data_on(site, volume).files
     if files is None:
         raise UnknownChoice(f"volume={volume}: there is no file system on it")
-    breakage.fill_files(site, files, int(left))
+    primitives.fill_files(site, files, int(left))
 
 
 def _data_on(site: Site, volume: str) -> DataDisk:

@@ -6,8 +6,13 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Literal
 
-from pvelab import breakage, disasters, guest_faults, image_faults, k3s_faults, request_faults, vm_faults
 from pvelab.catalogue import Catalogue, UnknownChoice
+from pvelab.faults import disasters, primitives
+from pvelab.faults import guests as guest_faults
+from pvelab.faults import images as image_faults
+from pvelab.faults import k3s as k3s_faults
+from pvelab.faults import requests as request_faults
+from pvelab.faults import vms as vm_faults
 from pvelab.network.credentials import TOKEN_NAME, TOKEN_USER
 from pvelab.proxmox.installation import PROFILES, upgrade_hosts
 from pvelab.proxmox.rules import permissions, storages
@@ -37,7 +42,7 @@ FAULTS.add("image-renewed")(image_faults.image_renewed)
 async def node_down(site: Site, node: str, mode: Literal["refused", "hang"] = "refused") -> None:
     """A node and its VMs are off. Connections are refused, or time out with mode=hang."""
     found = _node(site, node)
-    await breakage.power_off(site, found, _mode(mode))
+    await primitives.power_off(site, found, _mode(mode))
 
 
 @FAULTS.add("api-down")
@@ -58,7 +63,7 @@ async def ssh_refused(site: Site, node: str = ALL, mode: Literal["refused", "han
 def bad_certificate(site: Site, node: str = ALL) -> None:
     """The API presents a certificate signed by a different CA, on one node or on all."""
     for found in _nodes(site, node):
-        breakage.show_foreign(site, found)
+        primitives.show_foreign(site, found)
 
 
 @FAULTS.add("new-certificate")
@@ -70,7 +75,7 @@ def new_certificate(site: Site, node: str = ALL, file: str = OWN_CERTIFICATES[0]
     if file not in OWN_CERTIFICATES:
         raise UnknownChoice(f"file={file}: give {' or '.join(OWN_CERTIFICATES)}")
     for found in _nodes(site, node):
-        breakage.renew_certificate(site, found, file)
+        primitives.renew_certificate(site, found, file)
 
 
 @FAULTS.add("self-signed")
@@ -139,7 +144,7 @@ def storage_full(site: Site, node: str, storage: str) -> None:
     known = storages.all_storages(site.world)
     if storage not in known or not storages.is_on(known[storage], found):
         raise UnknownChoice(f"no storage {storage!r} on {node}")
-    breakage.fill_storage(site, found, known[storage], LEFT_FREE_BYTES)
+    primitives.fill_storage(site, found, known[storage], LEFT_FREE_BYTES)
 
 
 @FAULTS.add("storage-offline")
@@ -156,7 +161,7 @@ def storage_offline(site: Site, storage: str) -> None:
 def config_missing(site: Site, node: str = ALL) -> None:
     """The cluster file system is not running. /etc/pve is empty, so the API and tools cannot authenticate anyone."""
     for found in _nodes(site, node):
-        breakage.unmount_config(site, found)
+        primitives.unmount_config(site, found)
 
 
 @FAULTS.add("no-quorum")
@@ -281,7 +286,7 @@ async def join_fails(site: Site, how: Literal["token-unreadable", "server-down",
 
 
 async def _shut(site: Site, node: Node, service: Literal["api", "ssh"], mode: str) -> None:
-    await breakage.shut(site, node, service, _mode(mode))
+    await primitives.shut(site, node, service, _mode(mode))
 
 
 def _mode(mode: str) -> Literal["refused", "hang"]:

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Literal
 
-from pvelab import breakage
 from pvelab.catalogue import Catalogue, UnknownChoice
 from pvelab.downloads.server import RELEASES_FOLDER, Damage
+from pvelab.faults import primitives
 from pvelab.guest.defects import ALL, Ailment, Flapping, Wall
 from pvelab.guest.guests import NotRunning
 from pvelab.k3s.release import release_files
@@ -184,7 +184,7 @@ def sudo_password(site: Site, machine: str) -> None:
 @FAULTS.add("guest-disk-full")
 def guest_disk_full(site: Site, machine: str, left: int = LEFT_BYTES) -> None:
     """The file systems of a running machine have only the given number of bytes free."""
-    breakage.fill_files(site, _running(site, machine).files, left)
+    primitives.fill_files(site, _running(site, machine).files, left)
 
 
 @FAULTS.add("slow-disk")

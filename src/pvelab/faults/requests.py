@@ -6,9 +6,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from pvelab import breakage
 from pvelab.catalogue import UnknownChoice
-from pvelab.guest_faults import check_machine
+from pvelab.faults import primitives
+from pvelab.faults.guests import check_machine
 from pvelab.network.interception import ALL, Aim, Arrival, Trap
 from pvelab.proxmox.state import Action, Fate
 
@@ -116,9 +116,9 @@ def _refuse(site: Site, _plan: At | On, arrival: Arrival) -> Action:
     node = site.world.nodes.get(arrival.machine)
     door = None if node else site.guests.door_of(arrival.machine)
     if node:
-        site.begin(breakage.shut(site, node, "api" if arrival.wire == "api" else "ssh"))
+        site.begin(primitives.shut(site, node, "api" if arrival.wire == "api" else "ssh"))
     elif door:
-        site.begin(breakage.shut_door(site, door))
+        site.begin(primitives.shut_door(site, door))
     return Action("reset")
 
 
@@ -132,7 +132,7 @@ def _error(_site: Site, plan: At | On, arrival: Arrival) -> Action:
 
 
 def _tls(site: Site, _plan: At | On, arrival: Arrival) -> Action:
-    breakage.show_foreign(site, site.world.nodes[arrival.machine])
+    primitives.show_foreign(site, site.world.nodes[arrival.machine])
     return Action("reset")
 
 
@@ -143,12 +143,12 @@ def _task_error(_site: Site, plan: At | On, _arrival: Arrival) -> Action:
 def _power_loss(site: Site, plan: At | On, arrival: Arrival) -> Action:
     node = site.world.nodes.get(arrival.machine)
     if node:
-        site.world.clock.after(plan.seconds, lambda: site.begin(breakage.power_off(site, node)))
+        site.world.clock.after(plan.seconds, lambda: site.begin(primitives.power_off(site, node)))
     return Action()
 
 
 def _disk_full(site: Site, _plan: At | On, arrival: Arrival) -> Action:
-    breakage.fill_machine(site, arrival.machine, LEFT_BYTES)
+    primitives.fill_machine(site, arrival.machine, LEFT_BYTES)
     return Action()
 
 

@@ -7,8 +7,8 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Literal
 
-from pvelab import breakage
 from pvelab.catalogue import Catalogue, UnknownChoice
+from pvelab.faults import primitives
 from pvelab.guest.defects import ALL
 from pvelab.k3s.cluster import EVICTION_S
 from pvelab.k3s.etcd import Member
@@ -174,7 +174,7 @@ async def kubernetes_api(site: Site, machine: str = ALL, mode: Literal["refused"
         door = site.guests.clusters.door_at(site.guest(name).address)
         if door is None:
             raise UnknownChoice(f"{name} does not listen on 6443")
-        await breakage.shut_door(site, door, "hang" if mode == "hang" else "refused")
+        await primitives.shut_door(site, door, "hang" if mode == "hang" else "refused")
 
 
 @FAULTS.add("other-cluster")
