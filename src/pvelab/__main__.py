@@ -15,13 +15,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from pvelab import seeds, spec
-from pvelab.account import make_account
+from pvelab import spec
 from pvelab.catalogue import UnknownChoice, parse_choice
 from pvelab.faults import table as faults
-from pvelab.installation import NEEDS_LINUX, homelab_command, is_on_linux
 from pvelab.lab import Lab
 from pvelab.network.addresses import API_PORT, SOURCES_PORT, SSH_PORT, NoNetworkFree
+from pvelab.seeds import table as seeds
+from pvelab.workstation.account import make_account
+from pvelab.workstation.invocation import NEEDS_LINUX, homelab_command, is_on_linux
 
 PACES = {"demo": spec.PACE_DEMO, "test": spec.PACE_TEST, "real": 1.0}
 KEPT = ("PATH", "SHELL", "USER", "LANG", "TERM", "TMPDIR", "VIRTUAL_ENV", "PYTHONPATH")

@@ -12,10 +12,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, ClassVar, Self, TypeVar
 
-from pvelab import k3s_servers, seeds
 from pvelab.admin import Admin, SeedFailed
 from pvelab.clock import SharedClock
-from pvelab.environment import OF_THE_HOME, PORTS_AND_TRUST, dotenv_text
 from pvelab.guest.guests import Guests
 from pvelab.guest.ubuntu import PACKAGES
 from pvelab.network.addresses import FIRST_PREFIX, Network
@@ -23,9 +21,12 @@ from pvelab.network.interception import Arrival, Listener
 from pvelab.network.request_log import Request
 from pvelab.proxmox.rules import configs, drives, power
 from pvelab.proxmox.state import Action, Token, World
+from pvelab.seeds import k3s_servers
+from pvelab.seeds import table as seeds
 from pvelab.site import Setting, Site
 from pvelab.snapshot import snapshot
 from pvelab.spec import LOCAL, LOCAL_LVM, LOCAL_ZFS, PACE_DEMO, PACE_TEST, VMDATA, LabSpec, nodes_called
+from pvelab.workstation.env_file import OF_THE_HOME, PORTS_AND_TRUST, dotenv_text
 
 __all__ = [
     "LOCAL",

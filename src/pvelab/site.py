@@ -10,13 +10,11 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from pvelab import seeds
 from pvelab.catalogue import UnknownChoice
 from pvelab.clock import LabClock, SharedClock
 from pvelab.downloads.openpgp import SigningKey
 from pvelab.downloads.qcow2 import qcow2_image
 from pvelab.downloads.server import INSTALLER_PATH, Sources
-from pvelab.environment import Papers, environment
 from pvelab.faults import table as faults
 from pvelab.guest import ubuntu
 from pvelab.guest.external_servers import ExistingServer
@@ -37,7 +35,9 @@ from pvelab.proxmox.commands.node import equip
 from pvelab.proxmox.installation import Blueprint, new_world
 from pvelab.proxmox.listeners import NodeDoors
 from pvelab.proxmox.state import Hooks, World
+from pvelab.seeds import table as seeds
 from pvelab.spec import DAY_S, IMAGE_BYTES, K3S_RELEASES, K3S_VERSION, LabSpec
+from pvelab.workstation.env_file import Papers, environment
 
 Repair = Callable[[], object]
 _IMAGE_SEED = 2404

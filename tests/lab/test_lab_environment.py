@@ -7,9 +7,9 @@ from pathlib import Path
 import dotenv
 import pytest
 
-from pvelab.environment import Papers, dotenv_text, environment
 from pvelab.network.addresses import claim_network
 from pvelab.spec import LOCAL, OLD_NODES, LabSpec, NodeSpec, NoSuchNode, nodes_called
+from pvelab.workstation.env_file import Papers, dotenv_text, environment
 
 PAPERS = Papers(
     ca_path=Path("/l/ca.pem"),

@@ -9,13 +9,16 @@ from pathlib import Path
 import pytest
 
 PROJECT = Path(__file__).parents[2]
-DOORS = {"pvelab.lab", "pvelab.account", "pvelab.__main__", "homelab.main", "homelab.cli.app"}
+DOORS = {"pvelab.lab", "pvelab.workstation.account", "pvelab.__main__", "homelab.main", "homelab.cli.app"}
 ALLOWED = {
     "tests/e2e": DOORS,
     "tests/support/scenarios": DOORS,
     "tests/crash": DOORS,
     "scripts": DOORS | {"homelab.runtime.process"},
-    "src/pvelab/demo": {f"pvelab.{name}" for name in ("lab", "account", "installation", "demo.stage", "demo.stories")},
+    "src/pvelab/demo": {
+        f"pvelab.{name}"
+        for name in ("lab", "workstation.account", "workstation.invocation", "demo.stage", "demo.stories")
+    },
 }
 ABOUT_IMPORTS = "test_promise_python.py"
 """Its subject is what people's scripts import from the tool."""

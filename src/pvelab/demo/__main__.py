@@ -15,7 +15,7 @@ from types import FrameType
 
 from pvelab.demo.stage import PromiseBroken, Stage, show
 from pvelab.demo.stories import STORIES, Story
-from pvelab.installation import IS_CLONE, NEEDS_LINUX, PROJECT, is_on_linux
+from pvelab.workstation.invocation import IS_CLONE, NEEDS_LINUX, PROJECT, is_on_linux
 
 NOT_AS_PROMISED = 1
 CANNOT_BEGIN = 2

@@ -18,8 +18,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, cast
 
-from pvelab.account import make_account
-from pvelab.installation import TYPED_AS, homelab_command
+from pvelab.workstation.account import make_account
+from pvelab.workstation.invocation import TYPED_AS, homelab_command
 
 if TYPE_CHECKING:
     from pvelab.lab import Lab

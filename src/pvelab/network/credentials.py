@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from pvelab.downloads.openpgp import SigningKey
-from pvelab.environment import Papers
 from pvelab.network import certs
 from pvelab.network.addresses import SSH_PORT, Network
 from pvelab.spec import LabSpec
+from pvelab.workstation.env_file import Papers
 
 TOKEN_USER, TOKEN_NAME = "root@pam", "lab"
 IMAGE_SIGNER = "Lab Image Automatic Signing Key <images@lab>"

@@ -6,7 +6,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from pvelab.account import make_account
+from pvelab.workstation.account import make_account
 from support.scenarios.world import NAME, ready_members, uuids
 
 RUNBOOK = (Path(__file__).parents[3] / "RUNBOOK.md").read_text(encoding="utf-8")

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from pvelab.account import make_account
+from pvelab.workstation.account import make_account
 from support.scenarios.interruptions import killed_at_command
 from support.scenarios.long_waits import with_sparse_polling
 from support.scenarios.world import address, k3s, ready_members, vm_on, voters

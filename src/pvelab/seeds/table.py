@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from pvelab import template_clones
 from pvelab.admin import Admin
 from pvelab.catalogue import Catalogue, UnknownChoice
 from pvelab.faults import vms as vm_faults
-from pvelab.homelab_vms import HOURLY_JOB, HomelabVms
-from pvelab.k3s_servers import K3sServers, set_up
 from pvelab.proxmox.rules import configs, power
+from pvelab.seeds import template_clones
+from pvelab.seeds.homelab_vms import HOURLY_JOB, HomelabVms
+from pvelab.seeds.k3s_servers import K3sServers, set_up
 from pvelab.spec import DAY_S, OLD_NODES, LabSpec, NodeSpec
 
 if TYPE_CHECKING:

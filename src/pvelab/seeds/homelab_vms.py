@@ -45,7 +45,7 @@ FOLDERS = ("/var/lib/rancher", "/var/lib/kubelet", "/var/lib/longhorn", "/etc/ra
 FSTAB_LINES = f"{DATA} ext4 nofail,private,x-systemd.device-timeout=300s 0 2\n" + "".join(
     f"{DATA}{folder} {folder} none bind,nofail 0 0\n" for folder in FOLDERS
 )
-GUEST_FILES = Path(__file__).parents[1] / "homelab" / "guest" / "files"
+GUEST_FILES = Path(__file__).parents[2] / "homelab" / "guest" / "files"
 """The files that homelab installs in its VMs."""
 PROGRAMS = (
     *("before-k3s.sh", "k3s_files.py", "record_pod_mounts.py", "save-belongings.sh", "save-system-files.sh"),

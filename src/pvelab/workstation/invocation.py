@@ -8,7 +8,7 @@ import shutil
 import sys
 from pathlib import Path
 
-PACKAGE = Path(__file__).resolve().parent
+PACKAGE = Path(__file__).resolve().parents[1]
 PROJECT = PACKAGE.parents[1]
 IS_CLONE = PACKAGE.parent.name == "src" and (PROJECT / "pyproject.toml").is_file()
 """Else it was installed, as by pipx."""

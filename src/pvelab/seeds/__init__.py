@@ -1,0 +1,1 @@
+"""The states in which the emulator can start. `table.py` lists them by name."""
