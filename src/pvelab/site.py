@@ -1,4 +1,4 @@
-"""Everything that runs on the lab's loop: doors, downloads, guests, the world; opened once, reset often."""
+"""Everything that runs on the lab's loop: listeners, downloads, guests, the world; opened once, reset often."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from pvelab.network.ssh_forwarding import destination
 from pvelab.network.sshd import SshHooks
 from pvelab.proxmox.commands.node import equip
 from pvelab.proxmox.installation import Blueprint, new_world
-from pvelab.proxmox.listeners import NodeDoors
+from pvelab.proxmox.listeners import NodeListeners
 from pvelab.proxmox.state import Hooks, World
 from pvelab.seeds import table as seeds
 from pvelab.spec import DAY_S, IMAGE_BYTES, K3S_RELEASES, K3S_VERSION, LabSpec
@@ -73,7 +73,7 @@ class Site:
     sources: Sources = field(init=False)
     identity: Identity = field(init=False)
     papers: Papers = field(init=False)
-    doors: NodeDoors = field(init=False)
+    listeners: NodeListeners = field(init=False)
     guests: Guests = field(init=False)
     world: World = field(init=False)
     neighbourhood: Neighbourhood = field(init=False)
@@ -91,7 +91,7 @@ class Site:
     _begun: set[asyncio.Task[None]] = field(default_factory=set)
 
     async def open(self) -> None:
-        """Claim a network and serve the downloads; the nodes' doors open with the first reset.
+        """Claim a network and serve the downloads; the nodes' listeners open with the first reset.
 
         Raises NoNetworkFree, OSError; `close` is due in any case.
         """
@@ -104,7 +104,7 @@ class Site:
         self._exits.push_async_callback(self.sources.stop)
         self._hooks = SshHooks(self.traps.on_ssh, self.log.add_ssh, self._connect)
         self._move_to(self.setting.spec)
-        self._exits.push_async_callback(self._close_doors)
+        self._exits.push_async_callback(self._close_listeners)
         self.guests = self.setting.guests(
             self.clock, self.network, self.setting.folder / "spool", self._hooks, self.log.add_kubernetes
         )
@@ -121,11 +121,11 @@ class Site:
         build, chosen = seeds.SEEDS.choose(seed, options)
         await self._clear()
         if self._before_reinstall:
-            await self.doors.close()
+            await self.listeners.close()
             self._install(*self._before_reinstall)
             self._before_reinstall = None
         if spec.nodes != self.spec.nodes:
-            await self.doors.close()
+            await self.listeners.close()
             self._move_to(spec)
         self.spec = spec
         self._publish()
@@ -139,19 +139,19 @@ class Site:
         finally:
             self.clock.catch_up()
         await self.guests.settled()
-        await self.doors.open()
+        await self.listeners.open()
         self.log.clear()
 
     async def reinstall(self, spec: LabSpec) -> None:
         """Have an empty Proxmox with other keys and no token, until the next reset; the person's files stay."""
         self._before_reinstall = self._before_reinstall or (self.spec, self.identity)
-        self.doors.kill_commands()
-        await self.doors.close()
+        self.listeners.kill_commands()
+        await self.listeners.close()
         new = new_identity(spec, self.network, self.image_key)
         self._install(spec, replace(new, person=self.identity.person))
         self._renew_world()
         self.world.tokens.clear()
-        await self.doors.open()
+        await self.listeners.open()
 
     async def fault(self, name: str, options: Mapping[str, object]) -> None:
         """Break something. Raises UnknownChoice."""
@@ -241,12 +241,12 @@ class Site:
     async def _connect(self, machine: Machine, host: str, port: int) -> tuple[str, int]:
         return await destination(self.neighbourhood, self.network, machine, (host, port))
 
-    async def _close_doors(self) -> None:
-        await self.doors.close()
+    async def _close_listeners(self) -> None:
+        await self.listeners.close()
 
     async def _clear(self) -> None:
         self.clock.forget()
-        self.doors.kill_commands()
+        self.listeners.kill_commands()
         await self._finish_begun()
         self.repairs.clear()
         self.names_ca = True
@@ -262,9 +262,9 @@ class Site:
 
     def _install(self, spec: LabSpec, identity: Identity) -> None:
         self.spec, self.identity = spec, identity
-        self.doors = NodeDoors(lambda: self.world, self.identity, self.setting.folder / "tls", self._hooks)
+        self.listeners = NodeListeners(lambda: self.world, self.identity, self.setting.folder / "tls", self._hooks)
         for name, address in node_addresses(spec, self.network).items():
-            self.doors.add(name, address)
+            self.listeners.add(name, address)
 
     def _publish(self) -> None:
         self.sources.clear()

@@ -39,7 +39,7 @@ def after_minutes(lab: Lab, minutes: int) -> None:
     lab.wait_until(lambda: lab.look(lambda world: world.clock.now() >= due), timeout_s=61 * minutes)
 
 
-def doors(lab: Lab, node: str) -> tuple[str, str]:
+def listeners(lab: Lab, node: str) -> tuple[str, str]:
     """What callers of the API and of SSH get."""
     return knock(address(lab, node), 8006), knock(address(lab, node), 2222)
 
@@ -47,7 +47,7 @@ def doors(lab: Lab, node: str) -> tuple[str, str]:
 @pytest.mark.parametrize(("mode", "seen"), [("refused", "refused"), ("hang", "time-out")])
 def test_a_node_that_is_down_is_offline_for_the_others(lab: Lab, mode: str, seen: str) -> None:
     lab.fault("node-down", node="pve3", mode=mode)
-    assert doors(lab, "pve3") == (seen, seen)
+    assert listeners(lab, "pve3") == (seen, seen)
     assert {one["node"]: one["status"] for one in api(lab).nodes.get()}["pve3"] == "offline"
     with pytest.raises(ResourceException) as refused:
         api(lab).nodes("pve3").qemu.get()
@@ -76,14 +76,14 @@ def test_a_locked_vm_does_not_start_with_its_node(lab: Lab) -> None:
 
 def test_with_the_api_down_only_ssh_answers(lab: Lab) -> None:
     lab.fault("api-down", node="pve1")
-    assert doors(lab, "pve1") == ("refused", "open")
-    assert doors(lab, "pve2") == ("open", "open")
+    assert listeners(lab, "pve1") == ("refused", "open")
+    assert listeners(lab, "pve2") == ("open", "open")
     assert ssh(lab, f"root@{address(lab, 'pve1')}", "hostname").stdout == "pve1\n"
 
 
 def test_with_ssh_refused_only_the_api_answers(lab: Lab) -> None:
     lab.fault("ssh-refused")
-    assert [doors(lab, node) for node in NODES] == [("open", "refused")] * 3
+    assert [listeners(lab, node) for node in NODES] == [("open", "refused")] * 3
 
 
 def test_a_bad_certificate_is_refused_by_a_client_that_checks(lab: Lab) -> None:

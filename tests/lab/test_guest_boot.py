@@ -209,7 +209,7 @@ def test_stuck_guest_never_comes_past_its_kernel(tmp_path: Path) -> None:
     play(tmp_path, scenario)
 
 
-def test_power_cut_closes_the_door_and_a_paused_guest_does_not_answer(tmp_path: Path) -> None:
+def test_power_cut_closes_the_listener_and_a_paused_guest_does_not_answer(tmp_path: Path) -> None:
     async def scenario(bench: Bench) -> None:
         vm = bench.vm()
         machine = await bench.booted(vm)

@@ -162,7 +162,7 @@ class RealGuests(Guests):
 
     def _new_clusters(self) -> Clusters:
         serving = RealServing(self.folder, self.clock.sleep, self.record, self._socket_at)
-        return Clusters(self.clock, serving, self._doorkeeper)
+        return Clusters(self.clock, serving, self._guest_listeners)
 
     def _socket_at(self, address: str, port: int) -> socket.socket:
         found = [real.container for real in self._real.values() if real.container.address == address]

@@ -18,7 +18,7 @@ from pvelab.guest.systemd import Program
 from pvelab.k3s.clusters import Endpoint
 from pvelab.k3s.endpoint import K3sServing
 from pvelab.k3s.service import k3s_program
-from pvelab.network.listener import Listener
+from pvelab.network.listener import RunningServer
 from pvelab.shell.command_line import run_argv
 
 _ETCD_PORTS = (2379, 2380)
@@ -111,7 +111,7 @@ class RealServing(K3sServing):
 
     listen: Callable[[str, int], socket.socket]
 
-    async def __call__(self, endpoint: Endpoint, address: str, port: int) -> Listener:
+    async def __call__(self, endpoint: Endpoint, address: str, port: int) -> RunningServer:
         """Real guests try the ports of etcd for real, so these are open too, with nothing behind them."""
         api = await super().__call__(endpoint, address, port)
         sockets = [self.listen(address, one) for one in _ETCD_PORTS if endpoint.cluster.has_etcd]
@@ -127,7 +127,7 @@ class RealServing(K3sServing):
 
 @dataclass(frozen=True)
 class _Ports:
-    api: Listener
+    api: RunningServer
     etcd: list[asyncio.Server]
 
     async def close(self) -> None:

@@ -171,10 +171,10 @@ async def kubernetes_api(site: Site, machine: str = ALL, mode: Literal["refused"
     if mode not in ("refused", "hang"):
         raise UnknownChoice(f"mode={mode}: give refused or hang")
     for name in _servers(site, machine):
-        door = site.guests.clusters.door_at(site.guest(name).address)
-        if door is None:
+        listener = site.guests.clusters.listener_at(site.guest(name).address)
+        if listener is None:
             raise UnknownChoice(f"{name} does not listen on 6443")
-        await primitives.shut_door(site, door, "hang" if mode == "hang" else "refused")
+        await primitives.close_listener(site, listener, "hang" if mode == "hang" else "refused")
 
 
 @FAULTS.add("other-cluster")

@@ -11,7 +11,7 @@ from pvelab.proxmox.state import Capacity, Node, Storage
 from pvelab.shell.files import FileSystem, Mounted
 
 if TYPE_CHECKING:
-    from pvelab.network.listener import Door
+    from pvelab.network.listener import Listener
     from pvelab.site import Site
 
 Service = Literal["api", "ssh"]
@@ -23,12 +23,12 @@ async def shut(site: Site, node: Node, service: Service, mode: Literal["refused"
     if service == "api":
         node.api = "hangs" if mode == "hang" else "refuses"
         site.repairs.append(lambda: setattr(node, "api", "answers"))
-    await shut_door(site, (site.doors.api if service == "api" else site.doors.ssh)[node.hostname], mode)
+    await close_listener(site, (site.listeners.api if service == "api" else site.listeners.ssh)[node.hostname], mode)
 
 
 async def power_off(site: Site, node: Node, mode: Literal["refused", "hang"] = "refused") -> None:
     """A node loses power, and with it its VMs and whatever it was doing; nobody is told how that ended."""
-    site.doors.cut(node.hostname)
+    site.listeners.cut(node.hostname)
     power.node_went_down(site.world, node)
     ha.fence_later(site.world, node)
     site.repairs.append(lambda: power.node_came_up(site.world, node))
@@ -36,16 +36,16 @@ async def power_off(site: Site, node: Node, mode: Literal["refused", "hang"] = "
     await shut(site, node, "ssh", mode)
 
 
-async def shut_door(site: Site, door: Door, mode: Literal["refused", "hang"] = "refused") -> None:
-    """Nothing listens at a door, or with mode=hang connections time out."""
-    await (door.hang() if mode == "hang" else door.close())
-    site.repairs.append(door.open)
+async def close_listener(site: Site, listener: Listener, mode: Literal["refused", "hang"] = "refused") -> None:
+    """Close a listener, or with mode=hang, make its connections time out."""
+    await (listener.hang() if mode == "hang" else listener.close())
+    site.repairs.append(listener.open)
 
 
 def show_foreign(site: Site, node: Node) -> None:
     """A node's API shows a certificate that another authority signed."""
-    site.doors.show_foreign(node.hostname, True)
-    site.repairs.append(partial(site.doors.show_foreign, node.hostname, False))
+    site.listeners.show_foreign(node.hostname, True)
+    site.repairs.append(partial(site.listeners.show_foreign, node.hostname, False))
 
 
 def renew_certificate(site: Site, node: Node, file: str) -> None:

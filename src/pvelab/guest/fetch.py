@@ -100,8 +100,8 @@ async def fetch(guest: GuestMachine, inquiry: Inquiry) -> Answer:
         if port == CLIENT_PORT and not clusters.has_quorum_at(host):
             raise NoAnswer(Trouble.TIMEOUT, is_connected=True)
         raise NoAnswer(Trouble.UNPROVEN)
-    door = clusters.door_at(host)
-    if door and door.is_hanging and port == K3S_PORT:
+    listener = clusters.listener_at(host)
+    if listener and listener.is_hanging and port == K3S_PORT:
         raise NoAnswer(Trouble.TIMEOUT)
     try:
         connector = aiohttp.TCPConnector(ssl=inquiry.verify)

@@ -24,8 +24,8 @@ from pvelab.k3s.command import k3s
 from pvelab.k3s.endpoint import K3sServing, Served
 from pvelab.kubernetes.kubectl import kubectl
 from pvelab.network.addresses import SSH_PORT, Network
-from pvelab.network.guest_listeners import Doorkeeper
-from pvelab.network.listener import Door, Listener
+from pvelab.network.guest_listeners import GuestListeners
+from pvelab.network.listener import Listener, RunningServer
 from pvelab.network.machines import AgentSilent, Machine
 from pvelab.network.sshd import SshHooks, SshServer
 from pvelab.proxmox.rules import cloudinit, drives, filling, power, storages, volume_names, volumes
@@ -52,11 +52,11 @@ class NotRunning(KeyError):
 
 @dataclass(slots=True, eq=False)
 class Inside:
-    """A machine that has power, its agent, and the door to its sshd once that listens."""
+    """A machine that has power, its agent, and the listener of its sshd once that listens."""
 
     machine: GuestMachine
     agent: Agent
-    door: Door | None = None
+    listener: Listener | None = None
 
 
 @dataclass(slots=True, eq=False)
@@ -97,12 +97,12 @@ class Guests:
     """The same at each snapshot."""
     _inside: dict[int, Inside] = field(default_factory=dict)
     _outside: dict[str, Outsider] = field(default_factory=dict)
-    _doorkeeper: Doorkeeper = field(default_factory=Doorkeeper)
+    _guest_listeners: GuestListeners = field(default_factory=GuestListeners)
 
     def __post_init__(self) -> None:
         self.clusters = self._new_clusters()
         self._leases = Leases(self.network.guest)
-        self.clock.settled = self._doorkeeper.opened
+        self.clock.settled = self._guest_listeners.opened
 
     # --- GuestSide ---
 
@@ -138,16 +138,16 @@ class Guests:
         inside = self._inside.get(vm.vmid)
         if inside and not inside.machine.is_paused:
             inside.machine.pause()
-            if inside.door:
-                self._doorkeeper.hang(inside.door)
+            if inside.listener:
+                self._guest_listeners.hang(inside.listener)
 
     def resume(self, vm: Vm) -> None:
         """They go on."""
         inside = self._inside.get(vm.vmid)
         if inside and inside.machine.is_paused:
             inside.machine.resume()
-            if inside.door:
-                self._listen(inside, inside.door)
+            if inside.listener:
+                self._listen(inside, inside.listener)
 
     def remove(self, vm: Vm) -> None:
         """The VM is gone; so are the machines on disks that no storage has any more."""
@@ -262,17 +262,17 @@ class Guests:
         return inside.machine
 
     def look_at_ssh(self, name: str) -> None:
-        """The ailments of a machine's sshd (or of all, ALL) have changed: its door is now as they say."""
+        """The ailments of a machine's sshd (or of all, ALL) have changed: its listener is now as they say."""
         for inside in self._powered():
-            door, machine = inside.door, inside.machine
-            if door and not machine.is_paused and name in (ALL, machine.name):
+            listener, machine = inside.listener, inside.machine
+            if listener and not machine.is_paused and name in (ALL, machine.name):
                 if machine.ails(Ailment.SSH):
-                    self._doorkeeper.close(door)
-                self._listen(inside, door)
+                    self._guest_listeners.close(listener)
+                self._listen(inside, listener)
 
-    def door_of(self, hostname: str) -> Door | None:
-        """The door to the sshd of a machine that is switched on."""
-        return next((one.door for one in self._powered() if one.machine.hostname == hostname), None)
+    def listener_of(self, hostname: str) -> Listener | None:
+        """The listener of the sshd of a machine that is switched on."""
+        return next((one.listener for one in self._powered() if one.machine.hostname == hostname), None)
 
     def start_existing(self, spec: ExistingServer) -> GuestMachine:
         """Install and switch on a k3s server outside; its k3s is up some seconds later."""
@@ -325,8 +325,8 @@ class Guests:
         self._leases = Leases(self.network.guest)
 
     async def settled(self) -> None:
-        """Wait until doors that are being opened or closed are open or closed."""
-        await self._doorkeeper.settled()
+        """Wait until listeners that are being opened or closed are open or closed."""
+        await self._guest_listeners.settled()
 
     async def close(self) -> None:
         """The end of the lab."""
@@ -338,7 +338,7 @@ class Guests:
         Boot(inside.machine, seed, self._leases, lambda: self._open(inside)).start()
 
     def _new_clusters(self) -> Clusters:
-        return Clusters(self.clock, K3sServing(self.folder, self.clock.sleep, self.record), self._doorkeeper)
+        return Clusters(self.clock, K3sServing(self.folder, self.clock.sleep, self.record), self._guest_listeners)
 
     def _surroundings(self) -> Surroundings:
         k3s_commands = {"k3s": k3s, "kubectl": kubectl}
@@ -414,17 +414,17 @@ class Guests:
         if not machine.address:
             return
 
-        async def serve(address: str, port: int) -> Listener:
+        async def serve(address: str, port: int) -> RunningServer:
             server = SshServer(lambda: machine, self.ssh)
             await server.listen(machine.files.read(ubuntu.HOST_KEY), address, port)
             machine.sshd_restarted = lambda: server.use_host_key(machine.files.read(ubuntu.HOST_KEY))
             return server
 
-        inside.door = Door(machine.address, SSH_PORT, serve)
-        self._listen(inside, inside.door)
+        inside.listener = Listener(machine.address, SSH_PORT, serve)
+        self._listen(inside, inside.listener)
 
-    def _listen(self, inside: Inside, door: Door) -> None:
-        """Open the door; an address that is taken or not in the lab leaves the machine out of reach."""
+    def _listen(self, inside: Inside, listener: Listener) -> None:
+        """Open the listener; an address that is taken or not in the lab leaves the machine out of reach."""
         machine = inside.machine
 
         def failed(error: OSError) -> None:
@@ -432,14 +432,14 @@ class Guests:
             machine.journal.write("ssh.service", "sshd", text)
 
         if SHUT_HANGING in machine.ails(Ailment.SSH):
-            self._doorkeeper.hang(door)
+            self._guest_listeners.hang(listener)
         elif not machine.ails(Ailment.SSH):
-            self._doorkeeper.open(door, lambda: not machine.is_off.is_set(), failed)
+            self._guest_listeners.open(listener, lambda: not machine.is_off.is_set(), failed)
 
     def _cut(self, inside: Inside) -> None:
         inside.machine.cut_power()
-        if inside.door:
-            self._doorkeeper.close(inside.door)
+        if inside.listener:
+            self._guest_listeners.close(inside.listener)
 
 
 def _is_bootable(volume: Volume) -> bool:

@@ -19,8 +19,8 @@ from pvelab.k3s.tokens import Tokens, ca_hash
 from pvelab.kubernetes.kube_pods import PodController
 from pvelab.network.addresses import K3S_PORT
 from pvelab.network.certs import Authority, Issued
-from pvelab.network.guest_listeners import Doorkeeper
-from pvelab.network.listener import Door, Listener
+from pvelab.network.guest_listeners import GuestListeners
+from pvelab.network.listener import Listener, RunningServer
 from pvelab.network.load_balancer import Forwarder
 
 LOCAL_SERVER = f"https://127.0.0.1:{K3S_PORT}"
@@ -118,7 +118,7 @@ class Endpoint:
 class ServeEndpoint(Protocol):
     """Begins to serve HTTPS for an endpoint."""
 
-    def __call__(self, endpoint: Endpoint, address: str, port: int) -> Awaitable[Listener]: ...
+    def __call__(self, endpoint: Endpoint, address: str, port: int) -> Awaitable[RunningServer]: ...
 
 
 @dataclass(slots=True, eq=False)
@@ -127,7 +127,7 @@ class Clusters:
 
     timer: Timer
     serve: ServeEndpoint
-    doorkeeper: Doorkeeper
+    guest_listeners: GuestListeners
     by_hash: dict[str, Cluster] = field(default_factory=dict)
     by_endpoint: dict[str, Cluster] = field(default_factory=dict)
     """Those that keep their data in a database outside, by its datastore-endpoint."""
@@ -136,7 +136,7 @@ class Clusters:
     authorities: dict[str, Authorities] = field(default_factory=dict)
     endpoints: dict[str, Endpoint] = field(default_factory=dict)
     vrrp: Vrrp = field(default_factory=Vrrp)
-    _doors: dict[str, Door] = field(default_factory=dict)
+    _listeners: dict[str, Listener] = field(default_factory=dict)
     _virtual: dict[str, Cluster] = field(default_factory=dict)
 
     def found(self, datastore: str, critical: dict[str, str]) -> Cluster:
@@ -177,9 +177,9 @@ class Clusters:
         endpoint, etcd = self.endpoints.get(address), self.etcd_at(address)
         return etcd is not None and etcd.has_quorum and (endpoint is None or endpoint.is_serving)
 
-    def door_at(self, address: str) -> Door | None:
-        """The door to port 6443 of the server there."""
-        return self._doors.get(address)
+    def listener_at(self, address: str) -> Listener | None:
+        """The listener of port 6443 of the server there."""
+        return self._listeners.get(address)
 
     def open(
         self, cluster: Cluster, node_name: str, address: str, sans: tuple[str, ...], now: Callable[[], float]
@@ -192,14 +192,14 @@ class Clusters:
         valid_until = authorities.renew(self.timer.now())
         endpoint = Endpoint(cluster, node_name, address, certificate, authorities, names, now, valid_until)
         self.endpoints[address] = endpoint
-        self._open(Door(address, K3S_PORT, lambda at, port: self.serve(endpoint, at, port)))
+        self._open(Listener(address, K3S_PORT, lambda at, port: self.serve(endpoint, at, port)))
 
     def close(self, address: str) -> None:
         """The server at address is gone: connections are refused."""
         self.endpoints.pop(address, None)
-        door = self._doors.pop(address, None)
-        if door:
-            self.doorkeeper.close(door)
+        listener = self._listeners.pop(address, None)
+        if listener:
+            self.guest_listeners.close(listener)
 
     def stand_before(self, virtual: str, address: str) -> None:
         """Have a virtual address lead to whichever server of a cluster answers, now that of the server at address."""
@@ -214,27 +214,27 @@ class Clusters:
     def forward(self, virtual: str, choose: Callable[[], str | None]) -> None:
         """Pass each connection to a virtual address on to the server that `choose` names. The first call counts."""
 
-        async def serve(at: str, port: int) -> Listener:
+        async def serve(at: str, port: int) -> RunningServer:
             forwarder = Forwarder(choose)
             await forwarder.listen(at, port)
             return forwarder
 
-        if virtual not in self._doors:
-            self._open(Door(virtual, K3S_PORT, serve))
+        if virtual not in self._listeners:
+            self._open(Listener(virtual, K3S_PORT, serve))
 
     def forget(self) -> None:
         """The lab is being reset: whatever is still open is closed."""
         self._virtual.clear()
         self.vrrp.instances.clear()
-        for address in list(self._doors):
+        for address in list(self._listeners):
             self.close(address)
 
-    def _open(self, door: Door) -> None:
+    def _open(self, listener: Listener) -> None:
         """At an address outside the lab a server answers only machines of the lab."""
-        self._doors[door.address] = door
-        self.doorkeeper.open(door, lambda: self._doors.get(door.address) is door, lambda _: None)
+        self._listeners[listener.address] = listener
+        self.guest_listeners.open(listener, lambda: self._listeners.get(listener.address) is listener, lambda _: None)
 
     def _behind(self, virtual: str) -> Endpoint | None:
         cluster = self._virtual.get(virtual)
         behind = (one for one in self.endpoints.values() if one.cluster is cluster)
-        return next((one for one in behind if self._doors[one.address].is_open), None)
+        return next((one for one in behind if self._listeners[one.address].is_open), None)

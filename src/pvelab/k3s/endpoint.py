@@ -22,7 +22,7 @@ from pvelab.kubernetes.kube_objects import Document, KubeError
 
 if TYPE_CHECKING:
     from pvelab.k3s.clusters import Endpoint
-    from pvelab.network.listener import Listener
+    from pvelab.network.listener import RunningServer
 
 _NO_QUORUM_S = 10.0
 
@@ -105,7 +105,7 @@ class K3sServing:
     sleep: Callable[[float], Awaitable[None]]
     record: Callable[[Served], None]
 
-    async def __call__(self, endpoint: Endpoint, address: str, port: int) -> Listener:
+    async def __call__(self, endpoint: Endpoint, address: str, port: int) -> RunningServer:
         """Answer over HTTPS. Raises OSError when the address is taken or not ours."""
 
         async def handle(request: web.Request) -> web.StreamResponse:

@@ -1,4 +1,4 @@
-"""Opens and closes the doors of machines that come and go: for each address in the order in which it was asked for."""
+"""Opens and closes the listeners of guests. Requests for one address are carried out in order."""
 
 from __future__ import annotations
 
@@ -6,54 +6,54 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
-from pvelab.network.listener import Door
+from pvelab.network.listener import Listener
 
 PATIENCE_S = 1.0
-"""Real seconds for which time stands still while doors are being opened."""
+"""Real seconds for which time stands still while listeners are being opened."""
 
 
 @dataclass(slots=True)
-class Doorkeeper:
-    """A machine's door may still be closing when the next machine at its address opens one."""
+class GuestListeners:
+    """A machine's listener may still be closing when the next machine at its address opens one."""
 
     _locks: dict[tuple[str, int], asyncio.Lock] = field(default_factory=dict)
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
     _opening: set[asyncio.Task[None]] = field(default_factory=set)
 
-    def open(self, door: Door, is_wanted: Callable[[], bool], failed: Callable[[OSError], None]) -> None:
-        """Open a door, unless it is not wanted any more when its turn comes; an address not to be had is told."""
+    def open(self, listener: Listener, is_wanted: Callable[[], bool], failed: Callable[[OSError], None]) -> None:
+        """Open a listener, unless it is not wanted any more when its turn comes; an address not to be had is told."""
 
         async def work() -> None:
             if is_wanted():
                 try:
-                    await door.open()
+                    await listener.open()
                 except OSError as error:
                     failed(error)
 
-        task = self._begin(door, work)
+        task = self._begin(listener, work)
         self._opening.add(task)
         task.add_done_callback(self._opening.discard)
 
-    def close(self, door: Door) -> None:
-        """Close a door."""
-        self._begin(door, door.close)
+    def close(self, listener: Listener) -> None:
+        """Close a listener."""
+        self._begin(listener, listener.close)
 
-    def hang(self, door: Door) -> None:
-        """Leave those who come to a door without an answer."""
-        self._begin(door, door.hang)
+    def hang(self, listener: Listener) -> None:
+        """Make connections to a listener time out."""
+        self._begin(listener, listener.hang)
 
     async def opened(self) -> None:
-        """Wait, though not for long, until the doors that are being opened are open."""
+        """Wait, though not for long, until the listeners that are being opened are open."""
         if self._opening:
             await asyncio.wait(self._opening, timeout=PATIENCE_S)
 
     async def settled(self) -> None:
-        """Wait until every door is as it was last asked to be."""
+        """Wait until every listener is as it was last asked to be."""
         while unfinished := [task for task in self._tasks if not task.done()]:
             await asyncio.gather(*unfinished)
 
-    def _begin(self, door: Door, work: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
-        lock = self._locks.setdefault((door.address, door.port), asyncio.Lock())
+    def _begin(self, listener: Listener, work: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
+        lock = self._locks.setdefault((listener.address, listener.port), asyncio.Lock())
 
         async def in_turn() -> None:
             async with lock:

@@ -12,7 +12,7 @@ _FILLERS = 3
 """More than the queue of a socket with no backlog takes; after that the kernel drops what comes."""
 
 
-class Listener(Protocol):
+class RunningServer(Protocol):
     """A server that listens until it is closed."""
 
     async def close(self) -> None:
@@ -21,19 +21,19 @@ class Listener(Protocol):
 
 
 @dataclass(slots=True, eq=False)
-class Door:
+class Listener:
     """An address and port, and how to begin to serve there."""
 
     address: str
     port: int
-    serve: Callable[[str, int], Awaitable[Listener]]
-    _listener: Listener | None = None
+    serve: Callable[[str, int], Awaitable[RunningServer]]
+    _server: RunningServer | None = None
     _stuck: list[socket.socket] = field(default_factory=list)
 
     @property
     def is_open(self) -> bool:
         """Served as it should be."""
-        return self._listener is not None
+        return self._server is not None
 
     @property
     def is_hanging(self) -> bool:
@@ -42,19 +42,19 @@ class Door:
 
     async def open(self) -> None:
         """Serve, if it is not being served already. Raises OSError when the address is taken."""
-        if self._stuck and self._listener is None:  # fails, but prepares it, so that nobody is refused for long below
+        if self._stuck and self._server is None:  # fails, but prepares it, so that nobody is refused for long below
             with suppress(OSError):
-                self._listener = await self.serve(self.address, self.port)
+                self._server = await self.serve(self.address, self.port)
         self._let_go()
-        if self._listener is None:
-            self._listener = await self.serve(self.address, self.port)
+        if self._server is None:
+            self._server = await self.serve(self.address, self.port)
 
     async def close(self) -> None:
         """Refuse connections."""
         self._let_go()
-        if self._listener is not None:
-            listener, self._listener = self._listener, None
-            await listener.close()
+        if self._server is not None:
+            server, self._server = self._server, None
+            await server.close()
 
     async def hang(self) -> None:
         """Leave connections without an answer: their handshake never ends."""

@@ -1,4 +1,4 @@
-"""The one door to the cluster's rules: HTTP requests and command lines both come through Api.call."""
+"""The only entry point to the cluster's rules: HTTP requests and command lines both come through Api.call."""
 
 from __future__ import annotations
 

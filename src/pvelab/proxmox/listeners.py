@@ -1,4 +1,4 @@
-"""The doors of the Proxmox nodes: each has its API on 8006 and its SSH."""
+"""The listeners of the Proxmox nodes: each has its API on 8006 and its SSH."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from pathlib import Path
 from pvelab.network.addresses import API_PORT, SSH_PORT
 from pvelab.network.certs import Issued
 from pvelab.network.credentials import Identity
-from pvelab.network.listener import Door, Listener
+from pvelab.network.listener import Listener, RunningServer
 from pvelab.network.sshd import SshHooks, SshServer
 from pvelab.proxmox.http_api import ApiListener, serve_api
 from pvelab.proxmox.state import World
 
 
-class NodeDoors:
-    """Every door of the nodes of one spec; the world behind them may be replaced at any time."""
+class NodeListeners:
+    """Every listener of the nodes of one spec; the world behind them may be replaced at any time."""
 
     def __init__(self, world: Callable[[], World], identity: Identity, folder: Path, hooks: SshHooks) -> None:
         self._world = world
@@ -28,32 +28,32 @@ class NodeDoors:
         for name, context in self._own.items():
             context.sni_callback = self._choose(name)
         self._strange: set[str] = set()
-        self._listeners: dict[str, ApiListener] = {}
+        self._api_servers: dict[str, ApiListener] = {}
         self._ssh_servers: dict[str, SshServer] = {}
-        self.api: dict[str, Door] = {}
-        self.ssh: dict[str, Door] = {}
+        self.api: dict[str, Listener] = {}
+        self.ssh: dict[str, Listener] = {}
 
     def add(self, node: str, address: str) -> None:
-        """Give a node its doors, closed for now."""
-        self.api[node] = Door(address, API_PORT, lambda at, port: self._serve_api(node, at, port))
-        self.ssh[node] = Door(address, SSH_PORT, lambda at, port: self._serve_ssh(node, at, port))
+        """Give a node its listeners, closed for now."""
+        self.api[node] = Listener(address, API_PORT, lambda at, port: self._serve_api(node, at, port))
+        self.ssh[node] = Listener(address, SSH_PORT, lambda at, port: self._serve_ssh(node, at, port))
 
     async def open(self) -> None:
         """Open what is not open, under the nodes' own certificates."""
         for node in list(self._strange):
             self.show_foreign(node, False)
-        for door in self._all():
-            await door.open()
+        for listener in self._all():
+            await listener.open()
 
     async def close(self) -> None:
-        """Close every door."""
-        for door in self._all():
-            await door.close()
+        """Close every listener."""
+        for listener in self._all():
+            await listener.close()
 
     def cut(self, node: str) -> None:
         """Cut every connection to a node in one moment, as a power cut does; what runs over SSH is killed."""
-        if node in self._listeners:
-            self._listeners[node].drop()
+        if node in self._api_servers:
+            self._api_servers[node].drop()
         if node in self._ssh_servers:
             self._ssh_servers[node].cut()
 
@@ -66,14 +66,14 @@ class NodeDoors:
         """Have a node's API show a certificate of an authority that nobody trusts, or its own again."""
         (self._strange.add if is_foreign else self._strange.discard)(node)
         if self.api[node].is_open:
-            self._listeners[node].drop()
+            self._api_servers[node].drop()
 
-    def _all(self) -> Iterable[Door]:
+    def _all(self) -> Iterable[Listener]:
         return (*self.api.values(), *self.ssh.values())
 
-    async def _serve_api(self, node: str, address: str, port: int) -> Listener:
-        listener = self._listeners[node] = await serve_api(self._world, node, (address, port), self._own[node])
-        return listener
+    async def _serve_api(self, node: str, address: str, port: int) -> RunningServer:
+        server = self._api_servers[node] = await serve_api(self._world, node, (address, port), self._own[node])
+        return server
 
     def _choose(self, node: str) -> Callable[[ssl.SSLObject, str | None, ssl.SSLContext], None]:
         """Choose the certificate of each connection when it begins."""
@@ -84,7 +84,7 @@ class NodeDoors:
 
         return choose
 
-    async def _serve_ssh(self, node: str, address: str, port: int) -> Listener:
+    async def _serve_ssh(self, node: str, address: str, port: int) -> RunningServer:
         server = self._ssh_servers[node] = SshServer(lambda: self._world().nodes[node], self._hooks)
         await server.listen(self._identity.host_keys[node].private_openssh, address, port)
         return server

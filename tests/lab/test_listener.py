@@ -1,4 +1,4 @@
-"""A door answers, refuses, or lets callers wait, and can be changed at any time."""
+"""A listener answers, refuses, or lets callers wait, and can be changed at any time."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from pvelab.network.addresses import Network, claim_network
-from pvelab.network.listener import Door, Listener
+from pvelab.network.listener import Listener, RunningServer
 
 
 @pytest.fixture
@@ -25,7 +25,7 @@ class Greeter:
     def __init__(self) -> None:
         self.server: asyncio.Server | None = None
 
-    async def serve(self, address: str, port: int) -> Listener:
+    async def serve(self, address: str, port: int) -> RunningServer:
         async def greet(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             writer.write(b"hello")
             writer.close()
@@ -39,12 +39,12 @@ class Greeter:
         await self.server.wait_closed()
 
 
-async def knock(door: Door) -> str:
+async def knock(listener: Listener) -> str:
     """What a caller with 0.15 s of patience gets."""
 
     def connect() -> str:
         try:
-            with socket.create_connection((door.address, door.port), timeout=0.15) as caller:
+            with socket.create_connection((listener.address, listener.port), timeout=0.15) as caller:
                 return caller.recv(10).decode()
         except TimeoutError:
             return "time-out"
@@ -54,21 +54,21 @@ async def knock(door: Door) -> str:
     return await asyncio.to_thread(connect)
 
 
-def test_a_door_is_opened_closed_left_hanging_and_opened_again(network: Network) -> None:
+def test_a_listener_is_opened_closed_left_hanging_and_opened_again(network: Network) -> None:
     async def story() -> list[str]:
-        door = Door(network.node(1), 8006, Greeter().serve)
-        seen = [await knock(door)]
-        await door.open()
-        await door.open()
-        seen.append(await knock(door))
-        await door.hang()
-        seen.append(await knock(door))
-        await door.close()
-        seen.append(await knock(door))
-        await door.open()
-        seen.append(await knock(door))
-        await door.close()
-        assert not door.is_open
+        listener = Listener(network.node(1), 8006, Greeter().serve)
+        seen = [await knock(listener)]
+        await listener.open()
+        await listener.open()
+        seen.append(await knock(listener))
+        await listener.hang()
+        seen.append(await knock(listener))
+        await listener.close()
+        seen.append(await knock(listener))
+        await listener.open()
+        seen.append(await knock(listener))
+        await listener.close()
+        assert not listener.is_open
         return seen
 
     assert asyncio.run(story()) == ["refused", "hello", "time-out", "refused", "hello"]
