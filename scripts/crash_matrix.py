@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import itertools
 import multiprocessing
 import os
 import sys
@@ -11,25 +10,23 @@ import time
 import traceback
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from contextlib import ExitStack
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from multiprocessing.queues import Queue
 from queue import Empty
 
-from hypothesis import HealthCheck, Phase, given, seed, settings
-
 from crash import faults, matrix
 from crash.arena import Arena
-from crash.processes import Endless
+from crash.processes import Ended, Endless
 from crash.stories import STORIES, WIRES
 from crash.world_run import WorldRun
-from crash.worlds import WORLD_SPEC, Setting, settings_of_worlds
+from crash.worlds import WORLD_SPEC, draw_world
 from pvelab.lab import LabBroken
 from support.cores import stay_on_core
 from support.quiet_ssh import leave_packets_unlogged
 
 WORLDS = 2000
-WORLDS_AT_ONCE = 50
 LOOK_EVERY_S = 5.0
 PARTS = 13
 """In so many parts is a story done, so that no core is left with a long one at the end.
@@ -50,13 +47,12 @@ FAULT_STORIES = (
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """Something for one core. `kind` is crash, fault or world; `part` of a story or of the worlds."""
+    """Something for one core. `kind` is crash, fault or world; `part` of a story, or the number of a world."""
 
     kind: str
     story: str = ""
     via: str = ""
     part: int = 0
-    count: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,30 +63,56 @@ class Result:
     name: str = ""
     problems: tuple[str, ...] = ()
     took_s: float = 0.0
+    events: Counter[str] = field(default_factory=Counter)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Do what is asked for; 0 if nothing failed."""
     arguments = _arguments(argv)
+    if arguments.world is not None:
+        return _replay(arguments.world)
     began_s = time.monotonic()
     stories = [
         *(_crash_jobs(arguments.stories) if arguments.crash_matrix else ()),
         *(_fault_jobs(arguments.stories) if arguments.fault_matrix else ()),
     ]
-    jobs = [*(replace(job, part=part) for part in range(PARTS) for job in stories), *_world_jobs(arguments.worlds)]
+    worlds = [Job("world", part=arguments.seed + offset) for offset in range(arguments.worlds)]
+    jobs = [*(replace(job, part=part) for part in range(PARTS) for job in stories), *worlds]
     _say(f"seed {arguments.seed}, {arguments.cores} processes")
     if not jobs:
         _parser().error("--fault-matrix does not support any of these scenarios")
     found: Counter[str] = Counter()
-    for result in _carried_out(jobs, arguments.cores, arguments.seed):
+    events: Counter[str] = Counter()
+    for result in _carried_out(jobs, arguments.cores):
         found[result.kind] += 1
         found["failures"] += bool(result.problems)
-        _say(f"{'FAILED' if result.problems else 'ok':<6} {result.took_s:5.1f} s  {result.name}")
-        for problem in result.problems:
-            _say(f"           {problem}")
+        events += result.events
+        _report(result)
+    for event in sorted(events, key=str.lower):
+        _say(f"{events[event]:6}  {event}")
     counts = f"crash points {found['crash']}, faults {found['fault']}, worlds {found['world']}"
     _say(f"{counts}, failures: {found['failures']}, {(time.monotonic() - began_s) / 60:.0f} min")
     return int(found["failures"] > 0)
+
+
+def _replay(number: int) -> int:
+    """Run one world, and print each command with its output."""
+
+    def show(arguments: tuple[str, ...], ended: Ended) -> None:
+        _say(f"$ homelab {' '.join(arguments)}\n{ended.text}[exit {ended.exit_code}]\n")
+
+    leave_packets_unlogged()
+    with Arena(WORLD_SPEC) as arena:
+        arena.on_run = show
+        result = _run_world(arena, number)
+    _report(result)
+    return int(bool(result.problems))
+
+
+def _report(result: Result) -> None:
+    _say(f"{'FAILED' if result.problems else 'ok':<6} {result.took_s:5.1f} s  {result.name}")
+    for problem in result.problems:
+        _say(f"           {problem}")
 
 
 def _say(line: str) -> None:
@@ -112,7 +134,8 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--story", dest="stories", action="append", choices=STORIES, help="run only this scenario; can be repeated"
     )
-    parser.add_argument("--seed", type=int, default=1, metavar="N", help="the seed for the random worlds")
+    parser.add_argument("--seed", type=int, default=1, metavar="N", help="the number of the first random world")
+    parser.add_argument("--world", type=int, metavar="N", help="replay one random world with homelab's output")
     parser.add_argument("--cores", type=int, default=os.cpu_count() or 1, metavar="N", help="the number of processes")
     return parser
 
@@ -122,18 +145,13 @@ def _arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     arguments = parser.parse_args(argv)
     if arguments.worlds is None:
         arguments.worlds = WORLDS if arguments.crash_matrix and not arguments.stories else 0
-    if not (arguments.crash_matrix or arguments.fault_matrix or arguments.worlds > 0):
+    if not (arguments.crash_matrix or arguments.fault_matrix or arguments.worlds > 0 or arguments.world is not None):
         parser.error("specify --crash-matrix, --fault-matrix or --worlds N")
     return arguments
 
 
 def _crash_jobs(chosen: Sequence[str] | None) -> list[Job]:
     return [Job("crash", name, via) for name in chosen or STORIES for via in WIRES]
-
-
-def _world_jobs(worlds: int) -> list[Job]:
-    starts = range(0, worlds, WORLDS_AT_ONCE)
-    return [Job("world", part=start, count=min(WORLDS_AT_ONCE, worlds - start)) for start in starts]
 
 
 def _fault_jobs(chosen: Sequence[str] | None) -> list[Job]:
@@ -143,13 +161,13 @@ def _fault_jobs(chosen: Sequence[str] | None) -> list[Job]:
 # --- on all cores ----------------------------------------------------------------------------------------------------
 
 
-def _carried_out(jobs: Sequence[Job], cores: int, base_seed: int) -> Iterator[Result]:
+def _carried_out(jobs: Sequence[Job], cores: int) -> Iterator[Result]:
     context = multiprocessing.get_context("spawn")
     todo: Queue[Job | None] = context.Queue()
     done: Queue[Result] = context.Queue()
     for job in (*jobs, *[None] * cores):
         todo.put(job)
-    workers = [context.Process(target=_work, args=(todo, done, base_seed, core)) for core in range(cores)]
+    workers = [context.Process(target=_work, args=(todo, done, core)) for core in range(cores)]
     for worker in workers:
         worker.start()
     left = len(jobs)
@@ -170,18 +188,19 @@ def _carried_out(jobs: Sequence[Job], cores: int, base_seed: int) -> Iterator[Re
             yield Result("job", "a worker failed while exiting", ("see its output above",))
 
 
-def _work(todo: Queue[Job | None], done: Queue[Result], base_seed: int, core: int) -> None:
-    """One core: an arena for stories and one for worlds."""
+def _work(todo: Queue[Job | None], done: Queue[Result], core: int) -> None:
+    """One core: an arena for stories and one for worlds, each started when it is first needed."""
     stay_on_core(core)
     leave_packets_unlogged()
-    with Arena() as arena, Arena(WORLD_SPEC) as wide:
-        stories = _Stories(arena)
+    with ExitStack() as arenas:
+        stories = cache(lambda: _Stories(arenas.enter_context(Arena())))
+        wide = cache(lambda: arenas.enter_context(Arena(WORLD_SPEC)))
         while job := todo.get():
             try:
                 if job.kind == "world":
-                    _live(wide, base_seed * 1_000_003 + job.part, job.count, done.put)
+                    done.put(_run_world(wide(), job.part))
                 else:
-                    for result in stories.results(job):
+                    for result in stories().results(job):
                         done.put(result)
             except Exception as failure:  # noqa: BLE001
                 done.put(Result(job.kind, str(job), _problems_of(failure)))
@@ -226,24 +245,13 @@ def _timed(kind: str, name: str, work: Callable[[], Sequence[str]]) -> Result:
     return Result(kind, name, problems, time.monotonic() - began_s)
 
 
-def _live(arena: Arena, number: int, count: int, report: Callable[[Result], None]) -> None:
-    """So many random worlds, each reported when it is over."""
-    places = itertools.count()
-
-    @seed(number)
-    @settings(
-        max_examples=count,
-        deadline=None,
-        phases=(Phase.generate,),
-        suppress_health_check=list(HealthCheck),
-        database=None,
-    )
-    @given(settings_of_worlds())
-    def live(setting: Setting) -> None:
-        result = _timed("world", f"world {number}.{next(places)}", lambda: WorldRun(arena, setting).problems())
-        report(replace(result, problems=(str(setting), *result.problems)) if result.problems else result)
-
-    live()
+def _run_world(arena: Arena, number: int) -> Result:
+    world = WorldRun(arena, draw_world(number))
+    result = replace(_timed("world", f"world {number}", world.problems), events=world.events)
+    if not result.problems:
+        return result
+    replay = f"To replay it, run: scripts/bench --world {number}"
+    return replace(result, problems=(str(world.setting), *result.problems, replay))
 
 
 if __name__ == "__main__":

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
@@ -41,6 +41,7 @@ class Arena:
         self.lab = Lab(with_imports(spec or LabSpec()), folder=self.folder / "lab", clock=self.clock)
         self.home = self.folder / "home"
         self.patience = 1.0
+        self.on_run: Callable[[tuple[str, ...], Ended], None] = lambda _arguments, _ended: None
         self._settings: dict[str, str | None] = {}
         self._silenced: list[str] = []
         self._written: dict[str, str | None] = {}
@@ -79,7 +80,9 @@ class Arena:
 
     def _run(self, command: str, arguments: tuple[str, ...], settings: Mapping[str, str | None]) -> Ended:
         env_file = self._env_file({**settings, **self._settings})
-        return self.tool.run(command, ("--env", str(env_file), *arguments), self.home, self.patience)
+        ended = self.tool.run(command, ("--env", str(env_file), *arguments), self.home, self.patience)
+        self.on_run(arguments, ended)
+        return ended
 
     def _env_file(self, settings: Mapping[str, str | None]) -> Path:
         """Write .env only if the settings changed, so that the keys that an earlier run added to it are kept."""

@@ -175,3 +175,19 @@ class Killer:
     def _end(self) -> None:
         self.has_killed = True
         self.kill()
+
+
+@dataclass(slots=True)
+class OrdinalKiller(Killer):
+    """Kills the run at the write with a given number, whatever that write is."""
+
+    writes_left: int = 0
+
+    @classmethod
+    def at(cls, number: int, moment: Moment, kill: Callable[[], None]) -> OrdinalKiller:
+        """The first write has the number 1, so 0 never kills."""
+        return cls(CrashPoint(Write("", "", number), moment), kill, writes_left=number)
+
+    def _is_meant(self, arrival: Arrival) -> bool:
+        self.writes_left -= arrival.is_write
+        return arrival.is_write and self.writes_left == 0

@@ -70,7 +70,7 @@ def unsound(lab: Lab, *, joins: bool = True) -> list[str]:
         *_vms(snapshot["vms"], [node.name for node in lab.spec.nodes]),
         *leftovers(lab, snapshot),
         *strangers_joined(lab),
-        *(_members(snapshot, {OURS + node.name for node in lab.spec.nodes}) if joins else ()),
+        *(unsound_members(snapshot, {OURS + node.name for node in lab.spec.nodes}) if joins else ()),
     ]
 
 
@@ -105,7 +105,18 @@ def _vms(vms: Mapping[int, Any], nodes: list[str]) -> Iterator[str]:
             yield f"VM {vmid} is unfinished"
 
 
-def _members(snapshot: Mapping[str, Any], ours: set[str]) -> Iterator[str]:
+def has_etcd_quorum(snapshot: Mapping[str, Any]) -> bool:
+    """Return whether more than half of our cluster's voters are up. Without quorum, a dead Node stays Ready."""
+    cluster = snapshot["k3s"][0]
+    voters = [name.rpartition("-")[0] for name, kind in cluster["members"].items() if kind == "voter"]
+    running = {vm["config"].get("name") for vm in snapshot["vms"].values() if vm["status"] == "running"}
+    ready = [name for name in voters if cluster["nodes"].get(name, {}).get("ready")]
+    alive = [name for name in ready if name in running or not name.startswith(OURS)]
+    return 2 * len(alive) > len(voters)
+
+
+def unsound_members(snapshot: Mapping[str, Any], ours: set[str]) -> Iterator[str]:
+    """Yield each mismatch between the VMs, the Nodes, their passwords and the etcd members."""
     cluster = snapshot["k3s"][0]
     vms = {str(vm["config"].get("name")): vm["config"] for vm in snapshot["vms"].values()}
     for name, node in cluster["nodes"].items():

@@ -1,26 +1,18 @@
-"""Random worlds: whatever is there and whatever happens, what must not come about does not."""
+"""A sample of the random worlds. `scripts/bench --world N` replays one with homelab's output."""
 
 from __future__ import annotations
 
-from hypothesis import HealthCheck, Phase, given, settings
+import pytest
 
 from crash.arena import Arena
 from crash.world_run import WorldRun
-from crash.worlds import Setting, settings_of_worlds
-
-WORLDS = 25
+from crash.worlds import draw_world
 
 
-@settings(
-    max_examples=WORLDS,
-    derandomize=True,
-    deadline=None,
-    phases=(Phase.generate,),
-    suppress_health_check=list(HealthCheck),
-    database=None,
-)
-@given(settings_of_worlds())
-def test_in_no_world_comes_about_what_must_not(wide_arena: Arena, setting: Setting) -> None:
+@pytest.mark.parametrize("number", range(1, 13))
+def test_random_world_breaks_no_invariant(wide_arena: Arena, number: int) -> None:
+    setting = draw_world(number)
+
     wrong = WorldRun(wide_arena, setting).problems()
 
     assert not wrong, "\n".join((str(setting), *wrong))

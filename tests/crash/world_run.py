@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from crash.arena import LED_ELSEWHERE, STATE, Arena
+from crash.host_loss import BOOTED_S, HostLossRun
 from crash.matrix import last_lines, never_said
-from crash.points import CrashPoint, Killer, Moment, Write
+from crash.points import Moment, OrdinalKiller
 from crash.processes import KILLED, Ended
-from crash.soundness import OURS, UNFINISHED, broken_promises, leftovers, unsound, vms_of_nodes
+from crash.soundness import OURS, UNFINISHED, broken_promises, has_etcd_quorum, leftovers, unsound, vms_of_nodes
 from crash.worlds import (
     CANNOT_START,
     CHANGES_LATER,
     FAULTS,
     Condition,
+    HostLoss,
     Migrate,
     Outage,
     Reboot,
@@ -25,35 +28,23 @@ from crash.worlds import (
     Switch,
     Wait,
 )
-from pvelab.lab import Arrival, Request, SeedFailed
+from pvelab.lab import Request, SeedFailed
 
 SETTLED_S = 120.0
 DAY_S = 86_400.0
-BOOTED_S = 900.0
 MEMBER = "member of k3s cluster"
 """In the notes of a VM."""
 NODE_KEYS = ("NODE", "STORAGE", "CPU_RATIO", "MEMORY_RATIO", "NETWORK_IFACES", "IMG_STORAGE")
 
 
 @dataclass(slots=True)
-class OrdinalKiller(Killer):
-    """Kills the run at its so-many-th write, whatever that is."""
-
-    number: int = 1
-    _written: int = 0
-
-    def _is_meant(self, arrival: Arrival) -> bool:
-        self._written += arrival.is_write
-        return arrival.is_write and self._written == self.number
-
-
-@dataclass(slots=True)
 class WorldRun:
-    """`wrong` are the problems so far."""
+    """`wrong` are the problems so far, and `events` counts what has happened."""
 
     arena: Arena
     setting: Setting
     wrong: list[str] = field(default_factory=list)
+    events: Counter[str] = field(default_factory=Counter)
     _foreign: Mapping[int, Any] = field(default_factory=dict)
     _deleted_at: dict[str, list[float]] = field(default_factory=dict)
     _parked: set[str] = field(default_factory=set)
@@ -71,8 +62,19 @@ class WorldRun:
         self._foreign = {vmid: vm for vmid, vm in self._others().items() if not _is_ours(vm)}
         for step in self.setting.steps:
             self._happen(step)
-        self._come_to_rest()
+        if loss := self.setting.loss:
+            self._lose_host(loss)
+        else:
+            self._come_to_rest()
         return self.wrong
+
+    def _lose_host(self, loss: HostLoss) -> None:
+        if self._killed_with:
+            self._run(Run("auto", is_cron=False))  # otherwise delete-vm would finish that work, and change other VMs
+        self.arena.pass_time(BOOTED_S)
+        ending = HostLossRun(self.arena, self.setting, loss, self._settings(), self.events)
+        has_tagged_stranger = any(one.tags == "homelab" for one in self.setting.foreign)
+        self.wrong += ending.problems(must_recover=self._can_succeed() and not has_tagged_stranger)
 
     def _happen(self, step: Step) -> None:
         lab = self.arena.lab
@@ -81,6 +83,7 @@ class WorldRun:
         elif isinstance(step, Switch):
             self._switch(step)
         elif isinstance(step, Reboot):
+            self.events["host reboot"] += 1
             lab.fault("node-down", node=step.node)
             self.arena.pass_time(step.off_s)
             self.arena.clear_faults()
@@ -104,6 +107,7 @@ class WorldRun:
                 lab.shell(
                     vm["node"], f"qm migrate {vmid} {step.target} --online --with-local-disks --targetstorage {storage}"
                 )
+                self.events["migration"] += 1
             except SeedFailed:
                 if self.setting.condition[step.node] in CHANGES_LATER and UNFINISHED not in vm["config"].get(
                     "tags", ""
@@ -126,6 +130,7 @@ class WorldRun:
                 self._say(outage.run, f"{_name(vm)} was changed without quorum, from {vm} to {after.get(vmid)}")
 
     def _inject(self, fault: str, node: str) -> None:
+        self.events[f"fault {fault}"] += 1
         name, options = FAULTS[fault]
         self.arena.fault(name, **{key: value.format(node=node) for key, value in options.items()})
 
@@ -134,6 +139,7 @@ class WorldRun:
         for vmid, vm in self._own_vms().items():
             if _name(vm) != OURS + step.node or vm["status"] != "running":
                 continue
+            self.events["VM stopped by a user" if step.is_by_person else "VM crash"] += 1
             if step.is_by_person:
                 self.arena.lab.shell(vm["node"], f"qm stop {vmid}")
                 self._parked.add(OURS + step.node)
@@ -148,19 +154,19 @@ class WorldRun:
             self._inject(run.fault, self._faulty(run))
         run = replace(run, fault=outage or run.fault)
         if run.kill_at:
-            point = CrashPoint(Write("", "", run.kill_at), run.moment)
-            lab.on_request(OrdinalKiller(point, self.arena.tool.kill, number=run.kill_at).take)
+            lab.on_request(OrdinalKiller.at(run.kill_at, run.moment, self.arena.tool.kill).take)
         self._owed |= vms_of_nodes(lab)
-        before, quorum, asked = self._own_vms(), _has_quorum(lab.snapshot()), len(lab.requests)
+        before, quorum, asked = self._own_vms(), has_etcd_quorum(lab.snapshot()), len(lab.requests)
         ended = self.arena.homelab("--via", run.via, *(["--cron"] if run.is_cron else []), **self._settings())
         if ended.exit_code == KILLED:
+            self.events["killed run"] += 1
             self._killed_with.add(run.fault)
         else:
             self._judge_promises(run)
         self.arena.clear_faults()
         self.arena.pass_time(SETTLED_S if run.moment is not Moment.DURING else 1.0)
         self._judge(run, ended, before, lab.requests[asked:])
-        if quorum and not _has_quorum(lab.snapshot()):
+        if quorum and not has_etcd_quorum(lab.snapshot()):
             self._say(run, "etcd has lost its quorum")
         return ended
 
@@ -187,8 +193,9 @@ class WorldRun:
             self._say(run, problem)
         if ended.exit_code not in ((KILLED, 0, 1, 3) if run.kill_at else (0, 1, 3)):
             self._say(run, f"exit code {ended.exit_code}: {last_lines(ended)}")
-        self._judge_deletions(run, [_name(vm) for vm in before.values() if not _is_among(vm, self._own_vms())])
-        self._judge_parked(run, before)
+        after = self._own_vms()
+        self._judge_deletions(run, [_name(vm) for vm in before.values() if not _is_among(vm, after)])
+        self._judge_parked(run, before, after)
         others = self._others()
         for vmid, vm in self._foreign.items():
             if others.get(vmid) != vm:
@@ -217,11 +224,12 @@ class WorldRun:
                 self._say(run, f"{name} was deleted, which was {condition.value}")
             if any(now - at < DAY_S for at in self._deleted_at.get(name, [])):
                 self._say(run, f"{name} was deleted twice within a day")
+            self.events["VM rebuilt"] += 1
             self._deleted_at.setdefault(name, []).append(now)
 
-    def _judge_parked(self, run: Run, before: Mapping[int, Any]) -> None:
+    def _judge_parked(self, run: Run, before: Mapping[int, Any], after: Mapping[int, Any]) -> None:
         """What a person has switched off stays off in unattended runs, unless others are down too (a power cut)."""
-        now = {_name(vm): vm for vm in self._own_vms().values()}
+        now = {_name(vm): vm for vm in after.values()}
         kept = {OURS + node for node, condition in self.setting.condition.items() if condition is Condition.KEPT}
         down = [vm for vm in before.values() if vm["status"] != "running" and _name(vm) not in kept]
         for vm in down if len(down) == 1 and run.is_cron and run.fault != "node-down" else ():
@@ -234,22 +242,27 @@ class WorldRun:
         """Nothing happens any more: the last run ends in what it says, and one more writes nothing."""
         self.arena.pass_time(BOOTED_S)
         last = Run("auto", is_cron=False)
-        ended = self._run(last)
+        ended, written = self._run_and_list_writes(last)
+        if ended.exit_code and (written or self._can_succeed()):
+            ended, written = self._run_and_list_writes(last)
         if ended.exit_code:
-            ended = self._run(last)
-        if ended.exit_code == 0:
-            self._check_success(last)
-            writes = len(self.arena.lab.writes)
-            again = self._run(last)
-            new = [request.what for request in self.arena.lab.writes[writes:]]
-            if again.exit_code or new:
-                self._say(last, f"once more, it ended with {again.exit_code} and wrote {new}: {last_lines(again)}")
-        elif (
-            all(condition in CHANGES_LATER for condition in self.setting.conditions)
-            and not self._is_held()
-            and not self._has_another_vm()
-        ):
-            self._say(last, f"it does not come to rest: {ended.exit_code}: {last_lines(ended)}")
+            if self._can_succeed():
+                self._say(last, f"it does not come to rest: {ended.exit_code}: {last_lines(ended)}")
+            return
+        self._check_success(last)
+        if written:
+            again, written = self._run_and_list_writes(last)
+            if again.exit_code or written:
+                self._say(last, f"once more, it ended with {again.exit_code} and wrote {written}: {last_lines(again)}")
+
+    def _run_and_list_writes(self, run: Run) -> tuple[Ended, list[str]]:
+        earlier = len(self.arena.lab.writes)
+        ended = self._run(run)
+        return ended, [request.what for request in self.arena.lab.writes[earlier:]]
+
+    def _can_succeed(self) -> bool:
+        """Return whether no VM waits for a decision by the user."""
+        return CHANGES_LATER.issuperset(self.setting.conditions) and not self._is_held() and not self._has_another_vm()
 
     def _is_held(self) -> bool:
         """Is a VM down that was replaced within a day? It is a person's turn then."""
@@ -362,14 +375,3 @@ def _is_about(request: Request, vmid: int) -> bool:
     return request.programs != () and any(
         argv[0] == "qm" and str(vmid) in argv[1:4] for argv in request.programs if argv
     )
-
-
-def _has_quorum(snapshot: Mapping[str, Any]) -> bool:
-    """Do more than half of our cluster's voters live?"""
-    return _is_quorate(snapshot["k3s"][0])
-
-
-def _is_quorate(cluster: Mapping[str, Any]) -> bool:
-    voters = [name.rpartition("-")[0] for name, kind in cluster["members"].items() if kind == "voter"]
-    alive = [name for name in voters if cluster["nodes"].get(name, {}).get("ready")]
-    return 2 * len(alive) > len(voters)

@@ -1,12 +1,11 @@
-"""Random clusters, what is in them, and what happens there: as plain data, from hypothesis."""
+"""Random clusters, what is in them, and what happens there: as plain data, drawn from a number."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from enum import Enum
-
-from hypothesis import strategies as st
+from random import Random
 
 from crash.arena import LED_ELSEWHERE
 from crash.points import Moment
@@ -129,6 +128,19 @@ class Outage:
     run: Run
 
 
+@dataclass(frozen=True, slots=True)
+class HostLoss:
+    """A host dies for good, and its VMs are given up `after_s` later. That command is killed as a `Run` is."""
+
+    node: str
+    after_s: float
+    via: str
+    kill_at: int
+    moment: Moment
+    is_replaced: bool
+    host_returns: bool
+
+
 Step = Run | Reboot | Wait | Switch | Migrate | Outage
 
 
@@ -136,7 +148,7 @@ Step = Run | Reboot | Wait | Switch | Migrate | Outage
 class Setting:
     """A cluster of four nodes, of which the first `len(conditions)` are configured, and what happens in it.
 
-    `disks`: so many has each VM that is there at the beginning.
+    `disks`: so many has each VM that is there at the beginning. `loss` follows the steps.
     """
 
     conditions: tuple[Condition, ...]
@@ -144,6 +156,7 @@ class Setting:
     joins: bool
     steps: tuple[Step, ...]
     disks: int
+    loss: HostLoss | None = None
 
     @property
     def nodes(self) -> tuple[str, ...]:
@@ -179,61 +192,89 @@ OUTAGES = ("node-down", "cut-off", "no-quorum")
 CANNOT_START = frozenset({"no-bus", "no-kvm"})
 LASTING = sorted({*CANNOT_START, LED_ELSEWHERE})
 """Faults that are there for some time: a run that is killed meanwhile is done again with the same fault."""
-
-_vias = st.sampled_from(("api", "ssh", "auto"))
-_nodes = st.sampled_from(NODES)
-_plain_runs = st.builds(Run, _vias, st.booleans())
-_killed_runs = st.builds(Run, _vias, st.booleans(), st.integers(1, 18), st.sampled_from(Moment))
-_faulty_runs = st.builds(
-    Run, _vias, st.booleans(), st.just(0), st.just(Moment.BEFORE), st.sampled_from(sorted(FAULTS)), _nodes
-)
-_runs = st.one_of(_killed_runs, _faulty_runs, _plain_runs).map(lambda run: (run,))
-_lasting = st.builds(
-    Run, _vias, st.booleans(), st.integers(0, 12), st.sampled_from(Moment), st.sampled_from(LASTING), _nodes
-).map(lambda run: (run, replace(run, kill_at=0)) if run.kill_at else (run,))
-_events = st.one_of(
-    st.builds(Reboot, _nodes, st.sampled_from((30.0, 900.0))),
-    st.builds(Wait, st.sampled_from((60.0, 900.0, 7200.0, 90_000.0))),
-    st.builds(Switch, _nodes, st.booleans()),
-).map(lambda event: (event,))
-_outages = st.builds(Outage, st.sampled_from(OUTAGES), _nodes, st.sampled_from((1.0, 60.0, 900.0)), _plain_runs)
+VIAS = ("api", "ssh", "auto")
 
 
-@st.composite
-def _migrations(draw: st.DrawFn) -> tuple[Step, ...]:
+def draw_world(number: int) -> Setting:
+    """Return the world with that number. In one of three, the VMs have a single disk, as in earlier versions."""
+    random = Random(number)
+    conditions = _draw_conditions(random)
+    foreign = tuple(_draw_foreign(random, vmid) for vmid in random.sample(FOREIGN_VMIDS, random.randint(0, 2)))
+    nodes = NODES[: len(conditions)]
+    kinds = (_draw_run, _draw_run, _draw_lasting_fault, _draw_event, _draw_migration, _draw_migration, _draw_outage)
+    steps = tuple(step for draw in random.choices(kinds, k=random.randint(1, 4)) for step in draw(random, nodes))
+    loss = _draw_loss(random, nodes) if len(nodes) > 1 and _one_in(3, random) else None
+    joins = not _one_in(4, random) if loss else _one_in(3, random)
+    return Setting(conditions, foreign, joins, steps, 1 if _one_in(3, random) else 2, loss)
+
+
+def _one_in(count: int, random: Random) -> bool:
+    return random.randrange(count) == 0
+
+
+def _draw_conditions(random: Random) -> tuple[Condition, ...]:
+    """One VM may be in any condition. The others are healthy or absent, because two that are down mean a power cut."""
+    conditions = random.choices((Condition.HEALTHY, Condition.ABSENT), (5, 1), k=random.randint(1, len(NODES)))
+    if not _one_in(4, random):
+        conditions[random.randrange(len(conditions))] = random.choice(list(Condition))
+    return tuple(conditions)
+
+
+def _draw_foreign(random: Random, vmid: int) -> Foreign:
+    tags = random.choice(("", "homelab", "web;prod"))
+    return Foreign(vmid, random.choice(SIMILAR_NAMES), random.choice(NODES), _one_in(2, random), tags)
+
+
+def _draw_plain_run(random: Random) -> Run:
+    return Run(random.choice(VIAS), is_cron=_one_in(2, random))
+
+
+def _draw_run(random: Random, nodes: tuple[str, ...]) -> list[Step]:
+    plain = _draw_plain_run(random)
+    killed = replace(plain, kill_at=random.randint(1, 18), moment=random.choice(list(Moment)))
+    faulty = replace(plain, fault=random.choice(sorted(FAULTS)), faulty=random.choice(nodes))
+    return [random.choice((plain, killed, faulty))]
+
+
+def _draw_lasting_fault(random: Random, nodes: tuple[str, ...]) -> list[Step]:
+    run = replace(_draw_plain_run(random), fault=random.choice(LASTING), faulty=random.choice(nodes))
+    killed = replace(run, kill_at=random.randint(1, 12), moment=random.choice(list(Moment)))
+    return [killed, run] if _one_in(2, random) else [run]
+
+
+def _draw_event(random: Random, nodes: tuple[str, ...]) -> list[Step]:
+    events: list[Step] = [
+        Reboot(random.choice(NODES), random.choice((30.0, 900.0))),
+        Wait(random.choice((60.0, 900.0, 7200.0, 90_000.0))),
+        Switch(random.choice(nodes), is_by_person=_one_in(2, random)),
+    ]
+    return [random.choice(events)]
+
+
+def _draw_outage(random: Random, nodes: tuple[str, ...]) -> list[Step]:
+    after_s = random.choice((1.0, 60.0, 900.0))
+    return [Outage(random.choice(OUTAGES), random.choice(nodes), after_s, _draw_plain_run(random))]
+
+
+def _draw_migration(random: Random, nodes: tuple[str, ...]) -> list[Step]:
     """Return a migration, after which the VM often stops, and often one of the two hosts fails."""
-    node, target, *_ = draw(st.permutations(NODES))
-    steps: list[Step] = [Migrate(node, target, changes_storage=draw(st.booleans()))]
-    if draw(st.booleans()):
-        steps.append(Switch(node, is_by_person=draw(st.booleans())))
-    if draw(st.booleans()):
-        steps.append(replace(draw(_outages), node=draw(st.sampled_from((node, target)))))
-    return tuple(steps)
+    node = random.choice(nodes)
+    target = random.choice([other for other in NODES if other != node])
+    steps: list[Step] = [Migrate(node, target, changes_storage=_one_in(2, random))]
+    if _one_in(2, random):
+        steps.append(Switch(node, is_by_person=_one_in(2, random)))
+    if _one_in(2, random):
+        steps += _draw_outage(random, (node, target))
+    return steps
 
 
-_steps = st.lists(
-    st.one_of(_runs, _runs, _lasting, _events, _migrations(), st.tuples(_outages)), min_size=1, max_size=4
-).map(lambda parts: tuple(step for part in parts for step in part))
-_calm = st.sampled_from((Condition.HEALTHY, Condition.HEALTHY, Condition.HEALTHY, Condition.ABSENT))
-_conditions = st.tuples(st.lists(_calm, max_size=3), st.sampled_from(Condition), st.lists(_calm, max_size=3)).map(
-    lambda parts: (*parts[0], parts[1], *parts[2])[:4]
-)
-"""One VM is in any condition, the others mostly well: with two down it would be a power cut."""
-_foreign = st.lists(
-    st.builds(
-        Foreign,
-        st.sampled_from(FOREIGN_VMIDS),
-        st.sampled_from(SIMILAR_NAMES),
-        _nodes,
-        st.booleans(),
-        st.sampled_from(("", "homelab", "web;prod")),
-    ),
-    max_size=2,
-    unique_by=lambda one: one.vmid,
-).map(tuple)
-
-
-def settings_of_worlds() -> st.SearchStrategy[Setting]:
-    """One in three worlds has a k3s cluster that VMs are to join, and one in three has VMs of earlier versions."""
-    joins, disks = st.sampled_from((True, False, False)), st.sampled_from((2, 2, 1))
-    return st.builds(Setting, _conditions, _foreign, joins, _steps, disks)
+def _draw_loss(random: Random, nodes: tuple[str, ...]) -> HostLoss:
+    return HostLoss(
+        random.choice(nodes),
+        after_s=random.choice((120.0, 900.0)),
+        via=random.choice(("ssh", "auto")),  # the check that the host is off needs SSH
+        kill_at=random.randint(1, 6) if _one_in(2, random) else 0,
+        moment=random.choice(list(Moment)),
+        is_replaced=not _one_in(3, random),
+        host_returns=_one_in(3, random),
+    )
