@@ -13,10 +13,12 @@ from homelab.errors import NodeFailed, Problem, TimedOut, join_hints, run_hint
 from homelab.guest.files import read_file
 from homelab.guest.login import CONNECTION_ERRORS
 from homelab.runtime import safe_json
-from homelab.runtime.clock import Clock, Wait, wait_for
+from homelab.runtime.clock import Backoff, Clock, Wait, wait_for
 
 CONFIG_FILE = "/etc/cloud/cloud.cfg.d/99-homelab.cfg"
 CLOUD_INIT_TIMEOUT_S = 900
+PACE = Backoff(first_s=1, longest_s=1)
+"""k3s starts as soon as this wait ends. Faster polls would slow the boot, because each one starts Python in the VM."""
 FINAL_STATES = frozenset({"done", "error", "disabled", "degraded done"})
 IGNORED_KINDS = frozenset({"DEPRECATED"})
 """The kinds of recoverable errors to ignore. Proxmox writes `user: ubuntu`, which cloud-init calls deprecated."""
@@ -49,7 +51,7 @@ def wait_for_cloud_init(name: str, shell: Shell, clock: Clock) -> Problem | None
         exit_code, text = wait_for(
             poll,
             lambda status: status[0] == COMMAND_NOT_FOUND or parse_status(status[1]) in FINAL_STATES,
-            Wait(f"VM {name}: cloud-init did not finish", CLOUD_INIT_TIMEOUT_S, clock, cure),
+            Wait(f"VM {name}: cloud-init did not finish", CLOUD_INIT_TIMEOUT_S, clock, cure, PACE),
             describe=lambda status: describe_progress(status[1]),
         )
     except TimedOut as error:

@@ -13,8 +13,8 @@ from homelab.runtime.clock import Backoff, Clock, Wait, wait_for
 logger = logging.getLogger(__name__)
 
 LOG_LINES = 5
-PACE = Backoff(first_s=0.25, longest_s=1.0)
-"""Proxmox forks a worker for each task, so an earlier poll would rarely find it finished."""
+PACE = Backoff(first_s=0.5, longest_s=0.5)
+"""A poll is cheap, and a rebuild waits for several tasks in a row while its VM is down."""
 MAX_UNREADABLE_S = 900
 """How long a task's state may stay unreadable, for example while its node restarts."""
 UPID = re.compile(r"UPID:[\w.-]+(?::[^\s:/]*){6,}")

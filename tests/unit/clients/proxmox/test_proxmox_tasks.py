@@ -30,10 +30,10 @@ def test_task_that_is_over_at_once_costs_no_waiting() -> None:
     assert clock.now() == START
 
 
-def test_task_is_looked_at_more_and_more_seldom() -> None:
+def test_task_is_polled_twice_a_second() -> None:
     clock = SteppingClock()
     assert wait(Turns(*[RUNNING] * 3, stopped("OK")), clock=clock) == "OK"
-    assert clock.now() - START == pytest.approx(0.25 + 1 + 1, abs=0.001)
+    assert clock.now() - START == pytest.approx(3 * 0.5, abs=0.001)
 
 
 def test_warnings_are_kept_and_logged(caplog: pytest.LogCaptureFixture) -> None:
@@ -111,7 +111,7 @@ def test_long_task_whose_node_stays_silent_is_not_waited_for_until_its_own_limit
 
 def test_long_task_may_be_unreadable_again_and_again() -> None:
     clock = SteppingClock()
-    turns = [*[Unreachable("x", "down")] * 800, RUNNING] * 3
+    turns = [*[Unreachable("x", "down")] * 1600, RUNNING] * 3
     transport = FakeTransport({STATUS: Turns(*turns, stopped("OK"))})
     assert tasks.wait_for_task(transport, UPID, clock=clock, timeout_s=7200) == "OK"
     assert clock.now() - START > 2000
