@@ -17,7 +17,7 @@ from homelab.clients.proxmox.errors import (
 )
 from homelab.clients.proxmox.parsers import expect_list, get_text
 from homelab.clients.proxmox.queries import ProxmoxQueries
-from homelab.clients.proxmox.ssh_transport import SshTransport, remove_key_file, run_checked
+from homelab.clients.proxmox.ssh_transport import ABSOLUTE_PATH, SshTransport, remove_key_file, run_checked
 from homelab.clients.proxmox.transport import Params, StorageLocation, Upload, parse_node
 from homelab.clients.ssh.files import hash_remote_file, remove_parts
 from homelab.errors import (
@@ -30,6 +30,7 @@ from homelab.errors import (
     TimedOut,
     Undecided,
     Unreachable,
+    or_none,
     run_hint,
 )
 from homelab.model import DRIVE_KEY, MIB, VmConfig, VmStatus, parse_property_string
@@ -483,8 +484,13 @@ class Proxmox(ProxmoxQueries):
         remove_key_file(self.root(node))
 
     def image_path(self, node: str, volume: str) -> str:
-        """Return the volume's path on the node. Needs root over SSH."""
-        return self.root(node).path_of(volume)
+        """Return the volume's path on the node. Needs root over SSH.
+
+        `pvesm` takes a second to start, so it is used only for a file that the API cannot read, such as a damaged one.
+        """
+        root = self.root(node)
+        path = or_none(lambda: get_text(self._volume_attributes(node, volume), "path"))
+        return path if path and ABSOLUTE_PATH.fullmatch(path) else root.path_of(volume)
 
     def hash_file(self, node: str, path: str, algorithm: str = "sha256") -> str:
         """Return the checksum of a file on the node, which reads the whole file. Needs root over SSH."""

@@ -326,11 +326,13 @@ class ProxmoxQueries:
         params: Params = {key: value for key, value in (("content", content), ("vmid", vmid)) if value}
         return parsers.parse_volumes(self._read(node, f"/nodes/{node}/storage/{storage}/content", params), storage)
 
+    def _volume_attributes(self, node: str, volume: str) -> Mapping[str, Any]:
+        storage = volume.partition(":")[0]
+        return expect_object(self._read(node, f"/nodes/{node}/storage/{storage}/content/{volume}"), "volume")
+
     def disk_bytes(self, node: str, volume: str) -> int:
         """Return the virtual disk size of an image, or 0 if Proxmox reports only the file size."""
-        storage = volume.partition(":")[0]
-        path = f"/nodes/{node}/storage/{storage}/content/{volume}"
-        attributes = expect_object(self._read(node, path), "volume")
+        attributes = self._volume_attributes(node, volume)
         is_disk = ":import/" in volume or get_text(attributes, "format") == "qcow2"
         return get_int(attributes, "size", 0) if is_disk else 0
 
@@ -338,8 +340,7 @@ class ProxmoxQueries:
         """Return the exact amount of data on a ZFS volume, after compression. Return 0 for any other volume."""
         if "/" in volume:  # a file
             return 0
-        path = f"/nodes/{node}/storage/{volume.partition(':')[0]}/content/{volume}"
-        attributes = expect_object(self._read(node, path), "volume")
+        attributes = self._volume_attributes(node, volume)
         return get_int(attributes, "used", 0) if get_text(attributes, "path").startswith("/dev/zvol/") else 0
 
     def bridges(self, node: str) -> tuple[BridgeState, ...]:

@@ -330,10 +330,23 @@ def test_download_by_the_node_is_checked_and_seen() -> None:
         fetch(proxmox({post: UPID, CONTENT: [], **TASK_OK})[0])
 
 
-def test_path_and_checksum_are_asked_of_root() -> None:
+@pytest.mark.parametrize(
+    ("attributes", "path"),
+    [
+        ({"path": "/var/lib/vz/x.img"}, "/var/lib/vz/x.img"),
+        ({"path": "--help"}, f"/store/{VOLUME}"),
+        ({}, f"/store/{VOLUME}"),
+        (Refused("GET", "volume_size_info failed - no format", status=500), f"/store/{VOLUME}"),
+    ],
+)
+def test_image_path_comes_from_the_api_or_otherwise_from_pvesm(attributes: object, path: str) -> None:
+    pve, _ = proxmox({f"{CONTENT}/{VOLUME}": attributes})
+    assert pve.image_path("pve1", VOLUME) == path
+
+
+def test_checksum_is_computed_as_root() -> None:
     pve, transport = proxmox({})
     transport.respond = lambda _: done(f"{'00ff' * 16}  /x\n")
-    assert pve.image_path("pve1", VOLUME) == f"/store/{VOLUME}"
     assert pve.hash_file("pve1", "/x") == "00ff" * 16
 
 
