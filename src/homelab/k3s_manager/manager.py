@@ -1,7 +1,7 @@
 """Reads the k3s cluster, and holds the components that work on it during one run."""
 
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
@@ -137,7 +137,7 @@ class K3sManager(DeprecatedK3sMethods):
         self._context.report.hide(*(secret for secret in secrets if secret))
         return credentials
 
-    def note_vms(self, vms: Sequence[VmFacts]) -> None:
+    def note_vms(self, vms: Iterable[VmFacts]) -> None:
         """Record the state of the VMs, so that servers that are stopped are not waited for again and again."""
         self._stopped_servers.note(self.servers.known, vms)
 

@@ -15,11 +15,19 @@ class StoppedServers:
         self._vms: list[VmFacts] = []
 
     def note(self, cluster: KnownCluster | None, vms: Iterable[VmFacts]) -> None:
-        """Remember the cluster's servers among these VMs, unless a server is running or is not among them."""
+        """Remember the cluster's servers among these VMs, unless a server is running or is not among them.
+
+        This stops reading `vms` as soon as it has found every server stopped.
+        """
         uuids = {server.uuid for server in cluster.servers} if cluster else set()
-        servers = [vm for vm in vms if vm.config.uuid in uuids and vm.status.status == "stopped"]
-        are_all_stopped = {vm.config.uuid for vm in servers} == uuids
-        self._vms = servers if are_all_stopped else []
+        servers = []
+        for vm in vms:
+            if vm.config.uuid in uuids and vm.status.status == "stopped":
+                servers.append(vm)
+                if {server.config.uuid for server in servers} == uuids:
+                    self._vms = servers
+                    return
+        self._vms = []
 
     def are_still_stopped(self) -> bool:
         """Ask Proxmox whether every server is stopped at this moment. Return False if that is unknown."""

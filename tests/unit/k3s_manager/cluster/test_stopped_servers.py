@@ -51,3 +51,13 @@ def test_servers_count_as_stopped_only_if_proxmox_confirms_it_for_all_of_them(
     servers.note(cluster, vms)
 
     assert (servers.are_still_stopped(), pve.requests) == (are_stopped, requests)
+
+
+def test_other_vms_are_not_waited_for_once_all_servers_are_found_stopped() -> None:
+    servers = StoppedServers(cast(Proxmox, Statuses("stopped")))
+    vms = (vm({"smbios1": f"uuid=uuid-{number}"}, status="stopped") for number in (1, 2, 3))
+
+    servers.note(CLUSTER, vms)
+
+    assert servers.are_still_stopped()
+    assert [unread.config.uuid for unread in vms] == ["uuid-3"]
