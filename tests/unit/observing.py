@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import Any, cast
 
 from homelab.errors import Problem, Unreachable
@@ -38,6 +40,7 @@ class Asked:
     """The k3s cluster, to which no VM is tied."""
 
     seen: K3sFacts
+    servers = SimpleNamespace(holding_outages=nullcontext, explain_outages=lambda _names: None)
 
     def observe(self) -> K3sFacts:
         return self.seen

@@ -113,6 +113,12 @@ RECENT_BOOT_S = 300
 """If a VM has been up for less than this, k3s may have been down and a Ready status may be stale."""
 
 
+def _explains_outage(node: NodeFacts) -> bool:
+    """Return whether it is no news that k3s in the VM does not respond: it is booting, or its verdict says so."""
+    is_booting = node.vm is not None and node.vm.status.uptime_s < RECENT_BOOT_S
+    return node.config.is_enabled and (is_booting or node.verdict is not Verdict.HEALTHY)
+
+
 class VMHealthChecker(DeprecatedHealthMethods):
     """Gives each configured node's VM a verdict with its reason."""
 
@@ -132,6 +138,7 @@ class VMHealthChecker(DeprecatedHealthMethods):
         """Read the state of all nodes and of the k3s cluster in parallel."""
         with (
             self._context.report.at_work(text="checking the VMs and the k3s cluster"),
+            self._k3s.servers.holding_outages(),
             ThreadPool(PARALLEL_READS) as pool,
         ):
             k3s_future = pool.submit(self._k3s.observe)
@@ -151,6 +158,7 @@ class VMHealthChecker(DeprecatedHealthMethods):
                 self._context, self._k3s, k3s_future.result(), lambda facts: self._stale_ready_nodes(observed, facts)
             )
             judged = list(pool.map(lambda node: self._judge(node, k3s_facts, inventory), observed))
+            self._k3s.servers.explain_outages([node.config.vm_name for node in judged if _explains_outage(node)])
         self._context.marker.note_pools(inventory.pools)
         vms = [node.vm for node in judged if node.vm and self._config.request.includes_vm(node.config.number)]
         warnings = (

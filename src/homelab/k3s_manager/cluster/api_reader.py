@@ -3,10 +3,11 @@
 import shlex
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 
 from homelab.clients.kubeconfig import Credentials
 from homelab.clients.kubernetes import KubernetesApi, UntrustedServer, build_api_url
-from homelab.errors import FORBIDDEN, HomelabError, Refused, join_hints, run_hint
+from homelab.errors import FORBIDDEN, HomelabError, Refused, Unreachable, join_hints, run_hint
 from homelab.k3s_manager.cluster.parsers import parse_nodes, parse_uid
 from homelab.k3s_manager.cluster.server import ServerState
 from homelab.k3s_manager.cluster.server_pool import ServerPool
@@ -41,7 +42,11 @@ class ApiReader:
             access = self.access()
             response = self._query_endpoints(access) if access else None
         except HomelabError as error:
-            self.progress(f"{error}; querying the cluster over SSH instead")
+            report = partial(self.progress, f"{error}; querying the cluster over SSH instead")
+            if isinstance(error, Unreachable) and not isinstance(error, UntrustedServer):
+                self.servers.report_outage(self.config.existing_servers[0], report)
+            else:
+                report()
             response = None
         self._is_disabled = response is None
         return response

@@ -4,6 +4,7 @@ import threading
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain
 from typing import TypeVar
 
@@ -79,6 +80,8 @@ class ServerPool:
     _warnings: set[str] = field(default_factory=set)
     _skipped: set[str] = field(default_factory=set)
     _expects_outages: bool = False
+    _explained_addresses: set[str] = field(default_factory=set)
+    _held_outages: list[tuple[str, Callable[[], None]]] | None = None
     _last_heartbeats: dict[str, float | None] = field(default_factory=dict)
     _lock: threading.RLock = field(default_factory=threading.RLock)
 
@@ -166,6 +169,32 @@ class ServerPool:
         finally:
             self._expects_outages = False
 
+    @contextmanager
+    def holding_outages(self) -> Iterator[None]:
+        """Report the servers that do not respond only after the block, in which Proxmox may explain why."""
+        held = self._held_outages = []
+        try:
+            yield
+        finally:
+            self._held_outages = None
+        for address, report in held:
+            self.report_outage(address, report)
+
+    def explain_outages(self, names: Collection[str]) -> None:
+        """Stop reporting that the servers with these names do not respond, because the caller shows the cause."""
+        for server in self.known.servers if self.known else ():
+            if server.name in names:
+                self._explained_addresses |= {server.name, *server.addresses}
+
+    def report_outage(self, address: str, report: Callable[[], None]) -> None:
+        """Call `report` for a server that does not respond, unless that is expected or explained."""
+        if self._expects_outages or address in self._explained_addresses:
+            return
+        if (held := self._held_outages) is None:
+            report()
+        else:
+            held.append((address, report))
+
     def check_single_cluster(self) -> None:
         """Raise NodeFailed if K3S_EXISTING_NODE_IP lists servers of different clusters.
 
@@ -200,13 +229,17 @@ class ServerPool:
     def warn_skipped(self, failures: Mapping[str, HomelabError | str], asked: str) -> None:
         """Warn once per run about each address that was skipped; `asked` says which server is used instead."""
         for address, error in failures.items():
-            is_expected = self._expects_outages and isinstance(error, HomelabError) and _is_outage(error)
-            if address not in self._skipped and not is_expected:
-                self._skipped.add(address)
-                cure = error.cure if isinstance(error, KeyRefused) else ""
-                self.warn(
-                    join_hints(f"K3S_EXISTING_NODE_IP: skipping {address} ({error}); using {asked} instead", cure)
-                )
+            warn = partial(self._warn_of_address, address, error, asked)
+            if isinstance(error, HomelabError) and _is_outage(error) and not isinstance(error, KeyRefused):
+                self.report_outage(address, warn)
+            else:
+                warn()
+
+    def _warn_of_address(self, address: str, error: HomelabError | str, asked: str) -> None:
+        if address not in self._skipped:
+            self._skipped.add(address)
+            cure = error.cure if isinstance(error, KeyRefused) else ""
+            self.warn(join_hints(f"K3S_EXISTING_NODE_IP: skipping {address} ({error}); using {asked} instead", cure))
 
     def unreachable_servers(self) -> tuple[Problem, ...]:
         """Return a problem for each listed server that cannot be queried, unless only one server is listed."""

@@ -295,6 +295,20 @@ def test_server_that_waits_for_an_etcd_election_after_a_restart_causes_no_warnin
     assert said == []
 
 
+@pytest.mark.parametrize(("explained", "warning_count"), [("one", 0), ("two", 1)])
+def test_server_that_is_down_causes_a_warning_unless_its_vm_explains_it(explained: str, warning_count: int) -> None:
+    said: list[str] = []
+    machines = {ONE: Machine("one"), TWO: Machine("two")}
+    machines[ONE].failure = TimedOut("kubectl", "context deadline exceeded")
+    pool = servers(machines, said.append, REMEMBERED._replace(servers=(KnownServer("one", "uuid-1", (ONE,)),)))
+
+    with pool.holding_outages():
+        pool.look()
+        pool.explain_outages([explained])
+
+    assert len(said) == warning_count
+
+
 def test_server_of_another_cluster_causes_a_warning_even_during_a_restart() -> None:
     said: list[str] = []
     asked = servers({ONE: Machine("one", ca="another CA"), TWO: Machine("two")}, said.append, REMEMBERED)
