@@ -47,6 +47,7 @@ def _describe(option: VmOption, old: str, new: str) -> Change:
     if name == "tags":
         added = VmConfig({name: new}).tags - VmConfig({name: old}).tags
         return Change(option.key, name, "", ", ".join(sorted(added)), source=option.source)
+    is_unset = not old
     before = parse_value(name, old)
     after = parse_value(name, new)
     texts = [
@@ -54,7 +55,7 @@ def _describe(option: VmOption, old: str, new: str) -> Change:
         for own, other in ((before, after), (after, before))
     ]
     old, new = ("(not shown)" if name == "args" and MAY_BE_SECRET.search(text) else text for text in texts)
-    return Change(option.key, f"{name} option", old, new, source=option.source)
+    return Change(option.key, f"{name} option", old, new, source=option.source, is_first_value=is_unset)
 
 
 def _list_changed(vm: NodePlan) -> tuple[VmOption, ...]:

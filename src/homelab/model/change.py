@@ -70,6 +70,8 @@ class Change(NamedTuple):
     """Whatever else the setting needs in order to apply the change."""
     source: str = ""
     """The name of the value in `NodeConfig.stated`, if `--yes` is to apply it only after an edit."""
+    is_first_value: bool = False
+    """`new` is the value of something that was not set, and not an addition to a list."""
 
     @property
     def is_automatic(self) -> bool:

@@ -29,6 +29,8 @@ def describe(changes: Sequence[Change]) -> str:
 def _describe_one(change: Change) -> str:
     if change.old and change.new:
         return f"change the {change.subject} from {change.old} to {change.new}"
+    if change.is_first_value:
+        return f"set the {change.subject} to {change.new}"
     if change.new:
         return f"add the {change.subject} {change.new}"
     return f"remove the {change.subject} {change.old}" if change.old else f"update the {change.subject}"
@@ -70,6 +72,8 @@ def format_table(changes: Sequence[Change]) -> list[str]:
 def _format_values(change: Change) -> str:
     if change.old and change.new:
         return f"{change.old} -> {change.new}"
+    if change.is_first_value:
+        return f"set to {change.new}"
     if change.new:
         return f"+ {change.new}"
     return f"- {change.old}" if change.old else "changed"

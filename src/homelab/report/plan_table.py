@@ -7,7 +7,7 @@ from homelab.model import Action, K3sFacts, NodePlan, Outcome, RunResult, Status
 from homelab.model.change import Approval
 from homelab.model.settings import Role
 from homelab.report import change_messages, plan_messages
-from homelab.report.text import Row, count_of, line_row
+from homelab.report.text import Row, count_of, line_row, list_problems
 
 HEADER = ("NODE", "VM", "ACTION")
 BLOCKED = "blocked"
@@ -22,11 +22,12 @@ def plan_rows(result: RunResult, k3s: K3sFacts) -> Iterator[Row]:
     widths = [max(map(len, column)) + 2 for column in zip(HEADER, *cells, strict=True)]
     yield (*((text.ljust(width), "bold") for text, width in zip(HEADER, widths, strict=True)), ("REASON", "bold"))
     for node, action in zip(result.planned, actions, strict=True):
+        has_error = action == BLOCKED or (node.facts.is_hung and k3s.is_diagnosed and result.has_failed(node.label))
         yield (
             (node.name.ljust(widths[0]), ""),
             (node.config.vm_name.ljust(widths[1]), ""),
             (action.ljust(widths[2]), ACTION_STYLES.get(action, "cyan")),
-            ("see the error below" if action == BLOCKED else plan_messages.describe_reason(node), ""),
+            ("see the error below" if has_error else plan_messages.describe_reason(node), ""),
         )
     for node in result.planned:
         if details := list(_list_details(node, result.roles.get(node.config.number), is_new_cluster=not k3s.nodes)):
@@ -52,7 +53,8 @@ def format_summary(result: RunResult, k3s: K3sFacts) -> str:
     parts = [f"{count} to {action}" for action, count in actions.items() if action not in (*UNCHANGED, BLOCKED)]
     if unchanged := sum(actions[action] for action in UNCHANGED):
         parts.append(f"{unchanged} unchanged")
-    if errors := result.count(Status.FAILED):
+    problems = list_problems(result.outcomes, result.planned, names_node=False)
+    if errors := sum(kind == "error" for kind, _ in problems):
         parts.append(count_of(errors, "error"))
     downtime = change_messages.describe_downtime(result.plan.changes if result.plan else ())
     return f"Plan: {', '.join(parts) or 'no VMs'}.{downtime} Nothing was changed."
