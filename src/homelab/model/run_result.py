@@ -33,6 +33,10 @@ class RunResult:
     """The k3s role that each VM would have. Only a dry run fills this in."""
     unfinished: tuple[UnfinishedWork, ...] = ()
     """The work of earlier commands that this one leaves unfinished."""
+    selected: tuple[NodePlan, ...] = ()
+    """The VMs of a command that makes no plan, such as `stop`. Only the JSON lists them."""
+    selected_running: set[int] = field(default_factory=set)
+    """Those of them that run when the command ends."""
     _outcomes: list[Outcome] = field(default_factory=list)
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
@@ -129,7 +133,8 @@ class RunResult:
     def running_now(self) -> set[int]:
         """Return the numbers of the VMs that run, including those that the plan leaves alone."""
         untouched = (node.facts for node in self.planned if node.action is Action.NOTHING)
-        return {*self.running, *(facts.config.number for facts in untouched if facts.vm and facts.vm.is_running)}
+        left_running = (facts.config.number for facts in untouched if facts.vm and facts.vm.is_running)
+        return {*self.running, *self.selected_running, *left_running}
 
     @property
     def exit_code(self) -> ExitCode:

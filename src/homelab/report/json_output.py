@@ -21,12 +21,13 @@ def result_to_json(
 ) -> dict[str, object]:
     """Return what --json prints at the end of a run. `skipped` are the blocks of `.env` with invalid settings."""
     blocks: dict[str, NodeConfig | DroppedNode] = {block.label: block for block in skipped}
-    blocks |= {node.label: node.config for node in result.planned}
+    nodes = result.planned or result.selected
+    blocks |= {node.label: node.config for node in nodes}
     outcomes = [_with_next_step(outcome, result) for outcome in result.outcomes]
     return {
         "exit_code": int(result.exit_code),
         "dry_run": is_dry_run,
-        "nodes": [_node_to_json(result, node) for node in result.planned],
+        "nodes": [_node_to_json(result, node) for node in nodes],
         "outcomes": [outcome_to_json(outcome) | _identify_vm(blocks.get(outcome.node)) for outcome in outcomes],
         "warnings": list(warnings),
         "unfinished": unfinished_to_json(result.unfinished),

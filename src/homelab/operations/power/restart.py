@@ -10,7 +10,7 @@ from homelab.context.prompts import Question
 from homelab.errors import NodeFailed
 from homelab.health_checker.diagnosis import diagnose
 from homelab.k3s_manager import K3sManager
-from homelab.model import Action, Facts, NodeFacts, NodePlan, Plan, Verdict
+from homelab.model import Facts, NodeFacts, Plan, Verdict
 from homelab.model.change import Impact
 from homelab.operations import runner
 from homelab.operations.power import selection
@@ -41,6 +41,7 @@ def _plan_restart(context: Context, names: Sequence[str], *, is_confirmed: bool)
         selection.require_startable(context, k3s, node, "restart")
     manager = ChangeManager(context, k3s)
     plan = _find_changes(manager, nodes, facts).postpone(lambda change: not (change.vm_edit or is_confirmed))
+    selection.record_plans(context, plan.nodes)
     applicable = plan.select(lambda change: change.is_applicable)
     restarter = VmRestarts(context, k3s)
     restarts = [
@@ -60,13 +61,13 @@ def _plan_restart(context: Context, names: Sequence[str], *, is_confirmed: bool)
         plan=[*format_confirmation(applicable.changes), *_list_side_effects(restarter, restarts), *outages],
         confirmation=Question("Restart anyway?") if outages else None,
         preview=partial(selection.describe_dry_run, context, "restart", nodes),
-        conclude=partial(context.report.finish, Conclusion("Restarted" if restarts else "Nothing to restart")),
+        conclude=partial(selection.finish, context, Conclusion("Restarted" if restarts else "Nothing to restart")),
     )
 
 
 def _find_changes(manager: ChangeManager, nodes: Sequence[NodeFacts], facts: Facts) -> Plan:
     """Return the VMs with their changes in Proxmox. Raise NodeFailed if an edit cannot be applied to a healthy one."""
-    vms = tuple(NodePlan(node, Action.START if node.is_down else Action.KEEP, node.reason) for node in nodes)
+    vms = tuple(map(selection.plan_to_run, nodes))
     plan = manager.find(Plan(vms, facts.k3s, others=tuple(node for node in facts.nodes if node not in nodes)))
     plan = manager.check(plan.select(lambda change: bool(change.source or change.vm_edit)))
     for vm, change in plan.changes:

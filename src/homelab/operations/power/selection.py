@@ -1,14 +1,14 @@
 """Finds the VMs that `stop`, `start` and `restart` work on, and checks that they may be started."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from homelab.config.node_names import node_numbers_by_name, unknown_name_problem
 from homelab.context import Context
-from homelab.errors import CannotBegin, NodeFailed, run_hint
+from homelab.errors import CannotBegin, NodeFailed, or_none, run_hint
 from homelab.health_checker import VMHealthChecker
 from homelab.health_checker.checker import find_live_copy, wait_for_node_status
 from homelab.k3s_manager import K3sManager
-from homelab.model import Facts, K3sFacts, NodeFacts, Outcome, Status, Verdict
+from homelab.model import Action, Facts, K3sFacts, NodeFacts, NodePlan, Outcome, Status, Verdict
 from homelab.report.text import Conclusion
 from homelab.runtime.invocation import command
 from homelab.vm_manager.downtime import require_control
@@ -28,6 +28,7 @@ def select_vms(context: Context, facts: Facts, verb: str, names: Sequence[str]) 
     else:
         numbers = {node.config.number for node in facts.nodes if _is_in_service(node)}
     selected = [node for node in facts.nodes if node.config.number in numbers]
+    context.result.selected = tuple(NodePlan(node, Action.NOTHING, node.reason) for node in selected)
     context.report.add(_describe_missing(node, verb) for node in selected if node.vm is None)
     return [node for node in selected if node.vm]
 
@@ -85,4 +86,28 @@ def require_startable(context: Context, k3s: K3sManager, node: NodeFacts, verb: 
 def describe_dry_run(context: Context, verb: str, nodes: Sequence[NodeFacts]) -> int:
     """Print what the command would do and what it could not, and return the exit code."""
     context.report.add(Outcome(node.label, Status.OK, f"would {verb} {node.vm_title}") for node in nodes)
-    return context.report.finish(Conclusion("Nothing was changed"))
+    return finish(context, Conclusion("Nothing was changed"))
+
+
+def record_plans(context: Context, plans: Iterable[NodePlan]) -> None:
+    """Record what the command does with these of the selected VMs."""
+    by_label = {plan.label: plan for plan in plans}
+    context.result.selected = tuple(by_label.get(vm.label, vm) for vm in context.result.selected)
+
+
+def plan_to_run(node: NodeFacts) -> NodePlan:
+    """Return the plan for a VM that runs after the command."""
+    return NodePlan(node, Action.START if node.is_down else Action.KEEP, node.reason)
+
+
+def finish(context: Context, conclusion: Conclusion | None = None) -> int:
+    """Print the result and return the exit code. For --json, first read which of the selected VMs run now."""
+    result = context.result
+    if context.report.is_json:
+        result.selected_running = {vm.config.number for vm in result.selected if _is_running(context, vm.facts)}
+    return context.report.finish(conclusion)
+
+
+def _is_running(context: Context, node: NodeFacts) -> bool:
+    vm = or_none(lambda: context.pve.vm(node.found.node, node.found.vmid)) if node.vm else None
+    return vm is not None and vm.is_running

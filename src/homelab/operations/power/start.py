@@ -33,6 +33,7 @@ def _plan_start(context: Context, names: Sequence[str]) -> Procedure:
             context.report.add([outcome])
         else:
             nodes.append(node)
+    selection.record_plans(context, map(selection.plan_to_run, nodes))
     # An earlier `start` could not clean up after its VMs if k3s still lacked its quorum.
     waiting = [node for node in facts.nodes if node not in selected and node.downtime and node.found.is_running]
     start = _Start(context, k3s, facts, [*nodes, *(waiting if facts.k3s.problem else ())])
@@ -109,4 +110,4 @@ class _Start:
     def conclude(self) -> int:
         missing = [node for node in self._list_missing_servers() if not self.context.result.has_failed(node.label)]
         notes = [f"k3s is waiting for the servers that are still off. {start_hint(missing)}"] if missing else []
-        return self.context.report.finish(Conclusion("Started" if self.nodes else "Nothing to start", notes=notes))
+        return selection.finish(self.context, Conclusion("Started" if self.nodes else "Nothing to start", notes=notes))

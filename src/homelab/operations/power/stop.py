@@ -9,7 +9,7 @@ from homelab.context.prompts import Question
 from homelab.errors import HomelabError, Interrupted, NodeFailed, run_hint
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.disruption import read_volumes_going_offline
-from homelab.model import Facts, NodeFacts, Outcome, Status
+from homelab.model import Action, Facts, NodeFacts, NodePlan, Outcome, Status
 from homelab.model.downtime import Downtime
 from homelab.operations import runner
 from homelab.operations.power import selection
@@ -40,6 +40,7 @@ def _plan_stop(context: Context, names: Sequence[str], *, is_confirmed: bool) ->
         else:
             require_control(node.found, "stop")
             nodes.append(node)
+    selection.record_plans(context, (NodePlan(node, Action.KEEP, node.reason) for node in nodes))
     outage = describe_outage(nodes, facts)
     snippets = [f"At the next start, {warning}" for node in nodes for warning in list_snippet_warnings(node.found)]
     stop = _Stop(context, k3s, facts, nodes, names, may_lose_quorum=is_confirmed or bool(outage))
@@ -122,11 +123,10 @@ class _Stop:
         report.add([Outcome(label, Status.CHANGED, f"{vm.node.vm_name} is {state}")])
 
     def conclude(self, selected: Sequence[NodeFacts]) -> int:
-        report = self.context.report
         if self.context.result.count(Status.FAILED):
-            return report.finish()
+            return selection.finish(self.context)
         if not selected:
-            return report.finish(Conclusion("Nothing to stop"))
+            return selection.finish(self.context, Conclusion("Nothing to stop"))
         off = [node for node in self.facts.nodes if node in selected or node.is_off]
         remaining, total = count_remaining_servers(off, self.facts.k3s)
         detail = f"{remaining} of {total} servers remain" if 0 < remaining < total else ""
@@ -134,4 +134,4 @@ class _Stop:
         free_hosts = sorted({node.found.node for node in selected} - busy_hosts)
         notes = [f"You can now reboot {', '.join(free_hosts)}."] if free_hosts else []
         start = command("start", *(self.names or ["--all"]))
-        return report.finish(Conclusion("Stopped", detail, notes=notes, next_commands=[start]))
+        return selection.finish(self.context, Conclusion("Stopped", detail, notes=notes, next_commands=[start]))
