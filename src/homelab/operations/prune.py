@@ -49,6 +49,7 @@ class _Pruner:
         self._vms: list[VmDisks] = []
         self._deleted_count = 0
         self._has_failed = False
+        self._has_skipped = False
 
     def make_procedure(self) -> Procedure:
         context = self._context
@@ -56,8 +57,12 @@ class _Pruner:
         with self._report.at_work(text="checking the old OS disks"):
             inventory = health.inventory()
             context.marker.note_pools(inventory.pools)  # a killed run may have left its lock behind
-            for node in context.config.nodes_in_run:
-                self._inspect(health.observe_node(node, inventory))
+            nodes = [health.observe_node(block, inventory) for block in context.config.nodes_in_run]
+            if context.unreached:  # only k3s knows whether a VM there was stopped on purpose
+                numbers = {node.config.number for node in nodes}
+                nodes = [node for node in health.observe().nodes if node.config.number in numbers]
+            for node in nodes:
+                self._inspect(node)
         count = sum(len(found.chosen) for found in self._vms)
         return Procedure(
             self._delete if count else None,
@@ -70,7 +75,10 @@ class _Pruner:
     def _inspect(self, node: NodeFacts) -> None:
         what = f"cannot check the old OS disks of {node.config.vm_name}"
         if node.vm is None:
-            if node.verdict is not Verdict.ABSENT and not node.may_be_off:
+            if node.may_be_off:
+                self._has_skipped = True
+                self._report.note(f"Skipped {node.config.vm_name}: {node.reason}.")
+            elif node.verdict is not Verdict.ABSENT:
                 self._fail(Problem(what, node.reason, node.cure))
             return
         try:
@@ -108,7 +116,7 @@ class _Pruner:
         if total:
             self._report.say(f"{verb} {count} of {count_of(total, NOUN)}.")
         elif not self._has_failed:
-            self._report.say("There are no old OS disks.")
+            self._report.say("No other VM has old OS disks." if self._has_skipped else "There are no old OS disks.")
         if names := [found.vm.config.name for found in self._vms if _needs_consent(found)]:
             consent = command("prune", *names, "--allow-data-loss")
             self._report.say(run_hint("To delete the disks that may hold the only copy of a file, run:", consent))

@@ -1,5 +1,6 @@
 """`stop`, `start` and `restart`, and what other commands do about a VM that is stopped on purpose."""
 
+import json
 import shutil
 
 import pytest
@@ -36,7 +37,9 @@ def test_host_is_rebooted_between_stop_and_start(lab, homelab):
     assert nodes_with_running_vm(lab) == ["pve1", "pve3"]
 
     lab.fault("node-down", node="pve2")
-    assert homelab().exit_code == 0
+    for name, exit_code in (("run", 0), ("prune", 0), ("doctor", 1)):
+        run = homelab(name)
+        assert (run.exit_code, "stopped on purpose" in run.text) == (exit_code, True), run.text
     lab.clear_faults()
 
     assert homelab("start", "pve2").exit_code == 0
@@ -63,7 +66,10 @@ def test_users_own_cordon_and_tag_outlast_a_stop_and_a_restart(lab, homelab):
     lab.shell("pve3", "qm set 102 --tags 'homelab;homelab-agent;homelab-keep'")
     before = lasting_state(lab)
 
-    assert [homelab(verb, NAME).exit_code for verb in ("stop", "start", "restart")] == [0, 0, 0]
+    for verb, action, is_running in (("stop", "keep", False), ("start", "start", True), ("restart", "keep", True)):
+        run = homelab(verb, NAME, "--json")
+        (vm,) = json.loads(run.out)["nodes"]
+        assert (run.exit_code, vm["vm"], vm["action"], vm["running"]) == (0, NAME, action, is_running)
     assert lasting_state(lab) == before
 
 

@@ -20,6 +20,7 @@ from homelab.model import Action, Facts, Finding, NodePlan, Plan, Severity, Verd
 from homelab.model.change import Approval
 from homelab.model.settings import Config, DroppedNode, NodeConfig, Via
 from homelab.model.unfinished import WorkKind
+from homelab.planning.downtime import start_hint
 from homelab.report import Report
 from homelab.report.change_messages import list_unapplied
 from homelab.report.json_output import changes_to_json, problem_to_json, unfinished_to_json
@@ -111,6 +112,9 @@ def _check_node(context: Context, node: NodePlan, checked: NodePreflight | None)
     """Return the findings of one VM. `checked` is None if its Proxmox node cannot be reached."""
     name = node.label
     facts = node.facts
+    if checked is None and facts.is_stopped_on_purpose and facts.may_be_off:
+        problem = Problem(f"cannot check {node.config.vm_name}", f"it was {facts.reason}", start_hint([facts]))
+        return [Finding(name, problem, Severity.UNKNOWN)]
     if checked is None:
         unreached = context.unreached[node.name]
         return [Finding(name, unreached._replace(cure=facts.cure or unreached.cure))]
