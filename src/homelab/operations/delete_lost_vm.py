@@ -151,7 +151,7 @@ def _describe_loss(context: Context, vm: VmFacts, impact: DeletionImpact, invent
 
 def _advise_on_replacement(context: Context, block: NodeConfig, *, is_disabled: bool) -> str:
     enabled_key = block.key("NODE_ENABLED")
-    hints = [] if is_disabled else [f"To go on without it, set {enabled_key}=0 in .env."]
+    hints = [] if is_disabled else [f"To run the cluster without this VM, set {enabled_key}=0 in .env."]
     if spare := dead_hosts.choose_spare_host(context):
         edits = lost_vms.plan_replacement(context, [block], spare) | ({enabled_key: "1"} if is_disabled else {})
         text = f"To replace it on {spare.name} under the same name, set these values in .env:"

@@ -39,7 +39,10 @@ def add_arguments(parser: CommandParser) -> None:
     parser.add_argument("--identity", action="append", default=[], type=parse_path, metavar="FILE", help=identity)
     parser.add_argument("--dry-run", action="store_true", help="show what would be done and change nothing")
     parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
-    off = "confirm that this k3s server outside Proxmox is off and will stay off (repeatable)"
+    off = (
+        "confirm that this k3s server outside Proxmox is off and will stay off; with --rollback, it can be any k3s "
+        "node, which is then left out (repeatable)"
+    )
     parser.add_argument("--off", action="append", default=[], metavar="NAME", help=off)
     new_address = f"try for {NEW_ADDRESS_TIMEOUT_S // 60} minutes to restore etcd on a server whose address has changed"
     parser.add_argument(NEW_ADDRESS_OPTION, action="store_true", help=new_address)
