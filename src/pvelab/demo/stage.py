@@ -176,12 +176,16 @@ class Stage:
         status = json.loads(self.lab.shell(vm["node"], f"pvesh get {path} --output-format json"))
         return VmSeen(vmid, vm["config"]["smbios1"], int(status.get("pid", 0)), vm["status"])
 
-    def members(self) -> dict[str, bool]:
-        """The k3s cluster's nodes by name, and whether each is Ready."""
-        clusters = self.lab.snapshot()["k3s"]
+    def cluster(self) -> dict[str, Any]:
+        """Return the state of the only k3s cluster."""
+        clusters: list[dict[str, Any]] = self.lab.snapshot()["k3s"]
         if len(clusters) != 1:
             raise PromiseBroken(f"expected one k3s cluster, found {len(clusters)}")
-        return {name: node["ready"] for name, node in clusters[0]["nodes"].items()}
+        return clusters[0]
+
+    def members(self) -> dict[str, bool]:
+        """Return whether each k3s node is Ready, by name."""
+        return {name: node["ready"] for name, node in self.cluster()["nodes"].items()}
 
     def _write_env(self) -> None:
         removed = dict.fromkeys(self.lab.env.keys() - self.env.keys())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -163,6 +164,55 @@ def _new_node(stage: Stage) -> None:
     stage.homelab(says=["is healthy, skipping", "already in cluster, skipping"])
     stage.promise(all(stage.vms()[node] == vm for node, vm in before.items()), "the existing VMs are unchanged")
     _all_are_members(stage)
+
+
+@story("resize", seed="healthy")
+def _resize(stage: Stage) -> None:
+    """Change the memory and cores of a VM, which restarts with its OS and data."""
+    stage.narrate("The cluster is healthy, and matches .env:")
+    stage.homelab()
+    before, disks = stage.vms(), _system_disks(stage)
+    stage.narrate(f"Set the new size of the VM on {AGENT_NODE} in .env:")
+    stage.change_env(VM_MEMORY_3="5G", VM_CORES_3="2")
+    stage.narrate("homelab shows the change and asks before it restarts the VM. --yes skips the question.")
+    stage.homelab("--yes")
+    config = stage.lab.snapshot()["vms"][before[AGENT_NODE].vmid]["config"]
+    stage.promise((config["memory"], config["cores"]) == ("5120", "2"), "the VM has 5 GiB of memory and 2 cores")
+    restarted = [node for node, vm in stage.vms().items() if vm.pid != before[node].pid]
+    stage.promise(restarted == [AGENT_NODE], "no other VM was restarted")
+    _all_are_back_in_service(stage, disks)
+
+
+@story("host-maintenance", seed="healthy")
+def _host_maintenance(stage: Stage) -> None:
+    """Drain and stop the VM of a host, reboot the host, and put the VM back in service."""
+    disks = _system_disks(stage)
+    stage.narrate("pve2 needs a reboot. First, move the pods off its VM and shut the VM down:")
+    stage.homelab("stop", "pve2")
+    stopped = [node for node, vm in stage.vms().items() if vm.state != "running"]
+    stage.promise(stopped == ["pve2"], "only the VM on pve2 is stopped")
+    stage.promise(_cordoned_nodes(stage) == ["k3s-vm-pve2"], "its k3s node is cordoned")
+    stage.narrate("pve2 reboots. When it is back, let its VM run pods again:")
+    stage.lab.fault("node-down", node="pve2")
+    stage.lab.clear_faults()
+    stage.homelab("start", "pve2")
+    _all_are_back_in_service(stage, disks)
+
+
+@story("dead-host", seed="self-founded")
+def _dead_host(stage: Stage) -> None:
+    """Give up the VM of a host that has died, and create its replacement on another host."""
+    stage.narrate("Each host runs one of three k3s servers. Now pve3 fails permanently.")
+    stage.lab.fault("node-down", node="pve3")
+    stage.wait_until(lambda: not stage.members()["k3s-vm-pve3"], "k3s reports k3s-vm-pve3 as NotReady")
+    stage.narrate("The other two servers keep k3s working. Make sure that the host is off, and give up its VM:")
+    removal = stage.homelab("delete-vm", "k3s-vm-pve3", "--host-is-gone", "--yes")
+    stage.promise("k3s-vm-pve3" not in stage.members(), "its k3s node is gone")
+    stage.narrate("To create the VM on another host, copy the printed values to .env:")
+    stage.change_env(**dict(re.findall(r"^ +(\w+_3)=(.*)$", removal.output, re.MULTILINE)))
+    stage.homelab()
+    stage.promise(list(stage.cluster()["members"].values()) == ["voter"] * 3, "etcd has three voting members again")
+    _are_ready(stage, ["pve1", "pve2", "pve3"])
 
 
 @story("tls")
@@ -347,6 +397,16 @@ def _all_are_running(stage: Stage) -> None:
 def _all_are_members(stage: Stage) -> None:
     _all_are_running(stage)
     _are_ready(stage, [node.name for node in stage.lab.spec.nodes])
+
+
+def _all_are_back_in_service(stage: Stage, disks_before: dict[str, str]) -> None:
+    stage.promise(_system_disks(stage) == disks_before, "no VM was rebuilt")
+    stage.promise(not _cordoned_nodes(stage), "no k3s node is cordoned")
+    _all_are_members(stage)
+
+
+def _cordoned_nodes(stage: Stage) -> list[str]:
+    return [name for name, node in stage.cluster()["nodes"].items() if node["unschedulable"]]
 
 
 def _only_servers_are_members(stage: Stage) -> None:
