@@ -35,5 +35,5 @@ def test_command_that_does_not_end_fails_the_scenario(tool, monkeypatch, tmp_pat
     tool("import time; time.sleep(60)")
     monkeypatch.setattr(stage, "COMMAND_TIMEOUT_S", 0.1)
 
-    with pytest.raises(stage.PromiseBroken, match=r"did not finish within 0\.1 s"):
+    with pytest.raises(stage.CheckFailed, match=r"did not finish within 0\.1 s"):
         stage.run_homelab([], {}, tmp_path)

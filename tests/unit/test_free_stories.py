@@ -17,7 +17,7 @@ ALLOWED = {
     "scripts": DOORS | {"homelab.runtime.process"},
     "src/pvelab/demo": {
         f"pvelab.{name}"
-        for name in ("lab", "workstation.account", "workstation.invocation", "demo.stage", "demo.stories")
+        for name in ("lab", "workstation.account", "workstation.invocation", "demo.stage", "demo.scenarios")
     },
 }
 ABOUT_IMPORTS = "test_promise_python.py"

@@ -1,1 +1,1 @@
-"""The demo: stories of a user and a Proxmox VE cluster, told with the real commands against a lab."""
+"""Demo scenarios, which run real homelab commands against the emulator."""

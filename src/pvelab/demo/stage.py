@@ -32,12 +32,12 @@ MEANINGS = {
     2: "the configuration is invalid",
     3: "partly done; the output shows what is left",
 }
-"""Of the exit codes that stories come to; 0 speaks for itself."""
+"""Explanations of the nonzero exit codes that occur in scenarios."""
 KEPT = ("LANG", "TERM")
-"""Of the person's own environment; the rest may hold settings for other machines than the lab's."""
+"""The variables that commands inherit. Any other variable might point to a real machine."""
 
 
-class PromiseBroken(Exception):
+class CheckFailed(Exception):
     """The scenario did not go as expected. The message names the check that failed."""
 
 
@@ -51,7 +51,7 @@ class Ended:
 
 @dataclass(frozen=True, slots=True)
 class VmSeen:
-    """A VM as the lab has it; another `uuid` under the same VMID is another VM, another `pid` another start."""
+    """The state of a VM. A different `uuid` means a different VM, and a different `pid` means a restart."""
 
     vmid: int
     uuid: str
@@ -61,7 +61,7 @@ class VmSeen:
 
 @dataclass(slots=True)
 class Stage:
-    """A lab and its user. `via` is what the user gives as --via, None for nothing."""
+    """The emulator and a simulated user. `via` is the value of --via, or None to omit the option."""
 
     lab: Lab
     folder: Path
@@ -80,9 +80,9 @@ class Stage:
         return Path(self.account["HOME"])
 
     def begin(self, seed: str, **options: str) -> None:
-        """Put the lab and the user's `.env` back to the state of a seed, which no run has seen yet.
+        """Reset the emulator and the user's `.env` to a seed, and delete homelab's stored state.
 
-        The `.env` names no CA, as in most homes, unless the API alone is to be used, which needs one.
+        As in most setups, `.env` names no CA. The exception is `--via api`, which needs one.
         """
         self.lab.reset(seed, **options)
         shutil.rmtree(self.folder / "state", ignore_errors=True)
@@ -95,26 +95,26 @@ class Stage:
         shutil.copy(self.env["SSH_PUBKEY_PATH"], keys / "id_rsa.pub")
 
     def narrate(self, sentence: str) -> None:
-        """Say what happens between two commands."""
+        """Print a comment between two commands."""
         show(
             "\n" + textwrap.fill(sentence, COLUMNS, initial_indent="# ", subsequent_indent="# ", break_on_hyphens=False)
         )
 
     def change_env(self, **changes: str) -> None:
-        """Show how the user sets these keys in their `.env`."""
+        """Set these keys in `.env`, and print them."""
         for key, value in changes.items():
             show(f"#   {key}={shlex.quote(value)}")
         self.env |= changes
         self._write_env()
 
     def leave_out(self, *keys: str) -> None:
-        """Let the user's `.env` never have had these keys."""
+        """Remove these keys from `.env` without printing anything."""
         for key in keys:
             del self.env[key]
         self._write_env()
 
     def take_env(self, path: Path) -> Sequence[str]:
-        """Let the user have this `.env`, and variables that lead it to the lab. Returns the keys that it sets."""
+        """Use a copy of this `.env`, redirected to the emulator, and return the keys that it sets."""
         text = self.lab.readdressed(path.read_text())
         self.env_path = self.folder / path.name
         self.env_path.touch(mode=0o600)
@@ -128,7 +128,7 @@ class Stage:
         self.variables = self.lab.env_before_init
 
     def type_as_shown(self, line: str, says: Sequence[str]) -> None:
-        """Type a command that was shown, if its program is installed here; it has to say each of `says`."""
+        """Run a suggested command if its program is installed. Its output must contain each phrase in `says`."""
         show(f"\n$ {line}")
         program = line.split()[0]
         if shutil.which(program) is None:
@@ -139,11 +139,11 @@ class Stage:
         )
         show((ended.stdout + ended.stderr).rstrip())
         if ended.returncode:
-            raise PromiseBroken("the exit code should be 0")
+            raise CheckFailed("the exit code should be 0")
         _require(says, ended.stdout)
 
     def homelab(self, *arguments: str, exit_code: int = 0, says: Sequence[str] = ()) -> Ended:
-        """Run `homelab ARGUMENTS`; it has to end in `exit_code` and to say each of `says`."""
+        """Run `homelab ARGUMENTS`. It must exit with `exit_code` and print each phrase in `says`."""
         wire = () if self.via is None or arguments[0:1] == ("init",) else ("--via", self.via)
         words = (*arguments, "--env", str(self.env_path), *wire)
         show(f"\n$ {homelab_command(*words)}")
@@ -151,24 +151,24 @@ class Stage:
         ended = run_homelab(words, self.variables | self.account | folders, self.home)
         show(": ".join(filter(None, (f"exit code {ended.exit_code}", MEANINGS.get(ended.exit_code)))))
         if ended.exit_code != exit_code:
-            raise PromiseBroken(f"the exit code should be {exit_code}")
+            raise CheckFailed(f"the exit code should be {exit_code}")
         _require(says, ended.output)
         return ended
 
-    def promise(self, is_kept: bool, sentence: str) -> None:
-        """Show what the lab tells about the outcome, or end the story because it is otherwise."""
-        if not is_kept:
-            raise PromiseBroken(f"this check failed: {sentence}")
+    def check(self, holds: bool, sentence: str) -> None:
+        """Print the sentence if the check passed, and otherwise raise CheckFailed."""
+        if not holds:
+            raise CheckFailed(f"this check failed: {sentence}")
         show(f"# ok: {sentence}")
 
-    def wait_until(self, is_kept: Callable[[], bool], sentence: str) -> None:
-        """Like `promise`, for something that takes a moment."""
+    def wait_until(self, holds: Callable[[], bool], sentence: str) -> None:
+        """Like `check`, but wait for the condition first."""
         with suppress(AssertionError):  # the emulator's timeout; the check below reports it
-            self.lab.wait_until(is_kept)
-        self.promise(is_kept(), sentence)
+            self.lab.wait_until(holds)
+        self.check(holds(), sentence)
 
     def vms(self) -> dict[str, VmSeen]:
-        """The VMs by node."""
+        """Return the VMs by Proxmox node."""
         return {vm["node"]: self._seen(vmid, vm) for vmid, vm in self.lab.snapshot()["vms"].items()}
 
     def _seen(self, vmid: int, vm: Mapping[str, Any]) -> VmSeen:
@@ -180,7 +180,7 @@ class Stage:
         """Return the state of the only k3s cluster."""
         clusters: list[dict[str, Any]] = self.lab.snapshot()["k3s"]
         if len(clusters) != 1:
-            raise PromiseBroken(f"expected one k3s cluster, found {len(clusters)}")
+            raise CheckFailed(f"expected one k3s cluster, found {len(clusters)}")
         return clusters[0]
 
     def members(self) -> dict[str, bool]:
@@ -195,13 +195,13 @@ class Stage:
 def _require(phrases: Sequence[str], output: str) -> None:
     for phrase in phrases:
         if phrase not in output:
-            raise PromiseBroken(f"the output should contain `{phrase}`")
+            raise CheckFailed(f"the output should contain `{phrase}`")
 
 
 def run_homelab(arguments: Sequence[str], variables: Mapping[str, str], folder: Path) -> Ended:
-    """Run the tool in a folder with nothing of the caller's settings, and show its output as it comes.
+    """Run homelab in a directory without the caller's settings, and stream its output.
 
-    It has this process's Python and finds the same modules (-P: none that happens to lie in the folder).
+    It uses the same Python and module path as this process. -P excludes modules in the working directory.
     """
     kept = {name: os.environ[name] for name in KEPT if name in os.environ}
     process = subprocess.Popen(
@@ -216,9 +216,9 @@ def run_homelab(arguments: Sequence[str], variables: Mapping[str, str], folder: 
         output = _relay(cast("IO[bytes]", process.stdout))
         exit_code = process.wait(COMMAND_TIMEOUT_S)
     except subprocess.TimeoutExpired:
-        raise PromiseBroken(f"the command did not finish within {COMMAND_TIMEOUT_S} s") from None
+        raise CheckFailed(f"the command did not finish within {COMMAND_TIMEOUT_S} s") from None
     finally:
-        process.kill()  # if it still runs: the lab that it works on ends too
+        process.kill()  # it must not outlive the emulator
         process.wait()
     return Ended(exit_code, output)
 
@@ -242,6 +242,6 @@ def _relay(stream: IO[bytes]) -> str:
 
 
 def show(line: str) -> None:
-    """Print what the story itself says, in step with the output of its commands."""
+    """Print a line and flush it, so that it stays in order with the output of commands."""
     sys.stdout.write(f"{line}\n")
     sys.stdout.flush()

@@ -1,4 +1,4 @@
-"""The stories of the demo: what a user meets, what they type, and what has to come of it."""
+"""The demo's scenarios. Each has an initial state, the commands that a user types, and checks of the result."""
 
 from __future__ import annotations
 
@@ -18,32 +18,32 @@ BAD_ENVS = Path(__file__).with_name("bad_env")
 
 
 @dataclass(frozen=True, slots=True)
-class Story:
-    """A demo scenario. The first line of the docstring of `tell` is the description that users see."""
+class Scenario:
+    """A demo scenario. The first line of the docstring of `play` is the description that users see."""
 
     name: str
-    tell: Callable[[Stage], None]
+    play: Callable[[Stage], None]
     seed: str
     seed_options: dict[str, str]
 
     @property
-    def promise(self) -> str:
-        return (self.tell.__doc__ or "").splitlines()[0]
+    def description(self) -> str:
+        return (self.play.__doc__ or "").splitlines()[0]
 
 
-STORIES: dict[str, Story] = {}
+SCENARIOS: dict[str, Scenario] = {}
 
 
-def story(name: str, seed: str = "fresh", **seed_options: str) -> Callable[[Callable[[Stage], None]], None]:
-    """Put the decorated function into STORIES."""
+def scenario(name: str, seed: str = "fresh", **seed_options: str) -> Callable[[Callable[[Stage], None]], None]:
+    """Register the decorated function in SCENARIOS."""
 
-    def add(tell: Callable[[Stage], None]) -> None:
-        STORIES[name] = Story(name, tell, seed, seed_options)
+    def add(play: Callable[[Stage], None]) -> None:
+        SCENARIOS[name] = Scenario(name, play, seed, seed_options)
 
     return add
 
 
-@story("begin", seed="bare")
+@scenario("begin", seed="bare")
 def _begin(stage: Stage) -> None:
     """Start with three bare Proxmox hosts, and get a working k3s cluster with two commands."""
     stage.narrate("Proxmox is installed on three hosts. There is no .env, no VM and no k3s cluster yet.")
@@ -59,7 +59,7 @@ def _begin(stage: Stage) -> None:
     _changes_nothing(stage)
 
 
-@story("one-host", seed="bare")
+@scenario("one-host", seed="bare")
 def _one_host(stage: Stage) -> None:
     """Create a k3s cluster of three VMs on a single Proxmox host."""
     stage.narrate("Each numbered block in .env describes one VM. To put several on one host, repeat its name:")
@@ -74,11 +74,11 @@ def _one_host(stage: Stage) -> None:
         VM_DISK_SIZE="60G",
     )
     stage.homelab("create-cluster", says=["1 server", "2 agents"])
-    stage.promise(list(stage.vms()) == ["pve2"], "all VMs are on pve2")
+    stage.check(list(stage.vms()) == ["pve2"], "all VMs are on pve2")
     _are_ready(stage, ["pve2", "pve2-2", "pve2-3"])
 
 
-@story("virtual-ip", seed="bare")
+@scenario("virtual-ip", seed="bare")
 def _virtual_ip(stage: Stage) -> None:
     """Create three k3s servers with a virtual IP, which moves when its holder stops."""
     address = stage.lab.network.guest(200)
@@ -86,7 +86,7 @@ def _virtual_ip(stage: Stage) -> None:
     stage.change_env(K3S_VIP=address)
     stage.homelab("create-cluster", says=["3 servers", f"https://{address}:6443"])
     holders = _holders(stage, address)
-    stage.promise(len(holders) == 1, "exactly one VM holds the virtual IP")
+    stage.check(len(holders) == 1, "exactly one VM holds the virtual IP")
     stage.narrate(f"The VM on {holders[0]} holds it, and now crashes.")
     stage.lab.power_off(stage.vms()[holders[0]].vmid)
     stage.wait_until(lambda: len(_holders(stage, address)) == 1, "another VM has taken over the virtual IP")
@@ -94,7 +94,7 @@ def _virtual_ip(stage: Stage) -> None:
     stage.homelab("status", exit_code=1, says=[f"{address} is held by k3s-vm-{successor}"])
 
 
-@story("metallb-cilium", seed="bare")
+@scenario("metallb-cilium", seed="bare")
 def _metallb_cilium(stage: Stage) -> None:
     """Create a cluster that is prepared for MetalLB and Cilium."""
     stage.narrate("MetalLB replaces ServiceLB. Cilium replaces flannel and the network policy controller.")
@@ -102,13 +102,13 @@ def _metallb_cilium(stage: Stage) -> None:
     stage.leave_out(*[key for key in stage.env if key.endswith(("_2", "_3"))])
     stage.change_env(K3S_SERVER_ARGS="--disable servicelb --flannel-backend=none --disable-network-policy")
     stage.homelab("create-cluster", says=["waiting for a CNI"])
-    stage.promise(stage.members() == {"k3s-vm-pve1": False}, "the k3s node is NotReady until you install Cilium")
+    stage.check(stage.members() == {"k3s-vm-pve1": False}, "the k3s node is NotReady until you install Cilium")
     daemon_sets = stage.lab.shell("k3s-vm-pve1", "kubectl get daemonsets -n kube-system -o name")
-    stage.promise("svclb" not in daemon_sets, "ServiceLB is not installed")
+    stage.check("svclb" not in daemon_sets, "ServiceLB is not installed")
     stage.narrate("Install both add-ons yourself. Give MetalLB a pool outside the DHCP range and without K3S_VIP.")
 
 
-@story("fresh")
+@scenario("fresh")
 def _fresh(stage: Stage) -> None:
     """Create a VM on each node and join them all to k3s. A second run changes nothing."""
     stage.narrate("No node has a VM yet.")
@@ -118,28 +118,28 @@ def _fresh(stage: Stage) -> None:
     _changes_nothing(stage)
 
 
-@story("healthy", seed="healthy")
+@scenario("healthy", seed="healthy")
 def _healthy(stage: Stage) -> None:
     """Run on a healthy cluster. Nothing changes."""
     stage.narrate("Every Proxmox node has a VM, and every VM is a Ready k3s node.")
     _changes_nothing(stage)
 
 
-@story("stuck", seed="stopped", since="minutes")
+@scenario("stuck", seed="stopped", since="minutes")
 def _stuck(stage: Stage) -> None:
     """Rebuild a stopped VM with a new OS. It rejoins k3s as the same node."""
     stage.narrate(f"The VM on {AGENT_NODE} is stopped, so homelab rebuilds it. STOPPED_VM=start would only start it.")
-    _is_recreated(stage)
+    _is_rebuilt(stage)
 
 
-@story("paused", seed="paused", since="minutes")
+@scenario("paused", seed="paused", since="minutes")
 def _paused(stage: Stage) -> None:
     """Rebuild a paused VM, which Proxmox lists as running."""
     stage.narrate(f"The VM on {AGENT_NODE} is paused. Proxmox lists it as running; only its qmpstatus says paused.")
-    _is_recreated(stage)
+    _is_rebuilt(stage)
 
 
-@story("unknown", seed="unknown")
+@scenario("unknown", seed="unknown")
 def _unknown(stage: Stage) -> None:
     """Report a broken VM that may still hold data, and leave it unchanged."""
     stage.narrate(
@@ -147,10 +147,10 @@ def _unknown(stage: Stage) -> None:
     )
     before = stage.vms()
     stage.homelab(exit_code=3, says=["io-error"])
-    stage.promise(stage.vms() == before, "no VM was changed")
+    stage.check(stage.vms() == before, "no VM was changed")
 
 
-@story("new-node")
+@scenario("new-node")
 def _new_node(stage: Stage) -> None:
     """Add a node with four lines in .env. Its VM joins k3s, and the other VMs are unchanged."""
     stage.narrate(f".env lists two of the three nodes. {AGENT_NODE} is not in it yet.")
@@ -162,36 +162,36 @@ def _new_node(stage: Stage) -> None:
     stage.narrate(f"Add four lines for {AGENT_NODE} to .env:")
     stage.change_env(**added)
     stage.homelab(says=["is healthy, skipping", "already in cluster, skipping"])
-    stage.promise(all(stage.vms()[node] == vm for node, vm in before.items()), "the existing VMs are unchanged")
+    stage.check(all(stage.vms()[node] == vm for node, vm in before.items()), "the existing VMs are unchanged")
     _all_are_members(stage)
 
 
-@story("resize", seed="healthy")
+@scenario("resize", seed="healthy")
 def _resize(stage: Stage) -> None:
     """Change the memory and cores of a VM, which restarts with its OS and data."""
     stage.narrate("The cluster is healthy, and matches .env:")
     stage.homelab()
-    before, disks = stage.vms(), _system_disks(stage)
+    before, disks = stage.vms(), _os_disks(stage)
     stage.narrate(f"Set the new size of the VM on {AGENT_NODE} in .env:")
     stage.change_env(VM_MEMORY_3="5G", VM_CORES_3="2")
     stage.narrate("homelab shows the change and asks before it restarts the VM. --yes skips the question.")
     stage.homelab("--yes")
     config = stage.lab.snapshot()["vms"][before[AGENT_NODE].vmid]["config"]
-    stage.promise((config["memory"], config["cores"]) == ("5120", "2"), "the VM has 5 GiB of memory and 2 cores")
+    stage.check((config["memory"], config["cores"]) == ("5120", "2"), "the VM has 5 GiB of memory and 2 cores")
     restarted = [node for node, vm in stage.vms().items() if vm.pid != before[node].pid]
-    stage.promise(restarted == [AGENT_NODE], "no other VM was restarted")
+    stage.check(restarted == [AGENT_NODE], "no other VM was restarted")
     _all_are_back_in_service(stage, disks)
 
 
-@story("host-maintenance", seed="healthy")
+@scenario("host-maintenance", seed="healthy")
 def _host_maintenance(stage: Stage) -> None:
     """Drain and stop the VM of a host, reboot the host, and put the VM back in service."""
-    disks = _system_disks(stage)
+    disks = _os_disks(stage)
     stage.narrate("pve2 needs a reboot. First, move the pods off its VM and shut the VM down:")
     stage.homelab("stop", "pve2")
     stopped = [node for node, vm in stage.vms().items() if vm.state != "running"]
-    stage.promise(stopped == ["pve2"], "only the VM on pve2 is stopped")
-    stage.promise(_cordoned_nodes(stage) == ["k3s-vm-pve2"], "its k3s node is cordoned")
+    stage.check(stopped == ["pve2"], "only the VM on pve2 is stopped")
+    stage.check(_cordoned_nodes(stage) == ["k3s-vm-pve2"], "its k3s node is cordoned")
     stage.narrate("pve2 reboots. When it is back, let its VM run pods again:")
     stage.lab.fault("node-down", node="pve2")
     stage.lab.clear_faults()
@@ -199,7 +199,7 @@ def _host_maintenance(stage: Stage) -> None:
     _all_are_back_in_service(stage, disks)
 
 
-@story("dead-host", seed="self-founded")
+@scenario("dead-host", seed="self-founded")
 def _dead_host(stage: Stage) -> None:
     """Give up the VM of a host that has died, and create its replacement on another host."""
     stage.narrate("Each host runs one of three k3s servers. Now pve3 fails permanently.")
@@ -207,15 +207,15 @@ def _dead_host(stage: Stage) -> None:
     stage.wait_until(lambda: not stage.members()["k3s-vm-pve3"], "k3s reports k3s-vm-pve3 as NotReady")
     stage.narrate("The other two servers keep k3s working. Make sure that the host is off, and give up its VM:")
     removal = stage.homelab("delete-vm", "k3s-vm-pve3", "--host-is-gone", "--yes")
-    stage.promise("k3s-vm-pve3" not in stage.members(), "its k3s node is gone")
+    stage.check("k3s-vm-pve3" not in stage.members(), "its k3s node is gone")
     stage.narrate("To create the VM on another host, copy the printed values to .env:")
     stage.change_env(**dict(re.findall(r"^ +(\w+_3)=(.*)$", removal.output, re.MULTILINE)))
     stage.homelab()
-    stage.promise(list(stage.cluster()["members"].values()) == ["voter"] * 3, "etcd has three voting members again")
+    stage.check(list(stage.cluster()["members"].values()) == ["voter"] * 3, "etcd has three voting members again")
     _are_ready(stage, ["pve1", "pve2", "pve3"])
 
 
-@story("tls")
+@scenario("tls")
 def _tls(stage: Stage) -> None:
     """Fall back to SSH when the Proxmox API is untrusted or down."""
     if stage.via != "ssh":
@@ -230,7 +230,7 @@ def _tls(stage: Stage) -> None:
         _falls_back(stage, "api-down")
 
 
-@story("join-fails")
+@scenario("join-fails")
 def _join_fails(stage: Stage) -> None:
     """Create the VMs while joining k3s fails, then fix the cause and join them in the next run."""
     stage.narrate("Joining needs a token from the existing k3s server, but sudo asks for a password there.")
@@ -248,7 +248,7 @@ def _join_fails(stage: Stage) -> None:
     _all_are_members(stage)
 
 
-@story("no-join")
+@scenario("no-join")
 def _no_join(stage: Stage) -> None:
     """Create the VMs without joining k3s, because no k3s server is configured."""
     stage.narrate("K3S_EXISTING_NODE_IP is not set in .env.")
@@ -257,7 +257,7 @@ def _no_join(stage: Stage) -> None:
     _all_are_running(stage)
 
 
-@story("doctor")
+@scenario("doctor")
 def _doctor(stage: Stage) -> None:
     """Check the requirements with doctor, which explains each problem and changes nothing."""
     stage.narrate("First, check a setup that has no problems.")
@@ -271,10 +271,10 @@ def _doctor(stage: Stage) -> None:
         exit_code=1,
         says=["vmbr1 is missing", "not enough space on storage local-zfs", "systemctl status ssh"],
     )
-    stage.promise(not stage.lab.writes, "nothing was written")
+    stage.check(not stage.lab.writes, "nothing was written")
 
 
-@story("bridge-missing")
+@scenario("bridge-missing")
 def _bridge_missing(stage: Stage) -> None:
     """Report a node that lacks a network bridge, and finish the other nodes."""
     stage.narrate(f"{AGENT_NODE} lacks the bridge vmbr0, which its VM needs.")
@@ -283,7 +283,7 @@ def _bridge_missing(stage: Stage) -> None:
     _only_servers_are_members(stage)
 
 
-@story("node-down")
+@scenario("node-down")
 def _node_down(stage: Stage) -> None:
     """Report a node that is down, and finish the other nodes."""
     stage.narrate(f"{AGENT_NODE} is switched off.")
@@ -292,7 +292,7 @@ def _node_down(stage: Stage) -> None:
     _only_servers_are_members(stage)
 
 
-@story("node-join-fails")
+@scenario("node-join-fails")
 def _node_join_fails(stage: Stage) -> None:
     """Report why k3s does not start in one VM, and finish the other nodes."""
     stage.narrate(f"In the VM on {AGENT_NODE}, k3s will crash every time it starts.")
@@ -302,29 +302,29 @@ def _node_join_fails(stage: Stage) -> None:
     _are_ready(stage, SERVER_NODES)
 
 
-@story("power-cut", seed="power-cut")
+@scenario("power-cut", seed="power-cut")
 def _power_cut(stage: Stage) -> None:
     """Start all VMs after a power cut, without rebuilding any."""
     stage.narrate("After a power cut, the hosts have been up for 20 minutes, but every VM is still stopped.")
     before = stage.vms()
     stage.homelab()
-    stage.promise(_identities(stage) == {n: (v.vmid, v.uuid) for n, v in before.items()}, "no VM was deleted")
+    stage.check(_identities(stage) == {n: (v.vmid, v.uuid) for n, v in before.items()}, "no VM was deleted")
     _all_are_members(stage)
 
 
-@story("delete", seed="healthy")
+@scenario("delete", seed="healthy")
 def _delete(stage: Stage) -> None:
     """Delete a VM. The next run creates a new one."""
     stage.narrate(f"The VM on {AGENT_NODE} will be deleted.")
     before = stage.vms()[AGENT_NODE]
     stage.homelab("delete-vm", AGENT_NODE, str(before.vmid), "--yes")
-    stage.promise(AGENT_NODE not in stage.vms(), "the VM is gone")
+    stage.check(AGENT_NODE not in stage.vms(), "the VM is gone")
     stage.narrate(f"{AGENT_NODE} is still in .env, so the next run creates a new VM on it.")
     stage.homelab()
     _all_are_members(stage)
 
 
-@story("old-env", seed="old-env")
+@scenario("old-env", seed="old-env")
 def _old_env(stage: Stage) -> None:
     """Use a .env that was written for the older script, without changing it."""
     stage.take_env(OLD_ENV)
@@ -335,7 +335,7 @@ def _old_env(stage: Stage) -> None:
     _all_are_members(stage)
 
 
-@story("bad-env")
+@scenario("bad-env")
 def _bad_env(stage: Stage) -> None:
     """List the problems in each of twenty invalid .env files, before contacting any host."""
     stage.narrate("Each file is named after the mistake that it contains.")
@@ -346,21 +346,21 @@ def _bad_env(stage: Stage) -> None:
             stage.variables.pop(key, None)  # the file's own value is what is wrong
         problems = stage.lab.readdressed(path.with_suffix(".problems").read_text())
         stage.homelab(exit_code=2, says=problems.splitlines())
-    stage.promise(len(stage.lab.requests) == requests, "no host was contacted")
+    stage.check(len(stage.lab.requests) == requests, "no host was contacted")
 
 
 def _changes_nothing(stage: Stage) -> None:
     writes = len(stage.lab.writes)
     stage.homelab(says=["is healthy, skipping", "already in cluster, skipping"])
-    stage.promise(len(stage.lab.writes) == writes, "nothing was written")
+    stage.check(len(stage.lab.writes) == writes, "nothing was written")
 
 
-def _is_recreated(stage: Stage) -> None:
-    identities, disks = _identities(stage), _system_disks(stage)
+def _is_rebuilt(stage: Stage) -> None:
+    identities, disks = _identities(stage), _os_disks(stage)
     stage.homelab()
-    renewed = [node for node, disk in _system_disks(stage).items() if disk != disks[node]]
-    stage.promise(_identities(stage) == identities, "every VM kept its VMID and its UUID")
-    stage.promise(renewed == [AGENT_NODE], f"only the VM on {AGENT_NODE} has a new OS disk")
+    renewed = [node for node, disk in _os_disks(stage).items() if disk != disks[node]]
+    stage.check(_identities(stage) == identities, "every VM kept its VMID and its UUID")
+    stage.check(renewed == [AGENT_NODE], f"only the VM on {AGENT_NODE} has a new OS disk")
     _all_are_members(stage)
 
 
@@ -382,13 +382,13 @@ def _identities(stage: Stage) -> dict[str, tuple[int, str]]:
     return {node: (vm.vmid, vm.uuid) for node, vm in stage.vms().items()}
 
 
-def _system_disks(stage: Stage) -> dict[str, str]:
+def _os_disks(stage: Stage) -> dict[str, str]:
     return {node: stage.lab.system_disk(vm.vmid) for node, vm in stage.vms().items()}
 
 
 def _all_are_running(stage: Stage) -> None:
     states = {node.name: stage.vms()[node.name].state for node in stage.lab.spec.nodes if node.name in stage.vms()}
-    stage.promise(
+    stage.check(
         len(states) == len(stage.lab.spec.nodes) and set(states.values()) == {"running"},
         "every node has a running VM",
     )
@@ -400,8 +400,8 @@ def _all_are_members(stage: Stage) -> None:
 
 
 def _all_are_back_in_service(stage: Stage, disks_before: dict[str, str]) -> None:
-    stage.promise(_system_disks(stage) == disks_before, "no VM was rebuilt")
-    stage.promise(not _cordoned_nodes(stage), "no k3s node is cordoned")
+    stage.check(_os_disks(stage) == disks_before, "no VM was rebuilt")
+    stage.check(not _cordoned_nodes(stage), "no k3s node is cordoned")
     _all_are_members(stage)
 
 
@@ -410,11 +410,11 @@ def _cordoned_nodes(stage: Stage) -> list[str]:
 
 
 def _only_servers_are_members(stage: Stage) -> None:
-    stage.promise(sorted(stage.vms()) == sorted(SERVER_NODES), f"there is no VM on {AGENT_NODE}")
+    stage.check(sorted(stage.vms()) == sorted(SERVER_NODES), f"there is no VM on {AGENT_NODE}")
     _are_ready(stage, SERVER_NODES)
 
 
 def _are_ready(stage: Stage, nodes: Sequence[str]) -> None:
     members = stage.members()
     names = [f"k3s-vm-{node}" for node in nodes]
-    stage.promise(all(members.get(name) for name in names), f"{', '.join(names)} are Ready k3s nodes")
+    stage.check(all(members.get(name) for name in names), f"{', '.join(names)} are Ready k3s nodes")
