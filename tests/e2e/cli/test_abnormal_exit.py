@@ -30,7 +30,7 @@ def through_sh(shell, line, *words):
 # --- nobody reads it ---------------------------------------------------------------------------------------------
 
 
-def test_report_that_a_full_disk_does_not_take_appears_on_standard_error(shell):
+def test_report_goes_to_stderr_when_the_disk_is_full(shell):
     run = through_sh(shell, '"$@" > /dev/full')
     as_json = through_sh(shell, '"$@" > /dev/full', "--json")
 
@@ -82,7 +82,7 @@ def test_run_that_cannot_store_the_cluster_state_still_reports(lab, homelab):
 
 
 @pytest.mark.parametrize("loaded", ["argparse", "homelab.report"])
-def test_ctrl_c_while_the_program_is_loaded_ends_it_with_a_sentence(shell, loaded):
+def test_ctrl_c_during_startup_exits_with_a_short_message(shell, loaded):
     python, *words = shell.main
     process = shell.start([python, "-X", "importtime", *words])
     seen = ""
@@ -97,7 +97,7 @@ def test_ctrl_c_while_the_program_is_loaded_ends_it_with_a_sentence(shell, loade
     assert (process.returncode, out, said) == (130, "", ["warning: interrupted; run the command again to resume"])
 
 
-def test_ctrl_c_while_a_node_hangs_that_is_looked_at_ends_at_once(lab, shell):
+def test_ctrl_c_while_inspecting_a_hung_node_exits_at_once(lab, shell):
     running = []
 
     def hang(arrival):

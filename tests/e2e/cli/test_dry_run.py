@@ -14,7 +14,7 @@ def failed(run):
 
 
 @pytest.mark.parametrize(("seed", "settings", "vm_count"), [("fresh", ONLY_PVE3, 1), ("healthy", {}, 3)])
-def test_vms_that_could_not_join_a_silent_cluster_are_named_beforehand(homelab, lab, via, seed, settings, vm_count):
+def test_dry_run_names_vms_that_could_not_join_an_unresponsive_cluster(homelab, lab, via, seed, settings, vm_count):
     lab.reset(seed)
     lab.fault("server-off", machine="k3s-server")
 
@@ -52,7 +52,7 @@ def test_new_vms_that_cannot_join_are_created_after_a_warning(homelab, lab):
     assert run.exit_code == 3
 
 
-def test_new_vm_joins_if_the_reason_against_it_is_gone_by_then(homelab, lab):
+def test_new_vm_joins_if_the_obstacle_has_gone_by_then(homelab, lab):
     lab.fault("server-token", how="missing")
     when(lab, lambda: lab.snapshot()["vms"], lab.clear_faults)
 

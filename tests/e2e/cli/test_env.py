@@ -92,9 +92,7 @@ def test_broken_file_gives_its_list_of_problems_and_contacts_nothing(
         ("PVEAPIToken={}", "it has the prefix PVEAPIToken"),
     ],
 )
-def test_token_with_quotes_or_prefix_from_the_environment_is_refused_before_anything_is_asked(
-    lab, homelab, written, why
-):
+def test_quoted_or_prefixed_token_in_the_environment_is_refused_before_any_request(lab, homelab, written, why):
     env_file = lab.write_env(homelab.home / "lab.env")
 
     run = homelab.with_file(env_file, {"API_TOKEN": written.format(lab.env["API_TOKEN"])}, "--dry-run")
@@ -132,7 +130,7 @@ def test_misspelled_node_is_refused_with_its_line(lab, homelab, line):
 
 
 @pytest.mark.parametrize("key", ["NODE", "NODE3"])
-def test_node_whose_key_lacks_its_number_is_not_left_out_in_silence(lab, homelab, key):
+def test_node_key_without_a_number_is_reported(lab, homelab, key):
     lab.reset("healthy")
     env_file = lab.write_env(homelab.home / "lab.env", NODE_3=None)
     text = env_file.read_text()
@@ -161,7 +159,7 @@ def test_node_removed_from_the_file_is_skipped_and_the_others_continue(lab, home
 
 
 @pytest.mark.parametrize("taken", ["node", "gateway", "VM", "broadcast"])
-def test_static_address_that_the_file_itself_gives_to_another_is_refused(lab, homelab, taken):
+def test_static_address_used_twice_in_the_file_is_refused(lab, homelab, taken):
     node = lab.network.node(2)
     network = node.rpartition(".")[0]
     address = {"node": node, "gateway": f"{network}.1", "VM": f"{network}.77", "broadcast": f"{network}.255"}[taken]

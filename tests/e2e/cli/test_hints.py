@@ -56,7 +56,7 @@ def test_server_that_has_left_and_whose_new_os_does_not_boot_joins_again_with_it
     assert (uuids(lab), ready_members(lab)) == (there, ALL)
 
 
-def test_run_that_was_killed_after_a_server_had_left_is_ended_by_the_next_one(lab, homelab):
+def test_run_killed_after_a_server_left_is_finished_by_the_next_run(lab, homelab):
     lab.reset("self-founded", servers=2)
     with killed("POST", "/nodes/pve2/qemu/101/status/shutdown"):
         homelab("--replace", "k3s-vm-pve2", K3S_ROLE_2="agent")

@@ -27,7 +27,7 @@ from support.scenarios.world import (
 
 
 @pytest.mark.core
-def test_only_the_node_that_is_named_is_worked_on(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_only_the_named_node_is_processed(lab: Lab, homelab: Homelab, via: str) -> None:
     run = homelab("--via", via, "--node", "pve2", **NO_JOIN)
 
     assert run.exit_code == 0, run.text
@@ -35,7 +35,7 @@ def test_only_the_node_that_is_named_is_worked_on(lab: Lab, homelab: Homelab, vi
     assert "1 of 1 VM running" in run.out
 
 
-def test_two_vms_down_are_a_power_cut_also_where_the_run_is_about_one_of_them(lab: Lab, homelab: Homelab) -> None:
+def test_two_stopped_vms_count_as_a_power_cut_even_if_only_one_is_selected(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     power_off(lab, "pve2", "pve3")
     before = uuids(lab)
@@ -84,7 +84,7 @@ def test_run_for_one_node_that_fails_is_partly_done_while_another_vm_runs(lab: L
         (("--cron", "--force-replace", "pve1"), "cannot be used with --cron"),
     ],
 )
-def test_names_that_cannot_be_meant_are_exit_code_2_and_contact_nothing(
+def test_invalid_names_exit_with_2_and_contact_nothing(
     lab: Lab, homelab: Homelab, words: tuple[str, ...], said: str
 ) -> None:
     run = homelab(*words)
@@ -98,7 +98,7 @@ def test_names_that_cannot_be_meant_are_exit_code_2_and_contact_nothing(
 
 
 @pytest.mark.parametrize(("via", "name"), [("api", "pve3"), ("ssh", "k3s-vm-pve3")])
-def test_running_vm_is_replaced_when_a_user_names_it(lab: Lab, homelab: Homelab, via: str, name: str) -> None:
+def test_running_vm_is_rebuilt_on_request(lab: Lab, homelab: Homelab, via: str, name: str) -> None:
     lab.reset("healthy")
     before = uuids(lab)
 
@@ -111,7 +111,7 @@ def test_running_vm_is_replaced_when_a_user_names_it(lab: Lab, homelab: Homelab,
     assert ready_members(lab) == ALL_MEMBERS
 
 
-def test_what_a_user_names_is_shown_in_the_plan_first(lab: Lab, homelab: Homelab) -> None:
+def test_requested_rebuild_is_shown_in_the_plan_first(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
 
     run = homelab("--replace", "pve3", "--dry-run", "--json")
@@ -122,7 +122,7 @@ def test_what_a_user_names_is_shown_in_the_plan_first(lab: Lab, homelab: Homelab
     assert lab.writes == []
 
 
-def test_vm_that_was_replaced_within_a_day_is_started_until_a_user_names_it(
+def test_vm_rebuilt_within_a_day_is_only_started_unless_a_rebuild_is_requested(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock, via: str
 ) -> None:
     lab.reset("stopped")
@@ -176,7 +176,7 @@ def test_vm_that_a_user_names_keeps_its_protection_disks_hardware_and_snapshots(
     assert ready_members(lab) == ALL_MEMBERS
 
 
-def test_vm_that_is_to_be_kept_runs_on_though_a_user_names_it(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_vm_marked_to_keep_stays_running_despite_a_rebuild_request(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy")
     change(lab, 102, tags="homelab;homelab-keep")
     before = uuids(lab)
@@ -192,9 +192,7 @@ def test_vm_that_is_to_be_kept_runs_on_though_a_user_names_it(lab: Lab, homelab:
 
 
 @pytest.mark.parametrize(("disks", "said"), [(2, "Start the servers that are down"), (1, "it is or was a k3s server")])
-def test_server_is_not_replaced_by_name_while_k3s_says_no_even_when_forced(
-    lab: Lab, homelab: Homelab, disks: int, said: str
-) -> None:
+def test_k3s_guards_block_even_a_forced_rebuild_of_a_server(lab: Lab, homelab: Homelab, disks: int, said: str) -> None:
     lab.reset("stopped-server", disks=disks)
     before = uuids(lab)
 
@@ -205,7 +203,7 @@ def test_server_is_not_replaced_by_name_while_k3s_says_no_even_when_forced(
     assert said in run.err
 
 
-def test_room_that_is_missing_leaves_the_vm_running(lab: Lab, homelab: Homelab) -> None:
+def test_lack_of_space_leaves_the_vm_running(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     before = uuids(lab)
 
@@ -220,7 +218,7 @@ def test_room_that_is_missing_leaves_the_vm_running(lab: Lab, homelab: Homelab) 
 # --- --force-replace ---------------------------------------------------------------------------------------------
 
 
-def test_vm_that_is_to_be_kept_is_replaced_when_forced(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_vm_marked_to_keep_is_rebuilt_when_forced(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy")
     never_joined(lab)
     change(lab, 102, tags="homelab-keep")
@@ -244,7 +242,9 @@ def test_vm_that_is_to_be_kept_is_replaced_when_forced(lab: Lab, homelab: Homela
     ],
     ids=["lock", "ha"],
 )
-def test_lock_and_ha_are_never_gone_over(lab: Lab, homelab: Homelab, via: str, command: str, reason: str) -> None:
+def test_lock_and_ha_guards_cannot_be_overridden(
+    lab: Lab, homelab: Homelab, via: str, command: str, reason: str
+) -> None:
     lab.reset("healthy")
     lab.shell("pve3", command)
     before = uuids(lab)

@@ -32,7 +32,7 @@ PROJECT = Path(__file__).parents[3]
     ],
     ids=["healthy", "dry-run", "dropped", "unknown"],
 )
-def test_json_is_all_there_is_on_stdout_and_carries_the_exit_code(
+def test_stdout_has_only_json_which_includes_the_exit_code(
     lab: Lab, homelab: Homelab, via: str, seed: str, settings: dict[str, str], words: tuple[str, ...], exit_code: int
 ) -> None:
     lab.reset(seed)
@@ -60,7 +60,7 @@ def test_quiet_prints_nothing_when_everything_is_healthy(lab: Lab, homelab: Home
     assert (run.exit_code, run.text) == (0, "")
 
 
-def test_quiet_reports_when_something_is_not(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_quiet_run_reports_problems(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("unknown")
 
     run = homelab("--quiet", "--via", via)
@@ -70,7 +70,7 @@ def test_quiet_reports_when_something_is_not(lab: Lab, homelab: Homelab, via: st
     assert "\nerror: VM k3s-vm-pve3 (vmid=102) is left unchanged: " in f"\n{run.err}"
 
 
-def test_quiet_run_that_mends_says_nothing_of_its_steps(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_quiet_repair_prints_no_progress(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy")
     lab.shell("pve3", "qm shutdown 102")  # what went off at once has left changes in /home, which is a warning
 
@@ -84,7 +84,7 @@ def test_quiet_run_that_mends_says_nothing_of_its_steps(lab: Lab, homelab: Homel
 
 
 @over_api_and_ssh
-def test_verbose_shows_what_is_asked_of_the_nodes(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_verbose_shows_requests(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy")
 
     run = homelab("-v", "--via", via)
@@ -111,9 +111,7 @@ def test_dry_run_says_what_would_be_replaced_and_changes_nothing(
     assert lab.writes == []
 
 
-def test_node_with_wrong_keys_of_its_own_is_left_out_and_the_others_are_finished(
-    lab: Lab, homelab: Homelab, via: str
-) -> None:
+def test_node_with_invalid_keys_is_skipped_and_the_others_are_finished(lab: Lab, homelab: Homelab, via: str) -> None:
     run = homelab("--via", via, CPU_RATIO_2="lots", K3S_EXISTING_NODE_IP=None)
 
     assert run.exit_code == 3, run.text
@@ -150,7 +148,7 @@ def test_help_exits_with_zero(homelab: Homelab) -> None:
 # --- interrupted -------------------------------------------------------------------------------------------------
 
 
-def test_interrupted_while_it_looks_exits_with_130(lab: Lab, homelab: Homelab) -> None:
+def test_interrupt_during_inspection_exits_with_130(lab: Lab, homelab: Homelab) -> None:
     lab.reset("stopped")
     before(lab, "GET /cluster/resources", lambda: os.kill(os.getpid(), signal.SIGINT))
 
@@ -164,7 +162,7 @@ def test_interrupted_while_it_looks_exits_with_130(lab: Lab, homelab: Homelab) -
 @pytest.mark.parametrize(
     ("answer", "code", "said"), [(KeyboardInterrupt, 130, "interrupted"), (EOFError, 1, "Nothing was deleted.")]
 )
-def test_leaving_at_the_question_deletes_nothing(
+def test_quitting_at_the_prompt_deletes_nothing(
     lab: Lab, homelab: Homelab, answer: type[BaseException], code: int, said: str
 ) -> None:
     lab.reset("healthy")
@@ -319,7 +317,7 @@ def test_help_needs_neither_configuration_nor_network(tmp_path: Path, command: s
     assert "exit codes" in run.stdout
 
 
-def test_password_that_is_the_user_s_name_is_warned_of_and_hides_no_name(lab: Lab, homelab: Homelab) -> None:
+def test_password_equal_to_the_user_name_gets_a_warning_and_does_not_mask_the_name(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
 
     run = homelab("--dry-run", CLOUD_PASSWORD="ubuntu", VM_SSH_PORT="1", KUBECONFIG=None)

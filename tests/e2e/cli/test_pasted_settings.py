@@ -31,7 +31,7 @@ def test_new_node_pasted_from_the_runbook_stops_the_run_and_reports_the_missing_
     assert lab.requests == []
 
 
-def test_one_key_that_has_kept_its_letter_is_not_left_out_silently(with_lines):
+def test_key_with_a_placeholder_instead_of_a_number_is_reported(with_lines):
     run = with_lines("VM_DISK_SIZE_N=50G\n")
 
     assert run.exit_code == 2
@@ -39,12 +39,12 @@ def test_one_key_that_has_kept_its_letter_is_not_left_out_silently(with_lines):
 
 
 @pytest.mark.parametrize("lines", ["NODE_N=pve3\nSTORAGE_N=local\n", "NODE_N=\n", "LOCALE_N=1\n"])
-def test_lines_by_which_no_node_is_lost_stop_nothing(with_lines, lines):
+def test_harmless_lines_do_not_stop_the_run(with_lines, lines):
     assert with_lines(lines).exit_code == 0
 
 
 @pytest.mark.parametrize("form", ["https://{}", "https://{}/#v1:0:18:4:::::::", "HTTP://{}/"])
-def test_node_s_address_may_be_pasted_from_the_browser(lab, homelab, form):
+def test_node_address_may_be_pasted_from_the_browser(lab, homelab, form):
     host = form.format(f"{lab.network.node(1)}:8006")
 
     run = homelab("plan", "pve1", "--via", "api", NODE_HOST_1=host, PVE_IPS=None, PROXMOX_PORT="1")

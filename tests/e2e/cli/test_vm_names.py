@@ -18,7 +18,7 @@ def healthy(lab):
 @pytest.mark.parametrize(
     "words", [("status",), ("plan",), ("plan", "--node"), ("plan", "renew"), ("undo", "--yes"), ("data-disk",)]
 )
-def test_command_does_the_same_by_each_name(homelab, words):
+def test_command_accepts_every_kind_of_vm_name(homelab, words):
     by_node, by_name, by_vmid = (homelab(*words, name) for name in NAMES)
 
     assert "k3s-vm-pve3" in by_node.text
@@ -91,7 +91,7 @@ def test_vm_of_another_node_than_the_one_named_is_not_deleted(lab, homelab):
     assert lab.writes == []
 
 
-def test_vm_that_the_token_may_not_see_is_not_called_absent(lab, homelab):
+def test_vm_hidden_from_the_token_is_not_reported_as_absent(lab, homelab):
     token = limited_token(lab, without="/")
 
     run = homelab("--via", "api", "delete-vm", "k3s-vm-pve3", "--yes", API_TOKEN=token)
@@ -100,7 +100,7 @@ def test_vm_that_the_token_may_not_see_is_not_called_absent(lab, homelab):
     assert "does not exist" not in run.text
 
 
-def test_node_with_a_wrong_key_says_which(homelab):
+def test_invalid_key_of_the_node_is_named(homelab):
     run = homelab("ssh", "pve3", CPU_RATIO_3="much")
 
     assert run.exit_code == 1

@@ -140,7 +140,7 @@ def test_node_that_is_down_does_not_stop_the_others_and_the_same_command_adds_it
     assert founded.items() <= uuids(lab).items()
 
 
-def test_first_node_that_fails_keeps_any_cluster_from_being_founded_elsewhere(lab, homelab):
+def test_failure_of_the_first_node_does_not_create_the_cluster_on_another(lab, homelab):
     home = home_with(lab, homelab, 2)
     lab.fault("node-down", node="pve1")
 
@@ -243,7 +243,7 @@ def test_server_that_became_ready_after_an_interrupted_cluster_creation_is_never
     assert uuids(lab) == founded, run.text
 
 
-def test_founding_is_given_up_with_its_vm(lab, small_home, homelab):
+def test_deleting_the_first_vm_abandons_cluster_creation(lab, small_home, homelab):
     with killed_at_command("restart --no-block k3s"):
         small_home("create-cluster")
     vmid = next(vmid for vmid, vm in lab.snapshot()["vms"].items() if vm["node"] == "pve1")
@@ -257,7 +257,7 @@ def test_founding_is_given_up_with_its_vm(lab, small_home, homelab):
 
 
 @pytest.mark.parametrize("line", [KEY, f"export {KEY} "])
-def test_cluster_that_env_names_is_given_up_by_the_command_that_is_shown(lab, homelab, line):
+def test_suggested_command_abandons_the_cluster_in_env(lab, homelab, line):
     home = Home(lab, homelab)
     home.env_file.write_text(home.env_file.read_text().replace(KEY, line))
 
@@ -281,7 +281,7 @@ def test_create_cluster_with_an_existing_cluster_explains_how_to_use_it_and_keep
     assert "uninstall" not in refused.err
 
 
-def test_members_of_an_old_cluster_are_given_up_by_the_commands_that_are_shown(lab, homelab):
+def test_suggested_commands_abandon_the_members_of_an_old_cluster(lab, homelab):
     lab.reset("self-founded")
     homelab(**NO_JOIN)
     home = Home(lab, homelab)
@@ -329,7 +329,7 @@ def type_on_its_vm(lab, command):
 # --- where the servers are noted --------------------------------------------------------------------------------------
 
 
-def test_env_that_cannot_be_written_or_does_not_count_gets_no_line_and_the_line_is_shown(lab, small_home):
+def test_line_is_printed_instead_of_saved_if_env_is_unwritable_or_overridden(lab, small_home):
     before = small_home.env_file.read_bytes()
 
     founded = small_home("create-cluster", K3S_EXISTING_NODE_IP="")
@@ -361,7 +361,7 @@ def test_env_on_a_full_disk_is_a_failure_that_names_the_line_and_leaves_no_empty
 # --- the kubeconfig ---------------------------------------------------------------------------------------------------
 
 
-def test_kubeconfig_goes_into_a_file_that_has_others_already(lab, homelab):
+def test_kubeconfig_is_merged_into_an_existing_file(lab, homelab):
     path = homelab.home / "mine.yaml"
     path.write_text(lab.kubeconfig("foreign").read_text())
 

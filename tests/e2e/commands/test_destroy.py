@@ -204,7 +204,7 @@ def test_vms_are_kept_while_it_is_unknown_whether_their_cluster_has_other_member
     assert state(lab) == trial.before
 
 
-def test_vms_of_a_cluster_that_is_lost_go_once_it_is_forgotten(lab: Lab, trial: Trial) -> None:
+def test_vms_of_a_lost_cluster_are_deleted_once_it_is_forgotten(lab: Lab, trial: Trial) -> None:
     power_off(lab, "pve1", "pve2", "pve3")
     assert re.search(r"permanently lost, run this and try again:\n.*forget-cluster", trial(*YES).out)
 
@@ -443,7 +443,7 @@ def test_restored_copy_of_a_server_is_not_mistaken_for_the_server(lab: Lab, home
     assert lab.snapshot()["vms"] == {200: copy}
 
 
-def test_vm_that_was_restored_to_its_own_vmid_goes(lab: Lab, homelab: Homelab) -> None:
+def test_vm_restored_to_its_own_vmid_is_deleted(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     backup = backup_of(lab, "pve3")
     lab.shell("pve3", f"qm stop 102 && qm destroy 102 && qmrestore {backup} 102 --start 1 && sleep 90")
@@ -579,7 +579,7 @@ def test_server_stays_just_after_another_one_was_switched_off(lab: Lab, homelab:
     assert lab.snapshot()["vms"].keys() == {100, 101}
 
 
-def test_server_that_has_to_stay_after_all_takes_pods_again(lab: Lab, homelab: Homelab) -> None:
+def test_server_that_must_be_kept_is_uncordoned(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     before(lab, "POST /nodes/pve1/qemu/100/status/stop", lambda: power_off(lab, "pve2"))
 
@@ -675,7 +675,7 @@ def test_added_disk_survives_wherever_the_command_is_killed(lab: Lab, trial: Tri
     assert (lab.snapshot()["pools"], tokens(lab)) == ({}, trial.before["tokens"])
 
 
-def test_after_ctrl_c_the_vm_that_was_begun_is_finished_and_no_other_is_touched(lab: Lab, trial: Trial) -> None:
+def test_ctrl_c_finishes_the_current_vm_and_touches_no_other(lab: Lab, trial: Trial) -> None:
     before(lab, "POST /nodes/pve1/qemu/100/status/stop", Ending(signal.SIGINT).give)
 
     run = trial(*YES)

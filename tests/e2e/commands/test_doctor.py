@@ -62,7 +62,7 @@ def test_each_fault_is_named_with_its_fix_and_nothing_else(homelab: Homelab, lab
 
 
 @pytest.mark.parametrize("names", TOGETHER, ids=lambda names: names[0])
-def test_faults_are_named_over_ssh_too_each_for_itself(homelab: Homelab, lab: Lab, names: tuple[str, ...]) -> None:
+def test_each_fault_is_reported_separately_over_ssh(homelab: Homelab, lab: Lab, names: tuple[str, ...]) -> None:
     faults = [named(name) for name in names]
     settings = {key: value for fault in faults for key, value in fault.settings_in(lab).items()}
     for fault in faults:
@@ -82,7 +82,7 @@ def test_token_without_the_download_privilege_passes_the_checks(homelab: Homelab
     assert homelab("doctor").out.splitlines() == HEALTHY
 
 
-def test_nodes_that_are_off_by_choice_or_not_named_are_not_looked_at(homelab: Homelab, lab: Lab) -> None:
+def test_disabled_and_unselected_nodes_are_not_checked(homelab: Homelab, lab: Lab) -> None:
     lab.fault("bridge-missing", node="pve1", bridge="vmbr1")
 
     assert homelab("doctor", "--node", "pve3").exit_code == 0
@@ -99,7 +99,7 @@ def test_running_node_with_unresponsive_ssh_is_reported(homelab: Homelab, lab: L
     assert "On pve3, run:\n  systemctl status ssh\n" in told["cure"]
 
 
-def test_no_node_is_fine_where_the_token_is_refused_and_none_was_looked_at(homelab: Homelab, lab: Lab) -> None:
+def test_no_node_passes_if_a_rejected_token_prevented_the_checks(homelab: Homelab, lab: Lab) -> None:
     wrong = lab.env["API_TOKEN"].rpartition("=")[0] + "=00000000-0000-0000-0000-000000000000"
 
     run = homelab("doctor", API_TOKEN=wrong)

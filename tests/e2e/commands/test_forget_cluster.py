@@ -48,7 +48,7 @@ def test_other_machines_see_that_the_cluster_was_given_up(lab, homelab, other):
     assert vms_in_the_other(lab) == {NAME}
 
 
-def test_cluster_is_forgotten_of_a_vm_that_has_no_tag_but_its_role(lab, homelab):
+def test_cluster_is_forgotten_for_a_vm_with_only_a_role_tag(lab, homelab):
     lab.reset("healthy")
     change(lab, 102, tags="homelab-agent")
 
@@ -58,7 +58,7 @@ def test_cluster_is_forgotten_of_a_vm_that_has_no_tag_but_its_role(lab, homelab)
     assert "tags" not in lab.snapshot()["vms"][102]["config"]
 
 
-def test_cluster_that_env_does_not_name_is_not_asked_and_not_forgotten_while_it_lives(lab, homelab):
+def test_running_cluster_that_is_not_in_env_is_neither_queried_nor_forgotten(lab, homelab):
     lab.reset("healthy")
 
     run = homelab("forget-cluster", "--yes", K3S_EXISTING_NODE_IP=None)
@@ -128,7 +128,7 @@ def test_cluster_with_a_server_that_answers_is_not_forgotten(lab, homelab, other
     assert homelab("forget-cluster", "--yes", **other).exit_code == 0
 
 
-def test_cluster_whose_servers_are_switched_off_may_still_live(lab, homelab, other):
+def test_cluster_with_stopped_servers_is_not_assumed_gone(lab, homelab, other):
     lab.fault("server-off", machine=OUTSIDE)
     power_off(lab, "pve1", "pve2")
     before = lab.snapshot()["vms"]
@@ -169,7 +169,7 @@ def stranger(lab, homelab, other):
     return {**other, "K3S_EXISTING_NODE_IP": None}
 
 
-def test_server_with_an_unknown_host_key_may_still_live(lab, homelab, stranger):
+def test_server_with_an_unknown_host_key_is_not_assumed_gone(lab, homelab, stranger):
     ours, _ = hashes(lab)
 
     run = homelab("forget-cluster", "--yes", **stranger)

@@ -145,7 +145,7 @@ def test_cluster_that_the_environment_names_is_joined_by_default(lab, homelab, i
     assert ready_members(lab) == {"k3s-server", "k3s-vm-pve"}
 
 
-def test_run_without_any_settings_leads_to_init(homelab, lab):
+def test_run_without_settings_suggests_init(homelab, lab):
     run = homelab.without_file({})
 
     assert run.exit_code == 2, run.text
@@ -154,7 +154,7 @@ def test_run_without_any_settings_leads_to_init(homelab, lab):
     assert lab.requests == []
 
 
-def test_file_as_notepad_saves_it_is_found(homelab):
+def test_file_saved_by_notepad_is_found(homelab):
     named = homelab.home / ".env.txt"
     named.write_text("NODE_1=pve1\n")
 
@@ -219,7 +219,7 @@ async def shrink_zfs_pool(admin):
     admin.site.world.capacities["pve2", "local-zfs"].total_bytes = 120 << 30
 
 
-def test_what_leads_to_the_nodes_is_taken_from_the_environment_and_the_token_there_is_not(lab, init, new_file):
+def test_connection_settings_come_from_the_environment_but_the_token_does_not(lab, init, new_file):
     made = init(lab.network.node(1), "--yes", environment=around(lab, API_TOKEN=lab.env["API_TOKEN"]))
 
     assert made.exit_code == 0, made.text
@@ -230,7 +230,7 @@ def test_what_leads_to_the_nodes_is_taken_from_the_environment_and_the_token_the
     assert tokens(lab) == set()
 
 
-def test_name_of_the_token_is_another_one_where_the_usual_one_is_taken(lab, init, new_file):
+def test_token_gets_another_name_if_the_default_is_taken(lab, init, new_file):
     lab.shell("pve1", "pveum user token add root@pam homelab")
 
     assert init(lab.network.node(1), "--yes").exit_code == 0
@@ -285,7 +285,7 @@ def test_problems_that_doctor_finds_come_before_the_next_step(lab, init):
     assert run.out.index("Review these problems") < run.out.index("Next, create the VMs")
 
 
-def test_ctrl_c_while_doctor_looks_leaves_the_file_that_was_agreed_to(lab, homelab, init, new_file):
+def test_ctrl_c_during_doctor_keeps_the_confirmed_file(lab, homelab, init, new_file):
     before(lab, "GET /nodes/pve1/status", press_ctrl_c)
 
     run = init(lab.network.node(1), "--yes")
@@ -336,7 +336,7 @@ def test_secret_is_not_shown_while_it_is_typed_and_ctrl_c_ends_the_question(lab,
 
 
 @pytest.mark.parametrize("count", range(4))
-def test_end_at_any_question_leaves_nothing(lab, init, new_file, count):
+def test_quitting_at_any_prompt_leaves_nothing_behind(lab, init, new_file, count):
     run = init(answers=[lab.network.node(1), "", "", ""][:count])
 
     assert run.exit_code == 130, run.text
@@ -344,7 +344,7 @@ def test_end_at_any_question_leaves_nothing(lab, init, new_file, count):
     assert_nothing_left(lab, new_file)
 
 
-def test_file_that_is_not_wanted_is_not_written(lab, init, new_file):
+def test_declined_file_is_not_written(lab, init, new_file):
     run = init(lab.network.node(1), answers=["", "", "perhaps", "no"])
 
     assert run.exit_code == 1, run.text
@@ -364,7 +364,7 @@ def test_without_a_terminal_it_says_at_once_how_to_continue(lab, init, new_file)
     assert_nothing_left(lab, new_file)
 
 
-def test_which_node_has_to_be_said_where_no_usual_name_is_known(lab, init):
+def test_node_is_required_if_no_default_host_name_resolves(lab, init):
     run = init("--yes")
 
     assert run.exit_code == 2, run.text
@@ -454,7 +454,7 @@ def test_manually_created_token_needs_only_the_api(lab, homelab, init, new_file)
     assert nodes_with_running_vm(lab) == ["pve2"]
 
 
-def test_this_machine_s_key_is_let_in_meanwhile(lab, homelab, init, new_file):
+def test_init_succeeds_once_this_machine_has_an_authorized_ssh_key(lab, homelab, init, new_file):
     environment = around(lab, "SSH_KEY_PATH", "SSH_PUBKEY_PATH")
     folder = homelab.home / ".ssh"
     folder.mkdir(mode=0o700)

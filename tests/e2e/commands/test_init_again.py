@@ -5,7 +5,7 @@ from support.scenarios.world import change, vm_on
 DROP_INS = "/etc/rancher/k3s/config.yaml.d"
 
 
-def test_home_that_is_found_again_is_not_promised_new_vms(lab, homelab):
+def test_rediscovered_setup_does_not_announce_new_vms(lab, homelab):
     lab.reset("self-founded")
 
     run = homelab.without_file(lab.env_before_init, "--env", "new.env", "init", lab.network.node(1), "--yes")

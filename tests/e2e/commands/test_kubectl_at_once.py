@@ -38,7 +38,7 @@ def authority_in(file):
 
 
 @needs_kubectl
-def test_where_kubectl_has_no_file_it_gets_a_private_one_and_works(homelab, default):
+def test_private_kubeconfig_is_created_if_none_exists(homelab, default):
     run = homelab("kubeconfig")
 
     assert (run.exit_code, run.out) == (0, "kubectl get nodes\n")
@@ -63,7 +63,7 @@ def test_file_of_the_user_stays_and_the_last_line_makes_kubectl_work(
     assert nodes_shown_by(run.out, homelab) == ["k3s-server"]
 
 
-def test_link_that_leads_nowhere_is_the_user_s_too(homelab, default):
+def test_dangling_symlink_is_left_alone(homelab, default):
     default.parent.mkdir()
     default.symlink_to(homelab.home / "unmounted" / "config")
 
@@ -111,7 +111,7 @@ def test_file_that_homelab_wrote_follows_a_new_cluster_until_the_user_changes_it
     assert authority_in(default) == (first if is_changed else authority_in(homelab.home / "kubeconfig"))
 
 
-def test_cluster_of_a_second_env_does_not_take_the_first_one_s_place(lab, homelab, default):
+def test_cluster_of_a_second_env_does_not_replace_the_first(lab, homelab, default):
     homelab("kubeconfig")
     first = default.read_text()
     lab.reset()

@@ -34,7 +34,7 @@ def test_options_after_the_name_belong_to_the_command_whose_exit_code_is_passed_
     assert "cannot access 'plan'" in run.err
 
 
-def test_without_a_command_a_shell_is_asked_for(homelab):
+def test_without_a_command_a_shell_is_opened(homelab):
     assert "the machines of the lab have no prompt" in homelab("ssh", "pve1").err
 
 
@@ -64,7 +64,7 @@ def test_stopped_or_missing_vm_is_reported(lab, homelab):
     assert "pve3 has no VM: no VM named k3s-vm-pve3 in Proxmox" in absent.err
 
 
-def test_vm_without_its_public_host_key_is_not_entered_unchecked(lab, homelab):
+def test_login_is_refused_without_the_host_key_of_the_vm(lab, homelab):
     assert homelab().exit_code == 0
     lab.shell("k3s-vm-pve2", "rm /etc/ssh/ssh_host_ed25519_key.pub")
 
@@ -81,7 +81,7 @@ def test_missing_ssh_client_is_reported(homelab):
     assert "ssh cannot be started (No such file or directory)" in run.err
 
 
-def test_ctrl_c_ends_it_as_it_ends_ssh(homelab):
+def test_ctrl_c_behaves_as_in_ssh(homelab):
     ssh = homelab.home / "ssh"
     ssh.write_text('#!/bin/sh\n[ "$1" = -G ] && exec /usr/bin/ssh "$@"\nkill -INT $PPID $$\n')
     ssh.chmod(0o700)

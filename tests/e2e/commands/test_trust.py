@@ -42,7 +42,7 @@ def writes_on(lab: Lab, node: str) -> list[object]:
 
 
 @pytest.mark.core
-def test_user_vouches_for_each_host_key_once_and_the_nodes_for_their_certificates(lab: Lab, homelab: Homelab) -> None:
+def test_user_confirms_each_host_key_once_and_certificates_are_verified_over_ssh(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
 
     first = homelab.at_terminal("y\n" * 4, "trust", **STRANGE)
@@ -91,7 +91,7 @@ def test_trust_without_a_terminal_shows_everything_and_trusts_nothing(homelab: H
     assert not folder(homelab).exists()
 
 
-def test_certificate_that_is_not_the_node_s_own_is_not_even_asked_about(lab: Lab, homelab: Homelab) -> None:
+def test_foreign_certificate_is_rejected_without_a_prompt(lab: Lab, homelab: Homelab) -> None:
     lab.fault("bad-certificate", node="pve2")
 
     run = homelab.at_terminal("y\n" * 9, "trust", **STRANGE)
@@ -101,7 +101,7 @@ def test_certificate_that_is_not_the_node_s_own_is_not_even_asked_about(lab: Lab
     assert run.out.count("NOT TRUSTED: it is not installed on the node") == 1
 
 
-def test_without_ssh_a_user_vouches_for_certificates(lab: Lab, homelab: Homelab) -> None:
+def test_without_ssh_the_user_confirms_certificates(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     lab.fault("ssh-refused")
 

@@ -56,7 +56,7 @@ def test_new_dhcp_vm_is_refused_immediately_when_the_node_cannot_reach_its_guest
 
 
 @pytest.mark.parametrize("fault", ["ssh-refused", "no-ipv6"])
-def test_where_a_node_does_not_lead_to_its_guests_a_new_vm_with_a_static_address_joins(lab, homelab, fault):
+def test_new_vm_with_a_static_address_joins_when_the_node_cannot_reach_its_guests(lab, homelab, fault):
     lab.fault(fault, node="pve3")
 
     run = homelab("--via", "api", **ONLY_PVE3, **static(lab, 77))
@@ -130,7 +130,7 @@ def test_vm_that_gets_no_address_is_not_called_broken(homelab, monkeypatch):
     assert "a DHCP server on vmbr0. If there is none, set CLOUD_IP_CONFIG_3 to a static address" in run.err
 
 
-def test_vlan_may_be_named_as_linux_names_it(lab, homelab, via):
+def test_vlan_can_be_given_in_linux_notation(lab, homelab, via):
     in_vlan = {**ONLY_PVE3, "NETWORK_IFACES_3": "vmbr0.40"}
 
     with_dhcp = homelab("--via", via, **in_vlan)

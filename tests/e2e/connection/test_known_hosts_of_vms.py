@@ -11,7 +11,7 @@ from support.scenarios.world import system_disk
 NAME = "k3s-vm-pve1"
 
 
-def test_stopped_server_is_entered_with_the_known_key_and_can_be_rolled_back(lab: Lab, homelab: Homelab) -> None:
+def test_stopped_server_is_verified_by_its_known_key_and_can_be_rolled_back(lab: Lab, homelab: Homelab) -> None:
     lab.reset("self-founded", servers=1, disks=1)
     lab.fault("agent-missing")
     old_disk = system_disk(lab.snapshot()["vms"][100])

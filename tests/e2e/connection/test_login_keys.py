@@ -184,7 +184,7 @@ def test_without_any_ssh_key_the_first_advice_is_to_create_one(lab, homelab):
     assert f"ssh-keygen -t ed25519\n    ssh-copy-id -p {lab.env['SSH_PORT']} root@" in run.err
 
 
-def test_where_the_ssh_agent_shows_no_key_it_may_be_locked(homelab, empty_agent):
+def test_empty_ssh_agent_is_reported_as_possibly_locked(homelab, empty_agent):
     trusting(homelab.home, f"IdentityAgent {empty_agent}")
 
     run = homelab("plan", "--via", "ssh", SSH_KEY_PATH=None)

@@ -60,9 +60,7 @@ def test_node_without_its_cluster_files_stops_no_other(lab: Lab, homelab: Homela
 
 
 @pytest.mark.parametrize("was_heard", [True, False], ids=["lost", "never-heard"])
-def test_member_that_has_lost_the_others_does_not_speak_for_the_cluster(
-    lab: Lab, homelab: Homelab, was_heard: bool
-) -> None:
+def test_isolated_proxmox_node_is_not_trusted_for_cluster_state(lab: Lab, homelab: Homelab, was_heard: bool) -> None:
     lab.reset("stopped")
 
     def alone(answer: bytes) -> bytes:

@@ -122,7 +122,7 @@ def test_vm_is_created_rebuilt_and_deleted_over_ssh(
     create_rebuild_and_delete(released, homelab, "ssh", ["pve3"], **ONLY_PVE3)
 
 
-def test_each_privilege_of_the_recipe_that_is_missing_is_the_one_that_doctor_names(lab: Lab, homelab: Homelab) -> None:
+def test_doctor_names_each_documented_privilege_that_is_missing(lab: Lab, homelab: Homelab) -> None:
     token, roles = token_by_runbook(lab), roles_in(recipe("9.2"))
     assert homelab("doctor", "--via", "api", API_TOKEN=token).exit_code == 0
     for role, missing in [(role, name) for role, names in roles.items() for name in names]:

@@ -148,7 +148,7 @@ def test_renewed_certificate_is_trusted_automatically(lab, homelab, file):
 
 
 @pytest.mark.parametrize("rights", ["none", "wrong-secret"])
-def test_token_that_was_never_of_any_use_leaves_the_run_to_ssh(lab, homelab, rights):
+def test_token_that_never_worked_falls_back_to_ssh(lab, homelab, rights):
     lab.reset("stopped")
     lab.fault("self-signed")
     user, _, secret = lab.env["API_TOKEN"].rpartition("=")
@@ -173,7 +173,7 @@ def test_token_that_was_never_of_any_use_leaves_the_run_to_ssh(lab, homelab, rig
         *(("fresh", "PVEAuditor,PVEVMAdmin"), ("stopped", "PVEAuditor,PVEVMAdmin")),
     ],
 )
-def test_what_the_token_of_something_else_may_not_do_is_done_over_ssh(lab, homelab, seed, roles):
+def test_steps_that_a_restricted_token_may_not_perform_use_ssh(lab, homelab, seed, roles):
     seeded(lab, seed)
     lab.shell("pve1", "pveum user token modify root@pam lab --privsep 1")
     lab.shell("pve1", f"pveum acl modify / --tokens 'root@pam!lab' --roles {roles}")
@@ -188,7 +188,7 @@ def test_what_the_token_of_something_else_may_not_do_is_done_over_ssh(lab, homel
     assert not [line for line in told.out.splitlines() if "  error " in line and "token" in line]
 
 
-def test_disk_that_the_token_is_refused_only_in_the_task_is_added_over_ssh(lab, homelab):
+def test_disk_is_added_over_ssh_if_its_task_rejects_the_token(lab, homelab):
     seeded(lab, "healthy", disks=1)
     lab.fault("token-lacks", privileges="VM.Config.Disk", path="/vms")
 
@@ -229,7 +229,7 @@ def test_man_in_the_middle_gets_no_token_and_the_run_uses_ssh(lab, homelab, tmp_
     assert stranger.asked == []
 
 
-def test_certificates_of_strangers_on_all_nodes_leave_the_run_to_ssh(lab, homelab):
+def test_foreign_certificates_on_all_nodes_cause_a_fallback_to_ssh(lab, homelab):
     seeded(lab, "stopped")
     lab.fault("bad-certificate")
 

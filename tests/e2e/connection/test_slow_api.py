@@ -46,7 +46,7 @@ def lose_connections(monkeypatch: pytest.MonkeyPatch, is_lost: Callable[[str, in
 
 @pytest.mark.parametrize("number", [1, 2], ids=["asked-for-the-members", "asked-later"])
 @pytest.mark.parametrize(("lost", "is_left"), [(1, False), (99, True)], ids=["one", "all"])
-def test_connection_that_takes_too_long_is_tried_again_before_the_run_goes_over_to_ssh(
+def test_slow_connection_is_retried_before_falling_back_to_ssh(
     lab: Lab, homelab: Homelab, monkeypatch: pytest.MonkeyPatch, number: int, lost: int, is_left: bool
 ) -> None:
     lab.reset("healthy")
@@ -65,7 +65,7 @@ def test_connection_that_takes_too_long_is_tried_again_before_the_run_goes_over_
     assert len(tried) >= 2
 
 
-def test_api_whose_first_connection_is_lost_while_the_nodes_are_looked_for_is_used(
+def test_api_is_used_even_if_its_first_connection_drops_during_discovery(
     lab: Lab, homelab: Homelab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lab.reset("healthy")

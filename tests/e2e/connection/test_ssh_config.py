@@ -24,7 +24,7 @@ def test_node_is_reached_as_ssh_config_says(lab, homelab, config):
     assert run.exit_code == 0, run.text
 
 
-def test_unknown_host_keys_are_taken_where_ssh_config_says_so(lab, homelab):
+def test_unknown_host_keys_are_accepted_if_ssh_config_allows_it(lab, homelab):
     folder = homelab.home / ".ssh"
     folder.mkdir(mode=0o700)
     (folder / "config").write_text("StrictHostKeyChecking No\n")

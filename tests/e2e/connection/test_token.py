@@ -43,7 +43,9 @@ def test_wrong_secret_is_reported_and_the_suggested_command_creates_a_working_to
     assert homelab().exit_code == 0
 
 
-def test_node_that_alone_refuses_the_token_is_to_be_looked_at_and_not_removed(lab: Lab, homelab: Homelab) -> None:
+def test_advice_for_the_only_node_that_rejects_the_token_is_to_check_it_not_remove_it(
+    lab: Lab, homelab: Homelab
+) -> None:
     lab.reset("healthy")
     lab.fault("on", do="error", wire="api", node="pve3", status=401, text="Authentication failed!")
 

@@ -130,7 +130,7 @@ def test_vm_is_rebuilt_with_a_token_that_may_not_set_its_existing_options(lab: L
     ],
     ids=["start-order", "tags"],
 )
-def test_vm_that_never_ran_is_not_deleted_by_a_token_that_may_not_give_the_next_one_what_it_had(
+def test_never_started_vm_is_kept_if_the_token_cannot_recreate_its_settings(
     lab: Lab, homelab: Homelab, prepared: str, lacks: str, cure: str
 ) -> None:
     lab.reset("half-built")
@@ -144,7 +144,7 @@ def test_vm_that_never_ran_is_not_deleted_by_a_token_that_may_not_give_the_next_
     assert cure in run.err
 
 
-def test_no_vm_is_begun_by_a_token_that_may_not_create_it(lab: Lab, homelab: Homelab) -> None:
+def test_creation_does_not_start_if_the_token_lacks_privileges(lab: Lab, homelab: Homelab) -> None:
     token = limited_token(lab, "/sdn/zones/localnetwork")
 
     run = homelab("--via", "api", API_TOKEN=token, **NO_JOIN)
@@ -154,7 +154,7 @@ def test_no_vm_is_begun_by_a_token_that_may_not_create_it(lab: Lab, homelab: Hom
     assert lab.writes == []
 
 
-def test_no_vm_is_begun_by_a_token_that_is_limited_while_the_image_comes(lab: Lab, homelab: Homelab) -> None:
+def test_creation_does_not_start_if_the_token_loses_privileges_during_the_download(lab: Lab, homelab: Homelab) -> None:
     token = limited_token(lab, without="")
     moment = "POST /nodes/pve3/storage/local/download-url"
     before(lab, moment, lambda: forbid(lab, "/sdn/zones/localnetwork", "PVESDNUser"))
@@ -222,9 +222,7 @@ def test_password_of_the_guest_is_set_and_never_shown(lab: Lab, homelab: Homelab
 
 
 @over_api_and_ssh
-def test_vm_stays_where_a_zfs_pool_that_takes_whole_disks_has_no_room_for_the_new_one(
-    lab: Lab, homelab: Homelab, via: str
-) -> None:
+def test_vm_is_kept_if_a_thick_zfs_pool_has_no_room_for_the_new_disk(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("stopped", disks=1)
     there = uuids(lab)
     lab.shell("pve3", "pvesh create /storage --storage tank --type zfspool --pool tank --content images")

@@ -54,9 +54,7 @@ def test_vm_that_a_user_restored_after_it_was_deleted_follows_the_rules_again(la
     assert "an earlier run had started to rebuild it" not in run.text
 
 
-def test_vm_that_never_ran_is_not_created_again_while_another_is_being_created_that_may_take_its_name(
-    lab: Lab, homelab: Homelab
-) -> None:
+def test_never_started_vm_is_not_recreated_while_another_creation_may_take_its_name(lab: Lab, homelab: Homelab) -> None:
     lab.reset("half-built")
     there = uuids(lab)
     lab.fault("task-runs", node="pve3", kind="qmrestore", vmid=900)
@@ -68,9 +66,7 @@ def test_vm_that_never_ran_is_not_created_again_while_another_is_being_created_t
     assert uuids(lab) == there
 
 
-def test_while_a_backup_is_restored_on_another_node_it_may_be_the_vm_that_is_missing(
-    lab: Lab, homelab: Homelab
-) -> None:
+def test_restore_in_progress_on_another_node_may_be_the_missing_vm(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy", without="pve3")
     lab.shell("pve1", "qm create 900 && qm set 900 --lock create")
     lab.fault("task-runs", node="pve1", kind="qmrestore", vmid=900)
@@ -107,7 +103,7 @@ def test_disks_of_a_vm_that_reuses_the_vmid_are_not_reported_as_leftovers(lab: L
     assert lab.snapshot()["vms"][102]["config"]["name"] == "theirs"
 
 
-def test_vm_that_never_ran_is_created_by_the_next_run_where_its_creation_fails_after_its_deletion(
+def test_failed_recreation_of_a_never_started_vm_is_finished_by_the_next_run(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
     lab.reset("half-built")

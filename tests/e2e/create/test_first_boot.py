@@ -20,7 +20,7 @@ def agent_of(lab):
 
 
 @over_api_and_ssh
-def test_proxmox_as_its_installer_leaves_it_ends_in_a_ready_member(lab, homelab, via):
+def test_default_proxmox_installation_gets_a_ready_node(lab, homelab, via):
     for node in ("pve1", "pve2", "pve3"):
         lab.shell(node, "pvesm set local --content iso,vztmpl,backup,images")
     storages = lab.shell("pve1", "cat /etc/pve/storage.cfg")
@@ -89,7 +89,7 @@ def test_packages_that_ubuntu_installs_automatically_are_waited_for(lab, homelab
     ("command", "is_remembered"),
     [("ping -c 1", True), ("ping -c 1", False), ("cloud-init status", False), ("apt-get", True)],
 )
-def test_run_that_is_killed_at_the_first_login_is_gone_on_with(lab, homelab, shared_clock, command, is_remembered):
+def test_run_killed_at_the_first_login_is_resumed(lab, homelab, shared_clock, command, is_remembered):
     with killed_at_command(command):
         homelab(**ONLY_PVE3)
     if not is_remembered:
@@ -107,7 +107,7 @@ def test_run_that_is_killed_at_the_first_login_is_gone_on_with(lab, homelab, sha
 
 
 @pytest.mark.parametrize(("via", "joins"), [("api", True), ("ssh", False)], ids=["join-api", "no-join-ssh"])
-def test_vm_whose_first_boot_lost_its_power_is_gone_on_with(lab, homelab, via, shared_clock, joins):
+def test_vm_that_lost_power_during_its_first_boot_is_finished(lab, homelab, via, shared_clock, joins):
     settings = ONLY_PVE3 if joins else {**ONLY_PVE3, **NO_JOIN}
     lab.fault("on", do="power-loss", node="pve3", seconds=20, **START)
     homelab("--via", via, **settings)
@@ -139,7 +139,7 @@ def go_to_another_machine(_lab, homelab):
 
 @pytest.mark.parametrize("meanwhile", [nothing, restart_by_hand, go_to_another_machine])
 @pytest.mark.parametrize("joins", [True, False], ids=["join", "no-join"])
-def test_vm_that_answers_only_after_its_first_run_is_let_in_by_a_later_one(lab, homelab, via, joins, meanwhile):
+def test_vm_that_responds_too_late_for_its_first_run_is_accepted_by_a_later_run(lab, homelab, via, joins, meanwhile):
     settings = ONLY_PVE3 if joins else {**ONLY_PVE3, **NO_JOIN}
     lab.reset("fresh" if joins else "bare")
     lab.fault("guest-ssh", machine=NAME)

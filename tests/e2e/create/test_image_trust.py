@@ -82,7 +82,7 @@ def test_a_forged_list_is_refused_by_a_run_and_by_a_dry_run_and_the_true_one_is_
     assert nodes_with_running_vm(lab) == ["pve3"]
 
 
-def test_without_a_key_of_its_own_only_ubuntu_s_is_trusted(lab: Lab, homelab: Homelab) -> None:
+def test_only_the_ubuntu_key_is_trusted_by_default(lab: Lab, homelab: Homelab) -> None:
     run = homelab(**ONE_VM, IMAGE_SIGNING_KEY=None, IMAGE_SIGNING_FINGERPRINT=None)
 
     assert run.exit_code == 1, run.text
@@ -91,7 +91,7 @@ def test_without_a_key_of_its_own_only_ubuntu_s_is_trusted(lab: Lab, homelab: Ho
     assert lab.writes == []
 
 
-def test_a_key_whose_fingerprint_is_another_is_not_trusted(lab: Lab, homelab: Homelab) -> None:
+def test_key_with_the_wrong_fingerprint_is_not_trusted(lab: Lab, homelab: Homelab) -> None:
     run = homelab(**ONE_VM, IMAGE_SIGNING_FINGERPRINT="AB" * 20)
 
     assert run.exit_code == 1, run.text
@@ -102,7 +102,7 @@ def test_a_key_whose_fingerprint_is_another_is_not_trusted(lab: Lab, homelab: Ho
     assert lab.writes == []
 
 
-def test_files_that_are_being_replaced_are_looked_at_twice(lab: Lab, homelab: Homelab) -> None:
+def test_files_are_fetched_again_while_the_mirror_is_updating(lab: Lab, homelab: Homelab) -> None:
     sums = (lab.folder / "www" / "images" / "SHA256SUMS").read_bytes()
     lab.publish(SUMS, sums + b"0" * 64 + b" *another.img\n")
     lab.later(3.0, lambda: lab.publish(SUMS, sums))
@@ -135,7 +135,7 @@ def ranges(lab: Lab) -> list[int]:
     return [one.status for one in asked if one.method == "GET"]
 
 
-def test_what_was_cut_off_is_gone_on_with(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_interrupted_download_is_resumed(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.fault("task-fails", kind="download")
     lab.fault("image-broken", how="cut-once")
 
@@ -145,9 +145,7 @@ def test_what_was_cut_off_is_gone_on_with(lab: Lab, homelab: Homelab, via: str) 
     assert ranges(lab) == [206, 200, 206], "a look, half of it, the other half"
 
 
-def test_what_an_earlier_run_has_got_is_not_asked_for_again_unless_there_is_another_image_now(
-    lab: Lab, homelab: Homelab
-) -> None:
+def test_earlier_download_is_reused_unless_the_image_has_changed(lab: Lab, homelab: Homelab) -> None:
     lab.fault("image-broken", how="truncated")
     homelab("--via", "ssh", **ONE_VM)
     lab.clear_faults()
@@ -195,7 +193,7 @@ def images_on(lab: Lab, node: str) -> list[str]:
 
 
 @over_api_and_ssh
-def test_the_image_of_before_goes_when_a_newer_one_was_used(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_previous_image_is_deleted_once_a_newer_one_is_used(lab: Lab, homelab: Homelab, via: str) -> None:
     homelab("--via", via, **ONE_VM)
     (old,) = images_on(lab, "pve3")
     lab.fault("image-renewed", days=1)
@@ -210,7 +208,7 @@ def test_the_image_of_before_goes_when_a_newer_one_was_used(lab: Lab, homelab: H
     assert "image " not in homelab("--via", via, "--dry-run", **ONE_VM).out
 
 
-def test_the_image_of_before_stays_while_a_vm_names_it(lab: Lab, homelab: Homelab) -> None:
+def test_previous_image_is_kept_while_a_vm_references_it(lab: Lab, homelab: Homelab) -> None:
     homelab("--via", "ssh", **ONE_VM)
     (old,) = images_on(lab, "pve3")
     lab.shell(

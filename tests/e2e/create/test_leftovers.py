@@ -47,7 +47,7 @@ def test_snippet_that_an_earlier_version_gave_a_vm_is_removed(lab, homelab, via,
     assert "homelab-unfinished" not in tags(lab)[102]
 
 
-def test_snippet_that_another_vm_names_or_that_a_user_gave_stays(lab, homelab, via):
+def test_snippet_of_another_vm_or_of_the_user_is_kept(lab, homelab, via):
     lab.reset("healthy", disks=1)
     with_old_snippet(lab, 102)
     lab.shell("pve3", f"qm create 300 --name theirs --cicustom vendor={SNIPPET}")
@@ -61,7 +61,7 @@ def test_snippet_that_another_vm_names_or_that_a_user_gave_stays(lab, homelab, v
     assert len(files(lab, "pve3", FOLDER)) == 1
 
 
-def test_snippet_that_cannot_be_removed_is_named_and_its_vm_does_without(lab, homelab, via):
+def test_undeletable_snippet_is_reported_and_detached_from_its_vm(lab, homelab, via):
     lab.reset("healthy", disks=1)
     with_old_snippet(lab, 102)
     lab.fault("on", do="error", command="pvesm free")

@@ -23,7 +23,7 @@ def let_time_pass(homelab):
 
 
 @pytest.mark.parametrize("is_deleted", [False, True], ids=["rebuilt", "deleted-by-an-earlier-version"])
-def test_replacement_that_was_cut_off_long_ago_ends_with_what_the_vm_had(lab, homelab, via, is_deleted):
+def test_rebuild_interrupted_long_ago_finishes_with_the_original_settings(lab, homelab, via, is_deleted):
     lab.reset("stopped", disks=1 if is_deleted else 2)
     change(lab, 102, tags="homelab;homelab-agent;mine", startup="order=3")
     _, before = vm_on(lab, "pve3")
@@ -44,7 +44,7 @@ def test_replacement_that_was_cut_off_long_ago_ends_with_what_the_vm_had(lab, ho
     assert ready_members(lab) == ALL_MEMBERS
 
 
-def test_node_that_was_drained_long_ago_takes_pods_again(lab, homelab, via):
+def test_node_drained_long_ago_is_uncordoned(lab, homelab, via):
     lab.reset("healthy")
     with killed("POST", "/nodes/pve3/qemu/102/status/shutdown"):
         homelab("--via", via, "--replace", "pve3")

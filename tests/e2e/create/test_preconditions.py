@@ -41,7 +41,7 @@ def switch_off_pve3_for_long(lab: Lab) -> None:
         lab.shell("pve1", "sleep 10")
 
 
-def test_names_on_a_member_that_is_off_hide_no_vm_that_is_listed(lab: Lab, homelab: Homelab) -> None:
+def test_unknown_names_on_an_offline_node_do_not_hide_a_listed_vm(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     switch_off_pve3_for_long(lab)
 

@@ -14,7 +14,7 @@ def commands_in(run):
 
 
 @pytest.mark.parametrize("content", ["vztmpl,backup", "images", "none"])
-def test_one_command_has_the_storage_take_all_that_is_missing(homelab, lab, via, content):
+def test_one_suggested_command_adds_all_missing_content_types(homelab, lab, via, content):
     """`local` is where images go."""
     lab.shell("pve1", f"pvesm set local --content {content}")
     looked = homelab("doctor", "--json", "--via", via, **NO_JOIN)
@@ -27,7 +27,7 @@ def test_one_command_has_the_storage_take_all_that_is_missing(homelab, lab, via,
     assert nodes_with_running_vm(lab) == ["pve3"]
 
 
-def test_storage_as_the_installer_leaves_it_needs_no_change(homelab, lab, via):
+def test_default_storage_needs_no_change(homelab, lab, via):
     lab.shell("pve1", "pvesm set local --content iso,vztmpl,backup")
 
     looked = homelab("doctor", "--json", "--via", via, **NO_JOIN)

@@ -62,7 +62,7 @@ def test_half_built_vm_without_a_creation_record_is_started_and_finished(lab: La
     assert "started (an earlier run left it unfinished)" in run.out
 
 
-def test_run_that_could_not_join_a_vm_was_not_interrupted(lab, homelab):
+def test_run_with_a_failed_join_does_not_count_as_interrupted(lab, homelab):
     lab.fault("join-fails", how="server-down")
     assert homelab(**ONLY_PVE3).exit_code == 3
 

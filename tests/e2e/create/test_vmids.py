@@ -30,7 +30,7 @@ def test_where_the_configured_vmid_is_taken_meanwhile_no_other_is_used(lab: Lab,
     assert [vm["config"]["name"] for vm in lab.snapshot()["vms"].values()] == ["theirs"]
 
 
-def test_where_every_vmid_is_taken_first_the_node_gives_up(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_creation_fails_if_every_chosen_vmid_is_taken_first(lab: Lab, homelab: Homelab, via: str) -> None:
     def take() -> None:
         vmid = max(lab.snapshot()["vms"], default=99) + 1
         twin(lab, vmid, "pve2", f"theirs-{vmid}")
@@ -44,7 +44,7 @@ def test_where_every_vmid_is_taken_first_the_node_gives_up(lab: Lab, homelab: Ho
     assert "k3s-vm-pve1" not in {vm["config"]["name"] for vm in lab.snapshot()["vms"].values()}
 
 
-def test_vmids_with_leftover_volumes_are_passed_over(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_vmids_with_leftover_volumes_are_skipped(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.shell("pve1", "pvesm alloc local-lvm 100 vm-100-disk-7 1G && pvesm alloc local-lvm 101 vm-101-disk-7 1M")
 
     run = homelab("--via", via, NODE_ENABLED_2="0", NODE_ENABLED_3="0", **NO_JOIN)

@@ -37,7 +37,7 @@ def ended(line, environment, folder):
         (f"{PROGRAMS}/homelab", VIRTUAL_ENV | {"PATH": f"{PROGRAMS}:/usr/bin:/bin"}, ""),  # by `uv run`
     ],
 )
-def test_usage_and_commands_in_messages_begin_as_the_user_called_it(typed, environment, started, tmp_path):
+def test_usage_and_hints_use_the_command_that_the_user_typed(typed, environment, started, tmp_path):
     """`started` is what Poetry makes of a command that it runs."""
     command = started or typed
     if typed.startswith("poetry"):
@@ -58,7 +58,7 @@ def test_missing_env_can_be_created_with_the_suggested_commands(tmp_path):
 
 
 @pytest.mark.core
-def test_vm_is_deleted_by_a_command_of_its_own(lab, homelab):
+def test_delete_vm_subcommand_deletes_the_vm(lab, homelab):
     lab.reset("healthy")
     vmid, _ = vm_on(lab, "pve3")
 
@@ -68,7 +68,7 @@ def test_vm_is_deleted_by_a_command_of_its_own(lab, homelab):
     assert vmid not in lab.snapshot()["vms"]
 
 
-def test_command_in_a_message_of_the_script_can_be_typed(homelab):
+def test_command_suggested_by_the_script_works(homelab):
     run = homelab.delete("pve3", "100", "--env", f"{homelab.home}/new")
 
     assert f"poetry run python -m homelab.main --env {homelab.home}/new init" in run.err

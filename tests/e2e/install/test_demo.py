@@ -58,7 +58,7 @@ def person(tmp_path):
     return Person(tmp_path)
 
 
-def test_list_names_every_scenario_with_its_promise(capfd):
+def test_list_shows_every_scenario_with_its_description(capfd):
     assert main(["demo", "--list"]) == 0
 
     lines = capfd.readouterr().out.splitlines()
@@ -80,7 +80,7 @@ def test_node_may_be_called_demo(capfd, tmp_path, monkeypatch):
     assert str(tmp_path / "missing") in capfd.readouterr().err
 
 
-def test_options_before_the_word_demo_are_refused_unless_they_are_its_own(capfd):
+def test_only_demo_options_are_accepted_before_the_subcommand(capfd):
     assert main(["--via", "ssh", "demo", "--list"]) == 0
     assert main(["--dry-run", "demo"]) == 2
     assert "unrecognized arguments: --dry-run" in capfd.readouterr().err
@@ -100,7 +100,7 @@ def installed(tmp_path):
     return Person(tmp_path, libraries)
 
 
-def test_installed_demo_shows_commands_as_they_are_typed_there_and_leaves_nothing(installed):
+def test_installed_demo_shows_the_installed_command_and_leaves_no_files(installed):
     out, err = installed.start("healthy").communicate(timeout=100)
 
     shown = out.splitlines()

@@ -96,7 +96,7 @@ def test_changed_lock_or_project_file_is_installed_again(machine: Machine, name:
     assert len(machine.poetry_calls()) == 4
 
 
-def test_failed_install_shows_poetrys_words_and_is_tried_again(machine: Machine) -> None:
+def test_failed_install_shows_the_poetry_error_and_is_retried(machine: Machine) -> None:
     (machine.home / "poetry-fails").touch()
     failed = machine.setup()
     assert failed.returncode == 1
@@ -107,7 +107,7 @@ def test_failed_install_shows_poetrys_words_and_is_tried_again(machine: Machine)
     assert len(machine.poetry_calls()) == 4
 
 
-def test_homelab_and_poetry_are_linked_and_the_path_line_stays_until_it_is_followed(machine: Machine) -> None:
+def test_homelab_and_poetry_are_linked_and_the_path_hint_repeats_until_followed(machine: Machine) -> None:
     line = "To use `homelab` and `poetry` in your shell, add this line to its start-up file: export PATH="
     assert line in machine.setup().stderr
     assert machine.link.resolve() == machine.poetry
@@ -137,14 +137,14 @@ def test_poetry_that_cannot_read_the_project_is_named(machine: Machine) -> None:
     assert f"{old} is Poetry 1, which cannot read this project" in machine.setup().stderr
 
 
-def test_poetry_of_the_users_own_is_left_in_its_place(machine: Machine) -> None:
+def test_existing_poetry_installation_is_left_alone(machine: Machine) -> None:
     machine.link.parent.mkdir(parents=True)
     machine.link.write_text("theirs")
     assert machine.setup().returncode == 0
     assert machine.link.read_text() == "theirs"
 
 
-def test_link_that_leads_nowhere_is_renewed(machine: Machine) -> None:
+def test_dangling_symlink_is_replaced(machine: Machine) -> None:
     machine.link.parent.mkdir(parents=True)
     machine.link.symlink_to(machine.home / "gone")
     machine.setup()
@@ -158,7 +158,7 @@ def test_missing_python_is_reported_with_what_to_install(machine: Machine) -> No
     assert done.stderr.splitlines()[-1] == "scripts/setup: no Python 3.11 or newer on PATH"
 
 
-def test_home_that_takes_no_files_is_named(machine: Machine) -> None:
+def test_unwritable_home_directory_is_reported(machine: Machine) -> None:
     shutil.rmtree(machine.home / ".local")
     (machine.home / ".local").write_text("a file where a folder belongs")
     done = machine.setup()

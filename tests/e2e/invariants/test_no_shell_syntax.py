@@ -13,7 +13,7 @@ INSTALLING = "sh /var/lib/homelab/install-k3s.sh"
 
 
 @over_api_and_ssh
-def test_shells_of_other_machines_run_scripts_of_the_tool_and_nothing_else(lab, homelab, via):
+def test_remote_shells_run_only_the_scripts_of_homelab(lab, homelab, via):
     """The fixture `programs_only` applies the same check to every other scenario."""
     assert homelab("--via", via, KUBECONFIG=None, **ONLY_PVE3).exit_code == 0
     lab.shell("pve3", "qm stop 100")

@@ -107,7 +107,7 @@ def test_seed_matches_what_homelab_creates(lab, homelab, begin, make, seed):
 
 
 @pytest.mark.parametrize("seed", ["healthy", "self-founded"])
-def test_run_has_nothing_to_do_in_a_ready_home(lab, homelab, via, seed):
+def test_run_on_a_healthy_seed_has_nothing_to_do(lab, homelab, via, seed):
     lab.reset(seed)
 
     run = homelab("--via", via)
@@ -117,7 +117,7 @@ def test_run_has_nothing_to_do_in_a_ready_home(lab, homelab, via, seed):
     assert lab.writes == []
 
 
-def test_data_disk_has_the_name_of_its_host_s_release_from_the_next_start_and_k3s_finds_it(lab):
+def test_k3s_finds_the_data_disk_after_a_proxmox_upgrade_renames_it(lab):
     def names():
         return lab.shell(NAME, "ls /dev/disk/by-id").split()
 

@@ -278,7 +278,7 @@ def test_secrets_echoed_back_to_the_tool_are_redacted(lab: Lab, homelab: Homelab
         "echo canary > /etc/rancher/k3s/config.yaml",
     ],
 )
-def test_search_finds_what_is_planted(lab: Lab, homelab: Homelab, leak: str) -> None:
+def test_leak_search_finds_a_planted_secret(lab: Lab, homelab: Homelab, leak: str) -> None:
     lab.reset("healthy")
     before = places(lab, ["canary"])
     lab.shell(NAME, f"mkdir -p /etc/rancher/k3s; rm -f /etc/rancher/k3s/config.yaml; {leak}")

@@ -50,7 +50,7 @@ def put_back(lab, homelab):
 
 
 @pytest.mark.core
-def test_replacement_and_cordon_of_an_earlier_version_are_ended(lab, homelab, via):
+def test_rebuild_and_cordon_left_by_an_earlier_version_are_resolved(lab, homelab, via):
     lab.reset("healthy", datastore=AGENTS, disks=1)
     lab.shell("pve3", "qm stop 102 && sleep 5 && qm destroy 102")
     lab.shell(OUTSIDE, "kubectl delete node k3s-vm-pve3; kubectl cordon k3s-vm-pve2")

@@ -41,7 +41,7 @@ def homelab(lab: Lab, shared_clock: SteppingClock, tmp_path: Path, capsys: pytes
 
 
 @pytest.mark.parametrize("options", [(), ("--cron",)], ids=["by-hand", "cron"])
-def test_home_that_was_off_for_a_year_comes_back_with_the_same_members(
+def test_cluster_that_was_off_for_a_year_returns_with_the_same_members(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock, options: tuple[str, ...]
 ) -> None:
     """The servers renew their certificates; the agents have neither a valid one nor a token."""

@@ -237,7 +237,7 @@ def test_without_a_terminal_the_lines_are_shown_with_the_command_that_adds_them(
     assert added(before, file)["NODE_3"] == "pve3"
 
 
-def test_lines_that_are_not_wanted_are_not_written(homelab, written):
+def test_declined_lines_are_not_written(homelab, written):
     file = written()
     before = file.read_text()
 
@@ -248,7 +248,7 @@ def test_lines_that_are_not_wanted_are_not_written(homelab, written):
         assert file.read_text() == before
 
 
-def test_settings_in_the_environment_get_the_lines_there(lab, homelab, written):
+def test_setup_configured_by_environment_variables_is_shown_the_variables_to_add(lab, homelab, written):
     written()
     environment = {key: value for key, value in lab.env.items() if not key.endswith("_3")}
 
@@ -293,7 +293,7 @@ def test_new_machine_or_another_member_may_be_named(lab, homelab, written, monke
     assert added(before, file)["NODE_HOST_3"] == ("pve3.lan" if given == "pve3.lan" else lab.network.node(3))
 
 
-def test_home_whose_nodes_are_found_by_one_address_gets_lines_without_any(lab, homelab, written):
+def test_setup_with_discovered_nodes_gets_new_lines_without_addresses(lab, homelab, written):
     """Even if it is that of the new machine."""
     file = written(NODE_HOST_1=None, NODE_HOST_2=None, PVE_IPS=lab.network.node(3))
     before = file.read_text()
@@ -319,7 +319,7 @@ def test_several_new_machines_have_numbers_and_addresses_of_their_own(lab, homel
     assert [found[f"CLOUD_IP_CONFIG_{number}"] for number in (2, 3)] == [static(lab, 61), static(lab, 62)]
 
 
-def test_certificate_of_the_new_machine_is_named_where_those_of_the_others_are(lab, homelab, written):
+def test_certificate_of_a_new_host_is_pinned_if_the_others_are(lab, homelab, written):
     def certificate(number):
         shown = json.loads(lab.shell("pve1", f"pvesh get /nodes/pve{number}/certificates/info --output-format json"))
         return next(one["fingerprint"] for one in shown if one["filename"] == "pve-ssl.pem")
@@ -358,7 +358,7 @@ def test_setup_without_an_api_token_continues_over_ssh(lab, homelab, written):
     assert tokens(lab) == known
 
 
-def test_copy_of_the_example_leads_to_no_node_and_the_ways_out_are_named(lab, homelab):
+def test_unedited_example_env_finds_no_node_and_shows_the_options(lab, homelab):
     file = homelab.home / "copy.env"
     file.write_text(homelab.without_file({}, "init", "--example").out)
 
@@ -371,7 +371,7 @@ def test_copy_of_the_example_leads_to_no_node_and_the_ways_out_are_named(lab, ho
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_file_as_notepad_saves_it_is_read_afterwards_as_before(homelab, written, encoding):
+def test_file_saved_by_notepad_stays_readable_after_the_edit(homelab, written, encoding):
     file = written()
     file.write_bytes(file.read_text().rstrip().replace("\n", "\r\n").encode(encoding))
     before = file.read_bytes()

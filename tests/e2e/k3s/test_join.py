@@ -36,7 +36,7 @@ def made_with(lab, number):
 # --- reaching the VM ---------------------------------------------------------------------------------------------
 
 
-def test_vm_with_a_static_address_joins_without_agent_and_its_host_key_is_learned_once_and_said(
+def test_static_vm_joins_without_a_guest_agent_and_its_new_host_key_is_reported_once(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
     lab.fault("agent-missing")
@@ -105,7 +105,7 @@ def test_address_added_to_env_after_creation_is_reported_as_pending(lab, homelab
 
 
 @with_two_disks_and_one
-def test_disk_that_env_wants_larger_can_grow_where_it_is(lab, homelab, disks):
+def test_disk_can_grow_in_place_to_the_size_in_env(lab, homelab, disks):
     lab.reset("healthy", disks=disks)
 
     run = homelab(VM_DISK_SIZE="300G")
@@ -160,9 +160,7 @@ def test_failed_first_boot_is_reported_and_the_vm_not_joined(lab: Lab, homelab: 
     assert ready_members(lab) == {"k3s-server"}
 
 
-def test_place_of_a_server_whose_first_boot_failed_goes_to_a_node_that_has_not_begun(
-    lab: Lab, homelab: Homelab, via: str
-) -> None:
+def test_server_role_passes_to_a_waiting_node_after_a_failed_first_boot(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.fault("cloud-init", how="error", machine="k3s-vm-pve1")
     lab.fault("on", do="error", command="ip -j address", node=NAME, times=25)
 
@@ -174,7 +172,7 @@ def test_place_of_a_server_whose_first_boot_failed_goes_to_a_node_that_has_not_b
     assert "two voting servers" not in run.text
 
 
-def test_first_boot_with_errors_it_got_over_joins_and_is_noted(lab: Lab, homelab: Homelab) -> None:
+def test_first_boot_with_recoverable_errors_joins_with_a_note(lab: Lab, homelab: Homelab) -> None:
     lab.fault("cloud-init", how="degraded")
 
     run = homelab(**ONLY_PVE3)
@@ -184,7 +182,7 @@ def test_first_boot_with_errors_it_got_over_joins_and_is_noted(lab: Lab, homelab
     assert f"VM {NAME}: cloud-init finished with errors" in run.out
 
 
-def test_vm_stopped_in_its_first_boot_goes_through_it_when_started_again(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_interrupted_first_boot_completes_at_the_next_start(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.fault("stuck-boot")
     homelab("--via", via, VM_START_TIMEOUT="30", **ONLY_PVE3)
     lab.clear_faults()

@@ -58,7 +58,7 @@ def test_token_is_revoked_after_a_failed_join(lab: Lab, homelab: Homelab) -> Non
     assert k3s(lab)["tokens"] == []
 
 
-def test_older_release_that_wants_a_token_at_every_start_gets_the_lasting_one_of_agents(
+def test_older_release_that_needs_a_token_at_every_start_gets_the_permanent_agent_token(
     lab: Lab, homelab: Homelab
 ) -> None:
     for_agents = own_agent_token(lab)
@@ -85,7 +85,7 @@ def test_agent_joins_with_the_node_token_where_k3s_is_too_old_to_write_one_for_a
     assert token.rpartition(":")[2] not in run.text
 
 
-def test_new_server_has_the_agents_token_that_the_others_get_by_their_environment(lab: Lab, homelab: Homelab) -> None:
+def test_new_server_inherits_the_agent_token_from_the_environment_of_the_others(lab: Lab, homelab: Homelab) -> None:
     own_agent_token(lab)
     environment = "echo K3S_AGENT_TOKEN=for-agents-only >> /etc/systemd/system/k3s.service.env"
     lab.shell("k3s-server", f"rm /etc/rancher/k3s/config.yaml && {environment}")

@@ -133,7 +133,7 @@ def silent_until_given_up(lab: Lab, late: str, failing: str) -> None:
     when(lab, is_given_up, lab.clear_faults)
 
 
-def test_place_of_a_server_that_did_not_join_goes_to_a_node_that_has_not_begun(lab: Lab, homelab: Homelab) -> None:
+def test_server_role_passes_to_a_waiting_node_after_a_failed_join(lab: Lab, homelab: Homelab) -> None:
     lab.fault("join-fails", how="k3s-crash", vm="k3s-vm-pve1")
     silent_until_given_up(lab, late=NAME, failing="k3s-vm-pve1")
 

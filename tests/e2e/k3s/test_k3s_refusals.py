@@ -76,9 +76,7 @@ def test_unusable_token_is_rejected_and_not_shown(
     assert ready_members(lab) == {"k3s-server"}
 
 
-def test_member_is_started_not_replaced_while_the_new_machine_could_not_join(
-    lab: Lab, homelab: Homelab, via: str
-) -> None:
+def test_member_is_started_not_rebuilt_if_it_could_not_rejoin(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("stopped", disks=1)
     cannot_move_data(lab)
     other_cluster(lab)
@@ -99,7 +97,7 @@ def test_member_is_started_not_replaced_while_the_new_machine_could_not_join(
         ("no-release", "cannot download k3s v1.32.9+k3s1"),
     ],
 )
-def test_member_is_started_not_replaced_while_k3s_of_its_version_is_not_at_hand(
+def test_member_is_started_not_rebuilt_if_its_k3s_version_is_unavailable(
     lab: Lab, homelab: Homelab, via: str, folder: str, said: str
 ) -> None:
     lab.reset("stopped", disks=1)
@@ -162,7 +160,7 @@ def test_server_with_an_ssh_alias_is_joined_at_its_own_address(lab: Lab, homelab
     assert NAME in ready_members(lab)
 
 
-def test_server_that_a_vm_reaches_nowhere_is_noticed_from_inside_it(lab: Lab, homelab: Homelab) -> None:
+def test_unreachable_server_is_detected_from_inside_the_vm(lab: Lab, homelab: Homelab) -> None:
     lab.reset("unjoined")
 
     run = homelab(K3S_SERVER_URL="https://master:6443", **ONLY_PVE3)
@@ -175,7 +173,7 @@ def test_server_that_a_vm_reaches_nowhere_is_noticed_from_inside_it(lab: Lab, ho
     assert "Set K3S_SERVER_URL to https://" in run.err
 
 
-def test_k3s_that_is_stopped_on_the_server_comes_with_the_command_that_starts_it(lab: Lab, homelab: Homelab) -> None:
+def test_stopped_k3s_on_the_server_is_reported_with_the_start_command(lab: Lab, homelab: Homelab) -> None:
     lab.reset("fresh")
     lab.shell("k3s-server", "systemctl stop k3s")
 
@@ -187,7 +185,7 @@ def test_k3s_that_is_stopped_on_the_server_comes_with_the_command_that_starts_it
     lab.wait_until(lambda: "k3s-server" in ready_members(lab))
 
 
-def test_where_etcd_has_lost_its_quorum_the_other_servers_are_to_be_started(lab: Lab, homelab: Homelab) -> None:
+def test_lost_etcd_quorum_suggests_starting_the_other_servers(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     for name in ("k3s-vm-pve1", "k3s-vm-pve2"):
         lab.shell(name, "systemctl stop k3s")
@@ -215,7 +213,7 @@ def test_agent_configured_as_the_server_is_distinguished_from_a_stopped_server(l
     assert homelab(K3S_EXISTING_NODE_IP=address_of(lab, "pve1"), SSH_KNOWN_HOSTS=None).exit_code == 0
 
 
-def test_member_is_not_replaced_while_the_program_of_k3s_cannot_be_downloaded(lab: Lab, homelab: Homelab) -> None:
+def test_member_is_not_rebuilt_if_the_k3s_binary_cannot_be_downloaded(lab: Lab, homelab: Homelab) -> None:
     """The list of its checksums can."""
     lab.reset("stopped", disks=1)
     cannot_move_data(lab)
@@ -253,7 +251,7 @@ def test_obstacles_to_k3s_are_detected_in_the_vm_before_anything_is_installed(
     assert lab.shell(NAME, "ls -d /etc/rancher/* /usr/local/bin/k3s 2>/dev/null || true") == ""
 
 
-def test_server_whose_etcd_the_others_could_not_reach_is_not_begun(lab: Lab, homelab: Homelab) -> None:
+def test_server_does_not_join_if_its_etcd_would_be_unreachable(lab: Lab, homelab: Homelab) -> None:
     lab.reset("unjoined")
     lab.fault("wall", machine="k3s-server", port=2380)
 
@@ -264,7 +262,7 @@ def test_server_whose_etcd_the_others_could_not_reach_is_not_begun(lab: Lab, hom
     assert lab.shell(NAME, "ls -d /etc/rancher/* /usr/local/bin/k3s 2>/dev/null || true") == ""
 
 
-def test_vm_that_calls_itself_otherwise_is_not_joined_under_a_wrong_name(lab: Lab, homelab: Homelab) -> None:
+def test_vm_with_a_different_hostname_does_not_join_under_the_wrong_name(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     take_out(lab, NAME)
     lab.shell(NAME, "hostnamectl set-hostname ubuntu")

@@ -38,7 +38,7 @@ def take_away_node(lab):
 
 @pytest.mark.parametrize("left", [None, as_left_by_an_earlier_version], ids=["noted", "only tagged"])
 @with_one_disk
-def test_machine_that_knows_no_cluster_goes_by_what_the_vms_say(lab, homelab, other, left):
+def test_machine_without_state_identifies_the_cluster_from_its_vms(lab, homelab, other, left):
     lose_memory(homelab)
     if left:
         left(lab)

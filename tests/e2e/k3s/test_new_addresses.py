@@ -82,7 +82,7 @@ def test_manual_and_scheduled_runs_report_the_old_and_new_addresses_and_change_n
         assert lab.snapshot()["vms"] == before
 
 
-def test_old_addresses_are_all_that_k3s_needs(
+def test_restoring_the_old_addresses_recovers_k3s(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock, home: dict[str, str | None]
 ) -> None:
     """The router gives them again."""

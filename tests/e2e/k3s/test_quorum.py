@@ -121,7 +121,7 @@ def test_server_that_an_earlier_version_had_deleted_is_a_server_again(lab: Lab, 
     assert tags(lab)[vmid] == "homelab;homelab-server"
 
 
-def test_first_server_that_is_created_again_joins_the_survivors_and_founds_no_cluster(
+def test_recreated_first_server_joins_the_survivors_instead_of_creating_a_cluster(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
     """k3s-vm-pve1 founded the cluster; K3S_EXISTING_NODE_IP names it first, and the other servers behind it."""
@@ -160,7 +160,7 @@ def test_first_server_that_is_created_again_joins_the_survivors_and_founds_no_cl
     ],
     ids=["begun", "not-removed", "not-installed", "not-started"],
 )
-def test_first_server_that_is_cut_off_while_it_is_created_again_founds_no_cluster_and_ends_among_the_survivors(
+def test_interrupted_recreation_of_the_first_server_still_joins_the_survivors(
     lab: Lab, homelab: Homelab, wire: str, cut: AbstractContextManager[None]
 ) -> None:
     lab.reset("self-founded", disks=1)

@@ -49,7 +49,7 @@ def test_first_server_that_responds_is_used_and_the_other_is_reported(
     assert server_of(lab, NAME) == f"https://{alive}:6443"
 
 
-def test_server_whose_k3s_stands_still_is_passed_over(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_server_with_frozen_k3s_is_skipped(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy")
     trusting(homelab.home)
     take_out(lab, NAME)
@@ -156,9 +156,7 @@ def closed(lab: Lab, homelab: Homelab) -> Iterator[str]:
 
 
 @over_api_and_ssh
-def test_where_ssh_is_refused_the_guest_agent_gives_what_a_join_needs(
-    lab: Lab, homelab: Homelab, via: str, closed: str
-) -> None:
+def test_join_uses_the_guest_agent_if_ssh_is_refused(lab: Lab, homelab: Homelab, via: str, closed: str) -> None:
     run = homelab("--via", via, K3S_EXISTING_NODE_IP=closed, KUBECONFIG=None, SSH_KNOWN_HOSTS=None)
 
     assert run.exit_code == 0, run.text
@@ -334,7 +332,7 @@ def remembered(lab: Lab, homelab: Homelab, disks: int) -> list[str]:
 
 
 @pytest.mark.parametrize("has_kubeconfig", [True, False])
-def test_where_the_only_server_listed_is_off_a_remembered_one_is_asked(
+def test_remembered_server_is_used_if_the_only_listed_one_is_off(
     lab: Lab, homelab: Homelab, via: str, has_kubeconfig: bool, remembered: list[str]
 ) -> None:
     first, second, _ = remembered

@@ -96,7 +96,7 @@ def life(lab: Lab, homelab: Homelab, via: str, request: pytest.FixtureRequest) -
     return Life(lab, homelab, size, ("--via", via), settings)
 
 
-def test_vm_joins_is_kept_comes_back_joins_again_and_is_replaced(life: Life) -> None:
+def test_vm_goes_through_join_restart_rejoin_and_rebuild_in_clusters_of_each_size(life: Life) -> None:
     joins_as_the_cluster_is(life)
     is_kept(life)
     is_started_again(life)

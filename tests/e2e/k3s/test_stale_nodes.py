@@ -42,7 +42,7 @@ def test_member_whose_service_was_stopped_is_ready_again(lab: Lab, homelab: Home
     assert lab.shell(name, f"systemctl is-enabled {unit}") == "enabled\n"
 
 
-def test_ghost_of_an_earlier_machine_is_removed_and_the_new_one_joins(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_stale_node_is_removed_and_the_new_vm_joins(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy")
     assert homelab().exit_code == 0
     lab.shell("pve1", "qm stop 100 && qm destroy 100")
@@ -127,7 +127,7 @@ def test_node_that_is_not_ready_stays_while_its_machine_is_still_a_vm(lab: Lab, 
     assert (k3s(lab)["nodes"], k3s(lab)["members"]) == (there["nodes"], there["members"])
 
 
-def test_token_that_does_not_see_all_vms_proves_no_machine_gone(lab: Lab, homelab: Homelab) -> None:
+def test_token_that_cannot_see_all_vms_cannot_prove_a_node_stale(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     assert homelab().exit_code == 0
     lab.shell("pve1", "qm stop 100 && qm destroy 100")

@@ -166,7 +166,7 @@ def test_servers_of_two_clusters_are_not_mixed(lab: Lab, homelab: Homelab) -> No
 
 
 @pytest.mark.parametrize("is_first", [True, False])
-def test_server_of_another_cluster_is_passed_over_once_it_is_known_which_one_is_right(
+def test_server_of_another_cluster_is_skipped_once_the_right_cluster_is_known(
     lab: Lab, homelab: Homelab, is_first: bool
 ) -> None:
     lab.reset("healthy")

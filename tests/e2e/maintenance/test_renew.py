@@ -142,7 +142,7 @@ def test_missing_vm_is_counted_and_fails_both_plan_and_run_if_it_is_named(lab: L
     assert lab.writes == []
 
 
-def test_image_that_does_not_boot_costs_one_vm_minutes_and_is_not_tried_again(
+def test_unbootable_image_briefly_affects_one_vm_and_is_not_retried(
     lab: Lab, homelab: Homelab, old_home: dict[str, str]
 ) -> None:
     lab.fault("stuck-first-boot")
@@ -192,7 +192,7 @@ def test_unattended_runs_renew_one_vm_each_in_their_window(
     assert ready_members(lab) == ALL_MEMBERS
 
 
-def test_vm_whose_os_disk_cannot_be_looked_at_is_not_renewed_at_night(
+def test_vm_whose_os_disk_cannot_be_scanned_is_not_renewed_on_schedule(
     lab: Lab, homelab: Homelab, old_home: dict[str, str]
 ) -> None:
     lab.fault("sudo-password", machine="k3s-vm-pve3")
@@ -256,7 +256,7 @@ def test_server_that_etcd_needs_now_is_not_restarted(lab: Lab, homelab: Homelab,
     assert systems(lab) == old_home
 
 
-def test_vm_with_things_of_its_owner_gets_updates_until_it_is_named(
+def test_customized_vm_only_gets_updates_unless_it_is_named(
     lab: Lab, homelab: Homelab, old_home: dict[str, str]
 ) -> None:
     lab.shell("k3s-vm-pve3", "apt-get -y install jq")

@@ -226,7 +226,7 @@ def test_no_env_or_token_is_created_while_the_cluster_is_still_running(lab, home
 # --- Proxmox' backups of the VMs --------------------------------------------------------------------------------------
 
 
-def test_lines_for_proxmox_backups_bring_the_volumes_to_a_proxmox_with_other_names(lab, homelab):
+def test_printed_commands_restore_volumes_to_a_proxmox_with_other_names(lab, homelab):
     home = Home(lab, homelab)
     home.save_vms()
     lab.fault("reinstalled", nodes="a+b+c", storage="tank", bridge="vmbr9")
@@ -252,7 +252,7 @@ class TestOneVm:
         return one_node
 
     @pytest.mark.parametrize("is_all_lost", [False, True], ids=["vm-lost", "all-lost"])
-    def test_its_backup_is_everything_and_is_offered_first(self, lab, homelab, is_all_lost):
+    def test_proxmox_backup_that_holds_everything_is_offered_first(self, lab, homelab, is_all_lost):
         home = Home(lab, homelab)
         home.save_vms()
         if is_all_lost:

@@ -34,7 +34,7 @@ def test_nothing_is_restored_while_the_vm_of_one_server_runs(lab, homelab, line)
     assert_refused(home, home.restore(), "VM spare (vmid=101) is running")
 
 
-def test_server_outside_of_proxmox_has_to_be_silent_and_named(lab, homelab):
+def test_server_outside_proxmox_must_be_down_and_explicitly_named(lab, homelab):
     lab.reset("healthy")
     home = SavedHome(lab, homelab).save()
     lab.fault("burnt-down")

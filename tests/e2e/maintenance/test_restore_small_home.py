@@ -53,7 +53,7 @@ def home(lab, homelab):
     [(with_etcd, False, "ssh"), (with_sqlite, False, "api"), (with_sqlite, True, "ssh")],
     ids=["etcd-file-alone", "sqlite-file-alone", "sqlite-with-vm-backup"],
 )
-def test_home_of_one_vm_comes_back(lab, homelab, made, has_vm_backup, via):
+def test_single_vm_cluster_is_restored(lab, homelab, made, has_vm_backup, via):
     home = made(lab, homelab)
     home.add_volume(FIRST, "db-0")
     bring_back = home.save_vms(*["pve1"] * has_vm_backup)
@@ -116,7 +116,7 @@ def test_server_with_a_data_dir_keeps_it_and_a_new_one_uses_its_data_disk(lab, h
     home.assert_is_back()
 
 
-def test_vm_backup_that_turns_up_after_a_restore_brings_the_volumes_by_a_second_one(lab, homelab):
+def test_second_restore_recovers_volumes_from_a_vm_backup_found_later(lab, homelab):
     home = with_seeded_etcd(lab, homelab)
     home.add_volume(FIRST, "db-0")
     bring_back = home.save_vms("pve1")
@@ -133,7 +133,7 @@ def test_vm_backup_that_turns_up_after_a_restore_brings_the_volumes_by_a_second_
     home.assert_is_back()
 
 
-def test_it_shows_what_it_would_do_and_asks(lab, home):
+def test_restore_shows_its_plan_and_asks_for_confirmation(lab, home):
     lab.fault("burnt-down")
     written, words = len(lab.writes), ("restore", str(home.file))
 
@@ -313,7 +313,7 @@ def test_resumed_restore_never_rolls_back_a_cluster_that_another_machine_has_res
 # --- nothing is changed -----------------------------------------------------------------------------------------------
 
 
-def test_file_that_is_cut_off_is_refused_before_proxmox_is_asked(lab, home):
+def test_truncated_backup_is_refused_before_contacting_proxmox(lab, home):
     home.file.write_bytes(home.file.read_bytes()[:-200])
     asked = len(lab.requests)
 
@@ -321,7 +321,7 @@ def test_file_that_is_cut_off_is_refused_before_proxmox_is_asked(lab, home):
     assert lab.requests[asked:] == []
 
 
-def test_k3s_of_the_backup_that_cannot_be_had_is_not_replaced_by_another(lab, home):
+def test_unavailable_k3s_version_is_not_substituted(lab, home):
     lab.fault("burnt-down")
 
     assert_refused(home, home.restore(K3S_ARTIFACT_URL=f"{lab.env['K3S_ARTIFACT_URL']}/gone"), "404")

@@ -102,7 +102,7 @@ def test_upgrade_ends_at_the_newest_patch_although_etcd_changes_on_the_way(lab: 
     )
 
 
-def test_next_line_is_reached_by_way_of_the_last_release_with_the_old_etcd(lab: Lab, homelab: Homelab) -> None:
+def test_minor_upgrade_goes_through_the_last_release_with_the_old_etcd(lab: Lab, homelab: Homelab) -> None:
     """Else members that were removed long ago would come back."""
     lab.reset("healthy")
     lab.shell("k3s-server", "kubectl delete node k3s-vm-pve2; sleep 30")
@@ -218,7 +218,7 @@ def test_old_release_is_put_back_as_long_as_another_server_has_the_old_etcd(
     lab.wait_until(lambda: ready_members(lab) == (members if left == PATCH else members - {name}))
 
 
-def test_ctrl_c_ends_the_upgrade_after_the_member_that_was_begun(lab: Lab, homelab: Homelab) -> None:
+def test_ctrl_c_stops_the_upgrade_after_the_current_member(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     before(lab, lambda arrival: "-p NRestarts" in arrival.command_line, Ending(signal.SIGINT).give)
 
@@ -258,7 +258,7 @@ def test_release_that_did_not_start_before_the_upgrade_was_killed_is_rolled_back
     assert (releases(lab), ready_members(lab)) == (dict.fromkeys(ALL_MEMBERS, PRESENT), ALL_MEMBERS)
 
 
-def test_dry_run_shows_the_way_and_changes_nothing(lab: Lab, homelab: Homelab) -> None:
+def test_dry_run_shows_the_upgrade_path_and_changes_nothing(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
 
     run = homelab("upgrade", "--to", "v1.34", "--dry-run")
@@ -302,9 +302,7 @@ def test_cluster_that_is_not_complete_is_not_upgraded(
     assert releases(lab) == dict.fromkeys(ALL_MEMBERS, PRESENT)
 
 
-def test_saved_etcd_is_new_and_can_be_restored_whatever_snapshots_the_server_makes_for_itself(
-    lab: Lab, homelab: Homelab
-) -> None:
+def test_etcd_snapshot_is_fresh_and_restorable_whatever_the_snapshot_settings(lab: Lab, homelab: Homelab) -> None:
     lab.reset("fresh")
     folder = "/srv/snapshots"
     lab.shell("k3s-server", f"mkdir {folder}; echo old > {folder}/homelab-k3s-server-20991231235959")

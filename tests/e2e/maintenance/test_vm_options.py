@@ -96,7 +96,7 @@ def test_failed_change_is_rolled_back_and_its_retry_reuses_the_disk(lab, run_wit
 
 
 @pytest.mark.usefixtures("agent")
-def test_interrupted_restart_takes_no_option_for_root_from_the_notes(lab, run_with):
+def test_interrupted_restart_ignores_root_only_options_in_the_notes(lab, run_with):
     before = settings_of(lab)
     with killed("POST", f"/nodes/pve3/qemu/{VMID}/status/start"):
         run_with(HARDWARE, "--yes")

@@ -112,7 +112,7 @@ def test_lock_that_no_backup_holds_is_not_waited_for(lab: Lab, homelab: Homelab)
 
 
 @pytest.mark.parametrize(("vmids", "is_waited_for"), [("", True), ("900+901", False)])
-def test_vm_is_not_shut_down_while_a_job_runs_that_may_come_to_it(
+def test_vm_is_not_shut_down_while_a_backup_job_may_reach_it(
     lab: Lab, homelab: Homelab, old: str, vmids: str, is_waited_for: bool
 ) -> None:
     lab.fault("backup-job", node="pve3", vmids=vmids)

@@ -49,7 +49,7 @@ def broken(lab: Lab) -> tuple[object, str]:
         pytest.param("self-founded", {"servers": 1}, SERVER, "api", id="only-server"),
     ],
 )
-def test_vm_is_the_same_member_with_its_volumes_and_its_owners_files(
+def test_vm_keeps_its_identity_volumes_and_user_files(
     lab: Lab, homelab: Homelab, seed: str, options: dict[str, int], name: str, via: str
 ) -> None:
     lab.reset(seed, disks=1, **options)
@@ -103,7 +103,7 @@ def test_unreadable_old_disk_causes_a_rollback_until_the_data_loss_is_accepted(
 @pytest.mark.parametrize(
     ("setting", "cure"), [("--protection 1", "--protection 0"), ("--hotplug network", "--delete hotplug")]
 )
-def test_vm_that_would_not_let_a_disk_come_and_go_is_left_as_it_is(
+def test_vm_without_disk_hotplug_is_left_alone(
     lab: Lab, homelab: Homelab, broken: tuple[object, str], setting: str, cure: str
 ) -> None:
     lab.shell("pve3", f"qm set 102 {setting}")
@@ -154,7 +154,7 @@ def test_undo_rolls_back_an_interrupted_copy(lab: Lab, homelab: Homelab, broken:
     assert member(lab, AGENT) == broken[0]
 
 
-def test_undo_does_not_bring_back_old_data_once_the_copy_counts(
+def test_undo_does_not_restore_old_data_once_the_copy_is_committed(
     lab: Lab, homelab: Homelab, broken: tuple[object, str]
 ) -> None:
     with killed_at_command("mv /var/lib/homelab/data/system-id.new"):
@@ -167,7 +167,7 @@ def test_undo_does_not_bring_back_old_data_once_the_copy_counts(
 
 
 @pytest.mark.parametrize("is_repaired", [False, True], ids=["still-hangs", "repaired-by-its-owner"])
-def test_run_that_was_killed_before_the_old_os_was_switched_off_is_finished_unless_that_works_again(
+def test_run_killed_before_shutdown_is_finished_unless_the_old_os_works_again(
     lab: Lab, homelab: Homelab, broken: tuple[object, str], is_repaired: bool
 ) -> None:
     with killed("POST", "/nodes/pve3/qemu/102/status/shutdown"):

@@ -55,7 +55,9 @@ def test_stuck_vm_is_the_same_k3s_node_with_its_volumes_after_a_rebuild_and_an_u
 
 
 @pytest.mark.parametrize("option", ["--replace", "--force-replace"])
-def test_running_vm_with_a_volume_that_is_named_is_the_same_member_too(lab: Lab, homelab: Homelab, option: str) -> None:
+def test_requested_rebuild_of_a_running_vm_with_a_volume_keeps_its_identity(
+    lab: Lab, homelab: Homelab, option: str
+) -> None:
     lab.reset("healthy", disks=1)
     with_photo(lab, SERVER)
     before, old_system = member(lab, SERVER), system_disk(vm_on(lab, "pve1")[1])

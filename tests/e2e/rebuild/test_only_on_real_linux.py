@@ -86,7 +86,7 @@ def test_home_directory_and_mounts_are_preserved_unchanged(lab: Lab, homelab: Ho
     assert "alias k" in read(lab, f"{HOME}/.bashrc.homelab-*")
 
 
-def test_old_disk_of_a_paused_vm_gives_what_is_newer_than_the_hourly_copy(lab: Lab, homelab: Homelab) -> None:
+def test_files_newer_than_the_hourly_copy_come_from_the_old_disk_of_a_paused_vm(lab: Lab, homelab: Homelab) -> None:
     with_one_vm(homelab)
     hourly_job(lab)
     lab.shell(NAME, f"cd {HOME}; mkdir 'my files'; echo late > 'my files/Café'")
@@ -132,7 +132,7 @@ def test_full_data_disk_is_reported_and_the_suggested_fix_grows_it(lab: Lab, hom
     assert "disk of VM" not in succeeds(homelab, **ONLY_PVE3)
 
 
-def test_large_file_with_brackets_in_its_name_does_not_keep_all_of_home_behind(lab: Lab, homelab: Homelab) -> None:
+def test_large_file_with_brackets_in_its_name_does_not_exclude_all_of_home(lab: Lab, homelab: Homelab) -> None:
     with_one_vm(homelab)
     lab.shell(NAME, f"cd {HOME}; echo mine > notes; fallocate -l 2100M 'Film [2020].mkv'")
 
@@ -141,7 +141,7 @@ def test_large_file_with_brackets_in_its_name_does_not_keep_all_of_home_behind(l
     assert read(lab, f"{COPY}{HOME}/notes") == "mine"
 
 
-def test_server_that_speaks_french_is_saved(lab: Lab, homelab: Homelab) -> None:
+def test_server_with_a_french_locale_is_backed_up(lab: Lab, homelab: Homelab) -> None:
     home = with_etcd(lab, homelab)
     lab.shell(FIRST, "echo LANG=fr_FR.UTF-8 > /etc/default/locale")
 

@@ -129,7 +129,7 @@ def test_data_disk_on_another_bus_is_found(lab: Lab, homelab: Homelab, via: str)
     assert ready_members(lab) == ALL_MEMBERS
 
 
-def test_of_two_disks_that_call_themselves_the_data_disk_none_is_taken(lab: Lab, homelab: Homelab) -> None:
+def test_neither_disk_is_used_if_two_claim_to_be_the_data_disk(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     vmid, _ = vm_on(lab, "pve3")
     as_made_by_1_0_0(lab, VMS[2])

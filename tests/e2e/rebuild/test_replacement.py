@@ -114,7 +114,7 @@ def test_disk_of_a_killed_import_is_removed_only_if_nothing_writes_to_it(
 
 
 @pytest.mark.parametrize("is_deleted", [False, True], ids=["before-destroy", "destroy"])
-def test_replacement_that_an_earlier_version_had_begun_is_finished(
+def test_rebuild_started_by_an_earlier_version_is_finished(
     lab: Lab, homelab: Homelab, via: str, is_deleted: bool
 ) -> None:
     lab.reset("stopped", disks=1)
@@ -158,7 +158,7 @@ def test_vm_that_never_ran_is_created_again_with_its_settings_after_a_killed_run
     assert '"replaced"' not in journal.read_text()
 
 
-def test_unfinished_vm_that_runs_ends_what_was_begun(lab: Lab, homelab: Homelab) -> None:
+def test_running_unfinished_vm_completes_the_interrupted_work(lab: Lab, homelab: Homelab) -> None:
     lab.reset("half-built")
     with killed("POST", "/nodes/pve3/qemu/[0-9]+/status/start", after=True):
         homelab("--via", "api", **ONLY_PVE3, **NO_JOIN)
@@ -169,7 +169,7 @@ def test_unfinished_vm_that_runs_ends_what_was_begun(lab: Lab, homelab: Homelab)
     assert journal.read_text().count('"given-up"') == 1
 
 
-def test_vm_whose_replacement_turns_out_not_to_be_possible_is_started(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_vm_is_started_if_its_rebuild_turns_out_to_be_impossible(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("stopped")
     there = uuids(lab)
     lab.fault("image-broken", how="missing")
@@ -183,7 +183,7 @@ def test_vm_whose_replacement_turns_out_not_to_be_possible_is_started(lab: Lab, 
     assert "404" in run.out
 
 
-def test_vm_that_is_gone_is_created_as_noted_even_if_its_storage_is_gone_too(lab: Lab, homelab: Homelab) -> None:
+def test_deleted_vm_is_recreated_from_the_record_even_if_its_storage_is_gone(lab: Lab, homelab: Homelab) -> None:
     lab.shell("pve3", "mkdir -p /srv/gone && pvesm add dir gone --path /srv/gone --content images")
     there = {"IMG_STORAGE_3": "gone", "VMID_3": "321", **ONLY_PVE3, **NO_JOIN}
     assert homelab(**there).exit_code == 0
@@ -246,9 +246,7 @@ def test_network_card_that_a_user_has_added_keeps_its_address_once_it_is_in_env(
 
 
 @pytest.mark.parametrize("is_refused", [False, True], ids=["at-once", "by-the-next-run"])
-def test_new_member_has_the_labels_and_taints_that_people_gave_the_old_one(
-    lab: Lab, homelab: Homelab, is_refused: bool
-) -> None:
+def test_new_node_inherits_manually_added_labels_and_taints(lab: Lab, homelab: Homelab, is_refused: bool) -> None:
     lab.reset("healthy", disks=1)
     given = "zigbee=true node-role.kubernetes.io/worker=worker"
     lab.shell("k3s-server", f"sudo k3s kubectl label node k3s-vm-pve3 {given}")
@@ -299,7 +297,7 @@ def test_node_that_could_not_leave_the_cluster_is_given_no_labels(lab: Lab, home
     assert "previous k3s node" not in run.text + homelab().text
 
 
-def test_server_that_is_created_again_as_an_agent_takes_pods(lab: Lab, homelab: Homelab) -> None:
+def test_server_recreated_as_an_agent_is_schedulable(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     given = "node-role.kubernetes.io/control-plane:NoSchedule CriticalAddonsOnly=true:NoExecute weak=yes:NoSchedule"
     lab.shell("k3s-server", f"sudo k3s kubectl taint node k3s-vm-pve1 {given}")
@@ -341,7 +339,7 @@ def test_vm_that_a_user_starts_after_its_rebuild_was_killed_keeps_its_os(lab: La
 
 
 @pytest.mark.parametrize("settings", [{}, {"STOPPED_VM": "start"}], ids=["by-hand", "does-not-start"])
-def test_no_second_vm_is_replaced_while_the_replacement_of_one_is_ended(
+def test_no_second_vm_is_rebuilt_while_an_interrupted_rebuild_is_finished(
     lab: Lab, homelab: Homelab, settings: dict[str, str]
 ) -> None:
     lab.reset("stopped")
@@ -392,7 +390,7 @@ def change_notes(lab: Lab) -> None:
     change(lab, vm_on(lab, "pve3")[0], description="do not delete, Bob")
 
 
-def test_vm_that_is_given_to_ha_while_its_image_comes_is_left_to_ha(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_vm_added_to_ha_during_the_image_download_is_left_to_ha(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("stopped")
     there = uuids(lab)
     to_ha = "pvesh create /cluster/ha/resources --sid vm:102 --state stopped"
@@ -445,7 +443,7 @@ def test_new_vm_that_a_user_changes_before_its_first_start_is_left_until_the_nex
 
 
 @over_api_and_ssh
-def test_setting_is_not_written_over_a_change_that_came_in_between(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_concurrent_config_change_is_not_overwritten(lab: Lab, homelab: Homelab, via: str) -> None:
     def takes_mark_away(arrival: Arrival) -> bool:
         is_change = asked(arrival) == "PUT /nodes/pve3/qemu/100/config"
         has_tags = "tags" in arrival.params or "--tags" in arrival.command_line
@@ -464,7 +462,7 @@ def test_setting_is_not_written_over_a_change_that_came_in_between(lab: Lab, hom
 
 
 @with_sparse_polling
-def test_running_vms_are_replaced_in_turn_and_after_a_failure_no_more(lab: Lab, homelab: Homelab) -> None:
+def test_running_vms_are_rebuilt_in_turn_until_one_fails(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy", datastore="sqlite")
     lab.fault("stuck-first-boot")
     old = uuids(lab)
@@ -491,7 +489,7 @@ def test_member_that_a_disruption_budget_keeps_does_not_stop_the_next_replacemen
     assert ready_members(lab) == ALL_MEMBERS
 
 
-def test_vm_with_a_running_copy_is_not_replaced_though_a_user_names_it(lab: Lab, homelab: Homelab) -> None:
+def test_requested_rebuild_is_refused_while_a_copy_of_the_vm_runs(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     vmid, vm = vm_on(lab, "pve3")
     lab.move_vm(vmid, "pve2")

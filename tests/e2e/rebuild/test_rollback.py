@@ -85,7 +85,7 @@ def test_user_can_rebuild_with_the_newest_data(
     assert_quiet(lab, homelab)
 
 
-def test_owner_who_has_deleted_the_newer_data_disk_can_stay_too(lab: Lab, homelab: Homelab) -> None:
+def test_user_can_keep_the_snapshot_after_deleting_the_newer_data_disk(lab: Lab, homelab: Homelab) -> None:
     system = roll_back(lab, homelab, "pve3", 1, is_started=True)
     unused = [key for key in vm_on(lab, "pve3")[1]["config"] if key.startswith("unused")]
     lab.shell(

@@ -36,7 +36,7 @@ def test_nothing_is_copied_into_a_thin_pool_that_has_no_room_for_both_steps(lab,
         assert f"Free {to_free} GiB on it, or set IMG_STORAGE_1 to another storage" in said
 
 
-def test_vm_is_renewed_once_that_much_is_free_and_its_old_disk_is_named_the_next_time(lab, homelab):
+def test_vm_is_renewed_once_space_is_freed_and_its_old_disk_is_named_next_time(lab, homelab):
     others_take(lab, 255 - 6)
     run = homelab("renew", "pve1")
     assert run.exit_code == 0, run.text

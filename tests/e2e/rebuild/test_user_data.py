@@ -61,7 +61,7 @@ def test_home_directory_of_a_shut_down_vm_is_preserved_except_for_authorized_key
     assert (read(lab, f"{HOME}/bin/greet"), read(lab, f"{HOME}/.ssh/authorized_keys")) == ("hello", keys)
 
 
-def test_paused_vm_brings_its_last_copy_and_the_command_in_the_report_fetches_the_rest(
+def test_paused_vm_gets_its_last_hourly_copy_and_the_suggested_command_fetches_the_rest(
     lab: Lab, homelab: Homelab
 ) -> None:
     write(lab, "notes", "early")
@@ -149,7 +149,9 @@ def test_stopped_vm_from_an_earlier_version_has_no_copy_of_its_user_data(lab: La
 
 
 @pytest.mark.parametrize(("count", "left"), [(0, f"'{HOME}/my films'"), (6, "/home")], ids=["each", "in-all"])
-def test_what_is_too_large_is_named_before_and_after(lab: Lab, homelab: Homelab, count: int, left: str) -> None:
+def test_oversized_data_is_reported_before_and_after_the_rebuild(
+    lab: Lab, homelab: Homelab, count: int, left: str
+) -> None:
     lab.fault("pod-data", machine=NAME, gib=0.4)
     write(lab, "notes", "small")
     lab.shell(NAME, f"mkdir '{HOME}/my films'")
@@ -179,7 +181,7 @@ def test_run_that_is_killed_at_each_step_of_preserving_user_data_is_finished(lab
     assert lab.shell(NAME, f"ls {HOME}; systemctl is-active homelab-belongings") == "notes\nactive\n"
 
 
-def test_directory_of_a_pod_moves_to_the_data_disk_and_never_comes_back_older(
+def test_pod_directory_moves_to_the_data_disk_and_is_never_reverted(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock
 ) -> None:
     lab.shell(NAME, f"mkdir -p {APP}/db; echo first > {APP}/db/state")
@@ -211,7 +213,7 @@ def only_server_with_folder(lab: Lab, homelab: Homelab) -> None:
     assert homelab().exit_code == 0
 
 
-def test_directory_that_the_only_server_could_not_name_is_named_afterwards_if_its_old_disk_is_not_read(
+def test_host_path_of_the_only_server_is_reported_afterwards_if_its_old_disk_is_not_read(
     lab: Lab, homelab: Homelab
 ) -> None:
     only_server_with_folder(lab, homelab)

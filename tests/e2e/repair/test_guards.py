@@ -159,9 +159,7 @@ def test_rebuilt_vm_keeps_the_rest_of_its_configuration(
     assert belongings(lab, vmid, old_system) == given
 
 
-def test_volume_that_a_csi_driver_has_plugged_in_is_neither_missing_nor_in_the_way(
-    lab: Lab, homelab: Homelab, via: str
-) -> None:
+def test_csi_volume_is_not_reported_missing_and_blocks_nothing(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("stopped-server")
     forget_join(lab, "pve1")
     vmid, vm = vm_on(lab, "pve1")
@@ -235,7 +233,7 @@ def test_template_and_ha_managed_vm_are_not_even_started(
 
 
 @pytest.mark.parametrize(("joins_again", "exit_code"), [(True, 0), (False, 3)], ids=["ready-again", "not-ready"])
-def test_guarded_vm_that_was_started_is_as_wanted_once_it_is_a_member_again(
+def test_guarded_vm_that_was_started_counts_as_healthy_once_it_rejoins(
     lab: Lab, homelab: Homelab, joins_again: bool, exit_code: int
 ) -> None:
     lab.reset("stopped")

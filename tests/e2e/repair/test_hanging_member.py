@@ -37,7 +37,7 @@ def old(lab: Lab) -> dict[int, str]:
 
 
 @pytest.mark.parametrize("has_static_address", [False, True], ids=["DHCP", "static"])
-def test_vm_whose_host_key_is_not_known_here(lab: Lab, homelab: Homelab, has_static_address: bool) -> None:
+def test_hung_vm_with_an_unknown_host_key_is_reported(lab: Lab, homelab: Homelab, has_static_address: bool) -> None:
     lab.reset("healthy", disks=1)
     if has_static_address:
         change(lab, 102, ipconfig0=f"ip={address_of(lab, 'pve3')}/16")
@@ -54,7 +54,7 @@ def test_vm_whose_host_key_is_not_known_here(lab: Lab, homelab: Homelab, has_sta
 
 
 @with_sparse_polling
-def test_yes_at_the_terminal_restarts_it(lab: Lab, homelab: Homelab, old: dict[int, str]) -> None:
+def test_confirming_the_prompt_restarts_the_hung_vm(lab: Lab, homelab: Homelab, old: dict[int, str]) -> None:
     run = homelab.at_terminal("y\ny\n", **QUICK)
 
     assert (run.exit_code, ready_members(lab), uuids(lab)) == (0, ALL_MEMBERS, old), run.text
@@ -75,7 +75,9 @@ def test_rebuild_is_offered_if_the_restart_does_not_help(lab: Lab, homelab: Home
 
 
 @pytest.mark.parametrize("typed", ["\n", ""], ids=["return", "end of input"])
-def test_any_other_answer_keeps_it(lab: Lab, homelab: Homelab, old: dict[int, str], typed: str) -> None:
+def test_declining_the_prompt_leaves_the_hung_vm_alone(
+    lab: Lab, homelab: Homelab, old: dict[int, str], typed: str
+) -> None:
     run = homelab.at_terminal(typed, **QUICK)
 
     assert (run.exit_code, uuids(lab)) == (3, old), run.text

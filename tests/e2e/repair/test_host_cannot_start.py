@@ -63,7 +63,7 @@ def test_stopped_vm_is_rolled_back_until_its_host_can_start_vms_again(lab, homel
 
 
 @pytest.mark.core
-def test_after_a_power_cut_a_vm_whose_host_can_start_none_stays(lab, homelab, via):
+def test_vm_is_kept_after_a_power_cut_if_its_host_cannot_start_vms(lab, homelab, via):
     lab.reset("power-cut")
     before = uuids(lab)
     break_host(lab)
@@ -97,7 +97,7 @@ def test_under_cron_a_start_that_failed_is_not_a_reason_to_replace_the_vm_later(
     assert ready_members(lab) == ALL_MEMBERS
 
 
-def test_running_vm_that_a_user_wants_replaced_runs_on(lab, homelab, via):
+def test_running_vm_keeps_running_despite_a_rebuild_request(lab, homelab, via):
     lab.reset("healthy")
     before = vms_and_disks(lab)
     break_host(lab)
@@ -122,7 +122,7 @@ def test_paused_vm_is_resumed(lab, homelab, via):
 
 
 @over_api_and_ssh
-def test_reason_of_a_vm_that_does_not_start_is_what_qemu_says(lab, homelab, via):
+def test_failed_start_is_reported_with_the_qemu_error(lab, homelab, via):
     lab.reset("stopped")
     break_host(lab, {"text": "start failed: QEMU exited with code 1", "log": "kvm: -device nonsense: not found"})
 
@@ -177,7 +177,7 @@ def test_paused_vm_is_resumed_when_the_host_start_check_is_inconclusive(lab, hom
     assert ready_members(lab) == ALL_MEMBERS
 
 
-def test_start_that_does_not_end_proves_nothing(lab, homelab):
+def test_start_that_times_out_is_inconclusive(lab, homelab):
     lab.reset("paused")
     before = uuids(lab)
     lab.fault("on", do="task-never-ends", method="POST", path="/nodes/pve3/qemu/103/status/start")
@@ -205,9 +205,7 @@ STEPS_OF_THE_TEST = {
         ("ssh", "after", "start"),
     ],
 )
-def test_what_a_killed_run_leaves_of_its_test_is_removed_by_the_next_from_whichever_machine(
-    lab, homelab, via, moment, step
-):
+def test_probe_vm_of_a_killed_run_is_removed_by_the_next_run_on_any_machine(lab, homelab, via, moment, step):
     lab.reset("healthy", without="pve1+pve2")
     before = uuids(lab)
     with killed(*STEPS_OF_THE_TEST[step], after=moment == "after", of_test_vm=True):
@@ -225,7 +223,7 @@ def test_what_a_killed_run_leaves_of_its_test_is_removed_by_the_next_from_whiche
     assert open_writes(homelab) == 0
 
 
-def test_vm_of_a_user_that_only_has_the_name_of_the_test_stays(lab, homelab):
+def test_user_vm_with_the_name_of_the_probe_vm_is_kept(lab, homelab):
     lab.reset("healthy")
     lab.shell("pve3", f"qm create 200 --name {START_TEST_VM} --scsi0 vmdata:1 --tags homelab-unfinished")
     lab.shell("pve3", f"qm create 201 --name {START_TEST_VM}")

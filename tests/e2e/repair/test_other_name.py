@@ -39,7 +39,7 @@ def test_no_vm_is_created_beside_a_member_whose_name_is_no_longer_configured(hom
 
 
 @pytest.mark.parametrize("is_host_named", [True, False])
-def test_node_that_is_called_otherwise_in_proxmox_keeps_its_vm(homelab, lab, via, is_host_named):
+def test_node_with_a_different_name_in_proxmox_keeps_its_vm(homelab, lab, via, is_host_named):
     lab.reset("healthy")
     before, host = lab.snapshot(), lab.network.node(1)
     written = {"NODE_1": "proxmox1", "NODE_HOST_1": host} if is_host_named else {"NODE_1": host, "NODE_HOST_1": None}
@@ -74,7 +74,7 @@ def test_typo_in_a_node_name_is_reported_before_the_first_vm_is_created(homelab,
     assert ("pve2", "k3s-vm-pv2") in vms(lab)
 
 
-def test_name_of_a_vm_counts_also_where_that_of_its_node_is_wrong(homelab, lab):
+def test_vm_is_matched_by_name_even_if_its_node_name_is_wrong(homelab, lab):
     """For a year, perhaps."""
     lab.reset("healthy", without="pve1")
     host = lab.network.node(1)
@@ -156,7 +156,7 @@ def test_vm_that_belongs_to_no_node_is_ignored(homelab, lab, via, there):
     assert NAME in ready_members(lab)
 
 
-def test_member_that_became_a_template_has_left_its_name_to_a_new_vm(homelab, lab, via):
+def test_name_of_a_member_converted_to_a_template_is_free_for_a_new_vm(homelab, lab, via):
     lab.reset("healthy")
     assert homelab().exit_code == 0
     lab.shell("pve3", "qm stop 102 && qm template 102 && qm set 102 --name golden")
@@ -169,7 +169,7 @@ def test_member_that_became_a_template_has_left_its_name_to_a_new_vm(homelab, la
     assert ready_members(lab) == ALL_MEMBERS
 
 
-def test_vm_that_was_moved_to_another_node_is_still_that_of_its_own(homelab, lab, via):
+def test_migrated_vm_still_belongs_to_its_block(homelab, lab, via):
     """pve2 gets its VM although that of pve1 is there; pve1 gets no second one."""
     lab.reset("healthy", without="pve2")
     lab.move_vm(100, "pve2")
@@ -181,7 +181,7 @@ def test_vm_that_was_moved_to_another_node_is_still_that_of_its_own(homelab, lab
     assert vms(lab) == [("pve2", "k3s-vm-pve1"), ("pve2", "k3s-vm-pve2"), ("pve3", "k3s-vm-pve3")]
 
 
-def test_another_vm_is_created_beside_it_where_a_free_vmid_asks_for_one(homelab, lab):
+def test_configuring_a_free_vmid_creates_an_additional_vm(homelab, lab):
     lab.reset("healthy")
 
     run = homelab(VM_NAME_3="k3s-gpu", VMID_3="150", VM_MEMORY_3="2048")

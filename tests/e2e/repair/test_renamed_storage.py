@@ -57,7 +57,7 @@ def test_doctor_reports_a_renamed_storage_while_the_vm_runs_and_undo_finds_the_o
     assert "vmdata" not in vm_on(lab, "pve3")[1]["config"]["description"]
 
 
-def test_cloud_init_drive_and_unused_disks_that_stayed_on_a_storage_that_was_removed(lab, homelab):
+def test_cloud_init_drive_on_a_removed_storage_is_fixed_by_the_suggested_command(lab, homelab):
     lab.shell("pve3", f"{NEW_SSD}; {MOVE}; qm stop 102; pvesm remove vmdata")
 
     run = homelab(**ON_SSD)

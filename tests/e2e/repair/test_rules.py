@@ -134,7 +134,7 @@ def test_vm_that_is_down_on_another_node_counts_among_those_that_are_down(lab: L
     assert run.out.count("probably after a power cut") == 2
 
 
-def test_vms_that_did_not_start_after_a_power_cut_are_replaced_by_the_next_run_as_many_as_allowed(
+def test_vms_that_fail_to_start_after_a_power_cut_are_rebuilt_next_run_up_to_the_limit(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
     lab.reset("power-cut")
@@ -178,7 +178,7 @@ def test_vm_that_was_repaired_after_a_failed_start_is_started_and_not_replaced(
 
 @pytest.mark.parametrize("missing", [{"memory": "999999"}, {"net0": "virtio=BC:24:11:00:00:03,bridge=vmbr9"}])
 @pytest.mark.parametrize("seed", ["stopped", "power-cut"])
-def test_vm_that_does_not_start_for_want_of_something_on_its_host_is_started_by_each_run_until_it_is_named(
+def test_vm_that_lacks_a_host_resource_is_only_started_unless_a_rebuild_is_requested(
     lab: Lab, homelab: Homelab, seed: str, missing: dict[str, str]
 ) -> None:
     lab.reset(seed)

@@ -57,7 +57,7 @@ def test_configured_vmid_selects_between_two_vms(lab: Lab, homelab: Homelab, via
         ("900", "VMID_3=900 does not exist: k3s-vm-pve3 is VM 102 on pve3", "Set VMID_3=102"),
     ],
 )
-def test_vmid_that_is_not_that_vm_stops_the_node(
+def test_vmid_of_a_different_vm_fails_the_block(
     lab: Lab, homelab: Homelab, via: str, vmid: str, said: str, cure: str
 ) -> None:
     lab.reset("stopped")

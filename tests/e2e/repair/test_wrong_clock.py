@@ -45,9 +45,7 @@ def test_vm_is_started_and_not_rebuilt_by_interactive_or_cron_runs(lab, homelab,
     assert uuids(lab) == before
 
 
-def test_vm_whose_start_is_dated_after_the_boot_of_a_host_that_has_just_lost_power_is_started(
-    lab, homelab, shared_clock
-):
+def test_vm_is_started_after_a_power_cut_even_if_its_last_start_is_dated_after_the_boot(lab, homelab, shared_clock):
     """The clock was 15 minutes ahead at that start, and was set right since."""
     lab.reset("healthy")
     before = uuids(lab)
@@ -68,7 +66,7 @@ def test_vm_whose_start_is_dated_after_the_boot_of_a_host_that_has_just_lost_pow
     assert "the clock of pve3 was changed after the VM was last started" in run.out
 
 
-def test_vm_that_crashed_is_to_be_replaced_where_the_clocks_nearly_agree(lab, homelab):
+def test_crashed_vm_is_planned_for_a_rebuild_if_clock_skew_is_small(lab, homelab):
     lab.reset("stopped")
     lab.fault("host-clock", node="pve3", seconds=-120)
 

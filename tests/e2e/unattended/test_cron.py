@@ -71,7 +71,7 @@ def test_vm_that_crashes_is_started_and_is_rebuilt_if_it_crashes_again_within_a_
     assert ready_members(lab) == ALL_MEMBERS
 
 
-def test_vm_that_a_user_created_again_since_is_started_first_again(lab: Lab, cron: Cron) -> None:
+def test_vm_recreated_by_the_user_is_started_before_any_rebuild(lab: Lab, cron: Cron) -> None:
     lab.reset("stopped")
     vmid, _ = vm_on(lab, "pve3")
     assert cron(is_joined=False).exit_code == 0

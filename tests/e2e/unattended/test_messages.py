@@ -16,7 +16,7 @@ from support.scenarios.world import ONLY_PVE3
 DAY_S = 86_400.0
 
 
-def test_service_learns_the_end_of_each_unattended_run_with_its_report(
+def test_monitor_receives_the_result_and_report_of_each_scheduled_run(
     lab: Lab, homelab: Homelab, receiver: Receiver
 ) -> None:
     lab.reset("healthy")
@@ -127,7 +127,7 @@ def test_notify_shows_the_settings_for_the_monitor(homelab: Homelab, url: str, s
     )
 
 
-def test_receivers_can_be_tried(homelab: Homelab, receiver: Receiver) -> None:
+def test_test_notification_reaches_the_receivers(homelab: Homelab, receiver: Receiver) -> None:
     urls = {
         "PING_URL": f"{receiver.url}/api/push/key?status=up&msg=OK&ping=",
         "NOTIFY_URL": f"{receiver.url}/api/webhook/home",

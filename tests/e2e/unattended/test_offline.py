@@ -59,7 +59,7 @@ def test_run_without_a_network_sends_no_notification_then_or_later(homelab, unpl
     assert (awake.exit_code, awake.text, [one.path for one in receiver.taken()]) == (0, "", ["/check/0"])
 
 
-def test_programs_and_people_still_learn_why_nothing_was_done(homelab, unplug):
+def test_json_and_interactive_runs_still_explain_why_nothing_was_done(homelab, unplug):
     unplug(inf)
 
     by_program, by_hand = homelab("--cron", "--json"), homelab()

@@ -103,7 +103,7 @@ def test_run_holds_the_lock_only_while_it_writes_and_keeps_its_state_private(
     assert [path.stat().st_mode & 0o077 for path in (state, state / "journal.jsonl")] == [0, 0]
 
 
-def test_run_of_another_machine_is_waited_for_by_ending_with_4(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_run_exits_with_4_while_another_machine_holds_the_lock(lab: Lab, homelab: Homelab, via: str) -> None:
     mark(lab, "homelab: run of laptop-1f2e3d4c until 2100-01-01T00:00:00Z")
 
     run = homelab("--via", via, **ONLY_PVE1)
@@ -116,7 +116,7 @@ def test_run_of_another_machine_is_waited_for_by_ending_with_4(lab: Lab, homelab
 
 
 @pytest.mark.parametrize("comment", [None, "mine, do not touch", "run of x until 2100-99-99T00:00:00Z"])
-def test_mark_that_cannot_be_read_counts(lab: Lab, homelab: Homelab, comment: str | None) -> None:
+def test_unreadable_lock_counts_as_held(lab: Lab, homelab: Homelab, comment: str | None) -> None:
     mark(lab, comment)
 
     run = homelab(**ONLY_PVE1)
@@ -127,7 +127,7 @@ def test_mark_that_cannot_be_read_counts(lab: Lab, homelab: Homelab, comment: st
 
 
 @pytest.mark.parametrize(("disks", "said"), [(2, "cannot be checked"), (1, "is not joined")])
-def test_vm_that_cannot_join_since_the_cluster_does_not_answer_creates_no_mark(
+def test_no_lock_is_taken_for_a_vm_that_cannot_join_an_unresponsive_cluster(
     lab: Lab, homelab: Homelab, via: str, disks: int, said: str
 ) -> None:
     lab.reset("healthy", disks=disks)
@@ -223,7 +223,7 @@ def test_lock_of_a_killed_run_is_removed_by_the_first_idle_run_that_can_read_it(
     assert pools(lab) == []
 
 
-def test_mark_is_renewed_in_a_long_run(lab: Lab, homelab: Homelab, shared_clock: SteppingClock) -> None:
+def test_lock_is_renewed_in_a_long_run(lab: Lab, homelab: Homelab, shared_clock: SteppingClock) -> None:
     before(lab, "POST /nodes/pve1/qemu/100/status/start", lambda: shared_clock.advance(700))
 
     run = homelab(**ONLY_PVE1)
@@ -233,9 +233,7 @@ def test_mark_is_renewed_in_a_long_run(lab: Lab, homelab: Homelab, shared_clock:
     assert pools(lab) == []
 
 
-def test_run_whose_mark_was_taken_over_in_a_long_wait_writes_no_more(
-    lab: Lab, homelab: Homelab, shared_clock: SteppingClock
-) -> None:
+def test_run_stops_writing_after_losing_its_lock(lab: Lab, homelab: Homelab, shared_clock: SteppingClock) -> None:
     def take_over() -> None:
         shared_clock.advance(700)
         mark(lab, "homelab: run of laptop-1f2e3d4c until 2100-01-01T00:00:00Z")
@@ -270,7 +268,7 @@ def test_token_that_cannot_create_the_lock_pool_is_reported(lab: Lab, homelab: H
     assert nodes_with_running_vm(lab) == ["pve3"]
 
 
-def test_token_with_a_role_on_all_pools_creates_and_removes_the_mark_in_every_run(lab: Lab, homelab: Homelab) -> None:
+def test_token_with_a_role_on_all_pools_takes_and_releases_the_lock_in_every_run(lab: Lab, homelab: Homelab) -> None:
     token = limited_token(lab, "")
     permit(lab, "/pool", "PVEPoolAdmin")
 
@@ -299,7 +297,7 @@ def test_lock_pool_is_not_created_when_the_token_could_not_see_it(lab: Lab, home
 
 
 @pytest.mark.parametrize("moment", ["resize", "status/start"])
-def test_vm_that_a_run_of_another_machine_is_creating_without_a_mark_is_left_to_it_for_half_an_hour(
+def test_vm_being_created_by_another_machine_without_a_lock_is_left_for_half_an_hour(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock, via: str, moment: str
 ) -> None:
     method = "PUT" if moment == "resize" else "POST"
@@ -323,7 +321,7 @@ def test_vm_that_a_run_of_another_machine_is_creating_without_a_mark_is_left_to_
     assert (vm["config"]["tags"], "being made by" in vm["config"]["description"]) == ("homelab", False)
 
 
-def test_mark_that_the_token_may_not_see_counts(lab: Lab, homelab: Homelab) -> None:
+def test_lock_hidden_from_the_token_counts_as_held(lab: Lab, homelab: Homelab) -> None:
     mark(lab, "homelab: run of laptop-1f2e3d4c until 2100-01-01T00:00:00Z")
     token = limited_token(lab, "")
     lab.shell("pve1", "pveum role add Maker --privs Pool.Allocate")
@@ -365,7 +363,7 @@ def test_interrupted_run_finishes_the_current_operation_and_can_be_resumed(
     assert made.keys() == uuids(lab).keys()
 
 
-def test_wait_for_a_join_ends_when_the_run_is_to_end(lab: Lab, homelab: Homelab) -> None:
+def test_interrupt_ends_the_wait_for_a_join(lab: Lab, homelab: Homelab) -> None:
     lab.fault("stuck-boot", vm="k3s-vm-pve1")
     settings = {"NODE_ENABLED_2": "0", "NODE_ENABLED_3": "0"}
     lab.later(120, lambda: os.kill(os.getpid(), signal.SIGINT))
