@@ -16,5 +16,5 @@ from real.lines import untried
         ("sudo -n k3s kubectl top nodes --use-protocol-buffers", []),
     ],
 )
-def test_what_no_line_has_is_named(command, missing):
+def test_command_missing_from_the_list_is_named(command, missing):
     assert untried([command.split()]) == missing

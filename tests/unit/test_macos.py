@@ -57,7 +57,7 @@ def test_each_locked_package_has_a_wheel_for_apple_silicon(python):
     assert [package["name"] for package in packages if not has_wheel(package)] == []
 
 
-def test_no_command_for_the_user_s_machine_needs_gnu_tools():
+def test_no_local_command_needs_gnu_tools():
     found = {file.name: GNU_ONLY.findall(file.read_text()) for file in ABOUT_THIS_MACHINE}
 
     assert {name: commands for name, commands in found.items() if commands} == {}

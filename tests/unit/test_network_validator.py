@@ -57,7 +57,7 @@ def test_bridges_that_are_missing_and_bridges_that_are_down_are_reported_togethe
     ],
     ids=["bridge", "vlan", "bridge-of-that-name", "no-vlan", "missing", "vnet"],
 )
-def test_vlan_is_written_as_linux_names_it_where_no_bridge_has_that_name(name: str, meant: str) -> None:
+def test_vlan_uses_linux_notation_unless_a_bridge_has_that_name(name: str, meant: str) -> None:
     there = [UP, BridgeState("vmbr0.50", is_active=True), BridgeState("lab", is_active=True, is_vnet=True)]
 
     assert resolve_network(name, there) == meant

@@ -59,7 +59,7 @@ def test_json_is_read_whatever_is_escaped_in_it() -> None:
 
 @settings(derandomize=True, max_examples=200, deadline=None, database=None)
 @given(st.one_of(st.binary(max_size=60), st.text(st.characters(exclude_categories=[]), max_size=60)))
-def test_any_text_is_json_that_can_be_written_again_or_a_value_error(text: str | bytes) -> None:
+def test_any_text_parses_to_serializable_json_or_raises_value_error(text: str | bytes) -> None:
     try:
         document = safe_json.read(text)
     except ValueError:
@@ -95,7 +95,7 @@ def test_row_with_an_invalid_field_is_rejected_not_left_out(row: dict[str, Any])
     assert len(said.value.why) < 200
 
 
-def test_name_that_no_vm_can_have_is_one_that_is_not_known() -> None:
+def test_invalid_vm_name_counts_as_unknown() -> None:
     names = ["", "-", "a b", "x" * 300, "k3s\ufffd", "k3s-vm-pve1", "a", "A.b"]
     data = [{"type": "qemu", "vmid": 100, "node": "pve1", "name": name} for name in names]
     assert [row.name for row in parsers.parse_cluster_vms(data)] == ["", "", "", "", "", "k3s-vm-pve1", "a", "A.b"]
@@ -117,7 +117,7 @@ def test_invalid_address_is_rejected(value: object) -> None:
 
 
 @pytest.mark.parametrize("value", ["", "192.0.2.1", "fd00::1", "fe80::1%eth0"])
-def test_address_is_as_it_is_written(value: str) -> None:
+def test_valid_address_is_returned_unchanged(value: str) -> None:
     (member,) = parsers.parse_cluster_status([{"type": "node", "name": "pve1", "ip": value}]).members
     assert member.address == value
 
@@ -173,7 +173,7 @@ shaped = st.one_of(rows, st.lists(rows, max_size=3), st.fixed_dictionaries({"ite
 
 @settings(derandomize=True, max_examples=400, deadline=None, database=None)
 @given(st.sampled_from(sorted(PARSERS)), st.one_of(shaped, documents))
-def test_a_parser_understands_an_answer_or_says_what_it_does_not(parser: str, document: Any) -> None:
+def test_parser_accepts_a_response_or_explains_what_is_wrong(parser: str, document: Any) -> None:
     try:
         PARSERS[parser](document)
     except Misunderstood as said:
@@ -209,7 +209,7 @@ def test_node_object_with_an_invalid_field_is_rejected(item: dict[str, Any]) -> 
 
 
 @pytest.mark.parametrize("text", ["[" * 1200, "disable: 2024-99-99", "a: !!int x", "\x00", "[1]", "a: b: c"])
-def test_config_of_a_server_that_makes_no_sense_is_rejected(text: str) -> None:
+def test_malformed_server_config_is_rejected(text: str) -> None:
     with pytest.raises(Misunderstood, match=r"cannot parse .*config") as said:
         merge_settings({"config": text}, "")
     assert said.value.cure

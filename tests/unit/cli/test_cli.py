@@ -33,7 +33,7 @@ def test_no_arguments_mean_a_real_run_over_whatever_transport_works() -> None:
     assert read_request(args_of([])) == RequestByName()
 
 
-def test_all_arguments_are_taken() -> None:
+def test_all_arguments_are_parsed() -> None:
     options = general_options(["--env", "lab.env", "--via", "ssh", "--dry-run", "--json", "--verbose"])
     assert options == (Path("lab.env"), "ssh", True, True, True, False)
     assert args_of(["--quiet"]).quiet
@@ -55,7 +55,7 @@ def test_arguments_of_the_process_are_the_default(monkeypatch: pytest.MonkeyPatc
     assert main() == 7
 
 
-def test_command_stands_before_or_behind_the_options() -> None:
+def test_command_may_come_before_or_after_the_options() -> None:
     before = parse_arguments(["doctor", "--env", "lab.env", "--json", "--node", "pve1"])
 
     assert before == parse_arguments(["--env", "lab.env", "--json", "--node", "pve1", "doctor"])
@@ -81,7 +81,7 @@ def test_plan_is_a_dry_run_with_the_options_of_a_run() -> None:
         (["forget-cluster", "--node", "pve1"], "forget-cluster does not accept --node"),
     ],
 )
-def test_only_forgetting_the_cluster_is_confirmed_and_it_is_about_all_nodes(words, said, capsys):
+def test_only_forget_cluster_takes_confirmation_and_it_covers_all_nodes(words, said, capsys):
     assert args_of(["forget-cluster", "--yes"]).yes
     with pytest.raises(SystemExit):
         parse_arguments(words)
@@ -92,7 +92,7 @@ def test_only_forgetting_the_cluster_is_confirmed_and_it_is_about_all_nodes(word
 @pytest.mark.parametrize(
     "option", [["--dry-run"], ["--cron"], ["--replace", "a"], ["--force-replace", "a"], ["--allow-data-loss", "a"]]
 )
-def test_option_of_a_run_makes_no_sense_with_a_command(option: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_run_option_is_rejected_with_another_command(option: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as end:
         parse_arguments(["doctor", *option])
 
@@ -197,7 +197,7 @@ def test_help_of_a_command_has_only_its_options(shown, command, own):
         ("pve1", "pve1", ["homelab --help"]),
     ],
 )
-def test_unknown_command_is_answered_with_the_commands_that_may_be_meant(shown, typed, word, meant):
+def test_unknown_command_gets_suggestions(shown, typed, word, meant):
     _usage, error, _question, *commands = shown(*typed.split(), exit_code=2).splitlines()
 
     assert error == f"homelab: error: unknown command '{word}'"
@@ -213,7 +213,7 @@ def test_unknown_command_is_answered_with_the_commands_that_may_be_meant(shown, 
         ("plan undo pve1", "unrecognized arguments: undo pve1"),
     ],
 )
-def test_typo_is_answered_in_one_line_with_what_may_be_meant(shown, typed, said):
+def test_typo_gets_a_one_line_suggestion(shown, typed, said):
     assert shown(*typed.split(), exit_code=2).splitlines()[1:] == [f"homelab: error: {said}"]
 
 
@@ -229,7 +229,7 @@ def test_run_is_the_same_as_no_command():
 
 
 @pytest.mark.parametrize("name", ["demo", "status", "plan", "help", "ssh"])
-def test_node_or_file_may_be_called_as_a_command(name):
+def test_node_or_file_may_have_the_name_of_a_command(name):
     words = ["--env", name, "--via", "ssh", "--node", name, "--replace", name]
 
     assert expand_aliases(words) == words

@@ -145,9 +145,7 @@ SMALL = bridge("vmbr0", "10.0.0.2/29", "10.0.0.6")
         (THREE, (), lambda addresses: ["nas"] * len(addresses), "", []),
     ],
 )
-def test_addresses_are_the_last_free_ones_or_those_from_the_one_that_is_wanted(
-    nodes, taken, holders, first, last_parts
-):
+def test_addresses_are_the_last_free_ones_or_start_at_the_requested_one(nodes, taken, holders, first, last_parts):
     found = allocate_addresses(nodes, taken, holders, first)
 
     assert list(found) == [one.name for one in nodes][: len(last_parts)]
@@ -177,7 +175,7 @@ def homes(draw):
 
 @settings(max_examples=100)
 @given(homes())
-def test_each_vm_has_a_usable_address_of_its_own_in_its_node_s_network(home):
+def test_each_vm_gets_a_unique_usable_address_in_the_network_of_its_node(home):
     nodes, taken = home
     of_hosts = {address for one in nodes for address in (one.host, one.bridge.gateway)}
 
@@ -234,7 +232,7 @@ def test_values_are_read_as_they_were_written(tmp_path, value):
 @pytest.mark.parametrize(
     ("name", "vm_name"), [("pve", "k3s-vm-pve-12"), ("proxmox", "k3s-vm-proxmox-12"), ("pve1", "")]
 )
-def test_vm_of_a_node_with_the_name_that_the_installer_gives_has_one_of_its_own(name, vm_name):
+def test_vm_on_a_node_with_the_default_hostname_gets_a_distinct_name(name, vm_name):
     block = unique_vm_name_block(node(name, "192.168.4.12"), [VmRow(100, name, "router")])
 
     assert [one.value for one in block] == ([vm_name] if vm_name else [])
@@ -316,7 +314,7 @@ IN_VLAN = [LAN, BridgeState("vmbr1", is_active=True, cidr="", gateway="")]
         ),
     ],
 )
-def test_address_of_a_further_vm_is_the_next_in_the_row(home, new, taken, ip_config):
+def test_added_vm_gets_the_next_address_in_sequence(home, new, taken, ip_config):
     found = home.ip_config_for(new, {*taken}, nobody)
 
     assert found == ip_config

@@ -41,7 +41,7 @@ def placed(nodes, given="", off=(), **old):
     ],
     ids=["same-address", "server-first", "server-before-its-name", "asked-once", "for-one-node", "second-card"],
 )
-def test_nothing_is_guessed_and_what_is_proposed_can_be_given(nodes, old, proposed):
+def test_nothing_is_guessed_and_the_suggested_options_are_accepted(nodes, old, proposed):
     with pytest.raises(CannotBegin) as refused:
         placed(nodes, **old)
     assert refused.value.cure.partition("add: ")[2].splitlines()[0].split()[1::2] == proposed.split()

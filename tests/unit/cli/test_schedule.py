@@ -346,7 +346,7 @@ def test_env_that_does_not_exist_is_named_and_nothing_scheduled(with_cron):
     assert not with_cron.crontab.exists()
 
 
-def test_settings_of_the_shell_do_not_count(with_cron, monkeypatch):
+def test_shell_variables_are_ignored(with_cron, monkeypatch):
     with_cron.env_file.write_text("NODE_1=pve\nSTORAGE_1=local\n")
     monkeypatch.setenv("API_TOKEN", "root@pam!homelab=secret")
 
@@ -371,7 +371,7 @@ def test_wrong_option_exits_with_2(machine):
     assert machine.schedule("--on")[0] == 2
 
 
-def test_home_without_a_token_is_scheduled_over_ssh(with_cron):
+def test_setup_without_a_token_is_scheduled_over_ssh(with_cron):
     (with_cron.env_file).write_text("NODE_1=pve\nSTORAGE_1=local-lvm\nNOTIFY_URL=https://ntfy.sh/secret\n")
     assert with_cron.schedule()[0] == 2
 
@@ -521,7 +521,7 @@ def paste(said):
     subprocess.run(["/bin/sh", "-ec", "\n".join(lines)], check=True)
 
 
-def test_mac_gets_a_launch_daemon_by_the_commands_that_are_shown_and_loses_it_so(mac):
+def test_printed_commands_install_and_remove_the_macos_launch_daemon(mac):
     code, said = mac.schedule()
     assert (code, mac.schedule("--show")[0], mac.schedules()) == (3, 1, set())
 

@@ -69,7 +69,7 @@ class Person(Prompter):
 # --- what is stored --------------------------------------------------------------------------------------------------
 
 
-def test_what_is_trusted_takes_the_place_of_what_was_trusted_there_before(store: TrustStore) -> None:
+def test_newly_trusted_value_replaces_the_previous_one(store: TrustStore) -> None:
     store.save_certificate("PVE1", 8006, ONE)
     store.save_certificate("pve1", 8006, OTHER)
     for key in ("ssh-ed25519 old", "ssh-rsa kept", "ssh-ed25519 new"):
@@ -120,7 +120,7 @@ def test_invalid_answer_means_no(monkeypatch: pytest.MonkeyPatch, typed: bytes) 
         assert not Prompter(Report()).agreed(["line"], "question?")
 
 
-def test_question_is_dropped_when_the_run_is_to_end_and_none_follows(
+def test_interrupt_cancels_the_prompt_and_all_later_ones(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     answers: list[bool] = []
@@ -161,7 +161,7 @@ def test_certificate_is_asked_about_once(store: TrustStore) -> None:
     assert person.left == []
 
 
-def test_what_cannot_be_stored_is_trusted_only_where_the_node_itself_named_it(tmp_path: Path) -> None:
+def test_unstorable_certificate_is_trusted_only_if_the_node_confirmed_it(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     identities = TrustManager(TrustStore(tmp_path / "file" / "trust"), Person(True, True))
 
@@ -171,14 +171,14 @@ def test_what_cannot_be_stored_is_trusted_only_where_the_node_itself_named_it(tm
     assert identities.certificate("pve1", 8006) == ONE
 
 
-def test_without_questions_nothing_is_asked(store: TrustStore) -> None:
+def test_disabled_prompts_ask_nothing(store: TrustStore) -> None:
     shown = PresentedKey("pve1", 22, "pve1", HostKey("ssh-ed25519", "AAAA"))
 
     assert not TrustManager(store).confirm_host_key(shown)
     assert not TrustManager(store).confirm_certificate("pve1", 8006, ONE)
 
 
-def test_file_to_compare_with_is_that_of_the_kind_of_key() -> None:
+def test_suggested_file_matches_the_key_type() -> None:
     kinds = ("ssh-ed25519", "ssh-rsa", "ecdsa-sha2-nistp256")
 
     assert [HostKey(kind, "").file.split("_")[2] for kind in kinds] == ["ed25519", "rsa", "ecdsa"]
@@ -238,7 +238,7 @@ def test_certificate_is_judged_by_pin_then_ca_then_answer(server: HttpsServer, s
     assert judged() == (TrustStatus.TRUSTED, "confirmed earlier")
 
 
-def test_door_behind_which_no_tls_is_spoken_is_a_problem(store: TrustStore) -> None:
+def test_port_without_tls_is_reported(store: TrustStore) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
         listener.close()

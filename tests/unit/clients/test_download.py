@@ -78,7 +78,7 @@ def serve() -> Iterator[Callable[..., Server]]:
         yield lambda *steps: stack.enter_context(closing(Server(list(steps))))
 
 
-def test_file_comes_whole_with_its_progress(serve: Callable[..., Server], tmp_path: Path) -> None:
+def test_file_is_downloaded_with_progress(serve: Callable[..., Server], tmp_path: Path) -> None:
     server, seen = serve(good()), list[tuple[int, int]]()
     target = tmp_path / "cache" / "image.img"
     size = http.fetch(
@@ -94,7 +94,7 @@ def test_file_comes_whole_with_its_progress(serve: Callable[..., Server], tmp_pa
     assert list(target.parent.iterdir()) == [target]
 
 
-def test_file_without_checksum_and_length_is_taken_as_it_comes(serve: Callable[..., Server], tmp_path: Path) -> None:
+def test_file_without_checksum_or_length_is_accepted(serve: Callable[..., Server], tmp_path: Path) -> None:
     server = serve((200, BODY, None))
     assert http.fetch(DownloadSource(server.url), tmp_path / "x", clock=SteppingClock()) == len(BODY)
 
@@ -139,7 +139,7 @@ def test_wrong_file_is_reported_at_once_and_leaves_nothing(
     assert (len(server.asked), [path.read_bytes() for path in tmp_path.iterdir()]) == (1, [b"old"])
 
 
-def test_server_that_hardly_sends_is_given_up_after_some_tries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_very_slow_server_is_abandoned_after_several_attempts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("homelab.clients.http.SLOW_START_S", 0.05)
     asked: list[bytes] = []
 

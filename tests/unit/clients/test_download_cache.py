@@ -7,7 +7,7 @@ def cache(folder):
     return DownloadCache(folder, lambda *_: None)
 
 
-def test_text_is_kept_as_far_as_that_can_be_done(tmp_path):
+def test_text_is_cached_when_possible(tmp_path):
     kept = cache(tmp_path / "cache")
     assert kept.text("x") == ""
 

@@ -97,7 +97,7 @@ def fetched(server: Server, folder: Path, sha256: str | None = DIGEST) -> bytes:
     return target.read_bytes()
 
 
-def test_only_what_is_missing_is_asked_for_and_progress_counts_all_of_it(serve: Serve, tmp_path: Path) -> None:
+def test_resumed_download_requests_the_remainder_and_reports_total_progress(serve: Serve, tmp_path: Path) -> None:
     server, seen = serve(half(), rest()), list[tuple[int, int]]()
     http.fetch(
         DownloadSource(server.url),
@@ -122,7 +122,7 @@ def test_only_what_is_missing_is_asked_for_and_progress_counts_all_of_it(serve: 
     ],
     ids=["date", "weak-tag", "nothing"],
 )
-def test_a_version_is_known_by_its_tag_or_else_its_date_or_not_at_all(
+def test_version_is_identified_by_etag_or_else_by_date(
     serve: Serve, tmp_path: Path, known: dict[str, str], asked: tuple[str | None, str | None]
 ) -> None:
     server = serve(half(known), rest() if known else Step(200, BODY))
@@ -130,7 +130,7 @@ def test_a_version_is_known_by_its_tag_or_else_its_date_or_not_at_all(
     assert server.asked[1] == asked
 
 
-def test_another_version_comes_as_a_whole(serve: Serve, tmp_path: Path) -> None:
+def test_changed_file_is_downloaded_in_full(serve: Serve, tmp_path: Path) -> None:
     newer = BODY[::-1]
     server = serve(half(), Step(200, newer, {"ETag": '"2"'}))
     assert fetched(server, tmp_path, hashlib.sha256(newer).hexdigest()) == newer
@@ -151,7 +151,7 @@ def test_mismatched_remainder_is_discarded_with_the_partial_file(serve: Serve, t
     assert server.asked[-1] == (None, None)
 
 
-def test_a_file_that_was_all_there_is_only_put_in_place(serve: Serve, tmp_path: Path) -> None:
+def test_complete_partial_file_is_only_renamed(serve: Serve, tmp_path: Path) -> None:
     (tmp_path / ".x.img.part").write_bytes(BODY)
     server = serve(Step(416, b"nothing more", {"Content-Range": f"bytes */{len(BODY)}"}))
     (tmp_path / ".x.img.version").write_text(json.dumps({"url": server.url, "version": TAG}))
@@ -172,7 +172,7 @@ def test_download_without_a_checksum_also_resumes(serve: Serve, tmp_path: Path) 
     assert fetched(serve(half(), rest()), tmp_path, None) == BODY
 
 
-def test_what_came_stays_for_the_next_run_and_is_removed_where_nothing_came(serve: Serve, tmp_path: Path) -> None:
+def test_partial_download_is_kept_unless_it_is_empty(serve: Serve, tmp_path: Path) -> None:
     steps = [half(), *(Step(206, b"", {"Content-Range": f"bytes {HALF}-/"}, 1) for _ in range(3))]
     with pytest.raises(DownloadFailed, match="cut off after 0 bytes"):
         fetched(serve(*steps), tmp_path)
@@ -213,7 +213,7 @@ def test_run_that_waited_for_another_reuses_its_download(tmp_path: Path) -> None
     assert said == [f"download of {url}: waiting for another process that is downloading the same file"]
 
 
-def test_first_bytes_are_asked_for_alone_and_taken_from_a_server_that_sends_all(serve: Serve) -> None:
+def test_first_bytes_are_read_even_if_the_server_ignores_the_range(serve: Serve) -> None:
     server = serve(Step(206, BODY[:10], {"Content-Range": "bytes 0-9/100"}), Step(200, BODY), Step(404, b""))
     assert http.fetch_prefix(server.url, 10) == http.FilePrefix(BODY[:10], 100)
     whole = http.fetch_prefix(server.url, 10)
@@ -234,7 +234,7 @@ def test_a_small_file_comes_with_its_date(serve: Serve, date: str, seconds: floa
     assert (small.content, small.modified_at) == (b"sum", seconds)
 
 
-def test_older_copies_and_abandoned_halves_are_removed_and_nothing_else(tmp_path: Path) -> None:
+def test_only_older_copies_and_abandoned_partial_files_are_removed(tmp_path: Path) -> None:
     names = ("11-a.img", "22-a.img", "33-b.img", "a.img", ".22-a.img.part", ".22-a.img.version")
     for name in names:
         (tmp_path / name).write_text("x")

@@ -55,7 +55,7 @@ def refusal(file: Path) -> HomelabError:
     return refused.value
 
 
-def test_the_one_that_k3s_writes_is_read_and_its_key_is_not_shown(tmp_path: Path) -> None:
+def test_k3s_kubeconfig_is_read_and_its_key_is_not_shown(tmp_path: Path) -> None:
     file = written(tmp_path, document())
 
     found = access(file)
@@ -99,7 +99,7 @@ def test_of_several_files_the_first_that_has_a_name_or_a_current_context_counts(
     assert access(*files).authority_pem == "first\n"
 
 
-def test_the_context_of_the_cluster_that_is_meant_is_taken_before_the_current_one(tmp_path: Path) -> None:
+def test_context_of_the_target_cluster_wins_over_the_current_one(tmp_path: Path) -> None:
     files = [
         written(tmp_path, document("work", server="10.0.0.1", ca="work\n"), "one"),
         written(tmp_path, document("home", server="192.0.2.10", ca="home\n"), "two"),
@@ -144,7 +144,7 @@ def test_unusable_kubeconfig_is_reported_with_the_reason(tmp_path: Path, changes
     assert why in refusal(written(tmp_path, {**document(), **changes})).why
 
 
-def test_a_cluster_that_is_not_to_be_verified_is_not_trusted(tmp_path: Path) -> None:
+def test_cluster_that_skips_tls_verification_is_not_trusted(tmp_path: Path) -> None:
     content = document()
     content["clusters"][0]["cluster"]["insecure-skip-tls-verify"] = True
 

@@ -88,7 +88,7 @@ def with_user(document, user):
         "our cluster as somebody else",
     ],
 )
-def test_new_context_takes_no_other_ones_place(tmp_path, before, contexts, current):
+def test_new_context_does_not_replace_another(tmp_path, before, contexts, current):
     after = merge_context(before, NEW, URL, tmp_path).document
 
     assert read(after) == contexts
@@ -103,7 +103,7 @@ def test_name_and_current_context_of_a_file_beside_it_count_too(tmp_path):
     assert "current-context" not in after.document
 
 
-def test_what_this_program_does_not_know_stays(tmp_path):
+def test_unknown_fields_are_preserved(tmp_path):
     before = {**kubeconfig(("work", "a")), "preferences": {"colors": True}}
 
     assert merge_context(before, NEW, URL, tmp_path).document["preferences"] == {"colors": True}

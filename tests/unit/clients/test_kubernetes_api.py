@@ -72,7 +72,7 @@ def test_server_whose_certificate_is_from_a_public_authority_is_asked_nothing(
         (Reply(b"", "close"), Unreachable, "the server does not respond"),
     ],
 )
-def test_other_answers_are_none(
+def test_unexpected_responses_yield_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reply: Reply, kind: type[HomelabError], why: str
 ) -> None:
     monkeypatch.setattr(kubernetes, "READ_TIMEOUT_S", 0.2)
@@ -84,14 +84,14 @@ def test_other_answers_are_none(
     assert "canary" not in str(refused.value)
 
 
-def test_token_that_no_header_can_hold_is_only_no_way_in(tmp_path: Path) -> None:
+def test_token_that_is_invalid_in_a_header_only_disables_api_access(tmp_path: Path) -> None:
     with https_server(tmp_path, ok) as server, pytest.raises(Unreachable) as refused:
         KubernetesApi(with_token(server)._replace(token=Secret("canary\n"))).get(url(server), PATH)
 
     assert "canary" not in str(refused.value)
 
 
-def test_certificate_and_key_lie_in_no_file_afterwards(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_certificate_and_key_are_not_left_on_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     place = tmp_path / "tmp"
     place.mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(place))

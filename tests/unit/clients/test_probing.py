@@ -29,7 +29,7 @@ def test_dead_first_address_of_a_name_does_not_hide_the_second(monkeypatch: pyte
         assert probes.address(("pve", port)) == "127.0.0.3"
 
 
-def test_name_server_that_does_not_answer_is_not_a_node_that_is_off(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dns_timeout_is_not_reported_as_an_offline_node(monkeypatch: pytest.MonkeyPatch) -> None:
     is_over = threading.Event()
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_words, **_options: is_over.wait(60) and [])
     probes = TcpProber(timeout_s=0.1)

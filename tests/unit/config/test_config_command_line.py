@@ -26,7 +26,7 @@ def refused(*nodes: str, replaced: tuple[str, ...] = (), forced: tuple[str, ...]
     return list(error.value.problems)
 
 
-def test_nothing_asked_means_all_nodes_and_no_replacement() -> None:
+def test_default_is_all_nodes_and_no_rebuild() -> None:
     assert request() == Request()
     assert all(request().includes_vm(number) for number in (1, 2, 3))
 
@@ -40,14 +40,14 @@ def test_unattended_flag_is_passed_on() -> None:
     [("pve1", 1), ("PVE1", 1), ("192.0.2.2", 2), ("pve4", 4), ("worker", 3)],
     ids=["name", "case", "host", "bad", "vm"],
 )
-def test_a_node_goes_by_its_name_or_address_even_if_its_keys_are_wrong(name: str, number: int) -> None:
+def test_node_is_selected_by_name_or_address_even_with_invalid_keys(name: str, number: int) -> None:
     only_this = request(name)
 
     assert only_this == Request(only=frozenset({number}))
     assert [one for one in (1, 2, 3, 4) if only_this.includes_vm(one)] == [number]
 
 
-def test_what_is_to_be_replaced_goes_by_its_own_name_too_and_force_is_replacing() -> None:
+def test_rebuild_accepts_a_vm_name_and_force_implies_a_rebuild() -> None:
     named = request(replaced=("pve1", "k3s-vm-pve1"), forced=("worker",))
 
     assert named == Request(vms={1: VmRequest(Operation.REBUILD), 3: VmRequest(Operation.REBUILD, force=True)})
@@ -77,7 +77,7 @@ def test_allow_data_loss_names_a_vm_without_requesting_a_rebuild() -> None:
     assert error.value.problems[0].what == "--allow-data-loss worker is not among the nodes of this run"
 
 
-def test_names_that_mean_nothing_are_listed_all_at_once_with_those_there_are() -> None:
+def test_unknown_names_are_reported_together_with_the_valid_ones() -> None:
     node, vm, forced = refused("pve9", "drone", replaced=("pve8",), forced=())[:3]
 
     assert node == Problem(
@@ -90,7 +90,7 @@ def test_names_that_mean_nothing_are_listed_all_at_once_with_those_there_are() -
     assert forced.why.endswith("k3s-vm-pve1, k3s-vm-pve2, worker")
 
 
-def test_a_replacement_on_a_node_that_the_run_is_not_about_is_refused() -> None:
+def test_rebuild_on_an_unselected_node_is_refused() -> None:
     (problem,) = refused("pve1", "pve2", replaced=("k3s-vm-pve1",), forced=("pve3",))
 
     assert problem.what == "--force-replace pve3 is not among the nodes of this run"

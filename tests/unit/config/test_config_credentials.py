@@ -61,7 +61,7 @@ def name_of(config: Config) -> str:
         ("API_TOKEN={dotenv}", {"CREDENTIALS_DIRECTORY": "nowhere"}, "dotenv"),
     ],
 )
-def test_environment_goes_before_a_file_that_before_systemd_and_that_before_dotenv(
+def test_precedence_is_environment_then_file_then_systemd_then_dotenv(
     folder: Path, dotenv: str, variables: dict[str, str], counts: str
 ) -> None:
     written(folder / "own", f"\n{token('own')}\n")
@@ -75,7 +75,7 @@ def test_environment_goes_before_a_file_that_before_systemd_and_that_before_dote
     assert "canary" not in repr(config)
 
 
-def test_credentials_may_be_named_in_small_letters_and_hold_the_password_too(folder: Path) -> None:
+def test_credentials_may_have_lower_case_names_and_include_the_password(folder: Path) -> None:
     written(folder / "credentials" / "api_token", token("small"))
     written(folder / "credentials" / "cloud_password", "password-canary\n")
     written(folder / "credentials" / "CLOUD_PASSWORD", "")
@@ -87,7 +87,7 @@ def test_credentials_may_be_named_in_small_letters_and_hold_the_password_too(fol
     assert config.guest.password.reveal() == "password-canary"
 
 
-def test_token_given_twice_is_a_problem_wherever_each_stands(folder: Path) -> None:
+def test_token_given_twice_is_an_error_in_any_source(folder: Path) -> None:
     written(folder / "own", token("own"))
     both = [("API_TOKEN and API_TOKEN_FILE are both set", "homelab can use only one token")]
 

@@ -64,7 +64,7 @@ def test_empty_value_means_not_set() -> None:
     assert read(VM_START_TIMEOUT="", CLOUD_USER=" ", K3S_EXISTING_NODE_IP="") == read()
 
 
-def test_general_values_are_taken() -> None:
+def test_general_values_are_read() -> None:
     config = read(
         NODE_DOMAIN="home.arpa",
         SSH_USER="admin",
@@ -263,7 +263,7 @@ CHECKED_BY = "A" * 40
 ARMORED = "-----BEGIN PGP PUBLIC KEY BLOCK-----\n\nmDME\n-----END PGP PUBLIC KEY BLOCK-----\n"
 
 
-def test_a_publisher_s_key_is_taken_with_its_fingerprint_however_that_is_written(tmp_path: Path) -> None:
+def test_publisher_key_accepts_any_fingerprint_format(tmp_path: Path) -> None:
     (tmp_path / "key.asc").write_text(ARMORED)
     spaced = " ".join(["aaaa"] * 10)
     for fingerprint in (CHECKED_BY, f"0x{CHECKED_BY}", spaced, ":".join(["AA"] * 20)):
@@ -285,7 +285,7 @@ def test_a_publisher_s_key_is_taken_with_its_fingerprint_however_that_is_written
         (ARMORED, None, "IMAGE_SIGNING_FINGERPRINT is not set", "IMAGE_SIGNING_KEY requires it"),
     ],
 )
-def test_a_publisher_s_key_that_cannot_be_checked_is_a_problem(
+def test_unverifiable_publisher_key_is_an_error(
     tmp_path: Path, content: str | None, fingerprint: str | None, what: str, why: str
 ) -> None:
     if content is not None:
@@ -300,7 +300,7 @@ def test_a_fingerprint_without_its_key_is_a_problem() -> None:
     assert "homelab includes Ubuntu's signing key" in found.cure
 
 
-def test_a_list_of_checksums_comes_by_https_or_with_a_key(tmp_path: Path) -> None:
+def test_checksum_list_requires_https_or_a_signing_key(tmp_path: Path) -> None:
     (tmp_path / "key.asc").write_text(ARMORED)
     assert read(IMAGE_SHA256SUMS_URL="https://example.org/SUMS").image.sums_url == "https://example.org/SUMS"
     key, listed = "~/key.asc", "http://example.org/SUMS"
@@ -350,7 +350,7 @@ def test_value_that_kept_its_quotes_is_refused_naming_them(quoted, key, text):
         ("root@pam!a='canary'", "it has quotes"),
     ],
 )
-def test_token_with_more_than_the_token_is_refused_naming_what_is_too_much(token, why):
+def test_token_with_extra_text_is_refused_and_the_extra_text_is_named(token, why):
     refused = problem(API_TOKEN=token)
     assert refused.why.startswith(why) and "canary" not in str(refused)
     assert refused.cure == "Set API_TOKEN to only the token: user@realm!tokenid=secret."

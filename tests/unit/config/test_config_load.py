@@ -125,7 +125,7 @@ def test_file_of_another_os_is_read(project: Path) -> None:
     assert load(None, Via.AUTO, {}).nodes[0].name == "pve"
 
 
-def test_token_with_marks_needs_no_quotes(project: Path) -> None:
+def test_token_with_punctuation_needs_no_quotes(project: Path) -> None:
     (project / ".env").write_text(NODE.format("pve").replace("secret-canary", "a=b!c#d"))
     token = load(None, Via.AUTO, {}).api.token
     assert token and token.secret.reveal() == "a=b!c#d"
@@ -146,7 +146,7 @@ def test_line_that_cannot_be_read_is_a_warning_while_the_rest_suffices(project: 
     )
 
 
-def test_line_that_cannot_be_read_is_among_the_problems_otherwise(project: Path) -> None:
+def test_unreadable_line_is_an_error_if_the_rest_is_insufficient(project: Path) -> None:
     (project / ".env").write_text("API_TOKEN=root@pam!a=b\nNODE_1='pve\nSTORAGE_1=local\n")
     with pytest.raises(ConfigError) as error:
         load(None, Via.AUTO, {})
@@ -332,7 +332,7 @@ def test_misspelled_node_in_the_environment_is_refused(project):
     ]
 
 
-def test_node_at_rest_is_a_warning(project):
+def test_commented_out_node_with_leftover_keys_is_a_warning(project):
     (project / ".env").write_text(NODE.format("a") + "#NODE_2=b\nSTORAGE_2=local\n")
     assert load(None, Via.AUTO, {}).warnings == ("NODE_2 is not set, so STORAGE_2 is not used",)
 

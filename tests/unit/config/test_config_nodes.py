@@ -74,7 +74,7 @@ def test_every_key_of_a_node_is_read() -> None:
     assert node.labels == (("disk", "ssd"), ("example.com/rack", "2"), ("spare", ""))
 
 
-def test_packages_of_a_node_come_beside_those_of_all() -> None:
+def test_node_packages_are_added_to_the_general_ones() -> None:
     config = read(TWO_NODES, {"CLOUD_PACKAGES": "cifs-utils, jq=1.7*", "CLOUD_PACKAGES_2": "JQ=1.6, htop"})
     assert [node.packages for node in config.nodes] == [("cifs-utils", "jq=1.7*"), ("cifs-utils", "jq=1.6", "htop")]
     assert read(TWO_NODES).nodes[0].packages == ()
@@ -159,7 +159,7 @@ def test_node_with_an_impossible_number_is_refused() -> None:
     assert refused(TWO_NODES, {"NODE_0": "a", "NODE_99999": "b"}) == ["cannot use NODE_0", "cannot use NODE_99999"]
 
 
-def test_unknown_keys_are_ignored_without_a_word() -> None:
+def test_unknown_keys_are_silently_ignored() -> None:
     unknown = {"MAAS_API_KEY": "canary", "NODE_ENV": "production", "HA_TOKEN": "canary", "NODE_OPTIONS": "x"}
     assert read(TWO_NODES, unknown) == read(TWO_NODES)
 
@@ -201,7 +201,7 @@ def test_node_with_an_impossible_name_is_dropped_with_all_its_other_problems() -
         ({"VMID_1": "107", "VMID_2": "107"}, ["duplicate VMID in VMID_2"]),
     ],
 )
-def test_what_only_one_node_can_have_drops_the_later_node(later: dict[str, str], whats: list[str]) -> None:
+def test_duplicate_of_a_unique_value_drops_the_later_node(later: dict[str, str], whats: list[str]) -> None:
     config = read(TWO_NODES, later)
     assert [node.number for node in config.nodes] == [1]
     assert [problem.what for problem in config.dropped[0].problems] == whats
@@ -221,7 +221,7 @@ def test_what_only_one_node_can_have_drops_the_later_node(later: dict[str, str],
         ({"NODE_ENABLED_1": "0", "CLOUD_IP_CONFIG_1": "ip=10.0.0.5/24"}, None),
     ],
 )
-def test_static_address_that_is_taken_by_what_the_file_itself_says_is_refused(settings, is_taken_as):
+def test_static_address_used_elsewhere_in_the_file_is_refused(settings, is_taken_as):
     values = [TWO_NODES, {"CLOUD_IP_CONFIG_2": "ip=10.0.0.5/24"}, settings]
     if is_taken_as is None:
         assert len(read(*values).nodes) == 2

@@ -108,7 +108,7 @@ HEX_64 = "0123456789abcdef" * 4
         (ip_config, "ip6=fd00::5/64,gw6=fd00::", "ip6=fd00::5/64,gw6=fd00::"),
     ],
 )
-def test_value_that_can_be_used_is_taken(convert: Callable[[str], object], text: str, value: object) -> None:
+def test_valid_value_is_accepted(convert: Callable[[str], object], text: str, value: object) -> None:
     assert convert(text) == value
 
 
@@ -214,7 +214,7 @@ def test_value_that_cannot_be_used_is_refused_with_the_reason_and_without_the_va
     assert len(text) < 6 or text not in refused.value.why
 
 
-def test_token_is_split_at_the_first_mark_after_the_realm_and_the_first_equals_sign() -> None:
+def test_token_is_split_at_the_first_exclamation_mark_after_the_realm_and_the_first_equals_sign() -> None:
     token = api_token("we!rd@pve!homelab=a=b!c=")
     assert (token.user, token.token_id, token.secret.reveal()) == ("we!rd@pve", "homelab", "a=b!c=")
 

@@ -48,7 +48,7 @@ def outcome(values: dict[str, str]) -> Config | ConfigError:
 
 
 @given(values)
-def test_any_values_end_in_a_configuration_or_in_problems_with_fixes(changes: dict[str, str]) -> None:
+def test_any_values_give_a_configuration_or_errors_with_fixes(changes: dict[str, str]) -> None:
     result = outcome(GOOD | changes)
     if isinstance(result, ConfigError):
         assert has_cures(result)
@@ -85,7 +85,7 @@ def files(draw: st.DrawFn) -> bytes:
 
 
 @given(st.one_of(st.binary(max_size=200), files()))
-def test_any_file_ends_in_a_configuration_or_in_problems(content: bytes) -> None:
+def test_any_file_gives_a_configuration_or_errors(content: bytes) -> None:
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory, ".env")
         path.write_bytes(content)
@@ -161,7 +161,7 @@ def test_device_that_never_ends_is_not_read_to_its_end() -> None:
         load(Path("/dev/zero"), Via.AUTO, {})
 
 
-def test_zeros_and_bytes_of_the_environment_that_are_not_text_are_problems_of_their_key() -> None:
+def test_nul_and_undecodable_bytes_are_reported_with_their_key() -> None:
     for odd in ("a\0b", os.fsdecode(b"m\xfcller")):
         with pytest.raises(ConfigError) as error:
             load(None, Via.AUTO, {**GOOD, "CLOUD_USER": odd})

@@ -29,7 +29,7 @@ def test_key_is_set_where_it_belongs(before, after):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "cp1252"])
-def test_file_keeps_its_encoding_and_mode_and_is_kept_as_it_was(tmp_path, encoding):
+def test_file_keeps_its_encoding_and_mode_and_is_backed_up(tmp_path, encoding):
     path = tmp_path / ".env"
     path.write_bytes("# Küche\nNODE_1=pve\n".encode(encoding))
     path.chmod(0o640)
@@ -51,7 +51,7 @@ def test_utf_16_becomes_utf_8(tmp_path):
     assert path.read_text() == f"NODE_1=pve\n{KEY}=10.0.0.1\n"
 
 
-def test_copy_never_takes_the_place_of_another_file(tmp_path):
+def test_backup_copy_never_overwrites_another_file(tmp_path):
     path = tmp_path / ".env"
     path.write_text("NODE_1=pve\n")
     (tmp_path / ".env.old").write_text("mine")
@@ -62,7 +62,7 @@ def test_copy_never_takes_the_place_of_another_file(tmp_path):
     assert (tmp_path / ".env.old").read_text() == "mine"
 
 
-def test_file_for_which_there_is_no_room_stays_as_it_was(tmp_path, monkeypatch):
+def test_file_is_unchanged_if_the_disk_is_full(tmp_path, monkeypatch):
     path = tmp_path / ".env"
     path.write_text("NODE_1=pve\n")
     errors = iter([0, ENOSPC, 0])  # the copy, the new text, the old one again

@@ -69,7 +69,7 @@ def test_good_configuration_has_no_secret_in_its_repr() -> None:
     assert "canary" not in str(config)
 
 
-def test_secret_is_equal_to_itself_only_and_shows_in_no_form_of_what_holds_it() -> None:
+def test_secret_equals_only_itself_and_is_hidden_in_every_representation() -> None:
     token = ApiToken("root@pam", "homelab", Secret(CANARY))
     assert token == ApiToken("root@pam", "homelab", Secret(CANARY))
     assert Secret(CANARY) not in (Secret("other"), CANARY)

@@ -111,7 +111,7 @@ def test_guest_agent_privileges_are_not_needed_without_a_join():
     assert alone.new_tags == {"homelab", "homelab-unfinished"}
 
 
-def test_a_vm_without_a_vmid_yet_needs_what_holds_for_all_vms():
+def test_vm_without_a_vmid_needs_privileges_on_all_vms():
     on_one_path = Cluster(more={"/vms": {"VM.Allocate": 0}})
     assert told(on_one_path, replace(WANTED, vmid=0))[0] == "VM.Allocate on /vms"
     assert judged(on_one_path).problem is None
@@ -155,7 +155,7 @@ def test_missing_optional_privileges_warn_without_stopping_the_run():
     assert judgement.warning.cure == RECIPE
 
 
-def test_what_is_granted_on_the_zone_of_a_vnet_is_not_judged():
+def test_privileges_on_the_zone_of_a_vnet_are_not_checked():
     lacks = {"/sdn/zones/localnetwork/vmbr0": {"SDN.Use"}, "/sdn/zones/localnetwork/vmbr1": {"SDN.Use"}}
     shown = (BridgeState("vmbr0", is_active=True, is_vnet=True), BridgeState("vmbr1", is_active=True))
     assert told(Cluster(lacks, shown=shown))[0] == "SDN.Use on /sdn/zones/localnetwork/vmbr1"
@@ -167,14 +167,14 @@ def test_vlan_has_permissions_of_its_own_below_its_bridge():
     assert [need.path for need in needed if need.privilege == "SDN.Use"] == ["/sdn/zones/localnetwork/vmbr0/40"]
 
 
-def test_root_over_ssh_brings_the_image_where_the_token_may_not():
+def test_image_is_transferred_over_ssh_if_the_token_lacks_privileges():
     lacks = {"/storage/local": {"Datastore.AllocateTemplate"}}
     assert judged(Cluster(lacks, ssh=None)).problem is None
     assert judged(Cluster(lacks, ssh=None)).warning.why.endswith(f"Without them, {privileges.IMAGE_COPIED_BY_ROOT}")
     assert told(Cluster(lacks, ssh=TimedOut("SSH to node pve1", "no answer in time")))[0].endswith("on /storage/local")
 
 
-def test_a_start_order_is_kept_only_with_leave_to_modify_the_cluster():
+def test_keeping_the_startup_order_requires_sys_modify():
     why, cure = told(Cluster(), replace(WANTED, has_start_order=True))
     assert why == "Sys.Modify on /"
     assert cure.endswith("remove the start order from the VM. On its Proxmox node, run:\n  qm set 107 --delete startup")
@@ -199,7 +199,7 @@ def test_custom_cpu_model_requires_a_privilege(cpu_type):
         (TagRules(reserved=frozenset({"mine", "prod"})), "mine"),
     ],
 )
-def test_tags_that_take_more_than_the_vms_options_are_named(rules, denied):
+def test_tags_that_need_extra_privileges_are_named(rules, denied):
     why, cure = told(Cluster(tags=rules), replace(WANTED, tags=frozenset({"mine"})))
     assert why == f"Sys.Modify on / (needed to set the VM tags {denied})"
     assert cure.endswith("allow all users to set these tags under Datacenter > Options.")
@@ -213,7 +213,7 @@ def test_tags_are_not_judged_where_the_options_are_hidden():
     assert "tags" not in told(Cluster({"/": {"Sys.Audit"}}, tags=TagRules("none")))[0]
 
 
-def test_what_cannot_be_read_is_not_known():
+def test_unreadable_privileges_are_unknown():
     class Mute(Cluster):
         def granted(self, path, *, node=""):
             raise Unreachable("GET /access/permissions", path + node)
@@ -261,7 +261,7 @@ def test_token_that_cannot_see_the_cluster_gets_all_missing_privileges_for_the_c
         ({}, {}, "isos", "nas", "isos"),
     ],
 )
-def test_the_image_goes_to_the_storage_that_the_configuration_means(shown, hidden, configured, preferred, chosen):
+def test_image_goes_to_the_configured_storage(shown, hidden, configured, preferred, chosen):
     """`hidden` are those that only root sees; None: root cannot be asked."""
 
     def states(content):

@@ -10,7 +10,7 @@ WANTED = VmScope("pve3", 0, "local", "vmdata", ("vmbr0",))
 
 
 @pytest.mark.parametrize("release", ["8.4", "9.2"])
-def test_the_manuals_roles_hold_what_is_asked_for_and_nothing_else(release: str) -> None:
+def test_documented_roles_have_exactly_the_required_privileges(release: str) -> None:
     needs = privileges.list_required_privileges(WANTED, privileges.parse_major_version(release))
     work = sorted({need.privilege for need in needs} - {"Sys.Audit"})
     assert roles_in(recipe(release)) == {"Homelab": work, "HomelabLook": ["Sys.Audit"]}

@@ -47,7 +47,7 @@ def test_errors_are_extracted_from_the_document_and_deprecations_are_ignored(sai
         ("", "", ""),
     ],
 )
-def test_state_and_stage_are_read_from_json_and_from_plain_words(text, state, progress):
+def test_state_and_stage_are_read_from_json_and_plain_text(text, state, progress):
     assert (cloud_init.parse_status(text), cloud_init.describe_progress(text)) == (state, progress)
 
 
@@ -70,25 +70,25 @@ def ended(exit_code, **said):
     ],
     ids=["faultless", "deprecated", "warned", "packages", "no-cloud-init"],
 )
-def test_machine_is_of_use_after_its_first_boot(respond, noted):
+def test_machine_is_usable_after_its_first_boot(respond, noted):
     problem = waited_for(respond)
 
     assert (problem.why if problem else None) == noted
 
 
-def test_step_that_failed_beside_the_packages_is_a_failed_first_boot():
+def test_failure_outside_the_package_step_fails_the_first_boot():
     with pytest.raises(NodeFailed, match="cloud-init failed"):
         waited_for(ended(1, status="error", errors=[UPGRADE, SCRIPT]))
 
 
-def test_cloud_init_that_knows_no_json_is_asked_in_plain_words():
+def test_cloud_init_without_json_support_is_read_as_plain_text():
     def respond(line, _):
         return done(stderr="unrecognized arguments", exit_code=2) if "json" in line else done("status: done\n")
 
     assert waited_for(respond) is None
 
 
-def test_connection_that_drops_during_the_first_boot_is_taken_up_again():
+def test_connection_dropped_during_first_boot_is_reopened():
     answers = iter([Undecided("SSH", "the connection ended"), None])
 
     def respond(*_):

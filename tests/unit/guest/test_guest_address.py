@@ -20,7 +20,7 @@ MAC, OTHER = "BC:24:11:B5:99:B2", "BC:24:11:00:00:02"
         ("", ""),
     ],
 )
-def test_address_at_which_its_node_reaches_a_vm_follows_from_its_first_card(net0, address):
+def test_link_local_address_is_derived_from_the_first_nic(net0, address):
     assert link_local_address(vm({"net0": net0}).config) == address
 
 
@@ -32,7 +32,7 @@ def test_addresses_of_other_cards_and_unroutable_addresses_are_ignored():
     assert (find_routable_address(cards, MAC), find_routable_address(cards[:1], MAC)) == ("192.0.2.7", "")
 
 
-def test_what_ip_prints_of_a_machine_is_read():
+def test_ip_output_is_parsed():
     printed = """[{"ifindex":1,"ifname":"lo","link_type":"loopback","address":"00:00:00:00:00:00","addr_info":[
         {"family":"inet","local":"127.0.0.1","prefixlen":8,"scope":"host","label":"lo"}]},
       {"ifindex":2,"ifname":"eth0","link_type":"ether","address":"bc:24:11:b5:99:b2","addr_info":[

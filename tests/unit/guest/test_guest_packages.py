@@ -65,7 +65,7 @@ def test_all_commands_together_wait_ten_minutes_for_the_lock_and_say_so_once():
         ("", "", "exit code 100"),
     ],
 )
-def test_package_that_cannot_be_had_does_not_keep_out_the_others(updated, failed, reason):
+def test_unavailable_package_does_not_block_the_others(updated, failed, reason):
     clock = SteppingClock()
     began = clock.now()
 

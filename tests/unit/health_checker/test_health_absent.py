@@ -38,7 +38,7 @@ def test_on_a_node_that_the_cluster_has_lost_no_vm_is_absent() -> None:
     )
 
 
-def test_a_token_that_may_not_see_all_vms_makes_no_vm_absent() -> None:
+def test_no_vm_counts_as_absent_if_the_token_cannot_see_all_vms() -> None:
     found = observed(ProxmoxReads(is_seeing_all=False))
 
     assert found.verdict is Verdict.UNKNOWN
@@ -52,7 +52,7 @@ def test_no_vm_counts_as_absent_while_one_is_being_created_on_the_node(kind: str
     assert observed(ProxmoxReads(active=[running])).verdict is verdict
 
 
-def test_permissions_that_cannot_be_read_make_no_vm_absent() -> None:
+def test_no_vm_counts_as_absent_if_permissions_are_unreadable() -> None:
     assert observed(ProxmoxReads(failing={"sees_all_vms": NO_ANSWER})).verdict is Verdict.UNKNOWN
 
 
@@ -130,7 +130,7 @@ def test_a_container_is_never_mistaken_for_the_vm(name: str) -> None:
 # --- which VM is ours --------------------------------------------------------------------------------------------
 
 
-def test_the_case_of_a_vm_s_name_does_not_matter() -> None:
+def test_vm_name_is_case_insensitive() -> None:
     assert observed(ProxmoxReads([vm({"name": "K3s-VM-pve1"})])).verdict is Verdict.HEALTHY
 
 

@@ -19,7 +19,7 @@ from unit.proxmox_reads import NOW, ProxmoxReads, start_task
 # --- running -----------------------------------------------------------------------------------------------------
 
 
-def test_a_running_vm_is_healthy_where_no_cluster_is_asked_for() -> None:
+def test_running_vm_is_healthy_if_no_cluster_is_configured() -> None:
     found = observed(ProxmoxReads([vm()]))
 
     assert (found.verdict, found.vm_title) == (Verdict.HEALTHY, "VM k3s-vm-pve1 (vmid=107)")
@@ -88,7 +88,7 @@ def test_paused_vm_is_paused_and_its_last_start_is_derived_from_its_uptime() -> 
 
 
 @pytest.mark.parametrize("down", [STOPPED, PAUSED], ids=["stopped", "paused"])
-def test_after_a_boot_of_the_host_the_last_run_of_a_vm_lies_before_it(down: Mapping[str, Any]) -> None:
+def test_last_start_of_a_vm_precedes_a_host_reboot(down: Mapping[str, Any]) -> None:
     found = observed(ProxmoxReads([vm(**{**down, "uptime_s": DAY_S})], uptime_s=1200))
 
     assert found.power.host_booted_after_vm
@@ -215,7 +215,7 @@ def test_whether_a_host_booted_after_the_last_start_is_known_only_where_times_ag
     [(0, UP_S - 3600, True), (-3600, UP_S - 3600, True), (0, 600, False), (-200_000_000, UP_S - 3600, False)],
     ids=["right", "always-an-hour-behind", "before-the-boot", "each-boot-in-2020"],
 )
-def test_a_vm_counts_as_switched_off_since_the_boot_by_the_clock_of_its_host_alone(
+def test_stop_since_boot_is_determined_by_the_host_clock_alone(
     ahead_s: int, up_for_s: int, is_since_boot: bool
 ) -> None:
     """So that cron leaves it off on a host that nobody tells the time, too."""
@@ -277,7 +277,7 @@ HALF_MADE = {"tags": "homelab;homelab-unfinished"}
 """Such a VM is deleted and made anew; any other keeps what it has."""
 
 
-def test_a_vm_that_would_be_deleted_comes_with_every_guard_of_proxmox_and_k3s() -> None:
+def test_deletion_candidate_gets_all_proxmox_and_k3s_guards() -> None:
     pve = ProxmoxReads([vm({"protection": "1", **HALF_MADE}, **STOPPED)], failing={"has_snapshots": NO_ANSWER})
 
     found = observed(pve, k3s=K3sFacts(is_wanted=True, problem=Problem("k3s cannot be asked", "no route", "")))
@@ -298,13 +298,13 @@ def test_a_vm_that_would_be_deleted_comes_with_every_guard_of_proxmox_and_k3s() 
         ("disks_of_vm", {}),
     ],
 )
-def test_what_hangs_on_a_vm_and_cannot_be_read_guards_it(unread: str, values: Mapping[str, str]) -> None:
+def test_unreadable_attachments_guard_the_vm(unread: str, values: Mapping[str, str]) -> None:
     (guard,) = observed(ProxmoxReads([vm(values, **STOPPED)], failing={unread: NO_ANSWER})).guards
 
     assert "cannot be read" in guard.sentence
 
 
-def test_what_a_rebuild_keeps_speaks_against_none() -> None:
+def test_attachments_that_a_rebuild_keeps_do_not_block_it() -> None:
     pve = ProxmoxReads([vm({"protection": "1"}, **STOPPED)], failing={"has_snapshots": NO_ANSWER})
 
     assert observed(pve).guards == ()
@@ -331,7 +331,7 @@ def test_a_vm_that_is_to_stay_off_may_be_locked(power: Mapping[str, Any]) -> Non
 
 
 @pytest.mark.parametrize("power", [{}, STOPPED, PAUSED, {**STOPPED, "lock": "create"}])
-def test_a_vm_that_carries_the_tag_is_unfinished_whatever_its_power(power: Mapping[str, Any]) -> None:
+def test_tagged_vm_is_unfinished_in_any_power_state(power: Mapping[str, Any]) -> None:
     found = observed(ProxmoxReads([vm({"tags": "homelab;homelab-unfinished"}, **power)]))
 
     assert found.verdict is Verdict.UNFINISHED

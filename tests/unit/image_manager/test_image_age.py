@@ -33,7 +33,7 @@ NOW = 1_790_446_992.0 + 12 * DAY_S
         (KnownImage("6a81c37564db"), KnownImage("f" * 64, NOW), "ISO_URL has a different image"),
     ],
 )
-def test_what_is_published_now_is_compared_with_what_a_vm_was_created_from(
+def test_published_image_is_compared_with_the_image_of_the_vm(
     made_from: KnownImage, published: KnownImage, said: str
 ) -> None:
     assert manager.describe_image_age(made_from, published) == said
@@ -70,7 +70,7 @@ AGED = "local:import/noble-server-0123456789ab.qcow2"
         ("nas:import/noble-server-0123456789ab.qcow2", ""),
     ],
 )
-def test_an_image_of_before_has_the_same_name_with_another_checksum(volume: str, checksum: str) -> None:
+def test_previous_image_has_the_same_name_and_another_checksum(volume: str, checksum: str) -> None:
     assert parse_version_checksum(volume, PLACE) == checksum
 
 

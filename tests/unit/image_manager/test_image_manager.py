@@ -150,13 +150,13 @@ def test_storage_that_shows_the_disks_of_an_esxi_host_takes_no_image() -> None:
         manager(Storages(kind="esxi")).ensure(BY_API)
 
 
-def test_over_ssh_there_is_no_other_way_than_the_copy(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_image_is_always_copied_over_the_ssh_transport(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("homelab.clients.http.fetch", lambda *_, **__: 0)
     with pytest.raises(Refused, match="no space left on the node"):
         manager(Storages(takes_uploads=False)).ensure(BY_SSH)
 
 
-def test_image_needs_room_only_where_it_is_not_yet(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_image_needs_space_only_where_it_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     full = Storages(free_bytes=500 * MIB)
 
     with pytest.raises(NodeFailed, match=r"local has no room for the image: 600\.0 MiB are needed, 500"):

@@ -48,7 +48,7 @@ def publish(monkeypatch: pytest.MonkeyPatch) -> Callable[[Mapping[str, bytes]], 
     return served
 
 
-def test_ubuntu_s_list_as_it_was_published_names_the_default_image(
+def test_published_ubuntu_checksum_list_has_the_default_image(
     publish: Callable[[Mapping[str, bytes]], list[str]],
 ) -> None:
     files = {f"{FOLDER}/{name}": (UBUNTU / name).read_bytes() for name in ("SHA256SUMS", "SHA256SUMS.gpg")}
@@ -68,7 +68,7 @@ def test_ubuntu_s_list_as_it_was_published_names_the_default_image(
         "-----BEGIN PGP SIGNED MESSAGE-----\nHash: SHA256\n\n# disk.img: 600 bytes\nSHA256 (disk.img) = {sum}",
     ],
 )
-def test_a_list_of_one_s_own_choice_is_trusted_as_its_https_server_is(
+def test_custom_checksum_list_is_trusted_through_https(
     publish: Callable[[Mapping[str, bytes]], list[str]], line: str
 ) -> None:
     image = replace(CONFIG.image, url="https://a.example/disk.img", sums_url="https://b.example/CHECKSUM")
@@ -89,7 +89,7 @@ def test_a_list_of_one_s_own_choice_is_trusted_as_its_https_server_is(
         ),
     ],
 )
-def test_where_nothing_vouches_for_the_image_what_would_is_named(
+def test_unverifiable_image_is_reported_with_ways_to_verify_it(
     publish: Callable[[Mapping[str, bytes]], list[str]], image: ImageConfig, said: str, cure: str
 ) -> None:
     publish({f"{FOLDER}/SUMS": b"nothing\n" + b"0" * 63 + b" *noble-server-cloudimg-amd64.img\n"})
@@ -112,19 +112,17 @@ def test_where_nothing_vouches_for_the_image_what_would_is_named(
         (QCOW2, "x.raw", "it is a qcow2 disk, which does not match its name x.raw"),
     ],
 )
-def test_a_file_is_known_by_its_first_bytes(head: bytes, name: str, flaw: str) -> None:
+def test_file_type_is_detected_from_its_first_bytes(head: bytes, name: str, flaw: str) -> None:
     found = source.why_unusable(head, name, is_format_from_name=True)
     assert found.startswith(flaw) if flaw else found == ""
 
 
 @pytest.mark.parametrize("head", [QCOW2, RAW])
-def test_where_the_name_does_not_count_any_disk_will_do(head: bytes) -> None:
+def test_any_disk_format_is_accepted_if_the_file_name_does_not_matter(head: bytes) -> None:
     assert source.why_unusable(head, "x.img", is_format_from_name=False) == ""
 
 
-def test_a_source_that_cannot_be_looked_at_from_here_is_left_to_the_nodes(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_locally_unreachable_source_is_left_to_the_nodes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     looks: list[str] = []
 
     def first_bytes(url: str, _count: int) -> bytes:

@@ -43,7 +43,7 @@ def refusal(content: bytes, made: bytes, by: SigningKey, now: float = IN_2020) -
     return str(refused.value)
 
 
-def test_ubuntu_s_list_is_trusted_by_the_key_that_comes_with_homelab_though_it_certifies_itself_by_sha1() -> None:
+def test_bundled_key_verifies_the_ubuntu_list_despite_its_sha1_self_signature() -> None:
     assert verify_signature(SUMS, SUMS_SIGNATURE, load_ubuntu_key(), SIGNED_AT + DAY_S) == SIGNED_AT
     assert load_ubuntu_key().fingerprint == "D2EB44626FDDC30B513D5BB71A5D6C4C7DB87C81"
 
@@ -71,7 +71,7 @@ def test_what_ubuntu_did_not_sign_is_not_trusted(content: bytes, made: bytes, sa
 
 @pytest.mark.parametrize("made", ["good", "good-binary"])
 @pytest.mark.parametrize("file", ["good", "two"])
-def test_a_signature_by_a_subkey_is_the_key_s_own_armored_or_not(file: str, made: str) -> None:
+def test_subkey_signature_is_accepted_armored_or_binary(file: str, made: str) -> None:
     assert verify_signature(CONTENT, signed(made), key("good", file), IN_2020) == MADE_AT
 
 
@@ -91,7 +91,7 @@ def test_a_signature_by_a_subkey_is_the_key_s_own_armored_or_not(file: str, made
     ],
     ids=["expired", "revoked", "grafted", "another", "of-text", "no-key"],
 )
-def test_a_key_that_does_not_stand_for_its_signature_is_refused(by: SigningKey, made: str, said: str) -> None:
+def test_key_that_cannot_validate_its_signature_is_refused(by: SigningKey, made: str, said: str) -> None:
     assert said in refusal(CONTENT, signed(made), by, IN_2020 + 10 * DAY_S)
 
 

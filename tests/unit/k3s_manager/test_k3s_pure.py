@@ -74,18 +74,18 @@ def test_new_vms_become_servers_only_where_that_makes_exactly_three_voters(
 
 
 @pytest.mark.parametrize("role", [SERVER, AGENT])
-def test_a_configured_role_wins_over_what_the_vm_was(role: Role) -> None:
+def test_configured_role_wins_over_the_previous_role(role: Role) -> None:
     was = {SERVER: agent_node("k3s-vm-pve1"), AGENT: k3s_node("k3s-vm-pve1")}[role]
 
     assert assign_roles([new(1, role)], [FIRST, was])["pve1"] is role
 
 
-def test_the_node_s_label_wins_over_the_tag() -> None:
+def test_node_label_wins_over_the_tag() -> None:
     assert assign_roles([tagged(1, "homelab-server")], [FIRST, agent_node("k3s-vm-pve1")])["pve1"] is AGENT
     assert assign_roles([tagged(1, "homelab-agent")], [FIRST, k3s_node("k3s-vm-pve1")])["pve1"] is SERVER
 
 
-def test_without_a_node_the_tag_says_what_a_vm_was() -> None:
+def test_tag_gives_the_role_if_there_is_no_node() -> None:
     roles = assign_roles([tagged(1, "homelab-agent"), tagged(2, "homelab-server"), new(3)], [FIRST])
 
     assert roles == {"pve1": AGENT, "pve2": SERVER, "pve3": SERVER}
@@ -215,7 +215,7 @@ def test_no_vm_is_created_to_become_a_server_of_a_cluster_without_etcd() -> None
 
 
 @pytest.mark.parametrize("cluster", [K3sFacts(is_wanted=False), K3sFacts(is_wanted=True)], ids=["no-join", "no-nodes"])
-def test_where_nothing_is_known_of_the_cluster_nothing_is_foreseen(cluster: K3sFacts) -> None:
+def test_nothing_is_predicted_for_an_unknown_cluster(cluster: K3sFacts) -> None:
     assert plan_for(new(1, SERVER), cluster=cluster) == Plan((new(1, SERVER),), cluster, ("one before",))
 
 
@@ -230,7 +230,7 @@ def test_zone_defaults_to_the_proxmox_node() -> None:
     assert roles.zone_labels(rack, "pve1") == ()  # it is set with the other labels
 
 
-def test_of_a_member_s_labels_only_those_count_that_are_asked_for() -> None:
+def test_only_configured_labels_are_compared() -> None:
     asked = node_config(1, labels=(("disk", "ssd"), ("gpu", ""), ("rack", "2")))
 
     assert roles.missing_labels(asked, k3s_node("a", labels={"disk": "hdd", "rack": "2"})) == ("disk=ssd", "gpu=")
@@ -309,11 +309,11 @@ def test_flags_of_the_unit_replace_what_the_files_say_and_lists_are_added_togeth
         ("vpn-auth: name=tailscale", {}),
     ],
 )
-def test_a_new_server_takes_over_all_but_the_settings_of_one_machine(text: str, shared: dict[str, object]) -> None:
+def test_new_server_inherits_all_but_machine_specific_settings(text: str, shared: dict[str, object]) -> None:
     assert shared_by_servers(merge_settings({"config.yaml": text}, "")) == shared
 
 
-def test_flags_count_before_files_and_these_before_the_environment() -> None:
+def test_precedence_is_flags_then_files_then_environment() -> None:
     unit = (
         "Environment=K3S_DATA_DIR=/from-unit K3S_SYSTEM_DEFAULT_REGISTRY=registry.lan\n"
         "EnvironmentFile=-/etc/default/%N\nEnvironmentFile=-/etc/systemd/system/k3s.service.env\n"
@@ -332,7 +332,7 @@ def test_flags_count_before_files_and_these_before_the_environment() -> None:
     assert found["system-default-registry"] == "registry.lan"
 
 
-def test_servers_differ_only_in_what_has_effects_on_the_cluster() -> None:
+def test_only_cluster_wide_settings_count_as_differences() -> None:
     first = parse_running_settings(["server", "--cluster-init", "true", "--disable", "traefik,servicelb"], {})
     same = ["server", "--server", "https://one:6443", "--token", "********", "--disable", "servicelb", "--tls-san", "x"]
     second = parse_running_settings(
@@ -363,7 +363,7 @@ def test_a_later_file_replaces_a_key_or_adds_to_it() -> None:
     }
 
 
-def test_a_drop_in_of_the_unit_has_the_last_word() -> None:
+def test_unit_drop_in_takes_precedence() -> None:
     drop_in = "[Service]\nExecStart=\nExecStart=/usr/local/bin/k3s server --cluster-domain home.lan\n"
 
     assert merge_settings({}, UNIT + drop_in) == {"cluster-domain": "home.lan"}
@@ -431,7 +431,7 @@ def test_agent_config_omits_server_only_options() -> None:
         ("fd00::1", "https://[fd00::1]:6443"),
     ],
 )
-def test_server_is_named_by_a_url_that_its_address_allows(address: str, url: str) -> None:
+def test_server_url_fits_its_address_type(address: str, url: str) -> None:
     assert build_api_url(address) == url
     assert host_of_url(url) == address
 
@@ -440,7 +440,7 @@ def test_each_role_has_its_own_service() -> None:
     assert (order(SERVER).unit, order(AGENT).unit) == ("k3s", "k3s-agent")
 
 
-def test_an_order_does_not_show_its_token() -> None:
+def test_join_config_does_not_show_its_token() -> None:
     assert TOKEN not in repr(order(SERVER))
 
 

@@ -184,7 +184,7 @@ def log_of_restarts(number: int, reason: str) -> str:
         ('time="1" level=fatal msg="no \\"tun\\" here"', "k3s exits every time it starts", 'no "tun" here'),
     ],
 )
-def test_an_unknown_end_of_k3s_counts_only_if_it_comes_at_every_start(reason: str, what: str, why: str) -> None:
+def test_unrecognized_k3s_exit_counts_only_if_it_happens_at_every_start(reason: str, what: str, why: str) -> None:
     assert diagnose("k3s-vm-a", log_of_restarts(1, reason)) is None
 
     problem = diagnose("k3s-vm-a", log_of_restarts(3, reason))
@@ -265,7 +265,7 @@ def test_a_server_whose_release_does_not_say_whether_it_votes_counts(release: st
     assert (node.is_etcd_voter, is_ready_member(node, vm())) == (votes, votes)
 
 
-def test_it_is_known_since_when_a_member_votes() -> None:
+def test_time_of_becoming_a_voter_is_read() -> None:
     voter = {"type": "EtcdIsVoter", "status": "True", "lastTransitionTime": "2025-11-22T08:00:00Z"}
 
     assert parsed(status={"conditions": [voter]}).voting_since == 1_763_798_400
@@ -281,7 +281,7 @@ def test_only_the_condition_ready_with_the_status_true_makes_a_node_ready(condit
     assert not parsed(status={"conditions": conditions}).is_ready
 
 
-def test_it_is_known_since_when_a_node_is_not_ready() -> None:
+def test_time_of_becoming_not_ready_is_read() -> None:
     ready = {"type": "Ready", "status": "Unknown", "lastTransitionTime": "2025-11-22T08:00:00Z"}
 
     assert parsed(status={"conditions": [ready]}).not_ready_since == 1_763_798_400
@@ -339,7 +339,7 @@ def test_an_answer_that_is_not_a_list_of_members_is_never_an_empty_one(text: str
         parse_members(text, "192.0.2.10")
 
 
-def test_versions_are_in_their_order() -> None:
+def test_versions_sort_correctly() -> None:
     in_order = ["v1.9.12+k3s1", "v1.32.9+k3s1", "v1.33.4+k3s1", "v1.33.4+k3s2", "v1.33.10+k3s1", "v1.34.0-rc1+k3s1"]
     numbers = [parse_version(version) for version in in_order]
 

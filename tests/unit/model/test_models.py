@@ -78,7 +78,7 @@ def test_a_vm_is_ours_by_its_tag(tags: str, is_ours: bool) -> None:
     ],
     ids=["created", "replaced", "started", "finished", "healthy", "kept-off", "disabled", "unreachable"],
 )
-def test_vm_that_runs_in_the_end_is_one_that_is_created_started_or_kept_running(
+def test_created_started_and_kept_vms_count_as_running_afterwards(
     action: Action, facts: NodeFacts, ends_running: bool
 ) -> None:
     assert node_plan(action, facts).ends_running is ends_running

@@ -38,7 +38,9 @@ MADE_AT = 1_760_000_000
     ],
     ids=["named", "untagged", "not-said-to-be-made", "only-tagged", "renamed", "clone", "unfinished"],
 )
-def test_vm_is_homelab_s_by_its_tag_and_notes_with_its_name_or_host_key(values: dict[str, str], is_ours: bool) -> None:
+def test_vm_is_owned_if_its_tag_and_notes_match_along_with_its_name_or_host_key(
+    values: dict[str, str], is_ours: bool
+) -> None:
     config = VmConfig({"smbios1": "uuid=uuid-1", **values})
 
     assert plan.is_created_by_homelab(config, NAMES) is is_ours
@@ -114,7 +116,7 @@ def test_newest_backup_is_found_on_any_storage() -> None:
     ],
     ids=["cron", "other-file", "longer-name", "home", "default", "unclear"],
 )
-def test_schedule_is_of_these_settings_unless_it_names_others(
+def test_schedule_belongs_to_this_env_unless_it_names_another(
     line: str, is_ours: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HOME", "/home/me")
@@ -160,7 +162,7 @@ def cluster(*nodes: object) -> K3sFacts:
         *("silent", "not-configured"),
     ],
 )
-def test_cluster_ends_only_if_all_its_members_go(
+def test_cluster_is_destroyed_only_if_all_its_members_are_deleted(
     facts: K3sFacts, going: str, silent: tuple[str, ...], is_whole_cluster: bool, obstacle: str
 ) -> None:
     found = plan.plan_cluster_removal(facts, list(going), silent)
@@ -169,7 +171,7 @@ def test_cluster_ends_only_if_all_its_members_go(
     assert obstacle in found.obstacle.cure if obstacle and found.obstacle else not (obstacle or found.obstacle)
 
 
-def test_cluster_that_an_earlier_command_began_to_end_need_not_answer_any_more() -> None:
+def test_partly_destroyed_cluster_need_not_respond() -> None:
     assert plan.plan_cluster_removal(SILENT, ["1"], is_resumed=True).is_whole_cluster
 
 
@@ -190,7 +192,7 @@ def test_warns_if_the_cluster_can_lose_fewer_servers_than_before(voters: int, go
     assert bool(told) is bool(plan.describe_lost_tolerance(facts, going))
 
 
-def test_only_members_stay_for_the_cluster_and_agents_go_first() -> None:
+def test_only_members_are_kept_for_the_cluster_and_agents_are_deleted_first() -> None:
     facts = cluster(ONE, PI)
     server, agent, other = (
         plan.ManagedVm(vm({"smbios1": f"uuid={uuid}", "name": name, "tags": "homelab"}))

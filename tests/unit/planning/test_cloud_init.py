@@ -20,7 +20,7 @@ def parameters(spec: VmSpec = SPEC, image: ImageOnNode = VOLUME, **guest: Any) -
     return build_vm_parameters(spec, replace(GUEST, **guest), image)
 
 
-def test_its_disk_is_imported_from_the_image_in_the_create_itself() -> None:
+def test_disk_is_imported_in_the_create_request() -> None:
     disk = parse_property_string(parameters()["scsi0"])
 
     assert disk == {
@@ -40,7 +40,7 @@ def test_an_image_that_only_root_may_name_is_left_to_the_client() -> None:
     assert "import-from" not in parameters(image=PATH)["scsi0"]
 
 
-def test_it_boots_from_a_virtio_scsi_disk_and_has_cloud_init_console_agent_and_onboot() -> None:
+def test_vm_boots_from_virtio_scsi_with_cloud_init_console_agent_and_onboot() -> None:
     given = parameters()
 
     assert given["scsihw"].startswith("virtio-scsi")
@@ -49,14 +49,14 @@ def test_it_boots_from_a_virtio_scsi_disk_and_has_cloud_init_console_agent_and_o
     assert (given["serial0"], given["agent"], given["onboot"]) == ("socket", "1", "1")
 
 
-def test_it_has_the_size_and_name_that_were_planned() -> None:
+def test_vm_has_the_planned_size_and_name() -> None:
     given = parameters()
 
     assert (given["vmid"], given["name"]) == ("107", "k3s-vm-pve1")
     assert (given["cores"], given["memory"], given["cpu"]) == ("4", "8192", "host")
 
 
-def test_its_nics_are_the_bridges_in_their_order() -> None:
+def test_nics_follow_the_order_of_the_bridges() -> None:
     given = parameters()
 
     assert (given["net0"], given["net1"]) == ("virtio,bridge=vmbr0", "virtio,bridge=vmbr1")
@@ -82,7 +82,7 @@ def test_a_name_server_is_given_only_when_configured() -> None:
     assert parameters(nameserver="192.0.2.53")["nameserver"] == "192.0.2.53"
 
 
-def test_it_is_marked_as_ours_and_unfinished() -> None:
+def test_new_vm_is_tagged_as_managed_and_unfinished() -> None:
     assert parameters()["tags"] == "homelab;homelab-unfinished"
 
 

@@ -24,7 +24,7 @@ NAME = "k3s-vm-pve1"
 # --- what the cluster says ---------------------------------------------------------------------------------------
 
 
-def test_where_no_cluster_is_asked_for_a_vm_that_never_joined_may_be_deleted() -> None:
+def test_without_a_configured_cluster_an_unjoined_vm_may_be_deleted() -> None:
     assert k3s_guards(vm(), K3sFacts(is_wanted=False)) == ()
 
 
@@ -37,7 +37,7 @@ def test_where_no_cluster_is_asked_for_a_vm_that_never_joined_may_be_deleted() -
     ],
     ids=["server", "agent", "by-its-notes"],
 )
-def test_where_no_cluster_is_asked_for_a_vm_that_joined_one_is_kept(shown: dict[str, str]) -> None:
+def test_without_a_configured_cluster_a_joined_vm_is_kept(shown: dict[str, str]) -> None:
     (guard,) = k3s_guards(vm(shown), K3sFacts(is_wanted=False))
 
     assert "joined" in guard.sentence
@@ -45,7 +45,7 @@ def test_where_no_cluster_is_asked_for_a_vm_that_joined_one_is_kept(shown: dict[
 
 
 @pytest.mark.parametrize("cure", ["check the cable", ""])
-def test_where_the_cluster_cannot_be_asked_every_vm_may_be_a_member(cure: str) -> None:
+def test_any_vm_may_be_a_member_while_the_cluster_is_unreachable(cure: str) -> None:
     unknown = K3sFacts(is_wanted=True, problem=Problem("k3s cannot be asked", "no route", cure))
 
     (guard,) = k3s_guards(vm(), unknown)
@@ -89,13 +89,13 @@ def test_another_machine_that_is_ready_under_its_name_forbids_deleting() -> None
     assert "VM_NAME_n" in guard.cure
 
 
-def test_the_ghost_of_an_earlier_machine_does_not_forbid_deleting() -> None:
+def test_stale_node_does_not_block_deletion() -> None:
     cluster = k3s_cluster(agent_node(NAME, system_uuid=OTHER_UUID, is_ready=False))
 
     assert k3s_guards(vm(**STOPPED), cluster) == ()
 
 
-def test_the_machine_at_which_the_cluster_is_asked_is_kept() -> None:
+def test_server_used_to_reach_the_cluster_is_kept() -> None:
     cluster = k3s_cluster(agent_node(NAME, addresses=("192.0.2.10",)))
 
     (guard,) = k3s_guards(vm(), cluster)
@@ -110,7 +110,7 @@ def behind_a_name(answered_by: str) -> K3sFacts:
 
 
 @pytest.mark.parametrize(("answered_by", "is_kept"), [(NAME, True), ("other-0", False)])
-def test_behind_a_name_the_machine_that_answers_is_kept(answered_by: str, is_kept: bool) -> None:
+def test_server_that_responds_at_the_configured_hostname_is_kept(answered_by: str, is_kept: bool) -> None:
     sentences = [guard.sentence for guard in k3s_guards(vm(), behind_a_name(answered_by))]
 
     assert (
@@ -147,7 +147,7 @@ def test_one_of_two_voters_is_kept(state: Mapping[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("how", [{"is_ready": False}, {"is_etcd_healthy": False}], ids=["not-ready", "unhealthy"])
-def test_where_another_voter_is_down_it_is_to_be_brought_back(how: dict[str, bool]) -> None:
+def test_another_voter_that_is_down_must_be_recovered_first(how: dict[str, bool]) -> None:
     (guard,) = k3s_guards(vm(**STOPPED), k3s_cluster(k3s_node(NAME), *servers(2, **how)))
 
     assert guard.sentence == "it is or was a k3s server, and another etcd member is unhealthy or not a voter yet (last)"
@@ -205,7 +205,7 @@ def test_a_machine_that_has_left_has_nothing_more_to_lose() -> None:
     assert k3s_guards(vm(**STOPPED), cluster, DeletionRisks(data=("db",)), is_resumed=True) == ()
 
 
-def test_a_server_whose_node_is_gone_is_missed_only_while_etcd_still_counts_it() -> None:
+def test_server_without_a_node_is_needed_only_while_it_is_an_etcd_member() -> None:
     was_server = vm({"tags": "homelab;homelab-server"}, **STOPPED)
 
     assert k3s_guards(was_server, k3s_cluster(*servers(2))) == ()
@@ -271,7 +271,7 @@ def test_a_server_under_another_name_is_known_by_its_uuid() -> None:
     assert "etcd has only 2 of" in guard.sentence
 
 
-def test_holder_may_go_where_another_ready_server_is_listed_beside_it() -> None:
+def test_listed_server_may_be_deleted_if_another_ready_one_is_listed() -> None:
     holder, *others = k3s_node(NAME, addresses=("192.0.2.1",)), *servers(3)
     cluster = replace(k3s_cluster(holder, *others), server_address="192.0.2.1")
     named = others[0].name
@@ -281,7 +281,7 @@ def test_holder_may_go_where_another_ready_server_is_listed_beside_it() -> None:
 
 
 @pytest.mark.parametrize("other", [{"is_ready": False}, {"is_server": False}, {"system_uuid": UUID}])
-def test_listed_machine_that_cannot_serve_does_not_let_the_holder_go(other: dict[str, Any]) -> None:
+def test_unusable_alternative_does_not_allow_deleting_the_listed_server(other: dict[str, Any]) -> None:
     beside = k3s_node("beside", **{"system_uuid": OTHER_UUID, **other})
     cluster = K3sFacts(is_wanted=True, nodes=(beside,), server_address="192.0.2.1", listed=("192.0.2.1", "beside"))
 

@@ -59,7 +59,7 @@ def test_disk_that_nothing_is_known_of_counts_as_used_and_is_never_formatted() -
     assert not data_disk.is_in_use(config(scsi20=DISK, description=noted("", is_data_disk_new=True)))
 
 
-def test_vm_is_looked_into_again_where_its_os_may_not_find_the_data_disk_by_uuid() -> None:
+def test_vm_is_rechecked_if_its_os_may_not_find_the_data_disk_by_uuid() -> None:
     here = {"scsi20": DISK, "vmgenid": KNOWN.generation}
     now = with_disk("", KNOWN)
     assert data_disk.is_use_recorded(config(description=now, **here))

@@ -68,7 +68,7 @@ def test_an_ordinary_vm_may_be_deleted() -> None:
         ),
     ],
 )
-def test_what_its_config_shows_forbids_deleting(values: dict[str, str], sentence: str, cure: str) -> None:
+def test_guarded_config_blocks_deletion(values: dict[str, str], sentence: str, cure: str) -> None:
     (guard,) = guards_of(vm(values))
 
     assert guard.sentence.startswith(sentence)
@@ -82,7 +82,7 @@ def test_what_its_config_shows_forbids_deleting(values: dict[str, str], sentence
         ({"is_ha_managed": True}, "it is managed by Proxmox HA", "ha-manager set vm:107 --state started"),
     ],
 )
-def test_what_its_status_shows_forbids_deleting(status: dict[str, Any], sentence: str, cure: str) -> None:
+def test_guarded_status_blocks_deletion(status: dict[str, Any], sentence: str, cure: str) -> None:
     (guard,) = guards_of(vm(**status))
 
     assert guard.sentence == sentence
@@ -102,7 +102,7 @@ def test_what_its_status_shows_forbids_deleting(status: dict[str, Any], sentence
         ({"acl_paths": ("/vms/107",)}, "it has its own permissions", "pveum acl list"),
     ],
 )
-def test_what_hangs_on_it_elsewhere_forbids_deleting(attached: dict[str, Any], sentence: str, cure: str) -> None:
+def test_attachments_block_deletion(attached: dict[str, Any], sentence: str, cure: str) -> None:
     (guard,) = guards_of(vm(), **attached)
 
     assert guard.sentence == sentence
@@ -119,14 +119,14 @@ def test_what_hangs_on_it_elsewhere_forbids_deleting(attached: dict[str, Any], s
         ("current_config", "qm config 107 --current"),
     ],
 )
-def test_what_cannot_be_read_forbids_deleting(unread: str, command: str) -> None:
+def test_unreadable_facts_block_deletion(unread: str, command: str) -> None:
     (guard,) = guards_of(vm(), **{unread: None})
 
     assert "cannot be read" in guard.sentence
     assert command in guard.cure
 
 
-def test_what_it_has_only_until_its_next_start_forbids_deleting() -> None:
+def test_hardware_pending_removal_blocks_deletion() -> None:
     present = VmConfig({"boot": "order=scsi0", "scsi0": "a:b", "scsi1": "tank:vm-107-disk-1", "usb0": "host=1"})
 
     sentences = [guard.sentence for guard in guards_of(vm({"scsi0": "a:b", "usb0": "host=1"}), current_config=present)]
@@ -143,7 +143,7 @@ def test_every_reason_is_given_at_once() -> None:
     assert sentences == ["it is protected in Proxmox", "it uses host hardware (usb0: host=1)", "it has snapshots"]
 
 
-def test_the_case_of_its_name_does_not_matter() -> None:
+def test_vm_name_is_case_insensitive() -> None:
     assert guards_of(vm({"name": "K3s-VM-pve1"})) == ()
 
 
@@ -160,7 +160,7 @@ def test_the_case_of_its_name_does_not_matter() -> None:
     ],
     ids=["efi-and-tpm", "empty-cd-drive", "old-bootdisk-key", "network-first", "file-as-a-key", "twice", "of-a-pod"],
 )
-def test_its_boot_disk_and_what_belongs_to_the_machine_are_not_data(values: dict[str, str]) -> None:
+def test_boot_disk_and_firmware_disks_are_not_data(values: dict[str, str]) -> None:
     assert find_user_drives(vm(values).config) == ()
 
 
@@ -185,7 +185,7 @@ def test_force_lifts_all_but_template_protection_and_lock() -> None:
     ]
 
 
-def test_forcing_a_rebuild_does_not_lift_what_the_cluster_says() -> None:
+def test_forced_rebuild_does_not_override_cluster_guards() -> None:
     found = vm({"tags": "homelab;homelab-agent", "scsi1": "t:d", "protection": "1"})
     stays = respected_by_force_replace((*guards_of(found), *k3s_guards(found, K3sFacts(is_wanted=False))))
 
@@ -202,7 +202,7 @@ def test_vm_on_which_homelab_runs_is_neither_deleted_nor_rebuilt_even_when_force
         assert [guard.sentence for guard in respected_by_force_replace(found)] == ["homelab itself is running on it"]
 
 
-def test_what_a_user_has_added_speaks_against_a_rebuild_unless_the_vm_is_named() -> None:
+def test_user_additions_block_a_rebuild_unless_it_is_requested() -> None:
     """Proxmox gives a new data disk the name of an old OS disk that was deleted."""
     deleted = "homelab: old system disk tank:vm-107-disk-1 (32G), replaced 2026-12-23T04:26:40Z"
     disks = {"scsi1": "tank:vm-107-disk-1", "unused0": "tank:vm-107-disk-0"}

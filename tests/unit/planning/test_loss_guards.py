@@ -25,13 +25,13 @@ UNASKED = K3sFacts(is_wanted=True, problem=Problem("k3s cannot be asked", "no ro
     ],
     ids=["no-cluster", "no-member", "agent", "clone", "three-voters", "learner"],
 )
-def test_a_vm_without_which_the_cluster_stays_may_be_deleted_while_off_or_on(cluster: K3sFacts) -> None:
+def test_vm_that_the_cluster_does_not_need_may_be_deleted_running_or_stopped(cluster: K3sFacts) -> None:
     assert [loss_guards(found, cluster) for found in (vm(), vm(**STOPPED))] == [(), ()]
     assert not must_leave_etcd_before_stop(vm(), cluster)
 
 
 @pytest.mark.parametrize("others", [servers(1), servers(3, is_ready=False)], ids=["one-of-two", "one-of-four"])
-def test_a_voter_that_makes_the_majority_leaves_while_it_runs_and_cannot_leave_when_it_is_off(
+def test_voter_needed_for_quorum_can_leave_only_while_running(
     others: list[K3sNode],
 ) -> None:
     cluster = k3s_cluster(k3s_node(NAME), *others)
@@ -43,7 +43,7 @@ def test_a_voter_that_makes_the_majority_leaves_while_it_runs_and_cannot_leave_w
     assert guard.cure == "To start the VM, run on pve1:\n  qm start 107"
 
 
-def test_voter_that_runs_and_is_not_ready_has_to_get_ready_and_not_to_be_started() -> None:
+def test_running_voter_that_is_not_ready_is_not_advised_to_start() -> None:
     cluster = k3s_cluster(k3s_node(NAME, is_ready=False), *servers(1))
 
     (guard,) = loss_guards(vm(), cluster)
@@ -68,7 +68,7 @@ def test_the_last_ready_server_is_kept() -> None:
     assert guard.sentence == "it is the last Ready server of the k3s cluster"
 
 
-def test_the_server_at_which_its_membership_would_be_ended_is_kept() -> None:
+def test_server_that_would_perform_its_own_removal_is_kept() -> None:
     (guard,) = loss_guards(vm(), k3s_cluster(k3s_node(NAME, addresses=("192.0.2.10",)), *servers(3)))
 
     assert "which is this VM" in guard.sentence
@@ -76,9 +76,7 @@ def test_the_server_at_which_its_membership_would_be_ended_is_kept() -> None:
 
 
 @pytest.mark.parametrize(("tags", "is_kept"), [("homelab", True), ("homelab;homelab-agent", False)])
-def test_where_the_cluster_cannot_be_asked_only_an_agent_is_known_to_be_none_of_its_voters(
-    tags: str, is_kept: bool
-) -> None:
+def test_only_an_agent_is_a_known_non_voter_while_the_cluster_is_unreachable(tags: str, is_kept: bool) -> None:
     sentences = [guard.sentence for guard in loss_guards(vm({"tags": tags}), UNASKED)]
 
     assert bool(sentences) is is_kept

@@ -110,7 +110,7 @@ def test_an_absent_vm_whose_name_a_ready_member_has_is_not_created(is_ready: boo
 
 
 @pytest.mark.parametrize("down", [stopped(), node_facts(Verdict.PAUSED, vm(**PAUSED))], ids=["stopped", "paused"])
-def test_a_vm_that_is_down_is_replaced(down: NodeFacts) -> None:
+def test_stopped_vm_is_rebuilt(down: NodeFacts) -> None:
     decided = plan_of(down)
 
     assert (decided.action, decided.problem) == (Action.REPLACE, None)
@@ -148,11 +148,11 @@ def test_an_unfinished_vm_that_never_booted_is_created_again() -> None:
     assert plan_of(unfinished(power=NEVER_BOOTED)).action is Action.REPLACE
 
 
-def test_an_unfinished_vm_of_which_no_start_is_known_is_finished_unless_it_is_proven_that_it_never_ran() -> None:
+def test_unfinished_vm_is_finished_unless_it_provably_never_ran() -> None:
     assert plan_of(unfinished(power=replace(LONG_UP, last_vm_start_time=None))).action is Action.FINISH
 
 
-def test_creating_an_unfinished_vm_again_uses_up_no_replacement() -> None:
+def test_recreating_an_unfinished_vm_does_not_count_toward_the_rebuild_limit() -> None:
     never_booted = unfinished(power=NEVER_BOOTED)
 
     assert planned(never_booted, stopped(2))[0].action is Action.REPLACE
@@ -221,7 +221,7 @@ def test_a_template_a_locked_and_an_ha_managed_vm_are_not_even_started(found: An
 # --- the plan as a whole -----------------------------------------------------------------------------------------
 
 
-def test_the_plan_is_in_the_order_of_n_and_carries_the_warnings() -> None:
+def test_plan_is_in_block_order_and_includes_warnings() -> None:
     first, second = node_facts(Verdict.ABSENT), node_facts(Verdict.HEALTHY, vm(node="pve2"), number=2)
     settings = replace(config(first.config, second.config), warnings=("NODE_3 is missing",))
 
@@ -240,9 +240,7 @@ def test_the_plan_is_in_the_order_of_n_and_carries_the_warnings() -> None:
     ],
     ids=["create", "replace", "make-again"],
 )
-def test_a_node_that_drops_out_creates_and_deletes_nothing_but_starts_what_is_down(
-    action: Action, node: NodeFacts, then: Action
-) -> None:
+def test_dropped_node_only_gets_its_stopped_vm_started(action: Action, node: NodeFacts, then: Action) -> None:
     missing = Problem("bridge vmbr1 is missing", "the node has: vmbr0", "create it")
 
     dropped = node_plan(action, node).dropped(missing)
@@ -261,7 +259,7 @@ def test_a_node_that_drops_out_creates_and_deletes_nothing_but_starts_what_is_do
         (Action.FINISH, False, True),
     ],
 )
-def test_only_create_and_replace_create_a_vm_and_only_keep_and_nothing_write_nothing(
+def test_actions_know_whether_they_create_a_vm_and_whether_they_write(
     action: Action, makes: bool, writes: bool
 ) -> None:
     decided = node_plan(action)
@@ -269,7 +267,7 @@ def test_only_create_and_replace_create_a_vm_and_only_keep_and_nothing_write_not
     assert (decided.makes_vm, decided.is_write) == (makes, writes)
 
 
-def test_asking_for_the_vm_of_a_node_without_one_is_a_mistake() -> None:
+def test_accessing_the_vm_of_a_node_without_one_raises() -> None:
     with pytest.raises(ValueError, match="pve1 has no VM"):
         _ = node_facts(Verdict.ABSENT).found
 
@@ -288,7 +286,7 @@ def plan_beside(node: NodeFacts, k3s: K3sFacts, **policy: Any) -> NodePlan:
     return plan(config(node.config, **policy), replace(facts(node), k3s=k3s)).nodes[0]
 
 
-def test_machine_whose_membership_was_ended_is_replaced_and_not_started() -> None:
+def test_machine_removed_from_the_cluster_is_rebuilt_not_started() -> None:
     decided = plan_beside(leaving(), k3s_cluster(agent_node("k3s-vm-pve2", system_uuid=OTHER_UUID)))
 
     assert decided.action is Action.REPLACE
@@ -312,9 +310,7 @@ def test_machine_that_may_be_a_member_yet_is_planned_by_the_rules(node: NodeFact
 
 
 @pytest.mark.parametrize(("most", "action"), [(1, Action.START), (2, Action.REPLACE)])
-def test_replacement_that_was_begun_is_ended_and_counted_before_another_vm_is_replaced(
-    most: int, action: Action
-) -> None:
+def test_interrupted_rebuild_is_finished_and_counted_before_another_starts(most: int, action: Action) -> None:
     gone = node_facts(Verdict.ABSENT, number=2, past=VmHistory(replacing=PreservedSettings(108, OTHER_UUID)))
 
     first, second = planned(stopped(), gone, max_replacements=most)
@@ -331,7 +327,7 @@ def test_vm_that_never_ran_is_created_again_and_not_counted() -> None:
     assert [node.action for node in planned(stopped(), gone)] == [Action.REPLACE, Action.CREATE]
 
 
-def test_machine_that_is_to_be_kept_is_kept_whatever_was_begun() -> None:
+def test_vm_marked_to_keep_is_kept_despite_unfinished_work() -> None:
     assert plan_beside(leaving(), k3s_cluster(), stopped_vm=StoppedVm.KEEP).action is Action.KEEP
     assert plan_beside(replace(leaving(), power=JUST_BOOTED), k3s_cluster()).action is Action.KEEP
 

@@ -74,7 +74,7 @@ def test_vm_without_autostart_is_started_and_not_deleted_on_a_freshly_booted_hos
 
 
 @pytest.mark.parametrize(("uptime_s", "action"), [(599, Action.KEEP), (600, Action.START)])
-def test_a_host_is_just_up_for_ten_minutes(uptime_s: int, action: Action) -> None:
+def test_host_counts_as_freshly_booted_for_ten_minutes(uptime_s: int, action: Action) -> None:
     assert plan_of(stopped(power=replace(POWER_CUT, host_uptime_s=uptime_s))).action is action
 
 
@@ -103,7 +103,7 @@ def test_two_vms_down_at_once_are_both_started_and_none_is_deleted() -> None:
 
 
 @pytest.mark.parametrize("power", [STOPPED, PAUSED, {**STOPPED, "lock": "backup"}], ids=["stopped", "paused", "locked"])
-def test_a_vm_that_is_down_counts_among_those_whatever_keeps_it_so(power: dict[str, Any]) -> None:
+def test_vm_that_is_down_for_any_reason_counts_as_down(power: dict[str, Any]) -> None:
     elsewhere = node_facts(Verdict.UNKNOWN, vm(node="pve3", vmid=108, **power), number=2)
 
     assert planned(stopped(), elsewhere)[0].action is Action.START
@@ -119,7 +119,7 @@ def test_a_guarded_vm_is_started_after_a_power_cut_even_if_its_last_start_failed
 # --- rule 3: STOPPED_VM=start ------------------------------------------------------------------------------------
 
 
-def test_by_stopped_vm_start_it_is_started() -> None:
+def test_stopped_vm_start_policy_starts_the_vm() -> None:
     decided = plan_of(stopped(), stopped_vm=StoppedVm.START)
 
     assert decided.action is Action.START
@@ -129,7 +129,7 @@ def test_by_stopped_vm_start_it_is_started() -> None:
 # --- rule 5: by hand, within limits ------------------------------------------------------------------------------
 
 
-def test_without_replacements_left_it_is_started_instead() -> None:
+def test_vm_is_started_once_the_rebuild_limit_is_reached() -> None:
     decided = plan_of(stopped(), max_replacements=0)
 
     assert decided.action is Action.START
@@ -164,7 +164,7 @@ def test_cron_leaves_a_vm_off_whose_node_a_user_has_cordoned(
     ("tags", "said"),
     [("homelab;homelab-agent", "k3s-vm-pve1 cannot be checked"), ("homelab", "k3s-vm-pve1 is not joined")],
 )
-def test_member_that_k3s_cannot_be_asked_about_is_not_called_one_that_has_left(tags: str, said: str) -> None:
+def test_member_is_not_reported_as_removed_while_k3s_is_unreachable(tags: str, said: str) -> None:
     running = node_plan(Action.KEEP, node_facts(Verdict.JOINING, vm({"tags": tags})))
 
     assert running.unknown_membership == said

@@ -69,7 +69,7 @@ HA = Guard("it is managed by Proxmox HA", "ha-manager remove vm:107", is_absolut
         "busy",
     ],
 )
-def test_vm_gets_what_its_state_allows(node, wanted, when_named):
+def test_renewal_action_depends_on_the_vm_state(node, wanted, when_named):
     assert (work(node).work, work(node, is_named=True).work) == (wanted, when_named)
 
 
@@ -90,7 +90,7 @@ def test_vm_with_one_disk_gets_a_data_disk_first_which_keeps_its_volumes():
     ],
     ids=["as-before", "busy", "unfinished"],
 )
-def test_updates_are_left_out_if_the_vm_has_changed_until_its_turn(facts, action):
+def test_updates_are_skipped_if_the_vm_changed_before_its_turn(facts, action):
     plan = plan_updates(planned(facts=facts).facts)
 
     assert (plan.action, plan.problem is None) == (action, action is Action.PATCH)
@@ -143,7 +143,7 @@ def test_age_of_an_os_counts_from_its_image_or_its_last_updates(node, is_old):
         ("00:00-24:00", (0, 1439), ()),
     ],
 )
-def test_window_is_read_as_people_write_it(text, inside, outside):
+def test_window_accepts_common_formats(text, inside, outside):
     assert all(window(text).has(minute) for minute in inside)
     assert not any(window(text).has(minute) for minute in outside)
 

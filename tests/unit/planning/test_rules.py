@@ -79,7 +79,7 @@ def settled(verdict: Verdict = Verdict.JOINING, **changes: Any) -> NodeFacts:
 
 
 @pytest.mark.parametrize("down", [stopped(), node_facts(Verdict.PAUSED, vm(**PAUSED))], ids=["stopped", "paused"])
-def test_unattended_a_vm_is_started_first_and_not_replaced_if_that_fails(down: NodeFacts) -> None:
+def test_scheduled_run_starts_a_vm_first_and_does_not_rebuild_if_that_fails(down: NodeFacts) -> None:
     decided = plan_of(down)
 
     assert (decided.action, decided.rule) == (Action.START, Rule.UNATTENDED_START)
@@ -89,7 +89,7 @@ def test_unattended_a_vm_is_started_first_and_not_replaced_if_that_fails(down: N
 @pytest.mark.parametrize(
     ("ago_s", "action"), [(60, Action.REPLACE), (DAILY_S - 1, Action.REPLACE), (DAILY_S, Action.START)]
 )
-def test_down_again_within_a_day_of_an_unattended_start_it_is_replaced(ago_s: int, action: Action) -> None:
+def test_vm_down_again_within_a_day_of_a_scheduled_start_is_rebuilt(ago_s: int, action: Action) -> None:
     decided = plan_of(stopped(past=past(unattended_start_at=NOW - ago_s)))
 
     assert decided.action is action
@@ -98,7 +98,7 @@ def test_down_again_within_a_day_of_an_unattended_start_it_is_replaced(ago_s: in
         assert "again, within 24 hours of an automatic start" in decided.reason
 
 
-def test_a_strike_of_the_vm_that_was_replaced_since_does_not_count() -> None:
+def test_crash_before_the_last_rebuild_does_not_count() -> None:
     then = past(unattended_start_at=NOW - 7200, replaced_at=NOW - 3600)
 
     assert plan_of(stopped(past=then)).rule is Rule.UNATTENDED_START
@@ -127,7 +127,7 @@ def test_vm_not_stopped_by_another_user_is_not_parked(power: PowerHistory, then:
     assert plan_of(stopped(power=power, past=then)).rule is Rule.UNATTENDED_START
 
 
-def test_what_comes_before_rule_four_comes_before_a_parked_vm() -> None:
+def test_earlier_rules_take_precedence_over_a_parked_vm() -> None:
     parked = switched("qmstop")
     after_the_cut = replace(parked, host_boot_time=2_000_000)
 
@@ -151,7 +151,7 @@ def test_a_vm_that_is_down_by_choice_is_not_a_sign_of_a_power_cut(beside: NodeFa
     assert planned(stopped(), beside, stopped(3), request=Request())[0].rule is Rule.POWER_CUT
 
 
-def test_unattended_a_vm_that_a_user_switched_off_is_not_a_sign_of_a_power_cut() -> None:
+def test_scheduled_run_does_not_treat_a_manual_stop_as_a_power_cut() -> None:
     parked, crashed = stopped(power=switched("qmstop")), stopped(2)
 
     assert [node.rule for node in planned(parked, crashed)] == [Rule.PARKED, Rule.UNATTENDED_START]
@@ -175,9 +175,7 @@ def test_unattended_a_vm_that_a_user_switched_off_is_not_a_sign_of_a_power_cut()
     ],
     ids=["all-off", "one-of-two", "another-is-started", "by-its-tag", "disabled"],
 )
-def test_a_vm_that_a_user_switched_off_is_a_problem_only_if_then_none_runs(
-    nodes: list[NodeFacts], problems: list[str]
-) -> None:
+def test_manually_stopped_vm_is_a_problem_only_if_no_vm_runs(nodes: list[NodeFacts], problems: list[str]) -> None:
     assert [one.problem.cure for one in planned(*nodes) if one.problem] == problems
 
 
@@ -187,7 +185,7 @@ def test_interactive_run_rebuilds_a_vm_that_a_user_stopped() -> None:
     assert (decided.action, decided.rule) == (Action.REPLACE, Rule.BY_HAND)
 
 
-def test_unattended_a_guarded_vm_is_started_each_time_and_never_replaced() -> None:
+def test_scheduled_run_always_starts_a_guarded_vm_and_never_rebuilds_it() -> None:
     first = plan_of(stopped(guards=(SNAPSHOT,)))
     second = plan_of(stopped(guards=(SNAPSHOT,), past=past(unattended_start_at=NOW - 60)))
 
@@ -196,7 +194,7 @@ def test_unattended_a_guarded_vm_is_started_each_time_and_never_replaced() -> No
     assert "it has snapshots" in second.problem.why
 
 
-def test_unattended_a_vm_that_a_user_has_worked_on_since_is_started_first_once_more() -> None:
+def test_scheduled_run_tries_a_start_again_after_the_user_worked_on_the_vm() -> None:
     then = past(unattended_start_at=1_590_000)
 
     touched = plan_of(stopped(past=replace(then, now=1_600_100), power=switched("qmstart", at=1_600_000)))
@@ -205,7 +203,7 @@ def test_unattended_a_vm_that_a_user_has_worked_on_since_is_started_first_once_m
     assert (touched.rule, untouched.rule) == (Rule.UNATTENDED_START, Rule.UNATTENDED_REPLACE)
 
 
-def test_unattended_a_vm_that_never_joined_can_be_switched_off() -> None:
+def test_scheduled_run_lets_an_unjoined_vm_stay_off() -> None:
     unfinished = node_facts(Verdict.UNFINISHED, vm({"tags": "homelab;homelab-unfinished"}, **STOPPED))
     parked = unfinished._replace(power=switched("qmshutdown"))
 
@@ -228,13 +226,13 @@ def test_a_vm_is_not_replaced_twice_in_a_day_but_started(asked: Request) -> None
     assert "--replace k3s-vm-pve1" in decided.problem.cure
 
 
-def test_times_that_lie_ahead_since_a_clock_was_set_back_delete_nothing() -> None:
+def test_future_timestamps_after_a_clock_change_delete_nothing() -> None:
     assert plan_of(stopped(past=past(unattended_start_at=NOW + 60))).rule is Rule.UNATTENDED_START
     assert plan_of(stopped(past=past(replaced_at=NOW + 60)), Request()).rule is Rule.HELD
     assert plan_of(stopped(past=past(unattended_start_at=NOW - 60, replaced_at=NOW + 60))).rule is Rule.UNATTENDED_START
 
 
-def test_after_a_day_it_may_be_replaced_again() -> None:
+def test_vm_may_be_rebuilt_again_after_a_day() -> None:
     assert plan_of(stopped(past=past(replaced_at=NOW - DAY_S)), Request()).action is Action.REPLACE
 
 
@@ -297,7 +295,7 @@ def test_vm_that_a_user_stopped_and_restored_is_started_interactively_and_left_a
     ],
     ids=["joining", "healthy", "io-error", "paused", "held", "parked", "power-cut"],
 )
-def test_a_vm_that_a_user_names_is_replaced_whatever_its_state(node: NodeFacts) -> None:
+def test_requested_rebuild_applies_in_any_state(node: NodeFacts) -> None:
     decided = plan_of(node, NAMED, max_replacements=0)
 
     assert (decided.action, decided.rule, decided.problem) == (Action.REPLACE, Rule.ASKED, None)
@@ -348,16 +346,16 @@ def test_blocked_rebuild_is_reported_with_its_fix_and_nothing_is_done(
     [settled(found=vm({"tags": "homelab-keep"})), stopped(is_changeable=True, power=JUST_BOOTED)],
     ids=["keep", "grace"],
 )
-def test_force_goes_over_the_tag_and_the_time_after_a_boot(node: NodeFacts) -> None:
+def test_force_overrides_the_tag_and_the_boot_grace_period(node: NodeFacts) -> None:
     assert plan_of(node, FORCED).action is Action.REPLACE
 
 
-def test_force_does_not_go_over_the_guards_that_are_left() -> None:
+def test_force_does_not_override_the_remaining_guards() -> None:
     assert plan_of(settled(guards=(SNAPSHOT,)), FORCED).action is Action.KEEP
 
 
 @pytest.mark.parametrize(("verdict", "action"), [(Verdict.ABSENT, Action.CREATE), (Verdict.UNKNOWN, Action.NOTHING)])
-def test_where_there_is_no_vm_naming_it_changes_nothing(verdict: Verdict, action: Action) -> None:
+def test_rebuild_request_for_a_missing_vm_changes_nothing(verdict: Verdict, action: Action) -> None:
     assert plan_of(node_facts(verdict), NAMED).action is action
 
 

@@ -59,7 +59,7 @@ def test_memory_is_never_more_than_is_free_less_the_reserve() -> None:
     assert granted(10) == 8 * 1024
 
 
-def test_what_a_vm_about_to_be_replaced_holds_counts_as_free() -> None:
+def test_memory_of_the_vm_being_rebuilt_counts_as_free() -> None:
     assert granted(10, reclaimed_gib=4) == 12 * 1024
 
 
@@ -91,7 +91,7 @@ def test_an_amount_of_memory_wins_over_the_ratio_even_below_two_gib() -> None:
     assert granted(30, memory_mib=1024) == 1024
 
 
-def test_an_amount_of_memory_may_count_on_what_other_guests_do_not_use() -> None:
+def test_explicit_memory_may_use_what_other_guests_leave_unused() -> None:
     host = replace(HOST, memory_total_bytes=16 * GIB, memory_free_bytes=10 * GIB)
 
     assert compute_memory_mib(node_config(2, memory_mib=4096), host, reserve_mib=2048, promised_bytes=16 * GIB) == 4096
@@ -100,7 +100,7 @@ def test_an_amount_of_memory_may_count_on_what_other_guests_do_not_use() -> None
 
 
 @pytest.mark.parametrize("free_gib", [5, 1])
-def test_an_amount_of_memory_that_is_not_free_is_refused_not_cut(free_gib: int) -> None:
+def test_explicit_memory_that_is_not_free_is_refused_not_reduced(free_gib: int) -> None:
     with pytest.raises(NodeFailed) as refusal:
         granted(free_gib, memory_mib=4096)
 

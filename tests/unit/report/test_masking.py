@@ -38,7 +38,7 @@ xyZcanaryCanaryCANARY==
     ],
     ids=["long", "long-inside-a-word", "short-word", "short-inside-a-word", "join-token", "api", "bearer", "url", "no"],
 )
-def test_secret_is_hidden_and_what_merely_contains_a_short_one_is_not(text: str, shown: str) -> None:
+def test_secret_is_masked_but_text_that_merely_contains_a_short_one_is_not(text: str, shown: str) -> None:
     assert redact_text(text, [Secret("8c1f-canary-77"), Secret("pw")]) == shown
 
 

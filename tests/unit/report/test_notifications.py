@@ -68,7 +68,7 @@ def test_ping_has_the_exit_code_where_the_service_looks_for_it(sent, url, code, 
 
 
 @pytest.mark.parametrize("text", ["", "{}]", "[]", '{"last": 1}', '{"other": ""}', '{"last": "a", "told_at": null}'])
-def test_damaged_memory_counts_as_none(tmp_path, text):
+def test_damaged_state_is_ignored(tmp_path, text):
     receiver = Secret("https://ntfy.sh/home")
     notified.write(tmp_path, receiver, NotificationState("a", NOW))
     assert notified.read(tmp_path, receiver) == NotificationState("a", NOW)
@@ -76,7 +76,7 @@ def test_damaged_memory_counts_as_none(tmp_path, text):
     assert notified.read(tmp_path, receiver) == NotificationState()
 
 
-def test_memory_of_an_earlier_version_is_taken_over_by_one_env(tmp_path):
+def test_state_of_an_earlier_version_is_adopted_by_one_env(tmp_path):
     receiver, earlier = Secret("https://ntfy.sh/home"), NotificationState("a", NOW, is_failing=True)
     notified.write(tmp_path, receiver, earlier)
     assert notified.read(tmp_path, receiver, "mine") == earlier

@@ -134,7 +134,7 @@ def test_everything_is_reported_when_state_cannot_be_stored(capsys: Captured) ->
     assert "warning: the journal cannot be used: disk full" in err
 
 
-def test_an_interrupted_run_says_all_and_forgets_nothing(capsys: Captured) -> None:
+def test_interrupted_run_reports_everything_and_keeps_its_state(capsys: Captured) -> None:
     told = Told(known={Notice("pve9", "old")})
     report = Report(is_cron=True, news=told)
     report.show_plan(Plan((HEALTHY,), facts().k3s))
@@ -146,7 +146,7 @@ def test_an_interrupted_run_says_all_and_forgets_nothing(capsys: Captured) -> No
     assert told.known == {Notice("pve9", "old")}
 
 
-def test_interrupted_before_anything_was_begun_it_says_so(capsys: Captured) -> None:
+def test_interrupt_before_any_work_is_reported(capsys: Captured) -> None:
     assert Report(is_cron=True, news=Told()).interrupted() == 130
     assert "interrupted" in capsys.readouterr().err
 
@@ -163,7 +163,7 @@ def test_a_run_that_cannot_continue_says_so_once(capsys: Captured) -> None:
     assert "another run is in progress" in capsys.readouterr().err
 
 
-def test_a_wrong_configuration_is_always_said(capsys: Captured) -> None:
+def test_invalid_configuration_is_always_reported(capsys: Captured) -> None:
     for _ in range(2):
         assert Report(is_cron=True, news=Told()).refuse(ConfigError([FULL])) == 2
         assert "tank" in capsys.readouterr().err

@@ -50,7 +50,7 @@ def test_a_dry_run_names_the_vms_that_would_join(capsys: Captured) -> None:
     assert "join    running, not in the cluster" in capsys.readouterr().out
 
 
-def test_a_dry_run_names_what_stands_in_the_way_of_a_replacement(capsys: Captured) -> None:
+def test_dry_run_names_what_blocks_a_rebuild(capsys: Captured) -> None:
     started = node_plan(Action.START, stopped(), problem=Problem("is started", "it has snapshots", "remove them"))
     report = Report(is_dry_run=True)
     report.show_plan(plan(started))
@@ -92,7 +92,7 @@ def test_a_dry_run_with_a_problem_ends_as_the_run_would(nodes: tuple[NodePlan, .
 # --- JSON --------------------------------------------------------------------------------------------------------
 
 
-def test_json_is_the_whole_answer_on_stdout(capsys: Captured) -> None:
+def test_stdout_has_only_json(capsys: Captured) -> None:
     report = Report(is_json=True)
     report.show_plan(plan(HEALTHY, ABSENT, warnings=("NODE_3 is missing",)))
     report.add([OK, FAILED])

@@ -34,7 +34,7 @@ def test_new_directories_are_private_and_existing_ones_are_unchanged(tmp_path: P
     assert mode(tmp_path) == 0o755
 
 
-def test_file_is_replaced_by_a_private_one_also_where_an_open_one_was_left_half_written(tmp_path: Path) -> None:
+def test_private_file_replaces_the_target_even_if_a_readable_partial_file_was_left(tmp_path: Path) -> None:
     (tmp_path / "k3s.json").write_text("old")
     (tmp_path / ".k3s.json.new").write_text("half of a longer te")
 

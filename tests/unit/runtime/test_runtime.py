@@ -38,7 +38,7 @@ def test_available_result_is_returned_without_waiting() -> None:
     assert looks == [0]
 
 
-def test_the_time_between_looks_grows_up_to_the_longest() -> None:
+def test_polling_interval_grows_up_to_its_maximum() -> None:
     clock, looks = SteppingClock(0), list[float]()
 
     wait(clock, looking(clock, looks, 10), 60, Backoff(first_s=1, longest_s=3))
@@ -47,7 +47,7 @@ def test_the_time_between_looks_grows_up_to_the_longest() -> None:
     assert waits == [1, 3, 3, 3]
 
 
-def test_what_comes_just_at_the_deadline_is_still_seen() -> None:
+def test_result_at_the_deadline_is_still_seen() -> None:
     clock, looks = SteppingClock(0), list[float]()
 
     assert wait(clock, looking(clock, looks, 10), 10, Backoff(first_s=4, longest_s=4)) == "up"
@@ -83,7 +83,7 @@ def test_clock_that_is_set_back_meanwhile_does_not_prolong_the_wait() -> None:
     assert len(looks) == 6
 
 
-def test_a_look_that_takes_longer_than_the_time_allowed_is_repeated_once() -> None:
+def test_poll_that_outlasts_the_timeout_is_repeated_once() -> None:
     clock = SteppingClock(0)
     looks: list[str] = []
 

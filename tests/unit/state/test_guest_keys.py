@@ -31,7 +31,7 @@ def test_key_that_is_known_already_and_that_of_a_machine_without_uuid_are_not_wr
     assert (tmp_path / trust_store.GUESTS_FILE).stat().st_ino == before
 
 
-def test_oldest_are_forgotten(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_keys_are_dropped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trust_store, "MAX_KEYS", 2)
     keys = GuestKeyStore(tmp_path)
     for uuid in ("u-1", "u-2", "u-3"):

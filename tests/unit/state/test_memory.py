@@ -80,7 +80,7 @@ def test_nodes_of_the_same_names_elsewhere_are_another_cluster(tmp_path: Path, a
     assert made(tmp_path, cluster("pve1", at=["192.0.2.1"])) != made(tmp_path, cluster("pve1", at=at))
 
 
-def test_directory_of_exactly_these_nodes_goes_before_one_that_contains_them(tmp_path: Path) -> None:
+def test_exact_node_match_wins_over_a_superset(tmp_path: Path) -> None:
     small, big = tmp_path / "small", tmp_path / "big"
     for one, named in ((small, cluster("pve1")), (big, cluster("pve1", "pve2", "pve3"))):
         create_state_dir(one)
@@ -97,7 +97,7 @@ def shown(identity: str, *at: str) -> ProxmoxClusterId:
     return replace(cluster("pve1", "pve2", at=at), identity=identity)
 
 
-def test_directory_is_found_again_by_what_the_cluster_shows_when_every_address_has_changed(tmp_path: Path) -> None:
+def test_directory_is_found_by_cluster_identity_after_every_address_has_changed(tmp_path: Path) -> None:
     folder = made(tmp_path, shown(HERE, "192.0.2.1"))
 
     assert made(tmp_path, shown(HERE, "198.51.100.1")) == folder
@@ -115,7 +115,7 @@ def test_another_cluster_of_the_same_names_has_a_directory_of_its_own(tmp_path: 
     assert made(tmp_path, shown(HERE, "192.0.2.1")) == folder
 
 
-def test_directory_of_an_earlier_version_is_known_by_its_names_until_the_cluster_has_shown_itself(
+def test_legacy_directory_is_matched_by_names_until_the_cluster_is_identified(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "old").mkdir()
@@ -126,7 +126,7 @@ def test_directory_of_an_earlier_version_is_known_by_its_names_until_the_cluster
     assert directory.is_identified(tmp_path / "old", shown("", "192.0.2.1"))
 
 
-def test_cluster_that_cannot_be_noted_is_an_error(tmp_path: Path) -> None:
+def test_failure_to_record_the_cluster_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "a file").touch()
     with pytest.raises(HomelabError, match="the state directory cannot be used"):
         directory.record_cluster(tmp_path / "a file" / "folder", cluster("pve1"))
@@ -165,7 +165,7 @@ def test_looking_up_the_directory_does_not_create_it(tmp_path: Path) -> None:
     assert not directory.find_state_dir(tmp_path / "state", cluster("pve1")).parent.exists()
 
 
-def test_owner_stays_the_same_and_another_machines_is_another(tmp_path: Path) -> None:
+def test_owner_id_is_stable_and_unique_to_each_machine(tmp_path: Path) -> None:
     here, elsewhere = made(tmp_path / "here", cluster("pve1")), made(tmp_path / "elsewhere", cluster("pve1"))
 
     assert (
@@ -214,7 +214,7 @@ def test_second_run_learns_who_holds_the_lock(tmp_path: Path) -> None:
         assert (tmp_path / "lock").stat().st_mode & 0o777 == 0o600
 
 
-def test_holder_of_whom_nothing_is_known_still_holds(tmp_path: Path) -> None:
+def test_lock_with_an_unknown_holder_is_still_held(tmp_path: Path) -> None:
     with directory.hold_lock(tmp_path, START):
         (tmp_path / "lock").write_text("")
         with pytest.raises(Locked, match=r"it holds .*lock"), directory.hold_lock(tmp_path, START):
@@ -235,7 +235,7 @@ def begun_and_ended(journal: Journal, what: str) -> None:
     journal.end(journal.begin(what, "pve1"), "done")
 
 
-def test_write_that_was_begun_is_found_by_the_next_run_until_it_has_ended(path: Path, clock: SteppingClock) -> None:
+def test_unfinished_write_is_visible_to_the_next_run(path: Path, clock: SteppingClock) -> None:
     first = Journal(path, clock)
     first.end(first.begin("POST /nodes/pve1/qemu", "pve1", 107), "done")
     first.note("sent", number=first.begin("DELETE /nodes/pve1/qemu/100", "pve1", 100), upid="UPID:x")
@@ -254,7 +254,7 @@ def test_file_is_readable_by_its_owner_only(path: Path, clock: SteppingClock) ->
     assert path.stat().st_mode & 0o777 == 0o600
 
 
-def test_line_cut_short_by_a_kill_is_lost_alone(path: Path, clock: SteppingClock) -> None:
+def test_truncated_line_does_not_affect_other_lines(path: Path, clock: SteppingClock) -> None:
     Journal(path, clock).begin("first", "pve1")
     with path.open("a") as file:
         file.write('\n{"at": 1, "event": "inten')
@@ -275,7 +275,7 @@ def test_line_cut_short_by_a_kill_is_lost_alone(path: Path, clock: SteppingClock
         "\x00",
     ],
 )
-def test_line_that_says_too_little_is_left_out(path: Path, clock: SteppingClock, line: str) -> None:
+def test_incomplete_entry_is_skipped(path: Path, clock: SteppingClock, line: str) -> None:
     path.write_text(line)
 
     assert Journal(path, clock).unfinished() == ()
@@ -287,7 +287,7 @@ def test_reading_journal_writes_nothing(path: Path, clock: SteppingClock) -> Non
     assert not path.exists()
 
 
-def test_long_journal_keeps_what_is_young_or_open(path: Path, clock: SteppingClock) -> None:
+def test_long_journal_keeps_recent_and_open_entries(path: Path, clock: SteppingClock) -> None:
     old = Journal(path, clock)
     begun_and_ended(old, "w" * COMPACT_AT_BYTES)
     clock.sleep(2 * DAY_S)
@@ -331,9 +331,7 @@ def test_journal_that_cannot_be_written_stops_the_write(tmp_path: Path, clock: S
         journal.begin("x", "pve1") if journal else Journal(path, clock)
 
 
-def test_write_that_is_noted_in_part_only_is_not_sent(
-    path: Path, clock: SteppingClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_partly_journaled_write_is_not_sent(path: Path, clock: SteppingClock, monkeypatch: pytest.MonkeyPatch) -> None:
     journal = Journal(path, clock)
     written = os.write
     monkeypatch.setattr(os, "write", lambda descriptor, data: written(descriptor, data[:10]))
@@ -349,7 +347,7 @@ def test_journal_that_cannot_be_read_is_an_error(tmp_path: Path, clock: Stepping
         Journal(tmp_path / "journal.jsonl", clock)
 
 
-def test_nothing_is_begun_once_the_run_is_to_end(path: Path, clock: SteppingClock) -> None:
+def test_no_write_starts_after_an_interrupt(path: Path, clock: SteppingClock) -> None:
     journal = Journal(path, clock)
     begun = journal.begin("first", "pve1")
     end(journal.interruption)

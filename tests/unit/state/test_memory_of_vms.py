@@ -76,9 +76,7 @@ def described(notes: str) -> VmConfig:
     return VmConfig({"description": notes})
 
 
-def test_what_happened_to_one_machine_is_not_the_past_of_another_that_a_user_gave_its_name(
-    path: Path, clock: SteppingClock
-) -> None:
+def test_history_is_not_inherited_by_another_vm_with_the_same_name(path: Path, clock: SteppingClock) -> None:
     journal = Journal(path, clock)
     journal.note(STARTED_UNATTENDED, vm="vm", uuids=("u-1", "u-0"))
     clock.sleep(60)
@@ -90,13 +88,13 @@ def test_what_happened_to_one_machine_is_not_the_past_of_another_that_a_user_gav
         assert read_vm_history(known, "vm").unattended_start_at == START + 60
 
 
-def test_past_that_an_earlier_version_noted_by_name_alone_still_counts(path: Path, clock: SteppingClock) -> None:
+def test_legacy_history_recorded_by_name_still_counts(path: Path, clock: SteppingClock) -> None:
     Journal(path, clock).note("struck", vm="vm")
 
     assert journal.read_vm_history(Journal(path, clock), "vm", machine("u-1")).unattended_start_at == START
 
 
-def test_replacement_that_was_begun_is_known_until_it_is_done(path: Path, clock: SteppingClock) -> None:
+def test_rebuild_is_remembered_until_it_is_finished(path: Path, clock: SteppingClock) -> None:
     journal = Journal(path, clock)
     record_deletion(journal, "vm", "pve1", CARRIED)
     assert read_vm_history(Journal(path, clock), "vm").replacing == CARRIED
@@ -112,9 +110,7 @@ def begun_by_an_earlier_version(path: Path, clock: SteppingClock, **more: object
     return Journal(path, clock)
 
 
-def test_machine_that_took_the_place_of_another_is_known_by_the_role_of_that_one(
-    path: Path, clock: SteppingClock
-) -> None:
+def test_replacement_vm_inherits_the_role_of_its_predecessor(path: Path, clock: SteppingClock) -> None:
     assert read_vm_history(Journal(path, clock), "vm", machine("u-2")).role == ""
     journal = begun_by_an_earlier_version(path, clock)
     assert read_vm_history(journal, "vm") == VmHistory(replacing=CARRIED, role="homelab-agent")
@@ -132,7 +128,7 @@ def test_machine_that_took_the_place_of_another_is_known_by_the_role_of_that_one
     )
 
 
-def test_node_that_left_the_cluster_is_known_until_the_next_one_is_like_it(path: Path, clock: SteppingClock) -> None:
+def test_removed_node_is_remembered_until_its_successor_matches_it(path: Path, clock: SteppingClock) -> None:
     left = FormerNode("homelab-server", ("zigbee=true",), ("weak=yes:NoSchedule",))
     journal = Journal(path, clock)
     assert find_former_node(journal, "vm", machine("u-1")) is None
@@ -146,7 +142,7 @@ def test_node_that_left_the_cluster_is_known_until_the_next_one_is_like_it(path:
 
 
 @pytest.mark.parametrize(("end", "is_known"), [("replaced", True), ("given-up", False)])
-def test_labels_that_an_earlier_version_noted_of_a_vm_are_for_the_one_in_its_place(
+def test_labels_recorded_by_an_earlier_version_apply_to_the_replacement_vm(
     path: Path, clock: SteppingClock, end: str, is_known: bool
 ) -> None:
     uuid = "u-1" if end == "given-up" else "u-2"
@@ -207,7 +203,7 @@ def test_line_in_the_notes_leaves_those_of_a_user_as_they_are() -> None:
     ],
     ids=["anothers", "out-of-date", "ours"],
 )
-def test_vm_is_claimed_by_the_run_of_another_machine_that_creates_it_for_its_time(
+def test_vm_being_created_by_another_machine_is_claimed_for_a_limited_time(
     path: Path, clock: SteppingClock, owner: str, until: float, claimed_by: str
 ) -> None:
     journal = Journal(path, clock, owner="desk-2")

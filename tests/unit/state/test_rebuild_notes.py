@@ -32,7 +32,7 @@ def finished(config: VmConfig) -> str:
     return vm_notes.render_notes(vm_notes.read(config).finished())
 
 
-def test_rebuild_is_read_as_it_was_written_beside_what_its_owner_wrote() -> None:
+def test_rebuild_record_round_trips_beside_user_notes() -> None:
     text = noted("rack 2\n\nhomelab: replaced 2026-01-01T00:00:00Z", rebuild=BEGUN)
 
     assert record_in(text).rebuild == BEGUN

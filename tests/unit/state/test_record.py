@@ -51,7 +51,7 @@ OTHERS = "rack 2\n\nhomelab: a line of a later version\nask Bob"
 
 
 @pytest.mark.parametrize(("field", "value", "words"), LINES, ids=[line[0] for line in LINES])
-def test_field_is_one_line_beside_what_others_wrote(field: str, value: Any, words: str) -> None:
+def test_field_takes_one_line_and_preserves_other_notes(field: str, value: Any, words: str) -> None:
     text, empty = noted(OTHERS, **{field: value}), record_in(OTHERS)
 
     assert text == f"{OTHERS}\n\nhomelab: {words}"

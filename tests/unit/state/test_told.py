@@ -32,7 +32,7 @@ def told(journal: Journal, *matters: Notice, looked_at: tuple[str, ...] = ALL) -
     return reported.select_unreported(journal, matters, looked_at, is_told=True)
 
 
-def test_a_problem_is_new_once_and_again_the_next_day(journal: Journal, clock: SteppingClock) -> None:
+def test_problem_is_reported_once_a_day(journal: Journal, clock: SteppingClock) -> None:
     assert told(journal, FULL) == (FULL,)
     assert told(journal, FULL) == ()
     clock.advance(DAY_S / 2)
@@ -68,14 +68,14 @@ def test_notice_that_is_not_a_problem_is_reported_only_once(journal: Journal, cl
     assert told(journal, PARKED) == ()
 
 
-def test_another_reason_is_new_and_another_number_is_not(journal: Journal) -> None:
+def test_changed_reason_is_a_new_problem_but_a_changed_number_is_not(journal: Journal) -> None:
     told(journal, FULL)
 
     assert told(journal, Notice("pve2", "storage tank is full: 0.9 GiB is free")) == ()
     assert told(journal, Notice("pve2", "storage tank is gone")) != ()
 
 
-def test_end_of_a_log_makes_nothing_new(journal: Journal) -> None:
+def test_changed_log_excerpt_is_not_a_new_problem(journal: Journal) -> None:
     told(journal, Notice("pve2", "not Ready; its log ends with: lost contact with abc"))
 
     assert told(journal, Notice("pve2", "not Ready; its log ends with: trying again")) == ()
@@ -94,14 +94,14 @@ def test_the_same_text_about_another_node_is_new(journal: Journal) -> None:
     assert told(journal, LOST, Notice("pve2", LOST.text)) == (Notice("pve2", LOST.text),)
 
 
-def test_what_is_over_is_forgotten_and_new_when_it_comes_back(journal: Journal) -> None:
+def test_resolved_problem_is_reported_again_if_it_returns(journal: Journal) -> None:
     told(journal, FULL, LOST)
 
     assert told(journal, LOST) == ()
     assert told(journal, FULL, LOST) == (FULL,)
 
 
-def test_what_was_not_looked_at_is_not_over(journal: Journal) -> None:
+def test_unchecked_problem_is_not_considered_resolved(journal: Journal) -> None:
     told(journal, FULL, LOST)
     told(journal, looked_at=("", "pve2"))
 
@@ -115,7 +115,7 @@ def test_interactive_run_marks_nothing_as_reported_but_forgets_resolved_problems
     assert told(journal, FULL, LOST) == (FULL, LOST)
 
 
-def test_nothing_is_noted_while_nothing_changes(journal: Journal, tmp_path: Path) -> None:
+def test_state_is_not_written_if_nothing_changed(journal: Journal, tmp_path: Path) -> None:
     told(journal)
     assert not (tmp_path / "journal.jsonl").exists()
 
@@ -125,20 +125,20 @@ def test_nothing_is_noted_while_nothing_changes(journal: Journal, tmp_path: Path
     assert (tmp_path / "journal.jsonl").read_bytes() == before
 
 
-def test_it_is_known_to_the_next_run(journal: Journal, tmp_path: Path, clock: SteppingClock) -> None:
+def test_reported_problem_is_remembered_by_the_next_run(journal: Journal, tmp_path: Path, clock: SteppingClock) -> None:
     told(journal, FULL)
 
     assert told(Journal(tmp_path / "journal.jsonl", clock), FULL) == ()
 
 
 @pytest.mark.parametrize("standing", [None, [], {"pve2": "x"}, {"pve2": {"a": "b"}}], ids=repr)
-def test_a_note_that_is_not_understood_counts_as_not_reported(journal: Journal, standing: Any) -> None:
+def test_malformed_entry_counts_as_not_reported(journal: Journal, standing: Any) -> None:
     journal.note("told", standing=standing)
 
     assert told(journal, FULL) == (FULL,)
 
 
-def test_silence_of_a_machine_is_one_matter_however_it_is_worded(journal: Journal) -> None:
+def test_unreachable_machine_is_one_problem_however_it_is_worded(journal: Journal) -> None:
     waiting = "k3s-vm-pve3 is not joined: it did not become Ready: not within 300 s; last seen: "
 
     assert told(journal, Notice("pve2", "pve2 is not reached: port 8006: no answer within 5 s"))

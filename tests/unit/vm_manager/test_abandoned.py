@@ -59,7 +59,9 @@ def looked_at(path: Path, answers: Answers, what: str, vmid: int = 107, upid: st
     ],
     ids=["no-such-node", "vm-is-whole", "vm-is-gone", "nothing-left", "no-disk-at-all", "download"],
 )
-def test_what_proxmox_shows_to_be_over_is_forgotten(tmp_path: Path, answers: Answers, what: str, vmid: int) -> None:
+def test_work_that_proxmox_shows_as_finished_is_forgotten(
+    tmp_path: Path, answers: Answers, what: str, vmid: int
+) -> None:
     assert looked_at(tmp_path / "journal.jsonl", answers, what, vmid) == ([], False)
 
 

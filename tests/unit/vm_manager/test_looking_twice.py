@@ -33,7 +33,7 @@ class Pools:
 
 
 @pytest.mark.parametrize("seen", ["homelab: run of laptop-1 until 2100-01-01T00:00:00Z", None])
-def test_mark_that_another_run_makes_at_the_same_moment_is_theirs(tmp_path: Path, seen: str | None) -> None:
+def test_lock_taken_concurrently_belongs_to_the_other_run(tmp_path: Path, seen: str | None) -> None:
     clock = SteppingClock()
     pve = cast(Proxmox, Pools([None, seen]))
     marker = ClusterLock(pve, clock, "desk-2", pytest.fail, Journal(tmp_path / "journal.jsonl", clock))
@@ -55,7 +55,7 @@ class SleepyPools(Pools):
         pass
 
 
-def test_mark_that_could_not_be_renewed_is_looked_at_again_before_the_next_write(tmp_path: Path) -> None:
+def test_lock_that_failed_to_renew_is_rechecked_before_the_next_write(tmp_path: Path) -> None:
     clock = SteppingClock()
     pve = cast(
         Proxmox, SleepyPools([None, "ours", "away", *["homelab: run of laptop-1 until 2100-01-01T00:00:00Z"] * 2])
@@ -89,7 +89,7 @@ class Vms:
         return ()
 
 
-def test_vm_that_has_gone_by_now_has_no_name_that_could_be_in_the_way() -> None:
+def test_vm_that_has_disappeared_causes_no_name_conflict() -> None:
     refuse_duplicate(cast(Proxmox, Vms()), NEW_VM)
 
 

@@ -42,7 +42,7 @@ def found(text: str, keep_days: int | None = 30, **settings: str) -> list[str]:
     return [old.volume for old in find_expired_systems(VmConfig(given), NOW, keep_days)]
 
 
-def test_goes_after_its_time() -> None:
+def test_old_disk_is_deleted_when_it_expires() -> None:
     assert found(notes()) == [OLD]
     assert found(notes(), protection="0") == [OLD]
 
@@ -69,7 +69,9 @@ def test_goes_after_its_time() -> None:
         pytest.param("", 30, {}, id="not-in-the-notes"),
     ],
 )
-def test_stays(text: str, keep_days: int | None, settings: dict[str, str]) -> None:
+def test_old_disk_is_kept_unless_it_is_safe_to_expire(
+    text: str, keep_days: int | None, settings: dict[str, str]
+) -> None:
     assert found(text, keep_days, **settings) == []
 
 

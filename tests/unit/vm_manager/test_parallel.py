@@ -11,7 +11,7 @@ from unit.builders import node_facts, node_plan
 from unit.contexts import context
 
 
-def test_defect_met_on_one_node_is_its_failure_and_the_others_continue(capsys: pytest.CaptureFixture[str]) -> None:
+def test_crash_on_one_node_fails_only_that_node(capsys: pytest.CaptureFixture[str]) -> None:
     report = Report()
     done = []
 

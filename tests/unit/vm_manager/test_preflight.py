@@ -162,11 +162,11 @@ def test_node_that_may_be_another_machine_has_no_other_findings() -> None:
 
 
 @pytest.mark.parametrize("error", [Unreachable, TimedOut, Undecided])
-def test_ssh_that_does_not_answer_or_not_in_time_stops_no_run(error: type[HomelabError]) -> None:
+def test_unresponsive_or_slow_ssh_does_not_stop_the_run(error: type[HomelabError]) -> None:
     assert findings(Cluster(root_is=error("SSH to pve1", "no answer"))) == []
 
 
-def test_node_that_is_fit_has_no_findings_and_its_vm_a_size() -> None:
+def test_suitable_node_has_no_findings_and_its_vm_is_sized() -> None:
     looked = preflight(Cluster()).check_node(node_plan(Action.CREATE), facts().k3s)
 
     assert looked.findings == []
@@ -219,7 +219,7 @@ def test_access_denied_or_hidden_by_a_missing_privilege_is_reported_once() -> No
     assert findings(Cluster(host_is=FORBIDDEN)) == ["unknown: pve1: cannot read the node's status"]
 
 
-def test_a_storage_for_the_image_that_is_hidden_is_not_missed() -> None:
+def test_hidden_image_storage_is_not_reported_as_missing() -> None:
     class NoPlace(Image):
         def check_place(self, _node: object, _there: object) -> StorageLocation:
             raise NodeFailed("pve1: no storage can hold the image", "", "set ISO_STORAGE_1")
@@ -231,7 +231,7 @@ def test_a_storage_for_the_image_that_is_hidden_is_not_missed() -> None:
     assert findings(Cluster(), images=NoPlace()) == ["error: pve1: no storage can hold the image"]
 
 
-def test_what_a_token_leaves_undone_is_a_warning_and_privileges_that_cannot_be_read_do_not_pass() -> None:
+def test_steps_skipped_by_the_token_warn_and_unreadable_privileges_do_not_pass() -> None:
     lost = Problem("pve1: not all that is of use", "it lacks Pool.Audit on /pool/homelab-run", "pveum")
     loss = PrivilegeCheck(warning=lost, hidden=frozenset({"/pool/homelab-run"}))
     assert findings(Cluster(), lacks=loss) == ["warning: pve1: not all that is of use"]
@@ -308,7 +308,7 @@ def test_clock_that_differs_by_a_minute_is_reported(ahead_s: float, said: str) -
     assert said in str(told) if said else told is None
 
 
-def test_memory_of_guests_that_run_or_start_with_the_host_is_promised() -> None:
+def test_memory_of_running_and_onboot_guests_is_reserved() -> None:
     def row(vmid: int, *, node: str = "pve1", is_running: bool = False) -> VmRow:
         return VmRow(vmid, node, "", memory_bytes=1 << vmid - 100, is_running=is_running)
 
@@ -331,7 +331,7 @@ def test_memory_assigned_to_other_guests_is_not_available() -> None:
 # --- storages ----------------------------------------------------------------------------------------------------
 
 
-def test_volumes_of_a_deleted_vm_are_in_the_way_of_its_vmid() -> None:
+def test_leftover_volumes_block_their_vmid() -> None:
     left = VolumeRow("local-zfs:vm-150-disk-0", "images", GIB, 150)
     cluster, wanted = Cluster(volumes=(left,)), node_config(vmid=150)
     again = past(replacing=None)

@@ -49,7 +49,7 @@ def space(
     ("kind", "free_gib"),
     [("zfspool", 5), ("lvmthin", 5), ("dir", 5), ("lvm", 50)],
 )
-def test_a_storage_with_room_is_fine_where_thin_for_the_image_else_for_the_whole_disk(kind: str, free_gib: int) -> None:
+def test_thin_storage_needs_room_for_the_image_and_thick_storage_for_the_whole_disk(kind: str, free_gib: int) -> None:
     storage = replace(STORAGE, kind=kind, free_bytes=free_gib * GIB)
 
     assert check_storage(node_config(), (LOCAL, storage), {}) == storage

@@ -51,7 +51,9 @@ def summarize(plan: VirtualIpPlan) -> dict[str, list[int]]:
         ("", [member(1)], "cron", {"deferred": [1]}),
     ],
 )
-def test_plan(address: str, members: list[Member], limit: str, expected: dict[str, list[int]]) -> None:
+def test_plan_matches_the_state_of_the_virtual_ip(
+    address: str, members: list[Member], limit: str, expected: dict[str, list[int]]
+) -> None:
     assert summarize(plan_virtual_ip(address, members, limit, {1, 2, 3})) == expected
 
 
@@ -68,7 +70,7 @@ def test_router_id_is_the_first_free_one(address: str, taken: list[int], expecte
     assert choose_router_id(address, taken) == expected
 
 
-def test_address_that_a_stranger_advertises_and_a_network_without_free_ids_are_refused() -> None:
+def test_address_advertised_by_another_host_and_exhausted_router_ids_are_refused() -> None:
     router = Advertisement("192.0.2.9", 50, (VIP,))
     assert checks.pick_router_id(VIP, [router], {"192.0.2.9"}) == 51
     with pytest.raises(NodeFailed, match=r"the VRRP router at 192\.0\.2\.9 has that address"):

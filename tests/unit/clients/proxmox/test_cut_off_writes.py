@@ -60,9 +60,7 @@ def ssh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SshTranspor
         ("2-refused", Refused),
     ],
 )
-def test_write_that_did_not_come_to_its_own_end_is_undecided(
-    ssh: SshTransport, ending: str, error: type[HomelabError]
-) -> None:
+def test_interrupted_write_has_an_unknown_outcome(ssh: SshTransport, ending: str, error: type[HomelabError]) -> None:
     method, path, params = CREATION
 
     with pytest.raises(error) as raised:
@@ -73,7 +71,7 @@ def test_write_that_did_not_come_to_its_own_end_is_undecided(
     assert raised.value.cure
 
 
-def test_command_of_ours_that_was_killed_is_undecided_too(ssh: SshTransport) -> None:
+def test_killed_command_has_an_unknown_outcome(ssh: SshTransport) -> None:
     with pytest.raises(Undecided, match="exit code 137: no message"):
         run_checked(ssh, ["qm", "unlock", "137-"])
     with pytest.raises(Refused, match="refused"):

@@ -21,7 +21,7 @@ def read(path: str, answer: Any) -> Proxmox:
     return Proxmox({"pve1": NodeConnection("pve1", transport, transport, Via.AUTO, lambda *_: None)}, SteppingClock())
 
 
-def test_every_vm_is_seen_with_what_holds_for_all_of_them() -> None:
+def test_privilege_on_all_vms_makes_every_vm_visible() -> None:
     some = {"/vms": {"VM.Audit": 1, "VM.PowerMgmt": 0}}
     assert read("/access/permissions", some).sees_all_vms()
     assert read("/access/permissions", some).granted("/vms") == some["/vms"]
@@ -29,14 +29,14 @@ def test_every_vm_is_seen_with_what_holds_for_all_of_them() -> None:
     assert not read("/access/permissions", {}).sees_all_vms()
 
 
-def test_root_sees_all_of_them_and_is_not_asked() -> None:
+def test_root_sees_all_vms_without_a_permission_query() -> None:
     transport = FakeTransport({})
     by_ssh = Proxmox({"pve1": NodeConnection("pve1", None, transport, Via.SSH, lambda *_: None)}, SteppingClock())
     assert by_ssh.sees_all_vms()
     assert transport.calls == []
 
 
-def test_root_on_one_node_does_not_hide_that_the_token_sees_too_little_by_another() -> None:
+def test_root_on_one_node_does_not_hide_a_limited_token_on_another() -> None:
     by_ssh, by_api = FakeTransport({}), FakeTransport({"GET /access/permissions": {"/vms": {}}})
     links = {
         "pve1": NodeConnection("pve1", None, by_ssh, Via.AUTO, lambda *_: None),
@@ -49,7 +49,7 @@ def test_root_on_one_node_does_not_hide_that_the_token_sees_too_little_by_anothe
     assert [params for _, params in by_api.calls] == [{"path": "/vms"}] * 2
 
 
-def test_many_questions_about_a_node_are_its_own_and_another_one_answers_for_it() -> None:
+def test_permissions_are_read_from_the_node_or_from_another_in_its_place() -> None:
     transports = {name: FakeTransport({"GET /access/permissions": {"/vms": {name: 1}}}) for name in ("pve1", "pve2")}
     links = {
         name: NodeConnection(name, transport, None, Via.API, lambda *_: None) for name, transport in transports.items()
@@ -60,7 +60,7 @@ def test_many_questions_about_a_node_are_its_own_and_another_one_answers_for_it(
     assert told == [{"pve2": 1}, {"pve1": 1}, {"pve1": 1}, {"pve1": 1}]
 
 
-def test_what_was_granted_is_asked_again_after_a_second_and_whether_all_vms_are_seen_each_time() -> None:
+def test_privileges_are_cached_for_a_second_and_vm_visibility_is_never_cached() -> None:
     transport, clock = FakeTransport({"GET /access/permissions": {"/vms": {"VM.Audit": 1}}}), SteppingClock()
     pve = Proxmox({"pve1": NodeConnection("pve1", transport, None, Via.API, lambda *_: None)}, clock)
 
@@ -74,7 +74,7 @@ def test_what_was_granted_is_asked_again_after_a_second_and_whether_all_vms_are_
     assert len(transport.calls) == 4
 
 
-def test_what_could_not_be_read_is_asked_again() -> None:
+def test_failed_read_is_not_cached() -> None:
     refused = Refused("GET /cluster/options", "permission check failed", "", status=403)
     transport = FakeTransport({"GET /cluster/options": Turns(refused, {"registered-tags": ["homelab"]})})
     pve = Proxmox({"pve1": NodeConnection("pve1", transport, None, Via.API, lambda *_: None)}, SteppingClock())
@@ -87,7 +87,7 @@ def test_what_could_not_be_read_is_asked_again() -> None:
     assert len(transport.calls) == 2
 
 
-def test_release_is_the_one_that_everybody_may_see() -> None:
+def test_release_is_read_without_privileges() -> None:
     assert read("/version", {"release": "8.4", "version": "8.4.14"}).release("pve1") == "8.4"
 
 
@@ -106,6 +106,6 @@ def test_tag_rules_are_those_of_the_datacenter(options: Any, rules: TagRules) ->
 
 
 @pytest.mark.parametrize("answer", [[], {"/vms": ["VM.Audit"]}, {"/vms": {"VM.Audit": "maybe"}}])
-def test_an_answer_that_makes_no_sense_is_neither_yes_nor_no(answer: Any) -> None:
+def test_malformed_response_gives_an_unknown_result(answer: Any) -> None:
     with pytest.raises(Misunderstood):
         read("/access/permissions", answer).granted("/vms")

@@ -92,7 +92,7 @@ def test_untrusted_certificate_is_unreachable_with_both_fixes(connect: Connect) 
     assert server.asked == []
 
 
-def test_cas_of_proxmox_clusters_are_not_held_to_what_newer_pythons_want(connect: Connect) -> None:
+def test_proxmox_cas_are_exempt_from_strict_x509_checks(connect: Connect) -> None:
     _, server = connect(replies(json_reply("yes")))
     context = ca_context(server.ca_bundle)
     assert not context.verify_flags & ssl.VERIFY_X509_STRICT
@@ -143,7 +143,7 @@ def test_machine_that_never_takes_the_connection_is_unreachable() -> None:
             session.request("POST", "/nodes/pve1/qemu", 30, send_timeout_s=0.1)
 
 
-def test_machine_that_stays_silent_costs_the_second_try_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unresponsive_machine_is_retried_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
     tried = []
 
     def time_out(place, *_, **__):
@@ -300,7 +300,7 @@ def test_403_names_what_is_missing_and_the_part_of_the_manual_that_gives_it(
     )
 
 
-def test_400_keeps_the_words_for_each_parameter(connect: Connect) -> None:
+def test_400_keeps_the_message_for_each_parameter(connect: Connect) -> None:
     errors = {"vmid": "invalid format - value does not look like a valid VM ID\n"}
     transport, _ = connect(
         replies(json_reply(status="400 Parameter verification failed.", message="Parameter x\n", errors=errors))
@@ -331,7 +331,7 @@ def test_missing_object_raises_not_found(connect: Connect, reply: Reply) -> None
 
 
 @pytest.mark.parametrize(("method", "status"), [("GET", 595), ("POST", 595), ("GET", 596), ("GET", 599), ("GET", 503)])
-def test_proxy_that_did_not_reach_the_node_meant_is_its_own_kind(connect: Connect, method: str, status: int) -> None:
+def test_proxy_failure_has_its_own_error_type(connect: Connect, method: str, status: int) -> None:
     transport, _ = connect(replies(text_reply("", f"{status} no route to host")))
     with pytest.raises(TargetUnreachable, match=f"{status} no route to host"):
         transport.call(method, "/nodes/pve2/qemu")
@@ -344,7 +344,7 @@ def test_proxy_error_during_a_write_leaves_the_outcome_unknown(connect: Connect,
         transport.call("POST", "/nodes/pve2/qemu")
 
 
-def test_token_is_masked_in_words_of_the_server(connect: Connect) -> None:
+def test_token_is_masked_in_server_messages(connect: Connect) -> None:
     transport, _ = connect(replies(json_reply(status="500 x", message=f"bad header {SECRET}\n")))
     with pytest.raises(Refused) as refused:
         transport.call("POST", "/nodes/pve1/qemu")
@@ -387,7 +387,7 @@ def test_upload_sends_its_fields_in_proxmox_order_and_waits_for_the_task(connect
     assert seen[-1] == (600_000, 600_000)
 
 
-def test_upload_whose_task_fails_raises_with_proxmox_words(connect: Connect, tmp_path: Path) -> None:
+def test_failed_upload_task_raises_with_the_proxmox_message(connect: Connect, tmp_path: Path) -> None:
     transport, _ = connect(task_reply("Image is not in qcow2 format"))
     with pytest.raises(TaskFailed, match="Image is not in qcow2 format"):
         transport.put_file(upload(tmp_path))

@@ -76,7 +76,7 @@ def test_taken_vmid_stays_refused_while_other_failures_are_failed_tasks() -> Non
 
 
 @pytest.mark.parametrize("answer", [None, 7, [[1]], "yes", "UPID:", "UPID:pve1/../x:1:2:3:qmcreate:100:root@pam:"])
-def test_creation_whose_task_is_not_named_is_looked_at_once_nothing_works_on_it(answer: object) -> None:
+def test_creation_without_a_task_id_is_verified_once_no_task_is_running(answer: object) -> None:
     made = {"POST /nodes/pve1/qemu": answer, TASKS: Turns([ACTIVE], []), CONFIG: MADE}
     pve, transport = proxmox(made)
     assert pve.create_vm("pve1", PARAMS).digest == "d"
@@ -93,14 +93,14 @@ def test_created_vm_that_differs_from_the_request_is_a_failure(shown: dict[str, 
         pve.create_vm("pve1", PARAMS)
 
 
-def test_create_whose_answer_was_lost_is_decided_by_looking_once_its_task_is_over() -> None:
+def test_creation_with_a_lost_response_is_verified_after_its_task_ends() -> None:
     pve, transport = proxmox({"POST /nodes/pve1/qemu": LOST, TASKS: Turns([ACTIVE], [ACTIVE], []), CONFIG: MADE})
     assert pve.create_vm("pve1", PARAMS).name == "vm"
     assert writes(transport) == ["POST /nodes/pve1/qemu"]
 
 
 @pytest.mark.parametrize("config", [GONE, {"name": "other"}])
-def test_create_that_looking_does_not_show_stays_undecided(config: Any) -> None:
+def test_creation_that_cannot_be_verified_stays_undecided(config: Any) -> None:
     pve, transport = proxmox({"POST /nodes/pve1/qemu": LOST, TASKS: [], CONFIG: config})
     with pytest.raises(Undecided, match="cut off"):
         pve.create_vm("pve1", PARAMS)
@@ -113,7 +113,7 @@ def test_outcome_stays_unknown_when_it_cannot_be_checked() -> None:
         pve.create_vm("pve1", PARAMS)
 
 
-def test_answer_that_cannot_be_read_is_a_doubt_too() -> None:
+def test_unreadable_response_leaves_the_outcome_unknown() -> None:
     pve, _ = proxmox({"POST /nodes/pve1/qemu": Misunderstood("POST", "html"), TASKS: [], CONFIG: MADE})
     assert pve.create_vm("pve1", PARAMS).name == "vm"
 
@@ -166,7 +166,7 @@ def disk(size: str) -> dict[str, str]:
     return {"scsi0": f"local:100/d.raw,size={size}"}
 
 
-def test_disk_is_grown_and_seen_to_be_large() -> None:
+def test_disk_is_grown_and_its_size_verified() -> None:
     pve, transport = proxmox({f"PUT {VM}/resize": UPID, CONFIG: Turns(disk("3584M"), disk("20G")), **TASK_OK})
     pve.resize_disk("pve1", 100, "scsi0", 20 << 30)
     assert transport.calls[1] == (f"PUT {VM}/resize", {"disk": "scsi0", "size": "20G"})
@@ -178,7 +178,7 @@ def test_disk_that_is_large_enough_is_left_alone() -> None:
     assert writes(transport) == []
 
 
-def test_disk_that_has_grown_counts_whatever_the_node_said_beside_it() -> None:
+def test_grown_disk_is_a_success_despite_other_output() -> None:
     said = Refused("PUT", "storage does not support content type 'import'", status=1)
     pve, _ = proxmox({f"PUT {VM}/resize": said, CONFIG: Turns(disk("3584M"), disk("20G"))})
 
@@ -220,7 +220,7 @@ def test_power_action_is_over_when_the_status_shows_it(action: str, before: Any,
     assert status.status == after["status"]
 
 
-def test_action_that_never_shows_is_a_failure() -> None:
+def test_action_without_visible_effect_fails() -> None:
     pve, _ = proxmox({f"POST {VM}/status/start": UPID, **TASK_OK, STATUS: STOPPED})
     with pytest.raises(TaskFailed, match="start of VM 100 on pve1"):
         pve.start_vm("pve1", 100)
@@ -229,7 +229,7 @@ def test_action_that_never_shows_is_a_failure() -> None:
 @pytest.mark.parametrize(
     "answer", [Refused("POST", "VM 100 already running", status=500), TaskFailed("start", "running")]
 )
-def test_vm_that_is_so_already_is_as_wanted(answer: Exception) -> None:
+def test_vm_already_in_the_target_state_is_a_success(answer: Exception) -> None:
     pve, _ = proxmox({f"POST {VM}/status/start": answer, STATUS: RUNNING})
     assert pve.start_vm("pve1", 100).status == "running"
 
@@ -259,7 +259,7 @@ def test_delete_keeps_jobs_and_other_disks_and_waits_until_the_config_is_gone() 
     assert transport.calls[0][1] == {"purge": 0, "destroy-unreferenced-disks": 0}
 
 
-def test_delete_of_a_vm_that_is_gone_is_as_wanted() -> None:
+def test_deleting_a_missing_vm_succeeds() -> None:
     proxmox({f"DELETE {VM}": GONE, RESOURCES: [OTHER]})[0].delete_vm("pve1", 100)
 
 
@@ -275,7 +275,7 @@ def test_vm_that_stays_after_its_delete_is_a_time_out() -> None:
         pve.delete_vm("pve1", 100)
 
 
-def test_delete_whose_answer_was_lost_is_decided_by_looking() -> None:
+def test_deletion_with_a_lost_response_is_verified_by_reading_the_state() -> None:
     pve, _ = proxmox({f"DELETE {VM}": LOST, TASKS: [], CONFIG: GONE})
     pve.delete_vm("pve1", 100)
     pve, transport = proxmox({f"DELETE {VM}": LOST, TASKS: [], CONFIG: MADE})
@@ -450,7 +450,7 @@ CLOUD_INIT = "/etc/pve/nodes/pve1/qemu-server/101.conf:[special:cloudinit]"
         "container",
     ],
 )
-def test_snippet_is_needed_while_the_config_of_another_vm_that_sees_it_names_it(
+def test_snippet_is_in_use_while_another_vm_references_it(
     lines: tuple[str, ...], is_shared: bool, is_named: bool
 ) -> None:
     storage = {"storage": "local", "type": "dir", "content": "snippets", "shared": int(is_shared)}
@@ -462,7 +462,7 @@ def test_snippet_is_needed_while_the_config_of_another_vm_that_sees_it_names_it(
 VANISHED = "grep: pve2/qemu-server/101.conf: No such file or directory"
 
 
-def test_vm_that_goes_while_the_configs_are_searched_only_makes_it_look_again() -> None:
+def test_config_search_is_retried_if_a_vm_disappears() -> None:
     pve, transport = proxmox({"GET /nodes/pve1/storage": []})
     answers = iter([done(stderr=VANISHED, exit_code=2), done(stderr=VANISHED, exit_code=2), done(exit_code=1)])
     transport.respond = lambda _command: next(answers)

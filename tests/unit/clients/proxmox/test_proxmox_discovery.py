@@ -155,7 +155,7 @@ def test_node_given_as_address_or_full_name_gets_the_name_that_proxmox_uses(net:
     assert list(found.links) == ["pve1"]
 
 
-def test_machine_names_itself_where_its_address_is_not_the_clusters(net: Net) -> None:
+def test_machine_reports_its_own_name_if_its_address_is_not_in_the_cluster(net: Net) -> None:
     server = net.api(says({"pve1": "192.0.2.1"}, "pve1"))
     found = net.find(named("127.0.0.1"), server=server)
     assert list(found.links) == ["pve1"]
@@ -198,7 +198,7 @@ def test_unreachable_node_is_a_problem_and_the_others_continue(net: Net) -> None
     assert "NODE_HOST_2" in problem.cure
 
 
-def test_nothing_at_all_gives_each_node_its_problem(net: Net) -> None:
+def test_each_node_gets_an_error_if_nothing_responds(net: Net) -> None:
     found = net.find(named("pve1"), server=None)
     assert (found.links, found.status, list(found.problems)) == ({}, None, ["pve1"])
 
@@ -232,7 +232,7 @@ def test_untrusted_certificate_with_via_api_is_a_problem_with_its_fix(net: Net) 
 
 
 @pytest.mark.parametrize("is_given", [True, False], ids=["own-addresses", "pve-ips"])
-def test_untrusted_certificates_are_fixed_by_each_node_s_own_key(net: Net, is_given: bool) -> None:
+def test_fix_for_untrusted_certificates_names_the_key_of_each_node(net: Net, is_given: bool) -> None:
     addresses = ("127.0.0.1", "127.0.0.2")
     members = dict(zip(("pve1", "pve2"), addresses, strict=True))
     server = net.api(says(members, "pve1"))
@@ -252,7 +252,7 @@ def test_untrusted_certificates_are_fixed_by_each_node_s_own_key(net: Net, is_gi
         assert ("Check that the node is powered on" in cure) is not is_given
 
 
-def test_node_of_which_no_name_is_known_is_fixed_by_its_address(net: Net) -> None:
+def test_fix_for_an_unnamed_node_uses_its_address(net: Net) -> None:
     problem = net.find(named("pve1"), server=None).problems["pve1"]
     assert problem.why == "pve1.invalid: name not known; pve1: name not known"
     assert problem.cure == "Set NODE_HOST_1 to the IP address of the Proxmox node."
@@ -288,7 +288,7 @@ def test_unreached_node_that_no_cluster_knows_is_a_wrong_name_and_not_switched_o
     assert "Check that the node is powered on" in found.problems["192.0.2.9"].cure
 
 
-def test_via_ssh_does_not_knock_at_the_api(net: Net) -> None:
+def test_via_ssh_does_not_contact_the_api(net: Net) -> None:
     server = net.api(says({"pve1": "127.0.0.1"}, "pve1"))
     net.ssh()
     net.shells = FakeShells({"127.0.0.1": "pve1"}, {"pve1": "127.0.0.1"})
@@ -328,7 +328,7 @@ def test_wrong_token_ends_the_search(net: Net) -> None:
     assert net.shells.asked == []
 
 
-def test_missing_token_leaves_ssh(net: Net) -> None:
+def test_missing_token_falls_back_to_ssh(net: Net) -> None:
     server = net.api(says({"pve1": "127.0.0.1"}, "pve1"))
     net.ssh()
     net.shells = FakeShells({"127.0.0.1": "pve1"}, {"pve1": "127.0.0.1"})
@@ -365,7 +365,7 @@ def test_host_outside_the_cluster_is_a_problem_of_its_own(net: Net, name: str) -
     assert "--env" in problem.cure
 
 
-def test_stranger_of_the_same_name_is_not_mistaken_for_the_member(net: Net) -> None:
+def test_foreign_host_with_the_same_name_is_not_mistaken_for_the_member(net: Net) -> None:
     server, api = strangers(net, says({"pve1": "127.0.0.2"}, "pve1"))
     found = net.find(named("pve1", "127.0.0.1"), named("127.0.0.2"), server=server, api=api)
     assert list(found.links) == ["pve1"]
@@ -390,7 +390,7 @@ def drain(end):
             pass
 
 
-def test_stranger_of_the_same_name_that_answers_first_is_not_mistaken_for_the_member_either(
+def test_foreign_host_with_the_same_name_is_rejected_even_if_it_responds_first(
     net: Net, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begin = tcp_probe.start_connecting
@@ -424,7 +424,7 @@ def test_host_with_unknown_membership_is_excluded_from_the_run(net: Net) -> None
     assert (list(found.links), list(found.problems)) == (["pve1"], ["NODE_2=pve2"])
 
 
-def test_cluster_with_most_of_the_configured_nodes_is_the_one(net: Net) -> None:
+def test_cluster_with_most_of_the_configured_nodes_is_chosen(net: Net) -> None:
     server, api = strangers(net, says({"pve2": "127.0.0.2", "pve3": "127.0.0.3"}, "pve2"))
     found = net.find(named("pve1", "127.0.0.1"), named("pve2", "127.0.0.2"), named("pve3"), server=server, api=api)
     assert list(found.links) == ["pve2"]
@@ -459,7 +459,7 @@ def test_hanging_name_lookup_does_not_delay_other_nodes(net: Net, monkeypatch: p
     assert time.monotonic() - started < 4
 
 
-def test_doors_that_never_answer_end_after_the_time_for_all(net: Net, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unresponsive_ports_share_one_timeout(net: Net, monkeypatch: pytest.MonkeyPatch) -> None:
     ends = []
 
     def never(*_):

@@ -75,7 +75,7 @@ def test_cluster_without_quorum_says_so() -> None:
 
 
 @pytest.mark.parametrize("data", [None, {}, ["x"], [{"type": "cluster"}]])
-def test_status_that_makes_no_sense_is_rejected(data: Any) -> None:
+def test_malformed_status_is_rejected(data: Any) -> None:
     with pytest.raises(Misunderstood):
         parsers.parse_cluster_status(data)
 
@@ -99,7 +99,7 @@ def test_host_as_recorded() -> None:
     assert pve.host("pve1") == HostStatus(7, 7, 7, 7, "9.2.11", 7)
 
 
-def test_memory_that_holds_files_is_free_on_older_releases_too() -> None:
+def test_page_cache_counts_as_free_memory_on_older_releases_too() -> None:
     memory = {"total": 9, "free": 1, "used": 6}
     data = {"uptime": "5", "cpuinfo": {"cpus": 4}, "memory": memory, "pveversion": "8"}
     assert read("/nodes/pve1/status", data).host("pve1") == HostStatus(5, 4, 9, 3, "8")
@@ -158,7 +158,7 @@ def test_features_missing_from_this_proxmox_read_as_empty() -> None:
     assert pve.vm_acl_paths(100) == ()
 
 
-def test_what_we_may_not_see_is_not_none() -> None:
+def test_hidden_data_is_not_treated_as_empty() -> None:
     with pytest.raises(Refused):
         read("/access/acl", Refused("GET", "denied", status=403)).vm_acl_paths(100)
 
@@ -307,7 +307,7 @@ def test_interfaces_of_the_guest_as_recorded() -> None:
     assert (nic.name, nic.addresses[0]) == ("eth0", "192.0.2.2")
 
 
-def test_silent_agent_is_refused_with_its_words() -> None:
+def test_unresponsive_agent_raises_with_the_proxmox_message() -> None:
     refused = Refused("GET", "QEMU guest agent is not running", status=500)
     with pytest.raises(Refused, match="not running"):
         read(f"{AGENT}/network-get-interfaces", refused).agent_interfaces("pve1", 100)

@@ -49,7 +49,7 @@ def always(stdout: str = "", stderr: str = "", exit_code: int = 0) -> Respond:
         ),
     ],
 )
-def test_call_becomes_its_command(call: tuple[str, str, dict[str, Any] | None], command: str) -> None:
+def test_api_call_is_translated_to_its_command(call: tuple[str, str, dict[str, Any] | None], command: str) -> None:
     ssh, shell = transport(always("null"))
     ssh.call(*call)
     assert shell.commands == [command]
@@ -131,7 +131,7 @@ def test_key_file_is_removed_when_the_command_fails(caplog: pytest.LogCaptureFix
     assert f"could not delete {KEYS}" in caplog.text
 
 
-def test_creation_whose_key_file_cannot_be_removed_is_undecided_so_that_the_next_run_looks_after_it() -> None:
+def test_creation_stays_undecided_if_its_key_file_cannot_be_removed() -> None:
     failures = {"rm": done("", "I/O error\n", 1), "qm": done()}
     ssh, _ = node_with_files(lambda line: failures.get(line.split()[0]))
     with pytest.raises(Undecided, match=r"removal of /run/homelab-sshkeys.*I/O error"):
@@ -183,7 +183,7 @@ def test_resize_that_fails_with_exit_code_0_is_refused_and_its_success_is_not() 
     assert ssh.call("PUT", path, params) is None
 
 
-def test_worries_about_the_locale_are_no_error_and_no_part_of_one() -> None:
+def test_locale_warnings_are_ignored() -> None:
     worry = "perl: warning: Setting locale failed.\nperl: warning: check:\n\tLANGUAGE = (unset),\n    are supported\n"
     ssh, _ = transport(always("[]\n", worry))
     assert ssh.call("GET", "/nodes/pve1/qemu") == []
@@ -193,7 +193,7 @@ def test_worries_about_the_locale_are_no_error_and_no_part_of_one() -> None:
     assert refused.value.why == "VM is locked (backup)"
 
 
-def test_task_of_pvesh_is_given_back_since_its_exit_code_says_nothing() -> None:
+def test_pvesh_task_is_returned_because_its_exit_code_is_meaningless() -> None:
     ssh, _ = transport(always('downloading x\n"UPID:pve1:1:2:3:download:x:root@pam:"\n', "download failed: refused\n"))
     upid = ssh.call("POST", "/nodes/pve1/storage/local/download-url", {"url": "http://x"})
     assert upid == "UPID:pve1:1:2:3:download:x:root@pam:"
@@ -247,7 +247,7 @@ def test_read_that_does_not_come_through_is_unreachable(errors: tuple[Exception,
 
 
 @pytest.mark.parametrize("error", [CUT, SLOW])
-def test_write_without_an_end_is_undecided_and_not_repeated(error: Exception) -> None:
+def test_unfinished_write_is_undecided_and_not_repeated(error: Exception) -> None:
     ssh, shell = transport(failing(error))
     with pytest.raises(Undecided):
         ssh.call("POST", "/nodes/pve1/qemu/100/status/start")

@@ -61,7 +61,7 @@ def test_many_threads_switch_once() -> None:
     "answer",
     [Undecided("POST", "cut off", "look"), Refused("POST", "403", "grant", status=403), Misunderstood("POST", "html")],
 )
-def test_answers_and_doubts_do_not_switch(answer: Exception) -> None:
+def test_error_responses_and_unknown_outcomes_do_not_switch_transport(answer: Exception) -> None:
     node = Node({GET: answer}, {GET: "ssh"})
     with pytest.raises(type(answer)):
         node.link.call("GET", "/version")
@@ -106,14 +106,14 @@ def test_other_node_behind_the_proxy_that_is_down_is_not_a_reason_to_switch() ->
     assert not node.link.uses_ssh
 
 
-def test_own_node_not_reached_by_its_proxy_is_one() -> None:
+def test_proxy_failure_for_the_same_node_switches_transport() -> None:
     behind = TargetUnreachable("GET", "595", "switch it on")
     node = Node({"GET /nodes/pve1/qemu": behind}, {"GET /nodes/pve1/qemu": []})
     assert node.link.call("GET", "/nodes/pve1/qemu") == []
     assert node.link.uses_ssh
 
 
-def test_api_that_takes_too_long_for_a_read_is_left_only_when_that_happens_again() -> None:
+def test_transport_switches_only_after_a_second_read_timeout() -> None:
     slow, quick = "GET /nodes/pve1/storage", "GET /nodes/pve1/qemu"
     node = Node({slow: ApiBusy("GET", "no answer in time", "wait"), quick: "api"}, {slow: "ssh", quick: "ssh"})
 

@@ -30,7 +30,7 @@ def test_a_bundle_that_was_replaced_is_read_again(tmp_path: Path) -> None:
     assert after != before
 
 
-def test_bundle_is_not_held_to_what_newer_pythons_want(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bundle_is_exempt_from_strict_x509_checks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     plain = ssl.create_default_context
 
     def strict(**given: str) -> ssl.SSLContext:

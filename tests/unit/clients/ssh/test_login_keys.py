@@ -58,7 +58,7 @@ def test_file_that_is_not_a_key_yields_no_keys(home, content):
     assert offered(home / "key") == LoginKeys(frozenset(), (home / "key",), is_complete=False)
 
 
-def test_without_a_path_the_keys_count_that_ssh_would_offer_at_the_address(home):
+def test_default_keys_are_those_that_ssh_would_offer(home):
     usual, named = made(home / ".ssh" / "id_ed25519"), made(home / ".ssh" / "lab")
     assert find_login_keys("ubuntu", None, None) == LoginKeys(frozenset({usual}), (home / ".ssh/id_ed25519",), True)
 
@@ -88,7 +88,7 @@ def test_agent_is_asked_and_one_without_keys_may_be_locked(home, monkeypatch):
     assert offered() == LoginKeys(frozenset(), (), is_complete=False)
 
 
-def test_user_that_ubuntu_cannot_make_is_refused():
+def test_user_that_ubuntu_cannot_create_is_refused():
     def check(user, image):
         check_user("pve1", replace(GUEST, user=user), f"https://images.example/{image}")
 
@@ -112,7 +112,7 @@ def test_user_that_ubuntu_cannot_make_is_refused():
         ("ssh-ed25519 BBB", set(), True, "would be unable to log in"),
     ],
 )
-def test_only_a_key_that_certainly_does_not_fit_stands_against_a_vm(home, accepted, public, is_complete, said):
+def test_only_a_definite_key_mismatch_blocks_a_vm(home, accepted, public, is_complete, said):
     guest = replace(GUEST, public_keys=accepted, public_keys_file=home / "my keys.pub")
     keys = LoginKeys(frozenset(public), (home / "key",) if public else (), is_complete)
     try:

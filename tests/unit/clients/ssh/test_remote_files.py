@@ -85,16 +85,14 @@ def test_root_only_file_is_stored_in_a_root_only_directory(shell: Shell, tmp_pat
     assert modes(new.parent, new, old.parent, old) == ["700", "600", "750", "600"]
 
 
-def test_programs_get_their_arguments_and_no_shell_has_anything_to_do(
-    shell: Shell, server: SshServer, tmp_path: Path
-) -> None:
+def test_programs_are_run_without_shell_syntax(shell: Shell, server: SshServer, tmp_path: Path) -> None:
     put_private_file(shell, str(tmp_path / "a b;c"), b"secret")
 
     assert [shlex.join(shlex.split(line)) for line in server.commands] == server.commands
     assert not any("secret" in line for line in server.commands)
 
 
-def test_file_that_does_not_arrive_whole_leaves_the_one_before_it(shell: Shell, tmp_path: Path) -> None:
+def test_incomplete_transfer_keeps_the_previous_file(shell: Shell, tmp_path: Path) -> None:
     path = tmp_path / "there" / "k3s"
     put_file(shell, target(path), CONTENT)
 
@@ -134,7 +132,7 @@ def test_connection_that_is_lost_half_way_changes_nothing_and_the_next_try_succe
     assert [*path.parent.iterdir()] == [path]
 
 
-def test_parts_that_killed_runs_left_go_and_nothing_else(shell: Shell, tmp_path: Path) -> None:
+def test_only_partial_files_of_killed_runs_are_removed(shell: Shell, tmp_path: Path) -> None:
     folder = tmp_path / "there"
     folder.mkdir()
     kept = [".mine.part", ".x[1].img.part", ".x[1].img.original", ".x1.img.0123abcd.part", "x[1].img"]
@@ -170,7 +168,7 @@ def test_unwritable_path_is_reported_with_the_remote_error(shell: Shell, tmp_pat
         ("mv", done("", "", 1), Undecided),
     ],
 )
-def test_step_that_fails_or_makes_no_sense_ends_it(program: str, answer: object, error: type[HomelabError]) -> None:
+def test_failed_or_malformed_step_aborts_the_transfer(program: str, answer: object, error: type[HomelabError]) -> None:
     usual = {"mktemp": done("/x/.y.0123abcd.part\n"), "sha256sum": done(f"{hashlib.sha256(b'').hexdigest()}  x\n")}
     shell = FakeShell(lambda line, _: {**usual, program: answer}.get(line.split()[0], done()))
 

@@ -100,7 +100,7 @@ def shell(shells: SshPool, server: SshServer) -> Shell:
     return shells.node("127.0.0.1", server.port)
 
 
-def test_machine_is_asked_to_answer_in_english(shell: Shell, server: SshServer) -> None:
+def test_remote_commands_use_an_english_locale(shell: Shell, server: SshServer) -> None:
     shell.run(["env"])
     french = {"PATH": os.defpath, "LANG": "fr_FR.UTF-8", "LC_MESSAGES": "fr_FR.UTF-8"}
 
@@ -109,7 +109,7 @@ def test_machine_is_asked_to_answer_in_english(shell: Shell, server: SshServer) 
     assert {"LANG=C.UTF-8", "LC_MESSAGES=C"} <= set(printed.splitlines())
 
 
-def test_words_of_a_list_arrive_quoted(shell: Shell) -> None:
+def test_arguments_are_quoted(shell: Shell) -> None:
     assert shell.run(["echo", "a b", "$(reboot)", "it's"]).stdout == """echo 'a b' '$(reboot)' 'it'"'"'s'"""
 
 
@@ -156,7 +156,7 @@ def test_deadline_ends_a_hanging_command(shell: Shell) -> None:
     assert shell.run(["usable"]).stdout == "usable"
 
 
-def test_command_that_takes_too_long_is_named_without_what_starts_it(shell: Shell) -> None:
+def test_timeout_names_the_command_without_its_wrapper(shell: Shell) -> None:
     with pytest.raises(TimedOut, match=r": apt-get install \.\.\."):
         shell.run(["sudo", "-n", "env", "LC_ALL=C", "apt-get", "install", "jq"], timeout_s=0)
 
@@ -189,7 +189,7 @@ def test_drop_in_mid_command_is_undecided_and_the_next_command_connects_again(sh
 
 
 @pytest.mark.parametrize("error", [EOFError, OSError])
-def test_channel_of_a_connection_that_has_just_gone_is_closed_without_a_word(error: type[Exception]) -> None:
+def test_channel_of_a_dropped_connection_is_closed_silently(error: type[Exception]) -> None:
     class Gone:
         def close(self) -> None:
             raise error
@@ -219,7 +219,7 @@ def test_many_threads_share_one_connection(shell: Shell, server: SshServer) -> N
     assert server.logins == 1
 
 
-def test_cipher_that_costs_least_is_agreed_on(shell: Shell, server: SshServer) -> None:
+def test_cheapest_cipher_is_negotiated(shell: Shell, server: SshServer) -> None:
     shell.run(["x"])
     assert server.connections[0].get_extra_info("recv_cipher") == "aes256-gcm@openssh.com"
 
@@ -286,7 +286,7 @@ def test_wrong_key_is_a_refused_login_with_the_command_to_fix_it(tmp_path: Path,
     )
 
 
-def test_key_is_copied_the_way_that_ssh_config_knows(tmp_path: Path, server: SshServer) -> None:
+def test_key_copy_hint_follows_ssh_config(tmp_path: Path, server: SshServer) -> None:
     """Only the name that was given leads through its ProxyJump, and not the address behind it."""
     other = tmp_path / "other"
     other.write_bytes(asyncssh.generate_private_key("ssh-ed25519").export_private_key())
@@ -299,7 +299,7 @@ def test_key_is_copied_the_way_that_ssh_config_knows(tmp_path: Path, server: Ssh
 
 
 @pytest.mark.parametrize("kind", ["ssh-rsa", "ecdsa-sha2-nistp256"])
-def test_refused_key_is_called_so_whatever_its_kind(tmp_path: Path, server: SshServer, kind: str) -> None:
+def test_rejected_key_is_reported_for_every_key_type(tmp_path: Path, server: SshServer, kind: str) -> None:
     """paramiko tries each file as every kind of key, and reports the last attempt."""
     other = tmp_path / "other"
     other.write_bytes(asyncssh.generate_private_key(kind).export_private_key())

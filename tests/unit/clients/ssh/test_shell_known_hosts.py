@@ -57,7 +57,7 @@ def known(tmp_path: Path, text: str, **options: object) -> KnownHosts:
         "hashed-port",
     ],
 )
-def test_line_for_the_host_vouches_for_its_key(tmp_path: Path, names: str, port: int) -> None:
+def test_matching_known_hosts_line_verifies_the_key(tmp_path: Path, names: str, port: int) -> None:
     hosts = known(tmp_path, f"# comment\n\nbroken\n{names} {KEY} a comment\n")
     hosts.check("pve1", port, KEY)
     assert hosts.preferred_key_types("pve1", port) == ("ssh-ed25519",)
@@ -66,7 +66,7 @@ def test_line_for_the_host_vouches_for_its_key(tmp_path: Path, names: str, port:
 @pytest.mark.parametrize(
     "line", ["pve*,!pve1", "pve12", "[pve1]:2223", "|1|no base64|x", hashed("pve2"), "@cert-authority pve1"]
 )
-def test_line_for_another_host_does_not_vouch(tmp_path: Path, line: str) -> None:
+def test_line_for_another_host_does_not_verify_the_key(tmp_path: Path, line: str) -> None:
     with pytest.raises(UnknownHostKey):
         known(tmp_path, f"{line} {KEY}\n").check("pve1", 22, KEY)
 
@@ -266,7 +266,7 @@ def test_checking_values_of_openssh_are_understood(tmp_path: Path, value: str, a
     ],
     ids=["condition-with-an-equals-sign", "as-fedora-begins-its-settings", "host-line-in-a-file-for-another-host"],
 )
-def test_blocks_are_for_the_machines_for_which_ssh_uses_them(tmp_path: Path, config: str) -> None:
+def test_host_blocks_match_as_in_openssh(tmp_path: Path, config: str) -> None:
     (tmp_path / "nodes").write_text("Host 192.0.2.*\n  Port 99\n")
 
     assert resolve_host_options("192.0.2.11", 22, wanted(tmp_path, config.format(home=tmp_path))).port == 2222

@@ -70,7 +70,7 @@ def refusal(path):
     return str(caught.value).removeprefix(f"{path} ")
 
 
-def test_what_was_written_is_read_again_and_only_by_its_owner(path):
+def test_archive_round_trips_and_is_readable_only_by_its_owner(path):
     found = archive.read(path)
 
     assert found == BACKUP
@@ -81,7 +81,7 @@ def test_what_was_written_is_read_again_and_only_by_its_owner(path):
     assert [(one.name, one.stat().st_mode & 0o777) for one in path.parent.iterdir()] == [("b.tar.gz", 0o600)]
 
 
-def test_tar_opens_it(path):
+def test_archive_can_be_opened_with_tar(path):
     assert subprocess.run(["tar", "-xzOf", path, "etcd.snapshot"], capture_output=True, check=True).stdout == SNAPSHOT
 
 
@@ -106,7 +106,7 @@ def test_a_snapshot_that_etcd_would_refuse_leaves_no_file(tmp_path):
 
 
 @pytest.mark.parametrize("kept", [5, 300, 1 << 20, -9, -1])
-def test_a_file_that_is_cut_off_is_refused(path, kept):
+def test_truncated_archive_is_refused(path, kept):
     path.write_bytes(path.read_bytes()[:kept])
 
     assert refusal(path) == "is truncated: the end of the file is missing"
@@ -151,13 +151,13 @@ def with_files(files):
 
 
 @pytest.mark.parametrize("other", ["/etc/motd", "/etc/rancher/k3s/notes.txt", "/srv/server/manifests/a.skip"])
-def test_a_file_that_no_setting_leads_to_is_refused_by_its_name(path, other):
+def test_unreferenced_file_is_refused_by_name(path, other):
     repack(path, with_files({other: b"text"}))
 
     assert refusal(path) == f"is damaged: it contains {other!r}, which is not part of the k3s configuration of one"
 
 
-def test_only_files_that_settings_lead_to_are_written_to_a_server(path):
+def test_only_referenced_files_are_written_to_a_server(path):
     named = {
         "/etc/audit.yaml": b"webhook: hooks/ca.pem",
         "/etc/hooks/ca.pem": b"a certificate",

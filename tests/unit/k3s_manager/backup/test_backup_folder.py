@@ -70,7 +70,7 @@ def test_relative_directory_is_refused():
         ("", "3C:22:FB:00:00:01", "ext4", None),
     ],
 )
-def test_backups_on_the_proxmox_that_they_save(tmp_path, monkeypatch, node, mac, kind, said):
+def test_backup_directory_on_the_same_proxmox_is_detected(tmp_path, monkeypatch, node, mac, kind, said):
     monkeypatch.setattr(directory, "PVE_LOCAL_LINK", tmp_path / "local")
     monkeypatch.setattr(directory, "MOUNTS", tmp_path / "mounts")
     (tmp_path / "mounts").write_text(f"/dev/sda1 / ext4 rw 0 0\nsource {tmp_path} {kind} rw 0 0\n")

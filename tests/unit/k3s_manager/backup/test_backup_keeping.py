@@ -34,7 +34,7 @@ def test_a_long_pause_deletes_nothing():
     assert find_expired(ago(0, 300, 301, 302, 303, 304, 305), NOW) == []
 
 
-def test_files_from_the_future_neither_count_nor_go(tmp_path):
+def test_future_dated_files_are_neither_counted_nor_deleted(tmp_path):
     series = BackupSeries(tmp_path, "0123abcd")
     for day in (-1, *range(1, 20)):
         series.path_at(NOW + day * DAY).touch()

@@ -77,7 +77,7 @@ def at(path: str) -> dict[str, Any]:
 CLAIM = {"name": "data", "persistentVolumeClaim": {"claimName": "data-pvc-1"}}
 
 
-def test_volume_that_only_this_node_can_give_is_named_by_its_claim() -> None:
+def test_node_local_volume_is_named_by_its_claim() -> None:
     found = bound_to("a", NODES, [volume(nodeAffinity=on("a")), volume("pvc-2", nodeAffinity=on("b"))], [])
 
     assert found == ("default/data-pvc-1 (volume pvc-1, local-path)",)
@@ -115,11 +115,11 @@ def test_unclaimed_volume_is_listed_by_its_own_name() -> None:
     assert found == ("volume pvc-1 (no storage class)",)
 
 
-def test_of_a_node_that_is_gone_the_host_name_is_known() -> None:
+def test_hostname_of_a_deleted_node_is_still_known() -> None:
     assert bound_to("gone", NODES, [volume(nodeAffinity=on("gone"))], []) != ()
 
 
-def test_volume_on_a_host_s_disk_without_affinity_is_where_the_pod_with_its_claim_runs() -> None:
+def test_local_volume_without_affinity_is_located_by_its_pod() -> None:
     anywhere = volume(hostPath={"path": "/srv/db"})
 
     assert bound_to("a", NODES, [anywhere], [pod(CLAIM)]) == ("default/data-pvc-1 (volume pvc-1, local-path)",)
@@ -136,7 +136,7 @@ def test_host_path_of_a_pod_counts_unless_it_belongs_to_the_os(path: str, counts
 
 
 @pytest.mark.parametrize("phase", ["Succeeded", "Failed"])
-def test_pod_that_a_shutdown_of_its_machine_ended_counts_and_one_that_was_done_does_not(phase: str) -> None:
+def test_pod_ended_by_a_shutdown_counts_but_a_completed_pod_does_not(phase: str) -> None:
     policies = ("Always", "OnFailure", "Never")
     pods = [pod(at("/srv"), phase=phase, restartPolicy=policy) for policy in policies]
 
@@ -182,7 +182,7 @@ def test_pod_that_waits_for_this_node_alone_has_its_files_here(spec: dict[str, A
         volume(nodeAffinity=affinity({"operator": "In"})),
     ],
 )
-def test_what_is_not_understood_is_never_left_out(broken: dict[str, Any]) -> None:
+def test_malformed_object_is_never_ignored(broken: dict[str, Any]) -> None:
     with pytest.raises(Misunderstood, match="cannot parse the volumes and pods of a"):
         bound_to("a", NODES, [broken], [])
 

@@ -41,7 +41,7 @@ def test_members_that_are_not_healthy_are_named(changes: dict[str, Any], members
     assert describe_unhealthy(nodes, [EtcdMember(name) for name in members]) == missing
 
 
-def test_a_learner_is_waited_for_and_the_machine_in_question_is_not() -> None:
+def test_learner_is_awaited_but_the_target_machine_is_not() -> None:
     nodes = [k3s_node("one", is_ready=False), k3s_node("two")]
     members = [EtcdMember("one-1"), EtcdMember("two-2", is_learner=True)]
 
@@ -74,7 +74,7 @@ def test_a_learner_is_waited_for_and_the_machine_in_question_is_not() -> None:
         "never were there",
     ],
 )
-def test_pods_are_waited_for_if_there_were_more_and_are_still_wanted(
+def test_missing_pods_are_awaited_while_they_are_still_desired(
     before: int, spec: dict[str, Any], status: dict[str, Any], reasons: tuple[str, ...]
 ) -> None:
     assert (
@@ -157,13 +157,13 @@ REBUILDS = ("Longhorn is rebuilding 1 volume (pvc-1)",)
         "just created",
     ],
 )
-def test_volume_is_waited_for_if_it_is_in_use_and_gets_better(
+def test_volume_is_awaited_if_it_is_in_use_and_recovering(
     nodes: set[str], found: list[dict[str, Any]], reasons: tuple[str, ...]
 ) -> None:
     assert describe_unsafe_volumes(found, nodes) == reasons
 
 
-def test_volumes_are_named_by_their_claims_and_not_all_of_many() -> None:
+def test_volumes_are_named_by_claim_and_long_lists_are_shortened() -> None:
     known = {"kubernetesStatus": {"namespace": "media", "pvcName": "films"}}
 
     assert describe_unsafe_volumes([volume(**known)], TWO) == ("Longhorn is rebuilding 1 volume (media/films)",)

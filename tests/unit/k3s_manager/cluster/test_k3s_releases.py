@@ -33,7 +33,7 @@ from homelab.k3s_manager.cluster.versions import (
         ("v1.41.0+k3s1", (3, 7, 1)),
     ],
 )
-def test_release_is_known_by_its_etcd(release, etcd):
+def test_etcd_version_is_known_for_each_release(release, etcd):
     assert etcd_version_of(release) == etcd
 
 
@@ -111,7 +111,7 @@ NEWEST = {minor_version_of(release): release for release in [*RELEASES, "v1.37.1
         ("33.5+k3s1 34.1+k3s1", "", "33.10+k3s1 34.9+k3s1"),
     ],
 )
-def test_upgrade_goes_by_these_releases(servers, line, stops):
+def test_upgrade_path_has_the_expected_releases(servers, line, stops):
     running = [f"v1.{one}" for one in servers.split()]
 
     assert find_upgrade_path(running, resolve_target_release(running, NEWEST, line), NEWEST) == tuple(

@@ -58,7 +58,7 @@ def test_existing_role_of_a_machine_is_compensated_by_one_that_has_not_started(
     assert roles(made, keeper) == [kept]
 
 
-def test_role_that_was_meant_for_it_changes_nothing() -> None:
+def test_role_that_matches_the_plan_changes_nothing() -> None:
     made, heard = board(ONE, TWO, THREE)
     roles(made, ONE)
 

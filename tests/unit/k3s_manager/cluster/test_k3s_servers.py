@@ -175,7 +175,7 @@ def test_look_does_not_repeat_a_search_that_has_just_timed_out_while_all_servers
     assert attempts == [ONE, TWO] * searches
 
 
-def test_question_goes_to_the_next_server_once_the_first_fails() -> None:
+def test_query_fails_over_to_the_next_server() -> None:
     machines = {ONE: Machine("one"), TWO: Machine("two")}
     asked = servers(machines)
     assert asked.look()[1].host_name == "one"
@@ -228,7 +228,7 @@ def test_server_that_cannot_list_nodes_is_reported_in_the_words_of_k3s_with_a_fi
 
 
 @pytest.mark.parametrize("wants", ["a password", "a terminal", "interactive authentication"])
-def test_where_sudo_asks_for_something_the_line_that_allows_it_is_named(wants: str) -> None:
+def test_sudo_prompt_is_reported_with_the_sudoers_line(wants: str) -> None:
     machine = FakeShell(lambda *_: done(stderr=f"sudo: {wants} is required\n", exit_code=1), "one")
 
     with pytest.raises(NodeFailed) as failed:
@@ -329,7 +329,7 @@ def test_server_of_another_cluster_causes_a_warning_even_during_a_restart() -> N
     ],
     ids=["changed host key", "unknown host key", "another cluster", "began anew"],
 )
-def test_remembered_server_does_not_stand_in_for_a_listed_one_that_may_be_another(listed: Machine) -> None:
+def test_remembered_server_does_not_replace_a_listed_one_of_uncertain_identity(listed: Machine) -> None:
     remembered = Machine("three")
 
     with pytest.raises(HomelabError):
@@ -352,7 +352,7 @@ def test_remembered_server_is_trusted_only_with_the_ca_of_the_cluster(ca: str) -
 @pytest.mark.parametrize(
     ("failure", "is_named"), [(UnknownHostKey("SSH", "unknown"), True), (TimedOut("kubectl", "no end"), False)]
 )
-def test_remembered_server_is_to_be_listed_only_where_that_helps(failure: HomelabError, is_named: bool) -> None:
+def test_listing_a_remembered_server_is_suggested_only_if_it_helps(failure: HomelabError, is_named: bool) -> None:
     with pytest.raises(Unreachable) as failed:
         servers({THREE: Machine("three", failure=failure)}, known=REMEMBERED).look()
 
@@ -361,7 +361,7 @@ def test_remembered_server_is_to_be_listed_only_where_that_helps(failure: Homela
     )
 
 
-def test_server_that_is_to_go_is_not_asked_at_its_other_address_either() -> None:
+def test_departing_server_is_not_queried_at_its_other_address() -> None:
     asked = servers({ONE: Machine("one"), THREE: Machine("one")}, known=REMEMBERED)
 
     with pytest.raises(Unreachable):
@@ -404,7 +404,7 @@ def test_reinitialized_server_is_skipped_when_the_cluster_is_known() -> None:
         "Unable to connect to the server: x509: certificate has expired or is not yet valid",
     ],
 )
-def test_server_whose_certificates_have_expired_is_to_be_restarted(said: str) -> None:
+def test_expired_server_certificates_suggest_a_restart(said: str) -> None:
     asked = K3sServer(FakeShell(lambda _line, _: CommandResult(1, "", said)), ONE)
 
     with pytest.raises(Refused) as refused:
@@ -425,7 +425,7 @@ def test_server_of_another_cluster_receives_no_commands_meant_for_the_first() ->
     assert not any("delete" in line for line in machines[TWO].commands)
 
 
-def test_server_over_ssh_is_of_the_cluster_that_was_asked_through_its_api() -> None:
+def test_ssh_server_must_belong_to_the_cluster_seen_through_the_api() -> None:
     asked = servers({ONE: Machine("one")})
     assert asked.wrong_cluster_error("192.0.2.9", shown_by("the CA of the API")) is None
 
@@ -463,7 +463,7 @@ ALIKE = [
 
 
 @pytest.mark.parametrize("machines", ALIKE)
-def test_servers_of_one_cluster_agree_and_who_does_not_answer_says_nothing(machines: dict[str, Machine]) -> None:
+def test_servers_of_one_cluster_agree_and_unresponsive_ones_are_ignored(machines: dict[str, Machine]) -> None:
     servers(machines).check_single_cluster()
 
 
@@ -480,7 +480,7 @@ def test_a_warning_is_reported_once() -> None:
     assert said == [f"{passed_over}; using two at {TWO} instead", "moved"]
 
 
-def test_server_of_the_cluster_of_before_is_known_by_its_ca() -> None:
+def test_server_of_the_previous_cluster_is_recognized_by_its_ca() -> None:
     asked = servers({})
     asked.known = KnownCluster(ca.cluster_ids(pem("the CA")), (KnownServer("two", "", (ONE, TWO)),), "uid")
 
@@ -500,7 +500,7 @@ def test_server_that_lost_its_data_and_started_over_is_not_mistaken_for_the_clus
     assert asked.wrong_cluster_error(ONE, shown_by("the CA", uid="uid")) is None
 
 
-def test_server_with_a_rotated_ca_is_known_by_what_stays() -> None:
+def test_server_is_recognized_after_a_ca_rotation() -> None:
     asked = servers({})
     asked.known = KnownCluster(ca.cluster_ids(pem("the CA")), uid="uid")
 
@@ -535,7 +535,7 @@ READY, STALE = k3s_node("a", system_uuid="u"), k3s_node("a", system_uuid="u", is
         (OTHER, [], [VmMembership("u", forgotten_ca_hash="bb11"), VmMembership("v", has_role_tag=True)], False),
     ],
 )
-def test_cluster_that_answers_is_ours_only_by_what_is_known_of_the_vms(known, nodes, marks, expected):
+def test_responding_cluster_is_accepted_only_if_it_matches_the_vms(known, nodes, marks, expected):
     assert is_cluster_of_vms(OURS, nodes, known, marks) == expected
 
 
@@ -579,7 +579,7 @@ def test_password_is_deleted_only_when_no_node_has_the_name(nodes: tuple[object,
 # --- the CA ------------------------------------------------------------------------------------------------------
 
 
-def test_a_bundle_is_known_in_tokens_by_its_root() -> None:
+def test_ca_bundle_is_hashed_by_its_root_certificate() -> None:
     first, root = pem("intermediate"), pem("root")
 
     assert ca.token_hashes(first + root) == ca.fingerprints(root)
@@ -587,7 +587,7 @@ def test_a_bundle_is_known_in_tokens_by_its_root() -> None:
     assert ca.token_hashes(root) != ca.fingerprints(root)
 
 
-def test_cluster_is_named_by_the_hash_of_its_tokens_however_the_ca_is_broken_into_lines() -> None:
+def test_cluster_hash_ignores_line_breaks_in_the_ca() -> None:
     root = pem("root" * 30)
     body = root.splitlines()[1]
     as_k3s_writes_it = root.replace(body, "\n".join(textwrap.wrap(body, 64)))

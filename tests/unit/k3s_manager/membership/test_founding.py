@@ -15,5 +15,5 @@ from homelab.k3s_manager.membership.bootstrap import ALTERNATIVE_CIDRS, choose_c
         ("default via 10.43.7.1 dev eth0 onlink", ALTERNATIVE_CIDRS),
     ],
 )
-def test_home_in_the_range_that_k3s_gives_its_pods_keeps_it(route, ranges):
+def test_pod_network_avoids_a_lan_in_the_default_k3s_range(route, ranges):
     assert choose_cidrs(route) == ranges

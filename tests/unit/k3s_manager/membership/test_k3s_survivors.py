@@ -21,7 +21,7 @@ KNOWN = KnownCluster(("0123456789abcdef",), (KnownServer("k3s-server", "", (ADDR
     [("", 7, False), ("", 28, False), ("127.0.0.1", 28, True), ("127.0.0.1", 22, True), ("", 127, True)],
     ids=["nothing listens", "no connection", "it is slow", "it is starting", "no curl"],
 )
-def test_server_that_accepts_connections_and_gives_no_answer_may_live(
+def test_server_that_accepts_connections_without_responding_may_be_alive(
     printed: str, exit_code: int, is_unclear: bool
 ) -> None:
     machine = FakeShell(lambda *_: done(printed, exit_code=exit_code), "k3s-server")

@@ -55,7 +55,7 @@ def test_exit_that_the_os_may_cause_is_a_failure(form: str, reason: str) -> None
         "write /var/lib/rancher/k3s: no space left on device",
     ],
 )
-def test_exit_that_the_cluster_or_its_data_causes_is_not(form: str, reason: str) -> None:
+def test_exit_caused_by_the_cluster_or_its_data_is_not_a_failure(form: str, reason: str) -> None:
     assert find_os_failure(journal(form.format(reason))) == ""
 
 

@@ -70,7 +70,7 @@ def installed():
     return install
 
 
-def test_script_runs_with_nothing_of_the_machine_s_environment_and_what_is_secret_is_in_no_command(installed):
+def test_script_runs_in_a_clean_environment_and_no_command_contains_a_secret(installed):
     shell = installed()
 
     assert shell.files.read(INSTALL_SCRIPT).decode() == SCRIPT
@@ -95,7 +95,7 @@ def test_machine_downloads_nothing(installed, is_airgapped):
     assert not any("curl" in line for line in shell.commands)
 
 
-def test_files_that_an_earlier_version_was_killed_in_writing_go(installed):
+def test_partial_files_of_an_earlier_version_are_removed(installed):
     shell = installed(left=[f"{CONFIG}.new", f"{BINARY}.new"])
 
     assert set(shell.files.sizes()) == {CONFIG, INSTALL_SCRIPT, BINARY}
@@ -137,7 +137,7 @@ def joined(texts: Mapping[str, str]) -> FileShell:
     ],
     ids=["some", "all", "none"],
 )
-def test_what_an_earlier_join_left_in_the_environment_of_the_service_goes(before: str, after: str) -> None:
+def test_service_environment_from_an_earlier_join_is_removed(before: str, after: str) -> None:
     path = "/etc/systemd/system/k3s-agent.service.env"
     shell = joined({path: before})
 

@@ -16,7 +16,7 @@ def vm(answer: CommandResult) -> FakeShell:
     return FakeShell(lambda line, _: answer if line.startswith("systemctl") else done(exit_code=1))
 
 
-def test_words_of_a_login_between_the_answers_are_not_a_unit() -> None:
+def test_login_banner_is_not_mistaken_for_a_unit() -> None:
     said = f"Welcome\n\n{SHOWN}Id=k3s-agent.service\nLoadState=loaded\nActiveState=failed\n"
 
     found = install.inspect_k3s(vm(done(said)), "a")

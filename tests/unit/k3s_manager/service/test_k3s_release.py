@@ -67,7 +67,7 @@ def machine():
     return make
 
 
-def test_two_machines_get_what_was_downloaded_once_each_file_with_its_checksum(tmp_path, machine):
+def test_one_download_serves_two_machines_and_each_file_is_verified(tmp_path, machine):
     source = Source(tmp_path, is_airgapped=True)
     first, second = machine(), machine()
 
@@ -81,7 +81,7 @@ def test_two_machines_get_what_was_downloaded_once_each_file_with_its_checksum(t
         assert [files.entry(path).mode for path in (BINARY, f"{FOLDER}/{IMAGES}", FOLDER)] == [0o755, 0o644, 0o755]
 
 
-def test_without_the_wish_for_images_the_binary_is_copied_alone(tmp_path, machine):
+def test_only_the_binary_is_copied_unless_images_are_requested(tmp_path, machine):
     shell = machine("x86_64")
 
     Source(tmp_path).releases.copy_to(shell, "a", VERSION)
@@ -119,7 +119,7 @@ def test_file_that_the_release_does_not_have_is_named(tmp_path, machine):
 # --- what an earlier run downloaded --------------------------------------------------------------------------------
 
 
-def test_release_of_an_earlier_run_is_copied_without_any_way_to_the_internet(tmp_path, machine):
+def test_cached_release_is_copied_offline(tmp_path, machine):
     Source(tmp_path).releases.copy_to(machine("x86_64"), "a", VERSION)
     offline, shell = Source(tmp_path, lacks="https://"), machine("x86_64")
 
@@ -132,7 +132,7 @@ def test_release_of_an_earlier_run_is_copied_without_any_way_to_the_internet(tmp
 
 
 @pytest.mark.parametrize("lacks", ["sha256sum", "%2Bk3s1/k3s"])
-def test_release_that_was_never_downloaded_is_missed(tmp_path, machine, lacks):
+def test_uncached_release_is_reported_as_missing(tmp_path, machine, lacks):
     with pytest.raises(DownloadFailed, match="no connection"):
         Source(tmp_path, lacks=lacks).releases.copy_to(machine("x86_64"), "a", VERSION)
 
@@ -160,12 +160,12 @@ def test_install_script_of_an_earlier_run_is_used_where_it_cannot_be_fetched(tmp
     assert "other than the k3s install script" in said[1]
 
 
-def test_script_that_was_never_fetched_is_missed(tmp_path):
+def test_uncached_script_is_reported_as_missing(tmp_path):
     with pytest.raises(NodeFailed, match="cannot use the k3s install script"):
         script_source(tmp_path, [""], []).install_script()
 
 
-def test_names_are_those_of_the_release_s_files():
+def test_file_names_match_the_release_assets():
     assert [piece.name for piece in release_files("amd64", has_images=True)] == [
         "k3s",
         "k3s-airgap-images-amd64.tar.zst",
@@ -173,6 +173,6 @@ def test_names_are_those_of_the_release_s_files():
     assert [piece.name for piece in release_files("arm64", has_images=False)] == ["k3s-arm64"]
 
 
-def test_checksums_are_read_by_whole_names_and_nothing_else_counts():
+def test_checksums_match_whole_file_names_only():
     text = f"{'a' * 64}  k3s\n{'b' * 64} *k3s-arm64\nabc  k3s-armhf\n<html>\n\n"
     assert parse_checksums(text) == {"k3s": "a" * 64, "k3s-arm64": "b" * 64}

@@ -72,5 +72,5 @@ def test_settings_that_were_removed_on_the_way_are_named(settings, running, goal
         ("v1.38.0+k3s1", "v1.38.2+k3s1", ()),
     ],
 )
-def test_lines_whose_removals_are_not_known_are_named(running, goal, lines):
+def test_minor_versions_with_unknown_removals_are_named(running, goal, lines):
     assert unchecked_minor_versions(running, goal) == lines
