@@ -55,7 +55,7 @@ def test_lists_come_back_empty_without_vm_audit(lab: Lab) -> None:
     assert [vm["vmid"] for vm in api(lab).nodes("pve1").qemu.get()] == [100]
 
 
-def test_nodes_lose_their_numbers_without_sys_audit(lab: Lab) -> None:
+def test_node_statistics_are_hidden_without_sys_audit(lab: Lab) -> None:
     assert all({"maxmem", "uptime", "cpu"} <= set(node) for node in api(lab).nodes.get())
     lab.fault("token-lacks", privileges="Sys.Audit")
     for node in api(lab).nodes.get():
@@ -139,7 +139,7 @@ def test_a_privilege_missing_for_a_change_is_named(of_release: Lab, privilege: s
         ({"memory": "1024", "balloon": "600"}, ""),
     ],
 )
-def test_what_a_roots_token_may_set(lab: Lab, values: dict[str, str], said: str) -> None:
+def test_root_token_may_set_only_some_options(lab: Lab, values: dict[str, str], said: str) -> None:
     ended(lab, api(lab).nodes("pve1").qemu.post(vmid=100, memory="512", serial0="socket"))
     lab.look(lambda world: world.vms[100].config.update(serial1="/dev/ttyS0"))
     change = api(lab).nodes("pve1").qemu(100).config.put
@@ -149,7 +149,7 @@ def test_what_a_roots_token_may_set(lab: Lab, values: dict[str, str], said: str)
         change(**values)
 
 
-def test_the_order_of_starting_is_the_hosts_matter(lab: Lab) -> None:
+def test_startup_order_requires_a_privilege_on_the_host(lab: Lab) -> None:
     ended(lab, api(lab).nodes("pve1").qemu.post(vmid=100))
     lab.fault("token-lacks", privileges="Sys.Modify")
     said = refusal(api(lab).nodes("pve1").qemu(100).config.put, startup="order=1")
@@ -225,14 +225,14 @@ def test_creating_a_vm_with_a_disk_requires_privileges_for_both(lab: Lab) -> Non
          "403 Permission check failed (/storage/local, Datastore.AllocateSpace)"),
     ],
 )  # fmt: skip
-def test_what_is_wanted_beside_a_new_vm_needs_its_privilege(
+def test_extra_actions_at_vm_creation_need_their_own_privileges(
     lab: Lab, params: dict[str, str], privilege: str, said: str
 ) -> None:
     lab.fault("token-lacks", privileges=privilege)
     assert refusal(api(lab).nodes("pve1").qemu.post, vmid=100, **params) == said
 
 
-def test_a_separated_token_has_what_both_it_and_its_user_have(lab: Lab) -> None:
+def test_separated_token_has_only_privileges_shared_with_its_user(lab: Lab) -> None:
     service(lab)
     lab.look(lambda world: permissions.grant(world, "/", [OWNER], "PVEAdmin"))
     assert token_of(lab, OWNER, NAME).access.permissions.get() == {}
@@ -241,7 +241,7 @@ def test_a_separated_token_has_what_both_it_and_its_user_have(lab: Lab) -> None:
     assert token_of(lab, OWNER, NAME).access.permissions.get() == {"/vms": dict.fromkeys(audits, 1)}
 
 
-def test_a_role_on_a_path_below_takes_the_place_of_the_one_above(lab: Lab) -> None:
+def test_role_on_a_subpath_overrides_the_inherited_role(lab: Lab) -> None:
     pve = service(lab)
     grant(lab, "/vms", "PVEVMAdmin")
     grant(lab, "/vms/100", "NoAccess")
@@ -307,7 +307,7 @@ def test_pool_that_holds_something_is_not_deleted(lab: Lab) -> None:
     assert pve.pools.get() == []
 
 
-def test_the_agents_privilege_is_vm_monitor_before_9_and_the_guest_agents_own_since(of_release: Lab) -> None:
+def test_guest_agent_needs_vm_monitor_before_proxmox_9_and_its_own_privileges_since(of_release: Lab) -> None:
     of_release.reset()
     release = of_release.spec.pve_version
     pve = service(of_release)
@@ -332,6 +332,6 @@ def test_a_users_role_reads_and_writes_files_in_guests_since_9_only() -> None:
     assert "Mapping.Modify" not in permissions.roles("9.2")["PVEAdmin"]
 
 
-def test_a_privilege_that_there_is_not_is_refused(lab: Lab) -> None:
+def test_unknown_privilege_is_refused(lab: Lab) -> None:
     with pytest.raises(UnknownChoice, match=r"no privilege 'VM.Monitor' in Proxmox VE 9\.2"):
         lab.fault("token-lacks", privileges="VM.Audit+VM.Monitor")

@@ -18,7 +18,7 @@ def stage(stage: Stage) -> Stage:
     return stage
 
 
-def test_error_of_a_plain_command_is_its_result_and_that_of_one_with_parameters_a_refusal(
+def test_agent_error_is_a_result_for_plain_commands_and_a_failure_for_those_with_parameters(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuses(_vm: object, command: str, _params: object) -> None:
@@ -52,6 +52,6 @@ def test_agent_that_is_configured_but_off_does_not_answer(stage: Stage) -> None:
         ),
     ],
 )
-def test_qm_guest_at_the_edges(stage: Stage, line: str, code: int, out: str, err: str) -> None:
+def test_qm_guest_handles_edge_cases(stage: Stage, line: str, code: int, out: str, err: str) -> None:
     ran = stage.line(line)
     assert (ran.exit_code, ran.out, ran.err) == (code, out, err)

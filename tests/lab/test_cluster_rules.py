@@ -66,7 +66,7 @@ def test_volume_on_lvmthin_has_no_directory_or_extension(stage: Stage) -> None:
     assert stage.config()["ide2"] == "local-lvm:vm-100-cloudinit,media=cdrom"
 
 
-def test_thin_pool_may_promise_more_than_it_has(stage: Stage) -> None:
+def test_thin_pool_can_be_overcommitted(stage: Stage) -> None:
     stage.world.capacities["pve1", "local-lvm"] = Capacity(10 * GIB, 0)
     assert create(stage, scsi0="local-lvm:500") == "OK"
 
@@ -94,9 +94,7 @@ def test_request_for_another_node_is_passed_on(stage: Stage) -> None:
     ("state", "status", "reason"),
     [("off", 595, "No route to host"), ("refuses", 595, "Connection refused"), ("hangs", 596, "Connection timed out")],
 )
-def test_node_that_is_not_reached_gives_an_answer_of_the_proxy(
-    stage: Stage, state: str, status: int, reason: str
-) -> None:
+def test_unreachable_node_gives_a_proxy_error(stage: Stage, state: str, status: int, reason: str) -> None:
     node = stage.world.nodes["pve3"]
     if state == "off":
         node.is_up = False
@@ -272,7 +270,7 @@ def test_earlier_release_knows_its_own_privileges_and_options(stage: Stage) -> N
     assert list(reply.json["errors"]) == ["allow-ksm"]
 
 
-def test_parameters_are_judged_by_their_formats(stage: Stage) -> None:
+def test_parameters_are_validated_against_their_formats(stage: Stage) -> None:
     wrong = {
         "name": "a_b",
         "cpu": "nosuch",

@@ -125,7 +125,7 @@ def test_other_members_see_a_node_without_etc_pve_as_offline_and_keep_working(la
 # --- statistics ---
 
 
-def test_a_new_vm_has_neither_name_nor_state_until_the_daemon_has_looked(lab: Lab, pve: ProxmoxAPI) -> None:
+def test_new_vm_has_no_name_or_state_until_pvestatd_runs(lab: Lab, pve: ProxmoxAPI) -> None:
     make(lab, name="web", tags="a")
     expected = {"id": "qemu/100", "node": "pve1", "type": "qemu", "vmid": 100, "tags": "a", "status": "unknown"}
     assert shown(pve) == expected
@@ -133,7 +133,7 @@ def test_a_new_vm_has_neither_name_nor_state_until_the_daemon_has_looked(lab: La
     assert (shown(pve)["name"], shown(pve)["status"]) == ("web", "stopped")
 
 
-def test_a_power_change_shows_there_some_seconds_late(lab: Lab, pve: ProxmoxAPI) -> None:
+def test_power_change_appears_in_cluster_resources_after_a_delay(lab: Lab, pve: ProxmoxAPI) -> None:
     make(lab, name="web")
     wait_s(lab, 20)
     ended(lab, pve.nodes("pve1").qemu(100).status.start.post())
@@ -147,7 +147,7 @@ def test_a_power_change_shows_there_some_seconds_late(lab: Lab, pve: ProxmoxAPI)
     assert shown(pve)["status"] == "stopped"
 
 
-def test_a_removed_vm_is_gone_from_there_at_once(lab: Lab, pve: ProxmoxAPI) -> None:
+def test_deleted_vm_leaves_cluster_resources_at_once(lab: Lab, pve: ProxmoxAPI) -> None:
     make(lab)
     ended(lab, pve.nodes("pve1").qemu(100).delete())
     assert pve.cluster.resources.get(type="vm") == []

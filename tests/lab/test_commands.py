@@ -28,7 +28,7 @@ def test_boolean_option_may_be_given_in_words_or_alone(stage: Stage, option: str
         ("101", "400 too many arguments"),
     ],
 )
-def test_words_that_cannot_be_read_are_refused_with_the_usage(stage: Stage, words: str, complaint: str) -> None:
+def test_invalid_arguments_are_refused_with_the_usage(stage: Stage, words: str, complaint: str) -> None:
     ran = stage.line(f"qm create 100 {words}")
     assert ran.exit_code == 255
     assert ran.err.startswith(complaint)
@@ -100,7 +100,7 @@ def test_protected_disks_are_not_removed(stage: Stage, option: str, what: str) -
     assert stage.line(f"qm set 100 --delete {option}").err == f"can't remove {what} - protection mode enabled\n"
 
 
-def test_tools_are_roots_alone(stage: Stage) -> None:
+def test_tools_require_root(stage: Stage) -> None:
     def add(node_accounts: dict[str, Account]) -> None:
         key = node_accounts["root"].authorized_keys
         node_accounts["admin"] = Account("admin", 1000, "/tmp", list(key), sudo=True)

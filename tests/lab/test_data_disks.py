@@ -151,7 +151,7 @@ def test_disk_that_cannot_be_plugged_in_while_the_vm_runs_exists_after_its_next_
     assert "later" in vm.shell(VM, "lsblk -dnpo NAME,SERIAL")
 
 
-def test_commands_for_file_systems_answer_as_the_genuine_ones(vm):
+def test_file_system_commands_respond_like_the_real_ones(vm):
     blkid = f"blkid -p -o value -s TYPE {DEVICE}"
     assert say(vm, blkid) == ("", 2)
     assert say(vm, "blkid -p -o value -s TYPE /dev/sda") == ("", 0)
@@ -224,7 +224,7 @@ def test_file_system_grows_with_its_volume_while_it_is_mounted(vm):
     assert say(vm, "resize2fs /dev/sdz")[1] == 1
 
 
-def test_machine_does_not_come_up_without_a_disk_that_may_not_fail(vm):
+def test_boot_fails_without_a_required_disk(vm):
     write_fstab(vm, FSTAB.replace("nofail,", ""))
     vm.shell("pve3", "qm shutdown 100; qm start 100; sleep 300")
     with pytest.raises(SeedFailed):
@@ -263,7 +263,7 @@ def test_disk_that_cannot_be_read_looks_empty_to_blkid_and_is_neither_mounted_no
 
 
 @pytest.mark.parametrize("name", ["data-disk-full", "data-disk-unreadable"])
-def test_fault_of_a_data_disk_needs_one(vm, name):
+def test_data_disk_fault_requires_a_data_disk(vm, name):
     with pytest.raises(UnknownChoice, match="without a system"):
         vm.fault(name, volume="vmdata:100/vm-100-disk-0.raw")
 
@@ -300,7 +300,7 @@ def test_directory_is_copied_at_the_speed_of_the_disk_and_only_what_changed_a_se
     assert (f'write failed on "{DATA}/copy/new": No space left on device (28)' in text, code) == (True, 11)
 
 
-def test_copy_that_a_power_cut_ends_is_begun_and_not_done(vm):
+def test_power_cut_leaves_a_partial_copy(vm):
     prepare(vm)
     vm.fault("pod-data", machine=VM, gib=2)
     vm.shell(VM, f"mkdir -p {DATA}/copy; touch /var/lib/rancher/a")
@@ -365,7 +365,7 @@ def test_service_starts_on_the_os_disk_while_systemd_does_not_know_the_new_fstab
     assert "rancher" not in vm.shell(VM, "cat /proc/mounts")
 
 
-def test_command_before_a_service_decides_whether_it_starts(vm):
+def test_exec_start_pre_decides_whether_a_service_starts(vm):
     add_service(vm, "[Service]\\nExecStartPre=-/bin/false\\nExecStartPre=/bin/ls /root/ready\\nRestart=no\\n")
     text, code = say(vm, "systemctl start test")
     assert ("control process exited with error code" in text, code) == (True, 1)

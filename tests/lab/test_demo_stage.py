@@ -18,7 +18,7 @@ def tool(tmp_path, monkeypatch):
     return write
 
 
-def test_command_sees_nothing_of_the_callers_settings(tool, monkeypatch, capfd, tmp_path):
+def test_command_does_not_inherit_the_settings_of_the_caller(tool, monkeypatch, capfd, tmp_path):
     tool(
         "import os, sys; print(os.environ['HOME'], os.getenv('API_TOKEN'), flush=True)\n"
         "sys.stderr.write('trouble\\n'); sys.exit(3)"

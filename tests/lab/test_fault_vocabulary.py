@@ -76,7 +76,7 @@ def now(lab: Lab) -> float:
 # --- what can happen to a request to the API ---
 
 
-def test_refused_the_request_is_cut_and_nothing_listens_from_then_on(lab: Lab) -> None:
+def test_refuse_drops_the_request_and_closes_the_port(lab: Lab) -> None:
     lab.fault("on", do="refuse", method="POST", path="/nodes/*/qemu")
     assert version(lab).ok
     with pytest.raises(requests.ConnectionError):
@@ -86,7 +86,7 @@ def test_refused_the_request_is_cut_and_nothing_listens_from_then_on(lab: Lab) -
     assert version(lab, "pve2").ok
 
 
-def test_hanging_no_answer_comes_and_nothing_is_carried_out(lab: Lab) -> None:
+def test_hang_neither_responds_nor_runs_the_request(lab: Lab) -> None:
     lab.fault("on", do="hang", method="POST")
     with pytest.raises(requests.ReadTimeout):
         post(lab, "/nodes/pve1/qemu", timeout_s=HASTE_S, vmid="100")
@@ -94,14 +94,14 @@ def test_hanging_no_answer_comes_and_nothing_is_carried_out(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize(("do", "left"), [("reset", []), ("reset-after", [100])])
-def test_reset_the_connection_is_cut_before_or_after_the_work(lab: Lab, do: str, left: list[int]) -> None:
+def test_reset_drops_the_connection_before_or_after_the_request_runs(lab: Lab, do: str, left: list[int]) -> None:
     lab.fault("on", do=do, method="POST", path="/nodes/pve1/qemu")
     with pytest.raises(requests.ConnectionError):
         create(lab)
     assert vmids(lab) == left
 
 
-def test_slow_the_answer_takes_that_much_of_the_emulator_time(lab: Lab) -> None:
+def test_slow_delays_the_response_in_simulated_time(lab: Lab) -> None:
     lab.fault("on", do="slow", path="/version", seconds=40)
     before = now(lab)
     assert version(lab).ok
@@ -118,7 +118,7 @@ def test_an_error_has_its_status_and_text(lab: Lab) -> None:
         api(lab).nodes.get()
 
 
-def test_tls_the_next_connection_meets_a_foreign_certificate(lab: Lab) -> None:
+def test_tls_presents_a_foreign_certificate_on_the_next_connection(lab: Lab) -> None:
     lab.fault("on", do="tls", path="/version", node="pve1")
     with pytest.raises(requests.ConnectionError):
         version(lab)
@@ -127,7 +127,7 @@ def test_tls_the_next_connection_meets_a_foreign_certificate(lab: Lab) -> None:
     assert version(lab, "pve2").ok
 
 
-def test_half_a_json_is_all_that_comes_of_work_that_was_done(lab: Lab) -> None:
+def test_half_json_runs_the_request_and_truncates_the_response(lab: Lab) -> None:
     lab.fault("on", do="half-json", method="POST")
     answer = create(lab)
     assert (answer.status_code, answer.text[:14]) == (200, '{"data":"UPID:')
@@ -161,7 +161,7 @@ def test_an_upload_is_cut_in_the_middle(lab: Lab) -> None:
     assert api(lab).nodes("pve1").storage("local").content.get(content="iso") == []
 
 
-def test_a_disk_that_gets_full_refuses_what_comes_on_either_transport(lab: Lab) -> None:
+def test_disk_full_rejects_later_writes_on_both_transports(lab: Lab) -> None:
     for name in ("pve1", "pve2"):
         lab.look(lambda world, name=name: world.nodes[name].files.write("/root/zeros", bytes(100_000)))
     lab.fault("at", number=1, do="disk-full", node="pve1")
@@ -177,14 +177,14 @@ def test_a_disk_that_gets_full_refuses_what_comes_on_either_transport(lab: Lab) 
 # --- what can happen to a command over SSH ---
 
 
-def test_refused_over_ssh_the_command_is_cut_and_nothing_listens_from_then_on(lab: Lab) -> None:
+def test_refuse_over_ssh_drops_the_command_and_closes_the_port(lab: Lab) -> None:
     lab.fault("on", do="refuse", command="qm create")
     assert on_node(lab, "qm create 100 --name one").returncode == 255
     assert vmids(lab) == []
     assert (knock(address(lab), 8006), knock(address(lab), 2222)) == ("open", "refused")
 
 
-def test_hanging_over_ssh_no_output_comes(lab: Lab) -> None:
+def test_hang_over_ssh_gives_no_output(lab: Lab) -> None:
     lab.fault("on", do="hang", command="pvesh get")
     with by_paramiko(lab) as client:
         _, out, _ = client.exec_command("pvesh get /version", timeout=HASTE_S)
@@ -193,14 +193,14 @@ def test_hanging_over_ssh_no_output_comes(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize(("do", "left"), [("reset", []), ("reset-after", [100])])
-def test_reset_over_ssh_the_exit_status_is_never_learned(lab: Lab, do: str, left: list[int]) -> None:
+def test_reset_over_ssh_gives_no_exit_status(lab: Lab, do: str, left: list[int]) -> None:
     lab.fault("on", do=do, command="qm")
     with by_paramiko(lab) as client:
         assert begun(client, "sudo -n qm create 100 --name one").recv_exit_status() == -1
     assert vmids(lab) == left
 
 
-def test_slow_and_error_and_half_a_json_over_ssh(lab: Lab) -> None:
+def test_slow_error_and_half_json_work_over_ssh(lab: Lab) -> None:
     lab.fault("on", do="slow", command="hostname", seconds=40)
     lab.fault("on", do="error", command="pvesh get /nodes", status=5, text="ipcc_send_rec failed")
     lab.fault("on", do="half-json", command="pvesh get /version")
@@ -271,7 +271,7 @@ def test_only_writes_are_counted_where_only_writes_are_asked_for(lab: Lab) -> No
     assert vmids(lab) == [100, 102]
 
 
-def test_a_kind_is_hit_as_often_as_asked_for_and_on_its_node_only(lab: Lab) -> None:
+def test_fault_fires_the_given_number_of_times_and_only_on_its_node(lab: Lab) -> None:
     lab.fault("on", do="error", path="/nodes/*/storage/**", node="pve2", times=2)
 
     def read(node: str) -> bool:
@@ -284,7 +284,7 @@ def test_a_kind_is_hit_as_often_as_asked_for_and_on_its_node_only(lab: Lab) -> N
     assert api(lab, "pve2").nodes("pve2").storage.get()
 
 
-def test_a_star_stands_for_one_part_of_a_path(lab: Lab) -> None:
+def test_star_matches_one_path_segment(lab: Lab) -> None:
     lab.fault("on", do="error", method="get", path="/nodes/*")
     assert version(lab).ok
     assert api(lab).nodes("pve1").qemu.get() == []
@@ -322,7 +322,7 @@ def test_emulator_reset_clears_pending_faults(lab: Lab) -> None:
         ("at", {"do": "reset", "number": "1", "only": "reads"}, "only=reads: give all or writes"),
     ],
 )
-def test_a_fault_that_makes_no_sense_is_refused(lab: Lab, name: str, options: dict[str, Any], said: str) -> None:
+def test_invalid_fault_is_refused(lab: Lab, name: str, options: dict[str, Any], said: str) -> None:
     with pytest.raises(UnknownChoice) as refused:
         lab.fault(name, **options)
     assert said in str(refused.value)
@@ -366,7 +366,7 @@ def test_faults_are_typed_on_the_command_line(capfd: pytest.CaptureFixture[str])
 # --- a node that loses power in the middle ---
 
 
-def test_creation_that_power_cut_off_leaves_its_lock_and_the_disks_it_had_begun(lab: Lab) -> None:
+def test_power_loss_during_creation_leaves_the_lock_and_partial_disks(lab: Lab) -> None:
     on_node(lab, "mkdir -p /var/lib/vz/import && echo an image > /var/lib/vz/import/disk.raw")
     lab.look(lambda world: setattr(world.timings, "import_bytes_per_s", 1e-3))
     lab.fault("on", do="power-loss", method="POST", path="/nodes/*/qemu", seconds=10)
@@ -384,7 +384,7 @@ def test_creation_that_power_cut_off_leaves_its_lock_and_the_disks_it_had_begun(
     assert vmids(lab) == []
 
 
-def test_creation_that_power_cut_off_over_ssh_says_nothing_more(lab: Lab) -> None:
+def test_power_loss_during_creation_over_ssh_ends_the_output(lab: Lab) -> None:
     on_node(lab, "mkdir -p /var/lib/vz/import && echo an image > /var/lib/vz/import/disk.raw")
     lab.look(lambda world: setattr(world.timings, "import_bytes_per_s", 1e-3))
     lab.fault("on", do="power-loss", command="qm create", seconds=10)

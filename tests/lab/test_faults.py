@@ -144,7 +144,7 @@ def test_a_bridge_that_is_down_is_shown_without_being_active(lab: Lab) -> None:
     assert active() == [1, 1]
 
 
-def test_a_node_s_clock_and_the_release_that_nodes_call_themselves_by_can_be_wrong(lab: Lab) -> None:
+def test_node_clock_and_reported_release_can_be_changed(lab: Lab) -> None:
     node = api(lab).nodes("pve2")
     before, release = node.time.get()["time"], node.version.get()["version"]
     lab.fault("host-clock", node="pve2", seconds=-540)
@@ -174,7 +174,7 @@ def test_a_stuck_guest_has_neither_ssh_nor_agent(lab: Lab) -> None:
     ("how", "seen"),
     [("missing", "404"), ("wrong-checksum", "other content"), ("truncated", "broken off"), ("cut-once", "broken off")],
 )
-def test_a_broken_image_server_is_broken_in_that_way(lab: Lab, how: str, seen: str) -> None:
+def test_image_server_fails_in_the_requested_way(lab: Lab, how: str, seen: str) -> None:
     good = requests.get(lab.env["ISO_URL"], timeout=5).content
     lab.fault("image-broken", how=how)
     assert _downloaded(lab.env["ISO_URL"], good) == seen
@@ -198,7 +198,7 @@ def test_a_broken_image_server_is_broken_in_that_way(lab: Lab, how: str, seen: s
         ("unlisted", "good, not about the image"),
     ],
 )
-def test_broken_sums_are_broken_in_that_way(lab: Lab, how: str, said: str) -> None:
+def test_checksum_list_is_damaged_in_the_requested_way(lab: Lab, how: str, said: str) -> None:
     assert _signed(lab) == "good"
     lab.fault("sums-broken", how=how)
     assert _signed(lab) == said
@@ -307,7 +307,7 @@ def test_a_missing_agent_does_not_answer(lab: Lab) -> None:
         ("token-lacks", {"privileges": "VM.Fly"}, "no privilege 'VM.Fly' in Proxmox VE 9.2"),
     ],
 )
-def test_a_fault_that_makes_no_sense_is_refused(lab: Lab, name: str, options: dict[str, str], said: str) -> None:
+def test_invalid_fault_is_refused(lab: Lab, name: str, options: dict[str, str], said: str) -> None:
     with pytest.raises(UnknownChoice) as refused:
         lab.fault(name, **options)
     assert said in str(refused.value)

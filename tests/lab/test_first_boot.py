@@ -34,7 +34,7 @@ def said(lab, line):
     return lines, int(code)
 
 
-def test_faultless_boot_is_done_with_exit_code_2_because_proxmox_names_the_user_in_the_old_way(made):
+def test_clean_boot_exits_with_2_because_proxmox_uses_the_deprecated_user_key(made):
     booted(made)
 
     assert said(made, "cloud-init status") == (["status: done"], 2)
@@ -43,7 +43,7 @@ def test_faultless_boot_is_done_with_exit_code_2_because_proxmox_names_the_user_
     assert (document["errors"], list(document["recoverable_errors"])) == ([], ["DEPRECATED"])
 
 
-def test_later_boot_has_nothing_to_complain_of(made):
+def test_later_boot_has_no_warnings(made):
     booted(made)
     made.shell("pve3", "qm stop 102")
     booted(made)

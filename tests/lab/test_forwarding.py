@@ -106,7 +106,7 @@ def test_connection_to_a_booting_guest_is_retried_until_it_is_up(lab: Lab):
     ("fault", "said"),
     [("no-ipv6", "connect failed: open failed"), ("no-forwarding", "administratively prohibited: open failed")],
 )
-def test_node_without_ipv6_or_forwarding_leads_nowhere(lab: Lab, fault, said):
+def test_node_without_ipv6_or_forwarding_cannot_reach_guests(lab: Lab, fault, said):
     lab.reset("unjoined")
     guest = f"ubuntu@{link_local(mac(lab, 100))}%vmbr0"
     lab.fault(fault, node="pve1")
@@ -117,7 +117,7 @@ def test_node_without_ipv6_or_forwarding_leads_nowhere(lab: Lab, fault, said):
     assert jump(lab, guest).returncode == 0
 
 
-def test_node_has_met_whom_it_connected_to(lab: Lab):
+def test_forwarding_adds_the_target_to_the_neighbour_table(lab: Lab):
     lab.reset("unjoined")
     guest = link_local(mac(lab, 100))
     assert guest not in lab.shell("pve1", "ip neigh")

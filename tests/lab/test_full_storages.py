@@ -40,7 +40,7 @@ def test_full_pool_stops_every_vm_on_it_until_there_is_room(lab):
     assert states(lab)[100] == "running"
 
 
-def test_disk_that_has_all_its_room_from_the_start_is_not_stopped(lab):
+def test_vm_with_a_preallocated_disk_is_not_stopped(lab):
     lab.reset("healthy")
     lab.shell("pve2", "pvesm set local-zfs --sparse 0")
     lab.fault("storage-full", node="pve2", storage="local-zfs")

@@ -94,7 +94,7 @@ def test_ssh_of_a_guest_is_refused_or_hangs_over_reboots_and_its_agent_answers(l
 
 
 @pytest.mark.parametrize(("mode", "code", "said"), [("drop", 28, "deadline exceeded"), ("reject", 7, "refused")])
-def test_wall_keeps_a_guest_from_the_server(booted: Lab, mode: str, code: int, said: str) -> None:
+def test_firewall_blocks_a_guest_from_the_server(booted: Lab, mode: str, code: int, said: str) -> None:
     booted.fault("wall", machine=NAME, mode=mode)
     url = f"https://{booted.k3s_servers['k3s-server']}:6443/ping"
     assert booted.shell(NAME, f"curl -sk --connect-timeout 5 {url} || echo $?") == f"{code}\n"
@@ -122,7 +122,7 @@ def test_server_that_reaches_no_peer_stays_a_learner_and_is_removed(booted: Lab)
     booted.wait_until(lambda: len(booted.snapshot()["k3s"][0]["members"]) == 1)
 
 
-def test_clock_that_is_wrong_shows_and_k3s_trusts_no_certificate_from_its_future(booted: Lab) -> None:
+def test_clock_skew_is_visible_and_k3s_rejects_certificates_that_are_not_yet_valid(booted: Lab) -> None:
     booted.fault("clock-skew", machine=NAME, seconds=-30 * 86_400)
     ahead = int(booted.shell("k3s-server", "date +%s")) - int(booted.shell(NAME, "date +%s"))
     assert abs(ahead - 30 * 86_400) <= 1
@@ -165,7 +165,7 @@ def test_full_disk_takes_no_file_and_k3s_cannot_unpack_itself(booted: Lab) -> No
         ("containerd", 'level=error msg="containerd exited: exit status 1"'),
     ],
 )
-def test_k3s_ends_again_and_again_where_its_machine_is_wanting(booted: Lab, kind: str, said: str) -> None:
+def test_k3s_crash_loops_if_its_machine_lacks_a_requirement(booted: Lab, kind: str, said: str) -> None:
     booted.fault("k3s-trouble", kind=kind, machine=NAME)
     join(booted)
     assert said in journal(booted)
@@ -200,7 +200,7 @@ def test_node_is_ready_but_its_containers_do_not_start(booted: Lab, kind: str, r
     assert reason in table
 
 
-def test_images_that_were_pushed_make_a_registry_needless(booted: Lab) -> None:
+def test_preloaded_images_need_no_registry(booted: Lab) -> None:
     booted.fault("k3s-trouble", kind="no-registry", machine=NAME)
     folder, name = "/var/lib/rancher/k3s/agent/images", "k3s-airgap-images-amd64.tar.zst"
     url = f"{booted.env['K3S_ARTIFACT_URL']}/v1.33.5%2Bk3s1/{name}"
@@ -222,7 +222,7 @@ def test_archive_of_another_release_fails_to_import(booted: Lab) -> None:
     assert "Error encountered while importing" in journal(booted)
 
 
-def test_node_that_was_ready_is_not_for_a_while(booted: Lab) -> None:
+def test_flapping_node_is_temporarily_not_ready(booted: Lab) -> None:
     booted.fault("node-flaps", machine=NAME, after=10, seconds=30)
     join(booted)
     booted.wait_until(lambda: is_ready(booted))
@@ -235,7 +235,7 @@ def test_node_that_was_ready_is_not_for_a_while(booted: Lab) -> None:
 @pytest.mark.parametrize(
     ("how", "code", "status"), [("error", 1, "error"), ("degraded", 2, "done"), ("hang", 2, "running")]
 )
-def test_cloud_init_of_the_next_boot_ends_so(lab: Lab, how: str, code: int, status: str) -> None:
+def test_cloud_init_fault_applies_at_the_next_boot(lab: Lab, how: str, code: int, status: str) -> None:
     lab.reset("half-built")
     lab.fault("cloud-init", machine=NAME, how=how)
     lab.shell("pve3", "qm start 102")
@@ -334,14 +334,14 @@ def test_password_of_a_node_that_is_gone_rejects_its_successor(booted: Lab) -> N
     booted.wait_until(lambda: is_ready(booted))
 
 
-def test_ghost_in_etcd_makes_the_successor_a_duplicate(lab: Lab) -> None:
+def test_stale_etcd_member_makes_its_successor_a_duplicate(lab: Lab) -> None:
     lab.reset("unjoined", servers=3)
     lab.fault("ghost-member", node=NAME)
     join(lab, "server")
     assert "duplicate node name found, please use a unique name for this node" in journal(lab, "server")
 
 
-def test_ghost_of_another_name_makes_etcd_unhealthy_for_every_newcomer(lab: Lab) -> None:
+def test_stale_etcd_member_with_another_name_blocks_every_new_server(lab: Lab) -> None:
     lab.reset("unjoined", servers=3)
     lab.fault("ghost-member", node="long-gone")
     join(lab, "server")
@@ -362,7 +362,7 @@ def test_learner_that_makes_no_progress_is_in_the_way_for_five_minutes(booted: L
     ("how", "said"),
     [("foreign", "token CA hash does not match the Cluster CA certificate hash"), ("rotated", "not authorized")],
 )
-def test_token_file_of_a_server_is_of_no_use(booted: Lab, how: str, said: str) -> None:
+def test_server_token_file_can_be_made_invalid(booted: Lab, how: str, said: str) -> None:
     booted.fault("server-token", how=how)
     join(booted)
     assert said in journal(booted)
@@ -446,12 +446,12 @@ def test_removal_of_a_member_is_lost_where_a_server_stops_too_soon(lab: Lab) -> 
         ("node-password", {"node": "k3s-server"}, "there is a Node k3s-server"),
     ],
 )
-def test_a_fault_that_makes_no_sense_is_refused(lab: Lab, name: str, options: dict[str, Any], said: str) -> None:
+def test_invalid_fault_is_refused(lab: Lab, name: str, options: dict[str, Any], said: str) -> None:
     with pytest.raises(UnknownChoice, match=said):
         lab.fault(name, **options)
 
 
-def test_etcd_of_a_cluster_on_sqlite_has_no_ghosts(lab: Lab) -> None:
+def test_stale_member_fault_is_refused_on_sqlite(lab: Lab) -> None:
     lab.reset("fresh", datastore="sqlite")
     with pytest.raises(UnknownChoice, match="has no etcd"):
         lab.fault("ghost-member", node=NAME)

@@ -58,5 +58,5 @@ def test_link_local_address_is_among_the_others_in_json():
         ("ip rule", 1, 'Object "rule" is unknown, try "ip help".\n'),
     ],
 )
-def test_what_ip_does_not_take_is_refused_in_its_words(line, code, said):
+def test_invalid_arguments_give_the_real_ip_error(line, code, said):
     assert ip(line) == (code, "", said)

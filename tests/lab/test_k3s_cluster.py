@@ -275,6 +275,6 @@ def test_etcd_3_6_brings_back_members_that_an_older_etcd_has_removed(
     assert bool(cluster.etcd.of_node("gone")) == is_back
 
 
-def test_unknown_object_is_not_found_in_the_servers_words(cluster: Cluster) -> None:
+def test_unknown_object_gives_the_real_not_found_error(cluster: Cluster) -> None:
     with pytest.raises(KubeError, match='nodes "nobody" not found'):
         cluster.store.get("nodes", "nobody")

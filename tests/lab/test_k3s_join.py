@@ -92,7 +92,7 @@ def test_existing_server_is_ready_and_shows_itself(tmp_path: Path) -> None:
     play(tmp_path, scenario)
 
 
-def test_agent_is_ready_after_about_ten_seconds_as_the_very_machine_of_its_vm(tmp_path: Path) -> None:
+def test_agent_is_ready_after_about_ten_seconds_with_the_uuid_of_its_vm(tmp_path: Path) -> None:
     async def scenario(bench: Bench) -> None:
         await server_up(bench)
         machine = await bench.booted(bench.vm(100, "agent"))

@@ -48,7 +48,7 @@ def test_a_deployment_has_as_many_ready_pods_as_run_on_ready_nodes(tmp_path: Pat
     play(tmp_path, scenario)
 
 
-def test_a_drain_asks_a_disruption_budget_again_until_it_may_or_time_is_up(tmp_path: Path) -> None:
+def test_drain_retries_a_disruption_budget_until_allowed_or_timed_out(tmp_path: Path) -> None:
     async def scenario(bench: Bench) -> None:
         existing = await server_up(bench)
         await bench.passes(5)

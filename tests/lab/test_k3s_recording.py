@@ -189,5 +189,5 @@ def test_recorded_case_of_k3s(name: str, tmp_path: Path) -> None:
     play(tmp_path, scenario)
 
 
-def test_every_case_of_today_is_played_or_has_a_reason() -> None:
+def test_every_recorded_case_is_replayed_or_has_a_reason_to_be_skipped() -> None:
     assert {name for name, case in CASES.items() if case.is_of_today} == {*PLAYED, *NOT_PLAYED}

@@ -88,14 +88,14 @@ def test_each_failure_of_a_restore_can_be_put_right_in_place(lab: Lab) -> None:
     assert made(lab, OUTSIDE) == ["configmap/early"] and voters(lab) == [OUTSIDE]
 
 
-def test_second_restore_never_ends_with_the_certificate_of_the_first_and_without_its_flag(lab: Lab) -> None:
+def test_second_restore_hangs_with_the_certificate_of_the_first_and_without_its_flag(lab: Lab) -> None:
     save_and_wipe(lab)
     lab.shell(OUTSIDE, f"{WITH_TOKEN} && mv {DATA}/server/db /root/db")
     assert said(lab, OUTSIDE, WITH_TOKEN).endswith("\n124\n")
     assert said(lab, OUTSIDE, f"rm {DATA}/server/tls/dynamic-cert.json; {WITH_TOKEN}").endswith("\n0\n")
 
 
-def test_restore_at_another_address_never_ends(lab: Lab) -> None:
+def test_restore_at_another_address_hangs(lab: Lab) -> None:
     save_and_wipe(lab)
     lab.fault("new-address", machine=OUTSIDE)
     lab.shell(OUTSIDE, f"{WIPE}; {PUT_TOKEN}")
@@ -110,7 +110,7 @@ def test_another_minor_version_of_etcd_does_not_start_after_a_restore(lab: Lab) 
     assert "connection refused" in said(lab, OUTSIDE, "k3s token list")
 
 
-def test_restored_nodes_are_ready_until_they_are_missed_and_an_agent_needs_its_secret_gone(lab: Lab) -> None:
+def test_restored_nodes_are_ready_until_they_time_out_and_an_agent_needs_its_secret_deleted(lab: Lab) -> None:
     lab.reset("self-founded", servers=2)
     save_and_wipe(lab, FIRST)
     lab.shell(SECOND, "systemctl stop k3s")

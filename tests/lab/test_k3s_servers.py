@@ -31,7 +31,7 @@ def ping(lab: Lab, address: str) -> str:
 
 
 @pytest.mark.parametrize("servers", [1, 2, 3, 5])
-def test_so_many_servers_are_ready_voters(lab: Lab, servers: int) -> None:
+def test_requested_number_of_servers_are_ready_voters(lab: Lab, servers: int) -> None:
     lab.reset("fresh", servers=servers)
     names = list(lab.k3s_servers)
     assert len(names) == servers and names[0] == "k3s-server"
@@ -127,7 +127,7 @@ def test_servers_in_vms_answer_through_the_guest_agent_where_ssh_is_refused(lab:
     assert said["exitcode"] == 0
 
 
-def test_self_founded_cluster_has_no_server_that_is_not_ours(lab: Lab) -> None:
+def test_self_founded_seed_has_no_external_server(lab: Lab) -> None:
     lab.reset("self-founded")
     assert voters(lab) == ["k3s-vm-pve1", "k3s-vm-pve2", "k3s-vm-pve3"]
     assert lab.env["K3S_EXISTING_NODE_IP"] == lab.k3s_servers["k3s-vm-pve1"]
@@ -184,7 +184,7 @@ def test_first_server_on_a_new_disk_creates_a_second_cluster_unless_configured_t
     lab.wait_until(lambda: "k3s-vm-pve1" in voters(lab))
 
 
-def test_virtual_address_leads_to_a_server_that_lives(lab: Lab) -> None:
+def test_virtual_address_reaches_a_running_server(lab: Lab) -> None:
     lab.reset("fresh", servers=2, vip="named")
     assert ping(lab, lab.network.virtual) == "pong"
     lab.fault("kubernetes-api", machine="k3s-server")

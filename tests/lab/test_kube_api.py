@@ -83,7 +83,7 @@ def test_without_a_certificate_only_the_supervisors_paths_answer(client: Client)
     assert client.ask("GET", "/version", headers=token).status_code == 401
 
 
-def test_a_table_is_given_where_it_is_wanted_first(client: Client) -> None:
+def test_table_is_returned_if_the_client_prefers_it(client: Client) -> None:
     accept = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json"
     table = client.get("/api/v1/nodes", Accept=accept)
     assert table["kind"] == "Table"
@@ -139,7 +139,7 @@ def test_what_the_emulator_does_not_do_is_refused_by_name(client: Client) -> Non
         (MERGE, ["spec"], 400),
     ],
 )
-def test_a_node_takes_labels_and_is_cordoned_and_no_more(client: Client, kind: str, change: Any, code: int) -> None:
+def test_node_accepts_only_label_and_cordon_changes(client: Client, kind: str, change: Any, code: int) -> None:
     assert client.patch(kind, change).status_code == code
     assert client.get(NODE)["spec"].get("unschedulable", False) == (kind == STRATEGIC)
 

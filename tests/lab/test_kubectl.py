@@ -131,15 +131,13 @@ def test_what_kubectl_prints_is_what_k3s_kubectl_prints_on_the_server(kubectl: K
         assert outside == inside, line
 
 
-def test_all_nodes_are_the_same_objects_on_both_ways(kubectl: Kubectl) -> None:
+def test_both_kubectls_return_the_same_node_objects(kubectl: Kubectl) -> None:
     outside = json.loads(kubectl("get", "nodes", "-o", "json"))
     inside = json.loads(kubectl.over_ssh("get", "nodes", "-o", "json"))
     assert (outside["kind"], outside["items"]) == ("List", inside["items"])
 
 
-def test_the_servers_own_kubeconfig_leads_in_from_outside_once_its_address_is_put_in(
-    kubectl: Kubectl, tmp_path: Path
-) -> None:
+def test_server_kubeconfig_works_remotely_once_its_address_is_set(kubectl: Kubectl, tmp_path: Path) -> None:
     address = kubectl.lab.env["K3S_EXISTING_NODE_IP"]
     assert kubectl.lab.shell(SERVER, "stat -c '%a %U' /etc/rancher/k3s/k3s.yaml") == "600 root\n"
     copied = kubectl.lab.shell(SERVER, "cat /etc/rancher/k3s/k3s.yaml").replace("127.0.0.1", address)
@@ -369,7 +367,7 @@ def test_api_server_says_whether_it_is_ready(kubectl: Kubectl) -> None:
 # --- other kubeconfigs -------------------------------------------------------------------------------------------
 
 
-def test_an_administrator_may_show_a_token(kubectl: Kubectl) -> None:
+def test_administrator_can_authenticate_with_a_token(kubectl: Kubectl) -> None:
     path = str(kubectl.lab.kubeconfig("token"))
     assert kubectl("--kubeconfig", path, "get", "nodes", "-o", "name") == kubectl("get", "nodes", "-o", "name")
     assert "logged in" in kubectl.refused("--kubeconfig", path, "--token", "another", "get", "nodes")
@@ -409,7 +407,7 @@ def test_eviction_is_refused_by_a_budget_until_that_is_gone(kubectl: Kubectl) ->
     assert "pod/web-0 evicted" in kubectl("drain", AGENT, "--ignore-daemonsets", "--timeout=20s")
 
 
-def test_drain_waits_in_vain_for_a_pod_that_is_held(kubectl: Kubectl) -> None:
+def test_drain_times_out_on_a_stuck_pod(kubectl: Kubectl) -> None:
     kubectl.lab.fault("pod-on", node=AGENT, kind="stuck")
     assert 'waiting for pod "web-0"' in kubectl.refused("drain", AGENT, "--ignore-daemonsets", "--timeout=1s")
     assert kubectl("get", "pod", "web-0", "-o", "jsonpath={.metadata.deletionTimestamp}")

@@ -70,7 +70,7 @@ def test_what_is_published_can_be_exchanged_and_withdrawn_until_the_next_reset(l
     assert requests.get(url, timeout=5).text == before
 
 
-def test_a_user_at_a_machine_types_as_root_without_being_listed(lab: Lab) -> None:
+def test_shell_runs_as_root_and_is_not_in_the_request_log(lab: Lab) -> None:
     lab.reset("healthy")
     machines = ("pve2", "k3s-vm-pve3", "k3s-server")
     assert [lab.shell(name, "hostname; whoami") for name in machines] == [f"{name}\nroot\n" for name in machines]
@@ -116,13 +116,13 @@ def test_an_emulator_leaves_nothing_behind() -> None:
     assert not folder.exists()
 
 
-def test_two_labs_do_not_meet(lab: Lab) -> None:
+def test_two_emulators_are_isolated(lab: Lab) -> None:
     with Lab() as other:
         api(other).pools.post(poolid="theirs")
         assert [pool["poolid"] for pool in api(lab).pools.get()] == []
 
 
-def test_the_written_file_has_the_variables_less_those_left_out(lab: Lab, tmp_path: Path) -> None:
+def test_written_env_omits_removed_variables(lab: Lab, tmp_path: Path) -> None:
     path = lab.write_env(tmp_path / ".env", K3S_EXISTING_NODE_IP=None, CLOUD_USER="me")
     read = dotenv.dotenv_values(path)
     assert read == {name: value for name, value in lab.env.items() if name != "K3S_EXISTING_NODE_IP"} | {

@@ -70,7 +70,7 @@ def test_the_list_shows_options_with_their_defaults() -> None:
     assert list(THINGS.described()) == [bake_shown, ("clean", "Cleans."), ("cook:what=...,minutes=30", "Cooks.")]
 
 
-def test_the_fields_of_a_plan_are_options() -> None:
+def test_plan_fields_become_options() -> None:
     function, options = THINGS.choose("cook", {"what": "soup", "minutes": "5"})
     assert function(None, **options) == "soup 5"
     with pytest.raises(UnknownChoice, match="thing cook needs what"):

@@ -12,7 +12,7 @@ from pvelab.clock import LabClock
 from support.clock import SteppingClock
 
 
-def test_at_a_pace_a_second_takes_a_hundredth() -> None:
+def test_pace_scales_simulated_time_to_real_time() -> None:
     async def story() -> float:
         clock = LabClock(asyncio.get_running_loop(), pace=0.01)
         done = asyncio.Event()
@@ -59,7 +59,7 @@ def test_delays_of_real_machines_count_only_with_a_timer() -> None:
 
 
 @pytest.mark.parametrize("shared", [True, False])
-def test_the_past_passes_at_once_and_leaves_the_present_where_it_was(shared: bool) -> None:
+def test_simulating_the_past_is_instant_and_does_not_move_the_present(shared: bool) -> None:
     async def story() -> tuple[float, list[float], float]:
         present = SteppingClock(50_000.0) if shared else None
         clock = LabClock(asyncio.get_running_loop(), present, pace=0.001)
@@ -77,7 +77,7 @@ def test_the_past_passes_at_once_and_leaves_the_present_where_it_was(shared: boo
 
 
 @pytest.mark.parametrize("shared", [True, False])
-def test_what_was_planned_in_the_past_keeps_its_distance_to_the_present(shared: bool) -> None:
+def test_event_scheduled_in_the_past_keeps_its_remaining_delay(shared: bool) -> None:
     async def story() -> list[str]:
         clock = LabClock(asyncio.get_running_loop(), SteppingClock(50_000.0) if shared else None, pace=0.001)
         seen: list[str] = []
@@ -94,7 +94,7 @@ def test_what_was_planned_in_the_past_keeps_its_distance_to_the_present(shared: 
 
 
 @pytest.mark.parametrize("shared", [True, False])
-def test_what_was_forgotten_does_not_happen(shared: bool) -> None:
+def test_cancelled_event_does_not_run(shared: bool) -> None:
     async def story() -> list[str]:
         clock = LabClock(asyncio.get_running_loop(), SteppingClock(50_000.0) if shared else None, pace=0.001)
         seen: list[str] = []

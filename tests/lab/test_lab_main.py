@@ -24,13 +24,13 @@ def test_the_list_names_every_seed_and_fault_with_its_options(capsys: pytest.Cap
     assert "Faults:" in lines
 
 
-def test_the_list_can_be_read_in_part() -> None:
+def test_list_can_be_piped_to_a_reader_that_exits_early() -> None:
     line = f"{shlex.quote(sys.executable)} -m pvelab --list | head -1"
     done = subprocess.run(["bash", "-o", "pipefail", "-c", line], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout, done.stderr) == (0, "Seeds:\n", "")
 
 
-def test_inside_proxmox_alone_there_is_no_env_yet(capfd: pytest.CaptureFixture[str]) -> None:
+def test_bare_seed_has_no_env_file(capfd: pytest.CaptureFixture[str]) -> None:
     script = 'test -e "$HOMELAB_ENV"; echo "$? $API_TOKEN$NODE_1$K3S_EXISTING_NODE_IP" ${PVE_IPS%%,*}'
     assert main(["--seed", "bare", "--", "sh", "-c", script]) == 0
     assert re.fullmatch(r"1  127[.\d]+\n", capfd.readouterr().out)
@@ -91,7 +91,7 @@ def test_invalid_arguments_are_reported_and_exit_with_2(
     assert said in capsys.readouterr().err
 
 
-def test_it_prints_where_everything_is_and_runs_until_interrupted(tmp_path: Path) -> None:
+def test_emulator_prints_its_locations_and_runs_until_interrupted(tmp_path: Path) -> None:
     words = [sys.executable, "-m", "pvelab", "--folder", str(tmp_path), "--pace", "test"]
     with subprocess.Popen(words, stdout=subprocess.PIPE, text=True, cwd="src") as process:
         assert process.stdout

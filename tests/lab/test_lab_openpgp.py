@@ -35,7 +35,7 @@ def test_gpgv_finds_a_signature_good_for_its_content_and_key_only(tmp_path: Path
 
 
 @pytest.mark.skipif(shutil.which("gpgv") is None, reason="gpgv is not installed here")
-def test_gpgv_sees_a_key_that_has_ended(tmp_path: Path) -> None:
+def test_gpgv_detects_a_key_that_is_no_longer_valid(tmp_path: Path) -> None:
     expired = SigningKey("x", MADE_AT, lasts_s=86_400)
     revoked = SigningKey("x", MADE_AT, revoked_at=MADE_AT + 86_400)
     assert f"KEYEXPIRED {MADE_AT + 86_400}" in gpgv(tmp_path, expired, b"sums\n", expired.sign(b"sums\n", SIGNED_AT))

@@ -71,7 +71,7 @@ def test_the_checksums_are_signed_by_the_key_at_the_time_of_the_build(served: Se
     assert signature.signature.created() == int(BUILT_AT)
 
 
-def test_a_file_says_by_which_it_is_known(served: Served) -> None:
+def test_response_has_cache_validators(served: Served) -> None:
     served.publish(b"0123456789")
     headers = served.get().headers
     assert (headers["Last-Modified"], headers["Accept-Ranges"]) == (DATE, "bytes")
@@ -172,7 +172,7 @@ def test_a_truncated_image_has_no_second_half_by_range_either(served: Served) ->
         served.get(Range="bytes=200000-")
 
 
-def test_an_image_that_is_cut_once_comes_the_next_time(served: Served) -> None:
+def test_download_that_is_cut_once_succeeds_the_next_time(served: Served) -> None:
     served.publish(bytes(400_000))
     served.sources.damaged[IMAGE] = Damage.CUT_ONCE
     with pytest.raises(requests.exceptions.ChunkedEncodingError):
@@ -189,7 +189,7 @@ def test_a_stalled_image_goes_silent_in_the_middle_with_its_connection_open(serv
             answer.raw.read(1)
 
 
-def test_a_web_page_or_an_installer_comes_in_the_image_s_place(served: Served) -> None:
+def test_web_page_or_installer_is_served_instead_of_the_image(served: Served) -> None:
     served.publish(bytes(400_000))
     served.sources.damaged[IMAGE] = Damage.WEB_PAGE
     page = served.get()
@@ -218,9 +218,7 @@ def test_a_missing_image_is_404_until_everything_is_cleared_and_published_again(
 
 
 @pytest.mark.parametrize("harm", [lambda file: file.unlink(), lambda file: file.write_bytes(b"x")])
-def test_a_file_that_was_harmed_on_disk_is_whole_when_it_is_published_again(
-    served: Served, harm: Callable[[Path], object]
-) -> None:
+def test_publishing_again_repairs_a_damaged_file(served: Served, harm: Callable[[Path], object]) -> None:
     served.publish(b"0123456789")
     harm(served.sources.folder / IMAGE.lstrip("/"))
     assert requests.get(served.url + IMAGE, timeout=5).content != b"0123456789"

@@ -29,7 +29,7 @@ from pvelab.network.writes import is_api_write, is_command_write, is_program_wri
         "",
     ],
 )
-def test_a_command_that_looks_is_not_a_write(command: str) -> None:
+def test_read_only_command_is_not_a_write(command: str) -> None:
     assert not is_command_write(command)
 
 
@@ -73,11 +73,11 @@ def test_a_command_that_changes_or_is_unknown_is_a_write(command: str) -> None:
         ("DELETE", "/nodes/pve1/qemu/100", True),
     ],
 )
-def test_an_api_call_writes_unless_it_gets_or_asks_the_agent(method: str, path: str, expected: bool) -> None:
+def test_api_call_is_a_write_unless_it_is_a_get_or_an_agent_query(method: str, path: str, expected: bool) -> None:
     assert is_api_write(method, path) is expected
 
 
-def test_a_program_that_ran_writes_by_its_words_or_by_where_its_output_went() -> None:
+def test_program_counts_as_a_write_by_its_arguments_or_redirection() -> None:
     assert not is_program_write(["sudo", "-n", "cat", "/etc/x"], ["/dev/null"])
     assert is_program_write(["cat", "/etc/x"], ["/tmp/y"])
     assert is_program_write(["qm", "destroy", "100"])

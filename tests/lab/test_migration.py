@@ -55,7 +55,7 @@ def test_stopped_vm_boots_from_another_storage_of_the_other_node(lab):
         (f"{ON_BOTH}; qm snapshot 102 s1; {LIVE}", "not implemented in the lab"),
     ],
 )
-def test_vm_is_not_migrated(lab, line, refusal):
+def test_impossible_migration_is_refused(lab, line, refusal):
     said = lab.shell("pve3", f"{line} 2>&1 || echo refused")
 
     assert refusal in said
@@ -98,6 +98,6 @@ def test_replication_job_stays_a_while_after_it_is_deleted_and_keeps_its_vm(lab)
         ("ha-manager relocate vm:101 pve1", "unknown command 'ha-manager relocate'"),
     ],
 )
-def test_what_is_refused_is_named(lab, line, refusal):
+def test_refused_request_gives_the_reason(lab, line, refusal):
     with pytest.raises(SeedFailed, match=re.escape(refusal)):
         lab.shell("pve2", line)

@@ -87,7 +87,7 @@ def test_disk_that_is_moved_with_delete_leaves_nothing(home):
         ("qm snapshot 102 s1; qm disk move 102 scsi0 ssd", "not implemented in the lab"),
     ],
 )
-def test_disk_is_not_moved(home, line, refusal):
+def test_invalid_disk_move_is_refused(home, line, refusal):
     before = disks(home)
 
     with pytest.raises(SeedFailed, match=refusal):
@@ -130,6 +130,6 @@ def test_guest_has_lost_the_disk_although_it_has_not_released_its_controller(hom
     assert home.shell("k3s-vm-pve3", "lsblk -dnpo NAME,SERIAL").split()[::2] == ["/dev/sda"]
 
 
-def test_qemu_grows_the_disk_of_a_running_vm_without_a_word(home):
+def test_qemu_grows_the_disk_of_a_running_vm_silently(home):
     assert home.shell("pve3", "qm resize 102 scsi20 +1G") == ""
     assert home.shell("pve3", "qm stop 102; qm resize 102 scsi20 +1G") == "Image resized.\n"

@@ -82,7 +82,7 @@ def test_table_is_narrowed_by_address(lab: Lab) -> None:
         ("ping -c 1 fe80::1%vmbr7", "fe80::1%vmbr7: Name or service not known"),
     ],
 )
-def test_what_the_tools_do_not_take_is_refused(lab: Lab, line: str, said: str) -> None:
+def test_invalid_arguments_are_refused(lab: Lab, line: str, said: str) -> None:
     with pytest.raises(SeedFailed, match=said):
         lab.shell("pve3", line)
 

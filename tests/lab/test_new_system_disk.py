@@ -99,7 +99,7 @@ def test_disk_for_a_running_vm_is_pending_until_its_next_stop_and_can_be_reverte
 
 
 @pytest.mark.parametrize("end", ["node", "task"])
-def test_import_that_is_cut_off_leaves_a_volume_without_a_name_and_settings_that_hold_from_the_next_start(cluster, end):
+def test_interrupted_import_leaves_an_unreferenced_volume_and_pending_settings(cluster, end):
     lab = cluster
     lab.shell("pve3", "qm shutdown 102; qm set 102 --onboot 0")
     lab.fault("slow-imports", seconds=60)

@@ -36,7 +36,7 @@ def test_forced_shutdown_of_a_paused_vm_prints_a_notice_on_the_command_line(stag
 
 
 @pytest.mark.parametrize(("lock", "outcome"), [("backup", "OK"), ("migrate", "VM is locked (migrate)")])
-def test_only_a_backup_lets_pause_and_resume(stage: Stage, lock: str, outcome: str) -> None:
+def test_only_a_backup_lock_allows_pause_and_resume(stage: Stage, lock: str, outcome: str) -> None:
     _start(stage, lock=lock)
     assert stage.outcome("POST", f"{VM}/status/suspend")[0] == outcome
     stage.look(lambda world: setattr(world.vms[100], "qmp", "paused"))

@@ -61,7 +61,7 @@ def test_import_content_exists_since_8_3_where_the_admin_enabled_it(running: Lab
     assert refusal(download, content="import", **wanted) == said
 
 
-def test_an_image_among_the_isos_is_never_a_source_by_its_name(running: Lab, pve: ProxmoxAPI) -> None:
+def test_image_in_iso_storage_cannot_be_imported_by_volume_id(running: Lab, pve: ProxmoxAPI) -> None:
     image = pve.nodes("pve1").storage("local")("download-url")
     assert ended(running, image.post(url=running.env["ISO_URL"], content="iso", filename="noble.img")) == "OK"
     said = refusal(pve.nodes("pve1").qemu.post, vmid=100, scsi0="local-lvm:0,import-from=local:iso/noble.img")
@@ -69,7 +69,7 @@ def test_an_image_among_the_isos_is_never_a_source_by_its_name(running: Lab, pve
     assert said == {"scsi0": f"local:iso/noble.img has wrong type 'iso' - {needed}"}
 
 
-def test_by_path_root_imports_it_everywhere(running: Lab, pve: ProxmoxAPI) -> None:
+def test_root_can_import_by_path_on_every_release(running: Lab, pve: ProxmoxAPI) -> None:
     image = pve.nodes("pve1").storage("local")("download-url")
     ended(running, image.post(url=running.env["ISO_URL"], content="iso", filename="noble.img"))
     source = "/var/lib/vz/template/iso/noble.img"
@@ -99,7 +99,7 @@ def test_an_option_is_known_since_the_release_that_brought_it(
     assert is_known == (release(running) in known_by)
 
 
-def test_a_new_disk_of_another_format_is_refused_at_the_releases_own_line(running: Lab, pve: ProxmoxAPI) -> None:
+def test_unsupported_disk_format_error_has_the_line_number_of_the_release(running: Lab, pve: ProxmoxAPI) -> None:
     ended_with = ended(running, pve.nodes("pve1").qemu.post(vmid=100, scsi0="local-lvm:1,format=qcow2"))
     line = {"9.2": 102, "8.4": 89, "8.2": 87}[release(running)]
     assert ended_with.endswith(f"LvmThinPlugin.pm line {line}.")

@@ -46,14 +46,14 @@ def problems(case: Mapping[str, Any]) -> list[str]:
     return request_problems(RECORDED_RELEASE, request["method"], path, as_sent(request.get("params") or {}))
 
 
-def test_no_request_that_was_answered_is_found_fault_with() -> None:
+def test_accepted_requests_pass_the_schema_check() -> None:
     answered = [case for case in recorded("api") if case["response"]["status"] == 200]
     assert len(answered) > 200
     faulted = {case["id"]: problems(case) for case in answered if problems(case)}
     assert set(faulted) == {TOKENS_OF_A_USER}
 
 
-def test_every_request_refused_by_the_schema_is_found_fault_with() -> None:
+def test_rejected_requests_fail_the_schema_check() -> None:
     refused = [
         case
         for case in recorded("api")
@@ -70,7 +70,7 @@ def test_successful_commands_pass_the_schema_check() -> None:
     assert {case["id"]: problems(case) for case in ended_well if problems(case)} == {}
 
 
-def test_every_command_refused_by_the_schema_is_found_fault_with() -> None:
+def test_rejected_commands_fail_the_schema_check() -> None:
     refused = [case for case in recorded("cli") if OF_THE_SCHEMA.search(case["response"]["stderr"])]
     assert len(refused) > 10
     assert [case["id"] for case in refused if not problems(case)] == []
@@ -98,7 +98,7 @@ def test_a_create_with_a_typo_in_it_is_found_in_both_releases(params: dict[str, 
         assert found.startswith(finding) or finding in found
 
 
-def test_what_only_the_newer_release_has_is_found_in_the_older_one() -> None:
+def test_option_of_the_newer_release_fails_the_check_for_the_older_one() -> None:
     request = Request(
         "api", "pve1", "create", "POST", "/nodes/pve1/qemu", {"vmid": "100", "allow-ksm": "1"}, status=200
     )

@@ -66,7 +66,7 @@ def test_healthy_has_two_servers_and_an_agent_all_ready(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize(("disks", "sizes"), [(2, {"scsi0": "10G", "scsi20": "10G"}), (1, {"scsi0": "20G"})])
-def test_healthy_vms_are_ordinary_cloud_init_vms_and_their_nodes_are_really_they(
+def test_healthy_vms_are_ordinary_cloud_init_vms_that_match_their_k3s_nodes(
     lab: Lab, disks: int, sizes: dict[str, str]
 ) -> None:
     lab.reset("healthy", disks=disks)
@@ -81,7 +81,7 @@ def test_healthy_vms_are_ordinary_cloud_init_vms_and_their_nodes_are_really_they
         assert config["smbios1"] == f"uuid={nodes[name]['uuid']}"
 
 
-def test_healthy_guests_take_the_persons_key_and_answer_through_the_agent(lab: Lab) -> None:
+def test_healthy_guests_accept_the_user_key_and_respond_through_the_agent(lab: Lab) -> None:
     lab.reset("healthy")
     found = api(lab).nodes("pve3").qemu(102).agent("network-get-interfaces").get()
     address = found["result"][1]["ip-addresses"][0]["ip-address"]
@@ -90,7 +90,7 @@ def test_healthy_guests_take_the_persons_key_and_answer_through_the_agent(lab: L
     assert hostname["content"] == "k3s-vm-pve3\n"
 
 
-def test_healthy_was_built_three_days_ago_and_nothing_runs_any_more(lab: Lab) -> None:
+def test_healthy_seed_is_three_days_old_and_has_no_running_tasks(lab: Lab) -> None:
     lab.reset("healthy")
     now = lab.look(lambda world: world.clock.now())
     tasks = api(lab).nodes("pve1").tasks.get()
@@ -149,7 +149,7 @@ def test_a_power_cut_leaves_etcd_without_its_quorum(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("state", ["io-error", "internal-error", "guest-panicked", "prelaunch"])
-def test_unknown_is_a_state_of_qemu_that_one_cannot_judge(lab: Lab, state: str) -> None:
+def test_unknown_seed_has_an_inconclusive_qemu_state(lab: Lab, state: str) -> None:
     lab.reset("unknown", state=state)
     vm = vms(lab)["k3s-vm-pve3"]
     assert (vm["status"], vm["qmpstatus"]) == ("running", state)
@@ -195,7 +195,7 @@ def test_old_env_has_the_nodes_of_the_older_scripts_example(lab: Lab) -> None:
         ("fresh", {"extra": "1"}, "seed fresh has no option 'extra'"),
     ],
 )
-def test_an_option_that_makes_no_sense_is_refused(lab: Lab, seed: str, options: dict[str, str], said: str) -> None:
+def test_invalid_option_is_refused(lab: Lab, seed: str, options: dict[str, str], said: str) -> None:
     with pytest.raises((UnknownChoice, NoSuchNode), match=said):
         lab.reset(seed, **options)
 

@@ -17,7 +17,7 @@ CASES = [json.loads(line) for line in Path(__file__).with_name("shell-cases.json
 
 
 @pytest.mark.parametrize("case", CASES, ids=[case["script"][:60] for case in CASES])
-def test_line_ends_as_in_dash(case: dict[str, Any]) -> None:
+def test_command_line_gives_the_same_result_as_dash(case: dict[str, Any]) -> None:
     result = run_on_plain_machine(case["script"], stdin=b"in1\nin2\n")
     answer = {"exit_code": result.exit_code, "out": result.out.decode(), "err": result.err.decode()}
     assert answer == {key: case[key] for key in ("exit_code", "out", "err")}
@@ -46,7 +46,7 @@ def test_line_ends_as_in_dash(case: dict[str, Any]) -> None:
         ("sudo -n nosuch", "sudo: nosuch: command not found"),
     ],
 )
-def test_what_is_not_known_is_refused_by_name(line: str, complaint: str) -> None:
+def test_unsupported_input_is_refused_by_name(line: str, complaint: str) -> None:
     result = run_on_plain_machine(line)
     assert result.exit_code
     assert result.err.decode() == f"{complaint}\n"
@@ -60,7 +60,7 @@ def test_sudo_works_only_for_those_who_have_it() -> None:
     assert (denied.exit_code, denied.err) == (1, b"sudo: a password is required\n")
 
 
-def test_user_without_rights_cannot_read_or_write_what_is_roots() -> None:
+def test_unprivileged_user_cannot_access_files_of_root() -> None:
     result = run_on_plain_machine("ls /root; echo x > /etc/f; mkdir /etc/d; whoami", "ubuntu")
     assert result.err.decode().splitlines() == [
         "ls: cannot open directory '/root': Permission denied",

@@ -86,7 +86,7 @@ def test_storage_is_listed_if_it_holds_one_of_the_content_types(stage: Stage) ->
         ),
     ],
 )
-def test_pvesm_at_the_edges(stage: Stage, line: str, code: int, out: str, err: str) -> None:
+def test_pvesm_handles_edge_cases(stage: Stage, line: str, code: int, out: str, err: str) -> None:
     ran = stage.line(line)
     assert (ran.exit_code, ran.out, ran.err) == (code, out, err)
 

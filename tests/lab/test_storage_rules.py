@@ -101,7 +101,7 @@ def test_a_qcow2_image_may_be_named_img_and_keeps_its_size(lab: Lab, pve: Proxmo
     assert drive(pve, "scsi0") == "local-lvm:vm-100-disk-0,size=3584M"
 
 
-def test_an_orphan_takes_its_number_from_the_next_vm(lab: Lab, pve: ProxmoxAPI) -> None:
+def test_orphaned_volume_makes_the_next_vm_skip_its_disk_number(lab: Lab, pve: ProxmoxAPI) -> None:
     pve.nodes("pve1").storage("local-lvm").content.post(vmid=100, filename="vm-100-disk-0", size="1G")
     assert make(lab, scsi0="local-lvm:4", ide2="local-lvm:cloudinit") == "OK"
     assert drive(pve, "scsi0") == "local-lvm:vm-100-disk-1,size=4G"
@@ -233,7 +233,7 @@ def upload(lab: Lab, node: str, storage: str, data: bytes) -> requests.Response:
     )
 
 
-def test_a_thick_zfs_pool_refuses_what_a_sparse_one_promises(lab: Lab, pve: ProxmoxAPI) -> None:
+def test_thick_zfs_pool_refuses_overcommit_that_a_sparse_one_allows(lab: Lab, pve: ProxmoxAPI) -> None:
     lab.look(lambda world: setattr(world.capacities["pve2", "local-zfs"], "total_bytes", 10 * GIB))
     assert make(lab, node="pve2", scsi0="local-zfs:50") == "OK"
     options: dict[str, Any] = {"sparse": 0}

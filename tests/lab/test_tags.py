@@ -43,7 +43,7 @@ def test_tag_is_chosen_from_what_the_option_allows(with_vm: Stage, choice: str, 
     assert tagged(with_vm, "anything", "root-token").status == 200
 
 
-def test_tag_that_stays_is_not_asked_about(with_vm: Stage) -> None:
+def test_unchanged_tag_needs_no_permission(with_vm: Stage) -> None:
     options(with_vm, user_tag_access="user-allow=list,user-allow-list=new")
     assert tagged(with_vm, "there;new").status == 200
     assert tagged(with_vm, "new").reason == "Permission check failed (/, Sys.Modify for modifying tag 'there')"
@@ -71,6 +71,6 @@ def test_options_are_shown_as_far_as_the_caller_may_see_them(with_vm: Stage) -> 
     assert with_vm.ask("GET", "/cluster/options", "svc-token").json["data"] == {"allowed-tags": []}
 
 
-def test_option_that_cannot_be_so_is_refused(stage: Stage) -> None:
+def test_invalid_option_is_refused(stage: Stage) -> None:
     refused = stage.line("pvesh set /cluster/options --user-tag-access user-allow=some")
     assert refused.exit_code == 255 and "user-tag-access" in refused.err

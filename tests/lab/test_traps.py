@@ -72,7 +72,7 @@ def test_disconnect_callback_runs_after_the_work_and_before_the_client_notices(l
     assert cut == [True, True]
 
 
-def test_an_altered_answer_is_carried_out_and_arrives_otherwise(lab: Lab) -> None:
+def test_request_runs_even_if_its_response_is_altered(lab: Lab) -> None:
     lab.on_request(Trap(Action("altered", alter=lambda answer: b"<html>" + answer[:3])).take)
 
     page = create(lab)

@@ -20,7 +20,7 @@ def test_token_created_on_the_command_line_is_shown_once_and_works(stage: Stage)
     assert (again.exit_code, "tokenid: Token already exists." in again.err) == (255, True)
 
 
-def test_token_without_privilege_separation_may_what_its_user_may(stage: Stage) -> None:
+def test_token_without_privilege_separation_has_the_privileges_of_its_user(stage: Stage) -> None:
     assert stage.ask("GET", "/cluster/status", "sep-token").status == 403
     assert stage.line("pveum user token modify root@pam sep --privsep 0").exit_code == 0
     assert stage.ask("GET", "/cluster/status", "sep-token").status == 200
@@ -56,7 +56,7 @@ def test_token_created_by_api_has_separate_privileges_by_default(stage: Stage) -
     assert listed["new"] == {"expire": 2000000000, "privsep": 1, "tokenid": "new"}
 
 
-def test_role_is_created_and_changed_and_gives_what_it_holds(stage: Stage) -> None:
+def test_role_can_be_created_and_changed_and_grants_its_privileges(stage: Stage) -> None:
     assert stage.line("pveum role add Own --privs 'Sys.Audit VM.Audit'").exit_code == 0
     assert stage.line("pveum acl modify / --roles Own --tokens 'root@pam!sep'").exit_code == 0
     assert stage.ask("GET", "/nodes/pve1/status", "sep-token").status == 200
@@ -77,7 +77,7 @@ def test_role_is_created_and_changed_and_gives_what_it_holds(stage: Stage) -> No
         ("role modify Own", "update role failed: role 'Own' does not exist"),
     ],
 )
-def test_role_that_cannot_be_so_is_refused(stage: Stage, line: str, said: str) -> None:
+def test_invalid_role_is_refused(stage: Stage, line: str, said: str) -> None:
     refused = stage.line(f"pveum {line}")
     assert (refused.exit_code, said in refused.err) == (255, True), refused.err
 
@@ -95,7 +95,7 @@ def test_roles_and_options_are_for_those_who_may_change_them(
     assert stage.ask(method, path, "svc-token", params=params).status == 403
 
 
-def test_privilege_that_holds_on_one_path_alone_is_shown_so(stage: Stage) -> None:
+def test_non_propagating_privilege_is_shown_as_such(stage: Stage) -> None:
     stage.line("pveum acl modify /vms --propagate 0 --roles PVEAuditor --tokens 'root@pam!sep'")
     shown = stage.ask("GET", "/access/permissions", "sep-token").json["data"]
     assert set(shown) == {"/vms"} and set(shown["/vms"].values()) == {0}
@@ -112,7 +112,7 @@ def test_privilege_to_create_vms_allows_granting_access_to_them(stage: Stage) ->
     assert {one["path"] for one in stage.ask("GET", "/access/acl", "svc-token").json["data"]} == {"/vms/100"}
 
 
-def test_user_sees_what_their_own_token_may(stage: Stage) -> None:
+def test_user_can_see_the_permissions_of_their_token(stage: Stage) -> None:
     def seen_of(userid: str) -> object:
         call = Api(stage.world).call("GET", "/access/permissions", {"userid": userid}, Who("svc@pve"), "pve1")
         return stage.run(call).data
@@ -175,7 +175,7 @@ def test_role_can_be_granted_only_to_an_existing_principal(stage: Stage, params:
     assert (reply.status, reply.reason) == (500, f"ACL update failed: {reason}")
 
 
-def test_role_is_given_on_a_known_path_to_one_at_least(stage: Stage) -> None:
+def test_acl_needs_a_known_path_and_at_least_one_principal(stage: Stage) -> None:
     unknown = stage.ask("PUT", "/access/acl", params={"path": "/nowhere", "roles": "PVEAuditor", "users": "svc@pve"})
     assert unknown.json["errors"] == {"path": "invalid ACL path '/nowhere'"}
     nobody = stage.ask("PUT", "/access/acl", params={"path": "/vms", "roles": "PVEAuditor"})

@@ -51,7 +51,7 @@ def test_no_value_of_an_option_breaks_the_emulator(lab, choice):
         ("guest-hostname:machine=k3s-vm-pve1,name=my vm", "name=my vm: give a host name"),
     ],
 )
-def test_the_sentence_names_the_fix(lab, fault, said):
+def test_error_message_names_the_fix(lab, fault, said):
     name, options = parse_choice(fault)
     with pytest.raises(UnknownChoice) as refused:
         lab.fault(name, **options)
