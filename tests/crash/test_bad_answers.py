@@ -16,7 +16,7 @@ SEED = 4
 
 
 @pytest.mark.parametrize("via", WIRES)
-def test_a_run_that_cannot_understand_an_answer_deletes_and_doubles_nothing(arena: Arena, via: str) -> None:
+def test_malformed_response_never_deletes_or_duplicates_a_vm(arena: Arena, via: str) -> None:
     reference = without_fault(arena, STORIES["stuck"], via)
     chance, problems = Random(SEED), []
 

@@ -42,9 +42,7 @@ def _unhealed(arena: Arena, points: Iterable[tuple[Reference, CrashPoint]], *, i
 
 @pytest.mark.parametrize("moment", list(Moment), ids=lambda moment: moment.value)
 @pytest.mark.parametrize("via", WIRES)
-def test_replacement_that_was_killed_at_any_write_ends_as_if_it_had_not_been(
-    arena: Arena, via: str, moment: Moment
-) -> None:
+def test_rebuild_killed_at_any_write_reaches_the_normal_end_state(arena: Arena, via: str, moment: Moment) -> None:
     """Every other write, at one of the three moments; `scripts/bench --crash-matrix` tries them all."""
     reference = _reference(arena, "stuck", via)
     points = [
@@ -67,7 +65,7 @@ def test_scenarios_killed_at_one_write_of_each_kind_reach_the_normal_end_state(a
 
 
 @pytest.mark.parametrize("via", WIRES)
-def test_replacement_that_was_killed_is_finished_by_another_machine_too(arena: Arena, via: str) -> None:
+def test_killed_rebuild_can_be_finished_from_another_machine(arena: Arena, via: str) -> None:
     reference = _reference(arena, "stuck", via)
     points = [
         (reference, point) for point in reference.points if "qemu" in point.write.what or "qm " in point.write.what
@@ -78,7 +76,7 @@ def test_replacement_that_was_killed_is_finished_by_another_machine_too(arena: A
 
 
 @pytest.mark.parametrize(("name", "via"), [("no-bus", "api"), ("no-kvm", "ssh"), ("led-elsewhere", "api")])
-def test_no_vm_is_lost_or_joins_another_cluster_when_what_was_broken_still_is_after_a_killed_run(
+def test_no_vm_is_lost_or_joins_another_cluster_when_a_fault_outlasts_a_killed_run(
     arena: Arena, name: str, via: str
 ) -> None:
     reference = _reference(arena, name, via)
@@ -88,7 +86,7 @@ def test_no_vm_is_lost_or_joins_another_cluster_when_what_was_broken_still_is_af
     assert not (wrong := _unhealed(arena, points[1::EACH_WHILE_BROKEN])), wrong
 
 
-def test_files_and_node_are_those_of_before_when_a_run_was_killed_while_it_read_the_old_disk(arena: Arena) -> None:
+def test_files_and_node_survive_a_kill_while_the_old_disk_is_read(arena: Arena) -> None:
     reference = without_crash(arena, STORIES["folders"], "api")
     point = next(one for one in reference.points if "umount" in one.write.what and one.moment is Moment.BEFORE)
 
@@ -122,7 +120,7 @@ def test_killed_upgrade_ends_with_the_new_release_everywhere_and_no_node_cordone
         ("rollback", "db.before-"),
     ],
 )
-def test_backup_and_restore_that_were_killed_leave_nothing_over(arena: Arena, name: str, words: str) -> None:
+def test_killed_backup_and_restore_leave_no_leftovers(arena: Arena, name: str, words: str) -> None:
     """After the snapshot is taken, an old database is moved aside, an old Node is deleted; see scripts/bench."""
     reference = without_crash(arena, STORIES[name], "api")
     point = next(one for one in reference.points if words in one.write.what and one.moment is Moment.AFTER)
@@ -138,5 +136,5 @@ def test_join_token_is_deleted_when_create_cluster_was_killed_while_an_agent_joi
     assert not (wrong := _unhealed(arena, [(reference, point)])), wrong
 
 
-def test_every_line_on_the_list_of_what_does_not_heal_yet_has_a_reason() -> None:
+def test_every_known_failure_has_a_reason() -> None:
     assert all(one.pattern and one.reason for one in KNOWN)

@@ -15,9 +15,7 @@ SAMPLED = [("stuck", "auto", 146), ("stuck", "ssh", 146), ("no-bus", "auto", 298
 
 
 @pytest.mark.parametrize(("story", "via", "each"), SAMPLED)
-def test_a_fault_at_a_request_loses_no_vm_and_the_next_run_mends_what_is_left(
-    arena: Arena, story: str, via: str, each: int
-) -> None:
+def test_failed_request_loses_no_vm_and_the_next_run_recovers(arena: Arena, story: str, via: str, each: int) -> None:
     reference = without_fault(arena, STORIES[story], via)
     wrong = []
 

@@ -92,7 +92,7 @@ REBUILD = ("stopped", "slow-tasks:kind=qmstart,seconds=25")
     indirect=["site"],
     ids=["creation-api", "creation-ssh", "rebuild-api"],
 )
-def test_run_killed_in_the_middle_of_a_task_is_gone_on_with_by_the_next(
+def test_run_killed_during_a_task_is_resumed_by_the_next_run(
     site: Site, via: str, task: str, words: tuple[str, ...]
 ) -> None:
     killed = site.homelab("--via", via, *words)

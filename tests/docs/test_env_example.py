@@ -40,7 +40,7 @@ def comments() -> dict[str, str]:
     return {re.sub("_1$", "_n", found[2]): text for text, _, last in blocks if (found := ASSIGNMENT.match(last))}
 
 
-def test_every_key_of_the_table_is_in_the_example_and_no_other() -> None:
+def test_example_has_exactly_the_supported_keys() -> None:
     assert {re.sub("_[0-9]+$", "_n", key) for key in assignments(commented=True)} == NAMES
 
 
@@ -64,13 +64,13 @@ def test_example_asks_only_for_the_token() -> None:
     assert [problem.what for problem in error.value.problems] == ["API_TOKEN is not set"]
 
 
-def test_example_with_a_token_is_a_new_proxmox_with_one_node() -> None:
+def test_example_with_a_token_describes_a_new_single_node_proxmox() -> None:
     config = read(assignments(commented=False))
     assert [(node.name, node.storage, node.bridges) for node in config.nodes] == [("pve", "local-lvm", ("vmbr0",))]
     assert (config.dropped, config.warnings) == ((), ())
 
 
-def test_new_node_of_four_lines_joins_the_example() -> None:
+def test_four_lines_add_a_node_to_the_example() -> None:
     four_lines = {"NODE_2": "new-node-name", "STORAGE_2": "local-zfs", "CPU_RATIO_2": "0.8", "MEMORY_RATIO_2": "0.8"}
     assert [node.name for node in read(assignments(commented=False) | four_lines).nodes] == ["pve", "new-node-name"]
 

@@ -67,19 +67,19 @@ def test_promised_phrase_appears_in_the_runbook(phrase):
 
 
 @pytest.mark.parametrize("number", [1, 2, 3, 4])
-def test_scenario_that_users_know_is_kept(number):
+def test_runbook_keeps_the_common_scenarios(number):
     assert sum(heading.startswith(f"Scenario {number}: ") for heading in headings(PAGES["RUNBOOK.md"])) == 1
 
 
 @pytest.mark.parametrize("arguments", commands())
-def test_command_that_is_shown_can_be_typed(arguments):
+def test_documented_command_is_valid(arguments):
     words = parser.expand_aliases(shlex.split(arguments.replace("<node-name>", "pve1").replace("<vmid>", "100")))
     if words[-1:] == ["--help"] or words == ["--version"]:
         return
     parser.parse_arguments(words)
 
 
-def test_way_of_the_clone_is_named_once():
+def test_running_from_a_clone_is_explained_once():
     assert BOTH.count("poetry run python -m homelab.main") == 1
 
 
@@ -90,7 +90,7 @@ def test_exit_codes_are_those_of_the_tool():
 @pytest.mark.parametrize(
     ("page", "target"), [(page, one) for page in PAGES for one in re.findall(r"\]\((?!https:)([^)]+)\)", PAGES[page])]
 )
-def test_link_leads_somewhere(page, target):
+def test_link_target_exists(page, target):
     path, _, anchor = target.partition("#")
     assert (PROJECT / path).exists()
     assert not anchor or anchor in anchors((PROJECT / (path or page)).read_text(encoding="utf-8"))

@@ -83,7 +83,7 @@ def test_longhorn_is_waited_for_until_it_has_rebuilt_a_volume(lab: Lab, manager:
     assert reasons_to_wait(manager.servers, FIRST, {}) == ()
 
 
-def test_budget_holds_the_machine_with_its_only_ready_pod_until_there_is_another(lab: Lab, manager: K3sManager) -> None:
+def test_budget_blocks_the_node_with_its_only_ready_pod_until_another_is_ready(lab: Lab, manager: K3sManager) -> None:
     made(lab, "policy/v1", "PodDisruptionBudget", "web", spec={"minAvailable": 1, "selector": {"matchLabels": LABELS}})
     pod(lab, "web-0", FIRST)
     lab.wait_until(lambda: "Running" in lab.shell("k3s-server", "kubectl get pod web-0"))
@@ -108,7 +108,7 @@ def test_pods_that_are_not_back_are_waited_for(lab: Lab, manager: K3sManager) ->
     )
 
 
-def test_cluster_that_cannot_be_asked_lets_no_machine_go(lab: Lab, manager: K3sManager) -> None:
+def test_unreachable_cluster_blocks_every_shutdown(lab: Lab, manager: K3sManager) -> None:
     assert reasons_to_wait(manager.servers, FIRST, {}) == ()
     for server in ("k3s-server", FIRST, SECOND):
         lab.shell(server, "systemctl stop k3s")
@@ -120,7 +120,7 @@ def test_cluster_that_cannot_be_asked_lets_no_machine_go(lab: Lab, manager: K3sM
         read_ready_pods(manager.servers)
 
 
-def test_answer_that_is_not_understood_lets_no_machine_go(lab: Lab, manager: K3sManager) -> None:
+def test_malformed_response_blocks_every_shutdown(lab: Lab, manager: K3sManager) -> None:
     made(lab, "apps/v1", "Deployment", "odd", status={"readyReplicas": "many"})
 
     (reason,) = reasons_to_wait(manager.servers, FIRST, {})

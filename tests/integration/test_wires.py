@@ -117,7 +117,7 @@ def make(pve: Proxmox, wired: Wired) -> None:
     pve.create_vm("pve1", params(wired.lab, scsi0=f"local-lvm:0,discard=on,import-from={volume}"))
 
 
-def test_vm_lives_from_image_to_removal(wired: Wired, pve: Proxmox) -> None:
+def test_full_vm_lifecycle_from_image_to_deletion(wired: Wired, pve: Proxmox) -> None:
     before = wired.lab.snapshot()
     volume = pve.upload(wired.upload("pve1"))
     assert pve.hash_file("pve1", pve.image_path("pve1", volume)) == wired.upload("pve1").sha256
@@ -221,7 +221,7 @@ def test_both_transports_read_the_same(wired: Wired) -> None:
 # --- changing over ---------------------------------------------------------------------------------------------------
 
 
-def test_bad_certificates_lead_to_ssh_with_one_word_for_each_node(wired: Wired) -> None:
+def test_bad_certificates_fall_back_to_ssh_with_one_notice_per_node(wired: Wired) -> None:
     wired.lab.fault("bad-certificate")
     with wired.proxmox(Via.AUTO) as pve:
         assert pve.next_vmid() == 100
@@ -248,7 +248,7 @@ def test_via_api_stays_with_the_api(wired: Wired) -> None:
     assert wired.said == []
 
 
-def test_node_that_is_down_is_a_problem_and_costs_no_other_node(wired: Wired) -> None:
+def test_offline_node_is_reported_and_does_not_affect_the_others(wired: Wired) -> None:
     wired.lab.fault("node-down", node="pve3")
     with wired.find(Via.AUTO) as found:
         assert set(found.links) == {"pve1", "pve2"}
@@ -314,7 +314,7 @@ def test_create_that_never_arrived_stays_undecided_and_creates_none(wired: Wired
     ],
     ids=["start", "set", "resize", "delete"],
 )
-def test_write_whose_answer_was_lost_is_decided_by_looking(
+def test_write_with_a_lost_response_is_verified_by_reading_the_state(
     wired: Wired, method: str, path: str, act: Callable[[Proxmox], object]
 ) -> None:
     with wired.proxmox(Via.AUTO) as pve:
