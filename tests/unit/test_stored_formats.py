@@ -16,8 +16,7 @@ from unittest.mock import Mock
 import pytest
 
 from homelab.cli.commands import doctor, trust
-from homelab.cli.commands.status import command as status_command
-from homelab.cli.commands.status import latest_releases
+from homelab.cli.commands.status import latest_releases, old_disks, rows, snapshot
 from homelab.errors import HomelabError, Problem, TaskFailed
 from homelab.k3s_manager.backup.manifest import (
     Manifest,
@@ -111,8 +110,8 @@ def write_journal(path: Path) -> None:
         raise TaskFailed("start")
 
 
-def status_of(disk: status_command.KeptDisk) -> status_command.StatusSnapshot:
-    row = status_command.StatusRow(
+def status_of(disk: old_disks.KeptDisk) -> snapshot.StatusSnapshot:
+    row = rows.StatusRow(
         "pve1",
         "stopped",
         "start it",
@@ -133,7 +132,7 @@ def status_of(disk: status_command.KeptDisk) -> status_command.StatusSnapshot:
         NOW - 3,
         (disk,),
     )
-    return status_command.StatusSnapshot((row,), K3sFacts(is_wanted=True, problem=PROBLEM), ("a warning",), NOW)
+    return snapshot.StatusSnapshot((row,), K3sFacts(is_wanted=True, problem=PROBLEM), ("a warning",), NOW)
 
 
 def failing_backup(path: Path) -> Any:
@@ -347,8 +346,8 @@ def test_cache_of_latest_releases_is_written_and_read_as_before() -> None:
 
 
 def test_status_prints_the_same_json_with_more_keys() -> None:
-    disk = status_command.KeptDisk("pve1", "unused0", "local:vm-100-disk-0", "32G", NOW - 4, True, "digest-1", False)
-    printed: Any = status_command.to_json(status_of(disk))
+    disk = old_disks.KeptDisk("pve1", "unused0", "local:vm-100-disk-0", "32G", NOW - 4, True, "digest-1", False)
+    printed: Any = snapshot.to_json(status_of(disk))
     assert printed.pop("critical_nodes") == []
     assert printed["newer"].pop("setup_scripts") == []
     assert printed["nodes"][0].pop("changes") == []

@@ -1,0 +1,112 @@
+"""Everything that `status` has found, with its exit code and its JSON. Pure."""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from homelab.cli.commands.status.old_disks import KeptDisk
+from homelab.cli.commands.status.rows import StatusRow
+from homelab.cli.commands.status.updates import AvailableUpdates
+from homelab.errors import ExitCode
+from homelab.model import (
+    K3sFacts,
+    Outcome,
+)
+from homelab.model.unfinished import UnfinishedWork
+from homelab.operations import backup, backup_status
+from homelab.operations.backup_status import VmBackupStatus
+from homelab.report.json_output import changes_to_json, problem_to_json, unfinished_to_json
+from homelab.runtime.invocation import command
+from homelab.state.vm_notes import format_time
+from homelab.vm_manager.virtual_ip import summary as virtual_ip_summary
+
+
+class StatusSnapshot(NamedTuple):
+    """The state of all nodes at the time `now`, in Unix seconds."""
+
+    rows: tuple[StatusRow, ...]
+    k3s: K3sFacts
+    warnings: tuple[str, ...]
+    now: float
+    newer: AvailableUpdates = AvailableUpdates()
+    backups: Sequence[VmBackupStatus] = ()
+    cluster_backup: backup.ClusterBackupStatus | None = None
+    critical_nodes: tuple[str, ...] = ()
+    """The Proxmox nodes whose failure alone would stop the k3s cluster."""
+    virtual_ip: virtual_ip_summary.VirtualIpStatus | None = None
+    pending: Sequence[Outcome] = ()
+    """The changes that a run would not apply."""
+    unfinished: Sequence[UnfinishedWork] = ()
+
+    @property
+    def exit_code(self) -> ExitCode:
+        is_in_desired_state = all(row.is_in_desired_state for row in self.rows) and self.k3s.problem is None
+        is_in_desired_state &= self.virtual_ip is None or self.virtual_ip.is_in_desired_state
+        return ExitCode.OK if is_in_desired_state and not self.unfinished else ExitCode.FAILED
+
+
+def to_json(status: StatusSnapshot) -> dict[str, object]:
+    """Return the same data as the table, with exact times and sizes."""
+    problem = status.k3s.problem
+    backups = backup_status.to_json(status.backups)
+    return {
+        "exit_code": int(status.exit_code),
+        "time": format_time(status.now),
+        "nodes": [{**_row_as_json(row), "backup": backups.get(row.vmid or 0)} for row in status.rows],
+        "k3s": {"is_wanted": status.k3s.is_wanted, "problem": problem_to_json(problem) if problem else None},
+        "backup": status.cluster_backup.as_json() if status.cluster_backup else None,
+        "warnings": list(status.warnings),
+        "unfinished": unfinished_to_json(status.unfinished),
+        "virtual_ip": status.virtual_ip.as_json() if status.virtual_ip else None,
+        "critical_nodes": list(status.critical_nodes),
+        "newer": {
+            "k3s": [
+                {"release": release, "command": command(arguments)} for release, arguments in status.newer.k3s.items()
+            ],
+            "images": [{"vm": vm, "days_older": days} for vm, days in status.newer.images.items()],
+            "setup_scripts": [
+                {"vm": vm.config.vm_name, "has_run": change.old != ""} for vm, change in status.newer.setup_scripts
+            ],
+        },
+    }
+
+
+def _row_as_json(row: StatusRow) -> dict[str, object]:
+    return {
+        "node": row.node,
+        "state": row.state,
+        "next_run": row.next_run,
+        "is_as_wanted": row.is_in_desired_state,
+        "problems": [problem_to_json(problem) for problem in row.problems],
+        "verdict": row.verdict.value if row.verdict else None,
+        "action": row.action.value,
+        "vm": row.vm,
+        "vmid": row.vmid,
+        "address": row.address,
+        "cores": row.cores,
+        "memory_mib": row.memory_mib,
+        "role": row.role.value if row.role else None,
+        "k3s_version": row.k3s_version,
+        "is_ready": row.is_ready,
+        "not_ready_since": _format_optional_time(row.not_ready_since),
+        "image_published_at": _format_optional_time(row.image_published_at),
+        "vm_created_at": _format_optional_time(row.vm_created_at),
+        "old_systems": [_disk_as_json(disk) for disk in row.old_systems],
+        "changes": changes_to_json(row.changes),
+    }
+
+
+def _disk_as_json(disk: KeptDisk) -> dict[str, object]:
+    return {
+        "node": disk.node,
+        "drive": disk.drive,
+        "volume": disk.volume,
+        "size": disk.size,
+        "replaced_at": format_time(disk.replaced_at),
+        "is_next": disk.is_next,
+        "digest": disk.digest,
+        "is_redundant": disk.is_redundant,
+    }
+
+
+def _format_optional_time(at: float | None) -> str | None:
+    return None if at is None else format_time(at)

@@ -1,0 +1,58 @@
+"""Compares the k3s release and the images in use with the latest ones. Pure."""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from homelab.cli.commands.status.latest_releases import LatestReleases
+from homelab.errors import HomelabError, run_hint
+from homelab.k3s_manager.cluster.versions import find_available_upgrades
+from homelab.model import (
+    DAY_S,
+    Plan,
+)
+from homelab.model.plan import VmChange
+from homelab.report.text import count_of
+from homelab.runtime.invocation import command
+
+
+class AvailableUpdates(NamedTuple):
+    """The available updates. They do not affect the exit code."""
+
+    k3s: Mapping[str, str] = {}
+    """Maps each newer k3s release to the arguments of the homelab command that installs it."""
+    images: Mapping[str, int] = {}
+    """Maps a VM name to the number of days by which its image is older than the latest one."""
+    setup_scripts: Sequence[VmChange] = ()
+    """Only the JSON has these, for programs that are older than its list of changes."""
+
+
+def find_updates(plan: Plan, published: LatestReleases) -> AvailableUpdates:
+    """Return the published k3s releases and images that are newer than those in use."""
+    k3s: Mapping[str, str] = {}
+    servers = [node.version for node in plan.k3s.nodes if node.is_server]
+    if servers and published.releases:
+        with suppress(HomelabError):  # not a k3s version string
+            k3s = find_available_upgrades([node.version for node in plan.k3s.nodes], servers, published.releases)
+    images = {}
+    for node in plan.nodes:
+        current_image = node.facts.past.image if node.facts.vm else None
+        if current_image and current_image.published_at and published.image and published.image.published_at:
+            days = round((published.image.published_at - current_image.published_at) / DAY_S)
+            if days > 0 and not published.image.sha256.startswith(current_image.sha256):
+                images[node.config.vm_name] = days
+    return AvailableUpdates(k3s, images)
+
+
+def describe_updates(newer: AvailableUpdates) -> list[str]:
+    """Describe newer k3s releases and newer images, each with the command that applies it."""
+    hints = []
+    if newer.k3s:
+        release, *later = newer.k3s
+        also = f" (and after that {', '.join(later)})" if later else ""
+        hints.append(run_hint(f"k3s {release} is available{also}. To upgrade, run:", command(newer.k3s[release])))
+    if newer.images:
+        age = f"{'up to ' if len(newer.images) > 1 else ''}{count_of(max(newer.images.values()), 'day')} newer"
+        text = f"A newer Ubuntu image is available for {', '.join(newer.images)} ({age}). To install it, run:"
+        hints.append(run_hint(text, command("renew")))
+    return hints
