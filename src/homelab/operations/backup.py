@@ -14,11 +14,11 @@ from homelab.k3s_manager.backup import catalog, directory, retention, safety
 from homelab.k3s_manager.backup.create import BackupWriter
 from homelab.k3s_manager.backup.manifest import Backup, VolumeRecord, volume_to_json
 from homelab.main import Managers
-from homelab.model import K3sFacts, KnownCluster, KnownServer, Outcome, Plan, Status, Verdict, VmFacts
+from homelab.model import K3sFacts, KnownCluster, Outcome, Plan, Status, VmFacts
 from homelab.model.settings import Request, Step
 from homelab.model.sizes import UNITS
 from homelab.operations import backup_status, runner
-from homelab.planning.data_disk import is_restored
+from homelab.planning.lost_servers import list_lost_servers
 from homelab.report.redact import redact_text
 from homelab.report.text import count_of
 from homelab.runtime import activity
@@ -231,15 +231,7 @@ def _can_be_backed_up(k3s: K3sFacts) -> bool:
 def suggest_restore_if_servers_are_lost(context: Context, plan: Plan) -> None:
     """Suggest `restore` if every server's VM is gone, or was restored from a Proxmox backup and is still stopped."""
     cluster = ClusterStore(context.folder).load()
-    nodes = {node.config.vm_name: node for node in (*(node_plan.facts for node_plan in plan.nodes), *plan.others)}
-
-    def is_lost(server: KnownServer) -> bool:
-        node = nodes.get(server.name)
-        if node is None or node.vm is None:
-            return node is not None and node.verdict is Verdict.ABSENT
-        return node.vm.config.uuid != server.uuid or (is_restored(node.vm.config) and not node.vm.is_running)
-
-    if not (cluster and cluster.servers and all(map(is_lost, cluster.servers))):
+    if not (cluster and 0 < len(list_lost_servers(cluster.servers, plan.all_facts)) == len(cluster.servers)):
         return
     (last, unidentified), doubt = catalog.find_newest(context, cluster)
     if last and not doubt:

@@ -1,0 +1,18 @@
+"""Decides which k3s servers cannot come back with their data. Pure."""
+
+from collections.abc import Iterable
+
+from homelab.model import KnownServer, NodeFacts, Verdict
+from homelab.planning.data_disk import is_restored
+
+
+def list_lost_servers(servers: Iterable[KnownServer], nodes: Iterable[NodeFacts]) -> list[NodeFacts]:
+    """Return the servers whose VM is gone, or was restored from a Proxmox backup and is still stopped."""
+    uuids = {server.name: server.uuid for server in servers}
+    return [node for node in nodes if node.config.vm_name in uuids and _is_lost(node, uuids[node.config.vm_name])]
+
+
+def _is_lost(node: NodeFacts, uuid: str) -> bool:
+    if node.vm is None:
+        return node.verdict is Verdict.ABSENT
+    return node.vm.config.uuid != uuid or (is_restored(node.vm.config) and not node.vm.is_running)
