@@ -37,7 +37,7 @@ def shared_clock(pytestconfig: pytest.Config) -> SteppingClock:
 
 @pytest.fixture(scope="session")
 def processes(shared_clock: SteppingClock, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Tool]:
-    """For runs that are killed; there before the lab, which listens to the clock too."""
+    """Support for runs that are killed. It must subscribe to the clock before the emulator does."""
     tool = Tool(shared_clock, tmp_path_factory.mktemp("processes"))
     yield tool
     tool.close()
@@ -70,7 +70,7 @@ def lab(session_lab: Lab) -> Lab:
 
 @pytest.fixture(autouse=True)
 def requests_as_published(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Whatever a test had the lab asked is what Proxmox VE's schema allows, unless the test is about a slip."""
+    """Check every request of a test against the Proxmox VE schema, unless the test is about invalid requests."""
     asked: Lab | None = request.getfixturevalue("lab") if "lab" in request.fixturenames else None
     yield
     findings = request_findings(asked.requests if asked else ())
@@ -79,7 +79,7 @@ def requests_as_published(request: pytest.FixtureRequest) -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def programs_only(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Whatever a test had the tool do on other machines, no shell but that of k3s's install script had to read it."""
+    """Check that no remote command needed a shell, except the k3s install script."""
     asked: Lab | None = request.getfixturevalue("lab") if "lab" in request.fixturenames else None
     yield
     assert shell_findings(asked.requests if asked else ()) == []
@@ -87,7 +87,7 @@ def programs_only(request: pytest.FixtureRequest) -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def tried_on_real_linux(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Whatever a test had the tool run in a VM has a line that is typed in a real guest too."""
+    """Check that every command that homelab ran in a VM is listed in real/lines.txt."""
     asked: Lab | None = request.getfixturevalue("lab") if "lab" in request.fixturenames else None
     yield
     if asked:
@@ -105,17 +105,17 @@ def homelab(
 
 @pytest.fixture
 def via() -> str:
-    """The API alone. Stories marked `over_api_and_ssh` run a second time, over SSH."""
+    """The transport, which is the API. Scenarios marked `over_api_and_ssh` run again over SSH."""
     return "api"
 
 
 @pytest.fixture
 def disks() -> int:
-    """So many has each VM in a home that a fixture makes, unless the story is marked `with_one_disk`."""
+    """The number of disks in each VM that a fixture creates. `with_one_disk` overrides it."""
     return 2
 
 
 @pytest.fixture
 def other(lab: Lab, homelab: Homelab, disks: int) -> dict[str, str | None]:
-    """Settings that lead to another k3s cluster than that of the VMs."""
+    """Settings that point to a different k3s cluster from that of the VMs."""
     return leading_elsewhere(lab, homelab, disks)

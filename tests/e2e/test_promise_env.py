@@ -18,7 +18,7 @@ UNREADABLE = "\x01"
 
 
 def every_key(lab):
-    """Each key with a value that fits the lab, where all is well; API_TOKEN_FILE stands in the place of API_TOKEN."""
+    """Return every key with a valid value for a healthy emulator. API_TOKEN_FILE replaces API_TOKEN."""
     token_file, images = lab.folder / "token", lab.env["ISO_URL"].rpartition("/")[0]
     token_file.touch(mode=0o600)
     token_file.write_text(lab.env["API_TOKEN"])

@@ -1,4 +1,4 @@
-"""What programs read with --json: every key of version 394877c is there, with the same type and the same words."""
+"""The --json output still has every key of version 394877c, with the same types and values."""
 
 import json
 
@@ -39,7 +39,7 @@ TRUST = {
 
 
 def differences(told, promised, where="the answer"):
-    """What is missing or of another type. Further keys are no breach."""
+    """List the keys that are missing or have another type. Additional keys are allowed."""
     if isinstance(promised, tuple):
         return [] if told is None else differences(told, promised[0], where)
     if isinstance(promised, set):

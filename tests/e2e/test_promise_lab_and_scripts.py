@@ -79,7 +79,7 @@ def choices(lines):
 
 
 def is_kept(before, now):
-    """Are all options there with their defaults, and no further one has to be given?"""
+    """Return whether all options still exist with their defaults, and no new one is required."""
     return now is not None and before <= now and not any(option.endswith("=...") for option in now - before)
 
 

@@ -1,4 +1,4 @@
-"""What scripts import from homelab is there, and calls of version 394877c work or show how they are written now."""
+"""The names that scripts import still exist. Calls from version 394877c work, or show their replacement."""
 
 import os
 from contextlib import contextmanager
@@ -23,7 +23,7 @@ PVE, FOUND, OTHER = object(), object(), object()
 
 @pytest.fixture
 def script(lab, shared_clock, tmp_path, monkeypatch):
-    """What a script begins with: the arguments of context.opened, for a lab in which all is well."""
+    """The arguments with which a script opens a context on a healthy emulator."""
     lab.reset("healthy")
     for name in list(os.environ):
         monkeypatch.delenv(name)

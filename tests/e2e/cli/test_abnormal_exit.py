@@ -1,4 +1,4 @@
-"""Runs that end in another way than planned: whoever started them gets the report, the exit code and one sentence."""
+"""A run that ends abnormally still gives its report, an exit code and a short message."""
 
 import json
 import signal
@@ -23,7 +23,7 @@ def shell(lab, tmp_path):
 
 
 def through_sh(shell, line, *words):
-    """Run the command where `"$@"` stands in a line of bash."""
+    """Run a line of bash in which `"$@"` is the command."""
     return shell("bash", "-c", line, "bash", *shell.main, *words)
 
 

@@ -8,7 +8,7 @@ from support.scenarios.world import ONLY_PVE3, ready_members, when
 
 
 def failed(run):
-    """Each failure as it stands in the table."""
+    """Return the failures in the result table."""
     outcomes = json.loads(run.out)["outcomes"]
     return {f"{one['what']}: {one['why']}" for one in outcomes if one["status"] == "failed"}
 

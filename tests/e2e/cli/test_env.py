@@ -1,4 +1,4 @@
-"""Scenarios: old-env, bad-env."""
+"""Reading `.env` files: that of the legacy script, invalid ones and minimal ones."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ BAD_ENVS = sorted((DEMO / "bad_env").glob("*.env"))
 
 
 def accept_token_of(env_file: Path, lab: Lab) -> None:
-    """The token in the file is one that the cluster knows."""
+    """Make Proxmox accept the token in the file."""
     match = re.search(r"^API_TOKEN=(\S+)$", env_file.read_text(), re.MULTILINE)
     assert match
     lab.accept_token(match[1])
 
 
 def give_home_the_key(lab: Lab, homelab: Homelab) -> None:
-    """The old default: ~/.ssh/id_rsa and its .pub."""
+    """Install the SSH key pair at the old default path, ~/.ssh/id_rsa."""
     folder = homelab.home / ".ssh"
     folder.mkdir(mode=0o700)
     shutil.copy(lab.env["SSH_KEY_PATH"], folder / "id_rsa")
@@ -50,7 +50,10 @@ def test_file_of_the_old_script_runs_unchanged(lab: Lab, homelab: Homelab, via: 
 
 
 def broken_files() -> list[tuple[str, Path, list[str]]]:
-    """Each broken file with its problems, and once more over SSH where it has fewer there: SSH needs no API_TOKEN."""
+    """List each invalid file with its problems.
+
+    A file is listed again for SSH if it has fewer problems there, because SSH needs no API_TOKEN.
+    """
     found = []
     for env_file in BAD_ENVS:
         problems = env_file.with_suffix(".problems").read_text().splitlines()
@@ -201,7 +204,7 @@ def test_memory_share_too_small_for_a_vm_is_reported_with_the_resulting_size(lab
 
 
 def shortest_file(lab, homelab, *, without=""):
-    """The five lines of the README, with the lab's addresses; and what a lab on loopback has of its own."""
+    """Return the README's minimal file with the emulator's addresses, and the emulator's connection settings."""
     lines = {
         "API_TOKEN": lab.env["API_TOKEN"],
         "NODE_1": "pve1",

@@ -7,7 +7,7 @@ import pytest
 
 @pytest.fixture
 def screen_of(lab, homelab, monkeypatch):
-    """What a run shows, where stdout and stderr are the same terminal."""
+    """Return the screen of a run whose stdout and stderr are the same terminal."""
     lab.reset("healthy")
 
     def run(*words, **settings):

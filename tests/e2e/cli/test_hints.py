@@ -10,7 +10,7 @@ ALL = {"k3s-vm-pve1", "k3s-vm-pve2", "k3s-vm-pve3"}
 
 
 def one_server_and_two_agents(lab):
-    """In VMs of an earlier version, which have one disk."""
+    """A cluster of single-disk VMs, as earlier versions created them."""
     lab.reset("self-founded", servers=1, disks=1)
     lab.shell("k3s-vm-pve2", f"echo {WORDS.strip()} > {FILE}")
 

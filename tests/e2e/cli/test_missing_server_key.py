@@ -27,7 +27,7 @@ def test_missing_cluster_setting_is_suggested_by_every_command_and_restores_acce
 
 
 def test_second_cluster_is_not_created_and_uninstalling_k3s_is_not_suggested(lab, homelab):
-    """Also on a machine that remembers nothing."""
+    """This also holds on a machine without stored state."""
     lab.reset("self-founded")
 
     run = homelab("create-cluster", **{LINE: None})

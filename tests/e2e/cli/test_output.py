@@ -184,7 +184,7 @@ WRONG_TOKEN = "root@pam!lab=00000000-cana-ry00-0000-000000000000"
 
 
 def nothing(_lab: Lab) -> None:
-    """All goes well."""
+    """Inject no fault."""
 
 
 def crash(lab: Lab) -> None:
@@ -196,7 +196,7 @@ def rotated(lab: Lab) -> None:
 
 
 def server_password(lab: Lab) -> str:
-    """With which a server joins the cluster."""
+    """Return the password with which servers join the cluster."""
     return lab.shell("k3s-server", "cat /var/lib/rancher/k3s/server/token").strip().rpartition(":")[2]
 
 

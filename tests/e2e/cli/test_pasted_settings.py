@@ -11,7 +11,7 @@ NEW_NODE = re.findall(r"^\w+_N=.*\n", RUNBOOK, re.MULTILINE)
 
 @pytest.fixture
 def with_lines(lab, homelab):
-    """A plan with these lines at the end of the lab's `.env`."""
+    """Run `plan` with these lines appended to the emulator's `.env`."""
 
     def plan(*lines):
         file = lab.write_env(homelab.home / "pasted.env")

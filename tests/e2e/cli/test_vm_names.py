@@ -1,4 +1,4 @@
-"""Wherever a VM is wanted, its node, its name and its VMID mean the same."""
+"""Every command accepts a VM's node, name or VMID."""
 
 import json
 

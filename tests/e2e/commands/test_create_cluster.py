@@ -30,7 +30,7 @@ KEY = "K3S_EXISTING_NODE_IP"
 
 
 class Home:
-    """Its `.env` stays from command to command, as a person's does."""
+    """A setup whose `.env` persists between commands."""
 
     def __init__(self, lab, homelab, **settings):
         self.lab, self.homelab = lab, homelab
@@ -222,7 +222,7 @@ def test_cluster_that_is_not_finished_is_reported_in_json_too(lab, small_home):
 
 
 def commands_in(run):
-    """Those that the messages give."""
+    """Return the commands that the messages suggest."""
     return re.findall(r"To (?:abandon the existing cluster|uninstall the existing k3s), .*\n\s+(.+)", run.err)
 
 
@@ -320,7 +320,7 @@ def test_suggested_commands_abandon_the_members_of_an_old_cluster(lab, homelab):
 
 
 def type_on_its_vm(lab, command):
-    """`ssh ubuntu@ADDRESS COMMAND`, with the command in quotes or not."""
+    """Run a suggested `ssh ubuntu@ADDRESS COMMAND`, whether or not the command is quoted."""
     address, _, line = command.partition("@")[2].partition(" ")
     name = next(vm["config"]["name"] for vm in lab.snapshot()["vms"].values() if address_of(lab, vm["node"]) == address)
     lab.shell(name, line.strip("'"))
@@ -376,7 +376,7 @@ def test_kubeconfig_is_merged_into_an_existing_file(lab, homelab):
 
 
 def used_by_kubectl(*files):
-    """The CA of the cluster that kubectl talks to when KUBECONFIG names these files: of each name the first counts."""
+    """Return the CA that kubectl uses with these KUBECONFIG files. The first entry of each name wins."""
     documents = [yaml.safe_load(file.read_text()) for file in files]
 
     def first(kind, name):

@@ -1,4 +1,4 @@
-"""After a trial, homelab is to go again: `homelab destroy` leaves Proxmox as it was."""
+"""`homelab destroy` returns Proxmox to its state before homelab was used."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def state(lab: Lab) -> dict[str, Any]:
 
 
 class Trial:
-    """Somebody who tries homelab, with the `.env` that `init` has written."""
+    """A user who tries homelab with the `.env` that `init` wrote."""
 
     def __init__(self, lab: Lab, homelab: Homelab, **environment: str) -> None:
         self.lab, self.homelab = lab, homelab
@@ -361,7 +361,7 @@ def test_vm_stays_while_another_one_uses_its_os_disk(lab: Lab, preset: Trial) ->
 
 
 def test_vms_of_other_people_lose_nothing_but_tags_and_notes_of_homelab(lab: Lab, preset: Trial) -> None:
-    """One has the tag for reasons of its owner, another has the tags and notes of the VM that it was copied from."""
+    """The user tagged one VM, and another has the tags and notes of the VM from which it was cloned."""
     vm = vm_on(lab, "pve3")[1]
     notes = f"my copy\n\n{vm['config']['description']}"
     lab.shell("pve3", "qm create 500 --name web --memory 512 --tags homelab --scsi0 vmdata:4")
@@ -386,7 +386,7 @@ def test_vms_of_other_people_lose_nothing_but_tags_and_notes_of_homelab(lab: Lab
 
 
 def test_vm_created_by_a_user_and_rebuilt_by_homelab_is_kept(lab: Lab, preset: Trial) -> None:
-    """It has the tag homelab since then, and the disk of its own system as an unused one."""
+    """The rebuild gave it the homelab tag, and left its original OS disk as an unused disk."""
     change(lab, 102, tags="mine", description="my NAS")
     own = system_disk(vm_on(lab, "pve3")[1])
     assert preset("--replace", "pve3").exit_code == 0
@@ -413,7 +413,7 @@ def backup_of(lab: Lab, node: str) -> str:
 
 
 def restore_copy(lab: Lab, node: str) -> dict[str, Any]:
-    """A person restores a backup of the node's VM as VM 200, to get data out of it."""
+    """Restore a backup of the node's VM as VM 200, as a user would to recover data."""
     lab.shell(node, f"qmrestore {backup_of(lab, node)} 200")
     return dict(lab.snapshot()["vms"][200])
 
@@ -510,7 +510,7 @@ def test_vm_of_a_node_that_is_left_alone_stays_and_is_named(lab: Lab, preset: Tr
 
 
 def test_vm_that_homelab_only_joined_remains_in_its_cluster(lab: Lab, preset: Trial) -> None:
-    """Its owner has made it, so it has not the tag homelab."""
+    """The user created the VM, so it lacks the homelab tag."""
     change(lab, 101, tags="homelab-server;web")
     config = vm_on(lab, "pve2")[1]["config"]
 

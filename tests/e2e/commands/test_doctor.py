@@ -22,14 +22,14 @@ HEALTHY = [
 
 
 def examined(run: Run) -> list[dict[str, Any]]:
-    """The findings, which the exit code tells of, too."""
+    """Return doctor's findings, and check that the exit code agrees with them."""
     told = json.loads(run.out)
     assert told["exit_code"] == run.exit_code == (1 if told["findings"] else 0), run.text
     return list(told["findings"])
 
 
 def is_told(fault: Fault, finding: dict[str, Any]) -> bool:
-    """Is it the fault that is named, where it is, as bad as it is, and with its cure?"""
+    """Return whether the fault is reported with the right location, severity and fix."""
     is_it = (finding["nodes"], finding["severity"]) == (fault.nodes, fault.severity)
     return is_it and fault.what in finding["what"] and fault.cure in finding["cure"]
 

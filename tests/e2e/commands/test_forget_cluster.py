@@ -1,4 +1,4 @@
-"""A k3s cluster that was rebuilt: a person confirms it, and the VMs join the new one."""
+"""After a k3s cluster is recreated, the user confirms this and the VMs join the new one."""
 
 import json
 import shutil
@@ -107,7 +107,7 @@ def test_cluster_is_not_forgotten_while_a_node_cannot_be_reached(lab, homelab, o
 
 @pytest.mark.parametrize("left", [(OUTSIDE, "k3s-vm-pve1", "k3s-vm-pve2"), (OUTSIDE,), ("k3s-vm-pve2",)])
 def test_cluster_with_a_server_that_answers_is_not_forgotten(lab, homelab, other, left):
-    """A slip in K3S_EXISTING_NODE_IP leads to another cluster, and the owner types the command that is offered."""
+    """A typo in K3S_EXISTING_NODE_IP points to another cluster, and the user runs the suggested command."""
     for name in {OUTSIDE, "k3s-vm-pve1", "k3s-vm-pve2"} - {*left}:
         lab.shell(name, "systemctl stop k3s")
     before = lab.snapshot()["vms"]
@@ -160,7 +160,7 @@ def test_machine_that_remembers_no_cluster_asks_the_vms(lab, homelab, other):
 
 @pytest.fixture
 def stranger(lab, homelab, other):
-    """Settings of a person who does not know the host key of the old cluster's server, where k3s is stopped."""
+    """Settings without the host key of the old cluster's server, on which k3s is stopped."""
     silence(lab)
     (homelab.home / ".ssh" / "config").unlink()
     shutil.rmtree(homelab.home / ".ssh")

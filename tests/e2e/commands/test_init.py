@@ -1,4 +1,4 @@
-"""init: somebody with a few Proxmox machines and nothing else gets a first .env, with which everything begins."""
+"""`init` writes the first `.env` for a user who has only Proxmox hosts."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ NODES = ["pve1", "pve2", "pve3"]
 
 
 def around(lab, *without, **more):
-    """What the environment says of the lab: ports, keys and downloads, and nothing of its nodes."""
+    """Return the emulator's settings for ports, keys and downloads, without those for nodes."""
     left_out = {*SECRETS, *OF_A_CLUSTER, *without}
     found = {key: value for key, value in lab.env.items() if key not in left_out and not re.search(r"_\d+$", key)}
     return found | more
@@ -62,7 +62,7 @@ def tokens(lab):
 
 
 def last(lab, number):
-    """An address near the end of the lab's network."""
+    """Return an address near the end of the emulator's network."""
     return f"{lab.network.gateway.rsplit('.', 2)[0]}.255.{number}"
 
 
@@ -264,7 +264,7 @@ def test_token_is_removed_where_the_file_cannot_be_written(lab, init, new_file):
 
 
 def press_ctrl_c():
-    """It is heard before the request goes on."""
+    """Send Ctrl-C, which is handled before the request continues."""
     os.kill(os.getpid(), signal.SIGINT)
     time.sleep(0.5)
 
@@ -304,7 +304,7 @@ def shown_until(terminal, text, shown=b""):
 
 
 def test_secret_is_not_shown_while_it_is_typed_and_ctrl_c_ends_the_question(lab, homelab, new_file):
-    """In a process of its own, whose terminal shows what is typed and makes signals of keys."""
+    """This uses a separate process, whose terminal echoes input and turns keys into signals."""
     lab.fault("ssh-refused")
     command = [sys.executable, "-m", "homelab.main", "--env", str(new_file), "init", lab.network.node(1)]
     environment = around(lab) | {"HOME": str(homelab.home), "PYTHONPATH": os.pathsep.join(sys.path)}
@@ -374,7 +374,7 @@ def test_node_is_required_if_no_default_host_name_resolves(lab, init):
 
 @pytest.mark.parametrize("is_machine", [True, False])
 def test_address_that_is_not_a_proxmox_node_is_reported(lab, init, new_file, is_machine):
-    """Nobody is asked to let this machine in there as root."""
+    """The user is not advised to authorize this machine as root there."""
     given = lab.network.outside(1) if is_machine else lab.network.outside(77)
 
     run = init(given, "--yes")

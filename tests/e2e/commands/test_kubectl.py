@@ -1,4 +1,4 @@
-"""What the tool reports is what the kubectl on PATH sees from outside, through the Kubernetes API."""
+"""homelab's report agrees with what the real kubectl sees through the Kubernetes API."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Seen:
 
 
 def kubectl(lab: Lab, *words: str) -> dict[str, Any]:
-    """What `kubectl WORDS -o json` prints with the lab's kubeconfig, and nothing of this machine's."""
+    """Run `kubectl WORDS -o json` with only the emulator's kubeconfig, and return the result."""
     environment = {"PATH": os.environ["PATH"], "HOME": str(lab.folder), "KUBECONFIG": lab.env["KUBECONFIG"]}
     command = ["kubectl", *words, "-o", "json"]
     said = subprocess.run(command, env=environment, capture_output=True, check=True, timeout=PATIENCE_S).stdout
@@ -56,12 +56,12 @@ def seen(item: dict[str, Any]) -> Seen:
 
 
 def told(run: Run) -> str:
-    """All that happened, one line each."""
+    """Return the reported outcomes, one per line."""
     return "\n".join(outcome["what"] for outcome in json.loads(run.out)["outcomes"])
 
 
 def assert_seen_as_told(lab: Lab, run: Run) -> dict[str, Seen]:
-    """Whom the report calls a member is Ready, in the role that it tells, and is the very VM; nobody else is there."""
+    """Check that exactly the reported members exist, and that each is Ready with the right role and VM."""
     found, report = nodes(lab), told(run)
     assert set(MEMBER.findall(report)) == set(found) - {OUTSIDE}
     assert all(one.is_ready for one in found.values())

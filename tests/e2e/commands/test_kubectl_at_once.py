@@ -19,14 +19,14 @@ def default(homelab):
 
 @pytest.fixture
 def of_work(lab, default):
-    """What the user's own ~/.kube/config has."""
+    """The content of the user's own ~/.kube/config."""
     default.parent.mkdir()
     default.write_text(lab.kubeconfig("foreign").read_text())
     return default.read_text()
 
 
 def nodes_shown_by(line, homelab):
-    """The Nodes that are Ready, when the line is pasted into a new shell."""
+    """Run the line in a new shell, and return the Ready nodes that it shows."""
     environment = {"HOME": str(homelab.home), "PATH": shutil.which("kubectl").rpartition("/")[0]}
     done = subprocess.run(["/bin/sh", "-c", line], env=environment, capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr

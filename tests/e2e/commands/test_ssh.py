@@ -1,4 +1,4 @@
-"""`homelab ssh NAME [COMMAND]`, with the program ssh of this machine."""
+"""`homelab ssh NAME [COMMAND]` with the real ssh client."""
 
 import shutil
 
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.skipif(not shutil.which("ssh"), reason="ssh is the user
 
 @pytest.fixture
 def homelab(lab, shared_clock, tmp_path, capfd):
-    """What ssh prints counts too."""
+    """A runner that also captures the output of ssh."""
     lab.reset("healthy")
     return Homelab(lab, shared_clock, tmp_path, capfd)
 

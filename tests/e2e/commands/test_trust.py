@@ -1,4 +1,4 @@
-"""trust: a person at the terminal vouches for host keys, and for certificates where SSH is not to be had."""
+"""`trust` lets the user confirm host keys, and also certificates if SSH is unavailable."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ def folder(homelab: Homelab) -> Path:
 
 
 def trusted(homelab: Homelab) -> None:
-    """All is trusted: the host keys of the nodes and of the k3s server; the nodes name their certificates."""
+    """Trust the host keys of the nodes and the k3s server. The nodes then confirm their certificates."""
     assert homelab.at_terminal("y\n" * 4, "trust", **STRANGE).exit_code == 0
 
 
 def tamper(homelab: Homelab, address: str) -> None:
-    """Another host key was trusted at an address than the one that is shown there."""
+    """Store a host key for an address that differs from the one that it presents."""
     path = folder(homelab) / "known_hosts"
     lines = path.read_text().splitlines()
     other = next(line.split()[2] for line in lines if address not in line)

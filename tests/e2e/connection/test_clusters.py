@@ -1,4 +1,4 @@
-"""Scenarios: a node of `.env` is in another cluster, or stands there twice."""
+"""A node in `.env` belongs to another Proxmox cluster, or is listed twice."""
 
 from __future__ import annotations
 

@@ -47,7 +47,7 @@ def test_vm_that_would_reject_this_machine_is_not_created_until_the_suggested_co
 
 
 def test_suggested_command_adds_the_key_to_a_file_without_a_final_newline(lab, homelab, other):
-    """As an editor leaves it. Otherwise the VM would take the added key for a comment of the one before it."""
+    """Editors can leave it so. The added key must not become a comment of the previous one."""
     other.write_text(other.read_text().strip())
     settings = {**ONLY_PVE3, "SSH_PUBKEY_PATH": str(other)}
 
@@ -96,7 +96,7 @@ def new_machine(lab, homelab, other):
 
 
 def paste(lab, homelab, command):
-    """Run a command in a shell whose ssh has no keys of its own, while the lab's time passes."""
+    """Run a command in a shell whose ssh has no keys, while simulated time advances."""
     ssh = homelab.home / "bin" / "ssh"
     ssh.parent.mkdir(exist_ok=True)
     options = "-F none -o BatchMode=yes -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null"
@@ -195,7 +195,7 @@ def test_empty_ssh_agent_is_reported_as_possibly_locked(homelab, empty_agent):
 
 
 def test_key_that_may_not_be_read_is_named(homelab, monkeypatch):
-    """As after `sudo ssh-keygen`. The advice to make a key would have it overwritten."""
+    """This happens after `sudo ssh-keygen`. Advice to create a key would overwrite it."""
     trusting(homelab.home, "")
     key = homelab.home / ".ssh/id_ed25519"
     key.write_text("key")

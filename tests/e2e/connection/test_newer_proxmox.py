@@ -1,4 +1,4 @@
-"""A release of Proxmox VE that lists more than those that are known: what is new there does not matter to a run."""
+"""Unknown entries in the responses of a newer Proxmox VE do not affect a run."""
 
 import json
 

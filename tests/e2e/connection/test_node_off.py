@@ -64,7 +64,7 @@ def test_isolated_proxmox_node_is_not_trusted_for_cluster_state(lab: Lab, homela
     lab.reset("stopped")
 
     def alone(answer: bytes) -> bytes:
-        """What a member tells whose corosync hears nobody."""
+        """The cluster status of a node that has lost all its corosync peers."""
         told = json.loads(answer)
         for row in told["data"]:
             if row["type"] == "cluster":

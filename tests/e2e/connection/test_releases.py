@@ -42,18 +42,18 @@ VMS = ("/vms",)
 
 
 def superfluous(lab: Lab, held: Collection[str]) -> set[str]:
-    """What the token's owner holds and Proxmox never made an answer depend on."""
+    """Return the privileges of the token's user that Proxmox never checked."""
     decisive = [question & set(held) for question in lab.asked_privileges(OWNER)]
     return set(held) - {name for left in decisive if len(left) == 1 for name in left}
 
 
 def privileges_of(release: str) -> set[str]:
-    """All that the RUNBOOK has a person give."""
+    """Return all privileges that the runbook grants."""
     return {name for names in roles_in(recipe(release)).values() for name in names}
 
 
 def token_by_runbook(lab: Lab) -> str:
-    """Made by hand as the RUNBOOK has it; API_TOKEN."""
+    """Create a token with the runbook's commands, and return the value for API_TOKEN."""
     *made, last = recipe(lab.spec.pve_version)
     for line in made:
         lab.shell("pve1", line)
@@ -156,7 +156,7 @@ def test_token_that_cannot_see_disks_reports_the_privilege_needed_to_rebuild_wit
 
 
 def test_all_missing_token_privileges_are_reported_together(lab: Lab, homelab: Homelab) -> None:
-    """For the storages and bridges of the configuration, although others are shown to it."""
+    """It checks the configured storages and bridges, even if others are visible."""
     lab.shell("pve1", "pvesm add dir backups --path /srv/backups --content iso,backup")
     made = json.loads(lab.shell("pve1", "pveum user token add root@pam few --privsep 1 --output-format json"))
     token = f"{made['full-tokenid']}={made['value']}"

@@ -32,7 +32,7 @@ def seeded(lab, seed, **options):
 
 
 def asked(lab, node=""):
-    """What Proxmox's nodes were asked, by the way it came."""
+    """Return the requests to the Proxmox nodes, by transport."""
     told = {"api": [], "ssh": []}
     for request in lab.requests:
         if request.node in NODES and (not node or request.node == node):
@@ -41,7 +41,7 @@ def asked(lab, node=""):
 
 
 def fingerprint(lab, node):
-    """That of the certificate which a node's API shows."""
+    """Return the fingerprint of a node's API certificate."""
     files = json.loads(lab.shell(node, f"pvesh get /nodes/{node}/certificates/info --output-format json"))
     return next(file["fingerprint"] for file in files if file["filename"] == "pve-ssl.pem")
 
@@ -52,7 +52,7 @@ def certificates_read(lab):
 
 @contextmanager
 def somebody_else(lab, node, folder):
-    """Another machine answers at the address of a node's API, and notes all that it is sent."""
+    """Put an impostor at the address of a node's API, and record what it receives."""
     lab.fault("api-down", node=node)
     number = int(node.removeprefix("pve"))
     with https_server(folder, lambda _: json_reply([]), lab.network.node(number), 8006) as server:

@@ -1,4 +1,4 @@
-"""A busy Proxmox host takes its time for each answer: it is waited for, and asked in the usual way."""
+"""homelab waits for a slow Proxmox host instead of changing the transport."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_answer_that_takes_eight_seconds_is_waited_for(lab: Lab, homelab: Homela
 
 
 def lose_connections(monkeypatch: pytest.MonkeyPatch, is_lost: Callable[[str, int], bool]) -> None:
-    """Connections for requests time out where the network loses them."""
+    """Make API connections time out, as if the network dropped them."""
     connect = urllib3.util.connection.create_connection
 
     def connect_or_time_out(place, *arguments, **options):

@@ -1,4 +1,4 @@
-"""Scenarios: tls, join-fails, bridge-missing, node-down, node-join-fails."""
+"""Runs with an unusable API, a failed join, a missing bridge or a node that is down."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A VM that somebody else is changing: Proxmox gives up waiting for its lock, and nothing was done."""
+"""While another client changes a VM, Proxmox times out on its lock and applies nothing."""
 
 from support.scenarios.harness import over_api_and_ssh
 from support.scenarios.world import NO_JOIN, ONLY_PVE3, nodes_with_running_vm

@@ -1,4 +1,4 @@
-"""Room for a VM, and leave to make it."""
+"""Checks of free space and privileges before a VM is created."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def full(lab: Lab) -> None:
 
 
 def nothing(_lab: Lab) -> None:
-    """All is as it should be; the setting is not."""
+    """Inject no fault, because the problem is in the settings."""
 
 
 @pytest.mark.parametrize(
@@ -167,7 +167,7 @@ def test_creation_does_not_start_if_the_token_loses_privileges_during_the_downlo
 
 
 def told_once(lab: Lab) -> None:
-    """What the token may do is told before the image is brought, and not again."""
+    """Make the token's privileges readable only before the image is transferred."""
     unanswered = {"do": "error", "status": 500, "path": "/access/permissions", "text": "the connection was lost"}
     before(lab, "POST .*/download-url", lambda: lab.fault("on", **unanswered))
 

@@ -1,4 +1,4 @@
-"""What people did after a run was cut off stays: it is not taken for the work of the run, and not cleaned away."""
+"""Changes that users make after an interrupted run are not mistaken for leftovers."""
 
 from __future__ import annotations
 
@@ -164,7 +164,7 @@ def test_original_of_a_vm_that_was_restored_elsewhere_stays_off_and_its_running_
 
 
 def create_like(lab: Lab, vmid: int, config: dict[str, str]) -> None:
-    """A person has a VM with this configuration on the third node, as after a restore; it was never started."""
+    """Create a user's VM with this configuration on the third node, as a restore would, without starting it."""
     notes = f"--description {quote(config['description'])}" if "description" in config else ""
     lab.shell(
         "pve3",

@@ -166,7 +166,7 @@ def test_vm_that_responds_too_late_for_its_first_run_is_accepted_by_a_later_run(
 @pytest.mark.parametrize("has_new_key", [False, True], ids=["same-key", "other-key"])
 @with_sparse_polling
 def test_vm_that_one_machine_has_logged_in_to_is_not_new_to_another(lab, homelab, shared_clock, is_killed, has_new_key):
-    """Without a guest agent, which could tell its host key."""
+    """There is no guest agent that could provide the host key."""
     lab.fault("apt-lock")
     with killed_at_command("apt-get") if is_killed else nullcontext():
         homelab(**ONLY_PVE3, **NO_JOIN)

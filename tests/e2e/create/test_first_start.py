@@ -1,4 +1,4 @@
-"""k3s on a small machine takes its time for its first start, and k3s that cannot start says why soon."""
+"""homelab waits for a slow first start of k3s, but reports a crashing k3s quickly."""
 
 from __future__ import annotations
 

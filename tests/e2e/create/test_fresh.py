@@ -1,4 +1,4 @@
-"""Scenarios: fresh, healthy, new-node, no-join."""
+"""Creating the first VMs, adding a node, and running on a healthy cluster."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_fresh_cluster_gets_a_joined_vm_on_every_node(lab: Lab, homelab: Homelab
 
 
 def assert_made_as_promised(config: dict[str, str]) -> None:
-    """What every new VM has, on either wire."""
+    """Check the settings that every new VM gets on either transport."""
     assert config["scsihw"].startswith("virtio-scsi")
     assert "size=10G" in config["scsi0"]
     assert "size=10G" in config["scsi20"] and "serial=homelab-data" in config["scsi20"]

@@ -18,7 +18,7 @@ KEY = "cannot trust the image signing key {}: "
 
 
 def source_requests(lab: Lab) -> list[tuple[str, int]]:
-    """What the image server was asked, and its answers."""
+    """Return the requests to the image server, with their responses."""
     return [(one.path, one.status) for one in lab.requests if one.via == "http" and one.path.startswith("/images/")]
 
 

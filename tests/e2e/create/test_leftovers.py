@@ -13,7 +13,7 @@ from support.scenarios.world import NO_JOIN, ONLY_PVE3, never_joined, nodes_with
 
 
 def files(lab: Lab, node: str, folder: str) -> list[str]:
-    """Names in a folder of a node, hidden ones too; none where it is not there."""
+    """List a directory on a node, including hidden files. A missing directory counts as empty."""
     return lab.shell(node, f"ls -A {folder} 2>/dev/null || true").split()
 
 

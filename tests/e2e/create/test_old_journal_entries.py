@@ -13,7 +13,7 @@ NAME = "k3s-vm-pve3"
 
 
 def let_time_pass(homelab):
-    """Forty days, in which so much was noted that the journal is tidied up."""
+    """Simulate forty days with enough entries to make homelab compact the journal."""
     (journal,) = homelab.home.glob("state/homelab/*/journal.jsonl")
     entries = [json.loads(line) for line in journal.read_text().splitlines() if line]
     begun = entries[-1]["at"] - LONG_AGO_S

@@ -18,7 +18,7 @@ def packages(lab: Lab, name: str = NAME) -> set[str]:
 
 
 def logins(lab: Lab, name: str = NAME) -> list[str]:
-    """What is run in a VM from now on."""
+    """Record the commands that are run in a VM from now on."""
     seen: list[str] = []
 
     def note(arrival: Arrival) -> None:

@@ -33,7 +33,7 @@ WITHOUT_PVE3 = {"NODE_3": None, "STORAGE_3": None, "IMG_STORAGE_3": None}
 
 
 def switch_off_pve3_for_long(lab: Lab) -> None:
-    """Its VMs stay listed without a name, and nobody reads their names over SSH."""
+    """Keep pve3 off until its VMs are listed without names, which cannot be read over SSH either."""
     lab.fault("node-down", node="pve3")
     lab.fault("ssh-refused", node="pve1")
     lab.fault("ssh-refused", node="pve2")

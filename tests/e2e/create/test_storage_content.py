@@ -1,4 +1,4 @@
-"""A storage that does not take what a VM needs: one command mends it, for all nodes that share the storage."""
+"""One suggested command adds the missing content types to a storage, for all nodes that share it."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""The static address of a new VM is another machine's: no VM is made there, and the message says who has it."""
+"""If a new VM's static address is in use, the VM is not created and the message names the holder."""
 
 import pytest
 
@@ -93,7 +93,7 @@ def test_vm_keeps_its_static_address_when_it_is_rebuilt_and_when_it_is_deleted_a
 
 
 def test_vm_that_does_not_start_is_not_replaced_where_its_address_is_taken(homelab, lab):
-    """A stopped VM is started after a power cut; where that fails, nothing is deleted for a VM that could not be."""
+    """If a start after a power cut fails, nothing is deleted for a rebuild that could not succeed."""
     lab.reset("power-cut")
     address, _ = of_a_machine_on_the_network(lab)
     change(lab, 102, ipconfig0=f"ip={address}/16")

@@ -1,4 +1,4 @@
-"""VMIDs that others take, and such as have volumes left."""
+"""VMIDs that another user takes first, or that have leftover volumes."""
 
 from __future__ import annotations
 

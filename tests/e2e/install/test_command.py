@@ -16,7 +16,7 @@ ACTIVATED = VIRTUAL_ENV | {"PATH": f"{PROGRAMS}:/usr/bin:/bin", "VIRTUAL_ENV_PRO
 
 
 def ended(line, environment, folder):
-    """The command, typed in a folder whose .venv has homelab."""
+    """Run the command in a directory whose .venv contains homelab."""
     if not (folder / ".venv").exists():
         (folder / ".venv").symlink_to(PROGRAMS.parent)
     known = {"PATH": "/usr/bin:/bin", "HOME": str(folder), **environment}
@@ -38,7 +38,7 @@ def ended(line, environment, folder):
     ],
 )
 def test_usage_and_hints_use_the_command_that_the_user_typed(typed, environment, started, tmp_path):
-    """`started` is what Poetry makes of a command that it runs."""
+    """`started` is the command as Poetry rewrites it."""
     command = started or typed
     if typed.startswith("poetry"):
         (tmp_path / "poetry").symlink_to("/bin/true")

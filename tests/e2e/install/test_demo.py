@@ -1,4 +1,4 @@
-"""The demo as `homelab demo`: what it offers, where it works, and that it does not call a broken promise kept."""
+"""`homelab demo`: its scenarios, the installations in which it works, and its detection of failed checks."""
 
 import os
 import re
@@ -21,7 +21,7 @@ OFFERED = (
 
 
 class Person:
-    """Starts the demo in an empty folder, with a home, temporary files and settings of their own."""
+    """A user who starts the demo in an empty directory, with separate settings and home and temporary directories."""
 
     def __init__(self, folder, packages=SOURCE):
         self.folder = folder
@@ -31,7 +31,7 @@ class Person:
             one.mkdir()
 
     def start(self, *words, first=None):
-        """`first` is a folder whose modules are found before all others."""
+        """Start the demo. `first` is a directory to put first on the module path."""
         paths = [str(path) for path in (first, self.packages) if path]
         environment = {
             "PATH": "/usr/bin:/bin",
@@ -93,7 +93,7 @@ def test_doctor_reports_problems_over_both_transports(via, capfd):
 
 @pytest.fixture
 def installed(tmp_path):
-    """Somebody who has the packages as pip puts them, without the project around."""
+    """A user who installed the packages with pip and has no clone."""
     libraries = tmp_path / "site-packages"
     for package in ("homelab", "pvelab"):
         shutil.copytree(SOURCE / package, libraries / package, ignore=shutil.ignore_patterns("__pycache__"))

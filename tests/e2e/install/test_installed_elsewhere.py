@@ -22,7 +22,7 @@ def other_project(tmp_path_factory):
 
 @pytest.fixture
 def dry_run(other_project, tmp_path):
-    """Runs it in tmp_path/here, with tmp_path/home as home, and returns what it says."""
+    """Run in tmp_path/here, with tmp_path/home as the home directory, and return the output."""
 
     def run():
         libraries = next(other_project.glob(".venv/lib/*/site-packages"))

@@ -1,4 +1,4 @@
-"""`scripts/setup` run as a user runs it, with a Poetry that only writes down how it was called."""
+"""`scripts/setup` with a fake Poetry that records its arguments."""
 
 import os
 import shutil
@@ -45,7 +45,7 @@ class Machine:
         (self.poetry.parent.parent / "requirements").write_text("\n".join(POETRY_REQUIREMENTS))
 
     def setup(self, **environment: str) -> subprocess.CompletedProcess[str]:
-        """Run scripts/setup from another folder, with an index given and no poetry on PATH."""
+        """Run scripts/setup from another directory, with a package index set and no poetry on PATH."""
         given = {"PATH": str(self.tools), "PIP_INDEX_URL": "https://index.example/simple"}
         return subprocess.run(
             [self.project / "scripts/setup"],

@@ -1,4 +1,4 @@
-"""`homelab --version` is what pyproject.toml says, however the project came to the machine."""
+"""`homelab --version` matches pyproject.toml for every way of installing."""
 
 import re
 import shutil
@@ -17,7 +17,7 @@ VERSION = tomllib.loads((PROJECT / "pyproject.toml").read_text(encoding="utf-8")
 
 @pytest.fixture
 def copy(tmp_path):
-    """The project's folder without its history, as from an archive."""
+    """A copy of the project without git history, as from an archive."""
     copy = tmp_path / "infra" / "homelab"
     shutil.copytree(PROJECT / "src", copy / "src", ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "README.md", ".env.example", ".gitignore"):

@@ -46,7 +46,7 @@ def common(text):
 
 
 def home(lab):
-    """All that homelab leaves of its VMs: their configuration in Proxmox; files with their modes, /proc/mounts too."""
+    """Return each VM's Proxmox configuration, its files with their modes, and its mounts."""
     found = {}
     for vm in lab.snapshot()["vms"].values():
         name = vm["config"]["name"]

@@ -24,7 +24,7 @@ NOT_MODELLED = re.compile(r"/nodes/[^/]+/storage/[^/]+/upload")
 
 
 class SecondOpinion:
-    """The server, asked what the lab was asked."""
+    """A fakepve server to which the emulator's requests are replayed."""
 
     def __init__(self, url: str, lab: Lab) -> None:
         self._url = url
@@ -38,12 +38,12 @@ class SecondOpinion:
         self._session.close()
 
     def vm_names(self) -> set[str]:
-        """The VMs that it has by now."""
+        """Return the names of its VMs."""
         found = self._session.get(f"{self._url}/api2/json/cluster/resources", params={"type": "vm"}, timeout=10)
         return {vm["name"] for vm in found.json()["data"]}
 
     def refusal(self, request: Request) -> str:
-        """What is said against a request; nothing if it is taken."""
+        """Return the error for a request, or nothing if it is accepted."""
         params = dict(request.params)
         query, form = (params, {}) if request.method in ("GET", "DELETE") else ({}, params)
         path = UPID.sub(lambda lab_upid: self._tasks.get(lab_upid.groups(), lab_upid[0]), request.path)

@@ -64,20 +64,20 @@ def journals(lab: Lab) -> str:
 
 
 def passwords(lab: Lab) -> list[str]:
-    """What joins the cluster, as it stands in the files of its server."""
+    """Return the join passwords from the server's files."""
     files = "/var/lib/rancher/k3s/server/token /var/lib/rancher/k3s/server/agent-token"
     return [line.rpartition(":")[2] for line in lab.shell("k3s-server", f"cat {files}").split()]
 
 
 def left_here(home: Path) -> str:
-    """All files under our home but those that a person put there."""
+    """Return the files in the home directory, except those that the user put there."""
     own = {home / "lab.env"}
     files = [path for path in home.rglob("*") if path.is_file() and path not in own]
     return "\n".join(f"{path}\n{path.read_text(errors='replace')}" for path in files)
 
 
 def of_kubeconfig(path: str) -> list[str]:
-    """The key in a kubeconfig as it stands there, and in PEM form line by line; the token of an account."""
+    """Return a kubeconfig's secrets: its encoded key, each PEM line of that key, and its token."""
     (entry,) = yaml.safe_load(Path(path).read_text())["users"]
     key, token = entry["user"].get("client-key-data", ""), entry["user"].get("token", "")
     lines = [line for line in base64.b64decode(key).decode().splitlines() if not line.startswith("-----")]
@@ -85,7 +85,7 @@ def of_kubeconfig(path: str) -> list[str]:
 
 
 def shared_files(home: Path) -> set[Path]:
-    """What the tool has made here that others may look into."""
+    """Return the local files that homelab created and other users can read."""
     roots = [path for path in (home / "state", home / ".cache") if path.exists()]
     made = [path for root in roots for path in (root, *root.rglob("*"))]
     return {path for path in made if path.stat().st_mode & 0o077}
@@ -93,7 +93,7 @@ def shared_files(home: Path) -> set[Path]:
 
 @pytest.fixture(autouse=True)
 def careless() -> Iterator[None]:
-    """A person whose files are everybody's."""
+    """Use a umask that makes new files accessible to everyone."""
     before = os.umask(0)
     yield
     os.umask(before)
@@ -101,12 +101,12 @@ def careless() -> Iterator[None]:
 
 @pytest.fixture
 def made() -> list[str]:
-    """The tokens that the cluster makes for agents, once `note_tokens` is called."""
+    """The agent tokens that the cluster creates after `note_tokens` is called."""
     return []
 
 
 def note_tokens(lab: Lab, made: list[str]) -> None:
-    """Keep the secret part of each token that an answer holds."""
+    """Record the secret part of each token in a response."""
 
     def noting(answer: bytes) -> bytes:
         made.extend(secret.decode() for secret in re.findall(rb"K10[0-9a-f]{64}::[a-z0-9]{6}\.([a-z0-9]{16})", answer))
@@ -138,7 +138,7 @@ def assert_nothing_leaked(lab: Lab, homelab: Homelab, run: Run, secrets: list[st
 
 
 def works(_: Lab) -> None:
-    """Nothing is in the way."""
+    """Inject no fault."""
 
 
 def crashes(lab: Lab) -> None:
@@ -236,7 +236,7 @@ def test_what_the_guest_agent_reads_is_not_left_on_the_node_either(
 
 
 def echoed(lab: Lab, secret: str) -> None:
-    """Proxmox and the existing server say back what they were told, or know."""
+    """Make Proxmox and the existing server include secrets in their responses."""
     text = f"bad value '{secret}' in {quote(secret)} ({base64.b64encode(f'x:{secret}'.encode()).decode()})"
     lab.fault("on", do="error", method="POST", path="/nodes/*/qemu/*/status/start", command="qm start", text=text)
     lab.fault("on", do="error", path="/nodes/*/tasks", text=text)

@@ -1,7 +1,7 @@
-"""What an earlier version left behind in the state directory is read, and what it had begun is ended.
+"""The state directory of an earlier version is read, and its unfinished work is completed.
 
-`state_format_1` is what commit 394877c wrote when it was killed twice while it replaced a VM: on pve2 when the Node
-had been drained, on pve3 just after the old VM was deleted.
+Commit 394877c wrote `state_format_1`. It was killed twice while replacing a VM: on pve2 after the drain, and on pve3
+just after the old VM was deleted.
 """
 
 import hashlib
@@ -28,7 +28,7 @@ def fingerprint_of_k3s(lab):
 
 
 def put_back(lab, homelab):
-    """The sample with this lab's addresses, certificates and VM in place of those that it was written with."""
+    """Install the sample, with this emulator's addresses, certificates and VM in place of the original ones."""
     (folder,) = SAMPLE.iterdir()
     known, joined = (json.loads((folder / name).read_text()) for name in ("cluster.json", "k3s.json"))
     carried = [json.loads(line).get("carried") for line in (folder / "journal.jsonl").read_text().splitlines() if line]

@@ -22,7 +22,7 @@ NO_LONGER = "rejected the kubeconfig"
 
 @pytest.fixture(scope="module")
 def shared_clock() -> SteppingClock:
-    """One of their own, with a lab of its own: other stories do not expect years to have passed."""
+    """A separate clock and emulator, because other scenarios do not expect years to have passed."""
     return SteppingClock()
 
 

@@ -71,7 +71,7 @@ def test_cluster_that_depends_on_its_first_host_gets_advice_on_running_three_ser
 
 
 def test_suggested_command_makes_the_last_agent_the_third_server(lab, homelab):
-    """As where only one of two agents could be made a server."""
+    """This happens if only one of two agents could become a server."""
     lab.reset("self-founded", servers=1)
     assert homelab.delete("pve3", "102", "--yes").exit_code == 0
     run = homelab(K3S_ROLE_3="server")
@@ -84,7 +84,7 @@ def test_suggested_command_makes_the_last_agent_the_third_server(lab, homelab):
 
 
 def test_servers_that_use_dhcp_are_reported_with_the_address_to_reserve(lab, homelab):
-    """Once, and also for an agent that is made a server later. An agent may have another address each day."""
+    """The advice is given once, also for an agent that is promoted later. An agent's address may change freely."""
     static = {"CLOUD_IP_CONFIG_2": f"ip={lab.network.guest(77)}/16,gw={lab.network.guest(254)}"}
 
     def told(run):
@@ -115,7 +115,7 @@ def without_node(lab, number):
 
 @pytest.fixture
 def written(lab, homelab):
-    """Writes the .env of a home that has pve1 and pve2, while pve3 has just joined the Proxmox cluster."""
+    """Write the .env of a setup with pve1 and pve2, whose Proxmox cluster pve3 has just joined."""
     lab.reset("healthy", without="pve3")
 
     def write(**settings):
@@ -125,7 +125,7 @@ def written(lab, homelab):
 
 
 def added(before, file):
-    """The settings that the file has got at its end."""
+    """Return the settings that were appended to the file."""
     after = file.read_text()
     assert after.startswith(before)
     lines = [line for line in after.removeprefix(before).splitlines() if line and not line.startswith("#")]
@@ -172,7 +172,7 @@ def test_new_machine_is_added_to_env_and_a_run_creates_its_vm_and_touches_no_oth
 
 
 def test_vm_of_the_new_machine_gets_the_next_free_address(lab, homelab, written):
-    """The next one is a guest's that is off, the one after that answers, and one more belongs to another key."""
+    """The next three addresses belong to a stopped guest, a machine that responds, and another key."""
     file = written(
         CLOUD_IP_CONFIG_1=static(lab, 60),
         CLOUD_IP_CONFIG_2=static(lab, 61),
@@ -294,7 +294,7 @@ def test_new_machine_or_another_member_may_be_named(lab, homelab, written, monke
 
 
 def test_setup_with_discovered_nodes_gets_new_lines_without_addresses(lab, homelab, written):
-    """Even if it is that of the new machine."""
+    """This holds even if the commented-out node is the new machine."""
     file = written(NODE_HOST_1=None, NODE_HOST_2=None, PVE_IPS=lab.network.node(3))
     before = file.read_text()
 
@@ -306,7 +306,7 @@ def test_setup_with_discovered_nodes_gets_new_lines_without_addresses(lab, homel
 
 
 def test_several_new_machines_have_numbers_and_addresses_of_their_own(lab, homelab, written):
-    """Where the API alone can be used."""
+    """This applies if only the API is available."""
     file = written(**without_node(lab, 2), CLOUD_IP_CONFIG_1=static(lab, 60))
     lab.fault("ssh-refused")
     before = file.read_text()
@@ -384,7 +384,7 @@ def test_file_saved_by_notepad_stays_readable_after_the_edit(homelab, written, e
 
 
 def test_file_of_another_program_is_left_alone(homelab):
-    """As before there was anything to add."""
+    """The result is the same as when there is nothing to add."""
     file = homelab.home / "compose.env"
     file.write_text("THEIRS=1\n")
 
@@ -396,14 +396,14 @@ def test_file_of_another_program_is_left_alone(homelab):
 
 @pytest.fixture
 def other_lab(shared_clock, tmp_path):
-    """A Proxmox machine that is in no cluster with the others, and was installed with the name of one."""
+    """A standalone Proxmox host that has the same name as a node of the cluster."""
     with Lab(LabSpec(nodes=nodes_called("pve1")), folder=tmp_path / "other", clock=shared_clock) as other:
         yield other
 
 
 @pytest.mark.parametrize("way_in", ["ssh", "api"])
 def test_suggested_command_gives_a_machine_outside_the_cluster_its_own_env(lab, other_lab, homelab, written, way_in):
-    """Its root lets this machine in, or else its API does not know the token."""
+    """Either root on that host accepts this machine's key, or its API rejects the token."""
     both = {}
     for key in ("SSH_KNOWN_HOSTS", "PROXMOX_CA_BUNDLE"):
         both[key] = str(homelab.home / key)

@@ -27,7 +27,7 @@ def static(lab: Lab, number: int = 77) -> dict[str, str]:
 
 
 def made_with(lab, number):
-    """The settings that the VM is said to have been made with; where it really is, it does not change."""
+    """Change the settings that the VM appears to have been created with, but not its real address."""
     settings = static(lab, number)
     change(lab, 102, ipconfig0=settings["CLOUD_IP_CONFIG_3"])
     return settings
@@ -143,7 +143,7 @@ def test_connection_dropped_during_boot_is_reopened(lab: Lab, homelab: Homelab, 
 
 
 def refuse_role_tag(arrival: Arrival) -> Action | None:
-    """Proxmox does not set the tag of a member."""
+    """Make Proxmox reject the role tag."""
     has_tag = arrival.method == "PUT" and "homelab-agent" in arrival.params.get("tags", "")
     return Action("answer", 500, "VM is locked (backup)") if has_tag else None
 

@@ -14,7 +14,7 @@ from support.scenarios.world import NAME, ONLY_PVE3, k3s, ready_members, use_k3s
 
 
 def own_agent_token(lab: Lab) -> str:
-    """The cluster was made with --agent-token; returns the full token of its agents."""
+    """Give the cluster an --agent-token, and return the full token for agents."""
     lab.reset("unjoined", flags="agent-token=for-agents-only")
     return lab.shell("k3s-server", "cat /var/lib/rancher/k3s/server/agent-token").strip()
 

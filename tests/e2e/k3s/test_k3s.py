@@ -115,14 +115,14 @@ def test_with_two_voters_left_because_a_server_did_not_join_the_report_says_so(
 
 
 def has_joined(lab: Lab) -> None:
-    """What k3s in the VM began with a cluster's CA is still there."""
+    """Return whether k3s in the VM still has a cluster's CA."""
     shown = f"curl -sk https://{lab.k3s_servers['k3s-server']}:6443/cacerts"
     folder = "/var/lib/rancher/k3s/server/tls"
     lab.shell(NAME, f"mkdir -p {folder} && {shown} > {folder}/server-ca.crt")
 
 
 def silent_until_given_up(lab: Lab, late: str, failing: str) -> None:
-    """Nobody gets into one VM until nobody has looked at another one's log for a while."""
+    """Block logins to one VM until homelab has stopped reading the log of another."""
     lab.fault("guest-ssh", machine=late)
     looks: list[int] = []
 
@@ -226,7 +226,7 @@ def test_existing_vm_does_not_become_a_server_of_a_cluster_without_etcd(lab: Lab
 
 
 def test_server_of_a_cluster_without_etcd_is_left_as_it_is(lab: Lab, homelab: Homelab) -> None:
-    """It may be the one that has the data, whose Node somebody deleted."""
+    """It may hold the cluster's data, and a user may have deleted its Node."""
     lab.reset("unjoined", datastore="sqlite")
     unit = "/etc/systemd/system/k3s.service"
     lab.shell(NAME, f"touch {unit}")

@@ -147,7 +147,7 @@ def test_missing_install_script_or_release_is_reported(
 
 
 def test_server_with_an_ssh_alias_is_joined_at_its_own_address(lab: Lab, homelab: Homelab) -> None:
-    """A name of our own ssh_config, which no VM can resolve; an address of a VPN is alike."""
+    """No VM can resolve an alias from the local ssh_config. The same applies to a VPN address."""
     lab.reset("unjoined")
     folder, address = homelab.home / ".ssh", lab.env["K3S_EXISTING_NODE_IP"]
     folder.mkdir(mode=0o700)
@@ -214,7 +214,7 @@ def test_agent_configured_as_the_server_is_distinguished_from_a_stopped_server(l
 
 
 def test_member_is_not_rebuilt_if_the_k3s_binary_cannot_be_downloaded(lab: Lab, homelab: Homelab) -> None:
-    """The list of its checksums can."""
+    """The checksum list is still available."""
     lab.reset("stopped", disks=1)
     cannot_move_data(lab)
     before = uuids(lab)
@@ -324,7 +324,7 @@ def test_server_removed_from_etcd_is_reported_with_a_recovery_command(lab: Lab, 
 
 
 def other_settings(lab: Lab) -> None:
-    """The cluster was founded with a setting that its server's files no longer tell."""
+    """Give the cluster a setting that no longer appears in its server's files."""
     lab.reset("unjoined", flags="cluster-cidr=10.52.0.0/16")
     lab.shell("k3s-server", "rm /etc/rancher/k3s/config.yaml")
 

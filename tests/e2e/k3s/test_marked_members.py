@@ -20,18 +20,18 @@ from support.scenarios.world import (
 
 
 def lose_memory(homelab):
-    """The run comes from a machine that has not seen this home yet."""
+    """Delete the local state, as on a machine that has never seen this setup."""
     shutil.rmtree(homelab.home / "state")
 
 
 def as_left_by_an_earlier_version(lab):
-    """Role tags, and no word of the cluster in the notes."""
+    """Keep the role tags, but remove the cluster from the notes."""
     for vmid, role in {100: "server", 101: "server", 102: "agent"}.items():
         change(lab, vmid, description="", tags=f"homelab;homelab-{role}")
 
 
 def take_away_node(lab):
-    """Somebody has deleted the Node of the VM, which is off."""
+    """Delete the Node of a stopped VM."""
     power_off(lab, "pve3")
     lab.shell(OUTSIDE, f"kubectl delete node {NAME}")
 

@@ -18,14 +18,14 @@ VOLUME = "/var/lib/rancher/k3s/storage/pvc-photos"
 
 
 def passes(clock: SteppingClock, seconds: int) -> None:
-    """Time passes in small steps, so that everything that follows from something happens too."""
+    """Advance time in small steps, so that dependent events happen too."""
     for _ in range(0, seconds, 5):
         clock.advance(5)
 
 
 @pytest.fixture
 def home(lab: Lab, homelab: Homelab, shared_clock: SteppingClock) -> dict[str, str | None]:
-    """Settings of a person whose three servers have moved since the last run; each has a volume."""
+    """Settings for three servers, each with a volume, whose addresses have changed since the last run."""
     lab.reset("self-founded")
     trusting(homelab.home)
     settings = {"K3S_EXISTING_NODE_IP": ",".join(lab.k3s_servers.values()), "SSH_KNOWN_HOSTS": None}
@@ -38,7 +38,7 @@ def home(lab: Lab, homelab: Homelab, shared_clock: SteppingClock) -> dict[str, s
 
 
 def type_what_the_manual_shows(lab: Lab, message: str, machine: str) -> None:
-    """The commands in the section of the RUNBOOK that a message names."""
+    """Run the commands in the runbook section that a message names."""
     (title,) = re.findall(r'"([^"]+)" in RUNBOOK\.md', message)
     section = RUNBOOK.read_text(encoding="utf-8").partition(f"### {title}\n")[2].partition("\n### ")[0]
     for line in section.partition("```bash\n")[2].partition("```")[0].splitlines():
@@ -46,7 +46,7 @@ def type_what_the_manual_shows(lab: Lab, message: str, machine: str) -> None:
 
 
 def addresses(lab: Lab) -> list[str]:
-    """Where the servers are now."""
+    """Return the servers' current addresses."""
     return [address(lab, name) for name in SERVERS]
 
 
@@ -85,7 +85,7 @@ def test_manual_and_scheduled_runs_report_the_old_and_new_addresses_and_change_n
 def test_restoring_the_old_addresses_recovers_k3s(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock, home: dict[str, str | None]
 ) -> None:
-    """The router gives them again."""
+    """The router assigns the old addresses again."""
     for number, old in enumerate(str(home["K3S_EXISTING_NODE_IP"]).split(","), start=1):
         vmid = 99 + number
         lab.shell(f"pve{number}", f"qm set {vmid} --ipconfig0 ip={old}/16,gw={lab.network.gateway}")

@@ -25,7 +25,7 @@ def settings(lab: Lab, name: str = NAME) -> dict[str, object]:
 
 
 def storage_of_volumes(lab: Lab) -> str:
-    """Where local-path makes volumes, on every node."""
+    """Return the directory in which local-path creates volumes on every node."""
     found = json.loads(lab.shell(SERVER, "k3s kubectl -n kube-system get configmap local-path-config -o json"))
     return str(found["data"]["config.json"])
 
@@ -61,7 +61,7 @@ def test_new_server_copies_the_settings_and_the_files_that_they_reference(lab: L
     ids=["data-dir", "skip-file"],
 )
 def test_new_server_keeps_the_location_of_volumes(lab: Lab, homelab: Homelab, flags: str, is_skipped: bool) -> None:
-    """They lie on another disk: by the data directory, or by a manifest of the owner, which k3s leaves alone."""
+    """The volumes are on another disk, because of the data directory or a custom manifest that k3s leaves alone."""
     lab.reset("unjoined", flags=flags)
     if is_skipped:
         write(lab, "/var/lib/rancher/k3s/server/manifests/local-storage.yaml.skip", "")
@@ -134,7 +134,7 @@ def test_new_server_shares_the_database_of_the_others(lab: Lab, homelab: Homelab
 
 
 def test_vm_joins_as_an_agent_if_the_database_is_local_to_the_server(lab: Lab, homelab: Homelab) -> None:
-    """With the same setting a further server would begin an empty cluster."""
+    """Another server with the same setting would start an empty cluster."""
     lab.reset("unjoined", datastore="sqlite", flags="datastore-endpoint=sqlite:///var/lib/k3s.db")
 
     run = homelab(K3S_ROLE_3="server", **ONLY_PVE3)

@@ -32,13 +32,13 @@ from support.scenarios.world import (
 
 
 def down(lab: Lab, *nodes: str) -> None:
-    """The VMs on these nodes crash, and the cluster has noticed it."""
+    """Crash the VMs on these nodes, and wait until the cluster notices."""
     power_off(lab, *nodes)
     lab.shell(list(lab.k3s_servers)[-1], "sleep 120")
 
 
 def replaced(lab: Lab, before: dict[int, str]) -> list[int]:
-    """VMIDs of the VMs that are other machines than before."""
+    """Return the VMIDs of the VMs that were replaced."""
     return sorted(vmid for vmid, uuid in uuids(lab).items() if uuid != before[vmid])
 
 
@@ -124,7 +124,7 @@ def test_server_that_an_earlier_version_had_deleted_is_a_server_again(lab: Lab, 
 def test_recreated_first_server_joins_the_survivors_instead_of_creating_a_cluster(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
-    """k3s-vm-pve1 founded the cluster; K3S_EXISTING_NODE_IP names it first, and the other servers behind it."""
+    """k3s-vm-pve1 created the cluster, and is the first of the servers in K3S_EXISTING_NODE_IP."""
     lab.reset("self-founded", disks=1)
     cannot_move_data(lab)
     trusting(homelab.home)

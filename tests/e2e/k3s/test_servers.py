@@ -147,7 +147,7 @@ def test_server_is_not_deleted_when_login_to_the_next_server_fails(lab: Lab, hom
 
 @pytest.fixture
 def closed(lab: Lab, homelab: Homelab) -> Iterator[str]:
-    """The address of pve1's VM, which is a server, and to whose sshd nothing leads."""
+    """Block SSH to the server on pve1, and return its address."""
     lab.reset("healthy")
     take_out(lab, NAME)
     address = address_of(lab, "pve1")
@@ -191,7 +191,7 @@ def test_unknown_host_key_of_a_server_that_was_started_is_reported_without_waiti
 
 
 def move(lab: Lab) -> str:
-    """The server gets another address, and is up again with it; which one."""
+    """Restart the server with a new address, and return that address."""
     address = lab.network.moved(1)
     lab.shell("pve1", f"qm set 100 --ipconfig0 ip={address}/16,gw={lab.network.gateway}")
     lab.shell("pve1", "qm stop 100 && qm start 100")

@@ -30,7 +30,7 @@ CONFIG = "/etc/rancher/k3s/config.yaml"
 
 @dataclass(frozen=True, slots=True)
 class Size:
-    """How many servers there are without the VM, how they keep their data, and what the VM becomes among them."""
+    """The number of existing servers, their datastore, and the role that the new VM should get."""
 
     count: int
     datastore: str
@@ -38,7 +38,7 @@ class Size:
 
     @property
     def voters(self) -> int:
-        """With the VM."""
+        """The number of voters after the VM has joined."""
         return 0 if self.datastore == "sqlite" else self.count + (self.role == "server")
 
     def __str__(self) -> str:
@@ -56,7 +56,7 @@ SIZES = (
 
 @dataclass(frozen=True, slots=True)
 class Life:
-    """One VM on pve3, and what its cluster has to be like; each step is a run and what has come of it."""
+    """One VM on pve3 and the expected state of its cluster. Each step runs homelab and checks the result."""
 
     lab: Lab
     homelab: Homelab
@@ -65,13 +65,13 @@ class Life:
     settings: Mapping[str, str]
 
     def run(self, exit_code: int = 0) -> str:
-        """One run; what it said."""
+        """Run homelab and return its output."""
         ended = self.homelab(*self.options, **self.settings)
         assert ended.exit_code == exit_code, ended.text
         return ended.text
 
     def is_a_member(self) -> None:
-        """Everybody is Ready, the VM by its own system UUID, and as many vote as should."""
+        """Check that all nodes are Ready, the VM's UUID matches, and etcd has the right number of voters."""
         assert ready_members(self.lab) == {NAME, *self.lab.k3s_servers}
         assert k3s(self.lab)["nodes"][NAME]["uuid"] == self.uuid
         assert (NAME in servers(self.lab)) == (self.size.role == "server")
@@ -88,7 +88,7 @@ class Life:
 
 @pytest.fixture(params=SIZES, ids=str)
 def life(lab: Lab, homelab: Homelab, via: str, request: pytest.FixtureRequest) -> Life:
-    """A cluster without the VM; the first address of K3S_EXISTING_NODE_IP is nobody's."""
+    """A cluster without the VM. No machine has the first address in K3S_EXISTING_NODE_IP."""
     size: Size = request.param
     lab.reset("unjoined", servers=size.count, datastore=size.datastore)
     addresses = ", ".join([lab.network.outside(77), *lab.k3s_servers.values()])
@@ -105,7 +105,7 @@ def test_vm_goes_through_join_restart_rejoin_and_rebuild_in_clusters_of_each_siz
 
 
 def joins_as_the_cluster_is(life: Life) -> None:
-    """Joined as what the cluster needs, at the first server that answers, with its version, token and labels."""
+    """The VM joins at the first server that responds, with the right role, version, token and labels."""
     lab = life.lab
     said = life.run()
 
@@ -127,7 +127,7 @@ def joins_as_the_cluster_is(life: Life) -> None:
 
 
 def is_kept(life: Life) -> None:
-    """Ready and this very machine: nothing is written."""
+    """While the VM is Ready, a run writes nothing."""
     written = len(work_on(life.lab))
 
     assert f"{NAME} already in cluster, skipping" in life.run()
@@ -136,7 +136,7 @@ def is_kept(life: Life) -> None:
 
 
 def is_started_again(life: Life) -> None:
-    """Not Ready and this very machine: its service is started, and nothing installed."""
+    """If the VM is NotReady, its service is started and nothing is installed."""
     uuid, lab = life.uuid, life.lab
     script_at = lab.shell(NAME, "stat -c %Y /var/lib/homelab/install-k3s.sh")
     lab.shell(NAME, f"systemctl disable --now {life.unit}")
@@ -150,7 +150,7 @@ def is_started_again(life: Life) -> None:
 
 
 def joins_again_once_its_node_was_deleted(life: Life) -> None:
-    """No Node and this very machine: a new token and a restart, and nothing else."""
+    """If its Node was deleted, the VM gets only a new token and a restart of k3s."""
     uuid = life.uuid
     life.lab.shell("k3s-server", f"kubectl delete node {NAME}")
 
@@ -161,7 +161,7 @@ def joins_again_once_its_node_was_deleted(life: Life) -> None:
 
 
 def is_replaced(life: Life) -> None:
-    """Off: another system in the same VM, which is the member that it was, and nobody else touched."""
+    """If the VM is off, it is rebuilt as the same k3s node, and no other VM is changed."""
     (vmid, old), uuid = vm_on(life.lab, "pve3"), life.uuid
     power_off(life.lab, "pve3")
     life.lab.shell("k3s-server", "sleep 120")

@@ -58,7 +58,7 @@ def test_stale_node_is_removed_and_the_new_vm_joins(lab: Lab, homelab: Homelab, 
 
 
 def test_member_of_another_setup_that_is_off_keeps_its_name(lab: Lab, homelab: Homelab, via: str) -> None:
-    """Two Proxmox hosts that are no cluster are both called pve, as their installer proposes."""
+    """Two standalone Proxmox hosts both have the default name pve."""
     lab.reset("fresh", servers=3)
     lab.fault("server-off", machine="k3s-server3")
     until_not_ready(lab, "k3s-server3")
@@ -80,7 +80,7 @@ def test_member_of_another_setup_that_is_off_keeps_its_name(lab: Lab, homelab: H
 
 
 def test_server_that_an_upgrade_has_drained_keeps_its_name(lab: Lab, homelab: Homelab) -> None:
-    """It is none of this Proxmox, although homelab has worked on it."""
+    """The server is outside this Proxmox, although homelab has worked on it."""
     lab.reset("fresh", servers=3)
     assert homelab("upgrade", "--to", "v1.34", "--yes").exit_code == 0
     lab.fault("server-off", machine="k3s-server3")

@@ -38,7 +38,7 @@ def kill_upgrade(lab: Lab, homelab: Homelab, at: str = AFTER_RESTART) -> None:
 
 
 def rewrite_journal_as_1_8_1(homelab: Homelab) -> None:
-    """That version recorded no step of an upgrade, and fewer fields."""
+    """Version 1.8.1 recorded fewer fields, and no upgrade steps."""
     path = homelab.state_folder() / "journal.jsonl"
     entries = [json.loads(line) for line in path.read_text().splitlines() if line]
     for entry in entries:

@@ -46,13 +46,13 @@ def membership(lab: Lab) -> tuple[Any, ...]:
 
 
 def renewed(text: str) -> list[str]:
-    """The VMs that were given a fresh system, in order."""
+    """Return the VMs that were rebuilt, in order."""
     return re.findall(r"^\S+: VM (\S+) \(vmid=\d+\) rebuilt ", text, re.MULTILINE)
 
 
 @pytest.fixture
 def old_home(lab: Lab) -> dict[str, str]:
-    """A home of three VMs, for which there is a newer image; returns their system disks."""
+    """Set up three VMs for which a newer image exists, and return their OS disks."""
     lab.reset("healthy")
     lab.fault("image-renewed", days=30)
     return systems(lab)

@@ -64,7 +64,7 @@ class Home:
             self.lab.shell(vm["node"], f"vzdump {vmid} --storage nas")
 
     def lose_machine(self):
-        """Only the file is left. The new machine has a key of its own, which may log in to the nodes."""
+        """Move to a new machine that has only the backup file, and a new key that the nodes accept."""
         self.file = str(shutil.copy(self.file, self.homelab.home / "saved.tar.gz"))
         for folder in ("old-keys", "state"):
             shutil.rmtree(self.homelab.home / folder)
@@ -84,7 +84,7 @@ class Home:
         assert process.returncode == 0, line
 
     def paste(self, lines):
-        """Do what these lines would on the nodes that they log in to."""
+        """Run these ssh commands on the nodes that they name."""
         nodes = {self.lab.network.node(number): one.name for number, one in enumerate(self.lab.spec.nodes, start=1)}
         for line in lines:
             host, words, key = re.fullmatch(r"ssh .*?root@(\S+) (.*?)(?: < ~(\S+))?", line).groups()

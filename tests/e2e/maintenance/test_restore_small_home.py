@@ -29,7 +29,7 @@ def with_seeded_etcd(lab, homelab):
 
 
 def with_sqlite(lab, homelab):
-    """Somebody has installed k3s in the VM as its front page says."""
+    """A VM in which the user installed k3s with the default command."""
     lab.reset("bare")
     assert homelab().exit_code == 0
     return with_k3s_by_hand(lab, homelab)

@@ -52,7 +52,7 @@ def manifest_of(backup: Path) -> dict[str, object]:
 
 
 def create(lab: Lab, version: str, kind: str, name: str, **fields: object) -> None:
-    """A person, or k3s itself, makes an object in kube-system."""
+    """Create an object in kube-system, as a user or k3s would."""
     document = {"apiVersion": version, "kind": kind, "metadata": {"name": name}} | fields
     lab.shell("k3s-server", f"echo '{json.dumps(document)}' | kubectl -n kube-system create -f -")
 
@@ -103,7 +103,7 @@ def test_upgrade_ends_at_the_newest_patch_although_etcd_changes_on_the_way(lab: 
 
 
 def test_minor_upgrade_goes_through_the_last_release_with_the_old_etcd(lab: Lab, homelab: Homelab) -> None:
-    """Else members that were removed long ago would come back."""
+    """Otherwise, etcd members that were removed long ago would come back."""
     lab.reset("healthy")
     lab.shell("k3s-server", "kubectl delete node k3s-vm-pve2; sleep 30")
     assert homelab().exit_code == 0

@@ -13,7 +13,7 @@ VMS = {SERVER, "k3s-vm-pve2", NAME}
 
 
 def boot_without_data_disk(lab: Lab, node: str) -> str:
-    """Until systemd has given up on it. Returns the command that plugs it in again."""
+    """Boot without the data disk until systemd gives up on it. Return the command that attaches it again."""
     vmid, vm = vm_on(lab, node)
     lab.shell(node, f"qm stop {vmid}; qm set {vmid} --delete scsi20; qm start {vmid}; sleep 60")
     name = vm["config"]["name"]

@@ -22,7 +22,7 @@ WAITING = "waiting up to 1h for the Proxmox backup of VM 102"
 
 @pytest.fixture
 def old(lab: Lab) -> str:
-    """The system of the VM on pve3, in a healthy home."""
+    """The OS disk of the VM on pve3 in a healthy cluster."""
     lab.reset("healthy")
     return uuids(lab)[102]
 

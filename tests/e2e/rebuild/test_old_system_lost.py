@@ -19,7 +19,7 @@ CONSENT = ("--force-replace", AGENT)
 
 
 def break_system(lab: Lab, name: str) -> str:
-    """Returns its disk."""
+    """Make the OS unbootable, and return its disk."""
     vmid, vm = vm_on(lab, node := name.removeprefix("k3s-vm-"))
     lab.fault("broken-system", vm=name)
     lab.shell(node, f"qm stop {vmid}")
@@ -35,7 +35,7 @@ def disks(lab: Lab, node: str = "pve3") -> dict[str, str]:
 
 @pytest.fixture
 def broken(lab: Lab) -> tuple[object, str]:
-    """An agent with a volume; returns what makes it that member, and its disk."""
+    """Break an agent that has a volume, and return its identity and its disk."""
     lab.reset("healthy", disks=1)
     with_photo(lab, AGENT)
     return member(lab, AGENT), break_system(lab, AGENT)

@@ -42,7 +42,7 @@ def add_volume(lab: Lab) -> None:
 
 
 def member(lab: Lab) -> tuple[str, ...]:
-    """What the cluster, and those who log in, know the VM by; and its volume."""
+    """Return the VM's k3s and SSH identity, and its volume."""
     files = ("/etc/ssh/ssh_host_ed25519_key.pub", "/etc/rancher/node/password", f"{VOLUME}/photo")
     assert NAME in ready_members(lab)
     return k3s(lab)["nodes"][NAME]["uid"], *(lab.shell(NAME, f"cat {file}") for file in files)

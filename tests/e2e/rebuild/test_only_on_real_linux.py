@@ -35,7 +35,7 @@ LISTING = "cd /home; find . ! -name '.*' ! -path '*/.*' -printf '%p %y %m %u %n 
 
 @pytest.fixture
 def homelab(lab, shared_clock, tmp_path, capfd):
-    """What ssh prints counts too."""
+    """A runner that also captures the output of ssh."""
     return Homelab(lab, shared_clock, tmp_path, capfd)
 
 

@@ -63,7 +63,7 @@ def test_vms_of_1_0_0_are_prepared_for_the_upgrade_by_the_next_run(lab: Lab, hom
 
 
 def has_given_up(lab: Lab, name: str) -> bool:
-    """Does systemd wait for the data disk no longer, before which it starts no k3s?"""
+    """Return whether systemd has stopped waiting for the data disk. It does not start k3s before then."""
     return "Dependency failed for" in lab.shell(name, "journalctl -u k3s -o cat")
 
 

@@ -37,7 +37,7 @@ from support.scenarios.world import (
 
 
 def dress(lab: Lab) -> tuple[int, dict[str, str]]:
-    """Give the VM of the third node what a replacement keeps; its VMID and settings."""
+    """Give the VM on the third node the settings that a rebuild keeps. Return its VMID and settings."""
     vmid, _ = vm_on(lab, "pve3")
     lab.shell("pve3", f"qm set {vmid} --description 'rack 2' --startup order=3 --tags 'homelab;homelab-agent;mine'")
     lab.shell("pve1", "pvesh create /pools --poolid lab")
@@ -386,7 +386,7 @@ def test_failed_vm_that_a_user_has_taken_over_is_not_removed(lab: Lab, homelab: 
 
 
 def change_notes(lab: Lab) -> None:
-    """A person writes into the notes of the third node's VM."""
+    """Edit the notes of the VM on the third node, as a user would."""
     change(lab, vm_on(lab, "pve3")[0], description="do not delete, Bob")
 
 

@@ -17,7 +17,7 @@ STAY, FRESH = 0, 1
 
 
 def roll_back(lab: Lab, homelab: Homelab, node: str, disks: int, *, is_started: bool) -> str:
-    """A snapshot, a renewal, which gives a VM its data disk, and the way back. Returns the snapshot's system disk."""
+    """Take a snapshot, renew the VM so that it gets a data disk, and roll back. Return the snapshot's OS disk."""
     lab.reset("healthy", disks=disks)
     (vmid, vm), name = vm_on(lab, node), f"k3s-vm-{node}"
     lab.shell(name, f"mkdir -p {PHOTO.rpartition('/')[0]}; echo older > {PHOTO}")
@@ -33,7 +33,7 @@ def roll_back(lab: Lab, homelab: Homelab, node: str, disks: int, *, is_started: 
 
 
 def follow(lab: Lab, homelab: Homelab, node: str, run: Run, way: int) -> None:
-    """Paste the commands of one of the ways in the cure, each where it belongs."""
+    """Run the commands of one suggested alternative, each on the right machine."""
     assert (run.exit_code, "kubectl delete node" in run.err) == (3, node == "pve1"), run.text
     for step in STEP.finditer(PROBLEM.findall(run.err)[-1].split("To rebuild the VM")[way]):
         if step["here"]:

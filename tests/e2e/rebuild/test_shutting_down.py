@@ -27,7 +27,7 @@ WAIT_FOR_PODS_S = 90
 
 
 def seconds_without_k3s(lab: Lab, clock: SteppingClock, name: str) -> Callable[[], float]:
-    """From now on: how long it takes from the first thing that stops k3s of this member until it is up again."""
+    """Start measuring the time from the first request that stops k3s on this node until it is up again."""
     stopped: list[float] = []
     before(lab, r".*(systemctl stop k3s\S*|systemctl reboot|/status/shutdown)", lambda: stopped.append(clock.now()))
 
@@ -40,7 +40,7 @@ def seconds_without_k3s(lab: Lab, clock: SteppingClock, name: str) -> Callable[[
 
 
 def with_update_of_kernel(lab: Lab) -> None:
-    """`renew` will update the VM of pve3, which has things of its owner, and restart it."""
+    """Customize the VM on pve3, so that `renew` updates and restarts it."""
     lab.shell(NAME, "apt-get -y install jq; touch /run/reboot-required")
     lab.fault("image-renewed", days=30)
 

@@ -19,7 +19,7 @@ def volumes(lab):
 
 
 def others_take(lab, gib):
-    """Of the 340 GiB in the thin pool of pve1."""
+    """Use up part of the 340 GiB thin pool on pve1."""
     lab.fault("disks-filled", vmid=500, gib=gib)
 
 

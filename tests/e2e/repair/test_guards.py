@@ -24,7 +24,7 @@ def disk_of_the_host(lab: Lab, vmid: int) -> None:
 
 
 def data_disk_until_the_next_start(lab: Lab, vmid: int) -> None:
-    """Somebody has taken the disk out of the running VM, which its next start carries out."""
+    """Detach the disk from the running VM, as a change that is pending until the next start."""
     data_disk(lab, vmid)
     lab.shell("pve1", f"qm start {vmid} && qm set {vmid} --hotplug 0 && qm set {vmid} --delete scsi1")
     lab.power_off(vmid)
@@ -112,7 +112,7 @@ def test_vm_with_hardware_a_new_os_may_not_support_keeps_it_when_rebuilt_by_name
 
 
 def belongings(lab: Lab, vmid: int, old_system: str) -> list[object]:
-    """What a VM has in Proxmox beside its system: also its unplugged disks, but that of the old system."""
+    """Return the VM's Proxmox settings and unused disks, except its current and old OS disks."""
 
     def listed(path: str) -> Any:
         return json.loads(lab.shell("pve1", f"pvesh get {path} --output-format json"))

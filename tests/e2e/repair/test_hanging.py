@@ -1,4 +1,4 @@
-"""VMs that run and do not answer: reported, and left as they are until a person names them."""
+"""Running VMs that do not respond are reported, and left alone until the user requests a rebuild."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Members that hang at a later boot: `running` for Proxmox, and repaired only after a yes."""
+"""A joined VM that hangs at boot is `running` in Proxmox, and is repaired only after confirmation."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ REBUILD_QUESTION = f"Rebuild {NAME}? [y/N]"
 
 @pytest.fixture
 def old(lab: Lab) -> dict[int, str]:
-    """The systems of a home in which the VM on pve3 hangs."""
+    """The OS disks of a cluster in which the VM on pve3 hangs."""
     lab.reset("healthy")
     hang(lab)
     until_not_ready(lab, NAME)

@@ -28,9 +28,9 @@ def break_host(lab, cause=CAUSES["no-bus"]):
 
 
 def vms_and_disks(lab):
-    """Every VM as it is configured, and every volume that one of them names.
+    """Return every VM's configuration and the volumes that it references.
 
-    Left out are the time of its last rebuild, and how it mounts its data disk: a system that comes back is asked anew.
+    This omits the time of the last rebuild, and how the data disk is mounted, which is read again after a rollback.
     """
     passing = r"\s*homelab: (replaced \S+|data disk mounted by UUID)"
     seen = lab.snapshot()

@@ -1,4 +1,4 @@
-"""A node that has its VM already, under another name than .env gives: no second VM is made beside it."""
+"""If a node already has its VM under a different name from that in .env, no second VM is created."""
 
 import pytest
 
@@ -75,7 +75,7 @@ def test_typo_in_a_node_name_is_reported_before_the_first_vm_is_created(homelab,
 
 
 def test_vm_is_matched_by_name_even_if_its_node_name_is_wrong(homelab, lab):
-    """For a year, perhaps."""
+    """The VM may have been running for a year."""
     lab.reset("healthy", without="pve1")
     host = lab.network.node(1)
     assert homelab(NODE_1="proxmox1", NODE_HOST_1=host, VM_NAME_1="k3s-vm-proxmox1").exit_code == 0
@@ -131,7 +131,7 @@ def somebody_elses(lab):
 
 
 def put_aside(lab):
-    """Taken out of the cluster, switched off, and marked as one to leave alone."""
+    """Remove the VM from the cluster, stop it, and mark it to be left alone."""
     lab.reset("healthy")
     take_out(lab, NAME)
     lab.shell("pve3", "qm stop 102 && qm set 102 --name before --tags 'homelab;homelab-keep'")
@@ -170,7 +170,7 @@ def test_name_of_a_member_converted_to_a_template_is_free_for_a_new_vm(homelab, 
 
 
 def test_migrated_vm_still_belongs_to_its_block(homelab, lab, via):
-    """pve2 gets its VM although that of pve1 is there; pve1 gets no second one."""
+    """pve2 gets its own VM although it hosts that of pve1, and pve1 gets no second VM."""
     lab.reset("healthy", without="pve2")
     lab.move_vm(100, "pve2")
 

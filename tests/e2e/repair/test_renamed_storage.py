@@ -1,4 +1,4 @@
-"""VMs whose storage has got another name, or is gone, and of disks that were moved to another one."""
+"""VMs whose storage was renamed or removed, and disks that were moved to another storage."""
 
 import re
 
@@ -20,7 +20,7 @@ def healthy(lab):
 
 
 def follow(lab, text):
-    """Type the command that is told."""
+    """Run the suggested command."""
     lab.shell("pve3", re.findall(r"While the VM is stopped, run this on pve3:\n +(qm set .*)", text)[-1])
 
 

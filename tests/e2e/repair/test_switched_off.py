@@ -1,4 +1,4 @@
-"""VMs that a person has switched off: parked for good, or stopped because they were stuck."""
+"""VMs that a user has stopped, either permanently or because they were stuck."""
 
 import re
 
@@ -90,7 +90,7 @@ def test_vm_stopped_after_its_host_booted_does_not_count_as_a_power_cut(lab, hom
 
 
 def test_plan_right_after_a_vm_stops_matches_the_run(lab, homelab):
-    """For up to a minute its Node is Ready still."""
+    """Its Node stays Ready for up to a minute."""
     lab.reset("healthy")
     lab.shell("pve3", "qm stop 102")
 

@@ -141,7 +141,7 @@ def test_vm_that_a_user_stopped_is_left_off_and_reported_once(lab: Lab, cron: Cr
 
 
 def backed_up(lab: Lab, began: float, ended: float, log: str) -> None:
-    """The third node lists a backup of all its VMs, and no start of a VM since: one in stop mode leaves no task."""
+    """Add a backup task for all VMs of the third node. The start after a stop-mode backup leaves no task."""
     backup = {"type": "vzdump", "id": "", "user": "root@pam", "status": "OK", "node": "pve3", "starttime": int(began)}
     upid = f"UPID:pve3:00001D9A:0000A2B1:{int(began):08X}:vzdump::root@pam:"
     backup |= {"upid": upid, "endtime": int(ended)}
@@ -202,7 +202,7 @@ def test_vms_whose_nodes_are_cordoned_are_left_off(lab: Lab, cron: Cron) -> None
 
 
 def test_vm_that_crashed_on_a_cordoned_node_is_reported_once_a_day(lab: Lab, cron: Cron) -> None:
-    """Somebody may have cordoned it to shut it down, or a daemon before a reboot from which it did not come back."""
+    """A user may have cordoned it for a shutdown, or a daemon for a reboot that then failed."""
     cron.backs_up = True
     lab.reset("healthy")
     lab.shell("k3s-server", "sudo k3s kubectl cordon k3s-vm-pve3")

@@ -15,7 +15,7 @@ BY_NAME = {"PVE_IPS": None, "NODE_HOST_1": None, "NODE_HOST_2": None, "NODE_HOST
 
 @pytest.fixture
 def unplug(lab, shared_clock, monkeypatch):
-    """Has each connection of this machine fail with an error number, for so many seconds; 0 plugs it in again."""
+    """Make every connection fail with an error number for the given time. 0 restores the network."""
     lab.reset("healthy")
     state = {"number": 0, "until": 0.0}
 

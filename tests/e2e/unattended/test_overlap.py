@@ -51,7 +51,7 @@ def pools(lab: Lab) -> list[str]:
 
 
 def marked(lab: Lab) -> list[str]:
-    """What was done with the mark, and that something else was written, in order."""
+    """Return the lock operations and other writes, in order."""
     verbs = {"create": "POST", "set": "PUT", "delete": "DELETE"}
     shown = []
     for one in lab.writes:
