@@ -1,4 +1,4 @@
-"""Ordinary things for the pure tests: each is in the wanted state, and a test names what is different."""
+"""Builders for unit tests. Each returns a healthy default, and a test overrides what matters to it."""
 
 from __future__ import annotations
 
@@ -169,7 +169,7 @@ def config(*nodes: NodeConfig, request: Request = NO_REQUEST, **policy: Any) -> 
 
 
 def vm(values: Mapping[str, str] | None = None, *, node: str = "pve1", vmid: int = 107, **status: Any) -> VmFacts:
-    """A healthy VM; `values` goes over its config (an empty text removes a key), `status` over its status."""
+    """Build a healthy VM. `values` overrides its config (an empty value removes a key), and `status` its status."""
     merged = {**VM_CONFIG, "name": f"k3s-vm-{node}", **(values or {})}
     kept = {key: text for key, text in merged.items() if text}
     return VmFacts(node, vmid, replace(VM_STATUS, **status), VmConfig(kept, digest="d1"))
@@ -188,7 +188,7 @@ def stopped(number: int = 1, values: Mapping[str, str] | None = None, **changes:
 
 
 def past(**when: Any) -> VmHistory:
-    """What is known at NOW of earlier runs."""
+    """Build the history of earlier runs, as of NOW."""
     return VmHistory(now=NOW, **when)
 
 
@@ -199,7 +199,7 @@ def node_plan(action: Action, facts: NodeFacts | None = None, **changes: Any) ->
 
 
 def facts(*nodes: NodeFacts) -> Facts:
-    """What was observed where no k3s cluster is asked for."""
+    """Build the facts for a setup without a k3s cluster."""
     return Facts(nodes, K3sFacts(is_wanted=False))
 
 
@@ -219,7 +219,7 @@ def k3s_node(name: str, **changes: Any) -> K3sNode:
 
 
 def servers(count: int, **of_the_last: Any) -> list[K3sNode]:
-    """Servers elsewhere; `of_the_last` says what is different about the last of them."""
+    """Build external servers. `of_the_last` overrides fields of the last one."""
     others = [k3s_node(f"other-{number}", system_uuid=OTHER_UUID) for number in range(count - 1)]
     return [*others, k3s_node("last", system_uuid=OTHER_UUID, **of_the_last)]
 
@@ -230,7 +230,7 @@ def agent_node(name: str, **changes: Any) -> K3sNode:
 
 
 def k3s_cluster(*nodes: K3sNode) -> K3sFacts:
-    """A cluster that has these Nodes, and answers by a server outside that is no etcd member."""
+    """Build a cluster with these Nodes, reached through an external server that is not an etcd member."""
     outside = k3s_node(
         "outside", is_etcd=False, is_etcd_voter=False, addresses=("192.0.2.10",), system_uuid=f"f{OTHER_UUID[1:]}"
     )

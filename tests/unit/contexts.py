@@ -1,4 +1,4 @@
-"""A run's context around a Proxmox that answers as a test says."""
+"""Builds a run's context around a fake Proxmox."""
 
 from pathlib import Path
 from typing import Any, cast
@@ -14,7 +14,7 @@ from unit.builders import CONFIG
 
 
 def context(pve: object, **changes: Any) -> Context:
-    """Nothing is remembered, and nothing is written down."""
+    """Return a context that neither reads nor stores any state."""
     clock = changes.pop("clock", None) or SteppingClock()
     pve = cast(Proxmox, pve)
     journal = Journal(Path("no-journal.jsonl"), clock, is_read_only=True)

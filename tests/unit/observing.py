@@ -1,4 +1,4 @@
-"""Observes a node that answers as a test says."""
+"""Runs the health check against a fake node."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def observe(
 
 @dataclass
 class Asked:
-    """The k3s cluster, to which no VM is tied."""
+    """A fake k3s cluster to which no VM is tied."""
 
     seen: K3sFacts
     servers = SimpleNamespace(holding_outages=nullcontext, explain_outages=lambda _names: None)

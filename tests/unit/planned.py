@@ -1,4 +1,4 @@
-"""Plans for nodes as a test says."""
+"""Builds plans from the facts that a test provides."""
 
 from __future__ import annotations
 

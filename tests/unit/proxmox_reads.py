@@ -1,4 +1,4 @@
-"""A hand-written stand-in for the part of Proxmox that the health check reads."""
+"""A fake of the part of Proxmox that the health check reads."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ YESTERDAY = start_task(NOW - DAY_S)
 
 @dataclass
 class ProxmoxReads:
-    """A Proxmox cluster as far as the health check reads it.
+    """A fake Proxmox cluster for the health check.
 
-    `offline` holds the VMs of members that do not answer, `vanished` the VMIDs that are listed but gone, `until_start`
-    what every VM has until it is started again, `failing` the error of a read by its name; `asked` lists every read
-    with what it was about.
+    `offline` has the VMs of unresponsive nodes, and `vanished` the VMIDs that are listed but gone. `until_start` has
+    the settings that every VM keeps until its next start. `failing` maps the name of a read to its error, and `asked`
+    records every read with its subject.
     """
 
     vms: Sequence[VmFacts] = ()

@@ -1,4 +1,4 @@
-"""The notes of a VM, made from records and read as records."""
+"""Converts between records and the notes of a VM."""
 
 from __future__ import annotations
 

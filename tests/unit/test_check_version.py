@@ -32,7 +32,7 @@ def commit(project, **changes):
 
 
 def checked(project, **environment):
-    """Its exit code and what it says."""
+    """Run the script, and return its exit code and output."""
     environment = ENVIRONMENT | {"GIT_CEILING_DIRECTORIES": str(project.parents[1])} | environment
     done = subprocess.run(
         [sys.executable, project / "scripts" / SCRIPT.name], env=environment, capture_output=True, text=True
@@ -42,7 +42,7 @@ def checked(project, **environment):
 
 @pytest.fixture
 def project(tmp_path):
-    """With version 1.9.0 in its last commit."""
+    """A project whose last commit has version 1.9.0."""
     project = tmp_path / "project"
     for folder in ("src", "scripts"):
         (project / folder).mkdir(parents=True)

@@ -27,7 +27,7 @@ LOOKS_INSIDE = "look"
 
 
 def taken(path):
-    """What a file takes from the two packages, wherever in it."""
+    """Yield everything that a file imports, at any depth, and each use of `Lab.look`."""
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)

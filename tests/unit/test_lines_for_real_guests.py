@@ -1,4 +1,4 @@
-"""A command counts as typed in a real guest if its program, verb and options stand in tests/real/lines.txt."""
+"""A command counts as tried in a real guest if tests/real/lines.txt has its program, subcommand and options."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What can be checked for a Mac without one. scripts/test checks the types for it, test_schedule.py its daemon."""
+"""macOS checks that run on Linux. scripts/test also checks types for macOS, and test_schedule.py covers launchd."""
 
 import re
 import subprocess
@@ -43,7 +43,7 @@ OPENS_LINUX_FILE = re.compile(r"""(?:Path|open)\(f?["'](/(?:proc|sys|run|etc/os-
 
 @pytest.mark.parametrize("python", [(3, 11), (3, 12), (3, 13), (3, 14)], ids=str)
 def test_each_locked_package_has_a_wheel_for_apple_silicon(python):
-    """Not so for Intel: cryptography no longer publishes one."""
+    """Intel Macs are excluded, because cryptography no longer publishes a wheel for them."""
     platforms = list(tags.mac_platforms((13, 0), "arm64"))
     abi = "cp{}{}".format(*python)
     fitting = {*tags.cpython_tags(python, [abi], platforms), *tags.compatible_tags(python, abi, platforms)}

@@ -1,4 +1,4 @@
-"""The networks a new VM is to have are understood, and their bridges there and up, before anything is written."""
+"""A new VM's bridges and VLANs must exist and be up before anything is written."""
 
 from __future__ import annotations
 

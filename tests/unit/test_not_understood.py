@@ -1,4 +1,4 @@
-"""Answers and outputs that make no sense: said to be so, and nothing is written that rests on them."""
+"""Malformed responses and command output are reported, and no write is based on them."""
 
 from __future__ import annotations
 

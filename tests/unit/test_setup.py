@@ -1,4 +1,4 @@
-"""What the set-up asks of the machine's Python, which stands here as a small script with known answers."""
+"""How the setup script uses the machine's Python, which a stub replaces here."""
 
 import shutil
 import subprocess

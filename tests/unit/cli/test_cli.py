@@ -134,7 +134,7 @@ def test_help_of_a_run_names_every_option_and_exit_code(capsys: pytest.CaptureFi
 
 @pytest.fixture
 def shown(capsys, monkeypatch):
-    """What `homelab WORDS` prints in a terminal of 80 columns, where it ends with this exit code."""
+    """Run `homelab WORDS` in 80 columns, check its exit code, and return its output."""
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.setenv("HOMELAB_TYPED_AS", "homelab")
 

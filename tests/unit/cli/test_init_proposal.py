@@ -1,4 +1,4 @@
-"""What `init` proposes for the first `.env`, and for nodes that are new beside one."""
+"""What `init` proposes for the first `.env`, and for nodes that are added later."""
 
 from __future__ import annotations
 
@@ -161,7 +161,7 @@ networks = st.builds(
 
 @st.composite
 def homes(draw):
-    """Nodes in networks that may lie inside each other, each with its router, and machines beside them."""
+    """Generate nodes in possibly nested networks, each with a router and other machines."""
     nodes, taken = [], set()
     for number in range(draw(st.integers(1, 6))):
         network = draw(networks if not nodes else st.one_of(networks, st.just(nodes[0].network)))

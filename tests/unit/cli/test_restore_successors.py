@@ -1,4 +1,4 @@
-"""Which node, storage and bridge of a new Proxmox takes whose place."""
+"""Mapping the nodes, storages and bridges of a backup to those of a new Proxmox."""
 
 import pytest
 

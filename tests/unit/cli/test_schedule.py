@@ -1,4 +1,4 @@
-"""`homelab schedule` on machines with systemd, with cron only, with neither and on macOS; small programs stand in."""
+"""`homelab schedule` with systemd, with only cron, with neither, and on macOS. Stubs replace those programs."""
 
 import os
 import plistlib

@@ -1,4 +1,4 @@
-"""Whom to believe: what is stored, who is asked, what is thought of a machine."""
+"""Trusting certificates and host keys: the store, the prompts and the decisions."""
 
 from __future__ import annotations
 
@@ -138,7 +138,7 @@ def test_interrupt_cancels_the_prompt_and_all_later_ones(
 
 @contextmanager
 def typing(patch: pytest.MonkeyPatch, typed: bytes) -> Iterator[int]:
-    """Standard input is a pipe that holds this; gives its other end."""
+    """Replace stdin with a pipe that contains this text, and provide its other end."""
     reader, writer = os.pipe()
     os.write(writer, typed)
     with os.fdopen(reader, encoding="utf-8") as stdin:

@@ -1,4 +1,4 @@
-"""Downloads over real sockets: whole and verified in place, or not there at all."""
+"""Downloads over real sockets leave a complete, verified file or none."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Serve = Callable[..., str]
 
 
 def broken(body: bytes) -> Step:
-    """A body in chunks whose second one is no chunk."""
+    """A chunked body whose second chunk is malformed."""
     return 200, b"%x\r\n%b\r\nno chunk\r\n" % (len(body), body), -1
 
 
@@ -40,7 +40,7 @@ def no_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Server:
-    """Answers one step after the other; the last one stays."""
+    """Sends scripted responses in order, and repeats the last one."""
 
     def __init__(self, steps: list[Step]) -> None:
         self.asked: list[str] = []
@@ -59,7 +59,7 @@ class Server:
                 self.wfile.write(body)
 
             def log_message(self, *_: object) -> None:
-                """Not on the screen."""
+                """Suppress the request log."""
 
         self._http = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         self._thread = Thread(target=self._http.serve_forever, args=(0.01,), daemon=True)

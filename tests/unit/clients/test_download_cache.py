@@ -1,4 +1,4 @@
-"""Files kept from run to run: whole, or not there."""
+"""A file in the download cache is either complete or absent."""
 
 from homelab.clients.http import DownloadCache
 

@@ -1,4 +1,4 @@
-"""Downloads that were cut off: gone on with where they stopped, if the server still has that version."""
+"""An interrupted download resumes if the server still has the same version."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def rest(first: int = HALF, body: bytes = BODY) -> Step:
 
 
 class Server:
-    """Answers one step after the other; notes what was asked for."""
+    """Sends scripted responses in order, and records the requests."""
 
     def __init__(self, steps: list[Step]) -> None:
         self.asked: list[tuple[str | None, str | None]] = []
@@ -64,7 +64,7 @@ class Server:
                 self.wfile.write(step.body)
 
             def log_message(self, *_: object) -> None:
-                """Not on the screen."""
+                """Suppress the request log."""
 
         self._http = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         self._thread = Thread(target=self._http.serve_forever, args=(0.01,), daemon=True)
@@ -189,13 +189,13 @@ def test_partial_download_is_kept_unless_it_is_empty(serve: Serve, tmp_path: Pat
 
 
 def test_run_that_waited_for_another_reuses_its_download(tmp_path: Path) -> None:
-    """While the half file is locked by the other run, it grows, and is put in place in the end."""
+    """The other run locks the partial file, extends it, and finally renames it."""
     half, clock = tmp_path / ".x.img.part", SteppingClock()
     others = half.open("wb")
     fcntl.flock(others, fcntl.LOCK_EX)
 
     def bring() -> None:
-        """A byte in every second, and the rest after five minutes."""
+        """Write one byte per second, and the rest after five minutes."""
         if others.closed:
             return
         others.write(BODY[others.tell() : others.tell() + 1])

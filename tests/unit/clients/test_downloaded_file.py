@@ -1,4 +1,4 @@
-"""A file of an earlier run is used only when it is the whole file that is wanted."""
+"""An earlier download is reused only if it is the right file and is complete."""
 
 from __future__ import annotations
 

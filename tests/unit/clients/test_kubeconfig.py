@@ -1,4 +1,4 @@
-"""What a kubeconfig gives, as kubectl would merge its files, and what is refused with a sentence."""
+"""Reading and merging kubeconfig files as kubectl does, and rejecting unusable ones."""
 
 from __future__ import annotations
 
@@ -161,7 +161,7 @@ def test_unreadable_file_is_reported(tmp_path: Path) -> None:
 
 
 def test_of_two_clusters_that_had_the_same_address_the_known_one_counts(tmp_path: Path) -> None:
-    """The first was rebuilt; its context is still there, and the current one."""
+    """The first cluster was recreated, but its context is still the current one."""
     before, now = document("homelab", ca="old\n"), document("homelab-2")
     both = {key: [*before[key], *now[key]] for key in ("clusters", "contexts", "users")}
     file = written(tmp_path, {**both, "current-context": "homelab"})

@@ -9,7 +9,7 @@ AUTHORITY = "certificate-authority-data"
 
 
 def kubeconfig(*clusters, current=None):
-    """Each as (name, CA)."""
+    """Build a kubeconfig from pairs of name and CA."""
     return {
         "clusters": [{"name": name, "cluster": {"server": "https://old:6443", AUTHORITY: ca}} for name, ca in clusters],
         "users": [{"name": name, "user": {"token": f"of {ca}"}} for name, ca in clusters],
@@ -22,7 +22,7 @@ NEW = kubeconfig(("default", "ours"))
 
 
 def read(document):
-    """What each context leads to: the CA, the URL and the user's token."""
+    """Return the CA, URL and token of each context."""
     clusters = {one["name"]: one["cluster"] for one in document["clusters"]}
     users = {one["name"]: one["user"] for one in document["users"]}
     return {
@@ -43,7 +43,7 @@ def theirs(ca):
 
 
 def with_user(document, user):
-    """The same, where everybody logs in as this user."""
+    """Return the kubeconfig with this user in every context."""
     return {**document, "users": [{**one, "user": user} for one in document["users"]]}
 
 

@@ -1,4 +1,4 @@
-"""The Kubernetes API over real sockets: who is believed, who is asked nothing, and what an answer means."""
+"""The Kubernetes API client on real sockets: verifying the server and interpreting responses."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where the API token may come from, which of them counts, and who else could read it."""
+"""The sources of the API token, their precedence, and warnings about file permissions."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def token(name: str) -> str:
 
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Home and current directory; `credentials` is what systemd would give."""
+    """The home and working directory. `credentials` stands for systemd's credentials directory."""
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.chdir(tmp_path)
     (tmp_path / "credentials").mkdir()

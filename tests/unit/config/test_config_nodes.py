@@ -1,4 +1,4 @@
-"""The numbered keys: which nodes there are, and which drop out."""
+"""The numbered keys, which define the nodes, and the errors that drop a node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One text -> one value: what is taken, what is refused."""
+"""The values that each parser accepts and rejects."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whatever stands in `.env`: a Config or a ConfigError, and every problem has a cure."""
+"""Any `.env` gives a Config or a ConfigError, and every problem has a fix."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ file_values = st.one_of(
 
 @st.composite
 def files(draw: st.DrawFn) -> bytes:
-    """A file of lines, perhaps with a byte order mark, Windows line ends, zeros, what is no UTF-8, huge values."""
+    """Generate files that may have a byte order mark, Windows line endings, NULs, invalid UTF-8 or huge values."""
     assignments = draw(st.lists(st.tuples(file_keys, file_values), max_size=5))
     end = draw(endings)
     return draw(marks) + b"".join(key + b"=" + value + end for key, value in assignments)

@@ -26,7 +26,7 @@ def home(monkeypatch):
 
 
 def everything_said(values: dict[str, str]) -> str:
-    """All texts that a person or a log could get to see of these values."""
+    """Return every text about these values that could reach the user or a log."""
     try:
         config = build(RawValues(values), Via.AUTO)
     except ConfigError as error:

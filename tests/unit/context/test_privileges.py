@@ -1,4 +1,4 @@
-"""What an API token has to be allowed for the VM of a node: every gap is named, with its path."""
+"""The privileges that an API token needs for a VM. Each missing one is reported with its path."""
 
 from dataclasses import dataclass, field
 
@@ -27,7 +27,7 @@ def said(answer):
 
 @dataclass
 class Cluster:
-    """What Proxmox says of a token: it has all that is needed, but for what is listed by path."""
+    """A fake Proxmox whose token has all required privileges, except those listed by path."""
 
     lacks: dict = field(default_factory=dict)
     release_is: str = "9.2"
@@ -68,7 +68,7 @@ def judged(cluster, wanted=WANTED, token=TOKEN):
 
 
 def told(cluster, wanted=WANTED):
-    """Why the VM cannot be made, and what to do about it."""
+    """Return why the VM cannot be created, and the fix."""
     problem = judged(cluster, wanted).problem
     assert problem.what == "pve1: the API token lacks privileges"
     return problem.why, problem.cure
@@ -262,7 +262,7 @@ def test_token_that_cannot_see_the_cluster_gets_all_missing_privileges_for_the_c
     ],
 )
 def test_image_goes_to_the_configured_storage(shown, hidden, configured, preferred, chosen):
-    """`hidden` are those that only root sees; None: root cannot be asked."""
+    """`hidden` lists what only root can see. None means that root is unavailable."""
 
     def states(content):
         return tuple(

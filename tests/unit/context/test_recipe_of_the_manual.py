@@ -1,4 +1,4 @@
-"""The roles that the RUNBOOK has a person make hold what homelab says that it needs."""
+"""The roles in the runbook have the privileges that homelab requires."""
 
 import pytest
 

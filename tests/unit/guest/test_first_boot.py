@@ -1,4 +1,4 @@
-"""What cloud-init says of a first boot, and how long it is waited for."""
+"""Reading the status of cloud-init, and waiting for a first boot."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""What a VM's /etc/fstab says of its data disk, as earlier versions and people have written it."""
+"""The data disk's entries in /etc/fstab, including those that users and earlier versions wrote."""
 
 import pytest
 

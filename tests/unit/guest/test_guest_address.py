@@ -1,4 +1,4 @@
-"""Where a VM is: what follows from its network card, and what the machine itself says."""
+"""Finding a VM's address from its network card or from inside the guest."""
 
 import pytest
 

@@ -19,7 +19,7 @@ AGENT = "qemu-guest-agent"
 
 
 def words(shell):
-    """What the commands were told, without the options that all have."""
+    """Return the arguments of the commands, without their common options."""
     return [re.sub(r".*(?:Timeout=10|systemctl) ", "", line) for line in shell.commands]
 
 

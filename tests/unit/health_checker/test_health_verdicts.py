@@ -1,4 +1,4 @@
-"""What state each node's VM is found in, from what Proxmox and k3s show; `cannot tell` is never `no`."""
+"""The verdict for each VM, from what Proxmox and k3s report. Unknown is never treated as no."""
 
 from __future__ import annotations
 
@@ -138,7 +138,7 @@ def test_tasks_of_the_vm_that_had_the_vmid_before_a_clone_do_not_count() -> None
     ],
 )
 def test_shutdown_by_a_backup_is_followed_by_a_start(stop: dict[str, str], backup: dict[str, Any], last: str) -> None:
-    """Which Proxmox lists no task for."""
+    """Proxmox lists no task for that start."""
     job = {"start_time": NOW - 90, "kind": "vzdump", "vmid": "", "end_time": NOW - 10, "upid": "stops", **backup}
     rows = [start_task(NOW - 60, **{"kind": "qmshutdown", **stop}), start_task(**job)]
     logs = {"stops": ("INFO: backup mode: stop", "INFO: stopping virtual guest")}
@@ -174,7 +174,7 @@ def test_an_uptime_that_cannot_be_read_is_not_guessed(down: Mapping[str, Any]) -
 
 
 def upid(up_for_s: int) -> str:
-    """Of a task that began when its host had been up for so long."""
+    """Return the UPID of a task that started at this host uptime."""
     return f"UPID:pve1:0000C5A3:{up_for_s * 100:08X}:68E77800:qmstart:107:root@pam:"
 
 
@@ -218,7 +218,7 @@ def test_whether_a_host_booted_after_the_last_start_is_known_only_where_times_ag
 def test_stop_since_boot_is_determined_by_the_host_clock_alone(
     ahead_s: int, up_for_s: int, is_since_boot: bool
 ) -> None:
-    """So that cron leaves it off on a host that nobody tells the time, too."""
+    """Scheduled runs must leave it off even on a host whose clock is not synchronized."""
     rows = [start_task(NOW + ahead_s - 3600, kind="qmstop", upid=upid(up_for_s))]
 
     power = observed(ProxmoxReads([vm(**STOPPED)], task_rows=rows, uptime_s=UP_S, ahead_s=ahead_s)).power

@@ -1,4 +1,4 @@
-"""Images of before: what is newer than what a VM was made from, which copies go, and how far a transfer is."""
+"""Detecting newer images, deleting old ones, and reporting the progress of transfers."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_previous_image_has_the_same_name_and_another_checksum(volume: str, chec
 
 @dataclass
 class Node:
-    """Proxmox as far as it is asked about old images."""
+    """A fake Proxmox for queries about old images."""
 
     sha256: str = "0123456789ab" + "0" * 52
     is_named: bool = False

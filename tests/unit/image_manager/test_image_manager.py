@@ -25,7 +25,7 @@ BY_SSH, BY_API = replace(NODE, name="by-ssh"), replace(NODE, name="by-api")
 
 @dataclass
 class Storages:
-    """Proxmox as far as the image manager asks it: every storage takes images, none has any."""
+    """A fake Proxmox whose storages all accept images and are empty."""
 
     brought: list[str] = field(default_factory=list)
     takes_uploads: bool = True
@@ -88,7 +88,7 @@ def manager(pve: Storages, name: str = "noble.img") -> ImageManager:
 
 @pytest.fixture
 def held(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
-    """The download to this machine lasts until the end of the test; the event says that it has begun."""
+    """Block the local download until the test ends. The event signals that it has started."""
     begun, release = threading.Event(), threading.Event()
 
     def fetch(*_: Any, **__: Any) -> int:

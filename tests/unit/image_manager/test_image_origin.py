@@ -1,4 +1,4 @@
-"""What is believed of the place that an image comes from: its list of checksums, and its first bytes."""
+"""Verifying an image source by its checksum list and the image's first bytes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ ISO = RAW[:32_769] + b"CD001" + bytes(100)
 
 @pytest.fixture
 def publish(monkeypatch: pytest.MonkeyPatch) -> Callable[[Mapping[str, bytes]], list[str]]:
-    """Have these files, and no others, at their addresses; what was asked for."""
+    """Serve only these files, and return the list of requests."""
 
     def served(files: Mapping[str, bytes]) -> list[str]:
         asked: list[str] = []

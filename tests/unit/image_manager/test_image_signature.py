@@ -1,4 +1,4 @@
-"""Signatures as their publishers make them: Ubuntu's own, and those of keys that gpg made, with subkeys."""
+"""Verifying real signatures: Ubuntu's, and those of gpg keys with subkeys."""
 
 from __future__ import annotations
 

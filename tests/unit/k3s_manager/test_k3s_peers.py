@@ -59,7 +59,7 @@ def test_ports_that_stay_closed_are_named_each_with_its_reason() -> None:
 
 
 class OneServer:
-    """Stands in for Servers: this one is asked."""
+    """A fake server pool with a single server."""
 
     def __init__(self, codes: Mapping[str, int]) -> None:
         self.shell = FakeShell(ending(codes), "server")

@@ -34,7 +34,7 @@ from unit.builders import STOPPED, agent_node, k3s_node, node_config, node_facts
 
 
 def new(number: int, role: Role = Role.AUTO) -> NodePlan:
-    """A node that is to get its VM."""
+    """A node that has no VM yet."""
     return node_plan(Action.CREATE, node_facts(Verdict.ABSENT, number=number, config=node_config(number, role=role)))
 
 

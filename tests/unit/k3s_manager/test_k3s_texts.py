@@ -1,4 +1,4 @@
-"""What is understood of the texts that k3s and kubectl write. Pure."""
+"""Parsing the output of k3s and kubectl."""
 
 from __future__ import annotations
 
@@ -165,7 +165,7 @@ def test_a_genuine_log_gives_its_cause_and_a_harmless_one_none(case: str, cause:
 
 
 def log_of_restarts(number: int, reason: str) -> str:
-    """Each start says much before the end, and Go lists its calls after the reason."""
+    """Build a log in which each start prints many lines, then the error, and then a Go stack trace."""
     stack = strip_stack_traces(k3s_cases()["k3s.crash.log"].out).splitlines()[-3:]
     lines = [*(f'time="1" level=info msg="step {step}"' for step in range(59)), reason, *stack]
     restarts = (f"k3s.service: Scheduled restart job, restart counter is at {one}." for one in range(1, number + 1))

@@ -1,4 +1,4 @@
-"""What Proxmox' configs say, and what follows from plain facts."""
+"""Parsing Proxmox configurations, and the derived properties of the model types."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `homelab destroy` decides: whose a VM is, and whether the k3s cluster ends with the VMs."""
+"""How `homelab destroy` decides which VMs it owns, and whether the k3s cluster is destroyed with them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the k3s cluster says against deleting a VM."""
+"""The k3s guards against deleting a VM."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ def test_server_used_to_reach_the_cluster_is_kept() -> None:
 
 
 def behind_a_name(answered_by: str) -> K3sFacts:
-    """K3S_EXISTING_NODE_IP is a host name or a shared address, which is no Node's; enough voters are left."""
+    """A cluster with enough voters, whose K3S_EXISTING_NODE_IP is a host name or a shared address."""
     return replace(k3s_cluster(k3s_node(NAME), *servers(3)), server_address="k3s.lan", answered_by=answered_by)
 
 

@@ -1,4 +1,4 @@
-"""Reasons not to delete a VM, each with what removes it."""
+"""The guards against deleting a VM, each with its fix."""
 
 from __future__ import annotations
 

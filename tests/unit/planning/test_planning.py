@@ -1,4 +1,4 @@
-"""What follows from what was observed: the verdict table, and the rules for stopped and paused VMs in their order."""
+"""The action for each verdict, and the order of the rules for stopped and paused VMs."""
 
 from __future__ import annotations
 
@@ -276,7 +276,7 @@ def test_accessing_the_vm_of_a_node_without_one_raises() -> None:
 
 
 def leaving(uuid: str = UUID, **changes: Any) -> NodeFacts:
-    """A VM of a node that is down, while the journal says that its replacement was begun."""
+    """A stopped VM with an unfinished rebuild in the journal."""
     return stopped(
         past=VmHistory(replacing=PreservedSettings(107, uuid), role="homelab-server"), power=POWER_CUT, **changes
     )

@@ -1,4 +1,4 @@
-"""What is unattended, once a day, or named by a person: the later rules for VMs that are down, and --replace."""
+"""Planning rules for scheduled runs, the daily rebuild limit, and --replace."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def plan_of(node: NodeFacts, request: Request = CRON, **policy: Any) -> NodePlan
 
 
 def settled(verdict: Verdict = Verdict.JOINING, **changes: Any) -> NodeFacts:
-    """A VM that a person may have replaced, running unless something else is said."""
+    """A VM that the user may rebuild. It is running by default."""
     return node_facts(verdict, changes.pop("found", vm()), **{"is_changeable": True, **changes})
 
 

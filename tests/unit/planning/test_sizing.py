@@ -1,4 +1,4 @@
-"""Ratios of a host become cores and MiB, or a refusal with the numbers."""
+"""Converting ratios of a host to cores and MiB, and rejecting sizes that do not fit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Secrets are taken out of what is shown, and nothing else is."""
+"""Secrets are masked in the output, and nothing else is."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ SKIPPED = Outcome("k3s", Status.SKIPPED, "K3S_EXISTING_NODE_IP not set, skipping
 
 @dataclass
 class Told:
-    """Remembers what was told, as long as it is asked about."""
+    """Remembers a reported problem for as long as it recurs."""
 
     known: set[Notice] = field(default_factory=set)
     looked_at: set[str] = field(default_factory=set)

@@ -1,4 +1,4 @@
-"""What is written is its owner's alone, from its first moment on."""
+"""Files are private to their owner from the moment that they are created."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from homelab.runtime import private_files
 
 @pytest.fixture(autouse=True)
 def open_umask() -> Iterator[None]:
-    """The most careless umask there is."""
+    """Set the most permissive umask."""
     before = os.umask(0)
     yield
     os.umask(before)

@@ -1,4 +1,4 @@
-"""Waiting: looked at ever more rarely, once more at the deadline, and never by sleeping behind the clock's back."""
+"""Polling backs off, checks once more at the deadline, and sleeps only through the clock."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from support.clock import SteppingClock
 
 
 def looking(clock: SteppingClock, looks: list[float], becomes: float) -> Callable[[], str]:
-    """Something that is seen to be `up` from the time `becomes` on; every look is noted."""
+    """Return a probe that reports `up` from the time `becomes`, and records each call."""
 
     def look() -> str:
         looks.append(clock.now())

@@ -1,4 +1,4 @@
-"""Host keys of VMs are remembered by the machine, not by its address or name."""
+"""The host keys of VMs are stored by UUID, not by address or name."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What runs remember: one at a time, every write before it is sent, and what earlier runs did."""
+"""The state directory, the local lock, and the journal that records each write before it is sent."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def cluster(*nodes: str, at: Sequence[str] = ()) -> ProxmoxClusterId:
 
 
 def made(root: Path, named: ProxmoxClusterId) -> Path:
-    """The folder that a run uses which finds this cluster under these names."""
+    """Return the state directory of a run that finds this cluster under these names."""
     found = find_state_dir(root, replace(named, identity=""))
     folder = find_state_dir_by_identity(root, found, named)
     create_state_dir(folder)

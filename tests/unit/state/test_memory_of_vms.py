@@ -1,4 +1,4 @@
-"""What is remembered of a VM, and of the k3s cluster."""
+"""The stored history of each VM and of the k3s cluster."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def test_rebuild_is_remembered_until_it_is_finished(path: Path, clock: SteppingC
 
 
 def begun_by_an_earlier_version(path: Path, clock: SteppingClock, **more: object) -> Journal:
-    """The journal as this version reads it, after one that noted the VM's Node with the replacement."""
+    """Return a journal from a version that recorded the VM's Node together with the rebuild."""
     carried = {**CARRIED._asdict(), "tags": sorted(CARRIED.tags), "role": "homelab-agent", **more}
     Journal(path, clock).note("replacing", vm="vm", node="pve1", carried=carried)
     return Journal(path, clock)
@@ -230,7 +230,7 @@ def test_creation_is_known_by_node_and_vmid(path: Path, clock: SteppingClock) ->
 
 
 def test_creation_is_ignored_when_earlier_disks_may_have_been_hidden(path: Path, clock: SteppingClock) -> None:
-    """So that none of them is removed as a leftover."""
+    """Otherwise, one of those disks could be removed as a leftover."""
     journal = Journal(path, clock)
     record_creation(journal, VmCreation("pve1", 107, "local-lvm", ("local-lvm:vm-107-disk-7",)))
     record_creation(journal, VmCreation("pve1", 107, "local-lvm", None))

@@ -31,7 +31,7 @@ def disk(volume: str) -> dict[str, object]:
 
 
 def looked_at(path: Path, answers: Answers, what: str, vmid: int = 107, upid: str = "") -> tuple[list[str], bool]:
-    """What is told of an open write on pve9, and whether it is still open afterwards."""
+    """Return the report about an unfinished write on pve9, and whether the write is still open."""
     clock = SteppingClock()
     journal = Journal(path, clock)
     number = journal.begin(what, "pve9", vmid)

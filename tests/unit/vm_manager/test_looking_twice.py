@@ -1,4 +1,4 @@
-"""What is decided when something changes between two looks: the mark of a run, and the name of a VM."""
+"""Races in which the cluster lock, a VM or a disk changes between two reads."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from unit.builders import SPEC
 
 @dataclass
 class Pools:
-    """The pool is made by somebody else just before we make it."""
+    """Another run creates the lock pool just before we do."""
 
     comments: list[str | None] = field(default_factory=list)
 
@@ -43,7 +43,7 @@ def test_lock_taken_concurrently_belongs_to_the_other_run(tmp_path: Path, seen: 
 
 
 class SleepyPools(Pools):
-    """Our mark is made; after that the network is away, and when it is back the mark is somebody else's."""
+    """We take the lock, the network goes down, and afterwards another run holds the lock."""
 
     def pool_comment(self, pool: str) -> str | None:
         comment = super().pool_comment(pool)

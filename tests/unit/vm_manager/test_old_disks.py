@@ -1,4 +1,4 @@
-"""Which old OS disks a VM's own configuration gives up."""
+"""Which old OS disks may be deleted, according to the VM's configuration."""
 
 import pytest
 
@@ -29,7 +29,7 @@ def notes(
 
 
 def found(text: str, keep_days: int | None = 30, **settings: str) -> list[str]:
-    """The volumes that go."""
+    """Return the volumes to delete."""
     values = {
         "scsi0": "local-lvm:vm-100-disk-2,size=16G",
         "scsi20": f"{DATA},serial=homelab-data,size=16G",

@@ -62,7 +62,7 @@ LOCAL = replace(STORAGE, name="local", kind="dir", content=frozenset({"import", 
 
 @dataclass
 class Cluster:
-    """What Proxmox says of a node that is fit for its VM; an error stands for an answer that does not come."""
+    """A fake Proxmox with a node that suits its VM. An error in place of a value makes that request fail."""
 
     now: SteppingClock = field(default_factory=SteppingClock)
     host_is: HostStatus | HomelabError = HOST
@@ -76,7 +76,7 @@ class Cluster:
     lacks: PrivilegeCheck | HomelabError = NOTHING_LACKING
 
     def link(self, _node: str) -> object:
-        """Root does not stand in for the token."""
+        """There is no fallback from the token to root."""
         return SimpleNamespace(switch_to_ssh=lambda _lacking: False)
 
     def root(self, _node: str) -> None:
@@ -117,7 +117,7 @@ class Cluster:
 
 
 class Image:
-    """An image that is vouched for and fits everywhere."""
+    """A verified image that fits on every storage."""
 
     def check_source(self) -> bool:
         return True
@@ -140,7 +140,7 @@ def preflight(cluster: Cluster, *, lacks: PrivilegeCheck | HomelabError = NOTHIN
 
 @pytest.fixture(autouse=True)
 def privileges(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What the token lacks is what the cluster says."""
+    """Take the token's missing privileges from the fake cluster."""
     monkeypatch.setattr("homelab.vm_manager.preflight.checklist.check_privileges", lambda pve, *_: _said(pve.lacks))
 
 

@@ -1,4 +1,4 @@
-"""The storage for a new VM's disk is there, takes disks, is active and has room, before anything is written."""
+"""The storage for a new VM must exist, accept disks, be active and have space before anything is written."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ TANK = replace(STORAGE, name="tank", kind="dir")
 
 
 class Disks:
-    """The VM's own disk of 50 GiB, of which it has written some, beside one that it no longer has."""
+    """The VM's partly written 50 GiB disk, and another that it no longer uses."""
 
     def __init__(self, used_bytes: int = 0, size_bytes: int = 50 * GIB, *, is_sparse: bool = True) -> None:
         self.own = VolumeRow("local-zfs:vm-107-disk-0", "images", size_bytes, 107, used_bytes)

@@ -1,4 +1,4 @@
-"""Writes over a real SSH connection whose end does not tell how far they came: they are looked at, not taken for no."""
+"""A write that is interrupted over real SSH has an unknown outcome, and is not assumed to have failed."""
 
 from __future__ import annotations
 

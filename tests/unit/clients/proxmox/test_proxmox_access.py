@@ -1,4 +1,4 @@
-"""What Proxmox says of who may what: asked with the token, never of root over SSH."""
+"""Reading the token's permissions, which is never done as root over SSH."""
 
 from __future__ import annotations
 

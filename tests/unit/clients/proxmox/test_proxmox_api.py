@@ -1,4 +1,4 @@
-"""The HTTPS transport against real sockets: what each kind of answer, and each kind of silence, means."""
+"""How the HTTPS transport interprets each kind of response and timeout, on real sockets."""
 
 from __future__ import annotations
 

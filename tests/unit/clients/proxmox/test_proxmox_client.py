@@ -1,4 +1,4 @@
-"""Writing to Proxmox: sent once, verified, and decided by looking where the answer was lost."""
+"""Each write to Proxmox is sent once and verified. If its response is lost, the state decides."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Finding the nodes: every address that may be theirs, real doors on loopback, the cluster's own word."""
+"""Discovering nodes from their candidate addresses and the cluster's member list, on real loopback ports."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class FakeShells(SshPool):
 
 
 class Strangers(FakeShells):
-    """Machines whose host keys nobody has vouched for."""
+    """Machines whose host keys are not trusted."""
 
     def __init__(self) -> None:
         super().__init__({}, {})
@@ -76,7 +76,7 @@ class Strangers(FakeShells):
 
 
 class Net:
-    """A network on loopback: who listens where, and what the search makes of it."""
+    """A loopback network of listeners on which discovery runs."""
 
     def __init__(self, stack: ExitStack, folder: Path) -> None:
         self._stack = stack

@@ -1,4 +1,4 @@
-"""Reading from Proxmox: types out of JSON, other links when the own one is down, and what may be missing."""
+"""Reading from Proxmox: parsing, failover to other nodes, and optional data."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The SSH transport: which command a call becomes, what its end means, and how files come to a node."""
+"""The SSH transport: translating calls to commands, interpreting their results, and uploading files."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ KEYS = "/run/homelab-sshkeys"
 
 
 def node_with_files(respond: Callable[[str], CommandResult | None]) -> tuple[SshTransport, FileShell]:
-    """A node that keeps files; what `respond` answers to does not come to them."""
+    """A node with a file system, on which the commands that `respond` does not handle are run."""
     shell = FileShell(lambda line, _: respond(line))
     return SshTransport("pve1", shell, "root"), shell
 
@@ -304,7 +304,7 @@ IMAGE = "/var/lib/vz/template/iso/x.img"
 
 
 def storage(failures: Mapping[str, CommandResult | Exception] = MappingProxyType({})) -> tuple[SshTransport, FileShell]:
-    """A node with the storage `local`, on which the programs named in `failures` end so."""
+    """A node with the storage `local`, on which the programs in `failures` fail as given."""
 
     def respond(line: str) -> CommandResult | None:
         if line.startswith("pvesm path"):

@@ -1,4 +1,4 @@
-"""Waiting for tasks: what their end means, and what is borne until then."""
+"""Waiting for tasks: their results, and the errors that are tolerated meanwhile."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node's link: when it changes over to SSH, and when it must not."""
+"""When the connection to a node falls back to SSH, and when it must not."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ GET = "GET /version"
 
 
 class Node:
-    """A link with both transports, and what it said about falling back."""
+    """A connection with both transports, and its fallback messages."""
 
     def __init__(self, api: Answers | None, ssh: Answers | None, via: Via = Via.AUTO) -> None:
         self.said: list[tuple[str, str]] = []

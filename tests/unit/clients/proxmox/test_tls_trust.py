@@ -1,4 +1,4 @@
-"""Which CAs are believed: those of the bundle as it is now."""
+"""The trusted CAs follow the current content of the bundle."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Files put on another machine: over a real SSH connection, by this machine's own programs, and looked at there."""
+"""Uploading files over a real SSH connection, with this machine's programs on the remote side."""
 
 from __future__ import annotations
 

@@ -287,7 +287,7 @@ def test_wrong_key_is_a_refused_login_with_the_command_to_fix_it(tmp_path: Path,
 
 
 def test_key_copy_hint_follows_ssh_config(tmp_path: Path, server: SshServer) -> None:
-    """Only the name that was given leads through its ProxyJump, and not the address behind it."""
+    """ProxyJump applies only to the configured name, not to its address."""
     other = tmp_path / "other"
     other.write_bytes(asyncssh.generate_private_key("ssh-ed25519").export_private_key())
     (tmp_path / ".ssh").mkdir()

@@ -235,7 +235,7 @@ def test_unusable_ssh_config_is_named(tmp_path: Path) -> None:
 def test_ssh_config_that_others_may_write_comes_with_the_command_that_forbids_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """ssh says so only of the file in the home directory of /etc/passwd."""
+    """ssh checks this only for the file in the home directory from /etc/passwd."""
     ssh = tmp_path / "ssh"
     ssh.write_text('#!/bin/sh\necho "Bad owner or permissions on /home/me/.ssh/config" >&2; exit 255\n')
     ssh.chmod(0o700)

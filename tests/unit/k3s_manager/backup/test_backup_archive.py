@@ -1,4 +1,4 @@
-"""The backup file: what is written is read again, and a file that is not whole is refused by its name."""
+"""A backup archive can be read back, and a damaged one is rejected by name."""
 
 import hashlib
 import io
@@ -140,7 +140,7 @@ def test_a_file_with_other_members_is_refused(path, change, said):
 
 
 def with_files(files):
-    """As if somebody had edited the archive, and its checksums too."""
+    """Edit the archive, and update its checksums to match."""
 
     def change(members):
         members |= {f"servers/one/files{path}": content for path, content in files.items()}

@@ -1,4 +1,4 @@
-"""What keeps a machine from going down now, and what does not, since it would never change."""
+"""Which conditions delay taking a node down, and which are ignored because waiting would not help."""
 
 from __future__ import annotations
 

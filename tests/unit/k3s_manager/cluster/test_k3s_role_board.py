@@ -1,4 +1,4 @@
-"""Who becomes what in a run: decided once, and changed where a node fails or turns out to be something already."""
+"""Roles are assigned once per run, and reassigned if a node fails or already has a role."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ CLUSTER = (k3s_node("first"), agent_node("worker"))
 
 
 def board(*plans: NodePlan) -> tuple[RoleAssignment, list[str]]:
-    """With one etcd server elsewhere, the first two of these are to become servers; and what the board says."""
+    """Return a board and its messages. With one external etcd server, the first two nodes become servers."""
     said: list[str] = []
     made = RoleAssignment(said.append)
     made.prepare(Plan(plans, k3s_cluster(*CLUSTER)))

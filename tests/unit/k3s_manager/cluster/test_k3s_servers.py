@@ -1,4 +1,4 @@
-"""Which server is asked: those that fail, those of another cluster, those found by their guest agent."""
+"""Choosing a k3s server: failover, servers of another cluster, and access through the guest agent."""
 
 from __future__ import annotations
 
@@ -43,9 +43,9 @@ def shown_by(ca: str, uid: str = "") -> ServerState:
 
 
 class Machine(FakeShell):
-    """A server that calls itself by its name, and shows its CA, if it has one; `nodes` are items of kubectl.
+    """A fake server with a name and an optional CA. `nodes` are the items that kubectl returns.
 
-    A `failure` is raised by every command.
+    If `failure` is set, every command raises it.
     """
 
     def __init__(
@@ -80,7 +80,7 @@ class NoGuests:
 
 
 class NoMemberships:
-    """No VM says anything."""
+    """No VM has a record of its cluster."""
 
     def read(self):
         return ()
@@ -106,7 +106,7 @@ def servers(
 
 
 def _connecting(connect: Callable[[str], Shell]) -> Callable[[str], Shell]:
-    """Shells are given at once, and log in later; here both is one."""
+    """Real shells log in on first use, but these do so at once."""
 
     class Late:
         def __init__(self, address: str) -> None:
@@ -610,7 +610,7 @@ MAC = "BC:24:11:00:00:01"
 
 
 class Guests:
-    """Two VMs: the addresses that their agents tell of, and their uuids."""
+    """Two VMs, with their UUIDs and the addresses that their guest agents report."""
 
     def __init__(self, addresses: dict[int, str], uuids: dict[int, str]) -> None:
         self.addresses, self.uuids = addresses, uuids

@@ -15,7 +15,7 @@ COMPLETE = WITHOUT_ROOT.replace("sdc1 ", "sdc1 ext4")
 
 
 def guest(*listings: str) -> FakeShell:
-    """Lists the partitions in these ways, one after the other; only /dev/sdc1 has the data of k3s."""
+    """A guest that returns these partition lists in turn. Only /dev/sdc1 has the k3s data."""
     left = list(listings)
 
     def respond(line: str, _typed: bytes) -> CommandResult:

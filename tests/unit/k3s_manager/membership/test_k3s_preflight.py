@@ -32,7 +32,7 @@ WANTED = ExpectedIdentity(NAME, URL, ca.fingerprints(OURS))
 
 @dataclass(frozen=True)
 class Said:
-    """What a machine says that is well, unless the test says otherwise; `code` is curl's exit code."""
+    """The responses of a machine, which is healthy by default. `code` is curl's exit code."""
 
     name: str = NAME
     route: str = "default via 192.0.2.1 dev eth0"
@@ -43,7 +43,7 @@ class Said:
     code: int = 0
 
     def answers(self) -> dict[str, CommandResult]:
-        """By program; `date` is run before curl and after it."""
+        """Return the responses by program. `date` runs before and after curl."""
         head = f"HTTP/2 200 \r\ndate: {self.date}\r\n\r\n" if self.date else ""
         return {
             "hostname": done(f"{self.name}\n"),
@@ -55,7 +55,7 @@ class Said:
 
 
 class Vm(FakeShell):
-    """Says one thing after the other each time that it is looked at; the last again and again."""
+    """Gives the next set of responses at each check, and repeats the last one."""
 
     def __init__(self, *said: Said) -> None:
         super().__init__(self._answer)

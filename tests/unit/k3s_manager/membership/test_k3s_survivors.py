@@ -1,4 +1,4 @@
-"""Whether a cluster that is to be forgotten still lives, where its server does not say so."""
+"""Deciding whether a cluster may still be alive when its server does not respond."""
 
 from __future__ import annotations
 

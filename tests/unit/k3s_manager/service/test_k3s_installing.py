@@ -1,4 +1,4 @@
-"""What is run on a machine to install k3s there: checked files, an environment of its own, k3s brought if need be."""
+"""Installing k3s on a machine: verified files, a clean environment, and copying the binary if needed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What of k3s there is in a VM, as its systemd and its files tell it."""
+"""Detecting k3s in a VM from its systemd units and files."""
 
 from __future__ import annotations
 

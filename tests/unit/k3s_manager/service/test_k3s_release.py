@@ -24,7 +24,7 @@ SCRIPT = "#!/bin/sh\n# INSTALL_K3S_EXEC\n"
 
 
 class Source:
-    """Where releases are; remembers what was asked of it. What it `lacks` is a part of the URLs that fail."""
+    """A fake release server that records requests. URLs that contain `lacks` fail."""
 
     def __init__(self, cache, *, is_airgapped=False, lacks="nothing", sums=SUMS):
         self.asked, self.said = [], []
@@ -54,7 +54,7 @@ class Source:
 
 @pytest.fixture
 def machine():
-    """Makes machines of a kind; what lies there as k3s says what is `shown`, and the `failing` programs end so."""
+    """A factory for fake machines. Their k3s prints `shown`, and the programs in `failing` fail as given."""
 
     def make(kind="aarch64", shown=None, **failing):
         def respond(line, _):

@@ -1,4 +1,4 @@
-"""Which settings a newer k3s refuses, by the release that runs and the one to come."""
+"""Which settings a newer k3s rejects, for each current and target release."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What of Traefik 2 has to be changed before a k3s with Traefik 3 comes, and how its objects are copied."""
+"""The changes that an upgrade from Traefik 2 to Traefik 3 requires, and how its objects are copied."""
 
 import subprocess
 
