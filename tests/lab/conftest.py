@@ -37,6 +37,6 @@ def one_stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
 
 @pytest.fixture
 def stage(one_stage: Stage) -> Stage:
-    """In the state of the recordings."""
+    """A node in the state in which the recordings were made."""
     one_stage.reset()
     return one_stage

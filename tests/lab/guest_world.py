@@ -1,4 +1,4 @@
-"""A small world for tests of guests: one node, one storage, time that passes by sleeping, real sockets."""
+"""A minimal emulator for guest tests, with one node, one storage, simulated time and real sockets."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ IMAGE = Memory(qcow2_image(3 * GIB, seed=7))
 
 
 class SteppedClock:
-    """A clock shared with the lab that moves only when somebody waits."""
+    """A clock that is shared with the emulator and advances only during waits."""
 
     def __init__(self) -> None:
         self.time_s = 1_760_000_000.0
@@ -64,7 +64,7 @@ class Bench:
         self.guests.world = self.world
 
     def vm(self, vmid: int = 100, name: str = "", vendor: str = AGENT, **config: str) -> Vm:
-        """A VM from the cloud image, as Proxmox would have made it; still off."""
+        """Create a stopped VM from the cloud image, as Proxmox would."""
         wanted = {
             "name": name or f"vm{vmid}",
             "memory": "2048",
@@ -110,13 +110,13 @@ class Bench:
         return machine
 
     async def passes(self, seconds: float) -> None:
-        """Let lab time pass, in small steps."""
+        """Advance simulated time in small steps."""
         end = self.clock.now() + seconds
         while self.clock.now() < end:
             await self.clock.sleep(0.5)
 
     def existing(self, datastore: str = "etcd", key: SshKeyPair = PERSON) -> GuestMachine:
-        """The k3s server outside."""
+        """The external k3s server."""
         return self.guests.start_existing(
             ExistingServer(
                 address=self.network.outside(1),
@@ -134,7 +134,7 @@ class Bench:
         return self.guests.clusters.endpoints[self.network.outside(1)].cluster
 
     def cluster_of(self, machine: GuestMachine) -> Cluster:
-        """The cluster whose CA a member of it keeps."""
+        """Return the cluster whose CA the machine has."""
         pem = machine.files.read("/var/lib/rancher/k3s/agent/server-ca.crt")
         return self.guests.clusters.by_hash[ca_hash(pem)]
 
@@ -145,7 +145,7 @@ async def shell(machine: Machine, line: str, user: str = "root", stdin: bytes = 
 
 
 async def output(machine: Machine, line: str, user: str = "root", stdin: bytes = b"") -> str:
-    """What a command line that succeeds prints."""
+    """Run a command line that must succeed, and return its output."""
     result = await run(machine, user, line, stdin)
     assert result.exit_code == 0, result
     return result.out.decode()

@@ -15,7 +15,7 @@ PATIENCE_S = 5.0
 
 
 def api(lab: Lab, node: str = "", **options: Any) -> ProxmoxAPI:
-    """proxmoxer, with the lab's token and CA."""
+    """Return a proxmoxer client with the emulator's token and CA."""
     user, _, rest = lab.env["API_TOKEN"].partition("!")
     name, _, value = rest.partition("=")
     return ProxmoxAPI(
@@ -47,7 +47,7 @@ def version(lab: Lab, node: str = "") -> requests.Response:
 
 
 def ssh(lab: Lab, user_and_host: str, command: str) -> subprocess.CompletedProcess[str]:
-    """Run a command by OpenSSH's client, its host key checked against the lab's known_hosts."""
+    """Run a command with OpenSSH, which checks the host key against the emulator's known_hosts."""
     trust = [f"UserKnownHostsFile={lab.env['SSH_KNOWN_HOSTS']}", "GlobalKnownHostsFile=none", "BatchMode=yes"]
     options = [word for option in (*trust, "IdentitiesOnly=yes") for word in ("-o", option)]
     key = ["-i", lab.env["SSH_KEY_PATH"], "-p", lab.env["SSH_PORT"]]
@@ -61,7 +61,7 @@ def ssh(lab: Lab, user_and_host: str, command: str) -> subprocess.CompletedProce
 
 
 def knock(host: str, port: int, patience_s: float = 0.15) -> str:
-    """What a caller gets from a port: open, refused or time-out."""
+    """Probe a port, and return open, refused or time-out."""
     try:
         with socket.create_connection((host, port), timeout=patience_s):
             return "open"
@@ -72,14 +72,14 @@ def knock(host: str, port: int, patience_s: float = 0.15) -> str:
 
 
 def ended(lab: Lab, upid: Any) -> str:
-    """The exit status of a task, waited for in the lab's time."""
+    """Wait for a task in simulated time, and return its exit status."""
     assert isinstance(upid, str) and upid.startswith("UPID:")
     lab.wait_until(lambda: lab.look(lambda world: not world.tasks[upid].is_running), timeout_s=600)
     return lab.look(lambda world: world.tasks[upid].exitstatus or "")
 
 
 def token_of(lab: Lab, owner: str, name: str) -> ProxmoxAPI:
-    """proxmoxer as a privilege-separated token of a user, made in the lab beforehand."""
+    """Return a proxmoxer client for a user's existing privilege-separated token."""
     secret = lab.look(lambda world: world.tokens[f"{owner}!{name}"].secret)
     return ProxmoxAPI(
         address(lab),

@@ -1,4 +1,4 @@
-"""A machine of its own for tests of the shell: coreutils, two users, nothing of Proxmox."""
+"""A machine for shell tests, with coreutils and two users but without Proxmox."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pvelab.shell.files import FileSystem
 
 @dataclass(slots=True)
 class PlainMachine:
-    """root may do all, `ubuntu` has sudo, `guest` has not."""
+    """A machine on which `ubuntu` may use sudo and `guest` may not."""
 
     clock: LabClock
     files: FileSystem
@@ -35,7 +35,7 @@ class PlainMachine:
 
 
 def plain_machine(loop: asyncio.AbstractEventLoop) -> PlainMachine:
-    """A machine whose time runs a hundred times as fast; made on the loop's thread."""
+    """Create a machine whose clock runs a hundred times faster. Call this on the event loop's thread."""
     clock = LabClock(loop, pace=0.01)
     machine = PlainMachine(clock, FileSystem(clock.now))
     for path, owner, mode in (("/root", "root", 0o700), ("/tmp", "root", 0o1777), ("/etc", "root", 0o755)):

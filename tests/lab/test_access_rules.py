@@ -1,4 +1,4 @@
-"""What a token may not, it does not see, or is refused in Proxmox's words: privileges, paths, releases."""
+"""Missing privileges hide objects or cause the same errors as in Proxmox, for each path and release."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def service(lab: Lab) -> ProxmoxAPI:
 
 
 def refusal(call: object, *words: object, **params: object) -> str:
-    """How a call is refused."""
+    """Return the error with which a call is rejected."""
     with pytest.raises(ResourceException) as refused:
         call(*words, **params)  # type: ignore[operator]
     return f"{refused.value.status_code} {refused.value.content}"

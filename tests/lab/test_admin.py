@@ -1,4 +1,4 @@
-"""What an administrator types on a node to see how it is: a whole lab, over SSH."""
+"""Diagnostic commands that an administrator runs on a node over SSH."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pvelab.lab import Lab
 
 
 def typed(lab: Lab, line: str, node: str = "pve1") -> tuple[int, str]:
-    """The exit code and the output of a line typed on a node as root, errors among it."""
+    """Run a line as root on a node, and return its exit code and combined output."""
     number = [one.name for one in lab.spec.nodes].index(node) + 1
     with paramiko.SSHClient() as client:
         client.load_host_keys(lab.env["SSH_KNOWN_HOSTS"])

@@ -1,4 +1,4 @@
-"""What Proxmox makes of the guest agent's answers and errors, over the API and with qm."""
+"""How Proxmox passes on the guest agent's results and errors, over the API and with qm."""
 
 from __future__ import annotations
 

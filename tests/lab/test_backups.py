@@ -35,7 +35,7 @@ def status(lab, vmid=102):
 
 
 def back_up(lab, vmid=102, **options):
-    """Save a VM by the API; the volume of the archive."""
+    """Back up a VM through the API, and return the archive's volume ID."""
     before = {one["volid"] for one in backups(lab)}
     assert ended(lab, pve3(lab).vzdump.post(vmid=vmid, **options)) == "OK"
     (made,) = {one["volid"] for one in backups(lab)} - before

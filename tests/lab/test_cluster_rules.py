@@ -1,4 +1,4 @@
-"""What no recording shows: several nodes, block storages, space, progress of tasks."""
+"""Behaviour that no recording covers: several nodes, block storage, free space and task progress."""
 
 from __future__ import annotations
 

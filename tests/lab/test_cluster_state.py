@@ -1,4 +1,4 @@
-"""A cluster that is not at its best: no quorum, no /etc/pve, statistics that lag behind, ids that nobody reserved."""
+"""A degraded Proxmox cluster: lost quorum, a missing /etc/pve, stale statistics and unreserved VMIDs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node's tools beyond the recorded cases: reading words, passwords and keys, output formats, refusals."""
+"""A node's commands beyond the recorded cases: arguments, passwords, keys, output formats and errors."""
 
 from __future__ import annotations
 

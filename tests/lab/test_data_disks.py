@@ -1,4 +1,4 @@
-"""Disks of a VM beside that of its system: what the guest sees of them, and what is kept on them."""
+"""A VM's data disks: how the guest sees them, and what they store."""
 
 import asyncio
 
@@ -22,14 +22,14 @@ MORE = "       dmesg(1) may have more information after failed mount system call
 
 @pytest.fixture
 def vm(lab):
-    """A VM that runs and is no member of k3s, with an empty data disk that a person has added."""
+    """A running VM without k3s, to which a user has added an empty data disk."""
     lab.reset("unjoined", disks=1)
     lab.shell("pve3", "qm set 100 --scsi20 vmdata:32,serial=homelab-data")
     return lab
 
 
 def say(lab, line):
-    """What a line prints on either stream, and its exit code."""
+    """Run a line, and return its combined output and exit code."""
     out = lab.shell(VM, f"sh -c '{line}' 2>&1; echo $?")
     text, _, code = out[:-1].rpartition("\n") if out.count("\n") > 1 else ("", "", out[:-1])
     return f"{text}\n" * bool(text), int(code)
@@ -40,7 +40,7 @@ def write_fstab(lab, text=FSTAB):
 
 
 def prepare(lab):
-    """Format the disk, and have it and k3s' folder on it mounted."""
+    """Format and mount the disk, and mount the k3s directory from it."""
     lab.shell(VM, f"mkfs.ext4 -q -L homelab-data {DEVICE} && mkdir -p {DATA} /var/lib/rancher")
     uuid = lab.shell(VM, f"blkid -p -o value -s UUID {DEVICE}").strip()
     write_fstab(lab, FSTAB.replace(DEVICE, f"UUID={uuid}"))
@@ -78,7 +78,7 @@ def test_disks_are_found_by_their_serial_or_slot_and_keep_their_names_while_the_
 
 
 def test_a_disk_with_a_serial_has_another_name_from_the_first_start_on_proxmox_ve_9(vm):
-    """As udev calls the disks of a genuine QEMU with Proxmox' arguments."""
+    """These are the names that udev gives in a real QEMU with the arguments of Proxmox."""
     by_serial = DEVICE.replace("drive-scsi20", "homelab-data")
     vm.fault("hosts-upgraded", to="8.4")
     restart(vm)

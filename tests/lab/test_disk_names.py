@@ -1,4 +1,4 @@
-"""Guests of the emulator call their disks as a real kernel and udev did, in QEMU with Proxmox' arguments."""
+"""Emulated guests name their disks as a real kernel and udev did in QEMU with the arguments of Proxmox."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Any request can go wrong in any way: by number or by kind, on either wire, seen by clients of other hands."""
+"""Request faults, selected by number or by kind, as independent clients see them on both transports."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Each fault is what its name says, seen from outside, and gone when it is cleared."""
+"""Each fault has its documented effect on clients, until it is cleared."""
 
 from __future__ import annotations
 
@@ -27,20 +27,20 @@ def nothing_stays_broken(lab: Lab) -> Iterator[None]:
 
 
 def finished(lab: Lab, upid: Any) -> str:
-    """The exit status of a task, waited for in the lab's time."""
+    """Wait for a task in simulated time, and return its exit status."""
     assert isinstance(upid, str)
     lab.wait_until(lambda: lab.look(lambda world: not world.tasks[upid].is_running))
     return lab.look(lambda world: world.tasks[upid].exitstatus or "")
 
 
 def after_minutes(lab: Lab, minutes: int) -> None:
-    """Let the lab's time pass."""
+    """Advance simulated time."""
     due = lab.look(lambda world: world.clock.now()) + 60 * minutes
     lab.wait_until(lambda: lab.look(lambda world: world.clock.now() >= due), timeout_s=61 * minutes)
 
 
 def listeners(lab: Lab, node: str) -> tuple[str, str]:
-    """What callers of the API and of SSH get."""
+    """Probe the API and SSH ports."""
     return knock(address(lab, node), 8006), knock(address(lab, node), 2222)
 
 
@@ -207,7 +207,7 @@ def test_checksum_list_is_damaged_in_the_requested_way(lab: Lab, how: str, said:
 
 
 def _signed(lab: Lab) -> str:
-    """What an OpenPGP library makes of the list, its signature and the key in the `.env`."""
+    """Verify the checksum list with an OpenPGP library and the key in `.env`."""
     url = lab.env["ISO_URL"].rpartition("/")[0] + "/SHA256SUMS"
     sums, signature = requests.get(url, timeout=5), requests.get(f"{url}.gpg", timeout=5)
     if sums.status_code != 200 or signature.status_code != 200:

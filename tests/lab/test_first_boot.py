@@ -1,4 +1,4 @@
-"""The first boot of an Ubuntu cloud image on Proxmox, and how its guest agent gets there."""
+"""The first boot of an Ubuntu cloud image on Proxmox, and the installation of its guest agent."""
 
 import json
 
@@ -13,7 +13,7 @@ AGENT = "#cloud-config\\npackages: [qemu-guest-agent]\\n"
 
 @pytest.fixture
 def made(lab: Lab) -> Lab:
-    """The VM of pve3 is made and was never switched on."""
+    """A VM on pve3 that has never been started."""
     lab.reset("half-built")
     return lab
 
@@ -29,7 +29,7 @@ def passes(lab, seconds):
 
 
 def said(lab, line):
-    """What a command line in the guest prints, and its exit code."""
+    """Run a command line in the guest, and return its output and exit code."""
     *lines, code = lab.shell(NAME, f"{line} 2>&1; echo $?").splitlines()
     return lines, int(code)
 

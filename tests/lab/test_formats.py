@@ -1,4 +1,4 @@
-"""Values that have the wrong format are refused in Proxmox's words."""
+"""Malformed values are rejected with the same messages as in Proxmox."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ Host *
 
 
 def jump(lab, target, command="hostname", node=""):
-    """`ssh -J root@NODE TARGET COMMAND` with the lab's key; the host keys of guests are not known yet."""
+    """Run `ssh -J root@NODE TARGET COMMAND` with the emulator's key. The guests' host keys are not known yet."""
     env = lab.env
     config = lab.folder / "ssh_config"
     config.write_text(CONFIG.format(key=env["SSH_KEY_PATH"], known_hosts=env["SSH_KNOWN_HOSTS"]))
@@ -39,7 +39,7 @@ def jump(lab, target, command="hostname", node=""):
 
 
 def link_local(mac_address):
-    """EUI-64 by hand: the second bit of the first octet turned over, ff:fe in the middle."""
+    """Compute the EUI-64 address: flip the second bit of the first octet, and insert ff:fe in the middle."""
     first, *rest = (int(octet, 16) for octet in mac_address.split(":"))
     a, b, c, d, e = rest
     return f"fe80::{first ^ 2:x}{a:02x}:{b:x}ff:fe{c:02x}:{d:x}{e:02x}"

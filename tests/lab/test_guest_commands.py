@@ -75,7 +75,7 @@ def test_unit_whose_program_is_missing_fails_in_a_loop(tmp_path: Path) -> None:
 
 
 def test_counter_of_restarts_is_kept_until_the_next_process_runs(tmp_path: Path) -> None:
-    """Longer still where somebody restarts the service between two attempts; systemd 256 has changed that."""
+    """It is kept even longer if the service is restarted between two attempts. systemd 256 changed this."""
     counter = "systemctl show -p NRestarts --value k3s"
 
     async def scenario(bench: Bench) -> None:

@@ -40,7 +40,7 @@ def join(lab: Lab, role: str = "agent", *, server: str = "", config: str = "", h
 
 
 def install(lab: Lab, role: str) -> None:
-    """Put the binary there and have the install script make the unit."""
+    """Copy the binary, and run the install script to create the unit."""
     binary = f"{lab.env['K3S_ARTIFACT_URL']}/v1.33.5+k3s1/k3s"
     lab.shell(NAME, f"curl -sfo /usr/local/bin/k3s {binary} && chmod 755 /usr/local/bin/k3s")
     lab.shell(NAME, f"curl -sfo /root/i.sh {lab.env['K3S_INSTALL_URL']}")
@@ -49,7 +49,7 @@ def install(lab: Lab, role: str) -> None:
 
 
 def machine(world: World) -> GuestMachine:
-    """What runs in the VM."""
+    """Return the guest in the VM."""
     assert isinstance(world.guests, Guests)
     return world.guests.machine_in(next(iter(world.vms.values())))
 
@@ -59,13 +59,13 @@ def unit(role: str) -> str:
 
 
 def passes(lab: Lab, seconds: float) -> None:
-    """Let the lab's time pass, in small steps."""
+    """Advance simulated time in small steps."""
     end = lab.look(lambda world: world.clock.now()) + seconds
     lab.wait_until(lambda: lab.look(lambda world: world.clock.now() >= end), seconds + 60)
 
 
 def journal(lab: Lab, role: str = "agent", seconds: float = 20) -> str:
-    """What k3s has said some time from now."""
+    """Wait for a while, and return the k3s journal."""
     passes(lab, seconds)
     return lab.shell(NAME, f"journalctl -u {unit(role)} -o cat --no-pager")
 

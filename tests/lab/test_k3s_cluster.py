@@ -1,4 +1,4 @@
-"""The rules by which a k3s cluster lets machines in and out."""
+"""The rules for joining and leaving a k3s cluster."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ VERSION = "v1.33.5+k3s1"
 
 
 class HandTimer:
-    """Time that moves when told to."""
+    """A clock that the test advances explicitly."""
 
     def __init__(self) -> None:
         self.time_s = 1_000_000.0

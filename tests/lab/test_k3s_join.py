@@ -37,7 +37,7 @@ async def install(bench: Bench, machine: GuestMachine, role: str, config: str = 
 
 
 async def three_servers(bench: Bench) -> tuple[GuestMachine, Vm, Vm]:
-    """The server that was there, and two more."""
+    """The existing server and two new ones."""
     existing = await server_up(bench)
     vms = bench.vm(100, "second"), bench.vm(101, "third")
     for vm in vms:

@@ -16,7 +16,7 @@ def write_fstab(lab, vm):
 
 
 def move_to_data_disk(lab, node, unit):
-    """Give a member a data disk with k3s' folders, and with k3s itself and its unit to be put back."""
+    """Give a node a data disk with the k3s directories, and copies of the binary and its unit."""
     vm, vmid = f"k3s-vm-{node}", lab.look(lambda world: next(i for i, vm in world.vms.items() if vm.node == node))
     lab.shell(node, f"qm set {vmid} --scsi20 {STORAGES[node]}:32,serial=homelab-data")
     write_fstab(lab, vm)
@@ -31,7 +31,7 @@ def move_to_data_disk(lab, node, unit):
 
 
 def renew_system(lab, node, vmid):
-    """Exchange the system disk for a fresh one and start it; nothing of k3s is there."""
+    """Replace the OS disk with a fresh one without k3s, and boot it."""
     vm = f"k3s-vm-{node}"
     lab.shell(node, "pvesm set local --content iso,vztmpl,backup,import")
     download = f"pvesh create /nodes/{node}/storage/local/download-url --content import --filename noble.qcow2"
@@ -56,7 +56,7 @@ def is_ready(lab, vm):
 
 
 def membership(lab, vm):
-    """The cluster's members, and the Node object, which a member that joins anew would not keep."""
+    """Return the cluster's members and the Node object, which would change if the node joined again."""
     found = lab.look(lambda world: next(iter(world.guests.clusters.by_hash.values())).store.find("nodes", vm))
     return lab.snapshot()["k3s"][0]["members"], found["metadata"]["uid"], found["metadata"]["creationTimestamp"]
 

@@ -1,4 +1,4 @@
-"""What k3s runs itself moves with its nodes, and a drain moves it away."""
+"""The system pods of k3s are rescheduled when their node fails or is drained."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ PODS = "k3s kubectl get pods -n kube-system --no-headers"
 
 
 async def pods(machine: GuestMachine, node: str) -> list[str]:
-    """Status and name, without what is random in it, of the pods of a node."""
+    """Return the status and name of each pod on a node, without random suffixes."""
     lines = (await output(machine, f"{PODS} --field-selector spec.nodeName={node}")).splitlines()
     return sorted(f"{line.split()[2]} {line.split()[0].rsplit('-', 2)[0]}" for line in lines)
 

@@ -1,4 +1,4 @@
-"""Does the emulator's k3s answer as a genuine one did? Each recorded case is played, or has its reason why not."""
+"""The emulated k3s responds like a real one. Each recorded case is replayed, or skipped for a stated reason."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ CONFIG = "/etc/rancher/k3s/config.yaml"
 
 
 async def one_server(bench: Bench) -> Machines:
-    """And another machine, which only asks."""
+    """One server, and a second machine that acts as a client."""
     server = await server_up(bench)
     return {"server": server, "stranger": await bench.booted(bench.vm(104, "k3s-vm-pve5"))}
 
@@ -59,7 +59,7 @@ async def three_machines(bench: Bench) -> Machines:
 
 
 def after(*lines: str, on: str = "server", seconds: float = 15) -> Stage:
-    """Two servers and an agent, and commands that were run on one of them; its journal begins there."""
+    """Two servers and an agent, after these commands ran on one of them. Its journal starts with them."""
 
     async def stage(bench: Bench) -> Machines:
         machines = await three_machines(bench)
@@ -74,7 +74,7 @@ def after(*lines: str, on: str = "server", seconds: float = 15) -> Stage:
 
 
 async def restarted_by_itself(bench: Bench) -> Machines:
-    """An agent that systemd had to start five times, until its program was back, and that a person restarts now."""
+    """An agent that systemd restarted five times until its binary was restored, and that a user now restarts."""
     machines = await three_machines(bench)
     await output(machines["agent"], "mv /usr/local/bin/k3s /root/k3s; systemctl restart --no-block k3s-agent")
     await bench.passes(22)

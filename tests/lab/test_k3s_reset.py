@@ -15,7 +15,7 @@ FIRST, SECOND, THIRD = "k3s-vm-pve1", "k3s-vm-pve2", "k3s-vm-pve3"
 
 
 def said(lab: Lab, machine: str, line: str) -> str:
-    """What a command says, and its exit code."""
+    """Run a command, and return its output and exit code."""
     return lab.shell(machine, f"{line} 2>&1; echo $?")
 
 
@@ -25,7 +25,7 @@ def is_ready(lab: Lab, name: str) -> bool:
 
 @pytest.fixture
 def moved(lab: Lab) -> Lab:
-    """Three servers, each at another address."""
+    """Three servers whose addresses have changed."""
     lab.reset("self-founded")
     for name in (FIRST, SECOND, THIRD):
         lab.fault("new-address", machine=name)

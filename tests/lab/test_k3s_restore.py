@@ -1,4 +1,4 @@
-"""A cluster comes back on a new machine from a snapshot or a copy of its SQLite, after its VMs have burnt down."""
+"""After its VMs are lost, a cluster is restored on a new machine from an etcd snapshot or a copy of SQLite."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def put(lab: Lab, machine: str, path: str, data: bytes) -> None:
 
 
 def save_and_wipe(lab: Lab, machine: str = OUTSIDE) -> None:
-    """The machine is as good as new, but for the snapshot and the token in /root."""
+    """Wipe the machine, except for the snapshot and the token in /root."""
     make(lab, "early", machine)
     lab.shell(machine, "k3s etcd-snapshot save")
     name = lab.shell(machine, f"ls {SNAPSHOTS}").strip()

@@ -1,4 +1,4 @@
-"""k3s servers that a seed begins with: their number, datastore and place, and how they lose and keep their quorum."""
+"""The k3s servers of a seed: their number, datastore and location, and how they lose or keep quorum."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def voters(lab: Lab) -> list[str]:
 
 
 def ping(lab: Lab, address: str) -> str:
-    """What a server says at an address to a client that knows the cluster's CA."""
+    """Return the response at an address to a client that trusts the cluster's CA."""
     authority = lab.folder / "k3s-ca.pem"
     authority.write_text(lab.shell("k3s-server", "cat /var/lib/rancher/k3s/server/tls/server-ca.crt"))
     return requests.get(f"https://{address}:6443/ping", verify=str(authority), timeout=5).text

@@ -1,4 +1,4 @@
-"""The Kubernetes API on the wire, asked by requests: credentials, refusals, tables, changes of a Node."""
+"""The Kubernetes API over HTTPS: credentials, errors, tables and Node updates."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ PATIENCE_S = 5.0
 
 
 class Client:
-    """requests with a client certificate, in front of the server outside."""
+    """An HTTPS client for the external server, with a client certificate."""
 
     def __init__(self, lab: Lab, folder: Path) -> None:
         self.lab = lab
@@ -34,18 +34,18 @@ class Client:
         self.show(user["client-certificate-data"], user["client-key-data"])
 
     def keep(self, name: str, data: str) -> str:
-        """Write what a kubeconfig carries into a file."""
+        """Write embedded data from a kubeconfig to a file."""
         path = self.folder / name
         path.write_bytes(base64.b64decode(data))
         return str(path)
 
     def show(self, certificate: str, key: str) -> None:
-        """Be known by another certificate."""
+        """Switch to another client certificate."""
         self.session.close()
         self.session.cert = (self.keep("client.pem", certificate), self.keep("client.key", key))
 
     def ask(self, method: str, path: str, **options: Any) -> requests.Response:
-        """Any request."""
+        """Send a request."""
         return self.session.request(method, f"{self.base}{path}", timeout=PATIENCE_S, **options)
 
     def get(self, path: str, **headers: str) -> Any:

@@ -1,4 +1,4 @@
-"""The kubectl on PATH, whatever its version, sees and does through the API what k3s's own does on a server."""
+"""The kubectl on PATH, in any version, gets the same results as `k3s kubectl` on a server."""
 
 from __future__ import annotations
 
@@ -45,13 +45,13 @@ QUESTIONS = (
 
 @dataclass(frozen=True, slots=True)
 class Kubectl:
-    """kubectl with a home of its own, in front of a lab."""
+    """Runs kubectl against the emulator, with a separate home directory."""
 
     lab: Lab
     home: Path
 
     def run(self, *words: str) -> subprocess.CompletedProcess[str]:
-        """Run it; what it printed and its exit code."""
+        """Run kubectl, and return its output and exit code."""
         return subprocess.run(
             ["kubectl", *words], env=self.environment, capture_output=True, text=True, timeout=PATIENCE_S, check=False
         )
@@ -67,20 +67,20 @@ class Kubectl:
         )
 
     def __call__(self, *words: str) -> str:
-        """What it prints when it succeeds."""
+        """Run a command that must succeed, and return its output."""
         done = self.run(*words)
         assert done.returncode == 0, done
         return done.stdout
 
     def refused(self, *words: str) -> str:
-        """What it complains of when it fails."""
+        """Run a command that must fail, and return its error."""
         done = self.run(*words)
         assert done.returncode == 1, done
         return done.stderr
 
     @property
     def environment(self) -> dict[str, str]:
-        """As in a shell of the lab: KUBECONFIG names the lab's own file."""
+        """Return an environment whose KUBECONFIG is the emulator's file."""
         return {**os.environ, "HOME": str(self.home), "KUBECONFIG": self.lab.env["KUBECONFIG"], "TERM": "dumb"}
 
     def over_ssh(self, *words: str) -> str:
@@ -88,11 +88,11 @@ class Kubectl:
         return self.lab.shell(SERVER, " ".join(["k3s", "kubectl", *words]))
 
     def refused_over_ssh(self, *words: str) -> str:
-        """What k3s's own kubectl complains of on the server."""
+        """Return the error of `k3s kubectl` on the server."""
         return self.over_ssh(*words, "2>&1 || true")
 
     def node(self, name: str) -> Document:
-        """A Node as it is held."""
+        """Return the stored Node object."""
         found: Document = json.loads(self.over_ssh("get", "node", name, "-o", "json"))
         return found
 
@@ -118,7 +118,7 @@ def until(condition: Callable[[], bool]) -> None:
 
 
 def requests(lab: Lab) -> list[Request]:
-    """What the Kubernetes API was asked."""
+    """Return the requests to the Kubernetes API."""
     return [one for one in lab.requests if one.via == "kubernetes"]
 
 
@@ -202,7 +202,7 @@ def test_a_cordoned_node_takes_no_pods_until_it_is_uncordoned(kubectl: Kubectl) 
 
 
 def pods_on(kubectl: Kubectl, node: str) -> list[str]:
-    """Names of the pods of a node, without what is random in them."""
+    """Return the names of a node's pods, without random suffixes."""
     fields = f"spec.nodeName={node}"
     found = kubectl("get", "pods", "-n", "kube-system", "--field-selector", fields, "-o", "name")
     return sorted(name.removeprefix("pod/").rsplit("-", 2)[0] for name in found.split())
@@ -275,7 +275,7 @@ def test_a_cluster_without_quorum_is_not_ready_and_serves_nothing(kubectl: Kubec
 
 
 def create(kubectl: Kubectl, version: str, kind: str, name: str, **fields: object) -> str:
-    """Have an object in the namespace default."""
+    """Create an object in the default namespace."""
     document = {"apiVersion": version, "kind": kind, "metadata": {"name": name}} | fields
     return kubectl.lab.shell(SERVER, f"echo '{json.dumps(document)}' | k3s kubectl create -f -")
 

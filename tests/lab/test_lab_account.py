@@ -13,7 +13,7 @@ HOMELAB = f"{shlex.quote(sys.executable)} -m homelab.main"
 
 @pytest.fixture
 def own(tmp_path, monkeypatch):
-    """The person's home. Their crontab, systemctl and loginctl leave a file in it when they are called."""
+    """The user's real home directory. Their crontab, systemctl and loginctl leave a file there if called."""
     home = tmp_path / "me"
     for name in (".env", ".config/homelab/.env", ".ssh/known_hosts", "bin/crontab", "bin/systemctl", "bin/loginctl"):
         (home / name).parent.mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,4 @@
-"""What who uses a lab can do to it and ask of it, without knowing its inside."""
+"""The public methods of `Lab` that change or inspect the emulator."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""The emulator's certificates stand up to a strict client, its keys to OpenSSH's formats."""
+"""The emulator's certificates pass strict validation, and its keys have valid OpenSSH formats."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The emulator's time: real at a pace, shared with a test, or at once in the past."""
+"""The emulator's clock: scaled real time, time shared with a test, and the instant simulation of the past."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The ready `.env` is read by python-dotenv as it was meant."""
+"""python-dotenv reads the generated `.env` correctly."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Labs side by side take different loopback networks."""
+"""Concurrent emulators use different loopback networks."""
 
 from __future__ import annotations
 

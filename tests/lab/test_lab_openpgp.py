@@ -16,7 +16,7 @@ KEY = SigningKey("Images <images@lab>", MADE_AT)
 
 
 def gpgv(folder: Path, key: SigningKey, content: bytes, signature: str) -> str:
-    """What gpgv says of a signature over content."""
+    """Verify a signature with gpgv, and return the result."""
     lines = key.armored.splitlines()[2:-2]
     (folder / "key.gpg").write_bytes(base64.b64decode("".join(lines)))
     (folder / "content").write_bytes(content)

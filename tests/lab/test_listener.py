@@ -40,7 +40,7 @@ class Greeter:
 
 
 async def knock(listener: Listener) -> str:
-    """What a caller with 0.15 s of patience gets."""
+    """Connect with a timeout of 0.15 s, and return the result."""
 
     def connect() -> str:
         try:

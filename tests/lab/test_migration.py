@@ -1,4 +1,4 @@
-"""VMs that go to another node, are under HA, or are replicated: what Proxmox' sources say of them."""
+"""Migration, HA and replication of VMs, according to the Proxmox source code."""
 
 import re
 

@@ -117,7 +117,7 @@ def test_disk_that_the_guest_does_not_release_goes_at_the_next_stop(home):
 
 
 def test_disk_that_the_guest_does_not_release_goes_at_the_second_try(home):
-    """As Proxmox VE 9.2.11 has answered."""
+    """This matches the response of Proxmox VE 9.2.11."""
     home.shell("pve3", "qm suspend 102; qm set 102 --delete scsi20 || qm set 102 --delete scsi20")
 
     assert disks(home)["unused0"] == "vmdata:102/vm-102-disk-1.raw"

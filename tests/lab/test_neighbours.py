@@ -1,4 +1,4 @@
-"""Whom a node has heard of, as `ip neighbour` and `ping` of Debian say it."""
+"""A node's neighbour table, as Debian's `ip neighbour` and `ping` show it."""
 
 from __future__ import annotations
 

@@ -41,7 +41,7 @@ def switch_on(lab):
 
 
 def identity(lab):
-    """What tells one machine from another, and what was left on its disk."""
+    """Return the machine's identity and the data that was left on its disk."""
     asked = ("cat /etc/machine-id", "hostname -I", "cat /etc/ssh/ssh_host_ed25519_key.pub", "ls /root /usr/local/bin")
     return [lab.shell(VM, line) for line in asked]
 

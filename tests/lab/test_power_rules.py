@@ -1,4 +1,4 @@
-"""Power, templates and clones where no recording speaks: what qemu-server's sources say of neighbouring cases."""
+"""Power, template and clone cases that have no recording, according to the source code of qemu-server."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Proxmox VE 8.2, 8.4 and 9.2 differ where the tool can meet it: versions, options, import content."""
+"""The differences between Proxmox VE 8.2, 8.4 and 9.2 that affect homelab: versions, options, import content."""
 
 from __future__ import annotations
 

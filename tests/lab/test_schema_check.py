@@ -1,4 +1,4 @@
-"""The check of requests against the published schema, held to what Proxmox VE itself took and refused."""
+"""The schema check agrees with the requests that a real Proxmox VE accepted and rejected."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def recorded(via: str) -> Iterator[dict[str, Any]]:
 
 
 def as_sent(params: Mapping[str, Any]) -> dict[str, str]:
-    """Parameters as they travel in a form."""
+    """Return the parameters as they are sent in a form."""
     return {
         name: "\0".join(value) if isinstance(value, list) else str(int(value) if isinstance(value, bool) else value)
         for name, value in params.items()

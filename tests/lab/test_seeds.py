@@ -202,7 +202,7 @@ def test_invalid_option_is_refused(lab: Lab, seed: str, options: dict[str, str],
 
 @pytest.mark.parametrize("seed", ["healthy", "self-founded", "half-built"])
 def test_notes_of_each_vm_with_the_tag_homelab_say_that_homelab_has_created_it(lab: Lab, seed: str) -> None:
-    """As those that homelab makes do."""
+    """This matches the VMs that homelab creates."""
     lab.reset(seed)
 
     configs = [vm["config"] for vm in vms(lab).values()]

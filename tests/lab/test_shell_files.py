@@ -1,4 +1,4 @@
-"""The files of a lab machine behave as Linux files do."""
+"""The files of an emulated machine behave as they do on Linux."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Independent SSH clients (paramiko, OpenSSH) log in to a lab machine, run commands and bring files."""
+"""Independent SSH clients (paramiko, OpenSSH) log in to an emulated machine, run commands and upload files."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ def _run(client: paramiko.SSHClient, command: str, stdin: bytes = b"") -> tuple[
 
 
 def wait_for(client: paramiko.SSHClient, path: str) -> None:
-    """Until there is such a file."""
+    """Wait until the file exists."""
     while _run(client, f"ls {path}")[0]:
         _run(client, "sleep 1")
 

@@ -1,4 +1,4 @@
-"""What storages, their volumes and pvesm refuse, and in which words."""
+"""The errors of storages, volumes and pvesm."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ IMAGE = "noble.qcow2"
 
 @pytest.fixture
 def pve(lab: Lab) -> ProxmoxAPI:
-    """An admin has let the storage `local` take more than the installer does."""
+    """A client for a cluster whose `local` storage allows more content types than by default."""
     found = api(lab)
     found.storage("local").put(content="iso,images,import,snippets")
     return found
@@ -32,7 +32,7 @@ def share(pve: ProxmoxAPI) -> str:
 
 
 def make(lab: Lab, vmid: int = 100, node: str = "pve1", **options: str) -> str:
-    """How the creation of a VM ended, without what stands before every failure of one."""
+    """Create a VM and return the exit status, without the prefix that all failures share."""
     outcome = ended(lab, api(lab).nodes(node).qemu.post(vmid=vmid, **options))
     return outcome.removeprefix(f"unable to create VM {vmid} - ")
 
@@ -42,7 +42,7 @@ def drive(pve: ProxmoxAPI, option: str, vmid: int = 100, node: str = "pve1") -> 
 
 
 def fetch_image(lab: Lab, node: str, storage: str = "local", name: str = IMAGE) -> str:
-    """The lab's image as an import volume."""
+    """Store the emulator's image as an import volume."""
     download = api(lab).nodes(node).storage(storage)("download-url")
     assert ended(lab, download.post(url=lab.env["ISO_URL"], content="import", filename=name)) == "OK"
     return f"{storage}:import/{name}"
@@ -160,7 +160,7 @@ def test_content_that_a_type_does_not_have_is_left_out(
 
 
 def test_an_import_that_does_not_fit_says_why_in_its_log_only(lab: Lab, pve: ProxmoxAPI) -> None:
-    """On LVM-thin it ends well: see lvmthin.import_does_not_fit in the recordings."""
+    """On LVM-thin the task succeeds; see lvmthin.import_does_not_fit in the recordings."""
     source = fetch_image(lab, "pve2")
     lab.look(lambda world: setattr(world.capacities["pve2", "local-zfs"], "total_bytes", 1 << 20))
     lab.look(lambda world: setattr(world.capacities["pve2", "local-zfs"], "other_bytes", (1 << 20) - 8192))

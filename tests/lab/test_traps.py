@@ -17,7 +17,7 @@ from pvelab.proxmox.state import Action
 
 @dataclass(slots=True)
 class Trap:
-    """Does one thing to every request, and notes what came, and when a connection was cut."""
+    """Applies one action to every request, and records requests and disconnects."""
 
     action: Action | None
     came: list[str] = field(default_factory=list)

@@ -19,7 +19,7 @@ def vm(lab: Lab) -> Lab:
 
 
 def said(lab, line):
-    """What a command line in the guest prints, and its exit code."""
+    """Run a command line in the guest, and return its output and exit code."""
     *lines, code = lab.shell(NAME, f"{line} 2>&1; echo $?").splitlines()
     return lines, int(code)
 

@@ -1,4 +1,4 @@
-"""Tokens and roles, over the API and with pveum: where the published schema is silent, the sources speak."""
+"""Tokens and roles over the API and with pveum, following the source code where the schema has no rule."""
 
 from __future__ import annotations
 

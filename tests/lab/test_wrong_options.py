@@ -1,4 +1,4 @@
-"""A slip in --seed or --fault is answered by a sentence that says what can be given; nothing breaks."""
+"""A mistake in --seed or --fault gives a message that lists the valid values, and never a crash."""
 
 import pytest
 
