@@ -1,4 +1,4 @@
-"""A copy with other values, of a named tuple or a dataclass."""
+"""Copies a named tuple or a dataclass with some fields replaced."""
 
 import dataclasses
 

@@ -1,4 +1,4 @@
-"""Time that moves only when somebody sleeps: one clock for the tool and, where there is one, its lab."""
+"""A simulated clock that homelab and the emulator share, and that advances only during sleeps."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ START = 1_760_000_000.0
 
 
 class SteppingClock:
-    """A clock that stands still between sleeps; a sleep moves it at once and tells every listener.
+    """A clock on which a sleep advances the time at once and notifies every listener.
 
-    It is homelab's Clock and the lab's SharedClock. Any thread may call it. Listeners run in the thread that moved the
-    time, without a lock held, so that they (and those they wait for) may read the clock and move it again.
+    It implements homelab's Clock and the emulator's SharedClock, and is thread-safe. Listeners run in the advancing
+    thread without a lock held, so they and any threads that they wait for may read or advance the clock.
     """
 
     def __init__(self, now: float = START) -> None:
@@ -28,7 +28,7 @@ class SteppingClock:
             return self._now
 
     def sleep(self, seconds: float) -> None:
-        """Let the time pass once no other thread of the tool works; raises ValueError where time.sleep would."""
+        """Advance the time once homelab's other threads are idle. Raises ValueError if time.sleep would."""
         wait_for_turn()
         self.advance(seconds)
 
@@ -43,6 +43,6 @@ class SteppingClock:
             listener()
 
     def subscribe(self, listener: Callable[[], None]) -> None:
-        """Have the listener called after every move."""
+        """Call the listener after every advance."""
         with self._lock:
             self._listeners = (*self._listeners, listener)

@@ -1,4 +1,4 @@
-"""The tool's commands as functions that return the exit code: the one place where tests take them from it."""
+"""The only place where tests import homelab's entry points, as functions that return the exit code."""
 
 from __future__ import annotations
 

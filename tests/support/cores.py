@@ -1,4 +1,4 @@
-"""Which core a process of the tests works on, and which tests it begins with."""
+"""Pins test workers to CPU cores, and distributes the long tests among them."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ T = TypeVar("T")
 
 
 def stay_on_core(number: int) -> None:
-    """Work on one core from now on, with all threads and children; numbers begin again after the last core.
+    """Pin this process, its threads and its children to one core. The number wraps around after the last core.
 
-    The tool, the lab and the threads of both take turns all the time. On one core that is a fifth less work than on
-    two, where they wake each other across cores and wait for the interpreter's lock. In a batch job a thread goes on
-    until it has to wait, not until it has sent something, which halves the switches. Without effect on macOS.
+    The threads of homelab and the emulator constantly alternate. One core needs a fifth less CPU time than two, where
+    they wake each other across cores and contend for the GIL. Batch scheduling lets a thread run until it blocks, which
+    halves the context switches. This has no effect on macOS.
     """
     if hasattr(os, "sched_setaffinity"):
         cores = sorted(os.sched_getaffinity(0))
@@ -25,7 +25,7 @@ def stay_on_core(number: int) -> None:
 
 
 def spread_over_workers(long: Sequence[T], short: Sequence[T], workers: int) -> list[T]:
-    """All tests, with an equal part of the long ones first in each worker's share, as `--dist worksteal` deals them."""
+    """Order the tests so that each worker's share under `--dist worksteal` starts with equally many long ones."""
     ordered: list[T] = []
     for left in range(workers, 0, -1):
         share, of_long = (len(long) + len(short)) // left, len(long) // left

@@ -1,4 +1,4 @@
-"""A machine without SSH: commands are answered by a function. For tests of what is said, not of how it travels."""
+"""A fake shell whose responses come from a function, for tests that do not need real SSH."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class NoProgram:
 
 
 class FakeShell(Shell):
-    """Remembers its commands; `hostname` is answered with the name it was given, if that is not empty."""
+    """Records its commands. `hostname` returns the given name, unless that is empty."""
 
     def __init__(self, respond: Respond, name: str = "pve1") -> None:
         super().__init__(_no_options, SshTarget(name, user="root"))
@@ -48,7 +48,7 @@ class FakeShell(Shell):
         self._name = name
 
     def connect(self) -> None:
-        """It is always there."""
+        """Connecting always succeeds."""
 
     def start(self, _command: Sequence[str]) -> NoProgram:
         return NoProgram()
@@ -74,7 +74,7 @@ def _everything(source: Readable) -> bytes:
 
 
 class FileShell(FakeShell):
-    """A machine of the lab without SSH: what `respond` has no answer to is carried out on files of its own."""
+    """A fake shell that runs any command that `respond` does not handle on an emulated file system."""
 
     def __init__(self, respond: Callable[[str, bytes], CommandResult | None] = lambda *_: None) -> None:
         loop = asyncio.new_event_loop()

@@ -1,4 +1,4 @@
-"""A transport whose answers are written down beforehand: for tests of what is made of them."""
+"""A fake transport with scripted responses."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Answers = dict[str, Any]
 
 
 class FakeTransport:
-    """A transport of either kind. A list is used up to its last entry, which stays."""
+    """A fake API or SSH transport. Listed responses are used in order, and the last one repeats."""
 
     where = "root@pve1"
 
@@ -65,7 +65,7 @@ class FakeTransport:
 
 
 class Turns:
-    """Answers one after the other; the last one stays."""
+    """A sequence of responses, of which the last one repeats."""
 
     def __init__(self, *answers: Any) -> None:
         self._left = list(answers)

@@ -6,9 +6,9 @@ from pvelab.spec import LabSpec
 
 
 def with_imports(spec: LabSpec) -> LabSpec:
-    """An admin has let the storage `local` take images to import, so that the API alone can make a VM.
+    """Allow import content on the `local` storage, so that a VM can be created through the API alone.
 
-    Over SSH, and in the lab's default home, root imports them from the ISO images.
+    Over SSH, and in the emulator's default setup, root imports the image from the ISO directory.
     """
     nodes = tuple(
         replace(

@@ -18,7 +18,7 @@ from pvelab.network.certs import cluster_authority, node_certificate
 
 @dataclass(frozen=True)
 class Asked:
-    """One request as it came."""
+    """A received request."""
 
     method: str
     path: str
@@ -28,14 +28,14 @@ class Asked:
 
 @dataclass(frozen=True)
 class Reply:
-    """What is sent back: bytes as they are; then the connection is kept, closed, reset, garbled or left hanging."""
+    """The raw bytes of a response, and whether the connection is then kept, closed, reset, garbled or left hanging."""
 
     data: bytes = b""
     then: str = "keep"
 
 
 def json_reply(data: object = None, *, status: str = "200 OK", **more: object) -> Reply:
-    """As Proxmox answers; `more` stands beside the data."""
+    """Build a response in the format of Proxmox. `more` adds fields beside `data`."""
     body = json.dumps({"data": data, **more}).encode()
     head = f"HTTP/1.1 {status}\r\nContent-Type: application/json;charset=UTF-8\r\nContent-Length: {len(body)}\r\n\r\n"
     return Reply(head.encode() + body)
@@ -50,7 +50,7 @@ Answer = Callable[[Asked], Reply]
 
 @dataclass
 class HttpsServer:
-    """Where the server is, whom it can be believed by, and what it was asked."""
+    """The server's address, the means to verify it, and the requests that it received."""
 
     port: int
     ca_bundle: Path

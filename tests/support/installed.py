@@ -1,4 +1,4 @@
-"""homelab as pipx and uv install it: its own package and command, without the clone around."""
+"""Installs homelab's package and command without the clone, as pipx and uv do."""
 
 import subprocess
 import sys
@@ -8,7 +8,7 @@ PROJECT = Path(__file__).parents[2]
 
 
 def installed(folder: Path, project: Path = PROJECT) -> dict[str, str]:
-    """Install it there, without libraries: it has those of the tests. Returns the environment in which it is found."""
+    """Install homelab with the libraries of the test environment, and return the variables needed to run it."""
     packages = folder / "installed"
     install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--no-index", "--no-build-isolation"]
     done = subprocess.run([*install, "--target", packages, project], capture_output=True, text=True, check=False)

@@ -1,4 +1,4 @@
-"""Has this process take its machine for a Mac."""
+"""Makes this process behave as if it ran on macOS."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""Tests do not depend on somebody's name server: no name resolves, and that at once."""
+"""Makes name lookups fail at once, so that tests do not depend on a DNS server."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ NOTHING: Mapping[str, str] = MappingProxyType({})
 
 
 def without_name_server(patch: pytest.MonkeyPatch, known: Mapping[str, str] = NOTHING) -> None:
-    """Let only addresses and localhost through to the real lookup, and `known`, as a hosts file has it."""
+    """Resolve only IP addresses, localhost and the names in `known`."""
     patch.setattr("socket.getaddrinfo", numbers_only(socket.getaddrinfo, known))
 
 

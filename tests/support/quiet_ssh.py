@@ -13,7 +13,7 @@ from unittest import mock
 
 
 def leave_packets_unlogged() -> None:
-    """asyncssh puts each packet into words for a log. Nobody reads the lab's, and it costs as much as a cipher."""
+    """Disable asyncssh's packet logging, which is never read and costs as much as the encryption."""
     from asyncssh.logging import SSHLogger
     from asyncssh.packet import SSHPacketLogger
 
@@ -37,7 +37,7 @@ def leave_empty_packets_unsent() -> None:
 
 
 def asking_ssh_once(run: Callable[..., Any], folder: Path) -> Callable[..., Any]:
-    """A subprocess.run that keeps in a folder what `ssh -G` says without any ssh_config: each login asks it again."""
+    """Return a subprocess.run that caches the output of `ssh -G` without an ssh_config, which every login needs."""
 
     def remembered(command: Any, *words: Any, **options: Any) -> Any:
         if not (isinstance(command, list) and command[:5] == ["ssh", "-G", "-T", "-F", "none"]):

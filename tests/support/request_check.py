@@ -20,7 +20,7 @@ OWN_SCRIPTS = "/var/lib/homelab/"
 
 
 def shell_findings(requests: Iterable[Request]) -> list[str]:
-    """The command lines that are more than a program with its arguments, or have a shell read something."""
+    """List the command lines that use shell syntax or pass input to a shell."""
     lines = {request.what for request in requests if request.via == "ssh"}
     by_agent = {
         shlex.join(request.params.get("command", "").split("\0"))
@@ -42,7 +42,7 @@ def _is_one_program(line: str) -> bool:
 
 
 def request_findings(requests: Iterable[Request]) -> list[str]:
-    """Each thing that a release would refuse of these requests, once, with the request."""
+    """List each distinct schema violation in these requests, with its request."""
     return list(dict.fromkeys(finding for request in requests for finding in _of_one(request)))
 
 
@@ -74,12 +74,12 @@ def _of_command(argv: tuple[str, ...], node: str) -> tuple[str, ...]:
 
 
 def _is_cut_upload(request: Request) -> bool:
-    """An upload that ended before its fields had come."""
+    """Return whether an upload ended before its fields arrived."""
     return request.status == CUT_STATUS and request.path.endswith(UPLOAD) and not request.params
 
 
 def _params(request: Request) -> dict[str, str]:
-    """The parameters; an upload's file name came with the file, beside them."""
+    """Return the parameters, including the file name of an upload, which is sent with the file."""
     found = published(RELEASES[0]).find(request.method, request.path)
     is_upload = request.method == "POST" and request.path.endswith(UPLOAD) and found is not None
     return {"filename": "uploaded", **request.params} if is_upload else dict(request.params)

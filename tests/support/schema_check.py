@@ -56,7 +56,7 @@ class _Branch:
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """A method of the schema, and what the path gave."""
+    """A method of the schema, and the parameters from the path."""
 
     properties: Properties
     in_path: Mapping[str, str]
@@ -80,7 +80,7 @@ class Published:
 
 @functools.cache
 def published(release: str) -> Published:
-    """The description as it lies in tests/data/schema."""
+    """Load the schema from tests/data/schema."""
     packed = (FOLDER / f"pve-{release}.json.gz").read_bytes()
     root = _Branch()
     for path, methods in json.loads(gzip.decompress(packed))["paths"].items():
@@ -101,7 +101,7 @@ def find_beyond_extract(method: str, path: str) -> frozenset[str] | None:
 
 
 def request_problems(release: str, method: str, path: str, params: Mapping[str, str]) -> list[str]:
-    """What a release would refuse of METHOD path with these parameters; nothing if all is well."""
+    """List the reasons for which a release would reject this request."""
     beyond = find_beyond_extract(method, path)
     if beyond is not None:
         return [f"{name}: no such parameter" for name in params if name not in beyond]
@@ -125,7 +125,7 @@ def parameter_problems(properties: Properties, values: Mapping[str, str]) -> lis
 
 
 def declared(properties: Properties, name: str) -> Property | None:
-    """How a parameter is declared; scsi7 stands under scsi[n]."""
+    """Return a parameter's declaration. For example, scsi7 is declared as scsi[n]."""
     if name in properties:
         return properties[name]
     numbered = re.fullmatch(r"([a-z]+)(\d|[1-9]\d+)", name)

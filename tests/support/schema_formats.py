@@ -125,7 +125,7 @@ PROPERTY_STRINGS: Mapping[str, Mapping[str, Property]] = {
 
 
 def problem(name: str, text: str) -> str:
-    """Why a text is not of the named format; nothing if it is."""
+    """Return why a text does not have the named format, or nothing if it does."""
     if name in _CHECKS:
         return "" if _CHECKS[name](text) else f"{text!r} is no {name}"
     if name in _PATTERNS:

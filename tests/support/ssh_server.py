@@ -1,4 +1,4 @@
-"""A small SSH server on loopback whose commands are Python functions: for tests of the wires."""
+"""A small SSH server on loopback for transport tests. Its commands are Python functions."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Handler = Callable[["asyncssh.SSHServerProcess[bytes]"], Awaitable[None]]
 
 @dataclass
 class SshServer:
-    """Where the server is, what it was asked, and the keys that fit it."""
+    """The server's address, its keys, and the commands that it received."""
 
     port: int = 0
     commands: list[str] = field(default_factory=list)
@@ -36,7 +36,7 @@ class SshServer:
         return f"{kind} {text}"
 
     def drop_all(self) -> None:
-        """Cut every connection without a word."""
+        """Drop every connection abruptly."""
         for connection in list(self.connections):
             self.loop.call_soon_threadsafe(connection.abort)
 
@@ -68,7 +68,7 @@ def ssh_server(client_key: Path, handler: Handler, refuses: str = "") -> Iterato
             return True
 
     class Deaf(asyncssh.SSHServerSession[bytes]):
-        """A session in which nothing may be run."""
+        """A session that rejects every command."""
 
     async def process(process: asyncssh.SSHServerProcess[bytes]) -> None:
         server.commands.append(process.command or "")

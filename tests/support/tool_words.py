@@ -1,4 +1,4 @@
-"""The command lines of qm, pvesm and pvesh as the API methods they stand for, written from their manual pages."""
+"""Maps qm, pvesm and pvesh command lines to API methods, according to their manual pages."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _SPELT_BOOLEANS = {"yes": "1", "on": "1", "true": "1", "no": "0", "off": "0", "f
 
 @dataclass(frozen=True, slots=True)
 class Spelling:
-    """A command: the method whose parameters it takes, which of them stand without a name, and options of its own."""
+    """A command's API method, its positional parameters, and its additional options."""
 
     method: str = ""
     path: str = ""
@@ -105,11 +105,11 @@ _PVESH_OWN = frozenset(_OUTPUT)
 
 
 class Misspelt(Exception):
-    """A command line that the tool cannot take apart."""
+    """The command line cannot be parsed."""
 
 
 def command_problems(release: str, argv: Sequence[str], node: str) -> list[str]:
-    """What a release's tools would refuse of a command line on a node; nothing if all is well."""
+    """List the reasons for which a release would reject this command line."""
     try:
         return _pvesh(release, argv, node) if argv[0] == "pvesh" else _tool(release, argv)
     except Misspelt as problem:

@@ -1,7 +1,7 @@
-"""Has the threads of a run take turns in moving the tests' clock, so that none of them is left behind.
+"""Makes the threads of a run take turns in advancing the simulated clock.
 
-Sleeping on that clock costs no real time. A thread that polls would let minutes pass while another one, which the
-kernel happens to serve later, makes a single login: what a scenario sees would depend on the load of the machine.
+Sleeping on that clock takes no real time. A polling thread could therefore let minutes pass while another performs a
+single login, and the result of a scenario would depend on the machine's load.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ _sleepers: deque[threading.Thread] = deque()
 
 
 def wait_for_turn(other_processes: Sequence[int] = ()) -> None:
-    """Return when those who came earlier have had their turn, and the tool's other threads sleep too, or are blocked.
+    """Wait until earlier callers have had their turn, and homelab's other threads are asleep or blocked.
 
-    They are blocked, and not just waiting for an answer, if nothing works here or in `other_processes`.
+    A thread counts as blocked, rather than awaiting a response, if this process and `other_processes` are idle.
     """
     me = threading.current_thread()
     with _changed:
@@ -51,7 +51,7 @@ def is_process_idle() -> bool:
 
 
 def _is_anybody_awake() -> bool:
-    """Has the tool started a thread that does not wait for its turn?"""
+    """Return whether homelab has a thread that is not waiting for its turn."""
     return any(
         getattr(getattr(thread, "_target", None), "__module__", "").startswith("homelab.") and thread not in _sleepers
         for thread in threading.enumerate()
@@ -59,7 +59,7 @@ def _is_anybody_awake() -> bool:
 
 
 def _is_all_idle(other_processes: Sequence[int]) -> bool:
-    """No other thread wants the processor, and none has had it while they were looked at, one after the other."""
+    """Return whether no other thread is runnable, and none ran while they were being checked."""
     before_s = _worked_s(other_processes)
     if any(map(_has_thread_at_work, (os.getpid(), *other_processes))):
         return False
@@ -67,13 +67,13 @@ def _is_all_idle(other_processes: Sequence[int]) -> bool:
 
 
 def _worked_s(other_processes: Sequence[int]) -> float:
-    """The processor time of all threads but this one. Linux makes the clock of a process from its ID."""
+    """Return the CPU time of all other threads. Linux derives the clock ID of a process from its PID."""
     elsewhere = sum(time.clock_gettime(~pid << 3 | 2) for pid in other_processes)
     return elsewhere + time.process_time() - time.thread_time()
 
 
 def _has_thread_at_work(pid: int) -> bool:
-    """Does one run, wait for the processor or wait for a disk? False where there is no /proc to tell."""
+    """Return whether a thread is running, runnable or waiting for a disk. Without /proc, return False."""
     folder, me = f"/proc/{pid}/task", str(threading.get_native_id())
     if not os.path.isdir(folder):  # noqa: PTH112
         return False

@@ -1,4 +1,4 @@
-"""A replacement by an earlier version that was cut off: those deleted the VM, and made another one."""
+"""Simulates an interrupted rebuild by an earlier version, which deleted the VM and created another."""
 
 from __future__ import annotations
 

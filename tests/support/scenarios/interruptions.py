@@ -1,4 +1,4 @@
-"""Runs that are cut off, and what they leave; things that happen while a run is under way."""
+"""Helpers that interrupt runs, act while a run is in progress, and inspect what it leaves behind."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ PATIENCE_S = 60.0
 
 @dataclass(slots=True)
 class Killer:
-    """Ends the run at the first request that fits; nothing of it comes later.
+    """Kills the run at the first matching request, and drops its later requests.
 
-    `how`: before the request is carried out (reset), just after (reset-after), or while half of it is there (drop).
+    `how` selects the moment: before the request runs (reset), just after it (reset-after), or halfway through (drop).
     """
 
     fits: Callable[[Arrival], bool]
@@ -67,9 +67,9 @@ def _killed(killer: Killer) -> Iterator[None]:
 
 
 def killed(method: str, path: str, *, after: bool = False, of_test_vm: bool = False) -> Any:
-    """Runs that begin within are killed (SIGKILL) just before METHOD path is carried out, or just after.
+    """Kill runs in this block with SIGKILL just before or just after the request METHOD path.
 
-    What is asked about the small VM that tests the host counts only with `of_test_vm`, and then nothing else does.
+    With `of_test_vm`, only requests about the probe VM that tests the host match. Otherwise, those are ignored.
     """
     test_vms: set[str] = set()
 
@@ -85,13 +85,13 @@ def killed(method: str, path: str, *, after: bool = False, of_test_vm: bool = Fa
 
 
 def killed_at_command(words: str) -> Any:
-    """Runs that begin within are killed just before a command with these words is carried out on any machine."""
+    """Kill runs in this block just before a command with these words runs on any machine."""
     return _killed(Killer(lambda arrival: words in arrival.command_line))
 
 
 @contextmanager
 def under_way(lab: Lab, homelab: Any) -> Iterator[None]:
-    """A run goes on in another process: it has begun to look at VMs, and waits for an answer until it is killed."""
+    """Start a run in another process, which blocks while it inspects the VMs until it is killed."""
     is_resumed = threading.Event()
 
     def hold(arrival: Arrival) -> Action | None:
@@ -112,12 +112,12 @@ def under_way(lab: Lab, homelab: Any) -> Iterator[None]:
 
 
 def killed_while_writing(path: str) -> Any:
-    """Runs that begin within are killed while they write a file of a machine whose path begins so."""
+    """Kill runs in this block while they write a remote file whose path has this prefix."""
     return _killed(Killer(lambda arrival: f"dd of={path}" in arrival.command_line, "drop"))
 
 
 class Ending:
-    """A signal that tells the run to end, once: by the time that it is given, the run has said that it has heard it."""
+    """Sends a termination signal once, and waits until the run has acknowledged it."""
 
     def __init__(self, number: signal.Signals) -> None:
         self._number, self._is_given = number, False
@@ -149,7 +149,7 @@ def tags(lab: Lab) -> dict[int, str]:
 
 
 def open_writes(homelab: Any) -> int:
-    """How many writes the journal does not know the end of; there is none before the first write."""
+    """Count the unfinished writes in the journal, which does not exist before the first write."""
     journals = list(homelab.home.glob("state/homelab/*/journal.jsonl"))
     assert len(journals) <= 1
     text = "".join(journal.read_text() for journal in journals)

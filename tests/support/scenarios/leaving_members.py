@@ -1,4 +1,4 @@
-"""Helpers that test_leaving_members.py shares with other tests."""
+"""Pods for scenarios in which a k3s node is drained."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Helpers that test_messages.py shares with other tests."""
+"""An HTTP server that receives notifications."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def receiver() -> Iterator[Receiver]:
             self.end_headers()
 
         def log_message(self, *_: object) -> None:
-            """Say nothing."""
+            """Suppress the request log."""
 
     server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
     receiver.url = f"http://127.0.0.1:{server.server_port}"

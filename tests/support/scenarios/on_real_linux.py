@@ -1,4 +1,4 @@
-"""Helpers that test_on_real_linux.py shares with other tests."""
+"""Helpers for scenarios that also run on real Linux guests."""
 
 from __future__ import annotations
 
@@ -21,6 +21,6 @@ def succeeds(homelab: Homelab, *arguments: str, **settings: str | None) -> str:
 
 
 def boot_of_member(lab: Lab) -> str:
-    """Empty while its Node is not Ready."""
+    """Return the node's boot ID, or an empty string while it is not Ready."""
     found = lab.shell("k3s-server", f"k3s kubectl get node {NAME} -o json")
     return json.loads(found)["status"]["nodeInfo"]["bootID"] if NAME in ready_members(lab) else ""

@@ -1,4 +1,4 @@
-"""Helpers that test_one_disk.py shares with other tests."""
+"""Helpers for scenarios with single-disk VMs."""
 
 from __future__ import annotations
 
@@ -19,6 +19,6 @@ def with_photo(lab: Lab, name: str) -> None:
 
 
 def member(lab: Lab, name: str) -> tuple[Any, ...]:
-    """What makes it the same: its Node, etcd's members, its host key and its data."""
+    """Return the VM's identity: its Node, the etcd members, its host key and its data."""
     cluster, files = k3s(lab), lab.shell(name, f"cat {PHOTO} /etc/ssh/ssh_host_ed25519_key.pub")
     return cluster["nodes"][name]["uid"], cluster["members"], files

@@ -1,4 +1,4 @@
-"""Helpers that test_os_changes.py shares with other tests."""
+"""Helpers for scenarios with changes on the OS disk."""
 
 from __future__ import annotations
 

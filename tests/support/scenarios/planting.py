@@ -17,7 +17,7 @@ Settings = Mapping[str, str | None]
 
 @dataclass(frozen=True)
 class Fault:
-    """Something that is amiss, and all that doctor says of it: where, how bad, what, and a part of the cure."""
+    """A problem, and the finding that doctor should report: location, severity, text and part of the fix."""
 
     name: str
     plant: Callable[[Lab], object]
@@ -28,7 +28,7 @@ class Fault:
     severity: str = "error"
 
     def settings_in(self, lab: Lab) -> Settings:
-        """The settings with it; the addresses of the lab are known by now."""
+        """Return the settings for this problem, once the emulator's addresses are known."""
         addresses = f"{lab.network.outside(1)}, {lab.network.outside(90)}"
         return {key: addresses if value == TWO_SERVERS else value for key, value in self.settings.items()}
 
@@ -38,23 +38,23 @@ def broken(name: str, **options: object) -> Callable[[Lab], object]:
 
 
 def typed(node: str, command: str) -> Callable[[Lab], object]:
-    """What somebody typed as root on a node."""
+    """Inject a problem by running a command as root on a node."""
     return lambda lab: lab.shell(node, command)
 
 
 def nothing(_: Lab) -> None:
-    """The fault lies in the settings."""
+    """Inject no fault, because the problem is in the settings."""
 
 
 def unknown_host_key(lab: Lab) -> None:
-    """Nobody has logged in to pve2 from here yet."""
+    """Make the host key of pve2 unknown to this machine."""
     path = Path(lab.env["SSH_KNOWN_HOSTS"])
     lines = path.read_text().splitlines(keepends=True)
     path.write_text("".join(line for line in lines if "pve2" not in line and lab.network.node(2) not in line))
 
 
 def other_cluster(lab: Lab) -> None:
-    """There is a second cluster, and somebody has logged in to its server."""
+    """Start a second cluster, and trust the host key of its server."""
     lab.fault("other-cluster")
     path, key = Path(lab.env["SSH_KNOWN_HOSTS"]), lab.shell("k3s-other", "cat /etc/ssh/ssh_host_ed25519_key.pub")
     path.write_text(f"{path.read_text()}\n[{lab.network.outside(90)}]:{lab.env['VM_SSH_PORT']} {key}")

@@ -1,4 +1,4 @@
-"""Helpers that test_proxmox_9.py shares with other tests."""
+"""Helpers for scenarios in which the hosts are upgraded to Proxmox VE 9."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ NOTE = "homelab: data disk mounted by UUID"
 
 
 def as_made_by_1_0_0(lab: Lab, *names: str) -> None:
-    """Have VMs look for their data disk as homelab 1.0.0 has set it up; it is there on Proxmox VE 8."""
+    """Make the VMs locate their data disk as homelab 1.0.0 did, which works on Proxmox VE 8."""
     resize = r"(?m)^findmnt .* resize2fs"
     for name in names:
         for file, pattern, before in (("/etc/fstab", "UUID=\\S+", ON_8), (BEFORE_K3S, resize, f"resize2fs {ON_8}")):
@@ -29,7 +29,7 @@ def as_made_by_1_0_0(lab: Lab, *names: str) -> None:
 
 
 def restart(lab: Lab, *names: str) -> None:
-    """As when their hosts restart."""
+    """Restart the VMs, as a reboot of their hosts does."""
     for name in names:
         vmid, vm = vm_on(lab, name.removeprefix("k3s-vm-"))
         lab.shell(vm["node"], f"qm shutdown {vmid}; qm start {vmid}")
@@ -40,7 +40,7 @@ def files_that_name_the_disk(lab: Lab, name: str) -> tuple[str, str]:
 
 
 def identities(lab: Lab) -> tuple[object, ...]:
-    """Of the members of k3s, and of the VMs' systems."""
+    """Return the identities of the k3s nodes and of each VM's OS."""
     cluster = k3s(lab)
     disks = [system_disk(vm) for vm in lab.snapshot()["vms"].values()]
     return {name: node["uid"] for name, node in cluster["nodes"].items()}, cluster["members"], disks

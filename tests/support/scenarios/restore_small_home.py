@@ -1,4 +1,4 @@
-"""Helpers that test_restore_small_home.py shares with other tests."""
+"""Helpers for scenarios that restore a single-VM cluster."""
 
 from support.scenarios.saved_home import SavedHome
 

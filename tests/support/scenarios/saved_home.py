@@ -15,7 +15,7 @@ FIRST = "k3s-vm-pve1"
 
 
 class SavedHome:
-    """Its `.env` stays from command to command, as a person's does."""
+    """A setup with a backup, whose `.env` persists between commands."""
 
     def __init__(self, lab, homelab, **settings):
         self.lab, self.homelab = lab, homelab
@@ -26,14 +26,14 @@ class SavedHome:
         return self.homelab.with_file(self.env_file, environment, *words)
 
     def typing(self, typed, *words):
-        """On a terminal, with these answers."""
+        """Run a command on a terminal, with these answers."""
         return self.homelab.without_file({}, "--env", str(self.env_file), *words, typed=typed)
 
     def restore(self, *words, **environment):
         return self("restore", str(self.file), "--yes", *words, **environment)
 
     def save(self):
-        """The cluster has the object `early` in the backup, and gets `late` afterwards."""
+        """Take a backup between creating the objects `early` and `late`."""
         self._create("early")
         saved = self("backup", "--json")
         assert saved.exit_code == 0, saved.text
@@ -53,7 +53,7 @@ class SavedHome:
         self.lab.shell(FIRST, f"echo '{text}' > /tmp/new.json; k3s kubectl create -f /tmp/new.json")
 
     def add_pod(self, name, vm, *volumes, owner=None, **spec):
-        """One that runs. A volume is the path of a folder in the VM, or a document."""
+        """Add a running pod. A volume is a directory path in the VM, or a manifest."""
         sources = [
             {"hostPath": {"path": one, "type": "DirectoryOrCreate"}} if isinstance(one, str) else one for one in volumes
         ]
@@ -96,7 +96,7 @@ class SavedHome:
 
 
 def save_vms(lab, *nodes):
-    """Have Proxmox save the VMs of these nodes; returns what brings them back, without starting them."""
+    """Back up the VMs of these nodes in Proxmox. Return what restores them without starting them."""
     lines = {}
     for vmid, vm in lab.snapshot()["vms"].items():
         if vm["node"] in nodes:

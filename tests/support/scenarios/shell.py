@@ -1,4 +1,4 @@
-"""The commands as processes of their own, in real time."""
+"""Runs homelab's commands as separate processes, in real time."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ PROJECT = Path(__file__).parents[3]
 
 
 class Shell:
-    """Starts the commands as their user does, against a lab with a clock of its own."""
+    """Starts commands as a user does, against an emulator with its own clock."""
 
     def __init__(self, lab: Lab, home: Path) -> None:
         env_file = lab.write_env(home / "lab.env")

@@ -1,4 +1,4 @@
-"""Helpers that test_stored_by_an_earlier_version.py shares with other tests."""
+"""Helpers for scenarios with state that an earlier version stored."""
 
 import json
 

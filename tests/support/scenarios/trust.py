@@ -1,4 +1,4 @@
-"""Helpers that test_trust.py shares with other tests."""
+"""Helpers for scenarios about trusting certificates."""
 
 from __future__ import annotations
 
@@ -9,6 +9,6 @@ from pvelab.lab import Lab
 
 
 def certificate(lab: Lab, number: int) -> str:
-    """What a node's API shows now, as another client sees it."""
+    """Fetch the current API certificate of a node with an independent client."""
     pem = ssl.get_server_certificate((lab.network.node(number), 8006))
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(pem)).digest().hex(":").upper()

@@ -8,7 +8,7 @@ OUTSIDE = "k3s-server"
 
 
 def leading_elsewhere(lab, homelab, disks):
-    """Settings that lead to another cluster; ours was joined by a run from here."""
+    """Return settings that point to another cluster, after a run on this machine has used ours."""
     lab.reset("healthy", disks=disks)
     assert homelab().exit_code == 0
     lab.fault("other-cluster")
@@ -24,7 +24,7 @@ def noted_clusters(lab):
 
 
 def kubeconfig_of_the_other_cluster(lab, homelab):
-    """As a person copies it from its server."""
+    """Copy the kubeconfig from the other cluster's server, as a user would."""
     text = lab.shell("k3s-other", "cat /etc/rancher/k3s/k3s.yaml")
     file = homelab.home / "other-kubeconfig"
     file.write_text(text.replace("127.0.0.1", lab.network.outside(90)))
@@ -32,23 +32,23 @@ def kubeconfig_of_the_other_cluster(lab, homelab):
 
 
 def hash_of(lab, server):
-    """The beginning of the hash of its cluster's CA, as it stands in the join token."""
+    """Return the start of the cluster's CA hash, as it appears in the join token."""
     return lab.shell(server, "cat /var/lib/rancher/k3s/server/node-token").removeprefix("K10")[:12]
 
 
 def hashes(lab):
-    """Those of both clusters, ours first."""
+    """Return the hashes of both clusters, ours first."""
     return hash_of(lab, OUTSIDE), hash_of(lab, "k3s-other")
 
 
 def silence(lab):
-    """No server of ours answers."""
+    """Make all of our servers unreachable."""
     for name in (OUTSIDE, "k3s-vm-pve1", "k3s-vm-pve2"):
         lab.shell(name, "systemctl stop k3s")
 
 
 def vms_in_the_other(lab):
-    """Which VMs have joined it."""
+    """Return the VMs that have joined the other cluster."""
     found = [set(one["nodes"]) for one in lab.snapshot()["k3s"] if OUTSIDE not in one["nodes"]]
     return set().union(*found) - {"k3s-other"}
 

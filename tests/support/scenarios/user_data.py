@@ -1,4 +1,4 @@
-"""Helpers that test_user_data.py shares with other tests."""
+"""Helpers for scenarios in which a rebuild preserves user data."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def succeeds(homelab: Homelab, *arguments: str) -> str:
 
 
 def add_longhorn_disk(lab: Lab, *, by_uuid: bool = False) -> None:
-    """A disk with a replica on it, in fstab by the name that it has now, as many guides have it."""
+    """Add a disk with a replica, and list it in fstab by its current device name, as many guides advise."""
     vmid, vm = vm_on(lab, "pve3")
     lab.shell("pve3", f"qm set {vmid} --scsi1 {system_disk(vm).partition(':')[0]}:1,serial=own")
     lab.wait_until(lambda: lab.shell(NAME, "ls /dev/sdc || true") == "/dev/sdc\n")
@@ -51,7 +51,7 @@ def read(lab: Lab, path: str) -> str:
 
 
 def hourly_job(lab: Lab) -> None:
-    """The lab has no cron."""
+    """Run the hourly job, because the emulator has no cron."""
     lab.shell(NAME, read(lab, CRON_FILE).partition("* root ")[2])
 
 

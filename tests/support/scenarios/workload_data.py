@@ -1,4 +1,4 @@
-"""Helpers that test_workload_data.py shares with other tests."""
+"""Helpers for scenarios with workload data in host paths."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Questions to the emulator about what a run left behind."""
+"""Helpers that inspect and change the emulator's state in scenarios."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ ROLE_TAGS = ("homelab-server", "homelab-agent")
 
 
 def k3s(lab: Lab) -> dict[str, Any]:
-    """The one cluster there is: nodes, secrets, members. A second cluster would be a grave mistake."""
+    """Return the nodes, secrets and members of the only k3s cluster. A second cluster would be a serious bug."""
     (cluster,) = lab.snapshot()["k3s"]
     return dict(cluster)
 
@@ -51,17 +51,17 @@ def vm_on(lab: Lab, node: str) -> tuple[int, dict[str, Any]]:
 
 
 def address_of(lab: Lab, node: str) -> str:
-    """Where the VM on this node is."""
+    """Return the address of the VM on this node."""
     return address(lab, vm_on(lab, node)[1]["config"]["name"])
 
 
 def address(lab: Lab, name: str) -> str:
-    """Where a machine is."""
+    """Return the address of a machine."""
     return lab.shell(name, "hostname -I").split()[0]
 
 
 def trusting(home: Path, *lines: str) -> None:
-    """A person's ssh_config that takes every host key (the lab knows those of no VM), and whatever the lines say."""
+    """Write an ssh_config with these lines that accepts every host key, because those of the VMs are unknown."""
     folder = home / ".ssh"
     folder.mkdir(mode=0o700, exist_ok=True)
     (folder / "config").write_text("\n".join([*lines, "Host *", "  StrictHostKeyChecking accept-new", ""]))
@@ -72,7 +72,7 @@ def uuid_of(vm: dict[str, Any]) -> str:
 
 
 def uuids(lab: Lab) -> dict[int, str]:
-    """The identity of every VM's system: it survives a start and not a replacement."""
+    """Return the identity of each VM's OS, which survives a start but not a rebuild."""
     return {vmid: f"{uuid_of(vm)} on {system_disk(vm)}" for vmid, vm in lab.snapshot()["vms"].items()}
 
 
@@ -83,7 +83,7 @@ def system_disk(vm: dict[str, Any]) -> str:
 
 
 def work_on(lab: Lab) -> list[Request]:
-    """Everything that was written, but for the mark that tells other machines of the run."""
+    """Return all writes except those for the cluster lock."""
     return [one for one in lab.writes if "/pools" not in one.what]
 
 
@@ -97,7 +97,7 @@ _PVESH = re.compile(r"\bpvesh (\w+) (\S+)")
 
 
 def asked(arrival: Arrival) -> str:
-    """What a request asks of Proxmox, as METHOD PATH however it came; any other command line as it is."""
+    """Describe a Proxmox request as METHOD PATH on either transport. Other command lines are unchanged."""
     if arrival.method:
         return f"{arrival.method} {arrival.path}"
     if found := _PVESH.search(arrival.command_line):
@@ -113,9 +113,9 @@ def asked(arrival: Arrival) -> str:
 def before(
     lab: Lab, request: str | Callable[[Arrival], object], happens: Callable[[], object], *, each: bool = False
 ) -> None:
-    """Have something happen just before a request is carried out: the first that fits, or `each`.
+    """Run a callback just before the first matching request, or before all of them with `each`.
 
-    `request` is a pattern for all that `asked` says of one, or a function.
+    `request` is a predicate, or a pattern that must match the whole result of `asked`.
     """
     found: list[Arrival] = []
 
@@ -133,14 +133,14 @@ def before(
 
 
 def take_out(lab: Lab, name: str) -> None:
-    """A person takes an agent out of the cluster and stops its k3s; the VM goes on."""
+    """Remove an agent from the cluster and stop its k3s, while the VM keeps running."""
     lab.shell(name, "systemctl disable --now k3s-agent")
     lab.shell("k3s-server", f"kubectl delete node {name}")
     lab.wait_until(lambda: name not in k3s(lab)["nodes"])
 
 
 def when(lab: Lab, condition: Callable[[], object], happens: Callable[[], object]) -> None:
-    """Have something happen as soon as a condition holds; looked at every second of the lab's time."""
+    """Run a callback as soon as a condition holds. It is checked every simulated second."""
     if condition():
         happens()
     else:
@@ -148,7 +148,7 @@ def when(lab: Lab, condition: Callable[[], object], happens: Callable[[], object
 
 
 def never_joined(lab: Lab) -> None:
-    """No VM says that it is a member of a k3s cluster, as in a home without one."""
+    """Remove the record of k3s membership from every VM, as in a setup without a cluster."""
     for vmid, vm in lab.snapshot()["vms"].items():
         if "description" in vm["config"]:
             tags = [tag for tag in vm["config"].get("tags", "").split(";") if tag not in ROLE_TAGS]
@@ -169,23 +169,23 @@ def until_not_ready(lab: Lab, name: str) -> None:
 
 
 def change(lab: Lab, vmid: int, **values: str) -> None:
-    """A person edits a VM's configuration; an empty text removes a line."""
+    """Edit a VM's configuration as a user would. An empty value removes the option."""
     words = [f"--{key} {quote(value)}" if value else f"--delete {key}" for key, value in values.items()]
     lab.shell(lab.snapshot()["vms"][vmid]["node"], f"qm set {vmid} {' '.join(words)}")
 
 
 def giving_up(node: str) -> tuple[str, str]:
-    """The option with which a VM that `cannot_move_data` joins anew on a new system."""
+    """Return the option that lets a VM join as a new node after `cannot_move_data`."""
     return "--allow-data-loss", node
 
 
 def cannot_move_data(lab: Lab) -> None:
-    """No VM can read all of its k3s data, as on a damaged disk."""
+    """Make some k3s data unreadable in every VM, as on a damaged disk."""
     lab.fault("on", do="error", command="du -sxB1", status=1, text="du: cannot read directory: Input/output error")
 
 
 def power_off(lab: Lab, *nodes: str) -> None:
-    """The VMs on these nodes crash."""
+    """Crash the VMs on these nodes."""
     lab.power_off(*(vmid for vmid, vm in lab.snapshot()["vms"].items() if vm["node"] in nodes))
 
 
@@ -195,12 +195,12 @@ def assert_untouched(lab: Lab, before: dict[str, Any]) -> None:
 
 
 def twin(lab: Lab, vmid: int, node: str, name: str) -> None:
-    """Another VM of that name appears on a node."""
+    """Create another VM with this name on a node."""
     lab.shell(node, f"qm create {vmid} --name {name} --memory 512")
 
 
 def limited_token(lab: Lab, without: str) -> str:
-    """A token that may do what a run needs, but for one path."""
+    """Create a token with all privileges that a run needs, except on one path."""
     roles = {
         "/": "PVEAuditor",
         "/vms": "PVEVMAdmin",
@@ -219,17 +219,17 @@ LIMITED = "root@pam!lim"
 
 
 def permit(lab: Lab, path: str, role: str) -> None:
-    """The limited token gets a role on a path."""
+    """Grant the limited token a role on a path."""
     lab.shell("pve1", f"pveum acl modify {path} --tokens '{LIMITED}' --roles {role}")
 
 
 def forbid(lab: Lab, path: str, role: str) -> None:
-    """The limited token loses it."""
+    """Revoke access from the limited token."""
     lab.shell("pve1", f"pveum acl delete {path} --tokens '{LIMITED}' --roles {role}")
 
 
 def use_k3s(lab: Lab, server: str, version: str) -> None:
-    """A person puts another release of k3s on a server, and waits until it is up again."""
+    """Install another k3s release on a server, and wait until it is up again."""
     url = f"{lab.env['K3S_ARTIFACT_URL']}/{version.replace('+', '%2B')}/k3s"
     lab.shell(server, f"curl -sfLo /usr/local/bin/k3s {url} && systemctl restart k3s && sleep 60")
 
@@ -246,10 +246,10 @@ def pool_members(lab: Lab, pool: str) -> set[int]:
 
 
 def create(lab: Lab, document: dict[str, Any]) -> None:
-    """A person creates an object in the cluster."""
+    """Create an object in the cluster."""
     lab.shell("k3s-server", f"echo {quote(json.dumps(document))} > /tmp/new.json && kubectl create -f /tmp/new.json")
 
 
 def server_of(lab: Lab, name: str) -> str:
-    """The URL that a member was told to join at."""
+    """Return the server URL with which a node was configured to join."""
     return str(yaml.safe_load(lab.shell(name, "cat /etc/rancher/k3s/config.yaml"))["server"])
