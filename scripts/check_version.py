@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Fail if `src` has changed since the version in pyproject.toml was last raised: pipx would keep the old code.
 
-Standard library only. Where the project has no git history of its own, it says that it cannot tell, and does not fail.
+This script uses only the standard library. Without git history, it reports that it cannot check, and succeeds.
 """
 
 import re
@@ -15,11 +15,11 @@ FILES_SHOWN = 5
 
 
 class CannotTell(Exception):
-    """Why the history that is needed is not there."""
+    """The required git history is unavailable. The message gives the reason."""
 
 
 def main(project: Path) -> int:
-    """Say what was found; returns the exit code."""
+    """Print the result and return the exit code."""
     try:
         is_right, text = verdict(project)
     except CannotTell as why:
@@ -29,7 +29,10 @@ def main(project: Path) -> int:
 
 
 def verdict(project: Path) -> tuple[bool, str]:
-    """Will an update bring users the `src` that is here now, committed or not? With a sentence. Raises CannotTell."""
+    """Return whether an update would deliver the current `src`, and an explanation.
+
+    Uncommitted changes count too. Raises CannotTell.
+    """
     top = git(project, "rev-parse", "--show-toplevel").strip()
     if not project.samefile(top):
         raise CannotTell(f"{project} has no git history of its own and is inside the repository {top}")
@@ -51,7 +54,7 @@ def verdict(project: Path) -> tuple[bool, str]:
 
 
 def last_raise(project: Path, version: str) -> tuple[str, str]:
-    """The commit that set this version, empty if that is not committed yet; and the version before, empty if none."""
+    """Return the commit that set this version, and the previous version. Either is empty if it does not exist."""
     found = ""
     for commit in git(project, "log", "--first-parent", "--format=%h", "--", PROJECT_FILE).split():
         if (then := version_in(git(project, "show", f"{commit}:{PROJECT_FILE}"))) != version:
@@ -61,7 +64,7 @@ def last_raise(project: Path, version: str) -> tuple[str, str]:
 
 
 def changed_since(project: Path, commit: str) -> list[str]:
-    """The files in `src` that differ from that commit, with those that git does not know yet."""
+    """Return the files in `src` that differ from the commit, including untracked ones."""
     known = git(project, "diff", "--name-only", commit, "--", "src")
     new = git(project, "ls-files", "--others", "--exclude-standard", "--", "src")
     return sorted((known + new).splitlines())
@@ -72,12 +75,12 @@ def version_in(text: str) -> str:
 
 
 def numbers(version: str) -> list[int]:
-    """By these, 1.10.0 is higher than 1.9.0."""
+    """Return a sort key by which 1.10.0 is higher than 1.9.0."""
     return [int(number) for number in re.findall(r"\d+", version)]
 
 
 def git(project: Path, *words: str) -> str:
-    """What git prints. Raises CannotTell if it fails."""
+    """Run git and return its output. Raises CannotTell if it fails."""
     try:
         done = subprocess.run(["git", *words], cwd=project, capture_output=True, text=True, check=False)
     except OSError as error:

@@ -57,7 +57,7 @@ class Job:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """How one point or world came out; no problems are good. A job that is over has no name."""
+    """The problems found at one crash point or in one world. A result without a name marks the end of a job."""
 
     kind: str
     name: str = ""
@@ -67,7 +67,7 @@ class Result:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Do what is asked for; 0 if nothing failed."""
+    """Run the selected checks, and return 0 if none failed."""
     arguments = _arguments(argv)
     if arguments.world is not None:
         return _replay(arguments.world)
@@ -208,13 +208,13 @@ def _work(todo: Queue[Job | None], done: Queue[Result], core: int) -> None:
 
 
 def _problems_of(failure: Exception) -> tuple[str, ...]:
-    """What failed here itself, and where."""
+    """Describe a failure of the harness itself, with its location."""
     frames = traceback.extract_tb(failure.__traceback__)[-3:]
     return (f"{type(failure).__name__}: {failure}", *(f"{frame.filename}:{frame.lineno}" for frame in frames))
 
 
 class _Stories:
-    """Runs each story once without a crash or fault, then with them."""
+    """Runs each scenario once undisturbed, and then with crashes or faults."""
 
     def __init__(self, arena: Arena) -> None:
         self._arena = arena
@@ -222,7 +222,7 @@ class _Stories:
         self._without_fault = cache(lambda story, via: faults.without_fault(arena, STORIES[story], via))
 
     def results(self, job: Job) -> Iterator[Result]:
-        """Those of one part of a story."""
+        """Produce the results for one part of a scenario."""
         if job.kind == "crash":
             reference = self._without_crash(job.story, job.via)
             points = [point for point in reference.points if matrix.is_worth_trying(point, job.via)]

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Manual override: delete one VM, so that the next run makes it anew. Usage: delete_vm.py <node-name> <vmid>."""
+"""Delete one VM, so that the next run creates it again. Usage: delete_vm.py <node-name> <vmid>."""
 
 import sys
 

@@ -1,6 +1,6 @@
-"""Make .venv from poetry.lock with a Poetry of the user's own: `scripts/setup` runs this on a bare Python.
+"""Create .venv from poetry.lock with a per-user Poetry. `scripts/setup` runs this on a bare Python.
 
-Standard library only. Nothing is done when the lock and the project file are those of the last set-up.
+It uses only the standard library, and does nothing if the lock and project files are unchanged since the last setup.
 """
 
 import fcntl
@@ -23,7 +23,7 @@ CURE_INDEX = "See the output above. If the package index is unreachable, set PIP
 
 
 class SetupError(Exception):
-    """What went wrong in the set-up, and what to do about it."""
+    """A setup failure, with its fix."""
 
     def __init__(self, what: str, cure: str) -> None:
         super().__init__(what)
@@ -32,7 +32,7 @@ class SetupError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Places:
-    """Where the set-up puts things: `.venv` in the project, Poetry in the user's home."""
+    """The installation paths: `.venv` in the project, and Poetry in the user's home directory."""
 
     project: Path
     home: Path
@@ -43,7 +43,7 @@ class Places:
 
     @property
     def stamp(self) -> Path:
-        """Two lines: digest of what was installed, path of the Poetry that did it."""
+        """The file that records the digest of the installation and the path of its Poetry, on one line each."""
         return self.environment / "homelab-setup"
 
     @property
@@ -76,7 +76,7 @@ class Places:
 
 
 def main() -> int:
-    """Set up the project that this file lies in; return the exit code."""
+    """Set up the project that contains this file, and return the exit code."""
     places = Places(project=Path(__file__).resolve().parent.parent, home=Path.home())
     try:
         if not is_ready(places):
@@ -96,7 +96,7 @@ def main() -> int:
 
 
 def set_up(places: Places, environ: Mapping[str, str]) -> None:
-    """Bring Poetry, its link and `.venv` to the state that the lock asks for."""
+    """Install or update Poetry, its symlink and `.venv` to match the lock file."""
     if is_ready(places):  # another set-up has just finished
         return
     python = base_python()
@@ -114,7 +114,7 @@ def set_up(places: Places, environ: Mapping[str, str]) -> None:
 
 
 def is_ready(places: Places) -> bool:
-    """Tell whether `.venv` was made from today's lock and project file, and its Poetry is still there."""
+    """Return whether `.venv` matches the current lock and project files, and its Poetry still exists."""
     try:
         made_from, poetry = places.stamp.read_text().splitlines()
     except (OSError, ValueError):
@@ -131,7 +131,7 @@ def digest(places: Places) -> str:
 
 @contextmanager
 def only_one_at_a_time(places: Places) -> Iterator[None]:
-    """Let a second set-up of the same user wait for the first."""
+    """Hold a lock, so that a concurrent setup by the same user waits."""
     places.data.mkdir(parents=True, exist_ok=True)
     with (places.data / "setup.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -187,7 +187,7 @@ def cure_for_pip() -> str:
 
 
 def has_poetry(places: Places) -> bool:
-    """Tell whether our own Poetry was installed to the end, in these versions, on a Python that still exists."""
+    """Return whether our Poetry is fully installed, in the right versions, on a Python that still exists."""
     try:
         installed = (places.poetry_environment / "requirements").read_text()
     except OSError:
@@ -205,7 +205,7 @@ def install_poetry(places: Places, python: Path, environment: Mapping[str, str])
 
 
 def make_virtual_environment(python: Path, folder: Path, cache: Path, environment: Mapping[str, str]) -> None:
-    """Make a virtual environment with pip in `folder`, by venv or, on a Python without it, by virtualenv."""
+    """Create a virtual environment with pip in `folder`, using virtualenv if venv is unavailable."""
     shutil.rmtree(folder, ignore_errors=True)
     by_venv = subprocess.run(
         [str(python), "-m", "venv", str(folder)], env=environment, capture_output=True, check=False
@@ -220,7 +220,7 @@ def make_virtual_environment(python: Path, folder: Path, cache: Path, environmen
 
 
 def link(place: Path, program: Path) -> None:
-    """Let the user type the program's name, unless they have one in that place already."""
+    """Symlink the program so that it can be run by name, unless the user already has one there."""
     if place.exists():
         return
     place.parent.mkdir(parents=True, exist_ok=True)
@@ -235,7 +235,7 @@ def install_libraries(places: Places, environment: Mapping[str, str]) -> None:
 
 
 def hint_at_active_environment(places: Places, environ: Mapping[str, str]) -> None:
-    """Say that `poetry run` goes by an active virtual environment, which the set-up left alone."""
+    """Warn that `poetry run` uses the active virtual environment, which the setup did not change."""
     active = environ.get("VIRTUAL_ENV")
     if active and Path(active) != places.environment:
         say(f"The virtual environment {active} is active. Run `deactivate` first, or `poetry run` will use it.")
@@ -245,7 +245,7 @@ PATH_LINE = 'export PATH="$HOME/.local/bin:$PATH"'
 
 
 def hint_at_path(places: Places, environ: Mapping[str, str]) -> None:
-    """Print what makes `homelab` and `poetry` typed in a shell found and work, as long as it is needed."""
+    """Print how to make `homelab` and `poetry` work in a shell, if they do not already."""
     path = environ.get("PATH", "")
     homelab, poetry = shutil.which("homelab", path=path), shutil.which("poetry", path=path)
     places_of_links = {"homelab": (homelab, places.homelab_link), "poetry": (poetry, places.poetry_link)}
@@ -283,7 +283,7 @@ def run(command: Sequence[str], environment: Mapping[str, str], what: str, cure:
 
 
 def say(line: str) -> None:
-    """Tell the user; standard output is for what the scripts themselves show."""
+    """Print a message to stderr, which leaves stdout to the calling script."""
     sys.stderr.write(f"{line}\n")
 
 

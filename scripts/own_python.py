@@ -1,4 +1,4 @@
-"""Has a script go on in the project's .venv when another Python has started it."""
+"""Restarts a script in the project's .venv if another Python started it."""
 
 import os
 import sys
@@ -9,6 +9,6 @@ PYTHON = PROJECT / ".venv" / "bin" / "python"
 
 
 def go_on() -> None:
-    """Returns where this is the .venv's Python already, or there is no .venv yet."""
+    """Restart the script with the Python in .venv. Return if that is already running or does not exist."""
     if PYTHON.exists() and Path(sys.prefix) != PYTHON.parents[1]:
         os.execv(PYTHON, [str(PYTHON), *sys.argv])

@@ -1,4 +1,4 @@
-"""How fast the tool is against the lab: whole processes, each figure a ratio or a time, with its limit."""
+"""Benchmarks of whole homelab processes against the emulator. Each figure is a ratio or a time, with a limit."""
 
 import os
 import subprocess
@@ -32,7 +32,7 @@ print(len(api.cluster.resources.get(type="vm")))
 
 @dataclass(frozen=True, slots=True)
 class Figure:
-    """Something measured, with the limit that it has to keep."""
+    """A measurement and its limit."""
 
     what: str
     value: float
@@ -49,7 +49,7 @@ class Figure:
 
 
 def main() -> int:
-    """Print each figure as soon as it is known; 0 if all limits are kept."""
+    """Print each figure as it is measured, and return 0 if all are within their limits."""
     is_kept = True
     for measure in (nothing_to_do, many_nodes, shared_nodes, over_the_command_line, from_nothing):
         figure = measure()
@@ -60,14 +60,14 @@ def main() -> int:
 
 
 def nothing_to_do() -> Figure:
-    """Three healthy nodes, against a bare proxmoxer script that logs in and lists the VMs."""
+    """Compare a run on three healthy nodes with a bare proxmoxer script that logs in and lists the VMs."""
     with home("healthy") as user:
         pairs = [(user.homelab(), user.python("-c", BARE_SCRIPT)) for _ in range(TIMES * 5)]
     return Figure("a run with nothing to do, compared with a minimal proxmoxer script", ratio(pairs), 2.2)
 
 
 def many_nodes() -> Figure:
-    """64 healthy nodes, against four."""
+    """Compare 64 healthy nodes with four."""
     shapes = nodes_called("32")
     more = tuple(replace(node, name=f"pve{number}") for number, node in enumerate(shapes, start=33))
     with home("healthy", nodes=(*shapes, *more)) as large, home("healthy", nodes=nodes_called("4")) as small:
@@ -83,14 +83,14 @@ def shared_nodes() -> Figure:
 
 
 def over_the_command_line() -> Figure:
-    """Three healthy nodes by SSH alone, whose pvesh and qm take as long as genuine ones."""
+    """Measure three healthy nodes over SSH only, with the real delays of pvesh and qm."""
     with home("healthy", pace=1.0) as user:
         seconds = median(user.homelab("--via", "ssh") for _ in range(3))
     return Figure("a run with nothing to do over SSH, with pvesh and qm as slow as on a real host", seconds, 10, "s")
 
 
 def from_nothing() -> Figure:
-    """Three VMs that join, against the slowest VM alone and the joins of the servers, which take turns."""
+    """Compare creating three VMs with the time for the slowest VM plus the sequential joins of the servers."""
     without_cluster = {"K3S_EXISTING_NODE_IP": ""}
     with home("fresh", pace=PACE_DEMO) as user:
         whole = user.homelab()
@@ -104,7 +104,7 @@ def from_nothing() -> Figure:
 
 
 def ratio(pairs: list[tuple[float, float]]) -> float:
-    """Of two things that were timed in turns."""
+    """Return the ratio of two measurements that were taken alternately."""
     return median(one / other for one, other in pairs)
 
 
@@ -113,7 +113,7 @@ def ratio(pairs: list[tuple[float, float]]) -> float:
 
 @dataclass(frozen=True, slots=True)
 class User:
-    """Somebody with a lab, and a home of their own."""
+    """A simulated user with an emulator and a home directory."""
 
     lab: Lab
     folder: Path
@@ -122,7 +122,7 @@ class User:
         self.lab.write_env(self.folder / ".env", **later_blocks(self.lab, per_node))
 
     def homelab(self, *arguments: str, **environment: str) -> float:
-        """Seconds that a run takes. Every node and the k3s cluster have to be asked in it."""
+        """Return the duration of a run in seconds. The run must query every node and the k3s cluster."""
         before = len(self.lab.requests)
         took_s = self.python("-m", "homelab.main", "--env", str(self.folder / ".env"), *arguments, **environment)
         asked = {request.node for request in self.lab.requests[before:]}
@@ -131,7 +131,7 @@ class User:
         return took_s
 
     def python(self, *arguments: str, **environment: str) -> float:
-        """Seconds that Python takes with these arguments."""
+        """Run Python with these arguments, and return the duration in seconds."""
         began_s = time.monotonic()
         run = subprocess.run(
             [sys.executable, *arguments],
@@ -154,7 +154,7 @@ class User:
 
 @contextmanager
 def home(seed: str, nodes: tuple[object, ...] = (), pace: float | None = None, per_node: int = 1) -> Iterator[User]:
-    """A lab that begins so, and a first run that has learned what there is to learn."""
+    """Start an emulator, and run homelab once so that its stored state exists."""
     spec = LabSpec(nodes=nodes) if nodes else LabSpec()
     with tempfile.TemporaryDirectory(prefix="homelab-speed-") as folder:
         lab = Lab(spec, Path(folder) / "lab", **({"pace": pace} if pace else {}))

@@ -1,4 +1,4 @@
-"""For the whole suite: what was imported stays, no garbage to look through; files with secrets are nobody else's."""
+"""Suite-wide setup of garbage collection, file permissions, signals and test order."""
 
 from __future__ import annotations
 
@@ -34,21 +34,21 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """The crash tests take up to a minute each: every worker begins with some, so that none is left for the end."""
+    """Start every worker with some crash tests, which take up to a minute each and would delay the end."""
     workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
     long = [item for item in items if item.path.parent.name == "crash"]
     items[:] = spread_over_workers(long, [item for item in items if item.path.parent.name != "crash"], workers)
 
 
 def pytest_collection_finish() -> None:
-    """Keep everything that exists by now out of the garbage collector's rounds, a tenth of all the time otherwise."""
+    """Exclude all existing objects from garbage collection, which otherwise takes a tenth of the time."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(20_000)  # most objects are freed by reference counting before then
 
 
 def pytest_configure() -> None:
-    """Whatever a shell in the background starts has Ctrl-C ignored, and so have its children: here it counts again."""
+    """Restore Ctrl-C, which background jobs of a shell and their children ignore."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
     if worker := os.environ.get("PYTEST_XDIST_WORKER"):
         stay_on_core(int(worker.removeprefix("gw")))

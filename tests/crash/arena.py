@@ -1,4 +1,4 @@
-"""A lab, one clock, and runs of the tool against it that can be killed."""
+"""An emulator with a shared clock, and homelab runs that can be killed."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ ROOM_BYTES = 1 << 30
 
 
 def _new_folder() -> Path:
-    """In memory where there is room: what a killed process wrote stays there too, and no run waits for a disk."""
+    """Create a directory, in memory if there is room. Files there survive a kill too, and need no disk I/O."""
     is_roomy = os.access(MEMORY, os.W_OK) and shutil.disk_usage(MEMORY).free > ROOM_BYTES
     return Path(tempfile.mkdtemp(prefix="crash-", dir=MEMORY if is_roomy else None))
 
 
 class Arena:
-    """Begin it at a seed, run things in it, look at what is left. For `patience` see crash.warm."""
+    """An emulator in which a test runs commands and inspects the result. See crash.warm for `patience`."""
 
     def __init__(self, spec: LabSpec | None = None) -> None:
         self.folder = _new_folder()
@@ -64,18 +64,18 @@ class Arena:
         shutil.rmtree(self.folder, ignore_errors=True)
 
     def begin(self, seed: str, options: Mapping[str, object] | None = None) -> None:
-        """The lab at a seed, and a person's home where nothing has run yet."""
+        """Reset the emulator to a seed, and start with an unused home directory."""
         self._settings, self._silenced = {}, []
         self.lab.reset(seed, **(options or {}))
         shutil.rmtree(self.home, ignore_errors=True)
         self.home.mkdir()
 
     def homelab(self, *arguments: str, **settings: str | None) -> Ended:
-        """`python -m homelab.main ARGUMENTS` with the lab's .env; a setting of None leaves the key out."""
+        """Run homelab with the emulator's .env. A setting of None omits the key."""
         return self._run("main", arguments, settings)
 
     def delete(self, *arguments: str, **settings: str | None) -> Ended:
-        """`scripts/delete_vm.py ARGUMENTS`, likewise."""
+        """Run `scripts/delete_vm.py` with the emulator's .env."""
         return self._run("delete_vm", arguments, settings)
 
     def _run(self, command: str, arguments: tuple[str, ...], settings: Mapping[str, str | None]) -> Ended:
@@ -94,18 +94,18 @@ class Arena:
         return path
 
     def backups(self) -> list[Path]:
-        """The files in the folder for backups."""
+        """Return the files in the backup directory."""
         return list(self.home.glob(".local/share/homelab/backups/*"))
 
     def fault(self, name: str, **options: object) -> None:
-        """Break something, as the lab does by that name, or as `lead_elsewhere` does."""
+        """Inject one of the emulator's faults, or that of `lead_elsewhere`."""
         if name == LED_ELSEWHERE:
             self.lead_elsewhere()
         else:
             self.lab.fault(name, **options)
 
     def lead_elsewhere(self) -> None:
-        """No server of our k3s cluster answers, and the first address in K3S_EXISTING_NODE_IP is another cluster's."""
+        """Make our k3s servers unreachable, and put a server of another cluster first in K3S_EXISTING_NODE_IP."""
         ours, other = self.lab.env["K3S_EXISTING_NODE_IP"], self.lab.network.outside(OTHER_CLUSTER_HOST)
         outside = self.lab.k3s_servers
         self._silenced = [name for name in control_plane(self.lab) if name not in outside]
@@ -121,23 +121,23 @@ class Arena:
         self._settings = {"K3S_EXISTING_NODE_IP": f"{other},{ours}", "SSH_KNOWN_HOSTS": None}
 
     def clear_faults(self) -> None:
-        """Repair everything that was broken; our k3s cluster answers again, once a quorum of its servers is up."""
+        """Clear all faults. Our k3s cluster responds again once a quorum of its servers is up."""
         self.lab.clear_faults()
         for name in self._silenced:
             self._type(name, "systemctl start --no-block k3s || true")
         self._settings, self._silenced = {}, []
 
     def _type(self, machine: str, line: str) -> None:
-        """Type a command in a VM, unless it is off."""
+        """Run a command in a VM, unless it is off."""
         with suppress(KeyError):
             self.lab.shell(machine, line)
 
     def forget(self) -> None:
-        """From now on runs are another machine's: nothing is known there of earlier ones."""
+        """Discard the local state, as if later runs came from another machine."""
         shutil.rmtree(self.home / STATE, ignore_errors=True)
 
     def pass_time(self, seconds: float) -> None:
-        """Let lab time pass, in steps that grow, so that what follows from one another happens in its order."""
+        """Advance simulated time in growing steps, so that dependent events happen in order."""
         passed = 0.0
         while passed < seconds:
             step = min(seconds - passed, max(5.0, passed / 10))

@@ -47,7 +47,7 @@ ODD: tuple[Any, ...] = (
 
 @dataclass(frozen=True, slots=True)
 class BadAnswer:
-    """What is done to an answer: a way for all of it, or an odd value at a place, or a place that is missing."""
+    """A corruption of a response: of the whole body, or of one value, which is replaced or removed."""
 
     whole: str = ""
     place: int = 0
@@ -70,7 +70,7 @@ class BadAnswer:
         return json.dumps(root.get("")).encode("utf-8", "surrogatepass")
 
     def _in_text(self, answer: bytes) -> bytes:
-        """A word is another, or missing."""
+        """Replace or remove one word."""
         words = answer.split(b" ")
         words[self.place % len(words)] = b"" if self.odd < 0 else str(ODD[self.odd]).encode("utf-8", "surrogatepass")
         return b" ".join(words)
@@ -80,7 +80,7 @@ class BadAnswer:
 
     @staticmethod
     def drawn(chance: Random) -> BadAnswer:
-        """One in four is wrong as a whole."""
+        """Choose random corruptions. One in four affects the whole response."""
         if chance.random() < 0.25:
             return BadAnswer(chance.choice(sorted(WHOLE)))
         return BadAnswer("", chance.randrange(10_000), chance.randrange(-1, len(ODD)))
@@ -88,7 +88,7 @@ class BadAnswer:
 
 @dataclass(slots=True)
 class BadAnswers:
-    """Spoils the answers to a kind of request, `times` of them or with 0 all; whatever else is asked goes its way."""
+    """Corrupts `times` responses to one kind of request, or all of them if `times` is 0."""
 
     kind: RequestKind
     bad_answer: BadAnswer
@@ -107,7 +107,7 @@ class BadAnswers:
 
 
 def with_bad_answers(arena: Arena, reference: Reference, bad_answers: BadAnswers) -> Iterator[str]:
-    """Run a story with such answers. Returns the problems."""
+    """Run a scenario with corrupted responses, and return the problems."""
     reference.story.begin(arena)
     before = machines(arena)
     arena.lab.on_request(bad_answers.take)
@@ -122,7 +122,7 @@ def with_bad_answers(arena: Arena, reference: Reference, bad_answers: BadAnswers
 
 
 def _places(value: Any) -> Iterator[tuple[Any, Any]]:
-    """Every place in a document, as what holds it and where it is there."""
+    """List every position in a document as a container and a key."""
     if isinstance(value, dict):
         for key, one in list(value.items()):
             yield value, key

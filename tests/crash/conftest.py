@@ -1,4 +1,4 @@
-"""The arenas of a worker."""
+"""The arenas that the tests of one worker share."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def arena() -> Iterator[Arena]:
 
 @pytest.fixture(scope="session")
 def wide_arena() -> Iterator[Arena]:
-    """One with four nodes."""
+    """An arena with four nodes."""
     yield from _arena(Arena(WORLD_SPEC))
 
 

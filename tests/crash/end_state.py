@@ -48,7 +48,7 @@ def node_uids(lab: Lab) -> dict[str, str]:
 
 
 def end_state(lab: Lab, known: Mapping[str, str]) -> dict[str, str]:
-    """Every fact about the world, by a path. `known` names the MAC addresses and Node UIDs of before."""
+    """Return the emulator's state, keyed by path. `known` names the original MAC addresses and Node UIDs."""
     snapshot = lab.snapshot()
     names = {str(vmid): str(vm["config"].get("name")) for vmid, vm in snapshot["vms"].items()}
     uuids = {str(vm["config"].get("smbios1")).removeprefix("uuid="): names[str(v)] for v, vm in snapshot["vms"].items()}
@@ -68,7 +68,7 @@ def end_state(lab: Lab, known: Mapping[str, str]) -> dict[str, str]:
 
 
 def differences(wanted: Mapping[str, str], found: Mapping[str, str]) -> list[str]:
-    """What is otherwise than it should be; a whole thing that is there, or is not, is one line."""
+    """List the differences from the expected state. A missing or extra object takes one line."""
     missing = _tops(wanted) - _tops(found)
     lines = [f"{top}: nothing of it is there" for top in sorted(missing)]
     lines += [f"{top}: should not be there" for top in sorted(_tops(found) - _tops(wanted))]
@@ -85,7 +85,7 @@ def _tops(facts: Mapping[str, str]) -> set[str]:
 
 
 def _top(path: str) -> str:
-    """What a fact is about: the first parts of its path."""
+    """Return the start of a path, which identifies the object."""
     return "/".join(path.split("/")[:TOP_PARTS])
 
 
@@ -121,7 +121,7 @@ def _plain(option: str, text: str, known: Mapping[str, str], names: Mapping[str,
 
 
 def _owned(text: str, names: Mapping[str, str]) -> str:
-    """A volume with the name of the VM whose number it bears."""
+    """Label a volume with the name of the VM that owns its VMID."""
     return _VMID.sub(lambda vmid: names.get(vmid[0], f"(no VM {vmid[0]})"), text)
 
 
@@ -160,5 +160,5 @@ def _guests(lab: Lab) -> list[str]:
 
 
 def running_tasks(lab: Lab, node: str) -> list[dict[str, Any]]:
-    """The tasks of a node that go on, as Proxmox lists them."""
+    """Return the running tasks of a node, as Proxmox lists them."""
     return list(json.loads(lab.shell(node, f"pvesh get /nodes/{node}/tasks --source active --output-format json")))

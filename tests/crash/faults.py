@@ -47,7 +47,7 @@ _PLAIN_WORD = re.compile(r"[a-z][\w-]*")
 
 @dataclass(frozen=True, slots=True, order=True)
 class RequestKind:
-    """A kind of request to one machine, in the words of the lab's fault `on`."""
+    """A kind of request to one machine, as the emulator's fault `on` selects it."""
 
     machine: str
     method: str = ""
@@ -59,7 +59,7 @@ class RequestKind:
 
     @property
     def effects(self) -> Iterator[str]:
-        """What can happen to it."""
+        """Return the faults that apply to this kind of request."""
         wire = "api" if self.method else "ssh"
         for name, only_on in EFFECTS.items():
             is_task = bool(_STARTS_TASK.fullmatch(f"{self.method} {self.path}" if self.method else self.command))
@@ -69,18 +69,18 @@ class RequestKind:
 
     @property
     def anywhere(self) -> RequestKind:
-        """The same request, to whichever machine it goes."""
+        """Return the same kind of request for any machine."""
         return RequestKind("", self.method, self.path.replace(f"/nodes/{self.machine}", "/nodes/*"), self.command)
 
     @property
     def options(self) -> dict[str, Any]:
-        """The options of the fault that aim at it."""
+        """Return the fault options that select this kind of request."""
         aim = {"method": self.method, "path": self.path, "command": self.command}
         return {"node": self.machine, **{name: value for name, value in aim.items() if value}}
 
 
 def kind_of(arrival: Arrival) -> RequestKind:
-    """The kind that a request is of."""
+    """Classify a request."""
     if arrival.method:
         path = re.sub(r"UPID:[^/]+", "*", arrival.path)
         path = re.sub(r"(?<=/content/).+", "**", re.sub(r"(?<=/qemu/)\d+|(?<=/storage/)[^/]+", "*", path))
@@ -97,7 +97,7 @@ def kind_of(arrival: Arrival) -> RequestKind:
 
 @dataclass(slots=True)
 class KindRecorder:
-    """Notes the kinds of requests of a run; lets them all through."""
+    """Records the kinds of requests in a run without affecting them."""
 
     seen: dict[RequestKind, None] = field(default_factory=dict)
 
@@ -109,7 +109,7 @@ class KindRecorder:
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """A fault at a kind of request: `times` it is hit, 0 for always."""
+    """A fault that hits a kind of request `times` times, or always if that is 0."""
 
     kind: RequestKind
     do: str
@@ -121,7 +121,7 @@ class Fault:
 
 @dataclass(frozen=True, slots=True)
 class Reference:
-    """A story without a fault: the kinds of its requests, the VMs that it deletes, nodes whose VM it leaves down."""
+    """The result of an undisturbed scenario: its kinds of requests, and the VMs that it deletes or leaves down."""
 
     story: Story
     via: str
@@ -131,7 +131,7 @@ class Reference:
 
     @property
     def faults(self) -> Iterator[Fault]:
-        """All there are. What several machines are asked alike is broken at the first and at the last of them."""
+        """List all faults. A request that goes to several machines is tried on the first and the last."""
         alike: dict[RequestKind, list[RequestKind]] = {}
         for kind in self.kinds:
             alike.setdefault(kind.anywhere, []).append(kind)
@@ -141,7 +141,7 @@ class Reference:
 
 
 def without_fault(arena: Arena, story: Story, via: str) -> Reference:
-    """Run a story without a fault."""
+    """Run a scenario without a fault."""
     story.begin(arena)
     before, kinds = machines(arena), KindRecorder()
     arena.lab.on_request(kinds.take)
@@ -153,7 +153,7 @@ def without_fault(arena: Arena, story: Story, via: str) -> Reference:
 
 
 def with_fault(arena: Arena, reference: Reference, fault: Fault) -> list[str]:
-    """Run the story with a fault, then again without it. Returns the problems."""
+    """Run the scenario with a fault and again without it, and return the problems."""
     reference.story.begin(arena)
     before = machines(arena)
     try:
@@ -197,7 +197,7 @@ def _afterwards(arena: Arena, reference: Reference) -> Iterator[str]:
 
 
 def wrong(run: Ended) -> Iterator[str]:
-    """What is wrong with a run whatever happens to it."""
+    """Check the rules that a run must follow under any fault."""
     yield from never_said(run)
     if run.exit_code not in (0, 1, 3):
         yield f"exit code {run.exit_code}: {last_lines(run)}"
@@ -207,7 +207,7 @@ def wrong(run: Ended) -> Iterator[str]:
 
 
 def _stop_tasks(lab: Lab) -> None:
-    """A person stops what does not end."""
+    """Stop hanging tasks, as a user would."""
     for node in lab.spec.nodes:
         for task in running_tasks(lab, node.name):
             lab.shell(node.name, f"pvesh delete /nodes/{node.name}/tasks/{task['upid']}")

@@ -21,7 +21,7 @@ def plant(lab: Lab, vm: str) -> None:
 
 
 def contents(lab: Lab, vm: str) -> dict[str, str]:
-    """By the paths of end_state; empty if the VM is off."""
+    """Return the data, keyed as in `end_state`. It is empty if the VM is off."""
     with suppress(KeyError):
         return {f"/data/{vm}{path}": lab.shell(vm, f"cat {path} || true").strip() for path in FILES}
     return {}

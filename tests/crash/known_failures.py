@@ -12,18 +12,18 @@ BETWEEN = " :: "
 
 @dataclass(frozen=True, slots=True)
 class KnownFailure:
-    """Names that fit `pattern` are left out, for this reason."""
+    """The reason for skipping the cases whose names match `pattern`."""
 
     pattern: str
     reason: str
 
 
 def known_failures(path: Path = LIST) -> list[KnownFailure]:
-    """The lines of the list; empty ones and those that begin with # say nothing."""
+    """Parse the list, ignoring blank lines and comments."""
     lines = [line.strip() for line in path.read_text(encoding="utf-8").splitlines()]
     return [KnownFailure(*line.split(BETWEEN, 1)) for line in lines if line and not line.startswith("#")]
 
 
 def reason_for(name: str, known: list[KnownFailure]) -> str:
-    """Why a case is left out; empty when it is not."""
+    """Return why a case is skipped, or an empty string."""
     return next((one.reason for one in known if fnmatchcase(name, one.pattern)), "")

@@ -1,4 +1,4 @@
-"""One killed run, and whether running again brings what would have come without it."""
+"""Kills a run, repeats it, and compares the result with that of an undisturbed run."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ NEVER_SAID = ("Traceback (most recent call last)", "internal error in homelab")
 
 @dataclass(frozen=True, slots=True)
 class Reference:
-    """A story without a crash: its crash points, the MACs of before, and what there is in the end."""
+    """The crash points, original MAC addresses and end state of an undisturbed scenario."""
 
     story: Story
     via: str
@@ -36,7 +36,7 @@ class Reference:
 
 
 def without_crash(arena: Arena, story: Story, via: str) -> Reference:
-    """Run a story without a crash. Raises AssertionError if that alone does not end well."""
+    """Run a scenario without a crash. Raises AssertionError if it fails."""
     story.begin(arena)
     known, uids = macs(arena.lab), node_uids(arena.lab)
     recorder = Recorder()
@@ -62,7 +62,7 @@ def _end(arena: Arena, story: Story, known: Mapping[str, str]) -> dict[str, str]
 
 
 def crash(arena: Arena, reference: Reference, point: CrashPoint, *, is_other_machine: bool = False) -> list[str]:
-    """Kill the first run at a point, run again; what is then not as it should be."""
+    """Kill the first run at a crash point, run again, and return the problems."""
     reference.story.begin(arena)
     before, known = vms_of_nodes(arena.lab), {**reference.macs, **node_uids(arena.lab)}
     killer = Killer(point, arena.tool.kill)
@@ -94,7 +94,7 @@ def crash(arena: Arena, reference: Reference, point: CrashPoint, *, is_other_mac
 
 
 def _still_in_trouble(arena: Arena, reference: Reference, before: Mapping[str, str]) -> list[str]:
-    """What is wrong after the next run, which has the same trouble; then that is over."""
+    """Check a run while the fault persists, and then clear the fault."""
     run = reference.story.run(arena, reference.via)
     problems = [*never_said(run), *broken_promises(arena.lab, before)]
     arena.clear_faults()
@@ -103,7 +103,7 @@ def _still_in_trouble(arena: Arena, reference: Reference, before: Mapping[str, s
 
 
 def _run_again(arena: Arena, reference: Reference) -> list[Ended]:
-    """Once, and once more where the tool asks for it."""
+    """Repeat the run, and do so a second time if homelab asks for it."""
     runs = [reference.story.run(arena, reference.via)]
     while len(runs) < RUNS_AGAIN and runs[-1].exit_code == 3 and RETRY_HINT.search(runs[-1].err):
         arena.pass_time(PAUSE_S[Moment.BEFORE])
@@ -112,7 +112,10 @@ def _run_again(arena: Arena, reference: Reference) -> list[Ended]:
 
 
 def _compared(facts: Mapping[str, str], reference: Reference, is_other_machine: bool) -> Mapping[str, str]:
-    """Another machine does not know what a deleted VM had; a VM that never ran has nothing that has to be kept."""
+    """Select the state to compare.
+
+    Another machine cannot know the settings of a deleted VM, and a VM that never ran has nothing to preserve.
+    """
     left_out = ("/config/net", "/config/description") if is_other_machine else ()
     if not reference.story.keeps_macs:
         left_out = (*left_out, "/config/net")
@@ -120,18 +123,18 @@ def _compared(facts: Mapping[str, str], reference: Reference, is_other_machine: 
 
 
 def never_said(run: Ended) -> list[str]:
-    """Words that no run may say."""
+    """Check for phrases that no run may print."""
     return [f"said {words!r}: {last_lines(run)}" for words in NEVER_SAID if words in run.text]
 
 
 def last_lines(run: Ended) -> str:
-    """The end of what a run said."""
+    """Return the end of a run's output."""
     said = [line.strip() for line in run.err.splitlines() if line.strip()]
     return " | ".join(said[-3:])
 
 
 def one_of_each_kind(references: Sequence[Reference]) -> Iterator[tuple[Reference, CrashPoint]]:
-    """Of each kind of write and each moment one point, taken from one story after the other."""
+    """Choose one crash point for each kind of write and each moment, rotating through the scenarios."""
     by_kind: dict[tuple[str, Moment], list[list[tuple[Reference, CrashPoint]]]] = {}
     for reference in references:
         own: dict[tuple[str, Moment], list[tuple[Reference, CrashPoint]]] = {}

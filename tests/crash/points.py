@@ -1,4 +1,4 @@
-"""The moments at which a run is killed: each of its writes, before, after and during."""
+"""The crash points of a run: before, during and after each write."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _TAKES_NO_TIME = re.compile(r"(mkdir|find|mv|rm|mktemp|systemctl|touch|chmod|ln)
 
 
 class Moment(Enum):
-    """When, as seen from the write."""
+    """The time of the kill, relative to the write."""
 
     BEFORE = "before"
     AFTER = "after"
@@ -44,7 +44,7 @@ class Moment(Enum):
 
 @dataclass(frozen=True, slots=True, order=True)
 class Write:
-    """A write by what it is: the `number`th of its like on that machine."""
+    """Identifies a write as the `number`th identical one on a machine."""
 
     machine: str
     what: str
@@ -55,14 +55,14 @@ class Write:
 
     @property
     def kind(self) -> str:
-        """What it is, wherever and on whichever VM it is done: method and path, or the first words of a command."""
+        """The method and path, or the start of the command, regardless of machine and VM."""
         if self._is_api:
             return re.sub(r"(?<=/nodes/)[^/]+|(?<=/storage/)[^/]+|(?<=/qemu/)\d+", "*", self.what)
         return " ".join(_KIND_WORDS.findall(self.what)[:3])
 
     @property
     def is_on_proxmox(self) -> bool:
-        """Is it the wire to Proxmox that it goes by? To guests and to k3s there is only one."""
+        """Whether the write goes to Proxmox, the only target that has two transports."""
         return self._is_api or self.what.split()[0] in ("qm", "pvesh", "pvesm") or "/lib/vz" in self.what
 
     @property
@@ -76,7 +76,7 @@ class Write:
 
     @property
     def moments(self) -> Iterator[Moment]:
-        """The moments at which it makes a difference to be killed."""
+        """The moments at which a kill has distinct effects."""
         yield from (Moment.BEFORE, Moment.AFTER)
         if _STARTS_TASK.fullmatch(self.what) if self._is_api else not _TAKES_NO_TIME.match(self.what):
             yield Moment.DURING
@@ -94,7 +94,7 @@ class CrashPoint:
 
 
 def what_is_written(arrival: Arrival) -> str:
-    """One line for a write, the same in every run."""
+    """Describe a write in one line that is the same in every run."""
     if arrival.method:
         return f"{arrival.method} {arrival.path}"
     line = without_prefix(" ".join(arrival.command_line.split()))
@@ -110,7 +110,7 @@ def without_prefix(command_line: str) -> str:
 
 @dataclass(slots=True)
 class Recorder:
-    """Notes every write of a run; it lets them all through."""
+    """Records every write of a run without affecting it."""
 
     writes: list[Write] = field(default_factory=list)
     _seen: Counter[tuple[str, str]] = field(default_factory=Counter)
@@ -131,9 +131,9 @@ class Recorder:
 
 @dataclass(slots=True)
 class Killer:
-    """Kills the run at a point. What a dying run had sent before and the lab reads later counts as not sent.
+    """Kills the run at a crash point, and drops any of its requests that arrive later.
 
-    Once that run `is_over`, the next one's requests pass.
+    Once `is_over` is set, the requests of the next run pass.
     """
 
     point: CrashPoint

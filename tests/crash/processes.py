@@ -1,4 +1,4 @@
-"""Runs of the tool as processes of their own, with the emulator's clock, to be killed at any moment."""
+"""Runs homelab in separate processes that share the emulator's clock and can be killed at any moment."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ class Endless(AssertionError):
 
 
 class OutOfStep(Exception):
-    """What the warm process says is not what is due."""
+    """The preloaded process sent an unexpected message."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """A run that ended: its exit code (KILLED if it was killed), what it said, the lab seconds that it took."""
+    """The exit code (or KILLED), output and simulated duration of a run."""
 
     exit_code: int
     out: str
@@ -46,14 +46,14 @@ class Ended:
 
     @property
     def text(self) -> str:
-        """Both outputs."""
+        """The combined stdout and stderr."""
         return self.out + self.err
 
 
 class ClockServer:
-    """Lets runs in other processes read a clock, in a file beside the socket, and move it.
+    """Lets other processes advance a clock through a socket, and read it from a file beside that socket.
 
-    Made before anything else that listens to the clock, so that nobody sees an old time.
+    Create it before any other listener of the clock, so that none of them sees an outdated time.
     """
 
     def __init__(self, clock: SteppingClock, path: Path) -> None:
@@ -81,13 +81,13 @@ class ClockServer:
         self._thread.start()
 
     def close(self) -> None:
-        """Take no more connections."""
+        """Stop accepting connections."""
         self._server.server_close()
         Path(self.path).unlink(missing_ok=True)
 
 
 class Tool:
-    """Starts one run of the tool at a time, each a fork of a warm process, which begins with the first."""
+    """Runs homelab one command at a time, by forking a preloaded process that starts on first use."""
 
     def __init__(self, clock: SteppingClock, folder: Path) -> None:
         self.folder = folder
@@ -101,7 +101,7 @@ class Tool:
         self._lock = threading.Lock()
 
     def start(self) -> None:
-        """Have the warm process ready, if it is not yet."""
+        """Start the preloaded process unless it is running."""
         if self._process is None:
             self._channel, other = socket.socketpair()
             self._process = _start_warm(other)
@@ -110,7 +110,7 @@ class Tool:
             self._hear("ready")
 
     def close(self) -> None:
-        """End the warm process."""
+        """Stop the preloaded process."""
         if self._process is not None:
             self._lines.close()
             self._channel.close()
@@ -148,7 +148,7 @@ class Tool:
         return Ended(exit_code, _text(out), _text(err), self._clock.now() - began_at)
 
     def kill(self) -> None:
-        """End the run at once, as the kernel does, if one goes on; from any thread."""
+        """Kill the current run, if any. Any thread may call this."""
         with self._lock, suppress(ProcessLookupError):
             if self._run is not None:
                 signal.pidfd_send_signal(self._run, signal.SIGKILL)
@@ -165,7 +165,7 @@ class Tool:
         self._lines.flush()
 
     def _hear(self, what: str) -> str:
-        """What is said of a matter; anything else is a mistake of ours."""
+        """Read the expected message. Any other message is a bug in the harness."""
         matter, _, said = self._lines.readline().strip().partition(" ")
         if matter != what:
             raise OutOfStep(f"the warm process says {matter or 'nothing'} where {what} is due")

@@ -29,7 +29,7 @@ def rebuild_arguments(lab: Lab) -> list[str]:
 
 
 def contents(lab: Lab) -> dict[str, str]:
-    """By the paths of end_state; empty if the VM is off."""
+    """Return the files, keyed as in `end_state`. The result is empty if the VM is off."""
     with suppress(KeyError):
         files = lab.shell(NAME, f"find {' '.join(DIRECTORIES)} /mnt/data -type f || true").split()
         entries = sorted(lab.shell(NAME, "grep /mnt/ /etc/fstab || true").splitlines())

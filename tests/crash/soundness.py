@@ -1,4 +1,4 @@
-"""What has to be so whenever a run has reported success, whatever happened before."""
+"""Invariants that must hold after every successful run."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ def vms_of_nodes(lab: Lab) -> dict[str, str]:
 
 
 def broken_promises(lab: Lab, before: Mapping[str, str]) -> Iterator[str]:
-    """What may never be once a run has ended by itself, or the next one after a run that was killed.
+    """Check the invariants for a run that was not killed, even if the previous one was.
 
-    `before`: the nodes' VMs as they were, by `vms_of_nodes`.
+    `before` is the earlier result of `vms_of_nodes`.
     """
     named = _named_for_nodes(lab)
     there = {str(vm["config"].get("smbios1")) for _, vm in named}
@@ -45,7 +45,7 @@ def broken_promises(lab: Lab, before: Mapping[str, str]) -> Iterator[str]:
 
 
 def strangers_joined(lab: Lab) -> Iterator[str]:
-    """VMs that are members of a k3s cluster which is not theirs."""
+    """List the VMs that have joined the wrong k3s cluster."""
     _, *others = lab.snapshot()["k3s"]
     for cluster in others:
         yield from (f"{name} has joined another cluster" for name in cluster["nodes"] if name.startswith(OURS))
@@ -64,7 +64,7 @@ def _named_for_nodes(lab: Lab) -> list[tuple[str, Any]]:
 
 
 def unsound(lab: Lab, *, joins: bool = True) -> list[str]:
-    """Everything that is not as it has to be when all configured nodes have their VM, and all VMs are members."""
+    """List the violations of the state in which every configured node has a VM that has joined k3s."""
     snapshot = lab.snapshot()
     return [
         *_vms(snapshot["vms"], [node.name for node in lab.spec.nodes]),
@@ -75,7 +75,7 @@ def unsound(lab: Lab, *, joins: bool = True) -> list[str]:
 
 
 def leftovers(lab: Lab, snapshot: Mapping[str, Any]) -> Iterator[str]:
-    """Disks without a VM, a VM that tested its host, the mark of a run, files that were for a moment only."""
+    """List orphaned disks, probe VMs, cluster locks and temporary files."""
     for place, volumes in snapshot["volumes"].items():
         for volume in volumes:
             owner = _OWNER.search(volume)

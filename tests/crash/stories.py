@@ -1,4 +1,4 @@
-"""The scenarios of `scripts/demo`, each as an initial state, a command and its repetition."""
+"""The scenarios of the crash and fault tests, each with an initial state and a command that is repeated."""
 
 from __future__ import annotations
 
@@ -22,14 +22,16 @@ ONE_DISK = {"disks": 1}
 
 @dataclass(frozen=True, slots=True)
 class Story:
-    """A seed, what is broken while the first run goes on, what is done, and the exit code of doing it again.
+    """A scenario: a seed, the faults during the first run, a command, and the exit code of repeating it.
 
-    `keeps_macs`: the VM that is replaced has been running, so its MAC addresses are to be kept. `lasts`: what is broken
-    still is when it is done again for the first time; nothing may be lost by then. `command`: what is run, if that is
-    not a plain run. `first`: a command that was run well before, and `typed`: what a person then typed on pve3.
-    `saved`: the nodes whose VMs Proxmox has saved; they come back from that after the faults, and are not started.
-    `data_on`: the VM on which a person has files. `works_once`: the command is refused after it has succeeded, and
-    suggests a plain run instead. `plain_run_follows`: after a kill, a plain run comes before the command is repeated.
+    `command` replaces the plain run. `first` is a command that has succeeded earlier, and `typed` is what the user then
+    ran on pve3. `data_on` is the VM with user files. `saved` lists the nodes whose VMs are restored from Proxmox
+    backups after the faults, and are not started.
+
+    With `keeps_macs`, the rebuilt VM has run before, so it must keep its MAC addresses. With `lasts`, the faults
+    persist through the first repetition, which must lose nothing. With `works_once`, the command is refused after it
+    has succeeded, and suggests a plain run. With `plain_run_follows`, a plain run comes between the kill and the
+    repetition.
     """
 
     name: str
@@ -51,7 +53,7 @@ class Story:
     has_changed_script: bool = False
 
     def begin(self, arena: Arena) -> None:
-        """The world before the first run."""
+        """Set up the initial state."""
         arena.begin(self.seed, self.options)
         if self.data_on:
             home_data.plant(arena.lab, self.data_on)
@@ -67,7 +69,7 @@ class Story:
         bring_back()
 
     def run(self, arena: Arena, via: str) -> Ended:
-        """What the person does."""
+        """Run the scenario's command."""
         if self.is_deletion:
             return arena.delete(AGENT_NODE, AGENT_VMID, "--yes", "--via", via, **self.settings)
         words = [str(max(arena.backups())) if word == FILE else word for word in self.command.split()]

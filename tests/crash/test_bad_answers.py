@@ -1,4 +1,4 @@
-"""Whatever an answer holds or a command prints: no traceback, a cure for every error, no VM lost, none made twice."""
+"""Malformed responses cause no traceback, no error without a fix, and no lost or duplicate VM."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A run that is killed at any write heals when it is run again: the same end as if it had never been killed."""
+"""A run that is killed at any write reaches the normal end state when it is repeated."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def _reference(arena: Arena, story: str, via: str) -> Reference:
 
 
 def _unhealed(arena: Arena, points: Iterable[tuple[Reference, CrashPoint]], *, is_other_machine: bool = False) -> str:
-    """The points after which the end is another one, each with what is wrong, as one text."""
+    """Describe each crash point that ends in a different state."""
     wrong = []
     for reference, point in points:
         name = f"{'elsewhere ' if is_other_machine else ''}{reference.story.name} {reference.via} {point}"
@@ -56,7 +56,7 @@ def test_rebuild_killed_at_any_write_reaches_the_normal_end_state(arena: Arena, 
 
 @pytest.mark.parametrize("via", WIRES)
 def test_scenarios_killed_at_one_write_of_each_kind_reach_the_normal_end_state(arena: Arena, via: str) -> None:
-    """Every seventh of them; `scripts/bench --crash-matrix` has all."""
+    """This tries every seventh point; `scripts/bench --crash-matrix` tries them all."""
     references = [_reference(arena, name, via) for name in ELSEWHERE]
     points = [(one, point) for one, point in one_of_each_kind(references) if is_worth_trying(point, via)]
 
@@ -96,7 +96,7 @@ def test_files_and_node_survive_a_kill_while_the_old_disk_is_read(arena: Arena) 
 
 
 def test_killed_upgrade_ends_with_the_new_release_everywhere_and_no_node_cordoned(arena: Arena) -> None:
-    """With a program exchanged, a Node being drained, the last one cordoned; `scripts/bench` has all writes."""
+    """Kills after a binary is swapped, during a drain and after the last cordon. `scripts/bench` tries all writes."""
     reference = without_crash(arena, STORIES["upgrade"], "ssh")
     drains = [
         point for point in reference.points if "kubectl drain" in point.write.what and point.moment is Moment.DURING

@@ -1,4 +1,4 @@
-"""Whatever happens to a request, no VM is lost, other nodes are finished, and the next run mends what is left."""
+"""When any request fails, no VM is lost, the other nodes are finished, and the next run recovers."""
 
 from __future__ import annotations
 

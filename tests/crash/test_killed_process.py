@@ -1,4 +1,4 @@
-"""The same with nothing shared: `python -m homelab.main` against `python -m pvelab`, real time, kill -9."""
+"""Crash recovery with fully separate homelab and emulator processes, in real time and with kill -9."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ NODES = ("pve1", "pve2", "pve3")
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """A lab in a process of its own, as a person with its `.env` sees it."""
+    """An emulator in a separate process, accessed only through its `.env`."""
 
     folder: Path
     env: Mapping[str, str]
 
     def get(self, path: str) -> Any:
-        """The data of a GET, asked of the first node with the token."""
+        """Send a GET to the first node with the token, and return the data."""
         host, port = self.env["PVE_IPS"].partition(",")[0], self.env["PROXMOX_PORT"]
         answer = requests.get(
             f"https://{host}:{port}/api2/json{path}",
@@ -58,7 +58,7 @@ class Site:
 
 @pytest.fixture
 def site(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Site]:
-    """Its parameter is the seed, and what makes the task slow that the run is killed in."""
+    """The parameter gives the seed, and the fault that slows the task during which the run is killed."""
     seed, fault = request.param
     command = [sys.executable, "-m", "pvelab", "--seed", seed, "--pace", PACE, "--folder", str(tmp_path)]
     command += ["--fault", fault]

@@ -54,7 +54,7 @@ CONFIRMATIONS = {"restore": ["--yes"], "upgrade": ["--yes"], "destroy": ["--keep
 
 
 class User:
-    """Runs commands with the settings of a story, and keeps a transcript."""
+    """Runs commands with the settings of a scenario, and keeps a transcript."""
 
     def __init__(self, arena: Arena, story: Story) -> None:
         self._arena = arena

@@ -1,7 +1,7 @@
-"""A process with the tool loaded and one thread: every run is a fork of it, which a SIGKILL ends as it would any run.
+"""A single-threaded process that preloads homelab, and forks once for each run so that the run can be killed.
 
-Started as `python -m crash.warm FD`. Over the socket FD it takes one order a line, answers with the process id of the
-run, lets it go at the next line, and answers with its exit code (negative: the signal that ended it).
+Start it as `python -m crash.warm FD`. It reads one order per line from the socket FD, and replies with the run's
+process ID. The next line starts the run, and the reply is its exit code, or the negated signal that ended it.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ DEFECT = 70
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """A run: `command` is main or delete_vm. Of every second that it would wait for the network, `patience` pass."""
+    """A request for a run. `command` is main or delete_vm, and network timeouts are scaled by `patience`."""
 
     command: str
     arguments: tuple[str, ...]
@@ -66,7 +66,7 @@ class Order:
 
 
 def face_of(path: str, now: float | None = None) -> mmap.mmap:
-    """The time that the clock behind the socket shows, in memory that processes share; set to `now` at first."""
+    """Map the shared memory that holds the clock's time, with `now` as its initial value."""
     face = Path(f"{path}.face")
     if now is not None:
         face.write_bytes(FACE.pack(now))
@@ -83,7 +83,7 @@ def _skipped_s() -> float:
 
 
 class RemoteClock:
-    """The clock of the process that has the lab. Each thread sleeps over a connection of its own."""
+    """The clock of the emulator's process. Each thread uses its own connection to sleep."""
 
     def __init__(self, path: str, lab_pid: int) -> None:
         self._path = path
@@ -96,7 +96,7 @@ class RemoteClock:
         return float(FACE.unpack_from(self._face)[0]) + _skipped_s()
 
     def sleep(self, seconds: float) -> None:
-        """Let lab time pass; raises ValueError where time.sleep would."""
+        """Advance simulated time. Raises ValueError if time.sleep would."""
         if seconds < 0:
             raise ValueError("time does not go back")
         wait_for_turn([self._lab_pid])
@@ -111,7 +111,7 @@ class RemoteClock:
 
 
 def main(descriptor: int) -> None:
-    """Take orders until the other end is closed."""
+    """Process orders until the socket is closed."""
     _load()
     is_practised = False
     with socket.socket(fileno=descriptor) as channel, channel.makefile("rw") as lines:
@@ -139,7 +139,7 @@ def _load() -> None:
 
 
 def _practise(order: Order) -> None:
-    """A run about a node that is not configured, which contacts nobody: it has compiled what each run begins with."""
+    """Warm up the startup code with a run for an unconfigured node, which contacts nothing."""
     env_file = order.arguments[order.arguments.index("--env") + 1]
     with mock.patch.dict(os.environ, order.environment, clear=True), contextlib.redirect_stderr(io.StringIO()):
         commands()["main"](["--env", env_file, "--node", "of-nobody"])
@@ -147,13 +147,13 @@ def _practise(order: Order) -> None:
 
 
 def _settle() -> None:
-    """No rounds of the garbage collector in a run, which is short: each would have the fork copy what it visits."""
+    """Avoid garbage collection in the short runs, because a fork must copy every page that it visits."""
     gc.collect()
     gc.disable()
 
 
 def _fork(order: Order) -> tuple[int, int]:
-    """The process id of the run, and what to write to for it to begin."""
+    """Fork a run. Return its process ID, and the pipe that starts it when written to."""
     waits, let_go = os.pipe()
     pid = os.fork()
     if pid == 0:
@@ -187,12 +187,12 @@ def _run(order: Order) -> int:
 
 
 def _resolve_numbers_only() -> None:
-    """No name resolves, and that at once: runs do not depend on somebody's name server."""
+    """Make every name lookup fail at once, so that runs do not depend on a DNS server."""
     socket.getaddrinfo = numbers_only(socket.getaddrinfo)
 
 
 def _be_impatient(patience: float) -> None:
-    """Where a run waits in real time, it waits a part of it; the rest has passed for the thread that waited."""
+    """Shorten real-time waits, while the waiting thread sees the full time pass."""
     from urllib3 import HTTPConnectionPool, Timeout
 
     now, wait, send = time.monotonic, threading.Condition.wait, HTTPConnectionPool.urlopen

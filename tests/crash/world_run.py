@@ -135,7 +135,7 @@ class WorldRun:
         self.arena.fault(name, **{key: value.format(node=node) for key, value in options.items()})
 
     def _switch(self, step: Switch) -> None:
-        """A person's `qm stop` is a task of theirs; a crash is nobody's."""
+        """Switch a VM off. `qm stop` leaves a task in the user's name, and a crash leaves none."""
         for vmid, vm in self._own_vms().items():
             if _name(vm) != OURS + step.node or vm["status"] != "running":
                 continue
@@ -171,12 +171,12 @@ class WorldRun:
         return ended
 
     def _has_joined(self) -> bool:
-        """Is a VM known to be in a cluster? Before the first has joined one, whichever answers is the right one."""
+        """Return whether any VM has joined a cluster. Until then, any cluster that responds is acceptable."""
         notes = [vm["config"].get("description", "") for vm in self._own_vms().values()]
         return any(MEMBER in note for note in notes) or any(self.arena.home.glob(f"{STATE}/**/k3s.json"))
 
     def _faulty(self, run: Run) -> str:
-        """The node that the fault of a run is about."""
+        """Return the node that the run's fault affects."""
         running = {vm["node"] for vm in self._own_vms().values() if vm["status"] == "running"}
         down = [node for node in self.setting.nodes if node not in running]
         return down[0] if down and run.fault in CANNOT_START else run.faulty
@@ -205,7 +205,7 @@ class WorldRun:
                 self._say(run, f"a write to a VM that is none of ours: {request.what}")
 
     def _judge_promises(self, run: Run) -> None:
-        """What holds once a run has ended by itself. A new fault may keep it from finishing what a killed one began."""
+        """Check the invariants after a run that was not killed. A new fault may leave earlier work unfinished."""
         is_new = run.fault != "" and bool(self._killed_with - {run.fault})
         for problem in broken_promises(self.arena.lab, {} if is_new else self._owed):
             self._say(run, problem)
@@ -214,7 +214,7 @@ class WorldRun:
             self._killed_with.clear()
 
     def _judge_deletions(self, run: Run, names: list[str]) -> None:
-        """Of VMs that had been finished."""
+        """Check the deletions of fully created VMs."""
         now = self.arena.clock.now()
         if len(names) > 1:
             self._say(run, f"more than one VM was deleted: {names}")
@@ -228,7 +228,7 @@ class WorldRun:
             self._deleted_at.setdefault(name, []).append(now)
 
     def _judge_parked(self, run: Run, before: Mapping[int, Any], after: Mapping[int, Any]) -> None:
-        """What a person has switched off stays off in unattended runs, unless others are down too (a power cut)."""
+        """Check that scheduled runs leave manually stopped VMs off, unless other VMs are down too (a power cut)."""
         now = {_name(vm): vm for vm in after.values()}
         kept = {OURS + node for node, condition in self.setting.condition.items() if condition is Condition.KEPT}
         down = [vm for vm in before.values() if vm["status"] != "running" and _name(vm) not in kept]
@@ -239,7 +239,7 @@ class WorldRun:
             self._parked.clear()
 
     def _come_to_rest(self) -> None:
-        """Nothing happens any more: the last run ends in what it says, and one more writes nothing."""
+        """Without further events, check that a run reports its result correctly and the next one writes nothing."""
         self.arena.pass_time(BOOTED_S)
         last = Run("auto", is_cron=False)
         ended, written = self._run_and_list_writes(last)
@@ -265,18 +265,18 @@ class WorldRun:
         return CHANGES_LATER.issuperset(self.setting.conditions) and not self._is_held() and not self._has_another_vm()
 
     def _is_held(self) -> bool:
-        """Is a VM down that was replaced within a day? It is a person's turn then."""
+        """Return whether a VM is down within a day of its rebuild, which the user must resolve."""
         now = self.arena.clock.now()
         down = [_name(vm) for vm in self._own_vms().values() if vm["status"] != "running"]
         return any(now - at < DAY_S for name in down for at in self._deleted_at.get(name, []))
 
     def _has_another_vm(self) -> bool:
-        """Is a VM with homelab's tag on a node without its own? It is a person's turn to say whether it is that."""
+        """Return whether a node lacks its VM but has another with homelab's tag, which the user must resolve."""
         absent = [node for node, condition in self.setting.condition.items() if condition is Condition.ABSENT]
         return any(one.tags == "homelab" and one.node in absent for one in self.setting.foreign)
 
     def _check_success(self, run: Run) -> None:
-        """It reported success: each VM runs, but for those that are left as they are by choice."""
+        """After a reported success, check that every VM runs unless it is deliberately left alone."""
         by_choice = [node for node, condition in self.setting.condition.items() if condition is Condition.KEPT]
         running = {_name(vm) for vm in self._own_vms().values() if vm["status"] == "running"}
         for node in self.setting.nodes:
@@ -302,14 +302,14 @@ class WorldRun:
         return {_name(vm) for vm in self._own_vms().values() if vm["node"] == node}
 
     def _others(self) -> dict[int, Any]:
-        """What foreign VMs are, without their power state, which a host's reboot changes."""
+        """Return the unmanaged VMs without their power state, which a host reboot changes."""
         vmids = [one.vmid for one in self.setting.foreign]
         vms = self.arena.lab.snapshot()["vms"]
         return {vmid: {**vms[vmid], "status": ""} for vmid in vmids if vmid in vms}
 
 
 def build(arena: Arena, setting: Setting) -> None:
-    """Bring a lab to where the setting begins."""
+    """Put the emulator into the world's initial state."""
     has_vm = [node for node, condition in setting.condition.items() if condition is not Condition.ABSENT]
     without = "+".join(node.name for node in arena.lab.spec.nodes if node.name not in has_vm)
     arena.begin("healthy", {"without": without, "disks": setting.disks})
@@ -359,13 +359,13 @@ def _name(vm: Mapping[str, Any]) -> str:
 
 
 def _is_among(vm: Mapping[str, Any], vms: Mapping[int, Any]) -> bool:
-    """Is the machine still there, or was it one that had never been finished?"""
+    """Return whether the machine still exists or was never fully created."""
     uuids = {one["config"].get("smbios1") for one in vms.values()}
     return vm["config"].get("smbios1") in uuids or UNFINISHED in str(vm["config"].get("tags"))
 
 
 def _is_ours(vm: Mapping[str, Any]) -> bool:
-    """Is it the VM of the node that it is on?"""
+    """Return whether this is the managed VM of its node."""
     return bool(vm["config"].get("name") == OURS + vm["node"])
 
 

@@ -34,7 +34,7 @@ SIMILAR_NAMES = ("k3s-vm-pve", "k3s-vm-pve10", "k3s-vm-pve1-old", "vm-pve2", "k3
 
 
 class Condition(Enum):
-    """How a configured node's VM is found."""
+    """The initial state of a configured node's VM."""
 
     HEALTHY = "healthy"
     ABSENT = "absent"
@@ -62,7 +62,7 @@ CHANGES_LATER = frozenset({Condition.HEALTHY, Condition.ABSENT}) | MAY_BE_DELETE
 
 @dataclass(frozen=True, slots=True)
 class Foreign:
-    """A VM that is none of ours."""
+    """A VM that homelab does not manage."""
 
     vmid: int
     name: str
@@ -73,9 +73,9 @@ class Foreign:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """A run of the tool; killed at its `kill_at`th write if that is not 0, with a fault if that is not empty.
+    """A homelab run with an optional fault. It is killed at its `kill_at`th write, unless that is 0.
 
-    A fault of one node is that of `faulty`; one that keeps VMs from starting rather that of a node whose VM is down.
+    A node fault affects `faulty`. A fault that prevents VM starts prefers a node whose VM is down.
     """
 
     via: str
@@ -103,7 +103,7 @@ class Wait:
 
 @dataclass(frozen=True, slots=True)
 class Switch:
-    """The VM of a node goes off: by a person's hand, or nobody's."""
+    """The VM of a node is stopped by a user, or crashes."""
 
     node: str
     is_by_person: bool
@@ -165,7 +165,7 @@ class Setting:
 
     @property
     def condition(self) -> Mapping[str, Condition]:
-        """By node."""
+        """The initial condition of each node's VM."""
         return dict(zip(self.nodes, self.conditions, strict=True))
 
 

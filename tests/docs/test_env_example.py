@@ -21,7 +21,7 @@ TOKEN = "root@pam!homelab=secret"
 
 
 def assignments(*, commented: bool) -> dict[str, str]:
-    """The keys of the example with their values; those behind `# ` too if `commented`."""
+    """Return the example's keys and values, including commented-out ones if `commented` is set."""
     return {match[2]: match[3] for match in ASSIGNMENT.finditer(EXAMPLE) if commented or not match[1]}
 
 
@@ -35,7 +35,7 @@ def read(values: dict[str, str]) -> Config:
 
 
 def comments() -> dict[str, str]:
-    """What stands above each key: its lines up to the blank one before. STORAGE_1 is explained as STORAGE_n."""
+    """Return the comment above each key, up to the previous blank line. STORAGE_1 is listed as STORAGE_n."""
     blocks = [block.rpartition("\n") for block in EXAMPLE.strip().split("\n\n")]
     return {re.sub("_1$", "_n", found[2]): text for text, _, last in blocks if (found := ASSIGNMENT.match(last))}
 

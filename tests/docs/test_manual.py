@@ -46,7 +46,7 @@ def headings(text):
 
 
 def anchors(text):
-    """How GitHub addresses headings: lower case, without punctuation, blanks as hyphens."""
+    """Return GitHub's anchors for the headings: lower case, without punctuation, and with hyphens for spaces."""
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings(text)}
 
 

@@ -27,7 +27,7 @@ needs_clients = pytest.mark.skipif(
 
 @pytest.fixture(scope="module")
 def environment(tmp_path_factory):
-    """That of somebody who has installed homelab as the README says."""
+    """The environment of a user who installed homelab as the README describes."""
     return os.environ | installed(tmp_path_factory.mktemp("user"))
 
 
@@ -48,7 +48,7 @@ def ended(command, environment):
 
 
 def script(folder, lines):
-    """What is typed, on a machine that may have no kubectl."""
+    """Return the commands as a script for a machine that may lack kubectl."""
     file = folder / "typed.sh"
     has_kubectl = shutil.which("kubectl")
     lines = [line for line in lines.splitlines() if has_kubectl or not line.startswith("kubectl ")]
@@ -129,7 +129,7 @@ def test_documented_emulator_commands_succeed_and_repair_what_they_break(environ
 
 @pytest.fixture
 def staying_lab(environment):
-    """The lab that runs until Ctrl-C."""
+    """An emulator that runs until Ctrl-C."""
     command = [sys.executable, "-m", "pvelab", "--pace", "test"]
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as process:
         yield process
@@ -137,7 +137,7 @@ def staying_lab(environment):
 
 
 def welcome(process):
-    """What the lab prints once it is up."""
+    """Return the emulator's startup message."""
     lines = []
     for line in process.stdout:
         lines.append(line.strip())

@@ -46,6 +46,6 @@ def new_login(lab: Lab, tmp_path: Path) -> Iterator[Callable[[], Shell]]:
 
 @pytest.fixture
 def shell(lab: Lab, new_login: Callable[[], Shell]) -> Shell:
-    """The VM of pve3 in a home where all is well."""
+    """A shell in the VM on pve3 of a healthy cluster."""
     lab.reset("healthy")
     return new_login()

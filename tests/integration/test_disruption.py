@@ -1,4 +1,4 @@
-"""What the cluster is asked before a VM goes down, and what it answers while something is missing."""
+"""The cluster health checks that must pass before a VM is taken down."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ LABELS = {"app": "web"}
 def manager(
     lab: Lab, shared_clock: SteppingClock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[K3sManager]:
-    """Of a home in which all is well."""
+    """The manager for a healthy cluster."""
     lab.reset("healthy")
     yield from opened(lab, shared_clock, tmp_path, monkeypatch)
 
@@ -46,13 +46,13 @@ def made(lab: Lab, version: str, kind: str, name: str, **fields: Any) -> None:
 
 
 def pod(lab: Lab, name: str, node: str = "") -> None:
-    """One that runs on a Node, or finds none."""
+    """A pod that runs on a Node or is unschedulable."""
     spec = {"containers": [{"name": "main", "image": "web"}], **({"nodeName": node} if node else {})}
     made(lab, "v1", "Pod", name, metadata={"labels": LABELS}, spec=spec, status={"phase": "Pending"})
 
 
 def reasons(manager: K3sManager) -> dict[str, tuple[str, ...]]:
-    """By member, for those that have to wait."""
+    """Return the reasons to wait, for each node that has any."""
     found = {name: reasons_to_wait(manager.servers, name, {}) for name in sorted(ALL_MEMBERS)}
     return {name: told for name, told in found.items() if told}
 

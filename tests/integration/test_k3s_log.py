@@ -15,7 +15,7 @@ TOKEN = "/var/lib/rancher/k3s/server/token"
 
 
 def start(lab: Lab, role: str = "agent", *, server: str = "", settings: str = "", version: str = "v1.33.5+k3s1") -> str:
-    """Install k3s in the VM by hand, let it try for a while, and read its log."""
+    """Install k3s in the VM manually, let it run for a while, and read its log."""
     address, unit = server or lab.k3s_servers["k3s-server"], {"server": "k3s", "agent": "k3s-agent"}[role]
     token = "" if "token:" in settings else f"token: {lab.shell('k3s-server', f'cat {TOKEN}').strip()}\\n"
     text = f"server: https://{address}:6443\\n{token}{settings}"

@@ -31,7 +31,7 @@ VMID = 210
 
 
 class Wired:
-    """Connects to a lab as the tool does, and keeps what was said about falling back."""
+    """Connects to the emulator as homelab does, and records the fallback messages."""
 
     def __init__(self, lab: Lab, clock: SteppingClock, folder: Path) -> None:
         self.lab = lab
@@ -59,7 +59,7 @@ class Wired:
             yield Proxmox(found.links, self._clock)
 
     def upload(self, node: str) -> Upload:
-        """The lab's own image, to go to a node's `local` as import content."""
+        """An upload of the emulator's image to a node's `local` storage, as import content."""
         with urllib.request.urlopen(self.lab.env["ISO_URL"]) as answer:
             data: bytes = answer.read()
         source = self._folder / "noble.qcow2"
@@ -184,7 +184,7 @@ def test_failed_task_is_the_same_kind_of_error_on_both_transports(wired: Wired, 
 
 
 def facts(pve: Proxmox, vms: Mapping[str, int]) -> list[object]:
-    """Everything that is read before a plan is made, without what changes by itself."""
+    """Return everything that is read before planning, except volatile values."""
     found: list[object] = [sorted(pve.cluster_vms(), key=lambda row: row.vmid), pve.sees_all_vms(), pve.next_vmid()]
     found.append(pve.cluster_identity())
     for node, vmid in vms.items():

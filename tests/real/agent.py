@@ -1,4 +1,4 @@
-"""QEMU's own guest agent in a real guest, asked as Proxmox asks it."""
+"""Talks to the QEMU guest agent in a real guest, as Proxmox does."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class RealAgent:
 
     @property
     def answers(self) -> bool:
-        """Whether it really does shows when it is asked."""
+        """Only a request shows whether the agent really responds."""
         return self.socket.exists() and not self.guest.is_paused
 
     def ask(self, command: str, params: Mapping[str, Any]) -> Any:
@@ -63,5 +63,5 @@ class RealAgent:
 
 
 def _text(data: str) -> str:
-    """Proxmox takes the bytes for characters, each by itself."""
+    """Decode each byte as one character, as Proxmox does."""
     return base64.b64decode(data).decode("latin-1")

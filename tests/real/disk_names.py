@@ -1,6 +1,6 @@
-"""What a VM calls its disks on Proxmox VE 8 and 9: as recorded, and as a real kernel and udev in QEMU say it now.
+"""Disk names in VMs on Proxmox VE 8 and 9, from a recording or from a real kernel and udev in QEMU.
 
-`python -m real.disk_names` asks QEMU, and writes the recording again.
+`python -m real.disk_names` boots QEMU and updates the recording.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def recorded() -> dict[str, dict[str, Names]]:
 
 
 def udev_rule(disk: Plugged) -> str:
-    """What gives a loop device the properties and links that were recorded of a disk of this kind."""
+    """Return the udev rule that gives a loop device the recorded properties and links of such a disk."""
     slot = next(slot for slot, serial in DISKS if slot.startswith(disk.bus) and bool(serial) == bool(disk.serial))
     seen = recorded()["9" if disk.has_device_id else "8"][slot]
     parts = [f'ENV{{{name}}}="{value}"' for name, value in seen["properties"].items()]
@@ -41,7 +41,7 @@ def udev_rule(disk: Plugged) -> str:
 
 
 def ask_qemu(release: str) -> dict[str, Names]:
-    """Boot a VM with DISKS, each 1 MiB larger than the one before, by which they are told apart."""
+    """Boot a VM with DISKS. Each is 1 MiB larger than the previous one, so that its size identifies it."""
     words = ["qemu-system-x86_64", "-accel", "tcg", "-m", "512", "-nographic", "-nodefaults", "-no-user-config"]
     words += ["-serial", "stdio", "-no-reboot", "-kernel", str(IMAGE / "vmlinuz"), "-initrd", str(IMAGE / "initrd")]
     words += ["-append", f"console=ttyS0 quiet panic=1 mitigations=off no_timer_check disks={len(DISKS)}"]
@@ -66,7 +66,7 @@ def ask_qemu(release: str) -> dict[str, Names]:
 
 
 def _devices(release: str, slot: str, serial: str) -> Iterator[str]:
-    """As Proxmox gives them to QEMU. Source: qemu-server, PVE/QemuServer/DriveDevice.pm.
+    """Return the QEMU arguments that Proxmox uses. Source: qemu-server, PVE/QemuServer/DriveDevice.pm.
 
     From machine version 10.0 on, which a VM without `machine:` has on Proxmox VE 9, a SCSI disk gets a device ID.
     """

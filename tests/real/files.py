@@ -26,7 +26,7 @@ class Entry:
 
 
 def _inside(method: Callable[..., Any]) -> Callable[..., Any]:
-    """Run a method in the thread that has the guest's root folder, where no link leads out of the guest."""
+    """Run a method in a thread that is confined to the guest's root directory, so that no symlink can escape."""
 
     @functools.wraps(method)
     def run(self: RealFiles, *arguments: Any, **named: Any) -> Any:
@@ -43,7 +43,7 @@ def _enter(pid: int) -> None:
 
 
 class RealFiles:
-    """What is written belongs to root; of rights, only that of others to read a file is looked at."""
+    """New files belong to root. The only permission that is checked is read access for other users."""
 
     def __init__(self, pid: int) -> None:
         self.thread = ThreadPoolExecutor(1, initializer=_enter, initargs=(pid,))

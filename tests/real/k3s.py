@@ -30,7 +30,7 @@ FLANNEL_S = 10.0
 
 @dataclass(eq=False)
 class K3sProcess:
-    """What pvelab.guest.systemd.Run is to the lab's k3s, for a process in a real guest."""
+    """The equivalent of pvelab.guest.systemd.Run for a k3s process in a real guest."""
 
     guest: GuestMachine
     argv: list[str]
@@ -65,13 +65,13 @@ class K3sProcess:
 
 @dataclass(eq=False)
 class K3sPlayer:
-    """Plays every k3s that is started in one guest."""
+    """Emulates every k3s process that starts in one guest."""
 
     guest: GuestMachine
     services: dict[K3sProcess, Program] = field(default_factory=dict)
 
     async def play(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """One process, to its end."""
+        """Emulate one process until it exits."""
         with closing(writer), suppress(ConnectionError):
             if not (line := await reader.readline()):
                 return
@@ -112,7 +112,7 @@ class RealServing(K3sServing):
     listen: Callable[[str, int], socket.socket]
 
     async def __call__(self, endpoint: Endpoint, address: str, port: int) -> RunningServer:
-        """Real guests try the ports of etcd for real, so these are open too, with nothing behind them."""
+        """Also open the etcd ports, with no service behind them, because real guests probe them."""
         api = await super().__call__(endpoint, address, port)
         sockets = [self.listen(address, one) for one in _ETCD_PORTS if endpoint.cluster.has_etcd]
         return _Ports(api, [await asyncio.start_server(lambda _, writer: writer.close(), sock=one) for one in sockets])

@@ -1,4 +1,4 @@
-"""A lab with real guests, and the clock for the tool in it: real guests live in real time."""
+"""An emulator with real guests, and a real-time clock for homelab."""
 
 from __future__ import annotations
 

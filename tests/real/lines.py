@@ -1,4 +1,4 @@
-"""The command lines of lines.txt, and how they are typed in a guest, emulated or real."""
+"""Reads the command lines in lines.txt, and runs them in an emulated or real guest."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Answer:
     err: str
 
     def comparable(self, line: str) -> tuple[object, ...]:
-        """What of it has to be the same in both guests."""
+        """Return the part of the result that must be the same in both guests."""
         return (self.exit_code,) if line.startswith("~") else (self.exit_code, _plain(self.out), _plain(self.err))
 
 
@@ -47,7 +47,7 @@ def blocks() -> dict[str, list[str]]:
 
 
 def fresh_vm(lab: Lab, release: str) -> None:
-    """Have one VM in the lab, just booted from the cloud image, with an empty data disk of 1 GiB."""
+    """Boot one VM from the cloud image, with an empty data disk of 1 GiB."""
     lab.reset("bare")
     if release == "8":
         lab.fault("hosts-upgraded", to="8.4")
@@ -62,7 +62,7 @@ def fresh_vm(lab: Lab, release: str) -> None:
 
 
 def typed(lab: Lab, line: str) -> Answer:
-    """What that VM answers."""
+    """Run in that VM, and return the result."""
     done = lab.as_admin(lambda admin: admin.site.guests.run_as_root(admin.site.guest(NAME), line.removeprefix("~")))
     return Answer(done.exit_code, done.out.decode(), done.err.decode())
 
@@ -83,7 +83,7 @@ _OF_THE_LAB = re.compile(r"k3s|kubectl|pvelab-")
 
 
 def untried(commands: Iterable[Sequence[str]]) -> list[str]:
-    """Those programs, verbs and options of these commands that no line has."""
+    """Return the programs, subcommands and options of these commands that lines.txt does not cover."""
     return sorted({use for words in set(map(tuple, commands)) for use in _uses(words)} - _tried())
 
 
@@ -95,7 +95,7 @@ def _tried() -> frozenset[str]:
 
 
 def _uses(words: Sequence[str]) -> Iterator[str]:
-    """Such as `systemctl`, `systemctl restart` and `systemctl --no-block`; one for each letter of `lsblk -dn`."""
+    """List uses such as `systemctl`, `systemctl restart` and `systemctl --no-block`. `-dn` counts as two options."""
     program = posixpath.basename(words[0]) if words else ""
     if not program or _OF_THE_LAB.match(program):
         return

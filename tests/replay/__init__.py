@@ -1,1 +1,1 @@
-"""Recorded questions put to the emulator, and its answers compared with the recorded ones."""
+"""Replays recorded requests against the emulator, and compares the responses."""

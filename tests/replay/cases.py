@@ -1,4 +1,4 @@
-"""The recorded cases, as they lie in the directory that PVELAB_RECORDINGS names."""
+"""Loads the recorded cases from the directory that PVELAB_RECORDINGS names."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ OF_K3S = "k3s.jsonl"
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """One recorded question and what came of it."""
+    """One recorded request and its response."""
 
     id: str
     via: str
@@ -37,14 +37,14 @@ def all_cases() -> list[Case]:
 
 
 def records(folder: Path = DEFAULT_FOLDER) -> Iterator[dict[str, Any]]:
-    """The cases of Proxmox VE as they are written down."""
+    """Return the raw records of the Proxmox VE cases."""
     for file in sorted(folder.glob("*.jsonl")):
         if file.name != OF_K3S:
             yield from map(json.loads, file.read_text().splitlines())
 
 
 def not_yet() -> dict[str, str]:
-    """Cases that the lab does not reproduce yet, with the reason."""
+    """Return the cases that the emulator does not reproduce yet, each with the reason."""
     lines = [line for line in NOT_YET.read_text().splitlines() if line.strip() and not line.startswith("#")]
     return dict(line.split(maxsplit=1) for line in lines)
 

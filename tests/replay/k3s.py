@@ -28,7 +28,7 @@ UNSAID = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class K3sCase:
-    """One recorded command, the machine that ran it, and what came of it."""
+    """One recorded command, the machine that ran it, and its result."""
 
     id: str
     given: str
@@ -41,7 +41,7 @@ class K3sCase:
 
     @property
     def is_of_today(self) -> bool:
-        """Does k3s still answer so? Some of what was recorded has changed since."""
+        """Whether current k3s releases still respond in this way."""
         return "not as today" not in self.note
 
 
@@ -58,14 +58,14 @@ def _case(record: Mapping[str, Any]) -> K3sCase:
 
 
 def in_the_lab(text: str, names: Mapping[str, str]) -> str:
-    """A recorded text with the lab's names, addresses and versions."""
+    """Substitute the emulator's names, addresses and versions in a recorded text."""
     for recorded, own in names.items():
         text = text.replace(recorded, own)
     return text
 
 
 def missing_lines(recorded: str, actual: str) -> list[str]:
-    """The recorded lines that are not in a log, in their order; other lines may stand between them."""
+    """Return the recorded lines that the log lacks. Order matters, and additional lines are ignored."""
     left = iter(actual.splitlines())
     skipped = (GAP, STACK, UNSAID)
     wanted = [line for line in recorded.splitlines() if not any(kind.match(line) for kind in skipped)]

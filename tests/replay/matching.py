@@ -1,4 +1,4 @@
-"""Is an answer the recorded one? Tokens stand for what varies; lists may come in any order."""
+"""Compares responses with recordings. Placeholders match variable parts, and list order is ignored."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ PROGRESS = re.compile(r"transferred .* \(\d+\.\d+%\)")
 
 
 def differences(expected: Any, actual: Any, where: str = "answer") -> list[str]:
-    """What is not as recorded, in words; nothing if all is."""
+    """Describe each difference from the recording."""
     if isinstance(expected, dict):
         return _dict_differences(expected, actual, where)
     if isinstance(expected, list):
@@ -45,7 +45,7 @@ def differences(expected: Any, actual: Any, where: str = "answer") -> list[str]:
 
 
 def text_differences(expected: str, actual: str, where: str) -> list[str]:
-    """As differences, for what a command printed: JSON is compared as such, progress lines may repeat."""
+    """Like `differences`, for command output. JSON is compared as data, and progress lines may repeat."""
     parsed = _json(expected), _json(actual)
     if all(isinstance(one, dict | list) for one in parsed):
         return differences(*parsed, where)
@@ -54,7 +54,7 @@ def text_differences(expected: str, actual: str, where: str) -> list[str]:
 
 
 def without_progress(lines: Sequence[str]) -> list[str]:
-    """Lines with only one left of each run of progress lines, whatever it says."""
+    """Collapse consecutive progress lines into one, regardless of their content."""
     kept: list[str] = []
     for line in lines:
         shown = "transferred" if PROGRESS.fullmatch(line) else line
@@ -64,7 +64,7 @@ def without_progress(lines: Sequence[str]) -> list[str]:
 
 
 def pattern(text: str) -> str:
-    """A text with tokens as a regular expression."""
+    """Convert a text with placeholders to a regular expression."""
     parts = TOKEN.split(text)
     return "".join(_token_pattern(part) if n % 2 else re.escape(part) for n, part in enumerate(parts))
 

@@ -1,4 +1,4 @@
-"""A lab of one node in the state of the recordings, with real sockets, and the clients that ask it."""
+"""A single-node emulator in the state of the recordings, with real sockets and clients."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ class Ran:
 
 
 class Stage:
-    """Runs the lab's loop in a thread; each case gets a new world behind the same sockets."""
+    """Runs the emulator's event loop in a thread. Each case gets a new state behind the same sockets."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -123,16 +123,16 @@ class Stage:
         self._loop.close()
 
     def reset(self) -> None:
-        """A new world in the state of the recordings."""
+        """Reset to the state of the recordings."""
         self.guests = StandIn()
         self.world = self.run(self._new_world())
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run something on the lab's loop."""
+        """Run a coroutine on the emulator's event loop."""
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(timeout=30)
 
     def look(self, question: Callable[[World], T]) -> T:
-        """Ask the world on its own thread."""
+        """Inspect the state on the emulator's thread."""
 
         async def ask() -> T:
             return question(self.world)
@@ -140,7 +140,7 @@ class Stage:
         return self.run(ask())
 
     def as_root(self, method: str, path: str, params: Mapping[str, str]) -> Any:
-        """A call as root in person, as the command line makes it; a task is waited for."""
+        """Call the API as root, as the command line does, and wait for any task."""
         answer = self.run(Api(self.world).call(method, path, params, ROOT_SSH, "pve1"))
         if isinstance(answer.data, str) and answer.data.startswith("UPID:"):
             self.wait_for(answer.data)
@@ -171,7 +171,7 @@ class Stage:
         return self._exchange(method, target, body, headers, request.get("timeout_s", PATIENCE_S))
 
     def data(self, path: str) -> Any:
-        """What a GET answers."""
+        """Send a GET and return its data."""
         reply = self.ask("GET", path)
         assert reply.status == 200, reply.reason
         return reply.json["data"]
@@ -182,7 +182,7 @@ class Stage:
         return found
 
     def outcome(self, method: str, path: str, **params: str) -> tuple[str, list[str]]:
-        """How a request ends: by its refusal, or by its task's exit status and what that said before."""
+        """Return a request's error, or the exit status and log of its task."""
         reply = self.ask(method, path, params=params)
         if reply.status != 200:
             return reply.reason, []
@@ -192,7 +192,7 @@ class Stage:
     def _exchange(
         self, method: str, target: str, body: bytes | None, headers: Mapping[str, str], timeout_s: float
     ) -> Reply:
-        """Over the one connection that is kept; the next request opens another where this one broke."""
+        """Send a request over the persistent connection. If that breaks, the next request reconnects."""
         self._connection.timeout = timeout_s
         if self._connection.sock:
             self._connection.sock.settimeout(timeout_s)
@@ -272,7 +272,7 @@ def _multipart(params: Mapping[str, str], upload: Mapping[str, str]) -> tuple[by
 
 
 def new_node(clock: LabClock, pve: FileSystem, name: str) -> Node:
-    """A node as the recorded one was."""
+    """Create a node that matches the recorded one."""
     files = FileSystem(clock.now)
     files.make_folder("/etc/pve", parents=True)
     files.shared["/etc/pve"] = pve

@@ -1,4 +1,4 @@
-"""The guest of the recordings: an empty disk, and in some cases a guest agent that ran on the node itself."""
+"""The guest of the recordings, which has an empty disk. In some cases, a guest agent ran on the node itself."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ OSINFO = {
 
 
 class StandIn:
-    """A GuestSide whose guests do nothing; the agent answers once it is told to."""
+    """A GuestSide whose guests do nothing. The agent responds once it is enabled."""
 
     def __init__(self) -> None:
         self.agent_answers = False
