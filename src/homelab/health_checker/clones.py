@@ -3,23 +3,22 @@
 from homelab.clients.proxmox.client import Proxmox
 from homelab.context.vm_inventory import VmInventory
 from homelab.errors import HomelabError, Interrupted, NotThere, Problem, join_hints, run_hint
-from homelab.model import VmFacts
+from homelab.model import VmConfig, VmFacts, VmRow
+from homelab.model.vm_record import VmRecord
+from homelab.planning.guards import VOLUME_OWNER
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
 
 
 def find_clone_problem(pve: Proxmox, vm: VmFacts, inventory: VmInventory) -> Problem | None:
     """Return a problem if the VM's notes were written for another VM that exists, or that may exist."""
-    noted_key = vm_notes.read(vm.config).noted_key
-    original_uuid = noted_key.system.partition(" ")[0] if noted_key else ""
-    if original_uuid in ("", vm.config.uuid):
-        return None
+    record = vm_notes.read(vm.config)
     doubt = None
-    for row in inventory.rows:
+    for row in _list_possible_originals(record, inventory):
         if row.vmid == vm.vmid or row.is_container or row.is_abandoned:
             continue
         try:
-            if pve.vm_config(row.node, row.vmid).uuid == original_uuid:
+            if _was_written_for(record, pve.vm_config(row.node, row.vmid)):
                 return _describe_clone(vm, f"{row.name} (vmid={row.vmid})")
         except NotThere:
             continue
@@ -29,6 +28,24 @@ def find_clone_problem(pve: Proxmox, vm: VmFacts, inventory: VmInventory) -> Pro
             what = f"{vm.title} may be a copy of VM {row.vmid} on {row.node}, which cannot be read"
             doubt = Problem(what, str(error), error.cure)
     return doubt
+
+
+def _list_possible_originals(record: VmRecord, inventory: VmInventory) -> list[VmRow]:
+    """Without a host key, the notes name a VM only through the VMID in the name of its data disk."""
+    if uuid := _get_noted_uuid(record):
+        return [] if uuid == record.config.uuid else list(inventory.rows)
+    owner = VOLUME_OWNER.search(record.data_disk.volume) if record.data_disk else None
+    return [row for row in inventory.rows if owner and row.vmid == int(owner[1])]
+
+
+def _was_written_for(record: VmRecord, other: VmConfig) -> bool:
+    if uuid := _get_noted_uuid(record):
+        return other.uuid == uuid
+    return other.uuid != record.config.uuid and vm_notes.read(other).data_disk == record.data_disk
+
+
+def _get_noted_uuid(record: VmRecord) -> str:
+    return record.noted_key.system.partition(" ")[0] if record.noted_key else ""
 
 
 def _describe_clone(vm: VmFacts, original: str) -> Problem:

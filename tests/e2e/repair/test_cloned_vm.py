@@ -1,5 +1,8 @@
 """A clone of one of homelab's VMs never takes over the k3s node of the original."""
 
+import re
+import shlex
+
 from support.scenarios.world import ALL_MEMBERS, ready_members, work_on
 
 BLOCK = {"NODE_4": "pve3", "VM_NAME_4": "worker", "VM_MEMORY_4": "2G", "VM_DISK_SIZE_4": "32G"}
@@ -19,6 +22,15 @@ def test_clone_is_refused_and_the_hint_adds_a_node(lab, homelab):
     lab.shell("pve3", "qm destroy 150")
     run = homelab("run", "worker", **BLOCK)
     assert ready_members(lab) == {*ALL_MEMBERS, "worker"}, run.text
+
+
+def test_clone_without_a_host_key_in_its_notes_is_recognized_by_its_data_disk(lab, homelab):
+    lab.reset("healthy")
+    notes, count = re.subn(r"homelab: SSH host key.*", "", lab.snapshot()["vms"][102]["config"]["description"])
+    lab.shell("pve3", f"qm set 102 --description {shlex.quote(notes)}; qm clone 102 150 --name worker")
+
+    assert count == 1
+    assert "is a copy of k3s-vm-pve3" in homelab("plan", "worker", **BLOCK).text
 
 
 def test_copy_counts_as_restored_once_the_original_is_gone(lab, homelab):
