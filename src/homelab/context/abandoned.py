@@ -51,11 +51,14 @@ def _check_returned(pve: ProxmoxQueries, record: AbandonedVm, report: Report) ->
 
 def _describe_return(record: AbandonedVm, vm: VmFacts) -> str:
     lines = [f"{vm.node} is back with the old {vm.title}, which homelab no longer manages"]
-    if vm.status.status != "stopped" or vm.config.starts_on_boot:
+    precautions = [] if vm.status.status == "stopped" else [f"qm stop {vm.vmid}"]
+    if vm.config.starts_on_boot:
+        precautions.append(f"qm set {vm.vmid} --onboot 0")
+    if precautions:
         danger = (
             f"It can duplicate an address or start a second k3s cluster. To keep it off, run this on {vm.node} now:"
         )
-        lines.append(run_hint(danger, f"qm stop {vm.vmid}", f"qm set {vm.vmid} --onboot 0"))
+        lines.append(run_hint(danger, *precautions))
     consent = [f"--allow-data-loss {vm.vmid}"] if record.may_have_data else []
     delete = command("delete-vm", vm.node, str(vm.vmid), *consent)
     return join_hints(*lines, run_hint("When you need nothing more from its disks, delete it:", delete))

@@ -11,7 +11,7 @@ from support.scenarios.harness import Homelab
 from support.scenarios.interruptions import killed_at_command
 from support.scenarios.long_waits import with_sparse_polling
 from support.scenarios.saved_home import FIRST, SavedHome
-from support.scenarios.world import address, ready_members, voters
+from support.scenarios.world import address, k3s, ready_members, voters
 
 SECOND = "k3s-vm-pve2"
 THIRD = "k3s-vm-pve3"
@@ -29,6 +29,14 @@ def lose(lab, *hosts):
 def wait_five_minutes(lab):
     with suppress(NotSettled):
         lab.wait_until(lambda: False, 320)
+
+
+def bring_back_third_host(lab):
+    """Its old server learns of its removal at the first boot, and tries to rejoin at the second."""
+    lab.clear_faults()
+    wait_five_minutes(lab)
+    lab.shell("pve3", "qm stop 102; qm start 102")
+    wait_five_minutes(lab)
 
 
 def hinted(run, start):
@@ -88,6 +96,32 @@ def test_three_hosts_lose_one_and_return_to_three_servers(lab, three_servers):
     assert home(*GIVE_UP).exit_code == 1  # the name now means the replacement
 
 
+def test_given_up_server_that_returns_does_not_displace_its_replacement(lab, three_servers):
+    home = three_servers
+    lose(lab, "pve3")
+    set_printed_values(home, succeeds(home(*GIVE_UP)))
+    succeeds(home())
+    replaced = k3s(lab)
+    bring_back_third_host(lab)
+
+    succeeds(home(*hinted(succeeds(home()), "delete-vm"), "--yes"))
+
+    assert hosts_of(lab, THIRD) == ["pve2"]
+    assert k3s(lab) == replaced
+
+
+def test_ha_resource_is_given_up_over_ssh_only_after_its_removal_from_ha(lab, three_servers):
+    lab.shell("pve3", "ha-manager add vm:102 --state ignored")
+    lose(lab, "pve3")
+
+    refused = three_servers(*GIVE_UP, "--force", "--via", "ssh")
+    assert (refused.exit_code, voters(lab)) == (1, [FIRST, SECOND, THIRD])
+
+    lab.shell("pve1", shlex.join(hinted(refused, "ha-manager")))
+    succeeds(three_servers(*GIVE_UP, "--via", "ssh"))
+    assert voters(lab) == [FIRST, SECOND]
+
+
 def test_two_hosts_restore_their_only_server_and_survive_the_return_of_its_host(two_hosts):
     home = two_hosts.save()
     lab = home.lab
@@ -130,8 +164,8 @@ def test_only_listed_server_is_given_up_and_can_be_deleted_when_its_host_returns
     removal = succeeds(home(*GIVE_UP))
     assert "NODE_ENABLED" not in home.env_file.read_text()
     set_printed_values(home, removal)
-    lab.clear_faults()
-    wait_five_minutes(lab)  # for the old VM to rejoin
+    bring_back_third_host(lab)
+    assert voters(lab) == [FIRST, SECOND, THIRD]  # the old VM has rejoined
 
     succeeds(home(*hinted(home("plan"), "delete-vm"), "--yes"))
 
