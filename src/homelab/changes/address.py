@@ -11,7 +11,11 @@ from homelab.model.settings import NodeConfig
 from homelab.planning.guards import combine_guards, k3s_guards
 from homelab.planning.values import GATEWAY_OF, find_card_edits, name_network
 from homelab.planning.vm_spec import changes_address, static_address
-from homelab.vm_manager.preflight.addresses import check_address
+from homelab.runtime.imports import lazy_imports
+
+with lazy_imports():
+    from homelab.planning import new_address
+    from homelab.vm_manager.preflight import addresses as address_checks
 
 SUBJECTS = ("address", "network")
 
@@ -59,14 +63,12 @@ def choose_step(change: Change, block: NodeConfig, vm: VmFacts, k3s: K3sFacts, k
 
 
 def _advise_on_server(rebuild_hint: str, block: NodeConfig, vm: VmFacts, k3s: K3sFacts) -> str:
-    from homelab.planning.new_address import describe_move  # noqa: PLC0415 - few runs need it
-
     if not changes_address(block, vm.config):
         key = block.key("CLOUD_IP_CONFIG")
         caveat = f"A k3s server needs the same address from DHCP afterwards. To move it, set a static one in {key}."
         return rebuild_hint if static_address(block.ip_config) else join_hints(caveat, rebuild_hint)
     if k3s.is_only_server(vm):
-        return describe_move(block, vm, k3s)
+        return new_address.describe_move(block, vm, k3s)
     if guards := k3s_guards(vm, k3s):
         why, cure = combine_guards(guards)
         return join_hints(f"This takes a rebuild, which is not possible yet, because {why}.", cure)
@@ -96,7 +98,7 @@ class Address(VmSetting):
         for node, change in plan.changes:
             try:
                 if change.vm_edit:
-                    check_address(self.context.pve, node, plan.k3s, self.context.config.ssh.guest_port)
+                    address_checks.check_address(self.context.pve, node, plan.k3s, self.context.config.ssh.guest_port)
             except NodeFailed as error:
                 change = change.refused(error.problem)
             yield node, change

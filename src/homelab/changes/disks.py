@@ -11,7 +11,11 @@ from homelab.model.settings import NodeConfig
 from homelab.model.sizes import format_size
 from homelab.planning.data_disk import find_data_drive, is_in_use, split_disk_size
 from homelab.planning.values import format_gib, get_os_storage, get_size_bytes
+from homelab.runtime.imports import lazy_imports
 from homelab.vm_manager.applied import GROWING
+
+with lazy_imports():
+    from homelab.vm_manager import disk_growth
 
 KEY = "VM_DISK_SIZE"
 
@@ -53,10 +57,8 @@ class DiskSize(VmSetting):
             yield change._replace(approval=Approval.OTHER_COMMAND, cure=cure)
 
     def check(self, plan: Plan) -> Iterator[VmChange]:
-        from homelab.vm_manager.disk_growth import DiskGrower  # noqa: PLC0415 - rarely needed
-
         is_attended = not self.context.config.request.is_unattended
-        grower = DiskGrower(self.context, self.k3s)
+        grower = disk_growth.DiskGrower(self.context, self.k3s)
         for vm, change in plan.changes:
             try:
                 warnings = grower.check(vm, _get_new_bytes(change)) if change.is_applicable and is_attended else ()
@@ -67,11 +69,9 @@ class DiskSize(VmSetting):
                 yield vm, change.refused(error.problem)
 
     def apply(self, plan: Plan) -> None:
-        from homelab.vm_manager.disk_growth import DiskGrower  # noqa: PLC0415 - rarely needed
-
         for vm, change in plan.changes:
             try:
-                outcome = DiskGrower(self.context, self.k3s).grow(vm, _get_new_bytes(change))
+                outcome = disk_growth.DiskGrower(self.context, self.k3s).grow(vm, _get_new_bytes(change))
             except Interrupted:
                 raise
             except HomelabError as error:

@@ -1,7 +1,6 @@
 """K3S_SERVER_ARGS and K3S_AGENT_ARGS: rewrites the drop-in of each node whose flags differ, and restarts k3s."""
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING
 
 from homelab.changes.setting import Setting
 from homelab.clients.ssh.files import get_text
@@ -15,10 +14,12 @@ from homelab.model.k3s_args import COMPONENTS, Flag, Flags
 from homelab.model.plan import VmChange
 from homelab.model.settings import Role, Secret, Step
 from homelab.report.change_messages import CLUSTER
+from homelab.runtime.imports import lazy_imports
 from homelab.state import agent_flags
 
-if TYPE_CHECKING:
-    from homelab.k3s_manager.options.drop_ins import DropInChange
+with lazy_imports():
+    from homelab.k3s_manager.options import drop_ins
+
 
 SERVER_KEY = args_file.key_of(Role.SERVER)
 SUBJECT = "k3s flag"
@@ -73,8 +74,6 @@ class K3sFlags(Setting):
 
     def apply(self, plan: Plan) -> None:
         """Restart one node at a time. Agents that fetch a changed flag come last, and are recorded until then."""
-        from homelab.k3s_manager.options.drop_ins import DropInUpdater  # noqa: PLC0415 - rarely needed
-
         journal = self.context.journal
         nodes = [(vm, node) for vm, node in plan.members if vm.changes]
         sources = [node for vm, node in nodes if node.is_server and any(map(_is_fetched, vm.changes))]
@@ -83,7 +82,7 @@ class K3sFlags(Setting):
                 if facts.vm and facts.vm.is_running and not plan.k3s.knows_as_server(facts.vm):
                     agent_flags.record(journal, facts.vm.config.uuid, list_fetched(sources[0].settings))
         followers = [(vm, node) for vm, node in nodes if agent_flags.find(journal, node.system_uuid) is not None]
-        updater = DropInUpdater(self.context, self.k3s)
+        updater = drop_ins.DropInUpdater(self.context, self.k3s)
         if not updater.apply_all([self._rewrite(vm, node) for vm, node in nodes if (vm, node) not in followers]):
             return
         if sources:
@@ -152,17 +151,15 @@ class K3sFlags(Setting):
             return [_refuse(change, conflict) for change in changes], None
         return changes, after
 
-    def _rewrite(self, vm: NodePlan, node: K3sNode) -> "DropInChange":
-        from homelab.k3s_manager.options.drop_ins import DropInChange  # noqa: PLC0415 - rarely needed
-
+    def _rewrite(self, vm: NodePlan, node: K3sNode) -> "drop_ins.DropInChange":
         keys = " and ".join(dict.fromkeys(change.key for change in vm.changes))
         if not self._is_outdated(node):  # it only has to restart
             text = get_text(self.k3s.data_disks.ensure_mounted(vm.config, vm.facts.found), args_file.PATH) or ""
-            return DropInChange(vm.facts, node, args_file.PATH, text, keys, lambda _: True)
+            return drop_ins.DropInChange(vm.facts, node, args_file.PATH, text, keys, lambda _: True)
         flags = self.context.config.k3s.args_for(role_of(node))
         digest = args_file.digest_of(flags)
         text = args_file.render(flags)
-        return DropInChange(
+        return drop_ins.DropInChange(
             vm.facts, node, args_file.PATH, text, keys, lambda now: k3s_config.running_digest(now) == digest
         )
 

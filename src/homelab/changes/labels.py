@@ -8,6 +8,10 @@ from homelab.model import NodePlan, Plan
 from homelab.model.change import Approval, Change
 from homelab.model.plan import VmChange
 from homelab.model.settings import ZONE_LABEL, NodeConfig, Role
+from homelab.runtime.imports import lazy_imports
+
+with lazy_imports():
+    from homelab.k3s_manager.service import install
 
 KEY = "K3S_LABELS"
 
@@ -54,8 +58,6 @@ class Labels(Setting):
             self.context.report.add(self.k3s.members.set_values(vm, "label", [change.new for change in vm.changes]))
 
     def _store_zone(self, vm: NodePlan, change: Change) -> None:
-        from homelab.k3s_manager.service import install  # noqa: PLC0415 - rarely needed
-
         try:
             with self.context.report.at_work(vm.label):
                 install.replace_label(self.k3s.guests.connect(vm.config, vm.facts.found), change.old, change.new)

@@ -1,7 +1,6 @@
 """Builds the plan's list of changes from all settings, and hands each change back to its setting to be applied."""
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from homelab.changes.address import Address
 from homelab.changes.disks import DiskSize, OsStorage
@@ -26,9 +25,11 @@ from homelab.model.change import Approval, Impact
 from homelab.model.plan import VmChange
 from homelab.planning.downtime import find_rolling_blocker
 from homelab.report.change_messages import CLUSTER, list_unapplied
+from homelab.runtime.imports import lazy_imports
 
-if TYPE_CHECKING:
-    from homelab.changes.vm_restart import VmRestarts
+with lazy_imports():
+    from homelab.changes import vm_options, vm_restart
+
 
 SETTINGS: tuple[type[Setting], ...] = (
     K3sRelease,
@@ -70,9 +71,7 @@ class ChangeManager:
         self._k3s = k3s
         self._settings = [setting(context, k3s) for setting in SETTINGS]
         if any(node.options for node in context.config.nodes):
-            from homelab.changes.vm_options import VmOptions  # noqa: PLC0415 (most setups never need the schema)
-
-            self._settings.append(VmOptions(context, k3s))
+            self._settings.append(vm_options.VmOptions(context, k3s))
 
     def find(self, plan: Plan) -> Plan:
         """Return the plan with the changes of each VM. Read-only, and free of requests if nothing differs."""
@@ -151,10 +150,8 @@ class ChangeManager:
                 report.add([Outcome.failed(CLUSTER, error.problem._replace(cure=error.cure or RETRY_CURE))])
             has_restart_failed |= restarts and report.result.count(Status.FAILED) > failures_before
 
-    def _load_restarts(self) -> "VmRestarts":
-        from homelab.changes.vm_restart import VmRestarts  # noqa: PLC0415 - slow to load, and rarely needed
-
-        return VmRestarts(self._context, self._k3s)
+    def _load_restarts(self) -> "vm_restart.VmRestarts":
+        return vm_restart.VmRestarts(self._context, self._k3s)
 
     def _with_changes(self, plan: Plan, changes: list[VmChange]) -> Plan:
         config = self._context.config

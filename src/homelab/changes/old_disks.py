@@ -6,7 +6,11 @@ from homelab.changes.setting import Setting
 from homelab.model import Plan
 from homelab.model.change import Approval, Change
 from homelab.model.plan import VmChange
+from homelab.runtime.imports import lazy_imports
 from homelab.state.vm_notes import format_time
+
+with lazy_imports():
+    from homelab.vm_manager import disk_expiry
 
 KEY = "KEEP_OLD_DISK_DAYS"
 
@@ -19,8 +23,6 @@ class OldDisks(Setting):
     def find(self, plan: Plan) -> Iterator[VmChange]:
         if self.context.config.policy.keep_old_disk_days is None:
             return
-        from homelab.vm_manager import disk_expiry  # noqa: PLC0415 - most setups do not need it
-
         for vm in plan.nodes:
             for disk in disk_expiry.list_expired(self.context, vm, plan.k3s):
                 note = f"This deletes the disk ({disk.size}), which was in use until {format_time(disk.replaced_at)}."
@@ -28,8 +30,6 @@ class OldDisks(Setting):
                 yield vm, change._replace(approval=Approval.AUTOMATIC, fails_status=True)
 
     def apply(self, plan: Plan) -> None:
-        from homelab.vm_manager import disk_expiry  # noqa: PLC0415
-
         for vm in plan.changed_vms:
             if not self.context.result.has_failed(vm.label):  # the user may want to roll back
                 self.context.report.add(disk_expiry.delete_expired(self.context, vm, vm.facts.found))

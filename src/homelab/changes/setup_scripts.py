@@ -5,13 +5,16 @@ from contextlib import suppress
 
 from homelab.changes.setting import Setting
 from homelab.config.files import format_for_shell
-from homelab.config.setup_scripts import UnusableScript, combined_digest, read_scripts
 from homelab.errors import run_hint
 from homelab.model import TAG_UNFINISHED, Action, NodePlan, Plan
 from homelab.model.change import Approval, Change, Impact
 from homelab.model.plan import VmChange
+from homelab.runtime.imports import lazy_imports
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
+
+with lazy_imports():
+    from homelab.config import setup_scripts
 
 KEY = "VM_SETUP_SCRIPT"
 SUBJECT = "setup script"
@@ -45,8 +48,8 @@ def list_outdated(plan: Plan) -> list[VmChange]:
     for vm in filter(_has_os, plan.nodes):
         if scripts := vm.config.setup_scripts:
             applied = vm_notes.read(vm.facts.found.config).setup_script
-            with suppress(UnusableScript):
-                if applied != combined_digest(read_scripts(scripts)):
+            with suppress(setup_scripts.UnusableScript):
+                if applied != setup_scripts.combined_digest(setup_scripts.read_scripts(scripts)):
                     old = "an older version" if applied else ""
                     new = " and ".join(format_for_shell(script.path) for script in scripts)
                     change = Change(scripts[0].key, SUBJECT, old, new, Impact.REBUILD, approval=Approval.OTHER_COMMAND)
@@ -58,8 +61,8 @@ def list_unreadable(plan: Plan) -> Iterator[str]:
     """Yield a warning for each existing VM whose scripts cannot be read."""
     for vm in filter(_has_os, plan.nodes):
         try:
-            read_scripts(vm.config.setup_scripts)
-        except UnusableScript as error:
+            setup_scripts.read_scripts(vm.config.setup_scripts)
+        except setup_scripts.UnusableScript as error:
             yield f"{error}; this blocks rebuilds of the VMs that use it"
 
 

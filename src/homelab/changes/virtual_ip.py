@@ -9,8 +9,12 @@ from homelab.model.change import Approval, Change, Impact
 from homelab.model.plan import VmChange
 from homelab.model.settings import Role
 from homelab.planning.virtual_ip import Member, VirtualIpPlan
+from homelab.runtime.imports import lazy_imports
 from homelab.state import virtual_ips
-from homelab.vm_manager.virtual_ip import inventory, summary
+from homelab.vm_manager.virtual_ip import inventory
+
+with lazy_imports():
+    from homelab.vm_manager.virtual_ip import summary, workflow
 
 KEY = "K3S_VIP"
 SUBJECT = "virtual IP"
@@ -40,9 +44,7 @@ class VirtualIp(Setting):
         return [(vm, change.refused(problem) if problem else change) for vm, change in plan.changes]
 
     def apply(self, plan: Plan) -> None:
-        from homelab.vm_manager.virtual_ip.workflow import VirtualIpWorkflow  # noqa: PLC0415 - rarely needed
-
-        VirtualIpWorkflow(self.context, self.k3s).apply(inventory.plan_changes(self.context, plan), plan.k3s)
+        workflow.VirtualIpWorkflow(self.context, self.k3s).apply(inventory.plan_changes(self.context, plan), plan.k3s)
 
     def review(self, plan: Plan) -> Problem | None:
         """Remember that `.env` has stated the address, and return a problem if no VM can hold it."""

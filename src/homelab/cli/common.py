@@ -9,7 +9,6 @@ from pathlib import Path
 from homelab import config, context
 from homelab.cli import run_history
 from homelab.cli.command_table import COMMANDS, LOGS, SSH
-from homelab.cli.vm_names import resolve_request_by_vmid
 from homelab.config.node_names import needs_vmids
 from homelab.context import Context
 from homelab.errors import ConfigError
@@ -17,8 +16,12 @@ from homelab.model.settings import Config, RequestByName, Via
 from homelab.report import Report
 from homelab.report.printer import Ask
 from homelab.runtime.clock import Clock, SystemClock, handle_termination_signals
+from homelab.runtime.imports import lazy_imports
 from homelab.runtime.invocation import use_env_file
 from homelab.state.last_scheduled_run import ScheduledRun
+
+with lazy_imports():
+    from homelab.cli import vm_names
 
 WITHOUT_SETTINGS = ("completion", "demo", "version", LOGS)
 READ_ONLY = ("doctor", "notify", "status", SSH)
@@ -45,7 +48,7 @@ class App:
         settings = config.load(self.env_file, self.via)
         with handle_termination_signals():
             if needs_vmids(settings, request):
-                yield resolve_request_by_vmid(settings, request, self.via, self.report, self.clock)
+                yield vm_names.resolve_request_by_vmid(settings, request, self.via, self.report, self.clock)
             else:
                 yield config.with_request(settings, request)
 

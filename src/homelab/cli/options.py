@@ -3,13 +3,16 @@
 import argparse
 import sys
 from collections.abc import Callable, Collection, Iterable, Sequence
-from difflib import get_close_matches
 from functools import partial
 from pathlib import Path
 
 from homelab.cli.command_table import COMMANDS
 from homelab.model.settings import RequestByName, Via
+from homelab.runtime.imports import lazy_imports
 from homelab.runtime.invocation import program_command, version
+
+with lazy_imports():
+    import difflib
 
 VM_NAME_HELP = "the name of the VM, its VMID, or its Proxmox node"
 ENV_HELP = "read the settings from FILE instead of searching for .env"
@@ -182,7 +185,9 @@ def _parse_shared_options(
 
 def suggest_similar(word: str, known: Iterable[str]) -> str:
     """Return a question such as `did you mean status?`, or an empty string if nothing is similar."""
-    matches = [name for name in known if name.startswith(word)] or get_close_matches(word.lower(), list(known), 1)
+    matches = [name for name in known if name.startswith(word)] or difflib.get_close_matches(
+        word.lower(), list(known), 1
+    )
     return f"did you mean {' or '.join(matches)}?" if word and matches else ""
 
 

@@ -5,8 +5,11 @@ from collections.abc import Sequence
 
 from homelab.cli.command_table import COMMANDS, PLAN, RUN, format_overview
 from homelab.cli.options import RUN_OPTIONS, CommandParser, add_shared_options
-from homelab.cli.suggestions import suggest_command
+from homelab.runtime.imports import lazy_imports
 from homelab.runtime.invocation import program_command
+
+with lazy_imports():
+    from homelab.cli import suggestions
 
 HELP = "help"
 PLANNABLE_COMMANDS = ("create-cluster", "upgrade", "renew", "stop", "start", "restart", "backup", "prune")
@@ -24,7 +27,7 @@ def parse_arguments(arguments: Sequence[str], prog: str = "") -> tuple[str, argp
         return RUN, _TopLevelParser().parse_argv(argv)
     name = argv.pop(index)
     if name not in COMMANDS:
-        _TopLevelParser().error(f"unknown command {name!r}\n{suggest_command(name)}")
+        _TopLevelParser().error(f"unknown command {name!r}\n{suggestions.suggest_command(name)}")
     return name, build_parser(name, prog).parse_argv(argv)
 
 

@@ -16,15 +16,18 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from io import BufferedRandom
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, TypeVar
+from typing import Any, BinaryIO, NamedTuple, TypeVar
 
 from homelab.errors import HomelabError, join_hints
 from homelab.model.checksums import get_algorithm
 from homelab.runtime import activity, private_files
 from homelab.runtime.clock import Clock
+from homelab.runtime.imports import lazy_imports
 
-if TYPE_CHECKING:
-    from requests import Response
+with lazy_imports():
+    import requests
+    import tenacity
+    from urllib3 import exceptions
 
 
 Result = TypeVar("Result")
@@ -125,7 +128,7 @@ class _PartialFile(NamedTuple):
             return str(record.get("version", ""))
         return ""
 
-    def record_version(self, url: str, response: Response) -> None:
+    def record_version(self, url: str, response: requests.Response) -> None:
         """Record the version being downloaded. A weak ETag is ignored, because it does not identify the bytes."""
         tag = response.headers.get("ETag", "")
         date = response.headers.get("Last-Modified", "")
@@ -223,12 +226,9 @@ def send(method: str, url: str, **content: Any) -> str:
 
     A redirect is not followed, because that would lose the message.
     """
-    import requests
-    from requests.adapters import HTTPAdapter
-
     try:
         with requests.Session() as session:
-            session.mount(url.partition("//")[0], HTTPAdapter(max_retries=SEND_RETRIES))
+            session.mount(url.partition("//")[0], requests.adapters.HTTPAdapter(max_retries=SEND_RETRIES))
             response = session.request(
                 method, url, timeout=SEND_TIMEOUT_S, allow_redirects=False, stream=True, **content
             )
@@ -369,7 +369,9 @@ def _download_remainder(
     return position, digest.hexdigest()
 
 
-def _resume_offset(source: DownloadSource, partial: _PartialFile, response: Response, existing_bytes: int) -> int:
+def _resume_offset(
+    source: DownloadSource, partial: _PartialFile, response: requests.Response, existing_bytes: int
+) -> int:
     """Return the file offset at which the response starts: `existing_bytes`, or 0 if it is the whole file."""
     content_range = response.headers.get("Content-Range", "")
     if response.status_code == 200:
@@ -387,13 +389,11 @@ def _resume_offset(source: DownloadSource, partial: _PartialFile, response: Resp
 @contextmanager
 def _get(
     source: DownloadSource, headers: Mapping[str, str] | None = None, accepted: Sequence[int] = ()
-) -> Iterator[Response]:
+) -> Iterator[requests.Response]:
     """Send a GET through the proxies of the environment.
 
     Raises DownloadFailed unless the status is 200 or `accepted`.
     """
-    import requests
-
     try:
         # without compression, so that Content-Length is the length of the file
         request_headers = {"Accept-Encoding": "identity", **(headers or {})}
@@ -426,14 +426,12 @@ def _get(
         yield response
 
 
-def _read_chunks(source: DownloadSource, response: Response) -> Iterator[bytes]:
+def _read_chunks(source: DownloadSource, response: requests.Response) -> Iterator[bytes]:
     """Yield the body in chunks.
 
     Raises DownloadFailed if the body is HTML, arrives too slowly, or is shorter than Content-Length (which urllib3
     checks). The speed is measured in real time instead of by the run's clock, because the network runs in real time.
     """
-    from urllib3.exceptions import HTTPError
-
     done_bytes = 0
     started_at = time.monotonic()
     try:
@@ -446,18 +444,18 @@ def _read_chunks(source: DownloadSource, response: Response) -> Iterator[bytes]:
                 raise source.interrupted(
                     f"the download is slower than {MIN_BYTES_PER_S // 1000} kB/s ({done_bytes} bytes so far)"
                 )
-    except HTTPError as error:
+    except exceptions.HTTPError as error:
         raise source.interrupted(
             f"the download was cut off after {done_bytes} bytes: {describe_error(error)}"
         ) from error
 
 
-def _content_length(response: Response) -> int:
+def _content_length(response: requests.Response) -> int:
     text = response.headers.get("Content-Length", "")
     return int(text) if re.fullmatch(r"[0-9]{1,18}", text) else 0
 
 
-def _modified_at(response: Response) -> float | None:
+def _modified_at(response: requests.Response) -> float | None:
     try:
         return email.utils.parsedate_to_datetime(response.headers.get("Last-Modified", "")).timestamp()
     except ValueError:
@@ -466,8 +464,6 @@ def _modified_at(response: Response) -> float | None:
 
 def _retry(attempt: Callable[[], Result], clock: Clock, attempts: int = ATTEMPTS) -> Result:
     """Call `attempt` until it succeeds, with growing pauses after temporary failures."""
-    import tenacity
-
     retrying = tenacity.Retrying(
         retry=tenacity.retry_if_exception_type(TemporaryDownloadFailure),
         stop=tenacity.stop_after_attempt(attempts),

@@ -12,6 +12,10 @@ from urllib.parse import urlsplit
 from homelab.errors import HomelabError
 from homelab.model.settings import Secret
 from homelab.runtime import private_files
+from homelab.runtime.imports import lazy_imports
+
+with lazy_imports():
+    import yaml
 
 # --- reading ----------------------------------------------------------------------------------------------------------
 
@@ -146,8 +150,6 @@ def _load_file(file: Path) -> Mapping[str, Any] | None:
 
 
 def _parse(text: str, file: Path) -> Mapping[str, Any]:
-    import yaml
-
     try:
         document: Any = yaml.load(text, Loader=getattr(yaml, "CSafeLoader", yaml.SafeLoader))
     except yaml.YAMLError as error:
@@ -217,8 +219,6 @@ def add_context(path: Path, text: str, url: str, merged: Sequence[Path] = ()) ->
     `merged` are the files that kubectl reads together (KUBECONFIG); `path` may be one of them. Raises HomelabError if
     the file cannot be read or written.
     """
-    import yaml
-
     existing = _load_file(path) or {"apiVersion": "v1", "kind": "Config"}
     new = merge_context(dict(existing), _parse(text, Path("k3s.yaml")), url, path, _read_other_files(path, merged))
     try:
@@ -242,8 +242,6 @@ def read_added_url(path: Path, text: str) -> str:
 
 def render_standalone(text: str, url: str) -> str:
     """Return a kubeconfig for only the cluster at `url`, with the credentials from the k3s kubeconfig `text`."""
-    import yaml
-
     source = Path("k3s.yaml")
     new = merge_context({"apiVersion": "v1", "kind": "Config"}, _parse(text, source), url, source)
     return yaml.safe_dump(new.document, sort_keys=False)

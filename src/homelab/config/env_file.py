@@ -15,6 +15,12 @@ from homelab.config.k3s_args import DASHES, TYPOGRAPHY, has_secret_flag, join_co
 from homelab.config.keys import BY_NAME, NAMES, Key
 from homelab.errors import ConfigError, Problem, join_hints, run_hint
 from homelab.runtime import invocation
+from homelab.runtime.imports import lazy_imports
+
+with lazy_imports():
+    import difflib
+
+    from dotenv import parser as dotenv_parser
 
 # --- misspelled keys --------------------------------------------------------------------------------------------------
 
@@ -130,14 +136,12 @@ def find_similar_keys(keys: Iterable[str]) -> dict[str, str]:
     unknown = [key for key in keys if not (is_known(key) or _MALFORMED_NODE_KEY.fullmatch(key) or _is_placeholder(key))]
     if not unknown:
         return {}
-    from difflib import get_close_matches
-
     suggestions = {}
     for key in unknown:
         number = re.search(r"\d+$", key)
         names = {re.sub("_n$", f"_{number[0]}", name) for name in NAMES} if number else NAMES
         cutoff = SIMILARITY if key.isascii() else NON_ASCII_SIMILARITY
-        if close_matches := get_close_matches(key.upper(), sorted(names), 1, cutoff):
+        if close_matches := difflib.get_close_matches(key.upper(), sorted(names), 1, cutoff):
             suggestions[key] = close_matches[0]
     return suggestions
 
@@ -229,14 +233,12 @@ def read(path: Path) -> EnvFile:
 
     A misspelled key is a problem, but is read under its correct name, so that its value is checked too.
     """
-    from dotenv.parser import parse_stream
-
     written = join_continued_lines(_read_text(path))
     text, corrected = correct_keys(written)
     problems = [_corrected_key_problem(path, written, number, key) for number, key in corrected.items()]
     lines: list[EnvLine] = []
     unreadable: list[Problem] = []
-    for binding in parse_stream(StringIO(text)):
+    for binding in dotenv_parser.parse_stream(StringIO(text)):
         original = binding.original.string
         leading_whitespace = original.removesuffix(original.lstrip())
         number = binding.original.line + leading_whitespace.count("\n")

@@ -14,6 +14,10 @@ from pathlib import Path
 from homelab.config.parsers import BadValue, api_token, describe_token_extras
 from homelab.errors import run_hint
 from homelab.model.settings import ApiToken, BackupConfig
+from homelab.runtime.imports import lazy_imports
+
+with lazy_imports():
+    import ssl
 
 MAX_FILE_BYTES = 4 * 1024**2
 USUAL_PUBLIC_KEYS = ("id_ed25519.pub", "id_ecdsa.pub", "id_rsa.pub")
@@ -171,8 +175,6 @@ def token_file(text: str) -> ApiToken:
 
 def ca_bundle(text: str) -> Path:
     """Check a file of PEM certificates; returns its path."""
-    import ssl
-
     path = file_path(text)
     content = _content(path, "a file of PEM certificates, such as a copy of the cluster's /etc/pve/pve-root-ca.pem")
     certificates = content.encode("ascii", "replace").decode()

@@ -7,12 +7,15 @@ import re
 import shlex
 from collections import Counter
 from collections.abc import Iterator
-from difflib import get_close_matches
 from ipaddress import ip_network
 
 from homelab.config.parsers import BadValue, UnusableValue, labels, taint
 from homelab.model.k3s_args import COMPONENTS, LIST_FLAGS, NETWORK_FLAGS, SHORT_NAMES, Flag, Flags, is_repeatable
 from homelab.model.settings import Role
+from homelab.runtime.imports import lazy_imports
+
+with lazy_imports():
+    import difflib
 
 ROLE_OF_KEY = {"K3S_SERVER_ARGS": Role.SERVER, "K3S_AGENT_ARGS": Role.AGENT}
 MAX_LENGTH = 16_384
@@ -173,7 +176,9 @@ def _check(flag: Flag) -> None:
         why = f"the value of --{name} contains a variable or placeholder, and no shell expands it"
         raise BadValue(why, "the same flags with the value itself")
     if name == "disable" and value not in COMPONENTS:  # other values are valid, as the names of the user's manifests
-        similar = [f"--disable {component}" for component in get_close_matches(value.lower(), COMPONENTS, 1, 0.82)]
+        similar = [
+            f"--disable {component}" for component in difflib.get_close_matches(value.lower(), COMPONENTS, 1, 0.82)
+        ]
         if meant := NOT_COMPONENTS.get(value) or "".join(similar):
             raise BadValue("--disable names a component that k3s does not have", f"the same flags, but with {meant}")
 
@@ -181,7 +186,7 @@ def _check(flag: Flag) -> None:
 def _check_repeats(flags: Flags) -> None:
     for name, count in Counter(flag.name for flag in flags).items():
         if count > 1 and not is_repeatable(name) and name not in REMOVED_FLAGS:
-            similar = get_close_matches(name, LIST_FLAGS, 1, 0.8)
+            similar = difflib.get_close_matches(name, LIST_FLAGS, 1, 0.8)
             alternative = f", or with --{similar[0]} if you meant that" if similar else ""
             raise BadValue(f"--{name} has several values", f"the same flags with only one --{name}{alternative}")
 

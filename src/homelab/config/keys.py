@@ -10,6 +10,10 @@ from homelab.config import files, k3s_args, parsers, recipients
 from homelab.config.parsers import boolean, one_of, port, whole_number
 from homelab.config.virtual_ip import parse_virtual_ip
 from homelab.model.settings import HungVm, Role, Secret, Step, StoppedVm
+from homelab.runtime.imports import lazy_imports
+
+with lazy_imports():
+    from homelab.config import vm_options
 
 NEW_OS = (Step.NEW_OS,)
 WHICH_VM = (Step.NEW_OS, Step.DESTROY)
@@ -48,9 +52,7 @@ class Key(NamedTuple):
 
 
 def _parse_vm_options(text: str) -> dict[str, str]:
-    from homelab.config.vm_options import parse_options  # noqa: PLC0415 (most setups never need the schema)
-
-    return parse_options(text)
+    return vm_options.parse_options(text)
 
 
 KEYS = (

@@ -5,6 +5,10 @@ from typing import Any
 
 from homelab.config.k3s_args import TYPOGRAPHY
 from homelab.config.parsers import BadValue, check_characters
+from homelab.runtime.imports import lazy_imports
+
+with lazy_imports():
+    import pyrage
 
 WANTED = "public keys separated by commas, each starting with age1, ssh-ed25519 or ssh-rsa"
 PRIVATE_KEY = re.compile(r"AGE-SECRET-KEY-|AGE-PLUGIN-|PRIVATE KEY|b3BlbnNzaC1rZXktdjE", re.IGNORECASE)
@@ -30,8 +34,6 @@ def parse_recipients(text: str) -> tuple[str, ...]:
 
 
 def _parse_key(words: list[str], number: int) -> str:
-    import pyrage
-
     first = words[0]
     if any(KEY_BODY.search(part) for part in (first[1:], *words[2:])):  # in an SSH comment, it would be dropped
         raise BadValue(f"entry {number} has a key with other characters in front of it", WANTED)
@@ -52,6 +54,4 @@ def _parse_key(words: list[str], number: int) -> str:
 
 def to_recipient(key: str) -> Any:
     """Return pyrage's object for a public key. Raises pyrage.RecipientError."""
-    import pyrage
-
     return (pyrage.ssh if key.startswith("ssh-") else pyrage.x25519).Recipient.from_str(key)

@@ -7,6 +7,10 @@ from typing import NamedTuple
 
 from homelab.config.env_file import SECRET_KEYS, EnvLine
 from homelab.errors import ConfigError, Problem, join_hints
+from homelab.runtime.imports import lazy_imports
+
+with lazy_imports():
+    from dotenv import variables as dotenv_variables
 
 MAX_EXPANDED_LENGTH = 1_000_000
 """For all values together. Lines that each repeat the previous one grow exponentially."""
@@ -23,8 +27,6 @@ class Expansion(NamedTuple):
 
 def expand_variables(lines: Iterable[EnvLine], environment: Mapping[str, str]) -> Expansion:
     """Expand the variables from the environment, or from earlier lines. Raises ConfigError beyond the limits."""
-    from dotenv.variables import Variable, parse_variables
-
     texts: dict[str, str] = {}
     undefined: dict[str, tuple[str, ...]] = {}
     variables = ChainMap(dict(environment), texts)
@@ -32,13 +34,13 @@ def expand_variables(lines: Iterable[EnvLine], environment: Mapping[str, str]) -
     for line in lines:
         if line.value.count("${") > MAX_VARIABLES_IN_VALUE:
             raise _limit_error(line, f"it has more than {MAX_VARIABLES_IN_VALUE} variables")
-        atoms = list(parse_variables(line.value))
+        atoms = list(dotenv_variables.parse_variables(line.value))
         parts = [atom.resolve(variables) for atom in atoms]
         length += sum(map(len, parts))
         if length > MAX_EXPANDED_LENGTH:
             raise _limit_error(line, f"the values would have more than {MAX_EXPANDED_LENGTH:,} characters in total")
         missing: list[str] = []
-        for variable in (atom for atom in atoms if isinstance(atom, Variable)):
+        for variable in (atom for atom in atoms if isinstance(atom, dotenv_variables.Variable)):
             if variable.name in variables:
                 missing += undefined.get(variable.name, ())
             elif variable.default is None:

@@ -13,6 +13,10 @@ from typing import NamedTuple, TextIO
 from homelab.errors import CannotBegin, HomelabError, Interrupted
 from homelab.report import Report
 from homelab.runtime.clock import Clock, interruption_fds
+from homelab.runtime.imports import lazy_imports
+
+with lazy_imports():
+    import termios
 
 YES = ("y", "yes")
 NO = ("n", "no")
@@ -190,8 +194,6 @@ def _show(text: str) -> None:
 @contextmanager
 def _without_echo() -> Iterator[None]:
     """Hide what is typed inside the block. Unlike getpass, this keeps input that was typed or pasted early."""
-    import termios
-
     original = termios.tcgetattr(sys.stdin)
     no_echo = [*original]
     no_echo[3] &= ~termios.ECHO

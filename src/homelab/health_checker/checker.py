@@ -14,7 +14,7 @@ from homelab.context import Context
 from homelab.context.quorum import find_quorum_problem
 from homelab.context.vm_inventory import VmInventory, find_node_vm, read_inventory
 from homelab.errors import HomelabError, NotThere, Problem, join_hints, or_none, run_hint
-from homelab.health_checker import full_storage, host_warnings, missing_storage
+from homelab.health_checker import full_storage, host_warnings
 from homelab.health_checker.kept_values import with_resolved_block
 from homelab.health_checker.power_history import (
     TASK_HISTORY_LIMIT,
@@ -65,10 +65,14 @@ from homelab.model.proxmox import MIGRATE_TASK
 from homelab.model.settings import ApiToken, NodeConfig, Operation, StoppedVm
 from homelab.planning import data_disk, guards
 from homelab.planning.downtime import note_downtime
+from homelab.runtime.imports import lazy_imports
 from homelab.runtime.thread_pool import ThreadPool
 from homelab.state import vm_notes
 from homelab.state.journal import read_vm_history
 from homelab.state.trust_store import GuestKeyStore
+
+with lazy_imports():
+    from homelab.health_checker import clones, dead_hosts, missing_storage
 
 # --- whether it runs --------------------------------------------------------------------------------------------------
 
@@ -362,8 +366,6 @@ class VMHealthChecker(DeprecatedHealthMethods):
     def _judge(self, node: NodeFacts, k3s: K3sFacts, inventory: VmInventory) -> NodeFacts:
         """Return the node's facts with its final verdict, taking k3s into account."""
         if node.vm is None and node.verdict in (Verdict.UNREACHABLE, Verdict.UNKNOWN):
-            from homelab.health_checker import dead_hosts  # noqa: PLC0415 - most runs reach every node
-
             return dead_hosts.add_advice(self._context, node, k3s, inventory)
         if node.vm and (problem := self._find_clone_problem(node.vm, k3s, inventory)):
             return _unknown(node.config, problem)
@@ -398,8 +400,6 @@ class VMHealthChecker(DeprecatedHealthMethods):
         own_node = k3s.node(vm.config.name.lower())
         if own_node and own_node.system_uuid == vm.config.uuid:
             return None
-        from homelab.health_checker import clones  # noqa: PLC0415 - most VMs are k3s nodes
-
         return clones.find_clone_problem(self._pve, vm, inventory)
 
     def _data_disk_problem(self, node: NodeFacts, known: DataDisk, k3s: K3sFacts) -> Problem | None:

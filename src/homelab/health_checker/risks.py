@@ -1,7 +1,6 @@
 """Assesses what deleting or rebuilding a VM would affect. Read-only. The guards judge the result."""
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from homelab.context import Context
 from homelab.errors import or_none
@@ -27,20 +26,19 @@ from homelab.model.settings import NodeConfig, Operation, Role
 from homelab.planning import guards
 from homelab.planning.data_disk import is_in_use, is_restored
 from homelab.planning.vm_spec import changes_address
+from homelab.runtime.imports import lazy_imports
 from homelab.runtime.invocation import command
 from homelab.runtime.thread_pool import ThreadPool
 from homelab.state import vm_notes
 from homelab.state.journal import find_bootstrap_uuid, read_vm_history
 
-if TYPE_CHECKING:
-    from homelab.health_checker.old_disks import DiskIdentifier
+with lazy_imports():
+    from homelab.health_checker import old_disks
 
 
-def identify_disks(context: Context, vm: VmFacts) -> "DiskIdentifier":
+def identify_disks(context: Context, vm: VmFacts) -> "old_disks.DiskIdentifier":
     """Return a DiskIdentifier. This is for modules that every run loads, since most runs need none."""
-    from homelab.health_checker.old_disks import DiskIdentifier  # noqa: PLC0415
-
-    return DiskIdentifier(context, vm)
+    return old_disks.DiskIdentifier(context, vm)
 
 
 class RiskAssessor:

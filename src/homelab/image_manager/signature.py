@@ -13,9 +13,12 @@ from typing import TYPE_CHECKING
 from homelab.errors import HomelabError, join_hints
 from homelab.model.settings import SigningKey
 from homelab.runtime.clock import format_date
+from homelab.runtime.imports import lazy_imports
+
+with lazy_imports():
+    from openpgp import composed
 
 if TYPE_CHECKING:
-    from openpgp.composed import DetachedSignature, SignedPublicKey, SignedPublicSubKey
     from openpgp.packet import Signature
 
 
@@ -66,11 +69,9 @@ def verify_signature(content: bytes, signature: bytes, key: SigningKey, now: flo
     return valid.signature.created() or 0
 
 
-def _load_public_key(key: SigningKey) -> SignedPublicKey:
-    from openpgp.composed import SignedPublicKey
-
+def _load_public_key(key: SigningKey) -> composed.SignedPublicKey:
     try:
-        public_keys = SignedPublicKey.from_armor_many(key.armored)[0]
+        public_keys = composed.SignedPublicKey.from_armor_many(key.armored)[0]
     except ValueError as error:
         raise BadSignature("IMAGE_SIGNING_KEY does not contain an OpenPGP public key", UNREADABLE, KEY_CURE) from error
     for public_key in public_keys:
@@ -85,7 +86,7 @@ def _load_public_key(key: SigningKey) -> SignedPublicKey:
     raise BadSignature("IMAGE_SIGNING_KEY contains a different key", why, KEY_CURE)
 
 
-def _check_validity(title: str, public_key: SignedPublicKey, now: float) -> None:
+def _check_validity(title: str, public_key: composed.SignedPublicKey, now: float) -> None:
     """Raise BadSignature if the key is revoked, or has expired according to its newest self-certification."""
     details = public_key.details
     if details.revocation_signatures:
@@ -99,7 +100,7 @@ def _check_validity(title: str, public_key: SignedPublicKey, now: float) -> None
     _check_expiry(title, public_key.created_at, newest, now)
 
 
-def _check_subkey(subkey: SignedPublicSubKey, now: float) -> None:
+def _check_subkey(subkey: composed.SignedPublicSubKey, now: float) -> None:
     title = f"cannot trust the image signing key {subkey.key.fingerprint.upper()}"
     if any(signature.typ() == "subkey-revocation" for signature in subkey.signatures):
         raise BadSignature(title, "its owner has revoked it", RENEW_CURE)
@@ -122,19 +123,17 @@ def _check_strength(signature: Signature, now: float) -> None:
         raise BadSignature(title, "it has expired", FORGED_CURE)
 
 
-def _parse_signatures(signature: bytes) -> Sequence[DetachedSignature]:
-    from openpgp.composed import DetachedSignature
-
+def _parse_signatures(signature: bytes) -> Sequence[composed.DetachedSignature]:
     text = signature.decode("ascii", "replace")
     try:
         if text.lstrip().startswith(BEGIN_ARMOR):
-            return DetachedSignature.from_armor_many(text)[0]
-        return DetachedSignature.from_bytes_many(signature)
+            return composed.DetachedSignature.from_armor_many(text)[0]
+        return composed.DetachedSignature.from_bytes_many(signature)
     except ValueError:
         return ()
 
 
-def _verifies(detached: DetachedSignature, public_key: SignedPublicKey, content: bytes) -> bool:
+def _verifies(detached: composed.DetachedSignature, public_key: composed.SignedPublicKey, content: bytes) -> bool:
     try:
         detached.verify(public_key, content)
     except ValueError:
@@ -142,7 +141,7 @@ def _verifies(detached: DetachedSignature, public_key: SignedPublicKey, content:
     return detached.signature.typ() == "binary"
 
 
-def _explain_mismatch(signatures: Sequence[DetachedSignature], public_key: SignedPublicKey) -> str:
+def _explain_mismatch(signatures: Sequence[composed.DetachedSignature], public_key: composed.SignedPublicKey) -> str:
     if not signatures:
         return "the signature file contains no OpenPGP signature"
     keys = [public_key.fingerprint, *(subkey.key.fingerprint for subkey in public_key.public_subkeys)]

@@ -14,7 +14,7 @@ from homelab.guest.login import GuestAccess
 from homelab.guest.packages import PackageInstaller
 from homelab.guest.provisioning import Provisioner
 from homelab.guest.qemu_agent import is_agent_responding
-from homelab.k3s_manager.cluster import ca, certificates
+from homelab.k3s_manager.cluster import ca
 from homelab.k3s_manager.cluster.agent_discovery import GuestAgentDiscovery
 from homelab.k3s_manager.cluster.api_reader import ApiReader
 from homelab.k3s_manager.cluster.node_sync import NodeSync, is_ready_member
@@ -38,12 +38,16 @@ from homelab.model import (
 )
 from homelab.model.settings import is_address
 from homelab.runtime.clock import Backoff, Wait, wait_for
+from homelab.runtime.imports import lazy_imports
 from homelab.runtime.lazy import Lazy
 from homelab.state.journal import find_bootstrap_uuid
 from homelab.state.trust_store import ClusterStore
 
+with lazy_imports():
+    from homelab.k3s_manager.cluster import certificates
+    from homelab.k3s_manager.membership import join
+
 if TYPE_CHECKING:
-    from homelab.k3s_manager.membership.join import Joiner
     from homelab.k3s_manager.membership.leave import MembershipChanges
 
 STARTUP_TIMEOUT_S = 60
@@ -81,7 +85,7 @@ class K3sManager(DeprecatedK3sMethods):
         return self._guests
 
     @property
-    def joining(self) -> "Joiner":
+    def joining(self) -> "join.Joiner":
         """Return the component that joins VMs to the cluster, which is loaded on first use."""
         return self._joining.get()
 
@@ -99,10 +103,8 @@ class K3sManager(DeprecatedK3sMethods):
         """Return True if this run has started to install k3s in the VM."""
         return self._joining.is_created and vm.config.uuid in self.joining.started_uuids
 
-    def _load_joiner(self) -> "Joiner":
-        from homelab.k3s_manager.membership.join import Joiner  # noqa: PLC0415 - an idle run does not need it
-
-        return Joiner(self._context, self.servers, self.members, self.roles, self.data_disks)
+    def _load_joiner(self) -> "join.Joiner":
+        return join.Joiner(self._context, self.servers, self.members, self.roles, self.data_disks)
 
     def _create_server_pool(self) -> ServerPool:
         known = None

@@ -5,14 +5,19 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from homelab import config, main
-from homelab.clients.proxmox import offline
 from homelab.context import Context, lifecycle
 from homelab.errors import run_hint
 from homelab.model import Plan
 from homelab.model.settings import DEFAULT_REQUEST, Config, Request, Via
 from homelab.report import Report
 from homelab.runtime.clock import Clock
+from homelab.runtime.imports import lazy_imports
 from homelab.runtime.invocation import command
+
+with lazy_imports():
+    from homelab.clients.proxmox import offline
+    from homelab.operations import backup, changes, renew, unresponsive_vms
+    from homelab.report import notifications
 
 
 def describe_how_to_apply(request: Request, *words: str) -> str:
@@ -64,35 +69,23 @@ class _LazyOperations:
     is_confirmed: bool
 
     def repair_unresponsive_vms(self, plan: Plan) -> None:
-        from homelab.operations import unresponsive_vms  # noqa: PLC0415
-
         unresponsive_vms.repair(self.context, plan)
 
     def confirm_and_apply_changes(self, plan: Plan) -> None:
-        from homelab.operations import changes  # noqa: PLC0415
-
         changes.confirm_and_apply(self.context, plan, is_confirmed=self.is_confirmed)
 
     def renew_next_due_vm(self) -> None:
-        from homelab.operations import renew  # noqa: PLC0415
-
         renew.renew_next_due_vm(self.context)
 
     def suggest_restore_if_servers_are_lost(self, plan: Plan) -> None:
-        from homelab.operations import backup  # noqa: PLC0415
-
         backup.suggest_restore_if_servers_are_lost(self.context, plan)
 
     def create_backup_if_due(self) -> None:
-        from homelab.operations import backup  # noqa: PLC0415
-
         backup.create_backup_if_due(self.context)
 
 
 def _notify(env_file: Path | None, report: Report, code: int, now: float) -> None:
     """Send the result of an unattended run to PING_URL and NOTIFY_URL, even if `.env` is invalid."""
-    from homelab.report import notifications  # noqa: PLC0415 - only scheduled runs need it
-
     end = notifications.RunSummary(code, report.printed, report.in_full())
     messages_dir = lifecycle.state_root() / "messages"
     for problem in notifications.send(

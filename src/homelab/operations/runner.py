@@ -10,7 +10,11 @@ from homelab.errors import ExitCode
 from homelab.health_checker import VMHealthChecker
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.backup import directory
+from homelab.runtime.imports import lazy_imports
 from homelab.vm_manager.resumption import explaining_outage, settle_unfinished
+
+with lazy_imports():
+    from homelab.k3s_manager.backup import safety
 
 Result = TypeVar("Result")
 NOTHING_CHANGED = "Nothing was changed."
@@ -126,8 +130,6 @@ def _execute(context: Context, procedure: Procedure) -> None:
 
 
 def _back_up(context: Context, backup: SafetyBackup) -> None:
-    from homelab.k3s_manager.backup import safety  # noqa: PLC0415 - slow to load, and most operations take no backup
-
     if earlier := backup.find_earlier():
         context.report.note(f"Resuming the {backup.purpose}. Its backup is {earlier}")
         if not directory.has_file(earlier):

@@ -29,12 +29,15 @@ from homelab.planning import guards
 from homelab.planning.data_disk import is_in_use, is_restored
 from homelab.planning.downtime import start_hint
 from homelab.planning.guards import combine_guards, describe_user_hardware, has_joined_k3s
-from homelab.planning.renew import plan_updates
 from homelab.runtime.durations import format_rough_duration
+from homelab.runtime.imports import lazy_imports
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
 from homelab.state.legacy.replacements import resume_recreation
 from homelab.state.vm_notes import format_time
+
+with lazy_imports():
+    from homelab.planning import renew
 
 # --- VMs that are down or need a rebuild ------------------------------------------------------------------------------
 
@@ -311,7 +314,7 @@ def plan(config: Config, facts: Facts) -> Plan:
     if is_k3s_started and k3s.problem:
         k3s = k3s._replace(problem=k3s.problem._replace(cure=run_hint("To start the k3s server, run:", command())))
     node_plans = tuple(
-        plan_updates(node.facts) if request.for_vm(node.config.number).operation is Operation.UPDATE_OS else node
+        renew.plan_updates(node.facts) if request.for_vm(node.config.number).operation is Operation.UPDATE_OS else node
         for node in _flag_if_all_off(limited, others)
     )
     return Plan(node_plans, k3s, (*config.warnings, *facts.warnings), others, is_k3s_started=is_k3s_started)

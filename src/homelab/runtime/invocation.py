@@ -8,6 +8,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from homelab.runtime.imports import lazy_imports
+
+with lazy_imports():
+    import tomllib
+    from importlib import metadata
+
 PACKAGE = Path(__file__).resolve().parents[1]
 PROJECT = PACKAGE.parents[1]
 IS_CHECKOUT = PACKAGE.parent.name == "src" and (PROJECT / "pyproject.toml").is_file()
@@ -63,11 +69,7 @@ def program_command() -> str:
 def version() -> str:
     """Return the version. A checkout uses pyproject.toml, because the installed metadata is stale after `git pull`."""
     if IS_CHECKOUT:
-        import tomllib
-
         return str(tomllib.loads((PROJECT / "pyproject.toml").read_text(encoding="utf-8"))["project"]["version"])
-    from importlib import metadata
-
     return metadata.version("homelab")
 
 

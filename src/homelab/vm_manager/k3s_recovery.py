@@ -3,9 +3,13 @@
 from homelab.context import Context
 from homelab.health_checker import VMHealthChecker
 from homelab.k3s_manager import K3sManager
+from homelab.runtime.imports import lazy_imports
 from homelab.state.k3s_change import list_unfinished_changes
 from homelab.state.restore_progress import find_unfinished_backup
 from homelab.state.upgrade_progress import find_upgrade_without_steps
+
+with lazy_imports():
+    from homelab.k3s_manager import interrupted
 
 
 def finish_k3s_changes(context: Context) -> bool:
@@ -17,11 +21,9 @@ def finish_k3s_changes(context: Context) -> bool:
     has_work = list_unfinished_changes(journal) or find_upgrade_without_steps(journal)
     if not has_work or context.is_dry_run or find_unfinished_backup(journal):
         return False
-    from homelab.k3s_manager.interrupted import ChangeFinisher  # noqa: PLC0415 - slow to load, and rarely needed
-
     k3s = K3sManager(context)
     with k3s.servers.expecting_outages():
-        finisher = ChangeFinisher(context, k3s, VMHealthChecker(context, k3s).observe())
+        finisher = interrupted.ChangeFinisher(context, k3s, VMHealthChecker(context, k3s).observe())
     context.marker.acquire()
     journal.interruption.run_to_completion(finisher.finish_all, context.report.on_interrupt)
     return finisher.is_waiting_for_vm

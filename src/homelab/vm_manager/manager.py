@@ -1,7 +1,6 @@
 """Applies the plan of each node: creates, starts, rebuilds, finishes or keeps its VM."""
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from homelab.context import Context
 from homelab.errors import (
@@ -17,6 +16,7 @@ from homelab.model import (
     Plan,
     VmFacts,
 )
+from homelab.runtime.imports import lazy_imports
 from homelab.runtime.lazy import Lazy
 from homelab.state import journal
 from homelab.state.legacy.snippets import remove_old_snippet
@@ -24,8 +24,9 @@ from homelab.vm_manager.applied import record_pass
 from homelab.vm_manager.recovery import clear_stale_rebuild
 from homelab.vm_manager.result import NodeResult, report_kept
 
-if TYPE_CHECKING:
-    from homelab.vm_manager.actions import VmActions
+with lazy_imports():
+    from homelab.vm_manager import actions as vm_actions
+    from homelab.vm_manager import comeback, disk_expiry
 
 
 class VmManager:
@@ -40,14 +41,12 @@ class VmManager:
         self._actions = Lazy(self._load_actions)
 
     @property
-    def actions(self) -> "VmActions":
+    def actions(self) -> "vm_actions.VmActions":
         """Return the component that changes VMs, which is loaded on first use."""
         return self._actions.get()
 
-    def _load_actions(self) -> "VmActions":
-        from homelab.vm_manager.actions import VmActions  # noqa: PLC0415 - an idle run does not need it
-
-        return VmActions(self.context, self._health, self._images, self.k3s)
+    def _load_actions(self) -> "vm_actions.VmActions":
+        return vm_actions.VmActions(self.context, self._health, self._images, self.k3s)
 
     def reserve_vmids(self, plan: Plan) -> None:
         """Reserve the VMIDs of new VMs, so that they follow the order of the nodes."""
@@ -68,8 +67,6 @@ class VmManager:
                 )
                 node = node._replace(facts=node.facts._replace(vm=vm))
             if node.ends_downtime and node.action in (Action.KEEP, Action.START):
-                from homelab.vm_manager import comeback  # noqa: PLC0415 - rarely needed
-
                 node = comeback.prepare(self.context, self.k3s, node)
             result = self.actions.apply(node) if node.is_write or node.facts.test_vms else report_kept(node)
             record_pass(self.context, node, result.running)
@@ -83,14 +80,10 @@ class VmManager:
         """Clean up after a stop or an interrupted restart, now that the VM is running."""
         if not node.ends_downtime:
             return ()
-        from homelab.vm_manager import comeback  # noqa: PLC0415 - rarely needed
-
         return comeback.conclude(self.context, self.k3s, node, vm)
 
     def delete_old_disks(self, node: NodePlan, vm: VmFacts) -> Iterable[Outcome]:
         """Delete the old OS disks that the plan lists."""
         if self.context.config.policy.keep_old_disk_days is None:
             return ()
-        from homelab.vm_manager import disk_expiry  # noqa: PLC0415 - most setups do not need it
-
         return disk_expiry.delete_expired(self.context, node, vm)

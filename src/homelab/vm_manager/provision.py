@@ -25,10 +25,15 @@ from homelab.model import (
 )
 from homelab.model.settings import GuestConfig, VmOption
 from homelab.planning import data_disk, values, vm_spec
+from homelab.runtime.imports import lazy_imports
 from homelab.state import vm_notes
 from homelab.state.journal import Journal, record_creation
 from homelab.vm_manager.preflight.storage import accepts_vm_disks
 from homelab.vm_manager.recovery import free_volumes
+
+with lazy_imports():
+    from homelab.planning import vm_options as option_rules
+    from homelab.vm_manager import vm_options
 
 # --- VMIDs ------------------------------------------------------------------------------------------------------------
 
@@ -145,9 +150,7 @@ def create_vm(
 def add_options(pve: Proxmox, node: str, vmid: int, options: Sequence[VmOption]) -> None:
     """Give a new VM its VM_OPTIONS before its first start. Safe to repeat."""
     if options:
-        from homelab.vm_manager.vm_options import apply_options  # noqa: PLC0415
-
-        apply_options(pve, pve.vm(node, vmid), options)
+        vm_options.apply_options(pve, pve.vm(node, vmid), options)
 
 
 def prepare_first_start(
@@ -171,9 +174,7 @@ def _create(
         refuse_duplicate(pve, spec)
         parameters = vm_spec.build_vm_parameters(numbered, guest, image)
         if spec.options:
-            from homelab.planning.vm_options import choose_cloud_init_slot  # noqa: PLC0415
-
-            cloud_init_slot = choose_cloud_init_slot(spec.options, VmConfig(parameters))
+            cloud_init_slot = option_rules.choose_cloud_init_slot(spec.options, VmConfig(parameters))
             parameters[cloud_init_slot] = parameters.pop("ide2")
         parameters["description"] = vm_notes.render_notes(_first_record(VmConfig(parameters), spec, image, journal))
         path = image.source if image.needs_root else None

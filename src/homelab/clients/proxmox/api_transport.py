@@ -18,7 +18,6 @@ from urllib3.exceptions import (
     ReadTimeoutError,
 )
 
-from homelab.clients.proxmox import api_token, tasks
 from homelab.clients.proxmox.errors import build_refusal, cure_for_refused_token
 from homelab.clients.proxmox.parsers import expect_text, invalid_response
 from homelab.clients.proxmox.tls import CertificateVerifier, HandshakeFailed, TlsConnectionPool, TlsTrust
@@ -29,8 +28,14 @@ from homelab.model.settings import ApiToken
 from homelab.runtime import activity, safe_json
 from homelab.runtime.clock import Clock
 from homelab.runtime.durations import format_duration
+from homelab.runtime.imports import lazy_imports
 from homelab.runtime.invocation import command
 from homelab.runtime.urls import join_host_port
+
+with lazy_imports():
+    import requests_toolbelt
+
+    from homelab.clients.proxmox import api_token, tasks
 
 # --- the session ------------------------------------------------------------------------------------------------------
 
@@ -289,12 +294,10 @@ class ApiTransport:
 
         Proxmox verifies the sha256, and requires the form fields in this order.
         """
-        from requests_toolbelt import MultipartEncoder, MultipartEncoderMonitor
-
         size = upload.source.stat().st_size
         path = f"/nodes/{upload.node}/storage/{upload.place.storage}/upload"
         with upload.source.open("rb") as file:
-            encoder = MultipartEncoder(
+            encoder = requests_toolbelt.MultipartEncoder(
                 [
                     ("content", upload.place.content),
                     ("checksum-algorithm", get_algorithm(upload.sha256)),
@@ -302,7 +305,9 @@ class ApiTransport:
                     ("filename", (upload.place.filename, file, "application/octet-stream")),
                 ]
             )
-            body = MultipartEncoderMonitor(encoder, lambda sent: upload.on_progress(min(sent.bytes_read, size), size))
+            body = requests_toolbelt.MultipartEncoderMonitor(
+                encoder, lambda sent: upload.on_progress(min(sent.bytes_read, size), size)
+            )
             response = self._session.request(
                 "POST",
                 API_ROOT + path,

@@ -14,6 +14,10 @@ from urllib3.exceptions import SSLError
 
 from homelab.clients.ssh.files import RootRunner
 from homelab.errors import ChangedIdentity, HomelabError, Misunderstood, run_hint
+from homelab.runtime.imports import lazy_imports
+
+with lazy_imports():
+    import certifi
 
 # --- certificates without a known CA ----------------------------------------------------------------------------------
 
@@ -111,8 +115,6 @@ def _bundle_context(ca_bundle: Path, _content: bytes) -> ssl.SSLContext:
 
 @cache
 def _public_ca_context() -> ssl.SSLContext:
-    import certifi
-
     context = ssl.create_default_context()
     context.load_verify_locations(certifi.where())
     return context

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Container
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
+from homelab.runtime.imports import lazy_imports
+
+with lazy_imports():
     import paramiko
 
 
@@ -18,7 +19,6 @@ def open_agent(path: str, allowed_keys: Container[str | None] | None = None) -> 
 
     If `allowed_keys` is given, the agent offers only those public keys (base64).
     """
-    import paramiko
 
     class Agent(paramiko.Agent):
         def __init__(self, connection: socket.socket) -> None:

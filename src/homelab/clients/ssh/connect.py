@@ -8,18 +8,20 @@ import shlex
 import socket
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import NamedTuple, cast
 
 from homelab.clients.ssh.agent import open_agent
 from homelab.clients.ssh.host_keys import SSH_PORT, HostKey, HostKeyVerifier, KeyRefused, LoginRefused
 from homelab.clients.ssh.options import HostOptions
-from homelab.clients.ssh.private_keys import PUBLIC_SUFFIX, read_public_key, read_public_keys
 from homelab.clients.ssh.proxy import ProxyCommand
 from homelab.errors import Unreachable, join_hints, run_hint
 from homelab.runtime.durations import format_duration
+from homelab.runtime.imports import lazy_imports
 
-if TYPE_CHECKING:
+with lazy_imports():
     import paramiko
+
+    from homelab.clients.ssh import private_keys
 
 
 # --- machines ---------------------------------------------------------------------------------------------------------
@@ -90,15 +92,13 @@ def log_in(
     options: HostOptions, machine: SshTarget, trust: HostKeyVerifier | None, tunnel: paramiko.Channel | None = None
 ) -> tuple[paramiko.SSHClient, paramiko.Transport]:
     """Log in, through `tunnel` if it is given. Raises Unreachable or a subclass of it."""
-    import paramiko
-
     logging.getLogger("paramiko").setLevel(logging.CRITICAL)
     verifier = trust or options.known_hosts
     proxy = ProxyCommand(options.proxy) if options.proxy and tunnel is None else None
     connection = tunnel or (proxy.socket if proxy else _open_socket(options, machine))
     client = paramiko.SSHClient()
     client.set_missing_host_key_policy(_host_key_policy(verifier, options))
-    allowed_agent_keys = None if options.uses_all_agent_keys else read_public_keys(options.key_files)
+    allowed_agent_keys = None if options.uses_all_agent_keys else private_keys.read_public_keys(options.key_files)
     agent = open_agent(options.agent, allowed_agent_keys)
     agent_keys = agent.get_keys() if agent else None
     client._agent = agent  # type: ignore[attr-defined] # there is no other way to choose the agent
@@ -107,7 +107,7 @@ def log_in(
             options.host,
             options.port,
             options.user,
-            key_filename=[str(path) for path in options.key_files if path.suffix != PUBLIC_SUFFIX],  # type: ignore[arg-type] # a list is documented
+            key_filename=[str(path) for path in options.key_files if path.suffix != private_keys.PUBLIC_SUFFIX],  # type: ignore[arg-type] # a list is documented
             allow_agent=agent is not None,
             look_for_keys=False,
             sock=connection,
@@ -160,7 +160,6 @@ def _open_socket(options: HostOptions, machine: SshTarget) -> socket.socket:
 
 def _host_key_policy(verifier: HostKeyVerifier, options: HostOptions) -> paramiko.MissingHostKeyPolicy:
     """Return a policy that lets `verifier` check every host key. paramiko loads none, so each counts as missing."""
-    import paramiko
 
     class Policy(paramiko.MissingHostKeyPolicy):
         def missing_host_key(self, _client: paramiko.SSHClient, _hostname: str, key: paramiko.PKey) -> None:
@@ -171,7 +170,6 @@ def _host_key_policy(verifier: HostKeyVerifier, options: HostOptions) -> paramik
 
 def _transport_factory(kinds: Sequence[str]) -> Callable[..., paramiko.Transport]:
     """Return a factory for transports that prefer the known host key types, as OpenSSH does."""
-    import paramiko
 
     def create_transport(*args: object, **kwargs: object) -> paramiko.Transport:
         transport = paramiko.Transport(*args, **kwargs)  # type: ignore[arg-type]
@@ -194,8 +192,6 @@ def _login_error(
     still waiting for an authorized key. In that case, paramiko's error only comes from trying to parse the last key
     file as the wrong key type.
     """
-    import paramiko
-
     where = machine.where
     if isinstance(error, paramiko.PasswordRequiredException):
         add_key = f"ssh-add {shlex.join(map(str, options.key_files))}"
@@ -221,7 +217,7 @@ def _login_error(
         why = f"the private key {error.filename} cannot be read ({error.strerror})"
         return LoginRefused(f"SSH to {where}", why, cure)
     is_refused = isinstance(error, paramiko.AuthenticationException) or "authentication" in str(error).lower()
-    if is_refused or (is_waiting and any(map(read_public_key, options.key_files))):
+    if is_refused or (is_waiting and any(map(private_keys.read_public_key, options.key_files))):
         return _key_refused_error(options, machine, agent_keys)
     if is_waiting and options.key_files:
         key = _quote_first(options.key_files)
@@ -240,7 +236,7 @@ def _describe_error(error: Exception) -> str:
 
 def _key_refused_error(options: HostOptions, machine: SshTarget, agent_keys: Sequence[object] | None) -> KeyRefused:
     """Build the error for a machine that accepts none of the offered keys, or for having no key to offer."""
-    offered = [str(path) for path in options.key_files if path.suffix != PUBLIC_SUFFIX]
+    offered = [str(path) for path in options.key_files if path.suffix != private_keys.PUBLIC_SUFFIX]
     offered += ["the SSH agent's keys"] if agent_keys else []
     key_option = f"-i {_quote_first(options.key_files)} " if options.key_files else ""
     copy_command = f"ssh-copy-id {key_option}-p {options.port} {options.user}@{machine.host}"
@@ -288,4 +284,4 @@ def _public_key_path(key_files: Sequence[Path]) -> str:
     """Return the path of the first key file's public key, quoted for a shell. It is empty if there is no key file."""
     if not key_files:
         return ""
-    return shlex.quote(f"{str(key_files[0]).removesuffix(PUBLIC_SUFFIX)}{PUBLIC_SUFFIX}")
+    return shlex.quote(f"{str(key_files[0]).removesuffix(private_keys.PUBLIC_SUFFIX)}{private_keys.PUBLIC_SUFFIX}")

@@ -13,6 +13,10 @@ from typing import NamedTuple, Protocol
 from homelab.clients.ssh.shell import CommandResult, Readable, Shell, outcome_unknown_error
 from homelab.errors import HomelabError, Misunderstood, Refused, TimedOut, Undecided, run_hint
 from homelab.model.checksums import get_algorithm
+from homelab.runtime.imports import lazy_imports
+
+with lazy_imports():
+    import tarfile
 
 logger = logging.getLogger(__name__)
 
@@ -124,8 +128,6 @@ def put_short_files(root: RootRunner, files: Mapping[str, str]) -> None:
 
     Do not use this for files that must be complete after a power failure. Raises the same errors as put_file.
     """
-    import tarfile
-
     archive = io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w") as tar:
         for path, text in files.items():

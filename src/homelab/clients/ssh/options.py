@@ -10,7 +10,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from homelab.clients.ssh.host_keys import KnownHosts
-from homelab.clients.ssh.openssh import NO_KEY, query_ssh_config
+from homelab.runtime.imports import lazy_imports
+
+with lazy_imports():
+    from homelab.clients.ssh import openssh
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -54,7 +57,7 @@ def resolve_host_options(host: str, port: int, settings: SshSettings) -> HostOpt
 
     Raises Unreachable if ssh_config is invalid.
     """
-    ssh_config = query_ssh_config(host, port, settings.user, settings.home)
+    ssh_config = openssh.query_ssh_config(host, port, settings.user, settings.home)
     files = _known_hosts_files(ssh_config, settings)
     real_host = ssh_config.get("hostname", host)
     real_port = int(ssh_config.get("port", port))
@@ -110,7 +113,7 @@ def _key_files(ssh_config: Mapping[str, str], settings: SshSettings, tokens: Map
     """Return the private keys that exist. If SSH_KEY_PATH is set, return only that one."""
     if settings.key_path is not None:
         return (settings.key_path,)
-    names = [name for name in ssh_config.get("identityfile", "").splitlines() if name != NO_KEY]
+    names = [name for name in ssh_config.get("identityfile", "").splitlines() if name != openssh.NO_KEY]
     configured = [_expand_home(os.path.expandvars(_expand_tokens(name, tokens)), settings.home) for name in names]
     # Path.is_file() raises an error if the directory is not accessible.
     return tuple(path for path in configured or _default_key_files(settings.home) if os.path.isfile(path))  # noqa: PTH113

@@ -9,6 +9,10 @@ from homelab.clients.ssh.agent import list_agent_keys
 from homelab.clients.ssh.host_keys import SSH_PORT
 from homelab.clients.ssh.openssh import has_config
 from homelab.clients.ssh.options import SshSettings, resolve_host_options
+from homelab.runtime.imports import lazy_imports
+
+with lazy_imports():
+    import paramiko
 
 _OPENSSH = "-----BEGIN OPENSSH PRIVATE KEY-----"
 _MAGIC = b"openssh-key-v1\0"
@@ -58,8 +62,6 @@ def read_public_key(path: Path) -> str | None:
 
     The OpenSSH private key format contains the public key unencrypted, even if the key has a passphrase.
     """
-    import paramiko
-
     try:
         text = path.read_text(encoding="utf-8").strip()
         if path.suffix == PUBLIC_SUFFIX:
@@ -77,8 +79,6 @@ def read_public_key(path: Path) -> str | None:
 
 def opens_without_passphrase(path: Path) -> bool:
     """Return whether the file is a private key that can be used without an SSH agent."""
-    import paramiko
-
     try:
         paramiko.PKey.from_path(path)
     except Exception:  # noqa: BLE001 # as above

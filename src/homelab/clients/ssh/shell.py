@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import partial
 from io import BytesIO
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from homelab.clients.ssh.connect import (
     CHECK_SSHD_LOG,
@@ -33,9 +33,10 @@ from homelab.clients.ssh.options import HostOptions, SshSettings, resolve_host_o
 from homelab.errors import TimedOut, Undecided, Unreachable, run_hint
 from homelab.runtime import activity
 from homelab.runtime.durations import format_duration
+from homelab.runtime.imports import lazy_imports
 from homelab.runtime.thread_pool import ThreadPool
 
-if TYPE_CHECKING:
+with lazy_imports():
     import paramiko
 
 
@@ -211,8 +212,6 @@ class Shell:
 
         Raises ForwardingRefused if sshd forbids forwarding, and Unreachable if the other host does not respond.
         """
-        import paramiko
-
         what = f"SSH to {host} through {self.where}"
         if "%" in host and self.run(["ping", "-c", "1", "-W", "1", host]).exit_code:
             # connecting to an unused link-local address would take two minutes to fail
@@ -255,8 +254,6 @@ class Shell:
 
     def _open_session(self) -> paramiko.Channel:
         """Open a session. If an existing connection turns out to be dead, reconnect and try once more."""
-        import paramiko
-
         transport, is_reused = self._transport()
         try:
             return transport.open_session(timeout=HANDSHAKE_TIMEOUT_S)
@@ -360,8 +357,6 @@ class RunningCommand:
     """A program that exchanges lines of text. Whatever goes wrong shows as the end of its output."""
 
     def __init__(self, channel: paramiko.Channel, line: str) -> None:
-        import paramiko
-
         self._channel = channel
         channel.set_combine_stderr(True)
         try:
@@ -420,8 +415,6 @@ class _Execution:
         self._stderr = bytearray()
 
     def execute(self, line: str, stdin: bytes | Readable | None) -> CommandResult:
-        import paramiko
-
         source = None if stdin is None else _Input(stdin)
         try:
             _start_command(self._channel, line, self._deadline)
@@ -485,8 +478,6 @@ class _Execution:
 
     def _send_input(self, source: Readable) -> None:
         """Send standard input, in a thread. A command that exits without reading all of it is not an error."""
-        import paramiko
-
         try:
             while chunk := source.read(CHUNK_BYTES):
                 self._channel.sendall(chunk)

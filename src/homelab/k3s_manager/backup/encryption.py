@@ -19,6 +19,10 @@ from homelab.errors import HomelabError
 from homelab.k3s_manager.backup import archive
 from homelab.k3s_manager.backup.manifest import Backup, Manifest, manifest_from_json, manifest_to_json
 from homelab.runtime import private_files, safe_json
+from homelab.runtime.imports import lazy_imports
+
+with lazy_imports():
+    import pyrage
 
 AGE_HEADERS = (b"age-encryption.org/", b"-----BEGIN AGE ENCRYPTED FILE-----")
 MANIFEST_COPY = "backup-manifest.json"
@@ -47,8 +51,6 @@ class PlaintextPath(PosixPath):
 
 def write(path: Path, backup: Backup, database: IO[bytes], recipients: Sequence[str], state_dir: Path) -> None:
     """Like `archive.write`, but verify the archive on this machine and write only its ciphertext to `path`."""
-    import pyrage
-
     with (
         tempfile.TemporaryFile(dir=state_dir) as plaintext,
         tempfile.TemporaryFile(dir=state_dir) as ciphertext,
@@ -89,8 +91,6 @@ def is_encrypted(path: Path) -> bool:
 @contextmanager
 def decrypted(path: Path, identities: Sequence[Any]) -> Iterator[Path]:
     """Decrypt the whole file, and yield a path that opens as its plaintext. Raises BadBackup."""
-    import pyrage
-
     what = f"cannot decrypt {path}"
     with tempfile.TemporaryFile() as plaintext:
         try:

@@ -10,6 +10,12 @@ from homelab.config.k3s_args import TYPOGRAPHY
 from homelab.errors import CannotBegin
 from homelab.k3s_manager.backup.encryption import AGE_HEADERS
 from homelab.model import MIB
+from homelab.runtime.imports import lazy_imports
+
+with lazy_imports():
+    import pyrage
+    from cryptography import exceptions
+    from cryptography.hazmat.primitives import serialization
 
 Identity = Any
 """A key object of pyrage, which has no type annotations."""
@@ -49,8 +55,6 @@ def _decode(content: bytes) -> str:
 
 
 def _load_age_keys(path: Path, text: str) -> list[Identity]:
-    import pyrage
-
     try:
         keys = [pyrage.x25519.Identity.from_str(key) for key in AGE_SECRET_KEY.findall(text)]
     except pyrage.IdentityError:
@@ -61,8 +65,6 @@ def _load_age_keys(path: Path, text: str) -> list[Identity]:
 
 
 def _decrypt_age_file(content: bytes, passphrase: str) -> bytes:
-    import pyrage
-
     try:
         return bytes(pyrage.passphrase.decrypt(content, passphrase))
     except pyrage.DecryptError as error:
@@ -71,9 +73,6 @@ def _decrypt_age_file(content: bytes, passphrase: str) -> bytes:
 
 def _load_ssh_key(path: Path, content: bytes, ask_passphrase: Callable[[], str]) -> Identity:
     """Convert the key to the unprotected OpenSSH format in memory, because pyrage cannot ask for a passphrase."""
-    import pyrage
-    from cryptography.exceptions import UnsupportedAlgorithm
-    from cryptography.hazmat.primitives import serialization
 
     def convert(passphrase: str) -> bytes:
         parse = serialization.load_ssh_private_key if b"OPENSSH" in content else serialization.load_pem_private_key
@@ -90,7 +89,7 @@ def _load_ssh_key(path: Path, content: bytes, ask_passphrase: Callable[[], str])
                 raise
             plain = _unlock(path, ask_passphrase, convert)
         return pyrage.ssh.Identity.from_buffer(plain)
-    except (ValueError, UnsupportedAlgorithm, pyrage.IdentityError):
+    except (ValueError, exceptions.UnsupportedAlgorithm, pyrage.IdentityError):
         raise _unusable_error(path, "its SSH key is damaged or of an unsupported type") from None
 
 

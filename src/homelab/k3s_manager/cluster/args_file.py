@@ -8,10 +8,7 @@ import hashlib
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from difflib import get_close_matches
 from functools import cache
-
-import yaml
 
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import Misunderstood, NodeFailed, Problem, join_hints, run_hint
@@ -21,6 +18,12 @@ from homelab.k3s_manager.cluster.server import K3S, K3sServer
 from homelab.model import K3sNode
 from homelab.model.k3s_args import NETWORK_FLAGS, Flag, Flags, is_repeatable
 from homelab.model.settings import Role
+from homelab.runtime.imports import lazy_imports
+
+with lazy_imports():
+    import difflib
+
+    import yaml
 
 GENERATED = re.compile(r"\w\w-homelab-\w+\.yaml")
 """Matches the name of each drop-in that homelab generates from `.env`."""
@@ -174,7 +177,7 @@ def find_mistakes(flags: Flags, role: Role, known: Mapping[str, bool]) -> Iterat
     """Yield the reason and a hint for each flag that is unknown, lacks a value or must not have one."""
     for name, value in flags:
         if name not in known:
-            similar = "".join(get_close_matches(name, known, 1, 0.75))
+            similar = "".join(difflib.get_close_matches(name, known, 1, 0.75))
             fallback = f"If --{name} is a server flag, move it to K3S_SERVER_ARGS." if role is Role.AGENT else ""
             hint = f"Did you mean --{similar}?" if similar in known else fallback
             yield f"`k3s {role.value}` has no flag --{name}", hint

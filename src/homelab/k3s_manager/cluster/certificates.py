@@ -11,8 +11,12 @@ from homelab.k3s_manager.cluster.node_login import log_in_to_node
 from homelab.k3s_manager.cluster.server import last_line
 from homelab.model import DAY_S, K3sNode, NodeFacts, VmFacts
 from homelab.model.settings import NodeConfig
+from homelab.runtime.imports import lazy_imports
 from homelab.runtime.thread_pool import ThreadPool
 from homelab.state.vm_notes import format_time
+
+with lazy_imports():
+    from cryptography import x509
 
 WARN_BEFORE_S = 60 * DAY_S
 """k3s renews a certificate at startup if it expires within 90 days (120 in newer releases), so a restart helps."""
@@ -49,8 +53,6 @@ def list_warnings(
 
 def read_expiry(shell: Shell, node: K3sNode) -> float:
     """Return when the first of the node's certificates expires, in Unix seconds. Raises HomelabError."""
-    from cryptography import x509
-
     data_dir = k3s_config.data_dir_of(node.settings or {})
     paths = [f"{data_dir}/{path}" for path in (SERVER_FILES if node.is_server else AGENT_FILES)]
     result = SudoRunner(shell).run(["cat", *paths])

@@ -5,10 +5,12 @@ import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MappingProxyType
 
-import yaml
-
 from homelab.errors import Misunderstood, run_hint
 from homelab.model import K3sNode, k3s_args
+from homelab.runtime.imports import lazy_imports
+
+with lazy_imports():
+    import yaml
 
 K3sSettings = dict[str, object]
 """Values by flag name, without the leading dashes. A repeatable flag has a list."""

@@ -10,8 +10,12 @@ from homelab.model import VmFacts
 from homelab.model.settings import NodeConfig, deduplicate_packages
 from homelab.planning.data_disk import MountResult, find_data_drive, is_use_recorded, with_use_recorded
 from homelab.runtime.clock import Wait, wait_for
+from homelab.runtime.imports import lazy_imports
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
+
+with lazy_imports():
+    from homelab.k3s_manager.data_disk import mount, takeover
 
 SWITCH_TIMEOUT_S = 3600
 """How long k3s may stay stopped while its data moves to the data disk."""
@@ -60,21 +64,21 @@ class DataDisks:
 
     def mount_disk(self, node: NodeConfig, vm: VmFacts, least_s: float = MIN_TIMEOUT_S) -> ConnectedGuest:
         """Connect to the VM and mount its data disk, but restore nothing from it. This may format a new disk."""
-        from homelab.k3s_manager.data_disk.mount import mount_data_disk  # noqa: PLC0415 - an idle run does not log in
-
         shell = self._guests.connect_and_store_key(node, vm, least_s)
         if find_data_drive(vm.config) is None or self._context.is_dry_run:
             return ConnectedGuest(shell, MountResult.NOT_YET)
         record = vm_notes.read(vm.config)
 
-        def mount() -> MountResult | str:
+        def try_mount() -> MountResult | str:
             try:
-                return mount_data_disk(shell, vm.title, may_format=record.is_data_disk_new, rebuild=record.rebuild)
+                return mount.mount_data_disk(
+                    shell, vm.title, may_format=record.is_data_disk_new, rebuild=record.rebuild
+                )
             except BeingMoved as error:
                 return str(error)
 
         wait = Wait(f"{vm.title}: k3s is still stopped", SWITCH_TIMEOUT_S, self._context.clock)
-        disk = MountResult(wait_for(mount, lambda result: isinstance(result, MountResult), wait))
+        disk = MountResult(wait_for(try_mount, lambda result: isinstance(result, MountResult), wait))
         if disk is MountResult.FOUND_LATE:
             self.found_late.add(vm.config.uuid)
         return ConnectedGuest(shell, disk)
@@ -83,8 +87,6 @@ class DataDisks:
         """Restore the SSH host keys of the previous OS, if there was one. Return a login that expects them."""
         if guest.disk is not MountResult.OTHER_OS:
             return guest
-        from homelab.k3s_manager.data_disk import takeover  # noqa: PLC0415
-
         takeover.restore_host_keys(guest.shell, vm.title)
         return guest._replace(shell=self._guests.follow_host_key(vm, guest.shell))
 
@@ -94,7 +96,6 @@ class DataDisks:
         if disk is MountResult.NOT_YET and _awaits_copy(vm) and not self._context.is_dry_run:
             raise _unfinished_rebuild_error(vm, "its k3s data is still on the old OS disk")
         if disk.needs_takeover:
-            from homelab.k3s_manager.data_disk import takeover  # noqa: PLC0415
 
             def install(package: str) -> None:
                 apt.install(guest.shell, deduplicate_packages([package, *node.packages]), self._context.clock)

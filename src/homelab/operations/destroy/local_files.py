@@ -16,7 +16,11 @@ from homelab.errors import HomelabError, run_hint
 from homelab.k3s_manager.backup import directory, retention
 from homelab.model.settings import Config
 from homelab.operations.create_cluster import SERVERS_KEY
+from homelab.runtime.imports import lazy_imports
 from homelab.state import destroyed, log_files
+
+with lazy_imports():
+    import yaml
 
 SHARED_STATE_ENTRIES = frozenset({"trust", "messages", log_files.DIRECTORY_NAME})
 """The entries of the state root that are not the state directory of a Proxmox cluster."""
@@ -113,8 +117,6 @@ def _has_only_destroy_marker(state_dir: Path) -> bool:
 
 
 def _has_only_our_context(path: Path) -> bool:
-    import yaml  # noqa: PLC0415 - slow to load
-
     try:
         return [context["name"] for context in yaml.safe_load(path.read_text(encoding="utf-8"))["contexts"]] == [
             CONTEXT_NAME

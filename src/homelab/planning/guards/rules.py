@@ -20,7 +20,11 @@ from homelab.planning.guards.k3s import (
 from homelab.planning.guards.overrides import apply_overrides, respected_by_demotion
 from homelab.planning.guards.proxmox import proxmox_guards, rebuild_guards
 from homelab.planning.vm_spec import changes_address
+from homelab.runtime.imports import lazy_imports
 from homelab.runtime.invocation import command
+
+with lazy_imports():
+    from homelab.planning import new_address
 
 
 def evaluate_guards(node: NodeFacts, k3s: K3sFacts, request: Request) -> NodeFacts:
@@ -77,12 +81,10 @@ def find_rebuild_guards(
 
 def _blame_new_address(guards: tuple[Guard, ...], vm: VmFacts, node: NodeConfig, k3s: K3sFacts) -> tuple[Guard, ...]:
     """Return the guards of a server that has to leave the cluster only because of its new address."""
-    from homelab.planning.new_address import describe_move  # noqa: PLC0415 - few runs need it
-
     cause = f"{node.key('CLOUD_IP_CONFIG')} changes its address"
     if k3s.is_only_server(vm):
         sentence = f"{cause}, and a rebuild cannot move the only k3s server"
-        return (Guard(sentence, describe_move(node, vm, k3s), is_of_k3s=True),)
+        return (Guard(sentence, new_address.describe_move(node, vm, k3s), is_of_k3s=True),)
     first, *others = guards
     return (first._replace(sentence=f"{cause}, so it has to join the cluster again, but {first.sentence}"), *others)
 

@@ -18,6 +18,7 @@ from homelab.model import MIB, K3sFacts, NodePlan, Severity, StorageState, VmFac
 from homelab.model.settings import NodeConfig, Step
 from homelab.network_validator import to_permission_path
 from homelab.planning import vm_spec
+from homelab.runtime.imports import lazy_imports
 from homelab.vm_manager.preflight import addresses, host, vm_config
 from homelab.vm_manager.preflight.capacity import DiskDemand
 from homelab.vm_manager.preflight.facts import NodePreflight, SharedReads, is_forbidden
@@ -29,6 +30,9 @@ from homelab.vm_manager.preflight.storage import (
     content_commands,
 )
 from homelab.vm_manager.recovery import refuse_if_half_created
+
+with lazy_imports():
+    from homelab.vm_manager.preflight import vm_options
 
 BridgeCheck = Callable[[Proxmox, NodeConfig], tuple[Problem, ...]]
 """Returns the problems of the bridges that a node's VM needs."""
@@ -127,9 +131,7 @@ def _check_settings(context: Context, node: NodePlan) -> None:
 
 
 def _check_vm_options(preflight: NodePreflight) -> None:
-    from homelab.vm_manager.preflight.vm_options import find_problem_of_new_os  # noqa: PLC0415
-
-    preflight.add(find_problem_of_new_os(preflight))
+    preflight.add(vm_options.find_problem_of_new_os(preflight))
 
 
 def _without_declared(vm: VmFacts | None, block: NodeConfig) -> VmFacts | None:
