@@ -1,6 +1,7 @@
 """Finds each node's VM and assesses its power state, its k3s membership and the risks of changing it. Read-only."""
 
 from collections.abc import Callable, Sequence
+from concurrent.futures import as_completed
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -147,7 +148,12 @@ class VMHealthChecker(DeprecatedHealthMethods):
         ):
             k3s_future = pool.submit(self._k3s.observe)
             inventory = self.inventory()
-            observed = list(pool.map(lambda node: self.observe_node(node, inventory), self._config.nodes))
+            reads = [pool.submit(self.observe_node, node, inventory) for node in self._config.nodes]
+            # The search for stopped servers takes seconds, so it does not wait for the other VMs.
+            self._k3s.note_vms(vm for read in as_completed(reads) if (vm := read.result().vm))
+            if not k3s_future.done():
+                self._k3s.search_stopped_servers()
+            observed = [read.result() for read in reads]
             observed = [
                 _drop_stale_start_failure(
                     node._replace(past=self._history_of(node), test_vms=_leftover_test_vms(node, inventory))
@@ -155,9 +161,6 @@ class VMHealthChecker(DeprecatedHealthMethods):
                 for node in observed
             ]
             observed = [with_resolved_block(self._context, node) for node in observed]
-            self._k3s.note_vms([node.vm for node in observed if node.vm])
-            if not k3s_future.done():
-                self._k3s.search_stopped_servers()
             k3s_facts = wait_for_node_status(
                 self._context, self._k3s, k3s_future.result(), lambda facts: self._stale_ready_nodes(observed, facts)
             )
