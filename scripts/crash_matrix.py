@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import gc
 import multiprocessing
 import os
 import sys
@@ -24,7 +25,7 @@ from crash.world_run import WorldRun
 from crash.worlds import WORLD_SPEC, draw_world
 from pvelab.lab import LabBroken
 from support.cores import stay_on_core
-from support.quiet_ssh import leave_packets_unlogged
+from support.quiet_ssh import leave_empty_packets_unsent, leave_packets_unlogged
 
 WORLDS = 2000
 LOOK_EVERY_S = 5.0
@@ -191,6 +192,9 @@ def _carried_out(jobs: Sequence[Job], cores: int) -> Iterator[Result]:
 def _work(todo: Queue[Job | None], done: Queue[Result], core: int) -> None:
     """One core: an arena for stories and one for worlds, each started when it is first needed."""
     stay_on_core(core)
+    gc.freeze()
+    gc.set_threshold(20_000)  # most objects are freed by reference counting before then
+    leave_empty_packets_unsent()
     leave_packets_unlogged()
     with ExitStack() as arenas:
         stories = cache(lambda: _Stories(arenas.enter_context(Arena())))

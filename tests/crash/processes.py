@@ -91,6 +91,8 @@ class Tool:
 
     def __init__(self, clock: SteppingClock, folder: Path) -> None:
         self.folder = folder
+        self.polls_sparsely = False
+        """Whether runs poll less often during long waits, which makes timeouts cheap."""
         self._clock = clock
         self._clock_server = ClockServer(clock, folder / "clock")
         self._process: subprocess.Popen[bytes] | None = None
@@ -133,6 +135,7 @@ class Tool:
             self._clock_server.path,
             os.getpid(),
             patience,
+            self.polls_sparsely,
         )
         self._say(order.as_line())
         self._run = os.pidfd_open(int(self._hear("pid")))

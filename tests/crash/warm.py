@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+from support.clock import oversleeping
 from support.commands import commands
 from support.names import numbers_only
 from support.quiet_ssh import asking_ssh_once
@@ -59,6 +60,7 @@ class Order:
     clock: str
     lab_pid: int
     patience: float = 1.0
+    polls_sparsely: bool = False
 
     def as_line(self) -> str:
         """One line of JSON."""
@@ -174,6 +176,8 @@ def _run(order: Order) -> int:
     sys.argv = [order.command]
     _resolve_numbers_only()
     subprocess.run = asking_ssh_once(subprocess.run, Path(order.clock).parent)
+    if order.polls_sparsely:
+        RemoteClock.sleep = oversleeping(RemoteClock.sleep)
     if order.patience < 1.0:
         _be_impatient(order.patience)
     try:

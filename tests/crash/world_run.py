@@ -55,6 +55,7 @@ class WorldRun:
 
     def problems(self) -> list[str]:
         """Everything that went wrong."""
+        self.arena.tool.polls_sparsely = True
         build(self.arena, self.setting)
         self._parked = {
             OURS + node for node, condition in self.setting.condition.items() if condition is Condition.STOPPED

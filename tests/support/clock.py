@@ -8,6 +8,8 @@ from collections.abc import Callable
 from support.turns import wait_for_turn
 
 START = 1_760_000_000.0
+EXACT_FOR_S = 30.0
+LONGEST_SLEEP_S = 60.0
 
 
 class SteppingClock:
@@ -46,3 +48,22 @@ class SteppingClock:
         """Call the listener after every advance."""
         with self._lock:
             self._listeners = (*self._listeners, listener)
+
+
+def oversleeping(sleep: Callable[..., None]) -> Callable[..., None]:
+    """Wrap a clock's `sleep`, so that a thread oversleeps once it has polled at the same interval for EXACT_FOR_S.
+
+    That also happens on a very busy machine. Shorter waits and all timeouts are unchanged.
+    """
+    wait = threading.local()
+
+    def oversleep(clock: object, seconds: float) -> None:
+        if getattr(wait, "interval_s", None) != seconds:
+            wait.interval_s = seconds
+            wait.total_s = 0.0
+        if wait.total_s >= EXACT_FOR_S:
+            seconds = max(seconds, min(wait.total_s / 2, LONGEST_SLEEP_S))
+        wait.total_s += seconds
+        sleep(clock, seconds)
+
+    return oversleep
