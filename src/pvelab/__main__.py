@@ -35,7 +35,7 @@ INTERRUPTED = 130
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run a lab, or a command inside one; returns the exit code."""
+    """Run the emulator, or a command inside it, and return the exit code."""
     given = list(sys.argv[1:] if argv is None else argv)
     own, command = _split(given)
     arguments = _parser().parse_args(own)
@@ -72,7 +72,7 @@ def _run(arguments: argparse.Namespace, command: Sequence[str]) -> int:
 
 
 def _has_foreign_env(folder: Path) -> bool:
-    """Is there a `.env` that no earlier lab has left?"""
+    """Return whether the directory has a `.env` that the emulator did not write."""
     return (folder / ".env").exists() and not (folder / "pve-root-ca.pem").exists()
 
 
@@ -139,7 +139,7 @@ def _pace(text: str) -> float:
 
 
 def _print_catalogues() -> None:
-    """A pager may end before it has read everything."""
+    """Print the seeds and faults, tolerating a pager that exits early."""
     lines = []
     for title, catalogue in (("Seeds", seeds.SEEDS), ("Faults", faults.FAULTS)):
         lines.append(f"{title}:")
@@ -189,7 +189,7 @@ def _examples(env: Mapping[str, str], env_path: Path) -> list[str]:
 
 
 def _own_variables(lab: Lab) -> dict[str, str]:
-    """Those that keep a command away from the person's own `.env`, keys, state and schedules."""
+    """Return the variables that isolate a command from the user's real `.env`, keys, state and schedules."""
     return make_account(lab.folder) | {"HOMELAB_ENV": str(lab.folder / ".env")}
 
 

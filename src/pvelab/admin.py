@@ -1,4 +1,4 @@
-"""The admin who built a seed's world: root at a node's shell, and logged in to the guests."""
+"""A simulated administrator who builds the seeds, with root access to the nodes and guests."""
 
 from __future__ import annotations
 
@@ -28,47 +28,47 @@ _LOOK_EVERY_S = 1.0
 
 
 class SeedFailed(Exception):
-    """The lab's own rules refused what a seed does."""
+    """A command or task of the administrator failed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Admin:
-    """Builds by the cluster's own rules, in the lab's past."""
+    """Builds the state of a seed through the normal API and commands, in the simulated past."""
 
     site: Site
 
     async def wait(self, seconds: float) -> None:
-        """Let lab time pass."""
+        """Advance simulated time."""
         await self.site.clock.sleep(seconds)
 
     async def call(self, method: str, path: str, **params: str) -> Any:
-        """One API call as root on the node that the path names."""
+        """Call the API as root on the node in the path, and return the data."""
         node = path.split("/")[2] if path.startswith("/nodes/") else next(iter(self.site.world.nodes))
         answer = await Api(self.site.world).call(method, path, params, ROOT_SSH, node)
         return answer.data
 
     async def task(self, method: str, path: str, **params: str) -> None:
-        """One call that starts a task, waited for. Raises SeedFailed."""
+        """Start a task and wait for it. Raises SeedFailed if it fails."""
         upid = await self.call(method, path, **params)
         task = await workers.wait(self.site.world, upid)
         if task.exitstatus != "OK":
             raise SeedFailed(f"{method} {path}: {task.exitstatus}")
 
     async def start_existing(self, server: ExistingServer) -> None:
-        """Switch a k3s server outside on, and wait until its Node is Ready and, with etcd, votes."""
+        """Start an external k3s server, and wait until its Node is Ready and, with etcd, it is a voter."""
         self.site.guests.start_existing(server)
         await self.wait_for_member(server.hostname, is_server=True)
 
     async def wait_for_member(self, name: str, *, is_server: bool) -> None:
-        """Wait until a Node is Ready and, if a server with etcd, votes."""
+        """Wait until a Node is Ready. A server with etcd must also be a voter."""
         await self._until(lambda: self._has_joined(name, is_server=is_server), f"join of {name}")
 
     async def wait_for_pods(self) -> None:
-        """Wait until k3s's own pods run."""
+        """Wait until the system pods of k3s are running."""
         await self._until(self._runs_pods, "start of the cluster's pods")
 
     async def create_vm(self, spec: NodeSpec, slot: str = "scsi0", /, **own: str) -> Vm:
-        """Make a node's VM from the cloud image, with settings of its `own` beside the usual ones.
+        """Create a node's VM from the cloud image. `own` overrides the default settings.
 
         It is not started, and its disk is as large as the image.
         """
@@ -81,7 +81,7 @@ class Admin:
         return world.vms[vmid]
 
     async def grow_and_start(self, vm: Vm, size: str) -> None:
-        """Give the disk of the system its size and switch the VM on."""
+        """Resize the OS disk and start the VM."""
         base = f"/nodes/{vm.node}/qemu/{vm.vmid}"
         await self.task("PUT", f"{base}/resize", disk="scsi0", size=size)
         await self.task("POST", f"{base}/status/start")
@@ -99,12 +99,12 @@ class Admin:
         await self.shell(machine, "systemctl start qemu-guest-agent")
 
     async def install_k3s(self, machine: Machine, words: str) -> None:
-        """Have the lab's k3s installed as `words` (server or agent, and flags) say."""
+        """Install k3s. `words` is `server` or `agent`, followed by any flags."""
         machine.files.provide(BINARY, k3s_binary(self.site.spec.k3s_version), mode=0o755)
         await self.shell(machine, f"INSTALL_K3S_SKIP_DOWNLOAD=true INSTALL_K3S_EXEC='{words}' pvelab-k3s-install")
 
     async def shell(self, machine: Machine, line: str, stdin: bytes = b"") -> str:
-        """Run a command line as root on a machine; its output. Raises SeedFailed."""
+        """Run a command line as root on a machine, and return its output. Raises SeedFailed."""
         result = await self.site.guests.run_as_root(machine, line, stdin)
         if result.exit_code:
             raise SeedFailed(f"{machine.hostname}: {line!r} ended with {result.exit_code}: {result.err.decode()}")
@@ -134,7 +134,7 @@ class Admin:
         return found | {f"net{position}": f"virtio,bridge={bridge}" for position, bridge in enumerate(spec.bridges)}
 
     def _has_joined(self, name: str, *, is_server: bool) -> bool:
-        """Is the Node Ready and, if a server, labelled so and, with etcd, a voter?"""
+        """Return whether the Node is Ready. A server also needs its role label and, with etcd, its vote."""
         cluster = next(iter(self.site.guests.clusters.by_hash.values()), None)
         node = cluster.store.find("nodes", name) if cluster else None
         if cluster is None or node is None or not kube_nodes.is_ready(node):
@@ -143,7 +143,7 @@ class Admin:
         return not is_server or (kube_nodes.is_server(node) and (votes or not cluster.has_etcd))
 
     def _runs_pods(self) -> bool:
-        """Has every pod of the cluster started?"""
+        """Return whether every pod in the cluster is running."""
         return all(pod["status"]["phase"] == "Running" for pod in self.site.first_cluster().store.list("pods"))
 
     async def _until(self, condition: Callable[[], bool], what: str) -> None:

@@ -1,4 +1,4 @@
-"""Named things to choose from, seeds and faults, each a function whose keyword parameters are its options."""
+"""A registry of seeds or faults. Each entry is a function whose keyword parameters are its options."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ _NUMBERS: Mapping[str, Callable[[str], float]] = {"int": int, "float": float}
 
 
 class UnknownChoice(ValueError):
-    """A name or an option that is not in the catalogue, or an option's value of the wrong kind."""
+    """An unknown name or option, or an invalid value for an option."""
 
 
 @dataclass(slots=True)
 class Catalogue:
-    """The things of one kind, by name."""
+    """The seeds or the faults, by name."""
 
     kind: str
     things: dict[str, Doing] = field(default_factory=dict)
     plans: dict[str, Doing] = field(default_factory=dict)
 
     def add(self, name: str, plan: Doing | None = None) -> Callable[[Doing], Doing]:
-        """Decorate the function that does it; its first parameter is given by the lab, the others are options.
+        """Register the decorated function. The emulator passes its first argument, and the others are options.
 
-        With a `plan`, a dataclass, the options are its fields, and the function's parameter `plan` is given one.
+        If a dataclass is given as `plan`, its fields are the options, and the function receives an instance as `plan`.
         """
 
         def added(function: Doing) -> Doing:
@@ -40,12 +40,12 @@ class Catalogue:
         return added
 
     def include(self, other: Catalogue) -> None:
-        """Offer what another catalogue of the kind holds, too."""
+        """Add the entries of another catalogue."""
         self.things |= other.things
         self.plans |= other.plans
 
     def choose(self, name: str, options: Mapping[str, object]) -> tuple[Doing, dict[str, Any]]:
-        """The function and its options, texts turned into numbers where it wants them. Raises UnknownChoice."""
+        """Return the function and its arguments, with numeric options converted. Raises UnknownChoice."""
         if name not in self.things:
             raise UnknownChoice(f"no {self.kind} {name!r}; there are: {', '.join(self.things)}")
         known = self._options(name)
@@ -59,7 +59,7 @@ class Catalogue:
         return self.things[name], {"plan": self.plans[name](**chosen)} if name in self.plans else chosen
 
     def described(self) -> Iterator[tuple[str, str]]:
-        """Each name with its options, and what it says of itself."""
+        """Yield each name with its options, and its description."""
         for name, function in self.things.items():
             options = ",".join(
                 f"{option}=" + ("..." if _is_needed(parameter) else str(parameter.default))
@@ -74,7 +74,7 @@ class Catalogue:
 
 
 def parse_choice(text: str) -> tuple[str, dict[str, str]]:
-    """NAME[:key=value,...] as typed. Raises UnknownChoice."""
+    """Parse NAME[:key=value,...]. Raises UnknownChoice."""
     name, _, rest = text.partition(":")
     pairs = [pair.partition("=") for pair in rest.split(",") if pair]
     wrong = [key for key, sign, _ in pairs if not sign]

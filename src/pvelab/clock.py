@@ -1,4 +1,4 @@
-"""The lab's time: real seconds at a pace, or a clock shared with the program under test."""
+"""Simulated time, which is either scaled real time or a clock shared with the program under test."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ in_background: ContextVar[bool] = ContextVar("in_background", default=False)
 
 
 class SharedClock(Protocol):
-    """A clock that moves only when somebody waits; made by a test and given to the lab and to the tool."""
+    """A clock that advances only during waits. A test passes the same one to the emulator and to homelab."""
 
     def now(self) -> float: ...
 
@@ -29,11 +29,11 @@ class SharedClock(Protocol):
 
 
 class LabClock:
-    """Runs what the lab has planned (a boot stage, the end of a task) on the lab's own event loop.
+    """Runs scheduled events, such as a boot stage or the end of a task, on the emulator's event loop.
 
-    Real time: a planned delay is multiplied by `pace` (0.01: a boot of 20 s takes 0.2 s).
-    Shared time: delays are taken as they are, and pass as soon as anybody waits.
-    The past (between `rewind` and `catch_up`): time passes at once, and only by `sleep`; a seed builds its world there.
+    In real time, delays are multiplied by `pace`: at 0.01, a boot of 20 s takes 0.2 s. With a shared clock, delays are
+    not scaled, and time advances whenever anything waits. Between `rewind` and `catch_up`, while a seed builds its
+    state in the past, only `sleep` advances the time, and it returns at once.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, shared: SharedClock | None = None, pace: float = 1.0) -> None:
@@ -63,14 +63,14 @@ class LabClock:
         return present - self.behind_s
 
     def after(self, delay_s: float, callback: Callback) -> None:
-        """Run callback (plain or async) on the lab's loop when delay_s lab seconds have passed."""
+        """Run a plain or async callback on the event loop after `delay_s` simulated seconds."""
         if self._shared or self._is_in_past:
             heapq.heappush(self._planned, (self.now() + delay_s, next(self._order), callback))
         else:
             self._call_later(delay_s * self._pace, callback)
 
     async def sleep(self, delay_s: float) -> None:
-        """Wait inside a lab request or command."""
+        """Wait in simulated time, within a request or command."""
         if in_background.get():
             passed = asyncio.Event()
             self.after(delay_s, passed.set)
@@ -96,29 +96,29 @@ class LabClock:
             await asyncio.sleep(seconds)
 
     def rewind(self, seconds: float) -> None:
-        """Live that long ago; nothing may be planned yet."""
+        """Move this far into the past. No event may be scheduled yet."""
         self._is_in_past, self.behind_s = True, seconds
 
     def skip_to(self, behind_s: float) -> None:
-        """Jump forward to that long ago, if living further in the past. What is planned keeps its distance."""
+        """Jump forward to this long ago, unless that time has passed. Events keep their remaining delays."""
         skipped_s = max(self.behind_s - behind_s, 0.0)
         self._planned = [(due + skipped_s, order, callback) for due, order, callback in self._planned]
         self.behind_s -= skipped_s
 
     def catch_up(self) -> None:
-        """Live in the present again; what is still planned keeps its distance."""
+        """Return to the present. Scheduled events keep their remaining delays."""
         planned, past = self._planned, self.now()
         self._planned, self._is_in_past, self.behind_s = [], False, 0.0
         for due, _, callback in sorted(planned):
             self.after(due - past, callback)
 
     async def run_due(self) -> None:
-        """Run everything planned up to now, in order of its time."""
+        """Run all events that are due, in chronological order."""
         while self._planned and self._planned[0][0] <= self.now():
             await self._call(heapq.heappop(self._planned)[2])
 
     def forget(self) -> None:
-        """Drop everything planned or under way (the lab is being reset)."""
+        """Cancel all scheduled and running events, for a reset."""
         self._planned.clear()
         self._is_in_past, self.behind_s = False, 0.0
         for handle in self._handles:
@@ -154,7 +154,7 @@ class LabClock:
             asyncio.run_coroutine_threadsafe(self._catch_up_with_others(), self._loop).result(timeout=30)
 
     async def _catch_up_with_others(self) -> None:
-        """What is due happens, and the sockets it opens are open, before those who moved the time go on."""
+        """Run the due events and open their sockets before the thread that advanced the clock continues."""
         await self.run_due()
         if self.settled:
             await self.settled()

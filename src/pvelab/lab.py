@@ -1,4 +1,4 @@
-"""A lab to hold in one's hand: start it, reset it, break it, look into it; its loop runs in a thread of its own."""
+"""`Lab`, the interface for starting, resetting, breaking and inspecting the emulator, which has its own thread."""
 
 from __future__ import annotations
 
@@ -55,15 +55,15 @@ _LOOK_EVERY_S = 0.25
 
 
 class LabBroken(Exception):
-    """Something failed in the lab itself, not in what was asked of it."""
+    """The emulator itself has failed, as opposed to a request to it."""
 
 
 class NotSettled(AssertionError):
-    """What was waited for did not come."""
+    """A condition did not become true before the timeout."""
 
 
 class Lab:
-    """An emulated Proxmox VE cluster with its surroundings. Everything is on loopback and in one folder."""
+    """An emulated Proxmox VE cluster and its environment, confined to loopback addresses and one directory."""
 
     _guests: ClassVar[type[Guests]] = Guests
     """What runs in the VMs; the project's tests also put real Linux there."""
@@ -86,7 +86,7 @@ class Lab:
         self._site = Site(Setting(self._spec, self.folder, clock, pace, self._guests))
 
     def start(self, seed: str = "fresh", **options: object) -> None:
-        """Open every socket and build the seed's world. Raises UnknownChoice, NoNetworkFree, OSError."""
+        """Open all sockets and build the seed's state. Raises UnknownChoice, NoNetworkFree or OSError."""
         self.folder.mkdir(parents=True, exist_ok=True)
         self._thread.start()
         try:
@@ -97,7 +97,7 @@ class Lab:
             raise
 
     def stop(self) -> None:
-        """Close every socket and end the thread; a folder of the lab's own is removed. Raises LabBroken."""
+        """Close all sockets, stop the thread, and remove the directory if it is temporary. Raises LabBroken."""
         try:
             self._run(self._site.close())
         finally:
@@ -122,74 +122,74 @@ class Lab:
 
     @property
     def spec(self) -> LabSpec:
-        """What the lab consists of."""
+        """The description of the emulated nodes."""
         return self._site.spec
 
     @property
     def network(self) -> Network:
-        """The lab's addresses."""
+        """The emulator's addresses."""
         return self._site.network
 
     @property
     def env(self) -> dict[str, str]:
-        """The variables of a ready `.env`."""
+        """The variables of a complete `.env` for this emulator."""
         return self._site.environment()
 
     @property
     def connection_env(self) -> dict[str, str]:
-        """Those of `env` that lead to the lab: in the environment, they bring a `.env` for real machines here."""
+        """The part of `env` that, as environment variables, redirects a `.env` for real hosts to the emulator."""
         prefix = self.network.prefix
         return {name: value for name, value in self.env.items() if name in PORTS_AND_TRUST or prefix in value}
 
     @property
     def env_before_init(self) -> dict[str, str]:
-        """Those of `env` that somebody needs who has no `.env` yet, and has `homelab init` write one."""
+        """The part of `env` that `homelab init` needs in order to write the first `.env`."""
         return {name: value for name, value in self.env.items() if not OF_THE_HOME.fullmatch(name)}
 
     def readdressed(self, text: str) -> str:
-        """A text that was written for the only lab on a machine, 127.10.0.0/16, with this lab's addresses."""
+        """Replace addresses in the default network, 127.10.0.0/16, with those of this emulator."""
         return text.replace(FIRST_PREFIX, self.network.prefix)
 
     @property
     def k3s_servers(self) -> dict[str, str]:
-        """The k3s servers that the seed began with, each with its address; the first is K3S_EXISTING_NODE_IP."""
+        """The addresses of the seed's initial k3s servers, by name. The first is K3S_EXISTING_NODE_IP."""
         return dict(zip(self._site.k3s_machines, self._site.k3s_addresses, strict=True))
 
     def kubeconfig(self, kind: str) -> Path:
-        """A kubeconfig for the first k3s server: token (an administrator's), or foreign (of a cluster that is gone).
+        """Write a kubeconfig for the first k3s server, and return its path.
 
-        Raises UnknownChoice.
+        `kind` is `token` for an admin token, or `foreign` for a cluster that no longer exists. Raises UnknownChoice.
         """
         return self.look(lambda _: k3s_servers.write_kubeconfig(self._site, kind))
 
     def write_env(self, path: Path, **overrides: str | None) -> Path:
-        """Write a ready `.env`, for its owner alone; None leaves a variable out."""
+        """Write a complete `.env` that only its owner can read. An override of None omits the variable."""
         values: Mapping[str, str | None] = {**self.env, **overrides}
         path.touch(mode=0o600)
         path.write_text(dotenv_text({name: value for name, value in values.items() if value is not None}))
         return path
 
     def reset(self, seed: str = "fresh", **options: object) -> None:
-        """Back to a seed: faults and the request log are cleared, sockets and certificates stay where they can.
+        """Reset to a seed, and clear all faults and the request log. Sockets and certificates are reused if possible.
 
-        The lab has the nodes that the seed is made for, else those it was started with. Raises UnknownChoice, and
-        LabBroken when something failed in the lab since the last reset.
+        The nodes are those of the original spec, unless the seed needs others. Raises UnknownChoice, or LabBroken if
+        the emulator has failed since the last reset.
         """
         self._check()
         self._run(self._site.reset(seeds.spec_for(seed, self._spec), seed, options))
 
     def fault(self, name: str, /, **options: object) -> None:
-        """Break something. Raises UnknownChoice."""
+        """Inject a fault. Raises UnknownChoice."""
         self._run(self._site.fault(name, options))
 
     def clear_faults(self) -> None:
-        """Repair everything that fault() broke, and forget what listens to requests."""
+        """Undo all faults, and remove the listeners that `on_request` added."""
         self._run(self._site.clear_faults())
 
     def on_request(self, listener: Listener) -> None:
-        """Have a function called with each request just before it is carried out, until faults are cleared.
+        """Call a function just before each request is executed, until the faults are cleared.
 
-        An Action that it returns is what happens to the request. It may use the lab, and the request waits for it.
+        The function may use the emulator while the request waits. It can return an Action to apply to the request.
         """
 
         def heard(arrival: Arrival) -> Action | None:
@@ -202,7 +202,7 @@ class Lab:
         self.look(lambda _: self._site.traps.listeners.append(heard))
 
     def later(self, seconds: float, happens: Callable[[], object]) -> None:
-        """Have something happen in so many seconds of the lab's time; it may use the lab."""
+        """Call a function after this many simulated seconds. It may use the emulator."""
 
         async def happen() -> None:
             await asyncio.to_thread(happens)
@@ -210,7 +210,7 @@ class Lab:
         self.look(lambda world: world.clock.after(seconds, happen))
 
     def power_off(self, *vmids: int) -> None:
-        """VMs go off by themselves, as when their QEMU ends or their guest shuts down: no task tells of it."""
+        """Stop VMs without a Proxmox task, as when QEMU exits or the guest shuts itself down."""
 
         def switch_off(world: World) -> None:
             for vmid in vmids:
@@ -219,7 +219,7 @@ class Lab:
         self.look(switch_off)
 
     def system_disk(self, vmid: int) -> str:
-        """The volume of the first disk in a VM's boot order, whatever waits for its next start; empty without one."""
+        """Return the volume of a VM's first boot disk, ignoring pending changes, or an empty string."""
 
         def find(world: World) -> str:
             config = world.vms[vmid].config
@@ -229,7 +229,7 @@ class Lab:
         return self.look(find)
 
     def move_vm(self, vmid: int, node: str) -> None:
-        """A VM is on another node from now on, as after a migration."""
+        """Move a VM's configuration to another node, as a migration does."""
 
         def move(world: World) -> None:
             vm = world.vms[vmid]
@@ -240,24 +240,24 @@ class Lab:
         self.look(move)
 
     def accept_token(self, text: str) -> None:
-        """Let the cluster know an API token, written USER!NAME=SECRET as in a `.env`; it may do what its user may."""
+        """Add an API token, given as USER!NAME=SECRET, with all privileges of its user."""
         user, _, rest = text.partition("!")
         name, _, secret = rest.partition("=")
         token = Token(user, name, secret, is_separated=False)
         self.look(lambda world: world.tokens.update({token.tokenid: token}))
 
     def asked_privileges(self, user: str) -> set[frozenset[str]]:
-        """What Proxmox has asked of a user's privileges: each question as those of which one would have done."""
+        """Return the permission checks for a user, each as the set of privileges of which any one suffices."""
         return self.look(lambda world: set(world.asked_privileges.get(user, ())))
 
     def files(self, machine: str) -> dict[str, int]:
-        """Every file of a machine, named as for `shell`, with its size in bytes."""
+        """Return the size in bytes of every file on a machine, which is named as for `shell`."""
         return self.look(lambda _: self._site.machine(machine).files.sizes())
 
     def read_volume(self, volume: str, path: str) -> bytes:
-        """A file on a disk without a system, such as vmdata:102/vm-102-disk-1.raw, wherever that is plugged in or not.
+        """Read a file from a data disk, such as vmdata:102/vm-102-disk-1.raw, whether or not it is attached.
 
-        Raises KeyError when there is no such disk, OSError when there is no such file.
+        Raises KeyError if the disk does not exist, and OSError if the file does not.
         """
 
         def read(_: World) -> bytes:
@@ -269,37 +269,37 @@ class Lab:
         return self.look(read)
 
     def publish(self, path: str, content: bytes | None) -> None:
-        """Serve other content at a path of the download server, or nothing (None), until the next reset."""
+        """Replace a file on the download server until the next reset. None removes it."""
         sources = self._site.sources
         self.look(lambda _: sources.withdraw(path) if content is None else sources.publish(path, content))
 
     def shell(self, machine: str, line: str) -> str:
-        """Type a command line as root on a node, in a guest or on the k3s server outside, named by its host name.
+        """Run a command line as root on a node, guest or external k3s server, and return its output.
 
-        Returns what it prints. Raises SeedFailed when it fails, KeyError when no such machine is switched on.
+        `machine` is a host name. Raises SeedFailed if the command fails, and KeyError if no such machine is running.
         """
         return self.as_admin(lambda admin: admin.shell(self._site.machine(machine), line))
 
     def as_admin(self, work: Callable[[Admin], Coroutine[Any, Any, T]]) -> T:
-        """Do something as the admin who builds the seeds' worlds."""
+        """Run a coroutine with the `Admin` that builds the seeds."""
         return self._run(work(Admin(self._site)))
 
     @property
     def requests(self) -> list[Request]:
-        """Everything that was asked of the lab since the last reset."""
+        """All requests since the last reset."""
         return self.look(lambda _: list(self._site.log.entries))
 
     @property
     def writes(self) -> list[Request]:
-        """Those requests that change something on Proxmox, in guests or in k3s."""
+        """The requests that change something in Proxmox, a guest or k3s."""
         return self.look(lambda _: self._site.log.writes)
 
     def snapshot(self) -> dict[str, Any]:
-        """What there is, as plain data to compare."""
+        """Return the current state as plain data, for comparisons."""
         return self.look(lambda world: snapshot(world, self._site.guests.clusters.left))
 
     def look(self, question: Callable[[World], T]) -> T:
-        """Run a function on the lab's thread, where the world may be read and changed, and where it may look again."""
+        """Run a function on the emulator's thread, where it may read and change the state. Calls may be nested."""
         if threading.current_thread() is self._thread:
             return question(self._site.world)
 
@@ -309,9 +309,10 @@ class Lab:
         return self._run(ask())
 
     def wait_until(self, condition: Callable[[], object], timeout_s: float = 120.0) -> None:
-        """Let the lab's time pass until the condition holds. Raises NotSettled.
+        """Advance simulated time until the condition holds. Raises NotSettled.
 
-        timeout_s is lab time; at a quick pace a busy machine gets some real seconds more.
+        `timeout_s` is simulated time. In scaled real time, the wait lasts at least a few seconds, to suit a busy
+        machine.
         """
         waited_s, enough = 0.0, time.monotonic() + (0.0 if self._clock else _LEAST_PATIENCE_S)
         while not condition():

@@ -1,4 +1,4 @@
-"""Everything that runs on the lab's loop: listeners, downloads, guests, the world; opened once, reset often."""
+"""Owns everything on the emulator's event loop: listeners, downloads, guests and the Proxmox state."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ IMAGE_AGE_S = 40 * DAY_S
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """What a site is set up with."""
+    """The parameters of a `Site`."""
 
     spec: LabSpec
     folder: Path
@@ -58,7 +58,7 @@ class Setting:
 
 @dataclass(slots=True, eq=False)
 class Site:
-    """The lab as its own loop sees it; `open` it first, then `reset` it."""
+    """The emulator as seen from its event loop. Call `open` once, and then `reset` for each seed."""
 
     setting: Setting
     log: RequestLog = field(default_factory=RequestLog)
@@ -91,9 +91,9 @@ class Site:
     _begun: set[asyncio.Task[None]] = field(default_factory=set)
 
     async def open(self) -> None:
-        """Claim a network and serve the downloads; the nodes' listeners open with the first reset.
+        """Reserve a network and start the download server. The nodes' listeners open with the first reset.
 
-        Raises NoNetworkFree, OSError; `close` is due in any case.
+        Raises NoNetworkFree or OSError. Call `close` even after a failure.
         """
         self.network = claim_network()
         self._exits.callback(self.network.release)
@@ -117,7 +117,7 @@ class Site:
         await self._exits.aclose()
 
     async def reset(self, spec: LabSpec, seed: str, options: Mapping[str, object]) -> None:
-        """Begin again from a seed. Raises UnknownChoice, SeedFailed."""
+        """Reset to a seed. Raises UnknownChoice or SeedFailed."""
         build, chosen = seeds.SEEDS.choose(seed, options)
         await self._clear()
         if self._before_reinstall:
@@ -143,7 +143,7 @@ class Site:
         self.log.clear()
 
     async def reinstall(self, spec: LabSpec) -> None:
-        """Have an empty Proxmox with other keys and no token, until the next reset; the person's files stay."""
+        """Install an empty Proxmox with new keys and no token, until the next reset. The user's files are kept."""
         self._before_reinstall = self._before_reinstall or (self.spec, self.identity)
         self.listeners.kill_commands()
         await self.listeners.close()
@@ -154,7 +154,7 @@ class Site:
         await self.listeners.open()
 
     async def fault(self, name: str, options: Mapping[str, object]) -> None:
-        """Break something. Raises UnknownChoice."""
+        """Inject a fault. Raises UnknownChoice."""
         function, chosen = faults.FAULTS.choose(name, options)
         try:
             await _finished(function(self, **chosen))
@@ -162,14 +162,14 @@ class Site:
             raise UnknownChoice(f"fault {name}: {machine.args[0]} is not on") from None
 
     async def clear_faults(self) -> None:
-        """Repair what was broken, the latest first."""
+        """Undo all faults, newest first."""
         self.traps.clear()
         await self._finish_begun()
         while self.repairs:
             await _finished(self.repairs.pop()())
 
     def begin(self, work: Coroutine[Any, Any, None]) -> None:
-        """Break something while a request that a fault has hit goes its way."""
+        """Apply a fault in the background, while the request that triggered it continues."""
         task = asyncio.get_running_loop().create_task(work)
         self._begun.add(task)
 
@@ -178,7 +178,7 @@ class Site:
             await self._begun.pop()
 
     def environment(self) -> dict[str, str]:
-        """The variables of a ready `.env`."""
+        """Return the variables of a complete `.env`."""
         found = environment(self.spec, self.network, self.papers)
         if not self.names_ca:
             del found["PROXMOX_CA_BUNDLE"]
@@ -189,11 +189,11 @@ class Site:
 
     @property
     def base_url(self) -> str:
-        """Where downloads are."""
+        """The URL of the download server."""
         return f"http://{self.network.sources}:{SOURCES_PORT}"
 
     def outside_server(self, number: int) -> ExistingServer:
-        """K3s server `number` (from 1) of those that are not ours, with the datastore that the lab was asked for."""
+        """Describe unmanaged k3s server `number`, counted from 1, with the configured datastore."""
         hostname = self.spec.k3s_servers[number - 1]
         return ExistingServer(
             address=self.network.outside(number),
@@ -206,26 +206,26 @@ class Site:
         )
 
     def first_server(self) -> GuestMachine:
-        """The k3s server that was there first. Raises NotRunning, KeyError."""
+        """Return the first k3s server. Raises NotRunning or KeyError."""
         return self.guest(self.k3s_machines[0])
 
     def first_cluster(self) -> Cluster:
-        """The k3s cluster that was founded first. Raises StopIteration before there is one."""
+        """Return the oldest k3s cluster. Raises StopIteration if there is none."""
         return next(iter(self.guests.clusters.by_hash.values()))
 
     def machine(self, hostname: str) -> Machine:
-        """A node, a k3s server outside, or what runs in the VM of that name. Raises KeyError."""
+        """Return the node, external k3s server or guest with this name. Raises KeyError."""
         return self.world.nodes[hostname] if hostname in self.world.nodes else self.guest(hostname)
 
     def guest(self, hostname: str) -> GuestMachine:
-        """A k3s server outside, or what runs in the VM of that name. Raises KeyError."""
+        """Return the external k3s server or guest with this name. Raises KeyError."""
         if hostname in self.guests.outsiders:
             return self.guests.outside(hostname)
         running_last = sorted(self.world.vms.values(), key=lambda vm: vm.is_running)
         return self.guests.machine_in({vm.name: vm for vm in running_last}[hostname])
 
     def publish_image(self) -> None:
-        """Serve the image with its signed checksums, and have the key at hand that signed them, as the lab begins."""
+        """Publish the initial image with its signed checksums, and provide the signing key."""
         self.papers.image_key_path.write_text(self.image_key.armored)
         self.sources.publish_image(self.spec.image_name, self.image, self.image_key, self.image_built_at)
 
@@ -235,7 +235,7 @@ class Site:
         return self.present() - IMAGE_AGE_S
 
     def present(self) -> float:
-        """Unix time outside the seed's past."""
+        """The current Unix time, even while a seed is running in the past."""
         return self.clock.now() + self.clock.behind_s
 
     async def _connect(self, machine: Machine, host: str, port: int) -> tuple[str, int]:
@@ -285,9 +285,9 @@ class Site:
         equip(self.world, self.neighbourhood)
 
     def _write_kubeconfig(self) -> None:
-        """The administrator's, as somebody copies it from the server outside and puts its address in; if there is one.
+        """Write the external server's admin kubeconfig with its address filled in, if there is such a server.
 
-        What an earlier seed's cluster, or a program, has left there goes.
+        Any file that an earlier seed or a program left there is removed.
         """
         self.k3s_addresses[:] = [self.guest(name).address for name in self.k3s_machines]
         path = self.papers.kubeconfig_path
@@ -299,7 +299,7 @@ class Site:
         path.write_bytes(clusters.kubeconfig(self.first_cluster(), f"https://{address}:{K3S_PORT}"))
 
     def _write_known_hosts(self) -> None:
-        """Whoever set up the k3s servers has logged in to each of them."""
+        """Write known_hosts, which includes each k3s server because the user has logged in to it before."""
         servers = [self.guest(name) for name in self.k3s_machines]
         lines = {server.address: server.files.read(f"{ubuntu.HOST_KEY}.pub").decode() for server in servers}
         self.papers.known_hosts_path.write_text(known_hosts(self.identity, self.spec, self.network, lines))

@@ -1,4 +1,4 @@
-"""The world as plain data to compare: what a run changed, and what a second one did not."""
+"""Exports the emulator's state as plain data, so that tests can see what a run changed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a lab consists of: its nodes, their storages and bridges, the k3s server outside, and its pace."""
+"""Describes what to emulate: the nodes, their storages and bridges, the external k3s server, and the pace."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ MOST_SERVERS = 7
 
 
 class NoSuchVersion(ValueError):
-    """A release of Proxmox VE that the lab does not emulate."""
+    """This release of Proxmox VE is not emulated."""
 
 
 class NoSuchNode(ValueError):
-    """A name that is neither one of the lab's nodes nor one it can make up."""
+    """The name is neither an existing node nor valid for a new one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +90,7 @@ OLD_NODES = (
 
 @dataclass(frozen=True, slots=True)
 class LabSpec:
-    """A whole lab."""
+    """The description of a whole emulated cluster."""
 
     nodes: tuple[NodeSpec, ...] = DEFAULT_NODES
     cluster: str = "homelab"
@@ -109,7 +109,7 @@ class LabSpec:
 
     @property
     def k3s_servers(self) -> tuple[str, ...]:
-        """The names of k3s servers that are not ours, in the order of their addresses: k3s-server, k3s-server2..."""
+        """The names of the unmanaged k3s servers in address order: k3s-server, k3s-server2 and so on."""
         more = (f"{self.existing_server}{number}" for number in range(2, MOST_SERVERS + 1))
         return (self.existing_server, *more)
 
@@ -132,7 +132,7 @@ class LabSpec:
 
 
 def nodes_called(names: str) -> tuple[NodeSpec, ...]:
-    """Nodes for a comma list of names, or for a number of nodes; unknown names get the shapes of pve1..pve3 in turn."""
+    """Return nodes for a count or comma-separated names. Unknown names get the hardware of pve1 to pve3 in turn."""
     known = {node.name: node for node in (*DEFAULT_NODES, *OLD_NODES)}
     wanted = [f"pve{n}" for n in range(1, int(names) + 1)] if names.isdigit() else names.split(",")
     are_names = all(re.fullmatch(DNS_LABEL, name) for name in wanted)

@@ -1,8 +1,8 @@
-"""OpenPGP keys and detached signatures as version 4 of the format has them (RFC 4880), by RSA.
+"""RSA keys and detached signatures in OpenPGP version 4 format (RFC 4880).
 
-Written here and not taken from a library, so that the lab's signatures have the times that the lab wants and share no
-misreading with what checks them. Like the key of Ubuntu's cloud images, a key certifies itself by SHA-1 and without an
-issuer's fingerprint, and its signatures are over SHA-512.
+No library is used, so that the emulator controls the timestamps and shares no bugs with the code that verifies them. As
+with Ubuntu's cloud image key, the self-signature uses SHA-1 and has no issuer fingerprint, and other signatures use
+SHA-512.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def _new_secret() -> rsa.RSAPrivateKey:
 
 @dataclass(frozen=True, slots=True)
 class SigningKey:
-    """A key pair with one user id. Times are Unix seconds; `lasts_s` None: it never expires."""
+    """A key pair with one user ID. Times are Unix seconds, and the key never expires if `lasts_s` is None."""
 
     user_id: str
     created_at: int
@@ -42,7 +42,7 @@ class SigningKey:
 
     @property
     def fingerprint(self) -> str:
-        """As gpg shows it, without blanks."""
+        """The fingerprint as gpg shows it, without spaces."""
         return hashlib.sha1(_key_prefixed(self._body)).hexdigest().upper()
 
     @property

@@ -1,4 +1,4 @@
-"""A true qcow2 image, small on disk and large inside, as a stand-in for a cloud image."""
+"""Generates a valid qcow2 image with a small file and a large virtual size, to stand in for a cloud image."""
 
 from __future__ import annotations
 

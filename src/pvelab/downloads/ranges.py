@@ -1,4 +1,4 @@
-"""Which part of a file a GET or HEAD gets: conditions and ranges as web servers keep them (RFC 9110, 13 and 14)."""
+"""Conditional and range requests for GET and HEAD (RFC 9110, sections 13 and 14)."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ _ONE_RANGE = re.compile(r"bytes=(?:(?P<first>[0-9]+)-(?P<last>[0-9]*)|-(?P<tail>
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """What a file is known by: its size, and when it was changed (Unix seconds)."""
+    """Identifies a version of a file by its size and modification time in Unix seconds."""
 
     size_bytes: int
     modified_at: float
 
     @property
     def etag(self) -> str:
-        """A strong one, made as Apache makes it: size and time of change in microseconds."""
+        """A strong ETag in Apache's format: the size, and the modification time in microseconds."""
         return f'"{self.size_bytes:x}-{int(self.modified_at * 1_000_000):x}"'
 
     @property
     def headers(self) -> dict[str, str]:
-        """What every answer about it says."""
+        """The headers of every response for this version."""
         modified = email.utils.formatdate(self.modified_at, usegmt=True)
         return {"ETag": self.etag, "Last-Modified": modified, "Accept-Ranges": "bytes"}
 
@@ -59,7 +59,7 @@ def part_of(version: Version, asked: Mapping[str, str]) -> Part:
 
 
 def _is_known_already(version: Version, asked: Mapping[str, str]) -> bool:
-    """If-None-Match counts before If-Modified-Since, and compares without regard to W/."""
+    """Check If-None-Match, ignoring W/. It takes precedence over If-Modified-Since."""
     tags = asked.get("If-None-Match")
     if tags is not None:
         return tags.strip() == "*" or version.etag in re.findall(r'"[^"]*"', tags)
@@ -67,14 +67,14 @@ def _is_known_already(version: Version, asked: Mapping[str, str]) -> bool:
 
 
 def _still_holds(version: Version, validator: str | None) -> bool:
-    """If-Range: a strong tag, or exactly the date that was given with the file."""
+    """Check If-Range, which must be a strong ETag or the file's exact date."""
     if validator is None or validator == version.etag:
         return True
     return _seconds(validator) == int(version.modified_at)
 
 
 def _seconds(date: str | None) -> float:
-    """Unix seconds of an HTTP date; what is none is before everything."""
+    """Convert an HTTP date to Unix seconds. An invalid date counts as earlier than any other."""
     try:
         return email.utils.parsedate_to_datetime(date or "").timestamp()
     except ValueError:

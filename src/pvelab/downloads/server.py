@@ -1,4 +1,4 @@
-"""The HTTP server of the lab's outside world: the cloud image with its checksums, k3s's installer and releases."""
+"""The HTTP server for downloads: the cloud image with its checksums, and the k3s installer and releases."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Damage(enum.Enum):
 
 @dataclass(slots=True)
 class Sources:
-    """Files published under one address, written to a folder; any of them can be damaged. `now` dates them."""
+    """Serves files from a directory at one address, optionally damaged. `now` provides their timestamps."""
 
     folder: Path
     log: Callable[[Request], None]
@@ -61,11 +61,11 @@ class Sources:
             file.write_bytes(content)
 
     def withdraw(self, path: str) -> None:
-        """Serve nothing there any more."""
+        """Stop serving a path."""
         self._published.pop(path, None)
 
     def content(self, path: str) -> bytes:
-        """What is published there. Raises OSError when nothing ever was."""
+        """Return the content at a path. Raises OSError if it was never published."""
         return self._file(path).read_bytes()
 
     def publish_image(self, name: str, content: bytes, signer: SigningKey, at: float) -> None:
@@ -86,12 +86,12 @@ class Sources:
         self.publish(f"{RELEASES_FOLDER}/{version}/sha256sum-amd64.txt", sums.encode())
 
     def publish_channels(self, latest: Mapping[str, str]) -> None:
-        """Serve which release each channel of k3s leads to, as update.k3s.io does."""
+        """Serve the release of each k3s channel, as update.k3s.io does."""
         rows = [{"id": name, "type": "channel", "name": name, "latest": version} for name, version in latest.items()]
         self.publish(CHANNELS_PATH, json.dumps({"type": "collection", "data": rows}).encode())
 
     def clear(self) -> None:
-        """Publish nothing and damage nothing; files stay where they are, for when they are published again."""
+        """Withdraw all files and clear all damage. The files stay on disk for reuse."""
         self.damaged.clear()
         self._published.clear()
 
@@ -136,7 +136,7 @@ class Sources:
         return response
 
     async def _break_off(self, request: web.Request) -> None:
-        """Close the connection in the middle of an answer, or leave it open and say nothing more."""
+        """Close the connection or let it stall in the middle of a response."""
         damage = self.damaged.get(request.path)
         if damage is Damage.CUT_ONCE:
             del self.damaged[request.path]
@@ -174,7 +174,7 @@ def _altered(content: bytes) -> bytes:
 
 
 def _installer(content: bytes) -> bytes:
-    """An ISO 9660 file system that a BIOS boots from a disk too, as installers are, of the image's size."""
+    """Return a hybrid ISO 9660 image, like that of an installer, with the size of the cloud image."""
     head = bytes(510) + b"\x55\xaa" + bytes(16 * _BLOCK_BYTES - 512) + b"\x01CD001\x01"
     return (head + content[len(head) :])[: len(content)]
 

@@ -1,4 +1,4 @@
-"""What has no repair: VMs that are gone with their disks, and a Proxmox that was installed anew."""
+"""Faults that cannot be cleared: VMs that are destroyed with their disks, and a reinstalled Proxmox."""
 
 from __future__ import annotations
 

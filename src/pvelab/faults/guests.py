@@ -1,4 +1,4 @@
-"""What can be wrong with single guests and k3s servers; machines are named as VMs are, servers outside by host name."""
+"""Faults of individual guests and k3s servers, which are selected by VM name or by external host name."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class Entry:
 
 
 def check_machine(site: Site, machine: str) -> None:
-    """Raises UnknownChoice for a machine that is neither there nor may come."""
+    """Raise UnknownChoice unless the machine exists or could be created."""
     known = [*site.k3s_machines, *site.guests.outsiders, *(f"k3s-vm-{node.name}" for node in site.spec.nodes)]
     vms = [vm.name for vm in site.world.vms.values()]
     if machine not in (ALL, *known, *vms):

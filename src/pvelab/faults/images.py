@@ -1,4 +1,4 @@
-"""What can be wrong with the image server: the faults `image-broken`, `sums-broken` and `image-renewed`."""
+"""Faults of the image server: `image-broken`, `sums-broken` and `image-renewed`."""
 
 from __future__ import annotations
 
@@ -90,13 +90,13 @@ def _sign_by(site: Site, key: SigningKey, sums: bytes | None = None) -> None:
 
 
 def _sign_as(site: Site, *, lasts_s: int | None = None, is_weak: bool = False) -> None:
-    """The list is signed by the right key, in another way."""
+    """Sign the list with the right key, but with different options."""
     sums, at = site.sources.content(SUMS_PATH), int(site.image_built_at)
     _publish(site, SIGNATURE_PATH, site.image_key.sign(sums, at, lasts_s=lasts_s, is_weak=is_weak).encode())
 
 
 def _show(site: Site, key: SigningKey) -> None:
-    """The file of the key that the .env names is this one."""
+    """Replace the key file that .env names."""
     site.papers.image_key_path.write_text(key.armored)
     site.repairs.append(site.publish_image)
 

@@ -1,4 +1,4 @@
-"""What can be wrong with the k3s cluster itself: ghosts, tokens, servers, its API."""
+"""Faults of the k3s cluster: stale members, tokens, servers and the API."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def pod_on(site: Site, node: str, kind: str = "plain", pod: str = "web-0") -> No
 
 
 def _budget(name: str, labels: dict[str, str]) -> Document:
-    """One that lets none of the pods with these labels go."""
+    """Build a disruption budget that allows no eviction of the pods with these labels."""
     return {
         "apiVersion": "policy/v1",
         "kind": "PodDisruptionBudget",
@@ -73,7 +73,7 @@ def _budget(name: str, labels: dict[str, str]) -> Document:
 
 
 def _local_volume(node: str, claim: str) -> Document:
-    """What local-path-provisioner makes of a claim: a volume in a folder of the node, bound to it by its name."""
+    """Build the volume that local-path-provisioner creates for a claim, in a directory on the named node."""
     here = {"key": "kubernetes.io/hostname", "operator": "In", "values": [node]}
     return {
         "apiVersion": "v1",

@@ -1,4 +1,4 @@
-"""How things of a lab are broken, each with its repair; the faults are made of these."""
+"""The building blocks of faults. Each one registers its own reversal."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def shut(site: Site, node: Node, service: Service, mode: Literal["refused"
 
 
 async def power_off(site: Site, node: Node, mode: Literal["refused", "hang"] = "refused") -> None:
-    """A node loses power, and with it its VMs and whatever it was doing; nobody is told how that ended."""
+    """Cut the power of a node and its VMs. Clients never learn the result of work in progress."""
     site.listeners.cut(node.hostname)
     power.node_went_down(site.world, node)
     ha.fence_later(site.world, node)
@@ -43,13 +43,13 @@ async def close_listener(site: Site, listener: Listener, mode: Literal["refused"
 
 
 def show_foreign(site: Site, node: Node) -> None:
-    """A node's API shows a certificate that another authority signed."""
+    """Make a node's API present a certificate from another CA."""
     site.listeners.show_foreign(node.hostname, True)
     site.repairs.append(partial(site.listeners.show_foreign, node.hostname, False))
 
 
 def renew_certificate(site: Site, node: Node, file: str) -> None:
-    """A node's API shows another certificate, which lies in this file of the node's folder in /etc/pve."""
+    """Make a node's API present a new certificate, stored under this name in its directory in /etc/pve."""
     path, files = f"/nodes/{node.hostname}/{file}", site.world.pve
     before = files.read(path) if files.is_file(path) else None
     files.provide(path, site.identity.foreign[node.hostname].certificate_pem, mode=0o640)
@@ -58,7 +58,7 @@ def renew_certificate(site: Site, node: Node, file: str) -> None:
 
 
 def unmount_config(site: Site, node: Node) -> None:
-    """The cluster file system of a node is away: /etc/pve is an empty folder."""
+    """Unmount a node's cluster file system, which leaves /etc/pve empty."""
     if not node.has_config:
         return
     files = node.files
@@ -75,7 +75,7 @@ def unmount_config(site: Site, node: Node) -> None:
 
 
 def fill_machine(site: Site, hostname: str, left_bytes: int) -> None:
-    """Every file system of a machine, and every storage of a node, has no more than that left."""
+    """Limit the free space of all file systems of a machine, and of all storages if it is a node."""
     node = site.world.nodes.get(hostname)
     if node is None:
         try:
@@ -90,14 +90,14 @@ def fill_machine(site: Site, hostname: str, left_bytes: int) -> None:
 
 
 def fill_files(site: Site, files: FileSystem, left_bytes: int) -> None:
-    """Every file system of a machine has no more than that left."""
+    """Limit the free space of all file systems of a machine."""
     for one in dict.fromkeys([files, *(mount.files for mount in files.mounts)]):
         for mounted in one.mounted:
             _take(site, mounted, one.usage(mounted.point).available_bytes - left_bytes)
 
 
 def fill_storage(site: Site, node: Node, storage: Storage, left_bytes: int) -> None:
-    """A storage of a node has no more than that left."""
+    """Limit the free space of a node's storage."""
     room = storages.room(site.world, storage, node)
     is_folder = storages.in_folder(storage)
     holder = node.files.usage(storage.path).mounted if is_folder else site.world.capacities[storages.key(storage, node)]

@@ -1,4 +1,4 @@
-"""What can happen to single requests: the faults `at` and `on`."""
+"""Faults of individual requests: `at` and `on`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ TROUBLE_TEXT = "broken by the lab"
 
 @dataclass(frozen=True, slots=True)
 class At:
-    """One request by its number, counted from now on over those that fit."""
+    """Selects the nth matching request from now on."""
 
     number: int
     do: str
@@ -37,13 +37,13 @@ class At:
     seconds: float = 30.0
 
     def aim(self) -> Aim:
-        """The requests that it means."""
+        """Return the filter for the selected requests."""
         return Aim(self.node, self.wire, only_writes=self.only == "writes", number=self.number)
 
 
 @dataclass(frozen=True, slots=True)
 class On:
-    """Requests of a kind, all of them or so many times."""
+    """Selects all requests of a kind, or a given number of them."""
 
     do: str
     method: str = ""
@@ -57,7 +57,7 @@ class On:
     seconds: float = 30.0
 
     def aim(self) -> Aim:
-        """The requests that it means."""
+        """Return the filter for the selected requests."""
         return Aim(self.node, self.wire, self.method, self.path, self.command, times=self.times)
 
 
@@ -102,7 +102,7 @@ def _arm(site: Site, plan: At | On) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Doing:
-    """Something that can happen to a request: on which wire, and what then."""
+    """An effect on a request, and the transports to which it applies."""
 
     act: Callable[[Site, At | On, Arrival], Action]
     wire: str = ALL

@@ -1,4 +1,4 @@
-"""What can be broken in a running lab, each with its repair."""
+"""The catalogue of all faults, and the general faults of nodes, storages and guests."""
 
 from __future__ import annotations
 

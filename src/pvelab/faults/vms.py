@@ -1,4 +1,4 @@
-"""What can be wrong with VMs and their disks as Proxmox sees them, and with what its nodes do for them."""
+"""Faults of VMs, disks and tasks at the level of Proxmox."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Machines inside VMs, the k3s server outside, and the k3s cluster they make."""
+"""Ubuntu, as it runs in the VMs and on the external k3s servers."""

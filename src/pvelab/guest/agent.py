@@ -1,4 +1,4 @@
-"""The QEMU guest agent: what it answers to Proxmox."""
+"""The QEMU guest agent."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _STATISTICS = ("rx-bytes", "rx-dropped", "rx-errs", "rx-packets", "tx-bytes", "t
 
 @dataclass(slots=True, eq=False)
 class Agent:
-    """The agent of one boot; commands that it started are asked after by their process id."""
+    """The agent during one boot. The commands that it starts are identified by their process IDs."""
 
     guest: GuestMachine
     _running: dict[int, asyncio.Task[Result]] = field(default_factory=dict)
@@ -35,7 +35,7 @@ class Agent:
 
     @property
     def answers(self) -> bool:
-        """Installed, started, and not stopped with its machine."""
+        """Whether the agent is installed and started, and its machine is running."""
         unit = self.guest.systemd.units.get(AGENT_UNIT)
         return unit is not None and unit.active == "active" and not self.guest.is_paused
 
@@ -69,9 +69,9 @@ class Agent:
         return {"pid": pid}
 
     def _status(self, pid: int) -> Any:
-        """How a program ended; it is forgotten once that was reported.
+        """Return a program's result, and forget it once it is reported.
 
-        Source: QEMU 8.2, qga/commands.c: the field that is to say that output is missing is there then, but false.
+        Source: QEMU 8.2, qga/commands.c. If output is truncated, the field for that is present, but false.
         """
         if pid not in self._running:
             raise AgentError("PID ld does not exist")

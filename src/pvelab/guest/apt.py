@@ -1,6 +1,6 @@
-"""`apt-get`, `apt-mark` and `dpkg` in a guest, dpkg's lock, and the few packages that the lab's archive has.
+"""`apt-get`, `apt-mark`, `dpkg` and its lock in a guest, with a small package archive.
 
-Texts as apt 2.7 prints them (Ubuntu 24.04). Ubuntu's cloud image comes without package lists.
+The messages are those of apt 2.7 (Ubuntu 24.04). Ubuntu's cloud image has no package lists.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def _is_held(guest: GuestMachine, lock: Ailment) -> bool:
 
 
 def is_offline(guest: GuestMachine) -> bool:
-    """Can no archive be reached?"""
+    """Return whether the package archive is unreachable."""
     return bool(guest.ails(Ailment.OFFLINE) or guest.ails(Ailment.NO_ROUTE))
 
 
@@ -74,18 +74,18 @@ def missing(guest: GuestMachine, names: Sequence[str]) -> list[str]:
 
 
 def is_installed(guest: GuestMachine, name: str) -> bool:
-    """Is the package there?"""
+    """Return whether the package is installed."""
     return name in installed(guest)
 
 
 def installed(guest: GuestMachine) -> dict[str, str]:
-    """The versions of the packages that are there."""
+    """Return the versions of the installed packages."""
     status = guest.files.read(ubuntu.DPKG_STATUS).decode()
     return dict(re.findall(r"^Package: (\S+)\n(?:.+\n)*?Version: (\S+)", status, re.MULTILINE))
 
 
 def _note_installed(guest: GuestMachine, names: Sequence[str], *, automatic: str = "") -> None:
-    """Have packages in the archive's version, with their folders, which stay as they are if they are there."""
+    """Record packages at the archive's version, and create their directories unless they exist."""
     versions = installed(guest) | {name: VERSIONS.get(name, VERSIONS[KERNEL]) for name in names}
     guest.files.provide(ubuntu.DPKG_STATUS, ubuntu.dpkg_status(versions).encode())
     for name in names:
@@ -133,7 +133,7 @@ async def apt_get(guest: GuestMachine, process: Process) -> int:
 
 
 async def dpkg(guest: GuestMachine, process: Process) -> int:
-    """`dpkg [--force-confold] --configure -a`: finish what was cut off"""
+    """`dpkg [--force-confold] --configure -a`: finish an interrupted installation"""
     if [word for word in process.argv[1:] if word != "--force-confold"] != ["--configure", "-a"]:
         raise Misused("only --configure -a is known here", 2)
     if process.user != "root":
@@ -165,7 +165,7 @@ def _listed_paths(guest: GuestMachine, package: str) -> list[str]:
 
 
 async def apt_mark(guest: GuestMachine, process: Process) -> int:
-    """`apt-mark showmanual`: the packages that nothing but a person, or the image, has asked for"""
+    """`apt-mark showmanual`: list the packages that were not installed as dependencies"""
     if process.argv[1:] != ["showmanual"]:
         raise Misused("only showmanual is known here", _FAILED)
     automatic = guest.files.read(AUTOMATIC).decode() if guest.files.is_file(AUTOMATIC) else ""
@@ -180,7 +180,7 @@ def _cut_off(guest: GuestMachine) -> list[str]:
 
 
 async def _update(guest: GuestMachine, process: Process) -> int:
-    """It succeeds without a network too, and needs no lock of dpkg. It never waits for the lock of the lists."""
+    """Update the lists. This succeeds offline too, needs no dpkg lock, and never waits for the lock on the lists."""
     if _is_held(guest, Ailment.APT_LISTS_LOCK):
         process.print("Reading package lists...")
         process.complain("E: Could not get lock /var/lib/apt/lists/lock. It is held by process 1102 (apt-get)")
@@ -199,7 +199,7 @@ async def _update(guest: GuestMachine, process: Process) -> int:
 
 
 async def _is_free(guest: GuestMachine, process: Process, settings: dict[str, str]) -> bool:
-    """Wait for dpkg's lock as long as was asked for: not at all by default, for ever with -1."""
+    """Wait for the dpkg lock until the timeout. The default is not to wait, and -1 waits forever."""
     left_s = float(settings.get("DPkg::Lock::Timeout", "0"))
     is_patient = left_s != 0
     while holder := lock_holder(guest):
@@ -216,7 +216,7 @@ async def _is_free(guest: GuestMachine, process: Process, settings: dict[str, st
 
 
 def _must_be_repaired(guest: GuestMachine, process: Process) -> bool:
-    """Say so if dpkg was cut off."""
+    """Report an error if dpkg was interrupted."""
     if _cut_off(guest):
         repair = "you must manually run 'sudo dpkg --configure -a' to correct the problem."
         process.complain(f"E: dpkg was interrupted, {repair} ")
@@ -224,7 +224,7 @@ def _must_be_repaired(guest: GuestMachine, process: Process) -> bool:
 
 
 async def _fetch(guest: GuestMachine, process: Process, names: Sequence[str]) -> bool:
-    """Download packages; False, with apt's complaints, where that cannot be."""
+    """Download packages. On failure, print apt's errors and return False."""
     if not is_offline(guest):
         return True
     await guest.clock.sleep(OFFLINE_S)

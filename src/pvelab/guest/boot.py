@@ -1,4 +1,4 @@
-"""How a machine comes up, in lab seconds: kernel, network, sshd, cloud-init's end."""
+"""The stages of a boot in simulated time: kernel, network, sshd and the end of cloud-init."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Boot:
     is_new: bool = False
 
     def start(self) -> None:
-        """Plan all stages; nothing comes of them once the power is cut."""
+        """Schedule all stages. A power cut cancels them."""
         disk = self.guest.disk
         pace = LATER_BOOT if disk.boots else FIRST_BOOT
         disk.boots += 1

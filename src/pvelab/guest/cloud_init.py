@@ -1,6 +1,6 @@
-"""cloud-init in a guest: it reads the documents on the VM's drive, does what Proxmox asks there, and tells its status.
+"""cloud-init in a guest, which applies the data on the VM's cloud-init drive and reports its status.
 
-Texts as cloud-init 25 prints them.
+The messages are those of cloud-init 25.
 """
 
 from __future__ import annotations
@@ -48,9 +48,9 @@ _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 @dataclass(slots=True)
 class Seed:
-    """User data over vendor data, the network by MAC (lower case), and what was wrong with the documents.
+    """The user data merged over the vendor data, the network by lower-case MAC, and any parsing problems.
 
-    An address is empty where DHCP is to give one.
+    An empty address means DHCP.
     """
 
     instance_id: str
@@ -98,7 +98,7 @@ def _address(subnet: Mapping[str, Any]) -> tuple[str, int]:
 
 
 def begin(guest: GuestMachine, seed: Seed) -> bool:
-    """The early stages; True when this instance is new to the disk, so that everything is done."""
+    """Run the early stages. Return True if the instance is new to this disk, in which case every step runs."""
     state, disk = guest.cloud_init, guest.disk
     state.status, state.detail, state.updated_at = "running", DATASOURCE, guest.clock.now()
     for warning in seed.warnings:
@@ -158,7 +158,7 @@ async def _finish(guest: GuestMachine, config: Mapping[str, Any]) -> None:
 
 
 async def _see_to_packages(guest: GuestMachine, names: list[str], *, upgrades: bool) -> None:
-    """Upgrade and install as soon as dpkg's lock is free, which is not waited for long."""
+    """Upgrade and install packages, after waiting briefly for the dpkg lock."""
     waited_s = 0.0
     while apt.lock_holder(guest):
         if waited_s >= _LOCK_WAIT_S:

@@ -33,7 +33,7 @@ BOOT_ID = "/proc/sys/kernel/random/boot_id"
 
 
 def program(run: Run) -> Program | None:
-    """What a service's ExecStart runs; None where no such program is on the disk."""
+    """Return the program for a service's ExecStart, or None if it is not installed."""
     if run.argv[0] in ubuntu.SERVICES:
         return Idle(run)
     if run.argv[0] == keepalived.PROGRAM and run.guest.files.is_file(keepalived.PROGRAM):

@@ -1,4 +1,4 @@
-"""What moves much data in a guest, and takes its time: `cp`, `dd`, `rsync`; and `flock`, which keeps two from it."""
+"""Commands whose copying takes simulated time (`cp`, `dd` and `rsync`), and `flock`, which serializes them."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ async def rsync(guest: GuestMachine, process: Process) -> int:
 
 
 def _filter(process: Process, options: dict[str, str]) -> Callable[..., bool]:
-    """Tells whether a path, which begins with a slash at the top of what is copied, is excluded. Raises Misused."""
+    """Return a test for excluded paths, in which / is the root of the copy. Raises Misused."""
     excluded = options.get("--exclude", "").splitlines()
     if "--exclude-from" in options:
         text = os.fsdecode(process.machine.files.read(process.path(options["--exclude-from"])))
@@ -150,7 +150,7 @@ def _filter(process: Process, options: dict[str, str]) -> Callable[..., bool]:
 
 
 def _there(guest: GuestMachine, path: str, wanted: Entry) -> Entry | None:
-    """What is at a path, if it need not be copied again: a file of the same size and time, the same link, a folder."""
+    """Return the existing entry if it needs no copy: a file of equal size and time, the same link, or a directory."""
     files = guest.files
     if posixpath.basename(path) not in files.names(posixpath.dirname(path)):
         return None
@@ -163,7 +163,7 @@ def _there(guest: GuestMachine, path: str, wanted: Entry) -> Entry | None:
 
 
 def _put(guest: GuestMachine, path: str, wanted: Entry, there: Entry | None) -> None:
-    """Make what is at a path like an entry. Raises OSError."""
+    """Make a path match an entry. Raises OSError."""
     files = guest.files
     if there is None and posixpath.basename(path) in files.names(posixpath.dirname(path)):
         is_folder = files.entry(path, follow=False).is_folder

@@ -1,4 +1,4 @@
-"""What is wrong with single machines, by a fault; it outlives their power cycles."""
+"""The defects that faults give to individual machines. They persist across reboots."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ ALL = "all"
 
 
 class Ailment(Enum):
-    """The kinds. What stands behind a kind is how it shows, as `Ailments.plant` is given it."""
+    """The kinds of defects, each annotated with the value that `Ailments.plant` takes for it."""
 
     SSH = "refused or hang"
     WALL = "a Wall"
@@ -42,13 +42,13 @@ class Wall:
     is_silent: bool
 
     def stops(self, host: str, port: int) -> bool:
-        """Does a connection end here?"""
+        """Return whether this firewall blocks a connection."""
         return self.to in (ALL, host) and self.port == port
 
 
 @dataclass(frozen=True, slots=True)
 class Flapping:
-    """A Node that is Ready at first is not so after some seconds, for some seconds."""
+    """A Node that becomes Ready, and after a delay is temporarily NotReady."""
 
     after_s: float
     for_s: float
@@ -56,20 +56,20 @@ class Flapping:
 
 @dataclass(slots=True)
 class Ailments:
-    """Machines are named as their VMs are, or by the host name of a server outside; ALL is every machine."""
+    """The defects of each machine, by VM name or external host name. ALL stands for every machine."""
 
     _held: list[tuple[str, Ailment, object]] = field(default_factory=list)
 
     def plant(self, machine: str, ailment: Ailment, how: object = True) -> Callable[[], None]:
-        """Let a machine have it; the repair."""
+        """Give a machine a defect, and return the function that removes it."""
         entry = (machine, ailment, how)
         self._held.append(entry)
         return lambda: self._held.remove(entry) if entry in self._held else None
 
     def of(self, machine: str, ailment: Ailment) -> list[object]:
-        """How a machine has it, the newest last; empty if it does not."""
+        """Return a machine's values for a defect, newest last. The result is empty if it has none."""
         return [how for name, kind, how in self._held if kind is ailment and name in (ALL, machine)]
 
     def clear(self) -> None:
-        """Everything is well again."""
+        """Remove all defects."""
         self._held.clear()

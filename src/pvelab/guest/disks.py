@@ -1,4 +1,4 @@
-"""Disks as the kernel of a guest shows them, and what is on those that hold no system."""
+"""Disks as a guest's kernel shows them, and the content of data disks."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ udev /dev devtmpfs rw,nosuid,relatime,size=1976480k,nr_inodes=494120,mode=755,in
 
 @dataclass(slots=True, eq=False)
 class DataDisk:
-    """What is on a disk beside that of the system: nothing, or one ext4 file system without partitions."""
+    """The content of a data disk: nothing, or one ext4 file system without partitions."""
 
     files: FileSystem | None = None
     label: str = ""
@@ -37,7 +37,7 @@ class DataDisk:
     is_unreadable: bool = False
 
     def copy(self) -> DataDisk:
-        """The same on another disk, also by its UUID."""
+        """Return a copy with the same UUID."""
         return DataDisk(self.files.copy() if self.files else None, self.label, self.uuid)
 
     def format(self, now: Callable[[], float], label: str, size_bytes: int) -> None:
@@ -74,19 +74,19 @@ class Plugged:
 
     @property
     def number(self) -> int:
-        """That of the slot."""
+        """The number of the slot."""
         return int(self.slot.removeprefix(self.bus))
 
     @property
     def partitions(self) -> dict[str, int]:
-        """Their sizes by number: a system has some."""
+        """The partition sizes by number. An OS disk has partitions."""
         if isinstance(self.held, DataDisk):
             return {}
         return {**SYSTEM_PARTITIONS, "1": self.volume.size_bytes - sum(SYSTEM_PARTITIONS.values())}
 
     @property
     def links(self) -> list[str]:
-        """Its names below /dev/disk/by-id, as udev makes them of what QEMU says."""
+        """The names that udev creates in /dev/disk/by-id."""
         if self.bus == "virtio":
             return [f"virtio-{self.serial[:20]}"] if self.serial else []
         if self.bus == "scsi":
@@ -96,7 +96,7 @@ class Plugged:
 
     @property
     def shown_serial(self) -> str:
-        """What the guest calls its serial: without one of its own, QEMU makes one up."""
+        """The serial that the guest sees. QEMU generates one if none is configured."""
         made_up = {
             "virtio": "",
             "scsi": f"drive-{self.slot}",
@@ -108,7 +108,7 @@ class Plugged:
 
 @dataclass(slots=True, eq=False)
 class Devices:
-    """The disks of one boot by their names, which they keep, and what the kernel shows of them in /dev and /proc."""
+    """The disks during one boot, with their stable names and their entries in /dev and /proc."""
 
     root: FileSystem
     disks: dict[str, Plugged] = field(default_factory=dict)
@@ -125,7 +125,7 @@ class Devices:
         self.show()
 
     def plug(self, disks: Sequence[Plugged]) -> None:
-        """These are the disks from now on: those that were there keep their names."""
+        """Set the attached disks. Those that were already attached keep their names."""
         self.disks = {name: one for name, one in self.disks.items() if one in disks}
         for disk in sorted(disks, key=lambda one: (BUSES.index(one.bus), one.number)):
             if disk not in self.disks.values():
@@ -133,24 +133,24 @@ class Devices:
         self.show()
 
     def at(self, path: str) -> str:
-        """The name of the disk that a path leads to, empty if none does."""
+        """Return the name of the disk at a device path, or an empty string."""
         name = self.root.resolved(path).removeprefix("/dev/") if self.root.exists(path) else ""
         return name if name in self.disks else ""
 
     def system_at(self, path: str) -> Disk | None:
-        """The system whose root partition a path leads to."""
+        """Return the OS whose root partition is at a device path."""
         name = self.root.resolved(path).removeprefix("/dev/") if self.root.exists(path) else ""
         held = self.disks[name[:-1]].held if name.endswith("1") and name[:-1] in self.disks else None
         return None if isinstance(held, DataDisk) else held
 
     def name_root(self, held: Disk | DataDisk) -> None:
-        """The system is on this disk."""
+        """Mark this disk as the OS disk."""
         name = next((name for name, disk in self.disks.items() if disk.held is held), "sda")
         self.root.mounted[0].device = f"/dev/{name}1"
         self.show()
 
     def show(self) -> None:
-        """Write /dev and /proc/mounts anew."""
+        """Regenerate /dev and /proc/mounts."""
         shown = self._shown
         for folder in ("/dev", "/proc"):
             if shown.exists(folder):
@@ -170,7 +170,7 @@ class Devices:
         self.show_mounts()
 
     def show_mounts(self) -> None:
-        """Write /proc/mounts anew."""
+        """Regenerate /proc/mounts."""
         text = _KERNEL_MOUNTS + "".join(self._lines())
         self._shown.provide("/proc/mounts", text.encode(), mode=0o444)
 

@@ -1,4 +1,4 @@
-"""The k3s servers that were there before: somebody else's machines, outside Proxmox, with power unless a fault."""
+"""Existing k3s servers outside Proxmox. They run unless a fault stops them."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ _UNIT = f"{ADMIN_FOLDER}/k3s.service"
 
 @dataclass(frozen=True, slots=True)
 class ExistingServer:
-    """What it is and who may log in; `datastore` is etcd or sqlite, `config` its /etc/rancher/k3s/config.yaml.
+    """An external server and its logins. `datastore` is etcd or sqlite, and `config` is its k3s config.yaml.
 
-    A server that `joins` finds another one's address and the token in its config; one that does not founds a cluster.
+    If `joins` is set, the config has another server's address and the token. Otherwise, the server creates a cluster.
     """
 
     address: str
@@ -59,7 +59,7 @@ class ExistingServer:
         return disk
 
     def switched_on(self, disk: Disk, surroundings: Surroundings) -> GuestMachine:
-        """The machine, up at once; its k3s starts now."""
+        """Return the running machine, without a boot delay, and start its k3s."""
         nic = Nic("ens3", _mac(self.hostname), self.address, is_up=True)
         system_uuid = str(uuid.uuid5(uuid.NAMESPACE_DNS, self.hostname))
         machine = GuestMachine(disk, Hardware(system_uuid, disk_bytes=_DISK_BYTES, nics=(nic,)), surroundings)

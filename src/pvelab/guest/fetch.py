@@ -1,4 +1,4 @@
-"""HTTP as a guest does it, over the lab's real sockets and with its own idea of localhost; and `curl`."""
+"""A guest's HTTP client and `curl`. They use real sockets, and treat the guest itself as localhost."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ _TEXTS = {
 
 
 class NoAnswer(Exception):
-    """A request that got no complete answer; `is_connected`: there was a connection, and then silence."""
+    """A request got no complete response. `is_connected` means that it stalled after connecting."""
 
     def __init__(self, trouble: Trouble, *, is_connected: bool = False) -> None:
         super().__init__(trouble.name)
@@ -75,7 +75,7 @@ class Inquiry:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What came back; `url` is where it came from after redirects."""
+    """A response. `url` is the final URL after redirects."""
 
     status: int
     reason: str
@@ -85,7 +85,7 @@ class Answer:
 
 
 async def fetch(guest: GuestMachine, inquiry: Inquiry) -> Answer:
-    """Ask. Raises NoAnswer."""
+    """Send a request. Raises NoAnswer."""
     parts, clusters = urlsplit(inquiry.url), guest.surroundings.clusters
     host, port = parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80)
     if host in ("127.0.0.1", "localhost"):
@@ -150,7 +150,7 @@ async def curl(guest: GuestMachine, process: Process) -> int:
 
 @dataclass(slots=True)
 class _Told:
-    """What `-w` has curl say at the end."""
+    """The output that curl's `-w` option prints at the end."""
 
     form: str
     host: str
@@ -163,13 +163,13 @@ class _Told:
 
     @property
     def text(self) -> str:
-        """With what became of the request."""
+        """Fill in the result of the request."""
         address = self.host if self.is_connected else ""
         return self.form.replace("%{http_code}", f"{self.status:03}").replace("%{remote_ip}", address)
 
 
 async def _transfer(guest: GuestMachine, process: Process, options: dict[str, str], url: str, told: _Told) -> int:
-    """Ask, and write the answer where it is wanted; the exit code."""
+    """Send the request, write the response to its destination, and return the exit code."""
     try:
         login = options.get("-u", "")
         answer = await fetch(guest, Inquiry(url, verify="-k" not in options, follow="-L" in options, login=login))

@@ -1,4 +1,4 @@
-"""The machines inside VMs, and the k3s servers outside: what the nodes that power them see of them."""
+"""Manages the machines in VMs and the external k3s servers, and connects them to the Proxmox nodes."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ _GIVES_DEVICE_IDS = 10
 
 
 class NotRunning(KeyError):
-    """The VM has no machine in it at the moment."""
+    """The machine is not running."""
 
 
 @dataclass(slots=True, eq=False)
@@ -61,7 +61,7 @@ class Inside:
 
 @dataclass(slots=True, eq=False)
 class Outsider:
-    """A k3s server that is no VM: as what it was installed, its disk, and what runs on it while it has power."""
+    """An external k3s server: its definition, its disk and, while it is on, its running machine."""
 
     spec: ExistingServer
     disk: Disk
@@ -107,7 +107,7 @@ class Guests:
     # --- GuestSide ---
 
     def power_on(self, vm: Vm) -> None:
-        """QEMU has started; the guest boots unless its disk holds no system or a fault keeps it from it."""
+        """Boot the guest, unless its disk has no OS or a fault prevents it."""
         self.power_off(vm)
         volume = self._boot_volume(vm)
         disk = self._system_on(volume)
@@ -134,7 +134,7 @@ class Guests:
             self._cut(inside)
 
     def pause(self, vm: Vm) -> None:
-        """The processors stand still: connections get no answer."""
+        """Pause the guest. Its connections get no response."""
         inside = self._inside.get(vm.vmid)
         if inside and not inside.machine.is_paused:
             inside.machine.pause()
@@ -142,7 +142,7 @@ class Guests:
                 self._guest_listeners.hang(inside.listener)
 
     def resume(self, vm: Vm) -> None:
-        """They go on."""
+        """Resume the guest."""
         inside = self._inside.get(vm.vmid)
         if inside and inside.machine.is_paused:
             inside.machine.resume()
@@ -150,7 +150,7 @@ class Guests:
                 self._listen(inside, inside.listener)
 
     def remove(self, vm: Vm) -> None:
-        """The VM is gone; so are the machines on disks that no storage has any more."""
+        """Forget a deleted VM, and the content of disks that no longer exist on any storage."""
         self.power_off(vm)
         kept = {volume for held in self.world.volumes.values() for volume in held.values()}
         self._disks = {volume: disk for volume, disk in self._disks.items() if volume in kept}
@@ -159,28 +159,28 @@ class Guests:
             self.clusters.lost |= self.clusters.by_hash.keys()
 
     def disks_changed(self, vm: Vm) -> None:
-        """The machine sees at once what was plugged in or taken out."""
+        """Show the guest its attached and detached disks at once."""
         inside = self._inside.get(vm.vmid)
         if inside:
             inside.machine.devices.plug(self._plugged(vm))
 
     def save_disk(self, volume: Volume, snapshot: str) -> None:
-        """Remember what is on a disk, for as long as the disk is there."""
+        """Save a disk's content for a snapshot, which lasts as long as the disk."""
         self._saved[volume, snapshot] = self._disks[volume].copy() if volume in self._disks else None
 
     def restore_disk(self, volume: Volume, snapshot: str) -> None:
-        """Have on a disk what was there at the snapshot; nothing is a system that never booted."""
+        """Restore a disk's content from a snapshot. No content means an OS that has never booted."""
         saved = self._saved.get((volume, snapshot))
         self._disks.pop(volume, None)
         if saved:
             self._disks[volume] = saved.copy()
 
     def read_disk(self, volume: Volume) -> Disk | DataDisk | None:
-        """What is on a disk now; None is a system that never booted."""
+        """Return a disk's content. None means an OS that has never booted."""
         return self._disks[volume].copy() if volume in self._disks else None
 
     def write_disk(self, volume: Volume, contents: object) -> None:
-        """Have on a disk what was read from one."""
+        """Write content from `read_disk` to a disk."""
         if isinstance(contents, Disk | DataDisk):
             self._disks[volume] = contents.copy()
 
@@ -193,11 +193,11 @@ class Guests:
         return inside is not None and inside.machine.has_sshd and not inside.machine.is_paused
 
     def begin_shutdown(self, vm: Vm) -> float:
-        """The guest was asked, and obeys; returns how many seconds longer than an idle one it takes."""
+        """Start a shutdown, and return how many seconds longer it takes than that of an idle guest."""
         return self.machine_in(vm).systemd.begin_shutdown()
 
     def is_stopping_services(self, vm: Vm) -> bool:
-        """Does the guest, which shuts down, still run what its services do when they stop?"""
+        """Return whether the guest is still running the stop commands of its services."""
         machine = self.machine_if_on(vm)
         return machine is not None and not machine.is_paused and machine.systemd.is_stopping_services
 
@@ -211,7 +211,7 @@ class Guests:
     # --- what the lab's other rooms ask ---
 
     def break_system(self, vm: Vm) -> None:
-        """The system on the disk from which the VM boots comes up no more."""
+        """Make the OS on the VM's boot disk unbootable."""
         self.broken.update(filter(None, [self._system_on(self._boot_volume(vm))]))
 
     def machine_in(self, vm: Vm) -> GuestMachine:
@@ -227,11 +227,11 @@ class Guests:
         return inside.machine if inside else None
 
     async def run_as_root(self, machine: Machine, line: str, stdin: bytes = b"") -> Result:
-        """Type a command line on a machine."""
+        """Run a command line as root on a machine."""
         return await run(machine, "root", line, stdin)
 
     def data_on(self, volid: str) -> DataDisk:
-        """What is on a disk that holds no system. Raises KeyError."""
+        """Return the content of a data disk. Raises KeyError."""
         volume = next(
             (one for held in self.world.volumes.values() for one in held.values() if one.volid == volid), None
         )
@@ -241,28 +241,28 @@ class Guests:
         return found
 
     def powered_outside(self) -> list[GuestMachine]:
-        """The k3s servers outside that are on."""
+        """The external k3s servers that are running."""
         return [one.inside.machine for one in self._outside.values() if one.inside]
 
     @property
     def existing(self) -> GuestMachine:
-        """The first k3s server outside. Raises NotRunning before `start_existing`, and while it is off."""
+        """The first external k3s server. Raises NotRunning before `start_existing`, and while it is off."""
         return self.outside(self._first_outside())
 
     @property
     def outsiders(self) -> list[str]:
-        """The names of the k3s servers outside, in the order in which they came."""
+        """The names of the external k3s servers, in order of creation."""
         return list(self._outside)
 
     def outside(self, hostname: str) -> GuestMachine:
-        """The k3s server outside of that name. Raises NotRunning."""
+        """Return the external k3s server with this name. Raises NotRunning."""
         inside = self._outsider(hostname).inside
         if inside is None:
             raise NotRunning(hostname)
         return inside.machine
 
     def look_at_ssh(self, name: str) -> None:
-        """The ailments of a machine's sshd (or of all, ALL) have changed: its listener is now as they say."""
+        """Update the SSH listener of a machine, or of ALL, after its defects have changed."""
         for inside in self._powered():
             listener, machine = inside.listener, inside.machine
             if listener and not machine.is_paused and name in (ALL, machine.name):
@@ -275,19 +275,19 @@ class Guests:
         return next((one.listener for one in self._powered() if one.machine.hostname == hostname), None)
 
     def start_existing(self, spec: ExistingServer) -> GuestMachine:
-        """Install and switch on a k3s server outside; its k3s is up some seconds later."""
+        """Install and start an external k3s server. Its k3s is up a few seconds later."""
         self._outside[spec.hostname] = Outsider(spec, spec.installed(self.clock))
         return self.existing_on(spec.hostname)
 
     def existing_off(self, hostname: str = "") -> None:
-        """Cut the power of a k3s server outside, the first if none is named. Raises NotRunning if there is none."""
+        """Power off an external k3s server, by default the first. Raises NotRunning if there is none."""
         outsider = self._outsider(hostname or self._first_outside())
         if outsider.inside:
             self._cut(outsider.inside)
             outsider.inside = None
 
     def existing_on(self, hostname: str = "") -> GuestMachine:
-        """Switch a k3s server outside on, the first if none is named. Raises NotRunning before `start_existing`."""
+        """Power on an external k3s server, by default the first. Raises NotRunning before `start_existing`."""
         outsider = self._outsider(hostname or self._first_outside())
         machine = outsider.spec.switched_on(outsider.disk, self._surroundings())
         outsider.inside = Inside(machine, Agent(machine))
@@ -295,7 +295,7 @@ class Guests:
         return machine
 
     def move_outsider(self, hostname: str, address: str) -> None:
-        """A k3s server outside reboots and gets another address. Raises NotRunning."""
+        """Reboot an external k3s server with a new address. Raises NotRunning."""
         outsider = self._outsider(hostname)
         self.existing_off(hostname)
         outsider.spec = replace(outsider.spec, address=address)
@@ -329,7 +329,7 @@ class Guests:
         await self._guest_listeners.settled()
 
     async def close(self) -> None:
-        """The end of the lab."""
+        """Shut everything down when the emulator stops."""
         await self.clear()
 
     # --- parts ---
@@ -359,9 +359,9 @@ class Guests:
         return vm.name in names or ALL in names
 
     def _boot_volume(self, vm: Vm) -> Volume | None:
-        """The disk whose system comes up: the first in the boot order, or another one that holds a system, too.
+        """Choose the disk that boots: the first in the boot order, or another that also has an OS.
 
-        All have the same label, by which the kernel looks for its root; a genuine VM may take either.
+        The kernel finds its root by a label that all OS disks share, so a real VM may use either.
         """
         first = drives.boot_disk(self.world, vm.config)
         if not first:
@@ -379,7 +379,7 @@ class Guests:
         return volumes.find(volumes.at(self.world, self.world.nodes[vm.node], storage), name)
 
     def _system_on(self, volume: Volume | None) -> Disk | None:
-        """The system on a disk; None if there is nothing to boot from."""
+        """Return the OS on a disk, or None if the disk is not bootable."""
         if volume is None:
             return None
         if volume not in self._disks and _is_bootable(volume):
@@ -391,7 +391,7 @@ class Guests:
         return self._system_on(volume) or self._disks.setdefault(volume, DataDisk())
 
     def _plugged(self, vm: Vm) -> list[Plugged]:
-        """The disks in the VM as it runs, whatever has become of their storages."""
+        """Return the disks of the running VM, regardless of the state of their storages."""
         node, known = self.world.nodes[vm.node], storages.all_storages(self.world)
         has_device_ids = int(vm.qemu.partition(".")[0]) >= _GIVES_DEVICE_IDS
         found = []
@@ -424,7 +424,7 @@ class Guests:
         self._listen(inside, inside.listener)
 
     def _listen(self, inside: Inside, listener: Listener) -> None:
-        """Open the listener; an address that is taken or not in the lab leaves the machine out of reach."""
+        """Open the listener. If the address is taken or outside the emulator's network, the machine is unreachable."""
         machine = inside.machine
 
         def failed(error: OSError) -> None:
@@ -443,7 +443,7 @@ class Guests:
 
 
 def _is_bootable(volume: Volume) -> bool:
-    """Was it made from an image with a boot sector, or from a qcow2 image, whose inside the lab does not read?"""
+    """Return whether the disk's source image has a boot sector or is qcow2, whose content is not inspected."""
     if volume.origin is None:
         return False
     head = next(volume.origin.chunks(), b"")[: _BOOT_SECTOR_END + 2]

@@ -38,7 +38,7 @@ class Journal:
     entries: deque[Entry] = field(default_factory=lambda: deque(maxlen=_KEPT_ENTRIES))
 
     def copy(self) -> Journal:
-        """The same entries, of which each copy gets its own from now on."""
+        """Return an independent copy."""
         return Journal(self.now, self.entries.copy())
 
     def write(self, unit: str, identifier: str, text: str) -> None:

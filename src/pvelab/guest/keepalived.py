@@ -1,4 +1,4 @@
-"""keepalived in a guest: one VRRP instance with one address, which leads to the k3s server of its holder.
+"""keepalived in a guest: one VRRP instance with one address, which forwards to the k3s server of its holder.
 
 The election is not played packet by packet. An instance can take the address TAKEOVER_S after its start, as long as its
 own k3s is ready. The real times and the health check are tested on real guests.

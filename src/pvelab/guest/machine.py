@@ -1,4 +1,4 @@
-"""A machine that runs Ubuntu: in a VM of the lab, or the k3s server outside."""
+"""A machine that runs Ubuntu, either in a VM or as an external k3s server."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ class Hardware:
 
 @dataclass(slots=True, eq=False, repr=False)
 class Disk:
-    """What outlives a power cut: files, accounts, journal, and how far cloud-init has come with it."""
+    """The state that survives a power cut: files, accounts, the journal and cloud-init's progress."""
 
     files: FileSystem
     journal: Journal
@@ -73,14 +73,14 @@ class Disk:
     boots: int = 0
 
     def copy(self) -> Disk:
-        """The same on another disk."""
+        """Return a copy of the disk."""
         accounts = {name: replace(one, authorized_keys=[*one.authorized_keys]) for name, one in self.accounts.items()}
         return replace(self, files=self.files.copy(), journal=self.journal.copy(), accounts=accounts)
 
 
 @dataclass(slots=True)
 class CloudInit:
-    """What `cloud-init status` tells of this boot; the errors of a stage are told when it is over."""
+    """The state that `cloud-init status` reports for this boot. A stage's errors appear when it ends."""
 
     status: str = "not started"
     detail: str = "Cloud-init enabled by systemd cloud-init-generator"
@@ -90,7 +90,7 @@ class CloudInit:
     updated_at: float = 0.0
 
     def recovered(self, level: str, message: str) -> None:
-        """Something went wrong, or is frowned upon, without stopping cloud-init; level: WARNING, DEPRECATED."""
+        """Record a recoverable error. `level` is WARNING or DEPRECATED."""
         self.recoverable.setdefault(level, []).append(message)
 
     def fail(self, module: str, error: str) -> None:
@@ -158,7 +158,7 @@ class GuestMachine:
         self.booted_at = self.clock.now()
 
     def command(self, name: str) -> Command | None:
-        """What runs by that name; k3s and kubectl only where a binary of k3s lies in a folder of binaries."""
+        """Look up a command. k3s and kubectl exist only if a k3s binary is in one of the program directories."""
         own = self.surroundings.guest_commands.get(name)
         if name in self.surroundings.k3s_commands and self.k3s_binary(name):
             own = self.surroundings.k3s_commands[name]
@@ -171,20 +171,20 @@ class GuestMachine:
         return self.files.read(path).decode().strip() if self.files.is_file(path) else ""
 
     def now(self) -> float:
-        """Unix time as this machine believes it is."""
+        """Return the Unix time on this machine's clock."""
         return self.clock.now() + sum(how for how in self.ails(Ailment.CLOCK) if isinstance(how, float))
 
     def ails(self, ailment: Ailment) -> list[object]:
-        """How the machine has this ailment; empty if it does not."""
+        """Return the machine's values for a defect. The result is empty if it has none."""
         return self.surroundings.ailments.of(self.name or self.hostname, ailment)
 
     def wall(self, host: str, port: int) -> Wall | None:
-        """The firewall, if one is there, that keeps this machine from an address and port."""
+        """Return the firewall that blocks this machine from an address and port, if any."""
         walls = (how for how in self.ails(Ailment.WALL) if isinstance(how, Wall))
         return next((one for one in walls if one.stops(host, port)), None)
 
     def after(self, delay_s: float, callback: Callback) -> None:
-        """Call back in this machine's time: never once it is off, and not before it goes on while it is paused."""
+        """Schedule a callback. It is delayed while the machine is paused, and cancelled when it is powered off."""
 
         def due() -> Awaitable[None] | None:
             if self.is_off.is_set():
@@ -203,7 +203,7 @@ class GuestMachine:
         await passed.wait()
 
     def background(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Run something on the machine that nobody waits for; it ends with the power."""
+        """Run a background job, which ends when the machine is powered off."""
         context = contextvars.copy_context()
         context.run(in_background.set, True)
         task = asyncio.get_running_loop().create_task(work, context=context)
@@ -212,13 +212,13 @@ class GuestMachine:
         return task
 
     def pause(self) -> None:
-        """Stand still."""
+        """Pause the machine."""
         self.is_paused = True
         for program in self.systemd.running():
             program.pause()
 
     def resume(self) -> None:
-        """Go on."""
+        """Resume the machine."""
         self.is_paused = False
         for program in self.systemd.running():
             program.resume()
@@ -227,7 +227,7 @@ class GuestMachine:
             self.after(0, callback)
 
     def cut_power(self) -> None:
-        """End, with whatever runs."""
+        """Stop the machine and everything that runs on it."""
         self.is_off.set()
         self.has_sshd = False
         self.systemd.halt()

@@ -1,6 +1,6 @@
-"""/etc/fstab of a guest, and what `mount`, `umount`, `blkid`, `mkfs.ext4`, `lsblk` and `df` do and say.
+"""A guest's /etc/fstab, and the commands `mount`, `umount`, `blkid`, `mkfs.ext4`, `lsblk` and `df`.
 
-Texts and exit codes as util-linux 2.38, e2fsprogs 1.47 and coreutils 9.1 have them.
+The messages and exit codes are those of util-linux 2.38, e2fsprogs 1.47 and coreutils 9.1.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ ext2fs_write_inode_full: Input/output error while writing reserved inodes"""
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """One of /etc/fstab; `source` is a path, also where that says UUID=."""
+    """An entry of /etc/fstab. `source` is a path, even if the entry uses UUID=."""
 
     source: str
     point: str
@@ -41,7 +41,7 @@ class Line:
 
     @property
     def is_bind(self) -> bool:
-        """Is it a folder that is seen at another place, too?"""
+        """Whether this is a bind mount."""
         return "bind" in self.options
 
     @property
@@ -66,11 +66,11 @@ class MountFailed(Exception):
 
 
 class SourceMissing(MountFailed):
-    """There is no such device or folder; systemd waits for a device."""
+    """The device or directory does not exist. systemd waits for a missing device."""
 
 
 def read_fstab(files: FileSystem) -> list[Line]:
-    """What is to be mounted beside the system itself."""
+    """Return the fstab entries other than those of the OS itself."""
     text = files.read(FSTAB).decode() if files.is_file(FSTAB) else ""
     rows = [line.split() for line in text.splitlines() if not line.lstrip().startswith("#")]
     rows = [[re.sub("^UUID=", BY_UUID, row[0]), *row[1:]] for row in rows if len(row) >= 4]
@@ -83,7 +83,7 @@ def _unescaped(field: str) -> str:
 
 
 def attach(guest: GuestMachine, line: Line) -> None:
-    """Mount what a line says. Raises MountFailed."""
+    """Mount an fstab entry. Raises MountFailed."""
     if not guest.files.is_folder(line.point):
         raise MountFailed(line, "mount point does not exist.")
     if not guest.files.exists(line.source):
@@ -96,7 +96,7 @@ def attach(guest: GuestMachine, line: Line) -> None:
 
 
 def mount_all(guest: GuestMachine) -> bool:
-    """Mount everything at the boot; False where the machine does not go on without something that is missing."""
+    """Mount everything at boot. Return False if a required mount is missing."""
     lines, failed_lines = read_fstab(guest.files), list[Line]()
     for line in lines:
         try:
@@ -109,7 +109,7 @@ def mount_all(guest: GuestMachine) -> bool:
 
 
 def reach(guest: GuestMachine, path: str, lines: Sequence[Line]) -> None:
-    """Mount what leads to a path, as systemd does with what it knows of /etc/fstab. Raises MountFailed."""
+    """Mount everything that a path needs, using systemd's loaded copy of /etc/fstab. Raises MountFailed."""
     for line in sorted(lines, key=lambda line: len(line.point)):
         if not f"{path}/".startswith(f"{line.point}/") or guest.files.mount_at(line.point):
             continue
@@ -123,7 +123,7 @@ def reach(guest: GuestMachine, path: str, lines: Sequence[Line]) -> None:
 
 
 def mount_unit(point: str) -> str:
-    """What systemd calls the mount at a folder."""
+    """Return the name of the systemd mount unit for a directory."""
     return f"{_escaped(point)}.mount"
 
 
@@ -166,7 +166,7 @@ def _attach_disk(guest: GuestMachine, line: Line) -> None:
 
 
 def holds_pods(guest: GuestMachine, point: str) -> bool:
-    """Do k3s or the pods, which go on without it, have files open in what is mounted there?"""
+    """Return whether k3s or its pods, which outlive it, have open files in this mount."""
     mount = guest.files.mount_at(point)
     for folder in ("/var/lib/rancher/k3s", "/var/lib/kubelet/pods"):
         over = [one for one in guest.files.mounts if f"{folder}/".startswith(f"{one.point}/")]
@@ -179,7 +179,7 @@ def holds_pods(guest: GuestMachine, point: str) -> bool:
 
 
 async def mount(guest: GuestMachine, process: Process) -> int:
-    """`mount FOLDER`, as /etc/fstab says, and `mount -o ro PARTITION FOLDER` for another system"""
+    """`mount DIRECTORY` for an fstab entry, and `mount -o ro PARTITION DIRECTORY` for the disk of another OS"""
     options, words = read_options(process, "o:")
     if options == {"-o": "ro"} and len(words) == 2:
         return _mount_system(guest, process, *map(process.path, words))
@@ -220,7 +220,7 @@ def _mount_system(guest: GuestMachine, process: Process, device: str, point: str
 
 
 async def umount(guest: GuestMachine, process: Process) -> int:
-    """`umount FOLDER`"""
+    """`umount DIRECTORY`"""
     options, words = read_options(process)
     if options or len(words) != 1:
         raise Misused("only a folder is known here")

@@ -112,7 +112,7 @@ def _pod_link(name: str, address: Address) -> Link:
 
 @dataclass(slots=True)
 class Leases:
-    """A lease per client id, which a machine makes of its machine id; a new disk is a new client."""
+    """DHCP leases by client ID. That ID comes from the machine ID, so a new disk is a new client."""
 
     address: Callable[[int], str]
     """The n-th address of the pool, from 1."""

@@ -79,7 +79,7 @@ async def reboot(guest: GuestMachine, process: Process) -> int:
 
 
 def _shut_down(guest: GuestMachine, process: Process, *, stays_off: bool = False) -> int:
-    """It begins as soon as the command has ended."""
+    """Start the shutdown as soon as the command has exited."""
     if process.user != "root":
         return _complain(process, "Call to Reboot failed: Interactive authentication required.", 1)
     finish = guest.systemd.power_off if stays_off else guest.systemd.reboot

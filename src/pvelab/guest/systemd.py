@@ -43,21 +43,21 @@ class Program(Protocol):
     """What a service runs."""
 
     def start(self) -> None:
-        """Begin; readiness and the end are told to the run it was made for."""
+        """Start the program, which reports its readiness and its exit to its `Run`."""
 
     def stop(self) -> None:
-        """End now, by order or because the power went."""
+        """Stop at once, on request or because of a power cut."""
 
     def pause(self) -> None:
-        """The whole machine stands still."""
+        """Pause with the machine."""
 
     def resume(self) -> None:
-        """It goes on."""
+        """Resume with the machine."""
 
 
 @dataclass(frozen=True, slots=True)
 class Idle:
-    """A program of which nothing is to be seen, ready at once: sshd, cron and their like."""
+    """A program that is ready at once and has no visible effect, such as sshd or cron."""
 
     run: Run
 
@@ -103,7 +103,7 @@ class Unit:
 
 @dataclass(slots=True, eq=False, repr=False)
 class Run:
-    """One start of a service, until it ends; what it tells after that is ignored."""
+    """One execution of a service. Anything that it reports after it has ended is ignored."""
 
     systemd: Systemd
     unit: Unit
@@ -120,7 +120,7 @@ class Run:
 
     @property
     def is_current(self) -> bool:
-        """Has it not ended yet?"""
+        """Whether this run is still active."""
         return self.unit.run is self
 
     def after(self, delay_s: float, callback: Callable[[], None]) -> None:
@@ -128,7 +128,7 @@ class Run:
         self.guest.after(delay_s, lambda: self.do(callback))
 
     def do(self, step: Callable[[], None]) -> None:
-        """Take a step unless the run has ended; a program that finds its disk full says so, and ends."""
+        """Run a step unless the run has ended. If the disk is full, log that and exit."""
         try:
             if self.is_current:
                 step()
@@ -150,7 +150,7 @@ class Run:
             self.systemd.start_wanted(self.unit)
 
     def exited(self, status: int) -> None:
-        """The main process ended by itself."""
+        """Report that the main process has exited."""
         if self.is_current:
             self.systemd.main_process_exited(self.unit, status)
 
@@ -185,7 +185,7 @@ class Systemd:
         return f"{unit.name} - {self._options(unit).get('Description', [unit.name])[-1]}"
 
     def properties(self, unit: Unit) -> dict[str, str]:
-        """What `systemctl show` tells, in its order."""
+        """Return the properties that `systemctl show` prints, in the same order."""
         return {
             "MainPID": str(unit.main_pid),
             "Result": unit.result,
@@ -200,7 +200,7 @@ class Systemd:
         }
 
     def start(self, unit: Unit) -> None:
-        """Begin to start a unit that is not active; its state shows how it goes on."""
+        """Begin starting an inactive unit. Its state shows the progress."""
         if unit.active == "deactivating":
             unit.starts_next = True
         elif unit.run is None and not unit.is_waiting:
@@ -256,13 +256,13 @@ class Systemd:
             await self.guest.clock.sleep(ENDING_S)
 
     def reset_failed(self, unit: Unit) -> None:
-        """Forget that it has failed, and how often it was started again."""
+        """Clear a unit's failed state and its restart counter."""
         if unit.active == "failed":
             unit.is_now("inactive", "dead")
         unit.result, unit.restarts = "success", 0
 
     def main_process_exited(self, unit: Unit, status: int, process: str = "Main") -> None:
-        """A main process ended, or a control process failed: the unit is restarted where it says so."""
+        """Handle the exit of a main process or a failed control process, and restart the unit if so configured."""
         self._end(unit)
         was_starting = unit.active == "activating"
         never_notified = was_starting and self._options(unit).get("Type") == ["notify"]
@@ -310,7 +310,7 @@ class Systemd:
         return True
 
     def enable(self, unit: Unit) -> str:
-        """Have the unit started at boot; the link that was made, empty if it is there already."""
+        """Enable a unit. Return the new symlink, or an empty string if it already exists."""
         link = f"{WANTS_FOLDER}/{unit.name}"
         if self.guest.files.exists(link):
             return ""
@@ -319,7 +319,7 @@ class Systemd:
         return link
 
     def disable(self, unit_name: str) -> str:
-        """Have the unit started at boot no longer; the link that was removed, if there was one."""
+        """Disable a unit, and return the removed symlink, if any."""
         link = f"{WANTS_FOLDER}/{unit_name}"
         if unit_name not in self._wanted():
             return ""
@@ -347,7 +347,7 @@ class Systemd:
                 self.start(self.find(name))
 
     def begin_shutdown(self) -> float:
-        """Returns by how many seconds pods hold it up; k3s is stopped meanwhile."""
+        """Stop k3s, and return the number of seconds by which pods delay the shutdown."""
         self.is_shutting_down = True
         for unit in self.units.values():
             if unit.sub == "exited":
@@ -365,7 +365,7 @@ class Systemd:
         return any(unit.sub == "stop" for unit in self.units.values())
 
     def halt(self) -> None:
-        """The power is gone: everything ends and nobody writes about it."""
+        """Stop everything without logging, as in a power cut."""
         for unit in self.units.values():
             self._end(unit)
 
@@ -374,7 +374,7 @@ class Systemd:
         return [unit.run.program for unit in self.units.values() if unit.run and unit.run.program]
 
     def note(self, unit: Unit, text: str) -> None:
-        """What systemd itself writes to the journal about a unit."""
+        """Write a message from systemd about a unit to the journal."""
         self.guest.journal.write(unit.name, "systemd[1]", text)
 
     def _restart(self, unit: Unit) -> None:
@@ -385,7 +385,7 @@ class Systemd:
         self._mount_and_launch(unit)
 
     def _mount_and_launch(self, unit: Unit, waited_s: float = 0.0) -> None:
-        """Start a unit once what it needs is mounted; it fails where that cannot be, or its disk does not come."""
+        """Start a unit after its required mounts. It fails if a mount fails or its disk never appears."""
         unit.is_waiting = unit.lacks_mount = False
         try:
             for path in " ".join(self._options(unit).get("RequiresMountsFor", [])).split():
@@ -408,7 +408,7 @@ class Systemd:
             self._mount_and_launch(unit, waited_s)
 
     async def _prepare(self, run: Run, commands: list[str]) -> None:
-        """Run what comes before the main process; a `-` before a command lets it fail."""
+        """Run the ExecStartPre commands. A leading `-` allows a command to fail."""
         for command in commands:
             result = await run_argv(self.guest, "root", shlex.split(command.lstrip("-+!:@")))
             if not run.is_current:
@@ -470,7 +470,7 @@ class Systemd:
         return self.guest.files.names(WANTS_FOLDER) if self.guest.files.is_folder(WANTS_FOLDER) else []
 
     def files_of(self, unit: Unit) -> list[str]:
-        """The unit's own file, and its drop-ins by name; one of the administrator's hides a package's of that name."""
+        """Return the unit file and its drop-ins by name. An administrator's file overrides that of a package."""
         files, names = self.guest.files, dict[str, str]()
         for folder in (f"{VENDOR_FOLDER}/{unit.name}.d", f"{ADMIN_FOLDER}/{unit.name}.d"):
             inside = files.names(folder) if files.is_folder(folder) else []
@@ -478,7 +478,7 @@ class Systemd:
         return [path for path in (unit.path, *(names[name] for name in sorted(names))) if files.is_file(path)]
 
     def _options(self, unit: Unit) -> dict[str, list[str]]:
-        """All values of each option; an empty one takes back those before it."""
+        """Return all values of each option. An empty value clears the earlier ones."""
         found: dict[str, list[str]] = {}
         for path in self.files_of(unit):
             section = ""

@@ -1,4 +1,4 @@
-"""What is on the disk of a machine that was installed from Ubuntu's cloud image."""
+"""The disk content of a machine that was installed from Ubuntu's cloud image."""
 
 from __future__ import annotations
 
@@ -154,7 +154,7 @@ def add_unit(files: FileSystem, name: str, description: str, command: str, *, is
 
 
 def add_account(disk: Disk, name: str, keys: list[str], *, sudo: bool) -> None:
-    """Make a user, or give one these keys instead of its own."""
+    """Create a user, or replace the keys of an existing one."""
     account = disk.accounts.get(name)
     if account is None:
         home = "/root" if name == "root" else f"/home/{name}"
@@ -173,7 +173,7 @@ def add_account(disk: Disk, name: str, keys: list[str], *, sudo: bool) -> None:
 
 
 def new_identity(disk: Disk, system_uuid: str = "") -> None:
-    """The machine id that systemd makes at the first boot, where none is there: in a VM it is the VM's UUID."""
+    """Generate the machine ID at the first boot, as systemd does if it is missing. In a VM, it is the VM's UUID."""
     if not disk.files.read(MACHINE_ID).strip():
         machine_id = system_uuid.replace("-", "") or secrets.token_hex(16)
         disk.files.provide(MACHINE_ID, f"{machine_id}\n".encode(), mode=0o444)

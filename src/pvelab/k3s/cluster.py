@@ -1,6 +1,6 @@
-"""One k3s cluster: who may join it, its Nodes and their secrets, and the controllers that tidy up.
+"""One k3s cluster: its rules for joining, its Nodes and their secrets, and the controllers that clean up.
 
-Nothing here knows machines; running servers and kubelets report to it, and time comes from a timer.
+This module knows nothing about machines. Running servers and kubelets report to it, and a timer provides the time.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ _SILENT = ("Unknown", "NodeStatusUnknown", "Kubelet stopped posting node status.
 
 
 class Refused(Exception):
-    """Why a join goes no further for now, in the words and at the level of k3s's log; after `fatal` k3s ends.
+    """A join is rejected for now, with the message and level of the k3s log. After `fatal`, k3s exits.
 
     `warnings` are logged before it.
     """
@@ -80,7 +80,7 @@ class Refused(Exception):
 
 @dataclass(frozen=True, slots=True)
 class JoinRequest:
-    """What an agent or server brings along; `url` is the server it was told to join."""
+    """The data with which an agent or server asks to join. `url` is its configured server."""
 
     node_name: str
     node_password: str
@@ -92,14 +92,14 @@ class JoinRequest:
 
 
 def not_connected(url: str, why: str, *, is_server: bool) -> Refused:
-    """What k3s says when it does not believe, or does not reach, the server that it was told to join."""
+    """Build the error for a configured server that is unreachable or untrusted."""
     if is_server:
         return Refused(f"{PREPARING}{why}", "fatal")
     return Refused(f"Failed to validate connection to cluster at {url}: {why}", "error")
 
 
 class Timer(Protocol):
-    """The part of the lab's clock that a cluster needs."""
+    """The part of the emulator's clock that a cluster needs."""
 
     def now(self) -> float: ...
 
@@ -117,7 +117,7 @@ class Server:
 
 @dataclass(slots=True, eq=False)
 class Running:
-    """A kubelet that reports, and whom to tell that its Node was deleted."""
+    """A running kubelet, and the callback for the deletion of its Node."""
 
     kubelet: Kubelet
     node_deleted: Callable[[], None]
@@ -200,7 +200,7 @@ class Cluster:
     # --- joining ---
 
     def admit_agent(self, request: JoinRequest) -> None:
-        """Let an agent have its configuration. Raises Refused."""
+        """Authorize an agent to fetch its configuration. Raises Refused."""
         if self._role(request, is_server=False) is None:
             raise Refused(f"{_CONFIG}not authorized")
         self.admit_node(request)
@@ -225,9 +225,9 @@ class Cluster:
         return self.etcd.find(member_name) or self._new_member(member_name, request.address)
 
     def admit_node(self, request: JoinRequest, *, is_server: bool = False) -> None:
-        """Let a machine keep the Node of this name; a name that is free is bound to its password. Raises Refused.
+        """Authorize a machine to use a Node name, and bind a free name to its password. Raises Refused.
 
-        A server has proved already who it is, and needs no password; what it asks for its configuration is itself.
+        A server is already authenticated and needs no password, because it gets its configuration from itself.
         """
         if not self.is_available:
             raise Refused(UNAVAILABLE)
@@ -240,7 +240,7 @@ class Cluster:
             raise Refused(f"{_WAITING}{_PASSWORD_REJECTED}")
 
     def _role(self, request: JoinRequest, *, is_server: bool) -> Role | None:
-        """What the token makes of whoever shows it; None: nobody. Raises Refused where it is not even sent."""
+        """Return the role that the token grants, or None. Raises Refused if the client would not even send it."""
         try:
             token = parse_token(request.token)
         except TokenProblem as problem:
@@ -289,9 +289,9 @@ class Cluster:
         self._removed = []
 
     def data_came_back(self, owner: str, version: int) -> None:
-        """A server starts with the data on its disk. If they are older than it has acknowledged, newer writes are gone.
+        """Start a server from the data on its disk. If that is older than it had acknowledged, drop newer writes.
 
-        Nobody is told. They count as lost unless it is the only server, whose owner has restored that state.
+        This happens silently. The writes count as lost, unless this is the only server and the user thus restored it.
         """
         if version < self.acknowledged.get(owner, version):
             self._go_back(version)
@@ -320,16 +320,16 @@ class Cluster:
                 lose()
 
     def reset_etcd(self, before: str, version: int, name: str, address: str) -> None:
-        """etcd goes on with one member alone, under a new name, and with the data on its disk.
+        """Reset etcd to a single member with a new name, using the data on its disk.
 
-        Servers that run are cut off, and their Nodes stay.
+        Other running servers are disconnected, and their Nodes remain.
         """
         member = self.etcd.reset(name, address)
         self.data_came_back(before, version)
         self._go_on_alone(member)
 
     def restore_etcd(self, version: int, etcd: tuple[int, int], name: str, address: str) -> None:
-        """The same with a snapshot: Nodes and pods are as they were, until kubelets report or are missed."""
+        """Like `reset_etcd`, from a snapshot. Nodes and pods keep that state until kubelets report or time out."""
         member = self.etcd.reset(name, address)
         self.etcd.version, self.etcd.is_restored = etcd, True
         self._removed, self._last_removed = [], None
@@ -371,7 +371,7 @@ class Cluster:
             self._tell_vote(member)
 
     def _describe_joined(self, kubelet: Kubelet) -> None:
-        """Until now the Node of this server has looked like that of an agent."""
+        """Mark a joined server's Node as a server. Until then, it looks like an agent."""
         if not self._reports(kubelet):
             return
         if not self.is_available:
@@ -380,7 +380,7 @@ class Cluster:
             self.timer.after(VOTE_S, lambda: self._tell_vote(member))
 
     def _describe(self, kubelet: Kubelet) -> Member | None:
-        """Have k3s say in the Node what it is. Returns its member of etcd, if it has one."""
+        """Write the k3s metadata to the Node, and return its etcd member, if any."""
         name = kubelet.node_name
         self._change_node(name, partial(kube_nodes.describe, kubelet=kubelet))
         members = self.etcd.of_node(name) if kubelet.is_server else []
@@ -395,7 +395,7 @@ class Cluster:
             self._change_node(member.node_name, lambda node: kube_nodes.set_vote(node, texts, now))
 
     def renew_leases(self) -> None:
-        """Write down what the kubelets have renewed: before each answer about Leases, since nobody else sees them."""
+        """Update the kubelets' Leases. This happens only when they are read, because nothing else uses them."""
         renewed = timestamp(self.timer.now() // RENEWAL_S * RENEWAL_S).replace("Z", ".000000Z")
         for name in self.kubelets:
             if self.store.find("leases", name, LEASES):
@@ -425,12 +425,12 @@ class Cluster:
         return kube_nodes.condition(node, "Ready").get("message") == _NO_CNI[2]
 
     def kubelet_unready(self, kubelet: Kubelet) -> None:
-        """The kubelet lives and says that it cannot run pods."""
+        """Record that a running kubelet cannot run pods."""
         if self._reports(kubelet):
             self._tell_ready(kubelet.node_name, ("False", "KubeletNotReady", "container runtime is down"))
 
     def kubelet_stopped(self, kubelet: Kubelet) -> None:
-        """A kubelet reports no longer, for whatever reason; another machine may have its name by now."""
+        """Record that a kubelet has stopped reporting. Another machine may already have its name."""
         running = self.kubelets.get(kubelet.node_name)
         if running and running.kubelet is kubelet:
             self._is_missed(kubelet.node_name)
@@ -441,7 +441,7 @@ class Cluster:
             self.timer.after(GRACE_S, lambda: self._no_longer_missed(node_name, stop))
 
     def is_too_old(self, kubelet: Kubelet) -> bool:
-        """May the kubelet not list nodes, so that it gets no network? Source: k3s issues 11551 and 12819."""
+        """Return whether the kubelet may not list nodes, and so gets no network. Source: k3s issues 11551, 12819."""
         return (
             release_of(kubelet.version) < (1, 31, 5)
             and bool(self.servers)
@@ -471,7 +471,7 @@ class Cluster:
         self.store.change("nodes", name, edit)
 
     def _name_member(self, node: Document, member: Member) -> None:
-        """Say in a Node that it has a member of etcd."""
+        """Record a Node's etcd member on the Node."""
         metadata = node["metadata"]
         metadata["labels"][kube_nodes.ETCD_LABEL] = "true"
         metadata["annotations"][kube_nodes.MEMBER_NAME] = member.name
@@ -499,7 +499,7 @@ class Cluster:
             self.timer.after(NODE_LOST_S, lambda: self._tell_kubelet(name, running))
 
     def _tell_kubelet(self, name: str, running: Running) -> None:
-        """It goes on without a Node, and registers a new one only when it is started again."""
+        """Notify a kubelet that its Node was deleted. It registers a new one only after a restart."""
         if self.kubelets.get(name) is running and not self.store.find("nodes", name):
             del self.kubelets[name]
             running.node_deleted()

@@ -1,4 +1,4 @@
-"""All k3s clusters of a lab, with their certificate authorities, and who answers on which address."""
+"""All emulated k3s clusters, their certificate authorities, and the server at each address."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ _RENEWED_WITHIN_S = 120 * 86_400.0
 
 @dataclass(slots=True)
 class Authorities:
-    """One signs what servers show, another what clients show, such as the administrator.
+    """A cluster's server CA and client CA.
 
-    TLS goes by the real time. So `ends` has, by serial number, when each of the administrator's ends in the lab's time.
+    TLS uses real time, so `ends` has the simulated expiry time of each admin certificate, by serial number.
     """
 
     server: Authority
@@ -42,7 +42,7 @@ class Authorities:
     ends: dict[int, float] = field(default_factory=dict)
 
     def renew(self, now: float) -> float:
-        """Issue the administrator's certificate anew if it ends soon, as k3s does at its start; returns its end."""
+        """Reissue the admin certificate if it expires soon, as k3s does at startup. Return its expiry time."""
         if max(self.ends.values(), default=now) - now < _RENEWED_WITHIN_S:
             self.admin = self.client.issue_client(_name("system:masters", "system:admin"))
             self.ends[self.admin.serial] = now + CERTIFICATE_S
@@ -62,7 +62,7 @@ class Authorities:
 
 
 def new_authorities(now: float) -> Authorities:
-    """The authorities of a cluster that is founded now (Unix time)."""
+    """Create the CAs for a new cluster at this Unix time."""
     server, client = (Authority(_name("", f"k3s-{kind}-ca@{int(now)}")) for kind in ("server", "client"))
     authorities = Authorities(server, client)
     authorities.renew(now)
@@ -80,10 +80,10 @@ def _base64(pem: bytes) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """A k3s server that answers on 6443, with the certificate it shows and the authorities of its cluster.
+    """A k3s server on port 6443, with its certificate and the CAs of its cluster.
 
-    `names` are the addresses and names that stand in the certificate; `now` is the machine's own idea of the time.
-    `valid_until` is the end of the certificates that it has had since its start.
+    `names` are the certificate's addresses and names, and `now` is the machine's clock. `valid_until` is the expiry
+    time of the certificates that it loaded at startup.
     """
 
     cluster: Cluster
@@ -101,7 +101,7 @@ class Endpoint:
 
     @property
     def is_serving(self) -> bool:
-        """Has its datastore let it begin, so that there is a Kubernetes API behind the port?"""
+        """Whether its datastore is up, so that the Kubernetes API has started."""
         return self.address in self.cluster.servers
 
     @property
@@ -111,7 +111,7 @@ class Endpoint:
 
     @property
     def is_cast_out(self) -> bool:
-        """Has etcd removed this server, whose k3s goes on?"""
+        """Whether this server was removed from etcd while its k3s keeps running."""
         return self.address in self.cluster.cast_out
 
 
@@ -151,15 +151,15 @@ class Clusters:
 
     @property
     def left(self) -> list[Cluster]:
-        """All that are not lost."""
+        """The clusters that still exist."""
         return [cluster for ca_hash, cluster in self.by_hash.items() if ca_hash not in self.lost]
 
     def kubeconfig(self, cluster: Cluster, server: str = LOCAL_SERVER, token: str = "") -> bytes:
-        """What lets its owner administer a cluster by way of a server: https://ADDRESS:6443."""
+        """Return an admin kubeconfig for the server at https://ADDRESS:6443."""
         return self.authorities[cluster.tokens.ca_hash].kubeconfig(server, token)
 
     def at(self, url: str) -> Endpoint | None:
-        """The server that answers at https://ADDRESS:6443, or from behind that address; None: connection refused."""
+        """Return the server at or behind https://ADDRESS:6443, or None if the connection would be refused."""
         parts = urlsplit(url)
         host = parts.hostname or ""
         endpoint = self.endpoints.get(host) or self._behind(host)
@@ -173,7 +173,7 @@ class Clusters:
         return next((etcd for etcd in etcds if any(one.address == address and one.is_up for one in etcd.members)), None)
 
     def has_quorum_at(self, address: str) -> bool:
-        """Has the etcd that listens there found enough of the others to answer its clients?"""
+        """Return whether the etcd at this address has quorum."""
         endpoint, etcd = self.endpoints.get(address), self.etcd_at(address)
         return etcd is not None and etcd.has_quorum and (endpoint is None or endpoint.is_serving)
 
@@ -184,7 +184,7 @@ class Clusters:
     def open(
         self, cluster: Cluster, node_name: str, address: str, sans: tuple[str, ...], now: Callable[[], float]
     ) -> None:
-        """A server of the cluster begins to answer at address; `now` is its clock, `sans` what it was told to add."""
+        """Start serving at an address. `now` is the server's clock, and `sans` has its extra certificate names."""
         self.lost.discard(cluster.tokens.ca_hash)
         authorities = self.authorities[cluster.tokens.ca_hash]
         names = tuple(dict.fromkeys((*_ALWAYS_NAMED, address, node_name, *sans)))
@@ -202,7 +202,7 @@ class Clusters:
             self.guest_listeners.close(listener)
 
     def stand_before(self, virtual: str, address: str) -> None:
-        """Have a virtual address lead to whichever server of a cluster answers, now that of the server at address."""
+        """Route a virtual address to any responding server in the cluster of the server at `address`."""
         self._virtual[virtual] = self.endpoints[address].cluster
 
         def choose() -> str | None:
@@ -223,14 +223,14 @@ class Clusters:
             self._open(Listener(virtual, K3S_PORT, serve))
 
     def forget(self) -> None:
-        """The lab is being reset: whatever is still open is closed."""
+        """Close everything for a reset."""
         self._virtual.clear()
         self.vrrp.instances.clear()
         for address in list(self._listeners):
             self.close(address)
 
     def _open(self, listener: Listener) -> None:
-        """At an address outside the lab a server answers only machines of the lab."""
+        """Open the endpoint. At an address outside the emulator's network, only emulated machines can reach it."""
         self._listeners[listener.address] = listener
         self.guest_listeners.open(listener, lambda: self._listeners.get(listener.address) is listener, lambda _: None)
 

@@ -61,7 +61,7 @@ async def k3s(guest: GuestMachine, process: Process) -> int:
 
 
 def _show_version(guest: GuestMachine, process: Process) -> int:
-    """Releases before v1.27.3 read their settings first, and end where they may not."""
+    """Print the version. Releases before v1.27.3 read their settings first, and fail without permission."""
     version = guest.k3s_version(guest.k3s_binary("k3s")) or ""
     if release_of(version) < _WORLD_READS_VERSION and guest.files.is_file(CONFIG_FILE):
         try:
@@ -75,7 +75,7 @@ def _show_version(guest: GuestMachine, process: Process) -> int:
 
 
 def _own_cluster(guest: GuestMachine, process: Process) -> Cluster:
-    """The cluster that this machine serves, if the caller may and it answers. Raises Fatal."""
+    """Return this server's cluster, if the caller has access and it responds. Raises Fatal."""
     endpoint = guest.surroundings.clusters.endpoints.get(guest.address)
     if process.user != "root":
         raise Fatal(f"open {DATA_FOLDER}/server/token: permission denied")

@@ -1,7 +1,7 @@
-"""The files that hold a cluster's data: etcd's database, a snapshot of it, and the database of SQLite.
+"""The files that hold a cluster's data: the etcd database, its snapshots, and the SQLite database.
 
-They have the genuine shape, as far as a client can check it. Instead of the objects they name the cluster and the
-version of its objects, since the lab's cluster remembers what it had at each version.
+They have the real format as far as a client can check. Instead of objects, they contain the cluster's identity and a
+version, because the emulated cluster keeps its objects for every version.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _KINE = (
 
 
 class Damaged(Exception):
-    """Why a file is not what it should be, in the words of whatever reads it."""
+    """A file is invalid. The message is that of the real program that reads it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +38,7 @@ class Saved:
 
 
 def key_of(token: str) -> str:
-    """What a token opens, whether it is whole or bare."""
+    """Return the encryption key for a full or short token."""
     return hashlib.sha256(token.strip().rpartition(":")[2].encode()).hexdigest()[:12]
 
 

@@ -1,4 +1,4 @@
-"""What a k3s server answers on port 6443: its CA to everybody, etcd's members to itself, Kubernetes to its admins."""
+"""The HTTPS endpoint of a k3s server on port 6443: its public CA, etcd's member list and the Kubernetes API."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _NO_QUORUM_S = 10.0
 
 @dataclass(frozen=True, slots=True)
 class Served:
-    """What a server's Kubernetes API was asked, and the status of its answer."""
+    """A request to a server's Kubernetes API, with the status of the response."""
 
     node: str
     method: str
@@ -48,7 +48,7 @@ class Reply:
 
 
 def ask_k3s(endpoint: Endpoint, path: str, login: str = "", *, is_local: bool) -> Reply | None:
-    """What k3s itself answers, to the machine it runs on or to others; None where Kubernetes is asked.
+    """Handle a local or remote request to k3s itself. Return None if it is for the Kubernetes API.
 
     `login` is USER:PASSWORD. Source: k3s, pkg/server/router.go and pkg/server/auth/auth.go.
     """
@@ -74,7 +74,7 @@ def ask_k3s(endpoint: Endpoint, path: str, login: str = "", *, is_local: bool) -
 
 
 def unauthorized() -> Reply:
-    """What Kubernetes answers to somebody it does not know."""
+    """Return the response of Kubernetes to an unauthenticated client."""
     return _refusal(401, "Unauthorized", "Unauthorized")
 
 
@@ -96,9 +96,9 @@ def _json(status: int, document: Document) -> Reply:
 
 @dataclass(frozen=True, slots=True)
 class K3sServing:
-    """Serves the endpoints of a lab's k3s servers; keys lie in `folder` while they are read.
+    """Serves the endpoints of the k3s servers. Their keys are in `folder` while they are being loaded.
 
-    `record` is told of requests to the Kubernetes API.
+    `record` is called for each request to the Kubernetes API.
     """
 
     folder: Path
@@ -119,7 +119,7 @@ class K3sServing:
             return web.Response(status=reply.status, body=reply.body, headers={"Content-Type": reply.kind})
 
         async def sign(_request: web.Request, response: web.StreamResponse) -> None:
-            """Go's servers say the time by their clock, and not what they are."""
+            """Set the headers as Go does: a Date from the server's clock, and no Server."""
             response.headers.pop("Server", None)
             response.headers["Date"] = formatdate(endpoint.now(), usegmt=True)
 
@@ -180,7 +180,7 @@ class K3sServing:
 
 
 async def _streamed(request: web.Request, kind: str, events: AsyncGenerator[Document]) -> web.StreamResponse:
-    """Send each event as a line, until the client goes."""
+    """Send each event as a line until the client disconnects."""
     response = web.StreamResponse(headers={"Content-Type": kind})
     await response.prepare(request)
     async with aclosing(events):

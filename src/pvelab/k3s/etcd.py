@@ -14,7 +14,7 @@ _UNHEALTHY = "etcdserver: unhealthy cluster"
 
 
 class EtcdRefusal(Exception):
-    """What etcd answers instead of changing its membership."""
+    """etcd has rejected a membership change."""
 
 
 @dataclass(slots=True, eq=False)
@@ -54,7 +54,7 @@ class Etcd:
 
     @property
     def voters(self) -> list[Member]:
-        """Members that count."""
+        """The members that count for quorum."""
         return [member for member in self.members if not member.is_learner]
 
     @property
@@ -76,12 +76,12 @@ class Etcd:
         return self.members[0]
 
     def reset(self, name: str, address: str) -> Member:
-        """Go on with one member, under a new name; the disks of the others still hold the membership as it was."""
+        """Reset to one member with a new name. The disks of the others still have the old membership."""
         self.left_out |= {member.name: self.members for member in self.members}
         return self.found(name, address)
 
     def known_to(self, member: Member) -> list[Member]:
-        """The members that this one's disk knows."""
+        """Return the members that are recorded on this member's disk."""
         return self.left_out.get(member.name, self.members)
 
     def can_start(self, version: tuple[int, int]) -> bool:
@@ -89,7 +89,7 @@ class Etcd:
         return version == self.version if self.is_restored else version >= self.version
 
     def agree_on_version(self, running: Mapping[str, tuple[int, int]]) -> None:
-        """Once all members run, by their addresses, they use what the oldest of them knows, for good."""
+        """Once all members are running, permanently adopt the version of the oldest. Members are given by address."""
         self.is_restored = False
         if all(member.address in running for member in self.members):
             self.version = max(self.version, min(running.values()))

@@ -1,4 +1,4 @@
-"""What k3s keeps on the disk of its machine: its log's lines, node password, datastore, tokens, known servers."""
+"""The files of k3s on a machine, such as its node password, datastore, tokens and known servers, and its log format."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ CERTIFICATE_S = 365 * 86_400.0
 
 
 class Fatal(Exception):
-    """What k3s logs before it ends with 1."""
+    """An error that k3s logs before it exits with 1."""
 
 
 def log_line(now: float, level: str, message: str) -> str:
@@ -44,7 +44,7 @@ def _data(cluster: Cluster) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class K3sFiles:
-    """The files of one k3s; every question is answered from the disk."""
+    """Access to the files of one k3s installation. Everything is read from the disk."""
 
     files: FileSystem
     data_dir: str
@@ -82,7 +82,7 @@ class K3sFiles:
         return self.files.read(self.token_file).decode().strip() if self.files.is_file(self.token_file) else ""
 
     def write_data(self, cluster: Cluster) -> None:
-        """The objects have another version now, and the datastore on this disk has it, too."""
+        """Write the cluster's new version to the datastore on this disk."""
         if path := self._datastore:
             self.files.keep(self.files.entry(path), Memory(_data(cluster)))
 
@@ -92,7 +92,7 @@ class K3sFiles:
         return self.files.is_file(f"{self.data_dir}/agent/client-kubelet.crt")
 
     def has_valid_certificate(self, now: float) -> bool:
-        """The same, unless its last start was so long ago that its certificate has expired."""
+        """Return whether the node has a certificate that has not expired since its last start."""
         words = self.files.read(f"{self.data_dir}/agent/client-kubelet.crt").split() if self.has_certificate else []
         return bool(words) and words[-1].isdigit() and now <= int(words[-1])
 
@@ -112,7 +112,7 @@ class K3sFiles:
         return found
 
     def image_archives(self, version: str) -> list[tuple[str, bool]]:
-        """What lies among the images to import, and whether it can be: the archive of this very release."""
+        """List the image archives, and whether each can be imported. Only that of the same release can."""
         folder = f"{self.data_dir}/agent/images"
         names = self.files.names(folder) if self.files.is_folder(folder) else []
         archives = [f"{folder}/{name}" for name in names if name.endswith(_ARCHIVES)]
@@ -137,7 +137,7 @@ class K3sFiles:
         return f"{self.data_dir}/server/db/reset-flag"
 
     def note_reset(self, node_name: str) -> str:
-        """Note that etcd was reset on this disk; the new name of its member."""
+        """Record an etcd reset on this disk, and return the member's new name."""
         self.files.provide(self.reset_flag, mode=0o600)
         if self.files.is_file(name := f"{self.data_dir}/server/db/etcd/name"):
             self.files.remove(name)
@@ -145,7 +145,7 @@ class K3sFiles:
 
     @property
     def foreign_certificate(self) -> str:
-        """What port 6443 shows. The lab writes it only where k3s signs it with a CA that the snapshot then replaces."""
+        """The certificate for port 6443. It is written only if k3s signs it with a CA that a snapshot then replaces."""
         return f"{self.data_dir}/server/tls/dynamic-cert.json"
 
     def forget_reset(self) -> None:
@@ -189,7 +189,7 @@ class K3sFiles:
                 self.files.change(folder, mode=0o700)
 
     def keep_kubeconfig(self, kubeconfig: bytes, mode: int) -> None:
-        """A server writes that of the administrator at each start."""
+        """Write the admin kubeconfig, as a server does at each start."""
         self.files.provide(KUBECONFIG, kubeconfig, mode=mode)
 
     def keep_admin_certificate(self, end: float) -> None:

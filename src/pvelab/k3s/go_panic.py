@@ -1,4 +1,4 @@
-"""What a program in Go writes before it ends by a panic: its reason first, then the stack of every goroutine."""
+"""The output of a Go panic: the reason, followed by the stack of every goroutine."""
 
 from __future__ import annotations
 

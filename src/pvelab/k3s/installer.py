@@ -1,4 +1,4 @@
-"""k3s's install script: the text that is served in its place, and what it does in a guest of the lab."""
+"""The k3s install script: the stand-in that is served, and its effect in an emulated guest."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ _KILLALL, _KILLALL_FILE = b"#!/bin/sh\npvelab-k3s-killall\n", "/usr/local/bin/k3
 
 
 class Fatal(Exception):
-    """The script's `fatal`, or a command of it that failed: how it ends."""
+    """The script exits because of its `fatal` function or a failed command."""
 
     def __init__(self, text: str, code: int = 1) -> None:
         super().__init__(text)

@@ -1,4 +1,4 @@
-"""What a starting k3s meets on its way to the server that it was told to join.
+"""The connection from a starting k3s to its configured server.
 
 Source: k3s, pkg/clientaccess/token.go (getCACerts).
 """
@@ -22,7 +22,7 @@ _TIMEOUT = "context deadline exceeded (Client.Timeout exceeded while awaiting he
 
 
 def reach(guest: GuestMachine, url: str, *, is_server: bool) -> Cluster:
-    """The cluster behind a URL, once its server's certificate is found good. Raises Refused."""
+    """Verify the certificate of the server at a URL, and return its cluster. Raises Refused."""
     parts = urlsplit(url)
     host, port = parts.hostname or "", parts.port or 443
     wall = guest.wall(host, port)
@@ -50,7 +50,7 @@ def has_peers(guest: GuestMachine, cluster: Cluster) -> bool:
 
 
 def _mistrust(guest: GuestMachine, endpoint: Endpoint, host: str) -> str:
-    """What is wrong with the certificate that a server shows to this machine; empty if nothing is."""
+    """Return why this machine rejects a server's certificate, or an empty string."""
     now, begins, ends = guest.now(), endpoint.cluster.founded_at, endpoint.valid_until
     if not begins <= now <= ends:
         limit = f"before {timestamp(begins)}" if now < begins else f"after {timestamp(ends)}"

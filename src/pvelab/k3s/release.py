@@ -1,4 +1,4 @@
-"""What stands in for k3s's binaries: small files that carry their version, so that pushed and downloaded ones count."""
+"""Stand-ins for k3s binaries: small files that contain their version, so that it survives copying."""
 
 from __future__ import annotations
 
@@ -69,9 +69,9 @@ def etcd_in(version: str) -> tuple[int, int]:
 
 
 def brings_back_members(newer: str, older: str) -> bool:
-    """Does etcd 3.6, in one release, bring back members that were removed when a server with the other one ran?
+    """Return whether etcd 3.6 in one release revives members that were removed under the other release.
 
-    The etcd in that is older than 3.5.26 then. Source: k3s issues 13271 and 13485.
+    This happens if the other release has an etcd older than 3.5.26. Source: k3s issues 13271 and 13485.
     """
     return etcd_in(newer) >= (3, 6) and release_of(older) < (1, 33, 7)
 

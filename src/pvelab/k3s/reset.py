@@ -82,7 +82,7 @@ async def _reset(guest: GuestMachine, process: Process, settings: Settings) -> i
 
 
 async def _restore(guest: GuestMachine, process: Process, settings: Settings) -> int:
-    """The token's file has to be there unless a token is given, and it is not read: it is overwritten."""
+    """Restore a snapshot. Unless a token is given, the token file must exist, although it is only overwritten."""
     files = K3sFiles(guest.files, settings.data_dir)
     is_given = "--token" in settings.arguments or process.env.get("K3S_TOKEN")
     if not is_given and not files.token:

@@ -137,12 +137,12 @@ def _component_failure(run: Run, version: str, reason: str, level: str = "fatal"
 
 
 def _unpacked(version: str) -> str:
-    """The folder to which k3s unpacks itself at its first start."""
+    """Return the directory into which k3s unpacks itself at its first start."""
     return f"{DATA_FOLDER}/data/{commit_of(version)}"
 
 
 def unpack_for_command(guest: GuestMachine, process: Process) -> None:
-    """A command of k3s unpacks it as the service does, wherever that has not happened yet; the lab's only for root."""
+    """Unpack k3s for a command, as the service does, unless that was done. The emulator does this only for root."""
     folder = _unpacked(guest.k3s_version(guest.k3s_binary("k3s")) or "")
     if process.user == "root" and not guest.files.is_folder(folder):
         for step in (f"Acquiring lock file {DATA_FOLDER}/data/.lock", f"Preparing data dir {folder}"):
@@ -151,7 +151,7 @@ def unpack_for_command(guest: GuestMachine, process: Process) -> None:
 
 
 def _why_not(guest: GuestMachine, version: str) -> str:
-    """What k3s finds wrong with its machine before it does anything else; empty if nothing."""
+    """Return the problem that k3s finds with its machine at startup, or an empty string."""
     unpacked = _unpacked(version)
     if not guest.files.is_folder(unpacked):
         guest.files.make_folder(DATA_FOLDER, parents=True)
@@ -164,7 +164,7 @@ def _why_not(guest: GuestMachine, version: str) -> str:
 
 
 class Failing:
-    """A k3s that says why and ends a moment later."""
+    """A k3s that logs an error and exits a moment later."""
 
     def __init__(self, run: Run, lines: Sequence[str], status: int) -> None:
         self._run, self._lines, self._status = run, lines, status
@@ -181,7 +181,7 @@ class Failing:
 
 
 class Slow:
-    """The first start of k3s on a small machine: each step takes its time, the longest of them without a word."""
+    """The slow first start of k3s on a small machine. The longest step logs nothing."""
 
     def __init__(self, run: Run, program: AgentProgram, takes_s: float) -> None:
         self._run, self._program, self._takes_s = run, program, takes_s
@@ -217,11 +217,11 @@ class AgentProgram:
 
     @property
     def address(self) -> str:
-        """As it is now: a service may start before the network."""
+        """The current address. A service may start before the network is up."""
         return self.run.guest.address
 
     def start(self) -> None:
-        """Begin to ask."""
+        """Start requesting the configuration."""
         self.log("info", f"Starting k3s agent {self.version} ({commit_of(self.version)})")
         if not self.settings.server:
             self.fatal("Error: --server is required")
@@ -231,13 +231,13 @@ class AgentProgram:
             self.run.after(CONTACT_S, self._ask)
 
     def stop(self) -> None:
-        """The kubelet reports no longer."""
+        """Stop the kubelet."""
         if self._keeps:
             cluster, kubelet = self._keeps
             cluster.kubelet_stopped(kubelet)
 
     def pause(self) -> None:
-        """All of it stands still."""
+        """Pause with the machine."""
         self.stop()
 
     def resume(self) -> None:
@@ -250,7 +250,7 @@ class AgentProgram:
         self.run.log(log_line(self.run.guest.now(), level, message))
 
     def fatal(self, message: str) -> None:
-        """Say why, and end."""
+        """Log a fatal error and exit."""
         self.log("fatal", message)
         self.run.exited(1)
 
@@ -261,12 +261,12 @@ class AgentProgram:
         self.run.exited(status)
 
     def request(self, url: str) -> JoinRequest:
-        """What this machine brings along when it joins."""
+        """Build this machine's join request."""
         name, password, token = self.settings.node_name, self.files.node_password(), self.settings.token
         return JoinRequest(name, password, token, url, self.version, self.address, self.settings.critical)
 
     def refused(self, refused: Refused, try_again: partial[None] | None = None) -> None:
-        """Log it, and end or try again later."""
+        """Log a rejected join, and exit or retry later."""
         for warning in refused.warnings:
             self.log("warning", warning)
         self.log(refused.level, str(refused))
@@ -288,7 +288,7 @@ class AgentProgram:
             self.run.after(CONFIGURED_S, partial(self._configured, cluster))
 
     def _first_reached(self) -> tuple[str, Cluster]:
-        """The server that was named, else one that the load balancer remembers. Raises Refused."""
+        """Connect to the configured server, or otherwise to one that the load balancer remembers. Raises Refused."""
         try:
             return self.settings.server, reach(self.run.guest, self.settings.server, is_server=False)
         except Refused:
@@ -346,7 +346,7 @@ class AgentProgram:
         self.run.log(f"E{moment:%m%d %H:%M:%S}.000000     612 {message}")
 
     def _node_deleted(self) -> None:
-        """The kubelet goes on, and has no Node until it is started again."""
+        """Keep the kubelet running without a Node until its next start."""
         self._keeps = None
         self._miss_node()
 
@@ -381,7 +381,7 @@ class AgentProgram:
         )
 
     def _mount(self, path: str) -> bool:
-        """A hostPath of the type DirectoryOrCreate: a folder that is missing is made, without a word."""
+        """Mount a hostPath of type DirectoryOrCreate, which silently creates a missing directory."""
         try:
             self.run.guest.files.make_folder(path, parents=True)
         except OSError:
@@ -391,7 +391,7 @@ class AgentProgram:
 
 
 class ServerProgram(AgentProgram):
-    """`k3s server`: founds a cluster, joins one, or goes on with the data on its disk; its agent runs inside it."""
+    """`k3s server`, which creates a cluster, joins one, or resumes from its disk. It includes an agent."""
 
     is_server = True
 
@@ -405,7 +405,7 @@ class ServerProgram(AgentProgram):
         """Has this machine a cluster's data, and never run a kubelet?"""
 
     def start(self) -> None:
-        """Begin with whatever the disk says."""
+        """Start from the state on the disk."""
         for name in self.settings.unknown:
             self.log("warning", f"Unknown flag --{name} found in config.yaml, skipping\n")
         self.log("info", f"Starting k3s {self.version} ({commit_of(self.version)})")
@@ -436,7 +436,7 @@ class ServerProgram(AgentProgram):
                 self._cluster.lease_holders.remove(self._lease_lost)
 
     def pause(self) -> None:
-        """Nothing of it answers."""
+        """Stop responding while the machine is paused."""
         super().stop()
         if self._is_up and self._cluster:
             self._is_up = False
@@ -448,7 +448,7 @@ class ServerProgram(AgentProgram):
             self._clusters.close(self.address)
 
     def resume(self) -> None:
-        """All of it answers again."""
+        """Respond again."""
         if self._cluster and self._member in (None, *self._cluster.etcd.members):
             self._answer(self._cluster)
             super().resume()
@@ -482,7 +482,7 @@ class ServerProgram(AgentProgram):
             self._belong(cluster)
 
     def _share_datastore(self) -> None:
-        """Belong to the cluster that is in a database outside; the first server to come founds it."""
+        """Join the cluster in an external database. The first server creates it."""
         endpoint = self.settings.datastore_endpoint
         cluster = self._clusters.by_endpoint.get(endpoint)
         if cluster is None:
@@ -524,19 +524,19 @@ class ServerProgram(AgentProgram):
                 self.run.after(CONTACT_S, partial(self._look_whether_removed, cluster))
 
     def _take_up_etcd(self, etcd: Etcd) -> None:
-        """Go on as the member on this disk, whether the others still have it or not."""
+        """Resume as the etcd member on this disk, even if the others have removed it."""
         name = self.files.member_name(self.settings.node_name)
         left_out = (member for member in etcd.left_out.get(name, []) if member.name == name)
         self._member = etcd.find(name) or next(left_out, Member(name, self.address, is_up=False))
 
     def _look_whether_removed(self, cluster: Cluster) -> None:
-        """The other members tell one that they have removed; one that a reset has left out waits for them."""
+        """Check for removal from etcd. A removed member is notified, but one that a reset left out keeps waiting."""
         if self._member and self._member not in cluster.etcd.members:
             self._removed(self._member)
 
     @property
     def _password(self) -> str:
-        """What the settings' token proves, whether it is whole or bare."""
+        """Return the password in the configured full or short token."""
         return self.settings.token.rpartition(":")[2]
 
     def _belong(self, cluster: Cluster) -> None:
@@ -544,7 +544,7 @@ class ServerProgram(AgentProgram):
         self._come_up(cluster)
 
     def _removed(self, member: Member) -> None:
-        """etcd ends here and k3s goes on without it, until it is started again."""
+        """Stop etcd. k3s keeps running without it until its next start."""
         if member is self._member and self._cluster:
             for line in _REMOVED:
                 self.run.log(line)
@@ -559,7 +559,7 @@ class ServerProgram(AgentProgram):
         self.run.after(RETRY_S, self._miss_etcd)
 
     def _lease_lost(self) -> None:
-        """k3s ends once where it can no longer be the leader; at its next start it waits for etcd."""
+        """Exit once after losing the leader lease. At its next start, k3s waits for etcd."""
         for line in panic_lines(_LEASE_LOST):
             self.run.log(line)
         self.run.exited(2)
@@ -590,7 +590,7 @@ class ServerProgram(AgentProgram):
         return self._member is not None and self._member.address != self.address
 
     def _take_part(self, cluster: Cluster) -> None:
-        """Be one of the servers, unless the members of etcd do not find one another."""
+        """Start serving, unless the etcd members cannot reach each other."""
         is_left_out = self._member is not None and self._member not in cluster.etcd.members
         is_alone = self._has_moved or is_left_out or not has_peers(self.run.guest, cluster)
         if self._member:
@@ -603,7 +603,7 @@ class ServerProgram(AgentProgram):
                 self._write_data()
 
     def _write_data(self, *_: object) -> None:
-        """Have on this disk what the cluster has acknowledged."""
+        """Write the cluster's acknowledged state to this disk."""
         if self._cluster:
             self._cluster.acknowledged[self._member.name if self._member else ""] = self._cluster.store.version
             self.files.write_data(self._cluster)

@@ -1,4 +1,4 @@
-"""How k3s is told what to be: flags of the unit, environment, /etc/rancher/k3s/config.yaml and its drop-ins."""
+"""The settings of k3s, from the unit's flags, the environment, and config.yaml with its drop-ins."""
 
 from __future__ import annotations
 
@@ -66,12 +66,12 @@ _NAMED_FILE = re.compile(r"[\w-]*(?:file|config)=(/.+)")
 
 
 class SettingsProblem(Exception):
-    """What makes k3s end before it does anything, in its words."""
+    """A configuration error with which k3s exits at startup."""
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """The settings that the lab's k3s heeds."""
+    """The settings that the emulated k3s supports."""
 
     server: str
     token: str
@@ -173,7 +173,7 @@ def _disabled(values: Mapping[str, list[str]]) -> set[str]:
 
 
 def _critical(values: Mapping[str, list[str]]) -> dict[str, str]:
-    """What all servers must have alike. Source: k3s, CriticalControlArgs with the names that it gives in its log."""
+    """Return the settings that must match on all servers, by their names in the log. Source: CriticalControlArgs."""
     shared = [name for name in values if _SHARED.fullmatch(name) or _SWITCH.fullmatch(name)]
     found = {name: ",".join(values[name]) for name in shared if values[name] != ["false"]}
     return found | ({"disable-service-lb": "true"} if "servicelb" in _disabled(values) else {})
@@ -242,7 +242,7 @@ def _one(values: Mapping[str, list[str]], name: str) -> str:
 
 
 def _secret(files: FileSystem, values: Mapping[str, list[str]], name: str) -> str:
-    """A file that is named wins. Source: k3s, pkg/cli/agent/agent.go."""
+    """Read a secret, preferring its file if one is set. Source: k3s, pkg/cli/agent/agent.go."""
     path = _one(values, f"{name}-file")
     if not path:
         return _one(values, name)

@@ -68,7 +68,7 @@ def _save(guest: GuestMachine, process: Process, cluster: Cluster, path: str, *,
 
 
 def _delete(guest: GuestMachine, process: Process, folder: str, names: list[str]) -> None:
-    """One that is not there is no error."""
+    """Delete snapshots. A missing one is not an error."""
     if not names:
         raise Fatal("no snapshots given for removal")
     for name in names:
@@ -80,7 +80,7 @@ def _delete(guest: GuestMachine, process: Process, folder: str, names: list[str]
 
 
 def _list(guest: GuestMachine, process: Process, folder: str, form: str) -> None:
-    """The oldest first."""
+    """List the snapshots, oldest first."""
     paths = [f"{folder}/{name}" for name in guest.files.names(folder)] if guest.files.is_folder(folder) else []
     found = [_described(guest, path) for path in paths if guest.files.is_file(path)]
     found.sort(key=lambda one: one["status"]["creationTime"])

@@ -14,11 +14,11 @@ _BOOTSTRAP = re.compile(r"([a-z0-9]{6})\.([a-z0-9]{16})")
 
 
 class TokenProblem(Exception):
-    """A token that cannot even be read, in k3s's words."""
+    """A token cannot be parsed. The message is that of k3s."""
 
 
 class Role(Enum):
-    """What the bearer of a token may become; who may become a server may become an agent too."""
+    """The role that a token grants. A server token also joins agents."""
 
     SERVER = "server"
     AGENT = "agent"
@@ -26,14 +26,14 @@ class Role(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """A token taken apart; without a CA hash the cluster is taken on trust."""
+    """A parsed token. Without a CA hash, the cluster is not verified."""
 
     ca_hash: str
     password: str
 
 
 def parse_token(text: str) -> Token:
-    """Take K10HASH::USER:PASSWORD apart, a bare password, or a short-lived token. Raises TokenProblem."""
+    """Parse K10HASH::USER:PASSWORD, a bare password, or a bootstrap token. Raises TokenProblem."""
     if not text:
         raise TokenProblem("token must not be empty")
     if not text.startswith(_PREFIX):
@@ -48,18 +48,18 @@ def parse_token(text: str) -> Token:
 
 
 def is_bootstrap_token(text: str) -> bool:
-    """Has `k3s token create` made it, whether it is whole or without its CA hash?"""
+    """Return whether a token, with or without its CA hash, comes from `k3s token create`."""
     return _BOOTSTRAP.fullmatch(text.rpartition(":")[2]) is not None
 
 
 def ca_hash(certificate_pem: bytes) -> str:
-    """What stands between K10 and the two colons, for a self-signed cluster CA."""
+    """Return the hash between K10 and the two colons, for a self-signed cluster CA."""
     return hashlib.sha256(certificate_pem).hexdigest()
 
 
 @dataclass(frozen=True, slots=True)
 class BootstrapToken:
-    """A token for agents with an end (Unix time)."""
+    """An agent token with an expiry time in Unix seconds."""
 
     id: str
     secret: str
@@ -69,7 +69,7 @@ class BootstrapToken:
 
 @dataclass(slots=True)
 class Tokens:
-    """What a cluster accepts."""
+    """The tokens that a cluster accepts."""
 
     ca_hash: str
     server_password: str = field(default_factory=lambda: secrets.token_hex(16))
@@ -91,13 +91,13 @@ class Tokens:
         return f"{_PREFIX}{self.ca_hash}::{credentials}"
 
     def create(self, ttl_s: float, description: str, now: float) -> BootstrapToken:
-        """Make a token for agents that ends after ttl_s."""
+        """Create an agent token that expires after `ttl_s`."""
         made = BootstrapToken(secrets.token_hex(3), secrets.token_hex(8), description, now + ttl_s)
         self.bootstrap[made.id] = made
         return made
 
     def role_of(self, token: Token, now: float) -> Role | None:
-        """What the token's bearer may be; None: nobody (401)."""
+        """Return the role that a token grants, or None if it is unauthorized (401)."""
         self.tidy(now)
         if token.password == self.server_password:
             return Role.SERVER
@@ -106,5 +106,5 @@ class Tokens:
         return Role.AGENT if is_short_lived or token.password == (self.agent_password or None) else None
 
     def tidy(self, now: float) -> None:
-        """Drop what has ended, as the token cleaner does."""
+        """Delete expired tokens, as the token cleaner does."""
         self.bootstrap = {id_: token for id_, token in self.bootstrap.items() if token.expires_at > now}

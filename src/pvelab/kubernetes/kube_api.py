@@ -1,4 +1,4 @@
-"""The Kubernetes API of a cluster: what homelab reads, and what a person's kubectl needs for nodes and a first app."""
+"""The part of the Kubernetes API that homelab reads, and that kubectl needs for nodes and a first app."""
 
 from __future__ import annotations
 
@@ -134,7 +134,7 @@ def _read(cluster: Cluster, request: Request, kind: Kind, name: str | None, name
 
 
 def _node_change(body: bytes) -> Document:
-    """What a patch asks for, without its word on the order of lists that it leaves alone. Raises KubeError."""
+    """Return the changes in a patch, without its ordering directives for unchanged lists. Raises KubeError."""
     try:
         change = {
             part: {name: value for name, value in fields.items() if not name.startswith("$setElementOrder/")}
@@ -161,7 +161,7 @@ def _merge(document: dict[str, Any], change: Mapping[str, Any]) -> None:
 
 
 def _discovery(cluster: Cluster) -> Mapping[str, Document]:
-    """By path, what a client asks before it knows which kinds there are."""
+    """Return the API discovery documents by path."""
     version = cluster.lowest_version
     served = [kind for kind in KINDS.values() if cluster.store.serves(kind)]
     groups: list[Document] = []

@@ -1,4 +1,4 @@
-"""Apps that a person creates through the API: a Deployment gets pods, and a Service the addresses of k3s's ServiceLB.
+"""Apps that a user creates through the API. A Deployment gets pods, and a Service gets addresses from ServiceLB.
 
 No container runs, so nothing answers at these addresses.
 """
@@ -28,7 +28,7 @@ _FIRST_NODE_PORT = 30000
 
 
 def create(cluster: Cluster, kind: Kind, namespace: str, content_type: str, body: bytes) -> Document:
-    """Store one of CREATED, and look after it until it is deleted. Raises KubeError."""
+    """Store an object of a kind in CREATED, and run its controller until it is deleted. Raises KubeError."""
     cluster.store.get("namespaces", namespace)
     is_deployment = kind.plural == "deployments"
     try:

@@ -158,7 +158,7 @@ def set_vote(node: Document, texts: tuple[str, str, str], now: float) -> None:
 
 
 def _keep_taint(node: Document, key: str, now: float, *, is_wanted: bool) -> None:
-    """Have a taint or not; an empty list is not written."""
+    """Add or remove a taint. An empty list is omitted."""
     held = node["spec"].pop("taints", [])
     taints = [taint for taint in held if is_wanted or taint["key"] != key]
     if is_wanted and not any(taint["key"] == key for taint in taints):

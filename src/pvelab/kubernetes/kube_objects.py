@@ -128,14 +128,14 @@ class ObjectStore:
         return not kind.is_custom or self.find(DEFINITIONS, kind.qualified) is not None
 
     def define(self, kind: Kind) -> None:
-        """Have the API know a custom kind, as its owner's chart or manifest does."""
+        """Register a custom kind, as a chart or manifest would."""
         names = {"plural": kind.plural, "singular": kind.name.lower(), "kind": kind.name}
         spec = {"group": kind.group, "names": names, "scope": "Namespaced", "versions": [{"name": kind.release}]}
         document = {"apiVersion": KINDS[DEFINITIONS].version, "kind": KINDS[DEFINITIONS].name, "spec": spec}
         self.create(DEFINITIONS, document | {"metadata": {"name": kind.qualified}})
 
     def create(self, plural: str, document: Document) -> Document:
-        """Add an object; the first one of a custom kind brings its definition along.
+        """Add an object. The first object of a custom kind also registers that kind.
 
         Raises KubeError (AlreadyExists).
         """
@@ -166,9 +166,9 @@ class ObjectStore:
         return self._changed("MODIFIED", plural, held)
 
     def delete(self, plural: str, name: str, namespace: str = "", grace_s: int = 0) -> None:
-        """Remove an object, or mark it as being deleted while it has finalizers or grace. Raises KubeError (NotFound).
+        """Remove an object, or mark it as deleted if it has finalizers or a grace period.
 
-        grace_s: what whoever ends it has time for; that one deletes it again, with none.
+        Whoever terminates it within `grace_s` deletes it again without a grace period. Raises KubeError (NotFound).
         """
         held = self._held(plural, name, namespace)
         metadata = held["metadata"]
@@ -180,7 +180,7 @@ class ObjectStore:
             self._changed("MODIFIED", plural, held)
 
     def go_back(self, version: int) -> tuple[str, ...]:
-        """Have all objects as they were at a version; the names of those that were written since."""
+        """Revert all objects to a version, and return the names of those that were written since."""
         then: dict[Key, bytes | None] = {}
         since: set[Key] = set()
         for number, key, packed in self._history:
@@ -237,7 +237,7 @@ def has_fields(document: Document, selector: str) -> bool:
 
 
 def value_at(document: Any, path: str) -> Any:
-    """What stands at a path such as spec.nodeName; None if nothing does."""
+    """Return the value at a path such as spec.nodeName, or None."""
     for name in path.split("."):
         document = document.get(name) if isinstance(document, dict) else None
     return document

@@ -49,7 +49,7 @@ def packaged_workload(name: str) -> Document:
 
 
 def new_pod(name: str, namespace: str, kind: str, owner: str) -> Document:
-    """A pod with one container that no node runs yet; without an owner nobody would start it again."""
+    """Build an unscheduled pod with one container. Without an owner, it is never recreated."""
     metadata: Document = {"name": name, "namespace": namespace, "labels": {"app": owner or name}}
     if kind:
         reference = {"apiVersion": "apps/v1", "kind": kind, "name": owner, "uid": f"uid-of-{owner}"}
@@ -59,7 +59,7 @@ def new_pod(name: str, namespace: str, kind: str, owner: str) -> Document:
 
 
 def run_on(pod: Document, node: Document, now: float, trouble: tuple[str, str] | None = None) -> None:
-    """Give a pod to a node, whose kubelet starts its container; trouble: reason and message why it cannot."""
+    """Assign a pod to a node and start its container. `trouble` has the reason and message of a failed start."""
     started = {"running": {"startedAt": timestamp(now)}}
     waiting = {"waiting": dict(zip(("reason", "message"), trouble, strict=True))} if trouble else None
     container = pod["spec"]["containers"][0] | {"ready": not trouble, "restartCount": 0, "state": waiting or started}
@@ -73,7 +73,7 @@ def run_on(pod: Document, node: Document, now: float, trouble: tuple[str, str] |
 
 
 def terminate(cluster: Cluster, pod: Document, grace_s: int = _GRACE_S) -> None:
-    """Delete a pod: at once without grace or a node, else when the node's kubelet has ended its containers."""
+    """Delete a pod once its kubelet has stopped it, or at once if it has no node or no grace period."""
     metadata, is_placed = pod["metadata"], bool(pod["spec"].get("nodeName"))
     cluster.store.delete("pods", metadata["name"], metadata["namespace"], grace_s * is_placed)
 
@@ -130,7 +130,7 @@ def _ready_node_names(cluster: Cluster) -> set[str]:
 
 
 def counted(cluster: Cluster, plural: str, documents: list[Document]) -> list[Document]:
-    """With the status that controllers keep by counting pods, where whoever made the object has given none."""
+    """Return the object with the pod counts that its controller maintains, unless it was created with a status."""
     count = _COUNTS.get(plural)
     if count is None or all("status" in one for one in documents):
         return documents
@@ -338,7 +338,7 @@ class PodController:
         self._store.create("pods", pod)
 
     def _has_volumes(self, pod: Document, node: Document) -> bool:
-        """Each start of a kubelet mounts them; a pod that a story has made as running is taken at its word."""
+        """Check the volumes, which every start of a kubelet mounts. A pod that a test created as running passes."""
         metadata, running = pod["metadata"], self._cluster.kubelets.get(node["metadata"]["name"])
         paths = self._host_paths(pod)
         if not paths or running is None:
@@ -364,7 +364,7 @@ class PodController:
         return is_there
 
     def _host_paths(self, pod: Document) -> list[str]:
-        """The folders of its node behind the claims of a pod, and its own host paths of the type DirectoryOrCreate."""
+        """List the node's directories behind a pod's claims, and the pod's host paths of type DirectoryOrCreate."""
         volumes = pod["spec"].get("volumes", [])
         own = [one["hostPath"]["path"] for one in volumes if value_at(one, "hostPath.type") == "DirectoryOrCreate"]
         claimed = [value_at(one, "spec.hostPath.path") for one in kube_scheduler.volumes_of(self._store, pod)]

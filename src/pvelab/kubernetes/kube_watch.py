@@ -18,7 +18,7 @@ class Watched(NamedTuple):
 
 
 async def events(store: ObjectStore, watched: Watched, version: int) -> AsyncGenerator[Document]:
-    """One for each object that has changed since this version of the store, and then one for each change."""
+    """Yield an event for each object that has changed since this version, and then for each later change."""
     waiting: asyncio.Queue[Document] = asyncio.Queue()
 
     def note(event: str, plural: str, document: Document) -> None:

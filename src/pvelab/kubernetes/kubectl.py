@@ -1,4 +1,4 @@
-"""`k3s kubectl` on a k3s server: the verbs by which nodes are looked at, emptied, and taken out of a cluster."""
+"""`k3s kubectl` on a server, with the subcommands that inspect, drain and remove nodes."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ _NO_VERSION = {"resourceVersion": "", "selfLink": ""}
 
 
 class Complaint(Exception):
-    """What kubectl prints on standard error before it ends with 1."""
+    """An error that kubectl prints to stderr before it exits with 1."""
 
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """One kubectl command against a cluster that answers; `words` are those behind the verb."""
+    """One kubectl command against a responding cluster. `words` are the arguments after the subcommand."""
 
     guest: GuestMachine
     process: Process
@@ -208,7 +208,7 @@ def _print(call: Call, kind: Kind, documents: Sequence[Document], *, is_list: bo
 
 @lru_cache(maxsize=64)
 def _indented(text: str) -> str:
-    """JSON as kubectl prints it. Most answers are those of a moment ago, and spacing them out takes the most time."""
+    """Format JSON as kubectl does. Most responses repeat, and indenting them is the slowest part."""
     return json.dumps(json.loads(text), indent=4, ensure_ascii=False)
 
 
@@ -234,7 +234,7 @@ def table(rows: Iterable[Sequence[str]], least_width: int = 0) -> str:
 
 
 async def _create(call: Call) -> None:
-    """With the status that the file gives; objects of a custom kind bring its definition along."""
+    """Create objects with the status in the file. An object of a custom kind also registers that kind."""
     path = call.process.path(call.options.get("-f", ""))
     if call.options.get("-f") == "-":
         text = await call.process.read()

@@ -1,4 +1,4 @@
-"""One loopback network per lab: 127.X.0.0/16, claimed so that labs side by side do not meet."""
+"""Reserves a loopback network, 127.X.0.0/16, for each emulator, so that several can run at once."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ FIRST_PREFIX = f"127.{_FIRST_OCTET}."
 
 
 class NoNetworkFree(Exception):
-    """Every 127.X.0.0/16 with X in 10..250 is taken by another lab."""
+    """Other emulators have taken every 127.X.0.0/16 with X from 10 to 250."""
 
 
 @dataclass(frozen=True, slots=True)
 class Network:
-    """The addresses of one lab; the claim holds as long as its socket is open."""
+    """The addresses of one emulator. They are reserved for as long as the socket is open."""
 
     octet: int
     claim: socket.socket
@@ -40,11 +40,11 @@ class Network:
         return f"127.{self.octet}.3.{number}"
 
     def is_for_machines(self, address: str) -> bool:
-        """Is this an address that a node, a guest or a k3s server outside may have: a static one lies anywhere?"""
+        """Return whether a node, guest or external server may have this address. Static addresses can be anywhere."""
         return self.holds(address) and address not in (self.gateway, self.sources, self.virtual)
 
     def holds(self, address: str) -> bool:
-        """Is this an address of the lab?"""
+        """Return whether the address is in this network."""
         return address.startswith(self.prefix)
 
     @property
@@ -54,11 +54,11 @@ class Network:
 
     @property
     def virtual(self) -> str:
-        """The address that stands before several k3s servers, where a seed has one."""
+        """The virtual address in front of the k3s servers, if the seed has one."""
         return f"127.{self.octet}.3.100"
 
     def moved(self, number: int) -> str:
-        """The address that machine `number` outside gets when it does not keep its own."""
+        """Return the address that external machine `number` gets when its address changes."""
         return f"127.{self.octet}.3.{150 + number}"
 
     @property
@@ -77,7 +77,7 @@ class Network:
         return f"127.{self.octet}.4.1"
 
     def release(self) -> None:
-        """Let another lab have this network."""
+        """Release the network for another emulator."""
         self.claim.close()
 
 

@@ -1,4 +1,4 @@
-"""The lab's certificates and SSH keys: a cluster CA as Proxmox makes it, node certificates, the person's key pair."""
+"""Generates a Proxmox cluster CA, node certificates and SSH key pairs."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class Authority:
 
     @property
     def certificate_pem(self) -> bytes:
-        """What clients trust."""
+        """The CA certificate in PEM format."""
         return self._certificate.public_bytes(serialization.Encoding.PEM)
 
     def issue(self, subject: x509.Name, alternative_names: Sequence[str]) -> Issued:
@@ -72,7 +72,7 @@ class Authority:
         return self._signed(unsigned, key)
 
     def issue_client(self, subject: x509.Name, days: float = _DAYS_OF_A_CERTIFICATE) -> Issued:
-        """Sign a certificate by which a client shows who it is; it began a day ago, and ends so many days from now."""
+        """Issue a client certificate that is valid from a day ago until the given number of days from now."""
         key = ec.generate_private_key(ec.SECP256R1())
         return self._signed(self._for(subject, key, ExtendedKeyUsageOID.CLIENT_AUTH, days), key)
 

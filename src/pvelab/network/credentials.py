@@ -1,4 +1,4 @@
-"""What a lab's machines are known by, and the files that let a person in; both outlive a reset."""
+"""The certificates and keys of the emulated machines and their user. They survive a reset."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ IMAGE_KEY_MADE_AT = 1_253_059_109
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Certificates and host keys by machine, the person's key pair, the token's secret, the key that signs images."""
+    """Each machine's certificate and host key, the user's key pair, the token's secret and the image signing key."""
 
     authority_pem: bytes
     certificates: Mapping[str, certs.Issued]
@@ -33,7 +33,7 @@ class Identity:
 
     @property
     def token(self) -> str:
-        """As one writes it into API_TOKEN."""
+        """The token in the format of API_TOKEN."""
         return f"{TOKEN_USER}!{TOKEN_NAME}={self.token_secret}"
 
 
@@ -43,7 +43,7 @@ def new_image_key() -> SigningKey:
 
 
 def new_identity(spec: LabSpec, network: Network, image_key: SigningKey) -> Identity:
-    """Make every other key and certificate; `foreign` ones come from an authority that nobody trusts."""
+    """Generate all other keys and certificates. The `foreign` ones come from an untrusted CA."""
     authority, stranger = certs.cluster_authority(), certs.cluster_authority()
     addresses = node_addresses(spec, network)
     return Identity(
@@ -63,7 +63,7 @@ def node_addresses(spec: LabSpec, network: Network) -> dict[str, str]:
 
 
 def known_hosts(identity: Identity, spec: LabSpec, network: Network, others: Mapping[str, str]) -> str:
-    """The keys of the nodes, of k3s servers that are not ours, and of `others` by address, as a person learned them."""
+    """Return a known_hosts file for the nodes, the unmanaged k3s servers and `others`, which is keyed by address."""
     servers = {name: network.outside(number) for number, name in enumerate(spec.k3s_servers, start=1)}
     machines = node_addresses(spec, network) | servers
     keys = {address: identity.host_keys[name].public_line for name, address in machines.items()} | dict(others)

@@ -21,7 +21,7 @@ class GuestListeners:
     _opening: set[asyncio.Task[None]] = field(default_factory=set)
 
     def open(self, listener: Listener, is_wanted: Callable[[], bool], failed: Callable[[OSError], None]) -> None:
-        """Open a listener, unless it is not wanted any more when its turn comes; an address not to be had is told."""
+        """Open a listener, unless it is no longer needed when its turn comes. An unavailable address is reported."""
 
         async def work() -> None:
             if is_wanted():

@@ -1,4 +1,4 @@
-"""Which requests a fault hits: any numbered one, or all of a kind, to the API or over SSH."""
+"""Selects the API or SSH requests that a fault affects, by number or by kind."""
 
 from __future__ import annotations
 
@@ -40,11 +40,11 @@ class Arrival:
 
 @dataclass(frozen=True, slots=True)
 class Aim:
-    """Requests by where they go and what they are.
+    """A filter for requests, by target and content.
 
-    `method` and `path` aim at the API, where * stands for one part of a path and ** for any number; `command` aims at
-    SSH: the first words of a command line, sudo and the like left out, * standing for anything.
-    `number` counts the requests that fit, from 1; 0 means all of them, or with `times` so many.
+    `method` and `path` select API requests: * matches one path segment, and ** any number. `command` selects SSH
+    commands by their first words, ignoring prefixes such as sudo, and * matches anything. `number` selects the nth
+    match, counted from 1. With 0, all matches are selected, or the first `times` of them.
     """
 
     machine: str = ALL
@@ -57,7 +57,7 @@ class Aim:
     times: int = 0
 
     def fits(self, arrival: Arrival) -> bool:
-        """Is the request one of these?"""
+        """Return whether the request matches."""
         return (
             self.machine in (ALL, arrival.machine)
             and self.wire in (ALL, arrival.wire)
@@ -81,7 +81,7 @@ class Aim:
 
 @dataclass(slots=True, eq=False)
 class Trap:
-    """A fault that waits for its requests; `spring` says what happens to one."""
+    """A fault that waits for matching requests. `spring` chooses the action for each."""
 
     aim: Aim
     spring: Callable[[Arrival], Action]
@@ -89,7 +89,7 @@ class Trap:
     sprung: int = 0
 
     def take(self, arrival: Arrival) -> Action | None:
-        """What happens to a request, if it is one to be hit."""
+        """Return the action for a request, if the fault applies to it."""
         if not self.aim.fits(arrival):
             return None
         self.fitting += 1
@@ -101,10 +101,10 @@ class Trap:
 
 
 class Waiting(Protocol):
-    """Something that waits for its requests."""
+    """Anything that can intercept requests."""
 
     def take(self, arrival: Arrival) -> Action | None:
-        """What happens to a request, None if it is not one to be hit."""
+        """Return the action for a request, or None to leave it alone."""
         ...
 
 
@@ -113,9 +113,9 @@ Listener = Callable[[Arrival], Action | None]
 
 @dataclass(slots=True)
 class Traps:
-    """All that wait; the first to hit a request decides, the others count it all the same.
+    """All active traps. The first one that applies decides, but the others still count the request.
 
-    `listeners` are functions of who uses the lab: they are called in a thread, one at a time, and may use it too.
+    `listeners` are the callbacks of tests. They run one at a time in a thread, and may use the emulator.
     """
 
     waiting: list[Waiting] = field(default_factory=list)
@@ -123,16 +123,16 @@ class Traps:
     _turn: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def on_api(self, node: str, method: str, path: str, params: Mapping[str, str]) -> Action | None:
-        """For a request to a node's API."""
+        """Intercept a request to a node's API."""
         return await self._sprung_by(Arrival(node, method, path, params=dict(params)))
 
     async def on_ssh(self, machine: Machine, user: str, command_line: str) -> Action | None:
-        """For a command line on any machine."""
+        """Intercept a command line on any machine."""
         del user
         return await self._sprung_by(Arrival(machine.hostname, command_line=command_line))
 
     def clear(self) -> None:
-        """Nobody waits any more."""
+        """Remove all traps and listeners."""
         self.waiting.clear()
         self.listeners.clear()
 

@@ -54,7 +54,7 @@ class Link:
     other_names: tuple[str, ...] = ()
 
     def as_json(self, number: int, version: int | None) -> dict[str, Any]:
-        """What `ip -j address` tells of it; with a version of IP only the addresses of that."""
+        """Return the link as `ip -j address` shows it, optionally for one IP version."""
         is_loopback = self.name == "lo"
         flags = [*(["LOOPBACK"] if is_loopback else ["BROADCAST", "MULTICAST"]), *["UP", "LOWER_UP"][: 2 * self.is_up]]
         state = "UNKNOWN" if is_loopback else "UP" if self.is_up else "DOWN"

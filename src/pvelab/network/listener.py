@@ -1,4 +1,4 @@
-"""One listening address of the lab: open, closed (connections are refused), or hanging (connections time out)."""
+"""A listening address that is open, closed (connections are refused) or hanging (connections time out)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class RunningServer(Protocol):
 
 @dataclass(slots=True, eq=False)
 class Listener:
-    """An address and port, and how to begin to serve there."""
+    """An address and port, with the function that starts its server."""
 
     address: str
     port: int
@@ -32,7 +32,7 @@ class Listener:
 
     @property
     def is_open(self) -> bool:
-        """Served as it should be."""
+        """Whether connections are being served."""
         return self._server is not None
 
     @property

@@ -1,4 +1,4 @@
-"""A TCP load balancer before k3s servers: each connection goes, as it is, to a server that answers."""
+"""A TCP load balancer that forwards each connection to a responding k3s server."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Forwarder:
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
 
     async def listen(self, address: str, port: int) -> None:
-        """Begin. Raises OSError when the address is taken."""
+        """Start listening. Raises OSError if the address is taken."""
         self._server = await asyncio.start_server(self._accept, address, port)
 
     async def close(self) -> None:

@@ -1,4 +1,4 @@
-"""What SSH needs to know of a machine, and what a Proxmox node needs to know of the guest in a VM."""
+"""The interfaces through which SSH uses a machine, and a Proxmox node controls its guests."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Account:
 
 
 class Input:
-    """What a command reads; this one is at its end."""
+    """The standard input of a command. This base class is always empty."""
 
     async def chunk(self) -> bytes:
         """The next piece, waiting for it; empty at the end."""
@@ -39,7 +39,7 @@ Output = Callable[[bytes], Awaitable[None]]
 
 @dataclass(frozen=True, slots=True)
 class Executed:
-    """A program that ran: its words, on whose behalf, and the files its output went to."""
+    """A program that ran: its arguments, its user, and the files that received its output."""
 
     argv: tuple[str, ...]
     user: str
@@ -52,10 +52,10 @@ async def _stay() -> None:
 
 @dataclass(slots=True)
 class Process:
-    """One command in execution: its words, its input, and what it writes.
+    """A running command, with its arguments, input and output.
 
-    `out` and `err` are one buffer after `2>&1`. `flush` sends what is in them on its way; who started the command
-    calls it at the end, and a command calls it itself when it writes much or when somebody watches.
+    After `2>&1`, `out` and `err` are the same buffer. `flush` sends their content. The caller flushes at the end, and a
+    command flushes earlier if its output is large or is being watched.
     """
 
     machine: Machine
@@ -100,7 +100,7 @@ Command = Callable[[Process], Awaitable[int]]
 
 
 class Misused(Exception):
-    """Words that a program does not take, in the lab or anywhere; the text says so, `code` is its exit code."""
+    """The arguments are invalid or not emulated. The message says which, and `code` is the exit code."""
 
     def __init__(self, text: str, code: int = 1) -> None:
         super().__init__(text)
@@ -120,7 +120,7 @@ def read_options(process: Process, short: str = "", long: Sequence[str] = ()) ->
 
 
 class Machine(Protocol):
-    """A thing one can log in to: a Proxmox node, a guest, the existing k3s server."""
+    """A machine that accepts logins: a Proxmox node, a guest or an external k3s server."""
 
     hostname: str
     address: str
@@ -129,7 +129,7 @@ class Machine(Protocol):
     accounts: dict[str, Account]
 
     def command(self, name: str) -> Command | None:
-        """What runs by that name; None is exit 127 `sh: 1: NAME: not found`."""
+        """Look up a command. None results in `sh: 1: NAME: not found` and exit code 127."""
         ...
 
 
@@ -172,7 +172,7 @@ class GuestSide(Protocol):
         ...
 
     def write_disk(self, volume: Volume, contents: object) -> None:
-        """Have on a new disk what was read from one."""
+        """Write content from `read_disk` to a new disk."""
 
     def remove(self, vm: Vm) -> None:
         """The VM and its disks were destroyed."""
@@ -182,11 +182,11 @@ class GuestSide(Protocol):
         ...
 
     def begin_shutdown(self, vm: Vm) -> float:
-        """The guest was asked, and obeys; returns how many seconds longer than an idle one it takes."""
+        """Start a shutdown, and return how many seconds longer it takes than that of an idle guest."""
         ...
 
     def is_stopping_services(self, vm: Vm) -> bool:
-        """Does the guest, which shuts down, still run what its services do when they stop?"""
+        """Return whether the guest is still running the stop commands of its services."""
         ...
 
     def agent(self, vm: Vm, command: str, params: Mapping[str, Any]) -> Any:

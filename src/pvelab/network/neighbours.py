@@ -1,4 +1,4 @@
-"""The home's network as the nodes see it: who answers them on their bridges, and what is in their neighbour tables."""
+"""The local network as the nodes see it: the machines on their bridges, and their neighbour tables."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ class Present:
 
     @property
     def answers(self) -> bool:
-        """A paused machine does not."""
+        """Whether the machine responds, which a paused one does not."""
         return not (isinstance(self.machine, GuestMachine) and self.machine.is_paused)
 
 
 @dataclass(slots=True, eq=False)
 class Neighbourhood:
-    """Who is on the bridges, and the table of each node, which has only whom that node has exchanged packets with.
+    """The machines on the bridges, and each node's table of those with which it has exchanged packets.
 
-    A machine that boots and gets its address from the router is in none. An entry that was `planted` and is REACHABLE
-    stands for a foreign machine, which answers.
+    A machine that has only booted and used DHCP is in no table. A `planted` entry that is REACHABLE represents an
+    unrelated machine that responds.
     """
 
     world: Callable[[], World]
@@ -50,7 +50,7 @@ class Neighbourhood:
         self._met.clear()
 
     def seen_by(self, node: Node) -> Sequence[Neighbour]:
-        """The node's table; who has gone stays in it as STALE."""
+        """Return the node's neighbour table. Machines that are gone remain as STALE."""
         now, name = node.clock.now(), node.hostname
         met = {
             key: replace(one, state="REACHABLE" if now - met_at < FRESH_S else "STALE")
@@ -60,7 +60,7 @@ class Neighbourhood:
         return [one for key, one in {**met, **self.planted}.items() if key[0] == name]
 
     def ping(self, node: Node, address: str, device: str = "") -> bool:
-        """Does somebody answer there (on that bridge, if one is named)? The node's entry then tells who."""
+        """Return whether an address responds, optionally on one bridge, and update the node's table."""
         key = (node.hostname, address)
         if key in self.planted and self.planted[key].state in ANSWERING:
             return True
@@ -81,13 +81,13 @@ class Neighbourhood:
         return None
 
     def forget(self, addresses: Collection[str]) -> None:
-        """No node knows these addresses any more."""
+        """Remove these addresses from the tables of all nodes."""
         self._met = {key: one for key, one in self._met.items() if key[1] not in addresses}
 
     def _present(self, node: Node) -> Iterator[Present]:
-        """Every address that somebody has on one of the node's bridges.
+        """List the addresses in use on the node's bridges.
 
-        A home is one network: bridges of one name are connected, and the first one leads to all that is no VM.
+        Bridges with the same name are connected, and the first bridge also reaches every machine that is not a VM.
         """
         bridges = {name: one for name, one in node.interfaces.items() if one.is_active}
         world, guests = self.world(), self.guests()

@@ -1,4 +1,4 @@
-"""What was asked of the lab, in order: API requests, SSH commands, downloads."""
+"""The log of all API requests, SSH commands and downloads."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Request:
 
 @dataclass(slots=True)
 class RequestLog:
-    """The log of one lab; emptied when the lab is reset."""
+    """The request log of one emulator. A reset clears it."""
 
     entries: list[Request] = field(default_factory=list)
 
@@ -75,7 +75,7 @@ class RequestLog:
         )
 
     def add_ssh(self, request: SshRequest) -> None:
-        """Append a command line given to a node, a guest or the server outside."""
+        """Append a command line for a node, a guest or an external server."""
         first = request.executed[0].argv if request.executed else ()
         self.add(
             Request(
@@ -91,7 +91,7 @@ class RequestLog:
 
     @property
     def writes(self) -> list[Request]:
-        """Those that changed something."""
+        """The requests that change something."""
         return [request for request in self.entries if request.is_write]
 
     def clear(self) -> None:

@@ -1,4 +1,4 @@
-"""Where a connection ends that SSH forwards (`ssh -J`, `-W`, `-L`), and how long it takes where nobody is.
+"""Resolves the target of SSH forwarding (`ssh -J`, `-W`, `-L`), and emulates the timeouts for absent machines.
 
 Texts and times are those of OpenSSH 9.2 on Linux 6.1: an IPv4 address without a machine is given up after 3 s, while a
 connection to a link-local one is tried for 2 minutes, and succeeds if the machine comes up in the meantime.
@@ -28,7 +28,7 @@ RETRIES_AFTER_S = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 72.0)
 async def destination(
     neighbourhood: Neighbourhood, network: Network, machine: Machine, wanted: tuple[str, int]
 ) -> tuple[str, int]:
-    """The address and port in the lab behind those that a machine is asked to connect to. Raises OSError."""
+    """Map a requested address and port to those in the emulator. Raises OSError."""
     host, port = wanted
     if isinstance(machine, Node) and not machine.forwards_ssh:
         raise _error(EPERM)

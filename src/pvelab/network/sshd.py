@@ -1,4 +1,4 @@
-"""An SSH server for any machine of the lab: public keys, command lines and forwarded connections."""
+"""An SSH server for any emulated machine, with public key logins, commands and forwarding."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class SshRequest:
 
 @dataclass(slots=True)
 class SshHooks:
-    """Where faults come in, where command lines are written down, and what a machine reaches for `ssh -J` and `-L`.
+    """Hooks for injecting faults, logging command lines, and resolving the targets of `ssh -J` and `-L`.
 
     `connect` gets the address and port that a client asks for and returns those to connect to. Raises OSError.
     """
@@ -71,7 +71,7 @@ class SshHooks:
 
 
 class SshServer:
-    """Listens for one machine; `machine` is asked anew for each connection, so that it may be replaced."""
+    """The SSH server of one machine. `machine` is called for each connection, so the machine can be replaced."""
 
     def __init__(self, machine: Callable[[], Machine], hooks: SshHooks) -> None:
         self.machine = machine
@@ -150,9 +150,10 @@ class SshServer:
                 channel.exit(command.exit_code)
 
     async def _finish(self, command: _Command, streams: Streams, closed: Coroutine[Any, Any, None]) -> bool:
-        """Run a command to its end; was it killed? When its client goes, it goes on: its input ends, nobody reads on.
+        """Run a command to its end, and return whether it was killed.
 
-        A real sshd does no more either for a command without a terminal.
+        If the client disconnects, the command keeps running with its input closed and its output unread. A real sshd
+        does the same for a command without a terminal.
         """
         context = contextvars.copy_context()
         work = asyncio.get_running_loop().create_task(command.run(streams), context=context)
@@ -335,7 +336,7 @@ class Streams:
 
 
 class _FromClient(Input):
-    """What the client sends, as it comes; the client waits while it is not read. With the client it ends."""
+    """The client's input stream, with backpressure. It ends when the client disconnects."""
 
     def __init__(self, reader: asyncssh.SSHReader[bytes]) -> None:
         self._reader = reader

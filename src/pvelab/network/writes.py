@@ -1,4 +1,4 @@
-"""Does a request change anything? Judged by what it is, not by what came of it; what is not known to read, writes."""
+"""Classifies requests as reads or writes, regardless of their result. Anything unknown counts as a write."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def is_program_write(argv: Sequence[str], targets: Sequence[str] = ()) -> bool:
 
 
 def _plain(words: Sequence[str]) -> list[str]:
-    """The command with what stands before it taken away: assignments, and sudo and env with their options."""
+    """Strip leading assignments, and sudo and env with their options, from a command."""
     left = list(words)
     while left and (left[0] in ("sudo", "env") or left[0].startswith("-") or _ASSIGNMENT.match(left[0])):
         left.pop(0)

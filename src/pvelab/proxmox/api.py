@@ -46,7 +46,7 @@ class Api:
         return Answer(await transfer.upload(call, file, self.world.nodes[node]))
 
     async def _find(self, method: str, path: str, params: Mapping[str, str], who: Who, node: str) -> tuple[Route, Call]:
-        """What answers a request that the schema knows and the caller may make. Raises ApiError."""
+        """Return the handler of a request that is valid and permitted. Raises ApiError."""
         path = "/" + path.strip("/")
         declared = schema.load(self.world.profile.release).find(method, path)
         route = ROUTES.get((method, declared.path)) if declared else None

@@ -150,7 +150,7 @@ def _check_request(request: web.BaseRequest) -> None:
 
 
 def _who(world: World, request: web.BaseRequest, path: str) -> Who:
-    """The owner of the API token; the lab has no tickets."""
+    """Return the owner of the API token. Tickets are not emulated."""
     given = TOKEN_HEADER.match(request.headers.get("Authorization", ""))
     if given is None and path == "/access/ticket":
         return Who("")

@@ -1,4 +1,4 @@
-"""A new world as the spec describes it: nodes with their files, storages, bridges, accounts; one API token."""
+"""Builds a new cluster from a spec: nodes with their files, storages, bridges and accounts, and one API token."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def new_world(blueprint: Blueprint, guests: GuestSide) -> World:
 
 
 def upgrade_hosts(world: World, release: str) -> None:
-    """Have all nodes run another release of PROFILES; VMs go on in the QEMU that they were started with."""
+    """Switch all nodes to another release in PROFILES. Running VMs keep their QEMU version."""
     world.profile = PROFILES[release]
     for node in world.nodes.values():
         node.files.provide("/etc/os-release", _OS_RELEASE[release[0]].encode())
@@ -154,7 +154,7 @@ def _network(spec: NodeSpec, address: str) -> str:
 
 
 def _share_cluster_files(node: Node, pve: FileSystem) -> None:
-    """/etc/pve is one file system on all members, in which each finds its own folder under `local`."""
+    """Share /etc/pve between all nodes. On each, `local` is that node's own directory."""
     files, home = node.files, f"nodes/{node.hostname}"
     files.make_folder("/etc/pve", parents=True)
     files.make_link("/etc/pve/local", home)

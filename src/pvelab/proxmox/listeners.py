@@ -63,7 +63,7 @@ class NodeListeners:
             server.kill_commands()
 
     def show_foreign(self, node: str, is_foreign: bool) -> None:
-        """Have a node's API show a certificate of an authority that nobody trusts, or its own again."""
+        """Make a node's API present a certificate from an untrusted CA, or its own again."""
         (self._strange.add if is_foreign else self._strange.discard)(node)
         if self.api[node].is_open:
             self._api_servers[node].drop()

@@ -1,4 +1,4 @@
-"""Who asks, what comes back, and how a request is refused."""
+"""The types for API callers, responses and errors."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from typing import Any
 
 @dataclass(frozen=True, slots=True)
 class Who:
-    """Who asks: a user, or one of their tokens."""
+    """The caller: a user, or one of their tokens."""
 
     user: str
     token: str = ""
 
     @property
     def is_root(self) -> bool:
-        """root@pam in person; a token of root is not."""
+        """Whether the caller is root@pam itself, and not one of its tokens."""
         return self.user == "root@pam" and not self.token
 
     @property
     def authid(self) -> str:
-        """As it stands in a UPID."""
+        """The caller's ID as it appears in a UPID."""
         return f"{self.user}!{self.token}" if self.token else self.user
 
 
@@ -36,9 +36,9 @@ class WarningLine(str):
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What a call returns: data, what stands beside it in the envelope, and what it printed while it ran.
+    """The result of a call: its data, other fields of the envelope, and its printed output.
 
-    A command line shows `log`; over HTTP nobody sees it.
+    `log` is shown on the command line, but not over HTTP.
     """
 
     data: Any = None
@@ -64,7 +64,7 @@ class ApiError(Exception):
 
     @property
     def as_text(self) -> str:
-        """On one line, as a task tells it: what is more than the usual failure begins with its status."""
+        """Format the error on one line, as a task does. An unusual status is put first."""
         if self.status == FAILURE:
             return self.reason
         lines = [f"{self.status} {self.reason}", *(f"{name}: {text}" for name, text in self.errors.items())]
@@ -94,7 +94,7 @@ def forbidden(detail: str = "") -> ApiError:
 
 @dataclass(frozen=True, slots=True)
 class UploadedFile:
-    """A file of a multipart request, already on the lab's disk; the lab moves it from there."""
+    """An uploaded file that has been spooled to disk, from where it is moved into place."""
 
     path: Path
     filename: str

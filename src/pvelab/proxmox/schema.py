@@ -111,7 +111,7 @@ def load(release: str) -> Schema:
 
 
 def _take_back(paths: Mapping[str, Mapping[str, Any]]) -> None:
-    """Remove from the schema of 8.4 what 8.2 had not yet. Source: the Debian changelogs of qemu-server, pve-storage."""
+    """Remove what 8.2 lacks from the 8.4 schema. Source: the Debian changelogs of qemu-server and pve-storage."""
     for methods in paths.values():
         for method in methods.values():
             properties = method.get("parameters", {}).get("properties", {})

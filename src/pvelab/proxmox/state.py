@@ -1,4 +1,4 @@
-"""What the lab holds in memory: one cluster, its nodes, storages, volumes, VMs, tasks and identities."""
+"""The in-memory state of a Proxmox cluster: nodes, storages, volumes, VMs, tasks and identities."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Profile:
 
 @dataclass(slots=True)
 class Timings:
-    """How long things take, in lab seconds."""
+    """The durations of operations, in simulated seconds."""
 
     create_s: float = 1.0
     import_s: float = 2.0
@@ -137,9 +137,9 @@ class Storage:
 
 @dataclass(slots=True)
 class Capacity:
-    """The room of a block storage (lvmthin, zfspool): its size, and what is taken by things the lab does not list.
+    """The size of a block storage (lvmthin, zfspool), and the space used by data that is not listed.
 
-    A storage in a folder is as big as the file system that holds the folder.
+    A directory storage has the size of its file system.
     """
 
     total_bytes: int = 100 * GIB
@@ -148,7 +148,7 @@ class Capacity:
 
 @dataclass(slots=True, eq=False)
 class Volume:
-    """A disk image. A new disk is a new object, so whatever hangs on one goes with it.
+    """A disk image. Each new disk is a new object, so any state attached to a disk disappears with it.
 
     `origin` is the file that was imported into it, None for an empty disk.
     """
@@ -165,7 +165,7 @@ class Volume:
 
     @property
     def volid(self) -> str:
-        """STORAGE:NAME as it stands in a VM's configuration."""
+        """STORAGE:NAME, as in a VM's configuration."""
         return f"{self.storage}:{self.name}"
 
 
@@ -202,7 +202,7 @@ class Vm:
 
     @property
     def is_running(self) -> bool:
-        """QEMU exists, whatever it is doing."""
+        """Whether the QEMU process exists, in any state."""
         return self.qmp != "stopped"
 
     @property
@@ -213,7 +213,7 @@ class Vm:
 
 @dataclass(frozen=True, slots=True)
 class Fate:
-    """What a fault makes of a task: it fails with the text, or without one never ends."""
+    """A fault's effect on a task. The task fails with the text, or never ends if there is none."""
 
     failure: str = ""
 
@@ -288,15 +288,15 @@ class Pool:
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """What happens to one request instead of, or after, its normal course.
+    """What a fault does to one request.
 
-    go-on: it is carried out. hang: no answer. answer: status and reason at once, nothing carried out. reset: the
-    connection is cut before anything is carried out. reset-after: it is carried out, then the connection is cut.
-    half: it is carried out, and half of the answer is all there is. altered: it is carried out, and the answer, a body
-    of 200 or what a command prints, is what `alter` makes of it. drop: the connection is cut while it is carried
-    out, with half of the first input or output on its way; it goes on without the client.
-    `delay_s` passes first, in lab time; `fate` is that of the tasks it starts; `when_cut` is called just before the
-    connection is cut.
+    `go-on` executes it normally, and `hang` never responds. `answer` returns a status and reason without executing it.
+    `reset` drops the connection before executing it, and `reset-after` afterwards. `half` executes it and sends half of
+    the response. `altered` executes it, and passes a 200 body or a command's output through `alter`. `drop` disconnects
+    halfway through the first input or output, while the request keeps running.
+
+    `delay_s` simulated seconds pass first. `fate` applies to the tasks that the request starts, and `when_cut` is
+    called just before the connection is dropped.
     """
 
     kind: Literal["go-on", "hang", "answer", "reset", "reset-after", "half", "altered", "drop"] = "go-on"
@@ -308,7 +308,7 @@ class Action:
     alter: Callable[[bytes], bytes] = lambda answer: answer
 
     def altered(self, answer: bytes) -> bytes:
-        """What there is of an answer."""
+        """Apply this action to a response."""
         return answer[: len(answer) // 2] if self.kind == "half" else self.alter(answer)
 
 
@@ -329,7 +329,7 @@ async def _let_through(_node: str, _method: str, _path: str, _params: Mapping[st
 
 @dataclass(slots=True)
 class Hooks:
-    """Where faults come in and where requests are written down; `task_delay_s` is added to each step of a task."""
+    """Hooks for injecting faults and logging requests. `task_delay_s` is added to each step of a task."""
 
     intercept: Callable[[str, str, str, Mapping[str, str]], Awaitable[Action | None]] = _let_through
     record: Callable[[ApiRequest], None] = lambda _: None
@@ -341,7 +341,7 @@ class Hooks:
 
 @dataclass(slots=True, eq=False)
 class World:
-    """Everything. Touched on the lab's event loop only."""
+    """The whole state. Access it only on the emulator's event loop."""
 
     clock: LabClock
     folder: Path

@@ -1,4 +1,4 @@
-"""Tasks: workers with a UPID and a log, running until a lab time."""
+"""Proxmox tasks: workers that have a UPID and a log, and run in simulated time."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Interrupted(ApiError):
 
 @contextmanager
 def fated(fate: Fate | None) -> Iterator[None]:
-    """Give the tasks that are begun meanwhile a fate."""
+    """Apply a `Fate` to the tasks that start within this block."""
     before = _fate.set(fate)
     try:
         yield
@@ -60,7 +60,7 @@ def fated(fate: Fate | None) -> Iterator[None]:
 
 
 async def begin(world: World, job: Job, worker: Worker) -> str:
-    """Start a task and return its UPID; what needs no time has happened by then."""
+    """Start a task and return its UPID. Steps that take no time run before this returns."""
     task = _new_task(world, job)
     world.tasks[task.upid] = task
     await _Run(world, task, worker(task), job.vmid).start()
@@ -68,7 +68,7 @@ async def begin(world: World, job: Job, worker: Worker) -> str:
 
 
 def note_done(world: World, job: Job) -> None:
-    """List a task that has ended well already."""
+    """Record a task that has already succeeded."""
     task = _new_task(world, job)
     task.log.append("TASK OK")
     task.endtime, task.exitstatus = int(world.clock.now()), "OK"
@@ -76,7 +76,7 @@ def note_done(world: World, job: Job) -> None:
 
 
 async def wait(world: World, upid: str) -> Task:
-    """Wait in lab time until a task has ended."""
+    """Wait in simulated time until a task has ended."""
     task = world.tasks[upid]
     while task.is_running:
         await world.clock.sleep(POLL_S)
@@ -84,9 +84,9 @@ async def wait(world: World, upid: str) -> Task:
 
 
 async def carry_out(world: World, node: Node, vmid: int, steps: Steps, patience_s: float = inf) -> None:
-    """Do what a call does before it answers, with the VM's configuration locked. Raises ApiError.
+    """Do the synchronous work of a call, with the VM's configuration locked. Raises ApiError.
 
-    It ends where the node goes down. A caller who has waited for `patience_s` is told so, and it goes on alone.
+    The work ends if the node goes down. After `patience_s`, the caller gets a timeout and the work continues.
     """
     await until_free(world, vmid)
     world.held.add(vmid)
@@ -108,7 +108,7 @@ async def carry_out(world: World, node: Node, vmid: int, steps: Steps, patience_
 
 
 def _go_on(world: World, node: Node, vmid: int, steps: Steps, delay_s: float) -> None:
-    """Do the rest of a call's work that nobody waits for; nobody hears how it ends."""
+    """Finish a call's work in the background, and discard its result."""
 
     async def next_step() -> None:
         try:
@@ -138,7 +138,7 @@ def interrupt(task: Task) -> None:
 
 
 def cut_off(world: World, task: Task) -> None:
-    """The task's node lost power: what it held is free, what it had begun stays as it is, its log has no last line."""
+    """End a task after a power cut. Its locks are released, its partial work remains, and its log is incomplete."""
     if task.is_running:
         task.endtime = int(world.clock.now())
         task.exitstatus = CUT_OFF

@@ -1,6 +1,6 @@
-"""VMs as homelab leaves them: today's version gives each a disk for the data of k3s, earlier ones gave it none.
+"""Builds VMs as homelab creates them: with a data disk for k3s, or without one as in earlier versions.
 
-tests/e2e/invariants/test_ready_homes.py compares them with those that homelab makes.
+tests/e2e/invariants/test_ready_homes.py compares them with VMs that homelab has created.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ FILES = {path: (GUEST_FILES / name).read_text("utf-8") for path, name in INSTALL
 
 @dataclass(frozen=True, slots=True)
 class HomelabVms:
-    """Makes VMs with so many `disks`: 2, or 1 as earlier versions of homelab made them. Raises UnknownChoice."""
+    """Creates VMs with 2 `disks`, or with 1 as earlier versions of homelab did. Raises UnknownChoice."""
 
     site: Site
     disks: int
@@ -83,12 +83,12 @@ class HomelabVms:
 
     @property
     def admin(self) -> Admin:
-        """Who builds them."""
+        """The administrator who builds the VMs."""
         return Admin(self.site)
 
     @property
     def system_size(self) -> str:
-        """That of the disk with the system, as Proxmox takes it."""
+        """The size of the OS disk, in the notation of Proxmox."""
         return f"{self._system_bytes // GIB}G"
 
     async def create(self, node: NodeSpec, position: int = 1) -> Vm:
@@ -106,11 +106,11 @@ class HomelabVms:
         return await self.admin.create_vm(node, **own)
 
     async def start(self, vm: Vm) -> None:
-        """Give the system its size and switch the VM on."""
+        """Resize the OS disk and start the VM."""
         await self.admin.grow_and_start(vm, self.system_size)
 
     async def finish(self, vm: Vm) -> None:
-        """Wait until the VM has booted, and give it what k3s needs beside itself."""
+        """Wait until the VM has booted, and prepare it for k3s."""
         await self.admin.wait_for_boot(vm, *(PACKAGES if self.have_data_disk else ()))
         description = MADE_BY_HOMELAB
         if self.have_data_disk:
@@ -126,7 +126,7 @@ class HomelabVms:
         await self._note(vm, tags="homelab", description=description)
 
     async def found(self, vm: Vm) -> None:
-        """Have the VM found a cluster with etcd."""
+        """Create a cluster with etcd in the VM."""
         await self._install(vm, "server", {"cluster-init": True})
 
     async def join(self, vm: Vm, role: str) -> None:
@@ -154,7 +154,7 @@ class HomelabVms:
         await self._note(vm, tags=tags, description=description)
 
     async def _use_data_disk(self, machine: Machine) -> None:
-        """Mount k3s' folders from the data disk, as its first system does."""
+        """Mount the k3s directories from the data disk, as the VM's first OS does."""
         await self.admin.shell(machine, f"mkfs.ext4 -q -L {SERIAL} {DEVICE}")
         uuid = (await self.admin.shell(machine, f"blkid -p -o value -s UUID {DEVICE}")).strip()
         files = machine.files
@@ -186,13 +186,13 @@ class HomelabVms:
 
     @property
     def _system_bytes(self) -> int:
-        """All of the VM's size with one disk; else 16 GiB, but no more than half."""
+        """Return the OS disk's size: the whole size with one disk, and otherwise 16 GiB or half, whichever is less."""
         whole = parse_size(self.site.spec.disk_size)
         return min(LARGEST_SYSTEM_BYTES, whole // 2) if self.have_data_disk else whole
 
     @property
     def _image(self) -> str:
-        """What the notes say of the image."""
+        """Return the record of the image for the VM's notes."""
         return f"image {hashlib.sha256(self.site.image).hexdigest()[:12]} of {_stamp(self.site.image_built_at)}"
 
 

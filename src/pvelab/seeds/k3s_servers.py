@@ -1,4 +1,4 @@
-"""The k3s servers that are there before anybody uses the lab: how many, of what kind, and where."""
+"""The k3s servers with which a seed starts: their number, datastore and location."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ _ADDRESS_SECONDS = 30.0
 
 @dataclass(frozen=True, slots=True)
 class K3sServers:
-    """How a cluster was founded: `datastore` one of DATASTORES, `where` outside of Proxmox or in VMs that are not ours.
+    """The initial servers. `datastore` is one of DATASTORES, and `where` is outside Proxmox or in unmanaged VMs.
 
-    `flags`: lines of each server's config.yaml, name=value with + between. `vip`: an address before all of them, which
-    is in their certificates (named) or not (unnamed).
+    `flags` has settings for each config.yaml, as name=value separated by +. `vip` adds a virtual address, which is
+    either `named` or `unnamed` in their certificates.
     """
 
     servers: int = 1
@@ -69,7 +69,7 @@ class K3sServers:
 
 
 async def set_up(site: Site, plan: K3sServers) -> None:
-    """Found the cluster and let the other servers join it, one after the other; all are Ready and voters then.
+    """Create the cluster, and join the other servers one at a time until all are Ready voters.
 
     Raises UnknownChoice, SeedFailed.
     """
@@ -100,7 +100,7 @@ async def _joining(site: Site) -> dict[str, object]:
 
 
 async def _start_in_vm(site: Site, server: ExistingServer, number: int) -> None:
-    """A VM that somebody else made on one of the nodes, with a fixed address, and k3s installed by its script."""
+    """Create an unmanaged VM with a static address, and install k3s with its script."""
     admin, nodes = Admin(site), site.spec.nodes
     address = f"ip={server.address}/16,gw={site.network.gateway}"
     vm = await admin.create_vm(nodes[(number - 1) % len(nodes)], name=server.hostname, ipconfig0=address)
@@ -125,7 +125,7 @@ async def install_server(site: Site, machine: GuestMachine, server: ExistingServ
 
 
 def write_kubeconfig(site: Site, kind: str) -> Path:
-    """Write a kubeconfig for the first k3s server into the lab's folder; its path. Raises UnknownChoice."""
+    """Write a kubeconfig for the first k3s server, and return its path. Raises UnknownChoice."""
     cluster, address = site.first_cluster(), f"https://{site.k3s_addresses[0]}:{K3S_PORT}"
     if kind == "token":
         token = secrets.token_urlsafe(48)

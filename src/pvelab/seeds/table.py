@@ -1,4 +1,4 @@
-"""Worlds to start from, each built by the cluster's own rules as an ordinary admin would have built it."""
+"""The catalogue of seeds. Each builds its state with the normal API and commands, as an administrator would."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ DISKS = 2
 
 
 def spec_for(seed: str, wanted: LabSpec) -> LabSpec:
-    """The lab that a seed is made for: the one that is wanted, if need be with other nodes."""
+    """Return the requested spec, with different nodes if the seed needs them."""
     return replace(wanted, nodes=OLD_NODES) if seed == "old-env" else wanted
 
 
 @dataclass(frozen=True, slots=True)
 class Healthy(K3sServers):
-    """The options of `healthy`; `without`: nodes that get no VM, with + between; `disks`: so many has each VM."""
+    """The options of `healthy`. `without` lists the nodes without a VM, separated by +, and `disks` is per VM."""
 
     without: str = ""
     disks: int = DISKS
@@ -48,7 +48,7 @@ ON_EVERY_NODE = Healthy()
 
 @dataclass(frozen=True, slots=True)
 class Unjoined(K3sServers):
-    """The options of `unjoined`; `disks`: so many has the VM."""
+    """The options of `unjoined`. `disks` is the number of disks in the VM."""
 
     disks: int = DISKS
 

@@ -1,1 +1,1 @@
-"""The command line of a machine: its words, programs and files."""
+"""The shell, core utilities and file system of an emulated machine."""

@@ -1,8 +1,8 @@
-"""Command lines as people and tests type them: programs with their arguments, joined by `;` `&&` `||` and `|`.
+"""A minimal shell, which runs programs with arguments, joined by `;` `&&` `||` and `|`.
 
-Redirections are `<` `>` `>>` `2>` and `2>&1`; `*` stands for file names, `$?` for the last exit code. The lab refuses
-variables, substitutions, loops and functions by name. A script is such lines, with `cd` and `exit`. Under `timeout`,
-it may end in one `while true; do` loop.
+It supports the redirections `<` `>` `>>` `2>` and `2>&1`, `*` in file names, and `$?`. It rejects variables,
+substitutions, loops and functions by name. A script may also use `cd` and `exit`, and under `timeout`, it may end in
+one `while true; do` loop.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _CALL = re.compile(r'^\s*(pvelab-\S+)\s*(.*?)\s*(?:"\$@")?$', re.MULTILINE)
 
 
 class Refused(Exception):
-    """The shell's own complaint about a line."""
+    """An error from the shell itself."""
 
 
 @dataclass(slots=True)
@@ -58,7 +58,7 @@ class Simple:
 
 @lru_cache(maxsize=2048)
 def parse(line: str) -> Sequence[tuple[str, Sequence[Simple]]]:
-    """The pipelines of a line, each with the sign before it; not to be changed. Raises Refused."""
+    """Return a line's pipelines, each with its preceding operator. Do not modify the result. Raises Refused."""
     found = [(";", [Simple()])]
     place, sign = 0, ""
     while token := _TOKEN.match(line, place):
@@ -100,7 +100,7 @@ def _refuse_what_is_unknown(word: str, *, is_first: bool) -> None:
 
 
 def _expanded(files: FileSystem, cwd: str, word: str, last_code: int) -> list[str]:
-    """A word without its quotes, or the files that it means."""
+    """Remove a word's quotes, or expand it to the matching files."""
     if _SPECIAL.isdisjoint(word):
         return [word]
 
@@ -139,13 +139,13 @@ class Result:
 
 
 class Given(Input):
-    """Bytes known beforehand."""
+    """An input with fixed content."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
 
     async def chunk(self) -> bytes:
-        """All of it, then the end."""
+        """Return all the data at first, and then end of input."""
         data, self._data = self._data, b""
         return data
 
@@ -174,7 +174,7 @@ def collect(data: bytearray) -> Output:
 
 @dataclass(slots=True)
 class Terminal:
-    """Where lines are typed: a machine, a user, and the streams of the programs."""
+    """A shell session: a machine, a user and the standard streams."""
 
     machine: Machine
     user: str
@@ -256,7 +256,7 @@ class Terminal:
                 writer.close()
 
     async def _start(self, code: int, process: Process) -> int:
-        """Do what only the shell itself can do, or start a program; `code` is that of the last one."""
+        """Run a shell builtin or start a program. `code` is the previous exit code."""
         match process.argv:
             case ["cd", folder]:
                 path = posixpath.normpath(process.path(folder))
@@ -339,7 +339,7 @@ def find_program(process: Process, word: str) -> Command | None:
 
 
 async def _run_script(path: str, name: str, process: Process) -> int:
-    """Run a script of the lab, known by the program that it calls, or one of plain lines."""
+    """Run one of the emulator's stand-in scripts, recognized by the program that it calls, or a plain script."""
     text = process.machine.files.read(path, process.user).decode(errors="replace")
     if call := _CALL.search(text):
         process.argv = [call[1], *shlex.split(call[2]), *process.argv[1:]]

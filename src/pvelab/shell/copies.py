@@ -122,7 +122,7 @@ async def du(process: Process) -> int:
 
 
 def within(files: FileSystem, path: str) -> list[str]:
-    """A path without links, and all below it that is in the same file system."""
+    """List a resolved path and everything below it on the same file system."""
     held = files.holder(path)[0]
     return [one for one in (path, *files.below(path)) if files.holder(posixpath.dirname(one))[0] is held or one == path]
 
@@ -221,7 +221,7 @@ def _unpack(process: Process, data: bytes) -> int:
 
 
 def _put(files: FileSystem, path: str, member: tarfile.TarInfo, data: bytes) -> None:
-    """Put a member in place of what is there; only a folder stays, with what is in it. Raises OSError."""
+    """Extract a member, replacing any existing entry except a directory. Raises OSError."""
     files.make_folder(posixpath.dirname(path), parents=True)
     there = None
     if files.exists(posixpath.dirname(path)) and posixpath.basename(path) in files.names(posixpath.dirname(path)):

@@ -1,4 +1,4 @@
-"""The programs that every machine of the lab has, with the options that the lab needs; others are refused by name."""
+"""The core utilities of every emulated machine. Options that are not implemented are rejected by name."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _ESCAPES = {"n": "\n", "t": "\t", "\\": "\\"}
 def _for_each(
     run: Callable[[Process, Options, str], Awaitable[None]], doing: str, short: str = "", *, reads_input: bool = False
 ) -> Command:
-    """A program that does the same with each file, and says `doing` of those with which it cannot."""
+    """Build a program that applies one action to each file. `doing` names the action in errors."""
 
     async def command(process: Process) -> int:
         options, names = read_options(process, short)
@@ -144,7 +144,7 @@ async def grep(process: Process) -> int:
 
 
 def _inside(process: Process, name: str, glob: str) -> list[str]:
-    """The files in a folder, and in its folders, as `name` leads to them; the name itself where it is no folder."""
+    """List the files below a directory recursively, starting with `name`, or only `name` if it is not a directory."""
     files, path = process.machine.files, process.path(name)
     if not files.is_folder(path):
         return [name]
@@ -381,7 +381,7 @@ async def whoami(process: Process) -> int:
 
 
 async def xargs(process: Process) -> int:
-    """xargs -r PROGRAM [ARGUMENT...]: with the words of the input behind; not at all if there are none"""
+    """xargs -r PROGRAM [ARGUMENT...]: append the words of the input, and run nothing if there are none"""
     match process.argv[1:]:
         case ["-r", program, *arguments]:
             words = shlex.split((await process.read()).decode())
@@ -397,7 +397,7 @@ TIMED_OUT = 124
 
 
 async def timeout(process: Process) -> int:
-    """timeout SECONDS PROGRAM [ARGUMENT...]: a program that would not end in time has to see to that"""
+    """timeout SECONDS PROGRAM [ARGUMENT...]: a long-running program must enforce the limit itself"""
     if len(process.argv) < 3 or not process.argv[1].isdigit():
         raise Misused("only SECONDS PROGRAM is known here", 125)
     process.limit_s, process.argv = float(process.argv[1]), process.argv[2:]

@@ -1,4 +1,4 @@
-"""The files of a machine: a mapping of paths to what is there, with owner, mode and times.
+"""An in-memory file system, with owners, modes and timestamps.
 
 Errors are Python's own OSError with the errno and text that Linux gives. Paths are absolute.
 """
@@ -20,7 +20,7 @@ STICKY = 0o1000
 
 @dataclass(slots=True)
 class Entry:
-    """A file has a content, a symbolic link a target, a folder neither."""
+    """A file with content, a symlink with a target, or a directory with neither."""
 
     owner: str
     mode: int
@@ -55,7 +55,7 @@ class Mounted:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Mount:
-    """Another file system, or a folder of one, that is seen at a folder instead of what lies there."""
+    """Another file system, or one of its directories, mounted over a directory."""
 
     point: str
     files: FileSystem
@@ -88,7 +88,7 @@ class Timestamps:
 
 
 class Writer:
-    """An open file: what is written shows at once when it is closed, or up to where space ended."""
+    """An open file. Its content becomes visible when it is closed, or in part when the disk fills up."""
 
     def __init__(self, files: FileSystem, path: str, file: Entry, begin: bytes) -> None:
         self._files, self._path, self._file = files, path, file
@@ -107,11 +107,10 @@ class Writer:
 
 
 class FileSystem:
-    """All files of one machine. Methods take the user on whose behalf they act; root may do all.
+    """All files of one machine. Methods take the acting user, and root may do anything.
 
-    `shared` holds the file systems that several machines see, by the folder where this one has them; an entry of its
-    own below such a folder hides what is there. `mounts` are other file systems in folders of this one, the newest
-    last, and no part of it: a copy has none.
+    `shared` has the file systems that several machines see, by mount point. A local entry below such a mount point
+    hides the shared one. `mounts` lists other mounted file systems, newest last, which a copy does not include.
     """
 
     def __init__(self, now: Callable[[], float], root_bytes: int = 94 << 30) -> None:
@@ -130,7 +129,7 @@ class FileSystem:
         """The files hold no more than that; mostly it tells without a count that there is room."""
 
     def copy(self) -> FileSystem:
-        """All of it once more; only what is shared with other machines stays shared."""
+        """Return an independent copy. Shared file systems stay shared."""
         copied = FileSystem(self._now)
         copied._entries = {path: replace(entry) for path, entry in self._entries.items()}
         copied._names = {directory: set(names) for directory, names in self._names.items()}
@@ -187,7 +186,7 @@ class FileSystem:
         return sorted((inside | mounted) - {""})
 
     def below(self, folder: str) -> list[str]:
-        """The paths of all that is in a folder, given without links, and in its folders."""
+        """List all paths below a resolved directory, recursively."""
         return sorted(path for path, _ in self._everything(_prefix(folder)))
 
     def sizes(self) -> dict[str, int]:
@@ -197,7 +196,7 @@ class FileSystem:
     # --- changing ---
 
     def write(self, path: str, content: bytes | Content, user: str = "root", *, mode: int = 0o644) -> None:
-        """Put a file in place at once, keeping the mode and owner of one that is there."""
+        """Write a file at once, keeping the mode and owner of an existing one."""
         held = Memory(content) if isinstance(content, bytes) else content
         files, place = self._holder(path)
         if not files.has_room(place, held.allocated_bytes):
@@ -208,7 +207,7 @@ class FileSystem:
         self.on_write(files, grown_bytes)
 
     def provide(self, path: str, content: bytes | Content = b"", *, mode: int = 0o644, owner: str = "root") -> None:
-        """Put a file of this owner in place and make its folders: for seeds and for what a machine does itself."""
+        """Write a file with this owner, and create its parent directories. Seeds and system services use this."""
         self.make_folder(posixpath.dirname(path), parents=True)
         self.write(path, content, mode=mode)
         self.change(path, mode=mode, owner=owner)
@@ -299,7 +298,7 @@ class FileSystem:
         found.changed = self._now()
 
     def date(self, at: float) -> None:
-        """Have all that is there as old as an image that was built at that moment (Unix time)."""
+        """Set the time of every entry to the build time of an image, in Unix seconds."""
         for entry in self._entries.values():
             entry.born = entry.changed = entry.modified = at
 
@@ -319,16 +318,16 @@ class FileSystem:
     # --- mounts ---
 
     def mount(self, point: str, files: FileSystem, folder: str = "") -> None:
-        """Have another file system, or a folder of it, seen at a folder. Raises OSError."""
+        """Mount another file system, or one of its directories. Raises OSError."""
         self.mounts.append(Mount(self._resolved(point), files, folder.rstrip("/")))
         self._points = tuple(one.point for one in self.mounts)
 
     def bind(self, source: str, point: str) -> None:
-        """Have a folder seen at another one, too. Raises OSError."""
+        """Bind-mount a directory. Raises OSError."""
         self.mount(point, *self.holder(source))
 
     def unmount(self, point: str) -> None:
-        """Undo the newest mount at a folder; one that has others below it is busy. Raises OSError."""
+        """Undo the newest mount at a directory. It is busy if it has mounts below it. Raises OSError."""
         mount = self.mount_at(point)
         if mount is None:
             raise _error(EINVAL, point)
@@ -343,12 +342,12 @@ class FileSystem:
         self._points = ()
 
     def mount_at(self, point: str) -> Mount | None:
-        """What is mounted at just this folder."""
+        """Return the mount at exactly this directory."""
         where = self._resolved(point) if self.exists(point) else ""
         return next((mount for mount in reversed(self.mounts) if mount.point == where), None)
 
     def holder(self, path: str) -> tuple[FileSystem, str]:
-        """The file system that holds what is at path, and where it is there. Raises OSError."""
+        """Return the file system that contains a path, and the path within it. Raises OSError."""
         return self._held_by(self._resolved(path))
 
     def resolved(self, path: str) -> str:
@@ -356,7 +355,7 @@ class FileSystem:
         return self._resolved(path)
 
     def _holder(self, path: str) -> tuple[FileSystem, str]:
-        """As `holder`, without a look at the folders where nothing is mounted."""
+        """Like `holder`, but skip the directory lookups if nothing is mounted."""
         return self.holder(path) if self.mounts else (self, path)
 
     def _held_by(self, path: str) -> tuple[FileSystem, str]:
@@ -384,7 +383,7 @@ class FileSystem:
         return Usage(mounted, mounted.total_bytes, mounted.other_bytes + held_bytes)
 
     def has_room(self, path: str, needed_bytes: int) -> bool:
-        """Do so many bytes fit in beside all that is there, in this file system itself?"""
+        """Return whether this file system itself has this many bytes free."""
         mounted = self._mounted_at(path)
         if mounted.other_bytes + self._ever_written_bytes + needed_bytes <= mounted.total_bytes:
             return True
@@ -407,7 +406,7 @@ class FileSystem:
     # --- paths ---
 
     def _everything(self, prefix: str) -> Iterator[tuple[str, Entry]]:
-        """Every path without links below a folder's prefix, and what is there; a mount hides what it covers."""
+        """List every resolved path below a prefix, with its entry. A mount hides what it covers."""
         for number, mount in enumerate([Mount("", self), *self.mounts]):
             newer = self._points[number:]
             below = tuple(f"{point}/" for point in newer)
@@ -426,7 +425,7 @@ class FileSystem:
                     yield here, entry
 
     def _own(self, prefix: str) -> list[tuple[str, Entry]]:
-        """The same of this file system itself, whatever is mounted in it."""
+        """Like `_everything`, but ignore mounts."""
         found = [one for one in self._entries.items() if one[0].startswith(prefix)]
         for point, other in self.shared.items():
             if prefix.startswith(f"{point}/") or point.startswith(prefix):
@@ -454,14 +453,14 @@ class FileSystem:
         return self, path
 
     def _is_plain(self, path: str) -> bool:
-        """Is its folder there and given without links, and its last part no link? Then there is nothing to resolve."""
+        """Return whether the path needs no resolving, because its directory exists and it contains no symlink."""
         folder, _, name = path.rpartition("/")
         found, above = self._find(path), (self._find if self.mounts else self._entries.get)(folder or "/")
         is_link = found is not None and found.target != ""
         return bool(name.strip(".") and above and above.is_folder) and not is_link and "//" not in path
 
     def _plain(self, path: str, user: str) -> Entry | None:
-        """What root finds at a path that needs no resolving, as most do; None says nothing."""
+        """Look up a path that needs no resolving, as root. This is a fast path, so None is inconclusive."""
         found = self._find(path) if user == "root" and not path.endswith("/") else None
         return None if found is None or found.target else found
 
@@ -521,7 +520,7 @@ class FileSystem:
         return where, found
 
     def _resolved(self, path: str, user: str = "root", *, follow: bool = True) -> str:
-        """The path without links, `.` and `..`; its last part need not exist, and is followed where it is to be."""
+        """Resolve symlinks, `.` and `..`. The last component need not exist, and is followed only on request."""
         trimmed = path.rstrip("/")
         if user == "root" and self._is_plain(trimmed):
             return trimmed

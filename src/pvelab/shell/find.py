@@ -1,4 +1,4 @@
-"""`find` of GNU findutils 4.9: tests that all have to hold, then what is done with the file."""
+"""`find` from GNU findutils 4.9, limited to tests that must all match, followed by actions."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _ACTIONS = frozenset({"-print", "-print0", "-printf", "-delete", "-quit"})
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """A file, as its starting point leads to it, and how deep below that it is."""
+    """A file's path from the starting point, and its depth."""
 
     shown: str
     path: str
@@ -28,7 +28,7 @@ class Found:
 
 @dataclass(slots=True)
 class Wanted:
-    """What the words of a command ask for."""
+    """The parsed arguments."""
 
     folders: list[str] = field(default_factory=list)
     depths: dict[str, int] = field(default_factory=dict)
@@ -54,7 +54,7 @@ async def find(process: Process) -> int:
 
 
 def _act(process: Process, wanted: Wanted, found: Found) -> bool:
-    """Do what is asked for with a file; False if that is the end."""
+    """Run the actions for a file. Return False to end the search."""
     files = process.machine.files
     for action, text in wanted.actions or [("-print", "")]:
         if action == "-quit":
@@ -69,7 +69,7 @@ def _act(process: Process, wanted: Wanted, found: Found) -> bool:
 
 
 def _read(words: list[str]) -> Wanted:
-    """Raises Misused for what the lab does not know."""
+    """Parse the arguments. Raises Misused for any that are not emulated."""
     wanted, left, is_not = Wanted(), list(words), False
     while left and left[0] != "!" and not left[0].startswith("-"):
         wanted.folders.append(left.pop(0))
@@ -115,7 +115,7 @@ def _opposite(test: Callable[[Found], bool]) -> Callable[[Found], bool]:
 
 
 def _below(process: Process, wanted: Wanted, shown: str, complaints: list[str], depth: int = 0) -> Iterator[Found]:
-    """A file, and all in it if it is a folder. What cannot be read is complained of and left out."""
+    """Walk a file or directory tree. Unreadable entries are reported and skipped."""
     files, path = process.machine.files, process.path(shown)
     try:
         has_slash = shown.endswith("/")

@@ -1,4 +1,4 @@
-"""The account of whoever works in the lab: a home of its own, and programs that stay inside it.
+"""An isolated user account, with its own home directory and programs that stay inside it.
 
 Another HOME is not enough: crontab, systemd and OpenSSH find the real account by its user ID.
 """
@@ -34,7 +34,7 @@ IdentityFile "{keys}/id_rsa"
 
 
 def make_account(folder: Path) -> dict[str, str]:
-    """Make the account in this folder; returns the HOME and PATH that lead to it. Raises OSError."""
+    """Create the account in this directory, and return its HOME and PATH. Raises OSError."""
     home, programs = folder / "home", folder / "stand-ins"
     keys, ssh_config = home / ".ssh", programs / "ssh_config"
     keys.mkdir(mode=0o700, parents=True, exist_ok=True)

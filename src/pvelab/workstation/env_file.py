@@ -1,4 +1,4 @@
-"""The ready `.env`: what somebody with this cluster would have written down."""
+"""Generates the `.env` that a user of the emulated cluster would write."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _NEEDS_NO_QUOTES = re.compile(r"[\w./:@%+,-]*")
 
 @dataclass(frozen=True, slots=True)
 class Papers:
-    """Files that let a person in, the API token, and the key by which images are signed."""
+    """The user's credential files, the API token and the image signing key."""
 
     ca_path: Path
     known_hosts_path: Path
@@ -71,7 +71,7 @@ def environment(spec: LabSpec, network: Network, papers: Papers) -> dict[str, st
 
 
 def node_environment(number: int, node: NodeSpec, address: str) -> dict[str, str]:
-    """The variables of node `number`; with its address nobody looks for its name in the network around."""
+    """Return the variables of node `number`. They include its address, so that its name is never looked up."""
     found = {
         f"NODE_{number}": node.name,
         f"NODE_HOST_{number}": address,

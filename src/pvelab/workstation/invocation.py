@@ -1,4 +1,4 @@
-"""How a person starts homelab in this installation, for commands that are shown to be typed."""
+"""Finds the command that starts homelab in this installation, for use in printed commands."""
 
 from __future__ import annotations
 

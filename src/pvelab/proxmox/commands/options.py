@@ -13,7 +13,7 @@ _BOOLEANS = {"": "1"} | dict.fromkeys(("1", "on", "yes", "true"), "1") | dict.fr
 
 
 class UsageRefused(Exception):
-    """The words of a command line are not what the command takes; the usage line follows on screen."""
+    """The arguments are invalid. The usage is printed after this error."""
 
     def __init__(self, reason: str, warnings: Sequence[str] = ()) -> None:
         super().__init__(reason)
@@ -22,7 +22,7 @@ class UsageRefused(Exception):
 
 @dataclass(slots=True)
 class Words:
-    """A command line apart: parameters by name, and the words that are left."""
+    """A parsed command line: named parameters and the remaining arguments."""
 
     params: dict[str, str] = field(default_factory=dict)
     rest: list[str] = field(default_factory=list)
@@ -61,7 +61,7 @@ def read_options(words: Sequence[str], properties: Properties, asked_later: froz
 
 
 def place_arguments(found: Words, names: Sequence[str], optional: str = "") -> None:
-    """Give the words that are left their names, of which the last is `optional`. Raises UsageRefused."""
+    """Assign names to the positional arguments, of which the last is `optional`. Raises UsageRefused."""
     if optional and len(found.rest) > len(names):
         names = [*names, optional]
     if len(found.rest) != len(names):

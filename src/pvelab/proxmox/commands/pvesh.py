@@ -73,7 +73,7 @@ async def _call(run: Invocation, verb: str, given: str, words: list[str]) -> int
 
 
 def _proxy_failed(run: Invocation, there: Node, refusal: ApiError, command: str) -> int:
-    """Another member is asked over SSH; what it said comes first, then that the command there has failed."""
+    """Report a failure on another node, which is reached over SSH: first its output, and then the failed command."""
     if refusal.status in _UNREACHED:
         run.process.complain(f"ssh: connect to host {there.address} port 22: {refusal.reason}")
         code = FAILED

@@ -55,7 +55,7 @@ async def allocate(run: Invocation) -> int:
 
 
 async def free(run: Invocation) -> int:
-    """pvesm free: it always waits for the task and does not tell of its failure, as it lacks the hook that tells."""
+    """pvesm free: waits for the task, but ignores its failure, because it lacks the hook that reports one."""
     volid = run.params["volume"]
     if ":" not in volid:
         raise bad_parameter("volume", "no storage specified - incomplete volume ID")

@@ -1,4 +1,4 @@
-"""pveum: users, their tokens, roles and who has which, from a node's shell."""
+"""pveum: manages users, tokens, roles and ACLs from a node's shell."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ TOKENS = "/access/users/{userid}/token"
 
 
 async def delete_acl(run: Invocation) -> int:
-    """pveum acl delete: the change of an ACL that takes it away."""
+    """pveum acl delete: an ACL update that removes the entry."""
     await run.call("PUT", ACL, {**run.params, "delete": "1"})
     return 0
 

@@ -132,7 +132,7 @@ def _file_text(run: Invocation, name: str) -> str:
 
 
 async def shutdown(run: Invocation) -> int:
-    """qm shutdown: of a VM that is off, or not there, it warns first."""
+    """qm shutdown: prints a warning first if the VM is stopped or missing."""
     vmid = run.params["vmid"]
     try:
         shown = await run.get("/status/current")

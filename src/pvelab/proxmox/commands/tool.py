@@ -1,4 +1,4 @@
-"""How a Proxmox VE command line tool runs: which call a command makes, what it prints, how it ends."""
+"""The framework for Proxmox VE's command line tools: their API calls, output and exit codes."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class Invocation:
         return answer
 
     async def call_own(self) -> Answer:
-        """Make the call that the command stands for: parameters of the path go there. Raises ApiError."""
+        """Make the command's API call, filling path parameters into the path. Raises ApiError."""
         named = {**self.params, "node": self.node.hostname}
         in_path = re.findall(r"\{(\w+)\}", self.entry.path)
         params = {name: value for name, value in self.params.items() if name not in in_path}
@@ -91,7 +91,7 @@ class Invocation:
         return task
 
     def show(self, lines: Any) -> int:
-        """Print lines; how many there were."""
+        """Print lines, and return their number."""
         for line in lines:
             if isinstance(line, WarningLine):
                 self.process.complain(line)
@@ -114,7 +114,7 @@ async def call_api(run: Invocation, *, tells_failure: bool = True) -> int:
 
 
 async def tells_no_failure(run: Invocation) -> int:
-    """Run an API call whose failing task ends in exit code 0: resize and template lack the hook that tells."""
+    """Run an API call that exits with 0 even if its task fails. resize and template lack the hook that reports it."""
     return await call_api(run, tells_failure=False)
 
 
@@ -146,17 +146,17 @@ class Entry:
 
     @property
     def arguments(self) -> list[str]:
-        """What is given without `--`, in order."""
+        """The positional arguments, in order."""
         return re.findall(r"(?<!\[)<([\w-]+)>", self.usage.partition(" --")[0])
 
     @property
     def optional_argument(self) -> str:
-        """What may follow them without `--`."""
+        """The optional last positional argument."""
         found = re.search(r"\[<([\w-]+)>\]", self.usage)
         return found[1] if found and found[1] != "extra-args" else ""
 
     def takes(self, release: str) -> Properties:
-        """What can be given by name."""
+        """The named parameters."""
         published = schema.load(release).properties(self.path, self.method) if self.method else {}
         return {name: one for name, one in {**published, **self.options}.items() if name != "node"}
 
@@ -191,7 +191,7 @@ def single_command(entry: Entry, api: Api, node: Node) -> Command:
 
 
 async def _run_entry(invocation: Invocation, words: list[str]) -> int:
-    """Read the words, verify them, run the command; the exit code."""
+    """Parse and validate the arguments, run the command, and return its exit code."""
     process, entry = invocation.process, invocation.entry
     try:
         invocation.words = read_options(words, entry.takes(invocation.api.world.profile.release), entry.asked_later)
@@ -230,7 +230,7 @@ def is_upid(data: Any) -> bool:
 
 
 def misused(process: Process, refused: UsageRefused, usage: str) -> int:
-    """Refuse words that are not what the command takes; the exit code."""
+    """Print a usage error, and return the exit code."""
     for warning in refused.warnings:
         process.complain(warning)
     process.complain(f"400 {refused}\n{usage}")
@@ -238,7 +238,7 @@ def misused(process: Process, refused: UsageRefused, usage: str) -> int:
 
 
 def complain(process: Process, refusal: ApiError, usage: str) -> int:
-    """Write a refusal as the tools do; the exit code."""
+    """Print an error as the real tools do, and return the exit code."""
     if refusal.errors:
         process.complain(f"{refusal.status} {refusal.reason}")
         for name, text in sorted(refusal.errors.items()):
@@ -260,7 +260,7 @@ def show_data(process: Process, data: Any, form: str) -> None:
 
 
 def pretty(data: Any, depth: int = 0) -> str:
-    """JSON as Perl's JSON prints it when it is to be pretty: three spaces, ` : `, keys sorted."""
+    """Format JSON as Perl's pretty printer does: three spaces, ` : `, and sorted keys."""
     inner, outer = " " * 3 * (depth + 1), " " * 3 * depth
     if isinstance(data, dict) and data:
         items = [f"{inner}{json.dumps(key)} : {pretty(data[key], depth + 1)}" for key in sorted(data)]

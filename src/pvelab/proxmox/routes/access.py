@@ -77,7 +77,7 @@ def update_acl(call: Call) -> None:
 
 
 def _check_named(call: Call, named: Mapping[str, list[str]]) -> None:
-    """Refuse identities that do not exist; the lab has no groups."""
+    """Reject identities that do not exist. Groups are not emulated."""
     known: Mapping[str, Container[str]] = {"users": call.world.users, "groups": (), "tokens": call.world.tokens}
     for kind in ("groups", "users", "tokens"):
         for name in named[kind]:

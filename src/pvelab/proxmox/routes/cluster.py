@@ -73,7 +73,7 @@ def _member_address(node: Node) -> str:
 
 @route("GET", OPTIONS)
 def show_options(call: Call) -> dict[str, Any]:
-    """Most of them for Sys.Audit on / only, and the tags from which the caller may choose."""
+    """Return the options, most of which need Sys.Audit on /, and the tags that the caller may use."""
     found: dict[str, Any] = {"keyboard": "en-us", "mac_prefix": "BC:24:11", **call.world.options}
     if "user-tag-access" in found:
         given: dict[str, Any] = dict(split_property_string(TAG_ACCESS, found["user-tag-access"]))

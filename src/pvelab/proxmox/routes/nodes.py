@@ -1,4 +1,4 @@
-"""/nodes and what a node says of itself: its load, its clock, its bridges, its certificates."""
+"""/nodes, and each node's load, clock, bridges and certificates."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def list_nodes(call: Call) -> list[dict[str, Any]]:
 
 
 def summary(call: Call, node: Node) -> dict[str, Any]:
-    """A node in a list, with its load for whoever may see it; of one that is off only its size is known for a while."""
+    """Return a node's row, with its load if the caller may see it. An offline node shows only its size, for a while."""
     is_online = status.is_online(call.world, node, call.node)
     shown: dict[str, Any] = {
         "id": f"node/{node.hostname}",

@@ -1,4 +1,4 @@
-"""/cluster/resources: what the statistics daemons of all nodes told last, which is some seconds old."""
+"""/cluster/resources: the latest statistics from all nodes, which are a few seconds old."""
 
 from __future__ import annotations
 

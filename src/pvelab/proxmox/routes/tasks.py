@@ -64,7 +64,7 @@ def _find(call: Call, privilege: str = "Sys.Audit") -> Task:
 
 
 def _is_own(call: Call, task: Task) -> bool:
-    """A user's own, those of their tokens among them; a token's are its own only. Source: PVE/API2/Tasks.pm."""
+    """Check who owns a task. Users also own the tasks of their tokens, but not the reverse. Source: API2/Tasks.pm."""
     return call.who.authid in (_authid(task), task.user)
 
 

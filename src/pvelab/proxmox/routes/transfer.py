@@ -1,4 +1,4 @@
-"""Files that come to a storage: uploads, and downloads by the node itself."""
+"""Uploads to a storage, and downloads by the node itself."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ WGET_SERVER_ERROR = 8
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A file to be: where, and the checksum it must have."""
+    """The destination of a transfer, and the expected checksum."""
 
     place: Place
     content: str
@@ -48,7 +48,7 @@ class Target:
 
 
 def _target(call: Call, not_a_folder: str, not_its_content: str) -> Target:
-    """The file that a request wants; the texts are those of refusals. Raises ApiError."""
+    """Return the destination of a request. The text parameters are the error messages. Raises ApiError."""
     place, content = volumes.at(call.world, call.node, call.params["storage"]), call.params["content"]
     if not storages.in_folder(place.storage):
         raise refused(f"can't upload to storage type '{place.storage.type}'{not_a_folder}")
@@ -62,7 +62,7 @@ def _target(call: Call, not_a_folder: str, not_its_content: str) -> Target:
 
 
 async def _check_image(node: Node, target: Target, path: str, task: Task) -> None:
-    """Has a file that has come its checksum, and its format? Raises ApiError."""
+    """Verify the checksum and format of a received file. Raises ApiError."""
     if target.algorithm:
         await _check_sum(node, target, path, task, "", "checksum verified")
     if target.name.endswith(".qcow2") and inspect(node.files.content(path)).format != "qcow2":
@@ -141,7 +141,7 @@ def _copy(receiver: Node, target: Target, arrived: str, task: Task) -> None:
 
 
 def _not_activated(target: Target) -> str:
-    """What is said of a member that the node which received an upload cannot log in to."""
+    """Return the error for a target node to which the receiving node cannot log in."""
     node, storage = target.place.node, target.place.storage.name
     command = f"/usr/bin/ssh {_ssh_options(node)} {node.address} -- /usr/sbin/pvesm status --storage {storage}"
     return f"can't activate storage '{storage}' on node '{node.hostname}': command '{command}' failed: exit code 255"
@@ -232,7 +232,7 @@ async def query_url(call: Call) -> dict[str, Any]:
 
 
 def _check_reachable(url: str) -> None:
-    """The lab's nodes reach loopback only."""
+    """Check the address, because emulated nodes can reach only loopback."""
     host = urlsplit(url).hostname or ""
     try:
         is_near = ipaddress.ip_address(host).is_loopback

@@ -1,4 +1,4 @@
-"""What a VM's configuration may be given, and by whom."""
+"""Permission checks for a VM's configuration."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class ConfigAccess:
         self.pool = pool
 
     def check_creation(self, params: Mapping[str, str]) -> None:
-        """May the VM be made, and what is wanted beside its options?"""
+        """Check the permission to create the VM, and for anything requested besides its options."""
         if "storage" in params:
             permissions.require(self.world, self.who, f"/storage/{params['storage']}", "Datastore.AllocateSpace")
         if params.get("ha-managed") == "1":
@@ -62,7 +62,7 @@ class ConfigAccess:
             raise forbidden()
 
     def check_archive(self, archive: str, options: Collection[str]) -> None:
-        """May the VM be made from this backup, with these options in place of those in it?"""
+        """Check the permission to restore the VM from this backup, with these options overridden."""
         for option in sorted(options):
             if drives.is_drive(option):
                 raise bad_parameter(option, "option conflicts with option 'archive'")
@@ -71,7 +71,7 @@ class ConfigAccess:
         self.check_volume(archive)
 
     def check_options(self, options: Collection[str]) -> None:
-        """May these options be set or taken away? Some are for root@pam in person only; drives are judged later."""
+        """Check the permission to set or delete options. Some need root@pam itself, and drives are checked later."""
         for option in options if not self.who.is_root else ():
             if drives.is_drive(option) or JUDGED_BY_VALUE.fullmatch(option):
                 continue
@@ -89,7 +89,7 @@ class ConfigAccess:
                 self.check_change(option, None, value)
 
     def check_change(self, option: str, before: str | None, after: str | None) -> None:
-        """May this one be changed from what it was to what it is to be? None is nothing."""
+        """Check the permission to change an option from one value to another. None means unset."""
         if self.who.is_root:
             return
         values = [value for value in (before, after) if value]
@@ -113,7 +113,7 @@ class ConfigAccess:
             self.check_bridges({option: before})
 
     def check_drives(self, options: Mapping[str, str]) -> dict[str, Drive]:
-        """The drives among the options, parsed; refused where their syntax or source cannot be."""
+        """Parse the drive options, and reject an invalid syntax or source."""
         found: dict[str, Drive] = {}
         for option in sorted(options):
             if drives.is_drive(option):
@@ -149,7 +149,7 @@ class ConfigAccess:
         return [f"/vms/{self.vmid}", *([f"/pool/{self.pool}"] if self.pool else [])]
 
     def _need(self, *privileges: str) -> None:
-        """One of the privileges, on the VM or its pool."""
+        """Require one of the privileges on the VM or its pool."""
         if not any(permissions.has_any(self.world, self.who, path, privileges) for path in self._paths()):
             raise forbidden(f"/vms/{self.vmid}, {'|'.join(privileges)}")
 
@@ -160,7 +160,7 @@ class ConfigAccess:
         return ("VM.Config.CDROM",) if drives.is_cdrom(drive) else ("VM.Config.Disk",)
 
     def _check_model(self, before: str, after: str) -> None:
-        """May the VM have this CPU model, if somebody made it? Source: PVE/API2/Qemu.pm of 8.4 and 9.2."""
+        """Check the permission to use a custom CPU model. Source: PVE/API2/Qemu.pm of 8.4 and 9.2."""
         had, model = (split_property_string(_CPU, text).get("cputype", "") for text in (before, after))
         if model == had or not model.startswith(MADE_BY_HAND):
             return
@@ -191,7 +191,7 @@ class ConfigAccess:
         raise refused(f"only root can {doing} '{option}' config for real devices")
 
     def _check_file(self, option: str, drive: Drive) -> None:
-        """May what the drive is to have be had, and is it of the right kind?"""
+        """Check that the drive's volume is permitted and has the right content type."""
         volid, is_cdrom = drive["file"], drives.is_cdrom(drive)
         new = NEW_DISK.fullmatch(volid)
         if is_cdrom and volid == "cdrom":
@@ -234,7 +234,7 @@ class ConfigAccess:
 
 
 def check_volume(world: World, who: Who, volid: str, vmid: int = 0) -> None:
-    """May somebody read this volume, for the sake of that VM? Raises ApiError."""
+    """Check the permission to read a volume for a VM. Raises ApiError."""
     name, volume = volume_names.split(volid)
     parsed = volume_names.parse(storages.find(world, name), volume)
     where = f"/storage/{name}"
@@ -255,12 +255,12 @@ def check_volume(world: World, who: Who, volid: str, vmid: int = 0) -> None:
 
 
 def registered_tags(world: World) -> frozenset[str]:
-    """Those that only somebody with Sys.Modify on / may give to a VM."""
+    """Return the tags that require Sys.Modify on /."""
     return frozenset(split_list(world.options.get("registered-tags", "")))
 
 
 def allowed_tags(world: World, who: Who) -> frozenset[str]:
-    """What somebody may choose from. Source: PVE/GuestHelpers.pm of pve-guest-common."""
+    """Return the tags that a caller may use. Source: PVE/GuestHelpers.pm of pve-guest-common."""
     choice, listed = _tag_access(world)
     may_modify = permissions.has_any(world, who, "/", ["Sys.Modify"])
     found = set(listed) if choice != "none" or may_modify else set()
@@ -282,7 +282,7 @@ def check_tags(world: World, who: Who, before: str, after: str) -> None:
 
 
 def _tag_access(world: World) -> tuple[str, list[str]]:
-    """What the option user-tag-access says: how far the choice goes, and the list of tags."""
+    """Parse the option user-tag-access into its mode and its list of tags."""
     given = split_property_string(TAG_ACCESS, world.options.get("user-tag-access", ""))
     return given.get("user-allow", "free"), split_list(given.get("user-allow-list", ""))
 

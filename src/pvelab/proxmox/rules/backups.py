@@ -1,4 +1,4 @@
-"""Backups of VMs, and VMs made again from them.
+"""Backing up and restoring VMs.
 
 After VZDump.pm of pve-manager, and VZDump/QemuServer.pm and QemuServer.pm of qemu-server 9.2.
 """
@@ -171,7 +171,7 @@ def _write(node: Node, where: str, archive: Archive, began: float) -> None:
 
 
 def _leave(world: World, node: Node, vm: Vm, log: Log, *, was_on: bool) -> None:
-    """Unlock the VM and have it on or off as it was before its backup."""
+    """Unlock the VM, and restore its power state from before the backup."""
     vm.config.pop("lock", None)
     configs.save(world, vm)
     if not was_on and vm.qmp == "prelaunch":
@@ -186,7 +186,7 @@ def _leave(world: World, node: Node, vm: Vm, log: Log, *, was_on: bool) -> None:
 
 
 async def restore(world: World, node: Node, params: Mapping[str, str], who: Who, options: Mapping[str, str]) -> str:
-    """POST qemu with `archive`: a new VM, or with `force` one that is there. Returns the UPID. Raises ApiError.
+    """POST qemu with `archive`: create a VM, or overwrite one with `force`. Returns the UPID. Raises ApiError.
 
     `options` replace those of the backup.
     """
@@ -289,7 +289,7 @@ def _free(world: World, node: Node, volid: str, log: Log) -> None:
 
 
 def _new_disk(place: Place, vmid: int, saved: SavedDisk | None, log: Log) -> str:
-    """Make a disk with what the backup has of it, or the drive for cloud-init; the volume's id. Raises ApiError."""
+    """Restore a disk or create the cloud-init drive, and return its volume ID. Raises ApiError."""
     if saved is None:
         form = volumes.default_format(place.storage, "qcow2")
         name = volumes.full_name(place, vmid, f"vm-{vmid}-cloudinit", form)

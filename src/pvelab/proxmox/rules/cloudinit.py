@@ -53,7 +53,7 @@ def network_data(world: World, vm: Vm) -> str:
 
 
 def name_servers(node: Node) -> list[str]:
-    """Those that the node itself asks."""
+    """Return the node's own DNS servers."""
     lines = node.files.read("/etc/resolv.conf").decode().splitlines()
     return [line.split()[1] for line in lines if line.startswith("nameserver ")]
 
@@ -73,9 +73,9 @@ def drive(world: World, vm: Vm) -> str:
 
 
 def generate(world: World, node: Node, vm: Vm, log: list[str]) -> None:
-    """Write the drive: custom files where cicustom names them, generated data elsewhere. Raises ApiError.
+    """Write the drive from the files in cicustom, and generate the remaining data. Raises ApiError.
 
-    A drive that is gone from its storage is made anew.
+    A drive that is missing from its storage is created again.
     """
     seed = {"user": user_data(vm), "network": network_data(world, vm), "meta": meta_data(world, vm), "vendor": ""}
     custom = schema.parse_properties(CICUSTOM, vm.config.get("cicustom", ""))

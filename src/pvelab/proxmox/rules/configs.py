@@ -87,7 +87,7 @@ def remove(world: World, vm: Vm) -> None:
 
 
 def require_quorum(world: World, node: Node | None = None) -> None:
-    """Refuse what Proxmox asks a majority of the members for before it begins."""
+    """Reject an operation for which Proxmox checks quorum in advance."""
     if not world.is_writable_on(node):
         raise refused("cluster not ready - no quorum?")
 
@@ -100,7 +100,7 @@ def require_writable(world: World, vm: Vm) -> None:
 
 
 def require_lock(world: World, file: str, doing: str = "", *, node: Node | None = None) -> None:
-    """Refuse to change one of the cluster's own files without a majority: its lock cannot be had."""
+    """Reject a change to a cluster file without quorum, because its lock cannot be acquired."""
     if not world.is_writable_on(node):
         raise refused(f"{doing}cfs-lock 'file-{file.replace('.', '_')}' error: no quorum!")
 
@@ -124,7 +124,7 @@ def digest(vm: Vm) -> str:
 
 
 def check_digest(vm: Vm, given: str) -> None:
-    """Refuse a change that was decided on another state of the file."""
+    """Reject a change that is based on an outdated version of the file."""
     if given and given != digest(vm):
         raise refused("checksum mismatch (file change by other user?)")
 
@@ -144,7 +144,7 @@ def typed(world: World, option: str, value: str) -> Any:
 
 
 def shown(world: World, vm: Vm, *, current: bool) -> dict[str, Any]:
-    """The configuration as GET config answers: with what waits for the next start, unless `current`."""
+    """Return the configuration as GET config does. It includes pending changes unless `current` is set."""
     values = dict(vm.config)
     if not current:
         values = {name: value for name, value in {**values, **vm.pending}.items() if name not in vm.unplug}
@@ -198,7 +198,7 @@ def _crypt(world: World, password: str) -> str:
 
 
 def new_uuid(world: World) -> str:
-    """A random UUID, repeatable with the world."""
+    """Return a UUID from the world's reproducible random generator."""
     return str(uuid.UUID(int=world.random.getrandbits(128), version=4))
 
 
@@ -208,7 +208,7 @@ def sort_tags(tags: str) -> str:
 
 
 def check_sshkeys(encoded: str) -> None:
-    """Refuse what is no list of public keys."""
+    """Reject anything that is not a list of public keys."""
     pattern = (
         r"(?:[^#\s]+\s+)?(?:ssh-(?:rsa|dss|ed25519)|ecdsa-sha2-nistp\d+|sk-\S+)\s+[A-Za-z0-9+/]{40,}={0,3}(?:\s.*)?"
     )

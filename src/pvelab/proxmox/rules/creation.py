@@ -1,4 +1,4 @@
-"""Making VMs, and destroying them."""
+"""Creating and destroying VMs."""
 
 from __future__ import annotations
 

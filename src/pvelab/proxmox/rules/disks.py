@@ -1,4 +1,4 @@
-"""Making a VM's disks from its options: new ones, imports, cloud-init drives, and those that exist."""
+"""Creates a VM's disks from its options: new disks, imports, cloud-init drives and existing volumes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ IMAGE_ENDING = re.compile(r"\.(raw|qcow2?|qed|vmdk|cloop)$")
 
 @dataclass(slots=True)
 class DiskMaker:
-    """Makes the disks of one VM and remembers which, so that they can be removed again."""
+    """Creates the disks of one VM, and tracks them so that they can be removed again."""
 
     world: World
     node: Node
@@ -38,9 +38,9 @@ class DiskMaker:
     """The options with volumes in place of wishes."""
 
     def make(self, wanted: Mapping[str, Drive], present: Mapping[str, str]) -> Iterator[float]:
-        """Make disk after disk; yields how many seconds each copy takes.
+        """Create each disk, and yield the duration of each copy in seconds.
 
-        Raises ApiError; what was made by then is for undo.
+        Raises ApiError, after which `undo` removes the disks created so far.
         """
         done = self.done
         for option in sorted(wanted):
@@ -97,7 +97,7 @@ class DiskMaker:
         return self._with_volume(option, drive, volume)
 
     def _import(self, name: str, wanted: str, source: str) -> Volume:
-        """Copy an image: a volume with imports, of which more is told, or a file of the node."""
+        """Copy an image from a file on the node, or from an import volume, which prints more output."""
         storage = storages.find(self.world, name)
         content, path = _image(self.world, self.node, source)
         is_volume, facts = not source.startswith("/"), inspect(content)
@@ -174,7 +174,7 @@ def _path(world: World, source: str) -> str:
 
 
 def _image(world: World, node: Node, source: str) -> tuple[Content, str]:
-    """What is imported, and where it lies. Raises ApiError."""
+    """Return the image to import and its location. Raises ApiError."""
     path, is_volume = _path(world, source), not source.startswith("/")
     if is_volume:
         volumes.at(world, node, volume_names.split(source)[0])

@@ -1,4 +1,4 @@
-"""Drives and network cards in a VM's configuration: parsed, printed, told apart."""
+"""Parses, formats and classifies the drives and network cards in a VM's configuration."""
 
 from __future__ import annotations
 

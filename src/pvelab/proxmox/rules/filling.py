@@ -1,6 +1,6 @@
-"""What guests write takes room on thin storages, and a full one stops the VMs on it.
+"""Guest writes use space on thin storages, and a full storage pauses its VMs.
 
-The lab gives no room back for a deleted file, as when nobody runs fstrim.
+Deleting a file frees no space, as if fstrim never ran.
 """
 
 from __future__ import annotations
@@ -41,6 +41,6 @@ def _places(world: World, vm: Vm) -> Iterator[Place]:
 
 
 def _is_full(place: Place) -> bool:
-    """Never where a disk has all its room from the start."""
+    """Return whether a write would fail, which never happens on a preallocated disk."""
     is_thick = storages.is_thick(place.storage)
     return not is_thick and storages.room(place.world, place.storage, place.node).available_bytes == 0

@@ -1,7 +1,7 @@
-"""VMs under Proxmox HA: who starts, stops or migrates one only asks the HA manager, which does it a little later.
+"""VMs under Proxmox HA. A start, stop or migration is only a request, which the HA manager executes later.
 
-The lab's manager acts when it is asked for another state or node, and when a node dies. It neither restarts a crashed
-VM nor resets a node that has lost quorum.
+The emulated manager acts on such requests, and when a node dies. It neither restarts a crashed VM nor resets a node
+that has lost quorum.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def remove(world: World, params: Params) -> None:
 
 
 def unless_managed(work: Work) -> Work:
-    """Starting, stopping or migrating; for a VM under HA a task that only asks for it, and ends at once."""
+    """Start, stop or migrate a VM. Under HA, the task only submits the request and ends at once."""
 
     async def begin(world: World, node: Node, params: Params, who: Who) -> str:
         vmid, sid = params["vmid"], f"vm:{params['vmid']}"

@@ -1,6 +1,6 @@
-"""A VM goes to another node, with the disks that are not shared. After QemuMigrate.pm of qemu-server 9.2.
+"""Migrates a VM and its local disks to another node. Source: QemuMigrate.pm of qemu-server 9.2.
 
-The log has the main lines of Proxmox', and none of the progress.
+The log has the main lines of the real one, without progress.
 """
 
 from __future__ import annotations
@@ -133,7 +133,7 @@ def _check_copy(disk: LocalDisk, to_same_storage: list[Volume]) -> None:
 
 
 def _arrive(world: World, vm: Vm, target: Node, local: list[LocalDisk], log: Log) -> None:
-    """The disks and the configuration are on the target from now on; a guest that runs notices nothing."""
+    """Move the disks and the configuration to the target, without affecting a running guest."""
     moved = {}
     for disk in local:
         old = disk.volume.volid

@@ -1,4 +1,4 @@
-"""Changes of a VM's configuration that wait for the VM to be off, and those that a running one takes at once.
+"""Pending changes to a VM's configuration, and hotplugging.
 
 After vmconfig_hotplug_pending and vmconfig_apply_pending of qemu-server 9.2.
 """
@@ -23,18 +23,21 @@ FIXED_WHILE_RUNNING = ("aio", "discard", "iothread", "queues", "product", "cache
 
 
 class _Waits(Exception):
-    """It cannot be had while the VM runs, which is no error."""
+    """The change cannot be applied while the VM runs. This is not an error."""
 
 
 def apply(world: World, vm: Vm, changed: Collection[str], log: Log, who: Who) -> dict[str, str]:
-    """Make hold what can hold now, of a running VM only of these options. Returns what went wrong, by option."""
+    """Apply the pending changes that are possible now, and return the errors by option.
+
+    A running VM gets only the given options.
+    """
     if vm.is_running:
         return apply_running(world, vm, changed, log, who)
     return apply_stopped(world, vm, log, who)
 
 
 def apply_stopped(world: World, vm: Vm, log: Log, who: Who = ROOT_SSH) -> dict[str, str]:
-    """Make everything that waits hold: the VM is off. Returns what went wrong, by option."""
+    """Apply all pending changes to a stopped VM, and return the errors by option."""
     vm.half_unplugged.clear()
     if not vm.pending and not vm.unplug:
         return {}
@@ -56,7 +59,7 @@ def apply_stopped(world: World, vm: Vm, log: Log, who: Who = ROOT_SSH) -> dict[s
 
 
 def apply_running(world: World, vm: Vm, changed: Collection[str], log: Log, who: Who) -> dict[str, str]:
-    """Make hold what a running VM takes at once of these options. Returns what went wrong, by option."""
+    """Hotplug the given options where possible, and return the errors by option."""
     problems: dict[str, str] = {}
     for option in [name for name in vm.pending if name in APPLIED_AT_ONCE]:
         vm.config[option] = vm.pending.pop(option)
@@ -137,7 +140,7 @@ def _take_away(world: World, vm: Vm, option: str, is_forced: bool, log: Log, who
 
 
 def _require_removable(world: World, vm: Vm, option: str) -> None:
-    """Can the option go while the VM runs? Raises _Waits, ApiError."""
+    """Check that the option can be removed while the VM runs. Raises _Waits or ApiError."""
     if option in APPLIED_AT_ONCE:
         return
     if not _has_hotplug(vm, option):
@@ -159,14 +162,14 @@ def _require_unpluggable(world: World, vm: Vm, option: str) -> None:
 
 
 def _pci_device(vm: Vm, option: str) -> str:
-    """What leaves the PCI bus with a disk, which the guest has to agree to; empty for a disk on a shared controller."""
+    """Return the PCI device that the guest must release with a disk. It is empty for a shared controller."""
     if option.startswith("scsi") and vm.config.get("scsihw") == "virtio-scsi-single":
         return f"virtio{option}"
     return option if option.startswith("virtio") else ""
 
 
 def _plug(world: World, vm: Vm, option: str, log: Log) -> None:
-    """Give the running VM what waits for this option. Raises _Waits, ApiError."""
+    """Hotplug the pending value of an option. Raises _Waits or ApiError."""
     value, present = vm.pending[option], vm.config.get(option)
     if drives.is_drive(option) and present is not None:
         _exchange(world, vm, option, log)
@@ -182,7 +185,7 @@ def _plug(world: World, vm: Vm, option: str, log: Log) -> None:
 
 
 def _exchange(world: World, vm: Vm, option: str, log: Log) -> None:
-    """Put another disk or medium into a drive that is there, or change its settings. Raises _Waits, ApiError."""
+    """Change the disk, medium or settings of an existing drive. Raises _Waits or ApiError."""
     before, after = (drives.parse(world, option, text) for text in (vm.config[option], vm.pending[option]))
     if drives.is_cdrom(before) != drives.is_cdrom(after):
         raise refused("unable to change media type")
@@ -200,7 +203,7 @@ def _exchange(world: World, vm: Vm, option: str, log: Log) -> None:
 
 
 def _has_hotplug(vm: Vm, option: str) -> bool:
-    """Can such a device come and go while the VM runs?"""
+    """Return whether this kind of device can be hotplugged."""
     feature = {"net": "network", "scsi": "disk", "virtio": "disk"}.get(option.rstrip("0123456789"))
     return feature in _hotplugged(vm)
 

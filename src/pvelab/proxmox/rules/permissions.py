@@ -19,7 +19,7 @@ ALLOCATING = {"storage": "Datastore", "vms": "VM", "pool": "Pool"}
 
 @dataclass(frozen=True, slots=True)
 class _Area:
-    """The privileges of one area: those of administrators by `root` only, of admins, of users, and to look."""
+    """The privileges of one area, at the root, admin, user and audit levels."""
 
     name: str
     root: str = ""
@@ -69,7 +69,7 @@ def known_privileges(release: str) -> frozenset[str]:
 
 
 def roles(release: str) -> Mapping[str, frozenset[str]]:
-    """The roles that a release brings along, with their privileges."""
+    """Return the built-in roles of a release, with their privileges."""
     return _built_in(is_9(release))
 
 
@@ -101,7 +101,7 @@ def privileges(world: World, who: Who, path: str) -> frozenset[str]:
 
 
 def flagged(world: World, who: Who, path: str) -> dict[str, int]:
-    """As the API shows them: each with 1 where it holds for what is below the path, too."""
+    """Return privileges as the API shows them, with 1 for those that propagate."""
     of_user = dict.fromkeys(sorted(known_privileges(world.profile.release)), 1)
     if who.user != "root@pam":
         of_user = _granted(world, who.user, path)
@@ -113,7 +113,7 @@ def flagged(world: World, who: Who, path: str) -> dict[str, int]:
 
 
 def known_roles(world: World) -> Mapping[str, frozenset[str]]:
-    """Every role with its privileges: those that come along, and those that somebody made."""
+    """Return all built-in and custom roles with their privileges."""
     return {**roles(world.profile.release), **world.roles}
 
 
@@ -131,7 +131,7 @@ def has_any(world: World, who: Who, path: str, names: Collection[str]) -> bool:
 
 
 def require(world: World, who: Who, path: str, *names: str) -> None:
-    """Refuse with 403 unless every privilege is there."""
+    """Reject with 403 unless the caller has all of the privileges."""
     held = privileges(world, who, path)
     for name in names:
         _note(world, who, [name])
@@ -144,27 +144,27 @@ def _note(world: World, who: Who, names: Collection[str]) -> None:
 
 
 def require_any(world: World, who: Who, path: str, *names: str) -> None:
-    """Refuse with 403 unless one of the privileges is there."""
+    """Reject with 403 unless the caller has one of the privileges."""
     if not has_any(world, who, path, names):
         raise forbidden(f"{path}, {'|'.join(names)}")
 
 
 def require_modify(world: World, who: Who, path: str) -> None:
-    """Refuse with 403 unless somebody may say who may what on a path."""
+    """Reject with 403 unless the caller may change the permissions on a path."""
     require_any(world, who, path, *modifying(path))
 
 
 def modifying(path: str) -> tuple[str, ...]:
-    """The privileges one of which is needed for that: whoever may make something may also say who may use it."""
+    """Return the privileges that allow changing permissions. Whoever may create an object may grant access to it."""
     area, _, member = path.strip("/").partition("/")
     made_by = (f"{ALLOCATING[area]}.Allocate",) if member and area in ALLOCATING else ()
     return ("Permissions.Modify", *made_by)
 
 
 def check(world: World, who: Who, expression: Any, values: Mapping[str, str]) -> None:
-    """Judge a permission expression of the schema, with the path's placeholders filled from values.
+    """Evaluate a permission expression from the schema, filling the path's placeholders from `values`.
 
-    root@pam in person is never judged.
+    root@pam itself is exempt.
     """
     if who.is_root or not isinstance(expression, list):
         return
@@ -186,7 +186,7 @@ def check(world: World, who: Who, expression: Any, values: Mapping[str, str]) ->
 
 
 def grant(world: World, path: str, identities: Collection[str], role: str, *, propagates: bool = True) -> None:
-    """Add an ACL for each identity, in place of one that differs in its reach only."""
+    """Add an ACL for each identity, replacing any that differs only in propagation."""
     revoke(world, path, identities, role)
     world.acls |= {Acl(path, identity, role, propagates) for identity in identities}
 
@@ -197,7 +197,7 @@ def revoke(world: World, path: str, identities: Collection[str], role: str) -> N
 
 
 def forget(world: World, path: str) -> None:
-    """Remove every ACL of what is there no more, and of what would lie below it."""
+    """Remove the ACLs of a deleted object and of the paths below it."""
     world.acls = {acl for acl in world.acls if acl.path != path and not acl.path.startswith(f"{path}/")}
 
 
@@ -227,7 +227,7 @@ def _filled(template: str, values: Mapping[str, str]) -> str:
 
 
 def _granted(world: World, identity: str, path: str) -> dict[str, int]:
-    """By privilege; what a pool gives on its members holds for these alone."""
+    """Return the granted privileges. Those from a pool apply only to its members themselves."""
     held = _roles(world, identity, path)
     area, _, member = path.strip("/").partition("/")
     for pool in world.pools.values() if area == "vms" else ():
@@ -242,7 +242,7 @@ def _granted(world: World, identity: str, path: str) -> dict[str, int]:
 
 
 def _roles(world: World, identity: str, path: str) -> dict[str, int]:
-    """Roles with 1 where they hold for what is below the path, too."""
+    """Return the roles, with 1 for those that propagate."""
     parts = path.strip("/").split("/") if path.strip("/") else []
     prefixes = ["/", *("/" + "/".join(parts[: n + 1]) for n in range(len(parts)))]
     found: dict[str, int] = {}

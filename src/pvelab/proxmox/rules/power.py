@@ -61,9 +61,9 @@ async def stop(world: World, node: Node, params: Params, who: Who) -> str:
 
 
 async def shutdown(world: World, node: Node, params: Params, who: Who) -> str:
-    """POST status/shutdown: the guest is asked, for as long as the timeout says.
+    """POST status/shutdown: ask the guest to shut down, and wait until the timeout.
 
-    Without a timeout the lab waits for a guest that its pods hold up; Proxmox gives up on that one too.
+    Without a timeout, the emulator waits for a guest that its pods delay, whereas Proxmox gives up.
     """
     only_root(who, params, "skiplock", "keepActive")
     vmid, is_forced = int(params["vmid"]), params.get("forceStop") == "1"
@@ -148,7 +148,7 @@ async def suspend(world: World, node: Node, params: Params, who: Who) -> str:
 
 
 async def resume(world: World, node: Node, params: Params, who: Who) -> str:
-    """POST status/resume: also of a VM that was never started on."""
+    """POST status/resume, which also works for a VM that was started frozen."""
     only_root(who, params, "skiplock", "nocheck")
     vm = _running(world, node, params)
 
@@ -227,7 +227,7 @@ def node_went_down(world: World, node: Node) -> None:
 
 
 def node_came_up(world: World, node: Node) -> None:
-    """The node has booted; VMs with onboot are started, each by a task of root's, but for those that are locked."""
+    """After a node's boot, start each unlocked VM that has onboot, in a task owned by root."""
     node.is_up = True
     world.expected_votes = 0
     node.booted_at = world.clock.now()
@@ -265,7 +265,7 @@ def cores(vm: Vm) -> int:
 
 
 def check_host(world: World, node: Node, vm: Vm, log: list[str]) -> None:
-    """Has the node what the VM is to run with?"""
+    """Check that the node has the resources that the VM needs."""
     if cores(vm) > node.cpus:
         raise refused(f"MAX {node.cpus} vcpus allowed per VM on this node")
     for option in sorted(vm.config):
@@ -297,7 +297,7 @@ def _check_topology(world: World, vm: Vm, log: list[str]) -> None:
 
 
 def _check_disks(world: World, vm: Vm, log: list[str]) -> None:
-    """QEMU opens each disk for itself alone, so that a VM does not start with one that it has twice."""
+    """Reject a disk that is attached twice, because QEMU opens each disk exclusively."""
     seen = set()
     for option, drive in drives.of_config(world, vm.config):
         volid = "" if drives.is_cdrom(drive) else drives.volume(drive)

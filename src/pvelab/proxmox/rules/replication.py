@@ -1,6 +1,6 @@
-"""Replication jobs: which VM may have one, and how it ends. After ReplicationConfig.pm of pve-manager.
+"""Creating and removing replication jobs. Source: ReplicationConfig.pm of pve-manager.
 
-The lab keeps the jobs and never runs them: no copy of a disk appears on the target.
+The jobs are stored but never run, so no disk appears on the target.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What VMs and nodes look like from outside: states, sizes, use of memory."""
+"""The reported status of VMs and nodes: states, sizes and memory use."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ STATISTICS_KEPT_S = 300.0
 
 
 def is_online(world: World, node: Node, seen_from: Node) -> bool:
-    """Does one member count another among those that are there?"""
+    """Return whether one node sees another as online."""
     hears_others = seen_from.has_config and not (world.is_split or seen_from.knows_it_is_alone)
     return node is seen_from or (node.is_heard and hears_others)
 
 
 def has_statistics(world: World, node: Node) -> bool:
-    """Are there numbers of a node? They outlive it by five minutes."""
+    """Return whether a node has statistics. They remain for five minutes after it goes down."""
     return node.is_up or world.clock.now() - node.down_since < STATISTICS_KEPT_S
 
 
@@ -104,7 +104,7 @@ def memory_held_bytes(vm: Vm) -> int:
 
 
 def uptime_s(world: World, vm: Vm) -> int:
-    """Lab seconds since QEMU was started."""
+    """Return the simulated seconds since QEMU started."""
     return max(1, int(world.clock.now() - vm.started_at)) if vm.is_running else 0
 
 
@@ -114,7 +114,7 @@ def vms_on(world: World, node: Node) -> Iterator[Vm]:
 
 
 def node_memory(world: World, node: Node) -> dict[str, int]:
-    """The node's memory: what its VMs do not hold, less its own share, is available; files fill most of that."""
+    """Return the node's memory. Whatever the host and its VMs do not use is available, mostly as page cache."""
     used = node.host_memory_bytes + sum(used_memory_bytes(vm) for vm in vms_on(world, node))
     available = max(0, node.memory_bytes - used)
     shown = {"total": node.memory_bytes, "used": node.memory_bytes - available, "free": available // 8}
@@ -122,7 +122,7 @@ def node_memory(world: World, node: Node) -> dict[str, int]:
 
 
 def node_uptime_s(world: World, node: Node) -> int:
-    """Lab seconds since the node booted."""
+    """Return the simulated seconds since the node booted."""
     return max(1, int(world.clock.now() - node.booted_at))
 
 

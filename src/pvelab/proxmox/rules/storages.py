@@ -52,7 +52,7 @@ class Room:
 
     @property
     def available_bytes(self) -> int:
-        """What is left."""
+        """The free space."""
         return max(0, self.total_bytes - self.used_bytes)
 
 
@@ -80,9 +80,9 @@ def _parse_config(text: str, release: str) -> Mapping[str, Storage]:
 
 
 def _notice_renames(world: World, configured: Mapping[str, Storage]) -> None:
-    """What a storage held that is no longer configured belongs to the one that has the same folder or pool.
+    """Move the volumes of a removed storage to the one that has the same directory or pool.
 
-    While both are configured, the lab boots a disk only by its first name.
+    While both are configured, the emulator boots a disk only by its original name.
     """
     for old in [one for name, one in world.storages_seen.items() if name not in configured]:
         heir = next((one for one in configured.values() if _location(one) == _location(old)), None)
@@ -92,7 +92,7 @@ def _notice_renames(world: World, configured: Mapping[str, Storage]) -> None:
 
 
 def _location(storage: Storage) -> tuple[str | None, ...]:
-    """Where it keeps its volumes, whatever it is called."""
+    """Return where a storage keeps its volumes, regardless of its name."""
     return (storage.type, *(storage.options.get(option) for option in sorted(KINDS[storage.type].required)))
 
 
@@ -149,7 +149,7 @@ def check_new(kind: str, options: Iterable[str]) -> None:
 
 
 def check_change(kind: str, options: Mapping[str, str], deleted: Iterable[str]) -> None:
-    """Refuse what cannot be set or taken away later. Raises ApiError."""
+    """Reject options that cannot be changed or deleted after creation. Raises ApiError."""
     _check_known(kind, options)
     for option in deleted:
         if option in KINDS[kind].required or option == "path":

@@ -1,6 +1,6 @@
-"""Disks that come into a VM from a file of its node or are found again, or go to another VM or storage.
+"""Importing and rescanning disks, and moving them to another VM or storage.
 
-After qemu-server 9.2.
+Source: qemu-server 9.2.
 """
 
 from __future__ import annotations

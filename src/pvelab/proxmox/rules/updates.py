@@ -1,4 +1,4 @@
-"""Changing a VM's configuration: each option waits as a pending change first, then what can hold at once does."""
+"""Updates a VM's configuration. Each option first becomes pending, and is then applied if possible."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ class Change:
 
 
 async def update(world: World, node: Node, params: Params, who: Who) -> Log:
-    """PUT config: carried out before the answer, once no task holds the VM. Returns the output. Raises ApiError.
+    """PUT config: wait for the VM's lock, apply the change, and return the output. Raises ApiError.
 
-    Over HTTPS, where callers have tokens, pveproxy does not wait for ever.
+    For callers with a token, who use HTTPS, pveproxy limits the wait.
     """
     log: Log = []
     try:
@@ -53,7 +53,7 @@ async def update(world: World, node: Node, params: Params, who: Who) -> Log:
 
 
 async def begin_update(world: World, node: Node, params: Params, who: Who) -> str | None:
-    """POST config: a task. Returns its UPID, or None where it ends well within `background_delay`. Raises ApiError."""
+    """POST config: start a task. Return its UPID, or None if it succeeds within `background_delay`. Raises ApiError."""
     vmid = _check(world, node, params, who).vm.vmid
     is_copying = any("import-from=" in value for value in params.values())
 
@@ -129,9 +129,9 @@ def _shown(params: Params) -> str:
 async def steps(
     world: World, node: Node, params: Params, who: Who, log: Log, begins_after_s: float = 0.0
 ) -> workers.Steps:
-    """Write each option into the pending changes, making its disk first, then apply them.
+    """Create each option's disk and make the option pending, and then apply the pending changes.
 
-    What was written stays there when a later option fails. Proxmox takes them in no fixed order, the lab by name.
+    If an option fails, earlier ones stay pending. Proxmox uses no fixed order, and the emulator sorts by name.
     """
     if begins_after_s:
         yield begins_after_s
@@ -173,7 +173,7 @@ async def steps(
 
 
 def _check_values(world: World, change: Change, log: Log) -> None:
-    """Judge what depends on the values that are there, and warn of deletions of what is not."""
+    """Run the checks that depend on current values, and warn about deleting unset options."""
     present = {**change.vm.config, **change.vm.pending}
     for option in change.deletions:
         if option in present:
@@ -193,7 +193,7 @@ def _check_boot(change: Change) -> None:
 
 
 def _delete(world: World, change: Change, option: str, log: Log) -> None:
-    """Mark an option as one that is to go, or destroy an unused disk at once. Raises ApiError."""
+    """Mark an option for deletion, or destroy an unused disk at once. Raises ApiError."""
     vm = change.vm
     value = vm.config.get(option, vm.pending.get(option))
     if value is None:

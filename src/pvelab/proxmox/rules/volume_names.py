@@ -1,4 +1,4 @@
-"""What a volume's name says, and where its node finds it."""
+"""Parses volume names, and resolves them to paths."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ BACKED_UP = re.compile(r"vzdump-(?:openvz|lxc|qemu)-(\d+)-.")
 
 @dataclass(frozen=True, slots=True)
 class VolumeName:
-    """What a volume's name says."""
+    """The parts of a volume name."""
 
     name: str
     content: str

@@ -60,7 +60,7 @@ def at(world: World, node: Node, name: str) -> Place:
 
 
 def find(place: Place, name: str) -> Volume | None:
-    """The disk image of that name, if it is there."""
+    """Return the disk image with this name, if it exists."""
     _notice_files(place)
     return place.volumes.get(name)
 
@@ -73,7 +73,7 @@ def exists(place: Place, name: str) -> bool:
 
 
 def require(world: World, node: Node, volid: str) -> None:
-    """Refuse unless the volume is there."""
+    """Reject a volume that does not exist."""
     storage, name = volume_names.split(volid)
     if not exists(at(world, node, storage), name):
         raise refused(f"volume '{volid}' does not exist")
@@ -97,7 +97,7 @@ def owner(world: World, volid: str) -> int:
 
 
 def note_written(world: World, node: Node, volid: str) -> None:
-    """A guest has written to the volume until now: the listing tells when a file was changed last, not when made."""
+    """Update a volume's time after a guest wrote to it. For files, listings show the time of the last change."""
     storage, name = volume_names.split(volid)
     place = Place(world, node, storages.all_storages(world)[storage])
     if storages.in_folder(place.storage) and (found := find(place, name)):
@@ -139,12 +139,12 @@ def next_name(place: Place, vmid: int, form: str) -> str:
 
 
 def full_name(place: Place, vmid: int, stem: str, form: str) -> str:
-    """A volume's name as the storage writes it: with folder and ending only where it keeps files."""
+    """Return a volume's full name, which has a directory and an extension only on file storages."""
     return f"{vmid}/{stem}.{form}" if storages.in_folder(place.storage) else stem
 
 
 def default_format(storage: Storage, wanted: str = "") -> str:
-    """The wanted format where the storage has it, else its own."""
+    """Return the requested format if the storage supports it, and otherwise its default."""
     return wanted if wanted in FORMATS.get(storage.type, ("raw",)) else "raw"
 
 
@@ -201,7 +201,7 @@ def resize(place: Place, volume: Volume, size_bytes: int, log: Log) -> None:
 
 
 def set_used(place: Place, volume: Volume, used_bytes: int) -> None:
-    """A disk image takes so many bytes from now on, even if its storage has fewer."""
+    """Set the space that a disk image uses, even beyond the capacity of its storage."""
     volume.used_bytes, files = used_bytes, place.node.files
     where = volume_names.path(place.storage, volume.name)
     if storages.in_folder(place.storage) and files.is_file(where):
@@ -209,7 +209,7 @@ def set_used(place: Place, volume: Volume, used_bytes: int) -> None:
 
 
 def remove(place: Place, name: str, log: Log) -> None:
-    """Remove a volume; one that is not there is no error for a storage in a folder. Raises ApiError."""
+    """Remove a volume. On a directory storage, a missing volume is not an error. Raises ApiError."""
     parsed = volume_names.parse(place.storage, name)
     where = volume_names.path(place.storage, name)
     if parsed.content == "images":
@@ -219,7 +219,7 @@ def remove(place: Place, name: str, log: Log) -> None:
 
 
 def reassign(place: Place, name: str, vmid: int) -> Volume:
-    """Make a disk image another VM's; its name says so. Raises ApiError."""
+    """Rename a disk image so that it belongs to another VM. Raises ApiError."""
     volume = rename(place, name, next_name(place, vmid, volume_names.parse(place.storage, name).format))
     volume.vmid = vmid
     return volume
@@ -241,9 +241,9 @@ def rename(place: Place, name: str, new: str) -> Volume:
 
 
 def copy(source: Place, volume: Volume, target: Place, name: str, log: Log) -> Volume:
-    """Copy a disk image to a new one. Returns the one that stays behind. Raises ApiError.
+    """Copy a disk image, and return the object for the original. Raises ApiError.
 
-    `volume` itself is the new one from now on, so that a guest that runs on it goes on there.
+    `volume` itself becomes the copy, so that a running guest continues on it.
     """
     require_room(target, volume)
     made, left = allocate(target, volume.vmid, name, volume.size_bytes, log), replace(volume)
@@ -343,7 +343,7 @@ def _overcommitted(place: Place) -> str:
 
 
 def _reserve(place: Place, volume: Volume, log: Log) -> None:
-    """A thin volume needs no more than that its pool is not full."""
+    """Reserve space. A thin volume requires only that its pool is not full."""
     is_thick = storages.is_thick(place.storage)
     needed = storages.reserved_bytes(volume.size_bytes) if is_thick else max(1, volume.used_bytes)
     _need_space(place, needed, volume.name, log)
