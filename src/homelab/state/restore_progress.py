@@ -10,7 +10,7 @@ from homelab.state.journal import RESTORED, RESTORING, Journal, JournalEntry
 
 STEP = "restore-step"
 START_S = 120
-"""How long Proxmox may take to start a VM after Step.TAKEN was recorded."""
+"""How long Proxmox may take to start a VM after RestoreStep.TAKEN was recorded."""
 ROUNDING_S = 5
 """A boot time computed from the uptime is late by the time that reading the VM takes."""
 RECENT_S = 1800

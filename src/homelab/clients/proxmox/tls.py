@@ -56,7 +56,7 @@ def parse_fingerprints(pem: str) -> frozenset[str]:
 
 
 class KnownCertificates(Protocol):
-    """Stores one trusted certificate for each address, as its SHA-256 fingerprint. See trust.Identities."""
+    """Stores one trusted certificate for each address, as its SHA-256 fingerprint. See TrustManager."""
 
     def certificate(self, host: str, port: int, *, is_confirmed: bool = False) -> str | None: ...
 

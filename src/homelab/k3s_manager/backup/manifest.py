@@ -61,7 +61,7 @@ class VolumeRecord(NamedTuple):
 
     name: str
     claim: str
-    """The claim as NAMESPACE/NAME or, for the kind OF_POD, the pod."""
+    """The claim as NAMESPACE/NAME or, for the kind POD_HOST_PATH, the pod."""
     kind: str
     """The volume source, such as hostPath, local, nfs or csi."""
     node: str

@@ -41,7 +41,7 @@ def is_node_healthy(node: K3sNode) -> bool:
 
 
 def read_unhealthy(servers: ServerPool, nodes: Sequence[K3sNode], except_name: str = "") -> str:
-    """Query etcd for its members, if the cluster has etcd, and describe what is unhealthy (see what_is_missing)."""
+    """Query etcd for its members, if the cluster has etcd, and describe what is unhealthy."""
     has_etcd = any(node.is_etcd for node in nodes)
     return describe_unhealthy(nodes, servers.ask(K3sServer.etcd_members) if has_etcd else (), except_name)
 

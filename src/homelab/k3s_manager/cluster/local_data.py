@@ -293,7 +293,7 @@ def _describe_volume(volume: KubeObject) -> str:
 
 
 class DataSurvival(NamedTuple):
-    """What happens to a VM's data; the default is that the VM is deleted. The fields are the arguments of `assess`."""
+    """What happens to a VM's data. By default, the VM is deleted. The fields are arguments of `assess_data_loss`."""
 
     kept: Sequence[str] = ()
     may_move: bool = False

@@ -173,7 +173,7 @@ def _guess_host_paths(shell: Shell, large: Collection[str], moved: Collection[st
     """Return the directories that count as workload data while the cluster is unreachable.
 
     These are the saved host paths of pods, and the directories with files that are at the top level, in /root, in
-    PLACES_OF_APPS, or too `large` for the copy of /home. One that holds any of the `moved` is never returned.
+    KNOWN_WORKLOAD_DIRS, or too `large` for the copy of /home. One that holds any of the `moved` is never returned.
     """
     root = SudoRunner(shell)
 

@@ -54,7 +54,7 @@ def _format_release(release: tuple[int, int]) -> str:
 
 
 def check_clock(pve: Proxmox, node: str, clock: Clock) -> Problem | None:
-    """Return a warning if the host's clock differs from this machine's by MOST_SKEW_S or more."""
+    """Return a warning if the host's clock differs from this machine's by MAX_SKEW_S or more."""
     before = clock.now()
     host_time = pve.host_time(node)
     ahead_s = max(host_time - clock.now(), 0.0) + min(host_time + 1 - before, 0.0)
