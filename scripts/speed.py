@@ -16,7 +16,7 @@ from support.scenarios.one_host import later_blocks
 
 TIMES = 7
 TWO_SERVERS = 3
-"""How a run ends that leaves the cluster with two servers, until the third one joins."""
+"""The exit code of a run that leaves the cluster with two servers until the third one joins."""
 BARE_SCRIPT = """\
 import os
 from proxmoxer import ProxmoxAPI
@@ -27,7 +27,7 @@ api = ProxmoxAPI(host, port=int(os.environ["PROXMOX_PORT"]), user=user, token_na
                  verify_ssl=os.environ["PROXMOX_CA_BUNDLE"])
 print(len(api.cluster.resources.get(type="vm")))
 """
-"""What a person's own script would do at least."""
+"""The least that a user's own script would do."""
 
 
 @dataclass(frozen=True, slots=True)

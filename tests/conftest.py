@@ -23,7 +23,7 @@ settings.register_profile("thorough", settings.get_profile("steady"), max_exampl
 settings.load_profile("steady")
 """No property-based test depends on how busy the machine is. `--hypothesis-profile thorough` tries more examples."""
 os.umask(0o077)
-"""As somebody has it who writes a `.env`: homelab warns of one that others may read."""
+"""Keeps each `.env` private, because homelab warns about one that others can read."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -26,7 +26,7 @@ from pvelab.workstation.invocation import NEEDS_LINUX, homelab_command, is_on_li
 
 PACES = {"demo": spec.PACE_DEMO, "test": spec.PACE_TEST, "real": 1.0}
 KEPT = ("PATH", "SHELL", "USER", "LANG", "TERM", "TMPDIR", "VIRTUAL_ENV", "PYTHONPATH")
-"""Of the person's own environment; the rest may hold settings, proxies and keys for other machines than the lab's."""
+"""The variables that commands inherit. Others might hold settings, proxies or keys for real machines."""
 LIST_COLUMNS, LIST_INDENT = 110, " " * 6
 USAGE_ERROR = 2
 NOT_FOUND = 127

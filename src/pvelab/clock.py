@@ -15,7 +15,7 @@ from typing import Protocol
 
 Callback = Callable[[], Awaitable[None] | None]
 in_background: ContextVar[bool] = ContextVar("in_background", default=False)
-"""Set in a task that nobody waits for: its sleeping does not move time, it ends when time has passed."""
+"""Set in background tasks, whose sleeps do not advance the clock but wait until it has advanced."""
 
 
 class SharedClock(Protocol):
@@ -47,11 +47,11 @@ class LabClock:
         self._handles: set[asyncio.TimerHandle] = set()
         self._is_in_past = False
         self.failures: list[Exception] = []
-        """What callbacks raised; the fault is the lab's own."""
+        """The exceptions from callbacks, which are bugs in the emulator."""
         self.behind_s = 0.0
-        """How long ago the lab lives now; 0 but in the past."""
+        """How far the clock is in the past, or 0 in the present."""
         self.settled: Callable[[], Awaitable[None]] | None = None
-        """Waits for what takes real time although the lab's time is shared."""
+        """Waits for work that takes real time even with a shared clock."""
         self.timer: Callable[[float], Future[None]] | None = None
         """Set by a benchmark that moves the shared time itself, so that delays overlap. It also times `take`."""
         if shared:

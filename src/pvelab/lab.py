@@ -45,13 +45,13 @@ __all__ = [
     "SeedFailed",
     "nodes_called",
 ]
-"""What programs and tests that use a lab need; the rest of the package is its inside."""
+"""The public interface for tests and programs. The rest of the package is internal."""
 
 T = TypeVar("T")
 _LEAST_PATIENCE_S = 2.0
-"""Real seconds that wait_until waits at least where time is real."""
+"""The shortest real time after which wait_until gives up, if the clock is not shared."""
 _LOOK_EVERY_S = 0.25
-"""Lab seconds between two looks of wait_until."""
+"""The polling interval of wait_until, in simulated seconds."""
 
 
 class LabBroken(Exception):
@@ -68,7 +68,7 @@ class Lab:
     _guests: ClassVar[type[Guests]] = Guests
     """What runs in the VMs; the project's tests also put real Linux there."""
     _patience_s: ClassVar[float] = 60.0
-    """Real seconds after which something the lab does on its own loop is taken for stuck."""
+    """The real time after which a call on the emulator's event loop counts as stuck."""
 
     def __init__(
         self,

@@ -84,7 +84,7 @@ class Site:
     k3s_settings: dict[str, object] = field(default_factory=dict)
     """What all of them have in their config.yaml."""
     names_ca: bool = True
-    """Does the ready `.env` say which CA signs the nodes' certificates?"""
+    """Whether the generated `.env` names the CA of the nodes' certificates."""
     _hooks: SshHooks = field(init=False)
     _before_reinstall: tuple[LabSpec, Identity] | None = None
     _exits: AsyncExitStack = field(default_factory=AsyncExitStack)

@@ -9,16 +9,16 @@ from dataclasses import dataclass, replace
 from pvelab.proxmox.formats import DNS_LABEL
 
 PACE_TEST = 0.008
-"""Real seconds per lab second in tests: a first boot of 25 s takes 0.2 s."""
+"""Real seconds per simulated second in tests: a first boot of 25 s takes 0.2 s."""
 PACE_DEMO = 0.12
-"""Real seconds per lab second when somebody watches: a whole fresh run takes 10 to 20 s."""
+"""Real seconds per simulated second in the demo: a whole fresh run takes 10 to 20 s."""
 
 PVE_VERSIONS = ("9.2", "8.4", "8.2")
 GIB = 1 << 30
 DAY_S = 86_400
 
 IMAGE_BYTES = 7 * GIB // 2
-"""The disk in the cloud image."""
+"""The virtual disk size of the cloud image."""
 IMAGE_NAME = "noble-server-cloudimg-amd64.img"
 K3S_VERSION = "v1.33.5+k3s1"
 K3S_RELEASES = (
@@ -30,9 +30,9 @@ K3S_RELEASES = (
 The second line is for upgrades: the last release with etcd 3.5, and the newest ones.
 """
 MOST_NODES = 32
-"""What Proxmox VE supports in one cluster."""
+"""The largest cluster that Proxmox VE supports."""
 MOST_SERVERS = 7
-"""More k3s servers outside the lab does not make."""
+"""The largest number of external k3s servers."""
 
 
 class NoSuchVersion(ValueError):
@@ -70,10 +70,10 @@ class NodeSpec:
 
 
 LOCAL = StorageSpec("local", "dir", ("iso", "vztmpl", "backup"), 94 * GIB, path="/var/lib/vz")
-"""As the installer leaves it: neither disks of VMs, nor images to import, nor snippets."""
+"""The installer's default, which allows no VM disks, import images or snippets."""
 LOCAL_LVM = StorageSpec("local-lvm", "lvmthin", ("images", "rootdir"), 340 * GIB)
 VMDATA = StorageSpec("vmdata", "dir", ("images", "rootdir"), 200 * GIB, path="/mnt/pve/vmdata")
-"""A second disk, as `Directory` of the web interface makes it a storage."""
+"""A second disk, added as a `Directory` storage in the web interface."""
 LOCAL_ZFS = StorageSpec("local-zfs", "zfspool", ("images", "rootdir"), 460 * GIB)
 
 PVE1 = NodeSpec("pve1", 4, 16_384, (LOCAL, LOCAL_LVM), ("vmbr0", "vmbr1"), disk_storage="local-lvm")

@@ -110,7 +110,7 @@ class Arena:
         outside = self.lab.k3s_servers
         self._silenced = [name for name in control_plane(self.lab) if name not in outside]
         for name in self._silenced:
-            self._type(name, "systemctl stop k3s || true")  # a VM made anew bears the name of a server and has no k3s
+            self._type(name, "systemctl stop k3s || true")  # a recreated VM has a server's name, but no k3s
         for name in outside:
             self.lab.fault("server-off", machine=name)
         self.lab.fault("other-cluster")

@@ -42,7 +42,7 @@ ODD: tuple[Any, ...] = (
     "\u0000",
     "\ud800",
 )
-"""What stands in the place of a value; some of it is of the right type, and senseless."""
+"""Replacement values. Some have the right type but make no sense."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,7 +28,7 @@ _SET_ASIDE = re.compile(r"/(db\.before|etcd-old)-")
 _KEPT_SNAPSHOT = "/k3s/server/db/snapshots/homelab-"
 """Saved before a server leaves etcd. Any server may keep it."""
 _UNPACKED = "/var/lib/rancher/k3s/data/"
-"""k3s unpacks itself there for each release. The lab's does so only where one of its commands needs that."""
+"""k3s unpacks each release here. The emulated k3s does so only when one of its commands needs it."""
 
 
 def macs(lab: Lab) -> dict[str, str]:
@@ -114,7 +114,7 @@ def _plain(option: str, text: str, known: Mapping[str, str], names: Mapping[str,
     if option in _CHANCE:
         return "(any)"
     text = _MAC.sub(lambda mac: known.get(mac[0], "new MAC"), _owned(text, names))
-    if option == "description":  # a run that goes on writes the same lines in another order
+    if option == "description":  # a resumed run writes the same lines in another order
         text = "\n\n".join(sorted(text.split("\n\n")))
     text = _GENERATION.sub("UUID", _CLUSTER.sub("HASH", _TIME.sub("TIME", text)))
     return _HOST_KEY.sub("UUID: KEY", _BOOT_ID.sub("UUID", text))

@@ -33,13 +33,13 @@ EFFECTS = {
     "disk-full": "all",
     "power-loss": "all",
 }
-"""What the lab's fault `on` does, each with the wire that it is for."""
+"""The effects of the emulator's fault `on`, each with the transport to which it applies."""
 ON_TASKS = ("task-error", "task-never-ends")
 LONGEST_LAB_S = 3 * 3600.0
 PATIENCE = {"hang": 0.04, "task-never-ends": 0.002}
-"""Of the real time that a request may take, this part is waited. A command waits for its task, up to many minutes."""
+"""The fraction of a request's real timeout to wait for. A command may wait many minutes for its task."""
 COMES_WITHIN_S = {"power-loss": 31.0}
-"""What happens later than the request that brings it on may come when the run has ended."""
+"""The delays of effects that may occur only after the run has ended."""
 _CLUSTER_WIDE = re.compile(r"/(cluster|access|pools)\b")
 _STARTS_TASK = re.compile(r"(POST|PUT|DELETE) /nodes/.*|(qm|pvesh) (create|destroy|start|stop|resume|resize|set)\b.*")
 _PLAIN_WORD = re.compile(r"[a-z][\w-]*")

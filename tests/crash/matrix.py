@@ -16,9 +16,9 @@ from crash.stories import Story
 
 SETTLED_S = 90.0
 PAUSE_S = {Moment.BEFORE: 45.0, Moment.AFTER: 45.0, Moment.DURING: 1.0}
-"""Lab seconds until somebody runs it again: during a task that task still goes on then."""
+"""Simulated seconds until the run is repeated. After a kill during a task, that task is still running by then."""
 ANOTHER_MACHINE_S = 31 * 60.0
-"""After that long a killed run is taken for ended by other machines, too."""
+"""After this time, other machines also consider a killed run to be over."""
 RETRY_HINT = re.compile(r"(?:run|try|command)\s+again", re.IGNORECASE)
 RUNS_AGAIN = 2
 NEVER_SAID = ("Traceback (most recent call last)", "internal error in homelab")

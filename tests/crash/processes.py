@@ -22,9 +22,9 @@ SOURCES = Path(__file__).resolve().parents[2] / "src"
 TESTS = Path(__file__).resolve().parents[1]
 KILLED = -signal.SIGKILL
 LONGEST_S = 120.0
-"""Real seconds after which a run is ended that does not end."""
+"""The time limit of a run in real seconds."""
 LONGEST_LAB_S = 14 * 86_400.0
-"""Lab seconds after which a run is ended that does not end."""
+"""The time limit of a run in simulated seconds."""
 
 
 class Endless(AssertionError):
@@ -61,7 +61,7 @@ class ClockServer:
         self._face = face_of(self.path, clock.now())
         clock.subscribe(lambda: FACE.pack_into(self._face, 0, clock.now()))
         self.latest = float("inf")
-        """The lab time at which nobody waits any more."""
+        """The simulated time at which all waiting is aborted."""
         served = self
 
         class Serve(socketserver.StreamRequestHandler):
@@ -99,7 +99,7 @@ class Tool:
         self._channel: socket.socket
         self._lines: TextIO
         self._run: int | None = None
-        """The run that goes on, as a file descriptor: a process id may be another's by the time it is used."""
+        """The current run, as a file descriptor, because its process ID could be reused."""
         self._lock = threading.Lock()
 
     def start(self) -> None:

@@ -17,7 +17,7 @@ AGENT_NODE, AGENT_VMID, AGENT = "pve3", "102", "k3s-vm-pve3"
 FILE = "FILE"
 """In a command, it stands for the newest backup."""
 ONE_DISK = {"disks": 1}
-"""VMs of earlier versions: they get a data disk before a new system."""
+"""VMs of earlier versions, which get a data disk before they are rebuilt."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,9 +89,9 @@ NO_BUS = "org.freedesktop.DBus.Error.FileNotFound: Failed to connect to socket /
 NO_KVM = {"text": "start failed: QEMU exited with code 1", "log": "kvm: CPU model 'host' requires KVM or HVF"}
 """Two reasons why a host starts no VM, in the words of its tasks."""
 DAMAGED = _fault("on", do="error", command="du -sxB1", status=1, text="du: Input/output error")
-"""The k3s data of a VM with one disk cannot come along: if that is allowed, it leaves the cluster and joins anew."""
+"""The k3s data of a single-disk VM cannot be preserved. If data loss is allowed, it joins as a new node."""
 NO_BOOT = (*_fault("pod-on", node="k3s-vm-pve3", kind="local-path"), *_fault("broken-system", vm="k3s-vm-pve3"))
-"""The VM has a volume, and its system no longer boots: the new one reads the old disk."""
+"""The VM has a volume and its OS no longer boots, so the new OS reads the old disk."""
 STOP_FIRST_VM = "pvesh create /nodes/pve1/qemu/100/status/stop"
 _RESTORE = Story(
     "restore",
@@ -109,7 +109,7 @@ _RENEW = Story(
     faults=_fault("image-renewed", days=30),
     lasts=True,
 )
-"""A VM with files of its own on the system disk keeps that, and gets updates of its packages."""
+"""A VM with user files on its OS disk keeps that disk, and gets package updates."""
 
 _ALL = (
     Story("stuck", "stopped"),

@@ -20,7 +20,7 @@ ELSEWHERE = (
 )
 
 EACH_WHILE_BROKEN = 36
-"""Every so-many-th point of a story in which something stays broken; `scripts/bench --crash-matrix` has all."""
+"""The sampling interval for scenarios with a lasting fault. `scripts/bench --crash-matrix` tries every point."""
 
 
 @cache

@@ -11,7 +11,7 @@ from crash.stories import STORIES
 
 KNOWN = known_failures()
 SAMPLED = [("stuck", "auto", 146), ("stuck", "ssh", 146), ("no-bus", "auto", 298), ("led-elsewhere", "auto", 298)]
-"""Of all faults of a story every so-many-th is tried here, `scripts/bench --fault-matrix` tries all."""
+"""Each scenario with its transport and sampling interval. `scripts/bench --fault-matrix` tries every fault."""
 
 
 @pytest.mark.parametrize(("story", "via", "each"), SAMPLED)

@@ -49,9 +49,9 @@ class WorldRun:
     _deleted_at: dict[str, list[float]] = field(default_factory=dict)
     _parked: set[str] = field(default_factory=set)
     _owed: dict[str, str] = field(default_factory=dict)
-    """VMs that were there before a run that was killed; the next one has to see to them."""
+    """The VMs that existed before a killed run, which the next run must account for."""
     _killed_with: set[str] = field(default_factory=set)
-    """The faults of runs that were killed since one last ended by itself."""
+    """The faults of the runs that were killed since the last one that finished."""
 
     def problems(self) -> list[str]:
         """Everything that went wrong."""
@@ -339,7 +339,7 @@ BY_HAND = {
     Condition.MANAGED: "pvesh create /cluster/ha/resources --sid vm:{0}",
     Condition.UNFINISHED: "qm set {0} --tags 'homelab;homelab-unfinished'",
 }
-"""What a person types to bring a VM into a condition."""
+"""The command that puts a VM into each condition."""
 STAYS_ON = frozenset({Condition.HEALTHY, Condition.PAUSED, Condition.IO_ERROR})
 
 

@@ -191,7 +191,7 @@ FAULTS: Mapping[str, tuple[str, Mapping[str, str]]] = {
 OUTAGES = ("node-down", "cut-off", "no-quorum")
 CANNOT_START = frozenset({"no-bus", "no-kvm"})
 LASTING = sorted({*CANNOT_START, LED_ELSEWHERE})
-"""Faults that are there for some time: a run that is killed meanwhile is done again with the same fault."""
+"""Persistent faults. A killed run is repeated with the same fault."""
 VIAS = ("api", "ssh", "auto")
 
 

@@ -11,7 +11,7 @@ from pvelab.lab import Lab
 
 PATIENCE_S = 20.0
 TRIES = 3
-"""On a busy machine ssh has stood still now and then before it said anything."""
+"""On a busy machine, ssh occasionally stalls before it prints anything."""
 CONFIG = """
 BatchMode yes
 IdentityFile {key}

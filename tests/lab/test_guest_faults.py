@@ -17,7 +17,7 @@ from pvelab.network.addresses import SSH_PORT
 from pvelab.proxmox.state import World
 
 NAME = "k3s-vm-pve3"
-"""A VM that is there and no member yet."""
+"""An existing VM that has not joined yet."""
 TOKEN = "/var/lib/rancher/k3s/server/token"
 PREPARING = "starting kubernetes: preparing server: "
 

@@ -20,7 +20,7 @@ OF_THE_SCHEMA = re.compile(
     r"property is |type check |value must |value does not |value may only |invalid format - |' does not have a value"
     r"|unable to parse option|not enough arguments|too many arguments"
 )
-"""The words of refusals that the schema alone decides; others depend on what there is."""
+"""The errors that follow from the schema alone. Others depend on the state."""
 TOKENS_OF_A_USER = "access.token_list"
 """Its path has two placeholders and is not in the extract."""
 

@@ -11,7 +11,7 @@ from real.guests import RealGuests
 from support.clock import SteppingClock
 
 PACE = 0.2
-"""Of what stays emulated: Proxmox' tasks, and k3s."""
+"""The pace of the parts that stay emulated: Proxmox tasks and k3s."""
 
 
 class RealClock(SteppingClock):

@@ -79,7 +79,7 @@ _WITH_VERBS = frozenset({"apt-get", "apt-mark", "cloud-init", "hostnamectl", "ip
 _STARTERS = frozenset({"env", "flock", "sudo", "systemd-run", "timeout", "xargs"})
 """Programs whose further words are another command."""
 _OF_THE_LAB = re.compile(r"k3s|kubectl|pvelab-")
-"""These are the lab's own in both guests."""
+"""These commands are emulated in both guests."""
 
 
 def untried(commands: Iterable[Sequence[str]]) -> list[str]:

@@ -23,7 +23,7 @@ UNSAID = re.compile(
     r"|Containerd is now|Managed etcd cluster|Reconciling bootstrap|Waiting to retrieve kube-proxy"
     r'|Running load balancer|Adding member|Applying CRD|Unknown flag --cluster-init)|\{"level":"(info|warn)"'
 )
-"""What k3s and etcd tell of their progress, and the lab does not."""
+"""Progress messages of k3s and etcd that the emulator omits."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 
 LOOK_AGAIN_S = 0.003
 LONGEST_S = 2.0
-"""Real seconds after which time passes although somebody still works."""
+"""Real seconds after which the clock advances even if a thread is still busy."""
 NOISE_S = 0.000_05
 """Processor time that does not count as work: two clocks cannot be read at the same moment."""
 

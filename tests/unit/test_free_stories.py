@@ -23,7 +23,7 @@ ALLOWED = {
 ABOUT_IMPORTS = "test_promise_python.py"
 """Its subject is what people's scripts import from the tool."""
 LOOKS_INSIDE = "look"
-"""The method of Lab that hands out its memory."""
+"""The method of Lab that exposes its internal state."""
 
 
 def taken(path):

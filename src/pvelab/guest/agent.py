@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 _FIRST_PID = 1400
 _TRUNCATED_BYTES = 16 << 20
 _AS_PERL_SHOWS = "latin-1"
-"""Proxmox takes the bytes for characters, each by itself."""
+"""Proxmox treats each byte as one character."""
 _STATISTICS = ("rx-bytes", "rx-dropped", "rx-errs", "rx-packets", "tx-bytes", "tx-dropped", "tx-errs", "tx-packets")
 
 

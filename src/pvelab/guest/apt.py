@@ -31,14 +31,14 @@ VERSIONS = {
     "keepalived": "1:2.2.8-1build2",
     "sysstat": "12.6.1-2",
 }
-"""The packages that there are; some are newer than those of the image."""
+"""The available packages. Some are newer than those in the image."""
 NEW_KERNEL = "linux-image-6.8.0-84-generic"
 """What the newer version of KERNEL needs in addition."""
 AUTOMATIC = "/var/lib/apt/extended_states"
 REBOOT_REQUIRED = "/run/reboot-required"
 LOCK = "/var/lib/dpkg/lock-frontend"
 UPDATES = "/var/lib/dpkg/updates"
-"""Has files with numbers as names where dpkg was cut off, as by a power cut."""
+"""Contains numbered files if dpkg was interrupted, for example by a power cut."""
 LISTS = "/var/lib/apt/lists/archive.ubuntu.com_ubuntu_dists_noble_InRelease"
 ARCHIVE = "http://archive.ubuntu.com/ubuntu"
 UPDATE_S, WORK_S, OFFLINE_S = 4.0, 8.0, 10.0

@@ -26,7 +26,7 @@ class Pace:
 FIRST_BOOT = Pace(network_s=12.0, sshd_s=20.0, final_s=25.0)
 LATER_BOOT = Pace(network_s=6.0, sshd_s=10.0, final_s=12.0)
 AGENT_S = 3.0
-"""From sshd until udev starts the guest agent at a later boot, because its port is there."""
+"""At later boots, the time from the start of sshd until udev sees the guest agent's port and starts the agent."""
 
 
 @dataclass(slots=True, eq=False)

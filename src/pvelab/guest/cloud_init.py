@@ -40,7 +40,7 @@ _KNOWN = frozenset(
     | {"package_update", "package_upgrade", "packages", "runcmd"}
 )
 _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
-"""libyaml's where it is: a cluster of guests reads a dozen documents at each beginning."""
+"""Uses libyaml if it is available, because a cluster of guests parses a dozen documents at each start."""
 
 
 # --- the documents ---

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 BYTES_PER_S = 100e6
 _NOTICED_S = 0.1
-"""Shorter copies are put together before time passes for them."""
+"""Shorter copies are accumulated before the clock advances."""
 _RSYNC_OPTIONS = (
     *("numeric-ids", "delete", "delete-excluded", "exclude=", "exclude-from=", "from0", "include="),
     *("existing", "update", "backup", "suffix="),

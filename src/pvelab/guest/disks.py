@@ -113,7 +113,7 @@ class Devices:
     root: FileSystem
     disks: dict[str, Plugged] = field(default_factory=dict)
     on_write: Callable[[Volume, int], None] = lambda _volume, _size_bytes: None
-    """Told how many bytes more the guest has on a disk."""
+    """Called with the number of bytes that the guest has added to a disk."""
     _shown: FileSystem = field(init=False)
 
     def __post_init__(self) -> None:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 CLIENT_PORT = 2379
 ETCD_PORTS = (CLIENT_PORT, PEER_PORT)
-"""Both want a certificate of whoever asks; without a quorum the first accepts connections and never answers."""
+"""Both require a client certificate. Without quorum, the first accepts connections and never responds."""
 DISCARD_PORT = 9
 """Nothing listens there."""
 _SILENCE_S = 60.0

@@ -73,7 +73,7 @@ class Guests:
     """Implements GuestSide. The sets name VMs that a fault has hit, or ALL."""
 
     can_live_in_the_past: ClassVar[bool] = True
-    """May a seed build its world days ago, where time passes at once?"""
+    """Whether a seed may build its state in the simulated past, where waits take no time."""
 
     clock: LabClock
     network: Network
@@ -83,7 +83,7 @@ class Guests:
     stuck: set[str] = field(default_factory=set)
     stuck_when_new: set[str] = field(default_factory=set)
     broken: set[Disk] = field(default_factory=set)
-    """Systems that no longer boot."""
+    """The OS disks that no longer boot."""
     silent: set[str] = field(default_factory=set)
     crashing: set[str] = field(default_factory=set)
     world: World = field(init=False)
@@ -92,9 +92,9 @@ class Guests:
     ailments: Ailments = field(default_factory=Ailments)
     _leases: Leases = field(init=False)
     _disks: dict[Volume, Disk | DataDisk] = field(default_factory=dict)
-    """What is on each volume: a VM that gets another one finds another system, and its own when that is put back."""
+    """The content of each volume, so that swapping a VM's disk swaps its OS."""
     _saved: dict[tuple[Volume, str], Disk | DataDisk | None] = field(default_factory=dict)
-    """The same at each snapshot."""
+    """The content of each volume at each snapshot."""
     _inside: dict[int, Inside] = field(default_factory=dict)
     _outside: dict[str, Outsider] = field(default_factory=dict)
     _guest_listeners: GuestListeners = field(default_factory=GuestListeners)
@@ -208,7 +208,7 @@ class Guests:
             raise AgentSilent
         return inside.agent.ask(command, params)
 
-    # --- what the lab's other rooms ask ---
+    # --- used by other parts of the emulator ---
 
     def break_system(self, vm: Vm) -> None:
         """Make the OS on the VM's boot disk unbootable."""

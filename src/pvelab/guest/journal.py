@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 _KEPT_ENTRIES = 5000
 _MICROSECOND = 1e-6
-"""To which journald knows the time."""
+"""The resolution of journald's timestamps."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -127,17 +127,17 @@ class GuestMachine:
     is_paused: bool = False
     has_sshd: bool = False
     name: str = ""
-    """As faults name it: its VM, or the host name of a server outside."""
+    """The name by which faults select it: that of its VM, or the host name of an external server."""
     crashes_k3s: Callable[[], bool] = lambda: False
     """A fault: does k3s of this machine end at once whenever it is started?"""
     sshd_restarted: Callable[[], None] = lambda: None
-    """Has sshd read its host key again; connections that are open go on."""
+    """Makes sshd reload its host key, without closing open connections."""
     installing: str = ""
     """The process that installs packages and holds dpkg's lock."""
     has_pods: bool = False
-    """Did k3s start any? They go on when it stops."""
+    """Whether k3s has started any pods. They keep running when it stops."""
     locks: dict[str, asyncio.Lock] = field(default_factory=dict)
-    """Those of flock, by file."""
+    """The locks of flock, by file."""
     sysctls: dict[str, str] = field(default_factory=dict)
     cloud_init: CloudInit = field(default_factory=CloudInit)
     is_off: asyncio.Event = field(default_factory=asyncio.Event)

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 FSTAB = "/etc/fstab"
 BY_UUID = "/dev/disk/by-uuid/"
 FAILED = 32
-"""How mount and umount end when the kernel refuses."""
+"""The exit code of mount and umount if the kernel refuses."""
 _DEVICE_TIMEOUT_S = 90.0
 _DMESG = "\n       dmesg(1) may have more information after failed mount system call."
 _UNREADABLE = """Warning: could not erase sector 2: Input/output error

@@ -25,7 +25,7 @@ _MISSING = {
     "disable": ("Failed to {0} unit: Unit file {1} does not exist.", 1),
     "cat": ("No files found for {1}.", 1),
 }
-"""What is said of a unit that there is not, and the exit code."""
+"""The message and exit code for a unit that does not exist."""
 _POLL_S = 1.0
 _SHUTDOWN_S = 2.0
 _PATIENCE_S = 3600.0
@@ -33,7 +33,7 @@ _DEVICE_TIMEOUT_S = 90.0
 """How long systemd waits for a device that a unit is bound to, as the guest agent to its port."""
 _LACKS_OTHER = "A dependency job for {} failed. See 'journalctl -xe' for details."
 _PODS = "kubepods.slice"
-"""Stopped, its containers end at once in the lab; their shims stay."""
+"""In the emulator, stopping this slice ends its containers at once, but not their shims."""
 _NEEDS_ROOT = ("start", "stop", "restart", "reset-failed", "enable", "disable", "daemon-reload")
 
 

@@ -25,14 +25,14 @@ _EXEC_FAILED = 203
 _STATUSES = {0: "SUCCESS", 1: "FAILURE", 2: "INVALIDARGUMENT", _EXEC_FAILED: "EXEC"}
 """The names that systemd has for exit codes."""
 _SECTIONS = {"WantedBy": "Install"} | dict.fromkeys(("BindsTo", "Description", "RequiresMountsFor", "Wants"), "Unit")
-"""Where the options belong that are none of [Service]; elsewhere systemd ignores them."""
+"""The sections of options outside [Service]. systemd ignores an option in the wrong section."""
 _LOOK_FOR_DEVICE_S = 1.0
 ENDING_S = 0.5
-"""How long a program takes to end when it is told to. Source: the recording k3s.restarts.stopping."""
+"""How long a program takes to stop. Source: the recording k3s.restarts.stopping."""
 _SERVER_ENDING_S = 3.0
 """The same for a k3s server, which closes its datastore."""
 _PODS_ENDING_S = 90.0
-"""How long a shutdown waits for containerd's shims, which do not end when they are told to."""
+"""How long a shutdown waits for containerd's shims, which ignore the request to stop."""
 
 
 class NoSuchUnit(Exception):
@@ -81,7 +81,7 @@ class Unit:
     sub: str = "dead"
     result: str = "success"
     restarts: int = 0
-    """How often it was started again by itself, until the next start by hand."""
+    """The number of automatic restarts since the last manual start."""
     is_counted_anew: bool = False
     """Does its next start set `restarts` to 0? Not after a stop between two attempts, in systemd up to 255."""
     exit_status: int = 0
@@ -90,7 +90,7 @@ class Unit:
     """Identifies its last start; empty if it has not been started since the boot, or lacked what it needs."""
     run: Run | None = None
     is_waiting: bool = False
-    """Is its start held up by a disk that is not there?"""
+    """Whether its start is waiting for a missing disk."""
     lacks_mount: bool = False
     """Did its last start fail because something could not be mounted?"""
     starts_next: bool = False
@@ -164,7 +164,7 @@ class Systemd:
     units: dict[str, Unit] = field(default_factory=dict)
     power_off: Callable[[], None] | None = None
     reboot: Callable[[], None] | None = None
-    """Has the machine start anew without a word to what gives it power, such as Proxmox; None: the lab cannot."""
+    """Reboots the machine from inside, unnoticed by Proxmox. None if that is not supported."""
     fstab: list[Line] = field(default_factory=list)
     """As it was at the boot or when systemd was last reloaded."""
     is_shutting_down: bool = False

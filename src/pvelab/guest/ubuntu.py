@@ -14,7 +14,7 @@ from pvelab.network.machines import Account
 from pvelab.shell.files import FileSystem, Mounted
 
 SYSTEM_BYTES = 1_900 << 20
-"""What the image's own files take, of which the lab keeps only a few."""
+"""The space used by the image's files, of which only a few are emulated."""
 LEAST_BYTES = 3 << 30
 """The size of the image's own file system; it grows to that of its disk at each boot."""
 HOST_KEY = "/etc/ssh/ssh_host_ed25519_key"

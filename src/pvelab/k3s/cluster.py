@@ -43,7 +43,7 @@ ETCD_STOPPED = "etcdserver: server stopped"
 API_NOT_READY = "apiserver not ready"
 """What a server answers in the first seconds of its start."""
 PREPARING = "starting kubernetes: preparing server: "
-"""Before every reason for which a server does not start."""
+"""The prefix of every startup error of a server."""
 _WAITING = "Waiting to retrieve agent configuration; server is not ready: "
 _CONFIG = f"{_WAITING}failed to retrieve configuration from server: "
 UNAVAILABLE = f"{_CONFIG}https://127.0.0.1:6444/v1-k3s/config: 503 Service Unavailable"
@@ -148,23 +148,23 @@ class Cluster:
     starting: set[str] = field(default_factory=set)
     """Addresses of servers whose port is open, and whose Kubernetes API is not up yet."""
     cast_out: set[str] = field(default_factory=set)
-    """Addresses of servers that etcd has removed and whose k3s goes on, without an etcd of its own."""
+    """The addresses of servers that were removed from etcd while their k3s keeps running."""
     kubelet_listeners: list[Callable[[], None]] = field(default_factory=list)
-    """Told when a kubelet has started: its Node may look as it did before."""
+    """Called when a kubelet starts, which may not change its Node."""
     lease_holders: list[Callable[[], None]] = field(default_factory=list)
-    """Told when etcd has had no quorum for so long that no server can still be the leader."""
+    """Called when etcd has lacked quorum for so long that every leader lease has expired."""
     restore_needs_old_address: bool = True
     """A restore at another address never ends, as with a real k3s 1.22 and in k3s issue 12973."""
     admin_tokens: set[str] = field(default_factory=set)
-    """What the bearer may show instead of the administrator's certificate."""
+    """The bearer tokens that are accepted instead of the admin certificate."""
     acknowledged: dict[str, int] = field(default_factory=dict)
-    """By etcd member, "" for SQLite: the version of the objects up to which it has said that they are on its disk."""
+    """The latest version that each etcd member has acknowledged as stored. The key for SQLite is ""."""
     lost_writes: list[str] = field(default_factory=list)
-    """The objects that an etcd member has undone changes of, since it came back with older data than that."""
+    """The objects whose changes were lost because an etcd member returned with older data."""
     store: ObjectStore = field(init=False)
     founded_at: float = field(init=False)
     forgets_removals_s: float = 0.0
-    """For so long after a member was removed it comes back when a server stops."""
+    """A removed member comes back if a server stops within this time of the removal."""
     _last_removed: tuple[Member, float] | None = None
     _removed: list[Member] = field(default_factory=list)
     """All that etcd has ever removed."""

@@ -130,9 +130,9 @@ class Clusters:
     guest_listeners: GuestListeners
     by_hash: dict[str, Cluster] = field(default_factory=dict)
     by_endpoint: dict[str, Cluster] = field(default_factory=dict)
-    """Those that keep their data in a database outside, by its datastore-endpoint."""
+    """The clusters with an external database, by datastore-endpoint."""
     lost: set[str] = field(default_factory=set)
-    """Those of which no machine has a disk any more. A server that a backup brings back finds its own again."""
+    """The clusters that no disk holds any more. Restoring a server from a backup brings its cluster back."""
     authorities: dict[str, Authorities] = field(default_factory=dict)
     endpoints: dict[str, Endpoint] = field(default_factory=dict)
     vrrp: Vrrp = field(default_factory=Vrrp)

@@ -34,7 +34,7 @@ class Saved:
     key: str
     release: str = ""
     addresses: tuple[str, ...] = ()
-    """Those of etcd's members."""
+    """The addresses of the etcd members."""
 
 
 def key_of(token: str) -> str:

@@ -44,7 +44,7 @@ class Etcd:
 
     members: list[Member] = field(default_factory=list)
     removed: list[Callable[[Member], None]] = field(default_factory=list)
-    """Told of each member that was removed."""
+    """Called for each member that is removed."""
     version: tuple[int, int] = (3, 0)
     """The minor version that all members have had at one time; an older etcd does not start with their data."""
     is_restored: bool = False

@@ -22,7 +22,7 @@ NODE_PASSWORD = "/etc/rancher/node/password"
 _ETCD, _SQLITE = "etcd/member/snap/db", "state.db"
 KUBECONFIG = "/etc/rancher/k3s/k3s.yaml"
 CERTIFICATE_S = 365 * 86_400.0
-"""How long the certificates of k3s are valid, but for those of its authorities."""
+"""The lifetime of k3s certificates, except for the CAs."""
 
 
 class Fatal(Exception):

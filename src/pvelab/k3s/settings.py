@@ -90,7 +90,7 @@ class Settings:
     is_saved_to_s3: bool = False
     is_saved_compressed: bool = False
     snapshot_folder: str = ""
-    """Empty for the one below the data folder."""
+    """Empty for the default location in the data directory."""
     restore_path: str = ""
     """The snapshot that a reset is to restore."""
     storage_path: str = ""
@@ -98,9 +98,9 @@ class Settings:
     disabled: frozenset[str] = frozenset()
     """The packaged components that are not deployed."""
     missing_file: str = ""
-    """A file that the API server is told to read, and that is not there."""
+    """A file that the API server is configured to read, but that does not exist."""
     unknown: tuple[str, ...] = ()
-    """What the files set and no k3s has: a server skips it with a warning."""
+    """The unknown keys in the files, which a server skips with a warning."""
     arguments: tuple[str, ...] = ()
     """Flags with their values, as k3s notes them on its Node: from files first, then from the command line."""
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 VERBS = ("save", "list", "ls", "delete")
 NO_S3 = "failed to initialize S3 client: dial tcp: lookup s3.example: no such host"
-"""There is no S3 in the lab, so that it is always off."""
+"""S3 is not emulated, so it is always unavailable."""
 _OPTIONS = ("name=", "data-dir=", "etcd-s3=", "etcd-snapshot-compress=", "etcd-snapshot-dir=", "output=")
 _SAVE_S = 1.0
 """At least; names of snapshots end in the second in which they were made."""

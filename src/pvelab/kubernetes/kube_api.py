@@ -20,7 +20,7 @@ _PATH = re.compile(
     r"(?:/(?P<name>[^/]+)(?P<eviction>/eviction)?)?"
 )
 HEALTH = ("/healthz", "/livez", "/readyz")
-"""Asked by whoever wants to know whether the API server is well: one word, and no line end."""
+"""The health endpoints, which respond with one word and no newline."""
 _MERGED = ("application/merge-patch+json", "application/strategic-merge-patch+json")
 """Both mean the same for what a Node lets one change here."""
 _CHANGEABLE = {"metadata": {"labels", "annotations"}, "spec": {"unschedulable"}}

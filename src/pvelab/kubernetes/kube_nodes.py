@@ -49,7 +49,7 @@ class Kubelet:
     arguments: tuple[str, ...] = ()
     variables: Mapping[str, str] = field(default_factory=dict)
     mount: Callable[[str], bool] = lambda _: True
-    """Has a folder of the machine ready for a pod; False where it cannot."""
+    """Prepares a host directory for a pod, and returns False if that fails."""
     set_containers: Callable[[Mapping[str, Document]], None] = lambda _: None
     """Receives the OCI specs of all containers that run on the machine, by container ID."""
 

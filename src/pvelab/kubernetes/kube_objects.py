@@ -12,7 +12,7 @@ from pvelab.guest.timestamps import timestamp
 
 Document = dict[str, Any]
 Listener = Callable[[str, str, Document], None]
-"""Told of (ADDED | MODIFIED | DELETED, plural, document)."""
+"""Called with the event type (ADDED, MODIFIED or DELETED), the kind's plural name and the object."""
 Key = tuple[str, str, str]
 """(Kind.key, namespace, name)."""
 FIELDS = ("metadata.name", "metadata.namespace", "spec.nodeName", "status.phase")

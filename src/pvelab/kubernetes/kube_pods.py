@@ -213,7 +213,7 @@ class PodController:
         self._cluster, self._store = cluster, cluster.store
         self._is_due = False
         self._mounted: dict[str, tuple[Kubelet, bool]] = {}
-        """By the UID of a pod: the kubelet that has last tried its volumes, and whether they could be had."""
+        """By pod UID: the kubelet that last tried to mount its volumes, and whether that succeeded."""
         self._replaced: set[str] = set()
         """The UIDs of the pods that already have a replacement."""
         self._countdowns: dict[str, object] = {}

@@ -13,7 +13,7 @@ SOURCES_PORT = 8080
 _CLAIM_PORT = 8000
 _FIRST_OCTET, _LAST_OCTET = 10, 250
 FIRST_PREFIX = f"127.{_FIRST_OCTET}."
-"""With it begin the addresses of the only lab on a machine."""
+"""The address prefix of the first emulator on a machine."""
 
 
 class NoNetworkFree(Exception):

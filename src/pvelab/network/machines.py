@@ -74,7 +74,7 @@ class Process:
     err: bytearray = field(default_factory=bytearray)
     flush: Callable[[], Awaitable[None]] = _stay
     limit_s: float | None = None
-    """After so long `timeout` ends it; only a program that can go on for ever looks at that."""
+    """The limit set by `timeout`. Only programs that could run forever check it."""
 
     async def read(self) -> bytes:
         """All input up to its end."""

@@ -78,7 +78,7 @@ class SshServer:
         self.hooks = hooks
         self.connections: set[asyncssh.SSHServerConnection] = set()
         self.is_shut = False
-        """Nobody is let in any more, also not who was being accepted at that moment."""
+        """Whether all logins are rejected, including those in progress."""
         self._running: set[asyncio.Task[None]] = set()
         self._acceptor: asyncssh.SSHAcceptor | None = None
 

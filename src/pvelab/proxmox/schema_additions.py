@@ -86,4 +86,4 @@ BEYOND_SCHEMA: dict[str, dict[str, Any]] = {
     "/cluster/replication": {"GET": _takes({}), "POST": _takes(_REPLICATION, ["perm", "/", ["Sys.Modify"]])},
     "/cluster/replication/{id}": {"DELETE": _takes(_END_OF_REPLICATION, ["perm", "/", ["Sys.Modify"]])},
 }
-"""By path and method, as the published schema is; what it says wins."""
+"""Keyed by path and method, like the published schema, which takes precedence."""

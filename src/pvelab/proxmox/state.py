@@ -379,7 +379,7 @@ class World:
     plugs_no_disks: bool = False
     """A new disk waits for the next start of its VM."""
     asked_privileges: dict[str, set[frozenset[str]]] = field(default_factory=dict)
-    """By user: each question about privileges, as those of which one would have done."""
+    """The permission checks for each user, each as the set of privileges of which any one suffices."""
     is_split: bool = False
     """The members do not hear one another, though their APIs answer."""
     expected_votes: int = 0

@@ -21,12 +21,12 @@ if TYPE_CHECKING:
 
 SEEDS = Catalogue("seed")
 VOTERS = 3
-"""So many servers a healthy cluster has, those outside counted; VMs on further nodes are agents."""
+"""The number of servers in a healthy cluster, including external ones. Further VMs are agents."""
 ONE_OUTSIDE = K3sServers()
 BUILT_BEFORE_S = 3 * DAY_S
 RECENTLY_S = 900
 DISKS = 2
-"""So many has each VM; with 1, as earlier versions of homelab made it, k3s has its data on the system's disk."""
+"""The number of disks in each VM. With 1, as in earlier versions of homelab, the k3s data is on the OS disk."""
 
 
 def spec_for(seed: str, wanted: LabSpec) -> LabSpec:

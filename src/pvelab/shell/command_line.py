@@ -38,7 +38,7 @@ _GRAMMAR = frozenset({"if", "while", "until", "for", "case", "{", "!", "function
 _ASSIGNMENT = re.compile(r"[A-Za-z_]\w*=.*", re.DOTALL)
 _LOOP = re.compile(r"(?P<start>.*)^while true; do\n(?P<body>.*)^done\n", re.MULTILINE | re.DOTALL)
 _CALL = re.compile(r'^\s*(pvelab-\S+)\s*(.*?)\s*(?:"\$@")?$', re.MULTILINE)
-"""What a script of the lab does: it calls a program that only the lab's machines have."""
+"""Matches a stand-in script, which calls a program that exists only in the emulator."""
 
 
 # --- reading a line ---
@@ -184,7 +184,7 @@ class Terminal:
     executed: list[Executed] = field(default_factory=list)
     env: Mapping[str, str] = field(default_factory=dict)
     cwd: str = ""
-    """That of the user, until a line changes it."""
+    """The working directory, which is the user's default until a command changes it."""
     shell: str = "sh: 1"
     has_ended: bool = False
 

@@ -121,12 +121,12 @@ class FileSystem:
         self.shared: dict[str, FileSystem] = {}
         self.mounts: list[Mount] = []
         self._points: tuple[str, ...] = ()
-        """Those of the mounts: most paths begin with none of them, which is quickly seen."""
+        """The mount points, for a quick check that a path is below none of them."""
         self.mounted = [Mounted("/dev/mapper/pve-root", "ext4", "/", root_bytes)]
         self.on_write: Callable[[FileSystem, int], None] = lambda _files, _size_bytes: None
-        """Told by how many bytes `write` has made a file larger, and in which file system: this or a mounted one."""
+        """Called with the file system (this or a mounted one) and the number of bytes that `write` has added."""
         self._ever_written_bytes = 0
-        """The files hold no more than that; mostly it tells without a count that there is room."""
+        """An upper bound for the used space, which usually avoids adding up the file sizes."""
 
     def copy(self) -> FileSystem:
         """Return an independent copy. Shared file systems stay shared."""

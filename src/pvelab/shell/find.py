@@ -33,7 +33,7 @@ class Wanted:
     folders: list[str] = field(default_factory=list)
     depths: dict[str, int] = field(default_factory=dict)
     stays: bool = False
-    """Is what is mounted below left out?"""
+    """Whether other file systems are skipped (-xdev)."""
     tests: list[Callable[[Found], bool]] = field(default_factory=list)
     actions: list[tuple[str, str]] = field(default_factory=list)
 

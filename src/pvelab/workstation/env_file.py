@@ -20,7 +20,7 @@ PORTS_AND_TRUST = (
     "IMAGE_SIGNING_KEY",
     "IMAGE_SIGNING_FINGERPRINT",
 )
-"""What reaching a lab takes besides its addresses."""
+"""The settings that are needed to connect to the emulator, besides its addresses."""
 OF_THE_HOME = re.compile(r"API_TOKEN|K3S_EXISTING_NODE_IP|KUBECONFIG|.*_\d+")
 """What `homelab init` finds out, or asks."""
 _NEEDS_NO_QUOTES = re.compile(r"[\w./:@%+,-]*")

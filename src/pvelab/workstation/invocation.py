@@ -11,9 +11,9 @@ from pathlib import Path
 PACKAGE = Path(__file__).resolve().parents[1]
 PROJECT = PACKAGE.parents[1]
 IS_CLONE = PACKAGE.parent.name == "src" and (PROJECT / "pyproject.toml").is_file()
-"""Else it was installed, as by pipx."""
+"""False if the package was installed, for example with pipx."""
 TYPED_AS = "HOMELAB_TYPED_AS"
-"""The variable by which homelab tells a program that it starts, and is told, what its user types for it."""
+"""The variable that passes the user's command for homelab between homelab and the demo."""
 NEEDS_LINUX = (
     "The emulator needs Linux, because it gives each machine its own loopback address; homelab itself does not."
 )

@@ -14,7 +14,7 @@ from support.scenarios.world import ONLY_PVE3, nodes_with_running_vm, ready_memb
 
 COMMAND = "lab.env trust"
 STRANGE: dict[str, str | None] = {"PROXMOX_CA_BUNDLE": None, "SSH_KNOWN_HOSTS": None}
-"""A lab of which nothing is known beforehand."""
+"""Settings that trust nothing in advance."""
 VMS_ONLY = {**STRANGE, "K3S_EXISTING_NODE_IP": None}
 QUESTION = "[y/N]"
 

@@ -15,7 +15,7 @@ from support.scenarios.harness import Homelab
 from support.scenarios.world import before
 
 PATIENCE = 0.2
-"""The run waits for this part of each second that it would wait for the network."""
+"""The factor by which the run's network timeouts are shortened."""
 
 
 @pytest.mark.parametrize("via", ["auto", "api"])

@@ -21,7 +21,7 @@ OWN = (
     (r"127(\.\d+){3}", "ADDRESS"),
     (r"disk-0\.(qcow2|raw)", "SYSTEM"),
 )
-"""What differs from home to home. Proxmox makes a raw disk of an image that is at a path, as in the ready homes."""
+"""Values that vary between setups. Proxmox creates a raw disk from an image path, as the seeds use."""
 LEFT_OUT = (
     "/dev/",
     "/run/k3s/",

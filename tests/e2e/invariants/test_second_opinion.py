@@ -18,7 +18,7 @@ from support.scenarios.harness import Homelab
 SERVER = Path(__file__).parents[2] / "support" / "second_opinion_server.py"
 UPID = re.compile(r"UPID:(?P<node>[^:]+):[^:]+:[^:]+:[^:]+:(?P<type>[^:]+):(?P<id>[^:]*):[^:]+:")
 REFUSALS = (400, 404, 501)
-"""Parameter verification failed, and no such path or method: what only the request itself can be blamed for."""
+"""The statuses that blame the request itself: invalid parameters, or an unknown path or method."""
 NOT_MODELLED = re.compile(r"/nodes/[^/]+/storage/[^/]+/upload")
 """fakepve refuses an upload of `import` content although its own schema lists it."""
 

@@ -93,7 +93,7 @@ def test_os_that_no_longer_boots_and_has_no_volumes_stays_the_member_unless_its_
     lab.shell("pve3", f"qm set 102 {hardware}")
     lab.fault("broken-system", vm=AGENT)
 
-    run = homelab(*(("--replace", AGENT) if "usb" in hardware else ()))  # else what a person has added keeps it
+    run = homelab(*(("--replace", AGENT) if "usb" in hardware else ()))  # added hardware needs --replace
 
     assert run.exit_code == 0, run.text
     assert ("will join as a new k3s node, because its k3s data cannot be preserved" in run.text) == (

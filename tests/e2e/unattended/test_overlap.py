@@ -333,7 +333,7 @@ def test_lock_hidden_from_the_token_counts_as_held(lab: Lab, homelab: Homelab) -
     assert marked(lab) == ["POST"]
 
 
-# --- told to end -------------------------------------------------------------------------------------------------
+# --- interruptions -----------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(

@@ -53,7 +53,7 @@ class Killer:
 
 
 killers: list[Killer] = []
-"""Whoever waits for the run that begins next."""
+"""The killers that apply to the next run."""
 
 
 @contextmanager

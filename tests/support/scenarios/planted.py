@@ -358,7 +358,7 @@ TOGETHER = (
     ("unknown-name",),
     ("no-cluster-files",),
 )
-"""Faults that do not touch one another."""
+"""Faults that are independent of each other."""
 
 
 def named(name: str) -> Fault:

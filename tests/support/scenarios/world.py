@@ -14,10 +14,10 @@ import yaml
 from pvelab.lab import Arrival, Lab, Request
 
 NO_JOIN: dict[str, str | None] = {"K3S_EXISTING_NODE_IP": None}
-"""Where the cluster has no part in the story."""
+"""For scenarios that do not involve k3s."""
 
 ONLY_PVE3 = {"NODE_ENABLED_1": "0", "NODE_ENABLED_2": "0"}
-"""Where one VM is enough for the story; its name is NAME."""
+"""For scenarios that need only one VM, whose name is NAME."""
 NAME = "k3s-vm-pve3"
 
 ALL_MEMBERS = {"k3s-server", "k3s-vm-pve1", "k3s-vm-pve2", "k3s-vm-pve3"}

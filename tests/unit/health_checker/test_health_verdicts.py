@@ -274,7 +274,7 @@ def test_a_failed_start_counts_until_the_vm_is_started_or_changed(
 
 
 HALF_MADE = {"tags": "homelab;homelab-unfinished"}
-"""Such a VM is deleted and made anew; any other keeps what it has."""
+"""Such a VM is deleted and created again, whereas any other keeps what it has."""
 
 
 def test_deletion_candidate_gets_all_proxmox_and_k3s_guards() -> None:

@@ -393,7 +393,7 @@ def test_of_a_config_file_that_is_broken_no_token_is_shown(text: str, why: str) 
     assert "canary" not in "".join(traceback.format_exception(error.value))
 
 
-# --- what a member is told ---------------------------------------------------------------------------------------
+# --- the join configuration --------------------------------------------------------------------------------------
 
 TOKEN = "K10" + "ab" * 32 + "::server:0123456789abcdef"
 

@@ -126,7 +126,7 @@ def test_stopped_vm_start_policy_starts_the_vm() -> None:
     assert "STOPPED_VM=start" in decided.reason
 
 
-# --- rule 5: by hand, within limits ------------------------------------------------------------------------------
+# --- rule 5: manual runs, within limits --------------------------------------------------------------------------
 
 
 def test_vm_is_started_once_the_rebuild_limit_is_reached() -> None:

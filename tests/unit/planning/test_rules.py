@@ -279,7 +279,7 @@ def test_vm_that_a_user_stopped_and_restored_is_started_interactively_and_left_a
     assert [(one.action, one.rule) for one in runs] == [(Action.KEEP, Rule.PARKED), (Action.START, Rule.POWER_CUT)]
 
 
-# --- named by a person -------------------------------------------------------------------------------------------
+# --- requested rebuilds ------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(

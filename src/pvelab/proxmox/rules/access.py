@@ -33,7 +33,7 @@ NUMBERED = {
 MADE_BY_HAND = "custom-"
 _CPU = PROPERTY_FORMATS["pve-vm-cpu-conf"]
 CLOUDINIT_INSTEAD = "VM.Config.Network"
-"""What does for cloud-init as well."""
+"""A privilege that also allows changing the cloud-init options."""
 JUDGED_BY_VALUE = re.compile(r"tags|(?:unused|serial|usb|hostpci|virtiofs)\d+")
 
 

@@ -19,7 +19,7 @@ from pvelab.shell.contents import Content
 
 CLOUDINIT_BYTES = 4 << 20
 PART_S = 5.0
-"""A copy that is interrupted goes on for no longer than that."""
+"""The longest time for which a copy continues after an interruption."""
 STATE_BYTES = {"efidisk0": {"2m": 128 << 10, "4m": 528 << 10}, "tpmstate0": {"2m": 4 << 20}}
 SECTOR_BYTES = 512
 IMAGE_ENDING = re.compile(r"\.(raw|qcow2?|qed|vmdk|cloop)$")
@@ -35,7 +35,7 @@ class DiskMaker:
     log: Log
     made: list[tuple[Place, str]] = field(default_factory=list)
     done: dict[str, str] = field(default_factory=dict)
-    """The options with volumes in place of wishes."""
+    """The options, with the created volumes in place of the requested ones."""
 
     def make(self, wanted: Mapping[str, Drive], present: Mapping[str, str]) -> Iterator[float]:
         """Create each disk, and yield the duration of each copy in seconds.

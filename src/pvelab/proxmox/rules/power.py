@@ -15,7 +15,7 @@ ROOT_STARTS = (
     *("stateuri", "skiplock", "migratedfrom", "migration_type", "migration_network", "targetstorage", "force-cpu"),
     *("with-conntrack-state", "nets-host-mtu"),
 )
-"""What only root in person may give to a start."""
+"""The start parameters that only root@pam itself may use."""
 PAUSED_STATES = ("paused", "suspended", "prelaunch")
 
 Params = Mapping[str, str]

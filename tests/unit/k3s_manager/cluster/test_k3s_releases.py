@@ -105,7 +105,7 @@ NEWEST = {minor_version_of(release): release for release in [*RELEASES, "v1.37.1
         # 3.6.11 on all servers before etcd 3.7
         ("36.0+k3s1", "v1.37", "36.3+k3s1 37.1+k3s1"),
         ("36.2+k3s1", "v1.37", "37.1+k3s1"),
-        # an upgrade that was broken off goes on
+        # an interrupted upgrade resumes
         ("33.5+k3s1 33.10+k3s1", "", "33.10+k3s1 33.13+k3s1"),
         ("33.10+k3s1 34.9+k3s1", "", "34.9+k3s1"),
         ("33.5+k3s1 34.1+k3s1", "", "33.10+k3s1 34.9+k3s1"),

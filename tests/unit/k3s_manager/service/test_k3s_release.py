@@ -18,7 +18,7 @@ IMAGES = "k3s-airgap-images-arm64.tar.zst"
 SUMS = "".join(
     f"{hashlib.sha256(f'{BASE}/{name}'.encode()).hexdigest()}  {name}\n" for name in ("k3s", "k3s-arm64", IMAGES)
 )
-"""Of files that hold their own URL."""
+"""The checksums of files whose content is their own URL."""
 BINARY, FOLDER = "/usr/local/bin/k3s", "/var/lib/rancher/k3s/agent/images"
 SCRIPT = "#!/bin/sh\n# INSTALL_K3S_EXEC\n"
 
