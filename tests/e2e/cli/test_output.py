@@ -96,9 +96,7 @@ def test_verbose_shows_requests(lab: Lab, homelab: Homelab, via: str) -> None:
 
 
 @pytest.mark.parametrize("seed", ["stopped", "paused"])
-def test_dry_run_says_what_would_be_replaced_and_changes_nothing(
-    lab: Lab, homelab: Homelab, via: str, seed: str
-) -> None:
+def test_dry_run_shows_the_rebuild_and_changes_nothing(lab: Lab, homelab: Homelab, via: str, seed: str) -> None:
     lab.reset(seed)
     there = lab.snapshot()
 

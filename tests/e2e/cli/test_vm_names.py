@@ -27,7 +27,7 @@ def test_command_accepts_every_kind_of_vm_name(homelab, words):
     assert by_node.out == by_name.out == by_vmid.out
 
 
-def test_vm_to_be_replaced_is_named_by_its_vmid(homelab):
+def test_vm_to_rebuild_can_be_named_by_vmid(homelab):
     nodes = json.loads(homelab("plan", "--json", "--replace", "102").out)["nodes"]
 
     assert [node["node"] for node in nodes if node["size"]] == ["pve3"]

@@ -92,7 +92,7 @@ def test_vm_keeps_its_static_address_when_it_is_rebuilt_and_when_it_is_deleted_a
     assert address_of(lab, "pve3") == lab.network.guest(40)
 
 
-def test_vm_that_does_not_start_is_not_replaced_where_its_address_is_taken(homelab, lab):
+def test_vm_that_does_not_start_is_not_rebuilt_if_its_address_is_taken(homelab, lab):
     """If a start after a power cut fails, nothing is deleted for a rebuild that could not succeed."""
     lab.reset("power-cut")
     address, _ = of_a_machine_on_the_network(lab)

@@ -195,7 +195,7 @@ def goes_down(lab: Lab) -> None:
         (goes_down, 1, "joined cluster as agent"),
     ],
 )
-def test_no_secret_is_left_by_a_member_that_joins_again_or_is_replaced(
+def test_rejoin_and_rebuild_leave_no_secret_behind(
     lab: Lab, homelab: Homelab, made: list[str], happens: Callable[[Lab], None], disks: int, told: str
 ) -> None:
     lab.reset("healthy", disks=disks)

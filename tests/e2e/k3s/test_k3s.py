@@ -373,7 +373,7 @@ def test_vm_that_answers_under_the_name_in_k3s_existing_node_ip_is_not_deleted(
     assert vmid in lab.snapshot()["vms"]
 
 
-def test_vm_is_not_replaced_by_one_whose_k3s_would_be_too_old_for_the_cluster(lab: Lab, homelab: Homelab) -> None:
+def test_vm_is_not_rebuilt_with_a_k3s_that_is_too_old_for_the_cluster(lab: Lab, homelab: Homelab) -> None:
     lab.reset("stopped", disks=1)
     cannot_move_data(lab)
     before = uuids(lab)

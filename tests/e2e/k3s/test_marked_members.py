@@ -85,7 +85,7 @@ def test_vm_that_may_be_a_member_elsewhere_is_started_not_deleted(lab, homelab, 
     assert ready_members(lab) == ALL_MEMBERS
 
 
-def test_member_of_our_cluster_whose_node_was_deleted_is_replaced(lab, homelab, via):
+def test_member_whose_node_was_deleted_is_rebuilt(lab, homelab, via):
     lab.reset("healthy")
     take_away_node(lab)
     before = uuids(lab)

@@ -94,7 +94,7 @@ def test_vm_joins_as_an_agent_if_a_server_would_lack_a_file(lab: Lab, homelab: H
     assert servers(lab) == {SERVER, NAME}, again.text
 
 
-def test_server_is_not_replaced_where_a_new_one_would_lack_a_file(lab: Lab, homelab: Homelab) -> None:
+def test_server_is_not_rebuilt_if_it_would_lack_a_file(lab: Lab, homelab: Homelab) -> None:
     lab.reset("self-founded", disks=1)
     before = uuids(lab)
     for number in (1, 2, 3):
@@ -108,7 +108,7 @@ def test_server_is_not_replaced_where_a_new_one_would_lack_a_file(lab: Lab, home
     assert uuids(lab) == before
 
 
-def test_server_is_replaced_while_the_s3_of_its_etcd_backups_is_off(lab: Lab, homelab: Homelab) -> None:
+def test_server_is_rebuilt_while_s3_for_etcd_backups_is_down(lab: Lab, homelab: Homelab) -> None:
     lab.reset("self-founded", disks=1)
     for number in (1, 2, 3):
         write(lab, f"{CONFIG}/config.yaml.d/s3.yaml", "etcd-s3: true\\n", f"k3s-vm-pve{number}")

@@ -62,7 +62,7 @@ def test_one_of_two_servers_is_started_and_never_deleted(lab: Lab, homelab: Home
 
 
 @pytest.mark.core
-def test_one_of_two_servers_is_not_replaced_although_a_user_names_it(lab: Lab, homelab: Homelab) -> None:
+def test_one_of_two_servers_is_not_rebuilt_even_on_request(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy", without="pve2+pve3", disks=1)
 
     run = homelab("--force-replace", "pve1", NODE_ENABLED_2="0", NODE_ENABLED_3="0")

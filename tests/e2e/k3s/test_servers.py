@@ -363,7 +363,7 @@ def test_unlisted_servers_with_an_unknown_host_key_are_offered_and_not_blamed(la
 
 @pytest.mark.parametrize("listed", ["address", "name"])
 @with_one_disk
-def test_vm_of_the_only_server_listed_is_started_and_not_replaced(
+def test_only_listed_server_is_started_not_rebuilt(
     lab: Lab, homelab: Homelab, remembered: list[str], listed: str
 ) -> None:
     first, before = remembered[0], uuids(lab)

@@ -297,7 +297,7 @@ def degrade_a_volume(lab: Lab) -> None:
     create(lab, replica)
 
 
-def test_second_vm_to_be_replaced_waits_only_for_a_cluster_that_was_healthy(lab: Lab, homelab: Homelab) -> None:
+def test_second_rebuild_waits_only_for_a_cluster_that_was_healthy(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     old, both = systems(lab), ("--replace", "pve2", "--replace", "pve3")
     before(lab, "POST /nodes/pve2/qemu/[0-9]+/status/shutdown.*", lambda: degrade_a_volume(lab))

@@ -477,7 +477,7 @@ def test_running_vms_are_rebuilt_in_turn_until_one_fails(lab: Lab, homelab: Home
 
 
 @with_sparse_polling
-def test_member_that_a_disruption_budget_keeps_does_not_stop_the_next_replacement(lab: Lab, homelab: Homelab) -> None:
+def test_member_blocked_by_a_disruption_budget_does_not_stop_the_next_rebuild(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy", datastore="sqlite", disks=1)
     lab.fault("pod-on", node="k3s-vm-pve1", kind="budget")
     old = uuids(lab)
@@ -505,9 +505,7 @@ def test_requested_rebuild_is_refused_while_a_copy_of_the_vm_runs(lab: Lab, home
     assert ready_members(lab) == ALL_MEMBERS
 
 
-def test_backup_that_begins_while_a_member_is_drained_keeps_it_and_the_next_is_replaced(
-    lab: Lab, homelab: Homelab
-) -> None:
+def test_backup_starting_during_a_drain_skips_that_vm_and_the_next_is_rebuilt(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy", datastore="sqlite")
     before(
         lab,

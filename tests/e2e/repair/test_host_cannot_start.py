@@ -81,7 +81,7 @@ def test_vm_is_kept_after_a_power_cut_if_its_host_cannot_start_vms(lab, homelab,
     assert ready_members(lab) == ALL_MEMBERS
 
 
-def test_under_cron_a_start_that_failed_is_not_a_reason_to_replace_the_vm_later(lab, homelab, shared_clock, via):
+def test_failed_start_does_not_make_a_later_scheduled_run_rebuild_the_vm(lab, homelab, shared_clock, via):
     lab.reset("stopped")
     before = uuids(lab)
     break_host(lab)

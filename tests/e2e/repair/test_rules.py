@@ -93,7 +93,7 @@ def test_vm_of_a_disabled_node_is_left_alone_whatever_its_state(
 
 
 @pytest.mark.core
-def test_where_no_replacement_is_allowed_the_vm_is_started(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_vm_is_started_if_no_rebuild_is_allowed(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("stopped")
     forget_join(lab)
     before = uuids(lab)
@@ -107,7 +107,7 @@ def test_where_no_replacement_is_allowed_the_vm_is_started(lab: Lab, homelab: Ho
 
 
 @pytest.mark.core
-def test_two_vms_down_at_once_are_started_not_replaced(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_two_vms_down_at_once_are_started_not_rebuilt(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy")
     power_off(lab, "pve2", "pve3")
     before = uuids(lab)
@@ -160,9 +160,7 @@ def test_vms_that_fail_to_start_after_a_power_cut_are_rebuilt_next_run_up_to_the
     assert nodes_with_running_vm(lab) == ["pve1", "pve2"]
 
 
-def test_vm_that_was_repaired_after_a_failed_start_is_started_and_not_replaced(
-    lab: Lab, homelab: Homelab, via: str
-) -> None:
+def test_vm_repaired_after_a_failed_start_is_started_not_rebuilt(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("power-cut")
     forget_join(lab)
     before = uuids(lab)
@@ -197,7 +195,7 @@ def test_vm_that_lacks_a_host_resource_is_only_started_unless_a_rebuild_is_reque
     assert uuids(lab)[102] != before[102]
 
 
-def test_vm_that_does_not_start_since_a_cd_image_is_unavailable_is_not_replaced(
+def test_vm_that_cannot_start_because_of_a_missing_cd_image_is_not_rebuilt(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
     lab.reset("power-cut")

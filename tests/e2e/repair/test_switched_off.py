@@ -7,7 +7,7 @@ import pytest
 from support.scenarios.world import nodes_with_running_vm, ready_members, uuids
 
 
-def test_stuck_vm_is_replaced_while_another_one_is_parked_by_its_tag(lab, homelab, via):
+def test_stuck_vm_is_rebuilt_while_another_is_parked_by_its_tag(lab, homelab, via):
     lab.reset("healthy")
     lab.shell("pve1", "qm set 100 --tags 'homelab;homelab-keep' && qm stop 100")
     lab.shell("pve3", "qm stop 102")
@@ -63,7 +63,7 @@ def test_plan_shows_who_stopped_a_vm_and_how_to_prevent_its_rebuild(lab, homelab
     ],
     ids=["no-image", "stays-member"],
 )
-def test_vm_that_is_to_stay_off_is_not_started_where_its_forced_replacement_fails(lab, homelab, disks, fault, options):
+def test_parked_vm_is_not_started_if_its_forced_rebuild_fails(lab, homelab, disks, fault, options):
     lab.reset("healthy", datastore="sqlite", disks=disks)
     lab.shell("pve3", "qm stop 102 && qm set 102 --tags 'homelab;homelab-keep'")
     before = uuids(lab)

@@ -98,7 +98,7 @@ def test_vm_that_goes_off_once_a_week_is_started_each_time(lab: Lab, cron: Cron)
     assert uuids(lab) == before
 
 
-def test_vm_that_does_not_start_unattended_is_never_replaced(lab: Lab, cron: Cron) -> None:
+def test_scheduled_run_never_rebuilds_a_vm_that_fails_to_start(lab: Lab, cron: Cron) -> None:
     lab.reset("stopped")
     vmid, vm = vm_on(lab, "pve3")
     before = uuids(lab)

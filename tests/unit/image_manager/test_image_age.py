@@ -39,7 +39,7 @@ def test_published_image_is_compared_with_the_image_of_the_vm(
     assert manager.describe_image_age(made_from, published) == said
 
 
-def test_notes_keep_the_image_beside_what_a_user_wrote_and_the_last_replacement() -> None:
+def test_notes_keep_the_image_beside_user_text_and_the_last_rebuild() -> None:
     notes = noted("rack 2", replaced_at=1_760_000_000, image=OLD)
     assert (
         notes

@@ -214,7 +214,7 @@ def test_scheduled_run_lets_an_unjoined_vm_stay_off() -> None:
 
 
 @pytest.mark.parametrize("asked", [Request(), CRON], ids=["by-hand", "cron"])
-def test_a_vm_is_not_replaced_twice_in_a_day_but_started(asked: Request) -> None:
+def test_vm_is_started_instead_of_rebuilt_twice_in_a_day(asked: Request) -> None:
     then = past(replaced_at=NOW - 3600, unattended_start_at=NOW - 1800)
 
     decided = plan_of(stopped(past=then), asked)
@@ -239,7 +239,7 @@ def test_vm_may_be_rebuilt_again_after_a_day() -> None:
 @pytest.mark.parametrize(
     ("power", "policy"), [(POWER_CUT, {}), (LONG_UP, {"stopped_vm": StoppedVm.START})], ids=["power-cut", "start"]
 )
-def test_a_vm_that_was_just_replaced_is_started_by_the_other_rules_even_if_its_last_start_failed(
+def test_recently_rebuilt_vm_is_started_even_if_its_last_start_failed(
     power: PowerHistory, policy: dict[str, Any]
 ) -> None:
     failed = replace(power, start_failure=BROKEN)
@@ -359,7 +359,7 @@ def test_rebuild_request_for_a_missing_vm_changes_nothing(verdict: Verdict, acti
     assert plan_of(node_facts(verdict), NAMED).action is action
 
 
-def test_a_running_vm_whose_replacement_turns_out_impossible_is_kept_running() -> None:
+def test_running_vm_keeps_running_if_its_rebuild_is_impossible() -> None:
     decided = plan_of(settled(), NAMED)
 
     assert decided.dropped(NO_ROOM).action is Action.KEEP

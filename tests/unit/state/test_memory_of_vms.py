@@ -177,7 +177,7 @@ def test_abandoned_rebuild_is_ignored(path: Path, clock: SteppingClock) -> None:
     assert read_vm_history(Journal(path, clock), "vm") == VmHistory()
 
 
-def test_newest_time_of_a_replacement_in_the_notes_counts(path: Path, clock: SteppingClock) -> None:
+def test_newest_rebuild_time_in_the_notes_counts(path: Path, clock: SteppingClock) -> None:
     journal = Journal(path, clock)
     lines = [noted(replaced_at=at) for at in (START + 60, START - 60)]
 

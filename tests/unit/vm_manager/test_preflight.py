@@ -251,7 +251,7 @@ def test_only_the_unfit_node_is_dropped_and_warnings_block_nothing() -> None:
     assert "pve2: its clock is 10m ahead of this machine's" in warning
 
 
-def test_vm_that_cannot_be_replaced_is_started_instead() -> None:
+def test_vm_that_cannot_be_rebuilt_is_started_instead() -> None:
     (dropped,) = checked(Cluster(bridges_are=()), node_plan(Action.REPLACE, stopped())).nodes
 
     assert dropped.action is Action.START
