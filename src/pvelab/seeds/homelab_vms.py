@@ -1,6 +1,6 @@
 """Builds VMs as homelab creates them: with a data disk for k3s, or without one as in earlier versions.
 
-tests/e2e/invariants/test_ready_homes.py compares them with VMs that homelab has created.
+tests/e2e/invariants/test_seeds_match_homelab.py compares them with VMs that homelab has created.
 """
 
 from __future__ import annotations
