@@ -3,8 +3,8 @@
 from argparse import Namespace
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from homelab import config, context
 from homelab.cli import run_history
@@ -30,8 +30,7 @@ READ_ONLY_OPTIONS = ("dry_run", "list", "show")
 NO_REQUEST = RequestByName()
 
 
-@dataclass(frozen=True, slots=True)
-class App:
+class App(NamedTuple):
     """What the dispatcher gives to every command, in addition to its parsed arguments."""
 
     report: Report

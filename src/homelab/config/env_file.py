@@ -5,6 +5,7 @@ import re
 import shlex
 import unicodedata
 from collections.abc import Iterable, Mapping, Sequence
+from functools import cache
 from io import StringIO
 from itertools import count
 from pathlib import Path
@@ -53,6 +54,7 @@ def node_number_of(key: str) -> str:
     return match[0][1:] if match else ""
 
 
+@cache
 def is_known(key: str) -> bool:
     """Return whether the key is in the table in keys.py, which lists STORAGE_1 as STORAGE_n."""
     return not _is_placeholder(key) and _NODE_SUFFIX.sub("_n", key) in NAMES

@@ -6,14 +6,14 @@ To add a key, add a row here and the field of settings.py that it fills, and exp
 from collections.abc import Callable
 from typing import NamedTuple
 
-from homelab.config import files, k3s_args, parsers, recipients
+from homelab.config import files, k3s_args, parsers
 from homelab.config.parsers import boolean, one_of, port, whole_number
 from homelab.config.virtual_ip import parse_virtual_ip
 from homelab.model.settings import HungVm, Role, Secret, Step, StoppedVm
 from homelab.runtime.imports import lazy_imports
 
 with lazy_imports():
-    from homelab.config import vm_options
+    from homelab.config import recipients, vm_options
 
 NEW_OS = (Step.NEW_OS,)
 WHICH_VM = (Step.NEW_OS, Step.DESTROY)
@@ -49,6 +49,10 @@ class Key(NamedTuple):
     def of_node(self, number: int) -> str:
         """Return the key's name for one node, such as STORAGE_2 for STORAGE_n and 2."""
         return f"{self.name.removesuffix('_n')}_{number}"
+
+
+def _parse_recipients(text: str) -> tuple[str, ...]:
+    return recipients.parse_recipients(text)
 
 
 def _parse_vm_options(text: str) -> dict[str, str]:
@@ -170,7 +174,7 @@ KEYS = (
     Key("KEEP_OLD_DISK_DAYS", "policy.keep_old_disk_days", whole_number(1, 3650, "days")),
     # --- backups
     Key("BACKUP_DIR", "backup", files.backup_dir, blocks=(Step.BACKUP,)),
-    Key("BACKUP_RECIPIENTS", "", recipients.parse_recipients, is_free_form=True, blocks=(Step.BACKUP,)),
+    Key("BACKUP_RECIPIENTS", "", _parse_recipients, is_free_form=True, blocks=(Step.BACKUP,)),
     # --- notifications
     Key("PING_URL", "messages.ping_url", parsers.secret_url),
     Key("NOTIFY_URL", "messages.notify_url", parsers.secret_url),

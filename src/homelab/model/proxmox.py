@@ -175,6 +175,17 @@ def _uuid_in(smbios: str) -> str:
     return parse_property_string(smbios).get("uuid", "").lower()
 
 
+@cache
+def _parse_drive(key: str, text: str) -> Drive:
+    options = parse_property_string(text)
+    return Drive(key, options.pop("", options.pop("file", "")), options)
+
+
+@cache
+def _parse_tags(text: str) -> frozenset[str]:
+    return frozenset(tag for tag in re.split(r"[;, ]+", text) if tag)
+
+
 class VmConfig(NamedTuple):
     """A VM's config as Proxmox stores it. `digest` is empty if it was not reported.
 
@@ -195,7 +206,7 @@ class VmConfig(NamedTuple):
 
     @property
     def tags(self) -> frozenset[str]:
-        return frozenset(tag for tag in re.split(r"[;, ]+", self.values.get("tags", "")) if tag)
+        return _parse_tags(self.values.get("tags", ""))
 
     @property
     def uuid(self) -> str:
@@ -254,11 +265,7 @@ class VmConfig(NamedTuple):
 
     @property
     def drives(self) -> tuple[Drive, ...]:
-        drives = []
-        for key in sorted(filter(DRIVE_KEY.fullmatch, self.values)):
-            options = parse_property_string(self.values[key])
-            drives.append(Drive(key, options.pop("", options.pop("file", "")), options))
-        return tuple(drives)
+        return tuple(_parse_drive(key, self.values[key]) for key in sorted(filter(DRIVE_KEY.fullmatch, self.values)))
 
     @property
     def boot_drives(self) -> tuple[str, ...]:

@@ -1,8 +1,8 @@
 """Starts the run in main.py, gives it the operations that it may need, and sends the result of a scheduled one."""
 
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from homelab import config, main
 from homelab.context import Context, lifecycle
@@ -61,8 +61,7 @@ def run_workflow(context: Context, *, is_confirmed: bool = False) -> int:
     return main.run(context, _LazyOperations(context, is_confirmed))
 
 
-@dataclass(frozen=True, slots=True)
-class _LazyOperations:
+class _LazyOperations(NamedTuple):
     """Implements main.Operations. Each step loads its own code, because most runs need none of it."""
 
     context: Context
