@@ -8,6 +8,7 @@ if __name__ == "__main__":  # before the imports below, so that --help and an ea
     app.start()
 
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NoReturn, Protocol
 
@@ -27,10 +28,14 @@ from homelab.k3s_manager.finalize import Finalizer
 from homelab.model import K3sFacts, NodePlan, Plan, RunResult, Verdict, VmFacts
 from homelab.report import change_messages
 from homelab.runtime.clock import Clock
+from homelab.runtime.imports import lazy_imports
 from homelab.vm_manager import VmManager, disk_retention, parallel, resumption
 from homelab.vm_manager.k3s_recovery import finish_k3s_changes
 from homelab.vm_manager.rebuild import os_changes, user_data
 from homelab.vm_manager.result import report_running
+
+with lazy_imports():
+    from homelab.report import phase_titles
 
 if TYPE_CHECKING:
     from homelab.vm_manager.preflight.runner import Preflight
@@ -175,12 +180,21 @@ def apply_plan(context: Context, managers: Managers, plan: Plan) -> dict[int, Vm
         context.marker.acquire()  # locks out runs from other machines
     managers.vms.reserve_vmids(plan)
     managers.k3s.roles.prepare(plan)
-    parallel.for_each_node(context, managers.vms, plan.nodes, work)
+    with _phase_of(context, plan):
+        parallel.for_each_node(context, managers.vms, plan.nodes, work)
     managers.images.remove_old_images()
     if not context.journal.interruption.is_requested:
         context.report.add(managers.finalizer.summary(plan.k3s))
         apply_automatic_changes(context, managers.changes, plan)
     return running
+
+
+def _phase_of(context: Context, plan: Plan) -> AbstractContextManager[None]:
+    """Return the phase that shows the work on the VMs. A pass in which no VM changes or joins has none."""
+    if all(node.verdict is Verdict.HEALTHY for node in plan.all_facts) and not plan.writes:
+        return nullcontext()
+    title = phase_titles.describe_pass(plan)
+    return context.report.phase(*title) if title else nullcontext()
 
 
 def apply_automatic_changes(context: Context, changes: ChangeManager, plan: Plan) -> None:

@@ -22,7 +22,7 @@ def test_updates_are_installed_once_and_wait_for_a_reboot(lab: Lab, shell: Shell
     assert os_update.install_updates(shell, SteppingClock(), said.append) == (False, True)
 
     assert "linux-image-6.8.0-84-generic" in lab.shell(NAME, "cat /var/lib/dpkg/status")
-    assert said[:2] == [f"{shell.where}: checking for Ubuntu updates", f"{shell.where}: installing Ubuntu updates"]
+    assert said[:2] == ["checking for Ubuntu updates", "installing Ubuntu updates"]
 
 
 def test_updates_wait_until_ubuntu_has_installed_its_own(lab: Lab, shell: Shell, shared_clock: SteppingClock) -> None:

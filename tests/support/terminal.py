@@ -35,7 +35,7 @@ class Screen:
         """What stood there, as lines, whenever something had been drawn."""
         shown: list[list[str]] = []
         lines, row, column = [""], 0, 0
-        for command, count, letters in SEQUENCE.findall(self.text):
+        for command, count, letters in SEQUENCE.findall(COLOUR.sub("", self.text)):
             if command == "A":
                 row -= int(count)
             elif command in ("K", "J"):
@@ -53,6 +53,7 @@ class Screen:
         return shown
 
 
+COLOUR = re.compile(r"\x1b\[[\d;]*m")
 SEQUENCE = re.compile(r"\x1b\[(?=\d*([A-Z]))(\d*)[A-Z]|(\r|\n|[^\r\n\x1b]+)")
 
 

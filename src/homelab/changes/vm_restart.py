@@ -148,5 +148,5 @@ class NetworkGuard:
 
     def verify(self, vm: VmFacts) -> None:
         """Raise HomelabError if something no longer works."""
-        self._context.report.progress(f"{self._block.label}: testing the gateway and DNS")
+        self._context.report.progress("testing the gateway and DNS")
         connectivity.require_abilities(self._guests.connect(self._block, vm), self._abilities, self._context.clock)

@@ -39,7 +39,7 @@ class ClusterLock:
     clock: Clock
     owner: str
     """The ID of the state directory."""
-    progress: Callable[[str], None]
+    note: Callable[[str], None]
     journal: Journal
     _renewed_at: float | None = None
     _is_held: bool = False
@@ -88,7 +88,7 @@ class ClusterLock:
         except HomelabError as error:
             if lacks_quorum(error):
                 raise HomelabError(*NO_QUORUM) from error
-            self.progress(f"cannot lock out runs from other machines: {error}")
+            self.note(f"cannot lock out runs from other machines: {error}")
         self._renewed_at = self.clock.now()
 
     def _write(self) -> None:

@@ -152,7 +152,7 @@ def opened(config: Config, via: Via, report: Report, clock: Clock, *, is_dry_run
                 )
             cluster_lock = ClusterLock(Proxmox(discovered.links, clock), clock, journal.owner, report.note, journal)
             interruptible_clock = InterruptibleClock(clock, journal.interruption, report.refresh_steps)
-            pve = Proxmox(discovered.links, clock, cluster_lock.write, LockWait(interruptible_clock, report.progress))
+            pve = Proxmox(discovered.links, clock, cluster_lock.write, LockWait(interruptible_clock, report.note))
             pve.listed_vms = inventory.rows
             pve.abandoned = abandoned
             release_timeout_s = None

@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 
 from homelab.clients.ssh.shell import CommandResult, Shell
 from homelab.errors import TimedOut, run_hint
-from homelab.runtime.clock import Clock
+from homelab.runtime.clock import Clock, Timer, show_timer
 from homelab.runtime.durations import format_duration
 
 AGENT_PACKAGE = "qemu-guest-agent"
@@ -65,8 +65,9 @@ class AptGet:
             if self._waited_s >= self._lock_timeout_s:
                 raise self._locked_error(result)
             if not self._waited_s:
-                self._say(f"{self._shell.where}: waiting for the apt lock: {extract_error(result)}")
-            self._clock.sleep(LOCK_POLL_S)
+                self._say(f"waiting for the apt lock: {extract_error(result)}")
+            with show_timer(Timer("", started_at - self._waited_s, self._lock_timeout_s)):
+                self._clock.sleep(LOCK_POLL_S)
             self._waited_s += max(self._clock.now() - started_at, LOCK_POLL_S)
 
     def _locked_error(self, result: CommandResult) -> AptLocked:

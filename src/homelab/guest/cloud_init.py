@@ -51,7 +51,14 @@ def wait_for_cloud_init(name: str, shell: Shell, clock: Clock) -> Problem | None
         exit_code, text = wait_for(
             poll,
             lambda status: status[0] == COMMAND_NOT_FOUND or parse_status(status[1]) in FINAL_STATES,
-            Wait(f"VM {name}: cloud-init did not finish", CLOUD_INIT_TIMEOUT_S, clock, cure, PACE),
+            Wait(
+                f"VM {name}: cloud-init did not finish",
+                CLOUD_INIT_TIMEOUT_S,
+                clock,
+                cure,
+                PACE,
+                "waiting for cloud-init",
+            ),
             describe=lambda status: describe_progress(status[1]),
         )
     except TimedOut as error:

@@ -143,7 +143,6 @@ class GuestAccess(DeprecatedGuestsMethods):
         self.config = context.config
         self.shells = context.shells
         self.clock = context.clock
-        self.say = context.report.progress
         self.note = context.report.note
         self.keys = GuestKeyStore(context.folder, context.is_dry_run)
         self.hanging: dict[str, VmUnresponsive] = {}
@@ -176,7 +175,6 @@ class GuestAccess(DeprecatedGuestsMethods):
         A static address is used if there is one. Otherwise the address is queried from the guest agent, or from the VM
         itself at its link-local address, through its Proxmox node.
         """
-        self.say(f"{vm.config.name}: waiting for SSH")
         timeout_s = max(self.config.guest.start_timeout_s - vm.status.uptime_s, least_s)
         address = vm_spec.configured_address(node, vm.config) or self._find_dhcp_address(
             node, vm, timeout_s, stores_key=stores_key
@@ -199,7 +197,8 @@ class GuestAccess(DeprecatedGuestsMethods):
             return True
 
         try:
-            wait_for(is_connected, bool, Wait("SSH is not responding", timeout_s, self.clock), lambda _: failure)
+            wait = Wait("SSH is not responding", timeout_s, self.clock, step="waiting for SSH")
+            wait_for(is_connected, bool, wait, lambda _: failure)
         except TimedOut as error:
             if isinstance(failure, LoginRefused):
                 raise _login_refused_error(self.pve, vm, failure) from error
@@ -317,7 +316,13 @@ class GuestAccess(DeprecatedGuestsMethods):
             return "", "; ".join(reasons)
 
         try:
-            wait = Wait("its address is unknown", timeout_s, self.clock, pace=BOOT_PACE)
+            wait = Wait(
+                "its address is unknown",
+                timeout_s,
+                self.clock,
+                pace=BOOT_PACE,
+                step="waiting for the VM to get an address",
+            )
             return wait_for(poll, lambda result: bool(result[0]), wait, lambda result: result[1])[0]
         except TimedOut as error:
             if refused:
@@ -424,7 +429,8 @@ class GuestAccess(DeprecatedGuestsMethods):
             if stores_key:
                 self._record_key(vm, trust.learned)
                 self.keys.keep(vm_notes.read(vm.config).system_id, str(trust.learned))
-            log = logger.info if shell.machine.jump else self.note
+            note = self._context.report.mention if has_new_os(vm) else self.note
+            log = logger.info if shell.machine.jump else note
             log(f"learned the SSH host key of {vm.config.name} at {shell.where}: {trust.learned.fingerprint}")
         return find_routable_address(interfaces, mac)
 
@@ -536,7 +542,9 @@ class GuestAccess(DeprecatedGuestsMethods):
         result = wait_for(
             poll,
             lambda result: isinstance(result, HostKey) or (isinstance(result, Refused) and result.status == FORBIDDEN),
-            Wait("the guest agent did not return a host key", timeout_s, self.clock),
+            Wait(
+                "the guest agent did not return a host key", timeout_s, self.clock, step="waiting for the guest agent"
+            ),
         )
         if isinstance(result, HomelabError):
             raise TimedOut("the guest agent did not return a host key", str(result)) from result

@@ -1,5 +1,6 @@
 """Installs Ubuntu updates in a VM and reboots it from the inside. Both can be repeated after an interruption."""
 
+import logging
 import re
 from collections.abc import Callable
 from typing import NamedTuple
@@ -8,6 +9,8 @@ from homelab.clients.ssh.shell import Shell
 from homelab.errors import HomelabError, Misunderstood, Refused, TimedOut, Undecided, run_hint
 from homelab.guest.apt import AS_ROOT, AptGet, extract_error
 from homelab.runtime.clock import Clock
+
+logger = logging.getLogger(__name__)
 
 TIMEOUT_S = 1800
 """The timeout for the updates, and for waiting on Ubuntu's automatic updates, which hold apt's lock."""
@@ -34,7 +37,7 @@ class OsUpdateResult(NamedTuple):
 def install_updates(shell: Shell, clock: Clock, say: Callable[[str], None]) -> OsUpdateResult:
     """Install all updates, and finish any that were interrupted. Raises HomelabError."""
     apt = AptGet(shell, clock, say, timeout_s=TIMEOUT_S, lock_timeout_s=TIMEOUT_S).run
-    say(f"{shell.where}: checking for Ubuntu updates")
+    say("checking for Ubuntu updates")
     updated = apt("update")
     if not FETCHED.search(updated.stdout):
         cure = run_hint(
@@ -42,8 +45,8 @@ def install_updates(shell: Shell, clock: Clock, say: Callable[[str], None]) -> O
         )
         raise HomelabError(f"{shell.where}: cannot download the package lists", extract_error(updated), cure)
     if "Failed to fetch" in updated.stderr or updated.exit_code:
-        say(f"{shell.where}: some package sources are unavailable: {extract_error(updated)}")
-    say(f"{shell.where}: installing Ubuntu updates")
+        logger.warning("%s: some package sources are unavailable: %s", shell.where, extract_error(updated))
+    say("installing Ubuntu updates")
     result = apt(*UPGRADE)
     is_repaired = result.exit_code != 0
     if is_repaired:

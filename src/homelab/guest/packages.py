@@ -65,7 +65,7 @@ class PackageInstaller:
             installed = pool.submit(self._install, plan.config, vm, shell)
             yield
             if not installed.done():
-                self._say(f"{vm.config.name}: waiting for the package installation to finish")
+                self._say("waiting for the package installation to finish")
         with suppress(Interrupted, AptLocked):
             installed.result()
 
@@ -89,7 +89,7 @@ class PackageInstaller:
 
         Raises Interrupted, or AptLocked, after which no setup script may run.
         """
-        self._say(f"{vm.config.name}: installing packages")
+        self._say("installing packages")
         self._install(plan.config, vm, shell)
 
     def skip(self, plan: NodePlan, vm: VmFacts, error: HomelabError) -> None:
@@ -104,7 +104,7 @@ class PackageInstaller:
     def _install(self, node: NodeConfig, vm: VmFacts, shell: Shell) -> None:
         agent = [AGENT_PACKAGE] if has_agent_enabled(vm) else []
         packages = deduplicate_packages([*STORAGE_PACKAGES, *agent, *node.packages])
-        waiting = f"{vm.config.name}: waiting for another program to release the apt lock"
+        waiting = "waiting for another program to release the apt lock"
         try:
             or_none(lambda: keep_os_settings(shell))
             missing = install(shell, packages, self._context.clock, lambda _: self._say(waiting))

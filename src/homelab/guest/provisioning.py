@@ -56,7 +56,6 @@ class Provisioner:
         self._context = context
         self._data_disks = data_disks
         self._packages = packages
-        self._progress = context.report.progress
         self._warnings: dict[str, tuple[Outcome, ...]] = {}
 
     def provision(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
@@ -67,6 +66,7 @@ class Provisioner:
         if not has_new_os(vm):
             return ()
         if vm.config.uuid not in self._warnings:
+            self._context.report.progress("setting up the OS")
             guest = self._login(plan, vm)
             self._warnings[vm.config.uuid] = self._provision(plan, vm, guest) if guest else ()
         return self._warnings[vm.config.uuid]
@@ -112,7 +112,6 @@ class Provisioner:
         guest = self._data_disks.restore_host_keys(vm, guest)
         problem = None
         if not has_run_k3s:  # cloud-init's last stage would wait for k3s
-            self._progress(f"{plan.config.vm_name}: waiting for cloud-init to finish")
             problem = wait_for_cloud_init(plan.config.vm_name, guest.shell, self._context.clock)
         self._install(plan, vm, guest.shell, scripts)
         if scripts:  # the VM may have rebooted

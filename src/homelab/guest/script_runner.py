@@ -103,7 +103,7 @@ class ScriptRunner:
     def wait_for_earlier_script(self) -> None:
         """Wait for a script that an interrupted run started, and stop it at the time limit. Raises HomelabError."""
         if not self._has_ended():
-            self._progress(f"{self._vm_name}: waiting for the setup script that an earlier run started")
+            self._progress("waiting for the setup script that an earlier run started")
             self._wait(lambda: None)
 
     def stop(self) -> None:
@@ -116,7 +116,7 @@ class ScriptRunner:
         if self._exit_code(directory) == "0":
             return
         path = format_for_shell(script.source.path)
-        self._progress(f"{self._vm_name}: running the setup script {path}")
+        self._progress(f"running the setup script {path}")
         self._start(script, directory)
         output = ScriptOutput(self._vm_name)
         has_ended = self._wait(lambda: self._read_output(directory, output))

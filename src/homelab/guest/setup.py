@@ -76,7 +76,7 @@ class OsSetup:
 
     def _reboot(self) -> None:
         clock = self._context.clock
-        self._context.report.progress(f"{self._name}: rebooting after the setup script")
+        self._context.report.progress("rebooting after the setup script")
         self._boot_id = ""
         old_boot_id = os_update.reboot(self._shell)
         cure = join_hints(

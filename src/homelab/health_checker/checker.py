@@ -66,6 +66,7 @@ from homelab.model.proxmox import MIGRATE_TASK
 from homelab.model.settings import ApiToken, NodeConfig, Operation, StoppedVm
 from homelab.planning import data_disk, guards
 from homelab.planning.downtime import note_downtime
+from homelab.runtime.clock import Timer, show_timer
 from homelab.runtime.imports import lazy_imports
 from homelab.runtime.thread_pool import ThreadPool
 from homelab.state import vm_notes
@@ -501,14 +502,13 @@ def wait_for_node_status(
 
     The Node of a stopped VM stays Ready for up to a minute.
     """
-    deadline = context.clock.now() + NOT_READY_DELAY_S
-    reported: list[str] = []
+    started_at = context.clock.now()
+    deadline = started_at + NOT_READY_DELAY_S
     while (stale_nodes := sorted(filter(None, seemingly_ready(facts)))) and context.clock.now() < deadline:
-        if stale_nodes != reported:
-            context.report.progress(f"waiting for k3s to update the status of {' and '.join(stale_nodes)}")
-            reported = stale_nodes
-        context.clock.sleep(10.0)
-        facts = k3s.observe()
+        step = f"waiting for k3s to update the status of {' and '.join(stale_nodes)}"
+        with show_timer(Timer(step, started_at, NOT_READY_DELAY_S)):
+            context.clock.sleep(10.0)
+            facts = k3s.observe()
     return facts
 
 

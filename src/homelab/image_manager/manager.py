@@ -96,6 +96,7 @@ class ImageManager:
         self.image = context.config.image
         self.clock = context.clock
         self.say = context.report.progress
+        self._mention = context.report.mention
         self.slots = threading.Semaphore(context.config.policy.max_parallel)
         self._is_dry_run = context.is_dry_run
         self._lazy_source = Lazy(self._load_source)
@@ -162,7 +163,7 @@ class ImageManager:
 
     def ensure(self, node: NodeConfig) -> ImageOnNode:
         """Ensure that the verified image is on the node, and return how to import it there. Raises HomelabError."""
-        self.say(f"{node.name}: checking the image")
+        self.say("checking the image")
         published = self._source.published()
         with self._node_locks[node.name]:  # All VMs of a node use one copy, unless ISO_STORAGE_n differs.
             key = (node.name, node.image_storage)
@@ -192,7 +193,7 @@ class ImageManager:
         """Remove older images from the storages where this run used a new one. Call this at the end of a run."""
         for node, location in self._used_locations.values():
             for volume in remove_older_images(self.pve, node, location):
-                self.say(f"{node}: removed the old image {volume}")
+                self._mention(f"{node}: removed the old image {volume}")
 
     def _disk_bytes(self, node: NodeConfig, location: StorageLocation) -> int:
         try:
@@ -229,7 +230,7 @@ class ImageManager:
             return
         from homelab.image_manager.source import create_progress_callback  # noqa: PLC0415 - see _load_source
 
-        progress = create_progress_callback(f"{node.name}: uploading {self.image.name}", self.say, self.clock)
+        progress = create_progress_callback(f"uploading {self.image.name}", self.say, self.clock)
         upload = Upload(self._source.local_copy(), node.name, location, self._source.published().sha256, progress)
         try:
             self.pve.upload(upload)
@@ -242,14 +243,14 @@ class ImageManager:
                 self.pve.upload(upload, as_root=True)
             except Unreachable:
                 raise api_error from None
-        self.say(f"{node.name}: image uploaded to {location.volume}")
+        self.say(f"image uploaded to {location.volume}")
 
     def _download_on_node(self, node: NodeConfig, location: StorageLocation) -> bool:
         """Have the node download the image. Return False if it cannot."""
         if not self.pve.can_reach_url(node.name, self.image.url):
             return False
         sha256 = self._source.published().sha256
-        self.say(f"{node.name}: downloading the image")
+        self.say("downloading the image")
         try:
             self.pve.download_url(node.name, location, self.image.url, sha256)
         except NO_FURTHER_ATTEMPT:

@@ -54,7 +54,8 @@ class ChangeFinisher:
             self.is_waiting_for_vm = True
         else:
             label = vm.label if vm else change.name
-            with self._report.at_work(change.name):
+            what = f"unfinished work on {change.name}"
+            with self._report.phase(f"Settling {what}", f"Settled {what}"), self._report.at_work(change.name):
                 self._report.progress(f"finishing {change.title}, which was interrupted")
                 self._report.add([self._run_transaction(change, vm, label)])
 

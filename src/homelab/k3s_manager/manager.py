@@ -62,11 +62,10 @@ class K3sManager(DeprecatedK3sMethods):
         settings = context.config.k3s
         self._context = context
         self._config = settings._replace(existing_servers=settings.existing_servers or tuple(fallback_servers))
-        self._progress = context.report.progress
         self.memory = ClusterStore(context.folder, is_read_only=context.is_dry_run)
         self._stopped_servers = StoppedServers(context.pve)
         self.servers = self._create_server_pool()
-        self._api = ApiReader(self._config, self._kubeconfig, self.servers, self._progress)
+        self._api = ApiReader(self._config, self._kubeconfig, self.servers, context.report.note)
         self.members = NodeSync(self.servers, context.journal)
         self.roles = RoleAssignment(context.report.note)
         self._guests = GuestAccess(context)
@@ -155,9 +154,12 @@ class K3sManager(DeprecatedK3sMethods):
         """Return the cluster's Nodes, or why they cannot be read. Wait up to a minute for a server that is starting."""
         facts = self._read_facts()
         if facts.is_starting:
-            self._progress("waiting for k3s to finish starting")
             wait = Wait(
-                "k3s did not start", STARTUP_TIMEOUT_S, self._context.clock, pace=Backoff(first_s=2, longest_s=5)
+                "k3s did not start",
+                STARTUP_TIMEOUT_S,
+                self._context.clock,
+                pace=Backoff(first_s=2, longest_s=5),
+                step="waiting for k3s to finish starting",
             )
             with suppress(TimedOut):
                 facts = wait_for(self._read_facts, lambda polled: not polled.is_starting, wait)

@@ -69,7 +69,7 @@ def find_settings_problems(context: Context, k3s: K3sManager, facts: K3sFacts) -
 def check_replaceable(context: Context, k3s: K3sManager, name: str) -> None:
     """Raise HomelabError unless a new VM could replace the named one in the same role. Downloads k3s for it."""
     if context.config.k3s.is_join_wanted:
-        context.report.progress(f"{name}: checking that the rebuilt VM will be able to join k3s")
+        context.report.progress("checking that the rebuilt VM will be able to join k3s")
         k3s.keep_away_from(name)
         check_joinable(context, k3s)
         k3s.joining.join_configs.check_shared_config(name)
@@ -89,7 +89,7 @@ def check_can_rejoin(context: Context, k3s: K3sManager, name: str) -> None:
     except Interrupted:
         raise
     except HomelabError as error:
-        context.report.progress(f"{name}: continuing without a response from the cluster: {error}")
+        context.report.note(f"{name}: continuing without a response from the cluster: {error}")
     _check_vpn_is_installable(context, name, node)
     check_data_dir(name, node)
 

@@ -70,7 +70,12 @@ def create_backup(context: Context, k3s: K3sManager) -> CreatedBackup:
     vms = [node.vm for node in facts.nodes if node.vm]
     local_files = {} if context.config.request.is_unattended else _describe_local_files(context, k3s, vms)
     writer = BackupWriter(context, facts, k3s.cluster)
-    with context.report.at_work(text="creating a backup"):
+    report = context.report
+    with (
+        report.at_work(text="reading the cluster")
+        if context.is_dry_run
+        else report.phase("Backing up the cluster", "Backed up the cluster")
+    ):
         path, backup = writer.take(local_files)
     deleted = writer.prune(backup.manifest.made_at)
     return CreatedBackup(path, backup, writer.gaps, deleted, vms)

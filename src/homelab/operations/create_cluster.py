@@ -74,16 +74,21 @@ class _Creation:
     def _create(self) -> None:
         context = self.context
         destroyed.remove_marker(context.folder)
+        phase_count = 3 if len(context.config.nodes_in_run) > 1 else 2
         cluster = self.creator.known()
         if cluster is None:
             self.creator.check_release()
             check_for_new_cluster(context)
             record_vms_for_new_cluster(context.journal)
-            cluster = _bootstrap_first_server(context, self.creator, main.reconcile(context).usable_vms)
+            with context.report.numbered(1, phase_count):
+                vms = main.reconcile(context).usable_vms
+            with context.report.numbered(2, phase_count):
+                cluster = _bootstrap_first_server(context, self.creator, vms)
             if cluster is None:
                 return
             context.result.keep_only_changes()
-        main.reconcile(replace(context, config=_with_servers(context.config, cluster)))
+        with context.report.numbered(3, phase_count):
+            main.reconcile(replace(context, config=_with_servers(context.config, cluster)))
         if context.journal.interruption.is_requested:
             context.report.add([INTERRUPTED])
             return
@@ -149,7 +154,8 @@ def _bootstrap_first_server(
             why = f"its first server, {node.vm_name}, is not running"
             cure = f"Fix that VM, or skip it with {node.key('NODE_ENABLED')}=0. Then run the same command again."
             raise NodeFailed("cannot create the k3s cluster", why, cure)
-        with report.at_work(node.label):
+        server = f"the first server, {node.vm_name}"
+        with report.phase(f"Starting {server}", f"Started {server}"), report.at_work(node.label):
             cluster = runner.shield(context, partial(creator.create_cluster, node, vms[node.number]))
         report.add([Outcome(node.label, Status.CHANGED, f"{node.vm_name} created the k3s cluster")])
     except Interrupted:

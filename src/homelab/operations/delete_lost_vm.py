@@ -51,7 +51,10 @@ def delete(context: Context, request: DeletionRequest, *, is_confirmed: bool) ->
 
     def remove() -> None:
         current = impact if is_confirmed else _check(context, k3s, vm, inventory)  # the host may be back by now
-        with report.at_work(block.label if block else host, vm_name=vm.config.name):
+        with (
+            report.phase(f"Giving up {vm.config.name}", f"Gave up {vm.config.name}"),
+            report.at_work(block.label if block else host),
+        ):
             _remove(context, vm, current)
 
     procedure = Procedure(remove, confirmation=delete_vm.build_confirmation(vm, "give it up for good"))

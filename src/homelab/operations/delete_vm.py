@@ -80,7 +80,11 @@ def delete(context: Context, request: DeletionRequest, *, is_confirmed: bool) ->
             remove_command = f"kubectl delete node {vm.config.name.lower() or expected_name}"
             hint = run_hint("The VM's k3s node stays in the cluster. To remove it later, run:", remove_command)
             report.problem(cluster_problem._replace(cure=hint), "warning")
-        with report.at_work(block.label if block else vm.node, vm_name=vm.config.name):
+        what = f"{vm.title} on {vm.node}"
+        with (
+            report.phase(f"Deleting {what}", f"Deleted {what}", is_result=True),
+            report.at_work(block.label if block else vm.node),
+        ):
             decommission_vm(context, vm, None if cluster_problem or has_left_k3s else impact, check_guards)
         if problem := find_remaining_disks(context.pve, vm):
             report.problem(problem, "warning")
@@ -91,7 +95,6 @@ def delete(context: Context, request: DeletionRequest, *, is_confirmed: bool) ->
     if not runner.carry_out(context, procedure, is_confirmed=is_confirmed):
         report.say("Nothing was deleted.")
         return ExitCode.FAILED
-    report.say(f"Deleted {vm.title} on {vm.node}.")
     if block and not offer_to_disable(context, block, "it is not created again", is_confirmed=is_confirmed):
         report.say(_recreation_note(block))
     return ExitCode.INTERRUPTED if context.journal.interruption.is_requested else ExitCode.OK

@@ -39,7 +39,7 @@ def fetch(context: Context, output: Path | None = None) -> FetchedKubeconfig:
     secret, url = fetch_admin_access(context, K3sManager(context).servers)
     text = secret.reveal()
     added = kubeconfig.add_context(path, text, url, config.k3s.kubeconfigs)
-    report.progress(f"Wrote {format_for_shell(path)} with the context {added.name} for the k3s cluster at {url}.")
+    report.note(f"Wrote {format_for_shell(path)} with the context {added.name} for the k3s cluster at {url}.")
     option = "" if added.is_current else f" --context {added.name}"
     explicit_command = f"kubectl --kubeconfig {format_for_shell(path)}{option} get nodes"
     if output:
@@ -80,12 +80,12 @@ def _configure_kubectl(context: Context, text: str, url: str) -> bool:
     env_paths = [Path(name) for name in os.environ.get("KUBECONFIG", "").split(os.pathsep) if name]
     try:
         if default.write(kubeconfig.render_standalone(text, url), may_create=not env_paths):
-            report.progress(f"Wrote {KUBECTL_FILE}.")
+            report.note(f"Wrote {KUBECTL_FILE}.")
     except HomelabError as error:
         report.problem(error.problem, "warning")
         return False
     is_current = kubeconfig.is_current(env_paths or [default.path], text, url)
     if not is_current:
         source = "KUBECONFIG" if env_paths else KUBECTL_FILE
-        report.progress(f"Your {source} does not point to this cluster, and was left unchanged.")
+        report.note(f"Your {source} does not point to this cluster, and was left unchanged.")
     return is_current

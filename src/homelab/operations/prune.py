@@ -95,10 +95,13 @@ class _Pruner:
         for vm, _, chosen in (found for found in self._vms if found.chosen):
             remaining = list(chosen)
             try:
-                for old in old_disks.delete(self._context, vm, chosen, allows_data_loss=self._allows_data_loss):
-                    self._report.say(f"{vm.config.name}: deleted {old.volume}")
-                    self._deleted_count += 1
-                    remaining.remove(old)
+                with self._report.phase(f"Pruning {vm.config.name}", f"Pruned {vm.config.name}"):
+                    for old in old_disks.delete(self._context, vm, chosen, allows_data_loss=self._allows_data_loss):
+                        self._report.say(f"{vm.config.name}: deleted {old.volume}")
+                        self._deleted_count += 1
+                        remaining.remove(old)
+                    if remaining:
+                        self._report.fail_phase()
             except Interrupted:
                 raise
             except HomelabError as error:

@@ -194,7 +194,7 @@ def _with_scan(context: Context, k3s: K3sManager, step: RenewalStep) -> RenewalS
     if step.work is not RenewalKind.FRESH or step.is_begun:
         return step
     try:
-        with context.report.at_work(step.node.label, vm_name=step.name):
+        with context.report.at_work(step.node.label):
             scan = os_changes.scan_now(k3s, step.node.config, step.node.facts.found)
     except Interrupted:
         raise

@@ -91,7 +91,8 @@ class _Upgrade:
 
     def prepare(self) -> None:
         """Check the nodes and download the first release. Take over the backup of an upgrade that is half done."""
-        self.releases_before = self.upgrader.prepare(self.plan.stops[0])
+        with self.context.report.phase("Checking the nodes and fetching k3s", "Checked the nodes and fetched k3s"):
+            self.releases_before = self.upgrader.prepare(self.plan.stops[0])
         running = [node.version for node in self.k3s.last_facts.nodes]
         earlier = find_last_upgrade(self.context.journal)
         if earlier and _is_half_done(earlier, self.releases_before, running):

@@ -16,7 +16,7 @@ class _Printer(logging.Handler):
         super().__init__()
         self._warn = warn
         self._print_detail = print_detail
-        self.addFilter(lambda record: self is _printers[-1] and not record.name.startswith(activity.transcript.name))
+        self.addFilter(lambda record: self is _printers[-1] and _is_unprinted(record))
 
     def emit(self, record: logging.LogRecord) -> None:
         is_own = record.name.partition(".")[0] == activity.PACKAGE_LOGGER
@@ -25,6 +25,10 @@ class _Printer(logging.Handler):
         elif self._print_detail:
             time, _, text = activity.FORMATTER.format(record).partition(" ")
             self._print_detail(f"{time} {text}" if is_own else f"{time} {record.name}: {text}")
+
+
+def _is_unprinted(record: logging.LogRecord) -> bool:
+    return record.name == activity.steps.name or not record.name.startswith(activity.transcript.name)
 
 
 _printers: list[_Printer | None] = [None]

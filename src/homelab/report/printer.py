@@ -3,7 +3,7 @@
 import json
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TextIO
 
@@ -12,6 +12,7 @@ from homelab.model.settings import Secret
 from homelab.report import redact
 from homelab.report.redact import make_printable
 from homelab.report.terminal import Output, apply_style, stdout_columns, terminal_size
+from homelab.report.text import Row
 from homelab.report.wrapping import CURE_INDENT, format_cure, join_lines, wrap_line, wrap_text
 from homelab.runtime import activity
 
@@ -99,8 +100,37 @@ class Printer:
         indent = sum(map(len, texts[:-1]))
         lines = wrap_line(" " * indent, texts[-1], width, None if indent else CURE_INDENT)
         texts[-1] = "\n".join(lines)[indent:]
-        styles = [style if self._output.has_colours() else "" for _, style in cells]
-        self._output.to_stdout("".join(map(apply_style, texts, styles)).rstrip())
+        styles = [style for _, style in cells]
+        self._output.to_stdout(self._join_cells(tuple(zip(texts, styles, strict=True)), sys.stdout))
+
+    def _join_cells(self, row: Row, stream: TextIO) -> str:
+        has_colours = self._output.has_colours(stream)
+        return "".join(apply_style(text, style if has_colours else "") for text, style in row).rstrip()
+
+    @property
+    def can_draw(self) -> bool:
+        """Whether there can be a live area at the bottom of the terminal."""
+        return not self.is_verbose and self._output.can_draw()
+
+    @property
+    def drawing_size(self) -> tuple[int, int]:
+        """Return the columns and rows that can be drawn without wrapping or scrolling."""
+        columns, rows = terminal_size(sys.stderr)
+        return columns - 1, rows - 1
+
+    def to_line(self, text: str) -> str:
+        """Return the text on one line, without secrets or control characters."""
+        return " ".join(self._sanitize(text).split())
+
+    def draw(self, rows: Sequence[Row]) -> None:
+        """Replace the live area. The texts must come from `to_line`, because a truncated secret is not recognized."""
+        self._output.draw([self._join_cells(row, sys.stderr) for row in rows])
+
+    def keep_drawn(self, rows: Sequence[Row]) -> None:
+        """Print rows like those of `draw` above the live area, where they stay. They are not logged."""
+        for row in rows:
+            self._printed.append("".join(text for text, _ in row))
+            self._output.to_stderr(self._join_cells(row, sys.stderr), is_logged=False)
 
     def say_json(self, data: dict[str, object]) -> None:
         self._output.to_stdout(json.dumps(redact.redact_data(data, self.secrets), indent=2))

@@ -5,18 +5,19 @@ import re
 import textwrap
 import traceback
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 
 from homelab.compat import DeprecatedReportAttributes
 from homelab.errors import RESUME_CURE, ConfigError, ExitCode, HomelabError, Problem, run_hint
-from homelab.model import Notice, Outcome, Plan, RunResult, Status
+from homelab.model import Action, NodePlan, Notice, Outcome, Plan, Rule, RunResult, Status
 from homelab.model.settings import Config, DroppedNode
 from homelab.report import cron_filter, plan_messages, plan_table
 from homelab.report.json_output import problems_to_json, result_to_json, unfinished_to_json
 from homelab.report.log_printer import print_records
 from homelab.report.printer import Printer
 from homelab.report.progress import ProgressTracker
+from homelab.report.progress_lines import Phase
 from homelab.report.text import ALL_NODES, Conclusion, count_of, format_summary, list_problems, outcome_rows
 from homelab.report.wrapping import CURE_INDENT
 from homelab.runtime import activity
@@ -62,39 +63,52 @@ class Report(Printer, DeprecatedReportAttributes):
     _steps: ProgressTracker = field(init=False)
 
     def __post_init__(self) -> None:
-        self._steps = ProgressTracker(
-            self.note, lambda lines: self._output.draw([self._sanitize(line) for line in lines])
-        )
+        self._steps = ProgressTracker(self, lambda: self.result.is_interrupted)
 
     # --- while it runs ---------------------------------------------------------------------------------------
 
     def show_steps(self, now: Callable[[], float]) -> AbstractContextManager[None]:
-        """Show each node's current step and its elapsed time inside the block. `now` returns seconds."""
-        self._steps.start_clock(now)
-        if self.is_json or self.is_quiet or self.is_cron:
-            return nullcontext()
-        return self._steps.shown(is_drawn=not self.is_verbose and self._output.can_draw())
+        """Show what is running, and for how long, inside the block. `now` returns seconds."""
+        return self._steps.shown(now)
 
     def refresh_steps(self) -> None:
-        """Update the elapsed times on the terminal, or print a reminder for steps that take over a minute."""
+        """Update the elapsed times on the terminal, or print a reminder for work that takes over a minute."""
         self._steps.refresh()
 
     @contextmanager
-    def at_work(self, node: str = "", text: str = "", *, vm_name: str = "") -> Iterator[None]:
-        """Attribute calls of `progress` inside the block to this node.
+    def phase(
+        self, running: str, finished: str, nodes: Collection[str] = (), *, is_result: bool = False
+    ) -> Iterator[None]:
+        """Show `running` inside the block, and then leave `finished` on the screen with the duration.
 
-        Without a node, `text` describes work for all nodes. If there is no terminal, it is printed only if that work
-        takes a long time. `vm_name` is needed only before the plan is recorded.
+        The phase fails instead if the block raises an exception, calls `fail_phase` or adds a failed outcome. With
+        `nodes`, only the outcomes of these VMs count. With `is_result`, `finished` also belongs on stdout.
         """
-        configs = [node_plan.config for node_plan in self.result.planned if node_plan.label == node]
-        names = [name for config in configs for name in (config.name, config.vm_name)]
-        with self._steps.started(node, [*names, vm_name], text) as step:
+        phase = Phase(running, finished, nodes)
+        with self._steps.phase(phase):
             yield
-            step.has_failed = self.result.has_failed(node)
+        if is_result and not phase.has_failed and (self.is_quiet or self.is_cron or not self._output.is_merged()):
+            self.say(f"{finished}.")
 
-    def progress(self, text: str) -> None:
-        """Report the current step, in the node's own line on a terminal. Silent with --quiet and --cron."""
-        self._steps.update(text)
+    def numbered(self, number: int, total: int) -> AbstractContextManager[None]:
+        """Put a counter such as `[2/3]` before the first phase inside the block, if it is one of several."""
+        return self._steps.numbered(number, total)
+
+    def fail_phase(self, node: str = "") -> None:
+        """Keep the current phase from reading as finished, after a failure that is not reported as an outcome."""
+        self._steps.fail(node)
+
+    def at_work(self, node: str = "", text: str = "") -> AbstractContextManager[object]:
+        """Show a live line for the steps and waits inside the block: those of one VM, or of the work named `text`."""
+        return self._steps.task(node, text)
+
+    def progress(self, step: str) -> None:
+        """Show a step in the live line, which already names the VM, and log it. Use `note` for what must stay."""
+        self._steps.set_step(step)
+
+    def mention(self, text: str) -> None:
+        """Print a routine fact like `note`, but only log it on a terminal that shows the progress."""
+        self._steps.mention(text)
 
     def hide_steps(self) -> AbstractContextManager[None]:
         """Hide the progress lines inside the block, while the user types an answer."""
@@ -197,19 +211,21 @@ class Report(Printer, DeprecatedReportAttributes):
     # --- results ---------------------------------------------------------------------------------------------
 
     def add(self, outcomes: Iterable[Outcome]) -> None:
-        """Record outcomes. A change is also reported as progress, unless its row will appear in the same place."""
+        """Record outcomes. A change is also mentioned at once, unless its row will appear in the same place."""
         completed = [
             self._with_vmid(outcome._replace(cure=self._with_resume_command(outcome.cure))) for outcome in outcomes
         ]
         self.result.add(completed)
         for outcome in completed:
+            if outcome.status is Status.FAILED:
+                self.fail_phase(outcome.node)
             if outcome.status is not Status.CHANGED or self.is_dry_run:
                 continue
             activity.mark_change()
             if self._output.is_merged() and not self.is_json:
                 self._unprinted_changes.append(outcome)
             else:
-                self.progress(f"{outcome.node}: {outcome.what}")
+                self.mention(f"{outcome.node}: {outcome.what}")
 
     def _with_resume_command(self, cure: str) -> str:
         """Put the command that resumes the work into the cure, if repeating the run would not resume it."""
@@ -245,7 +261,8 @@ class Report(Printer, DeprecatedReportAttributes):
         else:
             for node in plan.nodes:
                 if node.is_write:
-                    self.progress(plan_messages.format_announcement(node))
+                    show = self.mention if _is_self_explanatory(node) else self.note
+                    show(plan_messages.format_announcement(node))
                     if node.alternative:
                         self.note(textwrap.indent(node.alternative, CURE_INDENT))
 
@@ -254,7 +271,7 @@ class Report(Printer, DeprecatedReportAttributes):
         self._steps.stop()
         why = "the run was interrupted"
         cure = self._with_resume_command(RESUME_CURE)
-        unfinished = self._steps.unfinished()
+        unfinished = self._steps.list_busy_nodes()
         self.result.add(Outcome.failed(node, Problem(f"{node}: not finished", why, cure)) for node in unfinished)
         if conclusion:
             self.result.settle(conclusion.vms)
@@ -396,3 +413,9 @@ class Report(Printer, DeprecatedReportAttributes):
             return plan_table.format_summary(self.result, self.result.plan.k3s)
         vm_count = len(self._skipped_nodes) + len(self.result.planned)
         return format_summary(self.result, vm_count, self._steps.elapsed_s, conclusion)
+
+
+def _is_self_explanatory(node: NodePlan) -> bool:
+    """Return whether the line of the phase says enough, because the VM is missing or the user asked for this."""
+    is_expected = node.action in (Action.CREATE, Action.PATCH) or node.rule is Rule.ASKED
+    return is_expected and not (node.alternative or node.problem or node.facts.guards or node.facts.moves_data)

@@ -58,17 +58,13 @@ class Output:
                 _write(sys.stderr, f"{_cursor_up(self._drawn)}{text}\n{_render_lines(self._drawn)}")
 
     def draw(self, lines: Sequence[str]) -> None:
-        """Replace the drawn lines at the bottom of the terminal by these."""
+        """Replace the drawn lines at the bottom of the terminal by these, which must fit on it."""
         with self._lock:
             if self._is_drawing_paused or self._is_closed:
                 return
-            columns, rows = terminal_size(sys.stderr)
-            visible_lines = tuple(truncate(line, columns - 1) for line in lines[: rows - 1])
-            if visible_lines != self._drawn:
-                _write(
-                    sys.stderr, f"{_cursor_up(self._drawn, clears=False)}{_render_lines(visible_lines)}{CLEAR_BELOW}"
-                )
-                self._drawn = visible_lines
+            if tuple(lines) != self._drawn:
+                _write(sys.stderr, f"{_cursor_up(self._drawn, clears=False)}{_render_lines(lines)}{CLEAR_BELOW}")
+                self._drawn = tuple(lines)
 
     def can_draw(self) -> bool:
         """Return True if stderr is a terminal that can move the cursor."""
@@ -83,9 +79,9 @@ class Output:
         except (OSError, ValueError):
             return False
 
-    def has_colours(self) -> bool:
-        """Return True if stdout is a colour terminal and NO_COLOR is not set. See no-color.org."""
-        return sys.stdout.isatty() and os.environ.get("TERM", "dumb") != "dumb" and not os.environ.get("NO_COLOR")
+    def has_colours(self, stream: TextIO) -> bool:
+        """Return True if the stream is a colour terminal and NO_COLOR is not set. See no-color.org."""
+        return stream.isatty() and os.environ.get("TERM", "dumb") != "dumb" and not os.environ.get("NO_COLOR")
 
     @contextmanager
     def drawing_paused(self) -> Iterator[None]:
@@ -108,7 +104,7 @@ class Output:
 def apply_style(text: str, style: str) -> str:
     """Wrap the text in the escape codes for a style such as "bold red". An empty style leaves it unchanged."""
     codes = ";".join(STYLES[name] for name in style.split())
-    return f"\x1b[{codes}m{text}\x1b[0m" if codes else text
+    return f"\x1b[{codes}m{text}\x1b[0m" if codes and text else text
 
 
 def _cursor_up(drawn: Sequence[str], *, clears: bool = True) -> str:
@@ -145,7 +141,12 @@ def truncate(line: str, columns: int) -> str:
     while remaining_columns >= widths[end]:
         remaining_columns -= widths[end]
         end += 1
-    return f"{line[:end]}{ELLIPSIS}"
+    return f"{line[:end]}{ELLIPSIS[:columns]}"
+
+
+def display_width(text: str) -> int:
+    """Return the number of terminal columns that the text takes."""
+    return sum(map(_character_width, text))
 
 
 def _character_width(character: str) -> int:

@@ -1,7 +1,7 @@
 """Renders the result of a run as text: its rows, its problems and its summary. Pure."""
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
 from homelab.errors import Problem
@@ -37,6 +37,11 @@ def count_of(count: int, noun: str) -> str:
     return f"{count} {noun}{'s' * (count != 1)}"
 
 
+def name_or_count(names: Collection[str], noun: str = "VM") -> str:
+    """Return the only name, or a count such as `3 VMs`."""
+    return next(iter(names)) if len(names) == 1 else count_of(len(names), noun)
+
+
 def line_row(text: str) -> Row:
     """Return a row that consists of one sentence."""
     return ((text, ""),)
@@ -68,6 +73,8 @@ def format_summary(result: RunResult, vm_count: int, elapsed_s: float, conclusio
     running = f"{len(result.running_now)} of {count_of(vm_count, 'VM')} running"
     if missing := _count_missing(result):
         running += f", {missing} missing"
+    if unknown := _count_unknown(result):
+        running += f", {unknown} unknown"
     detail = f"{running}; {changed} changed, {failed} failed"
     if result.is_interrupted or failed:
         headline = "Interrupted" if result.is_interrupted else "Finished with errors"
@@ -84,6 +91,12 @@ def _count_missing(result: RunResult) -> int:
     skipped = {outcome.node for outcome in result.outcomes if outcome.status is Status.SKIPPED}
     absent = (node for node in result.planned if node.facts.verdict is Verdict.ABSENT)
     return sum(node.label in skipped and node.config.number not in result.running for node in absent)
+
+
+def _count_unknown(result: RunResult) -> int:
+    """Count the VMs that could not be examined, except on a host that is expected to be off."""
+    unseen = (node.facts for node in result.planned if node.facts.vm is None and not node.facts.may_be_off)
+    return sum(facts.verdict in (Verdict.UNREACHABLE, Verdict.UNKNOWN) for facts in unseen)
 
 
 def list_problems(

@@ -12,6 +12,8 @@ from homelab.errors import HomelabError
 PACKAGE_LOGGER = "homelab"
 transcript = logging.getLogger("homelab.transcript")
 """Receives what was printed, or would have been without --quiet or --cron. Its records are never printed again."""
+steps = logging.getLogger("homelab.transcript.steps")
+"""Receives each step of the work. The screen shows a step only while it runs, unless --verbose is given."""
 changes = logging.getLogger("homelab.transcript.changes")
 """Receives a record when a run changes something, which makes its log worth keeping."""
 FORMATTER = logging.Formatter("%(asctime)s.%(msecs)03d %(message)s", "%H:%M:%S")

@@ -5,8 +5,8 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from contextvars import copy_context
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextvars import ContextVar, copy_context
 from datetime import UTC, datetime
 from typing import NamedTuple, Protocol, TypeVar
 
@@ -98,6 +98,16 @@ def start_thread(work: Callable[[], None], name: str) -> threading.Event:
     return ended
 
 
+@contextmanager
+def set_variable(variable: ContextVar[Result], value: Result) -> Iterator[None]:
+    """Set a context variable inside the block, and for the threads that are started there."""
+    token = variable.set(value)
+    try:
+        yield
+    finally:
+        variable.reset(token)
+
+
 def _wait(ended: Sequence[threading.Event]) -> None:
     for event in ended:
         event.wait()
@@ -177,6 +187,37 @@ def minute_of_day(seconds: float) -> int:
     return 60 * local.hour + local.minute
 
 
+class Timer(NamedTuple):
+    """A wait in progress, which the user sees counting towards its limit."""
+
+    step: str
+    """Such as `waiting for SSH`. Empty if the wait is part of a step that is shown already."""
+    started_at: float
+    limit_s: float
+    is_fixed: bool = False
+    """The wait always takes the whole time."""
+
+
+TimerObserver = Callable[[Timer], AbstractContextManager[object]]
+_TIMER_OBSERVER: ContextVar[TimerObserver] = ContextVar("timer_observer", default=nullcontext)
+
+
+def observe_timers(observer: TimerObserver) -> AbstractContextManager[None]:
+    """Run each wait of the block inside the context manager that `observer` returns for it."""
+    return set_variable(_TIMER_OBSERVER, observer)
+
+
+def show_timer(timer: Timer) -> AbstractContextManager[object]:
+    """Show the timer inside the block. This is for a wait that neither `wait_for` nor `pause` can express."""
+    return _TIMER_OBSERVER.get()(timer)
+
+
+def pause(clock: Clock, seconds: float, step: str) -> None:
+    """Sleep for a fixed time, and show the step with a timer."""
+    with show_timer(Timer(step, clock.now(), seconds, is_fixed=True)) if seconds else nullcontext():
+        clock.sleep(seconds)
+
+
 class Backoff(NamedTuple):
     """The delay between polls. It starts at `first_s` and grows fourfold each time, up to `longest_s`."""
 
@@ -195,6 +236,8 @@ class Wait(NamedTuple):
     clock: Clock
     cure: str = ""
     pace: Backoff = Backoff()
+    step: str = ""
+    """What to show with the timer, such as `waiting for SSH`. By default, the current step stays on the screen."""
 
 
 def wait_for(
@@ -206,21 +249,25 @@ def wait_for(
     """Call `poll` until `is_done` accepts its result, and return that result.
 
     Polls once more at the deadline, and then raises TimedOut with the last result as formatted by `describe`. Setting
-    the system clock back does not prolong the wait.
+    the system clock back does not prolong the wait. A timer is shown unless the first poll succeeds.
     """
     clock = wait.clock
-    deadline = clock.now() + wait.timeout_s
+    timer = Timer(wait.step, clock.now(), wait.timeout_s)
+    deadline = timer.started_at + wait.timeout_s
     delay_s = wait.pace.first_s
     slept_s = 0.0
-    while True:
-        is_last = clock.now() >= deadline or slept_s >= wait.timeout_s
-        result = poll()
-        if is_done(result):
-            return result
-        if is_last:
-            why = f"timed out after {format_duration(wait.timeout_s)}; last seen: {describe(result)}"
-            raise TimedOut(wait.what, why, wait.cure)
-        pause_s = min(delay_s, max(deadline - clock.now(), 0.01))
-        clock.sleep(pause_s)
-        slept_s += pause_s
-        delay_s = wait.pace.after(delay_s)
+    with ExitStack() as stack:
+        while True:
+            is_last = clock.now() >= deadline or slept_s >= wait.timeout_s
+            result = poll()
+            if is_done(result):
+                return result
+            if is_last:
+                why = f"timed out after {format_duration(wait.timeout_s)}; last seen: {describe(result)}"
+                raise TimedOut(wait.what, why, wait.cure)
+            if not slept_s:
+                stack.enter_context(show_timer(timer))
+            pause_s = min(delay_s, max(deadline - clock.now(), 0.01))
+            clock.sleep(pause_s)
+            slept_s += pause_s
+            delay_s = wait.pace.after(delay_s)

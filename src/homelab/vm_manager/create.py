@@ -95,7 +95,7 @@ class VmCreator:
         leftovers = check_leftover_disks(self.pve, spec)
         cores = count_of(spec.cores, "core")
         with self.node_locks[node.name], self.slots:
-            self.say(f"{node.label}: creating VM {spec.name} with {cores} and {spec.memory_mib} MiB")
+            self.say(f"creating VM {spec.name} with {cores} and {spec.memory_mib} MiB")
             vmid, missing_pool = create_vm(self.pve, self.journal, self.config.guest, spec, image, self.vmids)
         vm = self.pve.vm(node.name, vmid)
         what = f"{what}: {cores}, {spec.memory_mib} MiB"
@@ -112,7 +112,7 @@ class VmCreator:
         image = self.images.ensure(node.config)
         spec = self.spec(node, image)
         self.probe_host(spec)
-        self.say(f"{node.label}: deleting {node.facts.vm_title}, which has never run")
+        self.context.report.note(f"{node.label}: deleting {node.facts.vm_title}, which has never run")
         if vm.is_locked_by_creation:
             vm = self._unlock(node)
         with self.node_locks[node.name]:

@@ -56,12 +56,13 @@ class DiskGrower:
     def grow(self, node: NodePlan, size_bytes: int) -> Outcome:
         """Grow the disk unless it is that large already, and then its file system. Safe to repeat."""
         context = self._context
-        with context.report.at_work(node.label):
+        disk = f"the data disk of {node.config.vm_name}"
+        with context.report.phase(f"Growing {disk}", f"Grew {disk}"), context.report.at_work(node.label):
             context.marker.acquire()
             self.check(node, size_bytes)
             vm = self._pve.vm(node.facts.found.node, node.facts.found.vmid)
             shell = self._k3s.data_disks.ensure_mounted(node.config, vm)
-            context.report.progress(f"{node.label}: growing the data disk")
+            context.report.progress("growing the data disk")
             applied.record_growth(context, node)
             config = self._pve.resize_disk(vm.node, vm.vmid, _require_data_drive(vm).key, size_bytes)
             size_bytes = get_size_bytes(find_data_drive(config))

@@ -126,7 +126,7 @@ class VmDowntime:
         """Start or resume the VM."""
         if self.vm.status.status == "stopped" and (last_seen := self.member or self.record):
             self._stale_boot_id = last_seen.boot_id
-        self._context.report.progress(f"{self.node.label}: starting {self.vm.title}")
+        self._context.report.progress(f"starting {self.vm.title}")
         power.power_on(self._context, self.vm)
         self.reload()
 
@@ -142,7 +142,6 @@ class VmDowntime:
         if not self._may_be_member():
             self._k3s.guests.connect(self.node, self.vm)
             return
-        self._context.report.progress(f"{self.node.label}: waiting for the k3s node to become Ready")
         awaited = WaitTarget(self.node.vm_name, self.vm, why_pending=self._why_stale)
         timeout_s = self._context.config.guest.start_timeout_s + READY_TIMEOUT_S
         wait_until_ready(self._read_member, awaited, self._context.clock, timeout_s)

@@ -38,14 +38,14 @@ def _reboot(context: Context, k3s: K3sManager, node: NodePlan) -> None:
     """
     vm = node.facts.found
     title = node.facts.vm_title
-    context.report.progress(f"{node.label}: restarting {title} to complete its updates")
+    context.report.progress(f"restarting {title} to complete its updates")
     shell = k3s.data_disks.ensure_mounted(node.config, vm)
     context.pve.require_quorum(vm.node)
     member = k3s.servers.node_of(vm.config.uuid)
     with k3s.changes.paused(vm.config.uuid, is_running=True):
         power.stop_k3s(context, k3s, node)
         old_boot_id = os_update.reboot(shell)
-        context.report.progress(f"{node.label}: waiting until {title} has restarted")
+        context.report.progress(f"waiting until {title} has restarted")
         cure = run_hint(f"To open its console, run on {vm.node}:", f"qm terminal {vm.vmid}")
         wait = Wait(f"{title} did not come back after the restart", REBOOT_TIMEOUT_S, context.clock, cure)
         wait_for(

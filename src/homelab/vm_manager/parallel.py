@@ -37,3 +37,5 @@ def for_each_node(
         rolling_rebuild = partial(run_rolling_rebuild, context, vms, rolling_nodes, work_on)
         threads.append(start_thread(partial(guarded, rolling_nodes[0], rolling_rebuild), rolling_nodes[0].label))
     context.journal.interruption.wait_for(threads, report.on_interrupt)
+    if context.journal.interruption.is_requested:  # optional steps were skipped without a failure
+        report.fail_phase()

@@ -59,7 +59,7 @@ def shut_down(
     can_log_in = logs_in and vm.config.uuid not in k3s.guests.hanging
     has_begun = vm.is_running and can_log_in and _begin_shutdown_in_guest(context, k3s, node, vm, stale_files)
     k3s.guests.drop_session(vm)
-    context.report.progress(f"{node.label}: shutting down VM {vm.config.name}")
+    context.report.progress(f"shutting down VM {vm.config.name}")
     if has_begun:
         is_off = _wait_until_off(context, vm)
     else:
@@ -120,4 +120,4 @@ def _wait_until_off(context: Context, vm: VmFacts) -> bool:
 
 
 def _report_running_pods(context: Context, node: NodeConfig, error: HomelabError) -> None:
-    context.report.progress(f"{node.vm_name}: cannot stop its pods first, so the shutdown takes 90 s longer: {error}")
+    context.report.note(f"{node.vm_name}: cannot stop its pods first, so the shutdown takes 90 s longer: {error}")

@@ -28,11 +28,11 @@ def finish_earlier_writes(context: Context) -> None:
         context.marker.acquire()
     for intent in pending:
         try:
-            with report.at_work(text="finishing interrupted operations"):
+            with report.at_work(intent.node):
                 _finish(context, intent)
         except HomelabError as error:
             what = f"the {describe_write(intent)} that an earlier run started is not finished yet"
-            report.progress(f"{intent.node}: {what}: {error}")
+            report.note(f"{intent.node}: {what}: {error}")
     configured = {name for node in config.nodes for name in (node.name, node.home)}
     configured |= {node.name for node in config.dropped}
     warn_of_removed_nodes(context.pve, context.journal, report.warn, configured)
@@ -73,7 +73,7 @@ def _wait(context: Context, intent: PendingWrite) -> None:
     """Wait until no Proxmox task of this write is running. Raises TimedOut."""
     if not is_busy(context.pve, intent):
         return
-    context.report.progress(f"{intent.node}: waiting for the {describe_write(intent)} that an earlier run started")
+    context.report.progress(f"waiting for the {describe_write(intent)} that an earlier run started")
     what = f"{describe_write(intent)} on {intent.node}"
     context.pve.wait_while(lambda: is_busy(context.pve, intent), what, _wait_s(context, intent))
 
@@ -102,7 +102,7 @@ def _remove_failed_creation(context: Context, intent: PendingWrite) -> None:
     if not is_created_by(pve, intent):
         return
     if is_half_created(pve, node, vmid):
-        context.report.progress(f"{node}: removing VM {vmid}, which an interrupted run left half created")
+        context.report.note(f"{node}: removing VM {vmid}, which an interrupted run left half created")
         pve.unlock_vm(node, vmid)
         pve.delete_vm(node, vmid)
     creation = find_creation(context.journal, node, vmid)
@@ -122,7 +122,7 @@ def _remove_interrupted_import(context: Context, intent: PendingWrite) -> None:
         lambda: pve.is_being_changed(node, vmid), f"{describe_write(intent)} on {node}", _wait_s(context, intent)
     )
     for volume in _orphaned_volumes(pve, creation):
-        context.report.progress(f"{node}: removing the partly written OS disk {volume}")
+        context.report.note(f"{node}: removing the partly written OS disk {volume}")
         pve.delete_volume(node, volume)
 
 

@@ -91,7 +91,12 @@ class VmRestarter:
     def restart(self, restart: Restart) -> Outcome:
         """Restart one VM at once. Raise RolledBack if it runs with its previous settings again, or HomelabError."""
         node = restart.node
-        with self._report.at_work(node.label), self._k3s.servers.expecting_outages():
+        what = f"{node.config.vm_name} with its new settings" if restart.values else node.config.vm_name
+        with (
+            self._report.phase(f"Restarting {what}", f"Restarted {what}"),
+            self._report.at_work(node.label),
+            self._k3s.servers.expecting_outages(),
+        ):
             self._pve.wait_for_backup(node.facts.found.node, node.facts.found.vmid)
             self._k3s.observe()
             steps = VmDowntime(self._context, self._k3s, node.config, node.facts.found)
@@ -192,7 +197,7 @@ class VmRestarter:
 
     def _roll_back(self, steps: VmDowntime, downtime: Downtime) -> None:
         """Start the VM with its previous settings, and make the user's own changes pending again."""
-        self._report.progress(f"{steps.node.label}: rolling back to the previous settings")
+        self._report.progress("rolling back to the previous settings")
         steps.wait_for_tasks()
         steps.shut_down(stale_files=_list_stale_files(downtime))
         vm_values.roll_back_values(self._pve, steps.vm, downtime)

@@ -36,7 +36,7 @@ class VmStarter:
 
     def start(self, node: NodePlan) -> NodeResult:
         vm = node.facts.found
-        self.context.report.progress(f"{node.label}: starting {node.facts.vm_title}")
+        self.context.report.progress(f"starting {node.facts.vm_title}")
         try:
             power.power_on(self.context, vm)
         except (TaskFailed, TimedOut, Undecided) as error:

@@ -128,7 +128,8 @@ def test_second_ctrl_c_while_a_node_hangs_ends_the_run_with_its_report(lab, tmp_
     out, err = process.communicate(timeout=SOON_S)
 
     assert process.returncode == 130
-    assert err.splitlines() == [
+    assert err.startswith("Creating k3s-vm-pve3: interrupted (")
+    assert err.splitlines()[1:] == [
         "error: pve3: not finished: the run was interrupted",
         "  Run the same command again to resume.",
     ]

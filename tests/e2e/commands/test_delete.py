@@ -432,7 +432,7 @@ def test_task_of_a_deletion_that_was_killed_is_waited_for(lab: Lab, homelab: Hom
     run = homelab.delete("pve3", str(vmid), "--yes", "--via", "api")
 
     assert run.exit_code == 0, run.text
-    assert f"pve3: waiting for the stop of VM {vmid}" in run.err
+    assert f"pve3: waiting for the stop of VM {vmid}" in run.steps
     assert vmid not in lab.snapshot()["vms"]
     assert open_writes(homelab) == 0
 

@@ -70,7 +70,7 @@ def test_existing_image_is_not_transferred_again_unless_damaged(lab: Lab, homela
     assert nodes_with_running_vm(lab) == ["pve3"]
     assert len(image_requests(lab)) == asked
     assert lab.snapshot()["files"] == before
-    assert "downloading the image" not in run.err
+    assert "downloading the image" not in run.steps
 
     delete_vm(lab)
     (path,) = image_files(lab)["pve3"]
@@ -91,7 +91,7 @@ def test_shared_storage_is_filled_once(lab: Lab, homelab: Homelab, via: str) -> 
     assert run.exit_code == 0, run.text
     assert nodes_with_running_vm(lab) == ["pve2", "pve3"]
     assert len(image_requests(lab)) == 1
-    assert run.err.count("downloading the image") == 1
+    assert run.steps.count("downloading the image") == 1
 
 
 def test_each_node_with_a_storage_of_its_own_gets_one_but_we_fetch_it_once(lab: Lab, homelab: Homelab) -> None:
@@ -208,7 +208,7 @@ def test_where_a_node_cannot_download_it_is_uploaded(lab: Lab, homelab: Homelab,
 
     assert run.exit_code == 0, run.text
     content = "import" if via == "api" else "iso"
-    assert f"pve3: image uploaded to local:{content}/noble-server-cloudimg-amd64-" in run.err
+    assert f"pve3: image uploaded to local:{content}/noble-server-cloudimg-amd64-" in run.steps
     assert nodes_with_running_vm(lab) == ["pve3"]
 
 
@@ -219,7 +219,7 @@ def test_a_node_that_gets_no_answer_from_the_mirror_does_not_wait_for_one(lab: L
     run = homelab("--via", "auto" if via == "api" else via, **ONE_VM)
 
     assert run.exit_code == 0, run.text
-    assert "pve3: image uploaded to " in run.err
+    assert "pve3: image uploaded to " in run.steps
     assert [one for one in lab.writes if "download-url" in one.what] == []
 
 
@@ -233,7 +233,7 @@ def test_where_an_upload_is_refused_too_it_is_copied_over_ssh(lab: Lab, homelab:
     run = homelab("--via", "api", **ONE_VM)
 
     assert run.exit_code == 0, run.text
-    assert "pve3: image uploaded to local:import/noble-server-cloudimg-amd64-" in run.err
+    assert "pve3: image uploaded to local:import/noble-server-cloudimg-amd64-" in run.steps
     assert nodes_with_running_vm(lab) == ["pve3"]
 
 
@@ -396,5 +396,5 @@ def test_partial_image_held_by_a_stalled_process_does_not_block_the_run(lab: Lab
 
     assert run.exit_code == 0, run.text
     assert nodes_with_running_vm(lab) == ["pve3"]
-    assert "waiting for another process that is downloading the same file" in run.err
-    assert "the other process has stalled, starting a separate download" in run.err
+    assert "waiting for another process that is downloading the same file" in run.steps
+    assert "the other process has stalled, starting a separate download" in run.steps

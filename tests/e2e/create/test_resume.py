@@ -49,7 +49,7 @@ def test_task_still_running_from_a_killed_run_is_awaited(lab: Lab, homelab: Home
     run = homelab("--via", "api", **ONLY_PVE3, **NO_JOIN)
 
     assert run.exit_code == 0, run.text
-    assert "pve3: waiting for " in run.err
+    assert "pve3: waiting for " in run.steps
     assert tags(lab) == {100: "homelab"}
     assert left_over(lab) == {}
     assert open_writes(homelab) == 0
@@ -137,7 +137,7 @@ def test_unfinished_work_on_an_unconfigured_node_is_reported_until_it_is_resolve
     assert lab.writes[written:] == []
     assert open_writes(homelab) == 1
     lab.shell("pve3", "qm destroy 102")
-    assert "an earlier run" not in homelab("--via", via, **WITHOUT_PVE3, **NO_JOIN).err
+    assert "an earlier run" not in homelab("-v", "--via", via, **WITHOUT_PVE3, **NO_JOIN).err
     assert open_writes(homelab) == 0
 
 

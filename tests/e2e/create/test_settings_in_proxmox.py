@@ -98,7 +98,7 @@ def test_vm_that_is_down_is_started_instead(lab: Lab, homelab: Homelab) -> None:
 
     assert (run.exit_code, uuids(lab), ready_members(lab)) == (0, old, ALL_MEMBERS), run.text
     assert "qm set 102 --balloon 2048" in run.err
-    assert "swapping the OS disk" not in run.text
+    assert "swapping the OS disk" not in run.steps
 
 
 def test_compatible_settings_survive_a_rebuild(lab: Lab, homelab: Homelab) -> None:

@@ -146,7 +146,7 @@ def test_script_of_a_killed_run_is_awaited_and_not_started_again(lab: Lab, homel
     assert run.exit_code == 0, run.text
     assert runs(lab) == ["begin", "end"]
     assert NAME in ready_members(lab)
-    assert "waiting for the setup script that an earlier run started" in run.err
+    assert "waiting for the setup script that an earlier run started" in run.steps
 
 
 def test_script_that_exceeds_the_time_limit_keeps_the_vm_from_joining(

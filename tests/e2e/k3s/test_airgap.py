@@ -36,7 +36,7 @@ def test_k3s_is_downloaded_once_and_copied_to_vms_without_internet(lab, homelab,
     assert ready_members(lab) == {"k3s-server", *(f"k3s-vm-{node}" for node in nodes)}
     assert (fetched(lab, "k3s"), fetched(lab, IMAGES)) == (1, int(has_images))
     for node in nodes:
-        assert run.err.count(f"{node}: copying k3s v1.33.5+k3s1 to the VM") == 1
+        assert run.steps.count(f"{node}: copying k3s v1.33.5+k3s1 to the VM") == 1
         images = lab.shell(f"k3s-vm-{node}", f"ls /var/lib/rancher/k3s/agent/images/{IMAGES} 2>/dev/null || true")
         assert bool(images) == has_images
 

@@ -105,7 +105,7 @@ def test_server_without_a_k3s_node_reports_its_own_version(lab: Lab, homelab: Ho
     run = homelab(**ONLY_PVE3)
 
     assert run.exit_code == 0, run.text
-    assert "copying k3s v1.33.5+k3s1" in run.err
+    assert "copying k3s v1.33.5+k3s1" in run.steps
 
 
 # --- in the cluster ----------------------------------------------------------------------------------------------

@@ -73,7 +73,7 @@ def test_running_member_is_emptied_before_it_is_replaced(lab: Lab, homelab: Home
     assert not is_cordoned(lab)
     told = commands(lab)
     assert told.index(f"kubectl drain {AGENT}") < told.index(f"kubectl delete node {AGENT}")
-    assert "draining the node (up to 5m)" in run.err
+    assert "draining the node" in run.steps
 
 
 def test_member_that_a_killed_run_had_drained_takes_pods_again(lab: Lab, homelab: Homelab, via: str) -> None:

@@ -277,7 +277,7 @@ def test_service_that_was_stopped_is_started_at_once(lab: Lab, homelab: Homelab,
     run = homelab()
 
     assert run.exit_code == 0, run.text
-    assert "pve3: starting k3s-agent" in run.err
+    assert "pve3: starting k3s-agent" in run.steps
     assert f"{NAME} is Ready again" in run.out
     assert shared_clock.now() - began < 120
     assert lab.shell(NAME, "systemctl is-enabled k3s-agent") == "enabled\n"

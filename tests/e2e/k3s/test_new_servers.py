@@ -116,7 +116,7 @@ def test_server_that_is_just_starting_is_waited_for(lab: Lab, homelab: Homelab, 
 
     run = homelab(*command)
 
-    assert run.err.count("waiting for k3s to finish starting") == 1
+    assert run.steps.count("waiting for k3s to finish starting") == 1
     assert "cannot query" not in run.text
 
 

@@ -51,7 +51,7 @@ def test_new_cluster_gets_the_address_without_a_restart_and_keeps_it_when_the_ho
 
     run = succeeded(homelab("create-cluster", **new))
 
-    assert "restarting k3s" not in run.text
+    assert "restarting k3s" not in run.steps
     assert with_keepalived(lab) == set(VMS)
     assert kubeconfig_url(homelab.home / "kubeconfig") == f"https://{vip}:6443"
     assert vip not in server_of(lab, THIRD)

@@ -349,13 +349,13 @@ def test_long_copy_shows_its_progress_ends_when_the_vm_goes_off_and_resumes(lab:
     run = homelab("data-disk", PVE3)
 
     assert (run.exit_code, "stopped responding during the copy" in run.err) == (3, True), run.text
-    assert re.search(r"copying 1\d.\d GiB, which takes at least \d+[mh] \(k3s keeps running", run.err), run.err
+    assert re.search(r"copying 1\d.\d GiB, which takes at least \d+[mh] \(k3s keeps running", run.steps), run.err
     lab.shell("pve3", "qm start 102")
 
     again = homelab("data-disk", PVE3)
 
     assert again.exit_code == 0, again.text
-    assert re.search(r"\d+.\d of 1\d.\d GiB copied", run.err + again.err), again.err
+    assert re.search(r"\d+.\d of 1\d.\d GiB copied", run.steps + again.steps), again.steps
     assert " /var/lib/rancher ext4 " in lab.shell(PVE3, "cat /proc/mounts")
 
 

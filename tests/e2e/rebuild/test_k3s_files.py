@@ -114,5 +114,5 @@ def test_server_that_waits_for_quorum_keeps_its_new_os(lab: Lab, homelab: Homela
 
     run = homelab("--node", "pve1", "--replace", "pve1")
 
-    assert "checking that k3s starts" in run.text
+    assert "checking that k3s starts" in run.steps
     assert system_disk(vm_on(lab, "pve1")[1]) != old, run.text

@@ -164,7 +164,7 @@ def test_server_whose_token_was_rotated_gets_the_present_one(lab, homelab, share
     run = homelab(**ONLY_PVE3)
 
     assert run.exit_code == 0, run.text
-    assert "restarting k3s with a new token" in run.err
+    assert "restarting k3s with a new token" in run.steps
     assert ready_members(lab) == {*lab.k3s_servers, NAME}
 
 
@@ -246,7 +246,7 @@ def test_server_gets_the_version_of_the_cluster_whatever_agents_are_to_get(lab, 
     run = homelab("--force-replace", "pve1", K3S_VERSION="v1.32.9+k3s1", NODE_ENABLED_2="0", NODE_ENABLED_3="0")
 
     assert run.exit_code == 0, run.text
-    assert "copying k3s v1.33.5+k3s1" in run.err
+    assert "copying k3s v1.33.5+k3s1" in run.steps
 
 
 def test_server_removed_while_stopped_rejoins_with_its_data_disk(lab, homelab, shared_clock):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import io
+import logging
 import os
 import re
 import subprocess
@@ -42,6 +44,8 @@ class Run:
     """Without the last line if that names the log, whose name differs from run to run."""
     log: str = ""
     """The path in that line."""
+    steps: str = ""
+    """The steps that went to the log, one on each line. Empty for a run in another process."""
 
     def __post_init__(self) -> None:
         if named := re.search(r"^Log: (.*)\n\Z", self.err, re.MULTILINE):
@@ -147,10 +151,12 @@ class Homelab:
             patch.chdir(self.home)
             if self.processes:
                 patch.setattr(subprocess, "run", asking_ssh_once(subprocess.run, self.processes.folder))
+            steps = io.StringIO()
+            patch.setattr(logging.getLogger("homelab.transcript.steps"), "handlers", [logging.StreamHandler(steps)])
             self._capture.readouterr()
             exit_code = commands()[command](words, clock=self._clock, **more)
         said = self._capture.readouterr()
-        return Run(exit_code, said.out, said.err)
+        return Run(exit_code, said.out, said.err, steps=steps.getvalue())
 
     def _killed(self, killer: Killer, command: str, words: Sequence[str]) -> Run:
         """A run in a process of its own, to be killed."""

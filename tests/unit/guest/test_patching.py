@@ -27,13 +27,13 @@ def answering(updated, upgraded, reboot=NO_REBOOT):
     return FakeShell(answer, "192.168.4.212")
 
 
-def test_unavailable_source_does_not_block_other_updates():
-    said = []
+def test_unavailable_source_does_not_block_other_updates(caplog: pytest.LogCaptureFixture):
     shell = answering(done(HIT, DEAD_SOURCE), done(NOTHING))
 
-    assert os_update.install_updates(shell, SteppingClock(), said.append) == (False, False)
+    assert os_update.install_updates(shell, SteppingClock(), lambda _: None) == (False, False)
     assert any(
-        "some package sources are unavailable: Failed to fetch https://download.example.org" in one for one in said
+        "some package sources are unavailable: Failed to fetch https://download.example.org" in one
+        for one in caplog.messages
     )
 
 

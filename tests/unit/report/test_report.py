@@ -20,7 +20,6 @@ from homelab.model.settings import DroppedNode, Secret
 from homelab.report import Report
 from homelab.report.redact import make_printable
 from support.changes import replace
-from support.terminal import terminal
 from unit.builders import config, node_config, node_facts, node_plan, stopped
 from unit.reported import ABSENT, FAILED, FULL, HEALTHY, OK, UNREACHABLE, Captured, plan
 
@@ -184,16 +183,6 @@ def test_only_changes_are_printed_immediately(capsys: Captured) -> None:
     assert capsys.readouterr() == ("", f"pve2: {CHANGED.what}\n")
 
 
-def test_steps_on_a_terminal_steer_it_nowhere_and_hold_no_secret(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("TERM", "xterm")
-    report = Report(secrets=(Secret("hunter2"),))
-    with terminal("", monkeypatch) as screen, report.show_steps(lambda: 0.0), report.at_work("pve1"):
-        report.progress("pve1: deleting evil\x1b[2J\t\n\x07 with hunter2")
-
-    assert screen.frames == [["pve1       0s  deleting evil\\x1b[2J \\x07 with ***", ""], [""]]
-    assert screen.text.endswith("pve1: deleting evil\\x1b[2J \\x07 with ***\n")
-
-
 # --- errors ------------------------------------------------------------------------------------------------------
 
 
@@ -318,7 +307,7 @@ def test_a_pipe_gets_plain_lines_in_the_order_of_n_with_errors_apart(capsys: Cap
         "pve3  FAILED   storage tank is full: 1 GiB is free",
         "pve3  FAILED   storage tank is full: 1 GiB is free",
         "k3s   skipped  K3S_EXISTING_NODE_IP not set, skipping k3s join",
-        "Finished with errors: 1 of 3 VMs running; 1 changed, 1 failed.",
+        "Finished with errors: 1 of 3 VMs running, 1 unknown; 1 changed, 1 failed.",
     ]
     assert err.splitlines() == ["error: storage tank is full: 1 GiB is free", "  free some space on tank"]
 

@@ -25,7 +25,11 @@ def stays_offline(config: Config, clock: Clock) -> bool:
     hosts = [host for node in config.nodes for host in configured_hosts(node, config.node_domain)]
     hosts += config.fallback_addresses
     try:
-        wait_for(lambda: _has_network(hosts), bool, Wait(no_network_error().what, WAIT_S, clock))
+        wait_for(
+            lambda: _has_network(hosts),
+            bool,
+            Wait(no_network_error().what, WAIT_S, clock, step="waiting for the network"),
+        )
     except TimedOut:
         return True
     return False

@@ -73,7 +73,11 @@ def _wait_while(is_busy: Callable[[], bool], what: str, node: str, vmid: int, pa
         return
     patience.say(f"{node}: waiting up to {format_duration(MAX_WAIT_S)} for the Proxmox {what} of VM {vmid}")
     try:
-        wait_for(is_busy, lambda busy: not busy, Wait(what, MAX_WAIT_S, patience.clock, pace=PACE))
+        wait_for(
+            is_busy,
+            lambda busy: not busy,
+            Wait(what, MAX_WAIT_S, patience.clock, pace=PACE, step=f"waiting for the {what}"),
+        )
     except TimedOut as error:
         cure = run_hint(
             "Wait for it to finish, then try again. To check on it, run this on a Proxmox node:",

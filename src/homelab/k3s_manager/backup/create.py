@@ -116,7 +116,7 @@ class BackupWriter:
             journal.note(WARNINGS_EVENT, warnings=warnings)
 
     def _write(self, path: Path, backup: Backup, shell: Shell, settings: k3s_config.K3sSettings) -> None:
-        self._context.report.progress(f"{backup.manifest.taken_on}: backing up the database")
+        self._context.report.progress(f"backing up the database on {backup.manifest.taken_on}")
         try:
             with tempfile.TemporaryFile(dir=self._context.folder) as database:  # /tmp may be in memory
                 if backup.manifest.has_etcd:

@@ -180,7 +180,7 @@ def load_database(
     path = f"{data_folder}/server/{'homelab-restore.snapshot' if database.is_etcd else 'db/state.db'}"
     put_file(root, FileTarget(path, database.sha256, PRIVATE_MODE, COPY_TIMEOUT_S), database.content)
     if database.is_etcd:
-        releases.progress(f"{name}: loading the etcd snapshot")
+        releases.progress("loading the etcd snapshot")
         run_as_root(shell, name, ["rm", "-f", f"{data_folder}/{SERVED_CERTIFICATE}"])
         flags = (
             ["--etcd-s3=false"] if join_config.shared_flags.get("etcd-s3") else []

@@ -24,10 +24,12 @@ from homelab.k3s_manager.service.session import NodeSession
 from homelab.k3s_manager.service.transaction import abandon_change, why_other_release
 from homelab.model import K3sNode
 from homelab.model.settings import is_address
+from homelab.report.text import name_or_count
 from homelab.state.k3s_change import close_changes
 from homelab.state.vm_notes import format_time
 
 START_TIMEOUT_S = 900
+PHASE_COUNT = 4
 NOT_FOR_RESET = frozenset({"server", "token-file", "config", "etcd-s3"})
 
 
@@ -55,6 +57,7 @@ class ClusterRollback:
         self._other_servers = [machine for machine in machines if machine.is_server and machine is not first]
         self._agents = [machine for machine in machines if not machine.is_server]
         self._machines = (first, *self._other_servers, *self._agents)
+        self._targets = name_or_count([machine.name for machine in machines], "node")
         self._releases = releases
         self._stamp = format_time(started_at)
         self.old_databases: dict[str, str] = {}
@@ -68,20 +71,30 @@ class ClusterRollback:
 
     def load_backup(self) -> None:
         """Stop k3s everywhere, install the backup's release, and load its database on the first server."""
-        for machine in self._machines:
-            self._context.journal.interruption.check()
-            with self._report.at_work(machine.name):
-                self._report.progress(f"{machine.name}: stopping k3s and its pods")
-                restore.stop_k3s(machine.shell, machine.name)
+        with (
+            self._report.numbered(1, PHASE_COUNT),
+            self._report.phase(f"Stopping k3s on {self._targets}", f"Stopped k3s on {self._targets}"),
+        ):
+            for machine in self._machines:
+                self._context.journal.interruption.check()
+                with self._report.at_work(machine.name):
+                    self._report.progress("stopping k3s and its pods")
+                    restore.stop_k3s(machine.shell, machine.name)
         self._abandon_changes()
-        for machine in self._machines:
-            self._context.journal.interruption.check()
-            with self._report.at_work(machine.name):
-                if machine.is_server:
-                    self._set_database_aside(machine)
-                self._releases.copy_to(machine.shell, machine.name, self._point.release_of(machine.name))
-        with self._report.at_work(self._first.name):
-            self._report.progress(f"{self._first.name}: loading the database")
+        release = f"k3s {self._point.release}"
+        with self._report.numbered(2, PHASE_COUNT), self._report.phase(f"Installing {release}", f"Installed {release}"):
+            for machine in self._machines:
+                self._context.journal.interruption.check()
+                with self._report.at_work(machine.name):
+                    if machine.is_server:
+                        self._set_database_aside(machine)
+                    self._releases.copy_to(machine.shell, machine.name, self._point.release_of(machine.name))
+        with (
+            self._report.numbered(3, PHASE_COUNT),
+            self._report.phase("Restoring the database", "Restored the database"),
+            self._report.at_work(self._first.name),
+        ):
+            self._report.progress("loading the database")
             self._load_database()
 
     def start_cluster(self) -> None:
@@ -89,13 +102,17 @@ class ClusterRollback:
         self._abandon_changes()  # version 1.8.1 loaded the backup without doing that
         for server in (self._first, *self._other_servers):
             self.old_databases[server.name] = self._find_old_database(server)
-        self._start(self._first)
-        names = {machine.name for machine in self._machines}
-        for node in self._first.k3s.nodes():
-            if node.name not in names and (node.is_server or node.is_etcd):
-                self._first.k3s.delete_node(node.name)
-        for machine in self._machines[1:]:
-            self._start(machine)
+        with (
+            self._report.numbered(4, PHASE_COUNT),
+            self._report.phase(f"Starting k3s on {self._targets}", f"Started k3s on {self._targets}"),
+        ):
+            self._start(self._first)
+            names = {machine.name for machine in self._machines}
+            for node in self._first.k3s.nodes():
+                if node.name not in names and (node.is_server or node.is_etcd):
+                    self._first.k3s.delete_node(node.name)
+            for machine in self._machines[1:]:
+                self._start(machine)
         for server in self._other_servers:
             restore.run_as_root(server.shell, server.name, ["rm", "-f", join_drop_in(server.config_file)])
 
@@ -153,7 +170,7 @@ class ClusterRollback:
         name = machine.name
         self._context.journal.interruption.check()
         with self._report.at_work(name):
-            self._report.progress(f"{name}: starting k3s {self._point.release_of(name)}")
+            self._report.progress(f"starting k3s {self._point.release_of(name)}")
             since = install.read_vm_time(machine.shell)
             started_at = machine.k3s.time_s()
             if install.read_unit_states(machine.shell, name)[machine.unit] not in install.RUNNING_STATES:

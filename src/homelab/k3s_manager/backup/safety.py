@@ -64,7 +64,7 @@ def _with_usable_directory(context: Context, cluster: KnownCluster) -> Context:
 
 def _take(context: Context, facts: Facts, cluster: KnownCluster, label: str) -> Path:
     writer = BackupWriter(context, facts, cluster)
-    with context.report.at_work(text="creating a backup"):
+    with context.report.phase("Backing up the cluster", "Backed up the cluster"):
         path, backup = writer.take()
     made_at = backup.manifest.made_at
     try:

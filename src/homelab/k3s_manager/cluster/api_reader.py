@@ -31,7 +31,7 @@ class ApiReader:
     access: Callable[[], Credentials | None]
     """Reads the kubeconfig."""
     servers: ServerPool
-    progress: Callable[[str], None]
+    note: Callable[[str], None]
     _is_disabled: bool = field(default=False)
 
     def look(self) -> tuple[str, ServerState] | None:
@@ -42,7 +42,7 @@ class ApiReader:
             access = self.access()
             response = self._query_endpoints(access) if access else None
         except HomelabError as error:
-            report = partial(self.progress, f"{error}; querying the cluster over SSH instead")
+            report = partial(self.note, f"{error}; querying the cluster over SSH instead")
             if isinstance(error, Unreachable) and not isinstance(error, UntrustedServer):
                 self.servers.report_outage(self.config.existing_servers[0], report)
             else:

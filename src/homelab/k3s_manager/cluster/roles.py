@@ -369,7 +369,7 @@ def with_article(role: Role) -> str:
 class RoleAssignment:
     """The role of each VM in this run; reassigns roles when a join fails. Thread-safe."""
 
-    progress: Callable[[str], None]
+    note: Callable[[str], None]
     _roles: dict[str, Role] = field(default_factory=dict)
     _plan: tuple[NodePlan, ...] = ()
     _configs: tuple[NodeConfig, ...] = ()
@@ -456,7 +456,7 @@ class RoleAssignment:
         )
         if chosen:
             self._roles[chosen.label] = role
-            self.progress(f"{chosen.config.vm_name}: will join as {with_article(role)} {why}")
+            self.note(f"{chosen.config.vm_name}: will join as {with_article(role)} {why}")
 
     def _hosts_with_server(self) -> set[str]:
         """Return the Proxmox nodes that have or are getting a server, not counting VMs that failed to join."""

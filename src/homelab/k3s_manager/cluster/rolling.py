@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from homelab.context import Context
 from homelab.errors import HomelabError, TimedOut
-from homelab.runtime.clock import Backoff, Wait, wait_for
+from homelab.runtime.clock import Backoff, Wait, pause, wait_for
 
 HEALTH_TIMEOUT_S = 1800
 STEADY_S = 60
@@ -39,7 +39,7 @@ class RollingResult(NamedTuple):
 def run_rolling(
     context: Context, turns: Sequence[RollingStep], *, patience_s: float = HEALTH_TIMEOUT_S, steady_s: float = STEADY_S
 ) -> RollingResult:
-    """Run each step once there is no reason to wait. Errors from a step's work propagate.
+    """Run each step once there is no reason to wait. Its phase is numbered, and errors from its work propagate.
 
     After the first step, the cluster must be healthy in two checks `steady_s` apart. An unattended run checks the
     cluster but does not wait for it to recover.
@@ -55,8 +55,9 @@ def run_rolling(
                 check_boot()
         except HomelabError as error:
             return RollingResult(index, error)
-        if not step.work():
-            return RollingResult(index + 1)
+        with context.report.numbered(index + 1, len(turns)):
+            if not step.work():
+                return RollingResult(index + 1)
     return RollingResult(len(turns))
 
 
@@ -68,14 +69,14 @@ def _wait_until_healthy(context: Context, step: RollingStep, wait: Wait, steady_
     def is_healthy() -> bool:
         nonlocal reasons
         if reasons := "; ".join(reasons_to_wait()):
-            context.report.progress(f"{step.node}: waiting: {reasons}")
+            context.report.progress(f"waiting for a healthy cluster: {reasons}")
         return not reasons
 
     try:
         with context.report.at_work(step.node):
             wait_for(is_healthy, bool, wait)
             if steady_s:
-                wait.clock.sleep(steady_s)
+                pause(wait.clock, steady_s, "checking that the cluster stays healthy")
                 wait_for(is_healthy, bool, wait)
     except TimedOut as error:
         raise TimedOut(wait.what, reasons or error.why, error.cure) from error

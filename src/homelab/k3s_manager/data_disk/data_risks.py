@@ -77,7 +77,7 @@ class DataRiskAssessor:
         except Interrupted:
             raise
         except HomelabError as error:
-            self._context.report.progress(f"{vm.config.name}: assuming that all host paths hold data: {error}")
+            self._context.report.note(f"{vm.config.name}: assuming that all host paths hold data: {error}")
             return {}
         self.dismiss(vm, [path for path, finding in findings.items() if not finding.has_to_move])
         return findings

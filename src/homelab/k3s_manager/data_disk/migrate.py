@@ -101,7 +101,7 @@ class DataMigrator:
         put_short_files(self._root, {**staged, SYSTEM_ID: uuid.uuid4().hex})
         self._say(self._estimate_duration(total_bytes))
         self._copy_live(MOUNTED_DIRS, total_bytes)
-        self._say(f"{self._title}: stopping k3s and its pods to copy the remaining changes")
+        self._say("stopping k3s and its pods to copy the remaining changes")
         write_fstab(self._shell, with_data_directories(get_text(self._shell, FSTAB) or ""), NEW_FSTAB)
         mkdir = ["mkdir", "-p", *sorted({posixpath.dirname(path) for path in K3S_FILES})]
         install_files = [mkdir, *(["cp", f"{STAGING_DIR}{path}", path] for path in K3S_FILES)]
@@ -123,7 +123,7 @@ class DataMigrator:
         """
         units = list(read_unit_states(self._shell, self._title))
         self._check_pods_can_stop(units)
-        self._say(f"{self._title}: moving {', '.join(directories)} to the data disk (k3s stops only for the last step)")
+        self._say(f"moving {', '.join(directories)} to the data disk (k3s stops only for the last step)")
         self._copy_live(directories, 0)
         fstab = get_text(self._shell, FSTAB) or ""
         write_fstab(self._shell, fstab, PREVIOUS_FSTAB)
@@ -185,7 +185,7 @@ class DataMigrator:
             raise self._migration_error(result.stderr.strip()[-300:])
         estimate = format_rough_duration(max(total_bytes / (TRIAL_MIB << 20) * elapsed_s, 1))
         size = f"{total_bytes / GIB:.1f} GiB"
-        return f"{self._title}: copying {size}, which takes at least {estimate} (k3s keeps running until the last step)"
+        return f"copying {size}, which takes at least {estimate} (k3s keeps running until the last step)"
 
     def _run_job(
         self, lines: list[str], total_bytes: int, units: Sequence[str] = (), job: str = COPY_UNIT
@@ -252,7 +252,14 @@ class DataMigrator:
                 return str(error)
 
         cure = run_hint("Check the log, then run again:", f"{self._shell.login} journalctl -u {unit} -n 50")
-        wait = Wait(f"{self._title}: {unit} did not start with the data disk", UP_TIMEOUT_S, self._clock, cure, PACE)
+        wait = Wait(
+            f"{self._title}: {unit} did not start with the data disk",
+            UP_TIMEOUT_S,
+            self._clock,
+            cure,
+            PACE,
+            "waiting for k3s to start",
+        )
         wait_for(
             state,
             lambda status: status == "active",
@@ -263,7 +270,7 @@ class DataMigrator:
     def _describe_progress(self, total_bytes: int, initial_bytes: int, seconds: float) -> str:
         done_bytes = self._copied_bytes()
         unit, name = (GIB, "GiB") if total_bytes >= GIB else (MIB, "MiB")
-        text = f"{self._title}: {min(done_bytes, total_bytes) / unit:.1f} of {total_bytes / unit:.1f} {name} copied"
+        text = f"{min(done_bytes, total_bytes) / unit:.1f} of {total_bytes / unit:.1f} {name} copied"
         if seconds < PACE.longest_s or done_bytes <= initial_bytes:
             return text
         left_s = max(total_bytes - done_bytes, 0) / (done_bytes - initial_bytes) * seconds

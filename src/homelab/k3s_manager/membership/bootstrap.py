@@ -92,7 +92,6 @@ class ClusterCreator:
         shell = self._data_disks.ensure_mounted(node, vm)
         local = inspect_k3s(shell, name)
         if not local.unit:
-            self._progress(f"{name}: waiting for cloud-init to finish")
             wait_for_cloud_init(name, shell, self._context.clock)
         if find_bootstrap_uuid(self._context.journal) != vm.config.uuid:
             _refuse_other_k3s(name, shell, local)
@@ -100,7 +99,7 @@ class ClusterCreator:
             end_cluster_creation(self._context.journal)  # abandon an earlier attempt on another VM
             self._context.journal.note(BOOTSTRAPPING, uuid=vm.config.uuid)
         version = self._releases.version_for_new_cluster()
-        self._progress(f"{name}: creating the cluster with k3s {version}")
+        self._progress(f"creating the cluster with k3s {version}")
         cluster = ClusterSettings(version, self._releases.install_script(), self._choose_shared_flags(shell))
         join_config = build_join_config(self._context.config, node, vm.node, Role.SERVER, cluster)
         since = install.install_k3s(shell, join_config, self._releases)
@@ -109,9 +108,8 @@ class ClusterCreator:
         def find_node() -> K3sNode | None:
             return next((k3s_node for k3s_node in server.nodes() if k3s_node.name == name), None)
 
-        self._progress(f"{name}: waiting for the k3s node to become Ready")
         log = partial(install.read_service_log, shell, join_config.unit, since)
-        awaited = WaitTarget(name, vm, log, report_progress=self._progress, is_server=True, is_etcd=True)
+        awaited = WaitTarget(name, vm, log, note=self._context.report.note, is_server=True, is_etcd=True)
         wait_until_ready(find_node, awaited, self._context.clock, READY_TIMEOUT_S[Role.SERVER])
         install.remove_initial_taints(shell, join_config)
         return self._remember(server, vm)

@@ -41,6 +41,7 @@ from homelab.k3s_manager.service.stop import is_stopped_for_shutdown
 from homelab.model import Action, K3sFacts, K3sNode, NodePlan, Outcome, Status, VmFacts
 from homelab.model.settings import Role
 from homelab.planning.data_disk import is_in_use
+from homelab.runtime.clock import Timer, show_timer
 
 REJOIN_TIMEOUT_S = 300
 """How long to wait for an existing Node to become Ready again."""
@@ -73,6 +74,7 @@ class Joiner:
             servers.config.is_join_wanted,
             assigned.record_role,
             context.report.warn,
+            context.report.note,
         )
         self.data_disks = data_disks
         self.releases = create_downloader(context)
@@ -107,7 +109,7 @@ class Joiner:
             if outcomes := self._wait_for_member(plan, vm, node, facts):
                 self._members.uncordon(node)
                 return (*started, *outcomes, *self._members.check_role(plan, node))
-            self._progress(f"{name}: no longer in the cluster, joining it again")
+            self._context.report.note(f"{name}: no longer in the cluster, joining it again")
         else:
             _check_not_under_another_name(plan, vm, nodes)
             if node:
@@ -129,7 +131,7 @@ class Joiner:
         except (ChangedIdentity, Interrupted, UnusableDisk):
             raise
         except HomelabError as error:
-            self._progress(f"{plan.config.vm_name}: cannot check whether k3s has started: {error}")
+            self._context.report.note(f"{plan.config.vm_name}: cannot check whether k3s has started: {error}")
             return ()
         if not was_off and vm.config.uuid not in self.data_disks.found_late:
             return ()
@@ -160,7 +162,8 @@ class Joiner:
                 if clock.now() >= started_at + timeout_s:
                     raise
             self._progress("waiting for a k3s server to respond")
-            clock.sleep(PACE.longest_s)
+            with show_timer(Timer("", started_at, timeout_s)):
+                clock.sleep(PACE.longest_s)
 
     def _wait_for_member(self, plan: NodePlan, vm: VmFacts, node: K3sNode, facts: K3sFacts) -> tuple[Outcome, ...]:
         """Wait until the Node is Ready again, starting k3s if it is stopped.
@@ -173,7 +176,6 @@ class Joiner:
         ready = (Outcome(plan.label, Status.CHANGED, f"{node.name} is Ready again"),)
         if is_ready_member(node, vm) and node.boot_id != stale_boot_id:
             return ready if plan.action in (Action.REPLACE, Action.UNDO) else self._members.keep(plan, node)
-        self._progress(f"{node.name}: waiting for the k3s node to become Ready again")
         timeout_s = REJOIN_TIMEOUT_S
         if not plan.was_running or node.is_ready:
             with suppress(NotReady):
@@ -189,14 +191,15 @@ class Joiner:
         """
         name = node.name
         clock = self._context.clock
-        deadline = clock.now() + NOT_READY_DELAY_S
-        while node.is_ready and clock.now() < deadline:
+        started_at = clock.now()
+        while node.is_ready and clock.now() < started_at + NOT_READY_DELAY_S:
             with suppress(*SERVER_FAILURES, ValueError):
                 if not self._servers.is_silent(name):
                     break
                 node = self._servers.node(name) or node
-            self._progress(f"{name}: waiting for k3s to update the node status")
-            clock.sleep(PACE.longest_s)
+            self._progress("waiting for k3s to update the node status")
+            with show_timer(Timer("", started_at, NOT_READY_DELAY_S)):
+                clock.sleep(PACE.longest_s)
         return node
 
     def _start_service(self, plan: NodePlan, vm: VmFacts, node: K3sNode, timeout_s: float) -> bool:
@@ -239,7 +242,7 @@ class Joiner:
         elif local.is_running:
             since = f"@{int(self._context.clock.now() - REJOIN_TIMEOUT_S)}"
         else:
-            self._progress(f"{node.name}: starting {unit}")
+            self._progress(f"starting {unit}")
             since = install.restart_service(shell, unit)
             timeout_s = REJOIN_TIMEOUT_S
         try:
@@ -290,7 +293,7 @@ class Joiner:
         name = plan.config.vm_name
         role = UNITS[local.unit]
         check_same_cluster(local, name, self.join_configs.credentials().authorities, shell.login)
-        self._progress(f"{name}: restarting k3s with a new token")
+        self._progress("restarting k3s with a new token")
         self._begin_change(vm)
         with (
             self.changes.one_at_a_time() if role is Role.SERVER else nullcontext(),
@@ -317,7 +320,6 @@ class Joiner:
             return ()
         if install.read_unit_states(shell, name):  # cloud-init waits for k3s, which waits for us
             return ()
-        self._progress(f"{name}: waiting for cloud-init to finish")
         return Outcome.noted(plan.label, wait_for_cloud_init(name, shell, self._context.clock))
 
     def join(self, plan: NodePlan, vm: VmFacts, shell: MountedShell) -> tuple[Outcome, ...]:
@@ -328,9 +330,9 @@ class Joiner:
         role, role_problem = self._choose_role(plan, local)
         again = "again " if local.has_joined_as(role) else ""
         if role is Role.SERVER:
-            self._progress(f"{name}: waiting to join, because servers join one at a time")
+            self._progress("waiting to join, because servers join one at a time")
         with self.changes.one_at_a_time() if role is Role.SERVER else nullcontext():
-            self._progress(f"{name}: joining the cluster {again}as {role.value}")
+            self._progress(f"joining the cluster {again}as {role.value}")
             self._install_and_wait(plan, vm, shell, role, local)
         self.installed_roles[vm.config.uuid] = role
         joined = Outcome(plan.label, Status.CHANGED, f"{name} joined cluster {again}as {role.value}")
@@ -406,10 +408,9 @@ class Joiner:
         with self.join_configs.config_for(plan, vm, role, server_url) as join_config:
             try:
                 since = self._install(shell, join_config, local)
-                self._progress(f"{name}: waiting for the k3s node to become Ready")
                 log = partial(install.read_service_log, shell, join_config.unit, since)
                 awaited = WaitTarget(
-                    name, vm, log, report_progress=self._progress, is_server=is_server, is_etcd=is_etcd
+                    name, vm, log, note=self._context.report.note, is_server=is_server, is_etcd=is_etcd
                 )
                 wait_until_ready(lambda: self._servers.node(name), awaited, clock, READY_TIMEOUT_S[role])
             except HomelabError:

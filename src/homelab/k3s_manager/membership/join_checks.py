@@ -14,7 +14,7 @@ from homelab.k3s_manager.cluster.server import GuestAgentShell
 from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.k3s_manager.service.readiness import PACE
 from homelab.model import K3sNode
-from homelab.runtime.clock import Clock, Wait, wait_for
+from homelab.runtime.clock import Clock, Timer, Wait, show_timer, wait_for
 from homelab.runtime.durations import format_duration
 from homelab.runtime.invocation import command
 from homelab.runtime.urls import join_host_port
@@ -72,16 +72,17 @@ class VmJoinState(NamedTuple):
 
 def check_vm(shell: Shell, expected: ExpectedIdentity, clock: Clock) -> None:
     """Raise NodeFailed unless k3s can be installed in the VM. Waits for errors that may go away after a boot."""
-    deadline = clock.now() + BOOT_TIMEOUT_S
+    timer = Timer("waiting for the VM to reach the cluster", clock.now(), BOOT_TIMEOUT_S)
     while True:
         state = read_vm_state(shell, expected.server_url)
         _check_identity(state, expected)
         error = _temporary_error(state, expected)
         if error is None:
             return
-        if clock.now() >= deadline:
+        if clock.now() >= timer.started_at + timer.limit_s:
             raise error
-        clock.sleep(POLL_INTERVAL_S)
+        with show_timer(timer):
+            clock.sleep(POLL_INTERVAL_S)
 
 
 def read_vm_state(shell: Shell, server_url: str) -> VmJoinState:
@@ -192,7 +193,7 @@ def check_peers(shell: Shell, name: str, members: Iterable[EtcdMember], clock: C
     """Raise TimedOut unless the VM can connect to these etcd members at all of their URLs."""
     urls = sorted({url for member in members for url in member.urls})
     what = f"{name}: the VM cannot reach etcd on the other servers"
-    wait = Wait(what, PEERS_TIMEOUT_S, clock, OPEN_PORTS_CURE, PACE)
+    wait = Wait(what, PEERS_TIMEOUT_S, clock, OPEN_PORTS_CURE, PACE, "waiting for the etcd ports to respond")
     wait_for(lambda: _failed_probes(shell, urls, NOT_CONNECTED), lambda failures: not failures, wait, ", ".join)
 
 
@@ -203,7 +204,7 @@ def check_reached_by_peers(servers: ServerPool, shell: Shell, name: str, clock: 
     """
     urls = [f"https://{join_host_port(shell.machine.host, port)}" for port in ETCD_PORTS]
     what = f"{name}: the other servers cannot reach the etcd ports of the VM"
-    wait = Wait(what, PEERS_TIMEOUT_S, clock, OPEN_PORTS_CURE, PACE)
+    wait = Wait(what, PEERS_TIMEOUT_S, clock, OPEN_PORTS_CURE, PACE, "waiting for the etcd ports to respond")
 
     def poll() -> tuple[str, ...]:
         return servers.ask(lambda server: _failed_probes(server.remote, urls, {TIMED_OUT}))

@@ -16,8 +16,7 @@ from homelab.k3s_manager.membership.drain import DRAIN_TIMEOUT_S, drain
 from homelab.k3s_manager.service.readiness import PACE
 from homelab.model import K3sFacts, K3sNode
 from homelab.model.settings import Role
-from homelab.runtime.clock import Clock, Wait, wait_for
-from homelab.runtime.durations import format_duration
+from homelab.runtime.clock import Clock, Timer, Wait, pause, show_timer, wait_for
 from homelab.state.journal import CORDONED, NODE_SETTINGS_APPLIED, UNCORDONED, Journal, record_leaving_node
 
 # --- one server at a time ---------------------------------------------------------------------------------------------
@@ -27,6 +26,7 @@ MARGIN_S = 15
 """The pause between etcd membership changes. A server that restarts sooner may undo a removal (k3s issue 12908)."""
 MEMBER_REMOVAL_TIMEOUT_S = 120
 NOT_SUPPORTED = ("No help topic", "not defined", "unknown command")
+SETTLING = "waiting for etcd to settle"
 VOTES_TIMEOUT_S = 180
 """How long to wait for the other servers to become healthy, since they may have just started."""
 
@@ -45,6 +45,7 @@ class MembershipChanges:
     record_role: Callable[[str, str], None] = lambda _uuid, _role: None
     """Called with the system UUID and the role of a VM that is about to leave."""
     warn: Callable[[str], None] = lambda _text: None
+    note: Callable[[str], None] = lambda _text: None
     removed: set[str] = field(default_factory=set)
     """The system UUIDs of the VMs that have left."""
     _change_lock: threading.Lock = field(default_factory=threading.Lock)
@@ -55,7 +56,7 @@ class MembershipChanges:
         """Hold this while a server joins or leaves. Waits for other changes in this run, and MARGIN_S after each."""
         with self._change_lock:
             if self._last_change_at is not None:
-                self.clock.sleep(min(max(self._last_change_at + MARGIN_S - self.clock.now(), 0), MARGIN_S))
+                pause(self.clock, min(max(self._last_change_at + MARGIN_S - self.clock.now(), 0), MARGIN_S), SETTLING)
             self._wait_for_new_voter()
             try:
                 yield
@@ -82,8 +83,7 @@ class MembershipChanges:
         if not (pending := find_non_voters()):
             return
         self.progress(
-            f"{name}: waiting for {', '.join(pending)}, because etcd accepts a new server only while all "
-            "members are healthy"
+            f"waiting for {', '.join(pending)}, because etcd accepts a new server only while all members are healthy"
         )
         wait = Wait(
             f"{name} cannot join as a server now",
@@ -109,7 +109,7 @@ class MembershipChanges:
             left_s = newest + MARGIN_S - self.servers.ask(K3sServer.time_s) if newest else 0.0
         except (HomelabError, ValueError):
             left_s = MARGIN_S
-        self.clock.sleep(min(max(left_s, 0.0), MARGIN_S))
+        pause(self.clock, min(max(left_s, 0.0), MARGIN_S), SETTLING)
 
     # --- before a VM is deleted ------------------------------------------------------------------------------
 
@@ -168,13 +168,13 @@ class MembershipChanges:
 
     def _save_etcd(self, node: K3sNode) -> None:
         """Save an etcd snapshot on the current server, if its k3s release supports that."""
-        self.progress(f"{node.name}: taking an etcd snapshot before removing this server")
+        self.progress("taking an etcd snapshot before removing this server")
         try:
             where, output = self.servers.ask(lambda server: (server.where, save_etcd(server, server.settings())))
         except SERVER_FAILURES as error:
             raise _snapshot_error(str(error)) from error
         if output and any(marker in output for marker in NOT_SUPPORTED):
-            self.progress(f"{node.name}: skipping the etcd snapshot, because k3s on {where} does not support snapshots")
+            self.note(f"{node.name}: skipping the etcd snapshot, because k3s on {where} does not support snapshots")
         elif output:
             raise _snapshot_error(f"{where}: {last_line(output)}")
 
@@ -200,11 +200,11 @@ class MembershipChanges:
 
     def evict_pods(self, name: str, *, comes_back: bool) -> None:
         """Drain the node and report the pods that stay on it. Raises StillMember."""
-        self.progress(f"{name}: draining the node (up to {format_duration(DRAIN_TIMEOUT_S)})")
-        drained = drain(self.servers, name, comes_back=comes_back)
+        with show_timer(Timer("draining the node", self.clock.now(), DRAIN_TIMEOUT_S)):
+            drained = drain(self.servers, name, comes_back=comes_back)
         if drained.held_by_budget:
             pods = ", ".join(drained.held_by_budget)
-            self.progress(f"{name}: not evicting {pods}: the disruption budget never allows it")
+            self.note(f"{name}: not evicting {pods}: the disruption budget never allows it")
         for pod in drained.with_local_data:
             if comes_back:
                 self.warn(
@@ -213,7 +213,7 @@ class MembershipChanges:
                     f"this, add the nodeSelector kubernetes.io/hostname: {name} to its workload."
                 )
             else:
-                self.progress(f"{name}: not evicting {pod}, because it has data on this node")
+                self.note(f"{name}: not evicting {pod}, because it has data on this node")
 
     # --- removing Node and etcd member -----------------------------------------------------------------------
 
@@ -241,7 +241,7 @@ class MembershipChanges:
             self._remove_node(node)
         namesake = next((node for node in nodes if node.name == name and node.system_uuid != uuid), None)
         if namesake:
-            self.progress(
+            self.note(
                 f"{name}: keeping the k3s node with this name, because it is a different machine "
                 f"({namesake.system_uuid})"
             )
@@ -264,7 +264,7 @@ class MembershipChanges:
             )
 
     def _remove_node(self, node: K3sNode) -> None:
-        self.progress(f"{node.name}: removing the k3s node from the cluster")
+        self.progress("removing the k3s node from the cluster")
         record_leaving_node(self.journal, node.system_uuid, to_former_node(node))
         try:
             self.servers.ask(lambda server: server.delete_node(node.name))

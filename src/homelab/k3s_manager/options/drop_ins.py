@@ -75,7 +75,8 @@ class DropInUpdater:
         def why_pending(node: K3sNode) -> str:
             return "" if change.is_applied(node) else "the node still reports its previous options"
 
-        with self._report.at_work(vm.label):
+        what = f"k3s on {name} to apply {change.subject}"
+        with self._report.phase(f"Restarting {what}", f"Restarted {what}"), self._report.at_work(vm.label):
             try:
                 shell = k3s.data_disks.ensure_mounted(vm.config, vm.found)
                 node = NodeSession(name, shell, unit_name(is_server=change.node.is_server), vm.found.config.uuid)
@@ -84,5 +85,5 @@ class DropInUpdater:
             except HomelabError as error:
                 self._report.add([Outcome.failed(vm.label, error.problem)])
                 return False
-            self._report.add([Outcome(vm.label, Status.CHANGED, f"restarted k3s on {name} to apply {change.subject}")])
+            self._report.add([Outcome(vm.label, Status.CHANGED, f"restarted {what}")])
         return True

@@ -121,7 +121,7 @@ class ReleaseDownloader:
         for asset in release_files(architecture, has_images=self.config.is_airgapped):
             sha256, cached = self._download(version, architecture, asset.name)
             with cached as file, self.slots:
-                self.progress(f"{name}: copying {asset.name} {version} to the VM")
+                self.progress(f"copying {asset.name} {version} to the VM")
                 put_file(SudoRunner(shell), FileTarget(asset.path, sha256, asset.mode, COPY_TIMEOUT_S), file)
         _check_version(shell, name, version)
 

@@ -21,7 +21,7 @@ from homelab.k3s_manager.service import known_errors
 from homelab.k3s_manager.service.known_errors import KnownError
 from homelab.k3s_manager.service.unit_watch import UnitWatch
 from homelab.model import K3sNode, VmFacts
-from homelab.runtime.clock import Backoff, Clock, Wait, wait_for
+from homelab.runtime.clock import Backoff, Clock, Wait, pause, wait_for
 from homelab.runtime.durations import format_duration
 from homelab.state.reported import LOG
 
@@ -56,8 +56,8 @@ class WaitTarget:
     """Returns the log of its k3s service."""
     stale_boot_id: str = "-"
     """A Ready Node with this boot ID is ignored for STALE_READY_S, since its state may predate the VM's start."""
-    report_progress: Callable[[str], None] | None = None
-    """Receives progress messages. Set only for the first start of k3s.
+    note: Callable[[str], None] | None = None
+    """Receives remarks for the user. Set only for the first start of k3s.
 
     If it is set, the wait is extended while k3s makes progress, up to MAX_START_S.
     """
@@ -144,7 +144,7 @@ class _Poller:
         if unit is None:
             return True
         invocation = unit.invocation
-        self._clock.sleep(STEADY_S)
+        pause(self._clock, STEADY_S, "checking that k3s stays up")
         if self._is_ready() and unit.invocation != invocation:
             self.last_state = f"k3s exited within {format_duration(STEADY_S)} of becoming Ready"
         return not self.last_state
@@ -177,9 +177,9 @@ class _Poller:
         journal = _read_log(awaited)
         self.progress.look(journal, self._clock.now())
         message = known_errors.last_message_before_restart(journal)
-        if message and awaited.report_progress and not self._has_reported_restart:
+        if message and awaited.note and not self._has_reported_restart:
             self._has_reported_restart = True
-            awaited.report_progress(f"{awaited.name}: k3s exited and is restarting; its last message was: {message}")
+            awaited.note(f"{awaited.name}: k3s exited and is restarting; its last message was: {message}")
 
 
 def wait_until_ready(look: Callable[[], K3sNode | None], awaited: WaitTarget, clock: Clock, timeout_s: float) -> None:
@@ -188,19 +188,24 @@ def wait_until_ready(look: Callable[[], K3sNode | None], awaited: WaitTarget, cl
     Raise NotReady on timeout, or earlier if k3s keeps exiting or its log keeps showing a permanent error.
     """
     poller = _Poller(look, awaited, clock)
+    is_extended = False
     while True:
         try:
-            wait_for(poller.is_up, bool, Wait(awaited.name, timeout_s, clock, pace=PACE))
+            wait_for(
+                poller.is_up,
+                bool,
+                Wait(awaited.name, timeout_s, clock, pace=PACE, step="waiting for the k3s node to become Ready"),
+            )
             return
         except TimedOut as error:
             now = clock.now()
             timeout_s = min(poller.progress.last_progress_at + STUCK_S, poller.started_at + MAX_START_S) - now
-            if timeout_s <= 0 or awaited.report_progress is None:
+            if timeout_s <= 0 or awaited.note is None:
                 waited = format_duration(round(now - poller.started_at))
                 raise _timeout_error(awaited, f"timed out after {waited}; last seen: {poller.last_state}") from error
-            awaited.report_progress(
-                f"{awaited.name}: k3s is starting slowly, waiting up to {MAX_START_S // 60} minutes"
-            )
+            if not is_extended:
+                awaited.note(f"{awaited.name}: k3s is starting slowly, waiting up to {MAX_START_S // 60} minutes")
+            is_extended = True
 
 
 def _read_log(awaited: WaitTarget) -> str:

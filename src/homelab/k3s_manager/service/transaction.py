@@ -119,7 +119,7 @@ class Transaction:
             with suppress(HomelabError):
                 self._withdraw(change)
             raise
-        self._progress(f"{node.name}: restarting k3s with {edit.new if isinstance(edit, NewRelease) else edit.subject}")
+        self._progress(f"restarting k3s with {edit.new if isinstance(edit, NewRelease) else edit.subject}")
         try:
             self._wait(self._restart(), why_pending, START_TIMEOUT_S)
         except HomelabError as error:
@@ -154,7 +154,7 @@ class Transaction:
             )
             cure = join_hints(failure.cure, kept, self._restore_cure)
             raise NodeFailed(file.describe_failure(), why, cure) from failure
-        self._progress(f"{self._node.name}: rolling back, because k3s did not start")
+        self._progress("rolling back, because k3s did not start")
         try:
             self._roll_back(change)
         except HomelabError as error:

@@ -175,7 +175,7 @@ class Upgrader:
             "k3s has not finished reinstalling its Helm charts", CHARTS_TIMEOUT_S, self._context.clock, pace=PACE
         )
         try:
-            with self._report.at_work(text="waiting for k3s to install its charts"):
+            with self._report.phase("Installing the Helm charts of k3s", "Installed the Helm charts of k3s"):
                 wait_for(describe_pending, lambda text: not text, wait)
         except TimedOut as error:
             job = waiting[0] if waiting else f"{charts.JOB_PREFIX}{charts.TRAEFIK}"
@@ -190,7 +190,8 @@ class Upgrader:
         self.check(except_name=begun)
         nodes.sort(key=lambda node: (node.name != begun, *self._upgrade_order(node)))
         outdated = [(node, self._log_in(node)) for node in nodes]
-        self._joining.releases.bring(release)
+        with self._report.at_work(text=f"downloading k3s {release}"):
+            self._joining.releases.bring(release)
         return outdated
 
     def _was_begun_elsewhere(self, node: K3sNode, release: str) -> bool:
@@ -229,13 +230,16 @@ class Upgrader:
 
     def _upgrade(self, node: K3sNode, session: NodeSession, release: str) -> bool:
         """Upgrade one node. Raise HomelabError on failure, which stops the rolling upgrade."""
-        with self._report.at_work(node.name):
+        what = f"{node.name} to k3s {release}"
+        with (
+            self._report.phase(f"Upgrading {what}", f"Upgraded {what}", is_result=True),
+            self._report.at_work(node.name),
+        ):
             with ExitStack() as stack:
                 if minor_version_of(node.version) != minor_version_of(release):
                     self._drain(node, stack)
                 self._replace_binary(node, session, release)
             self._members.uncordon(node)
-        self._report.say(f"Upgraded {node.name} to k3s {release}.")
         return True
 
     def _drain(self, node: K3sNode, stack: ExitStack) -> None:

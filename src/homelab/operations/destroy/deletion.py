@@ -122,16 +122,17 @@ def _delete_vm(
         refuse_if_guarded(vm, membership.guards)
         return membership
 
-    remainder = decommission_vm(context, vm, check_guards(), check_guards, keeps_added_disks=True)
+    title = messages.format_vm_title(vm)
+    with context.report.phase(f"Deleting {title}", f"Deleted {title}", is_result=True):
+        remainder = decommission_vm(context, vm, check_guards(), check_guards, keeps_added_disks=True)
     if problem := find_remaining_disks(context.pve, vm):
         disk_problems.append(problem)
     if remainder is None:
-        context.report.say(f"Deleted {messages.format_vm_title(vm)}.")
         return
     disks = ", ".join(drive.volume for drive in remainder.unused_drives)
     users = find_disk_users(context.pve, remainder, vm.vmid)
     for line in (
-        f"Deleted {messages.format_vm_title(vm)}, except for {disks}, now kept in VM {remainder.name}.",
+        f"Its added disks are now kept in VM {remainder.name}: {disks}.",
         *advise_on_leftover_disks(vm, remainder, users),
     ):
         context.report.say(line)

@@ -73,8 +73,9 @@ def delete_file(context: Context, file: StorageFile) -> None:
             raise NodeFailed(what, "its checksum does not match the one in its name", cure)
     elif ":import/" not in file.volume:  # VMs are created from import files, but never use them
         raise NodeFailed(what, f"homelab needs SSH access to {file.node} to check whether a VM uses it", cure)
-    pve.delete_volume(file.node, file.volume, as_root=has_root)
-    context.report.say(f"Deleted {file.volume} on {file.node}.")
+    title = f"{file.volume} on {file.node}"
+    with context.report.phase(f"Deleting {title}", f"Deleted {title}", is_result=True):
+        pve.delete_volume(file.node, file.volume, as_root=has_root)
 
 
 def find_newest_backup(context: Context, vm: VmFacts) -> str | None:

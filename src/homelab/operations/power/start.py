@@ -1,6 +1,7 @@
 """Starts stopped or paused VMs, and undoes what `stop` did. It never rebuilds a VM."""
 
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 
@@ -12,7 +13,7 @@ from homelab.operations import runner
 from homelab.operations.power import selection
 from homelab.operations.runner import Procedure
 from homelab.planning.downtime import is_k3s_down_without, is_server, start_hint
-from homelab.report.text import Conclusion
+from homelab.report.text import Conclusion, name_or_count
 from homelab.vm_manager.downtime import VmDowntime
 from homelab.vm_manager.k3s_recovery import finish_k3s_changes
 from homelab.vm_manager.restart import VmRestarter
@@ -72,10 +73,21 @@ class _Start:
         ordered = sorted(self.nodes, key=lambda node: not is_server(node, self.facts.k3s))
         vms = [VmDowntime(self.context, self.k3s, node.config, node.found) for node in ordered]
         with self.k3s.servers.expecting_outages():
-            running = [vm for vm in vms if self._attempt(self._power_on, vm)]
+            names = name_or_count([vm.node.vm_name for vm in vms])
+            with self.context.report.phase(
+                f"Powering on {names}", f"Powered on {names}", [vm.node.label for vm in vms]
+            ):
+                running = [vm for vm in vms if self._attempt(self._power_on, vm)]
             finish_k3s_changes(self.context)
-            for vm in running:
-                self._attempt(self._return_to_service, vm)
+            with self._phase_of_return(running):
+                for vm in running:
+                    self._attempt(self._return_to_service, vm)
+
+    def _phase_of_return(self, vms: Sequence[VmDowntime]) -> AbstractContextManager[None]:
+        if not vms or self._list_missing_servers():
+            return nullcontext()
+        what = f"{name_or_count([vm.node.vm_name for vm in vms])} to service"
+        return self.context.report.phase(f"Returning {what}", f"Returned {what}", [vm.node.label for vm in vms])
 
     def _attempt(self, step: Callable[[VmDowntime], None], vm: VmDowntime) -> bool:
         try:

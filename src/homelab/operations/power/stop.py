@@ -15,7 +15,7 @@ from homelab.operations import runner
 from homelab.operations.power import selection
 from homelab.operations.runner import Procedure
 from homelab.planning.downtime import count_remaining_servers, describe_outage, is_server
-from homelab.report.text import Conclusion
+from homelab.report.text import Conclusion, name_or_count
 from homelab.runtime.invocation import command
 from homelab.runtime.thread_pool import ThreadPool
 from homelab.vm_manager.downtime import VmDowntime, require_control
@@ -90,9 +90,11 @@ class _Stop:
             for vm in vms:
                 vm.cancel()
             raise
-        for group in (agents, servers):
-            with ThreadPool() as pool:
-                list(pool.map(self._shut_down, group))
+        names = name_or_count([vm.node.vm_name for vm in vms])
+        with self.context.report.phase(f"Shutting down {names}", f"Shut down {names}", [vm.node.label for vm in vms]):
+            for group in (agents, servers):
+                with ThreadPool() as pool:
+                    list(pool.map(self._shut_down, group))
 
     def _take_out_of_service(self, vms: Sequence[VmDowntime]) -> None:
         """Cordon all nodes before the first drain, so that no pod moves to a VM that stops next."""
@@ -104,7 +106,8 @@ class _Stop:
             vm.prepare_cloud_init()
             vm.begin(Downtime(context.clock.now(), is_stop=True), drains=vm in drained)
         for vm in drained:
-            with context.report.at_work(vm.node.label):
+            name = vm.node.vm_name
+            with context.report.phase(f"Draining {name}", f"Drained {name}"), context.report.at_work(vm.node.label):
                 vm.drain()
         if not self.may_lose_quorum and describe_outage(self.nodes, self.facts._replace(k3s=self.k3s.observe())):
             cure = run_hint("To stop anyway, run:", command("stop", *(self.names or ["--all"]), "--yes"))

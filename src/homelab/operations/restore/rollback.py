@@ -86,7 +86,8 @@ def _roll_back(context: Context, k3s: K3sManager, facts: Facts, point: RollbackP
 
     def begin() -> None:
         for release in releases:
-            k3s.joining.releases.bring(release)
+            with report.at_work(text=f"downloading k3s {release}"):
+                k3s.joining.releases.bring(release)
         rollback_progress.record_rollback_start(
             journal, point.path.absolute(), point.database_sha256, nodes, started_at, off_options
         )

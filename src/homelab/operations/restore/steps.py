@@ -45,6 +45,7 @@ from homelab.operations.restore.inventory import RestoreInventory, RestoreTarget
 from homelab.operations.restore.messages import describe_omission, volumes_to_block
 from homelab.operations.restore.roles import choose_roles
 from homelab.planning.vm_spec import extract_preserved_settings, merge_ssh_keys
+from homelab.report.text import name_or_count
 from homelab.state import vm_notes
 from homelab.state.journal import record_deletion, record_leaving_node
 from homelab.state.restore_progress import RestoreProgress, RestoreStep
@@ -119,25 +120,33 @@ class ClusterRestorer:
         first = choose_first_server(self._inventory)
         vm_roles = choose_roles(self._manifest, self._inventory.places, first)
         settings: k3s_config.K3sSettings = {}
-        for target in sorted(self._inventory.places, key=lambda candidate: candidate is not first):
-            context.journal.interruption.check()
-            with context.report.at_work(target.config.label):
-                vm = self._start_vm(target, vms[target.config.number])
-                vms[target.config.number] = vm
-                context.result.running[target.config.number] = vm.vmid
-                is_prepared = target.step is RestoreStep.PREPARED or (
-                    target.step is RestoreStep.LOADED and target is first
-                )
-                if not is_prepared:
-                    self._prepare_vm(target, vm)
-                if target is not first:
-                    self._write_config(target, vm, vm_roles[target.name], is_first=False)
-                elif first.step is not RestoreStep.LOADED:
-                    self._check_first_server(first, vm)
-                    settings = self._write_config(first, vm, Role.SERVER, is_first=True)
+        names = name_or_count([target.name for target in self._inventory.places])
+        with context.report.phase(
+            f"Restoring the k3s configuration of {names}", f"Restored the k3s configuration of {names}"
+        ):
+            for target in sorted(self._inventory.places, key=lambda candidate: candidate is not first):
+                context.journal.interruption.check()
+                with context.report.at_work(target.config.label):
+                    vm = self._start_vm(target, vms[target.config.number])
+                    vms[target.config.number] = vm
+                    context.result.running[target.config.number] = vm.vmid
+                    is_prepared = target.step is RestoreStep.PREPARED or (
+                        target.step is RestoreStep.LOADED and target is first
+                    )
+                    if not is_prepared:
+                        self._prepare_vm(target, vm)
+                    if target is not first:
+                        self._write_config(target, vm, vm_roles[target.name], is_first=False)
+                    elif first.step is not RestoreStep.LOADED:
+                        self._check_first_server(first, vm)
+                        settings = self._write_config(first, vm, Role.SERVER, is_first=True)
         context.journal.interruption.check()
         vm = vms[first.config.number]
-        with context.report.at_work(first.config.label):
+        database = f"the database on {first.name}"
+        with (
+            context.report.phase(f"Restoring {database}", f"Restored {database}"),
+            context.report.at_work(first.config.label),
+        ):
             shell = self._data_disks.ensure_mounted(first.config, vm)
             if first.step is not RestoreStep.LOADED:
                 self._load_database(first, vm, shell, settings)
@@ -157,7 +166,7 @@ class ClusterRestorer:
         self._progress.note(RestoreStep.TAKEN, target.name, vm.config, is_running=vm.is_running)
         if vm.is_running:
             return vm
-        self._show_progress(f"{target.name}: starting the VM")
+        self._show_progress("starting the VM")
         vm = clear_stale_rebuild(pve, vm)
         record = vm_notes.read(vm.config)
         if record.host_key:  # an earlier restore may have created a VM with this UUID
@@ -177,7 +186,7 @@ class ClusterRestorer:
         if not self._progress.has_done(RestoreStep.PREPARED, name, vm.config):  # otherwise a failed attempt left its CA
             install.check_same_cluster(local, name, frozenset(self._inventory.cluster.authorities), shell.login)
         if local.unit:
-            self._show_progress(f"{name}: stopping its old k3s")
+            self._show_progress("stopping its old k3s")
             restore.stop_k3s(shell, name)
             if old_database := restore.move_database_aside(
                 shell, name, format_time(self._context.clock.now()), data_dir
@@ -185,7 +194,6 @@ class ClusterRestorer:
                 self._context.report.say(f"The old database of {name} was moved to {old_database}.")
             self._releases.copy_to(shell, name, self._manifest.k3s_release)
         else:
-            self._show_progress(f"{name}: waiting for cloud-init to finish")
             wait_for_cloud_init(name, shell, self._context.clock)
         blocked = restore.block_missing_paths(
             shell, name, {volume.path for volume in volumes_to_block(self._manifest.volumes, name)}
@@ -203,7 +211,7 @@ class ClusterRestorer:
         if saved is None:
             return {}
         report = self._context.report
-        self._show_progress(f"{target.name}: restoring the k3s configuration")
+        self._show_progress("restoring the k3s configuration")
         settings = saved.settings()
         report.hide(*(Secret(str(settings[key])) for key in (*k3s_config.SECRETS, "agent-token") if key in settings))
         shell = self._data_disks.ensure_mounted(target.config, vm)
@@ -254,7 +262,7 @@ class ClusterRestorer:
         """Install k3s and the backup's database on the first server, whose configuration has these settings."""
         context = self._context
         manifest = self._manifest
-        self._show_progress(f"{target.name}: restoring the database with k3s {manifest.k3s_release}")
+        self._show_progress(f"restoring the database with k3s {manifest.k3s_release}")
         token = Secret(self._inventory.backup.token.reveal().strip())
         cluster = ClusterSettings(manifest.k3s_release, self._releases.install_script(), settings, token)
         join_config = build_join_config(context.config, target.config, vm.node, Role.SERVER, cluster)
@@ -278,11 +286,10 @@ class ClusterRestorer:
         def start() -> None:
             log = partial(install.read_service_log, shell, "k3s", install.restart_service(shell, "k3s"))
             awaited = WaitTarget(
-                name, vm, log, report_progress=self._show_progress, is_server=True, is_etcd=self._manifest.has_etcd
+                name, vm, log, note=self._context.report.note, is_server=True, is_etcd=self._manifest.has_etcd
             )
             wait_until_ready(find_node, awaited, self._context.clock, READY_TIMEOUT_S[Role.SERVER])
 
-        self._show_progress(f"{name}: waiting for the k3s node to become Ready")
         start()
         if self._manifest.cluster_uid not in ("", server.uid()):
             cure = join_hints(
@@ -291,7 +298,7 @@ class ClusterRestorer:
             )
             raise NodeFailed(f"{name} is not running the cluster from the backup", "k3s created an empty cluster", cure)
         self._wait_for_new_address(target, server, shell)
-        self._show_progress(f"{name}: restarting k3s to complete the restore")
+        self._show_progress("restarting k3s to complete the restore")
         server.delete_node_password(name)  # the old machine's; k3s stores the current one only at startup
         restore.stop_server(shell, name)
         start()
@@ -302,7 +309,7 @@ class ClusterRestorer:
         lost_address = _find_lost_address(target, _list_interfaces(shell))
         if not lost_address:
             return
-        self._show_progress(f"{target.name}: waiting for the k3s node to report its new address")
+        self._show_progress("waiting for the k3s node to report its new address")
         if not restore.wait_for_new_address(server, target.name, lost_address, self._context.clock):
             self._context.report.warn(
                 f"the k3s node {target.name} still reports its old address, {lost_address}. "
@@ -320,7 +327,7 @@ class ClusterRestorer:
                 record_leaving_node(self._context.journal, uuids[node.name], roles.to_former_node(node))
             elif not (node.is_server or self._inventory.will_be_removed(node.name)):
                 continue
-            self._show_progress(f"{first.name}: removing the outdated k3s node record of {node.name}")
+            self._show_progress(f"removing the outdated k3s node record of {node.name}")
             server.delete_node_password(node.name)
             server.delete_node(node.name)
 

@@ -94,7 +94,7 @@ def _restart(context: Context, k3s: K3sManager, node: NodePlan, vm: VmFacts) -> 
     """Restart the VM so that it sees a disk that Proxmox could not hot-plug, and return the updated VM."""
     pve = context.pve
     pve.wait_for_backup(vm.node, vm.vmid)
-    context.report.progress(f"{node.label}: restarting {node.facts.vm_title} to attach its data disk")
+    context.report.progress(f"restarting {node.facts.vm_title} to attach its data disk")
     with k3s.changes.paused(vm.config.uuid, is_running=True):
         pve.require_quorum(vm.node)
         power.shut_down(context, k3s, node.config, vm)

@@ -94,6 +94,7 @@ class DiskSwapper:
         self._guest = context.config.guest
         self._k3s = k3s
         self._progress = context.report.progress
+        self._note = context.report.note
         self.begun: set[str] = set()
         """The nodes whose VM has been switched off for a rebuild."""
         self._seen_settings: dict[int, Mapping[str, str | None]] = {}
@@ -175,7 +176,7 @@ class DiskSwapper:
         else:
             self._delete_rolled_back_disk(node.facts.found, rebuild)
             self._switch_off(node)
-            self._progress(f"{node.label}: swapping the OS disk of {node.facts.vm_title}")
+            self._progress(f"swapping the OS disk of {node.facts.vm_title}")
             record_disk_creation(self._pve, self._journal, host, vmid, disk.disk.partition(":")[0])
             drive_spec = f"{disk.disk}{_inherited_options(rebuild.disk)}"
             self._pve.replace_disk(
@@ -290,7 +291,7 @@ class DiskSwapper:
                 disks = identify_disks(self._context, vm._replace(config=config))
                 disks.require_bootable(rebuild.old_system)
                 may_be_renamed = disks.may_be_renamed(rebuild.old_system)
-            self._progress(f"{host}: rolling back VM {vm.config.name} to its old OS disk")
+            self._progress(f"rolling back VM {vm.config.name} to its old OS disk")
             self._pve.stop_vm(host, vmid)
             self._k3s.guests.log_out(vm)
         if has_new_disk or is_swap_pending:
@@ -331,13 +332,13 @@ class DiskSwapper:
         vm_notes.save(self._pve, vm, record, settings=to_restore, delete=to_delete)
 
     def _start_old_os(self, vm: VmFacts) -> None:
-        """Start the VM after a rollback. A failure is only reported as progress."""
+        """Start the VM after a rollback. A failure is only noted."""
         try:
             self._pve.start_vm(vm.node, vm.vmid, timeout_s=self._guest.start_timeout_s)
         except Interrupted:
             raise
         except HomelabError as error:
-            self._progress(f"{vm.node}: VM {vm.config.name} was rolled back, but does not start: {error}")
+            self._note(f"{vm.node}: VM {vm.config.name} was rolled back, but does not start: {error}")
 
     def _delete_rolled_back_disk(self, vm: VmFacts, rebuild: Rebuild) -> None:
         """Delete the new OS disk that a rollback detached, in this run or an earlier one.
@@ -355,9 +356,7 @@ class DiskSwapper:
             try:
                 self._pve.set_vm(vm.node, vm.vmid, {}, delete=(unused,), digest=config.digest)
             except HomelabError as error:
-                self._progress(
-                    f"{vm.node}: cannot delete the failed OS disk {volume}, which remains as {unused}: {error}"
-                )
+                self._note(f"{vm.node}: cannot delete the failed OS disk {volume}, which remains as {unused}: {error}")
 
 
 def _inherited_options(disk: str) -> str:

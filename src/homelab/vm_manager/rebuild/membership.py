@@ -115,7 +115,7 @@ class OsSwitcher:
             return
         since = read_vm_time(shell)
         start_k3s(shell, vm.title)
-        self._context.report.progress(f"{name}: checking that k3s starts on the new OS")
+        self._context.report.progress("checking that k3s starts on the new OS")
         if log := detect_start_failure(shell, vm.title, since, self._context.clock):
             cure = join_hints(
                 "If k3s needs a package or a file that the new OS lacks, add it with CLOUD_PACKAGES or "
@@ -133,7 +133,7 @@ class OsSwitcher:
         try:
             if self._must_leave_first(vm, rebuild):
                 self._context.report.progress(
-                    f"{node.label}: removing the VM from etcd before stopping it, so that etcd keeps its quorum"
+                    "removing the VM from etcd before stopping it, so that etcd keeps its quorum"
                 )
                 k3s.changes.remove(name, vm.config.uuid, is_off=False)
             updated_vm = self._swapper.boot_from_disk(node, rebuild, disk)

@@ -44,7 +44,7 @@ def latest_scan(context: Context, k3s: K3sManager, config: NodeConfig, vm: VmFac
         except Interrupted:
             raise
         except HomelabError as error:
-            context.report.progress(f"{vm.config.name}: {error}")
+            context.report.note(f"{vm.config.name}: {error}")
     cached = _cache().load(vm_notes.read(vm.config).disk_id)
     scan = os_scan.from_json(cached.result) if cached else None
     return scan and without_reinstalled(scan, config, vm)._replace(is_cached=True)

@@ -149,7 +149,7 @@ class SingleDiskMigrator:
     def _try_start(self, node: NodePlan) -> HomelabError | None:
         """Start the VM if necessary. Return the error if it does not start."""
         if not node.facts.found.is_running:
-            self._report.progress(f"{node.label}: starting {node.facts.vm_title} to preserve its k3s data")
+            self._report.progress(f"starting {node.facts.vm_title} to preserve its k3s data")
             try:
                 power.power_on(self._context, node.facts.found)
             except TaskFailed as error:
@@ -158,7 +158,7 @@ class SingleDiskMigrator:
 
     def _wait_until_ready(self, node: NodePlan) -> K3sFacts:
         """Wait until the VM's Node is Ready or the VM has run for VM_START_TIMEOUT, and return the cluster's state."""
-        self._report.progress(f"{node.config.vm_name}: waiting for its old OS to boot")
+        self._report.progress("waiting for its old OS to boot")
         limit_s = self._context.config.guest.start_timeout_s
         remaining_s = limit_s if node.facts.is_down else max(limit_s - node.facts.found.status.uptime_s, 0)
         awaited = WaitTarget(node.config.vm_name, None)
@@ -230,7 +230,7 @@ class SingleDiskMigrator:
         except HomelabError as error:  # a k3s that is broken in this OS fails on the data disk too
             if not self._has_moved(node):
                 raise
-            self._report.progress(f"{node.config.vm_name}: its data was moved, but a later step failed: {error}")
+            self._report.note(f"{node.config.vm_name}: its data was moved, but a later step failed: {error}")
 
     def _has_moved(self, node: NodePlan) -> bool:
         """Log in again, which records whether the data disk is in use, and return that. Return False if unknown."""

@@ -38,7 +38,7 @@ def save_before_shutdown(context: Context, k3s: K3sManager, plan: NodePlan) -> N
     except Interrupted:
         raise
     except HomelabError as error:
-        context.report.progress(f"{plan.config.vm_name}: cannot copy /home before the shutdown: {error}")
+        context.report.note(f"{plan.config.vm_name}: cannot copy /home before the shutdown: {error}")
 
 
 def ensure_hourly_job(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
@@ -72,7 +72,7 @@ def _install_hourly_job(context: Context, k3s: K3sManager, plan: NodePlan, vm: V
     record = vm_notes.load(context.pve, vm)
     if not is_in_use(record.config):
         return
-    context.report.progress(f"{vm.config.name}: setting up the hourly copy of /home")
+    context.report.progress("setting up the hourly copy of /home")
     save.save(shell, record.finished().image)
     os_changes.cache_scan(context, vm, save.read_scan(shell))
     vm_notes.save(context.pve, vm, vm_notes.load(context.pve, vm).with_hourly_job())

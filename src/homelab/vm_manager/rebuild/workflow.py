@@ -155,7 +155,7 @@ class RebuildWorkflow:
         image = ImageOnNode("", needs_root=False) if has_disk else self.creator.images.ensure(node.config)
         spec = self.creator.spec(node, image)
         if vm.status.status == "running" and pending_rebuild is None and node.facts.verdict is not Verdict.STOPPED:
-            self.say(f"{node.label}: testing whether the host can start VMs")
+            self.say("testing whether the host can start VMs")
             self.creator.probe_host(spec)
         return new_system_disk(spec, image, self.config.guest, vm)
 
@@ -202,6 +202,7 @@ class RebuildWorkflow:
 
     def _keep_old_os(self, node: NodePlan, error: HomelabError) -> NodeResult:
         """Report that the VM kept its OS. If it is down, start it instead, unless it is kept off or in use."""
+        self.context.report.fail_phase(node.label)
         title = node.facts.vm_title
         vm = node.facts.found
         current = single_disk.clear_rebuild_due(self.context, self.pve.vm(vm.node, vm.vmid))

@@ -22,7 +22,8 @@ from homelab.model.settings import Step
 from homelab.model.vm_record import VirtualIp
 from homelab.planning.virtual_ip import Member, VirtualIpPlan, has_in_certificate
 from homelab.report.change_messages import CLUSTER
-from homelab.runtime.clock import Backoff, Wait, wait_for
+from homelab.report.text import name_or_count
+from homelab.runtime.clock import Backoff, Wait, pause, wait_for
 from homelab.state import vm_notes
 from homelab.vm_manager.virtual_ip import checks, inventory
 from homelab.vm_manager.virtual_ip.summary import names_of
@@ -40,6 +41,7 @@ class VirtualIpWorkflow:
         self._k3s = k3s
         self._address = context.config.k3s.virtual_ip or ""
         self._progress = context.report.progress
+        self._phase = context.report.phase
 
     def restore(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
         """Start keepalived again after a rebuild or undo, before the next server stops. `apply` retries a failure."""
@@ -70,13 +72,14 @@ class VirtualIpWorkflow:
     def _remove(self, members: Sequence[Member]) -> None:
         if not self._address:  # while the old address still works
             self._update_kubeconfigs()
-        for member in members:
-            self._context.journal.interruption.check()
-            with self._working_on(member):
-                shell = self._login(member)
-                keepalived.remove(shell)
-                SudoRunner(shell).run(["rm", "-f", vip_file.PATH])  # k3s need not restart to lose a name
-                self._save(member, None)
+        with self._phase("Removing the virtual IP", "Removed the virtual IP"):
+            for member in members:
+                self._context.journal.interruption.check()
+                with self._working_on(member):
+                    shell = self._login(member)
+                    keepalived.remove(shell)
+                    SudoRunner(shell).run(["rm", "-f", vip_file.PATH])  # k3s need not restart to lose a name
+                    self._save(member, None)
         self._report_change(f"removed the virtual IP from {names_of(members)}")
 
     def _set_up(self, changes: VirtualIpPlan, k3s: K3sFacts) -> None:
@@ -84,18 +87,24 @@ class VirtualIpWorkflow:
         address = self._address
         router_id = changes.router_id or self._claim_address(changes, k3s)
         interfaces = []
-        for server in changes.set_up:
-            with self._working_on(server):
-                interfaces.append(self._prepare(server))
+        servers = name_or_count([server.name for server in changes.set_up], "server")
+        with self._phase(f"Installing keepalived on {servers}", f"Installed keepalived on {servers}"):
+            for server in changes.set_up:
+                with self._working_on(server):
+                    interfaces.append(self._prepare(server))
         if not self._add_to_certificates(changes.restart):
             return
-        for server, interface in zip(changes.set_up, interfaces, strict=True):
-            with self._working_on(server):
-                if server not in changes.restart:  # a removal deletes the file, while the running k3s keeps the name
-                    put_private_file(SudoRunner(self._login(server)), vip_file.PATH, vip_file.render(address).encode())
-                self._record(server, router_id, is_finished=False)
-                self._start(server, interface, router_id)
-        with self._context.report.at_work(CLUSTER):
+        with self._phase(f"Bringing up the virtual IP {address}", f"Brought up the virtual IP {address}"):
+            for server, interface in zip(changes.set_up, interfaces, strict=True):
+                with self._working_on(server):
+                    if (
+                        server not in changes.restart
+                    ):  # a removal deletes the file, while the running k3s keeps the name
+                        put_private_file(
+                            SudoRunner(self._login(server)), vip_file.PATH, vip_file.render(address).encode()
+                        )
+                    self._record(server, router_id, is_finished=False)
+                    self._start(server, interface, router_id)
             holder = self._wait_for_holder(changes.servers)
         what = f"the virtual IP {address} is set up on {names_of(changes.set_up)}"
         self._report_change(f"{what}, and {holder} holds it" if holder else what)
@@ -121,7 +130,7 @@ class VirtualIpWorkflow:
         checks.check_new_address(self._context, self._address, [server.config for server in changes.set_up], k3s)
         with self._working_on(first):
             shell = self._login(first)
-            self._progress(f"{first.name}: checking that {self._address} is free")
+            self._progress(f"checking that {self._address} is free")
             heard = keepalived.listen(shell, keepalived.find_interface(shell, first.name, self._address))
         own_addresses = {address for server in changes.servers if server.node for address in server.node.addresses}
         return checks.pick_router_id(self._address, heard, own_addresses)
@@ -132,26 +141,30 @@ class VirtualIpWorkflow:
         shell = self._login(server)
         keepalived.refuse_other_keepalived(shell, server.name)
         interface = keepalived.find_interface(shell, server.name, self._address)
-        self._progress(f"{server.name}: installing keepalived")
+        self._progress("installing keepalived")
         keepalived.install(shell, server.name, self._context.clock)
         return interface.name
 
     def _start(self, server: Member, interface: str, router_id: int) -> None:
         data_dir = k3s_config.data_dir_of(server.settings)
         instance = keepalived.Instance(self._address, router_id, interface, data_dir, server.has_flannel)
+        self._progress("starting keepalived")
         keepalived.start(self._login(server), instance)
 
     def _wait_for_holder(self, servers: Sequence[Member]) -> str:
         """Return the one server that holds the address, or "" if that is unknown. Raises NodeFailed otherwise."""
         clock = self._context.clock
-        self._progress(f"{CLUSTER}: waiting for a server to take {self._address}")
-        clock.sleep(ELECTION_S)
+        pause(clock, ELECTION_S, "waiting for the servers to elect one holder")
 
         def poll() -> inventory.Holders:
             return inventory.find_holders(self._context, self._k3s, servers, self._address)
 
         wait = Wait(
-            "no single server holds the virtual IP", HOLDER_TIMEOUT_S, clock, pace=Backoff(first_s=2, longest_s=5)
+            "no single server holds the virtual IP",
+            HOLDER_TIMEOUT_S,
+            clock,
+            pace=Backoff(first_s=2, longest_s=5),
+            step=f"waiting for a server to take {self._address}",
         )
         try:
             holders = wait_for(poll, lambda found: len(found.names) == 1, wait)
@@ -168,8 +181,8 @@ class VirtualIpWorkflow:
     def _report_change(self, what: str) -> None:
         self._context.report.add([Outcome(CLUSTER, Status.CHANGED, what)])
 
-    def _working_on(self, member: Member) -> AbstractContextManager[None]:
-        return self._context.report.at_work(member.facts.label, vm_name=member.name)
+    def _working_on(self, member: Member) -> AbstractContextManager[object]:
+        return self._context.report.at_work(member.facts.label)
 
     def _login(self, member: Member) -> MountedShell:
         return self._k3s.data_disks.ensure_mounted(member.config, member.facts.found)

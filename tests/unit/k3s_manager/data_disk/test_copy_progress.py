@@ -26,4 +26,4 @@ def test_what_the_disk_had_before_does_not_count_as_copied(unit: int, copied: in
 
     DataMigrator(shell, "VM", SteppingClock(), said.append).run_all(["true"], 2 * unit)
 
-    assert said == [f"VM: {text} copied"]
+    assert said == [f"{text} copied"]

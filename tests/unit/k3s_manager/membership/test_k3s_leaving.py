@@ -79,7 +79,7 @@ def changes_of(
 ) -> MembershipChanges:
     clock = clock or SteppingClock()
     journal = Journal(Path("no-journal.jsonl"), clock, is_read_only=True)
-    return MembershipChanges(cast(ServerPool, cluster), clock, say, journal)
+    return MembershipChanges(cast(ServerPool, cluster), clock, say, journal, note=say)
 
 
 # --- one at a time ------------------------------------------------------------------------------------------------
@@ -166,9 +166,7 @@ def test_the_votes_of_all_others_are_waited_for() -> None:
 
     changes.wait_for_votes("k3s-vm-pve1")
 
-    assert told == [
-        "k3s-vm-pve1: waiting for last, because etcd accepts a new server only while all members are healthy"
-    ]
+    assert told == ["waiting for last, because etcd accepts a new server only while all members are healthy"]
     assert len(looks) == 1
 
 

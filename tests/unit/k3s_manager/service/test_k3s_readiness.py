@@ -59,7 +59,7 @@ def waiting(now: int) -> str:
 def test_first_start_of_k3s_is_waited_for_as_long_as_it_makes_progress(log: Callable[[int], str], ends_s: int) -> None:
     clock, told = SteppingClock(), list[str]()
     began = clock.now()
-    awaited = WaitTarget("a", vm(), lambda: log(int(clock.now() - began)), report_progress=told.append)
+    awaited = WaitTarget("a", vm(), lambda: log(int(clock.now() - began)), note=told.append)
 
     with pytest.raises(NotReady):
         wait_until_ready(lambda: None, awaited, clock, 600)

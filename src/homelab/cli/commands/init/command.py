@@ -177,11 +177,11 @@ def run(args: argparse.Namespace, app: App) -> int:
             report.problem(problem)
         return ExitCode.CONFIGURATION
     except (KeyboardInterrupt, Interrupted):
-        report.progress("")
+        report.note("")
         report.warn(interrupt_message)
         return ExitCode.INTERRUPTED
     except Declined as error:
-        report.progress(error.what)
+        report.note(error.what)
         return ExitCode.FAILED
     except HomelabError as error:
         return report.abort(error)

@@ -30,7 +30,7 @@ class Prompts:
         return self.uses_defaults or self.questions.can_prompt
 
     def say(self, text: str = "") -> None:
-        self.questions.report.progress(text)
+        self.questions.report.note(text)
 
     def explain(self, *lines: str) -> None:
         """Print background for the next question, unless questions are skipped."""
