@@ -207,7 +207,7 @@ class Joiner:
 
         Return False if the VM has to join again, because k3s is not installed or because it is a server that is no
         longer an etcd member, as after a restore. `timeout_s` applies if the service is already running. After a start,
-        BACK_TIMEOUT_S applies.
+        REJOIN_TIMEOUT_S applies.
         """
         shell = self.data_disks.ensure_mounted(plan.config, vm, least_s=REBOOT_S)
         unit = next(unit for unit, role in UNITS.items() if (role is Role.SERVER) == node.is_server)

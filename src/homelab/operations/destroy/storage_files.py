@@ -79,7 +79,7 @@ def delete_file(context: Context, file: StorageFile) -> None:
 
 
 def find_newest_backup(context: Context, vm: VmFacts) -> str | None:
-    """Describe the VM's newest backup, as `plan.newest_backup` does.
+    """Describe the VM's newest backup, as `plan.describe_newest_backup` does.
 
     Return None if one may exist but is not visible.
     """

@@ -63,7 +63,7 @@ def new_node_cure(node: NodePlan) -> str:
 
 
 def check_unattended(context: Context, node: NodePlan, size_bytes: int) -> None:
-    """Raise TooLong if the data is more than a scheduled run may copy."""
+    """Raise CopyTooLong if the data is more than a scheduled run may copy."""
     if context.config.request.is_unattended and size_bytes > MAX_UNATTENDED_BYTES:
         why = f"its {size_bytes / GIB:.0f} GiB of k3s data may take more than 10 minutes to copy"
         cure = run_hint(
