@@ -49,7 +49,7 @@ def test_line_shows_the_time_of_its_step_and_fits_the_terminal(lab, homelab):
     assert any(line.endswith("...") for line in lines)
 
 
-def test_colours_alone_go_with_no_color(homelab):
+def test_no_color_disables_only_colours(homelab):
     run, screen = homelab.watched(environment={**NAMED, "NO_COLOR": "1"}, **ONLY_PVE3, **NO_JOIN)
 
     assert any(lines_of("pve3", frame) for frame in screen.frames)

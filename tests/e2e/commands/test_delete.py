@@ -49,7 +49,7 @@ def test_a_user_is_shown_the_vm_and_asked_for_its_name(lab: Lab, homelab: Homela
 
 
 @pytest.mark.core
-def test_another_answer_than_the_name_deletes_nothing(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_wrong_confirmation_deletes_nothing(lab: Lab, homelab: Homelab, via: str) -> None:
     before = uuids(lab)
     vmid, _ = vm_on(lab, "pve3")
 
@@ -138,7 +138,7 @@ def test_vm_on_another_node_is_refused_without_a_command_that_deletes_it(lab: La
     assert lab.writes == []
 
 
-def test_vm_on_a_node_that_is_off_is_refused_with_what_a_run_says_of_the_node(lab: Lab, homelab: Homelab) -> None:
+def test_vm_on_an_offline_node_is_refused_with_the_same_error_as_in_a_run(lab: Lab, homelab: Homelab) -> None:
     vmid, _ = vm_on(lab, "pve2")
     lab.fault("node-down", node="pve2")
 
@@ -149,7 +149,7 @@ def test_vm_on_a_node_that_is_off_is_refused_with_what_a_run_says_of_the_node(la
     assert "Check that the node is powered on" in run.err
 
 
-def test_vmid_that_is_nowhere_is_exit_code_3(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_unknown_vmid_exits_with_3(lab: Lab, homelab: Homelab, via: str) -> None:
     run = homelab.delete("pve3", "999", "--yes", "--via", via)
 
     assert run.exit_code == 3
@@ -244,7 +244,7 @@ def test_clone_of_a_live_server_is_deleted_and_the_server_stays_a_member(lab: La
     assert "keeping the k3s node with this name" in run.err
 
 
-def test_cluster_that_cannot_be_asked_forbids_deleting_unless_forced(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_unreachable_cluster_blocks_deletion_unless_forced(lab: Lab, homelab: Homelab, via: str) -> None:
     vmid, _ = vm_on(lab, "pve3")
     change(lab, vmid, tags="homelab;homelab-agent")
     lab.fault("join-fails", how="server-down")
@@ -326,7 +326,7 @@ def test_voter_is_not_touched_just_after_another_was_switched_off(lab: Lab, home
     assert len(lab.writes) == written
 
 
-def test_cluster_that_cannot_be_asked_may_have_the_vm_as_a_server(lab: Lab, homelab: Homelab) -> None:
+def test_vm_counts_as_a_possible_server_while_the_cluster_is_unreachable(lab: Lab, homelab: Homelab) -> None:
     lab.fault("join-fails", how="server-down")
 
     run = homelab.delete("pve1", "100", "--yes", "--force")
@@ -377,7 +377,7 @@ def test_member_that_cannot_be_removed_from_the_cluster_keeps_running(lab: Lab, 
     assert vm_on(lab, "pve3")[1]["status"] == "running"
 
 
-def test_what_has_changed_while_a_user_was_asked_counts(
+def test_changes_during_the_prompt_are_taken_into_account(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock
 ) -> None:
     def crash_meanwhile(_question: str) -> str:
@@ -411,7 +411,7 @@ def test_wrong_configuration_is_exit_code_2_and_contacts_nothing(lab: Lab, homel
     assert lab.requests == []
 
 
-def test_wrong_key_of_the_node_that_is_named_is_the_reason(homelab: Homelab) -> None:
+def test_invalid_key_of_the_named_node_is_given_as_the_reason(homelab: Homelab) -> None:
     run = homelab.delete("pve3", "102", "--yes", CPU_RATIO_3="80%")
 
     assert run.exit_code == 1

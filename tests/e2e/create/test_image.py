@@ -94,7 +94,7 @@ def test_shared_storage_is_filled_once(lab: Lab, homelab: Homelab, via: str) -> 
     assert run.steps.count("downloading the image") == 1
 
 
-def test_each_node_with_a_storage_of_its_own_gets_one_but_we_fetch_it_once(lab: Lab, homelab: Homelab) -> None:
+def test_image_is_downloaded_once_and_copied_to_each_local_storage(lab: Lab, homelab: Homelab) -> None:
     no_node_downloads(lab)
 
     run = homelab("--via", "ssh", **TWO_VMS)
@@ -119,7 +119,7 @@ def checksum(lab: Lab) -> str:
     return requests.get(lab.env["ISO_URL"].rpartition("/images")[0] + SUMS, timeout=5).text.split()[0]
 
 
-def test_checksum_of_ones_own_needs_no_list_beside_the_image(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_configured_checksum_needs_no_checksum_list(lab: Lab, homelab: Homelab, via: str) -> None:
     wanted = checksum(lab)
     without_sums(lab)
 
@@ -170,7 +170,7 @@ def test_unverified_image_is_used_only_when_allowed(
     ],
     ids=["wrong-setting", "wrong-checksum", "truncated", "missing", "web-page", "installer"],
 )
-def test_image_that_is_not_what_it_should_be_is_left_nowhere(
+def test_corrupt_image_is_not_stored_anywhere(
     lab: Lab, homelab: Homelab, via: str, how: str, settings: dict[str, str], said: str, cure: str
 ) -> None:
     if how:
@@ -187,7 +187,7 @@ def test_image_that_is_not_what_it_should_be_is_left_nowhere(
     assert [lab.shell(node, "ls /var/tmp /tmp") for node in before["files"]] == 3 * ["/tmp:\n\n/var/tmp:\n"]
 
 
-def test_source_that_is_broken_is_tried_a_few_times_not_a_few_times_for_each_node(lab: Lab, homelab: Homelab) -> None:
+def test_retries_of_a_broken_source_are_shared_between_nodes(lab: Lab, homelab: Homelab) -> None:
     lab.fault("image-broken", how="truncated")
 
     run = homelab("--via", "ssh", K3S_EXISTING_NODE_IP=None)
@@ -201,7 +201,7 @@ def test_source_that_is_broken_is_tried_a_few_times_not_a_few_times_for_each_nod
 
 
 @over_api_and_ssh
-def test_where_a_node_cannot_download_it_is_uploaded(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_image_is_uploaded_if_the_node_cannot_download_it(lab: Lab, homelab: Homelab, via: str) -> None:
     no_node_downloads(lab)
 
     run = homelab("--via", via, **ONE_VM)
@@ -254,7 +254,7 @@ def test_upload_error_is_reported_when_every_transfer_method_fails(
 
 
 @with_sparse_polling
-def test_download_of_a_node_that_does_not_end_is_not_begun_a_second_time(lab: Lab, homelab: Homelab) -> None:
+def test_hanging_download_on_a_node_is_not_started_twice(lab: Lab, homelab: Homelab) -> None:
     lab.fault("slow-tasks", kind="download", seconds=9000)
 
     run = homelab("--via", "api", **ONE_VM)
@@ -300,7 +300,7 @@ def nothing(_lab: Lab) -> None:
         ),
     ],
 )
-def test_where_no_storage_takes_images_what_helps_is_named(
+def test_fix_is_shown_if_no_storage_accepts_images(
     lab: Lab, homelab: Homelab, via: str, breaks: Callable[[Lab], None], settings: dict[str, Any], there: str, cure: str
 ) -> None:
     breaks(lab)

@@ -68,7 +68,7 @@ def test_creation_that_failed_after_its_run_was_killed_is_restarted(lab: Lab, ho
     assert open_writes(homelab) == 0
 
 
-def test_what_was_begun_on_a_node_that_is_disabled_is_left_as_it_is(lab: Lab, homelab: Homelab) -> None:
+def test_unfinished_work_on_a_disabled_node_is_left_alone(lab: Lab, homelab: Homelab) -> None:
     with killed("POST", "/nodes/pve3/qemu/[0-9]+/status/start"):
         homelab("--via", "api", **ONLY_PVE3, **NO_JOIN)
     lab.shell("pve1", "pvesh delete /pools/homelab-run")
@@ -80,7 +80,7 @@ def test_what_was_begun_on_a_node_that_is_disabled_is_left_as_it_is(lab: Lab, ho
     assert open_writes(homelab) == 1
 
 
-def test_what_was_begun_is_found_again_when_every_address_in_the_configuration_has_changed(
+def test_unfinished_work_is_found_after_every_configured_address_has_changed(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
     first, second, _ = lab.env["PVE_IPS"].split(", ")
@@ -94,7 +94,7 @@ def test_what_was_begun_is_found_again_when_every_address_in_the_configuration_h
     assert len(list(homelab.home.glob("state/homelab/*/cluster.json"))) == 1
 
 
-def test_memory_of_another_cluster_with_nodes_of_the_same_names_is_left_alone(lab: Lab, homelab: Homelab) -> None:
+def test_state_of_another_cluster_with_the_same_node_names_is_left_alone(lab: Lab, homelab: Homelab) -> None:
     with killed("POST", "/nodes/pve3/qemu"):
         homelab(**ONLY_PVE3, **NO_JOIN)
     lab.shell("pve1", "pvesh delete /pools/homelab-run")
@@ -108,7 +108,7 @@ def test_memory_of_another_cluster_with_nodes_of_the_same_names_is_left_alone(la
     assert len(list(homelab.home.glob("state/homelab/*/cluster.json"))) == 2
 
 
-def test_cluster_that_does_not_show_what_it_is_is_known_by_its_names(lab: Lab, homelab: Homelab) -> None:
+def test_unidentifiable_cluster_is_matched_by_its_node_names(lab: Lab, homelab: Homelab) -> None:
     lab.fault("on", do="error", method="GET", path="/nodes/*/certificates/info")
 
     assert homelab("--via", "api", **ONLY_PVE3, **NO_JOIN).exit_code == 0
@@ -318,7 +318,7 @@ def test_creation_that_fails_stops_neither_that_on_another_node_nor_the_next_run
     assert sorted(tags(lab)) == [100, 101]
 
 
-def test_creation_that_cannot_be_cleared_is_in_the_way(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_failed_creation_that_cannot_be_cleaned_up_blocks_a_new_one(lab: Lab, homelab: Homelab, via: str) -> None:
     cut_off_creation(lab, homelab, via)
     lab.fault("on", do="error", command="qm unlock")
 

@@ -80,7 +80,7 @@ def test_sockets_and_missing_vendor_data_each_block_a_rebuild_until_they_are_fix
     assert_rebuilt(lab, homelab, VM_CORES_3="2")
 
 
-def test_own_network_file_without_the_address_of_env(lab: Lab, homelab: Homelab) -> None:
+def test_custom_network_file_without_the_configured_address_is_reported(lab: Lab, homelab: Homelab) -> None:
     own_file(lab, "network", "version: 2\nethernets:\n  eth0:\n    dhcp4: true")
     address = lab.readdressed("127.10.2.77")
 

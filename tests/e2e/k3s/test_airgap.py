@@ -54,7 +54,7 @@ def test_missing_or_corrupt_release_is_reported_with_the_setting(lab, homelab, h
     assert ready_members(lab) == {"k3s-server"}
 
 
-def test_without_a_way_to_the_internet_a_vm_joins_with_what_an_earlier_run_downloaded(lab, homelab):
+def test_offline_vm_joins_with_cached_downloads(lab, homelab):
     lab.reset("unjoined")
     assert homelab("--via", "api", NODE_ENABLED_1="0", NODE_ENABLED_3="0").exit_code == 0
     settings = lab.write_env(homelab.home / "offline.env", **ONLY_PVE3)
@@ -67,7 +67,7 @@ def test_without_a_way_to_the_internet_a_vm_joins_with_what_an_earlier_run_downl
     assert NAME in ready_members(lab)
 
 
-def test_settings_of_the_vm_s_environment_do_not_get_into_k3s(lab: Lab, homelab: Homelab) -> None:
+def test_environment_variables_of_the_vm_do_not_reach_k3s(lab: Lab, homelab: Homelab) -> None:
     lab.reset("unjoined")
     lab.shell(
         NAME, "printf 'K3S_URL=https://192.0.2.9:6443\\nHTTPS_PROXY=http://192.0.2.9:3128\\n' >> /etc/environment"

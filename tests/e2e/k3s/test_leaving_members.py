@@ -60,7 +60,7 @@ def is_cordoned(lab: Lab, name: str = AGENT) -> bool:
 
 
 @pytest.mark.core
-def test_running_member_is_emptied_before_it_is_replaced(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_running_member_is_drained_before_a_rebuild(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy", disks=1)
     create(lab, a_replica("web"))
     there = uuids(lab)
@@ -76,7 +76,7 @@ def test_running_member_is_emptied_before_it_is_replaced(lab: Lab, homelab: Home
     assert "draining the node" in run.steps
 
 
-def test_member_that_a_killed_run_had_drained_takes_pods_again(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_member_drained_by_a_killed_run_is_uncordoned(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy")
     with killed("POST", "/nodes/pve3/qemu/102/status/shutdown"):
         homelab("--via", via, "--replace", "pve3")
@@ -100,7 +100,7 @@ def test_member_that_a_killed_run_had_drained_takes_pods_again(lab: Lab, homelab
         ("ssh", 2, "stuck", "default/web-0 did not stop within 5m", f"--field-selector spec.nodeName={AGENT}"),
     ],
 )
-def test_member_whose_pods_do_not_go_in_time_is_kept_and_the_pod_is_named(
+def test_drain_timeout_keeps_the_member_and_names_the_pod(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock, wire: str, disks: int, kind: str, said: str, cure: str
 ) -> None:
     lab.reset("healthy", disks=disks)
@@ -148,7 +148,7 @@ def test_pod_without_a_controller_is_not_evicted(lab: Lab, homelab: Homelab) -> 
     assert 102 in lab.snapshot()["vms"]
 
 
-def test_member_that_is_not_ready_is_not_drained_in_vain(lab: Lab, homelab: Homelab) -> None:
+def test_not_ready_member_is_not_drained(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     lab.shell(AGENT, "systemctl stop k3s-agent")
     lab.shell("k3s-server", "sleep 60")
@@ -164,7 +164,7 @@ def test_member_that_is_not_ready_is_not_drained_in_vain(lab: Lab, homelab: Home
 
 
 @pytest.mark.parametrize("option", ["--force-replace", "--allow-data-loss"])
-def test_vm_with_data_of_its_own_is_started_until_a_user_gives_the_data_up(
+def test_vm_with_local_data_is_only_started_until_data_loss_is_allowed(
     lab: Lab, homelab: Homelab, via: str, option: str
 ) -> None:
     lab.reset("stopped", disks=1)
@@ -192,7 +192,7 @@ def test_vm_with_data_of_its_own_is_started_until_a_user_gives_the_data_up(
 
 
 @pytest.mark.parametrize("option", ["--replace", "--force-replace"])
-def test_data_is_given_up_by_no_other_option(lab: Lab, homelab: Homelab, option: str) -> None:
+def test_no_other_option_allows_data_loss(lab: Lab, homelab: Homelab, option: str) -> None:
     lab.reset("healthy")
     document = a_replica("plex")
     document["spec"]["volumes"] = [{"name": "library", "hostPath": {"path": "/srv/library"}}]
@@ -334,7 +334,7 @@ def test_server_with_a_new_os_joins_when_its_old_member_has_left_etcd(lab: Lab, 
     assert voters(lab) == ["k3s-server", name, "k3s-vm-pve2"]
 
 
-def test_second_new_server_begins_when_the_first_has_its_vote_and_has_settled(
+def test_second_server_joins_after_the_first_votes_and_is_stable(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock
 ) -> None:
     begun: list[tuple[float, list[str]]] = []

@@ -60,9 +60,7 @@ def test_members_are_found_through_the_kubernetes_api_without_ssh(lab: Lab, home
     assert [one.via for one in lab.requests if one.via == "ssh"] == []
 
 
-def test_without_a_kubeconfig_one_server_is_asked_for_its_name_its_ca_its_uid_and_the_nodes(
-    lab: Lab, homelab: Homelab
-) -> None:
+def test_without_a_kubeconfig_one_server_provides_the_cluster_identity_and_nodes(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     assert homelab("--via", "api", KUBECONFIG=None).exit_code == 0
     before = len(lab.requests)
@@ -119,7 +117,7 @@ def test_of_two_kubeconfigs_the_one_of_the_right_cluster_is_used(
     assert not asked_over_ssh(lab)
 
 
-def test_login_by_a_program_is_refused_with_a_sentence_and_ssh_is_asked(lab: Lab, homelab: Homelab) -> None:
+def test_kubeconfig_with_an_exec_plugin_is_reported_and_ssh_is_used(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     document = kubeconfig(lab)
     document["users"][0]["user"] = {"exec": {"command": "aws"}}
@@ -144,7 +142,7 @@ def test_unusable_kubeconfig_is_reported_once(lab: Lab, homelab: Homelab) -> Non
     assert run.err.count("it has no current context") == 1
 
 
-def test_kubeconfig_whose_user_may_not_look_is_not_the_end(lab: Lab, homelab: Homelab) -> None:
+def test_kubeconfig_without_read_access_does_not_stop_the_run(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     document = kubeconfig(lab)
     document["users"][0]["user"] = {"token": "canary-of-nobody"}
@@ -213,7 +211,7 @@ def other_ca() -> str:
     return f"-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----"
 
 
-def test_k3s_that_runs_without_a_cluster_s_ca_is_left_alone(lab: Lab, homelab: Homelab) -> None:
+def test_k3s_running_without_a_cluster_ca_is_left_alone(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     nodes_without(lab, NAME)
     lab.shell(NAME, "rm /var/lib/rancher/k3s/agent/server-ca.crt")
@@ -283,7 +281,7 @@ def test_service_that_was_stopped_is_started_at_once(lab: Lab, homelab: Homelab,
     assert lab.shell(NAME, "systemctl is-enabled k3s-agent") == "enabled\n"
 
 
-def test_system_uuid_counts_without_case(lab: Lab, homelab: Homelab) -> None:
+def test_system_uuid_is_case_insensitive(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     for vmid, vm in lab.snapshot()["vms"].items():
         change(lab, vmid, smbios1=f"uuid={uuid_of(vm).upper()}")

@@ -120,7 +120,7 @@ def test_server_that_is_just_starting_is_waited_for(lab: Lab, homelab: Homelab, 
     assert "cannot query" not in run.text
 
 
-def test_servers_of_a_release_that_does_not_say_who_votes_make_a_cluster(lab: Lab, homelab: Homelab) -> None:
+def test_cluster_is_created_with_a_release_that_does_not_report_etcd_voters(lab: Lab, homelab: Homelab) -> None:
     lab.reset("bare")
 
     made = homelab("create-cluster", K3S_VERSION="v1.27.2+k3s1")

@@ -170,7 +170,7 @@ def test_unusable_address_or_foreign_keepalived_is_refused_before_k3s_restarts(l
     assert holders(lab, vip) == []
 
 
-def test_router_id_of_a_stranger_is_avoided_and_blocked_vrrp_is_reported(lab, homelab, vip):
+def test_foreign_router_id_is_avoided_and_blocked_vrrp_is_reported(lab, homelab, vip):
     lab.reset("healthy")
     lab.shell("k3s-server", OWN_KEEPALIVED.format(200, lab.network.outside(53)))
     lab.fault("vrrp-blocked", machine=SECOND)

@@ -185,9 +185,7 @@ def test_vm_with_a_new_role_joins_again_and_keeps_its_volumes(lab: Lab, homelab:
     [("", "detached"), ("qm set {vmid} --scsi3 {volume}", "attached as scsi3 without its serial number")],
     ids=["unplugged", "plugged-in-by-hand"],
 )
-def test_data_disk_that_is_not_in_place_is_named_with_the_command_that_helps(
-    lab: Lab, homelab: Homelab, plug: str, state: str
-) -> None:
+def test_missing_data_disk_is_reported_with_the_fix(lab: Lab, homelab: Homelab, plug: str, state: str) -> None:
     lab.reset("healthy")
     add_volume(lab, PVE3)
     there, members = identity(lab, PVE3), membership(lab)
@@ -329,7 +327,7 @@ def test_data_disk_without_room_for_the_data_is_refused_before_it_begins(lab: La
     assert "2.0 GiB are needed on vmdata, but only 0.0 GiB are free" in run.err
 
 
-def test_vm_that_does_not_say_how_much_data_it_has_gets_no_data_disk(lab: Lab, homelab: Homelab) -> None:
+def test_vm_with_unknown_data_size_gets_no_data_disk(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy", disks=1)
     lab.fault("on", do="error", command="du -sxB1", node=PVE3, text="du: cannot allocate memory")
 
@@ -395,9 +393,7 @@ def test_move_that_was_not_recorded_is_finished_without_another_copy(lab: Lab, h
     assert "is not joined" not in locked_out.text
 
 
-def test_vm_that_may_have_its_data_on_either_disk_is_rebuilt_only_once_it_has_run_and_shown_which(
-    lab: Lab, homelab: Homelab, via: str
-) -> None:
+def test_vm_with_uncertain_data_location_is_rebuilt_only_after_it_has_run(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy", disks=1)
     homelab("data-disk", PVE3)
     there, system = membership(lab), system_disk(vm_on(lab, "pve3")[1])

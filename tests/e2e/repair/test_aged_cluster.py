@@ -49,7 +49,7 @@ def test_disk_that_grows_slowly_is_given_more_time(lab, homelab, via):
 @pytest.mark.parametrize(
     ("via", "options"), [("api", []), ("ssh", []), ("api", ["--cron"])], ids=["api", "ssh", "cron"]
 )
-def test_vm_that_starts_slowly_is_not_replaced(lab, homelab, via, options):
+def test_vm_that_starts_slowly_is_not_rebuilt(lab, homelab, via, options):
     lab.reset("stopped")
     before = uuids(lab)
     lab.fault("task-fails", kind="qmstart", node="pve3", text=SLOW_START)
@@ -71,7 +71,7 @@ def test_cron_deletes_no_vm_because_one_start_failed(lab, homelab):
     assert uuids(lab) == before
 
 
-def test_new_name_server_of_the_node_leaves_the_vms_their_host_keys(lab, homelab, shared_clock):
+def test_changing_the_dns_server_of_a_node_keeps_the_host_keys_of_its_vms(lab, homelab, shared_clock):
     lab.reset("fresh")
     assert homelab(**ONLY_PVE3).exit_code == 0
     change(lab, vm_on(lab, "pve3")[0], nameserver="192.0.2.53")
@@ -116,7 +116,7 @@ def test_files_of_a_pod_that_waits_for_its_dead_machine_are_not_deleted(lab, hom
     assert lab.shell(NAME, "cat /srv/media/a") == "film\n"
 
 
-def test_vm_in_a_vlan_is_replaced_only_where_the_new_one_can_be_found_there(lab, homelab):
+def test_vm_in_a_vlan_is_rebuilt_only_if_it_can_be_found_afterwards(lab, homelab):
     lab.reset("stopped")
     card = f"{vm_on(lab, 'pve3')[1]['config']['net0']},tag=30"
     change(lab, 102, net0=card)
@@ -240,7 +240,7 @@ def test_agents_follow_the_only_server_to_its_new_address(lab, homelab, shared_c
     assert new in server_of(lab, NAME)
 
 
-def test_server_gets_the_version_of_the_cluster_whatever_agents_are_to_get(lab, homelab):
+def test_server_gets_the_cluster_version_regardless_of_the_agent_version(lab, homelab):
     lab.reset("healthy", disks=1)
 
     run = homelab("--force-replace", "pve1", K3S_VERSION="v1.32.9+k3s1", NODE_ENABLED_2="0", NODE_ENABLED_3="0")

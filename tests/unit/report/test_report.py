@@ -28,7 +28,7 @@ CHANGED = Outcome("pve2", Status.CHANGED, "VM k3s-vm-pve2 (vmid=108) created, ru
 # --- while it runs -----------------------------------------------------------------------------------------------
 
 
-def test_progress_warnings_and_the_fallback_are_not_part_of_the_answer(capsys: Captured) -> None:
+def test_progress_warnings_and_the_fallback_notice_stay_off_stdout(capsys: Captured) -> None:
     report = Report()
     report.progress("pve1: creating")
     report.warn("NODE_3 is missing")
@@ -88,11 +88,11 @@ def test_characters_outside_the_stream_encoding_are_escaped(monkeypatch: pytest.
         ("x" * 5000 + "\nshort", "x" * 4000 + "... (1000 more characters)\nshort"),
     ],
 )
-def test_text_from_outside_steers_no_terminal_and_is_not_endless(text: str, shown: str) -> None:
+def test_external_text_is_stripped_of_terminal_codes_and_truncated(text: str, shown: str) -> None:
     assert make_printable(text) == shown
 
 
-def test_json_is_whole_however_long_a_text_in_it_is(capsys: Captured) -> None:
+def test_json_is_never_truncated(capsys: Captured) -> None:
     report = Report(is_json=True)
     report.add([Outcome("pve1", Status.OK, "x" * 10_000)])
     report.finish()
@@ -130,7 +130,7 @@ def without_time(text: str) -> str:
 
 
 @pytest.mark.parametrize(("is_verbose", "shown"), [(True, "127.10.1.1: GET /version\n"), (False, "")])
-def test_requests_are_shown_to_those_who_ask_for_details(capsys: Captured, is_verbose: bool, shown: str) -> None:
+def test_verbose_shows_requests(capsys: Captured, is_verbose: bool, shown: str) -> None:
     with Report(is_verbose=is_verbose).details():
         logging.getLogger("homelab.clients.proxmox").debug("%s: GET /version", "127.10.1.1")
     logging.getLogger("homelab.clients.proxmox").debug("after the run")
@@ -138,7 +138,7 @@ def test_requests_are_shown_to_those_who_ask_for_details(capsys: Captured, is_ve
     assert without_time(capsys.readouterr().err) == shown
 
 
-def test_secrets_are_masked_in_details_too(capsys: Captured) -> None:
+def test_secrets_are_masked_in_verbose_output(capsys: Captured) -> None:
     with Report(is_verbose=True, secrets=(Secret("canary"),)).details():
         logging.getLogger("homelab").debug("token canary")
 
@@ -160,14 +160,14 @@ def test_secrets_in_arguments_and_exceptions_of_what_is_logged_are_masked(capsys
 
 
 @pytest.mark.parametrize(("is_verbose", "shown"), [(True, "urllib3.pool: retrying /?x=***\n"), (False, "")])
-def test_what_libraries_warn_of_is_a_detail(capsys: Captured, is_verbose: bool, shown: str) -> None:
+def test_library_warnings_appear_only_in_verbose_output(capsys: Captured, is_verbose: bool, shown: str) -> None:
     with Report(is_verbose=is_verbose, secrets=(Secret("canary/1"),)).details():
         logging.getLogger("urllib3.pool").warning("retrying %s", "/?x=canary%2F1")
 
     assert without_time(capsys.readouterr().err) == shown
 
 
-def test_defect_ends_the_run_with_one_line_and_where_it_was_is_a_detail(capsys: Captured) -> None:
+def test_crash_prints_one_line_and_its_traceback_only_when_verbose(capsys: Captured) -> None:
     report = Report(is_verbose=True, secrets=(Secret("canary"),))
     with pytest.raises(HomelabError, match="internal error in homelab: KeyError: 'canary'") as told, report.details():
         raise KeyError("canary")
@@ -267,7 +267,7 @@ def test_exit_code_distinguishes_success_partial_success_and_failure(
     assert report.result.exit_code == code
 
 
-def test_vms_on_nodes_that_the_run_is_not_about_count_for_the_exit_code() -> None:
+def test_vms_on_unselected_nodes_count_for_the_exit_code() -> None:
     running, down = Report(), Report()
     running.show_plan(plan(UNREACHABLE, others=(HEALTHY.facts,)))
     down.show_plan(plan(UNREACHABLE, others=(stopped(), ABSENT.facts)))
@@ -291,7 +291,7 @@ def test_a_node_dropped_for_its_own_keys_fails_while_the_others_continue(capsys:
 # --- the report --------------------------------------------------------------------------------------------------
 
 
-def test_a_pipe_gets_plain_lines_in_the_order_of_n_with_errors_apart(capsys: Captured) -> None:
+def test_pipe_gets_plain_lines_in_block_order_with_errors_on_stderr(capsys: Captured) -> None:
     report = Report()
     report.show_plan(plan(HEALTHY, ABSENT, UNREACHABLE))
     report.add([Outcome("k3s", Status.SKIPPED, "K3S_EXISTING_NODE_IP not set, skipping k3s join")])
@@ -411,7 +411,7 @@ def test_work_continues_after_the_output_is_closed(monkeypatch: pytest.MonkeyPat
         Report().progress("pve1: created")
 
 
-def test_warnings_of_the_rooms_are_shown_without_being_asked_for(capsys: Captured) -> None:
+def test_warnings_logged_by_modules_are_shown_by_default(capsys: Captured) -> None:
     with Report(secrets=(Secret("canary-secret"),)).details():
         logging.getLogger("homelab.clients.proxmox").warning("task ended with WARNINGS: canary-secret")
 

@@ -85,7 +85,7 @@ def changes_of(
 # --- one at a time ------------------------------------------------------------------------------------------------
 
 
-def test_between_two_servers_there_is_a_margin_and_before_the_first_none() -> None:
+def test_there_is_a_delay_between_servers_but_not_before_the_first() -> None:
     clock = SteppingClock()
     changes = changes_of(OneServer([[]]), clock)
     began = clock.now()
@@ -141,7 +141,7 @@ def test_server_that_is_waited_for_settles_before_the_next_one_begins() -> None:
     assert clock.now() >= began + MARGIN_S - 1
 
 
-def test_no_server_begins_while_another_one_is_at_it() -> None:
+def test_servers_join_one_at_a_time() -> None:
     changes = changes_of(OneServer([[]]))
     order: list[str] = []
 
@@ -235,7 +235,7 @@ def test_release_without_etcd_snapshots_is_reported_and_does_not_block(words: st
         (TimedOut("k3s etcd-snapshot", "no end after 180 s"), "no end after 180 s"),
     ],
 )
-def test_a_server_does_not_go_before_etcd_is_saved(answer: CommandResult | Exception, why: str) -> None:
+def test_server_is_not_removed_before_an_etcd_snapshot(answer: CommandResult | Exception, why: str) -> None:
     cluster = OneServer([THREE], Remote({"etcd-snapshot": answer}))
 
     with pytest.raises(StillMember) as error, changes_of(cluster).prepared(UUID, is_running=True):
@@ -259,7 +259,7 @@ NO_PODS: dict[str, CommandResult | Exception] = {"/pods?": said('{"items": []}')
 
 
 @pytest.mark.parametrize("was_cordoned", [False, True])
-def test_a_machine_that_does_not_go_after_all_takes_pods_again_unless_a_user_forbade_it(was_cordoned: bool) -> None:
+def test_cancelled_removal_uncordons_the_node_unless_the_user_cordoned_it(was_cordoned: bool) -> None:
     cluster = OneServer([[agent_node("worker", is_cordoned=was_cordoned)]], Remote(NO_PODS))
 
     with (
@@ -339,7 +339,7 @@ def test_where_the_cluster_cannot_be_asked_nothing_has_been_removed(cluster: One
 # --- what ties it -------------------------------------------------------------------------------------------------
 
 
-def test_voting_members_that_no_node_stands_for_are_ghosts_also_a_second_one_of_a_name() -> None:
+def test_voters_without_a_node_are_stale_including_duplicates_of_a_name() -> None:
     nodes = [k3s_node("a"), k3s_node("b-1"), agent_node("worker")]
 
     def of(*names: str) -> list[EtcdMember]:
@@ -371,7 +371,7 @@ NOTHING = said('{"items": []}')
     ],
     ids=["stranger", "was-agent", "was-server", "agent", "server", "renamed", "namesake", "beside-another", "clone"],
 )
-def test_only_what_can_matter_is_asked(tags: str, node: K3sNode | None, asks_for: str) -> None:
+def test_only_relevant_facts_are_queried(tags: str, node: K3sNode | None, asks_for: str) -> None:
     cluster = OneServer([[]], Remote({"get": NOTHING, "db/info": members("k3s-vm-pve1", "last", "renamed")}))
     facts = k3s_cluster(*([node] if node else []), *servers(1))
 
