@@ -1,4 +1,4 @@
-"""A real terminal (a pty) with a person at it who types what is given, and whose screen is kept."""
+"""A real terminal (a pty) with scripted input, whose output is recorded."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MOST_QUESTIONS = 40
 
 @dataclass
 class Screen:
-    """What was shown; `text` is whole once the terminal is closed."""
+    """The terminal's output. `text` is complete once the terminal is closed."""
 
     shown: bytearray = field(default_factory=bytearray)
 
@@ -32,7 +32,7 @@ class Screen:
 
     @property
     def frames(self) -> list[list[str]]:
-        """What stood there, as lines, whenever something had been drawn."""
+        """Return the lines on the screen after each redraw."""
         shown: list[list[str]] = []
         lines, row, column = [""], 0, 0
         for command, count, letters in SEQUENCE.findall(COLOUR.sub("", self.text)):
@@ -59,7 +59,7 @@ SEQUENCE = re.compile(r"\x1b\[(?=\d*([A-Z]))(\d*)[A-Z]|(\r|\n|[^\r\n\x1b]+)")
 
 @contextmanager
 def terminal(typed: str, patch: pytest.MonkeyPatch, columns: int = 80) -> Iterator[Screen]:
-    """Standard input and standard error are the terminal; after the last line typed its input is at its end."""
+    """Connect stdin and stderr to a terminal. Its input ends after the last typed line."""
     master, slave = pty.openpty()
     fcntl.ioctl(slave, termios.TIOCSWINSZ, struct.pack("HHHH", 24, columns, 0, 0))
     attributes = termios.tcgetattr(slave)
@@ -80,7 +80,7 @@ def terminal(typed: str, patch: pytest.MonkeyPatch, columns: int = 80) -> Iterat
 
 
 def _read(master: int, screen: Screen) -> None:
-    """Until the other side is closed, which Linux tells as an error."""
+    """Read until the other end is closed, which Linux reports as an error."""
     with suppress(OSError):
         while chunk := os.read(master, 1 << 16):
             screen.shown += chunk

@@ -126,7 +126,7 @@ def test_end_of_input_and_no_input_at_all_delete_nothing(
 
 
 def test_vm_on_another_node_is_refused_without_a_command_that_deletes_it(lab: Lab, homelab: Homelab, via: str) -> None:
-    """Which of the two numbers is wrong, only the user knows."""
+    """Only the user knows which of the two numbers is wrong."""
     vmid, _ = vm_on(lab, "pve2")
 
     run = homelab.delete("pve3", str(vmid), "--yes", "--force", "--via", via)
@@ -226,7 +226,7 @@ def test_server_among_three_voters_is_removed_from_etcd_before_it_is_deleted(
 
 
 def test_clone_of_a_live_server_is_deleted_and_the_server_stays_a_member(lab: Lab, homelab: Homelab, via: str) -> None:
-    """A stopped VM of the same name is another machine: its deletion is no reason to touch Node, secret or member."""
+    """A stopped VM with the same name is a different machine, so the Node, secret and etcd member must stay."""
     lab.shell("pve2", "qm create 150 --name k3s-vm-pve2 --memory 512")
     before = k3s(lab)
 
@@ -263,7 +263,7 @@ def test_unreachable_cluster_blocks_deletion_unless_forced(lab: Lab, homelab: Ho
 
 
 def two_voters(lab: Lab, homelab: Homelab) -> None:
-    """The server outside and the VM on pve1."""
+    """A cluster whose voters are the external server and the VM on pve1."""
     assert homelab.delete("pve2", "101", "--yes").exit_code == 0
     assert voters(lab) == ["k3s-server", "k3s-vm-pve1"]
 
@@ -315,7 +315,7 @@ def test_voter_while_another_is_down_is_not_deleted_even_when_forced(lab: Lab, h
 
 
 def test_voter_is_not_touched_just_after_another_was_switched_off(lab: Lab, homelab: Homelab) -> None:
-    """For k3s that one is Ready up to a minute longer."""
+    """k3s reports the stopped voter as Ready for up to a minute."""
     lab.shell("pve1", "qm stop 100")
     assert "k3s-vm-pve1" in ready_members(lab)
     written = len(lab.writes)

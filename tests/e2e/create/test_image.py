@@ -28,24 +28,24 @@ CONTENT = "iso,vztmpl,backup"
 
 
 def image_requests(lab: Lab) -> list[str]:
-    """How often the image itself was asked for as a whole, by us or by a node."""
+    """Count the requests for the whole image, from homelab or from a node."""
     asked = [one for one in lab.requests if one.via == "http" and one.what.endswith(".img") and one.method == "GET"]
     return [one.what for one in asked if one.status == 200]
 
 
 def no_node_downloads(lab: Lab) -> None:
-    """The nodes reach no mirror."""
+    """Make the mirror unreachable from the nodes."""
     lab.fault("task-fails", kind="download")
 
 
 def image_files(lab: Lab) -> dict[str, set[str]]:
-    """Files by node that are no snippets: the image, whole or in parts."""
+    """Return each node's complete and partial image files."""
     files: dict[str, dict[str, str]] = lab.snapshot()["files"]
     return {node: {path for path in found if "/snippets/" not in path} for node, found in files.items()}
 
 
 def cached(homelab: Homelab) -> list[str]:
-    """What is left of downloads on this machine."""
+    """Return the files in the local download cache."""
     folder = homelab.home / ".cache" / "homelab"
     return sorted(path.name for path in folder.iterdir()) if folder.exists() else []
 
@@ -280,7 +280,7 @@ def no_image_content(lab: Lab) -> None:
 
 
 def nothing(_lab: Lab) -> None:
-    """The storages are as they should be; the setting is not."""
+    """Leave the storages alone, because the problem is in the settings."""
 
 
 @pytest.mark.parametrize(
@@ -323,7 +323,7 @@ def test_without_import_content_root_imports_the_image_by_its_path(lab: Lab, hom
 
 
 def no_login(lab: Lab) -> None:
-    """Root on pve2 does not know this machine's key."""
+    """Remove this machine's key from root on pve2."""
     lab.fault("no-login", node="pve2")
 
 

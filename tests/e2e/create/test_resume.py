@@ -1,4 +1,4 @@
-"""Creations that were cut off: the next run finishes or undoes what had been begun."""
+"""The next run finishes or undoes an interrupted creation."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ NEW_SYSTEM = ("--replace", "pve3")
 
 
 def own_file(lab: Lab, kind: str, text: str | None) -> None:
-    """The VM gets a cloud-init file; None: one that is gone."""
+    """Give the VM a custom cloud-init file. With None, the file is missing."""
     lab.shell("pve3", "pvesm set local --content iso,vztmpl,backup,snippets,import; mkdir -p /var/lib/vz/snippets")
     if text is not None:
         lab.shell("pve3", f"echo {quote(text)} > /var/lib/vz/snippets/own.yaml")

@@ -13,7 +13,7 @@ VERSION = "v1.33.5%2Bk3s1"
 
 
 def fetched(lab: Lab, file: str) -> int:
-    """How often a file of a release was downloaded, by whomever."""
+    """Count all downloads of a release file."""
     return sum(one.via == "http" and one.path.endswith(f"/{file}") for one in lab.requests)
 
 

@@ -98,7 +98,7 @@ def test_join_reports_a_server_that_stays_down(lab: Lab, homelab: Homelab) -> No
 
 
 def test_server_without_a_k3s_node_reports_its_own_version(lab: Lab, homelab: Homelab) -> None:
-    """As one that runs with --disable-agent."""
+    """A server with --disable-agent has no Node."""
     lab.reset("unjoined")
     lab.shell("k3s-server", "kubectl label node k3s-server node-role.kubernetes.io/control-plane-")
 

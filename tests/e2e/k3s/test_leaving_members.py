@@ -344,7 +344,7 @@ def test_second_server_joins_after_the_first_votes_and_is_stable(
         begun.append((shared_clock.now(), voters(lab)))
 
     def look() -> None:
-        """As the tool sees it: time goes on in leaps, and what becomes of the first server in one shows at its end."""
+        """Observe as homelab does. Time advances in steps, and a change is visible only at the end of a step."""
         joined = [node for node in k3s(lab)["nodes"].values() if ETCD_LABEL in node["labels"]]
         if len(joined) == len(voters(lab)) == 2 and all(node["ready"] for node in joined):
             well_since.append(shared_clock.now())

@@ -84,7 +84,7 @@ def test_kubeconfig_in_the_home_directory_is_found(lab: Lab, homelab: Homelab) -
 
 @pytest.fixture
 def other_kubeconfig(shared_clock: SteppingClock, tmp_path: Path) -> dict[str, Any]:
-    """That of another cluster, in which all VMs are Ready members of the same names."""
+    """The kubeconfig of another cluster, whose Ready nodes have the same names as the VMs."""
     with Lab(None, tmp_path / "other", shared_clock) as other:
         other.reset("healthy", disks=1)
         return kubeconfig(other)
@@ -248,7 +248,7 @@ def test_cordoned_member_is_reported_and_left_cordoned(lab: Lab, homelab: Homela
 
 
 def silenced(lab: Lab, name: str) -> None:
-    """The kubelet no longer reports, although its service runs on."""
+    """Stop the kubelet's reports while its service keeps running."""
     lab.fault("node-flaps", machine=name, after=1, seconds=86_400)
     lab.shell(name, "systemctl restart k3s-agent")
     until_not_ready(lab, name)

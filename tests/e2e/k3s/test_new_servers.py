@@ -18,7 +18,7 @@ def role_tags(lab: Lab) -> list[str]:
 
 
 def without_role(lab: Lab) -> set[str]:
-    """Members of etcd whose Node is Ready, and looks like that of an agent."""
+    """Return the etcd members whose Node is Ready but still looks like an agent."""
     return (ready_members(lab) - servers(lab)) & {name.rpartition("-")[0] for name in k3s(lab)["members"]}
 
 

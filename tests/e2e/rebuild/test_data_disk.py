@@ -30,7 +30,7 @@ VOLUME = "/var/lib/rancher/k3s/storage/pvc-1/photo"
 
 
 def identity(lab: Lab, name: str) -> list[str]:
-    """What others know a VM by, and what is on its data disk."""
+    """Return the VM's identity and the content of its data disk."""
     lines = ("hostname -I", "cat /etc/ssh/ssh_host_ed25519_key.pub", f"cat {VOLUME}", "cat /etc/rancher/node/password")
     return [lab.shell(name, line) for line in lines]
 
@@ -361,7 +361,7 @@ def test_long_copy_shows_its_progress_ends_when_the_vm_goes_off_and_resumes(lab:
 
 
 def forget_use(lab: Lab, node: str) -> None:
-    """Have the VM's notes say what they say when `data-disk` is killed just before its end."""
+    """Edit the VM's notes as if `data-disk` had been killed just before it finished."""
     vmid, vm = vm_on(lab, node)
     text = re.sub("(?m)^homelab: data disk .*$", "homelab: data disk not used yet", vm["config"]["description"])
     lab.shell(node, f"qm set {vmid} --description {shlex.quote(text)}")

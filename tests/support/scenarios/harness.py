@@ -60,7 +60,7 @@ class Run:
 
 
 class Homelab:
-    """Runs the tool's commands against a lab, with nothing of this machine's environment."""
+    """Runs homelab's commands against the emulator, isolated from this machine's environment."""
 
     def __init__(
         self,
@@ -70,7 +70,7 @@ class Homelab:
         capture: pytest.CaptureFixture[str],
         processes: Tool | None = None,
     ) -> None:
-        """`processes` are needed for runs that are killed, or go on elsewhere."""
+        """`processes` is needed for runs that are killed or that use a separate process."""
         self._lab = lab
         self._clock = clock
         self.home = home
@@ -78,7 +78,7 @@ class Homelab:
         self.processes = processes
 
     def __call__(self, *arguments: str, **settings: str | None) -> Run:
-        """`python -m homelab.main ARGUMENTS` with the lab's .env; a setting of None leaves the key out."""
+        """Run homelab with the emulator's .env. A setting of None omits the key."""
         return self.with_file(self._env_file(settings), {}, *arguments)
 
     def with_file(self, env_file: Path, environment: Mapping[str, str], *arguments: str) -> Run:
@@ -87,7 +87,7 @@ class Homelab:
         return self._run("main", words, environment)
 
     def at_terminal(self, typed: str, *arguments: str, **settings: str | None) -> Run:
-        """`python -m homelab.main ARGUMENTS` by hand on a terminal; `typed` are the answers, a line for each."""
+        """Run homelab on a terminal. `typed` has one line for each answer."""
         return self.watched(*arguments, typed=typed, **settings)[0]
 
     def watched(
@@ -98,14 +98,14 @@ class Homelab:
         typed: str = "",
         **settings: str | None,
     ) -> tuple[Run, Screen]:
-        """The same, and the screen; `environment` may say what kind of terminal it is."""
+        """Like `at_terminal`, but also return the screen. `environment` can set the terminal type."""
         words = ["--env", str(self._env_file(settings)), *arguments]
         with pytest.MonkeyPatch.context() as patch, terminal(typed, patch, columns) as screen:
             run = self._run("main", words, environment)
         return replace(run, err=screen.text), screen
 
     def without_file(self, environment: Mapping[str, str], *arguments: str, typed: str | None = None) -> Run:
-        """`python -m homelab.main ARGUMENTS` where there is no .env yet; `typed` are answers at a terminal."""
+        """Run homelab without a .env. `typed` has the answers for a terminal."""
         if typed is None:
             return self._run("main", arguments, environment)
         with pytest.MonkeyPatch.context() as patch, terminal(typed, patch) as screen:
@@ -125,13 +125,13 @@ class Homelab:
         ask: Callable[[str], str] | None = None,
         **settings: str | None,
     ) -> Run:
-        """`scripts/delete_vm.py ARGUMENTS`; `answer` is what the person types, or what `ask` returns."""
+        """Run `scripts/delete_vm.py`. The confirmation is `answer`, or the result of `ask`."""
         words = ["--env", str(self._env_file(settings)), *arguments]
         ask = ask if answer is None else lambda _: str(answer)
         return self._run("delete_vm", words, ask=ask)
 
     def state_folder(self) -> Path:
-        """Where earlier runs have stored what they know of the lab's cluster; none is there before the first run."""
+        """The state directory for the emulated cluster. It does not exist before the first run."""
         return next((file.parent for file in self.home.glob("state/homelab/*/cluster.json")), self.home / "state")
 
     def _env_file(self, settings: Mapping[str, str | None]) -> Path:

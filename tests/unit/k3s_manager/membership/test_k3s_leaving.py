@@ -1,4 +1,4 @@
-"""Servers that join and leave one at a time, and machines that go: what is asked of the cluster, and what stops it."""
+"""Servers join and leave one at a time, and the cluster is checked before a machine is removed."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ MUTE = Unreachable("no server answers", "connection refused", "check K3S_EXISTIN
 
 @dataclass
 class Remote:
-    """Runs nothing, and remembers what it was to run. `answers` are by a part of the command."""
+    """Records commands without running them. `answers` is keyed by a part of the command."""
 
     answers: dict[str, CommandResult | Exception] = field(default_factory=dict)
     ran: list[str] = field(default_factory=list)
@@ -45,7 +45,7 @@ class Remote:
 
 @dataclass
 class OneServer:
-    """Stands in for Servers: one that answers with these Nodes, the next list of them at each look."""
+    """A fake server pool that returns the next list of Nodes for each query."""
 
     looks: list[list[K3sNode] | Exception]
     remote: Remote = field(default_factory=Remote)

@@ -1,4 +1,4 @@
-"""A wait for a member that does not come ends with the most that is known of why."""
+"""If a node does not become Ready, the error gives the best known reason."""
 
 from __future__ import annotations
 
