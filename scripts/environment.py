@@ -162,7 +162,7 @@ def quiet_environment(environ: Mapping[str, str]) -> dict[str, str]:
 def index_url(python: Path, environment: Mapping[str, str]) -> str:
     """Return the package index that pip would use, so that Poetry uses it too.
 
-    Source: PIP_INDEX_URL, else pip's configuration, else the default that pip's own help names.
+    It tries PIP_INDEX_URL, then pip's configuration, and then the default in pip's help.
     """
     if environment.get("PIP_INDEX_URL"):
         return environment["PIP_INDEX_URL"]

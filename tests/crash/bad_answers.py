@@ -80,7 +80,7 @@ class BadAnswer:
 
     @staticmethod
     def drawn(chance: Random) -> BadAnswer:
-        """Choose random corruptions. One in four affects the whole response."""
+        """Choose a random corruption. One in four affects the whole response."""
         if chance.random() < 0.25:
             return BadAnswer(chance.choice(sorted(WHOLE)))
         return BadAnswer("", chance.randrange(10_000), chance.randrange(-1, len(ODD)))

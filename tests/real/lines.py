@@ -62,7 +62,7 @@ def fresh_vm(lab: Lab, release: str) -> None:
 
 
 def typed(lab: Lab, line: str) -> Answer:
-    """Run in that VM, and return the result."""
+    """Run a line in the VM from `fresh_vm`, and return the result."""
     done = lab.as_admin(lambda admin: admin.site.guests.run_as_root(admin.site.guest(NAME), line.removeprefix("~")))
     return Answer(done.exit_code, done.out.decode(), done.err.decode())
 

@@ -10,7 +10,7 @@ ALL = "all"
 
 
 class Ailment(Enum):
-    """The kinds of defects, each annotated with the value that `Ailments.plant` takes for it."""
+    """The kinds of defects. Each value describes the defect, or the argument that `Ailments.plant` takes for it."""
 
     SSH = "refused or hang"
     WALL = "a Wall"

@@ -9,7 +9,7 @@ from support.scenarios.world import NO_JOIN, ONLY_PVE3, ready_members
 NAMED = {"TERM": "xterm-256color"}
 WAITING = "waiting for the VM to get an address"
 STUCK = {**ONLY_PVE3, "VM_START_TIMEOUT": "200"}
-"""A VM is waited for, in vain, for more than three minutes."""
+"""Makes the run wait more than three minutes for a VM that never responds."""
 
 
 def lines_of(node, frame):

@@ -591,7 +591,7 @@ def test_server_that_must_be_kept_is_uncordoned(lab: Lab, homelab: Homelab) -> N
     assert "SchedulingDisabled" not in lab.shell("k3s-server", "kubectl get nodes")
 
 
-# --- broken off -------------------------------------------------------------------------------------------------------
+# --- interruptions ----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(

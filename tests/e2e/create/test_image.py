@@ -22,7 +22,7 @@ HALF = [
     ".fd572cc57749-noble-server-cloudimg-amd64.img.part",
     ".fd572cc57749-noble-server-cloudimg-amd64.img.version",
 ]
-"""A download that was cut off, for the next run to go on with."""
+"""An interrupted download, which the next run can resume."""
 CONTENT = "iso,vztmpl,backup"
 """What `local` takes as the installer leaves it: root can import an image from there, the API cannot."""
 

@@ -27,7 +27,7 @@ from support.scenarios.world import (
 
 ETCD_LABEL = "node-role.kubernetes.io/etcd"
 LOOKED_AT_EVERY_S = 1
-"""How often `when` looks."""
+"""The polling interval of `when`."""
 
 
 def a_volume(node: str = AGENT) -> Document:

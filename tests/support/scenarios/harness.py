@@ -26,11 +26,11 @@ from support.terminal import Screen, terminal
 
 WIRES = ("api", "ssh")
 over_api_and_ssh = pytest.mark.parametrize("via", WIRES)
-"""For a story that changes something in Proxmox as no other does, or that is about the way there."""
+"""For a scenario that makes a change in Proxmox that no other does, or that is about the transport."""
 with_two_disks_and_one = pytest.mark.parametrize("disks", [2, 1], ids=["two-disks", "one-disk"])
-"""For a story that takes another way with VMs of earlier versions, whose k3s has its data on the system disk."""
+"""For a scenario that differs for VMs of earlier versions, whose k3s data is on the OS disk."""
 with_one_disk = pytest.mark.parametrize("disks", [1], ids=["one-disk"])
-"""For a story about such VMs alone, if a fixture makes its home."""
+"""For a scenario about single-disk VMs only, if a fixture sets up its cluster."""
 NOTHING: Mapping[str, str] = MappingProxyType({})
 
 

@@ -224,7 +224,7 @@ def permit(lab: Lab, path: str, role: str) -> None:
 
 
 def forbid(lab: Lab, path: str, role: str) -> None:
-    """Revoke access from the limited token."""
+    """Revoke the limited token's role on a path."""
     lab.shell("pve1", f"pveum acl delete {path} --tokens '{LIMITED}' --roles {role}")
 
 

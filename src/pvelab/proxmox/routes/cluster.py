@@ -66,7 +66,7 @@ def cluster_status(call: Call) -> list[dict[str, Any]]:
 
 
 def _member_address(node: Node) -> str:
-    """The address by which the other members know a node: that of its first bridge with one, else the API's."""
+    """Return a node's cluster address: the first bridge address, or otherwise that of its API."""
     cidrs = (interface.cidr for interface in node.interfaces.values() if interface.cidr)
     return next(cidrs, node.address).partition("/")[0]
 
