@@ -233,6 +233,8 @@ class Report(Printer, DeprecatedReportAttributes):
 
     def _with_vmid(self, outcome: Outcome) -> Outcome:
         """Fill in the VMID placeholder of a cure. Proxmox and k3s errors use it because they do not know the VM."""
+        if not outcome.cure:
+            return outcome
         vmid = next((self.result.vmid_of(node) for node in self.result.planned if node.label == outcome.node), None)
         return outcome._replace(cure=re.sub(r"\bVMID\b", str(vmid), outcome.cure)) if vmid else outcome
 

@@ -61,8 +61,11 @@ def _without_label(text: str, label: str) -> str:
     text = strip_name_prefix(text, label)
     if label in CLUSTER_LABELS:
         return text
-    name = re.escape(label)
-    return re.sub(rf"^VM {name} \(vmid=(\d+)\)", r"VM \1", re.sub(rf"^{name} (is )?", "", text))
+    if text.startswith(f"{label} "):
+        text = text.removeprefix(f"{label} ").removeprefix("is ")
+    if text.startswith(f"VM {label} "):
+        text = re.sub(r"^VM \S+ \(vmid=(\d+)\)", r"VM \1", text)
+    return text
 
 
 def format_summary(result: RunResult, vm_count: int, elapsed_s: float, conclusion: Conclusion | None = None) -> str:
