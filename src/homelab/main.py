@@ -10,7 +10,7 @@ if __name__ == "__main__":  # before the imports below, so that --help and an ea
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NoReturn, Protocol
+from typing import NoReturn, Protocol
 
 from homelab import network_validator, vm_manager
 from homelab.changes.manager import ChangeManager
@@ -35,11 +35,13 @@ from homelab.vm_manager.rebuild import os_changes, user_data
 from homelab.vm_manager.result import report_running
 
 with lazy_imports():
+    from homelab.cli import app
+    from homelab.health_checker import diagnosis, vms_without_block
+    from homelab.k3s_manager import preflight as k3s_preflight
     from homelab.report import phase_titles
-
-if TYPE_CHECKING:
-    from homelab.vm_manager.preflight.runner import Preflight
-    from homelab.vm_manager.virtual_ip.workflow import VirtualIpWorkflow
+    from homelab.vm_manager.preflight import runner as vm_preflight
+    from homelab.vm_manager.rebuild import host_paths
+    from homelab.vm_manager.virtual_ip import workflow as virtual_ip_workflow
 
 
 @dataclass(frozen=True)
@@ -65,18 +67,14 @@ class Managers:
         return cls(context, health, images, vms, k3s, finalizer, ChangeManager(context, k3s))
 
     @property
-    def preflight(self) -> Preflight:
+    def preflight(self) -> vm_preflight.Preflight:
         """Load the checks that precede a change to a VM."""
-        from homelab.vm_manager.preflight.runner import Preflight
-
-        return Preflight(self.context, self.images, check_bridges=network_validator.check)
+        return vm_preflight.Preflight(self.context, self.images, check_bridges=network_validator.check)
 
     @property
-    def virtual_ip(self) -> VirtualIpWorkflow:
+    def virtual_ip(self) -> virtual_ip_workflow.VirtualIpWorkflow:
         """Load the workflow that sets up the virtual IP."""
-        from homelab.vm_manager.virtual_ip.workflow import VirtualIpWorkflow
-
-        return VirtualIpWorkflow(self.context, self.k3s)
+        return virtual_ip_workflow.VirtualIpWorkflow(self.context, self.k3s)
 
 
 class Operations(Protocol):
@@ -133,15 +131,11 @@ def show_plan(context: Context, managers: Managers) -> Plan:
     plan = managers.images.note_age(plan)
     plan = check_flags(context, plan)
     if any(node.makes_vm for node in plan.nodes):
-        from homelab.k3s_manager.preflight import add_join_warnings
-
-        plan = add_join_warnings(context, managers.k3s, plan)
+        plan = k3s_preflight.add_join_warnings(context, managers.k3s, plan)
     plan = managers.changes.find(plan)
     if any(node.awaits_cni for node in plan.k3s.nodes):
         plan = plan._replace(warnings=(*plan.warnings, WAITING_FOR_CNI))
     if context.is_dry_run:
-        from homelab.health_checker import vms_without_block
-
         plan = plan._replace(warnings=(*plan.warnings, *vms_without_block.list_warnings(context, plan)))
         plan = note_unfinished(context, managers.changes.check(plan))
         plan = plan._replace(warnings=(*(work.warning for work in context.result.unfinished), *plan.warnings))
@@ -159,9 +153,7 @@ def make_plan(context: Context, managers: Managers) -> Plan:
     """Decide what a run would do. Read-only."""
     facts = managers.health.observe()
     if any(node.verdict is Verdict.JOINING for node in facts.nodes):
-        from homelab.health_checker.diagnosis import diagnose
-
-        facts = diagnose(context, managers.k3s, facts)
+        facts = diagnosis.diagnose(context, managers.k3s, facts)
     plan = vm_manager.plan(context.config, facts)
     if any(node.is_write for node in plan.nodes):
         plan = managers.preflight.check(plan)  # privileges, storage, memory, bridges, addresses and the image
@@ -236,8 +228,6 @@ def apply_node(context: Context, managers: Managers, node: NodePlan, before: K3s
         if cluster.is_wanted and node.is_write:
             report.add(managers.virtual_ip.restore(node, vm))
         if cluster.is_wanted and not before.is_known:
-            from homelab.vm_manager.rebuild import host_paths
-
             _revise_unknown_state(context, node)
             report.add(host_paths.report_lost_host_paths(context, k3s, node, vm))
         report.add(managers.finalizer.finish(node, vm, cluster))  # installs missing packages
@@ -256,13 +246,9 @@ def _revise_unknown_state(context: Context, node: NodePlan) -> None:
 
 def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None) -> int:
     """Run the command line `argv`, by default that of the process, and return the exit code (see errors.ExitCode)."""
-    from homelab.cli import app
-
     return app.main(argv, clock=clock)
 
 
 def start() -> NoReturn:
     """Run the command line and end the process. `homelab` scripts that earlier versions installed call this."""
-    from homelab.cli import app
-
     app.start()

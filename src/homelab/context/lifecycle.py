@@ -20,7 +20,6 @@ from homelab.clients.ssh.shell import SshPool
 from homelab.config.files import home
 from homelab.context.cluster_lock import ClusterLock
 from homelab.context.placement import follow_vms
-from homelab.context.privileges import missing_privileges_error
 from homelab.context.prompts import Prompter
 from homelab.context.quorum import find_quorum_problem
 from homelab.context.trust import TrustManager
@@ -31,6 +30,7 @@ from homelab.model.settings import Config, Request, Role, Secret, Via, VmRequest
 from homelab.report import Report
 from homelab.report.report import UnreportedFilter
 from homelab.runtime.clock import Clock, InterruptibleClock, start_thread
+from homelab.runtime.imports import lazy_imports
 from homelab.runtime.keep_awake import keep_awake
 from homelab.state.directory import (
     ProxmoxClusterId,
@@ -47,6 +47,10 @@ from homelab.state.directory import (
 from homelab.state.journal import Journal
 from homelab.state.reported import claim_daily_lock_report, select_unreported
 from homelab.state.trust_store import TrustStore
+
+with lazy_imports():
+    from homelab.context import abandoned as abandoned_vms
+    from homelab.context import privileges
 
 RELEASE_AFTER_CTRL_C_S = 1.0
 """How long to wait for the cluster lock to be released after Ctrl-C."""
@@ -191,9 +195,7 @@ def _review_abandoned_vms(
 ) -> frozenset[tuple[str, int]]:
     if not has_abandoned_vms(state_dir):
         return frozenset()
-    from homelab.context import abandoned  # noqa: PLC0415 - most setups have never lost a host
-
-    return abandoned.review(Proxmox(nodes.links, clock), nodes.status, state_dir, report, is_dry_run=is_dry_run)
+    return abandoned_vms.review(Proxmox(nodes.links, clock), nodes.status, state_dir, report, is_dry_run=is_dry_run)
 
 
 def _list_vms(nodes: DiscoveredNodes, clock: Clock, abandoned: frozenset[tuple[str, int]]) -> VmInventory:
@@ -208,7 +210,7 @@ def _find_nodes(
     """Find the nodes. If the API token may not list them, the error names all privileges that it lacks."""
 
     def missing_privileges(hidden: MembersHidden) -> Refused:
-        return missing_privileges_error(Proxmox({hidden.link.node: hidden.link}, clock), config, hidden)
+        return privileges.missing_privileges_error(Proxmox({hidden.link.node: hidden.link}, clock), config, hidden)
 
     try:
         discovered = find_nodes(

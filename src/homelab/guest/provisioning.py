@@ -7,23 +7,28 @@
 5. Restore the user's data, and merge it with what the scripts wrote.
 """
 
+from __future__ import annotations
+
 from typing import NamedTuple, Protocol
 
 from homelab.clients.ssh.files import SudoRunner
 from homelab.clients.ssh.shell import Shell
-from homelab.config.setup_scripts import SetupScript, combined_digest, read_scripts
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, NodeFailed
-from homelab.guest.cloud_init import wait_for_cloud_init
-from homelab.guest.defaults import apply_defaults
-from homelab.guest.files.scan_os_disk import MARKER
 from homelab.guest.login import MountedShell, has_new_os
 from homelab.guest.packages import PackageInstaller
-from homelab.guest.user_data import os_scan
 from homelab.model import NodePlan, Outcome, VmFacts
 from homelab.model.settings import NodeConfig, ScriptSource, Step
 from homelab.planning.data_disk import MountResult
+from homelab.runtime.imports import lazy_imports
 from homelab.state import vm_notes
+
+with lazy_imports():
+    from homelab.config import setup_scripts
+    from homelab.guest import cloud_init, defaults
+    from homelab.guest import setup as os_setup
+    from homelab.guest.files import scan_os_disk
+    from homelab.guest.user_data import os_scan, restore_mounts
 
 STATE_DIR = "/var/lib/homelab"
 MAX_OS_AGE_S = 2 * 3600
@@ -108,34 +113,33 @@ class Provisioner:
             return ()
         if not self._context.config.request.skips_setup_script:
             self._context.config.require(Step.SETUP_SCRIPT, plan.config.number)
-        scripts = read_scripts(self._script_sources(plan))
+        scripts = setup_scripts.read_scripts(self._script_sources(plan))
         guest = self._data_disks.restore_host_keys(vm, guest)
         problem = None
         if not has_run_k3s:  # cloud-init's last stage would wait for k3s
-            problem = wait_for_cloud_init(plan.config.vm_name, guest.shell, self._context.clock)
+            problem = cloud_init.wait_for_cloud_init(plan.config.vm_name, guest.shell, self._context.clock)
         self._install(plan, vm, guest.shell, scripts)
         if scripts:  # the VM may have rebooted
             guest = self._data_disks.mount_disk(plan.config, vm)
-        self._record_scripts(vm, combined_digest(scripts))
+        self._record_scripts(vm, setup_scripts.combined_digest(scripts))
         if not has_run_k3s and _is_recent(guest.shell):
             _write_marker(guest.shell)
         self._data_disks.take_over(plan.config, vm, guest)
         return Outcome.noted(plan.label, problem)
 
-    def _install(self, plan: NodePlan, vm: VmFacts, shell: Shell, scripts: tuple[SetupScript, ...]) -> None:
+    def _install(
+        self, plan: NodePlan, vm: VmFacts, shell: Shell, scripts: tuple[setup_scripts.SetupScript, ...]
+    ) -> None:
         """Install everything up to step 3. Without scripts or CLOUD_PACKAGES, packages follow beside the join."""
-        from homelab.guest.setup import OsSetup  # noqa: PLC0415
-        from homelab.guest.user_data.restore_mounts import mount_local_disks  # noqa: PLC0415
-
-        setup = OsSetup(self._context, shell, plan.config.vm_name)
+        setup = os_setup.OsSetup(self._context, shell, plan.config.vm_name)
         if scripts:
             setup.runner.wait_for_earlier_script()
         elif plan.config.setup_scripts:
             setup.runner.stop()
             self._context.report.warn(f"{plan.config.vm_name}: the setup script was skipped")
-        apply_defaults(shell)
+        defaults.apply_defaults(shell)
         if scripts or plan.config.packages:
-            mount_local_disks(shell)
+            restore_mounts.mount_local_disks(shell)
             self._packages.install(plan, vm, shell)
         if scripts:
             self._context.boot_checks[vm.config.uuid] = setup.check_boot
@@ -153,7 +157,7 @@ class Provisioner:
 
 
 def _has_marker(shell: Shell) -> bool:
-    return SudoRunner(shell).run(["ls", MARKER]).exit_code == 0
+    return SudoRunner(shell).run(["ls", scan_os_disk.MARKER]).exit_code == 0
 
 
 def _has_run_k3s(shell: Shell) -> bool:
@@ -174,7 +178,7 @@ def _write_marker(shell: Shell) -> None:
     _run(shell, "mkdir", "-p", STATE_DIR)
     _run(shell, "sync", "-f", STATE_DIR)
     os_scan.write_marker(shell)
-    _run(shell, "sync", "-f", MARKER)
+    _run(shell, "sync", "-f", scan_os_disk.MARKER)
 
 
 def _run(shell: Shell, *command: str) -> str:

@@ -3,11 +3,8 @@
 import logging
 import threading
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
-from homelab.clients.proxmox import image_storage
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.image_storage import parse_version_checksum
 from homelab.clients.proxmox.transport import StorageLocation, Upload
 from homelab.compat import OPENED, shows_call
 from homelab.context import Context
@@ -16,11 +13,14 @@ from homelab.errors import HomelabError, Interrupted, NodeFailed, TimedOut, Unde
 from homelab.model import DAY_S, Action, ImageOnNode, KnownImage, NodePlan, Plan, StorageState
 from homelab.model.checksums import get_algorithm
 from homelab.model.settings import NodeConfig
+from homelab.runtime.imports import lazy_imports
 from homelab.runtime.keyed_locks import KeyedLocks
 from homelab.runtime.lazy import Lazy
 
-if TYPE_CHECKING:
-    from homelab.image_manager.source import ImageSource
+with lazy_imports():
+    from homelab.clients.proxmox import image_storage
+    from homelab.image_manager import source
+
 
 # --- the age of a VM's image ------------------------------------------------------------------------------------------
 
@@ -62,7 +62,7 @@ def remove_older_images(pve: Proxmox, node: str, location: StorageLocation) -> t
         return tuple(
             row.volume
             for row in rows
-            if _remove_unused(pve, node, row.volume, parse_version_checksum(row.volume, location))
+            if _remove_unused(pve, node, row.volume, image_storage.parse_version_checksum(row.volume, location))
         )
     except HomelabError as error:
         logger.info("%s: keeping the images older than %s: %s", node, location.volume, error)
@@ -126,13 +126,11 @@ class ImageManager:
         return location
 
     @property
-    def _source(self) -> "ImageSource":
+    def _source(self) -> "source.ImageSource":
         return self._lazy_source.get()
 
-    def _load_source(self) -> "ImageSource":
-        from homelab.image_manager.source import ImageSource  # noqa: PLC0415 - an idle run does not need it
-
-        return ImageSource(self.image, cache_root(), self.clock, self.say)
+    def _load_source(self) -> "source.ImageSource":
+        return source.ImageSource(self.image, cache_root(), self.clock, self.say)
 
     def _check_file(self, location: StorageLocation) -> None:
         try:
@@ -228,9 +226,7 @@ class ImageManager:
         self._source.check_format(location.filename)
         if not self.image.is_unverified and self._download_on_node(node, location):
             return
-        from homelab.image_manager.source import create_progress_callback  # noqa: PLC0415 - see _load_source
-
-        progress = create_progress_callback(f"uploading {self.image.name}", self.say, self.clock)
+        progress = source.create_progress_callback(f"uploading {self.image.name}", self.say, self.clock)
         upload = Upload(self._source.local_copy(), node.name, location, self._source.published().sha256, progress)
         try:
             self.pve.upload(upload)

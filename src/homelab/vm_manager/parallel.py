@@ -6,7 +6,11 @@ from functools import partial
 from homelab.context import Context
 from homelab.model import Action, NodePlan
 from homelab.runtime.clock import start_thread
+from homelab.runtime.imports import lazy_imports
 from homelab.vm_manager.manager import VmManager
+
+with lazy_imports():
+    from homelab.vm_manager import rolling_rebuild as rolling
 
 
 def for_each_node(
@@ -32,9 +36,7 @@ def for_each_node(
 
     threads = [start_thread(partial(work_on, node), node.label) for node in nodes if node not in rolling_nodes]
     if rolling_nodes:
-        from homelab.vm_manager.rolling_rebuild import run_rolling_rebuild  # noqa: PLC0415 - rarely needed
-
-        rolling_rebuild = partial(run_rolling_rebuild, context, vms, rolling_nodes, work_on)
+        rolling_rebuild = partial(rolling.run_rolling_rebuild, context, vms, rolling_nodes, work_on)
         threads.append(start_thread(partial(guarded, rolling_nodes[0], rolling_rebuild), rolling_nodes[0].label))
     context.journal.interruption.wait_for(threads, report.on_interrupt)
     if context.journal.interruption.is_requested:  # optional steps were skipped without a failure

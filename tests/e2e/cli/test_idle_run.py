@@ -6,8 +6,11 @@ from support.scenarios.shell import Shell
 
 ONLY_FOR_CHANGES = {
     "homelab.changes.vm_restart",
+    "homelab.guest.files.k3s_files",
+    "homelab.guest.files.scan_os_disk",
     "homelab.guest.setup",
     "homelab.image_manager.source",
+    "homelab.k3s_manager.cluster.local_data",
     "homelab.k3s_manager.data_disk.migrate",
     "homelab.k3s_manager.membership.join",
     "homelab.k3s_manager.membership.leave",
@@ -21,6 +24,7 @@ ONLY_FOR_CHANGES = {
     "homelab.vm_manager.rebuild.disk_swap",
     "homelab.vm_manager.virtual_ip.workflow",
     "paramiko",
+    "requests",
 }
 
 

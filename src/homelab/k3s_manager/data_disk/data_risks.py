@@ -1,5 +1,7 @@
 """Assesses which cluster data would be lost with a VM or its OS disk, and tracks the directories to migrate."""
 
+from __future__ import annotations
+
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 from functools import partial
@@ -7,12 +9,15 @@ from functools import partial
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted
 from homelab.guest.login import GuestAccess
-from homelab.guest.path_inspection import PathKind, inspect_paths
-from homelab.k3s_manager.cluster.local_data import DataSurvival, read_deletion_risks
 from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.model import DeletionRisks, K3sFacts, VmFacts
 from homelab.planning.data_disk import MOUNTED_DIRS, is_in_use
+from homelab.runtime.imports import lazy_imports
 from homelab.state import vm_notes
+
+with lazy_imports():
+    from homelab.guest import path_inspection
+    from homelab.k3s_manager.cluster import local_data
 
 
 class DataRiskAssessor:
@@ -29,7 +34,7 @@ class DataRiskAssessor:
 
     def assess_deletion(self, vm: VmFacts, facts: K3sFacts) -> DeletionRisks:
         """Return what the cluster would lose if this VM were deleted: local data and its etcd vote."""
-        return read_deletion_risks(self._servers, vm, facts, inspect=partial(self._inspect, vm, facts))
+        return local_data.read_deletion_risks(self._servers, vm, facts, inspect=partial(self._inspect, vm, facts))
 
     def assess_rebuild(self, vm: VmFacts, facts: K3sFacts, *, may_read_old_disk: bool = False) -> DeletionRisks:
         """Return the local data that the cluster would lose if this VM kept only its data disk.
@@ -43,8 +48,8 @@ class DataRiskAssessor:
         kept = MOUNTED_DIRS if may_move else (*MOUNTED_DIRS, *sorted(record.host_paths))
         # Without a way to move directories, the hint is to start the VM, after which it would be drained.
         is_drained = (will_run and record.rebuild is None) or not may_move
-        survival = DataSurvival(kept, may_move, is_drained)
-        risks = read_deletion_risks(self._servers, vm, facts, survival, partial(self._inspect, vm, facts))
+        survival = local_data.DataSurvival(kept, may_move, is_drained)
+        risks = local_data.read_deletion_risks(self._servers, vm, facts, survival, partial(self._inspect, vm, facts))
         self._mounted[vm.config.uuid].update(risks.mounted)
         if not may_move:
             return risks
@@ -66,14 +71,14 @@ class DataRiskAssessor:
         """Return the host paths that `assess_rebuild` has seen in use in this run, including read-only ones."""
         return tuple(sorted(self._mounted[vm.config.uuid]))
 
-    def _inspect(self, vm: VmFacts, facts: K3sFacts, paths: Collection[str]) -> dict[str, PathKind]:
+    def _inspect(self, vm: VmFacts, facts: K3sFacts, paths: Collection[str]) -> dict[str, path_inspection.PathKind]:
         """Examine the paths in the VM without changing it. Return nothing if the VM cannot be asked."""
         node = next((config for config in self._context.config.nodes if config.vm_name == vm.config.name), None)
         is_mid_rebuild = vm_notes.read(vm.config).rebuild is not None  # the data may be on the other OS disk
         if node is None or is_mid_rebuild or not (vm.is_running and facts.has_ready(vm)):
             return {}
         try:
-            findings = inspect_paths(self._guests.connect(node, vm), paths)
+            findings = path_inspection.inspect_paths(self._guests.connect(node, vm), paths)
         except Interrupted:
             raise
         except HomelabError as error:

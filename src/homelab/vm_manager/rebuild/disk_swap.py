@@ -29,6 +29,7 @@ from homelab.model import (
 from homelab.model.settings import GuestConfig, VmOption
 from homelab.planning.data_disk import is_in_use, with_use_recorded
 from homelab.planning.vm_spec import build_rebuild_settings
+from homelab.runtime.imports import lazy_imports
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
 from homelab.state.journal import find_detached_disk, record_detached_disk
@@ -36,6 +37,9 @@ from homelab.vm_manager import power
 from homelab.vm_manager.provision import prepare_first_start, record_disk_creation
 from homelab.vm_manager.rebuild import host_paths, user_data
 from homelab.vm_manager.rebuild.copy_old_disk import copy_host_paths, copy_k3s_data, detach_old_disk
+
+with lazy_imports():
+    from homelab.vm_manager import vm_options
 
 CHANGEABLE_KEYS = re.compile(r"cores|memory|cpu|net\d+|ciuser|sshkeys|ciupgrade|nameserver|ipconfig0")
 ADDABLE_KEYS = re.compile(r"agent|serial0|ide\d")
@@ -65,9 +69,7 @@ class SystemDisk(NamedTuple):
         """Return the keys of the VM's configuration that the settings and the options change."""
         if not self.options:
             return list(self.settings)
-        from homelab.vm_manager.vm_options import merge_options  # noqa: PLC0415
-
-        return list(merge_options(self.options, config, self.settings))
+        return list(vm_options.merge_options(self.options, config, self.settings))
 
 
 def new_system_disk(spec: VmSpec, image: ImageOnNode, guest: GuestConfig, vm: VmFacts) -> SystemDisk:
@@ -184,9 +186,7 @@ class DiskSwapper:
             )
         if self._pve.status_when_unlocked(host, vmid).status != "running":
             if disk.options:
-                from homelab.vm_manager.vm_options import apply_options  # noqa: PLC0415
-
-                apply_options(self._pve, self._pve.vm(host, vmid), disk.options, disk.settings)
+                vm_options.apply_options(self._pve, self._pve.vm(host, vmid), disk.options, disk.settings)
             elif disk.settings:
                 self._pve.set_vm(host, vmid, disk.settings)
             # Setting the password again would make cloud-init generate new host keys.
@@ -314,11 +314,11 @@ class DiskSwapper:
         """Restore the settings that the rebuild changed, and clear the rebuild from the VM's notes and tags."""
         for block in self._context.config.nodes:
             if block.options and block.vm_name == vm.config.name.lower():
-                from homelab.vm_manager.vm_options import roll_back_options  # noqa: PLC0415
-
                 current = self._pve.vm(vm.node, vm.vmid)
                 is_trusted = rebuild.settings == self._seen_settings.get(vm.vmid)
-                roll_back_options(self._context, current, block.options, rebuild.settings, is_trusted=is_trusted)
+                vm_options.roll_back_options(
+                    self._context, current, block.options, rebuild.settings, is_trusted=is_trusted
+                )
         config = self._pve.vm_config(vm.node, vm.vmid)
         previous = {key: text for key, text in rebuild.settings.items() if CHANGEABLE_KEYS.fullmatch(key)}
         to_restore = {

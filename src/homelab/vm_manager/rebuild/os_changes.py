@@ -7,22 +7,25 @@ from homelab.context import Context
 from homelab.context.lifecycle import cache_root
 from homelab.errors import HomelabError, Interrupted, or_none
 from homelab.guest.apt import AGENT_PACKAGE
-from homelab.guest.files.scan_os_disk import RESULT_FILE
 from homelab.guest.fstab import FSTAB
 from homelab.guest.packages import STORAGE_PACKAGES
 from homelab.guest.paths import is_below
 from homelab.guest.qemu_agent import has_agent_enabled
-from homelab.guest.user_data import os_scan
-from homelab.guest.user_data.mounts import list_unpreserved_mounts
 from homelab.k3s_manager import K3sManager
 from homelab.model import Action, NodePlan, Outcome, Plan, Status, VmFacts
 from homelab.model.os_changes import Change, ChangeKind, OsScan
 from homelab.model.settings import NodeConfig
 from homelab.planning.data_disk import is_in_use
+from homelab.runtime.imports import lazy_imports
 from homelab.runtime.thread_pool import ThreadPool
 from homelab.state import vm_notes
 from homelab.state.os_scans import CachedScan, ScanCache
 from homelab.state.vm_notes import format_time
+
+with lazy_imports():
+    from homelab.guest.files import scan_os_disk
+    from homelab.guest.user_data import mounts as user_mounts
+    from homelab.guest.user_data import os_scan
 
 CACHE_REFRESH_S = 25 * 60
 """A VM scans its disk every hour, and scheduled runs are half an hour apart."""
@@ -32,7 +35,9 @@ def scan_now(k3s: K3sManager, config: NodeConfig, vm: VmFacts) -> OsScan:
     """Scan the OS disk of a running VM without changing it. Raises HomelabError if the result is unknown."""
     shell = k3s.guests.connect(config, vm)
     scan = os_scan.scan_running_os(shell, vm_notes.read(vm.config).image, k3s.risks.host_paths_to_migrate(vm))
-    mounts = (Change(ChangeKind.MOUNT, path) for path in list_unpreserved_mounts(get_text(shell, FSTAB) or ""))
+    mounts = (
+        Change(ChangeKind.MOUNT, path) for path in user_mounts.list_unpreserved_mounts(get_text(shell, FSTAB) or "")
+    )
     return without_reinstalled(scan._replace(changes=(*scan.changes, *mounts)), config, vm)
 
 
@@ -75,7 +80,7 @@ def refresh_cache(context: Context, vm: VmFacts) -> None:
     cached = _cache().load(vm_notes.read(vm.config).disk_id)
     if not has_agent_enabled(vm) or (cached and 0 <= context.clock.now() - cached.fetched_at < CACHE_REFRESH_S):
         return
-    text = or_none(lambda: context.pve.agent_file_read(vm.node, vm.vmid, RESULT_FILE))
+    text = or_none(lambda: context.pve.agent_file_read(vm.node, vm.vmid, scan_os_disk.RESULT_FILE))
     previous = os_scan.from_json(cached.result) if cached else None
     cache_scan(context, vm, os_scan.parse(text or "") or previous)
 

@@ -1,5 +1,7 @@
 """Preserves the user's mounts and /home in a rebuild, and reports everything that stays on the old OS disk."""
 
+from __future__ import annotations
+
 import shlex
 from collections.abc import Iterator, Sequence
 
@@ -8,17 +10,20 @@ from homelab.context.lifecycle import cache_root
 from homelab.errors import HomelabError, Interrupted, join_hints, run_hint
 from homelab.guest.fstab import FSTAB, LONGHORN_DIR, MOVE_LONGHORN_HINT
 from homelab.guest.login import has_new_os
-from homelab.guest.user_data import os_scan, save
-from homelab.guest.user_data.restore import UNREADABLE, MergedFiles, RestoredUserData, read_restore_result
 from homelab.k3s_manager import K3sManager
 from homelab.model import DAILY_S, TAG_UNFINISHED, NodePlan, Outcome, Rebuild, Status, VmFacts
 from homelab.model.os_changes import SCAN_VERSION, Change, ChangeKind
 from homelab.planning.data_disk import find_data_drive, is_in_use
+from homelab.runtime.imports import lazy_imports
 from homelab.runtime.invocation import command
-from homelab.state import left_behind, vm_notes
+from homelab.state import vm_notes
 from homelab.state.vm_notes import format_time
 from homelab.vm_manager.disk_retention import mark_redundant
 from homelab.vm_manager.rebuild import os_changes
+
+with lazy_imports():
+    from homelab.guest.user_data import os_scan, restore, save
+    from homelab.state import left_behind
 
 JOB_NOT_INSTALLED = "no-hourly-job"
 """The journal's event for a VM in which the hourly job could not be installed."""
@@ -90,11 +95,11 @@ def summarize(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) ->
     rebuild = vm_notes.read(vm.config).rebuild
     if rebuild is None and plan.config.setup_scripts and has_new_os(vm) and (shell := k3s.guests.session(vm)):
         # These are not outcomes, which `create-cluster` and `restore` discard before their second pass.
-        for problem in _preserved(plan, read_restore_result(shell)):
+        for problem in _preserved(plan, restore.read_restore_result(shell)):
             context.report.warn(join_hints(str(problem), problem.cure))
     if rebuild is None or not plan.is_write or not (rebuild.is_new or is_in_use(vm.config)):
         return ()
-    restored = read_restore_result(k3s.data_disks.ensure_mounted(plan.config, vm))
+    restored = restore.read_restore_result(k3s.data_disks.ensure_mounted(plan.config, vm))
     if rebuild.was_running and (restored.saved_at or 0) < rebuild.at - MAX_CLOCK_SKEW_S:
         restored = restored._replace(is_final=False)  # the copy is from an earlier shutdown
     if restored.scan:
@@ -119,7 +124,7 @@ def _lacks_earlier_script(context: Context, vm: VmFacts) -> bool:
     return rebuild is None or rebuild.setup_script != old_script
 
 
-def _preserved(plan: NodePlan, restored: RestoredUserData) -> Iterator[Outcome]:
+def _preserved(plan: NodePlan, restored: restore.RestoredUserData) -> Iterator[Outcome]:
     title = plan.facts.vm_title
     if restored.came or restored.beside:
         as_of = "" if restored.is_final or restored.saved_at is None else f" as of {format_time(restored.saved_at)}"
@@ -142,7 +147,7 @@ def _preserved(plan: NodePlan, restored: RestoredUserData) -> Iterator[Outcome]:
     yield from describe_merge(plan.label, title, restored.merged)
 
 
-def describe_merge(label: str, title: str, merged: MergedFiles) -> Iterator[Outcome]:
+def describe_merge(label: str, title: str, merged: restore.MergedFiles) -> Iterator[Outcome]:
     """Yield the lines that say which version of a file is in use where the setup script and the saved data differ."""
     for files, winner, loser in (
         (merged.kept, "saved", "setup script's"),
@@ -155,12 +160,14 @@ def describe_merge(label: str, title: str, merged: MergedFiles) -> Iterator[Outc
             yield Outcome(label, Status.OK, what, f"the {loser} version is {os_scan.join_names([place])}")
 
 
-def _not_preserved(plan: NodePlan, vm: VmFacts, rebuild: Rebuild, restored: RestoredUserData) -> Iterator[Outcome]:
+def _not_preserved(
+    plan: NodePlan, vm: VmFacts, rebuild: Rebuild, restored: restore.RestoredUserData
+) -> Iterator[Outcome]:
     """Yield one line with all that is, or may be, only on the old disk, and the command that fetches it."""
     scan = restored.scan
     listed = [os_scan.describe(scan._replace(too_large=()))] if scan and scan.changes else []
     paths = [change.name for change in scan.changes if change.kind is ChangeKind.FILE] if scan else []
-    if UNREADABLE in restored.left_out:
+    if restore.UNREADABLE in restored.left_out:
         listed.append("files in /home that could not be copied")
         paths.append("/home")
     elif restored.left_out:
@@ -203,7 +210,7 @@ def _recovery_hint(plan: NodePlan, vm: VmFacts, rebuild: Rebuild, paths: Sequenc
     )
 
 
-def _archive_hint(plan: NodePlan, restored: RestoredUserData) -> Iterator[Outcome]:
+def _archive_hint(plan: NodePlan, restored: restore.RestoredUserData) -> Iterator[Outcome]:
     if restored.scan and restored.archive:
         name = plan.config.vm_name
         what = f"{plan.facts.vm_title}: the small files among these changes are also in {restored.archive}"
