@@ -15,7 +15,7 @@ from homelab.model.sizes import parse_size
 from homelab.operations import runner
 from homelab.operations.runner import Procedure
 from homelab.planning.disk_identity import Match
-from homelab.report.text import count_of
+from homelab.report.text import count_of, name_or_count
 from homelab.runtime.durations import format_rough_duration
 from homelab.runtime.invocation import command
 from homelab.state import left_behind, vm_notes
@@ -94,10 +94,11 @@ class _Pruner:
     def _delete(self) -> None:
         for vm, _, chosen in (found for found in self._vms if found.chosen):
             remaining = list(chosen)
+            disks = f"{name_or_count([old.volume for old in chosen], NOUN)} of {vm.config.name}"
             try:
-                with self._report.phase(f"Pruning {vm.config.name}", f"Pruned {vm.config.name}"):
+                with self._report.phase(f"Deleting {disks}", f"Deleted {disks}", is_result=True):
                     for old in old_disks.delete(self._context, vm, chosen, allows_data_loss=self._allows_data_loss):
-                        self._report.say(f"{vm.config.name}: deleted {old.volume}")
+                        self._report.progress(f"deleted {old.volume}")
                         self._deleted_count += 1
                         remaining.remove(old)
                     if remaining:

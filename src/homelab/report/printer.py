@@ -116,7 +116,7 @@ class Printer:
     def drawing_size(self) -> tuple[int, int]:
         """Return the columns and rows that can be drawn without wrapping or scrolling."""
         columns, rows = terminal_size(sys.stderr)
-        return columns - 1, rows - 1
+        return columns - 1, max(rows - 2, 0)  # tmux copies the screen to its history if the top row is erased
 
     def to_line(self, text: str) -> str:
         """Return the text on one line, without secrets or control characters."""

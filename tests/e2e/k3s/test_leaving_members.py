@@ -271,6 +271,7 @@ def test_server_is_started_not_deleted_when_etcd_cannot_be_saved(lab: Lab, homel
     assert uuids(lab) == there
     assert ready_members(lab) == ALL_MEMBERS
     assert "VM k3s-vm-pve1 (vmid=100) started (not rebuilt, because cannot take an etcd snapshot before " in run.out
+    assert "Rebuilding k3s-vm-pve1: failed" in run.err
     assert "no space left on device" in run.out
     assert "sudo k3s etcd-snapshot save" in run.err
 

@@ -6,14 +6,16 @@ from contextlib import ExitStack, contextmanager, suppress
 import pytest
 
 from homelab.errors import Interrupted, NodeFailed
-from homelab.model import Outcome, Status
+from homelab.model import Action, Outcome, Status
 from homelab.model.settings import Secret
 from homelab.report import Report
+from homelab.report.phase_titles import describe_pass
 from homelab.report.progress_lines import render_live
 from homelab.report.terminal import display_width
 from homelab.runtime.clock import Backoff, InterruptibleClock, Interruption, Wait, pause, wait_for
 from support.clock import SteppingClock
 from support.terminal import terminal
+from unit.reported import ABSENT, HEALTHY, UNREACHABLE, plan
 
 CREATION = ("Creating 2 VMs", "Created 2 VMs", ["pve1", "pve2"])
 
@@ -164,3 +166,12 @@ def test_live_area_fits_any_terminal(columns, height, count):
     assert all(display_width(line) <= columns for line in lines)
     if count > height > 1:
         assert lines[-1].strip() == f"and {count - height + 2} more"
+
+
+def test_title_of_a_pass_names_only_the_vms_that_change():
+    assert describe_pass(plan(HEALTHY, UNREACHABLE)) is None
+    assert describe_pass(plan(HEALTHY._replace(action=Action.START), ABSENT, UNREACHABLE)) == (
+        "Creating k3s-vm-pve2, starting k3s-vm-pve1",
+        "Created k3s-vm-pve2, started k3s-vm-pve1",
+        ["pve1", "pve2"],
+    )
