@@ -14,9 +14,9 @@ from crash.points import OrdinalKiller
 from crash.processes import KILLED, Ended
 from crash.soundness import OURS, has_etcd_quorum, unsound_members
 from crash.worlds import Condition, HostLoss, Setting
-from homelab.operations.delete_vm import EXIT_NOT_FOUND
 
 BOOTED_S = 900.0
+EXIT_NOT_FOUND = 3
 PRINTED_SETTING = re.compile(r"^ +([A-Z0-9_]+)=(.*)$", re.MULTILINE)
 
 
