@@ -101,7 +101,9 @@ def _find_vm_work(vm: NodeFacts, k3s: K3sFacts) -> UnfinishedWork | None:
     if vm.downtime and vm.downtime.is_stop:
         return UnfinishedWork(WorkKind.REPAIR, f"{name} is running, but still marked as stopped", resume)
     if vm.downtime:
-        return UnfinishedWork(WorkKind.REBUILD, f"the restart of {name} is not finished", resume)
+        may_be_for_updates = vm.found.is_running and not vm.downtime.previous  # `renew` resumes that
+        number = vm.config.number if may_be_for_updates else None
+        return UnfinishedWork(WorkKind.REBUILD, f"the restart of {name} is not finished", resume, rebuilt_vm=number)
     if past.has_cordoned and (node := k3s.node(name)) and node.is_cordoned:
         return UnfinishedWork(WorkKind.REPAIR, f"{name} was drained and is still cordoned", resume)
     return None

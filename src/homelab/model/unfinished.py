@@ -39,7 +39,7 @@ class UnfinishedWork(NamedTuple):
     alternative: str = ""
     """A hint that says how to abandon the work instead."""
     rebuilt_vm: int | None = None
-    """The number of the block whose VM is being rebuilt."""
+    """The number of the block whose VM is being rebuilt or renewed."""
 
     @property
     def cure(self) -> str:

@@ -110,6 +110,12 @@ class VmDowntime:
             power.shut_down(self._context, self._k3s, self.node, self.vm, logs_in=logs_in, stale_files=stale_files)
             self.vm = self.vm._replace(status=self.vm.status._replace(status="stopped", qmpstatus="stopped"))
 
+    def reboot(self) -> None:
+        """Reboot the OS, in place of `shut_down` and `power_on`."""
+        self._context.journal.interruption.check()
+        self._pve.require_quorum(self.vm.node)
+        self._stale_boot_id = power.reboot(self._context, self._k3s, self.node, self.vm)
+
     # --- coming back --------------------------------------------------------------------------------------------------
 
     def wait_for_tasks(self) -> None:

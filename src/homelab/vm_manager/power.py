@@ -1,22 +1,22 @@
-"""Starts a VM, and shuts one down as cleanly as it allows."""
+"""Starts or reboots a VM, and shuts one down as cleanly as it allows."""
 
 from collections.abc import Sequence
 from contextlib import suppress
 
 from homelab.clients.ssh.files import SudoRunner
 from homelab.context import Context
-from homelab.errors import HomelabError, Interrupted, TimedOut, Undecided
+from homelab.errors import HomelabError, Interrupted, TimedOut, Undecided, or_none, run_hint
+from homelab.guest import os_update
 from homelab.guest.qemu_agent import is_agent_responding
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.service.stop import stop_for_shutdown
-from homelab.model import (
-    NodePlan,
-    VmFacts,
-)
+from homelab.model import VmFacts
 from homelab.model.settings import NodeConfig
+from homelab.runtime.clock import Wait, wait_for
 from homelab.runtime.durations import format_duration
 
 SHUTDOWN_TIMEOUT_S = 120
+REBOOT_TIMEOUT_S = 600
 
 
 def power_on(context: Context, vm: VmFacts) -> None:
@@ -27,19 +27,27 @@ def power_on(context: Context, vm: VmFacts) -> None:
         context.pve.start_vm(vm.node, vm.vmid, timeout_s=context.config.guest.start_timeout_s)
 
 
-def stop_k3s(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
-    """Stop k3s and its pods on a Ready node that is about to shut down. A failure only slows the shutdown."""
-    vm = plan.facts.found
-    if not k3s.last_facts.has_ready(vm):
-        return
+def reboot(context: Context, k3s: K3sManager, node: NodeConfig, vm: VmFacts) -> str:
+    """Stop the pods, reboot from inside the VM and wait for it. Return the previous boot ID. Raises HomelabError."""
+    shell = k3s.guests.connect(node, vm)
     try:
-        # Use a plain connection: an OS that is about to shut down needs nothing mounted or recorded.
-        shell = k3s.guests.connect(plan.config, vm)
-        stop_for_shutdown(shell, vm.title)
+        if k3s.last_facts.has_ready(vm):
+            stop_for_shutdown(shell, vm.title)
     except Interrupted:
         raise
     except HomelabError as error:
-        _report_running_pods(context, plan.config, error)
+        _report_running_pods(context, node, error)
+    old_boot_id = os_update.reboot(shell)
+    k3s.guests.drop_session(vm)
+    context.report.progress(f"waiting until {vm.title} has restarted")
+    cure = run_hint(f"To open its console, run on {vm.node}:", f"qm terminal {vm.vmid}")
+    wait_for(
+        lambda: or_none(lambda: os_update.read_boot_id(shell)),
+        lambda boot_id: boot_id not in (None, old_boot_id),
+        Wait(f"{vm.title} did not come back after the restart", REBOOT_TIMEOUT_S, context.clock, cure),
+        lambda _: "the VM has not reported a new boot",
+    )
+    return old_boot_id
 
 
 def shut_down(

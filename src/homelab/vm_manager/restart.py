@@ -1,6 +1,7 @@
 """Restarts VMs one at a time, changes their Proxmox settings while they are off, and rolls back what does not work."""
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from functools import partial
 from typing import NamedTuple
 
@@ -97,17 +98,16 @@ class VmRestarter:
             self._report.at_work(node.label),
             self._k3s.servers.expecting_outages(),
         ):
-            self._pve.wait_for_backup(node.facts.found.node, node.facts.found.vmid)
-            self._k3s.observe()
-            steps = VmDowntime(self._context, self._k3s, node.config, node.facts.found)
-            require_control(steps.reload(), "restart")
+            steps = self._open_downtime(node)
+            require_control(steps.vm, "restart")
             if steps.record and steps.record.previous:
                 self.settle(steps)
             if restart.prepare:
                 restart.prepare(steps.vm)
             downtime = self._describe(restart, steps.vm)
             try:
-                self._take_down(restart, steps, downtime)
+                self._take_out_of_service(restart, steps, downtime)
+                steps.shut_down(logs_in=not restart.is_hung, stale_files=_list_stale_files(downtime))
                 self._bring_up(restart, steps, downtime)
             except Interrupted:
                 raise
@@ -117,6 +117,37 @@ class VmRestarter:
                 raise
             steps.end()
         return Outcome(node.label, Status.CHANGED, f"{node.config.vm_name} was restarted", restart.summary)
+
+    def restart_as_step(self, node: NodePlan, *, from_inside: bool = False) -> VmFacts:
+        """Restart a running VM in the course of other work, and return it. Raises HomelabError.
+
+        That work has its own guards and rollback, so this accepts any VM and rolls nothing back. After a reboot
+        `from_inside`, Proxmox has neither stopped the VM nor applied its pending changes.
+        """
+        with self._k3s.servers.expecting_outages():
+            steps = self._open_downtime(node)
+            if steps.record and steps.record.previous:
+                self.settle(steps)
+            member = steps.member
+            if member and steps.can_drain():
+                check_quorum_during_restart(member, self._k3s.last_facts.nodes)
+            with self._k3s.changes.one_at_a_time() if member and member.is_etcd else nullcontext():
+                try:
+                    self._take_out_of_service(Restart(node), steps, Downtime(self._context.clock.now()))
+                    if from_inside:
+                        steps.reboot()
+                    else:
+                        steps.shut_down()
+                        steps.power_on()
+                    if member and member.is_ready:  # otherwise the work may be its repair
+                        steps.wait_until_back()
+                except Interrupted:
+                    raise
+                except HomelabError:
+                    steps.cancel()
+                    raise
+            steps.end()
+        return steps.vm
 
     def settle(self, steps: VmDowntime) -> None:
         """Leave the VM of an interrupted stop or restart with settings that work. Raises HomelabError.
@@ -149,13 +180,20 @@ class VmRestarter:
         what = f"{steps.node.vm_name} has its previous settings again"
         self._report.add([Outcome(steps.node.label, Status.CHANGED, what, "its restart was interrupted")])
 
+    def _open_downtime(self, node: NodePlan) -> VmDowntime:
+        self._pve.wait_for_backup(node.facts.found.node, node.facts.found.vmid)
+        self._k3s.observe()
+        steps = VmDowntime(self._context, self._k3s, node.config, node.facts.found)
+        steps.reload()
+        return steps
+
     def _describe(self, restart: Restart, vm: VmFacts) -> Downtime:
         now = self._context.clock.now()
         downtime = Downtime(now, needs_verification=restart.verify is not None)
         current, upcoming = self._pve.current_and_pending_config(vm.node, vm.vmid)
         return vm_values.with_previous_values(downtime, restart.values, current, upcoming)
 
-    def _take_down(self, restart: Restart, steps: VmDowntime, downtime: Downtime) -> None:
+    def _take_out_of_service(self, restart: Restart, steps: VmDowntime, downtime: Downtime) -> None:
         drains = not restart.is_hung and steps.can_drain()
         if not restart.is_hung:
             steps.prepare_cloud_init()
@@ -164,7 +202,6 @@ class VmRestarter:
             steps.drain()
         if drains and steps.member and not restart.skips_gate:  # another server may have failed during the drain
             check_quorum_during_restart(steps.member, self._k3s.servers.nodes())
-        steps.shut_down(logs_in=not restart.is_hung, stale_files=_list_stale_files(downtime))
 
     def _bring_up(self, restart: Restart, steps: VmDowntime, downtime: Downtime) -> None:
         try:

@@ -118,6 +118,32 @@ def test_scheduled_run_starts_k3s_that_a_killed_run_had_stopped(lab: Lab, homela
     assert (run.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), run.text
 
 
+def test_renewal_that_was_killed_at_its_reboot_is_finished_by_the_same_command(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    with_update_of_kernel(lab)
+    with killed_at_command("systemctl reboot"):
+        homelab("renew", **ONLY_PVE3)
+
+    run = homelab("renew", **ONLY_PVE3)
+
+    assert (run.exit_code, "was updated and restarted" in run.out) == (0, True), run.text
+    assert "unschedulable" not in lab.shell("k3s-vm-pve1", "k3s kubectl get nodes -o json")
+
+
+def test_vm_is_only_started_after_a_kill_during_the_restart_for_its_data_disk(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", disks=1)
+    lab.fault("no-disk-hotplug")
+    old = system_disk(vm_on(lab, "pve3")[1])
+    with killed("POST", "/nodes/pve3/qemu/102/status/start"):
+        homelab("data-disk", NAME)
+    until_not_ready(lab, NAME)
+
+    run = homelab()
+
+    assert (run.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), run.text
+    assert system_disk(vm_on(lab, "pve3")[1]) == old
+
+
 def test_only_server_starts_its_k3s_again_automatically_after_a_killed_run(lab: Lab, homelab: Homelab) -> None:
     lab.reset("self-founded", servers=1)
     with killed("POST", r"/nodes/pve1/qemu/\d+/status/shutdown"):

@@ -1,5 +1,6 @@
 """Adds a data disk to a single-disk VM and moves its k3s data there."""
 
+from contextlib import suppress
 from math import ceil
 
 from homelab.clients.proxmox.client import Proxmox
@@ -8,12 +9,13 @@ from homelab.errors import NodeFailed, join_hints
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.data_disk.migrate import DataMigrator, check_directories, measure_used_bytes
 from homelab.k3s_manager.preflight import check_data_dir
+from homelab.k3s_manager.service.readiness import NotReady
 from homelab.model import GIB, NodePlan, Outcome, Status, StorageState, VmFacts
 from homelab.planning import data_disk
 from homelab.state import vm_notes
-from homelab.vm_manager import power
 from homelab.vm_manager.preflight.storage import accepts_vm_disks, check_space, is_thin, reserved_bytes
 from homelab.vm_manager.provision import record_disk_creation
+from homelab.vm_manager.restart import VmRestarter
 
 GROWTH_FACTOR = 1.3
 """The minimum size of the disk, as a multiple of the current data."""
@@ -29,7 +31,10 @@ def move_to_data_disk(context: Context, k3s: K3sManager, node: NodePlan) -> Outc
     size_bytes = measure_data_bytes(k3s, node)
     vm = ensure_data_disk(context, node, size_bytes)
     if data_disk.find_data_drive(context.pve.vm_config(vm.node, vm.vmid, is_current=True)) is None:
-        vm = _restart(context, k3s, node, vm)
+        context.report.progress(f"restarting {node.facts.vm_title} to attach its data disk")
+        with suppress(NotReady):  # a rebuild needs the data all the more if k3s is broken on this OS
+            VmRestarter(context, k3s).restart_as_step(node)
+        vm = context.pve.vm(vm.node, vm.vmid)
     k3s.data_disks.mount_again(node.config, vm)  # it may have been restarted
     shell = k3s.data_disks.ensure_mounted(node.config, vm)
     DataMigrator(shell, node.facts.vm_title, context.clock, context.report.progress).move(size_bytes)
@@ -88,18 +93,6 @@ def ensure_data_disk(context: Context, node: NodePlan, used_bytes: int) -> VmFac
         slot = data_disk.find_free_slot(config)
         config = pve.add_disk(vm.node, vm.vmid, slot, f"{storage}:{size_gib},{data_disk.drive_options_for(config)}")
     return vm._replace(config=config)
-
-
-def _restart(context: Context, k3s: K3sManager, node: NodePlan, vm: VmFacts) -> VmFacts:
-    """Restart the VM so that it sees a disk that Proxmox could not hot-plug, and return the updated VM."""
-    pve = context.pve
-    pve.wait_for_backup(vm.node, vm.vmid)
-    context.report.progress(f"restarting {node.facts.vm_title} to attach its data disk")
-    with k3s.changes.paused(vm.config.uuid, is_running=True):
-        pve.require_quorum(vm.node)
-        power.shut_down(context, k3s, node.config, vm)
-        pve.start_vm(vm.node, vm.vmid, timeout_s=context.config.guest.start_timeout_s)
-    return vm._replace(status=pve.vm_status(vm.node, vm.vmid), config=pve.vm_config(vm.node, vm.vmid))
 
 
 def _require_storage(
