@@ -48,9 +48,12 @@ def settings(lab):
     return vm_on(lab, "pve3")[1]["config"]
 
 
-def test_new_cores_are_applied_and_the_cpu_state_is_removed(lab, open_context):
+@pytest.mark.parametrize("is_off", [False, True])
+def test_new_cores_are_applied_and_the_cpu_state_is_removed(lab, open_context, is_off):
     node = k3s(lab)["nodes"][NAME]
     lab.shell(NAME, f"mkdir -p /var/lib/kubelet; echo old > {CPU_MANAGER_STATE}")
+    if is_off:
+        lab.shell("pve3", "qm shutdown 102")
 
     restart(open_context, {"cores": "1"})
 

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from contextlib import suppress
 
+from homelab.clients.ssh.files import SudoRunner
 from homelab.context import Context
 from homelab.errors import HomelabError, InUse, Misunderstood, Undecided, or_none, run_hint
 from homelab.guest.cloud_init import keep_os_settings
@@ -52,6 +53,7 @@ class VmDowntime:
         """Its k3s node before the first step. None if it has none, or if k3s did not respond."""
         self.is_drained = False
         self._stale_boot_id = ""
+        self._stale_files: Sequence[str] = ()
 
     @property
     def record(self) -> Downtime | None:
@@ -103,10 +105,15 @@ class VmDowntime:
         self.is_drained = True
 
     def shut_down(self, *, logs_in: bool = True, stale_files: Sequence[str] = ()) -> None:
-        """Shut the VM down unless it is off. See power.shut_down for the parameters."""
+        """Shut the VM down unless it is off. See power.shut_down for the parameters.
+
+        If no login is possible now, `power_on` deletes the `stale_files`.
+        """
         self._context.journal.interruption.check()
         self._pve.require_quorum(self.vm.node)
-        if self.reload().status.status != "stopped":
+        self.reload()
+        self._stale_files = () if logs_in and self.vm.is_running else stale_files
+        if self.vm.status.status != "stopped":
             power.shut_down(self._context, self._k3s, self.node, self.vm, logs_in=logs_in, stale_files=stale_files)
             self.vm = self.vm._replace(status=self.vm.status._replace(status="stopped", qmpstatus="stopped"))
 
@@ -135,6 +142,8 @@ class VmDowntime:
         self._context.report.progress(f"starting {self.vm.title}")
         power.power_on(self._context, self.vm)
         self.reload()
+        if self._stale_files:  # k3s may exit because of them, but systemd keeps restarting it
+            or_none(self._delete_stale_files)
 
     def revive_k3s(self) -> None:
         """Start k3s if it was stopped for a shutdown that never came. Should that fail, a timer in the VM does it."""
@@ -179,6 +188,9 @@ class VmDowntime:
         with suppress(HomelabError):
             if self.reload().is_running:
                 self.end()
+
+    def _delete_stale_files(self) -> None:
+        SudoRunner(self._k3s.data_disks.ensure_mounted(self.node, self.vm)).run(["rm", "-f", *self._stale_files])
 
     def _may_be_member(self) -> bool:
         return self.member is not None or self._k3s.last_facts.problem is not None
