@@ -90,7 +90,7 @@ KEYS = (
     Key("CLOUD_PACKAGES_n", "node.packages", parsers.packages, blocks=NEW_OS),
     Key("VM_SETUP_SCRIPT_n", "node.setup_scripts", files.file_path, blocks=(Step.SETUP_SCRIPT,)),
     Key("VM_OPTIONS_n", "node.options", _parse_vm_options, is_free_form=True, blocks=NEW_OS),
-    Key("VM_NAME_n", "node.vm_name", parsers.dns_label, blocks=WHICH_VM, is_essential=True),
+    Key("VM_NAME_n", "node.vm_name", parsers.dns_name, blocks=WHICH_VM, is_essential=True),
     Key("VMID_n", "node.vmid", whole_number(100, 999_999_999), blocks=WHICH_VM, is_essential=True),
     Key("VM_ADOPTED_n", "node.is_adopted", boolean, "0", blocks=(Step.REBUILD,)),
     Key("K3S_ROLE_n", "node.role", one_of(Role), "auto", blocks=NEW_NODE),

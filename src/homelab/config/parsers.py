@@ -249,6 +249,18 @@ def dns_label(text: str) -> str:
     return label
 
 
+MAX_VM_NAME_LENGTH = 63
+"""The name becomes the value of the Kubernetes label kubernetes.io/hostname."""
+
+
+def dns_name(text: str) -> str:
+    """Convert to DNS labels that are separated by dots. Raises BadValue, also for an IP address."""
+    name = ".".join(map(dns_label, text.split(".")))
+    if len(name) > MAX_VM_NAME_LENGTH or is_address(name):
+        raise BadValue("it is not a valid host name", f"a host name of up to {MAX_VM_NAME_LENGTH} characters")
+    return name
+
+
 def packages(text: str) -> tuple[str, ...]:
     """Parse Ubuntu packages, as NAME or NAME=VERSION separated by commas or spaces. Names become lower case."""
     wanted = "names of Ubuntu packages separated by commas, such as cifs-utils, jq=1.7*"

@@ -15,6 +15,11 @@ RENAME_CURE = run_hint(
 )
 
 
+def list_host_names(node_name: str) -> tuple[str, str]:
+    """Return the host names that a node's machine may have. cloud-init leaves out the domain."""
+    return node_name, node_name.partition(".")[0]
+
+
 class K3sNode(NamedTuple):
     """A Kubernetes Node object. Source: kubectl get nodes -o json."""
 
@@ -167,7 +172,7 @@ class K3sFacts(NamedTuple):
     def answering_node(self) -> K3sNode | None:
         """The k3s node of the server that responded. None if it is unknown, as it is behind a VIP."""
         known_as = {self.server_address, self.answered_by} - {""}
-        return next((node for node in self.nodes if known_as & {node.name, *node.addresses}), None)
+        return next((node for node in self.nodes if known_as & {*list_host_names(node.name), *node.addresses}), None)
 
     def has_other_join_server(self, uuid: str) -> bool:
         """Return whether K3S_EXISTING_NODE_IP lists a Ready server other than the machine with this UUID."""

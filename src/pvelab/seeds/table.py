@@ -113,14 +113,15 @@ async def self_founded(site: Site, servers: int = VOTERS, disks: int = DISKS) ->
 
 
 @SEEDS.add("template-clones")
-async def cloned(site: Site, servers: int = 1, agent: int = 1) -> None:
+async def cloned(site: Site, servers: int = 1, agent: int = 1, domain: str = "") -> None:
     """A k3s cluster that homelab did not build. kube-1, kube-2 and so on are full or linked clones of templates.
 
     They differ in disk slot, user and cloud-init snippet. One server uses SQLite. agent=0 omits the guest agent.
+    With a domain, the names of the VMs and their k3s nodes end in it.
     """
     if servers < 1:
         raise UnknownChoice(f"servers={servers}: give 1 or more")
-    await template_clones.build(site, servers, has_agent=bool(agent))
+    await template_clones.build(site, servers, domain, has_agent=bool(agent))
 
 
 @SEEDS.add("unjoined", plan=Unjoined)

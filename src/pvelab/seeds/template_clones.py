@@ -32,13 +32,15 @@ STYLES = (
 )
 
 
-async def build(site: Site, servers: int, *, has_agent: bool) -> None:
+async def build(site: Site, servers: int, domain: str, *, has_agent: bool) -> None:
     """Clone one VM on each node, and install k3s with its flags on the command line, as most guides do."""
     admin = Admin(site)
     flags = "--cluster-init" if servers > 1 else ""
     for number, node in enumerate(site.spec.nodes, start=1):
-        vm = await _start_clone(admin, node, number, has_agent=has_agent)
+        vm = await _start_clone(admin, node, number, domain, has_agent=has_agent)
         machine = site.guests.machine_in(vm)
+        if domain:
+            await admin.shell(machine, f"hostnamectl set-hostname {vm.name}")
         is_server = number <= servers
         await admin.install_k3s(machine, f"server {flags} --disable servicelb" if is_server else f"agent {flags}")
         await admin.wait_for_member(vm.name, is_server=is_server)
@@ -50,7 +52,7 @@ async def build(site: Site, servers: int, *, has_agent: bool) -> None:
     await admin.wait_for_pods()
 
 
-async def _start_clone(admin: Admin, node: NodeSpec, number: int, *, has_agent: bool) -> Vm:
+async def _start_clone(admin: Admin, node: NodeSpec, number: int, domain: str, *, has_agent: bool) -> Vm:
     site = admin.site
     style = STYLES[(number - 1) % len(STYLES)]
     template = await admin.create_vm(node, style.slot, name="ubuntu-template", cores="2", memory="4096")
@@ -59,7 +61,7 @@ async def _start_clone(admin: Admin, node: NodeSpec, number: int, *, has_agent: 
     await admin.task("POST", f"{vms}/{template.vmid}/template")
     await admin.task("POST", f"{vms}/{template.vmid}/clone", newid=str(vmid), full=str(int(not style.is_linked)))
     settings = {
-        "name": f"kube-{number}",
+        "name": f"kube-{number}.{domain}" if domain else f"kube-{number}",
         "agent": str(int(has_agent)),
         "ciuser": style.user,
         "description": "Managed by Terraform.",

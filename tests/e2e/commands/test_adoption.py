@@ -143,6 +143,16 @@ def test_linked_clone_and_only_server_are_converted_with_their_data(lab, run):
     assert "base-" in config_of(lab, ZFS_CLONE_VMID)["unused0"]
 
 
+def test_node_that_is_named_after_its_full_host_name_keeps_that_name_when_converted(lab, run):
+    lab.reset("template-clones", servers=3, domain="home.arpa")
+    run("init", lab.network.node(1), "--adopt", "--yes")
+
+    run("renew", "kube-1.home.arpa")
+
+    assert lab.shell("kube-1.home.arpa", "hostname").strip() == "kube-1"
+    assert ready_members(lab) == {f"{name}.home.arpa" for name in NAMES}
+
+
 @pytest.mark.parametrize(("answer", "starts"), [("n\n", True), ("", False)], ids=["start", "no-answer"])
 def test_new_setup_is_asked_last_about_stopped_vms(lab, run, env_file, answer, starts):
     lab.reset("bare")

@@ -26,7 +26,7 @@ def test_node_is_matched_by_uuid_and_never_to_a_template():
         (NODE, [vm("kube", "b")], "no reachable VM"),
         (NODE._replace(system_uuid=""), [vm("kube", "")], "no reachable VM"),
         (NODE, [vm("kube", "a"), vm("copy", "a")], "all have its UUID"),
-        (NODE._replace(name="kube.lan"), [vm("kube.lan", "a")], "dots"),
+        (NODE._replace(name="kube." * 13 + "lan"), [vm("kube", "a")], "more than 63"),
     ],
 )
 def test_node_that_no_block_can_describe_is_skipped_with_the_reason(node, vms, why):

@@ -246,8 +246,8 @@ def test_invalid_static_address_of_a_disabled_node_is_ignored():
 
 
 def test_bad_vm_name_of_a_node_is_not_replaced_by_the_template() -> None:
-    config = read(TWO_NODES, {"VM_NAME_2": "k3s.gpu"})
-    assert [problem.what for problem in config.dropped[0].problems] == ["VM_NAME_2='k3s.gpu' cannot be used"]
+    config = read(TWO_NODES, {"VM_NAME_2": "k3s..gpu"})
+    assert [problem.what for problem in config.dropped[0].problems] == ["VM_NAME_2='k3s..gpu' cannot be used"]
 
 
 def test_node_name_too_long_for_a_vm_name_requires_an_explicit_one() -> None:

@@ -29,6 +29,7 @@ from homelab.k3s_manager.cluster.agent_discovery import GuestAgentDiscovery
 from homelab.k3s_manager.cluster.server import K3sFailed, K3sServer, K3sStarting, ServerState
 from homelab.k3s_manager.cluster.vm_membership import MembershipReader, is_cluster_of_vms
 from homelab.model import K3sNode, KnownCluster, KnownServer
+from homelab.model.k3s import list_host_names
 from homelab.model.settings import K3sConfig
 from homelab.runtime.clock import Clock, SystemClock
 from homelab.runtime.invocation import command
@@ -154,7 +155,7 @@ class ServerPool:
     def keep_away_from(self, name: str) -> None:
         """Stop using the server with this host name, which is about to go down. Raise if no other server responds."""
         server = self._current_server()
-        if server.look().host_name == name:
+        if server.look().host_name in list_host_names(name):
             self._replace_server(server, leaving=name)
 
     @contextmanager
@@ -335,7 +336,7 @@ class ServerPool:
             except HomelabError as error:
                 failures[server.address] = error
                 continue
-            if leaving and state.host_name == leaving:
+            if leaving and state.host_name in list_host_names(leaving):
                 continue
             if wrong_cluster := self.wrong_cluster_error(server.address, state):
                 failures[server.address] = wrong_cluster

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from uuid import uuid4
 
-from homelab.clients.ssh.files import SudoRunner, put_short_files
+from homelab.clients.ssh.files import SudoRunner, put_private_file, put_short_files
 from homelab.clients.ssh.shell import Shell
 from homelab.guest.files.k3s_files import ARCHIVE
 from homelab.guest.fstab import DATA_MOUNT, SYSTEM_ID, list_host_paths
@@ -13,7 +13,7 @@ from homelab.guest.user_data.fstab_merge import SavedFstab
 from homelab.guest.user_data.restore import RestoredUserData, record_result, restore_home
 from homelab.guest.user_data.restore_mounts import MountRestorer, read_saved_fstab
 from homelab.guest.user_data.system_files import BEFORE_K3S, K3S_FILES, SCRIPTS, restore_commands
-from homelab.k3s_manager.cluster.k3s_config import DEFAULT_DATA_DIR
+from homelab.k3s_manager.cluster.k3s_config import CONFIG_FILE, DEFAULT_DATA_DIR
 from homelab.k3s_manager.data_disk.mount import (
     CLAIM_DATA_DISK,
     COPY_TIMEOUT_S,
@@ -32,6 +32,7 @@ UNIT_FILES = tuple(
     for unit in ("k3s.service", "k3s-agent.service")
     for name in (unit, f"{unit}.env", f"{unit}.d", f"multi-user.target.wants/{unit}")
 )
+NODE_NAME_DROP_IN = f"{CONFIG_FILE}.d/00-homelab-node-name.yaml"
 RESTART_SSH = ["systemctl", "restart", "ssh"]
 
 
@@ -42,7 +43,7 @@ def restore_host_keys(shell: Shell, title: str) -> None:
     run_all(root, title, *restore_commands("host-keys"), RESTART_SSH)
 
 
-def take_over(shell: Shell, vm: VmFacts, install: InstallPackage, *, is_first_os: bool) -> None:
+def take_over(shell: Shell, vm: VmFacts, node_name: str, install: InstallPackage, *, is_first_os: bool) -> None:
     """Restore what the mounted data disk has, merge it with what the setup script wrote, and claim the disk.
 
     An OS that returns after a rollback or undo gets back the files that a later merge replaced. What cannot be restored
@@ -72,6 +73,8 @@ def take_over(shell: Shell, vm: VmFacts, install: InstallPackage, *, is_first_os
     result = mounts.mount(result._replace(merged=merged))  # after the merge, which may change their credentials
     if script or not is_first_os:
         record_result(shell, result)
+    if "." in node_name and not is_first_os:  # k3s may have used the host name, which now lacks the domain
+        put_private_file(root, NODE_NAME_DROP_IN, f'node-name: "{node_name}"\n'.encode())
     put_short_files(root, {**K3S_FILES, SYSTEM_ID: uuid4().hex})
     run_all(root, title, *CLAIM_DATA_DISK, ["sh", BEFORE_K3S], ["systemctl", "daemon-reload"])
 

@@ -14,6 +14,7 @@ from homelab.k3s_manager.cluster.server import GuestAgentShell
 from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.k3s_manager.service.readiness import PACE
 from homelab.model import K3sNode
+from homelab.model.k3s import list_host_names
 from homelab.runtime.clock import Clock, Timer, Wait, show_timer, wait_for
 from homelab.runtime.durations import format_duration
 from homelab.runtime.invocation import command
@@ -112,7 +113,7 @@ def _clock_skew_s(before: str, after: str, response: str) -> float:
 
 def _check_identity(state: VmJoinState, expected: ExpectedIdentity) -> None:
     """Raise NodeFailed if the VM has the wrong host name, or reaches another cluster."""
-    if state.name != expected.name:
+    if state.name not in list_host_names(expected.name):
         raise NodeFailed(
             f"{expected.name}: the host name of the VM is {state.name or '(empty)'}",
             "the VM would join under the wrong name",

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from homelab.cli.commands.init.discovery import ClusterDiscovery
 from homelab.clients.ssh.host_keys import HostKey, KeyRefused, known_hosts_name
 from homelab.clients.ssh.shell import Shell
+from homelab.config.parsers import MAX_VM_NAME_LENGTH
 from homelab.errors import HomelabError, Interrupted, Problem, or_none, run_hint
 from homelab.guest.address import find_known_address
 from homelab.guest.login import HOST_KEY_FILE, describe_adding_key, get_cloud_init_user
@@ -46,8 +47,8 @@ def match_node(node: K3sNode, vms: Sequence[VmFacts]) -> NodeVm | Problem:
         why = f"the VMs {', '.join(str(vm.vmid) for vm in matches)} all have its UUID"
         return Problem(what, why, "Give each copy a new UUID (Options > SMBIOS settings in Proxmox).")
     (vm,) = matches
-    if "." in node.name:
-        return Problem(what, "homelab does not support node names with dots", "")
+    if len(node.name) > MAX_VM_NAME_LENGTH:
+        return Problem(what, f"its name has more than {MAX_VM_NAME_LENGTH} characters", "")
     if vm.config.name.lower() != node.name:
         cure = run_hint(f"To rename the VM, run this on {vm.node}:", f"qm set {vm.vmid} --name {node.name}")
         return Problem(what, f"its VM is named {vm.config.name}, and the two names must match", cure)
