@@ -8,7 +8,7 @@ import pytest
 from support.scenarios.long_waits import with_sparse_polling
 from support.scenarios.restoring import assert_refused
 from support.scenarios.saved_home import FIRST, KEY, SavedHome
-from support.scenarios.world import ALL_MEMBERS, address, k3s, ready_members, voters
+from support.scenarios.world import ALL_MEMBERS, address, k3s, ready_members, until_not_ready, voters
 
 pytestmark = with_sparse_polling
 
@@ -80,3 +80,22 @@ def test_server_with_another_address_joins_and_env_names_it(lab, homelab):
     assert run.exit_code == 0, run.text
     assert f"{KEY}={address(lab, FIRST)},{moved},{address(lab, THIRD)}\n" in home.env_file.read_text()
     assert home("status").exit_code == 0
+
+
+@pytest.mark.parametrize("options", [(), ("--rollback",)], ids=["restore", "rollback"])
+def test_backup_from_during_a_stop_leaves_no_cordon(lab, homelab, options):
+    lab.reset("self-founded", servers=3)
+    home = SavedHome(lab, homelab)
+    assert home("stop", FIRST).exit_code == 0
+    until_not_ready(lab, FIRST)
+    lab.shell("pve1", "qm start 100")  # a restore keeps only the Node that the backup is taken on
+    lab.wait_until(lambda: FIRST in ready_members(lab))
+    assert home("backup").exit_code == 0
+    assert home("start", FIRST).exit_code == 0
+    if not options:
+        lab.power_off(100, 101, 102)
+
+    run = home("restore", "latest", "--yes", *options)
+
+    assert run.exit_code == 0, run.text
+    assert not re.findall("unschedulable|homelab/stopped", lab.shell(FIRST, "k3s kubectl get nodes -o json"))

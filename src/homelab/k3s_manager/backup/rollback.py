@@ -16,6 +16,7 @@ from homelab.context import Context
 from homelab.errors import NodeFailed
 from homelab.k3s_manager.backup import restore
 from homelab.k3s_manager.backup.rollback_point import RollbackPoint
+from homelab.k3s_manager.backup.saved_downtime import end_saved_downtime
 from homelab.k3s_manager.membership.bootstrap import K3S_PORT
 from homelab.k3s_manager.service import install
 from homelab.k3s_manager.service.download import COPY_TIMEOUT_S, ReleaseDownloader
@@ -115,6 +116,7 @@ class ClusterRollback:
                 self._start(machine)
         for server in self._other_servers:
             restore.run_as_root(server.shell, server.name, ["rm", "-f", join_drop_in(server.config_file)])
+        end_saved_downtime(self._first.k3s, self._point.members, names)
 
     def _abandon_changes(self) -> None:
         """Undo what interrupted runs were changing, since an untested option could keep k3s from starting."""

@@ -15,6 +15,7 @@ from homelab.guest.login import GuestAccess, MountedShell
 from homelab.guest.user_data import script_files
 from homelab.k3s_manager.backup import archive, node_config, restorability, restore
 from homelab.k3s_manager.backup.manifest import SavedNode
+from homelab.k3s_manager.backup.saved_downtime import end_saved_downtime
 from homelab.k3s_manager.cluster import ca, k3s_config, roles
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.cluster.vm_tags import record_membership
@@ -153,6 +154,7 @@ class ClusterRestorer:
                 self._progress.note(RestoreStep.LOADED, first.name, vm.config)
             server = self._start_server(first, vm, shell)
             self._remove_other_nodes(server, first, vms)
+            end_saved_downtime(server, self._manifest.members, {first.name})
             self._record_cluster(server, vm)
         role_names = {name: role.value for name, role in vm_roles.items()}
         self._progress.note(RestoreStep.RUNNING, first.name, vm.config, address=server.address, roles=role_names)
