@@ -102,8 +102,9 @@ def run(context: Context) -> int:
         return ExitCode.OK
     for line in _format_summary(result, is_dry_run=context.is_dry_run):
         report.say(line)
-    for name, description in local_files.items():
-        report.say(f"Not included: your changes on the OS disk of {name}, except for k3s files: {description}")
+    for description in dict.fromkeys(local_files.values()):
+        names = ", ".join(name for name, text in local_files.items() if text == description)
+        report.say(f"Not included: your changes on the OS disk of {names}, except for k3s files: {description}")
     if vm_backups:
         ages = backup_status.format_ages(vm_backups, context.clock.now())
         report.say(f"Latest Proxmox VM backups, which include volumes: {ages}")

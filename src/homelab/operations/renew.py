@@ -60,7 +60,7 @@ def _plan_renewal(context: Context) -> Procedure:
     _record_plan(context, plan, steps)
     pending = [step for step in steps if step.work is not RenewalKind.NOTHING]
     procedure = _build_procedure(context, k3s, pending)._replace(
-        plan=[*(step.description for step in steps), *format_confirmation(plan.changes)],
+        plan=[*(_describe_step(context, step) for step in steps), *format_confirmation(plan.changes)],
         preview=partial(_preview, context, k3s, pending),
     )
     if not pending:
@@ -70,6 +70,12 @@ def _plan_renewal(context: Context) -> Procedure:
         plan=[*procedure.plan, _describe_downtime(context, pending)],
         confirmation=Countdown(f"Renewing {count_of(len(pending), 'VM')}", context.clock),
     )
+
+
+def _describe_step(context: Context, step: RenewalStep) -> str:
+    """Return the VM's entry in the plan, without a hint that the result will show."""
+    is_in_result = step.work is RenewalKind.NOTHING and not context.is_dry_run
+    return step._replace(cure="").description if is_in_result else step.description
 
 
 def _with_changes(context: Context, k3s: K3sManager, plan: Plan, steps: Sequence[RenewalStep]) -> Plan:
