@@ -20,4 +20,4 @@ def find_warnings(context: Context, nodes: Sequence[NodeFacts]) -> Iterator[str]
     for block in {node.config.home: node.config for node in included if node.config.home not in in_use}.values():
         problem = context.unreached.get(block.home)
         if problem and not (block.is_often_off and block.home in context.silent):
-            yield join_hints(f"{problem}. {block.vm_name} is not affected, because it is on {block.name}", problem.cure)
+            yield join_hints(f"{problem}. {block.vm_name} has moved to {block.name}", problem.cure)

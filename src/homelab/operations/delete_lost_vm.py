@@ -30,8 +30,7 @@ def delete(context: Context, request: DeletionRequest, *, is_confirmed: bool) ->
     report = context.report
     host = request.host
     if context.cluster and host in context.cluster.online_names:
-        cure = f"To delete a VM on a working host, omit {dead_hosts.HOST_IS_GONE}."
-        raise NodeFailed(f"{host} is not gone", "the Proxmox cluster reports it as online", cure)
+        raise _online_host_error(context, request)
     context.require_quorum()
     settle_unfinished(context, "delete-vm")
     k3s = K3sManager(context)
@@ -72,6 +71,20 @@ def delete(context: Context, request: DeletionRequest, *, is_confirmed: bool) ->
     if vm.vmid != UNLISTED:
         report.say(lost_vms.advise_on_node_removal(context, host))
     return ExitCode.INTERRUPTED if context.journal.interruption.is_requested else ExitCode.OK
+
+
+def _online_host_error(context: Context, request: DeletionRequest) -> NodeFailed:
+    """Return the refusal. HA moves the configuration of a dead host's VM to another node, even without its disks."""
+    host = request.host
+    row = None if request.vmid is None else delete_vm.find_row(context, host, request.vmid)
+    if row and row.is_ha_resource:
+        cure = join_hints(
+            run_hint(f"If its disks were lost, run on {host}:", f"ha-manager remove vm:{row.vmid}"),
+            run_hint("Then delete it:", command("delete-vm", host, str(row.vmid), "--force")),
+        )
+        return NodeFailed(f"cannot give up VM {row.name}", f"Proxmox HA has placed it on {host}, which is online", cure)
+    cure = f"To delete a VM on a working host, omit {dead_hosts.HOST_IS_GONE}."
+    return NodeFailed(f"{host} is not gone", "the Proxmox cluster reports it as online", cure)
 
 
 def _find_vm(context: Context, k3s: K3sManager, request: DeletionRequest, inventory: VmInventory) -> VmFacts | None:

@@ -122,6 +122,17 @@ def test_ha_resource_is_given_up_over_ssh_only_after_its_removal_from_ha(lab, th
     assert voters(lab) == [FIRST, SECOND]
 
 
+def test_vm_that_ha_has_moved_without_its_disks_is_deleted_by_the_hints(lab, three_servers):
+    lab.shell("pve3", "ha-manager add vm:102")
+    lose(lab, "pve3")
+
+    refused = three_servers(*GIVE_UP)
+    lab.shell("pve1", shlex.join(hinted(refused, "ha-manager")))
+    succeeds(three_servers(*hinted(refused, "delete-vm"), "--yes"))
+
+    assert (hosts_of(lab, THIRD), voters(lab)) == ([], [FIRST, SECOND])
+
+
 def test_two_hosts_restore_their_only_server_and_survive_the_return_of_its_host(two_hosts):
     home = two_hosts.save()
     lab = home.lab
