@@ -44,7 +44,7 @@ with lazy_imports():
     from homelab.vm_manager.virtual_ip import workflow as virtual_ip_workflow
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False, repr=False)
 class Managers:
     """The collaborators of one pass. They cache what they have seen, so each pass needs a new set."""
 

@@ -63,7 +63,7 @@ class Countdown(NamedTuple):
 Confirmation = Question | TypedName | Countdown
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
 class Prompter:
     """Prompts the user, one question at a time."""
 

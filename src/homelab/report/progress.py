@@ -30,7 +30,7 @@ def _no_time() -> float:
     return 0.0
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class ProgressTracker:
     """The progress of one command. Thread-safe."""
 
