@@ -351,6 +351,7 @@ def test_status_prints_the_same_json_with_more_keys() -> None:
     assert printed.pop("critical_nodes") == []
     assert printed["newer"].pop("setup_scripts") == []
     assert printed["nodes"][0].pop("changes") == []
+    assert printed["nodes"][0].pop("os_installed_at") is None
     assert printed.pop("virtual_ip") is None
     assert printed["nodes"][0]["old_systems"][0].pop("is_redundant") is False
     assert printed.pop("unfinished") == []

@@ -69,13 +69,22 @@ def forget_scheduled_run(env_file: Path | None) -> None:
     last_scheduled_run.forget(logs_dir(), file_identity(env_file))
 
 
+def read_last_scheduled_run(env_file: Path | None) -> ScheduledRun | None:
+    """Return the last scheduled run of this `.env`, or None if none is recorded."""
+    return last_scheduled_run.read(logs_dir(), file_identity(env_file))
+
+
+def describe_result(run: ScheduledRun, now: float) -> str:
+    """Return when the run ended and how, such as `5m ago, succeeded`."""
+    return f"{format_rough_duration(now - run.ended_at)} ago, {_RESULTS.get(run.exit_code, 'failed')}"
+
+
 def describe_last_scheduled_run(env_file: Path | None, now: float) -> list[str]:
     """Return lines that say when the last scheduled run of this `.env` ended and how, or none if that is unknown."""
-    run = last_scheduled_run.read(logs_dir(), file_identity(env_file))
+    run = read_last_scheduled_run(env_file)
     if run is None:
         return []
-    result = _RESULTS.get(run.exit_code, "failed")
-    lines = [f"Last scheduled run: {format_rough_duration(now - run.ended_at)} ago, {result}."]
+    lines = [f"Last scheduled run: {describe_result(run, now)}."]
     if run.log:
         lines.append(f"  Log: {format_for_shell(run.log)}")
     return lines

@@ -152,6 +152,20 @@ class VmRecord(NamedTuple):
         return self.noted_key.key if self.noted_key and self.noted_key.system == self.system_id else ""
 
     @property
+    def installed_at(self) -> float | None:
+        """When the current OS was installed. None during a rebuild and after `undo`, which does not record that."""
+        if self.rebuild:
+            return None
+        if not self.old_systems:
+            return self.config.created_at or None
+        previous = self.old_systems[0]
+        if self.refused_image and (previous.image is None or self.refuses(previous.image)):
+            return None
+        if previous.volume == NO_DISK:  # the entry of a later OS may have been dropped
+            return self.replaced_at or previous.replaced_at
+        return previous.replaced_at
+
+    @property
     def has_hourly_job(self) -> bool:
         """True if the present OS copies /home and scans its disk every hour."""
         job = self.hourly_job

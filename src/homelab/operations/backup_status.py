@@ -54,11 +54,8 @@ def _format_age(last: LastBackup, now: float) -> str:
     return f"{format_rough_duration(now - last.saved_at)} ago on {last.storage}{caveat}"
 
 
-def describe(statuses: Sequence[VmBackupStatus], now: float, *, suggests_job: bool) -> tuple[str, str]:
-    """Return the ages of the backups and the VMs that no job covers, and a cure, which may be empty.
-
-    Someone who has no backup job at all is shown how to add one only with `suggests_job`.
-    """
+def describe(statuses: Sequence[VmBackupStatus], now: float) -> tuple[str, str]:
+    """Return the ages of the backups and the VMs that no job covers, and a cure, which may be empty."""
     has_none = all(_backup_exists(status.last) is False for status in statuses)
     sentences = ["none." if has_none else f"{format_ages(statuses, now)}."]
     if any(status.jobs is None for status in statuses):
@@ -68,10 +65,9 @@ def describe(statuses: Sequence[VmBackupStatus], now: float, *, suggests_job: bo
     if uncovered:
         sentences.append(f"No Proxmox backup job covers {', '.join(uncovered) if is_any_covered else 'these VMs'}.")
     hints = []
-    if suggests_job or is_any_covered:
-        for storage, vms in _group_vms_without_job(statuses).items():
-            first = "" if storage else "First add a STORAGE for backups (in Proxmox: Datacenter, Storage). "
-            hints.append(run_hint(f"{first}To add a job, run on a Proxmox node:", _format_job_command(storage, vms)))
+    for storage, vms in _group_vms_without_job(statuses).items():
+        first = "" if storage else "First add a STORAGE for backups (in Proxmox: Datacenter, Storage). "
+        hints.append(run_hint(f"{first}To add a job, run on a Proxmox node:", _format_job_command(storage, vms)))
     return " ".join(sentences), join_hints(*hints)
 
 

@@ -41,7 +41,8 @@ def test_failing_scheduled_run_names_its_log_only_when_it_reports_the_problem(la
     assert "Log:" not in first.text
     assert (second.text, second.log) == ("", "")
     assert ["io-error" in log.read_text() for log in logs(homelab)] == [True, True]
-    assert re.search(r"Last scheduled run: \w+ ago, finished with problems.\n  Log: ~/", homelab("status").out)
+    status = homelab("status", "--details").out
+    assert re.search(r"last run \w+ ago, finished with problems\s.* schedule --show\n  Log: ~/", status)
 
 
 def test_run_with_nothing_to_do_and_previews_leave_no_log(lab, homelab):

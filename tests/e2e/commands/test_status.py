@@ -11,22 +11,17 @@ from datetime import datetime
 
 import pytest
 
+from support.output import unwrapped
 from support.scenarios.planting import broken, nothing, typed
 from support.scenarios.world import NAME, NO_JOIN, address_of
 
 NODES = ("pve1", "pve2", "pve3")
-WIDTH = 100
 END = "(end)"
 
 
 def row(run, node):
     """The node's line of the table."""
     return next(line for line in run.out.splitlines() if line.startswith(f"{node} "))
-
-
-def below(run):
-    """What stands below the table, each sentence in one line."""
-    return " ".join(run.out.partition("\n\n")[2].split())
 
 
 def nodes(run):
@@ -45,22 +40,23 @@ def test_healthy_home_is_a_line_for_each_node_and_nothing_to_do(homelab, lab, vi
     lab.reset("healthy")
     first, second, third = (address_of(lab, node) for node in NODES)
 
-    run = homelab("status", "--via", via)
+    lab.write_env(homelab.home / ".env")
+
+    run = homelab.without_file({"COLUMNS": "80"}, "status", "--via", via)
 
     assert (run.exit_code, run.err) == (0, "")
-    assert without_commands(run.out).splitlines() == [
-        f"NODE  VM           {'ADDRESS':<{len(first)}}  CPU  MEMORY  K3S                  OS AGE  STATE",
-        f"pve1  k3s-vm-pve1  {first}    2   8 GiB  server v1.33.5+k3s1  40d     Ready",
-        f"pve2  k3s-vm-pve2  {second}    4  16 GiB  server v1.33.5+k3s1  40d     Ready",
-        f"pve3  k3s-vm-pve3  {third}    1   4 GiB  agent v1.33.5+k3s1   40d     Ready",
+    assert re.sub(r" [23]d ", " 3d ", run.out).splitlines() == [
+        f"NODE  VM           {'ADDRESS':<{len(first)}}  CPU  MEMORY  K3S             OS AGE  STATE",
+        f"pve1  k3s-vm-pve1  {first}    2   8 GiB  server v1.33.5  3d      Ready",
+        f"pve2  k3s-vm-pve2  {second}    4  16 GiB  server v1.33.5  3d      Ready",
+        f"pve3  k3s-vm-pve3  {third}    1   4 GiB  agent v1.33.5   3d      Ready",
         "",
-        "pve1, pve2, pve3: nothing to do",
-        "Cluster backup: none in ~/.local/share/homelab/backups",
-        "  To create one, run:",
-        "    homelab backup",
-        "VM backups: none. No Proxmox backup job covers these VMs.",
-        "k3s v1.33.13+k3s1 is available (and after that v1.34.9+k3s1). To upgrade, run:",
-        "  homelab upgrade",
+        "Cluster     healthy; survives the loss of one server",
+        "Plan        nothing to do",
+        "Backups     none          poetry run python -m homelab.main backup",
+        "Volumes     no Proxmox backup job",
+        "Updates     k3s v1.33.13  poetry run python -m homelab.main upgrade",
+        "Add --details to see more.",
     ]
     assert lab.writes == []
     assert not (homelab.home / "state").exists()
@@ -113,7 +109,7 @@ def pass_minutes(lab, count):
 SITUATIONS = {
     "stopped": (
         *("stopped", nothing, {}, 1),
-        *("stopped, not Ready 2d", "pve1, pve2: nothing to do pve3: a run would rebuild the VM: VM is stopped"),
+        *("stopped, not Ready 2d", f"Plan a run would rebuild {NAME}"),
     ),
     "stopped-by-choice": (
         *("stopped", nothing, {"STOPPED_VM": "keep"}, 0),
@@ -127,7 +123,7 @@ SITUATIONS = {
         *("healthy", k3s_stopped(minutes=7), {}, 1),
         *(
             "  not Ready 6m",
-            f"a run would start k3s in the VM if it is stopped: running; the k3s node {NAME} is not Ready",
+            f"pve3: running; the k3s node {NAME} is not Ready",
         ),
     ),
     "just-not-ready": (
@@ -136,12 +132,12 @@ SITUATIONS = {
     ),
     "not-joined": (
         *("unjoined", nothing, {}, 1),
-        *("running, not in k3s", "pve1, pve2: a run would create the VM pve3: a run would join the VM to k3s: running"),
+        *("running, not in k3s", "pve3: running"),
     ),
-    "cordoned": ("healthy", cordoned, {}, 0, "Ready, cordoned", "pve1, pve2, pve3: nothing to do"),
+    "cordoned": ("healthy", cordoned, {}, 0, "Ready, cordoned", "Plan nothing to do"),
     "moved": (
         *("healthy", moved, {}, 0),
-        *("Ready on pve2", "pve1, pve2, k3s-vm-pve3: nothing to do"),
+        *("Ready on pve2", "Plan nothing to do"),
     ),
     "renamed": (
         *("healthy", typed("pve3", "qm set 102 --name other"), {}, 1),
@@ -153,15 +149,15 @@ SITUATIONS = {
     ),
     "node-away": (
         *("healthy", node_away, {}, 1),
-        *("unreachable, not Ready 6m", "the cluster reports it as offline Check that the node is powered on"),
+        *("unreachable, not Ready 6m", "Proxmox node pve3 is offline. Check that the node is powered on"),
     ),
     "node-just-gone": (
         *("healthy", broken("node-down", node="pve3"), {}, 1),
-        *("unreachable, but Ready", "pve3: no changes were made: cannot reach Proxmox node pve3"),
+        *("unreachable, but Ready", "Proxmox node pve3 is offline."),
     ),
     "no-quorum": (
         *("fresh", broken("no-quorum"), {}, 1),
-        *("unknown", "the Proxmox cluster has no quorum"),
+        *("unknown", "The Proxmox cluster has no quorum"),
     ),
     "switched-off-in-env": (
         *("healthy", nothing, {"NODE_ENABLED_3": "0"}, 0),
@@ -173,15 +169,15 @@ SITUATIONS = {
     ),
     "no-cluster": (
         *("healthy", broken("server-off", machine="k3s-server"), {}, 1),
-        *("running", "nothing to do until k3s is reachable k3s: cannot query k3s: SSH to ubuntu@"),
+        *("running", "k3s: cannot query k3s: SSH to ubuntu@"),
     ),
     "no-k3s-wanted": (
         *("healthy", nothing, NO_JOIN, 0),
-        *("running", "pve3: nothing to do k3s: K3S_EXISTING_NODE_IP not set, skipping k3s join"),
+        *("running", "k3s: K3S_EXISTING_NODE_IP not set, skipping k3s join"),
     ),
     "bare": (
         *("bare", nothing, {}, 1),
-        *("no VM", "pve3: a run would create the VM k3s: K3S_EXISTING_NODE_IP not set, skipping k3s join"),
+        *("no VM", "a run would create 3 VMs"),
     ),
 }
 
@@ -200,9 +196,8 @@ def test_situation_is_seen_at_a_glance_and_contradicts_no_run(
 
     assert run.exit_code == exit_code, run.text
     assert state in row(run, "pve3")
-    assert told in below(run)
-    lines = without_commands(run.out).splitlines()
-    assert [line for line in lines if len(line) > WIDTH and not line.startswith(("  ", "To "))] == []
+    assert told in unwrapped(run.out)
+    assert len(run.out.splitlines()) < 24
     assert lab.writes[planted:] == []
     planned = json.loads(homelab("plan", "--json", **settings).out)
     is_calm = {one["status"] for one in planned["outcomes"]} <= {"ok", "skipped"}
@@ -211,6 +206,19 @@ def test_situation_is_seen_at_a_glance_and_contradicts_no_run(
     assert {node["node"]: node["action"] for node in planned["nodes"]}.items() <= {
         name: node["action"] for name, node in seen.items()
     }.items()
+
+
+def test_lost_cluster_is_named_first_and_without_its_symptoms(homelab, lab):
+    lab.reset("self-founded", servers=1)
+    homelab("--cron")
+    lab.fault("burnt-down")
+
+    run = homelab("status")
+
+    assert (run.exit_code, run.err) == (1, "")
+    assert run.out.startswith("The cluster is gone")
+    assert re.findall("homelab (.*)", without_commands(run.out)) == ["restore latest"]
+    assert "SSH" not in run.out
 
 
 def test_address_comes_from_the_guest_agent_when_k3s_does_not_report_it(homelab, lab):
@@ -244,7 +252,7 @@ def test_json_has_numbers_and_times(homelab, lab):
     assert node["image_published_at"] == "2025-09-01T00:00:00Z"
     created, down = (datetime.fromisoformat(node[key]) for key in ("vm_created_at", "not_ready_since"))
     assert created < down
-    assert re.search(r"v1\.33\.5\+k3s1 +[0-9]+d  ", row(homelab("status"), "pve3"))
+    assert re.search(r"v1\.33\.5 +[0-9]d  ", row(homelab("status"), "pve3"))
 
 
 def test_only_the_node_that_is_named_is_shown(homelab, lab):
@@ -252,9 +260,8 @@ def test_only_the_node_that_is_named_is_shown(homelab, lab):
 
     run = homelab("status", "--node", "pve1")
 
-    assert (run.exit_code, below(run).partition(" Cluster backup: ")[0]) == (0, "pve1: nothing to do")
-    assert "pve2" not in run.out
-    assert len(run.out.partition("Cluster backup: ")[0].splitlines()) == 4
+    assert (run.exit_code, "nothing to do" in run.out) == (0, True)
+    assert re.findall(r"k3s-vm-\w+", run.out) == ["k3s-vm-pve1"]
 
 
 def test_warnings_of_a_run_are_reported_too(homelab, lab):
@@ -297,7 +304,7 @@ def test_terminal_gets_the_same_lines_in_colour(homelab, lab, monkeypatch):
     assert "\x1b[33mstopped, not Ready 2d\x1b[0m" in screen
 
 
-@pytest.mark.parametrize(("columns", "left_out"), [(90, set()), (70, {"AGE"}), (62, {"AGE", "CPU", "MEMORY"})])
+@pytest.mark.parametrize(("columns", "left_out"), [(90, set()), (68, {"AGE"}), (57, {"AGE", "CPU", "MEMORY"})])
 def test_healthy_node_has_one_line_also_where_that_is_short(homelab, lab, monkeypatch, columns, left_out):
     lab.reset("healthy")
     monkeypatch.setattr("homelab.report.terminal.DEFAULT_COLUMNS", columns)
@@ -325,17 +332,13 @@ def test_newer_image_and_releases_are_reported_and_checked_once_a_day(homelab, l
 
     told = without_commands(run.out)
     assert run.exit_code == 0, run.text
-    assert re.search(
-        r"^A newer Ubuntu image is available for k3s-vm-pve2, k3s-vm-pve3 \(up to \d+ days newer\).*\n  homelab renew$",
-        told,
-        re.MULTILINE,
-    )
+    assert "Ubuntu for 2 VMs homelab renew" in unwrapped(told)
     newer = json.loads(homelab("status", "--json").out)["newer"]
     assert [one["release"] for one in newer["k3s"]] == ["v1.33.13+k3s1", "v1.34.9+k3s1"]
     assert {one["vm"] for one in newer["images"]} == {"k3s-vm-pve2", "k3s-vm-pve3"}
     assert len(downloads(lab)) == 3
     lab.shell("k3s-server", f"sleep {25 * 3600}")
-    assert " is available" in homelab("status").out
+    assert "Updates" in homelab("status").out
     assert len(downloads(lab)) == 6
 
 
@@ -362,6 +365,6 @@ def test_internet_that_does_not_answer_neither_fails_nor_holds_up_the_status(hom
         took_s = time.monotonic() - began
         second = homelab("status", **settings)
 
-    assert (first.exit_code, first.err, " is available" in first.out) == (0, "", False), first.text
+    assert (first.exit_code, first.err, "Updates" in first.out) == (0, "", False), first.text
     assert took_s < 20  # its connection would be waited for twice as long
     assert second == first

@@ -36,7 +36,7 @@ def test_status_prints_one_working_command_for_the_old_disks_outside_snapshots(l
     for _ in range(2):
         assert homelab("--replace", "pve2").exit_code == 0
 
-    status = homelab("status")
+    status = homelab("status", "--details")
 
     assert len(re.findall(r"GiB\s+written", status.out)) == 2, status.out
     assert status.out.count("until these snapshots of the VM are deleted: before.") == 1

@@ -334,12 +334,12 @@ def test_external_datastore_does_not_fail_scheduled_runs(lab: Lab, homelab: Home
 
 def test_status_has_its_age(lab: Lab, homelab: Homelab, shared_clock: SteppingClock) -> None:
     lab.reset("healthy")
-    assert "Cluster backup: none in ~/.local/share/homelab/backups " in unwrapped(homelab("status").out)
+    assert "Cluster backup: none in ~/.local/share/homelab/backups " in unwrapped(homelab("status", "--details").out)
     homelab("backup")
     (path,) = files(homelab)
     shared_clock.advance(5 * HOUR_S)
 
-    run = homelab("status")
+    run = homelab("status", "--details")
 
     assert run.exit_code == 0, run.text
     assert f"Cluster backup: 5h ago, ~/.local/share/homelab/backups/{path.name}" in unwrapped(run.out)

@@ -34,9 +34,10 @@ def test_status_has_the_age_of_each_backup_and_the_command_for_a_job(lab: Lab, h
     save(lab, "pve1", 100, hours_ago=3)
     lab.shell("pve1", "pvesh create /cluster/backup --id nightly --vmid 100 --storage local --schedule daily")
 
-    run = homelab("status", "--via", via)
+    run = homelab("status", "--details", "--via", via)
 
     assert run.exit_code == 0, run.text
+    assert "1 of 3 VMs backed up 3h ago; no Proxmox backup job for 2 VMs" in run.out
     assert "VM backups: 3h ago on local for k3s-vm-pve1; none for k3s-vm-pve2, k3s-vm-pve3." in run.out
     told = re.search(r"covers\s+k3s-vm-pve2,\s+k3s-vm-pve3.\n.*\n +(pvesh .*)", run.out)
     assert told
@@ -45,7 +46,7 @@ def test_status_has_the_age_of_each_backup_and_the_command_for_a_job(lab: Lab, h
     assert first["volume"].startswith("local:backup/vzdump-qemu-100-")
     assert second == {"exists": False, "saved_at": None, "volume": None, "doubt": None, "jobs": [], "command": told[1]}
     lab.shell("pve2", told[1])
-    assert "no job" not in homelab("status", "--via", via).out
+    assert "backup job" not in homelab("status", "--details", "--via", via).out
 
 
 def test_job_counts_only_for_the_vms_that_it_saves(lab: Lab, homelab: Homelab) -> None:
@@ -63,7 +64,7 @@ def test_backups_that_the_token_may_not_see_are_unknown_and_not_missing(lab: Lab
     token = limited_token(lab, without="/storage/local")
     save(lab, "pve1", 100, hours_ago=0)
 
-    run = homelab("status", API_TOKEN=token)
+    run = homelab("status", "--details", API_TOKEN=token)
 
     assert (
         f"unknown (the API token may lack the privileges to list all backups (--via ssh lists them all)) for {ALL}"
@@ -79,7 +80,7 @@ def test_backups_on_a_storage_that_is_unavailable_are_unknown_and_not_missing(la
     assert "--vmid 100,101,102 --storage nas " in backups(homelab)["pve1"]["command"]
     lab.fault("storage-offline", storage="nas")
 
-    run = homelab("status")
+    run = homelab("status", "--details")
 
     away = "(the storage nas cannot be read)"
     assert (
@@ -95,7 +96,7 @@ def test_jobs_that_cannot_be_read_are_unknown_and_not_missing(lab: Lab, homelab:
     lab.reset("healthy")
     lab.fault("on", do="error", method="GET", path="/cluster/backup", times=9)
 
-    run = homelab("status")
+    run = homelab("status", "--details")
 
     assert (run.exit_code, "No Proxmox backup job" in run.out) == (0, False), run.text
     assert "it is unknown whether one covers the VMs" in run.out

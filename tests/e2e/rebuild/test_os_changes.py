@@ -109,7 +109,7 @@ def test_scan_that_fails_is_reported_as_unknown_and_the_old_disk_never_expires(
     assert "could not be scanned" in not_kept(succeeds(homelab, "--replace", NAME))
 
     assert expire(lab, homelab, shared_clock) == [old]
-    assert "it never expires" in succeeds(homelab, "status")
+    assert "it never expires" in succeeds(homelab, "status", "--details")
 
 
 AS_SCANNED_BY_1_8_1 = """

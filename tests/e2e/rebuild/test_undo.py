@@ -259,9 +259,10 @@ def test_status_lists_the_old_disk_and_undo_asks_first_and_fails_after_a_prune(l
     homelab()
     new, _, _ = seen(lab)
 
-    status = homelab("status")
+    status = homelab("status", "--details")
 
     assert re.search(rf"\({old},\s+10G,\s+[\d.]+\sGiB\s+written\)", status.out), status.out
+    assert "Old disks   1, 10 GiB" in status.out
     assert "prune k3s-vm-pve3" in status.out
     (row,) = (row for row in json.loads(homelab("status", "--json").out)["nodes"] if row["node"] == "pve3")
     assert [(one["drive"], one["volume"], one["size"]) for one in row["old_systems"]] == [("unused0", old, "10G")]
@@ -279,7 +280,7 @@ def test_status_lists_the_old_disk_and_undo_asks_first_and_fails_after_a_prune(l
     assert vm_on(lab, "pve3")[1]["config"]["unused0"] == new
     assert seen(lab)[:2] == (old, {new})
     assert homelab("prune", PVE3, "--allow-data-loss", "--yes").exit_code == 0
-    assert new not in homelab("status").out
+    assert new not in homelab("status", "--details").out
     assert homelab("undo", PVE3, "--yes").exit_code == 3
 
 

@@ -98,7 +98,7 @@ def test_only_k3s_server_with_one_disk_recovers_although_k3s_is_unreachable_mean
     assert re.search(rf"k3s-vm-pve1  {action} +VM is {state}; .*{is_server}", planned.out)
     assert (planned.exit_code, run.exit_code) == (0, 0), planned.text + run.text
     assert "FAILED" not in planned.out
-    assert "To start the k3s server, run:" in status.out
+    assert " start k3s-vm-pve1\n" in status.out
     assert "warning: " not in run.err
     assert (uuids(lab) == before) is is_first_run
 

@@ -166,7 +166,7 @@ def test_each_command_has_its_own_help_of_80_columns(shown, command):
 @pytest.mark.parametrize(
     ("command", "own"),
     [
-        ("status", {"--node"}),
+        ("status", {"--node", "--details"}),
         ("kubeconfig", {"--output"}),
         ("forget-cluster", {"--yes"}),
         ("plan", {"--node", "--replace", "--force-replace", "--allow-data-loss", "--skip-setup-script", "--cron"}),

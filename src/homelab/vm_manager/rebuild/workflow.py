@@ -92,7 +92,7 @@ class RebuildWorkflow:
             node = node._replace(facts=node.facts._replace(vm=vm, past=replace(node.facts.past, rebuild=None)))
         old = vm_notes.read(node.facts.found.config).previous_system
         if old is None:
-            cure = run_hint("To list the old OS disks that remain, run:", command("status"))
+            cure = run_hint("To list the old OS disks that remain, run:", command("status", "--details"))
             raise NodeFailed(f"cannot roll back {node.facts.vm_title}", "its previous OS disk no longer exists", cure)
         what = f"was rolled back to the OS that it ran until {format_time(old.replaced_at)}"
         return self._switch_os(node, partial(self._find_old_disk, old), what)

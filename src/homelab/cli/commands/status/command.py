@@ -1,17 +1,19 @@
 """`homelab status`: shows every node and its VM, and what a run would change. Read-only."""
 
 import argparse
+from collections.abc import Iterator
 
 from homelab import context, main
 from homelab.changes import setup_scripts
 from homelab.cli import run_history
 from homelab.cli.commands.status import latest_releases, old_disks
+from homelab.cli.commands.status.causes import Cause, Situation, find_causes
 from homelab.cli.commands.status.rows import (
     build_dropped_row,
     build_node_row,
     find_k3s_node,
 )
-from homelab.cli.commands.status.screen import print_table
+from homelab.cli.commands.status.screen import print_status
 from homelab.cli.commands.status.snapshot import StatusSnapshot, to_json
 from homelab.cli.commands.status.updates import find_updates
 from homelab.cli.common import App
@@ -48,21 +50,31 @@ def add_arguments(parser: CommandParser) -> None:
     parser.description = "Show the state of each VM and its k3s node, and what a run would change."
     parser.epilog = CHECK_EXIT_CODES
     add_shared_options(parser, "--node", takes_names=True)
+    parser.add_argument("--details", action="store_true", help="also list each backup, update and old OS disk")
 
 
 def run(args: argparse.Namespace, app: App) -> int:
-    """Show the status of the named nodes, or of all nodes."""
+    """Show the status of the named nodes, or of all nodes. Return 0 if a run would have nothing to do."""
+    report = app.report
     with app.use_config(read_request(args)) as config:
-        return _print_status(config, app.via, app.report, app.clock)
+        if destroyed.is_complete(locate_state_dir(config)):  # the API token may have been deleted too
+            why = "`homelab destroy` has deleted the VMs of this setup"
+            cure = run_hint("To start over, run:", command("init"))
+            return report.refuse_to_start([Problem("nothing to show", why, cure)])
+        status = _read_status(config, app.via, report, app.clock)
+    shown: set[str] = set()
+    if not report.is_json and (status.exit_code or not report.is_quiet):
+        print_status(status, report, shows_details=args.details)
+        shown = {cause.warning for cause in status.causes}
+    for warning in status.warnings:
+        if warning not in shown:
+            report.warn(warning)
+    if report.is_json:
+        report.say_json(to_json(status._replace(warnings=report.warnings)))
+    return status.exit_code
 
 
-def _print_status(config: Config, via: Via, report: Report, clock: Clock) -> int:
-    """Print the status. Return 0 if a run would have nothing to do and no problem to report, and 1 otherwise."""
-    if destroyed.is_complete(locate_state_dir(config)):  # the API token may have been deleted too
-        why = "`homelab destroy` has deleted the VMs of this setup"
-        return report.refuse_to_start(
-            [Problem("nothing to show", why, run_hint("To start over, run:", command("init")))]
-        )
+def _read_status(config: Config, via: Via, report: Report, clock: Clock) -> StatusSnapshot:
     wait_for_published = latest_releases.start_lookup(config, clock)
     with context.opened(config, via, report, clock, is_dry_run=True) as opened:
         k3s = K3sManager(opened)
@@ -86,20 +98,32 @@ def _print_status(config: Config, via: Via, report: Report, clock: Clock) -> int
     script_warnings = dict.fromkeys(setup_scripts.list_unreadable(plan))
     plan = plan._replace(warnings=(*plan.warnings, *script_warnings, *_warn_of_unconfirmed(plan)))
     newer = find_updates(plan, wait_for_published())._replace(setup_scripts=setup_scripts.list_outdated(plan))
-    sorted_rows = tuple(rows[number] for number in sorted(rows))
-    status = StatusSnapshot(sorted_rows, plan.k3s, plan.warnings, clock.now(), newer, vm_backups, cluster_backup)
-    status = status._replace(critical_nodes=roles.find_critical_hosts(plan.all_facts, plan.k3s))
-    status = status._replace(virtual_ip=virtual_ip, pending=change_messages.list_pending(plan))
-    status = status._replace(unfinished=report.result.unfinished)
-    for warning in status.warnings:
-        report.warn(warning)
-    if report.is_json:
-        report.say_json(to_json(status._replace(warnings=report.warnings)))
-    elif not report.is_quiet or status.exit_code:
-        print_table(status, report)
-        for line in run_history.describe_last_scheduled_run(config.file, clock.now()):
-            report.say(line)
-    return status.exit_code
+    status = StatusSnapshot(
+        rows=tuple(rows[number] for number in sorted(rows)),
+        k3s=plan.k3s,
+        warnings=plan.warnings,
+        now=clock.now(),
+        newer=newer,
+        backups=vm_backups,
+        cluster_backup=cluster_backup,
+        critical_nodes=roles.find_critical_hosts(plan.all_facts, plan.k3s),
+        virtual_ip=virtual_ip,
+        pending=change_messages.list_pending(plan),
+        unfinished=report.result.unfinished,
+        scheduled_run=run_history.read_last_scheduled_run(config.file),
+    )
+    servers = k3s.servers.known.servers if k3s.servers.known else ()
+    causes = find_causes(Situation(plan, opened.cluster, status.now, servers, status.unfinished, cluster_backup))
+    return status._replace(causes=[*causes, *_list_causes_outside_plan(status)])
+
+
+def _list_causes_outside_plan(status: StatusSnapshot) -> Iterator[Cause]:
+    """Yield the invalid blocks of `.env`, and the problems of the virtual IP unless an outage of k3s explains them."""
+    for row in status.rows:
+        if row.verdict is None:
+            yield Cause(f"{row.label}: {row.next_run}", join_hints(*(problem.cure for problem in row.problems)))
+    if status.virtual_ip and not status.k3s.problem:
+        yield from (Cause(f"Virtual IP: {text}", cure) for text, cure in status.virtual_ip.lines() if cure)
 
 
 def _warn_of_earlier_commands(context: Context) -> list[str]:

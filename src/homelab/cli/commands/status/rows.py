@@ -22,7 +22,9 @@ from homelab.model import (
 )
 from homelab.model.change import Change
 from homelab.model.settings import DroppedNode, Role
+from homelab.planning.downtime import start_hint
 from homelab.report import change_messages
+from homelab.state import vm_notes
 
 NOTHING_TO_DO = "nothing to do"
 NOT_READY = "not Ready"
@@ -66,6 +68,13 @@ class StatusRow(NamedTuple):
     """See NodeConfig.label."""
     alternative: str = ""
     """See NodePlan.advice."""
+    os_installed_at: float | None = None
+    start_hint: str = ""
+    """How to start a VM that is stopped on purpose."""
+
+    @property
+    def applicable_changes(self) -> list[Change]:
+        return [change for change in self.changes if change.is_applicable]
 
 
 def build_node_row(plan: NodePlan, k3s: K3sFacts, address: str) -> StatusRow:
@@ -96,6 +105,8 @@ def build_node_row(plan: NodePlan, k3s: K3sFacts, address: str) -> StatusRow:
         image_published_at=image.published_at if image else None,
         vm_created_at=(vm.config.created_at or None) if vm else None,
         changes=plan.changes,
+        os_installed_at=vm_notes.read(vm.config).installed_at if vm else None,
+        start_hint=start_hint([node]) if node.is_stopped_on_purpose else "",
     )
 
 

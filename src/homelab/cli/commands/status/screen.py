@@ -1,12 +1,11 @@
 """Prints the status for a person."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
-from homelab.cli.commands.status import old_disks
 from homelab.cli.commands.status.rows import NOT_READY, NOTHING_TO_DO, StatusRow
 from homelab.cli.commands.status.snapshot import StatusSnapshot
-from homelab.cli.commands.status.updates import describe_updates
-from homelab.errors import run_hint
+from homelab.cli.commands.status.summary import Topic, list_topics, shorten_release
+from homelab.errors import join_hints
 from homelab.model import (
     GIB,
     MIB,
@@ -14,8 +13,6 @@ from homelab.model import (
     Verdict,
 )
 from homelab.model.change import Approval
-from homelab.model.unfinished import BLOCKS_RUNS
-from homelab.operations import backup_status
 from homelab.report import Report, change_messages
 from homelab.report.plan_messages import K3S_NOT_CONFIGURED, configure_cluster_cure
 from homelab.runtime.durations import format_rough_duration
@@ -23,10 +20,46 @@ from homelab.runtime.durations import format_rough_duration
 HEADER = ("NODE", "VM", "ADDRESS", "CPU", "MEMORY", "K3S", "OS AGE", "STATE")
 OPTIONAL_COLUMNS = ("OS AGE", "CPU", "MEMORY")
 """The columns that are dropped, in this order, if the terminal is too narrow."""
+LABEL_WIDTH = 12
 
 
-def print_table(status: StatusSnapshot, report: Report) -> None:
-    """Print the table of nodes, and below it what a run would do."""
+def print_status(status: StatusSnapshot, report: Report, *, shows_details: bool) -> None:
+    """Print what is wrong, the table of VMs, their pending changes and the summary."""
+    for cause in status.causes:
+        report.print_row((cause.text, "bold"))
+        report.say_cure(cause.cure)
+    if status.causes:
+        report.say("")
+    _print_table(status, report)
+    report.say("")
+    remarks = list(_list_remarks(status)) if status.allows_advice else []
+    for text, cure in remarks:
+        report.print_row((text, ""))
+        report.say_cure(cure)
+    if remarks:
+        report.say("")
+    _print_topics(list_topics(status), report, shows_details=shows_details)
+
+
+def _print_topics(topics: Sequence[Topic], report: Report, *, shows_details: bool) -> None:
+    """Print each topic with its command in a column, or on the next line if the terminal is too narrow."""
+    indent = " " * LABEL_WIDTH
+    width = max((len(topic.text) + 2 for topic in topics if topic.command), default=0)
+    for topic in topics:
+        label = (topic.label.ljust(LABEL_WIDTH), "bold")
+        if topic.command and LABEL_WIDTH + width + len(topic.command) <= report.columns:
+            report.print_row(label, (topic.text.ljust(width), ""), (topic.command, "cyan"))
+        else:
+            report.print_row(label, (topic.text, ""))
+            if topic.command:
+                report.say_verbatim(indent + topic.command)
+        if shows_details:
+            report.say_cure(topic.details)
+    if not shows_details and any(topic.details for topic in topics):
+        report.print_row(("Add --details to see more.", "dim"))
+
+
+def _print_table(status: StatusSnapshot, report: Report) -> None:
     table = [HEADER, *(format_cells(row, status.k3s, status.now) for row in status.rows)]
     for dispensable in OPTIONAL_COLUMNS:
         if sum(_column_widths(table)) + 2 * len(table[0]) - 2 > report.columns:
@@ -37,40 +70,6 @@ def print_table(status: StatusSnapshot, report: Report) -> None:
     for line, style in zip(table, styles, strict=True):
         *leading_cells, state = (f"{text:<{width}}  " for text, width in zip(line, widths, strict=True))
         report.say_row(*((text, "bold" if line is table[0] else "") for text in leading_cells), (state.rstrip(), style))
-    report.say("")
-    for work in status.unfinished:
-        _print_with_cures(report, "Unfinished: ", work.what, [work.cure])
-    if any(work.kind in BLOCKS_RUNS for work in status.unfinished):
-        return  # all other advice would be refused
-    for nodes, text, cures in list_next_steps(status):
-        if not (status.unfinished and text == NOTHING_TO_DO):
-            _print_with_cures(report, f"{', '.join(nodes)}: ", text, cures)
-    for outcome in status.pending:
-        _print_with_cures(report, "", str(outcome), [outcome.cure])
-    for row in status.rows:
-        for text, cure in old_disks.describe(row.old_systems, row.vm or "", status.now):
-            _print_with_cures(report, "", text, [cure])
-    if status.critical_nodes:
-        report.say(f"The k3s cluster stops if Proxmox node {' or '.join(status.critical_nodes)} fails.")
-    for text, cure in status.virtual_ip.lines() if status.virtual_ip else ():
-        _print_with_cures(report, "Virtual IP: ", text, [cure] if cure else [])
-    if status.cluster_backup:
-        text, backup_command = status.cluster_backup.finding(status.now)
-        cure = run_hint("To create one, run:", backup_command) if backup_command else ""
-        _print_with_cures(report, "Cluster backup: ", text, [cure])
-    suggests_job = status.cluster_backup is None
-    if status.backups:
-        text, cure = backup_status.describe(status.backups, status.now, suggests_job=suggests_job)
-        _print_with_cures(report, "VM backups: ", text, [cure])
-    for hint in () if status.unfinished else describe_updates(status.newer):
-        report.say_cure(hint, indent="")
-
-
-def _print_with_cures(report: Report, label: str, text: str, cures: Sequence[str]) -> None:
-    """Print the text with wrapping, and the cures below it."""
-    report.say_row((f"{label}{text}", ""))
-    for cure in cures:
-        report.say_cure(cure)
 
 
 def _column_widths(table: Sequence[Sequence[str]]) -> list[int]:
@@ -88,8 +87,8 @@ def format_cells(row: StatusRow, k3s: K3sFacts, now: float) -> tuple[str, ...]:
         row.address or no_vm,
         f"{row.cores or no_vm:>{len('CPU')}}",
         f"{_format_gib(row.memory_mib) or no_vm:>{len('memory')}}",
-        " ".join(filter(None, (row.role and row.role.value, row.k3s_version))) or no_k3s,
-        format_image_age(row, now) or no_vm,
+        " ".join(filter(None, (row.role and row.role.value, shorten_release(row.k3s_version or "")))) or no_k3s,
+        no_vm if row.os_installed_at is None else format_rough_duration(now - row.os_installed_at),
         row.state
         if row.not_ready_since is None
         else _with_not_ready(row.state, format_rough_duration(now - row.not_ready_since)),
@@ -105,34 +104,26 @@ def _with_not_ready(state: str, elapsed: str) -> str:
     return f"{state} {elapsed}" if state.startswith(NOT_READY) else f"{state}, {NOT_READY} {elapsed}"
 
 
-def format_image_age(row: StatusRow, now: float) -> str:
-    """Return the age of the VM's image.
-
-    If the VM's notes do not record it, return `>` and the age of the VM. Return an empty string if both are unknown.
-    """
-    if row.image_published_at is not None:
-        return format_rough_duration(now - row.image_published_at)
-    return f">{format_rough_duration(now - row.vm_created_at)}" if row.vm_created_at is not None else ""
-
-
 def _row_style(row: StatusRow) -> str:
     if row.is_in_desired_state:
         return "green"
     return "bold red" if row.problems else "yellow"
 
 
-def list_next_steps(status: StatusSnapshot) -> list[tuple[list[str], str, tuple[str, ...]]]:
-    """Return (nodes, what a run would do, cures) tuples. Nodes with the same text and cures are merged."""
-    nodes_by_step: dict[tuple[str, tuple[str, ...]], list[str]] = {}
+def _list_remarks(status: StatusSnapshot) -> Iterator[tuple[str, str]]:
+    """Yield a text and a cure for what is no fault: pending changes, VMs that are off by choice, or no cluster."""
+    explained = {label for cause in status.causes for label in cause.vms}
+    labels_by_remark: dict[tuple[str, str], list[str]] = {}
     for row in status.rows:
-        notes = change_messages.list_notes(change for change in row.changes if change.is_applicable)
-        commands = (change.cure for change in row.changes if change.approval is Approval.INTERACTIVE)
-        hints = (*(problem.cure for problem in row.problems), row.alternative, *notes, *commands)
-        cures = tuple(dict.fromkeys(filter(None, hints)))
-        nodes_by_step.setdefault((row.next_run, cures), []).append(row.label or row.node)
-    steps = [(nodes, text, cures) for (text, cures), nodes in nodes_by_step.items()]
-    if problem := status.k3s.problem:
-        steps.append((["k3s"], str(problem), (problem.cure,)))
-    elif not status.k3s.is_wanted:
-        steps.append((["k3s"], K3S_NOT_CONFIGURED, (configure_cluster_cure(status.k3s),)))
-    return steps
+        if changes := row.applicable_changes:
+            commands = dict.fromkeys(change.cure for change in changes if change.approval is Approval.INTERACTIVE)
+            text = f"a run would {change_messages.describe_with_impact(changes)}"
+            cure = join_hints(*change_messages.list_notes(changes), *commands)
+            labels_by_remark.setdefault((text, cure), []).append(row.label)
+        elif row.is_in_desired_state and row.next_run != NOTHING_TO_DO and row.label not in explained:
+            labels_by_remark.setdefault((row.next_run, row.start_hint), []).append(row.label)
+    for (text, cure), labels in labels_by_remark.items():
+        yield f"{', '.join(labels)}: {text}", cure
+    yield from ((str(outcome), outcome.cure) for outcome in status.pending)
+    if not status.k3s.is_wanted:
+        yield f"k3s: {K3S_NOT_CONFIGURED}", configure_cluster_cure(status.k3s)

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from homelab.cli.commands.status.causes import Cause
 from homelab.cli.commands.status.old_disks import KeptDisk
 from homelab.cli.commands.status.rows import StatusRow
 from homelab.cli.commands.status.updates import AvailableUpdates
@@ -16,6 +17,7 @@ from homelab.operations import backup, backup_status
 from homelab.operations.backup_status import VmBackupStatus
 from homelab.report.json_output import changes_to_json, problem_to_json, unfinished_to_json
 from homelab.runtime.invocation import command
+from homelab.state.last_scheduled_run import ScheduledRun
 from homelab.state.vm_notes import format_time
 from homelab.vm_manager.virtual_ip import summary as virtual_ip_summary
 
@@ -36,6 +38,13 @@ class StatusSnapshot(NamedTuple):
     pending: Sequence[Outcome] = ()
     """The changes that a run would not apply."""
     unfinished: Sequence[UnfinishedWork] = ()
+    causes: Sequence[Cause] = ()
+    scheduled_run: ScheduledRun | None = None
+
+    @property
+    def allows_advice(self) -> bool:
+        """Whether anything other than the cures of the causes may be suggested."""
+        return not any(cause.is_exclusive for cause in self.causes)
 
     @property
     def exit_code(self) -> ExitCode:
@@ -90,6 +99,7 @@ def _row_as_json(row: StatusRow) -> dict[str, object]:
         "not_ready_since": _format_optional_time(row.not_ready_since),
         "image_published_at": _format_optional_time(row.image_published_at),
         "vm_created_at": _format_optional_time(row.vm_created_at),
+        "os_installed_at": _format_optional_time(row.os_installed_at),
         "old_systems": [_disk_as_json(disk) for disk in row.old_systems],
         "changes": changes_to_json(row.changes),
     }

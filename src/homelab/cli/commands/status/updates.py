@@ -5,15 +5,13 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from homelab.cli.commands.status.latest_releases import LatestReleases
-from homelab.errors import HomelabError, run_hint
+from homelab.errors import HomelabError
 from homelab.k3s_manager.cluster.versions import find_available_upgrades
 from homelab.model import (
     DAY_S,
     Plan,
 )
 from homelab.model.plan import VmChange
-from homelab.report.text import count_of
-from homelab.runtime.invocation import command
 
 
 class AvailableUpdates(NamedTuple):
@@ -42,17 +40,3 @@ def find_updates(plan: Plan, published: LatestReleases) -> AvailableUpdates:
             if days > 0 and not published.image.sha256.startswith(current_image.sha256):
                 images[node.config.vm_name] = days
     return AvailableUpdates(k3s, images)
-
-
-def describe_updates(newer: AvailableUpdates) -> list[str]:
-    """Describe newer k3s releases and newer images, each with the command that applies it."""
-    hints = []
-    if newer.k3s:
-        release, *later = newer.k3s
-        also = f" (and after that {', '.join(later)})" if later else ""
-        hints.append(run_hint(f"k3s {release} is available{also}. To upgrade, run:", command(newer.k3s[release])))
-    if newer.images:
-        age = f"{'up to ' if len(newer.images) > 1 else ''}{count_of(max(newer.images.values()), 'day')} newer"
-        text = f"A newer Ubuntu image is available for {', '.join(newer.images)} ({age}). To install it, run:"
-        hints.append(run_hint(text, command("renew")))
-    return hints

@@ -1,0 +1,254 @@
+"""Chooses what `status` says first: each cause once, without the symptoms that follow from it. Pure."""
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from homelab.config.files import format_for_shell
+from homelab.context.quorum import find_quorum_problem
+from homelab.errors import Problem, join_hints, run_hint
+from homelab.health_checker.diagnosis import SYMPTOM
+from homelab.health_checker.unfinished import find_cause_of_outage
+from homelab.k3s_manager.backup.retention import identity_hint
+from homelab.model import Action, ClusterStatus, KnownServer, NodeFacts, NodePlan, Plan, Verdict, strip_name_prefix
+from homelab.model.unfinished import BLOCKS_RUNS, UnfinishedWork
+from homelab.operations.backup import ClusterBackupStatus
+from homelab.planning.downtime import is_server, start_hint
+from homelab.planning.lost_servers import list_lost_servers
+from homelab.runtime.durations import format_rough_duration
+from homelab.runtime.invocation import command
+
+HINT_START = re.compile(r"\n(?! )")
+"""A hint is a sentence with the indented commands below it."""
+
+
+class Situation(NamedTuple):
+    """What the causes are chosen from."""
+
+    plan: Plan
+    proxmox: ClusterStatus | None
+    now: float
+    servers: Sequence[KnownServer] = ()
+    """The k3s servers that earlier runs have seen."""
+    unfinished: Sequence[UnfinishedWork] = ()
+    backup: ClusterBackupStatus | None = None
+
+
+class Cause(NamedTuple):
+    """Something that is wrong, and what to do about it."""
+
+    text: str
+    cure: str = ""
+    """Empty if the cure of the next cause also cures this one."""
+    vms: tuple[str, ...] = ()
+    """The labels of the VMs whose state this explains."""
+    is_exclusive: bool = False
+    """Any other advice would be refused or do harm until this is cured."""
+    warning: str = ""
+    """The warning of the plan that says the same."""
+
+
+def find_causes(situation: Situation) -> list[Cause]:
+    """Return what is wrong, starting with what has to be cured first."""
+    plan = situation.plan
+    situation = situation._replace(servers=_without_removed(situation.servers, plan))
+    unfinished = [Cause(f"Unfinished: {work.what}.", work.cure) for work in situation.unfinished]
+    is_blocked = any(work.kind in BLOCKS_RUNS for work in situation.unfinished)
+    if is_blocked or (plan.k3s.problem and find_cause_of_outage(situation.unfinished)):
+        return [cause._replace(is_exclusive=True) for cause in unfinished]
+    if plan.k3s.problem and (loss := _describe_loss(situation)):
+        return [*_describe_quorum(situation), loss]
+
+    outage, servers = _describe_outage(situation, plan.k3s.problem) if plan.k3s.problem else ([], [])
+    excluded = [NodePlan(node, Action.NOTHING, node.reason) for node in plan.others]
+    vms = [vm for vm in (*plan.nodes, *excluded) if vm.facts in servers or _needs_attention(vm)]
+    hosts = list(_describe_offline_hosts(situation, vms))
+    quorum = list(_describe_quorum(situation))
+    if hosts and situation.proxmox and not situation.proxmox.is_quorate:
+        quorum = [cause._replace(cure="") for cause in quorum]
+    causes = [*outage, *quorum, *hosts]
+    explained = {label for cause in causes for label in cause.vms}
+    remaining = [vm for vm in vms if vm.label not in explained and not (unfinished and _is_interrupted(vm))]
+    return [*causes, *_describe_vms(remaining, plan), *unfinished]
+
+
+def _needs_attention(vm: NodePlan) -> bool:
+    is_joining = vm.action is Action.KEEP and vm.facts.verdict is Verdict.JOINING
+    return vm.is_write or vm.problem is not None or is_joining
+
+
+def _is_interrupted(vm: NodePlan) -> bool:
+    """Return whether the list of unfinished work explains the VM's state."""
+    node = vm.facts
+    is_restarting = node.downtime is not None and not node.downtime.is_stop
+    return vm.problem is None and (node.verdict is Verdict.UNFINISHED or node.past.is_due or is_restarting)
+
+
+# --- the k3s cluster --------------------------------------------------------------------------------------------------
+
+
+def _without_removed(servers: Sequence[KnownServer], plan: Plan) -> list[KnownServer]:
+    """Leave out the servers that were deleted on purpose. They are remembered while `.env` lists their addresses."""
+    absent = (node.config for node in plan.all_facts if node.verdict is Verdict.ABSENT)
+    removed = {block.vm_name for block in absent if not block.is_enabled}
+    return [server for server in servers if server.name not in removed]
+
+
+def _list_servers(situation: Situation) -> list[NodeFacts]:
+    names = {server.name for server in situation.servers}
+    plan = situation.plan
+    return [node for node in plan.all_facts if node.config.vm_name in names or is_server(node, plan.k3s)]
+
+
+def _describe_loss(situation: Situation) -> Cause | None:
+    """Return the cause if so many servers are lost that starting the others cannot bring the cluster back."""
+    lost = list_lost_servers(situation.servers, situation.plan.all_facts)
+    total = len(situation.servers)
+    if not lost or 2 * len(lost) < total or (total == 1 and situation.plan.is_k3s_started):
+        return None
+    fate = "replaced or restored in Proxmox" if any(node.vm for node in lost) else "deleted from Proxmox"
+    if len(lost) < total:
+        text = f"etcd has lost its quorum: {len(lost)} of its {total} server VMs {_was(lost)} {fate}."
+    else:
+        subject = "its only server VM" if total == 1 else f"all {total} of its server VMs"
+        text = f"The cluster is gone: {subject} {_was(lost)} {fate}."
+    survivors = [node for node in _list_servers(situation) if node not in lost and node.vm and node.vm.is_running]
+    return Cause(text, _suggest_restore(situation, survivors), is_exclusive=True)
+
+
+def _suggest_restore(situation: Situation, survivors: Sequence[NodeFacts]) -> str:
+    backup = situation.backup
+    hints = [
+        run_hint(f"First shut down {node.config.vm_name}. On {node.found.node}, run:", f"qm shutdown {node.found.vmid}")
+        for node in survivors
+    ]
+    doubt = f"Not all backups could be checked: {backup.doubt}." if backup and backup.doubt else ""
+    if backup is None or backup.file is None:
+        restore = run_hint("To restore the cluster from a backup that you have, run:", command("restore", "FILE"))
+        forget = run_hint("To give the cluster up instead, run:", command("forget-cluster"))
+        return join_hints(doubt or "No backup was found on this machine.", *hints, restore, forget)
+    age = format_rough_duration(situation.now - backup.file.made_at)
+    path = backup.file.path
+    restore = command("restore", format_for_shell(path) if doubt else "latest", *identity_hint(path))
+    return join_hints(doubt, *hints, run_hint(f"To restore the cluster from the backup of {age} ago, run:", restore))
+
+
+def _describe_outage(situation: Situation, problem: Problem) -> tuple[list[Cause], list[NodeFacts]]:
+    """Return why k3s does not respond, and the servers whose own causes have to follow."""
+    plan = situation.plan
+    if plan.k3s.is_stopped_on_purpose:
+        stopped = (vm.facts for vm in plan.nodes if not vm.problem)
+        return [Cause(f"The cluster is off: {problem.why}.", problem.cure, _labels(stopped))], []
+    servers = _list_servers(situation)
+    if plan.k3s.is_diagnosed:
+        hung = (node for node in servers if node.is_hung)
+        return [Cause(f"The cluster is down: {problem.why}.", problem.cure, _labels(hung))], []
+    total = max(len(servers), len(situation.servers))
+    if total == 0 and all(node.verdict is Verdict.ABSENT for node in plan.all_facts):
+        restore = run_hint("If they were its servers, restore a backup:", command("restore", "FILE"))
+        cure = join_hints(restore, f"If the servers are other machines: {problem.why}.", problem.cure)
+        return [Cause("The cluster does not respond, and none of the VMs in .env exists.", cure)], []
+    down = [node for node in servers if _is_unavailable(situation, node)]
+    if not down or 2 * len(down) < total:
+        return [Cause(f"k3s: {problem}", "" if plan.is_k3s_started else problem.cure)], []
+    if total == 1:
+        return [Cause("The cluster is down, because its only server is unavailable.")], down
+    return [Cause(f"The cluster is down: etcd has no quorum without {len(down)} of its {total} servers.")], down
+
+
+def _is_unavailable(situation: Situation, node: NodeFacts) -> bool:
+    """Return whether the VM is known to be down. One on a host that only this machine cannot reach may be running."""
+    if node.vm:
+        return node.is_hung or not node.vm.is_running
+    return node.verdict is Verdict.ABSENT or _find_offline_host(situation, node) != ""
+
+
+# --- Proxmox ----------------------------------------------------------------------------------------------------------
+
+
+def _find_offline_host(situation: Situation, node: NodeFacts) -> str:
+    host = node.name if node.verdict is Verdict.UNREACHABLE else node.unreachable_host
+    return host if situation.proxmox and host in situation.proxmox.offline_names else ""
+
+
+def _describe_offline_hosts(situation: Situation, vms: Sequence[NodePlan]) -> Iterator[Cause]:
+    nodes = [vm.facts for vm in vms if _find_offline_host(situation, vm.facts)]
+    if hosts := sorted({_find_offline_host(situation, node) for node in nodes}):
+        subject = f"node {hosts[0]} is" if len(hosts) == 1 else f"nodes {', '.join(hosts)} are"
+        cure = _merge_cures(node.cure or f"Power on {_find_offline_host(situation, node)}." for node in nodes)
+        yield Cause(f"Proxmox {subject} offline.", cure, _labels(nodes))
+
+
+def _describe_quorum(situation: Situation) -> Iterator[Cause]:
+    if situation.proxmox is None:
+        return
+    enabled = (vm.facts for vm in situation.plan.nodes if vm.config.is_enabled)
+    nodes = [node for node in enabled if node.verdict is not Verdict.UNREACHABLE]
+    for problem in dict.fromkeys(find_quorum_problem(situation.proxmox, node.name) for node in nodes):
+        if problem:
+            blocked = _labels(node for node in nodes if node.cure == problem.cure)
+            text = re.sub("^the ", "The ", f"{problem}.")
+            yield Cause(text, problem.cure, blocked, warning=join_hints(str(problem), problem.cure))
+
+
+# --- single VMs -------------------------------------------------------------------------------------------------------
+
+
+def _describe_vms(vms: Sequence[NodePlan], plan: Plan) -> Iterator[Cause]:
+    """Yield the causes of these VMs. Those that have the same one share it."""
+    startable = []
+    groups: dict[tuple[str, str], list[NodeFacts]] = {}
+    for vm in vms:
+        if _can_be_started(vm):
+            startable.append(vm.facts)
+        elif finding := _describe_vm(vm, plan):
+            groups.setdefault(finding, []).append(vm.facts)
+    if startable:
+        states = " or ".join(dict.fromkeys(node.verdict.value for node in startable))
+        text = f"{_names(startable)} {'is' if len(startable) == 1 else 'are'} {states}."
+        yield Cause(text, start_hint(startable), _labels(startable))
+    for (text, cure), nodes in groups.items():
+        yield Cause(f"{', '.join(_labels(nodes))}: {text}", cure, _labels(nodes))
+
+
+def _can_be_started(vm: NodePlan) -> bool:
+    node = vm.facts
+    lacks_disk = any(guard.is_missing_disk for guard in node.guards)
+    is_broken = lacks_disk or node.has_stale_etcd_data or node.power.start_failure is not None
+    return node.is_down and not is_broken and (vm.is_write or vm.problem is None)
+
+
+def _describe_vm(vm: NodePlan, plan: Plan) -> tuple[str, str] | None:
+    """Return what is wrong with the VM and its cure, or None if the VM only waits for a cluster."""
+    node = vm.facts
+    if node.verdict in (Verdict.UNKNOWN, Verdict.UNREACHABLE):
+        return node.reason, node.cure
+    if vm.problem:
+        text = "; ".join(strip_name_prefix(str(problem), vm.label) for problem in vm.problems)
+        return text, _merge_cures(problem.cure for problem in vm.problems)
+    if node.is_hung:
+        return f"the VM is {SYMPTOM}.", node.cure
+    if not (plan.k3s.is_known or node.is_down):
+        return None
+    run = command("run", node.config.vm_name)
+    if vm.action is Action.CREATE:
+        return "the VM does not exist.", run_hint("To see how it would be created, run:", command("plan"))
+    return f"{vm.reason}.", run_hint(f"To {'rebuild' if vm.action is Action.REPLACE else 'repair'} it, run:", run)
+
+
+def _merge_cures(cures: Iterable[str]) -> str:
+    """Join the cures. A hint that several have is given once, where it occurs last."""
+    hints = [hint for cure in cures for hint in HINT_START.split(cure)]
+    return join_hints(*(hint for position, hint in enumerate(hints) if hint not in hints[position + 1 :]))
+
+
+def _labels(nodes: Iterable[NodeFacts]) -> tuple[str, ...]:
+    return tuple(node.label for node in nodes)
+
+
+def _names(nodes: Iterable[NodeFacts]) -> str:
+    return ", ".join(node.config.vm_name for node in nodes)
+
+
+def _was(nodes: Sequence[NodeFacts]) -> str:
+    return "was" if len(nodes) == 1 else "were"

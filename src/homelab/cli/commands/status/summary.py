@@ -1,0 +1,149 @@
+"""Sums up the cluster, its backups, updates and old disks in one line each. Pure."""
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from homelab.cli import run_history
+from homelab.cli.commands.status import old_disks
+from homelab.cli.commands.status.rows import ACTION_DESCRIPTIONS, NOTHING_TO_DO
+from homelab.cli.commands.status.snapshot import StatusSnapshot
+from homelab.config.files import format_for_shell
+from homelab.errors import ExitCode, join_hints
+from homelab.model.settings import Role
+from homelab.model.sizes import parse_size
+from homelab.operations import backup_status
+from homelab.planning.values import format_gib
+from homelab.report.plan_messages import ACTION_VERBS
+from homelab.report.text import count_of
+from homelab.runtime.durations import format_rough_duration
+from homelab.runtime.invocation import command
+
+
+class Topic(NamedTuple):
+    """One line below the table."""
+
+    label: str
+    text: str
+    command: str = ""
+    """What the user may want to run about it."""
+    details: str = ""
+    """What --details adds, written like a cure."""
+
+
+def list_topics(status: StatusSnapshot) -> list[Topic]:
+    """Return the topics that apply. Maintenance is suggested only while nothing would make it refuse."""
+    maintenance = [*_updates(status), *_old_disks(status)]
+    if status.causes or not all(node.is_ready and node.stopped_at is None for node in status.k3s.nodes):
+        maintenance = [topic._replace(command="") for topic in maintenance]
+    topics = [*_cluster(status), *_plan(status), *_virtual_ip(status), *_backups(status), *_volumes(status)]
+    topics += [*maintenance, *_schedule(status)]
+    return topics if status.allows_advice else [topic._replace(command="") for topic in topics]
+
+
+def shorten_release(release: str) -> str:
+    """Return a k3s release without the suffix that nearly all of them have."""
+    return release.removesuffix("+k3s1")
+
+
+def _cluster(status: StatusSnapshot) -> Iterator[Topic]:
+    k3s = status.k3s
+    if k3s.problem:
+        yield Topic("Cluster", "does not respond", details=k3s.problem.why)
+    if not k3s.is_known:
+        return
+    ready = sum(node.is_ready and not node.awaits_cni and node.stopped_at is None for node in k3s.nodes)
+    is_healthy = ready == len(k3s.nodes) and k3s.healthy_voters == k3s.voters and not status.causes
+    text = "healthy" if is_healthy else f"{ready} of {count_of(len(k3s.nodes), 'node')} Ready"
+    if status.critical_nodes:
+        text += f"; stops if Proxmox node {' or '.join(status.critical_nodes)} fails"
+    elif len(k3s.voters) > 1 and not all(map(k3s.has_quorum_while_off, k3s.voters)):
+        text += f"; stops if {'a' if is_healthy else 'one more'} server fails"
+    elif is_healthy and len(k3s.voters) > 1:
+        are_hosts_known = sum(row.role is Role.SERVER for row in status.rows) == len(k3s.voters)
+        text += f"; survives the loss of one {'host' if are_hosts_known else 'server'}"
+    yield Topic("Cluster", text)
+
+
+def _plan(status: StatusSnapshot) -> Iterator[Topic]:
+    writes = [row for row in status.rows if row.action in ACTION_DESCRIPTIONS]
+    if writes and status.allows_advice:
+        names_by_verb: dict[str, list[str]] = {}
+        for row in writes:
+            names_by_verb.setdefault(ACTION_VERBS.get(row.action, row.action.value), []).append(row.vm or row.label)
+        work = (f"{verb} {count_of(len(vms), 'VM') if vms[1:] else vms[0]}" for verb, vms in names_by_verb.items())
+        details = join_hints(*(join_hints(f"{row.label}: {row.next_run}", row.alternative) for row in writes))
+        yield Topic("Plan", f"a run would {' and '.join(work)}", command("plan"), details)
+    elif status.exit_code is ExitCode.OK and not any(row.applicable_changes for row in status.rows):
+        yield Topic("Plan", NOTHING_TO_DO)
+
+
+def _virtual_ip(status: StatusSnapshot) -> Iterator[Topic]:
+    for text, cure in status.virtual_ip.lines() if status.virtual_ip else ():
+        if not cure:  # the others are causes
+            yield Topic("Virtual IP", text)
+
+
+def _backups(status: StatusSnapshot) -> Iterator[Topic]:
+    backup = status.cluster_backup
+    if backup is None:
+        return
+    if backup.file:
+        text = f"{format_rough_duration(status.now - backup.file.made_at)} ago{', or later' if backup.doubt else ''}"
+    else:
+        text = "unknown" if backup.doubt else "none"
+    finding, backup_command = backup.finding(status.now)
+    yield Topic("Backups", text, backup_command if status.k3s.is_known else "", f"Cluster backup: {finding}")
+
+
+def _volumes(status: StatusSnapshot) -> Iterator[Topic]:
+    vms = status.backups
+    if not vms:
+        return
+    times = [vm.last.saved_at for vm in vms if vm.last.saved_at is not None]
+    uncovered = sum(vm.jobs == () for vm in vms)
+    parts = []
+    if times:
+        share = "" if len(times) == len(vms) else f"{len(times)} of {len(vms)} VMs "
+        parts.append(f"{share}backed up {format_rough_duration(status.now - min(times))} ago")
+    elif any(vm.last.doubt for vm in vms):
+        parts.append("last backup unknown")
+    elif uncovered < len(vms):
+        parts.append("not backed up yet")
+    if uncovered:
+        parts.append("no Proxmox backup job" + ("" if uncovered == len(vms) else f" for {count_of(uncovered, 'VM')}"))
+    text, cure = backup_status.describe(vms, status.now)
+    yield Topic("Volumes", "; ".join(parts), details=join_hints(f"VM backups: {text}", cure))
+
+
+def _updates(status: StatusSnapshot) -> Iterator[Topic]:
+    newer = status.newer
+    if newer.k3s:
+        release, *later = newer.k3s
+        details = f"After that: {', '.join(later)}" if later else ""
+        yield Topic("Updates", f"k3s {shorten_release(release)}", command(newer.k3s[release]), details)
+    if newer.images:
+        ages = (
+            f"The latest image is {count_of(days, 'day')} newer than that of {vm}." for vm, days in newer.images.items()
+        )
+        text = f"Ubuntu for {count_of(len(newer.images), 'VM')}"
+        yield Topic("" if newer.k3s else "Updates", text, command("renew"), join_hints(*ages))
+
+
+def _old_disks(status: StatusSnapshot) -> Iterator[Topic]:
+    disks = [disk for row in status.rows for disk in row.old_systems]
+    if not disks:
+        return
+    sizes = [parse_size(disk.size) for disk in disks if disk.size != "?"]
+    total = f", {format_gib(sum(sizes))}" if len(sizes) == len(disks) else ""
+    descriptions = (
+        pair for row in status.rows for pair in old_disks.describe(row.old_systems, row.vm or "", status.now)
+    )
+    details = join_hints(*(join_hints(text, cure) for text, cure in descriptions))
+    yield Topic("Old disks", f"{len(disks)}{total}", command("prune"), details)
+
+
+def _schedule(status: StatusSnapshot) -> Iterator[Topic]:
+    if run := status.scheduled_run:
+        show = "" if run.exit_code == ExitCode.OK else command("schedule", "--show")
+        log = f"Log: {format_for_shell(run.log)}" if run.log else ""
+        yield Topic("Schedule", f"last run {run_history.describe_result(run, status.now)}", show, log)

@@ -1,0 +1,105 @@
+"""Which cause `status` names first, and which commands it suggests."""
+
+import re
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from homelab.cli.commands.status.causes import Situation, find_causes
+from homelab.clients.proxmox.errors import NO_QUORUM
+from homelab.errors import Problem
+from homelab.model import ClusterStatus, Facts, K3sFacts, KnownServer, ProxmoxHost, Verdict
+from homelab.model.unfinished import UnfinishedWork, WorkKind
+from homelab.operations.backup import ClusterBackupStatus
+from homelab.planning import planner
+from homelab.runtime.invocation import TYPED_AS
+from unit.builders import NOW, config, node_config, node_facts, stopped, vm
+
+UP = K3sFacts(is_wanted=True)
+DOWN = UP._replace(problem=Problem("cannot query k3s", "connection refused", "Run:\n  journalctl"))
+OFF = UP._replace(problem=Problem("", "it is stopped", "Run:\n  homelab start --all"), is_stopped_on_purpose=True)
+HUNG = UP._replace(problem=Problem("", "its server hangs", "Run:\n  homelab restart"), is_diagnosed=True)
+
+
+def uuid_of(number):
+    return f"00000000-0000-4000-8000-{number:012}"
+
+
+def observed(number, state):
+    identity = {"smbios1": f"uuid={uuid_of(99 if state == 'recreated' else number)}"}
+    running = node_facts(Verdict.HEALTHY, vm(identity, node=f"pve{number}", vmid=number), number=number)
+    absent = node_facts(Verdict.ABSENT, number=number)
+    unreachable = node_facts(Verdict.UNREACHABLE, number=number, cure="Run:\n  ping")
+    return {
+        "ok": running,
+        "recreated": running,
+        "hung": running._replace(verdict=Verdict.JOINING, is_hung=True, cure=HUNG.problem.cure),
+        "stopped": stopped(number, identity),
+        "kept": stopped(number, {**identity, "tags": "homelab;homelab-keep"}),
+        "blocked": stopped(number, identity)._replace(verdict=Verdict.UNKNOWN, cure=NO_QUORUM.cure),
+        "gone": absent,
+        "removed": absent._replace(config=node_config(number, is_enabled=False)),
+        "offline": unreachable,
+        "unreachable": unreachable,
+    }[state]
+
+
+def situation(states, k3s, *, servers=3, is_quorate=True, backup="b.tar.gz", work=None):
+    """Return the situation of VMs in these states, of which the first ones are servers."""
+    numbered = list(enumerate(states.split(), start=1))
+    nodes = tuple(observed(number, state) for number, state in numbered)
+    known = [KnownServer(node.config.vm_name, uuid_of(node.config.number), ()) for node in nodes[:servers]]
+    hosts = tuple(ProxmoxHost(f"pve{number}", "", state != "offline", is_local=False) for number, state in numbered)
+    facts = Facts(nodes, k3s._replace(known_servers=tuple(server.uuid for server in known)))
+    file = SimpleNamespace(path=Path(backup), made_at=NOW - 120) if backup else None
+    return Situation(
+        planner.plan(config(*(node.config for node in nodes)), facts),
+        ClusterStatus(hosts, is_quorate),
+        NOW,
+        known,
+        [UnfinishedWork(work, "the work", "homelab resume")] if work else [],
+        ClusterBackupStatus(Path(), file),
+    )
+
+
+@pytest.mark.parametrize(
+    ("states", "k3s", "options", "texts", "commands"),
+    [
+        ("ok ok ok", UP, {}, [], []),
+        ("ok ok kept", UP, {}, [], []),
+        ("ok ok stopped", UP, {}, ["k3s-vm-pve3 is stopped"], ["start k3s-vm-pve3"]),
+        ("ok ok gone", UP, {}, ["does not exist"], ["plan"]),
+        ("ok ok hung", UP, {}, ["appears to hang"], ["restart"]),
+        ("ok ok offline", UP, {}, ["pve3 is offline"], ["ping"]),
+        ("ok ok blocked", UP, {"is_quorate": False}, ["no quorum"], ["pvecm status", "pvecm expected 1"]),
+        ("ok ok ok", DOWN, {}, ["connection refused"], ["journalctl"]),
+        ("ok ok gone", DOWN, {}, ["connection refused"], ["journalctl"]),
+        ("gone gone gone", DOWN, {}, ["cluster is gone"], ["restore latest"]),
+        ("gone gone gone", DOWN, {"servers": 0}, ["none of the VMs"], ["restore FILE", "journalctl"]),
+        ("recreated gone gone", DOWN, {}, ["cluster is gone"], ["restore latest"]),
+        ("gone gone gone", DOWN, {"backup": "b.tar.gz.age"}, ["is gone"], ["restore latest --identity KEY_FILE"]),
+        ("gone ok ok", DOWN, {"servers": 1, "backup": ""}, ["only server"], ["restore FILE", "forget-cluster"]),
+        ("gone gone ok", DOWN, {}, ["lost its quorum"], ["qm shutdown 3", "restore latest"]),
+        ("gone stopped ok", DOWN, {}, ["etcd has no quorum", "is stopped"], ["start k3s-vm-pve2"]),
+        ("stopped kept ok", DOWN, {}, ["etcd has no quorum", "are stopped"], ["start k3s-vm-pve1 k3s-vm-pve2"]),
+        ("offline offline ok", DOWN, {"is_quorate": False}, ["etcd has no", "Proxmox cluster", "offline"], ["ping"]),
+        ("unreachable unreachable ok", DOWN, {}, ["connection refused", "pve1, pve2: "], ["journalctl", "ping"]),
+        ("stopped ok ok", DOWN, {"servers": 1}, ["only server", "is stopped"], ["start k3s-vm-pve1"]),
+        ("stopped removed removed", DOWN, {}, ["only server", "is stopped"], ["start k3s-vm-pve1"]),
+        ("kept ok ok", OFF, {"servers": 1}, ["cluster is off"], ["start --all"]),
+        ("hung ok ok", HUNG, {"servers": 1}, ["its server hangs"], ["restart"]),
+        ("gone gone gone", DOWN, {"work": WorkKind.RESTORE}, ["Unfinished"], ["resume"]),
+        ("ok ok ok", DOWN, {"work": WorkKind.K3S_STEP}, ["Unfinished"], ["resume"]),
+        ("ok ok offline", UP, {"work": WorkKind.UPGRADE}, ["offline", "Unfinished"], ["ping", "resume"]),
+        ("ok ok hung", UP, {"work": WorkKind.UPGRADE}, ["to hang", "Unfinished"], ["restart", "resume"]),
+    ],
+)
+def test_each_cause_is_named_once_with_its_commands(monkeypatch, states, k3s, options, texts, commands):
+    monkeypatch.setenv(TYPED_AS, "homelab")
+
+    causes = find_causes(situation(states, k3s, **options))
+
+    assert len(causes) == len(texts), causes
+    assert all(text in cause.text for text, cause in zip(texts, causes, strict=True)), causes
+    assert re.findall(r"\n +(?:homelab )?(.*)", "\n".join(cause.cure for cause in causes)) == commands
