@@ -128,7 +128,10 @@ class Arena:
         self._settings, self._silenced = {}, []
 
     def _type(self, machine: str, line: str) -> None:
-        """Run a command in a VM, unless it is off."""
+        """Run a command in a VM, unless it is off or frozen."""
+        vms = self.lab.snapshot()["vms"].values()
+        if not any(vm["config"].get("name") == machine and vm["status"] == "running" for vm in vms):
+            return
         with suppress(KeyError):
             self.lab.shell(machine, line)
 
