@@ -68,7 +68,10 @@ class HostLossRun:
                 self._disable(name)
         else:
             self.events["refusal to give up a VM"] += 1
-            if has_etcd_quorum(before) and not is_ha_resource:
+            if f"qm set {vmid}" in ended.err:
+                yield f"the refusal suggests a command on the dead host: {last_lines(ended)}"
+            needs_server_address = not self.setting.joins and "K3S_EXISTING_NODE_IP is not set" in ended.err
+            if has_etcd_quorum(before) and not (is_ha_resource or needs_server_address):
                 yield f"{name} was not given up: {last_lines(ended)}"
         if self.setting.joins and (wrong := _k3s_records(after) ^ expected):
             yield f"giving up {name} wrongly kept or removed {sorted(wrong)}"

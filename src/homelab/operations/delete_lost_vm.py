@@ -60,7 +60,8 @@ def delete(context: Context, request: DeletionRequest, *, is_confirmed: bool) ->
     if not runner.carry_out(context, procedure, is_confirmed=is_confirmed):
         report.say(runner.NOTHING_CHANGED)
         return ExitCode.FAILED
-    report.say(f"Removed {vm.config.name} from the cluster. homelab will never start that VM again.")
+    done = f"Removed {vm.config.name} from the cluster" if impact.cluster.is_wanted else f"Gave up {vm.config.name}"
+    report.say(f"{done}. homelab will never start that VM again.")
     if block and block.is_enabled and block.name != host:
         report.say(run_hint(f"To create its replacement on {block.name}, run:", command()))
     elif block:
@@ -116,7 +117,11 @@ def _check(context: Context, k3s: K3sManager, vm: VmFacts, inventory: VmInventor
         raise NodeFailed(f"cannot give up {vm.title}", why, "Select the .env of that cluster with --env.")
     # Another server has responded, even if K3S_EXISTING_NODE_IP lists only the lost one.
     cluster = mark_down_nodes(context, impact.cluster._replace(server_address=""), [vm])
-    refuse_if_guarded(vm, guards.loss_guards(vm, cluster, impact.risks))
+    blockers = guards.loss_guards(vm, cluster, impact.risks)
+    if blockers and not cluster.is_wanted:  # the guard's own cure has a command for the dead host
+        cure = "Set K3S_EXISTING_NODE_IP to the address of a k3s server, then run the same command again."
+        raise NodeFailed(f"cannot give up {vm.title}", blockers[0].sentence, cure)
+    refuse_if_guarded(vm, blockers)
     return impact
 
 
