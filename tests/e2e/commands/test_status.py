@@ -36,7 +36,7 @@ def without_commands(text):
 
 
 @pytest.mark.core
-def test_healthy_home_is_a_line_for_each_node_and_nothing_to_do(homelab, lab, via):
+def test_healthy_cluster_shows_one_line_per_node_and_nothing_to_do(homelab, lab, via):
     lab.reset("healthy")
     first, second, third = (address_of(lab, node) for node in NODES)
 
@@ -185,7 +185,7 @@ SITUATIONS = {
 @pytest.mark.parametrize(
     ("seed", "plant", "settings", "exit_code", "state", "told"), SITUATIONS.values(), ids=SITUATIONS
 )
-def test_situation_is_seen_at_a_glance_and_contradicts_no_run(
+def test_status_summarizes_the_situation_and_agrees_with_a_run(
     homelab, lab, seed, plant, settings, exit_code, state, told
 ):
     lab.reset(seed)
@@ -274,7 +274,7 @@ def test_warnings_of_a_run_are_reported_too(homelab, lab):
     assert run.err == f"warning: {warning}\n"
 
 
-def test_token_that_is_refused_ends_as_a_run_does(homelab, lab):
+def test_rejected_token_fails_status_as_it_fails_a_run(homelab, lab):
     wrong = lab.env["API_TOKEN"].rpartition("=")[0] + "=00000000-0000-0000-0000-000000000000"
 
     status = homelab("status", "--json", API_TOKEN=wrong)
@@ -305,7 +305,7 @@ def test_terminal_gets_the_same_lines_in_colour(homelab, lab, monkeypatch):
 
 
 @pytest.mark.parametrize(("columns", "left_out"), [(90, set()), (68, {"AGE"}), (57, {"AGE", "CPU", "MEMORY"})])
-def test_healthy_node_has_one_line_also_where_that_is_short(homelab, lab, monkeypatch, columns, left_out):
+def test_healthy_node_takes_one_line_on_a_narrow_terminal(homelab, lab, monkeypatch, columns, left_out):
     lab.reset("healthy")
     monkeypatch.setattr("homelab.report.terminal.DEFAULT_COLUMNS", columns)
 
@@ -356,7 +356,7 @@ def test_setup_that_does_not_follow_the_channels_shows_no_newer_release(homelab,
     assert "/k3s/channels" not in downloads(lab)
 
 
-def test_internet_that_does_not_answer_neither_fails_nor_holds_up_the_status(homelab, lab):
+def test_internet_outage_neither_fails_nor_delays_status(homelab, lab):
     lab.reset("healthy")
     with socket.create_server(("127.0.0.1", 0)) as silent:
         settings = {"K3S_CHANNEL_URL": f"http://127.0.0.1:{silent.getsockname()[1]}/channels"}

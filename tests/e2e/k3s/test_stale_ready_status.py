@@ -25,7 +25,7 @@ def standstill(lab: Lab, disks: int) -> None:
 
 @pytest.mark.usefixtures("standstill")
 @pytest.mark.parametrize(("disks", "said"), [(2, "cannot be checked"), (1, "is not joined")])
-def test_vm_that_hangs_is_not_a_member_once_a_run_has_started_the_other_servers(
+def test_hung_vm_does_not_count_as_ready_after_a_run_starts_the_other_servers(
     lab: Lab, homelab: Homelab, via: str, said: str
 ) -> None:
     run = homelab("--via", via, VM_START_TIMEOUT="60")
@@ -52,7 +52,7 @@ def test_vm_that_hangs_is_not_called_ready_just_after_the_other_servers_came_bac
     assert "  restart after asking  " in homelab("plan").out
 
 
-def test_run_after_a_power_cut_ends_with_members_that_run_and_the_next_one_waits_for_nothing(
+def test_run_after_a_power_cut_waits_for_live_members_and_the_next_run_does_not_wait(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock
 ) -> None:
     lab.reset("self-founded")

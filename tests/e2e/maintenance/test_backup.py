@@ -97,7 +97,7 @@ def test_one_private_file_holds_the_cluster_and_its_vm_settings(lab: Lab, homela
     assert not [one for one in lab.writes[writes:] if one.node.startswith("pve")]
 
 
-def test_settings_of_a_server_are_in_it_with_the_files_that_they_name(lab: Lab, homelab: Homelab) -> None:
+def test_backup_has_the_server_settings_and_the_files_that_they_reference(lab: Lab, homelab: Homelab) -> None:
     lab.reset("fresh")
     written = {
         "/etc/rancher/k3s/config.yaml.d/audit.yaml": "kube-apiserver-arg: [audit-policy-file=/etc/audit.yaml]",
@@ -130,7 +130,7 @@ def test_cluster_on_sqlite_is_saved_while_it_runs(lab: Lab, homelab: Homelab, tm
     assert left_on_servers(lab) == []
 
 
-def test_dry_run_shows_it_and_writes_nothing(lab: Lab, homelab: Homelab) -> None:
+def test_dry_run_describes_the_backup_and_writes_nothing(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
 
     run = homelab("plan", "backup")
@@ -213,7 +213,7 @@ def test_next_backup_removes_what_a_killed_one_has_left(lab: Lab, homelab: Homel
 # --- by itself ---------------------------------------------------------------------------------------------------
 
 
-def test_first_scheduled_run_after_20_hours_makes_the_next_in_silence(
+def test_scheduled_run_silently_takes_a_new_backup_after_20_hours(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock
 ) -> None:
     lab.reset("healthy")
@@ -241,7 +241,7 @@ def test_scheduled_backups_warn_only_once_that_they_cannot_be_restored(
     assert (warned, len(files(homelab))) == ([True, False, False], 2)
 
 
-def test_old_backups_go_but_no_file_of_anybody_else(lab: Lab, homelab: Homelab) -> None:
+def test_old_backups_are_deleted_and_other_files_are_kept(lab: Lab, homelab: Homelab) -> None:
     lab.reset("fresh")
     homelab("backup")
     (first,) = files(homelab)
@@ -332,7 +332,7 @@ def test_external_datastore_does_not_fail_scheduled_runs(lab: Lab, homelab: Home
 # --- status and destroy ------------------------------------------------------------------------------------------
 
 
-def test_status_has_its_age(lab: Lab, homelab: Homelab, shared_clock: SteppingClock) -> None:
+def test_status_shows_the_backup_age(lab: Lab, homelab: Homelab, shared_clock: SteppingClock) -> None:
     lab.reset("healthy")
     assert "Cluster backup: none in ~/.local/share/homelab/backups " in unwrapped(homelab("status", "--details").out)
     homelab("backup")

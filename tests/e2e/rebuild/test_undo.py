@@ -92,7 +92,7 @@ def test_undo_brings_back_the_files_of_the_old_os_and_keeps_the_current_k3s_data
 
 
 @pytest.mark.parametrize("name", ["pve9", PVE3], ids=["unknown", "never-recreated"])
-def test_undo_where_there_is_nothing_to_go_back_to_says_so(lab: Lab, homelab: Homelab, name: str) -> None:
+def test_undo_without_an_old_os_reports_that(lab: Lab, homelab: Homelab, name: str) -> None:
     lab.reset("healthy")
     there = lab.snapshot()["vms"]
 
@@ -146,7 +146,7 @@ def test_new_os_that_does_not_boot_is_rolled_back(lab: Lab, homelab: Homelab, vi
 
 
 @over_api_and_ssh
-def test_vm_that_its_host_cannot_start_with_either_disk_is_as_it_was(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_vm_is_unchanged_if_its_host_cannot_start_it_with_either_disk(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("stopped")
     there = seen(lab)
     lab.fault(
@@ -163,9 +163,7 @@ def test_vm_that_its_host_cannot_start_with_either_disk_is_as_it_was(lab: Lab, h
 
 @with_sparse_polling
 @over_api_and_ssh
-def test_node_that_goes_down_while_the_new_disk_is_written_leaves_no_half_of_it(
-    lab: Lab, homelab: Homelab, via: str
-) -> None:
+def test_node_failure_during_the_import_leaves_no_partial_disk(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("stopped")
     old, _, _ = seen(lab)
     lab.fault("slow-imports", seconds=60)
@@ -201,7 +199,9 @@ def test_vm_that_a_user_starts_just_before_it_gets_its_new_disk_keeps_its_os(
     assert left_over(lab) == {}
 
 
-def test_what_a_user_has_added_has_the_vm_started_and_kept_when_it_is_named(lab: Lab, homelab: Homelab) -> None:
+def test_vm_with_user_additions_is_only_started_and_keeps_them_in_a_requested_rebuild(
+    lab: Lab, homelab: Homelab
+) -> None:
     lab.reset("stopped")
     lab.shell("pve3", "qm set 102 --scsi1 vmdata:1 --protection 1")
     there = uuids(lab)

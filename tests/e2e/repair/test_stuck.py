@@ -32,9 +32,7 @@ from support.scenarios.world import (
 @over_api_and_ssh
 @pytest.mark.parametrize("seed", ["stopped", "paused"])
 @pytest.mark.core
-def test_agent_vm_that_is_down_is_replaced_and_is_a_ready_member_again(
-    lab: Lab, homelab: Homelab, via: str, seed: str
-) -> None:
+def test_stopped_agent_is_rebuilt_and_becomes_ready(lab: Lab, homelab: Homelab, via: str, seed: str) -> None:
     lab.reset(seed)
     vmid, before = vm_on(lab, "pve3")
 
@@ -53,7 +51,7 @@ def test_agent_vm_that_is_down_is_replaced_and_is_a_ready_member_again(
 
 
 @pytest.mark.core
-def test_other_vms_are_untouched_by_a_replacement(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_rebuild_leaves_other_vms_untouched(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("stopped")
     before = {vmid: vm for vmid, vm in lab.snapshot()["vms"].items() if vm["node"] != "pve3"}
 
@@ -62,7 +60,7 @@ def test_other_vms_are_untouched_by_a_replacement(lab: Lab, homelab: Homelab, vi
     assert {vmid: lab.snapshot()["vms"][vmid] for vmid in before} == before
 
 
-def test_server_vm_with_one_disk_that_is_down_is_replaced_and_votes_again_and_etcd_is_saved_before(
+def test_stopped_one_disk_server_is_rebuilt_after_an_etcd_snapshot_and_votes_again(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
     lab.reset("stopped-server", disks=1)
@@ -205,7 +203,7 @@ def boot_ids(lab: Lab) -> dict[str, str]:
     return {node["metadata"]["name"]: node["status"]["nodeInfo"]["bootID"] for node in nodes}
 
 
-def test_ready_from_before_the_vm_went_off_is_not_mistaken_for_ready_now(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_stale_ready_status_is_not_trusted(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy")
     power_off(lab, "pve2", "pve3")
     assert ready_members(lab) == ALL_MEMBERS, "k3s has not noticed yet"
