@@ -31,7 +31,7 @@ def nodes(run):
 
 
 def without_commands(text):
-    """What a person reads: how this program is started here is long."""
+    """Return the output without the long command that starts homelab in tests."""
     return re.sub(r"\S+ run python -m homelab\.main --env \S+", "homelab", text)
 
 

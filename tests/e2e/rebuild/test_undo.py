@@ -287,7 +287,7 @@ def test_status_lists_the_old_disk_and_undo_asks_first_and_fails_after_a_prune(l
 def test_vm_without_k3s_is_rebuilt_and_undone_and_undo_changes_nothing_once_the_other_disk_is_gone(
     lab: Lab, homelab: Homelab
 ) -> None:
-    """Its notes are empty, so that they do not tell since when it has its data disk."""
+    """Its notes are empty, so they do not record when it got its data disk."""
     lab.reset("stopped")
     never_joined(lab)
     old, _, _ = seen(lab)
@@ -311,7 +311,7 @@ def test_vm_without_k3s_is_rebuilt_and_undone_and_undo_changes_nothing_once_the_
 
 @with_sparse_polling
 def test_notes_that_name_a_foreign_disk_are_not_obeyed(lab: Lab, homelab: Homelab) -> None:
-    """Whoever may edit a VM's notes must not get at other disks by them."""
+    """Permission to edit a VM's notes must not give access to other disks."""
     lab.reset("stopped")
     foreign = system_disk(vm_on(lab, "pve2")[1])
     begun = {"at": "2025-10-09T08:00:00Z", "drive": "scsi0", "disk": f"{foreign},size=20G", "was_running": False}

@@ -1,4 +1,4 @@
-"""Scenarios: stuck, paused, unknown, power-cut, delete, half-built."""
+"""VMs that are stopped, paused, deleted, half built or in an unknown state, and recovery from a power cut."""
 
 from __future__ import annotations
 
