@@ -51,7 +51,7 @@ def snapshots_taken(lab: Lab) -> int:
     return sum(any({"etcd-snapshot", "save"} <= set(words) for words in one.programs) for one in lab.requests)
 
 
-# --- by hand -----------------------------------------------------------------------------------------------------
+# --- manual backups ----------------------------------------------------------------------------------------------
 
 
 @over_api_and_ssh
@@ -210,7 +210,7 @@ def test_next_backup_removes_what_a_killed_one_has_left(lab: Lab, homelab: Homel
     assert left_on_servers(lab) == []
 
 
-# --- by itself ---------------------------------------------------------------------------------------------------
+# --- scheduled backups -------------------------------------------------------------------------------------------
 
 
 def test_scheduled_run_silently_takes_a_new_backup_after_20_hours(
