@@ -146,6 +146,7 @@ def opened(config: Config, via: Via, report: Report, clock: Clock, *, is_dry_run
         )
         with other_journal or nullcontext(first_journal) as journal:
             report.news = _unreported_filter(journal, config)
+            journal.interruption.describe_resumption = report.describe_resumption
             if not is_dry_run:
                 record_cluster(state_dir, cluster)
             connector = MemberConnector(via, shells, report.fallback, clock, identities)

@@ -29,7 +29,7 @@ from homelab.model.history import (
     VmCreation,
     VmHistory,
 )
-from homelab.model.k3s import CA_DIGITS, RENAME_CURE, DeletionRisks, K3sFacts, K3sNode, KnownCluster, KnownServer
+from homelab.model.k3s import CA_DIGITS, DeletionRisks, K3sFacts, K3sNode, KnownCluster, KnownServer
 from homelab.model.plan import Action, ImageOnNode, NodePlan, Plan, Rule, VmSize, VmSpec
 from homelab.model.proxmox import (
     BACKUP_TASK,
@@ -100,7 +100,6 @@ __all__ = [
     "PASSTHROUGH_KEY",
     "PAUSE_TASKS",
     "POWER_TASKS",
-    "RENAME_CURE",
     "RESTORE_TASK",
     "RESTORING_TASKS",
     "START_TASK",

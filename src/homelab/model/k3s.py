@@ -9,10 +9,14 @@ from homelab.errors import Problem, run_hint
 from homelab.model.proxmox import EMPTY_MAPPING, TAG_AGENT, TAG_SERVER, VmFacts
 
 CA_DIGITS = 12
-RENAME_CURE = run_hint(
-    "Rename one of the two machines. To rename a VM, set VM_NAME_n=NAME in .env and run this on its Proxmox node:",
-    "qm set VMID --name NAME",
-)
+
+
+def rename_cure(vm: VmFacts | None) -> str:
+    """Return the cure for a VM whose name another machine has."""
+    return run_hint(
+        "Rename one of the two machines. To rename a VM, set VM_NAME_n=NAME in .env and run this on its Proxmox node:",
+        f"qm set {vm.vmid if vm else 'VMID'} --name NAME",
+    )
 
 
 def list_host_names(node_name: str) -> tuple[str, str]:

@@ -9,7 +9,7 @@ from homelab import main
 from homelab.config.files import format_for_shell
 from homelab.config.writer import is_in_environment, set_key
 from homelab.context import Context
-from homelab.errors import RESUME_CURE, HomelabError, Interrupted, NodeFailed, Problem, join_hints, run_hint
+from homelab.errors import HomelabError, Interrupted, NodeFailed, Problem, join_hints, run_hint
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.node_sync import dhcp_reservation_advice
 from homelab.k3s_manager.cluster.roles import choose_first_server
@@ -30,7 +30,7 @@ from homelab.vm_manager.virtual_ip.checks import check_for_new_cluster
 
 CREATE_CLUSTER = "create-cluster"
 SERVERS_KEY = "K3S_EXISTING_NODE_IP"
-INTERRUPTED = Outcome.failed("k3s", Problem("the new k3s cluster is not finished", "interrupted", RESUME_CURE))
+UNFINISHED = "the new k3s cluster is not finished"
 
 
 def create_cluster(context: Context) -> int:
@@ -90,7 +90,7 @@ class _Creation:
         with context.report.numbered(3, phase_count):
             main.reconcile(replace(context, config=_with_servers(context.config, cluster)))
         if context.journal.interruption.is_requested:
-            context.report.add([INTERRUPTED])
+            context.report.add_interruption(UNFINISHED)
             return
         self.cluster = self.creator.known() or cluster
         try:
@@ -159,7 +159,7 @@ def _bootstrap_first_server(
             cluster = runner.shield(context, partial(creator.create_cluster, node, vms[node.number]))
         report.add([Outcome(node.label, Status.CHANGED, f"{node.vm_name} created the k3s cluster")])
     except Interrupted:
-        report.add([INTERRUPTED])
+        report.add_interruption(UNFINISHED)
         return None
     except HomelabError as error:
         report.add([Outcome.failed("k3s", error.problem)])

@@ -1,7 +1,6 @@
 """Reports a command's progress while it runs, and its result at the end, as text or as JSON."""
 
 import logging
-import re
 import textwrap
 import traceback
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -173,7 +172,7 @@ class Report(Printer, DeprecatedReportAttributes):
             self._fatal_problems = (error.problem,)
             return self.finish()
         self._print_unprinted_changes()
-        problem = error.problem._replace(cure=self._with_resume_command(error.cure))
+        problem = error.problem
         if not self.is_cron or self._select_unreported([Notice("", str(error))], ()):
             self.problem(problem)
         return self._end_without_report(code, [problem])
@@ -189,7 +188,7 @@ class Report(Printer, DeprecatedReportAttributes):
         This happens on a second Ctrl-C, or on the first if no work has started. Threads that are still running can no
         longer print.
         """
-        problem = Problem("interrupted", "", self._with_resume_command(RESUME_CURE))
+        problem = Problem("interrupted", "", self.describe_resumption())
         try:
             if self.result.is_interrupted and self.result.plan:
                 self._fatal_problems = (problem,)
@@ -212,11 +211,9 @@ class Report(Printer, DeprecatedReportAttributes):
 
     def add(self, outcomes: Iterable[Outcome]) -> None:
         """Record outcomes. A change is also mentioned at once, unless its row will appear in the same place."""
-        completed = [
-            self._with_vmid(outcome._replace(cure=self._with_resume_command(outcome.cure))) for outcome in outcomes
-        ]
-        self.result.add(completed)
-        for outcome in completed:
+        added = list(outcomes)
+        self.result.add(added)
+        for outcome in added:
             if outcome.status is Status.FAILED:
                 self.fail_phase(outcome.node)
             if outcome.status is not Status.CHANGED or self.is_dry_run:
@@ -227,16 +224,13 @@ class Report(Printer, DeprecatedReportAttributes):
             else:
                 self.mention(f"{outcome.node}: {outcome.what}")
 
-    def _with_resume_command(self, cure: str) -> str:
-        """Put the command that resumes the work into the cure, if repeating the run would not resume it."""
-        return cure.replace(RESUME_CURE, run_hint("To resume, run:", self.resumed_by)) if self.resumed_by else cure
+    def describe_resumption(self) -> str:
+        """Return the cure for an interruption."""
+        return run_hint("To resume, run:", self.resumed_by) if self.resumed_by else RESUME_CURE
 
-    def _with_vmid(self, outcome: Outcome) -> Outcome:
-        """Fill in the VMID placeholder of a cure. Proxmox and k3s errors use it because they do not know the VM."""
-        if not outcome.cure:
-            return outcome
-        vmid = next((self.result.vmid_of(node) for node in self.result.planned if node.label == outcome.node), None)
-        return outcome._replace(cure=re.sub(r"\bVMID\b", str(vmid), outcome.cure)) if vmid else outcome
+    def add_interruption(self, what: str) -> None:
+        """Record that work on the cluster is unfinished because it was interrupted."""
+        self.add([Outcome.failed("k3s", Problem(what, "interrupted", self.describe_resumption()))])
 
     def add_defect(self, node: str, error: Exception) -> None:
         """Record an unexpected exception as a failure of the node."""
@@ -272,7 +266,7 @@ class Report(Printer, DeprecatedReportAttributes):
         """Print the outcomes, each problem with its cure, and the summary. Return the exit code."""
         self._steps.stop()
         why = "the run was interrupted"
-        cure = self._with_resume_command(RESUME_CURE)
+        cure = self.describe_resumption()
         unfinished = self._steps.list_busy_nodes()
         self.result.add(Outcome.failed(node, Problem(f"{node}: not finished", why, cure)) for node in unfinished)
         if conclusion:
@@ -419,5 +413,6 @@ class Report(Printer, DeprecatedReportAttributes):
 
 def _is_self_explanatory(node: NodePlan) -> bool:
     """Return whether the line of the phase says enough, because the VM is missing or the user asked for this."""
-    is_expected = node.action in (Action.CREATE, Action.PATCH) or node.rule is Rule.ASKED
-    return is_expected and not (node.alternative or node.problem or node.facts.guards or node.facts.moves_data)
+    is_expected = node.action in (Action.CREATE, Action.PATCH, Action.MOVE_DATA) or node.rule is Rule.ASKED
+    affects_data = node.action is Action.REPLACE and (node.facts.guards or node.facts.moves_data)
+    return is_expected and not (node.alternative or node.problem or affects_data)

@@ -43,6 +43,7 @@ class Interruption:
 
     def __init__(self) -> None:
         self._is_requested = threading.Event()
+        self.describe_resumption: Callable[[], str] = lambda: RESUME_CURE
 
     @property
     def is_requested(self) -> bool:
@@ -51,7 +52,7 @@ class Interruption:
     def check(self) -> None:
         """Raise Interrupted if the run was asked to stop."""
         if self.is_requested:
-            raise Interrupted("interrupted", "no new work was started", RESUME_CURE)
+            raise Interrupted("interrupted", "no new work was started", self.describe_resumption())
 
     def wait_for(self, ended: Sequence[threading.Event], on_interrupt: Callable[[], None]) -> None:
         """Wait for all events. On Ctrl-C, ask the run to stop, call `on_interrupt` and keep waiting.

@@ -42,7 +42,7 @@ def require_start(pve: Proxmox, journal: Journal, wanted: VmSpec, vmid: int) -> 
         why = f"homelab could not test whether {host} can start VMs: {error}"
         raise NodeFailed(what, why, error.cure or "Try again.") from error
     if reason:
-        cure = find_cure(reason) or run_hint(
+        cure = find_cure(reason, vmid=str(wanted.vmid or "")) or run_hint(
             f"Repair {host}. To list its failed services, run there:", "systemctl --failed"
         )
         raise CannotStartVms(what, f"{host} cannot start VMs: {reason}", join_hints(cure, "Then try again."))

@@ -41,7 +41,7 @@ CURES: tuple[tuple[str, str], ...] = (
     (
         LOCKED,
         run_hint(
-            "Wait for the {0} to finish. If it is no longer running, run this on the Proxmox node:", "qm unlock VMID"
+            "Wait for the {0} to finish. If it is no longer running, run this on the Proxmox node:", "qm unlock {vmid}"
         ),
     ),
     (
@@ -58,7 +58,7 @@ CURES: tuple[tuple[str, str], ...] = (
     (
         UNKNOWN_STORAGE,
         "Replace {0} with a storage that `pvesm status` lists. Change it in STORAGE_n, in IMG_STORAGE_n and in "
-        "the disks that `qm config VMID` shows.",
+        "the disks that `qm config {vmid}` shows.",
     ),
     (
         r"non-replicatable volume",
@@ -87,7 +87,7 @@ CURES: tuple[tuple[str, str], ...] = (
     (
         r"protection mode enabled",
         run_hint(
-            "If you are sure that the VM may be deleted, run this on its Proxmox node:", "qm set VMID --protection 0"
+            "If you are sure that the VM may be deleted, run this on its Proxmox node:", "qm set {vmid} --protection 0"
         ),
     ),
     (
@@ -109,10 +109,10 @@ CURES: tuple[tuple[str, str], ...] = (
         r"volume '([^']+)' does not exist",
         run_hint(
             "Restore {0}, or remove that disk from the VM. To see which disk it is, run this on the Proxmox node:",
-            "qm config VMID",
+            "qm config {vmid}",
         ),
     ),
-    (r"is running - destroy failed", run_hint("Stop the VM first. On its Proxmox node, run:", "qm stop VMID")),
+    (r"is running - destroy failed", run_hint("Stop the VM first. On its Proxmox node, run:", "qm stop {vmid}")),
     (r"(?:VM|CT) (\d+) already exists", "The ID {0} is in use. Set VMID_n to a free ID, or remove the key."),
     (r"hostname lookup '([^']+)' failed", "Set NODE_n to the node name that `pvecm nodes` lists."),
     (STALE, "Someone else changed the VM at the same time. Try again."),
@@ -130,18 +130,18 @@ CURES: tuple[tuple[str, str], ...] = (
     ),
     (
         r"MAX (\d+) vcpus allowed",
-        run_hint("To reduce the number of cores, run this on the Proxmox node:", "qm set VMID --cores {0}"),
+        run_hint("To reduce the number of cores, run this on the Proxmox node:", "qm set {vmid} --cores {0}"),
     ),
     (
         r"maxcpus must be equal to or greater than smp",
-        run_hint("To remove the vcpus setting, run this on the Proxmox node:", "qm set VMID --delete vcpus"),
+        run_hint("To remove the vcpus setting, run this on the Proxmox node:", "qm set {vmid} --delete vcpus"),
     ),
     (r"requires KVM", "Enable virtualization in the BIOS of the Proxmox node, or set VM_CPU_TYPE."),
     (r"KVM virtualisation configured, but not available", "Enable virtualization in the BIOS of the Proxmox node."),
     (
         r"host doesn't support requested feature",
         run_hint(
-            "Set VM_CPU_TYPE=host. To change this VM too, run this on its Proxmox node:", "qm set VMID --cpu host"
+            "Set VM_CPU_TYPE=host. To change this VM too, run this on its Proxmox node:", "qm set {vmid} --cpu host"
         ),
     ),
     (
@@ -149,14 +149,14 @@ CURES: tuple[tuple[str, str], ...] = (
         join_hints(
             "Free up memory on the Proxmox node.",
             run_hint(
-                "Alternatively, lower VM_MEMORY_n and resize this VM on its Proxmox node:", "qm set VMID --memory MIB"
+                "Alternatively, lower VM_MEMORY_n and resize this VM on its Proxmox node:", "qm set {vmid} --memory MIB"
             ),
         ),
     ),
     (
         r"No QEMU guest agent configured",
         run_hint(
-            "Enable the guest agent, then stop and start the VM. On its Proxmox node, run:", "qm set VMID --agent 1"
+            "Enable the guest agent, then stop and start the VM. On its Proxmox node, run:", "qm set {vmid} --agent 1"
         ),
     ),
     (
@@ -187,14 +187,17 @@ A storage, bridge or service of its host is unavailable, memory is short, or som
 CHECK_NODE_LOG = run_hint("For details, run this on the Proxmox node:", "journalctl -n 50")
 
 
-def find_cure(text: str, token: str = "") -> str:
-    """Return the cure for a Proxmox error message, or an empty string. `token` is the USER!ID that made the request."""
+def find_cure(text: str, token: str = "", vmid: str = "") -> str:
+    """Return the cure for a Proxmox error message, or an empty string.
+
+    `token` is the USER!ID that made the request, and `vmid` the VM that it concerned, if they are known.
+    """
     if denied := PERMISSION.search(text):
         return _cure_for_missing_privilege(denied, token)
     for pattern, cure in CURES:
         match = re.search(pattern, text)
         if match:
-            return cure.format(*match.groups())
+            return cure.format(*match.groups(), vmid=vmid or "VMID")
     return ""
 
 
@@ -255,7 +258,10 @@ def lacks_quorum(error: HomelabError) -> bool:
 def build_refusal(
     what: str, text: str, status: int, *, errors: Mapping[str, str] | None = None, token: str = ""
 ) -> Refused:
-    """Build the error for a request that Proxmox refused. `status` is the HTTP status, and `token` is USER!ID."""
+    """Build the error for a request that Proxmox refused.
+
+    `what` has the request's path, `status` is the HTTP status, and `token` is USER!ID.
+    """
     by_name = {name: message.strip() for name, message in (errors or {}).items()}
     details = "; ".join(f"{name}: {message}" for name, message in by_name.items())
     why = f"{text.strip()} {details}".strip()
@@ -266,7 +272,8 @@ def build_refusal(
             run_hint("To find out where the VM is now, run this on each Proxmox node:", "qm list"),
             status=status,
         )
-    return Refused(what, why, find_cure(why, token) or CHECK_NODE_LOG, status=status)
+    vm_path = re.search(r"/qemu/(\d+)", what)
+    return Refused(what, why, find_cure(why, token, vm_path[1] if vm_path else "") or CHECK_NODE_LOG, status=status)
 
 
 def cure_for_missing_privileges(user: str, token_id: str) -> str:

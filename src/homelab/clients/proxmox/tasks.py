@@ -72,7 +72,9 @@ def wait_for_task(transport: Transport, upid: str, *, clock: Clock, timeout_s: f
             ),
             status=500,
         )
-    failure_cure = find_cure("\n".join([state.exit_status, *log]), token=upid.split(":")[7]) or _show_log_cure(path)
+    target, token = upid.split(":")[6:8]
+    vmid = target if target.isdecimal() else ""
+    failure_cure = find_cure("\n".join([state.exit_status, *log]), token, vmid) or _show_log_cure(path)
     raise TaskFailed(f"{what} failed", _describe_failure(state.exit_status, log), failure_cure)
 
 

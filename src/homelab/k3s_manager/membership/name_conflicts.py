@@ -4,7 +4,8 @@ from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.queries import OfflineVms, identify_vm
 from homelab.context import Context
 from homelab.errors import HomelabError, NodeFailed, Problem, join_hints, run_hint
-from homelab.model import RENAME_CURE, K3sFacts, K3sNode, NodeFacts, NodePlan
+from homelab.model import K3sFacts, K3sNode, NodeFacts, NodePlan, VmFacts
+from homelab.model.k3s import rename_cure
 from homelab.runtime.invocation import command
 from homelab.state.journal import was_recreated
 from homelab.state.trust_store import GuestKeyStore
@@ -39,9 +40,11 @@ def check_name(context: Context, facts: NodeFacts, node: K3sNode) -> None:
         raise NodeFailed(
             f"another machine is already a Ready k3s node named {name}",
             f"its system UUID is {uuid}, but the UUID of the VM is {vm.config.uuid if vm else 'not known yet'}",
-            join_hints(run_hint("To see which machine it is, run:", f"kubectl get node {name} -o wide"), RENAME_CURE),
+            join_hints(
+                run_hint("To see which machine it is, run:", f"kubectl get node {name} -o wide"), rename_cure(vm)
+            ),
         )
-    _check_no_vm_has_uuid(context.pve, node)
+    _check_no_vm_has_uuid(context.pve, node, vm)
     if not _was_local_vm(context, uuid):
         rename = run_hint(f"Then rename the VM. On {vm.node}, run:", f"qm set {vm.vmid} --name NAME") if vm else ""
         raise NodeFailed(
@@ -63,7 +66,7 @@ def _was_local_vm(context: Context, uuid: str) -> bool:
     return uuid != "" and (GuestKeyStore(context.folder).has_seen(uuid) or was_recreated(context.journal, uuid))
 
 
-def _check_no_vm_has_uuid(pve: Proxmox, node: K3sNode) -> None:
+def _check_no_vm_has_uuid(pve: Proxmox, node: K3sNode, vm: VmFacts | None) -> None:
     """Raise NodeFailed if a VM in Proxmox has this Node's UUID, or if the token cannot see all VMs."""
     if not pve.sees_all_vms():
         raise NodeFailed(
@@ -88,7 +91,7 @@ def _check_no_vm_has_uuid(pve: Proxmox, node: K3sNode) -> None:
                 f"VM {row.vmid} on {row.node} has the same system UUID ({node.system_uuid})",
                 join_hints(
                     "Start that VM.",
-                    RENAME_CURE,
+                    rename_cure(vm),
                     run_hint(
                         "Only if that VM is no longer needed, delete it:", command("delete-vm", row.node, str(row.vmid))
                     ),

@@ -9,7 +9,7 @@ from pathlib import Path
 from homelab.context import Context
 from homelab.context.prompts import NO_TERMINAL, Prompter, Question, TypedName
 from homelab.context.vm_inventory import read_inventory
-from homelab.errors import RESUME_CURE, CannotBegin, ExitCode, HomelabError, Interrupted, Problem, join_hints, run_hint
+from homelab.errors import CannotBegin, ExitCode, HomelabError, Interrupted, Problem, join_hints, run_hint
 from homelab.health_checker import dead_hosts
 from homelab.health_checker.unfinished import list_unfinished
 from homelab.k3s_manager import K3sManager
@@ -40,7 +40,7 @@ from homelab.state.vm_notes import format_time
 from homelab.vm_manager import lost_vms
 from homelab.vm_manager.resumption import settle_unfinished
 
-INTERRUPTED = Outcome.failed("k3s", Problem("the restore is not finished", "it was interrupted", RESUME_CURE))
+UNFINISHED = "the restore is not finished"
 
 
 def with_setup_scripts(settings: Config, backup: Backup, file: Path, report: Report, *, are_skipped: bool) -> Config:
@@ -194,10 +194,11 @@ def _start_cluster(
         vms = restorer.create_missing_vms()
         runner.shield(context, partial(restorer.start_cluster, vms))
     except Interrupted:
-        report.add([INTERRUPTED])
+        report.add_interruption(UNFINISHED)
         return False
     except HomelabError as error:
-        cure = join_hints(error.cure.replace(RESUME_CURE, "").strip(), RESUME_CURE)  # a plain run would do nothing
+        resumption = report.describe_resumption()  # a plain run would do nothing
+        cure = error.cure if resumption in error.cure else join_hints(error.cure, resumption)
         report.add([Outcome.failed("k3s", error.problem._replace(cure=cure))])
         return False
     context.result.keep_only_changes()
@@ -218,7 +219,7 @@ def _join_others(context: Context, backup: Backup, progress: RestoreProgress, ad
     roles = progress.roles or {member.name: Role.SERVER for member in backup.manifest.members if member.is_server}
     passes.join_vms(context, progress.server_address, roles)
     if context.journal.interruption.is_requested:
-        report.add([INTERRUPTED])
+        report.add_interruption(UNFINISHED)
         return report.finish()
     report.add(_describe_lost_volumes(context.config, backup, progress))
     saved_message = ""

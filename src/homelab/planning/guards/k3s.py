@@ -5,7 +5,6 @@ from collections.abc import Iterator
 from homelab.errors import join_hints, run_hint
 from homelab.model import (
     MEMBER_TAGS,
-    RENAME_CURE,
     TAG,
     TAG_AGENT,
     TAG_SERVER,
@@ -15,6 +14,7 @@ from homelab.model import (
     K3sNode,
     VmFacts,
 )
+from homelab.model.k3s import rename_cure
 from homelab.planning.data_disk import find_data_drive, is_in_use
 from homelab.planning.guards.proxmox import start_cure
 from homelab.runtime.invocation import command
@@ -181,7 +181,9 @@ def _name_conflict_guards(vm: VmFacts, k3s: K3sFacts) -> Iterator[Guard]:
     if node and node.is_ready and node.system_uuid != vm.config.uuid:
         yield Guard(
             f"another machine is already a Ready k3s node named {name}",
-            join_hints(run_hint("To see which machine that is, run:", f"kubectl get node {name} -o wide"), RENAME_CURE),
+            join_hints(
+                run_hint("To see which machine that is, run:", f"kubectl get node {name} -o wide"), rename_cure(vm)
+            ),
         )
 
 

@@ -240,7 +240,7 @@ class DiskSwapper:
             raise
         except HomelabError as error:
             why = f"{why}; reattaching its {before} OS disk also failed: {error}"
-            cure = join_hints(failure.cure or error.cure, "Run the same command again to resume.")
+            cure = join_hints(failure.cure or error.cure, self._context.report.describe_resumption())
             return HalfRebuilt(f"the rebuild of {title} is unfinished", why, cure)
         if not has_new_disk:
             return RolledBack(f"cannot rebuild {title}", str(failure), failure.cure)
@@ -259,7 +259,7 @@ class DiskSwapper:
         """Roll back an earlier run's rebuild that cannot continue. Raise HalfRebuilt if the disk is already swapped."""
         if self.has_new_disk(vm, rebuild):
             what = f"the rebuild of {vm.title} is unfinished"
-            raise HalfRebuilt(what, str(reason), reason.cure or "Run the same command again to resume.") from reason
+            raise HalfRebuilt(what, str(reason), reason.cure or self._context.report.describe_resumption()) from reason
         self.roll_back(vm, rebuild)
 
     def roll_back(self, vm: VmFacts, rebuild: Rebuild, *, is_image_bad: bool = False, is_undo: bool = False) -> None:

@@ -150,7 +150,7 @@ class OsSwitcher:
             if not may_have_left or or_none(lambda: self._has_left(vm, rebuild)) is False:
                 raise
             undo_hint = run_hint("To roll back to its previous OS, run:", command("undo", vm.config.name))
-            cure = join_hints(error.cure or "Run the same command again to resume.", undo_hint)
+            cure = join_hints(error.cure or self._context.report.describe_resumption(), undo_hint)
             raise HalfRebuilt(f"{vm.title} has not rejoined the cluster yet", str(error), cure) from error
 
     def _must_leave_first(self, vm: VmFacts, rebuild: Rebuild) -> bool:
