@@ -221,6 +221,8 @@ class Report(Printer, DeprecatedReportAttributes):
             activity.mark_change()
             if self._output.is_merged() and not self.is_json:
                 self._unprinted_changes.append(outcome)
+            elif outcome.what.startswith((f"{outcome.node} ", f"VM {outcome.node} ")):
+                self.mention(outcome.what)
             else:
                 self.mention(f"{outcome.node}: {outcome.what}")
 

@@ -183,6 +183,13 @@ def test_only_changes_are_printed_immediately(capsys: Captured) -> None:
     assert capsys.readouterr() == ("", f"pve2: {CHANGED.what}\n")
 
 
+@pytest.mark.parametrize("what", ["web is Ready again", "VM web (vmid=100) started"])
+def test_change_that_names_its_vm_gets_no_prefix(capsys: Captured, what: str) -> None:
+    Report().add([Outcome("web", Status.CHANGED, what)])
+
+    assert capsys.readouterr().err == f"{what}\n"
+
+
 # --- errors ------------------------------------------------------------------------------------------------------
 
 
