@@ -29,7 +29,8 @@ def delete(context: Context, request: DeletionRequest, *, is_confirmed: bool) ->
     """Check that the host is dead, ask for confirmation and remove the VM from k3s. Return the exit code."""
     report = context.report
     host = request.host
-    if context.cluster and host in context.cluster.online_names:
+    is_online = bool(context.cluster and host in context.cluster.online_names)
+    if is_online and request.vmid is not None:
         raise _online_host_error(context, request)
     context.require_quorum()
     settle_unfinished(context, "delete-vm")
@@ -40,6 +41,8 @@ def delete(context: Context, request: DeletionRequest, *, is_confirmed: bool) ->
     if vm is None:
         report.say(f"VM {request.name} does not exist or was already given up, so there is nothing to delete.")
         return delete_vm.EXIT_NOT_FOUND
+    if is_online:
+        raise _online_host_error(context, request)
     block = delete_vm.find_block(context, vm)
     if not (block or vm.is_ours or request.is_forced):
         cure = "Check that it is the right VM. To give it up anyway, add --force."
