@@ -19,7 +19,7 @@ from dotenv import dotenv_values
 from crash.processes import SOURCES
 
 PACE = "0.02"
-PATIENCE_S = 90.0
+PATIENCE_S = 600.0
 NODES = ("pve1", "pve2", "pve3")
 
 

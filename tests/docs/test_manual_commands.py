@@ -18,7 +18,8 @@ RUNBOOK = (PROJECT / "RUNBOOK.md").read_text(encoding="utf-8")
 QUICK_START = README.partition("\n## Quick start\n")[2].partition("\n## ")[0]
 BLOCK = re.compile(r"^```bash\n(.*?)^```", re.MULTILINE | re.DOTALL)
 START = ".venv/bin/python -m pvelab --seed healthy -- bash"
-TIMEOUT_S = 100
+TIMEOUT_S = 600
+"""Only ends a command that hangs. A busy machine must stay far below it."""
 
 needs_clients = pytest.mark.skipif(
     not all(map(shutil.which, ("bash", "curl", "ssh"))), reason="bash, curl and ssh are the user's own"

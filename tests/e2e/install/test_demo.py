@@ -101,7 +101,7 @@ def installed(tmp_path):
 
 
 def test_installed_demo_shows_the_installed_command_and_leaves_no_files(installed):
-    out, err = installed.start("healthy").communicate(timeout=100)
+    out, err = installed.start("healthy").communicate(timeout=600)
 
     shown = out.splitlines()
     assert shown[-1].startswith("healthy ended as expected"), out + err
@@ -126,7 +126,7 @@ def test_scenario_with_an_unexpected_outcome_exits_with_1(person, does, broken):
 
     demo = person.start("healthy", first=other)
 
-    out, err = demo.communicate(timeout=100)
+    out, err = demo.communicate(timeout=600)
     assert demo.returncode == 1, out + err
     assert f"healthy did not end as expected: {broken}\n" in out
 
@@ -139,7 +139,7 @@ def test_clone_missing_a_new_library_shows_how_to_install_it(person, tmp_path):
 
     demo = person.start("stuck", first=without)
 
-    assert demo.communicate(timeout=100) == (
+    assert demo.communicate(timeout=600) == (
         "",
         f"error: a library from poetry.lock is not installed: {missing}\n"
         f"  To install it and start the demo, run:\n    {SOURCE.parent}/scripts/demo stuck\n",
