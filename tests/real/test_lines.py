@@ -9,7 +9,7 @@ from support.clock import SteppingClock
 
 pytestmark = pytest.mark.real_guests
 
-CAP_SYS_TIME = 25
+DROPPED_CAPABILITIES = {"CAP_SYS_MODULE": 16, "CAP_SYS_TIME": 25, "CAP_MAC_ADMIN": 33}
 
 
 @pytest.fixture(scope="module")
@@ -34,10 +34,10 @@ def test_both_guests_answer_the_same(labs, title):
         pytest.fail("\n".join(differences), pytrace=False)
 
 
-def test_real_guest_lacks_the_capability_to_set_the_clock(labs):
+def test_real_guest_lacks_the_capabilities_to_change_the_clock_and_the_kernel(labs):
     _, real = labs
     fresh_vm(real, "9")
 
     bounding_set = int(typed(real, "grep CapBnd /proc/1/status").out.split()[1], 16)
 
-    assert not bounding_set & (1 << CAP_SYS_TIME)
+    assert [name for name, bit in DROPPED_CAPABILITIES.items() if bounding_set >> bit & 1] == []
