@@ -24,7 +24,7 @@ from pvelab.shell.command_line import PATH, Result
 
 IMAGE = Path(os.environ.get("REAL_GUESTS_IMAGE", ""))
 """What image/make has built."""
-IS_LIKE_26_04 = os.environ.get("REAL_GUESTS_LIKE") == "26.04"
+IS_DEFAULT_IMAGE = os.environ.get("REAL_GUESTS_LIKE") != "26.04" and not os.environ.get("REAL_GUESTS_ROOT")
 REBOOTED = 133
 """How systemd-nspawn ends when its guest reboots."""
 _CLONE_NEWNET = 0x40000000

@@ -2,13 +2,13 @@
 
 import pytest
 
-from real.container import IS_LIKE_26_04
+from real.container import IS_DEFAULT_IMAGE
 from real.disk_names import RELEASES, ask_qemu, recorded
 
 pytestmark = pytest.mark.real_guests
 
 
-@pytest.mark.skipif(IS_LIKE_26_04, reason="that image has no kernel")
+@pytest.mark.skipif(not IS_DEFAULT_IMAGE, reason="only the default image has a kernel")
 @pytest.mark.parametrize("release", RELEASES)
 def test_real_kernel_and_udev_call_disks_as_recorded(release):
     assert ask_qemu(release) == recorded()[release]

@@ -17,7 +17,8 @@ from support.scenarios.world import NAME, ONLY_PVE3, ready_members
 pytestmark = pytest.mark.skipif("not config.getoption('--real-guests')")
 
 AS_IN_1_8_1 = "echo 'ssh_deletekeys: false' > /etc/cloud/cloud.cfg.d/99-homelab.cfg"
-OS_SETTINGS = "cat /etc/ssh/ssh_host_*.pub /etc/apt/sources.list ~ubuntu/.ssh/authorized_keys; grep ubuntu /etc/shadow"
+APT_SOURCES = "$(find /etc/apt/sources.list* -type f)"
+OS_SETTINGS = f"cat /etc/ssh/ssh_host_*.pub {APT_SOURCES} ~ubuntu/.ssh/authorized_keys; grep ubuntu /etc/shadow"
 INSTANCE_ID = "cat /var/lib/cloud/data/instance-id"
 CAP_SYS_RESOURCE = 1 << 24
 
@@ -49,7 +50,7 @@ def test_file_system_grows_while_the_vm_runs_and_keeps_its_data(lab, homelab, en
 
 
 def test_new_dns_server_leaves_host_keys_apt_sources_and_password_alone(lab, homelab, env):
-    lab.shell(NAME, f"{AS_IN_1_8_1}; echo ubuntu:by-hand | chpasswd; echo '# mine' >> /etc/apt/sources.list")
+    lab.shell(NAME, f"{AS_IN_1_8_1}; echo ubuntu:by-hand | chpasswd; echo '# mine' | tee -a {APT_SOURCES}")
     settings = lab.shell(NAME, OS_SETTINGS)
     instance_id = lab.shell(NAME, INSTANCE_ID)
 
