@@ -85,9 +85,10 @@ def test_pending_change_that_prevents_the_start_becomes_pending_again(lab, open_
     memory = settings(lab)["memory"]
     lab.shell("pve3", "qm set 102 --memory 9999999")
 
-    with pytest.raises(RolledBack):
+    with pytest.raises(RolledBack, match="cannot set up guest memory") as rollback:
         restart(open_context, {})
 
+    assert "qm set" not in rollback.value.cure
     assert vm_on(lab, "pve3")[1]["status"] == "running"
     assert f"memory: {memory}" in lab.shell("pve3", "qm config 102 --current")
     assert "memory: 9999999" in lab.shell("pve3", "qm config 102")

@@ -204,9 +204,11 @@ class VmRestarter:
             check_quorum_during_restart(steps.member, self._k3s.servers.nodes())
 
     def _bring_up(self, restart: Restart, steps: VmDowntime, downtime: Downtime) -> None:
+        is_written = False
         try:
             values = vm_values.with_spare_disks(self._pve, steps.vm, restart.values)
             vm_values.write_values(self._pve, steps.vm, values)
+            is_written = True
             steps.power_on()
             steps.wait_until_back()
             if restart.verify:
@@ -216,7 +218,9 @@ class VmRestarter:
         except HomelabError as error:
             if not downtime.previous:
                 raise
-            raise self._roll_back_after(error, steps, downtime) from error
+            # The cure for a failed start edits the VM in Proxmox, which would spoil the settings that work.
+            cure = "" if is_written and isinstance(error, TaskFailed) else error.cure
+            raise self._roll_back_after(error.reworded(error.what, error.why, cure), steps, downtime) from error
 
     def _roll_back_after(self, failure: HomelabError, steps: VmDowntime, downtime: Downtime) -> NodeFailed:
         """Roll back, and return the error to raise."""
