@@ -72,7 +72,8 @@ def _announce_restarts(plan: Plan) -> list[str]:
         steps.append(f"restart k3s on {count_of(len(nodes), 'node')}")
     if vms := _list_restarted(plan.select(lambda change: change.impact is Impact.VM_RESTART)):
         steps.append(f"restart {count_of(len(vms), 'VM')}")
-    return [f"This run will {' and '.join(steps)}, one at a time.{describe_downtime(plan.changes)}"] if steps else []
+    pace = ", one at a time" if len(nodes) > 1 or len(vms) > 1 else ""
+    return [f"This run will {' and '.join(steps)}{pace}.{describe_downtime(plan.changes)}"] if steps else []
 
 
 def _list_restarted(plan: Plan) -> set[str]:

@@ -14,6 +14,7 @@ from homelab.health_checker.risks import RiskAssessor
 from homelab.image_manager import ImageManager
 from homelab.k3s_manager import K3sManager
 from homelab.model import (
+    MIB,
     Action,
     ImageOnNode,
     NodeFacts,
@@ -25,6 +26,7 @@ from homelab.model import (
     VmSpec,
 )
 from homelab.planning.data_disk import os_disk_bytes
+from homelab.planning.values import format_gib
 from homelab.planning.vm_spec import find_preserved_settings
 from homelab.report.text import count_of
 from homelab.runtime.keyed_locks import KeyedLocks
@@ -94,11 +96,12 @@ class VmCreator:
     def _create_and_start(self, node: NodePlan, spec: VmSpec, image: ImageOnNode, what: str) -> NodeResult:
         leftovers = check_leftover_disks(self.pve, spec)
         cores = count_of(spec.cores, "core")
+        memory = format_gib(spec.memory_mib * MIB)
         with self.node_locks[node.name], self.slots:
-            self.say(f"creating VM {spec.name} with {cores} and {spec.memory_mib} MiB")
+            self.say(f"creating VM {spec.name} with {cores} and {memory}")
             vmid, missing_pool = create_vm(self.pve, self.journal, self.config.guest, spec, image, self.vmids)
         vm = self.pve.vm(node.name, vmid)
-        what = f"{what}: {cores}, {spec.memory_mib} MiB"
+        what = f"{what}: {cores}, {memory}"
         outcomes = (
             Outcome(node.label, Status.CHANGED, f"{vm.title} {what}, running"),
             *Outcome.noted(node.label, leftovers),

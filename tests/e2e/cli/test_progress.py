@@ -29,7 +29,7 @@ def test_each_node_has_one_line_with_its_step_and_only_the_phase_stays(lab, home
     assert {len(lines_of(node, frame)) for node in ("pve2", "pve3") for frame in frames} == {0, 1}
     steps = {line.split("  ")[2] for frame in frames for line in lines_of("pve3", frame)}
     assert {
-        "creating VM k3s-vm-pve3 with 1 core and 4096 MiB",
+        "creating VM k3s-vm-pve3 with 1 core and 4 GiB",
         WAITING,
         "waiting for the k3s node to become Ready",
     } <= steps

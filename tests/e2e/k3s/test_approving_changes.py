@@ -33,7 +33,7 @@ def test_virtual_ip_is_counted_down_and_backed_up_and_a_new_machine_asks_before_
 
     added = homelab.at_terminal("\n", K3S_VIP=vip)
 
-    assert "back up the cluster and restart k3s on 1 node" in added.text
+    assert "back up the cluster and restart k3s on 1 node." in added.text
     assert f"k3s: {SERVER}:" not in added.text
     assert holders(lab, vip) == [SERVER]
     assert len(list(homelab.home.rglob("*change-of-k3s-options*"))) == 1
