@@ -10,5 +10,5 @@ pytestmark = pytest.mark.real_guests
 
 @pytest.mark.skipif(not IS_DEFAULT_IMAGE, reason="only the default image has a kernel")
 @pytest.mark.parametrize("release", RELEASES)
-def test_real_kernel_and_udev_call_disks_as_recorded(release):
+def test_real_kernel_and_udev_name_disks_as_recorded(release):
     assert ask_qemu(release) == recorded()[release]
