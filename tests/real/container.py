@@ -1,6 +1,6 @@
-"""One real guest from outside: a container with systemd as its first process, disks of its own, and a network card.
+"""Controls a real guest: a container with systemd as PID 1, its own disks and a network interface.
 
-All of it lies in the namespaces that scripts/real-guests has made, and ends with them.
+Everything exists only in the namespaces that scripts/real-guests creates.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class NoBoot(Exception):
 
 
 def call(*words: object, check: bool = True) -> str:
-    """Run a program outside of the guests; its output."""
+    """Run a program outside the guests, and return its output."""
     done = subprocess.run([str(word) for word in words], capture_output=True, text=True, env={"PATH": PATH})
     assert not (check and done.returncode), f"{words}: {done.stderr}"
     return done.stdout.strip()
@@ -57,7 +57,7 @@ def call_libc(function: str, *arguments: int) -> None:
 
 
 def make_bridge(network: Network) -> None:
-    """Connect the guests of a lab with one another, and with all that the lab serves on loopback."""
+    """Connect the guests to each other and to the emulator's loopback services."""
     if not call("ip", "link", "show", _bridge(network), check=False):
         call("ip", "link", "add", _bridge(network), "address", "02:00:00:00:00:01", "up", "type", "bridge")
 
@@ -73,7 +73,7 @@ def _bridge(network: Network) -> str:
 
 @dataclass(frozen=True)
 class BlockDevice:
-    """A disk beside that of the system: the file that holds it, and what udev is to say of it, as part of a rule."""
+    """An additional disk: its backing file, and its udev properties as part of a rule."""
 
     image: Path
     size_bytes: int
@@ -102,7 +102,7 @@ class Container:
     """Its disks by their files. A loop device goes when this descriptor is closed and nothing is mounted from it."""
 
     def start(self, address: str, mac: str, seed: Mapping[str, str], disks: Sequence[BlockDevice]) -> None:
-        """Switch it on; `seed` is what cloud-init finds."""
+        """Start the guest. `seed` is its cloud-init data."""
         self.address = address
         (self.shared / "seed").mkdir(parents=True)
         for kind in ("user", "meta", "vendor"):
@@ -133,11 +133,11 @@ class Container:
 
     @property
     def exit_code(self) -> int | None:
-        """None until a guest that was started has ended by itself."""
+        """The exit code, or None unless the guest has started and then exited on its own."""
         return self._nspawn.poll() if self._nspawn else None
 
     def has_systemd(self) -> bool:
-        """Is its first process systemd by now, so that it has its own root folder? Raises NoBoot."""
+        """Return whether PID 1 is systemd yet, which means that the root directory has been switched. Raises NoBoot."""
         assert self._nspawn
         if self.exit_code is not None:
             raise NoBoot((self.shared / "console").read_text()[-1000:])
@@ -148,7 +148,7 @@ class Container:
         return bool(self.pid)
 
     def has_sshd(self) -> bool:
-        """Does something listen at the port of SSH?"""
+        """Return whether the SSH port is open."""
         return f" 00000000:{SSH_PORT:04X} 00000000:0000 0A" in Path(f"/proc/{self.pid}/net/tcp").read_text()
 
     def stop(self) -> None:
@@ -168,12 +168,12 @@ class Container:
         self._nspawn, self.pid = None, 0
 
     def freeze(self, is_frozen: bool) -> None:
-        """Have all its processes stand still, or go on."""
+        """Freeze or resume all processes of the guest."""
         if self._nspawn:
             (self._groups[0] / "cgroup.freeze").write_text(str(int(is_frozen)))
 
     def run(self, line: str, stdin: bytes = b"") -> Result:
-        """Type a command line as root, in the shell that sshd would give it to."""
+        """Run a command line as root, in the shell that sshd would use."""
         enter = ["nsenter", "-t", str(self.pid), "-m", "-u", "-i", "-p", "-n", "-C", "-r", "-w", "--"]
         variables = {"PATH": PATH, "HOME": "/root", "USER": "root", "LC_ALL": "C"}
         words = [*enter, "sh", "-c", f"cd; {line}"]
@@ -181,7 +181,7 @@ class Container:
         return Result(done.returncode, done.stdout, done.stderr, ())
 
     def plug(self, disks: Sequence[BlockDevice]) -> None:
-        """These are its disks from now on, while it runs."""
+        """Set the disks of the running guest."""
         for image in self._loops.keys() - {disk.image for disk in disks}:
             self.run(self._detach(image))
         for disk in disks:
@@ -192,7 +192,7 @@ class Container:
                 call("losetup", "--set-capacity", f"/dev/loop{os.minor(os.fstat(self._loops[disk.image]).st_rdev)}")
 
     def listen(self, port: int) -> socket.socket:
-        """A socket on all the guest's addresses: one stays in the network in which its thread was when it was made."""
+        """Open a socket on all of the guest's addresses. A socket stays in the namespace in which it was created."""
 
         def make() -> socket.socket:
             with Path(f"/proc/{self.pid}/ns/net").open() as network:
@@ -208,7 +208,7 @@ class Container:
             return thread.submit(make).result()
 
     def _attach(self, disk: BlockDevice) -> str:
-        """Make a loop device of a disk; the commands by which the guest gets it."""
+        """Create a loop device for a disk, and return the commands that add it to the guest."""
         disk.image.parent.mkdir(parents=True, exist_ok=True)
         disk.image.touch()
         os.truncate(disk.image, disk.size_bytes)
@@ -225,7 +225,7 @@ class Container:
         return "\n".join(commands)
 
     def _detach(self, image: Path) -> str:
-        """Let go of a disk's loop device; the commands by which the guest loses it. What is mounted of it stays so."""
+        """Release a disk's loop device, and return the commands that remove it from the guest. Mounts remain."""
         descriptor = self._loops.pop(image)
         name = f"loop{os.minor(os.fstat(descriptor).st_rdev)}"
         os.close(descriptor)
@@ -237,7 +237,7 @@ def _making_node(name: str) -> str:
 
 
 def _announcing(device: str, rule: str) -> str:
-    """The commands that have a guest's udev find a device, and name it by a rule."""
+    """Return the commands that make the guest's udev detect a device and name it by a rule."""
     return (
         f"echo {shlex.quote(rule)} >>{_RULES}\n"
         f"udevadm control --reload && udevadm trigger --settle --action=add {device}"
@@ -245,7 +245,7 @@ def _announcing(device: str, rule: str) -> str:
 
 
 def _own_cgroups() -> list[Path]:
-    """Where this process is: in the hierarchy of version 2, and in systemd's of version 1 if the machine has both."""
+    """Return the cgroup v2 of this process, and its systemd cgroup v1 if the machine has both."""
     own = {kind: path[1:] for _, kind, path in (line.split(":", 2) for line in _text("/proc/self/cgroup").splitlines())}
     if (_CGROUPS / "cgroup.procs").exists():
         return [_CGROUPS / own[""]]
@@ -253,7 +253,7 @@ def _own_cgroups() -> list[Path]:
 
 
 def _kill_all(group: Path) -> bool:
-    """Kill the processes in a cgroup and below; were there any?"""
+    """Kill the processes in a cgroup and its children, and return whether there were any."""
     (group / "cgroup.kill").write_text("1")
     return "populated 1" in _text(group / "cgroup.events")
 

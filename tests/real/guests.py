@@ -1,8 +1,7 @@
-"""The emulator's guests with real Linux in them: Proxmox and k3s stay emulated, all between them is genuine.
+"""Runs real Linux in the emulator's guests. Proxmox, k3s and the external k3s servers stay emulated.
 
-k3s servers outside of Proxmox stay emulated too. What real guests cannot do raises NotImplementedError: snapshots and
-backups of disks. The disk of another OS shows what that OS has written, and what is written to it then is lost. The
-image is younger than the emulator says it is, so `renew` takes its packages for those of the VM's owner.
+Disk snapshots and backups raise NotImplementedError. The disk of another OS can be read, but writes to it are lost. The
+image is newer than the emulator reports, so `renew` treats its packages as installed by the user.
 """
 
 from __future__ import annotations
@@ -39,13 +38,13 @@ _CLOUD_INIT_RESULT = "/run/cloud-init/result.json"
 
 
 class UpToTheNetwork(Boot):
-    """The emulated boot as far as the lab has to know it: name and address. All after that is up to the guest."""
+    """Emulates the boot only until the name and address are known. The real guest does the rest."""
 
     def _sshd(self) -> None:
         self.up()
 
     def _final(self) -> None:
-        """Nothing."""
+        """Skip this stage, which the real guest performs."""
 
 
 @dataclass(eq=False)
@@ -115,7 +114,7 @@ class RealGuests(Guests):
         UpToTheNetwork(machine, seed, self._leases, lambda: machine.background(live(real, documents))).start()
 
     async def _live(self, real: RealGuest, seed: dict[str, str]) -> None:
-        """Start a guest, and tell the lab how far it has come, for as long as it runs."""
+        """Start a guest, and report its progress to the emulator while it runs."""
         machine, container = real.k3s.guest, real.container
         container.start(machine.address, machine.hardware.nics[0].mac, seed, self._block_devices(machine))
         await _until(container.has_systemd, f"start of systemd in {machine.name}")
@@ -149,7 +148,7 @@ class RealGuests(Guests):
         super()._cut(inside)
 
     def _watched(self, work: Callable[..., Awaitable[None]]) -> Callable[..., Any]:
-        """The same work, which nobody waits for, with its failure told as one of the lab."""
+        """Wrap background work so that its failure is reported as a failure of the emulator."""
 
         async def watched(*arguments: object) -> None:
             try:
@@ -180,7 +179,7 @@ class RealGuests(Guests):
         return found
 
     def _place(self, volume: Volume) -> Path:
-        """Where what is on a volume lies: a folder for a system, a file for any other disk."""
+        """Return where a volume is stored: a directory for an OS disk, and a file for any other disk."""
         return self._places.setdefault(volume, self._new_place())
 
     def _new_place(self) -> Path:
