@@ -26,7 +26,7 @@ IMAGE = Path(os.environ.get("REAL_GUESTS_IMAGE", ""))
 """What image/make has built."""
 IS_DEFAULT_IMAGE = os.environ.get("REAL_GUESTS_LIKE") != "26.04" and not os.environ.get("REAL_GUESTS_ROOT")
 REBOOTED = 133
-"""How systemd-nspawn ends when its guest reboots."""
+"""The exit code of systemd-nspawn when its guest reboots."""
 _CLONE_NEWNET = 0x40000000
 _CGROUPS = Path("/sys/fs/cgroup")
 _AGENT_PORT = (
@@ -79,7 +79,7 @@ class BlockDevice:
     size_bytes: int
     udev: str
     system: Path | None = None
-    """Of another system's disk: what that has written over the image. This becomes its first partition."""
+    """For the disk of another OS, its changes to the image. They become the disk's first partition."""
 
 
 @dataclass(eq=False)
@@ -87,14 +87,14 @@ class Container:
     """One power cycle of a guest."""
 
     disk: Path
-    """What the system has written over the image."""
+    """The changes that the OS has made to the image."""
     shared: Path
     """The guest sees it as /run/pvelab."""
     network: Network
     uuid: str
     address: str = ""
     pid: int = 0
-    """That of its systemd, seen from outside."""
+    """The PID of its systemd on the host."""
     _name: str = field(default_factory=lambda: f"vm{os.getpid()}-{next(_numbers)}")
     _nspawn: subprocess.Popen[bytes] | None = None
     _groups: list[Path] = field(default_factory=list)
