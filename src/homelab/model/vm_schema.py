@@ -72,7 +72,9 @@ SNIPPET = Rule(rf"{STORAGE}:snippets/[^/]+", "a snippet, such as local:snippets/
 PCI_ADDRESS = r"([0-9a-f]{4,}:)?[0-9a-f]{2}:[0-9a-f]{2}(\.[0-9a-f])?"
 HOTPLUG = "(network|disk|cpu|memory|usb|cloudinit)"
 TAG = r"\w[\w+.-]*"
-IPV4 = r"((25[0-5]|2[0-4]\d|1?\d?\d)\.){3}(25[0-5]|2[0-4]\d|1?\d?\d)"
+IPV4 = r"((25[0-5]|2[0-4]\d|1\d\d|[1-9]?\d)\.){3}(25[0-5]|2[0-4]\d|1\d\d|[1-9]?\d)"
+IPV6 = "([0-9a-fA-F]{0,4}:){2,7}[0-9a-fA-F]{0,4}"
+KEYBOARD = _choice("da de de-ch en-gb en-us es fi fr fr-be fr-ca fr-ch hu is it ja lt mk nl no pl pt pt-br sl sv tr")
 CARD_MODEL = _choice("virtio e1000 e1000e rtl8139 vmxnet3")
 
 VOLUME = Rule(
@@ -110,10 +112,10 @@ CARD = {
     "trunks": RANGES,
 }
 IP_CONFIG = {
-    "ip": Rule(rf"dhcp|{IPV4}/(3[0-2]|[12]?\d)", "dhcp, or an address such as 192.0.2.5/24"),
+    "ip": Rule(rf"dhcp|{IPV4}/(3[0-2]|[12]\d|[89])", "dhcp, or an address such as 192.0.2.5/24"),
     "gw": Rule(IPV4, "an IPv4 address"),
-    "ip6": Rule(r"dhcp|auto|[0-9a-fA-F:]+/\d{1,3}", "dhcp, auto, or an address such as 2001:db8::5/64"),
-    "gw6": Rule("[0-9a-fA-F:]+", "an IPv6 address"),
+    "ip6": Rule(rf"dhcp|auto|{IPV6}/\d{{1,3}}", "dhcp, auto, or an address such as 2001:db8::5/64"),
+    "gw6": Rule(IPV6, "an IPv6 address"),
 }
 PCI_DEVICE = {
     "host": Rule(f"{PCI_ADDRESS}(;{PCI_ADDRESS})*", "a PCI address such as 0000:01:00, or mapping=NAME"),
@@ -169,7 +171,7 @@ FAMILIES = (
     ("ipconfig", Schema("Network", IP_CONFIG, slots=32)),
     ("ivshmem", Schema("", {"size": _integer(1), "name": TEXT})),
     ("keephugepages", _plain("", OFF)),
-    ("keyboard", _plain("Options", Rule("[a-z]{2}(-[a-z]{2})?", "a layout such as de or en-us"))),
+    ("keyboard", _plain("Options", KEYBOARD)),
     ("kvm", _plain("HWType", ON)),
     ("localtime", _plain("Options", OFF)),
     ("machine", Schema("HWType", {"type": MACHINE, "viommu": _choice("intel virtio")}, "type")),

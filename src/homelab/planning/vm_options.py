@@ -31,11 +31,14 @@ NEW_DISK = re.compile(r"(?P<storage>[^:]+):(?P<gib>[0-9.]+)")
 CLOUD_INIT_VOLUME = re.compile(r"(?P<storage>[^:]+):(?:\d+/)?vm-\d+-cloudinit(?:\.\w+)?")
 ALLOCATION_PROPERTIES = ("file", "format", "efitype", "pre-enrolled-keys", "version")
 DEVICE_PROPERTIES = ("host", "mapping", "dirid")
+GATEWAYS = {"gw": "ip", "gw6": "ip6"}
+"""The address of each gateway. Proxmox accepts a gateway beside DHCP, but then leaves the card without an address."""
 MAPPING_KINDS = {"hostpci": "pci", "usb": "usb", "virtiofs": "dir"}
 REQUIRED_PROPERTIES = {
     **dict.fromkeys(("hostpci", "usb"), ("host", "mapping")),
     "audio": ("device",),
     "ivshmem": ("size",),
+    "numa": ("cpus",),
     "rng": ("source",),
     "virtiofs": ("dirid",),
 }
@@ -69,6 +72,9 @@ def merge(option: VmOption, text: str) -> str:
     wanted = {key: value for key, value in wanted.items() if key != "format" or not current}
     if not current and SCHEMAS[name].slots:
         return option.value
+    for gateway, address in GATEWAYS.items():
+        if wanted.get(address) in ("dhcp", "auto"):
+            current.pop(gateway, None)
     differing = {key: value for key, value in wanted.items() if not _is_same(name, key, value, current.get(key))}
     if differing.keys() & {"file", *DEVICE_PROPERTIES}:
         return option.value  # the properties of another device do not apply to this one
@@ -211,9 +217,7 @@ def find_conflicts(block: NodeConfig, vmid: int, vm: VmConfig, edits: Mapping[st
     after = with_edits(vm, edits)
     for name in filter(edits.get, edits):
         properties = parse_value(name, edits[name])
-        required = REQUIRED_PROPERTIES.get(family_of(name), ())
-        if required and not properties.keys() & required:
-            yield refuse(block, name, f"it needs {' or '.join(f'{key}=' for key in required)}")
+        yield from (refuse(block, name, why) for why in _find_missing_properties(name, properties))
         if NET_KEY.fullmatch(card := name.replace("ipconfig", "net")) and card not in vm.values:
             cure = f"Add the bridge of that card to {block.key('NETWORK_IFACES')}."
             yield refuse(block, name, f"the VM has no network card {card}", cure)
@@ -232,6 +236,16 @@ def find_conflicts(block: NodeConfig, vmid: int, vm: VmConfig, edits: Mapping[st
         yield refuse(block, "net0", why, cure)
     for names, why, cure in _find_unmet_requirements(after):
         yield from (refuse(block, name, why, cure) for name in names if name in edits)
+
+
+def _find_missing_properties(name: str, properties: Mapping[str, str]) -> Iterator[str]:
+    """Yield what a complete value lacks."""
+    required = [key for key in REQUIRED_PROPERTIES.get(family_of(name), ()) if key in SCHEMAS[name].rules]
+    if required and not properties.keys() & required:
+        yield f"it needs {' or '.join(f'{key}=' for key in required)}"
+    for gateway, address in GATEWAYS.items():
+        if gateway in properties and "/" not in properties.get(address, ""):
+            yield f"{gateway}= needs a static address in {address}="
 
 
 def _find_drive_conflict(name: str, properties: Mapping[str, str], vm: VmConfig, after: VmConfig) -> str:
@@ -253,6 +267,8 @@ def _find_drive_conflict(name: str, properties: Mapping[str, str], vm: VmConfig,
             is_data_disk != (properties.get("serial") == data_disk.SERIAL)
         ),
         "the OS disk and the data disk must be writable": is_own_disk and (is_cdrom or properties.get("ro") == "1"),
+        "a CD-ROM drive needs an ide, sata or scsi slot": is_cdrom and family_of(name) == "virtio",
+        "a CD-ROM drive takes an ISO image or none, not a size": is_cdrom and bool(NEW_DISK.fullmatch(volume)),
         "a total speed limit cannot be combined with one for reading or writing": any(
             unit in properties and properties.keys() & {f"{unit}_rd", f"{unit}_wr"} for unit in ("mbps", "iops")
         ),

@@ -59,11 +59,26 @@ def test_only_what_differs_is_written_and_only_once(options, edits):
     assert find_edits(block.options, with_edits(VM, edits)) == {}
 
 
+def test_card_that_changes_to_dhcp_loses_its_gateway():
+    vm = with_edits(VM, {"ipconfig1": "ip=192.0.2.5/24,gw=192.0.2.1,ip6=auto"})
+    assert find_edits(read_block("--ipconfig1 ip=dhcp").options, vm) == {"ipconfig1": "ip=dhcp,ip6=auto"}
+
+
+@pytest.mark.parametrize("value", ["gw=192.0.2.1", "ip=dhcp,gw=192.0.2.1", "ip6=auto,gw6=2001:db8::1"])
+def test_gateway_without_a_static_address_is_refused(value):
+    vm = with_edits(VM, {"net1": "virtio,bridge=vmbr1"})
+    (problem,) = vm_options.find_conflicts(read_block(f"--ipconfig1 {value}"), 100, vm, {"ipconfig1": value})
+    assert "needs a static address" in problem.why
+
+
 @pytest.mark.parametrize(
     ("options", "words"),
     [
         ("--hostpci1 mapping=gpu,pcie=1", "q35"),
         ("--hostpci1 pcie=0", "host= or mapping="),
+        ("--numa1 memory=64", "cpus="),
+        ("--virtio1 none,media=cdrom", "ide, sata or scsi"),
+        ("--scsi2 tank:1,media=cdrom", "not a size"),
         ("--balloon 8192", "4096 MiB"),
         ("--sockets 4", "only 8 threads"),
         ("--vcpus 5", "which is 4"),
