@@ -367,7 +367,8 @@ STATUS = re.compile(r"^(?P<status>4\d\d|5\d\d) (?P<text>.*)")
 
 def _error_lines(result: CommandResult) -> list[str]:
     """Return the lines of standard error, without Perl's locale warnings and the usage text."""
-    lines = [line for line in result.stderr.splitlines() if line.strip() and not PERL_LOCALE.match(line)]
+    stderr = result.stderr.replace("proxy handler failed: ", "")  # pvesh puts this before another node's last line
+    lines = [line for line in stderr.splitlines() if line.strip() and not PERL_LOCALE.match(line)]
     return [line for line in dict.fromkeys(lines) if not USAGE.match(line)]
 
 

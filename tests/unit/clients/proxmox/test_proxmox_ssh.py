@@ -167,6 +167,14 @@ def test_parameter_errors_are_kept_by_name() -> None:
     assert refused.value.status == 400
 
 
+def test_error_from_another_node_reads_like_a_local_one() -> None:
+    message = "Configuration file 'nodes/pve3/qemu-server/999.conf' does not exist"
+    ssh, _ = transport(always("", f"proxy handler failed: {message}\n", 2))
+    with pytest.raises(NotThere) as refused:
+        ssh.call("GET", "/nodes/pve3/qemu/999/config")
+    assert refused.value.why == message
+
+
 def test_unknown_path_is_501_as_over_the_api() -> None:
     ssh, _ = transport(always("", "No 'get' handler defined for '/access/acl'\n", 1))
     with pytest.raises(Refused) as refused:
