@@ -46,13 +46,11 @@ def test_pvesh_asks_other_members_over_ssh(lab: Lab) -> None:
     lab.reset("healthy")
     assert json.loads(typed(lab, "pvesh get /nodes/pve3/qemu/102/config --output-format json")[1])["name"]
     code, said = typed(lab, "pvesh get /nodes/pve3/qemu/999/config --output-format json")
-    first, second = said.splitlines()
-    assert (code, first) == (255, "Configuration file 'nodes/pve3/qemu-server/999.conf' does not exist")
-    assert second.startswith("proxy handler failed: command '/usr/bin/ssh -e none -o 'BatchMode=yes'")
-    assert second.endswith("--output-format json' failed: exit code 2")
+    assert code == 2
+    assert said == "proxy handler failed: Configuration file 'nodes/pve3/qemu-server/999.conf' does not exist\n"
     lab.fault("node-down", node="pve3")
     code, said = typed(lab, "pvesh get /nodes/pve3/qemu")
     assert (code, said.splitlines()[0]) == (
         255,
-        f"ssh: connect to host {lab.network.node(3)} port 22: No route to host",
+        f"proxy handler failed: ssh: connect to host {lab.network.node(3)} port 22: No route to host",
     )

@@ -11,7 +11,7 @@ import pytest
 from pvelab.proxmox.responses import ApiError
 from pvelab.proxmox.state import GIB, Action, ApiRequest, Capacity, Profile
 from pvelab.shell.contents import Hole
-from replay.stage import Stage, new_node
+from replay.stage import Stage
 
 STORAGE_CFG = """dir: local
 \tpath /var/lib/vz
@@ -38,12 +38,8 @@ nfs: share
 
 @pytest.fixture
 def stage(stage: Stage) -> Stage:
-    world = stage.world
-    for name in ("pve2", "pve3"):
-        world.nodes[name] = new_node(world.clock, world.pve, name)
-        world.nodes[name].nodeid = len(world.nodes)
-    world.cluster_name = "home"
-    world.pve.provide("/storage.cfg", STORAGE_CFG.encode())
+    stage.form_cluster(["pve1", "pve2", "pve3"])
+    stage.world.pve.provide("/storage.cfg", STORAGE_CFG.encode())
     return stage
 
 

@@ -48,7 +48,7 @@ def test_last_node_regains_quorum_and_still_lists_the_vms_of_a_removed_node(lab)
     with pytest.raises(SeedFailed, match="no quorum"):
         lab.shell("pve1", "pvecm delnode pve3")
 
-    lab.shell("pve1", "pvecm expected 1; pvecm delnode pve3")
+    lab.shell("pve1", "pvecm expected 1; pvecm delnode pve3; pvecm expected 1")
 
     assert view_of(lab, "pve1") == (1, ["pve1"])
     assert [member["name"] for member in read(lab, "pve1", "/cluster/status")[1:]] == ["pve1", "pve2"]

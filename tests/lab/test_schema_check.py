@@ -23,6 +23,8 @@ OF_THE_SCHEMA = re.compile(
 """The errors that follow from the schema alone. Others depend on the state."""
 TOKENS_OF_A_USER = "access.token_list"
 """Its path has two placeholders and is not in the extract."""
+BOOLEAN_WORDS = "options.spellings"
+"""Proxmox accepts words such as `on` in a property. The check is stricter, because homelab sends only 0 and 1."""
 
 
 def recorded(via: str) -> Iterator[dict[str, Any]]:
@@ -50,7 +52,7 @@ def test_accepted_requests_pass_the_schema_check() -> None:
     answered = [case for case in recorded("api") if case["response"]["status"] == 200]
     assert len(answered) > 200
     faulted = {case["id"]: problems(case) for case in answered if problems(case)}
-    assert set(faulted) == {TOKENS_OF_A_USER}
+    assert set(faulted) == {TOKENS_OF_A_USER, BOOLEAN_WORDS}
 
 
 def test_rejected_requests_fail_the_schema_check() -> None:

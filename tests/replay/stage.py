@@ -127,6 +127,15 @@ class Stage:
         self.guests = StandIn()
         self.world = self.run(self._new_world())
 
+    def form_cluster(self, names: Sequence[str]) -> None:
+        """Make pve1 a member of a cluster of these nodes."""
+        world = self.world
+        for nodeid, name in enumerate(names, start=1):
+            if name not in world.nodes:
+                world.nodes[name] = new_node(world.clock, world.pve, name)
+            world.nodes[name].nodeid = nodeid
+        world.cluster_name = "lab"
+
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the emulator's event loop."""
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(timeout=30)

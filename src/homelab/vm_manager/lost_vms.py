@@ -7,7 +7,7 @@ from homelab.context import Context
 from homelab.context.extra_hosts import connect_extra_hosts
 from homelab.context.vm_inventory import VmInventory
 from homelab.errors import NodeFailed, join_hints, or_none, run_hint
-from homelab.model import EMPTY_MAPPING, ProxmoxHost, VmFacts, VmRow, VmStatus
+from homelab.model import EMPTY_MAPPING, ClusterStatus, ProxmoxHost, VmFacts, VmRow, VmStatus
 from homelab.model.settings import NodeConfig, is_address
 from homelab.planning.vm_spec import parse_static_addresses
 from homelab.state import abandoned_vms
@@ -116,13 +116,17 @@ def warn_of_return(host: str) -> str:
 
 def advise_on_node_removal(context: Context, host: str) -> str:
     """Return the steps that remove a dead node from Proxmox. Source: pvecm.adoc, "Remove a Cluster Node"."""
-    is_member = context.cluster is not None and host in context.cluster.offline_names
     return join_hints(
         f'Proxmox still lists the guests of {host}. Before you remove the node, read "Remove a Cluster Node" in the '
         "Proxmox manual, recover its other guests, and remove its replication jobs and any QDevice.",
-        run_hint(
-            "Then run on a remaining node:",
-            *([f"pvecm delnode {host}"] if is_member else []),
-            f"rm -r /etc/pve/nodes/{host}",
-        ),
+        run_hint("Then run on a remaining node:", *_list_removal_commands(context.cluster, host)),
     )
+
+
+def _list_removal_commands(cluster: ClusterStatus | None, host: str) -> Iterator[str]:
+    if cluster and host in cluster.offline_names:
+        yield f"pvecm delnode {host}"
+        votes = len(cluster.online_names)
+        if 2 * votes <= len(cluster.members) - 1:  # removing a node resets the expected votes, which ends the quorum
+            yield f"pvecm expected {votes}"
+    yield f"rm -r /etc/pve/nodes/{host}"

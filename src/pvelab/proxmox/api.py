@@ -69,7 +69,7 @@ class Api:
 
     def _node(self, name: str) -> Node:
         target = self.world.nodes.get(name)
-        if target is None:
+        if target is None or name in self.world.removed_nodes:
             reason = f"failed to get address info for: {name}: Name or service not known"
             raise refused(f"hostname lookup '{name}' failed - {reason}")
         return target

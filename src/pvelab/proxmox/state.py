@@ -383,7 +383,7 @@ class World:
     is_split: bool = False
     """The members do not hear one another, though their APIs answer."""
     expected_votes: int = 0
-    """What `pvecm expected` has set. It lasts until a node boots."""
+    """What `pvecm expected` has set. It lasts until a node boots or is removed."""
     removed_nodes: set[str] = field(default_factory=set)
 
     @property
@@ -394,8 +394,11 @@ class World:
     @property
     def is_quorate(self) -> bool:
         """More than half of the members are up, and hear one another."""
+        return self.has_majority_of(self.expected_votes or len(self.members))
+
+    def has_majority_of(self, votes: int) -> bool:
         heard = 1 if self.is_split else sum(node.is_heard for node in self.members)
-        return 2 * heard > (self.expected_votes or len(self.members))
+        return 2 * heard > votes
 
     def is_writable_on(self, node: Node | None) -> bool:
         """Return whether /etc/pve accepts writes on this node, or with None on the majority."""

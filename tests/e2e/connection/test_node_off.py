@@ -67,7 +67,7 @@ def test_isolated_proxmox_node_is_not_trusted_for_cluster_state(lab: Lab, homela
         """The cluster status of a node that has lost all its corosync peers."""
         told = json.loads(answer)
         for row in told["data"]:
-            if row["type"] == "cluster":
+            if "quorate" in row:
                 row["quorate"] = 0
             elif not row.get("local"):
                 row["online"] = 0
@@ -75,7 +75,7 @@ def test_isolated_proxmox_node_is_not_trusted_for_cluster_state(lab: Lab, homela
         return json.dumps(told).encode()
 
     def heard(arrival: Arrival) -> Action | None:
-        is_status = arrival.machine == "pve1" and arrival.path == "/cluster/status"
+        is_status = arrival.machine == "pve1" and arrival.path in ("/cluster/status", "/cluster/ha/status/current")
         return Action("altered", alter=alone) if is_status else None
 
     lab.on_request(heard)

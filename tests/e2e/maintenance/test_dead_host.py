@@ -246,6 +246,19 @@ def test_killed_restore_on_another_host_is_resumed_by_the_same_command(lab, home
     assert ready_members(lab) == {FIRST, SECOND}
 
 
+def test_hints_for_removing_one_of_two_dead_hosts_keep_the_quorum(lab, homelab):
+    lab.reset("self-founded", servers=1)
+    lose(lab, "pve2", "pve3")
+    lab.shell("pve1", "pvecm expected 1")
+
+    removal = succeeds(homelab(*GIVE_UP))
+    for line in re.findall(r"^ +(pvecm .*)", str(removal.out), re.MULTILINE):
+        lab.shell("pve1", line)
+
+    assert "pve3" not in lab.shell("pve1", "pvesh get /nodes")
+    assert '"quorate":1' in lab.shell("pve1", "pvesh get /cluster/status --output-format json")
+
+
 def test_restore_onto_a_node_without_a_block_checks_the_options_and_keeps_the_virtual_ip(lab, homelab):
     lab.reset("self-founded", servers=1)
     succeeds(homelab("delete-vm", THIRD, "--yes", "--force"))

@@ -29,6 +29,7 @@ from homelab.errors import (
     Silent,
     Unreachable,
     join_hints,
+    or_none,
     run_hint,
 )
 from homelab.model import ClusterStatus, ProxmoxHost
@@ -680,4 +681,7 @@ class _Discovery:
 
 
 def read_cluster_status(transport: ApiTransport | SshTransport) -> ClusterStatus:
-    return parsers.parse_cluster_status(transport.call("GET", "/cluster/status"))
+    """Return a node's view of its cluster. A lack of quorum may be out of date there, so it is checked again."""
+    status = parsers.parse_cluster_status(transport.call("GET", "/cluster/status"))
+    is_quorate = status.is_quorate or or_none(lambda: parsers.parse_quorum(transport.call("GET", parsers.QUORUM_PATH)))
+    return status._replace(is_quorate=bool(is_quorate))

@@ -28,6 +28,9 @@ VMIDS = range(100, 1_000_000_000)
 FLAGS = {"1": True, "True": True, "0": False, "False": False, "": False}
 GUEST_TYPES = ("qemu", "lxc")
 MAX_EXCERPT_CHARS = 80
+QUORUM_PATH = "/cluster/ha/status/current"
+"""Has the present quorum, even without HA or a cluster. The API caches the one in /cluster/status until a node joins or
+leaves, so that one does not follow `pvecm expected`."""
 DNS_NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9.-]{0,251}[A-Za-z0-9])?")
 """The names that Proxmox accepts for guests."""
 
@@ -160,6 +163,14 @@ def parse_cluster_status(data: Any) -> ClusterStatus:
     if not members:
         raise invalid_response("GET /cluster/status", "the response lists no node")
     return ClusterStatus(members, all(get_bool(row, "quorate") for row in clusters))
+
+
+def parse_quorum(data: Any) -> bool:
+    """Return whether the node that answered a request for QUORUM_PATH has quorum."""
+    for row in expect_list(data, f"GET {QUORUM_PATH}"):
+        if row.get("type") == "quorum":
+            return get_bool(row, "quorate")
+    raise invalid_response(f"GET {QUORUM_PATH}", "the response has no entry for the quorum")
 
 
 def parse_cluster_vms(data: Any) -> tuple[VmRow, ...]:

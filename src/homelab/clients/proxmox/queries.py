@@ -138,7 +138,7 @@ class ProxmoxQueries:
 
         Without quorum, Proxmox still stops a VM and deletes its disks, but can neither start it nor save its config.
         """
-        if not parsers.parse_cluster_status(self._read(node, "/cluster/status")).is_quorate:
+        if not parsers.parse_quorum(self._read(node, parsers.QUORUM_PATH)):
             raise NodeFailed(*NO_QUORUM)
 
     def member_names(self) -> frozenset[str]:

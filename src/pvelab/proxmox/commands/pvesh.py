@@ -65,27 +65,18 @@ async def _call(run: Invocation, verb: str, given: str, words: list[str]) -> int
         there = run.api.world.nodes.get(method.in_path.get("node", "")) if method.is_proxied else None
         if there is None or there is run.node:
             return complain(run.process, refusal, usage)
-        return _proxy_failed(run, there, refusal, f"pvesh --noproxy {verb} {given} --output-format json")
+        return _proxy_failed(run, there, refusal, usage)
     if is_upid(answer.data):
         await run.follow(answer.data)
     show_data(run.process, answer.data, form)
     return 0
 
 
-def _proxy_failed(run: Invocation, there: Node, refusal: ApiError, command: str) -> int:
-    """Report a failure on another node, which is reached over SSH: first its output, and then the failed command."""
+def _proxy_failed(run: Invocation, there: Node, refusal: ApiError, usage: str) -> int:
+    """Report a failure on another node, which is reached over SSH. Its last line gets a prefix."""
     if refusal.status in _UNREACHED:
-        run.process.complain(f"ssh: connect to host {there.address} port 22: {refusal.reason}")
-        code = FAILED
-    else:
-        code = complain(run.process, refusal, command)
-    known = f"/etc/pve/nodes/{there.hostname}/ssh_known_hosts"
-    options = ("BatchMode=yes", f"HostKeyAlias={there.hostname}", f"UserKnownHostsFile={known}",
-               "GlobalKnownHostsFile=none")  # fmt: skip
-    quoted = " ".join(f"-o '{one}'" for one in options)
-    login = f"/usr/bin/ssh -e none {quoted} root@{there.address}"
-    run.process.complain(f"proxy handler failed: command '{login} -- {command}' failed: exit code {code}")
-    return FAILED
+        refusal = ApiError(refusal.status, f"ssh: connect to host {there.address} port 22: {refusal.reason}")
+    return complain(run.process, refusal, usage, prefix="proxy handler failed: ")
 
 
 def _no_handler(run: Invocation, verb: str, path: str) -> int:

@@ -30,7 +30,7 @@ _EXIT_CODES = (
     (re.compile(r"unable to find configuration file for VM \d+ on node"), 2),
     (re.compile(r"VM \d+ is running - destroy failed"), 25),
     (re.compile(r"VM \d+ (is )?not running"), 2),
-    (re.compile(r"can't open '"), 2),
+    (re.compile(r"(can't open|unable to open file) '"), 2),
     (re.compile(r"disk image '.*' already exists"), 25),
     (re.compile(r"lvcreate '.*' error:"), 5),
     (re.compile(r"zfs error: "), 1),
@@ -237,17 +237,17 @@ def misused(process: Process, refused: UsageRefused, usage: str) -> int:
     return FAILED
 
 
-def complain(process: Process, refusal: ApiError, usage: str) -> int:
-    """Print an error as the real tools do, and return the exit code."""
+def complain(process: Process, refusal: ApiError, usage: str, prefix: str = "") -> int:
+    """Print an error as the real tools do, with `prefix` before its last line, and return the exit code."""
     if refusal.errors:
         process.complain(f"{refusal.status} {refusal.reason}")
         for name, text in sorted(refusal.errors.items()):
             process.complain(f"{name}: {text}")
-        process.complain(usage)
+        process.complain(prefix + usage)
         return FAILED
     if not refusal.reason.isascii() and max(refusal.reason) > "\xff":
         process.complain(WIDE_CHARACTER)
-    process.complain(refusal.reason)
+    process.complain(prefix + refusal.reason)
     return next((code for pattern, code in _EXIT_CODES if pattern.match(refusal.reason)), FAILED)
 
 

@@ -54,15 +54,29 @@ def cluster_status(call: Call) -> list[dict[str, Any]]:
     if not world.cluster_name:
         return members
     count = len(members)
+    # pvedaemon caches this until the membership changes, so only pvesh sees the effect of `pvecm expected`.
+    is_quorate = world.has_majority_of(count) if call.who.token else world.is_quorate
     head = {
         "id": "cluster",
         "name": world.cluster_name,
         "nodes": count,
-        "quorate": int(world.is_quorate and not call.node.knows_it_is_alone),
+        "quorate": int(is_quorate and not call.node.knows_it_is_alone),
         "type": "cluster",
         "version": count,
     }
     return [head, *members]
+
+
+@route("GET", "/cluster/ha/status/current")
+def ha_status(call: Call) -> list[dict[str, Any]]:
+    """The entries of a cluster that has never used HA."""
+    node = call.node.hostname
+    is_quorate = call.world.is_quorate and not call.node.knows_it_is_alone
+    entries: dict[str, dict[str, Any]] = {
+        "quorum": {"quorate": int(is_quorate), "status": "OK" if is_quorate else f"No quorum on node '{node}'!"},
+        "fencing": {"armed-state": "standby", "status": "standby (CRM watchdog standby)"},
+    }
+    return [{"id": kind, "type": kind, "node": node, **entry} for kind, entry in entries.items()]
 
 
 def _member_address(node: Node) -> str:

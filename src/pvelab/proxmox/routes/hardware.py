@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from functools import partial
 from typing import Any
 
@@ -16,8 +17,9 @@ def list_pci_devices(_call: Call) -> list[dict[str, str]]:
 
 
 def _list_mappings(call: Call, kind: str) -> list[dict[str, Any]]:
+    digest = hashlib.sha1(repr(call.world.mappings).encode()).hexdigest()
     return [
-        {"id": name, "map": entries}
+        {"id": name, "type": kind, "map": entries, "digest": digest}
         for (own_kind, name), entries in call.world.mappings.items()
         if own_kind == kind and call.may(f"/mapping/{kind}/{name}", "Mapping.Modify", "Mapping.Use", "Mapping.Audit")
     ]
@@ -26,7 +28,8 @@ def _list_mappings(call: Call, kind: str) -> list[dict[str, Any]]:
 def _add_mapping(call: Call, kind: str) -> None:
     name = call.params["id"]
     if (kind, name) in call.world.mappings:
-        raise refused(f"create hardware mapping failed: {kind} ID '{name}' already defined")
+        noun = "directory" if kind == "dir" else "hardware"
+        raise refused(f"create {noun} mapping failed: {kind} ID '{name}' already defined")
     call.world.mappings[kind, name] = call.params["map"].split("\0")
 
 

@@ -24,7 +24,7 @@ LOCAL_BRIDGES = ("any_bridge", "any_local_bridge", "bridge")
 
 @route("GET", "/nodes")
 def list_nodes(call: Call) -> list[dict[str, Any]]:
-    return [summary(call, node) for node in call.world.nodes.values()]
+    return [summary(call, node) for node in call.world.members]
 
 
 def summary(call: Call, node: Node) -> dict[str, Any]:

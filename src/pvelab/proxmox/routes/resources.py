@@ -68,14 +68,14 @@ def _vm(call: Call, vm: Vm) -> dict[str, Any]:
 
 
 def _nodes(call: Call) -> Iterator[dict[str, Any]]:
-    for node in call.world.nodes.values():
+    for node in call.world.members:
         shown = nodes.summary(call, node)
         del shown["ssl_fingerprint"]
         yield {**shown, "cgroup-mode": 1}
 
 
 def _storages(call: Call) -> Iterator[dict[str, Any]]:
-    for node in call.world.nodes.values():
+    for node in call.world.members:
         for storage in storages.all_storages(call.world).values():
             is_there = not storage.is_disabled and storages.is_on(storage, node)
             if not is_there or not call.may(f"/storage/{storage.name}", "Datastore.Audit"):

@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from pvelab.proxmox import workers
 from pvelab.proxmox.responses import ApiError, Who, refused
 from pvelab.proxmox.rules import backups, configs, disks, drives, volumes
-from pvelab.proxmox.state import Node, Task, Vm, World
+from pvelab.proxmox.rules.images import format_size
+from pvelab.proxmox.state import Node, Task, Vm, Volume, World
 
 NOT_COPIED = ("template", "parent", "lock")
 
@@ -30,9 +31,11 @@ async def clone(world: World, node: Node, params: Mapping[str, str], who: Who) -
         made = {}
         yield world.timings.create_s
         try:
-            for option, drive in drives.of_config(world, config):
+            for option, drive in list(drives.of_config(world, config)):
                 if drives.volume(drive) and (drives.is_cloudinit(drive) or not drives.is_cdrom(drive)):
-                    made[option] = _clone_disk(maker, drive, params.get("storage", ""), is_full=is_full)
+                    volume = _clone_disk(maker, drive, params.get("storage", ""), is_full=is_full)
+                    made[option] = volume.volid
+                    config[option] = drives.show(world, option, {**drive, "size": format_size(volume.size_bytes)})
         except ApiError as error:
             maker.undo()
             configs.remove(world, vm)
@@ -53,11 +56,13 @@ def _check(world: World, node: Node, source: Vm, params: Mapping[str, str], *, i
     if not is_full and "storage" in params:
         raise refused("parameter 'storage' not allowed for linked clones")
     if not is_full and source.config.get("template") != "1":
-        raise refused("Linked clone feature is not supported")
+        for option, drive in drives.of_config(world, source.config):
+            if not drives.is_cdrom(drive):
+                raise refused(f"Linked clone feature is not supported for '{drive['file']}' ({option})")
 
 
-def _clone_disk(maker: disks.DiskMaker, drive: drives.Drive, storage: str, *, is_full: bool) -> str:
-    """Return the new volume's ID. Except on LVM-thin, that of a linked clone starts with the name of its base."""
+def _clone_disk(maker: disks.DiskMaker, drive: drives.Drive, storage: str, *, is_full: bool) -> Volume:
+    """Return the new volume. Except on LVM-thin, the ID of a linked clone starts with the name of its base."""
     world = maker.world
     place, source = volumes.located(world, maker.node, drive["file"])
     place = volumes.at(world, maker.node, storage) if storage else place
@@ -70,4 +75,4 @@ def _clone_disk(maker: disks.DiskMaker, drive: drives.Drive, storage: str, *, is
     volume = volumes.allocate(place, maker.vmid, name, source.size_bytes, maker.log, source.origin)
     maker.made.append((place, name))
     world.guests.write_disk(volume, world.guests.read_disk(source))
-    return volume.volid
+    return volume

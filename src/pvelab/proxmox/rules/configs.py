@@ -17,6 +17,7 @@ from pvelab.proxmox.responses import ApiError, refused
 from pvelab.proxmox.rules import drives
 from pvelab.proxmox.state import Node, Vm, World
 
+MAX_CPU_UNITS = 10_000
 CLOUDINIT_OPTIONS = frozenset(
     {"cicustom", "cipassword", "citype", "ciuser", "ciupgrade", "nameserver", "searchdomain", "sshkeys"}
 )
@@ -180,6 +181,8 @@ def normalised(world: World, options: Mapping[str, str]) -> dict[str, str]:
     for name, value in options.items():
         if name == "tags":
             done[name] = sort_tags(value)
+        elif name == "cpuunits":
+            done[name] = str(min(int(value), MAX_CPU_UNITS))
         elif name == "sshkeys":
             check_sshkeys(value)
         elif name == "description":

@@ -86,6 +86,7 @@ async def destroy(world: World, node: Node, params: Mapping[str, str], who: Who)
         _check_removable(world, configs.find(world, vm.vmid, node), params)
         if params.get("skiplock") != "1" and vm.config.get("lock") != "suspended":
             configs.check_lock(vm)
+        _check_no_linked_clones(world, vm)
         yield world.timings.destroy_s
         for volid in _own_volumes(world, vm):
             _free(world, node, volid, task.log)
@@ -114,6 +115,12 @@ def _check_removable(world: World, vm: Vm, params: Mapping[str, str]) -> None:
         raise refused(f"There is a replication job '{jobs[0]}' for guest '{vm.vmid}' - Please remove that first.")
     if vm.is_running:
         raise refused(f"VM {vm.vmid} is running - destroy failed")
+
+
+def _check_no_linked_clones(world: World, vm: Vm) -> None:
+    for base in _own_volumes(world, vm) if vm.config.get("template") == "1" else ():
+        if any(value.startswith(f"{base}/") for other in world.vms.values() for value in other.config.values()):
+            raise refused(f"base volume '{base}' is still in use by linked cloned")
 
 
 def _own_volumes(world: World, vm: Vm) -> list[str]:

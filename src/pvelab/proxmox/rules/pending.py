@@ -15,7 +15,7 @@ from pvelab.proxmox.state import Vm, World
 
 APPLIED_AT_ONCE = frozenset(
     {"description", "hookscript", "lock", "migrate_downtime", "migrate_speed", "name", "onboot", "protection",
-     "shares", "startup", "tags", "vmstatestorage", *configs.CLOUDINIT_OPTIONS}
+     "shares", "startup", "tags", "vmstatestorage", *configs.CLOUDINIT_OPTIONS, *(f"ipconfig{n}" for n in range(32))}
 )  # fmt: skip
 DEFAULT_HOTPLUG = "network,disk,usb"
 FIXED_WHILE_RUNNING = ("aio", "discard", "iothread", "queues", "product", "cache", "ssd", "vendor", "ro")
@@ -178,7 +178,7 @@ def _plug(world: World, vm: Vm, option: str, log: Log) -> None:
             raise _Waits
     elif not _has_hotplug(vm, option) or (drives.is_drive(option) and world.plugs_no_disks):
         raise _Waits
-    elif present is not None:
+    elif present is not None and drives.NET.fullmatch(option):
         cards = [drives.parse_net(world, text) for text in (present, value)]
         if len({(card["model"], card.get("macaddr")) for card in cards}) > 1:
             raise _Waits
@@ -204,7 +204,7 @@ def _exchange(world: World, vm: Vm, option: str, log: Log) -> None:
 
 def _has_hotplug(vm: Vm, option: str) -> bool:
     """Return whether this kind of device can be hotplugged."""
-    feature = {"net": "network", "scsi": "disk", "virtio": "disk"}.get(option.rstrip("0123456789"))
+    feature = {"net": "network", "scsi": "disk", "virtio": "disk", "tablet": "usb"}.get(option.rstrip("0123456789"))
     return feature in _hotplugged(vm)
 
 

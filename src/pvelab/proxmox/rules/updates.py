@@ -99,7 +99,6 @@ def _check(world: World, node: Node, params: Params, who: Who) -> Change:
     wanted = access.check_drives(options)
     access.check_bridges(options)
     vm = configs.find(world, vmid, node)
-    configs.require_writable(world, vm)
     configs.check_digest(vm, params.get("digest", ""))
     if params.get("skiplock") != "1":
         configs.check_lock(vm)
@@ -139,6 +138,7 @@ async def steps(
     vm = change.vm
     log.append(f"update VM {vm.vmid}: {_shown(params)}")
     _check_values(world, change, log)
+    configs.require_writable(world, vm)
     for option in change.deletions:
         _delete(world, change, option, log)
     plain = configs.normalised(world, change.options)
