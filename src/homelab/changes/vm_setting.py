@@ -46,7 +46,7 @@ class VmSetting(Setting):
                 yield change
 
     def _list_relevant(self, vm: NodePlan, current: VmConfig) -> list[Change]:
-        """A VM that another tool created never had the values for new VMs, so only edits and its own size count."""
+        """A VM that another tool created never had the values for new VMs, so only edits and its own keys count."""
         return [
             change
             for change in self.compare(vm, current)
@@ -54,6 +54,7 @@ class VmSetting(Setting):
             or vm.gets_new_os
             or vm.config.is_edited(change.source)
             or change.source in ("VM_CORES", "VM_MEMORY")
+            or change.key == vm.config.key("VM_OPTIONS")
         ]
 
 

@@ -1,5 +1,7 @@
 """init takes over the VMs of a cluster that was built from template clones."""
 
+from pathlib import Path
+
 import pytest
 
 from support.scenarios.one_disk import member, with_photo
@@ -20,10 +22,10 @@ def env_file(homelab):
 def run(lab, homelab, env_file):
     """Run a command with the file that init writes, and check its exit code."""
 
-    def run(*words, typed=None, exit_code=0):
+    def run(*words, typed=None, exit_code=0, **keys):
         unknown = ("CLOUD_USER", "K3S_EXISTING_NODE_IP", "VM_DISK_SIZE")
         environment = {key: value for key, value in lab.env_before_init.items() if key not in unknown}
-        result = homelab.without_file(environment, "--env", str(env_file), *words, typed=typed)
+        result = homelab.without_file(environment | keys, "--env", str(env_file), *words, typed=typed)
         assert result.exit_code == exit_code, result.text
         return result
 
@@ -107,6 +109,23 @@ def test_vms_without_guest_agents_are_found_over_ssh(lab, run):
     run("backup")
     run("upgrade", "--yes")
     assert ready_members(lab) == NAMES
+
+
+def test_unknown_host_key_of_a_vm_gets_a_hint_that_needs_no_env_file(lab, run, tmp_path):
+    lab.reset("template-clones", agent=0)
+    server = config_of(lab, SERVER_VMID)["ipconfig0"].removeprefix("ip=").partition("/")[0]
+    known_hosts = tmp_path / "known_hosts"
+    known_hosts.write_text(Path(lab.env["SSH_KNOWN_HOSTS"]).read_text().replace(server, "192.0.2.1"))
+    keys = {"K3S_EXISTING_NODE_IP": server, "SSH_KNOWN_HOSTS": str(known_hosts)}
+
+    refused = run("init", lab.network.node(1), "--adopt", "--yes", exit_code=2, **keys)
+
+    assert "Log in once manually" in refused.text
+
+
+@pytest.mark.usefixtures("adopted")
+def test_options_added_to_a_block_before_the_first_run_are_listed(run):
+    assert "balloon option" in run("plan", VM_OPTIONS_3="--balloon 512").text
 
 
 @pytest.mark.usefixtures("adopted")

@@ -8,7 +8,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from homelab.cli.commands.init.discovery import ClusterDiscovery
-from homelab.clients.ssh.host_keys import HostKey, KeyRefused, known_hosts_name
+from homelab.clients.ssh.host_keys import HostKey, KeyRefused, UnknownHostKey, known_hosts_name
 from homelab.clients.ssh.shell import Shell
 from homelab.config.parsers import MAX_VM_NAME_LENGTH
 from homelab.errors import HomelabError, Interrupted, Problem, or_none, run_hint
@@ -101,6 +101,8 @@ class K3sSearch:
             cure = error.cure
             if vm and key and isinstance(error, KeyRefused):
                 cure = describe_adding_key(self.discovery.first.pve, vm.node, vm.vmid, vm.config, error)
+            elif isinstance(error, UnknownHostKey):  # its own cure is `trust`, which needs the finished .env
+                cure = run_hint("Log in once manually and verify the host key:", shell.login)
             what = f"Cannot log in to the k3s node {vm.config.name if vm else address}, which an adoption requires"
             self.discovery.prompts.show_error(HomelabError(what, str(error), cure))
             return None
