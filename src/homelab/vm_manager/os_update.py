@@ -17,6 +17,7 @@ def install_updates(context: Context, k3s: K3sManager, node: NodePlan) -> Outcom
         k3s.data_disks.ensure_mounted(node.config, vm), context.clock, context.report.progress
     )
     if patched.needs_reboot:
+        k3s.servers.node_of(vm.config.uuid)  # raises if k3s is down, since the drain and the quorum check need it
         context.report.progress(f"restarting {title} to complete its updates")
         vm = VmRestarter(context, k3s).restart_as_step(node, from_inside=True)
         k3s.data_disks.mount_again(node.config, vm)

@@ -70,6 +70,18 @@ def test_member_that_restarts_for_its_updates_does_not_wait_for_its_pods(
     assert away_s() < WAIT_FOR_PODS_S
 
 
+def test_member_is_not_restarted_for_its_updates_while_k3s_does_not_respond(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    with_update_of_kernel(lab)
+    boot_id = lab.shell(NAME, "cat /proc/sys/kernel/random/boot_id")
+    servers = ("k3s-server", "k3s-vm-pve1", "k3s-vm-pve2")
+    before(lab, ".*--force-confold.*", lambda: [lab.shell(server, "systemctl stop k3s") for server in servers])
+
+    run = homelab("renew", **ONLY_PVE3)
+
+    assert (run.exit_code, lab.shell(NAME, "cat /proc/sys/kernel/random/boot_id")) == (3, boot_id), run.text
+
+
 def test_member_that_restarts_to_see_its_data_disk_does_not_wait_for_its_pods(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock
 ) -> None:
