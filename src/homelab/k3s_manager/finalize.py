@@ -200,7 +200,7 @@ class Finalizer:
             return ()
         try:
             GuestKeyStore(self._context.folder).record_seen(sorted(self._members_seen))
-            self._k3s.memory.keep(self._k3s.servers.cluster._replace(servers=self._k3s.addresses.seen))
+            self._k3s.remember_cluster()
         except HomelabError as error:
             what = "the addresses of the k3s servers could not be saved"
             return (Outcome("k3s", Status.SKIPPED, what, str(error), error.cure),)

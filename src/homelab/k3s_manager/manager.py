@@ -210,6 +210,11 @@ class K3sManager(DeprecatedK3sMethods):
             return self._config.existing_servers[0], answer._replace(host_name="")
         return server.address, answer
 
+    def remember_cluster(self) -> None:
+        """Save the cluster and its servers for later commands, if one has responded. Raises HomelabError."""
+        if self.servers.cluster and self.addresses.seen:
+            self.memory.keep(self.servers.cluster._replace(servers=self.addresses.seen))
+
     def is_responsive(self, vm: VmFacts) -> bool:
         """Return True if the VM was a Ready node when the cluster was last read, or if its guest agent answers."""
         return self.last_facts.has_ready(vm) or is_agent_responding(self._context.pve, vm)

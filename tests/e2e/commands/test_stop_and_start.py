@@ -46,6 +46,15 @@ def test_host_is_rebooted_between_stop_and_start(lab, homelab):
     assert lasting_state(lab) == before
 
 
+def test_other_servers_are_found_after_a_first_command_that_stops_the_only_listed_one(lab, homelab):
+    lab.reset("self-founded")
+    assert homelab("stop", "pve1").exit_code == 0
+
+    run = homelab("backup")
+
+    assert run.exit_code == 0, run.text
+
+
 def test_run_on_another_machine_cleans_up_after_a_start_in_proxmox(lab, homelab, tmp_path):
     lab.reset("healthy")
     before = lasting_state(lab)

@@ -82,6 +82,8 @@ class _Stop:
             group = servers if is_server(node, self.facts.k3s) else agents
             group.append(VmDowntime(self.context, self.k3s, node.config, node.found))
         vms = [*agents, *servers]
+        if any(vm.member for vm in servers):  # K3S_EXISTING_NODE_IP may list none of the servers that remain
+            self.k3s.remember_cluster()
         try:
             self._take_out_of_service(vms)
         except Interrupted:
