@@ -55,7 +55,7 @@ def delete_vm(
     name = vm.config.name.lower()
     uuid = vm.config.uuid
     check_unchanged(pve, vm)
-    prepared = members.changes.prepared(uuid, is_running=vm.is_running) if members else nullcontext(False)
+    prepared = members.changes.prepared(uuid, is_running=vm.is_running, vmid=vm.vmid) if members else nullcontext(False)
     with prepared as needs_recheck:
         if needs_recheck:
             _recheck(look_again)

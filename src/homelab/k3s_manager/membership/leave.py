@@ -114,16 +114,16 @@ class MembershipChanges:
     # --- before a VM is deleted ------------------------------------------------------------------------------
 
     @contextmanager
-    def prepared(self, uuid: str, *, is_running: bool) -> Iterator[bool]:
+    def prepared(self, uuid: str, *, is_running: bool, vmid: int | None = None) -> Iterator[bool]:
         """Prepare a VM for deletion: take an etcd snapshot if it is a server, and drain its Node if it is running.
 
         No other server joins or leaves during the block, and an error uncordons the Node. Yield whether this took time,
-        in which case the guards have to be checked again. Raises StillMember.
+        in which case the guards have to be checked again. Raises StillMember, whose cure may use `vmid`.
         """
         node = None
         if self.is_wanted:
             self.journal.interruption.check()
-            node = self._find_node(uuid)
+            node = self._find_node(uuid, vmid)
             self.record_role(uuid, role_tag(node))
         if node is None:
             yield False
@@ -160,9 +160,9 @@ class MembershipChanges:
         with self.one_at_a_time() if node.is_etcd else nullcontext(), self._drained(node, comes_back=True):
             yield True
 
-    def _find_node(self, uuid: str) -> K3sNode | None:
+    def _find_node(self, uuid: str, vmid: int | None) -> K3sNode | None:
         try:
-            return next(iter(find_nodes_by_uuid(uuid, self.servers.nodes())), None)
+            return next(iter(find_nodes_by_uuid(uuid, self.servers.nodes(), vmid)), None)
         except SERVER_FAILURES as error:
             raise StillMember(error.what, error.why, error.cure) from error
 
@@ -337,7 +337,7 @@ def _snapshot_error(why: str) -> StillMember:
     return StillMember("cannot take an etcd snapshot before removing a server", why, MANUAL_SNAPSHOT_CURE)
 
 
-def find_nodes_by_uuid(uuid: str, nodes: Sequence[K3sNode]) -> list[K3sNode]:
+def find_nodes_by_uuid(uuid: str, nodes: Sequence[K3sNode], vmid: int | None = None) -> list[K3sNode]:
     """Return the Nodes with this system UUID. Raises StillMember if an empty UUID matches, since that is ambiguous."""
     matches = [node for node in nodes if node.system_uuid == uuid]
     if matches and not uuid:
@@ -349,7 +349,10 @@ def find_nodes_by_uuid(uuid: str, nodes: Sequence[K3sNode]) -> list[K3sNode]:
                 run_hint(
                     "Find the k3s node that belongs to the VM, and delete that node:", "kubectl get nodes -o wide"
                 ),
-                run_hint("Then give the VM a UUID. On its Proxmox node, run:", "qm set VMID --smbios1 uuid=$(uuidgen)"),
+                run_hint(
+                    "Then give the VM a UUID. On its Proxmox node, run:",
+                    f"qm set {vmid or 'VMID'} --smbios1 uuid=$(uuidgen)",
+                ),
             ),
         )
     return matches

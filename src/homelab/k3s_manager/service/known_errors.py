@@ -48,9 +48,9 @@ class KnownError:
     depends_on_os: bool = False
     """The cause is in the OS, not in the cluster or its data, so a rollback can fix it."""
 
-    def problem(self, name: str, line: str) -> Problem:
+    def problem(self, name: str, line: str, vmid: int | None) -> Problem:
         """Build the problem to report for the machine `name`. `line` is the log line that matched."""
-        cure = self.cure.format(name=name, replace=command(f"--replace {name}"))
+        cure = self.cure.format(name=name, vmid=vmid or "VMID", replace=command(f"--replace {name}"))
         return Problem(self.cause, extract_message(line) if self.is_crash else "", cure)
 
 
@@ -136,7 +136,7 @@ KNOWN_ERRORS = (
             run_hint(
                 "Enlarge the disk on the Proxmox node, then reboot the VM. DISK is scsi0 for /, or the disk with "
                 "serial=homelab-data for /var/lib/rancher:",
-                "qm disk resize VMID DISK +50G",
+                "qm disk resize {vmid} DISK +50G",
             ),
         ),
     ),
@@ -307,13 +307,13 @@ KNOWN_ERRORS = (
 """If a line matches several errors, the first one wins."""
 
 
-def diagnose(name: str, journal: str) -> Problem | None:
+def diagnose(name: str, journal: str, vmid: int | None = None) -> Problem | None:
     """Return the latest known error in the log as a problem of this machine, or None if there is none."""
     latest = find_latest_error(journal)
     if latest is None:
         return None
     error, line = latest
-    return error.problem(name, line)
+    return error.problem(name, line, vmid)
 
 
 def find_latest_error(journal: str) -> tuple[KnownError, str] | None:

@@ -72,6 +72,10 @@ class WaitTarget:
     The unit instead of the log then decides that k3s has failed, because the previous process logs errors as it stops.
     """
 
+    @property
+    def vmid(self) -> int | None:
+        return self.vm.vmid if self.vm else None
+
     def why_not_ready(self, node: K3sNode | None) -> str:
         """Return what the Node still lacks, or "" if it is Ready."""
         if node is None:
@@ -97,6 +101,7 @@ class StartProgress:
     """Tracks whether k3s is making progress: its log shows no known error and keeps gaining new messages."""
 
     name: str
+    vmid: int | None
     last_progress_at: float
     """When progress was last seen."""
     _seen_messages: set[str] = field(default_factory=set)
@@ -121,7 +126,7 @@ class StartProgress:
         if self._failing_since is None:
             self._failing_since = now
         if now - self._failing_since >= error.lasts_s:
-            raise NotReady(error.problem(self.name, line), error)
+            raise NotReady(error.problem(self.name, line, self.vmid), error)
 
 
 class _Poller:
@@ -133,7 +138,7 @@ class _Poller:
         self._clock = clock
         self._has_reported_restart = False
         self.started_at = clock.now()
-        self.progress = StartProgress(awaited.name, self.started_at)
+        self.progress = StartProgress(awaited.name, awaited.vmid, self.started_at)
         self.last_state = ""
 
     def is_up(self) -> bool:
@@ -220,7 +225,7 @@ def _read_log(awaited: WaitTarget) -> str:
 
 def _crash_loop_error(awaited: WaitTarget) -> NotReady:
     journal = _read_log(awaited)
-    problem = known_errors.diagnose(awaited.name, journal)
+    problem = known_errors.diagnose(awaited.name, journal, awaited.vmid)
     why = problem.why if problem and problem.why else known_errors.last_line_before_exit(journal)
     return NotReady(Problem(f"k3s keeps crashing on {awaited.name}", why, problem.cure if problem else LOG_HINT))
 
@@ -230,7 +235,7 @@ def _timeout_error(awaited: WaitTarget, why: str) -> NotReady:
     journal = _read_log(awaited)
     if latest := known_errors.find_latest_error(journal):
         error, line = latest
-        problem = error.problem(awaited.name, line)
+        problem = error.problem(awaited.name, line, awaited.vmid)
         return NotReady(problem._replace(why="; ".join(filter(None, (problem.why, why)))), error)
     last_line = known_errors.last_log_line(journal)
     cure = join_hints(

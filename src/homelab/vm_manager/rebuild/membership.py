@@ -64,10 +64,12 @@ class OsSwitcher:
             if not keeps_identity:
                 self._k3s.keep_away_from(node.config.vm_name)  # another node's check may have chosen this VM meanwhile
             check()
-            downtime = self._k3s.changes.paused if keeps_identity else self._k3s.changes.prepared
-            with downtime(
-                vm.config.uuid, is_running=runs_old_system or _may_run_old_disk(vm, pending)
-            ) as needs_recheck:
+            is_running = runs_old_system or _may_run_old_disk(vm, pending)
+            if keeps_identity:
+                downtime = self._k3s.changes.paused(vm.config.uuid, is_running=is_running)
+            else:
+                downtime = self._k3s.changes.prepared(vm.config.uuid, is_running=is_running, vmid=vm.vmid)
+            with downtime as needs_recheck:
                 if needs_recheck:
                     check()
                 copies_host_paths = pending is None and self._preserve_host_paths(node, disk)

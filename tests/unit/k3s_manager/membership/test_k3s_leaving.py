@@ -323,9 +323,10 @@ def test_machine_without_uuid_is_not_mistaken_for_one_of_those_that_have_none(st
     with pytest.raises(StillMember, match="without a system UUID") as error:
         if step == "remove":
             changes_of(cluster).remove("k3s-vm-pve1", "")
-        with changes_of(cluster).prepared("", is_running=True):
+        with changes_of(cluster).prepared("", is_running=True, vmid=123):
             pytest.fail("it goes")
 
+    assert f"qm set {123 if step == 'drain' else 'VMID'} " in error.value.cure
     assert "of-somebody-else" in error.value.why
     assert not cluster.remote.ran
 

@@ -41,6 +41,16 @@ def test_machine_that_does_not_become_ready_is_reported_with_its_log(journal: st
     assert ended.value.cure
 
 
+@pytest.mark.parametrize("timeout_s", [1, 600], ids=["at-the-timeout", "early"])
+def test_hint_for_a_full_disk_names_the_vmid(timeout_s: int) -> None:
+    awaited = WaitTarget("a", vm(vmid=123), lambda: "no space left on device")
+
+    with pytest.raises(NotReady) as ended:
+        wait_until_ready(lambda: None, awaited, SteppingClock(), timeout_s)
+
+    assert "qm disk resize 123 " in ended.value.cure
+
+
 def waiting(now: int) -> str:
     return f'time="{now}" level=info msg="Waiting for API server to become available after {now} s"'
 
