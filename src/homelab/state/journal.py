@@ -447,6 +447,12 @@ def find_former_node(journal: Journal, vm: str, config: VmConfig | None) -> Form
     return FormerNode(str(entry.get("role", "")), labels, taints)
 
 
+def has_left_k3s(journal: Journal, uuid: str) -> bool:
+    """Return whether homelab has removed the k3s node with this system UUID, and it has not joined again."""
+    entry = journal.latest((LEFT_K3S, NODE_SETTINGS_APPLIED), uuid=uuid)
+    return entry is not None and entry["event"] == LEFT_K3S
+
+
 def is_cordoned_by_us(journal: Journal, uuid: str) -> bool:
     """Return whether homelab has cordoned the k3s node with this system UUID and has not uncordoned it since."""
     entry = journal.latest((CORDONED, UNCORDONED), uuid=uuid)

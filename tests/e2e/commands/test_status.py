@@ -221,6 +221,17 @@ def test_lost_cluster_is_named_first_and_without_its_symptoms(homelab, lab):
     assert "SSH" not in run.out
 
 
+def test_server_that_was_removed_with_delete_vm_does_not_count_as_lost(homelab, lab):
+    lab.reset("self-founded", servers=2)
+    assert homelab().exit_code == 0
+    assert homelab("delete-vm", "k3s-vm-pve2", "--yes", "--force").exit_code == 0
+    lab.shell("pve1", "qm stop 100")
+
+    run = homelab("status")
+
+    assert ("start k3s-vm-pve1" in run.out, "restore" in run.out) == (True, False), run.text
+
+
 def test_address_comes_from_the_guest_agent_when_k3s_does_not_report_it(homelab, lab):
     lab.reset("healthy")
     lab.fault("agent-missing", vm="k3s-vm-pve2")

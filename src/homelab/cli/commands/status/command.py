@@ -41,6 +41,7 @@ from homelab.runtime.clock import Clock
 from homelab.runtime.invocation import command
 from homelab.runtime.thread_pool import ThreadPool
 from homelab.state import destroyed
+from homelab.state.journal import has_left_k3s
 from homelab.vm_manager.resumption import find_destroyed_problem
 from homelab.vm_manager.virtual_ip import summary as virtual_ip_summary
 
@@ -78,6 +79,8 @@ def _read_status(config: Config, via: Via, report: Report, clock: Clock) -> Stat
     wait_for_published = latest_releases.start_lookup(config, clock)
     with context.opened(config, via, report, clock, is_dry_run=True) as opened:
         k3s = K3sManager(opened)
+        remembered = k3s.servers.known.servers if k3s.servers.known else ()
+        servers = [server for server in remembered if not has_left_k3s(opened.journal, server.uuid)]
         plan, addresses = observe(opened, k3s)
         virtual_ip = virtual_ip_summary.read_status(opened, k3s, plan)
         vms = [node.facts.vm for node in plan.nodes if node.facts.vm]
@@ -112,7 +115,6 @@ def _read_status(config: Config, via: Via, report: Report, clock: Clock) -> Stat
         unfinished=report.result.unfinished,
         scheduled_run=run_history.read_last_scheduled_run(config.file),
     )
-    servers = k3s.servers.known.servers if k3s.servers.known else ()
     causes = find_causes(Situation(plan, opened.cluster, status.now, servers, status.unfinished, cluster_backup))
     return status._replace(causes=[*causes, *_list_causes_outside_plan(status)])
 
