@@ -8,7 +8,7 @@ from homelab.cli.commands.status import old_disks
 from homelab.cli.commands.status.rows import ACTION_DESCRIPTIONS, NOTHING_TO_DO
 from homelab.cli.commands.status.snapshot import StatusSnapshot
 from homelab.config.files import format_for_shell
-from homelab.errors import ExitCode, join_hints
+from homelab.errors import ExitCode, join_hints, or_none
 from homelab.model.settings import Role
 from homelab.model.sizes import parse_size
 from homelab.operations import backup_status
@@ -133,8 +133,8 @@ def _old_disks(status: StatusSnapshot) -> Iterator[Topic]:
     disks = [disk for row in status.rows for disk in row.old_systems]
     if not disks:
         return
-    sizes = [parse_size(disk.size) for disk in disks if disk.size != "?"]
-    total = f", {format_gib(sum(sizes))}" if len(sizes) == len(disks) else ""
+    total_bytes = or_none(lambda: sum(parse_size(disk.size) for disk in disks))
+    total = f", {format_gib(total_bytes)}" if total_bytes else ""
     descriptions = (
         pair for row in status.rows for pair in old_disks.describe(row.old_systems, row.vm or "", status.now)
     )

@@ -1,0 +1,20 @@
+"""The lines below the table of `status`."""
+
+import pytest
+
+from homelab.cli.commands.status.old_disks import KeptDisk
+from homelab.cli.commands.status.rows import StatusRow
+from homelab.cli.commands.status.snapshot import StatusSnapshot
+from homelab.cli.commands.status.summary import list_topics
+from homelab.model import K3sFacts
+from unit.builders import NOW
+
+
+@pytest.mark.parametrize(("size", "text"), [("512M", "2, 10.5 GiB"), ("?", "2"), ("10GB", "2")])
+def test_old_disks_have_a_total_only_if_the_notes_give_every_size(size, text):
+    disk = KeptDisk("pve1", "unused0", "local:vm-100-disk-0", "10G", NOW, is_next=True, digest="", is_redundant=True)
+    row = StatusRow("pve1", "Ready", "", is_in_desired_state=True, old_systems=(disk, disk._replace(size=size)))
+
+    topics = list_topics(StatusSnapshot((row,), K3sFacts(is_wanted=False), (), NOW))
+
+    assert [topic.text for topic in topics if topic.label == "Old disks"] == [text]
