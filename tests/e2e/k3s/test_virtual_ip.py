@@ -121,7 +121,7 @@ def test_only_server_has_the_address_again_after_a_killed_run_a_rebuild_and_an_u
         assert scanned_changes(lab, FIRST) == set()
         run = succeeded(homelab(*arguments, K3S_VIP=vip))
         assert "keepalived," not in run.text
-        assert ": k3s: installing" not in run.text
+        assert "pve1: installing keepalived" in run.steps
         lab.wait_until(lambda: holders(lab, vip) == [FIRST])
         succeeded(homelab("status", K3S_VIP=vip))
 

@@ -97,12 +97,10 @@ class VirtualIpWorkflow:
         with self._phase(f"Bringing up the virtual IP {address}", f"Brought up the virtual IP {address}"):
             for server, interface in zip(changes.set_up, interfaces, strict=True):
                 with self._working_on(server):
-                    if (
-                        server not in changes.restart
-                    ):  # a removal deletes the file, while the running k3s keeps the name
-                        put_private_file(
-                            SudoRunner(self._login(server)), vip_file.PATH, vip_file.render(address).encode()
-                        )
+                    # A removal deletes the file, while the running k3s keeps the name.
+                    if server not in changes.restart:
+                        root = SudoRunner(self._login(server))
+                        put_private_file(root, vip_file.PATH, vip_file.render(address).encode())
                     self._record(server, router_id, is_finished=False)
                     self._start(server, interface, router_id)
             holder = self._wait_for_holder(changes.servers)

@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
+from homelab.cli.commands.status.rows import would_join
 from homelab.config.files import format_for_shell
 from homelab.context.quorum import find_quorum_problem
 from homelab.errors import Problem, join_hints, run_hint
@@ -73,8 +74,7 @@ def find_causes(situation: Situation) -> list[Cause]:
 
 
 def _needs_attention(vm: NodePlan) -> bool:
-    is_joining = vm.action is Action.KEEP and vm.facts.verdict is Verdict.JOINING
-    return vm.is_write or vm.problem is not None or is_joining
+    return vm.is_write or vm.problem is not None or would_join(vm)
 
 
 def _is_interrupted(vm: NodePlan) -> bool:
