@@ -59,7 +59,10 @@ class HostLossRun:
         if ended.exit_code in (0, EXIT_NOT_FOUND):
             self.events["VM given up"] += 1
             self._given_up[vmid] = vm
-            expected = {record for record in expected if record[1] != name}
+            if not vm["config"].get("template"):  # a template is not a machine, so no Node is its own
+                expected = {record for record in expected if record[1] != name}
+            elif f"Removed {name}" in ended.out:
+                yield f"the Node {name} was kept, but reported as removed"
             if is_ha_resource:
                 yield f"{name} was given up, although HA may restart it"
             if self.loss.is_replaced and ended.exit_code == 0:

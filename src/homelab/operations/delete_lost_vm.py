@@ -63,7 +63,8 @@ def delete(context: Context, request: DeletionRequest, *, is_confirmed: bool) ->
     if not runner.carry_out(context, procedure, is_confirmed=is_confirmed):
         report.say(runner.NOTHING_CHANGED)
         return ExitCode.FAILED
-    done = f"Removed {vm.config.name} from the cluster" if impact.cluster.is_wanted else f"Gave up {vm.config.name}"
+    was_member = _find_node(vm, impact.cluster) is not None
+    done = f"Removed {vm.config.name} from the cluster" if was_member else f"Gave up {vm.config.name}"
     report.say(f"{done}. homelab will never start that VM again.")
     if block and block.is_enabled and block.name != host:
         report.say(run_hint(f"To create its replacement on {block.name}, run:", command()))
