@@ -186,3 +186,7 @@ def format_properties(properties: Mapping[str, str]) -> str:
 
 def format_gib(size_bytes: int) -> str:
     return f"{round(size_bytes / GIB, 3):g} GiB"
+
+
+def format_memory(size_mib: int) -> str:
+    return format_gib(size_mib * MIB)

@@ -26,6 +26,7 @@ from homelab.model import (
 from homelab.model.proxmox import has_setting
 from homelab.model.settings import GuestConfig, NodeConfig
 from homelab.planning import data_disk
+from homelab.planning.values import format_memory
 from homelab.state import vm_notes
 
 MIN_MEMORY_MIB = 2048
@@ -69,17 +70,19 @@ def compute_memory_mib(
     minimum_mib = node.memory_mib or MIN_MEMORY_MIB
     if node.has_default_memory_share:
         desired_mib = max(desired_mib, minimum_mib)
+    minimum = format_memory(minimum_mib)
+    share = f"{_describe_ratio(node, total_mib)} is {format_memory(desired_mib)}"
     if available_mib < minimum_mib:
         if node.memory_mib:
-            requirement = f"{node.key('VM_MEMORY')} requests {minimum_mib} MiB"
+            requirement = f"{node.key('VM_MEMORY')} requests {minimum}"
         else:
-            requirement = f"{_describe_ratio(node, total_mib)} is {desired_mib} MiB, and a VM needs {minimum_mib} MiB"
+            requirement = f"{share}, and a VM needs {minimum}"
         raise NodeFailed(
             f"{node.label}: not enough memory for the VM",
-            f"{requirement}, but only {max(available_mib, 0)} MiB are available "
-            f"({_describe_limit(free_mib, unassigned_mib)}, minus {reserve_mib} MiB reserved for the host)",
+            f"{requirement}, but only {format_memory(max(available_mib, 0))} are available "
+            f"({_describe_limit(free_mib, unassigned_mib)}, minus {format_memory(reserve_mib)} reserved for the host)",
             join_hints(
-                f"Set {node.key('VM_MEMORY')} to a size in MiB. It may include memory that other guests have "
+                f"Set {node.key('VM_MEMORY')} to a size such as 4G. It may include memory that other guests have "
                 "but do not use.",
                 f"Or free memory on {node.name}: stop or shrink other guests, or limit the ZFS cache "
                 "(zfs_arc_max), which counts as used.",
@@ -89,21 +92,21 @@ def compute_memory_mib(
     if desired_mib < minimum_mib:
         raise NodeFailed(
             f"{node.label}: {node.key('MEMORY_RATIO')} is too small",
-            f"{_describe_ratio(node, total_mib)} is {desired_mib} MiB, less than the {minimum_mib} MiB that a VM needs",
+            f"{share}, less than the {minimum} that a VM needs",
             f"Set {node.key('MEMORY_RATIO')} to {ceil(100 * minimum_mib / total_mib) / 100:g} or more, "
-            f"or set {node.key('VM_MEMORY')} to a size in MiB.",
+            f"or set {node.key('VM_MEMORY')} to a size such as 4G.",
         )
     return min(desired_mib, available_mib)
 
 
 def _describe_ratio(node: NodeConfig, total_mib: int) -> str:
-    return f"{node.key('MEMORY_RATIO')}={node.memory_ratio:g} of {total_mib} MiB"
+    return f"{node.key('MEMORY_RATIO')}={node.memory_ratio:g} of {format_memory(total_mib)}"
 
 
 def _describe_limit(free_mib: int, unassigned_mib: int) -> str:
     if free_mib <= unassigned_mib:
-        return f"{free_mib} MiB free"
-    return f"{unassigned_mib} MiB not assigned to guests that are running or start on boot"
+        return f"{format_memory(free_mib)} free"
+    return f"{format_memory(unassigned_mib)} not assigned to guests that are running or start on boot"
 
 
 DESCRIPTION = "Made by homelab. Its settings come from .env; changes by hand are kept until the VM is replaced."

@@ -195,7 +195,7 @@ def test_memory_share_too_small_for_a_vm_is_reported_with_the_resulting_size(lab
     run = homelab("--node", "pve3", MEMORY_RATIO_3="0.05")
 
     assert run.exit_code == 1, run.text
-    said = "MEMORY_RATIO_3=0.05 of 8192 MiB is 409 MiB, less than the 2048 MiB that a VM needs"
+    said = "MEMORY_RATIO_3=0.05 of 8 GiB is 0.399 GiB, less than the 2 GiB that a VM needs"
     assert said in run.err
     assert work_on(lab) == []
 

@@ -43,7 +43,7 @@ def test_init_on_one_host_leads_to_three_nodes_and_one_is_rebuilt_alone(standalo
 
     init = homelab.without_file(environment, "--env", str(file), "init", lab.network.node(1), typed="64\n2\n\n\n\n")
     assert init.exit_code == 0, init.text
-    assert "each VM needs 2048 MiB" in init.text
+    assert "each VM needs 2 GiB" in init.text
     assert lab.snapshot()["vms"] == {}
     created = homelab.with_file(file, environment, "create-cluster")
     assert created.exit_code == 0, created.text
@@ -127,7 +127,7 @@ def test_vms_that_fit_only_one_at_a_time_are_refused_before_anything_is_created(
     run = homelab(command, **ONE_HOST, VM_MEMORY_1="12G", VM_MEMORY_2="12G", VM_MEMORY_3="12G")
 
     assert run.exit_code == 1, run.text
-    assert f"36864 MiB are needed for {FIRST}, {SECOND}, {THIRD}" in run.text
+    assert f"36 GiB are needed for {FIRST}, {SECOND}, {THIRD}" in run.text
     assert work_on(lab) == []
 
 

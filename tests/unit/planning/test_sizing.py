@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from homelab.errors import NodeFailed
-from homelab.model import GIB, MIB
+from homelab.model import GIB
 from homelab.planning.vm_spec import compute_cores, compute_memory_mib
 from support.changes import replace
 from unit.builders import HOST, node_config
@@ -67,13 +67,13 @@ def test_two_gib_are_enough() -> None:
     assert granted(4) == 2048
 
 
-@pytest.mark.parametrize("free_gib", [3.9, 2, 1])
+@pytest.mark.parametrize("free_gib", [3.875, 2, 1])
 def test_less_than_two_gib_are_refused_with_the_numbers(free_gib: float) -> None:
     with pytest.raises(NodeFailed) as refusal:
         granted(free_gib)
 
-    assert "MEMORY_RATIO_2=0.5 of 32768 MiB is 16384 MiB, and a VM needs 2048 MiB" in refusal.value.why
-    assert f"{int(free_gib * GIB) // MIB} MiB free, minus 2048 MiB reserved for the host" in refusal.value.why
+    assert "MEMORY_RATIO_2=0.5 of 32 GiB is 16 GiB, and a VM needs 2 GiB" in refusal.value.why
+    assert f"{free_gib} GiB free, minus 2 GiB reserved for the host" in refusal.value.why
     assert "VM_MEMORY_2" in refusal.value.cure
 
 
@@ -82,8 +82,8 @@ def test_a_ratio_that_comes_to_less_than_two_gib_is_refused_on_a_host_with_room(
         granted(30, memory_ratio=0.05)
 
     assert refusal.value.what == "pve2: MEMORY_RATIO_2 is too small"
-    assert refusal.value.why == "MEMORY_RATIO_2=0.05 of 32768 MiB is 1638 MiB, less than the 2048 MiB that a VM needs"
-    assert refusal.value.cure == "Set MEMORY_RATIO_2 to 0.07 or more, or set VM_MEMORY_2 to a size in MiB."
+    assert refusal.value.why == "MEMORY_RATIO_2=0.05 of 32 GiB is 1.6 GiB, less than the 2 GiB that a VM needs"
+    assert refusal.value.cure == "Set MEMORY_RATIO_2 to 0.07 or more, or set VM_MEMORY_2 to a size such as 4G."
     assert granted(30, memory_ratio=0.07) >= 2048
 
 
@@ -104,4 +104,4 @@ def test_explicit_memory_that_is_not_free_is_refused_not_reduced(free_gib: int) 
     with pytest.raises(NodeFailed) as refusal:
         granted(free_gib, memory_mib=4096)
 
-    assert "VM_MEMORY_2 requests 4096 MiB" in refusal.value.why
+    assert "VM_MEMORY_2 requests 4 GiB" in refusal.value.why

@@ -325,7 +325,7 @@ def test_memory_assigned_to_other_guests_is_not_available() -> None:
     (finding,) = preflight(cluster).check_node(node_plan(Action.CREATE), facts().k3s).findings
 
     assert finding.problem.what == "pve1: not enough memory for the VM"
-    assert "3072 MiB not assigned to guests that are running or start on boot, minus 2048 MiB" in finding.problem.why
+    assert "3 GiB not assigned to guests that are running or start on boot, minus 2 GiB" in finding.problem.why
 
 
 # --- storages ----------------------------------------------------------------------------------------------------

@@ -6,6 +6,7 @@ from typing import NamedTuple
 from homelab.errors import Problem
 from homelab.model import GIB, MIB, HostStatus, StorageState
 from homelab.model.settings import NodeConfig
+from homelab.planning.values import format_gib, format_memory
 from homelab.planning.vm_spec import MIN_MEMORY_MIB
 
 # --- memory -----------------------------------------------------------------------------------------------------------
@@ -74,13 +75,13 @@ def divide_memory(demands: Sequence[MemoryDemand], supply: MemorySupply) -> dict
 def _memory_problem(demands: Sequence[MemoryDemand], needed_mib: int, supply: MemorySupply) -> Problem:
     node = demands[0].vm.name
     keys = [demand.vm.key("VM_MEMORY") for demand in demands]
-    existing = f"{supply.managed_mib} MiB belong to its existing VMs and " if supply.managed_mib else ""
+    existing = f"{format_memory(supply.managed_mib)} belong to its existing VMs and " if supply.managed_mib else ""
     return Problem(
         f"the VMs of Proxmox node {node} do not fit into its memory together",
-        f"{needed_mib} MiB are needed for {_join_names(demand.vm for demand in demands)}, but only "
-        f"{max(supply.available_mib, 0)} of {supply.host.memory_total_bytes // MIB} MiB are available "
-        f"({existing}{supply.reserve_mib} MiB are reserved for the host)",
-        f"Set {', '.join(keys)} to a smaller total, or remove a VM from .env.\n"
+        f"{format_memory(needed_mib)} are needed for {_join_names(demand.vm for demand in demands)}, but only "
+        f"{format_memory(max(supply.available_mib, 0))} of {format_gib(supply.host.memory_total_bytes)} are available "
+        f"({existing}{format_memory(supply.reserve_mib)} are reserved for the host)",
+        f"Set {', '.join(keys)} to a smaller {'total' if len(keys) > 1 else 'size'}, or remove a VM from .env.\n"
         f"Or stop other guests on {node}, or lower HOST_RESERVE_MIB.",
     )
 

@@ -12,6 +12,7 @@ from homelab.context.privileges import VmScope, find_missing, format_privileges
 from homelab.errors import NodeFailed, join_hints, or_none
 from homelab.model import MIB, NET_KEY, HostStatus, NodePlan, VmConfig, VmFacts, VmSize, parse_property_string
 from homelab.model.settings import NodeConfig
+from homelab.model.sizes import format_size
 from homelab.planning.values import format_gib, get_cpu_type
 from homelab.planning.vm_spec import compute_cores
 from homelab.vm_manager.preflight import addresses, vm_config
@@ -72,7 +73,7 @@ class RestartPreflight:
                 f"{vm.node} has only {format_gib(limit_mib * MIB)} for it, "
                 f"after {format_gib(reserve_bytes)} are reserved for the host",
                 join_hints(
-                    f"Set {block.key('VM_MEMORY')} to {limit_mib} or less.",
+                    f"Set {block.key('VM_MEMORY')} to {format_size(limit_mib * MIB)} or less.",
                     f"Or free memory on {vm.node}, or lower HOST_RESERVE_MIB.",
                 ),
             )

@@ -10,6 +10,7 @@ from homelab.errors import NodeFailed, Refused, join_hints, run_hint
 from homelab.model import HostStatus, VmFacts, VmSize, parse_property_string
 from homelab.model.settings import NodeConfig
 from homelab.planning import vm_spec
+from homelab.planning.values import format_memory
 from homelab.state.legacy.snippets import OLD_SNIPPET
 
 DEFAULT_USER = "ubuntu"
@@ -20,7 +21,7 @@ def check_balloon(node: NodeConfig, vm: VmFacts, size: VmSize) -> None:
     minimum_mib = _int_setting(vm, "balloon")
     if minimum_mib > size.memory_mib:
         raise NodeFailed(
-            f"{node.label}: cannot give the VM {size.memory_mib} MiB",
+            f"{node.label}: cannot give the VM {format_memory(size.memory_mib)}",
             f"its minimum memory is higher (balloon: {minimum_mib})",
             join_hints(
                 run_hint(f"To lower the minimum, run on {vm.node}:", f"qm set {vm.vmid} --balloon {size.memory_mib}"),

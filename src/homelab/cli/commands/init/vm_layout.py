@@ -10,6 +10,7 @@ from homelab.config.parsers import BadValue, whole_number
 from homelab.errors import CannotBegin
 from homelab.model import MIB
 from homelab.model.settings import NodeConfig
+from homelab.planning.values import format_memory
 from homelab.planning.vm_spec import MIN_MEMORY_MIB
 from homelab.vm_manager.preflight.capacity import MemorySupply
 from homelab.vm_manager.preflight.host import committed_memory_bytes
@@ -99,7 +100,8 @@ def _divide_memory(pve: Proxmox, node: str, parts: int, reserve_mib: int) -> int
         return share_mib
     raise CannotBegin(
         f"cannot add {parts} VM{'s' * (parts != 1)} to Proxmox node {node}",
-        f"each VM needs {MIN_MEMORY_MIB} MiB of memory, and only {available_mib} MiB are available",
+        f"each VM needs {format_memory(MIN_MEMORY_MIB)} of memory, "
+        f"and only {format_memory(available_mib)} are available",
         "Choose a smaller --vms-per-node, or stop or shrink other guests on the node.",
     )
 
