@@ -64,7 +64,7 @@ def _plan_renewal(context: Context) -> Procedure:
         preview=partial(_preview, context, k3s, pending),
     )
     if not pending:
-        return procedure
+        return procedure if context.is_dry_run else procedure._replace(plan=())  # the result has the same reasons
     report.resumed_by = command("renew", *(step.name for step in pending if step.is_named))
     return procedure._replace(
         plan=[*procedure.plan, _describe_downtime(context, pending)],

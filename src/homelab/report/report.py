@@ -17,7 +17,15 @@ from homelab.report.log_printer import print_records
 from homelab.report.printer import Printer
 from homelab.report.progress import ProgressTracker
 from homelab.report.progress_lines import Phase
-from homelab.report.text import ALL_NODES, Conclusion, count_of, format_summary, list_problems, outcome_rows
+from homelab.report.text import (
+    ALL_NODES,
+    Conclusion,
+    count_of,
+    format_summary,
+    list_problems,
+    merge_undo_hints,
+    outcome_rows,
+)
 from homelab.report.wrapping import CURE_INDENT
 from homelab.runtime import activity
 
@@ -367,10 +375,12 @@ class Report(Printer, DeprecatedReportAttributes):
             shown = plan_table.select_uncovered(self.result, shown)
         if is_merged:
             shown = [outcome for outcome in shown if not self._is_problem(outcome)]
+        shown, shared_hint = merge_undo_hints(shown, self.result.planned)
         for outcome, row in zip(shown, outcome_rows(shown), strict=True):
             self.print_row(*row)
             if is_merged or outcome.is_advice:
                 self.say_cure(outcome.cure, " " * sum(len(text) for text, _ in row[:-1]))
+        self.say_cure(shared_hint, indent="")
 
     def _is_problem(self, outcome: Outcome) -> bool:
         """Return True for a failure or a warning. Advice is neither, nor is the hint of a completed change."""

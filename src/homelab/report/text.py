@@ -4,9 +4,10 @@ import re
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
-from homelab.errors import Problem
+from homelab.errors import Problem, run_hint
 from homelab.model import NodePlan, Outcome, RunResult, Status, Verdict, strip_name_prefix
 from homelab.runtime.durations import format_duration
+from homelab.runtime.invocation import command
 
 STATUS_LABELS = {Status.OK: "ok", Status.CHANGED: "changed", Status.SKIPPED: "skipped", Status.FAILED: "FAILED"}
 STATUS_STYLES = {Status.OK: "green", Status.CHANGED: "cyan", Status.SKIPPED: "dim", Status.FAILED: "bold red"}
@@ -66,6 +67,18 @@ def _without_label(text: str, label: str) -> str:
     if text.startswith(f"VM {label} "):
         text = re.sub(r"^VM \S+ \(vmid=(\d+)\)", r"VM \1", text)
     return text
+
+
+def undo_hint(vm_name: str) -> str:
+    return run_hint("To go back to the old OS, run:", command("undo", vm_name))
+
+
+def merge_undo_hints(outcomes: Sequence[Outcome], plans: Sequence[NodePlan]) -> tuple[Sequence[Outcome], str]:
+    """If several outcomes advise nothing but `undo`, return the outcomes without that, and one hint for them all."""
+    hints = {undo_hint(plan.config.vm_name) for plan in plans if plan.is_write}
+    if sum(outcome.cure in hints for outcome in outcomes) <= 1:
+        return outcomes, ""
+    return [outcome._replace(cure="") if outcome.cure in hints else outcome for outcome in outcomes], undo_hint("NAME")
 
 
 def format_summary(result: RunResult, vm_count: int, elapsed_s: float, conclusion: Conclusion | None = None) -> str:

@@ -67,7 +67,9 @@ def test_every_vm_gets_a_fresh_os_agents_first(lab: Lab, homelab: Homelab, old_h
     assert all(after != old_home[node] for node, after in systems(lab).items())
     assert (membership(lab), ready_members(lab)) == (members, ALL_MEMBERS)
     assert re.findall(r"^(k3s-vm-\S+): rebuild", run.out, re.MULTILINE)[0] == "k3s-vm-pve3"
-    assert "it already has the newest image" in homelab("renew").out
+    assert run.out.count("rebuilt with a fresh OS\n") == 3
+    assert re.findall(r" undo (\S+)$", run.out, re.MULTILINE) == ["NAME"]
+    assert homelab("renew").out.count("it already has the newest image") == 3
 
 
 def test_new_vm_is_renewed_over_ssh_only_once_there_is_a_newer_image(lab: Lab, homelab: Homelab) -> None:

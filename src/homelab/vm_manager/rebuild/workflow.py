@@ -27,14 +27,17 @@ from homelab.model import (
     Outcome,
     PreviousOs,
     Rebuild,
+    Rule,
     Status,
     Verdict,
     VmFacts,
 )
 from homelab.model.change import Approval
+from homelab.model.settings import Operation
 from homelab.planning.data_disk import is_in_use
 from homelab.planning.guards import respected_by_allow_data_loss
 from homelab.report.change_messages import summarize
+from homelab.report.text import undo_hint
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
 from homelab.state.vm_notes import format_time
@@ -174,10 +177,18 @@ class RebuildWorkflow:
             guards = respected_by_allow_data_loss(guards)
         refuse_if_guarded(vm, guards, "rebuild")
 
+    def _describe_rebuild(self, node: NodePlan) -> str:
+        """Say that the VM was rebuilt, and why, unless the only reason is that the user ran `renew`."""
+        request = self.context.config.request
+        is_renewal = node.rule is Rule.ASKED and request.for_vm(node.config.number).operation is Operation.RENEW
+        if is_renewal and not (request.is_unattended or node.facts.overridden):
+            return "rebuilt with a fresh OS"
+        return f"rebuilt ({node.reason})"
+
     def _report_rebuilt(self, node: NodePlan, vm: VmFacts, what: str = "") -> NodeResult:
         """Report the change of OS, with the command to undo it if the old disk is still usable."""
         title = node.facts.vm_title
-        what = what or f"rebuilt ({node.reason})"
+        what = what or self._describe_rebuild(node)
         rebuild = vm_notes.read(vm.config).rebuild
         had_data_disk = is_in_use(node.facts.found.config) or not is_in_use(vm.config)  # required for undo
         hints = []
@@ -185,7 +196,7 @@ class RebuildWorkflow:
         if included := [change for change in node.changes if change.source and change.approval is Approval.INCLUDED]:
             remarks.append(f"{title} has new settings from .env: {summarize(included)}")
         if rebuild and not (rebuild.is_lost or rebuild.copies_data) and had_data_disk:
-            hints.append(run_hint("To undo this, run:", command("undo", node.config.vm_name)))
+            hints.append(undo_hint(node.config.vm_name))
         # A data disk preserves the host keys.
         forget_command = "" if is_in_use(vm.config) else self.k3s.guests.forget_key_command(vm)
         if forget_command:
