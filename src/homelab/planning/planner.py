@@ -547,7 +547,7 @@ def _plan_data_disk(node: NodeFacts) -> NodePlan:
 def _plan_disabled(node: NodeFacts, *, is_named: bool) -> NodePlan:
     """Leave a disabled node alone. That is a problem only if --replace names it."""
     setting = f"{node.config.key('NODE_ENABLED')}=0"
-    reason = f"{node.reason}; {setting}" if node.vm else f"the node is disabled ({setting})"
+    reason = f"{node.reason}; {setting}" if node.vm else f"disabled in .env ({setting})"
     node_plan = NodePlan(node, Action.NOTHING, reason)
     if not is_named:
         return node_plan

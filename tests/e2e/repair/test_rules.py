@@ -53,7 +53,7 @@ def test_nothing_is_created_on_a_disabled_node(lab: Lab, homelab: Homelab, via: 
 
     assert run.exit_code == 0, run.text
     assert nodes_with_running_vm(lab) == ["pve3"]
-    assert "the node is disabled (NODE_ENABLED_2=0)" in run.out
+    assert "disabled in .env (NODE_ENABLED_2=0)" in run.out
 
 
 @over_api_and_ssh
