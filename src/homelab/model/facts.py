@@ -250,6 +250,13 @@ class NodeFacts(NamedTuple):
         return self.is_down and TAG_KEEP in self.found.config.tags
 
     @property
+    def is_startable(self) -> bool:
+        """Return True if the VM is down, and nothing is known that would make `start` fail."""
+        lacks_disk = any(guard.is_missing_disk for guard in self.guards)
+        is_broken = lacks_disk or self.has_stale_etcd_data or self.power.start_failure is not None
+        return self.is_down and not is_broken
+
+    @property
     def is_off(self) -> bool:
         """Return True if the VM is stopped or paused, whatever its verdict. Unfinished VMs do not count.
 

@@ -312,12 +312,21 @@ def plan(config: Config, facts: Facts) -> Plan:
     is_k3s_started = any(roles.values())
     k3s = facts.k3s
     if is_k3s_started and k3s.problem:
-        k3s = k3s._replace(problem=k3s.problem._replace(cure=run_hint("To start the k3s server, run:", command())))
+        servers = [node.facts for node in limited if roles.get(node.label)]
+        k3s = k3s._replace(problem=k3s.problem._replace(cure=_suggest_server_start(servers)))
     node_plans = tuple(
         renew.plan_updates(node.facts) if request.for_vm(node.config.number).operation is Operation.UPDATE_OS else node
         for node in _flag_if_all_off(limited, others)
     )
     return Plan(node_plans, k3s, (*config.warnings, *facts.warnings), others, is_k3s_started=is_k3s_started)
+
+
+def _suggest_server_start(servers: Sequence[NodeFacts]) -> str:
+    """Return the cure for a cluster whose servers are down. It is never a plain run, which might rebuild them."""
+    subject = "the k3s server" if len(servers) == 1 else "the k3s servers"
+    if all(server.is_startable for server in servers):
+        return run_hint(f"To start {subject}, run:", command("start", *(server.config.vm_name for server in servers)))
+    return run_hint(f"To see how a run would repair {subject}, run:", command("plan"))
 
 
 def _start_server_first(node: NodePlan, facts: Facts) -> NodePlan:

@@ -90,13 +90,14 @@ def test_only_k3s_server_with_one_disk_recovers_although_k3s_is_unreachable_mean
     before = uuids(lab)
     lab.shell("pve1", f"{command} 100")
 
-    planned, status, run = homelab("plan"), homelab("status"), homelab()
+    planned, status, doctor, run = homelab("plan"), homelab("status"), homelab("doctor"), homelab()
 
     action, is_server = ("start", "it may be a k3s server") if is_first_run else ("rebuild", "it is the k3s server")
     assert re.search(rf"k3s-vm-pve1  {action} +VM is {state}; .*{is_server}", planned.out)
     assert (planned.exit_code, run.exit_code) == (0, 0), planned.text + run.text
     assert "FAILED" not in planned.out
     assert " start k3s-vm-pve1\n" in status.out
+    assert " start k3s-vm-pve1\n" in doctor.out
     assert "warning: " not in run.err
     assert (uuids(lab) == before) is is_first_run
 
