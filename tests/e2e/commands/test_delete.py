@@ -146,7 +146,7 @@ def test_vm_on_an_offline_node_is_refused_with_the_same_error_as_in_a_run(lab: L
 
     assert run.exit_code == 1
     assert "error: cannot reach Proxmox node pve2: " in run.err
-    assert "Check that the node is powered on" in run.err
+    assert "Check the power" in run.err
 
 
 def test_unknown_vmid_exits_with_3(lab: Lab, homelab: Homelab, via: str) -> None:

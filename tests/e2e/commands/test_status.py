@@ -149,7 +149,7 @@ SITUATIONS = {
     ),
     "node-away": (
         *("healthy", node_away, {}, 1),
-        *("unreachable, not Ready 6m", "Proxmox node pve3 is offline. Check that the node is powered on"),
+        *("unreachable, not Ready 6m", "Proxmox node pve3 is offline. Check the power"),
     ),
     "node-just-gone": (
         *("healthy", broken("node-down", node="pve3"), {}, 1),

@@ -69,10 +69,7 @@ def test_vm_on_another_node_that_is_off_is_reported(lab, homelab):
     run = homelab()
 
     assert run.exit_code == 3, run.text
-    assert (
-        "pve3: no changes were made: the VM is on pve1, which is unreachable\n  Check that the node is powered on"
-        in run.err
-    )
+    assert "pve3: no changes were made: the VM is on pve1, which is unreachable\n  Check the power" in run.err
 
 
 def test_vm_is_rebuilt_on_a_node_without_a_block_and_keeps_its_storage_bridge_and_size(lab, homelab):

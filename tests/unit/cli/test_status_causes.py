@@ -41,6 +41,7 @@ def observed(number, state):
         "gone": absent,
         "removed": absent._replace(config=node_config(number, is_enabled=False)),
         "offline": unreachable,
+        "dead": unreachable._replace(cure=f"{unreachable.cure}\nOr run:\n  delete-vm {number}"),
         "unreachable": unreachable,
     }[state]
 
@@ -50,7 +51,9 @@ def situation(states, k3s, *, servers=3, is_quorate=True, backup="b.tar.gz", wor
     numbered = list(enumerate(states.split(), start=1))
     nodes = tuple(observed(number, state) for number, state in numbered)
     known = [KnownServer(node.config.vm_name, uuid_of(node.config.number), ()) for node in nodes[:servers]]
-    hosts = tuple(ProxmoxHost(f"pve{number}", "", state != "offline", is_local=False) for number, state in numbered)
+    hosts = tuple(
+        ProxmoxHost(f"pve{number}", "", state not in ("offline", "dead"), is_local=False) for number, state in numbered
+    )
     facts = Facts(nodes, k3s._replace(known_servers=tuple(server.uuid for server in known)))
     file = SimpleNamespace(path=Path(backup), made_at=NOW - 120) if backup else None
     return Situation(
@@ -72,6 +75,7 @@ def situation(states, k3s, *, servers=3, is_quorate=True, backup="b.tar.gz", wor
         ("ok ok gone", UP, {}, ["does not exist"], ["plan"]),
         ("ok ok hung", UP, {}, ["appears to hang"], ["restart"]),
         ("ok ok offline", UP, {}, ["pve3 is offline"], ["ping"]),
+        ("ok ok ok dead dead", UP, {}, ["pve4, pve5 are offline"], ["ping", "delete-vm 4", "delete-vm 5"]),
         ("ok ok blocked", UP, {"is_quorate": False}, ["no quorum"], ["pvecm status", "pvecm expected 1"]),
         ("ok ok ok", DOWN, {}, ["connection refused"], ["journalctl"]),
         ("ok ok gone", DOWN, {}, ["connection refused"], ["journalctl"]),

@@ -662,6 +662,8 @@ class _Discovery:
                 run_hint(f"Check that its services are running. On {name}, run:", f"systemctl status {services}"),
                 f"Check {ports}.",
             ]
+        if member:  # the other nodes cannot reach it either, so the settings are not the cause
+            return ["Check the power and the network connection."]
         return [f"Check that the node is powered on, and that {ports} are correct."]
 
     def _is_unresolved(self, node: NodeConfig, host: str) -> bool:

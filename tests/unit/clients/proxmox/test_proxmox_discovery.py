@@ -195,7 +195,7 @@ def test_unreachable_node_is_a_problem_and_the_others_continue(net: Net) -> None
     assert "off.invalid: name not known" in problem.why
     assert f"127.0.0.7 port {server.port}: connection refused" in problem.why
     assert "the cluster reports it as offline" in problem.why
-    assert "NODE_HOST_2" in problem.cure
+    assert problem.cure == "Check the power and the network connection."
 
 
 def test_each_node_gets_an_error_if_nothing_responds(net: Net) -> None:

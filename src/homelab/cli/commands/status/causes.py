@@ -175,7 +175,10 @@ def _describe_offline_hosts(situation: Situation, vms: Sequence[NodePlan]) -> It
     nodes = [vm.facts for vm in vms if _find_offline_host(situation, vm.facts)]
     if hosts := sorted({_find_offline_host(situation, node) for node in nodes}):
         subject = f"node {hosts[0]} is" if len(hosts) == 1 else f"nodes {', '.join(hosts)} are"
-        cure = _merge_cures(node.cure or f"Power on {_find_offline_host(situation, node)}." for node in nodes)
+        cures = [HINT_START.split(node.cure or f"Power on {_find_offline_host(situation, node)}.") for node in nodes]
+        checks = [hints[0] for hints in cures]
+        last_resorts = [hint for hints in cures for hint in hints[1:]]
+        cure = _merge_cures([*checks, *last_resorts])
         yield Cause(f"Proxmox {subject} offline.", cure, _labels(nodes))
 
 
@@ -212,10 +215,7 @@ def _describe_vms(vms: Sequence[NodePlan], plan: Plan) -> Iterator[Cause]:
 
 
 def _can_be_started(vm: NodePlan) -> bool:
-    node = vm.facts
-    lacks_disk = any(guard.is_missing_disk for guard in node.guards)
-    is_broken = lacks_disk or node.has_stale_etcd_data or node.power.start_failure is not None
-    return node.is_down and not is_broken and (vm.is_write or vm.problem is None)
+    return vm.facts.is_startable and (vm.is_write or vm.problem is None)
 
 
 def _describe_vm(vm: NodePlan, plan: Plan) -> tuple[str, str] | None:
