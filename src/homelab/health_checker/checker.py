@@ -173,6 +173,8 @@ class VMHealthChecker(DeprecatedHealthMethods):
             *host_warnings.find_warnings(self._context, judged),
             *full_storage.find_warnings(inventory.storages, vms),
         )
+        if k3s_facts.is_unreachable:
+            k3s_facts = dead_hosts.explain_outage(self._context, k3s_facts, inventory)
         return note_downtime(Facts(tuple(judged), k3s_facts, warnings))
 
     def _history_of(self, node: NodeFacts) -> VmHistory:

@@ -50,15 +50,30 @@ def add_advice(context: Context, node: NodeFacts, k3s: K3sFacts, inventory: VmIn
     return node._replace(cure=join_hints(node.cure, hint))
 
 
+def explain_outage(context: Context, k3s: K3sFacts, inventory: VmInventory) -> K3sFacts:
+    """If k3s is down because its servers' hosts are offline, report that instead of the failed connection."""
+    if k3s.problem is None or not (hosts := _find_hosts_needed_by_etcd(context, inventory)):
+        return k3s
+    names = " and ".join(hosts)
+    why = f"the k3s cluster is down while {names} {'is' if len(hosts) == 1 else 'are'} offline"
+    return k3s._replace(problem=k3s.problem._replace(why=why, cure=f"Bring {names} back online."), is_diagnosed=True)
+
+
 def has_lost_etcd_quorum(context: Context, inventory: VmInventory) -> bool:
     """Return whether at least half of the k3s servers, as remembered or else as tagged, are on offline nodes."""
+    return bool(_find_hosts_needed_by_etcd(context, inventory))
+
+
+def _find_hosts_needed_by_etcd(context: Context, inventory: VmInventory) -> list[str]:
+    """Return the offline nodes that have k3s servers, unless etcd has a quorum without them."""
     cluster = or_none(ClusterStore(context.folder).load)
     servers = {server.name for server in cluster.servers} if cluster else set()
     if not servers:
         tagged = {row.name.lower() for row in inventory.rows if TAG_SERVER in row.tags}
         servers = tagged & {block.vm_name for block in context.config.nodes}
     hosts = [find_host(block, inventory) for block in context.config.nodes if block.vm_name in servers]
-    return bool(servers) and 2 * sum(map(context.is_offline, hosts)) >= len(servers)
+    offline = [host for host in hosts if context.is_offline(host)]
+    return sorted(set(offline)) if 2 * len(offline) >= len(servers) else []
 
 
 def suggest_removal(context: Context, vm_name: str, host: str) -> str:

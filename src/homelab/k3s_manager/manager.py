@@ -9,7 +9,7 @@ from homelab.clients import kubeconfig
 from homelab.clients.ssh.shell import Shell
 from homelab.compat import OPENED, DeprecatedK3sMethods, shows_call
 from homelab.context import Context
-from homelab.errors import HomelabError, Problem, TimedOut, or_none
+from homelab.errors import HomelabError, Problem, TimedOut, Unreachable, or_none
 from homelab.guest.login import GuestAccess
 from homelab.guest.packages import PackageInstaller
 from homelab.guest.provisioning import Provisioner
@@ -187,6 +187,7 @@ class K3sManager(DeprecatedK3sMethods):
                 listed=listed,
                 known_servers=known,
                 is_starting=isinstance(error, K3sStarting | ClusterStarting),
+                is_unreachable=isinstance(error, Unreachable),
             )
         self.addresses.note(answer.nodes)
         return K3sFacts(

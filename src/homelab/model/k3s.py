@@ -119,6 +119,8 @@ class K3sFacts(NamedTuple):
     """Those servers' addresses. Only set if K3S_EXISTING_NODE_IP is empty and no `create-cluster` is unfinished."""
     is_starting: bool = False
     """The query failed because a server has not finished starting."""
+    is_unreachable: bool = False
+    """The query failed because no server accepted a connection."""
     is_stopped_on_purpose: bool = False
     """The query failed because `stop` has taken too many servers down."""
     is_diagnosed: bool = False

@@ -141,6 +141,8 @@ def test_two_hosts_restore_their_only_server_and_survive_the_return_of_its_host(
     restore = hinted(failed, "restore")
     settings = home.env_file.read_text()
 
+    assert "the k3s cluster is down while pve1 is offline" in failed.err
+    assert "journalctl" not in failed.text
     assert "pvecm expected 1" in home(*restore, "--yes").err
     lab.shell("pve2", shlex.join(hinted(failed, "pvecm")))
     assert hinted(home("delete-vm", FIRST, "--host-is-gone", "--yes"), "restore") == restore

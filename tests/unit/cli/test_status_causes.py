@@ -92,6 +92,7 @@ def situation(states, k3s, *, servers=3, is_quorate=True, backup="b.tar.gz", wor
         ("stopped ok ok", DOWN, {"servers": 1}, ["only server", "is stopped"], ["start k3s-vm-pve1"]),
         ("stopped removed removed", DOWN, {}, ["only server", "is stopped"], ["start k3s-vm-pve1"]),
         ("kept ok ok", OFF, {"servers": 1}, ["cluster is off"], ["start --all"]),
+        ("offline ok ok", DOWN._replace(is_diagnosed=True), {"servers": 1}, ["only server", "is offline"], ["ping"]),
         ("hung ok ok", HUNG, {"servers": 1}, ["its server hangs"], ["restart"]),
         ("gone gone gone", DOWN, {"work": WorkKind.RESTORE}, ["Unfinished"], ["resume"]),
         ("ok ok ok", DOWN, {"work": WorkKind.K3S_STEP}, ["Unfinished"], ["resume"]),

@@ -140,7 +140,8 @@ def _describe_outage(situation: Situation, problem: Problem) -> tuple[list[Cause
         stopped = (vm.facts for vm in plan.nodes if not vm.problem)
         return [Cause(f"The cluster is off: {problem.why}.", problem.cure, _labels(stopped))], []
     servers = _list_servers(situation)
-    if plan.k3s.is_diagnosed:
+    offline_count = sum(bool(_find_offline_host(situation, node)) for node in servers)
+    if plan.k3s.is_diagnosed and 2 * offline_count < max(len(servers), 1):  # offline hosts are a cause of their own
         hung = (node for node in servers if node.is_hung)
         return [Cause(f"The cluster is down: {problem.why}.", problem.cure, _labels(hung))], []
     total = max(len(servers), len(situation.servers))
