@@ -80,6 +80,8 @@ class WaitTarget:
         """Return what the Node still lacks, or "" if it is Ready."""
         if node is None:
             return "no k3s node with that name"
+        if self.vm and node.system_uuid != self.vm.config.uuid:
+            return f"a k3s node with the system UUID {node.system_uuid or '(none)'}, which is not this VM's"
         has_roles = (node.is_server or not self.is_server) and (node.is_etcd or not self.is_etcd)
         if not (has_roles and (is_ready_member(node, self.vm) if self.vm else is_node_healthy(node))):
             return _describe_node(node)
@@ -251,4 +253,4 @@ def _describe_node(node: K3sNode) -> str:
     state = "Ready" if node.is_ready else "not Ready"
     if node.is_etcd and not (node.is_etcd_voter and node.is_etcd_healthy):
         state += " and not a healthy etcd voter"
-    return f"a k3s node that is {state}, system UUID {node.system_uuid}"
+    return f"a k3s node that is {state}"

@@ -8,7 +8,7 @@ import pytest
 
 from homelab.k3s_manager.service.readiness import NotReady, WaitTarget, wait_until_ready
 from support.clock import SteppingClock
-from unit.builders import vm
+from unit.builders import UUID, agent_node, vm
 
 
 @pytest.mark.parametrize(
@@ -49,6 +49,14 @@ def test_hint_for_a_full_disk_names_the_vmid(timeout_s: int) -> None:
         wait_until_ready(lambda: None, awaited, SteppingClock(), timeout_s)
 
     assert "qm disk resize 123 " in ended.value.cure
+
+
+@pytest.mark.parametrize(
+    ("uuid", "why"),
+    [(UUID, "a k3s node that is not Ready"), ("1234", "a k3s node with the system UUID 1234, which is not this VM's")],
+)
+def test_system_uuid_is_named_only_if_it_differs(uuid: str, why: str) -> None:
+    assert WaitTarget("a", vm()).why_not_ready(agent_node("a", is_ready=False, system_uuid=uuid)) == why
 
 
 def waiting(now: int) -> str:
