@@ -58,6 +58,7 @@ def test_confirming_the_prompt_restarts_the_hung_vm(lab: Lab, homelab: Homelab, 
     run = homelab.at_terminal("y\ny\n", **QUICK)
 
     assert (run.exit_code, ready_members(lab), uuids(lab)) == (0, ALL_MEMBERS, old), run.text
+    assert f"{NAME} appears to hang" in run.err
     assert REBUILD_QUESTION not in run.err
 
 

@@ -131,7 +131,11 @@ class Joiner:
         except (ChangedIdentity, Interrupted, UnusableDisk):
             raise
         except HomelabError as error:
-            self._context.report.note(f"{plan.config.vm_name}: cannot check whether k3s has started: {error}")
+            name = plan.config.vm_name
+            if plan.facts.is_hung:
+                self._context.report.note(f"{name} appears to hang; waiting in case it is only rebooting")
+            else:
+                self._context.report.note(f"{name}: cannot check whether k3s has started: {error}")
             return ()
         if not was_off and vm.config.uuid not in self.data_disks.found_late:
             return ()
