@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from pvelab.proxmox import workers
+from pvelab.network.machines import AgentSilent
+from pvelab.proxmox import schema, workers
 from pvelab.proxmox.responses import ApiError, Who, refused
 from pvelab.proxmox.rules import cloudinit, configs, devices, drives, filling, pending, storages, volume_names, volumes
 from pvelab.proxmox.rules.access import only_root
@@ -16,6 +17,7 @@ ROOT_STARTS = (
     *("with-conntrack-state", "nets-host-mtu"),
 )
 """The start parameters that only root@pam itself may use."""
+AGENT = {"format": {"enabled": {"type": "boolean", "default_key": 1}, "type": {}, "fstrim_cloned_disks": {}}}
 PAUSED_STATES = ("paused", "suspended", "prelaunch")
 
 Params = Mapping[str, str]
@@ -78,6 +80,8 @@ async def shutdown(world: World, node: Node, params: Params, who: Who) -> str:
         if not vm.is_running:
             return
         _check_lock(vm, params)
+        if vm.qmp == "running" and has_agent(vm):
+            _ping_agent(world, vm, task.log)
         obeys = vm.qmp == "running" and world.guests.obeys_acpi(vm) and world.timings.acpi_s <= timeout_s
         takes_s = world.timings.acpi_s + (world.guests.begin_shutdown(vm) if obeys else 0.0)
         if obeys and takes_s > timeout_s and "timeout" in params:
@@ -93,6 +97,19 @@ async def shutdown(world: World, node: Node, params: Params, who: Who) -> str:
         switch_off(world, vm)
 
     return await workers.begin(world, workers.Job(node, "qmshutdown", str(vmid), who, vmid), work)
+
+
+def has_agent(vm: Vm) -> bool:
+    """Is the guest agent switched on in the configuration that QEMU runs with?"""
+    text = vm.config.get("agent", "")
+    return bool(text) and schema.parse_properties(AGENT, text).get("enabled", "0") == "1"
+
+
+def _ping_agent(world: World, vm: Vm, log: list[str]) -> None:
+    try:
+        world.guests.agent(vm, "ping", {})
+    except AgentSilent:
+        log.append(f"QEMU Guest Agent is not running - VM {vm.vmid} qga command 'guest-ping' failed - got timeout")
 
 
 async def reboot(world: World, node: Node, params: Params, who: Who) -> str:

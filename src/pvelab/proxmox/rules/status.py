@@ -5,12 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from pvelab.proxmox import schema
 from pvelab.proxmox.rules import drives, power
 from pvelab.proxmox.rules.images import parse_size
 from pvelab.proxmox.state import Node, Vm, World
 
-AGENT = {"format": {"enabled": {"type": "boolean", "default_key": 1}, "type": {}, "fstrim_cloned_disks": {}}}
 PRESSURES = ("cpufull", "cpusome", "iofull", "iosome", "memoryfull", "memorysome")
 BUSY_SHARE = 0.6
 STATISTICS_KEPT_S = 300.0
@@ -68,7 +66,7 @@ def current(world: World, node: Node, vm: Vm) -> dict[str, Any]:
     shown = listed(world, node, vm, full=True)
     resource = world.ha.get(f"vm:{vm.vmid}")
     shown["ha"] = {"managed": 1, **resource} if resource and resource["state"] != "ignored" else {"managed": 0}
-    if has_agent(vm):
+    if power.has_agent(vm):
         shown["agent"] = 1
     if any(option.startswith("serial") for option in vm.config):
         shown["serial"] = 1
@@ -78,12 +76,6 @@ def current(world: World, node: Node, vm: Vm) -> dict[str, Any]:
     if vm.is_running and cards:
         shown["nics"] = {f"tap{vm.vmid}i{card}": {"netin": 0, "netout": 0} for card in cards}
     return shown
-
-
-def has_agent(vm: Vm) -> bool:
-    """Is the guest agent switched on in the configuration that QEMU runs with?"""
-    text = vm.config.get("agent", "")
-    return bool(text) and schema.parse_properties(AGENT, text).get("enabled", "0") == "1"
 
 
 def boot_disk_bytes(world: World, vm: Vm) -> int:
