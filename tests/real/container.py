@@ -176,7 +176,7 @@ class Container:
         """Run a command line as root, in the shell that sshd would use."""
         enter = ["nsenter", "-t", str(self.pid), "-m", "-u", "-i", "-p", "-n", "-C", "-r", "-w", "--"]
         variables = {"PATH": PATH, "HOME": "/root", "USER": "root", "LC_ALL": "C"}
-        words = [*enter, "sh", "-c", f"cd; {line}"]
+        words = ["setpriv", "--bounding-set=-sys_time,-sys_module,-mac_admin", *enter, "sh", "-c", f"cd; {line}"]
         done = subprocess.run(words, input=stdin, capture_output=True, env=variables, umask=0o022)
         return Result(done.returncode, done.stdout, done.stderr, ())
 

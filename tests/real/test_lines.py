@@ -38,6 +38,7 @@ def test_real_guest_lacks_the_capabilities_to_change_the_clock_and_the_kernel(la
     _, real = labs
     fresh_vm(real, "9")
 
-    bounding_set = int(typed(real, "grep CapBnd /proc/1/status").out.split()[1], 16)
+    for process in ("1", "self"):
+        bounding_set = int(typed(real, f"grep CapBnd /proc/{process}/status").out.split()[1], 16)
 
-    assert [name for name, bit in DROPPED_CAPABILITIES.items() if bounding_set >> bit & 1] == []
+        assert [name for name, bit in DROPPED_CAPABILITIES.items() if bounding_set >> bit & 1] == []
