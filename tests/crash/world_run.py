@@ -123,6 +123,8 @@ class WorldRun:
         before = self._own_vms()
         if outage.fault == "node-down":
             self._parked -= self._names_on(outage.node)
+        elif outage.fault == "cut-off":  # the task that stopped a migrated VM may be in that node's log
+            self._parked -= {OURS + outage.node} - self._names_on(outage.node)
         self._run(outage.run, outage.fault)
         after = self._own_vms()
         for vmid, vm in before.items():
