@@ -19,7 +19,7 @@ from support.scenarios.planting import (
 
 FAULTS: tuple[Fault, ...] = (
     # --- the ways to a node
-    Fault("node-off", broken("node-down", node="pve2"), ["pve2"], "cannot reach Proxmox node pve2", "NODE_HOST_2"),
+    Fault("node-off", broken("node-down", node="pve2"), ["pve2"], "cannot reach Proxmox node pve2", "Check the power"),
     Fault(
         "api-off",
         broken("api-down", node="pve2"),
