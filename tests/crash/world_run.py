@@ -227,7 +227,7 @@ class WorldRun:
                 self._say(run, f"{name} was deleted, which was {condition.value}")
             if any(now - at < DAY_S for at in self._deleted_at.get(name, [])):
                 self._say(run, f"{name} was deleted twice within a day")
-            self.events["VM rebuilt"] += 1
+            self.events["VM deleted"] += 1
             self._deleted_at.setdefault(name, []).append(now)
 
     def _judge_parked(self, run: Run, before: Mapping[int, Any], after: Mapping[int, Any]) -> None:
