@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from homelab.model import KnownServer, NodeFacts, Verdict
+from homelab.model import TAG_SERVER, KnownServer, NodeFacts, Verdict
 from homelab.planning.data_disk import is_restored
 
 
@@ -15,4 +15,7 @@ def list_lost_servers(servers: Iterable[KnownServer], nodes: Iterable[NodeFacts]
 def _is_lost(node: NodeFacts, uuid: str) -> bool:
     if node.vm is None:
         return node.verdict is Verdict.ABSENT
-    return node.vm.config.uuid != uuid or (is_restored(node.vm.config) and not node.vm.is_running)
+    config = node.vm.config
+    # A new VM is tagged only after it has joined. If this machine does not know it, another machine joined it.
+    has_joined = config.uuid == uuid or TAG_SERVER in config.tags
+    return not has_joined or (is_restored(config) and not node.vm.is_running)

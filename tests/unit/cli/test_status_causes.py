@@ -27,13 +27,14 @@ def uuid_of(number):
 
 
 def observed(number, state):
-    identity = {"smbios1": f"uuid={uuid_of(99 if state == 'recreated' else number)}"}
+    identity = {"smbios1": f"uuid={uuid_of(99 if state in ('recreated', 'successor') else number)}"}
     running = node_facts(Verdict.HEALTHY, vm(identity, node=f"pve{number}", vmid=number), number=number)
     absent = node_facts(Verdict.ABSENT, number=number)
     unreachable = node_facts(Verdict.UNREACHABLE, number=number, cure="Run:\n  ping")
     return {
         "ok": running,
         "recreated": running,
+        "successor": stopped(number, {**identity, "tags": "homelab;homelab-server"}),
         "hung": running._replace(verdict=Verdict.JOINING, is_hung=True, cure=HUNG.problem.cure),
         "stopped": stopped(number, identity),
         "kept": stopped(number, {**identity, "tags": "homelab;homelab-keep"}),
@@ -86,6 +87,7 @@ def situation(states, k3s, *, servers=3, is_quorate=True, backup="b.tar.gz", wor
         ("gone ok ok", DOWN, {"servers": 1, "backup": ""}, ["only server"], ["restore FILE", "forget-cluster"]),
         ("gone gone ok", DOWN, {}, ["lost its quorum"], ["qm shutdown 3", "restore latest"]),
         ("gone stopped ok", DOWN, {}, ["etcd has no quorum", "is stopped"], ["start k3s-vm-pve2"]),
+        ("successor successor ok", DOWN, {}, ["etcd has no quorum", "are stopped"], ["start k3s-vm-pve1 k3s-vm-pve2"]),
         ("stopped kept ok", DOWN, {}, ["etcd has no quorum", "are stopped"], ["start k3s-vm-pve1 k3s-vm-pve2"]),
         ("offline offline ok", DOWN, {"is_quorate": False}, ["etcd has no", "Proxmox cluster", "offline"], ["ping"]),
         ("unreachable unreachable ok", DOWN, {}, ["connection refused", "pve1, pve2: "], ["journalctl", "ping"]),
