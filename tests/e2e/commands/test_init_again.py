@@ -7,14 +7,17 @@ DROP_INS = "/etc/rancher/k3s/config.yaml.d"
 
 def test_rediscovered_setup_does_not_announce_new_vms(lab, homelab):
     lab.reset("self-founded")
+    environment = lab.env_before_init
+    del environment["VM_DISK_SIZE"]
 
-    run = homelab.without_file(lab.env_before_init, "--env", "new.env", "init", lab.network.node(1), "--yes")
+    run = homelab.without_file(environment, "--env", "new.env", "init", lab.network.node(1), "--yes")
 
     assert run.exit_code == 0, run.text
     assert "Next, create the VMs" not in run.out
     assert "homelab already manages VMs on this cluster." in run.out
     assert run.out.endswith("new.env status\n")
     assert "_ARGS" not in run.text
+    assert f"VM_DISK_SIZE_1={lab.spec.disk_size}\n" in (homelab.home / "new.env").read_text()
 
 
 def test_settings_come_from_the_own_cluster_without_showing_secrets_and_unread_ones_are_named(lab, homelab, tmp_path):

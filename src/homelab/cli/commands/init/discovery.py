@@ -29,6 +29,8 @@ from homelab.errors import HomelabError, NodeFailed
 from homelab.guest.address import find_known_address
 from homelab.model import TAG_SERVER, ProxmoxHost, VmRow
 from homelab.model.settings import Config, is_address
+from homelab.planning.data_disk import find_data_drive
+from homelab.planning.values import get_size_bytes
 from homelab.planning.vm_spec import static_address
 from homelab.runtime.invocation import command
 from homelab.runtime.thread_pool import ThreadPool
@@ -126,10 +128,28 @@ class ClusterDiscovery:
         is_pinned = others.has_any("PROXMOX_FINGERPRINT")
         numbers = free_numbers((*others.values, *others.commented_out))
         blocks = []
-        for number, node in zip(numbers, nodes, strict=False):
+        for number, node in zip(numbers, self._with_existing_disks(nodes), strict=False):
             fingerprint = self._read_fingerprint(node) if is_pinned and node.is_first_vm else ""
             blocks.append(node_block(number, node, others, ip_configs.get(node.label, ""), fingerprint))
         return blocks
+
+    def _with_existing_disks(self, nodes: Sequence[DiscoveredNode]) -> list[DiscoveredNode]:
+        """Return the nodes with the disk size of each VM that exists already."""
+        pve = self.first.pve
+        rows = {row.name.lower(): row for row in pve.cluster_vms() if not row.is_container}
+
+        def complete(node: DiscoveredNode) -> DiscoveredNode:
+            row = next((rows[name] for name in self.possible_vm_names(node) if name in rows), None)
+            if row is None:
+                return node
+            size_bytes = 0
+            with suppress(HomelabError):
+                config = pve.vm_config(row.node, row.vmid)
+                size_bytes = get_size_bytes(config.system_drive) + get_size_bytes(find_data_drive(config))
+            return node._replace(existing_disk_bytes=size_bytes)
+
+        with ThreadPool() as pool:
+            return list(pool.map(complete, nodes))
 
     def _read_fingerprint(self, node: DiscoveredNode) -> str:
         """Return the fingerprint of a node's API certificate, as reported by the first node."""
