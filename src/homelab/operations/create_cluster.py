@@ -87,8 +87,11 @@ class _Creation:
             if cluster is None:
                 return
             context.result.keep_only_changes()
+        config = _with_servers(context.config, cluster)
+        # This cluster gets its kubeconfig at the end. One that exists now would be reported as not matching it.
+        config = replace(config, k3s=config.k3s._replace(kubeconfigs=()))
         with context.report.numbered(3, phase_count):
-            main.reconcile(replace(context, config=_with_servers(context.config, cluster)))
+            main.reconcile(replace(context, config=config))
         if context.journal.interruption.is_requested:
             context.report.add_interruption(UNFINISHED)
             return

@@ -138,6 +138,7 @@ def test_same_settings_create_everything_again_with_a_manually_created_token(lab
     run = created("create-cluster")
 
     assert run.exit_code == 0, run.text
+    assert "does not match" not in run.text, "the kubeconfig of the destroyed cluster is kept, and is not a problem"
     assert ready_members(lab) == {"k3s-vm-pve1"}
     assert created(*YES).exit_code == 0
     assert state(lab) == created.before
