@@ -37,7 +37,9 @@ def add_advice(context: Context, node: NodeFacts, k3s: K3sFacts, inventory: VmIn
     host = find_host(block, inventory)
     if node.may_be_off or not block.is_enabled or not context.is_offline(host):
         return node
-    if host == block.name and any(row.node == host and row.has_statistics for row in inventory.rows):
+    if any(name == host for name, _ in context.pve.abandoned):
+        node = node._replace(cure=f"Keep {host} off the network until it is reinstalled: a VM on it was given up.")
+    elif host == block.name and any(row.node == host and row.has_statistics for row in inventory.rows):
         return node  # it may only be rebooting
     if k3s.problem and has_lost_etcd_quorum(context, inventory):
         hint = suggest_restore(context, inventory)

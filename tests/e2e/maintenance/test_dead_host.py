@@ -96,6 +96,17 @@ def test_three_hosts_lose_one_and_return_to_three_servers(lab, three_servers):
     assert home(*GIVE_UP).exit_code == 1  # the name now means the replacement
 
 
+def test_run_does_not_suggest_powering_on_a_host_that_was_just_given_up(lab, three_servers):
+    lab.fault("node-down", node="pve3")
+    lab.wait_until(lambda: THIRD not in ready_members(lab))
+    succeeds(three_servers(*GIVE_UP))
+
+    for run in (three_servers(), three_servers("status")):
+        assert "Check the power" not in run.text
+        assert "Keep pve3 off the network" in run.text
+        assert "NODE_ENABLED_3=0" in run.text
+
+
 def test_given_up_server_that_returns_does_not_displace_its_replacement(lab, three_servers):
     home = three_servers
     lose(lab, "pve3")
