@@ -18,6 +18,7 @@ from homelab.report.plan_messages import K3S_NOT_CONFIGURED, configure_cluster_c
 from homelab.runtime.durations import format_rough_duration
 
 HEADER = ("NODE", "VM", "ADDRESS", "CPU", "MEMORY", "K3S", "OS AGE", "STATE")
+NUMERIC_COLUMNS = ("CPU", "MEMORY")
 OPTIONAL_COLUMNS = ("OS AGE", "CPU", "MEMORY")
 """The columns that are dropped, in this order, if the terminal is too narrow."""
 LABEL_WIDTH = 12
@@ -65,10 +66,11 @@ def _print_table(status: StatusSnapshot, report: Report) -> None:
         if sum(_column_widths(table)) + 2 * len(table[0]) - 2 > report.columns:
             column = table[0].index(dispensable)
             table = [(*line[:column], *line[column + 1 :]) for line in table]
-    widths = _column_widths(table)
+    columns = zip(table[0], _column_widths(table), strict=True)
+    formats = [f">{width}" if title in NUMERIC_COLUMNS else f"<{width}" for title, width in columns]
     styles = ["bold", *map(_row_style, status.rows)]
     for line, style in zip(table, styles, strict=True):
-        *leading_cells, state = (f"{text:<{width}}  " for text, width in zip(line, widths, strict=True))
+        *leading_cells, state = (f"{text:{spec}}  " for text, spec in zip(line, formats, strict=True))
         report.say_row(*((text, "bold" if line is table[0] else "") for text in leading_cells), (state.rstrip(), style))
 
 
@@ -85,8 +87,8 @@ def format_cells(row: StatusRow, k3s: K3sFacts, now: float) -> tuple[str, ...]:
         row.node,
         row.vm or no_vm,
         row.address or no_vm,
-        f"{row.cores or no_vm:>{len('CPU')}}",
-        f"{_format_gib(row.memory_mib) or no_vm:>{len('memory')}}",
+        str(row.cores or no_vm),
+        _format_gib(row.memory_mib) or no_vm,
         " ".join(filter(None, (row.role and row.role.value, shorten_release(row.k3s_version or "")))) or no_k3s,
         no_vm if row.os_installed_at is None else format_rough_duration(now - row.os_installed_at),
         row.state
