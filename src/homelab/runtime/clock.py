@@ -219,14 +219,23 @@ def pause(clock: Clock, seconds: float, step: str) -> None:
         clock.sleep(seconds)
 
 
+SHORTEST_DELAYS_S = {0: 0, 30: 2, 120: 5}
+"""The shortest delay between polls, by how long a wait has lasted."""
+
+
 class Backoff(NamedTuple):
-    """The delay between polls. It starts at `first_s` and grows fourfold each time, up to `longest_s`."""
+    """The delay between polls. It starts at `first_s` and grows fourfold each time, up to `longest_s`.
+
+    A long wait slows down further, because a few seconds no longer matter and every poll is a request.
+    """
 
     first_s: float = 0.05
     longest_s: float = 2.0
 
-    def after(self, delay_s: float) -> float:
-        return min(delay_s * 4, self.longest_s)
+    def after(self, delay_s: float, waited_s: float) -> float:
+        """Return the delay that follows `delay_s` in a wait that has lasted for `waited_s`."""
+        shortest_s = max(pause_s for since_s, pause_s in SHORTEST_DELAYS_S.items() if waited_s >= since_s)
+        return max(min(delay_s * 4, self.longest_s), shortest_s)
 
 
 class Wait(NamedTuple):
@@ -271,4 +280,4 @@ def wait_for(
             pause_s = min(delay_s, max(deadline - clock.now(), 0.01))
             clock.sleep(pause_s)
             slept_s += pause_s
-            delay_s = wait.pace.after(delay_s)
+            delay_s = wait.pace.after(delay_s, slept_s)

@@ -47,6 +47,14 @@ def test_polling_interval_grows_up_to_its_maximum() -> None:
     assert waits == [1, 3, 3, 3]
 
 
+def test_long_wait_polls_less_often() -> None:
+    clock, looks = SteppingClock(0), list[float]()
+
+    wait(clock, looking(clock, looks, 600), 3600, Backoff(first_s=0.5, longest_s=0.5))
+
+    assert [later - earlier for earlier, later in pairwise(looks)] == [0.5] * 60 + [2] * 45 + [5] * 96
+
+
 def test_result_at_the_deadline_is_still_seen() -> None:
     clock, looks = SteppingClock(0), list[float]()
 

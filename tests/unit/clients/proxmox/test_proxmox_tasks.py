@@ -111,7 +111,7 @@ def test_long_task_whose_node_stays_silent_is_not_waited_for_until_its_own_limit
 
 def test_long_task_may_be_unreadable_again_and_again() -> None:
     clock = SteppingClock()
-    turns = [*[Unreachable("x", "down")] * 1600, RUNNING] * 3
+    turns = [*[Unreachable("x", "down")] * 170, RUNNING] * 3
     transport = FakeTransport({STATUS: Turns(*turns, stopped("OK"))})
     assert tasks.wait_for_task(transport, UPID, clock=clock, timeout_s=7200) == "OK"
     assert clock.now() - START > 2000
