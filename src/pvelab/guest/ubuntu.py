@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Mapping
+from functools import cache
 
 from pvelab.clock import LabClock
 from pvelab.guest.journal import Journal
@@ -93,8 +94,16 @@ ID_LIKE=debian
 
 def new_disk(clock: LabClock, size_bytes: int) -> Disk:
     """A disk with the image on it, never booted."""
-    files = FileSystem(clock.now)
+    files = _build_image().copy(clock.now)
     files.mounted = [Mounted("/dev/sda1", "ext4", "/", max(size_bytes, LEAST_BYTES), SYSTEM_BYTES)]
+    disk = Disk(files, Journal(clock.now))
+    disk.accounts["root"] = Account("root", 0, "/root", sudo=True)
+    return disk
+
+
+@cache
+def _build_image() -> FileSystem:
+    files = FileSystem(lambda: BUILT_AT)
     for path in _FOLDERS:
         files.make_folder(path, parents=True)
     files.change("/root", mode=0o700)
@@ -112,9 +121,7 @@ def new_disk(clock: LabClock, size_bytes: int) -> Disk:
     for name, (description, command) in _UNITS.items():
         add_unit(files, name, description, command, is_wanted=True)
     files.date(BUILT_AT)
-    disk = Disk(files, Journal(clock.now))
-    disk.accounts["root"] = Account("root", 0, "/root", sudo=True)
-    return disk
+    return files
 
 
 def dpkg_status(versions: Mapping[str, str]) -> str:

@@ -168,7 +168,7 @@ class HomelabVms:
         system_id = uuid4().hex.encode()
         for place in (FOLDER, DATA):
             files.provide(f"{place}/system-id", system_id)
-        await self.admin.shell(machine, f"systemctl daemon-reload && sh {FOLDER}/before-k3s.sh")
+        await self.admin.shell(machine, "systemctl daemon-reload")
 
     async def _provision(self, machine: Machine) -> None:
         """Apply the defaults, write the marker, and run the hourly job for the first time."""

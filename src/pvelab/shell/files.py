@@ -128,9 +128,9 @@ class FileSystem:
         self._ever_written_bytes = 0
         """An upper bound for the used space, which usually avoids adding up the file sizes."""
 
-    def copy(self) -> FileSystem:
-        """Return an independent copy. Shared file systems stay shared."""
-        copied = FileSystem(self._now)
+    def copy(self, now: Callable[[], float] | None = None) -> FileSystem:
+        """Return an independent copy, optionally with another clock. Shared file systems stay shared."""
+        copied = FileSystem(now or self._now)
         copied._entries = {path: replace(entry) for path, entry in self._entries.items()}
         copied._names = {directory: set(names) for directory, names in self._names.items()}
         copied.shared, copied.mounted = dict(self.shared), [replace(one) for one in self.mounted]
@@ -454,10 +454,11 @@ class FileSystem:
 
     def _is_plain(self, path: str) -> bool:
         """Return whether the path needs no resolving, because its directory exists and it contains no symlink."""
+        if found := self._find(path):
+            return not found.target
         folder, _, name = path.rpartition("/")
-        found, above = self._find(path), (self._find if self.mounts else self._entries.get)(folder or "/")
-        is_link = found is not None and found.target != ""
-        return bool(name.strip(".") and above and above.is_folder) and not is_link and "//" not in path
+        above = (self._find if self.mounts else self._entries.get)(folder or "/")
+        return bool(name.strip(".") and above and above.is_folder) and "//" not in path
 
     def _plain(self, path: str, user: str) -> Entry | None:
         """Look up a path that needs no resolving, as root. This is a fast path, so None is inconclusive."""
