@@ -77,11 +77,12 @@ class ClockServer:
         self.is_late = threading.Event()
         self._server = socketserver.ThreadingUnixStreamServer(self.path, Serve)
         self._server.daemon_threads = True
-        self._thread = threading.Thread(target=self._server.serve_forever, kwargs={"poll_interval": 5}, daemon=True)
+        self._thread = threading.Thread(target=self._server.serve_forever, daemon=True)
         self._thread.start()
 
     def close(self) -> None:
-        """Stop accepting connections."""
+        """Stop accepting connections. The thread must end first, because it would spin on a closed socket."""
+        self._server.shutdown()
         self._server.server_close()
         Path(self.path).unlink(missing_ok=True)
 
