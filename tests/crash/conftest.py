@@ -23,6 +23,7 @@ def wide_arena() -> Iterator[Arena]:
 
 
 def _arena(arena: Arena) -> Iterator[Arena]:
+    arena.tool.polls_sparsely = True
     with threads_unwatched():
         arena.start()
     try:

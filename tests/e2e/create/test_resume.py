@@ -9,6 +9,7 @@ import pytest
 from pvelab.lab import Lab
 from support.scenarios.harness import Homelab, Run, over_api_and_ssh
 from support.scenarios.interruptions import killed, left_over, open_writes, tags
+from support.scenarios.long_waits import with_sparse_polling
 from support.scenarios.world import NO_JOIN, ONLY_PVE3, before, change, nodes_with_running_vm, vm_on
 
 
@@ -155,6 +156,7 @@ def cut_off_creation(lab: Lab, homelab: Homelab, via: str, **settings: str | Non
 
 
 @over_api_and_ssh
+@with_sparse_polling
 def test_creation_that_a_power_cut_stopped_is_planned_as_new_then_cleared_and_created_again(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
@@ -173,6 +175,7 @@ def test_creation_that_a_power_cut_stopped_is_planned_as_new_then_cleared_and_cr
     assert open_writes(homelab) == 0
 
 
+@with_sparse_polling
 def test_disk_that_existed_before_the_creation_stays(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.shell("pve3", "pvesm alloc vmdata 100 vm-100-disk-7.raw 1M")
     cut_off_creation(lab, homelab, via, VMID_3="100")
@@ -183,6 +186,7 @@ def test_disk_that_existed_before_the_creation_stays(lab: Lab, homelab: Homelab,
     assert left_over(lab) == {"pve3/vmdata": ["vmdata:100/vm-100-disk-7.raw"]}
 
 
+@with_sparse_polling
 def test_no_disk_is_removed_without_a_record_of_the_earlier_disks(lab: Lab, homelab: Homelab) -> None:
     cut_off_creation(lab, homelab, "api")
     (journal,) = homelab.home.glob("state/homelab/*/journal.jsonl")
@@ -195,6 +199,7 @@ def test_no_disk_is_removed_without_a_record_of_the_earlier_disks(lab: Lab, home
     assert tags(lab) == {101: "homelab"}
 
 
+@with_sparse_polling
 def test_nothing_is_cleaned_up_while_a_run_from_another_machine_is_active(lab: Lab, homelab: Homelab, via: str) -> None:
     cut_off_creation(lab, homelab, via)
     until = "homelab: run of elsewhere until 2199-01-01T00:00:00Z"
@@ -205,6 +210,7 @@ def test_nothing_is_cleaned_up_while_a_run_from_another_machine_is_active(lab: L
     assert lab.snapshot()["vms"][100]["config"] == {"lock": "create"}
 
 
+@with_sparse_polling
 def test_creation_that_a_power_cut_stopped_is_reported_where_only_the_api_answers(lab: Lab, homelab: Homelab) -> None:
     cut_off_creation(lab, homelab, "api")
     lab.fault("ssh-refused", node="pve3")
@@ -226,6 +232,7 @@ def test_creation_that_a_power_cut_stopped_is_reported_where_only_the_api_answer
     assert tags(lab) == {100: "homelab"}, "the command is for the half-created VM alone"
 
 
+@with_sparse_polling
 def test_half_created_vm_is_deleted_by_the_command_that_is_shown(lab: Lab, homelab: Homelab) -> None:
     cut_off_creation(lab, homelab, "api")
     lab.fault("ssh-refused", node="pve3")
@@ -318,6 +325,7 @@ def test_creation_that_fails_stops_neither_that_on_another_node_nor_the_next_run
     assert sorted(tags(lab)) == [100, 101]
 
 
+@with_sparse_polling
 def test_failed_creation_that_cannot_be_cleaned_up_blocks_a_new_one(lab: Lab, homelab: Homelab, via: str) -> None:
     cut_off_creation(lab, homelab, via)
     lab.fault("on", do="error", command="qm unlock")
@@ -334,6 +342,7 @@ def test_failed_creation_that_cannot_be_cleaned_up_blocks_a_new_one(lab: Lab, ho
     ("wire", "kind"),
     [("api", {"method": "DELETE", "path": "/nodes/pve3/storage/**"}), ("ssh", {"command": "pvesm free"})],
 )
+@with_sparse_polling
 def test_disk_of_a_creation_that_cannot_be_removed_is_named(
     lab: Lab, homelab: Homelab, wire: str, kind: dict[str, str]
 ) -> None:
