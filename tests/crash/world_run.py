@@ -34,6 +34,10 @@ SETTLED_S = 120.0
 DAY_S = 86_400.0
 MEMBER = "member of k3s cluster"
 """In the notes of a VM."""
+REBUILD_IN_PROGRESS = ("homelab: rebuilding", "homelab: due for a new system")
+NEVER_REBUILT = frozenset(
+    {Condition.KEPT, Condition.TEMPLATE, Condition.LOCKED, Condition.MANAGED, Condition.DATA_DISK}
+)
 NODE_KEYS = ("NODE", "STORAGE", "CPU_RATIO", "MEMORY_RATIO", "NETWORK_IFACES", "IMG_STORAGE")
 
 
@@ -47,6 +51,7 @@ class WorldRun:
     events: Counter[str] = field(default_factory=Counter)
     _foreign: Mapping[int, Any] = field(default_factory=dict)
     _deleted_at: dict[str, list[float]] = field(default_factory=dict)
+    _rebuilt_at: dict[str, float] = field(default_factory=dict)
     _parked: set[str] = field(default_factory=set)
     _owed: dict[str, str] = field(default_factory=dict)
     """The VMs that existed before a killed run, which the next run must account for."""
@@ -198,6 +203,7 @@ class WorldRun:
             self._say(run, f"exit code {ended.exit_code}: {last_lines(ended)}")
         after = self._own_vms()
         self._judge_deletions(run, [_name(vm) for vm in before.values() if not _is_among(vm, after)])
+        self._judge_rebuilds(run, [vm for vmid, vm in before.items() if _was_rebuilt(vm, after.get(vmid))])
         self._judge_parked(run, before, after)
         others = self._others()
         for vmid, vm in self._foreign.items():
@@ -229,6 +235,21 @@ class WorldRun:
                 self._say(run, f"{name} was deleted twice within a day")
             self.events["VM deleted"] += 1
             self._deleted_at.setdefault(name, []).append(now)
+
+    def _judge_rebuilds(self, run: Run, vms: list[Mapping[str, Any]]) -> None:
+        """Check the rebuilds of one run. `vms` are the rebuilt VMs as they were before it."""
+        now = self.arena.clock.now()
+        if len(vms) > 1:
+            self._say(run, f"more than one VM was rebuilt: {[_name(vm) for vm in vms]}")
+        for vm in vms:
+            name = _name(vm)
+            condition = self.setting.condition[name.removeprefix(OURS)]
+            if condition in NEVER_REBUILT or vm["status"] not in ("stopped", "paused"):
+                self._say(run, f"{name} was rebuilt, which was {condition.value} and {vm['status']}")
+            if name in self._rebuilt_at and now - self._rebuilt_at[name] < DAY_S:
+                self._say(run, f"{name} was rebuilt twice within a day")
+            self.events["VM rebuilt"] += 1
+            self._rebuilt_at[name] = now
 
     def _judge_parked(self, run: Run, before: Mapping[int, Any], after: Mapping[int, Any]) -> None:
         """Check that scheduled runs leave manually stopped VMs off, unless other VMs are down too (a power cut)."""
@@ -365,6 +386,17 @@ def _is_among(vm: Mapping[str, Any], vms: Mapping[int, Any]) -> bool:
     """Return whether the machine still exists or was never fully created."""
     uuids = {one["config"].get("smbios1") for one in vms.values()}
     return vm["config"].get("smbios1") in uuids or UNFINISHED in str(vm["config"].get("tags"))
+
+
+def _was_rebuilt(before: Mapping[str, Any], after: Mapping[str, Any] | None) -> bool:
+    """Return whether one run both began and finished giving this machine another OS disk."""
+    if after is None or before["config"].get("smbios1") != after["config"].get("smbios1"):
+        return False
+    configs = (before["config"], after["config"])
+    if any(line in config.get("description", "") for config in configs for line in REBUILD_IN_PROGRESS):
+        return False
+    old_disk, new_disk = (config.get("scsi0", "").partition(",")[0] for config in configs)
+    return old_disk != new_disk
 
 
 def _is_ours(vm: Mapping[str, Any]) -> bool:
