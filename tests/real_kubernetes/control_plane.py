@@ -75,7 +75,8 @@ class ControlPlane:
             "--pvclaimbinder-sync-period=2s",
             f"--flex-volume-plugin-dir={self.directory / 'flex'}",
         )
-        self._start("kube-scheduler", *common)
+        # If the scheduler misses the event that unblocks a pod, it tries again only after five minutes by default.
+        self._start("kube-scheduler", *common, "--pod-max-in-unschedulable-pods-duration=5s")
         self.wait_for_namespace("default")
 
     def wait_for_namespace(self, name: str) -> None:
