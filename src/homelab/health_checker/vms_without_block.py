@@ -12,7 +12,7 @@ from homelab.runtime.invocation import command
 
 
 def list_warnings(context: Context, plan: Plan) -> Iterator[str]:
-    """Yield a warning for each such VM, with the command that deletes it. VMs that cannot be read are skipped."""
+    """Yield a warning for each such VM, with commands to add or delete it. VMs that cannot be read are skipped."""
     config = context.config
     claimed = {block.vm_name for block in config.nodes} | {block.vm_name for block in config.dropped}
     nodes = {node.name: node for node in plan.k3s.nodes if node.name not in claimed}
@@ -41,5 +41,8 @@ def _describe(context: Context, row: VmRow, node: K3sNode) -> str:
     what = f"VM {node.name} (vmid={row.vmid}) on {row.node} is a k3s {role} of this cluster, but has no block in .env"
     if context.is_offline(row.node):
         return join_hints(what, suggest_removal(context, node.name, row.node))
-    hint = run_hint("To manage it again, put its block back. To delete it, run:", command("delete-vm", node.name))
-    return join_hints(what, hint)
+    return join_hints(
+        what,
+        run_hint("To manage it again, put its block back, or add all VMs that lack one:", command("init --adopt")),
+        run_hint("To delete it, run:", command("delete-vm", node.name)),
+    )

@@ -20,6 +20,7 @@ def test_vm_whose_block_was_removed_is_listed_and_can_be_deleted_by_name(lab, ho
         run = homelab(command, **without_block)
         assert run.exit_code == 0, run.text
         assert f"delete-vm {SECOND}" in run.text
+        assert "init --adopt" in run.text
     assert "NODE_2" not in homelab("doctor", **without_block).text
     assert homelab("delete-vm", SECOND, "--yes", **without_block).exit_code == 1
 
