@@ -39,4 +39,4 @@ def main(
 def start() -> NoReturn:
     """Run the `homelab` executable and exit the process."""
     process.set_up()
-    process.exit_now(main())
+    process.exit_now(process.call_with_reserved_stack(main))

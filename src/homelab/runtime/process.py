@@ -9,12 +9,15 @@ import sys
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from typing import NoReturn
 
 STANDARD_FILES = (("stdin", "r"), ("stdout", "w"), ("stderr", "w"))
 INTERRUPTED = 130
 OBJECTS_UNTIL_COLLECTION = 100_000
 """Imports create many objects and no garbage. With Python's default of 700, collecting takes 10 % of a short run."""
+RESERVED_STACK_SLOTS = 1 << 15
+"""Python rounds this up to a block of 512 KiB. Half of it stays free, which is enough for a thousand frames."""
 
 
 def set_up() -> None:
@@ -29,6 +32,21 @@ def set_up() -> None:
             setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: PTH123, SIM115
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, _exit_interrupted)
+
+
+def call_with_reserved_stack(function: Callable[[], int]) -> int:
+    """Call the function with room for all its frames in one block of memory, and return its result.
+
+    CPython keeps frames in blocks of 16 KiB, and unmaps a block as soon as it is empty. A loop that happens to run at
+    the end of a block therefore maps and unmaps memory on every call. That can happen thousands of times while deeply
+    nested imports compile regular expressions. An oversized frame makes Python allocate one large block instead.
+    """
+
+    def call() -> int:
+        return function()
+
+    call.__code__ = call.__code__.replace(co_stacksize=RESERVED_STACK_SLOTS)
+    return call()
 
 
 def _exit_interrupted(*_: object) -> None:
