@@ -47,6 +47,7 @@ class ProxmoxReads:
     links: Mapping[str, object] = field(default_factory=lambda: {"pve1": object(), "pve2": object()})
     failing: Mapping[str, HomelabError] = field(default_factory=dict)
     pools: frozenset[str] = frozenset()
+    abandoned: frozenset[tuple[str, int]] = frozenset()
     asked: list[str] = field(default_factory=list)
 
     def _ask(self, what: str, *about: object) -> None:
