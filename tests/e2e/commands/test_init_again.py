@@ -17,7 +17,7 @@ def test_rediscovered_setup_does_not_announce_new_vms(lab, homelab):
     assert "homelab already manages VMs on this cluster." in run.out
     assert run.out.endswith("new.env status\n")
     assert "_ARGS" not in run.text
-    assert f"VM_DISK_SIZE_1={lab.spec.disk_size}\n" in (homelab.home / "new.env").read_text()
+    assert "VM_DISK_SIZE" not in (homelab.home / "new.env").read_text()
 
 
 def test_settings_come_from_the_own_cluster_without_showing_secrets_and_unread_ones_are_named(lab, homelab, tmp_path):

@@ -334,10 +334,10 @@ def test_added_vm_gets_the_next_address_in_sequence(home, new, taken, ip_config)
         (home_with(pve(1), VM_NAME_TEMPLATE="k3s"), NEW, {"VM_NAME": "k3s-vm-new"}),
         (home_with(pve(1, VM_DISK_SIZE="64G")), NEW, {"VM_DISK_SIZE": "64G"}),
         (home_with(pve(1), VM_DISK_SIZE="400G"), NEW, {"VM_DISK_SIZE": "240G"}),
-        (home_with(pve(1), VM_DISK_SIZE="400G"), NEW._replace(existing_disk_bytes=20 << 30), {"VM_DISK_SIZE": "20G"}),
-        (home_with(pve(1, VM_DISK_SIZE="64G")), NEW._replace(existing_disk_bytes=64 << 30), {"VM_DISK_SIZE": "64G"}),
-        (home_with(pve(1, VM_DISK_SIZE="64G")), NEW._replace(existing_disk_bytes=0), {}),
-        (home_with(pve(1, VM_MEMORY="8G", VM_CORES="4")), NEW._replace(existing_disk_bytes=200 << 30), {}),
+        (home_with(pve(1), VM_DISK_SIZE="400G"), NEW._replace(vm_exists=True), {}),
+        (home_with(pve(1, VM_DISK_SIZE="64G")), NEW._replace(vm_exists=True), {}),
+        (home_with(pve(1, VM_MEMORY="8G", VM_CORES="4")), NEW._replace(vm_exists=True), {}),
+        (home_with(pve(1, CPU_RATIO="0.8", MEMORY_RATIO="0.8")), NEW._replace(vm_exists=True), {}),
     ],
 )
 def test_lines_of_a_further_node_are_like_those_of_the_others(home, new, more):

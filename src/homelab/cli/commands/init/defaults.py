@@ -47,8 +47,7 @@ class DiscoveredNode(NamedTuple):
     """The VM's part of the node's memory, or 0 for the default."""
     storage_parts: int = 1
     """The number of new VMs that share the free space of the storage."""
-    existing_disk_bytes: int | None = None
-    """If the VM exists already, the size of its OS disk and data disk together, or 0 if that is unknown."""
+    vm_exists: bool = False
 
     @property
     def label(self) -> str:

@@ -20,6 +20,7 @@ from homelab.cli.commands.init.defaults import (
 )
 from homelab.cli.commands.init.node_keys import DHCP, ExistingNodes, addresses_in, free_numbers, node_block
 from homelab.cli.commands.init.prompts import Prompts
+from homelab.cli.commands.init.vm_layout import list_vm_names
 from homelab.clients.proxmox.parsers import expect_list, get_text
 from homelab.clients.proxmox.tls import NODE_CERTIFICATES
 from homelab.clients.ssh.host_keys import HostKey, KeyRefused, known_hosts_name
@@ -29,8 +30,6 @@ from homelab.errors import HomelabError, NodeFailed
 from homelab.guest.address import find_known_address
 from homelab.model import TAG_SERVER, ProxmoxHost, VmRow
 from homelab.model.settings import Config, is_address
-from homelab.planning.data_disk import find_data_drive
-from homelab.planning.values import get_size_bytes
 from homelab.planning.vm_spec import static_address
 from homelab.runtime.invocation import command
 from homelab.runtime.thread_pool import ThreadPool
@@ -127,29 +126,13 @@ class ClusterDiscovery:
         ip_configs = self._choose_ip_configs(nodes, others) if others.have_static_addresses or not others.nodes else {}
         is_pinned = others.has_any("PROXMOX_FINGERPRINT")
         numbers = free_numbers((*others.values, *others.commented_out))
+        existing = list_vm_names(self.first.pve)
+        nodes = [node._replace(vm_exists=not existing.isdisjoint(self.possible_vm_names(node))) for node in nodes]
         blocks = []
-        for number, node in zip(numbers, self._with_existing_disks(nodes), strict=False):
+        for number, node in zip(numbers, nodes, strict=False):
             fingerprint = self._read_fingerprint(node) if is_pinned and node.is_first_vm else ""
             blocks.append(node_block(number, node, others, ip_configs.get(node.label, ""), fingerprint))
         return blocks
-
-    def _with_existing_disks(self, nodes: Sequence[DiscoveredNode]) -> list[DiscoveredNode]:
-        """Return the nodes with the disk size of each VM that exists already."""
-        pve = self.first.pve
-        rows = {row.name.lower(): row for row in pve.cluster_vms() if not row.is_container}
-
-        def complete(node: DiscoveredNode) -> DiscoveredNode:
-            row = next((rows[name] for name in self.possible_vm_names(node) if name in rows), None)
-            if row is None:
-                return node
-            size_bytes = 0
-            with suppress(HomelabError):
-                config = pve.vm_config(row.node, row.vmid)
-                size_bytes = get_size_bytes(config.system_drive) + get_size_bytes(find_data_drive(config))
-            return node._replace(existing_disk_bytes=size_bytes)
-
-        with ThreadPool() as pool:
-            return list(pool.map(complete, nodes))
 
     def _read_fingerprint(self, node: DiscoveredNode) -> str:
         """Return the fingerprint of a node's API certificate, as reported by the first node."""

@@ -22,7 +22,6 @@ from homelab.cli.commands.init.defaults import (
     vm_names,
 )
 from homelab.config.build import INHERITED_KEYS
-from homelab.config.parsers import MIN_DISK_BYTES
 from homelab.model import GIB, MIB, StorageState
 from homelab.model.settings import Config, NodeConfig, Role, is_address
 from homelab.model.sizes import format_size
@@ -49,9 +48,9 @@ def addresses_in(texts: Iterable[str]) -> set[str]:
     return {address for text in texts for address in _ADDRESS.findall(text)}
 
 
-SIZE_KEYS = ("VM_CORES", "VM_MEMORY", "VM_DISK_SIZE")
-"""Keys that would resize an existing VM."""
-COPIED_KEYS = ("CPU_RATIO", "MEMORY_RATIO", *SIZE_KEYS, "CLOUD_PACKAGES", "SSH_PORT")
+SIZE_KEYS = ("CPU_RATIO", "MEMORY_RATIO", "VM_CORES", "VM_MEMORY", "VM_DISK_SIZE")
+"""Keys that are left out for an existing VM, which keeps its size as long as `.env` states none."""
+COPIED_KEYS = (*SIZE_KEYS, "CLOUD_PACKAGES", "SSH_PORT")
 """Keys for which a new node gets the value that most existing nodes have."""
 
 
@@ -140,8 +139,7 @@ class ExistingNodes:
 
     def shared_settings_for(self, node: DiscoveredNode) -> dict[str, str]:
         """Return the settings that a new node copies from the existing ones, by key without the number."""
-        names = (name for name in COPIED_KEYS if node.existing_disk_bytes is None or name not in SIZE_KEYS)
-        shared = {name: self.usual(name) for name in names} | {"NETWORK_IFACES": self.bridges_for(node)}
+        shared = {name: self.usual(name) for name in COPIED_KEYS} | {"NETWORK_IFACES": self.bridges_for(node)}
         if {other.role for other in self.nodes} == {Role.AGENT}:
             shared["K3S_ROLE"] = Role.AGENT.value
         if "{node" not in self.values.get("VM_NAME_TEMPLATE", "{node}"):
@@ -188,9 +186,15 @@ def node_block(
 ) -> EnvBlock:
     """Return the settings of a node and its VM, with node-specific ones before shared ones. Omit empty values."""
     storage = others.storage_for(node)
+    desired_bytes = mode(other.disk_bytes for other in reversed(others.config.nodes))
     can_omit_host = bool(others.nodes) and not others.has_any("NODE_HOST") and node.host == node.address
     storage_comment = f"Storage for the VM disks ({storage.free_bytes // GIB} GiB free)"
     address_comment = "Static address of the VM. Exclude it from the DHCP range of your router."
+    share = storage._replace(free_bytes=storage.free_bytes // node.storage_parts)
+    # Several VMs always get room for their rebuilds, because a full thin storage would stop all of them.
+    is_thick = storage.name in node.thick_storages or node.vm_name != ""
+    shortage = "leave no room for rebuilds" if is_thick else "not fit"
+    size_comment = f"The usual {desired_bytes // GIB}G would {shortage} on this storage."
     if "images" not in storage.content:
         storage_comment = "This storage does not allow VM disks yet. Run doctor to see how to enable them."
     if vm_ip_config == DHCP:
@@ -201,7 +205,7 @@ def node_block(
         "NODE_HOST": ("" if can_omit_host else node.host, "Address of the Proxmox node"),
         "STORAGE": (storage.name, storage_comment),
         "VM_MEMORY": (format_size(node.memory_mib * MIB) if node.memory_mib else "", "Memory of the VM"),
-        "VM_DISK_SIZE": _choose_disk_size(node, storage, others),
+        "VM_DISK_SIZE": (reduced_disk_size(share, desired_bytes, is_thick=is_thick), size_comment),
         "NETWORK_IFACES": _choose_bridge(node, others),
         "CLOUD_IP_CONFIG": (vm_ip_config, address_comment),
         "PROXMOX_FINGERPRINT": (fingerprint, "Certificate fingerprint, as reported by another node of the cluster"),
@@ -211,25 +215,13 @@ def node_block(
     for index, (name, value) in enumerate(shared):
         comment = "Copied from your other nodes" if index == 0 else ""
         lines[name] = (value, comment)
+    if node.vm_exists:
+        lines = {name: line for name, line in lines.items() if name not in SIZE_KEYS}
     if not node.is_first_vm:
         lines = {name: line for name, line in lines.items() if f"{name}_n" not in INHERITED_KEYS}
         written_name = node.first_block.name if node.first_block else node.name
         lines["NODE"] = (written_name, "Another VM on this node. It inherits the connection, storage and bridges.")
     return [EnvSetting(f"{name}_{number}", *line) for name, line in lines.items()]
-
-
-def _choose_disk_size(node: DiscoveredNode, storage: StorageState, others: ExistingNodes) -> tuple[str, str]:
-    """Return VM_DISK_SIZE_n, which is empty if the usual size will do, and a comment. An existing VM keeps its size."""
-    desired_bytes = mode(other.disk_bytes for other in reversed(others.config.nodes))
-    if (size_bytes := node.existing_disk_bytes) is not None:
-        is_needed = size_bytes >= MIN_DISK_BYTES and (size_bytes != desired_bytes or others.has_any("VM_DISK_SIZE"))
-        return format_size(size_bytes) if is_needed else "", "Size of the existing VM's disks"
-    share = storage._replace(free_bytes=storage.free_bytes // node.storage_parts)
-    # Several VMs always get room for their rebuilds, because a full thin storage would stop all of them.
-    is_thick = storage.name in node.thick_storages or node.vm_name != ""
-    shortage = "leave no room for rebuilds" if is_thick else "not fit"
-    comment = f"The usual {desired_bytes // GIB}G would {shortage} on this storage."
-    return reduced_disk_size(share, desired_bytes, is_thick=is_thick), comment
 
 
 def _choose_bridge(node: DiscoveredNode, others: ExistingNodes) -> tuple[str, str]:

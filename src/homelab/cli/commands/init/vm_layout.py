@@ -25,7 +25,7 @@ parse_vm_count = whole_number(1, MAX_VMS_PER_NODE)
 
 def ask_vm_count(prompts: Prompts, pve: Proxmox, node: DiscoveredNode, reserve_mib: int) -> int:
     """Ask how many VMs a standalone Proxmox node gets. The default is 1, or as many as an earlier `init` gave it."""
-    existing = _list_vm_names(pve)
+    existing = list_vm_names(pve)
     later_names = enumerate(_numbered_names(vm_names(node)[0], ()), start=1)
     default = next(position for position, name in later_names if name not in existing)
     if prompts.uses_defaults:
@@ -56,7 +56,7 @@ def divide_node(
     later_names = _numbered_names(first_name, {block.vm_name for block in configured})
     names = [] if configured else [first_name]
     names += [next(later_names) for _ in range(vm_count - len(configured) - len(names))]
-    existing = _list_vm_names(pve)
+    existing = list_vm_names(pve)
     pending = [block for block in configured if block.is_enabled and block.vm_name not in existing]
     new_names = [name for name in names if name not in existing]
     parts = len(new_names) + sum(not block.memory_mib for block in pending)
@@ -110,5 +110,5 @@ def _numbered_names(first_name: str, taken: Collection[str]) -> Iterator[str]:
     return (name for position in count(2) if (name := f"{first_name}-{position}") not in taken)
 
 
-def _list_vm_names(pve: Proxmox) -> set[str]:
+def list_vm_names(pve: Proxmox) -> set[str]:
     return {row.name.lower() for row in pve.cluster_vms() if not row.is_container}
