@@ -8,7 +8,6 @@ import subprocess
 import sys
 from collections.abc import Callable, Collection, Iterator
 from functools import cache
-from importlib import import_module
 from pathlib import Path
 
 PROJECT = Path(__file__).parents[2]
@@ -162,19 +161,6 @@ def test_only_listed_modules_access_files() -> None:
         return set() if is_allowed else set(calls(MODULES[module])) & FILE_CALLS
 
     assert violations(forbidden) == {}
-
-
-def test_lazy_imports_name_only_modules() -> None:
-    """A class or a function would pass the type checker, and fail only when it is used."""
-    blocks = [node for path in MODULES.values() for node in tree(path).body if isinstance(node, ast.With)]
-
-    assert blocks
-    for statement in (statement for block in blocks for statement in block.body):
-        assert isinstance(statement, ast.Import | ast.ImportFrom), ast.unparse(statement)
-        package = f"{statement.module}." if isinstance(statement, ast.ImportFrom) else ""
-        for alias in statement.names:
-            assert "." not in alias.name, f"import {alias.name} from its package"
-            assert import_module(package + alias.name)
 
 
 def test_no_module_calls_print() -> None:

@@ -17,7 +17,7 @@ CERTIFICATE_COMMANDS = (
 )
 
 
-@dataclass(frozen=True, slots=True, eq=False, repr=False)
+@dataclass(frozen=True, slots=True, eq=False)
 class TrustManager:
     """Looks up trusted certificates and host keys, and prompts the user once per run about each unknown one."""
 

@@ -22,7 +22,7 @@ ELLIPSIS = "..."
 STYLES = {"bold": "1", "dim": "2", "red": "31", "green": "32", "yellow": "33", "magenta": "35", "cyan": "36"}
 
 
-@dataclass(slots=True, eq=False, repr=False)
+@dataclass(slots=True)
 class Output:
     """A thread-safe writer for stdout and stderr. If stdout cannot be written, its lines go to stderr."""
 

@@ -12,14 +12,14 @@ GREP_PHRASES = (
     "K3S_EXISTING_NODE_IP not set, skipping k3s join",
 )
 """People search the output for these, so they always stay on one line."""
-UNBREAKABLE = "|".join((*GREP_PHRASES, "`[^`]*`", r"\d [KMGT]iB", r"\d %"))
+UNBREAKABLE = re.compile("|".join((*GREP_PHRASES, "`[^`]*`", r"\d [KMGT]iB", r"\d %")))
 GLUE = "\0"
 """Stands in for a space that is not a possible line break. Printable text never contains it."""
 CURE_INDENT = "  "
 MIN_TEXT_COLUMNS = 20
-INDENTED_SENTENCE = r" +(?:[A-Z][a-z]*:? [a-z0-9]|[^# ].*[\w)]\.$)"
+INDENTED_SENTENCE = re.compile(r" +(?:[A-Z][a-z]*:? [a-z0-9]|[^# ].*[\w)]\.$)")
 """It starts with a capitalized word or ends with a period. Other indented lines are commands, settings or rows."""
-LABEL = r"\S+: "
+LABEL = re.compile(r"\S+: ")
 
 
 def wrap_line(prefix: str, text: str, width: int | None, indent: str | None = None) -> list[str]:
@@ -30,7 +30,7 @@ def wrap_line(prefix: str, text: str, width: int | None, indent: str | None = No
     if width is None or len(prefix) + len(text) <= width:
         return [f"{prefix}{text}".rstrip()]
     indent = " " * len(prefix) if indent is None else indent
-    glued = re.sub(UNBREAKABLE, lambda match: match[0].replace(" ", GLUE), text)
+    glued = UNBREAKABLE.sub(lambda match: match[0].replace(" ", GLUE), text)
     lines = wrap(
         glued,
         max(width, len(prefix) + MIN_TEXT_COLUMNS),
@@ -46,13 +46,13 @@ def format_cure(cure: str, width: int | None, indent: str = CURE_INDENT) -> list
     """Return the indented lines of a cure. Sentences are wrapped, and commands are not, so that they can be pasted."""
     lines = []
     for line in cure.splitlines():
-        if re.match(INDENTED_SENTENCE, line):
+        if INDENTED_SENTENCE.match(line):
             sentence = line.lstrip()
             lines += wrap_line(indent + line.removesuffix(sentence), sentence, width)
         elif line.startswith(COMMAND_INDENT):
             lines.append(indent + line)
         else:
-            lines += wrap_line(indent, line, width, CURE_INDENT if re.match(LABEL, line) and not indent else None)
+            lines += wrap_line(indent, line, width, CURE_INDENT if LABEL.match(line) and not indent else None)
     return lines
 
 

@@ -27,7 +27,7 @@ def mark_change() -> None:
     changes.info("change")
 
 
-@dataclass(slots=True, eq=False, repr=False)
+@dataclass(slots=True)
 class LoggedRequest:
     """A request in progress. The caller sets `result` to a status or an exit code, never to the response."""
 

@@ -85,7 +85,7 @@ DATA_DISK_OF = "data disk of "
 MAX_KEYS = 200
 
 
-@dataclass(frozen=True, slots=True, eq=False, repr=False)
+@dataclass(frozen=True, slots=True)
 class GuestKeyStore:
     """The public host keys of the VMs that runs have seen in this Proxmox cluster, by SMBIOS UUID. Thread-safe.
 

@@ -19,7 +19,7 @@ KUBE_SYSTEM = "/api/v1/namespaces/kube-system"
 UNAUTHORIZED = 401
 
 
-@dataclass(slots=True, eq=False, repr=False)
+@dataclass(slots=True)
 class ApiReader:
     """Reads the cluster's state through the Kubernetes API, with the credentials of the user's kubeconfig.
 
