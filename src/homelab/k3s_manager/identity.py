@@ -1,0 +1,37 @@
+"""Decides whether a VM can stay the same k3s node on a new OS. Read-only."""
+
+from homelab.context import Context
+from homelab.errors import or_none
+from homelab.guest.address import find_known_address
+from homelab.k3s_manager.manager import K3sManager
+from homelab.model import TAG_AGENT, TAG_SERVER, VmFacts
+from homelab.model.settings import NodeConfig, Role
+from homelab.planning.data_disk import is_restored
+from homelab.planning.vm_spec import changes_address
+
+
+def can_keep_identity(context: Context, k3s: K3sManager, node: NodeConfig, vm: VmFacts) -> bool:
+    """Return whether the cluster would accept the VM as the same node on a new OS with its k3s data.
+
+    It joins as a new node if `.env` gives it another role. So does a server whose address changes, because etcd
+    would reject it, and a server whose data is from a backup, because that would undo what the others have written
+    since.
+    """
+    cluster = k3s.last_facts
+    tag = cluster.role_tag(vm) or (TAG_AGENT if cluster.has_member(vm) else "")
+    role = {TAG_SERVER: Role.SERVER, TAG_AGENT: Role.AGENT}.get(tag, node.role)
+    if node.role not in (Role.AUTO, role):
+        return False
+    if role is not Role.SERVER:
+        return True
+    has_old_data = is_restored(vm.config) and k3s.observe().is_shared_by(vm)
+    return not (has_old_data or _has_new_address(context, k3s, node, vm))
+
+
+def _has_new_address(context: Context, k3s: K3sManager, node: NodeConfig, vm: VmFacts) -> bool:
+    """Return whether a server's address differs, or will differ, from its Node's. Return False if unknown."""
+    if changes_address(node, vm.config):
+        return True
+    address = find_known_address(context.pve, vm.node, vm.vmid, vm.config, is_running=vm.is_running)
+    k3s_node = or_none(lambda: k3s.servers.node_of(vm.config.uuid)) if address else None
+    return k3s_node is not None and address not in k3s_node.addresses
