@@ -9,7 +9,7 @@ import own_python
 def main() -> int:
     """Returns the exit code."""
     own_python.go_on()
-    from homelab.runtime import process
+    from homelab.cli import process
 
     process.set_up()
     from homelab.cli import app

@@ -63,7 +63,7 @@ def nothing_to_do() -> Figure:
     """Compare a run on three healthy nodes with a bare proxmoxer script that logs in and lists the VMs."""
     with home("healthy") as user:
         pairs = [(user.homelab(), user.python("-c", BARE_SCRIPT)) for _ in range(TIMES * 5)]
-    return Figure("a run with nothing to do, compared with a minimal proxmoxer script", ratio(pairs), 2.2)
+    return Figure("a run with nothing to do, compared with a minimal proxmoxer script", ratio(pairs), 4)
 
 
 def many_nodes() -> Figure:

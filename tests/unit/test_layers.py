@@ -30,6 +30,7 @@ ALLOWED_LIBRARIES: dict[str, frozenset[str]] = {
     "cli.commands.schedule.command_line": FILES,
     "cli.commands.schedule.crontab": FILES,
     "cli.commands.schedule.launchd": FILES,
+    "cli.process": FILES,
     "clients": NETWORK | FILES | TIME,
     "config.env_file": FILES,
     "config.files": FILES | {"ssl"},
@@ -48,7 +49,6 @@ ALLOWED_LIBRARIES: dict[str, frozenset[str]] = {
     "runtime.clock": TIME | {"os"},
     "runtime.invocation": FILES,
     "runtime.private_files": FILES,
-    "runtime.process": FILES,
     "state": FILES | TIME,
 }
 MAY_ACCESS_FILES = frozenset(
@@ -62,6 +62,7 @@ MAY_ACCESS_FILES = frozenset(
         "cli.commands.schedule.systemd",
         "cli.commands.ssh",
         "cli.options",
+        "cli.process",
         "clients",
         "config.build",
         "config.env_file",
@@ -77,7 +78,6 @@ MAY_ACCESS_FILES = frozenset(
         "report.terminal",
         "runtime.invocation",
         "runtime.private_files",
-        "runtime.process",
         "state",
     }
 )

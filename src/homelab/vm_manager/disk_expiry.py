@@ -1,4 +1,4 @@
-"""Finds and deletes the old OS disks whose retention period has ended. Loaded only if KEEP_OLD_DISK_DAYS is set."""
+"""Finds and deletes the old OS disks whose retention period has ended."""
 
 from collections.abc import Iterator
 

@@ -28,7 +28,7 @@ def run_rolling_rebuild(
 
     def replace(node: NodePlan) -> bool:
         work(node)
-        return not (node.label in vms.actions.rebuild_workflow.swapper.begun and context.result.has_failed(node.label))
+        return not (node.label in vms.rebuild_workflow.swapper.begun and context.result.has_failed(node.label))
 
     def turn(node: NodePlan) -> RollingStep:
         if ready_pods is None or node is nodes[0] or not request.for_vm(node.config.number).has_operation:

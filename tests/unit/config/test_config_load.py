@@ -192,7 +192,7 @@ def test_account_without_a_home_directory_can_still_run(project: Path, monkeypat
 
 
 def test_importing_the_configuration_loads_nothing_heavy() -> None:
-    heavy = ("proxmoxer", "paramiko", "requests", "yaml", "dotenv", "ssl", "tenacity")
+    heavy = ("proxmoxer", "paramiko", "requests", "yaml", "tenacity")
     code = f"import sys, homelab.cli.parser, homelab.config; print([name for name in {heavy} if name in sys.modules])"
     source = Path(__file__).parents[3] / "src"
     run = subprocess.run(

@@ -5,8 +5,10 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
+from homelab.clients.proxmox.api_transport import ApiTransport
+from homelab.clients.proxmox.ssh_transport import SshTransport
 from homelab.clients.proxmox.transport import (
     ApiBusy,
     Params,
@@ -16,10 +18,6 @@ from homelab.clients.proxmox.transport import (
 )
 from homelab.errors import FORBIDDEN, ChangedIdentity, Problem, Refused, Unreachable, join_hints, run_hint
 from homelab.model.settings import Via
-
-if TYPE_CHECKING:
-    from homelab.clients.proxmox.api_transport import ApiTransport
-    from homelab.clients.proxmox.ssh_transport import SshTransport
 
 # --- one node ---------------------------------------------------------------------------------------------------------
 

@@ -8,16 +8,13 @@ import pwd
 import re
 import shlex
 import subprocess
+from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from homelab.clients.ssh.host_keys import SSH_PORT
 from homelab.errors import Unreachable, run_hint
 from homelab.runtime.durations import format_duration
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 TIMEOUT_S = 30
 """Allows for ssh running `Match exec` commands and resolving names for CanonicalizeHostname."""
