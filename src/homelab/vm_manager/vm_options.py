@@ -1,4 +1,4 @@
-"""Writes VM_OPTIONS to a VM, and takes them back when a rebuild fails. Only VMs that have options load this module."""
+"""Writes VM_OPTIONS to a VM, and takes them back when a rebuild fails."""
 
 from collections.abc import Mapping, Sequence
 
