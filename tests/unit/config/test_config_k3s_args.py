@@ -119,6 +119,8 @@ def test_error_does_not_show_a_secret(tmp_path: Path, flag: str) -> None:
     ("text", "advice"),
     [
         ("--node-label a=b,node-role.kubernetes.io/worker=true", "kubectl label node"),
+        ("--node-label node-restriction.kubernetes.io/x=1", "K3S_LABELS_n"),
+        ("--node-label a.k8s.io/x=1", "K3S_LABELS_n"),
         ("--node-label a=b --node-label a=c", "the same label twice"),
         ("--node-label 'site=living room'", "a label value"),
         ("--node-taint gpu=true", "key=value:effect"),

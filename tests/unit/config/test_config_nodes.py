@@ -89,9 +89,10 @@ def test_wrong_package_is_refused_with_its_key() -> None:
     [
         *("node.kubernetes.io/pool=a", "a.node.kubernetes.io/x=1", "kubelet.kubernetes.io/x=1"),
         *("topology.kubernetes.io/zone=rack1", "topology.kubernetes.io/region=home"),
+        *("node-role.kubernetes.io/worker=true", "node-restriction.kubernetes.io/x=1", "a.k8s.io/x=1"),
     ],
 )
-def test_labels_of_kubernetes_that_a_kubelet_may_set_are_taken(label: str) -> None:
+def test_labels_of_kubernetes_that_an_administrator_may_set_are_taken(label: str) -> None:
     key, _, value = label.partition("=")
     assert read(TWO_NODES, {"K3S_LABELS_2": label}).nodes[1].labels == ((key, value),)
 
@@ -99,10 +100,11 @@ def test_labels_of_kubernetes_that_a_kubelet_may_set_are_taken(label: str) -> No
 @pytest.mark.parametrize(
     ("labels", "why"),
     [
-        ("node-role.kubernetes.io/worker=true", "only an administrator may set one of these labels"),
-        ("kubernetes.io/hostname=x", "only an administrator may set one of these labels"),
-        ("node-restriction.kubernetes.io/x=1", "only an administrator may set one of these labels"),
-        ("a.k8s.io/x=1", "only an administrator may set one of these labels"),
+        ("node-role.kubernetes.io/control-plane=true", "k3s sets the label"),
+        ("node-role.kubernetes.io/master=true", "k3s sets the label"),
+        ("node-role.kubernetes.io/etcd=true", "k3s sets the label"),
+        ("kubernetes.io/hostname=x", "k3s sets the label"),
+        ("kubernetes.io/arch=arm64", "k3s sets the label"),
         ("disk", "a label is not in key=value format"),
         ("=ssd", "a label key that Kubernetes does not accept"),
         ("disk-=ssd", "a label key that Kubernetes does not accept"),
