@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 
+from homelab.clients.proxmox.errors import was_already_running
 from homelab.model import (
     BACKUP_TASK,
     CONSOLE_TASKS,
@@ -112,7 +113,7 @@ def failed_start(vm: VmFacts, tasks: Sequence[TaskRow], host_boot_time: int | No
     since = max(_vmid_assigned_at(vm, tasks), host_boot_time + GRACE_AFTER_BOOT_S)
     ended = (task for task in tasks if task.end_time is not None and task.start_time >= since)
     newest = _newest(task for task in ended if task.kind not in NEUTRAL_TASKS)
-    if newest is None or newest.kind != START_TASK or newest.succeeded or "already running" in newest.exit_status:
+    if newest is None or newest.kind != START_TASK or newest.succeeded or was_already_running(newest.exit_status):
         return None
     return newest
 
