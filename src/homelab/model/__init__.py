@@ -76,7 +76,7 @@ from homelab.model.proxmox import (
     VolumeRow,
     parse_property_string,
 )
-from homelab.model.results import Finding, Notice, Outcome, Severity, Status, strip_name_prefix
+from homelab.model.results import Finding, Notice, Outcome, OutcomeKind, Severity, Status, strip_name_prefix
 from homelab.model.run_result import RunResult
 from homelab.model.vm_record import CLAIM_DURATION_S, Claim, RebuildDue, RecordedHostKey, VmRecord
 
@@ -139,6 +139,7 @@ __all__ = [
     "NodePlan",
     "Notice",
     "Outcome",
+    "OutcomeKind",
     "Plan",
     "PowerHistory",
     "PreservedSettings",
