@@ -5,16 +5,17 @@ from collections.abc import Iterator, Sequence
 from homelab.context import Context
 from homelab.context.quorum import find_quorum_problem
 from homelab.errors import join_hints
-from homelab.model import NodeFacts
+from homelab.model import NodeFacts, Obstacle
 
 
 def find_warnings(context: Context, nodes: Sequence[NodeFacts]) -> Iterator[str]:
     """Yield a warning for lost quorum while VMs still run, and for each unreachable node that all VMs have left."""
     included = [node for node in nodes if node.config.is_enabled]
     included = [node for node in included if context.config.request.includes_vm(node.config.number)]
-    reported_cures = {node.cure for node in included}
+    blocked = [node for node in included if node.obstacle is Obstacle.NO_QUORUM]
+    reported = {find_quorum_problem(context.cluster, node.name) for node in blocked}
     for problem in dict.fromkeys(find_quorum_problem(context.cluster, node.vm.node) for node in included if node.vm):
-        if context.cluster and problem and problem.cure not in reported_cures:
+        if context.cluster and problem and problem not in reported:
             yield join_hints(str(problem), problem.cure)
     in_use = {node.name for node in nodes}
     for block in {node.config.home: node.config for node in included if node.config.home not in in_use}.values():
