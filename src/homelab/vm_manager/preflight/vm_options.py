@@ -37,7 +37,10 @@ def find_problem_of_new_os(preflight: NodePreflight) -> Problem | None:
         planned = vm_options.with_edits(vm.config, values.find_edits(block, vm.config, preflight.size))
     else:
         planned = vm_options.sketch_new_vm(block, preflight.config.guest, preflight.size)
-    return find_problem(preflight.context, block, vm.vmid if vm else 0, planned)
+    check = OptionCheck(preflight.context, block, vm.vmid if vm else 0, planned)
+    problem = next(check.list_problems(), None)
+    preflight.mark_reported(check.ssh_error)
+    return problem
 
 
 class OptionCheck:
@@ -52,6 +55,8 @@ class OptionCheck:
         self._vm = vm
         self._edits = vm_options.find_edits(block.options, vm)
         self._as_root = vm_options.needs_root(self._edits, vm)
+        self.ssh_error: HomelabError | None = None
+        """Why root cannot log in, if an option was refused for that reason."""
 
     def list_problems(self) -> Iterator[Problem]:
         yield from vm_options.find_conflicts(self._block, self._vmid, self._vm, self._edits)
@@ -78,6 +83,7 @@ class OptionCheck:
         except Interrupted:
             raise
         except HomelabError as error:
+            self.ssh_error = error
             can_be_mapped = family_of(name) in vm_options.MAPPING_KINDS and name not in self._vm.values
             hint = f"Or use a resource mapping, which a token may attach: --{name} mapping=NAME" * can_be_mapped
             return f"Proxmox lets only root change it, which takes SSH ({error})", join_hints(error.cure, hint)
