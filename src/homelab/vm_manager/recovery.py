@@ -59,12 +59,12 @@ def _finish(context: Context, intent: PendingWrite) -> None:
     pve = context.pve
     pve.link(intent.node)
     _wait(context, intent)
-    if CREATE_VM_REQUEST.fullmatch(intent.what):
+    if CREATE_VM_REQUEST.fullmatch(intent.request):
         _remove_files(pve, intent.node, pve.remove_key_files)
         _remove_failed_creation(context, intent)
-    elif CONFIG_REQUEST.fullmatch(intent.what):
+    elif CONFIG_REQUEST.fullmatch(intent.request):
         _remove_interrupted_import(context, intent)
-    elif file := UPLOAD_REQUEST.fullmatch(intent.what):
+    elif file := UPLOAD_REQUEST.fullmatch(intent.request):
         _remove_files(pve, intent.node, lambda node: pve.remove_parts(node, file["volume"]))
     context.journal.end(intent.number, "looked after")
 
@@ -169,9 +169,9 @@ OPERATION_NAMES = {
 
 def describe_write(intent: PendingWrite) -> str:
     """Describe the write, for example as "creation of VM 100"."""
-    method, _, path = intent.what.partition(" ")
+    method, _, path = intent.request.partition(" ")
     if not path.startswith("/"):
-        return intent.what
+        return intent.request
     change = "deletion" if method == "DELETE" else OPERATION_NAMES.get(path.rpartition("/")[2], "change")
     return f"{change} of VM {intent.vmid}" if intent.vmid else f"{change} of a file"
 
@@ -194,7 +194,7 @@ def refuse_if_half_created(pve: Proxmox, journal: Journal, node: str) -> None:
     A dry run removes nothing, so it only fails if a real run could not remove the VM either.
     """
     creations = (
-        intent for intent in journal.unfinished() if intent.node == node and CREATE_VM_REQUEST.fullmatch(intent.what)
+        intent for intent in journal.unfinished() if intent.node == node and CREATE_VM_REQUEST.fullmatch(intent.request)
     )
     vmids = (intent.vmid for intent in creations if is_created_by(pve, intent))
     vmid = next((vmid for vmid in vmids if is_half_created(pve, node, vmid)), None)
@@ -244,7 +244,7 @@ def warn_of_removed_nodes(
         if leftovers:
             what = f"an earlier run did not finish the {describe_write(intent)}, and the node is no longer in .env"
             warn(f"{intent.node}: {what}. {leftovers}")
-        if not leftovers or UPLOAD_REQUEST.fullmatch(intent.what):
+        if not leftovers or UPLOAD_REQUEST.fullmatch(intent.request):
             journal.end(intent.number, "no node of ours any more")
 
 
@@ -252,7 +252,7 @@ def _describe_leftovers(pve: Proxmox, journal: Journal, intent: PendingWrite) ->
     """Describe what the write left on the node and how to remove it. Return "" if it left nothing."""
     node = intent.node
     vmid = intent.vmid
-    if file := UPLOAD_REQUEST.fullmatch(intent.what):
+    if file := UPLOAD_REQUEST.fullmatch(intent.request):
         volume = file["volume"]
         return run_hint(
             f"A partial file may remain. To look for it, run on {node}:", f"ls -A $(dirname $(pvesm path {volume}))"
@@ -275,7 +275,7 @@ def _describe_leftovers(pve: Proxmox, journal: Journal, intent: PendingWrite) ->
 
 def _describe_leftover_volumes(pve: Proxmox, journal: Journal, intent: PendingWrite) -> str:
     creation = find_creation(journal, intent.node, intent.vmid)
-    if creation is None or not CREATE_VM_REQUEST.fullmatch(intent.what):
+    if creation is None or not CREATE_VM_REQUEST.fullmatch(intent.request):
         return ""
     volumes = _created_volumes(pve, creation)
     if not volumes:
