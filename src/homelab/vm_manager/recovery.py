@@ -200,12 +200,14 @@ def refuse_if_half_created(pve: Proxmox, journal: Journal, node: str) -> None:
     vmid = next((vmid for vmid in vmids if is_half_created(pve, node, vmid)), None)
     if vmid is None:
         return
+    ssh_error = None
     try:
         pve.root(node)
         why = "could not be removed"
         if journal.is_read_only:
             return
     except Unreachable as error:
+        ssh_error = error
         why = f"can only be unlocked by root over SSH: {error}"
     # The command checks the lock first, because the VMID may belong to another VM by the time someone runs it.
     delete = f"qm config {vmid} | grep -q '^lock: create' && qm unlock {vmid} && qm destroy {vmid}"
@@ -216,7 +218,7 @@ def refuse_if_half_created(pve: Proxmox, journal: Journal, node: str) -> None:
             run_hint(f"To delete it, run on {node}:", delete),
             f"Or set up SSH access to {node}, so that the next run can delete it.",
         ),
-    )
+    ) from ssh_error
 
 
 # --- nodes that were removed from .env --------------------------------------------------------------------------------
