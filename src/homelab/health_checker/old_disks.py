@@ -75,7 +75,7 @@ class DiskIdentifier:
                 "" if self.is_traced(old) else "If a node that the VM was on is off, switch it on and try again.",
                 run_hint(f"To see which disks the VM has, run on {vm.node}:", f"qm config {vm.vmid}"),
             )
-        raise NodeFailed(f"cannot roll back {vm.title}", why, cure)
+        raise NodeFailed(f"cannot roll back {vm.title}", why, cure, is_refusal=True)
 
     def disown_unidentified(self) -> VmRecord:
         """Return the record for deleting the VM. A disk that may not be an old OS disk counts as the user's in it."""
