@@ -17,6 +17,7 @@ from support.scenarios.world import (
     NO_JOIN,
     address_of,
     before,
+    k3s,
     power_off,
     ready_members,
     servers,
@@ -419,3 +420,27 @@ def test_file_that_is_not_a_kubeconfig_is_left_alone(homelab):
 
 def test_kubeconfig_without_a_cluster_says_how_to_get_one(homelab):
     assert "create-cluster" in homelab("kubeconfig", **NO_JOIN).err
+
+
+def test_invalid_block_and_misspelled_package_are_in_the_result_and_a_role_label_is_set(lab, homelab):
+    home = home_with(lab, homelab, 2)
+    worker = "node-role.kubernetes.io/worker"
+
+    run = home("create-cluster", CPU_RATIO_2="80%", CLOUD_PACKAGES="jqq", K3S_LABELS_1=f"{worker}=true")
+
+    assert run.exit_code == 3, run.text
+    assert "CPU_RATIO_2" in run.err
+    assert "is missing jqq" in run.err
+    assert "Cluster ready" not in run.text
+    assert ready_members(lab) == {"k3s-vm-pve1"}
+    assert k3s(lab)["nodes"]["k3s-vm-pve1"]["labels"][worker] == "true"
+
+
+def test_packages_that_the_second_pass_installs_are_not_reported_as_missing(lab, small_home):
+    lab.fault("no-internet")
+    before(lab, lambda one: "install-k3s.sh" in one.command_line, lab.clear_faults)
+
+    run = small_home("create-cluster")
+
+    assert run.exit_code == 0, run.text
+    assert "is missing" not in run.text
