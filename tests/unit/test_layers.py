@@ -115,10 +115,12 @@ def imported_packages(path: Path) -> set[str]:
 
 
 def calls(path: Path) -> Iterator[str]:
-    """Yield the last name of everything that a file calls."""
+    """Yield the last name of everything that a file calls, except `checked.exists`, which asks another machine."""
     for node in ast.walk(tree(path)):
         if isinstance(node, ast.Call):
             match node.func:
+                case ast.Attribute(value=ast.Name(id="checked"), attr="exists"):
+                    pass
                 case ast.Attribute(attr=name) | ast.Name(id=name):
                     yield name
 

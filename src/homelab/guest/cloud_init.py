@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
+from homelab.clients.ssh import checked
 from homelab.clients.ssh.files import FileTarget, SudoRunner, put_file
 from homelab.clients.ssh.host_keys import ChangedHostKey
 from homelab.clients.ssh.shell import Shell
@@ -79,7 +80,8 @@ def keep_os_settings(shell: Shell) -> bool:
     HomelabError.
     """
     root = SudoRunner(shell)
-    with_bootcmd = root.run(["grep", "-rls", "--include=*.cfg", "^bootcmd:", "/etc/cloud"]).stdout.splitlines()
+    search = ["grep", "-rls", "--include=*.cfg", "^bootcmd:", "/etc/cloud"]
+    with_bootcmd = checked.query(root, search, accept=checked.exit_codes(1, 2)).stdout.splitlines()
     is_free = set(with_bootcmd) <= {CONFIG_FILE}
     text = read_file("homelab-cloud-init.cfg")
     content = (text if is_free else text.partition("bootcmd:")[0]).encode()

@@ -3,8 +3,10 @@
 import logging
 import re
 
+from homelab.clients.ssh import checked
 from homelab.clients.ssh.files import SudoRunner, put_short_files
 from homelab.clients.ssh.shell import Shell
+from homelab.guest import systemd
 from homelab.guest.files import read_file
 
 logger = logging.getLogger(__name__)
@@ -15,17 +17,17 @@ SYSCTL_LINE = re.compile(r"^(?P<key>[\w.]+) = (?P<value>\d+)\n", re.MULTILINE)
 
 
 def apply_defaults(shell: Shell) -> None:
-    """Write the default settings and make them effective without a reboot. Raises HomelabError if a write fails."""
+    """Write the default settings and make them effective without a reboot. Raises HomelabError if that fails."""
     root = SudoRunner(shell)
     minimums = read_file("homelab-inotify.conf")
-    current = root.run(["sysctl", *_sysctl_values(minimums)]).stdout
+    current = checked.query(root, ["sysctl", *_sysctl_values(minimums)]).stdout
     files = {
         MULTIPATH_FILE: read_file("homelab-multipath.conf"),
         INOTIFY_FILE: drop_exceeded_limits(minimums, current),
     }
     put_short_files(root, files)
     commands = [["sysctl", "-p", INOTIFY_FILE]]
-    if root.run(["systemctl", "is-active", "multipathd"]).exit_code == 0:
+    if systemd.is_active(root, "multipathd"):
         commands.append(["systemctl", "reload", "multipathd"])
     for command in commands:
         result = root.run(command, timeout_s=100)

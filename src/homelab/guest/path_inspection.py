@@ -6,9 +6,10 @@ from collections.abc import Collection, Mapping, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
+from homelab.clients.ssh import checked
 from homelab.clients.ssh.files import SudoRunner, get_text
 from homelab.clients.ssh.shell import Shell
-from homelab.errors import NodeFailed, run_hint
+from homelab.errors import run_hint
 from homelab.guest.fstab import FSTAB, FstabEntry, user_mounts
 from homelab.guest.host_path_rules import MERGED_INTO_USR, canonicalize, is_system_path
 from homelab.guest.paths import is_below, with_parents
@@ -17,7 +18,6 @@ PACKAGE_LISTS = "/var/lib/dpkg/info"
 MAX_LINKS = 10
 TIMEOUT_S = 120
 NETWORK_FILE_SYSTEM = re.compile(r"nfs4?|cifs|smb3|ceph|glusterfs|davfs|fuse\.(sshfs|rclone|glusterfs|s3fs)")
-NOT_FOUND = re.compile(r"No such file or directory|Not a directory")
 
 
 class PathKind(Enum):
@@ -122,10 +122,13 @@ def _entries(shell: Shell, paths: Sequence[str], root: str) -> dict[str, _Entry]
     if not paths:
         return {}
     command = ["find", *(f"{root}{path}" for path in paths), "-maxdepth", "0", "-printf", r"%p\0%y\0%l\0"]
-    result = SudoRunner(shell).run(["env", "LC_ALL=C", *command], timeout_s=TIMEOUT_S)
-    errors = [line for line in result.stderr.splitlines() if line.startswith("find: ")]
-    if result.exit_code and not (errors and all(map(NOT_FOUND.search, errors))):
-        raise _failure(shell, result.stderr or f"find exited with code {result.exit_code}")
+    result = checked.query(
+        SudoRunner(shell),
+        ["env", "LC_ALL=C", *command],
+        _failure(shell),
+        accept=checked.missing_paths,
+        timeout_s=TIMEOUT_S,
+    )
     fields = result.stdout.split("\0")[:-1]
     rows = zip(fields[0::3], fields[1::3], fields[2::3], strict=False)
     return {path.removeprefix(root): _Entry(kind, target) for path, kind, target in rows}
@@ -144,13 +147,13 @@ def _packaged(shell: Shell, directories: Collection[str], root: str) -> set[str]
         unmerged = path.removeprefix("/usr")
         patterns += ["-e", unmerged if is_below(unmerged, MERGED_INTO_USR) else path]
     command = ["grep", "-rahF", "--include=*.list", *patterns, *sorted({PACKAGE_LISTS, f"{root}{PACKAGE_LISTS}"})]
-    result = SudoRunner(shell).run(command, timeout_s=TIMEOUT_S)
-    if result.exit_code not in (0, 1):
-        raise _failure(shell, result.stderr or f"grep exited with code {result.exit_code}")
+    result = checked.query(
+        SudoRunner(shell), command, _failure(shell), accept=checked.exit_codes(1), timeout_s=TIMEOUT_S
+    )
     owned = {canonicalize(line) for line in result.stdout.split("\n") if line}
     return {path for path in directories if any(f"{owned_path}/".startswith(f"{path}/") for owned_path in owned)}
 
 
-def _failure(shell: Shell, why: str) -> NodeFailed:
+def _failure(shell: Shell) -> checked.BuildError:
     cure = run_hint("Check the VM for disk errors, then run again:", f"{shell.login} 'sudo dmesg | tail'")
-    return NodeFailed(f"{shell.where}: cannot examine the host paths of pods", why.strip()[-300:], cure)
+    return checked.node_failed(f"{shell.where}: cannot examine the host paths of pods", cure)

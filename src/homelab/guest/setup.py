@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from contextlib import suppress
 
+from homelab.clients.ssh import checked
 from homelab.clients.ssh.shell import Shell
 from homelab.config.setup_scripts import SKIP_OPTION, SetupScript, combined_digest
 from homelab.context import Context
@@ -47,7 +48,7 @@ class OsSetup:
             self.check_boot()
         if script_files.after_script(shell):
             self._context.report.warn(f"{self._name}: {UNUSED_CONFIG_WARNING}")
-        if os_update.needs_reboot(shell) or shell.run(["ls", SCHEDULED_SHUTDOWN]).exit_code == 0:
+        if os_update.needs_reboot(shell) or checked.exists(shell, SCHEDULED_SHUTDOWN):
             self._reboot()
 
     def _require_local_disks(self) -> None:

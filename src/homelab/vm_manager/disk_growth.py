@@ -2,6 +2,7 @@
 
 from collections import Counter
 
+from homelab.clients.ssh import checked
 from homelab.clients.ssh.files import SudoRunner
 from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
@@ -73,19 +74,22 @@ class DiskGrower:
 
     def _grow_file_system(self, vm: VmFacts, shell: Shell, size_bytes: int) -> None:
         root = SudoRunner(shell)
-        device = root.run(["findmnt", "-fno", "SOURCE", DATA_MOUNT]).stdout.strip()
+        device = checked.query(root, ["findmnt", "-fno", "SOURCE", DATA_MOUNT]).stdout.strip()
         cure = run_hint("To make it notice, run:", command("restart", vm.config.name))
         wait_for(
             lambda: root.run(["blockdev", "--getsize64", device]).stdout.strip(),
             lambda text: text.isdecimal() and int(text) >= size_bytes,
             Wait(f"{vm.title} does not see the new size of its disk", NOTICE_TIMEOUT_S, self._context.clock, cure),
         )
-        result = root.run(["resize2fs", device], timeout_s=RESIZE_TIMEOUT_S)
-        if result.exit_code:
-            cure = join_hints(
-                "The next run tries again.", run_hint("To see the kernel's log, run:", f"{shell.login} 'sudo dmesg'")
+
+        def error(failure: checked.Failure) -> NodeFailed:
+            log_hint = run_hint("To see the kernel's log, run:", f"{shell.login} 'sudo dmesg'")
+            why = " ".join(failure.result.stderr.split())
+            return NodeFailed(
+                f"cannot grow the file system of {vm.title}", why, join_hints("The next run tries again.", log_hint)
             )
-            raise NodeFailed(f"cannot grow the file system of {vm.title}", " ".join(result.stderr.split()), cure)
+
+        checked.output(root, ["resize2fs", device], error, timeout_s=RESIZE_TIMEOUT_S)
 
 
 def _require_data_drive(vm: VmFacts) -> Drive:

@@ -4,6 +4,7 @@ import json
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
+from homelab.clients.ssh import checked
 from homelab.clients.ssh.files import SudoRunner
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import Misunderstood, Refused, run_hint
@@ -66,17 +67,16 @@ def _options(root: str, image: KnownImage | None, preserved: Collection[str], no
 
 def _run_program(shell: Shell, name: str, *arguments: str) -> str:
     """Send a program to the VM's Python, so that it need not be installed, and return its output."""
-    command = ["timeout", str(TIMEOUT_S), "python3", "-I", "-", *arguments]
-    result = SudoRunner(shell).run(command, stdin=read_file(name).encode(), timeout_s=TIMEOUT_S + 30)
-    if result.exit_code:
-        last_line = result.stderr.strip().rpartition("\n")[2][-300:]
-        why = (
-            last_line
-            or f"the scan was stopped or took more than {format_duration(TIMEOUT_S)} (exit code {result.exit_code})"
-        )
+
+    def error(failure: checked.Failure) -> Refused:
+        code = failure.result.exit_code
+        last_line = failure.result.stderr.strip().rpartition("\n")[2][-300:]
+        why = last_line or f"the scan was stopped or took more than {format_duration(TIMEOUT_S)} (exit code {code})"
         cure = run_hint("Check the disk, then run again:", f"{shell.login} 'df -hT /; sudo dmesg | tail'")
-        raise Refused("cannot scan the OS disk", why, cure, status=result.exit_code)
-    return result.stdout
+        return Refused("cannot scan the OS disk", why, cure, status=code)
+
+    command = ["timeout", str(TIMEOUT_S), "python3", "-I", "-", *arguments]
+    return checked.output(SudoRunner(shell), command, error, stdin=read_file(name).encode(), timeout_s=TIMEOUT_S + 30)
 
 
 # --- the stored format ------------------------------------------------------------------------------------------------

@@ -4,6 +4,7 @@ import json
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
+from homelab.clients.ssh import checked
 from homelab.clients.ssh.files import SudoRunner, get_text, put_short_files
 from homelab.clients.ssh.shell import Shell
 from homelab.guest.files.scan_os_disk import ARCHIVE_FILE
@@ -103,7 +104,7 @@ def restore_home(shell: Shell) -> RestoredUserData:
     saved_at = (get_text(shell, f"{USER_DATA_DIR}/saved-at") or "").strip()
     if not saved_at.isdigit():
         return RestoredUserData()
-    is_final = SudoRunner(shell).run(["cmp", "-s", f"{USER_DATA_DIR}/final", DATA_ID]).exit_code == 0
+    is_final = checked.are_identical(SudoRunner(shell), f"{USER_DATA_DIR}/final", DATA_ID)
     return _copy_home(shell, RestoredUserData(float(saved_at), is_final))
 
 
@@ -112,12 +113,13 @@ def _copy_home(shell: Shell, result: RestoredUserData) -> RestoredUserData:
     root = SudoRunner(shell)
     saved = f"{USER_DATA_DIR}/home"
     suffix = f".homelab-{format_time(result.saved_at or 0).replace(':', '')}"
-    result = result._replace(left_out=tuple(root.run(["cat", f"{USER_DATA_DIR}/left-out"]).stdout.splitlines()))
+    left_out = checked.query(root, ["cat", f"{USER_DATA_DIR}/left-out"], accept=checked.missing_paths).stdout
+    result = result._replace(left_out=tuple(left_out.splitlines()))
     if not _has_free_space(root, saved):
         return result._replace(left_out=("/home",))
     # Never replace dotfiles such as .profile or the modes of directories, because either could prevent all logins.
     dotfiles = _find(root, "/home", "-mindepth", "2", "-maxdepth", "2", "-type", "f", "-name", ".*")
-    differing = [path for path in dotfiles if root.run(["cmp", "-s", f"{USER_DATA_DIR}{path}", path]).exit_code == 1]
+    differing = [path for path in dotfiles if _differs_from_copy(root, path)]
     copy_newer = ["rsync", "-aHAXSx", "--update", "--backup", f"--suffix={suffix}"]
     commands = [["rsync", "-aHAXSx", "--existing", "--include=*/", "--exclude=*", "/home/", f"{saved}/"]]
     commands += (["cp", "-p", f"{USER_DATA_DIR}{path}", f"{path}{suffix}"] for path in differing)
@@ -135,15 +137,24 @@ def _copy_home(shell: Shell, result: RestoredUserData) -> RestoredUserData:
     return result._replace(came=("/home",) if has_files else (), beside=renamed)
 
 
+def _differs_from_copy(root: SudoRunner, path: str) -> bool:
+    """Check whether the copy of /home has another version of this file. cmp exits with 2 if it has none."""
+    command = ["cmp", "-s", f"{USER_DATA_DIR}{path}", path]
+    return checked.query(root, command, accept=checked.exit_codes(1, 2)).exit_code == 1
+
+
 def _has_free_space(root: SudoRunner, saved: str) -> bool:
     """Check whether /home has enough free space for the saved copy. Return False if the copy does not exist."""
-    size = root.run(["du", "-sxB1", saved], timeout_s=SAVE_TIMEOUT_S).stdout.partition("\t")[0]
-    free = root.run(["df", "-B1", "--output=avail", "/home"]).stdout.strip().rpartition("\n")[2].strip()
+    usage = checked.query(root, ["du", "-sxB1", saved], accept=checked.exit_codes(1), timeout_s=SAVE_TIMEOUT_S)
+    size = usage.stdout.partition("\t")[0]
+    free = checked.query(root, ["df", "-B1", "--output=avail", "/home"]).stdout.strip().rpartition("\n")[2].strip()
     return size.isdigit() and free.isdigit() and int(size) * FREE_SPACE_FACTOR < int(free)
 
 
 def _find(root: SudoRunner, directory: str, *tests: str, last: str = "") -> list[str]:
-    result = root.run(["find", directory, "-xdev", *tests, "-print0", *filter(None, [last])], timeout_s=SAVE_TIMEOUT_S)
+    command = ["find", directory, "-xdev", *tests, "-print0", *filter(None, [last])]
+    # find exits with 1 after it has listed the rest if it meets an unreachable share.
+    result = checked.query(root, command, accept=checked.exit_codes(1), timeout_s=SAVE_TIMEOUT_S)
     return result.stdout.split("\0")[:-1]
 
 

@@ -8,6 +8,7 @@ import json
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, TypeVar
 
+from homelab.clients.ssh import checked
 from homelab.clients.ssh.files import SudoRunner
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import Misunderstood, NodeFailed
@@ -59,11 +60,14 @@ def _run(shell: Shell, action: str, parse: Callable[[Any], T], **arguments: obje
     what = "cannot merge the files of the OS with the saved ones"
     program = f"{read_file('merge_script_files.py')}\nmain({json.dumps(arguments)!r})\n"
     command = ["flock", LOCK, "python3", "-I", "-", action]
-    result = SudoRunner(shell).run(command, stdin=program.encode(), timeout_s=TIMEOUT_S)
-    if result.exit_code:
+
+    def merge_error(failure: checked.Failure) -> NodeFailed:
+        result = failure.result
         why = result.stderr.strip().rpartition("\n")[2][-300:] or f"python3 exited with code {result.exit_code}"
-        raise NodeFailed(what, why, "Check that neither of the VM's disks is full, then run again.")
+        return NodeFailed(what, why, "Check that neither of the VM's disks is full, then run again.")
+
+    output = checked.output(SudoRunner(shell), command, merge_error, stdin=program.encode(), timeout_s=TIMEOUT_S)
     try:
-        return parse(safe_json.read(result.stdout))
+        return parse(safe_json.read(output))
     except (ValueError, TypeError, KeyError) as error:
         raise Misunderstood(what, f"the output of the step {action} is incomplete", "Run again.") from error

@@ -4,6 +4,7 @@ import re
 from collections.abc import Callable
 from typing import NamedTuple
 
+from homelab.clients.ssh import checked
 from homelab.errors import Misunderstood, Refused, join_hints, run_hint
 from homelab.k3s_manager.cluster import ca, k3s_config
 from homelab.k3s_manager.cluster.server import API, K3S, K3sServer, last_line
@@ -54,7 +55,7 @@ def read_tokens(
     files = tuple(f"{data_folder}/{name}" for name in TOKEN_FILES)
     result = server.attempt(["sudo", "-n", "cat", *files])
     _hide_tokens(result.stdout, hide)
-    lacks_agent_token = result.stdout != "" and f"{files[1]}: No such file" in result.stderr
+    lacks_agent_token = result.stdout != "" and checked.missing_paths(result) and files[1] in result.stderr
     if result.exit_code and not lacks_agent_token:
         raise Refused(
             "cannot read the k3s join token",

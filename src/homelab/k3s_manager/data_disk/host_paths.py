@@ -6,6 +6,7 @@ Unlike /home, they are not copied periodically, because a pod must never get an 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from homelab.clients.ssh import checked
 from homelab.clients.ssh.files import SudoRunner, get_text
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import NodeFailed, run_hint
@@ -97,7 +98,8 @@ def _find_blockers(shell: Shell, directories: Sequence[str], already_moved: Coll
 
 def find_space_blockers(shell: Shell, needed_bytes: int) -> Iterator[str]:
     """Yield the reason why the data disk cannot take `needed_bytes` more, if there is one."""
-    size, used = SudoRunner(shell).run(["df", "-B1", "--output=size,used", DATA_MOUNT]).stdout.split()[-2:] or ("", "")
+    usage = checked.query(SudoRunner(shell), ["df", "-B1", "--output=size,used", DATA_MOUNT])
+    size, used = usage.stdout.split()[-2:] or ("", "")
     if not (size.isdigit() and used.isdigit()):
         yield "the free space on the data disk is unknown"
     elif (int(used) + needed_bytes) * 100 > int(size) * MAX_USAGE_PERCENT:

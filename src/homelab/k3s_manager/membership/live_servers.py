@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+from homelab.clients.ssh import checked
 from homelab.clients.ssh.host_keys import LoginRefused, UnknownHostKey
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import ChangedIdentity, HomelabError, NodeFailed, Refused, Unreachable, run_hint
@@ -108,7 +109,8 @@ def _query_member_vms(servers: ServerPool, listed: KnownCluster | None, result: 
             continue
         guest = GuestAgentShell(pve, row.node, row.vmid)
         try:
-            joined_at = k3s_config.parse_config_file(CONFIG, guest.run(["cat", CONFIG]).stdout).get("server")
+            text = checked.query(guest, ["cat", CONFIG], accept=checked.missing_paths).stdout
+            joined_at = k3s_config.parse_config_file(CONFIG, text).get("server")
             urls = [API, str(joined_at)] if joined_at else [API]
             for url in urls:
                 cluster = _identify_cluster_at(guest, url)

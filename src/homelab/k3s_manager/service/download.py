@@ -14,6 +14,7 @@ from urllib.parse import quote
 
 from homelab.clients import http
 from homelab.clients.http import DownloadCache
+from homelab.clients.ssh import checked
 from homelab.clients.ssh.files import FileTarget, SudoRunner, put_file
 from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
@@ -228,7 +229,7 @@ def _check_script(url: str, text: str) -> None:
 
 
 def _detect_architecture(shell: Shell, name: str) -> str:
-    machine = " ".join(shell.run(["uname", "-m"]).stdout.split())
+    machine = " ".join(checked.query(shell, ["uname", "-m"]).stdout.split())
     if machine not in ARCHITECTURES:
         raise NodeFailed(
             f"{name}: k3s is not available for the CPU architecture of the VM",

@@ -5,7 +5,8 @@ import shlex
 from collections.abc import Iterable, Iterator, Mapping
 
 from homelab.clients.proxmox.devices import list_mappings, list_pci_addresses
-from homelab.clients.proxmox.ssh_transport import run_checked
+from homelab.clients.proxmox.ssh_transport import node_command_error
+from homelab.clients.ssh import checked
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, Problem, join_hints, run_hint
 from homelab.model import GIB, VmConfig
@@ -163,7 +164,7 @@ class OptionCheck:
         if request := NEW_DISK.fullmatch(volume):
             return self._check_storage(request["storage"])
         if volume.startswith("/"):
-            exists = run_checked(self._pve.root(self._host), ["stat", "-c", "%s", volume], good=(0, 1)) != ""
+            exists = checked.exists(self._pve.root(self._host), volume, node_command_error)
         else:
             exists = any(row.volume == volume for row in self._pve.storage_content(self._host, volume.split(":")[0]))
         return None if exists else (f"{volume} was not found on {self._host}", "")

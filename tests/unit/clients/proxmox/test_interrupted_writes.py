@@ -8,7 +8,8 @@ from pathlib import Path
 import asyncssh
 import pytest
 
-from homelab.clients.proxmox.ssh_transport import SshTransport, run_checked
+from homelab.clients.proxmox.ssh_transport import SshTransport, node_command_error
+from homelab.clients.ssh import checked
 from homelab.clients.ssh.options import SshSettings
 from homelab.clients.ssh.shell import ENGLISH_LOCALE, SshPool
 from homelab.errors import HomelabError, Refused, Undecided
@@ -73,9 +74,9 @@ def test_interrupted_write_has_an_unknown_outcome(ssh: SshTransport, ending: str
 
 def test_killed_command_has_an_unknown_outcome(ssh: SshTransport) -> None:
     with pytest.raises(Undecided, match="exit code 137: no message"):
-        run_checked(ssh, ["qm", "unlock", "137-"])
+        checked.output(ssh, ["qm", "unlock", "137-"], node_command_error)
     with pytest.raises(Refused, match="refused"):
-        run_checked(ssh, ["qm", "unlock", "255-refused"])
+        checked.output(ssh, ["qm", "unlock", "255-refused"], node_command_error)
 
 
 def test_write_that_succeeds_is_not_an_error(ssh: SshTransport) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from homelab.clients.ssh.checked import CheckFailed
 from homelab.clients.ssh.shell import CommandResult
 from homelab.errors import NodeFailed
 from homelab.k3s_manager.data_disk import old_disk
@@ -12,9 +13,10 @@ from support.fake_shell import FakeShell, done
 WITHOUT_ROOT = "/dev/sdc \n/dev/sdc1 \n/dev/sdc14 \n/dev/sdc15 vfat\n/dev/sdc16 ext4\n"
 """What lsblk prints while udev has found nothing on the root partition."""
 COMPLETE = WITHOUT_ROOT.replace("sdc1 ", "sdc1 ext4")
+MISSING = done(stderr="ls: cannot access '/x': No such file or directory\n", exit_code=2)
 
 
-def guest(*listings: str) -> FakeShell:
+def guest(*listings: str, elsewhere: CommandResult = MISSING) -> FakeShell:
     """A guest that returns these partition lists in turn. Only /dev/sdc1 has the k3s data."""
     left = list(listings)
 
@@ -23,7 +25,7 @@ def guest(*listings: str) -> FakeShell:
             return done("/dev/sda \n/dev/sdc homelab-old\n")
         if "NAME,FSTYPE" in line:
             return done(left.pop(0) if left[1:] else left[0])
-        return done(exit_code=2) if " ls " in line and mounted(shell)[-1] != "/dev/sdc1" else done()
+        return elsewhere if " ls " in line and mounted(shell)[-1] != "/dev/sdc1" else done()
 
     shell = FakeShell(respond)
     return shell
@@ -42,3 +44,15 @@ def test_root_partition_that_udev_knows_later_than_boot_is_waited_for() -> None:
 def test_disk_whose_root_partition_never_shows_a_file_system_is_unreadable() -> None:
     with pytest.raises(NodeFailed, match="/dev/sdc15 contains vfat; /dev/sdc16 does not contain /var/lib/rancher"):
         old_disk.mount(guest(WITHOUT_ROOT))
+
+
+@pytest.mark.parametrize(
+    ("answer", "error"),
+    [
+        (done(stderr="ls: cannot access '/x': Input/output error", exit_code=2), NodeFailed),
+        (done(exit_code=137), CheckFailed),
+    ],
+)
+def test_read_error_means_a_damaged_disk_but_a_killed_check_does_not(answer, error) -> None:
+    with pytest.raises(error):
+        old_disk.mount(guest(WITHOUT_ROOT, elsewhere=answer))

@@ -1,0 +1,37 @@
+"""Asks systemd about a unit. Each function raises CheckFailed if systemd gives no answer."""
+
+from homelab.clients.ssh import checked
+
+NOT_ACTIVE = 3
+NO_SUCH_UNIT = 4
+COMMAND_NOT_FOUND = 127
+
+
+def is_active(machine: checked.Machine, unit: str) -> bool:
+    """Return whether the unit has started and is still running."""
+    return _read_state(machine, unit) in ("active", "reloading")
+
+
+def is_active_or_starting(machine: checked.Machine, unit: str) -> bool:
+    """Return whether the unit is running, even if it has not finished starting."""
+    return _read_state(machine, unit) in ("active", "activating")
+
+
+def is_enabled(machine: checked.Machine, unit: str) -> bool:
+    """Return whether an installed service starts at boot."""
+    command = ["systemctl", "is-enabled", f"{unit}.service"]
+    # systemctl also exits with 1 if it cannot reach systemd, but then it prints no state.
+    answer = checked.query(machine, command, accept=lambda result: result.exit_code == 1 and result.stdout != "")
+    return answer.exit_code == 0
+
+
+def read_unit(machine: checked.Machine, unit: str) -> str:
+    """Return the unit with its drop-ins, or "" if systemctl cannot show it or the machine has no systemd."""
+    no_unit = checked.exit_codes(1, NO_SUCH_UNIT, COMMAND_NOT_FOUND)
+    result = checked.query(machine, ["systemctl", "cat", unit], accept=no_unit)
+    return "" if result.exit_code else result.stdout
+
+
+def _read_state(machine: checked.Machine, unit: str) -> str:
+    command = ["systemctl", "is-active", unit]
+    return checked.query(machine, command, accept=checked.exit_codes(NOT_ACTIVE, NO_SUCH_UNIT)).stdout.strip()
