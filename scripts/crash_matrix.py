@@ -6,6 +6,7 @@ import argparse
 import gc
 import multiprocessing
 import os
+import re
 import sys
 import time
 import traceback
@@ -54,6 +55,8 @@ class Job:
     story: str = ""
     via: str = ""
     part: int = 0
+    only: re.Pattern[str] | None = None
+    """Selects crash points and faults by their printed name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +81,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         *(_fault_jobs(arguments.stories) if arguments.fault_matrix else ()),
     ]
     worlds = [Job("world", part=arguments.seed + offset) for offset in range(arguments.worlds)]
-    jobs = [*(replace(job, part=part) for part in range(PARTS) for job in stories), *worlds]
+    parts = sorted({number - 1 for number in arguments.parts}) if arguments.parts else range(PARTS)
+    jobs = [*(replace(job, part=part, only=arguments.only) for part in parts for job in stories), *worlds]
     _say(f"seed {arguments.seed}, {arguments.cores} processes")
     if not jobs:
         _parser().error("--fault-matrix does not support any of these scenarios")
@@ -130,10 +134,22 @@ def _parser() -> argparse.ArgumentParser:
         "--worlds",
         type=int,
         metavar="N",
-        help=f"the number of random worlds (default: {WORLDS} with --crash-matrix, otherwise 0)",
+        help=f"the number of random worlds (default: {WORLDS} with the whole --crash-matrix, otherwise 0)",
     )
     parser.add_argument(
         "--story", dest="stories", action="append", choices=STORIES, help="run only this scenario; can be repeated"
+    )
+    parser.add_argument(
+        "--only", type=_regex, metavar="REGEX", help="run only the crash points and faults whose printed name matches"
+    )
+    parser.add_argument(
+        "--part",
+        dest="parts",
+        action="append",
+        type=int,
+        choices=range(1, PARTS + 1),
+        metavar="N",
+        help=f"run only this part of each scenario, from 1 to {PARTS}; can be repeated",
     )
     parser.add_argument("--seed", type=int, default=1, metavar="N", help="the number of the first random world")
     parser.add_argument("--world", type=int, metavar="N", help="replay one random world with homelab's output")
@@ -141,11 +157,19 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
+def _regex(text: str) -> re.Pattern[str]:
+    try:
+        return re.compile(text)
+    except re.error as error:
+        raise argparse.ArgumentTypeError(f"invalid regular expression: {error}") from error
+
+
 def _arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = _parser()
     arguments = parser.parse_args(argv)
     if arguments.worlds is None:
-        arguments.worlds = WORLDS if arguments.crash_matrix and not arguments.stories else 0
+        is_partial = arguments.stories or arguments.only or arguments.parts
+        arguments.worlds = WORLDS if arguments.crash_matrix and not is_partial else 0
     if not (arguments.crash_matrix or arguments.fault_matrix or arguments.worlds > 0 or arguments.world is not None):
         parser.error("specify --crash-matrix, --fault-matrix or --worlds N")
     return arguments
@@ -234,8 +258,11 @@ class _Stories:
         else:
             unbroken = self._without_fault(job.story, job.via)
             work = {fault: partial(faults.with_fault, self._arena, unbroken, fault) for fault in unbroken.faults}
-        for what in list(work)[job.part :: PARTS]:
-            yield _timed(job.kind, f"{job.story} {job.via} {what}", work[what])
+        # The order of requests varies between runs, so only sorted parts add up to the whole matrix.
+        for what in sorted(work, key=str)[job.part :: PARTS]:
+            name = f"{job.story} {job.via} {what}"
+            if job.only is None or job.only.search(name):
+                yield _timed(job.kind, name, work[what])
 
 
 def _timed(kind: str, name: str, work: Callable[[], Sequence[str]]) -> Result:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -11,7 +12,7 @@ from typing import Any
 from crash.arena import Arena
 from crash.end_state import running_tasks
 from crash.matrix import SETTLED_S, last_lines, never_said
-from crash.points import without_prefix
+from crash.points import without_prefix, without_varying_names
 from crash.processes import Ended, Endless
 from crash.soundness import broken_promises, unsound
 from crash.stories import Story
@@ -34,6 +35,10 @@ EFFECTS = {
     "power-loss": "all",
 }
 """The effects of the emulator's fault `on`, each with the transport to which it applies."""
+KILLED = "killed"
+"""An additional effect for checks: the command ends with exit code 137 and prints nothing."""
+PATH_CHECK_EFFECTS = (KILLED, "error")
+"""These are tried for each path, because they could be taken for an answer. The others are tried for each program."""
 ON_TASKS = ("task-error", "task-never-ends")
 LONGEST_LAB_S = 3 * 3600.0
 PATIENCE = {"hang": 0.04, "task-never-ends": 0.002}
@@ -42,6 +47,8 @@ COMES_WITHIN_S = {"power-loss": 31.0}
 """The delays of effects that may occur only after the run has ended."""
 _CLUSTER_WIDE = re.compile(r"/(cluster|access|pools)\b")
 _STARTS_TASK = re.compile(r"(POST|PUT|DELETE) /nodes/.*|(qm|pvesh) (create|destroy|start|stop|resume|resize|set)\b.*")
+_PATH_CHECK = re.compile(r"(ls|stat|cmp|cat|findmnt) .*/.*")
+_OTHER_CHECK = re.compile(r"(find|grep|du|df|blkid|lsblk|systemctl (is-active|is-enabled|show|cat))( .*)?")
 _PLAIN_WORD = re.compile(r"[a-z][\w-]*")
 
 
@@ -60,12 +67,23 @@ class RequestKind:
     @property
     def effects(self) -> Iterator[str]:
         """Return the faults that apply to this kind of request."""
+        if _PATH_CHECK.fullmatch(self.command):
+            yield from PATH_CHECK_EFFECTS
+            return
+        if _OTHER_CHECK.fullmatch(self.command):
+            yield KILLED
         wire = "api" if self.method else "ssh"
         for name, only_on in EFFECTS.items():
             is_task = bool(_STARTS_TASK.fullmatch(f"{self.method} {self.path}" if self.method else self.command))
             is_upload = self.path.endswith("/upload")
             if only_on in ("all", wire) and (name not in ON_TASKS or is_task) and (name != "upload-drop" or is_upload):
                 yield name
+
+    @property
+    def for_any_path(self) -> RequestKind:
+        """Return the kind that covers all checks with the same program. Other kinds are returned as they are."""
+        match = _PATH_CHECK.fullmatch(self.command)
+        return RequestKind(self.machine, command=match[1]) if match else self
 
     @property
     def anywhere(self) -> RequestKind:
@@ -80,12 +98,15 @@ class RequestKind:
 
 
 def kind_of(arrival: Arrival) -> RequestKind:
-    """Classify a request."""
+    """Classify a request. Checks of different paths are different kinds, because each leads to its own decision."""
     if arrival.method:
         path = re.sub(r"UPID:[^/]+", "*", arrival.path)
         path = re.sub(r"(?<=/content/).+", "**", re.sub(r"(?<=/qemu/)\d+|(?<=/storage/)[^/]+", "*", path))
         return RequestKind(arrival.machine, arrival.method, path)
-    words = without_prefix(arrival.command_line).split()
+    line = without_prefix(arrival.command_line)
+    if _PATH_CHECK.fullmatch(line):
+        return RequestKind(arrival.machine, command=without_varying_names(glob.escape(line)))
+    words = line.split()
     plain = 0
     while plain < min(3, len(words)) and _PLAIN_WORD.fullmatch(words[plain]):
         plain += 1
@@ -118,6 +139,12 @@ class Fault:
     def __str__(self) -> str:
         return f"{self.do} {'once' if self.times else 'always'} at {self.kind}"
 
+    @property
+    def options(self) -> dict[str, Any]:
+        """Return the options for the emulator's fault `on`."""
+        effect = {"do": "error", "status": 137, "text": ""} if self.do == KILLED else {"do": self.do}
+        return {**effect, "times": self.times, **self.kind.options}
+
 
 @dataclass(frozen=True, slots=True)
 class Reference:
@@ -131,11 +158,11 @@ class Reference:
 
     @property
     def faults(self) -> Iterator[Fault]:
-        """List all faults. A request that goes to several machines is tried on the first and the last."""
+        """List all faults. A request that goes to several machines is tried on the first and the last by name."""
         alike: dict[RequestKind, list[RequestKind]] = {}
-        for kind in self.kinds:
+        for kind in dict.fromkeys((*(kind.for_any_path for kind in self.kinds), *self.kinds)):
             alike.setdefault(kind.anywhere, []).append(kind)
-        for kind in (kind for same in alike.values() for kind in {same[0]: 1, same[-1]: 1}):
+        for kind in (kind for same in alike.values() for kind in sorted({min(same), max(same)})):
             for do in kind.effects:
                 yield from (Fault(kind, do, 1), Fault(kind, do, 0))
 
@@ -168,7 +195,7 @@ def with_fault(arena: Arena, reference: Reference, fault: Fault) -> list[str]:
 
 
 def _in_trouble(arena: Arena, reference: Reference, fault: Fault) -> Iterator[str]:
-    arena.lab.fault("on", do=fault.do, times=fault.times, **fault.kind.options)
+    arena.lab.fault("on", **fault.options)
     arena.patience = PATIENCE.get(fault.do, 1.0)
     try:
         run = reference.story.run(arena, reference.via)

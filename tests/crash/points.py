@@ -97,10 +97,14 @@ def what_is_written(arrival: Arrival) -> str:
     """Describe a write in one line that is the same in every run."""
     if arrival.method:
         return f"{arrival.method} {arrival.path}"
-    line = without_prefix(" ".join(arrival.command_line.split()))
+    return without_varying_names(without_prefix(" ".join(arrival.command_line.split())))[:SHOWN]
+
+
+def without_varying_names(line: str) -> str:
+    """Return a command line with placeholders for whatever differs from run to run."""
     for pattern, name in _OWN_NAMES:
         line = pattern.sub(name, line)
-    return line[:SHOWN]
+    return line
 
 
 def without_prefix(command_line: str) -> str:

@@ -10,7 +10,7 @@ from crash.known_failures import known_failures, reason_for
 from crash.stories import STORIES
 
 KNOWN = known_failures()
-SAMPLED = [("stuck", "auto", 146), ("stuck", "ssh", 146), ("no-bus", "auto", 298), ("led-elsewhere", "auto", 298)]
+SAMPLED = [("stuck", "auto", 158), ("stuck", "ssh", 158), ("no-bus", "auto", 298), ("led-elsewhere", "auto", 314)]
 """Each scenario with its transport and sampling interval. `scripts/bench --fault-matrix` tries every fault."""
 
 
