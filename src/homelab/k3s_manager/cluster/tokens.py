@@ -84,13 +84,11 @@ def create_token(server: K3sServer, name: str, permanent: JoinTokens, hide: Hide
 
 def delete_token(server: K3sServer, name: str) -> None:
     """Delete the tokens that `create_token` created for this agent, including those from earlier runs."""
-    try:
-        result = server.run([*K3S, "token", "list"])
-    except Refused as error:
-        if NO_SUCH_COMMAND in error.why:  # an old release, not a server failure
-            return
-        raise
-    for line in result.stdout.splitlines():
+    command = [*K3S, "token", "list"]
+    result = server.attempt(command)
+    if NO_SUCH_COMMAND in (result.stderr or result.stdout):  # an old release, not a server failure
+        return
+    for line in server.check_result(command, result).stdout.splitlines():
         token_id, *columns = line.split() or [""]
         if _description(name) in columns:
             server.run([*K3S, "token", "delete", token_id])

@@ -13,7 +13,7 @@ from typing import BinaryIO, NamedTuple
 from urllib.parse import quote
 
 from homelab.clients import http
-from homelab.clients.http import DownloadCache
+from homelab.clients.http import DownloadCache, DownloadFailed
 from homelab.clients.ssh import checked
 from homelab.clients.ssh.files import FileTarget, SudoRunner, put_file
 from homelab.clients.ssh.shell import Shell
@@ -30,6 +30,7 @@ ARCHITECTURES: Mapping[str, str] = MappingProxyType({"x86_64": "amd64", "aarch64
 BINARY = "/usr/local/bin/k3s"
 IMAGES_DIR = "/var/lib/rancher/k3s/agent/images"
 COPY_TIMEOUT_S = 900
+NOT_FOUND = 404
 CHECKSUM_LINE = re.compile(r"([0-9a-f]{64})\s+\*?(\S+)")
 
 
@@ -82,9 +83,12 @@ class ReleaseDownloader:
     _checksums: dict[str, Mapping[str, str] | HomelabError] = field(default_factory=dict)
     _lock: threading.RLock = field(default_factory=threading.RLock)
 
-    def check(self, version: str) -> None:
-        """Raise HomelabError unless this k3s version can be downloaded, or was downloaded before."""
-        self._checksum(version, "amd64", "k3s")
+    def check(self, version: str, chosen_by: str = "K3S_VERSION") -> None:
+        """Raise HomelabError unless this k3s version can be downloaded, or was downloaded before.
+
+        `chosen_by` is the key or option that the error tells the user to check.
+        """
+        self._checksum(version, "amd64", "k3s", chosen_by)
 
     def try_again(self) -> None:
         """Forget the downloads that failed in this run, so that they are retried."""
@@ -141,15 +145,20 @@ class ReleaseDownloader:
     def _url(self, version: str, file: str) -> str:
         return f"{self.config.artifact_url or DEFAULT_ARTIFACT_URL}/{quote(version)}/{file}"
 
-    def _checksum(self, version: str, architecture: str, file: str) -> str:
+    def _checksum(self, version: str, architecture: str, file: str, chosen_by: str = "K3S_VERSION") -> str:
         """Return the published SHA-256 of a release file. Raise NodeFailed if the release has no such file."""
         url = self._url(version, f"sha256sum-{architecture}.txt")
-        sha256 = self._checksums_at(url).get(file)
+        try:
+            sha256 = self._checksums_at(url).get(file)
+        except DownloadFailed as error:
+            if error.status != NOT_FOUND:
+                raise
+            raise error.reworded(error.what, error.why, join_hints(f"Check {chosen_by}.", error.cure)) from error
         if sha256 is None:
             raise NodeFailed(
                 f"cannot download k3s {version}",
                 f"{url} does not list {file}",
-                "Check K3S_ARTIFACT_URL and K3S_VERSION.",
+                f"Check K3S_ARTIFACT_URL and {chosen_by}.",
             )
         return sha256
 
@@ -161,8 +170,7 @@ class ReleaseDownloader:
                     text = self._fetch_text(url, "K3S_ARTIFACT_URL", "the list of k3s checksums")
                     self._checksums[url] = parse_checksums(text)
                 except HomelabError as error:
-                    cure = join_hints("Check K3S_VERSION.", error.cure) if " 404 " in error.why else error.cure
-                    self._checksums[url] = error.reworded(error.what, error.why, cure)
+                    self._checksums[url] = error
             result = self._checksums[url]
         if isinstance(result, HomelabError):
             raise result
