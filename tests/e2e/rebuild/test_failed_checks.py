@@ -25,18 +25,18 @@ def test_only_server_keeps_k3s_if_the_check_for_its_data_is_killed(lab, homelab)
     assert "OWN=1" in lab.shell(name, f"cat {DROP_INS}/proxy.conf")
 
 
-def test_forced_rebuild_does_not_give_up_the_data_because_a_check_is_killed(lab, homelab):
+def test_rebuild_that_may_lose_data_does_not_give_it_up_because_a_check_is_killed(lab, homelab):
     name = "k3s-vm-pve3"
     lab.reset("healthy", disks=1)
     lab.shell(name, f"mkdir -p {VOLUME}; echo kept > {VOLUME}/photo")
     old_disk = system_disk(vm_on(lab, "pve3")[1])
     kill(lab, "ls */k3s-killall.sh", times=2)
 
-    failed = homelab("--force-replace", name)
+    failed = homelab("--replace", name, "--allow-data-loss", name)
 
     assert (failed.exit_code, system_disk(vm_on(lab, "pve3")[1])) == (3, old_disk), failed.text
 
-    run = homelab("--force-replace", name)
+    run = homelab("--replace", name, "--allow-data-loss", name)
 
     assert (run.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), run.text
     assert lab.shell(name, f"cat {VOLUME}/photo").strip() == "kept"

@@ -52,7 +52,10 @@ class CheckFailed(Undecided):
 
     def __init__(self, where: str, failure: Failure) -> None:
         line = " ".join(failure.command).removeprefix("sudo -n ")
-        cure = "Run again. If the check keeps failing, look for a lack of memory or disk errors on that machine."
+        if "password is required" in failure.result.stderr:
+            cure = "Allow the SSH user to run sudo without a password, then try again."
+        else:
+            cure = "Run again. If the check keeps failing, look for a lack of memory or disk errors on that machine."
         super().__init__(f"{where}: the check `{line}` failed", failure.why, cure)
         self.result = failure.result
 

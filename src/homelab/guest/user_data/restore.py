@@ -144,8 +144,9 @@ def _differs_from_copy(root: SudoRunner, path: str) -> bool:
 
 
 def _has_free_space(root: SudoRunner, saved: str) -> bool:
-    """Check whether /home has enough free space for the saved copy. Return False if the copy does not exist."""
-    usage = checked.query(root, ["du", "-sxB1", saved], accept=checked.exit_codes(1), timeout_s=SAVE_TIMEOUT_S)
+    """Check whether /home has enough free space for the saved copy. Return False if the copy is missing or damaged."""
+    command = ["du", "-sxB1", saved]
+    usage = checked.query(root, command, accept=lambda result: not result.is_inconclusive, timeout_s=SAVE_TIMEOUT_S)
     size = usage.stdout.partition("\t")[0]
     free = checked.query(root, ["df", "-B1", "--output=avail", "/home"]).stdout.strip().rpartition("\n")[2].strip()
     return size.isdigit() and free.isdigit() and int(size) * FREE_SPACE_FACTOR < int(free)

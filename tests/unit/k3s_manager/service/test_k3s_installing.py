@@ -154,4 +154,4 @@ def test_settings_that_cannot_be_read_are_not_written_over() -> None:
     with pytest.raises(Refused, match=r"config\.yaml cannot be read: cat: Input/output error"):
         renew_token(shell, ORDER)
 
-    assert len(shell.commands) == 1
+    assert set(shell.commands) == {"sudo -n cat /etc/rancher/k3s/config.yaml"}

@@ -13,7 +13,8 @@ SHOWN = "Id=k3s.service\nLoadState=not-found\nActiveState=inactive\n\n"
 
 
 def vm(answer: CommandResult) -> FakeShell:
-    return FakeShell(lambda line, _: answer if line.startswith("systemctl") else done(exit_code=1))
+    missing = done(stderr="cat: x: No such file or directory", exit_code=1)
+    return FakeShell(lambda line, _: answer if line.startswith("systemctl") else missing)
 
 
 def test_login_banner_is_not_mistaken_for_a_unit() -> None:
@@ -25,7 +26,8 @@ def test_login_banner_is_not_mistaken_for_a_unit() -> None:
 
 
 @pytest.mark.parametrize(
-    ("stderr", "why"), [("Failed to connect to bus\n", "Failed to connect to bus"), ("", "systemctl show: exit code 1")]
+    ("stderr", "why"),
+    [("Failed to connect to bus\n", "Failed to connect to bus"), ("", "systemctl exited with code 1")],
 )
 def test_systemd_that_does_not_answer_is_not_mistaken_for_a_vm_without_k3s(stderr: str, why: str) -> None:
     with pytest.raises(NodeFailed) as error:
