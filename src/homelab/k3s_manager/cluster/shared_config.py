@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from homelab.clients.ssh import checked
 from homelab.clients.ssh.shell import run_all
 from homelab.errors import Misunderstood, Problem, Refused, run_hint
 from homelab.guest.files import k3s_files
@@ -231,14 +232,19 @@ def stat_paths(server: K3sServer, paths: Iterable[str]) -> dict[str, FileStat]:
     """Run `stat` on these paths, omitting those that do not exist. Raise Misunderstood if the result is unclear."""
     if not (sorted_paths := sorted(paths)):
         return {}
-    result = server.attempt(["sudo", "-n", "stat", "-L", "-c", "%a:%s:%F:%n", *sorted_paths])
+    what = f"{server.where}: cannot read the files that the k3s settings refer to"
+    result = server.read_as_root(
+        ["stat", "-L", "-c", "%a:%s:%F:%n", *sorted_paths],
+        lambda failure: Misunderstood(what, failure.why, "Run again."),
+        accept=checked.missing_paths,
+    )
     rows = (re.fullmatch(r"([0-7]+):(\d+):([^:]+):(/.*)", line) for line in result.stdout.splitlines())
     stats = {row[4]: FileStat(row[1], int(row[2]), row[3]) for row in rows if row}
     absent = [path for path in sorted_paths if path not in stats]
     unknown = [path for path in absent if path not in result.stderr]
     if unknown and result.stderr.count("stat: ") < len(absent):  # its messages escape quotes and accents
         why = f"stat returned no result for {unknown[0]}"
-        raise Misunderstood(f"{server.where}: cannot read the files that the k3s settings refer to", why, "Run again.")
+        raise Misunderstood(what, why, "Run again.")
     return stats
 
 
