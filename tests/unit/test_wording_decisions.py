@@ -19,12 +19,11 @@ EXCEPTIONS = {
     "KEY_n is a placeholder in the cures of code that does not know the VM's number.": [
         "clients/proxmox/discovery.py::substitute_node_keys"
     ],
-    "A line names its VM only once. These look for that name, and for no words of a message.": [
-        "report/report.py::add",
-        "report/text.py::list_problems",
-        "report/text.py::_what_without_names",
-        "k3s_manager/finalize.py::_without_name",
-        "vm_manager/rebuild/workflow.py::_describe_cause",
+    "A line names its node or VM only once, which affects nothing but the display.": ["model/subjects.py"],
+    "These are errors of other libraries, which have no classes for them.": [
+        "clients/ssh/connect.py",
+        "k3s_manager/backup/encryption.py",
+        "k3s_manager/backup/identities.py",
     ],
     "The record of notifications identifies a notice by its text, until notices have kinds.": [
         "state/reported.py::_key"
@@ -39,8 +38,12 @@ def is_message(node):
     match node:
         case ast.Attribute(value=ast.Name(id="notice"), attr="text"):
             return True
+        case ast.Call(func=ast.Name(id="str"), args=[ast.Name(id="error" | "problem" | "outcome")]):
+            return True
         case ast.Name(id=name) | ast.Attribute(attr=name):
             return name in MESSAGE_NAMES
+        case ast.BoolOp(values=[ast.Attribute(attr="strerror"), *_]):  # the text of the operating system
+            return False
         case ast.BoolOp(values=parts) | ast.Tuple(elts=parts) | ast.List(elts=parts) | ast.Set(elts=parts):
             return any(map(is_message, parts))
         case ast.SetComp(elt=part) | ast.ListComp(elt=part) | ast.GeneratorExp(elt=part):
@@ -115,6 +118,7 @@ def test_every_exception_is_still_needed():
         ("sentence.capitalize()", True),
         ("notice.text.partition(':')", True),
         ("what[1:]", True),
+        ("'off' in str(error)", True),
         ("outcome.cure != ''", False),
         ("why is None", False),
         ("cure or DEFAULT", False),

@@ -3,6 +3,7 @@
 from typing import NamedTuple
 
 from homelab.clients.proxmox.client import Proxmox
+from homelab.clients.proxmox.errors import is_agent_not_running
 from homelab.clients.proxmox.parsers import AgentFileSystem
 from homelab.errors import FORBIDDEN, HomelabError, Refused
 from homelab.model import TAG_KEEP, TAG_UNFINISHED, VmFacts, parse_property_string
@@ -28,7 +29,7 @@ def is_agent_silent(pve: Proxmox, vm: VmFacts) -> bool:
     try:
         pve.agent_interfaces(vm.node, vm.vmid)
     except HomelabError as error:
-        return isinstance(error, Refused) and "guest agent is not running" in str(error)
+        return isinstance(error, Refused) and is_agent_not_running(error)
     return False
 
 

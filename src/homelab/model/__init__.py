@@ -77,8 +77,9 @@ from homelab.model.proxmox import (
     VolumeRow,
     parse_property_string,
 )
-from homelab.model.results import Finding, Notice, Outcome, OutcomeKind, Severity, Status, strip_name_prefix
+from homelab.model.results import Finding, Notice, Outcome, OutcomeKind, Severity, Status
 from homelab.model.run_result import RunResult
+from homelab.model.subjects import strip_name_prefix
 from homelab.model.vm_record import CLAIM_DURATION_S, Claim, RebuildDue, RecordedHostKey, VmRecord
 
 __all__ = [
