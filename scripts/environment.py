@@ -204,18 +204,18 @@ def install_poetry(places: Places, python: Path, environment: Mapping[str, str])
     (places.poetry_environment / "requirements").write_text("\n".join(POETRY_REQUIREMENTS))
 
 
-def make_virtual_environment(python: Path, folder: Path, cache: Path, environment: Mapping[str, str]) -> None:
-    """Create a virtual environment with pip in `folder`, using virtualenv if venv is unavailable."""
-    shutil.rmtree(folder, ignore_errors=True)
+def make_virtual_environment(python: Path, directory: Path, cache: Path, environment: Mapping[str, str]) -> None:
+    """Create a virtual environment with pip in `directory`, using virtualenv if venv is unavailable."""
+    shutil.rmtree(directory, ignore_errors=True)
     by_venv = subprocess.run(
-        [str(python), "-m", "venv", str(folder)], env=environment, capture_output=True, check=False
+        [str(python), "-m", "venv", str(directory)], env=environment, capture_output=True, check=False
     )
     if by_venv.returncode == 0:
         return
-    shutil.rmtree(folder, ignore_errors=True)
+    shutil.rmtree(directory, ignore_errors=True)
     install = [str(python), "-m", "pip", "install", "--upgrade", "--target", str(cache), "virtualenv"]
     run(install, environment, "this Python lacks venv, and pip could not install virtualenv", CURE_INDEX)
-    make = [str(python), "-m", "virtualenv", "--no-periodic-update", str(folder)]
+    make = [str(python), "-m", "virtualenv", "--no-periodic-update", str(directory)]
     run(make, {**environment, "PYTHONPATH": str(cache)}, "virtualenv failed", f"Remove {cache}, then run this again.")
 
 

@@ -116,15 +116,15 @@ class User:
     """A simulated user with an emulator and a home directory."""
 
     lab: Lab
-    folder: Path
+    directory: Path
 
     def write_env(self, per_node: int = 1) -> None:
-        self.lab.write_env(self.folder / ".env", **later_blocks(self.lab, per_node))
+        self.lab.write_env(self.directory / ".env", **later_blocks(self.lab, per_node))
 
     def homelab(self, *arguments: str, **environment: str) -> float:
         """Return the duration of a run in seconds. The run must query every node and the k3s cluster."""
         before = len(self.lab.requests)
-        took_s = self.python("-m", "homelab.main", "--env", str(self.folder / ".env"), *arguments, **environment)
+        took_s = self.python("-m", "homelab.main", "--env", str(self.directory / ".env"), *arguments, **environment)
         asked = {request.node for request in self.lab.requests[before:]}
         if not arguments and not environment and not {node.name for node in self.lab.spec.nodes} <= asked:
             raise SystemExit(f"the run did not query every node, only {', '.join(sorted(asked))}")
@@ -136,7 +136,7 @@ class User:
         run = subprocess.run(
             [sys.executable, *arguments],
             env=self._environment(environment),
-            cwd=self.folder,
+            cwd=self.directory,
             capture_output=True,
             text=True,
             check=False,
@@ -147,7 +147,7 @@ class User:
         return took_s
 
     def _environment(self, more: Mapping[str, str]) -> dict[str, str]:
-        own = {"HOME": str(self.folder), "PATH": os.environ["PATH"], "PYTHONPATH": os.pathsep.join(sys.path)}
+        own = {"HOME": str(self.directory), "PATH": os.environ["PATH"], "PYTHONPATH": os.pathsep.join(sys.path)}
         way = {name: self.lab.env[name] for name in ("API_TOKEN", "PVE_IPS", "PROXMOX_PORT", "PROXMOX_CA_BUNDLE")}
         return own | way | dict(more)
 
@@ -156,13 +156,13 @@ class User:
 def home(seed: str, nodes: tuple[object, ...] = (), pace: float | None = None, per_node: int = 1) -> Iterator[User]:
     """Start an emulator, and run homelab once so that its stored state exists."""
     spec = LabSpec(nodes=nodes) if nodes else LabSpec()
-    with tempfile.TemporaryDirectory(prefix="homelab-speed-") as folder:
-        lab = Lab(spec, Path(folder) / "lab", **({"pace": pace} if pace else {}))
+    with tempfile.TemporaryDirectory(prefix="homelab-speed-") as directory:
+        lab = Lab(spec, Path(directory) / "lab", **({"pace": pace} if pace else {}))
         lab.start(seed)
         try:
             if per_node > 1:
                 lab.reset(seed, per_node=per_node)
-            user = User(lab, Path(folder))
+            user = User(lab, Path(directory))
             user.write_env(per_node)
             if seed == "healthy":
                 user.homelab()

@@ -85,7 +85,7 @@ def test_ctrl_c_cancels_the_countdown(lab, open_context):
 def test_dry_run_can_neither_lock_nor_write(lab, open_context):
     context = open_context(is_dry_run=True)
 
-    for write in (context.marker.acquire, lambda: context.pve.stop_vm("pve3", 102)):
+    for write in (context.cluster_lock.acquire, lambda: context.pve.stop_vm("pve3", 102)):
         with pytest.raises(RuntimeError, match="dry run"):
             write()
 

@@ -18,6 +18,6 @@ def context(pve: object, **changes: Any) -> Context:
     clock = changes.pop("clock", None) or SteppingClock()
     pve = cast(Proxmox, pve)
     journal = Journal(Path("no-journal.jsonl"), clock, is_read_only=True)
-    marker = ClusterLock(pve, clock, "", print, journal)
-    usual = {"config": CONFIG, "shells": cast(SshPool, None), "report": Report(), "folder": Path("no-folder")}
-    return Context(**usual | changes, pve=pve, clock=clock, journal=journal, marker=marker)
+    cluster_lock = ClusterLock(pve, clock, "", print, journal)
+    usual = {"config": CONFIG, "shells": cast(SshPool, None), "report": Report(), "state_dir": Path("no-folder")}
+    return Context(**usual | changes, pve=pve, clock=clock, journal=journal, cluster_lock=cluster_lock)

@@ -16,12 +16,12 @@ def connect_extra_hosts(context: Context, names: Collection[str]) -> Context:
     if set(names) <= {*context.pve.links, *context.unreached}:
         return context
     report = context.report
-    clock = context.marker.clock
+    clock = context.cluster_lock.clock
     prompter = None if context.is_dry_run else Prompter(report)
     trust = TrustManager(open_trust_store(report), prompter, context.is_dry_run)
     known = DiscoveredNodes(context.config, context.pve.links, context.cluster, context.unreached, context.silent)
     found = MemberConnector(context.via, context.shells, report.fallback, clock, trust).connect(known, names)
-    pve = Proxmox(found.links, clock, context.marker.write, LockWait(context.clock, report.note))
+    pve = Proxmox(found.links, clock, context.cluster_lock.write, LockWait(context.clock, report.note))
     pve.listed_vms = context.pve.listed_vms
     pve.abandoned = context.pve.abandoned
     return replace(context, pve=pve, unreached=found.problems, silent=found.silent)

@@ -20,7 +20,7 @@ DATA_ID = f"{DATA_MOUNT}/system-id"
 # Without x-systemd.growfs, because a missing disk would then block the whole boot, including SSH.
 # With `private`, because a mount below one of the directories would otherwise appear again below DATA.
 OPTIONS = "nofail,private,x-systemd.device-timeout=300s"
-DIRECTORY_ENTRIES = tuple(f"{DATA_MOUNT}{folder} {folder} none bind,nofail 0 0" for folder in MOUNTED_DIRS)
+DIRECTORY_ENTRIES = tuple(f"{DATA_MOUNT}{directory} {directory} none bind,nofail 0 0" for directory in MOUNTED_DIRS)
 LONGHORN_DIR = "/var/lib/longhorn"
 """The only one of MOUNTED_DIRS at which the user may mount a different disk."""
 MOVE_LONGHORN_HINT = 'To use your own disk, follow "Move Longhorn to its own disk" in RUNBOOK.md.'

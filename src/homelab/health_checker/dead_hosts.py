@@ -68,7 +68,7 @@ def has_lost_etcd_quorum(context: Context, inventory: VmInventory) -> bool:
 
 def _find_hosts_needed_by_etcd(context: Context, inventory: VmInventory) -> list[str]:
     """Return the offline nodes that have k3s servers, unless etcd has a quorum without them."""
-    cluster = or_none(ClusterStore(context.folder).load)
+    cluster = or_none(ClusterStore(context.state_dir).load)
     servers = {server.name for server in cluster.servers} if cluster else set()
     if not servers:
         tagged = {row.name.lower() for row in inventory.rows if TAG_SERVER in row.tags}

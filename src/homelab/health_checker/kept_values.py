@@ -24,4 +24,4 @@ def resolve_block(context: Context, block: NodeConfig, vm: VmConfig, *, may_get_
             row.name == name and row.is_active and "images" in row.content for row in storages
         )
 
-    return choose_values(block, vm, applied_values.read(context.folder, vm), is_storage_usable)
+    return choose_values(block, vm, applied_values.read(context.state_dir, vm), is_storage_usable)

@@ -36,7 +36,7 @@ def delete(context: Context, request: DeletionRequest, *, is_confirmed: bool) ->
     settle_unfinished(context, "delete-vm")
     k3s = K3sManager(context)
     inventory = read_inventory(context.pve)
-    context.marker.note_pools(inventory.pools)  # a killed run may have left its lock behind
+    context.cluster_lock.note_pools(inventory.pools)  # a killed run may have left its lock behind
     vm = _find_vm(context, k3s, request, inventory)
     if vm is None:
         report.say(f"VM {request.name} does not exist or was already given up, so there is nothing to delete.")

@@ -56,7 +56,7 @@ class _Pruner:
         health = VMHealthChecker(context, K3sManager(context))
         with self._report.at_work(text="checking the old OS disks"):
             inventory = health.inventory()
-            context.marker.note_pools(inventory.pools)  # a killed run may have left its lock behind
+            context.cluster_lock.note_pools(inventory.pools)  # a killed run may have left its lock behind
             nodes = [health.observe_node(block, inventory) for block in context.config.nodes_in_run]
             if context.unreached:  # only k3s knows whether a VM there was stopped on purpose
                 numbers = {node.config.number for node in nodes}

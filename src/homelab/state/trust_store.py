@@ -24,12 +24,12 @@ K3S_FILE = "k3s.json"
 class ClusterStore(NamedTuple):
     """Stores the known k3s cluster in one file of the state directory. A dry run writes nothing."""
 
-    folder: Path
+    directory: Path
     is_read_only: bool = False
 
     @property
     def path(self) -> Path:
-        return self.folder / K3S_FILE
+        return self.directory / K3S_FILE
 
     def load(self) -> KnownCluster | None:
         """Return the stored cluster, or None if there is none yet. Raises Misunderstood if the file cannot be read."""
@@ -64,7 +64,7 @@ class ClusterStore(NamedTuple):
         try:
             self.path.unlink(missing_ok=True)
         except OSError as error:
-            raise state_dir_error(self.folder, error) from error
+            raise state_dir_error(self.directory, error) from error
 
     def _unreadable(self, why: str) -> Misunderstood:
         return Misunderstood(
@@ -93,7 +93,7 @@ class GuestKeyStore:
     for a changed one. With `is_read_only`, as in a dry run, nothing is stored.
     """
 
-    folder: Path
+    directory: Path
     is_read_only: bool = False
     _lock: threading.Lock = field(default_factory=threading.Lock, compare=False, repr=False)
 
@@ -136,14 +136,14 @@ class GuestKeyStore:
     def _read(self) -> dict[str, str]:
         """Return the keys by UUID. The result is empty if the file is missing or cannot be parsed."""
         try:
-            keys: Any = safe_json.read((self.folder / GUESTS_FILE).read_bytes())
+            keys: Any = safe_json.read((self.directory / GUESTS_FILE).read_bytes())
             return {str(uuid): str(key) for uuid, key in keys.items()}
         except (OSError, ValueError, AttributeError):
             return {}
 
     def _write(self, keys: dict[str, str]) -> None:
         """Write the newest MAX_KEYS keys to the file."""
-        replace_file(self.folder / GUESTS_FILE, json.dumps(dict([*keys.items()][-MAX_KEYS:])))
+        replace_file(self.directory / GUESTS_FILE, json.dumps(dict([*keys.items()][-MAX_KEYS:])))
 
 
 # --- certificates and host keys of Proxmox nodes and k3s servers ------------------------------------------------------
@@ -158,12 +158,12 @@ BY_SSH = "by SSH "
 class TrustStore(NamedTuple):
     """The certificates and host keys that homelab trusts. They are not secret, but only their owner may change them."""
 
-    folder: Path
+    directory: Path
 
     @property
     def known_hosts(self) -> Path:
         """The file of host keys, in OpenSSH format."""
-        return self.folder / KNOWN_HOSTS
+        return self.directory / KNOWN_HOSTS
 
     def read_problem(self) -> Problem | None:
         """Return a problem if the files cannot be read, in which case nothing is trusted. Otherwise return None."""
@@ -172,9 +172,9 @@ class TrustStore(NamedTuple):
             with suppress(FileNotFoundError):
                 self.known_hosts.read_bytes()
         except OSError as error:
-            return _unreadable_store(error.filename or str(self.folder), error.strerror or type(error).__name__)
+            return _unreadable_store(error.filename or str(self.directory), error.strerror or type(error).__name__)
         except (ValueError, AttributeError):
-            return _unreadable_store(str(self.folder / CERTIFICATES), "the file is damaged or has an unknown format")
+            return _unreadable_store(str(self.directory / CERTIFICATES), "the file is damaged or has an unknown format")
         return None
 
     def certificate(self, host: str, port: int, *, is_confirmed: bool = False) -> str | None:
@@ -193,13 +193,13 @@ class TrustStore(NamedTuple):
         for key in (endpoint, f"{BY_SSH}{endpoint}"):
             fingerprints.pop(key, None)
         fingerprints[endpoint if is_confirmed else f"{BY_SSH}{endpoint}"] = fingerprint
-        replace_file(self.folder / CERTIFICATES, json.dumps(fingerprints, indent=1, sort_keys=True))
+        replace_file(self.directory / CERTIFICATES, json.dumps(fingerprints, indent=1, sort_keys=True))
 
     def keep_host_key(self, name: str, key: str) -> None:
         """Store a host key (type and base64 text), replacing one of the same type. Raises HomelabError."""
         key_type = key.partition(" ")[0]
         others = [line for line in self._host_keys() if line.split()[:2] != [name, key_type]]
-        replace_file(self.folder / KNOWN_HOSTS, "\n".join([*others, f"{name} {key}"]))
+        replace_file(self.directory / KNOWN_HOSTS, "\n".join([*others, f"{name} {key}"]))
 
     def _certificates(self) -> dict[str, str]:
         try:
@@ -213,7 +213,7 @@ class TrustStore(NamedTuple):
         Raises OSError, ValueError or AttributeError if the file cannot be read or parsed.
         """
         try:
-            fingerprints: Any = safe_json.read((self.folder / CERTIFICATES).read_bytes())
+            fingerprints: Any = safe_json.read((self.directory / CERTIFICATES).read_bytes())
         except FileNotFoundError:
             return {}
         return {str(endpoint): str(fingerprint) for endpoint, fingerprint in fingerprints.items()}

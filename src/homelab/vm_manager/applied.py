@@ -25,7 +25,7 @@ def record_pass(context: Context, node: NodePlan, running: VmFacts | None) -> No
         is_current = was_compared or node.config.applied is None
     if is_current:
         pending = {change.source for change in node.changes if change.approval is not Approval.INCLUDED}
-        applied_values.record(context.folder, vm.config, settle(node.config, pending))
+        applied_values.record(context.state_dir, vm.config, settle(node.config, pending))
 
 
 def record_applied(context: Context, node: NodePlan, names: Iterable[str]) -> None:
@@ -41,5 +41,5 @@ def record_growth(context: Context, node: NodePlan) -> None:
 
 def _update(context: Context, node: NodePlan, texts: Mapping[str, str]) -> None:
     vm = node.facts.found.config
-    record = {**dict(applied_values.read(context.folder, vm) or node.config.stated), **texts}
-    applied_values.record(context.folder, vm, tuple(record.items()))
+    record = {**dict(applied_values.read(context.state_dir, vm) or node.config.stated), **texts}
+    applied_values.record(context.state_dir, vm, tuple(record.items()))

@@ -59,7 +59,7 @@ class DiskGrower:
         context = self._context
         disk = f"the data disk of {node.config.vm_name}"
         with context.report.phase(f"Growing {disk}", f"Grew {disk}"), context.report.at_work(node.label):
-            context.marker.acquire()
+            context.cluster_lock.acquire()
             self.check(node, size_bytes)
             vm = self._pve.vm(node.facts.found.node, node.facts.found.vmid)
             shell = self._k3s.data_disks.ensure_mounted(node.config, vm)

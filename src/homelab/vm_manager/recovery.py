@@ -25,7 +25,7 @@ def finish_earlier_writes(context: Context) -> None:
     nodes = {name for node in config.nodes_in_run for name in (node.name, node.home)}
     pending = [intent for intent in context.journal.unfinished() if intent.node in nodes]
     if pending:
-        context.marker.acquire()
+        context.cluster_lock.acquire()
     for intent in pending:
         try:
             with report.at_work(intent.node):

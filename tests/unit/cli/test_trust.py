@@ -79,7 +79,7 @@ def test_newly_trusted_value_replaces_the_previous_one(store: TrustStore) -> Non
     assert (store.certificate("pve1", 8006), store.certificate("pve1", 22)) == (OTHER, None)
     lines = ["pve1 ssh-rsa kept", "pve1 ssh-ed25519 new", "pve2 ssh-ed25519 old"]
     assert store.known_hosts.read_text().splitlines() == lines
-    assert {path.stat().st_mode & 0o777 for path in (store.folder, *store.folder.iterdir())} == {0o700, 0o600}
+    assert {path.stat().st_mode & 0o777 for path in (store.directory, *store.directory.iterdir())} == {0o700, 0o600}
 
 
 @pytest.mark.parametrize("text", ["", "[]", "not JSON"])
@@ -87,20 +87,20 @@ def test_store_that_cannot_be_understood_trusts_nothing_and_says_so(store: Trust
     assert store.read_problem() is None
     store.save_certificate("pve1", 8006, ONE)
     assert store.read_problem() is None
-    (store.folder / "certificates.json").write_text(text)
+    (store.directory / "certificates.json").write_text(text)
 
     assert store.certificate("pve1", 8006) is None
     doubt = store.read_problem()
-    assert f"{store.folder}/certificates.json: the file is damaged or has an unknown format" in str(doubt)
-    assert doubt and f"rm {store.folder}/certificates.json" in doubt.cure
+    assert f"{store.directory}/certificates.json: the file is damaged or has an unknown format" in str(doubt)
+    assert doubt and f"rm {store.directory}/certificates.json" in doubt.cure
 
 
 @pytest.mark.parametrize("name", ["certificates.json", "known_hosts"])
 def test_store_that_cannot_be_read_trusts_nothing_and_says_so(store: TrustStore, name: str) -> None:
-    (store.folder / name).mkdir(parents=True)
+    (store.directory / name).mkdir(parents=True)
 
     assert store.certificate("pve1", 8006) is None
-    assert f"{store.folder / name}: Is a directory" in str(store.read_problem())
+    assert f"{store.directory / name}: Is a directory" in str(store.read_problem())
 
 
 def test_store_that_cannot_be_written_is_an_error(tmp_path: Path) -> None:

@@ -46,7 +46,7 @@ class PlacedPod(NamedTuple):
     """No replacement for the pod would start on another node."""
     claims: tuple[str, ...]
     """Its PersistentVolumeClaims, as NAMESPACE/NAME."""
-    folders: tuple[str, ...]
+    directories: tuple[str, ...]
     """Its writable host paths that can hold workload data."""
     mounted: tuple[str, ...] = ()
     """The same host paths, plus the read-only ones."""
@@ -105,7 +105,7 @@ def _placed_templates(
     if not (is_dormant(workload) or (is_pinned and kind != "Job")):
         return
     for node in eligible:
-        covered = {item for pod in pods if pod.node == node for item in (*pod.claims, *pod.folders)}
+        covered = {item for pod in pods if pod.node == node for item in (*pod.claims, *pod.directories)}
         new_claims = tuple(claim for claim in claims if claim not in covered)
         new_paths = tuple(path for path in host_paths_of(spec) if path not in covered)
         if new_claims or new_paths:
@@ -218,7 +218,7 @@ def find_local_data(
             node_data += [_used_by(pod, data) for pod in node_pods if _claim_of(volume) in pod.claims]
     for pod in node_pods:
         consumer = f"{pod.template_of or 'pod'} {pod.name}"
-        node_data += [_used_by(pod, LocalData(path, f"host path {path} ({consumer})")) for path in pod.folders]
+        node_data += [_used_by(pod, LocalData(path, f"host path {path} ({consumer})")) for path in pod.directories]
     return node_data
 
 

@@ -46,13 +46,13 @@ class JoinTokens(NamedTuple):
 
 
 def read_tokens(
-    server: K3sServer, authority_pem: str, hide: HideSecret, data_folder: str = k3s_config.DEFAULT_DATA_DIR
+    server: K3sServer, authority_pem: str, hide: HideSecret, data_dir: str = k3s_config.DEFAULT_DATA_DIR
 ) -> JoinTokens:
     """Read both permanent tokens, and check their CA hash against `authority_pem`.
 
     Releases before August 2022 write no agent-token: agents then get the server token.
     """
-    files = tuple(f"{data_folder}/{name}" for name in TOKEN_FILES)
+    files = tuple(f"{data_dir}/{name}" for name in TOKEN_FILES)
     result = server.attempt(["sudo", "-n", "cat", *files])
     _hide_tokens(result.stdout, hide)
     lacks_agent_token = result.stdout != "" and checked.missing_paths(result) and files[1] in result.stderr

@@ -63,7 +63,7 @@ def check_name(context: Context, facts: NodeFacts, node: K3sNode) -> None:
 
 def _was_local_vm(context: Context, uuid: str) -> bool:
     """Check whether a run on this machine has seen a VM with this system UUID in this Proxmox cluster."""
-    return uuid != "" and (GuestKeyStore(context.folder).has_seen(uuid) or was_recreated(context.journal, uuid))
+    return uuid != "" and (GuestKeyStore(context.state_dir).has_seen(uuid) or was_recreated(context.journal, uuid))
 
 
 def _check_no_vm_has_uuid(pve: Proxmox, node: K3sNode, vm: VmFacts | None) -> None:
