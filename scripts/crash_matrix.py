@@ -29,7 +29,7 @@ from support.cores import stay_on_core
 from support.quiet_ssh import leave_empty_packets_unsent, leave_packets_unlogged
 
 WORLDS = 2000
-LOOK_EVERY_S = 5.0
+POLL_INTERVAL_S = 5.0
 PARTS = 13
 """In so many parts is a story done, so that no core is left with a long one at the end.
 
@@ -198,7 +198,7 @@ def _carried_out(jobs: Sequence[Job], cores: int) -> Iterator[Result]:
     left = len(jobs)
     while left and any(worker.is_alive() for worker in workers):
         try:
-            result = done.get(timeout=LOOK_EVERY_S)
+            result = done.get(timeout=POLL_INTERVAL_S)
         except Empty:
             continue
         if result.name:

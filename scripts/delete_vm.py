@@ -8,7 +8,7 @@ import own_python
 
 def main() -> int:
     """Returns the exit code."""
-    own_python.go_on()
+    own_python.restart_in_venv()
     from homelab.cli import process
 
     process.set_up()

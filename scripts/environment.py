@@ -116,10 +116,14 @@ def set_up(places: Places, environ: Mapping[str, str]) -> None:
 def is_ready(places: Places) -> bool:
     """Return whether `.venv` matches the current lock and project files, and its Poetry still exists."""
     try:
-        made_from, poetry = places.stamp.read_text().splitlines()
+        installed_digest, poetry = places.stamp.read_text().splitlines()
     except (OSError, ValueError):
         return False
-    return made_from == digest(places) and Path(poetry).exists() and (places.environment / "bin" / "python").exists()
+    return (
+        installed_digest == digest(places)
+        and Path(poetry).exists()
+        and (places.environment / "bin" / "python").exists()
+    )
 
 
 def digest(places: Places) -> str:

@@ -26,7 +26,7 @@ class VmSetting(Setting):
         return [(vm, change) for vm in plan.nodes if self._is_comparable(vm) for change in self._find_for(vm)]
 
     def _is_comparable(self, vm: NodePlan) -> bool:
-        if vm.facts.vm is None or vm.facts.is_half_made or vm.action is Action.NOTHING:
+        if vm.facts.vm is None or vm.facts.is_incomplete or vm.action is Action.NOTHING:
             return False
         return not self.context.config.find_blocker(Step.NEW_OS, vm.config.number)
 

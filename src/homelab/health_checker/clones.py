@@ -13,7 +13,7 @@ from homelab.state import vm_notes
 def find_clone_problem(pve: Proxmox, vm: VmFacts, inventory: VmInventory) -> Problem | None:
     """Return a problem if the VM's notes were written for another VM that exists, or that may exist."""
     record = vm_notes.read(vm.config)
-    doubt = None
+    problem = None
     for row in _list_possible_originals(record, inventory):
         if row.vmid == vm.vmid or row.is_container or row.is_abandoned:
             continue
@@ -26,8 +26,8 @@ def find_clone_problem(pve: Proxmox, vm: VmFacts, inventory: VmInventory) -> Pro
             raise
         except HomelabError as error:
             what = f"{vm.title} may be a copy of VM {row.vmid} on {row.node}, which cannot be read"
-            doubt = Problem(what, str(error), error.cure)
-    return doubt
+            problem = Problem(what, str(error), error.cure)
+    return problem
 
 
 def _list_possible_originals(record: VmRecord, inventory: VmInventory) -> list[VmRow]:

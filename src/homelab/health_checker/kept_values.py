@@ -10,7 +10,7 @@ from homelab.state import applied_values
 
 def with_resolved_block(context: Context, node: NodeFacts) -> NodeFacts:
     """Return the facts with the values that win. A VM that has never run keeps nothing, because it is created again."""
-    if node.vm is None or (node.is_half_made and node.power.has_never_run):
+    if node.vm is None or (node.is_incomplete and node.power.has_never_run):
         return node
     return node._replace(config=resolve_block(context, node.config, node.vm.config, may_get_disk=node.is_changeable))
 

@@ -32,8 +32,8 @@ def run(settings: Config, report: Report, now: float) -> int:
 def _to_row(backup: BackupFile, now: float) -> tuple[str, ...]:
     size_bytes = backup.read_size_bytes()
     return (
-        format_time(backup.made_at),
-        format_rough_duration(now - backup.made_at) if backup.made_at <= now else "future",
+        format_time(backup.created_at),
+        format_rough_duration(now - backup.created_at) if backup.created_at <= now else "future",
         "unknown" if size_bytes is None else f"{max(size_bytes / MIB, 0.1):.1f} MiB",
         "yes" if retention.has_encrypted_name(backup.path) else "no",
         backup.purpose or "-",
@@ -44,7 +44,7 @@ def _to_row(backup: BackupFile, now: float) -> tuple[str, ...]:
 def _to_json(backup: BackupFile) -> dict[str, object]:
     return {
         "file": str(backup.path),
-        "made_at": format_time(backup.made_at),
+        "made_at": format_time(backup.created_at),
         "size_bytes": backup.read_size_bytes(),
         "encrypted": retention.has_encrypted_name(backup.path),
         "before": backup.purpose or None,

@@ -49,8 +49,8 @@ def format_ages(statuses: Sequence[VmBackupStatus], now: float) -> str:
 
 def _format_age(last: LastBackup, now: float) -> str:
     if last.saved_at is None:
-        return f"unknown ({last.doubt})" if last.doubt else "none"
-    caveat = f", or later ({last.doubt})" if last.doubt else ""
+        return f"unknown ({last.uncertainty})" if last.uncertainty else "none"
+    caveat = f", or later ({last.uncertainty})" if last.uncertainty else ""
     return f"{format_rough_duration(now - last.saved_at)} ago on {last.storage}{caveat}"
 
 
@@ -83,7 +83,7 @@ def to_json(statuses: Sequence[VmBackupStatus]) -> Mapping[int, Mapping[str, obj
             "exists": _backup_exists(last),
             "saved_at": None if last.saved_at is None else format_time(last.saved_at),
             "volume": last.volume or None,
-            "doubt": last.doubt or None,
+            "doubt": last.uncertainty or None,
             "jobs": None if jobs is None else list(jobs),
             "command": commands.get(vm.vmid),
         }
@@ -94,7 +94,7 @@ def to_json(statuses: Sequence[VmBackupStatus]) -> Mapping[int, Mapping[str, obj
 def _backup_exists(last: LastBackup) -> bool | None:
     if last.volume:
         return True
-    return None if last.doubt else False
+    return None if last.uncertainty else False
 
 
 def _group_vms_without_job(statuses: Sequence[VmBackupStatus]) -> dict[str, list[VmFacts]]:

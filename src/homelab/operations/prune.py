@@ -159,9 +159,9 @@ def _explain(vm: VmFacts, disk: OldDisk) -> str:
             f"{volume} cannot be identified as the old OS disk, because {disk.match.value}. "
             "If you know that you do not need it, remove it from the VM's hardware in Proxmox."
         )
-    doubt = "" if disk.match is Match.PROVEN else f" {disk.match.value}."
+    uncertainty = "" if disk.match is Match.PROVEN else f" {disk.match.value}."
     if disk.is_redundant:
-        return f"The rebuild found nothing that exists only on {volume}.{doubt}"
+        return f"The rebuild found nothing that exists only on {volume}.{uncertainty}"
     if contents := left_behind.load(cache_root(), vm, disk.system):
-        return f"Only on {volume}: {contents}.{doubt}"
-    return f"{volume} may hold the only copy of some files, and this machine has no list of them.{doubt}"
+        return f"Only on {volume}: {contents}.{uncertainty}"
+    return f"{volume} may hold the only copy of some files, and this machine has no list of them.{uncertainty}"

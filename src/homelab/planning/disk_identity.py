@@ -92,7 +92,7 @@ class Match(Enum):
 
     PROVEN = "it has not changed since the rebuild"
     LIKELY = "Proxmox cannot show that it is unchanged since the rebuild"
-    DOUBTFUL = "it may have been changed or replaced since the rebuild"
+    UNCERTAIN = "it may have been changed or replaced since the rebuild"
     AMBIGUOUS = "a migration may have swapped its name with another disk's, and the VM's task history is incomplete"
     OTHER = "another disk has that name now"
     MISSING = "it is missing from its storage"
@@ -104,7 +104,7 @@ class Match(Enum):
     @property
     def allows_boot(self) -> bool:
         """A disk that has changed may be booted, because the user may have repaired its OS."""
-        return self.allows_deletion or self is Match.DOUBTFUL
+        return self.allows_deletion or self is Match.UNCERTAIN
 
 
 class Evidence(NamedTuple):
@@ -123,7 +123,7 @@ class Evidence(NamedTuple):
 def judge(old: PreviousOs, evidence: Evidence) -> Match:
     """Return whether the volume with this name is still the old OS disk."""
     if evidence.unused is None:
-        return Match.DOUBTFUL if evidence.is_traced else Match.AMBIGUOUS
+        return Match.UNCERTAIN if evidence.is_traced else Match.AMBIGUOUS
     row = next((row for row in evidence.unused if row.volume == old.volume), None)
     if row is None:
         return Match.MISSING
@@ -149,10 +149,10 @@ def identify_spare(spare: SpareDisk, history: MigrationHistory, unused: Sequence
 
 def _judge_unproven(old: PreviousOs, row: VolumeRow, evidence: Evidence) -> Match:
     if row.changed_at is None:
-        return Match.DOUBTFUL if evidence.has_same_bytes is False and not evidence.was_copied else Match.LIKELY
+        return Match.UNCERTAIN if evidence.has_same_bytes is False and not evidence.was_copied else Match.LIKELY
     if row.changed_at <= evidence.named_at + (0 if evidence.was_copied else _slack_s(old)):
         return Match.LIKELY
-    return Match.OTHER if evidence.is_traced and not _is_file(old) else Match.DOUBTFUL
+    return Match.OTHER if evidence.is_traced and not _is_file(old) else Match.UNCERTAIN
 
 
 def _may_be_swapped(old: PreviousOs, row: VolumeRow, unused: Sequence[VolumeRow]) -> bool:

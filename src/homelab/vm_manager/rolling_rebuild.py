@@ -30,13 +30,13 @@ def run_rolling_rebuild(
         work(node)
         return not (node.label in vms.rebuild_workflow.swapper.begun and context.result.has_failed(node.label))
 
-    def turn(node: NodePlan) -> RollingStep:
+    def build_step(node: NodePlan) -> RollingStep:
         if ready_pods is None or node is nodes[0] or not request.for_vm(node.config.number).has_operation:
             return RollingStep(node.label, partial(replace, node))
         reasons_to_wait = partial(disruption.reasons_to_wait, k3s.servers, node.config.vm_name, ready_pods)
         return RollingStep(node.label, partial(replace, node), reasons_to_wait)
 
-    started_count, error = run_rolling(context, list(map(turn, nodes)))
+    started_count, error = run_rolling(context, list(map(build_step, nodes)))
     for node in nodes[started_count:]:
         is_interrupted = context.journal.interruption.is_requested  # `work` reports this for each node
         work(node if is_interrupted else node.dropped(_not_rebuilt_problem(node, nodes[started_count - 1], error)))

@@ -225,7 +225,7 @@ def test_certificate_is_judged_by_pin_then_ca_then_answer(server: HttpsServer, s
         config = replace(CONFIG, nodes=(node,), api=ApiConfig(TOKEN, ca_bundle))
         shown = IdentityChecks(config, store).certificate("127.0.0.1", server.port, node if is_own else None)
         assert shown.value == server.fingerprint
-        return shown.standing, shown.by
+        return shown.trust_status, shown.by
 
     assert judged(pin=server.fingerprint) == (TrustStatus.TRUSTED, "PROXMOX_FINGERPRINT_2")
     assert judged(pin=server.fingerprint, is_own=False) == (TrustStatus.TRUSTED, "PROXMOX_FINGERPRINT_2")
@@ -255,14 +255,14 @@ def test_host_key_is_shown_without_logging_in(tmp_path: Path, store: TrustStore)
         doors = IdentityChecks(CONFIG, store)
         with _shells(tmp_path, "") as shells:
             shown = doors.host_key(shells.node("127.0.0.1", server.port))
-            assert (shown.standing, shown.value, shown.by) == (
+            assert (shown.trust_status, shown.value, shown.by) == (
                 TrustStatus.NEW,
                 server.host_key_line,
                 "not in known_hosts",
             )
-        for line, standing in _standings(server):
+        for line, trust_status in _standings(server):
             with _shells(tmp_path, line) as shells:
-                assert doors.host_key(shells.node("127.0.0.1", server.port)).standing is standing
+                assert doors.host_key(shells.node("127.0.0.1", server.port)).trust_status is trust_status
     assert server.commands == []
 
 

@@ -359,9 +359,9 @@ def test_an_unfinished_vm_whose_start_tasks_cannot_be_read_is_unknown_not_never_
 def test_vm_with_a_creation_task_and_no_later_start_has_never_run(
     rows: list[tuple[str, int]], has_never_run: bool
 ) -> None:
-    made_at = NOW - 3600
-    found = vm({"tags": "homelab-unfinished", "meta": f"creation-qemu=10.0.13,ctime={made_at}"}, **STOPPED)
-    tasks = [start_task(made_at + after_s, kind=kind) for kind, after_s in rows]
+    created_at = NOW - 3600
+    found = vm({"tags": "homelab-unfinished", "meta": f"creation-qemu=10.0.13,ctime={created_at}"}, **STOPPED)
+    tasks = [start_task(created_at + after_s, kind=kind) for kind, after_s in rows]
 
     assert observed(ProxmoxReads([found], task_rows=tasks)).power.has_never_run is has_never_run
 

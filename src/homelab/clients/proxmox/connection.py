@@ -51,7 +51,7 @@ class NodeConnection:
         self._on_fallback = on_fallback
         self.uses_ssh = self._api is None
         """Whether the next request goes over SSH."""
-        self.trouble: Unreachable | None = None
+        self.api_error: Unreachable | None = None
         """Why SSH is used instead of the API; None if there was no fallback."""
         self.may_fall_back_to_root = False
         """Whether root over SSH may be used for requests that the API token may not make. See find_nodes."""
@@ -152,7 +152,7 @@ class NodeConnection:
                 self._was_busy = True
                 return
             self.uses_ssh = True
-            self.trouble = failure
+            self.api_error = failure
         self._on_fallback(self.node, str(failure))
 
     def _connected_ssh(self) -> SshTransport:

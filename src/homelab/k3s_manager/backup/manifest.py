@@ -83,7 +83,7 @@ class VolumeRecord(NamedTuple):
 class Manifest(NamedTuple):
     """Describes the cluster. A new key needs a default in manifest_from_json, so that older files remain readable."""
 
-    made_at: int
+    created_at: int
     """In Unix seconds."""
     taken_on: str
     """The Node of the server that the database was taken from."""
@@ -136,7 +136,7 @@ class Backup(NamedTuple):
 
 def manifest_to_json(manifest: Manifest) -> dict[str, object]:
     return {
-        "made_at": manifest.made_at,
+        "made_at": manifest.created_at,
         "taken_on": manifest.taken_on,
         "k3s_release": manifest.k3s_release,
         "etcd_version": manifest.etcd_version,
@@ -152,7 +152,7 @@ def manifest_to_json(manifest: Manifest) -> dict[str, object]:
 def manifest_from_json(document: Mapping[str, Any]) -> Manifest:
     """Ignore unknown keys. Raise ValueError if a required key is missing or a value has the wrong type."""
     return Manifest(
-        made_at=_value(document, "made_at", int),
+        created_at=_value(document, "made_at", int),
         taken_on=_value(document, "taken_on", str),
         k3s_release=_value(document, "k3s_release", str),
         etcd_version=_value(document, "etcd_version", str),

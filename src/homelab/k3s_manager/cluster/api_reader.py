@@ -34,7 +34,7 @@ class ApiReader:
     note: Callable[[str], None]
     _is_disabled: bool = field(default=False)
 
-    def look(self) -> tuple[str, ServerState] | None:
+    def read_state(self) -> tuple[str, ServerState] | None:
         """Return the address that responded and the state it reported, or None if SSH must be used."""
         if self._is_disabled:
             return None

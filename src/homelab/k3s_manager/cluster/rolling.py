@@ -37,7 +37,7 @@ class RollingResult(NamedTuple):
 
 
 def run_rolling(
-    context: Context, turns: Sequence[RollingStep], *, patience_s: float = HEALTH_TIMEOUT_S, steady_s: float = STEADY_S
+    context: Context, steps: Sequence[RollingStep], *, patience_s: float = HEALTH_TIMEOUT_S, steady_s: float = STEADY_S
 ) -> RollingResult:
     """Run each step once there is no reason to wait. Its phase is numbered, and errors from its work propagate.
 
@@ -46,7 +46,7 @@ def run_rolling(
     """
     timeout_s = 0 if context.config.request.is_unattended else patience_s
     wait = Wait("the cluster is not healthy", timeout_s, context.clock, pace=PACE)
-    for index, step in enumerate(turns):
+    for index, step in enumerate(steps):
         try:
             context.journal.interruption.check()
             _wait_until_healthy(context, step, wait, steady_s if index else 0)
@@ -55,10 +55,10 @@ def run_rolling(
                 check_boot()
         except HomelabError as error:
             return RollingResult(index, error)
-        with context.report.numbered(index + 1, len(turns)):
+        with context.report.numbered(index + 1, len(steps)):
             if not step.work():
                 return RollingResult(index + 1)
-    return RollingResult(len(turns))
+    return RollingResult(len(steps))
 
 
 def _wait_until_healthy(context: Context, step: RollingStep, wait: Wait, steady_s: float) -> None:

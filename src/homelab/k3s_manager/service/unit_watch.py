@@ -40,7 +40,7 @@ class UnitWatch:
         self._changed_at = clock.now()
         self._fewest_restarts: int | None = None
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Take a new reading. Raises what `read` raises."""
         state = self._read()
         if state != self._latest:

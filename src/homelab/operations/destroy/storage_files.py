@@ -84,7 +84,7 @@ def find_newest_backup(context: Context, vm: VmFacts) -> str | None:
     Return None if one may exist but is not visible.
     """
     last = find_last_backup(context.pve, vm)
-    return plan.describe_newest_backup([last.volume]) or last.volume or (None if last.doubt else "")
+    return plan.describe_newest_backup([last.volume]) or last.volume or (None if last.uncertainty else "")
 
 
 def _unreadable_problem(node: str, error: HomelabError) -> Problem:

@@ -11,7 +11,7 @@ NAME = re.compile(r"(?P<release>v\d+\.\d+\.\d+\+k3s\d+)-(?P<time>.{19}Z)")
 class UpgradeSnapshot(NamedTuple):
     """An etcd snapshot. The token that decrypts it is in a second file."""
 
-    made_at: float
+    created_at: float
     path: Path
     release: str
 
@@ -26,10 +26,10 @@ def parse_name(path: Path) -> UpgradeSnapshot | None:
     if match is None:
         return None
     try:
-        made_at = datetime.strptime(match["time"], "%Y-%m-%dT%H-%M-%S%z").timestamp()
+        created_at = datetime.strptime(match["time"], "%Y-%m-%dT%H-%M-%S%z").timestamp()
     except ValueError:
         return None
-    return UpgradeSnapshot(made_at, path, match["release"])
+    return UpgradeSnapshot(created_at, path, match["release"])
 
 
 def find_newest(state_dir: Path) -> UpgradeSnapshot | None:

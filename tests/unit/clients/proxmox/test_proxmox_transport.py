@@ -118,7 +118,7 @@ def test_transport_switches_only_after_a_second_read_timeout() -> None:
     node = Node({slow: ApiBusy("GET", "no answer in time", "wait"), quick: "api"}, {slow: "ssh", quick: "ssh"})
 
     assert [node.link.call(*call.split()) for call in (slow, quick)] == ["ssh", "api"]
-    assert (node.link.uses_ssh, node.link.trouble, node.said) == (False, None, [])
+    assert (node.link.uses_ssh, node.link.api_error, node.said) == (False, None, [])
 
     assert [node.link.call(*call.split()) for call in (slow, quick)] == ["ssh", "ssh"]
     assert node.said == [("pve1", "GET: no answer in time")]

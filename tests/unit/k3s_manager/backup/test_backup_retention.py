@@ -21,7 +21,7 @@ def test_a_year_of_daily_backups_leaves_7_days_and_one_of_each_of_4_weeks():
         files.append(BackupFile(now, Path(str(day))))
         files = [one for one in files if one not in find_expired(files, now)]
 
-    ages = [round((now - one.made_at) / DAY) for one in reversed(files)]
+    ages = [round((now - one.created_at) / DAY) for one in reversed(files)]
     assert ages[:8] == [0, 1, 2, 3, 4, 5, 6, 7]
     assert (len(ages), ages[9] - ages[8], ages[10] - ages[9]) == (11, 7, 7)
 
@@ -39,7 +39,7 @@ def test_future_dated_files_are_neither_counted_nor_deleted(tmp_path):
     for day in (-1, *range(1, 20)):
         series.path_at(NOW + day * DAY).touch()
 
-    assert series.last(NOW).made_at == NOW - DAY
+    assert series.last(NOW).created_at == NOW - DAY
     assert is_due(series.last(NOW), NOW)
     assert find_expired(series.files(), NOW) == []
 
@@ -58,7 +58,7 @@ def test_backup_is_found_whatever_its_purpose(tmp_path, purpose, label, is_encry
     series = BackupSeries(tmp_path, "0123abcd", is_encrypted)
     series.path_at(NOW, purpose).touch()
 
-    assert [(file.made_at, file.purpose) for file in series.files()] == [(NOW, label)]
+    assert [(file.created_at, file.purpose) for file in series.files()] == [(NOW, label)]
 
 
 def test_backup_that_version_1_8_took_before_a_change_of_options_is_found(tmp_path):

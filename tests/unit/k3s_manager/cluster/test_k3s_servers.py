@@ -158,7 +158,7 @@ def test_look_finds_a_running_copy_of_a_stopped_server() -> None:
     pool.connect = lambda _: Machine("copy")
     pool.clock.advance(SILENCE_VALID_S)
 
-    assert pool.look()[1].host_name == "copy"
+    assert pool.read_state()[1].host_name == "copy"
 
 
 @pytest.mark.parametrize(("are_stopped", "searches"), [(True, 1), (False, 2)])
@@ -170,7 +170,7 @@ def test_look_does_not_repeat_a_search_that_has_just_timed_out_while_all_servers
 
     for _ in range(2):
         with pytest.raises(Unreachable):
-            pool.look()
+            pool.read_state()
 
     assert attempts == [ONE, TWO] * searches
 
@@ -178,18 +178,18 @@ def test_look_does_not_repeat_a_search_that_has_just_timed_out_while_all_servers
 def test_query_fails_over_to_the_next_server() -> None:
     machines = {ONE: Machine("one"), TWO: Machine("two")}
     asked = servers(machines)
-    assert asked.look()[1].host_name == "one"
+    assert asked.read_state()[1].host_name == "one"
 
     machines[ONE].failure = TimedOut("kubectl", "no end within its time")
 
     assert asked.nodes() == ()
-    assert asked.look()[1].host_name == "two"
+    assert asked.read_state()[1].host_name == "two"
 
 
 def test_failure_of_the_only_server_that_answers_is_reported_as_it_is() -> None:
     machines = {ONE: Machine("one")}
     asked = servers(machines)
-    asked.look()
+    asked.read_state()
     machines[ONE].failure = Refused("k3s", "does not do it", status=1)
 
     with pytest.raises(HomelabError) as failed:
@@ -221,7 +221,7 @@ def test_server_that_cannot_list_nodes_is_reported_in_the_words_of_k3s_with_a_fi
     machine = FakeShell(lambda *_: done(stderr=stderr, exit_code=1), "one")
 
     with pytest.raises(Refused) as refused:
-        K3sServer(machine, ONE).look()
+        K3sServer(machine, ONE).read_state()
 
     assert str(refused.value) == f"k3s on root@one failed: {said}"
     assert cure in refused.value.cure
@@ -255,7 +255,7 @@ def test_server_being_removed_is_avoided(name: str, used: str) -> None:
 
     asked.keep_away_from(name)
 
-    assert asked.look()[1].host_name == used
+    assert asked.read_state()[1].host_name == used
 
 
 def test_avoiding_the_only_server_is_reported() -> None:
@@ -273,12 +273,12 @@ def test_remembered_server_takes_over_once_the_listed_ones_fail() -> None:
     said: list[str] = []
     machines = {ONE: Machine("one"), THREE: Machine("three")}
     asked = servers(machines, said.append, REMEMBERED)
-    assert asked.look()[1].host_name == "one"
+    assert asked.read_state()[1].host_name == "one"
 
     machines[ONE].failure = TimedOut("kubectl", "no end within its time")
 
     assert asked.nodes() == ()
-    assert asked.look()[1].host_name == "three"
+    assert asked.read_state()[1].host_name == "three"
     assert f"K3S_EXISTING_NODE_IP: skipping {ONE} (kubectl: no end within its time); using three" in said[0]
 
 
@@ -286,11 +286,11 @@ def test_server_that_waits_for_an_etcd_election_after_a_restart_causes_no_warnin
     said: list[str] = []
     machines = {ONE: Machine("one"), TWO: Machine("two")}
     asked = servers(machines, said.append)
-    asked.look()
+    asked.read_state()
     machines[ONE].failure = TimedOut("kubectl", "context deadline exceeded")
 
     with asked.expecting_outages():
-        assert asked.look()[1].host_name == "two"
+        assert asked.read_state()[1].host_name == "two"
 
     assert said == []
 
@@ -303,7 +303,7 @@ def test_server_that_is_down_causes_a_warning_unless_its_vm_explains_it(explaine
     pool = servers(machines, said.append, REMEMBERED._replace(servers=(KnownServer("one", "uuid-1", (ONE,)),)))
 
     with pool.holding_outages():
-        pool.look()
+        pool.read_state()
         pool.explain_outages([explained])
 
     assert len(said) == warning_count
@@ -314,7 +314,7 @@ def test_server_of_another_cluster_causes_a_warning_even_during_a_restart() -> N
     asked = servers({ONE: Machine("one", ca="another CA"), TWO: Machine("two")}, said.append, REMEMBERED)
 
     with asked.expecting_outages():
-        asked.look()
+        asked.read_state()
 
     assert f"skipping {ONE}" in said[0]
 
@@ -333,7 +333,7 @@ def test_remembered_server_does_not_replace_a_listed_one_of_uncertain_identity(l
     remembered = Machine("three")
 
     with pytest.raises(HomelabError):
-        servers({ONE: listed, THREE: remembered}, known=REMEMBERED).look()
+        servers({ONE: listed, THREE: remembered}, known=REMEMBERED).read_state()
 
     assert remembered.commands == []
 
@@ -343,10 +343,10 @@ def test_remembered_server_is_trusted_only_with_the_ca_of_the_cluster(ca: str) -
     asked = servers({THREE: Machine("three", ca=ca)}, known=REMEMBERED)
 
     if ca == "the CA":
-        assert asked.look()[1].host_name == "three"
+        assert asked.read_state()[1].host_name == "three"
     else:
         with pytest.raises(HomelabError, match="another k3s cluster"):
-            asked.look()
+            asked.read_state()
 
 
 @pytest.mark.parametrize(
@@ -354,7 +354,7 @@ def test_remembered_server_is_trusted_only_with_the_ca_of_the_cluster(ca: str) -
 )
 def test_listing_a_remembered_server_is_suggested_only_if_it_helps(failure: HomelabError, is_named: bool) -> None:
     with pytest.raises(Unreachable) as failed:
-        servers({THREE: Machine("three", failure=failure)}, known=REMEMBERED).look()
+        servers({THREE: Machine("three", failure=failure)}, known=REMEMBERED).read_state()
 
     assert (f"Or set K3S_EXISTING_NODE_IP to another server of the cluster: three at {THREE}" in failed.value.cure) == (
         is_named
@@ -416,7 +416,7 @@ def test_expired_server_certificates_suggest_a_restart(said: str) -> None:
 def test_server_of_another_cluster_receives_no_commands_meant_for_the_first() -> None:
     machines = {ONE: Machine("one"), TWO: Machine("two", ca="another CA")}
     asked = servers(machines)
-    asked.look()
+    asked.read_state()
     machines[ONE].failure = TimedOut("kubectl", "no end within its time")
 
     with pytest.raises(TimedOut):
@@ -430,14 +430,14 @@ def test_ssh_server_must_belong_to_the_cluster_seen_through_the_api() -> None:
     assert asked.wrong_cluster_error("192.0.2.9", shown_by("the CA of the API")) is None
 
     with pytest.raises(HomelabError, match="point to different clusters"):
-        asked.look()
+        asked.read_state()
 
 
 def test_server_that_shows_no_ca_is_not_trusted_and_the_next_is_asked() -> None:
     said: list[str] = []
     machines = {ONE: Machine("one", ca=""), TWO: Machine("two")}
 
-    assert servers(machines, said.append).look()[1].host_name == "two"
+    assert servers(machines, said.append).read_state()[1].host_name == "two"
 
     assert f"skipping {ONE} (root@one: cannot identify the cluster of the k3s server: " in said[0]
     with pytest.raises(
@@ -452,7 +452,7 @@ def test_while_the_cluster_of_the_last_run_is_unknown_no_server_is_trusted() -> 
 
     assert asked.wrong_cluster_error(ONE, shown_by("the CA")) is asked.store_error
     with pytest.raises(Misunderstood, match="the last run is unknown"):
-        asked.look()
+        asked.read_state()
 
 
 ALIKE = [
@@ -471,7 +471,7 @@ def test_a_warning_is_reported_once() -> None:
     said: list[str] = []
     asked = servers({TWO: Machine("two")}, said.append)
 
-    asked.look()
+    asked.read_state()
     asked.warn_skipped({ONE: "its API does not answer"}, "two")
     asked.warn_once("moved")
     asked.warn_once("moved")
@@ -693,6 +693,6 @@ def test_guest_agent_is_used_only_where_it_can_do_more_than_ssh(stderr: str, age
     pool.guests = cast(GuestAgentDiscovery, Agents())
 
     with nullcontext() if is_used else pytest.raises(HomelabError):
-        pool.look()
+        pool.read_state()
 
     assert bool(warnings) == is_used

@@ -177,7 +177,7 @@ class FirstNodeConnector:
         probes.start([endpoint])
         probes.wait_until(probes.all_done)
         if not probes.is_open(endpoint):
-            raise _not_proxmox_error(endpoint, error, probes.trouble(endpoint))
+            raise _not_proxmox_error(endpoint, error, probes.describe_failure(endpoint))
         if self.prompts.uses_defaults:
             raise error
         if isinstance(error, KeyRefused):
