@@ -10,7 +10,7 @@ from collections.abc import Container, Mapping
 from homelab.model import DRIVE_KEY, VmConfig
 from homelab.model.vm_schema import SCHEMAS, family_of, parse_value
 from homelab.planning.data_disk import find_data_drive
-from homelab.planning.vm_options import CLOUD_INIT_VOLUME, MAPPING_KINDS, find_cloud_init_drive, needs_root
+from homelab.planning.option_rules import CLOUD_INIT_VOLUME, MAPPING_KINDS, find_cloud_init_drive, needs_root
 
 HARMLESS_KEYS = re.compile(r"cores|memory|cpu|nameserver")
 """The settings that a restart changes, apart from those that VM_OPTIONS accepts."""

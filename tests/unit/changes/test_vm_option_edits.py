@@ -8,8 +8,8 @@ from homelab.model import VmConfig
 from homelab.model.change import Impact
 from homelab.model.settings import Via, VmOption
 from homelab.operations.restore.hardware import is_portable, list_losses
-from homelab.planning import vm_options
-from homelab.planning.vm_options import find_edits, with_edits
+from homelab.planning import option_rules
+from homelab.planning.option_rules import find_edits, with_edits
 
 VM = VmConfig(
     {
@@ -55,7 +55,7 @@ def read_block(options):
 def test_only_what_differs_is_written_and_only_once(options, edits):
     block = read_block(options)
     assert find_edits(block.options, VM) == edits
-    assert list(vm_options.find_conflicts(block, 100, VM, edits)) == []
+    assert list(option_rules.find_conflicts(block, 100, VM, edits)) == []
     assert find_edits(block.options, with_edits(VM, edits)) == {}
 
 
@@ -67,7 +67,7 @@ def test_card_that_changes_to_dhcp_loses_its_gateway():
 @pytest.mark.parametrize("value", ["gw=192.0.2.1", "ip=dhcp,gw=192.0.2.1", "ip6=auto,gw6=2001:db8::1"])
 def test_gateway_without_a_static_address_is_refused(value):
     vm = with_edits(VM, {"net1": "virtio,bridge=vmbr1"})
-    (problem,) = vm_options.find_conflicts(read_block(f"--ipconfig1 {value}"), 100, vm, {"ipconfig1": value})
+    (problem,) = option_rules.find_conflicts(read_block(f"--ipconfig1 {value}"), 100, vm, {"ipconfig1": value})
     assert "needs a static address" in problem.why
 
 
@@ -96,8 +96,8 @@ def test_gateway_without_a_static_address_is_refused(value):
 )
 def test_option_that_cannot_work_is_refused(options, words):
     block = read_block(options)
-    conflicts = vm_options.find_conflicts(block, 100, VM, find_edits(block.options, VM))
-    (problem,) = (*conflicts, *vm_options.find_size_conflicts(block, VM, 8))
+    conflicts = option_rules.find_conflicts(block, 100, VM, find_edits(block.options, VM))
+    (problem,) = (*conflicts, *option_rules.find_size_conflicts(block, VM, 8))
     assert words in problem.why
 
 
@@ -114,7 +114,7 @@ def test_option_that_cannot_work_is_refused(options, words):
     ],
 )
 def test_root_is_needed_only_where_proxmox_demands_it(options, needs_root):
-    assert vm_options.needs_root(find_edits(read_block(options).options, VM), VM) is needs_root
+    assert option_rules.needs_root(find_edits(read_block(options).options, VM), VM) is needs_root
 
 
 @pytest.mark.parametrize(
@@ -129,7 +129,7 @@ def test_root_is_needed_only_where_proxmox_demands_it(options, needs_root):
 def test_server_keeps_its_mac_address_under_dhcp(tags, ip_config, is_refused):
     block = read_block("--net0 macaddr=BC:24:11:00:00:0B")
     vm = with_edits(VM, {"tags": tags, "ipconfig0": ip_config})
-    assert any(vm_options.find_conflicts(block, 100, vm, find_edits(block.options, vm))) is is_refused
+    assert any(option_rules.find_conflicts(block, 100, vm, find_edits(block.options, vm))) is is_refused
 
 
 def test_each_change_shows_its_difference_and_takes_the_gentlest_step():
@@ -144,7 +144,7 @@ def test_each_change_shows_its_difference_and_takes_the_gentlest_step():
 
 @pytest.mark.parametrize(("disk", "count"), [("tank:300", 0), ("tank:400", 1), ("other:300", 1)])
 def test_size_or_storage_that_an_existing_disk_lacks_is_reported(disk, count):
-    assert len(list(vm_options.list_unused_sizes(read_block(f"--scsi1 {disk}"), VM))) == count
+    assert len(list(option_rules.list_unused_sizes(read_block(f"--scsi1 {disk}"), VM))) == count
 
 
 @pytest.mark.parametrize(
@@ -182,4 +182,4 @@ def test_restore_lists_a_lost_card_and_the_data_of_a_declared_disk():
 def test_migrated_vm_gets_no_device_by_its_address_on_the_old_host(options, is_refused):
     block = read_block(options)._replace(name="pve2", migrated_from="pve1")
 
-    assert any(vm_options.find_conflicts(block, 100, VM, find_edits(block.options, VM))) is is_refused
+    assert any(option_rules.find_conflicts(block, 100, VM, find_edits(block.options, VM))) is is_refused

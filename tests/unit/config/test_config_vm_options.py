@@ -6,7 +6,7 @@ import pytest
 
 from homelab.config.build import RawValues, build
 from homelab.config.parsers import BadValue
-from homelab.config.vm_options import FORBIDDEN, OWN_KEYS, parse_options
+from homelab.config.qm_option_parser import FORBIDDEN, OWN_KEYS, parse_options
 from homelab.model.settings import Via
 from homelab.model.vm_schema import FAMILIES
 from support.schema_check import HIGHEST_NUMBER, RELEASES, published
