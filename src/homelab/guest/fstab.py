@@ -18,7 +18,7 @@ SYSTEM_ID = "/var/lib/homelab/system-id"
 DATA_ID = f"{DATA_MOUNT}/system-id"
 """SYSTEM_ID and DATA_ID have the same content in the OS on which k3s last ran."""
 # Without x-systemd.growfs, because a missing disk would then block the whole boot, including SSH.
-# With `private`, because a mount below one of the directories would otherwise appear again below DATA.
+# With `private`, because a mount below one of the directories would otherwise appear again below DATA_MOUNT.
 OPTIONS = "nofail,private,x-systemd.device-timeout=300s"
 DIRECTORY_ENTRIES = tuple(f"{DATA_MOUNT}{directory} {directory} none bind,nofail 0 0" for directory in MOUNTED_DIRS)
 LONGHORN_DIR = "/var/lib/longhorn"
@@ -27,7 +27,7 @@ MOVE_LONGHORN_HINT = 'To use your own disk, follow "Move Longhorn to its own dis
 BEFORE_K3S = ("x-systemd.before=k3s.service", "x-systemd.before=k3s-agent.service")
 """Makes k3s wait for a mount. With `nofail` alone, pods could write to the directory underneath it."""
 DATA_DISK_SOURCE = re.compile(rf"^([ \t]*)[^#\s]\S*(?=[ \t]+{DATA_MOUNT}[ \t])", re.MULTILINE)
-"""Matches the source of the entry for DATA, including any leading white space."""
+"""Matches the source of the entry for DATA_MOUNT, including any leading white space."""
 DISABLED = re.compile(r"^# (.+) # homelab: (?!it would hide ).*$", re.MULTILINE)
 """A user's line that homelab has commented out until what the mount needs is available."""
 
@@ -101,7 +101,7 @@ def has_disk_by_uuid(text: str) -> bool:
 
 
 def with_data_disk(text: str, uuid: str) -> str:
-    """Return the fstab with the file system of this UUID mounted at DATA, replacing any previous source."""
+    """Return the fstab with the file system of this UUID mounted at DATA_MOUNT, replacing any previous source."""
     source = f"UUID={uuid}"
     if DATA_DISK_SOURCE.search(text):
         return DATA_DISK_SOURCE.sub(rf"\g<1>{source}", text)

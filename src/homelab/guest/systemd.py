@@ -1,10 +1,14 @@
 """Asks systemd about a unit. Each function raises CheckFailed if systemd gives no answer."""
 
+import re
+
 from homelab.clients.ssh import checked
+from homelab.clients.ssh.shell import CommandResult
 
 NOT_ACTIVE = 3
 NO_SUCH_UNIT = 4
 COMMAND_NOT_FOUND = 127
+NO_UNIT_TO_SHOW = re.compile(r"No files found|not been booted with systemd|Permission denied")
 
 
 def is_active(machine: checked.Machine, unit: str) -> bool:
@@ -26,10 +30,14 @@ def is_enabled(machine: checked.Machine, unit: str) -> bool:
 
 
 def read_unit(machine: checked.Machine, unit: str) -> str:
-    """Return the unit with its drop-ins, or "" if systemctl cannot show it or the machine has no systemd."""
-    no_unit = checked.exit_codes(1, NO_SUCH_UNIT, COMMAND_NOT_FOUND)
-    result = checked.query(machine, ["systemctl", "cat", unit], accept=no_unit)
-    return "" if result.exit_code else result.stdout
+    """Return the unit with its readable drop-ins, or "" if the machine has no such unit or no systemd."""
+
+    def is_answer(result: CommandResult) -> bool:
+        if result.exit_code == 1:  # also after it has printed the unit, if only root may read a drop-in
+            return result.stdout != "" or NO_UNIT_TO_SHOW.search(result.stderr) is not None
+        return result.exit_code in (NO_SUCH_UNIT, COMMAND_NOT_FOUND)
+
+    return checked.query(machine, ["systemctl", "cat", unit], accept=is_answer).stdout
 
 
 def _read_state(machine: checked.Machine, unit: str) -> str:

@@ -11,7 +11,11 @@ from typing import NamedTuple, Protocol
 from homelab.clients.ssh.shell import CommandResult, Readable
 from homelab.errors import HomelabError, NodeFailed, Refused, Undecided
 
-NOT_FOUND = re.compile(r"No such file|Not a directory")
+NOT_FOUND = re.compile(r"No such file|Not a directory|Too many levels of symbolic links")
+SUDO_FAILED = re.compile(r"^sudo.*(password is required|unable to (fork|execute)|command not found)", re.MULTILINE)
+"""sudo then exits with 1, as many programs do for "no". Its other messages may be mere warnings."""
+KILLED_FROM_OUTSIDE = (137, 143)
+"""The exit codes after SIGKILL, as for a lack of memory, and after SIGTERM."""
 QUERY_ATTEMPTS = 2
 
 
@@ -48,7 +52,7 @@ class Failure(NamedTuple):
 
 
 class CheckFailed(Undecided):
-    """A command that only reads gave no answer. Nothing follows from that, least of all that data may be given up."""
+    """A command that only reads gave no answer."""
 
     def __init__(self, where: str, failure: Failure) -> None:
         line = " ".join(failure.command).removeprefix("sudo -n ")
@@ -58,6 +62,10 @@ class CheckFailed(Undecided):
             cure = "Run again. If the check keeps failing, look for a lack of memory or disk errors on that machine."
         super().__init__(f"{where}: the check `{line}` failed", failure.why, cure)
         self.result = failure.result
+
+
+class CheckKilled(CheckFailed):
+    """The command was killed. That does not show that the machine is damaged, so no data may be given up for it."""
 
 
 BuildError = Callable[[Failure], HomelabError]
@@ -95,13 +103,16 @@ def query(
     """Run a command that changes nothing, and return its result.
 
     A failed command is repeated, so that one killed process does not roll back a whole rebuild. If it fails again,
-    raise what `error` builds. The default is CheckFailed, whose message shows the command line.
+    raise what `error` builds. The default is CheckFailed, whose message shows the command line. A command that was
+    killed always raises CheckKilled.
     """
     for _ in range(QUERY_ATTEMPTS):
         result = machine.run(command, timeout_s=timeout_s)
         if _is_accepted(result, accept):
             return result
     failure = Failure(command, result)
+    if result.exit_code in KILLED_FROM_OUTSIDE:
+        raise CheckKilled(machine.where, failure)
     raise error(failure) if error else CheckFailed(machine.where, failure)
 
 
@@ -129,8 +140,8 @@ def _is_accepted(result: CommandResult, accept: Accept | None) -> bool:
 
 
 def exit_codes(*codes: int) -> Accept:
-    """Accept these exit codes in addition to 0."""
-    return lambda result: result.exit_code in codes
+    """Accept these exit codes in addition to 0, unless sudo did not run the program."""
+    return lambda result: result.exit_code in codes and not SUDO_FAILED.search(result.stderr)
 
 
 def missing_paths(result: CommandResult) -> bool:
