@@ -14,7 +14,7 @@ def after_first_pass(*outcomes, action=Action.CREATE, is_usable=True):
     node = node_plan(action)
     result = RunResult(Plan((node,), facts().k3s), usable_vms={node.config.number: vm()} if is_usable else {})
     result.add(outcomes)
-    result.prepare_next_pass()
+    result.prepare_next_pass([node])
     return result
 
 
