@@ -16,6 +16,7 @@ from homelab.model.settings import Via
 from homelab.operations import runner
 from homelab.operations.runner import Procedure, SafetyBackup
 from homelab.report import Report
+from homelab.runtime import clock
 from homelab.runtime.clock import handle_termination_signals
 from support.clock import SteppingClock
 from support.terminal import terminal
@@ -104,10 +105,13 @@ def test_ctrl_c_lets_the_current_step_end_and_starts_no_other(open_context, monk
     context = open_context()
     is_noticed = threading.Event()
     monkeypatch.setattr(Report, "on_interrupt", lambda _: is_noticed.set())
+    is_waiting = threading.Event()
+    wait = clock._wait
+    monkeypatch.setattr(clock, "_wait", lambda events: is_waiting.set() or wait(events))
     ended = []
 
     def prepare():
-        context.pve.cluster_vms()
+        is_waiting.wait(60)  # on a busy machine, the main thread may still be starting this one
         signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
         ended.append(is_noticed.wait(60))
 
