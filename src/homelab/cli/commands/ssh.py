@@ -12,8 +12,8 @@ from homelab.clients.ssh import interactive
 from homelab.clients.ssh.connect import SshTarget
 from homelab.clients.ssh.host_keys import HostKey
 from homelab.config.files import home
-from homelab.errors import ExitCode, Misunderstood, NodeFailed, run_hint
-from homelab.guest.login import HOST_KEY_FILE, GuestAccess
+from homelab.errors import ExitCode, NodeFailed, run_hint
+from homelab.guest.login import GuestAccess, read_host_key
 from homelab.runtime.invocation import command
 
 
@@ -61,10 +61,4 @@ def _find_endpoint(opened: context.Context, name: str) -> tuple[SshTarget, HostK
         raise NodeFailed(f"{vm.title} is not running", f"it is {vm.status.qmpstatus}", cure)
     with opened.report.at_work(node.label):
         shell = GuestAccess(opened).connect(node, vm)
-        result = shell.run(["cat", HOST_KEY_FILE])
-    try:
-        return shell.machine, HostKey.parse(result.stdout)
-    except ValueError as error:
-        why = result.stderr.strip() or f"{HOST_KEY_FILE} does not contain a key"
-        cure = run_hint("To log in manually, run:", shell.login)
-        raise Misunderstood(f"cannot read the SSH host key of {vm.title}", why, cure) from error
+        return shell.machine, read_host_key(shell, vm)
