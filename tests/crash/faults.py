@@ -176,7 +176,8 @@ def without_fault(arena: Arena, story: Story, via: str) -> Reference:
     assert run.exit_code in ((3,) if story.lasts else story.ends_in), run.text
     deleted, down = frozenset(before) - frozenset(machines(arena)), frozenset(_unfinished(arena))
     arena.clear_faults()
-    return Reference(story, via, tuple(kinds.seen), deleted, down)
+    # Parallel requests arrive in any order, and a sample must be the same in every run.
+    return Reference(story, via, tuple(sorted(kinds.seen)), deleted, down)
 
 
 def with_fault(arena: Arena, reference: Reference, fault: Fault) -> list[str]:
