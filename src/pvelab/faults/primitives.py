@@ -42,6 +42,20 @@ async def close_listener(site: Site, listener: Listener, mode: Literal["refused"
     site.repairs.append(listener.open)
 
 
+async def shut_guest(site: Site, hostname: str) -> None:
+    """Close the SSH port of a guest until the fault is cleared or the guest boots again."""
+    listener = site.guests.listener_of(hostname)
+    if listener is None:
+        return
+
+    async def reopen() -> None:
+        if site.guests.listener_of(hostname) is listener:  # a later boot has its own
+            await listener.open()
+
+    await listener.close()
+    site.repairs.append(reopen)
+
+
 def show_foreign(site: Site, node: Node) -> None:
     """Make a node's API present a certificate from another CA."""
     site.listeners.show_foreign(node.hostname, True)

@@ -114,11 +114,10 @@ def _always(action: Action) -> Callable[[Site, At | On, Arrival], Action]:
 
 def _refuse(site: Site, _plan: At | On, arrival: Arrival) -> Action:
     node = site.world.nodes.get(arrival.machine)
-    listener = None if node else site.guests.listener_of(arrival.machine)
     if node:
         site.begin(primitives.shut(site, node, "api" if arrival.wire == "api" else "ssh"))
-    elif listener:
-        site.begin(primitives.close_listener(site, listener))
+    else:
+        site.begin(primitives.shut_guest(site, arrival.machine))
     return Action("reset")
 
 
