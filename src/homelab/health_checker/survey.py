@@ -1,0 +1,29 @@
+"""What every health check is given."""
+
+from typing import NamedTuple
+
+from homelab.context import Context
+from homelab.k3s_manager import K3sManager
+from homelab.model import NodeFacts, Plan, VmFacts
+
+
+class Survey(NamedTuple):
+    """The cluster as a command has last seen it."""
+
+    context: Context
+    k3s: K3sManager
+    plan: Plan
+    """After a run, `plan.k3s` and the `vm` of each block are current. All else is from before the run."""
+
+    @property
+    def nodes(self) -> list[NodeFacts]:
+        """Every enabled block of `.env` whose VM was found, even if the command names other VMs."""
+        return [node for node in self.plan.all_facts if node.config.is_enabled and node.vm]
+
+    @property
+    def running(self) -> list[NodeFacts]:
+        return [node for node in self.nodes if node.found.is_running]
+
+    @property
+    def vms(self) -> list[VmFacts]:
+        return [node.found for node in self.nodes]

@@ -1,0 +1,78 @@
+"""Lasting conditions of the cluster that no VM's verdict covers. Every command shows the same list."""
+
+from enum import Enum
+from typing import NamedTuple
+
+from homelab.errors import Problem, join_hints
+from homelab.model.results import Severity
+
+
+class HealthKind(Enum):
+    """What is wrong. The values are stored and appear in the JSON, so they never change."""
+
+    DISK_FULL = "disk-full"
+    STORAGE_FULL = "storage-full"
+    REDUNDANCY = "redundancy"
+    OLD_OS_DISK_ATTACHED = "old-os-disk-attached"
+    PODS_CANNOT_START = "pods-cannot-start"
+    POD_STRANDED = "pod-stranded"
+    VIRTUAL_IP = "virtual-ip"
+    ETCD_LEFTOVER = "etcd-leftover"
+    CERTIFICATES = "certificates"
+    VM_BACKUP = "vm-backup"
+    STORAGE_MISSING = "storage-missing"
+    SCHEDULE_OVERDUE = "schedule-overdue"
+    NOTIFICATIONS_FAIL = "notifications-fail"
+
+
+PRECAUTIONS = frozenset(
+    {
+        HealthKind.REDUNDANCY,
+        HealthKind.CERTIFICATES,
+        HealthKind.VM_BACKUP,
+        HealthKind.SCHEDULE_OVERDUE,
+        HealthKind.NOTIFICATIONS_FAIL,
+    }
+)
+"""The kinds that concern a future failure. A cluster that has only these is still called healthy."""
+
+
+class HealthFinding(NamedTuple):
+    """One lasting condition. Its kind and subject identify it, whatever its wording."""
+
+    kind: HealthKind
+    subject: str
+    """What has the condition, such as a VM's name or `pve2/tank`. It must be the same in every run."""
+    severity: Severity
+    """A warning is notified once, and an error daily."""
+    problem: Problem
+    """Its `what` names the subject, because it is also printed on its own."""
+    level: int = 0
+    """How far the condition has progressed. It is notified again when its level or its severity rises."""
+    label: str = ""
+    """The label of the VM that it concerns, if there is one."""
+
+    @property
+    def key(self) -> str:
+        return f"{self.kind.value}:{self.subject}"
+
+    @property
+    def text(self) -> str:
+        """The finding as a warning, with its cure."""
+        return join_hints(str(self.problem), self.problem.cure)
+
+
+class Health(NamedTuple):
+    """The findings for the whole cluster."""
+
+    findings: tuple[HealthFinding, ...] = ()
+    checked: frozenset[HealthKind] = frozenset()
+    """The kinds whose check succeeded. Nothing is known about the others."""
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether no finding concerns disks, storages, pods, etcd or the virtual IP."""
+        return all(finding.kind in PRECAUTIONS for finding in self.findings)
+
+    def of_kind(self, kind: HealthKind) -> list[HealthFinding]:
+        return [finding for finding in self.findings if finding.kind is kind]

@@ -1,0 +1,1 @@
+"""The list of lasting conditions that `status`, `doctor`, runs and notifications share."""

@@ -1,0 +1,27 @@
+"""Collects the health findings of the whole cluster, whichever VMs the command names. Read-only."""
+
+import logging
+from collections.abc import Sequence
+
+from homelab.errors import HomelabError
+from homelab.health_checker.survey import Survey
+from homelab.model.health import Health, HealthFinding, HealthKind
+from homelab.operations.health.checks import CHECKS, Check, Tier
+
+logger = logging.getLogger(__name__)
+
+
+def collect(survey: Survey, tier: Tier, checks: Sequence[Check] = CHECKS) -> Health:
+    """Make the checks up to this tier. One that fails reports nothing, and its kinds do not count as checked."""
+    findings: dict[str, HealthFinding] = {}
+    checked: set[HealthKind] = set()
+    for check in checks:
+        if check.tier > tier or (check.needs_k3s and not survey.plan.k3s.is_known):
+            continue
+        try:
+            findings |= {finding.key: finding for finding in check.find(survey)}
+        except HomelabError as error:
+            logger.debug("cannot check for %s: %s", check.kinds[0].value, error)
+        else:
+            checked.update(check.kinds)
+    return Health(tuple(findings.values()), frozenset(checked))
