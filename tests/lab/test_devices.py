@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from pvelab.admin import SeedFailed
@@ -60,3 +62,29 @@ def test_bad_config_fails_only_a_start_with_that_value(lab) -> None:
     with pytest.raises(SeedFailed, match="QEMU exited"):
         lab.shell("pve1", "qm stop 100; qm set 100 --memory 3000; qm start 100")
     assert lab.shell("pve1", "qm set 100 --memory 3100; qm start 100; qm status 100").endswith("running\n")
+
+
+@pytest.mark.parametrize(
+    ("kind", "entry", "option", "reason"),
+    [
+        ("usb", "id=1a86:55d4", "--usb0 mapping=it", "usb device '1a86:55d4' not found"),
+        ("pci", "path=0000:01:00.0", "--hostpci0 mapping=it", "pci device '0000:01:00.0' not found"),
+        ("dir", "path=/mnt/media", "--virtiofs0 it", "Path /mnt/media does not exist"),
+    ],
+)
+def test_unplugged_device_is_reported_and_prevents_a_start(lab, kind, entry, option, reason) -> None:
+    def check(node: str) -> list[dict[str, str]]:
+        (row,) = json.loads(lab.shell("pve3", f"pvesh get {path} --check-node {node} --output-format json"))
+        return list(row["errors" if kind == "usb" else "checks"])
+
+    path = f"/cluster/mapping/{kind}"
+    lab.shell("pve1", f"pvesh create {path} --id it --map node=pve1,{entry}; qm create 900 --memory 64 {option}")
+    lab.fault("device-unplugged", node="pve1", mapping="it")
+    assert check("pve1") == [{"severity": "error", "message": f"Invalid configuration: {reason}\n"}]
+    assert check("pve2") == [{"severity": "warning", "message": "No mapping for node pve2."}]
+    with pytest.raises(SeedFailed, match=reason):
+        lab.shell("pve1", "qm start 900")
+
+    lab.clear_faults()
+    assert check("pve1") == []
+    assert lab.shell("pve1", "qm start 900; qm status 900").endswith("running\n")

@@ -54,6 +54,18 @@ def bad_config(site: Site, option: str, value: str = "", vmid: int = 0, effect: 
     site.repairs.append(lambda: setattr(site.world.hooks, hook, before))
 
 
+@FAULTS.add("device-unplugged")
+def device_unplugged(site: Site, node: str, mapping: str) -> None:
+    """A node loses the device or directory of a resource mapping. A VM that has it keeps running, but cannot start."""
+    if node not in site.world.nodes:
+        raise UnknownChoice(f"no node {node!r}; there are: {', '.join(site.world.nodes)}")
+    if not mapping:
+        raise UnknownChoice("mapping=: give the name of a resource mapping")
+    unplugged = site.world.nodes[node].unplugged
+    unplugged.add(mapping)
+    site.repairs.append(lambda: unplugged.discard(mapping))
+
+
 @FAULTS.add("task-runs")
 async def task_runs(site: Site, node: str, kind: str, vmid: int) -> None:
     """Another user's task for a VMID, such as vzdump or qmrestore, runs on a node and never finishes."""

@@ -59,7 +59,7 @@ class Api:
         if values.get("node") == "localhost":
             values["node"] = node
         permissions.check(self.world, who, declared.permission, values)
-        target = self._node(values.get("node", node))
+        target = self._node(values.get("node", values.get("check-node", node)))
         if declared.is_proxied and target.hostname != node:
             await self._reach(target)
         errors = schema.verify(declared.properties, values)

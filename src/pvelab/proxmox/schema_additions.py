@@ -52,8 +52,9 @@ def _takes(properties: dict[str, Any], check: list[Any] | None = None) -> dict[s
 def _mapping_methods(kind: str) -> dict[str, dict[str, Any]]:
     may_modify = ["perm", f"/mapping/{kind}", ["Mapping.Modify"]]
     mapping = {"id": _TEXT, "map": {"type": "array", "items": _TEXT}, "description": _OPTIONAL_TEXT}
+    index = {**_takes({"check-node": _OPTIONAL_TEXT}), "proxyto": "node"}
     return {
-        f"/cluster/mapping/{kind}": {"GET": _takes({}), "POST": _takes(mapping, may_modify)},
+        f"/cluster/mapping/{kind}": {"GET": index, "POST": _takes(mapping, may_modify)},
         f"/cluster/mapping/{kind}/{{id}}": {"DELETE": _takes({"id": _TEXT}, may_modify)},
     }
 

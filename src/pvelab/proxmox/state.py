@@ -89,6 +89,8 @@ class Node:
     interfaces: dict[str, Interface] = field(default_factory=dict)
     has_ipv6: bool = True
     forwards_ssh: bool = True
+    unplugged: set[str] = field(default_factory=set)
+    """The names of the resource mappings whose device or directory this node has lost."""
 
     @property
     def is_heard(self) -> bool:

@@ -1,10 +1,12 @@
 """Reads which host devices a Proxmox node can give to a VM."""
 
-from homelab.clients.proxmox.parsers import expect_list, get_text
+from homelab.clients.proxmox.parsers import Row, expect_list, get_text
 from homelab.clients.proxmox.queries import ProxmoxQueries
 
 BRIDGE_CLASS = "06"
 """By default, Proxmox also hides the class of co-processors, which some AI accelerators belong to."""
+MAPPING_TITLES = {"pci": "PCI", "usb": "USB", "dir": "directory"}
+SEES_MAPPING = frozenset({"Mapping.Audit", "Mapping.Modify", "Mapping.Use"})
 
 
 def list_mappings(pve: ProxmoxQueries, node: str, kind: str, *, as_root: bool) -> list[str]:
@@ -13,8 +15,32 @@ def list_mappings(pve: ProxmoxQueries, node: str, kind: str, *, as_root: bool) -
     return sorted(
         get_text(row, "id")
         for row in expect_list(transport.call("GET", f"/cluster/mapping/{kind}"), "mappings")
-        if isinstance(row.get("map"), list) and any(f"node={node}" in str(entry).split(",") for entry in row["map"])
+        if _has_entry(row, node)
     )
+
+
+def find_mapping_error(pve: ProxmoxQueries, node: str, kind: str, name: str) -> str:
+    """Return a clause that says why a VM with this mapping cannot start on the node. Raises HomelabError.
+
+    The result is empty without evidence, such as when the token may not see the mapping.
+    """
+    rows = expect_list(pve.link(node).call("GET", f"/cluster/mapping/{kind}", {"check-node": node}), "mappings")
+    row = next((row for row in rows if get_text(row, "id") == name), None)
+    missing = f"{node} has no {MAPPING_TITLES[kind]} mapping called {name}"
+    if row is None:
+        may_see = pve.uses_ssh(node) or SEES_MAPPING.intersection(pve.granted(f"/mapping/{kind}/{name}", node=node))
+        return missing if may_see else ""
+    if not _has_entry(row, node):
+        return missing
+    for check in expect_list(row.get("errors" if kind == "usb" else "checks", []), "mapping checks"):
+        if get_text(check, "severity") == "error":
+            reason = get_text(check, "message").removeprefix("Invalid configuration: ").strip()
+            return f"the {MAPPING_TITLES[kind]} mapping {name} is invalid on {node} ({reason})"
+    return ""
+
+
+def _has_entry(row: Row, node: str) -> bool:
+    return isinstance(row.get("map"), list) and any(f"node={node}" in str(entry).split(",") for entry in row["map"])
 
 
 def list_pci_addresses(pve: ProxmoxQueries, node: str) -> list[str]:

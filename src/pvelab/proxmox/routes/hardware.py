@@ -19,10 +19,21 @@ def list_pci_devices(_call: Call) -> list[dict[str, str]]:
 def _list_mappings(call: Call, kind: str) -> list[dict[str, Any]]:
     digest = hashlib.sha1(repr(call.world.mappings).encode()).hexdigest()
     return [
-        {"id": name, "type": kind, "map": entries, "digest": digest}
+        {"id": name, "type": kind, "map": entries, "digest": digest, **_check_mapping(call, kind, name)}
         for (own_kind, name), entries in call.world.mappings.items()
         if own_kind == kind and call.may(f"/mapping/{kind}/{name}", "Mapping.Modify", "Mapping.Use", "Mapping.Audit")
     ]
+
+
+def _check_mapping(call: Call, kind: str, name: str) -> dict[str, list[dict[str, str]]]:
+    if "check-node" not in call.params:
+        return {}
+    checks = []
+    if not devices.find_entry(call.world, call.node, kind, name):
+        checks.append({"severity": "warning", "message": f"No mapping for node {call.node.hostname}."})
+    elif error := devices.find_error(call.world, call.node, kind, name):
+        checks.append({"severity": "error", "message": f"Invalid configuration: {error}\n"})
+    return {"errors" if kind == "usb" else "checks": checks}
 
 
 def _add_mapping(call: Call, kind: str) -> None:

@@ -17,6 +17,11 @@ PCI_DEVICES = {
     "0000:03:00.0": "Coral Edge TPU",
 }
 """Every node has these."""
+INVALID_MAPPING = {
+    "pci": "PCI device mapping invalid (hardware probably changed)",
+    "usb": "USB Mapping invalid (hardware probably changed)",
+    "dir": "directory mapping invalid",
+}
 
 
 class Device(NamedTuple):
@@ -36,14 +41,30 @@ def parse(option: str, value: str) -> Device | None:
     return Device(kind, fields.get("dirid" if kind == "dir" else "mapping", ""), fields)
 
 
+def find_entry(world: World, node: Node, kind: str, name: str) -> dict[str, str]:
+    """Return the fields of a mapping's entry for the node. The result is empty if it has none."""
+    entries = (split_property_string({}, entry) for entry in world.mappings.get((kind, name), []))
+    return next((entry for entry in entries if entry.get("node") == node.hostname), {})
+
+
+def find_error(world: World, node: Node, kind: str, name: str) -> str:
+    """Return why the node's entry of a mapping is invalid, or an empty string. After assert_valid in PVE/Mapping."""
+    if name not in node.unplugged:
+        return ""
+    entry = find_entry(world, node, kind, name)
+    device = entry.get("path") or entry.get("id")
+    return f"Path {device} does not exist" if kind == "dir" else f"{kind} device '{device}' not found"
+
+
 def check_present(world: World, node: Node, vm: Vm) -> None:
-    """Refuse to start a VM whose devices the node lacks. An unplugged USB device does not prevent a start."""
+    """Refuse to start a VM whose devices the node lacks. Only a USB device without a mapping may be unplugged."""
     for device in filter(None, (parse(option, value) for option, value in sorted(vm.config.items()))):
-        entries = world.mappings.get((device.kind, device.mapping), [])
-        if device.mapping and not any(f"node={node.hostname}" in entry.split(",") for entry in entries):
+        if device.mapping and not find_entry(world, node, device.kind, device.mapping):
             if device.kind == "dir":
                 raise refused(f"Directory ID {device.mapping} does not exist.")
             raise refused(f"{device.kind.upper()} device mapping not found for '{device.mapping}'")
+        if error := find_error(world, node, device.kind, device.mapping):
+            raise refused(f"{INVALID_MAPPING[device.kind]}: {error}")
         if device.kind == "pci":
             _check_pci(device, vm)
 
