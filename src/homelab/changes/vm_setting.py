@@ -33,12 +33,12 @@ class VmSetting(Setting):
     def _find_for(self, vm: NodePlan) -> Iterator[Change]:
         found = vm.facts.found
         changes = self._list_relevant(vm, found.config)  # this configuration includes the pending changes
-        if found.is_running and not vm.gets_new_os and (changes or self.may_be_pending(vm)):
+        if found.is_running and not vm.gets_env_values and (changes or self.may_be_pending(vm)):
             running = or_none(lambda: self.context.pve.vm_config(found.node, found.vmid, is_current=True))
             if running and running.values != found.config.values:
                 changes = self._list_relevant(vm, running)
         for change in changes:
-            if vm.gets_new_os and change.impact > Impact.NONE:
+            if vm.gets_env_values and change.impact > Impact.NONE:
                 yield change._replace(impact=Impact.REBUILD, approval=Approval.INCLUDED, notes=())
             elif change.is_applicable and not vm.ends_running:
                 yield change._replace(approval=Approval.OTHER_COMMAND, cure="Start the VM first, then run again.")
@@ -51,7 +51,7 @@ class VmSetting(Setting):
             change
             for change in self.compare(vm, current)
             if vm.facts.found.is_ours
-            or vm.gets_new_os
+            or vm.gets_env_values
             or vm.config.is_edited(change.source)
             or change.source in ("VM_CORES", "VM_MEMORY")
             or change.key == vm.config.key("VM_OPTIONS")

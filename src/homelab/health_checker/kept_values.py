@@ -1,27 +1,43 @@
 """Reads what is needed to decide which of its values a VM keeps."""
 
+from functools import partial
+
 from homelab.context import Context
 from homelab.errors import or_none
-from homelab.model import NodeFacts, VmConfig
-from homelab.model.settings import NodeConfig
-from homelab.planning.values import choose_values
+from homelab.model import TAG_AGENT, TAG_SERVER, K3sFacts, NodeFacts, VmConfig
+from homelab.model.settings import NodeConfig, Role
+from homelab.planning.values import choose_values, keep_own_values
 from homelab.state import applied_values
 
 
-def with_resolved_block(context: Context, node: NodeFacts) -> NodeFacts:
+def with_resolved_block(context: Context, node: NodeFacts, k3s: K3sFacts) -> NodeFacts:
     """Return the facts with the values that win. A VM that has never run keeps nothing, because it is created again."""
     if node.vm is None or (node.is_incomplete and node.power.has_never_run):
         return node
-    return node._replace(config=resolve_block(context, node.config, node.vm.config, may_get_disk=node.is_changeable))
+    block = resolve_block(context, node.config, node.vm.config, may_get_disk=node.is_changeable)
+    if keeps_own_values(node, is_unattended=context.config.request.is_unattended):
+        untagged_role = Role.AGENT if k3s.has_member(node.vm) else None
+        role = {TAG_SERVER: Role.SERVER, TAG_AGENT: Role.AGENT}.get(k3s.role_tag(node.vm), untagged_role)
+        block = keep_own_values(block, node.vm.config, role, partial(_is_storage_usable, context, node.name))
+    return node._replace(config=block)
+
+
+def keeps_own_values(node: NodeFacts, *, is_unattended: bool) -> bool:
+    """Return True if the VM may get a rebuild that nobody has confirmed. A rebuild is finished as it was begun."""
+    if not node.is_changeable or node.is_incomplete or node.is_being_replaced:
+        return False
+    return node.past.rebuild.keeps_values if node.past.rebuild else is_unattended
 
 
 def resolve_block(context: Context, block: NodeConfig, vm: VmConfig, *, may_get_disk: bool) -> NodeConfig:
     """Return the block with the values that win. Only a storage that `.env` does not name costs a request."""
 
     def is_storage_usable(name: str) -> bool:
-        storages = or_none(lambda: context.pve.storages(block.name)) if may_get_disk else None
-        return storages is None or any(
-            row.name == name and row.is_active and "images" in row.content for row in storages
-        )
+        return not may_get_disk or _is_storage_usable(context, block.name, name)
 
     return choose_values(block, vm, applied_values.read(context.state_dir, vm), is_storage_usable)
+
+
+def _is_storage_usable(context: Context, host: str, name: str) -> bool:
+    storages = or_none(lambda: context.pve.storages(host))
+    return storages is None or any(row.name == name and row.is_active and "images" in row.content for row in storages)

@@ -113,6 +113,8 @@ class Rebuild(NamedTuple):
     """The new OS has yet to copy hostPath directories, /home and the mounts to the existing data disk."""
     setup_script: str = ""
     """What becomes VmRecord.setup_script when the rebuild is finished."""
+    keeps_values: bool = False
+    """A scheduled run began the rebuild, so it applies no edits of `.env`, whichever run finishes it."""
 
     @property
     def reads_old_disk(self) -> bool:

@@ -170,6 +170,15 @@ class NodeConfig(NamedTuple):
     """The node in NODE_n, if the VM was found on another one. The connection settings still describe this node."""
     is_adopted: bool = False
     """Another tool created the VM. NodeFacts.is_adopted says whether it has been converted since."""
+    keeps_values: bool = False
+    """A rebuild keeps the VM's role, size, hardware and address, because nobody has confirmed a change."""
+    unconfirmed: "NodeConfig | None" = None
+    """The block that `.env` asks for, if this one has the VM's own values instead."""
+
+    @property
+    def as_in_env(self) -> "NodeConfig":
+        """The block to compare the VM with."""
+        return self.unconfirmed or self
 
     @property
     def is_migrated(self) -> bool:
@@ -187,7 +196,7 @@ class NodeConfig(NamedTuple):
 
     @property
     def option_names(self) -> frozenset[str]:
-        return frozenset(option.name for option in self.options)
+        return frozenset(option.name for option in self.as_in_env.options)
 
     def key(self, name: str) -> str:
         """Return this node's `.env` key. For node 2, key("STORAGE") is STORAGE_2."""

@@ -7,7 +7,7 @@ from collections.abc import Callable, Container, Mapping
 
 from homelab.errors import Misunderstood
 from homelab.model import GIB, MIB, Drive, VmConfig, VmSize, parse_property_string
-from homelab.model.settings import NodeConfig, StatedValues
+from homelab.model.settings import NodeConfig, Role, StatedValues
 from homelab.model.sizes import parse_size
 from homelab.planning.data_disk import MAX_OS_DISK_BYTES, find_data_drive
 
@@ -37,6 +37,24 @@ def choose_values(
         bridges=_resolve_bridges(block, vm),
         disk_storage=storage if keeps_storage and is_storage_usable(storage) else block.disk_storage,
         disk_bytes=block.disk_bytes if block.states("VM_DISK_SIZE") else _measure_disks(vm) or block.disk_bytes,
+    )
+
+
+def keep_own_values(
+    wanted: NodeConfig, vm: VmConfig, role: Role | None, is_storage_usable: Callable[[str], bool]
+) -> NodeConfig:
+    """Return a block with which a rebuild changes only the OS, as if `.env` stated nothing about the VM itself.
+
+    `wanted` is the result of `choose_values`, and `role` is None if the VM has not joined k3s.
+    """
+    wanted = wanted._replace(keeps_values=True)
+    unstated = wanted._replace(stated=(), cores=None, memory_mib=None, nameserver=None, options=())
+    own = choose_values(unstated, vm, wanted.applied, is_storage_usable)
+    return own._replace(
+        role=wanted.role if role in (None, wanted.role) else Role.AUTO,
+        # The measured size is rounded up, which must not enlarge a VM that `.env` has always kept small.
+        disk_bytes=own.disk_bytes if wanted.is_edited("VM_DISK_SIZE") else min(own.disk_bytes, wanted.disk_bytes),
+        unconfirmed=wanted,
     )
 
 

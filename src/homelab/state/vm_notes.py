@@ -411,6 +411,7 @@ def _rebuild_to_json(rebuild: Rebuild) -> dict[str, object]:
         "copies_data": rebuild.copies_data,
         "copies_folders": rebuild.copies_host_paths,
         "setup_script": rebuild.setup_script,
+        **({"keeps_values": True} if rebuild.keeps_values else {}),
     }
 
 
@@ -436,4 +437,5 @@ def _rebuild_from_json(fields: Mapping[str, Any]) -> Rebuild:
         copies_data=bool(fields.get("copies_data")),
         copies_host_paths=bool(fields.get("copies_folders")),
         setup_script=str(fields.get("setup_script", "")),
+        keeps_values=bool(fields.get("keeps_values")),
     )

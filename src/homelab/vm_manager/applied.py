@@ -18,19 +18,19 @@ def record_pass(context: Context, node: NodePlan, running: VmFacts | None) -> No
     vm = running or node.facts.vm
     if vm is None or node.problem or context.config.find_blocker(Step.NEW_OS, node.config.number):
         return
-    if node.gets_new_os:
+    if node.gets_env_values:
         is_current = running is not None and TAG_UNFINISHED in running.config.tags  # a rollback removes the tag
     else:
         was_compared = node.action is Action.KEEP and node.facts.verdict is Verdict.HEALTHY
         is_current = was_compared or node.config.applied is None
     if is_current:
         pending = {change.source for change in node.changes if change.approval is not Approval.INCLUDED}
-        applied_values.record(context.state_dir, vm.config, settle(node.config, pending))
+        applied_values.record(context.state_dir, vm.config, settle(node.config.as_in_env, pending))
 
 
 def record_applied(context: Context, node: NodePlan, names: Iterable[str]) -> None:
     """Record that the stated values with these names have been applied to the VM."""
-    stated = dict(node.config.stated)
+    stated = dict(node.config.as_in_env.stated)
     _update(context, node, {name: stated.get(name, "") for name in names})
 
 
@@ -41,5 +41,5 @@ def record_growth(context: Context, node: NodePlan) -> None:
 
 def _update(context: Context, node: NodePlan, texts: Mapping[str, str]) -> None:
     vm = node.facts.found.config
-    record = {**dict(applied_values.read(context.state_dir, vm) or node.config.stated), **texts}
+    record = {**dict(applied_values.read(context.state_dir, vm) or node.config.as_in_env.stated), **texts}
     applied_values.record(context.state_dir, vm, tuple(record.items()))

@@ -7,11 +7,13 @@ import pytest
 from homelab.changes import address, disks, network, size
 from homelab.changes.vm_restart import merge_values
 from homelab.config.build import RawValues, build
-from homelab.model import GIB, MIB, VmConfig, VmSize
+from homelab.health_checker.kept_values import keeps_own_values
+from homelab.model import GIB, MIB, Rebuild, Verdict, VmConfig, VmHistory, VmSize
 from homelab.model.change import Change, Impact, VmEdit
-from homelab.model.settings import NodeConfig, Via
+from homelab.model.settings import NodeConfig, Role, Via
 from homelab.planning import values
 from homelab.state import applied_values
+from unit import builders
 
 CARD = "e1000=BC:24:11:00:00:01,bridge=vmbr2,firewall=1"
 STATIC = "ip=192.0.2.7/24,gw=192.0.2.1"
@@ -192,3 +194,46 @@ def test_one_restart_combines_a_new_bridge_with_other_properties_of_the_card():
 
     for ordered in (changes, changes[::-1]):
         assert merge_values(ordered, vm) == {"net0": f"{CARD.replace('vmbr2', 'vmbr1')},queues=4"}
+
+
+@pytest.mark.parametrize("earlier", [None, "", "NETWORK_IFACES_1=vmbr2.7"])
+@pytest.mark.parametrize(
+    "env",
+    [
+        "VM_CORES_1=2 VM_MEMORY_1=4G VM_CPU_TYPE=host VM_DISK_SIZE=500G",
+        "CPU_RATIO_1=0.1 MEMORY_RATIO_1=0.1 IMG_STORAGE_1=tank VM_OPTIONS_1=--numa=1",
+        "NETWORK_IFACES_1=vmbr2,vmbr3,vmbr4 CLOUD_IP_CONFIG_1=ip=dhcp CLOUD_NAMESERVER=192.0.2.9",
+    ],
+)
+def test_scheduled_rebuild_changes_nothing_that_env_states(env, earlier):
+    wanted, vm = resolve(env, earlier)
+
+    block = values.keep_own_values(wanted, vm, None, lambda _: True)
+
+    assert values.find_edits(block, vm, VmSize(block.kept_cores, block.kept_memory_mib, 0)) == {}
+    assert (block.disk_storage, block.disk_bytes, block.options) == ("nvme", 100 * GIB, ())
+    assert (block.as_in_env.stated, block.option_names) == (wanted.stated, wanted.option_names)
+
+
+@pytest.mark.parametrize(
+    ("stated", "current", "used"),
+    [
+        ("agent", Role.SERVER, Role.AUTO),
+        ("server", Role.AGENT, Role.AUTO),
+        ("server", Role.SERVER, Role.SERVER),
+        ("agent", None, Role.AGENT),
+    ],
+)
+def test_scheduled_rebuild_uses_the_stated_role_only_if_the_vm_has_no_other(stated, current, used):
+    wanted, vm = resolve(f"K3S_ROLE_1={stated}")
+
+    assert values.keep_own_values(wanted, vm, current, lambda _: True).role is used
+
+
+@pytest.mark.parametrize("is_unattended", [False, True])
+@pytest.mark.parametrize("was_scheduled", [False, True])
+def test_rebuild_is_finished_with_the_values_that_it_was_begun_with(was_scheduled, is_unattended):
+    rebuild = Rebuild(0, "scsi0", "nvme:vm-101-disk-0", was_running=True, keeps_values=was_scheduled)
+    node = builders.stopped()._replace(verdict=Verdict.UNFINISHED, past=VmHistory(rebuild=rebuild), is_changeable=True)
+
+    assert keeps_own_values(node, is_unattended=is_unattended) is was_scheduled
