@@ -128,6 +128,7 @@ def test_after_a_trial_proxmox_is_as_it_was_before(lab: Lab, created: Trial, via
 
 @pytest.mark.core
 def test_same_settings_create_everything_again_with_a_manually_created_token(lab: Lab, created: Trial) -> None:
+    assert created("--cron").exit_code == 0
     created(*YES)
     made = lab.shell("pve1", "pveum user token add root@pam homelab --privsep 0 --output-format json")
     text = re.sub(
@@ -140,6 +141,7 @@ def test_same_settings_create_everything_again_with_a_manually_created_token(lab
     assert run.exit_code == 0, run.text
     assert "does not match" not in run.text, "the kubeconfig of the destroyed cluster is kept, and is not a problem"
     assert ready_members(lab) == {"k3s-vm-pve1"}
+    assert "last run" not in created("status").out, "the scheduled run belongs to the destroyed cluster"
     assert created(*YES).exit_code == 0
     assert state(lab) == created.before
 
