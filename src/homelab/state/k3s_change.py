@@ -10,6 +10,10 @@ class NewOptions(NamedTuple):
 
     path: str
     subject: str
+    other_paths: tuple[str, ...] = ()
+    """Further drop-ins that are replaced in the same restart."""
+    stale_files: tuple[str, ...] = ()
+    """Files that k3s must not find when it starts with the new options, or with the previous ones again."""
 
 
 class NewRelease(NamedTuple):
@@ -51,7 +55,12 @@ def record_change(journal: Journal, change: K3sChange) -> None:
     edit = change.edit
     fields: dict[str, object]
     if isinstance(edit, NewOptions):
-        fields = {"path": edit.path, "subject": edit.subject}
+        fields = {
+            "path": edit.path,
+            "subject": edit.subject,
+            "other_paths": list(edit.other_paths),
+            "stale_files": list(edit.stale_files),
+        }
     else:
         fields = {"old_release": edit.old, "release": edit.new, "can_roll_back": edit.can_roll_back}
     journal.note(
@@ -90,7 +99,9 @@ def _parse(entry: JournalEntry) -> K3sChange:
     if "release" in entry:
         edit = NewRelease(entry["old_release"], entry["release"], entry["can_roll_back"])
     else:
-        edit = NewOptions(entry["path"], entry["subject"])
+        edit = NewOptions(
+            entry["path"], entry["subject"], tuple(entry.get("other_paths", ())), tuple(entry.get("stale_files", ()))
+        )
     return K3sChange(
         edit,
         uuid=entry["uuid"],

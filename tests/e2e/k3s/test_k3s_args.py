@@ -240,3 +240,26 @@ def test_cluster_without_flannel_waits_for_a_cni_and_nothing_is_rolled_back(lab:
     lab.wait_until(lambda: all_ready(lab))
 
     assert "CNI" not in homelab(**keys).text
+
+
+def test_kubelet_policy_and_virtual_ip_share_one_restart_and_one_rollback_without_old_state(lab, homelab):
+    lab.reset("self-founded", servers=1)
+    state = "/var/lib/kubelet/cpu_manager_state"
+    policy = "--kubelet-arg cpu-manager-policy=static"
+    virtual_ip = lab.network.guest(200)
+    lab.shell(FIRST, f"echo old > {state}")
+    found: list[str] = []
+
+    def start_kubelet():
+        found.append(lab.shell(FIRST, f"touch {state}; cat {state}; echo old > {state}"))
+
+    before(lab, ".*systemctl restart.* k3s", start_kubelet, each=True)
+
+    failed = homelab("--yes", K3S_VIP=virtual_ip, K3S_SERVER_ARGS=f"{policy} {MISSING_FILE}")
+    assert (found, drop_ins(lab, FIRST)) == (["", ""], []), failed.text
+
+    found.clear()
+    run = homelab("--yes", K3S_VIP=virtual_ip, K3S_SERVER_ARGS=policy)
+    assert (run.exit_code, found) == (0, [""]), run.text
+    assert policy in running_args(lab, FIRST)
+    assert virtual_ip in lab.shell(FIRST, "ip -j address show")

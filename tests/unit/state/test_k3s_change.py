@@ -21,7 +21,9 @@ def test_each_machine_keeps_its_latest_record_until_that_is_closed(tmp_path: Pat
     def reopen() -> Journal:
         return Journal(tmp_path / "journal", SteppingClock())
 
-    rolling_back = OPTIONS._replace(is_rolling_back=True)
+    rolling_back = OPTIONS._replace(
+        edit=NewOptions("/a.yaml", "K3S_VIP", ("/b.yaml",), ("/state",)), is_rolling_back=True
+    )
     for change in (OPTIONS, rolling_back, RELEASE):
         record_change(reopen(), change)
     assert list_unfinished_changes(reopen()) == [RELEASE, rolling_back]

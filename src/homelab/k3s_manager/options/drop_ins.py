@@ -1,6 +1,6 @@
 """Changes a k3s drop-in file on one VM at a time, each in a transaction, while the other servers are healthy."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -19,17 +19,27 @@ HEALTHY_TIMEOUT_S = 180
 
 
 class DropInChange(NamedTuple):
-    """The new text of one drop-in file in one running VM."""
+    """The new texts of drop-in files in one running VM."""
 
     vm: NodeFacts
     node: K3sNode
-    path: str
-    text: str
-    """An empty text removes the file."""
+    texts: Mapping[str, str]
+    """The text for each path. An empty text removes the file."""
     subject: str
     """What is applied, for messages, such as `K3S_SERVER_ARGS`."""
     is_applied: Callable[[K3sNode], bool]
     """Checks that a Node shows the new settings, and not those from before the restart."""
+    stale_files: tuple[str, ...] = ()
+
+
+def _merge(changes: Sequence[DropInChange]) -> DropInChange:
+    """Return one change that makes all these changes of one node."""
+    return changes[0]._replace(
+        texts={path: text for change in changes for path, text in change.texts.items()},
+        subject=" and ".join(change.subject for change in changes),
+        is_applied=lambda node: all(change.is_applied(node) for change in changes),
+        stale_files=tuple(path for change in changes for path in change.stale_files),
+    )
 
 
 class DropInUpdater:
@@ -41,11 +51,15 @@ class DropInUpdater:
         self._k3s = k3s
 
     def apply_all(self, changes: Sequence[DropInChange]) -> bool:
-        """Apply the changes, and report an outcome for each. Stop at the first failure, and return False after one.
+        """Restart each node once, and report its outcome. Stop at the first failure, and return False after one.
 
         Nodes that are not Ready come first, because the change may be their repair. Then servers precede agents.
         """
-        ordered = sorted(changes, key=lambda change: (change.node.is_ready, not change.node.is_server))
+        by_node: dict[str, list[DropInChange]] = {}
+        for change in changes:
+            by_node.setdefault(change.node.name, []).append(change)
+        merged = map(_merge, by_node.values())
+        ordered = sorted(merged, key=lambda change: (change.node.is_ready, not change.node.is_server))
         steps = [
             RollingStep(change.vm.label, partial(self._apply, change), partial(self._reasons_to_wait, change.node.name))
             for change in ordered
@@ -75,13 +89,15 @@ class DropInUpdater:
         def why_pending(node: K3sNode) -> str:
             return "" if change.is_applied(node) else "the node still reports its previous options"
 
+        path, *other_paths = change.texts
+        edit = NewOptions(path, change.subject, tuple(other_paths), change.stale_files)
         what = f"k3s on {name} to apply {change.subject}"
         with self._report.phase(f"Restarting {what}", f"Restarted {what}"), self._report.at_work(vm.label):
             try:
                 shell = k3s.data_disks.ensure_mounted(vm.config, vm.found)
                 node = NodeSession(name, shell, unit_name(is_server=change.node.is_server), vm.found.config.uuid)
                 transaction = Transaction(self._context, k3s.servers, k3s.joining.releases, node)
-                transaction.set_options(NewOptions(change.path, change.subject), change.text, why_pending)
+                transaction.set_options(edit, change.texts, why_pending)
             except HomelabError as error:
                 self._report.add([Outcome.failed(vm.label, error.problem)])
                 return False

@@ -1,5 +1,6 @@
 """The two kinds of file that a transaction replaces. Each keeps its previous version next to it, as NAME.before."""
 
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -12,34 +13,39 @@ from homelab.state.k3s_change import NewOptions, NewRelease
 OLD_BINARY = f"{BINARY}.before"
 
 
-class DropInFile(NamedTuple):
-    """A file in config.yaml.d. k3s ignores the copy, because it reads only names that end in .yaml or .yml."""
+class DropInFiles(NamedTuple):
+    """Files in config.yaml.d. k3s ignores the copies, because it reads only names that end in .yaml or .yml."""
 
     node: NodeSession
     edit: NewOptions
 
     @property
-    def _copy(self) -> str:
-        return f"{self.edit.path}.before"
+    def _copies(self) -> dict[str, str]:
+        return {path: f"{path}.before" for path in (self.edit.path, *self.edit.other_paths)}
 
-    def write(self, text: str) -> None:
-        """Write the file, or remove it if the text is empty."""
-        if text:
-            put_private_file(SudoRunner(self.node.shell), self.edit.path, text.encode())
-        else:
-            self.node.run_as_root("rm", "-f", self.edit.path)
+    def write(self, texts: Mapping[str, str]) -> None:
+        """Write each file, or remove it if its text is empty. Then remove the files that this makes stale."""
+        for path, text in texts.items():
+            if text:
+                put_private_file(SudoRunner(self.node.shell), path, text.encode())
+            else:
+                self.node.run_as_root("rm", "-f", path)
+        if self.edit.stale_files:
+            self.node.run_as_root("rm", "-f", *self.edit.stale_files)
 
     def keep_previous(self) -> None:
-        previous = get_text(self.node.shell, self.edit.path) or ""
-        put_private_file(SudoRunner(self.node.shell), self._copy, previous.encode())
+        for path, copy in self._copies.items():
+            previous = get_text(self.node.shell, path) or ""
+            put_private_file(SudoRunner(self.node.shell), copy, previous.encode())
 
     def restore_previous(self) -> None:
-        remove_parts(SudoRunner(self.node.shell), self.edit.path)
-        if (previous := get_text(self.node.shell, self._copy)) is not None:
-            self.write(previous)
+        for path, copy in self._copies.items():
+            remove_parts(SudoRunner(self.node.shell), path)
+            if (previous := get_text(self.node.shell, copy)) is not None:
+                self.write({path: previous})
 
     def clean_up(self) -> None:
-        self.node.run_as_root("rm", "-f", self._copy)
+        self.node.run_as_root("rm", "-f", *self._copies.values())
 
     def describe_failure(self) -> str:
         return f"k3s on {self.node.name} did not start with the new {self.edit.subject}"

@@ -1,0 +1,20 @@
+"""The state files of the kubelet's CPU and memory managers. The kubelet exits if one was written for other flags."""
+
+from collections.abc import Iterable
+
+from homelab.model.k3s_args import Flag
+from homelab.planning.data_disk import CPU_MANAGER_STATE
+
+MEMORY_MANAGER_STATE = "/var/lib/kubelet/memory_manager_state"
+_SHARED_OPTIONS = ("kube-reserved", "system-reserved", "config", "config-dir")
+FILES = {
+    CPU_MANAGER_STATE: ("cpu-manager-policy", "cpu-manager-policy-options", "reserved-cpus", *_SHARED_OPTIONS),
+    MEMORY_MANAGER_STATE: ("memory-manager-policy", "reserved-memory", *_SHARED_OPTIONS),
+}
+"""The kubelet options on which each file depends."""
+
+
+def list_stale_files(changed: Iterable[Flag]) -> tuple[str, ...]:
+    """Return the files to delete when these flags are added or removed. The others have assignments worth keeping."""
+    names = {flag.value.lstrip("-").partition("=")[0] for flag in changed if flag.name == "kubelet-arg"}
+    return tuple(path for path, options in FILES.items() if names.intersection(options))
