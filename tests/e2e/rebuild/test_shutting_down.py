@@ -165,4 +165,4 @@ def test_only_server_starts_its_k3s_again_automatically_after_a_killed_run(lab: 
         return lab.shell("k3s-vm-pve1", "systemctl is-active k3s || true").strip()
 
     assert state() == "inactive"
-    lab.wait_until(lambda: state() == "active", timeout_s=150)
+    lab.wait_until(lambda: state() == "active", timeout_s=450)

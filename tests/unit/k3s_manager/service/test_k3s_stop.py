@@ -1,0 +1,35 @@
+"""Stopping the pods of a node that has a Longhorn volume mounted."""
+
+import re
+
+import pytest
+
+from homelab.k3s_manager.backup.restore import stop_k3s
+from homelab.k3s_manager.service import install, stop
+from support.fake_shell import FakeShell, done
+
+
+@pytest.fixture
+def shell(monkeypatch):
+    for module in (install, stop):
+        monkeypatch.setattr(module, "read_unit_states", lambda *_: {"k3s": "active"})
+    return FakeShell(lambda *_: done())
+
+
+def position(shell, ending):
+    return next(number for number, line in enumerate(shell.commands) if line.endswith(ending))
+
+
+@pytest.mark.parametrize("stop_node", [stop_k3s, stop.stop_for_shutdown])
+def test_volumes_are_flushed_while_their_pods_run_and_get_five_minutes_to_unmount(shell, stop_node):
+    stop_node(shell, "vm")
+
+    assert position(shell, " sync") < position(shell, stop.PODS_SLICE)
+    assert shell.limits_s[position(shell, stop.KILLALL)] >= 300
+
+
+def test_timer_does_not_start_k3s_while_the_pods_are_being_stopped(shell):
+    stop.stop_for_shutdown(shell, "vm")
+
+    delay_s = int(re.findall(rb"sleep (\d+)", b"".join(shell.inputs))[0])
+    assert delay_s > stop.GRACE_S + shell.limits_s[position(shell, stop.KILLALL)]
