@@ -26,7 +26,9 @@ HOST_NAME_LABEL = "kubernetes.io/hostname"
 UNUSED_PHASES = frozenset({"Available", "Pending"})
 FINISHED_PHASES = frozenset({"Succeeded", "Failed"})
 RUN_ONCE_POLICIES = frozenset({"Never", "OnFailure"})
-PER_NODE_OWNERS = frozenset({"DaemonSet", "Node"})
+LONGHORN_OWNERS = frozenset({"InstanceManager", "BackingImageManager"})
+"""Longhorn binds their pods to one node, and uses a disruption budget to hold a drain until its volumes are safe."""
+PER_NODE_OWNERS = frozenset({"DaemonSet", "Node", *LONGHORN_OWNERS})
 STORAGE_SYSTEM_DIRS = ("/var/lib/longhorn", "/var/lib/rook", "/var/openebs")
 """Directories in which in-cluster storage systems keep their volumes."""
 Labels = Mapping[str, str]

@@ -5,18 +5,20 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from homelab.errors import HomelabError, Interrupted, StillMember, run_hint
+from homelab.errors import HomelabError, Interrupted, StillMember, join_hints, run_hint
 from homelab.k3s_manager.cluster.budgets import budgets_of, is_terminating, needs_eviction, refuses_eviction
 from homelab.k3s_manager.cluster.disruption import BUDGETS, reasons_to_wait
-from homelab.k3s_manager.cluster.local_data import find_local_data, place_pods
+from homelab.k3s_manager.cluster.local_data import LONGHORN_OWNERS, find_local_data, place_pods
 from homelab.k3s_manager.cluster.parsers import KubeObject, parse_errors_for
 from homelab.k3s_manager.cluster.server import K3S, K3sServer, last_line
 from homelab.k3s_manager.cluster.server_pool import SERVER_FAILURES, ServerPool
-from homelab.k3s_manager.cluster.workloads import WORKLOAD_KINDS, name_of
+from homelab.k3s_manager.cluster.workloads import WORKLOAD_KINDS, name_of, owners_of
 from homelab.runtime.durations import format_duration
+from homelab.runtime.invocation import command
 
 DRAIN_TIMEOUT_S = 300
 COMMAND_MARGIN_S = 30
+WHY_LONGHORN_HOLDS = "the node has the last healthy replica of a volume, or a volume is still attached to it"
 KEEP_LABEL = "homelab/skip-drain"
 """kubectl can exclude pods from a drain only by label. Each drain uses a new value, so a leftover label is harmless."""
 
@@ -26,13 +28,14 @@ class DrainResult(NamedTuple):
 
     with_local_data: tuple[str, ...] = ()
     held_by_budget: tuple[str, ...] = ()
+    held_by_longhorn: tuple[str, ...] = ()
 
 
 def drain(servers: ServerPool, name: str, *, comes_back: bool) -> DrainResult:
     """Cordon the node and evict its pods, except those that would restart elsewhere without their local data.
 
-    If the node `comes_back`, pods whose disruption budget can never allow an eviction may stay as well. Raises
-    StillMember if any other pod remains, or if that is unknown. The node may be cordoned by then.
+    If the node `comes_back`, pods whose disruption budget can never allow an eviction may stay as well, and so may
+    Longhorn's. Raises StillMember if any other pod remains, or if that is unknown. The node may be cordoned by then.
     """
     try:
         return _drain(servers, name, comes_back=comes_back)
@@ -52,10 +55,13 @@ def _drain(servers: ServerPool, name: str, *, comes_back: bool) -> DrainResult:
     budgets = servers.ask(lambda server: server.objects(BUDGETS, "-A"))
     with parse_errors_for("a pod or disruption budget"):
         remaining = remaining_pods(before, after, kept)
+        # The replicas return with the node. Whether a volume may be offline until then is the caller's decision.
+        longhorn = [pod for pod in remaining if comes_back and _is_held_by_longhorn(pod, budgets)]
+        remaining = [pod for pod in remaining if pod not in longhorn]
         is_only_budgets = all(_is_held_by_budget(pod, budgets) for pod in remaining)
         if remaining and not (comes_back and is_only_budgets and not reasons_to_wait(servers, name)):
             raise drain_error(name, remaining, budgets, failure)
-        return DrainResult(kept, tuple(map(name_of, remaining)))
+        return DrainResult(kept, tuple(map(name_of, remaining)), tuple(map(name_of, longhorn)))
 
 
 def _read_pods(servers: ServerPool, name: str) -> list[KubeObject]:
@@ -134,6 +140,12 @@ def drain_error(name: str, remaining: Sequence[KubeObject], budgets: Sequence[Ku
         listing = f"kubectl get pods -A --field-selector spec.nodeName={name}"
         why = f"{_names(stopping)} did not stop within {format_duration(DRAIN_TIMEOUT_S)}"
         return StillMember(what, why, run_hint("Run again when no pod is Terminating. To check, run:", listing))
+    if all(_is_held_by_longhorn(pod, budgets) for pod in remaining):
+        cure = join_hints(
+            f"In Longhorn, request the eviction of {name} and detach its volumes. Run again when it has no replicas.",
+            run_hint("To give up its replicas instead, stop the VM before you run again:", command("stop", name)),
+        )
+        return StillMember(what, f"Longhorn forbids it, because {WHY_LONGHORN_HOLDS}", cure)
     if all(_is_held_by_budget(pod, budgets) for pod in remaining):
         why = f"a disruption budget forbids evicting {_names(remaining)}"
         return StillMember(
@@ -155,6 +167,10 @@ def drain_error(name: str, remaining: Sequence[KubeObject], budgets: Sequence[Ku
 def _is_held_by_budget(pod: KubeObject, budgets: Sequence[KubeObject]) -> bool:
     pdbs = budgets_of(pod, budgets)
     return _has_controller(pod) and len(pdbs) == 1 and refuses_eviction(pdbs[0], pod)
+
+
+def _is_held_by_longhorn(pod: KubeObject, budgets: Sequence[KubeObject]) -> bool:
+    return _is_held_by_budget(pod, budgets) and any(kind in LONGHORN_OWNERS for kind, _ in owners_of(pod))
 
 
 def _has_controller(pod: KubeObject) -> bool:

@@ -203,3 +203,23 @@ def test_nothing_is_evicted_if_a_pod_with_local_data_cannot_be_excluded() -> Non
         cluster.drain()
 
     assert not any(line.startswith("drain") for line in cluster.ran)
+
+
+def longhorn_pod(owner: str = "InstanceManager") -> Document:
+    return with_host_path("/var/lib/longhorn/engine-binaries") | {"metadata": pod(owner=owner)["metadata"]}
+
+
+@pytest.mark.parametrize("owner", ["InstanceManager", "BackingImageManager"])
+def test_pods_of_longhorn_are_evicted_although_they_have_host_paths(owner: str) -> None:
+    cluster = Cluster([longhorn_pod(owner)])
+
+    assert cluster.drain() == DrainResult()
+    assert not any("--pod-selector" in line for line in cluster.ran)
+
+
+def test_node_that_longhorn_holds_may_restart_whatever_the_health_of_the_others_but_is_not_removed() -> None:
+    cluster = Cluster([longhorn_pod()], [longhorn_pod()], [NEVER], BUDGET, failing=("get crd", NO_QUORUM))
+
+    assert cluster.drain() == DrainResult(held_by_longhorn=("default/web-0",))
+    with pytest.raises(StillMember, match="last healthy replica"):
+        cluster.drain(comes_back=False)
