@@ -1,14 +1,14 @@
 """Deletes a VM that may be a k3s node without breaking the cluster. Used by `delete-vm` and `destroy`."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
 from homelab.context import Context
-from homelab.errors import HomelabError, Interrupted, StillMember, run_hint
+from homelab.errors import HomelabError, Interrupted, NotThere, StillMember, join_hints, run_hint
 from homelab.health_checker.checker import find_live_copy, wait_for_node_status
 from homelab.k3s_manager import K3sManager
-from homelab.model import DeletionRisks, Guard, K3sFacts, VmConfig, VmFacts
+from homelab.model import DeletionRisks, Guard, K3sFacts, VmConfig, VmFacts, VmRow
 from homelab.planning import guards
 from homelab.runtime.clock import Wait, wait_for
 from homelab.state.journal import end_cluster_creation, find_bootstrap_uuid, is_cordoned_by_us
@@ -32,11 +32,12 @@ class DeletionImpact(NamedTuple):
 
 
 def read_deletion_impact(
-    context: Context, k3s: K3sManager, vm: VmFacts, known: Sequence[VmFacts] = ()
+    context: Context, k3s: K3sManager, vm: VmFacts, known: Sequence[VmFacts] = (), *, is_original: bool = False
 ) -> DeletionImpact:
     """Return what deleting the VM means for k3s. Raises HomelabError.
 
-    `known` VMs are used to find servers whose VM name differs from their Node name.
+    `known` VMs are used to find servers whose VM name differs from their Node name. `is_original` means that the
+    caller has checked that the VM is not a copy of another one.
     """
     cluster = wait_for_node_status(context, k3s, k3s.observe(), lambda facts: [find_live_copy(vm, facts)])
     risks = k3s.risks.assess_deletion(vm, cluster)
@@ -53,7 +54,34 @@ def read_deletion_impact(
                 is_absolute=True,
             ),
         )
+    elif not is_original and any(node.system_uuid == vm.config.uuid != "" for node in cluster.nodes):
+        blockers += tuple(_twin_guard(vm, twin) for twin in _find_twins(context, vm))
     return DeletionImpact(k3s, cluster, risks, blockers, guards.must_leave_etcd_before_stop(vm, adjusted, risks))
+
+
+def _find_twins(context: Context, vm: VmFacts) -> Iterator[VmRow]:
+    """Yield the other VMs on online hosts that have this VM's UUID. Raises HomelabError if a namesake is unreadable."""
+    for row in context.pve.cluster_vms():
+        if row.vmid == vm.vmid or row.is_container or row.is_abandoned or context.is_offline(row.node):
+            continue
+        try:
+            if context.pve.vm_config(row.node, row.vmid).uuid == vm.config.uuid:
+                yield row
+        except NotThere:
+            continue
+        except HomelabError as error:
+            if isinstance(error, Interrupted) or row.name == vm.config.name:
+                raise
+
+
+def _twin_guard(vm: VmFacts, twin: VmRow) -> Guard:
+    stop = [] if vm.status.status == "stopped" else [f"qm stop {vm.vmid}"]
+    cure = join_hints(
+        run_hint(f"To delete only this VM and all its disks, run on {vm.node}:", *stop, f"qm destroy {vm.vmid}"),
+        f"To remove the k3s node too, first delete VM {twin.vmid} in Proxmox, or give it another SMBIOS UUID.",
+    )
+    why = f"VM {twin.vmid} on {twin.node} has the same UUID, so the k3s node may belong to that VM"
+    return Guard(why, cure, is_absolute=True)
 
 
 def mark_down_nodes(context: Context, cluster: K3sFacts, vms: Sequence[VmFacts]) -> K3sFacts:
