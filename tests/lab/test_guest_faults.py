@@ -188,7 +188,7 @@ def test_newer_k3s_requests_a_shutdown_and_exits_with_0_when_a_component_fails(b
     ("kind", "reason", "said"),
     [
         ("apparmor", "CreateContainerError", "get apparmor_parser version"),
-        ("no-registry", "ErrImagePull", "registry-1.docker.io"),
+        ("no-registry", "ContainerCreating", "registry-1.docker.io"),
     ],
 )
 def test_node_is_ready_but_its_containers_do_not_start(booted: Lab, kind: str, reason: str, said: str) -> None:
@@ -198,6 +198,7 @@ def test_node_is_ready_but_its_containers_do_not_start(booted: Lab, kind: str, r
     assert said in journal(booted, seconds=10)
     table = booted.shell("k3s-server", f"k3s kubectl get pods -A --field-selector spec.nodeName={NAME}")
     assert reason in table
+    assert said in booted.shell("k3s-server", "k3s kubectl get events -A -o json")
 
 
 def test_preloaded_images_need_no_registry(booted: Lab) -> None:

@@ -362,7 +362,7 @@ class AgentProgram:
         if guest.ails(Ailment.APPARMOR):
             trouble = ("CreateContainerError", _NO_PARSER)
         elif guest.ails(Ailment.NO_IMAGES) and not any(good for _, good in self.files.image_archives(self.version)):
-            trouble = ("ErrImagePull", _NO_REGISTRY)
+            trouble = ("ContainerCreating", _NO_REGISTRY)  # the pause image fails before the pod's own
         return Kubelet(
             node_name=self.settings.node_name,
             address=self.address,

@@ -15,7 +15,8 @@ Listener = Callable[[str, str, Document], None]
 """Called with the event type (ADDED, MODIFIED or DELETED), the kind's plural name and the object."""
 Key = tuple[str, str, str]
 """(Kind.key, namespace, name)."""
-FIELDS = ("metadata.name", "metadata.namespace", "spec.nodeName", "status.phase")
+_EVENT_FIELDS = ("involvedObject.kind", "involvedObject.name", "involvedObject.namespace", "involvedObject.uid")
+FIELDS = ("metadata.name", "metadata.namespace", "spec.nodeName", "status.phase", *_EVENT_FIELDS)
 """What a field selector may ask for."""
 DEFINITIONS = "customresourcedefinitions"
 
@@ -75,6 +76,7 @@ KINDS = {
         Kind("nodes", "Node", "no", is_namespaced=False),
         Kind("persistentvolumes", "PersistentVolume", "pv", is_namespaced=False),
         Kind("pods", "Pod", "po"),
+        Kind("events", "Event", "ev"),
         Kind("services", "Service", "svc"),
         Kind("secrets", "Secret", ""),
         Kind("configmaps", "ConfigMap", "cm"),

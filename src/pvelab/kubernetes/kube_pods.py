@@ -62,6 +62,8 @@ def run_on(pod: Document, node: Document, now: float, trouble: tuple[str, str] |
     """Assign a pod to a node and start its container. `trouble` has the reason and message of a failed start."""
     started = {"running": {"startedAt": timestamp(now)}}
     waiting = {"waiting": dict(zip(("reason", "message"), trouble, strict=True))} if trouble else None
+    if trouble and trouble[0] == _CREATING[0]:
+        waiting = {"waiting": {"reason": trouble[0]}}  # only an event has the message
     container = pod["spec"]["containers"][0] | {"ready": not trouble, "restartCount": 0, "state": waiting or started}
     pod["spec"]["nodeName"] = node["metadata"]["name"]
     pod["status"] = {
@@ -72,9 +74,10 @@ def run_on(pod: Document, node: Document, now: float, trouble: tuple[str, str] |
     }
 
 
-def terminate(cluster: Cluster, pod: Document, grace_s: int = _GRACE_S) -> None:
+def terminate(cluster: Cluster, pod: Document) -> None:
     """Delete a pod once its kubelet has stopped it, or at once if it has no node or no grace period."""
     metadata, is_placed = pod["metadata"], bool(pod["spec"].get("nodeName"))
+    grace_s = pod["spec"].get("terminationGracePeriodSeconds", _GRACE_S)
     cluster.store.delete("pods", metadata["name"], metadata["namespace"], grace_s * is_placed)
 
 
@@ -119,6 +122,11 @@ def _disrupt(cluster: Cluster, pod: Document, reason: str) -> None:
 def is_finished(pod: Document) -> bool:
     """Check whether the pod's containers have ended for good."""
     return value_at(pod, "status.phase") in ("Succeeded", "Failed")
+
+
+def is_static(pod: Document) -> bool:
+    """Check whether the pod mirrors a manifest on its node. A drain evicts any other pod that a Node owns."""
+    return "kubernetes.io/config.mirror" in (pod["metadata"].get("annotations") or {})
 
 
 def _is_terminating(pod: Document) -> bool:
@@ -315,8 +323,8 @@ class PodController:
             if node:
                 self._watch_node_of(pod, node)
             elif is_pending and _owner(pod) and not pod["spec"].get("nodeName"):
-                node = kube_scheduler.choose_node(self._store, pod)
-            if node and self._has_volumes(pod, node) and is_pending:
+                node = self._schedule(pod)
+            if node and self._has_volumes(pod, node) and (is_pending or self._has_lost_containers(pod)):
                 self._try_again(pod, node)
         for name, running in self._cluster.kubelets.items():
             if self._kubelets_seen.get(name) is not running.kubelet:
@@ -329,6 +337,24 @@ class PodController:
         for name in DEPLOYED if free else ():
             if name not in self._cluster.uninstalled and not any(_owner(pod) == name for pod in living):
                 self._start(name, "ReplicaSet", free[DEPLOYED.index(name) % len(free)])
+
+    def _schedule(self, pod: Document) -> Document | None:
+        """Return the node for a pod, or mark the pod as unschedulable."""
+        node = kube_scheduler.choose_node(self._store, pod)
+        if node is None and not pod["status"].get("conditions"):
+            since = timestamp(self._cluster.timer.now())
+            mark = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "lastTransitionTime": since}
+            name, namespace = pod["metadata"]["name"], pod["metadata"]["namespace"]
+            self._store.change("pods", name, lambda held: held["status"].update(conditions=[mark]), namespace)
+        return node
+
+    def _has_lost_containers(self, pod: Document) -> bool:
+        """Check whether the pod's machine has just booted and cannot start it again. Pods survive a restart of k3s."""
+        name = pod["spec"]["nodeName"]
+        before, running = self._kubelets_seen.get(name), self._cluster.kubelets.get(name)
+        if not (before and running) or is_finished(pod):
+            return False
+        return before.boot_id != running.kubelet.boot_id and running.kubelet.container_trouble is not None
 
     def _start(self, owner: str, kind: str, node: Document) -> None:
         pod = new_pod(f"{owner}-{secrets.token_hex(5)}-{secrets.token_hex(2)}", SYSTEM, kind, owner)
@@ -371,10 +397,16 @@ class PodController:
         return [*own, *filter(None, claimed)]
 
     def _try_again(self, pod: Document, node: Document) -> None:
-        """Start a Pending pod, unless its node has no kubelet or cannot run containers."""
-        if node["metadata"]["name"] in self._cluster.kubelets and not self._trouble(node):
-            metadata, now = pod["metadata"], self._cluster.timer.now()
-            self._store.change("pods", metadata["name"], lambda held: run_on(held, node, now), metadata["namespace"])
+        """Let the node's kubelet, if it runs, start a pod or report why it cannot."""
+        if node["metadata"]["name"] not in self._cluster.kubelets:
+            return
+        name, namespace = pod["metadata"]["name"], pod["metadata"]["namespace"]
+        now, trouble = self._cluster.timer.now(), self._trouble(node)
+        self._store.change("pods", name, lambda held: run_on(held, node, now, trouble), namespace)
+        if trouble:
+            event = _failure_event(pod, trouble, now)
+            if not self._store.find("events", event["metadata"]["name"], namespace):
+                self._store.create("events", event)
 
     def _trouble(self, node: Document) -> tuple[str, str] | None:
         running = self._cluster.kubelets.get(node["metadata"]["name"])
@@ -392,6 +424,23 @@ class PodController:
             for pod in self._store.list("pods", selector=f"spec.nodeName={node}"):
                 _disrupt(self._cluster, pod, "DeletionByPodGC")
                 self._end(pod)
+
+
+def _failure_event(pod: Document, trouble: tuple[str, str], now: float) -> Document:
+    """Build the event with which a kubelet reports that it cannot create a pod's sandbox or container."""
+    involved = {key: pod["metadata"][key] for key in ("name", "namespace", "uid")}
+    reason, message = trouble
+    lacks_sandbox = reason == _CREATING[0]
+    return {
+        "apiVersion": "v1",
+        "kind": "Event",
+        "metadata": {"name": "{name}.{uid}".format_map(involved), "namespace": involved["namespace"]},
+        "involvedObject": {"kind": "Pod", **involved},
+        "type": "Warning",
+        "reason": "FailedCreatePodSandBox" if lacks_sandbox else "Failed",
+        "message": f"Failed to create pod sandbox: {message}" if lacks_sandbox else f"Error: {message}",
+        "lastTimestamp": timestamp(now),
+    }
 
 
 def _is_due_for_replacement(pod: Document, *, is_gone: bool) -> bool:

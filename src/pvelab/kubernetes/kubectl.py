@@ -247,6 +247,8 @@ async def _create(call: Call) -> None:
         kind, metadata = _kind(f"{document['kind']}.{group}", KINDS.values()), document["metadata"]
         if kind.is_namespaced:
             metadata.setdefault("namespace", call.place(kind))
+        if kind.plural == "pods":
+            document.setdefault("status", {"phase": "Pending"})
         call.cluster.store.create(kind.key, document)
         call.process.print(f"{kind.shown}/{metadata['name']} created")
 
@@ -390,7 +392,7 @@ async def _drain(call: Call) -> None:
     for name in call.words:
         _schedule(call, name, is_allowed=False)
         pods = call.cluster.store.list("pods", selector=f"spec.nodeName={name}")
-        pods = [pod for pod in pods if _is_selected(call, pod) and owner_kind(pod) != "Node"]
+        pods = [pod for pod in pods if _is_selected(call, pod) and not kube_pods.is_static(pod)]
         of_daemons = [pod for pod in pods if owner_kind(pod) == "DaemonSet" and not is_finished(pod)]
         others = [pod for pod in pods if pod not in of_daemons]
         problems = _problems(call, of_daemons, others)
