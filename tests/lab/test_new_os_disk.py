@@ -212,3 +212,16 @@ def test_with_both_os_disks_plugged_in_a_start_may_bring_up_the_old_os(cluster):
 
     assert lab.system_disk(102) == NEW
     assert "old" in lab.shell(VM, "ls /root")
+
+
+@pytest.mark.parametrize(("other_wins", "root", "boot"), [("none", "a", "a"), ("boot", "a", "b"), ("both", "b", "b")])
+def test_root_and_boot_files_may_each_come_from_either_os_disk(cluster, other_wins, root, boot):
+    lab = cluster
+    lab.fault("boot-race", other_wins=other_wins)
+    lab.shell("pve3", f"qm shutdown 102; qm set 102 --scsi0 {NEW_DISK}; qm set 102 --scsi7 {OLD}")
+
+    switch_on(lab)
+
+    rows = lab.shell(VM, "lsblk -rnpo NAME,PKNAME,SERIAL,FSTYPE,LABEL,MOUNTPOINTS").splitlines()
+    assert f"/dev/sd{root}1 /dev/sd{root}  ext4 cloudimg-rootfs /" in rows
+    assert f"/dev/sd{boot}16 /dev/sd{boot}  ext4 BOOT /boot" in rows

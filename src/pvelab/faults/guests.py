@@ -80,6 +80,18 @@ def _plant(site: Site, machine: str, ailment: Ailment, how: object = True) -> No
     site.repairs.append(site.guests.ailments.plant(machine, ailment, how))
 
 
+@FAULTS.add("boot-race")
+def boot_race(site: Site, machine: str = ALL, other_wins: str = "boot") -> None:
+    """A VM with a second OS disk takes these file systems from it when it boots: root, boot, both or none.
+
+    Without this fault, it takes its root from there.
+    """
+    mount_points = {"root": ("/",), "boot": ("/boot",), "both": ("/", "/boot"), "none": ()}
+    if other_wins not in mount_points:
+        raise UnknownChoice(f"other_wins={other_wins}: give {', '.join(mount_points)}")
+    _plant(site, machine, Ailment.BOOT_RACE, mount_points[other_wins])
+
+
 @FAULTS.add("guest-ssh")
 async def guest_ssh(site: Site, machine: str = ALL, mode: Literal["refused", "hang"] = "refused") -> None:
     """Nothing listens on the SSH port of a guest or k3s server, even after a reboot. Its guest agent responds."""

@@ -30,6 +30,7 @@ class Ailment(Enum):
     APT_LISTS_LOCK = "the same for the lock of apt's package lists"
     OFFLINE = "no internet"
     HOSTNAME = "the name that it boots with"
+    BOOT_RACE = "the mount points that come from a second OS disk"
     SLOW_DISK = "how many bytes it copies in a second"
 
 

@@ -19,6 +19,7 @@ BUSES = ("scsi", "sata", "ide", "virtio")
 SYSTEM_PARTITIONS = {"1": 0, "14": 4 << 20, "15": 106 << 20, "16": 913 << 20}
 """Those of the cloud image with their sizes; the first has the rest of the disk."""
 SYSTEM_TYPES = {"1": "ext4", "14": "", "15": "vfat", "16": "ext4"}
+SYSTEM_LABELS = {"1": "cloudimg-rootfs", "14": "", "15": "UEFI", "16": "BOOT"}
 _USABLE = 0.923
 """The part of a disk that mkfs.ext4 leaves for files."""
 _LOST_AND_FOUND_BYTES = 24 << 10
@@ -114,6 +115,8 @@ class Devices:
     disks: dict[str, Plugged] = field(default_factory=dict)
     on_write: Callable[[Volume, int], None] = lambda _volume, _size_bytes: None
     """Called with the number of bytes that the guest has added to a disk."""
+    boot_files: Volume | None = None
+    """The disk that /boot is mounted from. Only lsblk shows it."""
     _shown: FileSystem = field(init=False)
 
     def __post_init__(self) -> None:

@@ -120,6 +120,7 @@ class Guests:
         machine.devices.on_write = lambda volume, size_bytes: filling.note_written(self.world, vm, volume, size_bytes)
         machine.devices.plug(self._plugged(vm))
         machine.devices.name_root(machine.disk)
+        machine.devices.boot_files = self._boot_volume(vm, "/boot")
         inside = Inside(machine, Agent(machine))
         self._inside[vm.vmid] = inside
         is_stuck_when_new = self._is_hit(self.stuck_when_new, vm) and not machine.disk.boots
@@ -358,10 +359,10 @@ class Guests:
     def _is_hit(self, names: set[str], vm: Vm) -> bool:
         return vm.name in names or ALL in names
 
-    def _boot_volume(self, vm: Vm) -> Volume | None:
-        """Choose the disk that boots: the first in the boot order, or another that also has an OS.
+    def _boot_volume(self, vm: Vm, mount_point: str = "/") -> Volume | None:
+        """Choose the disk for / or /boot: the first in the boot order, or another that also has an OS.
 
-        The kernel finds its root by a label that all OS disks share, so a real VM may use either.
+        Each is found by a label that all OS disks share, so a real VM may use either. The fault boot-race chooses.
         """
         first = drives.boot_disk(self.world, vm.config)
         if not first:
@@ -369,7 +370,10 @@ class Guests:
         plugged = {option: drive for option, drive in drives.of_config(self.world, vm.config) if drives.volume(drive)}
         others = (self._volume(vm, drive) for option, drive in plugged.items() if option != first)
         boots_from = self._volume(vm, plugged[first]) if first in plugged else None
-        return next(filter(self._system_on, others), boots_from) if self._system_on(boots_from) else boots_from
+        *_, from_other = [("/",), *self.ailments.of(vm.name, Ailment.BOOT_RACE)]
+        if self._system_on(boots_from) and isinstance(from_other, tuple) and mount_point in from_other:
+            return next(filter(self._system_on, others), boots_from)
+        return boots_from
 
     def _volume(self, vm: Vm, drive: Drive) -> Volume | None:
         """The disk in a drive, None for a CD."""

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from pvelab.guest.disks import SYSTEM_TYPES, DataDisk
+from pvelab.guest.disks import SYSTEM_LABELS, SYSTEM_TYPES, DataDisk
 from pvelab.network.machines import Misused, read_options
 
 if TYPE_CHECKING:
@@ -314,9 +314,30 @@ async def mkfs_ext4(guest: GuestMachine, process: Process) -> int:
     return 1
 
 
+def _list_block_devices(guest: GuestMachine) -> Iterator[tuple[str, ...]]:
+    """Yield NAME, PKNAME, SERIAL, FSTYPE, LABEL and MOUNTPOINTS of each disk and partition."""
+    for name, disk in sorted(guest.devices.disks.items()):
+        device, held = f"/dev/{name}", disk.held
+        points = [mount.point.replace(" ", r"\x20") for mount in guest.files.mounts if mount.files is held.files]
+        mounted = r"\x0a".join([*points, "/"] if held is guest.disk else points)
+        if isinstance(held, DataDisk) and held.files:
+            yield device, "", disk.shown_serial, "ext4", held.label, mounted
+        else:
+            yield device, "", disk.shown_serial, "", "", ""
+        places = {"1": mounted} | (
+            {"15": "/boot/efi", "16": "/boot"} if disk.volume is guest.devices.boot_files else {}
+        )
+        for number in disk.partitions:
+            yield f"{device}{number}", device, "", SYSTEM_TYPES[number], SYSTEM_LABELS[number], places.get(number, "")
+
+
 async def lsblk(guest: GuestMachine, process: Process) -> int:
-    """lsblk (-b -n -o SIZE | -rnpo NAME,FSTYPE) DEVICE; for all disks: -dnpo NAME,SERIAL or -rnpo NAME,UUID"""
+    """lsblk (-b -n -o SIZE | -rnpo NAME,FSTYPE) DEVICE; for all disks: -dnpo NAME,SERIAL, or -rnpo as below"""
     options, words = read_options(process, "bdnpro:")
+    if options == {"-r": "", "-n": "", "-p": "", "-o": "NAME,PKNAME,SERIAL,FSTYPE,LABEL,MOUNTPOINTS"} and not words:
+        for row in _list_block_devices(guest):
+            process.print(" ".join(row))
+        return 0
     if options == {"-r": "", "-n": "", "-p": "", "-o": "NAME,UUID"} and not words:
         for name, disk in sorted(guest.devices.disks.items()):
             process.print(f"/dev/{name} {disk.held.uuid if isinstance(disk.held, DataDisk) else ''}")
