@@ -35,12 +35,13 @@ class DiskIdentifier:
         """Return the old OS disks whose names are among the VM's unused disks, newest first."""
         return [old for old in self.record.old_systems if old.volume in self._unused_volumes]
 
-    def match(self, old: PreviousOs) -> Match:
-        """Return whether the volume with this name is the old OS disk."""
+    def match(self, old: PreviousOs, *, may_be_attached: bool = False) -> Match:
+        """Return whether the volume with this name is the old OS disk. By default, only an unused disk can be."""
         vm = self._vm
+        candidates = self._unused_volumes | {old.volume} if may_be_attached else self._unused_volumes
         rows = or_none(lambda: self._pve.list_vm_disks(vm.node, old.volume.partition(":")[0], vm.vmid))
         evidence = Evidence(
-            unused=None if rows is None else [row for row in rows if row.volume in self._unused_volumes],
+            unused=None if rows is None else [row for row in rows if row.volume in candidates],
             is_traced=self.is_traced(old),
             named_at=self._dated_history.named_at(self.record, old),
             was_copied=bool(self.record.migrated_at(old)),

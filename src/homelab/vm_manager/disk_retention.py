@@ -32,7 +32,7 @@ def mark_redundant(context: Context, vm: VmFacts, old: PreviousOs) -> None:
 def forget_reattached(context: Context, node: NodePlan, vm: VmFacts) -> Iterator[Outcome]:
     """Record that an old OS disk which the user has attached again may hold their data.
 
-    With KEEP_OLD_DISK_DAYS, it no longer counts as an old OS disk at all.
+    With KEEP_OLD_DISK_DAYS, it no longer counts as an old OS disk. Only its name is kept, since it may still boot.
     """
     may_expire = context.config.policy.keep_old_disk_days is not None
     reattached = _reattached_disks(vm.config)
@@ -44,9 +44,7 @@ def forget_reattached(context: Context, node: NodePlan, vm: VmFacts) -> Iterator
         reattached = _reattached_disks(identifier.vm.config)
         if reattached and may_expire:
             record = record.without_old_disks(reattached)
-        else:
-            record = record._replace(only_copies=record.only_copies | reattached)
-        vm_notes.save(context.pve, vm, record)
+        vm_notes.save(context.pve, vm, record._replace(only_copies=record.only_copies | reattached))
     except Interrupted:
         return
     except HomelabError as error:

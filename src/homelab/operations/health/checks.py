@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable
 from enum import IntEnum, auto
 from typing import NamedTuple
 
+from homelab.health_checker.attached_os import find_noted_os_disks, find_other_os_disks
 from homelab.health_checker.survey import Survey
 from homelab.model.health import HealthFinding, HealthKind
 
@@ -32,4 +33,7 @@ class Check(NamedTuple):
     """The check is skipped unless the cluster has responded."""
 
 
-CHECKS: tuple[Check, ...] = ()
+CHECKS: tuple[Check, ...] = (
+    Check((HealthKind.OLD_OS_DISK_ATTACHED,), Tier.ALL, find_noted_os_disks),
+    Check((HealthKind.OLD_OS_DISK_ATTACHED,), Tier.ASKED, find_other_os_disks, needs_k3s=True),
+)
