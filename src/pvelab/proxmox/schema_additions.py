@@ -34,6 +34,11 @@ _ACL_CHANGE = {
 }
 _REPLICATION = {"id": _TEXT, "target": _TEXT, "type": _TEXT, "schedule": _OPTIONAL_TEXT}
 _END_OF_REPLICATION = {"id": _TEXT, "keep": _OPTIONAL_FLAG, "force": _OPTIONAL_FLAG}
+_SCHEDULE = {
+    "schedule": {"type": "string", "maxLength": 128},
+    "starttime": {"type": "integer", "optional": 1},
+    "iterations": {"type": "integer", "minimum": 1, "maximum": 100, "optional": 1},
+}
 
 _BACKUP = {
     "node": {"type": "string", "format": "pve-node"},
@@ -63,6 +68,7 @@ BEYOND_SCHEMA: dict[str, dict[str, Any]] = {
     **_mapping_methods("pci"),
     **_mapping_methods("usb"),
     **_mapping_methods("dir"),
+    "/cluster/jobs/schedule-analyze": {"GET": _takes(_SCHEDULE)},
     "/nodes/{node}/capabilities/qemu/cpu": {"GET": _takes({"node": _TEXT})},
     "/nodes/{node}/hardware/pci": {
         "GET": {

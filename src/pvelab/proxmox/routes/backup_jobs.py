@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import secrets
+import time
+from itertools import islice
 from typing import Any
 
 from pvelab.proxmox.responses import bad_parameter, refused
 from pvelab.proxmox.routes.call import Call, route
-from pvelab.proxmox.rules import configs
+from pvelab.proxmox.rules import calendar_events, configs
 
 FLAGS = ("all", "enabled")
 
@@ -32,3 +34,15 @@ def add_job(call: Call) -> None:
     if name in call.world.backup_jobs:
         raise refused(f"Job '{name}' already exists")
     call.world.backup_jobs[name] = job
+
+
+@route("GET", "/cluster/jobs/schedule-analyze")
+def analyze_schedule(call: Call) -> list[dict[str, Any]]:
+    """Source: PVE/API2/Cluster/Jobs.pm."""
+    schedule = call.params["schedule"]
+    times = calendar_events.list_times(schedule, int(call.params.get("starttime", call.world.clock.now())))
+    count = int(call.params.get("iterations", 10))
+    try:
+        return [{"timestamp": at, "utc": time.asctime(time.gmtime(at))} for at in islice(times, count)]
+    except ValueError as error:
+        raise bad_parameter("schedule", f"pvelab does not implement the calendar event '{schedule}'") from error
