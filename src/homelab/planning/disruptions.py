@@ -1,0 +1,72 @@
+"""Describes planned actions as steps for the checkpoint, so that a plan and its run check the same step. Pure."""
+
+from homelab.model import Action, K3sNode, NodePlan, Verdict, VmConfig, VmFacts, VmStatus
+from homelab.model.settings import NodeConfig, Request
+from homelab.planning.data_disk import find_data_drive
+from homelab.planning.hazards import Disruption, Effect, Hazard
+from homelab.planning.option_rules import find_edits
+from homelab.state import vm_notes
+
+OFF = VmStatus("stopped", "stopped", "", 0, is_ha_managed=False, memory_bytes=0)
+RUNNING = OFF._replace(status="running", qmpstatus="running")
+
+
+def describe_action(node: NodePlan, request: Request) -> Disruption | None:
+    """Return what the planned action does to the VM, or None if it disrupts nothing."""
+    match node.action:
+        case Action.CREATE:
+            return describe_creation(node.config)
+        case Action.REPLACE if node.facts.is_incomplete:
+            return Disruption(Effect.DELETE, node.facts.found)
+        case Action.REPLACE | Action.UNDO if node.facts.past.rebuild is None:
+            return describe_os_swap(node, request)
+        case Action.START | Action.FINISH | Action.REPLACE | Action.UNDO:  # work that has begun was checked then
+            return None if node.facts.found.is_running else Disruption(Effect.START, node.facts.found)
+        case Action.MOVE_DATA:
+            return describe_data_move(node)
+        case Action.PATCH | Action.KEEP | Action.NOTHING:  # only the installed updates show whether a reboot follows
+            return None
+
+
+def describe_step(effect: Effect, node: NodePlan) -> Disruption:
+    """Return a step on the node's VM. A repair is never deferred, even after it has started the old OS once more."""
+    step = Disruption(effect, node.facts.found)
+    if node.facts.verdict is not Verdict.HEALTHY or node.facts.past.is_due:
+        step = step.accepting(Hazard.LAST_REPLICA, Hazard.STRANDED_POD)
+    return step.accepting(Hazard.CANNOT_START) if node.facts.is_hung else step
+
+
+def describe_creation(block: NodeConfig) -> Disruption:
+    """Return the first start of a new VM, to which VM_OPTIONS may give disks that exist already."""
+    blank = VmFacts(block.name, 0, OFF, VmConfig({"name": block.vm_name}))
+    return Disruption(Effect.START, blank, find_edits(block.options, blank.config), action=f"create VM {block.vm_name}")
+
+
+def describe_os_swap(node: NodePlan, request: Request) -> Disruption:
+    """Return a rebuild or an undo."""
+    vm = node.facts.found
+    drive = vm.config.system_drive
+    step = describe_step(Effect.SWAP_OS, node)
+    if node.action is Action.UNDO:
+        previous = vm_notes.read(vm.config).previous_system
+        values = {drive.key: previous.volume} if drive and previous else {}
+        return step._replace(values=values, action=f"roll back {vm.title}")
+    values = find_edits(node.config.options, vm.config)
+    if drive and not node.facts.moves_data:  # otherwise the old OS runs once more
+        values[drive.key] = ""
+    step = step._replace(values=values)
+    return step.accepting(Hazard.CANNOT_START) if request.for_vm(node.config.number).force else step
+
+
+def describe_data_move(node: NodePlan) -> Disruption:
+    """Return the move to a data disk, which takes a restart if the disk cannot be plugged in."""
+    config = node.facts.found.config
+    if config.takes_disks_while_running or find_data_drive(config):
+        return describe_step(Effect.STOP_PODS, node)._replace(drains=False)
+    return describe_step(Effect.RESTART, node)
+
+
+def describe_upgrade(member: K3sNode) -> Disruption:
+    """Return the upgrade of a k3s node. It need not be a VM, and only its name and UUID matter."""
+    machine = VmFacts("", 0, RUNNING, VmConfig({"name": member.name, "smbios1": f"uuid={member.system_uuid}"}))
+    return Disruption(Effect.STOP_PODS, machine, action=f"upgrade k3s on {member.name}")

@@ -1,0 +1,167 @@
+"""What each hazard means for each way of disrupting a VM. Pure. health_checker/checkpoint.py applies this table."""
+
+from collections.abc import Mapping
+from enum import Enum, auto
+from typing import NamedTuple
+
+from homelab.model import VmFacts
+from homelab.model.proxmox import EMPTY_MAPPING
+
+
+class Effect(Enum):
+    """What a step does to a VM, whichever command it belongs to. The value is the verb for messages."""
+
+    START = "start"
+    """A VM that is off is started, perhaps with a new OS."""
+    RESET = "reset"
+    """A hung VM is forced off and started."""
+    STOP_PODS = "stop k3s in"
+    """k3s and its pods stop, and the VM keeps running."""
+    REBOOT = "reboot"
+    """The OS reboots inside the same QEMU process."""
+    RESTART = "restart"
+    SWAP_OS = "rebuild"
+    STOP = "stop"
+    DELETE = "delete"
+
+
+class Hazard(Enum):
+    """A condition under which a step does more harm than the user expects."""
+
+    OWN_VM = auto()
+    ETCD_QUORUM = auto()
+    CANNOT_START = auto()
+    SHARED_DISK = auto()
+    LAST_REPLICA = auto()
+    STRANDED_POD = auto()
+    PENDING_CHANGES = auto()
+
+
+class Response(Enum):
+    """What happens to a step that meets a hazard."""
+
+    REFUSE = auto()
+    DEFER = auto()
+    """A scheduled run skips the VM, and any other run warns."""
+    WARN = auto()
+
+
+class Exempt(NamedTuple):
+    """A decision not to look for a hazard."""
+
+    reason: str
+
+
+class Evidence(NamedTuple):
+    """Shows that a hazard is present. `why` is a clause in which "it" is the VM."""
+
+    why: str
+    cure: str = ""
+
+
+class Disruption(NamedTuple):
+    """One step on one VM."""
+
+    effect: Effect
+    vm: VmFacts
+    values: Mapping[str, str] = EMPTY_MAPPING
+    """The Proxmox values that the step writes. An empty one means that the VM loses what it has there."""
+    accepted: frozenset[Hazard] = frozenset()
+    """The hazards that only cause a warning, because the user has accepted them or they will have passed by then."""
+    action: str = ""
+    """What a refusal says that homelab cannot do. By default, that is the effect's verb and the VM's title."""
+    drains: bool = True
+    keeps_added_disks: bool = False
+
+    def accepting(self, *hazards: Hazard) -> "Disruption":
+        return self._replace(accepted=self.accepted.union(hazards))
+
+
+REFUSE, DEFER, WARN = Response.REFUSE, Response.DEFER, Response.WARN
+IS_DOWN = Exempt("the VM is already down, so the step can only help")
+STAYS_ON = Exempt("Proxmox neither stops the VM nor changes its hardware")
+IS_DELETED = Exempt("the VM never starts again")
+
+POLICY: Mapping[Hazard, Mapping[Effect, Response | Exempt]] = {
+    Hazard.OWN_VM: {
+        Effect.START: IS_DOWN,
+        Effect.RESET: IS_DOWN,
+        Effect.STOP_PODS: STAYS_ON,
+        Effect.REBOOT: REFUSE,
+        Effect.RESTART: REFUSE,
+        Effect.SWAP_OS: REFUSE,
+        Effect.STOP: WARN,  # the script of a UPS may run there
+        Effect.DELETE: REFUSE,
+    },
+    Hazard.ETCD_QUORUM: {
+        Effect.START: IS_DOWN,
+        Effect.RESET: IS_DOWN,
+        Effect.STOP_PODS: REFUSE,
+        Effect.REBOOT: REFUSE,
+        Effect.RESTART: REFUSE,
+        Effect.SWAP_OS: REFUSE,
+        Effect.STOP: Exempt("`stop` asks, for all of its VMs together"),
+        Effect.DELETE: Exempt("the guards judge the smaller cluster that remains"),
+    },
+    Hazard.CANNOT_START: {
+        Effect.START: IS_DOWN,
+        Effect.RESET: IS_DOWN,
+        Effect.STOP_PODS: STAYS_ON,
+        Effect.REBOOT: STAYS_ON,
+        Effect.RESTART: REFUSE,
+        Effect.SWAP_OS: REFUSE,
+        Effect.STOP: WARN,
+        Effect.DELETE: IS_DELETED,
+    },
+    Hazard.SHARED_DISK: {
+        Effect.START: REFUSE,
+        Effect.RESET: Exempt("the VM has its disks open already"),
+        Effect.STOP_PODS: STAYS_ON,
+        Effect.REBOOT: STAYS_ON,
+        Effect.RESTART: REFUSE,
+        Effect.SWAP_OS: REFUSE,
+        Effect.STOP: Exempt("the VM only releases its disks"),
+        Effect.DELETE: REFUSE,
+    },
+    Hazard.LAST_REPLICA: {
+        Effect.START: IS_DOWN,
+        Effect.RESET: IS_DOWN,
+        Effect.STOP_PODS: DEFER,
+        Effect.REBOOT: DEFER,
+        Effect.RESTART: DEFER,
+        Effect.SWAP_OS: DEFER,
+        Effect.STOP: Exempt("`stop` names the volumes, for all of its VMs together"),
+        Effect.DELETE: WARN,
+    },
+    Hazard.STRANDED_POD: {
+        Effect.START: IS_DOWN,
+        Effect.RESET: IS_DOWN,
+        Effect.STOP_PODS: DEFER,
+        Effect.REBOOT: DEFER,
+        Effect.RESTART: DEFER,
+        Effect.SWAP_OS: DEFER,
+        Effect.STOP: WARN,
+        Effect.DELETE: Exempt("the guards against data loss name its volumes"),
+    },
+    Hazard.PENDING_CHANGES: {
+        Effect.START: IS_DOWN,
+        Effect.RESET: IS_DOWN,
+        Effect.STOP_PODS: STAYS_ON,
+        Effect.REBOOT: STAYS_ON,
+        Effect.RESTART: WARN,
+        Effect.SWAP_OS: WARN,
+        Effect.STOP: WARN,
+        Effect.DELETE: IS_DELETED,
+    },
+}
+
+
+def choose_response(hazard: Hazard, step: Disruption, *, is_unattended: bool) -> Response | None:
+    """Return what the hazard would mean for this step in this run, or None if there is no need to look for it."""
+    is_start = step.vm.status.status == "stopped" and step.effect not in (Effect.STOP, Effect.DELETE)
+    response = POLICY[hazard][Effect.START if is_start else step.effect]
+    if isinstance(response, Exempt):
+        return None
+    if hazard in step.accepted or (response is DEFER and not is_unattended):
+        return WARN
+    return response
