@@ -1,8 +1,11 @@
 """K3S_TAINTS_n: sets taints through the Kubernetes API. A taint that is removed from `.env` stays on the node."""
 
 from collections.abc import Collection, Iterator
+from functools import partial
 
 from homelab.changes.setting import Setting
+from homelab.errors import or_none
+from homelab.k3s_manager.cluster.tolerations import describe_repelled_pods
 from homelab.model import NodePlan, Plan
 from homelab.model.change import Approval, Change
 from homelab.model.plan import VmChange
@@ -49,6 +52,13 @@ class Taints(Setting):
 
     def list_for_new_node(self, vm: NodePlan, _role: Role) -> list[Change]:
         return [Change(vm.config.key(KEY), "taint", "", taint) for taint in vm.config.taints]
+
+    def check(self, plan: Plan) -> Iterator[VmChange]:
+        for vm, change in plan.changes:
+            name = vm.config.vm_name
+            taints = [change.new] if change.is_applicable else []
+            pods = or_none(partial(describe_repelled_pods, self.k3s.servers, plan.k3s, name, taints)) or ()
+            yield vm, change._replace(notes=(*change.notes, *(f"{name}: {clause}." for clause in pods)))
 
     def apply(self, plan: Plan) -> None:
         for vm in plan.changed_vms:

@@ -1,16 +1,19 @@
 """Applies all changes that need a VM to be off in one restart, whichever settings they belong to."""
 
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from homelab.context import Context
-from homelab.errors import HomelabError, Interrupted
+from homelab.errors import Blocked, HomelabError, Interrupted
 from homelab.guest import connectivity
 from homelab.guest.cloud_init import keep_os_settings
+from homelab.health_checker.checkpoint import Checkpoint
 from homelab.k3s_manager import K3sManager
 from homelab.model import NodePlan, Plan, Verdict, VmConfig, VmFacts, parse_property_string
 from homelab.model.change import Change
 from homelab.model.plan import VmChange
+from homelab.planning.downtime import find_lasting_outage, is_server, is_server_repair
+from homelab.planning.hazards import Hazard
 from homelab.planning.values import format_properties
 from homelab.report.change_messages import summarize
 from homelab.vm_manager.applied import record_applied
@@ -38,34 +41,23 @@ def _merge_properties(*texts: str) -> str:
     return format_properties(kept | {name: value for name, value in second.items() if base.get(name) != value})
 
 
-def list_side_effects(vm: VmFacts, current: VmConfig, upcoming: VmConfig, values: Mapping[str, str]) -> Iterator[str]:
-    """Yield a sentence for whatever else the restart does."""
-    pending = [
-        f"{key} {current.values.get(key, 'unset')} -> {upcoming.values.get(key, 'unset')}"
-        for key in sorted({*current.values, *upcoming.values} - values.keys())
-        if current.values.get(key) != upcoming.values.get(key)
-    ]
-    if pending:
-        yield f"The restart of {vm.config.name} also applies its pending changes in Proxmox: {'; '.join(pending)}."
-    yield from list_snippet_warnings(vm)
-
-
 class VmRestarts:
     """Checks and carries out the restarts for the changes that have a `VmEdit`."""
 
     def __init__(self, context: Context, k3s: K3sManager) -> None:
         self._context = context
         self._k3s = k3s
+        self._checkpoint = Checkpoint(context, k3s)
 
     def check(self, plan: Plan) -> Iterator[VmChange]:
-        """Yield all changes of the plan, with the side effects of each restart or the reason why it is refused."""
+        """Yield all changes of the plan, with the reason if a VM could not start with them."""
         preflight = RestartPreflight(self._context)
         checked = {}
         for vm in _order(plan):
             edits = [change for change in vm.applicable_changes if change.vm_edit]
             checked[vm.label] = iter(self._check_vm(preflight, vm, edits) if edits else ())
         for vm, change in plan.changes:
-            yield vm, next(checked[vm.label]) if change.is_applicable and change.vm_edit else change
+            yield vm, next(checked[vm.label]) if _takes_restart(change) else change
 
     def _check_vm(self, preflight: RestartPreflight, vm: NodePlan, changes: Sequence[Change]) -> list[Change]:
         found = vm.facts.found
@@ -78,13 +70,39 @@ class VmRestarts:
             raise
         except HomelabError as error:
             return [change.refused(error.problem) for change in changes]
-        notes = tuple(list_side_effects(found, current, upcoming, values))
-        return [change._replace(notes=tuple(dict.fromkeys((*change.notes, *notes)))) for change in changes]
+        return list(changes)
 
-    def read_side_effects(self, vm: NodePlan) -> Iterator[str]:
-        """Return what a restart does to a VM that has no changes. Raises HomelabError."""
-        found = vm.facts.found
-        return list_side_effects(found, *self._context.pve.current_and_pending_config(found.node, found.vmid), {})
+    def review(self, plan: Plan) -> Plan:
+        """Return the plan with the warnings of each restart. An unsafe one is refused, and the others still happen."""
+        notes = {}
+        refusals = {}
+        restarts = [self.describe(vm) for vm in _order(plan.select(_takes_restart))]
+        for restart in restarts:
+            try:
+                notes[restart.node.label] = self.preview(restart, plan, restarts)
+            except Blocked as error:
+                refusals[restart.node.label] = error.problem
+
+        def revise(vm: NodePlan, change: Change) -> Change:
+            if not _takes_restart(change):
+                return change
+            if vm.label in refusals:
+                return change.refused(refusals[vm.label])
+            return change._replace(notes=(*change.notes, *notes[vm.label]))
+
+        return plan.with_changes((vm, revise(vm, change)) for vm, change in plan.changes)
+
+    def preview(self, restart: Restart, plan: Plan, restarts: Sequence[Restart]) -> list[str]:
+        """Return the warnings for one of the plan's `restarts`. Raise Blocked if it would be refused or never begin."""
+        step = restart.describe()
+        unhealthy = [other.node.facts for other in restarts if other.node.facts.verdict is not Verdict.HEALTHY]
+        restarts_sick_server = any(is_server(facts, plan.k3s) for facts in unhealthy)
+        if restarts_sick_server or any(is_server_repair(vm, plan.k3s) for vm in plan.nodes):
+            step = step.accepting(Hazard.ETCD_QUORUM)
+        warnings = self._checkpoint.preview(step)
+        if not restart.skips_gate and (outage := find_lasting_outage(plan)):
+            raise Blocked(f"cannot restart {step.vm.title} while {outage.what}", outage.why, outage.cure)
+        return [*warnings, *list_snippet_warnings(step.vm)]
 
     def apply(self, plan: Plan) -> None:
         """Restart each VM that has changes, one at a time, and report the outcomes."""
@@ -106,6 +124,10 @@ class VmRestarts:
             return restart
         guard = NetworkGuard(self._context, self._k3s, vm)
         return restart._replace(prepare=guard.prepare, verify=guard.verify)
+
+
+def _takes_restart(change: Change) -> bool:
+    return change.is_applicable and change.vm_edit is not None
 
 
 def _order(plan: Plan) -> list[NodePlan]:

@@ -289,6 +289,12 @@ class VmConfig(NamedTuple):
         return tuple(drive for drive in self.drives if drive.key.startswith("unused"))
 
     @property
+    def needed_storages(self) -> set[str]:
+        """The storages without which the VM does not start."""
+        volumes = (drive.volume for drive in self.drives if drive not in self.unused_drives)
+        return {volume.partition(":")[0] for volume in volumes if ":" in volume and not volume.startswith("/")}
+
+    @property
     def macs(self) -> Mapping[str, str]:
         """MAC address (upper case) by NIC key, e.g. {"net0": "BC:24:11:00:00:01"}."""
         macs = {}

@@ -6,6 +6,7 @@ from homelab.context import Context
 from homelab.context.vm_inventory import VmInventory, read_inventory
 from homelab.errors import ExitCode, HomelabError, NodeFailed, join_hints, run_hint
 from homelab.health_checker import dead_hosts
+from homelab.health_checker.down_nodes import mark_down_nodes
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.roles import to_former_node
 from homelab.model import K3sFacts, K3sNode, VmConfig, VmFacts
@@ -17,7 +18,7 @@ from homelab.planning import guards
 from homelab.runtime.invocation import command
 from homelab.state.journal import record_predecessor
 from homelab.vm_manager import lost_vms
-from homelab.vm_manager.decommission import DeletionImpact, end_vm_records, mark_down_nodes, read_deletion_impact
+from homelab.vm_manager.decommission import DeletionImpact, end_vm_records, read_deletion_impact
 from homelab.vm_manager.delete import refuse_if_guarded
 from homelab.vm_manager.resumption import settle_unfinished
 
@@ -50,6 +51,9 @@ def delete(context: Context, request: DeletionRequest, *, is_confirmed: bool) ->
     impact = _check(context, k3s, vm, inventory)
     for line in _describe_loss(context, vm, impact, inventory):
         report.say(line)
+    if context.is_dry_run:
+        report.say(f"Would give up {vm.config.name}. {runner.NOTHING_CHANGED}")
+        return ExitCode.OK
 
     def remove() -> None:
         current = impact if is_confirmed else _check(context, k3s, vm, inventory)  # the host may be back by now

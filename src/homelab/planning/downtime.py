@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterable, Sequence
 
 from homelab.errors import Problem, run_hint
-from homelab.model import TAG_SERVER, Facts, K3sFacts, NodeFacts, Verdict
+from homelab.model import TAG_SERVER, Facts, K3sFacts, NodeFacts, NodePlan, Plan, Verdict
 from homelab.runtime.durations import format_rough_duration
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
@@ -44,6 +44,22 @@ def _with_reason(node: NodeFacts, needed_hosts: Collection[str]) -> NodeFacts:
 
 def is_server(node: NodeFacts, k3s: K3sFacts) -> bool:
     return node.vm is not None and k3s.role_tag(node.vm) == TAG_SERVER
+
+
+def is_server_repair(node: NodePlan, k3s: K3sFacts) -> bool:
+    """Return whether the plan brings back a server that does not work now."""
+    return node.is_write and node.facts.verdict is not Verdict.HEALTHY and is_server(node.facts, k3s)
+
+
+def find_lasting_outage(plan: Plan) -> Problem | None:
+    """Return why it would be futile to wait for a healthy cluster: a k3s node is off, and the plan leaves it off."""
+    repaired = {node.label for node in plan.nodes if node.is_write}
+    off = [node for node in plan.all_facts if node.is_off or node.verdict is Verdict.UNREACHABLE]
+    not_ready = {member.name for member in plan.k3s.nodes if not member.is_ready}
+    missing = [node for node in off if node.config.vm_name in not_ready and node.label not in repaired]
+    if not missing:
+        return None
+    return Problem("the cluster is not healthy", f"these nodes are off: {_join_names(missing)}", start_hint(missing))
 
 
 def is_k3s_down_without(off: Sequence[NodeFacts], facts: Facts) -> bool:

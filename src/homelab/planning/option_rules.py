@@ -21,11 +21,13 @@ from homelab.model import (
 from homelab.model.settings import GuestConfig, NodeConfig, VmOption
 from homelab.model.vm_schema import SCHEMAS, TEXT, family_of, format_value, parse_value
 from homelab.planning import data_disk
+from homelab.planning.guards import CSI_VOLUME
 from homelab.planning.values import format_gib, get_size_bytes
 from homelab.planning.vm_spec import build_vm_parameters, static_address
 
 WITHOUT_RESTART = frozenset({"tags", "onboot", "startup", "protection"})
 """The options that only Proxmox reads, so that they take effect while the VM runs."""
+NEVER_PENDING = re.compile(r"unused\d+|description|tags|lock|cipassword")
 NEW_DISK = re.compile(r"(?P<storage>[^:]+):(?P<gib>[0-9.]+)")
 """A volume such as tank:300, for which Proxmox allocates a disk."""
 CLOUD_INIT_VOLUME = re.compile(r"(?P<storage>[^:]+):(?:\d+/)?vm-\d+-cloudinit(?:\.\w+)?")
@@ -98,6 +100,15 @@ def _to_comparable(name: str, key: str, value: str) -> object:
 
 def with_edits(vm: VmConfig, edits: Mapping[str, str]) -> VmConfig:
     return VmConfig({name: value for name, value in {**vm.values, **edits}.items() if value})
+
+
+def list_pending_values(current: VmConfig, upcoming: VmConfig) -> dict[str, str]:
+    """Return the values that Proxmox applies once the VM is off. An empty one deletes the setting."""
+    return {
+        key: upcoming.values.get(key, "")
+        for key in sorted({*current.values, *upcoming.values})
+        if current.values.get(key) != upcoming.values.get(key) and not NEVER_PENDING.fullmatch(key)
+    }
 
 
 def changes_lease(edits: Mapping[str, str], vm: VmConfig) -> bool:
@@ -214,6 +225,10 @@ def _find_host_address(name: str, text: str) -> str:
 def find_conflicts(block: NodeConfig, vmid: int, vm: VmConfig, edits: Mapping[str, str]) -> Iterator[Problem]:
     """Yield the edits that Proxmox would reject, that would keep the VM from starting, or that endanger a disk."""
     yield from find_foreign_devices(block, vm, block.home)
+    for name in filter(DRIVE_KEY.fullmatch, edits):
+        if CSI_VOLUME.search(vm.volume(name)):
+            why = f"{name} holds a pod's volume from Proxmox's CSI plugin, which takes the first free slots"
+            yield refuse(block, name, why, "Declare the disk in a later slot, such as scsi15.")
     after = with_edits(vm, edits)
     for name in filter(edits.get, edits):
         properties = parse_value(name, edits[name])

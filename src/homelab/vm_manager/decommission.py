@@ -7,6 +7,7 @@ from typing import NamedTuple
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, NotThere, StillMember, join_hints, run_hint
 from homelab.health_checker.checker import find_live_copy, wait_for_node_status
+from homelab.health_checker.down_nodes import mark_down_nodes, read_server_vms
 from homelab.k3s_manager import K3sManager
 from homelab.model import DeletionRisks, Guard, K3sFacts, VmConfig, VmFacts, VmRow
 from homelab.planning import guards
@@ -43,7 +44,7 @@ def read_deletion_impact(
     risks = k3s.risks.assess_deletion(vm, cluster)
     adjusted = cluster
     if any(node.is_server and node.system_uuid == vm.config.uuid for node in cluster.nodes):
-        adjusted = mark_down_nodes(context, cluster, _vms_of_servers(context, cluster, known))
+        adjusted = mark_down_nodes(context, cluster, read_server_vms(context, cluster, known))
     blockers = guards.loss_guards(vm, adjusted, risks)
     if copy := find_live_copy(vm, cluster):
         cure = run_hint(f"To delete only this VM and all its disks, run on {vm.node}:", f"qm destroy {vm.vmid}")
@@ -82,42 +83,6 @@ def _twin_guard(vm: VmFacts, twin: VmRow) -> Guard:
     )
     why = f"VM {twin.vmid} on {twin.node} has the same UUID, so the k3s node may belong to that VM"
     return Guard(why, cure, is_absolute=True)
-
-
-def mark_down_nodes(context: Context, cluster: K3sFacts, vms: Sequence[VmFacts]) -> K3sFacts:
-    """Return the cluster with a Node marked not Ready if its VM or host is down. Raises HomelabError.
-
-    k3s takes a minute to notice that. `vms` have just been read. Other VMs are matched by name in the Proxmox VM list,
-    which is a few seconds old. A running VM may have a stopped copy, which does not count.
-    """
-    down_hosts = {member.name for member in context.pve.members() if not member.is_online} | context.unreached.keys()
-    fresh_vmids = {vm.vmid for vm in vms}
-    rows = [row for row in context.pve.cluster_vms() if not row.is_container and row.vmid not in fresh_vmids]
-    running = [vm.config for vm in vms if vm.is_running and vm.node not in down_hosts]
-    stopped = {vm.config.uuid for vm in vms}
-    stopped |= {row.name.lower() for row in rows if row.node in down_hosts or not row.is_running}
-    stopped.discard("")
-    for config in running:
-        stopped -= {config.uuid, config.name.lower()}
-    nodes = (
-        node._replace(is_ready=False) if {node.system_uuid, node.name} & stopped else node for node in cluster.nodes
-    )
-    return cluster._replace(nodes=tuple(nodes))
-
-
-def _vms_of_servers(context: Context, cluster: K3sFacts, known: Sequence[VmFacts]) -> list[VmFacts]:
-    """Return the server VMs that can be read now. The Proxmox VM list covers those whose host has just failed."""
-    pve = context.pve
-    vms = []
-    servers = {node.system_uuid: node.name for node in cluster.nodes if node.is_server}
-    vmids = {vm.vmid for vm in known if vm.config.uuid in servers}
-    for row in pve.cluster_vms():
-        if not row.is_container and (row.name.lower() in servers.values() or row.vmid in vmids):
-            with suppress(HomelabError):
-                status = pve.vm_status(row.node, row.vmid)
-                config = pve.vm_config(row.node, row.vmid)
-                vms.append(VmFacts(row.node, row.vmid, status, config))
-    return vms
 
 
 def decommission_vm(

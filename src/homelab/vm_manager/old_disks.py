@@ -4,12 +4,12 @@ from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
 from homelab.context import Context
+from homelab.health_checker.disk_users import find_disk_users
 from homelab.health_checker.old_disks import DiskIdentifier
 from homelab.model import PreviousOs, VmFacts
 from homelab.planning.disk_identity import Match
 from homelab.planning.disk_retention import find_redundant_systems
 from homelab.state import vm_notes
-from homelab.vm_manager.delete import find_disk_users
 
 
 class OldDisk(NamedTuple):
@@ -33,10 +33,8 @@ def assess(context: Context, identifier: DiskIdentifier) -> list[OldDisk]:
     systems = identifier.list_unused()
     if not systems:
         return []
-    local = {storage.name for storage in context.pve.storages(vm.node) if not storage.is_shared}
-    are_local = all(old.volume.partition(":")[0] in local for old in systems)
-    users = find_disk_users(context.pve, vm.config, vm.vmid, local_to=vm.node if are_local else "")
-    obstacles = {volume: f"{user} uses it" for volume, user in users.items()}
+    users = find_disk_users(context.pve, vm, [old.volume for old in systems])
+    obstacles = {user.volume: f"{user.title} uses it" for user in users}
     for snapshot, volumes in context.pve.snapshot_volumes(vm.node, vm.vmid).items():
         obstacles |= dict.fromkeys(volumes, f"the snapshot {snapshot} contains it")
     redundant = find_redundant_systems(vm.config)

@@ -1,7 +1,7 @@
 """Restarts VMs one at a time, changes their Proxmox settings while they are off, and rolls back what does not work."""
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import NamedTuple
 
@@ -18,14 +18,16 @@ from homelab.errors import (
     or_none,
     run_hint,
 )
+from homelab.health_checker.checkpoint import Checkpoint
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster import disruption
 from homelab.k3s_manager.cluster.rolling import RollingStep, run_rolling
-from homelab.k3s_manager.membership.leave import check_quorum_during_restart
-from homelab.model import NodePlan, Outcome, Status, VmFacts
+from homelab.model import DRIVE_KEY, NodePlan, Outcome, Status, VmFacts
 from homelab.model.downtime import Downtime
 from homelab.model.proxmox import EMPTY_MAPPING
 from homelab.planning.data_disk import CPU_MANAGER_STATE
+from homelab.planning.disruptions import describe_step
+from homelab.planning.hazards import Disruption, Effect, Hazard
 from homelab.runtime.invocation import command
 from homelab.vm_manager import vm_values
 from homelab.vm_manager.downtime import VmDowntime, require_control
@@ -48,7 +50,13 @@ class Restart(NamedTuple):
     is_hung: bool = False
     """The VM responds to nothing, so there is no health gate, drain or login."""
     skips_gate: bool = False
-    """The restart does not wait for a healthy cluster."""
+    """The restart does not wait for a healthy cluster, because it is a repair or the user accepts an outage."""
+
+    def describe(self, effect: Effect = Effect.RESTART) -> Disruption:
+        """Return the restart as a step for the checkpoint."""
+        is_reset = self.is_hung or (self.node.facts.is_hung and not self.values)
+        step = describe_step(Effect.RESET if is_reset else effect, self.node)._replace(values=self.values)
+        return step.accepting(Hazard.ETCD_QUORUM) if self.skips_gate else step
 
 
 class VmRestarter:
@@ -59,6 +67,7 @@ class VmRestarter:
         self._pve = context.pve
         self._report = context.report
         self._k3s = k3s
+        self._checkpoint = Checkpoint(context, k3s)
 
     def restart_all(self, restarts: Sequence[Restart]) -> list[Restart]:
         """Restart each VM once the cluster is healthy, until one fails. Report all, and return those that succeeded."""
@@ -102,12 +111,15 @@ class VmRestarter:
             require_control(steps.vm, "restart")
             if steps.record and steps.record.previous:
                 self.settle(steps)
+            self._check(restart, steps.vm, Effect.RESTART)
             if restart.prepare:
                 restart.prepare(steps.vm)
             downtime = self._describe(restart, steps.vm)
-            try:
-                self._take_out_of_service(restart, steps, downtime)
+            with _cancelled_on_error(steps):
+                self._take_out_of_service(restart, steps, downtime, Effect.RESTART)
                 steps.shut_down(logs_in=not restart.is_hung, stale_files=_list_stale_files(downtime))
+                _require_same_disks_while_off(restart, steps)
+            try:
                 self._bring_up(restart, steps, downtime)
             except Interrupted:
                 raise
@@ -129,11 +141,11 @@ class VmRestarter:
             if steps.record and steps.record.previous:
                 self.settle(steps)
             member = steps.member
-            if member and steps.can_drain():
-                check_quorum_during_restart(member, self._k3s.last_facts.nodes)
+            effect = Effect.REBOOT if from_inside else Effect.RESTART
             with self._k3s.changes.one_at_a_time() if member and member.is_etcd else nullcontext():
-                try:
-                    self._take_out_of_service(Restart(node), steps, Downtime(self._context.clock.now()))
+                self._check(Restart(node), steps.vm, effect)
+                with _cancelled_on_error(steps):
+                    self._take_out_of_service(Restart(node), steps, Downtime(self._context.clock.now()), effect)
                     if from_inside:
                         steps.reboot()
                     else:
@@ -141,11 +153,6 @@ class VmRestarter:
                         steps.power_on()
                     if member and member.is_ready:  # otherwise the work may be its repair
                         steps.wait_until_back()
-                except Interrupted:
-                    raise
-                except HomelabError:
-                    steps.cancel()
-                    raise
             steps.end()
         return steps.vm
 
@@ -173,8 +180,7 @@ class VmRestarter:
                 return
             self._warn_of_lost_changes(steps.vm, downtime)
         else:
-            if steps.member and steps.member.is_ready:
-                check_quorum_during_restart(steps.member, self._k3s.servers.nodes())
+            self._checkpoint.require(Disruption(Effect.RESTART, steps.vm), [Hazard.ETCD_QUORUM])
             self._roll_back(steps, downtime)
         steps.reload()
         what = f"{steps.node.vm_name} has its previous settings again"
@@ -193,15 +199,19 @@ class VmRestarter:
         current, upcoming = self._pve.current_and_pending_config(vm.node, vm.vmid)
         return vm_values.with_previous_values(downtime, restart.values, current, upcoming)
 
-    def _take_out_of_service(self, restart: Restart, steps: VmDowntime, downtime: Downtime) -> None:
+    def _check(self, restart: Restart, vm: VmFacts, effect: Effect) -> None:
+        """Raise NodeFailed unless the VM, as it was just read, may go down and get the values."""
+        vm_values.require_same_disks(restart.node.facts.found, vm, restart.values)
+        self._checkpoint.require(restart.describe(effect)._replace(vm=vm))
+
+    def _take_out_of_service(self, restart: Restart, steps: VmDowntime, downtime: Downtime, effect: Effect) -> None:
         drains = not restart.is_hung and steps.can_drain()
         if not restart.is_hung:
             steps.prepare_cloud_init()
         steps.begin(downtime, drains=drains)
         if drains:
             steps.drain()
-        if drains and steps.member and not restart.skips_gate:  # another server may have failed during the drain
-            check_quorum_during_restart(steps.member, self._k3s.servers.nodes())
+            self._check(restart, steps.reload(), effect)
 
     def _bring_up(self, restart: Restart, steps: VmDowntime, downtime: Downtime) -> None:
         is_written = False
@@ -257,6 +267,32 @@ class VmRestarter:
         if not downtime.previous:
             return False
         return bool(vm_values.list_rollback_values(downtime, self._pve.vm_config(vm.node, vm.vmid, is_current=True)))
+
+
+@contextmanager
+def _cancelled_on_error(steps: VmDowntime) -> Iterator[None]:
+    """Return the VM to service if the block fails. After Ctrl-C, that is left to the next run."""
+    try:
+        yield
+    except Interrupted:
+        raise
+    except HomelabError:
+        steps.cancel()
+        raise
+
+
+def _require_same_disks_while_off(restart: Restart, steps: VmDowntime) -> None:
+    """If a slot has changed during the shutdown, start the VM as it is and raise InUse."""
+    if not any(map(DRIVE_KEY.fullmatch, restart.values)):
+        return
+    try:
+        vm_values.require_same_disks(restart.node.facts.found, steps.reload(), restart.values)
+    except Interrupted:
+        raise
+    except HomelabError:
+        steps.power_on()
+        steps.wait_until_back()
+        raise
 
 
 def _comes_back(steps: VmDowntime) -> bool:

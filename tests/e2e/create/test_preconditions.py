@@ -119,9 +119,9 @@ def edited(lab: Lab) -> None:
     ("change", "said", "cure"),
     [
         (started_by_a_person, "it has changed since it was checked (it is now running)", "Try again."),
-        (edited, "it has changed since it was checked (it is now stopped)", "Try again."),
+        (edited, "it has changed since it was checked (these settings differ: onboot)", "Try again."),
         (backed_up, "a Proxmox task is running on it (vzdump)", "--source active"),
-        (given_a_disk, "it has changed since it was checked (it is now stopped)", "Try again."),
+        (given_a_disk, "it has changed since it was checked (these settings differ: scsi1)", "Try again."),
         (moved_away, "where the VM is now", "on each Proxmox node:\n    qm list"),
     ],
 )

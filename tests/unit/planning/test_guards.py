@@ -195,13 +195,6 @@ def test_forced_rebuild_does_not_override_cluster_guards() -> None:
     ]
 
 
-def test_vm_on_which_homelab_runs_is_neither_deleted_nor_rebuilt_even_when_forced() -> None:
-    here = Attachments(runs_homelab=True)
-
-    for found in (proxmox_guards(vm(), NAME, here), rebuild_guards(vm(), NAME, here, is_named=True)):
-        assert [guard.sentence for guard in respected_by_force_replace(found)] == ["homelab itself is running on it"]
-
-
 def test_user_additions_block_a_rebuild_unless_it_is_requested() -> None:
     """Proxmox gives a new data disk the name of an old OS disk that was deleted."""
     deleted = "homelab: old system disk tank:vm-107-disk-1 (32G), replaced 2026-12-23T04:26:40Z"

@@ -21,10 +21,13 @@ def add_arguments(parser: CommandParser) -> None:
         metavar="NAME",
         help="create the disk on this storage (default: the storage for the VM's disks)",
     )
+    parser.add_argument("--dry-run", action="store_true", help="make the checks and show the plan, but change nothing")
     add_connection_options(parser)
 
 
 def run(args: argparse.Namespace, app: App) -> int:
     """Run the workflow for this VM alone, moving its k3s data to a new disk."""
-    with app.open_context(RequestByName(moved=(args.name,), data_storage=args.storage)) as context:
+    with app.open_context(
+        RequestByName(moved=(args.name,), data_storage=args.storage), is_dry_run=args.dry_run
+    ) as context:
         return move_to_data_disk(context)

@@ -48,6 +48,7 @@ def add_arguments(parser: CommandParser) -> None:
         action="store_true",
         help="its Proxmox node is dead for good: remove the VM from k3s and give it up",
     )
+    parser.add_argument("--dry-run", action="store_true", help="make the checks and show the plan, but change nothing")
     add_connection_options(parser)
     parser.parse_argv = parser.parse_intermixed_args
 
@@ -57,8 +58,9 @@ def run(args: argparse.Namespace, app: App) -> int:
     # The VM to delete needs no block in .env, so its name or VMID is not resolved like the other names.
     own_name = args.vm or args.name
     names = tuple(name for name in args.allow_data_loss if name != own_name)
-    with app.open_context(RequestByName(data_loss=names)) as context:
-        host, vmid, name = _select_vm(context, args, will_prompt=not args.yes and Prompter(app.report).can_confirm)
+    with app.open_context(RequestByName(data_loss=names), is_dry_run=args.dry_run) as context:
+        will_prompt = not args.yes and (args.dry_run or Prompter(app.report).can_confirm)
+        host, vmid, name = _select_vm(context, args, will_prompt=will_prompt)
         request = DeletionRequest(
             host,
             vmid,

@@ -11,7 +11,7 @@ def add_arguments(parser: CommandParser) -> None:
     """Declare the help text and the arguments of the command."""
     parser.description = (
         "Show what a run would do, without changing anything. To preview another command,\n"
-        "use `plan create-cluster`, `plan renew`, `plan upgrade` or `plan backup`."
+        "put `plan` before it, as in `plan create-cluster` or `plan undo NAME`."
     )
     parser.epilog = "exit codes: the same as for run; planned changes alone give 0"
     add_shared_options(parser, *RUN_OPTIONS, hidden=("--dry-run",), takes_names=True)

@@ -13,10 +13,11 @@ def add_arguments(parser: CommandParser) -> None:
     parser.description = "Roll a VM back to the OS disk that it had before its last rebuild."
     parser.add_argument("name", metavar="NAME", help=VM_NAME_HELP)
     parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+    parser.add_argument("--dry-run", action="store_true", help="make the checks and show the plan, but change nothing")
     add_connection_options(parser)
 
 
 def run(args: argparse.Namespace, app: App) -> int:
     """Ask for confirmation, then run the workflow for this VM alone."""
-    with app.open_context(RequestByName(undone=(args.name,))) as context:
+    with app.open_context(RequestByName(undone=(args.name,)), is_dry_run=args.dry_run) as context:
         return undo_rebuild(context, is_confirmed=args.yes)

@@ -43,7 +43,12 @@ def _has_entry(row: Row, node: str) -> bool:
     return isinstance(row.get("map"), list) and any(f"node={node}" in str(entry).split(",") for entry in row["map"])
 
 
-def list_pci_addresses(pve: ProxmoxQueries, node: str) -> list[str]:
-    """Return the addresses of the node's PCI devices except bridges. Reads as root over SSH."""
+def find_missing_pci_devices(pve: ProxmoxQueries, node: str, addresses: str) -> list[str]:
+    """Return those of the addresses, as in `01:00.0;01:00.1`, that the node lacks. Reads as root over SSH."""
     rows = pve.root(node).call("GET", f"/nodes/{node}/hardware/pci", {"pci-class-blacklist": BRIDGE_CLASS})
-    return [get_text(row, "id") for row in expect_list(rows, "PCI devices")]
+    present = [get_text(row, "id") for row in expect_list(rows, "PCI devices")]
+    return [
+        address
+        for address in addresses.split(";")
+        if not any(known.startswith((address, f"0000:{address}")) for known in present)
+    ]

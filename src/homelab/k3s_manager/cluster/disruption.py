@@ -165,12 +165,21 @@ def read_ready_pods(servers: ServerPool) -> dict[str, int]:
         return count_ready_pods(objects)
 
 
-def read_volumes_going_offline(servers: ServerPool, leaving: Collection[str]) -> list[str]:
+def read_volumes_going_offline(
+    servers: ServerPool, leaving: Collection[str], *, only_attached: bool = False
+) -> list[str]:
     """Name the Longhorn volumes whose last replica is on one of these Nodes. Raises HomelabError."""
+    if not servers.ask(_has_longhorn):
+        return []
     online = [node.name for node in servers.nodes() if node.is_ready and node.stopped_at is None]
-    objects = servers.ask(_read_objects)
+    objects = servers.ask(lambda server: server.objects(",".join(LONGHORN), "-A"))
     with parse_errors_for("a Longhorn volume"):
-        return list_volumes_going_offline(objects, leaving, online)
+        relevant = [item for item in objects if not (only_attached and _is_detached_volume(item))]
+        return list_volumes_going_offline(relevant, leaving, online)
+
+
+def _is_detached_volume(item: KubeObject) -> bool:
+    return (item["kind"], item.get("status", {}).get("state")) == ("Volume", "detached")
 
 
 def reasons_to_wait(servers: ServerPool, name: str, before: Mapping[str, int] = NO_PODS) -> tuple[str, ...]:
@@ -214,15 +223,18 @@ def budgets_to_wait_for(servers: ServerPool, name: str) -> tuple[str, ...]:
         return ()
 
 
+def _has_longhorn(server: K3sServer) -> bool:
+    return bool(server.kubectl("get", "crd", LONGHORN[0], "--ignore-not-found", "-o", "name").stdout.strip())
+
+
 def _read_objects(server: K3sServer) -> list[KubeObject]:
     """Read workloads, disruption budgets and, if Longhorn is installed, its volumes and replicas.
 
     They are read in one kubectl call, because each call takes half a second on a small machine. That call would fail on
     an unknown kind, so the Longhorn CRD is checked first.
     """
-    has_longhorn = server.kubectl("get", "crd", LONGHORN[0], "--ignore-not-found", "-o", "name").stdout.strip()
     kinds = [WORKLOADS, BUDGETS]
-    if has_longhorn:
+    if _has_longhorn(server):
         kinds += LONGHORN
     return server.objects(",".join(kinds), "-A")
 

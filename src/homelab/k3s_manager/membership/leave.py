@@ -156,7 +156,6 @@ class MembershipChanges:
         if node is None or not node.is_ready or not others:
             yield False
             return
-        check_quorum_during_restart(node, nodes)
         with self.one_at_a_time() if node.is_etcd else nullcontext(), self._drained(node, comes_back=True):
             yield True
 
@@ -311,22 +310,6 @@ class MembershipChanges:
             ),
             ", ".join,
         )
-
-
-def check_quorum_during_restart(node: K3sNode, nodes: tuple[K3sNode, ...]) -> None:
-    """Raise StillMember if etcd would lose its quorum during this server's restart because another server is down."""
-    down = [other.name for other in nodes if other != node and _is_missing_from_etcd(other)]
-    if node.is_etcd_voter and down and not K3sFacts(is_wanted=True, nodes=nodes).has_quorum_while_off(node):
-        why = f"etcd would lose quorum, because these servers are already down: {', '.join(down)}"
-        cure = join_hints(
-            run_hint("Start the servers that are down, then run again. To check, run:", "kubectl get nodes"),
-            run_hint("Only if a server is permanently gone, remove it:", "kubectl delete node NAME"),
-        )
-        raise StillMember(f"cannot restart {node.name} now", why, cure)
-
-
-def _is_missing_from_etcd(node: K3sNode) -> bool:
-    return not _is_healthy_for_etcd(node) or (node.is_etcd and node.stopped_at is not None)
 
 
 def _is_healthy_for_etcd(node: K3sNode) -> bool:

@@ -156,22 +156,6 @@ def disabled_node_guards(vm: VmFacts, nodes: Iterable[NodeConfig]) -> Iterator[G
             yield Guard(f"its node is disabled ({key}=0)", f"Set {key}=1 and try again.")
 
 
-def shared_disk_guards(vm: VmFacts, others: Iterable[VmFacts]) -> Iterator[Guard]:
-    """Yield a guard for each disk that would be deleted with this VM although another VM uses it."""
-    added = guards.find_user_drives(vm.config)
-    deleted_drives = {drive.volume: drive for drive in vm.config.drives if drive not in added and not drive.is_cdrom}
-    for other in others:
-        if other.vmid == vm.vmid:
-            continue
-        for volume in {drive.volume for drive in other.config.drives} & deleted_drives.keys():
-            user = f"{other.title} on {other.node}"
-            cure = run_hint(
-                f"If that VM does not need the disk, detach it. To find its slot, run on {other.node}:",
-                f"qm config {other.vmid}",
-            )
-            yield Guard(f"{user} uses its disk {volume}", cure)
-
-
 def describe_newest_backup(volumes: Iterable[str]) -> str:
     """Describe the newest backup by the time in its name, such as `2026-12-20 03:00 on nas`. Empty if there is none."""
     matches = ((BACKUP_TIME.search(volume), volume.partition(":")[0]) for volume in volumes)

@@ -7,10 +7,10 @@ from homelab.changes.manager import ChangeManager
 from homelab.changes.vm_restart import VmRestarts
 from homelab.context import Context
 from homelab.context.prompts import Question
-from homelab.errors import NodeFailed
+from homelab.errors import Blocked, NodeFailed
 from homelab.health_checker.diagnosis import diagnose
 from homelab.k3s_manager import K3sManager
-from homelab.model import Facts, NodeFacts, Plan, Verdict
+from homelab.model import Facts, NodeFacts, Outcome, Plan, Verdict
 from homelab.model.change import Impact
 from homelab.operations import runner
 from homelab.operations.power import selection
@@ -48,6 +48,9 @@ def _plan_restart(context: Context, names: Sequence[str], *, is_confirmed: bool)
         restarter.describe(vm)._replace(skips_gate=_skips_gate(vm.facts, nodes, facts))
         for vm in applicable.select(lambda change: change.vm_edit is not None).nodes
     ]
+    restarts, warnings = _keep_safe(context, restarter, plan, restarts)
+    nodes = [restart.node.facts for restart in restarts]
+    applicable = applicable.with_changes((vm, change) for vm, change in applicable.changes if vm.facts in nodes)
 
     def work() -> None:
         if restarter.restart_all(restarts):
@@ -58,7 +61,7 @@ def _plan_restart(context: Context, names: Sequence[str], *, is_confirmed: bool)
     outages = list(filter(None, (describe_outage([node], facts) for node in in_service)))
     return Procedure(
         work=work if restarts else None,
-        plan=[*format_confirmation(applicable.changes), *_list_side_effects(restarter, restarts), *outages],
+        plan=[*format_confirmation(applicable.changes), *warnings, *outages],
         confirmation=Question("Restart anyway?") if outages else None,
         preview=partial(selection.describe_dry_run, context, "restart", nodes),
         conclude=partial(selection.finish, context, Conclusion("Restarted" if restarts else "Nothing to restart")),
@@ -76,13 +79,23 @@ def _find_changes(manager: ChangeManager, nodes: Sequence[NodeFacts], facts: Fac
     return plan
 
 
-def _list_side_effects(restarter: VmRestarts, restarts: Sequence[Restart]) -> list[str]:
-    """Return the side effects for the VMs without changes. The others have them among their changes' notes."""
-    return [note for restart in restarts if not restart.values for note in restarter.read_side_effects(restart.node)]
+def _keep_safe(
+    context: Context, restarter: VmRestarts, plan: Plan, restarts: Sequence[Restart]
+) -> tuple[list[Restart], list[str]]:
+    """Return the restarts that pass the checkpoint, with their warnings. Report the others as failures."""
+    safe = []
+    warnings = []
+    for restart in restarts:
+        try:
+            warnings += restarter.preview(restart, plan, restarts)
+            safe.append(restart)
+        except Blocked as error:
+            context.report.add([Outcome.failed(restart.node.label, error.problem)])
+    return safe, warnings
 
 
 def _skips_gate(node: NodeFacts, selected: Sequence[NodeFacts], facts: Facts) -> bool:
     """Return whether the restart may be the VM's repair, or the user accepts that another server is down."""
-    healthy, total = count_remaining_servers((), facts.k3s)
+    healthy, total = count_remaining_servers([other for other in facts.nodes if other.is_off], facts.k3s)
     accepts_outage = len(selected) == 1 and healthy < total and describe_outage([node], facts) != ""
     return node.verdict is not Verdict.HEALTHY or accepts_outage

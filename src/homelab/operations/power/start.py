@@ -7,12 +7,14 @@ from functools import partial
 
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, NodeFailed
+from homelab.health_checker.checkpoint import Checkpoint
 from homelab.k3s_manager import K3sManager
 from homelab.model import TAG_KEEP, Facts, NodeFacts, Outcome, Status, Verdict
 from homelab.operations import runner
 from homelab.operations.power import selection
 from homelab.operations.runner import Procedure
 from homelab.planning.downtime import is_k3s_down_without, is_server, start_hint
+from homelab.planning.hazards import Disruption, Effect
 from homelab.report.text import Conclusion, name_or_count
 from homelab.vm_manager.downtime import VmDowntime
 from homelab.vm_manager.k3s_recovery import finish_k3s_changes
@@ -28,9 +30,10 @@ def _plan_start(context: Context, names: Sequence[str]) -> Procedure:
     k3s = K3sManager(context)
     facts = selection.observe(context, k3s)
     selected = selection.select_vms(context, facts, "start", names)
+    checkpoint = Checkpoint(context, k3s)
     nodes = []
     for node in selected:
-        if outcome := _find_reason_to_skip(context, k3s, node, is_named=bool(names)):
+        if outcome := _find_reason_to_skip(context, k3s, checkpoint, node, is_named=bool(names)):
             context.report.add([outcome])
         else:
             nodes.append(node)
@@ -45,7 +48,9 @@ def _plan_start(context: Context, names: Sequence[str]) -> Procedure:
     )
 
 
-def _find_reason_to_skip(context: Context, k3s: K3sManager, node: NodeFacts, *, is_named: bool) -> Outcome | None:
+def _find_reason_to_skip(
+    context: Context, k3s: K3sManager, checkpoint: Checkpoint, node: NodeFacts, *, is_named: bool
+) -> Outcome | None:
     name = node.config.vm_name
     if node.found.is_running and node.downtime is None:
         why = "" if node.verdict is Verdict.HEALTHY else node.reason
@@ -54,6 +59,8 @@ def _find_reason_to_skip(context: Context, k3s: K3sManager, node: NodeFacts, *, 
         return Outcome(node.label, Status.SKIPPED, f"{name} stays off", f"it has the tag {TAG_KEEP}")
     try:
         selection.require_startable(context, k3s, node, "start")
+        for warning in checkpoint.preview(Disruption(Effect.START, node.found)):
+            context.report.warn(warning)
     except NodeFailed as error:
         return Outcome.failed(node.label, error.problem)
     return None
@@ -103,6 +110,7 @@ class _Start:
     def _power_on(self, vm: VmDowntime) -> None:
         VmRestarter(self.context, self.k3s).settle(vm)
         if not vm.vm.is_running:
+            Checkpoint(self.context, self.k3s).require(Disruption(Effect.START, vm.vm))
             vm.power_on()
 
     def _return_to_service(self, vm: VmDowntime) -> None:

@@ -7,6 +7,7 @@ from functools import partial
 from homelab.context import Context
 from homelab.context.prompts import Question
 from homelab.errors import HomelabError, Interrupted, NodeFailed, run_hint
+from homelab.health_checker.checkpoint import Checkpoint
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.disruption import read_volumes_going_offline
 from homelab.model import Action, Facts, NodeFacts, NodePlan, Outcome, Status
@@ -15,6 +16,7 @@ from homelab.operations import runner
 from homelab.operations.power import selection
 from homelab.operations.runner import Procedure
 from homelab.planning.downtime import count_remaining_servers, describe_outage, is_server
+from homelab.planning.hazards import Disruption, Effect
 from homelab.report.text import Conclusion, name_or_count
 from homelab.runtime.invocation import command
 from homelab.runtime.thread_pool import ThreadPool
@@ -43,10 +45,13 @@ def _plan_stop(context: Context, names: Sequence[str], *, is_confirmed: bool) ->
     selection.record_plans(context, (NodePlan(node, Action.KEEP, node.reason) for node in nodes))
     outage = describe_outage(nodes, facts)
     snippets = [f"At the next start, {warning}" for node in nodes for warning in list_snippet_warnings(node.found)]
+    checkpoint = Checkpoint(context, k3s)
+    steps = [Disruption(Effect.STOP, node.found, drains=bool(names)) for node in nodes]
+    warnings = [warning for step in steps for warning in checkpoint.preview(step)]
     stop = _Stop(context, k3s, facts, nodes, names, may_lose_quorum=is_confirmed or bool(outage))
     return Procedure(
         work=stop.carry_out if nodes else None,
-        plan=list(filter(None, (outage, stop.describe_volumes(), *snippets))),
+        plan=list(filter(None, (outage, stop.describe_volumes(), *warnings, *snippets))),
         confirmation=Question("Stop anyway?" if names else "Stop the whole cluster?") if outage else None,
         preview=partial(selection.describe_dry_run, context, "drain and stop" if names else "stop", nodes),
         conclude=partial(stop.conclude, selected),

@@ -1,0 +1,42 @@
+"""What the search for the hazards of one step has to go on."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+
+from homelab.context import Context
+from homelab.k3s_manager import K3sManager
+from homelab.model import K3sFacts, K3sNode, VmConfig
+from homelab.planning.hazards import Disruption
+from homelab.planning.option_rules import with_edits
+
+
+@dataclass
+class Inspection:
+    """A step, with the facts that several hazards need. Each is read on first use, which may raise HomelabError."""
+
+    context: Context
+    k3s: K3sManager
+    step: Disruption
+    earlier_steps: Sequence[Disruption] = ()
+    """The steps on other VMs that the same plan takes first."""
+
+    @cached_property
+    def cluster(self) -> K3sFacts:
+        """The last observation of k3s. A new K3sManager has none, which must not pass for an empty cluster."""
+        facts = self.k3s.last_facts
+        return self.k3s.observe() if facts.is_known and not facts.nodes else facts
+
+    @property
+    def member(self) -> K3sNode | None:
+        return next((node for node in self.cluster.nodes if node.system_uuid == self.step.vm.config.uuid != ""), None)
+
+    @cached_property
+    def running_config(self) -> VmConfig:
+        """The VM's configuration without its pending changes."""
+        return self.context.pve.vm_config(self.step.vm.node, self.step.vm.vmid, is_current=True)
+
+    @property
+    def next_config(self) -> VmConfig:
+        """The configuration with which the VM starts after the step."""
+        return with_edits(self.step.vm.config, self.step.values)

@@ -1,0 +1,55 @@
+"""Looks for what the cluster would miss while a node is down: its vote, its replicas and its pods."""
+
+from collections.abc import Iterator
+
+from homelab.errors import or_none
+from homelab.health_checker.down_nodes import mark_down_nodes, read_server_vms
+from homelab.health_checker.hazards.inspection import Inspection
+from homelab.k3s_manager.cluster.disruption import read_volumes_going_offline
+from homelab.k3s_manager.cluster.local_data import members_without_node
+from homelab.k3s_manager.cluster.server import K3sServer
+from homelab.k3s_manager.cluster.tolerations import describe_repelled_pods
+from homelab.planning.etcd_quorum import find_quorum_loss
+from homelab.planning.hazards import Effect, Evidence
+
+
+def find_lost_quorum(inspection: Inspection) -> Iterator[Evidence]:
+    """Yield evidence if etcd needs this server. Proxmox is asked too, because k3s is slow to notice a crash."""
+    context = inspection.context
+    servers = inspection.k3s.servers
+    member = inspection.member
+    if member is None or not (member.is_etcd and inspection.step.vm.is_running):
+        return
+    cluster = inspection.cluster._replace(nodes=or_none(servers.nodes) or inspection.cluster.nodes)
+    if sum(node.is_etcd for node in cluster.nodes) == 1:
+        return
+    known = [node.vm for node in context.result.plan.all_facts if node.vm] if context.result.plan else []
+    vms = or_none(lambda: read_server_vms(context, cluster, known)) or []
+    checked = or_none(lambda: mark_down_nodes(context, cluster, vms, counts_unreached=False)) or cluster
+    leftovers = members_without_node(or_none(lambda: servers.ask(K3sServer.etcd_members)) or (), cluster.nodes)
+    off = {vm.config.name.lower() for vm in vms if not vm.is_running}
+    startable = off & {block.vm_name for block in context.config.nodes}
+    if evidence := find_quorum_loss(member.system_uuid, checked, leftovers, startable):
+        yield evidence
+
+
+def find_last_replicas(inspection: Inspection) -> Iterator[Evidence]:
+    """Yield the Longhorn volumes that go offline with the node. In a cluster of one node, that is no surprise."""
+    member = inspection.member
+    is_deletion = inspection.step.effect is Effect.DELETE
+    if member is None or len(inspection.cluster.nodes) == 1 or not (member.is_ready or is_deletion):
+        return
+    if names := read_volumes_going_offline(inspection.k3s.servers, {member.name}, only_attached=not is_deletion):
+        why = f"it has the last replica of these Longhorn volumes: {', '.join(names)}"
+        yield Evidence(why, "Give those volumes a second replica.")
+
+
+def find_stranded_pods(inspection: Inspection) -> Iterator[Evidence]:
+    """Yield the pods that a taint would keep from returning. Those in `.env` count, because the run may set them."""
+    member = inspection.member
+    if member is None or not (member.is_ready and inspection.step.drains):
+        return
+    blocks = (block for block in inspection.context.config.nodes if block.vm_name == member.name)
+    taints = [*member.taints, *(taint for block in blocks for taint in block.taints)]
+    for why in describe_repelled_pods(inspection.k3s.servers, inspection.cluster, member.name, taints):
+        yield Evidence(why, "Add a toleration to the pod's workload.")

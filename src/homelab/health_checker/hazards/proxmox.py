@@ -1,0 +1,89 @@
+"""Looks for what makes it unsafe to switch a VM off: homelab runs in it, or it would not come back as it is."""
+
+import shlex
+from collections.abc import Iterator
+from functools import partial
+
+from homelab.clients.proxmox.client import Proxmox
+from homelab.clients.proxmox.devices import find_mapping_error, find_missing_pci_devices
+from homelab.clients.ssh import checked
+from homelab.errors import join_hints, or_none, run_hint
+from homelab.health_checker.hazards.inspection import Inspection
+from homelab.health_checker.missing_storage import find_missing_storage
+from homelab.model import DRIVE_KEY, PASSTHROUGH_KEY, VmFacts
+from homelab.model.vm_schema import SCHEMAS, parse_value
+from homelab.planning.hazards import Effect, Evidence
+from homelab.planning.option_rules import find_mapping, list_pending_values
+from homelab.runtime.invocation import command
+
+
+def find_own_vm(inspection: Inspection) -> Iterator[Evidence]:
+    """Yield evidence if this machine has one of the running VM's MAC addresses."""
+    step = inspection.step
+    vm = step.vm
+    if not (vm.is_running and inspection.context.own_macs & set(vm.config.macs.values())):
+        return
+    cure = "Run homelab on another machine."
+    if step.effect in (Effect.RESTART, Effect.REBOOT):
+        options = [word for key, value in step.values.items() if value for word in (f"--{key}", value)]
+        if removed := [key for key, value in step.values.items() if not value]:
+            options += ["--delete", ",".join(removed)]
+        edit = [f"qm set {vm.vmid} {shlex.join(options)}"] if options else []
+        cure = join_hints(cure, run_hint(f"Or let Proxmox do it. On {vm.node}, run:", *edit, f"qm reboot {vm.vmid}"))
+    yield Evidence("homelab itself is running on it", cure)
+
+
+def find_pending_changes(inspection: Inspection) -> Iterator[Evidence]:
+    """Yield the user's edits that Proxmox applies as soon as the VM is off."""
+    running = inspection.running_config
+    changes = [
+        f"{key} {running.values.get(key, 'unset')} -> {value or 'unset'}"
+        for key, value in list_pending_values(running, inspection.step.vm.config).items()
+        if key not in inspection.step.values
+    ]
+    if changes:
+        yield Evidence(f"shutting it down also applies its pending changes in Proxmox: {'; '.join(changes)}")
+
+
+def find_start_obstacles(inspection: Inspection) -> Iterator[Evidence]:
+    """Yield each storage, file and device that the VM needs at its next start, and that is gone."""
+    pve = inspection.context.pve
+    vm = inspection.step.vm._replace(config=inspection.next_config)
+    obstacles = or_none(lambda: list(_find_lost_storages(pve, vm))) or []
+    for key in sorted(vm.config.values):
+        if loss := or_none(partial(_describe_loss, pve, vm, key)):
+            text = f"Put it back. If the VM no longer needs it, remove it from VM_OPTIONS and run on {vm.node}:"
+            obstacles.append(Evidence(f"{loss} ({key})", run_hint(text, f"qm set {vm.vmid} --delete {key}")))
+    override = run_hint("To shut the VM down anyway, run:", command("stop", vm.config.name))
+    for obstacle in obstacles:
+        yield Evidence(f"it could not start again, because {obstacle.why}", join_hints(obstacle.cure, override))
+
+
+def _find_lost_storages(pve: Proxmox, vm: VmFacts) -> Iterator[Evidence]:
+    needed = vm.config.needed_storages
+    listed = {storage.name: storage for storage in pve.storages(vm.node)}
+    for name in sorted(needed & listed.keys()):
+        if not listed[name].is_active:
+            cure = run_hint(f"Bring that storage back. To check on it, run on {vm.node}:", "pvesm status")
+            yield Evidence(f"storage {name} is unavailable", cure)
+    if needed - listed.keys() and (problem := find_missing_storage(pve, vm)):  # a token may merely not see it
+        yield Evidence(problem.what, problem.cure)
+
+
+def _describe_loss(pve: Proxmox, vm: VmFacts, key: str) -> str:
+    """Say which file or device of this setting is gone, or return "". A VM starts without an unmapped USB device."""
+    text = vm.config.values[key]
+    if PASSTHROUGH_KEY.fullmatch(key) and key in SCHEMAS:
+        if mapping := find_mapping(key, text):
+            return find_mapping_error(pve, vm.node, *mapping)
+        addresses = parse_value(key, text).get("host", "") if key.startswith("hostpci") else ""
+        missing = find_missing_pci_devices(pve, vm.node, addresses) if addresses else []
+        return f"{vm.node} has no PCI device {', '.join(missing)}" if missing else ""
+    volume = vm.config.volume(key) if DRIVE_KEY.fullmatch(key) and not key.startswith("unused") else ""
+    if volume.startswith("/"):
+        exists = checked.exists(pve.root(vm.node), volume)
+    elif ":iso/" in volume:
+        exists = any(row.volume == volume for row in pve.storage_content(vm.node, volume.partition(":")[0]))
+    else:
+        return ""
+    return "" if exists else f"{volume} no longer exists"

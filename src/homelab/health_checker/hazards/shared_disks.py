@@ -1,0 +1,78 @@
+"""Looks for disks that a step would destroy, or open for writing, although another VM uses them."""
+
+from collections.abc import Iterator
+from functools import partial
+
+from homelab.errors import HomelabError, Interrupted, join_hints, or_none, run_hint
+from homelab.health_checker.disk_users import DiskUser, find_disk_users, is_local
+from homelab.health_checker.hazards.inspection import Inspection
+from homelab.model import Drive, VmConfig
+from homelab.planning.guards import find_user_drives
+from homelab.planning.guards.proxmox import is_destroyed_with
+from homelab.planning.hazards import Effect, Evidence
+from homelab.planning.option_rules import NEW_DISK, with_edits
+
+SHARING_HINT = "If both VMs are meant to have the disk, add shared=1 or ro=1 to its options."
+
+
+def find_shared_disks(inspection: Inspection) -> Iterator[Evidence]:
+    """Yield each disk of another VM that the step endangers."""
+    is_deletion = inspection.step.effect is Effect.DELETE
+    return _find_destroyed_disks(inspection) if is_deletion else _find_second_writers(inspection)
+
+
+def _find_destroyed_disks(inspection: Inspection) -> Iterator[Evidence]:
+    """A deletion cannot be undone, so here a VM that cannot be read counts too."""
+    vm = inspection.step.vm
+    kept = find_user_drives(vm.config) if inspection.step.keeps_added_disks else ()
+    disks = [drive for drive in vm.config.drives if not drive.is_cdrom and drive not in kept]
+    volumes = [drive.volume for drive in disks if is_destroyed_with(vm, drive)]
+    try:
+        users = find_disk_users(inspection.context.pve, vm, volumes)
+    except Interrupted:
+        raise
+    except HomelabError as error:
+        yield Evidence(f"it is unknown whether another VM uses its disks: {error}", error.cure or "Try again.")
+        return
+    for user in users:
+        disk = f"disk {user.volume}" if user.drive else "disks"
+        yield Evidence(f"{user.title} uses its {disk}", _advise_detaching(user))
+
+
+def _find_second_writers(inspection: Inspection) -> Iterator[Evidence]:
+    pve = inspection.context.pve
+    vm = inspection.step.vm
+    volumes = _list_exclusive_volumes(inspection.next_config)
+    if vm.status.status != "stopped":  # a restart does not make worse what the VM already shares
+        volumes -= _list_exclusive_volumes(or_none(lambda: inspection.running_config) or vm.config)
+    for user in find_disk_users(pve, vm, sorted(volumes), is_current=True):
+        if user.drive and _is_exclusive(user.drive):
+            status = or_none(partial(pve.vm_status, user.row.node, user.row.vmid))  # that in the list is seconds old
+            if status is None or status.status != "stopped":
+                volumes.discard(user.volume)
+                cure = join_hints(_advise_detaching(user), SHARING_HINT)
+                yield Evidence(f"{user.title} uses the disk {user.volume}", cure)
+    for other in inspection.earlier_steps:
+        for volume in sorted(volumes & _list_exclusive_volumes(with_edits(other.vm.config, other.values))):
+            if other.vm.node == vm.node or not is_local(volume, pve.resources().storages):
+                cure = join_hints("Give the disk to only one VM, such as in its own VM_OPTIONS_n.", SHARING_HINT)
+                yield Evidence(f"{other.vm.config.name} will use the disk {volume} too", cure)
+
+
+def _list_exclusive_volumes(config: VmConfig) -> set[str]:
+    return {drive.volume for drive in config.drives if _is_exclusive(drive)}
+
+
+def _is_exclusive(drive: Drive) -> bool:
+    """Return whether the drive is an existing disk that its VM writes to, and expects no other VM to."""
+    is_new = drive.volume in ("", "none") or NEW_DISK.fullmatch(drive.volume) or drive.volume.endswith(":cloudinit")
+    is_deliberate = {drive.options.get("ro"), drive.options.get("shared")} & {"1", "on", "yes", "true"}
+    return not (drive.is_cdrom or drive.key.startswith("unused") or is_new or is_deliberate)
+
+
+def _advise_detaching(user: DiskUser) -> str:
+    row = user.row
+    if user.drive is None:
+        return f"Try again when {row.node} is online and Proxmox can show its VMs."
+    text = f"If that VM does not need the disk, unmount it there, and detach it on {row.node}:"
+    return run_hint(text, f"qm set {row.vmid} --delete {user.drive.key}")
