@@ -193,3 +193,22 @@ def test_missing_backup_is_named_and_a_snapshot_of_an_earlier_version_is_used(la
 
     assert run.exit_code == 0, run.text
     assert_is_rolled_back(lab, {SERVER})
+
+
+def test_later_agents_rejoin_although_one_fails_and_rotated_keys_move_aside(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", without="pve2+pve3")
+    assert homelab("backup").exit_code == 0
+    assert homelab(K3S_ROLE_2="agent", K3S_ROLE_3="agent").exit_code == 0
+    cred = "/var/lib/rancher/k3s/server/cred"
+    lab.shell("k3s-vm-pve1", f"mkdir -p {cred}; echo rotated > {cred}/encryption-config.json; touch {cred}/mine")
+    lab.fault("bad-release", version=PRESENT, machine="k3s-vm-pve2")
+
+    failed = homelab(*ROLL_BACK, "latest")
+    assert (failed.exit_code, ready_members(lab)) == (1, ALL_MEMBERS - {"k3s-vm-pve2"}), failed.text
+    lab.clear_faults()
+    run = homelab(*ROLL_BACK)
+
+    assert (run.exit_code, ready_members(lab), k3s(lab)["tokens"]) == (0, ALL_MEMBERS, []), run.text
+    assert not [path for name in ALL_MEMBERS for path in lab.files(name) if "homelab-rollback" in path]
+    kept = cred.replace("cred", "db.before-*/cred/encryption-config.json")
+    assert lab.shell("k3s-vm-pve1", f"ls {cred}; cat {kept}").split() == ["mine", "rotated"]

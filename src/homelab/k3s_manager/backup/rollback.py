@@ -13,18 +13,20 @@ import yaml
 
 from homelab.clients.ssh.files import PRIVATE_MODE, FileTarget, SudoRunner, put_file, put_private_file
 from homelab.context import Context
-from homelab.errors import NodeFailed
+from homelab.errors import HomelabError, Interrupted, NodeFailed
 from homelab.k3s_manager.backup import restore
 from homelab.k3s_manager.backup.rollback_point import RollbackPoint
 from homelab.k3s_manager.backup.saved_downtime import end_saved_downtime
+from homelab.k3s_manager.cluster import tokens
+from homelab.k3s_manager.cluster.server import parse_version
 from homelab.k3s_manager.membership.bootstrap import K3S_PORT
-from homelab.k3s_manager.service import install
+from homelab.k3s_manager.service import install, server_data
 from homelab.k3s_manager.service.download import COPY_TIMEOUT_S, ReleaseDownloader
 from homelab.k3s_manager.service.readiness import NotReady, WaitTarget, wait_until_ready
 from homelab.k3s_manager.service.session import NodeSession
 from homelab.k3s_manager.service.transaction import abandon_change, why_other_release
 from homelab.model import K3sNode
-from homelab.model.settings import is_address
+from homelab.model.settings import Secret, is_address
 from homelab.report.text import name_or_count
 from homelab.state.k3s_change import close_changes
 from homelab.state.vm_notes import format_time
@@ -34,9 +36,9 @@ PHASE_COUNT = 4
 NOT_FOR_RESET = frozenset({"server", "token-file", "config", "etcd-s3"})
 
 
-def join_drop_in(config_file: str) -> str:
-    """Return the file that points a server to the restored cluster during the rollback."""
-    return f"{config_file}.d/{restore.ROLLBACK_DROP_IN}"
+def join_drop_in(machine: NodeSession) -> str:
+    """Return the file that points a node to the restored cluster during the rollback."""
+    return f"{machine.config_file if machine.is_server else install.CONFIG}.d/{restore.ROLLBACK_DROP_IN}"
 
 
 class ClusterRollback:
@@ -67,7 +69,7 @@ class ClusterRollback:
     def is_prepared(self) -> bool:
         """Check whether the machines are still as an interrupted rollback left them after `load_backup`."""
         return all(machine.k3s.version() == self._point.release_of(machine.name) for machine in self._machines) and all(
-            server.k3s.file(join_drop_in(server.config_file)) for server in self._other_servers
+            server.k3s.file(join_drop_in(server)) for server in self._other_servers
         )
 
     def load_backup(self) -> None:
@@ -112,10 +114,11 @@ class ClusterRollback:
             for node in self._first.k3s.nodes():
                 if node.name not in names and (node.is_server or node.is_etcd):
                     self._first.k3s.delete_node(node.name)
-            for machine in self._machines[1:]:
-                self._start(machine)
+            for server in self._other_servers:
+                self._start(server)
+            self._start_agents()
         for server in self._other_servers:
-            restore.run_as_root(server.shell, server.name, ["rm", "-f", join_drop_in(server.config_file)])
+            restore.run_as_root(server.shell, server.name, ["rm", "-f", join_drop_in(server)])
         end_saved_downtime(self._first.k3s, self._point.members, names)
 
     def _abandon_changes(self) -> None:
@@ -128,19 +131,21 @@ class ClusterRollback:
         """Move the server's database away, after making sure that it would not create a new cluster without one."""
         restore.wait_for_earlier_reset(server.shell, server.name)
         if server is self._first:
-            restore.run_as_root(server.shell, server.name, ["rm", "-f", join_drop_in(server.config_file)])
+            restore.run_as_root(server.shell, server.name, ["rm", "-f", join_drop_in(server)])
         else:
-            settings = {"server": self._first_server_url(), "token": self._point.token.reveal()}
-            put_private_file(
-                SudoRunner(server.shell), join_drop_in(server.config_file), yaml.safe_dump(settings).encode()
-            )
+            self._point_to_first_server(server, self._point.token)
+            server_data.move_keys_aside(server.shell, server.name, server.data_dir)
         stamp = self._stamp
         if self._find_old_database(server):  # the current database is left over from an interrupted attempt
             stamp = f"{format_time(self._context.clock.now())}-partial"
-        restore.move_database_aside(server.shell, server.name, stamp, server.data_dir)
+        server_data.move_database_aside(server.shell, server.name, stamp, server.data_dir)
 
     def _find_old_database(self, server: NodeSession) -> str:
-        return restore.find_old_database(server.shell, server.name, self._stamp, server.data_dir)
+        return server_data.find_old_database(server.shell, self._stamp, server.data_dir)
+
+    def _point_to_first_server(self, machine: NodeSession, token: Secret) -> None:
+        settings = {"server": self._first_server_url(), "token": token.reveal()}
+        put_private_file(SudoRunner(machine.shell), join_drop_in(machine), yaml.safe_dump(settings).encode())
 
     def _first_server_url(self) -> str:
         host = self._first.shell.machine.host
@@ -166,6 +171,38 @@ class ClusterRollback:
         restore.run_as_root(first.shell, first.name, ["rm", "-f", f"{first.data_dir}/{restore.SERVED_CERTIFICATE}"])
         restore.reset_etcd(first.shell, first.name, snapshot, [f"--config={config}"])
         restore.run_as_root(first.shell, first.name, ["rm", "-f", snapshot, config])
+
+    def _start_agents(self) -> None:
+        """Start every agent that can be started, and then raise the first failure."""
+        failures = []
+        for agent in self._agents:
+            try:
+                self._start_agent(agent)
+            except Interrupted:
+                raise
+            except HomelabError as error:
+                failures.append(error)
+        for failure in failures[1:]:
+            self._report.warn(str(failure))
+        if failures:
+            raise failures[0]
+
+    def _start_agent(self, agent: NodeSession) -> None:
+        """Start an agent. It needs a new token if the database lacks its Node."""
+        if self._find_node(agent.name) is None:
+            agent.run_as_root("systemctl", "stop", agent.unit)
+            self._point_to_first_server(agent, self._create_token(agent.name))
+        self._start(agent)
+        if agent.k3s.file(join_drop_in(agent)):
+            tokens.delete_token(self._first.k3s, agent.name)
+            agent.run_as_root("rm", "-f", join_drop_in(agent))
+
+    def _create_token(self, name: str) -> Secret:
+        server = self._first.k3s
+        permanent = tokens.read_tokens(server, server.authority_pem(), self._report.hide, self._first.data_dir)
+        if parse_version(self._point.release) < tokens.BOOTSTRAP_TOKENS_SINCE:
+            return permanent.agent
+        return tokens.create_token(server, name, permanent, self._report.hide)
 
     def _start(self, machine: NodeSession) -> None:
         """Start k3s unless an interrupted rollback has started it, and wait until the node is Ready."""
