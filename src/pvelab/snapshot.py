@@ -47,6 +47,7 @@ def _cluster(cluster: Cluster) -> dict[str, Any]:
         "members": {member.name: "learner" if member.is_learner else "voter" for member in cluster.etcd.members},
         "tokens": sorted(cluster.tokens.bootstrap),
         "fetched_flags": {name: list(flags) for name, flags in cluster.fetched_flags.items() if flags},
+        "diverged": sorted(member.node_name for member in cluster.etcd.members if member.divergence),
         "lost_writes": list(cluster.lost_writes),
     }
 

@@ -43,36 +43,85 @@ def switch_on(lab: Lab, vm: str) -> None:
     passes(lab, 120)
 
 
+def read_hash(lab: Lab, vm: str, revision: int) -> str:
+    request = f"-X GET -d '{json.dumps({'revision': revision})}' https://127.0.0.1:2380/members/hashkv"
+    return lab.shell(vm, f"curl -s --http1.1 --cacert ca --cert crt --key key {request}")
+
+
 def all_ready(lab: Lab) -> bool:
     return all(node["ready"] for node in k3s(lab)["nodes"].values())
 
 
 @pytest.mark.parametrize("way", ["snapshot", "backup"])
-def test_one_of_three_servers_with_old_data_undoes_what_all_had_acknowledged(lab: Lab, way: str) -> None:
+def test_one_of_three_servers_with_old_data_panics_while_the_others_run(lab: Lab, way: str) -> None:
     lab.reset("self-founded")
     make(lab, "early")
     save(lab, way, SECOND)
     make(lab, "late")
 
     bring_back(lab, way, SECOND)
-    assert made(lab) == ["configmap/early", "configmap/late"] and k3s(lab)["lost_writes"] == []
     switch_on(lab, SECOND)
 
-    assert made(lab) == ["configmap/early"]
-    assert "configmaps/default/late" in k3s(lab)["lost_writes"]
-    assert voters(lab) == [FIRST, SECOND, THIRD] and all_ready(lab)
-    assert "late" not in lab.shell(SECOND, "journalctl -u k3s -o cat --no-pager")
+    assert made(lab) == ["configmap/early", "configmap/late"] and k3s(lab)["lost_writes"] == []
+    assert voters(lab) == [FIRST, SECOND, THIRD] and not all_ready(lab)
+    assert "panic: tocommit(" in lab.shell(SECOND, "journalctl -u k3s -o cat --no-pager")
 
 
-def test_data_that_were_copied_while_k3s_ran_are_old_data_too(lab: Lab) -> None:
-    lab.reset("fresh", servers=3)
-    lab.shell("k3s-server2", f"cp {ETCD} /root/db")
+def test_old_copy_and_a_member_that_was_behind_lose_writes_and_the_third_diverges(lab: Lab) -> None:
+    lab.reset("self-founded")
+    lab.shell(SECOND, f"cp {ETCD} /root/db")
+    lab.shell(FIRST, "systemctl stop k3s")
     for number in range(20):
-        make(lab, f"write-{number}", "k3s-server")
-    lab.shell("k3s-server2", f"systemctl stop k3s && mv /root/db {ETCD} && systemctl start k3s")
-    passes(lab, 60)
-    assert made(lab, "k3s-server") == []
+        make(lab, f"write-{number}", THIRD)
+    lab.shell(THIRD, "systemctl stop k3s")
+    lab.shell(SECOND, f"systemctl stop k3s && mv /root/db {ETCD}")
+    for name in (SECOND, FIRST, THIRD):
+        lab.shell(name, "systemctl start --no-block k3s")
+        passes(lab, 30)
+
+    assert (made(lab), k3s(lab)["diverged"], all_ready(lab)) == ([], [THIRD], True)
     assert sum("/write-" in name for name in k3s(lab)["lost_writes"]) == 20
+    assert read_hash(lab, FIRST, 9) == read_hash(lab, SECOND, 9) != read_hash(lab, THIRD, 9)
+    assert "future revision" in read_hash(lab, FIRST, 10**9)
+
+
+@pytest.mark.parametrize(("are_off", "diverged"), [(True, []), (False, [THIRD])], ids=["all-off", "nightly"])
+def test_copies_of_all_servers_agree_only_if_all_were_off(lab: Lab, are_off: bool, diverged: list[str]) -> None:
+    lab.reset("self-founded")
+    for name in (FIRST, SECOND, THIRD) if are_off else ():
+        lab.shell(name, "systemctl stop k3s")
+    for name in (FIRST, SECOND, THIRD):
+        save(lab, "snapshot", name)
+        if not are_off:
+            make(lab, f"after-{name}")
+    for name in (FIRST, SECOND, THIRD):
+        lab.shell(name, "systemctl start --no-block k3s")
+    passes(lab, 60)
+    make(lab, "late")
+    for name in (FIRST, SECOND, THIRD):
+        bring_back(lab, "snapshot", name)
+    for name in (FIRST, SECOND, THIRD):
+        switch_on(lab, name)
+
+    assert (k3s(lab)["diverged"], all_ready(lab), "configmap/late" in made(lab)) == (diverged, True, False)
+
+
+@pytest.mark.parametrize(("file", "message"), [("snap/db", "failed to recover v3"), ("wal/*", "failed to read WAL")])
+def test_member_with_a_damaged_file_exits(lab: Lab, file: str, message: str) -> None:
+    lab.reset("self-founded")
+    damage = f"cp /etc/hostname {ETCD.replace('snap/db', file)}"
+    lab.shell(THIRD, f"systemctl stop k3s; {damage}; systemctl start --no-block k3s")
+    passes(lab, 60)
+    assert message in lab.shell(THIRD, "journalctl -u k3s -o cat --no-pager") and not all_ready(lab)
+
+
+def test_server_with_a_tombstone_founds_an_empty_cluster_if_its_server_is_off(lab: Lab) -> None:
+    lab.reset("self-founded")
+    make(lab, "early")
+    lab.shell(FIRST, "systemctl stop k3s")
+    lab.shell(THIRD, f"touch {ETCD.replace('member/snap/db', 'tombstone')}; systemctl restart --no-block k3s")
+    passes(lab, 60)
+    assert (made(lab, THIRD), len(lab.snapshot()["k3s"])) == ([], 2)
 
 
 def test_reset_of_a_server_with_old_data_has_the_old_state_and_nothing_counts_as_lost(lab: Lab) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import json
 import re
 from dataclasses import dataclass
 from enum import Enum
@@ -14,6 +15,7 @@ import aiohttp
 
 from pvelab.k3s import endpoint as k3s_endpoint
 from pvelab.k3s.join_connection import PEER_PORT
+from pvelab.k3s.raft import hash_at
 from pvelab.network.addresses import K3S_PORT
 from pvelab.network.machines import Misused, read_options
 
@@ -24,6 +26,7 @@ if TYPE_CHECKING:
 CLIENT_PORT = 2379
 ETCD_PORTS = (CLIENT_PORT, PEER_PORT)
 """Both require a client certificate. Without quorum, the first accepts connections and never responds."""
+METRICS_PORT = 2381
 DISCARD_PORT = 9
 """Nothing listens there."""
 _SILENCE_S = 60.0
@@ -71,6 +74,9 @@ class Inquiry:
     verify: bool = True
     follow: bool = False
     login: str = ""
+    body: str = ""
+    is_peer: bool = False
+    """It uses HTTP/1.1 and the certificate of an etcd member."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,6 +134,9 @@ def _proof(inquiry: Inquiry) -> dict[str, str]:
 
 def _ask_self(guest: GuestMachine, inquiry: Inquiry, port: int) -> Answer:
     endpoint = guest.surroundings.clusters.endpoints.get(guest.address)
+    if endpoint and port in (PEER_PORT, METRICS_PORT) and not endpoint.is_cast_out:
+        status, text = _ask_etcd(guest, endpoint.cluster.data_id, inquiry, port)
+        return Answer(status, HTTPStatus(status).phrase, {}, text.encode(), inquiry.url)
     if endpoint is None or port != K3S_PORT:
         raise NoAnswer(Trouble.CONNECT)
     if inquiry.verify:
@@ -137,9 +146,31 @@ def _ask_self(guest: GuestMachine, inquiry: Inquiry, port: int) -> Answer:
     return Answer(reply.status, HTTPStatus(reply.status).phrase, {"Content-Type": reply.kind}, reply.body, inquiry.url)
 
 
+def _ask_etcd(guest: GuestMachine, data_id: str, inquiry: Inquiry, port: int) -> tuple[int, str]:
+    """Return the status and text with which the guest's own etcd member answers, even without a quorum."""
+    member, path = guest.surroundings.clusters.members[guest.address], urlsplit(inquiry.url).path
+    if member is None:
+        raise NoAnswer(Trouble.CONNECT)
+    if port == PEER_PORT and not inquiry.is_peer:
+        raise NoAnswer(Trouble.UNPROVEN)
+    if (port, path) == (METRICS_PORT, "/metrics"):
+        name = "etcd_debugging_mvcc_current_revision"
+        return 200, f"# TYPE {name} gauge\n{name} {member.version}\n"
+    if (port, path) != (PEER_PORT, "/members/hashkv"):
+        return 404, "404 page not found\n"
+    revision = json.loads(inquiry.body)["revision"]
+    if revision > member.version:
+        return 400, "mvcc: required revision is a future revision\n"
+    header = {"revision": member.version}
+    return 200, json.dumps({"header": header, "hash": hash_at(member, data_id, revision), "compact_revision": -1})
+
+
 async def curl(guest: GuestMachine, process: Process) -> int:
     """curl [-sSfkLi] URL, with -o, -u, -w, --max-time, --connect-timeout, --noproxy, and with curl's exit codes"""
-    options, words = read_options(process, "sSfkLio:u:w:", ["max-time=", "connect-timeout=", "noproxy="])
+    long_options = ["max-time=", "connect-timeout=", "noproxy=", "http1.1", "cacert=", "cert=", "key="]
+    options, words = read_options(process, "sSfkLio:u:w:X:d:", long_options)
+    if options.get("-X", "POST" if "-d" in options else "GET") != "GET":
+        raise Misused("only GET is known here", 2)
     if len(words) != 1:
         raise Misused("only one URL is known here", 2)
     told = _Told(options.get("-w", ""), urlsplit(words[0]).hostname or "")
@@ -172,7 +203,9 @@ async def _transfer(guest: GuestMachine, process: Process, options: dict[str, st
     """Send the request, write the response to its destination, and return the exit code."""
     try:
         login = options.get("-u", "")
-        answer = await fetch(guest, Inquiry(url, verify="-k" not in options, follow="-L" in options, login=login))
+        is_peer = process.user == "root" and {"--http1.1", "--cacert", "--cert", "--key"} <= options.keys()
+        inquiry = Inquiry(url, "-k" not in options, "-L" in options, login, options.get("-d", ""), is_peer)
+        answer = await fetch(guest, inquiry)
         told.status, told.is_connected = answer.status, True
         code = _HTTP_FAILED if answer.status >= 400 and "-f" in options else 0
         text = f"The requested URL returned error: {answer.status}"

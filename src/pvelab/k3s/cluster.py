@@ -13,6 +13,7 @@ from typing import Protocol
 from pvelab.clock import Callback
 from pvelab.guest.timestamps import timestamp
 from pvelab.k3s.etcd import Etcd, EtcdRefusal, Member
+from pvelab.k3s.raft import Raft
 from pvelab.k3s.release import brings_back_members, etcd_in, kubernetes_minor, release_of
 from pvelab.k3s.tokens import Role, TokenProblem, Tokens, is_bootstrap_token, parse_token
 from pvelab.kubernetes import kube_nodes
@@ -157,8 +158,11 @@ class Cluster:
     """A restore at another address never ends, as with a real k3s 1.22 and in k3s issue 12973."""
     admin_tokens: set[str] = field(default_factory=set)
     """The bearer tokens that are accepted instead of the admin certificate."""
-    acknowledged: dict[str, int] = field(default_factory=dict)
-    """The latest version that each etcd member has acknowledged as stored. The key for SQLite is ""."""
+    raft: Raft = field(default_factory=Raft)
+    data_id: str = ""
+    """Identifies its data on a disk. It is the hash of the CA, unless an older cluster has the same CA."""
+    identifiers: set[str] = field(default_factory=set)
+    """The UID of kube-system, and the system UUID of every machine that has had a Node."""
     lost_writes: list[str] = field(default_factory=list)
     """The objects whose changes were lost because an etcd member returned with older data."""
     store: ObjectStore = field(init=False)
@@ -178,6 +182,8 @@ class Cluster:
         for name in NAMESPACES:
             namespace = {"metadata": {"name": name}, "status": {"phase": "Active"}}
             self.store.create("namespaces", {"apiVersion": "v1", "kind": "Namespace"} | namespace)
+        self.data_id = self.data_id or self.tokens.ca_hash
+        self.identifiers.add(self.store.get("namespaces", "kube-system")["metadata"]["uid"])
         self.store.define(KINDS["helmchartconfigs"])
         self.store.listeners.append(self._control)
         self.etcd.removed.append(self._member_removed)
@@ -289,14 +295,25 @@ class Cluster:
         self._removed = []
 
     def data_came_back(self, owner: str, version: int) -> None:
-        """Start a server from the data on its disk. If that is older than it had acknowledged, drop newer writes.
-
-        This happens silently. The writes count as lost, unless this is the only server and the user thus restored it.
-        """
-        if version < self.acknowledged.get(owner, version):
+        """Start the only server from the data on its disk, which the user may have replaced with an older copy."""
+        if self.raft.is_stale(owner, version):
             self._go_back(version)
 
+    def member_started(self, member: Member, *, had_quorum: bool) -> None:
+        """Bring a member up to date. If it completes a quorum of stale members, newer writes are lost silently."""
+        if not self.etcd.has_quorum:
+            return
+        running = [member] if had_quorum else [one for one in self.etcd.members if one.is_up]
+        older_version = None if had_quorum else self.raft.elect(running)
+        for one in running:
+            self.raft.follow(one, older_version or self.store.version)
+        if older_version:
+            self._go_back(older_version)
+        for one in running:
+            one.save()
+
     def _go_back(self, version: int) -> None:
+        self.raft.jumps.append((self.store.version, version))
         undone = self.store.go_back(version)
         if len(self.etcd.members) > 1:
             self.lost_writes += undone
@@ -350,6 +367,7 @@ class Cluster:
     def kubelet_started(self, kubelet: Kubelet, node_deleted: Callable[[], None]) -> None:
         """A kubelet registers its Node, or reports for the one it has."""
         name = kubelet.node_name
+        self.identifiers.add(kubelet.system_uuid)
         self.kubelets[name] = Running(kubelet, node_deleted)
         if not kubelet.is_server:
             self.fetched_flags[name] = self.for_agents

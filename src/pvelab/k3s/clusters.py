@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Protocol
 from urllib.parse import urlsplit
 
@@ -13,7 +13,7 @@ from cryptography.x509.oid import NameOID
 
 from pvelab.guest.keepalived import Vrrp
 from pvelab.k3s.cluster import Cluster, Timer
-from pvelab.k3s.etcd import Etcd
+from pvelab.k3s.etcd import Etcd, Member
 from pvelab.k3s.files import CERTIFICATE_S
 from pvelab.k3s.tokens import Tokens, ca_hash
 from pvelab.kubernetes.kube_pods import PodController
@@ -135,6 +135,8 @@ class Clusters:
     """The clusters that no disk holds any more. Restoring a server from a backup brings its cluster back."""
     authorities: dict[str, Authorities] = field(default_factory=dict)
     endpoints: dict[str, Endpoint] = field(default_factory=dict)
+    members: dict[str, Member | None] = field(default_factory=dict)
+    """The etcd member of each endpoint, by address."""
     vrrp: Vrrp = field(default_factory=Vrrp)
     _listeners: dict[str, Listener] = field(default_factory=dict)
     _virtual: dict[str, Cluster] = field(default_factory=dict)
@@ -146,6 +148,14 @@ class Clusters:
         cluster = Cluster(self.timer, Tokens(ca_hash(pem)), pem, datastore=datastore, critical=critical)
         self.by_hash[cluster.tokens.ca_hash] = cluster
         self.authorities[cluster.tokens.ca_hash] = authorities
+        PodController(cluster)
+        return cluster
+
+    def found_again(self, old: Cluster, critical: dict[str, str]) -> Cluster:
+        """Make an empty cluster with the CA and token of another, as a server does that has lost only its database."""
+        data_id = f"{old.tokens.ca_hash}+{len(self.by_hash)}"
+        cluster = Cluster(self.timer, replace(old.tokens, bootstrap={}), old.ca_pem, critical=critical, data_id=data_id)
+        self.by_hash[data_id] = cluster
         PodController(cluster)
         return cluster
 
@@ -185,7 +195,7 @@ class Clusters:
         self, cluster: Cluster, node_name: str, address: str, sans: tuple[str, ...], now: Callable[[], float]
     ) -> None:
         """Start serving at an address. `now` is the server's clock, and `sans` has its extra certificate names."""
-        self.lost.discard(cluster.tokens.ca_hash)
+        self.lost.discard(cluster.data_id)
         authorities = self.authorities[cluster.tokens.ca_hash]
         names = tuple(dict.fromkeys((*_ALWAYS_NAMED, address, node_name, *sans)))
         certificate = authorities.server.issue(_name("k3s", "k3s"), names)
@@ -196,7 +206,9 @@ class Clusters:
 
     def close(self, address: str) -> None:
         """The server at address is gone: connections are refused."""
-        self.endpoints.pop(address, None)
+        endpoint = self.endpoints.pop(address, None)
+        if endpoint and endpoint.cluster.data_id != endpoint.cluster.tokens.ca_hash:
+            self.lost.add(endpoint.cluster.data_id)  # a cluster from `found_again` counts only while it runs
         listener = self._listeners.pop(address, None)
         if listener:
             self.guest_listeners.close(listener)

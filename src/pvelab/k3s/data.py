@@ -14,6 +14,7 @@ from dataclasses import asdict, dataclass
 
 SNAPSHOT_HEAD = b"pvelab stand-in for an etcd snapshot\n"
 _SNAPSHOT_BYTES = 32 << 10
+_PAGE_BYTES = 4096
 _BLOCK_BYTES, _HASH_BYTES = 512, 32
 _KINE = (
     "CREATE TABLE kine (id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT, created INTEGER, deleted INTEGER, "
@@ -35,6 +36,9 @@ class Saved:
     release: str = ""
     addresses: tuple[str, ...] = ()
     """The addresses of the etcd members."""
+    identifiers: str = ""
+    """The UIDs and system UUIDs, which a search of a real database would find too."""
+    divergence: str = ""
 
 
 def key_of(token: str) -> str:
@@ -42,9 +46,22 @@ def key_of(token: str) -> str:
     return hashlib.sha256(token.strip().rpartition(":")[2].encode()).hexdigest()[:12]
 
 
+def database_file(saved: Saved) -> bytes:
+    """The pages of an etcd member's database."""
+    content = SNAPSHOT_HEAD + _packed(saved)
+    return content + bytes(-len(content) % _PAGE_BYTES)
+
+
+def read_database(pages: bytes) -> Saved:
+    """Raises Damaged."""
+    if not pages.startswith(SNAPSHOT_HEAD) or len(pages) % _PAGE_BYTES:
+        raise Damaged("invalid database")
+    return _unpacked(pages.removeprefix(SNAPSHOT_HEAD).rstrip(b"\0"))
+
+
 def snapshot_file(saved: Saved) -> bytes:
     """Whole pages, and their SHA-256 after them."""
-    pages = (SNAPSHOT_HEAD + _packed(saved)).ljust(_SNAPSHOT_BYTES, b"\0")
+    pages = database_file(saved).ljust(_SNAPSHOT_BYTES, b"\0")
     return pages + hashlib.sha256(pages).digest()
 
 
@@ -55,9 +72,7 @@ def read_snapshot(content: bytes) -> Saved:
         raise Damaged("snapshot missing hash but --skip-hash-check=false")
     if (found := hashlib.sha256(pages).digest()) != digest:
         raise Damaged(f"expected sha256 [{' '.join(map(str, digest))}], got [{' '.join(map(str, found))}]")
-    if not pages.startswith(SNAPSHOT_HEAD):
-        raise Damaged("invalid database")
-    return _unpacked(pages.removeprefix(SNAPSHOT_HEAD).rstrip(b"\0"))
+    return read_database(pages)
 
 
 def sqlite_file(saved: Saved) -> bytes:

@@ -26,6 +26,12 @@ class Member:
     is_learner: bool = False
     is_up: bool = True
     id: int = field(default_factory=lambda: secrets.randbits(63))
+    version: int = 0
+    """The version of the cluster's objects that it has stored. It reports this as its revision."""
+    divergence: str = ""
+    """Empty unless its data differs from that of the others."""
+    save: Callable[[], None] = lambda: None
+    """Writes the cluster's present version to its disk."""
 
     @property
     def node_name(self) -> str:

@@ -108,7 +108,7 @@ async def _restore(guest: GuestMachine, process: Process, settings: Settings) ->
         guest.files.provide(files.foreign_certificate, mode=0o600)
     cluster.tokens.server_password = token.rpartition(":")[2]
     cluster.restore_etcd(saved.version, etcd_in(saved.release), files.note_reset(settings.node_name), guest.address)
-    files.keep_server(cluster)
+    files.keep_server(cluster, saved.release)
     process.complain(log_line(guest.now(), "info", _DONE))
     return 0
 

@@ -53,6 +53,7 @@ _PROGRAMS_BYTES = 167_000_000
 """What one of its commands was seen to leave. Source: the recording k3s.data_disk.absent.kubectl."""
 _CRASH = "runtime error: invalid memory address or nil pointer dereference"
 _LEASE_LOST = "unreachable"
+_TOCOMMIT = "tocommit({}) is out of range [lastIndex({})]. Was the raft log corrupted, truncated, or lost?"
 _NO_ROUTE = 'Error: no default routes found in "/proc/net/route" or "/proc/net/ipv6_route"'
 _UNKNOWN_FLAG = "kubelet exited: failed to parse kubelet flag: unknown flag: --pod-infra-container-image"
 ENCRYPTED = "bootstrap data already found and encrypted with different token"
@@ -414,7 +415,11 @@ class ServerProgram(AgentProgram):
                 self.run.after(CONTACT_S, partial(self.fatal, _CANNOT_REJOIN))
                 return
             self.log("info", _REJOINS)
+            had_data = self.files.has_datastore
             self.files.set_etcd_aside(self.run.guest.clock.now())
+            if had_data and self._clusters.at(self.settings.server) is None:  # with data, k3s ignores that failure
+                self.run.after(CONTACT_S, self._found)
+                return
         if self.files.has_datastore:
             self.run.after(CONTACT_S, self._go_on)
         elif self.settings.datastore_endpoint:
@@ -457,8 +462,12 @@ class ServerProgram(AgentProgram):
 
     def _found(self) -> None:
         endpoint = self.settings.datastore_endpoint
-        datastore = endpoint.partition(":")[0] or ("etcd" if self.settings.is_cluster_init else "sqlite")
-        cluster = self._clusters.found(datastore, dict(self.settings.critical))
+        datastore = endpoint.partition(":")[0] or (
+            "etcd" if self.settings.is_cluster_init or self.settings.server else "sqlite"
+        )
+        old = self._clusters.by_hash.get(ca_hash(self.files.server_ca)) if datastore == "etcd" else None
+        critical = dict(self.settings.critical)
+        cluster = self._clusters.found_again(old, critical) if old else self._clusters.found(datastore, critical)
         if datastore not in ("etcd", "sqlite"):
             self._clusters.by_endpoint[endpoint] = cluster
         if self.settings.token:
@@ -498,8 +507,13 @@ class ServerProgram(AgentProgram):
         except Damaged as problem:
             self.fatal(f"{PREPARING}creating storage endpoint: building kine: {problem}")
             return
+        try:
+            data = saved or self.files.in_etcd
+        except Damaged as problem:
+            self._panic(str(problem))
+            return
         is_bare = not self.files.server_ca
-        cluster = self._clusters.by_hash.get(saved.ca_hash if saved else ca_hash(self.files.server_ca))
+        cluster = self._clusters.by_hash.get(data.ca_hash) if data else None
         if cluster is None:
             self.fatal(f"{PREPARING}failed to load the cluster's certificates")
         elif saved and is_bare and key_of(self.settings.token or self.files.token) != saved.key:
@@ -514,9 +528,9 @@ class ServerProgram(AgentProgram):
         else:
             self.files.forget_reset()
             self._is_new_here = (is_bare or cluster.etcd.is_restored) and not self.files.has_certificate
-            if is_bare:
+            if is_bare and saved:
                 cluster.data_came_back("", self.files.data_version)
-                self.files.keep_server(cluster)
+                self.files.keep_server(cluster, self.version)
             if cluster.has_etcd:
                 self._take_up_etcd(cluster.etcd)
             self._come_up(cluster)
@@ -540,7 +554,7 @@ class ServerProgram(AgentProgram):
         return self.settings.token.rpartition(":")[2]
 
     def _belong(self, cluster: Cluster) -> None:
-        self.files.keep_server(cluster)
+        self.files.keep_server(cluster, self.version)
         self._come_up(cluster)
 
     def _removed(self, member: Member) -> None:
@@ -560,7 +574,10 @@ class ServerProgram(AgentProgram):
 
     def _lease_lost(self) -> None:
         """Exit once after losing the leader lease. At its next start, k3s waits for etcd."""
-        for line in panic_lines(_LEASE_LOST):
+        self._panic(_LEASE_LOST)
+
+    def _panic(self, message: str) -> None:
+        for line in panic_lines(message):
             self.run.log(line)
         self.run.exited(2)
 
@@ -570,6 +587,15 @@ class ServerProgram(AgentProgram):
         self._cluster = cluster
         if cluster.has_etcd:
             self.run.log(_STARTS_ETCD.format(*etcd_release(self.version)))
+        if self._member and (data := self.files.in_etcd):
+            member = self._member
+            member.version, member.divergence, member.save = data.version, data.divergence, self._write_data
+            is_followed = (
+                cluster.etcd.has_quorum and member.name in cluster.raft.followers and not self._is_alone(cluster)
+            )
+            if is_followed and cluster.raft.is_stale(member.name, member.version):
+                self._panic(_TOCOMMIT.format(cluster.raft.acknowledged[member.name], member.version))
+                return
         cluster.etcd.removed.append(self._removed)
         cluster.starting.add(self.address)
         self._answer(cluster)
@@ -580,6 +606,7 @@ class ServerProgram(AgentProgram):
         self._is_up = True
         name, sans = self.settings.node_name, self.settings.tls_sans
         self._clusters.open(cluster, name, self.address, sans, self.run.guest.now)
+        self._clusters.members[self.address] = self._member
         self.files.keep_kubeconfig(self._clusters.kubeconfig(cluster), self.settings.kubeconfig_mode)
         self.files.keep_admin_certificate(self._clusters.endpoints[self.address].valid_until)
         self._take_part(cluster)
@@ -589,24 +616,36 @@ class ServerProgram(AgentProgram):
         """Has the machine another address than its etcd member, so that the others do not find it?"""
         return self._member is not None and self._member.address != self.address
 
+    def _is_alone(self, cluster: Cluster) -> bool:
+        is_left_out = self._member is not None and self._member not in cluster.etcd.members
+        return self._has_moved or is_left_out or not has_peers(self.run.guest, cluster)
+
     def _take_part(self, cluster: Cluster) -> None:
         """Start serving, unless the etcd members cannot reach each other."""
-        is_left_out = self._member is not None and self._member not in cluster.etcd.members
-        is_alone = self._has_moved or is_left_out or not has_peers(self.run.guest, cluster)
+        had_quorum, is_alone = cluster.etcd.has_quorum, self._is_alone(cluster)
         if self._member:
             self._member.is_up = not is_alone
-        if not is_alone:
-            cluster.server_started(Server(self.settings.node_name, self.address, self.version))
-            if self.files.has_datastore and self._write_data not in cluster.store.listeners:
-                cluster.data_came_back(self._member.name if self._member else "", self.files.data_version)
-                cluster.store.listeners.append(self._write_data)
+        if is_alone:
+            return
+        cluster.server_started(Server(self.settings.node_name, self.address, self.version))
+        if self.files.has_datastore and self._write_data not in cluster.store.listeners:
+            if self._member:
+                cluster.member_started(self._member, had_quorum=had_quorum)
+            else:
+                cluster.data_came_back("", self.files.data_version)
                 self._write_data()
+            cluster.store.listeners.append(self._write_data)
 
     def _write_data(self, *_: object) -> None:
-        """Write the cluster's acknowledged state to this disk."""
-        if self._cluster:
-            self._cluster.acknowledged[self._member.name if self._member else ""] = self._cluster.store.version
-            self.files.write_data(self._cluster)
+        """Write the cluster's acknowledged state to this disk. Without quorum, etcd writes nothing."""
+        cluster, member = self._cluster, self._member
+        if cluster is None or (member and not cluster.etcd.has_quorum):
+            return
+        cluster.raft.acknowledged[member.name if member else ""] = cluster.store.version
+        if member:
+            member.version = cluster.store.version
+            cluster.raft.followers.add(member.name)
+        self.files.write_data(cluster, self.version, member.divergence if member else "")
 
     def _wait_for_datastore(self, cluster: Cluster) -> None:
         cluster.starting.discard(self.address)
