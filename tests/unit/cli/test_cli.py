@@ -169,7 +169,10 @@ def test_each_command_has_its_own_help_of_80_columns(shown, command):
         ("status", {"--node", "--details"}),
         ("kubeconfig", {"--output"}),
         ("forget-cluster", {"--yes"}),
-        ("plan", {"--node", "--replace", "--force-replace", "--allow-data-loss", "--skip-setup-script", "--cron"}),
+        (
+            "plan",
+            {"--node", "--replace", "--force-replace", "--allow-data-loss", "--skip-setup-script", "--cron", "--every"},
+        ),
     ],
 )
 def test_help_of_a_command_has_only_its_options(shown, command, own):

@@ -128,7 +128,7 @@ def test_schedule_is_found_by_a_path_with_a_percent_sign() -> None:
     env_file = Path("/home/me/100% mine/.env")
     call = ScheduledCommand(("/bin/homelab", "--env", str(env_file), "--cron"), {})
 
-    assert crontab.parse_entry(crontab.format_line(call)).reads(env_file)
+    assert crontab.parse_entry(crontab.format_line(call, "@hourly")).reads(env_file)
     assert systemd.parse_entry("homelab", systemd.render_service(call)).reads(env_file)
 
 

@@ -1,4 +1,4 @@
-"""`homelab schedule`: runs homelab every 30 minutes on this machine, with one schedule for each `.env`.
+"""`homelab schedule`: runs homelab every few minutes on this machine, with one schedule for each `.env`.
 
 It uses a systemd user timer if available and cron otherwise. On macOS it uses a launch daemon.
 """
@@ -19,9 +19,10 @@ from homelab.cli.commands.schedule.command_line import (
     build_scheduled_command,
 )
 from homelab.cli.commands.schedule.entries import NAME_ENV_FILE_HINT, ScheduleEntry
+from homelab.cli.commands.schedule.interval import DEFAULT_MINUTES, describe_interval
 from homelab.cli.commands.schedule.required_paths import list_configured_paths, list_required_paths
 from homelab.cli.common import App
-from homelab.cli.options import CommandParser, parse_path
+from homelab.cli.options import INTERVALS_MINUTES, CommandParser, parse_path
 from homelab.clients.ssh.private_keys import find_login_keys, opens_without_passphrase
 from homelab.config.env_file import file_to_read, is_known, read
 from homelab.config.files import format_for_shell
@@ -35,10 +36,17 @@ from homelab.runtime.invocation import command, is_on_macos
 def add_arguments(parser: CommandParser) -> None:
     """Declare the help text and the arguments of the command."""
     parser.description = (
-        "Schedule `homelab --cron` to run every 30 minutes on this machine. It uses a systemd user timer if "
+        "Schedule `homelab --cron` to run regularly on this machine. It uses a systemd user timer if "
         "available, otherwise cron, and a launch daemon on macOS. Each .env has its own schedule."
     )
     mode = parser.add_mutually_exclusive_group()
+    mode.add_argument(
+        "--every",
+        type=int,
+        choices=INTERVALS_MINUTES,
+        metavar="MINUTES",
+        help=f"the interval, a divisor of 60 (default: {DEFAULT_MINUTES}, but an existing schedule keeps its times)",
+    )
     mode.add_argument("--show", action="store_true", help="show the next run and the result of the last one")
     mode.add_argument("--off", action="store_true", help="remove the schedule for this .env")
     parser.add_argument(
@@ -62,7 +70,7 @@ def run(args: argparse.Namespace, app: App) -> int:
     env_file = file_to_read(args.env, os.environ)
     if args.off:
         code = remove(env_file, report)
-    elif args.show or install(env_file, app.via, report):
+    elif args.show or install(env_file, app.via, args.every, report):
         code = show(env_file, report, app.clock.now())
     else:
         code = ExitCode.PARTLY
@@ -92,7 +100,7 @@ def _commands_for_other_files(env_file: Path | None, option: str) -> list[str]:
     return [command("--env", format_for_shell(other_file), "schedule", option) for other_file in other_files]
 
 
-def install(env_file: Path | None, via: Via, report: Report) -> bool:
+def install(env_file: Path | None, via: Via, minutes: int | None, report: Report) -> bool:
     """Install or update the schedule for this `.env`. Return False if root must complete the installation."""
     settings = _load_scheduled_config(env_file, via, report)
     assert env_file is not None  # nothing else can have named the nodes
@@ -103,16 +111,18 @@ def install(env_file: Path | None, via: Via, report: Report) -> bool:
             cure = f"Set {key} to {path.absolute()}"
             report.problem(Problem(f"scheduled runs may not find {path}", f"{key} is a relative path", cure), "warning")
     if _matching_entries(crontab.list_entries(), env_file):
-        crontab.install(call, env_file)
+        crontab.install(call, env_file, minutes)
     elif is_on_macos():
         launchd.require_access(list_required_paths(settings, Path(call.words[0]), keys))
-        return _prepare_daemon(call, env_file, report)
+        return _prepare_daemon(call, env_file, minutes, report)
     elif _matching_entries(systemd.list_entries(), env_file) or systemd.is_available():
-        systemd.install(call, env_file)
+        systemd.install(call, env_file, minutes)
     elif crontab.is_available():
-        crontab.install(call, env_file)
+        crontab.install(call, env_file, minutes)
     else:
-        cure = run_hint("Use another scheduler to run this command every 30 minutes:", shlex.join(call.words))
+        minutes = minutes or DEFAULT_MINUTES
+        line = shlex.join(call.with_interval(minutes).words)
+        cure = run_hint(f"Use another scheduler to run this command {describe_interval(minutes)}:", line)
         raise HomelabError("cannot schedule homelab", "this machine has neither a systemd user manager nor cron", cure)
     return True
 
@@ -147,11 +157,11 @@ def _find_usable_keys(settings: Config, report: Report) -> list[Path]:
     return usable
 
 
-def _prepare_daemon(call: ScheduledCommand, env_file: Path, report: Report) -> bool:
+def _prepare_daemon(call: ScheduledCommand, env_file: Path, minutes: int | None, report: Report) -> bool:
     """Print the commands that install the launch daemon. Return True if it is already installed."""
-    commands = launchd.prepare(call, env_file)
+    commands = launchd.prepare(call, env_file, minutes)
     if commands:
-        report.say("Prepared a launch daemon that runs homelab as your user every 30 minutes.")
+        report.say("Prepared a launch daemon that runs homelab as your user.")
         report.say(run_hint("Installing it requires root. To finish, run:", *commands, command("schedule --show")))
     return not commands
 
@@ -168,7 +178,8 @@ def show(env_file: Path | None, report: Report, now: float) -> int:
     ]
     lines = [line for text in texts for line in text]
     if not lines:
-        report.say(run_hint("homelab is not scheduled. To run it every 30 minutes, run:", command("schedule")))
+        interval = describe_interval(DEFAULT_MINUTES)
+        report.say(run_hint(f"homelab is not scheduled. To run it {interval}, run:", command("schedule")))
         return ExitCode.FAILED
     lines += run_history.describe_last_scheduled_run(env_file, now) or ["No scheduled run has been recorded yet."]
     log_commands = (

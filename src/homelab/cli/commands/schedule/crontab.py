@@ -7,10 +7,11 @@ from pathlib import Path
 
 from homelab.cli.commands.schedule.command_line import ScheduledCommand, check_output, format_error, run_program
 from homelab.cli.commands.schedule.entries import NAME_ENV_FILE_HINT, ScheduleEntry, find_env_file_in_line
+from homelab.cli.commands.schedule.interval import DEFAULT_MINUTES, describe_interval, find_passed_interval
+from homelab.cli.options import INTERVALS_MINUTES
 from homelab.errors import HomelabError, run_hint
 from homelab.runtime import activity
 
-EVERY_30_MINUTES = "*/30 * * * *"
 MANAGED_MARKER = "# homelab schedule"
 """Ends the line that homelab added. The shell treats it as a comment."""
 _RUN = re.compile(r"\s*[^#\s].*\bhomelab\b.*\s--cron\b.*")
@@ -31,18 +32,24 @@ def parse_entry(line: str) -> ScheduleEntry:
     return ScheduleEntry(line, find_env_file_in_line(line.replace(r"\%", "%")))
 
 
-def install(call: ScheduledCommand, env_file: Path) -> None:
+def install(call: ScheduledCommand, env_file: Path, minutes: int | None) -> None:
     """Add a line, unless an existing one may read this `.env`. Raise HomelabError on failure.
 
-    If the line that homelab added for this `.env` has a different command, update the command and keep its times.
+    The line that homelab added for this `.env` is updated. It keeps its times unless `minutes` is given.
     """
     before = _read_crontab()
-    if any(entry.may_read(env_file) for entry in list_entries()):
+    existing = [entry.name for entry in list_entries() if entry.may_read(env_file)]
+    if minutes and not all(_is_managed(line.encode(), env_file) for line in existing):
+        cure = run_hint("Remove that line, and then try again. To edit the crontab, run:", "crontab -e")
+        why = "your crontab runs homelab in a line that homelab did not add"
+        raise HomelabError("cannot change the interval", why, cure)
+    if existing:
         lines = before.splitlines(keepends=True)
-        after = b"".join(_with_call(line, call) if _is_managed(line, env_file) else line for line in lines)
+        after = b"".join(_with_call(line, call, minutes) if _is_managed(line, env_file) else line for line in lines)
     else:
         separator = b"\n" if before and not before.endswith(b"\n") else b""
-        after = before + separator + f"{format_line(call)}\n".encode()
+        minutes = minutes or DEFAULT_MINUTES
+        after = before + separator + f"{format_line(call.with_interval(minutes), _format_times(minutes))}\n".encode()
     if after != before:
         _write_crontab(after)
 
@@ -59,15 +66,23 @@ def remove(env_file: Path | None) -> bool:
 
 def describe(entry: ScheduleEntry) -> list[str]:
     """Return the text that shows the crontab line and when it runs."""
-    is_usual = entry.name.startswith(EVERY_30_MINUTES)
-    when = "every 30 minutes, at :00 and :30" if is_usual else "on a custom schedule"
+    when = describe_interval(_read_interval(entry.name))
     lines = [f"homelab runs {when}. Your crontab has this line:", f"  {entry.name}"]
     if entry.env_file is None:
         lines.append(f"That line does not say which .env it reads.\n{NAME_ENV_FILE_HINT}")
     return lines
 
 
-def format_line(call: ScheduledCommand, times: str = EVERY_30_MINUTES) -> str:
+def _format_times(minutes: int) -> str:
+    return {1: "*", 60: "0"}.get(minutes, f"*/{minutes}") + " * * * *"
+
+
+def _read_interval(line: str) -> int | None:
+    times = " ".join(line.split()[:5])
+    return next((minutes for minutes in INTERVALS_MINUTES if times == _format_times(minutes)), None)
+
+
+def format_line(call: ScheduledCommand, times: str) -> str:
     variables = [f"{name}={_quote(text)}" for name, text in call.variables.items()]
     return " ".join([times, *variables, _format_command(call), MANAGED_MARKER])
 
@@ -78,10 +93,20 @@ def _is_managed(line: bytes, env_file: Path | None) -> bool:
     return text.endswith(MANAGED_MARKER) and _RUN.fullmatch(text) is not None and parse_entry(text).reads(env_file)
 
 
-def _with_call(line: bytes, call: ScheduledCommand) -> bytes:
+def _with_call(line: bytes, call: ScheduledCommand, minutes: int | None) -> bytes:
     text = line.decode(errors="replace")
-    times = _TIMES.match(text)
-    return line if times is None or _format_command(call) in text else f"{format_line(call, times[0])}\n".encode()
+    old_times = _TIMES.match(text)
+    if old_times is None:
+        return line
+    times = _format_times(minutes) if minutes else old_times[0]
+    passed_minutes = find_passed_interval(text)
+    old_command = _format_command(call.with_interval(passed_minutes))
+    call = call.with_interval(_read_interval(times) or passed_minutes)
+    if old_command not in text:
+        return f"{format_line(call, times)}\n".encode()
+    # The rest of the line stays, because the user may have added a redirection.
+    line = line.replace(old_times[0].encode(), times.encode(), 1)
+    return line.replace(old_command.encode(), _format_command(call).encode())
 
 
 def _format_command(call: ScheduledCommand) -> str:

@@ -15,6 +15,8 @@ from xml.parsers.expat import ExpatError
 
 from homelab.cli.commands.schedule.command_line import ScheduledCommand, run_program
 from homelab.cli.commands.schedule.entries import ScheduleEntry, find_env_file
+from homelab.cli.commands.schedule.interval import DEFAULT_MINUTES, describe_interval, find_passed_interval
+from homelab.cli.options import INTERVALS_MINUTES
 from homelab.config.files import file_identity, format_for_shell, home
 from homelab.context.lifecycle import cache_root
 from homelab.errors import HomelabError, run_hint
@@ -40,22 +42,28 @@ def list_entries() -> list[ScheduleEntry]:
     ]
 
 
-def prepare(call: ScheduledCommand, env_file: Path) -> list[str]:
+def prepare(call: ScheduledCommand, env_file: Path, minutes: int | None) -> list[str]:
     """Write the daemon's plist to the cache, and return the commands that install it.
 
-    Return no commands if the daemon is already loaded with this command. Raise HomelabError on failure.
+    An installed daemon keeps its times unless `minutes` is given. Return no commands if it is already loaded and needs
+    no change. Raise HomelabError on failure.
     """
     label = next(
         (entry.name for entry in list_entries() if entry.reads(env_file)), LABEL_PREFIX + file_identity(env_file)
     )
     is_loaded = _is_loaded(label)
-    if is_loaded and _read_installed_plist(label).get("ProgramArguments") == list(call.words):
+    installed = _read_installed_plist(label)
+    old_times = _read_times(installed)
+    times = old_times if old_times and not minutes else _build_times(minutes or DEFAULT_MINUTES)
+    old_words = installed.get("ProgramArguments", [])
+    call = call.with_interval(_read_interval(times) or find_passed_interval(" ".join(old_words)))
+    if is_loaded and old_words == list(call.words) and times == old_times:
         return []
     prepared = cache_root() / _plist_path(label).name
     try:
         create_directory(prepared.parent)
         create_directory(_log_path(label).parent)
-        write_atomically(prepared, plistlib.dumps(_build_plist(label, call)))
+        write_atomically(prepared, plistlib.dumps(_build_plist(label, call) | times))
     except OSError as error:
         why = f"{error.filename}: {error.strerror}"
         raise HomelabError("cannot prepare the launch daemon", why, "Check the permissions of that path.") from None
@@ -78,8 +86,9 @@ def describe(entry: ScheduleEntry) -> list[str]:
             "If it is turned off in System Settings > General > Login Items, turn it on. Then run:", command("schedule")
         )
         raise HomelabError("the schedule is not active", f"launchd has not loaded {_plist_path(entry.name)}", cure)
+    minutes = _read_interval(_read_times(_read_installed_plist(entry.name)))
     return [
-        "homelab runs every 30 minutes, at :00 and :30, while this Mac is awake.",
+        f"homelab runs {describe_interval(minutes)}, while this Mac is awake.",
         f"Launch daemon: {_plist_path(entry.name)}",
     ]
 
@@ -110,11 +119,22 @@ def _build_plist(label: str, call: ScheduledCommand) -> dict[str, object]:
         "ProgramArguments": list(call.words),
         "EnvironmentVariables": {"HOME": str(home()), **call.variables},
         "WorkingDirectory": str(home()),
-        "StartCalendarInterval": [{"Minute": 0}, {"Minute": 30}],
         "StandardOutPath": str(_log_path(label)),
         "StandardErrorPath": str(_log_path(label)),
         "ExitTimeOut": STOP_TIMEOUT_S,
     }
+
+
+def _build_times(minutes: int) -> dict[str, object]:
+    return {"StartCalendarInterval": [{"Minute": minute} for minute in range(0, 60, minutes)]}
+
+
+def _read_times(plist: dict[str, Any]) -> dict[str, object]:
+    return {key: plist[key] for key in ("StartCalendarInterval", "StartInterval") if key in plist}
+
+
+def _read_interval(times: dict[str, object]) -> int | None:
+    return next((minutes for minutes in INTERVALS_MINUTES if times == _build_times(minutes)), None)
 
 
 def _read_installed_plist(label: str) -> dict[str, Any]:

@@ -8,6 +8,8 @@ from pathlib import Path
 
 from homelab.cli.commands.schedule.command_line import ScheduledCommand, check_output, run_program
 from homelab.cli.commands.schedule.entries import NAME_ENV_FILE_HINT, ScheduleEntry, find_env_file_in_line
+from homelab.cli.commands.schedule.interval import DEFAULT_MINUTES, describe_interval, find_passed_interval
+from homelab.cli.options import INTERVALS_MINUTES
 from homelab.config.env_file import config_home
 from homelab.config.files import file_identity
 from homelab.errors import HomelabError, join_hints, run_hint
@@ -18,14 +20,14 @@ from homelab.runtime.private_files import create_directory, write_atomically
 DEFAULT_UNIT_NAME = "homelab"
 """The unit name for the first `.env`. The units for further files append the file's identity."""
 _SERVICE_FILE = re.compile(r"homelab(-[0-9a-f]{8})?\.service")
-EVERY_30_MINUTES = "OnCalendar=*:0/30\n"
-_TIMER_TEXT = f"""\
+_TIMER_TEXT = """\
 [Unit]
-Description=Run homelab every 30 minutes
+Description=Run homelab {interval}
 
 [Timer]
-{EVERY_30_MINUTES}\
-RandomizedDelaySec=60
+{calendar}
+AccuracySec=1
+RandomizedDelaySec={delay_s}
 Persistent=true
 
 [Install]
@@ -63,23 +65,33 @@ def parse_entry(name: str, service: str) -> ScheduleEntry:
     return ScheduleEntry(name, find_env_file_in_line(start_lines.replace("%%", "%").replace("$$", "$")))
 
 
-def install(call: ScheduledCommand, env_file: Path) -> None:
-    """Write the units for this `.env` and start the timer.
+def install(call: ScheduledCommand, env_file: Path, minutes: int | None) -> None:
+    """Write the units for this `.env` and start the timer. An existing one keeps its times unless `minutes` is given.
 
-    Raise HomelabError on failure, or if the existing service has a different command and was edited by someone else.
+    Raise HomelabError on failure, or if a unit that has to change was edited by someone else.
     """
     timer, service = _unit_paths(_choose_unit_name(env_file))
     current_text = _read_unit(service) if service.exists() else None
+    timer_text = _read_unit(timer) if timer.exists() else ""
+    if not timer_text:
+        minutes = minutes or DEFAULT_MINUTES
+    old_minutes = _read_interval(timer_text)
+    new_timer_text = _render_timer(minutes) if minutes and minutes != old_minutes else ""
+    retry = command(f"schedule --every {minutes}" if minutes else "schedule")
+    replace_hint = run_hint("To replace it, run:", *format_removal_commands(service.stem), retry)
+    if new_timer_text and timer_text and not is_unmodified(timer_text):
+        raise HomelabError("cannot change the interval", f"{timer} was written or edited outside homelab", replace_hint)
+    call = call.with_interval(minutes or old_minutes or find_passed_interval(current_text or ""))
     if current_text is None or _start_line(call) not in current_text:
         if current_text is not None and not is_unmodified(current_text):
             cure = join_hints(
-                run_hint("To replace it, run:", *format_removal_commands(service.stem), command("schedule")),
+                replace_hint,
                 "" if parse_entry(service.stem, current_text).env_file else NAME_ENV_FILE_HINT,
             )
             raise HomelabError(f"{service} already exists", f"it does not run {shlex.join(call.words)}", cure)
         _write_unit(service, render_service(call))
-    if not timer.exists():
-        _write_unit(timer, _TIMER_TEXT)
+    if new_timer_text:
+        _write_unit(timer, new_timer_text)
     _systemctl("daemon-reload")
     _systemctl("enable", "--now", timer.name)
     if not _runs_after_logout():
@@ -127,9 +139,9 @@ def describe(entry: ScheduleEntry) -> list[str]:
     if state.get("ActiveState") != "active":
         cure = run_hint("To start it, run:", command("schedule"))
         raise HomelabError("the schedule is not active", f"the timer {timer} is stopped", cure)
-    is_usual = EVERY_30_MINUTES in _read_unit(timer)
+    minutes = _read_interval(_read_unit(timer))
     lines = [
-        f"homelab runs {'every 30 minutes' if is_usual else f'on the schedule in {timer}'}.",
+        f"homelab runs {describe_interval(minutes) if minutes else f'on the schedule in {timer}'}.",
         f"Next run: {state.get('NextElapseUSecRealtime') or 'now'}",
     ]
     if entry.env_file is None:
@@ -145,6 +157,19 @@ def describe(entry: ScheduleEntry) -> list[str]:
 
 def format_log_command(entry: ScheduleEntry) -> str:
     return f"journalctl --user -u {entry.name}.service"
+
+
+def _render_timer(minutes: int) -> str:
+    delay_s = min(2 * minutes, 60)
+    return _TIMER_TEXT.format(interval=describe_interval(minutes), calendar=_calendar_line(minutes), delay_s=delay_s)
+
+
+def _calendar_line(minutes: int) -> str:
+    return "OnCalendar=*:00" if minutes == 60 else f"OnCalendar=*:0/{minutes}"  # systemd rejects a step of 60
+
+
+def _read_interval(timer_text: str) -> int | None:
+    return next((minutes for minutes in INTERVALS_MINUTES if _calendar_line(minutes) in timer_text.splitlines()), None)
 
 
 def render_service(call: ScheduledCommand) -> str:
