@@ -55,6 +55,9 @@ class K3sNode(NamedTuple):
     created_at: float | None = None
     stopped_at: float | None = None
     """When `stop` took the machine down. None if it has booted since."""
+    uid: str = ""
+    ready_since: float | None = None
+    """When the node became Ready, on the cluster's clock. None if it is not Ready or the time is unknown."""
 
 
 class KnownServer(NamedTuple):

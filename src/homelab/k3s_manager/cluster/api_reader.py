@@ -8,7 +8,7 @@ from functools import partial
 from homelab.clients.kubeconfig import Credentials
 from homelab.clients.kubernetes import KubernetesApi, UntrustedServer, build_api_url
 from homelab.errors import FORBIDDEN, HomelabError, Refused, Unreachable, join_hints, run_hint
-from homelab.k3s_manager.cluster.parsers import parse_nodes, parse_uid
+from homelab.k3s_manager.cluster.parsers import KubeObject, parse_items, parse_nodes, parse_uid
 from homelab.k3s_manager.cluster.server import ServerState
 from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.model.settings import K3sConfig
@@ -33,6 +33,8 @@ class ApiReader:
     servers: ServerPool
     note: Callable[[str], None]
     _is_disabled: bool = field(default=False)
+    _get: Callable[[str], str] | None = None
+    """Requests a path from the endpoint that responded last."""
 
     def read_state(self) -> tuple[str, ServerState] | None:
         """Return the address that responded and the state it reported, or None if SSH must be used."""
@@ -50,6 +52,12 @@ class ApiReader:
             response = None
         self._is_disabled = response is None
         return response
+
+    def list_objects(self, path: str) -> list[KubeObject]:
+        """Return the objects at an API path. This uses SSH only if the state was read that way. Raises HomelabError."""
+        if self._get and not self._is_disabled:
+            return parse_items(self._get(path), path)
+        return parse_items(self.servers.ask(lambda server: server.kubectl("get", "--raw", path)).raw_stdout, path)
 
     def _query_endpoints(self, access: Credentials) -> tuple[str, ServerState]:
         """Query the first endpoint that responds.
@@ -77,6 +85,7 @@ class ApiReader:
                 self.servers.is_api_foreign = True
                 raise wrong_cluster
             self.servers.warn_skipped(failures, address)
+            self._get = partial(api.get, url)
             return address, state
         raise next(iter(failures.values()))
 

@@ -70,7 +70,7 @@ def place_pods(
     A pod that its PersistentVolume pins is recognized only with `volumes`, and one whose template has a nodeName only
     with `workloads` (see WORKLOAD_KINDS).
     """
-    by_claim = {_claim_of(volume): volume for volume in volumes}
+    by_claim = {claim_of(volume): volume for volume in volumes}
     with_node_name = {
         (workload["kind"], name_of(workload)) for workload in workloads if pod_spec_of(workload).get("nodeName")
     }
@@ -217,7 +217,7 @@ def find_local_data(
         if only_node_of(volume, nodes) == name:
             node_data.append(data)
         elif "hostPath" in volume["spec"] and not _terms_of(volume):
-            node_data += [_used_by(pod, data) for pod in node_pods if _claim_of(volume) in pod.claims]
+            node_data += [_used_by(pod, data) for pod in node_pods if claim_of(volume) in pod.claims]
     for pod in node_pods:
         consumer = f"{pod.template_of or 'pod'} {pod.name}"
         node_data += [_used_by(pod, LocalData(path, f"host path {path} ({consumer})")) for path in pod.directories]
@@ -279,14 +279,15 @@ def volume_path(volume: KubeObject) -> str:
     return str((spec.get("local") or spec.get("hostPath") or {}).get("path", ""))
 
 
-def _claim_of(volume: KubeObject) -> str:
+def claim_of(volume: KubeObject) -> str:
+    """Return the volume's claim as NAMESPACE/NAME, or "" if it has none."""
     claim = volume["spec"].get("claimRef")
     return f"{claim['namespace']}/{claim['name']}" if claim else ""
 
 
 def _describe_volume(volume: KubeObject) -> str:
     name = volume["metadata"]["name"]
-    claim = _claim_of(volume)
+    claim = claim_of(volume)
     kind = volume["spec"].get("storageClassName") or "no storage class"
     return f"{claim} (volume {name}, {kind})" if claim else f"volume {name} ({kind})"
 

@@ -102,6 +102,8 @@ def _parse_node(item: Mapping[str, Any]) -> K3sNode:
         not_ready_since=None if ready.get("status") == "True" else parse_time(str(ready.get("lastTransitionTime"))),
         labels={key: _get_string(labels, key) for key in labels},
         taints=tuple(map(_format_taint, _as_mapping(item.get("spec", {})).get("taints") or ())),
+        uid=str(metadata.get("uid", "")),
+        ready_since=parse_time(str(ready.get("lastTransitionTime"))) if ready.get("status") == "True" else None,
         is_being_deleted="deletionTimestamp" in metadata,
         created_at=parse_time(str(metadata.get("creationTimestamp"))),
         settings=_parse_settings(annotations),

@@ -16,6 +16,12 @@ def name_of(document: KubeObject) -> str:
     return "{namespace}/{name}".format_map(document["metadata"])
 
 
+def condition_of(pod: KubeObject, kind: str) -> KubeObject:
+    """Return the pod's condition of this type, or an empty one."""
+    conditions = pod.get("status", {}).get("conditions", [])
+    return next((condition for condition in conditions if condition["type"] == kind), {})
+
+
 def pod_spec_of(workload: KubeObject) -> KubeObject:
     """Return the pod spec in a workload's template, or an empty one."""
     spec = workload.get("spec", {})
