@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 
+from support.scenarios.interruptions import killed
 from support.scenarios.on_real_linux import succeeds
-from support.scenarios.world import all_ready, change, power_off, vm_on
+from support.scenarios.world import all_ready, change, power_off, vm_on, voters
 
 ONE_VM = {"NODE_ENABLED_2": "0", "NODE_ENABLED_3": "0"}
 SET_IN_PROXMOX = {"memory": "5120", "cores": "1", "cpu": "x86-64-v3", "nameserver": "192.0.2.53"}
@@ -46,3 +47,27 @@ def test_rebuild_without_a_record_applies_the_ratio_and_shows_it(lab, homelab):
     assert "memory 3 GiB -> 4 GiB" in run.out
     assert (listed["key"], listed["old"], listed["impact"]) == ("MEMORY_RATIO_3", "3 GiB", "rebuild")
     assert vm_on(lab, "pve3")[1]["config"]["memory"] == vm["config"]["memory"]
+
+
+def test_scheduled_rebuild_leaves_edits_for_a_confirmation_even_if_a_manual_run_finishes_it(lab, homelab):
+    lab.reset("self-founded", servers=3)
+    succeeds(homelab, "--cron")
+    vmid, before = vm_on(lab, "pve3")
+    old_disk = lab.system_disk(vmid)
+    edits = {"K3S_ROLE_3": "agent", "VM_MEMORY_3": "3G", "VM_OPTIONS_3": "--numa 1"}
+    lab.power_off(vmid)
+    succeeds(homelab, "--cron", **edits)
+    lab.power_off(vmid)
+    with killed("POST", f"/nodes/pve3/qemu/{vmid}/config", after=True):
+        homelab("--cron", **edits)
+
+    run = homelab(**edits)
+
+    assert run.exit_code == 0, run.text
+    config = vm_on(lab, "pve3")[1]["config"]
+    assert lab.system_disk(vmid) != old_disk
+    assert (config["memory"], config.get("numa"), len(voters(lab))) == (before["config"]["memory"], None, 3)
+    assert "VM_MEMORY_3 and VM_OPTIONS_3 are not applied" in run.text
+    succeeds(homelab, "--yes", **edits)
+    config = vm_on(lab, "pve3")[1]["config"]
+    assert (str(config["memory"]), str(config["numa"])) == ("3072", "1")
