@@ -342,3 +342,20 @@ def test_leftover_volumes_block_their_vmid() -> None:
     assert "pvesm free local-zfs:vm-150-disk-0" in told.cure
     assert len(findings(cluster, node_plan(Action.CREATE, node_facts(Verdict.ABSENT, config=wanted, past=again)))) == 1
     assert findings(Cluster(), node_plan(Action.CREATE, node_facts(Verdict.ABSENT, config=wanted))) == []
+
+
+@pytest.mark.parametrize(
+    ("wanted", "fits"),
+    [
+        ({"memory_mib": 24576}, True),
+        ({"memory_mib": 20480}, True),
+        ({"memory_ratio": 0.75}, True),
+        ({"memory_mib": 25600}, False),
+    ],
+)
+def test_ballooned_vm_may_keep_its_memory_on_a_full_host_but_not_grow(wanted: dict[str, Any], fits: bool) -> None:
+    cluster = Cluster(host_is=replace(HOST, memory_total_bytes=32 * GIB, memory_free_bytes=0))
+    ballooned = vm({"memory": "24576", "balloon": "2048"}, memory_bytes=2 * GIB)
+    node = node_plan(Action.REPLACE, node_facts(Verdict.HEALTHY, ballooned, config=node_config(**wanted)))
+
+    assert findings(cluster, node) == ([] if fits else ["error: pve1: not enough memory for the VM"])
