@@ -237,3 +237,23 @@ def test_rebuild_is_finished_with_the_values_that_it_was_begun_with(was_schedule
     node = builders.stopped()._replace(verdict=Verdict.UNFINISHED, past=VmHistory(rebuild=rebuild), is_changeable=True)
 
     assert keeps_own_values(node, is_unattended=is_unattended) is was_scheduled
+
+
+@pytest.mark.parametrize(
+    ("env", "settings", "total", "option"),
+    [
+        ("", {"sockets": "2"}, "has 12 CPUs and will have 6", "--sockets 1"),
+        ("VM_OPTIONS_1=--sockets=3", {}, "has 6 CPUs and will have 9", "--sockets 1"),
+        ("", {"vcpus": "2"}, "has 2 CPUs and will have 2", "--vcpus 3"),
+        ("", {"vcpus": "4", "sockets": "2"}, "has 4 CPUs and will have 4", "--vcpus 3 --sockets 1"),
+    ],
+)
+def test_change_of_cores_names_the_resulting_number_of_cpus(env, settings, total, option):
+    (note,) = size.explain_cpus(*resolve(env, **settings), "3")
+
+    assert total in note
+    assert f"put {option} into VM_OPTIONS_1" in note
+
+
+def test_change_of_cores_needs_no_note_if_the_vm_ends_with_one_socket():
+    assert size.explain_cpus(*resolve("VM_OPTIONS_1=--sockets=1", sockets="2"), "3") == ()
