@@ -93,7 +93,7 @@ def test_replication_job_stays_a_while_after_it_is_deleted_and_keeps_its_vm(lab)
     [
         ("pvesr create-local-job 100-0 pve2", "No replicatable volumes found"),
         ("pvesr create-local-job 101-0 pve2", "Source and target must not be identical"),
-        ("pvesr schedule-now 101-0", "unknown command 'pvesr schedule-now'"),
+        ("pvesr schedule-now 101-0", "no such replication job '101-0'"),
         ("ha-manager remove vm:101", "cannot delete service 'vm:101', not HA managed!"),
         ("ha-manager relocate vm:101 pve1", "unknown command 'ha-manager relocate'"),
     ],

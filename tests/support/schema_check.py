@@ -19,6 +19,7 @@ FOLDER = Path(__file__).parents[1] / "data" / "schema"
 BEYOND_EXTRACT: Mapping[tuple[str, str], frozenset[str]] = {
     ("GET", "/cluster/replication"): frozenset(),
     ("GET", "/cluster/jobs/schedule-analyze"): frozenset({"schedule", "starttime", "iterations"}),
+    ("GET", "/nodes/{node}/replication"): frozenset({"guest"}),
     ("GET", "/access/acl"): frozenset(),
     ("GET", "/access/roles"): frozenset(),
     ("GET", "/cluster/options"): frozenset(),

@@ -91,6 +91,10 @@ BEYOND_SCHEMA: dict[str, dict[str, Any]] = {
     "/cluster/options": {"GET": _takes({}), "PUT": _takes(_OPTIONS, ["perm", "/", ["Sys.Modify"]])},
     "/nodes/{node}/vzdump": {"POST": {**_takes(_BACKUP), "proxyto": "node"}},
     "/cluster/replication": {"GET": _takes({}), "POST": _takes(_REPLICATION, ["perm", "/", ["Sys.Modify"]])},
+    "/nodes/{node}/replication": {"GET": _takes({"node": _TEXT, "guest": _OPTIONAL_TEXT})},
+    "/nodes/{node}/replication/{id}/schedule_now": {
+        "POST": _takes({"node": _TEXT, "id": _TEXT}, ["perm", "/storage", ["Datastore.Allocate"]])
+    },
     "/cluster/replication/{id}": {"DELETE": _takes(_END_OF_REPLICATION, ["perm", "/", ["Sys.Modify"]])},
 }
 """Keyed by path and method, like the published schema, which takes precedence."""

@@ -171,6 +171,14 @@ class Volume:
         return f"{self.storage}:{self.name}"
 
 
+@dataclass(slots=True)
+class ReplicationState:
+    """What a replication job has done. `originals` has the disk from which each copy on the target was made."""
+
+    status: dict[str, int | str] = field(default_factory=lambda: {"last_sync": 0, "last_try": 0, "fail_count": 0})
+    originals: dict[str, Volume] = field(default_factory=dict)
+
+
 @dataclass(slots=True, eq=False)
 class Vm:
     """One QEMU guest.
@@ -371,6 +379,7 @@ class World:
     ha: dict[str, dict[str, str]] = field(default_factory=dict)
     backup_jobs: dict[str, dict[str, str]] = field(default_factory=dict)
     replications: dict[str, dict[str, str]] = field(default_factory=dict)
+    replication_states: dict[str, ReplicationState] = field(default_factory=dict)
     mappings: dict[tuple[str, str], list[str]] = field(default_factory=dict)
     """By kind (pci, usb or dir) and ID: an entry such as `node=pve1,path=0000:01:00.0` for each node."""
     shares: dict[str, FileSystem] = field(default_factory=dict)

@@ -34,4 +34,5 @@ PVESR = (
     Entry("pvesr create-local-job <id> <target> [OPTIONS]", "POST", JOBS, create),
     Entry("pvesr delete <id> [OPTIONS]", "DELETE", JOBS + "/{id}", delete),
     Entry("pvesr list ", "GET", JOBS, list_jobs),
+    Entry("pvesr schedule-now <id>", "POST", "/nodes/{node}/replication/{id}/schedule_now", call_api),
 )

@@ -118,6 +118,16 @@ def list_replications(call: Call) -> list[dict[str, Any]]:
     ]
 
 
+@route("GET", "/nodes/{node}/replication")
+def list_replication_states(call: Call) -> list[dict[str, Any]]:
+    guests = {str(vm.vmid) for vm in call.world.vms.values() if vm.node == call.params["node"]}
+    return [
+        job | replication.state_of(call.world, job["id"]).status
+        for job in list_replications(call)
+        if job["guest"] in guests and call.params.get("guest") in (None, job["guest"])
+    ]
+
+
 @route("GET", HA)
 def list_under_ha(call: Call) -> list[dict[str, Any]]:
     return [{"sid": sid, "type": "vm", **resource} for sid, resource in call.world.ha.items()]
@@ -130,6 +140,7 @@ def _change(call: Call, change: Callable[[World, Mapping[str, str]], None]) -> N
 for method, path, change in (
     ("POST", "/cluster/replication", replication.add),
     ("DELETE", "/cluster/replication/{id}", replication.remove),
+    ("POST", "/nodes/{node}/replication/{id}/schedule_now", replication.schedule_now),
     ("POST", HA, ha.add),
     ("PUT", HA + "/{sid}", ha.change),
     ("DELETE", HA + "/{sid}", ha.remove),

@@ -14,8 +14,8 @@ from pvelab.proxmox.responses import ROOT_SSH, ApiError, Who, refused
 from pvelab.proxmox.rules import configs, migration, power
 from pvelab.proxmox.state import Node, Task, Vm, World
 
-MANAGER_S = 10.0
-"""One round of the manager."""
+MANAGER_S = 20.0
+"""A request takes one round of the cluster's manager, and then one of the node's."""
 FENCED_AFTER_S = 120.0
 """How long the manager waits for the lock of a dead node to expire."""
 
@@ -40,7 +40,7 @@ def change(world: World, params: Params) -> None:
         raise refused(f"update resource failed: no such resource '{sid}'")
     if "state" in params:
         world.ha[sid]["state"] = params["state"]
-        _in_next_round(world, sid, lambda vm: _bring_to_state(world, vm, world.ha[sid]["state"]))
+        _pass_on(world, sid, lambda vm: _bring_to_state(world, vm, world.ha[sid]["state"], params.get("timeout")))
 
 
 def remove(world: World, params: Params) -> None:
@@ -61,11 +61,11 @@ def unless_managed(work: Work) -> Work:
             _, target = migration.check(world, node, params)
             kind, text = "hamigrate", f"Requesting HA migration for VM {vmid} to node {target.hostname}"
             asked = {"vmid": vmid, "target": target.hostname, "online": "1", "with-local-disks": "1"}
-            _in_next_round(world, sid, lambda vm: work(world, world.nodes[vm.node], asked, ROOT_SSH))
+            _pass_on(world, sid, lambda vm: work(world, world.nodes[vm.node], asked, ROOT_SSH))
         else:
             verb, state = ("start", "started") if work is power.start else ("stop", "stopped")
             kind, text = f"ha{verb}", f"Requesting HA {verb} for VM {vmid}"
-            change(world, {"sid": sid, "state": state})
+            change(world, {**params, "sid": sid, "state": state})
 
         async def say(task: Task) -> workers.Steps:
             task.log.append(text)
@@ -112,7 +112,7 @@ def _sid(params: Params) -> str:
     return params["sid"] if ":" in params["sid"] else f"vm:{params['sid']}"
 
 
-def _in_next_round(world: World, sid: str, act: Callable[[Vm], Awaitable[object]]) -> None:
+def _pass_on(world: World, sid: str, act: Callable[[Vm], Awaitable[object]]) -> None:
     async def due() -> None:
         vm = next((vm for vm in world.vms.values() if f"vm:{vm.vmid}" == sid), None)
         if vm and sid in world.ha and world.nodes[vm.node].is_up:
@@ -122,9 +122,10 @@ def _in_next_round(world: World, sid: str, act: Callable[[Vm], Awaitable[object]
     world.clock.after(MANAGER_S, due)
 
 
-async def _bring_to_state(world: World, vm: Vm, state: str) -> None:
+async def _bring_to_state(world: World, vm: Vm, state: str, timeout: str | None) -> None:
     node, params = world.nodes[vm.node], {"vmid": str(vm.vmid)}
     if state in ("started", "enabled") and not vm.is_running:
         await power.start(world, node, params, ROOT_SSH)
     elif state in ("stopped", "disabled") and vm.is_running:
-        await power.shutdown(world, node, {**params, "forceStop": "1"}, ROOT_SSH)
+        limit = {"timeout": timeout} if timeout else {}
+        await power.shutdown(world, node, {**params, **limit, "forceStop": "1"}, ROOT_SSH)

@@ -1,16 +1,16 @@
-"""Creating and removing replication jobs. Source: ReplicationConfig.pm of pve-manager.
+"""Creating, running and removing replication jobs. Source: ReplicationConfig.pm, Replication.pm and pvesr.pm.
 
-The jobs are stored but never run, so no disk appears on the target.
+A run takes no time. A schedule other than `*/MINUTES` counts as daily.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from pvelab.proxmox.responses import refused
-from pvelab.proxmox.rules import configs, drives, storages
+from pvelab.proxmox.responses import ApiError, refused
+from pvelab.proxmox.rules import configs, drives, storages, volume_names, volumes
 from pvelab.proxmox.rules.drives import Drive
-from pvelab.proxmox.state import Storage, World
+from pvelab.proxmox.state import Node, ReplicationState, Storage, Vm, World
 
 SCHEDULER_S = 60.0
 """Until the scheduler looks at the jobs again."""
@@ -34,6 +34,68 @@ def add(world: World, params: Mapping[str, str]) -> None:
     if name in world.replications:
         raise refused(f"replication job '{name}' already exists")
     world.replications[name] = {"guest": guest, **{key: value for key, value in params.items() if key != "id"}}
+    state = state_of(world, name)
+    minutes = params.get("schedule", "*/15").partition("*/")[2]
+
+    def run_on_schedule() -> None:
+        if world.replication_states.get(name) is state:
+            run(world, name)
+            world.clock.after(60 * int(minutes) if minutes.isdecimal() else 86_400, run_on_schedule)
+
+    world.clock.after(SCHEDULER_S, run_on_schedule)
+
+
+def state_of(world: World, name: str) -> ReplicationState:
+    return world.replication_states.setdefault(name, ReplicationState())
+
+
+def schedule_now(world: World, params: Mapping[str, str]) -> None:
+    """Let the scheduler run a job the next time that it looks. Raises ApiError."""
+    if params["id"] not in world.replications:
+        raise refused(f"no such replication job '{params['id']}'")
+    world.clock.after(SCHEDULER_S, lambda: run(world, params["id"]))
+
+
+def run(world: World, name: str) -> None:
+    """Run a job once, and record the result in its state."""
+    job = world.replications.get(name)
+    vm = world.vms.get(int(job["guest"])) if job else None
+    if not (job and vm and world.nodes[vm.node].is_up) or "remove_job" in job or vm.node == job["target"]:
+        return
+    state = state_of(world, name)
+    now = int(world.clock.now())
+    try:
+        _synchronize(world, vm, world.nodes[job["target"]], state)
+    except ApiError as error:
+        state.status |= {"last_try": now, "fail_count": int(state.status["fail_count"]) + 1, "error": str(error)}
+    else:
+        state.status = {"last_sync": now, "last_try": now, "fail_count": 0}
+
+
+def _synchronize(world: World, vm: Vm, target: Node, state: ReplicationState) -> None:
+    """Delete the copies of disks that the VM no longer has, and update the others. Raises ApiError."""
+    if not target.is_up:
+        raise refused(f"command '/usr/bin/ssh ... {target.hostname} pvesr prepare-local-job' failed: exit code 255")
+    disks = _copied_disks(drive for _, drive in drives.of_config(world, vm.config, unused=True))
+    located = [volumes.located(world, world.nodes[vm.node], disk["file"]) for disk in disks]
+    wanted = {volume.volid: volume for place, volume in located if _can_replicate(place.storage)}
+    _delete_copies(world, target, state, state.originals.keys() - wanted.keys())
+    for volid, original in wanted.items():
+        place = volumes.at(world, target, original.storage)
+        copy = volumes.find(place, original.name)
+        if copy and state.originals.get(volid) is not original:
+            raise refused(f"No common base snapshot on volume(s) {volid}")
+        copy = copy or volumes.allocate(place, vm.vmid, original.name, original.size_bytes, [], original.origin)
+        copy.size_bytes = original.size_bytes
+        world.guests.write_disk(copy, world.guests.read_disk(original))
+        state.originals[volid] = original
+
+
+def _delete_copies(world: World, target: Node, state: ReplicationState, volids: Iterable[str]) -> None:
+    for volid in volids:
+        storage, name = volume_names.split(volid)
+        volumes.remove(volumes.at(world, target, storage), name, [])
+        del state.originals[volid]
 
 
 def remove(world: World, params: Mapping[str, str]) -> None:
@@ -44,7 +106,10 @@ def remove(world: World, params: Mapping[str, str]) -> None:
         raise refused(f"no such job '{name}'")
 
     def forget() -> None:
-        world.replications.pop(name, None)
+        job = world.replications.pop(name, {})
+        state = world.replication_states.pop(name, ReplicationState())
+        if job.get("remove_job") == "full":
+            _delete_copies(world, world.nodes[job["target"]], state, list(state.originals))
 
     if params.get("force") == "1":
         forget()
@@ -66,9 +131,12 @@ def check_new_disks(world: World, vmid: int, wanted: Iterable[Drive]) -> None:
 
 def _local_storages(world: World, of_vm: Iterable[Drive]) -> list[Storage]:
     """Those of the disks that replication has to copy."""
-    disks = (one for one in of_vm if drives.volume(one) and not drives.is_cdrom(one) and one.get("replicate") != "0")
-    found = (storages.find(world, disk["file"].partition(":")[0]) for disk in disks)
+    found = (storages.find(world, disk["file"].partition(":")[0]) for disk in _copied_disks(of_vm))
     return [storage for storage in found if not storage.is_shared]
+
+
+def _copied_disks(of_vm: Iterable[Drive]) -> list[Drive]:
+    return [one for one in of_vm if drives.volume(one) and not drives.is_cdrom(one) and one.get("replicate") != "0"]
 
 
 def _can_replicate(storage: Storage) -> bool:
