@@ -29,9 +29,10 @@ def require_control(vm: VmFacts, verb: str) -> None:
     """Raise InUse if something else has a claim on the VM. `verb` is stop, start or restart."""
     what = f"cannot {verb} {vm.title}"
     if vm.status.is_ha_managed:
-        states = {"stop": ["stopped"], "start": ["started"]}.get(verb, ["stopped", "started"])
-        commands = (f"ha-manager set vm:{vm.vmid} --state {state}" for state in states)
-        raise InUse(what, "Proxmox HA manages it", run_hint(f"To {verb} it through HA, run on {vm.node}:", *commands))
+        # HA acts only on the latest state, so setting one after the other would restart nothing.
+        state = {"stop": "stopped", "start": "started"}.get(verb, "" if vm.status.status == "running" else "started")
+        line = f"ha-manager set vm:{vm.vmid} --state {state}" if state else f"qm reboot {vm.vmid}"
+        raise InUse(what, "Proxmox HA manages it", run_hint(f"To {verb} it through HA, run on {vm.node}:", line))
     if vm.status.lock:
         raise InUse(what, f"it is locked ({vm.status.lock})", unlock_cure(vm))
     if TAG_UNFINISHED in vm.config.tags:

@@ -24,6 +24,7 @@ def test_vm_that_ha_has_stopped_is_left_to_it_and_comes_back_with_the_suggested_
 def test_vm_under_ha_that_sees_its_data_disk_only_after_a_restart_is_restarted_through_ha(lab, homelab):
     lab.reset("healthy", disks=1)
     lab.fault("no-disk-hotplug")
+    lab.look(lambda world: setattr(world.timings, "acpi_s", 70.0))  # HA's own task ends long before the shutdown
     lab.shell("pve3", "ha-manager add vm:102")
 
     run = homelab("data-disk", "pve3")
