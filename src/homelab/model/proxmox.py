@@ -151,6 +151,12 @@ class Drive(NamedTuple):
     def is_cdrom(self) -> bool:
         return self.options.get("media") == "cdrom"
 
+    @property
+    def is_backed_up(self) -> bool:
+        """Whether a Proxmox backup of the VM contains this drive."""
+        is_excluded = self.options.get("backup") in ("0", "no", "off", "false")
+        return not (is_excluded or self.is_cdrom or self.key.startswith("unused"))
+
 
 DRIVE_KEY = re.compile(r"(?:scsi|virtio|sata|ide|efidisk|tpmstate|unused)\d+")
 NET_KEY = re.compile(r"net\d+")

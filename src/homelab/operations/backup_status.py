@@ -1,17 +1,21 @@
 """Describes the Proxmox backups of VMs, for `status` and for the notice before a command that stops apps."""
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from homelab.clients.proxmox.backups import LastBackup, find_backup_jobs, find_last_backup
+from homelab.clients.proxmox.client import Proxmox
 from homelab.context import Context
-from homelab.errors import join_hints, run_hint
-from homelab.model import StorageState, VmFacts
+from homelab.errors import join_hints, or_none
+from homelab.guest.fstab import DATA_MOUNT
+from homelab.guest.qemu_agent import query_agent
+from homelab.model import VmFacts
+from homelab.planning.backup_jobs import SuggestedJob, UncoveredVm, find_excluded_drive, suggest_jobs
+from homelab.planning.values import get_size_bytes
 from homelab.runtime.durations import format_rough_duration
 from homelab.runtime.thread_pool import ThreadPool
 from homelab.state.vm_notes import format_time
-
-NEW_JOB_OPTIONS = "--schedule 01:00 --mode snapshot --compress zstd --prune-backups keep-last=3"
 
 
 class VmBackupStatus(NamedTuple):
@@ -21,6 +25,8 @@ class VmBackupStatus(NamedTuple):
     last: LastBackup
     jobs: tuple[str, ...] | None = None
     """The IDs of the backup jobs that cover the VM, or None if they are unknown."""
+    estimated_bytes: int = 0
+    """The size of one backup. It is read only if a job could be suggested."""
 
 
 def read_statuses(context: Context, vms: Sequence[VmFacts], *, with_jobs: bool = False) -> list[VmBackupStatus]:
@@ -28,7 +34,19 @@ def read_statuses(context: Context, vms: Sequence[VmFacts], *, with_jobs: bool =
     with context.report.at_work(text="looking for backups"), ThreadPool() as pool:
         last_backups = pool.map(lambda vm: find_last_backup(context.pve, vm), vms)
         jobs = (find_backup_jobs(context.pve, vms) if with_jobs and vms else None) or {}
-        return [VmBackupStatus(vm, last, jobs.get(vm.vmid)) for vm, last in zip(vms, last_backups, strict=True)]
+        job_ids = {vmid: tuple(job.id for job in own) for vmid, own in jobs.items()}
+        statuses = [VmBackupStatus(vm, last, job_ids.get(vm.vmid)) for vm, last in zip(vms, last_backups, strict=True)]
+        return list(pool.map(lambda status: _with_estimate(context.pve, status), statuses))
+
+
+def _with_estimate(pve: Proxmox, status: VmBackupStatus) -> VmBackupStatus:
+    if status.jobs != () or not any(storage.is_shared for storage in status.last.places):
+        return status
+    vm = status.vm
+    drives = [drive for drive in vm.config.drives if drive.is_backed_up]
+    allocated = sum(or_none(partial(pve.allocated_bytes, vm.node, drive.volume)) or 0 for drive in drives)
+    used = sum(fs.used_bytes for fs in query_agent(pve, vm).file_systems if fs.mount_point in ("/", DATA_MOUNT))
+    return status._replace(estimated_bytes=max(allocated, used) or sum(map(get_size_bytes, drives)))
 
 
 def describe_downtime(context: Context, vms: Sequence[VmFacts], downtime: str, rollback: str) -> str:
@@ -42,7 +60,7 @@ def describe_downtime(context: Context, vms: Sequence[VmFacts], downtime: str, r
 def format_ages(statuses: Sequence[VmBackupStatus], now: float) -> str:
     """Return the ages of the backups, such as `5h ago on nas for k3s-vm-pve1; none for k3s-vm-pve2`."""
     names_by_age: dict[str, list[str]] = {}
-    for vm, last, _ in statuses:
+    for vm, last, *_ in statuses:
         names_by_age.setdefault(_format_age(last, now), []).append(vm.config.name)
     return "; ".join(f"{age} for {', '.join(names)}" for age, names in names_by_age.items())
 
@@ -64,20 +82,14 @@ def describe(statuses: Sequence[VmBackupStatus], now: float) -> tuple[str, str]:
     is_any_covered = len(uncovered) < len(statuses)
     if uncovered:
         sentences.append(f"No Proxmox backup job covers {', '.join(uncovered) if is_any_covered else 'these VMs'}.")
-    hints = []
-    for storage, vms in _group_vms_without_job(statuses).items():
-        first = "" if storage else "First add a STORAGE for backups (in Proxmox: Datacenter, Storage). "
-        hints.append(run_hint(f"{first}To add a job, run on a Proxmox node:", _format_job_command(storage, vms)))
-    return " ".join(sentences), join_hints(*hints)
+    if excluded := [status.vm.config.name for status in statuses if find_excluded_drive(status.vm.config)]:
+        sentences.append(f"Backups exclude the volumes of {', '.join(excluded)} (backup=0).")
+    return " ".join(sentences), join_hints(*(job.advice for job in _suggest_jobs(statuses)))
 
 
 def to_json(statuses: Sequence[VmBackupStatus]) -> Mapping[int, Mapping[str, object]]:
     """Return the backup status by VMID. `exists` and `jobs` are None if they are unknown."""
-    commands = {
-        vm.vmid: _format_job_command(storage, vms)
-        for storage, vms in _group_vms_without_job(statuses).items()
-        for vm in vms
-    }
+    commands = {vm.vmid: job.command for job in _suggest_jobs(statuses) for vm in job.vms}
     return {
         vm.vmid: {
             "exists": _backup_exists(last),
@@ -87,7 +99,7 @@ def to_json(statuses: Sequence[VmBackupStatus]) -> Mapping[int, Mapping[str, obj
             "jobs": None if jobs is None else list(jobs),
             "command": commands.get(vm.vmid),
         }
-        for vm, last, jobs in statuses
+        for vm, last, jobs, _ in statuses
     }
 
 
@@ -97,21 +109,5 @@ def _backup_exists(last: LastBackup) -> bool | None:
     return None if last.uncertainty else False
 
 
-def _group_vms_without_job(statuses: Sequence[VmBackupStatus]) -> dict[str, list[VmFacts]]:
-    """Group the VMs that no job covers by the storage to suggest. The key is empty if no storage was found."""
-    vms: dict[str, list[VmFacts]] = {}
-    for vm, last, jobs in statuses:
-        if jobs == ():
-            best = max(last.places, key=_rank_storage, default=None)
-            vms.setdefault(best.name if best else "", []).append(vm)
-    return vms
-
-
-def _rank_storage(storage: StorageState) -> tuple[bool, int]:
-    """Return a sort key that prefers shared storage, which survives the loss of a node, and then free space."""
-    return storage.is_shared, storage.free_bytes
-
-
-def _format_job_command(storage: str, vms: Sequence[VmFacts]) -> str:
-    vmids = ",".join(str(vm.vmid) for vm in vms)
-    return f"pvesh create /cluster/backup --vmid {vmids} --storage {storage or 'STORAGE'} {NEW_JOB_OPTIONS}"
+def _suggest_jobs(statuses: Sequence[VmBackupStatus]) -> list[SuggestedJob]:
+    return suggest_jobs(UncoveredVm(vm, last.places, size) for vm, last, jobs, size in statuses if jobs == ())

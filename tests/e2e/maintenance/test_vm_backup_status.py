@@ -33,6 +33,7 @@ def test_status_has_the_age_of_each_backup_and_the_command_for_a_job(lab: Lab, h
     save(lab, "pve1", 100, hours_ago=2)
     save(lab, "pve1", 100, hours_ago=3)
     lab.shell("pve1", "pvesh create /cluster/backup --id nightly --vmid 100 --storage local --schedule daily")
+    lab.shell("pve1", "pvesm add dir nas --path /mnt/nas --content backup --shared 1")
 
     run = homelab("status", "--details", "--via", via)
 

@@ -315,6 +315,9 @@ class BackupJob(NamedTuple):
     vmids: tuple[str, ...]
     covers_all: bool
     excluded: tuple[str, ...]
+    schedule: str
+    storage: str
+    """Empty if the job writes to a directory instead."""
 
 
 def parse_backup_jobs(data: Any) -> tuple[BackupJob, ...]:
@@ -327,6 +330,8 @@ def parse_backup_jobs(data: Any) -> tuple[BackupJob, ...]:
             vmids=tuple(re.findall(r"\d+", get_text(row, "vmid"))),
             covers_all=get_bool(row, "all"),
             excluded=tuple(re.findall(r"\d+", get_text(row, "exclude"))),
+            schedule=get_text(row, "schedule"),
+            storage=get_text(row, "storage") or ("" if "dumpdir" in row else "local"),
         )
         for row in expect_list(data, "GET /cluster/backup")
     )
