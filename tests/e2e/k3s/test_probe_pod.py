@@ -1,0 +1,79 @@
+"""A node that is Ready but cannot run a pod fails its command, and its OS or k3s release reaches no other node."""
+
+import json
+
+from support.scenarios.interruptions import killed_at_command
+from support.scenarios.long_waits import with_sparse_polling
+from support.scenarios.world import NAME, ONLY_PVE3, system_disk, vm_on
+
+pytestmark = with_sparse_polling
+UPGRADE = ("upgrade", "--to", "v1.33.10+k3s1", "--yes")
+
+
+def probed_nodes(lab, server="k3s-server"):
+    pods = lab.shell(server, "k3s kubectl get pods -n kube-system -o name").split()
+    return [pod.removeprefix("pod/homelab-probe-") for pod in pods if "homelab-probe-" in pod]
+
+
+def os_disks(lab):
+    return [system_disk(vm_on(lab, host)[1]) for host in ("pve1", "pve2", "pve3")]
+
+
+def test_new_cluster_that_cannot_reach_the_registry_fails_with_the_pods_event(lab, homelab):
+    lab.reset("bare")
+    lab.fault("k3s-trouble", kind="no-registry")
+
+    run = homelab("create-cluster", K3S_EXISTING_NODE_IP=None, **ONLY_PVE3)
+
+    assert run.exit_code == 3, run.text
+    assert "lookup registry-1.docker.io" in run.err
+    assert " undo " not in run.text
+    assert probed_nodes(lab, NAME) == [NAME]
+
+
+def test_broken_os_stays_on_one_node_until_it_is_rolled_back(lab, homelab, shared_clock):
+    lab.reset("healthy")
+    lab.fault("image-renewed", days=30)
+    lab.fault("k3s-trouble", kind="apparmor")
+    before = os_disks(lab)
+
+    run = homelab("renew")
+
+    assert run.exit_code == 3, run.text
+    assert "apparmor_parser" in run.err
+    assert f"undo {NAME}" in run.err
+    for arguments in (("renew", "--dry-run"), ("renew",), UPGRADE):
+        refused = homelab(*arguments)
+        assert refused.exit_code, refused.text
+        assert f"the probe pod has not started on {NAME}" in refused.err
+    assert [old == new for old, new in zip(before, os_disks(lab), strict=True)] == [True, True, False]
+
+    shared_clock.advance(2 * 86_400)
+    assert homelab(KEEP_OLD_DISK_DAYS="1").exit_code == 0
+    lab.clear_faults()
+    undone = homelab("undo", NAME, "--yes")
+
+    assert undone.exit_code == 0, undone.text
+    assert "pve3: checking that a pod starts" in undone.steps
+    assert (os_disks(lab), probed_nodes(lab)) == (before, [])
+
+
+def test_broken_release_stays_on_one_node_although_the_upgrade_was_killed_before_its_probe(lab, homelab):
+    lab.reset("healthy")
+    lab.fault("k3s-trouble", kind="apparmor")
+    with killed_at_command("kubectl create"):
+        homelab(*UPGRADE)
+
+    run = homelab(*UPGRADE)
+
+    nodes = json.loads(lab.shell("k3s-server", "k3s kubectl get nodes -o json"))["items"]
+    upgraded = [node["metadata"]["name"] for node in nodes if node["status"]["nodeInfo"]["kubeletVersion"] in UPGRADE]
+    assert run.exit_code, run.text
+    assert upgraded == probed_nodes(lab) == ["k3s-server"]
+
+    lab.clear_faults()
+    lab.fault("k3s-trouble", kind="apparmor", machine=NAME)
+    rolled_back = homelab("restore", "--rollback", "--yes")
+
+    assert rolled_back.exit_code == 1, rolled_back.text
+    assert probed_nodes(lab) == [NAME]
