@@ -19,6 +19,15 @@ def rename_cure(vm: VmFacts | None) -> str:
     )
 
 
+def describe_other_name(key: str, vm: VmFacts, k3s_name: str) -> Problem:
+    """Return the problem of a VM that was renamed after it had joined. `key` is its VM_NAME_n."""
+    return Problem(
+        f"the VM is already in the cluster under the name {k3s_name}, and a k3s node cannot be renamed",
+        "",
+        run_hint(f"Set {key}={k3s_name}, and rename the VM. On {vm.node}, run:", f"qm set {vm.vmid} --name {k3s_name}"),
+    )
+
+
 def list_host_names(node_name: str) -> tuple[str, str]:
     """Return the host names that a node's machine may have. cloud-init leaves out the domain."""
     return node_name, node_name.partition(".")[0]
@@ -136,10 +145,14 @@ class K3sFacts(NamedTuple):
     def node(self, name: str) -> K3sNode | None:
         return next((node for node in self.nodes if node.name == name), None)
 
+    def node_of(self, vm: VmFacts) -> K3sNode | None:
+        """Return the k3s node with the VM's system UUID. If there are several, prefer the one with the VM's name."""
+        own = [node for node in self.nodes if node.system_uuid == vm.config.uuid != ""]
+        return max(own, key=lambda node: node.name == vm.config.name.lower(), default=None)
+
     def has_member(self, vm: VmFacts) -> bool:
-        """Return whether the k3s node with the VM's name belongs to this VM."""
-        node = self.node(vm.config.name.lower())
-        return node is not None and node.system_uuid == vm.config.uuid != ""
+        """Return whether the VM has a k3s node, under any name."""
+        return self.node_of(vm) is not None
 
     def has_ready(self, vm: VmFacts) -> bool:
         """Return whether the VM has a k3s node that is Ready."""

@@ -72,8 +72,8 @@ class Member(NamedTuple):
 
 def describe_member(facts: NodeFacts, record: VirtualIp | None, k3s: K3sFacts) -> Member:
     """Match a VM with its Node by system UUID, or by name if the VM could not be examined."""
-    node = k3s.node(facts.config.vm_name)
-    return Member(facts, node if facts.vm is None or k3s.has_member(facts.vm) else None, record)
+    node = k3s.node(facts.k3s_name)
+    return Member(facts, node if facts.vm is None or node == k3s.node_of(facts.vm) else None, record)
 
 
 class VirtualIpPlan(NamedTuple):

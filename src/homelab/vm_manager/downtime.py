@@ -50,7 +50,8 @@ class VmDowntime:
         self.node = node
         self.vm = vm
         """The VM as the last step left it."""
-        self.member = k3s.last_facts.node(node.vm_name) if k3s.last_facts.has_member(vm) else None
+        self.member = k3s.last_facts.node_of(vm)
+        self.k3s_name = self.member.name if self.member else node.vm_name
         """Its k3s node before the first step. None if it has none, or if k3s did not respond."""
         self.is_drained = False
         self._stale_boot_id = ""
@@ -66,7 +67,7 @@ class VmDowntime:
 
     def can_drain(self, others: Sequence["VmDowntime"] = ()) -> bool:
         """Return whether the node works, and another one can take its pods. The `others` go down with it."""
-        leaving = {step.node.vm_name for step in (self, *others)}
+        leaving = {step.k3s_name for step in (self, *others)}
         staying = (member for member in self._k3s.last_facts.nodes if member.name not in leaving)
         has_room = any(member.is_ready and not member.is_cordoned and member.stopped_at is None for member in staying)
         return has_room and self.vm.is_running and self.member is not None and self.member.is_ready
@@ -92,7 +93,7 @@ class VmDowntime:
             mark = format_stop_mark(downtime.since, member.boot_id)
             self._kubectl("annotate", "node", member.name, f"{STOP_MARK}={mark}", "--overwrite")
         if adds_cordon:
-            self._kubectl("cordon", self.node.vm_name)
+            self._kubectl("cordon", self.k3s_name)
 
     def prepare_cloud_init(self) -> None:
         """Try to make a new instance ID harmless, which any start can bring. Older VMs are not prepared for it."""
@@ -102,7 +103,7 @@ class VmDowntime:
     def drain(self) -> None:
         self._context.journal.interruption.check()
         self._pve.require_quorum(self.vm.node)
-        self._k3s.changes.evict_pods(self.node.vm_name, comes_back=True)
+        self._k3s.changes.evict_pods(self.k3s_name, comes_back=True)
         self.is_drained = True
 
     def shut_down(self, *, logs_in: bool = True, stale_files: Sequence[str] = ()) -> None:
@@ -158,7 +159,7 @@ class VmDowntime:
         if not self._may_be_member():
             self._k3s.guests.connect(self.node, self.vm)
             return
-        awaited = WaitTarget(self.node.vm_name, self.vm, why_pending=self._why_stale)
+        awaited = WaitTarget(self.k3s_name, self.vm, why_pending=self._why_stale)
         timeout_s = self._context.config.guest.start_timeout_s + READY_TIMEOUT_S
         wait_until_ready(self._read_member, awaited, self._context.clock, timeout_s)
 
@@ -198,7 +199,7 @@ class VmDowntime:
 
     def _read_member(self) -> K3sNode | None:
         try:
-            member = self._k3s.servers.node(self.node.vm_name)
+            member = self._k3s.servers.node_of(self.vm.config.uuid)
         except (*SERVER_FAILURES, Misunderstood) as error:  # a server that is starting may give a partial answer
             raise Undecided(*error.problem) from error
         self.member = member or self.member

@@ -154,9 +154,27 @@ def test_vm_that_is_a_member_under_another_name_is_not_joined_again(lab: Lab, ho
     run = homelab("--via", via, VM_NAME_3="worker")
 
     assert run.exit_code == 3, run.text
-    assert f"worker is not joined: the VM is already in the cluster under the name {NAME}" in run.err
+    assert f"worker (vmid=102) is left unchanged: the VM is already in the cluster under the name {NAME}" in run.err
     assert k3s(lab)["nodes"] == there["nodes"]
     assert ready_members(lab) == ALL_MEMBERS
+
+
+def test_renamed_server_is_counted_once_and_is_started_but_never_rebuilt(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("self-founded", servers=3)
+    lab.shell("pve3", "qm set 102 --name worker")
+    os_disk = lab.snapshot()["vms"][102]["config"]["scsi0"]
+
+    status = homelab("status", VM_NAME_3="worker")
+    lab.shell("pve3", "qm stop 102")
+    run = homelab(VM_NAME_3="worker")
+    started = homelab(VM_NAME_3="worker", STOPPED_VM="start")
+
+    for told in (status, run, started):
+        assert f"qm set 102 --name {NAME}" in told.text
+        assert "not in k3s" not in told.text
+        assert "4 voting" not in told.text
+    after = lab.snapshot()["vms"][102]
+    assert (after["status"], after["config"]["scsi0"]) == ("running", os_disk)
 
 
 def test_name_of_a_ready_member_is_not_taken_from_it(lab: Lab, homelab: Homelab) -> None:

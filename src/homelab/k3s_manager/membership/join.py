@@ -39,6 +39,7 @@ from homelab.k3s_manager.service.install import UNITS, JoinConfig, LocalK3s, che
 from homelab.k3s_manager.service.readiness import PACE, NotReady, WaitTarget, wait_until_ready
 from homelab.k3s_manager.service.stop import is_stopped_for_shutdown
 from homelab.model import Action, K3sFacts, K3sNode, NodePlan, Outcome, Status, VmFacts
+from homelab.model.k3s import describe_other_name
 from homelab.model.settings import Role
 from homelab.planning.data_disk import is_in_use
 from homelab.runtime.clock import Timer, show_timer
@@ -483,14 +484,7 @@ def _has_kept_running(plan: NodePlan, current: VmFacts) -> bool:
 
 def _check_not_under_another_name(plan: NodePlan, vm: VmFacts, nodes: tuple[K3sNode, ...]) -> None:
     if other := next((node for node in nodes if node.system_uuid == vm.config.uuid), None):
-        raise NodeFailed(
-            f"the VM is already in the cluster under the name {other.name}",
-            f"k3s node {other.name} has the same system UUID as the VM ({other.system_uuid})",
-            run_hint(
-                f"Set {plan.config.key('VM_NAME')}={other.name}, and rename the VM. On {vm.node}, run:",
-                f"qm set {vm.vmid} --name {other.name}",
-            ),
-        )
+        raise NodeFailed(*describe_other_name(plan.config.key("VM_NAME"), vm, other.name))
 
 
 def _stale_boot_id(plan: NodePlan, facts: K3sFacts) -> str:
