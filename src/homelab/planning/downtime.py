@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterable, Sequence
 
 from homelab.errors import Problem, run_hint
-from homelab.model import TAG_SERVER, Facts, K3sFacts, NodeFacts, NodePlan, Plan, Verdict
+from homelab.model import TAG_SERVER, Facts, K3sFacts, K3sNode, NodeFacts, NodePlan, Plan, Verdict
 from homelab.runtime.durations import format_rough_duration
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
@@ -116,6 +116,13 @@ def start_hint(stopped: Sequence[NodeFacts]) -> str:
     hosts = sorted({node.name for node in stopped if node.verdict is Verdict.UNREACHABLE})
     first = f"power on {', '.join(hosts)} and " if hosts else ""
     return run_hint(f"To start {pronoun}, {first}run:", command("start", *(node.config.vm_name for node in stopped)))
+
+
+def suggest_start_of_stopped(members: Iterable[K3sNode]) -> str:
+    """Return how to start those of the k3s nodes that `stop` has taken down, or "" if there are none."""
+    names = [member.name for member in members if member.stopped_at is not None]
+    state = "is stopped on purpose. To start it" if len(names) == 1 else "are stopped on purpose. To start them"
+    return run_hint(f"{', '.join(names)} {state}, run:", command("start", *names)) if names else ""
 
 
 def _describe_stopped(stopped: Sequence[NodeFacts]) -> str:

@@ -286,3 +286,12 @@ def test_unusable_alternative_does_not_allow_deleting_the_listed_server(other: d
     cluster = K3sFacts(is_wanted=True, nodes=(beside,), server_address="192.0.2.1", listed=("192.0.2.1", "beside"))
 
     assert not cluster.has_other_join_server(UUID)
+
+
+@pytest.mark.parametrize(("stopped_at", "ending"), [(1.0, " start last"), (None, "kubectl get nodes")])
+def test_server_that_is_stopped_on_purpose_is_to_be_started(stopped_at: float | None, ending: str) -> None:
+    cluster = k3s_cluster(k3s_node(NAME), *servers(2, is_ready=False, stopped_at=stopped_at))
+
+    (guard,) = k3s_guards(vm(), cluster)
+
+    assert guard.cure.endswith(ending)

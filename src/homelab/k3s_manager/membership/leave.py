@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 
-from homelab.errors import HomelabError, NodeFailed, StillMember, join_hints, run_hint
+from homelab.errors import HomelabError, NodeFailed, StillMember, join_hints, or_none, run_hint
 from homelab.k3s_manager.cluster.datastore import MANUAL_SNAPSHOT_CURE, save_etcd
 from homelab.k3s_manager.cluster.local_data import members_without_node
 from homelab.k3s_manager.cluster.roles import to_former_node
@@ -16,6 +16,7 @@ from homelab.k3s_manager.membership.drain import DRAIN_TIMEOUT_S, drain
 from homelab.k3s_manager.service.readiness import PACE
 from homelab.model import K3sFacts, K3sNode
 from homelab.model.settings import Role
+from homelab.planning.downtime import suggest_start_of_stopped
 from homelab.runtime.clock import Clock, Timer, Wait, pause, show_timer, wait_for
 from homelab.state.journal import CORDONED, NODE_SETTINGS_APPLIED, UNCORDONED, Journal, record_leaving_node
 
@@ -89,7 +90,8 @@ class MembershipChanges:
             f"{name} cannot join as a server now",
             VOTES_TIMEOUT_S,
             self.clock,
-            join_hints(
+            suggest_start_of_stopped(node for node in or_none(self.servers.nodes) or () if node.name in pending)
+            or join_hints(
                 run_hint("Start the other servers, then run again. To see which are down, run:", "kubectl get nodes"),
                 run_hint("Only if a server is permanently gone, remove it:", "kubectl delete node NAME"),
             ),

@@ -16,6 +16,7 @@ from homelab.model import (
 )
 from homelab.model.k3s import rename_cure
 from homelab.planning.data_disk import find_data_drive, is_in_use
+from homelab.planning.downtime import suggest_start_of_stopped
 from homelab.planning.guards.proxmox import start_cure
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
@@ -24,7 +25,6 @@ MIN_VOTERS = 3
 MAX_LISTED = 5
 LONGHORN_DIR = "/var/lib/longhorn"
 NO_RISKS = DeletionRisks()
-RESTORE_SERVERS_CURE = run_hint("Get the other k3s servers back to Ready. To check them, run:", "kubectl get nodes")
 JOIN_SERVER_CURE = "Set K3S_EXISTING_NODE_IP to another Ready server, or add one to it."
 REACH_SERVER_CURE = "Make sure that the server at K3S_EXISTING_NODE_IP is reachable."
 
@@ -136,7 +136,7 @@ def _quorum_guards(k3s: K3sFacts) -> Iterator[Guard]:
     if voters and healthy <= voters // 2:
         yield Guard(
             f"etcd has lost its quorum without it ({healthy} of {voters} voters are healthy)",
-            RESTORE_SERVERS_CURE,
+            _restore_servers_cure(k3s),
         )
 
 
@@ -150,6 +150,11 @@ def _other_cluster_guard(ca_hash: str | None, k3s: K3sFacts) -> Guard:
         sentence,
         join_hints("Set K3S_EXISTING_NODE_IP to a server of the VM's cluster.", _forget_cluster_cure()),
     )
+
+
+def _restore_servers_cure(k3s: K3sFacts) -> str:
+    start = suggest_start_of_stopped(node for node in k3s.nodes if node.is_server)
+    return start or run_hint("Get the other k3s servers back to Ready. To check them, run:", "kubectl get nodes")
 
 
 def _forget_cluster_cure() -> str:
@@ -214,7 +219,7 @@ def _server_guards(vm: VmFacts, node_names: set[str], k3s: K3sFacts, risks: Dele
     if others_down := [node.name for node in k3s.nodes if node.is_etcd and node.name not in healthy]:
         names = ", ".join(others_down)
         yield Guard(
-            f"{prefix}, and another etcd member is unhealthy or not a voter yet ({names})", RESTORE_SERVERS_CURE
+            f"{prefix}, and another etcd member is unhealthy or not a voter yet ({names})", _restore_servers_cure(k3s)
         )
     elif node_names and len(k3s.voters) < MIN_VOTERS:
         cure = "First make another node a server (K3S_ROLE_n=server)."
@@ -271,7 +276,7 @@ def _find_server_node(vm: VmFacts, k3s: K3sFacts) -> K3sNode | None:
 
 def _loss_guards(vm: VmFacts, node: K3sNode, k3s: K3sFacts, extra_voters: int) -> Iterator[Guard]:
     if not any(other.is_server and other.is_ready for other in k3s.nodes if other != node):
-        yield Guard("it is the last Ready server of the k3s cluster", RESTORE_SERVERS_CURE)
+        yield Guard("it is the last Ready server of the k3s cluster", _restore_servers_cure(k3s))
     elif k3s.answering_node == node and not k3s.has_other_join_server(node.system_uuid):
         yield Guard(
             f"it cannot be removed from k3s through K3S_EXISTING_NODE_IP ({k3s.server_address}), which is this VM",
@@ -282,14 +287,14 @@ def _loss_guards(vm: VmFacts, node: K3sNode, k3s: K3sFacts, extra_voters: int) -
         verb = "is" if healthy_count == 1 else "are"
         yield Guard(
             f"etcd would lose its quorum: only {healthy_count} of the remaining voters {verb} healthy",
-            RESTORE_SERVERS_CURE,
+            _restore_servers_cure(k3s),
         )
     elif (
         node.is_etcd_voter
         and not k3s.has_quorum_while_off(node, extra_voters=extra_voters)
         and not (vm.is_running and node.is_ready)
     ):
-        cure = RESTORE_SERVERS_CURE if vm.is_running else start_cure(vm)
+        cure = _restore_servers_cure(k3s) if vm.is_running else start_cure(vm)
         yield Guard("etcd has no quorum without it, so it cannot be removed from etcd", cure)
 
 
