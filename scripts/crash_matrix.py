@@ -20,6 +20,8 @@ from queue import Empty
 
 from crash import faults, matrix
 from crash.arena import Arena
+from crash.hazard_run import HazardRun
+from crash.hazard_worlds import draw_hazard_world, has_hazards
 from crash.processes import Ended, Endless
 from crash.stories import STORIES, WIRES
 from crash.world_run import WorldRun
@@ -277,7 +279,7 @@ def _timed(kind: str, name: str, work: Callable[[], Sequence[str]]) -> Result:
 
 
 def _run_world(arena: Arena, number: int) -> Result:
-    world = WorldRun(arena, draw_world(number))
+    world = HazardRun(arena, draw_hazard_world(number)) if has_hazards(number) else WorldRun(arena, draw_world(number))
     result = replace(_timed("world", f"world {number}", world.problems), events=world.events)
     if not result.problems:
         return result
