@@ -15,6 +15,10 @@ GENERATED_SERIAL = re.compile(r"^QM\d{5}$")
 """QEMU numbers its SATA and IDE disks in a way that depends on the machine type."""
 
 
+class WrongOs(UnusableDisk):
+    """The VM has booted, or may have booted, from a disk other than its own."""
+
+
 def read_disks(shell: Shell) -> list[GuestDisk]:
     """Return the VM's disks. Raises HomelabError."""
     return parse_disks(checked.query(shell, ["lsblk", "-rnpo", ",".join(COLUMNS)]).stdout)
@@ -36,7 +40,7 @@ def parse_disks(listing: str) -> list[GuestDisk]:
 
 
 def require_own_os(shell: Shell, vm: VmFacts) -> None:
-    """Raise UnusableDisk if the running OS is not the one in the VM's boot slot.
+    """Raise WrongOs if the running OS is not the one in the VM's boot slot.
 
     If the guest does not show that, raise only if an old OS disk is attached.
     """
@@ -45,4 +49,4 @@ def require_own_os(shell: Shell, vm: VmFacts) -> None:
     found = attached_os.find_attached(vm_notes.read(vm.config), disks)
     if is_own is False or (is_own is None and found):
         why = "; ".join(attached.why for attached in found) or "it is running from a disk that is not in its boot slot"
-        raise UnusableDisk(f"{vm.title}: cannot set up k3s on this OS", why, attached_os.describe_returning(vm, found))
+        raise WrongOs(f"{vm.title}: cannot set up k3s on this OS", why, attached_os.describe_returning(vm, found))

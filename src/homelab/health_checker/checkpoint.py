@@ -10,6 +10,7 @@ from homelab.errors import Blocked, HomelabError, Interrupted, join_hints, run_h
 from homelab.health_checker.hazards.inspection import Inspection
 from homelab.health_checker.hazards.k3s import find_last_replicas, find_lost_quorum, find_stranded_pods
 from homelab.health_checker.hazards.proxmox import find_own_vm, find_pending_changes, find_start_obstacles
+from homelab.health_checker.hazards.second_os import find_possible_second_os, find_second_os
 from homelab.health_checker.hazards.shared_disks import find_shared_disks
 from homelab.k3s_manager import K3sManager
 from homelab.model import NodePlan, Plan
@@ -24,6 +25,8 @@ FINDERS: Mapping[Hazard, Callable[[Inspection], Iterator[Evidence]]] = {
     Hazard.ETCD_QUORUM: find_lost_quorum,
     Hazard.CANNOT_START: find_start_obstacles,
     Hazard.SHARED_DISK: find_shared_disks,
+    Hazard.SECOND_OS: find_second_os,
+    Hazard.POSSIBLE_SECOND_OS: find_possible_second_os,
     Hazard.LAST_REPLICA: find_last_replicas,
     Hazard.STRANDED_POD: find_stranded_pods,
     Hazard.PENDING_CHANGES: find_pending_changes,

@@ -126,7 +126,7 @@ def describe_detaching(vm: VmFacts, found: Sequence[AttachedOs]) -> str:
     detach = _list_detach_commands(vm, found)
     if Use.ROOT in uses:
         return describe_returning(vm, found)
-    if uses == {Use.NOTHING}:
+    if uses == {Use.NOTHING} and vm.config.takes_disks_while_running:
         return run_hint(f"Unmount the disk in the VM if you have mounted it. To detach it, run on {vm.node}:", *detach)
     return join_hints(
         run_hint(

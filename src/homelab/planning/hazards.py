@@ -32,6 +32,10 @@ class Hazard(Enum):
     ETCD_QUORUM = auto()
     CANNOT_START = auto()
     SHARED_DISK = auto()
+    SECOND_OS = auto()
+    """An old OS disk is attached, and may boot instead of the VM's own."""
+    POSSIBLE_SECOND_OS = auto()
+    """An attached disk only has the name of an old OS disk, which Proxmox may have reused."""
     LAST_REPLICA = auto()
     STRANDED_POD = auto()
     PENDING_CHANGES = auto()
@@ -123,6 +127,26 @@ POLICY: Mapping[Hazard, Mapping[Effect, Response | Exempt]] = {
         Effect.STOP: Exempt("the VM only releases its disks"),
         Effect.DELETE: REFUSE,
     },
+    Hazard.SECOND_OS: {
+        Effect.START: WARN,
+        Effect.RESET: IS_DOWN,
+        Effect.STOP_PODS: STAYS_ON,
+        Effect.REBOOT: REFUSE,
+        Effect.RESTART: REFUSE,
+        Effect.SWAP_OS: REFUSE,
+        Effect.STOP: WARN,
+        Effect.DELETE: IS_DELETED,
+    },
+    Hazard.POSSIBLE_SECOND_OS: {
+        Effect.START: WARN,
+        Effect.RESET: IS_DOWN,
+        Effect.STOP_PODS: STAYS_ON,
+        Effect.REBOOT: WARN,
+        Effect.RESTART: WARN,
+        Effect.SWAP_OS: WARN,
+        Effect.STOP: WARN,
+        Effect.DELETE: IS_DELETED,
+    },
     Hazard.LAST_REPLICA: {
         Effect.START: IS_DOWN,
         Effect.RESET: IS_DOWN,
@@ -159,6 +183,8 @@ POLICY: Mapping[Hazard, Mapping[Effect, Response | Exempt]] = {
 def choose_response(hazard: Hazard, step: Disruption, *, is_unattended: bool) -> Response | None:
     """Return what the hazard would mean for this step in this run, or None if there is no need to look for it."""
     is_start = step.vm.status.status == "stopped" and step.effect not in (Effect.STOP, Effect.DELETE)
+    if (hazard, step.effect) == (Hazard.SECOND_OS, Effect.SWAP_OS):
+        is_start = False  # a stopped VM is started as it is, since the old OS could boot in place of a new one
     response = POLICY[hazard][Effect.START if is_start else step.effect]
     if isinstance(response, Exempt):
         return None

@@ -5,9 +5,11 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from homelab.context import Context
+from homelab.health_checker.attached_os import find_attached_os
 from homelab.k3s_manager import K3sManager
 from homelab.model import K3sFacts, K3sNode, VmConfig
-from homelab.planning.hazards import Disruption
+from homelab.planning.attached_os import AttachedOs
+from homelab.planning.hazards import Disruption, Effect
 from homelab.planning.option_rules import with_edits
 
 
@@ -40,3 +42,12 @@ class Inspection:
     def next_config(self) -> VmConfig:
         """The configuration with which the VM starts after the step."""
         return with_edits(self.step.vm.config, self.step.values)
+
+    @cached_property
+    def attached_systems(self) -> list[AttachedOs]:
+        """The disks that could win the VM's next boot against its OS disk."""
+        vm = self.step.vm
+        values = {key: value for key, value in self.step.values.items() if key not in vm.config.boot_drives}
+        config = self.running_config if self.step.effect is Effect.REBOOT else with_edits(vm.config, values)
+        block = next((block for block in self.context.config.nodes if block.vm_name == vm.config.name.lower()), None)
+        return find_attached_os(self.context, self.k3s, block, vm._replace(config=config))
