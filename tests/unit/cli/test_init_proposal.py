@@ -9,6 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from homelab.cli.commands.init.add_nodes import find_new_hosts
+from homelab.cli.commands.init.adoption import describe_next_steps
 from homelab.cli.commands.init.defaults import (
     DiscoveredNode,
     EnvSetting,
@@ -19,12 +20,13 @@ from homelab.cli.commands.init.defaults import (
     render_env,
     unique_vm_name_block,
 )
-from homelab.cli.commands.init.node_keys import ExistingNodes, free_numbers, node_block
+from homelab.cli.commands.init.node_keys import ExistingNodes, free_numbers, node_block, with_own_values
+from homelab.cli.commands.init.vm_layout import with_free_name
 from homelab.config import env_file, load_without_file
 from homelab.config.build import RawValues, build
 from homelab.config.parsers import ip_config as checked_ip_config
 from homelab.config.writer import append, with_lines
-from homelab.model import GIB, BridgeState, ProxmoxHost, StorageState, VmRow
+from homelab.model import GIB, BridgeState, ProxmoxHost, StorageState, VmConfig, VmRow
 from homelab.model.settings import Via
 
 DAY = "2026-12-21"
@@ -381,3 +383,44 @@ def test_lines_are_added_in_the_encoding_and_line_ends_of_the_file(tmp_path, bef
     assert kept.read_bytes() == before
     assert path.stat().st_mode & 0o777 == 0o640
     assert env_file.read(path).lines[-1].value == "2"
+
+
+@pytest.mark.parametrize(
+    ("names", "general", "chosen"),
+    [
+        (["other"], {}, "k3s-vm-new"),
+        (["k3s-vm-new"], {}, "k3s-vm-new-2"),
+        (["k3s-vm-new", "k3s-vm-new-2"], {}, "k3s-vm-new-3"),
+        (["kube-new"], {"VM_NAME_TEMPLATE": "kube-{node}"}, "kube-new-2"),
+    ],
+)
+def test_vm_of_a_further_node_gets_a_name_that_no_block_has(names, general, chosen):
+    home = home_with(*(pve(1, VM_NAME=name) for name in names), **general)
+
+    block = node_block(7, with_free_name(NEW, home), home)
+
+    written = build(RawValues({**home.values, **{one.key: one.value for one in block}}), Via.SSH)
+    assert [one.vm_name for one in written.nodes] == [*names, chosen]
+
+
+@pytest.mark.parametrize(
+    ("proposed", "inherited", "written"),
+    [
+        ({"STORAGE_7": "local-lvm"}, {}, {"STORAGE_7": "tank"}),
+        ({"STORAGE_7": "tank", "NETWORK_IFACES_7": "vmbr1"}, {}, {"STORAGE_7": "tank", "NETWORK_IFACES_7": "vmbr2.40"}),
+        ({}, {"STORAGE": "local-lvm"}, {"STORAGE_7": "tank"}),
+        ({}, {"STORAGE": "tank", "NETWORK_IFACES": "vmbr2.40,vmbr3"}, {}),
+    ],
+)
+def test_block_of_an_existing_vm_states_no_other_storage_or_bridge_than_it_has(proposed, inherited, written):
+    vm = VmConfig({"boot": "order=scsi0", "scsi0": "tank:vm-101-disk-0", "net0": "virtio,bridge=vmbr2,tag=40"})
+    home = home_with(pve(1, **inherited))
+
+    block = with_own_values([EnvSetting(*pair) for pair in proposed.items()], 7, vm, home.settings_of(home.nodes[0]))
+
+    assert {one.key: one.value for one in block} == written
+
+
+@pytest.mark.parametrize(("key", "is_foreign"), [("VMID_1", False), ("VM_ADOPTED_1", True)])
+def test_adoption_mentions_terraform_only_for_a_vm_that_another_tool_created(key, is_foreign):
+    assert ("Terraform" in describe_next_steps([[EnvSetting(key, "1")]])) is is_foreign

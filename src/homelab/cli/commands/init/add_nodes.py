@@ -16,7 +16,7 @@ from homelab.cli.commands.init.defaults import EnvBlock, render_block
 from homelab.cli.commands.init.discovery import ClusterDiscovery
 from homelab.cli.commands.init.node_keys import ExistingNodes
 from homelab.cli.commands.init.prompts import Declined, Prompts
-from homelab.cli.commands.init.vm_layout import divide_node
+from homelab.cli.commands.init.vm_layout import divide_node, with_free_name
 from homelab.cli.commands.init.write_env import CONNECTION_KEYS, SERVERS_KEY, servers_block
 from homelab.clients.proxmox.api_transport import UnknownCertificate
 from homelab.clients.proxmox.client import Proxmox
@@ -92,8 +92,8 @@ def load_current_env(env_file: Path | None) -> CurrentEnvFile | None:
 
 def add_new_nodes(
     file: CurrentEnvFile, address: str, prompts: Prompts, clock: Clock, vm_count: int = 1, *, adopts: bool = False
-) -> list[str]:
-    """Show the settings for new VMs, append them if the user agrees, and return the Proxmox node of each.
+) -> list[EnvBlock]:
+    """Show the settings for new VMs, append them if the user agrees, and return the block of each.
 
     Every Proxmox node gets at least `vm_count` VMs. With `adopts`, the k3s cluster's VMs are added instead.
     `address` is a machine that the user expects to be new, or empty. A deleted API token is recreated first, after
@@ -135,7 +135,7 @@ def add_new_nodes(
     arguments += ["--vms-per-node", str(vm_count)] if vm_count > 1 else []
     arguments += ["--adopt"] if adopts else []
     _show_and_write(file, blocks, arguments, prompts, clock)
-    return [block[0].value for block in blocks if block[0].key.startswith("NODE_")]
+    return [block for block in blocks if block[0].key.startswith("NODE_")]
 
 
 def backup_suffix(clock: Clock) -> str:
@@ -316,8 +316,13 @@ def _propose_blocks(
     if not nodes:
         raise Declined(f"No changes were made to {file.place}.")
     reserve_mib = file.config.policy.host_reserve_mib
-    vms = [vm for node in nodes for vm in divide_node(pve, node, vm_count, reserve_mib, configured.get(node.name, ()))]
-    return inventory.blocks(vms, ExistingNodes(discovery.config, file.written.values, file.written.commented_out))
+    others = ExistingNodes(discovery.config, file.written.values, file.written.commented_out)
+    vms = []
+    for node in nodes:
+        blocks = configured.get(node.name, ())
+        named = node if blocks else with_free_name(node, others)
+        vms += divide_node(pve, named, vm_count, reserve_mib, blocks, others.taken_names)
+    return inventory.blocks(vms, others)
 
 
 def _group_blocks_by_node(written: Config, discovered: Config) -> dict[str, list[NodeConfig]]:

@@ -35,11 +35,15 @@ class AdoptedVms(NamedTuple):
         return EnvSetting(USER_KEY, self.user, "User for SSH logins to the k3s servers, and for each new OS")
 
 
-def describe_next_steps() -> str:
+def describe_next_steps(blocks: Sequence[EnvBlock]) -> str:
+    """Say what to do with the VMs of these blocks. Those that homelab created need no handover and no conversion."""
+    check = run_hint("Next, check the cluster and back it up:", command("status"), command("backup"))
+    if not any(setting.key.startswith("VM_ADOPTED_") for block in blocks for setting in block):
+        return f"The VMs were not changed.\n{check}"
     return "\n".join(
         (
             "The VMs were not changed. If Terraform manages them, remove them from its state (terraform state rm).",
-            run_hint("Next, check the cluster and back it up:", command("status"), command("backup")),
+            check,
             run_hint(
                 "To convert a VM, which reinstalls its OS, run:", command("data-disk NAME"), command("renew NAME")
             ),

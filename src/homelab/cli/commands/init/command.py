@@ -145,7 +145,7 @@ def run(args: argparse.Namespace, app: App) -> int:
             if existing := load_current_env(options.env_file):
                 with report.details():
                     prompts = create_prompts(options, report)
-                    names = add_new_nodes(
+                    blocks = add_new_nodes(
                         existing, options.address, prompts, clock, options.vms_per_node or 1, adopts=options.adopts
                     )
                 interrupt_message = "interrupted"
@@ -153,9 +153,9 @@ def run(args: argparse.Namespace, app: App) -> int:
                     run_doctor(existing.path, report, clock, existing.via)
                     report.say(describe_next_step(is_joining=existing.config.k3s.is_join_wanted, via=existing.via))
                 elif options.adopts:
-                    report.say(adoption.describe_next_steps() if names else "There are no further VMs to adopt.")
+                    report.say(adoption.describe_next_steps(blocks) if blocks else "There are no further VMs to adopt.")
                 else:
-                    report_added_nodes(existing, names, report, clock)
+                    report_added_nodes(existing, [block[0].value for block in blocks], report, clock)
                 return ExitCode.OK
             with report.details():
                 path, vms = write_first_file(options, report, clock)
@@ -170,7 +170,7 @@ def run(args: argparse.Namespace, app: App) -> int:
             with use_env_file(None if config.is_default_file(path) else path):
                 run_doctor(path, report, clock)
                 next_step = describe_next_step(is_joining=bool(vms.servers), is_found=vms.are_managed)
-                report.say(adoption.describe_next_steps() if vms.are_adopted else next_step)
+                report.say(adoption.describe_next_steps(vms.blocks) if vms.are_adopted else next_step)
             return ExitCode.OK
     except ConfigError as error:
         for problem in error.problems:

@@ -38,7 +38,9 @@ class DiscoveredNode(NamedTuple):
     thick_storages: frozenset[str] = frozenset()
     """The names of the storages that reserve the full size of a disk."""
     vm_name: str = ""
-    """Empty if this is the node's only VM."""
+    """Empty if this is the node's only VM, and has the default name."""
+    is_renamed: bool = False
+    """Another block of `.env` has the default name."""
     is_first_vm: bool = True
     """Only the first block of a node has its connection settings, storage and bridges."""
     first_block: NodeConfig | None = None

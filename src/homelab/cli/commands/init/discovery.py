@@ -18,9 +18,15 @@ from homelab.cli.commands.init.defaults import (
     ip_config,
     vm_names,
 )
-from homelab.cli.commands.init.node_keys import DHCP, ExistingNodes, addresses_in, free_numbers, node_block
+from homelab.cli.commands.init.node_keys import (
+    DHCP,
+    ExistingNodes,
+    addresses_in,
+    free_numbers,
+    node_block,
+    with_own_values,
+)
 from homelab.cli.commands.init.prompts import Prompts
-from homelab.cli.commands.init.vm_layout import list_vm_names
 from homelab.clients.proxmox.parsers import expect_list, get_text
 from homelab.clients.proxmox.tls import NODE_CERTIFICATES
 from homelab.clients.ssh.host_keys import HostKey, KeyRefused, known_hosts_name
@@ -126,12 +132,21 @@ class ClusterDiscovery:
         ip_configs = self._choose_ip_configs(nodes, others) if others.have_static_addresses or not others.nodes else {}
         is_pinned = others.has_any("PROXMOX_FINGERPRINT")
         numbers = free_numbers((*others.values, *others.commented_out))
-        existing = list_vm_names(self.first.pve)
-        nodes = [node._replace(vm_exists=not existing.isdisjoint(self.possible_vm_names(node))) for node in nodes]
+        pve = self.first.pve
+        existing = {row.name.lower(): row for row in pve.cluster_vms() if not row.is_container}
+        first_blocks = {node.name: others.settings_of(node.first_block) for node in nodes if node.first_block}
         blocks = []
         for number, node in zip(numbers, nodes, strict=False):
             fingerprint = self._read_fingerprint(node) if is_pinned and node.is_first_vm else ""
-            blocks.append(node_block(number, node, others, ip_configs.get(node.label, ""), fingerprint))
+            row = next((existing[name] for name in reversed(self.possible_vm_names(node)) if name in existing), None)
+            node = node._replace(vm_exists=row is not None)
+            block = node_block(number, node, others, ip_configs.get(node.label, ""), fingerprint)
+            if row and row.node == node.name:  # the storages and bridges of another host say nothing about this one
+                block = with_own_values(
+                    block, number, pve.vm_config(row.node, row.vmid), first_blocks.get(node.name, ())
+                )
+            first_blocks.setdefault(node.name, block)
+            blocks.append(block)
         return blocks
 
     def _read_fingerprint(self, node: DiscoveredNode) -> str:

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv4Interface, ip_address
 from itertools import chain
@@ -21,10 +22,12 @@ from homelab.cli.commands.init.defaults import (
     reduced_disk_size,
     vm_names,
 )
+from homelab.config import parsers
 from homelab.config.build import INHERITED_KEYS
-from homelab.model import GIB, MIB, StorageState
+from homelab.model import GIB, MIB, StorageState, VmConfig
 from homelab.model.settings import Config, NodeConfig, Role, is_address
 from homelab.model.sizes import format_size
+from homelab.planning.values import get_os_storage, name_network
 from homelab.vm_manager.preflight.storage import accepts_vm_disks
 
 # --- the nodes already in .env ----------------------------------------------------------------------------------------
@@ -76,6 +79,19 @@ class ExistingNodes:
             [*self.values.values(), *self.commented_out.values(), *(node.ip_config for node in self.nodes)]
         )
 
+    @property
+    def taken_names(self) -> set[str]:
+        """The names of all VMs in the file, including those of invalid blocks."""
+        return {block.vm_name for block in self.nodes} | {block.vm_name or "" for block in self.config.dropped}
+
+    def default_name_for(self, node: DiscoveredNode) -> str:
+        """Return the name that the node's first VM would get."""
+        template = self.values.get("VM_NAME_TEMPLATE", "")
+        with suppress(parsers.BadValue):
+            if "{node" in template:
+                return parsers.vm_name(template, node.name)
+        return vm_names(node)[0]
+
     def usual(self, name: str) -> str:
         """Return the most common value of a per-node key such as CPU_RATIO.
 
@@ -83,6 +99,9 @@ class ExistingNodes:
         """
         first_blocks = self.config.hosts if self.values else ()  # Later blocks may inherit the key.
         return mode([self.values.get(node.key(name), "") for node in reversed(first_blocks)] or [""])
+
+    def settings_of(self, block: NodeConfig) -> EnvBlock:
+        return [EnvSetting(key, value) for key, value in self.values.items() if key.endswith(f"_{block.number}")]
 
     def has_any(self, name: str) -> bool:
         return any(node.key(name) in self.values for node in self.nodes)
@@ -201,7 +220,7 @@ def node_block(
         address_comment = "No free address was found, so the VM uses DHCP."
     specific = {
         "NODE": (node.name, "Name of the Proxmox node"),
-        "VM_NAME": ("" if node.is_first_vm else node.vm_name, ""),
+        "VM_NAME": ("" if node.is_first_vm and not node.is_renamed else node.vm_name, ""),
         "NODE_HOST": ("" if can_omit_host else node.host, "Address of the Proxmox node"),
         "STORAGE": (storage.name, storage_comment),
         "VM_MEMORY": (format_size(node.memory_mib * MIB) if node.memory_mib else "", "Memory of the VM"),
@@ -222,6 +241,21 @@ def node_block(
         written_name = node.first_block.name if node.first_block else node.name
         lines["NODE"] = (written_name, "Another VM on this node. It inherits the connection, storage and bridges.")
     return [EnvSetting(f"{name}_{number}", *line) for name, line in lines.items()]
+
+
+def with_own_values(block: EnvBlock, number: int, vm: VmConfig, first_block: EnvBlock = ()) -> EnvBlock:
+    """Return the block with an existing VM's storage and bridge, wherever it would state or inherit other ones.
+
+    Otherwise the next repair would move the VM to what `init` has guessed. `first_block` is that of the same node.
+    """
+    proposed = {setting.key.rpartition("_")[0]: setting.value for setting in (*first_block, *block)}
+    settings = {setting.key: setting for setting in block}
+    own = {"STORAGE": get_os_storage(vm), "NETWORK_IFACES": name_network(vm.values.get("net0", ""))}
+    for name, value in own.items():
+        if value and proposed.get(name, value).partition(",")[0] != value:
+            key = f"{name}_{number}"
+            settings[key] = EnvSetting(key, value, "The existing VM uses this.")
+    return list(settings.values())
 
 
 def _choose_bridge(node: DiscoveredNode, others: ExistingNodes) -> tuple[str, str]:

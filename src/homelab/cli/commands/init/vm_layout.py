@@ -4,6 +4,7 @@ from collections.abc import Collection, Iterator, Sequence
 from itertools import count
 
 from homelab.cli.commands.init.defaults import DiscoveredNode, EnvBlock, vm_names
+from homelab.cli.commands.init.node_keys import ExistingNodes
 from homelab.cli.commands.init.prompts import Prompts
 from homelab.clients.proxmox.client import Proxmox
 from homelab.config.parsers import BadValue, whole_number
@@ -44,16 +45,22 @@ def ask_vm_count(prompts: Prompts, pve: Proxmox, node: DiscoveredNode, reserve_m
 
 
 def divide_node(
-    pve: Proxmox, node: DiscoveredNode, vm_count: int, reserve_mib: int, configured: Sequence[NodeConfig] = ()
+    pve: Proxmox,
+    node: DiscoveredNode,
+    vm_count: int,
+    reserve_mib: int,
+    configured: Sequence[NodeConfig] = (),
+    taken: Collection[str] = (),
 ) -> list[DiscoveredNode]:
     """Return one entry for each VM that the node lacks to have `vm_count`. Raise CannotBegin if they do not fit.
 
-    `configured` are the node's blocks that `.env` already has. A VM that exists in Proxmox keeps its memory.
+    `configured` are the node's blocks that `.env` already has, and `taken` the names of all VMs in that file. A VM that
+    exists in Proxmox keeps its memory.
     """
     if vm_count == 1:
         return [node]
-    first_name = configured[0].vm_name if configured else vm_names(node)[0]
-    later_names = _numbered_names(first_name, {block.vm_name for block in configured})
+    first_name = configured[0].vm_name if configured else node.vm_name or vm_names(node)[0]
+    later_names = _numbered_names(first_name, {*taken, *(block.vm_name for block in configured)})
     names = [] if configured else [first_name]
     names += [next(later_names) for _ in range(vm_count - len(configured) - len(names))]
     existing = list_vm_names(pve)
@@ -72,6 +79,14 @@ def divide_node(
         )
         for name in names
     ]
+
+
+def with_free_name(node: DiscoveredNode, others: ExistingNodes) -> DiscoveredNode:
+    """Give a new node's VM another name if its default one is in use, as it is after the host was lost and replaced."""
+    name = others.default_name_for(node)
+    if name not in others.taken_names:
+        return node
+    return node._replace(vm_name=next(_numbered_names(name, others.taken_names)), is_renamed=True)
 
 
 def compute_memory_share(available_mib: int, parts: int) -> int:
