@@ -101,7 +101,7 @@ def test_run_does_not_suggest_powering_on_a_host_that_was_just_given_up(lab, thr
     lab.wait_until(lambda: THIRD not in ready_members(lab))
     succeeds(three_servers(*GIVE_UP))
 
-    for run in (three_servers(), three_servers("status")):
+    for run in (three_servers(), three_servers("status"), three_servers("trust")):
         assert "Check the power" not in run.text
         assert "Keep pve3 off the network" in run.text
         assert "NODE_ENABLED_3=0" in run.text

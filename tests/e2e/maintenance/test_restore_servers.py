@@ -31,7 +31,14 @@ def test_nothing_is_restored_while_the_vm_of_one_server_runs(lab, homelab, line)
     assert lab.writes[written:] == []
 
     lab.shell("pve2", "qm set 101 --name spare")
-    assert_refused(home, home.restore(), "VM spare (vmid=101) is running")
+    renamed = home.restore()
+    assert_refused(home, renamed, "VM spare (vmid=101) is running")
+    assert ("stop --all" in run.err, "qm shutdown 101" in renamed.err) == (True, True)
+
+    lab.shell("pve2", "qm set 101 --name k3s-vm-pve2")
+    for words in (("stop", "--all", "--yes"), ("restore", str(home.file), "--dry-run")):
+        followed = home(*words)
+        assert followed.exit_code == 0, followed.text
 
 
 def test_server_outside_proxmox_must_be_down_and_explicitly_named(lab, homelab):
