@@ -184,6 +184,21 @@ def dead_address(site: Site, address: str = "192.0.2.1", machine: str = ALL) -> 
     _plant(site, machine, Ailment.DEAD_ADDRESS, address)
 
 
+@FAULTS.add("blocked-disks")
+def blocked_disks(site: Site, machine: str) -> None:
+    """The disks of a running machine block until its next boot. Logins work, but sudo and k3s hang."""
+    guest = _running(site, machine)
+    guest.block_disks()
+    site.repairs.append(guest.release_disks)
+
+
+@FAULTS.add("frozen")
+def frozen(site: Site, machine: str) -> None:
+    """Like blocked-disks, because a backup never thawed the file systems. The agent only pings, reports and thaws."""
+    blocked_disks(site, machine)
+    _running(site, machine).is_frozen = True
+
+
 @FAULTS.add("sudo-password")
 def sudo_password(site: Site, machine: str) -> None:
     """sudo asks for a password on a running machine."""

@@ -41,7 +41,15 @@ class Agent:
 
     def ask(self, command: str, params: Mapping[str, Any]) -> Any:
         """Carry out one command. Raises AgentError."""
+        if self.guest.is_frozen and command not in ("ping", "fsfreeze-status", "fsfreeze-thaw"):
+            raise AgentError(
+                f"Command guest-{command} has been disabled: the command is not allowed", "CommandNotFound"
+            )
         match command:
+            case "fsfreeze-status":
+                return "frozen" if self.guest.is_frozen else "thawed"
+            case "fsfreeze-thaw":
+                return self._thaw()
             case "ping":
                 return {}
             case "shutdown":
@@ -59,6 +67,13 @@ class Agent:
             case "file-read":
                 return self._read(str(params["file"]))
         raise AgentError(f"The command guest-{command} has not been found", "CommandNotFound")
+
+    def _thaw(self) -> int:
+        """Return the number of file systems that were frozen."""
+        if not self.guest.is_frozen:
+            return 0
+        self.guest.release_disks()
+        return len(self.ask("get-fsinfo", {}))
 
     def _execute(self, argv: list[str], stdin: str) -> Any:
         """Start a program; its output is kept until it is asked for."""

@@ -48,6 +48,13 @@ async def cat(guest: GuestMachine, process: Process) -> int:
     return await COMMANDS["cat"](process)
 
 
+async def sudo(guest: GuestMachine, process: Process) -> int:
+    """`sudo`, which hangs while the disks are blocked"""
+    if guest.disks_return:
+        await guest.disks_return.wait()
+    return await COMMANDS["sudo"](process)
+
+
 async def uname(_guest: GuestMachine, process: Process) -> int:
     """`uname -m`"""
     if process.argv[1:] != ["-m"]:
@@ -106,6 +113,7 @@ GUEST_COMMANDS: Mapping[str, GuestCommand] = MappingProxyType(
         "systemctl": systemctl,
         "systemd-run": systemd_run,
         "umount": umount,
+        "sudo": sudo,
         "uname": uname,
     }
 )

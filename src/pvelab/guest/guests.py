@@ -191,6 +191,8 @@ class Guests:
         needs_agent = self.world.profile.release == "8.2" and vm.config.get("agent", "").startswith(("1", "enabled=1"))
         if inside and needs_agent and (not inside.agent.answers or self._is_hit(self.silent, vm)):
             return False
+        if inside and inside.machine.disks_return:
+            return False
         return inside is not None and inside.machine.has_sshd and not inside.machine.is_paused
 
     def begin_shutdown(self, vm: Vm) -> float:

@@ -125,6 +125,10 @@ class GuestMachine:
     booted_at: float = 0.0
     is_booted: bool = False
     is_paused: bool = False
+    is_frozen: bool = False
+    """The guest agent has frozen the file systems."""
+    disks_return: asyncio.Event | None = None
+    """What writers wait for while the disks are blocked."""
     has_sshd: bool = False
     name: str = ""
     """The name by which faults select it: that of its VM, or the host name of an external server."""
@@ -225,6 +229,22 @@ class GuestMachine:
         frozen, self._frozen = self._frozen, []
         for callback in frozen:
             self.after(0, callback)
+
+    def block_disks(self) -> None:
+        """Make sudo and all services wait. Logins still work."""
+        if self.disks_return is None:
+            self.disks_return = asyncio.Event()
+            for program in self.systemd.running():
+                program.pause()
+
+    def release_disks(self) -> None:
+        """Thaw the file systems, and let everything that waits for the disks continue."""
+        self.is_frozen = False
+        if self.disks_return and not self.is_off.is_set():
+            self.disks_return.set()
+            self.disks_return = None
+            for program in self.systemd.running():
+                program.resume()
 
     def cut_power(self) -> None:
         """Stop the machine and everything that runs on it."""

@@ -9,7 +9,7 @@ from functools import lru_cache
 
 from pvelab.shell.command_line import Refused, parse
 
-_READING_POSTS = re.compile(r"/nodes/[^/]+/qemu/\d+/agent/(ping|get-\S+|network-get-interfaces|info)$")
+_READING_POSTS = re.compile(r"/nodes/[^/]+/qemu/\d+/agent/(ping|get-\S+|network-get-interfaces|info|fsfreeze-status)$")
 _ASSIGNMENT = re.compile(r"[A-Za-z_]\w*=")
 
 _READERS = frozenset(
@@ -95,7 +95,7 @@ def _k3s_writes(words: list[str]) -> bool:
 
 def _qm_writes(words: list[str]) -> bool:
     if words[:1] == ["guest"]:
-        return words[1:2] != ["cmd"]
+        return words[1:2] != ["cmd"] or "fsfreeze-thaw" in words
     if words[:2] == ["cloudinit", "dump"]:
         return False
     return _verb(words) not in _READING_VERBS["qm"]

@@ -46,7 +46,8 @@ _RESTORE: Properties = {
     "pool": {"type": "string", "format": "pve-poolid", "optional": 1},
     **{name: {"type": "boolean", "optional": 1} for name in ("force", "start", "unique")},
 }
-_AGENT: Properties = {"command": {"type": "string", "enum": ["get-fsinfo", "network-get-interfaces", "ping"]}}
+_AGENT_POSTS = ("fsfreeze-status", "fsfreeze-thaw", "ping")
+_AGENT: Properties = {"command": {"type": "string", "enum": ["get-fsinfo", "network-get-interfaces", *_AGENT_POSTS]}}
 _PASSWORD = frozenset({"cipassword"})
 
 
@@ -78,9 +79,9 @@ async def dump_cloudinit(run: Invocation) -> int:
 async def ask_agent(run: Invocation) -> int:
     """qm guest cmd: the guest agent's answer, unless it is empty."""
     command = run.params["command"]
-    answer = await run.call("POST" if command == "ping" else "GET", run.vm_path(f"/agent/{command}"))
+    answer = await run.call("POST" if command in _AGENT_POSTS else "GET", run.vm_path(f"/agent/{command}"))
     if result := answer.data["result"]:
-        run.process.print(pretty(result))
+        run.process.print(result if isinstance(result, str) else pretty(result))
     return 0
 
 

@@ -31,7 +31,7 @@ QEMU = "/nodes/{node}/qemu"
 VM = QEMU + "/{vmid}"
 MASKED = "**********"
 FIREWALL_LISTS = ("aliases", "ipset", "rules")
-WRAPPED = ("get-fsinfo", "network-get-interfaces", "ping")
+WRAPPED = ("fsfreeze-status", "fsfreeze-thaw", "get-fsinfo", "network-get-interfaces", "ping")
 """Commands of the guest agent whose answer, or error, is wrapped in `result`."""
 
 
@@ -217,6 +217,8 @@ for method, command in (
     ("POST", "exec"),
     ("GET", "exec-status"),
     ("GET", "file-read"),
+    ("POST", "fsfreeze-status"),
+    ("POST", "fsfreeze-thaw"),
     ("GET", "get-fsinfo"),
     ("GET", "network-get-interfaces"),
     ("POST", "ping"),
