@@ -115,6 +115,7 @@ def with_request(config: Config, by_name: RequestByName, vmids: Mapping[int, int
     }
     request = Request(
         is_unattended=by_name.is_unattended,
+        is_frequent=by_name.is_frequent,
         only=only,
         vms=vms,
         data_storage=by_name.data_storage,

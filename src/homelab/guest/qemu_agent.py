@@ -4,8 +4,8 @@ from typing import NamedTuple
 
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.errors import is_agent_not_running
-from homelab.clients.proxmox.parsers import AgentFileSystem
-from homelab.errors import FORBIDDEN, HomelabError, Refused
+from homelab.clients.proxmox.parsers import AgentFileSystem, AgentRefusal
+from homelab.errors import FORBIDDEN, HomelabError, Refused, or_none, run_hint
 from homelab.model import TAG_KEEP, TAG_UNFINISHED, VmFacts, parse_property_string
 
 
@@ -33,12 +33,27 @@ def is_agent_silent(pve: Proxmox, vm: VmFacts) -> bool:
     return False
 
 
+def is_frozen(pve: Proxmox, vm: VmFacts) -> bool:
+    """Check whether the guest agent says that the file systems are frozen. It then refuses all ordinary requests."""
+    try:
+        pve.agent_interfaces(vm.node, vm.vmid)
+    except HomelabError as error:
+        return isinstance(error, AgentRefusal) and bool(or_none(lambda: pve.agent_is_frozen(vm.node, vm.vmid)))
+    return False
+
+
+def describe_thaw(vm: VmFacts) -> str:
+    text = f"If no backup, snapshot or replication is running, thaw its file systems. On {vm.node}, run:"
+    return run_hint(text, f"qm guest cmd {vm.vmid} fsfreeze-thaw")
+
+
 class AgentStatus(NamedTuple):
     """The result of querying a VM's guest agent."""
 
     is_missing: bool = False
     file_systems: tuple[AgentFileSystem, ...] = ()
     """Empty if the agent reported none."""
+    has_refused: bool = False
 
 
 def query_agent(pve: Proxmox, vm: VmFacts) -> AgentStatus:
@@ -54,8 +69,8 @@ def query_agent(pve: Proxmox, vm: VmFacts) -> AgentStatus:
         return AgentStatus(file_systems=pve.agent_file_systems(vm.node, vm.vmid))
     except Refused as error:
         return AgentStatus(is_missing=error.status != FORBIDDEN or TAG_UNFINISHED in tags)
-    except HomelabError:
-        return AgentStatus()
+    except HomelabError as error:
+        return AgentStatus(has_refused=isinstance(error, AgentRefusal))
 
 
 def lacks_agent(pve: Proxmox, vm: VmFacts) -> bool:

@@ -416,6 +416,7 @@ class RequestByName(NamedTuple):
     renewed: tuple[str, ...] = ()
     data_storage: str = ""
     skips_setup_script: bool = False
+    is_frequent: bool = False
 
 
 class Operation(Enum):
@@ -474,6 +475,8 @@ class Request(NamedTuple):
     """The storage for new data disks, if it is not that of the VM."""
     is_restore: bool = False
     skips_setup_script: bool = False
+    is_frequent: bool = False
+    """The run belongs to a schedule whose interval is below 30 minutes (see planning/throttle.py)."""
 
     def for_vm(self, number: int | None) -> VmRequest:
         """Return the request for one VM. `number` is None for a VM that `.env` does not describe."""

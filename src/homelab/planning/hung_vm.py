@@ -1,17 +1,19 @@
-"""Decides whether a scheduled run restarts a VM that does not answer over SSH. Pure."""
+"""Decides whether a scheduled run restarts a hung VM, or thaws a frozen one. Pure."""
 
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from homelab.model import DAY_S, TAG_KEEP, K3sFacts, NodeFacts
+from homelab.model import DAY_S, GIB, TAG_KEEP, K3sFacts, NodeFacts, StorageState
 from homelab.model.settings import Config, HungVm, Step, StoppedVm
 from homelab.state.hangs import HangHistory
 
-MIN_HANG_S = 20 * 60
+MIN_HANG_S = 10 * 60
+EARLY_TIMER_S = 60
+"""Runs are never exactly their interval apart, and one that is a little early should not leave the VM to the next."""
 
 
 class Hang(NamedTuple):
-    """A VM that does not answer over SSH, and its circumstances. None means that a value could not be read."""
+    """A hung VM, and its circumstances. None means that a value could not be read."""
 
     node: NodeFacts
     k3s: K3sFacts
@@ -20,6 +22,31 @@ class Hang(NamedTuple):
     has_quorum: bool
     has_active_task: bool | None
     unavailable_storages: Sequence[str] | None
+    full_storages: Sequence[str] = ()
+
+
+def describe_symptom(node: NodeFacts) -> str:
+    """Return how a hung VM behaves, as the words that follow `the VM is`."""
+    if node.has_blocked_disks:
+        return "accepting logins while sudo times out, so its disks appear to be blocked"
+    return "not responding to SSH or its guest agent, so it appears to hang"
+
+
+def has_had_time(lasted_s: float) -> bool:
+    """Return whether a hung or frozen VM has had its time to recover."""
+    return lasted_s >= MIN_HANG_S - EARLY_TIMER_S
+
+
+def is_full(storage: StorageState) -> bool:
+    """Return whether the storage has so little space that writes may be waiting for more."""
+    return storage.total_bytes > 0 and storage.free_bytes <= max(storage.total_bytes / 100, GIB)
+
+
+def find_objection_to_thaw(config: Config) -> str:
+    """Return the setting that forbids thawing a VM, or "". It also forbids a restart."""
+    if blocker := config.find_blocker(Step.RESTART_HUNG):
+        return blocker.what
+    return "HUNG_VM=report" if config.policy.hung_vm is HungVm.REPORT else ""
 
 
 def list_objections(hang: Hang, config: Config) -> Iterator[str]:
@@ -30,16 +57,14 @@ def list_objections(hang: Hang, config: Config) -> Iterator[str]:
     yield from _check_safety(hang)
     if hang.history.since_restart_s is not None and hang.history.since_restart_s < DAY_S:
         yield "it was already restarted less than 24 hours ago"
-    if hang.history.hung_for_s < MIN_HANG_S:
+    if not has_had_time(hang.history.hung_for_s):
         yield f"it first gets {MIN_HANG_S // 60} minutes to recover"
 
 
 def _check_policy(config: Config) -> Iterator[str]:
     policy = config.policy
-    if blocker := config.find_blocker(Step.RESTART_HUNG):
-        yield blocker.what
-    if policy.hung_vm is HungVm.REPORT:
-        yield "HUNG_VM=report"
+    if objection := find_objection_to_thaw(config):
+        yield objection
     if policy.hung_vm is None and policy.stopped_vm is StoppedVm.KEEP:
         yield "STOPPED_VM=keep, and HUNG_VM is not set to restart"
 
@@ -51,6 +76,8 @@ def _check_evidence(hang: Hang) -> Iterator[str]:
         yield f"there is no response from {names} either, which suggests a network or storage fault"
     if not (hang.k3s.has_lost(vm) or (hang.k3s.problem and hang.k3s.is_only_server(vm))):
         yield "k3s does not confirm that its node is down"
+    if hang.node.has_blocked_disks:  # the login has shown that it is reachable
+        return
     if not hang.history.has_agent:
         yield "no run on this machine has seen its guest agent, so it may only be unreachable"
     if not hang.node.is_silent:
@@ -83,3 +110,5 @@ def _check_safety(hang: Hang) -> Iterator[str]:
         yield "the state of its storages cannot be read"
     for storage in hang.unavailable_storages or ():
         yield f"it may be waiting for storage {storage}, which is unavailable"
+    for storage in hang.full_storages if hang.node.has_blocked_disks else ():
+        yield f"it may be waiting for storage {storage}, which is full"

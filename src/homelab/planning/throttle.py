@@ -1,8 +1,75 @@
-"""Decides what a frequent schedule has to wait for. Pure."""
+"""Decides what a frequent schedule has to wait for. Pure.
+
+Such a schedule catches people in the middle of their work, so only starting and restarting a VM get faster with it.
+"""
+
+from collections.abc import Sequence
+from enum import Enum
+
+from homelab.errors import Problem, run_hint
+from homelab.model import Action, K3sFacts, NodePlan, Outcome, Rule, Verdict
+from homelab.runtime.invocation import command
 
 DELAY_S = 30 * 60
+OUTAGE_GRACE_S = 15 * 60
+"""How long a VM may be AWAY before anyone is notified."""
+
+
+class Condition(Enum):
+    """A state of a VM whose duration matters. The values are stored."""
+
+    MISSING = "missing"
+    DOWN = "down"
+    AWAY = "away"
+    """Its host is unreachable or still booting, or it is off during a Proxmox backup."""
 
 
 def is_frequent(interval_minutes: int | None) -> bool:
     """Return whether a schedule with this interval gets the delays."""
     return interval_minutes is not None and interval_minutes * 60 < DELAY_S
+
+
+def find_condition(node: NodePlan) -> Condition | None:
+    """Return the condition in which the run has found the VM, if any."""
+    facts = node.facts
+    is_unreachable = facts.verdict is Verdict.UNREACHABLE or facts.unreachable_host != ""
+    is_in_backup = facts.verdict is Verdict.UNKNOWN and facts.vm is not None and facts.vm.status.lock == "backup"
+    if is_unreachable or is_in_backup or (node.rule is Rule.GRACE and not node.is_write):
+        return Condition.AWAY
+    if facts.verdict is Verdict.ABSENT:
+        return Condition.MISSING
+    return Condition.DOWN if facts.is_down else None
+
+
+def delay_new_os(node: NodePlan, lasted_s: float) -> NodePlan:
+    """Return the plan without its creation or rebuild, unless the VM's condition has lasted long enough."""
+    name = node.config.vm_name
+    if lasted_s >= DELAY_S:
+        return node
+    if node.action is Action.CREATE:
+        what = f"VM {name} is missing"
+        verb = "create"
+        cure = run_hint("To create it now, run:", command("run", name))
+    elif node.action is Action.REPLACE and node.rule is Rule.UNATTENDED_REPLACE:
+        what = f"{node.facts.vm_title} is down again, within 24 hours of an automatic start"
+        verb = "rebuild"
+        cure = run_hint("To start it as it is, run:", command("start", name))
+    else:
+        return node
+    why = f"scheduled runs wait {DELAY_S // 60} minutes before they {verb} it, in case someone is working on it"
+    return NodePlan(node.facts, Action.NOTHING, why, Problem(what, why, cure))
+
+
+def is_repair(node: NodePlan, k3s: K3sFacts) -> bool:
+    """Return whether the pass changes the VM or its k3s. It only watches a hung VM, which every run has to do."""
+    is_joining = node.facts.verdict is Verdict.JOINING and node.ends_running and k3s.is_known
+    return node.is_write or (is_joining and not node.facts.is_hung)
+
+
+def delay_retry(node: NodePlan, failed_action: str, failures: Sequence[Outcome]) -> NodePlan:
+    """Return a plan that only repeats the errors of the last repair. A start goes ahead, unless a start has failed."""
+    if not failures or (node.action is Action.START and failed_action != Action.START.value):
+        return node
+    first, *more = (Problem(failure.what, failure.why, failure.cure) for failure in failures)
+    reason = f"its repair failed less than {DELAY_S // 60} minutes ago"
+    return NodePlan(node.facts, Action.NOTHING, reason, first, more=tuple(more))

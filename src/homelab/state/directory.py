@@ -199,6 +199,17 @@ def state_dir_error(state_dir: Path, error: OSError) -> HomelabError:
 # --- the lock ---------------------------------------------------------------------------------------------------------
 
 
+SCHEDULED_MARK = " (scheduled)"
+"""Ends the lock file of a scheduled run. Other versions read it, so it is a stored format."""
+
+
+class StateDirLocked(Locked):
+    """Another process on this machine holds the lock."""
+
+    is_scheduled = False
+    since = 0.0
+
+
 def read_lock_holder(state_dir: Path) -> str:
     """Describe the process that holds the directory's lock.
 
@@ -213,10 +224,10 @@ def read_lock_holder(state_dir: Path) -> str:
 
 
 @contextmanager
-def hold_lock(state_dir: Path, now: float) -> Iterator[None]:
+def hold_lock(state_dir: Path, now: float, *, is_scheduled: bool = False) -> Iterator[None]:
     """Hold the directory's lock, and describe this process in the lock file. `now` is the Unix time.
 
-    Raises Locked immediately if another process holds the lock, and HomelabError if the lock file cannot be opened.
+    Raises StateDirLocked at once if another process holds the lock, and HomelabError if its file cannot be opened.
     """
     path = state_dir / "lock"
     try:
@@ -228,20 +239,24 @@ def hold_lock(state_dir: Path, now: float) -> Iterator[None]:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             file.seek(0)
-            raise Locked(
+            holder = file.read().decode(errors="replace")
+            locked = StateDirLocked(
                 "another run is in progress",
-                file.read().decode(errors="replace") or f"it holds {path}",
+                holder or f"it holds {path}",
                 join_hints(
                     "Wait for that run to finish.",
                     "If it is stuck, stop its process and try again. The lock is released when the process exits.",
                 ),
-            ) from None
+            )
+            locked.is_scheduled = holder.endswith(SCHEDULED_MARK)
+            locked.since = os.fstat(file.fileno()).st_mtime
+            raise locked from None
         except OSError as error:
             raise state_dir_error(state_dir, error) from error
         since = datetime.fromtimestamp(now, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+        holder = f"{Path(sys.argv[0]).name}, process {os.getpid()} on {os.uname().nodename}, since {since}"
         with suppress(OSError):
             file.truncate(0)
-            file.write(
-                f"{Path(sys.argv[0]).name}, process {os.getpid()} on {os.uname().nodename}, since {since}".encode()
-            )
+            file.write(f"{holder}{SCHEDULED_MARK if is_scheduled else ''}".encode())
+            os.utime(path, (now, now))
         yield

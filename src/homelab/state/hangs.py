@@ -1,4 +1,4 @@
-"""The journal entries from which scheduled runs decide whether to restart a hung VM."""
+"""The journal entries from which scheduled runs decide whether to restart a hung VM or thaw a frozen one."""
 
 from typing import NamedTuple
 
@@ -10,6 +10,8 @@ AGENT_SEEN = "agent-seen"
 HANG_SEEN = "hang-seen"
 HANG_ENDED = "hang-ended"
 HANG_RESTART = "hang-restart"
+FREEZE_SEEN = "freeze-seen"
+FREEZE_ENDED = "freeze-ended"
 AGENT_REFRESH_S = 7 * DAY_S
 """The journal drops old entries, so the one about the guest agent is written again after this time."""
 UPTIME_TOLERANCE_S = 600
@@ -33,7 +35,8 @@ def read_history(journal: Journal, vm: VmFacts) -> HangHistory:
     since_restart_s = journal.now - restart["at"] if restart else None
     if since_restart_s is not None and vm.status.uptime_s > since_restart_s + UPTIME_TOLERANCE_S:
         since_restart_s = None
-    return HangHistory(_find_agent_age_s(journal, vm) is not None, _find_hang_age_s(journal, vm) or 0, since_restart_s)
+    hung_for_s = _find_age_s(journal, vm, HANG_SEEN, HANG_ENDED) or 0
+    return HangHistory(_find_agent_age_s(journal, vm) is not None, hung_for_s, since_restart_s)
 
 
 def is_agent_record_due(journal: Journal, vm: VmFacts) -> bool:
@@ -49,11 +52,21 @@ def record_agent(journal: Journal, vm: VmFacts) -> None:
 
 def record_state(journal: Journal, vm: VmFacts, *, is_hung: bool) -> None:
     """Record when a hang begins or ends. If the VM was started again in the meantime, a new hang begins."""
-    age_s = _find_hang_age_s(journal, vm)
-    if is_hung and (age_s is None or not 0 <= age_s <= vm.status.uptime_s):
-        journal.note(HANG_SEEN, uuid=vm.config.uuid)
-    elif not is_hung and age_s is not None:
-        journal.note(HANG_ENDED, uuid=vm.config.uuid)
+    _record_period(journal, vm, HANG_SEEN, HANG_ENDED, is_present=is_hung)
+
+
+def record_freeze(journal: Journal, vm: VmFacts, *, is_frozen: bool) -> float:
+    """Record when a freeze begins or ends, and return for how many seconds it has lasted."""
+    _record_period(journal, vm, FREEZE_SEEN, FREEZE_ENDED, is_present=is_frozen)
+    return _find_age_s(journal, vm, FREEZE_SEEN, FREEZE_ENDED) or 0
+
+
+def _record_period(journal: Journal, vm: VmFacts, seen: str, ended: str, *, is_present: bool) -> None:
+    age_s = _find_age_s(journal, vm, seen, ended)
+    if is_present and (age_s is None or not 0 <= age_s <= vm.status.uptime_s):
+        journal.note(seen, uuid=vm.config.uuid)
+    elif not is_present and age_s is not None:
+        journal.note(ended, uuid=vm.config.uuid)
 
 
 def record_restart(journal: Journal, vm: VmFacts) -> None:
@@ -66,6 +79,6 @@ def _find_agent_age_s(journal: Journal, vm: VmFacts) -> float | None:
     return journal.now - entry["at"] if entry else None
 
 
-def _find_hang_age_s(journal: Journal, vm: VmFacts) -> float | None:
-    entry = journal.latest((HANG_SEEN, HANG_ENDED), uuid=vm.config.uuid)
-    return journal.now - entry["at"] if entry and entry["event"] == HANG_SEEN else None
+def _find_age_s(journal: Journal, vm: VmFacts, seen: str, ended: str) -> float | None:
+    entry = journal.latest((seen, ended), uuid=vm.config.uuid)
+    return journal.now - entry["at"] if entry and entry["event"] == seen else None

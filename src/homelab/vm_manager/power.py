@@ -7,6 +7,7 @@ from homelab.clients.ssh.files import SudoRunner
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, TimedOut, Undecided, or_none, run_hint
 from homelab.guest import os_update
+from homelab.guest.login import as_booted
 from homelab.guest.qemu_agent import is_agent_responding
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.service.stop import stop_for_shutdown
@@ -90,7 +91,7 @@ def _begin_shutdown_in_guest(
     if has_agent and not (may_have_pods or stale_files):
         return False
     try:
-        shell = k3s.guests.connect(node, _as_booted(context, vm))
+        shell = k3s.guests.connect(node, as_booted(context, vm))
         if may_have_pods:
             stop_for_shutdown(shell, vm.title)
         root = SudoRunner(shell)
@@ -103,12 +104,6 @@ def _begin_shutdown_in_guest(
         if may_have_pods:
             _report_running_pods(context, node, error)
         return False
-
-
-def _as_booted(context: Context, vm: VmFacts) -> VmFacts:
-    """Return the VM as if its time for booting had passed, so that a login does not wait minutes for a stuck one."""
-    uptime_s = max(vm.status.uptime_s, int(context.config.guest.start_timeout_s))
-    return vm._replace(status=vm.status._replace(uptime_s=uptime_s))
 
 
 def _power_off(root: SudoRunner) -> bool:

@@ -16,13 +16,13 @@ def run_later(homelab, shared_clock):
 
 
 @with_sparse_polling
-def test_only_server_is_restarted_after_twenty_minutes_and_once_a_day(lab, homelab, receiver, run_later):
+def test_only_server_is_restarted_after_ten_minutes_and_once_a_day(lab, homelab, receiver, run_later):
     lab.reset("self-founded", servers=1)
     run_later(0)
     systems = uuids(lab)
     hang(lab, "pve1")
 
-    assert [run_later(10).exit_code, run_later(10).exit_code] == [3, 3]
+    assert [run_later(10).exit_code, run_later(1).exit_code] == [3, 3]
     for name in ("plan", "status"):
         shown = homelab(name)
         assert "the server k3s-vm-pve1 is not responding" in shown.text
@@ -66,3 +66,51 @@ def test_second_hung_vm_prevents_the_restart_even_if_the_run_leaves_it_out(lab, 
 
     assert "no response from k3s-vm-pve2 either" in first.text
     assert second.exit_code == 3
+
+
+def test_vm_that_hangs_while_booting_is_waited_for_once_and_its_stale_lock_is_named(lab, homelab, shared_clock):
+    lab.reset("healthy")
+    hang(lab)
+    until_not_ready(lab, NAME)
+    lab.shell("pve3", "qm set 102 --lock backup")
+    started_at = shared_clock.now()
+
+    run = homelab(**ONLY_PVE3)
+
+    assert shared_clock.now() - started_at <= 180
+    assert ("qm unlock 102" in run.text, "--replace" in run.text) == (True, False), run.text
+
+
+@pytest.fixture
+def frozen(lab, run_later, monkeypatch):
+    monkeypatch.setattr("homelab.guest.login.SUDO_TIMEOUT_S", 0.5)  # this timeout is in real time
+    lab.reset("healthy")
+    run_later(0, **ONLY_PVE3)
+    lab.fault("frozen", machine=NAME)
+
+
+@pytest.mark.usefixtures("frozen")
+def test_frozen_vm_is_thawed_without_a_restart_despite_a_stale_lock(lab, run_later):
+    lab.shell("pve3", "qm set 102 --lock backup")
+
+    still_ready = run_later(0, **ONLY_PVE3)
+    early = run_later(5, **ONLY_PVE3)
+    repair = run_later(5, "--via", "ssh", **ONLY_PVE3)
+
+    assert (still_ready.exit_code, still_ready.text) == (0, "")
+    assert (early.exit_code, "qm guest cmd 102 fsfreeze-thaw" in early.text) == (3, True), early.text
+    assert (repair.exit_code, all_ready(lab), "was thawed" in repair.text) == (0, True, True), repair.text
+    assert lab.shell("pve3", "qm guest cmd 102 fsfreeze-status").strip() == "thawed"
+
+
+@with_sparse_polling
+@pytest.mark.usefixtures("frozen")
+def test_frozen_vm_that_cannot_be_thawed_is_restarted(lab, run_later):
+    disk = lab.system_disk(102)
+    lab.fault("on", do="error", path="/nodes/*/qemu/*/agent/fsfreeze-thaw")
+    run_later(5, **ONLY_PVE3)
+
+    repair = run_later(10, **ONLY_PVE3)
+
+    assert (repair.exit_code, all_ready(lab), lab.system_disk(102)) == (0, True, disk), repair.text
+    assert "was restarted" in repair.text

@@ -122,7 +122,7 @@ def test_wrong_env_is_reported_too_and_once_a_day(
 )
 def test_notify_shows_the_settings_for_the_monitor(homelab: Homelab, url: str, setting: str) -> None:
     assert (
-        f"For a run every 30 minutes, use these settings in that service: {setting}\n"
+        f"For a run at least every 30 minutes, use these settings in that service: {setting}\n"
         in homelab("notify", PING_URL=url).out
     )
 

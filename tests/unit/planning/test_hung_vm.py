@@ -15,10 +15,11 @@ from homelab.state.hangs import HangHistory
 from unit.builders import DAY_S, OTHER_UUID, UUID, agent_node, config, k3s_cluster, node_facts, past, vm
 
 NODE = node_facts(Verdict.JOINING, vm(), is_silent=True)
+BLOCKED = node_facts(Verdict.JOINING, vm(), has_blocked_disks=True)
 LOST = agent_node("k3s-vm-pve1", is_ready=False)
 CORDONED = k3s_cluster(LOST._replace(is_cordoned=True))
 DOWN = K3sFacts(is_wanted=True, problem=Problem("cannot query k3s", "", ""))
-HISTORY = HangHistory(has_agent=True, hung_for_s=1200)
+HISTORY = HangHistory(has_agent=True, hung_for_s=600)
 DUE = Hang(NODE, k3s_cluster(LOST), HISTORY, (), has_quorum=True, has_active_task=False, unavailable_storages=())
 
 
@@ -26,6 +27,9 @@ DUE = Hang(NODE, k3s_cluster(LOST), HISTORY, (), has_quorum=True, has_active_tas
     "changes",
     [
         {},
+        {"history": HISTORY._replace(hung_for_s=540)},
+        {"full_storages": ["tank"]},
+        {"node": BLOCKED, "history": HISTORY._replace(has_agent=False)},
         {"k3s": DOWN._replace(known_servers=(UUID,))},
         {"history": HISTORY._replace(since_restart_s=DAY_S)},
         {"k3s": CORDONED, "node": NODE._replace(past=past(has_cordoned=True))},
@@ -38,7 +42,10 @@ def test_vm_that_meets_every_condition_is_restarted(changes):
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ({"history": HISTORY._replace(hung_for_s=1199)}, "20 minutes"),
+        ({"history": HISTORY._replace(hung_for_s=539)}, "10 minutes"),
+        ({"node": BLOCKED, "full_storages": ["tank"]}, "tank, which is full"),
+        ({"node": BLOCKED, "other_hung_vms": ["k3s-vm-pve2"]}, "k3s-vm-pve2"),
+        ({"node": BLOCKED, "k3s": DOWN}, "does not confirm"),
         ({"history": HISTORY._replace(has_agent=False)}, "seen its guest agent"),
         ({"history": HISTORY._replace(since_restart_s=DAY_S - 1)}, "24 hours"),
         ({"k3s": k3s_cluster(LOST._replace(is_ready=True))}, "does not confirm"),

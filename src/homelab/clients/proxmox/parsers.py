@@ -369,8 +369,21 @@ def parse_tasks(data: Any, node: str) -> tuple[TaskRow, ...]:
     return tuple(sorted(task_rows, key=lambda task: task.start_time, reverse=True))
 
 
+class AgentRefusal(Misunderstood):
+    """The guest agent has answered with an error, which Proxmox passes on as if it were a result."""
+
+
+def parse_agent_result(data: Any) -> Any:
+    """Return the guest agent's answer. Raises AgentRefusal."""
+    result = expect_object(data, "guest agent").get("result")
+    if isinstance(result, dict) and "error" in result:
+        error = expect_object(result["error"], "guest agent")
+        raise AgentRefusal("the guest agent refused the request", get_text(error, "desc"))
+    return result
+
+
 def parse_agent_interfaces(data: Any) -> tuple[AgentInterface, ...]:
-    interfaces = expect_list(expect_object(data, "guest agent").get("result"), "guest agent, interfaces")
+    interfaces = expect_list(parse_agent_result(data), "guest agent, interfaces")
     return tuple(
         AgentInterface(
             name=get_text(row, "name"),
@@ -386,7 +399,7 @@ def parse_agent_interfaces(data: Any) -> tuple[AgentInterface, ...]:
 
 def parse_agent_file_systems(data: Any) -> tuple[AgentFileSystem, ...]:
     """Parse the guest agent's file system list. Source: QEMU, qga/qapi-schema.json, GuestFilesystemInfo."""
-    file_systems = expect_list(expect_object(data, "guest agent").get("result"), "guest agent, file systems")
+    file_systems = expect_list(parse_agent_result(data), "guest agent, file systems")
     return tuple(
         AgentFileSystem(get_text(row, "mountpoint"), get_int(row, "used-bytes", 0), get_int(row, "total-bytes", 0))
         for row in file_systems

@@ -21,7 +21,7 @@ from homelab.errors import (
     run_hint,
 )
 from homelab.guest.cloud_init import wait_for_cloud_init
-from homelab.guest.login import MountedShell, has_new_os
+from homelab.guest.login import MountedShell, VmUnresponsive, as_booted, has_new_os
 from homelab.k3s_manager.cluster import k3s_config, roles
 from homelab.k3s_manager.cluster.node_sync import NodeSync, is_ready_member
 from homelab.k3s_manager.cluster.roles import RoleAssignment
@@ -42,6 +42,7 @@ from homelab.model import Action, K3sFacts, K3sNode, NodePlan, Outcome, Status, 
 from homelab.model.k3s import describe_other_name
 from homelab.model.settings import Role
 from homelab.planning.data_disk import is_in_use
+from homelab.planning.hung_vm import describe_symptom
 from homelab.runtime.clock import Timer, show_timer
 
 REJOIN_TIMEOUT_S = 300
@@ -88,6 +89,8 @@ class Joiner:
         """Each event is set when a server's VM is up or has failed."""
         self._has_started_k3s = False
         self._checked_vms: set[str] = set()
+        self._awaited_vms: set[str] = set()
+        """The VMs for which a login has already waited in vain, for as long as a boot or a reboot may take."""
 
     # --- a VM that has a Node ------------------------------------------------------------------------------------
 
@@ -101,6 +104,8 @@ class Joiner:
         if _has_kept_running(plan, vm):
             plan = plan._replace(action=Action.KEEP)
         try:
+            if plan.facts.has_blocked_disks:  # each further command would only time out too
+                raise NodeFailed(f"{name} is {describe_symptom(plan.facts)}", "", plan.facts.cure)
             started = self._ensure_k3s_started(plan, vm) if is_in_use(vm.config) else ()
         finally:
             self._checked_vms.add(plan.label)
@@ -127,12 +132,15 @@ class Joiner:
 
         Raises UnusableDisk. A failed login is only reported, since the VM may still become Ready.
         """
+        started_at = self._context.clock.now()
         try:
             was_off = start_k3s(self.data_disks.ensure_mounted(plan.config, vm), plan.facts.vm_title)
         except (ChangedIdentity, Interrupted, UnusableDisk):
             raise
         except HomelabError as error:
             name = plan.config.vm_name
+            if isinstance(error, VmUnresponsive) and self._context.clock.now() - started_at >= REBOOT_S:
+                self._awaited_vms.add(plan.label)
             if plan.facts.is_hung:
                 self._context.report.note(f"{name} appears to hang; waiting in case it is only rebooting")
             else:
@@ -214,7 +222,10 @@ class Joiner:
         longer an etcd member, as after a restore. `timeout_s` applies if the service is already running. After a start,
         REJOIN_TIMEOUT_S applies.
         """
-        shell = self.data_disks.ensure_mounted(plan.config, vm, least_s=REBOOT_S)
+        if plan.label in self._awaited_vms:
+            shell = self.data_disks.ensure_mounted(plan.config, as_booted(self._context, vm))
+        else:
+            shell = self.data_disks.ensure_mounted(plan.config, vm, least_s=REBOOT_S)
         unit = next(unit for unit, role in UNITS.items() if (role is Role.SERVER) == node.is_server)
         local = inspect_k3s(shell, node.name)
         if not local.unit:

@@ -1,0 +1,60 @@
+"""What the runs of a frequent schedule remember: since when a VM is in its condition, and which steps they tried."""
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from homelab.model import Outcome, Status
+from homelab.runtime import safe_json
+from homelab.state.directory import replace_file
+
+FILE = "delays.json"
+
+
+class Delay(NamedTuple):
+    """The beginning of a condition, or the end of an attempt."""
+
+    since: float
+    kind: str = ""
+    """The condition, or the action that was attempted."""
+    problems: tuple[Outcome, ...] = ()
+    """The failures and warnings of an attempt."""
+
+    @property
+    def failures(self) -> list[Outcome]:
+        return [outcome for outcome in self.problems if outcome.status is Status.FAILED]
+
+
+def read(state_dir: Path, now: float) -> dict[str, Delay]:
+    """Return the delays by subject. An unreadable file has none, and those from the future are left out."""
+    try:
+        document = safe_json.read((state_dir / FILE).read_bytes())
+        delays = {subject: _from_json(fields) for subject, fields in document.items()}
+    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+        return {}
+    return {subject: delay for subject, delay in delays.items() if delay.since <= now}
+
+
+def update(state_dir: Path, now: float, changes: Mapping[str, Delay | None]) -> None:
+    """Store these delays, and remove those that are None. Write only if anything differs. Raises HomelabError."""
+    before = read(state_dir, now)
+    after = {subject: delay for subject, delay in {**before, **changes}.items() if delay}
+    if after != before:
+        replace_file(state_dir / FILE, json.dumps({subject: _to_json(delay) for subject, delay in after.items()}))
+
+
+def _to_json(delay: Delay) -> dict[str, object]:
+    problems = [
+        {"vm": one.node, "status": one.status.value, "what": one.what, "why": one.why, "cure": one.cure}
+        for one in delay.problems
+    ]
+    return {"since": delay.since, "kind": delay.kind, "problems": problems}
+
+
+def _from_json(fields: Any) -> Delay:
+    problems = (
+        Outcome(str(one["vm"]), Status(one["status"]), str(one["what"]), str(one["why"]), str(one["cure"]))
+        for one in fields["problems"]
+    )
+    return Delay(float(fields["since"]), str(fields["kind"]), tuple(problems))

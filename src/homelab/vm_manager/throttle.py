@@ -1,0 +1,128 @@
+"""Applies the delays of a frequent schedule (see planning/throttle.py). No other run is delayed.
+
+While a failed step waits for its next attempt, each run repeats its errors, so that none reports a recovery.
+"""
+
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+
+from homelab.context import Context
+from homelab.context.quorum import find_quorum_problem
+from homelab.errors import HomelabError
+from homelab.model import Action, NodePlan, Outcome, Plan, Status
+from homelab.planning import throttle
+from homelab.planning.throttle import DELAY_S, OUTAGE_GRACE_S, Condition
+from homelab.report.redact import redact_text
+from homelab.report.text import ALL_NODES
+from homelab.state import delays
+from homelab.state.delays import Delay
+
+WHOLE_CLUSTER = ("", "k3s", ALL_NODES)
+"""The subjects of the warnings and outcomes that belong to no single VM."""
+
+
+def hold_back(context: Context, plan: Plan) -> Plan:
+    """Return the plan without the work that has to wait for a later run. Read-only."""
+    if not context.config.request.is_frequent:
+        return plan
+    now = context.clock.now()
+    known = delays.read(context.state_dir, now)
+    nodes = []
+    for node in plan.nodes:
+        failed = known.get(_repair_key(node))
+        if failed and now - failed.since < DELAY_S and throttle.is_repair(node, plan.k3s):
+            node = throttle.delay_retry(node, failed.kind, failed.failures)
+        condition = _follow_condition(node, known, now)
+        nodes.append(throttle.delay_new_os(node, now - condition.since if condition else 0))
+    return plan._replace(nodes=tuple(nodes))
+
+
+def record_pass(context: Context, plan: Plan) -> None:
+    """Remember each VM's condition and failed repair, and excuse the failures that a short outage has caused."""
+    result = context.result
+    now = context.clock.now()
+    known = delays.read(context.state_dir, now)
+    changes: dict[str, Delay | None] = {}
+    briefly_away = []
+    for node in plan.nodes:
+        condition = None if node.config.number in result.running else _follow_condition(node, known, now)
+        changes[_condition_key(node)] = condition
+        if condition and condition.kind == Condition.AWAY.value and now - condition.since < OUTAGE_GRACE_S:
+            briefly_away.append(node.label)
+        is_only_watched = not node.is_write and node.config.number in result.unresponsive
+        if not result.has_failed(node.label):
+            changes[_repair_key(node)] = None
+        elif throttle.is_repair(node, plan.k3s) and not is_only_watched:
+            own = (outcome for outcome in result.outcomes if outcome.node == node.label)
+            changes[_repair_key(node)] = Delay(now, node.action.value, _select_problems(context, own))
+        elif node.action is Action.NOTHING and _repair_key(node) in known:
+            result.unexamined.update(WHOLE_CLUSTER, [node.label])
+    if not context.config.request.is_frequent:  # it only ends the delays of what it has found in order
+        _store(context, {key: None for key, delay in changes.items() if delay is None})
+    elif _store(context, changes) and briefly_away:  # without a record, the outage would stay new for ever
+        result.excused.update(WHOLE_CLUSTER, briefly_away)
+        if plan.k3s.problem or find_quorum_problem(context.cluster):
+            others = (node for node in plan.nodes if throttle.find_condition(node) is not Condition.AWAY)
+            result.excused.update(node.label for node in others)
+
+
+def attempt(context: Context, step: str, work: Callable[[], object], *, always_waits: bool = False) -> None:
+    """Do the work, unless it has failed recently. With `always_waits`, any recent attempt counts.
+
+    `step` is the name under which the attempt is stored.
+    """
+    if not context.config.request.is_frequent:
+        work()
+        return
+    result = context.result
+    now = context.clock.now()
+    last = delays.read(context.state_dir, now).get(step)
+    if last and now - last.since < DELAY_S:
+        context.report.add(last.failures)
+        result.unexamined.update(WHOLE_CLUSTER, (outcome.node for outcome in last.problems))
+        return
+    before = result.outcomes
+    try:
+        work()
+    finally:
+        added = (outcome for outcome in result.outcomes if outcome not in before)
+        ended = Delay(context.clock.now(), problems=_select_problems(context, added))
+        _store(context, {step: ended if always_waits or ended.failures else None})
+
+
+def _follow_condition(node: NodePlan, known: Mapping[str, Delay], now: float) -> Delay | None:
+    """Return since when the VM has been in its present condition, or None if it is in none."""
+    condition = throttle.find_condition(node)
+    if condition is None:
+        return None
+    earlier = known.get(_condition_key(node))
+    return earlier if earlier and earlier.kind == condition.value else Delay(now, condition.value)
+
+
+def _select_problems(context: Context, outcomes: Iterable[Outcome]) -> tuple[Outcome, ...]:
+    redact = partial(redact_text, secrets=context.report.secrets)
+    return tuple(
+        Outcome(outcome.node, outcome.status, redact(outcome.what), redact(outcome.why), redact(outcome.cure))
+        for outcome in outcomes
+        if outcome.status in (Status.FAILED, Status.SKIPPED)
+    )
+
+
+def _store(context: Context, changes: Mapping[str, Delay | None]) -> bool:
+    """Return whether the changes were stored. The failures of an interrupted run are not worth waiting for."""
+    if context.is_dry_run or context.journal.interruption.is_requested:
+        return False
+    try:
+        delays.update(context.state_dir, context.clock.now(), changes)
+    except HomelabError as error:
+        context.report.warn(str(error))
+        return False
+    return True
+
+
+def _condition_key(node: NodePlan) -> str:
+    return f"condition:{node.config.vm_name}"
+
+
+def _repair_key(node: NodePlan) -> str:
+    return f"repair:{node.config.vm_name}"

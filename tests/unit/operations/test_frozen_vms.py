@@ -1,0 +1,54 @@
+"""When a VM whose guest agent reports frozen file systems is thawed."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from homelab.clients.proxmox.parsers import AgentRefusal
+from homelab.errors import TimedOut
+from homelab.model import Action, NodePlan, Verdict
+from homelab.model.settings import HungVm, StoppedVm
+from homelab.operations.frozen_vms import Thaw, thaw_if_due
+from homelab.report import Report
+from homelab.state.journal import Journal
+from support.clock import SteppingClock
+from unit.builders import DAY_S, config, node_facts, vm
+
+LOST = TimedOut("request", "no response")
+FROZEN = {
+    "agent_interfaces.side_effect": AgentRefusal("refused", "disabled"),
+    "agent_is_frozen.return_value": True,
+    "tasks.return_value": (),
+    "is_replicating.return_value": False,
+}
+
+
+@pytest.mark.parametrize(
+    ("answers", "policy", "expected"),
+    [
+        ({}, {}, Thaw.DONE),
+        ({}, {"stopped_vm": StoppedVm.KEEP}, Thaw.DONE),
+        ({}, {"hung_vm": HungVm.REPORT}, Thaw.POSTPONED),
+        ({"tasks.return_value": [Mock()]}, {}, Thaw.POSTPONED),
+        ({"tasks.side_effect": LOST}, {}, Thaw.POSTPONED),
+        ({"is_replicating.side_effect": [False, True]}, {}, Thaw.POSTPONED),
+        ({"is_replicating.side_effect": [True, False]}, {}, Thaw.POSTPONED),
+        ({"agent_is_frozen.side_effect": [True, False]}, {}, Thaw.NOT_NEEDED),
+        ({"agent_thaw.side_effect": LOST}, {}, Thaw.FAILED),
+        ({"agent_thaw.side_effect": LOST, "agent_is_frozen.side_effect": [True, True, False]}, {}, Thaw.DONE),
+    ],
+)
+def test_second_run_thaws_only_a_vm_that_nothing_needs_frozen(tmp_path, answers, policy, expected):
+    node = NodePlan(node_facts(Verdict.HEALTHY, vm(uptime_s=DAY_S)), Action.KEEP, "")
+    clock = SteppingClock()
+    report = Report()
+    report.result.refusing_agents.add(node.config.number)
+    context = Mock(config=config(**policy), report=report, result=report.result, is_dry_run=False)
+    context.journal = Journal(tmp_path / "journal", clock)
+    context.pve = Mock(**FROZEN | answers)
+
+    assert thaw_if_due(context, node) is Thaw.POSTPONED
+    clock.advance(600)
+
+    assert thaw_if_due(context, node) is expected
+    assert context.pve.agent_thaw.called is (expected in (Thaw.DONE, Thaw.FAILED))

@@ -1,0 +1,147 @@
+"""The delays of a frequent schedule, from one run to the next."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from homelab.errors import Problem
+from homelab.model import Action, K3sFacts, NodePlan, Outcome, Plan, Rule, Verdict
+from homelab.model.settings import Request, Secret
+from homelab.report import Report
+from homelab.state import delays
+from homelab.state.journal import Journal
+from homelab.vm_manager import throttle
+from support.clock import SteppingClock
+from unit.builders import config, k3s_cluster, node_facts, vm
+
+CREATE = NodePlan(node_facts(Verdict.ABSENT, None), Action.CREATE, "")
+START = NodePlan(node_facts(Verdict.STOPPED, vm()), Action.START, "")
+REBUILD = START._replace(action=Action.REPLACE, rule=Rule.UNATTENDED_REPLACE)
+JOIN = NodePlan(node_facts(Verdict.JOINING, vm()), Action.KEEP, "")
+HUNG = JOIN._replace(facts=JOIN.facts._replace(is_hung=True))
+HEALTHY = NodePlan(node_facts(Verdict.HEALTHY, vm()), Action.KEEP, "")
+AWAY = NodePlan(node_facts(Verdict.UNREACHABLE, None), Action.NOTHING, "")
+BOOTING = START._replace(action=Action.KEEP, rule=Rule.GRACE)
+IN_BACKUP = NodePlan(node_facts(Verdict.UNKNOWN, vm(lock="backup")), Action.NOTHING, "")
+PROBLEM = Problem("it failed", "for a reason", "Fix it.")
+FAILURE = Outcome.failed(START.label, PROBLEM)
+
+
+@pytest.fixture
+def at(tmp_path):
+    def open_context(minute, *, is_frequent=True):
+        clock = SteppingClock(60.0 * minute)
+        report = Report()
+        return SimpleNamespace(
+            config=replace(config(), request=Request(is_frequent=is_frequent)),
+            clock=clock,
+            report=report,
+            result=report.result,
+            journal=Journal(tmp_path / "journal", clock),
+            state_dir=tmp_path,
+            cluster=Mock(is_quorate=True, offline_names=()),
+            is_dry_run=False,
+        )
+
+    return open_context
+
+
+def run_pass(context, node, *, fails=False):
+    """Return the plan that the pass carries out."""
+    plan = throttle.hold_back(context, Plan((node,), k3s_cluster()))
+    if fails or plan.nodes[0].problem:
+        context.report.add([FAILURE])
+    throttle.record_pass(context, plan)
+    return plan.nodes[0]
+
+
+@pytest.mark.parametrize("node", [CREATE, REBUILD])
+def test_new_os_waits_until_the_condition_has_lasted_half_an_hour(at, node):
+    assert [run_pass(at(minute), node).is_write for minute in (0, 29, 30)] == [False, False, True]
+
+
+@pytest.mark.parametrize("is_frequent", [True, False])
+def test_wait_begins_again_once_any_run_has_found_the_vm(at, is_frequent):
+    run_pass(at(0), CREATE)
+    run_pass(at(10, is_frequent=is_frequent), HEALTHY)
+
+    assert not run_pass(at(40), CREATE).is_write
+
+
+@pytest.mark.parametrize("node", [CREATE, REBUILD, START, JOIN])
+def test_other_runs_are_never_delayed(at, node):
+    run_pass(at(0), node, fails=True)
+
+    assert run_pass(at(1, is_frequent=False), node) == node
+
+
+@pytest.mark.parametrize("node", [START, JOIN])
+def test_failed_repair_is_only_reported_for_half_an_hour(at, node):
+    plans = [run_pass(at(minute), node, fails=True) for minute in (0, 5, 29, 30, 35)]
+
+    assert [plan.problem for plan in plans] == [None, PROBLEM, PROBLEM, None, PROBLEM]
+
+
+@pytest.mark.parametrize("node", [START, HUNG, HEALTHY])
+def test_failed_join_delays_no_start_no_restart_and_no_recovery(at, node):
+    run_pass(at(0), JOIN, fails=True)
+
+    assert run_pass(at(5), node) == node
+
+
+@pytest.mark.parametrize("later", [AWAY, BOOTING, IN_BACKUP])
+@pytest.mark.parametrize(("minute", "is_excused"), [(14, True), (15, False)])
+def test_outage_is_excused_for_a_quarter_of_an_hour(at, later, minute, is_excused):
+    run_pass(at(0), AWAY, fails=True)
+    context = at(minute)
+    run_pass(context, later, fails=True)
+
+    assert context.result.is_excused is is_excused
+
+
+@pytest.mark.parametrize("problem", [None, PROBLEM])
+def test_outage_excuses_other_vms_only_if_k3s_is_down(at, problem):
+    other = JOIN._replace(facts=JOIN.facts._replace(config=Mock(label="other", vm_name="other")))
+    context = at(0)
+
+    throttle.record_pass(context, Plan((AWAY, other), K3sFacts(is_wanted=True, problem=problem)))
+
+    assert ("other" in context.result.excused) is bool(problem)
+
+
+def test_outage_that_cannot_be_recorded_is_not_excused(at, tmp_path):
+    (tmp_path / delays.FILE).mkdir()
+    context = at(0)
+    run_pass(context, AWAY, fails=True)
+
+    assert not context.result.is_excused
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "always_waits", "expected"),
+    [([], False, [0, 29, 30]), ([], True, [0, 30]), ([FAILURE], False, [0, 30])],
+)
+def test_delayed_step_keeps_its_result(at, outcomes, always_waits, expected):
+    attempts = []
+
+    def run(minute):
+        def work():
+            attempts.append(minute)
+            context.report.add(outcomes)
+
+        context = at(minute)
+        throttle.attempt(context, "step", work, always_waits=always_waits)
+        return list(context.result.outcomes)
+
+    assert [run(0), run(29), run(30)] == [outcomes] * 3
+    assert attempts == expected
+
+
+def test_no_secret_is_stored(at, tmp_path):
+    context = at(0)
+    context.report.hide(Secret(PROBLEM.why))
+    run_pass(context, START, fails=True)
+
+    assert PROBLEM.why not in (tmp_path / delays.FILE).read_text()
