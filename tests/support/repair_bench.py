@@ -249,7 +249,7 @@ def silent_addresses(lab: Lab, clock: OverlappingClock, on_timeout: Callable[[An
         yield
 
 
-def run_homelab(home: Path, clock: OverlappingClock, *arguments: str) -> None:
+def run_homelab(home: Path, clock: SteppingClock, *arguments: str, may_fail: bool = False) -> None:
     output = io.StringIO()
     with (
         patch.dict(os.environ, {"HOME": str(home), "PATH": os.environ["PATH"]}, clear=True),
@@ -258,7 +258,7 @@ def run_homelab(home: Path, clock: OverlappingClock, *arguments: str) -> None:
         redirect_stderr(output),
     ):
         exit_code = commands()["main"](["--env", str(home / ".env"), *arguments], clock=clock)
-    if exit_code:
+    if exit_code and not may_fail:
         raise SystemExit(f"homelab {' '.join(arguments)} exited with code {exit_code}:\n{output.getvalue()}")
 
 

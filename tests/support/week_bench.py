@@ -1,0 +1,216 @@
+"""Simulate a week of scheduled runs, one every five minutes, and check what they do and send.
+
+The quiet week has nightly Proxmox backups, two reboots of hosts, and a VM that is stopped on purpose for a day. The
+troubled week adds a VM that its owner restores in Proxmox, automatic renewals, and a VM that cannot start for two days.
+"""
+
+import argparse
+import re
+import subprocess
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+from typing import NamedTuple
+from unittest.mock import patch
+
+from pvelab.lab import Lab, LabSpec
+from pvelab.proxmox.state import Task
+from support.clock import SteppingClock
+from support.homes import with_imports
+from support.quiet_ssh import asking_ssh_once, leave_empty_packets_unsent, leave_packets_unlogged
+from support.repair_bench import run_homelab
+from support.scenarios.messages import Message, Receiver, receiving
+from support.scenarios.world import all_ready
+
+# All times are minutes since 02:00 on the first day, when the window for renewals opens.
+INTERVAL = 5
+DAY = 24 * 60
+WEEK = range(0, 7 * DAY, INTERVAL)
+RESTORE = range(31, 56)
+FAILING_START = range(4 * DAY + 601, 6 * DAY + 601)
+VMS = {"pve1": 100, "pve2": 101, "pve3": 102}
+
+Event = tuple[int, Callable[[], object]]
+
+
+class Run(NamedTuple):
+    """What one scheduled run has done and sent."""
+
+    minute: int
+    messages: list[Message]
+    has_failed_ping: bool
+    writes: list[str]
+    """The paths of its writes to the Proxmox API."""
+    has_renewed: bool
+
+
+class Count(NamedTuple):
+    """A figure, and the range in which it has to be."""
+
+    name: str
+    value: int
+    least: int
+    most: int
+
+    @property
+    def is_right(self) -> bool:
+        return self.least <= self.value <= self.most
+
+
+class Week:
+    """A server and two agents, their owner and their schedule."""
+
+    def __init__(self, lab: Lab, clock: SteppingClock, home: Path, receiver: Receiver, *, is_troubled: bool) -> None:
+        self.lab = lab
+        self.clock = clock
+        self.home = home
+        self.receiver = receiver
+        self.is_troubled = is_troubled
+        self.runs: list[Run] = []
+
+    def play(self, minutes: range, on_run: Callable[[Run], None] = lambda _: None) -> None:
+        """Play these minutes of the week. As with a real timer, a run is left out while another is in progress."""
+        self.lab.reset("self-founded", servers=1)
+        url = self.receiver.url
+        self.lab.write_env(self.home / ".env", NOTIFY_URL=f"{url}/notify", PING_URL=f"{url}/ping")
+        local = time.localtime(self.clock.now())
+        self.clock.advance(60 * ((120 + minutes.start - 60 * local.tm_hour - local.tm_min) % DAY))
+        began_at = self.clock.now() - 60 * minutes.start
+        events = [event for event in self._list_events() if minutes.start <= event[0] < minutes.stop]
+        for minute, happen in sorted([*events, *((minute, None) for minute in minutes)], key=lambda event: event[0]):
+            is_late = self.clock.now() > began_at + 60 * minute
+            while (left_s := began_at + 60 * minute - self.clock.now()) > 0:
+                self.clock.advance(min(left_s, 10))  # in steps, because each stage of a boot schedules the next
+            if happen:
+                happen()
+            elif not is_late:
+                self.runs.append(self._run(minute))
+                on_run(self.runs[-1])
+
+    def _list_events(self) -> list[Event]:
+        lab = self.lab
+        quiet: list[Event] = [
+            *((day * DAY + 4, self._begin_backups) for day in range(7)),
+            (14, partial(lab.fault, "node-down", node="pve1")),
+            (23, lab.clear_faults),
+            (2 * DAY + 601, partial(run_homelab, self.home, self.clock, "stop", "pve2", "--yes")),
+            (3 * DAY + 601, partial(run_homelab, self.home, self.clock, "start", "pve2")),
+            (3 * DAY + 904, partial(lab.fault, "node-down", node="pve3")),
+            (3 * DAY + 916, lab.clear_faults),
+        ]
+        troubles: list[Event] = [
+            (RESTORE.start, partial(lab.shell, "pve3", "qm stop 102 && qm destroy 102")),
+            (RESTORE.stop, self._restore_vm),
+            (DAY - 1, self._turn_on_renewal),
+            (FAILING_START.start, partial(lab.fault, "task-fails", kind="qmstart")),
+            (FAILING_START.start, partial(lab.power_off, 102)),
+            (FAILING_START.stop, lab.clear_faults),
+        ]
+        return quiet + troubles if self.is_troubled else quiet
+
+    def _begin_backups(self) -> None:
+        """Begin backups that are still running when the next run comes."""
+
+        def delay_s(task: Task) -> float:
+            return 90 if task.type == "vzdump" else 0
+
+        self.lab.look(lambda world: setattr(world.hooks, "task_delay_s", delay_s))
+        for vmid in VMS.values():
+            self.lab.fault("backup-begins", vmid=vmid)
+
+    def _restore_vm(self) -> None:
+        archive = re.findall(r"local:backup/\S+", self.lab.shell("pve3", "pvesm list local"))[-1]
+        self.lab.shell("pve3", f"qmrestore {archive} 102 && qm start 102")
+
+    def _turn_on_renewal(self) -> None:
+        self.lab.fault("image-renewed")
+        with (self.home / ".env").open("a") as env_file:
+            env_file.write("RENEW_AFTER_DAYS=7\n")
+
+    def _run(self, minute: int) -> Run:
+        request_count = len(self.lab.requests)
+        disks = self._read_os_disks()
+        run_homelab(self.home, self.clock, "--cron", "--every", str(INTERVAL), may_fail=True)
+        sent = self.receiver.taken()
+        return Run(
+            minute,
+            messages=[message for message in sent if message.path == "/notify"],
+            has_failed_ping=not any(message.path == "/ping/0" for message in sent),
+            writes=[request.path for request in self.lab.requests[request_count:] if request.is_write],
+            has_renewed=self._read_os_disks() != disks,
+        )
+
+    def _read_os_disks(self) -> list[str]:
+        return self.lab.look(lambda world: [self.lab.system_disk(vmid) for vmid in world.vms])
+
+    def count(self) -> list[Count]:
+        """Return the figures of the runs so far."""
+        runs = self.runs
+        faulty = {*RESTORE, *range(FAILING_START.start, FAILING_START.stop + 35)} if self.is_troubled else set()
+        alarms = {run.minute for run in runs if any("needs attention" in one.title for one in run.messages)}
+        failed_pings = {run.minute for run in runs if run.has_failed_ping}
+        text = "\n".join(message.text for run in runs for message in run.messages)
+        warnings = Counter(re.findall(r"^warning: .*", text, re.MULTILINE))
+        failing = [run for run in runs if run.minute in faulty and run.minute in FAILING_START]
+        starts = [run.minute for run in failing if any(path.endswith("/status/start") for path in run.writes)]
+        renewals = [run.minute for run in runs if run.has_renewed]
+        due_count = len(VMS) if self.is_troubled and runs[0].minute < DAY < runs[-1].minute else 0
+        too_soon = sum(later - earlier < 30 for earlier, later in (*pairwise(starts), *pairwise(renewals)))
+        files = [file for file in (self.home / ".local/state").rglob("*") if file.is_file()]
+        logs = [file for file in files if file.suffix == ".log"]
+        return [
+            Count("scheduled runs", len(runs), 1, len(WEEK)),
+            Count("notifications", sum(len(run.messages) for run in runs), 0, 20 if self.is_troubled else 3),
+            Count("false alarms and false failed pings", len((alarms | failed_pings) - faulty), 0, 0),
+            Count("repeated warnings", warnings.total() - len(warnings), 0, 0),
+            Count("good pings while the repair fails", sum(not run.has_failed_ping for run in failing), 0, 0),
+            Count("attempts of the failing repair", len(starts), len(failing) // 8, len(failing) // 6 + 1),
+            Count("renewals", len(renewals), due_count, due_count),
+            Count("attempts and renewals within 30 minutes of the last", too_soon, 0, 0),
+            Count("VMs created", sum(path.endswith("/qemu") for run in runs for path in run.writes), 0, 0),
+            Count("all nodes Ready at the end", int(all_ready(self.lab)), 1, 1),
+            Count("KiB of state", _sum_kib(files) - _sum_kib(logs), 0, 256 if self.is_troubled else 32),
+            Count("log files", len(logs), 0, 42),
+            Count("KiB of logs", _sum_kib(logs), 0, 4096),
+        ]
+
+
+def _sum_kib(files: Sequence[Path]) -> int:
+    return sum(file.stat().st_size for file in files) // 1024
+
+
+def _print_run(run: Run) -> None:
+    day, minute = divmod(run.minute + 120, DAY)
+    for message in run.messages:
+        sys.stdout.write(f"Day {day + 1}, {minute // 60:02}:{minute % 60:02}, {message.title}\n{message.text}\n\n")
+    if minute == 0:
+        sys.stdout.write(f"Day {day} is over.\n")
+    sys.stdout.flush()
+
+
+def main(argv: Sequence[str]) -> int:
+    """Print each notification, and then the figures. Return 0 if all of them are in their range."""
+    parser = argparse.ArgumentParser(prog="scripts/bench --week", description=__doc__, allow_abbrev=False)
+    parser.add_argument("kind", choices=("quiet", "troubled"))
+    arguments = parser.parse_args(argv)
+    leave_packets_unlogged()
+    leave_empty_packets_unsent()
+    clock = SteppingClock()
+    with (
+        tempfile.TemporaryDirectory(prefix="homelab-week-") as home,
+        Lab(with_imports(LabSpec()), Path(home) / "lab", clock) as lab,
+        receiving() as receiver,
+        patch("subprocess.run", asking_ssh_once(subprocess.run, Path(home))),
+    ):
+        week = Week(lab, clock, Path(home), receiver, is_troubled=arguments.kind == "troubled")
+        week.play(WEEK, _print_run)
+        counts = week.count()
+    for count in counts:
+        verdict = "" if count.is_right else f"  WRONG: expected {count.least} to {count.most}"
+        sys.stdout.write(f"{count.value:6}  {count.name}{verdict}\n")
+    return int(not all(count.is_right for count in counts))
