@@ -44,6 +44,7 @@ class HazardRun:
         self.arena.tool.polls_sparsely = True
         self.arena.begin("self-founded", {"servers": len(SERVERS), "disks": self.setting.disks})
         self.arena.lab.on_request(self._watch)
+        self._homelab("run")  # it records the servers and the values in `.env`
         for encounter in self.setting.encounters:
             if encounter.command == "undo" or encounter.hazard is Hazard.OLD_DISK_BORROWED:
                 self._homelab(f"--replace {OURS}{encounter.node}")
@@ -58,7 +59,7 @@ class HazardRun:
         command = f"{COMMANDS[encounter.command].format(vm=OURS + encounter.node)} --via {encounter.via}"
         if encounter.onset is Onset.KILL:
             killer = OrdinalKiller.at(encounter.kill_at, encounter.moment, self.arena.tool.kill)
-            self.arena.lab.on_request(killer.take)
+            self.arena.lab.on_request(lambda arrival: killer.take(arrival) if arrival.machine in NODES else None)
             self.events["killed run"] += self._homelab(command, **settings).exit_code == KILLED
             killer.is_over = True
             command = f"run --via {encounter.via}"
@@ -143,7 +144,8 @@ class HazardRun:
         self.arena.pass_time(SETTLED_S)
         self._check()
         self.wrong += never_said(ended)
-        if ended.exit_code not in (KILLED, 0, 1, 3):
+        lacks_consent = ended.exit_code == 2 and command.startswith(("restart", "stop"))
+        if ended.exit_code not in (KILLED, 0, 1, 3) and not lacks_consent:
             self.wrong.append(f"{command}: exit code {ended.exit_code}: {last_lines(ended)}")
         return ended
 

@@ -42,7 +42,7 @@ COMMANDS = {
     "stop": "stop {vm}",
     "start": "start {vm}",
     "data-disk": "data-disk {vm}",
-    "upgrade": "upgrade --to v1.33.10+k3s1 --yes",
+    "upgrade": "upgrade --to v1.34 --yes",
     "delete": "delete-vm {vm} --yes",
 }
 """`restart` and `stop` get no --yes, with which a user accepts the loss of quorum."""
@@ -65,6 +65,7 @@ class Encounter:
     """A command on the VM of `node` meets a hazard, which then lasts until the end of the world.
 
     `other` has the server that may crash. `after_s` pass once the hazard is there, so k3s may or may not know of it.
+    `kill_at` counts only the writes to Proxmox.
     """
 
     command: str
@@ -113,6 +114,6 @@ def _draw_encounter(random: Random) -> Encounter:
         other=random.choice([server for server in SERVERS if server != node]),
         after_s=random.choice((1.0, 120.0)),
         via=random.choice(VIAS),
-        kill_at=random.randint(2, 20),
+        kill_at=random.randint(2, 10),
         moment=random.choice(list(Moment)),
     )
