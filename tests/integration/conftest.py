@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
 from e2e.conftest import homelab, lab, no_names, processes, requests_as_published, session_lab, shared_clock
+from homelab import config
 from homelab.clients.ssh.options import SshSettings
 from homelab.clients.ssh.shell import Shell, SshPool
+from homelab.context import opened
+from homelab.report import Report
+from homelab.settings import Via
 from pvelab.lab import Lab
 from support.scenarios.harness import WIRES
 
@@ -49,3 +54,15 @@ def shell(lab: Lab, new_login: Callable[[], Shell]) -> Shell:
     """A shell in the VM on pve3 of a healthy cluster."""
     lab.reset("healthy")
     return new_login()
+
+
+@pytest.fixture
+def context(lab, shared_clock, tmp_path, monkeypatch):
+    """The context of a run on a healthy cluster."""
+    lab.reset("healthy")
+    for name in list(os.environ):
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    settings = config.load(lab.write_env(tmp_path / "lab.env"), Via.API)
+    with opened(settings, Via.API, Report(), shared_clock) as context:
+        yield context
