@@ -15,6 +15,8 @@ TITLES = {
     Action.PATCH: ("updating the packages of {}", "updated the packages of {}"),
     Action.KEEP: ("joining {} to the cluster", "joined {} to the cluster"),
 }
+REPAIR_TITLES = ("repairing {}", "repaired {}")
+"""For a rebuild that a successful start may still make unnecessary."""
 
 
 class PhaseTitle(NamedTuple):
@@ -31,6 +33,8 @@ def describe_pass(plan: Plan) -> PhaseTitle | None:
     running = []
     finished = []
     for action, (present, past) in TITLES.items():
+        if action is Action.REPLACE and any(node.action is action and node.tries_start_first for node in nodes):
+            present, past = REPAIR_TITLES
         if names := [node.config.vm_name for node in nodes if node.action is action]:
             running.append(present.format(name_or_count(names)))
             finished.append(past.format(name_or_count(names)))

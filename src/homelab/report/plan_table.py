@@ -74,6 +74,8 @@ def _choose_action(node: NodePlan, k3s: K3sFacts, result: RunResult) -> str:
 
 def _introduce(node: NodePlan) -> str:
     title = node.facts.vm_title
+    if node.action is Action.REPLACE and node.tries_start_first:
+        return f"A run first tries to start {title} again. If that fails, rebuilding it installs a fresh OS."
     if node.action is Action.REPLACE:
         return f"Rebuilding {title} installs a fresh OS."
     if node.action is Action.CREATE:

@@ -60,9 +60,15 @@ def test_restore_does_not_start_an_ha_resource(lab, homelab):
     assert "state stopped" in lab.shell("pve1", "ha-manager config")
 
 
-def test_replicated_vm_is_rebuilt_and_keeps_its_job(lab, homelab):
+def test_replicated_vm_is_rebuilt_just_after_a_disk_was_deleted_and_its_job_keeps_working(lab, homelab):
+    def read_state():
+        return lab.look(lambda world: dict(world.replication_states["101-0"].status))
+
     lab.reset("healthy")
-    lab.shell("pve2", "pvesr create-local-job 101-0 pve1")
+    lab.shell("pve2", "pvesm set local-zfs --nodes pve1,pve2; qm set 101 --scsi1 local-zfs:1")
+    lab.shell("pve2", "qm set 101 --delete scsi1; pvesr create-local-job 101-0 pve1")
+    lab.wait_until(lambda: read_state()["last_sync"])
+    lab.shell("pve2", "qm set 101 --delete unused0")
     jobs, before = lab.shell("pve2", "pvesr list"), uuids(lab)
 
     run = homelab("--replace", "pve2")
@@ -70,6 +76,10 @@ def test_replicated_vm_is_rebuilt_and_keeps_its_job(lab, homelab):
     assert run.exit_code == 0, run.text
     assert uuids(lab)[101] != before[101]
     assert lab.shell("pve2", "pvesr list") == jobs
+    earlier = read_state()
+    lab.shell("pve2", "pvesr schedule-now 101-0")
+    lab.wait_until(lambda: read_state() != earlier)
+    assert read_state()["fail_count"] == 0
 
 
 def test_replicated_vm_is_deleted_after_the_suggested_command(lab, homelab):

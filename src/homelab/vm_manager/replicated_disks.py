@@ -1,0 +1,66 @@
+"""Keeps a new disk from taking the name of a deleted one that a replication target still has.
+
+Proxmox gives a new disk the lowest free number. If the target has another disk of that name, the two share no snapshot,
+and the job fails from then on. A run of the job before the disk is created deletes the old copy.
+"""
+
+from contextlib import suppress
+from itertools import count
+
+from homelab.context import Context
+from homelab.errors import HomelabError, Interrupted, NodeFailed, Problem, TimedOut, join_hints, or_none, run_hint
+from homelab.model import VmFacts
+
+SCHEDULER_TIMEOUT_S = 120
+"""The scheduler looks for due jobs once a minute, and a job deletes old copies before it sends anything."""
+DEFAULT_INTERVAL_S = 900
+
+
+def free_next_disk_name(context: Context, vm: VmFacts, storage: str, *, can_wait: bool) -> None:
+    """Let the VM's replication jobs delete any old copy with the name that its next disk on this storage gets.
+
+    If a copy stays, raise NodeFailed if the work `can_wait`, and otherwise warn. An unreadable target only warns.
+    """
+    targets = or_none(lambda: context.pve.replication_targets(vm.node, vm.vmid)) or {}
+    for job, target in targets.items():
+        try:
+            problem = _clear_target(context, vm, storage, job, target, can_wait=can_wait)
+        except Interrupted:
+            raise
+        except HomelabError as error:
+            what = f"cannot check whether the new disk of {vm.title} can be replicated to {target}: {error}"
+            context.report.warn(join_hints(what, run_hint(f"To check later, run on {vm.node}:", "pvesr status")))
+            continue
+        if problem and can_wait:
+            raise NodeFailed(*problem)
+        if problem:
+            context.report.warn(join_hints(str(problem), problem.cure))
+
+
+def _clear_target(
+    context: Context, vm: VmFacts, storage: str, job: str, target: str, *, can_wait: bool
+) -> Problem | None:
+    """Run the job if the target has such a copy, and return the problem if it stays. Raises HomelabError."""
+    pve = context.pve
+
+    def list_volumes(node: str) -> set[str]:
+        return {row.volume for row in pve.storage_content(node, storage, vmid=vm.vmid)}
+
+    taken = list_volumes(vm.node)
+    volume = next(name for number in count() if (name := f"{storage}:vm-{vm.vmid}-disk-{number}") not in taken)
+    if volume not in list_volumes(target):
+        return None
+    context.report.note(f"Waiting for the replication job {job} to delete the old {volume} on {target}.")
+    timeout_s = SCHEDULER_TIMEOUT_S
+    if pve.has_root(vm.node):
+        or_none(lambda: pve.schedule_replication(vm.node, job))
+    elif can_wait:
+        timeout_s += DEFAULT_INTERVAL_S
+    with suppress(TimedOut):
+        pve.wait_while(lambda: volume in list_volumes(target), f"replication job {job}", timeout_s)
+        return None
+    return Problem(
+        f"the replication job {job} cannot copy a new disk",
+        f"{target} still has an earlier disk with the same name, {volume}",
+        run_hint(f"If you need nothing from that copy, run on {target}, and only there:", f"pvesm free {volume}"),
+    )

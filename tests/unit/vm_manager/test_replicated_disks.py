@@ -1,0 +1,59 @@
+"""A new disk does not get the name of an old copy on a replication target."""
+
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from homelab.errors import NodeFailed, TimedOut, Unreachable
+from homelab.vm_manager.replicated_disks import free_next_disk_name
+from unit.builders import vm
+
+
+def with_copies(*numbers, has_root=True):
+    """Return a context whose VM has the disks 0 and 2, and whose job never runs."""
+    disks = {"pve1": (0, 2), "pve2": numbers}
+    context = Mock()
+    context.pve.replication_targets.return_value = {"107-0": "pve2"}
+    context.pve.storage_content.side_effect = lambda node, storage, vmid: [
+        SimpleNamespace(volume=f"{storage}:vm-{vmid}-disk-{number}") for number in disks[node]
+    ]
+    context.pve.has_root.return_value = has_root
+    context.pve.wait_while.side_effect = TimedOut("replication", "it is still in progress", "")
+    return context
+
+
+def test_old_copy_with_another_name_causes_no_wait():
+    context = with_copies(0, 2, 3)
+
+    free_next_disk_name(context, vm(), "tank", can_wait=True)
+
+    assert not context.pve.wait_while.called
+
+
+@pytest.mark.parametrize(("has_root", "timeout_s"), [(True, 120), (False, 1020)])
+def test_copy_that_stays_refuses_work_that_can_wait(has_root, timeout_s):
+    context = with_copies(0, 1, 2, has_root=has_root)
+
+    with pytest.raises(NodeFailed) as refusal:
+        free_next_disk_name(context, vm(), "tank", can_wait=True)
+
+    assert "pvesm free tank:vm-107-disk-1" in refusal.value.cure
+    assert (context.pve.schedule_replication.called, context.pve.wait_while.call_args.args[2]) == (has_root, timeout_s)
+
+
+def test_copy_that_stays_does_not_block_a_repair():
+    context = with_copies(1, has_root=False)
+
+    free_next_disk_name(context, vm(), "tank", can_wait=False)
+
+    assert "pvesm free tank:vm-107-disk-1" in context.report.warn.call_args.args[0]
+
+
+def test_target_that_is_off_causes_only_a_warning():
+    context = with_copies()
+    context.pve.storage_content.side_effect = [(), Unreachable("pve2", "no route to host", "")]
+
+    free_next_disk_name(context, vm(), "tank", can_wait=True)
+
+    assert "pvesr status" in context.report.warn.call_args.args[0]
