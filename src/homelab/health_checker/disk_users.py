@@ -17,6 +17,7 @@ class DiskUser(NamedTuple):
     row: VmRow
     drive: Drive | None
     """None if the VM's configuration cannot be read."""
+    is_boot_disk: bool = False
 
     @property
     def title(self) -> str:
@@ -53,7 +54,8 @@ def find_disk_users(pve: Proxmox, vm: VmFacts, volumes: Collection[str], *, is_c
             return [] if is_gone else [DiskUser(volume, row, None) for volume in reachable]
         drives = {drive.volume: drive for drive in (*upcoming.drives, *current.drives)}
         named = row._replace(name=current.name)  # the list lacks the name of a new VM
-        return [DiskUser(volume, named, drives[volume]) for volume in reachable if volume in drives]
+        matches = (drives[volume] for volume in reachable if volume in drives)
+        return [DiskUser(drive.volume, named, drive, drive.key in current.boot_drives) for drive in matches]
 
     others = [row for row in resources.guests if not row.is_container and row.vmid != vm.vmid]
     with ThreadPool() as pool:

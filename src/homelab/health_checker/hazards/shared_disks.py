@@ -75,4 +75,5 @@ def _advise_detaching(user: DiskUser) -> str:
     if user.drive is None:
         return f"Try again when {row.node} is online and Proxmox can show its VMs."
     text = f"If that VM does not need the disk, unmount it there, and detach it on {row.node}:"
-    return run_hint(text, f"qm set {row.vmid} --delete {user.drive.key}")
+    shutdown = [f"qm shutdown {row.vmid} --forceStop 1"] if user.is_boot_disk else []  # it cannot be unplugged
+    return run_hint(text, *shutdown, f"qm set {row.vmid} --delete {user.drive.key}")
