@@ -54,3 +54,22 @@ def test_scheduled_run_renews_the_next_vm_if_a_budget_blocks_the_first(lab: Lab,
     assert run.exit_code == 0, run.text
     assert re.search(rf"{VM} was not renewed yet: .*not ready: default/web", unwrapped(run.out)), run.text
     assert re.findall(r"VM (\S+) .*\) rebuilt", run.out) == ["k3s-vm-pve2"]
+
+
+def test_vm_that_longhorn_holds_is_deleted_only_after_it_was_stopped(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", datastore="sqlite", without="pve2+pve3")
+    manager = replica_on(VM, "im")
+    manager["metadata"]["ownerReferences"][0]["kind"] = "InstanceManager"
+    manager["spec"]["volumes"] = [{"name": "engines", "hostPath": {"path": "/var/lib/longhorn/engine-binaries"}}]
+    create(lab, manager)
+    spec = {"minAvailable": 1, "selector": {"matchLabels": {"app": "im"}}}
+    create(lab, {"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": {"name": "im"}, "spec": spec})
+    delete = ("delete-vm", VM, "--yes", "--force", "--allow-data-loss", VM)
+
+    refused = homelab(*delete)
+    stopped = homelab("stop", VM)
+    deleted = homelab(*delete)
+
+    assert (refused.exit_code, f"stop {VM}" in refused.err) == (1, True), refused.text
+    assert (stopped.exit_code, "Longhorn did not release" in stopped.err) == (0, True), stopped.text
+    assert lab.snapshot()["vms"] == {}, deleted.text

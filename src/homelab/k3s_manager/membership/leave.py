@@ -12,7 +12,7 @@ from homelab.k3s_manager.cluster.roles import to_former_node
 from homelab.k3s_manager.cluster.server import K3sServer, last_line
 from homelab.k3s_manager.cluster.server_pool import SERVER_FAILURES, ServerPool
 from homelab.k3s_manager.cluster.vm_tags import role_tag
-from homelab.k3s_manager.membership.drain import DRAIN_TIMEOUT_S, drain
+from homelab.k3s_manager.membership.drain import DRAIN_TIMEOUT_S, WHY_LONGHORN_HOLDS, drain
 from homelab.k3s_manager.service.readiness import PACE
 from homelab.model import K3sFacts, K3sNode
 from homelab.model.settings import Role
@@ -206,6 +206,11 @@ class MembershipChanges:
         if drained.held_by_budget:
             pods = ", ".join(drained.held_by_budget)
             self.note(f"{name}: not evicting {pods}: the disruption budget never allows it")
+        if drained.held_by_longhorn:
+            self.warn(
+                f"{name}: Longhorn did not release the node, because {WHY_LONGHORN_HOLDS}. "
+                "That volume is unavailable whenever the VM is down."
+            )
         for pod in drained.with_local_data:
             if comes_back:
                 self.warn(
