@@ -14,6 +14,7 @@ from homelab.model import Action, Facts, NodeFacts, NodePlan, Outcome, Status
 from homelab.model.downtime import Downtime
 from homelab.operations import runner
 from homelab.operations.power import selection
+from homelab.operations.power.host_reboot import advise_on_reboot
 from homelab.operations.runner import Procedure
 from homelab.planning.downtime import count_remaining_servers, describe_outage, is_server
 from homelab.planning.hazards import Disruption, Effect
@@ -141,7 +142,6 @@ class _Stop:
         remaining, total = count_remaining_servers(off, self.facts.k3s)
         detail = f"{remaining} of {total} servers remain" if 0 < remaining < total else ""
         busy_hosts = {node.vm.node for node in self.facts.nodes if node.vm and node not in off}
-        free_hosts = sorted({node.found.node for node in selected} - busy_hosts)
-        notes = [f"You can now reboot {', '.join(free_hosts)}."] if free_hosts else []
+        notes = advise_on_reboot(self.context, self.facts, {node.found.node for node in selected} - busy_hosts, off)
         start = command("start", *(self.names or ["--all"]))
         return selection.finish(self.context, Conclusion("Stopped", detail, notes=notes, next_commands=[start]))
