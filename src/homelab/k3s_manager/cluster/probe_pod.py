@@ -159,10 +159,10 @@ class ProbePod:
         raise ProbeFailed(f"{self._node.name} is Ready, but cannot run pods", why, describe_hint(self._name))
 
     def _read_latest_event(self, pod: KubeObject) -> str:
-        """Return the message of the pod's latest event, or "". Prefer a warning that is more than a back-off."""
+        """Return the message of the pod's latest event, or "". Prefer a failure to a back-off or a DNS warning."""
 
         def rank(event: KubeObject) -> tuple[bool, bool, str]:
-            return event["type"] == "Warning", event["reason"] != "BackOff", event.get("lastTimestamp") or ""
+            return event["type"] == "Warning", event["reason"].startswith("Failed"), event.get("lastTimestamp") or ""
 
         options = ("-n", NAMESPACE, f"--field-selector=involvedObject.uid={pod['metadata']['uid']}")
         with suppress(*SERVER_FAILURES, Misunderstood), parse_errors_for("an event"):

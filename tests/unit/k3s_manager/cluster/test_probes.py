@@ -23,6 +23,7 @@ EVENTS = [
     {"type": "Warning", "reason": "Failed", "message": "runc is missing", "lastTimestamp": "2"},
     {"type": "Normal", "reason": "Pulled", "message": "already present", "lastTimestamp": "3"},
     {"type": "Warning", "reason": "BackOff", "message": "Back-off", "lastTimestamp": "4"},
+    {"type": "Warning", "reason": "MissingClusterDNS", "message": "Falling back", "lastTimestamp": "5"},
 ]
 
 
