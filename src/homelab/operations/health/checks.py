@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable
 from enum import IntEnum, auto
 from typing import NamedTuple
 
+from homelab.health_checker import pods
 from homelab.health_checker.attached_os import find_noted_os_disks, find_other_os_disks
 from homelab.health_checker.survey import Survey
 from homelab.model.health import HealthFinding, HealthKind
@@ -34,6 +35,8 @@ class Check(NamedTuple):
 
 
 CHECKS: tuple[Check, ...] = (
+    Check((HealthKind.PODS_CANNOT_START,), Tier.OFTEN, pods.find_stuck_nodes, needs_k3s=True),
+    Check((HealthKind.POD_STRANDED,), Tier.OFTEN, pods.find_stranded_pods, needs_k3s=True),
     Check((HealthKind.OLD_OS_DISK_ATTACHED,), Tier.ALL, find_noted_os_disks),
     Check((HealthKind.OLD_OS_DISK_ATTACHED,), Tier.ASKED, find_other_os_disks, needs_k3s=True),
 )
