@@ -141,6 +141,8 @@ class Repair:
 
     ready_s: float
     unavoidable_s: float
+    probe_s: float
+    """From the creation of the probe pod to its deletion. This follows Ready, and is not part of the ratio."""
     finished_s: float
     requests: Counter[str]
     """The number of requests to Proxmox and to the VMs, and of connections that timed out."""
@@ -153,6 +155,7 @@ class Repair:
     def __str__(self) -> str:
         return (
             f"Ready after {self.ready_s:.0f} s, of which {self.unavoidable_s:.0f} s are unavoidable; "
+            f"the probe pod took another {self.probe_s:.0f} s; "
             f"finished after {self.finished_s:.0f} s; {self.requests['Proxmox']} requests to Proxmox, "
             f"{self.requests['VMs']} to VMs, {self.requests['timed out']} connections timed out"
         )
@@ -207,9 +210,11 @@ def _measure_run(lab: Lab, clock: OverlappingClock, home: Path, vmid: int, via: 
     if lab.system_disk(vmid) == old_disk or "Ready" not in stages.reached_at:
         raise SystemExit(f"VM {vmid} was not rebuilt, or did not become Ready")
     events += [(at, f"--- {stage}") for stage, at in stages.reached_at.items()]
+    probe_times = [at for at, what in events if "kubectl create" in what or "homelab-probe-" in what]
     return Repair(
         ready_s=stages.reached_at["Ready"] - started_at,
         unavoidable_s=stages.unavoidable_s(*disk_import.call_args.args),
+        probe_s=probe_times[-1] - probe_times[0],
         finished_s=clock.now() - started_at,
         requests=requests,
         timeline=[(at - started_at, what) for at, what in sorted(events, key=lambda event: event[0])],
