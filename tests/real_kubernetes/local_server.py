@@ -33,10 +33,10 @@ class LocalServer:
     def nodes(self) -> tuple[K3sNode, ...]:
         return self.server.nodes()
 
-    def run(self, command: Sequence[str], **_options: Any) -> CommandResult:
+    def run(self, command: Sequence[str], *, stdin: bytes = b"", **_options: Any) -> CommandResult:
         """Run kubectl to its end, without the time limit that a real shell puts on a command."""
         arguments = command[command.index("kubectl") + 1 :]
-        done = self._plane.kubectl([*arguments, *self._extra_options])
+        done = self._plane.kubectl([*arguments, *self._extra_options], stdin)
         result = CommandResult(done.returncode, done.stdout.decode(), done.stderr.decode(), done.stdout)
         self.results.append((arguments[0], result))
         return result
