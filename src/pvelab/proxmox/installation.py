@@ -122,7 +122,7 @@ def _interfaces(spec: NodeSpec, address: str) -> dict[str, Interface]:
 def _node_files(blueprint: Blueprint, spec: NodeSpec, address: str) -> FileSystem:
     files, domain = blueprint.files(), blueprint.spec.domain
     files.mounted = [Mounted("/dev/mapper/pve-root", "ext4", "/", ROOT_DISK_BYTES, ROOT_FILES_BYTES)]
-    own_disks = [one for one in spec.storages if one.path.startswith("/mnt/pve/")]
+    own_disks = [one for one in spec.storages if one.path.startswith("/mnt/pve/") and one.type != "nfs"]
     files.mounted += [Mounted("/dev/sdb1", "ext4", one.path, one.size_bytes) for one in own_disks]
     for path in _SYSTEM_FOLDERS:
         files.make_folder(path, parents=True)

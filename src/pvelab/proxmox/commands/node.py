@@ -10,7 +10,7 @@ from pvelab.network import iproute
 from pvelab.network.iproute import LOOPBACK, Address, Link, link_local
 from pvelab.network.machines import Command, Process
 from pvelab.proxmox.api import Api
-from pvelab.proxmox.commands import ha_manager, pvesm, pvesr, pveum, qm
+from pvelab.proxmox.commands import ha_manager, pvesm, pvesr, pveum, qm, recovery
 from pvelab.proxmox.commands.pvecm import pvecm
 from pvelab.proxmox.commands.pvesh import pvesh
 from pvelab.proxmox.commands.pvesh_reader import perl, pvesh_start_s
@@ -35,6 +35,8 @@ def equip(world: World, neighbourhood: Neighbourhood | None = None) -> None:
             **COMMANDS,
             **network,
             "ha-manager": _slow(tool_command("ha-manager", ha_manager.HA_MANAGER, {}, api, node), node),
+            "mv": partial(recovery.mv, world, node),
+            "zfs": partial(recovery.zfs, world, node),
             "perl": perl,
             "pvecm": _slow(partial(pvecm, world), node),
             "pvesh": _slow(pvesh(api, node), node, pvesh_start_s.get),

@@ -244,4 +244,5 @@ def _mount_share(world: World, storage: Storage, node: Node) -> None:
     node.files.make_folder(storage.path, parents=True)
     node.files.shared[storage.path] = share
     device = f"{storage.options.get('server', '')}:{storage.options.get('export', '')}"
-    node.files.mounted.append(Mounted(device, storage.type, storage.path, Capacity().total_bytes))
+    capacity = world.capacities.get((node.hostname, storage.name), Capacity())
+    node.files.mounted.append(Mounted(device, storage.type, storage.path, capacity.total_bytes))

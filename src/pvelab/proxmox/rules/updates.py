@@ -142,6 +142,8 @@ async def steps(
     for option in change.deletions:
         _delete(world, change, option, log)
     plain = configs.normalised(world, change.options)
+    if plain.get("vmgenid") == "1":
+        plain["vmgenid"] = configs.new_uuid(world)
     for option in sorted([*plain, *change.drives]):
         if option in change.drives:
             maker = disks.DiskMaker(world, node, vm.vmid, log)

@@ -1,0 +1,42 @@
+"""The commands with which an administrator finds a ZFS replica, and takes a VM away from a dead node."""
+
+import re
+
+from pvelab.network.machines import Process
+from pvelab.proxmox.rules import configs
+from pvelab.proxmox.state import Node, World
+from pvelab.shell.coreutils import COMMANDS
+
+_CONFIG = re.compile(r"/etc/pve/nodes/(?P<node>[^/]+)/qemu-server/(?P<vmid>\d+)\.conf")
+
+
+async def mv(world: World, node: Node, process: Process) -> int:
+    """A VM belongs to the node whose directory has its file, and no disk moves with it. Source: pmxcfs.adoc."""
+    source = next(filter(None, map(_CONFIG.fullmatch, process.argv[1:-1])), None)
+    if source and not world.is_writable_on(node):
+        process.complain(f"mv: cannot move '{source[0]}' to '{process.argv[-1]}': Permission denied")
+        return 1
+    if source and world.nodes[source["node"]].is_up:
+        process.complain("pvelab does not implement moving a configuration off a node that is running")
+        return 1
+    code = await COMMANDS["mv"](process)
+    if source and code == 0:
+        vm = world.vms[int(source["vmid"])]
+        owners = [name for name in world.nodes if world.pve.is_file(f"/nodes/{name}/qemu-server/{vm.vmid}.conf")]
+        if owners:
+            vm.node = owners[0]
+        else:
+            configs.remove(world, vm)
+    return code
+
+
+async def zfs(world: World, node: Node, process: Process) -> int:
+    """List the snapshots that replication has left on this target. Source: ReplicationState.pm."""
+    if process.argv[1:] != ["list", "-H", "-t", "snapshot", "-o", "name"]:
+        process.complain("pvelab implements only `zfs list -H -t snapshot -o name`")
+        return 2
+    for name, state in world.replication_states.items():
+        if world.replications[name]["target"] == node.hostname:
+            for volume in state.originals.values():
+                process.print(f"rpool/data/{volume.name}@__replicate_{name}_{state.status['last_sync']}__")
+    return 0
