@@ -7,6 +7,7 @@ from homelab.context.vm_inventory import VmInventory, find_node_vm
 from homelab.errors import join_hints, or_none, run_hint
 from homelab.model import TAG_SERVER, K3sFacts, NodeFacts, ProxmoxHost
 from homelab.model.settings import NodeConfig
+from homelab.planning.option_rules import list_host_devices
 from homelab.runtime.invocation import command
 from homelab.state.trust_store import ClusterStore
 
@@ -47,6 +48,8 @@ def add_advice(context: Context, node: NodeFacts, k3s: K3sFacts, inventory: VmIn
         hint = suggest_removal(context, block.vm_name, host)
     elif host in context.silent:
         hint = f"If {host} is gone for good, set {block.key('NODE_ENABLED')}=0, or move its block to another node."
+        if spare := choose_spare_host(context):
+            hint = join_hints(hint, suggest_place(block, spare.name))
     else:
         return node
     return node._replace(cure=join_hints(node.cure, hint))
@@ -80,6 +83,15 @@ def _find_hosts_needed_by_etcd(context: Context, inventory: VmInventory) -> list
 
 def suggest_removal(context: Context, vm_name: str, host: str) -> str:
     return suggest_if_gone(context, [host], "remove its VM from k3s", command("delete-vm", vm_name, HOST_IS_GONE))
+
+
+def suggest_place(block: NodeConfig, target: str) -> str:
+    move = command("delete-vm", block.vm_name, HOST_IS_GONE, f"--place {block.name}={target}")
+    devices = list_host_devices({option.name: option.value for option in block.options})
+    first = "".join(
+        f"remove --{option.name} from {option.key} and " for option in block.options if option.name in devices
+    )
+    return run_hint(f"To move the block to {target}, where the next run creates an empty VM, {first}run:", move)
 
 
 def suggest_restore(context: Context, inventory: VmInventory) -> str:

@@ -8,16 +8,17 @@ from homelab.errors import ExitCode, HomelabError, NodeFailed, join_hints, run_h
 from homelab.health_checker import dead_hosts
 from homelab.health_checker.down_nodes import mark_down_nodes
 from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.cluster.longhorn_nodes import advise_on_old_record
 from homelab.k3s_manager.cluster.roles import to_former_node
 from homelab.model import K3sFacts, K3sNode, VmConfig, VmFacts
-from homelab.model.settings import NodeConfig
-from homelab.operations import delete_vm, env_edits, runner
+from homelab.operations import delete_vm, env_edits, lost_block, runner
 from homelab.operations.delete_vm import DeletionRequest
 from homelab.operations.runner import Procedure
 from homelab.planning import guards
 from homelab.runtime.invocation import command
 from homelab.state.journal import record_predecessor
 from homelab.vm_manager import lost_vms
+from homelab.vm_manager.copy_recovery import CopyRecovery, Removal, has_etcd_peers
 from homelab.vm_manager.decommission import DeletionImpact, end_vm_records, read_deletion_impact
 from homelab.vm_manager.delete import refuse_if_guarded
 from homelab.vm_manager.resumption import settle_unfinished
@@ -39,6 +40,8 @@ def delete(context: Context, request: DeletionRequest, *, is_confirmed: bool) ->
     inventory = read_inventory(context.pve)
     context.cluster_lock.note_pools(inventory.pools)  # a killed run may have left its lock behind
     vm = _find_vm(context, k3s, request, inventory)
+    if vm is None and request.places and not is_online:
+        return _move_block_only(context, request)
     if vm is None:
         report.say(f"VM {request.name} does not exist or was already given up, so there is nothing to delete.")
         return delete_vm.EXIT_NOT_FOUND
@@ -48,9 +51,16 @@ def delete(context: Context, request: DeletionRequest, *, is_confirmed: bool) ->
     if not (block or vm.is_ours or request.is_forced):
         cure = "Check that it is the right VM. To give it up anyway, add --force."
         raise NodeFailed(f"cannot give up {vm.title}", "it has no block in .env, and lacks the tag homelab", cure)
+    edits = lost_block.plan_edits(context, block, host, request.places) if request.places else {}
     impact = _check(context, k3s, vm, inventory)
-    for line in _describe_loss(context, vm, impact, inventory):
+    has_peers = has_etcd_peers(vm, impact.cluster, inventory)
+    recovery = CopyRecovery(context, vm, inventory, has_peers, request.places.get(host, ""))
+    for line in _describe_loss(impact, recovery):
         report.say(line)
+    server_edits = _plan_server_list(vm, impact.cluster)
+    if request.places and env_edits.find_editable_file(context.config, server_edits):
+        edits |= server_edits
+    lost_block.show_edits(context, edits)
     if context.is_dry_run:
         report.say(f"Would give up {vm.config.name}. {runner.NOTHING_CHANGED}")
         return ExitCode.OK
@@ -67,19 +77,26 @@ def delete(context: Context, request: DeletionRequest, *, is_confirmed: bool) ->
     if not runner.carry_out(context, procedure, is_confirmed=is_confirmed):
         report.say(runner.NOTHING_CHANGED)
         return ExitCode.FAILED
-    was_member = _find_node(vm, impact.cluster) is not None
-    done = f"Removed {vm.config.name} from the cluster" if was_member else f"Gave up {vm.config.name}"
-    report.say(f"{done}. homelab will never start that VM again.")
-    if block and block.is_enabled and block.name != host:
-        report.say(run_hint(f"To create its replacement on {block.name}, run:", command()))
-    elif block:
-        is_disabled = delete_vm.offer_to_disable(context, block, f"runs skip {host}", is_confirmed=is_confirmed)
-        report.say(_advise_on_replacement(context, block, is_disabled=is_disabled))
-    for hint in _advise_on_server_list(vm, impact.cluster):
+    _report_removal(impact, recovery)
+    if request.places:
+        lost_block.apply_edits(context, edits, request.places[host])
+    elif block and recovery.copies.found:
+        report.say(lost_block.describe_choices(block, host, recovery.copies.found[0].host))
+    elif block and lost_block.offer_move(context, block, host, server_edits, is_confirmed=is_confirmed):
+        edits |= server_edits
+    for hint in _advise_on_cleanup(recovery, server_edits, edits):
         report.say(hint)
-    if vm.vmid != UNLISTED:
-        report.say(lost_vms.advise_on_node_removal(context, host))
     return ExitCode.INTERRUPTED if context.journal.interruption.is_requested else ExitCode.OK
+
+
+def _move_block_only(context: Context, request: DeletionRequest) -> int:
+    """Apply --place to a VM that was given up before, by a command that lacked the option or was interrupted."""
+    blocks = (block for block in context.config.nodes if block.vm_name == request.name)
+    edits = lost_block.plan_edits(context, next(blocks, None), request.host, request.places)
+    lost_block.show_edits(context, edits)
+    if not context.is_dry_run:
+        lost_block.apply_edits(context, edits, request.places[request.host])
+    return ExitCode.OK
 
 
 def _online_host_error(context: Context, request: DeletionRequest) -> NodeFailed:
@@ -119,6 +136,9 @@ def _check(context: Context, k3s: K3sManager, vm: VmFacts, inventory: VmInventor
     if node and node.is_ready:
         raise lost_vms.still_alive_error(vm.node, f"the k3s node {node.name} is Ready")
     lost_vms.refuse_if_alive(context, vm.node, [*lost_vms.list_static_addresses(vm), *(node.addresses if node else ())])
+    if impact.cluster.problem:  # a copy is a better way out than the restore that the refusal suggests
+        for hint in CopyRecovery(context, vm, inventory, has_etcd_peers(vm, impact.cluster, inventory)).list_hints():
+            context.report.say(hint)
     _require_k3s(context, vm.config.name, impact.cluster, inventory)
     if impact.risks.other_cluster:
         why = f"it is a member of another k3s cluster ({impact.risks.other_cluster})"
@@ -163,40 +183,49 @@ def _remove(context: Context, vm: VmFacts, impact: DeletionImpact) -> None:
         lost_vms.abandon(context, vm, may_have_data=impact.risks.data != ())
 
 
-def _describe_loss(context: Context, vm: VmFacts, impact: DeletionImpact, inventory: VmInventory) -> Iterator[str]:
+def _describe_loss(impact: DeletionImpact, recovery: CopyRecovery) -> Iterator[str]:
+    vm = recovery.vm
     yield f"Neither {vm.node} nor its VM {vm.config.name} responds."
-    if spare := dead_hosts.choose_spare_host(context):
-        yield from lost_vms.suggest_recovery(vm, inventory, spare.name)
+    yield from recovery.list_hints(Removal.RUNNING)
     if node := _find_node(vm, impact.cluster):
         yield f"Its k3s node{' and its etcd member' if node.is_etcd else ''} will be removed."
     if impact.risks.data is None:
         yield "Its volumes cannot be listed. Any that existed only on this VM are lost."
     elif impact.risks.data:
-        yield "These volumes existed only on this VM, and a replacement will not have their data:"
+        where = "are on no other k3s node" if recovery.copies.may_exist else "existed only on this VM"
+        yield f"These volumes {where}, and an empty replacement will not have their data:"
         yield from (f"  {volume}" for volume in impact.risks.data)
     yield from delete_vm.describe_remaining_servers(vm, impact.cluster)
     yield lost_vms.warn_of_return(vm.node)
 
 
-def _advise_on_replacement(context: Context, block: NodeConfig, *, is_disabled: bool) -> str:
-    enabled_key = block.key("NODE_ENABLED")
-    hints = [] if is_disabled else [f"To run the cluster without this VM, set {enabled_key}=0 in .env."]
-    if spare := dead_hosts.choose_spare_host(context):
-        edits = lost_vms.plan_replacement(context, [block], spare) | ({enabled_key: "1"} if is_disabled else {})
-        text = f"To replace it on {spare.name} under the same name, set these values in .env:"
-        hints.append(run_hint(text, *env_edits.format_lines(edits)))
-        if (key := block.key("VM_OPTIONS")) in {option.key for option in block.options}:
-            hints.append(f"Also adapt {key} to {spare.name}, where a PCI address or a path may mean another device.")
-        hints.append(run_hint("Then run:", command()))
-    return join_hints(*hints)
+def _report_removal(impact: DeletionImpact, recovery: CopyRecovery) -> None:
+    report = recovery.context.report
+    name = recovery.vm.config.name
+    node = _find_node(recovery.vm, impact.cluster)
+    done = f"Removed {name} from the cluster" if node else f"Gave up {name}"
+    report.say(f"{done}. homelab will never start that VM on {recovery.vm.node} again.")
+    if impact.cluster.is_known and (hint := advise_on_old_record(impact.k3s.servers, name.lower())):
+        report.say(hint)
 
 
-def _advise_on_server_list(vm: VmFacts, cluster: K3sFacts) -> Iterator[str]:
-    """Yield how to reach the cluster from now on, if the lost VM is the server that is tried first."""
+def _plan_server_list(vm: VmFacts, cluster: K3sFacts) -> dict[str, str]:
+    """Return the edit that lists the other servers, if the lost VM is the server that is tried first."""
     node = _find_node(vm, cluster)
-    if node and set(cluster.listed[:1]) & {node.name, *node.addresses}:
-        others = [
-            other.addresses[0] for other in cluster.nodes if other.is_server and other.is_ready and other.addresses
-        ]
-        yield run_hint("To stop trying the lost server, set this in .env:", f"K3S_EXISTING_NODE_IP={','.join(others)}")
+    if not (node and set(cluster.listed[:1]) & {node.name, *node.addresses}):
+        return {}
+    others = [other.addresses[0] for other in cluster.nodes if other.is_server and other.is_ready and other.addresses]
+    return {"K3S_EXISTING_NODE_IP": ",".join(others)} if others else {}
+
+
+def _advise_on_cleanup(recovery: CopyRecovery, server_edits: dict[str, str], applied: dict[str, str]) -> Iterator[str]:
+    context = recovery.context
+    vm = recovery.vm
+    if server_edits.keys() - applied.keys():
+        yield run_hint("To stop trying the lost server, set this in .env:", *env_edits.format_lines(server_edits))
+    if server_edits:
         yield run_hint("If kubectl used that server, run:", command("kubeconfig"))
+    if vm.vmid != UNLISTED:
+        rows = (row for block in context.config.nodes for row in recovery.inventory.named(block.vm_name))
+        is_needed = recovery.copies.may_exist or any(row.node == vm.node and row.vmid != vm.vmid for row in rows)
+        yield lost_vms.advise_on_node_removal(context, vm.node, is_still_needed=is_needed)

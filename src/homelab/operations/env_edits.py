@@ -1,10 +1,11 @@
 """Sets keys in `.env` on behalf of an operation."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from homelab.config import writer
 from homelab.context import Context
+from homelab.context.prompts import Prompter
 from homelab.errors import NodeFailed, run_hint
 from homelab.model.settings import Config
 from homelab.state.vm_notes import format_time
@@ -30,3 +31,18 @@ def write(context: Context, edits: Mapping[str, str]) -> Path:
     except (OSError, UnicodeDecodeError) as error:
         why = (error.strerror if isinstance(error, OSError) else None) or "it is not a text file"
         raise NodeFailed(f"cannot write {file}", why, cure) from error
+
+
+def offer(context: Context, edits: Mapping[str, str], question: str, lines: Sequence[str] = ()) -> bool:
+    """Ask whether to set the keys if that is possible, and return whether they were set. A failure is a warning."""
+    prompter = Prompter(context.report)
+    can_ask = prompter.can_prompt and not context.journal.interruption.is_requested
+    if not (can_ask and find_editable_file(context.config, edits) and prompter.agreed(lines, question, default=True)):
+        return False
+    try:
+        backup = write(context, edits)
+    except NodeFailed as error:
+        context.report.problem(error.problem, "warning")
+        return False
+    context.report.say(f"Updated .env (backup: {backup.name}).")
+    return True

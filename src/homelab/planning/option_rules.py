@@ -200,6 +200,11 @@ def refuse(block: NodeConfig, name: str, why: str, cure: str = "") -> Problem:
     return Problem(f"{block.label}: {what}", why, cure or f"Correct or remove --{name} in {key}.")
 
 
+def list_host_devices(values: Mapping[str, str]) -> list[str]:
+    """Return the names of the options that identify a device by an address that is valid on only one host."""
+    return [name for name, text in values.items() if name in SCHEMAS and _find_host_address(name, text)]
+
+
 def find_foreign_devices(block: NodeConfig, vm: VmConfig, old_host: str) -> Iterator[Problem]:
     """Yield the options that would add a device by the address that it has on another host.
 

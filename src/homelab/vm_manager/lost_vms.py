@@ -1,19 +1,16 @@
 """Gives up a VM whose Proxmox node is dead. Used by `delete-vm --host-is-gone` and `restore --place`."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator
 
-from homelab.config.block_moves import NONE, plan_move
 from homelab.context import Context
 from homelab.context.extra_hosts import connect_extra_hosts
-from homelab.context.vm_inventory import VmInventory
-from homelab.errors import NodeFailed, join_hints, or_none, run_hint
-from homelab.model import EMPTY_MAPPING, ClusterStatus, ProxmoxHost, VmFacts, VmRow, VmStatus
-from homelab.model.settings import NodeConfig, is_address
+from homelab.errors import NodeFailed, join_hints, run_hint
+from homelab.model import ClusterStatus, VmFacts, VmRow, VmStatus
+from homelab.model.settings import is_address
 from homelab.planning.vm_spec import parse_static_addresses
 from homelab.state import abandoned_vms
 from homelab.state.abandoned_vms import AbandonedVm
 from homelab.vm_manager.preflight.addresses import find_answering_macs
-from homelab.vm_manager.preflight.storage import accepts_vm_disks
 
 LOST = VmStatus("stopped", "stopped", "", 0, is_ha_managed=False, memory_bytes=0)
 
@@ -73,40 +70,6 @@ def abandon(context: Context, vm: VmFacts, *, may_have_data: bool) -> None:
             context.journal.end(write.number, "host-is-gone")
 
 
-def plan_replacement(
-    context: Context, blocks: Sequence[NodeConfig], target: ProxmoxHost, chosen: Mapping[str, str] = EMPTY_MAPPING
-) -> dict[str, str]:
-    """Return the edits of `.env` that move the blocks to `target`. `chosen` has new names for storages and bridges.
-
-    By default, an additional card whose bridge is missing there is left out. A node without a block offers its largest
-    local storage in place of a missing one.
-    """
-    pve = context.pve
-    defaults: dict[str, str] = {}
-    if bridges := {bridge.name for bridge in or_none(lambda: pve.bridges(target.name)) or ()}:
-        additional = {network.partition(".")[0] for block in blocks for network in block.bridges[1:]}
-        defaults |= dict.fromkeys(additional - bridges, NONE)
-    if all(block.home != target.name for block in context.config.nodes):
-        storages = list(filter(accepts_vm_disks, or_none(lambda: pve.storages(target.name)) or ()))
-        missing = {block.disk_storage for block in blocks} - {storage.name for storage in storages}
-        if best := max(storages, key=lambda storage: (not storage.is_shared, storage.free_bytes), default=None):
-            defaults |= dict.fromkeys(missing, best.name)
-    return plan_move(context.config, {block.number for block in blocks}, target, {**defaults, **chosen})
-
-
-def suggest_recovery(vm: VmFacts, inventory: VmInventory, target: str) -> Iterator[str]:
-    """Yield how to move the VM to `target` if all its disks are shared. Source: pmxcfs.adoc, "Recovery"."""
-    shared = {storage.name for storage in inventory.storages if storage.is_shared and storage.node == target}
-    disks = [drive for drive in vm.config.drives if not drive.is_cdrom and drive not in vm.config.unused_drives]
-    if disks and all(disk.volume.partition(":")[0] in shared for disk in disks):
-        yield run_hint(
-            f"The disks of {vm.config.name} are on shared storage. To keep the VM with its data instead, make sure "
-            f"that {vm.node} is off, and run on {target}:",
-            f"mv /etc/pve/nodes/{vm.node}/qemu-server/{vm.vmid}.conf /etc/pve/nodes/{target}/qemu-server/",
-            f"qm start {vm.vmid}",
-        )
-
-
 def warn_of_return(host: str) -> str:
     return (
         f"{host} must stay off the network until it is reinstalled. Its old VMs would start at boot, and could rejoin, "
@@ -114,8 +77,16 @@ def warn_of_return(host: str) -> str:
     )
 
 
-def advise_on_node_removal(context: Context, host: str) -> str:
-    """Return the steps that remove a dead node from Proxmox. Source: pvecm.adoc, "Remove a Cluster Node"."""
+def advise_on_node_removal(context: Context, host: str, *, is_still_needed: bool) -> str:
+    """Return the steps that remove a dead node from Proxmox. Source: pvecm.adoc, "Remove a Cluster Node".
+
+    They delete the configurations of its VMs, so they are withheld while one of those `is_still_needed`.
+    """
+    if is_still_needed:
+        return (
+            f"Keep /etc/pve/nodes/{host} until you have recovered what you need, because it has the configurations of "
+            'its VMs. Then follow "Remove a Cluster Node" in the Proxmox manual.'
+        )
     return join_hints(
         f'Proxmox still lists the guests of {host}. Before you remove the node, read "Remove a Cluster Node" in the '
         "Proxmox manual, recover its other guests, and remove its replication jobs and any QDevice.",

@@ -5,6 +5,7 @@ import argparse
 from homelab.cli.command_table import DELETE_VM
 from homelab.cli.common import App
 from homelab.cli.options import VM_NAME_HELP, CommandParser, add_connection_options
+from homelab.cli.place_option import add_place_option, collect_places
 from homelab.cli.vm_names import find_named_block, find_named_vm
 from homelab.config.node_names import node_numbers_by_name
 from homelab.context import Context
@@ -48,6 +49,7 @@ def add_arguments(parser: CommandParser) -> None:
         action="store_true",
         help="its Proxmox node is dead for good: remove the VM from k3s and give it up",
     )
+    add_place_option(parser, f"with {HOST_IS_GONE}: move its block to another node, storage or bridge (repeatable)")
     parser.add_argument("--dry-run", action="store_true", help="make the checks and show the plan, but change nothing")
     add_connection_options(parser)
     parser.parse_argv = parser.parse_intermixed_args
@@ -55,6 +57,9 @@ def add_arguments(parser: CommandParser) -> None:
 
 def run(args: argparse.Namespace, app: App) -> int:
     """Delete the VM. The help text lists the exit codes."""
+    if args.place and not args.host_is_gone:
+        cure = f"If the VM's host is dead, add {HOST_IS_GONE}. Otherwise, migrate the VM in Proxmox."
+        raise CannotBegin("cannot use --place", "it moves only the block of a dead host", cure)
     # The VM to delete needs no block in .env, so its name or VMID is not resolved like the other names.
     own_name = args.vm or args.name
     names = tuple(name for name in args.allow_data_loss if name != own_name)
@@ -67,6 +72,7 @@ def run(args: argparse.Namespace, app: App) -> int:
             name,
             is_forced=args.force,
             accepts_data_loss=bool({own_name, str(vmid)} & {*args.allow_data_loss}),
+            places=collect_places(args.place),
         )
         delete = delete_lost_vm.delete if args.host_is_gone else delete_vm.delete
         return delete(context, request, is_confirmed=args.yes)
@@ -87,7 +93,8 @@ def _select_vm(context: Context, args: argparse.Namespace, *, will_prompt: bool)
     host, vmid, vm_name = _find_by_name(context, args.name)
     if not will_prompt and args.name.lower() != vm_name and not args.name.isdecimal():
         why = f"{args.name} is a Proxmox node, and deleting a VM without confirmation requires the VM's own name"
-        retry = command(DELETE_VM, vm_name, *[HOST_IS_GONE] * args.host_is_gone, "--yes")
+        places = (f"--place {old}={new}" for old, new in args.place)
+        retry = command(DELETE_VM, vm_name, *[HOST_IS_GONE] * args.host_is_gone, *places, "--yes")
         raise CannotBegin("nothing was deleted", why, run_hint("To delete the node's VM, run:", retry))
     return host, vmid, vm_name
 

@@ -4,16 +4,18 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
-from homelab.config.block_moves import NONE, list_replaceable
+from homelab.config.block_moves import NONE
 from homelab.context import Context
 from homelab.context.vm_inventory import FirstInventory, VmInventory, read_inventory
-from homelab.errors import CannotBegin, HomelabError, run_hint
+from homelab.errors import HomelabError, run_hint
 from homelab.health_checker.dead_hosts import find_host
 from homelab.k3s_manager.backup.manifest import Backup
-from homelab.model import EMPTY_MAPPING, ProxmoxHost, VmFacts
+from homelab.model import EMPTY_MAPPING, VmFacts
 from homelab.model.settings import NodeConfig
 from homelab.operations import env_edits
 from homelab.vm_manager import lost_vms
+from homelab.vm_manager.copy_recovery import CopyRecovery
+from homelab.vm_manager.replacement_blocks import plan_places
 
 
 class DeadHost(NamedTuple):
@@ -52,24 +54,17 @@ def plan(context: Context, backup: Backup, places: Mapping[str, str]) -> Relocat
     hosts = tuple(host for host in candidates if host)
     edits: dict[str, str] = {}
     used_places = {host.name for host in hosts}
-    alternatives: list[str] = []
     for new in dict.fromkeys(places[host.name] for host in hosts):
         sources = [host for host in hosts if places[host.name] == new]
         blocks = [block for host in sources for block in host.blocks]
-        if new == NONE:
-            edits |= {block.key("NODE_ENABLED"): "0" for block in blocks if block.is_enabled}
-            continue
-        target = _find_target(context, sources[0].name, new)
-        names = {name for block in blocks for name in list_replaceable(block)}
-        keys = {name: key for name in names for key in (name, f"{new}:{name}") if key in places}
-        used_places |= set(keys.values())
-        replacements = {name: places[key] for name, key in keys.items()}
-        if any(replacements.get(block.bridges[0].partition(".")[0]) == NONE for block in blocks):
-            raise CannotBegin("cannot use --place", "a VM needs its first network card", "Name a bridge for it.")
-        edits |= lost_vms.plan_replacement(context, blocks, target, replacements)
-        edits |= {block.key("NODE_ENABLED"): "1" for block in blocks if not block.is_enabled}
-        for vm in (vm for host in sources for vm in host.vms):
-            alternatives += lost_vms.suggest_recovery(vm, inventory, new)
+        own_edits, own_places = plan_places(context, blocks, sources[0].name, places)
+        edits |= own_edits
+        used_places |= own_places
+    servers = {member.system_uuid for member in backup.manifest.members if member.is_server}
+    alternatives: list[str] = []
+    for vm in (vm for host in hosts for vm in host.vms):
+        has_etcd_peers = vm.config.uuid in servers and len(servers) > 1
+        alternatives += CopyRecovery(context, vm, inventory, has_etcd_peers, places[vm.node]).list_hints()
     relocation = Relocation(hosts, edits, frozenset(used_places), tuple(alternatives))
     check(context, relocation)
     return relocation
@@ -97,14 +92,6 @@ def _inspect(context: Context, backup: Backup, inventory: VmInventory, old: str,
         address for block in blocks if block.vm_name in members for address in members[block.vm_name].addresses
     ]
     return DeadHost(old, blocks, vms, tuple(addresses))
-
-
-def _find_target(context: Context, old: str, new: str) -> ProxmoxHost:
-    online = {host.name: host for host in context.pve.members() if host.is_online}
-    if new not in online:
-        cure = f"Use --place {old}=NEW, where NEW is one of {', '.join([*sorted(online), NONE])}."
-        raise CannotBegin(f"cannot use --place {old}={new}", "no such Proxmox node is online", cure)
-    return online[new]
 
 
 def check(context: Context, relocation: Relocation) -> None:

@@ -9,6 +9,7 @@ from homelab.cli.commands.restore import write_env
 from homelab.cli.commands.restore.places import apply_places
 from homelab.cli.common import App
 from homelab.cli.options import SKIP_SETUP_SCRIPT_HELP, CommandParser, add_connection_options, parse_path
+from homelab.cli.place_option import collect_places
 from homelab.errors import CannotBegin
 from homelab.k3s_manager.backup import archive
 from homelab.k3s_manager.backup.catalog import Origin
@@ -62,7 +63,7 @@ def run(args: argparse.Namespace, app: App) -> int:
     with handle_termination_signals(), request.keyring.decrypted(path) as args.file:
         backup = archive.read(args.file)
         settings = write_env.load_or_write_settings(backup, args, app.report, app.clock)
-        settings, moves = apply_places(app, settings, backup, write_env.collect_places(args.place), args.address)
+        settings, moves = apply_places(app, settings, backup, collect_places(args.place), args.address)
         settings = workflow.with_setup_scripts(
             settings, backup, args.file, app.report, are_skipped=args.skip_setup_script
         )

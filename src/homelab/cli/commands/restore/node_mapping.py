@@ -9,6 +9,7 @@ from homelab import network_validator
 from homelab.cli.commands.init.defaults import DEFAULT_BRIDGE, DiscoveredNode
 from homelab.cli.commands.init.prompts import Prompts
 from homelab.cli.commands.init.write_env import SERVERS_KEY
+from homelab.cli.place_option import PLACE_OPTION
 from homelab.config import parsers
 from homelab.config.block_moves import NONE
 from homelab.config.build import CONNECTION_KEYS, INHERITED_KEYS
@@ -19,8 +20,6 @@ from homelab.model import ProxmoxHost
 from homelab.model.settings import is_address
 from homelab.operations.restore.checks import NOT_RESTORED
 from homelab.vm_manager.preflight.storage import accepts_vm_disks
-
-PLACE_OPTION = "--place"
 
 
 @dataclass(slots=True)

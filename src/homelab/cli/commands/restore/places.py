@@ -3,8 +3,9 @@
 from collections.abc import Mapping
 from dataclasses import replace
 
-from homelab.cli.commands.restore.node_mapping import PLACE_OPTION, find_unapplied
+from homelab.cli.commands.restore.node_mapping import find_unapplied
 from homelab.cli.common import App
+from homelab.cli.place_option import PLACE_OPTION
 from homelab.config.loader import load_with_edits
 from homelab.context import opened
 from homelab.context.extra_hosts import connect_extra_hosts

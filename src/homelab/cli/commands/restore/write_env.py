@@ -14,7 +14,8 @@ from homelab.cli.commands.init.defaults import EnvBlock, EnvSetting
 from homelab.cli.commands.init.discovery import ClusterDiscovery
 from homelab.cli.commands.init.prompts import Prompts
 from homelab.cli.commands.init.write_env import CONNECTION_KEYS, NewEnvFile, connection_block, only_in_environment
-from homelab.cli.commands.restore.node_mapping import PLACE_OPTION, NameMapper, map_to_new_nodes
+from homelab.cli.commands.restore.node_mapping import NameMapper, map_to_new_nodes
+from homelab.cli.place_option import add_place_option, collect_places
 from homelab.clients.proxmox.discovery import find_member
 from homelab.config import files, writer
 from homelab.config.block_moves import NONE
@@ -44,26 +45,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     address_help = "a Proxmox node for which to write .env from the backup, if Proxmox was reinstalled or .env is lost"
     parser.add_argument("address", nargs="?", default="", metavar="ADDRESS", help=address_help)
     place_help = f"replace the lost node, storage or bridge OLD with NEW, or with `{NONE}` (repeatable)"
-    parser.add_argument(
-        PLACE_OPTION, action="append", default=[], type=_parse_mapping, metavar="OLD=NEW", help=place_help
-    )
-
-
-def _parse_mapping(text: str) -> tuple[str, str]:
-    old, _, new = text.partition("=")
-    if not (old and new):
-        raise argparse.ArgumentTypeError("expected an old and a new name, such as local-lvm=local-zfs")
-    return old, new
-
-
-def collect_places(pairs: Sequence[tuple[str, str]]) -> dict[str, str]:
-    """Return the new name for each old one. Raise CannotBegin if an old name has two."""
-    places = dict(pairs)
-    for old, new in pairs:
-        if places[old] != new:
-            why = f"{PLACE_OPTION} {old}={places[old]} contradicts it"
-            raise CannotBegin(f"cannot use {PLACE_OPTION} {old}={new}", why, "Remove one of them.")
-    return places
+    add_place_option(parser, place_help)
 
 
 def load_or_write_settings(backup: Backup, args: argparse.Namespace, report: Report, clock: Clock) -> Config:
