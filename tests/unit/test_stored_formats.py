@@ -354,7 +354,7 @@ def test_status_prints_the_same_json_with_more_keys() -> None:
     assert printed["nodes"][0].pop("os_installed_at") is None
     assert printed.pop("virtual_ip") is None
     assert printed["nodes"][0]["old_systems"][0].pop("is_redundant") is False
-    assert printed.pop("unfinished") == []
+    assert printed.pop("unfinished") == printed.pop("health") == []
     assert json.dumps(printed) == json.dumps(OLD_STATUS)
 
 
@@ -372,7 +372,7 @@ def test_doctor_prints_findings_as_before(capsys: pytest.CaptureFixture[str]) ->
     printed = json.loads(capsys.readouterr().out)
     assert printed.pop("vms") == printed["findings"][0].pop("vms") == ["k3s-vm-pve1"]
     assert printed.pop("changes") == {}
-    assert printed.pop("unfinished") == printed.pop("warnings") == []
+    assert printed.pop("unfinished") == printed.pop("warnings") == printed.pop("health") == []
     assert printed == OLD_DOCTOR
 
 

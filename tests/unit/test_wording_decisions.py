@@ -25,9 +25,6 @@ EXCEPTIONS = {
         "k3s_manager/backup/encryption.py",
         "k3s_manager/backup/identities.py",
     ],
-    "The record of notifications identifies a notice by its text, until notices have kinds.": [
-        "state/reported.py::_key"
-    ],
 }
 """Each reason, with the files or functions that it excuses."""
 EXCUSED = [place for places in EXCEPTIONS.values() for place in places]

@@ -4,12 +4,14 @@ The guest agent reports the usage of both disks. Without the agent, the Node's t
 uses is full.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 from homelab.clients.proxmox.parsers import AgentFileSystem
-from homelab.errors import join_hints, run_hint
+from homelab.errors import Problem, join_hints, run_hint
 from homelab.guest.fstab import DATA_MOUNT
-from homelab.model import Drive, K3sNode, Outcome, Status, VmFacts
+from homelab.model import Drive, K3sNode, Severity, VmFacts
+from homelab.model.health import HealthFinding, HealthKind
+from homelab.model.settings import NodeConfig
 from homelab.planning.data_disk import find_data_drive, is_in_use
 from homelab.runtime.invocation import command
 
@@ -20,37 +22,39 @@ FULL_PERCENT = 95
 DISK_PRESSURE = "node.kubernetes.io/disk-pressure:NoSchedule"
 
 
-def report_full_disks(
-    node: str, vm: VmFacts, file_systems: Sequence[AgentFileSystem], member: K3sNode | None
-) -> Iterator[Outcome]:
-    """Yield a failure for each disk that is full, and a warning for each that is nearly full.
+def name_disk(block: NodeConfig, mount_point: str) -> str:
+    """Return the subject of a finding about the disk."""
+    return f"{block.vm_name}/{'data' if mount_point == DATA_MOUNT else 'os'}"
 
-    The messages omit the current usage. Otherwise each scheduled run would report them as a new problem.
-    """
+
+def judge_disks(
+    block: NodeConfig, vm: VmFacts, file_systems: Sequence[AgentFileSystem], member: K3sNode | None
+) -> list[HealthFinding]:
+    """Return an error for each disk that is full, and a warning for each that is nearly full."""
     percent = {fs.mount_point: 100 * fs.used_bytes / fs.total_bytes for fs in file_systems if fs.total_bytes}
     disks = {"/": ("OS disk", vm.config.system_drive)}
     if is_in_use(vm.config):
         disks[DATA_MOUNT] = ("data disk", find_data_drive(vm.config))
     k3s_mount = DATA_MOUNT if DATA_MOUNT in disks else "/"
+    findings = []
     for mount_point, (name, drive) in disks.items():
         what = f"the {name} of {vm.title}"
         cure = _cure(vm, mount_point, drive)
         used = percent.get(mount_point, 0)
+        severity = Severity.ERROR
         if used >= FULL_PERCENT:
             effect = "k3s is evicting pods" if mount_point == k3s_mount else "logs and updates cannot be written"
-            yield Outcome(
-                node, Status.FAILED, f"{what} is full", f"at least {FULL_PERCENT} % is used, and {effect}", cure
-            )
+            problem = Problem(f"{what} is full", f"at least {FULL_PERCENT} % is used, and {effect}", cure)
         elif mount_point == k3s_mount and member and DISK_PRESSURE in member.taints:
-            yield Outcome(
-                node,
-                Status.FAILED,
-                f"{what} is full",
-                "the k3s node reports DiskPressure, and k3s is evicting pods",
-                cure,
-            )
+            problem = Problem(f"{what} is full", "the k3s node reports DiskPressure, and k3s is evicting pods", cure)
         elif used >= NEARLY_FULL_PERCENT:
-            yield Outcome(node, Status.SKIPPED, f"{what} is nearly full", f"over {NEARLY_FULL_PERCENT} % is used", cure)
+            severity = Severity.WARNING
+            problem = Problem(f"{what} is nearly full", f"over {NEARLY_FULL_PERCENT} % is used", cure)
+        else:
+            continue
+        subject = name_disk(block, mount_point)
+        findings.append(HealthFinding(HealthKind.DISK_FULL, subject, severity, problem, label=block.label))
+    return findings
 
 
 def _cure(vm: VmFacts, mount_point: str, drive: Drive | None) -> str:

@@ -1,42 +1,58 @@
-"""Warns about nearly full storages that hold disks of the managed VMs. Pure functions."""
+"""Finds the nearly full storages that hold disks or backups of the managed VMs. Read-only."""
 
 from collections.abc import Iterable
 
-from homelab.errors import join_hints, run_hint
-from homelab.model import GIB, VmFacts
+from homelab.clients.proxmox.backups import find_job_storages
+from homelab.errors import HomelabError, Problem, join_hints, run_hint
+from homelab.health_checker.survey import Survey
+from homelab.model import GIB, Severity
+from homelab.model.health import HealthFinding, HealthKind
 from homelab.model.proxmox import StorageUsage
 
 WARNING_PERCENTS = (99, 95, 90)
-"""A warning names one of these steps instead of the exact usage, so that scheduled runs report each step only once."""
+"""Scheduled runs report each of these steps once."""
 MIN_ZFS_FREE_BYTES = 8 * GIB
 """Proxmox reports the usage of a ZFS dataset, not of its pool. That share stays low if other datasets fill the pool."""
 
 
-def find_warnings(storages: Iterable[StorageUsage], vms: Iterable[VmFacts]) -> tuple[str, ...]:
-    """Return one warning for each nearly full storage that has a disk of these VMs."""
-    in_use = {
-        (vm.node, drive.volume.partition(":")[0]) for vm in vms for drive in vm.config.drives if not drive.is_cdrom
-    }
-    warnings = (_describe(storage) for storage in sorted(storages) if (storage.node, storage.name) in in_use)
-    return tuple(dict.fromkeys(filter(None, warnings)))
+def find_full_storages(survey: Survey) -> Iterable[HealthFinding]:
+    """Return one finding for each such storage. Its label is that of the first VM with a disk on it, if any."""
+    storages = survey.context.result.storages
+    if not storages:
+        raise HomelabError("Proxmox has not listed the storages")
+    full = {(storage.node, storage.name): found for storage in storages if (found := judge_storage(storage))}
+    findings: dict[str, HealthFinding] = {}
+    for node in survey.nodes:
+        for drive in node.found.config.drives:
+            if not drive.is_cdrom and (finding := full.get((node.found.node, drive.volume.partition(":")[0]))):
+                findings.setdefault(finding.subject, finding._replace(label=node.label))
+    # The jobs take a request, so they are read only if a storage is full that holds none of the disks.
+    if survey.vms and any(finding.subject not in findings for finding in full.values()):
+        for place in sorted(find_job_storages(survey.context.pve, survey.vms) or ()):
+            if finding := full.get(place):
+                problem = finding.problem._replace(why="a Proxmox job saves the backups of the VMs there")
+                findings.setdefault(finding.subject, finding._replace(problem=problem))
+    return findings.values()
 
 
-def _describe(storage: StorageUsage) -> str:
-    """Return the warning for a storage, or an empty string if it has enough space or its size is unknown."""
+def judge_storage(storage: StorageUsage) -> HealthFinding | None:
+    """Return the finding for a storage, or None if it has enough space or its size is unknown."""
     if not storage.total_bytes:
-        return ""
-    percent = next((step for step in WARNING_PERCENTS if storage.used_bytes * 100 >= step * storage.total_bytes), None)
+        return None
+    percent = next((step for step in WARNING_PERCENTS if storage.used_bytes * 100 >= step * storage.total_bytes), 0)
     if percent:
         state = f"is at least {percent}% full"
     elif storage.kind == "zfspool" and storage.total_bytes - storage.used_bytes < MIN_ZFS_FREE_BYTES:
         state = f"has less than {MIN_ZFS_FREE_BYTES // GIB} GiB free"
     else:
-        return ""
+        return None
     location = "" if storage.is_shared else f" on {storage.node}"
     host = "a Proxmox node" if storage.is_shared else storage.node
     usage_command = "zfs list -o space" if storage.kind == "zfspool" else f"pvesm list {storage.name}"
-    return join_hints(
-        f"storage {storage.name}{location} {state}",
+    cure = join_hints(
         "Free some space on it. A full storage can stop its VMs, and prevents rebuilds.",
         run_hint(f"To see what it holds, run on {host}:", usage_command),
     )
+    subject = storage.name if storage.is_shared else f"{storage.node}/{storage.name}"
+    problem = Problem(f"storage {storage.name}{location} {state}", "", cure)
+    return HealthFinding(HealthKind.STORAGE_FULL, subject, Severity.WARNING, problem, level=percent)

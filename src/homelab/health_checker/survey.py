@@ -3,6 +3,7 @@
 from typing import NamedTuple
 
 from homelab.context import Context
+from homelab.health_checker.checker import RECENT_BOOT_S
 from homelab.k3s_manager import K3sManager
 from homelab.model import NodeFacts, Plan, VmFacts
 
@@ -27,3 +28,14 @@ class Survey(NamedTuple):
     @property
     def vms(self) -> list[VmFacts]:
         return [node.found for node in self.nodes]
+
+    @property
+    def unseen(self) -> frozenset[str]:
+        """The labels of the VMs that are unreachable, off, booting, not Ready or locked, as during a backup."""
+
+        def is_settled(vm: VmFacts) -> bool:
+            is_up = vm.is_running and vm.status.uptime_s >= RECENT_BOOT_S
+            return is_up and not vm.status.lock and not self.plan.k3s.has_lost(vm)
+
+        enabled = (node for node in self.plan.all_facts if node.config.is_enabled)
+        return frozenset(node.label for node in enabled if not (node.vm and is_settled(node.vm)))

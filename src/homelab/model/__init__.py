@@ -77,7 +77,7 @@ from homelab.model.proxmox import (
     VolumeRow,
     parse_property_string,
 )
-from homelab.model.results import Finding, Notice, Outcome, OutcomeKind, Severity, Status
+from homelab.model.results import Finding, Outcome, OutcomeKind, Severity, Status
 from homelab.model.run_result import RunResult
 from homelab.model.subjects import strip_name_prefix
 from homelab.model.vm_record import CLAIM_DURATION_S, Claim, RebuildDue, RecordedHostKey, VmRecord
@@ -139,7 +139,6 @@ __all__ = [
     "KnownServer",
     "NodeFacts",
     "NodePlan",
-    "Notice",
     "Obstacle",
     "Outcome",
     "OutcomeKind",

@@ -4,7 +4,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from homelab.errors import Problem, join_hints
-from homelab.model.results import Severity
+from homelab.model.results import Outcome, Severity, Status
 
 
 class HealthKind(Enum):
@@ -61,6 +61,16 @@ class HealthFinding(NamedTuple):
         """The finding as a warning, with its cure."""
         return join_hints(str(self.problem), self.problem.cure)
 
+    @property
+    def is_failure(self) -> bool:
+        """Whether it fails `status`, `doctor` and a run that works on its VM. Severity alone changes no exit code."""
+        return self.kind is HealthKind.DISK_FULL and self.severity is Severity.ERROR
+
+    @property
+    def outcome(self) -> Outcome:
+        """The finding as a line of a run's result, which is how a run reports a full disk."""
+        return Outcome(self.label, Status.FAILED if self.is_failure else Status.SKIPPED, *self.problem)
+
 
 class Health(NamedTuple):
     """The findings for the whole cluster."""
@@ -68,6 +78,8 @@ class Health(NamedTuple):
     findings: tuple[HealthFinding, ...] = ()
     checked: frozenset[HealthKind] = frozenset()
     """The kinds whose check succeeded. Nothing is known about the others."""
+    unseen: frozenset[str] = frozenset()
+    """The labels of the VMs that were off or busy, so that a check may have missed their conditions."""
 
     @property
     def is_healthy(self) -> bool:

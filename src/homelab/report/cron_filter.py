@@ -2,14 +2,39 @@
 
 from collections.abc import Collection, Mapping, Sequence
 
-from homelab.model import NodePlan, Notice, Outcome, Rule, Status
+from homelab.errors import HomelabError
+from homelab.model import NodePlan, Outcome, Rule, RunResult, Severity, Status
+from homelab.model.health import Health, HealthFinding
+from homelab.model.notice import PLAIN_WARNING, Notice
 
 
-def find_persistent_notices(outcomes: Sequence[Outcome], plans: Sequence[NodePlan]) -> dict[Outcome, Notice]:
+def find_warning_notices(warnings: Sequence[str], health: Health) -> list[Notice]:
+    """Return a notice for each warning. Those of health findings have their kind and subject."""
+    of_findings = {finding.text: _finding_notice(finding, finding.text) for finding in health.findings}
+    return [of_findings.get(text) or Notice(PLAIN_WARNING, "", text, is_problem=False) for text in warnings]
+
+
+def find_persistent_notices(result: RunResult) -> dict[Outcome, Notice]:
     """Return a notice for each outcome that the next run would repeat."""
-    by_name = {plan.label: plan for plan in plans}
-    notices = {outcome: _persistent_notice(outcome, by_name.get(outcome.node)) for outcome in outcomes}
-    return {outcome: notice for outcome, notice in notices.items() if notice}
+    plans = {plan.label: plan for plan in result.planned}
+    disks = {disk.outcome: disk for disks in result.full_disks.values() for disk in disks}
+    notices = {}
+    for outcome in result.outcomes:
+        if outcome in disks:
+            notices[outcome] = _finding_notice(disks[outcome], str(outcome))
+        elif notice := _persistent_notice(outcome, plans.get(outcome.node)):
+            notices[outcome] = notice
+    return notices
+
+
+def abort_notice(error: HomelabError) -> Notice:
+    """Return the notice for an error that has ended the whole run."""
+    return Notice("aborted", type(error).__name__, str(error))
+
+
+def _finding_notice(finding: HealthFinding, text: str) -> Notice:
+    is_problem = finding.severity is Severity.ERROR
+    return Notice(finding.kind.value, finding.subject, text, is_problem, finding.level, finding.label)
 
 
 def _persistent_notice(outcome: Outcome, plan: NodePlan | None) -> Notice | None:
@@ -20,19 +45,42 @@ def _persistent_notice(outcome: Outcome, plan: NodePlan | None) -> Notice | None
     is_in_grace_period = plan is not None and plan.rule is Rule.GRACE and not plan.is_write
     if plan and is_in_grace_period and plan.facts.power.host_uptime_s is not None:
         return None
-    if outcome.status is Status.FAILED or (outcome.cure and not outcome.is_advice):
-        return Notice(outcome.node, str(outcome), is_problem=outcome.status is Status.FAILED)
+    if outcome.status is Status.FAILED:
+        return _failure_notice(outcome, plan)
+    kind = "vm-off" if plan and plan.facts.is_off and not plan.is_write else outcome.status.value
+    notice = Notice(kind, outcome.node, str(outcome), is_problem=False, label=outcome.node)
+    if outcome.cure and not outcome.is_advice:
+        return notice
     if outcome.status is not Status.SKIPPED or plan is None or plan.is_write or not plan.facts.is_off:
         return None
     may_have_crashed = plan.rule is Rule.PARKED and not plan.facts.power.was_switched_off
-    return Notice(outcome.node, str(outcome), is_problem=may_have_crashed)
+    return notice._replace(is_problem=may_have_crashed)
+
+
+def _failure_notice(outcome: Outcome, plan: NodePlan | None) -> Notice:
+    """Return the notice for a failure. It is a new one if the VM's state differs, or if a greater repair has failed."""
+    notice = Notice("failed", outcome.node, str(outcome), label=outcome.node)
+    if plan is None:
+        return notice
+    state = plan.facts.vm.status.qmpstatus if plan.facts.vm else plan.facts.verdict.value
+    level = 2 if plan.makes_vm else int(plan.is_write)
+    return notice._replace(kind=f"failed-while-{state}", level=level)
 
 
 def select_outcomes(
     outcomes: Sequence[Outcome], notices: Mapping[Outcome, Notice], new: Collection[Notice]
 ) -> list[Outcome]:
-    """Return the changes, the outcomes with new notices, and the other non-persistent outcomes of those nodes."""
-    unreported = [outcome for outcome in outcomes if outcome.status is Status.CHANGED or notices.get(outcome) in new]
+    """Return the changes, the outcomes with new notices, and the other non-persistent outcomes of those nodes.
+
+    A change comes with the failures of its VM, so that a repair that did not help never reads as a success.
+    """
+    changed = {outcome.node for outcome in outcomes if outcome.status is Status.CHANGED}
+    unreported = [
+        outcome
+        for outcome in outcomes
+        if notices.get(outcome) in new
+        or (outcome.node in changed and outcome.status in (Status.CHANGED, Status.FAILED))
+    ]
     nodes = {outcome.node for outcome in unreported}
     return [
         outcome for outcome in outcomes if outcome in unreported or (outcome.node in nodes and outcome not in notices)

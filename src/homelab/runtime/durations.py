@@ -1,11 +1,8 @@
 """Formats durations for all messages, in one notation. Pure."""
 
-import re
 from itertools import pairwise
 
 UNIT_LENGTHS_S = {"d": 86_400, "h": 3600, "m": 60, "s": 1}
-DURATION = re.compile(r"\b\d+[dhms](?: \d+[hms])?\b")
-"""Matches what `format_duration` returns."""
 
 
 def format_duration(seconds: float) -> str:

@@ -36,10 +36,29 @@ def read(directory: Path, env_id: str) -> ScheduledRun | None:
         return None
 
 
-def forget(directory: Path, env_id: str) -> None:
-    """Delete the record, if possible."""
+def write_installation_time(directory: Path, env_id: str, now: float) -> None:
+    """Record when the schedule was installed. A failure is ignored."""
     with suppress(OSError):
-        _path(directory, env_id).unlink()
+        log_files.create_directory(directory)
+        private_files.write_atomically(_installation_path(directory, env_id), str(int(now)))
+
+
+def read_installation_time(directory: Path, env_id: str) -> int | None:
+    """Return when the schedule was installed, or None if there is no readable record."""
+    with suppress(OSError, ValueError):
+        return int(_installation_path(directory, env_id).read_bytes())
+    return None
+
+
+def forget(directory: Path, env_id: str) -> None:
+    """Delete the records, if possible."""
+    for path in (_path(directory, env_id), _installation_path(directory, env_id)):
+        with suppress(OSError):
+            path.unlink()
+
+
+def _installation_path(directory: Path, env_id: str) -> Path:
+    return directory / f"scheduled-since-{env_id}"
 
 
 def _path(directory: Path, env_id: str) -> Path:

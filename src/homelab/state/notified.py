@@ -44,6 +44,13 @@ def write(directory: Path, target: Secret, state: NotificationState, env_id: str
     replace_file(_state_path(directory, target, env_id), json.dumps(_to_json(state)))
 
 
+def forget_failure(directory: Path, target: Secret, env_id: str) -> None:
+    """Record that the target responds again. Raises HomelabError."""
+    state = read(directory, target, env_id)
+    if state.warned_at:
+        write(directory, target, state._replace(warned_at=0.0), env_id)
+
+
 def _to_json(state: NotificationState) -> dict[str, object]:
     return {
         "last": state.last,

@@ -7,6 +7,7 @@ from homelab.clients.ssh.files import SudoRunner
 from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
 from homelab.errors import NodeFailed, join_hints, run_hint
+from homelab.guest.disk_usage import name_disk
 from homelab.guest.fstab import DATA_MOUNT
 from homelab.k3s_manager import K3sManager
 from homelab.model import Drive, NodePlan, Outcome, Status, VmFacts
@@ -69,6 +70,9 @@ class DiskGrower:
             size_bytes = get_size_bytes(find_data_drive(config))
             self._grow_file_system(vm, shell, size_bytes)
         applied.record_applied(context, node, ["VM_DISK_SIZE"])
+        grown = name_disk(node.config, DATA_MOUNT)
+        still_full = [full for full in context.result.full_disks.get(node.label, ()) if full.subject != grown]
+        context.result.note_full_disks(node.label, still_full)
         size = format_gib(size_bytes)
         return Outcome(node.label, Status.CHANGED, f"the data disk of {node.config.vm_name} was grown to {size}")
 

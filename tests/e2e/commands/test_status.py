@@ -64,7 +64,7 @@ def test_healthy_cluster_shows_one_line_per_node_and_nothing_to_do(homelab, lab,
 
 
 @pytest.mark.parametrize("settings", [{}, NO_JOIN], ids=["with-k3s", "without"])
-def test_status_reads_no_more_than_an_idle_run_except_for_backups(homelab, lab, settings):
+def test_status_reads_no_more_than_an_idle_run_except_for_backups_and_health_checks(homelab, lab, settings):
     def at_home():
         return sum(request.via != "http" for request in lab.requests)
 
@@ -76,7 +76,8 @@ def test_status_reads_no_more_than_an_idle_run_except_for_backups(homelab, lab, 
 
     homelab("status", **settings)
 
-    assert at_home() - before - by_run <= by_run + 3 * len(NODES) + 1
+    for_pods_and_etcd = 0 if settings else 4
+    assert at_home() - before - by_run <= by_run + 4 * len(NODES) + 1 + for_pods_and_etcd
 
 
 def moved(lab):

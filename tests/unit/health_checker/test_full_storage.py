@@ -4,10 +4,19 @@ from __future__ import annotations
 
 import pytest
 
-from homelab.health_checker.full_storage import find_warnings
+from homelab.clients.proxmox.parsers import parse_backup_jobs
+from homelab.health_checker.full_storage import find_full_storages
 from homelab.model import GIB
 from homelab.model.proxmox import StorageUsage
 from unit.builders import vm
+from unit.surveys import survey_of
+
+
+def find_warnings(storages, vms, jobs=()):
+    survey = survey_of(*vms)
+    survey.context.result.storages = storages
+    survey.context.pve.backup_jobs.return_value = parse_backup_jobs(list(jobs))
+    return [finding.text for finding in find_full_storages(survey)]
 
 
 def usage(used_gib: int, total_gib: int, kind: str = "zfspool") -> StorageUsage:
@@ -42,3 +51,10 @@ def test_shared_storage_is_reported_once() -> None:
     (warning,) = find_warnings([shared, shared._replace(node="pve2")], [vm(), vm()._replace(node="pve2")])
 
     assert warning.startswith("storage local-zfs is at least 90% full\n")
+
+
+@pytest.mark.parametrize(("job", "count"), [({}, 1), ({"vmid": "300"}, 0), ({"enabled": 0}, 0), ({"storage": "b"}, 0)])
+def test_backup_storage_is_reported_only_if_a_job_saves_these_vms_there(job, count) -> None:
+    jobs = [{"id": "nightly", "vmid": "107", "storage": "nas", **job}]
+
+    assert len(find_warnings([usage(99, 100)._replace(name="nas")], [vm()], jobs)) == count

@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from homelab.clients.kubernetes import build_api_url
-from homelab.errors import Misunderstood
+from homelab.errors import Misunderstood, or_none
 from homelab.k3s_manager.cluster import roles
 from homelab.k3s_manager.cluster.api_reader import host_of_url
 from homelab.k3s_manager.cluster.k3s_config import (
@@ -21,6 +21,7 @@ from homelab.k3s_manager.cluster.k3s_config import (
     parse_running_settings,
     shared_by_servers,
 )
+from homelab.k3s_manager.cluster.redundancy import find_lacking_redundancy
 from homelab.k3s_manager.cluster.roles import assign_roles, check_roles
 from homelab.k3s_manager.cluster.tokens import JoinTokens
 from homelab.k3s_manager.service.install import JoinConfig, render_config
@@ -123,7 +124,10 @@ def test_a_server_whose_vm_is_not_part_of_this_run_counts_too() -> None:
 
 
 def plan_for(*nodes: NodePlan, cluster: K3sFacts) -> Plan:
-    return check_roles(Plan(nodes, cluster, ("one before",)))
+    """Return the checked plan, with all warnings about servers that `plan` would print."""
+    plan = check_roles(Plan(nodes, cluster, ("one before",)))
+    findings = or_none(lambda: find_lacking_redundancy(plan)) if cluster.is_known else None
+    return plan._replace(warnings=(*plan.warnings, *(finding.text for finding in findings or ())))
 
 
 @pytest.mark.parametrize(

@@ -453,6 +453,7 @@ def test_finding_that_nodes_share_is_reported_once(capsys: Captured) -> None:
     told = json.loads(capsys.readouterr().out)
     assert told == {
         "changes": {},
+        "health": [],
         "unfinished": [],
         "warnings": [],
         "exit_code": 1,

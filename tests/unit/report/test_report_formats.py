@@ -133,6 +133,7 @@ def test_stdout_has_only_json(capsys: Captured) -> None:
             {"node": "pve3", "vm": None, "status": "failed", "what": FULL.what, "why": FULL.why, "cure": FULL.cure},
         ],
         "warnings": ["NODE_3 is missing"],
+        "health": [],
         "unfinished": [],
     }
 

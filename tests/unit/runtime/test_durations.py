@@ -2,7 +2,8 @@
 
 import pytest
 
-from homelab.runtime.durations import DURATION, format_duration, format_rough_duration
+from homelab.runtime.durations import format_duration, format_rough_duration
+from homelab.state.legacy.reported import DURATION
 
 
 @pytest.mark.parametrize(

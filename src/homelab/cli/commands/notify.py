@@ -5,9 +5,11 @@ import argparse
 from homelab import config
 from homelab.cli.common import App
 from homelab.cli.options import ENV_HELP, CommandParser, parse_path
+from homelab.context.lifecycle import messages_dir
 from homelab.errors import CannotBegin, ExitCode, join_hints
 from homelab.model.settings import NotificationConfig, Via
 from homelab.report import Report, notifications
+from homelab.state import notified
 
 TEST_MESSAGE = "This is a test. Notifications about scheduled runs will arrive here."
 
@@ -24,10 +26,10 @@ def run(args: argparse.Namespace, app: App) -> int:
     settings = config.load(args.env, Via.SSH)
     for notice in settings.notices:
         app.report.problem(notice, "warning")
-    return _show_or_test(app.report, settings.messages, is_test=args.test)
+    return _show_or_test(app.report, settings.messages, config.file_id(args.env), is_test=args.test)
 
 
-def _show_or_test(report: Report, targets: NotificationConfig, *, is_test: bool) -> int:
+def _show_or_test(report: Report, targets: NotificationConfig, env_id: str, *, is_test: bool) -> int:
     """Print the notification targets, or send a test message to each. Return the exit code."""
     settings = {"PING_URL": targets.ping_url, "NOTIFY_URL": targets.notify_url}
     urls = {key: url for key, url in settings.items() if url}
@@ -53,4 +55,5 @@ def _show_or_test(report: Report, targets: NotificationConfig, *, is_test: bool)
             code = ExitCode.FAILED
         else:
             report.say(f"Sent a test message to {notifications.host_of(url)} ({key}).")
+            notified.forget_failure(messages_dir(), url, env_id)
     return code

@@ -6,8 +6,14 @@ from typing import NamedTuple
 
 from homelab.health_checker import pods
 from homelab.health_checker.attached_os import find_noted_os_disks, find_other_os_disks
+from homelab.health_checker.etcd_leftovers import find_leftover_members
+from homelab.health_checker.full_disks import find_full_disks
+from homelab.health_checker.full_storage import find_full_storages
 from homelab.health_checker.survey import Survey
+from homelab.k3s_manager.cluster import certificates
+from homelab.k3s_manager.cluster.redundancy import find_lacking_redundancy
 from homelab.model.health import HealthFinding, HealthKind
+from homelab.vm_manager.virtual_ip.health import find_wrong_holders
 
 
 class Tier(IntEnum):
@@ -20,7 +26,7 @@ class Tier(IntEnum):
     DAILY = auto()
     """One scheduled run a day."""
     ASKED = auto()
-    """`status` and `doctor`."""
+    """`status` and `doctor`. They also make the checks in cli/commands/schedule/health.py."""
 
 
 class Check(NamedTuple):
@@ -34,9 +40,19 @@ class Check(NamedTuple):
     """The check is skipped unless the cluster has responded."""
 
 
+def _find_expiring_certificates(survey: Survey) -> Iterable[HealthFinding]:
+    return certificates.find_expiring(survey.context, survey.plan.k3s.nodes, survey.nodes, survey.k3s.guests.connect)
+
+
 CHECKS: tuple[Check, ...] = (
+    Check((HealthKind.DISK_FULL,), Tier.ALL, find_full_disks),
+    Check((HealthKind.STORAGE_FULL,), Tier.ALL, find_full_storages),
+    Check((HealthKind.REDUNDANCY,), Tier.ALL, lambda survey: find_lacking_redundancy(survey.plan), needs_k3s=True),
+    Check((HealthKind.OLD_OS_DISK_ATTACHED,), Tier.ALL, find_noted_os_disks),
     Check((HealthKind.PODS_CANNOT_START,), Tier.OFTEN, pods.find_stuck_nodes, needs_k3s=True),
     Check((HealthKind.POD_STRANDED,), Tier.OFTEN, pods.find_stranded_pods, needs_k3s=True),
-    Check((HealthKind.OLD_OS_DISK_ATTACHED,), Tier.ALL, find_noted_os_disks),
+    Check((HealthKind.VIRTUAL_IP,), Tier.OFTEN, find_wrong_holders),
+    Check((HealthKind.ETCD_LEFTOVER,), Tier.DAILY, find_leftover_members, needs_k3s=True),
+    Check((HealthKind.CERTIFICATES,), Tier.DAILY, _find_expiring_certificates, needs_k3s=True),
     Check((HealthKind.OLD_OS_DISK_ATTACHED,), Tier.ASKED, find_other_os_disks, needs_k3s=True),
 )

@@ -19,9 +19,13 @@ def collect(survey: Survey, tier: Tier, checks: Sequence[Check] = CHECKS) -> Hea
         if check.tier > tier or (check.needs_k3s and not survey.plan.k3s.is_known):
             continue
         try:
-            findings |= {finding.key: finding for finding in check.find(survey)}
+            with (
+                survey.context.report.at_work(text="checking the cluster's health"),
+                survey.k3s.servers.expecting_outages(),
+            ):
+                findings |= {finding.key: finding for finding in check.find(survey)}
         except HomelabError as error:
             logger.debug("cannot check for %s: %s", check.kinds[0].value, error)
         else:
             checked.update(check.kinds)
-    return Health(tuple(findings.values()), frozenset(checked))
+    return Health(tuple(findings.values()), frozenset(checked), survey.unseen)

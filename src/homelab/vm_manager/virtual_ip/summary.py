@@ -7,6 +7,7 @@ from homelab.context import Context
 from homelab.errors import HomelabError, Problem, run_hint
 from homelab.k3s_manager import K3sManager
 from homelab.model import Finding, K3sFacts, Plan, Severity
+from homelab.model.health import HealthKind
 from homelab.planning.virtual_ip import Member, VirtualIpPlan
 from homelab.report.json_output import problem_to_json
 from homelab.runtime.invocation import command
@@ -75,19 +76,22 @@ class VirtualIpStatus(NamedTuple):
 
 
 def read_status(context: Context, k3s: K3sManager, plan: Plan) -> VirtualIpStatus | None:
-    """Return the state of the virtual IP, or None if there is none and none is wanted. `plan` must be checked."""
-    vms = inventory.list_vms(plan)
+    """Return the state of the virtual IP, or None if there is none and none is wanted.
+
+    `plan` must be checked, and the command's result must have the health findings.
+    """
     changes = inventory.plan_changes(context, plan)
     if not (changes.address or changes.remove or changes.deferred):
         return None
-    members = [inventory.read_member(facts, plan.k3s) for facts in vms]
-    holders = None
-    if any(member.is_recorded(changes.address) for member in members):
-        candidates = [member for member in members if member.is_server or member.is_recorded(changes.address)]
-        holders = inventory.find_holders(context, k3s, candidates, changes.address)
+    servers = inventory.list_possible_holders(plan, changes.address)
+    holders = inventory.find_holders(context, k3s, servers, changes.address) if servers else None
     refusal = next((change.error for _, change in plan.changes if change.key == "K3S_VIP"), None)
     pending = find_pending_problem(changes, plan.k3s)
-    problems = (refusal, pending, holders and inventory.find_holder_problem(changes.address, holders))
+    problems = (
+        refusal,
+        pending,
+        *(finding.problem for finding in context.result.health.of_kind(HealthKind.VIRTUAL_IP)),
+    )
     is_listed = any(change.key == "K3S_VIP" for _, change in plan.changes)
     return VirtualIpStatus(changes, holders, tuple(filter(None, problems)), (refusal, pending) if is_listed else ())
 

@@ -1,14 +1,16 @@
 """Reading when the certificates of k3s expire."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from homelab.clients.ssh.shell import CommandResult
 from homelab.errors import Misunderstood
-from homelab.k3s_manager.cluster.certificates import describe_expiry, read_expiry
-from homelab.model import DAY_S, K3sNode
+from homelab.k3s_manager.cluster.certificates import find_expiring, judge_expiry, read_expiry
+from homelab.model import DAY_S, K3sNode, Severity
 from pvelab.network.certs import certificate_ending_at
+from unit.builders import k3s_node, stopped
 
 NOW = 1_800_000_000
 AGENT = K3sNode("one", True, "uuid", "v1.33.5+k3s1", False, False, False, settings={"data-dir": "/srv/k3s"})
@@ -34,7 +36,21 @@ def test_unreadable_certificate_is_an_error(result):
 
 @pytest.mark.parametrize(("days", "text"), [(61, ""), (60, "expire on 2027-03-16"), (-1, "expired on 2027-01-14")])
 def test_warning_starts_60_days_ahead(days, text):
-    warning = describe_expiry(AGENT, NOW + days * DAY_S, NOW, "ssh one")
+    finding = judge_expiry(AGENT, NOW + days * DAY_S, NOW, "ssh one")
+    warning = finding.text if finding else ""
 
     assert warning.partition(".\n")[0].removeprefix("The k3s certificates on one ") == text
     assert warning.endswith("ssh one 'sudo systemctl restart k3s-agent'") == bool(text)
+
+
+@pytest.mark.parametrize(("days", "severity"), [(15, Severity.WARNING), (14, Severity.ERROR)])
+def test_warning_becomes_an_error_14_days_ahead(days, severity):
+    assert judge_expiry(AGENT, NOW + days * DAY_S, NOW, "ssh one").severity is severity
+
+
+@pytest.mark.parametrize("is_ready", [True, False])
+def test_node_that_is_off_is_not_checked(is_ready):
+    connect = Mock()
+
+    assert find_expiring(Mock(), [k3s_node("k3s-vm-pve1", is_ready=is_ready)], [stopped()], connect) == []
+    connect.assert_not_called()

@@ -74,6 +74,8 @@ def run(args: argparse.Namespace, app: App) -> int:
         code = show(env_file, report, app.clock.now())
     else:
         code = ExitCode.PARTLY
+    if not (args.off or args.show):
+        run_history.record_installation(env_file, app.clock.now())
     for other in _commands_for_other_files(env_file, "--show"):
         report.say(run_hint("Another .env has its own schedule. To see it, run:", other))
     return code

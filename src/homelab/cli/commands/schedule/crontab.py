@@ -54,9 +54,14 @@ def install(call: ScheduledCommand, env_file: Path, minutes: int | None) -> None
         _write_crontab(after)
 
 
+def is_installed(env_file: Path | None) -> bool:
+    """Return whether the crontab has the line that install() added for this `.env`."""
+    return any(_is_managed(entry.name.encode(), env_file) for entry in list_entries())
+
+
 def remove(env_file: Path | None) -> bool:
     """Remove the line that install() added for this `.env`. Return False if there is none. May raise HomelabError."""
-    if not any(_is_managed(entry.name.encode(), env_file) for entry in list_entries()):
+    if not is_installed(env_file):
         return False
     _write_crontab(
         b"".join(line for line in _read_crontab().splitlines(keepends=True) if not _is_managed(line, env_file))

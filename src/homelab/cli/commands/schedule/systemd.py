@@ -98,6 +98,12 @@ def install(call: ScheduledCommand, env_file: Path, minutes: int | None) -> None
         run_program("loginctl", "--no-ask-password", "enable-linger")
 
 
+def is_installed(env_file: Path | None) -> bool:
+    """Return whether this `.env` has a timer that install() wrote and nobody has edited. May raise HomelabError."""
+    timer, _ = _unit_paths(_choose_unit_name(env_file))
+    return timer.exists() and is_unmodified(_read_unit(timer))
+
+
 def remove(env_file: Path | None) -> bool:
     """Stop the timer for this `.env` and delete its units. Return False if there are none.
 

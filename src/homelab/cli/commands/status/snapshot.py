@@ -12,10 +12,11 @@ from homelab.model import (
     K3sFacts,
     Outcome,
 )
+from homelab.model.health import Health
 from homelab.model.unfinished import UnfinishedWork
 from homelab.operations import backup, backup_status
 from homelab.operations.backup_status import VmBackupStatus
-from homelab.report.json_output import changes_to_json, problem_to_json, unfinished_to_json
+from homelab.report.json_output import changes_to_json, health_to_json, problem_to_json, unfinished_to_json
 from homelab.runtime.invocation import command
 from homelab.state.last_scheduled_run import ScheduledRun
 from homelab.state.vm_notes import format_time
@@ -40,6 +41,7 @@ class StatusSnapshot(NamedTuple):
     unfinished: Sequence[UnfinishedWork] = ()
     causes: Sequence[Cause] = ()
     scheduled_run: ScheduledRun | None = None
+    health: Health = Health()
 
     @property
     def allows_advice(self) -> bool:
@@ -50,6 +52,7 @@ class StatusSnapshot(NamedTuple):
     def exit_code(self) -> ExitCode:
         is_in_desired_state = all(row.is_in_desired_state for row in self.rows) and self.k3s.problem is None
         is_in_desired_state &= self.virtual_ip is None or self.virtual_ip.is_in_desired_state
+        is_in_desired_state &= not any(finding.is_failure for finding in self.health.findings)
         return ExitCode.OK if is_in_desired_state and not self.unfinished else ExitCode.FAILED
 
 
@@ -64,6 +67,7 @@ def to_json(status: StatusSnapshot) -> dict[str, object]:
         "k3s": {"is_wanted": status.k3s.is_wanted, "problem": problem_to_json(problem) if problem else None},
         "backup": status.cluster_backup.as_json() if status.cluster_backup else None,
         "warnings": list(status.warnings),
+        "health": health_to_json(status.health),
         "unfinished": unfinished_to_json(status.unfinished),
         "virtual_ip": status.virtual_ip.as_json() if status.virtual_ip else None,
         "critical_nodes": list(status.critical_nodes),

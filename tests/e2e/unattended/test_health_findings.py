@@ -1,0 +1,47 @@
+"""`status`, `doctor`, runs and notifications share one list of lasting conditions."""
+
+import json
+
+from support.scenarios.world import NAME, vm_on
+
+
+def health_of(run):
+    return [f"{finding['kind']}:{finding['subject']}" for finding in json.loads(run.out)["health"]]
+
+
+def test_all_commands_show_the_conditions_of_all_vms_and_a_run_that_grows_the_full_disk_succeeds(lab, homelab):
+    lab.reset("healthy")
+    lab.fault("data-disk-full", volume=vm_on(lab, "pve3")[1]["config"]["scsi20"].partition(",")[0], left=1 << 26)
+    lab.fault("ghost-member", node="gone", ending="deadbeef")
+    disk, member = f"disk-full:{NAME}/data", "etcd-leftover:gone-deadbeef"
+
+    runs = [homelab(command, "pve1", "--json") for command in ("status", "doctor", "plan", "run")]
+
+    assert [(run.exit_code, health_of(run)) for run in runs] == [(1, [disk, member])] * 2 + [(0, [disk])] * 2
+    status = homelab("status")
+    assert status.out.startswith(f"Not healthy: the data disk of VM {NAME}")
+    assert "4 of 4 nodes Ready; etcd has a leftover member" in status.out
+    assert homelab().exit_code == 3
+    grown = homelab("--yes", "--json", VM_DISK_SIZE_3="60G")
+    assert (grown.exit_code, health_of(grown)) == (0, []), grown.text
+
+
+def test_each_full_storage_is_notified_once_and_status_shows_a_failed_delivery(lab, homelab, receiver):
+    lab.reset("healthy")
+    settings = {"NOTIFY_URL": f"{receiver.url}/home", "BACKUP_DIR": "off"}
+    lab.fault("storage-full", node="pve2", storage="local-zfs")
+    assert "local-zfs on pve2" in homelab("--cron", **settings).err
+    assert "local-zfs on pve2" in homelab(**settings).err
+    lab.fault("storage-full", node="pve3", storage="vmdata")
+    receiver.status = 404
+    earlier = len(lab.requests)
+
+    second = homelab("--cron", **settings)
+
+    assert ("vmdata on pve3" in second.err, "pve2" in second.err) == (True, False)
+    assert [request for request in lab.requests[earlier:] if request.via == "ssh"] == []
+    status = homelab("status", "--json", **settings)
+    assert (status.exit_code, health_of(status)[-1]) == (0, "notifications-fail:NOTIFY_URL")
+    receiver.status = 200
+    assert homelab("notify", "--test", **settings).exit_code == 0
+    assert "NOTIFY_URL" not in homelab("status", **settings).text
