@@ -188,12 +188,12 @@ class GuestMachine:
         return next((one for one in walls if one.stops(host, port)), None)
 
     def after(self, delay_s: float, callback: Callback) -> None:
-        """Schedule a callback. It is delayed while the machine is paused, and cancelled when it is powered off."""
+        """Schedule a callback. It waits while the machine is paused or blocked, and is cancelled by a power-off."""
 
         def due() -> Awaitable[None] | None:
             if self.is_off.is_set():
                 return None
-            if self.is_paused:
+            if self.is_paused or self.disks_return:
                 self._frozen.append(callback)
                 return None
             return callback()
@@ -243,8 +243,8 @@ class GuestMachine:
         if self.disks_return and not self.is_off.is_set():
             self.disks_return.set()
             self.disks_return = None
-            for program in self.systemd.running():
-                program.resume()
+            if not self.is_paused:
+                self.resume()
 
     def cut_power(self) -> None:
         """Stop the machine and everything that runs on it."""
