@@ -1,0 +1,42 @@
+"""A schedule that runs every five minutes causes no more alarms or attempts than one that runs every 30."""
+
+from support.scenarios.world import ONLY_PVE3
+from support.week_bench import INTERVAL, Week
+
+CRON = ("--cron", "--every", "5")
+
+
+def test_first_hour_of_the_week_with_backups_a_reboot_and_a_restore(lab, shared_clock, tmp_path, receiver):
+    week = Week(lab, shared_clock, tmp_path, receiver, is_troubled=True)
+
+    week.play(range(0, 61, INTERVAL))
+
+    assert [count for count in week.count() if not count.is_right] == [], week.runs
+
+
+def test_outage_of_every_host_is_notified_only_after_a_quarter_of_an_hour(lab, homelab, shared_clock, receiver):
+    lab.reset("self-founded", servers=1)
+    homelab(*CRON)
+    for node in lab.spec.nodes:
+        lab.fault("node-down", node=node.name)
+    sent = []
+
+    for _ in range(2):
+        run = homelab(*CRON, NOTIFY_URL=f"{receiver.url}/notify", PING_URL=receiver.url)
+        sent.append((run.exit_code, [message.path for message in receiver.taken()]))
+        shared_clock.advance(15 * 60)
+
+    assert sent == [(1, ["/0"]), (1, ["/1", "/notify"])]
+
+
+def test_failed_start_is_neither_repeated_nor_reported_again_by_the_next_run(lab, homelab, shared_clock):
+    lab.reset("stopped")
+    lab.fault("task-fails", kind="qmstart")
+    first = homelab(*CRON, **ONLY_PVE3)
+    writes = lab.writes
+    shared_clock.advance(5 * 60)
+
+    second = homelab(*CRON, **ONLY_PVE3)
+
+    assert "cannot start" in first.text
+    assert (second.exit_code, second.text, lab.writes) == (first.exit_code, "", writes)
