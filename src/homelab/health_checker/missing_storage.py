@@ -1,14 +1,33 @@
 """Detects VM disks on a storage that Proxmox no longer has, and looks for that storage under a new name."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from shlex import join
 
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.errors import is_unknown_storage
+from homelab.context import Context
 from homelab.errors import HomelabError, Problem, join_hints, run_hint
-from homelab.model import Drive, VmFacts
+from homelab.model import Drive, NodeFacts, Severity, VmFacts
+from homelab.model.health import HealthFinding, HealthKind
 from homelab.runtime.invocation import command
+from homelab.runtime.thread_pool import ThreadPool
+
+
+def find_vms_without_storage(context: Context, running: Iterable[NodeFacts]) -> list[HealthFinding]:
+    """Return a finding for each running VM that would not start again. A stopped VM's verdict says so instead."""
+
+    def check(node: NodeFacts) -> HealthFinding | None:
+        problem = find_missing_storage(context.pve, node.found)
+        if problem is None:
+            return None
+        problem = problem._replace(what=f"{node.vm_title} would not start again: {problem.what}")
+        return HealthFinding(HealthKind.STORAGE_MISSING, node.config.vm_name, Severity.ERROR, problem, label=node.label)
+
+    listed = {storage.name for storage in context.result.storages}
+    doubtful = [node for node in running if node.found.config.needed_storages - listed]
+    with ThreadPool() as pool:
+        return [finding for finding in pool.map(check, doubtful) if finding]
 
 
 def find_missing_storage(pve: Proxmox, vm: VmFacts) -> Problem | None:

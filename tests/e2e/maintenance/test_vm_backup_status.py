@@ -147,3 +147,17 @@ def test_plain_run_asks_for_no_backups(lab: Lab, homelab: Homelab) -> None:
     assert homelab().exit_code == 0
 
     assert [one.what for one in lab.requests if "backup" in one.what or "/content" in one.what] == []
+
+
+def test_job_that_stops_saving_is_notified_once_and_changes_no_exit_code(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    lab.shell("pve1", "pvesh create /cluster/backup --vmid 102 --storage local --schedule 'mon..sun 01:00'")
+    first = homelab("--cron")
+    save(lab, "pve3", 102, hours_ago=72)
+    lab.shell("pve3", f"qm set 102 --scsi20 {lab.snapshot()['vms'][102]['config']['scsi20']},backup=0")
+
+    runs = [first, homelab("--cron"), homelab("--cron"), homelab("status", "--via", "ssh")]
+
+    told = [(run.exit_code, f"backup of {NAME} is overdue" in run.text) for run in runs]
+    assert told == [(0, False), (0, True), (0, False), (0, True)]
+    assert "not backed up yet; no Proxmox backup job for 2 VMs; excluded for 1 VM (backup=0)" in runs[-1].out

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable
 from enum import IntEnum, auto
 from typing import NamedTuple
 
-from homelab.health_checker import pods
+from homelab.health_checker import missing_storage, pods, vm_backups
 from homelab.health_checker.attached_os import find_noted_os_disks, find_other_os_disks
 from homelab.health_checker.etcd_leftovers import find_leftover_members
 from homelab.health_checker.full_disks import find_full_disks
@@ -44,6 +44,10 @@ def _find_expiring_certificates(survey: Survey) -> Iterable[HealthFinding]:
     return certificates.find_expiring(survey.context, survey.plan.k3s.nodes, survey.nodes, survey.k3s.guests.connect)
 
 
+def _find_missing_storages(survey: Survey) -> Iterable[HealthFinding]:
+    return missing_storage.find_vms_without_storage(survey.context, survey.running)
+
+
 CHECKS: tuple[Check, ...] = (
     Check((HealthKind.DISK_FULL,), Tier.ALL, find_full_disks),
     Check((HealthKind.STORAGE_FULL,), Tier.ALL, find_full_storages),
@@ -55,4 +59,6 @@ CHECKS: tuple[Check, ...] = (
     Check((HealthKind.ETCD_LEFTOVER,), Tier.DAILY, find_leftover_members, needs_k3s=True),
     Check((HealthKind.CERTIFICATES,), Tier.DAILY, _find_expiring_certificates, needs_k3s=True),
     Check((HealthKind.OLD_OS_DISK_ATTACHED,), Tier.ASKED, find_other_os_disks, needs_k3s=True),
+    Check((HealthKind.VM_BACKUP,), Tier.DAILY, vm_backups.find_unprotected_vms),
+    Check((HealthKind.STORAGE_MISSING,), Tier.DAILY, _find_missing_storages),
 )

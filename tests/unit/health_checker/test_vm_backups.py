@@ -1,0 +1,123 @@
+"""The finding `vm-backup`, and the situations in which it stays silent."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from homelab.clients.proxmox.backups import find_job_storages
+from homelab.clients.proxmox.parsers import parse_backup_jobs
+from homelab.errors import HomelabError
+from homelab.health_checker.survey import Survey
+from homelab.health_checker.vm_backups import find_unprotected_vms
+from homelab.model import Action, Plan, TaskRow, Verdict, VolumeRow
+from homelab.planning.data_disk import SERIAL
+from unit.builders import DAY_S, STORAGE, k3s_cluster, k3s_node, node_config, node_facts, node_plan, vm
+
+NAME = "k3s-vm-pve1"
+NIGHTLY = {"id": "nightly", "all": 1, "storage": "nas", "schedule": "daily"}
+NAS = STORAGE._replace(name="nas", content=frozenset({"backup"}))
+OFF = NAS._replace(is_active=False)
+DISK = f"local-zfs:vm-107-disk-1,serial={SERIAL}"
+ON_THIS_NODE = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [NAME]}]}
+LOCAL_VOLUME = {
+    "metadata": {"name": "db"},
+    "spec": {"local": {"path": "/data"}, "nodeAffinity": {"required": {"nodeSelectorTerms": [ON_THIS_NODE]}}},
+}
+NFS_VOLUME = {"metadata": {"name": "media"}, "spec": {"nfs": {}}}
+
+
+def schedule_times(schedule, after, count):
+    period_s = {"daily": DAY_S, "weekly": 7 * DAY_S}[schedule]
+    return [(after // period_s + run + 1) * period_s for run in range(count)]
+
+
+def ended(status, *days, vmid=""):
+    return [TaskRow("", "vzdump", vmid, "root@pam", int(day * DAY_S) + 5, 1, status) for day in days]
+
+
+def survey_of(state_dir, **changes):
+    """Times are in days. By default, a job that runs at midnight last saved the VM on day 14."""
+    given = {"day": 16.3, "saved": [14], "jobs": [NIGHTLY], "storage": NAS, "created": 1, "disk": DISK} | changes
+    pve = Mock(schedule_times=schedule_times)
+    pve.backup_jobs.return_value = parse_backup_jobs(given["jobs"])
+    pve.storages.return_value = [given["storage"]]
+    pve.storage_content.return_value = [VolumeRow("nas:x", "backup", 1, 107, 0, day * DAY_S) for day in given["saved"]]
+    pve.tasks.return_value = given.get("tasks", [])
+    pve.uses_ssh.return_value = not given.get("is_hidden")
+    pve.granted.return_value = {}
+    context = Mock(pve=pve, state_dir=state_dir, is_dry_run=given.get("is_dry_run", False))
+    context.clock.now.return_value = given["day"] * DAY_S
+    k3s = Mock()
+    k3s.servers.ask.return_value = (given.get("volumes", []), [])
+    found = vm({"meta": f"ctime={given['created'] * DAY_S}", "scsi20": given["disk"]})
+    node = node_facts(Verdict.HEALTHY, found, config=node_config(is_often_off=given.get("is_often_off", False)))
+    members = given.get("members", [k3s_node(NAME, labels={"kubernetes.io/hostname": NAME})])
+    return Survey(context, k3s, Plan((node_plan(Action.KEEP, node),), k3s_cluster(*members)))
+
+
+@pytest.mark.parametrize(
+    ("earlier", "situation", "is_overdue"),
+    [
+        pytest.param({}, {}, True, id="two missed runs"),
+        pytest.param({}, {"saved": []}, True, id="never saved"),
+        pytest.param({}, {"saved": [14, 15]}, False, id="one missed run"),
+        pytest.param({}, {"day": 16.2}, False, id="second run may still be at work"),
+        pytest.param({}, {"jobs": [NIGHTLY | {"schedule": "weekly"}], "day": 27}, False, id="weekly job"),
+        pytest.param({}, {"jobs": []}, False, id="no job"),
+        pytest.param({}, {"jobs": [NIGHTLY | {"enabled": 0}]}, False, id="disabled job"),
+        pytest.param({}, {"created": 15}, False, id="new VM"),
+        pytest.param({"jobs": []}, {}, False, id="new job after an old backup"),
+        pytest.param({"jobs": [NIGHTLY | {"schedule": "weekly"}]}, {}, False, id="new schedule"),
+        pytest.param({"is_dry_run": True}, {}, False, id="status records nothing"),
+        pytest.param({}, {"is_often_off": True}, False, id="NODE_OFTEN_OFF"),
+        pytest.param({}, {"saved": [], "is_hidden": True}, False, id="token sees no backups"),
+        pytest.param({"jobs": []}, {"tasks": ended("job errors", 16, 15)}, True, id="unrecorded job failed twice"),
+        pytest.param({"jobs": []}, {"tasks": ended("full", 15.6, 15.5)}, False, id="manual backups failed"),
+        pytest.param({"jobs": []}, {"tasks": ended("full", 16, 15, vmid="9")}, False, id="another VM's job failed"),
+        pytest.param({}, {"storage": OFF, "tasks": ended("offline", 16, 15)}, True, id="NAS is gone"),
+        pytest.param({}, {"storage": OFF, "tasks": ended("OK", 16, 15)}, False, id="NAS is off by day"),
+        pytest.param({}, {"storage": OFF, "tasks": ended("job errors", 16, 15)}, False, id="any guest may have failed"),
+    ],
+)
+def test_backup_is_overdue_only_on_evidence_of_two_missed_runs(tmp_path, earlier, situation, is_overdue):
+    find_unprotected_vms(survey_of(tmp_path, **(situation | earlier | {"day": 10})))
+
+    findings = find_unprotected_vms(survey_of(tmp_path, **situation))
+
+    assert [finding.key for finding in findings] == [f"vm-backup:{NAME}/overdue"] * is_overdue
+
+
+@pytest.mark.parametrize(
+    ("situation", "is_reported"),
+    [
+        ({}, True),
+        ({"volumes": [NFS_VOLUME]}, False),
+        ({"jobs": []}, False),
+        ({"members": []}, False),
+        ({"disk": DISK}, False),
+    ],
+    ids=["local volume", "no local volume", "no job", "not in k3s", "included"],
+)
+def test_excluded_data_disk_is_reported_only_with_a_job_and_local_volumes(tmp_path, situation, is_reported):
+    survey = survey_of(tmp_path, **({"disk": f"{DISK},backup=0", "volumes": [LOCAL_VOLUME]} | situation))
+
+    cures = [finding.problem.cure for finding in find_unprotected_vms(survey)]
+
+    assert [cure.splitlines()[-1].strip() for cure in cures] == [f"qm set 107 --scsi20 {DISK}"] * is_reported
+
+
+def test_unreadable_jobs_are_unknown(tmp_path):
+    survey = survey_of(tmp_path)
+    survey.context.pve.backup_jobs.side_effect = HomelabError("forbidden", "")
+
+    assert find_job_storages(survey.context.pve, survey.vms) is None
+    with pytest.raises(HomelabError):
+        find_unprotected_vms(survey)
+
+
+def test_only_storages_of_jobs_that_cover_the_vms_are_named(tmp_path):
+    survey = survey_of(
+        tmp_path, jobs=[NIGHTLY, {"vmid": "9", "storage": "usb"}, {"all": 1}, {"all": 1, "dumpdir": "/x"}]
+    )
+
+    assert find_job_storages(survey.context.pve, survey.vms) == {("pve1", "nas"), ("pve1", "local")}
