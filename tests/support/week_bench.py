@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 from unittest.mock import patch
 
-from pvelab.lab import Lab, LabSpec
+from pvelab.lab import Lab, LabSpec, Request
 from pvelab.proxmox.state import Task
 from support.clock import SteppingClock
 from support.homes import with_imports
@@ -44,8 +44,7 @@ class Run(NamedTuple):
     minute: int
     messages: list[Message]
     has_failed_ping: bool
-    writes: list[str]
-    """The paths of its writes to the Proxmox API."""
+    writes: list[Request]
     has_renewed: bool
 
 
@@ -141,7 +140,7 @@ class Week:
             minute,
             messages=[message for message in sent if message.path == "/notify"],
             has_failed_ping=not any(message.path == "/ping/0" for message in sent),
-            writes=[request.path for request in self.lab.requests[request_count:] if request.is_write],
+            writes=[request for request in self.lab.requests[request_count:] if request.is_write],
             has_renewed=self._read_os_disks() != disks,
         )
 
@@ -157,7 +156,8 @@ class Week:
         text = "\n".join(message.text for run in runs for message in run.messages)
         warnings = Counter(re.findall(r"^warning: .*", text, re.MULTILINE))
         failing = [run for run in runs if run.minute in faulty and run.minute in FAILING_START]
-        starts = [run.minute for run in failing if any(path.endswith("/status/start") for path in run.writes)]
+        starts = [run.minute for run in failing if any(one.path.endswith("/status/start") for one in run.writes)]
+        created = [one.params["name"] for run in runs for one in run.writes if one.path.endswith("/qemu")]
         renewals = [run.minute for run in runs if run.has_renewed]
         due_count = len(VMS) if self.is_troubled and runs[0].minute < DAY < runs[-1].minute else 0
         too_soon = sum(later - earlier < 30 for earlier, later in (*pairwise(starts), *pairwise(renewals)))
@@ -172,7 +172,7 @@ class Week:
             Count("attempts of the failing repair", len(starts), len(failing) // 8, len(failing) // 6 + 1),
             Count("renewals", len(renewals), due_count, due_count),
             Count("attempts and renewals within 30 minutes of the last", too_soon, 0, 0),
-            Count("VMs created", sum(path.endswith("/qemu") for run in runs for path in run.writes), 0, 0),
+            Count("k3s VMs created", sum(name.startswith("k3s-vm-") for name in created), 0, 0),
             Count("all nodes Ready at the end", int(all_ready(self.lab)), 1, 1),
             Count("KiB of state", _sum_kib(files) - _sum_kib(logs), 0, 256 if self.is_troubled else 32),
             Count("log files", len(logs), 0, 42),
