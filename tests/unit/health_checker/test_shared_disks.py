@@ -1,0 +1,80 @@
+"""Which disks of other VMs keep a VM from being started, restarted or deleted."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from homelab.errors import NotThere, Unreachable
+from homelab.health_checker.hazards.inspection import Inspection
+from homelab.health_checker.hazards.shared_disks import find_shared_disks
+from homelab.model import VmConfig, VmFacts, VmRow
+from homelab.model.proxmox import Resources, StorageUsage
+from homelab.planning.disruptions import OFF, RUNNING
+from homelab.planning.hazards import Disruption, Effect
+
+LOCAL = "tank:vm-100-disk-1"
+ON_NAS = "nas:100/vm-100-disk-1.raw"
+UNREADABLE = Unreachable("no answer")
+GONE = NotThere("no such VM", "", status=500)
+STORAGES = tuple(StorageUsage("pve1", name, "", name == "nas", 0, 0) for name in ("tank", "nas"))
+
+
+def find(effect, own, other, host="pve1", other_status=RUNNING, **step):
+    """Return the evidence for a step on VM 100 on pve1, which has the disk `own`, while VM 900 has `other`."""
+    config = VmConfig({"scsi1": own})
+
+    def read_config(_node, vmid, **_options):
+        if vmid == 900 and isinstance(other, Exception):
+            raise other
+        return VmConfig({"scsi2": other}) if vmid == 900 else config
+
+    rows = (VmRow(100, "pve1", "own"), VmRow(900, host, "other"))
+    pve = SimpleNamespace(
+        resources=lambda: Resources(rows, storages=STORAGES), vm_config=read_config, vm_status=lambda *_: other_status
+    )
+    vm = VmFacts("pve1", 100, OFF if effect is Effect.START else RUNNING, config)
+    return list(find_shared_disks(Inspection(SimpleNamespace(pve=pve), None, Disruption(effect, vm, **step))))
+
+
+@pytest.mark.parametrize(
+    ("own", "other", "host", "blocks_start", "blocks_deletion"),
+    [
+        (LOCAL, LOCAL, "pve1", True, True),
+        (LOCAL, LOCAL, "pve2", False, False),
+        (ON_NAS, ON_NAS, "pve2", True, True),
+        ("/dev/sdb", "/dev/sdb", "pve1", True, False),
+        ("/dev/sdb", "/dev/sdb", "pve2", False, False),
+        ("tank:vm-900-disk-0", "tank:vm-900-disk-0", "pve1", True, False),
+        (f"{LOCAL},shared=1", LOCAL, "pve1", False, True),
+        (LOCAL, f"{LOCAL},ro=1", "pve1", False, True),
+        ("tank:iso/a.iso,media=cdrom", "tank:iso/a.iso,media=cdrom", "pve1", False, False),
+        (LOCAL, UNREADABLE, "pve1", False, True),
+        (LOCAL, UNREADABLE, "pve2", False, False),
+        (ON_NAS, UNREADABLE, "pve2", False, True),
+        (LOCAL, GONE, "pve1", False, False),
+    ],
+)
+def test_start_needs_evidence_and_a_deletion_only_a_possibility(own, other, host, blocks_start, blocks_deletion):
+    assert bool(find(Effect.START, own, other, host)) is blocks_start
+    assert bool(find(Effect.DELETE, own, other, host)) is blocks_deletion
+
+
+def test_stopped_vm_with_the_disk_blocks_only_a_deletion():
+    assert not find(Effect.START, LOCAL, LOCAL, other_status=OFF)
+    assert find(Effect.DELETE, LOCAL, LOCAL, other_status=OFF)
+    assert not find(Effect.DELETE, LOCAL, LOCAL, keeps_added_disks=True)
+
+
+def test_only_new_sharing_blocks_a_restart():
+    assert not find(Effect.RESTART, LOCAL, LOCAL, values={"scsi1": f"{LOCAL},ssd=1"})
+    assert find(Effect.RESTART, f"{LOCAL},ro=1", LOCAL, values={"scsi1": LOCAL})
+    assert find(Effect.RESTART, LOCAL, ON_NAS, values={"scsi3": ON_NAS})
+
+
+def test_deletion_is_refused_if_the_vms_cannot_be_listed(mocker):
+    pve = SimpleNamespace(resources=mocker.Mock(side_effect=UNREADABLE))
+    step = Disruption(Effect.DELETE, VmFacts("pve1", 100, OFF, VmConfig({"scsi0": LOCAL})))
+
+    (evidence,) = find_shared_disks(Inspection(SimpleNamespace(pve=pve), None, step))
+
+    assert "unknown" in evidence.why
