@@ -6,8 +6,9 @@ from functools import partial
 
 from homelab.context import Context
 from homelab.context.prompts import Question
-from homelab.errors import HomelabError, Interrupted, NodeFailed, run_hint
+from homelab.errors import HomelabError, Interrupted, NodeFailed, or_none, run_hint
 from homelab.health_checker.checkpoint import Checkpoint
+from homelab.health_checker.down_nodes import mark_down_nodes, read_server_vms
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.disruption import read_volumes_going_offline
 from homelab.model import Action, Facts, NodeFacts, NodePlan, Outcome, Status
@@ -117,9 +118,17 @@ class _Stop:
             name = vm.node.vm_name
             with context.report.phase(f"Draining {name}", f"Drained {name}"), context.report.at_work(vm.node.label):
                 vm.drain()
-        if not self.may_lose_quorum and describe_outage(self.nodes, self.facts._replace(k3s=self.k3s.observe())):
+        if not self.may_lose_quorum and self._causes_outage():
             cure = run_hint("To stop anyway, run:", command("stop", *(self.names or ["--all"]), "--yes"))
             raise NodeFailed("nothing was stopped", "another server has gone down, so etcd would lose quorum", cure)
+
+    def _causes_outage(self) -> bool:
+        """Return whether the cluster needs these VMs now. Proxmox knows of a crashed server before k3s does."""
+        cluster = self.k3s.observe()
+        known = [node.vm for node in self.facts.nodes if node.vm]
+        vms = or_none(lambda: read_server_vms(self.context, cluster, known)) or []
+        checked = or_none(lambda: mark_down_nodes(self.context, cluster, vms, counts_unreached=False)) or cluster
+        return describe_outage(self.nodes, self.facts._replace(k3s=checked)) != ""
 
     def _shut_down(self, vm: VmDowntime) -> None:
         report = self.context.report
