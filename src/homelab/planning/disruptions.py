@@ -2,7 +2,7 @@
 
 from homelab.model import Action, K3sNode, NodePlan, Verdict, VmConfig, VmFacts, VmStatus
 from homelab.model.settings import NodeConfig, Request
-from homelab.planning.data_disk import find_data_drive
+from homelab.planning.data_disk import find_data_drive, find_free_slot
 from homelab.planning.hazards import Disruption, Effect, Hazard
 from homelab.planning.option_rules import find_edits
 from homelab.state import vm_notes
@@ -20,12 +20,28 @@ def describe_action(node: NodePlan, request: Request) -> Disruption | None:
             return Disruption(Effect.DELETE, node.facts.found)
         case Action.REPLACE | Action.UNDO if node.facts.past.rebuild is None:
             return describe_os_swap(node, request)
-        case Action.START | Action.FINISH | Action.REPLACE | Action.UNDO:  # work that has begun was checked then
-            return None if node.facts.found.is_running else Disruption(Effect.START, node.facts.found)
+        case Action.START | Action.FINISH | Action.REPLACE | Action.UNDO:
+            return _describe_start(node)
         case Action.MOVE_DATA:
             return describe_data_move(node)
         case Action.PATCH | Action.KEEP | Action.NOTHING:  # only the installed updates show whether a reboot follows
             return None
+
+
+def _describe_start(node: NodePlan) -> Disruption | None:
+    """Return a start, or the rest of unfinished work. That was checked when it began, but may still open disks."""
+    vm = node.facts.found
+    rebuild = node.facts.past.rebuild
+    values: dict[str, str] = {}
+    if rebuild and node.action is Action.UNDO:
+        return Disruption(Effect.START, vm, {rebuild.drive: rebuild.volume}, action=f"roll back {vm.title}")
+    if node.action is not Action.START and not vm.is_running and (rebuild is None or rebuild.is_new):
+        values = find_edits(node.config.options, vm.config)
+    if rebuild and rebuild.reads_old_disk and node.action is Action.REPLACE:
+        return Disruption(
+            Effect.START, vm, {**values, find_free_slot(vm.config): rebuild.volume}, action=f"rebuild {vm.title}"
+        )
+    return None if vm.is_running else Disruption(Effect.START, vm, values)
 
 
 def describe_step(effect: Effect, node: NodePlan) -> Disruption:

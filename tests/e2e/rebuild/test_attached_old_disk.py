@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 
 from pvelab.lab import Lab
@@ -31,6 +32,9 @@ def test_vm_with_an_old_os_disk_is_not_restarted_and_k3s_never_moves_to_that_os(
     assert repair.exit_code != 0
     assert "running from the old OS disk in scsi1" in repair.text
     assert lab.shell(NAME, "cat /var/lib/homelab/data/system-id") == own_os
+    assert "old-os-disk-attached" in {
+        finding["kind"] for finding in json.loads(homelab("plan", "--json").out)["health"]
+    }
 
     lab.shell("pve3", re.findall(r"qm shutdown .*", repair.text)[0])
     cured = homelab("run", NAME)
