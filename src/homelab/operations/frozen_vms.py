@@ -8,6 +8,7 @@ from homelab.context import Context
 from homelab.errors import HomelabError, Problem, or_none
 from homelab.guest.qemu_agent import describe_thaw, is_frozen
 from homelab.model import NodePlan, Outcome, Status, Verdict, VmFacts
+from homelab.operations import runner
 from homelab.planning.hung_vm import find_objection_to_thaw, has_had_time
 from homelab.state import hangs
 from homelab.vm_manager import throttle
@@ -41,7 +42,8 @@ def thaw_if_due(context: Context, node: NodePlan) -> Thaw:
         context.report.add([Outcome(node.label, Status.SKIPPED, what, objection, describe_thaw(vm))])
         return Thaw.POSTPONED
     failures_before = context.result.count(Status.FAILED)
-    throttle.attempt(context, f"thaw:{node.config.vm_name}", partial(_thaw, context, node))
+    procedure = runner.Procedure(partial(_thaw, context, node))
+    throttle.attempt(context, f"thaw:{node.config.vm_name}", partial(runner.carry_out, context, procedure))
     return Thaw.DONE if context.result.count(Status.FAILED) == failures_before else Thaw.FAILED
 
 
@@ -55,7 +57,6 @@ def _is_being_copied(context: Context, vm: VmFacts) -> bool:
 def _thaw(context: Context, node: NodePlan) -> None:
     vm = node.facts.found
     name = node.config.vm_name
-    context.cluster_lock.acquire()
     try:
         context.pve.agent_thaw(vm.node, vm.vmid)
     except HomelabError as error:

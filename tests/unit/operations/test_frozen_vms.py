@@ -4,6 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.parsers import AgentRefusal
 from homelab.errors import TimedOut
 from homelab.model import Action, NodePlan, Verdict
@@ -52,3 +53,11 @@ def test_second_run_thaws_only_a_vm_that_nothing_needs_frozen(tmp_path, answers,
 
     assert thaw_if_due(context, node) is expected
     assert context.pve.agent_thaw.called is (expected in (Thaw.DONE, Thaw.FAILED))
+
+
+@pytest.mark.parametrize(("running_vmid", "expected"), [(100, True), (101, False)])
+def test_vm_is_being_replicated_while_its_own_job_has_a_process(running_vmid, expected):
+    jobs = [{"id": "100-0", "guest": 100}, {"id": f"{running_vmid}-1", "guest": running_vmid, "pid": 4711}]
+    pve = Proxmox({"pve1": Mock(call=Mock(return_value=jobs))}, SteppingClock())
+
+    assert pve.is_replicating("pve1", 100) is expected

@@ -7,10 +7,10 @@ import pytest
 
 from homelab.errors import Problem, Refused, TimedOut
 from homelab.guest.qemu_agent import is_agent_silent
-from homelab.model import K3sFacts, Verdict
+from homelab.model import GIB, K3sFacts, Verdict
 from homelab.model.downtime import Downtime
 from homelab.model.settings import HungVm, StoppedVm
-from homelab.planning.hung_vm import Hang, list_objections
+from homelab.planning.hung_vm import Hang, is_full, list_objections
 from homelab.state.hangs import HangHistory
 from unit.builders import DAY_S, OTHER_UUID, UUID, agent_node, config, k3s_cluster, node_facts, past, vm
 
@@ -101,3 +101,11 @@ def test_agent_is_silent_only_if_proxmox_says_so(error, is_silent):
     pve = SimpleNamespace(agent_interfaces=Mock(side_effect=error))
 
     assert is_agent_silent(pve, vm()) is is_silent
+
+
+@pytest.mark.parametrize(
+    ("free_gib", "total_gib", "expected"),
+    [(10, 1000, True), (11, 1000, False), (1, 50, True), (2, 50, False), (0, 0, False)],
+)
+def test_storage_is_full_with_one_percent_or_one_gib_left(free_gib, total_gib, expected):
+    assert is_full(SimpleNamespace(free_bytes=free_gib * GIB, total_bytes=total_gib * GIB)) is expected
