@@ -7,10 +7,11 @@ from contextlib import suppress
 import pytest
 
 from pvelab.lab import Lab, LabSpec, NotSettled
+from pvelab.spec import GIB, LOCAL, LOCAL_ZFS, NodeSpec, StorageSpec
 from support.scenarios.harness import Homelab
 from support.scenarios.interruptions import killed_at_command
 from support.scenarios.long_waits import with_sparse_polling
-from support.scenarios.saved_home import FIRST, SavedHome
+from support.scenarios.saved_home import FIRST, SavedHome, volume_of
 from support.scenarios.world import address, k3s, ready_members, voters
 
 SECOND = "k3s-vm-pve2"
@@ -79,7 +80,7 @@ def test_three_hosts_lose_one_and_return_to_three_servers(lab, three_servers):
     lab.shell(FIRST, f"k3s kubectl label node {THIRD} disk=fast")
     lose(lab, "pve3")
 
-    removal = succeeds(home.typing(f"{THIRD}\n\n", *hinted(home(), "delete-vm")))
+    removal = succeeds(home.typing(f"{THIRD}\nn\n\n", *hinted(home(), "delete-vm")))
 
     assert voters(lab) == [FIRST, SECOND]
     assert "photos" in removal.out
@@ -105,6 +106,9 @@ def test_run_does_not_suggest_powering_on_a_host_that_was_just_given_up(lab, thr
         assert "Check the power" not in run.text
         assert "Keep pve3 off the network" in run.text
         assert "NODE_ENABLED_3=0" in run.text
+
+    succeeds(three_servers(*hinted(three_servers("status"), "delete-vm")))
+    assert "NODE_3=pve2" in three_servers.env_file.read_text()
 
 
 def test_given_up_server_that_returns_does_not_displace_its_replacement(lab, three_servers):
@@ -293,3 +297,101 @@ def test_restore_onto_a_node_without_a_block_checks_the_options_and_keeps_the_vi
     assert ready_members(lab) == {FIRST, SECOND}
     assert virtual_ip in lab.shell(FIRST, "ip -j address show")
     succeeds(home("status"))
+
+
+@pytest.fixture
+def zfs_hosts(shared_clock, tmp_path, capsys, servers):
+    nas = StorageSpec("nas", "nfs", ("backup",), 2000 * GIB, path="/mnt/pve/nas")
+    nodes = tuple(NodeSpec(f"pve{n}", 8, 32768, (LOCAL, LOCAL_ZFS, nas), disk_storage="local-zfs") for n in (1, 2, 3))
+    lab = Lab(LabSpec(nodes=nodes), folder=tmp_path / "lab", clock=shared_clock)
+    lab.start("self-founded", servers=servers)
+    yield SavedHome(lab, Homelab(lab, shared_clock, tmp_path, capsys))
+    lab.stop()
+
+
+def bring_copies_back(home, run):
+    """Run the printed commands for Proxmox, and set the printed values."""
+    blocks = re.findall(r"is off, and run on (\w+):\n((?: +(?:mv|qm|pvecm).*\n)+)", str(run.out))
+    assert blocks, run.text
+    for host, commands in dict.fromkeys(blocks):
+        home.lab.shell(host, " && ".join(commands.splitlines()))
+    set_printed_values(home, run)
+
+
+REPLICATE = "pvesr create-local-job 100-0 pve2"
+BACK_UP = "vzdump 100 --storage nas"
+
+
+@pytest.mark.parametrize(("servers", "make_copy"), [(1, BACK_UP), (3, REPLICATE)])
+def test_server_comes_back_from_its_copy_with_its_volume(zfs_hosts, servers, make_copy):
+    succeeds(zfs_hosts())
+    home = zfs_hosts.save()
+    lab = home.lab
+    home.add_volume(FIRST, "photos")
+    lab.shell("pve1", make_copy)
+    wait_five_minutes(lab)
+    lose(lab, "pve1")
+    status = home("status")
+    assert re.search(rf"of {FIRST} from \d+m ago", status.out), status.text
+
+    removal = home("delete-vm", FIRST, "--host-is-gone", "--yes")
+    assert "rm -r" not in removal.text
+    if servers == 1:
+        assert home.restore("--place", "pve1=pve2", "--dry-run").out.count("qm start 100") == 1
+    bring_copies_back(home, removal)
+    wait_five_minutes(lab)
+    if servers == 3:
+        assert lab.snapshot()["vms"][100]["status"] == "stopped"
+        succeeds(home("--replace", FIRST))
+    elif make_copy == BACK_UP:
+        succeeds(home(*hinted(removal, "data-disk")))
+
+    succeeds(home("status"))
+    assert len(voters(lab)) == servers
+    assert lab.shell(FIRST, f"cat {volume_of('photos')}/file") == "precious\n"
+
+
+def test_place_refuses_mistakes_and_host_devices_and_then_replaces_the_vm_without_manual_edits(lab, homelab):
+    lab.reset("self-founded", servers=3)
+    home = SavedHome(lab, homelab, K3S_EXISTING_NODE_IP=f"{address(lab, THIRD)},{address(lab, FIRST)}")
+    lost_address = address(lab, THIRD)
+    home.create("Volume", "pvc-1", apiVersion="longhorn.io/v1beta2")
+    lose(lab, "pve3")
+    settings = home.env_file.read_text()
+    place = (*GIVE_UP, "--place", "pve3=pve2")
+
+    assert "add --host-is-gone" in home("delete-vm", THIRD, "--place", "pve3=pve2").err
+    assert "was on pve3" in home(*GIVE_UP, "--place", "pve1=pve2").err
+    assert "Remove --place tank=zfs" in home(*place, "--place", "tank=zfs").err
+    assert "another device on pve2" in home(*place, VM_OPTIONS_3="--scsi1 /dev/sdb").err
+    assert "environment variables" in home(*place, NODE_3="pve3").err
+    assert "NODE_3=pve2" in succeeds(home(*place, "--dry-run")).out
+    assert (home.env_file.read_text(), voters(lab)) == (settings, [FIRST, SECOND, THIRD])
+
+    assert f"delete nodes.longhorn.io {THIRD}" in succeeds(home(*place)).out
+    assert lost_address not in home.env_file.read_text()
+    assert home(*place).exit_code == 3
+    succeeds(home())
+    assert (hosts_of(lab, THIRD), voters(lab)) == (["pve2", "pve3"], [FIRST, SECOND, THIRD])
+
+
+def test_vm_that_proxmox_no_longer_lists_leaves_k3s_and_its_block_moves_on_enter(lab, three_servers):
+    lose(lab, "pve3")
+    assert "K3S_EXISTING_NODE_IP" in three_servers(*GIVE_UP, K3S_EXISTING_NODE_IP="").err
+    lab.shell("pve1", "mv /etc/pve/nodes/pve3/qemu-server/102.conf /root/")
+
+    succeeds(three_servers.typing(f"{THIRD}\n\n", "delete-vm", THIRD, "--host-is-gone"))
+
+    assert voters(lab) == [FIRST, SECOND]
+    assert "NODE_3=pve2" in three_servers.env_file.read_text()
+
+
+def test_foreign_vm_is_given_up_only_with_force_and_has_no_block_to_place(lab, three_servers):
+    lab.shell("pve3", "qm create 150 --name other")
+    lose(lab, "pve3")
+    give_up = ("delete-vm", "pve3", "150", "--host-is-gone", "--yes")
+
+    assert "add --force" in three_servers(*give_up).err
+    assert "no block" in three_servers(*give_up, "--force", "--place", "pve3=pve2").err
+    assert "rm -r" not in succeeds(three_servers(*give_up, "--force")).out  # the server's configuration is there too
+    assert voters(lab) == [FIRST, SECOND, THIRD]

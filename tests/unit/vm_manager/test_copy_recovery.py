@@ -1,0 +1,96 @@
+"""Which copies of a dead host's VM are found, and what the user is told to do with them."""
+
+from contextlib import nullcontext
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from homelab.clients.proxmox.backups import LastBackup
+from homelab.context.vm_inventory import VmInventory
+from homelab.health_checker import dead_hosts, surviving_copies
+from homelab.model import VmRow
+from homelab.model.proxmox import StorageUsage
+from homelab.model.settings import VmOption
+from homelab.planning.data_disk import OPTIONS
+from homelab.vm_manager.copy_recovery import CopyRecovery, Removal
+from homelab.vm_manager.replacement_blocks import describe_edits
+from support.fake_shell import FakeShell, done
+from unit import builders
+
+OS, DATA = REPLICAS = ("tank:vm-107-disk-0", "tank:vm-107-disk-1")
+SNAPSHOTS = "rpool/vm-107-disk-0@__replicate_107-0_9700__\nrpool/vm-107-disk-1@__replicate_107-0_9400__\n"
+BACKUP = LastBackup("nas:backup/b", 2800)
+DEFAULTS = {
+    "values": {},
+    "volumes": REPLICAS,
+    "jobs": ("107-0",),
+    "snapshots": SNAPSHOTS,
+    "backup": LastBackup(),
+    "is_shared": False,
+    "has_peers": False,
+    "is_quorate": True,
+    "removal": Removal.NOT_BEGUN,
+}
+CASES = {
+    "age of the oldest disk": ({}, "from 10m ago", "vmgenid"),
+    "no snapshots": ({"snapshots": ""}, "unknown age", "ago"),
+    "job was deleted": ({"jobs": ()}, "qm start 107", "replication job"),
+    "volumes of an earlier VM": ({"jobs": (), "snapshots": "", "backup": BACKUP}, "qmrestore", "replica"),
+    "no data disk": ({"volumes": [OS]}, "job 107-0", "qm start"),
+    "unreadable jobs": ({"volumes": [], "jobs": None}, "may have a ZFS replica", "qm start"),
+    "hidden backups": ({"backup": LastBackup(uncertainty="nas is off")}, "nas is off", "qmrestore"),
+    "backup=0": ({"backup": BACKUP, "values": {"scsi20": f"{DATA},{OPTIONS},backup=0"}}, "backup=0", "qmrestore"),
+    "host devices": ({"values": {"hostpci0": "01:00", "scsi1": "/dev/sdb"}}, "--delete hostpci0,scsi1", "vmgenid"),
+    "missing bridge": ({"values": {"net0": "virtio=BC:24:11:00:00:01,bridge=old"}}, "bridge=vmbr0", "--delete"),
+    "one of several servers": ({"has_peers": True}, "--host-is-gone", "qm start"),
+    "no quorum": ({"has_peers": True, "is_quorate": False}, "--from-server", "qm start"),
+    "member on shared storage": ({"has_peers": True, "is_shared": True}, "qm start", "vmgenid"),
+    "removed member": ({"has_peers": True, "is_shared": True, "removal": Removal.DONE}, "--vmgenid 1", "qm start"),
+}
+
+
+@pytest.mark.parametrize(("changes", "expected", "unexpected"), CASES.values(), ids=list(CASES))
+def test_hints_fit_the_copies_and_the_role(monkeypatch, changes, expected, unexpected):
+    case = SimpleNamespace(**DEFAULTS | changes)
+    monkeypatch.setattr(surviving_copies, "find_last_backup", lambda *_: case.backup)
+    monkeypatch.setattr(dead_hosts, "has_lost_etcd_quorum", lambda *_: not case.is_quorate)
+    context: Any = SimpleNamespace(
+        pve=SimpleNamespace(
+            links=["pve2"],
+            replication_jobs=lambda *_: case.jobs,
+            storage_content=lambda *_, **__: [SimpleNamespace(volume=volume) for volume in case.volumes],
+            root=lambda _: FakeShell(lambda *_: done(case.snapshots)),
+            bridges=lambda _: [SimpleNamespace(name="vmbr0")],
+        ),
+        cluster=SimpleNamespace(members=[SimpleNamespace(name="pve2", is_online=True)], is_quorate=case.is_quorate),
+        config=SimpleNamespace(nodes=()),
+        clock=SimpleNamespace(now=lambda: 10_000),
+        report=SimpleNamespace(at_work=lambda **_: nullcontext()),
+    )
+    vm = builders.vm({"scsi0": OS, "scsi20": f"{DATA},{OPTIONS}", **case.values})
+    storage = StorageUsage("pve2", "tank", "zfspool", case.is_shared, 0, 1)
+    inventory = VmInventory((VmRow(107, "pve1", vm.config.name),), storages=(storage,))
+
+    text = " ".join(CopyRecovery(context, vm, inventory, case.has_peers, "pve2").list_hints(case.removal))
+
+    assert expected in text
+    assert unexpected not in text
+
+
+@pytest.mark.parametrize(
+    ("options", "general", "lines"),
+    [
+        ({"hostpci0": "mapping=gpu"}, "", ["NODE_1=pve2"]),
+        ({"scsi1": "/dev/sdb"}, "", ["NODE_1=pve2", "VM_OPTIONS_1="]),
+        ({"hostpci0": "01:00", "machine": "q35"}, "", ["NODE_1=pve2", 'VM_OPTIONS_1="--machine q35"']),
+        ({"scsi1": "/dev/sdb"}, "--scsi1 /dev/sdc", []),
+    ],
+)
+def test_printed_values_never_give_the_replacement_a_device_of_its_new_host(options, general, lines):
+    context: Any = SimpleNamespace(config=SimpleNamespace(texts={"VM_OPTIONS": general}))
+    block = builders.node_config(options=tuple(VmOption(*option, "VM_OPTIONS_1") for option in options.items()))
+
+    hint = describe_edits(context, block, {"NODE_1": "pve2"}, "To move it")
+
+    assert [line.strip() for line in hint.splitlines()[1:]] == lines
