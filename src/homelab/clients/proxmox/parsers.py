@@ -378,7 +378,8 @@ def parse_agent_result(data: Any) -> Any:
     result = expect_object(data, "guest agent").get("result")
     if isinstance(result, dict) and "error" in result:
         error = expect_object(result["error"], "guest agent")
-        raise AgentRefusal("the guest agent refused the request", get_text(error, "desc"))
+        cure = "If a backup or snapshot has frozen the VM's file systems, try again when it has finished."
+        raise AgentRefusal("the guest agent refused the request", get_text(error, "desc"), cure)
     return result
 
 
