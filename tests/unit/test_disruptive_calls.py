@@ -50,6 +50,7 @@ EXCEPTIONS = {
         "k3s_manager/backup/restore.py",
         "k3s_manager/backup/rollback.py",
         "operations/delete_lost_vm.py",
+        "operations/restore/from_server.py",
         "operations/restore/steps.py",
     },
     "it has the deprecated methods of the public API": {"k3s_manager/compat.py"},

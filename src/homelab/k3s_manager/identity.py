@@ -3,7 +3,9 @@
 from homelab.context import Context
 from homelab.errors import or_none
 from homelab.guest.address import find_known_address
+from homelab.guest.qemu_agent import is_agent_responding
 from homelab.k3s_manager.manager import K3sManager
+from homelab.k3s_manager.membership.rejoin import find_damage
 from homelab.model import TAG_AGENT, TAG_SERVER, VmFacts
 from homelab.model.settings import NodeConfig, Role
 from homelab.planning.data_disk import is_restored
@@ -14,8 +16,7 @@ def can_keep_identity(context: Context, k3s: K3sManager, node: NodeConfig, vm: V
     """Return whether the cluster would accept the VM as the same node on a new OS with its k3s data.
 
     It joins as a new node if `.env` gives it another role. So does a server whose address changes, because etcd
-    would reject it, and a server whose data is from a backup, because that would undo what the others have written
-    since.
+    would reject it, and one of several servers whose etcd data is stale, damaged or not that of the majority.
     """
     cluster = k3s.last_facts
     tag = cluster.role_tag(vm) or (TAG_AGENT if cluster.has_member(vm) else "")
@@ -25,7 +26,15 @@ def can_keep_identity(context: Context, k3s: K3sManager, node: NodeConfig, vm: V
     if role is not Role.SERVER:
         return True
     has_old_data = is_restored(vm.config) and k3s.observe().is_shared_by(vm)
-    return not (has_old_data or _has_new_address(context, k3s, node, vm))
+    has_bad_data = has_old_data or node.vm_name in k3s.outvoted_servers or _is_damaged(context, k3s, node, vm)
+    return not (has_bad_data or _has_new_address(context, k3s, node, vm))
+
+
+def _is_damaged(context: Context, k3s: K3sManager, node: NodeConfig, vm: VmFacts) -> bool:
+    """Return whether the cluster works without this server, whose etcd rejects its data. Return False if unknown."""
+    if not (vm.is_running and k3s.last_facts.has_lost(vm) and is_agent_responding(context.pve, vm)):
+        return False
+    return bool(or_none(lambda: find_damage(k3s.guests.connect(node, vm), context.clock)))
 
 
 def _has_new_address(context: Context, k3s: K3sManager, node: NodeConfig, vm: VmFacts) -> bool:

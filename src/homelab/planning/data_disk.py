@@ -4,7 +4,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from homelab.errors import Problem, join_hints, run_hint
-from homelab.model import GIB, TAG_UNFINISHED, DataDisk, Drive, VmConfig, VmFacts, VmRecord
+from homelab.model import GIB, TAG_AGENT, TAG_UNFINISHED, DataDisk, Drive, VmConfig, VmFacts, VmRecord
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
 
@@ -95,8 +95,8 @@ def with_use_recorded(record: VmRecord, now: float) -> VmRecord:
     if (drive := find_data_drive(record.config)) is None:
         return record
     disk = DataDisk(drive.volume, record.data_disk.since if record.data_disk else now, record.config.generation)
-    if record.data_disk and record.rebuild and record.rebuild.boot_id and not record.is_rebuild_stale:
-        # Stale data stays marked until the VM has joined as a new member, in case the rebuild is rolled back.
+    if record.data_disk and is_restored(record.config) and TAG_AGENT not in record.config.tags:
+        # It may be a server with stale etcd data, so only `DataDisks.accept_restored` clears its mark.
         disk = disk._replace(generation=record.data_disk.generation)
     return record._replace(data_disk=disk, is_data_disk_new=False, is_disk_by_uuid=True)
 

@@ -3,11 +3,10 @@
 from collections.abc import Iterable
 
 from homelab.model import TAG_SERVER, KnownServer, NodeFacts, Verdict
-from homelab.planning.data_disk import is_restored
 
 
 def list_lost_servers(servers: Iterable[KnownServer], nodes: Iterable[NodeFacts]) -> list[NodeFacts]:
-    """Return the servers whose VM is gone, or was restored from a Proxmox backup and is still stopped."""
+    """Return the servers whose VM is gone, or was replaced by one that has never joined."""
     uuids = {server.name: server.uuid for server in servers}
     return [node for node in nodes if node.config.vm_name in uuids and _is_lost(node, uuids[node.config.vm_name])]
 
@@ -18,4 +17,4 @@ def _is_lost(node: NodeFacts, uuid: str) -> bool:
     config = node.vm.config
     # A new VM is tagged only after it has joined. If this machine does not know it, another machine joined it.
     has_joined = config.uuid == uuid or TAG_SERVER in config.tags
-    return not has_joined or (is_restored(config) and not node.vm.is_running)
+    return not has_joined

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from homelab.state.journal import RESTORED, RESTORING, Journal
+from homelab.state.journal import RESTORED, RESTORING, Journal, JournalEntry
 
 LOADED = "rollback-loaded"
 
@@ -18,6 +18,28 @@ class RollbackNode(NamedTuple):
     addresses: tuple[str, ...]
 
 
+class ServerCopy(NamedTuple):
+    """What `--from-server` has found out about one server's etcd database."""
+
+    name: str
+    release: str
+    is_restored: bool = False
+    revision: int | None = None
+    has_database: bool = True
+    is_foreign: bool = False
+    """It belongs to a new cluster that the server has created, or has never had the other servers."""
+    is_outvoted: bool = False
+    """Its hash differed from that of a majority."""
+
+
+class ServerChoice(NamedTuple):
+    """The progress of `--from-server`. It is recorded because a stopped server cannot be asked again."""
+
+    name: str
+    """The server that the user has named, if any."""
+    copies: tuple[ServerCopy, ...] = ()
+
+
 class UnfinishedRollback(NamedTuple):
     """A rollback that was started on this machine and has not ended."""
 
@@ -29,6 +51,8 @@ class UnfinishedRollback(NamedTuple):
     """The server that has the backup's database. Empty until all nodes are stopped and the database is loaded."""
     started_at: float
     """When the first attempt began. The servers' previous databases are named after this time."""
+    from_server: ServerChoice | None = None
+    """None if the rollback uses a backup."""
 
 
 def record_rollback_start(
@@ -38,6 +62,7 @@ def record_rollback_start(
     nodes: Sequence[RollbackNode],
     started_at: float,
     options: Sequence[str] = (),
+    from_server: ServerChoice | None = None,
 ) -> None:
     documents = [
         {"name": node.name, "is_server": node.is_server, "uuid": node.system_uuid, "addresses": list(node.addresses)}
@@ -50,7 +75,29 @@ def record_rollback_start(
         nodes=documents,
         started_at=started_at,
         options=list(options),
+        **(
+            {"from_server": from_server.name, "copies": list(map(_format_copy, from_server.copies))}
+            if from_server
+            else {}
+        ),
     )
+
+
+def _format_copy(copy: ServerCopy) -> JournalEntry:
+    return {
+        "name": copy.name,
+        "release": copy.release,
+        "restored": copy.is_restored,
+        "revision": copy.revision,
+        "database": copy.has_database,
+        "foreign": copy.is_foreign,
+        "outvoted": copy.is_outvoted,
+    }
+
+
+def _parse_copy(stored: JournalEntry) -> ServerCopy:
+    keys = ("name", "release", "restored", "revision", "database", "foreign", "outvoted")
+    return ServerCopy(*(stored[key] for key in keys))
 
 
 def record_database_loaded(journal: Journal, server: str) -> None:
@@ -66,4 +113,7 @@ def find_unfinished_rollback(journal: Journal) -> UnfinishedRollback | None:
     )
     last = journal.latest((RESTORING, LOADED)) or start
     started_at = start.get("started_at", start["at"])
-    return UnfinishedRollback(Path(start["file"]), start["rollback"], tuple(nodes), last.get("name", ""), started_at)
+    choice = ServerChoice(start["from_server"], tuple(map(_parse_copy, start["copies"]))) if "copies" in start else None
+    return UnfinishedRollback(
+        Path(start["file"]), start["rollback"], tuple(nodes), last.get("name", ""), started_at, choice
+    )

@@ -15,6 +15,7 @@ from homelab.clients.ssh.files import PRIVATE_MODE, FileTarget, SudoRunner, put_
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, NodeFailed
 from homelab.k3s_manager.backup import restore
+from homelab.k3s_manager.backup.rollback_nodes import password_of
 from homelab.k3s_manager.backup.rollback_point import RollbackPoint
 from homelab.k3s_manager.backup.saved_downtime import end_saved_downtime
 from homelab.k3s_manager.cluster import tokens
@@ -22,6 +23,7 @@ from homelab.k3s_manager.cluster.server import parse_version
 from homelab.k3s_manager.membership.bootstrap import K3S_PORT
 from homelab.k3s_manager.service import install, server_data
 from homelab.k3s_manager.service.download import COPY_TIMEOUT_S, ReleaseDownloader
+from homelab.k3s_manager.service.first_server import point_to_other_server
 from homelab.k3s_manager.service.readiness import NotReady, WaitTarget, wait_until_ready
 from homelab.k3s_manager.service.session import NodeSession
 from homelab.k3s_manager.service.transaction import abandon_change, why_other_release
@@ -55,11 +57,11 @@ class ClusterRollback:
     ) -> None:
         self._context = context
         self._report = context.report
-        self._point = point
+        self.point = point
         self._first = first
         self._other_servers = [machine for machine in machines if machine.is_server and machine is not first]
         self._agents = [machine for machine in machines if not machine.is_server]
-        self._machines = (first, *self._other_servers, *self._agents)
+        self.machines = (first, *self._other_servers, *self._agents)
         self._targets = name_or_count([machine.name for machine in machines], "node")
         self._releases = releases
         self._stamp = format_time(started_at)
@@ -68,7 +70,7 @@ class ClusterRollback:
 
     def is_prepared(self) -> bool:
         """Check whether the machines are still as an interrupted rollback left them after `load_backup`."""
-        return all(machine.k3s.version() == self._point.release_of(machine.name) for machine in self._machines) and all(
+        return all(machine.k3s.version() == self.point.release_of(machine.name) for machine in self.machines) and all(
             server.k3s.file(join_drop_in(server)) for server in self._other_servers
         )
 
@@ -78,20 +80,20 @@ class ClusterRollback:
             self._report.numbered(1, PHASE_COUNT),
             self._report.phase(f"Stopping k3s on {self._targets}", f"Stopped k3s on {self._targets}"),
         ):
-            for machine in self._machines:
+            for machine in self.machines:
                 self._context.journal.interruption.check()
                 with self._report.at_work(machine.name):
                     self._report.progress("stopping k3s and its pods")
                     restore.stop_k3s(machine.shell, machine.name)
         self._abandon_changes()
-        release = f"k3s {self._point.release}"
+        release = f"k3s {self.point.release}"
         with self._report.numbered(2, PHASE_COUNT), self._report.phase(f"Installing {release}", f"Installed {release}"):
-            for machine in self._machines:
+            for machine in self.machines:
                 self._context.journal.interruption.check()
                 with self._report.at_work(machine.name):
                     if machine.is_server:
                         self._set_database_aside(machine)
-                    self._releases.copy_to(machine.shell, machine.name, self._point.release_of(machine.name))
+                    self._releases.copy_to(machine.shell, machine.name, self.point.release_of(machine.name))
         with (
             self._report.numbered(3, PHASE_COUNT),
             self._report.phase("Restoring the database", "Restored the database"),
@@ -110,7 +112,7 @@ class ClusterRollback:
             self._report.phase(f"Starting k3s on {self._targets}", f"Started k3s on {self._targets}"),
         ):
             self._start(self._first)
-            names = {machine.name for machine in self._machines}
+            names = {machine.name for machine in self.machines}
             for node in self._first.k3s.nodes():
                 if node.name not in names and (node.is_server or node.is_etcd):
                     self._first.k3s.delete_node(node.name)
@@ -119,21 +121,28 @@ class ClusterRollback:
             self._start_agents()
         for server in self._other_servers:
             restore.run_as_root(server.shell, server.name, ["rm", "-f", join_drop_in(server)])
-        end_saved_downtime(self._first.k3s, self._point.members, names)
+        vm_names = {vm.vm_name for vm in self._context.config.nodes}
+        for server in (self._first, *self._other_servers):
+            if server.name in vm_names and self._other_servers:
+                point_to_other_server(server.shell, server.name, self._first.k3s.nodes())
+        end_saved_downtime(self._first.k3s, self.point.members, names)
 
     def _abandon_changes(self) -> None:
         """Undo what interrupted runs were changing, since an untested option could keep k3s from starting."""
-        for machine in self._machines:
+        for machine in self.machines:
             abandon_change(self._context.journal, machine)
         close_changes(self._context.journal)
 
     def _set_database_aside(self, server: NodeSession) -> None:
         """Move the server's database away, after making sure that it would not create a new cluster without one."""
         restore.wait_for_earlier_reset(server.shell, server.name)
+        token = self.point.token.reveal()
+        if password_of(str(server.settings.get("token", token))) != password_of(token):
+            install.update_config(server.shell, {"token": token})
         if server is self._first:
             restore.run_as_root(server.shell, server.name, ["rm", "-f", join_drop_in(server)])
         else:
-            self._point_to_first_server(server, self._point.token)
+            self._point_to_first_server(server, self.point.token)
             server_data.move_keys_aside(server.shell, server.name, server.data_dir)
         stamp = self._stamp
         if self._find_old_database(server):  # the current database is left over from an interrupted attempt
@@ -155,7 +164,7 @@ class ClusterRollback:
 
     def _load_database(self) -> None:
         first = self._first
-        point = self._point
+        point = self.point
         root = SudoRunner(first.shell)
         snapshot = f"{first.data_dir}/server/homelab-restore.snapshot"
         path = snapshot if point.has_etcd else f"{first.data_dir}/server/db/state.db"
@@ -200,7 +209,7 @@ class ClusterRollback:
     def _create_token(self, name: str) -> Secret:
         server = self._first.k3s
         permanent = tokens.read_tokens(server, server.authority_pem(), self._report.hide, self._first.data_dir)
-        if parse_version(self._point.release) < tokens.BOOTSTRAP_TOKENS_SINCE:
+        if parse_version(self.point.release) < tokens.BOOTSTRAP_TOKENS_SINCE:
             return permanent.agent
         return tokens.create_token(server, name, permanent, self._report.hide)
 
@@ -209,7 +218,7 @@ class ClusterRollback:
         name = machine.name
         self._context.journal.interruption.check()
         with self._report.at_work(name):
-            self._report.progress(f"starting k3s {self._point.release_of(name)}")
+            self._report.progress(f"starting k3s {self.point.release_of(name)}")
             since = install.read_vm_time(machine.shell)
             started_at = machine.k3s.time_s()
             if install.read_unit_states(machine.shell, name)[machine.unit] not in install.RUNNING_STATES:
@@ -235,4 +244,4 @@ class ClusterRollback:
             return "its kubelet has not reported yet"
         if node.is_etcd and all(member.node != node.name or member.is_learner for member in server.etcd_members()):
             return "the node is not a voting etcd member"
-        return why_other_release(self._point.release_of(node.name), node)
+        return why_other_release(self.point.release_of(node.name), node)

@@ -10,7 +10,7 @@ from homelab.clients.kubernetes import KubernetesApi, UntrustedServer, build_api
 from homelab.errors import FORBIDDEN, HomelabError, Refused, Unreachable, join_hints, run_hint
 from homelab.k3s_manager.cluster.parsers import KubeObject, parse_items, parse_nodes, parse_uid
 from homelab.k3s_manager.cluster.server import ServerState
-from homelab.k3s_manager.cluster.server_pool import ServerPool
+from homelab.k3s_manager.cluster.server_pool import DataLost, ServerPool
 from homelab.model.settings import K3sConfig
 from homelab.runtime.invocation import command
 
@@ -82,7 +82,7 @@ class ApiReader:
                 continue
             state = ServerState("", ca_pem, nodes, uid)
             if wrong_cluster := self.servers.wrong_cluster_error(address, state):
-                self.servers.is_api_foreign = True
+                self.servers.is_api_foreign = not isinstance(wrong_cluster, DataLost)
                 raise wrong_cluster
             self.servers.warn_skipped(failures, address)
             self._get = partial(api.get, url)

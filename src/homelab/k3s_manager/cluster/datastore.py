@@ -66,7 +66,7 @@ def fetch_etcd(shell: Shell, settings: k3s_config.K3sSettings, write: OutputSink
             raise NodeFailed(what, f"{server.where}: {last_line(failure)}", MANUAL_SNAPSHOT_CURE)
         if not (saved := [file_name for file_name in list_snapshots() if file_name not in existing]):
             raise NodeFailed(what, f"{server.where} has no new snapshot in {snapshot_dir}", MANUAL_SNAPSHOT_CURE)
-        _download(shell, f"{snapshot_dir}/{saved[0]}", write)
+        download(shell, f"{snapshot_dir}/{saved[0]}", write)
     finally:
         with suppress(HomelabError):  # the next backup deletes what is left
             if leftovers := list_snapshots():
@@ -97,7 +97,7 @@ def fetch_sqlite(shell: Shell, settings: k3s_config.K3sSettings, write: OutputSi
                     f"{shell.login} 'python3 -V; sudo df -h {server_dir}'",
                 ),
             )
-        _download(shell, copy, write)
+        download(shell, copy, write)
     finally:
         with suppress(HomelabError):
             server.attempt(remove_copy)
@@ -106,7 +106,7 @@ def fetch_sqlite(shell: Shell, settings: k3s_config.K3sSettings, write: OutputSi
 # --- copying ----------------------------------------------------------------------------------------------------------
 
 
-def _download(shell: Shell, path: str, write: OutputSink) -> None:
+def download(shell: Shell, path: str, write: OutputSink) -> None:
     """Stream a file to `write` and verify its checksum. Raise NodeFailed if the download is incomplete."""
     what = f"cannot download {path} from {shell.where}"
     digest = hashlib.sha256()

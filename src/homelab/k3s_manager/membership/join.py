@@ -18,18 +18,20 @@ from homelab.errors import (
     Problem,
     UnusableDisk,
     join_hints,
+    or_none,
     run_hint,
 )
 from homelab.guest.cloud_init import wait_for_cloud_init
 from homelab.guest.login import MountedShell, VmUnresponsive, as_booted, has_new_os
 from homelab.k3s_manager.cluster import k3s_config, roles
+from homelab.k3s_manager.cluster.etcd_member import LocalMember
 from homelab.k3s_manager.cluster.node_sync import NodeSync, is_ready_member
 from homelab.k3s_manager.cluster.roles import RoleAssignment
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.cluster.server_pool import NOT_READY_DELAY_S, SERVER_FAILURES, ServerPool
 from homelab.k3s_manager.data_disk.access import DataDisks
 from homelab.k3s_manager.data_disk.mount import start_k3s
-from homelab.k3s_manager.membership import join_checks
+from homelab.k3s_manager.membership import join_checks, rejoin
 from homelab.k3s_manager.membership.join_config import JoinConfigBuilder
 from homelab.k3s_manager.membership.leave import MembershipChanges, remove_leftovers
 from homelab.k3s_manager.membership.name_conflicts import check_name
@@ -44,6 +46,8 @@ from homelab.model.settings import Role
 from homelab.planning.data_disk import is_in_use
 from homelab.planning.hung_vm import describe_symptom
 from homelab.runtime.clock import Timer, show_timer
+from homelab.runtime.invocation import command
+from homelab.state.vm_notes import format_time
 
 REJOIN_TIMEOUT_S = 300
 """How long to wait for an existing Node to become Ready again."""
@@ -106,10 +110,17 @@ class Joiner:
         try:
             if plan.facts.has_blocked_disks:  # each further command would only time out too
                 raise NodeFailed(f"{name} is {describe_symptom(plan.facts)}", "", plan.facts.cure)
-            started = self._ensure_k3s_started(plan, vm) if is_in_use(vm.config) else ()
+            may_start = is_in_use(vm.config) and not plan.facts.has_stale_etcd_data
+            started = self._ensure_k3s_started(plan, vm) if may_start else ()
         finally:
             self._checked_vms.add(plan.label)
-        nodes = self._wait_for_nodes(facts)
+        try:
+            nodes = self._wait_for_nodes(facts)
+        except SERVER_FAILURES as error:
+            shell = self.data_disks.find_session(vm)
+            if shell and (damage := or_none(lambda: rejoin.find_damage(shell, self._context.clock))):
+                raise rejoin.no_majority_error(damage) from error
+            raise
         node = next((node for node in nodes if node.name == name), None)
         if node and node.system_uuid == vm.config.uuid:
             if outcomes := self._wait_for_member(plan, vm, node, facts):
@@ -219,8 +230,8 @@ class Joiner:
         """Start the k3s service if it is stopped, and wait for the Node.
 
         Return False if the VM has to join again, because k3s is not installed or because it is a server that is no
-        longer an etcd member, as after a restore. `timeout_s` applies if the service is already running. After a start,
-        REJOIN_TIMEOUT_S applies.
+        longer an etcd member or has lost its etcd data. `timeout_s` applies if the service is already running. After a
+        start, REJOIN_TIMEOUT_S applies.
         """
         if plan.label in self._awaited_vms:
             shell = self.data_disks.ensure_mounted(plan.config, as_booted(self._context, vm))
@@ -253,6 +264,15 @@ class Joiner:
             )
         if node.is_etcd and self._has_left_etcd(node.name, local.etcd_name):
             return False
+        if node.is_etcd and self._lacks_cluster_data(node, shell, local):
+            if is_unattended:
+                raise rejoin.unattended_error(node.name)
+            self._begin_change(vm)
+            rejoin.stop_server(shell, node.name)
+            return False
+        if plan.facts.has_stale_etcd_data:
+            cure = run_hint("To see how it can rejoin the cluster, run:", command("plan", node.name))
+            raise NodeFailed(f"k3s on {node.name} is not started", "its etcd data may differ from the cluster's", cure)
         if local.state == "activating":  # a restart loop logs its error again, unless the cause is gone
             since = install.read_vm_time(shell)
         elif local.is_running:
@@ -270,6 +290,28 @@ class Joiner:
                 self._servers.ask(lambda server: server.delete_node_password(node.name))
             self._renew_token(plan, vm, shell, local)
         return True
+
+    def _lacks_cluster_data(self, node: K3sNode, shell: MountedShell, local: LocalK3s) -> bool:
+        """Check whether a server has lost its etcd data while the others work. Return False if etcd is unavailable."""
+        members = or_none(lambda: self._servers.ask(K3sServer.etcd_members))
+        member = LocalMember(shell, k3s_config.data_dir_of(node.settings or {}))
+        uid = self._servers.cluster.uid if self._servers.cluster else ""
+        is_inspected = local.has_joined and members is not None and len(members) > 1
+        return is_inspected and rejoin.lacks_cluster_data(member, local.etcd_name, members or (), uid)
+
+    def retire_member(self, plan: NodePlan, vm: VmFacts, shell: MountedShell) -> None:
+        """Move the VM's etcd data aside if it is no longer a member, so that it can join anew. Raises HomelabError."""
+        name = plan.config.vm_name
+        if not self._servers.config.is_join_wanted:
+            return
+        if LocalMember(shell).has_file("etcd"):
+            if self._is_still_server(name, (get_text(shell, install.ETCD_NAME_FILE) or "-").strip()):
+                return
+            url = self.join_configs.server_url(name, shell)
+            token = self.join_configs.credentials().tokens.server
+            path = rejoin.set_member_aside(shell, name, url, token, format_time(self._context.clock.now()))
+            self._context.report.add([Outcome(plan.label, Status.OK, f"{name} keeps its old etcd database in {path}")])
+        self.data_disks.accept_restored(vm)
 
     def _has_left_etcd(self, name: str, etcd_name: str) -> bool:
         """Check whether the server has left etcd.
@@ -421,6 +463,8 @@ class Joiner:
         is_etcd = is_server and self._check_etcd(plan, shell, local)
         self._begin_change(vm)
         remove_leftovers(self._servers, name, role, local.etcd_name)
+        if is_etcd and local.authorities:
+            self.retire_member(plan, vm, shell)
         with self.join_configs.config_for(plan, vm, role, server_url) as join_config:
             try:
                 since = self._install(shell, join_config, local)
@@ -468,8 +512,7 @@ class Joiner:
     def _install(self, shell: MountedShell, config: JoinConfig, local: LocalK3s) -> str:
         """Install and start k3s, or restart it with a new token. Return the start time, as `restart_service` does."""
         if local.has_joined_as(config.role):
-            has_left_etcd = local.etcd_name != "" and not self._is_still_server(config.name, local.etcd_name)
-            return install.renew_token(shell, config, has_left_etcd=has_left_etcd)
+            return install.renew_token(shell, config)
         if local.unit not in ("", config.unit):
             install.remove_service(shell, local.unit)
         return install.install_k3s(shell, config, self.releases)

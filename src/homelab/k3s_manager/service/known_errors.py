@@ -65,6 +65,32 @@ NODE_PASSWORD_REJECTED = KnownError(
     is_renewable=True,
 )
 """Also occurs for a VM's own Node after a snapshot rollback. The secret must be deleted before a restart."""
+REJOIN_CURE = join_hints(
+    run_hint("To let it join as a new etcd member with its volumes, rebuild the VM:", "{replace}"),
+    run_hint(
+        "Or, to keep its OS, remove the node on another server and run again:", "sudo k3s kubectl delete node {name}"
+    ),
+)
+STALE_ETCD = KnownError(
+    ("tocommit(",),
+    "the etcd data in the VM is older than that of the cluster, for example after a backup was restored",
+    REJOIN_CURE,
+)
+DAMAGED_ETCD = KnownError(
+    (
+        "failed to recover v3 backend",
+        "failed to read WAL",
+        "failed to open WAL",
+        "walpb: crc mismatch",
+        "wal: max entry size limit exceeded",
+        "freepages: failed to get all reachable pages",
+        "invalid freelist page",
+        "assertion failed: Page expected",
+        "found data inconsistency with peers",
+    ),
+    "the etcd data in the VM is damaged",
+    REJOIN_CURE,
+)
 KNOWN_ERRORS = (
     NODE_PASSWORD_REJECTED,
     KnownError(
@@ -120,14 +146,8 @@ KNOWN_ERRORS = (
         "Use the server token of the cluster on every server.",
         is_renewable=True,
     ),
-    KnownError(
-        ("tocommit(",),
-        "the etcd data in the VM is older than that of the cluster, for example after a backup was restored",
-        run_hint(
-            "Remove the node on another server, then run again. The VM rejoins with its volumes:",
-            "sudo k3s kubectl delete node {name}",
-        ),
-    ),
+    STALE_ETCD,
+    DAMAGED_ETCD,
     KnownError(
         ("no space left on device",),
         "a disk of the VM is full",

@@ -309,6 +309,14 @@ def test_server_that_is_down_causes_a_warning_unless_its_vm_explains_it(explaine
     assert len(said) == warning_count
 
 
+def test_remembered_server_replaces_a_listed_one_that_has_lost_its_data() -> None:
+    said: list[str] = []
+
+    _, state = servers({ONE: Machine("one", uid="new"), THREE: Machine("three")}, said.append, REMEMBERED).read_state()
+
+    assert (state.host_name, "lost its data" in said[0]) == ("three", True)
+
+
 def test_server_of_another_cluster_causes_a_warning_even_during_a_restart() -> None:
     said: list[str] = []
     asked = servers({ONE: Machine("one", ca="another CA"), TWO: Machine("two")}, said.append, REMEMBERED)
@@ -325,9 +333,8 @@ def test_server_of_another_cluster_causes_a_warning_even_during_a_restart() -> N
         Machine("one", failure=ChangedHostKey("SSH", "another host key")),
         Machine("one", failure=UnknownHostKey("SSH", "unknown host key")),
         Machine("one", ca="another CA"),
-        Machine("one", uid="new"),
     ],
-    ids=["changed host key", "unknown host key", "another cluster", "began anew"],
+    ids=["changed host key", "unknown host key", "another cluster"],
 )
 def test_remembered_server_does_not_replace_a_listed_one_of_uncertain_identity(listed: Machine) -> None:
     remembered = Machine("three")

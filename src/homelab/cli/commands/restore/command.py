@@ -16,10 +16,11 @@ from homelab.k3s_manager.backup.catalog import Origin
 from homelab.k3s_manager.backup.restorability import NEW_ADDRESS_OPTION
 from homelab.k3s_manager.backup.restore import NEW_ADDRESS_TIMEOUT_S
 from homelab.k3s_manager.backup.rollback_point import CANNOT_ROLL_BACK
-from homelab.operations.restore import rollback, source, workflow
+from homelab.operations.restore import from_server, rollback, source, workflow
 from homelab.operations.restore.keyring import Keyring
 from homelab.operations.restore.request import RestoreRequest
 from homelab.runtime.clock import handle_termination_signals
+from homelab.state.rollback_progress import find_unfinished_rollback
 
 ROLLBACK_HELP = (
     "undo the last upgrade: stop k3s, and return the cluster to the data and k3s version of that backup, or of FILE"
@@ -36,6 +37,8 @@ def add_arguments(parser: CommandParser) -> None:
     parser.add_argument("file", nargs="?", type=parse_path, metavar="FILE", help="a backup file, or `latest`")
     write_env.add_arguments(parser)
     parser.add_argument("--rollback", action="store_true", help=ROLLBACK_HELP)
+    server = "with --rollback: use the etcd database of this server, or of the one with the newest data, not a backup"
+    parser.add_argument("--from-server", nargs="?", const="", metavar="NAME", help=server)
     identity = "decrypt the backup with this age or SSH private key (repeatable)"
     parser.add_argument("--identity", action="append", default=[], type=parse_path, metavar="FILE", help=identity)
     parser.add_argument("--dry-run", action="store_true", help="show what would be done and change nothing")
@@ -54,6 +57,9 @@ def add_arguments(parser: CommandParser) -> None:
 def run(args: argparse.Namespace, app: App) -> int:
     """Show what is restored and how, ask for confirmation, and restore."""
     request = RestoreRequest(Keyring(args.identity, app.report), args.yes, tuple(args.off), args.new_address)
+    if args.from_server is not None and (args.file or not args.rollback):
+        cure = "Add --rollback and remove FILE, or remove --from-server to use a backup."
+        raise CannotBegin(CANNOT_ROLL_BACK, "--from-server needs --rollback, and takes the place of FILE", cure)
     if args.rollback:
         return _run_rollback(args, app, request)
     path = source.check_file(args.file)
@@ -76,6 +82,11 @@ def _run_rollback(args: argparse.Namespace, app: App, request: RestoreRequest) -
         cure = "Remove ADDRESS and --place, or remove --rollback to restore a lost cluster."
         raise CannotBegin(CANNOT_ROLL_BACK, "a rollback uses the machines that the cluster has now", cure)
     with app.open_context(is_dry_run=args.dry_run) as opened:
+        if args.from_server is not None:
+            return from_server.run(opened, args.from_server.lower(), request)
+        unfinished = find_unfinished_rollback(opened.journal)
+        if unfinished and unfinished.from_server and not args.file:
+            return from_server.run(opened, unfinished.from_server.name, request)
         return rollback.run(opened, args.file, request)
 
 

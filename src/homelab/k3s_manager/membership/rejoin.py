@@ -1,0 +1,63 @@
+"""Recognizes a server that cannot continue as its etcd member, and prepares it to join as a new one."""
+
+from collections.abc import Sequence
+
+from homelab.clients.ssh.shell import Shell
+from homelab.errors import NodeFailed, join_hints, run_hint
+from homelab.guest.login import MountedShell
+from homelab.k3s_manager.cluster.etcd_member import DATABASE, LocalMember
+from homelab.k3s_manager.cluster.k3s_config import DEFAULT_DATA_DIR
+from homelab.k3s_manager.cluster.parsers import EtcdMember
+from homelab.k3s_manager.service import install, known_errors, server_data
+from homelab.model.settings import Secret
+from homelab.planning.restored_servers import rollback_hint
+from homelab.runtime.clock import Clock
+from homelab.runtime.invocation import command
+
+RECENT_LOG_S = 600
+
+
+def find_damage(shell: Shell, clock: Clock) -> str:
+    """Return what is wrong with a server's etcd data according to its log, or "". Raises HomelabError."""
+    log = install.read_service_log(shell, "k3s", f"@{int(clock.now() - RECENT_LOG_S)}")
+    error, _ = known_errors.find_latest_error(log) or (None, "")
+    return error.cause if error and error in (known_errors.STALE_ETCD, known_errors.DAMAGED_ETCD) else ""
+
+
+def no_majority_error(damage: str) -> NodeFailed:
+    """Build the error for a damaged server that has no working cluster to join."""
+    cure = join_hints("If other k3s servers are off, start them and run again.", rollback_hint())
+    return NodeFailed("k3s cannot start", damage, cure)
+
+
+def lacks_cluster_data(member: LocalMember, etcd_name: str, members: Sequence[EtcdMember], cluster_uid: str) -> bool:
+    """Return whether a server has no etcd data, or only that of an empty cluster which it created after losing it."""
+    if not member.has_data():
+        return True
+    is_listed = any(other.name == etcd_name for other in members)
+    return bool(cluster_uid) and not is_listed and member.has_file(DATABASE) and not member.contains_any(cluster_uid)
+
+
+def unattended_error(name: str) -> NodeFailed:
+    cure = run_hint("To let it join again with its volumes, run:", command("run", name))
+    return NodeFailed(f"{name} has lost its etcd data", "scheduled runs do not replace an etcd member", cure)
+
+
+def stop_server(shell: Shell, name: str) -> None:
+    """Stop k3s, if it is installed, and keep it from starting at boot. Its pods keep running. Raises HomelabError."""
+    install.disable_service(shell, "k3s")
+    if install.read_unit_states(shell, name).get("k3s") in install.RUNNING_STATES:
+        cure = run_hint("To see why, run:", f"{shell.login} 'systemctl status k3s'")
+        raise NodeFailed(f"cannot stop k3s on {name}", "it is still running", cure)
+
+
+def set_member_aside(shell: MountedShell, name: str, server_url: str, token: Secret, stamp: str) -> str:
+    """Move the database of a server that has left etcd aside, and return where it is. Raises HomelabError.
+
+    The server to join is written first, because k3s would create an empty cluster without one. k3s' own tombstone is
+    not used, since it also leads to an empty cluster if that server does not respond.
+    """
+    stop_server(shell, name)
+    install.update_config(shell, {"server": server_url, "token": token.reveal()})
+    server_data.move_keys_aside(shell, name, DEFAULT_DATA_DIR)
+    return server_data.move_database_aside(shell, name, stamp, DEFAULT_DATA_DIR)
