@@ -8,6 +8,7 @@ from typing import Any
 
 from crash import home_data, setup_script
 from crash.arena import LED_ELSEWHERE, Arena
+from crash.disasters import Disaster, strike
 from crash.processes import Ended
 from support.scenarios.one_host import ONE_HOST
 from support.scenarios.saved_home import save_vms
@@ -51,9 +52,14 @@ class Story:
     works_once: bool = False
     plain_run_follows: bool = False
     has_changed_script: bool = False
+    disaster: Disaster | None = None
+    """It replaces the seed. The command is then only used if a plain run fails, which suggests it."""
 
     def begin(self, arena: Arena) -> None:
         """Set up the initial state."""
+        if self.disaster:
+            strike(arena, self.disaster)
+            return
         arena.begin(self.seed, self.options)
         if self.data_on:
             home_data.plant(arena.lab, self.data_on)
@@ -72,6 +78,8 @@ class Story:
         """Run the scenario's command."""
         if self.is_deletion:
             return arena.delete(AGENT_NODE, AGENT_VMID, "--yes", "--via", via, **self.settings)
+        if self.disaster and (plain := arena.homelab("--via", via)).exit_code not in (1, 3):
+            return plain
         words = [str(max(arena.backups())) if word == FILE else word for word in self.command.split()]
         if self.has_changed_script:
             words = setup_script.rebuild_arguments(arena.lab)
@@ -139,6 +147,14 @@ _ALL = (
     Story("start", "healthy", first=f"stop {AGENT}", command=f"start {AGENT}", plain_run_follows=True),
     Story("upgrade", "healthy", command="upgrade --to v1.34 --yes"),
     Story("rollback", "healthy", first="upgrade --to v1.33.10+k3s1 --yes", command="restore --rollback --yes"),
+    Story("rejoin", "", disaster=Disaster(3, "deleted", (1,))),
+    Story("rejoin-restored", "", disaster=Disaster(3, "nightly", (3,), is_started=False), command="--replace pve3"),
+    Story(
+        "from-server",
+        "",
+        disaster=Disaster(3, "nightly", (1, 2, 3), is_started=False),
+        command="restore --rollback --from-server --yes",
+    ),
     Story("k3s-args", "self-founded", settings={"K3S_SERVER_ARGS": "--disable traefik"}, command="--yes"),
     Story("create-cluster", "bare", command="create-cluster"),
     Story("create-cluster-one-host", "bare", settings=ONE_HOST, command="create-cluster"),

@@ -1,0 +1,157 @@
+"""Restores or damages k3s servers, and then does only what homelab's hints say. See `scripts/bench --disasters`."""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import re
+import shlex
+import sys
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from crash.arena import Arena
+from support.scenarios.world import k3s
+
+ETCD = "/var/lib/rancher/k3s/server/db/etcd"
+PHOTO = "/var/lib/rancher/k3s/storage/photo"
+COPIES = ("snapshot", "nightly", "replica")
+DAMAGES = {
+    "deleted": f"rm -rf {ETCD}",
+    "database": f"cp /etc/hostname {ETCD}/member/snap/db",
+    "log": f"cp /etc/hostname {ETCD}/member/wal/*",
+}
+HINT = re.compile(
+    r"^ +(?:(?P<qm>qm \w+ (?P<vmid>\d+))|(?P<kubectl>kubectl delete .*)|\S.* --env \S+(?P<homelab>.*))", re.MULTILINE
+)
+MAX_STEPS = 8
+
+
+class Disaster(NamedTuple):
+    """What happens to the servers on the hosts with these numbers. `kind` is one of COPIES or DAMAGES."""
+
+    servers: int
+    kind: str
+    hosts: tuple[int, ...]
+    is_started: bool = True
+
+    def __str__(self) -> str:
+        hosts = "+".join(map(str, self.hosts))
+        return f"{self.kind}-{hosts}-of-{self.servers}-{'started' if self.is_started else 'off'}"
+
+
+def list_disasters() -> list[Disaster]:
+    choices = ((1, (1,)), (3, (1,)), (3, (3,)), (3, (1, 2)), (3, (1, 2, 3)))
+    combinations = itertools.product(choices, COPIES, (False, True))
+    restored = [Disaster(servers, kind, hosts, is_started) for (servers, hosts), kind, is_started in combinations]
+    return restored + [Disaster(servers, kind, hosts) for (servers, hosts) in choices[:3] for kind in DAMAGES]
+
+
+def strike(arena: Arena, disaster: Disaster) -> str:
+    """Let the disaster happen, and return the newest write that still exists when homelab is first asked."""
+    lab = arena.lab
+    arena.begin("self-founded", {"servers": disaster.servers})
+    for host in (1, 2, 3):
+        lab.shell(_name(host), f"mkdir -p {PHOTO}")
+    _write(arena, "backed-up")
+    assert arena.homelab("--cron").exit_code == 0
+    if disaster.kind in DAMAGES:
+        _write(arena, "latest")
+        damage = DAMAGES[disaster.kind]
+        lab.shell(_name(disaster.hosts[0]), f"systemctl stop k3s; {damage}; systemctl start --no-block k3s")
+        arena.pass_time(120)
+        return "latest" if disaster.servers > 1 or disaster.kind == "log" else "backed-up"
+    ways_back = {}
+    for host in disaster.hosts:
+        _write(arena, f"copy-{host}")
+        ways_back[host] = _copy(arena, disaster.kind, host)
+    _write(arena, "latest")
+    for host, line in ways_back.items():
+        lab.shell(f"pve{host}", f"qm stop {99 + host}; {line}")
+    for host in disaster.hosts if disaster.is_started else ():
+        lab.shell(f"pve{host}", f"qm start {99 + host}")
+        arena.pass_time(60)
+    arena.pass_time(120)
+    if len(disaster.hosts) < disaster.servers:
+        return "latest"
+    return "copy-2" if disaster.is_started and disaster.servers == 3 else f"copy-{disaster.servers}"  # 2 outvote 1
+
+
+def _copy(arena: Arena, kind: str, host: int) -> str:
+    """Copy a running VM, and return the command that brings the copy back."""
+    node, vmid = f"pve{host}", 99 + host
+    if kind == "nightly":
+        dump = re.findall(r"/var/lib/vz/dump/\S+?\.vma", arena.lab.shell(node, f"vzdump {vmid} --storage local"))[0]
+        return f"qmrestore {dump} {vmid} --force 1"
+    arena.lab.shell(node, f"qm snapshot {vmid} copy")
+    # A replica has old disks and the current configuration, with the vmgenid that the user is told to renew.
+    renewal = f"; qm delsnapshot {vmid} copy; qm set {vmid} --vmgenid 1" if kind == "replica" else ""
+    return f"qm rollback {vmid} copy{renewal}"
+
+
+def _write(arena: Arena, name: str) -> None:
+    document = f'{{"kind": "ConfigMap", "metadata": {{"name": "{name}", "namespace": "default"}}}}'
+    arena.lab.shell(_name(1), f"echo '{document}' | kubectl create -f -")
+
+
+def _name(host: int) -> str:
+    return f"k3s-vm-pve{host}"
+
+
+def recover(arena: Arena, disaster: Disaster) -> str:
+    """Follow the first suggestion of each failed command, until a run succeeds. Return what went wrong, or ""."""
+    newest = strike(arena, disaster)
+    lab = arena.lab
+    transcript: list[str] = []
+    tried: set[str] = set()
+    words: list[str] = []
+    for _ in range(MAX_STEPS):
+        ended = arena.homelab(*words, *["--yes"] * ("restore" in words))
+        transcript.append(f"$ homelab {' '.join(words)}\n{ended.text}")
+        if ended.exit_code == 0 and not words:
+            break
+        words = [] if ended.exit_code == 0 else _follow(arena, ended.text, tried)
+    else:
+        return "\n".join(transcript)
+    cluster = k3s(lab)
+    found = (
+        [node["ready"] for node in cluster["nodes"].values()],
+        list(cluster["members"].values()),
+        cluster["diverged"],
+        f"configmap/{newest}" in lab.shell(_name(1), "kubectl get configmaps -n default -o name").split(),
+        [vm["config"]["vmgenid"] in vm["config"]["description"] for vm in lab.snapshot()["vms"].values()],
+        {lab.shell(_name(host), f"ls -d {PHOTO}").strip() for host in (1, 2, 3)},
+    )
+    wanted = ([True] * 3, ["voter"] * disaster.servers, [], True, [True] * 3, {PHOTO})
+    return "" if found == wanted else "\n".join([*transcript, str(found)])
+
+
+def _follow(arena: Arena, text: str, tried: set[str]) -> list[str]:
+    """Run the suggested commands up to the first one of homelab, and return its arguments."""
+    for hint in HINT.finditer(text[text.find("error: ") :]):
+        if hint[0] in tried:
+            continue
+        tried.add(hint[0])
+        if hint["qm"]:
+            arena.lab.shell(f"pve{int(hint['vmid']) - 99}", hint["qm"])
+        elif hint["kubectl"]:
+            arena.lab.shell(_name(2), hint["kubectl"])
+        else:
+            return shlex.split(hint["homelab"])
+        arena.pass_time(60)
+    return []
+
+
+def main(argv: Sequence[str]) -> int:
+    """Try all disasters, and return 1 if the hints do not lead out of one."""
+    parser = argparse.ArgumentParser(prog="scripts/bench --disasters", description=__doc__)
+    parser.add_argument("--only", default="", metavar="REGEX", help="select disasters by their printed name")
+    only = parser.parse_args(argv).only
+    exit_code = 0
+    with Arena() as arena:
+        for disaster in (one for one in list_disasters() if re.search(only, str(one))):
+            wrong = recover(arena, disaster)
+            exit_code |= bool(wrong)
+            sys.stdout.write(f"FAILED  {disaster}\n{wrong}\n" if wrong else f"ok      {disaster}\n")
+            sys.stdout.flush()
+    return exit_code
