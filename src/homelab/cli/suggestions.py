@@ -21,7 +21,7 @@ _SYNONYMS = {
     "check validate verify test": ["doctor"],
     "login shell exec connect console": ["ssh NAME"],
     "update": ["upgrade", "renew"],
-    "rebuild replace recreate reinstall": ["--replace NAME"],
+    "replace recreate reinstall": ["rebuild NAME"],
     "rollback revert": ["undo NAME"],
     "snapshot save": ["backup"],
     "rm remove delete": ["delete-vm NAME"],

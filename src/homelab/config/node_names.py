@@ -85,13 +85,14 @@ def with_request(config: Config, by_name: RequestByName, vmids: Mapping[int, int
     selected = frozenset(number for name in by_name.nodes for number in numbers_by_name[name.lower()])
     undone = numbers(by_name.undone)
     moved = numbers(by_name.moved)
-    forced = numbers(by_name.forced)
-    only = selected or undone or moved or None
+    rebuilt = numbers(by_name.rebuilt)
+    forced = rebuilt if by_name.forces_rebuild else numbers(by_name.forced)
+    only = selected or rebuilt or undone or moved or None
     problems = [
         Problem(
             f"{option} {name} is not among the nodes of this run",
-            f"--node limits the run to {', '.join(by_name.nodes)}",
-            "Add its Proxmox node with another --node, or remove --node.",
+            f"the command is limited to {', '.join(by_name.nodes or by_name.rebuilt)}",
+            f"Name that VM too, or remove {option} {name}.",
         )
         for option, name in vm_arguments
         if only is not None and number_by_name[name.lower()] not in only
@@ -99,7 +100,7 @@ def with_request(config: Config, by_name: RequestByName, vmids: Mapping[int, int
     if problems:
         raise ConfigError(problems)
     operations = {
-        **dict.fromkeys(numbers((*by_name.replaced, *by_name.renewed)) | forced, Operation.REBUILD),
+        **dict.fromkeys(numbers((*by_name.replaced, *by_name.renewed)) | rebuilt | forced, Operation.REBUILD),
         **dict.fromkeys(moved, Operation.ADD_DATA_DISK),
         **dict.fromkeys(undone, Operation.UNDO),
     }
@@ -139,6 +140,7 @@ def _names_with_options(by_name: RequestByName) -> list[tuple[str, str]]:
     """Return each name in the request, paired with the option or command that it was passed to."""
     options = {
         "--node": by_name.nodes,
+        "rebuild": by_name.rebuilt,
         "--replace": by_name.replaced,
         "--force-replace": by_name.forced,
         "--allow-data-loss": by_name.data_loss,

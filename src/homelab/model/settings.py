@@ -417,6 +417,9 @@ class RequestByName(NamedTuple):
     data_storage: str = ""
     skips_setup_script: bool = False
     is_frequent: bool = False
+    rebuilt: tuple[str, ...] = ()
+    """`rebuild NAME`. Unlike `replaced`, this leaves all other VMs alone."""
+    forces_rebuild: bool = False
 
 
 class Operation(Enum):

@@ -120,7 +120,7 @@ def test_help_of_a_run_names_every_option_and_exit_code(capsys: pytest.CaptureFi
         parse_arguments(["run", "--help"])
     assert end.value.code == 0
     text = capsys.readouterr().out
-    names = ("--env", "--via", "--dry-run", "--json", "--verbose", "--quiet", "--cron", "--node", "--force-replace")
+    names = ("--env", "--via", "--dry-run", "--json", "--verbose", "--quiet", "--cron", "NAME")
     assert all(option in text for option in (*names, "--allow-data-loss"))
     assert [line.split()[0] for line in text.split("exit codes:\n")[1].split("\n\n")[0].splitlines()] == [
         "0",
@@ -150,7 +150,8 @@ def test_help_is_short_and_lists_every_command(shown):
 
     assert len(lines) < 48
     assert max(map(len, lines)) <= 80
-    assert [line.split()[0] for line in lines if line.startswith("  ")] == list(COMMANDS)
+    (rare,) = (line.removeprefix("Other: ").split(", ") for line in lines if line.startswith("Other: "))
+    assert [*(line.split()[0] for line in lines if line.startswith("  ")), *rare] == list(COMMANDS)
     assert shown("help") == shown("-h") == shown("--help")
 
 
@@ -166,13 +167,11 @@ def test_each_command_has_its_own_help_of_80_columns(shown, command):
 @pytest.mark.parametrize(
     ("command", "own"),
     [
-        ("status", {"--node", "--details"}),
+        ("status", {"--details"}),
         ("kubeconfig", {"--output"}),
         ("forget-cluster", {"--yes"}),
-        (
-            "plan",
-            {"--node", "--replace", "--force-replace", "--allow-data-loss", "--skip-setup-script", "--cron", "--every"},
-        ),
+        ("plan", {"--allow-data-loss", "--skip-setup-script", "--cron", "--every"}),
+        ("rebuild", {"--force", "--allow-data-loss", "--skip-setup-script", "--dry-run", "--yes"}),
     ],
 )
 def test_help_of_a_command_has_only_its_options(shown, command, own):
@@ -195,7 +194,7 @@ def test_help_of_a_command_has_only_its_options(shown, command, own):
         ("reset", "reset", ["homelab restart NAME"]),
         ("restrat", "restrat", ["homelab restart"]),
         ("apply", "apply", ["homelab"]),
-        ("rebuild pve1", "rebuild", ["homelab --replace NAME"]),
+        ("replace pve1", "replace", ["homelab rebuild NAME"]),
         ("kube", "kube", ["homelab kubeconfig"]),
         ("pve1", "pve1", ["homelab --help"]),
     ],
@@ -213,7 +212,7 @@ def test_unknown_command_gets_suggestions(shown, typed, word, meant):
         ("--dryrun", "unrecognized arguments: --dryrun; did you mean --dry-run?"),
         ("status --xyzzy", "unrecognized arguments: --xyzzy"),
         ("status --output x", "status does not accept --output, which is an option of kubeconfig"),
-        ("plan undo pve1", "unrecognized arguments: undo pve1"),
+        ("plan status pve1", "unrecognized arguments: status pve1"),
     ],
 )
 def test_typo_gets_a_one_line_suggestion(shown, typed, said):

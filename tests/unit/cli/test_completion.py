@@ -24,7 +24,7 @@ def test_script_has_every_command_and_no_hidden_option(shell, capsys):
     script = script_for(shell, capsys)
 
     assert [name for name in COMMANDS if name not in script] == []
-    assert "force-replace" in script
+    assert ("allow-data-loss" in script, "force-replace" in script) == (True, False)
     assert "SUPPRESS" not in script
 
 

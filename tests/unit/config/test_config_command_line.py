@@ -94,5 +94,5 @@ def test_rebuild_on_an_unselected_node_is_refused() -> None:
     (problem,) = refused("pve1", "pve2", replaced=("k3s-vm-pve1",), forced=("pve3",))
 
     assert problem.what == "--force-replace pve3 is not among the nodes of this run"
-    assert problem.why == "--node limits the run to pve1, pve2"
+    assert problem.why == "the command is limited to pve1, pve2"
     assert "--node" in problem.cure

@@ -1,0 +1,70 @@
+"""Rebuilds the VMs that the user has named, after showing what they would lose."""
+
+from collections.abc import Iterator
+from functools import partial
+
+from homelab.changes.manager import ChangeManager
+from homelab.context import Context
+from homelab.context.prompts import Prompter, Question, WithoutTerminal
+from homelab.k3s_manager import K3sManager
+from homelab.model import Action, NodePlan
+from homelab.model.change import Approval
+from homelab.operations import runner
+from homelab.operations.runner import Procedure
+from homelab.phases import make_plan, reconcile
+from homelab.report.change_messages import format_confirmation, list_pending, list_unapplied
+from homelab.report.plan_messages import format_announcement
+from homelab.report.text import name_or_count
+from homelab.vm_manager.rebuild import os_changes
+
+
+def rebuild_vms(context: Context, *, is_confirmed: bool) -> int:
+    """Rebuild the VMs that the request names, and return the exit code."""
+    return runner.run(context, "rebuild", partial(_plan_rebuild, context, is_confirmed=is_confirmed))
+
+
+def _plan_rebuild(context: Context, *, is_confirmed: bool) -> Procedure:
+    procedure = Procedure(partial(_rebuild, context), preview=partial(_preview, context), protects_itself=True)
+    if context.is_dry_run or is_confirmed or not Prompter(context.report).can_confirm:
+        return procedure  # the result lists the losses, without waiting for an OS that may be broken
+    k3s = K3sManager(context)
+    plan = ChangeManager(context, k3s).find(make_plan(context, k3s))
+    with context.report.at_work(text="scanning the OS disks"):
+        plan = os_changes.with_previews(context, k3s, plan)
+    nodes = [node for node in plan.nodes if node.is_write]
+    if not nodes:
+        return procedure  # the pass reports why
+    for warning in plan.warnings:
+        context.report.warn(warning)
+    included = plan.select(
+        lambda change: bool(change.source) and (change.is_automatic or change.approval is Approval.INCLUDED)
+    )
+    question = "Continue?"
+    if all(node.action is Action.REPLACE for node in nodes):
+        question = f"Rebuild {name_or_count([node.config.vm_name for node in nodes])}?"
+    return procedure._replace(
+        plan=[*(line for node in plan.nodes for line in _describe(node)), *format_confirmation(included.changes)],
+        confirmation=Question(question, WithoutTerminal.PROCEED),
+    )
+
+
+def _describe(node: NodePlan) -> Iterator[str]:
+    if node.action is not Action.REPLACE or node.facts.overridden or node.facts.moves_data:
+        yield format_announcement(node)
+    if node.action is Action.REPLACE:
+        yield f"Rebuilding {node.config.vm_name} installs a fresh OS."
+        if node.facts.found.is_running:
+            yield "Apps that cannot move to another VM are down until it is back."
+        yield from map(str, node.preview)
+
+
+def _rebuild(context: Context) -> None:
+    """Run the pass. Changes in `.env` that need a confirmation of their own are only reported."""
+    if (plan := reconcile(context).plan) and not context.journal.interruption.is_requested:
+        context.report.add(list_unapplied(plan.select(lambda change: change.needs_approval).changes))
+        context.report.add(list_pending(plan))
+
+
+def _preview(context: Context) -> int:
+    reconcile(context)
+    return context.report.finish()
