@@ -76,3 +76,20 @@ def query_agent(pve: Proxmox, vm: VmFacts) -> AgentStatus:
 def lacks_agent(pve: Proxmox, vm: VmFacts) -> bool:
     """Check whether the guest agent counts as missing. This sends one request to Proxmox."""
     return query_agent(pve, vm).is_missing
+
+
+class AgentAnswers:
+    """Lets the plan and the last check of a pass share one query of each guest agent."""
+
+    def __init__(self, pve: Proxmox) -> None:
+        self._pve = pve
+        self._kept: dict[int, AgentStatus] = {}
+
+    def peek(self, vm: VmFacts) -> AgentStatus:
+        """Return the agent's answer, and keep it for the next call."""
+        self._kept[vm.vmid] = self.take(vm)
+        return self._kept[vm.vmid]
+
+    def take(self, vm: VmFacts) -> AgentStatus:
+        """Return the kept answer and forget it. Without one, query the agent."""
+        return self._kept.pop(vm.vmid) if vm.vmid in self._kept else query_agent(self._pve, vm)

@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 
 from homelab.guest import disk_usage
-from homelab.guest.qemu_agent import query_agent
 from homelab.health_checker.survey import Survey
 from homelab.model import NodeFacts
 from homelab.model.health import HealthFinding
@@ -16,8 +15,8 @@ def find_full_disks(survey: Survey) -> list[HealthFinding]:
     known = context.result.full_disks
 
     def check(node: NodeFacts) -> Sequence[HealthFinding]:
-        file_systems = () if node.is_silent else query_agent(context.pve, node.found).file_systems
-        return disk_usage.judge_disks(node.config, node.found, file_systems, survey.plan.k3s.node(node.config.vm_name))
+        file_systems = () if node.is_silent else survey.k3s.guest_agents.take(node.found).file_systems
+        return disk_usage.judge_disks(node.config, node.found, file_systems, survey.plan.k3s.node(node.k3s_name))
 
     with ThreadPool() as pool:
         others = pool.map(check, [node for node in survey.running if node.label not in known])

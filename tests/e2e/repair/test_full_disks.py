@@ -7,7 +7,6 @@ import re
 import pytest
 
 from pvelab.lab import Lab
-from support.clock import SteppingClock
 from support.scenarios.harness import Homelab, over_api_and_ssh
 from support.scenarios.world import NAME, ONLY_PVE3, vm_on, work_on
 
@@ -33,7 +32,8 @@ def test_both_disks_are_reported_without_a_login(lab: Lab, homelab: Homelab, via
     assert run.exit_code == 3, run.text
     assert f"the OS disk of {TITLE} is full" in run.err
     assert f"the data disk of {TITLE} is full" in run.err
-    assert re.findall(r"qm resize 102 (\w+)", run.err) == ["scsi0", "scsi20"]
+    assert re.findall(r"qm resize 102 (\w+)", run.err) == ["scsi0"]
+    assert "set VM_DISK_SIZE_3=" in run.err
     assert (work_on(lab), [one for one in lab.requests if one.node == NAME]) == ([], [])
 
 
@@ -46,19 +46,25 @@ def test_vm_with_one_disk_is_reported_once(lab: Lab, homelab: Homelab) -> None:
     assert re.findall(r"error: the (.*) of .*, and (.*)", run.err) == [("OS disk", "k3s is evicting pods")]
 
 
-def test_data_disk_grows_as_the_fix_says(lab: Lab, homelab: Homelab, shared_clock: SteppingClock) -> None:
+def test_data_disk_grows_as_the_fix_says(lab: Lab, homelab: Homelab) -> None:
     fill_data_disk(lab, GIB // 10)
 
-    told = re.search(r"on pve3:\s+(qm resize .*)\s+Then reboot .*\s+.* ssh (\S+) (.*)", homelab().err)
+    told = re.search(r"set VM_DISK_SIZE_3=(\w+) .*\s+.* (run \S+)", homelab().err)
 
     assert told
-    lab.shell("pve3", told[1])
-    lab.shell(told[2], told[3])
-    booted_at = shared_clock.now() + 100
-    lab.wait_until(lambda: shared_clock.now() > booted_at)
-    run = homelab()
-    assert (run.exit_code, "disk of VM" in run.text) == (0, False), run.text
-    assert [one.status for one in lab.requests if one.path.endswith("102/agent/get-fsinfo")] == [200, 200]
+    for run in (homelab(*told[2].split(), "--yes", VM_DISK_SIZE_3=told[1]), homelab(VM_DISK_SIZE_3=told[1])):
+        assert (run.exit_code, "disk of VM" in run.text) == (0, False), run.text
+
+
+def test_file_system_follows_a_disk_that_was_enlarged_in_proxmox(lab: Lab, homelab: Homelab) -> None:
+    fill_data_disk(lab, GIB // 10)
+    lab.shell("pve3", "qm resize 102 scsi20 +10G")
+    assert "size of the file system" in homelab("plan").text
+
+    runs = [homelab(), homelab()]
+
+    assert [(run.exit_code, "was grown" in run.text) for run in runs] == [(0, True), (0, False)], runs[0].text
+    assert int(lab.shell(NAME, "df -B1 --output=avail /var/lib/homelab/data").split()[-1]) > 9 * GIB
 
 
 def test_scheduled_runs_warn_once_while_it_fills_and_again_when_it_is_full(lab: Lab, homelab: Homelab) -> None:
