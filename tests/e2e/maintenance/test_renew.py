@@ -324,3 +324,16 @@ def test_next_vm_waits_until_the_cluster_is_healthy(lab: Lab, homelab: Homelab, 
         assert "k3s-vm-pve3 was not renewed yet: Longhorn is rebuilding 1 volume (pvc-1)" in run.out
     assert systems(lab) == old_home
     assert not locks, "another machine must be able to repair the cluster during the wait"
+
+
+def test_scheduled_renewal_that_leaves_its_vm_off_says_so(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("self-founded", servers=1)
+    lab.fault("image-renewed")
+    lab.fault("bad-config", option="agent", vmid=101)
+
+    run = homelab("--cron", RENEW_AFTER_DAYS="1")
+
+    assert lab.snapshot()["vms"][101]["status"] == "stopped", run.text
+    assert "VM k3s-vm-pve2 (vmid=101) is off" in run.text
+    assert "2 of 3 VMs running" in run.text
+    assert "is healthy" not in run.text
