@@ -76,7 +76,7 @@ def limit_to_edits(change: Change, block: NodeConfig, config: Config) -> Change:
 
 def by_rebuild(change: Change, block: NodeConfig) -> Change:
     """Return the change as one that only a rebuild applies."""
-    cure = run_hint("To apply this now, rebuild the VM:", command("--replace", block.vm_name))
+    cure = run_hint("To apply this now, rebuild the VM:", command("rebuild", block.vm_name))
     return change._replace(impact=Impact.REBUILD, approval=Approval.OTHER_COMMAND, cure=cure, detail=None)
 
 

@@ -143,7 +143,7 @@ def find_data_problem(vm: VmFacts, known: DataDisk, restored_at: float | None, *
     """
     config = vm.config
     since = vm_notes.format_time(known.since)
-    rebuild_command = command("--replace", config.name)
+    rebuild_command = command("rebuild", config.name)
     restore_time = f" at {vm_notes.format_time(restored_at)}" if restored_at else ""
     restored = f"the VM was restored from a backup or snapshot{restore_time}"
     keep_cure = _keep_restored_cure(vm, is_shared=is_shared)
@@ -177,7 +177,7 @@ def find_data_problem(vm: VmFacts, known: DataDisk, restored_at: float | None, *
         return Problem("it has lost its data disk", f"{why}, and {restored} with older data", keep_cure)
     cure = join_hints(
         "Restore the VM from a backup.",
-        run_hint("To rebuild it without that data, run:", command("--force-replace", config.name)),
+        run_hint("To rebuild it without that data, run:", command("rebuild", config.name, "--force")),
     )
     return Problem("it has lost its data disk", why, cure)
 

@@ -144,7 +144,7 @@ def rollback_hint() -> str:
 def _describe_outsider(name: str) -> Problem:
     cure = join_hints(
         run_hint(f"To return the cluster to the data of {name}, run:", command(FROM_SERVER, name)),
-        run_hint("To keep the data of the other servers instead, run:", command("--replace", name)),
+        run_hint("To keep the data of the other servers instead, run:", command("rebuild", name)),
     )
     why = "the cluster runs on data that was restored from a backup or snapshot, which would overwrite it"
     return Problem("it may have the only current etcd data", why, cure)
@@ -160,7 +160,7 @@ def _suggest_start(restored: Sequence[Server], current: Sequence[Server]) -> str
         run_hint(
             "Start the servers that have current data:", command("start", *(one.name for one in current if one.vm))
         ),
-        run_hint("Then let each restored server join them:", *(command("--replace", one.name) for one in restored)),
+        run_hint("Then let each restored server join them:", *(command("rebuild", one.name) for one in restored)),
     )
 
 

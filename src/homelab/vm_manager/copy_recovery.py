@@ -125,7 +125,7 @@ class CopyRecovery:
             yield run_hint(text, command("restore", "--rollback", "--from-server"))
         elif stays_off:
             text = "Do not start the VM. To join it as a new etcd member with its volumes, run:"
-            yield run_hint(text, command("--replace", self._name))
+            yield run_hint(text, command("rebuild", self._name))
         elif copy.kind is CopyKind.BACKUP and is_in_use(self.vm.config):
             yield run_hint("When it has booted, accept its older data:", command("data-disk", self._name))
 

@@ -59,6 +59,6 @@ def _not_rebuilt_problem(node: NodePlan, last: NodePlan, error: HomelabError | N
             f"Fix the problem on {last.label} first.",
         )
     cure = run_hint(
-        "When the cluster has recovered, or to rebuild the VM anyway, run:", command("--replace", node.config.vm_name)
+        "When the cluster has recovered, or to rebuild the VM anyway, run:", command("rebuild", node.config.vm_name)
     )
     return Problem(what, f"{error.what} after the rebuild of {name}: {error.why}", cure)

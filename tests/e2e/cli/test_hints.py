@@ -34,10 +34,10 @@ def test_suggested_command_restores_the_files_of_an_agent_that_became_the_second
 
 def test_suggested_command_turns_one_of_two_servers_into_an_agent(lab, homelab):
     lab.reset("self-founded", servers=2, disks=1)
-    refused = homelab("--force-replace", "k3s-vm-pve2")
+    refused = homelab("rebuild", "k3s-vm-pve2", "--force")
     assert voters(lab) == ["k3s-vm-pve1", "k3s-vm-pve2"]
     assert "delete-vm" not in refused.err
-    assert re.search(r"set K3S_ROLE_n=agent for this VM and run:\n.* --replace k3s-vm-pve2", refused.err)
+    assert re.search(r"set K3S_ROLE_n=agent for this VM and run:\n.* rebuild k3s-vm-pve2", refused.err)
 
     run = homelab("--replace", "k3s-vm-pve2", K3S_ROLE_2="agent")
 
@@ -73,9 +73,9 @@ def test_command_that_makes_two_agents_servers_touches_neither_if_one_has_no_roo
     lab.fault("storage-full", node="pve3", storage="vmdata")
     there = uuids(lab)
     (told,) = re.findall(
-        r"stay on the old OS disk.*:\n +(K3S_ROLE_2=server K3S_ROLE_3=server) .* --replace", homelab().err
+        r"stay on the old OS disk.*:\n +(K3S_ROLE_2=server K3S_ROLE_3=server) .* rebuild", homelab().err
     )
-    both = ["--replace", "k3s-vm-pve2", "--replace", "k3s-vm-pve3"]
+    both = ["rebuild", "k3s-vm-pve2", "k3s-vm-pve3"]
     roles = dict(role.split("=") for role in told.split())
 
     planned = homelab("plan", *both, **roles)
@@ -83,7 +83,7 @@ def test_command_that_makes_two_agents_servers_touches_neither_if_one_has_no_roo
 
     assert "cannot rebuild VM k3s-vm-pve2 (vmid=101): it would become one of only two voting servers" in planned.err
     assert "Fix pve3 first" in run.err
-    assert "--replace" not in run.err.replace("[--replace]", "")
+    assert ".env rebuild " not in run.err
     assert (uuids(lab), voters(lab)) == (there, ["k3s-vm-pve1"])
     lab.clear_faults()
     assert homelab(*both, **roles).exit_code == 0

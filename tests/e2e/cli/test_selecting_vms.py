@@ -136,7 +136,7 @@ def test_vm_rebuilt_within_a_day_is_only_started_unless_a_rebuild_is_requested(
     assert started.exit_code == 0, started.text
     assert uuids(lab) == before
     assert "started (VM is stopped, and it was already rebuilt less than 24 hours ago)" in started.out
-    assert "--replace k3s-vm-pve3" in started.err
+    assert "rebuild k3s-vm-pve3" in started.err
     assert nodes_with_running_vm(lab) == ["pve1", "pve2", "pve3"]
 
     named = homelab("--via", via, "--replace", "pve3", **NO_JOIN)
@@ -185,7 +185,7 @@ def test_vm_marked_to_keep_stays_running_despite_a_rebuild_request(lab: Lab, hom
 
     assert run.exit_code == 3, run.text
     assert "cannot rebuild VM k3s-vm-pve3 (vmid=102): it has the tag homelab-keep" in run.err
-    assert "--force-replace k3s-vm-pve3" in run.err
+    assert "rebuild k3s-vm-pve3 --force" in run.err
     assert uuids(lab) == before
     assert ": 3 of " in run.out
     assert lab.writes == []
@@ -227,7 +227,7 @@ def test_vm_marked_to_keep_is_rebuilt_when_forced(lab: Lab, homelab: Homelab, vi
     look = homelab("--via", via, "--force-replace", "pve3", "--dry-run", **NO_JOIN)
     run = homelab("--via", via, "--force-replace", "pve3", **NO_JOIN)
 
-    assert "[--force-replace]" in look.out
+    assert "[forced]" in look.out
     assert run.exit_code == 0, run.text
     assert uuids(lab)[102] != before[102]
     assert tags(lab)[102] == "homelab;homelab-keep"

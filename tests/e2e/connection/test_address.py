@@ -96,7 +96,7 @@ def test_vm_in_a_vlan_has_to_have_an_agent_or_a_static_address(lab, homelab):
 
     assert run.exit_code == 3, run.text
     assert "pve3 is not on the same network as the VM: net0: virtio=" in run.err
-    remedy = f"poetry run python -m homelab.main --env {homelab.home}/lab.env --replace {NAME}"
+    remedy = f"poetry run python -m homelab.main --env {homelab.home}/lab.env rebuild {NAME}"
     assert "set CLOUD_IP_CONFIG_3 to a static address, and rebuild the VM:" in run.err
     assert remedy in run.err
 

@@ -40,7 +40,7 @@ def test_host_that_was_down_at_creation_joins_as_an_agent_with_a_warning_about_t
     assert run.exit_code == 0, run.text
     assert servers(lab) == {"k3s-vm-pve1"}
     assert run.err.count(ONE_SERVER) == 1
-    assert re.search(r"run:\s+K3S_ROLE_2=server K3S_ROLE_3=server .* --replace ", run.err)
+    assert re.search(r"run:\s+K3S_ROLE_2=server K3S_ROLE_3=server .* rebuild ", run.err)
 
 
 def test_cluster_that_depends_on_its_first_host_gets_advice_on_running_three_servers(lab, homelab):
@@ -76,7 +76,7 @@ def test_suggested_command_makes_the_last_agent_the_third_server(lab, homelab):
     assert homelab.delete("pve3", "102", "--yes").exit_code == 0
     run = homelab(K3S_ROLE_3="server")
     assert run.exit_code == 3, run.text
-    command = "K3S_ROLE_2=server poetry run python -m homelab.main --env .* --replace k3s-vm-pve2"
+    command = "K3S_ROLE_2=server poetry run python -m homelab.main --env .* rebuild k3s-vm-pve2"
     assert re.search(rf"as the third server \(your files stay on the old OS disk\), run:\s+{command}", run.err), run.err
 
     assert homelab("--replace", "k3s-vm-pve2", K3S_ROLE_2="server").exit_code == 0

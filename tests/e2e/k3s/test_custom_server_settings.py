@@ -88,7 +88,7 @@ def test_vm_joins_as_an_agent_if_a_server_would_lack_a_file(lab: Lab, homelab: H
     assert "does not exist" in run.text
     write(lab, f"{CONFIG}/id.crt", "a certificate\\n")
     assert re.search(
-        rf"Create the missing file .*\s+Then, .* as a server, run:\s+K3S_ROLE_3=server .* --replace {NAME}\n", run.err
+        rf"Create the missing file .*\s+Then, .* as a server, run:\s+K3S_ROLE_3=server .* rebuild {NAME}\n", run.err
     )
     again = homelab("--replace", NAME, K3S_ROLE_3="server", **ONLY_PVE3)
     assert servers(lab) == {SERVER, NAME}, again.text
@@ -144,7 +144,7 @@ def test_vm_joins_as_an_agent_if_the_database_is_local_to_the_server(lab: Lab, h
     assert f"{NAME} joined as an agent instead of a server: the datastore of the cluster is local to" in run.text
     assert "Set K3S_ROLE_3=agent." in run.err
     assert "Additional servers have to be set up manually." in run.err
-    assert "--replace" not in run.text, "a new VM would be an agent again"
+    assert ".env rebuild " not in run.text, "a new VM would be an agent again"
 
 
 def test_data_directory_from_the_unit_environment_is_used_for_joins_and_snapshots(lab: Lab, homelab: Homelab) -> None:

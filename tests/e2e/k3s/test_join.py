@@ -63,7 +63,7 @@ def test_vm_that_never_answers_is_reported_within_bounded_time_and_left_as_it_is
     assert "SSH to fe80::" in run.err
     assert "run this on pve3:" in run.err
     assert "qm terminal 100" in run.err
-    assert f"poetry run python -m homelab.main --env {homelab.home}/lab.env --replace {NAME}" in run.err
+    assert f"poetry run python -m homelab.main --env {homelab.home}/lab.env rebuild {NAME}" in run.err
     assert nodes_with_running_vm(lab) == ["pve3"]
     assert shared_clock.now() - began < 600
 

@@ -316,7 +316,7 @@ def test_existing_member_keeps_its_role_when_the_configured_role_changes(lab: La
     assert f"{NAME} is still a k3s agent: K3S_ROLE_3=server does not change the role" in run.out
     assert (
         "To rebuild it as a server (your files stay on the old OS disk), run:" in run.err
-        and f"poetry run python -m homelab.main --env {homelab.home}/lab.env --replace {NAME}" in run.err
+        and f"poetry run python -m homelab.main --env {homelab.home}/lab.env rebuild {NAME}" in run.err
     )
     assert "4 voting servers" not in run.text
     assert lab.writes == []

@@ -180,7 +180,7 @@ def test_vm_with_local_data_is_only_started_until_data_loss_is_allowed(
     lost = "data that exists only on this VM would be lost: media/photos (volume pvc-4711, local-path)"
     assert f"VM {AGENT} (vmid=102) started (not rebuilt, because its k3s data cannot be preserved: " in run.out
     assert lost in run.out
-    assert f" --force-replace {AGENT}\n" in run.err
+    assert f" rebuild {AGENT} --force\n" in run.err
 
     power_off(lab, "pve3")
     lab.shell("k3s-server", "sleep 120")

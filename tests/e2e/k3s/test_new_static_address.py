@@ -44,7 +44,7 @@ def test_printed_procedure_moves_the_only_server(lab, homelab, shared_clock, env
     systems = uuids(lab)
     env["CLOUD_IP_CONFIG_1"] = static(lab, 151)
     advice = homelab("status", **env).out
-    assert "--replace" not in advice
+    assert ".env rebuild " not in advice
     assert "CLOUD_IP_CONFIG_1 changes its address" in homelab("--replace", SERVER, **env).err
 
     succeeds(homelab, "backup", **env)

@@ -123,7 +123,7 @@ def test_vm_whose_data_cannot_be_copied_keeps_its_os_until_the_rebuild_is_forced
 
     assert (run.exit_code, "Input/output error" in run.text) == (0 if boots else 3, True), run.text
     assert (k3s(lab)["nodes"][name]["uid"], system_disk(vm_on(lab, node)[1])) == (before, old_system)
-    assert f"--force-replace {name}" in run.text
+    assert f"rebuild {name} --force" in run.text
     forced = homelab("--force-replace", name)
     assert (forced.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), forced.text
     assert k3s(lab)["nodes"][name]["uid"] != before
@@ -142,7 +142,7 @@ def test_scheduled_run_leaves_a_long_copy_to_a_manual_run(lab: Lab, homelab: Hom
         run = homelab("--cron", BACKUP_DIR="off")
 
     assert "16 GiB of k3s data may take more than 10 minutes to copy" in run.out
-    assert f"--replace {AGENT}" in run.text
+    assert f"rebuild {AGENT}" in run.text
     assert (vm_on(lab, "pve3")[1]["config"].keys(), ready_members(lab)) == (disks, ALL_MEMBERS)
     assert ") rebuilt (" in homelab("--replace", AGENT).out
     assert member(lab, AGENT) == before

@@ -19,7 +19,7 @@ def test_rebuild_shows_the_loss_and_asks_and_then_touches_only_the_named_vm(lab,
     declined = homelab.at_terminal("\n", "rebuild", NAME)
 
     assert (planned.exit_code, declined.exit_code, os_disks(lab)) == (0, 1, before), declined.text
-    assert all("Not kept: /etc/my.conf" in run.out for run in (planned, declined)), declined.text
+    assert all("Not kept: file /etc/my.conf" in run.out for run in (planned, declined)), declined.text
     assert f"Rebuild {NAME}? [y/N]" in declined.err
 
     run = homelab.at_terminal("y\n", "rebuild", "101")

@@ -205,5 +205,5 @@ def test_suggested_command_recovers_the_only_server_of_a_previously_unseen_clust
 
     first, run = homelab(), homelab("--replace", SERVER)
 
-    assert (first.exit_code, f"--replace {SERVER}" in first.err) == (3, True), first.text
+    assert (first.exit_code, f"rebuild {SERVER}" in first.err) == (3, True), first.text
     assert (run.exit_code, member(lab, SERVER), ready_members(lab)) == (0, before, members), run.text

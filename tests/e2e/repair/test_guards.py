@@ -92,7 +92,7 @@ def test_vm_with_hardware_a_new_os_may_not_support_is_started_and_not_rebuilt(
     assert uuids(lab) == before
     assert nodes_with_running_vm(lab) == ["pve1", "pve2", "pve3"]
     assert f"started (VM is stopped, but {sentence}" in run.out
-    assert "--replace k3s-vm-pve1" in run.err
+    assert "rebuild k3s-vm-pve1" in run.err
 
 
 def test_vm_with_hardware_a_new_os_may_not_support_keeps_it_when_rebuilt_by_name(lab: Lab, homelab: Homelab) -> None:

@@ -23,7 +23,7 @@ def test_vm_that_hangs_is_reported_each_time_and_neither_rebooted_nor_rebuilt_un
         run = homelab(**QUICK)
         assert run.exit_code == 3, run.text
         assert f"VM {NAME} (vmid=100) is running but not responding" in run.err
-        assert f"--replace {NAME}" in run.err
+        assert f"rebuild {NAME}" in run.err
 
     assert resets(lab) == 0
     assert uuids(lab) == before

@@ -83,7 +83,7 @@ def test_declining_the_prompt_leaves_the_hung_vm_alone(
 
     assert (run.exit_code, uuids(lab)) == (3, old), run.text
     assert QUESTION in run.err
-    assert f"--replace {NAME}" in run.err
+    assert f"rebuild {NAME}" in run.err
 
 
 def test_scheduled_run_suggests_the_command_without_prompting(lab: Lab, homelab: Homelab, old: dict[int, str]) -> None:
@@ -92,7 +92,7 @@ def test_scheduled_run_suggests_the_command_without_prompting(lab: Lab, homelab:
     assert (run.exit_code, uuids(lab)) == (3, old), run.text
     assert HANGS in run.err
     assert QUESTION not in run.err
-    told = re.search(r"To rebuild the VM, run:\s+.* (--replace \S+)", run.err)
+    told = re.search(r"To rebuild the VM, run:\s+.* (rebuild \S+)", run.err)
     assert told
     assert (homelab(*told[1].split()).exit_code, ready_members(lab)) == (0, ALL_MEMBERS)
 

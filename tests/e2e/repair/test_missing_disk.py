@@ -78,7 +78,7 @@ def test_vm_that_has_lost_both_disks_stays_as_it_is_until_a_user_gives_up_its_da
 
     assert (refused.exit_code, vm_on(lab, "pve3")) == (3, before), refused.text
     (told,) = re.findall(
-        r"without that data, first run on pve3:\n +(.*)\n.*\n.* --force-replace k3s-vm-pve3", refused.err
+        r"without that data, first run on pve3:\n +(.*)\n.*\n.* rebuild k3s-vm-pve3 --force", refused.err
     )
     lab.shell("pve3", told)
     run = homelab("--force-replace", "pve3")

@@ -188,7 +188,7 @@ def test_vm_that_lacks_a_host_resource_is_only_started_unless_a_rebuild_is_reque
     planned = homelab("plan", **NO_JOIN)
 
     assert [run.exit_code for run in runs] == [3, 3]
-    assert all("To rebuild the VM instead, run:" in run.err and "--replace k3s-vm-pve3" in run.err for run in runs)
+    assert all("To rebuild the VM instead, run:" in run.err and "rebuild k3s-vm-pve3" in run.err for run in runs)
     assert "k3s-vm-pve3  start   VM is stopped" in planned.out, planned.text
     assert uuids(lab) == before
     assert homelab("--replace", "pve3", **NO_JOIN).exit_code == 0
@@ -208,7 +208,7 @@ def test_vm_that_cannot_start_because_of_a_missing_cd_image_is_not_rebuilt(
 
     assert (run.exit_code, uuids(lab)) == (3, before), run.text
     assert "volume 'local:iso/rescue.iso' does not exist" in run.err
-    assert f"poetry run python -m homelab.main --env {homelab.home}/lab.env --replace k3s-vm-pve3" in run.err
+    assert f"poetry run python -m homelab.main --env {homelab.home}/lab.env rebuild k3s-vm-pve3" in run.err
 
 
 def test_vm_still_starting_after_the_timeout_is_not_rebuilt(lab: Lab, homelab: Homelab) -> None:

@@ -78,7 +78,7 @@ def test_vm_that_hangs_while_booting_is_waited_for_once_and_its_stale_lock_is_na
     run = homelab(**ONLY_PVE3)
 
     assert shared_clock.now() - started_at <= 180
-    assert ("qm unlock 102" in run.text, "--replace" in run.text) == (True, False), run.text
+    assert ("qm unlock 102" in run.text, ".env rebuild " in run.text) == (True, False), run.text
 
 
 @pytest.fixture

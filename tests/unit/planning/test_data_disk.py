@@ -83,7 +83,7 @@ def test_vm_is_rechecked_if_its_os_may_not_find_the_data_disk_by_uuid() -> None:
             False,
             f"qm set 101 --delete scsi1\n  qm set 101 --scsi20 {KNOWN.volume},",
         ),
-        ({}, False, "--force-replace k3s-vm-pve1"),
+        ({}, False, "rebuild k3s-vm-pve1 --force"),
     ],
     ids=["well", "without-generation", "restored-member", "restored-alone", "unplugged", "without-serial", "lost"],
 )

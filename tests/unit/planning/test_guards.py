@@ -207,7 +207,7 @@ def test_user_additions_block_a_rebuild_unless_it_is_requested() -> None:
         "it has the additional disk scsi1 (tank:vm-107-disk-1)",
         "it uses host hardware (hostpci0: 0000:01:00)",
     ]
-    assert all("--replace k3s-vm-pve1" in guard.cure for guard in guarded)
+    assert all("rebuild k3s-vm-pve1" in guard.cure for guard in guarded)
     assert rebuild_guards(found, NAME, Attachments(), is_named=True) == ()
 
 

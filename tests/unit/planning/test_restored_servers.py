@@ -56,8 +56,8 @@ def test_servers_are_judged_together(servers, way, trusted, held):
     ("servers", "steps"),
     [
         ("*off *off *off", ["--from-server", "qm start 100", "qm start 102"]),
-        ("*working off off", ["qm shutdown 100", "start b c", "--replace a"]),
-        ("*working=1 *working=1 off", ["--from-server c", "--replace c"]),
+        ("*working off off", ["qm shutdown 100", "start b c", "rebuild a"]),
+        ("*working=1 *working=1 off", ["--from-server c", "rebuild c"]),
         ("unreachable *off *off", ["bring back a", "--from-server"]),
     ],
 )

@@ -223,7 +223,7 @@ def test_vm_is_started_instead_of_rebuilt_twice_in_a_day(asked: Request) -> None
     assert decided.problem is not None
     assert decided.problem.what == "VM k3s-vm-pve1 (vmid=107) is started instead of rebuilt"
     assert "rebuilt less than 24 hours ago" in decided.problem.why
-    assert "--replace k3s-vm-pve1" in decided.problem.cure
+    assert "rebuild k3s-vm-pve1" in decided.problem.cure
 
 
 def test_future_timestamps_after_a_clock_change_delete_nothing() -> None:
@@ -310,13 +310,13 @@ def test_requested_rebuild_applies_in_any_state(node: NodeFacts) -> None:
             settled(found=vm({"tags": "homelab-keep"})),
             Action.KEEP,
             "the tag homelab-keep",
-            "--force-replace k3s-vm-pve1",
+            "rebuild k3s-vm-pve1 --force",
         ),
         (
             stopped(is_changeable=True, power=JUST_BOOTED),
             Action.NOTHING,
             "up for only 8m",
-            "--force-replace k3s-vm-pve1",
+            "rebuild k3s-vm-pve1 --force",
         ),
         (settled(is_changeable=False, reason="no quorum", cure="look"), Action.KEEP, "no quorum", "look"),
         (stopped(reason="a task is running", cure="wait"), Action.NOTHING, "a task is running", "wait"),

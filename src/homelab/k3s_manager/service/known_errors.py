@@ -50,7 +50,7 @@ class KnownError:
 
     def problem(self, name: str, line: str, vmid: int | None) -> Problem:
         """Build the problem to report for the machine `name`. `line` is the log line that matched."""
-        cure = self.cure.format(name=name, vmid=vmid or "VMID", replace=command(f"--replace {name}"))
+        cure = self.cure.format(name=name, vmid=vmid or "VMID", replace=command(f"rebuild {name}"))
         return Problem(self.cause, extract_message(line) if self.is_crash else "", cure)
 
 

@@ -229,7 +229,7 @@ def _server_guards(vm: VmFacts, node_names: set[str], k3s: K3sFacts, risks: Dele
                 cure,
                 run_hint(
                     "If you have no third node, set K3S_ROLE_n=agent for this VM and run:",
-                    command("--replace", vm.config.name),
+                    command("rebuild", vm.config.name),
                 ),
             )
         yield Guard(
