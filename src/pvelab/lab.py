@@ -24,7 +24,7 @@ from pvelab.proxmox.state import Action, Token, World
 from pvelab.seeds import k3s_servers
 from pvelab.seeds import table as seeds
 from pvelab.site import Setting, Site
-from pvelab.snapshot import snapshot
+from pvelab.snapshot import Vitals, read_vitals, snapshot
 from pvelab.spec import LOCAL, LOCAL_LVM, LOCAL_ZFS, PACE_DEMO, PACE_TEST, VMDATA, LabSpec, nodes_called
 from pvelab.workstation.env_file import OF_THE_HOME, PORTS_AND_TRUST, dotenv_text
 
@@ -43,6 +43,7 @@ __all__ = [
     "NotSettled",
     "Request",
     "SeedFailed",
+    "Vitals",
     "nodes_called",
 ]
 """The public interface for tests and programs. The rest of the package is internal."""
@@ -297,6 +298,10 @@ class Lab:
     def snapshot(self) -> dict[str, Any]:
         """Return the current state as plain data, for comparisons."""
         return self.look(lambda world: snapshot(world, self._site.guests.clusters.left))
+
+    def vitals(self) -> Vitals:
+        """Return who uses the disks and who votes in etcd. Unlike a snapshot, this is cheap enough for each request."""
+        return self.look(lambda world: read_vitals(world, self._site.guests))
 
     def look(self, question: Callable[[World], T]) -> T:
         """Run a function on the emulator's thread, where it may read and change the state. Calls may be nested."""

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import posixpath
+from collections import Counter
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import Any
 
+from pvelab.guest.guests import Guests
 from pvelab.k3s.cluster import Cluster
 from pvelab.kubernetes import kube_nodes
 from pvelab.kubernetes.kube_objects import Document
 from pvelab.proxmox.rules import storages, volumes
-from pvelab.proxmox.state import Node, World
+from pvelab.proxmox.state import Node, Volume, World
 from pvelab.shell.files import FileSystem
 
 FILE_FOLDERS = ("template/iso", "import", "snippets")
@@ -30,6 +33,33 @@ def snapshot(world: World, clusters: Iterable[Cluster]) -> dict[str, Any]:
         "pools": {name: pool.comment for name, pool in world.pools.items()},
         "k3s": [_cluster(cluster) for cluster in clusters],
     }
+
+
+@dataclass(frozen=True, slots=True)
+class Vitals:
+    """What is true in the emulator at one moment, whether or not Proxmox and k3s report it yet."""
+
+    writers: Counter[Volume]
+    """How many running VMs have each disk."""
+    volumes: frozenset[Volume]
+    voters: frozenset[str]
+    live_voters: frozenset[str]
+
+    @property
+    def has_quorum(self) -> bool:
+        return 2 * len(self.live_voters) > len(self.voters)
+
+
+def read_vitals(world: World, guests: Guests) -> Vitals:
+    """Return who uses the disks and who votes in etcd."""
+    machines = filter(None, map(guests.machine_if_on, world.vms.values()))
+    voters = [voter for cluster in guests.clusters.left for voter in cluster.etcd.voters]
+    return Vitals(
+        writers=Counter(disk.volume for machine in machines for disk in machine.devices.disks.values()),
+        volumes=frozenset(volume for storage in world.volumes.values() for volume in storage.values()),
+        voters=frozenset(voter.node_name for voter in voters),
+        live_voters=frozenset(voter.node_name for voter in voters if voter.is_up),
+    )
 
 
 def vms(world: World) -> dict[int, dict[str, Any]]:

@@ -2,41 +2,9 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator
-from dataclasses import dataclass
-from typing import cast
 
-from pvelab.guest.guests import Guests
-from pvelab.proxmox.state import Volume, World
-
-
-@dataclass(frozen=True, slots=True)
-class Vitals:
-    """What is true in the emulator at one moment, whether or not Proxmox and k3s report it yet."""
-
-    writers: Counter[Volume]
-    """How many running VMs have each disk."""
-    volumes: frozenset[Volume]
-    voters: frozenset[str]
-    live_voters: frozenset[str]
-
-    @property
-    def has_quorum(self) -> bool:
-        return 2 * len(self.live_voters) > len(self.voters)
-
-
-def read_vitals(world: World) -> Vitals:
-    """Return the present state. Call this through `lab.look`."""
-    guests = cast(Guests, world.guests)
-    machines = filter(None, map(guests.machine_if_on, world.vms.values()))
-    voters = [voter for cluster in guests.clusters.left for voter in cluster.etcd.voters]
-    return Vitals(
-        writers=Counter(disk.volume for machine in machines for disk in machine.devices.disks.values()),
-        volumes=frozenset(volume for storage in world.volumes.values() for volume in storage.values()),
-        voters=frozenset(voter.node_name for voter in voters),
-        live_voters=frozenset(voter.node_name for voter in voters if voter.is_up),
-    )
+from pvelab.lab import Vitals
 
 
 def find_damage(before: Vitals, after: Vitals) -> Iterator[str]:

@@ -7,14 +7,14 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from crash.arena import Arena
-from crash.damage import Vitals, find_damage, read_vitals
+from crash.damage import find_damage
 from crash.hazard_worlds import COMMANDS, NEEDS_STOPPED_VM, SERVERS, Encounter, Hazard, HazardSetting, Onset
 from crash.matrix import last_lines, never_said
 from crash.points import OrdinalKiller
 from crash.processes import KILLED, Ended
 from crash.soundness import OURS, unsound
 from crash.worlds import NODES
-from pvelab.network.interception import Arrival
+from pvelab.lab import Arrival, Vitals
 
 SETTLED_S = 120.0
 FIRST_RESCUE_VMID = 900
@@ -102,7 +102,7 @@ class HazardRun:
             return
         self.events[f"{encounter.hazard.value}, {encounter.onset.value}"] += 1
         self.arena.pass_time(encounter.after_s)
-        self._vitals = lab.look(read_vitals)
+        self._vitals = lab.vitals()
 
     def _start_rescue_vm(self, encounter: Encounter) -> bool:
         """Start the rescue VM, unless its disk does not exist or is in use. Return whether it was started."""
@@ -110,7 +110,7 @@ class HazardRun:
         slot = BORROWED_SLOTS.get(encounter.hazard)
         owner = self._find_vm(encounter.node) if slot else self._read_vms()[rescue]
         volume = owner.get("config", {}).get(slot or "scsi0", "").split(",")[0]
-        vitals = lab.look(read_vitals)
+        vitals = lab.vitals()
         if volume not in {free.volid for free in vitals.volumes - vitals.writers.keys()}:
             return False
         if slot:
@@ -139,7 +139,7 @@ class HazardRun:
 
     def _homelab(self, command: str, **settings: str) -> Ended:
         self._command = command
-        self._vitals = self.arena.lab.look(read_vitals)
+        self._vitals = self.arena.lab.vitals()
         ended = self.arena.homelab(*command.split(), **settings)
         self.arena.pass_time(SETTLED_S)
         self._check()
@@ -156,7 +156,7 @@ class HazardRun:
             self._arise(encounter)
 
     def _check(self) -> None:
-        vitals = self.arena.lab.look(read_vitals)
+        vitals = self.arena.lab.vitals()
         self.wrong += [f"{self._command}: {damage}" for damage in find_damage(self._vitals, vitals)]
         self._vitals = vitals
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from crash.arena import Arena
-from crash.damage import find_damage, read_vitals
+from crash.damage import find_damage
 from crash.hazard_run import HazardRun
 from crash.hazard_worlds import draw_hazard_world
 from crash.world_run import WorldRun
@@ -34,12 +34,12 @@ def test_command_that_meets_a_hazard_does_no_damage(wide_arena: Arena, number: i
 def test_second_writer_and_lost_quorum_count_as_damage(wide_arena: Arena) -> None:
     wide_arena.begin("self-founded")
     lab = wide_arena.lab
-    before = lab.look(read_vitals)
+    before = lab.vitals()
     lab.power_off(100)
-    assert list(find_damage(before, lab.look(read_vitals))) == []
+    assert list(find_damage(before, lab.vitals())) == []
 
     lab.power_off(101)
     lab.shell("pve3", f"qm create 900 --scsi1 {lab.system_disk(102)}; qm start 900")
 
-    shared_disk, lost_quorum = find_damage(before, lab.look(read_vitals))
+    shared_disk, lost_quorum = find_damage(before, lab.vitals())
     assert ("two running VMs" in shared_disk, "quorum" in lost_quorum) == (True, True)
