@@ -164,6 +164,8 @@ def test_join_uses_the_guest_agent_if_ssh_is_refused(lab: Lab, homelab: Homelab,
     assert "; using k3s-vm-pve1 through its guest agent instead\n" in run.err
     assert ready_members(lab) == ALL_MEMBERS
     assert server_of(lab, NAME) == f"https://{closed}:6443"
+    assert "pve3: checking that a pod starts" in run.steps
+    assert " pod" not in run.err, "the probe pod has to reach kubectl through the agent's stdin"
 
 
 def test_server_with_an_unknown_host_key_is_not_asked_by_its_agent_either(lab: Lab, homelab: Homelab) -> None:
