@@ -15,6 +15,10 @@ def probed_nodes(lab, server="k3s-server"):
     return [pod.removeprefix("pod/homelab-probe-") for pod in pods if "homelab-probe-" in pod]
 
 
+def findings(run):
+    return [(finding["kind"], finding["subject"]) for finding in json.loads(run.out)["health"]]
+
+
 def os_disks(lab):
     return [system_disk(vm_on(lab, host)[1]) for host in ("pve1", "pve2", "pve3")]
 
@@ -50,6 +54,7 @@ def test_broken_os_stays_on_one_node_until_it_is_rolled_back(lab, homelab, share
 
     shared_clock.advance(2 * 86_400)
     assert homelab(KEEP_OLD_DISK_DAYS="1").exit_code == 0
+    assert ("pods-cannot-start", NAME) in findings(homelab("status", "--json", KUBECONFIG=None))
     lab.clear_faults()
     undone = homelab("undo", NAME, "--yes")
 
@@ -77,3 +82,18 @@ def test_broken_release_stays_on_one_node_although_the_upgrade_was_killed_before
 
     assert rolled_back.exit_code == 1, rolled_back.text
     assert probed_nodes(lab) == [NAME]
+
+
+def test_scheduled_run_reports_a_pod_that_a_taint_keeps_from_its_volume(lab, homelab, shared_clock):
+    lab.reset("healthy")
+    lab.fault("pod-on", node=NAME, kind="local-path", pod="db-0")
+    lab.shell("k3s-server", f"k3s kubectl taint node {NAME} gpu=true:NoExecute")
+    lab.wait_until(lambda: "Unschedulable" in lab.shell("k3s-server", "k3s kubectl get pods -o json"))
+    assert "db-0" not in homelab("--cron").text
+    shared_clock.advance(900)
+    earlier = len(lab.requests)
+
+    run = homelab("--cron")
+
+    assert (run.exit_code, "default/db-0 cannot be scheduled" in run.text) == (0, True), run.text
+    assert [request for request in lab.requests[earlier:] if request.via == "ssh"] == []
