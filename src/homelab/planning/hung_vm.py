@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 from homelab.model import DAY_S, GIB, TAG_KEEP, K3sFacts, NodeFacts, StorageState
 from homelab.model.settings import Config, HungVm, Step, StoppedVm
+from homelab.runtime.durations import format_rough_duration
 from homelab.state.hangs import HangHistory
 
 MIN_HANG_S = 10 * 60
@@ -30,6 +31,27 @@ def describe_symptom(node: NodeFacts) -> str:
     if node.has_blocked_disks:
         return "accepting logins while sudo times out, so its disks appear to be blocked"
     return "not responding to SSH or its guest agent, so it appears to hang"
+
+
+def list_evidence(node: NodeFacts, k3s: K3sFacts, now: float, *, has_agent_answered: bool) -> list[str]:
+    """Return the lines that show a user why a VM counts as hung."""
+    vm = node.found
+    evidence = {
+        "SSH": "logins work, but sudo times out" if node.has_blocked_disks else "cannot connect",
+        "Guest agent": "answers" if has_agent_answered else "does not answer",
+    }
+    k3s_node = k3s.node(node.k3s_name)
+    if k3s.problem:
+        evidence["k3s"] = "the cluster does not respond"
+    elif k3s_node and k3s_node.not_ready_since is not None:
+        evidence["k3s"] = f"not Ready for {format_rough_duration(now - k3s_node.not_ready_since)}"
+    if vm.is_running:  # otherwise this run has started it
+        evidence["Started"] = f"{format_rough_duration(vm.status.uptime_s)} before this run"
+    evidence["Console"] = f"run on {vm.node}: qm terminal {vm.vmid}"
+    return [
+        f"{node.config.vm_name} is not responding, although Proxmox shows it as running.",
+        *(f"  {title:<13}{text}" for title, text in evidence.items()),
+    ]
 
 
 def has_had_time(lasted_s: float) -> bool:

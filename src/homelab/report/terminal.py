@@ -70,9 +70,13 @@ class Output:
         """Return True if stderr is a terminal that can move the cursor."""
         return sys.stderr.isatty() and os.environ.get("TERM", "dumb") != "dumb"
 
+    def is_terminal(self) -> bool:
+        """Return True if both stdout and stderr are a terminal."""
+        return sys.stdout.isatty() and sys.stderr.isatty()
+
     def is_merged(self) -> bool:
         """Return True if stdout and stderr end up in the same place: a terminal, a cron mail, or a log with 2>&1."""
-        if sys.stdout.isatty() and sys.stderr.isatty():
+        if self.is_terminal():
             return True
         try:
             return os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno())

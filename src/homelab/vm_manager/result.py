@@ -7,6 +7,7 @@ from homelab.model import (
     K3sFacts,
     NodePlan,
     Outcome,
+    OutcomeKind,
     Status,
     Verdict,
     VmFacts,
@@ -54,7 +55,9 @@ def report_running(node: NodePlan, state: str) -> Outcome:
         remarks.append(f"it runs on {vm.node} instead of {node.config.home} and stays there")
     note = f" ({'; '.join(remarks)})" if remarks else ""
     if node.facts.verdict is Verdict.HEALTHY:
-        state = "healthy, skipping."
+        what = f"{node.facts.vm_title} is healthy, skipping.{note}"
+        kind = OutcomeKind.OTHER if note else OutcomeKind.HEALTHY
+        return Outcome(node.label, Status.OK, what, kind=kind, brief=f"healthy{note}")
     return Outcome(node.label, Status.OK, f"{node.facts.vm_title} is {state}{note}")
 
 

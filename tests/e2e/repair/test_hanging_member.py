@@ -59,6 +59,8 @@ def test_confirming_the_prompt_restarts_the_hung_vm(lab: Lab, homelab: Homelab, 
 
     assert (run.exit_code, ready_members(lab), uuids(lab)) == (0, ALL_MEMBERS, old), run.text
     assert f"{NAME} appears to hang" in run.err
+    assert re.search(r"SSH +cannot connect\n +Guest agent +does not answer\n +k3s +not Ready for", run.err)
+    assert "last seen" not in run.err
     assert REBUILD_QUESTION not in run.err
 
 

@@ -21,6 +21,21 @@ def test_stuck_vm_is_rebuilt_while_another_is_parked_by_its_tag(lab, homelab, vi
     assert "k3s-vm-pve3" in ready_members(lab)
 
 
+def test_terminal_shows_the_loss_and_counts_down_before_a_vm_that_was_shut_down_is_rebuilt(lab, homelab):
+    lab.reset("stopped", by="stop")
+    before = uuids(lab)
+
+    cancelled = homelab.at_terminal("no\n")
+
+    assert (cancelled.exit_code, lab.writes) == (130, []), cancelled.text
+    assert re.search(r"(?s)root@pam shut it down.*Not kept.* start k3s-vm-pve3.*Rebuilding in 10s", cancelled.err)
+
+    unanswered = homelab.at_terminal("")
+
+    assert unanswered.exit_code == 0, unanswered.text
+    assert [vmid for vmid, uuid in uuids(lab).items() if uuid != before[vmid]] == [102]
+
+
 @pytest.mark.core
 def test_under_cron_a_vm_that_a_user_switched_off_stays_off_when_another_one_crashes(lab, homelab):
     lab.reset("stopped")

@@ -8,7 +8,7 @@ from homelab.errors import HomelabError, run_hint
 from homelab.k3s_manager.cluster import roles
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.cluster.server_pool import ServerPool
-from homelab.model import TAG_SERVER, K3sNode, NodePlan, Outcome, Status, VmConfig, VmFacts
+from homelab.model import TAG_SERVER, K3sNode, NodePlan, Outcome, OutcomeKind, Status, VmConfig, VmFacts
 from homelab.model.settings import NodeConfig, Role
 from homelab.model.taints import find_counterpart
 from homelab.planning.vm_spec import configured_address
@@ -41,7 +41,13 @@ class NodeSync:
     def keep(self, plan: NodePlan, node: K3sNode) -> tuple[Outcome, ...]:
         """Uncordon the Node if homelab cordoned it, and return the outcomes to report."""
         name = plan.config.vm_name
-        already_joined = Outcome(plan.label, Status.OK, f"{name} already in cluster, skipping")
+        already_joined = Outcome(
+            plan.label,
+            Status.OK,
+            f"{name} already in cluster, skipping",
+            kind=OutcomeKind.HEALTHY,
+            brief="in the cluster",
+        )
         if not node.is_cordoned:
             if is_cordoned_by_us(self._journal, node.system_uuid):  # a user uncordoned it; a later cordon is theirs
                 self._journal.note(UNCORDONED, uuid=node.system_uuid)

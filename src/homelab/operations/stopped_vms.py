@@ -1,0 +1,49 @@
+"""Gives a user at a terminal the chance to cancel the rebuild of a VM that someone shut down."""
+
+from homelab.context import Context
+from homelab.context.prompts import Countdown, Prompter
+from homelab.errors import Interrupted, join_hints, run_hint
+from homelab.k3s_manager import K3sManager
+from homelab.model import Action, NodePlan, Plan, Rule, TaskRow
+from homelab.planning.planner import find_user_stop_task
+from homelab.runtime.durations import format_rough_duration
+from homelab.runtime.invocation import command
+from homelab.vm_manager.rebuild import os_changes
+
+
+def count_down(context: Context, k3s: K3sManager, plan: Plan) -> Plan:
+    """Show what such a VM would lose, and count down. Raise Interrupted if the user cancels.
+
+    The returned plan has the previews, so that these rebuilds are not announced again.
+    """
+    if context.is_dry_run or not Prompter(context.report).can_prompt:
+        return plan
+    return plan._replace(nodes=tuple(_count_down_for(context, k3s, node) for node in plan.nodes))
+
+
+def _count_down_for(context: Context, k3s: K3sManager, node: NodePlan) -> NodePlan:
+    if node.action is not Action.REPLACE or node.rule in (None, Rule.ASKED, Rule.FORCED):
+        return node
+    task = find_user_stop_task(node.facts, context.config.api.token)
+    if task is None:  # it has crashed
+        return node
+    node = node._replace(preview=tuple(os_changes.preview(context, k3s, node)), alternative="")
+    context.report.note(_describe(node, task, context.clock.now()))
+    try:
+        may_start = Prompter(context.report).confirm(Countdown("Rebuilding", context.clock))
+    except KeyboardInterrupt:
+        may_start = False
+    if not may_start:
+        raise Interrupted("the run was cancelled", f"{node.config.vm_name} was not rebuilt")
+    return node
+
+
+def _describe(node: NodePlan, task: TaskRow, now: float) -> str:
+    name = node.config.vm_name
+    return join_hints(
+        f"{name} is off: {task.user} shut it down {format_rough_duration(max(now - task.start_time, 0))} ago.",
+        "A rebuild installs a fresh OS.",
+        *map(str, node.preview),
+        run_hint("To start it as it is, cancel and run:", command("start", name)) if node.facts.is_startable else "",
+        run_hint("To leave it off, cancel and run:", command("stop", name)),
+    )

@@ -1,0 +1,62 @@
+"""Condenses a result for a terminal, where each VM gets one row under its own name. Pure."""
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from homelab.errors import join_hints
+from homelab.model import NodePlan, Outcome, OutcomeKind, Status, subjects
+from homelab.report.text import STATUS_LABELS, STATUS_STYLES, Row
+from homelab.report.wrapping import CURE_INDENT
+
+PRECEDENCE = (Status.FAILED, Status.CHANGED, Status.OK, Status.SKIPPED)
+"""A VM's row has the first of these that any of its outcomes has."""
+
+
+class VmEntry(NamedTuple):
+    """The row of a VM, the remarks below it, and its hints."""
+
+    rows: Sequence[Row]
+    hints: str
+
+
+def list_entries(outcomes: Sequence[Outcome], plans: Sequence[NodePlan]) -> Iterator[VmEntry]:
+    """Yield an entry for each label. A failure only points to its error, which the caller prints."""
+    by_label: dict[str, list[Outcome]] = {}
+    for outcome in outcomes:
+        by_label.setdefault(outcome.node, []).append(outcome)
+    vm_names = {plan.label: plan.config.vm_name for plan in plans}
+    width = max((len(vm_names.get(label, label)) for label in by_label), default=0)
+    for label, own in by_label.items():
+        yield _build_entry(vm_names.get(label, label), width, own)
+
+
+def shorten_failure(outcome: Outcome) -> Outcome:
+    """Return a failure with its brief text, if it has one."""
+    return (
+        outcome._replace(what=outcome.brief, why="") if outcome.brief and outcome.status is Status.FAILED else outcome
+    )
+
+
+def _build_entry(name: str, width: int, outcomes: Sequence[Outcome]) -> VmEntry:
+    status = min((outcome.status for outcome in outcomes), key=PRECEDENCE.index)
+    summary = ["see the error below"] if status is Status.FAILED else []
+    remarks = []
+    others = [outcome for outcome in outcomes if outcome.status is not Status.FAILED]
+    for outcome in others:
+        is_implied = outcome.kind is OutcomeKind.HEALTHY and (status is not Status.OK or summary)
+        if outcome.details or is_implied:
+            continue
+        text = outcome.brief or subjects.without_subject(str(outcome), outcome.node, name)
+        if outcome.status is status:
+            summary.append(text)
+        else:
+            remarks.append(text)
+    status_cell = (f"{STATUS_LABELS[status]:<7}", STATUS_STYLES[status])
+    head = ((f"{name:<{width}}  ", ""), status_cell, ("  ", ""))
+    indent = " " * sum(len(text) for text, _ in head)
+    rows: list[Row] = [(*head, ("; ".join(summary), ""))]
+    rows += [((indent, ""), (remark, "")) for remark in remarks]
+    details = [detail for outcome in others for detail in outcome.details]
+    title_width = max((len(title) for title, _ in details), default=0) + 3
+    rows += [((CURE_INDENT + f"{title}:".ljust(title_width), "yellow"), (text, "")) for title, text in details]
+    return VmEntry(rows, join_hints(*(outcome.cure for outcome in others if not outcome.details)))
