@@ -85,9 +85,13 @@ def test_three_hosts_lose_one_and_return_to_three_servers(lab, three_servers):
     assert voters(lab) == [FIRST, SECOND]
     assert "photos" in removal.out
     assert "NODE_ENABLED_3=0" in home.env_file.read_text()
-    succeeds(home("status"))
+    status = succeeds(home("status"))
+    assert f"{THIRD} was given up with pve3, and has no replacement yet" in status.out
+    assert [text for text in ("healthy", "nothing to do", "K3S_ROLE") if text in status.text] == []
+    assert "NODE_ENABLED_3=1" in succeeds(home(*hinted(status, "delete-vm"), "--dry-run")).out
 
     set_printed_values(home, removal)
+    assert f" run {THIRD}" in home("status").out
     lab.shell("pve1", shlex.join(hinted(removal, "pvecm")))
     succeeds(home())
 

@@ -1,5 +1,6 @@
 """A VM that its owner has migrated to another node."""
 
+import json
 import shutil
 
 import pytest
@@ -35,7 +36,10 @@ def test_run_succeeds_while_the_old_host_is_off(lab, homelab, settings, warns):
     assert ("cannot reach Proxmox node pve3" in run.err) is warns
     assert "3 of 3 VMs running" in run.out
     assert k3s(lab)["nodes"][NAME]["labels"]["topology.kubernetes.io/zone"] == "pve1"
-    assert "Ready on pve1" in homelab("status", **settings).out
+    assert f"pve1  {NAME}" in homelab("status", "pve1", **settings).out
+    for host, rows in (("pve1", [("pve1", "Ready")]), ("pve3", [("pve3", "Ready on pve1")])) if warns else ():
+        listed = json.loads(homelab("status", host, "--json").out)["nodes"]
+        assert [(row["node"], row["state"]) for row in listed] == rows
 
 
 def test_vm_whose_own_node_is_off_is_upgraded_with_the_others(lab, homelab):

@@ -1,12 +1,15 @@
-"""Shows the surviving copies of the VMs whose host has been offline for a while."""
+"""Shows the surviving copies of the VMs whose host has been offline for a while, and how to replace them."""
 
 from collections.abc import Iterator
 
 from homelab.cli.commands.status.causes import Cause
 from homelab.context import Context
 from homelab.context.vm_inventory import read_inventory
-from homelab.errors import HomelabError
-from homelab.model import Plan
+from homelab.errors import HomelabError, join_hints, run_hint
+from homelab.health_checker import dead_hosts
+from homelab.model import Action, NodePlan, Plan
+from homelab.model.health import HealthKind
+from homelab.runtime.invocation import command
 from homelab.state import abandoned_vms
 from homelab.vm_manager.copy_recovery import CopyRecovery, Removal, has_etcd_peers
 from homelab.vm_manager.lost_vms import read_lost_vm
@@ -35,3 +38,33 @@ def describe_copies(context: Context, plan: Plan) -> Iterator[Cause]:
         for hint in recovery.list_hints(Removal.DONE if row.is_abandoned else Removal.NOT_BEGUN):
             text, _, steps = hint.partition("\n")
             yield Cause(text, steps)
+
+
+def describe_unreplaced(context: Context, plan: Plan) -> Iterator[Cause]:
+    """Yield the one cause of each VM that was given up with its host, unless an outage has to be cured first."""
+    if plan.k3s.problem or not (context.pve.abandoned and context.cluster and context.cluster.is_quorate):
+        return
+    dead_host_of = {record.name: record.node for record in abandoned_vms.load(context.state_dir)}
+    lacks_server = len(plan.k3s.voters) % 2 == 0
+    redundancy = context.result.health.of_kind(HealthKind.REDUNDANCY) if lacks_server else ()
+    symptom = next((finding.text for finding in redundancy), "")
+    for vm in plan.nodes:
+        host = dead_host_of.get(vm.config.vm_name)
+        if host and vm.facts.vm is None and (cure := _suggest_replacement(context, vm, host)):
+            text = f"{vm.config.vm_name} was given up with {host}, and has no replacement yet."
+            yield Cause(text, cure, (vm.label,), warning=symptom)
+
+
+def _suggest_replacement(context: Context, vm: NodePlan, host: str) -> str:
+    """Return the next step towards a replacement, or "" if something else prevents one."""
+    block = vm.config
+    if vm.action is Action.CREATE:
+        return run_hint(f"To create an empty one on {block.name}, run:", command("run", block.vm_name))
+    spare = dead_hosts.choose_spare_host(context) if block.name == host and context.is_offline(host) else None
+    if spare is None:
+        return ""
+    return join_hints(
+        dead_hosts.suggest_place(block, spare.name),
+        f"To do without this VM, set {block.key('NODE_ENABLED')}=0 in .env." if block.is_enabled else "",
+        f"Keep {host} off the network until it is reinstalled.",
+    )

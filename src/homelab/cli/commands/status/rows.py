@@ -71,6 +71,10 @@ class StatusRow(NamedTuple):
     os_installed_at: float | None = None
     start_hint: str = ""
     """How to start a VM that is stopped on purpose."""
+    host: str = ""
+    """The Proxmox node on which the VM is now, while `node` is the one in `.env`."""
+    state_on_host: str = ""
+    """The state for a table that has a column for `host`."""
 
     @property
     def applicable_changes(self) -> list[Change]:
@@ -85,6 +89,8 @@ def build_node_row(plan: NodePlan, k3s: K3sFacts, address: str) -> StatusRow:
     image = node.past.image if vm else None
     return StatusRow(
         node=node.config.home,
+        host=vm.node if vm else node.name,
+        state_on_host=describe_state(node, k3s_node, k3s, names_host=False),
         label=node.label,
         state=describe_state(node, k3s_node, k3s),
         next_run=describe_next_run(plan, k3s),
@@ -138,12 +144,12 @@ def _tagged_role(vm: VmFacts | None) -> Role | None:
     return Role.AGENT if TAG_AGENT in vm.config.tags else None
 
 
-def describe_state(node: NodeFacts, k3s_node: K3sNode | None, k3s: K3sFacts) -> str:
+def describe_state(node: NodeFacts, k3s_node: K3sNode | None, k3s: K3sFacts, *, names_host: bool = True) -> str:
     """Return a short state, including the VM's Proxmox node and k3s name if they are not the expected ones."""
     if node.vm is None:
         state = {Verdict.ABSENT: "no VM", Verdict.UNREACHABLE: "unreachable"}.get(node.verdict, "unknown")
         return f"{state}, but Ready" if k3s_node and k3s_node.is_ready else state
-    where = f" on {node.vm.node}" if node.vm.node != node.config.home else ""
+    where = f" on {node.vm.node}" if names_host and node.vm.node != node.config.home else ""
     if not node.vm.is_running:
         return f"{node.vm.status.qmpstatus or node.vm.status.status}{where}"
     if node.is_hung:

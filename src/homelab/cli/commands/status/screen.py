@@ -83,17 +83,18 @@ def format_cells(row: StatusRow, k3s: K3sFacts, now: float) -> tuple[str, ...]:
     no_vm = "-" if row.verdict is Verdict.ABSENT else "?"
     is_not_member = not k3s.is_wanted or (k3s.is_known and row.vmid is not None)
     no_k3s = "-" if is_not_member else no_vm
+    state = row.state_on_host or row.state
     return (
-        row.node,
+        row.host or row.node,
         row.vm or no_vm,
         row.address or no_vm,
         str(row.cores or no_vm),
         _format_gib(row.memory_mib) or no_vm,
         " ".join(filter(None, (row.role and row.role.value, shorten_release(row.k3s_version or "")))) or no_k3s,
         no_vm if row.os_installed_at is None else format_rough_duration(now - row.os_installed_at),
-        row.state
+        state
         if row.not_ready_since is None
-        else _with_not_ready(row.state, format_rough_duration(now - row.not_ready_since)),
+        else _with_not_ready(state, format_rough_duration(now - row.not_ready_since)),
     )
 
 

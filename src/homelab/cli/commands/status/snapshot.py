@@ -1,6 +1,7 @@
 """Everything that `status` has found, with its exit code and its JSON. Pure."""
 
 from collections.abc import Sequence
+from pathlib import Path
 from typing import NamedTuple
 
 from homelab.cli.commands.status.causes import Cause
@@ -42,6 +43,7 @@ class StatusSnapshot(NamedTuple):
     causes: Sequence[Cause] = ()
     scheduled_run: ScheduledRun | None = None
     health: Health = Health()
+    env_file: Path | None = None
 
     @property
     def allows_advice(self) -> bool:
