@@ -32,6 +32,27 @@ def test_suggested_command_restores_the_files_of_an_agent_that_became_the_second
     assert (voters(lab), ready_members(lab)) == (["k3s-vm-pve1"], ALL)
 
 
+def test_plan_advises_only_what_would_apply_an_edit(lab, homelab):
+    lab.reset("self-founded", servers=1)
+    homelab()
+
+    plan = homelab("plan", IMG_STORAGE_2="nowhere", K3S_VERSION="v1.34.9+k3s1")
+
+    assert plan.exit_code == 0, plan.text
+    assert ("storage nowhere does not exist" in plan.text, ".env rebuild " in plan.text) == (True, False), plan.text
+    upgrade = re.search(r"upgrade --to \S+", plan.err)[0]
+    assert homelab(*upgrade.split(), "--dry-run", K3S_VERSION="v1.34.9+k3s1").exit_code == 0
+
+
+def test_second_line_of_vm_options_is_to_be_combined_unless_the_whole_block_was_copied(homelab):
+    file = homelab.home / "twice.env"
+    lines = "NODE_2=pve2\nVM_OPTIONS_2=--balloon 0\nVM_OPTIONS_2=--machine q35\n"
+    for text, cure in ((lines, "Combine the values in line 2"), (f"{lines}NODE_2=pve3\n", "its own number")):
+        file.write_text(text)
+        run = homelab.with_file(file, {}, "plan")
+        assert (run.exit_code, cure in run.err, "Combine" in run.err) == (2, True, text == lines), run.text
+
+
 def test_suggested_command_turns_one_of_two_servers_into_an_agent(lab, homelab):
     lab.reset("self-founded", servers=2, disks=1)
     refused = homelab("rebuild", "k3s-vm-pve2", "--force")
