@@ -20,8 +20,8 @@ END = "(end)"
 
 
 def row(run, node):
-    """The node's line of the table."""
-    return next(line for line in run.out.splitlines() if line.startswith(f"{node} "))
+    """The table's line for the node, or for its VM if that has migrated."""
+    return next(line for line in run.out.splitlines() if re.match(rf"{node} |pve\d  k3s-vm-{node} ", line))
 
 
 def nodes(run):
@@ -56,6 +56,7 @@ def test_healthy_cluster_shows_one_line_per_node_and_nothing_to_do(homelab, lab,
         "Backups     none          poetry run python -m homelab.main backup",
         "Volumes     no Proxmox backup job",
         "Updates     k3s v1.33.13  poetry run python -m homelab.main upgrade",
+        "Settings    ~/.env",
         "Add --details to see more.",
     ]
     assert lab.writes == []
@@ -138,7 +139,7 @@ SITUATIONS = {
     "cordoned": ("healthy", cordoned, {}, 0, "Ready, cordoned", "Plan nothing to do"),
     "moved": (
         *("healthy", moved, {}, 0),
-        *("Ready on pve2", "Plan nothing to do"),
+        *("Ready", "Plan nothing to do"),
     ),
     "renamed": (
         *("healthy", typed("pve3", "qm set 102 --name other"), {}, 1),
