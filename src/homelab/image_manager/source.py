@@ -13,8 +13,9 @@ from homelab.clients.proxmox.image_storage import CHECKSUM_DIGITS
 from homelab.errors import HomelabError, join_hints
 from homelab.image_manager import signature
 from homelab.image_manager.signature import WrongSignature
-from homelab.model import MIB, KnownImage
+from homelab.model import KnownImage
 from homelab.model.settings import ImageConfig
+from homelab.model.sizes import format_bytes
 from homelab.runtime.clock import Clock
 
 # --- progress of a transfer -------------------------------------------------------------------------------------------
@@ -34,8 +35,8 @@ def create_progress_callback(what: str, say: Callable[[str], None], clock: Clock
         now = clock.now()
         if now - reported_at < PROGRESS_INTERVAL_S:
             return
-        amount = f"{100 * done // total} % of {total // MIB} MiB" if total else f"{done // MIB} MiB"
-        say(f"{what}: {amount}, {(done - reported_bytes) / MIB / (now - reported_at):.1f} MiB/s")
+        amount = f"{100 * done // total} % of {format_bytes(total)}" if total else format_bytes(done)
+        say(f"{what}: {amount}, {format_bytes((done - reported_bytes) / (now - reported_at))}/s")
         reported_at = now
         reported_bytes = done
 

@@ -1,4 +1,4 @@
-"""Parses and formats disk sizes as Proxmox writes them."""
+"""Parses and formats sizes, as Proxmox writes them and for people."""
 
 import re
 
@@ -18,7 +18,15 @@ def parse_size(text: str) -> int:
     return int(match[1] + fraction) * UNITS[match[3]] // divisor
 
 
+def format_bytes(size_bytes: float, *, is_setting: bool = False) -> str:
+    """Format a size for people, such as `16 GiB`. A setting is always in GiB, and exact enough to show any edit."""
+    if is_setting:
+        return f"{round(size_bytes / UNITS['G'], 3):g} GiB"
+    unit = next((unit for unit in "GM" if abs(size_bytes) >= UNITS[unit] or not size_bytes), "K")
+    return f"{round(size_bytes / UNITS[unit], 1):g} {unit}iB"
+
+
 def format_size(size_bytes: int) -> str:
-    """Format bytes in the largest unit without a remainder, such as `32G`."""
+    """Format bytes for Proxmox or `.env`, in the largest unit without a remainder, such as `32G`."""
     unit = next(unit for unit in reversed(UNITS) if size_bytes % UNITS[unit] == 0)
     return f"{size_bytes // UNITS[unit]}{unit}"

@@ -3,8 +3,8 @@
 from homelab.errors import ExitCode
 from homelab.k3s_manager.backup import directory, retention
 from homelab.k3s_manager.backup.retention import BackupFile
-from homelab.model import MIB
 from homelab.model.settings import Config
+from homelab.model.sizes import format_bytes
 from homelab.report import Report
 from homelab.runtime.durations import format_rough_duration
 from homelab.state.vm_notes import format_time
@@ -34,7 +34,7 @@ def _to_row(backup: BackupFile, now: float) -> tuple[str, ...]:
     return (
         format_time(backup.created_at),
         format_rough_duration(now - backup.created_at) if backup.created_at <= now else "future",
-        "unknown" if size_bytes is None else f"{max(size_bytes / MIB, 0.1):.1f} MiB",
+        "unknown" if size_bytes is None else format_bytes(size_bytes),
         "yes" if retention.has_encrypted_name(backup.path) else "no",
         backup.purpose or "-",
         str(backup.path),

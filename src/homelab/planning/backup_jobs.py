@@ -5,8 +5,8 @@ from typing import NamedTuple
 
 from homelab.errors import join_hints, run_hint
 from homelab.model import PASSTHROUGH_KEY, Drive, StorageState, VmConfig, VmFacts
+from homelab.model.sizes import format_bytes
 from homelab.planning.data_disk import find_data_drive
-from homelab.planning.values import format_gib
 
 KEPT_BACKUPS = 3
 JOB_OPTIONS = f"--schedule 01:00 --mode snapshot --compress zstd --prune-backups keep-last={KEPT_BACKUPS}"
@@ -68,7 +68,7 @@ def _suggest_job(storage: StorageState | None, members: Sequence[UncoveredVm]) -
         return SuggestedJob(
             vms,
             f"Storage {storage.name} is too small for a job that keeps {KEPT_BACKUPS} backups: it has "
-            f"{format_gib(storage.free_bytes)} free, and the job may need {format_gib(needed_bytes)}.",
+            f"{format_bytes(storage.free_bytes)} free, and the job may need {format_bytes(needed_bytes)}.",
         )
     vmids = ",".join(str(vm.vmid) for vm in vms)
     command = f"pvesh create /cluster/backup --vmid {vmids} --storage {storage.name} {JOB_OPTIONS}"

@@ -19,10 +19,11 @@ from homelab.model import (
     VmSpec,
 )
 from homelab.model.settings import GuestConfig, NodeConfig, VmOption
+from homelab.model.sizes import format_bytes
 from homelab.model.vm_schema import SCHEMAS, TEXT, family_of, format_value, parse_value
 from homelab.planning import data_disk
 from homelab.planning.guards import CSI_VOLUME
-from homelab.planning.values import format_gib, get_size_bytes
+from homelab.planning.values import get_size_bytes
 from homelab.planning.vm_spec import build_vm_parameters, static_address
 
 WITHOUT_RESTART = frozenset({"tags", "onboot", "startup", "protection"})
@@ -144,7 +145,7 @@ def list_unused_sizes(block: NodeConfig, vm: VmConfig) -> Iterator[str]:
             storage = drive.volume.partition(":")[0]
             size_bytes = get_size_bytes(drive)
             if storage != request["storage"] or abs(size_bytes / GIB - float(request["gib"])) >= 1:
-                actual = f"{block.vm_name} has {format_gib(size_bytes)} on {storage}"
+                actual = f"{block.vm_name} has {format_bytes(size_bytes, is_setting=True)} on {storage}"
                 yield f"{option.key} has --{option.name} {request[0]}, but {actual}"
 
 

@@ -6,9 +6,9 @@ The comparison, the rebuild and the restore all work with the block that `choose
 from collections.abc import Callable, Container, Mapping
 
 from homelab.errors import Misunderstood
-from homelab.model import GIB, MIB, Drive, VmConfig, VmSize, parse_property_string
+from homelab.model import MIB, Drive, VmConfig, VmSize, parse_property_string
 from homelab.model.settings import NodeConfig, Role, StatedValues
-from homelab.model.sizes import parse_size
+from homelab.model.sizes import format_bytes, parse_size
 from homelab.planning.data_disk import MAX_OS_DISK_BYTES, find_data_drive
 
 PROXMOX_CPU_TYPE = "kvm64"
@@ -202,9 +202,5 @@ def format_properties(properties: Mapping[str, str]) -> str:
     return ",".join(f"{name}={value}" if name else value for name, value in properties.items())
 
 
-def format_gib(size_bytes: int) -> str:
-    return f"{round(size_bytes / GIB, 3):g} GiB"
-
-
 def format_memory(size_mib: int) -> str:
-    return format_gib(size_mib * MIB)
+    return format_bytes(size_mib * MIB, is_setting=True)

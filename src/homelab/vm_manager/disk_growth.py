@@ -11,8 +11,9 @@ from homelab.guest.disk_usage import name_disk
 from homelab.guest.fstab import DATA_MOUNT
 from homelab.k3s_manager import K3sManager
 from homelab.model import Drive, NodePlan, Outcome, Status, VmFacts
+from homelab.model.sizes import format_bytes
 from homelab.planning.data_disk import find_data_drive
-from homelab.planning.values import format_gib, get_size_bytes
+from homelab.planning.values import get_size_bytes
 from homelab.runtime.clock import Wait, wait_for
 from homelab.runtime.invocation import command
 from homelab.vm_manager import applied
@@ -48,10 +49,10 @@ class DiskGrower:
         free_bytes = max(storage.free_bytes - self._promised_bytes[place], 0)
         is_sparse = is_thin(self._pve, vm.node, storage)
         needed_bytes = growth_bytes if is_sparse else reserved_bytes(storage, growth_bytes)
-        shortage = f"storage {name} on {vm.node} has only {format_gib(free_bytes)} free"
+        shortage = f"storage {name} on {vm.node} has only {format_bytes(free_bytes)} free"
         if needed_bytes > free_bytes and not is_sparse:
             cure = f"Free some space on that storage, or lower {node.config.key('VM_DISK_SIZE')}."
-            raise NodeFailed(what, f"it needs {format_gib(needed_bytes)} more, but {shortage}", cure)
+            raise NodeFailed(what, f"it needs {format_bytes(needed_bytes)} more, but {shortage}", cure)
         self._promised_bytes[place] += needed_bytes
         return (f"A VM stops when its storage is full, and {shortage}.",) if needed_bytes > free_bytes else ()
 
@@ -73,7 +74,7 @@ class DiskGrower:
         grown = name_disk(node.config, DATA_MOUNT)
         still_full = [full for full in context.result.full_disks.get(node.label, ()) if full.subject != grown]
         context.result.note_full_disks(node.label, still_full)
-        size = format_gib(size_bytes)
+        size = format_bytes(size_bytes)
         return Outcome(node.label, Status.CHANGED, f"the data disk of {node.config.vm_name} was grown to {size}")
 
     def _grow_file_system(self, vm: VmFacts, shell: Shell, size_bytes: int) -> None:

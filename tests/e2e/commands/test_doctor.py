@@ -129,7 +129,7 @@ def test_findings_are_reported_in_a_table_with_the_fix_below_each(homelab: Homel
         f"pve1  {CHECKED}",
         f"pve3  {CHECKED}",
         K3S_CHECKED,
-        "pve2  error    not enough space on storage local-zfs: 4.0 GiB are needed, but only 0.0 GiB are free",
+        "pve2  error    not enough space on storage local-zfs: 4 GiB are needed, but only 50 MiB are free",
         "               Free some space on it, or set IMG_STORAGE_2 (or STORAGE_2) to another storage.",
         "Checked 3 nodes: 1 problem found. Nothing was changed.",
     ]
@@ -145,8 +145,6 @@ def test_run_reports_every_problem_on_a_node_and_writes_nothing_there(homelab: H
 
     assert run.exit_code == 3, run.text
     assert "error: pve1: bridge vmbr1 is missing: the node has only vmbr0" in run.err
-    assert (
-        "error: pve1: not enough space on storage local-lvm: 4.0 GiB are needed, but only 0.0 GiB are free" in run.err
-    )
+    assert "error: pve1: not enough space on storage local-lvm: 4 GiB are needed, but only 50 MiB are free" in run.err
     assert [vm["node"] for vm in lab.snapshot()["vms"].values()] == ["pve3"]
     assert [one.what for one in lab.writes if "pve1" in one.what] == []

@@ -229,5 +229,5 @@ def test_vm_is_kept_if_a_thick_zfs_pool_has_no_room_for_the_new_disk(lab: Lab, h
 
     run = homelab("--via", via, IMG_STORAGE_3="tank", VM_DISK_SIZE_3="200G")
 
-    assert "not enough space on storage tank: 220.0 GiB are needed" in run.err
+    assert "not enough space on storage tank: 220 GiB are needed" in run.err
     assert uuids(lab) == there

@@ -125,7 +125,7 @@ def test_vm_is_started_where_there_is_no_room_for_a_second_os_disk(lab: Lab, hom
     assert run.exit_code == 0, run.text
     assert (
         "started (not rebuilt, because not enough space on storage vmdata: "
-        "4.0 GiB are needed, but only 0.0 GiB are free" in run.out
+        "4 GiB are needed, but only 50 MiB are free" in run.out
     )
     assert "Free some space on it, or set IMG_STORAGE_3" in run.err
     assert (nodes_with_running_vm(lab), uuids(lab)) == (["pve1", "pve2", "pve3"], there)

@@ -324,7 +324,7 @@ def test_data_disk_without_room_for_the_data_is_refused_before_it_begins(lab: La
     run = homelab("data-disk", PVE3)
 
     assert (run.exit_code, "scsi20" in vm_on(lab, "pve3")[1]["config"]) == (3, False), run.text
-    assert "2.0 GiB are needed on vmdata, but only 0.0 GiB are free" in run.err
+    assert "2 GiB are needed on vmdata, but only 50 MiB are free" in run.err
 
 
 def test_vm_with_unknown_data_size_gets_no_data_disk(lab: Lab, homelab: Homelab) -> None:
@@ -347,13 +347,13 @@ def test_long_copy_shows_its_progress_ends_when_the_vm_goes_off_and_resumes(lab:
     run = homelab("data-disk", PVE3)
 
     assert (run.exit_code, "stopped responding during the copy" in run.err) == (3, True), run.text
-    assert re.search(r"copying 1\d.\d GiB, which takes at least \d+[mh] \(k3s keeps running", run.steps), run.err
+    assert re.search(r"copying 1\d(\.\d)? GiB, which takes at least \d+[mh] \(k3s keeps running", run.steps), run.err
     lab.shell("pve3", "qm start 102")
 
     again = homelab("data-disk", PVE3)
 
     assert again.exit_code == 0, again.text
-    assert re.search(r"\d+.\d of 1\d.\d GiB copied", run.steps + again.steps), again.steps
+    assert re.search(r"[\d.]+ [KMG]iB of 1\d(\.\d)? GiB copied", run.steps + again.steps), again.steps
     assert " /var/lib/rancher ext4 " in lab.shell(PVE3, "cat /proc/mounts")
 
 

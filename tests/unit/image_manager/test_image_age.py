@@ -127,6 +127,6 @@ def test_long_transfer_reports_progress_every_ten_seconds_and_a_short_one_is_sil
     clock.sleep(20)
     tell(100 << 20, 0)
     assert said == [
-        "download of noble.img: 10 % of 600 MiB, 6.0 MiB/s",
-        "download of noble.img: 100 MiB, 2.0 MiB/s",
+        "download of noble.img: 10 % of 600 MiB, 6 MiB/s",
+        "download of noble.img: 100 MiB, 2 MiB/s",
     ]

@@ -159,7 +159,7 @@ def test_image_is_always_copied_over_the_ssh_transport(monkeypatch: pytest.Monke
 def test_image_needs_space_only_where_it_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     full = Storages(free_bytes=500 * MIB)
 
-    with pytest.raises(NodeFailed, match=r"local has no room for the image: 600\.0 MiB are needed, 500"):
+    with pytest.raises(NodeFailed, match=r"local has no room for the image: 600 MiB are needed, 500"):
         checked_place(full)
     full.there = (VolumeRow("local:import/noble-abababababab.qcow2", "import", 600 * MIB, None),)
     checked_place(full)

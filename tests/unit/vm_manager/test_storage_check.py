@@ -56,13 +56,13 @@ def test_thin_storage_needs_room_for_the_image_and_thick_storage_for_the_whole_d
     space(storage)
 
 
-@pytest.mark.parametrize(("kind", "free_gib", "needed"), [("zfspool", 2, "4.0"), ("lvm", 49, "50.0")])
+@pytest.mark.parametrize(("kind", "free_gib", "needed"), [("zfspool", 2, "4"), ("lvm", 49, "50")])
 def test_a_full_storage_is_refused(kind: str, free_gib: int, needed: str) -> None:
     with pytest.raises(NodeFailed) as refusal:
         space(replace(STORAGE, kind=kind, free_bytes=free_gib * GIB), node=2)
 
     assert refusal.value.what == "pve2: not enough space on storage local-zfs"
-    assert refusal.value.why == f"{needed} GiB are needed, but only {free_gib}.0 GiB are free"
+    assert refusal.value.why == f"{needed} GiB are needed, but only {free_gib} GiB are free"
     assert "IMG_STORAGE_2" in refusal.value.cure
 
 
@@ -74,7 +74,7 @@ def test_a_thin_storage_needs_room_for_the_disk_in_the_image_and_a_tenth_more(
     if fits:
         space(storage, image_bytes=int(image_gib * GIB))
     else:
-        with pytest.raises(NodeFailed, match=r"not enough space on storage local-zfs: 11\.0 GiB are needed"):
+        with pytest.raises(NodeFailed, match=r"not enough space on storage local-zfs: 11 GiB are needed"):
             space(storage, image_bytes=int(image_gib * GIB))
 
 
@@ -93,7 +93,7 @@ def test_a_disk_that_may_outgrow_a_thin_storage_is_reported() -> None:
         return space(replace(STORAGE, free_bytes=free_gib * GIB))
 
     assert told(50) is None
-    assert "pve1: the VM's disk may grow to 50 GiB, but storage local-zfs has only 49.0 GiB free" in str(told(49))
+    assert "pve1: the VM's disk may grow to 50 GiB, but storage local-zfs has only 49 GiB free" in str(told(49))
 
 
 @pytest.mark.parametrize(
@@ -173,7 +173,7 @@ def test_where_proxmox_has_no_import_content_only_ssh_helps() -> None:
 def test_zfs_pool_that_is_not_sparse_needs_room_for_the_whole_disk() -> None:
     storage = replace(STORAGE, kind="zfspool", free_bytes=54 * GIB)
 
-    with pytest.raises(NodeFailed, match=r"55\.0 GiB are needed, but only 54\.0 GiB are free"):
+    with pytest.raises(NodeFailed, match=r"55 GiB are needed, but only 54 GiB are free"):
         space(storage, disks=Disks(is_sparse=False))
     space(storage, old=vm(), disks=Disks(size_bytes=GIB, is_sparse=False))
 
@@ -194,7 +194,7 @@ def test_rebuild_on_a_thick_storage_needs_only_room_for_the_new_disk(kind: str, 
 @pytest.mark.parametrize(("total_gib", "headroom_gib"), [(15, 8), (50, 10), (114, 20), (1000, 50)])
 def test_rebuild_leaves_an_absolute_amount_free_on_sparse_zfs(total_gib: int, headroom_gib: int) -> None:
     check_rebuild("zfspool", headroom_gib + 4, is_sparse=True, total_gib=total_gib)
-    with pytest.raises(NodeFailed, match=f"keeps {headroom_gib}.0 GiB of this pool free"):
+    with pytest.raises(NodeFailed, match=f"keeps {headroom_gib} GiB of this pool free"):
         check_rebuild("zfspool", headroom_gib + 3, is_sparse=True, total_gib=total_gib)
 
 

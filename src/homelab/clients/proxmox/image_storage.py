@@ -7,9 +7,10 @@ from pathlib import PurePosixPath
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.transport import StorageLocation
 from homelab.errors import NodeFailed, run_hint
-from homelab.model import MIB, StorageState
+from homelab.model import StorageState
 from homelab.model.checksums import ALGORITHMS
 from homelab.model.settings import NodeConfig
+from homelab.model.sizes import format_bytes
 from homelab.runtime.invocation import command
 
 EXTENSION = {"import": ".qcow2", "iso": ".img"}
@@ -74,7 +75,7 @@ def check_free_space(
         return
     raise NodeFailed(
         f"{node.name}: storage {location.storage} has no room for the image",
-        f"{size_bytes / MIB:.1f} MiB are needed, {free_bytes / MIB:.1f} MiB are free",
+        f"{format_bytes(size_bytes)} are needed, {format_bytes(free_bytes)} are free",
         f"Free up space on that storage, or set {node.key('ISO_STORAGE')} to another one.",
     )
 

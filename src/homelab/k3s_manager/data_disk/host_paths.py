@@ -18,7 +18,7 @@ from homelab.guest.paths import is_below, with_parents
 from homelab.guest.user_data import save
 from homelab.k3s_manager.data_disk.migrate import DataMigrator, measure_used_bytes
 from homelab.k3s_manager.data_disk.mount import STEP_TIMEOUT_S, are_mounted
-from homelab.model import GIB
+from homelab.model.sizes import format_bytes
 
 MAX_USAGE_PERCENT = 80
 """How full the data disk may be after the directories have moved."""
@@ -103,4 +103,4 @@ def find_space_blockers(shell: Shell, needed_bytes: int) -> Iterator[str]:
     if not (size.isdigit() and used.isdigit()):
         yield "the free space on the data disk is unknown"
     elif (int(used) + needed_bytes) * 100 > int(size) * MAX_USAGE_PERCENT:
-        yield f"another {needed_bytes / GIB:.1f} GiB would make the data disk more than {MAX_USAGE_PERCENT} % full"
+        yield f"another {format_bytes(needed_bytes)} would make the data disk more than {MAX_USAGE_PERCENT} % full"

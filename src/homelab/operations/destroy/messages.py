@@ -7,7 +7,8 @@ from itertools import groupby
 
 from homelab.context.cluster_lock import POOL
 from homelab.errors import run_hint
-from homelab.model import MIB, TAG_KEEP, TAG_SERVER, Drive, VmFacts
+from homelab.model import TAG_KEEP, TAG_SERVER, Drive, VmFacts
+from homelab.model.sizes import format_bytes
 from homelab.operations.destroy.inventory import DestroyInventory
 from homelab.operations.destroy.plan import ManagedVm, describe_lost_tolerance, has_creation_note, list_old_os_disks
 from homelab.planning import guards
@@ -33,7 +34,7 @@ def describe_inventory(inventory: DestroyInventory) -> Iterator[str]:
             yield f"WARNING: {lost}"
     for volume in dict.fromkeys(file.volume for file in inventory.files):
         copies = [file for file in inventory.files if file.volume == volume]
-        yield f"File {volume} on {', '.join(file.node for file in copies)}, {copies[0].size_bytes / MIB:.0f} MiB"
+        yield f"File {volume} on {', '.join(file.node for file in copies)}, {format_bytes(copies[0].size_bytes)}"
     if inventory.has_pool:
         yield f"Pool {POOL}"
     for reasons, group in groupby(inventory.staying, lambda managed: managed.reasons):

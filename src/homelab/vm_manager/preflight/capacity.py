@@ -4,9 +4,10 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from homelab.errors import Problem
-from homelab.model import GIB, MIB, HostStatus, StorageState
+from homelab.model import MIB, HostStatus, StorageState
 from homelab.model.settings import NodeConfig
-from homelab.planning.values import format_gib, format_memory
+from homelab.model.sizes import format_bytes
+from homelab.planning.values import format_memory
 from homelab.planning.vm_spec import MIN_MEMORY_MIB
 
 # --- memory -----------------------------------------------------------------------------------------------------------
@@ -79,7 +80,8 @@ def _memory_problem(demands: Sequence[MemoryDemand], needed_mib: int, supply: Me
     return Problem(
         f"the VMs of Proxmox node {node} do not fit into its memory together",
         f"{format_memory(needed_mib)} are needed for {_join_names(demand.vm for demand in demands)}, but only "
-        f"{format_memory(max(supply.available_mib, 0))} of {format_gib(supply.host.memory_total_bytes)} are available "
+        f"{format_memory(max(supply.available_mib, 0))} of {format_bytes(supply.host.memory_total_bytes)} are "
+        "available "
         f"({existing}{format_memory(supply.reserve_mib)} are reserved for the host)",
         f"Set {', '.join(keys)} to a smaller {'total' if len(keys) > 1 else 'size'}, or remove a VM from .env.\n"
         f"Or stop other guests on {node}, or lower HOST_RESERVE_MIB.",
@@ -108,8 +110,8 @@ def find_storage_shortage(demands: Sequence[DiskDemand]) -> Problem | None:
         return None
     return Problem(
         f"the VMs of Proxmox node {demands[0].vm.name} do not fit on storage {storage.name} together",
-        f"{needed_bytes / GIB:.1f} GiB are needed for {_join_names(demand.vm for demand in demands)}, but only "
-        f"{storage.free_bytes / GIB:.1f} GiB are free",
+        f"{format_bytes(needed_bytes)} are needed for {_join_names(demand.vm for demand in demands)}, but only "
+        f"{format_bytes(storage.free_bytes)} are free",
         _storage_cure(demands),
     )
 
@@ -121,8 +123,8 @@ def find_overcommitment(demands: Sequence[DiskDemand]) -> Problem | None:
     if maximum_bytes <= storage.free_bytes:
         return None
     return Problem(
-        f"the disks of {_join_names(demand.vm for demand in demands)} may grow to {maximum_bytes / GIB:.0f} GiB "
-        f"together, but storage {storage.name} on {demands[0].vm.name} has {storage.free_bytes / GIB:.1f} GiB free",
+        f"the disks of {_join_names(demand.vm for demand in demands)} may grow to {format_bytes(maximum_bytes)} "
+        f"together, but storage {storage.name} on {demands[0].vm.name} has {format_bytes(storage.free_bytes)} free",
         "all VMs on a storage stop when it is full",
         _storage_cure(demands),
     )

@@ -12,8 +12,8 @@ from homelab.context.privileges import VmScope, find_missing, format_privileges
 from homelab.errors import NodeFailed, join_hints, or_none
 from homelab.model import MIB, NET_KEY, HostStatus, NodePlan, VmConfig, VmFacts, VmSize, parse_property_string
 from homelab.model.settings import NodeConfig
-from homelab.model.sizes import format_size
-from homelab.planning.values import format_gib, get_cpu_type
+from homelab.model.sizes import format_bytes, format_size
+from homelab.planning.values import get_cpu_type
 from homelab.planning.vm_spec import compute_cores
 from homelab.vm_manager.preflight import addresses, vm_config
 
@@ -69,9 +69,9 @@ class RestartPreflight:
         if wanted_bytes > max(available_bytes, current_bytes):
             limit_mib = max(available_bytes, current_bytes) // MIB
             raise NodeFailed(
-                f"cannot give {block.vm_name} {format_gib(wanted_bytes)} of memory",
-                f"{vm.node} has only {format_gib(limit_mib * MIB)} for it, "
-                f"after {format_gib(reserve_bytes)} are reserved for the host",
+                f"cannot give {block.vm_name} {format_bytes(wanted_bytes)} of memory",
+                f"{vm.node} has only {format_bytes(limit_mib * MIB)} for it, "
+                f"after {format_bytes(reserve_bytes)} are reserved for the host",
                 join_hints(
                     f"Set {block.key('VM_MEMORY')} to {format_size(limit_mib * MIB)} or less.",
                     f"Or free memory on {vm.node}, or lower HOST_RESERVE_MIB.",

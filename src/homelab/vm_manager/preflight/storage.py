@@ -9,6 +9,7 @@ from homelab.errors import HomelabError, NodeFailed, Problem, join_hints, run_hi
 from homelab.health_checker.full_storage import MIN_ZFS_FREE_BYTES
 from homelab.model import GIB, StorageState, VmFacts
 from homelab.model.settings import NodeConfig
+from homelab.model.sizes import format_bytes
 from homelab.planning.data_disk import os_disk_bytes, split_disk_size
 from homelab.runtime.invocation import command
 from homelab.vm_manager.preflight.capacity import DiskDemand
@@ -178,7 +179,7 @@ def check_space(
         size_hint = "" if is_sparse else f"Or lower {node.key('VM_DISK_SIZE')}."
         raise NodeFailed(
             f"{node.label}: not enough space on storage {storage.name}",
-            f"{needed_bytes / GIB:.1f} GiB are needed, but only {free_bytes / GIB:.1f} GiB are free",
+            f"{format_bytes(needed_bytes)} are needed, but only {format_bytes(free_bytes)} are free",
             join_hints(
                 f"Free some space on it, or set {node.key('IMG_STORAGE')} (or {node.key('STORAGE')}) to "
                 "another storage.",
@@ -191,8 +192,8 @@ def check_space(
     if not is_sparse or size_bytes <= free_bytes:
         return None
     return Problem(
-        f"{node.label}: the VM's disk may grow to {size_bytes / GIB:.0f} GiB, but storage {storage.name} has only "
-        f"{free_bytes / GIB:.1f} GiB free",
+        f"{node.label}: the VM's disk may grow to {format_bytes(size_bytes)}, but storage {storage.name} has only "
+        f"{format_bytes(free_bytes)} free",
         "a VM stops when its storage is full",
         f"Lower {node.key('VM_DISK_SIZE')}, free some space, or set {node.key('IMG_STORAGE')} to another storage.",
     )
@@ -208,8 +209,8 @@ def _pool_too_full_error(
     )
     excess_gib = ceil((headroom_bytes(pool) - left_bytes) / GIB)
     if pool.kind == "zfspool":
-        state = f"would have only {left_bytes / GIB:.1f} GiB free"
-        limit = f"keeps {headroom_bytes(pool) / GIB:.1f} GiB of this pool free"
+        state = f"would have only {format_bytes(left_bytes)} free"
+        limit = f"keeps {format_bytes(headroom_bytes(pool))} of this pool free"
     else:
         state = f"would be {1 - left_bytes / pool.total_bytes:.0%} full"
         limit = f"fills a thin pool to at most {100 - POOL_HEADROOM_PERCENT}%"

@@ -11,7 +11,7 @@ from support.clock import SteppingClock
 from support.fake_shell import FakeShell, done
 
 
-@pytest.mark.parametrize(("unit", "copied", "text"), [(GIB, 1, "1.0 of 2.0 GiB"), (MIB, 3, "2.0 of 2.0 MiB")])
+@pytest.mark.parametrize(("unit", "copied", "text"), [(GIB, 1, "1 GiB of 2 GiB"), (MIB, 3, "2 MiB of 2 MiB")])
 def test_what_the_disk_had_before_does_not_count_as_copied(unit: int, copied: int, text: str) -> None:
     used, said = 20, list[str]()
 

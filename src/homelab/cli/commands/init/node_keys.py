@@ -26,7 +26,7 @@ from homelab.config import parsers
 from homelab.config.build import INHERITED_KEYS
 from homelab.model import GIB, MIB, StorageState, VmConfig
 from homelab.model.settings import Config, NodeConfig, Role, is_address
-from homelab.model.sizes import format_size
+from homelab.model.sizes import format_bytes, format_size
 from homelab.planning.values import get_os_storage, name_network
 from homelab.vm_manager.preflight.storage import accepts_vm_disks
 
@@ -207,7 +207,7 @@ def node_block(
     storage = others.storage_for(node)
     desired_bytes = mode(other.disk_bytes for other in reversed(others.config.nodes))
     can_omit_host = bool(others.nodes) and not others.has_any("NODE_HOST") and node.host == node.address
-    storage_comment = f"Storage for the VM disks ({storage.free_bytes // GIB} GiB free)"
+    storage_comment = f"Storage for the VM disks ({format_bytes(storage.free_bytes)} free)"
     address_comment = "Static address of the VM. Exclude it from the DHCP range of your router."
     share = storage._replace(free_bytes=storage.free_bytes // node.storage_parts)
     # Several VMs always get room for their rebuilds, because a full thin storage would stop all of them.

@@ -7,7 +7,8 @@ from homelab.clients.proxmox.client import Proxmox
 from homelab.context import Context
 from homelab.errors import join_hints, or_none, run_hint
 from homelab.health_checker.old_disks import DiskIdentifier
-from homelab.model import GIB, VmFacts
+from homelab.model import VmFacts
+from homelab.model.sizes import format_bytes
 from homelab.runtime.durations import format_rough_duration
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
@@ -83,7 +84,7 @@ def describe(disks: Sequence[KeptDisk], vm_name: str, now: float) -> list[tuple[
     descriptions = []
     for disk in disks:
         age = format_rough_duration(now - disk.replaced_at)
-        usage = f", {max(disk.used_bytes / GIB, 0.1):.1f} GiB written" if disk.used_bytes else ""
+        usage = f", {format_bytes(disk.used_bytes)} written" if disk.used_bytes else ""
         cure = join_hints(
             "" if disk.is_redundant else "It may hold the only copy of some files, so it never expires.",
             run_hint("To roll back to it, run:", command(f"undo {vm_name}")) if disk.is_next else "",

@@ -7,12 +7,12 @@ from homelab.cli.commands.status.snapshot import StatusSnapshot
 from homelab.cli.commands.status.summary import Topic, list_topics, shorten_release
 from homelab.errors import join_hints
 from homelab.model import (
-    GIB,
     MIB,
     K3sFacts,
     Verdict,
 )
 from homelab.model.change import Approval
+from homelab.model.sizes import format_bytes
 from homelab.report import Report, change_messages
 from homelab.report.plan_messages import K3S_NOT_CONFIGURED, configure_cluster_cure
 from homelab.runtime.durations import format_rough_duration
@@ -89,17 +89,13 @@ def format_cells(row: StatusRow, k3s: K3sFacts, now: float) -> tuple[str, ...]:
         row.vm or no_vm,
         row.address or no_vm,
         str(row.cores or no_vm),
-        _format_gib(row.memory_mib) or no_vm,
+        format_bytes(row.memory_mib * MIB) if row.memory_mib else no_vm,
         " ".join(filter(None, (row.role and row.role.value, shorten_release(row.k3s_version or "")))) or no_k3s,
         no_vm if row.os_installed_at is None else format_rough_duration(now - row.os_installed_at),
         state
         if row.not_ready_since is None
         else _with_not_ready(state, format_rough_duration(now - row.not_ready_since)),
     )
-
-
-def _format_gib(memory_mib: int | None) -> str:
-    return f"{round(memory_mib * MIB / GIB, 1):g} GiB" if memory_mib else ""
 
 
 def _with_not_ready(state: str, elapsed: str) -> str:
