@@ -331,7 +331,7 @@ def test_scheduled_renewal_that_leaves_its_vm_off_says_so(lab: Lab, homelab: Hom
     lab.fault("image-renewed")
     lab.fault("bad-config", option="agent", vmid=101)
 
-    run = homelab("--cron", RENEW_AFTER_DAYS="1")
+    run = homelab("--cron", RENEW_AFTER_DAYS="1", RENEW_WINDOW="00:00-24:00")
 
     assert lab.snapshot()["vms"][101]["status"] == "stopped", run.text
     assert "VM k3s-vm-pve2 (vmid=101) is off" in run.text
