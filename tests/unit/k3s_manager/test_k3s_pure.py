@@ -176,7 +176,9 @@ def test_an_only_server_is_warned_about_where_there_are_agents_for_three(second,
 
     _, *warnings = plan_for(*nodes, cluster=K3sFacts(is_wanted=True, nodes=members)).warnings
 
-    assert " ".join(re.findall(r" rebuild (k3s-vm.*)$", "\n".join(warnings), re.MULTILINE)).split() == replaced
+    assert (
+        " ".join(re.findall(r"=server .* rebuild (k3s-vm.*)$", "\n".join(warnings), re.MULTILINE)).split() == replaced
+    )
 
 
 @pytest.mark.parametrize("is_enabled", [True, False])

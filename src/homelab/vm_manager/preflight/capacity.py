@@ -81,8 +81,7 @@ def _memory_problem(demands: Sequence[MemoryDemand], needed_mib: int, supply: Me
         f"the VMs of Proxmox node {node} do not fit into its memory together",
         f"{format_memory(needed_mib)} are needed for {_join_names(demand.vm for demand in demands)}, but only "
         f"{format_memory(max(supply.available_mib, 0))} of {format_bytes(supply.host.memory_total_bytes)} are "
-        "available "
-        f"({existing}{format_memory(supply.reserve_mib)} are reserved for the host)",
+        f"available ({existing}{format_memory(supply.reserve_mib)} are reserved for the host)",
         f"Set {', '.join(keys)} to a smaller {'total' if len(keys) > 1 else 'size'}, or remove a VM from .env.\n"
         f"Or stop other guests on {node}, or lower HOST_RESERVE_MIB.",
     )
