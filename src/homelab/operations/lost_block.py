@@ -29,8 +29,6 @@ def plan_edits(context: Context, block: NodeConfig | None, host: str, places: Ma
     problem = next(find_foreign_devices(block._replace(name=places[host]), VmConfig({}), block.home), None)
     if problem and places[host] != NONE:
         raise CannotBegin(*problem)
-    if places[host] != NONE and not block.is_enabled:
-        edits[block.key("NODE_ENABLED")] = "1"
     if env_edits.find_editable_file(context.config, edits) is None:
         cure = "Run the command without --place. It then prints the values to set."
         raise CannotBegin(CANNOT_PLACE, "the block's settings come from environment variables", cure)
