@@ -27,8 +27,10 @@ def _count_down_for(context: Context, k3s: K3sManager, node: NodePlan) -> NodePl
     task = find_user_stop_task(node.facts, context.config.api.token)
     if task is None:  # it has crashed
         return node
-    node = node._replace(preview=tuple(os_changes.preview(context, k3s, node)), alternative="")
-    context.report.note(_describe(node, task, context.clock.now()))
+    now = context.clock.now()
+    preview = os_changes.preview(context, k3s, node, lambda at: f"its scan {_format_age(at, now)}")
+    node = node._replace(preview=tuple(preview), alternative="")
+    context.report.note(_describe(node, task, now))
     try:
         may_start = Prompter(context.report).confirm(Countdown("Rebuilding", context.clock))
     except KeyboardInterrupt:
@@ -38,10 +40,14 @@ def _count_down_for(context: Context, k3s: K3sManager, node: NodePlan) -> NodePl
     return node
 
 
+def _format_age(at: float, now: float) -> str:
+    return f"{format_rough_duration(max(now - at, 0))} ago"
+
+
 def _describe(node: NodePlan, task: TaskRow, now: float) -> str:
     name = node.config.vm_name
     return join_hints(
-        f"{name} is off: {task.user} shut it down {format_rough_duration(max(now - task.start_time, 0))} ago.",
+        f"{name} is off: {task.user} shut it down {_format_age(task.start_time, now)}.",
         "A rebuild installs a fresh OS.",
         *map(str, node.preview),
         run_hint("To start it as it is, cancel and run:", command("start", name)) if node.facts.is_startable else "",

@@ -33,7 +33,7 @@ def test_suggested_command_restores_the_files_of_an_agent_that_became_the_second
 
 
 def test_plan_advises_only_what_would_apply_an_edit(lab, homelab):
-    lab.reset("self-founded", servers=1)
+    lab.reset("self-founded", servers=3)
     homelab()
 
     plan = homelab("plan", IMG_STORAGE_2="nowhere", K3S_VERSION="v1.34.9+k3s1")
