@@ -97,10 +97,10 @@ class Week:
             *((day * DAY + 4, self._begin_backups) for day in range(7)),
             (14, partial(lab.fault, "node-down", node="pve1")),
             (23, lab.clear_faults),
+            (904, partial(lab.fault, "node-down", node="pve3")),
+            (916, lab.clear_faults),  # before the new image appears, because this would withdraw it
             (2 * DAY + 601, partial(run_homelab, self.home, self.clock, "stop", "pve2", "--yes")),
             (3 * DAY + 601, partial(run_homelab, self.home, self.clock, "start", "pve2")),
-            (3 * DAY + 904, partial(lab.fault, "node-down", node="pve3")),
-            (3 * DAY + 916, lab.clear_faults),
         ]
         troubles: list[Event] = [
             (RESTORE.start, partial(lab.shell, "pve3", "qm stop 102 && qm destroy 102")),
@@ -170,6 +170,7 @@ class Week:
             Count("repeated warnings", warnings.total() - len(warnings), 0, 0),
             Count("good pings while the repair fails", sum(not run.has_failed_ping for run in failing), 0, 0),
             Count("attempts of the failing repair", len(starts), len(failing) // 8, len(failing) // 6 + 1),
+            Count("alarms about it", sum(run.minute in alarms for run in failing), min(len(failing), 1), 3),
             Count("renewals", len(renewals), due_count, due_count),
             Count("attempts and renewals within 30 minutes of the last", too_soon, 0, 0),
             Count("k3s VMs created", sum(name.startswith("k3s-vm-") for name in created), 0, 0),

@@ -8,10 +8,13 @@ import pytest
 
 from homelab.errors import Problem
 from homelab.model import Action, K3sFacts, NodePlan, Outcome, Plan, Rule, Verdict
+from homelab.model.health import Health
+from homelab.model.notice import Examined, Notice
 from homelab.model.settings import Request, Secret
 from homelab.report import Report
 from homelab.state import delays
 from homelab.state.journal import Journal
+from homelab.state.reported import select_unreported
 from homelab.vm_manager import throttle
 from support.clock import SteppingClock
 from unit.builders import config, k3s_cluster, node_facts, vm
@@ -145,3 +148,11 @@ def test_no_secret_is_stored(at, tmp_path):
     run_pass(context, START, fails=True)
 
     assert PROBLEM.why not in (tmp_path / delays.FILE).read_text()
+
+
+def test_daily_reminder_between_two_attempts_does_not_make_the_next_one_new(at, tmp_path):
+    def is_sent(minute, level):
+        notice = Notice("failed-while-stopped", "pve1", "cannot start", level=level)
+        return bool(select_unreported(tmp_path, at(minute).journal, [notice], Examined((), Health())))
+
+    assert [is_sent(0, level=1), is_sent(1440, level=0), is_sent(1445, level=1)] == [True, True, False]
