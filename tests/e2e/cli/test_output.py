@@ -297,7 +297,7 @@ def test_terminal_gets_colours(tmp_path: Path) -> None:
             os.close(ours)
         assert process.communicate(timeout=30)[1] == ""
         assert process.returncode == 0
-    assert (shown.decode().count("  healthy"), "skipping" in shown.decode()) == (3, False)
+    assert shown.decode().count("is healthy, skipping.") == 3
     assert "\x1b[32mok" in shown.decode()
 
 

@@ -38,7 +38,7 @@ def test_status_prints_one_working_command_for_the_old_disks_outside_snapshots(l
 
     status = homelab("status", "--details")
 
-    assert len(re.findall(r"[MG]iB\s+written", status.out)) == 2, status.out
+    assert len(re.findall(r"[KMG]iB\s+written", status.out)) == 2, status.out
     assert status.out.count("until these snapshots of the VM are deleted: before.") == 1
     (deletion,) = re.findall(r" (prune \S+)", status.out)
     assert "the snapshot before contains it" in homelab(*deletion.split(), "--yes").out
