@@ -106,7 +106,7 @@ def test_copies_of_all_servers_agree_only_if_all_were_off(lab: Lab, are_off: boo
     assert (k3s(lab)["diverged"], all_ready(lab), "configmap/late" in made(lab)) == (diverged, True, False)
 
 
-@pytest.mark.parametrize(("file", "message"), [("snap/db", "failed to recover v3"), ("wal/*", "failed to read WAL")])
+@pytest.mark.parametrize(("file", "message"), [("snap/db", "failed to open database"), ("wal/*", "none as id")])
 def test_member_with_a_damaged_file_exits(lab: Lab, file: str, message: str) -> None:
     lab.reset("self-founded")
     damage = f"cp /etc/hostname {ETCD.replace('snap/db', file)}"

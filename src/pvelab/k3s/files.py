@@ -83,11 +83,13 @@ class K3sFiles:
         if not self.files.is_file(wal):
             return None
         if self.files.read(wal) != _WAL_CONTENT:
-            raise Damaged("failed to read WAL, cannot be repaired")
+            raise Damaged("cannot use none as id")
+        content = self.files.read(self._datastore) if self._datastore else b""
         try:
-            return read_database(self.files.read(self._datastore) if self._datastore else b"")
+            return read_database(content)
         except Damaged:
-            raise Damaged("failed to recover v3 backend from snapshot") from None
+            reason = "failed to open database" if content else "failed to recover v3 backend from snapshot"
+            raise Damaged(reason) from None
 
     @property
     def in_sqlite(self) -> Saved | None:

@@ -53,6 +53,9 @@ CANNOT_REACH = "failed to get CA certs: Get https://192.0.2.10:6443/cacerts: con
             True,
         ),
         ("bootstrap data already found and encrypted with different token", "token", "server token", True),
+        ("panic: failed to open database", "damaged", "rebuild k3s-vm-a", True),
+        ("panic: cannot use none as id", "damaged", "rebuild k3s-vm-a", True),
+        ("[signal SIGBUS: bus error code=0x2 addr=0x7fd3c4003000 pc=0xa0af8a]", "damaged", "rebuild k3s-vm-a", True),
         ("panic: tocommit(3829) is out of range [lastIndex(2901)]", "restored", "delete node k3s-vm-a", True),
         ('"Unable to register node with API server" err="Unauthorized"', "expired", "restart k3s-agent", False),
         (

@@ -79,6 +79,9 @@ STALE_ETCD = KnownError(
 DAMAGED_ETCD = KnownError(
     (
         "failed to recover v3 backend",
+        "panic: failed to open database",
+        "SIGBUS: bus error code=0x2 addr=0x7",  # a mapped file other than the program ends too early
+        "panic: cannot use none as id",  # the WAL has lost its first record
         "failed to read WAL",
         "failed to open WAL",
         "walpb: crc mismatch",
