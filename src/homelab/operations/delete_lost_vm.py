@@ -187,12 +187,15 @@ def _describe_loss(impact: DeletionImpact, recovery: CopyRecovery) -> Iterator[s
     vm = recovery.vm
     yield f"Neither {vm.node} nor its VM {vm.config.name} responds."
     yield from recovery.list_hints(Removal.RUNNING)
+    is_unlisted = vm.vmid == UNLISTED
+    if is_unlisted:
+        yield "Proxmox no longer lists the VM, so homelab cannot tell whether it has a replica or a backup."
     if node := _find_node(vm, impact.cluster):
         yield f"Its k3s node{' and its etcd member' if node.is_etcd else ''} will be removed."
     if impact.risks.data is None:
         yield "Its volumes cannot be listed. Any that existed only on this VM are lost."
     elif impact.risks.data:
-        where = "are on no other k3s node" if recovery.copies.may_exist else "existed only on this VM"
+        where = "are on no other k3s node" if is_unlisted or recovery.copies.may_exist else "existed only on this VM"
         yield f"These volumes {where}, and an empty replacement will not have their data:"
         yield from (f"  {volume}" for volume in impact.risks.data)
     yield from delete_vm.describe_remaining_servers(vm, impact.cluster)

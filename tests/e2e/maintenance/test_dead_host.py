@@ -384,8 +384,9 @@ def test_vm_that_proxmox_no_longer_lists_leaves_k3s_and_its_block_moves_on_enter
     assert "K3S_EXISTING_NODE_IP" in three_servers(*GIVE_UP, K3S_EXISTING_NODE_IP="").err
     lab.shell("pve1", "mv /etc/pve/nodes/pve3/qemu-server/102.conf /root/")
 
-    succeeds(three_servers.typing(f"{THIRD}\n\n", "delete-vm", THIRD, "--host-is-gone"))
+    run = succeeds(three_servers.typing(f"{THIRD}\n\n", "delete-vm", THIRD, "--host-is-gone"))
 
+    assert "homelab cannot tell whether" in run.out
     assert voters(lab) == [FIRST, SECOND]
     assert "NODE_3=pve2" in three_servers.env_file.read_text()
 
