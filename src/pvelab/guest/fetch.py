@@ -153,15 +153,16 @@ def _ask_etcd(guest: GuestMachine, data_id: str, inquiry: Inquiry, port: int) ->
         raise NoAnswer(Trouble.CONNECT)
     if port == PEER_PORT and not inquiry.is_peer:
         raise NoAnswer(Trouble.UNPROVEN)
+    current = member.version + (1000 if member.divergence else 0)  # it also counts the writes that the others lack
     if (port, path) == (METRICS_PORT, "/metrics"):
         name = "etcd_debugging_mvcc_current_revision"
-        return 200, f"# TYPE {name} gauge\n{name} {member.version}\n"
+        return 200, f"# TYPE {name} gauge\n{name} {current}\n"
     if (port, path) != (PEER_PORT, "/members/hashkv"):
         return 404, "404 page not found\n"
     revision = json.loads(inquiry.body)["revision"]
-    if revision > member.version:
+    if revision > current:
         return 400, "mvcc: required revision is a future revision\n"
-    header = {"revision": member.version}
+    header = {"revision": current}
     return 200, json.dumps({"header": header, "hash": hash_at(member, data_id, revision), "compact_revision": -1})
 
 

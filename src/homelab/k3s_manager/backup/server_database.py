@@ -60,7 +60,8 @@ def read_point(server: NodeSession, release: str, started_at: float, file: IO[by
     """Copy the database that a stopped server had when the rollback started into `file`. Raises HomelabError."""
     moved_to = find_old_database(server.shell, format_time(started_at), server.data_dir)
     server_dir = f"{server.data_dir}/server"
-    token = server.k3s.file(f"{moved_to or server_dir}/token")
+    # A full disk has no room for the copy of the token.
+    token = (moved_to and server.k3s.file(f"{moved_to}/token")) or server.k3s.file(f"{server_dir}/token")
     if not token:
         raise NodeFailed(CANNOT_ROLL_BACK, f"{server.name} lacks the token that decrypts its database")
     database = f"{moved_to}/{DATABASE}" if moved_to else f"{server_dir}/db/{DATABASE}"

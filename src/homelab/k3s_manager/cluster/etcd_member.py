@@ -74,7 +74,19 @@ class LocalMember(NamedTuple):
 
 
 def compare_members(members: Mapping[str, LocalMember], clock: Clock) -> dict[str, str]:
-    """Return each member's hash at the highest revision of any, by name. A member whose hash is unknown is left out."""
+    """Return each member's hash at the highest revision of any, by name. A member whose hash is unknown is left out.
+
+    A member that has diverged usually stays ahead of the others. If only a minority has reached the highest revision,
+    the others are therefore compared at their own.
+    """
+    hashes = _read_hashes(members, clock)
+    others = {name: member for name, member in members.items() if name not in hashes}
+    if 0 < len(hashes) < len(others):
+        hashes |= compare_members(others, clock)
+    return hashes
+
+
+def _read_hashes(members: Mapping[str, LocalMember], clock: Clock) -> dict[str, str]:
     hashes: dict[str, str] = {}
     for _ in range(ATTEMPTS):
         revisions = {name: revision for name, member in members.items() if (revision := member.read_revision())}

@@ -1,13 +1,16 @@
 """Reading, comparing and ranking the databases of etcd members."""
 
 import json
+from io import BytesIO
 from types import SimpleNamespace
 
 import pytest
 
 from homelab.clients.ssh.shell import CommandResult
+from homelab.k3s_manager.backup import server_database
 from homelab.k3s_manager.backup.server_database import describe_copy, rank_copies
 from homelab.k3s_manager.cluster.etcd_member import METRICS_URL, LocalMember, compare_members
+from homelab.planning.restored_servers import find_majority
 from homelab.state.rollback_progress import ServerCopy
 
 SAME = '{"hash": 7, "compact_revision": 3}'
@@ -61,3 +64,27 @@ def test_unrestored_server_is_preferred_and_then_the_highest_revision(fields, or
 
     assert "".join(copy.name for copy in rank_copies(copies)) == order
     assert told in describe_copy(copies[1])
+
+
+@pytest.mark.parametrize(
+    ("revisions", "majority"), [((5, 5, 9), "ab"), ((5, 9, 9), "bc"), ((5, 7, 9), ""), ((5, 5, 5, 7, 9), "abc")]
+)
+def test_members_that_stay_ahead_do_not_hide_a_majority(revisions, majority):
+    def member_at(own):
+        return SimpleNamespace(read_revision=lambda: own, read_hash=lambda asked: str(asked) if asked <= own else None)
+
+    members = dict(zip("abcde", map(member_at, revisions), strict=False))
+
+    hashes = compare_members(members, SimpleNamespace(sleep=lambda _: None))
+
+    assert find_majority(hashes, len(members)) == set(majority)
+
+
+@pytest.mark.parametrize(("copied", "expected"), [("old", "old"), ("", "current"), (None, "current")])
+def test_moved_database_is_read_even_if_its_token_could_not_be_copied(monkeypatch, copied, expected):
+    monkeypatch.setattr(server_database, "find_old_database", lambda *_: "/moved")
+    monkeypatch.setattr(server_database, "download", lambda *_: None)
+    files = {"/moved/token": copied, "/k3s/server/token": "current"}
+    server = SimpleNamespace(shell=None, data_dir="/k3s", k3s=SimpleNamespace(file=files.get))
+
+    assert server_database.read_point(server, "v1", 0, BytesIO()).token.reveal() == expected
