@@ -50,3 +50,9 @@ def test_installation_is_repeated_only_until_it_succeeds(tmp_path: Path) -> None
     exit_codes = [run_script(tmp_path, "install", micromamba=attempt).returncode for attempt in attempts]
 
     assert exit_codes == [77, 77, 0, 0]
+
+
+def test_etcd_part_needs_a_recent_etcd(tmp_path: Path) -> None:
+    result = run_script(tmp_path, "etcd", etcdutl="exit 127")
+
+    assert (result.returncode, "3.5 or later" in result.stderr) == (77, True)
