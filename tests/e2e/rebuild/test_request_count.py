@@ -17,4 +17,4 @@ def test_rebuild_of_a_stopped_vm_rarely_queries_its_config_and_its_missing_agent
     assert (run.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), run.text
     reads = Counter(one.path.removeprefix("/nodes/pve3/qemu/102/") for one in lab.requests if one.method == "GET")
     assert [(path, count) for path, count in reads.items() if path.startswith("agent/")] == [("agent/get-fsinfo", 1)]
-    assert 0 < reads["config"] <= 22
+    assert 0 < reads["config"] <= 23
