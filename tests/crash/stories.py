@@ -148,7 +148,7 @@ _ALL = (
     Story("upgrade", "healthy", command="upgrade --to v1.34 --yes"),
     Story("rollback", "healthy", first="upgrade --to v1.33.10+k3s1 --yes", command="restore --rollback --yes"),
     Story("rejoin", "", disaster=Disaster(3, "deleted", (1,))),
-    Story("rejoin-restored", "", disaster=Disaster(3, "nightly", (3,), is_started=False), command="--replace pve3"),
+    Story("rejoin-restored", "", disaster=Disaster(3, "nightly", (1,), is_started=False), command="--replace pve1"),
     Story(
         "from-server",
         "",

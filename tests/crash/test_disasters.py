@@ -11,7 +11,7 @@ from crash.disasters import Disaster, recover
     [
         Disaster(3, "nightly", (1, 2, 3), is_started=False),
         Disaster(3, "deleted", (1,)),
-        Disaster(3, "database", (3,)),
+        Disaster(3, "database", (1,)),
         Disaster(1, "log", (1,)),
     ],
     ids=str,

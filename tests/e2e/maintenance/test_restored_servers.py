@@ -128,3 +128,18 @@ def test_only_a_manual_run_rejoins_a_server_without_etcd_data(lab: Lab, homelab:
 
     assert run.exit_code == 0, run.text
     assert_is_sound(lab, homelab)
+
+
+def test_working_servers_do_not_join_the_empty_cluster_of_the_first(lab: Lab, homelab: Homelab) -> None:
+    """This machine has never seen the cluster, so it cannot tell which of the two is the real one."""
+    lab.reset("self-founded")
+    lab.shell(FIRST, f"kubectl label node {SECOND} written=earlier")
+    lab.shell(FIRST, f"systemctl stop k3s; rm -rf {DB}/etcd; systemctl start --no-block k3s")
+    start(lab, "")
+
+    refused = homelab()
+    assert (refused.exit_code, "keeps its etcd data" in refused.err) == (3, True), refused.text
+    run = homelab(*FROM_SERVER)
+
+    assert (run.exit_code, "written" in k3s(lab)["nodes"][SECOND]["labels"]) == (0, True), run.text
+    assert_is_sound(lab, homelab)

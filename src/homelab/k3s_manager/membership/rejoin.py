@@ -3,11 +3,12 @@
 from collections.abc import Sequence
 
 from homelab.clients.ssh.shell import Shell
-from homelab.errors import NodeFailed, join_hints, run_hint
+from homelab.errors import NodeFailed, join_hints, or_none, run_hint
 from homelab.guest.login import MountedShell
 from homelab.k3s_manager.cluster.etcd_member import DATABASE, LocalMember
 from homelab.k3s_manager.cluster.k3s_config import DEFAULT_DATA_DIR
 from homelab.k3s_manager.cluster.parsers import EtcdMember
+from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.service import install, known_errors, server_data
 from homelab.model.settings import Secret
 from homelab.planning.restored_servers import rollback_hint
@@ -15,6 +16,10 @@ from homelab.runtime.clock import Clock
 from homelab.runtime.invocation import command
 
 RECENT_LOG_S = 600
+
+
+class SplitCluster(NodeFailed):
+    """The servers run two clusters, and it is unknown which is the right one."""
 
 
 def find_damage(shell: Shell, clock: Clock) -> str:
@@ -57,7 +62,17 @@ def set_member_aside(shell: MountedShell, name: str, server_url: str, token: Sec
     The server to join is written first, because k3s would create an empty cluster without one. k3s' own tombstone is
     not used, since it also leads to an empty cluster if that server does not respond.
     """
+    _refuse_if_in_working_cluster(shell, name)
     stop_server(shell, name)
     install.update_config(shell, {"server": server_url, "token": token.reveal()})
     server_data.move_keys_aside(shell, name, DEFAULT_DATA_DIR)
     return server_data.move_database_aside(shell, name, stamp, DEFAULT_DATA_DIR)
+
+
+def _refuse_if_in_working_cluster(shell: Shell, name: str) -> None:
+    """Raise SplitCluster if the server still has a quorum with others."""
+    members = or_none(K3sServer(shell, shell.machine.host).etcd_members) or ()
+    if len(members) > 1:
+        why = f"{', '.join(member.node for member in members)} run a cluster apart from the one at K3S_EXISTING_NODE_IP"
+        cure = join_hints("List only servers of the right cluster in K3S_EXISTING_NODE_IP.", rollback_hint())
+        raise SplitCluster(f"{name} keeps its etcd data", why, cure)

@@ -210,7 +210,8 @@ class _Recovery:
         copy = ServerCopy(node.name, self._machines[node.name].k3s.version(), was_restored, revision)
         if not member.has_file(DATABASE):
             return copy._replace(has_database=False)
-        uid = self._k3s.cluster.uid if self._k3s.cluster else ""
+        known = self._k3s.servers.known  # the cluster that responds now may be an empty one
+        uid = known.uid if known else ""
         others = [server.system_uuid for server in self._servers if server != node and server.system_uuid]
         knows_cluster = (not uid or member.contains_any(uid)) and (not others or member.contains_any(*others))
         return copy._replace(is_foreign=not knows_cluster)

@@ -10,6 +10,7 @@ from homelab.model import (
     TAG_SERVER,
     DeletionRisks,
     Guard,
+    GuardKind,
     K3sFacts,
     K3sNode,
     VmFacts,
@@ -206,6 +207,7 @@ def _join_server_guards(vm: VmFacts, node: K3sNode | None, k3s: K3sFacts) -> Ite
         yield Guard(
             f"it is the server at K3S_EXISTING_NODE_IP ({k3s.server_address}), and no other Ready server is listed",
             JOIN_SERVER_CURE,
+            kind=GuardKind.ONLY_LISTED_SERVER,
         )
 
 
