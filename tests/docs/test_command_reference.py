@@ -1,16 +1,14 @@
 """`--help` describes every option, and the manual agrees with it about which commands and options exist."""
 
 import re
-from pathlib import Path
 
 import pytest
 
 from homelab.cli.command_table import COMMANDS
 from homelab.cli.parser import build_parser
 from homelab.main import main
+from support.manual import MANUAL
 
-PROJECT = Path(__file__).parents[2]
-MANUAL = "\n".join((PROJECT / name).read_text(encoding="utf-8") for name in ("README.md", "RUNBOOK.md"))
 OPTION = re.compile(r"--[a-z-]+")
 
 

@@ -1,18 +1,18 @@
-"""README and RUNBOOK keep what their users know, and every command and link in them works."""
+"""The manual keeps what its users know, and every command and link in it works."""
 
 import re
 import shlex
-from pathlib import Path
 
 import pytest
 
 from homelab.cli import parser
-from homelab.clients.proxmox.errors import TOKEN_RUNBOOK_SECTION
+from homelab.cli.command_table import COMMANDS
+from homelab.cli.commands.help.pages import find_page, read_page
+from homelab.cli.help_topics import TOPICS
+from homelab.config.keys import NAMES
 from homelab.errors import ExitCode
+from support.manual import HELP_PAGES, MANUAL, PAGES, PROJECT
 
-PROJECT = Path(__file__).parents[2]
-PAGES = {name: (PROJECT / name).read_text(encoding="utf-8") for name in ("README.md", "RUNBOOK.md")}
-BOTH = "\n".join(PAGES.values())
 CODE = re.compile(r"^ *```(?:bash|console)\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
 PROMISED = (
     "using CLI fallback",
@@ -56,8 +56,8 @@ def links(text):
 
 def commands():
     """Return the arguments of each `homelab` command in the manual, without the optional ones of a synopsis."""
-    lines = re.findall(r"^ *(?:\$ )?homelab\b(.*)$", "\n".join(CODE.findall(BOTH)), re.MULTILINE)
-    lines += re.findall(r"`homelab((?: [^`]*)?)`", BOTH)
+    lines = re.findall(r"^ *(?:\$ )?homelab\b(.*)$", "\n".join(CODE.findall(MANUAL)), re.MULTILINE)
+    lines += re.findall(r"`homelab((?: [^`]*)?)`", MANUAL)
     return sorted({re.split(r"#|2>&1|\||\[", line)[0].strip() for line in lines})
 
 
@@ -80,7 +80,7 @@ def test_documented_command_is_valid(arguments):
 
 
 def test_running_from_a_clone_is_explained_once():
-    assert BOTH.count("poetry run python -m homelab.main") == 1
+    assert MANUAL.count("poetry run python -m homelab.main") == 1
 
 
 def test_exit_codes_are_those_of_the_tool():
@@ -92,8 +92,9 @@ def test_exit_codes_are_those_of_the_tool():
 )
 def test_link_target_exists(page, target):
     path, _, anchor = target.partition("#")
-    assert (PROJECT / path).exists()
-    assert not anchor or anchor in anchors((PROJECT / (path or page)).read_text(encoding="utf-8"))
+    file = (PROJECT / page).parent / path if path else PROJECT / page
+    assert file.exists()
+    assert not anchor or anchor in anchors(file.read_text(encoding="utf-8"))
 
 
 def test_table_of_tasks_links_every_task():
@@ -104,17 +105,27 @@ def test_table_of_tasks_links_every_task():
     assert anchors(CODE.sub("", tasks)) - links(table) == set()
 
 
-def test_index_of_the_reference_links_every_section():
-    index, marker, sections = PAGES["RUNBOOK.md"].split("\n## Reference\n")[1].partition("\n### ")
+def test_every_page_is_a_topic_that_the_runbook_lists():
+    index = PAGES["RUNBOOK.md"].split("\n## Reference\n")[1]
 
-    assert anchors(CODE.sub("", marker + sections)) == links(index)
+    assert set(re.findall(r"\]\((\S+\.md)\)", index)) == set(HELP_PAGES)
+    assert set(map(find_page, TOPICS)) == {PROJECT / page for page in (*HELP_PAGES, "RUNBOOK.md")}
 
 
-def test_sections_that_messages_and_settings_refer_to_exist():
-    text = "\n".join(file.read_text(encoding="utf-8") for file in (PROJECT / "src").rglob("*.py"))
-    text += (PROJECT / ".env.example").read_text(encoding="utf-8").replace("\n# ", " ")
-    titles = set(re.findall(r'"([^"{\n]+)" in RUNBOOK\.md', text))
+def test_topics_name_real_commands_and_are_not_hidden_by_one():
+    assert {command for topic in TOPICS.values() for command in topic.commands} <= set(COMMANDS)
+    assert not set(TOPICS) & set(COMMANDS)
 
-    assert titles
-    titles.add(TOKEN_RUNBOOK_SECTION)
-    assert titles - set(headings(PAGES["RUNBOOK.md"])) == set()
+
+def test_keys_in_the_manual_exist():
+    keys = {re.sub(r"_(\d+|N)$", "_n", key) for key in re.findall(r"`([A-Z][A-Z0-9]+_\w+)", MANUAL)}
+
+    assert keys - NAMES == {"NO_COLOR", "REQUESTS_CA_BUNDLE"}
+
+
+def test_sections_that_messages_refer_to_exist():
+    source = "\n".join(file.read_text(encoding="utf-8") for file in (PROJECT / "src").rglob("*.py"))
+    cited = re.findall(r"""cite_help\(["'](.+?)["'], ["'](.+?)["']\)""", source)
+
+    assert len(cited) == len(re.findall(r"(?<!def )cite_help\(", source)) > 0
+    assert [(topic, title) for topic, title in cited if title not in headings(read_page(topic))] == []

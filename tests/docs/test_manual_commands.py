@@ -103,6 +103,14 @@ def test_quick_start_leads_from_bare_proxmox_to_the_url_of_an_app(environment, t
         assert done.stderr.endswith("No resources found in default namespace.\n")
 
 
+@pytest.mark.parametrize(("word", "answer"), [("gpu", "--hostpci0"), ("runbook", "Scenario 1")])
+def test_installed_package_has_the_manual(environment, word, answer):
+    done = ended(["homelab", "help", word], environment)
+
+    assert (done.returncode, done.stderr) == (0, "")
+    assert answer in done.stdout
+
+
 def test_quick_start_can_be_pasted_into_any_shell():
     """zsh takes no comments from a terminal, and a line after `init` would be its first answer."""
     blocks = BLOCK.findall(QUICK_START)
@@ -118,7 +126,7 @@ def test_first_screen_of_the_readme_shows_how_to_try_install_and_test(command):
 
 @needs_clients
 def test_documented_emulator_commands_succeed_and_repair_what_they_break(environment, tmp_path):
-    first, inside = BLOCK.findall(RUNBOOK.partition("\n### Try it in the emulator\n")[2])
+    first, inside = BLOCK.findall(RUNBOOK.partition("\n## Try it in the emulator\n")[2])
     assert first.strip() == START
 
     done = ended(in_lab("healthy", "bash", script(tmp_path, inside)), environment)

@@ -1,4 +1,4 @@
-"""The commands of the RUNBOOK that create a least-privilege API token."""
+"""The commands of the manual that create a least-privilege API token."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
-RUNBOOK = Path(__file__).parents[2] / "RUNBOOK.md"
+PAGE = Path(__file__).parents[2] / "src/homelab/help/security.md"
 RECIPE = "Create a least-privilege API token"
-"""The section of the RUNBOOK."""
+"""The section of the manual."""
 
 
 def recipe(release: str) -> list[str]:
-    """The commands of the RUNBOOK for a release, for a cluster that has disks on local-lvm and vmdata, too."""
-    section = RUNBOOK.read_text().partition(f"## {RECIPE}\n")[2].partition("\n##")[0]
+    """The commands of the manual for a release, for a cluster that has disks on local-lvm and vmdata, too."""
+    section = PAGE.read_text().partition(f"## {RECIPE}\n")[2].partition("\n##")[0]
     (block,) = re.findall(r"```bash\n(.*?)```", section, re.DOTALL)
     (before_9, since_9) = re.findall(r"On Proxmox VE 8, `(.+?)` takes the place of `(.+?)`", section)[0]
     lines = (block if release.startswith("9") else block.replace(since_9, before_9)).splitlines()

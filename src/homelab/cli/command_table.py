@@ -41,6 +41,7 @@ COMMANDS: Mapping[str, Command] = {
     "doctor": Command("doctor", _INSPECT, "[NAME]", "Check settings, connections and privileges"),
     "logs": Command("logs", _INSPECT, "", "Show the log of the last change or failure"),
     "ssh": Command("ssh", _INSPECT, "NAME [COMMAND]", "Log in to a VM, or run a command in it"),
+    "help": Command("help.command", _INSPECT, "[TOPIC]", "Read the manual, or search it for any word"),
     "run": Command("run", _MAINTAIN, "[NAME]", "Create or repair VMs and join them to k3s (default)"),
     "stop": Command("power.stop", _MAINTAIN, "NAME", "Drain and shut down a VM, a host's VMs, or --all"),
     "start": Command("power.start", _MAINTAIN, "NAME", "Start VMs without rebuilding them"),
@@ -66,6 +67,7 @@ RUN = "run"
 PLAN = "plan"
 SSH = "ssh"
 LOGS = "logs"
+HELP = "help"
 CREATE_CLUSTER = "create-cluster"
 DELETE_VM = "delete-vm"
 
@@ -76,6 +78,7 @@ Without a command, homelab does the same as `homelab run`."""
 _CONCLUSION = """
 NAME is a Proxmox node, a VM name or a VMID.
 Use `homelab COMMAND --help` to see the options and exit codes of a command.
+Use `homelab help runbook` for tasks, or search with `homelab help WORD`.
 """
 
 

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from homelab.guest.paths import is_below
 from homelab.planning.data_disk import MOUNTED_DIRS
+from homelab.runtime.invocation import cite_help
 
 FSTAB = "/etc/fstab"
 IMAGE_MOUNTS = frozenset({"/", "/boot", "/boot/efi"})
@@ -23,7 +24,6 @@ OPTIONS = "nofail,private,x-systemd.device-timeout=300s"
 DIRECTORY_ENTRIES = tuple(f"{DATA_MOUNT}{directory} {directory} none bind,nofail 0 0" for directory in MOUNTED_DIRS)
 LONGHORN_DIR = "/var/lib/longhorn"
 """The only one of MOUNTED_DIRS at which the user may mount a different disk."""
-MOVE_LONGHORN_HINT = 'To use your own disk, follow "Move Longhorn to its own disk" in RUNBOOK.md.'
 BEFORE_K3S = ("x-systemd.before=k3s.service", "x-systemd.before=k3s-agent.service")
 """Makes k3s wait for a mount. With `nofail` alone, pods could write to the directory underneath it."""
 DATA_DISK_SOURCE = re.compile(rf"^([ \t]*)[^#\s]\S*(?=[ \t]+{DATA_MOUNT}[ \t])", re.MULTILINE)
@@ -171,3 +171,7 @@ def with_data_directories(text: str) -> str:
 
 def with_lines(text: str, *lines: str) -> str:
     return "\n".join([*text.splitlines(), *lines, ""]) if lines else text
+
+
+def move_longhorn_hint() -> str:
+    return f"To use your own disk, follow {cite_help('disks', 'Move Longhorn to its own disk')}."

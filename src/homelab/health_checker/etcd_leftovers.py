@@ -9,8 +9,7 @@ from homelab.k3s_manager.cluster.local_data import members_without_node
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.model import Severity
 from homelab.model.health import HealthFinding, HealthKind
-
-CURE = 'If that machine no longer exists, follow "etcd has a member without a k3s node" in RUNBOOK.md.'
+from homelab.runtime.invocation import cite_help
 
 
 def find_leftover_members(survey: Survey) -> Iterator[HealthFinding]:
@@ -23,4 +22,5 @@ def find_leftover_members(survey: Survey) -> Iterator[HealthFinding]:
     for name in members_without_node(survey.k3s.servers.ask(K3sServer.etcd_members), plan.k3s.nodes):
         what = f"etcd has a member without a k3s node ({name or 'unnamed'})"
         why = "it counts towards the quorum, so the cluster survives fewer failures"
-        yield HealthFinding(HealthKind.ETCD_LEFTOVER, name, Severity.WARNING, Problem(what, why, CURE))
+        cure = f"If that machine no longer exists, follow {cite_help('k3s', 'etcd has a member without a k3s node')}."
+        yield HealthFinding(HealthKind.ETCD_LEFTOVER, name, Severity.WARNING, Problem(what, why, cure))

@@ -5,7 +5,7 @@ from collections.abc import Collection, Sequence
 from homelab.errors import join_hints, run_hint
 from homelab.model import K3sFacts
 from homelab.planning.hazards import Evidence
-from homelab.runtime.invocation import command
+from homelab.runtime.invocation import cite_help, command
 
 
 def find_quorum_loss(
@@ -24,7 +24,9 @@ def find_quorum_loss(
         return None
     why = f"etcd would lose quorum, because these servers are already down: {', '.join((*down, *leftover_members))}"
     if not down:
-        return Evidence(why, 'To remove a leftover member, see "etcd has a member without a k3s node" in RUNBOOK.md.')
+        return Evidence(
+            why, f"To remove a leftover member, see {cite_help('k3s', 'etcd has a member without a k3s node')}."
+        )
     if all(name in startable for name in down):
         return Evidence(why, run_hint("Start the servers that are down, then try again:", command("start", *down)))
     check = run_hint("To see why they are down, run:", command("status"))

@@ -8,7 +8,7 @@ from homelab.model import K3sFacts, VmFacts
 from homelab.model.settings import NodeConfig
 from homelab.planning.values import find_card_edits, find_cloud_init_edits
 from homelab.planning.vm_spec import configured_address, static_address
-from homelab.runtime.invocation import command
+from homelab.runtime.invocation import cite_help, command
 
 RESET_COMMANDS = (
     "sudo systemctl stop k3s",
@@ -53,7 +53,7 @@ def describe_moved_server(block: NodeConfig, vm: VmFacts, known_addresses: Seque
         advice = f"To return to the address in {key}, run:"
     cure = join_hints(
         run_hint(advice, command("restart", block.vm_name)),
-        f'To keep {address}, see "All k3s servers have new addresses" in RUNBOOK.md.',
+        f"To keep {address}, see {cite_help('runbook', 'All k3s servers have new addresses')}.",
     )
     return Problem(
         f"the address of the server {block.vm_name} was changed in Proxmox from {old} to {address}", "", cure

@@ -83,14 +83,14 @@ FAULTS: tuple[Fault, ...] = (
         broken("token-lacks", privileges="Sys.Audit"),
         [],
         "the API token lacks privileges",
-        "RUNBOOK.md",
+        "help security",
     ),
     Fault(
         "token-without-config",
         broken("token-lacks", privileges="VM.Config.Disk", path="/vms"),
         ["pve2"],
         "the API token lacks privileges",
-        "RUNBOOK.md",
+        "help security",
         ONLY_PVE2,
     ),
     Fault(
@@ -98,21 +98,21 @@ FAULTS: tuple[Fault, ...] = (
         broken("token-lacks", privileges="Datastore.AllocateSpace", path="/storage/local-zfs"),
         ["pve2"],
         "the API token lacks privileges",
-        "RUNBOOK.md",
+        "help security",
     ),
     Fault(
         "token-without-bridge",
         broken("token-lacks", privileges="SDN.Use+SDN.Audit", path="/sdn/zones/localnetwork/vmbr1"),
         ["pve1"],
         "the API token lacks privileges",
-        "RUNBOOK.md",
+        "help security",
     ),
     Fault(
         "token-sees-no-vms",
         broken("token-lacks", privileges="VM.Audit", path="/vms"),
         EVERY,
         "the API token lacks privileges",
-        "RUNBOOK.md",
+        "help security",
     ),
     # --- the host
     Fault(

@@ -152,7 +152,8 @@ def test_help_is_short_and_lists_every_command(shown):
     assert max(map(len, lines)) <= 80
     (rare,) = (line.removeprefix("Other: ").split(", ") for line in lines if line.startswith("Other: "))
     assert [*(line.split()[0] for line in lines if line.startswith("  ")), *rare] == list(COMMANDS)
-    assert shown("help") == shown("-h") == shown("--help")
+    assert shown("-h") == shown("--help")
+    assert shown("help").startswith("\n".join(lines[2:]))
 
 
 @pytest.mark.parametrize("command", sorted(set(COMMANDS) - {"demo"}))
@@ -184,7 +185,6 @@ def test_help_of_a_command_has_only_its_options(shown, command, own):
     ("typed", "word", "meant"),
     [
         ("stauts", "stauts", ["homelab status"]),
-        ("help stauts", "stauts", ["homelab status"]),
         ("--env x.env Destroy", "Destroy", ["homelab destroy"]),
         ("delete pve1 100", "delete", ["homelab delete-vm NAME"]),
         ("update", "update", ["homelab upgrade", "homelab renew"]),

@@ -9,6 +9,7 @@ from homelab.context.privileges import VmScope
 from homelab.errors import Refused, TimedOut, Unreachable
 from homelab.model import BridgeState, StorageState, TagRules
 from homelab.model.settings import ApiToken, K3sConfig, Secret
+from homelab.runtime.invocation import cite_help
 from support.changes import replace
 from unit.builders import CONFIG, NODE, node_config
 
@@ -16,7 +17,7 @@ TOKEN = ApiToken("svc@pve", "home", Secret("5ecret"))
 WANTED = VmScope("pve1", 107, "local-zfs", "local", ("vmbr0", "vmbr1"))
 NO_SSH = Unreachable("SSH to node pve1", "no SSH address of it answers")
 FORBIDDEN = Refused("GET /cluster/status", "Permission check failed (/, Sys.Audit)", status=403)
-RECIPE = 'To grant individual privileges, see "Create a least-privilege API token" in RUNBOOK.md.'
+RECIPE = f"To grant individual privileges, see {cite_help('security', 'Create a least-privilege API token')}."
 
 
 def said(answer):

@@ -18,6 +18,7 @@ from homelab.model import K3sFacts, K3sNode
 from homelab.model.settings import Role
 from homelab.planning.downtime import suggest_start_of_stopped
 from homelab.runtime.clock import Clock, Timer, Wait, pause, show_timer, wait_for
+from homelab.runtime.invocation import cite_help
 from homelab.state.journal import CORDONED, NODE_SETTINGS_APPLIED, UNCORDONED, Journal, record_leaving_node
 
 # --- one server at a time ---------------------------------------------------------------------------------------------
@@ -366,6 +367,6 @@ def remove_leftovers(servers: ServerPool, name: str, role: Role, own_etcd_name: 
         raise NodeFailed(
             f"etcd has a member without a k3s node: {', '.join(name or '(unnamed)' for name in stale)}",
             "that server disappeared without being removed from etcd, and adding another would weaken the quorum",
-            "If that machine is permanently gone, remove the member with etcdctl on a server. RUNBOOK.md has "
-            "the command.",
+            "If that machine is permanently gone, remove the member with etcdctl on a server. "
+            f"See {cite_help('k3s', 'etcd has a member without a k3s node')}.",
         )

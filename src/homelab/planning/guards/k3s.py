@@ -19,7 +19,7 @@ from homelab.model.k3s import rename_cure
 from homelab.planning.data_disk import find_data_drive, is_in_use
 from homelab.planning.downtime import suggest_start_of_stopped
 from homelab.planning.guards.proxmox import start_cure
-from homelab.runtime.invocation import command
+from homelab.runtime.invocation import cite_help, command
 from homelab.state import vm_notes
 
 MIN_VOTERS = 3
@@ -250,7 +250,8 @@ def _server_guards(vm: VmFacts, node_names: set[str], k3s: K3sFacts, risks: Dele
     elif risks.nodeless_members:
         yield Guard(
             f"{prefix}, and etcd has a member without a k3s node ({', '.join(risks.nodeless_members)})",
-            "If that machine no longer exists, remove the member with etcdctl (see RUNBOOK.md) and try again.",
+            "If that machine no longer exists, remove the member with etcdctl and try again. "
+            f"See {cite_help('k3s', 'etcd has a member without a k3s node')}.",
         )
 
 

@@ -18,6 +18,7 @@ from homelab.clients.proxmox.tls import TlsTrust, ca_context
 from homelab.clients.proxmox.transport import ChangedCertificate, StorageLocation, TargetUnreachable, Upload
 from homelab.errors import Misunderstood, NotThere, Refused, TaskFailed, Undecided, Unreachable
 from homelab.model.settings import ApiToken, Secret
+from homelab.runtime.invocation import cite_help
 from pvelab.network.certs import cluster_authority, node_certificate
 from support.clock import START, SteppingClock
 from support.https_server import Answer, Asked, HttpsServer, Reply, https_server, json_reply, text_reply
@@ -296,7 +297,7 @@ def test_403_names_what_is_missing_and_the_part_of_the_manual_that_gives_it(
     assert refused.value.status == 403
     assert (
         refused.value.cure == f"The token lacks {lacks}.\n"
-        'To grant individual privileges, see "Create a least-privilege API token" in RUNBOOK.md.'
+        f"To grant individual privileges, see {cite_help('security', 'Create a least-privilege API token')}."
     )
 
 

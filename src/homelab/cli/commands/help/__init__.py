@@ -1,0 +1,1 @@
+"""`homelab help`: shows and searches the manual."""

@@ -1,0 +1,43 @@
+"""The table of help topics. To add one, write `help/NAME.md`, add a row here and link the page in the runbook."""
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+
+class Topic(NamedTuple):
+    """A page's line in `homelab help`. Its name must differ from all commands, whose own help would hide it."""
+
+    summary: str
+    commands: tuple[str, ...] = ()
+    """The commands whose --help points to this topic."""
+
+
+RUNBOOK = "runbook"
+TOPICS: Mapping[str, Topic] = {
+    RUNBOOK: Topic("Every task, disaster recovery and troubleshooting", ("run", "doctor", "restore", "delete-vm")),
+    "settings": Topic("How .env works, and when a change applies", ("init", "run", "plan")),
+    "hardware": Topic("GPUs, USB devices, extra disks and the CPU type"),
+    "network": Topic("The virtual IP, MetalLB and new addresses", ("kubeconfig",)),
+    "k3s": Topic("Roles, flags, certificates and etcd", ("create-cluster",)),
+    "setup-script": Topic("Your own software on every new OS"),
+    "rebuilds": Topic("When a VM is rebuilt, and what it keeps", ("run", "rebuild", "renew", "undo")),
+    "disks": Topic("Free space, old OS disks, Longhorn and deletion", ("prune", "data-disk", "delete-vm", "destroy")),
+    "maintenance": Topic(
+        "Safety checks, drains, updates, migration and HA", ("stop", "start", "restart", "renew", "upgrade")
+    ),
+    "monitoring": Topic("Scheduled runs, hung VMs, health checks and logs", ("schedule", "status", "notify", "logs")),
+    "backups": Topic("What is backed up, encrypted and restored", ("backup", "restore")),
+    "security": Topic("Host keys, images and a least-privilege token", ("trust",)),
+    "scripting": Topic("JSON output, and what stays stable", ("plan",)),
+    "release-notes": Topic("What to do after you update homelab", ("version",)),
+}
+
+
+def format_topics() -> str:
+    """Return the list of topics."""
+    return "\n".join(["Topics:", *(f"  {name:<20}{topic.summary}" for name, topic in TOPICS.items())])
+
+
+def find_topics(command: str) -> list[str]:
+    """Return the names of the topics that explain the command."""
+    return [name for name, topic in TOPICS.items() if command in topic.commands]

@@ -1,0 +1,100 @@
+"""`homelab help` shows the manual in 80 columns, and answers a question from the words that a user would try."""
+
+import re
+import sys
+
+import pytest
+
+from homelab.cli.commands.help.pages import read_page
+from homelab.cli.help_topics import TOPICS
+from homelab.main import main
+
+
+@pytest.fixture
+def show(capsys, monkeypatch):
+    """Run `homelab help WORDS`, check its exit code, and return its output."""
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setenv("HOMELAB_TYPED_AS", "homelab")
+
+    def run(words="", exit_code=0):
+        assert main(["help", *words.split()]) == exit_code
+        return "".join(capsys.readouterr())
+
+    return run
+
+
+def use_terminal(monkeypatch, pager):
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setenv("PAGER", pager)
+    monkeypatch.delenv("NO_COLOR", raising=False)
+    for stream in (sys.stdout, sys.stderr):
+        monkeypatch.setattr(stream, "isatty", lambda: True)
+
+
+def test_help_without_a_word_lists_the_topics(show):
+    rows = show().partition("\nTopics:\n")[2].splitlines()
+
+    assert [row.split()[0] for row in rows] == list(TOPICS)
+    assert max(map(len, rows)) <= 80
+
+
+@pytest.mark.parametrize("topic", TOPICS)
+def test_page_in_a_pipe_is_plain_text_with_whole_words_and_commands(show, topic):
+    page = read_page(topic)
+    code = "".join(re.findall(r"```\w+\n(.*?)```", page, re.DOTALL)).splitlines()
+
+    text = show(topic)
+
+    assert "\x1b" not in text
+    assert [line for line in text.splitlines() if len(line) > 80 and line[2:] not in code] == []
+    assert [line for line in code if line not in text] == []
+    assert [word for word in set(re.findall(r"\w{5,}", page)) if word not in text] == []
+
+
+@pytest.mark.parametrize(
+    ("words", "answer"),
+    [
+        ("GPUs", "--hostpci0 mapping=gpu"),
+        ("coral", "--usb0 host=2-1"),
+        ("extra disk", "mkfs.ext4"),
+        ("hung", "homelab restart NAME"),
+        ("rolled back", "--from-server"),
+        ("recover", "homelab restore latest"),
+        ("migrating", "VM_CPU_TYPE"),
+        ("slow etcd", "SLOG"),
+        ("ha", "`ha-manager"),
+        ("ntfy", "NOTIFY_URL"),
+        ("VM_MEMORY_7", "VM_MEMORY_2=24G"),
+        ("undo upgrade", "homelab restore --rollback"),
+    ],
+)
+def test_search_shows_the_answer(show, words, answer):
+    assert answer in show(words)
+
+
+def test_help_of_a_command_names_its_topic(show):
+    text = show("rebuild")
+
+    assert text.startswith("usage: homelab rebuild")
+    assert text.endswith("see also:\n  homelab help rebuilds\n")
+
+
+@pytest.mark.parametrize(
+    ("word", "suggested"), [("stauts", "help status"), ("hardwrae", "help hardware"), ("xyzzy", "help"), ("(*", "help")]
+)
+def test_unknown_word_gets_a_suggestion(show, word, suggested):
+    assert show(word, exit_code=2).splitlines()[2] == f"  homelab {suggested}"
+
+
+def test_terminal_gets_a_styled_page_in_the_pager(show, monkeypatch, tmp_path):
+    use_terminal(monkeypatch, f"tee {tmp_path}/paged")
+
+    assert show("hardware") == ""
+    assert (tmp_path / "paged").read_text().startswith("\x1b[1mHardware")
+
+
+@pytest.mark.parametrize("pager", ["", "/nonexistent/less", "'less"])
+def test_page_is_printed_if_there_is_no_usable_pager(show, monkeypatch, pager):
+    use_terminal(monkeypatch, pager)
+
+    assert "--hostpci0" in show("hardware")
