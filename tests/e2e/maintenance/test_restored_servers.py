@@ -7,6 +7,7 @@ import yaml
 
 from pvelab.lab import Lab, NotSettled
 from support.scenarios.harness import Homelab
+from support.scenarios.interruptions import killed_at_command
 from support.scenarios.long_waits import with_sparse_polling
 from support.scenarios.world import k3s, ready_members, until_not_ready, vm_on
 
@@ -143,3 +144,31 @@ def test_working_servers_do_not_join_the_empty_cluster_of_the_first(lab: Lab, ho
 
     assert (run.exit_code, "written" in k3s(lab)["nodes"][SECOND]["labels"]) == (0, True), run.text
     assert_is_sound(lab, homelab)
+
+
+def test_user_must_name_a_server_if_a_restored_pair_outvotes_the_current_one(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("self-founded")
+    qm(lab, "snapshot", "12", "old")
+    lab.shell(FIRST, f"kubectl label node {FIRST} written=later")
+    qm(lab, "stop", "123")
+    qm(lab, "rollback", "12", "old")
+    start(lab, "12")
+    start(lab, "3")
+
+    refused = homelab(*FROM_SERVER)
+
+    assert (refused.exit_code, ready_members(lab)) == (2, set(SERVERS)), refused.text
+    assert refused.err.index(f"--from-server {THIRD}") < refused.err.index(f"--from-server {FIRST}")
+
+
+def test_resumed_rollback_includes_a_server_that_was_declared_off_and_is_back(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("self-founded")
+    qm(lab, "set", "3", "--onboot 0")
+    qm(lab, "stop", "3")
+    with killed_at_command("delete secret"):
+        homelab(*FROM_SERVER, "--off", THIRD, NODE_ENABLED_3="0")
+    start(lab, "3")
+
+    run = homelab(*FROM_SERVER)
+
+    assert (run.exit_code, ready_members(lab), k3s(lab)["diverged"]) == (0, set(SERVERS), []), run.text

@@ -85,6 +85,7 @@ class _Recovery:
         copies = earlier.from_server.copies if earlier and earlier.from_server else ()
         self._copies = {copy.name: copy for copy in copies}
         self._machines: dict[str, NodeSession] = {}
+        self._outvoted: set[str] = set()
         self._off_options = [f"--off {shlex.quote(node)}" for node in off]
         self._options = ["--from-server", *filter(None, [self._name]), *self._off_options]
         context.report.resumed_by = command("restore --rollback", *self._options)
@@ -100,6 +101,7 @@ class _Recovery:
                 else "no server has an etcd database"
             )
             raise CannotBegin(CANNOT_ROLL_BACK, why, self._suggest(candidates))
+        self._compare_running_servers()
 
     def describe(self) -> str:
         preference = "one server: one that was not restored if possible, and then the one with the highest revision"
@@ -167,15 +169,26 @@ class _Recovery:
         copy = self._copies.get(node.name)
         return copy.has_database if copy else self._member(node.name).has_file(DATABASE)
 
-    def _stop_running_servers(self) -> None:
-        running = [node for node in self._servers if node.name in self._machines]
-        unread = [node for node in running if node.name not in self._copies]
+    def _compare_running_servers(self) -> None:
+        """Note which servers disagree with a majority. Raise if only the user can tell which side to keep."""
+        unread = [node for node in self._servers if node.name in self._machines and node.name not in self._copies]
         hashes = compare_members({node.name: self._member(node.name) for node in unread}, self._context.clock)
         majority = find_majority(hashes, len(self._servers))
-        outvoted = hashes.keys() - majority if majority else set()
-        for node in unread:
-            if revision := self._member(node.name).read_revision():
-                self._copies[node.name] = self._read_copy(node, revision)._replace(is_outvoted=node.name in outvoted)
+        self._outvoted = hashes.keys() - majority if majority else set()
+        if self._name or not self._outvoted:
+            return
+        copies = [self._read_copy(node, None) for node in unread if node.name in hashes]
+        current = [copy.name for copy in copies if not (copy.is_restored or copy.is_foreign)]
+        if current and majority.isdisjoint(current):
+            why = f"the restored servers disagree with {', '.join(current)}, which may have the only current data"
+            raise CannotBegin(CANNOT_ROLL_BACK, why, self._suggest([*current, *sorted(majority)]))
+
+    def _stop_running_servers(self) -> None:
+        running = [node for node in self._servers if node.name in self._machines]
+        for node in running:
+            if node.name not in self._copies and (revision := self._member(node.name).read_revision()):
+                copy = self._read_copy(node, revision)
+                self._copies[node.name] = copy._replace(is_outvoted=node.name in self._outvoted)
         self._record()
         for node in running:
             restore.stop_k3s(self._machines[node.name].shell, node.name)
@@ -224,7 +237,8 @@ class _Recovery:
 
     def _choose(self) -> ServerCopy:
         report = self._context.report
-        copies = [self._copies[node.name] for node in self._servers if self._may_have_database(node)]
+        examined = [node for node in self._servers if node.name in self._copies]  # one that was --off may be back
+        copies = [self._copies[node.name] for node in examined if self._may_have_database(node)]
         for copy in self._copies.values():
             report.say(server_database.describe_copy(copy))
         named = [copy for copy in copies if copy.name == self._name]
