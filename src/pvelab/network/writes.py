@@ -85,7 +85,8 @@ def _verb(words: list[str]) -> str:
 
 def _curl_writes(words: list[str]) -> bool:
     saves = any(word in ("-o", "-O", "--output", "--remote-name") for word in words) and "/dev/null" not in words
-    return saves or any(word in ("-X", "-d", "--data", "-T", "--request") for word in words)
+    sends = any(word in ("-X", "-d", "--data", "-T", "--request") for word in words)
+    return saves or (sends and "GET" not in words)
 
 
 def _k3s_writes(words: list[str]) -> bool:
