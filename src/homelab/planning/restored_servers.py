@@ -172,7 +172,8 @@ def _suggest_rollback(servers: Sequence[Server]) -> str:
         hints.insert(0, "If the servers have only just started, try again in a few minutes.")
     elif all(server.is_restored and server.state is State.OFF for server in servers):
         starts = (f"qm start {server.vm.vmid}  # on {server.vm.node}" for server in servers if server.vm)
-        hints.append(run_hint("Only if all copies were made while every server was off, start them instead:", *starts))
+        text = "Only if all copies were made during the same stop of all servers, start them instead:"
+        hints.append(run_hint(text, *starts))
     return join_hints(*hints, run_hint("To look for a backup with newer data, run:", command("backup --list")))
 
 
