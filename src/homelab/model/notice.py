@@ -1,5 +1,7 @@
 """What a scheduled run may have to report, in the form in which it is remembered."""
 
+import hashlib
+import re
 from collections.abc import Collection
 from typing import NamedTuple
 
@@ -8,6 +10,12 @@ from homelab.model.health import Health, HealthKind
 HEALTH_KINDS = {kind.value: kind for kind in HealthKind}
 PLAIN_WARNING = "warning"
 """The kind of all warnings that consist only of a text."""
+DURATION = re.compile(r"\b\d+[dhms](?: \d+[hms])?\b")
+NO_ANSWER = re.compile(
+    r"no answer within # s|no route to host|host is down|connection timed out|network is unreachable"
+    r"|name not known|the name server does not answer"
+)
+"""The errors for a machine that is off, which vary although the problem is the same."""
 
 
 class Notice(NamedTuple):
@@ -28,3 +36,13 @@ class Examined(NamedTuple):
 
     labels: Collection[str] = ()
     health: Health = Health()
+
+
+def identify_cause(label: str, text: str) -> str:
+    """Return a subject for a message that has none. Numbers and log lines are ignored, because they vary between runs.
+
+    The result is stored, also by earlier versions, so it must not change.
+    """
+    text = text.partition("; its log ends with: ")[0].partition("; last seen: ")[0]
+    text = NO_ANSWER.sub("no answer", re.sub(r"\d+(?:\.\d+)?", "#", DURATION.sub("0 s", text)))
+    return hashlib.sha256(f"{label}\n{text}".encode(errors="replace")).hexdigest()[:16]

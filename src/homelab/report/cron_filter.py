@@ -3,15 +3,18 @@
 from collections.abc import Collection, Mapping, Sequence
 
 from homelab.errors import HomelabError
-from homelab.model import NodePlan, Outcome, Rule, RunResult, Severity, Status
+from homelab.model import NodePlan, Outcome, Rule, RunResult, Severity, Status, Verdict
 from homelab.model.health import Health, HealthFinding
-from homelab.model.notice import PLAIN_WARNING, Notice
+from homelab.model.notice import PLAIN_WARNING, Notice, identify_cause
 
 
 def find_warning_notices(warnings: Sequence[str], health: Health) -> list[Notice]:
     """Return a notice for each warning. Those of health findings have their kind and subject."""
     of_findings = {finding.text: _finding_notice(finding, finding.text) for finding in health.findings}
-    return [of_findings.get(text) or Notice(PLAIN_WARNING, "", text, is_problem=False) for text in warnings]
+    return [
+        of_findings.get(text) or Notice(PLAIN_WARNING, identify_cause("", text), text, is_problem=False)
+        for text in warnings
+    ]
 
 
 def find_persistent_notices(result: RunResult) -> dict[Outcome, Notice]:
@@ -29,7 +32,7 @@ def find_persistent_notices(result: RunResult) -> dict[Outcome, Notice]:
 
 def abort_notice(error: HomelabError) -> Notice:
     """Return the notice for an error that has ended the whole run."""
-    return Notice("aborted", type(error).__name__, str(error))
+    return Notice("aborted", identify_cause("", str(error)), str(error))
 
 
 def _finding_notice(finding: HealthFinding, text: str) -> Notice:
@@ -47,8 +50,11 @@ def _persistent_notice(outcome: Outcome, plan: NodePlan | None) -> Notice | None
         return None
     if outcome.status is Status.FAILED:
         return _failure_notice(outcome, plan)
-    kind = "vm-off" if plan and plan.facts.is_off and not plan.is_write else outcome.status.value
-    notice = Notice(kind, outcome.node, str(outcome), is_problem=False, label=outcome.node)
+    if plan and plan.facts.is_off and not plan.is_write:
+        kind, subject = "vm-off", outcome.node
+    else:
+        kind, subject = outcome.status.value, identify_cause(outcome.node, outcome.what)
+    notice = Notice(kind, subject, str(outcome), is_problem=False, label=outcome.node)
     if outcome.cure and not outcome.is_advice:
         return notice
     if outcome.status is not Status.SKIPPED or plan is None or plan.is_write or not plan.facts.is_off:
@@ -58,10 +64,12 @@ def _persistent_notice(outcome: Outcome, plan: NodePlan | None) -> Notice | None
 
 
 def _failure_notice(outcome: Outcome, plan: NodePlan | None) -> Notice:
-    """Return the notice for a failure. It is a new one if the VM's state differs, or if a greater repair has failed."""
-    notice = Notice("failed", outcome.node, str(outcome), label=outcome.node)
+    """Return the notice for a failure. It is new if its cause or the VM's state differs, or after a greater repair."""
+    notice = Notice("failed", identify_cause(outcome.node, str(outcome)), str(outcome), label=outcome.node)
     if plan is None:
         return notice
+    if plan.facts.verdict is Verdict.UNREACHABLE:  # a host that is off causes all sorts of network errors
+        notice = notice._replace(subject=outcome.node)
     state = plan.facts.vm.status.qmpstatus if plan.facts.vm else plan.facts.verdict.value
     level = 2 if plan.makes_vm else int(plan.is_write)
     return notice._replace(kind=f"failed-while-{state}", level=level)

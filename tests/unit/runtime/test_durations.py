@@ -2,8 +2,8 @@
 
 import pytest
 
+from homelab.model.notice import DURATION
 from homelab.runtime.durations import format_duration, format_rough_duration
-from homelab.state.legacy.reported import DURATION
 
 
 @pytest.mark.parametrize(
