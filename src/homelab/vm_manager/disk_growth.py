@@ -21,6 +21,13 @@ from homelab.vm_manager.preflight.storage import is_thin, reserved_bytes
 
 NOTICE_TIMEOUT_S = 30
 RESIZE_TIMEOUT_S = 1800
+GROWN_EVENT = "file-system-grown"
+
+
+def was_grown(context: Context, vm: VmFacts) -> bool:
+    """Return whether a run has already grown the file system to the present size of the data disk."""
+    size_bytes = get_size_bytes(find_data_drive(vm.config))
+    return context.journal.latest((GROWN_EVENT,), uuid=vm.config.uuid, size_bytes=size_bytes) is not None
 
 
 class DiskGrower:
@@ -70,6 +77,7 @@ class DiskGrower:
             config = self._pve.resize_disk(vm.node, vm.vmid, _require_data_drive(vm).key, size_bytes)
             size_bytes = get_size_bytes(find_data_drive(config))
             self._grow_file_system(vm, shell, size_bytes)
+        context.journal.note(GROWN_EVENT, uuid=vm.config.uuid, size_bytes=size_bytes)
         applied.record_applied(context, node, ["VM_DISK_SIZE"])
         grown = name_disk(node.config, DATA_MOUNT)
         still_full = [full for full in context.result.full_disks.get(node.label, ()) if full.subject != grown]

@@ -6,6 +6,7 @@ import re
 
 import pytest
 
+from pvelab.guest import agent
 from pvelab.lab import Lab
 from support.scenarios.harness import Homelab, over_api_and_ssh
 from support.scenarios.world import NAME, ONLY_PVE3, vm_on, work_on
@@ -65,6 +66,15 @@ def test_file_system_follows_a_disk_that_was_enlarged_in_proxmox(lab: Lab, homel
 
     assert [(run.exit_code, "was grown" in run.text) for run in runs] == [(0, True), (0, False)], runs[0].text
     assert int(lab.shell(NAME, "df -B1 --output=avail /var/lib/homelab/data").split()[-1]) > 9 * GIB
+
+
+def test_file_system_with_more_reserved_blocks_is_grown_only_once(homelab: Homelab, monkeypatch) -> None:
+    describe = agent._file_system
+    monkeypatch.setattr(
+        agent, "_file_system", lambda point, usage: describe(point, usage) | {"total-bytes": usage.total_bytes * 4 // 5}
+    )
+
+    assert ["was grown" in homelab(**ONLY_PVE3).text for _ in range(2)] == [True, False]
 
 
 def test_scheduled_runs_warn_once_while_it_fills_and_again_when_it_is_full(lab: Lab, homelab: Homelab) -> None:
