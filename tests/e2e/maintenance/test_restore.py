@@ -158,10 +158,12 @@ def test_surviving_vms_are_reused_and_a_node_that_does_not_return_is_removed(lab
     assert unconfirmed.err.endswith(f"add: --off {THIRD}\n")
     assert len(lab.snapshot()["vms"]) == 2
 
+    lab.fault("storage-full", node="pve2", storage="local-zfs")
     run = home.restore("--off", THIRD, NODE_ENABLED_3="0")
 
     assert run.exit_code == 3, run.text
     assert "the cluster has only two voting servers" in run.err
+    assert "warning: storage local-zfs on pve2" in run.err
     assert ready_members(lab) == set(k3s(lab)["nodes"]) == {FIRST, SECOND, AGENT}
     assert voters(lab) == [FIRST, SECOND]
     assert f"{THIRD}.node-password.k3s" not in k3s(lab)["secrets"]
