@@ -18,7 +18,9 @@ def test_all_commands_show_the_conditions_of_all_vms_and_a_run_that_grows_the_fu
     runs = [homelab(command, "pve1", "--json") for command in ("status", "doctor", "plan", "run")]
 
     assert [(run.exit_code, health_of(run)) for run in runs] == [(1, [disk, member])] * 2 + [(0, [disk])] * 2
+    earlier = len(lab.requests)
     status = homelab("status")
+    assert sum(request.path == "/cluster/backup" for request in lab.requests[earlier:]) == 1
     assert status.out.startswith(f"Not healthy: the data disk of VM {NAME}")
     assert "4 of 4 nodes Ready; etcd has a leftover member" in status.out
     assert homelab().exit_code == 3
@@ -30,11 +32,11 @@ def test_each_full_storage_is_notified_once_and_status_shows_a_failed_delivery(l
     lab.reset("healthy")
     settings = {"NOTIFY_URL": f"{receiver.url}/home", "BACKUP_DIR": "off"}
     lab.fault("storage-full", node="pve2", storage="local-zfs")
+    earlier = len(lab.requests)
     assert "local-zfs on pve2" in homelab("--cron", **settings).err
     assert "local-zfs on pve2" in homelab(**settings).err
     lab.fault("storage-full", node="pve3", storage="vmdata")
     receiver.status = 404
-    earlier = len(lab.requests)
 
     second = homelab("--cron", **settings)
 
@@ -45,3 +47,5 @@ def test_each_full_storage_is_notified_once_and_status_shows_a_failed_delivery(l
     receiver.status = 200
     assert homelab("notify", "--test", **settings).exit_code == 0
     assert "NOTIFY_URL" not in homelab("status", **settings).text
+    lab.fault("ghost-member", node="gone", ending="deadbeef")
+    assert "gone-deadbeef" in homelab("--cron").err, "the run that logs in for the backup also asks etcd"

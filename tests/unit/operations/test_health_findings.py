@@ -39,10 +39,10 @@ def test_check_that_fails_or_is_not_due_reports_nothing_and_does_not_count():
         raise HomelabError("no answer")
 
     checks = [
-        Check((HealthKind.VIRTUAL_IP,), Tier.ALL, fails_halfway),
-        Check((HealthKind.DISK_FULL,), Tier.OFTEN, lambda _: [finding(HealthKind.DISK_FULL)]),
-        Check((HealthKind.REDUNDANCY,), Tier.ALL, lambda _: [finding(HealthKind.REDUNDANCY)], needs_k3s=True),
-        Check((HealthKind.VM_BACKUP,), Tier.DAILY, lambda _: [finding(HealthKind.VM_BACKUP)]),
+        Check(HealthKind.VIRTUAL_IP, Tier.ALL, fails_halfway),
+        Check(HealthKind.DISK_FULL, Tier.OFTEN, lambda _: [finding(HealthKind.DISK_FULL)]),
+        Check(HealthKind.REDUNDANCY, Tier.ALL, lambda _: [finding(HealthKind.REDUNDANCY)], needs_k3s=True),
+        Check(HealthKind.VM_BACKUP, Tier.DAILY, lambda _: [finding(HealthKind.VM_BACKUP)]),
     ]
 
     health = collect(survey_of(k3s=DOWN), Tier.OFTEN, checks)
@@ -133,7 +133,7 @@ def test_etcd_member_without_a_node_is_reported_only_if_it_votes_and_stays(
     monkeypatch.setattr(etcd_leftovers, "list_unfinished", lambda *_: unfinished)
     survey = survey_of(k3s=K3sFacts(is_wanted=True, nodes=tuple(servers(1))))
     survey.k3s.servers.ask.return_value = [EtcdMember("last-00000000"), EtcdMember("gone-deadbeef", is_learner)]
-    check = Check((HealthKind.ETCD_LEFTOVER,), Tier.DAILY, etcd_leftovers.find_leftover_members)
+    check = Check(HealthKind.ETCD_LEFTOVER, Tier.DAILY, etcd_leftovers.find_leftover_members)
 
     assert [found.subject for found in collect(survey, Tier.DAILY, [check]).findings] == subjects
 
@@ -162,7 +162,7 @@ def test_scheduled_run_reports_the_virtual_ip_if_it_is_wrong_twice(
     survey.context.pve.agent_interfaces.side_effect = [interfaces[letter] for letter in answers.replace(" ", "")]
     survey.k3s.guests.session.return_value = None
 
-    health = collect(survey, Tier.OFTEN, [Check((HealthKind.VIRTUAL_IP,), Tier.OFTEN, find_wrong_holders)])
+    health = collect(survey, Tier.OFTEN, [Check(HealthKind.VIRTUAL_IP, Tier.OFTEN, find_wrong_holders)])
 
     assert (bool(health.findings), bool(health.checked)) == (is_found, is_checked)
     assert survey.context.clock.now() - START == waited_s

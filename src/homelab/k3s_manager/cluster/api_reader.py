@@ -32,13 +32,13 @@ class ApiReader:
     """Reads the kubeconfig."""
     servers: ServerPool
     note: Callable[[str], None]
-    _is_disabled: bool = field(default=False)
+    is_disabled: bool = field(default=False)
     _get: Callable[[str], str] | None = None
     """Requests a path from the endpoint that responded last."""
 
     def read_state(self) -> tuple[str, ServerState] | None:
         """Return the address that responded and the state it reported, or None if SSH must be used."""
-        if self._is_disabled:
+        if self.is_disabled:
             return None
         try:
             access = self.access()
@@ -50,12 +50,12 @@ class ApiReader:
             else:
                 report()
             response = None
-        self._is_disabled = response is None
+        self.is_disabled = response is None
         return response
 
     def list_objects(self, path: str) -> list[KubeObject]:
         """Return the objects at an API path. This uses SSH only if the state was read that way. Raises HomelabError."""
-        if self._get and not self._is_disabled:
+        if self._get and not self.is_disabled:
             return parse_items(self._get(path), path)
         return parse_items(self.servers.ask(lambda server: server.kubectl("get", "--raw", path)).raw_stdout, path)
 

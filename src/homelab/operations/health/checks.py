@@ -30,14 +30,23 @@ class Tier(IntEnum):
 
 
 class Check(NamedTuple):
-    """How to find the conditions of one kind, or of several that take the same requests."""
+    """How to find the conditions of one kind."""
 
-    kinds: tuple[HealthKind, ...]
+    kind: HealthKind
     tier: Tier
     find: Callable[[Survey], Iterable[HealthFinding]]
     """Raises HomelabError if it cannot tell."""
     needs_k3s: bool = False
     """The check is skipped unless the cluster has responded."""
+    needs_login: bool = False
+    """A scheduled run makes the check only if it logs in to a server anyway, as it does for the daily backup."""
+
+    def is_due(self, survey: Survey, tier: Tier) -> bool:
+        if self.needs_k3s and not survey.plan.k3s.is_known:
+            return False
+        if self.needs_login and tier < Tier.ASKED and not survey.k3s.uses_ssh:
+            return survey.context.result.has_backed_up
+        return self.tier <= tier
 
 
 def _find_expiring_certificates(survey: Survey) -> Iterable[HealthFinding]:
@@ -49,16 +58,16 @@ def _find_missing_storages(survey: Survey) -> Iterable[HealthFinding]:
 
 
 CHECKS: tuple[Check, ...] = (
-    Check((HealthKind.DISK_FULL,), Tier.ALL, find_full_disks),
-    Check((HealthKind.STORAGE_FULL,), Tier.ALL, find_full_storages),
-    Check((HealthKind.REDUNDANCY,), Tier.ALL, lambda survey: find_lacking_redundancy(survey.plan), needs_k3s=True),
-    Check((HealthKind.OLD_OS_DISK_ATTACHED,), Tier.ALL, find_noted_os_disks),
-    Check((HealthKind.PODS_CANNOT_START,), Tier.OFTEN, pods.find_stuck_nodes, needs_k3s=True),
-    Check((HealthKind.POD_STRANDED,), Tier.OFTEN, pods.find_stranded_pods, needs_k3s=True),
-    Check((HealthKind.VIRTUAL_IP,), Tier.OFTEN, find_wrong_holders),
-    Check((HealthKind.ETCD_LEFTOVER,), Tier.DAILY, find_leftover_members, needs_k3s=True),
-    Check((HealthKind.CERTIFICATES,), Tier.DAILY, _find_expiring_certificates, needs_k3s=True),
-    Check((HealthKind.OLD_OS_DISK_ATTACHED,), Tier.ASKED, find_other_os_disks, needs_k3s=True),
-    Check((HealthKind.VM_BACKUP,), Tier.DAILY, vm_backups.find_unprotected_vms),
-    Check((HealthKind.STORAGE_MISSING,), Tier.DAILY, _find_missing_storages),
+    Check(HealthKind.DISK_FULL, Tier.ALL, find_full_disks),
+    Check(HealthKind.STORAGE_FULL, Tier.ALL, find_full_storages),
+    Check(HealthKind.REDUNDANCY, Tier.ALL, lambda survey: find_lacking_redundancy(survey.plan), needs_k3s=True),
+    Check(HealthKind.OLD_OS_DISK_ATTACHED, Tier.ALL, find_noted_os_disks),
+    Check(HealthKind.PODS_CANNOT_START, Tier.OFTEN, pods.find_stuck_nodes, needs_k3s=True),
+    Check(HealthKind.POD_STRANDED, Tier.OFTEN, pods.find_stranded_pods, needs_k3s=True),
+    Check(HealthKind.VIRTUAL_IP, Tier.OFTEN, find_wrong_holders),
+    Check(HealthKind.ETCD_LEFTOVER, Tier.DAILY, find_leftover_members, needs_k3s=True, needs_login=True),
+    Check(HealthKind.CERTIFICATES, Tier.DAILY, _find_expiring_certificates, needs_k3s=True),
+    Check(HealthKind.OLD_OS_DISK_ATTACHED, Tier.ASKED, find_other_os_disks, needs_k3s=True),
+    Check(HealthKind.VM_BACKUP, Tier.DAILY, vm_backups.find_unprotected_vms),
+    Check(HealthKind.STORAGE_MISSING, Tier.DAILY, _find_missing_storages),
 )

@@ -12,11 +12,11 @@ logger = logging.getLogger(__name__)
 
 
 def collect(survey: Survey, tier: Tier, checks: Sequence[Check] = CHECKS) -> Health:
-    """Make the checks up to this tier. One that fails reports nothing, and its kinds do not count as checked."""
+    """Make the checks up to this tier. One that fails reports nothing, and its kind does not count as checked."""
     findings: dict[str, HealthFinding] = {}
     checked: set[HealthKind] = set()
     for check in checks:
-        if check.tier > tier or (check.needs_k3s and not survey.plan.k3s.is_known):
+        if not check.is_due(survey, tier):
             continue
         try:
             with (
@@ -25,7 +25,7 @@ def collect(survey: Survey, tier: Tier, checks: Sequence[Check] = CHECKS) -> Hea
             ):
                 findings |= {finding.key: finding for finding in check.find(survey)}
         except HomelabError as error:
-            logger.debug("cannot check for %s: %s", check.kinds[0].value, error)
+            logger.debug("cannot check for %s: %s", check.kind.value, error)
         else:
-            checked.update(check.kinds)
+            checked.add(check.kind)
     return Health(tuple(findings.values()), frozenset(checked), survey.unseen)

@@ -52,7 +52,7 @@ def find_failed_deliveries(survey: Survey) -> Iterator[HealthFinding]:
 
 ALL_CHECKS = (
     *CHECKS,
-    Check((HealthKind.SCHEDULE_OVERDUE,), Tier.ASKED, find_overdue_schedule),
-    Check((HealthKind.NOTIFICATIONS_FAIL,), Tier.ASKED, find_failed_deliveries),
+    Check(HealthKind.SCHEDULE_OVERDUE, Tier.ASKED, find_overdue_schedule),
+    Check(HealthKind.NOTIFICATIONS_FAIL, Tier.ASKED, find_failed_deliveries),
 )
 """What `status` and `doctor` check."""
