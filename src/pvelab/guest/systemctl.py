@@ -9,6 +9,7 @@ from pvelab.guest.mounts import MountFailed, SourceMissing, mount_unit, note_fai
 from pvelab.guest.systemd import NoSuchUnit, Unit
 from pvelab.guest.ubuntu import AGENT_UNIT, SSH_UNIT
 from pvelab.network.machines import Misused, read_options
+from pvelab.shell.command_line import start
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine
@@ -97,8 +98,11 @@ def _shut_down(guest: GuestMachine, process: Process, *, stays_off: bool = False
 
 
 async def systemd_run(guest: GuestMachine, process: Process) -> int:
-    """systemd-run --unit=NAME --collect PROGRAM ARGUMENT...: does not wait for it"""
+    """systemd-run --unit=NAME --collect PROGRAM ARGUMENT...: does not wait for it, unlike the form with --wait"""
     match process.argv[1:]:
+        case ["--wait", "--collect", "--quiet", *argv] if argv and process.user == "root":
+            process.argv = argv
+            return await start(process)
         case [named, "--collect", *argv] if named.startswith("--unit=") and argv and process.user == "root":
             name = f"{named.removeprefix('--unit=')}.service"
         case _:

@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from homelab.clients.ssh.files import SudoRunner
 from homelab.k3s_manager.backup.restore import stop_k3s
 from homelab.k3s_manager.service import install, stop
 from support.fake_shell import FakeShell, done
@@ -33,3 +34,12 @@ def test_timer_does_not_start_k3s_while_the_pods_are_being_stopped(shell):
 
     delay_s = int(re.findall(rb"sleep (\d+)", b"".join(shell.inputs))[0])
     assert delay_s > stop.GRACE_S + shell.limits_s[position(shell, stop.KILLALL)]
+
+
+def test_pods_are_stopped_although_a_dead_mount_keeps_the_flush_from_ending():
+    shell = FakeShell(lambda line, *_: done()._replace(exit_code=124 if line.endswith(" sync") else 0))
+
+    stop.stop_with_pods(SudoRunner(shell), ["k3s"])
+
+    assert re.search(r"timeout \d+ systemd-run --wait", shell.commands[position(shell, " sync")])
+    assert shell.commands[-1].endswith(stop.KILLALL)
