@@ -4,9 +4,9 @@ import re
 
 import pytest
 
-from support.scenarios.hazards import SECOND, boot_id, running_with, unplug_device
+from support.scenarios.hazards import DRAIN, SECOND, boot_id, drains, running_with, unplug_device
 from support.scenarios.one_host import later_blocks
-from support.scenarios.world import NAME, change, create, limited_token, until_not_ready, vm_on
+from support.scenarios.world import NAME, before, change, create, limited_token, until_not_ready, vm_on
 
 NIGHTLY = {"RENEW_AFTER_DAYS": "1", "RENEW_WINDOW": "00:00-24:00"}
 
@@ -58,11 +58,11 @@ def test_lost_iso_and_storage_prevent_a_restart_but_a_forced_rebuild_only_warns(
     assert (refused.exit_code, "storage vmdata is unavailable" in refused.text) == (1, True), refused.text
 
 
-def add_longhorn_volume(lab, name, state):
+def add_longhorn_volume(lab, name, state, robustness="healthy", replicas=1):
     metadata = {"name": name, "namespace": "longhorn-system"}
     kind = {"apiVersion": "longhorn.io/v1beta2", "metadata": metadata}
-    status = {"state": state, "robustness": "healthy"}
-    create(lab, {**kind, "kind": "Volume", "spec": {"numberOfReplicas": 1}, "status": status})
+    status = {"state": state, "robustness": robustness}
+    create(lab, {**kind, "kind": "Volume", "spec": {"numberOfReplicas": replicas}, "status": status})
     replica = {"volumeName": name, "nodeID": NAME, "healthyAt": "2025-01-01T03:00:00Z"}
     create(lab, {**kind, "kind": "Replica", "spec": replica})
 
@@ -85,6 +85,25 @@ def test_last_replica_defers_a_scheduled_renewal_and_another_vm_gets_the_turn(la
         manual = homelab("plan", *words.split())
         assert (manual.exit_code, "Longhorn volumes: postgres" in manual.text) == (0, True), manual.text
     assert "archive" in homelab("plan", "delete-vm", NAME).text
+
+
+def test_upgrade_lets_longhorn_rebuild_before_the_next_drain_but_not_for_ever(lab, homelab):
+    lab.reset("healthy")
+    drains_while_degraded = []
+
+    def end_rebuilding():
+        drains_while_degraded.append(drains(lab))
+        lab.shell("k3s-server", "k3s kubectl -n longhorn-system delete volumes.longhorn.io postgres")
+
+    def degrade():
+        add_longhorn_volume(lab, "postgres", "attached", "degraded", replicas=3)
+        lab.later(40 * 60, end_rebuilding)
+
+    before(lab, DRAIN, degrade)
+
+    run = homelab("upgrade", "--to", "v1.34", "--yes")
+
+    assert (run.exit_code, drains_while_degraded, run.text.count("may lack replicas")) == (0, [2], 1), run.text
 
 
 def test_scheduled_renewal_says_why_a_vm_only_gets_updates(lab, homelab):

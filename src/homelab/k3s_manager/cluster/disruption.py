@@ -178,6 +178,17 @@ def read_volumes_going_offline(
         return list_volumes_going_offline(relevant, leaving, online)
 
 
+def read_rebuilding_volumes(servers: ServerPool) -> tuple[str, ...]:
+    """Describe the Longhorn volumes that are regaining a replica. Raises HomelabError."""
+    if not servers.ask(_has_longhorn):
+        return ()
+    objects = servers.ask(lambda server: server.objects(",".join(LONGHORN), "-A"))
+    with parse_errors_for("a Longhorn volume"):
+        degraded = [item for item in objects if item.get("status", {}).get("robustness") == "degraded"]
+        replicas = [item for item in objects if item["kind"] == "Replica"]
+        return describe_unsafe_volumes([*degraded, *replicas], {node.name for node in servers.nodes()})
+
+
 def _is_detached_volume(item: KubeObject) -> bool:
     return (item["kind"], item.get("status", {}).get("state")) == ("Volume", "detached")
 
