@@ -12,8 +12,6 @@ SERIAL = "homelab-data"
 """Identifies the disk in Proxmox and in the VM. The slot cannot do that, because users may move the disk."""
 SLOTS = tuple(f"scsi{number}" for number in (*range(20, 31), *range(19, 0, -1)))
 """The slots to attach the disk to, in order of preference. Users number their own disks from 0."""
-CPU_MANAGER_STATE = "/var/lib/kubelet/cpu_manager_state"
-"""With the static CPU policy, the kubelet does not start if this file was written for another number of CPUs."""
 MOUNTED_DIRS = ("/var/lib/rancher", "/var/lib/kubelet", "/var/lib/longhorn", "/etc/rancher")
 """The directories that are mounted from the disk. Never use deeper ones, because k3s's scripts unmount those."""
 MAX_OS_DISK_BYTES = 16 * GIB

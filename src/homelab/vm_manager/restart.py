@@ -22,17 +22,15 @@ from homelab.health_checker.checkpoint import Checkpoint
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster import disruption
 from homelab.k3s_manager.cluster.rolling import RollingStep, run_rolling
+from homelab.k3s_manager.service.kubelet_state import list_stale_after_resize
 from homelab.model import DRIVE_KEY, NodePlan, Outcome, Status, VmFacts
 from homelab.model.downtime import Downtime
 from homelab.model.proxmox import EMPTY_MAPPING
-from homelab.planning.data_disk import CPU_MANAGER_STATE
 from homelab.planning.disruptions import describe_step
 from homelab.planning.hazards import Disruption, Effect, Hazard
 from homelab.runtime.invocation import command
 from homelab.vm_manager import vm_values
 from homelab.vm_manager.downtime import VmDowntime, require_control
-
-CPU_COUNT_KEYS = frozenset({"cores", "sockets", "vcpus"})
 
 
 class Restart(NamedTuple):
@@ -117,7 +115,7 @@ class VmRestarter:
             downtime = self._describe(restart, steps.vm)
             with _cancelled_on_error(steps):
                 self._take_out_of_service(restart, steps, downtime, Effect.RESTART)
-                steps.shut_down(logs_in=not restart.is_hung, stale_files=_list_stale_files(downtime))
+                steps.shut_down(logs_in=not restart.is_hung, stale_files=list_stale_after_resize(downtime.previous))
                 _require_same_disks_while_off(restart, steps)
             try:
                 self._bring_up(restart, steps, downtime)
@@ -250,7 +248,7 @@ class VmRestarter:
         """Start the VM with its previous settings, and make the user's own changes pending again."""
         self._report.progress("rolling back to the previous settings")
         steps.wait_for_tasks()
-        steps.shut_down(stale_files=_list_stale_files(downtime))
+        steps.shut_down(stale_files=list_stale_after_resize(downtime.previous))
         vm_values.roll_back_values(self._pve, steps.vm, downtime)
         steps.power_on()
         steps.wait_until_back()
@@ -301,7 +299,3 @@ def _comes_back(steps: VmDowntime) -> bool:
     except NodeFailed:
         return False
     return True
-
-
-def _list_stale_files(downtime: Downtime) -> list[str]:
-    return [CPU_MANAGER_STATE] if CPU_COUNT_KEYS & downtime.previous.keys() else []
