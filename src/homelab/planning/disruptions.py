@@ -37,7 +37,7 @@ def _describe_start(node: NodePlan) -> Disruption | None:
         return Disruption(Effect.START, vm, {rebuild.drive: rebuild.volume}, action=f"roll back {vm.title}")
     if node.action is not Action.START and not vm.is_running and (rebuild is None or rebuild.is_new):
         values = find_edits(node.config.options, vm.config)
-    if rebuild and rebuild.reads_old_disk and node.action is Action.REPLACE:
+    if rebuild and rebuild.reads_old_disk and node.action is Action.REPLACE:  # with FINISH, nothing is left to copy
         return Disruption(
             Effect.START, vm, {**values, find_free_slot(vm.config): rebuild.volume}, action=f"rebuild {vm.title}"
         )
@@ -70,7 +70,7 @@ def describe_os_swap(node: NodePlan, request: Request) -> Disruption:
     values = find_edits(node.config.options, vm.config)
     if drive and not node.facts.moves_data:  # otherwise the old OS runs once more
         values[drive.key] = ""
-    step = step._replace(values=values)
+    step = step._replace(values=values, is_rebuild=True)
     return step.accepting(Hazard.CANNOT_START) if request.for_vm(node.config.number).force else step
 
 

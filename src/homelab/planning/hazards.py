@@ -76,6 +76,8 @@ class Disruption(NamedTuple):
     """What a refusal says that homelab cannot do. By default, that is the effect's verb and the VM's title."""
     drains: bool = True
     keeps_added_disks: bool = False
+    is_rebuild: bool = False
+    """Unlike an undo, which has the same effect, a rebuild can be forced."""
 
     def accepting(self, *hazards: Hazard) -> "Disruption":
         return self._replace(accepted=self.accepted.union(hazards))

@@ -4,6 +4,7 @@ import pytest
 
 from support.scenarios.hazards import DRAIN, LOCK, SECOND, boot_id, drains, lend, running_with, unplug_device
 from support.scenarios.interruptions import killed
+from support.scenarios.user_data import APP, add_pod
 from support.scenarios.world import NAME, all_ready, before, change, k3s, power_off, until_not_ready, vm_on
 
 QUORUM = "etcd would lose quorum, because these servers are already down: k3s-vm-pve3"
@@ -81,7 +82,8 @@ def test_vm_that_could_not_start_again_is_only_shut_down_by_stop(lab, homelab):
     unplug_device(lab)
 
     for words in ("restart pve2", "renew pve2", "--replace pve2"):
-        assert_both_refuse(lab, homelab, words, "it could not start again")
+        run = assert_both_refuse(lab, homelab, words, "it could not start again")
+        assert (f"rebuild {SECOND} --force" in run.text) is (words != "restart pve2")
     stop = homelab("stop", "pve2")
 
     assert (stop.exit_code, "it could not start again" in stop.text) == (0, True), stop.text
@@ -200,6 +202,21 @@ def test_vm_is_not_deleted_if_its_disk_is_borrowed_during_the_drain(lab, homelab
 
     assert "VM rescue (vmid=900) on pve3 uses its disk" in run.text
     assert (lab.snapshot()["vms"][102]["status"], is_cordoned(lab)) == ("running", False)
+
+
+def test_vm_stays_up_if_its_iso_is_deleted_while_its_host_paths_move(lab, homelab):
+    lab.reset("healthy")
+    iso = "/var/lib/vz/template/iso/tools.iso"
+    lab.shell("pve3", f"echo x > {iso}; qm set 102 --scsi5 local:iso/tools.iso,media=cdrom")
+    lab.shell(NAME, f"mkdir {APP}; echo first > {APP}/state")
+    add_pod(lab, APP)
+    booted = boot_id(lab, NAME)
+    before(lab, ".*systemd-run --unit=homelab-data.*", lambda: lab.shell("pve3", f"rm {iso}"))
+
+    run = homelab("rebuild", "pve3")
+
+    assert "it could not start again" in run.text
+    assert (drains(lab), boot_id(lab, NAME), is_cordoned(lab)) == (1, booted, False)
 
 
 def test_interrupted_rebuild_is_not_resumed_once_its_data_disk_is_borrowed(lab, homelab):

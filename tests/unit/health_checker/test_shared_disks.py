@@ -21,7 +21,7 @@ STORAGES = tuple(StorageUsage("pve1", name, "", name == "nas", 0, 0) for name in
 
 def find(effect, own, other, host="pve1", other_status=RUNNING, **step):
     """Return the evidence for a step on VM 100 on pve1, which has the disk `own`, while VM 900 has `other`."""
-    config = VmConfig({"scsi1": own})
+    config = VmConfig({"scsi1": own, "boot": "order=scsi0", "scsi0": "/dev/sda"})
 
     def read_config(_node, vmid, **_options):
         if vmid == 900 and isinstance(other, Exception):
@@ -78,3 +78,15 @@ def test_deletion_is_refused_if_the_vms_cannot_be_listed(mocker):
     (evidence,) = find_shared_disks(Inspection(SimpleNamespace(pve=pve), None, step))
 
     assert "unknown" in evidence.why
+
+
+def test_hint_offers_to_leave_a_disk_to_the_other_vm_unless_it_is_the_vms_own():
+    foreign = "tank:vm-900-disk-0"
+
+    (declared,) = find(Effect.RESTART, LOCAL, foreign, values={"scsi3": foreign})
+    (attached,) = find(Effect.START, foreign, foreign)
+    (own,) = find(Effect.START, LOCAL, LOCAL)
+
+    assert "remove it from VM_OPTIONS." in declared.cure
+    assert "qm set 100 --delete scsi1" in attached.cure
+    assert "qm set 100" not in own.cure

@@ -54,9 +54,12 @@ def find_start_obstacles(inspection: Inspection) -> Iterator[Evidence]:
         if loss := or_none(partial(_describe_loss, pve, vm, key)):
             text = f"Put it back. If the VM no longer needs it, remove it from VM_OPTIONS and run on {vm.node}:"
             obstacles.append(Evidence(f"{loss} ({key})", run_hint(text, f"qm set {vm.vmid} --delete {key}")))
-    override = run_hint("To shut the VM down anyway, run:", command("stop", vm.config.name))
+    overrides = [run_hint("To shut the VM down anyway, run:", command("stop", vm.config.name))]
+    if inspection.step.is_rebuild:
+        forced = command("rebuild", vm.config.name, "--force")
+        overrides.append(run_hint("To try the rebuild anyway, although the VM may then stay off, run:", forced))
     for obstacle in obstacles:
-        yield Evidence(f"it could not start again, because {obstacle.why}", join_hints(obstacle.cure, override))
+        yield Evidence(f"it could not start again, because {obstacle.why}", join_hints(obstacle.cure, *overrides))
 
 
 def _find_lost_storages(pve: Proxmox, vm: VmFacts) -> Iterator[Evidence]:

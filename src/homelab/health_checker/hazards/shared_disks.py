@@ -6,7 +6,7 @@ from functools import partial
 from homelab.errors import HomelabError, Interrupted, join_hints, or_none, run_hint
 from homelab.health_checker.disk_users import DiskUser, find_disk_users, is_local
 from homelab.health_checker.hazards.inspection import Inspection
-from homelab.model import Drive, VmConfig
+from homelab.model import Drive, VmConfig, VmFacts
 from homelab.planning.guards import find_user_drives
 from homelab.planning.guards.proxmox import is_destroyed_with
 from homelab.planning.hazards import Effect, Evidence
@@ -50,7 +50,7 @@ def _find_second_writers(inspection: Inspection) -> Iterator[Evidence]:
             status = or_none(partial(pve.vm_status, user.row.node, user.row.vmid))  # that in the list is seconds old
             if status is None or status.status != "stopped":
                 volumes.discard(user.volume)
-                cure = join_hints(_advise_detaching(user), SHARING_HINT)
+                cure = join_hints(_advise_releasing(vm, user.volume), _advise_detaching(user), SHARING_HINT)
                 yield Evidence(f"{user.title} uses the disk {user.volume}", cure)
     for other in inspection.earlier_steps:
         for volume in sorted(volumes & _list_exclusive_volumes(with_edits(other.vm.config, other.values))):
@@ -70,10 +70,21 @@ def _is_exclusive(drive: Drive) -> bool:
     return not (drive.is_cdrom or drive.key.startswith("unused") or is_new or is_deliberate)
 
 
+def _advise_releasing(vm: VmFacts, volume: str) -> str:
+    """Say how to leave the disk to the other VM, or return "" if it is this VM's own."""
+    drive = next((drive for drive in vm.config.drives if drive.volume == volume), None)
+    text = f"If {vm.config.name} does not need the disk, remove it from VM_OPTIONS"
+    if drive is None:
+        return f"{text}."
+    if is_destroyed_with(vm, drive) or drive.key in vm.config.boot_drives:
+        return ""
+    return run_hint(f"{text} and run on {vm.node}:", f"qm set {vm.vmid} --delete {drive.key}")
+
+
 def _advise_detaching(user: DiskUser) -> str:
     row = user.row
     if user.drive is None:
         return f"Try again when {row.node} is online and Proxmox can show its VMs."
-    text = f"If that VM does not need the disk, unmount it there, and detach it on {row.node}:"
+    text = f"If VM {row.vmid} does not need the disk, unmount it there, and detach it on {row.node}:"
     shutdown = [f"qm shutdown {row.vmid} --forceStop 1"] if user.is_boot_disk else []  # it cannot be unplugged
     return run_hint(text, *shutdown, f"qm set {row.vmid} --delete {user.drive.key}")
