@@ -25,10 +25,23 @@ from pvelab.seeds import k3s_servers
 from pvelab.seeds import table as seeds
 from pvelab.site import Setting, Site
 from pvelab.snapshot import Vitals, read_vitals, snapshot
-from pvelab.spec import LOCAL, LOCAL_LVM, LOCAL_ZFS, PACE_DEMO, PACE_TEST, VMDATA, LabSpec, nodes_called
+from pvelab.spec import (
+    GIB,
+    LOCAL,
+    LOCAL_LVM,
+    LOCAL_ZFS,
+    PACE_DEMO,
+    PACE_TEST,
+    VMDATA,
+    LabSpec,
+    NodeSpec,
+    StorageSpec,
+    nodes_called,
+)
 from pvelab.workstation.env_file import OF_THE_HOME, PORTS_AND_TRUST, dotenv_text
 
 __all__ = [
+    "GIB",
     "LOCAL",
     "LOCAL_LVM",
     "LOCAL_ZFS",
@@ -40,9 +53,11 @@ __all__ = [
     "Lab",
     "LabBroken",
     "LabSpec",
+    "NodeSpec",
     "NotSettled",
     "Request",
     "SeedFailed",
+    "StorageSpec",
     "Vitals",
     "nodes_called",
 ]
@@ -218,6 +233,10 @@ class Lab:
                 power.switch_off(world, world.vms[vmid])
 
         self.look(switch_off)
+
+    def slow_shutdowns(self, seconds: float) -> None:
+        """Let every guest take this long to obey a shutdown."""
+        self.look(lambda world: setattr(world.timings, "acpi_s", seconds))
 
     def system_disk(self, vmid: int) -> str:
         """Return the volume of a VM's first boot disk, ignoring pending changes, or an empty string."""

@@ -6,8 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from pvelab.lab import Lab, LabSpec, NotSettled
-from pvelab.spec import GIB, LOCAL, LOCAL_ZFS, NodeSpec, StorageSpec
+from pvelab.lab import GIB, LOCAL, LOCAL_ZFS, Lab, LabSpec, NodeSpec, NotSettled, StorageSpec
 from support.scenarios.harness import Homelab
 from support.scenarios.interruptions import killed_at_command
 from support.scenarios.long_waits import with_sparse_polling

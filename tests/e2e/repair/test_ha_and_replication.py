@@ -1,5 +1,6 @@
 """VMs that their owner has put under Proxmox HA, or has replicated to another node."""
 
+import json
 import re
 
 from support.scenarios.saved_home import SavedHome
@@ -24,7 +25,7 @@ def test_vm_that_ha_has_stopped_is_left_to_it_and_comes_back_with_the_suggested_
 def test_vm_under_ha_that_sees_its_data_disk_only_after_a_restart_is_restarted_through_ha(lab, homelab):
     lab.reset("healthy", disks=1)
     lab.fault("no-disk-hotplug")
-    lab.look(lambda world: setattr(world.timings, "acpi_s", 70.0))  # HA's own task ends long before the shutdown
+    lab.slow_shutdowns(70)  # HA's own task ends long before the shutdown
     lab.shell("pve3", "ha-manager add vm:102")
 
     run = homelab("data-disk", "pve3")
@@ -62,7 +63,7 @@ def test_restore_does_not_start_an_ha_resource(lab, homelab):
 
 def test_replicated_vm_is_rebuilt_just_after_a_disk_was_deleted_and_its_job_keeps_working(lab, homelab):
     def read_state():
-        return lab.look(lambda world: dict(world.replication_states["101-0"].status))
+        return json.loads(lab.shell("pve2", "pvesh get /nodes/pve2/replication --output-format json"))[0]
 
     lab.reset("healthy")
     lab.shell("pve2", "pvesm set local-zfs --nodes pve1,pve2; qm set 101 --scsi1 local-zfs:1")
