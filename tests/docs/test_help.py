@@ -55,10 +55,11 @@ def test_page_in_a_pipe_is_plain_text_with_whole_words_and_commands(show, topic)
     ("words", "answer"),
     [
         ("GPUs", "--hostpci0 mapping=gpu"),
+        ("How do I pass a GPU through?", "Resource Mappings"),
         ("coral", "--usb0 host=2-1"),
         ("extra disk", "mkfs.ext4"),
         ("hung", "homelab restart NAME"),
-        ("rolled back", "--from-server"),
+        ("All my servers were rolled back; what now?", "--from-server"),
         ("recover", "homelab restore latest"),
         ("migrating", "VM_CPU_TYPE"),
         ("slow etcd", "SLOG"),

@@ -10,6 +10,8 @@ from homelab.cli.commands.help.pages import Section
 MAX_SHOWN_WITHOUT_TITLE = 3
 MIN_PREFIX_LENGTH = 3
 """A shorter word must match as a whole, so that `ha` does not find "hardware"."""
+_FILLER = re.compile(r"\b(a|all|an|are|can|do|does|how|i|is|my|now|the|to|was|were|what|why)\b", re.IGNORECASE)
+"""The words of a question that say nothing about its subject."""
 
 
 class Matches(NamedTuple):
@@ -21,7 +23,7 @@ class Matches(NamedTuple):
 
 def search(sections: Sequence[Section], query: str) -> Matches:
     """Find the sections with all words. The best have them in their title, or else mention them most often."""
-    patterns = [_compile(word) for word in re.findall(r"\w+", query)]
+    patterns = [_compile(word) for word in re.findall(r"\w+", _FILLER.sub("", query) or query)]
 
     def has_words(text: str) -> bool:
         return bool(patterns) and all(pattern.search(text) for pattern in patterns)
