@@ -6,10 +6,9 @@ import re
 
 import pytest
 
-from pvelab.guest import agent
-from pvelab.lab import Lab
+from pvelab.lab import Action, Lab
 from support.scenarios.harness import Homelab, over_api_and_ssh
-from support.scenarios.world import NAME, ONLY_PVE3, vm_on, work_on
+from support.scenarios.world import NAME, ONLY_PVE3, asked, vm_on, work_on
 
 TITLE = f"VM {NAME} (vmid=102)"
 GIB = 1 << 30
@@ -68,11 +67,11 @@ def test_file_system_follows_a_disk_that_was_enlarged_in_proxmox(lab: Lab, homel
     assert int(lab.shell(NAME, "df -B1 --output=avail /var/lib/homelab/data").split()[-1]) > 9 * GIB
 
 
-def test_file_system_with_more_reserved_blocks_is_grown_only_once(homelab: Homelab, monkeypatch) -> None:
-    describe = agent._file_system
-    monkeypatch.setattr(
-        agent, "_file_system", lambda point, usage: describe(point, usage) | {"total-bytes": usage.total_bytes * 4 // 5}
-    )
+def test_file_system_with_more_reserved_blocks_is_grown_only_once(lab: Lab, homelab: Homelab) -> None:
+    def shrink(body: bytes) -> bytes:
+        return re.sub(rb'("total-bytes": ?)(\d+)', lambda size: b"%s%d" % (size[1], int(size[2]) * 4 // 5), body)
+
+    lab.on_request(lambda arrival: Action("altered", alter=shrink) if "get-fsinfo" in asked(arrival) else None)
 
     assert ["was grown" in homelab(**ONLY_PVE3).text for _ in range(2)] == [True, False]
 
