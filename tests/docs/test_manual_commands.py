@@ -41,6 +41,7 @@ def ended(command, environment):
         command,
         env=environment,
         cwd=environment["HOME"],
+        stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
         timeout=TIMEOUT_S,
@@ -72,8 +73,9 @@ def test_plan_in_the_readme_is_that_of_the_resize_it_describes(environment, tmp_
 
 def test_output_shown_is_that_of_a_run_with_nothing_to_do(environment):
     shown = output_in_readme("homelab")
+    on_terminal = "import os, pty; raise SystemExit(os.waitstatus_to_exitcode(pty.spawn(['homelab'])))"
 
-    done = ended(in_lab("healthy", "homelab"), environment)
+    done = ended(in_lab("healthy", sys.executable, "-c", on_terminal), environment | {"TERM": "dumb"})
 
     assert (done.returncode, done.stdout, done.stderr) == (0, shown, "")
 
