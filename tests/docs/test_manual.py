@@ -127,5 +127,6 @@ def test_sections_that_messages_refer_to_exist():
     source = "\n".join(file.read_text(encoding="utf-8") for file in (PROJECT / "src").rglob("*.py"))
     cited = re.findall(r"""cite_help\(["'](.+?)["'], ["'](.+?)["']\)""", source)
 
+    assert " RUNBOOK.md" not in source, "an installation has no such file for the user to open"
     assert len(cited) == len(re.findall(r"(?<!def )cite_help\(", source)) > 0
     assert [(topic, title) for topic, title in cited if title not in headings(read_page(topic))] == []
