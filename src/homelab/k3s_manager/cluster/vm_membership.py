@@ -26,6 +26,8 @@ class VmMembership(NamedTuple):
     forgotten_ca_hash: str = ""
     """The CA hash of a cluster that it was told to forget, if any."""
     has_role_tag: bool = False
+    is_rejoining: bool = False
+    """It has an unfinished rebuild, after which it joins as a new node."""
 
     @property
     def is_member(self) -> bool:
@@ -49,7 +51,10 @@ class VmMembership(NamedTuple):
 
 def membership_of(config: VmConfig) -> VmMembership:
     record = vm_notes.read(config)
-    return VmMembership(config.uuid, record.cluster, record.forgotten_cluster, bool(MEMBER_TAGS & config.tags))
+    is_rejoining = record.rebuild is not None and record.rebuild.boot_id != ""
+    return VmMembership(
+        config.uuid, record.cluster, record.forgotten_cluster, bool(MEMBER_TAGS & config.tags), is_rejoining
+    )
 
 
 class MembershipReader(NamedTuple):

@@ -7,6 +7,7 @@ import json
 import textwrap
 from collections.abc import Callable
 from contextlib import nullcontext
+from types import SimpleNamespace
 from typing import cast
 
 import pytest
@@ -315,6 +316,15 @@ def test_remembered_server_replaces_a_listed_one_that_has_lost_its_data() -> Non
     _, state = servers({ONE: Machine("one", uid="new"), THREE: Machine("three")}, said.append, REMEMBERED).read_state()
 
     assert (state.host_name, "lost its data" in said[0]) == ("three", True)
+
+
+def test_remembered_server_replaces_a_listed_one_whose_rebuild_has_changed_its_host_key() -> None:
+    machines = {ONE: Machine("one", failure=ChangedHostKey("SSH", "another host key")), THREE: Machine("three")}
+    known = (KnownServer("one", "uuid-1", (ONE,)), KnownServer("three", "uuid-3", (THREE,)))
+    pool = servers(machines, known=REMEMBERED._replace(servers=known))
+    pool.memberships = cast(MembershipReader, SimpleNamespace(read=lambda: [VmMembership("uuid-1", is_rejoining=True)]))
+
+    assert pool.read_state()[1].host_name == "three"
 
 
 def test_server_of_another_cluster_causes_a_warning_even_during_a_restart() -> None:
