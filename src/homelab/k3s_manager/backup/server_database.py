@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import IO
 
 from homelab.clients.ssh.shell import Shell
@@ -54,6 +55,11 @@ def download_as_snapshot(shell: Shell, database: str, write: Callable[[bytes], o
     download(shell, database, add)
     add(digest.digest())
     return digest.hexdigest()
+
+
+def open_scratch_file(directory: Path) -> IO[bytes]:
+    """Open a file without a name, so that even a killed run leaves no copy of the cluster's secrets."""
+    return TemporaryFile(dir=directory)
 
 
 def read_point(server: NodeSession, release: str, started_at: float, file: IO[bytes]) -> RollbackPoint:

@@ -7,7 +7,6 @@ database stays on its server, where a resumed rollback reads it again.
 import shlex
 from contextlib import suppress
 from pathlib import Path
-from tempfile import TemporaryFile
 from typing import IO
 
 from homelab.context import Context
@@ -116,7 +115,10 @@ class _Recovery:
 
     def carry_out(self) -> ClusterRollback:
         context = self._context
-        with rollback.resume_hint_on_error(context.report.resumed_by), TemporaryFile(dir=context.state_dir) as file:
+        with (
+            rollback.resume_hint_on_error(context.report.resumed_by),
+            server_database.open_scratch_file(context.state_dir) as file,
+        ):
             if not self._loaded_on:
                 with context.report.phase("Comparing the servers' databases", "Compared the servers' databases"):
                     self._stop_running_servers()
