@@ -172,3 +172,16 @@ def test_resumed_rollback_includes_a_server_that_was_declared_off_and_is_back(la
     run = homelab(*FROM_SERVER)
 
     assert (run.exit_code, ready_members(lab), k3s(lab)["diverged"]) == (0, set(SERVERS), []), run.text
+
+
+@pytest.mark.parametrize(
+    "words", [("--replace", FIRST), ("upgrade", "--yes", "--to", "v1.33.10+k3s1")], ids=["rebuild", "upgrade"]
+)
+def test_first_server_of_an_older_cluster_gets_a_server_at_its_next_change(lab: Lab, homelab: Homelab, words) -> None:
+    lab.reset("self-founded")
+    before = lab.shell(FIRST, "echo '# mine' >> /etc/rancher/k3s/config.yaml; cat /etc/rancher/k3s/config.yaml")
+
+    run = homelab(*words)
+
+    added = lab.shell(FIRST, "cat /etc/rancher/k3s/config.yaml").removeprefix(before)
+    assert (run.exit_code, set(yaml.safe_load(added))) == (0, {"server", "token"}), run.text
