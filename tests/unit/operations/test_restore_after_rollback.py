@@ -28,5 +28,5 @@ def test_restored_configuration_is_not_overridden_by_the_rollback_drop_in(monkey
 
     restore.write_config(None, "s1", [], "/data", 0)
 
-    drop_in = join_drop_in(CONFIG_FILE)
+    drop_in = join_drop_in(SimpleNamespace(is_server=True, config_file=CONFIG_FILE))
     assert any(argv[0] == "rm" and drop_in in argv for argv in commands)
