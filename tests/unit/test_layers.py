@@ -25,6 +25,7 @@ FILE_CALLS = frozenset(
 # time for keys, images and the deadlines of real sockets.
 ALLOWED_LIBRARIES: dict[str, frozenset[str]] = {
     "cli.commands.demo": FILES,
+    "cli.commands.help.display": FILES,
     "operations.destroy.local_files": FILES,
     "cli.commands.schedule.command": FILES,
     "cli.commands.schedule.command_line": FILES,
@@ -60,6 +61,7 @@ MAY_ACCESS_FILES = frozenset(
         "cli.commands.schedule.entries",
         "cli.commands.schedule.launchd",
         "cli.commands.schedule.systemd",
+        "cli.commands.help.pages",
         "cli.commands.ssh",
         "cli.options",
         "cli.process",
@@ -166,7 +168,9 @@ def test_only_listed_modules_access_files() -> None:
 
 
 def test_no_module_calls_print() -> None:
-    assert violations(lambda module: {"print"} & set(calls(MODULES[module]))) == {}
+    callers = violations(lambda module: {"print"} & set(calls(MODULES[module])))
+
+    assert set(callers) == {"cli.commands.help.display"}  # rich's Console.print, which renders into a string there
 
 
 def test_only_the_prompter_reads_the_terminal() -> None:

@@ -21,6 +21,10 @@ Value = tuple[str, str, str]
 """A VM, the subject of a change, and a value."""
 
 
+OWN_FLAGS = ("--tls-san", "--server=", "--token=")
+"""homelab manages these itself. The first server gets the last two with any change of k3s."""
+
+
 def list_choices(lab: Lab) -> dict[str, list[str]]:
     """Return the values that each key can get. An empty one removes the key."""
     labels = ["", "disk=ssd", "disk=hdd,gpu=", "rack=2"]
@@ -46,7 +50,7 @@ def read_values(lab: Lab) -> set[Value]:
         found = {
             "label": [f"{key}={value}" for key, value in node["metadata"]["labels"].items()],
             "taint": list_taints(node),
-            "k3s flag": [flag for flag in spell_flags(arguments) if not flag.startswith("--tls-san")],
+            "k3s flag": [flag for flag in spell_flags(arguments) if not flag.startswith(OWN_FLAGS)],
             "server flag": k3s(lab)["fetched_flags"].get(name, []),
             "virtual IP": read_virtual_ips(lab, name, arguments) if name in sharing else [],
         }

@@ -95,4 +95,4 @@ def test_rebuild_on_an_unselected_node_is_refused() -> None:
 
     assert problem.what == "--force-replace pve3 is not among the nodes of this run"
     assert problem.why == "the command is limited to pve1, pve2"
-    assert "--node" in problem.cure
+    assert problem.cure == "Name that VM too, or remove --force-replace pve3."
