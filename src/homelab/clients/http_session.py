@@ -1,22 +1,19 @@
 """Opens the HTTP sessions for downloads and notifications."""
 
-import ssl
 from typing import Any
 
 import requests
 from requests.adapters import HTTPAdapter
 from urllib3.util import Retry, create_urllib3_context
 
+from homelab.clients.private_ca import relax_x509_checks
+
 BACKOFF_S = 0.25
 """urllib3 makes the second attempt at once, and waits twice this long before the third."""
 
 
 class _OwnCaAdapter(HTTPAdapter):
-    """Accepts a home-made CA in REQUESTS_CA_BUNDLE on every Python version.
-
-    Python 3.13 turned on VERIFY_X509_STRICT, which demands extensions that such a CA usually lacks. The signature, the
-    dates and the host name are still verified.
-    """
+    """Accepts a home-made CA in REQUESTS_CA_BUNDLE on every Python version."""
 
     def build_connection_pool_key_attributes(
         self, request: requests.PreparedRequest, verify: bool | str, cert: Any = None
@@ -24,9 +21,7 @@ class _OwnCaAdapter(HTTPAdapter):
         host, options = super().build_connection_pool_key_attributes(request, verify, cert)
         if not isinstance(verify, str):  # no bundle is set
             return host, options
-        context = create_urllib3_context()
-        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-        return host, {**options, "ssl_context": context}
+        return host, {**options, "ssl_context": relax_x509_checks(create_urllib3_context())}
 
 
 def open_session(*, connect_retries: int = 0) -> requests.Session:

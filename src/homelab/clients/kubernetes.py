@@ -7,6 +7,7 @@ import urllib3
 from urllib3.exceptions import HTTPError, ReadTimeoutError, SSLError
 
 from homelab.clients.kubeconfig import Credentials
+from homelab.clients.private_ca import relax_x509_checks
 from homelab.errors import HomelabError, Refused, Undecided, Unreachable, run_hint
 from homelab.runtime import activity
 from homelab.runtime.urls import join_host_port
@@ -75,14 +76,9 @@ class KubernetesApi:
 
 
 def _create_tls_context(access: Credentials) -> ssl.SSLContext:
-    """Create the TLS context. Raises HomelabError if the certificates or the key in the kubeconfig are invalid.
-
-    VERIFY_X509_STRICT, the default since Python 3.13, is disabled because the CAs of older k3s releases lack a key
-    identifier.
-    """
+    """Create the TLS context. Raises HomelabError if the certificates or the key in the kubeconfig are invalid."""
     try:
-        context = ssl.create_default_context(cadata=access.authority_pem)
-        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        context = relax_x509_checks(ssl.create_default_context(cadata=access.authority_pem))
         if access.key_pem:
             _load_client_certificate(context, access.certificate_pem, access.key_pem.reveal())
     except (ssl.SSLError, ValueError) as error:
