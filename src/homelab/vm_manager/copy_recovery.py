@@ -120,11 +120,16 @@ class CopyRecovery:
         yield run_hint(f"{purpose}, make sure that {self.vm.node} is off, and run on {copy.host}:", *commands)
         if block and edits:
             yield replacement_blocks.describe_edits(context, block, edits, f"To move its block to {copy.host}")
+        if stays_off:
+            reboot = (
+                f", or reboot {copy.host}, which would start it (onboot=1)" if self.vm.config.starts_on_boot else ""
+            )
+            yield f"Do not start the VM{reboot}."
         if needs_rollback:
-            text = "Do not start the VM. When the copies of all lost servers are back, run:"
+            text = "When the copies of all lost servers are back, run:"
             yield run_hint(text, command("restore", "--rollback", "--from-server"))
         elif stays_off:
-            text = "Do not start the VM. To join it as a new etcd member with its volumes, run:"
+            text = "To join it as a new etcd member with its volumes, run:"
             yield run_hint(text, command("rebuild", self._name))
         elif copy.kind is CopyKind.BACKUP and is_in_use(self.vm.config):
             yield run_hint("When it has booted, accept its older data:", command("data-disk", self._name))

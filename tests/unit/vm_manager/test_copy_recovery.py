@@ -44,6 +44,8 @@ CASES = {
     "host devices": ({"values": {"hostpci0": "01:00", "scsi1": "/dev/sdb"}}, "--delete hostpci0,scsi1", "vmgenid"),
     "missing bridge": ({"values": {"net0": "virtio=BC:24:11:00:00:01,bridge=old"}}, "bridge=vmbr0", "--delete"),
     "one of several servers": ({"has_peers": True}, "--host-is-gone", "qm start"),
+    "starts with its host": ({"has_peers": True}, "or reboot pve2", "qm start"),
+    "onboot=0": ({"has_peers": True, "values": {"onboot": "0"}}, "Do not start the VM.", "reboot"),
     "no quorum": ({"has_peers": True, "is_quorate": False}, "--from-server", "qm start"),
     "member on shared storage": ({"has_peers": True, "is_shared": True}, "qm start", "vmgenid"),
     "removed member": ({"has_peers": True, "is_shared": True, "removal": Removal.DONE}, "--vmgenid 1", "qm start"),
