@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from homelab.config import files
 from homelab.errors import NodeFailed, join_hints
 from homelab.model.settings import ScriptSource
+from homelab.model.sizes import format_bytes
 
 MAX_BYTES = 1024**2
 DIGEST_LENGTH = 12
@@ -62,7 +63,7 @@ def normalize(data: bytes) -> bytes:
     Other bytes are not changed. Raises ValueError with the reason if the data is not a script.
     """
     if len(data) > MAX_BYTES:
-        raise ValueError(f"the file is larger than {MAX_BYTES // 1024**2} MiB; let the script download large files")
+        raise ValueError(f"the file is larger than {format_bytes(MAX_BYTES)}; let the script download large files")
     if files.is_utf_16(data) and b"\0\0" not in data:
         data = files.decode_text(data).encode("utf-8", "surrogateescape")
     if b"\0" in data:

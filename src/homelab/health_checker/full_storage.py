@@ -8,6 +8,7 @@ from homelab.health_checker.survey import Survey
 from homelab.model import GIB, Severity
 from homelab.model.health import HealthFinding, HealthKind
 from homelab.model.proxmox import StorageUsage
+from homelab.model.sizes import format_bytes
 
 WARNING_PERCENTS = (99, 95, 90)
 """Scheduled runs report each of these steps once."""
@@ -43,7 +44,7 @@ def judge_storage(storage: StorageUsage) -> HealthFinding | None:
     if percent:
         state = f"is at least {percent}% full"
     elif storage.kind == "zfspool" and storage.total_bytes - storage.used_bytes < MIN_ZFS_FREE_BYTES:
-        state = f"has less than {MIN_ZFS_FREE_BYTES // GIB} GiB free"
+        state = f"has less than {format_bytes(MIN_ZFS_FREE_BYTES)} free"
     else:
         return None
     location = "" if storage.is_shared else f" on {storage.node}"

@@ -26,6 +26,14 @@ def format_bytes(size_bytes: float, *, is_setting: bool = False) -> str:
     return f"{round(size_bytes / UNITS[unit], 1):g} {unit}iB"
 
 
+def format_disk_size(text: str) -> str:
+    """Format a size in Proxmox's notation for people. The VM's notes have `?` for a size that was unknown."""
+    try:
+        return format_bytes(parse_size(text))
+    except Misunderstood:
+        return "unknown size"
+
+
 def format_size(size_bytes: int) -> str:
     """Format bytes for Proxmox or `.env`, in the largest unit without a remainder, such as `32G`."""
     unit = next(unit for unit in reversed(UNITS) if size_bytes % UNITS[unit] == 0)

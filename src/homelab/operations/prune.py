@@ -11,7 +11,7 @@ from homelab.health_checker import VMHealthChecker
 from homelab.health_checker.old_disks import DiskIdentifier
 from homelab.k3s_manager import K3sManager
 from homelab.model import NodeFacts, PreviousOs, Verdict, VmFacts
-from homelab.model.sizes import format_bytes, parse_size
+from homelab.model.sizes import format_disk_size
 from homelab.operations import runner
 from homelab.operations.runner import Procedure
 from homelab.planning.disk_identity import Match
@@ -136,7 +136,7 @@ def _describe_vm(found: VmDisks, now: float) -> Iterator[str]:
     yield f"{vm.config.name}:"
     for disk in found.disks:
         old = disk.system
-        size = "unknown size" if old.size == "?" else format_bytes(parse_size(old.size))
+        size = format_disk_size(old.size)
         age = format_rough_duration(now - old.replaced_at)
         yield f"  {'delete' if old in found.chosen else 'keep  '}  {old.volume}  {size}, replaced {age} ago"
     for disk in found.disks:

@@ -25,6 +25,7 @@ from homelab.model import (
     VmRecord,
 )
 from homelab.model.downtime import Downtime, SpareDisk
+from homelab.model.sizes import format_disk_size
 from homelab.model.vm_record import HourlyJob, RedundantDisk, VirtualIp
 from homelab.runtime import safe_json
 from homelab.state.legacy.vm_notes import complete_record
@@ -50,7 +51,8 @@ def parse_time(text: str) -> float | None:
 
 
 def describe_old_disk(old: PreviousOs) -> str:
-    return f"the OS disk that was in use until {format_time(old.replaced_at)} ({old.volume}, {old.size})"
+    size = format_disk_size(old.size)
+    return f"the OS disk that was in use until {format_time(old.replaced_at)} ({old.volume}, {size})"
 
 
 # --- the record in Proxmox --------------------------------------------------------------------------------------------

@@ -11,14 +11,18 @@ from homelab.errors import Misunderstood, Refused, run_hint
 from homelab.guest.files import read_file
 from homelab.guest.files.scan_os_disk import condense
 from homelab.guest.files.select_home_files import MAX_ENTRY_MIB, MAX_TOTAL_MIB, to_lines
-from homelab.model import KnownImage
+from homelab.model import MIB, KnownImage
 from homelab.model.os_changes import Change, ChangeKind, OsScan
+from homelab.model.sizes import format_bytes
 from homelab.runtime import safe_json
 from homelab.runtime.durations import format_duration
 
 TIMEOUT_S = 300
 """Enough for several million files."""
-HOME_LIMITS = f"{MAX_ENTRY_MIB} MiB for each entry of a home directory and {MAX_TOTAL_MIB // 1024} GiB in total"
+HOME_LIMITS = (
+    f"{format_bytes(MAX_ENTRY_MIB * MIB)} for each entry of a home directory "
+    f"and {format_bytes(MAX_TOTAL_MIB * MIB)} in total"
+)
 MAX_LISTED_PATHS = 20
 """Above this number, a message names parent directories instead."""
 

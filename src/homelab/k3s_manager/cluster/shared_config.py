@@ -16,6 +16,7 @@ from homelab.k3s_manager.cluster import k3s_config
 from homelab.k3s_manager.cluster.server import REGISTRIES, K3sServer, last_line
 from homelab.model import K3sNode
 from homelab.model.settings import Secret
+from homelab.model.sizes import format_bytes
 
 MANIFESTS_DIR = "server/manifests"
 """The directory of the packaged components, relative to the k3s data directory."""
@@ -253,7 +254,7 @@ def _copy_problem(reference: FileReference, stat: FileStat | None) -> str:
     if stat is None:
         return "does not exist" if reference.is_needed else ""
     if stat.is_file:
-        return f"is larger than {MAX_FILE_BYTES >> 20} MiB" if stat.size_bytes > MAX_FILE_BYTES else ""
+        return f"is larger than {format_bytes(MAX_FILE_BYTES)}" if stat.size_bytes > MAX_FILE_BYTES else ""
     return (
         ""
         if stat.kind == "directory"

@@ -8,7 +8,7 @@ from itertools import groupby
 from homelab.context.cluster_lock import POOL
 from homelab.errors import run_hint
 from homelab.model import TAG_KEEP, TAG_SERVER, Drive, VmFacts
-from homelab.model.sizes import format_bytes
+from homelab.model.sizes import format_bytes, format_disk_size
 from homelab.operations.destroy.inventory import DestroyInventory
 from homelab.operations.destroy.plan import ManagedVm, describe_lost_tolerance, has_creation_note, list_old_os_disks
 from homelab.planning import guards
@@ -117,7 +117,7 @@ def _describe_vm(managed: ManagedVm) -> Iterator[str]:
 
 def _describe_disk(drive: Drive) -> str:
     size = drive.options.get("size")
-    return f"{drive.key} {drive.volume}{f' ({size})' if size else ''}"
+    return f"{drive.key} {drive.volume}{f' ({format_disk_size(size)})' if size else ''}"
 
 
 def _belongs_to(vm: VmFacts, drive: Drive) -> bool:

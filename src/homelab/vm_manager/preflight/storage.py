@@ -207,7 +207,7 @@ def _pool_too_full_error(
     unused_hint = unused and run_hint(
         f"The VM does not use {unused}. To review and delete old OS disks, run:", command("prune", vm.config.name)
     )
-    excess_gib = ceil((headroom_bytes(pool) - left_bytes) / GIB)
+    excess = format_bytes(ceil((headroom_bytes(pool) - left_bytes) / GIB) * GIB)
     if pool.kind == "zfspool":
         state = f"would have only {format_bytes(left_bytes)} free"
         limit = f"keeps {format_bytes(headroom_bytes(pool))} of this pool free"
@@ -217,7 +217,7 @@ def _pool_too_full_error(
     return NodeFailed(
         f"{node.label}: storage {pool.name} {state}",
         f"the rebuild adds {added}, and homelab {limit} because a full pool stops every VM on it",
-        join_hints(f"Free {excess_gib} GiB on it, or set {node.key('IMG_STORAGE')} to another storage.", unused_hint),
+        join_hints(f"Free {excess} on it, or set {node.key('IMG_STORAGE')} to another storage.", unused_hint),
     )
 
 

@@ -8,7 +8,7 @@ from homelab.context import Context
 from homelab.errors import join_hints, or_none, run_hint
 from homelab.health_checker.old_disks import DiskIdentifier
 from homelab.model import VmFacts
-from homelab.model.sizes import format_bytes
+from homelab.model.sizes import format_bytes, format_disk_size
 from homelab.runtime.durations import format_rough_duration
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
@@ -84,6 +84,7 @@ def describe(disks: Sequence[KeptDisk], vm_name: str, now: float) -> list[tuple[
     descriptions = []
     for disk in disks:
         age = format_rough_duration(now - disk.replaced_at)
+        size = format_disk_size(disk.size)
         usage = f", {format_bytes(disk.used_bytes)} written" if disk.used_bytes else ""
         cure = join_hints(
             "" if disk.is_redundant else "It may hold the only copy of some files, so it never expires.",
@@ -91,7 +92,7 @@ def describe(disks: Sequence[KeptDisk], vm_name: str, now: float) -> list[tuple[
             _deletion_hint(disk, vm_name),
         )
         descriptions.append(
-            (f"{vm_name} keeps an old OS disk, replaced {age} ago ({disk.volume}, {disk.size}{usage})", cure)
+            (f"{vm_name} keeps an old OS disk, replaced {age} ago ({disk.volume}, {size}{usage})", cure)
         )
     return descriptions
 
