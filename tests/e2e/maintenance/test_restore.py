@@ -163,6 +163,7 @@ def test_surviving_vms_are_reused_and_a_node_that_does_not_return_is_removed(lab
 
     assert run.exit_code == 3, run.text
     assert "the cluster has only two voting servers" in run.err
+    assert "warning: the cluster has" not in run.err
     assert "warning: storage local-zfs on pve2" in run.err
     assert ready_members(lab) == set(k3s(lab)["nodes"]) == {FIRST, SECOND, AGENT}
     assert voters(lab) == [FIRST, SECOND]
