@@ -109,14 +109,16 @@ class VmDowntime:
     def shut_down(self, *, logs_in: bool = True, stale_files: Sequence[str] = ()) -> None:
         """Shut the VM down unless it is off. See power.shut_down for the parameters.
 
-        If no login is possible now, `power_on` deletes the `stale_files`.
+        `power_on` deletes the `stale_files` that cannot be deleted now.
         """
         self._context.journal.interruption.check()
         self._pve.require_quorum(self.vm.node)
         self.reload()
-        self._stale_files = () if logs_in and self.vm.is_running else stale_files
+        self._stale_files = stale_files
         if self.vm.status.status != "stopped":
-            power.shut_down(self._context, self._k3s, self.node, self.vm, logs_in=logs_in, stale_files=stale_files)
+            self._stale_files = power.shut_down(
+                self._context, self._k3s, self.node, self.vm, logs_in=logs_in, stale_files=stale_files
+            )
             self.vm = self.vm._replace(status=self.vm.status._replace(status="stopped", qmpstatus="stopped"))
 
     def reboot(self) -> None:

@@ -59,14 +59,16 @@ def shut_down(
     *,
     logs_in: bool = True,
     stale_files: Sequence[str] = (),
-) -> None:
+) -> Sequence[str]:
     """Shut a VM down. If it is paused or takes too long, cut its power with a warning. Raises HomelabError.
 
-    With `logs_in`, the pods are stopped first, and `stale_files` are then deleted.
+    With `logs_in`, the pods are stopped first, and `stale_files` are then deleted. Return those that may remain.
     """
     pve = context.pve
     can_log_in = logs_in and vm.config.uuid not in k3s.guests.hanging
-    has_begun = vm.is_running and can_log_in and _begin_shutdown_in_guest(context, k3s, node, vm, stale_files)
+    has_begun = False
+    if vm.is_running and can_log_in:
+        has_begun, stale_files = _begin_shutdown_in_guest(context, k3s, node, vm, stale_files)
     k3s.guests.drop_session(vm)
     context.report.progress(f"shutting down VM {vm.config.name}")
     if has_begun:
@@ -77,33 +79,36 @@ def shut_down(
         pve.stop_vm(vm.node, vm.vmid)
         why = f"did not shut down within {format_duration(SHUTDOWN_TIMEOUT_S)}" if vm.is_running else "was paused"
         context.report.warn(f"{vm.title} {why}, so it was forced off")
+    return stale_files
 
 
 def _begin_shutdown_in_guest(
     context: Context, k3s: K3sManager, node: NodeConfig, vm: VmFacts, stale_files: Sequence[str]
-) -> bool:
-    """Prepare the guest for its shutdown. Without a guest agent, also power it off, and return whether that began.
+) -> tuple[bool, Sequence[str]]:
+    """Prepare the guest for its shutdown. Without a guest agent, also power it off.
+
+    Return whether the shutdown has begun, and the stale files that may remain.
 
     Before qemu-server 8.3.4, Proxmox asks only the agent to shut down a VM that is configured to have one.
     """
     has_agent = is_agent_responding(context.pve, vm)
     may_have_pods = k3s.last_facts.has_ready(vm) or k3s.last_facts.problem is not None
     if has_agent and not (may_have_pods or stale_files):
-        return False
+        return False, ()
     try:
         shell = k3s.guests.connect(node, as_booted(context, vm))
         if may_have_pods:
             stop_for_shutdown(shell, vm.title)
         root = SudoRunner(shell)
-        if stale_files:
-            root.run(["rm", "-f", *stale_files])
-        return not has_agent and _power_off(root)
+        if stale_files and root.run(["rm", "-f", *stale_files]).exit_code == 0:
+            stale_files = ()
+        return not has_agent and _power_off(root), stale_files
     except Interrupted:
         raise
     except HomelabError as error:
         if may_have_pods:
             _report_running_pods(context, node, error)
-        return False
+        return False, stale_files
 
 
 def _power_off(root: SudoRunner) -> bool:
