@@ -27,7 +27,7 @@ START_DELAY_S = 300
 
 def find_unprotected_vms(survey: Survey) -> list[HealthFinding]:
     """Return the findings of all VMs. A scheduled run also records the jobs that are new."""
-    jobs = backups.find_backup_jobs(survey.context.pve, survey.vms)
+    jobs = survey.read_backup_jobs()
     if jobs is None:
         raise HomelabError("cannot read the Proxmox backup jobs", "")
     with ThreadPool() as pool:
@@ -41,7 +41,7 @@ def _check_vm(survey: Survey, node: NodeFacts, jobs: Sequence[BackupJob]) -> Ite
     if not jobs:
         return
     problems = {
-        "overdue": None if node.config.is_often_off else _find_missed_runs(survey.context, vm, first_seen),
+        "overdue": None if node.config.is_often_off else _find_missed_runs(survey, vm, first_seen),
         "excluded": _find_excluded_volumes(survey, vm),
     }
     for aspect, problem in problems.items():
@@ -60,15 +60,15 @@ def _track_jobs(context: Context, vm: VmFacts, jobs: Sequence[BackupJob]) -> dic
     return {job: current[key] for job, key in keys.items()}
 
 
-def _find_missed_runs(context: Context, vm: VmFacts, first_seen: dict[BackupJob, float]) -> Problem | None:
+def _find_missed_runs(survey: Survey, vm: VmFacts, first_seen: dict[BackupJob, float]) -> Problem | None:
     """Return a problem if a job should have run twice since the VM's last backup.
 
     A job that homelab has not known for that long, or whose storage is unreadable, is judged by its failed tasks.
     """
-    pve = context.pve
-    now = context.clock.now()
+    pve = survey.context.pve
+    now = survey.context.clock.now()
     deadline = now - GRACE_S
-    last = backups.find_last_backup(pve, vm)
+    last = survey.read_last_backup(vm)
     unsaved_since = last.saved_at or vm.config.created_at
 
     def list_due_runs(job: BackupJob, since: float) -> list[int]:

@@ -4,12 +4,13 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from homelab.clients.proxmox.backups import LastBackup, find_backup_jobs, find_last_backup
+from homelab.clients.proxmox.backups import LastBackup, find_last_backup
 from homelab.clients.proxmox.client import Proxmox
 from homelab.context import Context
 from homelab.errors import join_hints, or_none
 from homelab.guest.fstab import DATA_MOUNT
 from homelab.guest.qemu_agent import query_agent
+from homelab.health_checker.survey import Survey
 from homelab.model import VmFacts
 from homelab.planning.backup_jobs import SuggestedJob, UncoveredVm, find_excluded_drive, suggest_jobs
 from homelab.planning.values import get_size_bytes
@@ -29,14 +30,22 @@ class VmBackupStatus(NamedTuple):
     """The size of one backup. It is read only if a job could be suggested."""
 
 
-def read_statuses(context: Context, vms: Sequence[VmFacts], *, with_jobs: bool = False) -> list[VmBackupStatus]:
-    """Return the backup status of each VM. The VMs are queried in parallel."""
+def read_statuses(context: Context, vms: Sequence[VmFacts]) -> list[VmBackupStatus]:
+    """Return the last backup of each VM. The VMs are queried in parallel."""
     with context.report.at_work(text="looking for backups"), ThreadPool() as pool:
-        last_backups = pool.map(lambda vm: find_last_backup(context.pve, vm), vms)
-        jobs = (find_backup_jobs(context.pve, vms) if with_jobs and vms else None) or {}
-        job_ids = {vmid: tuple(job.id for job in own) for vmid, own in jobs.items()}
-        statuses = [VmBackupStatus(vm, last, job_ids.get(vm.vmid)) for vm, last in zip(vms, last_backups, strict=True)]
-        return list(pool.map(lambda status: _with_estimate(context.pve, status), statuses))
+        return list(pool.map(lambda vm: VmBackupStatus(vm, find_last_backup(context.pve, vm)), vms))
+
+
+def read_statuses_with_jobs(survey: Survey, vms: Sequence[VmFacts]) -> list[VmBackupStatus]:
+    """Return the last backup and the jobs of each VM. What the health checks have read is not read again."""
+
+    def read(vm: VmFacts) -> VmBackupStatus:
+        jobs = survey.read_backup_jobs()
+        job_ids = None if jobs is None else tuple(job.id for job in jobs[vm.vmid])
+        return _with_estimate(survey.context.pve, VmBackupStatus(vm, survey.read_last_backup(vm), job_ids))
+
+    with survey.context.report.at_work(text="looking for backups"), ThreadPool() as pool:
+        return list(pool.map(read, vms))
 
 
 def _with_estimate(pve: Proxmox, status: VmBackupStatus) -> VmBackupStatus:

@@ -1,6 +1,6 @@
 """The finding `vm-backup`, and the situations in which it stays silent."""
 
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
@@ -10,6 +10,7 @@ from homelab.errors import HomelabError
 from homelab.health_checker.survey import Survey
 from homelab.health_checker.vm_backups import find_unprotected_vms
 from homelab.model import Action, Plan, TaskRow, Verdict, VolumeRow
+from homelab.operations.backup_status import read_statuses_with_jobs
 from homelab.planning.data_disk import SERIAL
 from unit.builders import DAY_S, STORAGE, k3s_cluster, k3s_node, node_config, node_facts, node_plan, vm
 
@@ -121,3 +122,15 @@ def test_only_storages_of_jobs_that_cover_the_vms_are_named(tmp_path):
     )
 
     assert find_job_storages(survey.context.pve, survey.vms) == {("pve1", "nas"), ("pve1", "local")}
+
+
+def test_status_shows_the_backups_and_jobs_that_the_check_has_read(tmp_path):
+    survey = survey_of(tmp_path)
+    survey.context.report = MagicMock()
+    find_unprotected_vms(survey)
+    survey.context.pve.reset_mock()
+
+    [status] = read_statuses_with_jobs(survey, survey.vms)
+
+    assert (status.last.saved_at, len(status.jobs)) == (14 * DAY_S, 1)
+    assert survey.context.pve.mock_calls == []

@@ -1,5 +1,6 @@
 """Which checks a command makes, and when each must stay silent."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import MagicMock, Mock
 
@@ -19,7 +20,7 @@ from homelab.planning.virtual_ip import Member
 from homelab.report import Report
 from homelab.state.journal import Journal
 from homelab.vm_manager.virtual_ip import inventory
-from homelab.vm_manager.virtual_ip.health import find_wrong_holders
+from homelab.vm_manager.virtual_ip.health import find_wrong_holders, read_holders
 from support.clock import START, SteppingClock
 from unit.builders import STOPPED, agent_node, k3s_node, node_config, node_facts, node_plan, servers, stopped, vm
 from unit.surveys import survey_of
@@ -157,7 +158,7 @@ def test_scheduled_run_reports_the_virtual_ip_if_it_is_wrong_twice(
     members = [Member(node_facts(Verdict.HEALTHY, vm(), number=number), None, None) for number in (1, 2)]
     monkeypatch.setattr(inventory, "list_possible_holders", lambda *_: members)
     interfaces = {"y": [SimpleNamespace(addresses=[VIP])], "n": [], "?": HomelabError("no guest agent")}
-    survey = survey_of()._replace(context=MagicMock(is_dry_run=False, clock=SteppingClock()))
+    survey = replace(survey_of(), context=MagicMock(is_dry_run=False, clock=SteppingClock()))
     survey.context.config.k3s.virtual_ip = VIP
     survey.context.pve.agent_interfaces.side_effect = [interfaces[letter] for letter in answers.replace(" ", "")]
     survey.k3s.guests.session.return_value = None
@@ -167,3 +168,4 @@ def test_scheduled_run_reports_the_virtual_ip_if_it_is_wrong_twice(
     assert (bool(health.findings), bool(health.checked)) == (is_found, is_checked)
     assert survey.context.clock.now() - START == waited_s
     survey.k3s.guests.connect.assert_not_called()
+    assert len(read_holders(survey, members, VIP).names) == answers[-2:].count("y")  # without asking again

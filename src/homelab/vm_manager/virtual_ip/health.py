@@ -1,14 +1,26 @@
 """Checks that exactly one server holds the virtual IP. Read-only."""
 
+from collections.abc import Sequence
+
 from homelab.errors import HomelabError, Problem
 from homelab.health_checker.survey import Survey
 from homelab.model import Severity
 from homelab.model.health import HealthFinding, HealthKind
+from homelab.planning.virtual_ip import Member
 from homelab.runtime.clock import pause
 from homelab.vm_manager.virtual_ip import inventory
 
+HOLDERS = "holders of the virtual IP"
 FAILOVER_S = 10
 """During a failover, no server or two of them hold the address for a few seconds."""
+
+
+def read_holders(survey: Survey, servers: Sequence[Member], address: str) -> inventory.Holders:
+    """Ask the servers who holds the address, unless this survey has the answer already."""
+    context = survey.context
+    return survey.reads.get(
+        HOLDERS, lambda: inventory.find_holders(context, survey.k3s, servers, address, may_log_in=context.is_dry_run)
+    )
 
 
 def find_wrong_holders(survey: Survey) -> list[HealthFinding]:
@@ -23,7 +35,7 @@ def find_wrong_holders(survey: Survey) -> list[HealthFinding]:
         raise HomelabError("the run reports the outage of k3s, which takes the virtual IP down too")
 
     def read_problem() -> Problem | None:
-        holders = inventory.find_holders(context, survey.k3s, servers, address, may_log_in=context.is_dry_run)
+        holders = read_holders(survey, servers, address)
         problem = inventory.find_holder_problem(address, holders)
         if holders.unknown and not problem:
             raise HomelabError(f"{holders.unknown[0]} cannot be asked")
@@ -32,5 +44,6 @@ def find_wrong_holders(survey: Survey) -> list[HealthFinding]:
     if not (servers and read_problem()):
         return []
     pause(context.clock, FAILOVER_S, "checking the virtual IP again")
+    survey.reads.forget(HOLDERS)
     problem = read_problem()
     return [HealthFinding(HealthKind.VIRTUAL_IP, address, Severity.ERROR, problem)] if problem else []

@@ -5,13 +5,14 @@ from typing import NamedTuple
 
 from homelab.context import Context
 from homelab.errors import HomelabError, Problem, run_hint
-from homelab.k3s_manager import K3sManager
-from homelab.model import Finding, K3sFacts, Plan, Severity
+from homelab.health_checker.survey import Survey
+from homelab.model import Finding, K3sFacts, Severity
 from homelab.model.health import HealthKind
 from homelab.planning.virtual_ip import Member, VirtualIpPlan
 from homelab.report.json_output import problem_to_json
 from homelab.runtime.invocation import command
 from homelab.vm_manager.virtual_ip import checks, inventory
+from homelab.vm_manager.virtual_ip.health import read_holders
 from homelab.vm_manager.virtual_ip.inventory import Holders
 
 
@@ -75,16 +76,18 @@ class VirtualIpStatus(NamedTuple):
         }
 
 
-def read_status(context: Context, k3s: K3sManager, plan: Plan) -> VirtualIpStatus | None:
+def read_status(survey: Survey) -> VirtualIpStatus | None:
     """Return the state of the virtual IP, or None if there is none and none is wanted.
 
-    `plan` must be checked, and the command's result must have the health findings.
+    The plan must be checked, and the command's result must have the health findings.
     """
+    context = survey.context
+    plan = survey.plan
     changes = inventory.plan_changes(context, plan)
     if not (changes.address or changes.remove or changes.deferred):
         return None
     servers = inventory.list_possible_holders(plan, changes.address)
-    holders = inventory.find_holders(context, k3s, servers, changes.address) if servers else None
+    holders = read_holders(survey, servers, changes.address) if servers else None
     refusal = next((change.error for _, change in plan.changes if change.key == "K3S_VIP"), None)
     pending = find_pending_problem(changes, plan.k3s)
     problems = (
@@ -96,12 +99,14 @@ def read_status(context: Context, k3s: K3sManager, plan: Plan) -> VirtualIpStatu
     return VirtualIpStatus(changes, holders, tuple(filter(None, problems)), (refusal, pending) if is_listed else ())
 
 
-def diagnose(context: Context, k3s: K3sManager, plan: Plan) -> list[Finding]:
+def diagnose(survey: Survey) -> list[Finding]:
     """Return the findings of `doctor`."""
-    status = read_status(context, k3s, plan)
+    status = read_status(survey)
     if status is None:
         return []
-    warnings = list(checks.find_firewall_problems(context, status.changes.servers if status.changes.address else ()))
+    warnings = list(
+        checks.find_firewall_problems(survey.context, status.changes.servers if status.changes.address else ())
+    )
     if status.changes.has_changes:
         warnings.insert(0, Problem("K3S_VIP is not applied yet", "", run_hint("To apply it, run:", command())))
     return [
