@@ -7,6 +7,7 @@ from homelab.clients.proxmox.parsers import BackupJob
 from homelab.context import Context
 from homelab.health_checker.checker import RECENT_BOOT_S
 from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.cluster.pod_health import is_in_service
 from homelab.model import NodeFacts, Plan, VmFacts
 from homelab.runtime.shared_reads import SharedReads
 
@@ -37,9 +38,12 @@ class Survey:
 
     @property
     def unseen(self) -> frozenset[str]:
-        """The labels of the VMs that are unreachable, off, booting, not Ready or locked, as during a backup."""
+        """The labels of the VMs that are unreachable, off, locked, cordoned, or not Ready for long enough."""
 
         def is_settled(vm: VmFacts) -> bool:
+            member = self.plan.k3s.node_of(vm)
+            if member and not is_in_service(member, self.context.clock.now()):
+                return False
             is_up = vm.is_running and vm.status.uptime_s >= RECENT_BOOT_S
             return is_up and not vm.status.lock and not self.plan.k3s.has_lost(vm)
 

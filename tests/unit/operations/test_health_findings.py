@@ -169,3 +169,12 @@ def test_scheduled_run_reports_the_virtual_ip_if_it_is_wrong_twice(
     assert survey.context.clock.now() - START == waited_s
     survey.k3s.guests.connect.assert_not_called()
     assert len(read_holders(survey, members, VIP).names) == answers[-2:].count("y")  # without asking again
+
+
+@pytest.mark.parametrize("state", [{}, {"ready_since": START - 400}, {"is_cordoned": True}])
+def test_vm_whose_pods_are_not_checked_yet_counts_as_unseen(state):
+    member = k3s_node(vm().config.name, system_uuid=vm().config.uuid, ready_since=START - 600)._replace(**state)
+    survey = survey_of(vm(), k3s=K3sFacts(is_wanted=True, nodes=(member,)))
+    survey.context.clock = SteppingClock()
+
+    assert survey.unseen == ({"pve1"} if state else set())

@@ -1,4 +1,4 @@
-"""Finds the pods whose state shows a fault of their node, and not of an app."""
+"""Finds the pods whose state shows a fault of their node, and not of an app. Findings are labelled with that node."""
 
 from collections.abc import Callable, Sequence
 
@@ -34,13 +34,15 @@ def find_stuck_nodes(list_objects: ListObjects, nodes: Sequence[K3sNode], now: f
             node = pod["spec"].get("nodeName")
             if node in steady and (why := _describe_wait(pod)) and _waited_s(pod, "Ready", now) >= CANNOT_START_S:
                 problem = Problem(f"pods cannot start on {node}", why, probe_pod.describe_hint(pod["metadata"]["name"]))
-                findings.setdefault(node, HealthFinding(HealthKind.PODS_CANNOT_START, node, Severity.ERROR, problem))
+                findings.setdefault(
+                    node, HealthFinding(HealthKind.PODS_CANNOT_START, node, Severity.ERROR, problem, label=node)
+                )
     return [findings[node] for node in sorted(findings)]
 
 
 def find_stranded_pods(list_objects: ListObjects, nodes: Sequence[K3sNode], now: float) -> list[HealthFinding]:
     """Return a finding for each pod that cannot be scheduled, although the only node with its volume is in service."""
-    in_service = {node.name for node in nodes if _is_steady(node, now) and not node.is_cordoned}
+    in_service = {node.name for node in nodes if is_in_service(node, now)}
     if not in_service:
         return []
     labels = {node.name: node.labels for node in nodes}
@@ -54,8 +56,15 @@ def find_stranded_pods(list_objects: ListObjects, nodes: Sequence[K3sNode], now:
             if claim := next((claim for claim in claims if homes.get(claim) in in_service), None):
                 # The claim is the subject, because a pod's replacement may have another name.
                 problem = _describe_stranded(pod, claim, homes[claim])
-                findings[claim] = HealthFinding(HealthKind.POD_STRANDED, claim, Severity.WARNING, problem)
+                findings[claim] = HealthFinding(
+                    HealthKind.POD_STRANDED, claim, Severity.WARNING, problem, label=homes[claim]
+                )
     return list(findings.values())
+
+
+def is_in_service(node: K3sNode, now: float) -> bool:
+    """Check whether the node accepts pods, and has had the time to start them."""
+    return _is_steady(node, now) and not node.is_cordoned
 
 
 def _is_steady(node: K3sNode, now: float) -> bool:

@@ -100,7 +100,7 @@ def stranded(for_s=900, reason="Unschedulable", claim="data", volume_on=("a",), 
 def test_pod_that_the_node_of_its_volume_does_not_accept_is_reported():
     [finding] = stranded()
 
-    assert finding.key == "pod-stranded:shop/data"
+    assert (finding.key, finding.label) == ("pod-stranded:shop/data", "a")
     assert "kubectl -n shop describe pod db-0" in finding.problem.cure
 
 
