@@ -58,6 +58,12 @@ def needs_vmids(config: Config, by_name: RequestByName) -> bool:
     return any(name.isdigit() and name not in number_by_name for _, name in _names_with_options(by_name))
 
 
+def list_other_hosts(config: Config, by_name: RequestByName) -> list[str]:
+    """Return the names that `.env` lacks, if the request may name a host that only Proxmox knows."""
+    known = node_numbers_by_name(config)
+    return [name for name in by_name.nodes if by_name.accepts_other_hosts and name.lower() not in known]
+
+
 def with_request(config: Config, by_name: RequestByName, vmids: Mapping[int, int] = NO_VMIDS) -> Config:
     """Return the config with the command-line request added and its names resolved to node numbers.
 

@@ -420,6 +420,8 @@ class RequestByName(NamedTuple):
     rebuilt: tuple[str, ...] = ()
     """`rebuild NAME`. Unlike `replaced`, this leaves all other VMs alone."""
     forces_rebuild: bool = False
+    accepts_other_hosts: bool = False
+    """`nodes` may name a host that has no block, which stands for the VMs that have migrated to it."""
 
 
 class Operation(Enum):

@@ -91,6 +91,14 @@ def test_vm_is_rebuilt_on_a_node_without_a_block_and_keeps_its_storage_bridge_an
     assert all(after["config"][key] == before["config"][key] for key in ("cores", "memory", "net0"))
 
 
+def test_only_the_table_of_status_accepts_a_node_without_a_block_that_has_a_vm(lab, homelab):
+    migrate(lab)
+
+    assert f"pve1  {NAME}" in homelab("status", "pve1", **WITHOUT_OTHER_BLOCKS).out
+    for arguments in (("status", "pve2"), ("status", "pve1", "--json"), ("plan", "pve1")):
+        assert homelab(*arguments, **WITHOUT_OTHER_BLOCKS).exit_code == 2
+
+
 def test_trust_covers_a_node_without_a_block_only_if_it_has_one_of_the_vms(lab, homelab):
     migrate(lab)
 
