@@ -12,12 +12,13 @@ from homelab.health_checker.hazards.k3s import find_last_replicas, find_lost_quo
 from homelab.health_checker.hazards.proxmox import find_own_vm, find_pending_changes, find_start_obstacles
 from homelab.health_checker.hazards.second_os import find_possible_second_os, find_second_os
 from homelab.health_checker.hazards.shared_disks import find_shared_disks
+from homelab.health_checker.host_paths import must_read_old_disk
 from homelab.k3s_manager import K3sManager
-from homelab.model import NodePlan, Plan
+from homelab.model import Action, NodeFacts, NodePlan, Plan
 from homelab.model.settings import Operation
-from homelab.planning.disruptions import describe_action
+from homelab.planning.disruptions import describe_action, describe_old_disk_read
 from homelab.planning.downtime import is_server_repair
-from homelab.planning.hazards import Disruption, Evidence, Hazard, Response, choose_response
+from homelab.planning.hazards import Disruption, Effect, Evidence, Hazard, Response, choose_response
 from homelab.runtime.invocation import command
 
 FINDERS: Mapping[Hazard, Callable[[Inspection], Iterator[Evidence]]] = {
@@ -66,9 +67,20 @@ class Checkpoint:
         if step is None or self._request.for_vm(node.config.number).operation is Operation.RENEW:
             return node, []
         try:
+            if node.action is Action.REPLACE:
+                self._require_old_disks(node.facts)
             return node, self.preview(step.accepting(Hazard.ETCD_QUORUM) if regains_server else step)
         except Blocked as error:  # the VM may be started instead, which has to pass too
             return self._review_action(node.dropped(error.problem), regains_server=regains_server)
+
+    def _require_old_disks(self, facts: NodeFacts) -> None:
+        """Raise Blocked unless the disks that a replacement deletes or reads are free."""
+        vm = facts.found
+        may_read = facts.past.rebuild is None and facts.stakes is not None and facts.stakes.may_read_old_disk
+        if facts.is_incomplete:
+            self.require(Disruption(Effect.DELETE, vm))
+        elif may_read and not vm.is_running and must_read_old_disk(self._k3s, vm):
+            self.require(describe_old_disk_read(vm))
 
     def _raise_refusals(self, inspection: Inspection, hazards: Iterable[Hazard]) -> None:
         step = inspection.step

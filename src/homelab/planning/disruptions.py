@@ -17,13 +17,13 @@ def describe_action(node: NodePlan, request: Request) -> Disruption | None:
         case Action.CREATE:
             return describe_creation(node.config)
         case Action.REPLACE if node.facts.is_incomplete:
-            return Disruption(Effect.DELETE, node.facts.found)
+            return describe_creation(node.config, node.facts.found.vmid)
         case Action.REPLACE | Action.UNDO if node.facts.past.rebuild is None:
             return describe_os_swap(node, request)
         case Action.START | Action.FINISH | Action.REPLACE | Action.UNDO:
             return _describe_start(node)
         case Action.MOVE_DATA:
-            return describe_data_move(node)
+            return describe_data_move(node, request)
         case Action.PATCH | Action.KEEP | Action.NOTHING:  # only the installed updates show whether a reboot follows
             return None
 
@@ -52,9 +52,12 @@ def describe_step(effect: Effect, node: NodePlan) -> Disruption:
     return step.accepting(Hazard.CANNOT_START) if node.facts.is_hung else step
 
 
-def describe_creation(block: NodeConfig) -> Disruption:
-    """Return the first start of a new VM, to which VM_OPTIONS may give disks that exist already."""
-    blank = VmFacts(block.name, 0, OFF, VmConfig({"name": block.vm_name}))
+def describe_creation(block: NodeConfig, replaced_vmid: int = 0) -> Disruption:
+    """Return the first start of a new VM, to which VM_OPTIONS may give disks that exist already.
+
+    The VM that it replaces is deleted first, so it does not count as another user of those disks.
+    """
+    blank = VmFacts(block.name, replaced_vmid, OFF, VmConfig({"name": block.vm_name}))
     return Disruption(Effect.START, blank, find_edits(block.options, blank.config), action=f"create VM {block.vm_name}")
 
 
@@ -70,16 +73,24 @@ def describe_os_swap(node: NodePlan, request: Request) -> Disruption:
     values = find_edits(node.config.options, vm.config)
     if drive and not node.facts.moves_data:  # otherwise the old OS runs once more
         values[drive.key] = ""
-    step = step._replace(values=values, is_rebuild=True)
+    return _with_force(step._replace(values=values, is_rebuild=True), node, request)
+
+
+def describe_old_disk_read(vm: VmFacts) -> Disruption:
+    """Return the part of a rebuild in which the new OS opens the old OS disk."""
+    return Disruption(Effect.START, vm, action=f"rebuild {vm.title}")
+
+
+def _with_force(step: Disruption, node: NodePlan, request: Request) -> Disruption:
     return step.accepting(Hazard.CANNOT_START) if request.for_vm(node.config.number).force else step
 
 
-def describe_data_move(node: NodePlan) -> Disruption:
+def describe_data_move(node: NodePlan, request: Request) -> Disruption:
     """Return the move to a data disk, which takes a restart if the disk cannot be plugged in."""
     config = node.facts.found.config
     if config.takes_disks_while_running or find_data_drive(config):
         return describe_step(Effect.STOP_PODS, node)._replace(drains=False)
-    return describe_step(Effect.RESTART, node)
+    return _with_force(describe_step(Effect.RESTART, node), node, request)
 
 
 def describe_upgrade(member: K3sNode) -> Disruption:

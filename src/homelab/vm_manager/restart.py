@@ -1,6 +1,6 @@
 """Restarts VMs one at a time, changes their Proxmox settings while they are off, and rolls back what does not work."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import NamedTuple
@@ -49,11 +49,14 @@ class Restart(NamedTuple):
     """The VM responds to nothing, so there is no health gate, drain or login."""
     skips_gate: bool = False
     """The restart does not wait for a healthy cluster, because it is a repair or the user accepts an outage."""
+    accepted: Collection[Hazard] = ()
+    """The hazards that were accepted for the work to which the restart belongs."""
 
     def describe(self, effect: Effect = Effect.RESTART) -> Disruption:
         """Return the restart as a step for the checkpoint."""
         is_reset = self.is_hung or (self.node.facts.is_hung and not self.values)
-        step = describe_step(Effect.RESET if is_reset else effect, self.node)._replace(values=self.values)
+        step = describe_step(Effect.RESET if is_reset else effect, self.node)
+        step = step._replace(values=self.values).accepting(*self.accepted)
         return step.accepting(Hazard.ETCD_QUORUM) if self.skips_gate else step
 
 
@@ -128,7 +131,9 @@ class VmRestarter:
             steps.end()
         return Outcome(node.label, Status.CHANGED, f"{node.config.vm_name} was restarted", restart.summary)
 
-    def restart_as_step(self, node: NodePlan, *, from_inside: bool = False) -> VmFacts:
+    def restart_as_step(
+        self, node: NodePlan, *, from_inside: bool = False, accepted: Collection[Hazard] = ()
+    ) -> VmFacts:
         """Restart a running VM in the course of other work, and return it. Raises HomelabError.
 
         That work has its own guards and rollback, so this accepts any VM and rolls nothing back. After a reboot
@@ -139,11 +144,12 @@ class VmRestarter:
             if steps.record and steps.record.previous:
                 self.settle(steps)
             member = steps.member
+            restart = Restart(node, accepted=accepted)
             effect = Effect.REBOOT if from_inside else Effect.RESTART
             with self._k3s.changes.one_at_a_time() if member and member.is_etcd else nullcontext():
-                self._check(Restart(node), steps.vm, effect)
+                self._check(restart, steps.vm, effect)
                 with _cancelled_on_error(steps):
-                    self._take_out_of_service(Restart(node), steps, Downtime(self._context.clock.now()), effect)
+                    self._take_out_of_service(restart, steps, Downtime(self._context.clock.now()), effect)
                     if from_inside:
                         steps.reboot()
                     else:
