@@ -236,10 +236,16 @@ def test_new_os_does_not_read_an_old_disk_that_a_rescue_vm_has(lab, homelab):
     power_off(lab, "pve1")  # k3s cannot list the directories of its pods, so the rebuild would look for them
     disk = lend(lab, "scsi0", node="pve1")
 
-    run = homelab("--node", "pve1")
+    assert_both_refuse(lab, homelab, "--node pve1", f"uses the disk {disk}")
 
-    assert f"uses the disk {disk}" in run.text
     assert lab.system_disk(100) in disk
+
+
+def test_incomplete_vm_is_not_deleted_while_a_disk_of_its_successor_is_in_use(lab, homelab):
+    lab.reset("half-built")
+    lab.shell("pve3", "qm create 900 --name rescue --memory 512 --scsi1 vmdata:8; qm start 900")
+
+    assert_both_refuse(lab, homelab, "--node pve3", "VM rescue", VM_OPTIONS_3="--scsi1 vmdata:vm-900-disk-0")
 
 
 def test_new_vm_does_not_get_a_disk_that_was_borrowed_after_the_plan(lab, homelab):
@@ -260,6 +266,12 @@ def test_vm_is_not_drained_for_its_data_disk_once_it_could_not_start_again(lab, 
     run = homelab("data-disk", "pve2")
 
     assert (run.exit_code, "it could not start again" in run.text, drains(lab)) == (3, True, 0), run.text
+
+    disk = lab.system_disk(101)
+    forced = homelab("rebuild", "pve2", "--force")
+
+    assert (forced.exit_code, vm_on(lab, "pve2")[1]["status"]) == (3, "stopped"), forced.text
+    assert (lab.system_disk(101), SECOND in k3s(lab)["nodes"]) == (disk, True)
 
 
 def test_patch_upgrade_stops_if_a_server_crashes_just_before_the_next_one_restarts(lab, homelab):
