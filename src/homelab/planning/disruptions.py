@@ -88,9 +88,10 @@ def _with_force(step: Disruption, node: NodePlan, request: Request) -> Disruptio
 def describe_data_move(node: NodePlan, request: Request) -> Disruption:
     """Return the move to a data disk, which takes a restart if the disk cannot be plugged in."""
     config = node.facts.found.config
+    step = _with_force(describe_step(Effect.RESTART, node), node, request)
     if config.takes_disks_while_running or find_data_drive(config):
-        return describe_step(Effect.STOP_PODS, node)._replace(drains=False)
-    return _with_force(describe_step(Effect.RESTART, node), node, request)
+        return step._replace(effect=Effect.STOP_PODS, drains=False)
+    return step
 
 
 def describe_upgrade(member: K3sNode) -> Disruption:

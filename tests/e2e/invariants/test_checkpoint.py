@@ -244,8 +244,9 @@ def test_new_os_does_not_read_an_old_disk_that_a_rescue_vm_has(lab, homelab):
 def test_incomplete_vm_is_not_deleted_while_a_disk_of_its_successor_is_in_use(lab, homelab):
     lab.reset("half-built")
     lab.shell("pve3", "qm create 900 --name rescue --memory 512 --scsi1 vmdata:8; qm start 900")
+    disk = lab.snapshot()["vms"][900]["config"]["scsi1"].partition(",")[0]
 
-    assert_both_refuse(lab, homelab, "--node pve3", "VM rescue", VM_OPTIONS_3="--scsi1 vmdata:vm-900-disk-0")
+    assert_both_refuse(lab, homelab, "--node pve3", "VM rescue", VM_OPTIONS_3=f"--scsi1 {disk}")
 
 
 def test_new_vm_does_not_get_a_disk_that_was_borrowed_after_the_plan(lab, homelab):
