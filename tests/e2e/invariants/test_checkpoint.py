@@ -268,11 +268,20 @@ def test_vm_is_not_drained_for_its_data_disk_once_it_could_not_start_again(lab, 
 
     assert (run.exit_code, "it could not start again" in run.text, drains(lab)) == (3, True, 0), run.text
 
-    disk = lab.system_disk(101)
-    forced = homelab("rebuild", "pve2", "--force")
 
-    assert (forced.exit_code, vm_on(lab, "pve2")[1]["status"]) == (3, "stopped"), forced.text
-    assert (lab.system_disk(101), SECOND in k3s(lab)["nodes"]) == (disk, True)
+def test_forced_rebuild_tries_the_restart_for_its_data_disk_and_loses_nothing_if_that_fails(lab, homelab):
+    lab.reset("healthy", disks=1)
+    iso = "/var/lib/vz/template/iso/tools.iso"
+    lab.shell("pve3", f"echo x > {iso}; qm set 102 --hotplug 0 --scsi5 local:iso/tools.iso,media=cdrom; rm {iso}")
+    lab.shell(NAME, f"mkdir {APP}; echo first > {APP}/state")
+    add_pod(lab, APP)
+
+    forced = homelab("rebuild", "pve3", "--force")
+
+    assert (forced.exit_code, vm_on(lab, "pve3")[1]["status"]) == (3, "stopped"), forced.text
+    lab.shell("pve3", f"echo x > {iso}")
+    repaired = homelab("--node", "pve3")
+    assert (repaired.exit_code, lab.shell(NAME, f"cat {APP}/state")) == (0, "first\n"), repaired.text
 
 
 def test_patch_upgrade_stops_if_a_server_crashes_just_before_the_next_one_restarts(lab, homelab):
