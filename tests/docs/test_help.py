@@ -58,6 +58,8 @@ def test_page_in_a_pipe_is_plain_text_with_whole_words_and_commands(show, topic)
         ("How do I pass a GPU through?", "Resource Mappings"),
         ("coral", "--usb0 host=2-1"),
         ("extra disk", "mkfs.ext4"),
+        ("disk", "`shared=1`"),
+        ("phone", "https://ntfy.sh/TOPIC"),
         ("hung", "homelab restart NAME"),
         ("All my servers were rolled back; what now?", "--from-server"),
         ("recover", "homelab restore latest"),

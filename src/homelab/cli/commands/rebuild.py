@@ -12,8 +12,9 @@ def add_arguments(parser: CommandParser) -> None:
     """Declare the help text and the arguments of the command."""
     parser.description = (
         "Install a fresh Ubuntu in the named VMs, one at a time. A VM keeps its k3s data,\n"
-        "its volumes and /home, and `undo` brings its old OS back. On a terminal, this\n"
-        "shows what will not be kept and asks first."
+        "its volumes and /home, but loses the other packages, services and files that you\n"
+        "added manually. On a terminal, this lists them and asks first. `undo` brings the\n"
+        "old OS back."
     )
     parser.epilog = RUN_EXIT_CODES
     parser.add_argument("names", nargs="+", metavar="NAME", help=VM_NAME_HELP)
