@@ -47,14 +47,15 @@ def test_disk_in_the_options_of_two_vms_goes_only_to_the_first(lab, homelab):
 def test_lost_iso_and_storage_prevent_a_restart_but_a_forced_rebuild_only_warns(lab, homelab):
     lab.reset("healthy")
     lab.shell("pve3", "echo x > /var/lib/vz/template/iso/tools.iso")
-    change(lab, 102, scsi5="local:iso/tools.iso,media=cdrom")
-    lab.shell("pve3", "rm /var/lib/vz/template/iso/tools.iso")
+    change(lab, 102, scsi5="local:iso/tools.iso,media=cdrom", scsi6="/dev/sdx")
+    lab.shell("pve3", "rm /var/lib/vz/template/iso/tools.iso /dev/sdx")
 
     forced = homelab("plan", "--force-replace", "pve3")
     lab.shell("pve3", "pvesm set vmdata --disable 1")
     refused = homelab("restart", "pve3")
 
     assert (forced.exit_code, "tools.iso no longer exists (scsi5)" in forced.text) == (0, True), forced.text
+    assert "/dev/sdx no longer exists (scsi6)" in forced.text
     assert (refused.exit_code, "storage vmdata is unavailable" in refused.text) == (1, True), refused.text
 
 

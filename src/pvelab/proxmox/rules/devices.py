@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from pvelab.proxmox.formats import split_property_string
 from pvelab.proxmox.responses import refused
+from pvelab.proxmox.rules import drives
 from pvelab.proxmox.state import Node, Vm, World
 
 MAPPING_KINDS = {"hostpci": "pci", "usb": "usb", "virtiofs": "dir"}
@@ -58,6 +59,9 @@ def find_error(world: World, node: Node, kind: str, name: str) -> str:
 
 def check_present(world: World, node: Node, vm: Vm) -> None:
     """Refuse to start a VM whose devices the node lacks. Only a USB device without a mapping may be unplugged."""
+    for _, drive in drives.of_config(world, vm.config):
+        if drive["file"].startswith("/dev/") and not node.files.exists(drive["file"]):
+            raise refused("start failed: QEMU exited with code 1")
     for device in filter(None, (parse(option, value) for option, value in sorted(vm.config.items()))):
         if device.mapping and not find_entry(world, node, device.kind, device.mapping):
             if device.kind == "dir":

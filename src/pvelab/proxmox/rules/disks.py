@@ -47,6 +47,8 @@ class DiskMaker:
             drive = dict(wanted[option])
             new = NEW_DISK.fullmatch(drive["file"])
             if drive["file"] in ("none", "cdrom") or drive["file"].startswith("/dev/"):
+                if drive["file"].startswith("/dev/"):  # a node has no list of its disks, so attaching one plugs it in
+                    self.node.files.provide(drive["file"])
                 done[option] = drives.show(self.world, option, drive)
             elif drive["file"].endswith(":cloudinit"):
                 done[option] = self._cloudinit(option, drive["file"].partition(":")[0], {**present, **done})
