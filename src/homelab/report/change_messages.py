@@ -95,7 +95,10 @@ def list_pending(plan: Plan) -> list[Outcome]:
 
 def list_unapplied(changes: Sequence[VmChange]) -> Iterator[Outcome]:
     """Yield the outcomes for changes that stay pending: an error for a refusal, and otherwise how to apply them."""
-    for error in dict.fromkeys(change.error for _, change in changes if change.error):
+    errors = (
+        change.error for vm, change in changes if change.error and (vm.is_write or change.error not in vm.problems)
+    )
+    for error in dict.fromkeys(errors):  # the VM's own row has the error that also prevented its rebuild
         yield Outcome.failed(CLUSTER, error)
     by_cure: dict[str, list[VmChange]] = {}
     for vm, change in changes:
