@@ -71,8 +71,11 @@ def run_once(_lab, homelab):
     assert homelab().exit_code == 0
 
 
-def create_cluster(_lab, homelab):
+def create_cluster(lab, homelab):
     assert homelab("create-cluster", **NO_JOIN).exit_code == 0
+    # The seed's first server has no other server's address, as in every cluster that homelab 1.10 created.
+    for key in ("server", "token"):
+        lab.shell("k3s-vm-pve1", f"sed -i '/^{key}:/d' /etc/rancher/k3s/config.yaml")
 
 
 def make_one(_lab, homelab):
