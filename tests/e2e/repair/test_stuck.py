@@ -98,7 +98,7 @@ def test_only_k3s_server_with_one_disk_recovers_although_k3s_is_unreachable_mean
     assert "FAILED" not in planned.out
     assert " start k3s-vm-pve1\n" in status.out
     assert " start k3s-vm-pve1\n" in doctor.out
-    assert "warning: " not in run.err
+    assert run.err.count("warning: ") == run.err.count("warning: k3s has only one server") == 1
     assert (uuids(lab) == before) is is_first_run
 
 
