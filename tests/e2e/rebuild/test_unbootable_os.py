@@ -15,7 +15,7 @@ from support.scenarios.world import ALL_MEMBERS, k3s, ready_members, system_disk
 pytestmark = with_sparse_polling
 
 
-CONSENT = ("--force-replace", AGENT)
+CONSENT = ("rebuild", AGENT, "--force")
 
 
 def break_system(lab: Lab, name: str) -> str:
