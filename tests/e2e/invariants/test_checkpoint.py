@@ -3,7 +3,7 @@
 import pytest
 
 from support.scenarios.hazards import DRAIN, LOCK, SECOND, boot_id, drains, lend, running_with, unplug_device
-from support.scenarios.interruptions import killed
+from support.scenarios.interruptions import killed, killed_at_command
 from support.scenarios.user_data import APP, add_pod
 from support.scenarios.world import NAME, all_ready, before, change, k3s, power_off, until_not_ready, vm_on
 
@@ -221,9 +221,10 @@ def test_vm_stays_up_if_its_iso_is_deleted_while_its_host_paths_move(lab, homela
 
 def test_interrupted_rebuild_is_not_resumed_once_its_data_disk_is_borrowed(lab, homelab):
     lab.reset("stopped")
-    with killed("PUT", "/nodes/pve3/qemu/102/resize"):
+    with killed_at_command("cloud-init status"):
         homelab()
-    before(lab, "(POST|PUT) /pools.*", lambda: lend(lab, "scsi20"))
+    lab.shell("pve3", "qm stop 102; pvesh delete /pools/homelab-run")
+    before(lab, LOCK, lambda: lend(lab, "scsi20"))
 
     run = homelab()
 
@@ -234,18 +235,24 @@ def test_new_os_does_not_read_an_old_disk_that_a_rescue_vm_has(lab, homelab):
     lab.reset("self-founded", servers=1)
     homelab()
     power_off(lab, "pve1")  # k3s cannot list the directories of its pods, so the rebuild would look for them
-    disk = lend(lab, "scsi0", node="pve1")
+    disk = lab.system_disk(100)
+    before(lab, LOCK, lambda: lend(lab, "scsi0", node="pve1"))
 
-    assert_both_refuse(lab, homelab, "--node pve1", f"uses the disk {disk}")
+    run = homelab("--node", "pve1")
 
-    assert lab.system_disk(100) in disk
+    assert ("VM rescue" in run.text, lab.system_disk(100)) == (True, disk), run.text
+    assert_both_refuse(lab, homelab, "--node pve1", "VM rescue")
 
 
 def test_incomplete_vm_is_not_deleted_while_a_disk_of_its_successor_is_in_use(lab, homelab):
     lab.reset("half-built")
-    lab.shell("pve3", "qm create 900 --name rescue --memory 512 --scsi1 vmdata:8; qm start 900")
+    lab.shell("pve3", "qm create 900 --name rescue --memory 512 --scsi1 vmdata:8")
     disk = lab.snapshot()["vms"][900]["config"]["scsi1"].partition(",")[0]
+    before(lab, LOCK, lambda: lab.shell("pve3", "qm start 900"))
 
+    run = homelab("--node", "pve3", VM_OPTIONS_3=f"--scsi1 {disk}")
+
+    assert ("VM rescue" in run.text, 102 in lab.snapshot()["vms"]) == (True, True), run.text
     assert_both_refuse(lab, homelab, "--node pve3", "VM rescue", VM_OPTIONS_3=f"--scsi1 {disk}")
 
 
