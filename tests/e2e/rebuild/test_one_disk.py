@@ -47,7 +47,7 @@ def test_stuck_vm_is_the_same_k3s_node_with_its_volumes_after_a_rebuild_and_an_u
     assert "the VM is started first, and its k3s data (at most " in planned.out
     assert run.exit_code == 0, run.text
     assert ") rebuilt (" in run.out and "joined" not in run.out
-    assert re.search(rf"keeps its old disk \({old_system}, \d+G\), which may hold the only copy", run.out), run.out
+    assert re.search(rf"keeps its old disk \({old_system}, \d+ GiB\), which may hold the only copy", run.out), run.out
     assert system_disk(vm_on(lab, node)[1]) != old_system
     assert (member(lab, name), ready_members(lab), left_over(lab)) == (before, members, {})
     assert homelab("undo", name, "--yes").exit_code == 0
