@@ -13,7 +13,7 @@ BACKOFF_S = 0.25
 
 
 class _OwnCaAdapter(HTTPAdapter):
-    """Accepts a home-made CA in REQUESTS_CA_BUNDLE on every Python version."""
+    """Accepts a private CA in REQUESTS_CA_BUNDLE on every Python version."""
 
     def build_connection_pool_key_attributes(
         self, request: requests.PreparedRequest, verify: bool | str, cert: Any = None

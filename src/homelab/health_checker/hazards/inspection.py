@@ -1,4 +1,4 @@
-"""What the search for the hazards of one step has to go on."""
+"""The facts about one step that the hazard checks share."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -300,7 +300,7 @@ class Joiner:
         return is_inspected and rejoin.lacks_cluster_data(member, local.etcd_name, members or (), uid)
 
     def retire_member(self, plan: NodePlan, vm: VmFacts, shell: MountedShell) -> None:
-        """Move the VM's etcd data aside if it is no longer a member, so that it can join anew. Raises HomelabError."""
+        """Move the VM's etcd data aside if it is no longer a member, so that it can rejoin. Raises HomelabError."""
         name = plan.config.vm_name
         if not self._servers.config.is_join_wanted:
             return
