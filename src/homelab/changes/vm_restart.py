@@ -10,7 +10,7 @@ from homelab.guest.cloud_init import keep_os_settings
 from homelab.health_checker.checkpoint import Checkpoint
 from homelab.k3s_manager import K3sManager
 from homelab.model import NodePlan, Plan, Verdict, VmConfig, VmFacts, parse_property_string
-from homelab.model.change import Change
+from homelab.model.change import Change, Impact
 from homelab.model.plan import VmChange
 from homelab.planning.downtime import find_lasting_outage, is_server, is_server_repair
 from homelab.planning.hazards import Hazard
@@ -83,7 +83,11 @@ class VmRestarts:
             except Blocked as error:
                 refusals[restart.node.label] = error.problem
 
+        server_outage = find_lasting_outage(plan, only_servers=True)  # a restart of k3s waits for all servers
+
         def revise(vm: NodePlan, change: Change) -> Change:
+            if server_outage and change.is_applicable and change.impact is Impact.K3S_RESTART:
+                return change.refused(server_outage._replace(what="cannot restart k3s while a server is off"))
             if not _takes_restart(change):
                 return change
             if vm.label in refusals:

@@ -51,11 +51,12 @@ def is_server_repair(node: NodePlan, k3s: K3sFacts) -> bool:
     return node.is_write and node.facts.verdict is not Verdict.HEALTHY and is_server(node.facts, k3s)
 
 
-def find_lasting_outage(plan: Plan) -> Problem | None:
+def find_lasting_outage(plan: Plan, *, only_servers: bool = False) -> Problem | None:
     """Return why it would be futile to wait for a healthy cluster: a k3s node is off, and the plan leaves it off."""
     repaired = {node.label for node in plan.nodes if node.is_write}
     off = [node for node in plan.all_facts if node.is_off or node.verdict is Verdict.UNREACHABLE]
-    not_ready = {member.name for member in plan.k3s.nodes if not member.is_ready}
+    members = (member for member in plan.k3s.nodes if member.is_server or not only_servers)
+    not_ready = {member.name for member in members if not member.is_ready}
     missing = [node for node in off if node.config.vm_name in not_ready and node.label not in repaired]
     if not missing:
         return None

@@ -55,6 +55,15 @@ def test_upgrade_and_its_preview_refuse_while_a_server_is_off(lab, homelab):
     assert_both_refuse(lab, homelab, UPGRADE, f"not Ready: {NAME}")
 
 
+def test_k3s_flag_and_its_preview_are_refused_while_a_server_is_off(lab, homelab):
+    lab.reset("self-founded")
+    homelab()
+    power_off(lab, "pve3")
+    until_not_ready(lab, NAME)
+
+    assert_both_refuse(lab, homelab, "run pve2 --yes", f"start {NAME}", K3S_SERVER_ARGS="--kubelet-arg max-pods=200")
+
+
 def test_preview_of_a_renewal_fails_while_etcd_needs_the_server(lab, homelab):
     lab.reset("self-founded")
     stop_third_server(lab)
