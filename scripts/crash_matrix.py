@@ -247,6 +247,7 @@ class _Stories:
     """Runs each scenario once undisturbed, and then with crashes or faults."""
 
     def __init__(self, arena: Arena) -> None:
+        arena.tool.polls_sparsely = True
         self._arena = arena
         self._without_crash = cache(lambda story, via: matrix.without_crash(arena, STORIES[story], via))
         self._without_fault = cache(lambda story, via: faults.without_fault(arena, STORIES[story], via))
