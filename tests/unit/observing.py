@@ -13,7 +13,7 @@ from homelab.health_checker import VMHealthChecker
 from homelab.k3s_manager import K3sManager
 from homelab.model import ClusterStatus, DeletionRisks, Facts, K3sFacts, NodeFacts, ProxmoxHost, VmFacts
 from homelab.model.settings import NodeConfig
-from homelab.planning import guards
+from homelab.planning.guards.rules import evaluate_guards
 from unit.builders import config, node_config
 from unit.contexts import context
 from unit.proxmox_reads import ProxmoxReads
@@ -32,7 +32,7 @@ def observe(
 ) -> Facts:
     run = context(pve, config=config(*nodes), cluster=cluster, unreached=unreached or {})
     facts = VMHealthChecker(run, cast(K3sManager, Asked(k3s))).observe()
-    return facts._replace(nodes=tuple(guards.evaluate_guards(node, k3s, run.config.request) for node in facts.nodes))
+    return facts._replace(nodes=tuple(evaluate_guards(node, k3s, run.config.request) for node in facts.nodes))
 
 
 @dataclass

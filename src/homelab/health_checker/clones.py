@@ -5,7 +5,7 @@ from homelab.context.vm_inventory import VmInventory
 from homelab.errors import HomelabError, Interrupted, NotThere, Problem, join_hints, run_hint
 from homelab.model import VmConfig, VmFacts, VmRow
 from homelab.model.vm_record import VmRecord
-from homelab.planning.guards import VOLUME_OWNER
+from homelab.planning.guards.proxmox import VOLUME_OWNER
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
 

@@ -14,7 +14,7 @@ from homelab.model import K3sFacts, K3sNode, VmConfig, VmFacts
 from homelab.operations import delete_vm, env_edits, lost_block, runner
 from homelab.operations.delete_vm import DeletionRequest
 from homelab.operations.runner import Procedure
-from homelab.planning import guards
+from homelab.planning.guards.k3s import loss_guards
 from homelab.runtime.invocation import command
 from homelab.state.journal import record_predecessor
 from homelab.vm_manager import lost_vms
@@ -145,7 +145,7 @@ def _check(context: Context, k3s: K3sManager, vm: VmFacts, inventory: VmInventor
         raise NodeFailed(f"cannot give up {vm.title}", why, "Select the .env of that cluster with --env.")
     # Another server has responded, even if K3S_EXISTING_NODE_IP lists only the lost one.
     cluster = mark_down_nodes(context, impact.cluster._replace(server_address=""), [vm])
-    blockers = guards.loss_guards(vm, cluster, impact.risks)
+    blockers = loss_guards(vm, cluster, impact.risks)
     if blockers and not cluster.is_wanted:  # the guard's own cure has a command for the dead host
         cure = "Set K3S_EXISTING_NODE_IP to the address of a k3s server, then run the same command again."
         raise NodeFailed(f"cannot give up {vm.title}", blockers[0].sentence, cure)

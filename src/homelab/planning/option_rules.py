@@ -22,7 +22,7 @@ from homelab.model.settings import GuestConfig, NodeConfig, VmOption
 from homelab.model.sizes import format_bytes
 from homelab.model.vm_schema import SCHEMAS, TEXT, family_of, format_value, parse_value
 from homelab.planning import data_disk
-from homelab.planning.guards import CSI_VOLUME
+from homelab.planning.guards.proxmox import CSI_VOLUME
 from homelab.planning.values import get_size_bytes
 from homelab.planning.vm_spec import build_vm_parameters, static_address
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from homelab.errors import Problem, join_hints, run_hint
 from homelab.model import DAY_S, TAG_KEEP, Action, K3sFacts, KnownImage, NodeFacts, NodePlan, Verdict
-from homelab.planning.guards import combine_guards
+from homelab.planning.guards.rules import combine_guards
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
 

@@ -10,7 +10,7 @@ from homelab.health_checker.checker import find_live_copy, wait_for_node_status
 from homelab.health_checker.down_nodes import mark_down_nodes, read_server_vms
 from homelab.k3s_manager import K3sManager
 from homelab.model import DeletionRisks, Guard, K3sFacts, VmConfig, VmFacts, VmRow
-from homelab.planning import guards
+from homelab.planning.guards.k3s import loss_guards, must_leave_etcd_before_stop
 from homelab.runtime.clock import Wait, wait_for
 from homelab.state.journal import end_cluster_creation, find_bootstrap_uuid, is_cordoned_by_us
 from homelab.state.k3s_change import close_changes
@@ -45,7 +45,7 @@ def read_deletion_impact(
     adjusted = cluster
     if any(node.is_server and node.system_uuid == vm.config.uuid for node in cluster.nodes):
         adjusted = mark_down_nodes(context, cluster, read_server_vms(context, cluster, known))
-    blockers = guards.loss_guards(vm, adjusted, risks)
+    blockers = loss_guards(vm, adjusted, risks)
     if copy := find_live_copy(vm, cluster):
         cure = run_hint(f"To delete only this VM and all its disks, run on {vm.node}:", f"qm destroy {vm.vmid}")
         blockers += (
@@ -57,7 +57,7 @@ def read_deletion_impact(
         )
     elif not is_original and any(node.system_uuid == vm.config.uuid != "" for node in cluster.nodes):
         blockers += tuple(_twin_guard(vm, twin) for twin in _find_twins(context, vm))
-    return DeletionImpact(k3s, cluster, risks, blockers, guards.must_leave_etcd_before_stop(vm, adjusted, risks))
+    return DeletionImpact(k3s, cluster, risks, blockers, must_leave_etcd_before_stop(vm, adjusted, risks))
 
 
 def _find_twins(context: Context, vm: VmFacts) -> Iterator[VmRow]:

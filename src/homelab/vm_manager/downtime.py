@@ -15,7 +15,7 @@ from homelab.k3s_manager.service.readiness import WaitTarget, wait_until_ready
 from homelab.model import TAG_KEEP, TAG_UNFINISHED, K3sNode, VmFacts
 from homelab.model.downtime import Downtime
 from homelab.model.settings import NodeConfig
-from homelab.planning.guards import unlock_cure
+from homelab.planning.guards.proxmox import unlock_cure
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
 from homelab.state.journal import UNCORDONED, is_cordoned_by_us

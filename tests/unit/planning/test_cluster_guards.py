@@ -9,8 +9,8 @@ import pytest
 
 from homelab.errors import Problem
 from homelab.model import DeletionRisks, K3sFacts
-from homelab.planning.guards import (
-    k3s_guards,
+from homelab.planning.guards.k3s import k3s_guards
+from homelab.planning.guards.overrides import (
     respected_by_allow_data_loss,
     respected_by_force_delete,
     respected_by_force_replace,

@@ -7,15 +7,9 @@ from typing import Any
 import pytest
 
 from homelab.model import Attachments, Guard, K3sFacts, VmConfig, VmFacts
-from homelab.planning.guards import (
-    duplicate_disk_guards,
-    find_user_drives,
-    k3s_guards,
-    proxmox_guards,
-    rebuild_guards,
-    respected_by_force_delete,
-    respected_by_force_replace,
-)
+from homelab.planning.guards.k3s import k3s_guards
+from homelab.planning.guards.overrides import respected_by_force_delete, respected_by_force_replace
+from homelab.planning.guards.proxmox import duplicate_disk_guards, find_user_drives, proxmox_guards, rebuild_guards
 from unit.builders import vm
 
 NAME = "k3s-vm-pve1"

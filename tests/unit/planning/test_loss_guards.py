@@ -6,7 +6,7 @@ import pytest
 
 from homelab.errors import Problem
 from homelab.model import K3sFacts, K3sNode
-from homelab.planning.guards import loss_guards, must_leave_etcd_before_stop
+from homelab.planning.guards.k3s import loss_guards, must_leave_etcd_before_stop
 from unit.builders import OTHER_UUID, STOPPED, agent_node, k3s_cluster, k3s_node, servers, vm
 
 NAME = "k3s-vm-pve1"

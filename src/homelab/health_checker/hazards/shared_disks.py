@@ -7,8 +7,7 @@ from homelab.errors import HomelabError, Interrupted, join_hints, or_none, run_h
 from homelab.health_checker.disk_users import DiskUser, find_disk_users, is_local
 from homelab.health_checker.hazards.inspection import Inspection
 from homelab.model import Drive, VmConfig, VmFacts
-from homelab.planning.guards import find_user_drives
-from homelab.planning.guards.proxmox import is_destroyed_with
+from homelab.planning.guards.proxmox import find_user_drives, is_destroyed_with
 from homelab.planning.hazards import Effect, Evidence
 from homelab.planning.option_rules import NEW_DISK, with_edits
 

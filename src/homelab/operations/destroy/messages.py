@@ -11,7 +11,8 @@ from homelab.model import TAG_KEEP, TAG_SERVER, Drive, VmFacts
 from homelab.model.sizes import format_bytes, format_disk_size
 from homelab.operations.destroy.inventory import DestroyInventory
 from homelab.operations.destroy.plan import ManagedVm, describe_lost_tolerance, has_creation_note, list_old_os_disks
-from homelab.planning import guards
+from homelab.planning.guards.proxmox import CSI_VOLUME, find_user_drives
+from homelab.planning.guards.rules import combine_guards
 from homelab.runtime.invocation import command
 from homelab.vm_manager.delete import LEFTOVER_VM_PREFIX
 
@@ -38,7 +39,7 @@ def describe_inventory(inventory: DestroyInventory) -> Iterator[str]:
     if inventory.has_pool:
         yield f"Pool {POOL}"
     for reasons, group in groupby(inventory.staying, lambda managed: managed.reasons):
-        why, cure = guards.combine_guards(reasons)
+        why, cure = combine_guards(reasons)
         titles = [format_vm_title(managed.vm) for managed in group]
         yield from (f"KEEP: {vm_title}: {why}" for vm_title in titles)
         yield f"  To delete {'it' if len(titles) == 1 else 'them'} too:"
@@ -94,12 +95,12 @@ def format_vm_title(vm: VmFacts) -> str:
 
 def _describe_vm(managed: ManagedVm) -> Iterator[str]:
     vm = managed.vm
-    added = guards.find_user_drives(managed.vm.config)
+    added = find_user_drives(managed.vm.config)
     backup = "its backups cannot be read" if managed.backup is None else "no backup"
     if managed.backup:
         backup = f"newest backup: {managed.backup}"
     yield f"{format_vm_title(vm)}, {vm.status.qmpstatus}; {backup}"
-    pod_drives = [drive for drive in vm.config.drives if guards.CSI_VOLUME.search(drive.volume)]
+    pod_drives = [drive for drive in vm.config.drives if CSI_VOLUME.search(drive.volume)]
     disks = [drive for drive in vm.config.drives if drive not in (*added, *pod_drives) and not drive.is_cdrom]
     yield f"  disks: {', '.join(map(_describe_disk, disks)) or 'none'}"
     if managed.data:

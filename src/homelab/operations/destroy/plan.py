@@ -23,7 +23,8 @@ from homelab.model import (
     VmFacts,
 )
 from homelab.model.settings import NodeConfig
-from homelab.planning import guards
+from homelab.planning.guards.k3s import loss_guards
+from homelab.planning.guards.proxmox import VOLUME_OWNER
 from homelab.planning.vm_spec import DESCRIPTION
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
@@ -84,7 +85,7 @@ def is_restored_copy(vm: VmFacts, tasks: Iterable[TaskRow], *, has_twin: bool = 
     the same UUID may be the copy.
     """
     data_disk = vm_notes.read(vm.config).data_disk
-    if data_disk and (owner := guards.VOLUME_OWNER.search(data_disk.volume)):
+    if data_disk and (owner := VOLUME_OWNER.search(data_disk.volume)):
         return int(owner[1]) != vm.vmid
     kinds = {task.kind for task in tasks if task.kind == RESTORE_TASK or is_creation_of(vm, task)}
     return kinds == {RESTORE_TASK} or (has_twin and not kinds)
@@ -128,7 +129,7 @@ def _describe_old_os(system: PreviousOs) -> str:
 
 
 def config_guards(vm: VmFacts) -> tuple[Guard, ...]:
-    """Return the guards that follow from the VM's config, in addition to those of `guards.proxmox_guards`."""
+    """Return the guards that follow from the VM's config, in addition to those of `proxmox_guards`."""
     reasons = []
     if TAG_KEEP in vm_notes.read(vm.config).tags_without_stop:
         tags = ";".join(sorted(vm.config.tags - {TAG_KEEP}))
@@ -258,9 +259,9 @@ def describe_lost_tolerance(k3s: K3sFacts, going: Collection[str]) -> str:
 def apply_quorum_guards(vms: Iterable[ManagedVm], k3s: K3sFacts) -> Iterator[ManagedVm]:
     """Simulate the VMs leaving one at a time, and yield each with a guard if its removal would break the cluster."""
     for managed in vms:
-        loss_guards = guards.loss_guards(managed.vm, k3s, DeletionRisks(nodeless_members=managed.extra_voters))
-        if managed.reasons or loss_guards:
-            yield managed._replace(reasons=managed.reasons or loss_guards)
+        blockers = loss_guards(managed.vm, k3s, DeletionRisks(nodeless_members=managed.extra_voters))
+        if managed.reasons or blockers:
+            yield managed._replace(reasons=managed.reasons or blockers)
             continue
         k3s = k3s._replace(nodes=tuple(node for node in k3s.nodes if node.system_uuid != managed.vm.config.uuid))
         yield managed
