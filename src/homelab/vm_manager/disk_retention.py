@@ -5,7 +5,7 @@ from contextlib import suppress
 
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted
-from homelab.health_checker.risks import identify_disks
+from homelab.health_checker.old_disks import DiskIdentifier
 from homelab.model import (
     NodePlan,
     Outcome,
@@ -39,7 +39,7 @@ def forget_reattached(context: Context, node: NodePlan, vm: VmFacts) -> Iterator
     if not (reattached if may_expire else reattached - vm_notes.read(vm.config).only_copies):
         return
     try:
-        identifier = identify_disks(context, context.pve.vm(vm.node, vm.vmid))
+        identifier = DiskIdentifier(context, context.pve.vm(vm.node, vm.vmid))
         record = identifier.record
         reattached = _reattached_disks(identifier.vm.config)
         if reattached and may_expire:
