@@ -96,7 +96,7 @@ def _adapt_config_files(node: NodeFiles, destination: Destination, stale: Collec
 
     def without(path: str, names: Collection[str]) -> K3sSettings:
         document = k3s_config.parse_config_file(path, texts[path])
-        return {key: value for key, value in document.items() if is_kept(_setting_name(key), names)}
+        return {key: value for key, value in document.items() if is_kept(k3s_config.setting_name(key), names)}
 
     def is_kept(name: str, removed: Collection[str] = ()) -> bool:
         return not (name in removed or name in stale or OBSOLETE_SETTINGS.fullmatch(name))
@@ -125,11 +125,6 @@ def _destination_settings(node: NodeFiles, main: K3sSettings, destination: Desti
     if isinstance(labels := main.get("node-label"), list):
         settings["node-label"] = [new_zone if label == old_zone else label for label in labels]
     return settings
-
-
-def _setting_name(key: str) -> str:
-    name = key.removesuffix("+")
-    return k3s_config.SHORT_NAMES.get(name, name)
 
 
 def _render(settings: K3sSettings) -> bytes:

@@ -67,9 +67,7 @@ class NodeFiles(NamedTuple):
 
     def variables(self) -> dict[str, str]:
         """Return the environment of the k3s service."""
-        return k3s_config.parse_environment(
-            self.unit_text, [self.text(path) or "" for path in self.environment_paths()]
-        )
+        return k3s_config.read_environment(self.unit_text, self.text)
 
     def environment_paths(self) -> list[str]:
         return list(map(posixpath.normpath, k3s_config.environment_files(self.unit_text)))
@@ -77,8 +75,7 @@ class NodeFiles(NamedTuple):
     def config_paths(self) -> list[str]:
         """Return the path of the main config file, which need not exist, followed by those of its drop-ins."""
         config = posixpath.normpath(k3s_config.config_file_path(self.unit_text, self.variables()))
-        names = sorted(name for name in self.list_directory(f"{config}.d") if name.endswith((".yaml", ".yml")))
-        return [config, *(f"{config}.d/{name}" for name in names)]
+        return k3s_config.list_config_files(config, self.list_directory)
 
     # --- files that k3s finds by their location ------------------------------------------------------------------
 
