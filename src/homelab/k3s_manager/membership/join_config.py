@@ -21,17 +21,36 @@ from homelab.k3s_manager.cluster.tokens import (
     read_tokens,
 )
 from homelab.k3s_manager.membership import join_checks
-from homelab.k3s_manager.membership.node_settings import ClusterSettings, build_join_config
 from homelab.k3s_manager.service.download import ReleaseDownloader
 from homelab.k3s_manager.service.install import JoinConfig
 from homelab.model import K3sNode, NodePlan, VmFacts
 from homelab.model.k3s_args import Flags
-from homelab.model.settings import Role, Secret, Step, is_address
+from homelab.model.settings import Config, NodeConfig, Role, Secret, Step, is_address
 
 NO_ANSWER = (7, join_checks.TIMED_OUT)
 """The exit codes of curl for an address at which nothing accepts the connection."""
 MAX_MINOR_SKEW = 3
 """How many minor versions a node may be behind the servers. Source: the Kubernetes version skew policy."""
+
+
+def build_join_config(config: Config, node: NodeConfig, host: str, role: Role, version: str, script: str) -> JoinConfig:
+    """Return the k3s configuration of a first server, a joining node or a restored server on this Proxmox node.
+
+    It has only the settings from `.env`. The caller adds what the cluster decides, such as the token.
+    """
+    return JoinConfig(
+        name=node.vm_name,
+        role=role,
+        server_url="",
+        token=Secret(""),
+        version=version,
+        script=script,
+        shared_flags={},
+        labels=roles.zone_labels(node, host),
+        taints=node.taints,
+        args=config.k3s.args_for(role),
+        virtual_ip=config.k3s.virtual_ip,
+    )
 
 
 class JoinCredentials(NamedTuple):
@@ -72,17 +91,16 @@ class JoinConfigBuilder:
         if role is Role.SERVER and credentials.inherited.has_datastore:
             server_url = ""
         args = self.args_for(name, role)
+        version = credentials.version if role is Role.AGENT else credentials.server_version
+        own = build_join_config(self._context.config, plan.config, vm.node, role, version, credentials.script)
         with self._token_for(name, role) as token:
-            cluster = ClusterSettings(
-                version=credentials.version if role is Role.AGENT else credentials.server_version,
-                script=credentials.script,
+            yield own._replace(
                 shared_flags=credentials.shared_flags,
                 token=token,
                 server_url=server_url,
                 inherited=credentials.inherited,
                 args=args,
             )
-            yield build_join_config(self._context.config, plan.config, vm.node, role, cluster)
 
     def check_settings(self, number: int, role: Role) -> None:
         """Raise NodeFailed if the VM with this number needs an unusable setting to join as a new node."""
