@@ -11,7 +11,7 @@ from functools import partial
 
 import yaml
 
-from homelab.clients.ssh.files import PRIVATE_MODE, FileTarget, SudoRunner, put_file, put_private_file
+from homelab.clients.ssh.files import SudoRunner, put_private_file
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, NodeFailed
 from homelab.k3s_manager.backup import restore
@@ -22,7 +22,7 @@ from homelab.k3s_manager.cluster import tokens
 from homelab.k3s_manager.cluster.server import parse_version
 from homelab.k3s_manager.membership.bootstrap import K3S_PORT
 from homelab.k3s_manager.service import install, server_data
-from homelab.k3s_manager.service.download import COPY_TIMEOUT_S, ReleaseDownloader
+from homelab.k3s_manager.service.download import ReleaseDownloader
 from homelab.k3s_manager.service.first_server import point_to_other_server
 from homelab.k3s_manager.service.readiness import NotReady, WaitTarget, wait_until_ready
 from homelab.k3s_manager.service.session import NodeSession
@@ -165,21 +165,18 @@ class ClusterRollback:
     def _load_database(self) -> None:
         first = self._first
         point = self.point
-        root = SudoRunner(first.shell)
-        snapshot = f"{first.data_dir}/server/homelab-restore.snapshot"
-        path = snapshot if point.has_etcd else f"{first.data_dir}/server/db/state.db"
         with point.open_database() as content:
-            put_file(root, FileTarget(path, point.database_sha256, PRIVATE_MODE, COPY_TIMEOUT_S), content)
+            database = restore.Database(content, point.database_sha256, point.has_etcd)
+            path = restore.put_database(first.shell, first.data_dir, database)
         if not point.has_etcd:
             return
         # The reset needs the settings from the unit and the token, and it rejects a server URL.
         config = f"{first.data_dir}/server/homelab-restore.yaml"
         kept = {name: value for name, value in first.k3s.settings().items() if name not in NOT_FOR_RESET}
         settings = {"node-name": first.name, **kept, "token": point.token.reveal()}
-        put_private_file(root, config, yaml.safe_dump(settings).encode())
-        restore.run_as_root(first.shell, first.name, ["rm", "-f", f"{first.data_dir}/{restore.SERVED_CERTIFICATE}"])
-        restore.reset_etcd(first.shell, first.name, snapshot, [f"--config={config}"])
-        restore.run_as_root(first.shell, first.name, ["rm", "-f", snapshot, config])
+        put_private_file(SudoRunner(first.shell), config, yaml.safe_dump(settings).encode())
+        restore.reset_etcd(first.shell, first.name, first.data_dir, [f"--config={config}"])
+        restore.run_as_root(first.shell, first.name, ["rm", "-f", path, config])
 
     def _start_agents(self) -> None:
         """Start every agent that can be started, and then raise the first failure."""
