@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from homelab.k3s_manager.cluster.local_data import FINISHED_PHASES, matches_requirement
 from homelab.k3s_manager.cluster.parsers import KubeObject
-from homelab.k3s_manager.cluster.workloads import name_of, owners_of
+from homelab.k3s_manager.cluster.workloads import condition_of, name_of, owners_of
 
 
 def is_terminating(pod: KubeObject) -> bool:
@@ -93,10 +93,7 @@ def _is_finished(pod: KubeObject) -> bool:
 
 
 def _is_ready(pod: KubeObject) -> bool:
-    conditions = pod.get("status", {}).get("conditions") or []
-    if is_terminating(pod):
-        return False
-    return any((condition["type"], condition["status"]) == ("Ready", "True") for condition in conditions)
+    return not is_terminating(pod) and condition_of(pod, "Ready").get("status") == "True"
 
 
 def _owner_kinds(pod: KubeObject) -> set[str]:

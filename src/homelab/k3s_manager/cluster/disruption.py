@@ -115,17 +115,17 @@ def _will_gain_replicas(volume: KubeObject, replicas: Sequence[KubeObject], node
     controller/volume_controller.go.
     """
     scheduled = [replica for replica in replicas if replica.get("nodeID") in nodes]
-    healthy_nodes = {
-        replica["nodeID"] for replica in scheduled if replica.get("healthyAt") and not replica.get("failedAt")
-    }
-    if any(not replica.get("healthyAt") or replica.get("failedAt") for replica in scheduled):
+    if not all(map(_is_healthy_replica, scheduled)):
         return True
-    conditions = {
-        condition["type"].lower(): condition["status"] for condition in volume["status"].get("conditions") or []
-    }
-    return conditions.get("scheduled") != "False" and len(healthy_nodes) < min(
-        volume["spec"]["numberOfReplicas"], len(nodes)
-    )
+    conditions = {item["type"].lower(): item["status"] for item in volume["status"].get("conditions") or []}
+    if conditions.get("scheduled") == "False":
+        return False
+    possible_count: int = min(volume["spec"]["numberOfReplicas"], len(nodes))
+    return len({replica["nodeID"] for replica in scheduled}) < possible_count
+
+
+def _is_healthy_replica(replica: KubeObject) -> bool:
+    return bool(replica.get("healthyAt") and not replica.get("failedAt"))
 
 
 def list_volumes_going_offline(
@@ -133,7 +133,7 @@ def list_volumes_going_offline(
 ) -> list[str]:
     """Name the Longhorn volumes that have healthy replicas on the `leaving` Nodes, and on no other `online` one."""
     replicas = [item["spec"] for item in objects if item["kind"] == "Replica"]
-    healthy = [replica for replica in replicas if replica.get("healthyAt") and not replica.get("failedAt")]
+    healthy = [replica for replica in replicas if _is_healthy_replica(replica)]
     staying = set(online).difference(leaving)
     affected = {replica["volumeName"] for replica in healthy if replica.get("nodeID") in leaving}
     affected -= {replica["volumeName"] for replica in healthy if replica.get("nodeID") in staying}
@@ -169,7 +169,7 @@ def read_volumes_going_offline(
     servers: ServerPool, leaving: Collection[str], *, only_attached: bool = False
 ) -> list[str]:
     """Name the Longhorn volumes whose last replica is on one of these Nodes. Raises HomelabError."""
-    if not servers.ask(_has_longhorn):
+    if not servers.ask(has_longhorn):
         return []
     online = [node.name for node in servers.nodes() if node.is_ready and node.stopped_at is None]
     objects = servers.ask(lambda server: server.objects(",".join(LONGHORN), "-A"))
@@ -180,7 +180,7 @@ def read_volumes_going_offline(
 
 def read_rebuilding_volumes(servers: ServerPool) -> tuple[str, ...]:
     """Describe the Longhorn volumes that are regaining a replica. Raises HomelabError."""
-    if not servers.ask(_has_longhorn):
+    if not servers.ask(has_longhorn):
         return ()
     objects = servers.ask(lambda server: server.objects(",".join(LONGHORN), "-A"))
     with parse_errors_for("a Longhorn volume"):
@@ -234,7 +234,7 @@ def budgets_to_wait_for(servers: ServerPool, name: str) -> tuple[str, ...]:
         return ()
 
 
-def _has_longhorn(server: K3sServer) -> bool:
+def has_longhorn(server: K3sServer) -> bool:
     return bool(server.kubectl("get", "crd", LONGHORN[0], "--ignore-not-found", "-o", "name").stdout.strip())
 
 
@@ -245,7 +245,7 @@ def _read_objects(server: K3sServer) -> list[KubeObject]:
     an unknown kind, so the Longhorn CRD is checked first.
     """
     kinds = [WORKLOADS, BUDGETS]
-    if _has_longhorn(server):
+    if has_longhorn(server):
         kinds += LONGHORN
     return server.objects(",".join(kinds), "-A")
 

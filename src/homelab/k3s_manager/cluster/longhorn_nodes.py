@@ -1,8 +1,7 @@
 """Explains how to remove Longhorn's record of a deleted node, which keeps it from using a new VM of the same name."""
 
 from homelab.errors import join_hints, or_none, run_hint
-from homelab.k3s_manager.cluster.disruption import LONGHORN
-from homelab.k3s_manager.cluster.server import K3sServer
+from homelab.k3s_manager.cluster.disruption import has_longhorn
 from homelab.k3s_manager.cluster.server_pool import ServerPool
 
 KUBECTL = "kubectl -n longhorn-system"
@@ -14,14 +13,10 @@ def advise_on_old_record(servers: ServerPool, name: str) -> str:
     Longhorn deletes only an unschedulable node without replicas, whose Kubernetes node is gone. Source:
     longhorn-manager, the validator of nodes.
     """
-
-    def read_crd(server: K3sServer) -> str:
-        return server.kubectl("get", "crd", LONGHORN[0], "--ignore-not-found", "-o", "name").stdout.strip()
-
-    crd = or_none(lambda: servers.ask(read_crd))
-    if crd == "":
+    is_installed = or_none(lambda: servers.ask(has_longhorn))
+    if is_installed is False:
         return ""
-    subject = "Longhorn" if crd else "If you use Longhorn, it"
+    subject = "Longhorn" if is_installed else "If you use Longhorn, it"
     return join_hints(
         run_hint(
             f"{subject} remembers the old disk of {name}, and will put no replicas on a new one. Before you replace "

@@ -16,9 +16,9 @@ def name_of(document: KubeObject) -> str:
     return "{namespace}/{name}".format_map(document["metadata"])
 
 
-def condition_of(pod: KubeObject, kind: str) -> KubeObject:
-    """Return the pod's condition of this type, or an empty one."""
-    conditions = pod.get("status", {}).get("conditions", [])
+def condition_of(document: KubeObject, kind: str) -> KubeObject:
+    """Return the condition of this type of a pod or Job, or an empty one."""
+    conditions = document.get("status", {}).get("conditions") or []
     return next((condition for condition in conditions if condition["type"] == kind), {})
 
 

@@ -2,6 +2,7 @@
 
 from homelab.k3s_manager.cluster.parsers import KubeObject
 from homelab.k3s_manager.cluster.server import K3sServer
+from homelab.k3s_manager.cluster.workloads import condition_of
 
 JOB_PREFIX = "helm-install-"
 TRAEFIK = "traefik"
@@ -14,16 +15,11 @@ def is_chart_enabled(server: K3sServer, chart: str) -> bool:
 
 def list_pending_jobs(server: K3sServer) -> tuple[str, ...]:
     """Return the names of the install Jobs that have not completed."""
-    return tuple(_name(job) for job in _install_jobs(server) if not _is_complete(job))
+    return tuple(_name(job) for job in _install_jobs(server) if condition_of(job, "Complete").get("status") != "True")
 
 
 def _install_jobs(server: K3sServer) -> list[KubeObject]:
     return [job for job in server.objects("jobs", "-n", "kube-system") if _name(job).startswith(JOB_PREFIX)]
-
-
-def _is_complete(job: KubeObject) -> bool:
-    conditions = job.get("status", {}).get("conditions") or ()
-    return any(condition.get("type") == "Complete" and condition.get("status") == "True" for condition in conditions)
 
 
 def _name(document: KubeObject) -> str:
