@@ -8,7 +8,7 @@ from homelab.k3s_manager.cluster.budgets import describe_blocking_budgets, may_r
 from homelab.k3s_manager.cluster.local_data import members_without_node
 from homelab.k3s_manager.cluster.parsers import EtcdMember, KubeObject, parse_errors_for
 from homelab.k3s_manager.cluster.server import K3sServer
-from homelab.k3s_manager.cluster.server_pool import ServerPool
+from homelab.k3s_manager.cluster.server_pool import SERVER_FAILURES, ServerPool
 from homelab.k3s_manager.cluster.workloads import name_of
 from homelab.model import K3sNode
 
@@ -44,6 +44,15 @@ def read_unhealthy(servers: ServerPool, nodes: Sequence[K3sNode], except_name: s
     """Query etcd for its members, if the cluster has etcd, and describe what is unhealthy."""
     has_etcd = any(node.is_etcd for node in nodes)
     return describe_unhealthy(nodes, servers.ask(K3sServer.etcd_members) if has_etcd else (), except_name)
+
+
+def nodes_to_wait_for(servers: ServerPool, name: str, *, only_servers: bool = False) -> list[str]:
+    """Return what is wrong with etcd and the Nodes other than `name`, or why they cannot be read."""
+    try:
+        nodes = [node for node in servers.nodes() if node.is_server or node.is_etcd or not only_servers]
+        return list(filter(None, [read_unhealthy(servers, nodes, name)]))
+    except SERVER_FAILURES as error:
+        return [str(error)]
 
 
 # --- pods -------------------------------------------------------------------------------------------------------------

@@ -6,9 +6,8 @@ from typing import NamedTuple
 
 from homelab.context import Context
 from homelab.errors import HomelabError, TimedOut
-from homelab.k3s_manager.cluster.disruption import read_unhealthy
+from homelab.k3s_manager.cluster.disruption import nodes_to_wait_for
 from homelab.k3s_manager.cluster.rolling import RollingStep, run_rolling
-from homelab.k3s_manager.cluster.server_pool import SERVER_FAILURES
 from homelab.k3s_manager.manager import K3sManager
 from homelab.k3s_manager.service.session import NodeSession, unit_name
 from homelab.k3s_manager.service.transaction import Transaction
@@ -60,8 +59,10 @@ class DropInUpdater:
             by_node.setdefault(change.node.name, []).append(change)
         merged = map(_merge, by_node.values())
         ordered = sorted(merged, key=lambda change: (change.node.is_ready, not change.node.is_server))
+        # Agents do not matter, because pods survive a restart of k3s.
+        reasons_to_wait = partial(nodes_to_wait_for, self._k3s.servers, only_servers=True)
         steps = [
-            RollingStep(change.vm.label, partial(self._apply, change), partial(self._reasons_to_wait, change.node.name))
+            RollingStep(change.vm.label, partial(self._apply, change), partial(reasons_to_wait, change.node.name))
             for change in ordered
         ]
         failures_before = self._context.result.count(Status.FAILED)
@@ -72,14 +73,6 @@ class DropInUpdater:
             what = f"{waiting.subject} was not applied to {waiting.node.name}"
             self._report.add([Outcome(waiting.vm.label, Status.FAILED, what, str(error), cure)])
         return self._context.result.count(Status.FAILED) == failures_before
-
-    def _reasons_to_wait(self, name: str) -> list[str]:
-        """Return what is wrong with the other servers. Agents do not matter, because pods survive a restart of k3s."""
-        try:
-            servers = [node for node in self._k3s.servers.nodes() if node.is_server or node.is_etcd]
-            return list(filter(None, [read_unhealthy(self._k3s.servers, servers, name)]))
-        except SERVER_FAILURES as error:
-            return [str(error)]
 
     def _apply(self, change: DropInChange) -> bool:
         vm = change.vm
