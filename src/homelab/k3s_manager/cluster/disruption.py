@@ -1,7 +1,6 @@
 """Decides whether a node can be taken down now, based on the health of Nodes, etcd, workloads and Longhorn."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from types import MappingProxyType
 
 from homelab.errors import HomelabError, Interrupted
 from homelab.k3s_manager.cluster.budgets import describe_blocking_budgets, may_recover
@@ -17,7 +16,7 @@ BUDGETS = "poddisruptionbudgets"
 LONGHORN = ("volumes.longhorn.io", "replicas.longhorn.io")
 MAX_VOLUMES_SHOWN = 3
 """Maximum number of volumes to name in a message."""
-NO_PODS: Mapping[str, int] = MappingProxyType({})
+NO_PODS: Mapping[str, int] = {}
 
 # --- Nodes and etcd ---------------------------------------------------------------------------------------------------
 

@@ -5,39 +5,36 @@ All functions are pure. A minor version, such as v1.33, is a series of releases 
 
 from collections.abc import Collection, Mapping
 from contextlib import suppress
-from types import MappingProxyType
 
 from homelab.errors import NodeFailed
 from homelab.k3s_manager.cluster.server import parse_version
 
 Version = tuple[int, ...]
 
-ETCD: Mapping[str, Version] = MappingProxyType(
-    {
-        "v1.22.0+k3s1": (3, 5, 0),
-        "v1.31.0+k3s1": (3, 5, 13),
-        "v1.32.0+k3s1": (3, 5, 16),
-        "v1.32.2+k3s1": (3, 5, 18),
-        "v1.32.11+k3s3": (3, 5, 26),
-        "v1.33.0+k3s1": (3, 5, 21),
-        "v1.33.7+k3s3": (3, 5, 26),
-        "v1.33.10+k3s1": (3, 5, 26),
-        "v1.33.11+k3s1": (3, 6, 0),  # not confirmed: RKE2 changed there
-        "v1.33.13+k3s1": (3, 6, 12),
-        "v1.34.0+k3s1": (3, 6, 0),
-        "v1.34.9+k3s1": (3, 6, 11),
-        "v1.35.0+k3s1": (3, 6, 0),
-        "v1.35.6+k3s1": (3, 6, 11),
-        "v1.36.0+k3s1": (3, 6, 7),
-        "v1.36.2+k3s1": (3, 6, 11),
-        "v1.37.0+k3s1": (3, 7, 1),
-    }
-)
+ETCD: Mapping[str, Version] = {
+    "v1.22.0+k3s1": (3, 5, 0),
+    "v1.31.0+k3s1": (3, 5, 13),
+    "v1.32.0+k3s1": (3, 5, 16),
+    "v1.32.2+k3s1": (3, 5, 18),
+    "v1.32.11+k3s3": (3, 5, 26),
+    "v1.33.0+k3s1": (3, 5, 21),
+    "v1.33.7+k3s3": (3, 5, 26),
+    "v1.33.10+k3s1": (3, 5, 26),
+    "v1.33.11+k3s1": (3, 6, 0),  # not confirmed: RKE2 changed there
+    "v1.33.13+k3s1": (3, 6, 12),
+    "v1.34.0+k3s1": (3, 6, 0),
+    "v1.34.9+k3s1": (3, 6, 11),
+    "v1.35.0+k3s1": (3, 6, 0),
+    "v1.35.6+k3s1": (3, 6, 11),
+    "v1.36.0+k3s1": (3, 6, 7),
+    "v1.36.2+k3s1": (3, 6, 11),
+    "v1.37.0+k3s1": (3, 7, 1),
+}
 """The k3s releases in which etcd changed, oldest first. Later releases have at least that etcd version.
 
 Source: the k3s release notes.
 """
-OLDEST_COMPATIBLE_ETCD: Mapping[Version, Version] = MappingProxyType({(3, 6): (3, 5, 26), (3, 7): (3, 6, 11)})
+OLDEST_COMPATIBLE_ETCD: Mapping[Version, Version] = {(3, 6): (3, 5, 26), (3, 7): (3, 6, 11)}
 """For each etcd minor version, the oldest version that the other members may run when it first joins.
 
 Next to an older 3.5, etcd 3.6 resurrects members that were removed long ago, and the cluster loses quorum. Sources: k3s

@@ -8,7 +8,6 @@ import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import MappingProxyType
 from typing import BinaryIO, NamedTuple
 from urllib.parse import quote
 
@@ -26,7 +25,7 @@ from homelab.runtime import safe_json
 
 DEFAULT_ARTIFACT_URL = "https://github.com/k3s-io/k3s/releases/download"
 """The default value of K3S_ARTIFACT_URL."""
-ARCHITECTURES: Mapping[str, str] = MappingProxyType({"x86_64": "amd64", "aarch64": "arm64"})
+ARCHITECTURES: Mapping[str, str] = {"x86_64": "amd64", "aarch64": "arm64"}
 BINARY = "/usr/local/bin/k3s"
 IMAGES_DIR = "/var/lib/rancher/k3s/agent/images"
 COPY_TIMEOUT_S = 900

@@ -7,7 +7,6 @@ minor versions list no removals.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from types import MappingProxyType
 
 from homelab.errors import Problem
 from homelab.k3s_manager.cluster.server import parse_version
@@ -27,118 +26,111 @@ KLOG_FLAGS = (
     "add-dir-header alsologtostderr log-backtrace-at log-dir log-file log-file-max-size logtostderr one-output "
     "skip-headers skip-log-headers stderrthreshold"
 )
-FLAGS: Mapping[str, Mapping[str, str]] = MappingProxyType(
-    {
-        "v1.23": {
-            "kubelet-arg": "experimental-bootstrap-kubeconfig seccomp-profile-root",
-            "kube-scheduler-arg": "policy-config-file policy-configmap policy-configmap-namespace "
-            "use-legacy-policy-config",
-        },
-        "v1.24": {
-            "kubelet-arg": "cni-bin-dir cni-cache-dir cni-conf-dir docker-endpoint "
-            "experimental-check-node-capabilities-before-mount experimental-dockershim-root-directory "
-            "image-pull-progress-deadline network-plugin network-plugin-mtu non-masquerade-cidr",
-            "kube-apiserver-arg": "address deserialization-cache-size experimental-encryption-provider-config "
-            "insecure-bind-address insecure-port port target-ram-mb",
-            "kube-controller-manager-arg": "address deployment-controller-sync-period port",
-            "kube-scheduler-arg": "address port",
-        },
-        "v1.25": {
-            **dict.fromkeys(("no-deploy", "no-flannel", "cluster-secret"), ""),
-            "kubelet-arg": "experimental-kernel-memcg-notification",
-            "kube-apiserver-arg": "service-account-api-audiences",
-            "kube-controller-manager-arg": "deleting-pods-burst deleting-pods-qps "
-            "experimental-cluster-signing-duration register-retry-count",
-        },
-        "v1.26": {"disable-selinux": "", "flannel-backend": "wireguard", **dict.fromkeys(COMPONENTS, KLOG_FLAGS)},
-        "v1.27": {
-            "flannel-backend": "ipsec",
-            "kubelet-arg": "container-runtime master-service-namespace",
-            "kube-apiserver-arg": "master-service-namespace",
-            "kube-controller-manager-arg": "enable-taint-manager pod-eviction-timeout",
-        },
-        "v1.28": {"kube-scheduler-arg": "lock-object-name lock-object-namespace"},
-        "v1.29": {"multi-cluster-cidr": ""},
-        "v1.31": {
-            "kubelet-arg": "iptables-drop-bit iptables-masquerade-bit keep-terminated-pod-volumes",
-            "kube-controller-manager-arg": "horizontal-pod-autoscaler-downscale-delay "
-            "horizontal-pod-autoscaler-upscale-delay volume-host-allow-local-loopback volume-host-cidr-denylist",
-            "kube-proxy-arg": "proxy-port-range",
-        },
-        "v1.32": {"kubelet-arg": "runonce"},
-        "v1.33": {"kube-apiserver-arg": "cloud-config cloud-provider"},
-        "v1.34": {"kubelet-arg": "cloud-config register-schedulable"},
-        "v1.35": {"kubelet-arg": "pod-infra-container-image"},
-        "v1.37": {
-            "kubelet-arg": "application-metrics-count-limit boot-id-file container-hints containerd "
-            "containerd-namespace enable-load-reader event-storage-age-limit event-storage-event-limit "
-            "global-housekeeping-interval log-cadvisor-usage machine-id-file storage-driver-buffer-duration "
-            "storage-driver-db storage-driver-host storage-driver-password storage-driver-secure storage-driver-table "
-            "storage-driver-user",
-            "kube-controller-manager-arg": "concurrent-service-syncs",
-        },
-    }
-)
+FLAGS: Mapping[str, Mapping[str, str]] = {
+    "v1.23": {
+        "kubelet-arg": "experimental-bootstrap-kubeconfig seccomp-profile-root",
+        "kube-scheduler-arg": "policy-config-file policy-configmap policy-configmap-namespace use-legacy-policy-config",
+    },
+    "v1.24": {
+        "kubelet-arg": "cni-bin-dir cni-cache-dir cni-conf-dir docker-endpoint "
+        "experimental-check-node-capabilities-before-mount experimental-dockershim-root-directory "
+        "image-pull-progress-deadline network-plugin network-plugin-mtu non-masquerade-cidr",
+        "kube-apiserver-arg": "address deserialization-cache-size experimental-encryption-provider-config "
+        "insecure-bind-address insecure-port port target-ram-mb",
+        "kube-controller-manager-arg": "address deployment-controller-sync-period port",
+        "kube-scheduler-arg": "address port",
+    },
+    "v1.25": {
+        **dict.fromkeys(("no-deploy", "no-flannel", "cluster-secret"), ""),
+        "kubelet-arg": "experimental-kernel-memcg-notification",
+        "kube-apiserver-arg": "service-account-api-audiences",
+        "kube-controller-manager-arg": "deleting-pods-burst deleting-pods-qps "
+        "experimental-cluster-signing-duration register-retry-count",
+    },
+    "v1.26": {"disable-selinux": "", "flannel-backend": "wireguard", **dict.fromkeys(COMPONENTS, KLOG_FLAGS)},
+    "v1.27": {
+        "flannel-backend": "ipsec",
+        "kubelet-arg": "container-runtime master-service-namespace",
+        "kube-apiserver-arg": "master-service-namespace",
+        "kube-controller-manager-arg": "enable-taint-manager pod-eviction-timeout",
+    },
+    "v1.28": {"kube-scheduler-arg": "lock-object-name lock-object-namespace"},
+    "v1.29": {"multi-cluster-cidr": ""},
+    "v1.31": {
+        "kubelet-arg": "iptables-drop-bit iptables-masquerade-bit keep-terminated-pod-volumes",
+        "kube-controller-manager-arg": "horizontal-pod-autoscaler-downscale-delay "
+        "horizontal-pod-autoscaler-upscale-delay volume-host-allow-local-loopback volume-host-cidr-denylist",
+        "kube-proxy-arg": "proxy-port-range",
+    },
+    "v1.32": {"kubelet-arg": "runonce"},
+    "v1.33": {"kube-apiserver-arg": "cloud-config cloud-provider"},
+    "v1.34": {"kubelet-arg": "cloud-config register-schedulable"},
+    "v1.35": {"kubelet-arg": "pod-infra-container-image"},
+    "v1.37": {
+        "kubelet-arg": "application-metrics-count-limit boot-id-file container-hints containerd "
+        "containerd-namespace enable-load-reader event-storage-age-limit event-storage-event-limit "
+        "global-housekeeping-interval log-cadvisor-usage machine-id-file storage-driver-buffer-duration "
+        "storage-driver-db storage-driver-host storage-driver-password storage-driver-secure storage-driver-table "
+        "storage-driver-user",
+        "kube-controller-manager-arg": "concurrent-service-syncs",
+    },
+}
 """The refused arguments or values, by minor version and k3s flag. An empty string means the flag itself is refused."""
 
-FEATURE_GATES: Mapping[str, str] = MappingProxyType(
-    {
-        "v1.23": "AllowInsecureBackendProxy BoundServiceAccountTokenVolume NodeLease ServiceAccountIssuerDiscovery "
-        "StartupProbe SupportNodePidsLimit SupportPodPidsLimit",
-        "v1.24": "ImmutableEphemeralVolumes NamespaceDefaultLabelName SetHostnameAsFQDN StreamingProxyRedirects "
-        "ValidateProxyRedirects WarningHeaders",
-        "v1.25": "CSIServiceAccountToken ConfigurableFSGroupPolicy EndpointSlice EndpointSliceNodeName "
-        "EndpointSliceProxying GenericEphemeralVolume IPv6DualStack IngressClassNamespacedParams "
-        "StorageObjectInUseProtection TTLAfterFinished VolumeSubpath WindowsEndpointSliceProxying",
-        "v1.26": "CSIMigrationOpenStack CSIVolumeFSGroupPolicy CSRDuration DefaultPodTopologySpread "
-        "DynamicKubeletConfig IndexedJob NonPreemptingPriority PodAffinityNamespaceSelector PodDisruptionBudget "
-        "PodOverhead PreferNominatedNode SelectorIndex ServiceLBNodePortControl ServiceLoadBalancerClass SuspendJob",
-        "v1.27": "CSIInlineVolume CSIMigration CSIMigrationAWS CSIMigrationAzureDisk ControllerManagerLeaderMigration "
-        "DaemonSetUpdateSurge EphemeralContainers ExpandCSIVolumes ExpandInUsePersistentVolumes "
-        "ExpandPersistentVolumes IdentifyPodOS LocalStorageCapacityIsolation NetworkPolicyEndPort "
-        "StatefulSetMinReadySeconds",
-        "v1.28": "AdvancedAuditing CSIMigrationGCE CSIStorageCapacity DelegateFSGroupToCSIDriver DevicePlugins "
-        "DisableAcceleratorUsageMetrics EndpointSliceTerminatingCondition KubeletCredentialProviders "
-        "MixedProtocolLBService PodSecurity ServiceIPStaticSubrange ServiceInternalTrafficPolicy "
-        "WindowsHostProcessContainers",
-        "v1.29": "CSIMigrationvSphere CronJobTimeZone DownwardAPIHugePages GRPCContainerProbe "
-        "JobMutableNodeSchedulingDirectives JobTrackingWithFinalizers LegacyServiceAccountTokenNoAutoGeneration "
-        "OpenAPIV3 ProbeTerminationGracePeriod RetroactiveDefaultStorageClass SeccompDefault TopologyManager",
-        "v1.30": "APISelfSubjectReview ExpandedDNSConfig ExperimentalHostUserNamespaceDefaulting "
-        "IPTablesOwnershipCleanup KubeletPodResources KubeletPodResourcesGetAllocatable "
-        "LegacyServiceAccountTokenTracking MinimizeIPTablesRestore ProxyTerminatingEndpoints RemoveSelfLink",
-        "v1.31": "APIPriorityAndFairness CSINodeExpandSecret ConsistentHTTPGetHandlers "
-        "CustomResourceValidationExpressions DefaultHostNetworkHostPortsInPodTemplates InTreePluginAWSUnregister "
-        "InTreePluginAzureDiskUnregister InTreePluginAzureFileUnregister InTreePluginGCEUnregister "
-        "InTreePluginOpenStackUnregister InTreePluginvSphereUnregister JobReadyPods ReadWriteOncePod "
-        "ServiceNodePortStaticSubrange SkipReadOnlyValidationGCE",
-        "v1.32": "AllowServiceLBStatusOnNonLB CloudDualStackNodeIPs ComponentSLIs DRAControlPlaneController "
-        "HPAContainerMetrics KMSv2 KMSv2KDF LegacyServiceAccountTokenCleanUp MinDomainsInPodTopologySpread "
-        "NewVolumeManagerReconstruction NodeOutOfServiceVolumeDetach PodHostIPs ServerSideApply "
-        "ServerSideFieldValidation StableLoadBalancerNodeSet ValidatingAdmissionPolicy "
-        "ZeroLimitedNominalConcurrencyShares",
-        "v1.33": "AppArmor AppArmorFields CPUManager DisableCloudProviders DisableKubeletCloudCredentialProviders "
-        "JobPodFailurePolicy KubeProxyDrainingTerminatingNodes PDBUnhealthyPodEvictionPolicy "
-        "PersistentVolumeLastPhaseTransitionTime VolumeCapacityPriority",
-        "v1.34": "DevicePluginCDIDevices LegacySidecarContainers PodDisruptionConditions",
-        "v1.35": "ComponentSLIs SizeMemoryBackedVolumes StrictCostEnforcementForVAP "
-        "StrictCostEnforcementForWebhooks UserNamespacesPodSecurityStandards",
-        "v1.36": "CSIMigrationPortworx HonorPVReclaimPolicy InTreePluginPortworxUnregister "
-        "WatchFromStorageWithoutResourceVersion",
-        "v1.37": "APIServerTracing AnyVolumeDataSource BtreeWatchCache ConsistentListFromCache GangScheduling "
-        "OrderedNamespaceDeletion PreventStaticPodAPIReferences RelaxedDNSSearchValidation "
-        "ResilientWatchCacheInitialization RetryGenerateName SidecarContainers StreamingCollectionEncodingToJSON "
-        "StreamingCollectionEncodingToProtobuf WorkloadAwarePreemption",
-    }
-)
-ADMISSION_PLUGINS: Mapping[str, str] = MappingProxyType({"v1.25": "PodSecurityPolicy", "v1.30": "SecurityContextDeny"})
-LIST_ARGUMENTS: Mapping[str, Mapping[str, str]] = MappingProxyType(
-    {
-        "feature-gates": FEATURE_GATES,
-        "enable-admission-plugins": ADMISSION_PLUGINS,
-        "disable-admission-plugins": ADMISSION_PLUGINS,
-    }
-)
+FEATURE_GATES: Mapping[str, str] = {
+    "v1.23": "AllowInsecureBackendProxy BoundServiceAccountTokenVolume NodeLease ServiceAccountIssuerDiscovery "
+    "StartupProbe SupportNodePidsLimit SupportPodPidsLimit",
+    "v1.24": "ImmutableEphemeralVolumes NamespaceDefaultLabelName SetHostnameAsFQDN StreamingProxyRedirects "
+    "ValidateProxyRedirects WarningHeaders",
+    "v1.25": "CSIServiceAccountToken ConfigurableFSGroupPolicy EndpointSlice EndpointSliceNodeName "
+    "EndpointSliceProxying GenericEphemeralVolume IPv6DualStack IngressClassNamespacedParams "
+    "StorageObjectInUseProtection TTLAfterFinished VolumeSubpath WindowsEndpointSliceProxying",
+    "v1.26": "CSIMigrationOpenStack CSIVolumeFSGroupPolicy CSRDuration DefaultPodTopologySpread "
+    "DynamicKubeletConfig IndexedJob NonPreemptingPriority PodAffinityNamespaceSelector PodDisruptionBudget "
+    "PodOverhead PreferNominatedNode SelectorIndex ServiceLBNodePortControl ServiceLoadBalancerClass SuspendJob",
+    "v1.27": "CSIInlineVolume CSIMigration CSIMigrationAWS CSIMigrationAzureDisk ControllerManagerLeaderMigration "
+    "DaemonSetUpdateSurge EphemeralContainers ExpandCSIVolumes ExpandInUsePersistentVolumes "
+    "ExpandPersistentVolumes IdentifyPodOS LocalStorageCapacityIsolation NetworkPolicyEndPort "
+    "StatefulSetMinReadySeconds",
+    "v1.28": "AdvancedAuditing CSIMigrationGCE CSIStorageCapacity DelegateFSGroupToCSIDriver DevicePlugins "
+    "DisableAcceleratorUsageMetrics EndpointSliceTerminatingCondition KubeletCredentialProviders "
+    "MixedProtocolLBService PodSecurity ServiceIPStaticSubrange ServiceInternalTrafficPolicy "
+    "WindowsHostProcessContainers",
+    "v1.29": "CSIMigrationvSphere CronJobTimeZone DownwardAPIHugePages GRPCContainerProbe "
+    "JobMutableNodeSchedulingDirectives JobTrackingWithFinalizers LegacyServiceAccountTokenNoAutoGeneration "
+    "OpenAPIV3 ProbeTerminationGracePeriod RetroactiveDefaultStorageClass SeccompDefault TopologyManager",
+    "v1.30": "APISelfSubjectReview ExpandedDNSConfig ExperimentalHostUserNamespaceDefaulting "
+    "IPTablesOwnershipCleanup KubeletPodResources KubeletPodResourcesGetAllocatable "
+    "LegacyServiceAccountTokenTracking MinimizeIPTablesRestore ProxyTerminatingEndpoints RemoveSelfLink",
+    "v1.31": "APIPriorityAndFairness CSINodeExpandSecret ConsistentHTTPGetHandlers "
+    "CustomResourceValidationExpressions DefaultHostNetworkHostPortsInPodTemplates InTreePluginAWSUnregister "
+    "InTreePluginAzureDiskUnregister InTreePluginAzureFileUnregister InTreePluginGCEUnregister "
+    "InTreePluginOpenStackUnregister InTreePluginvSphereUnregister JobReadyPods ReadWriteOncePod "
+    "ServiceNodePortStaticSubrange SkipReadOnlyValidationGCE",
+    "v1.32": "AllowServiceLBStatusOnNonLB CloudDualStackNodeIPs ComponentSLIs DRAControlPlaneController "
+    "HPAContainerMetrics KMSv2 KMSv2KDF LegacyServiceAccountTokenCleanUp MinDomainsInPodTopologySpread "
+    "NewVolumeManagerReconstruction NodeOutOfServiceVolumeDetach PodHostIPs ServerSideApply "
+    "ServerSideFieldValidation StableLoadBalancerNodeSet ValidatingAdmissionPolicy "
+    "ZeroLimitedNominalConcurrencyShares",
+    "v1.33": "AppArmor AppArmorFields CPUManager DisableCloudProviders DisableKubeletCloudCredentialProviders "
+    "JobPodFailurePolicy KubeProxyDrainingTerminatingNodes PDBUnhealthyPodEvictionPolicy "
+    "PersistentVolumeLastPhaseTransitionTime VolumeCapacityPriority",
+    "v1.34": "DevicePluginCDIDevices LegacySidecarContainers PodDisruptionConditions",
+    "v1.35": "ComponentSLIs SizeMemoryBackedVolumes StrictCostEnforcementForVAP "
+    "StrictCostEnforcementForWebhooks UserNamespacesPodSecurityStandards",
+    "v1.36": "CSIMigrationPortworx HonorPVReclaimPolicy InTreePluginPortworxUnregister "
+    "WatchFromStorageWithoutResourceVersion",
+    "v1.37": "APIServerTracing AnyVolumeDataSource BtreeWatchCache ConsistentListFromCache GangScheduling "
+    "OrderedNamespaceDeletion PreventStaticPodAPIReferences RelaxedDNSSearchValidation "
+    "ResilientWatchCacheInitialization RetryGenerateName SidecarContainers StreamingCollectionEncodingToJSON "
+    "StreamingCollectionEncodingToProtobuf WorkloadAwarePreemption",
+}
+ADMISSION_PLUGINS: Mapping[str, str] = {"v1.25": "PodSecurityPolicy", "v1.30": "SecurityContextDeny"}
+LIST_ARGUMENTS: Mapping[str, Mapping[str, str]] = {
+    "feature-gates": FEATURE_GATES,
+    "enable-admission-plugins": ADMISSION_PLUGINS,
+    "disable-admission-plugins": ADMISSION_PLUGINS,
+}
 """Arguments that take a list of names, with the names that each minor version removed."""
 
 

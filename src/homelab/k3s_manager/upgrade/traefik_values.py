@@ -5,7 +5,6 @@ and redirects would simply stop working. Sources: the upgrade notes of the Traef
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import yaml
@@ -16,14 +15,12 @@ from homelab.k3s_manager.cluster.versions import minor_version_of
 from homelab.k3s_manager.upgrade.charts import TRAEFIK
 
 CONFIGS = "helmchartconfigs.helm.cattle.io"
-FIRST_RELEASES: Mapping[int, Sequence[str]] = MappingProxyType(
-    {
-        37: ("v1.33.6", "v1.34.2", "v1.35.0"),
-        39: ("v1.33.9", "v1.34.5", "v1.35.2", "v1.36.0"),
-        40: ("v1.33.13", "v1.34.9", "v1.35.6", "v1.36.2", "v1.37.0"),
-        41: ("v1.37.0",),
-    }
-)
+FIRST_RELEASES: Mapping[int, Sequence[str]] = {
+    37: ("v1.33.6", "v1.34.2", "v1.35.0"),
+    39: ("v1.33.9", "v1.34.5", "v1.35.2", "v1.36.0"),
+    40: ("v1.33.13", "v1.34.9", "v1.35.6", "v1.36.2", "v1.37.0"),
+    41: ("v1.37.0",),
+}
 """For each chart version, the first k3s release of each minor version that includes it or a later one."""
 LAST_CHECKED = ("v1.33.13+k3s2", "v1.34.9+k3s1", "v1.35.8+k3s1", "v1.36.3+k3s1", "v1.37.1+k3s1")
 """The newest release of each minor version that the tables cover."""
