@@ -24,8 +24,8 @@ def find_full_storages(survey: Survey) -> Iterable[HealthFinding]:
     full = {(storage.node, storage.name): found for storage in storages if (found := judge_storage(storage))}
     findings: dict[str, HealthFinding] = {}
     for node in survey.nodes:
-        for drive in node.found.config.drives:
-            if not drive.is_cdrom and (finding := full.get((node.found.node, drive.volume.partition(":")[0]))):
+        for disk in node.found.config.disks:
+            if finding := full.get((node.found.node, disk.storage)):
                 findings.setdefault(finding.subject, finding._replace(label=node.label))
     # The jobs take a request, so they are read only if a storage is full that holds none of the disks.
     if survey.vms and any(finding.subject not in findings for finding in full.values()):

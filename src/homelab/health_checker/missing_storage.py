@@ -8,7 +8,7 @@ from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.errors import is_unknown_storage
 from homelab.context import Context
 from homelab.errors import HomelabError, Problem, join_hints, run_hint
-from homelab.model import Drive, NodeFacts, Severity, VmFacts
+from homelab.model import NodeFacts, Severity, VmFacts
 from homelab.model.health import HealthFinding, HealthKind
 from homelab.runtime.invocation import command
 from homelab.runtime.thread_pool import ThreadPool
@@ -36,16 +36,16 @@ def find_missing_storage(pve: Proxmox, vm: VmFacts) -> Problem | None:
     Return None unless Proxmox itself reports the storage as unknown. Unused disks do not prevent a start.
     """
     vm_drives = [drive for drive in vm.config.drives if f"vm-{vm.vmid}-" in drive.volume and ":" in drive.volume]
-    needed = sorted({_storage(drive) for drive in vm_drives if drive not in vm.config.unused_drives})
+    needed = sorted({drive.storage for drive in vm_drives if not drive.is_unused})
     missing = next((storage for storage in needed if _is_gone(pve, vm, storage)), None)
     if missing is None:
         return None
-    drives = [drive for drive in vm_drives if _storage(drive) == missing]
+    drives = [drive for drive in vm_drives if drive.storage == missing]
     slots = ", ".join(drive.key for drive in drives)
     what = f"it has disks ({slots}) on storage {missing}, which no longer exists in Proxmox"
-    disks = [drive for drive in drives if not drive.is_cdrom and drive not in vm.config.unused_drives]
+    disks = [drive for drive in drives if drive in vm.config.attached_disks]
     if not disks and (system := vm.config.system_drive):  # Proxmox fills a new cloud-init drive at the next start
-        cloud_init_drives = {drive.key: f"{_storage(system)}:cloudinit" for drive in drives if drive.is_cdrom}
+        cloud_init_drives = {drive.key: f"{system.storage}:cloudinit" for drive in drives if drive.is_cdrom}
         return Problem(what, "", _qm_set_hint(vm, cloud_init_drives))
     for storage, volumes in _unreferenced_volumes(pve, vm).items():
         matching = [drive for drive in drives if drive.volume.replace(f"{missing}:", f"{storage}:", 1) in volumes]
@@ -61,10 +61,6 @@ def find_missing_storage(pve: Proxmox, vm: VmFacts) -> Problem | None:
         run_hint("If the disks are permanently lost, delete the VM and then run homelab again:", delete),
     )
     return Problem(what, "", cure)
-
-
-def _storage(drive: Drive) -> str:
-    return drive.volume.partition(":")[0]
 
 
 def _is_gone(pve: Proxmox, vm: VmFacts, storage: str) -> bool:

@@ -33,12 +33,12 @@ class DiskIdentifier:
 
     def list_unused(self) -> list[PreviousOs]:
         """Return the old OS disks whose names are among the VM's unused disks, newest first."""
-        return [old for old in self.record.old_systems if old.volume in self._unused_volumes]
+        return [old for old in self.record.old_systems if old.volume in self._vm.config.unused_volumes]
 
     def match(self, old: PreviousOs, *, may_be_attached: bool = False) -> Match:
         """Return whether the volume with this name is the old OS disk. By default, only an unused disk can be."""
         vm = self._vm
-        candidates = self._unused_volumes | {old.volume} if may_be_attached else self._unused_volumes
+        candidates = vm.config.unused_volumes | {old.volume} if may_be_attached else vm.config.unused_volumes
         rows = or_none(lambda: self._pve.list_vm_disks(vm.node, old.volume.partition(":")[0], vm.vmid))
         evidence = Evidence(
             unused=None if rows is None else [row for row in rows if row.volume in candidates],
@@ -93,10 +93,6 @@ class DiskIdentifier:
             if disk.written_bytes and (disk.volume, disk.replaced_at) == (old.volume, int(old.replaced_at)):
                 return or_none(lambda: self._pve.zvol_written_bytes(self._vm.node, old.volume)) == disk.written_bytes
         return None
-
-    @cached_property
-    def _unused_volumes(self) -> set[str]:
-        return {drive.volume for drive in self._vm.config.unused_drives}
 
     @cached_property
     def _dated_history(self) -> MigrationHistory:

@@ -63,7 +63,7 @@ def list_copies(
         )
     backups = {host: find_last_backup(pve, vm._replace(node=host)) for host in hosts}
     host, last = max(backups.items(), key=lambda item: item[1].saved_at or 0)
-    excluded = [disk for disk in _list_disks(vm) if not disk.is_backed_up]
+    excluded = [disk for disk in vm.config.attached_disks if not disk.is_backed_up]
     if last.volume and _has_essential_disk(vm, excluded):
         notes.append(f"The Proxmox backup {last.volume} lacks the OS disk or the data disk of {name} (backup=0).")
     elif last.volume:
@@ -77,19 +77,19 @@ def _find_disks(
     pve: ProxmoxQueries, vm: VmFacts, hosts: Sequence[str], storages: Sequence[StorageUsage], *, may_be_replicated: bool
 ) -> Iterator[VmCopy]:
     """Yield a copy for each host that has the VM's disks, either on shared storage or as replicas."""
-    disks = _list_disks(vm)
+    disks = vm.config.attached_disks
     for host in hosts:
         shared = {storage.name for storage in storages if storage.node == host and storage.is_shared}
         pools = {storage.name for storage in storages if storage.node == host and storage.kind == "zfspool"}
-        local = [disk for disk in disks if _storage_of(disk) not in shared]
+        local = [disk for disk in disks if disk.storage not in shared]
         volumes = {
             row.volume
-            for pool in pools.intersection(map(_storage_of, local))
+            for pool in pools & {disk.storage for disk in local}
             for row in or_none(partial(pve.storage_content, host, pool, vmid=vm.vmid)) or ()
         }
         replicas = [disk for disk in local if disk.volume in volumes]
         missing = [disk for disk in local if disk not in replicas]
-        if missing == disks or _has_essential_disk(vm, missing):
+        if len(missing) == len(disks) or _has_essential_disk(vm, missing):
             continue
         slots = tuple(disk.key for disk in missing)
         if not replicas:
@@ -111,13 +111,5 @@ def _read_last_sync(pve: ProxmoxQueries, host: str, disks: Sequence[Drive]) -> i
     return min(times.get(re.split("[:/]", disk.volume)[-1], 0) for disk in disks) or None
 
 
-def _list_disks(vm: VmFacts) -> list[Drive]:
-    return [drive for drive in vm.config.drives if not drive.is_cdrom and drive not in vm.config.unused_drives]
-
-
 def _has_essential_disk(vm: VmFacts, disks: Sequence[Drive]) -> bool:
     return vm.config.system_drive in disks or find_data_drive(vm.config) in disks
-
-
-def _storage_of(disk: Drive) -> str:
-    return disk.volume.partition(":")[0]

@@ -148,6 +148,14 @@ class Drive(NamedTuple):
     options: Mapping[str, str]
 
     @property
+    def storage(self) -> str:
+        return self.volume.partition(":")[0]
+
+    @property
+    def is_unused(self) -> bool:
+        return self.key.startswith("unused")
+
+    @property
     def is_cdrom(self) -> bool:
         return self.options.get("media") == "cdrom"
 
@@ -155,7 +163,7 @@ class Drive(NamedTuple):
     def is_backed_up(self) -> bool:
         """Whether a Proxmox backup of the VM contains this drive."""
         is_excluded = self.options.get("backup") in ("0", "no", "off", "false")
-        return not (is_excluded or self.is_cdrom or self.key.startswith("unused"))
+        return not (is_excluded or self.is_cdrom or self.is_unused)
 
 
 DRIVE_KEY = re.compile(r"(?:scsi|virtio|sata|ide|efidisk|tpmstate|unused)\d+")
@@ -273,6 +281,23 @@ class VmConfig(NamedTuple):
     def drives(self) -> tuple[Drive, ...]:
         return tuple(_parse_drive(key, self.values[key]) for key in sorted(filter(DRIVE_KEY.fullmatch, self.values)))
 
+    def drive(self, key: str) -> Drive | None:
+        return next((drive for drive in self.drives if drive.key == key), None)
+
+    @property
+    def disks(self) -> tuple[Drive, ...]:
+        """All drives except CD-ROM drives, such as that of cloud-init. This includes unused disks."""
+        return tuple(drive for drive in self.drives if not drive.is_cdrom)
+
+    @property
+    def attached_disks(self) -> tuple[Drive, ...]:
+        return tuple(disk for disk in self.disks if not disk.is_unused)
+
+    @property
+    def attached_volumes(self) -> set[str]:
+        """The volumes of all attached drives, including CD-ROM drives."""
+        return {drive.volume for drive in self.drives if not drive.is_unused}
+
     @property
     def boot_drives(self) -> tuple[str, ...]:
         """Keys of the drives the VM boots from, in order (`boot: order=scsi0;ide2`)."""
@@ -282,7 +307,7 @@ class VmConfig(NamedTuple):
     @property
     def system_drive(self) -> Drive | None:
         """The OS disk, which is the first disk in the boot order on any bus. None if the boot order has no disk."""
-        disks = {drive.key: drive for drive in self.drives if not drive.is_cdrom}
+        disks = {disk.key: disk for disk in self.disks}
         return next((disks[key] for key in self.boot_drives if key in disks), None)
 
     def volume(self, drive: str) -> str:
@@ -292,12 +317,16 @@ class VmConfig(NamedTuple):
     @property
     def unused_drives(self) -> tuple[Drive, ...]:
         """Disks that belong to the VM, but are not attached to it."""
-        return tuple(drive for drive in self.drives if drive.key.startswith("unused"))
+        return tuple(drive for drive in self.drives if drive.is_unused)
+
+    @property
+    def unused_volumes(self) -> set[str]:
+        return {drive.volume for drive in self.unused_drives}
 
     @property
     def needed_storages(self) -> set[str]:
         """The storages without which the VM does not start."""
-        volumes = (drive.volume for drive in self.drives if drive not in self.unused_drives)
+        volumes = self.attached_volumes
         return {volume.partition(":")[0] for volume in volumes if ":" in volume and not volume.startswith("/")}
 
     @property

@@ -281,10 +281,9 @@ class VmRecord(NamedTuple):
 
         An OS from before the VM had a data disk does not qualify, because it has its own outdated k3s data.
         """
-        unused = {drive.volume for drive in self.config.unused_drives}
         data_disk = self.data_disk
         renamed = (old._replace(volume=self._current_volume_name(old.volume)) for old in self.old_systems)
-        old_systems = (old for old in renamed if old.volume in unused)
+        old_systems = (old for old in renamed if old.volume in self.config.unused_volumes)
         return next((old for old in old_systems if data_disk is None or old.replaced_at >= data_disk.since), None)
 
     def migrated_at(self, old: PreviousOs) -> int:
@@ -336,10 +335,10 @@ class VmRecord(NamedTuple):
         config = self.config
         system = config.system_drive
         number = DISK_NUMBER.search(recorded_volume)
-        storages = {drive.volume.partition(":")[0] for drive in config.drives}
+        storages = {drive.storage for drive in config.drives}
         if system is None or number is None or recorded_volume.partition(":")[0] in storages:
             return recorded_volume
-        same_disk = re.compile(rf"{re.escape(system.volume.partition(':')[0])}:(?:\d+/)?{number[0]}(?:\.\w+)?")
+        same_disk = re.compile(rf"{re.escape(system.storage)}:(?:\d+/)?{number[0]}(?:\.\w+)?")
         others = {old.volume for old in self.old_systems}
         volumes = (drive.volume for drive in (*config.unused_drives, system) if drive.volume not in others)
         return next(filter(same_disk.fullmatch, volumes), recorded_volume)

@@ -59,7 +59,7 @@ def list_extra_drives(config: VmConfig) -> list[Drive]:
     if config.system_drive is None:
         return []
     own = {drive.volume for drive in (config.system_drive, find_data_drive(config)) if drive}
-    disks = (drive for drive in config.drives if drive.key.startswith(BUSES) and not drive.is_cdrom)
+    disks = (drive for drive in config.disks if drive.key.startswith(BUSES))
     return [drive for drive in disks if drive.volume not in own and not CSI_VOLUME.search(drive.volume)]
 
 

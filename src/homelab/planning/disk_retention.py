@@ -17,8 +17,7 @@ def find_redundant_systems(config: VmConfig) -> tuple[PreviousOs, ...]:
     had_one_disk = record.data_disk.since - config.created_at > DAY_S
     if had_one_disk or DESCRIPTION not in config.notes:
         return ()
-    unused = {drive.volume for drive in config.unused_drives}
-    return tuple(old for old in record.old_systems if old.volume in unused and record.is_redundant(old))
+    return tuple(old for old in record.old_systems if old.volume in config.unused_volumes and record.is_redundant(old))
 
 
 def find_expired_systems(config: VmConfig, now: float, keep_days: int | None) -> tuple[PreviousOs, ...]:

@@ -43,7 +43,7 @@ def _is_own_drive(slot: str, text: str, vm: VmConfig) -> bool:
 
 
 def _may_detach(slot: str, vm: VmConfig, *, is_declared: bool) -> bool:
-    drive = next((drive for drive in vm.drives if drive.key == slot), None)
+    drive = vm.drive(slot)
     if drive is None or drive == find_cloud_init_drive(vm):
         return True
     return is_declared and drive not in (vm.system_drive, find_data_drive(vm))

@@ -57,7 +57,7 @@ def find_edits(options: Sequence[VmOption], vm: VmConfig) -> dict[str, str]:
     drive = find_cloud_init_drive(vm)
     if drive and drive.key.startswith("ide") and _needs_scsi_cloud_init(edits):
         edits[drive.key] = ""
-        edits[choose_cloud_init_slot(options, vm)] = f"{drive.volume.partition(':')[0]}:cloudinit"
+        edits[choose_cloud_init_slot(options, vm)] = f"{drive.storage}:cloudinit"
     return edits
 
 
@@ -138,14 +138,13 @@ def sketch_new_vm(block: NodeConfig, guest: GuestConfig, size: VmSize) -> VmConf
 
 def list_unused_sizes(block: NodeConfig, vm: VmConfig) -> Iterator[str]:
     """Describe each declared disk whose slot already has a disk of another size or on another storage."""
-    drives = {drive.key: drive for drive in vm.drives if not drive.is_cdrom}
+    drives = {drive.key: drive for drive in vm.disks}
     for option in block.options:
         request = NEW_DISK.fullmatch(parse_value(option.name, option.value).get("file", ""))
         if request and SCHEMAS[option.name].slots and (drive := drives.get(option.name)):
-            storage = drive.volume.partition(":")[0]
             size_bytes = get_size_bytes(drive)
-            if storage != request["storage"] or abs(size_bytes / GIB - float(request["gib"])) >= 1:
-                actual = f"{block.vm_name} has {format_bytes(size_bytes, is_setting=True)} on {storage}"
+            if drive.storage != request["storage"] or abs(size_bytes / GIB - float(request["gib"])) >= 1:
+                actual = f"{block.vm_name} has {format_bytes(size_bytes, is_setting=True)} on {drive.storage}"
                 yield f"{option.key} has --{option.name} {request[0]}, but {actual}"
 
 
@@ -272,12 +271,12 @@ def _find_missing_properties(name: str, properties: Mapping[str, str]) -> Iterat
 def _find_drive_conflict(name: str, properties: Mapping[str, str], vm: VmConfig, after: VmConfig) -> str:
     """Return why the slot cannot have these properties, or an empty string."""
     volume = properties.get("file", "")
-    current = next((drive for drive in vm.drives if drive.key == name), None)
+    current = vm.drive(name)
     is_cdrom = properties.get("media") == "cdrom"
     is_data_disk = current is not None and current == data_disk.find_data_drive(vm)
     is_own_disk = is_data_disk or (current is not None and current == vm.system_drive)
     changes_cd = is_cdrom and current is not None and current.is_cdrom and current != find_cloud_init_drive(vm)
-    others = {drive.volume for drive in after.drives if drive.key != name and drive not in after.unused_drives}
+    others = {drive.volume for drive in after.drives if drive.key != name and not drive.is_unused}
     conflicts = {
         f"the VM has no disk in {name}, and the option does not name one, such as tank:300": not volume,
         f"{name} already has {vm.volume(name)}, and homelab never detaches a disk": (

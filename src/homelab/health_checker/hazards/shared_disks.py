@@ -24,8 +24,7 @@ def _find_destroyed_disks(inspection: Inspection) -> Iterator[Evidence]:
     """A deletion cannot be undone, so here a VM that cannot be read counts too."""
     vm = inspection.step.vm
     kept = find_user_drives(vm.config) if inspection.step.keeps_added_disks else ()
-    disks = [drive for drive in vm.config.drives if not drive.is_cdrom and drive not in kept]
-    volumes = [drive.volume for drive in disks if is_destroyed_with(vm, drive)]
+    volumes = [disk.volume for disk in vm.config.disks if disk not in kept and is_destroyed_with(vm, disk)]
     try:
         users = find_disk_users(inspection.context.pve, vm, volumes)
     except Interrupted:
@@ -66,7 +65,7 @@ def _is_exclusive(drive: Drive) -> bool:
     """Return whether the drive is an existing disk that its VM writes to, and expects no other VM to."""
     is_new = drive.volume in ("", "none") or NEW_DISK.fullmatch(drive.volume) or drive.volume.endswith(":cloudinit")
     is_deliberate = {drive.options.get("ro"), drive.options.get("shared")} & {"1", "on", "yes", "true"}
-    return not (drive.is_cdrom or drive.key.startswith("unused") or is_new or is_deliberate)
+    return not (drive.is_cdrom or drive.is_unused or is_new or is_deliberate)
 
 
 def _advise_releasing(vm: VmFacts, volume: str) -> str:
