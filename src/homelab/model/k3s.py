@@ -145,10 +145,13 @@ class K3sFacts(NamedTuple):
     def node(self, name: str) -> K3sNode | None:
         return next((node for node in self.nodes if node.name == name), None)
 
+    def nodes_of(self, vm: VmFacts) -> list[K3sNode]:
+        """Return the k3s nodes with the VM's system UUID. A VM without a UUID has none."""
+        return [node for node in self.nodes if node.system_uuid == vm.config.uuid != ""]
+
     def node_of(self, vm: VmFacts) -> K3sNode | None:
         """Return the k3s node with the VM's system UUID. If there are several, prefer the one with the VM's name."""
-        own = [node for node in self.nodes if node.system_uuid == vm.config.uuid != ""]
-        return max(own, key=lambda node: node.name == vm.config.name.lower(), default=None)
+        return max(self.nodes_of(vm), key=lambda node: node.name == vm.config.name.lower(), default=None)
 
     def has_member(self, vm: VmFacts) -> bool:
         """Return whether the VM has a k3s node, under any name."""
@@ -156,11 +159,11 @@ class K3sFacts(NamedTuple):
 
     def has_ready(self, vm: VmFacts) -> bool:
         """Return whether the VM has a k3s node that is Ready."""
-        return any(node.system_uuid == vm.config.uuid != "" and node.is_ready for node in self.nodes)
+        return any(node.is_ready for node in self.nodes_of(vm))
 
     def has_lost(self, vm: VmFacts) -> bool:
         """Return whether the VM has a k3s node that is not Ready."""
-        return any(node.system_uuid == vm.config.uuid != "" and not node.is_ready for node in self.nodes)
+        return any(not node.is_ready for node in self.nodes_of(vm))
 
     def knows_as_server(self, vm: VmFacts) -> bool:
         """Return whether the VM is a server, according to its k3s node or to earlier runs."""

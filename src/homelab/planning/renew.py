@@ -135,7 +135,7 @@ def sort_steps(steps: Sequence[RenewalStep], k3s: K3sFacts) -> list[RenewalStep]
 
     def sort_key(step: RenewalStep) -> tuple[bool, bool, bool, float]:
         vm = step.node.facts.vm
-        k3s_node = next((node for node in k3s.nodes if vm and node.system_uuid == vm.config.uuid), None)
+        k3s_node = k3s.node_of(vm) if vm else None
         is_server = bool(k3s_node and k3s_node.is_server)
         is_answering = k3s_node is not None and k3s_node == answering_node
         return not step.is_begun, is_server, is_answering, os_timestamp(step.node) or 0.0

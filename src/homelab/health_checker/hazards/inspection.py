@@ -31,7 +31,7 @@ class Inspection:
 
     @property
     def member(self) -> K3sNode | None:
-        return next((node for node in self.cluster.nodes if node.system_uuid == self.step.vm.config.uuid != ""), None)
+        return self.cluster.node_of(self.step.vm)
 
     @cached_property
     def running_config(self) -> VmConfig:
