@@ -6,7 +6,7 @@ from ipaddress import IPv6Address
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.parsers import AgentInterface
 from homelab.clients.proxmox.queries import VIRTUAL_IP_LABEL, is_link_local
-from homelab.errors import HomelabError
+from homelab.errors import or_none
 from homelab.model import VmConfig, parse_property_string
 from homelab.planning import vm_spec
 
@@ -42,7 +42,4 @@ def find_known_address(pve: Proxmox, node: str, vmid: int, config: VmConfig, *, 
     static = vm_spec.static_address(config.values.get("ipconfig0", "")) or ""
     if static or not is_running:
         return static
-    try:
-        return find_routable_address(pve.agent_interfaces(node, vmid), net0_mac(config))
-    except HomelabError:
-        return ""
+    return find_routable_address(or_none(lambda: pve.agent_interfaces(node, vmid)) or (), net0_mac(config))

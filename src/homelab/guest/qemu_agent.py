@@ -15,31 +15,30 @@ def has_agent_enabled(vm: VmFacts) -> bool:
     return "1" in (option.get(""), option.get("enabled"))
 
 
-def is_agent_responding(pve: Proxmox, vm: VmFacts) -> bool:
-    """Check whether the guest agent answers. True proves that the OS is running, but False proves nothing."""
+def _probe_agent(pve: Proxmox, vm: VmFacts) -> HomelabError | None:
+    """Send the guest agent an ordinary request. Return the error, or None if it answers."""
     try:
         pve.agent_interfaces(vm.node, vm.vmid)
-    except HomelabError:
-        return False
-    return True
+    except HomelabError as error:
+        return error
+    return None
+
+
+def is_agent_responding(pve: Proxmox, vm: VmFacts) -> bool:
+    """Check whether the guest agent answers. True proves that the OS is running, but False proves nothing."""
+    return _probe_agent(pve, vm) is None
 
 
 def is_agent_silent(pve: Proxmox, vm: VmFacts) -> bool:
     """Check whether Proxmox itself reports that the guest agent does not answer. Any other failure proves nothing."""
-    try:
-        pve.agent_interfaces(vm.node, vm.vmid)
-    except HomelabError as error:
-        return isinstance(error, Refused) and is_agent_not_running(error)
-    return False
+    error = _probe_agent(pve, vm)
+    return isinstance(error, Refused) and is_agent_not_running(error)
 
 
 def is_frozen(pve: Proxmox, vm: VmFacts) -> bool:
     """Check whether the guest agent says that the file systems are frozen. It then refuses all ordinary requests."""
-    try:
-        pve.agent_interfaces(vm.node, vm.vmid)
-    except HomelabError as error:
-        return isinstance(error, AgentRefusal) and bool(or_none(lambda: pve.agent_is_frozen(vm.node, vm.vmid)))
-    return False
+    has_refused = isinstance(_probe_agent(pve, vm), AgentRefusal)
+    return has_refused and bool(or_none(lambda: pve.agent_is_frozen(vm.node, vm.vmid)))
 
 
 def describe_thaw(vm: VmFacts) -> str:
@@ -71,11 +70,6 @@ def query_agent(pve: Proxmox, vm: VmFacts) -> AgentStatus:
         return AgentStatus(is_missing=error.status != FORBIDDEN or TAG_UNFINISHED in tags)
     except HomelabError as error:
         return AgentStatus(has_refused=isinstance(error, AgentRefusal))
-
-
-def lacks_agent(pve: Proxmox, vm: VmFacts) -> bool:
-    """Check whether the guest agent counts as missing. This sends one request to Proxmox."""
-    return query_agent(pve, vm).is_missing
 
 
 class AgentAnswers:

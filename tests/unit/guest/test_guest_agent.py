@@ -3,7 +3,7 @@
 import pytest
 
 from homelab.errors import Refused, Unreachable
-from homelab.guest.qemu_agent import lacks_agent
+from homelab.guest.qemu_agent import query_agent
 from unit.builders import vm
 
 SILENT = Refused("agent", "QEMU guest agent is not running", status=500)
@@ -37,4 +37,4 @@ class Asked:
     ],
 )
 def test_agent_is_missing_where_one_is_wanted_and_none_answers(config, error, is_missing):
-    assert lacks_agent(Asked(error), vm(config)) is is_missing
+    assert query_agent(Asked(error), vm(config)).is_missing is is_missing
