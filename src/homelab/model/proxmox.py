@@ -235,6 +235,10 @@ class VmConfig(NamedTuple):
         """The vmgenid, or empty if there is none. Proxmox changes it when it restores a backup or snapshot."""
         return self.values.get("vmgenid", "")
 
+    def is_restored_since(self, generation: str) -> bool:
+        """Return whether the VM no longer has this vmgenid. Return False if either one is unknown."""
+        return "" not in (generation, self.generation) and generation != self.generation
+
     @property
     def created_at(self) -> int:
         """Creation time as the host's Unix time; 0 for VMs created before Proxmox VE 7.1."""

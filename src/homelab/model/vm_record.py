@@ -197,9 +197,7 @@ class VmRecord(NamedTuple):
 
         The record is then out of date, and the VM's k3s data may be equally old.
         """
-        recorded = self.rebuild.generation if self.rebuild else ""
-        current = self.config.generation
-        return "" not in (recorded, current) and recorded != current
+        return self.rebuild is not None and self.config.is_restored_since(self.rebuild.generation)
 
     def finished(self) -> VmRecord:
         """Return the record to store once the VM's OS is in use. After a rebuild, it lists the previous OS disk."""

@@ -84,7 +84,8 @@ def is_use_recorded(config: VmConfig) -> bool:
     """Return True if the VM's notes record its current data disk, and that the VM mounts it by UUID."""
     record = vm_notes.read(config)
     drive = find_data_drive(config)
-    is_recorded = bool(record.data_disk and drive and record.data_disk[::2] == (drive.volume, config.generation))
+    known = record.data_disk
+    is_recorded = bool(known and drive and known.volume == drive.volume and known.generation == config.generation)
     return is_recorded and record.is_disk_by_uuid
 
 
@@ -101,14 +102,8 @@ def with_use_recorded(record: VmRecord, now: float) -> VmRecord:
 
 def is_restored(config: VmConfig) -> bool:
     """Return True if the VM was restored from a backup or snapshot since its data disk was last in use."""
-    recorded_disk = vm_notes.read(config).data_disk
-    recorded_generation = recorded_disk.generation if recorded_disk else ""
-    generation = config.generation
-    return (
-        find_data_drive(config) is not None
-        and "" not in (recorded_generation, generation)
-        and recorded_generation != generation
-    )
+    known = vm_notes.read(config).data_disk
+    return known is not None and find_data_drive(config) is not None and is_from_backup(config, known, None)
 
 
 def is_from_backup(config: VmConfig, known: DataDisk, restored_at: float | None) -> bool:
@@ -116,8 +111,7 @@ def is_from_backup(config: VmConfig, known: DataDisk, restored_at: float | None)
 
     `known` and `restored_at` have the same meaning as in `find_data_problem`.
     """
-    has_other_generation = "" not in (known.generation, config.generation) and known.generation != config.generation
-    return has_other_generation or (restored_at is not None and restored_at > known.since)
+    return config.is_restored_since(known.generation) or (restored_at is not None and restored_at > known.since)
 
 
 def is_rebuild_mark_stale(config: VmConfig) -> bool:
