@@ -204,25 +204,16 @@ class VmRecord(NamedTuple):
         if (rebuild := self.rebuild) is None:
             return self._replace(claim=None)
         old = rebuild.old_system._replace(image=self.image, setup_script=self.setup_script)
-        current_volume = self.config.volume(rebuild.drive)
-        recorded_volume = next(
-            (
-                system.volume
-                for system in self.old_systems
-                if self._current_volume_name(system.volume) == current_volume
-            ),
-            current_volume,
-        )
-        image = rebuild.image or next(
-            (system.image for system in self.replaced_systems if system.volume == recorded_volume), None
-        )
+        volume = self.config.volume(rebuild.drive)
+        names = (system.volume for system in self.old_systems)
+        recorded_volume = next((name for name in names if self._current_volume_name(name) == volume), volume)
+        earlier = next((system for system in self.replaced_systems if system.volume == recorded_volume), None)
+        others = self.without_old_systems({volume, recorded_volume, old.volume}).replaced_systems
         data_disk = self.data_disk
         # A VM that joins as a new k3s node has none of the old k3s data, so only a rejoin updates the generation.
         if data_disk and rebuild.boot_id and not self.is_rebuild_stale:
             data_disk = data_disk._replace(generation=self.config.generation)
-        earlier_script = next(
-            (system.setup_script for system in self.replaced_systems if system.volume == recorded_volume), ""
-        )
+        earlier_script = earlier.setup_script if earlier else ""
         return self._replace(
             claim=None,
             data_disk=data_disk,
@@ -231,13 +222,10 @@ class VmRecord(NamedTuple):
             rebuild=None,
             due=None,
             updated_at=None,
-            image=image,
+            image=rebuild.image or (earlier.image if earlier else None),
             setup_script=rebuild.setup_script if rebuild.is_new else earlier_script,
             refused_image=old.image.sha256 if old.image and not rebuild.is_new else "",  # The user rolled it back.
-            replaced_systems=(
-                *self.without_old_systems({current_volume, recorded_volume, old.volume}).replaced_systems,
-                old,
-            ),
+            replaced_systems=(*others, old),
             redundant_disks=frozenset(disk for disk in self.redundant_disks if disk.volume != recorded_volume),
         )
 
