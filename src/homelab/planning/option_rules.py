@@ -23,7 +23,7 @@ from homelab.model.sizes import format_bytes
 from homelab.model.vm_schema import SCHEMAS, TEXT, family_of, format_value, parse_value
 from homelab.planning import data_disk
 from homelab.planning.guards.proxmox import CSI_VOLUME
-from homelab.planning.values import get_size_bytes
+from homelab.planning.values import GATEWAY_OF, get_size_bytes
 from homelab.planning.vm_spec import build_vm_parameters, static_address
 
 WITHOUT_RESTART = frozenset({"tags", "onboot", "startup", "protection"})
@@ -34,8 +34,6 @@ NEW_DISK = re.compile(r"(?P<storage>[^:]+):(?P<gib>[0-9.]+)")
 CLOUD_INIT_VOLUME = re.compile(r"(?P<storage>[^:]+):(?:\d+/)?vm-\d+-cloudinit(?:\.\w+)?")
 ALLOCATION_PROPERTIES = ("file", "format", "efitype", "pre-enrolled-keys", "version")
 DEVICE_PROPERTIES = ("host", "mapping", "dirid")
-GATEWAYS = {"gw": "ip", "gw6": "ip6"}
-"""The address of each gateway. Proxmox accepts a gateway beside DHCP, but then leaves the card without an address."""
 MAPPING_KINDS = {"hostpci": "pci", "usb": "usb", "virtiofs": "dir"}
 REQUIRED_PROPERTIES = {
     **dict.fromkeys(("hostpci", "usb"), ("host", "mapping")),
@@ -75,7 +73,8 @@ def merge(option: VmOption, text: str) -> str:
     wanted = {key: value for key, value in wanted.items() if key != "format" or not current}
     if not current and SCHEMAS[name].slots:
         return option.value
-    for gateway, address in GATEWAYS.items():
+    # Proxmox accepts a gateway beside DHCP, but then leaves the card without an address.
+    for address, gateway in GATEWAY_OF.items():
         if wanted.get(address) in ("dhcp", "auto"):
             current.pop(gateway, None)
     differing = {key: value for key, value in wanted.items() if not _is_same(name, key, value, current.get(key))}
@@ -263,7 +262,7 @@ def _find_missing_properties(name: str, properties: Mapping[str, str]) -> Iterat
     required = [key for key in REQUIRED_PROPERTIES.get(family_of(name), ()) if key in SCHEMAS[name].rules]
     if required and not properties.keys() & required:
         yield f"it needs {' or '.join(f'{key}=' for key in required)}"
-    for gateway, address in GATEWAYS.items():
+    for address, gateway in GATEWAY_OF.items():
         if gateway in properties and "/" not in properties.get(address, ""):
             yield f"{gateway}= needs a static address in {address}="
 

@@ -26,7 +26,7 @@ from homelab.model import (
 from homelab.model.proxmox import has_setting
 from homelab.model.settings import GuestConfig, NodeConfig
 from homelab.planning import data_disk
-from homelab.planning.values import format_memory
+from homelab.planning.values import format_memory, format_properties
 from homelab.state import vm_notes
 
 MIN_MEMORY_MIB = 2048
@@ -71,7 +71,8 @@ def compute_memory_mib(
     if node.has_default_memory_share:
         desired_mib = max(desired_mib, minimum_mib)
     minimum = format_memory(minimum_mib)
-    share = f"{_describe_ratio(node, total_mib)} is {format_memory(desired_mib)}"
+    ratio = f"{node.key('MEMORY_RATIO')}={node.memory_ratio:g} of {format_memory(total_mib)}"
+    share = f"{ratio} is {format_memory(desired_mib)}"
     if available_mib < minimum_mib:
         if node.memory_mib:
             requirement = f"{node.key('VM_MEMORY')} requests {minimum}"
@@ -97,10 +98,6 @@ def compute_memory_mib(
             f"or set {node.key('VM_MEMORY')} to a size such as 4G.",
         )
     return min(desired_mib, available_mib)
-
-
-def _describe_ratio(node: NodeConfig, total_mib: int) -> str:
-    return f"{node.key('MEMORY_RATIO')}={node.memory_ratio:g} of {format_memory(total_mib)}"
 
 
 def _describe_limit(free_mib: int, unassigned_mib: int) -> str:
@@ -217,7 +214,7 @@ def build_network_cards(bridges: Sequence[str], carried: PreservedSettings) -> d
         old_card = parse_property_string(carried.kept.get(key, ""))
         has_same_bridge = old_card.get("bridge") == desired["bridge"]
         kept_options = {name: old_card[name] for name in KEPT_NET_OPTIONS if name in old_card and has_same_bridge}
-        options = ",".join(f"{name}={value}" for name, value in {"bridge": "", **kept_options, **desired}.items())
+        options = format_properties({"bridge": "", **kept_options, **desired})
         mac_suffix = f"={mac}" if mac else ""
         cards[key] = f"virtio{mac_suffix},{options}"
     return cards
