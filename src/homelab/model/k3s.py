@@ -147,7 +147,8 @@ class K3sFacts(NamedTuple):
 
     def nodes_of(self, vm: VmFacts) -> list[K3sNode]:
         """Return the k3s nodes with the VM's system UUID. A VM without a UUID has none."""
-        return [node for node in self.nodes if node.system_uuid == vm.config.uuid != ""]
+        uuid = vm.config.uuid
+        return [node for node in self.nodes if node.system_uuid == uuid != ""]
 
     def node_of(self, vm: VmFacts) -> K3sNode | None:
         """Return the k3s node with the VM's system UUID. If there are several, prefer the one with the VM's name."""
