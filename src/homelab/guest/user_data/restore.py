@@ -8,11 +8,7 @@ from homelab.clients.ssh import checked
 from homelab.clients.ssh.files import SudoRunner, get_text, put_short_files
 from homelab.clients.ssh.shell import Shell
 from homelab.guest.files.scan_os_disk import ARCHIVE_FILE
-from homelab.guest.fstab import (
-    DATA_ID,
-    DATA_MOUNT,
-    LONGHORN_DIR,
-)
+from homelab.guest.fstab import DATA_ID, DATA_MOUNT, LONGHORN_DIR
 from homelab.guest.mounts import read_mounts
 from homelab.guest.paths import is_below
 from homelab.guest.user_data import os_scan

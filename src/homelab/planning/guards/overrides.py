@@ -1,8 +1,6 @@
 """Selects the guards that still apply despite each command-line override."""
 
-from homelab.model import (
-    Guard,
-)
+from homelab.model import Guard
 from homelab.model.settings import VmRequest
 
 
