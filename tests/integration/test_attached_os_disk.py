@@ -2,7 +2,7 @@
 
 import pytest
 
-from homelab.errors import Blocked
+from homelab.errors import Blocked, Unreachable
 from homelab.health_checker import VMHealthChecker
 from homelab.health_checker.attached_os import find_attached_os, find_noted_os_disks, find_other_os_disks
 from homelab.health_checker.checkpoint import Checkpoint
@@ -78,3 +78,14 @@ def test_pending_removal_of_the_disk_allows_a_restart_but_no_reboot(lab, context
     checkpoint.require(Disruption(Effect.RESTART, vm))
     with pytest.raises(Blocked, match=volume):
         checkpoint.require(Disruption(Effect.REBOOT, vm))
+
+
+def test_reboot_is_planned_although_the_running_config_cannot_be_read(context, monkeypatch):
+    step = Disruption(Effect.REBOOT, context.pve.vm("pve3", 102))
+
+    def fail(*_args, **_options):
+        raise Unreachable("node pve3", "no answer")
+
+    monkeypatch.setattr(context.pve, "vm_config", fail)
+
+    assert Checkpoint(context, K3sManager(context)).preview(step) == []

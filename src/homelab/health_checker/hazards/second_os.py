@@ -19,4 +19,4 @@ def find_second_os(inspection: Inspection) -> Iterator[Evidence]:
 
 def find_possible_second_os(inspection: Inspection) -> Iterator[Evidence]:
     """Yield each disk that is only suspected."""
-    return (Evidence(attached.why) for attached in inspection.attached_systems if not attached.is_certain)
+    yield from (Evidence(attached.why) for attached in inspection.attached_systems if not attached.is_certain)
