@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Any
 
 from pvelab.lab import Lab
@@ -61,6 +62,7 @@ def end_state(lab: Lab, known: Mapping[str, str]) -> dict[str, str]:
         "pools": sorted(snapshot["pools"]),
         "k3s": [_cluster(cluster, uuids, known) for cluster in snapshot["k3s"]],
         "files": files_left(lab),
+        "founders": sorted(machine for machine in _guests(lab) if _may_create_cluster(lab, machine)),
         "snapshot": any(_KEPT_SNAPSHOT in path for machine in _guests(lab) for path in lab.files(machine)),
         "tasks": sorted(task["type"] for node in lab.spec.nodes for task in running_tasks(lab, node.name)),
     }
@@ -151,6 +153,14 @@ def files_left(lab: Lab) -> dict[str, list[str]]:
         )
         for machine, folders in (nodes | guests).items()
     }
+
+
+def _may_create_cluster(lab: Lab, machine: str) -> bool:
+    """Return whether this is a server that would create an empty cluster if it lost its data."""
+    with suppress(KeyError):  # the VM is paused
+        config = lab.shell(machine, "cat /etc/rancher/k3s/config.yaml || true")
+        return "cluster-init:" in config and "server:" not in config
+    return False
 
 
 def _guests(lab: Lab) -> list[str]:

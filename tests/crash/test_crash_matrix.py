@@ -136,5 +136,14 @@ def test_join_token_is_deleted_when_create_cluster_was_killed_while_an_agent_joi
     assert not (wrong := _unhealed(arena, [(reference, point)])), wrong
 
 
+@pytest.mark.parametrize("name", ["create-cluster", "k3s-args"])
+def test_first_server_gets_a_server_to_join_although_that_write_was_killed(arena: Arena, name: str) -> None:
+    reference = without_crash(arena, STORIES[name], "api")
+    writes = [point for point in reference.points if "k3s-vm-pve1 dd of=/etc/rancher/k3s/.config.yaml" in str(point)]
+
+    assert not [path for path in reference.end if path.startswith("/founders/")]
+    assert not (wrong := _unhealed(arena, [(reference, writes[-1])])), wrong
+
+
 def test_every_known_failure_has_a_reason() -> None:
     assert all(one.pattern and one.reason for one in KNOWN)

@@ -47,6 +47,7 @@ from homelab.planning.data_disk import is_in_use
 from homelab.planning.hung_vm import describe_symptom
 from homelab.runtime.clock import Timer, show_timer
 from homelab.runtime.invocation import command
+from homelab.state import first_server
 from homelab.state.vm_notes import format_time
 
 REJOIN_TIMEOUT_S = 300
@@ -416,6 +417,8 @@ class Joiner:
         add a voter.
         """
         role = self._roles.begin(plan, self._servers.nodes)
+        if role is Role.SERVER:
+            first_server.record_check_due(self._context.journal)
         if local.has_joined_as(role):
             return role, None
         if local.has_joined_as(Role.AGENT) or (
