@@ -42,7 +42,9 @@ def test_copies_from_one_stop_are_accepted_once_the_user_has_started_them(lab: L
     qm(lab, "rollback", "123", "old")
     status = homelab("status")
     assert ("gone" in status.text, "--from-server" in status.out) == (False, True), status.text
-    assert homelab("start", "--all").exit_code != 0
+    refused = homelab("start", "--all")
+    assert refused.exit_code != 0
+    assert refused.err.count("--from-server") == 1, refused.text
     assert {vm["status"] for vm in lab.snapshot()["vms"].values()} == {"stopped"}
     members = k3s(lab)["members"]
     start(lab, "123")
