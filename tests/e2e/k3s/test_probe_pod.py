@@ -33,6 +33,9 @@ def test_new_cluster_that_cannot_reach_the_registry_fails_with_the_pods_event(la
     assert "lookup registry-1.docker.io" in run.err
     assert " undo " not in run.text
     assert probed_nodes(lab, NAME) == [NAME]
+    for exit_code, *arguments in ((1, "upgrade", "--to", "v1.33.5+k3s1"), (3, "renew")):
+        idle = homelab(*arguments, K3S_EXISTING_NODE_IP=lab.shell(NAME, "hostname -I").split()[0], **ONLY_PVE3)
+        assert (idle.exit_code, "not every node can run pods" in idle.err) == (exit_code, True), idle.text
 
 
 def test_broken_os_stays_on_one_node_until_it_is_rolled_back(lab, homelab, shared_clock):

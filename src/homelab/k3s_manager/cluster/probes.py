@@ -1,6 +1,6 @@
 """Probes the nodes that have a new OS or k3s release, and keeps one that fails from reaching another node."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from homelab.clients.ssh.files import get_text
 from homelab.clients.ssh.shell import Shell
@@ -50,13 +50,22 @@ class Prober:
         waiting = probe_pod.list_waiting_nodes(self._servers)
         failed = [node.name for node in nodes if node.name in waiting]
         if failed and name not in failed:
-            pods = " ".join(map(probe_pod.name_for, failed))
-            cure = join_hints(
-                probe_pod.describe_hint(pods),
-                run_hint("To continue anyway, first run:", f"kubectl -n {probe_pod.NAMESPACE} delete pod {pods}"),
-            )
             why = f"the probe pod has not started on {', '.join(failed)}, and the same could happen to this node"
-            raise ProbeFailed(f"{name} keeps its OS and k3s release for now", why, cure)
+            raise ProbeFailed(f"{name} keeps its OS and k3s release for now", why, _describe_cure(failed))
+
+    def require_no_failure(self, nodes: Iterable[K3sNode]) -> None:
+        """Raise ProbeFailed if the pod of a failed probe still waits on one of these nodes. Read-only.
+
+        Raises HomelabError if that is unknown.
+        """
+        waiting = probe_pod.list_waiting_nodes(self._servers)
+        records = {
+            node.name: pod_probes.find(self._journal, node.system_uuid) for node in nodes if node.name in waiting
+        }
+        # A probe that is still due has not had its time yet. One without a record was run from another machine.
+        if failed := [name for name, record in records.items() if record is None or record.has_failed]:
+            why = f"the probe pod has not started on {', '.join(failed)}"
+            raise ProbeFailed("not every node can run pods", why, _describe_cure(failed))
 
     def _settle(self, node: K3sNode) -> None:
         """Run the node's probe if it is due, or clean up after one that has started since it failed."""
@@ -96,3 +105,11 @@ class Prober:
         except ProbeFailed:
             pod_probes.record_failure(self._journal, node.system_uuid, node.boot_id)
             raise
+
+
+def _describe_cure(failed: Iterable[str]) -> str:
+    pods = " ".join(map(probe_pod.name_for, failed))
+    return join_hints(
+        probe_pod.describe_hint(pods),
+        run_hint("To continue anyway, first run:", f"kubectl -n {probe_pod.NAMESPACE} delete pod {pods}"),
+    )

@@ -180,6 +180,25 @@ def test_dry_run_creates_no_pod(cluster):
     assert cluster.requests == ["get"]
 
 
+@pytest.mark.parametrize("is_recorded", [True, False], ids=["this-machine", "another-machine"])
+def test_failure_lasts_until_the_pod_starts(failed, is_recorded):
+    if not is_recorded:
+        pod_probes.record_end(failed.journal, UUID)
+
+    with pytest.raises(ProbeFailed, match="has not started on a"):
+        failed.prober.require_no_failure(failed.nodes())
+    failed.put_pod(RUNNING)
+    failed.prober.require_no_failure(failed.nodes())
+
+
+def test_pod_of_an_interrupted_probe_is_no_failure(cluster):
+    cluster.put_pod(PENDING)
+
+    cluster.prober.require_no_failure(cluster.nodes())
+
+    assert cluster.requests == ["get"]
+
+
 def test_failed_pod_holds_back_only_other_nodes(failed):
     failed.probe()
     failed.prober.require_others_run_pods("a")
