@@ -48,10 +48,10 @@ def summarize(changes: Iterable[Change]) -> str:
 
 
 def describe_downtime(changes: Iterable[VmChange]) -> str:
-    """Return a sentence about the VMs that will restart, with a leading space, or an empty string."""
+    """Say what the restarts mean for apps, with a leading space. The text is empty if no VM restarts."""
     names = {vm.config.vm_name for vm, change in changes if change.is_applicable and change.impact is Impact.VM_RESTART}
     where = min(names) if len(names) == 1 else "each VM"
-    return f" Apps on {where} move or are down while it restarts." if names else ""
+    return f" Apps on {where} move to other nodes. Those that cannot are down until it is back." if names else ""
 
 
 def list_notes(changes: Iterable[Change]) -> list[str]:
