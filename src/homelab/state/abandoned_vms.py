@@ -1,13 +1,14 @@
 """Remembers the VMs that were given up with their host, for as long as Proxmox lists them."""
 
-import json
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from homelab.errors import Misunderstood
-from homelab.runtime import safe_json
-from homelab.state.directory import ABANDONED_VMS_FILE, replace_file, state_dir_error
+from homelab.state.files import DAMAGED, read_json, remove_file, state_dir_errors, write_json
+
+FILE = "abandoned-vms.json"
 
 
 class AbandonedVm(NamedTuple):
@@ -26,18 +27,16 @@ class AbandonedVm(NamedTuple):
 
 def load(state_dir: Path) -> list[AbandonedVm]:
     """Return the recorded VMs. Raises HomelabError if the file cannot be read."""
-    path = state_dir / ABANDONED_VMS_FILE
+    path = state_dir / FILE
+    rows = []
     try:
-        rows: Any = safe_json.read(path.read_bytes())
+        with state_dir_errors(state_dir), suppress(FileNotFoundError):
+            rows = read_json(path)
         return [
             AbandonedVm(str(row["name"]), str(row["node"]), int(row["vmid"]), str(row["uuid"]), bool(row["data"]))
             for row in rows
         ]
-    except FileNotFoundError:
-        return []
-    except OSError as error:
-        raise state_dir_error(state_dir, error) from error
-    except (ValueError, KeyError, TypeError) as error:
+    except DAMAGED as error:
         cure = "Check that Proxmox no longer lists the VMs of a dead host. Then delete the file and try again."
         raise Misunderstood("cannot read which VMs were lost with their host", f"{path} is damaged", cure) from error
 
@@ -48,12 +47,9 @@ def save(state_dir: Path, vms: Iterable[AbandonedVm]) -> None:
         {"name": vm.name, "node": vm.node, "vmid": vm.vmid, "uuid": vm.uuid, "data": vm.may_have_data} for vm in vms
     ]
     if rows:
-        replace_file(state_dir / ABANDONED_VMS_FILE, json.dumps(rows))
-        return
-    try:
-        (state_dir / ABANDONED_VMS_FILE).unlink(missing_ok=True)
-    except OSError as error:
-        raise state_dir_error(state_dir, error) from error
+        write_json(state_dir / FILE, rows)
+    else:
+        remove_file(state_dir / FILE)
 
 
 def find(state_dir: Path, node: str, vmid: int, uuid: str) -> AbandonedVm | None:

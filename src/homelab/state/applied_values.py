@@ -1,15 +1,12 @@
 """Remembers what `.env` stated for each VM when it was last applied, which tells an edit from a change in Proxmox."""
 
-import hashlib
-import json
 import logging
 from pathlib import Path
 
 from homelab.errors import HomelabError
 from homelab.model import VmConfig
 from homelab.model.settings import StatedValues
-from homelab.runtime import safe_json
-from homelab.state.directory import replace_file
+from homelab.state.files import UNREADABLE, read_json, short_hash, write_json
 
 logger = logging.getLogger(__name__)
 
@@ -19,9 +16,9 @@ DIRECTORY = "applied"
 def read(state_dir: Path, vm: VmConfig) -> StatedValues | None:
     """Return the VM's record, or None if it is missing or unreadable. Nothing counts as edited then."""
     try:
-        document = safe_json.read(_path(state_dir, vm).read_text(encoding="utf-8"))
+        document = read_json(_path(state_dir, vm))
         return tuple((name, str(text)) for name, text in document["stated"].items())
-    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+    except UNREADABLE:
         return None
 
 
@@ -30,11 +27,11 @@ def record(state_dir: Path, vm: VmConfig, values: StatedValues) -> None:
     if values == read(state_dir, vm):
         return
     try:
-        replace_file(_path(state_dir, vm), json.dumps({"vm": vm.name, "stated": dict(values)}))
+        write_json(_path(state_dir, vm), {"vm": vm.name, "stated": dict(values)})
     except HomelabError as error:
         logger.warning("cannot record the settings of VM %s: %s", vm.name, error)
 
 
 def _path(state_dir: Path, vm: VmConfig) -> Path:
     identity = vm.uuid or vm.name
-    return state_dir / DIRECTORY / f"{hashlib.sha256(identity.encode()).hexdigest()[:16]}.json"
+    return state_dir / DIRECTORY / f"{short_hash(identity)}.json"

@@ -1,28 +1,26 @@
 """Remembers since when each Proxmox backup job has covered a VM. Proxmox does not record when a job was created."""
 
-import json
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
 from homelab.errors import HomelabError
-from homelab.runtime import safe_json
-from homelab.state.directory import replace_file
+from homelab.state.files import UNREADABLE, read_json, write_json
 
 
 def read(state_dir: Path, vmid: int) -> dict[str, float]:
     """Return when a run first saw each job, in Unix seconds. Without a readable record, every job is new."""
     try:
-        document = safe_json.read(_path(state_dir, vmid).read_bytes())
+        document = read_json(_path(state_dir, vmid))
         return {job: float(seen_at) for job, seen_at in document["first_seen"].items()}
-    except (OSError, ValueError, KeyError, TypeError, AttributeError, OverflowError):
+    except UNREADABLE:
         return {}
 
 
 def record(state_dir: Path, vmid: int, first_seen: Mapping[str, float]) -> None:
     """Replace the VM's record, if possible."""
     with suppress(HomelabError):
-        replace_file(_path(state_dir, vmid), json.dumps({"first_seen": dict(first_seen)}))
+        write_json(_path(state_dir, vmid), {"first_seen": dict(first_seen)})
 
 
 def _path(state_dir: Path, vmid: int) -> Path:

@@ -1,13 +1,11 @@
 """What the runs of a frequent schedule remember: since when a VM is in its condition, and which steps they tried."""
 
-import json
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from homelab.model import Outcome, Status
-from homelab.runtime import safe_json
-from homelab.state.directory import replace_file
+from homelab.state.files import UNREADABLE, read_json, write_json
 
 FILE = "delays.json"
 
@@ -29,9 +27,9 @@ class Delay(NamedTuple):
 def read(state_dir: Path, now: float) -> dict[str, Delay]:
     """Return the delays by subject. An unreadable file has none, and those from the future are left out."""
     try:
-        document = safe_json.read((state_dir / FILE).read_bytes())
+        document = read_json(state_dir / FILE)
         delays = {subject: _from_json(fields) for subject, fields in document.items()}
-    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+    except UNREADABLE:
         return {}
     return {subject: delay for subject, delay in delays.items() if delay.since <= now}
 
@@ -41,7 +39,7 @@ def update(state_dir: Path, now: float, changes: Mapping[str, Delay | None]) -> 
     before = read(state_dir, now)
     after = {subject: delay for subject, delay in {**before, **changes}.items() if delay}
     if after != before:
-        replace_file(state_dir / FILE, json.dumps({subject: _to_json(delay) for subject, delay in after.items()}))
+        write_json(state_dir / FILE, {subject: _to_json(delay) for subject, delay in after.items()})
 
 
 def _to_json(delay: Delay) -> dict[str, object]:

@@ -4,7 +4,8 @@ import os
 from collections.abc import Collection
 from pathlib import Path
 
-from homelab.state.directory import CLUSTER_FILE, replace_file, state_dir_error
+from homelab.state.directory import CLUSTER_FILE
+from homelab.state.files import read_text_or_empty, remove_file, replace_file
 
 MARKER_FILE = "destroyed"
 KEPT_FILES = frozenset({MARKER_FILE, CLUSTER_FILE})
@@ -29,10 +30,7 @@ def is_blocked(state_dir: Path, vm_names: Collection[str]) -> bool:
 
 def _read_names(state_dir: Path) -> set[str]:
     """Return the names that the marker is limited to. A marker that cannot be read has no limit."""
-    try:
-        return set((state_dir / MARKER_FILE).read_text(encoding="utf-8", errors="replace").splitlines()[1:])
-    except OSError:
-        return set()
+    return set(read_text_or_empty(state_dir / MARKER_FILE).splitlines()[1:])
 
 
 def has_marker(state_dir: Path) -> bool:
@@ -41,10 +39,7 @@ def has_marker(state_dir: Path) -> bool:
 
 def remove_marker(state_dir: Path) -> None:
     """Remove the marker file, so that runs may create VMs again. Raises HomelabError."""
-    try:
-        (state_dir / MARKER_FILE).unlink(missing_ok=True)
-    except OSError as error:
-        raise state_dir_error(state_dir, error) from error
+    remove_file(state_dir / MARKER_FILE)
 
 
 def is_complete(state_dir: Path) -> bool:

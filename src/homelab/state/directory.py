@@ -3,26 +3,23 @@
 from __future__ import annotations
 
 import fcntl
-import hashlib
-import json
 import os
 import secrets
-import shlex
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import BinaryIO, NamedTuple
 
-from homelab.errors import HomelabError, Locked, join_hints, run_hint
-from homelab.runtime import private_files, safe_json
+from homelab.errors import Locked, join_hints
+from homelab.runtime import private_files
+from homelab.state.files import UNREADABLE, read_json, read_text, replace_file, short_hash, state_dir_errors, write_json
 
 # --- the directory ----------------------------------------------------------------------------------------------------
 
 
 CLUSTER_FILE = "cluster.json"
-ABANDONED_VMS_FILE = "abandoned-vms.json"
 OWNER_FILE = "owner"
 MACHINE_FILE = "machine"
 MACHINE_ID = Path("/etc/machine-id")
@@ -98,17 +95,15 @@ def create_state_dir(state_dir: Path) -> None:
 
     A directory that was copied from another machine gets a new owner ID, because that machine may still be in use.
     """
-    try:
+    with state_dir_errors(state_dir):
         private_files.create_directory(state_dir)
-        machine = _hashed_machine_id()
-        stored_machine = _read_line(state_dir / MACHINE_FILE)
-        is_copy = machine != stored_machine and "" not in (machine, stored_machine)
-        if is_copy or not read_owner_id(state_dir):
-            replace_file(state_dir / OWNER_FILE, f"{os.uname().nodename or 'somewhere'}-{secrets.token_hex(4)}")
-        if machine not in ("", stored_machine):
-            replace_file(state_dir / MACHINE_FILE, machine)
-    except OSError as error:
-        raise state_dir_error(state_dir, error) from error
+    machine = _hashed_machine_id()
+    stored_machine = read_text(state_dir / MACHINE_FILE).strip()
+    is_copy = machine != stored_machine and "" not in (machine, stored_machine)
+    if is_copy or not read_owner_id(state_dir):
+        replace_file(state_dir / OWNER_FILE, f"{os.uname().nodename or 'somewhere'}-{secrets.token_hex(4)}")
+    if machine not in ("", stored_machine):
+        replace_file(state_dir / MACHINE_FILE, machine)
 
 
 def record_cluster(state_dir: Path, cluster: ProxmoxClusterId) -> None:
@@ -118,82 +113,41 @@ def record_cluster(state_dir: Path, cluster: ProxmoxClusterId) -> None:
     if merged == stored:
         return
     fields = {"nodes": sorted(merged.nodes), "addresses": sorted(merged.addresses), "identity": merged.identity}
-    replace_file(state_dir / CLUSTER_FILE, json.dumps(fields))
+    write_json(state_dir / CLUSTER_FILE, fields)
 
 
 def _stored_clusters(root: Path) -> list[tuple[ProxmoxClusterId, Path]]:
     """Return each stored cluster with its directory, sorted by directory name."""
-    try:
+    with state_dir_errors(root):
         state_dirs = sorted(root.iterdir()) if root.is_dir() else []
-    except OSError as error:
-        raise state_dir_error(root, error) from error
     return [(cluster, state_dir) for state_dir in state_dirs if (cluster := _read_cluster(state_dir))]
 
 
 def _new_state_dir(root: Path, cluster: ProxmoxClusterId) -> Path:
     parts = [*sorted(cluster.nodes), "", *sorted(cluster.addresses), *filter(None, [cluster.identity])]
-    return root / hashlib.sha256("\n".join(parts).encode()).hexdigest()[:16]
-
-
-def has_abandoned_vms(state_dir: Path) -> bool:
-    return os.path.lexists(state_dir / ABANDONED_VMS_FILE)
+    return root / short_hash("\n".join(parts))
 
 
 def read_owner_id(state_dir: Path) -> str:
     """Return the ID with which runs that use this directory mark VMs and locks in Proxmox. It is empty at first."""
-    return _read_line(state_dir / OWNER_FILE)
+    return read_text(state_dir / OWNER_FILE).strip()
 
 
 def _hashed_machine_id() -> str:
     """Return an ID for this machine that does not reveal its machine-id. It is empty if there is none, as on macOS."""
-    machine_id = _read_line(MACHINE_ID)
-    return hashlib.sha256(f"homelab {machine_id}".encode()).hexdigest()[:16] if machine_id else ""
-
-
-def _read_line(path: Path) -> str:
-    """Return the file's stripped text, or an empty string if it is missing. Raises HomelabError if it is unreadable."""
-    try:
-        return path.read_text(encoding="utf-8", errors="replace").strip()
-    except FileNotFoundError:
-        return ""
-    except OSError as error:
-        raise state_dir_error(path.parent, error) from error
-
-
-def replace_file(path: Path, text: str) -> None:
-    """Write a private file atomically, even across a power failure. Raises HomelabError."""
-    try:
-        private_files.create_directory(path.parent)
-        private_files.write_atomically(path, f"{text}\n")
-    except OSError as error:
-        raise state_dir_error(path.parent, error) from error
+    machine_id = read_text(MACHINE_ID).strip()
+    return short_hash(f"homelab {machine_id}") if machine_id else ""
 
 
 def _read_cluster(state_dir: Path) -> ProxmoxClusterId | None:
     """Return the directory's cluster, or None if its cluster file is missing or cannot be parsed."""
     try:
-        document: Any = safe_json.read((state_dir / CLUSTER_FILE).read_text(encoding="utf-8"))
+        document = read_json(state_dir / CLUSTER_FILE)
         nodes = frozenset(map(str, document["nodes"]))
         addresses = frozenset(map(str, document["addresses"]))
         return ProxmoxClusterId(nodes, addresses, str(document.get("identity", "")))
-    except (OSError, ValueError, KeyError, TypeError):
+    except UNREADABLE:
         return None
-
-
-def state_dir_error(state_dir: Path, error: OSError) -> HomelabError:
-    """Return the error to raise for an OSError in the state directory."""
-    return HomelabError(
-        "the state directory cannot be used",
-        f"{error.filename or state_dir}: {error.strerror}",
-        join_hints(
-            "If the disk is full, free up space.",
-            run_hint(
-                "If the directory belongs to another user, take ownership of it:",
-                f"sudo chown -R $(id -un) {shlex.quote(str(state_dir))}",
-            ),
-            "To use another directory, set XDG_STATE_HOME. It will not contain the state of earlier runs.",
-        ),
-    )
 
 
 # --- the lock ---------------------------------------------------------------------------------------------------------
@@ -230,29 +184,11 @@ def hold_lock(state_dir: Path, now: float, *, is_scheduled: bool = False) -> Ite
     Raises StateDirLocked at once if another process holds the lock, and HomelabError if its file cannot be opened.
     """
     path = state_dir / "lock"
-    try:
+    with state_dir_errors(state_dir):
         file = open(path, "a+b", buffering=0, opener=private_files.opener)  # noqa: SIM115
-    except OSError as error:
-        raise state_dir_error(state_dir, error) from error
     with file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            file.seek(0)
-            holder = file.read().decode(errors="replace")
-            locked = StateDirLocked(
-                "another run is in progress",
-                holder or f"it holds {path}",
-                join_hints(
-                    "Wait for that run to finish.",
-                    "If it is stuck, stop its process and try again. The lock is released when the process exits.",
-                ),
-            )
-            locked.is_scheduled = holder.endswith(SCHEDULED_MARK)
-            locked.since = os.fstat(file.fileno()).st_mtime
-            raise locked from None
-        except OSError as error:
-            raise state_dir_error(state_dir, error) from error
+        with state_dir_errors(state_dir):
+            _lock(file)
         since = datetime.fromtimestamp(now, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
         holder = f"{Path(sys.argv[0]).name}, process {os.getpid()} on {os.uname().nodename}, since {since}"
         with suppress(OSError):
@@ -260,3 +196,20 @@ def hold_lock(state_dir: Path, now: float, *, is_scheduled: bool = False) -> Ite
             file.write(f"{holder}{SCHEDULED_MARK if is_scheduled else ''}".encode())
             os.utime(path, (now, now))
         yield
+
+
+def _lock(file: BinaryIO) -> None:
+    """Lock the file. Raises StateDirLocked if another process holds the lock, and OSError on any other failure."""
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        file.seek(0)
+        holder = file.read().decode(errors="replace")
+        cure = join_hints(
+            "Wait for that run to finish.",
+            "If it is stuck, stop its process and try again. The lock is released when the process exits.",
+        )
+        locked = StateDirLocked("another run is in progress", holder or f"it holds {file.name}", cure)
+        locked.is_scheduled = holder.endswith(SCHEDULED_MARK)
+        locked.since = os.fstat(file.fileno()).st_mtime
+        raise locked from None

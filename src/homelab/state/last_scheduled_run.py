@@ -5,8 +5,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from homelab.runtime import private_files, safe_json
+from homelab.runtime import private_files
 from homelab.state import log_files
+from homelab.state.files import UNREADABLE, read_json
 
 
 class ScheduledRun(NamedTuple):
@@ -29,10 +30,10 @@ def write(directory: Path, env_id: str, run: ScheduledRun) -> None:
 def read(directory: Path, env_id: str) -> ScheduledRun | None:
     """Return the last run, or None if there is no readable record."""
     try:
-        fields = safe_json.read(_path(directory, env_id).read_bytes())
+        fields = read_json(_path(directory, env_id))
         log = directory / fields["log"]
         return ScheduledRun(float(fields["ended_at"]), int(fields["exit_code"]), log if log.is_file() else None)
-    except (OSError, ValueError, KeyError, TypeError, OverflowError):
+    except UNREADABLE:
         return None
 
 

@@ -1,13 +1,10 @@
 """Stores what each notification target was last sent, so that it is notified of a recovery exactly once."""
 
-import hashlib
-import json
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from homelab.model.settings import Secret
-from homelab.runtime import safe_json
-from homelab.state.directory import replace_file
+from homelab.state.files import UNREADABLE, read_json, short_hash, write_json
 from homelab.state.legacy.notified import drop_script_output, migrate_shared_file
 
 
@@ -34,14 +31,14 @@ def read(directory: Path, target: Secret, env_id: str = "") -> NotificationState
     path = _state_path(directory, target, env_id)
     migrate_shared_file(_state_path(directory, target), path)
     try:
-        return _from_json(safe_json.read(path.read_bytes()))
-    except (OSError, ValueError, TypeError):
+        return _from_json(read_json(path))
+    except UNREADABLE:
         return NotificationState()
 
 
 def write(directory: Path, target: Secret, state: NotificationState, env_id: str = "") -> None:
     """Store the target's state for the `.env` with this ID. Raises HomelabError."""
-    replace_file(_state_path(directory, target, env_id), json.dumps(_to_json(state)))
+    write_json(_state_path(directory, target, env_id), _to_json(state))
 
 
 def forget_failure(directory: Path, target: Secret, env_id: str) -> None:
@@ -77,5 +74,5 @@ def _from_json(document: Any) -> NotificationState:
 
 
 def _state_path(directory: Path, target: Secret, env_id: str = "") -> Path:
-    name = hashlib.sha256(target.reveal().encode()).hexdigest()[:16]
+    name = short_hash(target.reveal())
     return directory / (f"{name}-{env_id}.json" if env_id else f"{name}.json")

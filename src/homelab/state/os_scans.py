@@ -1,14 +1,11 @@
 """Caches the latest scan of each VM's OS disk on this machine, because a VM that is down cannot be asked for it."""
 
-import hashlib
-import json
 import logging
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from homelab.errors import HomelabError
-from homelab.runtime import private_files, safe_json
-from homelab.state.directory import replace_file
+from homelab.state.files import UNREADABLE, read_json, short_hash, write_json
 
 logger = logging.getLogger(__name__)
 
@@ -29,17 +26,16 @@ class ScanCache(NamedTuple):
 
     def load(self, os_id: str) -> CachedScan | None:
         try:
-            document = safe_json.read(self._path(os_id).read_text(encoding="utf-8"))
+            document = read_json(self._path(os_id))
             return CachedScan(float(document["fetched_at"]), document["result"])
-        except (OSError, ValueError, KeyError, TypeError):
+        except UNREADABLE:
             return None
 
     def save(self, os_id: str, scan: CachedScan) -> None:
         try:
-            private_files.create_directory(self.directory)
-            replace_file(self._path(os_id), json.dumps({"fetched_at": scan.fetched_at, "result": scan.result}))
-        except (OSError, HomelabError) as error:
+            write_json(self._path(os_id), {"fetched_at": scan.fetched_at, "result": scan.result})
+        except HomelabError as error:
             logger.info("cannot cache the scan of an OS disk: %s", error)
 
     def _path(self, os_id: str) -> Path:
-        return self.directory / f"{hashlib.sha256(os_id.encode()).hexdigest()[:16]}.json"
+        return self.directory / f"{short_hash(os_id)}.json"

@@ -7,13 +7,20 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from homelab.errors import Misunderstood, Problem, join_hints, run_hint
 from homelab.model import DataDisk, KnownCluster, KnownServer
-from homelab.runtime import safe_json
 from homelab.runtime.invocation import command
-from homelab.state.directory import replace_file, state_dir_error
+from homelab.state.files import (
+    DAMAGED,
+    UNREADABLE,
+    read_json,
+    read_text_or_empty,
+    remove_file,
+    replace_file,
+    write_json,
+)
 
 # --- the k3s cluster --------------------------------------------------------------------------------------------------
 
@@ -34,7 +41,7 @@ class ClusterStore(NamedTuple):
     def load(self) -> KnownCluster | None:
         """Return the stored cluster, or None if there is none yet. Raises Misunderstood if the file cannot be read."""
         try:
-            document: Any = safe_json.read(self.path.read_bytes())
+            document = read_json(self.path)
             servers = tuple(
                 KnownServer(str(server["name"]), str(server["uuid"]), tuple(map(str, server["addresses"])))
                 for server in document["servers"]
@@ -45,7 +52,7 @@ class ClusterStore(NamedTuple):
             return None
         except OSError as error:
             raise self._unreadable(error.strerror or type(error).__name__) from error
-        except (ValueError, KeyError, TypeError, AttributeError) as error:
+        except DAMAGED as error:
             raise self._unreadable("the file is damaged or has an unknown format") from error
 
     def keep(self, cluster: KnownCluster) -> None:
@@ -57,14 +64,11 @@ class ClusterStore(NamedTuple):
             for server in cluster.servers
         ]
         fields = {"authorities": list(cluster.authorities), "servers": servers, "uid": cluster.uid}
-        replace_file(self.path, json.dumps(fields))
+        write_json(self.path, fields)
 
     def forget(self) -> None:
         """Delete the file. Raises HomelabError if that fails."""
-        try:
-            self.path.unlink(missing_ok=True)
-        except OSError as error:
-            raise state_dir_error(self.directory, error) from error
+        remove_file(self.path)
 
     def _unreadable(self, why: str) -> Misunderstood:
         return Misunderstood(
@@ -136,14 +140,14 @@ class GuestKeyStore:
     def _read(self) -> dict[str, str]:
         """Return the keys by UUID. The result is empty if the file is missing or cannot be parsed."""
         try:
-            keys: Any = safe_json.read((self.directory / GUESTS_FILE).read_bytes())
+            keys = read_json(self.directory / GUESTS_FILE)
             return {str(uuid): str(key) for uuid, key in keys.items()}
-        except (OSError, ValueError, AttributeError):
+        except UNREADABLE:
             return {}
 
     def _write(self, keys: dict[str, str]) -> None:
         """Write the newest MAX_KEYS keys to the file."""
-        replace_file(self.directory / GUESTS_FILE, json.dumps(dict([*keys.items()][-MAX_KEYS:])))
+        write_json(self.directory / GUESTS_FILE, dict([*keys.items()][-MAX_KEYS:]))
 
 
 # --- certificates and host keys of Proxmox nodes and k3s servers ------------------------------------------------------
@@ -173,7 +177,7 @@ class TrustStore(NamedTuple):
                 self.known_hosts.read_bytes()
         except OSError as error:
             return _unreadable_store(error.filename or str(self.directory), error.strerror or type(error).__name__)
-        except (ValueError, AttributeError):
+        except DAMAGED:
             return _unreadable_store(str(self.directory / CERTIFICATES), "the file is damaged or has an unknown format")
         return None
 
@@ -198,13 +202,14 @@ class TrustStore(NamedTuple):
     def keep_host_key(self, name: str, key: str) -> None:
         """Store a host key (type and base64 text), replacing one of the same type. Raises HomelabError."""
         key_type = key.partition(" ")[0]
-        others = [line for line in self._host_keys() if line.split()[:2] != [name, key_type]]
+        lines = read_text_or_empty(self.known_hosts).splitlines()
+        others = [line for line in lines if line.split()[:2] != [name, key_type]]
         replace_file(self.directory / KNOWN_HOSTS, "\n".join([*others, f"{name} {key}"]))
 
     def _certificates(self) -> dict[str, str]:
         try:
             return self._read_certificates()
-        except (OSError, ValueError, AttributeError):
+        except UNREADABLE:
             return {}
 
     def _read_certificates(self) -> dict[str, str]:
@@ -213,16 +218,10 @@ class TrustStore(NamedTuple):
         Raises OSError, ValueError or AttributeError if the file cannot be read or parsed.
         """
         try:
-            fingerprints: Any = safe_json.read((self.directory / CERTIFICATES).read_bytes())
+            fingerprints = read_json(self.directory / CERTIFICATES)
         except FileNotFoundError:
             return {}
         return {str(endpoint): str(fingerprint) for endpoint, fingerprint in fingerprints.items()}
-
-    def _host_keys(self) -> list[str]:
-        try:
-            return self.known_hosts.read_text(encoding="utf-8", errors="replace").splitlines()
-        except OSError:
-            return []
 
 
 def _unreadable_store(file: str, why: str) -> Problem:

@@ -2,17 +2,14 @@
 
 from pathlib import Path
 
-from homelab.state.directory import replace_file
+from homelab.state.files import read_text_or_empty, replace_file
 
 FILE = "virtual-ips"
 
 
 def read_stated(state_dir: Path) -> list[str]:
     """Return the addresses. If the file cannot be read there are none, so that a removal asks first."""
-    try:
-        return (state_dir / FILE).read_text(encoding="utf-8", errors="replace").split()
-    except OSError:
-        return []
+    return read_text_or_empty(state_dir / FILE).split()
 
 
 def record_stated(state_dir: Path, address: str) -> None:
