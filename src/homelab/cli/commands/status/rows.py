@@ -209,6 +209,5 @@ def _join_problems(node: str, problems: Sequence[Problem]) -> str:
 def find_k3s_node(node: NodeFacts, k3s: K3sFacts) -> K3sNode | None:
     """Return the VM's k3s Node, matched by system UUID, or by name if the VM could not be examined."""
     if node.vm:
-        uuid = node.vm.config.uuid
-        return next((k3s_node for k3s_node in k3s.nodes if uuid and k3s_node.system_uuid == uuid), None)
+        return k3s.node_of(node.vm)
     return None if node.verdict is Verdict.ABSENT else k3s.node(node.config.vm_name)
