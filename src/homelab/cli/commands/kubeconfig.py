@@ -1,20 +1,15 @@
 """`homelab kubeconfig`: fetches the admin kubeconfig of the k3s cluster."""
 
 import argparse
-from pathlib import Path
 
-from homelab import context
 from homelab.cli.common import App
 from homelab.cli.options import STDOUT, TASK_EXIT_CODES, CommandParser, add_shared_options, read_request
 from homelab.clients import kubeconfig
 from homelab.errors import ExitCode, NodeFailed
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.admin_kubeconfig import fetch_admin_access
-from homelab.model.settings import Config, Via
 from homelab.operations.kubeconfig import fetch
-from homelab.report import Report
 from homelab.report.plan_messages import configure_cluster_cure
-from homelab.runtime.clock import Clock
 from homelab.vm_manager.resumption import explaining_outage
 
 
@@ -30,22 +25,17 @@ def add_arguments(parser: CommandParser) -> None:
 
 
 def run(args: argparse.Namespace, app: App) -> int:
-    """Write the kubeconfig to the default files, or to the one that --output names."""
-    with app.use_config(read_request(args)) as config:
-        return _write_kubeconfig(config, app.via, app.report, app.clock, args.output)
-
-
-def _write_kubeconfig(config: Config, via: Via, report: Report, clock: Clock, output: Path | None) -> int:
-    """Write the kubeconfig, print a command that uses it, and return the exit code."""
-    with context.opened(config, via, report, clock, is_dry_run=True) as opened, explaining_outage(opened):
-        if not config.k3s.is_join_wanted:
+    """Write the kubeconfig to the default files or the one that --output names, and print a command that uses it."""
+    report = app.report
+    with app.open_context(read_request(args), is_dry_run=True) as opened, explaining_outage(opened):
+        if not opened.config.k3s.is_join_wanted:
             cure = configure_cluster_cure(K3sManager(opened).observe())
             raise NodeFailed("cannot fetch a kubeconfig", "K3S_EXISTING_NODE_IP is not set", cure)
-        if output == STDOUT:
+        if args.output == STDOUT:
             text, url = fetch_admin_access(opened, K3sManager(opened).servers)
             report.say_secret(kubeconfig.render_standalone(text.reveal(), url).rstrip())
             return ExitCode.OK
-        fetched = fetch(opened, output)
+        fetched = fetch(opened, args.output)
     if report.is_json:
         report.say_json({"exit_code": 0, "kubeconfig": str(fetched.path), "command": fetched.command})
     else:

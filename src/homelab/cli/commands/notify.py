@@ -7,8 +7,8 @@ from homelab.cli.common import App
 from homelab.cli.options import ENV_HELP, CommandParser, parse_path
 from homelab.context.lifecycle import messages_dir
 from homelab.errors import CannotBegin, ExitCode, join_hints
-from homelab.model.settings import NotificationConfig, Via
-from homelab.report import Report, notifications
+from homelab.model.settings import Via
+from homelab.report import notifications
 from homelab.state import notified
 
 TEST_MESSAGE = "This is a test. Notifications about scheduled runs will arrive here."
@@ -23,23 +23,20 @@ def add_arguments(parser: CommandParser) -> None:
 
 def run(args: argparse.Namespace, app: App) -> int:
     """Show or test the notification targets. Return 0 if all of them responded."""
+    report = app.report
     settings = config.load(args.env, Via.SSH)
     for notice in settings.notices:
-        app.report.problem(notice, "warning")
-    return _show_or_test(app.report, settings.messages, config.file_id(args.env), is_test=args.test)
-
-
-def _show_or_test(report: Report, targets: NotificationConfig, env_id: str, *, is_test: bool) -> int:
-    """Print the notification targets, or send a test message to each. Return the exit code."""
-    settings = {"PING_URL": targets.ping_url, "NOTIFY_URL": targets.notify_url}
-    urls = {key: url for key, url in settings.items() if url}
+        report.problem(notice, "warning")
+    targets = settings.messages
+    by_key = {"PING_URL": targets.ping_url, "NOTIFY_URL": targets.notify_url}
+    urls = {key: url for key, url in by_key.items() if url}
     if not urls:
         cure = join_hints(
             "Set NOTIFY_URL in .env to get messages through ntfy or a webhook.",
             "Set PING_URL in .env to monitor scheduled runs with healthchecks.io or Uptime Kuma.",
         )
         raise CannotBegin("notifications are not configured", "neither PING_URL nor NOTIFY_URL is set", cure)
-    if not is_test:
+    if not args.test:
         for line in notifications.describe_targets(targets):
             report.say(line)
         return ExitCode.OK
@@ -55,5 +52,5 @@ def _show_or_test(report: Report, targets: NotificationConfig, env_id: str, *, i
             code = ExitCode.FAILED
         else:
             report.say(f"Sent a test message to {notifications.host_of(url)} ({key}).")
-            notified.forget_failure(messages_dir(), url, env_id)
+            notified.forget_failure(messages_dir(), url, config.file_id(args.env))
     return code

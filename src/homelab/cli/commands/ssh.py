@@ -3,7 +3,6 @@
 import argparse
 import sys
 
-from homelab import context
 from homelab.cli.command_table import RUN, SSH
 from homelab.cli.common import App
 from homelab.cli.options import VM_NAME_HELP, CommandParser, add_connection_options
@@ -12,6 +11,7 @@ from homelab.clients.ssh import interactive
 from homelab.clients.ssh.connect import SshTarget
 from homelab.clients.ssh.host_keys import HostKey
 from homelab.config.files import home
+from homelab.context import Context
 from homelab.errors import ExitCode, NodeFailed, run_hint
 from homelab.guest.login import GuestAccess, read_host_key
 from homelab.runtime.invocation import command
@@ -39,7 +39,7 @@ def run(args: argparse.Namespace, app: App) -> int:
     """Log in and return the exit code of ssh. This takes no lock, so it works during a run."""
     app.report.is_quiet = not sys.stderr.isatty()  # a script gets only what the command prints
     with app.use_config() as settings:
-        with context.opened(settings, app.via, app.report, app.clock, is_dry_run=True) as opened:
+        with app.connect(settings, is_dry_run=True) as opened:
             machine, key = _find_endpoint(opened, args.name)
         try:
             return interactive.run(machine, key, args.command, home())
@@ -47,7 +47,7 @@ def run(args: argparse.Namespace, app: App) -> int:
             return ExitCode.INTERRUPTED
 
 
-def _find_endpoint(opened: context.Context, name: str) -> tuple[SshTarget, HostKey]:
+def _find_endpoint(opened: Context, name: str) -> tuple[SshTarget, HostKey]:
     """Log in with the same checks as a run, and return the VM's endpoint and host key. May raise HomelabError."""
     facts = find_named_vm(opened, SSH, name)
     node = facts.config

@@ -7,7 +7,6 @@ import argparse
 import shlex
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
@@ -38,9 +37,8 @@ from homelab.config.parsers import BadValue
 from homelab.context import lifecycle
 from homelab.context.prompts import Prompter
 from homelab.context.trust import TrustManager
-from homelab.errors import CannotBegin, ConfigError, ExitCode, HomelabError, Interrupted, run_hint
+from homelab.errors import CannotBegin, ConfigError, ExitCode, Interrupted, run_hint
 from homelab.model.settings import Config, RequestByName, Via
-from homelab.report import Report
 from homelab.runtime.clock import Clock, format_date, handle_termination_signals
 from homelab.runtime.invocation import command, use_env_file
 from homelab.state import destroyed
@@ -85,18 +83,6 @@ exit codes:
   130  interrupted"""
 
 
-@dataclass(frozen=True, slots=True)
-class InitOptions:
-    """The parsed command-line options."""
-
-    address: str
-    env_file: Path | None
-    uses_defaults: bool
-    is_example: bool
-    vms_per_node: int | None = None
-    adopts: bool = False
-
-
 class ChosenVms(NamedTuple):
     """The VMs of a new file, and the servers of the k3s cluster that they belong to or will join."""
 
@@ -133,32 +119,28 @@ def _parse_vm_count(text: str) -> int:
 
 def run(args: argparse.Namespace, app: App) -> int:
     """Write or extend `.env`. Return one of the exit codes in EPILOG."""
-    options = InitOptions(args.address, args.env, args.yes, args.example, args.vms_per_node, args.adopt)
     report = app.report
-    clock = app.clock
-    if options.is_example:
+    prompts = Prompts(Prompter(report), uses_defaults=args.yes)
+    if args.example:
         report.say_verbatim(config.example().rstrip())
         return ExitCode.OK
     interrupt_message = "interrupted before anything was written"
     try:
         with handle_termination_signals():
-            if existing := load_current_env(options.env_file):
-                with report.details():
-                    prompts = create_prompts(options, report)
-                    blocks = add_new_nodes(
-                        existing, options.address, prompts, clock, options.vms_per_node or 1, adopts=options.adopts
-                    )
+            if existing := load_current_env(args.env):
+                blocks = add_new_nodes(
+                    existing, args.address, prompts, app.clock, args.vms_per_node or 1, adopts=args.adopt
+                )
                 interrupt_message = "interrupted"
                 if clear_destroy_marker(existing.config):
-                    run_doctor(existing.path, report, clock, existing.via)
+                    run_doctor(app, existing.path, existing.via)
                     report.say(describe_next_step(is_joining=existing.config.k3s.is_join_wanted, via=existing.via))
-                elif options.adopts:
+                elif args.adopt:
                     report.say(adoption.describe_next_steps(blocks) if blocks else "There are no further VMs to adopt.")
                 else:
-                    report_added_nodes(existing, [block[0].value for block in blocks], report, clock)
+                    report_added_nodes(existing, [block[0].value for block in blocks], app)
                 return ExitCode.OK
-            with report.details():
-                path, vms = write_first_file(options, report, clock)
+            path, vms = write_first_file(args, prompts, app.clock)
             report.say(f"Wrote {format_for_shell(path)}.")
             with suppress(ConfigError):  # doctor reports it
                 clear_destroy_marker(config.load(path, Via.AUTO))
@@ -166,9 +148,9 @@ def run(args: argparse.Namespace, app: App) -> int:
             if report.result.is_interrupted:
                 return ExitCode.INTERRUPTED
             if not (vms.are_managed or vms.are_adopted or writer.is_in_environment(stopped_vms.KEY)):
-                stopped_vms.ask_about_stopped_vms(create_prompts(options, report), path)
+                stopped_vms.ask_about_stopped_vms(prompts, path)
             with use_env_file(None if config.is_default_file(path) else path):
-                run_doctor(path, report, clock)
+                run_doctor(app, path)
                 next_step = describe_next_step(is_joining=bool(vms.servers), is_found=vms.are_managed)
                 report.say(adoption.describe_next_steps(vms.blocks) if vms.are_adopted else next_step)
             return ExitCode.OK
@@ -183,29 +165,27 @@ def run(args: argparse.Namespace, app: App) -> int:
     except Declined as error:
         report.note(error.what)
         return ExitCode.FAILED
-    except HomelabError as error:
-        return report.abort(error)
 
 
-def write_first_file(options: InitOptions, report: Report, clock: Clock) -> tuple[Path, ChosenVms]:
+def write_first_file(args: argparse.Namespace, prompts: Prompts, clock: Clock) -> tuple[Path, ChosenVms]:
     """Inspect the cluster, prompt for settings, and write `.env` after confirmation. Return its path and VMs."""
-    path = config.choose_new_env_path(options.env_file)
-    prompts = create_prompts(options, report)
+    path = config.choose_new_env_path(args.env)
+    report = prompts.questions.report
     if not prompts.can_answer:
-        address = shlex.quote(options.address) if options.address else "ADDRESS"
-        vm_options = ["--vms-per-node", str(options.vms_per_node)] if options.vms_per_node else []
-        vm_options += ["--adopt"] if options.adopts else []
+        address = shlex.quote(args.address) if args.address else "ADDRESS"
+        vm_options = ["--vms-per-node", str(args.vms_per_node)] if args.vms_per_node else []
+        vm_options += ["--adopt"] if args.adopt else []
         cure = run_hint("To accept all defaults, run:", command("init", address, *vm_options, "--yes"))
         raise CannotBegin("init cannot prompt for settings", "there is no terminal", cure)
     base_config, environment = config.load_without_file()
     report.secrets = lifecycle.collect_secrets(base_config, report)
-    identities = TrustManager(lifecycle.open_trust_store(report), None if options.uses_defaults else prompts.questions)
+    identities = TrustManager(lifecycle.open_trust_store(report), None if args.yes else prompts.questions)
     prompts.explain(
         f"This creates {format_for_shell(path)} from your answers and from what it finds on your Proxmox nodes.",
         "Press Enter to accept the default in [brackets], or Ctrl-C to quit without writing anything.",
     )
     with lifecycle.create_ssh_pool(base_config, identities) as shells:
-        first_node = FirstNodeConnector(prompts, base_config, shells, identities, clock).first_node(options.address)
+        first_node = FirstNodeConnector(prompts, base_config, shells, identities, clock).first_node(args.address)
         inventory = ClusterDiscovery(prompts, base_config, shells, first_node)
         nodes = inventory.nodes(first_node.members)
         if len(first_node.members) == 1:
@@ -215,7 +195,7 @@ def write_first_file(options: InitOptions, report: Report, clock: Clock) -> tupl
                 "create a separate .env for each machine, with the same k3s server:\n  "
                 f"{command('--env FILE init ADDRESS')}"
             )
-        vms = choose_vms(options, inventory, nodes, environment, identities.store)
+        vms = choose_vms(args, inventory, nodes, environment, identities.store)
         recovered = SettingsRecovery(first_node.pve, prompts).recover(vms.names, vms.servers.split(","))
         secrets = [setting for setting in recovered if has_secret_flag(setting.key, setting.value)]
         k3s_block = [*servers_block(vms.servers), *(setting for setting in recovered if setting not in secrets)]
@@ -228,7 +208,7 @@ def write_first_file(options: InitOptions, report: Report, clock: Clock) -> tupl
 
 
 def choose_vms(
-    options: InitOptions,
+    args: argparse.Namespace,
     inventory: ClusterDiscovery,
     nodes: Sequence[DiscoveredNode],
     environment: Mapping[str, str],
@@ -238,11 +218,11 @@ def choose_vms(
     servers = ",".join(inventory.general.k3s.existing_servers)
     user = environment.get(adoption.USER_KEY, "")
     takeover = adoption.Adoption(inventory, nodes, ExistingNodes(inventory.general), trust_store, user)
-    adopted = takeover.adopt_all(servers) if options.adopts else takeover.offer(servers)
-    if adopted is None and options.adopts:
+    adopted = takeover.adopt_all(servers) if args.adopt else takeover.offer(servers)
+    if adopted is None and args.adopt:
         raise Declined("No node of the k3s cluster can be adopted, so nothing was written.")
     if adopted is None:
-        proposed = propose_vms(options, inventory, nodes, environment.get(SERVERS_KEY, ""), trust_store)
+        proposed = propose_vms(args, inventory, nodes, environment.get(SERVERS_KEY, ""), trust_store)
         # Without guest agents, the cluster is found only after the user has named a server.
         if proposed.servers not in ("", servers) and not proposed.are_managed:
             adopted = takeover.offer(proposed.servers)
@@ -253,7 +233,7 @@ def choose_vms(
 
 
 def propose_vms(
-    options: InitOptions,
+    args: argparse.Namespace,
     inventory: ClusterDiscovery,
     nodes: Sequence[DiscoveredNode],
     configured_servers: str,
@@ -263,8 +243,8 @@ def propose_vms(
     is_standalone = len(inventory.first.members) == 1
     pve = inventory.first.pve
     reserve_mib = inventory.general.policy.host_reserve_mib
-    vm_count = options.vms_per_node or 1
-    if is_standalone and not options.vms_per_node:
+    vm_count = args.vms_per_node or 1
+    if is_standalone and not args.vms_per_node:
         vm_count = vm_layout.ask_vm_count(inventory.prompts, pve, nodes[0], reserve_mib)
     vms = [vm for node in nodes for vm in vm_layout.divide_node(pve, node, vm_count, reserve_mib)]
     node_blocks = inventory.blocks(vms, ExistingNodes(inventory.general))
@@ -286,30 +266,28 @@ def clear_destroy_marker(settings: Config) -> bool:
     return True
 
 
-def create_prompts(options: InitOptions, report: Report) -> Prompts:
-    return Prompts(Prompter(report), options.uses_defaults)
-
-
-def report_added_nodes(existing: CurrentEnvFile, names: Sequence[str], report: Report, clock: Clock) -> None:
+def report_added_nodes(existing: CurrentEnvFile, names: Sequence[str], app: App) -> None:
     """Print doctor's findings for the added nodes, and the command to run next."""
+    report = app.report
     if not names:
         report.say(f"Nothing to add: every node of your Proxmox cluster is already listed in {existing.place}.")
         report.say(f"To add a machine that is not in this Proxmox cluster, run:\n  {command('init ADDRESS')}")
         report.say(f"To create any missing VMs, run:\n  {existing.run_command_line}")
         return
-    run_doctor(existing.path, report, clock, existing.via, names)
+    run_doctor(app, existing.path, existing.via, names)
     vms = "VM" if len(names) == 1 else "VMs"
     pronoun = "it" if len(names) == 1 else "them"
     joining = f" and join {pronoun} to your k3s cluster" if existing.config.k3s.is_join_wanted else ""
     report.say(f"Next, create the new {vms}{joining}:\n  {existing.run_command_line}")
 
 
-def run_doctor(path: Path | None, report: Report, clock: Clock, via: Via = Via.AUTO, nodes: Sequence[str] = ()) -> None:
+def run_doctor(app: App, path: Path | None, via: Via = Via.AUTO, nodes: Sequence[str] = ()) -> None:
     """Run doctor with the new file for `nodes`, or for all nodes if empty. Findings do not affect the exit code."""
+    report = app.report
     report.say("Checking the configuration (homelab doctor):")
     try:
         settings = config.with_request(config.load(path, via), RequestByName(tuple(nodes)))
-        is_healthy = doctor.check(settings, via, report, clock, shows_next_step=False) == ExitCode.OK
+        is_healthy = doctor.check(app._replace(via=via), settings, shows_next_step=False) == ExitCode.OK
     except ConfigError as error:
         report.refuse(error)
         is_healthy = False

@@ -3,7 +3,6 @@
 import argparse
 from functools import partial
 
-from homelab import context
 from homelab.cli.commands.backup import load_backup_settings
 from homelab.cli.commands.restore import write_env
 from homelab.cli.commands.restore.places import apply_places
@@ -68,12 +67,12 @@ def run(args: argparse.Namespace, app: App) -> int:
         path = source.find_latest(load_backup_settings(app), app.report, app.clock.now(), request.keyring, find_origin)
     with handle_termination_signals(), request.keyring.decrypted(path) as args.file:
         backup = archive.read(args.file)
-        settings = write_env.load_or_write_settings(backup, args, app.report, app.clock)
+        settings = write_env.load_or_write_settings(backup, args, app)
         settings, moves = apply_places(app, settings, backup, collect_places(args.place), args.address)
         settings = workflow.with_setup_scripts(
             settings, backup, args.file, app.report, are_skipped=args.skip_setup_script
         )
-        with context.opened(settings, app.via, app.report, app.clock, is_dry_run=args.dry_run) as opened:
+        with app.connect(settings, is_dry_run=args.dry_run) as opened:
             return workflow.run(opened, backup, args.file, request._replace(relocation=moves))
 
 

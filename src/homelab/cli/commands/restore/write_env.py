@@ -15,6 +15,7 @@ from homelab.cli.commands.init.discovery import ClusterDiscovery
 from homelab.cli.commands.init.prompts import Prompts
 from homelab.cli.commands.init.write_env import CONNECTION_KEYS, NewEnvFile, connection_block, only_in_environment
 from homelab.cli.commands.restore.node_mapping import NameMapper, map_to_new_nodes
+from homelab.cli.common import App
 from homelab.cli.place_option import add_place_option, collect_places
 from homelab.clients.proxmox.discovery import find_member
 from homelab.config import files, writer
@@ -30,7 +31,6 @@ from homelab.k3s_manager.backup.manifest import Backup
 from homelab.model.settings import Config, Via
 from homelab.operations.restore.checks import NOT_RESTORED, RETRY_HINT, SERVER_IS_RUNNING
 from homelab.operations.restore.inventory import cluster_from_backup, probe_servers
-from homelab.report import Report
 from homelab.runtime.clock import Clock, format_date
 from homelab.runtime.invocation import command
 
@@ -48,13 +48,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_place_option(parser, place_help)
 
 
-def load_or_write_settings(backup: Backup, args: argparse.Namespace, report: Report, clock: Clock) -> Config:
+def load_or_write_settings(backup: Backup, args: argparse.Namespace, app: App) -> Config:
     """Load `.env`, writing it first if an address is given. Raise ConfigError or HomelabError on failure."""
     if args.address:
-        questions = Prompter(report)
+        questions = Prompter(app.report)
         prompts = Prompts(questions, uses_defaults=args.yes or not questions.can_prompt)
-        with report.details():
-            return config.load(_ensure_env_file(backup, args, prompts, clock), Via(args.via))
+        return config.load(_ensure_env_file(backup, args, prompts, app.clock), app.via)
     if not (
         writer.find_existing_file(args.env) or any(map(node_number_of, writer.read_existing_settings(None).values))
     ):
@@ -64,7 +63,7 @@ def load_or_write_settings(backup: Backup, args: argparse.Namespace, report: Rep
             "there is no .env",
             run_hint("To write .env from the backup, add the address of a Proxmox node:", retry_command),
         )
-    return config.load(args.env, Via(args.via))
+    return config.load(args.env, app.via)
 
 
 def _ensure_env_file(backup: Backup, args: argparse.Namespace, prompts: Prompts, clock: Clock) -> Path:
