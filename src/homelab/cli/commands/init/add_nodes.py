@@ -22,7 +22,6 @@ from homelab.clients.proxmox.api_transport import UnknownCertificate
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.discovery import DiscoveredNodes, find_nodes, is_cluster_member
 from homelab.clients.ssh.host_keys import UnknownHostKey
-from homelab.clients.ssh.shell import SshPool
 from homelab.config import writer
 from homelab.config.build import TOKEN_KEYS
 from homelab.config.parsers import host_and_port
@@ -42,7 +41,6 @@ from homelab.model import ProxmoxHost
 from homelab.model.settings import Config, NodeConfig, Via, is_address
 from homelab.runtime.clock import Clock, format_date
 from homelab.runtime.invocation import command
-from homelab.state.trust_store import TrustStore
 from homelab.state.vm_notes import format_time
 
 CLUSTER_INDEPENDENT_KEYS = (SERVERS_KEY, *(key for key in CONNECTION_KEYS if key != "PROXMOX_CA_BUNDLE"))
@@ -118,15 +116,12 @@ def add_new_nodes(
             raise NodeFailed(
                 f"cannot reach any Proxmox node in {file.place}: {what}", why, join_hints(cure, alternative)
             )
-        host_overrides = _resolve_requested_host(
-            file,
-            address,
-            discovery,
-            FirstNodeConnector(_non_interactive(prompts), file.config, shells, identities, clock),
-        )
-        inventory = _open_inventory(file, discovery, prompts, shells, clock)
+        # Without prompts, a failed connection does not ask for another address.
+        connector = FirstNodeConnector(replace(prompts, uses_defaults=True), file.config, shells, identities, clock)
+        host_overrides = _resolve_requested_host(file, address, discovery, connector)
+        inventory = ClusterDiscovery(prompts, file.config, shells, identities.store, _as_first_node(discovery, clock))
         if adopts:
-            blocks = _adopt_vms(file, discovery, inventory, identities.store)
+            blocks = _adopt_vms(file, discovery, inventory)
         else:
             blocks = _propose_blocks(file, discovery, host_overrides, inventory, vm_count)
     if not blocks:
@@ -140,11 +135,6 @@ def add_new_nodes(
 
 def backup_suffix(clock: Clock) -> str:
     return format_time(clock.now()).replace(":", "-")
-
-
-def _non_interactive(prompts: Prompts) -> Prompts:
-    """Return non-interactive prompts, so that a failed connection does not prompt for another address."""
-    return Prompts(prompts.questions, uses_defaults=True)
 
 
 # --- the machine that the user names ----------------------------------------------------------------------------------
@@ -253,9 +243,7 @@ def _name_variants(text: str) -> set[str]:
     return {name, name if is_address(name) else name.partition(".")[0]} - {""}
 
 
-def _open_inventory(
-    file: CurrentEnvFile, discovery: DiscoveredNodes, prompts: Prompts, shells: SshPool, clock: Clock
-) -> ClusterDiscovery:
+def _as_first_node(discovery: DiscoveredNodes, clock: Clock) -> FirstNode:
     members = [
         member._replace(is_online=member.is_online or member.is_local, is_local=False)  # a new one may have answered
         for member in (discovery.status.members if discovery.status else ())
@@ -263,19 +251,15 @@ def _open_inventory(
     name, link = next(iter(discovery.links.items()))
     pve = Proxmox(discovery.links, clock)
     root = link.root if pve.has_root(name) else None
-    return ClusterDiscovery(prompts, file.config, shells, FirstNode(name, "", tuple(members), pve, root))
+    return FirstNode(name, "", tuple(members), pve, root)
 
 
-def _adopt_vms(
-    file: CurrentEnvFile, discovery: DiscoveredNodes, inventory: ClusterDiscovery, trust_store: TrustStore
-) -> list[EnvBlock]:
+def _adopt_vms(file: CurrentEnvFile, discovery: DiscoveredNodes, inventory: ClusterDiscovery) -> list[EnvBlock]:
     """Return a block for each k3s VM that has none, and the cluster's settings if the file lacks them."""
     others = ExistingNodes(discovery.config, file.written.values, file.written.commented_out)
     servers = ",".join(file.config.k3s.existing_servers)
     user = file.config.guest.user if servers or USER_KEY in others.values else ""
-    adopted = Adoption(inventory, inventory.nodes(inventory.first.members), others, trust_store, user).adopt_all(
-        servers
-    )
+    adopted = Adoption(inventory, inventory.nodes(inventory.first.members), others, user).adopt_all(servers)
     if adopted is None:
         return []
     if not servers:

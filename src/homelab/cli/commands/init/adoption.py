@@ -17,7 +17,6 @@ from homelab.model.sizes import format_size
 from homelab.planning.values import get_os_storage, name_network
 from homelab.report.text import count_of
 from homelab.runtime.invocation import command
-from homelab.state.trust_store import TrustStore
 
 USER_KEY = "CLOUD_USER"
 
@@ -86,16 +85,11 @@ class Adoption:
     """The offer of one `init`, which is made at most once."""
 
     def __init__(
-        self,
-        discovery: ClusterDiscovery,
-        hosts: Sequence[DiscoveredNode],
-        others: ExistingNodes,
-        trust_store: TrustStore,
-        stated_user: str,
+        self, discovery: ClusterDiscovery, hosts: Sequence[DiscoveredNode], others: ExistingNodes, stated_user: str
     ) -> None:
         self._discovery = discovery
         self._prompts = discovery.prompts
-        self._search = K3sSearch(discovery, trust_store)
+        self._search = K3sSearch(discovery)
         self._hosts = {host.name: host for host in hosts}
         self._others = others
         self._stated_user = stated_user

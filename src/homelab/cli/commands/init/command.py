@@ -42,7 +42,6 @@ from homelab.model.settings import Config, RequestByName, Via
 from homelab.runtime.clock import Clock, format_date, handle_termination_signals
 from homelab.runtime.invocation import command, use_env_file
 from homelab.state import destroyed
-from homelab.state.trust_store import TrustStore
 
 DESCRIPTION = """\
 Create a .env file for your Proxmox cluster, or add new Proxmox nodes to an
@@ -186,7 +185,7 @@ def write_first_file(args: argparse.Namespace, prompts: Prompts, clock: Clock) -
     )
     with lifecycle.create_ssh_pool(base_config, identities) as shells:
         first_node = FirstNodeConnector(prompts, base_config, shells, identities, clock).first_node(args.address)
-        inventory = ClusterDiscovery(prompts, base_config, shells, first_node)
+        inventory = ClusterDiscovery(prompts, base_config, shells, identities.store, first_node)
         nodes = inventory.nodes(first_node.members)
         if len(first_node.members) == 1:
             prompts.say(
@@ -195,7 +194,7 @@ def write_first_file(args: argparse.Namespace, prompts: Prompts, clock: Clock) -
                 "create a separate .env for each machine, with the same k3s server:\n  "
                 f"{command('--env FILE init ADDRESS')}"
             )
-        vms = choose_vms(args, inventory, nodes, environment, identities.store)
+        vms = choose_vms(args, inventory, nodes, environment)
         recovered = SettingsRecovery(first_node.pve, prompts).recover(vms.names, vms.servers.split(","))
         secrets = [setting for setting in recovered if has_secret_flag(setting.key, setting.value)]
         k3s_block = [*servers_block(vms.servers), *(setting for setting in recovered if setting not in secrets)]
@@ -212,17 +211,16 @@ def choose_vms(
     inventory: ClusterDiscovery,
     nodes: Sequence[DiscoveredNode],
     environment: Mapping[str, str],
-    trust_store: TrustStore,
 ) -> ChosenVms:
     """Return the VMs of an existing k3s cluster if the user adopts them, and otherwise new ones for each node."""
     servers = ",".join(inventory.general.k3s.existing_servers)
     user = environment.get(adoption.USER_KEY, "")
-    takeover = adoption.Adoption(inventory, nodes, ExistingNodes(inventory.general), trust_store, user)
+    takeover = adoption.Adoption(inventory, nodes, ExistingNodes(inventory.general), user)
     adopted = takeover.adopt_all(servers) if args.adopt else takeover.offer(servers)
     if adopted is None and args.adopt:
         raise Declined("No node of the k3s cluster can be adopted, so nothing was written.")
     if adopted is None:
-        proposed = propose_vms(args, inventory, nodes, environment.get(SERVERS_KEY, ""), trust_store)
+        proposed = propose_vms(args, inventory, nodes, environment.get(SERVERS_KEY, ""))
         # Without guest agents, the cluster is found only after the user has named a server.
         if proposed.servers not in ("", servers) and not proposed.are_managed:
             adopted = takeover.offer(proposed.servers)
@@ -233,11 +231,7 @@ def choose_vms(
 
 
 def propose_vms(
-    args: argparse.Namespace,
-    inventory: ClusterDiscovery,
-    nodes: Sequence[DiscoveredNode],
-    configured_servers: str,
-    trust_store: TrustStore,
+    args: argparse.Namespace, inventory: ClusterDiscovery, nodes: Sequence[DiscoveredNode], configured_servers: str
 ) -> ChosenVms:
     """Prompt for the number of VMs on each node, their addresses and the k3s cluster to join."""
     is_standalone = len(inventory.first.members) == 1
@@ -248,7 +242,7 @@ def propose_vms(
         vm_count = vm_layout.ask_vm_count(inventory.prompts, pve, nodes[0], reserve_mib)
     vms = [vm for node in nodes for vm in vm_layout.divide_node(pve, node, vm_count, reserve_mib)]
     node_blocks = inventory.blocks(vms, ExistingNodes(inventory.general))
-    managed_servers = "" if configured_servers else inventory.find_managed_servers(trust_store)
+    managed_servers = "" if configured_servers else inventory.find_managed_servers()
     servers = inventory.servers(nodes, configured_servers, managed_servers)
     is_name_at_risk = servers and is_standalone
     if name_block := unique_vm_name_block(nodes[0], pve.cluster_vms()) if is_name_at_risk else []:

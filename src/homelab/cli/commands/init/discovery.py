@@ -61,6 +61,7 @@ class ClusterDiscovery:
     general: Config
     """The settings from the environment."""
     shells: SshPool
+    trust_store: TrustStore
     first: FirstNode
 
     # --- nodes -----------------------------------------------------------------------------------------------
@@ -213,7 +214,7 @@ class ClusterDiscovery:
         return {node.label: ip_config(node, chosen[node.label]) for node in nodes if node.label in chosen}
 
     def possible_vm_names(self, node: DiscoveredNode) -> tuple[str, ...]:
-        """Return the possible names of the node's VM, with the default name last. See `own_vm_name`."""
+        """Return the possible names of the node's VM, with the default name last. See `vm_names`."""
         default_name, unique_name = vm_names(node)
         name = node.vm_name or default_name
         return (name.replace(default_name, unique_name, 1), name) if len(self.first.members) == 1 else (name,)
@@ -261,7 +262,7 @@ class ClusterDiscovery:
             last_failed = servers
             self.prompts.say("  To use that address anyway, enter it again.")
 
-    def find_managed_servers(self, trust_store: TrustStore) -> str:
+    def find_managed_servers(self) -> str:
         """Return the addresses of the running k3s servers that homelab created, for K3S_EXISTING_NODE_IP.
 
         Omit servers whose address is unknown. Add the host keys in their notes to the trust store, as the run that
@@ -272,11 +273,14 @@ class ClusterDiscovery:
             host_keys = dict(pool.map(self._address_and_key, sorted(running, key=lambda row: row.name)))
         for address, key in host_keys.items():
             if address and key:
-                with suppress(HomelabError, ValueError):
-                    trust_store.keep_host_key(
-                        known_hosts_name(address, self.general.ssh.guest_port), str(HostKey.parse(key))
-                    )
+                self.keep_host_key(address, key)
         return ",".join(filter(None, host_keys))
+
+    def keep_host_key(self, address: str, key: str) -> None:
+        """Trust the host key that Proxmox reports for a VM. A key that is invalid or cannot be stored is skipped."""
+        name = known_hosts_name(address, self.general.ssh.guest_port)
+        with suppress(HomelabError, ValueError):
+            self.trust_store.keep_host_key(name, str(HostKey.parse(key)))
 
     def _address_and_key(self, row: VmRow) -> tuple[str, str]:
         """Return the address and host key of a managed k3s server. Each is empty if unknown, or for another VM."""

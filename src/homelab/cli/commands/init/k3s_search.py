@@ -2,13 +2,12 @@
 
 import re
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
 from homelab.cli.commands.init.discovery import ClusterDiscovery
-from homelab.clients.ssh.host_keys import HostKey, KeyRefused, UnknownHostKey, known_hosts_name
+from homelab.clients.ssh.host_keys import KeyRefused, UnknownHostKey
 from homelab.clients.ssh.shell import Shell
 from homelab.config.parsers import MAX_VM_NAME_LENGTH
 from homelab.errors import HomelabError, Interrupted, Problem, or_none, run_hint
@@ -19,7 +18,6 @@ from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.model import K3sNode, VmFacts
 from homelab.model.settings import is_address
 from homelab.runtime.thread_pool import ThreadPool
-from homelab.state.trust_store import TrustStore
 
 SERVER_CA = "/var/lib/rancher/k3s/server/tls/server-ca.crt"
 """A public file that only a k3s server has. No command is run in a VM without it, unless the user names that VM."""
@@ -60,7 +58,6 @@ class K3sSearch:
     """Recognizes k3s servers through their guest agents, and asks them for their nodes over SSH."""
 
     discovery: ClusterDiscovery
-    trust_store: TrustStore
 
     @cached_property
     def vms(self) -> list[VmFacts]:
@@ -90,8 +87,7 @@ class K3sSearch:
         """Return a shell, or print why there is none. Store the host key that the guest agent or the user confirms."""
         port = self.discovery.general.ssh.guest_port
         key = self._read_file(vm, HOST_KEY_FILE) if vm else ""
-        with suppress(HomelabError, ValueError):
-            self.trust_store.keep_host_key(known_hosts_name(address, port), str(HostKey.parse(key)))
+        self.discovery.keep_host_key(address, key)
         shell = self.discovery.shells.server(address, port, user)
         try:
             shell.connect()

@@ -98,7 +98,7 @@ def _ensure_env_file(backup: Backup, args: argparse.Namespace, prompts: Prompts,
         for member in online:
             if first.root and not member.is_local:
                 connection.confirm_host_key(member.address or member.name)
-        nodes = ClusterDiscovery(prompts, base_config, shells, first).nodes(online)
+        nodes = ClusterDiscovery(prompts, base_config, shells, identities.store, first).nodes(online)
         offline = [member for member in first.members if member not in online]
         values = map_to_new_nodes(values, backup, nodes, offline, NameMapper(prompts, places))
         if args.dry_run or (prompts.uses_defaults and not args.yes):
