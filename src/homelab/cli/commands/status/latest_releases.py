@@ -61,9 +61,7 @@ def start_lookup(config: Config, clock: Clock) -> Callable[[], LatestReleases]:
     def wait_for_result() -> LatestReleases:
         finished.wait(LOOKUP_WAIT_S)
         snapshot = dict(results)
-        published = LatestReleases(
-            releases=snapshot.get("releases", cached.releases), image=snapshot.get("image", cached.image)
-        )
+        published = cached._replace(**snapshot)
         is_complete = snapshot.keys() == lookups.keys()
         expires_at = clock.now() + (DAY_S if is_complete else RETRY_AFTER_FAILURE_S)
         cache.save_text(name, json.dumps(to_json(published, expires_at)))
@@ -73,7 +71,7 @@ def start_lookup(config: Config, clock: Clock) -> Callable[[], LatestReleases]:
 
 
 def _select_lookups(config: Config, clock: Clock) -> Mapping[str, Callable[[], object]]:
-    """Return the lookups that apply to this setup. A version that the user has pinned needs no lookup."""
+    """Return the lookups for this setup, by field of LatestReleases. A version that the user has pinned needs none."""
     lookups: dict[str, Callable[[], object]] = {}
     if config.request.only is not None:  # the user selected nodes, not the whole setup
         return lookups

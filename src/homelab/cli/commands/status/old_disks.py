@@ -36,39 +36,33 @@ class KeptDisk(NamedTuple):
     """The snapshots that contain the disk. Proxmox refuses to delete it while there are any."""
 
 
-def list_kept_disks(vm: VmFacts) -> tuple[KeptDisk, ...]:
-    """Return the VM's remaining old OS disks, newest first. Return none during a rebuild, which may need them."""
+def read_kept_disks(context: Context, vm: VmFacts) -> tuple[KeptDisk, ...]:
+    """Return the VM's old OS disks with their usage and snapshots, as far as these can be read.
+
+    The newest comes first. Return none during a rebuild, which may need them.
+    """
+    pve = context.pve
+    vm = DiskIdentifier(context, vm).vm
     record = vm_notes.read(vm.config)
     drive_keys = {drive.volume: drive.key for drive in vm.config.unused_drives}
-    old_disks = () if record.rebuild else record.old_systems
-    undo_target = record.previous_system
+    remaining = [old for old in record.old_systems if old.volume in drive_keys]
+    if record.rebuild or not remaining:
+        return ()
+    snapshots = or_none(lambda: pve.snapshot_volumes(vm.node, vm.vmid)) or {}
     return tuple(
         KeptDisk(
-            vm.node,
-            drive_keys[old.volume],
-            old.volume,
-            old.size,
-            old.replaced_at,
-            old == undo_target,
-            vm.config.digest,
-            record.is_redundant(old),
+            node=vm.node,
+            drive=drive_keys[old.volume],
+            volume=old.volume,
+            size=old.size,
+            replaced_at=old.replaced_at,
+            is_next=old == record.previous_system,
+            digest=vm.config.digest,
+            is_redundant=record.is_redundant(old),
+            used_bytes=_read_used_bytes(pve, vm, old.volume),
+            snapshots=tuple(name for name, volumes in snapshots.items() if old.volume in volumes),
         )
-        for old in old_disks
-        if old.volume in drive_keys
-    )
-
-
-def read_kept_disks(context: Context, vm: VmFacts) -> tuple[KeptDisk, ...]:
-    """Return the VM's old OS disks with their usage and snapshots, as far as these can be read."""
-    pve = context.pve
-    disks = list_kept_disks(DiskIdentifier(context, vm).vm)
-    snapshots = (or_none(lambda: pve.snapshot_volumes(vm.node, vm.vmid)) if disks else None) or {}
-    return tuple(
-        disk._replace(
-            used_bytes=_read_used_bytes(pve, vm, disk.volume),
-            snapshots=tuple(name for name, volumes in snapshots.items() if disk.volume in volumes),
-        )
-        for disk in disks
+        for old in remaining
     )
 
 

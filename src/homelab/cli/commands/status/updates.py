@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from homelab.changes.setup_scripts import list_outdated
 from homelab.cli.commands.status.latest_releases import LatestReleases
 from homelab.errors import HomelabError
 from homelab.k3s_manager.cluster.versions import find_available_upgrades
@@ -26,7 +27,7 @@ class AvailableUpdates(NamedTuple):
 
 
 def find_updates(plan: Plan, published: LatestReleases) -> AvailableUpdates:
-    """Return the published k3s releases and images that are newer than those in use."""
+    """Return the published k3s releases and images that are newer than those in use, and changed scripts."""
     k3s: Mapping[str, str] = {}
     servers = [node.version for node in plan.k3s.nodes if node.is_server]
     if servers and published.releases:
@@ -39,4 +40,4 @@ def find_updates(plan: Plan, published: LatestReleases) -> AvailableUpdates:
             days = round((published.image.published_at - current_image.published_at) / DAY_S)
             if days > 0 and not published.image.sha256.startswith(current_image.sha256):
                 images[node.config.vm_name] = days
-    return AvailableUpdates(k3s, images)
+    return AvailableUpdates(k3s, images, list_outdated(plan))
