@@ -22,7 +22,7 @@ from homelab.cli.commands.schedule.entries import NAME_ENV_FILE_HINT, ScheduleEn
 from homelab.cli.commands.schedule.interval import DEFAULT_MINUTES, describe_interval
 from homelab.cli.commands.schedule.required_paths import list_configured_paths, list_required_paths
 from homelab.cli.common import App
-from homelab.cli.options import INTERVALS_MINUTES, CommandParser, parse_path
+from homelab.cli.options import INTERVALS_MINUTES, CommandParser, add_via_option, parse_path
 from homelab.clients.ssh.private_keys import find_login_keys, opens_without_passphrase
 from homelab.config.env_file import file_to_read, is_known, read
 from homelab.config.files import format_for_shell
@@ -52,12 +52,7 @@ def add_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--env", type=parse_path, metavar="FILE", help="the settings file for scheduled runs (default: .env)"
     )
-    parser.add_argument(
-        "--via",
-        choices=[via.value for via in Via],
-        default=Via.AUTO.value,
-        help="how scheduled runs connect to Proxmox",
-    )
+    add_via_option(parser, "how scheduled runs connect to Proxmox")
 
 
 def run(args: argparse.Namespace, app: App) -> int:
