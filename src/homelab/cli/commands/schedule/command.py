@@ -168,21 +168,20 @@ def show(env_file: Path | None, report: Report, now: float) -> int:
     timers = _matching_entries(systemd.list_entries(), env_file)
     daemons = _matching_entries(launchd.list_entries(), env_file)
     in_crontab = _matching_entries(crontab.list_entries(), env_file)
-    texts = [
-        *map(systemd.describe, timers),
-        *map(launchd.describe, daemons),
-        *map(crontab.describe, in_crontab),
-    ]
+    texts = [*map(systemd.describe, timers), *map(launchd.describe, daemons), *map(crontab.describe, in_crontab)]
     lines = [line for text in texts for line in text]
     if not lines:
         interval = describe_interval(DEFAULT_MINUTES)
         report.say(run_hint(f"homelab is not scheduled. To run it {interval}, run:", command("schedule")))
         return ExitCode.FAILED
-    lines += run_history.describe_last_scheduled_run(env_file, now) or ["No scheduled run has been recorded yet."]
-    log_commands = (
-        [] if in_crontab else [*map(systemd.format_log_command, timers), *map(launchd.format_log_command, daemons)]
-    )
-    if log_commands:
+    if last := run_history.read_last_scheduled_run(env_file):
+        lines.append(f"Last scheduled run: {run_history.describe_result(last, now)}.")
+        if last.log:
+            lines.append(f"  Log: {format_for_shell(last.log)}")
+    else:
+        lines.append("No scheduled run has been recorded yet.")
+    if not in_crontab:
+        log_commands = [*map(systemd.format_log_command, timers), *map(launchd.format_log_command, daemons)]
         lines.append(run_hint("To see the output of scheduled runs, run:", *log_commands))
     targets = config.load_message_config(env_file)
     missing_targets = _describe_missing_targets(targets, is_mailed=bool(in_crontab))

@@ -155,7 +155,8 @@ def describe(entry: ScheduleEntry) -> list[str]:
     if not _runs_after_logout():
         lines.append(
             run_hint(
-                "The timer stops when you log out. To keep it running, run:", f"sudo loginctl enable-linger {_user()}"
+                "The timer stops when you log out. To keep it running, run:",
+                f"sudo loginctl enable-linger {getpass.getuser()}",
             )
         )
     return lines
@@ -211,16 +212,10 @@ def is_unmodified(text: str) -> bool:
 def _choose_unit_name(env_file: Path | None) -> str:
     """Return the name of the units that read or may read this `.env`, or the name for new units."""
     existing = list_entries()
-    names = [entry.name for entry in existing if entry.reads(env_file)] + [
-        entry.name for entry in existing if entry.may_read(env_file)
-    ]
-    if names:
-        return names[0]
-    return (
-        f"{DEFAULT_UNIT_NAME}-{file_identity(env_file)}"
-        if any(entry.name == DEFAULT_UNIT_NAME for entry in existing)
-        else DEFAULT_UNIT_NAME
-    )
+    if matching := [entry for entry in existing if entry.may_read(env_file)]:
+        return next((entry for entry in matching if entry.reads(env_file)), matching[0]).name
+    is_default_taken = any(entry.name == DEFAULT_UNIT_NAME for entry in existing)
+    return f"{DEFAULT_UNIT_NAME}-{file_identity(env_file)}" if is_default_taken else DEFAULT_UNIT_NAME
 
 
 def _unit_dir() -> Path:
@@ -251,15 +246,11 @@ def _write_unit(path: Path, text: str) -> None:
 
 def _systemctl(*arguments: str) -> str:
     cure = run_hint(
-        f"Log in as {_user()} directly, not with su or sudo, and check that this command works:",
+        f"Log in as {getpass.getuser()} directly, not with su or sudo, and check that this command works:",
         "systemctl --user status",
     )
     return check_output("systemctl", "--user", *arguments, cure=cure)
 
 
 def _runs_after_logout() -> bool:
-    return run_program("loginctl", "show-user", _user(), "--property=Linger").stdout.strip() == b"Linger=yes"
-
-
-def _user() -> str:
-    return getpass.getuser()
+    return run_program("loginctl", "show-user", getpass.getuser(), "--property=Linger").stdout.strip() == b"Linger=yes"
