@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 
 from homelab.config import files
 from homelab.config.k3s_args import ROLE_OF_KEY
-from homelab.config.keys import GENERAL_KEYS, NAMES, NODE_KEYS, Key
+from homelab.config.keys import BY_NAME, GENERAL_KEYS, NAMES, NODE_KEYS, Key
 from homelab.config.parsers import (
     Address,
     BadValue,
@@ -286,7 +286,7 @@ def _combine_options(general: Mapping[str, str], own: Mapping[str, str], number:
 
 def _list_inherited_keys(texts: RawValues, number: int) -> list[str]:
     """Return the generic names of the keys that this block takes from the first block of its Proxmox node."""
-    unset = [name for name in INHERITED_KEYS if not texts.get(f"{name.removesuffix('_n')}_{number}")]
+    unset = [name for name in INHERITED_KEYS if not texts.get(BY_NAME[name].of_node(number))]
     # IMG_STORAGE_n overrides STORAGE_n, so inheriting it would move the disks off the block's own storage.
     return [name for name in unset if name != "IMG_STORAGE_n" or "STORAGE_n" in unset]
 
@@ -300,8 +300,8 @@ def _find_connection_conflicts(entry: NodeEntry, first: NodeEntry, api_port: int
 
     for name in CONNECTION_KEYS:
         if name not in {*entry.invalid, *first.invalid} and setting(entry, name) != setting(first, name):
-            key = f"{name.removesuffix('_n')}_{entry.number}"
-            first_key = f"{name.removesuffix('_n')}_{first.number}"
+            key = BY_NAME[name].of_node(entry.number)
+            first_key = BY_NAME[name].of_node(first.number)
             yield Problem(
                 f"{key} conflicts with {first_key}",
                 f"both blocks name the Proxmox node {first.node}, which has only one set of connection settings",

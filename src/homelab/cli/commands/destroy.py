@@ -1,6 +1,7 @@
 """`homelab destroy`: deletes everything that homelab created, and nothing that a user added."""
 
 import argparse
+from http import HTTPStatus
 
 from homelab import config, context
 from homelab.cli.commands.schedule import command as schedule_command
@@ -13,9 +14,6 @@ from homelab.operations.destroy.cancel import keep_rest
 from homelab.operations.destroy.local_files import Schedule
 from homelab.operations.destroy.workflow import destroy
 from homelab.runtime.clock import handle_termination_signals
-
-UNAUTHORIZED = 401
-"""The HTTP status with which Proxmox rejects an unknown token."""
 
 
 def add_arguments(parser: CommandParser) -> None:
@@ -55,7 +53,7 @@ def run(args: argparse.Namespace, app: App) -> int:
         try:
             return destroy_via(app.via)
         except Refused as refused:
-            is_unknown = refused.status == UNAUTHORIZED and app.via is Via.AUTO
+            is_unknown = refused.status == HTTPStatus.UNAUTHORIZED and app.via is Via.AUTO
             if not (is_unknown and api_token.is_created_by_init(config.load(args.env, app.via))):
                 raise
         app.report.note(

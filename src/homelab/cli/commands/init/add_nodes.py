@@ -5,13 +5,14 @@ import shlex
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from http import HTTPStatus
 from pathlib import Path
 from typing import NamedTuple
 
 from homelab import config
 from homelab.cli.commands.init import api_token
 from homelab.cli.commands.init.adoption import USER_KEY, Adoption
-from homelab.cli.commands.init.connection import UNAUTHORIZED, FirstNode, FirstNodeConnector, parse_address_argument
+from homelab.cli.commands.init.connection import FirstNode, FirstNodeConnector, parse_address_argument
 from homelab.cli.commands.init.defaults import EnvBlock, render_block
 from homelab.cli.commands.init.discovery import ClusterDiscovery
 from homelab.cli.commands.init.node_keys import ExistingNodes
@@ -157,7 +158,7 @@ def _resolve_requested_host(
         node = connection.first_node(address)
     except Refused as refused:
         is_token_valid = any(not link.uses_ssh for link in discovery.links.values())
-        if refused.status != UNAUTHORIZED or not is_token_valid:
+        if refused.status != HTTPStatus.UNAUTHORIZED or not is_token_valid:
             raise
         raise _outside_cluster_error(file, address, "", discovery) from refused
     except (UnknownHostKey, UnknownCertificate, ChangedIdentity):

@@ -1,6 +1,7 @@
 """Connects `init` to the first Proxmox node, as root over SSH or otherwise with an API token."""
 
 from dataclasses import dataclass
+from http import HTTPStatus
 from typing import NamedTuple
 
 from homelab.cli.commands.init.prompts import Prompts
@@ -39,7 +40,6 @@ DNS_TIMEOUT_S = 3.0
 AGAIN = "again"
 TOKEN = "token"
 """AGAIN and TOKEN are the possible answers after a failed SSH login."""
-UNAUTHORIZED = 401
 
 
 class FirstNode(NamedTuple):
@@ -152,7 +152,7 @@ class FirstNodeConnector:
         try:
             self._create_api(name, port or self.config.api_port, token, first.root).call("GET", "/version")
         except Refused as refused:
-            if refused.status != UNAUTHORIZED:
+            if refused.status != HTTPStatus.UNAUTHORIZED:
                 raise
             return False
         return True
@@ -206,7 +206,7 @@ class FirstNodeConnector:
             try:
                 return self._try_token(host, name, port, token)._replace(token=token)
             except Refused as refused:
-                if refused.status != UNAUTHORIZED:
+                if refused.status != HTTPStatus.UNAUTHORIZED:
                     raise
                 self.prompts.say(f"  Proxmox rejected the token {token.user}!{token.token_id} with that secret.")
 

@@ -24,6 +24,7 @@ from homelab.cli.commands.init.defaults import (
 )
 from homelab.config import parsers
 from homelab.config.build import INHERITED_KEYS
+from homelab.config.env_file import node_number_of
 from homelab.model import GIB, MIB, StorageState, VmConfig
 from homelab.model.settings import Config, NodeConfig, Role, is_address
 from homelab.model.sizes import format_bytes, format_size
@@ -35,13 +36,12 @@ from homelab.vm_manager.preflight.storage import accepts_vm_disks
 
 DHCP = "dhcp"
 MAX_NUMBER = 9999
-_NUMBERED = re.compile(r"([A-Z0-9_]+)_(\d+)")
 _ADDRESS = re.compile(r"(?<![\d.])\d{1,3}(?:\.\d{1,3}){3}(?![\d.])")
 
 
 def free_numbers(keys: Iterable[str]) -> Iterator[int]:
     """Return numbers for new nodes: first those above every key's suffix, then the gaps."""
-    used = {int(match[2]) for key in keys if (match := _NUMBERED.fullmatch(key))}
+    used = {int(number) for number in map(node_number_of, keys) if number}
     next_number = max(used, default=0) + 1
     return (number for number in chain(range(next_number, MAX_NUMBER + 1), range(1, next_number)) if number not in used)
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from homelab.config.parsers import BadValue
-from homelab.context.prompts import Prompter
+from homelab.context.prompts import NO, YES, Prompter
 from homelab.errors import CannotBegin, HomelabError
 
 Answer = TypeVar("Answer")
@@ -78,6 +78,6 @@ class Prompts:
 
 def parse_yes_or_no(answer: str) -> bool:
     """Parse yes, no, y or n."""
-    if answer.lower() not in ("y", "yes", "n", "no"):
+    if answer.lower() not in (*YES, *NO):
         raise BadValue("it is neither yes nor no", "yes or no")
-    return answer.lower() in ("y", "yes")
+    return answer.lower() in YES

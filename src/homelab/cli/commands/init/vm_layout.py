@@ -13,6 +13,7 @@ from homelab.model import MIB
 from homelab.model.settings import NodeConfig
 from homelab.planning.values import format_memory
 from homelab.planning.vm_spec import MIN_MEMORY_MIB
+from homelab.report.text import count_of
 from homelab.vm_manager.preflight.capacity import MemorySupply
 from homelab.vm_manager.preflight.host import committed_memory_bytes
 
@@ -114,7 +115,7 @@ def _divide_memory(pve: Proxmox, node: str, parts: int, reserve_mib: int) -> int
     if share_mib := compute_memory_share(available_mib, parts):
         return share_mib
     raise CannotBegin(
-        f"cannot add {parts} VM{'s' * (parts != 1)} to Proxmox node {node}",
+        f"cannot add {count_of(parts, 'VM')} to Proxmox node {node}",
         f"each VM needs {format_memory(MIN_MEMORY_MIB)} of memory, "
         f"and only {format_memory(available_mib)} are available",
         "Choose a smaller --vms-per-node, or stop or shrink other guests on the node.",
