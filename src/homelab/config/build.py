@@ -94,7 +94,7 @@ class RawValues(NamedTuple):
                         check_characters(text)
                     values[key.name] = key.parse(text)
                 except BadValue as error:
-                    problems[name] = self.invalid(name, error)
+                    problems[key.name] = self.invalid(name, error)
         return values, problems
 
     def invalid(self, key: str, error: BadValue) -> Problem:
@@ -138,7 +138,7 @@ class NodeEntry(NamedTuple):
     is_vm_named: bool = False
     """True if VM_NAME_n is set."""
     invalid: Mapping[str, Problem] = MappingProxyType({})
-    """The problems of its invalid keys, by generic key name."""
+    """The problems of its other invalid keys, by generic key name."""
     vms_on_node: int = 1
     """How many VMs `.env` puts on this block's Proxmox node."""
     set_keys: frozenset[str] = frozenset()
@@ -235,7 +235,6 @@ def _read_entry(
 ) -> NodeEntry:
     """Parse one block. `first` is the first block of the same Proxmox node, unless this is the first."""
     values, invalid = texts.parsed(NODE_KEYS, defaults, number)
-    invalid_keys = {key.name: invalid[key.of_node(number)] for key in NODE_KEYS if key.of_node(number) in invalid}
     general_packages = defaults["CLOUD_PACKAGES_n"] or ()
     node_packages = values["CLOUD_PACKAGES_n"] or ()
     values["CLOUD_PACKAGES_n"] = deduplicate_packages([*general_packages, *node_packages])
@@ -247,7 +246,7 @@ def _read_entry(
     )
     own_options = values["VM_OPTIONS_n"] if texts.get(f"VM_OPTIONS_{number}") else None
     values["VM_OPTIONS_n"] = _combine_options(defaults["VM_OPTIONS_n"] or {}, own_options or {}, number)
-    address_problem = invalid.pop(f"CLOUD_IP_CONFIG_{number}", None)
+    address_problem = invalid.pop("CLOUD_IP_CONFIG_n", None)
     problems = list(invalid.values())
     set_keys = {key.name for key in GENERAL_KEYS if texts.get(key.name)}
     set_keys |= {key.name.removesuffix("_n") for key in NODE_KEYS if texts.get(key.of_node(number))}
@@ -273,7 +272,7 @@ def _read_entry(
                     what, f"after VM_NAME_TEMPLATE is applied, {error.why}", f"Set VM_NAME_{number} to {error.wanted}."
                 )
             )
-    return NodeEntry(number, values, problems, address_problem, is_vm_named, invalid_keys, set_keys=frozenset(set_keys))
+    return NodeEntry(number, values, problems, address_problem, is_vm_named, invalid, set_keys=frozenset(set_keys))
 
 
 def _combine_options(general: Mapping[str, str], own: Mapping[str, str], number: int) -> tuple[VmOption, ...]:
@@ -324,13 +323,9 @@ def _add_duplicate_problems(texts: RawValues, entries: Sequence[NodeEntry]) -> N
     taken: dict[tuple[str, object], str] = {}
     node_keys = {entry.node.lower(): f"NODE_{entry.number}" for entry in reversed(entries)}
 
-    def duplicate(kind: str, value: object, key: str, cure: str) -> list[Problem]:
-        first = taken.setdefault((kind, value), key) if value else key
-        return (
-            []
-            if first == key
-            else [Problem(f"duplicate {kind} in {key}", f"{first} already has the same {kind}", cure)]
-        )
+    def duplicate(kind: str, value: object, key: str, cure: str) -> Iterator[Problem]:
+        if value and (first := taken.setdefault((kind, value), key)) != key:
+            yield Problem(f"duplicate {kind} in {key}", f"{first} already has the same {kind}", cure)
 
     for entry in entries:
         vmid_key = f"VMID_{entry.number}"
@@ -343,7 +338,7 @@ def _add_duplicate_problems(texts: RawValues, entries: Sequence[NodeEntry]) -> N
         name_key = f"VM_NAME_{entry.number}"
         source_key = name_key if texts.get(name_key) else f"NODE_{entry.number}"
         cure = f"Set {name_key} to a name that no other VM uses."
-        conflicts = duplicate("VM name", name, source_key, cure)
+        conflicts = list(duplicate("VM name", name, source_key, cure))
         if entry.vms_on_node > 1 and name in node_keys and name != entry.node.lower():  # Labels must be unique.
             why = f"{node_keys[name]} names a Proxmox node that is also called {name}"
             conflicts.append(Problem(f"{source_key} gives a VM an ambiguous name", why, cure))

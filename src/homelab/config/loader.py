@@ -133,13 +133,14 @@ def file_id(named: Path | None) -> str:
 
 
 def choose_new_env_path(named: Path | None) -> Path:
-    """Return where `init` should write the first `.env`, so that load() finds it.
+    """Return where `init` writes the first `.env`, by default in the Git checkout or the config directory.
 
     Raises ConfigError if the file exists or cannot be written. If no file is named, also raises it if there is another
     file that load() might read instead.
     """
     named = env_file.named_file(named, os.environ)
-    path = named.absolute() if named else env_file.default_path()
+    default_dir = invocation.PROJECT if invocation.IS_CHECKOUT else env_file.own_dir()
+    path = named.absolute() if named else default_dir / ".env"
     candidates = [path] if named else env_file.search_path()
     if existing := next((candidate for candidate in candidates if os.path.lexists(candidate)), None):
         cure = join_hints(
