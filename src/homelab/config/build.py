@@ -251,7 +251,7 @@ def _read_entry(
     set_keys = {key.name for key in GENERAL_KEYS if texts.get(key.name)}
     set_keys |= {key.name.removesuffix("_n") for key in NODE_KEYS if texts.get(key.of_node(number))}
     if first:
-        inherited = _list_inherited_keys(texts, number)
+        inherited = list_inherited_keys(texts, number)
         set_keys |= first.set_keys & {name.removesuffix("_n") for name in inherited}
         values |= {name: first.values[name] for name in inherited} | {"NODE_n": first.node}
         problems += [first.invalid[name] for name in inherited if name in first.invalid]
@@ -283,7 +283,7 @@ def _combine_options(general: Mapping[str, str], own: Mapping[str, str], number:
     )
 
 
-def _list_inherited_keys(texts: RawValues, number: int) -> list[str]:
+def list_inherited_keys(texts: RawValues, number: int) -> list[str]:
     """Return the generic names of the keys that this block takes from the first block of its Proxmox node."""
     unset = [name for name in INHERITED_KEYS if not texts.get(BY_NAME[name].of_node(number))]
     # IMG_STORAGE_n overrides STORAGE_n, so inheriting it would move the disks off the block's own storage.

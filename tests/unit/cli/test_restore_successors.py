@@ -64,6 +64,13 @@ def test_vms_of_two_lost_nodes_share_a_spare_one():
     assert found == first | {"NODE_2": "x", "VM_NAME_2": "vm-b", "STORAGE_2": "zfs"}
 
 
+def test_a_later_vm_with_a_storage_of_its_own_does_not_get_the_disk_storage_of_the_first():
+    host = node("a", 1)
+    host = host._replace(storages=(host.storage, host.storage._replace(name="fast")))
+    found = placed([host], IMG_STORAGE_1="fast", NODE_2="a", NODE_HOST_2="", VM_NAME_2="vm-b")
+    assert [found.get(key) for key in ("IMG_STORAGE_1", "STORAGE_2", "IMG_STORAGE_2")] == ["fast", "lvm", None]
+
+
 def test_vms_of_one_node_move_together_with_the_storage_that_they_inherited():
     old = {"NODE_2": "a", "NODE_HOST_2": "", "STORAGE_2": "", "VM_NAME_2": "vm-b"}
     with pytest.raises(CannotBegin) as refused:

@@ -12,7 +12,7 @@ from homelab.cli.commands.init.write_env import SERVERS_KEY
 from homelab.cli.place_option import PLACE_OPTION
 from homelab.config import parsers
 from homelab.config.block_moves import NONE
-from homelab.config.build import CONNECTION_KEYS, INHERITED_KEYS
+from homelab.config.build import CONNECTION_KEYS, RawValues, list_inherited_keys
 from homelab.config.parsers import BadValue
 from homelab.errors import CannotBegin, join_hints
 from homelab.k3s_manager.backup.manifest import Backup
@@ -161,10 +161,10 @@ def _with_inherited_values(values: Mapping[str, str]) -> dict[str, str]:
         key.replace("_n", f"_{number}"): text
         for first, *later in _blocks_by_node(values)
         for number in later
-        for key in INHERITED_KEYS
+        for key in list_inherited_keys(RawValues(values), number)
         if (text := values.get(key.replace("_n", f"_{first}")))
     }
-    return {**values, **{key: text for key, text in inherited.items() if not values.get(key)}}
+    return {**values, **inherited}
 
 
 def _without_conflicts(values: Mapping[str, str]) -> dict[str, str]:
