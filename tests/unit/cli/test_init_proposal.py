@@ -316,8 +316,9 @@ IN_VLAN = [LAN, BridgeState("vmbr1", is_active=True, cidr="", gateway="")]
         ),
     ],
 )
-def test_added_vm_gets_the_next_address_in_sequence(home, new, taken, ip_config):
-    found = home.ip_config_for(new, {*taken}, nobody)
+@pytest.mark.parametrize("vm_name", ["", "k3s-vm-new-2"])
+def test_added_vm_gets_the_next_address_in_sequence(home, new, taken, ip_config, vm_name):
+    found = home.ip_config_for(new._replace(vm_name=vm_name), {*taken}, nobody)
 
     assert found == ip_config
     assert checked_ip_config(found) == ip_config

@@ -152,7 +152,7 @@ class ExistingNodes:
             text, last = max(in_network.items(), key=lambda item: item[1])
             if address := _next_address(last, taken, find_holders):
                 return _with_address(text, last, address)
-        elif address := allocate_addresses([node], taken, find_holders).get(node.name, ""):
+        elif address := allocate_addresses([node], taken, find_holders).get(node.label, ""):
             return ip_config(node, address)
         return DHCP
 
