@@ -6,11 +6,7 @@ from homelab.cli.commands.status.rows import NOT_READY, NOTHING_TO_DO, StatusRow
 from homelab.cli.commands.status.snapshot import StatusSnapshot
 from homelab.cli.commands.status.summary import Topic, list_topics, shorten_release
 from homelab.errors import join_hints
-from homelab.model import (
-    MIB,
-    K3sFacts,
-    Verdict,
-)
+from homelab.model import MIB, K3sFacts, Verdict
 from homelab.model.change import Approval
 from homelab.model.sizes import format_bytes
 from homelab.report import Report, change_messages

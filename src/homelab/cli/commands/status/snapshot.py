@@ -9,10 +9,7 @@ from homelab.cli.commands.status.old_disks import KeptDisk
 from homelab.cli.commands.status.rows import StatusRow
 from homelab.cli.commands.status.updates import AvailableUpdates
 from homelab.errors import ExitCode
-from homelab.model import (
-    K3sFacts,
-    Outcome,
-)
+from homelab.model import K3sFacts, Outcome
 from homelab.model.health import Health
 from homelab.model.unfinished import UnfinishedWork
 from homelab.operations import backup, backup_status
