@@ -17,8 +17,8 @@ from homelab.planning.downtime import is_k3s_down_without, is_server, start_hint
 from homelab.planning.hazards import Disruption, Effect
 from homelab.report.text import Conclusion, name_or_count
 from homelab.vm_manager.downtime import VmDowntime
-from homelab.vm_manager.k3s_recovery import finish_k3s_changes
 from homelab.vm_manager.restart import VmRestarter
+from homelab.vm_manager.resumption import finish_k3s_changes
 
 
 def start_vms(context: Context, names: Sequence[str]) -> int:
