@@ -20,9 +20,9 @@ def find_editable_file(config: Config, edits: Mapping[str, str]) -> Path | None:
     return None if any(map(writer.is_in_environment, edits)) else config.file
 
 
-def write(context: Context, edits: Mapping[str, str]) -> Path:
+def write(context: Context, edits: Mapping[str, str], manual_hint: str = "Set these values yourself:") -> Path:
     """Set the keys, and return the path of the file's backup. Raise NodeFailed with the lines to set manually."""
-    cure = run_hint("Set these values yourself:", *format_lines(edits))
+    cure = run_hint(manual_hint, *format_lines(edits))
     file = find_editable_file(context.config, edits)
     if file is None:
         raise NodeFailed("cannot change the settings", "they come from environment variables", cure)
