@@ -51,7 +51,7 @@ def _read_again(context: Context, k3s: K3sManager, plan: Plan) -> Plan:
         vm = or_none(lambda: context.pve.vm(node.name, vmid))
         if vm and node.facts.vm:
             vm = vm._replace(pool=node.facts.vm.pool)
-        return node._replace(facts=node.facts._replace(vm=vm))
+        return node.with_vm(vm)
 
     is_still_down = plan.k3s.problem is not None and result.count(Status.FAILED) > 0  # asking again would only wait
     with k3s.servers.expecting_outages(), ThreadPool() as pool:
