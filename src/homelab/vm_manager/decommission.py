@@ -48,13 +48,8 @@ def read_deletion_impact(
     blockers = loss_guards(vm, adjusted, risks)
     if copy := find_live_copy(vm, cluster):
         cure = run_hint(f"To delete only this VM and all its disks, run on {vm.node}:", f"qm destroy {vm.vmid}")
-        blockers += (
-            Guard(
-                f"it is off but its k3s node {copy} is Ready, so a copy of it is running elsewhere",
-                cure,
-                is_absolute=True,
-            ),
-        )
+        why = f"it is off but its k3s node {copy} is Ready, so a copy of it is running elsewhere"
+        blockers += (Guard(why, cure, is_absolute=True),)
     elif not is_original and any(node.system_uuid == vm.config.uuid != "" for node in cluster.nodes):
         blockers += tuple(_twin_guard(vm, twin) for twin in _find_twins(context, vm))
     return DeletionImpact(k3s, cluster, risks, blockers, must_leave_etcd_before_stop(vm, adjusted, risks))

@@ -51,8 +51,8 @@ class VmDowntime:
         self.vm = vm
         """The VM as the last step left it."""
         self.member = k3s.last_facts.node_of(vm)
-        self.k3s_name = self.member.name if self.member else node.vm_name
         """Its k3s node before the first step. None if it has none, or if k3s did not respond."""
+        self.k3s_name = self.member.name if self.member else node.vm_name
         self.is_drained = False
         self._stale_boot_id = ""
         self._stale_files: Sequence[str] = ()
@@ -158,7 +158,7 @@ class VmDowntime:
 
     def wait_until_back(self) -> None:
         """Wait until the VM's k3s node is Ready or, if it has none, until the VM accepts a login."""
-        if not self._may_be_member():
+        if self.member is None and self._k3s.last_facts.problem is None:
             self._k3s.guests.connect(self.node, self.vm)
             return
         awaited = WaitTarget(self.k3s_name, self.vm, why_pending=self._why_stale)
@@ -195,9 +195,6 @@ class VmDowntime:
 
     def _delete_stale_files(self) -> None:
         SudoRunner(self._k3s.data_disks.ensure_mounted(self.node, self.vm)).run(["rm", "-f", *self._stale_files])
-
-    def _may_be_member(self) -> bool:
-        return self.member is not None or self._k3s.last_facts.problem is not None
 
     def _read_member(self) -> K3sNode | None:
         try:

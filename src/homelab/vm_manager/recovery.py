@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection
 from homelab.clients.proxmox.client import Proxmox
 from homelab.context import Context
 from homelab.errors import HomelabError, NodeFailed, NotThere, Unreachable, join_hints, run_hint
-from homelab.model import CREATE_TASKS, TAG_UNFINISHED, TaskRow, VmConfig, VmCreation, VmFacts
+from homelab.model import CREATE_TASKS, TAG_UNFINISHED, TaskRow, VmCreation, VmFacts
 from homelab.planning.data_disk import is_rebuild_mark_stale
 from homelab.state import vm_notes
 from homelab.state.journal import Journal, PendingWrite, find_creation
@@ -179,13 +179,9 @@ def describe_write(intent: PendingWrite) -> str:
 def is_half_created(pve: Proxmox, node: str, vmid: int) -> bool:
     """Return whether the VM's config holds only the creation lock, as after a host crash during creation."""
     try:
-        return _has_only_lock(pve.vm_config(node, vmid))
+        return dict(pve.vm_config(node, vmid).values) == {"lock": "create"}
     except NotThere:
         return False
-
-
-def _has_only_lock(config: VmConfig) -> bool:
-    return dict(config.values) == {"lock": "create"}
 
 
 def refuse_if_half_created(pve: Proxmox, journal: Journal, node: str) -> None:
@@ -301,14 +297,8 @@ def free_volumes(pve: Proxmox, creation: VmCreation) -> None:
             f"pvesm list {creation.storage} --vmid {creation.vmid}",
             "pvesm free VOLUME",
         )
-        logger.warning(
-            "%s: volumes of VMID %s may remain on %s: %s\n%s",
-            creation.node,
-            creation.vmid,
-            creation.storage,
-            error,
-            hint,
-        )
+        what = f"volumes of VMID {creation.vmid} may remain on {creation.storage}"
+        logger.warning("%s: %s: %s\n%s", creation.node, what, error, hint)
 
 
 def _created_volumes(pve: Proxmox, creation: VmCreation) -> list[str]:
