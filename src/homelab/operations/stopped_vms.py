@@ -40,14 +40,10 @@ def _count_down_for(context: Context, k3s: K3sManager, node: NodePlan) -> NodePl
     return node
 
 
-def _format_age(at: float, now: float) -> str:
-    return f"{format_rough_duration(max(now - at, 0))} ago"
-
-
 def _describe(node: NodePlan, task: TaskRow, now: float) -> str:
     name = node.config.vm_name
     return join_hints(
-        f"{name} is off: {task.user} shut it down {_format_age(task.start_time, now)}.",
+        f"{name} is off: {task.user} shut it down {format_rough_duration(max(now - task.start_time, 0))} ago.",
         "A rebuild installs a fresh OS.",
         *map(str, node.preview),
         run_hint("To start it as it is, cancel and run:", command("start", name)) if node.facts.is_startable else "",

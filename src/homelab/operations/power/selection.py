@@ -8,7 +8,7 @@ from homelab.errors import CannotBegin, NodeFailed, or_none, run_hint
 from homelab.health_checker import VMHealthChecker
 from homelab.health_checker.checker import find_live_copy, wait_for_node_status
 from homelab.k3s_manager import K3sManager
-from homelab.model import Action, Facts, K3sFacts, NodeFacts, NodePlan, Outcome, Status, Verdict
+from homelab.model import Action, Facts, NodeFacts, NodePlan, Outcome, Status, Verdict
 from homelab.report.text import Conclusion
 from homelab.runtime.invocation import command
 from homelab.vm_manager.downtime import require_control
@@ -75,10 +75,8 @@ def require_startable(context: Context, k3s: K3sManager, node: NodeFacts, verb: 
         cure = run_hint("To see how it can rejoin the cluster, run:", command("plan", node.config.vm_name))
         raise NodeFailed(what, "it was restored from a backup or snapshot, so its etcd data is stale", cure)
 
-    def list_copies(cluster: K3sFacts) -> list[str]:
-        return [find_live_copy(vm, cluster)]
-
-    if find_live_copy(vm, wait_for_node_status(context, k3s, k3s.last_facts, list_copies)):
+    cluster = wait_for_node_status(context, k3s, k3s.last_facts, lambda facts: [find_live_copy(vm, facts)])
+    if find_live_copy(vm, cluster):
         cure = run_hint("To find the copy, run:", f"kubectl get node {node.config.vm_name} -o wide")
         raise NodeFailed(what, "its k3s node is Ready, so a copy of it is running elsewhere", cure)
 
