@@ -6,18 +6,7 @@ from contextlib import suppress
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted
 from homelab.health_checker.old_disks import DiskIdentifier
-from homelab.model import (
-    DAY_S,
-    Action,
-    K3sFacts,
-    NodePlan,
-    Outcome,
-    PreviousOs,
-    Status,
-    Verdict,
-    VmConfig,
-    VmFacts,
-)
+from homelab.model import DAY_S, Action, K3sFacts, NodePlan, Outcome, PreviousOs, Status, Verdict, VmConfig, VmFacts
 from homelab.planning.disk_retention import find_expired_systems
 from homelab.state import vm_notes
 from homelab.vm_manager import old_disks

@@ -3,15 +3,7 @@
 from typing import NamedTuple
 
 from homelab.errors import join_hints
-from homelab.model import (
-    K3sFacts,
-    NodePlan,
-    Outcome,
-    OutcomeKind,
-    Status,
-    Verdict,
-    VmFacts,
-)
+from homelab.model import K3sFacts, NodePlan, Outcome, OutcomeKind, Status, Verdict, VmFacts
 
 
 class NodeResult(NamedTuple):
