@@ -14,8 +14,7 @@ from homelab.k3s_manager.cluster.redundancy import find_lacking_redundancy
 from homelab.model import DAY_S, Action, K3sFacts, Plan, RunResult, Severity, Verdict
 from homelab.model.health import Health, HealthFinding, HealthKind
 from homelab.operations.health.after_run import DAILY_CHECK_EVENT, choose_tier
-from homelab.operations.health.checks import Check, Tier
-from homelab.operations.health.collector import collect
+from homelab.operations.health.checks import Check, Tier, collect
 from homelab.planning.virtual_ip import Member
 from homelab.report import Report
 from homelab.state.journal import Journal

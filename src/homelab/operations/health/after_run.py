@@ -7,8 +7,7 @@ from homelab.errors import HomelabError, or_none
 from homelab.health_checker.survey import Survey
 from homelab.k3s_manager import K3sManager
 from homelab.model import DAILY_S, NodePlan, Plan, Status
-from homelab.operations.health.checks import Tier
-from homelab.operations.health.collector import collect
+from homelab.operations.health.checks import Tier, collect
 from homelab.runtime.thread_pool import ThreadPool
 
 DAILY_CHECK_EVENT = "health-checked"

@@ -1,9 +1,14 @@
-"""The table of health checks. Each check is read-only, and lives beside its subject."""
+"""Makes the health checks for the whole cluster, whichever VMs the command names.
 
-from collections.abc import Callable, Iterable
+Each check in the table is read-only, and lives beside its subject.
+"""
+
+import logging
+from collections.abc import Callable, Iterable, Sequence
 from enum import IntEnum, auto
 from typing import NamedTuple
 
+from homelab.errors import HomelabError
 from homelab.health_checker import missing_storage, pods, vm_backups
 from homelab.health_checker.attached_os import find_noted_os_disks, find_other_os_disks
 from homelab.health_checker.etcd_leftovers import find_leftover_members
@@ -12,8 +17,10 @@ from homelab.health_checker.full_storage import find_full_storages
 from homelab.health_checker.survey import Survey
 from homelab.k3s_manager.cluster import certificates
 from homelab.k3s_manager.cluster.redundancy import find_lacking_redundancy
-from homelab.model.health import HealthFinding, HealthKind
+from homelab.model.health import Health, HealthFinding, HealthKind
 from homelab.vm_manager.virtual_ip.health import find_wrong_holders
+
+logger = logging.getLogger(__name__)
 
 
 class Tier(IntEnum):
@@ -71,3 +78,23 @@ CHECKS: tuple[Check, ...] = (
     Check(HealthKind.VM_BACKUP, Tier.DAILY, vm_backups.find_unprotected_vms),
     Check(HealthKind.STORAGE_MISSING, Tier.DAILY, _find_missing_storages),
 )
+
+
+def collect(survey: Survey, tier: Tier, checks: Sequence[Check] = CHECKS) -> Health:
+    """Make the checks up to this tier. One that fails reports nothing, and its kind does not count as checked."""
+    findings: dict[str, HealthFinding] = {}
+    checked: set[HealthKind] = set()
+    for check in checks:
+        if not check.is_due(survey, tier):
+            continue
+        try:
+            with (
+                survey.context.report.at_work(text="checking the cluster's health"),
+                survey.k3s.servers.expecting_outages(),
+            ):
+                findings |= {finding.key: finding for finding in check.find(survey)}
+        except HomelabError as error:
+            logger.debug("cannot check for %s: %s", check.kind.value, error)
+        else:
+            checked.add(check.kind)
+    return Health(tuple(findings.values()), frozenset(checked), survey.unseen)
