@@ -50,7 +50,7 @@ def read_deletion_impact(
         cure = run_hint(f"To delete only this VM and all its disks, run on {vm.node}:", f"qm destroy {vm.vmid}")
         why = f"it is off but its k3s node {copy} is Ready, so a copy of it is running elsewhere"
         blockers += (Guard(why, cure, is_absolute=True),)
-    elif not is_original and any(node.system_uuid == vm.config.uuid != "" for node in cluster.nodes):
+    elif not is_original and cluster.has_member(vm):
         blockers += tuple(_twin_guard(vm, twin) for twin in _find_twins(context, vm))
     return DeletionImpact(k3s, cluster, risks, blockers, must_leave_etcd_before_stop(vm, adjusted, risks))
 
@@ -99,10 +99,9 @@ def decommission_vm(
         check_unchanged(pve, vm)
         pve.unlock_vm(vm.node, vm.vmid)
         vm = vm._replace(status=pve.vm_status(vm.node, vm.vmid), config=pve.vm_config(vm.node, vm.vmid))
-    if member and vm.config.uuid:
-        for node in member.cluster.nodes:
-            if node.system_uuid == vm.config.uuid:
-                member.k3s.keep_away_from(node.name)
+    if member:
+        for node in member.cluster.nodes_of(vm):
+            member.k3s.keep_away_from(node.name)
     if leaves_first:
         context.report.warn(
             f"VM {vm.config.name} is removed from etcd before it is stopped, because the other members would "

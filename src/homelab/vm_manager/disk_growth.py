@@ -46,7 +46,7 @@ class DiskGrower:
         growth_bytes = size_bytes - get_size_bytes(drive)
         if growth_bytes <= 0:
             return ()
-        name = drive.volume.partition(":")[0]
+        name = drive.storage
         what = f"cannot grow the data disk of {vm.title}"
         storage = next((row for row in self._pve.storages(vm.node) if row.name == name and row.is_active), None)
         if storage is None:

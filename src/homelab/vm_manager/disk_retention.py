@@ -51,8 +51,7 @@ def _reattached_disks(config: VmConfig) -> set[str]:
     record = vm_notes.read(config)
     if record.rebuild:
         return set()
-    used = {drive.volume for drive in config.drives if drive not in config.unused_drives}
-    return used & {old.volume for old in record.old_systems}
+    return config.attached_volumes & {old.volume for old in record.old_systems}
 
 
 def list_expired(context: Context, node: NodePlan, k3s: K3sFacts) -> list[PreviousOs]:

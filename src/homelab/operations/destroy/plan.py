@@ -119,9 +119,8 @@ def changes_to_unmark(config: VmConfig) -> dict[str, str]:
 
 def list_old_os_disks(config: VmConfig) -> list[PreviousOs]:
     """Return the VM's earlier OS disks that still exist as unused disks, oldest first."""
-    unused = {drive.volume for drive in config.unused_drives}
     systems = vm_notes.read(config).old_systems
-    return [system for system in reversed(systems) if system.volume in unused]
+    return [system for system in reversed(systems) if system.volume in config.unused_volumes]
 
 
 def _describe_old_os(system: PreviousOs) -> str:
