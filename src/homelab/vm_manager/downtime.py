@@ -158,7 +158,8 @@ class VmDowntime:
 
     def wait_until_back(self) -> None:
         """Wait until the VM's k3s node is Ready or, if it has none, until the VM accepts a login."""
-        if self.member is None and self._k3s.last_facts.problem is None:
+        may_be_member = self.member is not None or self._k3s.last_facts.problem is not None
+        if not may_be_member:
             self._k3s.guests.connect(self.node, self.vm)
             return
         awaited = WaitTarget(self.k3s_name, self.vm, why_pending=self._why_stale)
