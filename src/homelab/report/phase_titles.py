@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from homelab.model import Action, NodePlan, Plan, Verdict
+from homelab.model import Action, NodePlan, Plan
 from homelab.report.text import name_or_count
 
 TITLES = {
@@ -42,8 +42,7 @@ def describe_pass(plan: Plan) -> PhaseTitle | None:
 
 
 def _joins(node: NodePlan, plan: Plan) -> bool:
-    is_awaited = node.action is Action.KEEP and node.facts.verdict is Verdict.JOINING
-    return is_awaited and plan.k3s.is_known and not plan.k3s.has_member(node.facts.found)
+    return node.awaits_k3s and plan.k3s.is_known and not plan.k3s.has_member(node.facts.found)
 
 
 def _to_sentence(clauses: list[str]) -> str:

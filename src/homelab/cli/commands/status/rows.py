@@ -162,15 +162,10 @@ def describe_state(node: NodeFacts, k3s_node: K3sNode | None, k3s: K3sFacts, *, 
     return f"{ready if k3s_node.is_ready else NOT_READY}{name}{where}{cordoned}"
 
 
-def would_join(plan: NodePlan) -> bool:
-    """Return whether a run would keep the VM, but has to make it a Ready node."""
-    return plan.action is Action.KEEP and plan.facts.verdict is Verdict.JOINING
-
-
 def _is_in_desired_state(plan: NodePlan, k3s: K3sFacts) -> bool:
     """Return True if a run would change nothing and report no problem, as for a VM that the user keeps stopped."""
     is_membership_unknown = k3s.problem is not None and plan.ends_running
-    is_changed = plan.is_write or any(change.fails_status for change in plan.applicable_changes) or would_join(plan)
+    is_changed = plan.is_write or any(change.fails_status for change in plan.applicable_changes) or plan.awaits_k3s
     return not (is_changed or plan.problem or is_membership_unknown)
 
 
@@ -196,7 +191,7 @@ def _describe_action(plan: NodePlan, k3s: K3sFacts) -> str:
         return f"the VM is {plan.facts.reason}"
     if k3s.problem and plan.ends_running:
         return f"{NOTHING_TO_DO} until k3s is reachable"
-    if would_join(plan):
+    if plan.awaits_k3s:
         work = "start k3s in the VM if it is stopped" if k3s.has_lost(plan.facts.found) else "join the VM to k3s"
         return f"a run would {work}: {plan.reason}"
     return ""
