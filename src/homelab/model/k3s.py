@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from homelab.errors import Problem, run_hint
 from homelab.model.proxmox import EMPTY_MAPPING, TAG_AGENT, TAG_SERVER, VmFacts
+from homelab.model.settings import is_address
 
 CA_DIGITS = 12
 
@@ -67,6 +68,16 @@ class K3sNode(NamedTuple):
     uid: str = ""
     ready_since: float | None = None
     """When the node became Ready, on the cluster's clock. None if it is not Ready or the time is unknown."""
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether the node is Ready and, if it is an etcd member, a healthy voter."""
+        return self.is_ready and (not self.is_etcd or (self.is_etcd_voter and self.is_etcd_healthy))
+
+    @property
+    def ip_address(self) -> str:
+        """The node's first IP address, or an empty string."""
+        return next(filter(is_address, self.addresses), "")
 
 
 class KnownServer(NamedTuple):

@@ -23,7 +23,7 @@ NO_PODS: Mapping[str, int] = {}
 
 def describe_unhealthy(nodes: Sequence[K3sNode], members: Sequence[EtcdMember], except_name: str = "") -> str:
     """Describe the unhealthy Nodes and etcd members, ignoring the Node `except_name`. Return "" if all are healthy."""
-    unhealthy = [node.name for node in nodes if node.name != except_name and not is_node_healthy(node)]
+    unhealthy = [node.name for node in nodes if node.name != except_name and not node.is_healthy]
     without_node = members_without_node(members, nodes)
     learners = [member.name for member in members if member.is_learner]
     names_by_problem = {
@@ -32,11 +32,6 @@ def describe_unhealthy(nodes: Sequence[K3sNode], members: Sequence[EtcdMember], 
         "non-voting etcd member": learners,
     }
     return "; ".join(f"{problem}: {', '.join(names)}" for problem, names in names_by_problem.items() if names)
-
-
-def is_node_healthy(node: K3sNode) -> bool:
-    """Check whether the Node is Ready and, if it is an etcd member, a healthy voter."""
-    return node.is_ready and (not node.is_etcd or (node.is_etcd_voter and node.is_etcd_healthy))
 
 
 def read_unhealthy(servers: ServerPool, nodes: Sequence[K3sNode], except_name: str = "") -> str:

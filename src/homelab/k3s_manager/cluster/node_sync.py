@@ -17,9 +17,7 @@ from homelab.state.journal import NODE_SETTINGS_APPLIED, UNCORDONED, Journal, fi
 
 def is_ready_member(node: K3sNode | None, vm: VmFacts) -> bool:
     """Check whether the Node belongs to this VM, is Ready and, if it is an etcd member, is a healthy voter."""
-    if node is None or not node.is_ready or node.system_uuid != vm.config.uuid:
-        return False
-    return not node.is_etcd or (node.is_etcd_voter and node.is_etcd_healthy)
+    return node is not None and node.system_uuid == vm.config.uuid and node.is_healthy
 
 
 def dhcp_reservation_advice(node: NodeConfig, config: VmConfig, address: str) -> str:

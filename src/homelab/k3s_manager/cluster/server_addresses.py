@@ -42,7 +42,7 @@ class ServerAddresses:
             if stale := self._stale_addresses(server.addresses, current):
                 to_remember.append(server._replace(addresses=stale))
                 warnings.append(f"{server.name} at {', '.join(stale)} has left the cluster")
-        suggested = ",".join(next(filter(is_address, node.addresses), node.name) for node in servers)
+        suggested = ",".join(node.ip_address or node.name for node in servers)
         cure = run_hint(f"Set K3S_EXISTING_NODE_IP to {suggested}, then update the kubeconfig:", command("kubeconfig"))
         for warning in warnings:
             self._servers.warn_once(join_hints(f"K3S_EXISTING_NODE_IP: {warning}", cure))

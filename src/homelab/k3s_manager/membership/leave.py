@@ -74,9 +74,8 @@ class MembershipChanges:
 
         def find_non_voters() -> tuple[str, ...]:
             try:
-                unhealthy = [
-                    node.name for node in self.servers.nodes() if node.name != name and not _is_healthy_for_etcd(node)
-                ]
+                others = [node for node in self.servers.nodes() if node.is_etcd and node.name != name]
+                unhealthy = [node.name for node in others if not node.is_healthy]
                 members = self.servers.ask(K3sServer.etcd_members) if unhealthy else ()
             except SERVER_FAILURES as error:
                 return (f"a reachable k3s server ({error})",)
@@ -318,10 +317,6 @@ class MembershipChanges:
             ),
             ", ".join,
         )
-
-
-def _is_healthy_for_etcd(node: K3sNode) -> bool:
-    return not node.is_etcd or (node.is_ready and node.is_etcd_voter and node.is_etcd_healthy)
 
 
 def _snapshot_error(why: str) -> StillMember:

@@ -8,7 +8,6 @@ from homelab.k3s_manager.cluster import k3s_config
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.service import install
 from homelab.model import K3sNode
-from homelab.model.settings import is_address
 
 
 def may_create_cluster(node: K3sNode) -> bool:
@@ -22,7 +21,7 @@ def point_to_other_server(shell: Shell, name: str, nodes: Iterable[K3sNode]) -> 
     No restart is needed. While k3s has its data, it starts even if that address does not respond.
     """
     others = (node for node in nodes if node.is_etcd_voter and node.is_ready and node.name != name)
-    address = next((address for node in others for address in node.addresses if is_address(address)), "")
+    address = next((node.ip_address for node in others if node.ip_address), "")
     server = K3sServer(shell, shell.machine.host)
     if not address or (settings := server.settings()).get("server"):
         return
