@@ -4,10 +4,11 @@ from homelab.context import Context
 from homelab.errors import HomelabError, RolledBack, Unreachable, join_hints, run_hint
 from homelab.guest.login import MountedShell
 from homelab.k3s_manager.backup import rollback_point
+from homelab.k3s_manager.cluster.k3s_config import unit_name
 from homelab.k3s_manager.cluster.node_login import log_in_to_address
 from homelab.k3s_manager.cluster.versions import can_roll_back
 from homelab.k3s_manager.manager import K3sManager
-from homelab.k3s_manager.service.session import NodeSession, unit_name
+from homelab.k3s_manager.service.session import NodeSession
 from homelab.k3s_manager.service.transaction import Transaction
 from homelab.k3s_manager.upgrade.unrecorded_step import record_interrupted_step
 from homelab.model import TAG_SERVER, Facts, NodeFacts, Outcome, Status, Verdict

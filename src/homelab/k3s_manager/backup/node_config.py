@@ -14,7 +14,7 @@ from typing import NamedTuple
 import yaml
 
 from homelab.guest.files import k3s_files
-from homelab.k3s_manager.backup.node_files import NodeFiles, service_name
+from homelab.k3s_manager.backup.node_files import NodeFiles
 from homelab.k3s_manager.cluster import k3s_config
 from homelab.k3s_manager.cluster.k3s_config import K3sSettings
 from homelab.k3s_manager.cluster.shared_config import PRIVATE_MODE, CopiedFile
@@ -136,7 +136,7 @@ def _render(settings: K3sSettings) -> bytes:
 
 def _adapt_service_files(node: NodeFiles, destination: Destination) -> tuple[list[CopiedFile], list[str]]:
     """Return the unit's drop-ins and environment files, and the paths of the drop-ins that are left out."""
-    service = service_name(is_server=destination.is_server)
+    service = k3s_config.unit_name(is_server=destination.is_server)
     drop_ins = [file for file in node.files if posixpath.dirname(file.path) == node.unit_drop_in_dir]
     drop_ins = [file for file in drop_ins if "homelab" not in posixpath.basename(file.path)]  # these come from .env
     blocking = [file.path for file in drop_ins if _may_block_start(file.text)]

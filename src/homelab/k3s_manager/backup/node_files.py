@@ -37,7 +37,7 @@ class NodeFiles(NamedTuple):
 
     @property
     def service(self) -> str:
-        return service_name(is_server=self.is_server)
+        return k3s_config.unit_name(is_server=self.is_server)
 
     @property
     def unit_text(self) -> str:
@@ -143,7 +143,3 @@ class NodeFiles(NamedTuple):
                 paths.add(path)
                 pending += references_in_file(path, self.text(path) or "")
         return paths
-
-
-def service_name(*, is_server: bool) -> str:
-    return "k3s" if is_server else "k3s-agent"

@@ -238,7 +238,7 @@ class Joiner:
             shell = self.data_disks.ensure_mounted(plan.config, as_booted(self._context, vm))
         else:
             shell = self.data_disks.ensure_mounted(plan.config, vm, least_s=REBOOT_S)
-        unit = next(unit for unit, role in UNITS.items() if (role is Role.SERVER) == node.is_server)
+        unit = k3s_config.unit_name(is_server=node.is_server)
         local = inspect_k3s(shell, node.name)
         if not local.unit:
             if node.is_server and local.authorities:

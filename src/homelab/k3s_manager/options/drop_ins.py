@@ -7,9 +7,10 @@ from typing import NamedTuple
 from homelab.context import Context
 from homelab.errors import HomelabError, TimedOut
 from homelab.k3s_manager.cluster.disruption import nodes_to_wait_for
+from homelab.k3s_manager.cluster.k3s_config import unit_name
 from homelab.k3s_manager.cluster.rolling import RollingStep, run_rolling
 from homelab.k3s_manager.manager import K3sManager
-from homelab.k3s_manager.service.session import NodeSession, unit_name
+from homelab.k3s_manager.service.session import NodeSession
 from homelab.k3s_manager.service.transaction import Transaction
 from homelab.model import K3sNode, NodeFacts, Outcome, Status
 from homelab.state.k3s_change import NewOptions
