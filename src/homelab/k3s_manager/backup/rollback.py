@@ -195,7 +195,7 @@ class ClusterRollback:
 
     def _start_agent(self, agent: NodeSession) -> None:
         """Start an agent. It needs a new token if the database lacks its Node."""
-        if self._find_node(agent.name) is None:
+        if self._first.k3s.node(agent.name) is None:
             agent.run_as_root("systemctl", "stop", agent.unit)
             self._point_to_first_server(agent, self._create_token(agent.name))
         self._start(agent)
@@ -225,14 +225,11 @@ class ClusterRollback:
             log = partial(install.read_service_log, machine.shell, machine.unit, since)
             awaited = WaitTarget(name, None, log, why_pending=partial(self._why_pending, started_at))
             try:
-                wait_until_ready(partial(self._find_node, name), awaited, self._context.clock, START_TIMEOUT_S)
+                wait_until_ready(partial(self._first.k3s.node, name), awaited, self._context.clock, START_TIMEOUT_S)
             except NotReady as error:
                 if error.known is None:
                     raise
                 raise NodeFailed(f"{name} did not become Ready", str(error), error.cure) from error
-
-    def _find_node(self, name: str) -> K3sNode | None:
-        return next((node for node in self._first.k3s.nodes() if node.name == name), None)
 
     def _why_pending(self, started_at: float, node: K3sNode) -> str:
         """Return why a Ready Node does not count yet. It has its status from the backup until its kubelet reports."""

@@ -51,7 +51,7 @@ def _snapshot_flags(settings: k3s_config.K3sSettings) -> list[str]:
 
 def fetch_etcd(shell: Shell, settings: k3s_config.K3sSettings, write: OutputSink) -> None:
     """Save a new snapshot, download it, and delete it from the server. Raises HomelabError."""
-    server = K3sServer(shell, shell.machine.host)
+    server = K3sServer.on(shell)
     what = "cannot take an etcd snapshot"
     snapshot_dir = str(
         settings.get(k3s_config.SNAPSHOT_DIR) or f"{k3s_config.data_dir_of(settings)}/server/db/snapshots"
@@ -80,7 +80,7 @@ def fetch_etcd(shell: Shell, settings: k3s_config.K3sSettings, write: OutputSink
 
 def fetch_sqlite(shell: Shell, settings: k3s_config.K3sSettings, write: OutputSink) -> None:
     """Download a copy of state.db while k3s is running. Raises HomelabError."""
-    server = K3sServer(shell, shell.machine.host)
+    server = K3sServer.on(shell)
     server_dir = f"{k3s_config.data_dir_of(settings)}/server"
     copy = f"{server_dir}/{TEMPORARY_PREFIX}.db"
     remove_copy = ["sudo", "-n", "rm", "-f", *(f"{copy}{suffix}" for suffix in ("", "-wal", "-shm", "-journal"))]

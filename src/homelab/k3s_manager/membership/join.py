@@ -507,7 +507,7 @@ class Joiner:
         members = self._servers.ask(K3sServer.etcd_members)
         others = [member for member in members if member.name != local.etcd_name and member.node in other_nodes]
         if local.has_joined_as(Role.SERVER) and all(member.name != local.etcd_name for member in members):
-            join_checks.check_release(name, K3sServer(shell, shell.machine.host).version(), nodes)
+            join_checks.check_release(name, K3sServer.on(shell).version(), nodes)
         join_checks.check_peers(shell, name, others, clock)
         join_checks.check_reached_by_peers(self._servers, shell, name, clock)
         return True

@@ -71,7 +71,7 @@ def set_member_aside(shell: MountedShell, name: str, server_url: str, token: Sec
 
 def _refuse_if_in_working_cluster(shell: Shell, name: str) -> None:
     """Raise SplitCluster if the server still has a quorum with others."""
-    members = or_none(K3sServer(shell, shell.machine.host).etcd_members) or ()
+    members = or_none(K3sServer.on(shell).etcd_members) or ()
     if len(members) > 1:
         why = f"{', '.join(member.node for member in members)} run a cluster apart from the one at K3S_EXISTING_NODE_IP"
         cure = join_hints("List only servers of the right cluster in K3S_EXISTING_NODE_IP.", rollback_hint())

@@ -22,7 +22,7 @@ def point_to_other_server(shell: Shell, name: str, nodes: Iterable[K3sNode]) -> 
     """
     others = (node for node in nodes if node.is_etcd_voter and node.is_ready and node.name != name)
     address = next((node.ip_address for node in others if node.ip_address), "")
-    server = K3sServer(shell, shell.machine.host)
+    server = K3sServer.on(shell)
     if not address or (settings := server.settings()).get("server"):
         return
     if token := server.file(f"{k3s_config.data_dir_of(settings)}/server/token"):
