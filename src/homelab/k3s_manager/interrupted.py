@@ -38,7 +38,7 @@ class ChangeFinisher:
         if any(vm.vm and not vm.vm.is_running for vm in self._facts.nodes):
             self.is_waiting_for_vm = True
         try:
-            step = record_interrupted_step(self._context, self._k3s.joining, self._facts, self._k3s.cluster, upgrade)
+            step = record_interrupted_step(self._context, self._k3s, self._facts, upgrade)
         except HomelabError as error:
             self._report.add([Outcome.failed("k3s", error.problem)])
             return
