@@ -11,6 +11,7 @@ from functools import partial
 
 import yaml
 
+from homelab.clients.kubernetes import build_api_url
 from homelab.clients.ssh.files import SudoRunner, put_private_file
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, NodeFailed
@@ -20,7 +21,6 @@ from homelab.k3s_manager.backup.rollback_point import RollbackPoint
 from homelab.k3s_manager.backup.saved_downtime import end_saved_downtime
 from homelab.k3s_manager.cluster import tokens
 from homelab.k3s_manager.cluster.server import parse_version
-from homelab.k3s_manager.membership.bootstrap import K3S_PORT
 from homelab.k3s_manager.service import install, server_data
 from homelab.k3s_manager.service.download import ReleaseDownloader
 from homelab.k3s_manager.service.first_server import point_to_other_server
@@ -159,8 +159,7 @@ class ClusterRollback:
     def _first_server_url(self) -> str:
         host = self._first.shell.machine.host
         addresses = self._first.addresses
-        address = host if host in addresses else next(filter(is_address, addresses), host)
-        return f"https://[{address}]:{K3S_PORT}" if ":" in address else f"https://{address}:{K3S_PORT}"
+        return build_api_url(host if host in addresses else next(filter(is_address, addresses), host))
 
     def _load_database(self) -> None:
         first = self._first

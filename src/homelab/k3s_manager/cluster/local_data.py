@@ -3,7 +3,7 @@
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from homelab.errors import HomelabError
+from homelab.errors import HomelabError, or_none
 from homelab.guest.host_path_rules import can_move, canonicalize
 from homelab.guest.path_inspection import PathKind
 from homelab.guest.paths import is_below
@@ -115,7 +115,7 @@ def _placed_templates(
 
 
 def _is_active(pod: KubeObject) -> bool:
-    """Check whether a pod is meant to keep running. Terminating pods and pods that use STORES count as active.
+    """Check whether a pod is meant to keep running. Terminating pods and pods of storage systems also count.
 
     A node shutdown also ends pods. They then have the reason Terminated or appear to have completed, although only a
     Job's pod can really complete.
@@ -331,9 +331,10 @@ def read_deletion_risks(
     is_server = TAG_SERVER in vm.config.tags or any(node.is_server for node in vm_nodes)
     has_etcd = any(node.is_etcd for node in k3s.nodes)
     risks = _read_data_risks(servers, names, k3s.nodes, survival, inspect)
-    return risks._replace(
-        nodeless_members=_read_members_without_node(servers, k3s.nodes) if is_server and has_etcd else ()
-    )
+    if not (is_server and has_etcd):
+        return risks
+    nodeless = or_none(lambda: members_without_node(servers.ask(K3sServer.etcd_members), k3s.nodes))
+    return risks._replace(nodeless_members=nodeless)
 
 
 def _read_data_risks(
@@ -368,13 +369,6 @@ def _read_data_risks(
     if inspect and paths_to_inspect and (unconfirmed.data or unconfirmed.movable):
         data = filter_confirmed(data, inspect(paths_to_inspect))
     return assessed(data)._replace(mounted=tuple(sorted(mounted | {item.path for item in data if item.path})))
-
-
-def _read_members_without_node(servers: ServerPool, nodes: Sequence[K3sNode]) -> tuple[str, ...] | None:
-    try:
-        return members_without_node(servers.ask(K3sServer.etcd_members), nodes)
-    except HomelabError:
-        return None
 
 
 def members_without_node(members: Iterable[EtcdMember], nodes: Sequence[K3sNode]) -> tuple[str, ...]:

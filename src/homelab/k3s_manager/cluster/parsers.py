@@ -95,7 +95,7 @@ def _parse_node(item: Mapping[str, Any]) -> K3sNode:
         is_etcd=ETCD in labels,
         is_etcd_voter=is_voter or is_unhealthy or is_presumed_voter,
         addresses=tuple(_get_string(address, "address") for address in status.get("addresses", [])),
-        boot_id=_get_string({"bootID": "", **info}, "bootID"),
+        boot_id=_get_string(info, "bootID", ""),
         is_cordoned=bool(_as_mapping(item.get("spec", {})).get("unschedulable")),
         is_etcd_healthy=not is_unhealthy,
         voting_since=parse_time(str(voter.get("lastTransitionTime"))) if is_voter else None,
@@ -135,9 +135,7 @@ def _parse_settings(annotations: Mapping[str, Any]) -> Mapping[str, object] | No
     """Return the settings that k3s was started with, or None if the annotations are missing or malformed."""
     try:
         arguments = safe_json.read(_get_string(annotations, NODE_ARGUMENTS))
-        variables = _as_mapping(
-            safe_json.read(_get_string({"k3s.io/node-env": "{}", **annotations}, "k3s.io/node-env"))
-        )
+        variables = _as_mapping(safe_json.read(_get_string(annotations, "k3s.io/node-env", "{}")))
         return k3s_config.parse_running_settings(
             [str(argument) for argument in arguments], {key: str(variables[key]) for key in variables}
         )
@@ -175,7 +173,7 @@ def parse_members(text: str | bytes, where: str) -> tuple[EtcdMember, ...]:
 
 def _parse_member(fields: Mapping[str, Any]) -> EtcdMember:
     urls = (*fields.get("peerURLs", ()), *fields.get("clientURLs", ()))
-    name = _get_string({"name": "", **fields}, "name")
+    name = _get_string(fields, "name", "")
     is_learner = fields.get("isLearner") is True
     return EtcdMember(name, is_learner, tuple(map(str, urls)), bool(fields.get("ID")))
 
@@ -210,8 +208,8 @@ def _as_mapping(value: Any) -> Mapping[str, Any]:
     return value
 
 
-def _get_string(fields: Mapping[str, Any], key: str) -> str:
-    value = fields[key]
+def _get_string(fields: Mapping[str, Any], key: str, default: str | None = None) -> str:
+    value = fields[key] if default is None else fields.get(key, default)
     if not isinstance(value, str):
         raise TypeError(f"expected a string for {key}, got {type(value).__name__}")
     return value

@@ -1,11 +1,10 @@
 """Determines which k3s cluster a VM belongs to, from its notes and tags."""
 
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import NamedTuple
 
 from homelab.clients.proxmox.client import Proxmox
-from homelab.errors import HomelabError
+from homelab.errors import or_none
 from homelab.model import MEMBER_TAGS, K3sNode, KnownCluster, VmConfig, VmRow
 from homelab.model.settings import NodeConfig
 from homelab.runtime.thread_pool import ThreadPool
@@ -75,9 +74,7 @@ class MembershipReader(NamedTuple):
         return [row for row in rows if row.name.lower() in names or row.vmid in vmids]
 
     def _read(self, row: VmRow) -> VmMembership | None:
-        with suppress(HomelabError):
-            return membership_of(self.pve.vm_config(row.node, row.vmid))
-        return None
+        return or_none(lambda: membership_of(self.pve.vm_config(row.node, row.vmid)))
 
 
 def is_cluster_of_vms(

@@ -92,9 +92,7 @@ class ReleaseDownloader:
     def try_again(self) -> None:
         """Forget the downloads that failed in this run, so that they are retried."""
         with self._lock:
-            failed = [version for version, result in self._checksums.items() if isinstance(result, HomelabError)]
-            for version in failed:
-                del self._checksums[version]
+            self._checksums = {url: sums for url, sums in self._checksums.items() if not isinstance(sums, HomelabError)}
 
     def version_for_new_cluster(self) -> str:
         """Return K3S_VERSION, or the current stable release. Raise HomelabError if it is neither online nor cached."""
