@@ -265,7 +265,7 @@ class Joiner:
             )
         if node.is_etcd and self._has_left_etcd(node.name, local.etcd_name):
             return False
-        if node.is_etcd and self._lacks_cluster_data(node, shell, local):
+        if node.is_etcd and self._lacks_cluster_data(shell, local):
             if is_unattended:
                 raise rejoin.unattended_error(node.name)
             self._begin_change(vm)
@@ -292,25 +292,27 @@ class Joiner:
             self._renew_token(plan, vm, shell, local)
         return True
 
-    def _lacks_cluster_data(self, node: K3sNode, shell: MountedShell, local: LocalK3s) -> bool:
+    def _lacks_cluster_data(self, shell: MountedShell, local: LocalK3s) -> bool:
         """Check whether a server has lost its etcd data while the others work. Return False if etcd is unavailable."""
         members = or_none(lambda: self._servers.ask(K3sServer.etcd_members))
-        member = LocalMember(shell, k3s_config.data_dir_of(node.settings or {}))
+        member = LocalMember(shell, local.data_dir)
         uid = self._servers.cluster.uid if self._servers.cluster else ""
         is_inspected = local.has_joined and members is not None and len(members) > 1
         return is_inspected and rejoin.lacks_cluster_data(member, local.etcd_name, members or (), uid)
 
-    def retire_member(self, plan: NodePlan, vm: VmFacts, shell: MountedShell) -> None:
+    def retire_member(
+        self, plan: NodePlan, vm: VmFacts, shell: MountedShell, data_dir: str = k3s_config.DEFAULT_DATA_DIR
+    ) -> None:
         """Move the VM's etcd data aside if it is no longer a member, so that it can rejoin. Raises HomelabError."""
         name = plan.config.vm_name
         if not self._servers.config.is_join_wanted:
             return
-        if LocalMember(shell).has_file("etcd"):
-            if self._is_still_server(name, (get_text(shell, install.ETCD_NAME_FILE) or "-").strip()):
+        if LocalMember(shell, data_dir).has_file("etcd"):
+            if self._is_still_server(name, (get_text(shell, f"{data_dir}/{install.ETCD_NAME_FILE}") or "-").strip()):
                 return
             url = self.join_configs.server_url(name, shell)
             token = self.join_configs.credentials().tokens.server
-            path = rejoin.set_member_aside(shell, name, url, token, format_time(self._context.clock.now()))
+            path = rejoin.set_member_aside(shell, name, data_dir, url, token, format_time(self._context.clock.now()))
             self._context.report.add([Outcome(plan.label, Status.OK, f"{name} keeps its old etcd database in {path}")])
         self.data_disks.accept_restored(vm)
 
@@ -467,7 +469,7 @@ class Joiner:
         self._begin_change(vm)
         remove_leftovers(self._servers, name, role, local.etcd_name)
         if is_etcd and local.authorities:
-            self.retire_member(plan, vm, shell)
+            self.retire_member(plan, vm, shell, local.data_dir)
         with self.join_configs.config_for(plan, vm, role, server_url) as join_config:
             try:
                 since = self._install(shell, join_config, local)

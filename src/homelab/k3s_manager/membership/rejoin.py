@@ -6,7 +6,6 @@ from homelab.clients.ssh.shell import Shell
 from homelab.errors import NodeFailed, join_hints, or_none, run_hint
 from homelab.guest.login import MountedShell
 from homelab.k3s_manager.cluster.etcd_member import DATABASE, LocalMember
-from homelab.k3s_manager.cluster.k3s_config import DEFAULT_DATA_DIR
 from homelab.k3s_manager.cluster.parsers import EtcdMember
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.service import install, known_errors, server_data
@@ -56,7 +55,7 @@ def stop_server(shell: Shell, name: str) -> None:
         raise NodeFailed(f"cannot stop k3s on {name}", "it is still running", cure)
 
 
-def set_member_aside(shell: MountedShell, name: str, server_url: str, token: Secret, stamp: str) -> str:
+def set_member_aside(shell: MountedShell, name: str, data_dir: str, server_url: str, token: Secret, stamp: str) -> str:
     """Move the database of a server that has left etcd aside, and return where it is. Raises HomelabError.
 
     The server to join is written first, because k3s would create an empty cluster without one. k3s' own tombstone is
@@ -65,8 +64,8 @@ def set_member_aside(shell: MountedShell, name: str, server_url: str, token: Sec
     _refuse_if_in_working_cluster(shell, name)
     stop_server(shell, name)
     install.update_config(shell, {"server": server_url, "token": token.reveal()})
-    server_data.move_keys_aside(shell, name, DEFAULT_DATA_DIR)
-    return server_data.move_database_aside(shell, name, stamp, DEFAULT_DATA_DIR)
+    server_data.move_keys_aside(shell, name, data_dir)
+    return server_data.move_database_aside(shell, name, stamp, data_dir)
 
 
 def _refuse_if_in_working_cluster(shell: Shell, name: str) -> None:
