@@ -1,7 +1,5 @@
 """The connection to one node: API or SSH transport, the fallback to SSH, and the record of writes."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress

@@ -1,7 +1,5 @@
 """Queries the OpenSSH client for the ssh_config options that apply to a machine."""
 
-from __future__ import annotations
-
 import logging
 import os
 import pwd
