@@ -1,7 +1,7 @@
 """Records in the journal that a k3s cluster is about to be created, or no longer exists."""
 
 from homelab.state import args_backup
-from homelab.state.journal import BOOTSTRAPPING, DESTROYING, Journal, end_cluster_creation
+from homelab.state.journal import BOOTSTRAPPING, DESTROYING, Journal, end_cluster_creation, find_open
 from homelab.state.k3s_change import close_changes
 from homelab.state.restore_progress import record_restore_end
 from homelab.state.upgrade_progress import record_upgrade_end
@@ -16,8 +16,7 @@ def record_vms_for_new_cluster(journal: Journal) -> None:
 
 def are_vms_for_new_cluster(journal: Journal) -> bool:
     """Return whether `create-cluster` has started to create VMs, and has not got as far as installing k3s."""
-    entry = journal.latest((VMS_FOR_NEW_CLUSTER, BOOTSTRAPPING, DESTROYING))
-    return entry is not None and entry["event"] == VMS_FOR_NEW_CLUSTER
+    return bool(find_open(journal, VMS_FOR_NEW_CLUSTER, BOOTSTRAPPING, DESTROYING))
 
 
 def end_cluster_records(journal: Journal) -> None:

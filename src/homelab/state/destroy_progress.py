@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from homelab.model.settings import Config
-from homelab.state.journal import DESTROYED, DESTROYING, Journal
+from homelab.state.journal import DESTROYED, DESTROYING, Journal, find_open
 
 
 class DestroyRecord(NamedTuple):
@@ -31,8 +31,8 @@ def format_env_path(config: Config) -> str:
 
 def find_unfinished_destroy(journal: Journal) -> DestroyRecord | None:
     """Return the record of a `destroy` that has started and not finished."""
-    entry = journal.latest((DESTROYING, DESTROYED))
-    if entry is None or entry["event"] == DESTROYED:
+    entry = find_open(journal, DESTROYING, DESTROYED)
+    if not entry:
         return None
 
     def read_set(key: str) -> frozenset[str]:

@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 from homelab.model import DAY_S, VmFacts
 from homelab.state import vm_notes
-from homelab.state.journal import Journal
+from homelab.state.journal import Journal, find_open
 
 AGENT_SEEN = "agent-seen"
 HANG_SEEN = "hang-seen"
@@ -80,5 +80,5 @@ def _find_agent_age_s(journal: Journal, vm: VmFacts) -> float | None:
 
 
 def _find_age_s(journal: Journal, vm: VmFacts, seen: str, ended: str) -> float | None:
-    entry = journal.latest((seen, ended), uuid=vm.config.uuid)
-    return journal.now - entry["at"] if entry and entry["event"] == seen else None
+    entry = find_open(journal, seen, ended, uuid=vm.config.uuid)
+    return journal.now - entry["at"] if entry else None

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from homelab.model import VmConfig, VmFacts
 from homelab.model.settings import Role
-from homelab.state.journal import RESTORED, RESTORING, Journal, JournalEntry
+from homelab.state.journal import RESTORED, RESTORING, Journal, JournalEntry, find_open
 
 STEP = "restore-step"
 START_S = 120
@@ -42,8 +42,7 @@ class VmRestoreState(NamedTuple):
 
 def find_unfinished_backup(journal: Journal) -> str:
     """Return the path of the backup whose restore is unfinished, or an empty string."""
-    entry = journal.latest((RESTORING, RESTORED))
-    return str(entry.get("file", "")) if entry and entry["event"] == RESTORING else ""
+    return str(find_open(journal, RESTORING, RESTORED).get("file", ""))
 
 
 def list_options(journal: Journal) -> list[str]:
@@ -67,8 +66,7 @@ class RestoreProgress(NamedTuple):
     @property
     def is_begun(self) -> bool:
         """True if the unfinished restore uses this backup."""
-        entry = self.journal.latest((RESTORING, RESTORED))
-        return entry is not None and entry.get("backup") == self.backup
+        return find_open(self.journal, RESTORING, RESTORED).get("backup") == self.backup
 
     def begin(self, file: str, options: Sequence[str] = ()) -> None:
         self.journal.note(RESTORING, file=file, backup=self.backup, options=list(options))

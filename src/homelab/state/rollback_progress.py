@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from homelab.state.journal import RESTORED, RESTORING, Journal, JournalEntry
+from homelab.state.journal import RESTORED, RESTORING, Journal, JournalEntry, find_open
 
 LOADED = "rollback-loaded"
 
@@ -105,8 +105,8 @@ def record_database_loaded(journal: Journal, server: str) -> None:
 
 
 def find_unfinished_rollback(journal: Journal) -> UnfinishedRollback | None:
-    start = journal.latest((RESTORING, RESTORED))
-    if start is None or "rollback" not in start:
+    start = find_open(journal, RESTORING, RESTORED)
+    if "rollback" not in start:
         return None
     nodes = (
         RollbackNode(node["name"], node["is_server"], node["uuid"], tuple(node["addresses"])) for node in start["nodes"]
