@@ -120,9 +120,7 @@ class NodeConnection:
     def _blocked_after_changed_identity(self) -> Iterator[None]:
         """Remember a ChangedIdentity error, and raise it again on every later use of the node."""
         if self._identity_error is not None:
-            raise type(self._identity_error)(
-                self._identity_error.what, self._identity_error.why, self._identity_error.cure
-            )
+            raise type(self._identity_error)(*self._identity_error.problem)
         try:
             yield
         except ChangedIdentity as changed:

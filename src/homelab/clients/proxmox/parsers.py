@@ -1,6 +1,5 @@
 """Converts Proxmox JSON responses to typed data. All functions raise Misunderstood for unexpected data."""
 
-import ipaddress
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -20,6 +19,7 @@ from homelab.model import (
     VolumeRow,
 )
 from homelab.model.proxmox import NOT_PROXMOX, StorageUsage
+from homelab.model.settings import is_address
 
 Row = Mapping[str, Any]
 
@@ -110,13 +110,8 @@ _ADDRESS = re.compile(r"[0-9A-Fa-f.:]+(%[\w.-]+)?", re.ASCII)
 def get_address(row: Row, key: str) -> str:
     """Return an IP address field, or an empty string if it is missing."""
     value = get_text(row, key)
-    try:
-        if value and not _ADDRESS.fullmatch(value):  # ipaddress accepts any text after a %
-            raise ValueError(value)
-        if value:
-            ipaddress.ip_address(value)
-    except ValueError as error:
-        raise invalid_response(f"the field {key!r}", f"{_excerpt(value)} is not an IP address") from error
+    if value and not (_ADDRESS.fullmatch(value) and is_address(value)):  # ipaddress accepts any text after a %
+        raise invalid_response(f"the field {key!r}", f"{_excerpt(value)} is not an IP address")
     return value
 
 
