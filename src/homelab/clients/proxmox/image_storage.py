@@ -39,11 +39,15 @@ def choose_location(
     pve.root(node.name)
     if alternative := find_best_storage(node, node_storages, ("import",)):
         imported = _locate(*alternative, name, sha256)
-        if any(
-            row.volume == imported.volume for row in pve.storage_content(node.name, imported.storage, content="import")
-        ):
+        if is_listed(pve, node.name, imported):
             return imported
     return location
+
+
+def is_listed(pve: Proxmox, node: str, location: StorageLocation) -> bool:
+    """Return whether the node's storage has a file at this location. Raises HomelabError."""
+    rows = pve.storage_content(node, location.storage, content=location.content)
+    return any(row.volume == location.volume for row in rows)
 
 
 def _locate(storage: StorageState, content: str, name: str, sha256: str) -> StorageLocation:
