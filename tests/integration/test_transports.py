@@ -45,13 +45,7 @@ class Wired:
         settings = config.load(env_file, via, environment={"HOME": str(self._folder)})
         ssh = settings.ssh
         with SshPool(SshSettings(ssh.user, ssh.key_path, ssh.known_hosts, self._folder)) as shells:
-            yield discovery.find_nodes(
-                settings,
-                via=via,
-                shells=shells,
-                on_fallback=lambda *words: self.said.append(words),
-                clock=self._clock,
-            )
+            yield discovery.NodeFinder(via, shells, lambda *words: self.said.append(words), self._clock).find(settings)
 
     @contextmanager
     def proxmox(self, via: Via, **changes: str | None) -> Iterator[Proxmox]:

@@ -4,7 +4,7 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.discovery import DiscoveredNodes, MemberConnector
+from homelab.clients.proxmox.discovery import DiscoveredNodes, NodeFinder
 from homelab.clients.proxmox.vm_locks import LockWait
 from homelab.context.lifecycle import Context, open_trust_store
 from homelab.context.prompts import Prompter
@@ -20,7 +20,7 @@ def connect_extra_hosts(context: Context, names: Collection[str]) -> Context:
     prompter = None if context.is_dry_run else Prompter(report)
     trust = TrustManager(open_trust_store(report), prompter, context.is_dry_run)
     known = DiscoveredNodes(context.config, context.pve.links, context.cluster, context.unreached, context.silent)
-    found = MemberConnector(context.via, context.shells, report.fallback, clock, trust).connect(known, names)
+    found = NodeFinder(context.via, context.shells, report.fallback, clock, trust).add_members(known, names)
     pve = Proxmox(found.links, clock, context.cluster_lock.write, LockWait(context.clock, report.note))
     pve.listed_vms = context.pve.listed_vms
     pve.abandoned = context.pve.abandoned

@@ -52,7 +52,7 @@ class NodeConnection:
         self.api_error: Unreachable | None = None
         """Why SSH is used instead of the API; None if there was no fallback."""
         self.may_fall_back_to_root = False
-        """Whether root over SSH may be used for requests that the API token may not make. See find_nodes."""
+        """Whether root over SSH may be used for requests that the API token may not make. See NodeFinder.find."""
         self._was_busy = False
         self._identity_error: ChangedIdentity | None = None
         self._lock = threading.Lock()

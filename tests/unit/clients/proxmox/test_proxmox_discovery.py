@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from homelab.clients import tcp_probe
-from homelab.clients.proxmox.discovery import DiscoveredNodes, find_nodes
+from homelab.clients.proxmox.discovery import DiscoveredNodes, NodeFinder
 from homelab.clients.proxmox.transport import ChangedCertificate
 from homelab.clients.ssh.host_keys import UnknownHostKey
 from homelab.clients.ssh.options import SshSettings
@@ -109,13 +109,8 @@ class Net:
             node_domain="invalid",
             api=ApiConfig(TOKEN, server.ca_bundle if server else None),
         )
-        return find_nodes(
-            replace(config, **changes),  # type: ignore[arg-type]
-            via=via,
-            shells=self.shells,
-            on_fallback=lambda *words: self.said.append(words),
-            clock=SteppingClock(),
-        )
+        finder = NodeFinder(via, self.shells, lambda *words: self.said.append(words), SteppingClock())
+        return finder.find(replace(config, **changes))  # type: ignore[arg-type]
 
 
 @pytest.fixture(autouse=True)
@@ -485,5 +480,5 @@ def test_nodes_at_one_address_are_distinguished_by_port(net: Net) -> None:
         for n, port in ((1, first.port), (2, second.port))
     )
     config: Config = replace(CONFIG, nodes=nodes, api=ApiConfig(TOKEN, bundle))
-    found = find_nodes(config, via=Via.AUTO, shells=net.shells, on_fallback=lambda *_: None, clock=SteppingClock())
+    found = NodeFinder(Via.AUTO, net.shells, lambda *_: None, SteppingClock()).find(config)
     assert set(found.links) == {"pve1", "pve2"}

@@ -4,7 +4,6 @@ import re
 import shlex
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 from typing import NamedTuple
@@ -21,7 +20,7 @@ from homelab.cli.commands.init.vm_layout import divide_node, with_free_name
 from homelab.cli.commands.init.write_env import CONNECTION_KEYS, SERVERS_KEY, servers_block
 from homelab.clients.proxmox.api_transport import UnknownCertificate
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.discovery import DiscoveredNodes, find_nodes, is_cluster_member
+from homelab.clients.proxmox.discovery import DiscoveredNodes, NodeFinder, is_cluster_member
 from homelab.clients.ssh.host_keys import UnknownHostKey
 from homelab.config import writer
 from homelab.config.build import TOKEN_KEYS
@@ -104,11 +103,12 @@ def add_new_nodes(
         report.warn(warning)
     identities = TrustManager(lifecycle.open_trust_store(report), None if prompts.uses_defaults else prompts.questions)
     with lifecycle.create_ssh_pool(file.config, identities) as shells:
-        search = partial(find_nodes, shells=shells, on_fallback=report.fallback, clock=clock, certificates=identities)
-        if lost_token := api_token.find_deleted(file.config, lambda: search(file.config, via=Via.SSH)):
+        finder = NodeFinder(file.via, shells, report.fallback, clock, identities)
+        ssh_finder = finder._replace(via=Via.SSH)
+        if lost_token := api_token.find_deleted(file.config, lambda: ssh_finder.find(file.config)):
             api_token.recreate(lost_token, prompts, backup_suffix(clock))
             file = replace(file, config=config.load(file.path, file.via))
-        discovery = search(file.config, via=file.via)
+        discovery = finder.find(file.config)
         if discovery.status is None or not discovery.links:
             what, why, cure = next(iter(discovery.problems.values()))
             alternative = run_hint(
