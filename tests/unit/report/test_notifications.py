@@ -46,6 +46,22 @@ def test_each_service_gets_the_message_in_its_own_format(sent):
     assert slack["json"]["text"].endswith(": news\n&lt;!channel&gt; @everyone ü")
 
 
+@pytest.mark.parametrize(
+    ("url", "is_webhook"),
+    [
+        ("https://ntfy.sh/my-hooks", False),
+        ("https://ntfy.hooks.example/home", False),
+        ("https://push.example/home", False),
+        ("https://push.example/webhook", True),
+        ("https://chat.example/hooks/ntfy", True),
+    ],
+)
+def test_only_a_webhook_gets_json(sent, url, is_webhook):
+    notifications.notify(Secret(url), "news", "text")
+
+    assert ("json" in sent[0][1]) is is_webhook
+
+
 def test_long_message_ends_after_a_whole_line(sent):
     notifications.notify(Secret("https://ntfy.sh/home"), "news", "a line of text\n" * 1000)
     text = sent[0][1]["data"].decode()
