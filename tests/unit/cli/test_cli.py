@@ -13,7 +13,7 @@ import pytest
 
 from homelab.cli.command_table import COMMANDS
 from homelab.cli.options import read_request
-from homelab.cli.parser import expand_aliases, parse_arguments
+from homelab.cli.parser import build_parser, expand_aliases, parse_arguments
 from homelab.main import main
 from homelab.model.settings import RequestByName
 
@@ -236,6 +236,13 @@ def test_node_or_file_may_have_the_name_of_a_command(name):
 
     assert expand_aliases(words) == words
     assert parse_arguments(words)[0] == "run"
+
+
+@pytest.mark.parametrize("name", sorted(COMMANDS.keys() - {"run", "plan"}))
+def test_plan_previews_every_command_that_has_a_dry_run(name):
+    has_dry_run = "--dry-run" in build_parser(name).format_help()
+
+    assert expand_aliases(["plan", name]) == ([name, "--dry-run"] if has_dry_run else ["plan", name])
 
 
 def test_command_with_options_of_its_own_may_follow_them_and_is_never_mistaken_for_a_run():
