@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from homelab.cli.help_topics import TOPICS
 from homelab.config.build import RawValues, build
 from homelab.config.keys import KEYS, NAMES
 from homelab.errors import ConfigError
@@ -51,6 +52,13 @@ def test_key_is_explained(key):
     assert lines, f".env.example lacks sentences, and below them: {shown}"
     assert lines[-1].endswith("."), lines
     assert all(line.startswith("# ") and len(line) <= 120 for line in lines), lines
+
+
+def test_topics_that_the_example_refers_to_exist() -> None:
+    cited = set(re.findall(r"`homelab help (\S+)`", EXAMPLE.replace("\n# ", " ")))
+
+    assert cited
+    assert cited <= set(TOPICS)
 
 
 def test_example_has_each_key_once() -> None:
