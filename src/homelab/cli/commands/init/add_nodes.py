@@ -17,13 +17,14 @@ from homelab.cli.commands.init.discovery import ClusterDiscovery
 from homelab.cli.commands.init.node_keys import ExistingNodes
 from homelab.cli.commands.init.prompts import Declined, Prompts
 from homelab.cli.commands.init.vm_layout import divide_node, with_free_name
-from homelab.cli.commands.init.write_env import CONNECTION_KEYS, SERVERS_KEY, servers_block
+from homelab.cli.commands.init.write_env import CONNECTION_KEYS, servers_block
 from homelab.clients.proxmox.api_transport import UnknownCertificate
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.discovery import DiscoveredNodes, NodeFinder, is_cluster_member
 from homelab.clients.ssh.host_keys import UnknownHostKey
 from homelab.config import writer
 from homelab.config.build import TOKEN_KEYS
+from homelab.config.keys import SERVERS_KEY
 from homelab.config.parsers import host_and_port
 from homelab.context import lifecycle
 from homelab.context.trust import TrustManager

@@ -7,8 +7,8 @@ from homelab.cli.commands.init.defaults import DiscoveredNode, EnvBlock, EnvSett
 from homelab.cli.commands.init.discovery import ClusterDiscovery
 from homelab.cli.commands.init.k3s_search import K3sSearch, NodeVm, get_address, match_node
 from homelab.cli.commands.init.node_keys import ExistingNodes, free_numbers
-from homelab.cli.commands.init.write_env import SERVERS_KEY
 from homelab.config import parsers
+from homelab.config.keys import SERVERS_KEY
 from homelab.errors import CannotBegin, HomelabError, Problem, run_hint
 from homelab.guest.login import get_cloud_init_user
 from homelab.k3s_manager.cluster.roles import role_of

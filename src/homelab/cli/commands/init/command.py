@@ -22,7 +22,6 @@ from homelab.cli.commands.init.k3s_settings import SettingsRecovery
 from homelab.cli.commands.init.node_keys import ExistingNodes
 from homelab.cli.commands.init.prompts import Declined, Prompts
 from homelab.cli.commands.init.write_env import (
-    SERVERS_KEY,
     NewEnvFile,
     connection_block,
     only_in_environment,
@@ -33,6 +32,7 @@ from homelab.cli.options import CommandParser, parse_path
 from homelab.config import writer
 from homelab.config.files import format_for_shell
 from homelab.config.k3s_args import has_secret_flag
+from homelab.config.keys import SERVERS_KEY
 from homelab.config.parsers import BadValue
 from homelab.context import lifecycle
 from homelab.context.prompts import Prompter

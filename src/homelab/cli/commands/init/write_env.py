@@ -14,6 +14,7 @@ from homelab.cli.commands.init.prompts import Prompts
 from homelab.clients.proxmox.api_token import USER, build_remove_command, find_unused_name
 from homelab.config import writer
 from homelab.config.files import format_for_shell
+from homelab.config.keys import SERVERS_KEY
 from homelab.errors import HomelabError, run_hint
 from homelab.model.settings import ApiToken, Config, Secret
 from homelab.runtime import activity, private_files
@@ -28,7 +29,6 @@ CONNECTION_KEYS = (
 )
 """Settings needed to reach nodes, VMs and k3s servers; they are copied into the file for later runs."""
 PATH_KEYS = ("SSH_KEY_PATH", "SSH_KNOWN_HOSTS", "PROXMOX_CA_BUNDLE")
-SERVERS_KEY = "K3S_EXISTING_NODE_IP"
 SHARED_KEY = "KUBECONFIG"
 """Normally set in the environment, for kubectl."""
 

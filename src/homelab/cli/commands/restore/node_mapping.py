@@ -8,11 +8,11 @@ from itertools import product
 from homelab import network_validator
 from homelab.cli.commands.init.defaults import DEFAULT_BRIDGE, DiscoveredNode
 from homelab.cli.commands.init.prompts import Prompts
-from homelab.cli.commands.init.write_env import SERVERS_KEY
 from homelab.cli.place_option import PLACE_OPTION
 from homelab.config import parsers
 from homelab.config.block_moves import NONE
 from homelab.config.build import CONNECTION_KEYS, RawValues, list_inherited_keys
+from homelab.config.keys import SERVERS_KEY
 from homelab.config.parsers import BadValue
 from homelab.errors import CannotBegin, join_hints
 from homelab.k3s_manager.backup.manifest import Backup
