@@ -3,7 +3,7 @@
 from support.scenarios.long_waits import with_sparse_polling
 from support.scenarios.saved_home import FIRST, SavedHome
 from support.scenarios.taints import taints_of
-from support.scenarios.world import ALL_MEMBERS, ready_members
+from support.scenarios.world import ALL_MEMBERS, ONLY_PVE3, ready_members
 
 NAME = "k3s-vm-pve3"
 GPU = "gpu=true:NoSchedule"
@@ -24,6 +24,19 @@ def test_new_nodes_register_with_their_taints_once_and_a_fully_tainted_cluster_g
         assert taints_of(lab, name, FIRST) == {GPU, slow}
         assert lab.shell(FIRST, f"kubectl get node {name} -o json").count(slow) == 1
         assert "taints" not in lab.shell(name, "ls /etc/rancher/k3s/config.yaml.d")
+
+
+def test_taint_that_the_unit_sets_is_not_given_twice(lab, homelab):
+    lab.reset("fresh")
+    assert homelab(K3S_EXISTING_NODE_IP=None, **ONLY_PVE3).exit_code == 0
+    directory = "/etc/systemd/system/k3s-agent.service.d"
+    unit = f"[Service]\nExecStart=\nExecStart=/usr/local/bin/k3s agent --node-taint {GPU}"
+    lab.shell(NAME, f"mkdir -p {directory}; echo '{unit}' > {directory}/mine.conf")
+
+    run = homelab(K3S_TAINTS_3=GPU, K3S_ROLE_3="agent", **ONLY_PVE3)
+
+    assert (run.exit_code, taints_of(lab, NAME)) == (0, {GPU}), run.text
+    assert lab.shell(next(iter(lab.k3s_servers)), f"kubectl get node {NAME} -o json").count(GPU) == 1
 
 
 def test_running_node_is_tainted_only_with_approval_and_keeps_the_taint_in_a_rebuild(lab, homelab):
