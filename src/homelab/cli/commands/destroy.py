@@ -1,13 +1,12 @@
 """`homelab destroy`: deletes everything that homelab created, and nothing that a user added."""
 
 import argparse
-from http import HTTPStatus
 
 from homelab import config, context
 from homelab.cli.commands.schedule import command as schedule_command
 from homelab.cli.common import App
 from homelab.cli.options import CommandParser, add_connection_options
-from homelab.errors import ExitCode, Refused
+from homelab.errors import UNAUTHORIZED, ExitCode, Refused
 from homelab.model.settings import Via
 from homelab.operations.destroy import api_token
 from homelab.operations.destroy.cancel import keep_rest
@@ -53,7 +52,7 @@ def run(args: argparse.Namespace, app: App) -> int:
         try:
             return destroy_via(app.via)
         except Refused as refused:
-            is_unknown = refused.status == HTTPStatus.UNAUTHORIZED and app.via is Via.AUTO
+            is_unknown = refused.status == UNAUTHORIZED and app.via is Via.AUTO
             if not (is_unknown and api_token.is_created_by_init(config.load(args.env, app.via))):
                 raise
         app.report.note(

@@ -4,7 +4,6 @@ import re
 import shlex
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from http import HTTPStatus
 from pathlib import Path
 from typing import NamedTuple
 
@@ -29,6 +28,7 @@ from homelab.config.parsers import host_and_port
 from homelab.context import lifecycle
 from homelab.context.trust import TrustManager
 from homelab.errors import (
+    UNAUTHORIZED,
     CannotBegin,
     ChangedIdentity,
     HomelabError,
@@ -159,7 +159,7 @@ def _resolve_requested_host(
         node = connection.first_node(address)
     except Refused as refused:
         is_token_valid = any(not link.uses_ssh for link in discovery.links.values())
-        if refused.status != HTTPStatus.UNAUTHORIZED or not is_token_valid:
+        if refused.status != UNAUTHORIZED or not is_token_valid:
             raise
         raise _outside_cluster_error(file, address, "", discovery) from refused
     except (UnknownHostKey, UnknownCertificate, ChangedIdentity):

@@ -1,7 +1,6 @@
 """Connects `init` to the first Proxmox node, as root over SSH or otherwise with an API token."""
 
 from dataclasses import dataclass
-from http import HTTPStatus
 from typing import NamedTuple
 
 from homelab.cli.commands.init.prompts import Prompts
@@ -19,6 +18,7 @@ from homelab.clients.ssh.shell import Shell, SshPool
 from homelab.config.parsers import BadValue, api_address, api_token, host_and_port
 from homelab.context.trust import TRUST_QUESTION, TrustManager
 from homelab.errors import (
+    UNAUTHORIZED,
     CannotBegin,
     ChangedIdentity,
     HomelabError,
@@ -152,7 +152,7 @@ class FirstNodeConnector:
         try:
             self._create_api(name, port or self.config.api_port, token, first.root).call("GET", "/version")
         except Refused as refused:
-            if refused.status != HTTPStatus.UNAUTHORIZED:
+            if refused.status != UNAUTHORIZED:
                 raise
             return False
         return True
@@ -206,7 +206,7 @@ class FirstNodeConnector:
             try:
                 return self._try_token(host, name, port, token)._replace(token=token)
             except Refused as refused:
-                if refused.status != HTTPStatus.UNAUTHORIZED:
+                if refused.status != UNAUTHORIZED:
                     raise
                 self.prompts.say(f"  Proxmox rejected the token {token.user}!{token.token_id} with that secret.")
 
