@@ -39,3 +39,15 @@ def test_settings_come_from_the_own_cluster_without_showing_secrets_and_unread_o
     assert {"K3S_VIP=10.0.0.9", "K3S_SERVER_ARGS=--etcd-s3-secret-key=hunter22"} <= set(lines)
     assert "hunter22" not in run.text
     assert "Cannot read K3S_AGENT_ARGS" in run.text
+
+
+def test_existing_vm_of_an_added_host_keeps_dhcp_beside_static_addresses(lab, homelab, tmp_path):
+    lab.reset("healthy")
+    without_pve3 = {key: None for key in lab.env if key.endswith("_3")}
+    static = f"ip={lab.network.outside(201)}/16,gw={lab.network.node(1)}"
+    file = lab.write_env(tmp_path / "old.env", CLOUD_IP_CONFIG_1=static, **without_pve3)
+
+    run = homelab.without_file({}, "--env", str(file), "init", "--yes")
+
+    assert "NODE_3=pve3" in file.read_text(), run.text
+    assert "CLOUD_IP_CONFIG_3" not in file.read_text()

@@ -178,11 +178,11 @@ class ClusterDiscovery:
             with suppress(HomelabError):
                 taken |= read_neighbours(self.first.pve, self.first.name)
         find_holders = partial(self._find_holders, guests)
+        without_vm = [node for node in nodes if node.label not in ip_configs]
         if not others.nodes:
-            without_vm = [node for node in nodes if node.label not in ip_configs]
             return ip_configs | (self._ask_addresses(without_vm, taken, find_holders) if without_vm else {})
-        for node in nodes:
-            ip_configs[node.label] = ip_configs.get(node.label) or others.ip_config_for(node, taken, find_holders)
+        for node in without_vm:
+            ip_configs[node.label] = others.ip_config_for(node, taken, find_holders)
             taken |= addresses_in([ip_configs[node.label]])
         return ip_configs
 
