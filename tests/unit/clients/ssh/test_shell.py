@@ -13,6 +13,7 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import cast
+from unittest.mock import Mock
 
 import asyncssh
 import paramiko
@@ -421,6 +422,19 @@ def test_guest_behind_a_node_is_reached_through_its_connection(shells, server, t
     assert server.logins == 1
     through = f"-J root@127.0.0.1:{server.port}"
     assert guest.login == f"ssh -i {key} {through} -p {inner.port} ubuntu@127.0.0.1"
+
+
+def test_guest_can_be_closed_while_the_connection_to_its_node_breaks(shells, server, monkeypatch):
+    node = shells.node("127.0.0.1", server.port)
+    guest = shells.guest("127.0.0.1", server.port, "u", TrustOnFirstUse(), node)
+    guest.run(["x"])
+
+    with monkeypatch.context() as broken:
+        broken.setattr("paramiko.packet.Packetizer.write_all", Mock(side_effect=EOFError))
+        guest.close()
+        node.close()
+
+    assert guest.run(["hello"]).stdout == "hello"
 
 
 def test_guest_that_does_not_answer_its_node_is_unreachable(shells, server):
