@@ -5,16 +5,40 @@ from __future__ import annotations
 import pytest
 
 from homelab.clients.ssh.shell import CommandResult
-from homelab.errors import NodeFailed
+from homelab.errors import Misunderstood, NodeFailed
 from homelab.k3s_manager.service import install
 from support.fake_shell import FakeShell, done
 
 SHOWN = "Id=k3s.service\nLoadState=not-found\nActiveState=inactive\n\n"
+MISSING = done(stderr="cat: x: No such file or directory", exit_code=1)
 
 
 def vm(answer: CommandResult) -> FakeShell:
-    missing = done(stderr="cat: x: No such file or directory", exit_code=1)
-    return FakeShell(lambda line, _: answer if line.startswith("systemctl") else missing)
+    return FakeShell(lambda line, _: answer if line.startswith("systemctl") else MISSING)
+
+
+def server(config: str, flags: str = "") -> FakeShell:
+    """Build a server whose etcd data is in /srv/k3s."""
+    answers = {
+        "systemctl show": "Id=k3s.service\nLoadState=loaded\nActiveState=failed\n",
+        "systemctl cat": f"[Service]\nExecStart=/usr/local/bin/k3s server {flags}\n",
+        f"cat {install.CONFIG}": config,
+        "cat /srv/k3s/server/db/etcd/name": "a-1234\n",
+    }
+    return FakeShell(lambda line, _: next((done(text) for part, text in answers.items() if part in line), MISSING))
+
+
+@pytest.mark.parametrize(("config", "flags"), [("data-dir: /srv/k3s/", ""), ("", "--data-dir /srv/k3s")])
+def test_server_is_inspected_in_its_own_data_directory(config: str, flags: str) -> None:
+    found = install.inspect_k3s(server(config, flags), "a")
+
+    assert (found.data_dir, found.etcd_name) == ("/srv/k3s", "a-1234")
+
+
+@pytest.mark.parametrize(("config", "flags"), [("data-dir: /srv/k3s\na: b: c", ""), ("", "--data-dir '/srv/k3s")])
+def test_server_with_unparsable_settings_is_not_mistaken_for_one_without_data(config: str, flags: str) -> None:
+    with pytest.raises(Misunderstood, match="cannot parse"):
+        install.inspect_k3s(server(config, flags), "a")
 
 
 def test_login_banner_is_not_mistaken_for_a_unit() -> None:
