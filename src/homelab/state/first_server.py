@@ -1,14 +1,13 @@
 """Records that the first server may need another one to join, so that a killed run cannot leave it without."""
 
-from homelab.state.journal import Journal
+from homelab.state.journal import Journal, find_open
 
 DUE = "first-server-check-due"
 ENDED = "first-server-check-ended"
 
 
 def is_check_due(journal: Journal) -> bool:
-    entry = journal.latest((DUE, ENDED))
-    return entry is not None and entry["event"] == DUE
+    return bool(find_open(journal, DUE, ENDED))
 
 
 def record_check_due(journal: Journal) -> None:

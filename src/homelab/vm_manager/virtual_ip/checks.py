@@ -22,11 +22,11 @@ def check_new_address(context: Context, address: str, servers: Sequence[NodeConf
         if static and IPv4Address(address) not in (network := IPv4Interface(static[1]).network):
             raise _refusal(address, f"it is not in the subnet of {server.vm_name} ({network})")
     pve = context.pve
-    holders = [f"the k3s node {node.name}" for node in k3s.nodes if address in node.addresses]
-    holders.append(addresses.name_proxmox_node_at(address, pve))
     ssh_port = context.config.ssh.guest_port
-    holder = holders[0] or addresses.find_address_holder(
-        address, pve, servers[0].name, ssh_port, addresses.read_guest_networks(pve)
+    holder = (
+        next((f"the k3s node {node.name}" for node in k3s.nodes if address in node.addresses), "")
+        or addresses.name_proxmox_node_at(address, pve)
+        or addresses.find_address_holder(address, pve, servers[0].name, ssh_port, addresses.read_guest_networks(pve))
     )
     if holder:
         raise _refusal(address, f"{holder} has that address")
