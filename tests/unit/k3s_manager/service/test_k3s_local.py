@@ -17,10 +17,10 @@ def vm(answer: CommandResult) -> FakeShell:
     return FakeShell(lambda line, _: answer if line.startswith("systemctl") else MISSING)
 
 
-def server(config: str, flags: str = "") -> FakeShell:
-    """Build a server whose etcd data is in /srv/k3s."""
+def node(config: str, flags: str = "", unit: str = "k3s") -> FakeShell:
+    """Build a node whose data is in /srv/k3s."""
     answers = {
-        "systemctl show": "Id=k3s.service\nLoadState=loaded\nActiveState=failed\n",
+        "systemctl show": f"Id={unit}.service\nLoadState=loaded\nActiveState=failed\n",
         "systemctl cat": f"[Service]\nExecStart=/usr/local/bin/k3s server {flags}\n",
         f"cat {install.CONFIG}": config,
         "cat /srv/k3s/server/db/etcd/name": "a-1234\n",
@@ -30,7 +30,7 @@ def server(config: str, flags: str = "") -> FakeShell:
 
 @pytest.mark.parametrize(("config", "flags"), [("data-dir: /srv/k3s/", ""), ("", "--data-dir /srv/k3s")])
 def test_server_is_inspected_in_its_own_data_directory(config: str, flags: str) -> None:
-    found = install.inspect_k3s(server(config, flags), "a")
+    found = install.inspect_k3s(node(config, flags), "a")
 
     assert (found.data_dir, found.etcd_name) == ("/srv/k3s", "a-1234")
 
@@ -38,7 +38,11 @@ def test_server_is_inspected_in_its_own_data_directory(config: str, flags: str) 
 @pytest.mark.parametrize(("config", "flags"), [("data-dir: /srv/k3s\na: b: c", ""), ("", "--data-dir '/srv/k3s")])
 def test_server_with_unparsable_settings_is_not_mistaken_for_one_without_data(config: str, flags: str) -> None:
     with pytest.raises(Misunderstood, match="cannot parse"):
-        install.inspect_k3s(server(config, flags), "a")
+        install.inspect_k3s(node(config, flags), "a")
+
+
+def test_agent_is_inspected_in_its_own_data_directory() -> None:
+    assert install.inspect_k3s(node("data-dir: /srv/k3s", unit="k3s-agent"), "a").data_dir == "/srv/k3s"
 
 
 def test_login_banner_is_not_mistaken_for_a_unit() -> None:
