@@ -42,5 +42,5 @@ def _has_new_address(context: Context, k3s: K3sManager, node: NodeConfig, vm: Vm
     if changes_address(node, vm.config):
         return True
     address = find_known_address(context.pve, vm.node, vm.vmid, vm.config, is_running=vm.is_running)
-    k3s_node = or_none(lambda: k3s.servers.node_of(vm.config.uuid)) if address else None
+    k3s_node = or_none(lambda: k3s.servers.node_of(vm.config.uuid, vm.config.name)) if address else None
     return k3s_node is not None and address not in k3s_node.addresses

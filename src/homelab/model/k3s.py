@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from homelab.errors import Problem, run_hint
@@ -162,8 +162,8 @@ class K3sFacts(NamedTuple):
         return [node for node in self.nodes if node.system_uuid == uuid != ""]
 
     def node_of(self, vm: VmFacts) -> K3sNode | None:
-        """Return the k3s node with the VM's system UUID. If there are several, prefer the one with the VM's name."""
-        return max(self.nodes_of(vm), key=lambda node: node.name == vm.config.name.lower(), default=None)
+        """Return the k3s node with the VM's system UUID, as `find_node` chooses it."""
+        return find_node(self.nodes, vm.config.uuid, vm.config.name)
 
     def has_member(self, vm: VmFacts) -> bool:
         """Return whether the VM has a k3s node, under any name."""
@@ -262,3 +262,13 @@ class DeletionRisks(NamedTuple):
     """The pods that use some of `data` and could be scheduled on another node."""
     mounted: tuple[str, ...] = ()
     """The host paths in use, including read-only ones."""
+
+
+def find_node(nodes: Iterable[K3sNode], uuid: str, vm_name: str = "") -> K3sNode | None:
+    """Return the k3s node with this system UUID. An empty UUID matches none.
+
+    A machine that joined again under another name has left a second node. The one with the VM's name is preferred
+    then, and otherwise one that is Ready.
+    """
+    own = [node for node in nodes if node.system_uuid == uuid != ""]
+    return max(own, key=lambda node: (node.name == vm_name.lower(), node.is_ready), default=None)

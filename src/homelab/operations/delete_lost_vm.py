@@ -10,7 +10,7 @@ from homelab.health_checker.down_nodes import mark_down_nodes
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.longhorn_nodes import advise_on_old_record
 from homelab.k3s_manager.cluster.roles import to_former_node
-from homelab.model import K3sFacts, K3sNode, VmConfig, VmFacts
+from homelab.model import K3sFacts, VmConfig, VmFacts
 from homelab.operations import delete_vm, env_edits, lost_block, runner
 from homelab.operations.delete_vm import DeletionRequest
 from homelab.operations.runner import Procedure
@@ -132,9 +132,9 @@ def _find_vm(context: Context, k3s: K3sManager, request: DeletionRequest, invent
 def _check(context: Context, k3s: K3sManager, vm: VmFacts, inventory: VmInventory) -> DeletionImpact:
     """Return what the removal means for k3s. Raise NodeFailed if the VM may be running, or if etcd needs it."""
     impact = read_deletion_impact(context, k3s, vm)
-    node = _find_node(vm, impact.cluster)
-    if node and node.is_ready:
-        raise lost_vms.still_alive_error(vm.node, f"the k3s node {node.name} is Ready")
+    if ready := [node.name for node in impact.cluster.nodes_of(vm) if node.is_ready]:
+        raise lost_vms.still_alive_error(vm.node, f"the k3s node {ready[0]} is Ready")
+    node = impact.cluster.node_of(vm)
     lost_vms.refuse_if_alive(context, vm.node, [*lost_vms.list_static_addresses(vm), *(node.addresses if node else ())])
     if impact.cluster.problem:  # a copy is a better way out than the restore that the refusal suggests
         for hint in CopyRecovery(context, vm, inventory, has_etcd_peers(vm, impact.cluster, inventory)).list_hints():
@@ -164,10 +164,6 @@ def _require_k3s(context: Context, name: str, cluster: K3sFacts, inventory: VmIn
     raise NodeFailed(what, str(cluster.problem), cure)
 
 
-def _find_node(vm: VmFacts, cluster: K3sFacts) -> K3sNode | None:
-    return next((node for node in cluster.nodes if node.system_uuid == vm.config.uuid), None)
-
-
 def _remove(context: Context, vm: VmFacts, impact: DeletionImpact) -> None:
     """Remove the Node and the etcd member. The VM is recorded last, so that an interrupted command finds it again."""
     name = vm.config.name.lower()
@@ -175,7 +171,7 @@ def _remove(context: Context, vm: VmFacts, impact: DeletionImpact) -> None:
     changes = impact.k3s.changes
     with changes.prepared(uuid, is_running=False):
         context.pve.require_quorum(next(iter(context.pve.links)))
-        if node := _find_node(vm, impact.cluster):
+        if node := impact.cluster.node_of(vm):
             record_predecessor(context.journal, name, to_former_node(node))
         changes.remove(name, uuid)
     end_vm_records(context, uuid)
@@ -190,7 +186,7 @@ def _describe_loss(impact: DeletionImpact, recovery: CopyRecovery) -> Iterator[s
     is_unlisted = vm.vmid == UNLISTED
     if is_unlisted:
         yield "Proxmox no longer lists the VM, so homelab cannot tell whether it has a replica or a backup."
-    if node := _find_node(vm, impact.cluster):
+    if node := impact.cluster.node_of(vm):
         yield f"Its k3s node{' and its etcd member' if node.is_etcd else ''} will be removed."
     if impact.risks.data is None:
         yield "Its volumes cannot be listed. Any that existed only on this VM are lost."
@@ -205,7 +201,7 @@ def _describe_loss(impact: DeletionImpact, recovery: CopyRecovery) -> Iterator[s
 def _report_removal(impact: DeletionImpact, recovery: CopyRecovery) -> None:
     report = recovery.context.report
     name = recovery.vm.config.name
-    node = _find_node(recovery.vm, impact.cluster)
+    node = impact.cluster.node_of(recovery.vm)
     done = f"Removed {name} from the cluster" if node else f"Gave up {name}"
     report.say(f"{done}. homelab will never start that VM on {recovery.vm.node} again.")
     if impact.cluster.is_known and (hint := advise_on_old_record(impact.k3s.servers, name.lower())):
@@ -214,7 +210,7 @@ def _report_removal(impact: DeletionImpact, recovery: CopyRecovery) -> None:
 
 def _plan_server_list(vm: VmFacts, cluster: K3sFacts) -> dict[str, str]:
     """Return the edit that lists the other servers, if the lost VM is the server that is tried first."""
-    node = _find_node(vm, cluster)
+    node = cluster.node_of(vm)
     if not (node and set(cluster.listed[:1]) & {node.name, *node.addresses}):
         return {}
     others = [other.addresses[0] for other in cluster.nodes if other.is_server and other.is_ready and other.addresses]

@@ -172,7 +172,8 @@ class VmDowntime:
         if downtime is None:
             return
         uuid = self.vm.config.uuid
-        if (downtime.is_stop or downtime.owns_cordon) and (member := self._k3s.servers.node_of(uuid)):
+        has_marks = downtime.is_stop or downtime.owns_cordon
+        if has_marks and (member := self._k3s.servers.node_of(uuid, self.vm.config.name)):
             if downtime.is_stop:
                 self._kubectl("annotate", "node", member.name, f"{STOP_MARK}-")
             if downtime.owns_cordon and member.is_cordoned:
@@ -199,7 +200,7 @@ class VmDowntime:
 
     def _read_member(self) -> K3sNode | None:
         try:
-            member = self._k3s.servers.node_of(self.vm.config.uuid)
+            member = self._k3s.servers.node_of(self.vm.config.uuid, self.vm.config.name)
         except (*SERVER_FAILURES, Misunderstood) as error:  # a server that is starting may give a partial answer
             raise Undecided(*error.problem) from error
         self.member = member or self.member

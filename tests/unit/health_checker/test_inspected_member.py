@@ -19,6 +19,7 @@ FORMER = k3s_node("former-name", is_ready=False)
         pytest.param({}, [OWN, FORMER], OWN, id="leftover-last"),
         pytest.param({"name": "K3S-vm-pve1"}, [FORMER, OWN], OWN, id="upper-case"),
         pytest.param({}, [FORMER], FORMER, id="renamed-vm"),
+        pytest.param({"name": "third-name"}, [FORMER, OWN], OWN, id="renamed-vm-with-leftover"),
         pytest.param({}, [OWN._replace(system_uuid=OTHER_UUID)], None, id="another-machine"),
         pytest.param({"smbios1": ""}, [OWN._replace(system_uuid="")], None, id="no-uuid"),
     ],

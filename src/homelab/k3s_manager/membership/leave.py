@@ -15,6 +15,7 @@ from homelab.k3s_manager.cluster.vm_tags import role_tag
 from homelab.k3s_manager.membership.drain import DRAIN_TIMEOUT_S, WHY_LONGHORN_HOLDS, drain
 from homelab.k3s_manager.service.readiness import PACE
 from homelab.model import K3sFacts, K3sNode
+from homelab.model.k3s import find_node
 from homelab.model.settings import Role
 from homelab.planning.downtime import suggest_start_of_stopped
 from homelab.runtime.clock import Clock, Timer, Wait, pause, show_timer, wait_for
@@ -151,7 +152,7 @@ class MembershipChanges:
             nodes = self.servers.nodes() if is_running and self.is_wanted else ()
         except SERVER_FAILURES:
             nodes = ()  # it may be the only server
-        node = next((candidate for candidate in nodes if candidate.system_uuid == uuid != ""), None)
+        node = find_node(nodes, uuid)
         others = [
             candidate for candidate in nodes if candidate != node and candidate.is_ready and not candidate.is_cordoned
         ]
