@@ -95,7 +95,7 @@ class Site:
 
         Raises NoNetworkFree or OSError. Call `close` even after a failure.
         """
-        self.network = claim_network()
+        self.network = claim_network(self.setting.guests.first_octet)
         self._exits.callback(self.network.release)
         self.clock = LabClock(asyncio.get_running_loop(), self.setting.shared, self.setting.pace)
         self.clock.failures = self.failures

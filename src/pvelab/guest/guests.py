@@ -23,7 +23,7 @@ from pvelab.k3s.clusters import Clusters
 from pvelab.k3s.command import k3s
 from pvelab.k3s.endpoint import K3sServing, Served
 from pvelab.kubernetes.kubectl import kubectl
-from pvelab.network.addresses import SSH_PORT, Network
+from pvelab.network.addresses import LOOPBACK, SSH_PORT, Network
 from pvelab.network.guest_listeners import GuestListeners
 from pvelab.network.listener import Listener, RunningServer
 from pvelab.network.machines import AgentSilent, Machine
@@ -74,6 +74,8 @@ class Guests:
 
     can_live_in_the_past: ClassVar[bool] = True
     """Whether a seed may build its state in the simulated past, where waits take no time."""
+    first_octet: ClassVar[int] = LOOPBACK
+    """The first number of every address. Any other needs a network namespace in which those addresses are local."""
 
     clock: LabClock
     network: Network

@@ -9,6 +9,7 @@ API_PORT = 8006
 SSH_PORT = 2222
 K3S_PORT = 6443
 SOURCES_PORT = 8080
+LOOPBACK = 127
 
 _CLAIM_PORT = 8000
 _FIRST_OCTET, _LAST_OCTET = 10, 250
@@ -26,18 +27,19 @@ class Network:
 
     octet: int
     claim: socket.socket
+    first_octet: int = LOOPBACK
 
     def node(self, number: int) -> str:
         """The address of Proxmox node `number` (from 1)."""
-        return f"127.{self.octet}.1.{number}"
+        return f"{self.prefix}1.{number}"
 
     def guest(self, number: int) -> str:
         """The address of lease `number` (from 1) given to machines inside VMs."""
-        return f"127.{self.octet}.2.{number}"
+        return f"{self.prefix}2.{number}"
 
     def outside(self, number: int) -> str:
         """The address of machine `number` (from 1) that is not a VM of this cluster."""
-        return f"127.{self.octet}.3.{number}"
+        return f"{self.prefix}3.{number}"
 
     def is_for_machines(self, address: str) -> bool:
         """Return whether a node, guest or external server may have this address. Static addresses can be anywhere."""
@@ -50,38 +52,38 @@ class Network:
     @property
     def prefix(self) -> str:
         """The first two numbers, with their dots, of every address."""
-        return f"127.{self.octet}."
+        return f"{self.first_octet}.{self.octet}."
 
     @property
     def virtual(self) -> str:
         """The virtual address in front of the k3s servers, if the seed has one."""
-        return f"127.{self.octet}.3.100"
+        return f"{self.prefix}3.100"
 
     def moved(self, number: int) -> str:
         """Return the address that external machine `number` gets when its address changes."""
-        return f"127.{self.octet}.3.{150 + number}"
+        return f"{self.prefix}3.{150 + number}"
 
     @property
     def gateway(self) -> str:
         """The router's address."""
-        return f"127.{self.octet}.0.1"
+        return f"{self.prefix}0.1"
 
     @property
     def guest_prefix(self) -> str:
         """The first three numbers, with their dots, of every guest's address."""
-        return f"127.{self.octet}.2."
+        return f"{self.prefix}2."
 
     @property
     def sources(self) -> str:
         """The address of the HTTP server with images and k3s releases."""
-        return f"127.{self.octet}.4.1"
+        return f"{self.prefix}4.1"
 
     def release(self) -> None:
         """Release the network for another emulator."""
         self.claim.close()
 
 
-def claim_network() -> Network:
+def claim_network(first_octet: int = LOOPBACK) -> Network:
     """Take the first free network. Raises NoNetworkFree."""
     for octet in range(_FIRST_OCTET, _LAST_OCTET + 1):
         claim = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
@@ -90,5 +92,5 @@ def claim_network() -> Network:
         except OSError:
             claim.close()
             continue
-        return Network(octet, claim)
+        return Network(octet, claim, first_octet)
     raise NoNetworkFree("no loopback network 127.10.0.0/16 to 127.250.0.0/16 is free: stop a lab that still runs")
