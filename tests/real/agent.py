@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import itertools
 import json
 import socket
 from collections.abc import Mapping
@@ -15,6 +16,7 @@ from pvelab.network.machines import AgentError, AgentSilent
 
 _PATIENCE_S = 10.0
 _MOST_BYTES = 16 << 20
+_request_ids = itertools.count()
 
 
 @dataclass(frozen=True)
@@ -53,8 +55,11 @@ class RealAgent:
             with socket.socket(socket.AF_UNIX) as agent, agent.makefile("rb") as answers:
                 agent.settimeout(_PATIENCE_S)
                 agent.connect(str(self.socket))
-                agent.sendall(json.dumps({"execute": f"guest-{command}", "arguments": arguments}).encode())
+                request = {"execute": f"guest-{command}", "arguments": arguments, "id": next(_request_ids)}
+                agent.sendall(json.dumps(request).encode())
                 answer = json.loads(answers.readline())
+                while answer.get("id") != request["id"]:  # a VM's port also delivers answers that came too late
+                    answer = json.loads(answers.readline())
         except (OSError, ValueError) as silence:
             raise AgentSilent from silence
         if "error" in answer:

@@ -50,7 +50,7 @@ def ask_qemu(release: str) -> dict[str, Names]:
             image = Path(folder, slot)
             image.write_bytes(bytes(size_mib << 20))
             words += ["-drive", f"file={image},if=none,id=drive-{slot},format=raw"]
-            words += [word for device in _devices(release, slot, serial) for word in ("-device", device)]
+            words += [word for device in qemu_devices(release, slot, serial) for word in ("-device", device)]
         done = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, timeout=600)
     said = (done.stdout + done.stderr).decode(errors="replace").replace("\r", "")
     assert "@end" in said, said[-2000:]
@@ -65,7 +65,7 @@ def ask_qemu(release: str) -> dict[str, Names]:
     return found
 
 
-def _devices(release: str, slot: str, serial: str) -> Iterator[str]:
+def qemu_devices(release: str, slot: str, serial: str) -> Iterator[str]:
     """Return the QEMU arguments that Proxmox uses. Source: qemu-server, PVE/QemuServer/DriveDevice.pm.
 
     From machine version 10.0 on, which a VM without `machine:` has on Proxmox VE 9, a SCSI disk gets a device ID.

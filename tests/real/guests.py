@@ -47,6 +47,29 @@ class UpToTheNetwork(Boot):
         """Skip this stage, which the real guest performs."""
 
 
+class LinuxGuests(Guests):
+    """What guests in containers and in QEMU have in common."""
+
+    can_live_in_the_past = False
+
+    def _cannot_copy(self, *_: object) -> NoReturn:
+        raise NotImplementedError("disks of real guests have no snapshots and no backups")
+
+    save_disk = restore_disk = read_disk = write_disk = _cannot_copy
+
+    def _watched(self, work: Callable[..., Awaitable[None]]) -> Callable[..., Any]:
+        """Wrap background work so that its failure is reported as a failure of the emulator."""
+
+        async def watched(*arguments: object) -> None:
+            try:
+                await work(*arguments)
+            except Exception as failure:
+                self.clock.failures.append(failure)
+                raise
+
+        return watched
+
+
 @dataclass(eq=False)
 class RealGuest:
     container: Container
@@ -55,9 +78,7 @@ class RealGuest:
 
 
 @dataclass(eq=False)
-class RealGuests(Guests):
-    can_live_in_the_past = False
-
+class RealGuests(LinuxGuests):
     _real: dict[Machine, RealGuest] = field(default_factory=dict)
     _places: dict[Volume, Path] = field(default_factory=dict)
     _numbers: itertools.count[int] = field(default_factory=itertools.count)
@@ -94,11 +115,6 @@ class RealGuests(Guests):
         real = self._real.get(self.machine_if_on(vm))
         if real and real.container.pid:
             real.container.plug(self._block_devices(real.k3s.guest))
-
-    def _cannot_copy(self, *_: object) -> NoReturn:
-        raise NotImplementedError("disks of real guests have no snapshots and no backups")
-
-    save_disk = restore_disk = read_disk = write_disk = _cannot_copy
 
     async def clear(self) -> None:
         await super().clear()
@@ -146,18 +162,6 @@ class RealGuests(Guests):
             machine.files = machine.disk.files
             real.container.stop()
         super()._cut(inside)
-
-    def _watched(self, work: Callable[..., Awaitable[None]]) -> Callable[..., Any]:
-        """Wrap background work so that its failure is reported as a failure of the emulator."""
-
-        async def watched(*arguments: object) -> None:
-            try:
-                await work(*arguments)
-            except Exception as failure:
-                self.clock.failures.append(failure)
-                raise
-
-        return watched
 
     def _new_clusters(self) -> Clusters:
         serving = RealServing(self.folder, self.clock.sleep, self.record, self._socket_at)
