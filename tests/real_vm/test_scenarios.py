@@ -1,0 +1,205 @@
+"""The scenarios of scripts/real-vm, which selects each by the first words of its name."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from real_vm.vm import VMID, RealVm
+from support.manual import PAGES
+from support.scenarios.on_real_linux import succeeds
+from support.scenarios.user_data import add_pod
+from support.scenarios.world import NAME, ready_members, vm_on
+
+DATA = "/var/lib/homelab/data"
+OS_DISK, DATA_DISK = "drive-scsi0", "homelab-data"
+ROOT_PARTITION = f"/dev/disk/by-id/scsi-0QEMU_QEMU_HARDDISK_{OS_DISK}-part1"
+
+
+def assert_healthy(vm: RealVm) -> None:
+    assert [vm.disk_of(path) for path in ("/", "/boot", "/var/lib/rancher")] == [OS_DISK, OS_DISK, DATA_DISK]
+    assert vm.shell("systemctl is-active k3s-agent") == "active"
+    assert vm.is_ready()
+
+
+def ensure_old_disk(vm: RealVm) -> str:
+    """Return the VM's previous OS disk. Rebuild the VM unless an earlier scenario has left one."""
+
+    def find() -> str:
+        return next((disk for key, disk in vm_on(vm.lab, "pve3")[1]["config"].items() if key.startswith("unused")), "")
+
+    if not find():
+        succeeds(vm.homelab, "rebuild", NAME, "--yes")
+    return find()
+
+
+def wait_for_outage(vm: RealVm) -> None:
+    """Wait until the node is not Ready, in a VM that is too old to be still booting."""
+    vm.age_problem(3600)
+    vm.wait_until(lambda: NAME not in ready_members(vm.lab))
+
+
+def test_creation_gives_a_ready_node_that_the_next_run_leaves_alone(vm: RealVm) -> None:
+    assert_healthy(vm)
+    assert vm.shell("hostname") == NAME
+    assert 14 < vm.size_gib("/") < 16
+    assert 15 < vm.size_gib(DATA) < 16
+    assert vm.shell("systemctl is-active qemu-guest-agent iscsid").split() == ["active", "active"]
+    assert vm.shell("command -v mount.nfs")
+    assert vm.ask_agent("ping") == {}
+    writes = vm.lab.writes
+
+    succeeds(vm.homelab)
+    succeeds(vm.homelab, "status")
+
+    assert vm.lab.writes == writes
+
+
+def test_grown_disk_is_usable_without_a_restart(vm: RealVm) -> None:
+    boot_id = vm.boot_id()
+    vm.settings["VM_DISK_SIZE"] = "40G"
+
+    succeeds(vm.homelab, "--yes")
+
+    assert 23 < vm.size_gib(DATA) < 24
+    assert vm.boot_id() == boot_id
+    assert_healthy(vm)
+
+
+def test_frozen_file_systems_are_thawed_by_the_second_scheduled_run(vm: RealVm) -> None:
+    boot_id = vm.boot_id()
+    vm.shell("sync")  # otherwise the freeze can take longer than the agent's timeout
+    vm.ask_agent("fsfreeze-freeze")
+    wait_for_outage(vm)
+
+    early = vm.homelab("--cron")
+
+    assert (early.exit_code, vm.ask_agent("fsfreeze-status")) == (3, "frozen"), early.text
+    assert f"qm guest cmd {VMID} fsfreeze-thaw" in early.text
+
+    vm.age_problem(600)
+    succeeds(vm.homelab, "--cron")
+
+    assert (vm.ask_agent("fsfreeze-status"), vm.boot_id()) == ("thawed", boot_id)
+    vm.shell(f"touch /var/tmp/thawed {DATA}/thawed")
+    assert_healthy(vm)
+
+
+def test_power_cut_during_the_copy_of_a_rebuild_loses_no_data(vm: RealVm) -> None:
+    def count_copied() -> int:
+        return int(vm.shell(f"ls {DATA}/srv/app | wc -l"))
+
+    old_system, list_checksums = vm.system_id(), "cksum /srv/app/* /home/ubuntu/notes"
+    vm.shell("mkdir /srv/app; head -c 64M /dev/urandom | split -b 1M - /srv/app/; echo mine >/home/ubuntu/notes; sync")
+    add_pod(vm.lab, "/srv/app")
+    vm.shell("echo 'its name is only in the journal' | dd of=/srv/app/latest conv=fsync")
+    checksums = vm.shell(list_checksums)
+    vm.lab.power_off(VMID)
+    vm.wait_until(lambda: NAME not in ready_members(vm.lab))
+
+    with vm.start_homelab("rebuild", NAME, "--yes") as run:
+        vm.wait_until(lambda: run.poll() is not None or vm.limit_reading("homelab-old", 2 << 20))
+        vm.wait_until(lambda: run.poll() is not None or count_copied())
+        assert run.poll() is None
+        assert count_copied() < 64
+    vm.lab.power_off(VMID)
+    vm.lab.shell("pve3", f"qm start {VMID}")  # as its host does when the power returns, with both OS disks attached
+    succeeds(vm.homelab)
+
+    assert vm.system_id() != old_system
+    assert (vm.shell(list_checksums), vm.disk_of("/srv/app")) == (checksums, DATA_DISK)
+    assert "homelab-old" not in vm.shell("lsblk -dno SERIAL")
+    assert_healthy(vm)
+
+
+def test_undo_boots_the_previous_os_with_the_current_data(vm: RealVm) -> None:
+    old_disk = ensure_old_disk(vm)
+    vm.shell("touch /etc/new-os /boot/new-os; echo latest | tee /var/lib/rancher/state /home/ubuntu/notes")
+
+    succeeds(vm.homelab, "undo", NAME, "--yes")
+
+    assert vm.lab.system_disk(VMID) == old_disk
+    assert "new-os" not in vm.shell("ls /etc /boot")
+    assert vm.shell("cat /var/lib/rancher/state /home/ubuntu/notes").split() == ["latest", "latest"]
+    assert_healthy(vm)
+
+
+def test_old_disk_that_the_user_attaches_never_runs_k3s_and_the_hint_removes_it(vm: RealVm) -> None:
+    if "root=LABEL=cloudimg-rootfs" not in vm.shell("cat /proc/cmdline"):
+        pytest.skip("this image does not find its root file system by Ubuntu's label")
+    vm.lab.shell("pve3", f"qm set {VMID} --scsi2 {ensure_old_disk(vm)}")
+    boot_id, own_system = vm.boot_id(), vm.system_id()
+    vm.wait_until(lambda: vm.shell("lsblk -no LABEL").count("cloudimg-rootfs") == 2)
+
+    refused = vm.homelab("restart", NAME, "--yes")
+
+    assert (refused.exit_code != 0, vm.boot_id()) == (True, boot_id), refused.text
+    assert f"qm set {VMID} --delete scsi2" in refused.text
+
+    # Either disk can win the race for the label. For one boot, only the old one has it.
+    vm.shell(f"e2label {ROOT_PARTITION} hidden; sync")
+    vm.lab.power_off(VMID)
+    vm.wait_until(lambda: NAME not in ready_members(vm.lab))
+    repair = vm.homelab()
+    vm.shell(f"e2label {ROOT_PARTITION} cloudimg-rootfs")
+
+    assert (repair.exit_code != 0, vm.disk_of("/")) == (True, "drive-scsi2"), repair.text
+    assert "running from the old OS disk in scsi2" in repair.text
+    assert (vm.shell(f"cat {DATA}/system-id"), vm.is_ready()) == (own_system, False)
+
+    vm.lab.shell("pve3", re.findall(r"qm shutdown .*", repair.text)[0])
+    succeeds(vm.homelab)
+
+    assert vm.system_id() == own_system
+    assert_healthy(vm)
+
+
+def test_panic_is_repaired_by_the_second_scheduled_run(vm: RealVm) -> None:
+    succeeds(vm.homelab, "--cron")
+    boot_id, system_id = vm.boot_id(), vm.system_id()
+    vm.shell("sysctl kernel.panic=0; sync; (sleep 2; echo c >/proc/sysrq-trigger) >/dev/null 2>&1 &")
+    wait_for_outage(vm)
+
+    early = vm.homelab("--cron")
+
+    assert early.exit_code == 3, early.text
+    assert b"end Kernel panic" in (vm.home / "console.log").read_bytes().splitlines()[-1]
+
+    vm.age_problem(600)
+    repair = succeeds(vm.homelab, "--cron")
+
+    assert f"{NAME} was restarted" in repair
+    assert (vm.boot_id() != boot_id, vm.system_id()) == (True, system_id)
+    assert_healthy(vm)
+
+
+def test_extra_disk_is_mounted_by_the_script_in_the_manual_and_survives_a_rebuild(vm: RealVm) -> None:
+    (script,) = re.findall(r"```bash\n(#!.*?)```", PAGES["src/homelab/help/hardware.md"], re.DOTALL)
+    (vm.home / "mount-media.sh").write_text(script)
+    vm.settings |= {"VM_OPTIONS_3": "--scsi1 vmdata:1,serial=media", "VM_SETUP_SCRIPT_3": "mount-media.sh"}
+
+    succeeds(vm.homelab, "rebuild", NAME, "--yes")
+
+    assert vm.disk_of("/mnt/media") == "media"
+    assert "k3s-agent.service" in vm.shell("systemctl show -p Before mnt-media.mount")
+
+    vm.shell("echo kept >/mnt/media/film")
+    succeeds(vm.homelab, "rebuild", NAME, "--yes")
+
+    assert (vm.disk_of("/mnt/media"), vm.shell("cat /mnt/media/film")) == ("media", "kept")
+    assert vm.shell("grep -c /mnt/media /etc/fstab") == "1"
+    assert_healthy(vm)
+
+
+def test_resize_restarts_the_same_os_with_more_cores_and_memory(vm: RealVm) -> None:
+    list_mounts = "findmnt -rnt ext4 -o TARGET,UUID | sort"
+    system_id, mounts = vm.system_id(), vm.shell(list_mounts)
+    vm.settings |= {"VM_CORES_3": "2", "VM_MEMORY_3": "3G"}
+
+    succeeds(vm.homelab, "--yes")
+
+    assert vm.shell("nproc") == "2"
+    assert 2.7 < int(vm.shell("grep MemTotal /proc/meminfo").split()[1]) / 2**20 < 3
+    assert (vm.system_id(), vm.shell(list_mounts)) == (system_id, mounts)
+    assert_healthy(vm)
