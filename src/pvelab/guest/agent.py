@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from pvelab.shell.files import Usage
 
 _FIRST_PID = 1400
+_RECOVERY_S = 10.0
+"""A thawed node is not Ready before the kubelet's next status update."""
 _TRUNCATED_BYTES = 16 << 20
 _AS_PERL_SHOWS = "latin-1"
 """Proxmox treats each byte as one character."""
@@ -72,7 +74,7 @@ class Agent:
         """Return the number of file systems that were frozen."""
         if not self.guest.is_frozen:
             return 0
-        self.guest.release_disks()
+        self.guest.release_disks(_RECOVERY_S)
         return len(self.ask("get-fsinfo", {}))
 
     def _execute(self, argv: list[str], stdin: str) -> Any:

@@ -237,13 +237,15 @@ class GuestMachine:
             for program in self.systemd.running():
                 program.pause()
 
-    def release_disks(self) -> None:
-        """Thaw the file systems, and let everything that waits for the disks continue."""
+    def release_disks(self, recovery_s: float = 0) -> None:
+        """Thaw the file systems, and let everything that waits for the disks continue. Services take `recovery_s`."""
         self.is_frozen = False
         if self.disks_return and not self.is_off.is_set():
             self.disks_return.set()
             self.disks_return = None
-            if not self.is_paused:
+            if recovery_s:
+                self.after(recovery_s, self.resume)
+            elif not self.is_paused:
                 self.resume()
 
     def cut_power(self) -> None:

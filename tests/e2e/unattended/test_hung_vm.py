@@ -100,6 +100,7 @@ def test_frozen_vm_is_thawed_without_a_restart_despite_a_stale_lock(lab, run_lat
     assert (still_ready.exit_code, still_ready.text) == (0, "")
     assert (early.exit_code, "qm guest cmd 102 fsfreeze-thaw" in early.text) == (3, True), early.text
     assert (repair.exit_code, all_ready(lab), "was thawed" in repair.text) == (0, True, True), repair.text
+    assert "not Ready" not in repair.text
     assert lab.shell("pve3", "qm guest cmd 102 fsfreeze-status").strip() == "thawed"
 
 
