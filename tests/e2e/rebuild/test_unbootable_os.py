@@ -140,6 +140,7 @@ def test_data_of_an_old_os_that_boots_after_a_power_cut_during_the_copy_wins(
 
     assert run.exit_code == 0, run.text
     assert (lab.shell(AGENT, f"cat {PHOTO}"), ready_members(lab)) == ("newer\n", ALL_MEMBERS)
+    assert "detach its old OS disk\npve3: starting the OS\n" in run.steps
     assert disks(lab)["unused0"] == broken[1]
 
 
