@@ -80,7 +80,9 @@ def find_attached(record: VmRecord, disks: Sequence[GuestDisk]) -> list[Attached
     for drive in drives:
         serial = _expected_serial(drive)
         visible = [disk for disk in disks if disk.serial == serial]
-        bootable = [disk for disk in visible if has_twins and label in disk.labels]
+        # If the VM's own file system is damaged, the old OS boots without a twin.
+        is_suspect = has_twins or drive in noted
+        bootable = [disk for disk in visible if is_suspect and label in disk.labels]
         if not (label and visible) and drive in noted:
             found.append(AttachedOs(drive, Use.UNKNOWN, is_certain=False))
         # The guest cannot tell apart the disks that have no serial.

@@ -34,6 +34,7 @@ IDLE = disk("sdb", "drive-scsi0")
 BESIDE = OWN + disk("sda", "drive-scsi1", "/mnt")
 INSTEAD = IDLE + disk("sda", "drive-scsi1", "/")
 ONLY_BOOT = OWN + disk("sda", "drive-scsi1", boot="/boot")
+OWN_DAMAGED = disk("sdb", "drive-scsi0", contents=" ") + disk("sda", "drive-scsi1", "/")
 WITHOUT_SERIALS = disk("vda", "", "/") + disk("vdb", "")
 MIRROR = disk("sda", "drive-scsi0", "/", contents="btrfs os") + disk("sdb", "drive-scsi1", contents="btrfs os")
 
@@ -48,6 +49,8 @@ MIRROR = disk("sda", "drive-scsi0", "/", contents="btrfs os") + disk("sdb", "dri
         ({"scsi1": f"{OTHER},serial=mine"}, OWN + disk("sda", "mine"), [("scsi1", Use.NOTHING, True)]),
         ({"virtio1": OTHER, "virtio2": OLD}, OWN + disk("vdb", ""), [("virtio2", Use.NOTHING, True)]),
         ({"boot": "virtio0", "virtio1": OLD}, WITHOUT_SERIALS, [("virtio1", Use.UNKNOWN, True)]),
+        pytest.param({"scsi1": OLD}, OWN_DAMAGED, [("scsi1", Use.ROOT, True)], id="own label unreadable"),
+        pytest.param({"scsi1": OTHER}, OWN_DAMAGED, [], id="root on a second disk by design"),
         pytest.param({"scsi1": OLD}, "", [("scsi1", Use.UNKNOWN, False)], id="only the name"),
         pytest.param({"scsi1": OLD}, OWN, [("scsi1", Use.UNKNOWN, False)], id="attached at the next start"),
         pytest.param({"scsi1": OLD}, OWN + "/dev/sda  drive-scsi1 ext4  /srv", [], id="formatted since"),
