@@ -3,7 +3,7 @@
 import pytest
 
 from support.scenarios.long_waits import with_sparse_polling
-from support.scenarios.world import NAME, ONLY_PVE3, all_ready, hang, until_not_ready, uuids
+from support.scenarios.world import NAME, ONLY_PVE3, all_ready, before, hang, until_not_ready, uuids
 
 
 @pytest.fixture
@@ -79,6 +79,21 @@ def test_vm_that_hangs_while_booting_is_waited_for_once_and_its_stale_lock_is_na
 
     assert shared_clock.now() - started_at <= 180
     assert ("qm unlock 102" in run.text, ".env rebuild " in run.text) == (True, False), run.text
+
+
+def test_node_that_recovers_by_itself_during_a_run_is_reported_as_ready(lab, homelab):
+    def recover():
+        lab.clear_faults()
+        lab.wait_until(lambda: all_ready(lab))
+
+    lab.reset("healthy", datastore="sqlite", without="pve1+pve2")
+    lab.fault("blocked-disks", machine=NAME)
+    until_not_ready(lab, NAME)
+    before(lab, lambda arrival: arrival.machine == NAME, recover)
+
+    run = homelab(**ONLY_PVE3)
+
+    assert (run.exit_code, f"{NAME} has become Ready" in run.text) == (0, True), run.text
 
 
 @pytest.fixture

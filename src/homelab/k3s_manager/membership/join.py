@@ -200,7 +200,12 @@ class Joiner:
         stale_boot_id = _stale_boot_id(plan, facts)
         ready = (Outcome(plan.label, Status.CHANGED, f"{node.name} is Ready again"),)
         if is_ready_member(node, vm) and node.boot_id != stale_boot_id:
-            return ready if plan.action in (Action.REPLACE, Action.UNDO) else self._members.keep(plan, node)
+            if plan.action in (Action.REPLACE, Action.UNDO):
+                return ready
+            kept = self._members.keep(plan, node)
+            if plan.was_running and facts.has_lost(vm):  # the result already says that it is not Ready
+                return (*kept, Outcome(plan.label, Status.OK, f"{node.name} has become Ready"))
+            return kept
         timeout_s = REJOIN_TIMEOUT_S
         if not plan.was_running or node.is_ready:
             with suppress(NotReady):
