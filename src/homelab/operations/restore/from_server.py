@@ -145,7 +145,8 @@ class _Recovery:
         if self._must_boot(node) and (managed := self._finder.find_vm(node)):
             pve = self._context.pve
             vm = clear_stale_rebuild(pve, pve.vm(managed.found.node, managed.found.vmid))
-            power.power_on(self._context, vm)
+            with self._context.report.at_work(node.name, "starting the VM"):
+                power.power_on(self._context, vm)
             facts = self._finder.facts._replace(nodes=(managed._replace(vm=pve.vm(vm.node, vm.vmid)),))
             self._connect(self._finder._replace(facts=facts), [node])
 
