@@ -12,6 +12,8 @@ RESTARTS = re.compile(r"restart counter is at (\d+)")
 """What systemd logs before it restarts k3s, 5 s after the exit."""
 SETTLED = re.compile(r"^(?:Started|Stopped) k3s(?:-agent)?\..*$", re.MULTILINE)
 """What systemd logs once k3s is up or was stopped on purpose."""
+STOP_FOR_RESTART = re.compile(r"(restart counter is at \d+\.)\nStopped .*")
+"""Older releases of systemd, such as 252, also log a stop as part of each automatic restart."""
 REJOINS = "tombstone file has been detected, removing"
 """What a server logs when it rejoins after being removed from etcd. Errors before this line are obsolete."""
 CRASH_LOOP_RESTARTS = 3
@@ -342,7 +344,7 @@ def diagnose(name: str, journal: str, vmid: int | None = None) -> Problem | None
 def find_latest_error(journal: str) -> tuple[KnownError, str] | None:
     """Return the latest known error in the log, together with its line."""
     journal = journal.rpartition(REJOINS)[2]
-    since_settled = SETTLED.split(journal)[-1]
+    since_settled = SETTLED.split(STOP_FOR_RESTART.sub(r"\1", journal))[-1]
     is_crash_loop = any(int(count) >= CRASH_LOOP_RESTARTS for count in RESTARTS.findall(since_settled))
     errors = [error for error in KNOWN_ERRORS if is_crash_loop or not error.is_crash]
     lines = since_settled.splitlines() if is_crash_loop else journal.splitlines()[-RECENT_LINES:]

@@ -2,8 +2,9 @@
 
 import pytest
 
+from homelab.k3s_manager.cluster.server import last_line
 from homelab.k3s_manager.service.install import strip_stack_traces
-from homelab.k3s_manager.service.known_errors import last_line_before_exit
+from homelab.k3s_manager.service.known_errors import find_latest_error, last_line_before_exit
 
 # Shortened from the journal of k3s v1.22.4 with --kubelet-arg=max-pods=many.
 REASON = (
@@ -27,8 +28,38 @@ k3s.service: Found left-over process 3287 (containerd-shim) in control group whi
 This usually indicates unclean termination of a previous run, or service implementation deficiencies.
 Starting k3s.service - Lightweight Kubernetes...
 """
+PANIC = "panic: runtime error: invalid memory address or nil pointer dereference"
+CRASH = f"""\
+{PANIC}
+[signal SIGSEGV: segmentation violation code=0x1 addr=0x0 pc=0x1c31860]
+
+goroutine 1 [running]:
+k8s.io/utils/net.IsIPv6CIDR(0x10?)
+\t/go/src/k8s.io/utils/net/net.go:136
+"""
 
 
 @pytest.mark.parametrize("journal", [EXIT, EXIT + NEXT_START], ids=["exited", "starting again"])
 def test_rejected_kubelet_flag_is_quoted_instead_of_the_help_or_the_next_start(journal: str) -> None:
     assert last_line_before_exit(strip_stack_traces(journal)) == REASON
+
+
+@pytest.mark.parametrize(
+    ("afterwards", "reason"),
+    [
+        ("", PANIC),
+        ("Stopped k3s.service - Lightweight Kubernetes.\n", None),
+        ("Started k3s.service - Lightweight Kubernetes.\n", None),
+    ],
+    ids=["still crashing", "stopped on purpose", "recovered"],
+)
+def test_stop_that_belongs_to_an_automatic_restart_does_not_end_a_crash_loop(
+    afterwards: str, reason: str | None
+) -> None:
+    _, line = find_latest_error(strip_stack_traces(CRASH + NEXT_START + afterwards)) or (None, None)
+
+    assert line == reason
+
+
+def test_command_that_panics_is_quoted_by_its_message_instead_of_its_stack_trace() -> None:
+    assert last_line(f"a warning\n{CRASH}") == PANIC
