@@ -18,7 +18,7 @@ VOLUMES = "/api/v1/persistentvolumes"
 CANNOT_START_S = 600
 STRANDED_S = 900
 K3S_PODS = ("coredns-", "helm-install-traefik-", "local-path-provisioner-", "metrics-server-", "svclb-", "traefik-")
-NO_CONTAINER = ("ContainerCreating", "CreateContainerError", "ErrImagePull", "ImagePullBackOff", "Unknown")
+NO_CONTAINER = ("ContainerCreating", "CreateContainerError", *probe_pod.PULL_FAILURES, "Unknown")
 """The reasons in the state of a container that does not exist. One that a reboot has ended is `Unknown`."""
 
 ListObjects = Callable[[str], list[KubeObject]]

@@ -22,6 +22,7 @@ CONTAINERD_CONFIG = "agent/etc/containerd/config.toml"
 PAUSE_IMAGE = re.compile(r"""^\s*sandbox(?:_image)?\s*=\s*["']([^"'\s]+)["']""", re.MULTILINE)
 """containerd 2 calls the setting `sandbox`, and containerd 1 `sandbox_image`."""
 PAUSE_USER = 65535
+PULL_FAILURES = ("ErrImagePull", "ImagePullBackOff")
 TIMEOUT_S = 300
 PACE = Backoff(first_s=1, longest_s=10)
 RETRY_DELAYS_S = (1, 5, 25)
@@ -81,6 +82,13 @@ def is_waiting_probe(pod: KubeObject) -> bool:
     if pod["metadata"]["name"] != name_for(pod["spec"].get("nodeName", "")):
         return False
     return pod["status"]["phase"] not in FINISHED_PHASES and condition_of(pod, "Ready").get("status") != "True"
+
+
+def find_missing_image(pod: KubeObject) -> str | None:
+    """Return the image that the kubelet cannot pull for this probe pod. It tries only once the pod's sandbox runs."""
+    states = (container["state"] for container in pod["status"].get("containerStatuses", []))
+    is_missing = any(state.get("waiting", {}).get("reason") in PULL_FAILURES for state in states)
+    return pod["spec"]["containers"][0]["image"] if is_missing else None
 
 
 def list_waiting_nodes(servers: ServerPool) -> set[str]:

@@ -7,7 +7,7 @@ from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, join_hints, run_hint
 from homelab.k3s_manager.cluster import k3s_config, probe_pod
-from homelab.k3s_manager.cluster.parsers import parse_errors_for
+from homelab.k3s_manager.cluster.parsers import KubeObject, parse_errors_for
 from homelab.k3s_manager.cluster.probe_pod import ProbeFailed, ProbePod, ProbeRejected
 from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.model import K3sNode
@@ -78,12 +78,20 @@ class Prober:
             self._run(node, probe)
         elif pod := probe.read():
             with parse_errors_for("a pod"):
-                if probe_pod.is_waiting_probe(pod):
+                if probe_pod.is_waiting_probe(pod) and not self._lacks_only_former_image(node, pod):
                     return
             probe.delete()
         elif node.boot_id != record.boot_id:  # the drain before a restart has evicted it, which proves nothing
             self._run(node, probe)
         pod_probes.record_end(self._journal, node.system_uuid)
+
+    def _lacks_only_former_image(self, node: K3sNode, pod: KubeObject) -> bool:
+        """Check whether another pause image has cured the node. The pod would wait for the former one forever."""
+        missing = probe_pod.find_missing_image(pod)
+        return missing is not None and self._read_pause_image(node) not in (None, missing)
+
+    def _read_pause_image(self, node: K3sNode) -> str | None:
+        return probe_pod.find_pause_image(get_text(self._log_in(node), _containerd_config_of(node)) or "")
 
     def _run(self, node: K3sNode, probe: ProbePod) -> None:
         report = self._context.report
@@ -92,10 +100,9 @@ class Prober:
             report.note(f"{skipped}: no CNI is installed yet")
             return
         report.progress("checking that a pod starts")
-        path = f"{k3s_config.data_dir_of(node.settings or {})}/{probe_pod.CONTAINERD_CONFIG}"
-        image = probe_pod.find_pause_image(get_text(self._log_in(node), path) or "")
+        image = self._read_pause_image(node)
         if image is None:
-            report.note(f"{skipped}: no pause image was found in {path}")
+            report.note(f"{skipped}: no pause image was found in {_containerd_config_of(node)}")
             return
         activity.mark_change()
         try:
@@ -105,6 +112,10 @@ class Prober:
         except ProbeFailed:
             pod_probes.record_failure(self._journal, node.system_uuid, node.boot_id)
             raise
+
+
+def _containerd_config_of(node: K3sNode) -> str:
+    return f"{k3s_config.data_dir_of(node.settings or {})}/{probe_pod.CONTAINERD_CONFIG}"
 
 
 def _describe_cure(failed: Iterable[str]) -> str:

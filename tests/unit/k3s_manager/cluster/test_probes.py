@@ -216,6 +216,25 @@ def test_pod_that_no_longer_waits_holds_nothing_back(failed, status):
     assert failed.is_settled
 
 
+@pytest.mark.parametrize(
+    ("reason", "image", "is_cured"),
+    [
+        ("ImagePullBackOff", "mirror/pause:3.6", True),
+        ("ErrImagePull", "mirror/pause:3.6", True),
+        ("ContainerCreating", "mirror/pause:3.6", False),
+        ("ImagePullBackOff", "pause:3.6", False),
+        ("ImagePullBackOff", "", False),
+    ],
+)
+def test_failure_ends_once_the_sandbox_runs_with_another_pause_image(failed, reason, image, is_cured):
+    failed.containerd_config = f'sandbox = "{image}"'
+    failed.put_pod({**PENDING, "containerStatuses": [{"state": {"waiting": {"reason": reason}}}]})
+
+    failed.probe()
+
+    assert failed.is_settled is is_cured
+
+
 def test_pod_that_a_restart_has_evicted_is_created_again(failed):
     failed.pods = []
     failed.node = failed.node._replace(boot_id="second")
