@@ -157,6 +157,7 @@ def _share_cluster_files(node: Node, pve: FileSystem) -> None:
     """Share /etc/pve between all nodes. On each, `local` is that node's own directory."""
     files, home = node.files, f"nodes/{node.hostname}"
     files.make_folder("/etc/pve", parents=True)
+    pve.make_folder(f"/{home}/qemu-server", parents=True)
     files.make_link("/etc/pve/local", home)
     files.make_link("/etc/pve/qemu-server", f"{home}/qemu-server")
     files.shared["/etc/pve"] = pve

@@ -112,7 +112,7 @@ def change_options(call: Call) -> None:
 @route("GET", "/cluster/replication")
 def list_replications(call: Call) -> list[dict[str, Any]]:
     return [
-        {"id": name, "type": "local", **job}
+        {"id": name, "type": "local", **job, "guest": int(job["guest"])}
         for name, job in call.world.replications.items()
         if call.may(f"/vms/{job['guest']}", "VM.Audit")
     ]
@@ -120,11 +120,11 @@ def list_replications(call: Call) -> list[dict[str, Any]]:
 
 @route("GET", "/nodes/{node}/replication")
 def list_replication_states(call: Call) -> list[dict[str, Any]]:
-    guests = {str(vm.vmid) for vm in call.world.vms.values() if vm.node == call.params["node"]}
+    guests = {vm.vmid for vm in call.world.vms.values() if vm.node == call.params["node"]}
     return [
         job | replication.state_of(call.world, job["id"]).status
         for job in list_replications(call)
-        if job["guest"] in guests and call.params.get("guest") in (None, job["guest"])
+        if job["guest"] in guests and call.params.get("guest") in (None, str(job["guest"]))
     ]
 
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import hashlib
+from contextlib import suppress
 from urllib.parse import unquote
 
 from pvelab.proxmox import schema
-from pvelab.proxmox.responses import refused
+from pvelab.proxmox.responses import ApiError, refused
 from pvelab.proxmox.rules import configs, drives, storages, volume_names, volumes
 from pvelab.proxmox.rules.disks import CLOUDINIT_BYTES
 from pvelab.proxmox.state import Node, Vm, World
@@ -14,6 +15,7 @@ from pvelab.proxmox.state import Node, Vm, World
 IPCONFIG = {"format": "pve-qm-ipconfig"}
 CICUSTOM = {"format": "pve-qm-cicustom"}
 NETMASK_BITS = 32
+ZVOL_TIMEOUT_S = 300.0
 
 
 def user_data(vm: Vm) -> str:
@@ -87,6 +89,19 @@ def generate(world: World, node: Node, vm: Vm, log: list[str]) -> None:
     log.append("generating cloud-init ISO")
 
 
+def activation_delay_s(world: World, node: Node, vm: Vm) -> float:
+    """How long a start waits for a drive that is missing from ZFS, before it creates one.
+
+    Seen with qemu-server 9.2.6. Source: commit_cloudinit_disk, and zfs_wait_for_zvol_link in ZFSPoolPlugin.pm.
+    """
+    if drive(world, vm):
+        with suppress(ApiError):  # the start reports an unusable storage
+            place, name = _locate_drive(world, node, vm)
+            if place.storage.type == "zfspool" and not volumes.exists(place, name):
+                return ZVOL_TIMEOUT_S
+    return 0.0
+
+
 def pending(vm: Vm) -> list[dict[str, object]]:
     """Each option as it is on the drive, and as it will be written next. Proxmox omits a modified ipconfigN."""
     written = vm.cloudinit_options
@@ -111,9 +126,13 @@ def _options(vm: Vm) -> dict[str, str]:
     }
 
 
-def _require_drive(world: World, node: Node, vm: Vm, log: list[str]) -> None:
+def _locate_drive(world: World, node: Node, vm: Vm) -> tuple[volumes.Place, str]:
     storage, name = volume_names.split(drives.parse(world, drive(world, vm), vm.config[drive(world, vm)])["file"])
-    place = volumes.at(world, node, storage)
+    return volumes.at(world, node, storage), name
+
+
+def _require_drive(world: World, node: Node, vm: Vm, log: list[str]) -> None:
+    place, name = _locate_drive(world, node, vm)
     if not volumes.exists(place, name):
         volumes.allocate(place, vm.vmid, name, CLOUDINIT_BYTES, log)
 

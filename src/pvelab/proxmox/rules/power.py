@@ -41,7 +41,7 @@ async def start(world: World, node: Node, params: Params, who: Who) -> str:
         if is_suspended:
             task.log += ["Resuming suspended VM", "Resumed VM, removing state"]
             del vm.config["lock"]
-        yield world.timings.start_s
+        yield world.timings.start_s + cloudinit.activation_delay_s(world, node, vm)
         switch_on(world, node, vm, task.log)
 
     return await workers.begin(world, workers.Job(node, "qmstart", str(vmid), who, vmid), work)

@@ -33,7 +33,8 @@ def add(world: World, params: Mapping[str, str]) -> None:
     configs.require_lock(world, "replication.cfg")
     if name in world.replications:
         raise refused(f"replication job '{name}' already exists")
-    world.replications[name] = {"guest": guest, **{key: value for key, value in params.items() if key != "id"}}
+    options = {key: value for key, value in params.items() if key != "id"}
+    world.replications[name] = {"guest": guest, "source": vm.node, **options}
     state = state_of(world, name)
     minutes = params.get("schedule", "*/15").partition("*/")[2]
 
@@ -60,8 +61,11 @@ def run(world: World, name: str) -> None:
     """Run a job once, and record the result in its state."""
     job = world.replications.get(name)
     vm = world.vms.get(int(job["guest"])) if job else None
-    if not (job and vm and world.nodes[vm.node].is_up) or "remove_job" in job or vm.node == job["target"]:
+    if not (job and vm and world.nodes[vm.node].is_up) or "remove_job" in job:
         return
+    if vm.node == job["target"]:  # the replica has taken over, so the job changes direction
+        job["target"] = job["source"]
+    job["source"] = vm.node
     state = state_of(world, name)
     now = int(world.clock.now())
     try:
