@@ -23,6 +23,13 @@ def free_next_disk_name(context: Context, vm: VmFacts, storage: str, *, can_wait
     """
     targets = or_none(lambda: context.pve.replication_targets(vm.node, vm.vmid)) or {}
     for job, target in targets.items():
+        if context.is_offline(target):  # when a replica takes over, Proxmox points its job at the dead host
+            what = f"{vm.title} is not being replicated, because {target} is offline"
+            text = (
+                f"If {target} is gone for good, delete the job on {vm.node}, and then create one with another target:"
+            )
+            context.report.warn(join_hints(what, run_hint(text, f"pvesr delete {job} --keep 1")))
+            continue
         try:
             problem = _clear_target(context, vm, storage, job, target, can_wait=can_wait)
         except Interrupted:

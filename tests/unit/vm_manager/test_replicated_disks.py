@@ -14,6 +14,7 @@ def with_copies(*numbers, has_root=True):
     """Return a context whose VM has the disks 0 and 2, and whose job never runs."""
     disks = {"pve1": (0, 2), "pve2": numbers}
     context = Mock()
+    context.is_offline.return_value = False
     context.pve.replication_targets.return_value = {"107-0": "pve2"}
     context.pve.storage_content.side_effect = lambda node, storage, vmid: [
         SimpleNamespace(volume=f"{storage}:vm-{vmid}-disk-{number}") for number in disks[node]
@@ -50,7 +51,17 @@ def test_copy_that_stays_does_not_block_a_repair():
     assert "pvesm free tank:vm-107-disk-1" in context.report.warn.call_args.args[0]
 
 
-def test_target_that_is_off_causes_only_a_warning():
+def test_offline_target_is_not_read_and_the_warning_says_how_to_delete_its_job():
+    context = with_copies(1)
+    context.is_offline.return_value = True
+
+    free_next_disk_name(context, vm(), "tank", can_wait=True)
+
+    assert "pvesr delete 107-0 --keep 1" in context.report.warn.call_args.args[0]
+    assert not context.pve.storage_content.called
+
+
+def test_unreadable_target_causes_only_a_warning():
     context = with_copies()
     context.pve.storage_content.side_effect = [(), Unreachable("pve2", "no route to host", "")]
 
