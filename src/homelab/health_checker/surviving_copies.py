@@ -13,6 +13,7 @@ from homelab.errors import or_none
 from homelab.model import Drive, VmFacts
 from homelab.model.proxmox import StorageUsage
 from homelab.planning.data_disk import find_data_drive
+from homelab.planning.option_rules import find_cloud_init_drive
 
 
 class CopyKind(Enum):
@@ -32,6 +33,8 @@ class VmCopy(NamedTuple):
     """The slots of the additional disks that it lacks."""
     volume: str = ""
     """The volume ID of a backup."""
+    missing_cloud_init: Drive | None = None
+    """The cloud-init drive that a replica lacks, because Proxmox does not replicate it."""
 
 
 class SurvivingCopies(NamedTuple):
@@ -78,13 +81,14 @@ def _find_disks(
 ) -> Iterator[VmCopy]:
     """Yield a copy for each host that has the VM's disks, either on shared storage or as replicas."""
     disks = vm.config.attached_disks
+    cloud_init = find_cloud_init_drive(vm.config)
     for host in hosts:
         shared = {storage.name for storage in storages if storage.node == host and storage.is_shared}
         pools = {storage.name for storage in storages if storage.node == host and storage.kind == "zfspool"}
         local = [disk for disk in disks if disk.storage not in shared]
         volumes = {
             row.volume
-            for pool in pools & {disk.storage for disk in local}
+            for pool in pools & vm.config.needed_storages
             for row in or_none(partial(pve.storage_content, host, pool, vmid=vm.vmid)) or ()
         }
         replicas = [disk for disk in local if disk.volume in volumes]
@@ -97,7 +101,10 @@ def _find_disks(
             continue
         synced_at = or_none(partial(_read_last_sync, pve, host, replicas))
         if synced_at or may_be_replicated:  # otherwise, an earlier VM may have left volumes with these names
-            yield VmCopy(CopyKind.REPLICA, host, synced_at, slots)
+            is_missing = cloud_init and cloud_init.storage in pools and cloud_init.volume not in volumes
+            yield VmCopy(
+                CopyKind.REPLICA, host, synced_at, slots, missing_cloud_init=cloud_init if is_missing else None
+            )
 
 
 def _read_last_sync(pve: ProxmoxQueries, host: str, disks: Sequence[Drive]) -> int | None:

@@ -158,6 +158,9 @@ class CopyRecovery:
             changes = {key: "" for key in changes if not DRIVE_KEY.fullmatch(key)}  # qmrestore creates or omits them
         else:
             yield f"mv {file} /etc/pve/nodes/{copy.host}/qemu-server/"
+            if drive := copy.missing_cloud_init:
+                # A start creates it too, but qemu-server 9.2.6 first waits five minutes for its ZFS device.
+                yield f"pvesm alloc {drive.storage} {vm.vmid} vm-{vm.vmid}-cloudinit 4M"
             if stays_off:
                 changes["vmgenid"] = "1"  # a new generation marks the VM as restored, as qmrestore does
         if available := sorted(bridge.name for bridge in or_none(lambda: self.context.pve.bridges(copy.host)) or ()):

@@ -314,7 +314,7 @@ def zfs_hosts(shared_clock, tmp_path, capsys, servers):
 
 def bring_copies_back(home, run):
     """Run the printed commands for Proxmox, and set the printed values."""
-    blocks = re.findall(r"is off, and run on (\w+):\n((?: +(?:mv|qm|pvecm).*\n)+)", str(run.out))
+    blocks = re.findall(r"is off, and run on (\w+):\n((?: +(?:mv|qm|pvecm|pvesm).*\n)+)", str(run.out))
     assert blocks, run.text
     for host, commands in dict.fromkeys(blocks):
         home.lab.shell(host, " && ".join(commands.splitlines()))

@@ -19,6 +19,7 @@ from support.fake_shell import FakeShell, done
 from unit import builders
 
 OS, DATA = REPLICAS = ("tank:vm-107-disk-0", "tank:vm-107-disk-1")
+CLOUD_INIT = "tank:vm-107-cloudinit"
 SNAPSHOTS = "rpool/vm-107-disk-0@__replicate_107-0_9700__\nrpool/vm-107-disk-1@__replicate_107-0_9400__\n"
 BACKUP = LastBackup("nas:backup/b", 2800)
 DEFAULTS = {
@@ -37,6 +38,9 @@ CASES = {
     "no snapshots": ({"snapshots": ""}, "unknown age", "ago"),
     "job was deleted": ({"jobs": ()}, "qm start 107", "replication job"),
     "volumes of an earlier VM": ({"jobs": (), "snapshots": "", "backup": BACKUP}, "qmrestore", "replica"),
+    "no cloud-init drive": ({}, "pvesm alloc tank 107 vm-107-cloudinit 4M", "lacks"),
+    "cloud-init drive exists": ({"volumes": [*REPLICAS, CLOUD_INIT]}, "qm start", "pvesm"),
+    "cloud-init not on ZFS": ({"values": {"ide2": "nas:107/vm-107-cloudinit.qcow2,media=cdrom"}}, "qm start", "pvesm"),
     "no data disk": ({"volumes": [OS]}, "job 107-0", "qm start"),
     "unreadable jobs": ({"volumes": [], "jobs": None}, "may have a ZFS replica", "qm start"),
     "hidden backups": ({"backup": LastBackup(uncertainty="nas is off")}, "nas is off", "qmrestore"),
@@ -70,7 +74,7 @@ def test_hints_fit_the_copies_and_the_role(monkeypatch, changes, expected, unexp
         clock=SimpleNamespace(now=lambda: 10_000),
         report=SimpleNamespace(at_work=lambda **_: nullcontext()),
     )
-    vm = builders.vm({"scsi0": OS, "scsi20": f"{DATA},{OPTIONS}", **case.values})
+    vm = builders.vm({"scsi0": OS, "scsi20": f"{DATA},{OPTIONS}", "ide2": f"{CLOUD_INIT},media=cdrom", **case.values})
     storage = StorageUsage("pve2", "tank", "zfspool", case.is_shared, 0, 1)
     inventory = VmInventory((VmRow(107, "pve1", vm.config.name),), storages=(storage,))
 
