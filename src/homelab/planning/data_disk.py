@@ -182,7 +182,7 @@ def _keep_restored_cure(vm: VmFacts, *, is_shared: bool) -> str:
         first_step = run_hint(
             "Do not start k3s in this VM as its former etcd member, because that would undo writes to the "
             "cluster. To keep the VM as it is and join it as a new member, first run:",
-            f"kubectl delete node {name}",
+            f"kubectl delete node {name} --ignore-not-found",
         )
         start_step = "" if vm.is_running else run_hint(f"Then start the VM on {vm.node}:", f"qm start {vm.vmid}")
         return join_hints(first_step, start_step, run_hint("Then run on this machine:", record_command))

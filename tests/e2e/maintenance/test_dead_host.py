@@ -345,6 +345,7 @@ def test_server_comes_back_from_its_copy_with_its_volume(zfs_hosts, servers, mak
     wait_five_minutes(lab)
     if servers == 3:
         assert lab.snapshot()["vms"][100]["status"] == "stopped"
+        lab.shell(SECOND, shlex.join(hinted(home("status"), "kubectl delete")))  # although the node is gone
         succeeds(home("--replace", FIRST))
     elif make_copy == BACK_UP:
         succeeds(home(*hinted(removal, "data-disk")))
