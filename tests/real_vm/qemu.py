@@ -115,7 +115,7 @@ def _write_seed(directory: Path, seed: Mapping[str, str]) -> None:
 def _describe_machine(hardware: Hardware) -> list[str]:
     """Return QEMU's command line without the disks. A reboot ends the process, so that the emulator notices it."""
     return [
-        *("qemu-system-x86_64", "-nodefaults", "-no-reboot", "-display", "none", "-boot", "strict=on"),
+        *("qemu-system-x86_64", "-nodefaults", "-no-reboot", "-vga", "std", "-display", "none", "-boot", "strict=on"),
         *(KVM_OPTIONS if has_kvm() else ("-accel", "tcg", "-cpu", "qemu64")),
         *("-smp", str(hardware.cpus), "-m", str(hardware.memory_mib), "-smbios", f"type=1,uuid={hardware.system_uuid}"),
         *("-device", "pci-bridge,id=pci.3,chassis_nr=3,bus=pci.0,addr=0x5", "-device", "virtio-rng-pci"),
