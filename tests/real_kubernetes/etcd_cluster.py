@@ -45,7 +45,7 @@ class ServerShell:
         if argv[0] == "curl":
             argv += ["--connect-to", f"127.0.0.1::{self.where}:"]
         elif argv[0] == "journalctl":
-            argv = ["tail", "-n", argv[argv.index("-n") + 1], str(self._log)]
+            argv = ["sh", "-c", 'tail -n "$0" "$1" | tac', argv[argv.index("-n") + 1], str(self._log)]
         done = subprocess.run(argv, capture_output=True, timeout=PATIENCE_S)
         return CommandResult(done.returncode, done.stdout.decode(errors="replace"), done.stderr.decode(), done.stdout)
 

@@ -47,8 +47,8 @@ class Journal:
 
 
 async def journalctl(guest: GuestMachine, process: Process) -> int:
-    """journalctl [-u UNIT] [-n LINES] [--since @UNIX_TIME] [-o cat|short] [--no-pager]: oldest first"""
-    options, _ = read_options(process, "u:n:o:", ["no-pager", "since="])
+    """journalctl [-u UNIT] [-n LINES] [--since @UNIX_TIME] [-o cat|short] [--reverse] [--no-pager]"""
+    options, _ = read_options(process, "u:n:o:", ["no-pager", "reverse", "since="])
     since, lines = options.get("--since", "@0"), options.get("-n", str(_KEPT_ENTRIES))
     if not re.fullmatch(r"@\d+(\.\d+)?", since) or not lines.isdigit():
         raise Misused("only a number after -n and @UNIX_TIME after --since are known here")
@@ -60,7 +60,8 @@ async def journalctl(guest: GuestMachine, process: Process) -> int:
     ]
     if not entries:
         process.print("-- No entries --")
-    for entry in entries[max(0, len(entries) - int(lines)) :]:
+    latest = entries[max(0, len(entries) - int(lines)) :]
+    for entry in reversed(latest) if "--reverse" in options else latest:
         when = datetime.fromtimestamp(entry.time_s, UTC)
         head = "" if options.get("-o") == "cat" else f"{when:%b %d %H:%M:%S} {guest.hostname} {entry.identifier}: "
         process.print(head + entry.text)

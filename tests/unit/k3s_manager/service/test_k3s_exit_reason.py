@@ -1,9 +1,11 @@
 """The reason that is quoted for a k3s that keeps exiting without a known error."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from homelab.k3s_manager.cluster.server import last_line
-from homelab.k3s_manager.service.install import strip_stack_traces
+from homelab.k3s_manager.service.install import LOG_LINES, read_service_log, strip_stack_traces
 from homelab.k3s_manager.service.known_errors import find_latest_error, last_line_before_exit
 
 # Shortened from the journal of k3s v1.22.4 with --kubelet-arg=max-pods=many.
@@ -63,3 +65,13 @@ def test_stop_that_belongs_to_an_automatic_restart_does_not_end_a_crash_loop(
 
 def test_command_that_panics_is_quoted_by_its_message_instead_of_its_stack_trace() -> None:
     assert last_line(f"a warning\n{CRASH}") == PANIC
+
+
+def test_end_of_a_long_log_is_read_although_journalctl_counts_from_its_start() -> None:
+    lines = [f"line {number}\n" for number in range(2 * LOG_LINES)]
+
+    def journalctl_252(command: list[str]) -> SimpleNamespace:
+        ordered = lines[::-1] if "--reverse" in command else lines
+        return SimpleNamespace(stdout="".join(ordered[:LOG_LINES]))
+
+    assert read_service_log(SimpleNamespace(run=journalctl_252), "k3s", "@0") == "".join(lines[-LOG_LINES:])
