@@ -41,9 +41,7 @@ def test_server_that_has_lost_only_its_unit_keeps_its_place_in_etcd(lab: Lab, ho
     assert uuids(lab) == there
 
 
-@pytest.mark.parametrize(
-    ("disks", "said"), [(2, "cannot check the data disk"), (1, "/etc/rancher/k3s/config.yaml cannot be read")]
-)
+@pytest.mark.parametrize(("disks", "said"), [(2, "cannot check the data disk"), (1, "/etc/default/k3s cannot be read")])
 def test_guest_that_requires_a_sudo_password_is_reported(lab: Lab, homelab: Homelab, disks: int, said: str) -> None:
     lab.reset("healthy", disks=disks)
     take_out(lab, NAME)
