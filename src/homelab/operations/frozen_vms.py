@@ -36,6 +36,10 @@ def thaw_if_due(context: Context, node: NodePlan) -> Thaw:
     if not is_frozen_now:
         return Thaw.NOT_NEEDED
     if not has_had_time(frozen_for_s):
+        if is_failing and not node.facts.has_blocked_disks:  # even the login hangs, so its error names no cause
+            what = f"{node.config.vm_name} has frozen file systems"
+            why = "a backup may still need that, so they were not thawed yet"
+            context.report.add([Outcome(node.label, Status.SKIPPED, what, why, describe_thaw(vm))])
         return Thaw.POSTPONED
     if objection := find_objection_to_thaw(context.config):
         what = f"{node.config.vm_name} has frozen file systems, and was not thawed automatically"

@@ -121,6 +121,18 @@ def test_frozen_vm_is_thawed_without_a_restart_despite_a_stale_lock(lab, run_lat
 
 @with_sparse_polling
 @pytest.mark.usefixtures("frozen")
+def test_frozen_vm_that_allows_no_login_is_named_and_then_thawed(lab, run_later):
+    lab.fault("guest-ssh", machine=NAME)
+
+    early = run_later(5, **ONLY_PVE3)
+    repair = run_later(10, **ONLY_PVE3)
+
+    assert (early.exit_code, "qm guest cmd 102 fsfreeze-thaw" in early.text) == (3, True), early.text
+    assert (repair.exit_code, all_ready(lab), "was thawed" in repair.text) == (0, True, True), repair.text
+
+
+@with_sparse_polling
+@pytest.mark.usefixtures("frozen")
 def test_frozen_vm_that_cannot_be_thawed_is_restarted(lab, run_later):
     disk = lab.system_disk(102)
     lab.fault("on", do="error", path="/nodes/*/qemu/*/agent/fsfreeze-thaw")
