@@ -65,6 +65,7 @@ def test_cluster_that_depends_on_its_first_host_gets_advice_on_running_three_ser
     assert run.exit_code == 0, run.text
     assert voters(lab) == MEMBERS
     assert "k3s has only one server" not in run.text
+    assert "server:" in lab.shell("k3s-vm-pve1", "cat /etc/rancher/k3s/config.yaml"), "although it was not named"
     written = len(lab.writes)
     again = homelab(**settings)
     assert (again.exit_code, len(lab.writes), again.err) == (0, written, "")
@@ -307,6 +308,7 @@ def test_setup_with_discovered_nodes_gets_new_lines_without_addresses(lab, homel
 
 def test_several_new_machines_have_numbers_and_addresses_of_their_own(lab, homelab, written):
     """This applies if only the API is available."""
+    lab.shell("pve2", "qm stop 101; qm destroy 101")  # an existing VM would keep its address
     file = written(**without_node(lab, 2), CLOUD_IP_CONFIG_1=static(lab, 60))
     lab.fault("ssh-refused")
     before = file.read_text()
