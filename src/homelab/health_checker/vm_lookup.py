@@ -55,8 +55,8 @@ def misspelled_node_problem(node: NodeConfig) -> Problem | None:
 
 def wrong_name_problem(node: NodeConfig, vm: VmFacts, k3s: K3sFacts) -> Problem:
     """Return the problem for a managed VM whose name differs from `.env`, which blocks creating a second VM."""
-    k3s_name = next((k3s_node.name for k3s_node in k3s.nodes if k3s_node.system_uuid == vm.config.uuid), "")
-    name = k3s_name or vm.config.name.lower()
+    k3s_node = k3s.node_of(vm)
+    name = k3s_node.name if k3s_node else vm.config.name.lower()
     if node.vm_named_after and name == vm.config.name.lower() == _corrected_vm_name(node):
         return _misnamed_node_problem(node)
     cures = []

@@ -164,7 +164,7 @@ class MembershipChanges:
 
     def _find_node(self, uuid: str, vmid: int | None) -> K3sNode | None:
         try:
-            return next(iter(find_nodes_by_uuid(uuid, self.servers.nodes(), vmid)), None)
+            return find_node(find_nodes_by_uuid(uuid, self.servers.nodes(), vmid), uuid)
         except SERVER_FAILURES as error:
             raise StillMember(error.what, error.why, error.cure) from error
 

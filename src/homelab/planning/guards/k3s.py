@@ -15,7 +15,7 @@ from homelab.model import (
     K3sNode,
     VmFacts,
 )
-from homelab.model.k3s import rename_cure
+from homelab.model.k3s import find_node, rename_cure
 from homelab.planning.data_disk import find_data_drive, is_in_use
 from homelab.planning.downtime import suggest_start_of_stopped
 from homelab.planning.guards.proxmox import start_cure
@@ -273,8 +273,9 @@ def loss_guards(vm: VmFacts, k3s: K3sFacts, risks: DeletionRisks = NO_RISKS) -> 
 
 
 def _find_server_node(vm: VmFacts, k3s: K3sFacts) -> K3sNode | None:
-    """Return the VM's Node if it is a server."""
-    return next((node for node in k3s.nodes if node.is_server and node.system_uuid == vm.config.uuid), None)
+    """Return the VM's Node if it is a server. A VM without a UUID may be any server that has none either."""
+    servers = [node for node in k3s.nodes if node.is_server and node.system_uuid == vm.config.uuid]
+    return find_node(servers, vm.config.uuid, vm.config.name) or next(iter(servers), None)
 
 
 def _loss_guards(vm: VmFacts, node: K3sNode, k3s: K3sFacts, extra_voters: int) -> Iterator[Guard]:

@@ -273,6 +273,13 @@ def test_cancelled_removal_uncordons_the_node_unless_the_user_cordoned_it(was_co
     assert any("uncordon worker" in line for line in cluster.remote.ran) is not was_cordoned
 
 
+def test_live_node_is_drained_although_one_is_left_over_from_a_former_name() -> None:
+    cluster = OneServer([[agent_node("former-name", is_ready=False), agent_node("worker")]], Remote(NO_PODS))
+
+    with changes_of(cluster).prepared(UUID, is_running=True):
+        assert any(line.endswith(DRAIN) for line in cluster.remote.ran)
+
+
 def test_drain_with_an_unknown_outcome_blocks_removal() -> None:
     lost = Unreachable("k3s-server", "connection reset")
     answers = {**NO_PODS, "drain": lost, "uncordon": Refused("no", "", status=1)}
