@@ -71,6 +71,16 @@ def test_cluster_that_depends_on_its_first_host_gets_advice_on_running_three_ser
     assert (again.exit_code, len(lab.writes), again.err) == (0, written, "")
 
 
+def test_disabled_first_server_is_left_alone_when_others_become_servers(lab, homelab):
+    lab.reset("self-founded", servers=1)
+    before = lab.shell(MEMBERS[0], "cat /etc/rancher/k3s/config.yaml")
+
+    run = homelab("rebuild", "pve2", "pve3", "--yes", NODE_ENABLED_1="0", K3S_ROLE_2="server", K3S_ROLE_3="server")
+
+    assert (run.exit_code, voters(lab)) == (0, MEMBERS), run.text
+    assert lab.shell(MEMBERS[0], "cat /etc/rancher/k3s/config.yaml") == before
+
+
 def test_suggested_command_makes_the_last_agent_the_third_server(lab, homelab):
     """This happens if only one of two agents could become a server."""
     lab.reset("self-founded", servers=1)

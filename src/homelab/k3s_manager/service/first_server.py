@@ -15,6 +15,12 @@ def may_create_cluster(node: K3sNode) -> bool:
     return node.is_etcd and node.settings is not None and not node.settings.get("server")
 
 
+def awaits_second_voter(nodes: Iterable[K3sNode]) -> bool:
+    """Return whether etcd has another member, but none that the first server could join yet."""
+    members = [node for node in nodes if node.is_etcd]
+    return len(members) > 1 and sum(node.is_etcd_voter and node.is_ready for node in members) < 2
+
+
 def point_to_other_server(shell: Shell, name: str, nodes: Iterable[K3sNode]) -> None:
     """Give this etcd member the address of another one and the token, unless it has an address. Raises HomelabError.
 
