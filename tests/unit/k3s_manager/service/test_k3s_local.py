@@ -45,6 +45,15 @@ def test_agent_is_inspected_in_its_own_data_directory() -> None:
     assert install.inspect_k3s(node("data-dir: /srv/k3s", unit="k3s-agent"), "a").data_dir == "/srv/k3s"
 
 
+def test_data_directory_is_found_although_the_unit_is_gone() -> None:
+    answers = {"systemctl show": SHOWN, f"cat {install.CONFIG}": "data-dir: /srv/k3s"}
+    shell = FakeShell(lambda line, _: next((done(text) for part, text in answers.items() if part in line), MISSING))
+
+    found = install.inspect_k3s(shell, "a")
+
+    assert (found.unit, found.data_dir) == ("", "/srv/k3s")
+
+
 def test_login_banner_is_not_mistaken_for_a_unit() -> None:
     said = f"Welcome\n\n{SHOWN}Id=k3s-agent.service\nLoadState=loaded\nActiveState=failed\n"
 
