@@ -29,7 +29,7 @@ def test_probe_meets_the_restricted_standard_and_a_failed_one_blocks_no_drain(sa
     with pytest.raises(probe_pod.ProbeFailed):
         probe.run(MISSING)
     assert [result.stderr for _, result in servers.results if result.exit_code] == []
-    assert probe_pod.list_waiting_nodes(servers) == {node.name}
+    assert probe_pod.read_waiting_probes(servers).keys() == {node.name}
 
     drain(servers, node.name, comes_back=True)
     assert probe.read() is None

@@ -91,11 +91,11 @@ def find_missing_image(pod: KubeObject) -> str | None:
     return pod["spec"]["containers"][0]["image"] if is_missing else None
 
 
-def list_waiting_nodes(servers: ServerPool) -> set[str]:
-    """Return the names of the nodes whose probe pod has not started. Raises HomelabError."""
+def read_waiting_probes(servers: ServerPool) -> dict[str, KubeObject]:
+    """Return the probe pods that have not started, by the name of their node. Raises HomelabError."""
     pods = servers.ask(lambda server: server.pods(namespace=NAMESPACE))
     with parse_errors_for("a pod"):
-        return {pod["spec"]["nodeName"] for pod in pods if is_waiting_probe(pod)}
+        return {pod["spec"]["nodeName"]: pod for pod in pods if is_waiting_probe(pod)}
 
 
 def describe_hint(pod_name: str, namespace: str = NAMESPACE) -> str:

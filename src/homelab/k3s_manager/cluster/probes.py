@@ -47,8 +47,7 @@ class Prober:
         for node in nodes:
             if node.name != name and not self._context.is_dry_run:
                 self._settle(node)
-        waiting = probe_pod.list_waiting_nodes(self._servers)
-        failed = [node.name for node in nodes if node.name in waiting]
+        failed = [node.name for node in self._list_waiting(nodes)]
         if failed and name not in failed:
             why = f"the probe pod has not started on {', '.join(failed)}, and the same could happen to this node"
             raise ProbeFailed(f"{name} keeps its OS and k3s release for now", why, _describe_cure(failed))
@@ -58,14 +57,18 @@ class Prober:
 
         Raises HomelabError if that is unknown.
         """
-        waiting = probe_pod.list_waiting_nodes(self._servers)
-        records = {
-            node.name: pod_probes.find(self._journal, node.system_uuid) for node in nodes if node.name in waiting
-        }
+        records = {node.name: pod_probes.find(self._journal, node.system_uuid) for node in self._list_waiting(nodes)}
         # A probe that is still due has not had its time yet. One without a record was run from another machine.
         if failed := [name for name, record in records.items() if record is None or record.has_failed]:
             why = f"the probe pod has not started on {', '.join(failed)}"
             raise ProbeFailed("not every node can run pods", why, _describe_cure(failed))
+
+    def _list_waiting(self, nodes: Iterable[K3sNode]) -> list[K3sNode]:
+        """Return the nodes whose probe pod has not started, except those that another pause image has cured."""
+        pods = probe_pod.read_waiting_probes(self._servers)
+        waiting = [node for node in nodes if node.name in pods]
+        with parse_errors_for("a pod"):
+            return [node for node in waiting if not self._lacks_only_former_image(node, pods[node.name])]
 
     def _settle(self, node: K3sNode) -> None:
         """Run the node's probe if it is due, or clean up after one that has started since it failed."""
@@ -88,7 +91,7 @@ class Prober:
     def _lacks_only_former_image(self, node: K3sNode, pod: KubeObject) -> bool:
         """Check whether another pause image has cured the node. The pod would wait for the former one forever."""
         missing = probe_pod.find_missing_image(pod)
-        return missing is not None and self._read_pause_image(node) not in (None, missing)
+        return node.is_ready and missing is not None and self._read_pause_image(node) not in (None, missing)
 
     def _read_pause_image(self, node: K3sNode) -> str | None:
         return probe_pod.find_pause_image(get_text(self._log_in(node), _containerd_config_of(node)) or "")

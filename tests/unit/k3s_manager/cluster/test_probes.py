@@ -235,6 +235,17 @@ def test_failure_ends_once_the_sandbox_runs_with_another_pause_image(failed, rea
     assert failed.is_settled is is_cured
 
 
+def test_node_that_another_pause_image_has_cured_fails_no_plan(failed):
+    failed.context.is_dry_run = True
+    failed.containerd_config = 'sandbox = "mirror/pause:3.6"'
+    failed.put_pod({**PENDING, "containerStatuses": [{"state": {"waiting": {"reason": "ImagePullBackOff"}}}]})
+
+    failed.prober.require_no_failure(failed.nodes())
+    failed.prober.require_others_run_pods("b")
+
+    assert failed.pods
+
+
 def test_pod_that_a_restart_has_evicted_is_created_again(failed):
     failed.pods = []
     failed.node = failed.node._replace(boot_id="second")
