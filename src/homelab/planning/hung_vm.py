@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from homelab.model import DAY_S, GIB, TAG_KEEP, K3sFacts, NodeFacts, StorageState
+from homelab.model import DAY_S, GIB, TAG_KEEP, K3sFacts, NodeFacts, StorageState, VmFacts
 from homelab.model.settings import Config, HungVm, Step, StoppedVm
 from homelab.runtime.durations import format_rough_duration
 from homelab.state.hangs import HangHistory
@@ -134,3 +134,8 @@ def _check_safety(hang: Hang) -> Iterator[str]:
         yield f"it may be waiting for storage {storage}, which is unavailable"
     for storage in hang.full_storages if hang.node.has_blocked_disks else ():
         yield f"it may be waiting for storage {storage}, which is full"
+
+
+def has_recovered(vm: VmFacts, k3s: K3sFacts) -> bool:
+    """Return whether a thawed VM is Ready, or has no node to wait for. If k3s does not answer, it may be the server."""
+    return k3s.has_ready(vm) or not (k3s.problem or k3s.has_member(vm))

@@ -10,7 +10,7 @@ from homelab.guest.qemu_agent import is_agent_silent
 from homelab.model import GIB, K3sFacts, Verdict
 from homelab.model.downtime import Downtime
 from homelab.model.settings import HungVm, StoppedVm
-from homelab.planning.hung_vm import Hang, is_full, list_objections
+from homelab.planning.hung_vm import Hang, has_recovered, is_full, list_objections
 from homelab.state.hangs import HangHistory
 from unit.builders import DAY_S, OTHER_UUID, UUID, agent_node, config, k3s_cluster, node_facts, past, vm
 
@@ -109,3 +109,17 @@ def test_agent_is_silent_only_if_proxmox_says_so(error, is_silent):
 )
 def test_storage_is_full_with_one_percent_or_one_gib_left(free_gib, total_gib, expected):
     assert is_full(SimpleNamespace(free_bytes=free_gib * GIB, total_bytes=total_gib * GIB)) is expected
+
+
+@pytest.mark.parametrize(
+    ("k3s", "is_recovered"),
+    [
+        pytest.param(k3s_cluster(LOST), False, id="not-ready"),
+        pytest.param(DOWN, False, id="no-answer"),
+        pytest.param(k3s_cluster(LOST._replace(name="former-name"), agent_node("k3s-vm-pve1")), True, id="ready"),
+        pytest.param(k3s_cluster(LOST._replace(system_uuid=OTHER_UUID)), True, id="not-joined"),
+        pytest.param(K3sFacts(is_wanted=False), True, id="no-cluster"),
+    ],
+)
+def test_thawed_vm_is_waited_for_until_k3s_shows_it_as_ready(k3s, is_recovered):
+    assert has_recovered(vm(), k3s) is is_recovered
