@@ -2,6 +2,7 @@
 
 import pytest
 
+from homelab.cli.commands.status import latest_releases
 from homelab.errors import HomelabError
 from homelab.state import abandoned_vms, delays
 from homelab.state.files import read_text, read_text_or_empty, short_hash
@@ -21,6 +22,12 @@ def test_time_that_is_too_large_for_a_float_counts_as_damage(tmp_path):
     (tmp_path / delays.FILE).write_text(f'{{"pve1": {{"since": {10**400}, "kind": "", "problems": []}}}}')
 
     assert delays.read(tmp_path, now=0) == {}
+
+
+def test_cache_of_releases_with_such_a_time_counts_as_expired():
+    _, expires_at = latest_releases._parse_cache(f'{{"until": {10**400}, "releases": {{}}, "image": null}}')
+
+    assert expires_at == 0
 
 
 def test_unreadable_file_is_not_taken_for_a_missing_one_unless_the_caller_wants_that(tmp_path):

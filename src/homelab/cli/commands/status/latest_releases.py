@@ -19,6 +19,7 @@ from homelab.model.settings import Config, ImageConfig, K3sConfig
 from homelab.runtime import safe_json
 from homelab.runtime.clock import Clock, start_thread
 from homelab.runtime.thread_pool import ThreadPool
+from homelab.state.files import DAMAGED
 
 LOOKUP_WAIT_S = 2.0
 """How long to wait for the lookup after all other work is done."""
@@ -101,7 +102,7 @@ def _parse_cache(text: str) -> tuple[LatestReleases, float]:
     """Parse the cache and return the result and its expiry time. Return an empty result and 0 if it is invalid."""
     try:
         return from_json(safe_json.read(text))
-    except (HomelabError, ValueError, KeyError, TypeError, AttributeError):
+    except (HomelabError, *DAMAGED):
         return LatestReleases(), 0.0
 
 
