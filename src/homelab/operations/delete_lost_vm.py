@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from homelab.config.keys import SERVERS_KEY
 from homelab.context import Context
 from homelab.context.vm_inventory import VmInventory, read_inventory
 from homelab.errors import ExitCode, HomelabError, NodeFailed, join_hints, run_hint
@@ -214,7 +215,7 @@ def _plan_server_list(vm: VmFacts, cluster: K3sFacts) -> dict[str, str]:
     if not (node and set(cluster.listed[:1]) & {node.name, *node.addresses}):
         return {}
     others = [other.addresses[0] for other in cluster.nodes if other.is_server and other.is_ready and other.addresses]
-    return {"K3S_EXISTING_NODE_IP": ",".join(others)} if others else {}
+    return {SERVERS_KEY: ",".join(others)} if others else {}
 
 
 def _advise_on_cleanup(recovery: CopyRecovery, server_edits: dict[str, str], applied: dict[str, str]) -> Iterator[str]:

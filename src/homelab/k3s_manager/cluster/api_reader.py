@@ -7,7 +7,7 @@ from functools import partial
 
 from homelab.clients.kubeconfig import Credentials
 from homelab.clients.kubernetes import KubernetesApi, UntrustedServer, build_api_url
-from homelab.errors import FORBIDDEN, HomelabError, Refused, Unreachable, join_hints, run_hint
+from homelab.errors import FORBIDDEN, UNAUTHORIZED, HomelabError, Refused, Unreachable, join_hints, run_hint
 from homelab.k3s_manager.cluster.parsers import KubeObject, parse_items, parse_nodes, parse_uid
 from homelab.k3s_manager.cluster.server import ServerState
 from homelab.k3s_manager.cluster.server_pool import DataLost, ServerPool
@@ -16,7 +16,6 @@ from homelab.runtime.invocation import command
 
 NODES = "/api/v1/nodes"
 KUBE_SYSTEM = "/api/v1/namespaces/kube-system"
-UNAUTHORIZED = 401
 
 
 @dataclass(slots=True)
