@@ -3,7 +3,9 @@
 import threading
 from collections.abc import Callable
 from concurrent.futures import Executor, Future, wait
+from contextlib import suppress
 from contextvars import copy_context
+from functools import partial
 from queue import SimpleQueue
 from types import TracebackType
 from typing import ParamSpec, TypeVar
@@ -16,7 +18,11 @@ INTERRUPTED_WAIT_S = 1.0
 
 
 class ThreadPool(Executor):
-    """Like ThreadPoolExecutor, but after Ctrl-C it does not wait for tasks that hang."""
+    """Like ThreadPoolExecutor, but after Ctrl-C it does not wait for tasks that hang.
+
+    Ctrl-C can hit a thread just as its wait for a task ends. Python then releases a lock twice, and either that thread
+    or the task's gets a RuntimeError. The pool treats both as the interruption that they are.
+    """
 
     def __init__(self, max_workers: int = 32) -> None:
         self._max_workers = max_workers
@@ -36,9 +42,11 @@ class ThreadPool(Executor):
             if not future.set_running_or_notify_cancel():
                 return
             try:
-                future.set_result(context.run(work, *args, **kwargs))
+                finish = partial(future.set_result, context.run(work, *args, **kwargs))
             except BaseException as error:  # noqa: BLE001
-                future.set_exception(error)
+                finish = partial(future.set_exception, error)
+            with suppress(RuntimeError):
+                finish()
 
         self._futures.append(future)  # type: ignore[arg-type]
         self._tasks.put(run)
@@ -55,10 +63,13 @@ class ThreadPool(Executor):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        is_interrupted = kind is not None and issubclass(kind, KeyboardInterrupt)
+        hides_interruption = isinstance(error, RuntimeError) and isinstance(error.__context__, KeyboardInterrupt)
+        is_interrupted = hides_interruption or isinstance(error, KeyboardInterrupt)
         if is_interrupted:
             for future in self._futures:
                 future.cancel()
         wait(self._futures, INTERRUPTED_WAIT_S if is_interrupted else None)
         for _ in range(self._threads):
             self._tasks.put(None)
+        if hides_interruption:
+            raise KeyboardInterrupt from None
