@@ -167,6 +167,17 @@ def test_undo_does_not_restore_old_data_once_the_copy_is_committed(
     assert (run.exit_code, member(lab, AGENT), ready_members(lab)) == (0, broken[0], ALL_MEMBERS), run.text
 
 
+@pytest.mark.usefixtures("broken")
+def test_copy_that_cannot_be_committed_leaves_no_staged_id(lab: Lab, homelab: Homelab) -> None:
+    staged_id = "/var/lib/homelab/data/system-id.new"
+    lab.fault("on", do="error", command=f"mv {staged_id}", status=1, text="mv: Input/output error")
+
+    run = homelab()
+
+    assert (run.exit_code, "cannot write to the data disk" in run.text) == (3, True), run.text
+    assert staged_id not in lab.files(AGENT)
+
+
 @pytest.mark.parametrize("is_repaired", [False, True], ids=["still-hangs", "repaired-by-its-owner"])
 def test_run_killed_before_shutdown_is_finished_unless_the_old_os_works_again(
     lab: Lab, homelab: Homelab, broken: tuple[object, str], is_repaired: bool
