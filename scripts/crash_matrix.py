@@ -11,12 +11,13 @@ import sys
 import time
 import traceback
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from multiprocessing.queues import Queue
 from queue import Empty
+from typing import TypeVar
 
 from crash import faults, matrix
 from crash.arena import Arena
@@ -47,6 +48,7 @@ FAULT_STORIES = (
     ("stuck-one-disk", "auto"),
     ("fresh", "auto"),
 )
+Case = TypeVar("Case")
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,10 +62,23 @@ class Job:
     only: re.Pattern[str] | None = None
     """Selects crash points and faults by their printed name."""
 
+    def share_of(self, cases: Iterable[Case]) -> list[Case]:
+        """Return this part of the cases. The order of requests varies, so only sorted parts add up to the whole."""
+        return sorted(cases, key=str)[self.part :: PARTS]
+
+    def name_of(self, case: object) -> str:
+        return f"{self.story} {self.via} {case}"
+
+    def selects(self, case: object) -> bool:
+        return self.only is None or bool(self.only.search(self.name_of(case)))
+
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The problems found at one crash point or in one world. A result without a name marks the end of a job."""
+    """The problems found at one crash point or in one world. A result without a name marks the end of a job.
+
+    The kind `same` is a fault that was not tried, because its run would equal the one before.
+    """
 
     kind: str
     name: str = ""
@@ -97,7 +112,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         _report(result)
     for event in sorted(events, key=str.lower):
         _say(f"{events[event]:6}  {event}")
-    counts = f"crash points {found['crash']}, faults {found['fault']}, worlds {found['world']}"
+    fault_count = f"{found['fault']} (and {found['same']} with the same run)"
+    counts = f"crash points {found['crash']}, faults {fault_count}, worlds {found['world']}"
     _say(f"{counts}, failures: {found['failures']}, {(time.monotonic() - began_s) / 60:.0f} min")
     return int(found["failures"] > 0)
 
@@ -117,7 +133,8 @@ def _replay(number: int) -> int:
 
 
 def _report(result: Result) -> None:
-    _say(f"{'FAILED' if result.problems else 'ok':<6} {result.took_s:5.1f} s  {result.name}")
+    passed = "same" if result.kind == "same" else "ok"
+    _say(f"{'FAILED' if result.problems else passed:<6} {result.took_s:5.1f} s  {result.name}")
     for problem in result.problems:
         _say(f"           {problem}")
 
@@ -254,18 +271,31 @@ class _Stories:
 
     def results(self, job: Job) -> Iterator[Result]:
         """Produce the results for one part of a scenario."""
-        if job.kind == "crash":
-            reference = self._without_crash(job.story, job.via)
-            points = [point for point in reference.points if matrix.is_worth_trying(point, job.via)]
-            work = {point: partial(matrix.crash, self._arena, reference, point) for point in points}
-        else:
-            unbroken = self._without_fault(job.story, job.via)
-            work = {fault: partial(faults.with_fault, self._arena, unbroken, fault) for fault in unbroken.faults}
-        # The order of requests varies between runs, so only sorted parts add up to the whole matrix.
-        for what in sorted(work, key=str)[job.part :: PARTS]:
-            name = f"{job.story} {job.via} {what}"
-            if job.only is None or job.only.search(name):
-                yield _timed(job.kind, name, work[what])
+        return self._crashes(job) if job.kind == "crash" else self._faults(job)
+
+    def _crashes(self, job: Job) -> Iterator[Result]:
+        reference = self._without_crash(job.story, job.via)
+        for point in job.share_of(point for point in reference.points if matrix.is_worth_trying(point, job.via)):
+            if job.selects(point):
+                yield _timed("crash", job.name_of(point), partial(matrix.crash, self._arena, reference, point))
+
+    def _faults(self, job: Job) -> Iterator[Result]:
+        """Try each fault once, and then always, unless no second request came that it could hit."""
+        reference = self._without_fault(job.story, job.via)
+        matches: dict[faults.Fault, int] = {}
+
+        def problems_of(fault: faults.Fault) -> list[str]:
+            trial = faults.with_fault(self._arena, reference, fault)
+            matches[fault] = trial.matches
+            return trial.problems
+
+        for once in job.share_of(fault for fault in reference.faults if fault.times):
+            always = replace(once, times=0)
+            for fault in filter(job.selects, (once, always)):
+                if fault is always and matches.get(once) == 1:
+                    yield Result("same", job.name_of(fault))
+                else:
+                    yield _timed("fault", job.name_of(fault), partial(problems_of, fault))
 
 
 def _timed(kind: str, name: str, work: Callable[[], Sequence[str]]) -> Result:
