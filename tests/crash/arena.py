@@ -16,6 +16,7 @@ from crash.soundness import control_plane
 from pvelab.lab import Lab, LabSpec
 from support.clock import SteppingClock
 from support.homes import with_imports
+from support.quiet_ssh import ACCEPTS_NEW_KEYS
 
 STATE = "state"
 LED_ELSEWHERE = "led-elsewhere"
@@ -117,7 +118,7 @@ class Arena:
         self.pass_time(60.0)
         ssh_folder = self.home / ".ssh"
         ssh_folder.mkdir(mode=0o700, exist_ok=True)
-        (ssh_folder / "config").write_text("Host *\n  StrictHostKeyChecking accept-new\n")
+        (ssh_folder / "config").write_text(ACCEPTS_NEW_KEYS)
         self._settings = {"K3S_EXISTING_NODE_IP": f"{other},{ours}", "SSH_KNOWN_HOSTS": None}
 
     def clear_faults(self) -> None:

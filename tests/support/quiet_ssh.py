@@ -7,9 +7,13 @@ import os
 import subprocess
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from unittest import mock
+
+ACCEPTS_NEW_KEYS = "Host *\n  StrictHostKeyChecking accept-new\n"
+"""An ssh_config under which a run can log in to machines that it has never seen."""
 
 
 def leave_packets_unlogged() -> None:
@@ -37,10 +41,10 @@ def leave_empty_packets_unsent() -> None:
 
 
 def asking_ssh_once(run: Callable[..., Any], folder: Path) -> Callable[..., Any]:
-    """Return a subprocess.run that caches the output of `ssh -G` without an ssh_config, which every login needs."""
+    """Return a subprocess.run that caches the output of `ssh -G` for trivial configurations. Every login needs it."""
 
     def remembered(command: Any, *words: Any, **options: Any) -> Any:
-        if not (isinstance(command, list) and command[:5] == ["ssh", "-G", "-T", "-F", "none"]):
+        if not (isinstance(command, list) and command[:4] == ["ssh", "-G", "-T", "-F"] and _is_trivial(command[4])):
             return run(command, *words, **options)
         file = folder / hashlib.sha256(repr((command, os.environ.get("PATH"))).encode()).hexdigest()
         if file.exists():
@@ -53,3 +57,10 @@ def asking_ssh_once(run: Callable[..., Any], folder: Path) -> Callable[..., Any]
         return said
 
     return remembered
+
+
+def _is_trivial(config: str) -> bool:
+    """Return whether this argument of `ssh -F` is no file, or one with only ACCEPTS_NEW_KEYS."""
+    with suppress(OSError):
+        return config == "none" or Path(config).read_bytes() == ACCEPTS_NEW_KEYS.encode()
+    return False
