@@ -167,3 +167,13 @@ def test_vm_that_cannot_be_prepared_is_a_warning(lab: Lab, homelab: Homelab) -> 
     assert warning, run.err
     assert f"k3s on {VMS[2]} may not start on Proxmox VE 9" in warning[1]
     assert "rejected the SSH login from this machine" in warning[1]
+
+
+def test_data_disk_added_before_a_failed_rebuild_is_not_called_migrated(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("stopped", disks=1)
+    lab.fault("on", do="error", command="flock /run/homelab-merge.lock", status=1, text="Input/output error")
+
+    run = homelab()
+
+    assert ("not rebuilt" in run.text, ready_members(lab)) == (True, ALL_MEMBERS), run.text
+    assert "Proxmox VE 9" not in run.text
