@@ -10,6 +10,7 @@ import re
 import sys
 import time
 import traceback
+import zlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack
@@ -34,10 +35,9 @@ from support.quiet_ssh import leave_empty_packets_unsent, leave_packets_unlogged
 WORLDS = 2000
 POLL_INTERVAL_S = 5.0
 PARTS = 13
-"""In so many parts is a story done, so that no core is left with a long one at the end.
+"""Each story is split into this many parts, so that no core is left with a long job at the end.
 
-The first parts of all stories come first: a run that is cut short has tried some of everything. It is a prime, since
-points and faults repeat every two or three, and every part is to have some of each.
+The first parts of all stories come first, so a run that is cut short has tried some of everything.
 """
 FAULT_STORIES = (
     ("no-bus", "auto"),
@@ -63,8 +63,8 @@ class Job:
     """Selects crash points and faults by their printed name."""
 
     def share_of(self, cases: Iterable[Case]) -> list[Case]:
-        """Return this part of the cases. The order of requests varies, so only sorted parts add up to the whole."""
-        return sorted(cases, key=str)[self.part :: PARTS]
+        """Return this part of the cases. Only the name decides, because the requests vary slightly between runs."""
+        return [case for case in cases if zlib.crc32(str(case).encode()) % PARTS == self.part]
 
     def name_of(self, case: object) -> str:
         return f"{self.story} {self.via} {case}"
