@@ -280,22 +280,28 @@ class _Stories:
                 yield _timed("crash", job.name_of(point), partial(matrix.crash, self._arena, reference, point))
 
     def _faults(self, job: Job) -> Iterator[Result]:
-        """Try each fault once, and then always, unless no second request came that it could hit."""
         reference = self._without_fault(job.story, job.via)
-        matches: dict[faults.Fault, int] = {}
+        return try_faults(job, reference.faults, partial(faults.with_fault, self._arena, reference))
 
-        def problems_of(fault: faults.Fault) -> list[str]:
-            trial = faults.with_fault(self._arena, reference, fault)
-            matches[fault] = trial.matches
-            return trial.problems
 
-        for once in job.share_of(fault for fault in reference.faults if fault.times):
-            always = replace(once, times=0)
-            for fault in filter(job.selects, (once, always)):
-                if fault is always and matches.get(once) == 1:
-                    yield Result("same", job.name_of(fault))
-                else:
-                    yield _timed("fault", job.name_of(fault), partial(problems_of, fault))
+def try_faults(
+    job: Job, candidates: Iterable[faults.Fault], run_with: Callable[[faults.Fault], faults.Trial]
+) -> Iterator[Result]:
+    """Try each fault of this job once, and then always, unless no second request came that it could hit."""
+    matches: dict[faults.Fault, int] = {}
+
+    def problems_of(fault: faults.Fault) -> list[str]:
+        trial = run_with(fault)
+        matches[fault] = trial.matches
+        return trial.problems
+
+    for once in job.share_of(fault for fault in candidates if fault.times):
+        always = replace(once, times=0)
+        for fault in filter(job.selects, (once, always)):
+            if fault is always and matches.get(once) == 1:
+                yield Result("same", job.name_of(fault))
+            else:
+                yield _timed("fault", job.name_of(fault), partial(problems_of, fault))
 
 
 def _timed(kind: str, name: str, work: Callable[[], Sequence[str]]) -> Result:
