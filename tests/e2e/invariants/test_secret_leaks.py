@@ -16,7 +16,7 @@ import yaml
 
 from pvelab.lab import Action, Lab
 from support.scenarios.harness import Homelab, Run, over_api_and_ssh
-from support.scenarios.world import address_of, cannot_move_data, giving_up, ready_members
+from support.scenarios.world import address_of, cannot_move_data, giving_up, ready_members, trusting
 
 ONLY_PVE3 = {"NODE_ENABLED_1": "0", "NODE_ENABLED_2": "0"}
 NAME = "k3s-vm-pve3"
@@ -220,10 +220,7 @@ def test_what_the_guest_agent_reads_is_not_left_on_the_node_either(
     lab.shell(NAME, "k3s-agent-uninstall.sh")
     lab.shell("k3s-server", f"kubectl delete node {NAME}")
     address = address_of(lab, "pve1")
-    folder = homelab.home / ".ssh"
-    folder.mkdir(mode=0o700)
-    closed = f"Host {address}\n  HostName {lab.network.outside(99)}\n"
-    (folder / "config").write_text(f"{closed}Host *\n  StrictHostKeyChecking accept-new\n")
+    trusting(homelab.home, f"Host {address}", f"  HostName {lab.network.outside(99)}")
     secrets = passwords(lab)
     note_tokens(lab, made)
     before = places(lab, secrets)

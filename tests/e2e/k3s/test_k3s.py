@@ -17,6 +17,7 @@ from support.scenarios.world import (
     ready_members,
     servers,
     take_out,
+    trusting,
     until_not_ready,
     use_k3s,
     uuids,
@@ -343,9 +344,7 @@ def test_running_member_is_kept_and_reported_as_running_when_it_could_not_rejoin
 def test_vm_that_holds_k3s_existing_node_ip_is_not_deleted(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy")
     vmid, _ = vm_on(lab, "pve1")
-    folder = homelab.home / ".ssh"
-    folder.mkdir(mode=0o700)
-    (folder / "config").write_text("Host *\n  StrictHostKeyChecking accept-new\n")
+    trusting(homelab.home)
     address = address_of(lab, "pve1")
 
     run = homelab.delete("pve1", str(vmid), "--yes", "--via", via, K3S_EXISTING_NODE_IP=address, SSH_KNOWN_HOSTS=None)
@@ -362,9 +361,7 @@ def test_vm_that_answers_under_the_name_in_k3s_existing_node_ip_is_not_deleted(
     lab.reset("healthy")
     vmid, _ = vm_on(lab, "pve1")
     address = address_of(lab, "pve1")
-    folder = homelab.home / ".ssh"
-    folder.mkdir(mode=0o700)
-    (folder / "config").write_text(f"Host master\n  HostName {address}\nHost *\n  StrictHostKeyChecking accept-new\n")
+    trusting(homelab.home, "Host master", f"  HostName {address}")
 
     run = homelab.delete("pve1", str(vmid), "--yes", "--via", via, K3S_EXISTING_NODE_IP="master", SSH_KNOWN_HOSTS=None)
 

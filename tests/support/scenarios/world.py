@@ -12,6 +12,7 @@ from typing import Any
 import yaml
 
 from pvelab.lab import Arrival, Lab, Request
+from support.quiet_ssh import ACCEPTS_NEW_KEYS
 
 NO_JOIN: dict[str, str | None] = {"K3S_EXISTING_NODE_IP": None}
 """For scenarios that do not involve k3s."""
@@ -64,7 +65,7 @@ def trusting(home: Path, *lines: str) -> None:
     """Write an ssh_config with these lines that accepts every host key, because those of the VMs are unknown."""
     folder = home / ".ssh"
     folder.mkdir(mode=0o700, exist_ok=True)
-    (folder / "config").write_text("\n".join([*lines, "Host *", "  StrictHostKeyChecking accept-new", ""]))
+    (folder / "config").write_text("\n".join([*lines, ACCEPTS_NEW_KEYS]))
 
 
 def uuid_of(vm: dict[str, Any]) -> str:
