@@ -53,8 +53,9 @@ def test_quick_tier_applies_unless_tests_are_selected(tmp_path, arguments, passe
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     plugins = ["--disable-plugin-autoload", "-p", "xdist", "-p", "support.tiers"]
+    own_temp = f"--basetemp={tmp_path / 'temp'}"  # otherwise pytest deletes the directories of earlier test runs
 
-    lines = run_pytest(tmp_path, *plugins, "--quick", *arguments)
+    lines = run_pytest(tmp_path, *plugins, own_temp, "--quick", *arguments)
 
     assert any(line.startswith(f"{passed} passed") for line in lines), lines
     assert (lines[-1] == LEFT_OUT) == reports_left_out
