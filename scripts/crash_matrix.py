@@ -75,10 +75,7 @@ class Job:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The problems found at one crash point or in one world. A result without a name marks the end of a job.
-
-    The kind `same` is a fault that was not tried, because its run would equal the one before.
-    """
+    """The problems found at one crash point or in one world. A result without a name marks the end of a job."""
 
     kind: str
     name: str = ""
@@ -112,8 +109,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         _report(result)
     for event in sorted(events, key=str.lower):
         _say(f"{events[event]:6}  {event}")
-    fault_count = f"{found['fault']} (and {found['same']} with the same run)"
-    counts = f"crash points {found['crash']}, faults {fault_count}, worlds {found['world']}"
+    counts = f"crash points {found['crash']}, faults {found['fault']}, worlds {found['world']}"
     _say(f"{counts}, failures: {found['failures']}, {(time.monotonic() - began_s) / 60:.0f} min")
     return int(found["failures"] > 0)
 
@@ -133,8 +129,7 @@ def _replay(number: int) -> int:
 
 
 def _report(result: Result) -> None:
-    passed = "same" if result.kind == "same" else "ok"
-    _say(f"{'FAILED' if result.problems else passed:<6} {result.took_s:5.1f} s  {result.name}")
+    _say(f"{'FAILED' if result.problems else 'ok':<6} {result.took_s:5.1f} s  {result.name}")
     for problem in result.problems:
         _say(f"           {problem}")
 
@@ -271,37 +266,15 @@ class _Stories:
 
     def results(self, job: Job) -> Iterator[Result]:
         """Produce the results for one part of a scenario."""
-        return self._crashes(job) if job.kind == "crash" else self._faults(job)
-
-    def _crashes(self, job: Job) -> Iterator[Result]:
-        reference = self._without_crash(job.story, job.via)
-        for point in job.share_of(point for point in reference.points if matrix.is_worth_trying(point, job.via)):
-            if job.selects(point):
-                yield _timed("crash", job.name_of(point), partial(matrix.crash, self._arena, reference, point))
-
-    def _faults(self, job: Job) -> Iterator[Result]:
-        reference = self._without_fault(job.story, job.via)
-        return try_faults(job, reference.faults, partial(faults.with_fault, self._arena, reference))
-
-
-def try_faults(
-    job: Job, candidates: Iterable[faults.Fault], run_with: Callable[[faults.Fault], faults.Trial]
-) -> Iterator[Result]:
-    """Try each fault of this job once, and then always, unless no second request came that it could hit."""
-    matches: dict[faults.Fault, int] = {}
-
-    def problems_of(fault: faults.Fault) -> list[str]:
-        trial = run_with(fault)
-        matches[fault] = trial.matches
-        return trial.problems
-
-    for once in job.share_of(fault for fault in candidates if fault.times):
-        always = replace(once, times=0)
-        for fault in filter(job.selects, (once, always)):
-            if fault is always and matches.get(once) == 1:
-                yield Result("same", job.name_of(fault))
-            else:
-                yield _timed("fault", job.name_of(fault), partial(problems_of, fault))
+        if job.kind == "crash":
+            reference = self._without_crash(job.story, job.via)
+            points = [point for point in reference.points if matrix.is_worth_trying(point, job.via)]
+            work = {point: partial(matrix.crash, self._arena, reference, point) for point in points}
+        else:
+            unbroken = self._without_fault(job.story, job.via)
+            work = {fault: partial(faults.with_fault, self._arena, unbroken, fault) for fault in unbroken.faults}
+        for case in filter(job.selects, job.share_of(work)):
+            yield _timed(job.kind, job.name_of(case), work[case])
 
 
 def _timed(kind: str, name: str, work: Callable[[], Sequence[str]]) -> Result:

@@ -17,7 +17,7 @@ from pvelab.clock import SharedClock
 from pvelab.guest.guests import Guests
 from pvelab.guest.ubuntu import PACKAGES
 from pvelab.network.addresses import FIRST_PREFIX, Network
-from pvelab.network.interception import Arrival, Listener, Trap
+from pvelab.network.interception import Arrival, Listener
 from pvelab.network.request_log import Request
 from pvelab.proxmox.rules import configs, drives, power
 from pvelab.proxmox.state import Action, Token, World
@@ -201,10 +201,6 @@ class Lab:
     def clear_faults(self) -> None:
         """Undo all faults, and remove the listeners that `on_request` added."""
         self._run(self._site.clear_faults())
-
-    def count_matches(self) -> list[int]:
-        """Return how many requests have matched each active fault `at` or `on`, whether or not it has hit them."""
-        return self.look(lambda _: [trap.fitting for trap in self._site.traps.waiting if isinstance(trap, Trap)])
 
     def on_request(self, listener: Listener) -> None:
         """Call a function just before each request is executed, until the faults are cleared.

@@ -167,14 +167,6 @@ class Reference:
                 yield from (Fault(kind, do, 1), Fault(kind, do, 0))
 
 
-@dataclass(frozen=True, slots=True)
-class Trial:
-    """The problems that a fault has caused, and the number of requests of its kind in the disturbed run."""
-
-    problems: list[str]
-    matches: int
-
-
 def without_fault(arena: Arena, story: Story, via: str) -> Reference:
     """Run a scenario without a fault."""
     story.begin(arena)
@@ -188,8 +180,8 @@ def without_fault(arena: Arena, story: Story, via: str) -> Reference:
     return Reference(story, via, tuple(sorted(kinds.seen)), deleted, down)
 
 
-def with_fault(arena: Arena, reference: Reference, fault: Fault) -> Trial:
-    """Run the scenario with a fault, and again without it."""
+def with_fault(arena: Arena, reference: Reference, fault: Fault) -> list[str]:
+    """Run the scenario with a fault and again without it, and return the problems."""
     reference.story.begin(arena)
     before = machines(arena)
     try:
@@ -200,9 +192,7 @@ def with_fault(arena: Arena, reference: Reference, fault: Fault) -> Trial:
     problems += [f"in trouble: {before[uuid]} was deleted" for uuid in sorted(lost)]
     problems += [f"in trouble: {problem}" for problem in broken_promises(arena.lab, {})]
     arena.pass_time(COMES_WITHIN_S.get(fault.do, 0.0))
-    matches = arena.lab.count_matches()[-1]
-    problems += [f"afterwards: {problem}" for problem in _afterwards(arena, reference)]
-    return Trial(problems, matches)
+    return problems + [f"afterwards: {problem}" for problem in _afterwards(arena, reference)]
 
 
 def _in_trouble(arena: Arena, reference: Reference, fault: Fault) -> Iterator[str]:

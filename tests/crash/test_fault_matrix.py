@@ -22,7 +22,7 @@ def test_failed_request_loses_no_vm_and_the_next_run_recovers(arena: Arena, stor
     for fault in list(reference.faults)[::each]:
         name = f"fault {story} {via} {fault}"
         if not reason_for(name, KNOWN):
-            problems = with_fault(arena, reference, fault).problems
+            problems = with_fault(arena, reference, fault)
             wrong += ["\n    ".join((name, *problems))] if problems else []
 
     assert not wrong, "\n".join(wrong)

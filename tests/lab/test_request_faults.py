@@ -282,7 +282,6 @@ def test_fault_fires_the_given_number_of_times_and_only_on_its_node(lab: Lab) ->
 
     assert [read("pve1"), read("pve2"), read("pve2"), read("pve2")] == [True, False, False, True]
     assert api(lab, "pve2").nodes("pve2").storage.get()
-    assert lab.count_matches() == [3]
 
 
 def test_star_matches_one_path_segment(lab: Lab) -> None:
