@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import io
+import os
 import tarfile
 from pathlib import Path
 
@@ -243,3 +245,85 @@ def test_directories_and_dns_settings_of_static_pods_and_files_of_generated_conf
 
     assert saved(root) == set()
     assert "/srv/data" not in k3s_files.read_archive(k3s_files.ARCHIVE)
+
+
+@pytest.mark.parametrize("arguments", ["--token-file=/opt/token --debug", "--token-file /opt/token --node-label it's"])
+def test_flag_is_found_after_an_equals_sign_and_despite_an_open_quote(root: Path, arguments: str) -> None:
+    plant(root, {UNIT: f"ExecStart=/usr/local/bin/k3s server {arguments}\n", "/opt/token": ""})
+
+    assert saved(root) == {"/opt/token"}
+
+
+def test_share_that_is_commented_out_does_not_hide_the_files_at_its_mount_point(root: Path) -> None:
+    plant(root, {**registry("/nas/ca.crt"), "/nas/ca.crt": "", "/etc/fstab": "\n#nas:/ /nas nfs defaults\n"})
+
+    assert saved(root) == {"/nas/ca.crt"}
+
+
+def test_unreadable_disk_is_not_taken_for_a_missing_file(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(_path: str) -> str:
+        raise OSError(errno.EIO, "Input/output error")
+
+    disk = Disk(str(root))
+    monkeypatch.setattr(disk, "locate", fail)
+
+    with pytest.raises(OSError, match="Input/output error"):
+        disk.status("/opt/token")
+
+
+def test_full_disk_keeps_the_last_archive_and_no_partial_file(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def open_on_full_disk(path: str, mode: str) -> object:
+        if mode == "wb":
+            Path(path).touch()
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return Path(path).open(mode)
+
+    plant(root, {**registry("/opt/old.crt"), "/opt/old.crt": "", "/opt/new.crt": ""})
+    saved(root)
+    plant(root, registry("/opt/new.crt"))
+    monkeypatch.setattr(k3s_files, "open", open_on_full_disk, raising=False)
+
+    with pytest.raises(OSError, match="No space"):
+        saved(root)
+
+    assert files_in(k3s_files.ARCHIVE) == {"/opt/old.crt"}
+    assert [path.name for path in Path(k3s_files.DATA).iterdir()] == ["system.tar"]
+
+
+@pytest.fixture
+def umasks(root: Path, monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Make `root` the running OS of the program, and record the umasks that it sets."""
+    masks: list[int] = []
+    monkeypatch.setattr(os, "umask", masks.append)
+    monkeypatch.setattr(k3s_files, "Disk", lambda path: Disk(str(root) if path == "/" else path))
+    return masks
+
+
+def test_host_keys_are_saved_privately_and_can_be_selected_alone(root: Path, umasks: list[int]) -> None:
+    key = "/etc/ssh/ssh_host_ed25519_key"
+    plant(root, {**registry("/opt/ca.crt"), "/opt/ca.crt": "", key: "secret"})
+
+    k3s_files.main(["save"])
+    k3s_files.main(["select", "host-keys"])
+
+    assert files_in(k3s_files.ARCHIVE) == {"/opt/ca.crt", key}
+    assert files_in(k3s_files.SELECTION) == {key}
+    assert umasks == [0o077, 0o077]
+
+
+@pytest.mark.usefixtures("umasks")
+def test_files_are_saved_from_an_old_os_that_is_mounted_elsewhere(tmp_path: Path) -> None:
+    plant(tmp_path / "old", {UNIT: "", **registry("/opt/old.crt"), "/opt/old.crt": ""})
+
+    k3s_files.main(["save", str(tmp_path / "old")])
+
+    assert files_in(k3s_files.ARCHIVE) == {"/opt/old.crt"}
+
+
+@pytest.mark.usefixtures("umasks")
+@pytest.mark.parametrize("arguments", [[], ["select"], ["select", "host-key"], ["restore"]])
+def test_unknown_arguments_fail_and_write_nothing(arguments: list[str]) -> None:
+    with pytest.raises(SystemExit, match="usage"):
+        k3s_files.main(arguments)
+
+    assert not list(Path(k3s_files.DATA).iterdir())

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import itertools
+import json
 import os
 import shutil
+import subprocess
+import sys
 import tarfile
 from collections.abc import Mapping
 from pathlib import Path
@@ -263,3 +267,92 @@ def test_file_that_a_backup_replaces_is_kept_if_it_differs(vm: Vm) -> None:
 def test_program_knows_the_layout_of_the_data_disk() -> None:
     assert (program.SYSTEM_ID, DATA_ID, program.USER_DATA_DIR) == (fstab.SYSTEM_ID, fstab.DATA_ID, USER_DATA_DIR)
     assert program.MAX_REFERENCED_FILE_BYTES == k3s_files.MAX_FILE_BYTES
+
+
+def fill_disk(files: Files, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make every write to the directory of the merges fail after its file has been created."""
+
+    def open_on_full_disk(path: str, mode: str) -> object:
+        if mode == "wb" and path.startswith(files.root + program.MERGES_DIR):
+            Path(path).touch()
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return Path(path).open(mode)
+
+    monkeypatch.setattr(program, "open", open_on_full_disk, raising=False)
+
+
+def test_copy_to_a_full_disk_keeps_the_target_and_no_partial_file(vm: Vm, monkeypatch: pytest.MonkeyPatch) -> None:
+    target = f"{program.MERGES_DIR}/kept/file"
+    vm.write(target, "mine")
+    fill_disk(vm, monkeypatch)
+
+    with pytest.raises(OSError, match="No space"):
+        vm.copy(REGISTRIES, target)
+
+    assert vm.read(target) == "mine"
+    assert vm.names(f"{program.MERGES_DIR}/kept") == ["file"]
+
+
+def test_full_disk_allows_a_rollback_but_no_replacement_of_the_users_file(
+    vm: Vm, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    vm.rebuild("b", "v2", {REGISTRIES: "two"})
+    name = vm.read_json(program.HISTORY_FILE)[-1]
+    fill_disk(vm, monkeypatch)
+
+    program.switch_files(vm, name, "script", "saved")
+    assert vm.read(REGISTRIES) == "one"
+
+    with pytest.raises(OSError, match="No space"):
+        program.switch_files(vm, name, "saved", "script")
+    assert vm.read(REGISTRIES) == "one"
+
+
+@pytest.mark.parametrize(
+    ("name", "backup", "text", "is_kept"),
+    [
+        ("notes", "notes.homelab-1", "known", False),
+        ("notes", "notes.homelab-1", "edited", True),
+        ("notes", "notes.bak", "known", True),
+        (".bashrc", ".bashrc.homelab-1", "known", True),
+    ],
+)
+def test_backup_in_home_is_deleted_only_if_the_merge_keeps_that_version(
+    tmp_path: Path, name: str, backup: str, text: str, is_kept: bool
+) -> None:
+    vm = Vm(tmp_path)
+    path = f"/home/ann/{name}"
+    vm.write(path, "known")
+    vm.write(f"/home/ann/{backup}", text)
+
+    program.remove_redundant_backups(vm, path, [vm.fingerprint(path)])
+
+    assert vm.names("/home/ann") == [name, *[backup] * is_kept]
+
+
+def test_write_that_cannot_be_flushed_does_not_replace_the_file(vm: Vm, monkeypatch: pytest.MonkeyPatch) -> None:
+    failure = subprocess.CompletedProcess([], 1, b"", b"sync: Input/output error\n")
+    monkeypatch.setattr(subprocess, "run", lambda *_, **__: failure)
+
+    with pytest.raises(OSError, match="Input/output error"):
+        Files(vm.root).write(REGISTRIES, "two")
+
+    assert vm.read(REGISTRIES) == "one"
+
+
+def test_action_prints_its_result_as_json_or_fails_with_the_reason(
+    vm: Vm, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(os, "umask", lambda _mask: 0)
+    monkeypatch.setattr(program, "Files", lambda: vm)
+    monkeypatch.setattr(sys, "argv", ["-", "keep-differing"])
+    arguments = json.dumps({"checksums": {REGISTRIES: hashlib.sha256(b"from the backup").hexdigest()}})
+
+    program.main(arguments)
+    assert vm.read(json.loads(capsys.readouterr().out)["kept"][REGISTRIES]) == "one"
+
+    shutil.rmtree(vm.root + SCRIPT_FILES_DIR)
+    vm.write(SCRIPT_FILES_DIR, "in the way")
+    with pytest.raises(SystemExit, match="Not a directory"):
+        program.main(arguments)
+    assert capsys.readouterr().out == ""

@@ -1,5 +1,6 @@
 """The scan of an OS disk, run on a real directory tree that resembles Ubuntu."""
 
+import errno
 import hashlib
 import io
 import json
@@ -576,3 +577,93 @@ def test_mount_that_the_kubelet_created_is_traced_to_its_directory_on_the_os_dis
     assert record_pod_mounts.bind_mount_sources(mountinfo) == {
         "/var/lib/kubelet/pods/1/volume-subpaths/a/b/0": "/srv/my app/db"
     }
+
+
+@pytest.fixture
+def belongings(ubuntu, monkeypatch):
+    """The directory on the data disk to which the program saves."""
+    directory = ubuntu.path("/var/lib/homelab/data/belongings")
+    directory.mkdir(parents=True)
+    for name in ("RESULT_FILE", "ARCHIVE_FILE", "LEFT_OUT_FILE"):
+        monkeypatch.setattr(scan_os_disk, name, str(ubuntu.path(getattr(scan_os_disk, name))))
+    monkeypatch.setattr(os, "umask", lambda _mask: 0)
+    return directory
+
+
+def save_scan(ubuntu, belongings):
+    scan_os_disk.main("save", json.dumps({"root": str(ubuntu.root), "time": 1_700_000_000}))
+    return os_scan.parse((belongings / "scan.json").read_text())
+
+
+def test_saved_scan_is_read_back_with_the_archive_of_its_files(ubuntu, belongings):
+    ubuntu.write("/etc/cron.d/backup", "mine")
+    (belongings / "left-out").write_text("/home/ann/films\n")
+
+    scan = save_scan(ubuntu, belongings)
+
+    assert [change.name for change in scan.changes] == ["/etc/cron.d/backup"]
+    assert (scan.archived_files, scan.too_large) == (1, ("/home/ann/films",))
+    with tarfile.open(belongings / "changes.tar.gz") as archive:
+        assert archive.extractfile("etc/cron.d/backup").read() == b"mine"
+
+
+def test_full_disk_leaves_no_outdated_archive_and_the_changes_are_still_listed(ubuntu, belongings, monkeypatch):
+    def fail(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    ubuntu.write("/etc/cron.d/backup", "mine")
+    (belongings / "changes.tar.gz").write_text("outdated")
+    monkeypatch.setattr(scan_os_disk, "write_archive", fail)
+
+    scan = save_scan(ubuntu, belongings)
+
+    assert ([change.name for change in scan.changes], scan.archived_files) == (["/etc/cron.d/backup"], 0)
+    assert [path.name for path in belongings.iterdir()] == ["scan.json"]
+
+
+def test_marking_an_os_again_does_not_hide_the_users_changes(ubuntu, monkeypatch):
+    monkeypatch.setattr(os, "umask", lambda _mask: 0)
+    ubuntu.write("/etc/cron.d/backup", "mine")
+
+    scan_os_disk.main("mark", json.dumps({"root": str(ubuntu.root)}))
+
+    assert ubuntu.changes() == [("file", "/etc/cron.d/backup")]
+
+
+@pytest.mark.parametrize("later_text", [None, "", "much longer"], ids=["deleted", "shrunk", "grown"])
+def test_file_that_changes_during_the_scan_is_not_archived_in_part(tmp_path, later_text):
+    file = tmp_path / "log"
+    file.write_text("text")
+    status = file.stat()
+    if later_text is None:
+        file.unlink()
+    else:
+        file.write_text(later_text)
+
+    with tarfile.open(fileobj=io.BytesIO(), mode="w") as archive:
+        assert not scan_os_disk.add_to_archive(archive, Disk(str(tmp_path)), "/log", status)
+        assert archive.getnames() == []
+
+
+def test_package_file_that_was_replaced_by_a_link_is_listed(ubuntu):
+    ubuntu.path("/usr/bin/sudo").unlink()
+    ubuntu.link("/usr/bin/sudo", "doas")
+
+    assert ubuntu.changes() == [("file", "/usr/bin/sudo")]
+
+
+@pytest.mark.parametrize(("installed_by_homelab", "listed"), [(True, []), (False, ["keepalived"])])
+def test_keepalived_is_listed_only_if_the_user_has_installed_it(ubuntu, installed_by_homelab, listed):
+    ubuntu.install("keepalived", "/usr/bin/keepalived")
+    if installed_by_homelab:
+        ubuntu.write(scan_os_disk.KEEPALIVED_FLAG)
+
+    assert [name for kind, name in ubuntu.changes() if kind == "package"] == listed
+
+
+@pytest.mark.parametrize(("output", "why"), [(b"", "cannot tell"), (b"0 -|/\n", "does not record")])
+def test_os_of_unknown_age_is_not_reported_as_unchanged(image, monkeypatch, output, why):
+    monkeypatch.setattr(subprocess, "run", lambda *_, **__: subprocess.CompletedProcess([], 0, output))
+
+    with pytest.raises(OSError, match=why):
+        image.changes()
