@@ -30,7 +30,7 @@ def test_vm_of_an_earlier_version_gets_both_without_a_restart(lab: Lab, homelab:
     assert installs and all("--no-install-recommends" in line for line in installs), "cron recommends a mail server"
 
 
-def test_rebuild_that_cannot_get_rsync_repairs_the_vm_and_says_why_home_is_missing(lab: Lab, homelab: Homelab) -> None:
+def test_rebuild_that_cannot_get_rsync_repairs_the_vm_and_keeps_the_copy_of_home(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy", datastore="sqlite", without="pve1+pve2")
     write(lab, "notes", "mine")
     hourly_job(lab)
@@ -41,8 +41,12 @@ def test_rebuild_that_cannot_get_rsync_repairs_the_vm_and_says_why_home_is_missi
     run = homelab(K3S_AIRGAP_IMAGES="1", **ONLY_PVE3)
 
     assert NAME in ready_members(lab), run.text
-    assert "files in /home that could not be copied (cannot install rsync: Failed to fetch" in run.text
+    assert "cannot install rsync: Failed to fetch" in run.text
     assert "the limit is" not in run.text
+    kept = re.search(r"/home was not restored, and its copy is kept in (\S+Z)", " ".join(run.text.split()))
+    assert kept, run.text
+    assert read(lab, f"{kept[1]}/ubuntu/notes") == "mine"
+    assert lab.shell(NAME, f"ls {COPY}").split().count("home") == 0, "the hourly job would replace it"
 
 
 def test_old_os_that_had_no_rsync_is_named_as_the_cause(lab: Lab, homelab: Homelab) -> None:

@@ -25,6 +25,7 @@ from homelab.state.vm_notes import format_time
 RESULT_FILE = "/var/lib/homelab/belongings.json"
 """Stores the result of the restore, because a later run may be the one that reports it."""
 KEPT_ARCHIVES = f"{DATA_MOUNT}/os-changes"
+SAVED_HOME = f"{USER_DATA_DIR}/home"
 UNREADABLE = "/home/"
 """In the list of omitted paths, this means that some files could not be copied."""
 NO_COPY = "the old OS made no copy, probably because it had no rsync"
@@ -71,6 +72,13 @@ class RestoredUserData(NamedTuple):
     """The reason for each mount point of which a second entry is commented out."""
     home_error: str = ""
     """Why some files in /home could not be copied, if that is known."""
+    restore_error: str = ""
+    """Why the copy of /home could not be restored. It is then kept in `unrestored_home`."""
+
+    @property
+    def unrestored_home(self) -> str:
+        """The directory for a copy of /home that could not be restored. The hourly job never changes it."""
+        return f"{DATA_MOUNT}/unrestored-home-{format_time(self.saved_at or 0).replace(':', '')}"
 
     @property
     def is_scan_final(self) -> bool:
@@ -82,12 +90,17 @@ class RestoredUserData(NamedTuple):
         """True if it is certain that nothing exists only on the previous OS disk."""
         if self.scan is None or self.scan.version < SCAN_VERSION or not self.is_scan_final:
             return False
-        return not (self.scan.changes or self.scan.may_have_covered_files or self.left_out)
+        return not (self.scan.changes or self.scan.may_have_covered_files or self.left_out or self.restore_error)
 
 
 def record_result(shell: Shell, result: RestoredUserData) -> None:
-    """Store the result in the VM, together with the last scan of the previous OS. Raises HomelabError."""
+    """Store the result in the VM, together with the last scan of the previous OS. Raises HomelabError.
+
+    A copy of /home that was not restored is moved aside, because the hourly job of this OS would replace it.
+    """
     root = SudoRunner(shell)
+    if result.restore_error and not checked.exists(root, result.unrestored_home):
+        _move_copy(root, SAVED_HOME, result.unrestored_home)
     scan = read_scan(shell)
     result = result._replace(scan=scan, archive=_keep_archive(root, scan) if scan else "")
     put_short_files(root, {RESULT_FILE: json.dumps(_to_json(result))})
@@ -113,13 +126,28 @@ def restore_home(shell: Shell, clock: Clock) -> RestoredUserData:
     result = RestoredUserData(float(saved_at), is_final, left_out=left_out)
     if UNREADABLE in left_out:
         result = result._replace(home_error=next(iter(_read_lines(shell, "copy-errors")), ""))
-        if not checked.exists(SudoRunner(shell), f"{USER_DATA_DIR}/home"):
+        if not _ensure_copy_in_place(SudoRunner(shell), result):
             return result._replace(home_error=result.home_error or NO_COPY)
     try:
         tools.require_rsync(shell, clock)
     except (NodeFailed, AptLocked) as error:  # the mirror may be unreachable until this VM runs its pods again
-        return result._replace(left_out=(UNREADABLE,), home_error=str(error))
+        has_copy = _ensure_copy_in_place(SudoRunner(shell), result)
+        return result._replace(restore_error=str(error)) if has_copy else result._replace(left_out=("/home",))
     return _copy_home(shell, result)
+
+
+def _ensure_copy_in_place(root: SudoRunner, result: RestoredUserData) -> bool:
+    """Return whether /home has a copy. Move it back if an attempt that was killed or rolled back has moved it aside."""
+    if checked.exists(root, SAVED_HOME):
+        return True
+    is_aside = checked.exists(root, result.unrestored_home)
+    if is_aside:
+        _move_copy(root, result.unrestored_home, SAVED_HOME)
+    return is_aside
+
+
+def _move_copy(root: SudoRunner, source: str, target: str) -> None:
+    checked.output(root, ["mv", source, target], checked.node_failed("cannot move the copy of /home", "Run again."))
 
 
 def _read_lines(shell: Shell, name: str) -> tuple[str, ...]:
@@ -131,27 +159,31 @@ def _read_lines(shell: Shell, name: str) -> tuple[str, ...]:
 def _copy_home(shell: Shell, result: RestoredUserData) -> RestoredUserData:
     """Copy the saved files. If this OS has a file too, as after `undo`, the older version is kept as a backup."""
     root = SudoRunner(shell)
-    saved = f"{USER_DATA_DIR}/home"
     suffix = f".homelab-{format_time(result.saved_at or 0).replace(':', '')}"
-    if not _has_free_space(root, saved):
+    size_bytes = _measure_copy(root)
+    if size_bytes is None and _ensure_copy_in_place(root, result):
+        size_bytes = _measure_copy(root)
+    if size_bytes is None:
         return result._replace(left_out=("/home",))
+    if not _has_free_space(root, size_bytes):
+        return result._replace(restore_error="the OS disk has too little free space")
     # Never replace dotfiles such as .profile or the modes of directories, because either could prevent all logins.
     dotfiles = _find(root, "/home", "-mindepth", "2", "-maxdepth", "2", "-type", "f", "-name", ".*")
     differing = [path for path in dotfiles if _differs_from_copy(root, path)]
     copy_newer = ["rsync", "-aHAXSx", "--update", "--backup", f"--suffix={suffix}"]
-    commands = [["rsync", "-aHAXSx", "--existing", "--include=*/", "--exclude=*", "/home/", f"{saved}/"]]
+    commands = [["rsync", "-aHAXSx", "--existing", "--include=*/", "--exclude=*", "/home/", f"{SAVED_HOME}/"]]
     commands += (["cp", "-p", f"{USER_DATA_DIR}{path}", f"{path}{suffix}"] for path in differing)
     if result.is_final:
         # A saved file can be the user's latest version and still look older, as after `tar -x`. This gives it the
         # name of a backup, under which the next command copies it.
         skipped = [f"--exclude={path.removeprefix('/home')}" for path in (*dotfiles, "/home/*/.cache")]
-        commands.append([*copy_newer, "--existing", *skipped, "/home/", f"{saved}/"])
+        commands.append([*copy_newer, "--existing", *skipped, "/home/", f"{SAVED_HOME}/"])
     skipped = [f"--exclude={path.removeprefix('/home')}" for path in differing]
-    commands.append([*copy_newer, *skipped, f"{saved}/", "/home/"])
+    commands.append([*copy_newer, *skipped, f"{SAVED_HOME}/", "/home/"])
     for argv in commands:
         if (copied := root.run(argv, timeout_s=SAVE_TIMEOUT_S)).exit_code:
-            return result._replace(left_out=(UNREADABLE,), home_error=copied.stderr.strip().partition("\n")[0])
-    has_files = _find(root, saved, "-type", "f", "!", "-path", f"{saved}/*/.*", last="-quit")
+            return result._replace(restore_error=copied.stderr.strip().partition("\n")[0] or f"{argv[0]} failed")
+    has_files = _find(root, SAVED_HOME, "-type", "f", "!", "-path", f"{SAVED_HOME}/*/.*", last="-quit")
     renamed = tuple(f"{path}{suffix}" for path in differing)
     return result._replace(restored=("/home",) if has_files else (), renamed=renamed)
 
@@ -162,13 +194,18 @@ def _differs_from_copy(root: SudoRunner, path: str) -> bool:
     return checked.query(root, command, accept=checked.exit_codes(1, 2)).exit_code == 1
 
 
-def _has_free_space(root: SudoRunner, saved: str) -> bool:
-    """Check whether /home has enough free space for the saved copy. Return False if the copy is missing or damaged."""
-    command = ["du", "-sxB1", saved]
+def _measure_copy(root: SudoRunner) -> int | None:
+    """Return the size of the copy of /home in bytes, or None if it is missing or damaged."""
+    command = ["du", "-sxB1", SAVED_HOME]
     usage = checked.query(root, command, accept=lambda result: not result.is_inconclusive, timeout_s=SAVE_TIMEOUT_S)
     size = usage.stdout.partition("\t")[0]
+    return int(size) if size.isdigit() else None
+
+
+def _has_free_space(root: SudoRunner, size_bytes: int) -> bool:
+    """Check whether /home has enough free space for a copy of this size."""
     free = checked.query(root, ["df", "-B1", "--output=avail", "/home"]).stdout.strip().rpartition("\n")[2].strip()
-    return size.isdigit() and free.isdigit() and int(size) * FREE_SPACE_FACTOR < int(free)
+    return free.isdigit() and size_bytes * FREE_SPACE_FACTOR < int(free)
 
 
 def _find(root: SudoRunner, directory: str, *tests: str, last: str = "") -> list[str]:
@@ -206,6 +243,7 @@ def _to_json(result: RestoredUserData) -> dict[str, object]:
         "occupied": result.occupied,
         "unused_entries": result.unused_entries,
         "home_error": result.home_error,
+        "restore_error": result.restore_error,
     }
 
 
@@ -223,6 +261,7 @@ def _from_json(document: Any) -> RestoredUserData:
         occupied=tuple(document.get("occupied", ())),
         unused_entries=dict(document.get("unused_entries", {})),
         home_error=str(document.get("home_error", "")),
+        restore_error=str(document.get("restore_error", "")),
     )
 
 
