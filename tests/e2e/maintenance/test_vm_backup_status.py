@@ -116,7 +116,7 @@ def test_backup_of_an_earlier_vm_with_the_same_vmid_does_not_count(lab: Lab, hom
     [
         (
             ("plan", "renew", "pve3"),
-            r"down for up to about 8 minutes.*\nRollback: .* undo NAME` restores the old OS\.\n"
+            r"down until their VM is back.*\nRollback: .* undo NAME` restores the old OS\.\n"
             "Latest Proxmox VM backups:",
         ),
         (
