@@ -42,7 +42,7 @@ class Inspection:
 
     @property
     def depends_on_drain(self) -> bool:
-        """Whether the step drains the node, and fails if that fails. An upgrade goes on without its drain."""
+        """Whether the step drains the node and needs that to succeed. An upgrade continues if its drain fails."""
         step = self.step
         if step.effect in (Effect.START, Effect.RESET, Effect.STOP_PODS) or not (step.drains and step.vm.is_running):
             return False

@@ -19,7 +19,7 @@ def forget_node(shell: MountedShell, name: str, data_dir: str, has_node: Callabl
     certificate of a deleted Node, and an agent then fails to fall back to a temporary token. k3s requests a new
     certificate at every start.
 
-    `has_node` is asked once k3s has stopped. An agent that has just registered by itself keeps its certificate,
+    `has_node` is called after k3s has stopped. An agent that has just registered by itself keeps its certificate,
     because its Node already looks Ready, and the token may be deleted before the agent has used it.
     """
     root = SudoRunner(shell)

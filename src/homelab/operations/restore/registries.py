@@ -1,4 +1,4 @@
-"""Lets a restore go on with the backup's registries.yaml if this machine does not have K3S_REGISTRIES_FILE."""
+"""Lets a restore use the backup's registries.yaml if this machine does not have K3S_REGISTRIES_FILE."""
 
 from dataclasses import replace
 
