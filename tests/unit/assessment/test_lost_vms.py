@@ -1,0 +1,35 @@
+"""Which VMs of an offline host are searched for surviving copies."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from homelab.assessment import lost_vms
+from homelab.context.vm_inventory import VmInventory
+from homelab.errors import Unreachable
+from homelab.model import Action, K3sFacts, Plan, Verdict, VmRow
+from homelab.model.assessment import CauseKind
+from unit.builders import node_facts, node_plan
+
+LOST = VmRow(107, "pve1", "k3s-vm-pve1", has_statistics=False)
+PLAN = Plan((node_plan(Action.NOTHING, node_facts(Verdict.UNREACHABLE)),), K3sFacts(is_wanted=False))
+
+
+@pytest.mark.parametrize(
+    ("row", "kinds"),
+    [
+        pytest.param(LOST, [CauseKind.VM_COPY], id="lost"),
+        pytest.param(LOST._replace(is_ha_resource=True), [], id="ha-may-restart-it"),
+        pytest.param(LOST._replace(has_statistics=True), [], id="just-went-offline"),
+        pytest.param(LOST._replace(name="nas"), [], id="not-in-env"),
+    ],
+)
+def test_copy_that_cannot_be_checked_is_mentioned_unless_the_vm_may_return(tmp_path, monkeypatch, row, kinds):
+    monkeypatch.setattr(lost_vms, "read_inventory", lambda _pve: VmInventory((row,)))
+    pve = Mock(listed_vms=[row], **{"offline_vm_config.side_effect": Unreachable("SSH", "no route")})
+    context = Mock(pve=pve, state_dir=tmp_path, is_offline=lambda host: host == "pve1")
+
+    causes = list(lost_vms.describe_copies(context, PLAN))
+
+    assert [cause.kind for cause in causes] == kinds
+    assert all("no route" in cause.text for cause in causes)
