@@ -15,10 +15,13 @@ from homelab.model import (
     NodePlan,
     PowerHistory,
     PreservedSettings,
+    PreviousOs,
     Verdict,
     VmHistory,
 )
 from homelab.model.settings import Operation, Request, StoppedVm, VmRequest
+from homelab.model.vm_record import VmRecord
+from homelab.state import vm_notes
 from homelab.vm_manager import plan
 from support.changes import replace
 from unit.builders import (
@@ -33,6 +36,7 @@ from unit.builders import (
     node_config,
     node_facts,
     node_plan,
+    past,
     stopped,
     vm,
 )
@@ -340,3 +344,42 @@ def test_operation_on_a_missing_vm_is_refused_and_creates_nothing(operation: Ope
 
     assert decided.action is Action.NOTHING
     assert decided.problem is not None
+
+
+def test_vm_that_another_run_is_creating_is_left_unchanged() -> None:
+    result = plan_of(node_facts(Verdict.UNFINISHED, vm(), past=past(claimed_by="ann@laptop")))
+
+    assert result.action is Action.NOTHING
+    assert "ann@laptop" in result.problem.why
+
+
+def plan_request(operation: Operation, node: NodeFacts) -> NodePlan:
+    request = Request(vms={1: VmRequest(operation)})
+    return plan(config(node.config, request=request), facts(node)).nodes[0]
+
+
+@pytest.mark.parametrize(
+    ("changes", "why"),
+    [
+        ({"is_changeable": True}, None),
+        ({"is_changeable": True, "guards": GUARDED}, "it has snapshots"),
+        ({"is_changeable": False, "reason": "it is locked"}, "it is locked"),
+    ],
+)
+def test_undo_is_refused_for_a_guarded_or_busy_vm(changes: dict[str, Any], why: str | None) -> None:
+    old = PreviousOs("local-zfs:vm-107-disk-1", "16G", 1_600_000_000)
+    notes = vm_notes.render_notes(VmRecord(vm().config, replaced_systems=(old,)))
+    node = node_facts(Verdict.HEALTHY, vm({"description": notes, "unused0": old.volume}), **changes)
+
+    result = plan_request(Operation.UNDO, node)
+
+    assert result.action is (Action.KEEP if why else Action.UNDO)
+    assert why is None or why in result.problem.why
+
+
+def test_data_of_a_busy_vm_is_not_moved() -> None:
+    node = node_facts(Verdict.UNKNOWN, vm(), is_changeable=False, reason="it is locked")
+
+    result = plan_request(Operation.ADD_DATA_DISK, node)
+
+    assert (result.action, result.problem.why) == (Action.KEEP, "it is locked")

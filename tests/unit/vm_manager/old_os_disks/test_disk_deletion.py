@@ -1,0 +1,48 @@
+"""An old OS disk is kept if its VM has changed since the deletion was planned."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from homelab.errors import Interrupted, Unreachable
+from homelab.model import Action, PreviousOs, Status
+from homelab.model.change import Change, Impact
+from homelab.planning.disk_identity import Match
+from homelab.vm_manager.old_os_disks import disk_deletion
+from homelab.vm_manager.old_os_disks.disk_retention import delete_expired
+from unit.builders import OTHER_UUID, node_plan, vm
+from unit.contexts import context
+
+OLD = PreviousOs("local-zfs:vm-107-disk-1", "16G", 1_600_000_000)
+EXPIRY = Change("KEEP_OLD_DISK_DAYS", "old OS disk", OLD.volume, "", Impact.NONE, detail=OLD)
+
+
+@pytest.mark.parametrize(
+    ("found", "obstacle"),
+    [(vm(), ""), (vm(lock="backup"), "the VM is locked (backup)"), (vm({"protection": "1"}), "the VM is protected")],
+)
+def test_disk_of_a_locked_or_protected_vm_is_kept_even_if_data_loss_is_allowed(monkeypatch, found, obstacle):
+    monkeypatch.setattr(disk_deletion, "find_disk_users", lambda *_: [])
+    identifier = Mock(vm=found, **{"list_unused.return_value": [OLD], "match.return_value": Match.PROVEN})
+
+    (disk,) = disk_deletion.assess(context(Mock(**{"snapshot_volumes.return_value": {}})), identifier)
+
+    assert disk.obstacle.startswith(obstacle)
+    assert disk.may_delete(allows_data_loss=True) == (not obstacle)
+
+
+@pytest.mark.parametrize(
+    ("reread", "statuses"),
+    [
+        (vm({"smbios1": f"uuid={OTHER_UUID}", "unused0": OLD.volume}), []),
+        (Unreachable("pve1", "no route"), [Status.SKIPPED]),
+        (Interrupted("interrupted"), []),
+    ],
+    ids=["vmid-reused", "unreadable", "interrupted"],
+)
+def test_expired_disk_is_kept_without_failing_the_run_if_its_vm_is_not_confirmed(reread, statuses):
+    pve = Mock(["vm"], **{"vm.side_effect": [reread]})  # any other request fails the test
+
+    outcomes = delete_expired(context(pve), node_plan(Action.KEEP, changes=(EXPIRY,)), vm())
+
+    assert [outcome.status for outcome in outcomes] == statuses
