@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -43,3 +45,13 @@ def test_private_file_replaces_the_target_even_if_a_readable_partial_file_was_le
     assert (tmp_path / "k3s.json").read_text() == "new"
     assert mode(tmp_path / "k3s.json") == 0o600
     assert not (tmp_path / ".k3s.json.new").exists()
+
+
+@pytest.mark.parametrize("error", [OSError(errno.ENOSPC, "No space left on device"), KeyboardInterrupt()])
+def test_new_file_that_cannot_be_completed_is_removed(tmp_path, monkeypatch, error):
+    monkeypatch.setattr(os, "fsync", Mock(side_effect=error))
+
+    with pytest.raises(type(error)):
+        private_files.write_new(tmp_path / "new" / ".env", "API_TOKEN=canary\n")
+
+    assert not list((tmp_path / "new").iterdir())
