@@ -100,7 +100,7 @@ class Tool:
         self._channel: socket.socket
         self._lines: TextIO
         self._run: int | None = None
-        """The current run, as a file descriptor, because its process ID could be reused."""
+        """The process ID of the current run. It cannot be reused before the next order."""
         self._lock = threading.Lock()
 
     def start(self) -> None:
@@ -139,14 +139,13 @@ class Tool:
             self.polls_sparsely,
         )
         self._say(order.as_line())
-        self._run = os.pidfd_open(int(self._hear("pid")))
+        self._run = int(self._hear("pid"))
         self._say("go\n")
         is_over = bool(select.select([self._channel], [], [], LONGEST_S)[0])
         if not is_over:
             self.kill()
         exit_code = int(self._hear("ended"))
         with self._lock:
-            os.close(self._run)
             self._run = None
         self._check(is_over, f"{command} {' '.join(arguments)}")
         return Ended(exit_code, _text(out), _text(err), self._clock.now() - began_at)
@@ -155,7 +154,7 @@ class Tool:
         """Kill the current run, if any. Any thread may call this."""
         with self._lock, suppress(ProcessLookupError):
             if self._run is not None:
-                signal.pidfd_send_signal(self._run, signal.SIGKILL)
+                os.kill(self._run, signal.SIGKILL)
 
     def _check(self, is_over: bool, what: str) -> None:
         if not is_over:
