@@ -69,7 +69,7 @@ def test_all_servers_are_started_and_not_rebuilt_after_a_power_cut(three_servers
     lines, systems = diary.read(), list(map(three_servers.os_disk, SERVERS))
     three_servers.power_off(*SERVERS)
 
-    three_servers.succeeds()
+    three_servers.succeeds("VM_START_TIMEOUT=600")  # the three servers start at once, on the cores of one machine
 
     assert list(map(three_servers.os_disk, SERVERS)) == systems
     assert diary.continues(lines)

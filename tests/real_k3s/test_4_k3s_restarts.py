@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 
 from real_k3s.cluster import FIRST, RealCluster
 
@@ -40,7 +41,8 @@ def test_exits_on_a_stalling_disk_are_reported_with_their_cause(no_cluster):
     cluster.configure(NODE_ENABLED_2="0", NODE_ENABLED_3="0")
     cluster.succeeds("create-cluster")
     main_pid = cluster.shell(FIRST, "systemctl show -p MainPID --value k3s")
-    cluster.wait_until(lambda: int(cluster.shell(FIRST, f"ps -o etimes= -p {main_pid}")) > SETTLING_S)
+    running_s = int(cluster.shell(FIRST, f"ps -o etimes= -p {main_pid}"))
+    time.sleep(max(SETTLING_S + 1 - running_s, 0))  # on a busy machine, that process may exit in the meantime
 
     holders: set[str] = set()
     for _ in range(3):
