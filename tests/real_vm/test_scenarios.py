@@ -161,8 +161,9 @@ def test_second_boot_gives_a_new_os_the_static_address_that_it_ignored_at_first(
     address = vm.lab.network.guest(77)
     vm.settings["CLOUD_IP_CONFIG_3"] = f"ip={address}/16,gw={GATEWAY}"
     vm.lab.fault("late-address")
+    arguments = ("rebuild", NAME, "--yes") if vm.lab.snapshot()["vms"] else ()
 
-    said = succeeds(vm.homelab, *(("rebuild", NAME, "--yes") if vm.lab.snapshot()["vms"] else ()))
+    said = succeeds(vm.homelab, *arguments, VM_START_TIMEOUT=str(vm.short_boot_timeout_s))
 
     vm.lab.clear_faults()
     assert "so it is started once more" in said

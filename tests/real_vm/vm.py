@@ -26,16 +26,21 @@ class RealVm:
     def __init__(self, lab: Lab, home: Path) -> None:
         self.lab = lab
         self.home = home
-        self.boot_timeout_s = 180 if has_kvm() else 900
+        self.boot_timeout_s = 180 if has_kvm() else 1500
+        self.short_boot_timeout_s = 180 if has_kvm() else 900
+        """VM_START_TIMEOUT for a run that has to wait until it expires."""
         self.settings = ONLY_PVE3 | {"VM_CORES_3": "1", "VM_MEMORY_3": "2G", "VM_DISK_SIZE": "32G"}
         """The keys of `.env`. A scenario's changes stay, as the VM does."""
         self.settings["VM_START_TIMEOUT"] = str(self.boot_timeout_s)
         self._log = home / "homelab.log"
 
     @contextmanager
-    def start_homelab(self, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
-        """Start a run, and kill it at the end of the block. Its output goes to homelab.log."""
-        env_file = self.lab.write_env(self.home / "lab.env", **self.settings)
+    def start_homelab(self, *arguments: str, **settings: str) -> Iterator[subprocess.Popen[bytes]]:
+        """Start a run, and kill it at the end of the block. Its output goes to homelab.log.
+
+        `settings` are keys of `.env` for this run only.
+        """
+        env_file = self.lab.write_env(self.home / "lab.env", **(self.settings | settings))
         words = [sys.executable, "-um", "homelab", "--env", str(env_file), *arguments]
         variables = {"PATH": "/usr/bin:/bin", "HOME": str(self.home), "PYTHONPATH": str(SOURCES)}
         with self._log.open("a", buffering=1) as log:
@@ -49,9 +54,9 @@ class RealVm:
             run.kill()
             run.wait()
 
-    def homelab(self, *arguments: str) -> Run:
+    def homelab(self, *arguments: str, **settings: str) -> Run:
         """Run homelab to its end. `out` has all of its output."""
-        with self.start_homelab(*arguments) as run:
+        with self.start_homelab(*arguments, **settings) as run:
             start = self._log.stat().st_size
             exit_code = run.wait(4 * self.boot_timeout_s)
         return Run(exit_code, self._log.read_bytes()[start:].decode(), "")
