@@ -216,7 +216,7 @@ class Week:
             Count("good pings while the repair fails", sum(not run.has_failed_ping for run in failing), 0, 0),
             Count("attempts of the failing repair", len(starts), failing_minutes // 40, failing_minutes // 30 + 1),
             Count("rebuilds among them", len(rebuilds), failing_minutes // (DAY + 60), 2),
-            Count("alarms about it", sum(run.minute in alarms for run in failing), min(len(failing), 1), 5),
+            Count("alarms about it", sum(run.minute in alarms for run in failing), min(len(failing), 1), 4),
             Count("renewals", len(renewals), due_count, due_count),
             Count("attempts and renewals within 30 minutes of the last", too_soon, 0, 0),
             Count("k3s VMs created", sum(name.startswith("k3s-vm-") for name in created), 0, 0),

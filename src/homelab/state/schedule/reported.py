@@ -16,6 +16,8 @@ from homelab.state.journal import Journal
 from homelab.state.legacy import reported as legacy
 
 FILE_NAME = "reported.json"
+CAUSE_MEMORY_S = 3 * DAY_S
+"""How long a failure that continues keeps a cause that is not found. That of a daily rebuild must survive the gap."""
 
 
 class Entry(NamedTuple):
@@ -60,7 +62,7 @@ def select_unreported(
     after = [entry for entry in unmatched if not _is_over(entry, examined, failing, now)]
     due = []
     for notice in dict.fromkeys(notices):
-        entry = matches.get(notice)
+        entry = _with_last_report(matches[notice], before) if notice in matches else None
         if entry is None and (reported_at := legacy.find_time(legacy_times, notice.label, notice.text)):
             entry = _to_entry(notice, reported_at)
         if entry is None or _is_due_again(notice, entry, now):
@@ -91,6 +93,14 @@ def _match(notices: Sequence[Notice], entries: Sequence[Entry]) -> tuple[dict[No
     return matches, [entry for group in groups.values() for entry in group]
 
 
+def _with_last_report(entry: Entry, entries: Sequence[Entry]) -> Entry:
+    """Return the entry with the time of the last report of its failure, so that all causes share one reminder."""
+    if not entry.is_problem or entry.kind in HEALTH_KINDS:
+        return entry
+    causes = (one for one in entries if one.is_problem and (one.kind, one.label) == (entry.kind, entry.label))
+    return entry._replace(reported_at=max(cause.reported_at for cause in causes))
+
+
 def _is_due_again(notice: Notice, entry: Entry, now: float) -> bool:
     if (notice.is_problem, notice.level) > (entry.is_problem, entry.level):
         return True
@@ -100,12 +110,15 @@ def _is_due_again(notice: Notice, entry: Entry, now: float) -> bool:
 def _is_over(entry: Entry, examined: Examined, failing: Container[tuple[str, str]], now: float) -> bool:
     """Return whether to forget a condition that was not found. `failing` has the kind and label of each problem.
 
-    A health finding stays for a day, so that it cannot flap. So does each cause of a failure that continues.
+    A health finding stays for a day, so that it cannot flap. A cause of a failure that continues stays longer.
     """
-    is_old = not 0 <= now - entry.reported_at <= DAY_S
+    age_s = now - entry.reported_at
     if kind := HEALTH_KINDS.get(entry.kind):
+        is_old = not 0 <= age_s <= DAY_S
         return is_old and kind in examined.health.checked and entry.label not in examined.health.unseen
-    return is_old if (entry.kind, entry.label) in failing else entry.label in examined.labels
+    if (entry.kind, entry.label) in failing:
+        return not 0 <= age_s <= CAUSE_MEMORY_S
+    return entry.label in examined.labels
 
 
 def _to_entry(notice: Notice, at: float) -> Entry:
