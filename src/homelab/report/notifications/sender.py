@@ -22,6 +22,8 @@ HOUR_S = 3600
 EDIT_WAIT_S = HOUR_S
 FINDING_DAYS = 2
 """How long a finding holds back the all-clear although no run checks it again."""
+AS_WARNING = "::warning"
+"""Follows the kind in the stored key of a finding that is only a warning."""
 
 
 class RunSummary(NamedTuple):
@@ -174,8 +176,8 @@ def choose_message(end: RunSummary, before: NotificationState, now: float) -> tu
     if any(story.is_alert for story in stories):
         return _raise_alert(lay_out(Tone.ALERT, stories, end.to_line), after, end.code, now)
     assessment = end.assessment
-    if before.is_failing and end.code == ExitCode.OK and assessment and not (assessment.faults or after.findings):
-        tone = Tone.ALL_CLEAR if assessment.is_healthy else Tone.UPDATE
+    if before.is_failing and end.code == ExitCode.OK and assessment and _is_resolved(assessment, after):
+        tone = Tone.ALL_CLEAR if assessment.is_healthy and not after.findings else Tone.UPDATE
         message = lay_out(tone, _tell_recovery(before, assessment, stories, now), end.to_line)
         return message, after._replace(is_failing=False, alert="", alerted_at=0.0)
     is_alert_unsent = bool(before.unsent) and before.is_failing and before.unsent_headline in ("", before.alert)
@@ -202,8 +204,14 @@ def _raise_alert(
     return message, state._replace(is_failing=True, alert=message.headline, alerted_at=since)
 
 
+def _is_resolved(assessment: Assessment, state: NotificationState) -> bool:
+    """Return whether nothing is left that an alert can have been about. A warning counts only if a VM is not back."""
+    has_fault = any(cause.severity is Severity.ERROR or cause.vms for cause in assessment.faults)
+    return not has_fault and all(key.endswith(AS_WARNING) for key in state.findings)
+
+
 def _follow_findings(state: NotificationState, assessment: Assessment | None, now: float) -> dict[str, int]:
-    """Return the findings that rule out an all-clear, and the day on which each was last found.
+    """Return the findings that rule out `healthy again`, and the day on which each was last found.
 
     Some are checked only daily, so the assessments in between lack them. So does one that cannot look into their VM.
     """
@@ -218,8 +226,10 @@ def _follow_findings(state: NotificationState, assessment: Assessment | None, no
     errors = (cause for cause in (assessment.precautions if assessment else ()) if cause.severity is Severity.ERROR)
     causes = (*(assessment.causes if assessment else ()), *errors)
     for cause in causes:
-        if cause.finding:
-            label = cause.finding.label if cause.severity is Severity.ERROR else ""
+        if cause.finding and cause.severity is not Severity.ERROR:
+            known[cause.kind.value + AS_WARNING] = today
+        elif cause.finding:
+            label = cause.finding.label
             known[f"{cause.kind.value}:{label}" if label else cause.kind.value] = today
     return known
 

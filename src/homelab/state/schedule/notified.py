@@ -37,7 +37,7 @@ class NotificationState(NamedTuple):
     edited_at: float = 0.0
     """When a run found an unapplied edit of `.env` that has yet to be mentioned, or 0."""
     findings: Mapping[str, int] = MappingProxyType({})
-    """The Unix day on which each finding that may not be over was last found, by `kind` or `kind:label`."""
+    """The Unix day on which each open finding was last found, by `kind`, `kind:label` or `kind::warning`."""
 
 
 class Stamp:

@@ -32,6 +32,12 @@ PRECAUTION = FINDING._replace(assessment=Assessment(precautions=(OF_CERTIFICATES
 CHECKED = RunSummary(0, assessment=HEALTHY._replace(health=Health(checked=frozenset(HealthKind))))
 OF_DISK = OF_NETWORK._replace(kind=HealthKind.DISK_FULL, finding=NETWORK._replace(label="pve3"))
 DISK = FAILURE._replace(assessment=Assessment((OF_DISK,)))
+LEFTOVER = NETWORK._replace(kind=HealthKind.ETCD_LEFTOVER, severity=Severity.WARNING)
+OF_LEFTOVER = Cause(LEFTOVER.kind, ("old",), "A leftover.", severity=Severity.WARNING, finding=LEFTOVER)
+WARNED = RunSummary(0, assessment=CHECKED.assessment._replace(causes=(OF_LEFTOVER,)))
+OF_NODE = Cause(CauseKind.NODE_NOT_READY, ("pi",), "pi is not Ready.", severity=Severity.WARNING)
+OTHER_NODE = RunSummary(0, assessment=Assessment((OF_NODE,)))
+OWN_NODE = RunSummary(0, assessment=Assessment((OF_NODE._replace(vms=("pve3",)),)))
 INVALID = RunSummary(2, "wrong", stories=FAILURE.stories)
 PENDING = IDLE._replace(unapplied_edits=[Story("An edit")])
 EDIT = PENDING._replace(has_new_edit=True)
@@ -77,6 +83,11 @@ STORIES = {
     "exit-code-is-not-enough": [(FAILURE, ALERT), (UNHEALTHY, None), (RunSummary(0), None), (IDLE, CLEAR)],
     "assessment-is-not-enough": [(FAILURE, ALERT), (IDLE._replace(code=3), None), (IDLE, CLEAR)],
     "over-but-a-vm-is-stopped": [(FAILURE, ALERT), (STOPPED, UPDATE), (IDLE, None)],
+    "over-but-a-warning-lasts": [(FAILURE, ALERT), (WARNED, UPDATE), (WARNED, None), (CHECKED, None)],
+    "over-but-a-daily-warning-may-last": [(WARNED, None), (FAILURE, ALERT), (IDLE, UPDATE), (IDLE, None)],
+    "over-and-so-is-the-warning": [(WARNED, None), (FAILURE, ALERT), (CHECKED, CLEAR)],
+    "over-but-a-node-outside-env-is-not-ready": [(FAILURE, ALERT), (OTHER_NODE, UPDATE)],
+    "own-node-is-not-ready-yet": [(FAILURE, ALERT), (OWN_NODE, None), (IDLE, CLEAR)],
     "daily-check": [(FINDING, ALERT), (IDLE, None), (CHECKED, CLEAR)],
     "expiring-certificates": [(PRECAUTION, ALERT), (IDLE, None), (CHECKED, CLEAR)],
     "its-vm-is-busy": [(DISK, ALERT), (without_a_look_at("pve3"), None), (CHECKED, CLEAR)],
@@ -168,6 +179,15 @@ def test_undelivered_all_clear_is_dropped_when_it_is_no_longer_true_but_its_news
 
     assert [message.headline for message in phone.messages[2:]] == headlines
     assert phone.after(IDLE) is CLEAR
+
+
+@pytest.mark.parametrize("key", ["etcd-leftover", "pod-network", "disk-full:pve3"])
+def test_alert_of_version_1_14_0_ends_once_its_findings_are_checked_and_names_the_warning_that_is_left(phone, key):
+    state = NotificationState(is_failing=True, alert="It broke", findings={key: int(NOW // DAY_S)})
+    notified.write(phone.setup.messages_dir, URL, state, "env")
+
+    assert [phone.after(end) for end in (IDLE, WARNED, WARNED)] == [None, UPDATE, None]
+    assert phone.messages[0].body == 'The alert "It broke" is resolved.\nA leftover.'
 
 
 def test_error_that_ends_the_run_is_not_hidden_by_a_full_disk(phone):
