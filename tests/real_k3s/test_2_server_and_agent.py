@@ -168,6 +168,22 @@ def test_patch_upgrade_of_a_server_and_an_agent_is_rolled_back(server_and_agent,
     upgrade_and_roll_back(server_and_agent, diary)
 
 
+def test_deleted_namespace_returns_with_a_rollback_to_an_earlier_backup(server_and_agent, diary):
+    cluster, lines = server_and_agent, diary.read()
+    cluster.kubectl("create", "namespace", "recipes")
+    cluster.kubectl("create", "configmap", "bread", "-n", "recipes", "--from-literal=flour=rye")
+    earlier = re.findall(r"\S+\.tar\.gz", cluster.succeeds("backup"))[0]
+    cluster.kubectl("delete", "namespace", "recipes")
+    cluster.mark("after-the-deletion")
+    cluster.succeeds("backup")
+
+    cluster.succeeds("restore", "--rollback", earlier, "--yes")
+
+    assert cluster.get("-n", "recipes", "configmap", "bread")["data"] == {"flour": "rye"}
+    assert "after-the-deletion" not in cluster.marks()
+    assert diary.continues(lines)
+
+
 def test_agent_comes_back_with_its_volume_from_a_proxmox_backup(server_and_agent, diary):
     cluster, vm, lines = server_and_agent, server_and_agent.lab.vm(AGENT), diary.read()
     cluster.lab.shell(vm.node, f"vzdump {vm.vmid} --storage local")
