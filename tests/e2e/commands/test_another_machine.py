@@ -10,7 +10,7 @@ from pvelab.workstation.account import make_account
 from support.scenarios.world import NAME, ready_members, uuids
 
 RUNBOOK = (Path(__file__).parents[3] / "RUNBOOK.md").read_text(encoding="utf-8")
-BLOCK = re.compile(r"^### [^\n]*[Mm]y computer is a laptop.*?^```bash\n(.*?)^```", re.MULTILINE | re.DOTALL)
+BLOCK = re.compile(r"^### Move to a new computer.*?^```bash\n(.*?)^```", re.MULTILINE | re.DOTALL)
 OF_THE_OLD_MACHINE = ("SSH_KEY_PATH", "SSH_PUBKEY_PATH", "SSH_KNOWN_HOSTS", "PROXMOX_CA_BUNDLE", "PVE_IPS")
 VMIDS = {"pve1": 100, "pve2": 101, "pve3": 102}
 
