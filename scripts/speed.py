@@ -78,7 +78,7 @@ def many_nodes() -> Figure:
 def shared_nodes() -> Figure:
     """Compare three nodes that have ten healthy VMs each with 30 nodes that have one."""
     with home("healthy", per_node=10) as shared, home("healthy", nodes=nodes_called("30")) as separate:
-        pairs = [(shared.homelab(), separate.homelab()) for _ in range(TIMES)]
+        pairs = [(shared.homelab(), separate.homelab()) for _ in range(TIMES * 5)]
     return Figure("a run with nothing to do on 3 nodes with 10 VMs each, against 30 nodes", ratio(pairs), 1)
 
 
