@@ -79,6 +79,8 @@ def test_page_in_a_pipe_is_plain_text_with_whole_words_and_commands(show, topic)
         ("new mac", "ssh-copy-id"),
         ("revoke token", "pveum user token remove"),
         ("deleted namespace", "homelab restore --rollback FILE"),
+        ("deleted deployment", "homelab restore --rollback FILE"),
+        ("stolen laptop", "pveum user token remove"),
         ("backups", "~/.local/share/homelab/backups"),
         ("k3s keeps exiting", "quotes the reason"),
         ("where is my app data", "/var/lib/rancher/k3s/storage"),
