@@ -45,7 +45,7 @@ def test_schedule_kubeconfig_and_destroy_stay_in_the_emulator(own, tmp_path, cap
 
     said = capfd.readouterr()
     assert code == 0, said.out + said.err
-    assert f" --env {tmp_path}/lab/.env --cron --every 5 # homelab schedule\n" in said.out
+    assert f" --env {tmp_path}/lab/.env --cron --every 2 # homelab schedule\n" in said.out
     assert files(own) == before
 
 

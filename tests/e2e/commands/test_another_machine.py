@@ -53,7 +53,7 @@ def test_new_machine_finds_the_cluster_gets_into_its_vms_and_repairs_one(lab, ho
     assert "qm guest exec 100 --pass-stdin 1" in said["init"]
     assert "ssh-copy-id" not in said["init"], "the VMs have no password that it could ask for"
     assert "Wrote ~/.kube/config." in said["kubeconfig"]
-    assert " --cron --every 5 # homelab schedule" in (homelab.home / "crontab").read_text()
+    assert " --cron --every 2 # homelab schedule" in (homelab.home / "crontab").read_text()
     well = homelab.without_file(environment, "--cron")
     assert (well.exit_code, well.text, uuids(lab)) == (0, "", systems)
     renewed = at_terminal("--replace", NAME)

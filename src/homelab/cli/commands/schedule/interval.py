@@ -2,7 +2,7 @@
 
 import re
 
-DEFAULT_MINUTES = 5
+DEFAULT_MINUTES = 2
 
 
 def find_passed_interval(text: str) -> int | None:
