@@ -84,3 +84,12 @@ def test_on_a_mac_no_route_to_host_names_the_permission(homelab, unplug, monkeyp
     be_a_mac(monkeypatch)
 
     assert "allow your terminal under System Settings > Privacy & Security > Local Network" in homelab().err
+
+
+def test_init_on_a_mac_names_the_permission_too(lab, homelab, unplug, monkeypatch):
+    unplug(inf, errno.EHOSTUNREACH)
+    be_a_mac(monkeypatch)
+
+    run = homelab("init", lab.network.node(1), "--yes")
+
+    assert (run.exit_code, run.err.count("Privacy & Security > Local Network")) == (1, 1), run.text

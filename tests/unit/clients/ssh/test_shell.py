@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import io
 import os
 import queue
@@ -19,7 +20,7 @@ import asyncssh
 import paramiko
 import pytest
 
-from homelab.clients.ssh.connect import SshTarget
+from homelab.clients.ssh.connect import NoAnswer, SshTarget
 from homelab.clients.ssh.host_keys import (
     ChangedHostKey,
     ForwardingRefused,
@@ -34,6 +35,7 @@ from homelab.clients.ssh.options import SshSettings
 from homelab.clients.ssh.shell import ENGLISH_LOCALE, Shell, SshPool, close
 from homelab.errors import TimedOut, Undecided, Unreachable
 from support.clock import SteppingClock
+from support.macos import be_a_mac
 from support.names import without_name_server
 from support.ssh_server import SshServer, ssh_server
 
@@ -313,6 +315,43 @@ def test_wrong_key_is_a_refused_login_with_the_command_to_fix_it(tmp_path: Path,
     assert refused.value.cure.endswith(
         f" -p {server.port} root@127.0.0.1\nTo log in with another key or user, set SSH_KEY_PATH or CLOUD_USER."
     )
+
+
+def test_node_that_has_refused_the_key_is_not_asked_again(shell: Shell, server: SshServer, key: Path) -> None:
+    authorized = key.read_bytes()
+    key.write_bytes(asyncssh.generate_private_key("ssh-ed25519").export_private_key())
+    for _ in range(3):
+        with pytest.raises(KeyRefused, match="authentication failed"):
+            shell.run(["x"])
+    assert server.logins == 1
+
+    key.write_bytes(authorized)
+    shell.forget_refusal()
+
+    assert shell.run(["x"]).stdout == "x"
+
+
+def test_vm_that_has_refused_the_key_is_asked_again(shells: SshPool, server: SshServer, key: Path) -> None:
+    guest = shells.guest("127.0.0.1", server.port, "root", PinnedKey((HostKey.parse(server.host_key_line),)))
+    authorized = key.read_bytes()
+    key.write_bytes(asyncssh.generate_private_key("ssh-ed25519").export_private_key())
+    with pytest.raises(KeyRefused):
+        guest.connect()
+
+    key.write_bytes(authorized)
+
+    assert guest.run(["x"]).stdout == "x"
+
+
+@pytest.mark.parametrize("number", [errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN])
+def test_unreachable_address_on_a_mac_is_no_answer(shell: Shell, monkeypatch: pytest.MonkeyPatch, number: int) -> None:
+    be_a_mac(monkeypatch)
+    monkeypatch.setattr("socket.create_connection", Mock(side_effect=OSError(number, os.strerror(number))))
+
+    with pytest.raises(NoAnswer) as failure:
+        shell.connect()
+
+    assert ("Local Network" in failure.value.cure) == (number == errno.EHOSTUNREACH)
 
 
 def test_key_copy_hint_follows_ssh_config(tmp_path: Path, server: SshServer) -> None:

@@ -118,6 +118,7 @@ class FirstNodeConnector:
 
     def _connect_by_ssh(self, host: str, shell: Shell) -> FirstNode:
         root = SshTransport("", shell, self.config.ssh.user)
+        shell.forget_refusal()  # the user may have authorized the key since the last attempt
         root.connect()
         try:
             status = parsers.parse_cluster_status(root.call("GET", "/cluster/status"))
@@ -253,6 +254,7 @@ def _not_proxmox_error(api: tcp_probe.Endpoint, error: Unreachable, why: str) ->
             f"port {port}: {why}; SSH: {error.why}",
             join_hints(cure, service),
         )
+    cure = join_hints(tcp_probe.local_network_hint(why, error.why), cure)
     return Unreachable(f"no Proxmox node responds at {host}", f"port {port}: {why}; SSH: {error.why}", cure)
 
 
