@@ -56,7 +56,7 @@ def receiving() -> Iterator[Receiver]:
         def do_GET(self) -> None:
             text = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
             title = str(make_header(decode_header(self.headers.get("Title", ""))))  # ntfy decodes RFC 2047
-            receiver.got.append(Message(self.path, text, title, self.headers.get("Priority", "")))
+            receiver.got.append(Message(self.path, text, title, self.headers.get("X-Priority", "")))
             self.send_response(receiver.status)
             self.end_headers()
 

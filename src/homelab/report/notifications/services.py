@@ -75,7 +75,19 @@ def _is_kuma(url: Secret) -> bool:
 def notify(url: Secret, setup_name: str, message: Message) -> str:
     """Send a message to ntfy or a webhook. Return why delivery failed, or an empty string."""
     title = " ".join(f"[{setup_name}] {message.headline}: {message.tone.ending}".split())
-    return http.send("POST", url.reveal(), **_build_request(url, title, message))
+    return http.send("POST", _build_url(url), **_build_request(url, title, message))
+
+
+def _build_url(url: Secret) -> str:
+    """Return the URL to post to. Discord reports a message that it could not save only with `wait=true`."""
+    if not _is_discord(url):
+        return url.reveal()
+    parts = urlsplit(url.reveal())
+    return parts._replace(query=urlencode({**dict(parse_qsl(parts.query)), "wait": "true"})).geturl()
+
+
+def _is_discord(url: Secret) -> bool:
+    return host_of(url).endswith(("discord.com", "discordapp.com"))
 
 
 def _build_request(url: Secret, title: str, message: Message) -> dict[str, Any]:
@@ -86,9 +98,10 @@ def _build_request(url: Secret, title: str, message: Message) -> dict[str, Any]:
 
     host = host_of(url)
     if "ntfy" in host or "hook" not in url.reveal():  # the name of a topic may contain that word too
-        headers = {"Title": _encode_header(title), "Priority": message.tone.priority}
+        # ntfy also reads `Priority`, but that is a standard HTTP header too, which proxies change.
+        headers = {"Title": _encode_header(title), "X-Priority": message.tone.priority}
         return {"data": _cut(message.body).encode(), "headers": headers}
-    if host.endswith(("discord.com", "discordapp.com")):
+    if _is_discord(url):
         return {"json": {"content": format_text(_escape_markdown), "allowed_mentions": {"parse": []}}}
     if host == "hooks.slack.com":  # its markup has no escape character
         return {"json": {"text": format_text(lambda text: text.translate(ENTITIES)), "mrkdwn": False}}

@@ -41,7 +41,23 @@ def notify(url, headline="news", body="text", tone=Tone.UPDATE):
 def test_ntfy_gets_the_ending_and_the_priority_that_people_filter_on(sent, tone, ending, priority):
     notify(NTFY, body=MARKUP, tone=tone)
 
-    assert sent[0][1] == {"data": MARKUP.encode(), "headers": {"Title": f"[nas] news: {ending}", "Priority": priority}}
+    headers = {"Title": f"[nas] news: {ending}", "X-Priority": priority}
+    assert sent[0][1] == {"data": MARKUP.encode(), "headers": headers}
+
+
+@pytest.mark.parametrize(
+    ("url", "expected"),
+    [
+        (DISCORD, f"{DISCORD}?wait=true"),
+        (f"{DISCORD}?thread_id=7", f"{DISCORD}?thread_id=7&wait=true"),
+        (f"{DISCORD}?wait=false", f"{DISCORD}?wait=true"),
+        *((url, url) for url in (f"{NTFY}?auth=a%3D", SLACK, MATTERMOST, HOME_ASSISTANT)),
+    ],
+)
+def test_only_discord_is_asked_to_confirm_that_it_has_saved_the_message(sent, url, expected):
+    notify(url)
+
+    assert sent[0][0] == expected
 
 
 @pytest.mark.parametrize("headline", ["Küche ☃", "=?UTF-8?B?YQ==?=", "a\r\nPriority: max"])
