@@ -1,6 +1,6 @@
 """Simulate a month of a three-server cluster, print every notification, and check that each was worth sending.
 
-The schedule runs every five minutes only around the events. The quiet time in between is skipped, except for one run a
+The schedule runs every two minutes only around the events. The quiet time in between is skipped, except for one run a
 day. The full disk is simulated by letting fsync fail in the home directory of homelab's user.
 """
 
@@ -26,15 +26,16 @@ from support.scenarios.messages import Message, Receiver, receiving
 from support.scenarios.world import all_ready, hang
 
 # All times are minutes since the midnight before the first day.
-INTERVAL = 5
+INTERVAL = 2
 HOUR = 60
 DAY = 24 * HOUR
 DAYS = 30
-MAX_LINES = 6
+MAX_LINES = 7
 ALERT = "needs attention (high)"
+REMINDER = "needs attention (default)"
 ALL_CLEAR = "healthy again (default)"
 UPDATE = "update (default)"
-HINT = "update (low)"
+ROUTINE = "update (low)"
 
 
 def at(day: int, hour: int, minute: int = 0) -> int:
@@ -42,7 +43,7 @@ def at(day: int, hour: int, minute: int = 0) -> int:
 
 
 class Step(NamedTuple):
-    """Something that happens, and for how long the schedule then runs every five minutes."""
+    """Something that happens, and for how long the schedule then runs every two minutes."""
 
     minute: int
     text: str
@@ -92,7 +93,7 @@ class Month:
                     Step(at(6, 20, 1), "The owner sets VM_MEMORY_3.", partial(self._edit, "VM_MEMORY_3=3G"), 80),
                     Step(at(7, 19, 1), "The owner runs `homelab --yes`.", partial(owner, "--yes")),
                 ],
-                [HINT],
+                [ROUTINE],
             ),
             Episode(
                 "a crash, which the run that finds it repairs",
@@ -120,7 +121,7 @@ class Month:
                     Step(at(17, 2, 41), "pve3 dies.", partial(down, node="pve3"), 35),
                     Step(at(19, 17, 1), "pve3 has a new power supply, and boots.", lab.clear_faults, 20),
                 ],
-                [ALERT, ALERT, ALERT, ALL_CLEAR],
+                [ALERT, REMINDER, REMINDER, ALL_CLEAR],
                 has_failed_pings=True,
             ),
             Episode(
@@ -129,13 +130,13 @@ class Month:
                     Step(at(22, 2, 31), "The disk fills up.", partial(setattr, self, "is_disk_full", True), 130),
                     Step(at(23, 8, 1), "The owner frees up space.", partial(setattr, self, "is_disk_full", False)),
                 ],
-                [ALERT, ALERT, ALL_CLEAR],
+                [ALERT, REMINDER, ALL_CLEAR],
                 has_failed_pings=True,
             ),
             Episode(
                 "a renewal of each VM",
                 [Step(at(27, 1, 56), "Ubuntu publishes an image.", partial(lab.fault, "image-renewed"), 130)],
-                [UPDATE] * 3,
+                [ROUTINE] * 3,
             ),
         ]
 

@@ -49,7 +49,7 @@ def test_monitor_receives_the_result_and_report_of_each_scheduled_run(
 
 @pytest.mark.core
 def test_user_is_notified_once_of_a_problem_and_once_of_the_recovery(
-    lab: Lab, homelab: Homelab, receiver: Receiver
+    lab: Lab, homelab: Homelab, receiver: Receiver, shared_clock: SteppingClock
 ) -> None:
     lab.reset("healthy")
     topic = f"{receiver.url}/home"
@@ -65,13 +65,17 @@ def test_user_is_notified_once_of_a_problem_and_once_of_the_recovery(
     assert ("k3s-vm-pve2" in told.text, "Check the power" in told.text) == (True, True)
     homelab("--cron", NOTIFY_URL=topic)
     assert receiver.taken() == []
+    shared_clock.advance(DAY_S)
+    homelab("--cron", NOTIFY_URL=topic)
+    (reminder,) = receiver.taken()
+    assert (reminder.title, reminder.priority) == (told.title, "default")
 
     lab.clear_faults()
     lab.wait_until(lambda: all_ready(lab))
     again = [homelab("--cron", NOTIFY_URL=topic) for _ in range(2)]
     (well,) = receiver.taken()
     assert [(one.exit_code, one.text) for one in again] == [(0, "")] * 2
-    assert (well.title.endswith(": healthy again"), "pve2 is not responding" in well.text) == (True, True)
+    assert well.title.endswith('] Resolved "pve2 is not responding": healthy again')
 
 
 def test_healthy_setup_does_not_resolve_the_problem_of_another_with_the_same_receiver(

@@ -5,10 +5,12 @@ from collections.abc import Callable, Sequence
 from enum import Enum
 from typing import NamedTuple
 
+from homelab.runtime.invocation import command
+
 MAX_HEADLINE_CHARS = 80
 MAX_LINE_CHARS = 400
-MAX_STORY_LINES = 5
-"""With the line of a reminder, a message about one cause has at most six."""
+MAX_STORY_LINES = 4
+"""The advice adds up to two lines, and a reminder one."""
 STORIES_IN_FULL = 4
 
 
@@ -16,9 +18,10 @@ class Tone(Enum):
     """The ending of a title, and the priority in ntfy. People filter on both, so they never change."""
 
     ALERT = ("needs attention", "high")
+    REMINDER = ("needs attention", "default")
     ALL_CLEAR = ("healthy again", "default")
     UPDATE = ("update", "default")
-    HINT = ("update", "low")
+    ROUTINE = ("update", "low")
     TEST = ("a test", "default")
 
     def __init__(self, ending: str, priority: str) -> None:
@@ -31,8 +34,11 @@ class Story(NamedTuple):
 
     headline: str
     lines: Sequence[str] = ()
-    next_step: str = ""
+    advice: Sequence[str] = ()
+    """Each has a line of its own, so that a command at its end can be copied."""
     is_alert: bool = False
+    is_routine: bool = False
+    """It is work that the owner has scheduled, and it went well."""
 
 
 class Message(NamedTuple):
@@ -58,15 +64,22 @@ def format_further_stories(stories: Sequence[Story], to_line: Callable[[str], st
     """Return a paragraph for each story that follows the one in the title."""
     paragraphs = []
     for number, story in enumerate(stories, start=2):
-        shown = story if number <= STORIES_IN_FULL else Story(story.headline)
+        shown = (
+            story if number <= STORIES_IN_FULL else Story(story.headline, advice=story.advice and [point_to_status()])
+        )
         paragraphs.append(_format_paragraph(shown, f"Also: {story.headline}", to_line))
     return paragraphs
 
 
+def point_to_status() -> str:
+    """Return the line that stands in for the hints that a message leaves out."""
+    return f"For details, run: {command('status')}"
+
+
 def _format_paragraph(story: Story, opening: str, to_line: Callable[[str], str]) -> str:
     texts = [to_line(text) for text in (opening, *story.lines) if text]
-    lines = [as_sentence(_shorten(text, MAX_LINE_CHARS)) for text in dict.fromkeys(texts)][: MAX_STORY_LINES - 1]
-    return "\n".join(filter(None, (*lines, to_line(story.next_step))))
+    lines = [as_sentence(shorten(text, MAX_LINE_CHARS)) for text in dict.fromkeys(texts)][:MAX_STORY_LINES]
+    return "\n".join(filter(None, (*lines, *map(to_line, story.advice))))
 
 
 def _split_headline(text: str) -> tuple[str, str]:
@@ -76,10 +89,10 @@ def _split_headline(text: str) -> tuple[str, str]:
         return text, ""
     if clause := re.fullmatch(rf"(.{{10,{MAX_HEADLINE_CHARS}}}?)[:;.] (.*)", text):
         return clause[1], clause[2]
-    return _shorten(text, MAX_HEADLINE_CHARS), text
+    return shorten(text, MAX_HEADLINE_CHARS), text
 
 
-def _shorten(text: str, max_chars: int) -> str:
+def shorten(text: str, max_chars: int) -> str:
     if len(text) <= max_chars:
         return text
     kept = text[: max_chars - 3]
@@ -95,6 +108,6 @@ def capitalize(text: str) -> str:
     """Capitalize the first word if it is certainly not a name."""
     common = (
         r"(a|an|the|it|its|this|that|there|they|no|not|nothing|none|only|all|some|another|after|cannot|scheduled"
-        r"|storage|pods?|timed|running|change|add|remove|set|deleted|restarted|you|your|with|without|in|on|for) "
+        r"|storage|pods?|timed|running|change|add|remove|set|deleted|restarted|you|your|with|without|in|on|for|at) "
     )
     return text[0].upper() + text[1:] if re.match(common, text) else text

@@ -10,7 +10,15 @@ from homelab.model import DAILY_S, DAY_S, Severity
 from homelab.model.assessment import Assessment
 from homelab.model.settings import NotificationConfig, Secret
 from homelab.report.notifications import services
-from homelab.report.notifications.message import Message, Story, Tone, format_further_stories, lay_out
+from homelab.report.notifications.message import (
+    MAX_HEADLINE_CHARS,
+    Message,
+    Story,
+    Tone,
+    format_further_stories,
+    lay_out,
+    shorten,
+)
 from homelab.report.notifications.stories import describe_state, tell_problem
 from homelab.runtime.clock import minute_of_day
 from homelab.runtime.durations import format_rough_duration
@@ -22,6 +30,8 @@ HOUR_S = 3600
 EDIT_WAIT_S = HOUR_S
 FINDING_DAYS = 2
 """How long a finding holds back the all-clear although no run checks it again."""
+RESOLVED = 'Resolved "{}"'
+"""The headline of an all-clear. A locked phone cuts off its end, so it must not begin like the alert."""
 AS_WARNING = "::warning"
 """Follows the kind in the stored key of a finding that is only a warning."""
 
@@ -44,6 +54,8 @@ class RunSummary(NamedTuple):
     state_problem: Problem | None = None
     """Why this machine cannot record anything."""
     is_first_of_hour: bool = True
+    has_new_problem: bool = True
+    """False if the alerts among the stories only repeat what earlier runs have reported."""
     to_line: Callable[[str], str] = str
     """Masks the secrets in a text, and puts it on one line."""
 
@@ -144,8 +156,11 @@ def _notify_without_state(
     stories = [*end.stories, story] if has_fault else [story]
     if end.assessment is None:  # the run may have ended for another reason
         stories += end.stories
-    failure = services.notify(url, setup.name, lay_out(Tone.ALERT, stories, end.to_line))
-    if failure:
+    tone = Tone.ALERT if sent_at is None or has_fault else Tone.REMINDER
+    failure = services.notify(url, setup.name, lay_out(tone, stories, end.to_line))
+    if failure and sent_at is None:  # the next attempt is no reminder
+        stamp.take()
+    elif failure:
         stamp.write(now - DAILY_S)
     return failure
 
@@ -169,26 +184,27 @@ def choose_message(end: RunSummary, before: NotificationState, now: float) -> tu
         after = after._replace(edited_at=now)
     elif end.code == ExitCode.OK and not end.unapplied_edits:
         after = after._replace(edited_at=0.0)
-    is_repeated = (
-        end.code == ExitCode.CONFIGURATION and end.printed == before.last and now - before.notified_at < DAILY_S
-    )
-    stories = () if is_repeated else end.stories
+    is_same_error = end.code == ExitCode.CONFIGURATION and end.printed == before.last
+    stories = () if is_same_error and now - before.notified_at < DAILY_S else end.stories
+    is_alert_unsent = bool(before.unsent) and before.is_failing and before.unsent_headline in ("", before.alert)
     if any(story.is_alert for story in stories):
-        return _raise_alert(lay_out(Tone.ALERT, stories, end.to_line), after, end.code, now)
+        is_known = before.is_failing and not is_alert_unsent and (is_same_error or not end.has_new_problem)
+        message = lay_out(Tone.REMINDER if is_known else Tone.ALERT, stories, end.to_line)
+        return _raise_alert(message, after, end.code, now)
     assessment = end.assessment
     if before.is_failing and end.code == ExitCode.OK and assessment and _is_resolved(assessment, after):
         tone = Tone.ALL_CLEAR if assessment.is_healthy and not after.findings else Tone.UPDATE
         message = lay_out(tone, _tell_recovery(before, assessment, stories, now), end.to_line)
         return message, after._replace(is_failing=False, alert="", alerted_at=0.0)
-    is_alert_unsent = bool(before.unsent) and before.is_failing and before.unsent_headline in ("", before.alert)
     if stories and not is_alert_unsent:
-        return lay_out(Tone.UPDATE, stories, end.to_line), after
+        is_routine = all(story.is_routine for story in stories) and not before.unsent
+        return lay_out(Tone.ROUTINE if is_routine else Tone.UPDATE, stories, end.to_line), after
     if before.unsent:
         headline = before.unsent_headline or "An earlier message was not delivered"
         body = "\n\n".join((before.unsent, *format_further_stories(stories, end.to_line)))
         return Message(Tone.ALERT if is_alert_unsent else Tone.UPDATE, headline, body), after
     if end.unapplied_edits and after.edited_at and not 0 <= now - after.edited_at < EDIT_WAIT_S:
-        return lay_out(Tone.HINT, end.unapplied_edits, end.to_line), after._replace(edited_at=0.0)
+        return lay_out(Tone.ROUTINE, end.unapplied_edits, end.to_line), after._replace(edited_at=0.0)
     return None, after
 
 
@@ -197,9 +213,10 @@ def _raise_alert(
 ) -> tuple[Message, NotificationState]:
     if code == ExitCode.LOCKED:  # that says nothing about the cluster, so no all-clear follows
         return message, state
-    if state.is_failing and message.headline == state.alert and now - state.alerted_at >= DAILY_S:
-        reminder = f"Reminder: this was first reported {format_rough_duration(now - state.alerted_at)} ago."
-        message = message._replace(body=f"{reminder}\n{message.body}")
+    if message.tone is Tone.REMINDER:
+        is_dated = message.headline == state.alert and 0 < state.alerted_at < now
+        age = f"was first reported {format_rough_duration(now - state.alerted_at)} ago"
+        message = message._replace(body=f"Reminder: this {age if is_dated else 'is not resolved'}.\n{message.body}")
     since = state.alerted_at if state.is_failing and state.alerted_at else now
     return message, state._replace(is_failing=True, alert=message.headline, alerted_at=since)
 
@@ -236,12 +253,14 @@ def _follow_findings(state: NotificationState, assessment: Assessment | None, no
 
 def _tell_recovery(state: NotificationState, assessment: Assessment, news: Sequence[Story], now: float) -> list[Story]:
     """Return the all-clear. It includes the first piece of news, which is usually the repair."""
-    duration = f" after {format_rough_duration(now - state.alerted_at)}" if 0 < state.alerted_at < now else ""
-    alert = f'The alert "{state.alert}"' if state.alert else "The last alert"
-    lines = [f"{alert} is resolved{duration}"]
+    alert = shorten(state.alert, MAX_HEADLINE_CHARS - len(RESOLVED))
+    duration = (
+        f", {format_rough_duration(now - state.alerted_at)} after the alert" if 0 < state.alerted_at < now else ""
+    )
+    lines = [f"{describe_state(assessment) or 'The problem is over'}{duration}"]
     lines += [cause.text for cause in assessment.causes[:1]]
-    story = Story(describe_state(assessment) or "The problem is over", lines)
+    story = Story(RESOLVED.format(alert) if alert else "The last alert is resolved", lines)
     if not news:
         return [story]
     first, *others = news
-    return [story._replace(lines=(*lines, first.headline, *first.lines), next_step=first.next_step), *others]
+    return [story._replace(lines=(*lines, first.headline, *first.lines), advice=first.advice), *others]

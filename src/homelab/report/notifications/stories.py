@@ -8,13 +8,14 @@ from homelab.model.assessment import Assessment, Cause, CauseKind
 from homelab.model.health import HealthFinding
 from homelab.model.notice import News, identify_cause, without_last_request
 from homelab.model.subjects import starts_with_name, strip_name_prefix, with_name, with_pronoun
-from homelab.report.notifications.message import Story, as_sentence
+from homelab.report.notifications.message import Story, as_sentence, point_to_status
 from homelab.report.text import count_of
 from homelab.runtime.durations import format_rough_duration
 from homelab.runtime.invocation import command
 
 CLUSTER_OUTAGES = (CauseKind.CLUSTER_LOST, CauseKind.CLUSTER_DOWN)
 HOST_OUTAGES = (CauseKind.HOST_OFFLINE, CauseKind.HOST_UNREACHABLE)
+NEW_OS = (OutcomeKind.UNDOABLE, OutcomeKind.NEW_OS)
 ERRORS_IN_FULL = 3
 
 
@@ -43,7 +44,7 @@ def tell_news(news: News, result: RunResult, code: int, now: float) -> list[Stor
     if stories and failures and not news.errors and outages[0].kind in CLUSTER_OUTAGES:  # it is why the cluster is down
         cause = failures.pop(0)
         lines = (*stories[0].lines[:1], cause.headline, *cause.lines)
-        stories[0] = stories[0]._replace(lines=lines, next_step=cause.next_step)
+        stories[0] = stories[0]._replace(lines=lines, advice=cause.advice)
     others = [outcome for outcome in outcomes if outcome.node not in failed]
     remarks = [(_name_of(one, vms), _to_problem(one, vms)) for one in others if one.status is not Status.CHANGED]
     changes = [outcome for outcome in others if outcome.status is Status.CHANGED]
@@ -70,7 +71,7 @@ def tell_unapplied_edits(result: RunResult) -> list[Story]:
     if not edits:
         return []
     lines = [str(edit) for edit in edits[:ERRORS_IN_FULL]]
-    return [Story("An edit of .env is not applied yet", lines, choose_next_step(edits[0].cure))]
+    return [Story("An edit of .env is not applied yet", lines, choose_advice(*(edit.cure for edit in edits)))]
 
 
 def describe_state(assessment: Assessment) -> str:
@@ -84,21 +85,27 @@ def describe_state(assessment: Assessment) -> str:
 def tell_problem(problem: Problem, *, is_alert: bool = False) -> Story:
     what, *hints = split_hints(problem.what)  # a warning from a log record has only a text
     why = without_last_request(problem.why)
-    return Story(without_last_request(what), (why,), choose_next_step(problem.cure or join_hints(*hints)), is_alert)
+    return Story(without_last_request(what), (why,), choose_advice(problem.cure or join_hints(*hints)), is_alert)
 
 
-def choose_next_step(cure: str) -> str:
-    """Return the first hint on one line. Point to `status` if that has no command, or needs several."""
-    hints = [hint for hint in split_hints(cure) if hint not in ("", RETRY_CURE, RESUME_CURE)]
-    details = f"For details, run: {command('status')}"
+def choose_advice(*cures: str) -> tuple[str, ...]:
+    """Return the first hint on one line, unless it has several commands. Point to `status` for all that is left out."""
+    hints = [hint for hint in split_hints(join_hints(*cures)) if hint not in ("", RETRY_CURE, RESUME_CURE)]
     if not hints:
-        return ""
+        return ()
     text, *commands = hints[0].split("\n")
     if len(commands) > 1:
-        return details
-    if text.startswith(COMMAND_INDENT):
-        return text.strip()
-    return f"{text} {commands[0].strip()}" if commands else f"{as_sentence(text)} {details if hints[1:] else ''}"
+        return (point_to_status(),)
+    if commands:
+        first = f"{text} {commands[0].strip()}"
+    else:
+        first = text.strip() if text.startswith(COMMAND_INDENT) else as_sentence(text)
+    return _abridge(first) if len(set(hints)) > 1 else (first,)
+
+
+def _abridge(first: str) -> tuple[str, ...]:
+    """Return the advice that consists of this line, and of where to find the rest."""
+    return (first,) if first.endswith(command("status")) else (first, point_to_status())
 
 
 def _is_owners_work(outcome: Outcome, vm: NodePlan | None) -> bool:
@@ -121,7 +128,10 @@ def _merge_group(group: dict[str, Story]) -> Story:
         return story
     same = f"The same applies to {', '.join(name for name, _ in others)}"
     lines = (*story.lines[:1], same, *story.lines[1:])
-    return story._replace(headline=f"{story.headline} (and {len(others)} more)", lines=lines)
+    if story.advice and any(other.advice != story.advice for _, other in others):
+        story = story._replace(advice=_abridge(story.advice[0]))
+    is_routine = all(one.is_routine for one in group.values())
+    return story._replace(headline=f"{story.headline} (and {len(others)} more)", lines=lines, is_routine=is_routine)
 
 
 # --- problems ---------------------------------------------------------------------------------------------------------
@@ -133,7 +143,8 @@ def _tell_errors(errors: Sequence[Problem], code: int) -> Story:
     if code != ExitCode.CONFIGURATION:
         return story._replace(lines=(*story.lines, "The scheduled run could not do its work"))
     lines = (*map(str, errors[:ERRORS_IN_FULL]), "homelab repairs and backs up nothing until this is fixed")
-    return story._replace(headline=f"The settings have {count_of(len(errors), 'error')}", lines=lines)
+    advice = choose_advice(*(error.cure for error in errors))
+    return Story(f"The settings have {count_of(len(errors), 'error')}", lines, advice, is_alert=True)
 
 
 def _list_symptoms(outages: Sequence[Cause], vms: Sequence[NodePlan]) -> set[str]:
@@ -174,7 +185,7 @@ def _tell_outage(outages: Sequence[Cause], assessment: Assessment, result: RunRe
     cure = next((cause.cure for cause in outages if cause.cure), assessment.next_step)
     if any(cause.kind is CauseKind.HOST_OFFLINE for cause in outages) and first.kind is not CauseKind.CLUSTER_LOST:
         cure = f"Check the power and the network of {_join(hosts)}.\n{cure}"
-    return Story(headline, list(filter(None, lines)), choose_next_step(cure), is_alert=True)
+    return Story(headline, list(filter(None, lines)), choose_advice(cure), is_alert=True)
 
 
 def _describe_away(vms: Sequence[NodePlan], result: RunResult, now: float) -> str:
@@ -206,7 +217,7 @@ def _tell_failures(
         done = [with_pronoun(_summarize(one, vms), name) for one in own]
         if vm and vm.facts.is_hung and not vm.facts.has_blocked_disks and failure.brief:
             story = Story(f"{name} is not responding", ["It is running, but seems to hang"], is_alert=True)
-            story = story._replace(next_step=choose_next_step(vm.facts.cure))
+            story = story._replace(advice=choose_advice(vm.facts.cure))
         elif vm and vm.facts.verdict is Verdict.UNKNOWN and vm.facts.error_kind:  # the reason quotes a request
             story = story._replace(headline=f"{name} cannot be checked")
         elif vm and vm.facts.verdict is Verdict.UNKNOWN and vm.action is Action.NOTHING and failure.why:
@@ -214,8 +225,8 @@ def _tell_failures(
         if vm and vm.action is Action.NOTHING and not done:
             done = ["homelab has left the VM as it is" if vm.facts.vm else ""]
         state = describe_state(assessment) if assessment.ready_nodes < assessment.total_nodes else ""
-        next_step = story.next_step or f"For details, run: {command('logs')}"
-        yield name, story._replace(lines=(*story.lines, *done, state), next_step=next_step)
+        advice = story.advice or [f"For details, run: {command('logs')}"]
+        yield name, story._replace(lines=(*story.lines, *done, state), advice=advice)
 
 
 def _tell_findings(findings: Sequence[HealthFinding]) -> list[Story]:
@@ -237,7 +248,12 @@ def _tell_changes(changes: Sequence[Outcome], vms: dict[str, NodePlan]) -> Itera
         name = _name_of(first, vms)
         story = tell_problem(_to_problem(first, vms))
         lines = (*story.lines, *(with_pronoun(_summarize(change, vms), name) for change in later))
-        yield name, story._replace(lines=lines)
+        yield name, story._replace(lines=lines, is_routine=_is_renewal(first, vms.get(label)))
+
+
+def _is_renewal(outcome: Outcome, vm: NodePlan | None) -> bool:
+    is_asked = vm is not None and vm.action is Action.REPLACE and vm.rule is Rule.ASKED
+    return outcome.kind is OutcomeKind.UPDATED or (is_asked and outcome.kind in NEW_OS)
 
 
 def _summarize(outcome: Outcome, vms: dict[str, NodePlan]) -> str:
@@ -252,11 +268,15 @@ def _to_problem(outcome: Outcome, vms: dict[str, NodePlan]) -> Problem:
         return Problem(outcome.what, outcome.why, outcome.cure)
     name = vm.config.vm_name
     if outcome.kind is OutcomeKind.STARTED and vm.facts.is_down:
-        return Problem(f"{name} was started", _explain_start(vm), "")
-    if outcome.kind in (OutcomeKind.UNDOABLE, OutcomeKind.NEW_OS) and vm.action is Action.REPLACE:
-        if vm.rule is Rule.ASKED:
+        event = "was paused and was resumed" if vm.facts.verdict is Verdict.PAUSED else "went down and was started"
+        return Problem(f"{name} {event}", _explain_start(vm), "")
+    if outcome.kind is OutcomeKind.RESET:
+        return Problem(f"{name} stopped responding and was restarted", "It has kept its OS and its disks", "")
+    if outcome.kind in NEW_OS and vm.action is Action.REPLACE:
+        if _is_renewal(outcome, vm):
             return Problem(f"{name} was renewed", "It has a new OS from the latest image", outcome.cure)
-        return Problem(f"{name} was rebuilt", f"It has a new OS, for this reason: {vm.reason}", outcome.cure)
+        event = "went down and was rebuilt" if vm.facts.is_down else "was rebuilt"
+        return Problem(f"{name} {event}", f"It has a new OS, for this reason: {vm.reason}", outcome.cure)
     what = strip_name_prefix(outcome.what, vm.label).replace(vm.facts.vm_title, name)
     return Problem(with_name(what, name), outcome.why, outcome.cure)
 

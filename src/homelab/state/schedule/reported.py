@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from homelab.model import DAILY_S, DAY_S
-from homelab.model.notice import HEALTH_KINDS, Examined, Notice
+from homelab.model.notice import HEALTH_KINDS, Examined, Notice, Reminder
 from homelab.state.files import UNREADABLE, read_json, short_hash, write_json
 from homelab.state.journal import Journal
 from homelab.state.legacy import reported as legacy
@@ -65,11 +65,12 @@ def select_unreported(
         entry = _with_last_report(matches[notice], before) if notice in matches else None
         if entry is None and (reported_at := legacy.find_time(legacy_times, notice.label, notice.text)):
             entry = _to_entry(notice, reported_at)
-        if entry is None or _is_due_again(notice, entry, now):
+        is_known = entry is not None and (notice.is_problem, notice.level) <= (entry.is_problem, entry.level)
+        if entry is None or not is_known or (notice.is_problem and not 0 <= now - entry.reported_at < DAILY_S):
             # A run that only repeats a failure must not make the next attempt look like a greater repair.
             least_level = entry.level if entry and notice.kind not in HEALTH_KINDS else 0
             entry = _to_entry(notice, now)._replace(level=max(notice.level, least_level))
-            due.append(notice)
+            due.append(Reminder(*notice) if is_known else notice)
         after.append(entry)
     unconverted = {label: times for label, times in legacy_times.items() if label not in examined.labels}
     if sorted(after) != sorted(before) or unconverted != legacy_times:
@@ -99,12 +100,6 @@ def _with_last_report(entry: Entry, entries: Sequence[Entry]) -> Entry:
         return entry
     causes = (one for one in entries if one.is_problem and (one.kind, one.label) == (entry.kind, entry.label))
     return entry._replace(reported_at=max(cause.reported_at for cause in causes))
-
-
-def _is_due_again(notice: Notice, entry: Entry, now: float) -> bool:
-    if (notice.is_problem, notice.level) > (entry.is_problem, entry.level):
-        return True
-    return notice.is_problem and not 0 <= now - entry.reported_at < DAILY_S
 
 
 def _is_over(entry: Entry, examined: Examined, failing: Container[tuple[str, str]], now: float) -> bool:

@@ -42,7 +42,9 @@ INVALID = RunSummary(2, "wrong", stories=FAILURE.stories)
 PENDING = IDLE._replace(unapplied_edits=[Story("An edit")])
 EDIT = PENDING._replace(has_new_edit=True)
 FULL = FAILURE._replace(assessment=HEALTHY, state_problem=Problem("homelab cannot save its state", "it is full"))
-ALERT, CLEAR, UPDATE, HINT = Tone.ALERT, Tone.ALL_CLEAR, Tone.UPDATE, Tone.HINT
+REPEATED = FAILURE._replace(has_new_problem=False)
+RENEWAL = IDLE._replace(stories=[Story("vm was renewed", is_routine=True)])
+ALERT, REMINDER, CLEAR, UPDATE, ROUTINE = Tone.ALERT, Tone.REMINDER, Tone.ALL_CLEAR, Tone.UPDATE, Tone.ROUTINE
 
 
 def without_a_look_at(label):
@@ -78,6 +80,9 @@ STORIES = {
     "idle": [(IDLE, None), (CHANGE, UPDATE), (IDLE, None)],
     "recovery": [(FAILURE, ALERT), (FAILING, None), (IDLE, CLEAR), (IDLE, None)],
     "repair": [(FAILURE, ALERT), (CHANGE, CLEAR)],
+    "renewal": [(RENEWAL, ROUTINE)],
+    "renewal-and-other-news": [(IDLE._replace(stories=[*RENEWAL.stories, *CHANGE.stories]), UPDATE)],
+    "renewal-and-failure": [(FAILING._replace(stories=[*FAILURE.stories, *RENEWAL.stories]), ALERT)],
     "no-alert-no-all-clear": [(FAILING, None), (IDLE, None)],
     "other-news-is-no-second-alert": [(FAILURE, ALERT), (FAILING._replace(stories=CHANGE.stories), UPDATE)],
     "exit-code-is-not-enough": [(FAILURE, ALERT), (UNHEALTHY, None), (RunSummary(0), None), (IDLE, CLEAR)],
@@ -105,13 +110,17 @@ def test_runs_five_minutes_apart_send_only_what_is_news(phone, runs):
 
 
 TIMED_STORIES = {
-    "edit": [(0, EDIT, None), (55, PENDING, None), (60, PENDING, HINT), (3000, PENDING, None)],
-    "second-edit": [(0, EDIT, None), (30, EDIT, None), (60, PENDING, None), (90, PENDING, HINT)],
+    "edit": [(0, EDIT, None), (55, PENDING, None), (60, PENDING, ROUTINE), (3000, PENDING, None)],
+    "second-edit": [(0, EDIT, None), (30, EDIT, None), (60, PENDING, None), (90, PENDING, ROUTINE)],
     "edit-applied": [(0, EDIT, None), (30, IDLE, None), (60, IDLE, None)],
     "edit-already-sent": [(0, PENDING, None), (120, PENDING, None)],
-    "invalid-env": [(0, INVALID, ALERT), (1440, INVALID, ALERT)],
+    "invalid-env": [(0, INVALID, ALERT), (1440, INVALID, REMINDER)],
+    "env-invalid-in-another-way": [(0, INVALID, ALERT), (1440, INVALID._replace(printed="other"), ALERT)],
+    "reminders": [(0, FAILURE, ALERT), (1440, REPEATED, REMINDER), (2880, REPEATED, REMINDER), (2885, IDLE, CLEAR)],
+    "new-problem-under-the-same-title": [(0, FAILURE, ALERT), (1440, FAILURE, ALERT)],
+    "target-has-not-had-the-alert": [(0, REPEATED, ALERT)],
     "finding-never-checked-again": [(0, FINDING, ALERT), (1440, IDLE, None), (3 * 1440, IDLE, CLEAR)],
-    "full-disk": [(0, FULL, ALERT), (60, FULL, None), (1440, FULL, ALERT)],
+    "full-disk": [(0, FULL, ALERT), (60, FULL, None), (1440, FULL, REMINDER)],
     "full-disk-and-fault": [
         (minute, FULL._replace(assessment=FAILURE.assessment), tone)
         for minute, tone in ((0, ALERT), (55, None), (60, ALERT))
@@ -135,19 +144,35 @@ def test_disk_that_takes_not_even_a_time_stamp_is_reported_once_an_hour(phone, i
 
 
 def test_reminder_and_all_clear_say_how_long_the_problem_has_lasted(phone):
-    for day, end in enumerate((FAILURE, FAILURE, CHANGE)):
+    for day, end in enumerate((FAILURE, REPEATED, CHANGE)):
         phone.after(end, day * DAY_S / 60)
 
     assert [message[1:] for message in phone.messages[1:]] == [
         ("pve3 is not responding", "Reminder: this was first reported 1d ago.\nIt is off."),
-        ("3 of 3 nodes are Ready", 'The alert "pve3 is not responding" is resolved after 2d.\nvm was started.'),
+        ('Resolved "pve3 is not responding"', "3 of 3 nodes are Ready, 2d after the alert.\nvm was started."),
     ]
+
+
+def test_reminder_of_another_problem_than_the_last_one_claims_no_age(phone):
+    phone.after(FAILURE)
+    phone.after(REPEATED._replace(stories=[Story("backup failed", ["It is full"], is_alert=True)]), 1440)
+
+    assert phone.messages[-1] == (REMINDER, "backup failed", "Reminder: this is not resolved.\nIt is full.")
+
+
+def test_all_clear_names_even_the_longest_alert_in_its_title(phone):
+    phone.after(FAILING._replace(stories=[Story(f"a long title: {'word ' * 13}", is_alert=True)]))
+    phone.after(IDLE)
+
+    assert phone.messages[-1].headline == f'Resolved "A long title:{" word" * 10}..."'
 
 
 @pytest.mark.parametrize(
     ("lost", "later", "tone", "text"),
     [
         ([FAILURE], FAILING, ALERT, "It is off."),
+        ([FAILURE], REPEATED, ALERT, "It is off."),
+        ([CHANGE], RENEWAL, UPDATE, "Not delivered earlier: vm was started\nvm was started."),
         ([FAILURE, FAILURE], FAILURE, ALERT, "It is off."),
         ([CHANGE], FAILURE, ALERT, "It is off.\n\nNot delivered earlier: vm was started\nvm was started."),
         ([CHANGE], IDLE, UPDATE, "vm was started."),
@@ -187,7 +212,7 @@ def test_alert_of_version_1_14_0_ends_once_its_findings_are_checked_and_names_th
     notified.write(phone.setup.messages_dir, URL, state, "env")
 
     assert [phone.after(end) for end in (IDLE, WARNED, WARNED)] == [None, UPDATE, None]
-    assert phone.messages[0].body == 'The alert "It broke" is resolved.\nA leftover.'
+    assert phone.messages[0][1:] == ('Resolved "It broke"', "3 of 3 nodes are Ready.\nA leftover.")
 
 
 def test_error_that_ends_the_run_is_not_hidden_by_a_full_disk(phone):

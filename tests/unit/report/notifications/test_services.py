@@ -35,7 +35,8 @@ def notify(url, headline="news", body="text", tone=Tone.UPDATE):
         (Tone.ALERT, "needs attention", "high"),
         (Tone.ALL_CLEAR, "healthy again", "default"),
         (Tone.UPDATE, "update", "default"),
-        (Tone.HINT, "update", "low"),
+        (Tone.REMINDER, "needs attention", "default"),
+        (Tone.ROUTINE, "update", "low"),
     ],
 )
 def test_ntfy_gets_the_ending_and_the_priority_that_people_filter_on(sent, tone, ending, priority):

@@ -12,7 +12,7 @@ from homelab.model.settings import Secret
 from homelab.model.warning import RunWarning
 from homelab.report import Report
 from homelab.report.notifications.message import Story, Tone, lay_out
-from homelab.report.notifications.stories import choose_next_step, tell_news
+from homelab.report.notifications.stories import choose_advice, tell_news
 from homelab.runtime.invocation import TYPED_AS
 from unit.builders import k3s_node, node_facts, node_plan, stopped, vm
 
@@ -22,6 +22,7 @@ DETAILS = "For details, run: homelab status"
 AWAY = [node_plan(Action.NOTHING, node_facts(Verdict.UNREACHABLE, number=number)) for number in (1, 2, 3)]
 RUNNING = node_plan(Action.KEEP, node_facts(Verdict.JOINING, vm()))
 STARTED = [node_plan(Action.START, stopped(number), rule=Rule.UNATTENDED_START) for number in (1, 2, 3)]
+RENEWED = RUNNING._replace(action=Action.REPLACE, rule=Rule.ASKED)
 DOWN = Cause(CauseKind.CLUSTER_DOWN, ("cluster",), "The cluster is down: etcd has no quorum.")
 
 
@@ -56,7 +57,8 @@ def test_dead_host_is_told_with_its_effect_on_the_cluster():
         "k3s-vm-pve3 has been down for 15m.",
         "The cluster still works, but would not survive the loss of another server: 2 of 3 nodes are Ready.",
         "homelab has changed nothing, and keeps checking.",
-        f"Check the power and the network of pve3. {DETAILS}",
+        "Check the power and the network of pve3.",
+        DETAILS,
     ]
 
 
@@ -70,7 +72,8 @@ def test_outage_of_the_cluster_is_one_story_without_its_symptoms():
         "etcd has no quorum.",
         "pve2 and pve3 are not responding.",
         "homelab has changed nothing, and keeps checking.",
-        f"Check the power and the network of pve2 and pve3. {DETAILS}",
+        "Check the power and the network of pve2 and pve3.",
+        DETAILS,
     ]
 
 
@@ -79,10 +82,10 @@ def test_hosts_that_only_this_machine_cannot_reach_are_told_with_the_reason():
 
     lines = read(AWAY, [failure("pve1")], assessment)
 
-    assert (lines[0], lines[2], lines[-1]) == (
+    assert (lines[0], lines[2], lines[-2:]) == (
         "pve1, pve2 and pve3 are not responding",
         "VM is unreachable.",
-        f"Check the key. {DETAILS}",
+        ["Check the key.", DETAILS],
     )
 
 
@@ -95,7 +98,8 @@ def test_server_that_cannot_start_is_told_as_the_reason_of_the_outage():
         "etcd has no quorum.",
         "Cannot start k3s-vm-pve2.",
         "The bridge is missing.",
-        f"Fix it. {DETAILS}",
+        "Fix it.",
+        DETAILS,
     ]
 
 
@@ -106,7 +110,8 @@ def test_vms_with_one_cause_share_a_story():
         "Cannot start k3s-vm-pve1 (and 2 more)",
         "pve1 is full.",
         "The same applies to k3s-vm-pve2, k3s-vm-pve3.",
-        f"Fix it. {DETAILS}",
+        "Fix it.",
+        DETAILS,
     ]
 
 
@@ -133,7 +138,7 @@ def test_worst_problem_is_the_title_and_each_other_cause_has_a_paragraph():
     assert [line for line in lines if line.startswith(("backup", "Also"))] == [
         "backup failed",
         "Also: tank is full.",
-        "Also: k3s-vm-pve1 was started.",
+        "Also: k3s-vm-pve1 went down and was started.",
         "Also: a typo.",
     ]
 
@@ -144,7 +149,7 @@ def test_start_that_did_not_help_is_told_with_the_failure():
         failure("pve1", "k3s-vm-pve1 is not Ready", "timed out; last seen: GET /nodes/pve1"),
     ]
 
-    assert read(STARTED, outcomes)[:3] == ["k3s-vm-pve1 is not Ready", "Timed out.", "It was started."]
+    assert read(STARTED, outcomes)[:3] == ["k3s-vm-pve1 is not Ready", "Timed out.", "It went down and was started."]
 
 
 def test_end_of_a_stop_and_an_unapplied_edit_are_no_news():
@@ -164,22 +169,57 @@ def test_any_number_of_invalid_settings_fits_into_one_story():
 @pytest.mark.parametrize(
     ("cure", "expected"),
     [
-        ("", ""),
-        (RETRY_CURE, ""),
-        ("Free some space.", "Free some space."),
-        (join_hints(run_hint("To restart it, run:", "a b"), "Or wait."), "To restart it, run: a b"),
-        (run_hint("Run:", "first", "second"), DETAILS),
+        ("", ()),
+        (RETRY_CURE, ()),
+        ("Free some space.", ("Free some space.",)),
+        (join_hints("Free some space.", "Or wait."), ("Free some space.", DETAILS)),
+        (join_hints(run_hint("To restart it, run:", "a b"), RETRY_CURE), ("To restart it, run: a b",)),
+        (join_hints(run_hint("To restart it, run:", "a b"), "Or wait."), ("To restart it, run: a b", DETAILS)),
+        (join_hints(run_hint("To see why, run:", "homelab status"), "Or wait."), ("To see why, run: homelab status",)),
+        (run_hint("Run:", "first", "second"), (DETAILS,)),
     ],
 )
-def test_next_step_is_one_line_and_never_half_a_procedure(cure, expected):
-    assert choose_next_step(cure).strip() == expected
+def test_advice_is_never_half_a_procedure_and_points_to_status_for_what_it_leaves_out(cure, expected):
+    assert choose_advice(cure) == expected
+
+
+def test_advice_for_one_of_several_vms_points_to_status_for_the_others():
+    failures = [failure(one.label)._replace(cure=f"Repair {one.name}.") for one in STARTED]
+
+    assert read(STARTED, failures)[-2:] == ["Repair pve1.", DETAILS]
+
+
+def test_story_that_gets_only_a_headline_points_to_status_for_its_cure():
+    warnings = [RunWarning(Problem(f"a {noun}", cure="Fix it.")) for noun in ("typo", "gap", "key", "file", "disk")]
+
+    assert read([], [], warnings=warnings)[-2:] == ["Also: a disk.", DETAILS]
+
+
+@pytest.mark.parametrize(
+    ("plan", "kind", "headline", "is_routine"),
+    [
+        (STARTED[0], OutcomeKind.STARTED, "k3s-vm-pve1 went down and was started", False),
+        (RUNNING, OutcomeKind.RESET, "k3s-vm-pve1 stopped responding and was restarted", False),
+        (node_plan(Action.REPLACE, stopped(1)), OutcomeKind.UNDOABLE, "k3s-vm-pve1 went down and was rebuilt", False),
+        (RENEWED, OutcomeKind.UNDOABLE, "k3s-vm-pve1 was renewed", True),
+        (RENEWED, OutcomeKind.NEW_OS, "k3s-vm-pve1 was renewed", True),
+        (RUNNING, OutcomeKind.UPDATED, "k3s-vm-pve1 was changed", True),
+        (RUNNING, OutcomeKind.OTHER, "k3s-vm-pve1 was changed", False),
+    ],
+)
+def test_title_says_what_happened_and_only_a_renewal_is_routine(plan, kind, headline, is_routine):
+    change = Outcome("pve1", Status.CHANGED, "k3s-vm-pve1 was changed", kind=kind)
+
+    (story,) = tell_news(News([change]), RunResult(Plan((plan,), NO_K3S)), 0, NOW)
+
+    assert (story.headline, story.is_routine) == (headline, is_routine)
 
 
 def test_text_of_a_log_is_masked_and_put_on_one_line_before_it_is_cut():
     secret = "canary " * 80
     text = f"the log says\n\x1b[31m\ud800 {secret}"
 
-    message = lay_out(Tone.ALERT, [Story(text, [text] * 9, text)], Report(secrets=(Secret(secret),)).to_line)
+    message = lay_out(Tone.ALERT, [Story(text, [text] * 9, [text])], Report(secrets=(Secret(secret),)).to_line)
 
     assert message.headline == r"The log says \x1b[31m\ud800 ***"
     assert (message.body.count("\n"), "canary" in message.body) == (1, False)
