@@ -21,6 +21,7 @@ NO_LEADER = (
 )
 NO_SERVER = 'time="2026-01-01T03:00:00Z" level=fatal msg="failed to get CA certs: connection refused"'
 BAD_FLAG = 'time="2026-01-01T03:00:00Z" level=fatal msg="kubelet exited: unknown flag: --nope"'
+CANCELED = 'time="2026-01-01T03:00:00Z" level=fatal msg="controller exited: context canceled"'
 HOUR = 3600
 
 
@@ -50,6 +51,9 @@ def judge(log: list[LogLine], *, is_up: bool = True, is_only_server: bool = Fals
         ((SLOW, NO_LEADER, LEASE, EXITED), Strain.SLOW_DISK, "slow fdatasync, took 9.1s"),
         ((OOM, KILLED), Strain.MEMORY, "A process of this unit has been killed by the OOM killer."),
         ((BAD_FLAG, EXITED), None, "kubelet exited: unknown flag: --nope"),
+        ((LEASE, EXITED), None, '"leaderelection lost"'),
+        ((SCHEDULER_LEASE, EXITED), None, '"Leaderelection lost"'),
+        ((LEASE, CANCELED, EXITED), None, '"leaderelection lost"'),
         ((KILLED,), None, "Main process exited, code=killed, status=9/KILL"),
         ((), None, ""),
     ],
@@ -63,7 +67,7 @@ def test_exits_of_a_running_k3s_count_with_their_cause(
 
 
 def test_only_server_has_no_quorum_to_lose() -> None:
-    restarts = judge(exits(HOUR, HOUR, LEASE, EXITED), is_only_server=True)
+    restarts = judge(exits(HOUR, HOUR, NO_LEADER, LEASE, EXITED), is_only_server=True)
 
     assert [restart.quote for restart in restarts] == ['"leaderelection lost"'] * 3
 
@@ -84,10 +88,10 @@ SILENT = {
         *exits(20, 200, BAD_FLAG, EXITED, times=9, comes_up=False),
         LogLine(HOUR, STARTED),
     ],
-    "no quorum, seen by the controllers": exits(HOUR, HOUR, LEASE, EXITED),
-    "no quorum, seen by the scheduler": exits(HOUR, HOUR, SCHEDULER_LEASE, EXITED),
+    "no quorum, seen by the controllers": exits(HOUR, HOUR, NO_LEADER, LEASE, EXITED),
+    "no quorum, seen by the scheduler": exits(HOUR, HOUR, NO_LEADER, SCHEDULER_LEASE, EXITED),
     "no quorum, seen by etcd": exits(HOUR, HOUR, NO_LEADER, EXITED),
-    "no quorum, long after a slow write": [LogLine(0, SLOW), *exits(HOUR, HOUR, LEASE, EXITED)],
+    "no quorum, long after a slow write": [LogLine(0, SLOW), *exits(HOUR, HOUR, NO_LEADER, LEASE, EXITED)],
     "an agent without a server": exits(HOUR, HOUR, NO_SERVER, EXITED),
 }
 
