@@ -93,6 +93,18 @@ def plan_renewal(node: NodePlan, newest: KnownImage | None, *, is_named: bool) -
     return without_rebuild(step, why, cure)
 
 
+def describe_refusal(nodes: Sequence[NodeFacts], newest: KnownImage) -> Problem | None:
+    """Return why scheduled runs renew nothing, if any VM has refused the newest image. The next would fail too."""
+    names = [node.config.vm_name for node in nodes if node.vm and vm_notes.read(node.vm.config).refuses(newest)]
+    if not names:
+        return None
+    return Problem(
+        "automatic renewals are paused until there is a newer image",
+        f"a rebuild of {', '.join(names)} from the present one failed or was undone",
+        run_hint("To continue sooner, fix the cause and run:", command("renew", *names)),
+    )
+
+
 def without_rebuild(step: RenewalStep, why: str, cure: str) -> RenewalStep:
     """Return the step with package updates instead of a rebuild, or with no work if the user named the VM."""
     return step._replace(work=RenewalKind.NOTHING if step.is_named else RenewalKind.UPDATES, why=why, cure=cure)

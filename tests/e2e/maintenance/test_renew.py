@@ -213,6 +213,26 @@ def test_unattended_runs_renew_one_vm_each_in_their_window(
     assert ready_members(lab) == ALL_MEMBERS
 
 
+def test_failed_renewal_pauses_the_scheduled_ones_and_says_so_once(
+    lab: Lab, homelab: Homelab, old_home: dict[str, str]
+) -> None:
+    script = homelab.home / "setup.sh"
+    script.write_text("#!/bin/sh\nfalse\n")
+    settings = UNATTENDED | {"VM_SETUP_SCRIPT": str(script), "BACKUP_DIR": "off"}
+    assert "was rolled back" in homelab("--cron", **settings).text
+    script.write_text("#!/bin/sh\ntrue\n")
+
+    first = homelab("--cron", **settings)
+    homelab("--cron", BACKUP_DIR="off")  # outside the window
+    second = homelab("--cron", **settings)
+
+    assert (first.exit_code, "automatic renewals are paused" in first.text) == (0, True), first.text
+    assert (second.text, systems(lab)) == ("", old_home)
+    assert "renew k3s-vm-pve3" in first.text
+    assert homelab("renew", "k3s-vm-pve3", **settings).exit_code == 0
+    assert "VM k3s-vm-pve1 (vmid=100) rebuilt" in homelab("--cron", **settings).out
+
+
 def test_vm_whose_os_disk_cannot_be_scanned_is_not_renewed_on_schedule(
     lab: Lab, homelab: Homelab, old_home: dict[str, str]
 ) -> None:
