@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ed25519
 from cryptography.hazmat.primitives.serialization import Encoding, PrivateFormat, PublicFormat
 
 from pvelab.lab import Lab
+from support.clock import SteppingClock
 from support.scenarios.harness import Homelab
 from support.scenarios.interruptions import killed_at_command
 from support.scenarios.long_waits import with_sparse_polling
@@ -132,6 +133,26 @@ def test_killed_rollback_blocks_other_commands_until_it_is_resumed(
     assert "partial" not in old_databases[0]
     assert_is_rolled_back(lab)
     assert len(voters(lab)) == 3
+
+
+@with_sparse_polling
+def test_vm_that_hangs_in_an_interrupted_rollback_gets_a_hint_that_works(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock
+) -> None:
+    lab.reset("healthy")
+    upgrade(lab, homelab)
+    with killed_at_command("--cluster-reset"):
+        homelab(*ROLL_BACK)
+    lab.fault("panic", machine="k3s-vm-pve1")
+    shared_clock.advance(1200)
+
+    resumed = homelab(*ROLL_BACK)
+
+    for run in (resumed, homelab("status"), homelab("doctor")):
+        assert not re.search("(restart|rebuild) k3s-vm-pve1", run.text), "both wait for the rollback"
+    lab.shell("pve1", re.findall(r"qm stop .*", resumed.text)[0])
+    assert homelab(*ROLL_BACK).exit_code == 0
+    assert_is_rolled_back(lab)
 
 
 def test_failed_upgrade_is_undone_although_no_server_responds(lab: Lab, homelab: Homelab) -> None:
