@@ -42,7 +42,7 @@ def test_failing_scheduled_run_names_its_log_only_when_it_reports_the_problem(la
     assert (second.text, second.log) == ("", "")
     assert ["io-error" in log.read_text() for log in logs(homelab)] == [True, True]
     status = homelab("status", "--details").out
-    assert re.search(r"last run \w+ ago, finished with problems\s.* schedule --show\n  Log: ~/", status)
+    assert re.search(r"Last scheduled run: \w+ ago, finished with problems\n  Log: ~/", status)
 
 
 def test_run_with_nothing_to_do_and_previews_leave_no_log(lab, homelab):

@@ -141,7 +141,8 @@ def test_same_settings_create_everything_again_with_a_manually_created_token(lab
     assert run.exit_code == 0, run.text
     assert "does not match" not in run.text, "the kubeconfig of the destroyed cluster is kept, and is not a problem"
     assert ready_members(lab) == {"k3s-vm-pve1"}
-    assert "last run" not in created("status").out, "the scheduled run belongs to the destroyed cluster"
+    status = created("status", "--details").out
+    assert "Last scheduled run" not in status, "the scheduled run belongs to the destroyed cluster"
     assert created(*YES).exit_code == 0
     assert state(lab) == created.before
 

@@ -5,6 +5,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from homelab.errors import ExitCode
 from homelab.runtime import private_files
 from homelab.state import log_files
 from homelab.state.files import UNREADABLE, read_json
@@ -17,11 +18,23 @@ class ScheduledRun(NamedTuple):
     exit_code: int
     log: Path | None
     """None if the run left no log."""
+    interval_minutes: int | None = None
+    """The value of --every, if the run had one."""
+    has_seen_vms: bool = True
+    repair_limit: str = ""
+    """See RunResult."""
 
 
 def write(directory: Path, env_id: str, run: ScheduledRun) -> None:
     """Record the run. A failure is ignored, because the record is only informational."""
-    fields = {"ended_at": run.ended_at, "exit_code": run.exit_code, "log": run.log.name if run.log else ""}
+    fields = {
+        "ended_at": run.ended_at,
+        "exit_code": run.exit_code,
+        "log": run.log.name if run.log else "",
+        "every": run.interval_minutes or 0,
+        "has_seen_vms": run.has_seen_vms,
+        "repair_limit": run.repair_limit,
+    }
     with suppress(OSError):
         log_files.create_directory(directory)
         private_files.write_atomically(_path(directory, env_id), json.dumps(fields))
@@ -32,7 +45,16 @@ def read(directory: Path, env_id: str) -> ScheduledRun | None:
     try:
         fields = read_json(_path(directory, env_id))
         log = directory / fields["log"]
-        return ScheduledRun(float(fields["ended_at"]), int(fields["exit_code"]), log if log.is_file() else None)
+        exit_code = int(fields["exit_code"])
+        return ScheduledRun(
+            float(fields["ended_at"]),
+            exit_code,
+            log if log.is_file() else None,
+            # Versions up to 1.14 did not store these.
+            int(fields.get("every", 0)) or None,
+            bool(fields.get("has_seen_vms", exit_code in (ExitCode.OK, ExitCode.PARTLY))),
+            str(fields.get("repair_limit", "")),
+        )
     except UNREADABLE:
         return None
 

@@ -1,0 +1,78 @@
+"""Decides whether the schedule on this machine would repair a VM, and says why not. Pure."""
+
+from enum import Enum
+from typing import NamedTuple
+
+from homelab.errors import ExitCode
+from homelab.model.settings import Config, Step, StoppedVm
+from homelab.runtime.durations import format_rough_duration
+from homelab.state.schedule.last_scheduled_run import ScheduledRun
+
+MAX_INTERVAL_MINUTES = 60
+LONG_RUN_S = 10 * 60
+"""A run is recorded when it ends, and one that rebuilds a VM takes about this long."""
+
+
+class State(Enum):
+    """The state of self-repair. The values appear in the JSON."""
+
+    ON = "on"
+    NOT_SCHEDULED = "not-scheduled"
+    WAITING = "waiting"
+    OVERDUE = "overdue"
+    FAILING = "failing"
+    LIMITED = "limited"
+
+
+class Schedule(NamedTuple):
+    """What this machine knows about the scheduled runs of one `.env`."""
+
+    is_installed: bool = False
+    installed_at: float | None = None
+    interval_minutes: int | None = None
+    """The interval that follows from the times of a crontab line, which may lack --every."""
+    last_run: ScheduledRun | None = None
+
+
+class SelfRepair(NamedTuple):
+    """The state of self-repair, and the words for it."""
+
+    state: State = State.NOT_SCHEDULED
+    text: str = "no schedule on this machine"
+    schedule: Schedule = Schedule()
+
+
+def describe_limit(config: Config) -> str:
+    """Return why these settings keep a scheduled run from repairing a VM that is down, or an empty string."""
+    if config.policy.stopped_vm is StoppedVm.KEEP:
+        return "STOPPED_VM=keep leaves a crashed VM off"
+    if config.dropped:
+        return f"the settings of {', '.join(block.label for block in config.dropped)} are invalid"
+    blocked = (step for step in (Step.RESTART_HUNG, Step.REBUILD, Step.NEW_OS) if config.find_blocker(step))
+    return next((f"with an invalid setting, it will not {step.value}" for step in blocked), "")
+
+
+def judge(schedule: Schedule, limit: str, now: float) -> SelfRepair:
+    """Return the state. `limit` is that of the present settings, which the next run will have."""
+    run = schedule.last_run
+    minutes = (run and run.interval_minutes) or schedule.interval_minutes or MAX_INTERVAL_MINUTES
+    idle_s = now - max(filter(None, (run and run.ended_at, schedule.installed_at)), default=now)
+    patience_s = 2 * 60 * minutes + LONG_RUN_S
+    is_recent = run is not None and abs(now - run.ended_at) <= patience_s
+    # Only a scheduler passes --every, and it may be one that homelab cannot see.
+    if not (schedule.is_installed or (run and run.interval_minutes and is_recent)):
+        return SelfRepair(schedule=schedule)
+    if run is None or not is_recent:
+        if idle_s > patience_s:
+            return SelfRepair(State.OVERDUE, f"not running: no check for {format_rough_duration(idle_s)}", schedule)
+        return SelfRepair(State.WAITING, "scheduled, but has not run yet", schedule)
+    ago = f"{format_rough_duration(now - run.ended_at)} ago"
+    if run.exit_code == ExitCode.LOCKED:
+        return SelfRepair(State.WAITING, f"waiting: another run was in progress {ago}", schedule)
+    if run.exit_code == ExitCode.CONFIGURATION:
+        return SelfRepair(State.FAILING, f"not working: .env was invalid {ago}", schedule)
+    if not run.has_seen_vms:
+        return SelfRepair(State.FAILING, f"not working: could not check the VMs {ago}", schedule)
+    if limit := run.repair_limit or limit:
+        return SelfRepair(State.LIMITED, f"limited: {limit}", schedule)
+    return SelfRepair(State.ON, f"on, checked {ago}", schedule)

@@ -1,0 +1,90 @@
+"""Follows each VM that has failed until it is back, and records whether a run has repaired it."""
+
+from collections.abc import Collection
+from contextlib import suppress
+
+from homelab.context import Context
+from homelab.errors import Failed
+from homelab.k3s_manager import K3sManager
+from homelab.model import DAY_S, PAUSE_TASKS, STOP_TASKS, K3sFacts, NodePlan, OutcomeKind, Plan, Rule
+from homelab.model.settings import ApiToken
+from homelab.planning.signs import find_user_stop_task
+from homelab.state.records import repairs
+from homelab.state.records.repairs import Outage, Remedy, Symptom
+
+MAX_SLOW_BOOT_S = 30 * 60
+"""A VM that comes back later than this after a remedy was more likely fixed by its owner."""
+REMEDIES = {
+    OutcomeKind.UNDOABLE: Remedy.REBUILD,
+    OutcomeKind.NEW_OS: Remedy.REBUILD,
+    OutcomeKind.RESET: Remedy.RESTART,
+    OutcomeKind.THAWED: Remedy.THAW,
+    OutcomeKind.STARTED: Remedy.START,
+}
+"""If a run applies several, the first of them counts."""
+
+
+def record(context: Context, k3s: K3sManager, plan: Plan) -> None:
+    """Record what has become of the outages. `plan` is the first one of the run. Sends no request."""
+    if context.is_dry_run:
+        return
+    result = context.result
+    for node in plan.nodes:
+        member = k3s.last_facts.node(node.facts.k3s_name)
+        is_working = bool(member and member.is_ready) if plan.k3s.is_wanted else not result.has_failed(node.label)
+        news = follow(
+            node,
+            {outcome.kind for outcome in result.outcomes if outcome.node == node.label},
+            repairs.find_open_outage(context.journal, node.config.vm_name),
+            plan.k3s,
+            context.config.api.token,
+            is_back=is_working and node.config.number in result.running,
+        )
+        if news:
+            with suppress(Failed):  # a run does not depend on this record
+                repairs.record(context.journal, *news)
+
+
+def follow(
+    node: NodePlan,
+    kinds: Collection[OutcomeKind],
+    earlier: Outage | None,
+    k3s: K3sFacts,
+    token: ApiToken | None,
+    *,
+    is_back: bool,
+) -> tuple[str, Outage] | None:
+    """Return the event to record about the VM, if any. `kinds` are those of its outcomes in this run. Pure."""
+    facts = node.facts
+    now = facts.past.now
+    symptom = _find_symptom(node, kinds, token)
+    remedy = next((remedy for kind, remedy in REMEDIES.items() if kind in kinds), Remedy.NONE)
+    is_resumed = node.gets_new_os and facts.past.rebuild is not None and facts.past.rebuild.keeps_values
+    if node.rule in (Rule.ASKED, Rule.FORCED) or not (symptom or (earlier and is_resumed)):
+        remedy = Remedy.NONE  # the owner has asked for it, or it is a renewal
+    if symptom and (earlier is None or now - earlier.noted_at > DAY_S):  # a manual command may have ended that one
+        member = k3s.node(facts.k3s_name)
+        outage = Outage(node.config.vm_name, symptom, min((member and member.not_ready_since) or now, now), remedy, now)
+    elif earlier:
+        outage = earlier if remedy is Remedy.NONE else earlier._replace(remedy=remedy, noted_at=now)
+    else:
+        return None
+    if is_back and remedy is not Remedy.NONE:
+        return repairs.OUTAGE_REPAIRED, outage
+    if is_back and not symptom:
+        waited_s = now - outage.noted_at
+        is_same_boot = facts.vm is not None and facts.vm.status.uptime_s >= waited_s and not node.is_write
+        is_late_success = outage.remedy is not Remedy.NONE and is_same_boot and waited_s <= MAX_SLOW_BOOT_S
+        return repairs.OUTAGE_REPAIRED if is_late_success else repairs.OUTAGE_ENDED, outage
+    return None if outage is earlier else (repairs.OUTAGE, outage)
+
+
+def _find_symptom(node: NodePlan, kinds: Collection[OutcomeKind], token: ApiToken | None) -> Symptom | None:
+    """Return how the VM had failed. One that somebody has stopped, paused or restored has not failed."""
+    facts = node.facts
+    if facts.is_down:
+        is_restored = facts.power.is_unused or facts.power.has_old_disks
+        is_intended = facts.downtime or is_restored or find_user_stop_task(facts, token, STOP_TASKS | PAUSE_TASKS)
+        return None if is_intended else Symptom.DOWN
+    is_hung = facts.is_hung or facts.is_silent or OutcomeKind.RESET in kinds or OutcomeKind.THAWED in kinds
+    return Symptom.HUNG if is_hung else None
