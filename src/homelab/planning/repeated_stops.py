@@ -1,7 +1,7 @@
 """Decides what a scheduled run does about a VM that it has started before, and that is down again. Pure."""
 
 from homelab.errors import Problem, join_hints, run_hint
-from homelab.model import Action, K3sFacts, NodeFacts, NodePlan, Rule
+from homelab.model import Action, K3sFacts, NodeFacts, NodePlan, Rule, Verdict
 from homelab.model.settings import Config, StoppedVm
 from homelab.planning.throttle import DELAY_S
 from homelab.runtime.invocation import command
@@ -15,6 +15,13 @@ def is_counted(node: NodePlan, config: Config) -> bool:
     """Return whether a start under this plan is the schedule's own attempt to cure the VM."""
     is_by_rule = node.rule not in (None, Rule.ASKED, Rule.FORCED)
     return is_by_rule and config.request.is_unattended and config.policy.stopped_vm is not StoppedVm.START
+
+
+def has_crashed(node: NodePlan) -> bool:
+    """Return whether a scheduled run starts a VM that no person, host or lack of memory has taken down."""
+    power = node.facts.power
+    has_other_cause = power.was_switched_off or power.host_booted_after_vm or power.was_killed_for_memory
+    return node.rule is Rule.UNATTENDED_START and node.facts.verdict is Verdict.STOPPED and not has_other_cause
 
 
 def cannot_start(node: NodeFacts) -> bool:

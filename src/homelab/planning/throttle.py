@@ -70,8 +70,11 @@ def is_repair(node: NodePlan, k3s: K3sFacts) -> bool:
 
 
 def delay_retry(node: NodePlan, failed_action: str, failures: Sequence[Outcome]) -> NodePlan:
-    """Return a plan that only repeats the errors of the last repair. A start goes ahead, unless a start has failed."""
-    if not failures or (node.action is Action.START and failed_action != Action.START.value):
+    """Return a plan that only repeats the errors of the last repair. A start goes ahead, unless a start has failed.
+
+    So does the rebuild of a VM that is stuck on boot, which has a delay of its own.
+    """
+    if not failures or node.rule is Rule.STUCK or (node.action is Action.START and failed_action != Action.START.value):
         return node
     first, *more = (Problem(failure.what, failure.why, failure.cure) for failure in failures)
     reason = f"its repair failed less than {DELAY_S // 60} minutes ago"

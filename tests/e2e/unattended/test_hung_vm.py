@@ -87,7 +87,8 @@ def test_wait_begins_again_after_a_boot_and_a_failed_restart_leads_to_no_rebuild
     failed = run_later(30, "--via", "ssh", **ONLY_PVE3)
 
     assert "could not be repaired by a restart" in failed.err
-    assert "already restarted" in run_later(30, **ONLY_PVE3).text
+    assert (f"rebuild {NAME}" in failed.err, f"restart {NAME}" in failed.err) == (True, False), failed.err
+    assert run_later(40, **ONLY_PVE3).exit_code == 3
     assert uuids(lab) == systems
 
 

@@ -13,10 +13,10 @@ OOM_KILL = re.compile("OOM killer|oom-kill")
 
 
 def add_oom_kill(context: Context, node: NodeFacts) -> NodeFacts:
-    """Return the facts with what the log says, if a scheduled run finds the VM stopped again. It needs root SSH."""
+    """Return the facts with what the log says, if a scheduled run finds that the VM has crashed. It needs root SSH."""
     started_at = node.power.last_vm_start_time
-    is_repeated = node.verdict is Verdict.STOPPED and node.past.had_unattended_start
-    if not (is_repeated and started_at and context.config.request.is_unattended) or node.power.was_switched_off:
+    has_crashed = node.verdict is Verdict.STOPPED and not node.power.was_switched_off
+    if not (has_crashed and started_at and context.config.request.is_unattended) or node.power.host_booted_after_vm:
         return node
     vm = node.found
     command = ["journalctl", "-u", f"{vm.vmid}.scope", "--since", f"@{started_at}", "-o", "cat", "--no-pager"]

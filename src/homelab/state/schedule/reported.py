@@ -66,6 +66,7 @@ def select_unreported(
         if entry is None and (reported_at := legacy.find_time(legacy_times, notice.label, notice.text)):
             entry = _to_entry(notice, reported_at)
         is_known = entry is not None and (notice.is_problem, notice.level) <= (entry.is_problem, entry.level)
+        is_known = is_known and not notice.is_always_new
         if entry is None or not is_known or (notice.is_problem and not 0 <= now - entry.reported_at < DAILY_S):
             # A run that only repeats a failure must not make the next attempt look like a greater repair.
             least_level = entry.level if entry and notice.kind not in HEALTH_KINDS else 0

@@ -1,0 +1,109 @@
+"""Decides when a VM that is stuck on boot gets a new OS, and reports why it does not."""
+
+from homelab import phases
+from homelab.context import Context
+from homelab.context.prompts import Countdown, Prompter
+from homelab.errors import Interrupted, Problem, join_hints, run_hint
+from homelab.guest.login import describe_console
+from homelab.k3s_manager import K3sManager
+from homelab.model import Action, NodeFacts, Outcome, OutcomeKind
+from homelab.model.settings import Operation, VmRequest
+from homelab.operations.repair.dead_vms import watch_disks
+from homelab.planning.hung_vm import Hang
+from homelab.planning.stuck_vm import (
+    BUSY_ALERT_S,
+    NOTICE_S,
+    describe_announcement,
+    describe_objection,
+    list_rebuild_objections,
+)
+from homelab.runtime.invocation import command
+from homelab.state.records import silent_boots
+from homelab.vm_manager import throttle
+
+REBUILD = VmRequest(Operation.REPAIR)
+
+
+def is_rebuild_due(context: Context, hang: Hang, *, is_confirmed: bool) -> bool:
+    """Return whether to rebuild a VM whose restart has failed. If not, report why, or announce the rebuild.
+
+    A manual run counts down instead of announcing it, and raises Interrupted if the user cancels.
+    """
+    node = hang.node
+    is_unattended = context.config.request.is_unattended
+    announced_at = node.boot.announced_at
+    rebuilt_count = sum(vm.counts_as_replacement for vm in context.result.planned if vm.label != node.label)
+    if objection := next(list_rebuild_objections(hang, context.config, rebuilt_count), ""):
+        if announced_at is not None:  # whoever has held it back gets another notice
+            silent_boots.record_announcement(context.journal, node.found, is_valid=False)
+        return _fail(context, node, describe_objection(node, objection))
+    left_s = NOTICE_S if announced_at is None else announced_at + NOTICE_S - context.clock.now()
+    if is_unattended and announced_at is not None and left_s > 0:
+        return _fail(context, node, describe_announcement(node, left_s))
+    is_busy = watch_disks(context, node.found)
+    if is_busy:
+        report_busy_disks(context, node)
+        return False
+    if is_busy is None:
+        return _fail(context, node, describe_objection(node, "Proxmox does not show whether its disks are busy"))
+    context.result.drop_failures(node.label)
+    if not throttle.attempt(context, f"guards:{node.config.vm_name}", lambda: _passes_guards(context, node)):
+        return False
+    if not (is_unattended or is_confirmed):
+        _count_down(context, node)
+    if is_unattended and announced_at is None:
+        silent_boots.record_announcement(context.journal, node.found, is_valid=True)
+        return _fail(context, node, describe_announcement(node, left_s), OutcomeKind.REBUILD_ANNOUNCED)
+    return True
+
+
+def report_busy_disks(context: Context, node: NodeFacts) -> None:
+    """Report a VM that may be checking a file system. That is no alert during the first hour of its boot."""
+    why = "its disks are busy, so it may be checking a file system, and is neither restarted nor rebuilt"
+    _fail(context, node, Problem(f"{node.config.vm_name} has not finished booting", why, describe_console(node.found)))
+    if context.clock.now() - node.boot.booted_at < BUSY_ALERT_S:
+        context.result.excused.add(node.label)
+
+
+def report_failed_rebuild(context: Context, node: NodeFacts) -> None:
+    """Report a VM that is back on its old OS. The failure of a rebuild in this run stays, because it has the cause."""
+    what = f"{node.config.vm_name} could not be repaired by a rebuild"
+    why = "it is back on its old OS, and is neither restarted nor rebuilt again"
+    context.report.add([Outcome.failed(node.label, Problem(what, why, node.cure))])
+
+
+def _passes_guards(context: Context, node: NodeFacts) -> bool:
+    """Return whether the guards, the preflight checks and the checkpoint allow the rebuild, and report it if not."""
+    scoped = context.with_requests({node.config.number: REBUILD})
+    (plan,) = phases.make_plan(scoped, K3sManager(scoped)).nodes
+    if plan.action is Action.REPLACE:
+        return True
+    if node.boot.announced_at is not None:
+        silent_boots.record_announcement(context.journal, node.found, is_valid=False)
+    cure = join_hints(*(problem.cure for problem in plan.problems))
+    return _fail(context, node, describe_objection(node, plan.reason, cure))
+
+
+def _count_down(context: Context, node: NodeFacts) -> None:
+    name = node.config.vm_name
+    context.report.note(
+        join_hints(
+            f"{name} is stuck on boot, and a restart has not helped.",
+            "A rebuild installs a fresh OS, and keeps the old disk.",
+            run_hint("To keep its OS and leave it off, cancel and run:", command("stop", name)),
+        )
+    )
+    try:
+        may_start = Prompter(context.report).confirm(Countdown("Rebuilding", context.clock))
+    except KeyboardInterrupt:
+        may_start = False
+    if not may_start:
+        raise Interrupted("the run was cancelled", f"{name} was not rebuilt")
+
+
+def _fail(context: Context, node: NodeFacts, problem: Problem, kind: OutcomeKind = OutcomeKind.OTHER) -> bool:
+    """Make the problem the VM's only failure, in place of the login that it did not answer. Return False."""
+    context.result.drop_failures(node.label)
+    context.result.excused.discard(node.label)
+    context.report.add([Outcome.failed(node.label, problem)._replace(kind=kind)])
+    return False

@@ -1,0 +1,60 @@
+"""The journal entries about a VM that the schedule has started or restarted, and that has not responded since."""
+
+from homelab.model import VmFacts
+from homelab.model.history import BootCause, SilentBoot
+from homelab.state import vm_notes
+from homelab.state.journal import Journal, JournalEntry, find_open
+
+BOOTED = "scheduled-boot"
+ANSWERED = "boot-answered"
+ANNOUNCED = "rebuild-announced"
+WITHDRAWN = "rebuild-withdrawn"
+BOOT_TOLERANCE_S = 300
+"""How far an entry may be from the start that it describes. A restart is recorded before the shutdown."""
+
+
+def read(journal: Journal, vm: VmFacts) -> SilentBoot:
+    """Return what the schedule has tried since the VM last responded. `vm` must have been read a moment ago."""
+    uuid = vm.config.uuid
+    booted_at = journal.now - vm.status.uptime_s
+
+    def find_boot(earliest: float, latest: float, *causes: BootCause) -> JournalEntry:
+        def fits(entry: JournalEntry) -> bool:
+            has_cause = any(entry.get("cause") == cause.value for cause in causes)
+            return entry["event"] == ANSWERED or (has_cause and earliest <= entry["at"] <= latest)
+
+        return find_open(journal, BOOTED, ANSWERED, fits=fits, uuid=uuid)
+
+    present = find_boot(booted_at - BOOT_TOLERANCE_S, booted_at + BOOT_TOLERANCE_S, BootCause.START, BootCause.RESTART)
+    restart = find_boot(0, booted_at + BOOT_TOLERANCE_S, BootCause.RESTART)
+    replaced_at = vm_notes.read(vm.config).replaced_at or 0
+    return SilentBoot(
+        cause=BootCause(present["cause"]) if present else BootCause.OTHER,
+        booted_at=booted_at,
+        follows_crash=present.get("crashed") is True,
+        has_failed_restart=bool(restart),
+        has_failed_rebuild=bool(restart) and restart["at"] < replaced_at < booted_at,
+        announced_at=find_open(journal, ANNOUNCED, WITHDRAWN, BOOTED, ANSWERED, uuid=uuid).get("at"),
+    )
+
+
+def record_boot(journal: Journal, vm: VmFacts, cause: BootCause, *, follows_crash: bool) -> None:
+    journal.note(BOOTED, uuid=vm.config.uuid, cause=cause.value, crashed=follows_crash)
+
+
+def record_resumed_restart(journal: Journal, vm: VmFacts) -> None:
+    """Record that the VM was started now, if an interrupted run has shut it down for a scheduled restart."""
+    entry = find_open(journal, BOOTED, ANSWERED, uuid=vm.config.uuid)
+    if entry.get("cause") == BootCause.RESTART.value:
+        record_boot(journal, vm, BootCause.RESTART, follows_crash=entry.get("crashed") is True)
+
+
+def record_answer(journal: Journal, vm: VmFacts) -> None:
+    """Record that the VM has shown a sign of life, so that no earlier start or restart counts against it."""
+    if find_open(journal, BOOTED, ANSWERED, uuid=vm.config.uuid):
+        journal.note(ANSWERED, uuid=vm.config.uuid)
+
+
+def record_announcement(journal: Journal, vm: VmFacts, *, is_valid: bool) -> None:
+    """Record that a run has announced the VM's rebuild, or that the announcement no longer holds."""
+    journal.note(ANNOUNCED if is_valid else WITHDRAWN, uuid=vm.config.uuid)

@@ -1,0 +1,171 @@
+"""A VM that is stuck on boot gets a new OS. unit/planning/test_stuck_vm.py has the table of objections."""
+
+import pytest
+
+from support.scenarios.interruptions import killed
+from support.scenarios.long_waits import with_sparse_polling
+from support.scenarios.user_data import add_pod
+from support.scenarios.world import NAME, ONLY_PVE3, all_ready, before, change, uuids, vm_on
+
+pytestmark = with_sparse_polling
+
+QUICK = {"VM_START_TIMEOUT": "60"}
+ANNOUNCEMENT = "is stuck on boot, and will be rebuilt in 30m"
+
+
+@pytest.fixture
+def run_later(homelab, shared_clock):
+    def run(minutes, **settings):
+        shared_clock.advance(60 * minutes)
+        return homelab("--cron", "--every", "2", BACKUP_DIR="off", **(QUICK | ONLY_PVE3 | settings))
+
+    return run
+
+
+@pytest.fixture
+def systems(lab, run_later):
+    """The OS of each VM in a healthy cluster that the schedule has seen."""
+    lab.reset("healthy")
+    run_later(0)
+    return uuids(lab)
+
+
+def crash_and_restart_in_vain(lab, run_later, fault="broken-system"):
+    """Return the run that restarts the VM."""
+    lab.fault(fault, vm=NAME)
+    lab.power_off(102)
+    run_later(2)
+    return run_later(10)
+
+
+def count_shutdowns(lab):
+    return sum(request.path.endswith(("/102/status/shutdown", "/102/status/stop")) for request in lab.requests)
+
+
+def test_only_server_is_started_restarted_and_rebuilt_30_minutes_after_the_alert(lab, homelab, receiver, shared_clock):
+    def run_later(minutes):
+        shared_clock.advance(60 * minutes)
+        return homelab("--cron", "--every", "2", BACKUP_DIR="off", NOTIFY_URL=receiver.url, **QUICK)
+
+    lab.reset("self-founded", servers=1)
+    run_later(0)
+    systems = uuids(lab)
+    lab.fault("broken-system", vm="k3s-vm-pve1")
+    lab.power_off(100)
+    run_later(2)
+    run_later(10)
+    alert = receiver.taken()[-1]
+
+    assert ANNOUNCEMENT in f"{alert.title} {alert.text}"
+    assert "To prevent that, give the VM the tag homelab-keep" in alert.text
+
+    assert (run_later(25).exit_code, uuids(lab), receiver.taken()) == (3, systems, [])
+
+    repair = run_later(5)
+
+    assert (repair.exit_code, all_ready(lab)) == (0, True), repair.text
+    assert [vmid for vmid, system in uuids(lab).items() if system != systems[vmid]] == [100]
+    assert "unused0" in vm_on(lab, "pve1")[1]["config"]
+
+
+def test_guards_and_people_hold_the_rebuild_back_and_it_is_announced_again(lab, homelab, run_later, systems):
+    add_pod(lab, "/srv/app")
+    assert ANNOUNCEMENT in crash_and_restart_in_vain(lab, run_later).text
+    shutdowns = count_shutdowns(lab)
+
+    change(lab, 102, protection="1")  # the new OS could not read the pod's directory from the old disk
+    assert "pods have files in /srv/app" in run_later(31).text
+    change(lab, 102, protection="0")
+    lab.fault("bridge-missing", node="pve3")
+    assert "vmbr0" in run_later(31).text
+    lab.clear_faults()
+    assert ANNOUNCEMENT in run_later(31).text
+
+    def open_console():
+        lab.fault("task-runs", node="pve3", kind="vncproxy", vmid=102)
+
+    before(lab, "POST /nodes/pve3/qemu", open_console)  # the test of the host, after the run has decided
+    assert "console open" in run_later(31).text
+    assert "console open" in homelab(**ONLY_PVE3).text
+
+    assert (uuids(lab), count_shutdowns(lab)) == (systems, shutdowns)
+
+
+def test_manual_run_rebuilds_at_once_after_a_countdown(lab, homelab, run_later, systems):
+    crash_and_restart_in_vain(lab, run_later)
+
+    cancelled = homelab.at_terminal("no\n", **ONLY_PVE3)
+
+    assert (cancelled.exit_code, "Rebuilding in 10s" in cancelled.err, uuids(lab)) == (130, True, systems)
+
+    repair = homelab.at_terminal("", **ONLY_PVE3)
+
+    assert (repair.exit_code, all_ready(lab), uuids(lab)[102] != systems[102]) == (0, True, True), repair.text
+
+
+def test_silent_new_os_is_rolled_back_and_the_vm_is_left_to_its_owner(lab, homelab, run_later, systems):
+    crash_and_restart_in_vain(lab, run_later, "stuck-boot")
+
+    failed = run_later(30)
+    shutdowns = count_shutdowns(lab)
+    later = [run_later(minutes, HUNG_VM="rebuild") for minutes in (2, 25 * 60)]
+
+    assert "was rolled back to its old OS" in failed.err
+    assert "could not be repaired by a rebuild" in failed.err
+    assert (later[0].text, "could not be repaired by a rebuild" in later[1].err) == ("", True)
+    assert (uuids(lab), count_shutdowns(lab)) == (systems, shutdowns)
+    assert "Neither a restart nor a new OS has helped" in homelab("status", **ONLY_PVE3).text
+
+
+@pytest.mark.usefixtures("systems")
+def test_boot_with_busy_disks_is_left_alone_and_causes_an_alert_after_an_hour(lab, receiver, run_later):
+    lab.fault("slow-boot", machine=NAME, seconds=7200)
+    lab.power_off(102)
+    for minutes in (2, 10):
+        run_later(minutes, NOTIFY_URL=receiver.url)
+    receiver.taken()
+
+    run_later(30, NOTIFY_URL=receiver.url)
+    assert receiver.taken() == []
+    run_later(20, NOTIFY_URL=receiver.url)
+
+    (alert,) = receiver.taken()
+    assert alert.title.endswith("has not finished booting: needs attention")
+    assert "may be checking a file system" in alert.text
+    assert count_shutdowns(lab) == 0
+
+
+def test_vm_that_lacked_memory_is_rebuilt_only_with_hung_vm_rebuild(lab, homelab, run_later, systems):
+    lab.fault("broken-system", vm=NAME)
+    lab.fault("oom-kill", vmid=102)
+    run_later(2)
+
+    restart = run_later(10)
+    run_later(40)
+
+    assert uuids(lab) == systems
+    for text in (restart.err, homelab("status", **ONLY_PVE3).text):
+        assert (f"rebuild {NAME}" in text, f"restart {NAME}" in text) == (True, False), text
+
+    assert ANNOUNCEMENT in run_later(2, HUNG_VM="rebuild").text
+    repair = run_later(30, HUNG_VM="rebuild")
+
+    assert (repair.exit_code, all_ready(lab), uuids(lab)[102] != systems[102]) == (0, True, True), repair.text
+
+
+def test_runs_that_are_killed_during_the_restart_and_the_rebuild_are_finished(lab, run_later, systems):
+    lab.fault("broken-system", vm=NAME)
+    lab.power_off(102)
+    run_later(2)
+    with killed("POST", "/nodes/pve3/qemu/102/status/start"):
+        run_later(10)
+    run_later(20)
+    assert ANNOUNCEMENT in run_later(2).text
+    with killed("POST", "/nodes/pve3/qemu/102/status/shutdown"):
+        run_later(30)
+    with killed("POST", "/nodes/pve3/qemu/102/status/start"):
+        run_later(20)
+
+    repair = run_later(20)
+
+    assert (repair.exit_code, all_ready(lab), uuids(lab)[102] != systems[102]) == (0, True, True), repair.text

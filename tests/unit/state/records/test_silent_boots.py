@@ -1,0 +1,67 @@
+"""What the journal says about a VM that has not responded since the schedule started it."""
+
+import pytest
+
+from homelab.model.history import BootCause
+from homelab.state import vm_notes
+from homelab.state.journal import Journal
+from homelab.state.records import hangs, silent_boots
+from support.clock import SteppingClock
+from unit.builders import vm
+
+START, RESTART, OTHER = BootCause
+
+
+def play(tmp_path, steps, uptime_steps):
+    """Take one step every ten minutes, and read the journal for a VM that booted this many steps before the end."""
+    clock = SteppingClock()
+    journal = Journal(tmp_path / "journal", clock)
+    notes = {}
+    actions = {
+        "crash": lambda: silent_boots.record_boot(journal, vm(), START, follows_crash=True),
+        "restart": lambda: silent_boots.record_boot(journal, vm(), RESTART, follows_crash=True),
+        "resume": lambda: silent_boots.record_resumed_restart(journal, vm()),
+        "answer": lambda: silent_boots.record_answer(journal, vm()),
+        "announce": lambda: silent_boots.record_announcement(journal, vm(), is_valid=True),
+        "withdraw": lambda: silent_boots.record_announcement(journal, vm(), is_valid=False),
+        "rebuild": lambda: notes.update(description=f"homelab: replaced {vm_notes.format_time(clock.now())}"),
+        "old-restart": lambda: hangs.record_restart(journal, vm()),
+        "wait": lambda: None,
+    }
+    for step in steps.split():
+        actions[step]()
+        clock.advance(600)
+    return silent_boots.read(Journal(tmp_path / "journal", clock), vm(notes, uptime_s=600 * uptime_steps - 30))
+
+
+@pytest.mark.parametrize(
+    ("steps", "uptime_steps", "cause", "flags"),
+    [
+        pytest.param("old-restart", 1, OTHER, "", id="journal-of-an-earlier-version"),
+        pytest.param("crash", 1, START, "crash", id="started"),
+        pytest.param("crash answer", 2, OTHER, "", id="responded"),
+        pytest.param("crash wait", 1, OTHER, "", id="started-again-by-someone"),
+        pytest.param("crash restart", 1, RESTART, "crash restart", id="restarted"),
+        pytest.param("crash restart", 2, START, "crash", id="killed-before-the-shutdown"),
+        pytest.param("crash restart resume", 1, RESTART, "crash restart", id="killed-after-the-shutdown"),
+        pytest.param("restart answer resume", 1, OTHER, "", id="restart-of-the-owner-was-interrupted"),
+        pytest.param("restart wait", 1, OTHER, "restart", id="restarted-again-by-someone"),
+        pytest.param("restart announce", 2, RESTART, "crash restart announced", id="announced"),
+        pytest.param("restart announce withdraw", 3, RESTART, "crash restart", id="withdrawn"),
+        pytest.param("restart announce restart", 1, RESTART, "crash restart", id="announced-for-an-earlier-boot"),
+        pytest.param("restart announce answer", 3, OTHER, "", id="responded-after-the-announcement"),
+        pytest.param("restart rebuild wait", 1, OTHER, "restart rebuild", id="rolled-back"),
+        pytest.param("restart rebuild", 2, RESTART, "crash restart", id="rebuild-was-killed-before-the-shutdown"),
+        pytest.param("rebuild restart", 1, RESTART, "crash restart", id="rebuilt-before"),
+    ],
+)
+def test_entries_count_only_for_their_boot_and_until_the_vm_responds(tmp_path, steps, uptime_steps, cause, flags):
+    boot = play(tmp_path, steps, uptime_steps)
+
+    found = {
+        "crash": boot.follows_crash,
+        "restart": boot.has_failed_restart,
+        "rebuild": boot.has_failed_rebuild,
+        "announced": boot.announced_at,
+    }
+    assert (boot.cause, [name for name, value in found.items() if value]) == (cause, flags.split())
