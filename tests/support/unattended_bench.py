@@ -16,9 +16,14 @@ from support.quiet_ssh import leave_packets_unlogged
 from support.repair_bench import HOSTS, OverlappingClock, Stages, run_homelab, silent_addresses
 from support.scenarios.world import hang, vm_on
 
-FAILURES = {"crash": "crashed", "hang": "hung after it was Ready", "boot-hang": "hung during its boot"}
-AIMS_MINUTES = {("crash", DEFAULT_MINUTES): 5.5, ("crash", 1): 1.5, ("hang", DEFAULT_MINUTES): 8, ("hang", 1): 4.5}
-"""By failure and interval. A hang during a boot has no aim, because a slow boot has to be waited for."""
+FAILURES = {
+    "crash": "crashed",
+    "hang": "hung after it was Ready",
+    "boot-hang": "hung during its boot",
+    "unbootable": "crashed, and its OS no longer boots",
+}
+AIMS_MINUTES = {("crash", DEFAULT_MINUTES): 2.5, ("crash", 1): 1.5, ("hang", DEFAULT_MINUTES): 5, ("hang", 1): 4.5}
+"""By failure and interval. The others have no aim, because a slow boot and the owner have to be waited for."""
 UP_FOR_S = 3600
 GIVE_UP_AFTER_S = 2 * 3600
 
@@ -44,6 +49,8 @@ def measure(failure: str, host: str, interval_minutes: int) -> float:
             elif failure == "boot-hang":
                 hang(lab, host)
             else:
+                if failure == "unbootable":
+                    lab.fault("broken-system", vm=vm["config"]["name"])
                 lab.power_off(vmid)
             while "Ready" not in stages.reached_at:
                 if clock.now() - failed_at > GIVE_UP_AFTER_S:

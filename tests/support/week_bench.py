@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import NamedTuple
 from unittest.mock import patch
 
+from homelab.cli.commands.schedule.interval import DEFAULT_MINUTES
 from pvelab.lab import Lab, LabSpec, Request
 from pvelab.proxmox.state import Task
 from support.clock import SteppingClock
@@ -29,7 +30,6 @@ from support.scenarios.messages import Message, Receiver, receiving
 from support.scenarios.world import NAME, all_ready
 
 # All times are minutes since 02:00 on the first day, when the window for renewals opens.
-INTERVAL = 5
 DAY = 24 * 60
 RESTORE = range(31, 56)
 FAILING_START = range(4 * DAY + 601, 6 * DAY + 601)
@@ -87,7 +87,7 @@ class Week:
         self.receiver = receiver
         self.is_troubled = is_troubled
         self.is_slow = is_slow
-        self.interval = INTERVAL
+        self.interval = DEFAULT_MINUTES
         self.runs: list[Run] = []
 
     def play(self, minutes: range, on_run: Callable[[Run], None] = lambda _: None) -> None:
@@ -244,7 +244,7 @@ def main(argv: Sequence[str]) -> int:
     """Print each notification, and then the figures. Return 0 if all of them are in their range."""
     parser = argparse.ArgumentParser(prog="scripts/bench --week", description=__doc__, allow_abbrev=False)
     parser.add_argument("kind", choices=("quiet", "troubled", "slow"))
-    parser.add_argument("--every", type=int, default=INTERVAL, metavar="MINUTES", help="the schedule's interval")
+    parser.add_argument("--every", type=int, default=DEFAULT_MINUTES, metavar="MINUTES", help="the schedule's interval")
     parser.add_argument("--hours", type=int, default=7 * 24, help="play only the first hours")
     arguments = parser.parse_args(argv)
     leave_packets_unlogged()

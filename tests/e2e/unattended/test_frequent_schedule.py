@@ -1,7 +1,7 @@
 """A schedule that runs every five minutes causes no more alarms or attempts than one that runs every 30."""
 
 from support.scenarios.world import ONLY_PVE3, all_ready, uuids, vm_on
-from support.week_bench import INTERVAL, Week
+from support.week_bench import Week
 
 CRON = ("--cron", "--every", "5")
 
@@ -9,7 +9,7 @@ CRON = ("--cron", "--every", "5")
 def test_first_hour_of_the_week_with_backups_a_reboot_and_a_restore(lab, shared_clock, tmp_path, receiver):
     week = Week(lab, shared_clock, tmp_path, receiver, is_troubled=True)
 
-    week.play(range(0, 61, INTERVAL))
+    week.play(range(0, 61, 5))
 
     assert [count for count in week.count() if not count.is_right] == [], week.runs
 
