@@ -27,6 +27,8 @@ BEYOND_EXTRACT: Mapping[tuple[str, str], frozenset[str]] = {
     ("GET", "/cluster/mapping/pci"): frozenset({"check-node"}),
     ("GET", "/cluster/mapping/usb"): frozenset({"check-node"}),
     ("GET", "/nodes/{node}/capabilities/qemu/cpu"): frozenset(),
+    ("GET", "/nodes/{node}/disks/lvm"): frozenset(),
+    ("GET", "/nodes/{node}/disks/zfs/{name}"): frozenset(),
     ("GET", "/nodes/{node}/hardware/pci"): frozenset({"pci-class-blacklist"}),
     ("GET", "/access/users"): frozenset({"enabled", "full"}),
     ("GET", "/access/users/root@pam/token"): frozenset(),
@@ -99,7 +101,8 @@ def published(release: str) -> Published:
 
 def find_beyond_extract(method: str, path: str) -> frozenset[str] | None:
     """The parameters of a method that only BEYOND_EXTRACT has."""
-    return BEYOND_EXTRACT.get((method, re.sub(r"^/nodes/[^/]+", "/nodes/{node}", path.rstrip("/"))))
+    on_any_node = re.sub(r"^/nodes/[^/]+", "/nodes/{node}", path.rstrip("/"))
+    return BEYOND_EXTRACT.get((method, re.sub(r"/disks/zfs/[^/]+$", "/disks/zfs/{name}", on_any_node)))
 
 
 def request_problems(release: str, method: str, path: str, params: Mapping[str, str]) -> list[str]:

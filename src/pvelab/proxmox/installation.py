@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
+from string import ascii_lowercase
 
 from pvelab.clock import LabClock
 from pvelab.network.addresses import Network
 from pvelab.network.credentials import TOKEN_NAME, TOKEN_USER, Identity
 from pvelab.network.machines import Account, GuestSide
 from pvelab.proxmox.rules import storages
-from pvelab.proxmox.state import Capacity, Interface, Node, Profile, Storage, Token, User, World
+from pvelab.proxmox.state import Capacity, Disk, Interface, Node, Profile, Storage, Token, User, World
 from pvelab.shell.files import FileSystem, Mounted
-from pvelab.spec import GIB, LabSpec, NodeSpec, StorageSpec
+from pvelab.spec import GIB, LOCAL, LabSpec, NodeSpec, StorageSpec
 
 ROOT_DISK_BYTES = 94 * GIB
 ROOT_FILES_BYTES = 3 * GIB
@@ -100,6 +101,24 @@ def _node(blueprint: Blueprint, number: int, spec: NodeSpec) -> Node:
         fingerprint=identity.certificates[spec.name].fingerprint,
         accounts={"root": root},
         interfaces=_interfaces(spec, address),
+        disks=_disks(spec),
+    )
+
+
+def _disks(spec: NodeSpec) -> tuple[Disk, ...]:
+    """Give each local storage a disk of its own, except the one on the root file system."""
+    usage = {"lvm": "LVM", "lvmthin": "LVM", "zfspool": "ZFS", _IN_FOLDER: "ext4"}
+    local = [storage for storage in spec.storages if storage.type in usage and storage.path != LOCAL.path]
+    return tuple(
+        Disk(
+            f"/dev/nvme{number}n1" if storage.disk == "nvme" else f"/dev/sd{ascii_lowercase[number]}",
+            f"{number + 1:010}",
+            storage.disk,
+            storage.size_bytes,
+            usage[storage.type],
+            "" if storage.type == _IN_FOLDER else storage.group,
+        )
+        for number, storage in enumerate(local)
     )
 
 
@@ -166,9 +185,9 @@ def _share_cluster_files(node: Node, pve: FileSystem) -> None:
 def _storage(spec: StorageSpec, nodes: set[str], everywhere: set[str], release: str) -> Storage:
     options = {"path": spec.path} if spec.path else {}
     if spec.type == "lvmthin":
-        options |= {"thinpool": "data", "vgname": "pve"}
+        options |= {"thinpool": "data", "vgname": spec.group}
     elif spec.type == "zfspool":
-        options |= {"pool": "rpool/data", "sparse": "1"}
+        options |= {"pool": f"{spec.group}/data", "sparse": "1"}
     options["content"] = ",".join(spec.content)
     if nodes != everywhere:
         options["nodes"] = ",".join(sorted(nodes))

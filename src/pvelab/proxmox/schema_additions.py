@@ -70,6 +70,15 @@ BEYOND_SCHEMA: dict[str, dict[str, Any]] = {
     **_mapping_methods("dir"),
     "/cluster/jobs/schedule-analyze": {"GET": _takes(_SCHEDULE)},
     "/nodes/{node}/capabilities/qemu/cpu": {"GET": _takes({"node": _TEXT})},
+    "/nodes/{node}/disks/lvm": {"GET": {**_takes({"node": _TEXT}, ["perm", "/", ["Sys.Audit"]]), "proxyto": "node"}},
+    "/nodes/{node}/disks/zfs/{name}": {
+        "GET": {
+            **_takes(
+                {"node": _TEXT, "name": {"type": "string", "format": "pve-storage-id"}}, ["perm", "/", ["Sys.Audit"]]
+            ),
+            "proxyto": "node",
+        }
+    },
     "/nodes/{node}/hardware/pci": {
         "GET": {
             **_takes({"node": _TEXT, "pci-class-blacklist": _OPTIONAL_TEXT}, ["perm", "/", ["Sys.Audit"]]),

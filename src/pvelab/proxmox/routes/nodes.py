@@ -127,6 +127,8 @@ def _described(interface: Interface) -> dict[str, Any]:
         shown |= {"autostart": 1, "bridge_fd": "0", "bridge_ports": interface.ports, "bridge_stp": "off"}
     else:
         shown["exists"] = 1
+    if interface.type == "vlan":
+        shown["vlan-raw-device"], _, shown["vlan-id"] = interface.name.rpartition(".")
     if interface.cidr:
         address, _, bits = interface.cidr.partition("/")
         shown |= {"address": address, "cidr": interface.cidr, "netmask": bits}
