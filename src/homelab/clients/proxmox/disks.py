@@ -1,0 +1,105 @@
+"""Finds out which kind of physical disk each local storage of a Proxmox node is on.
+
+Source: PVE/API2/Disks and PVE/Diskmanage.pm of pve-storage.
+"""
+
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from enum import Enum
+from functools import partial
+
+from homelab.clients.proxmox.parsers import Row, expect_list, expect_object, get_int, get_text
+from homelab.clients.proxmox.queries import ProxmoxQueries
+from homelab.errors import Failed
+from homelab.model import StorageState
+
+
+class DiskKind(Enum):
+    """The values are words for messages."""
+
+    SSD = "SSD"
+    HARD_DISK = "hard disk"
+    USB = "USB"
+
+
+KINDS = {"ssd": DiskKind.SSD, "nvme": DiskKind.SSD, "hdd": DiskKind.HARD_DISK, "usb": DiskKind.USB}
+"""By Proxmox's type of a disk. One behind a RAID controller may have the type `unknown`."""
+SYSTEM_PATH = "/var/lib/vz"
+"""The directory of the storage `local`, which the installer puts into the volume group `pve` or the pool `rpool`."""
+FILE_SYSTEMS = ("ext4", "xfs", "btrfs")
+MIN_USABLE_SHARE = 0.95
+"""The part of a partition that its file system reports as its size."""
+
+
+def read_disk_kinds(pve: ProxmoxQueries, node: str, storages: Iterable[StorageState]) -> dict[str, DiskKind]:
+    """Return the kind of disk by storage name. A storage is omitted if that cannot be read, for whatever reason."""
+    kinds = {}
+    with suppress(Failed):
+        disks = expect_list(pve.disks(node, "list", {"include-partitions": 1, "skipsmart": 1}), "disks")
+        settings = {get_text(row, "storage"): row for row in pve.storage_settings(node)}
+        for storage in storages:
+            with suppress(Failed):
+                devices = _find_devices(pve, node, storage, settings.get(storage.name, {}), disks)
+                if kind := find_slowest(devices, disks):
+                    kinds[storage.name] = kind
+    return kinds
+
+
+def _find_devices(
+    pve: ProxmoxQueries, node: str, storage: StorageState, settings: Row, disks: Sequence[Row]
+) -> list[str]:
+    """Return the paths of the disks or partitions that hold a storage's data."""
+    read_members = partial(_read_members, pve, node)
+    if storage.kind in ("lvm", "lvmthin"):
+        return read_members("lvm", get_text(settings, "vgname"))
+    if storage.kind == "zfspool" and (pool := get_text(settings, "pool").partition("/")[0]):
+        return read_members(f"zfs/{pool}", pool)
+    if get_text(settings, "path") == SYSTEM_PATH:
+        return read_members("lvm", "pve") or read_members("zfs/rpool", "rpool")
+    if storage.kind not in ("dir", "btrfs"):
+        return []
+    # Proxmox does not say where a partition is mounted, so only its size tells.
+    return [
+        get_text(row, "devpath")
+        for row in disks
+        if get_text(row, "used") in FILE_SYSTEMS
+        and get_int(row, "size") * MIN_USABLE_SHARE <= storage.total_bytes <= get_int(row, "size")
+    ]
+
+
+def _read_members(pve: ProxmoxQueries, node: str, listing: str, name: str) -> list[str]:
+    """Return the devices of a volume group or a pool. A pool's cache, log and spares are listed beside it."""
+    tree = expect_object(pve.disks(node, listing), listing)
+    return [leaf for child in _list_children(tree) if get_text(child, "name") == name for leaf in _list_leaves(child)]
+
+
+def _list_children(tree: Row) -> Sequence[Row]:
+    return expect_list(tree.get("children", []), "devices")
+
+
+def _list_leaves(tree: Row) -> Iterator[str]:
+    for child in _list_children(tree):
+        yield from _list_leaves(child) if _list_children(child) else [get_text(child, "name")]
+
+
+def find_slowest(devices: Iterable[str], disks: Sequence[Row]) -> DiskKind | None:
+    """Return the kind of the slowest of these devices, or None if an unknown one could be slower than an SSD."""
+    by_path = {get_text(row, "devpath"): row for row in disks}
+    kinds = {KINDS.get(get_text(_find_disk(device, by_path), "type")) for device in devices}
+    return next((kind for kind in (DiskKind.USB, DiskKind.HARD_DISK, None, DiskKind.SSD) if kind in kinds), None)
+
+
+def _find_disk(device: str, by_path: Mapping[str, Row]) -> Row:
+    """Return the disk that a device is on, or an empty row.
+
+    A disk has several links in /dev/disk/by-id, of which Proxmox lists one. The others contain its WWN or its serial.
+    """
+    if row := by_path.get(device):
+        return by_path.get(get_text(row, "parent"), row)
+    link = re.sub(r"-part\d+$", "", device)
+    for row in by_path.values():
+        ids = [re.escape(text) for key in ("wwn", "serial") if (text := get_text(row, key)) not in ("", "unknown")]
+        if link == get_text(row, "by_id_link") or (ids and re.search(rf"[-_]({'|'.join(ids)})($|[-_])", link)):
+            return row
+    return {}
