@@ -5,6 +5,7 @@ keys.py has the table of all keys.
 
 from homelab.config.env_file import example
 from homelab.config.loader import (
+    build_from_values,
     choose_new_env_path,
     file_id,
     is_default_file,
@@ -17,6 +18,7 @@ from homelab.config.loader import (
 from homelab.config.node_names import with_request
 
 __all__ = [
+    "build_from_values",
     "choose_new_env_path",
     "example",
     "file_id",

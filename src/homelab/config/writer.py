@@ -72,11 +72,6 @@ def append(path: Path, lines: Sequence[str], backup_suffix: str) -> Path:
     return _write(path, old, with_lines(old, lines), backup_suffix)
 
 
-def append_to_new_file(path: Path, lines: Sequence[str]) -> None:
-    """Add the lines to a file that this command has just written, which needs no backup. Raises OSError."""
-    _overwrite(path, with_lines(path.read_bytes(), lines))
-
-
 def rewrite(path: Path, text: str, backup_suffix: str) -> Path:
     """Replace the file's text, and return the path of the backup. Raises OSError as set_key does."""
     return _write(path, path.read_bytes(), text.encode("utf-8", "surrogateescape"), backup_suffix)

@@ -170,13 +170,3 @@ def test_node_that_is_named_after_its_full_host_name_keeps_that_name_when_conver
 
     assert lab.shell("kube-1.home.arpa", "hostname").strip() == "kube-1"
     assert ready_members(lab) == {f"{name}.home.arpa" for name in NAMES}
-
-
-@pytest.mark.parametrize(("answer", "starts"), [("n\n", True), ("", False)], ids=["start", "no-answer"])
-def test_new_setup_is_asked_last_about_stopped_vms(lab, run, env_file, answer, starts):
-    lab.reset("bare")
-
-    result = run("init", lab.network.node(1), typed=f"\n\n\n{answer}")
-
-    assert result.text.count("Rebuild stopped VMs?") == 1
-    assert ("STOPPED_VM=start" in env_file.read_text()) is starts

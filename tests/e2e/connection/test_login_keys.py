@@ -23,9 +23,10 @@ from support.scenarios.world import (
 
 @pytest.fixture
 def other(homelab):
-    """The public half of another key."""
+    """A file with the public key of another machine."""
     path = homelab.home / "other"
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(path)], check=True, timeout=60)
+    path.unlink()
     return path.with_name("other.pub")
 
 

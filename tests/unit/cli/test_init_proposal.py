@@ -13,6 +13,7 @@ from homelab.cli.commands.init.adoption import describe_next_steps
 from homelab.cli.commands.init.defaults import (
     DiscoveredNode,
     EnvSetting,
+    VmNetwork,
     allocate_addresses,
     best_storage,
     ip_config,
@@ -304,7 +305,7 @@ IN_VLAN = [LAN, BridgeState("vmbr1", is_active=True, cidr="", gateway="")]
         (home_with(pve(1, **at(7, "10.0.0"))), NEW, (), "ip=192.168.4.254/24,gw=192.168.4.1"),
         (
             home_with(pve(1, **at(7, "10.0.0"), NETWORK_IFACES="vmbr1")),
-            node("new", "192.168.4.19", IN_VLAN),
+            node("new", "192.168.4.19", IN_VLAN)._replace(chosen_network=VmNetwork("vmbr1")),
             (),
             "ip=10.0.0.8/24,gw=10.0.0.1",
         ),
@@ -337,10 +338,10 @@ def test_added_vm_gets_the_next_address_in_sequence(home, new, taken, ip_config,
         (home_with(pve(1), VM_NAME_TEMPLATE="k3s"), NEW, {"VM_NAME": "k3s-vm-new"}),
         (home_with(pve(1, VM_DISK_SIZE="64G")), NEW, {"VM_DISK_SIZE": "64G"}),
         (home_with(pve(1), VM_DISK_SIZE="400G"), NEW, {"VM_DISK_SIZE": "240G"}),
-        (home_with(pve(1), VM_DISK_SIZE="400G"), NEW._replace(vm_exists=True), {}),
-        (home_with(pve(1, VM_DISK_SIZE="64G")), NEW._replace(vm_exists=True), {}),
-        (home_with(pve(1, VM_MEMORY="8G", VM_CORES="4")), NEW._replace(vm_exists=True), {}),
-        (home_with(pve(1, CPU_RATIO="0.8", MEMORY_RATIO="0.8")), NEW._replace(vm_exists=True), {}),
+        (home_with(pve(1), VM_DISK_SIZE="400G"), NEW._replace(existing_vm=VmConfig({})), {}),
+        (home_with(pve(1, VM_DISK_SIZE="64G")), NEW._replace(existing_vm=VmConfig({})), {}),
+        (home_with(pve(1, VM_MEMORY="8G", VM_CORES="4")), NEW._replace(existing_vm=VmConfig({})), {}),
+        (home_with(pve(1, CPU_RATIO="0.8", MEMORY_RATIO="0.8")), NEW._replace(existing_vm=VmConfig({})), {}),
     ],
 )
 def test_lines_of_a_further_node_are_like_those_of_the_others(home, new, more):

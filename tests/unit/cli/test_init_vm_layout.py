@@ -9,8 +9,7 @@ import pytest
 
 from homelab.cli.commands.init.defaults import DiscoveredNode, EnvSetting
 from homelab.cli.commands.init.node_keys import ExistingNodes, node_block
-from homelab.cli.commands.init.prompts import Prompts
-from homelab.cli.commands.init.vm_layout import ask_vm_count, compute_memory_share, divide_node, rename_vms
+from homelab.cli.commands.init.vm_layout import compute_memory_share, count_earlier_vms, divide_node, rename_vms
 from homelab.errors import CannotBegin
 from homelab.model import GIB, VmRow
 from unit.builders import HOST, STORAGE, config, node_config
@@ -49,9 +48,8 @@ def test_added_vms_skip_names_in_use_and_leave_memory_for_vms_that_are_not_creat
 
 def test_vms_that_exist_are_counted_and_keep_their_memory() -> None:
     pve = proxmox_with("k3s-vm-pve1", "k3s-vm-pve1-2")
-    no_terminal: Any = None
 
-    assert ask_vm_count(Prompts(no_terminal, uses_defaults=True), pve, NODE, 2048) == 2
+    assert count_earlier_vms(pve, NODE) == 2
     assert [vm.memory_mib for vm in divide_node(pve, NODE, 2, 2048)] == [0, 0]
 
 

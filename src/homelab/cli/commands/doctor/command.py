@@ -1,15 +1,14 @@
 """`homelab doctor`: says why the cluster is not healthy, and checks everything that a run needs. Read-only."""
 
 import argparse
+from typing import NamedTuple
 
 from homelab.cli.commands.doctor.checks import run_checks
 from homelab.cli.commands.doctor.screen import print_result
 from homelab.cli.common import App
 from homelab.cli.options import CommandParser, add_shared_options, read_request
 from homelab.errors import HomelabError
-from homelab.model import (
-    Finding,
-)
+from homelab.model import Finding, Severity
 from homelab.model.settings import Config
 from homelab.report.plan_messages import K3S_NOT_CONFIGURED, create_cluster_cure
 
@@ -22,6 +21,13 @@ exit codes:
 A stopped or hung VM, unfinished work and most health checks are listed, but
 change no exit code. The help topic "monitoring" has the exceptions. A script
 finds them in the fields "is_healthy" and "causes" of --json."""
+
+
+class CheckResult(NamedTuple):
+    exit_code: int
+    """1 if a check has failed, has warned or could not run, and otherwise 0."""
+    has_error: bool
+    """A run would fail."""
 
 
 def add_arguments(parser: CommandParser) -> None:
@@ -37,11 +43,11 @@ def add_arguments(parser: CommandParser) -> None:
 def run(args: argparse.Namespace, app: App) -> int:
     """Check the named nodes, or all nodes."""
     with app.use_config(read_request(args)) as config:
-        return check(app, config)
+        return check(app, config).exit_code
 
 
-def check(app: App, config: Config, *, shows_next_step: bool = True) -> int:
-    """Print all problems with their cures. Return 1 if a check has failed or could not run, and otherwise 0."""
+def check(app: App, config: Config, *, shows_next_step: bool = True) -> CheckResult:
+    """Print all problems with their cures."""
     report = app.report
     try:
         with app.connect(config, is_dry_run=True) as opened:
@@ -51,6 +57,7 @@ def check(app: App, config: Config, *, shows_next_step: bool = True) -> int:
             omit_hint = omit_hint or bool(examination.plan.k3s.remembered)  # a finding says how to configure it
             if shows_next_step and not (config.k3s.is_join_wanted or omit_hint):
                 report.say_cure(f"{K3S_NOT_CONFIGURED}.\n{create_cluster_cure()}", indent="")
-            return code
+            has_error = any(finding.severity is Severity.ERROR for finding in findings)
+            return CheckResult(code, has_error or bool(report.result.outcomes))
     except HomelabError as error:
-        return print_result(report, [], [Finding("", error.problem)], config.dropped)
+        return CheckResult(print_result(report, [], [Finding("", error.problem)], config.dropped), has_error=True)

@@ -3,13 +3,18 @@
 import ipaddress
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import islice
+from types import MappingProxyType
 from typing import NamedTuple
 
-from homelab.model import GIB, BridgeState, StorageState, VmRow
+from homelab import network_validator
+from homelab.clients.proxmox.disks import DiskKind
+from homelab.model import GIB, BridgeState, StorageState, VmConfig, VmRow
 from homelab.model.settings import ApiToken, NodeConfig
 from homelab.planning.data_disk import split_disk_size
 from homelab.runtime.invocation import program_command
+from homelab.vm_manager.preflight.capacity import MemorySupply
 from homelab.vm_manager.preflight.storage import DIRECTORY_KINDS, accepts_vm_disks, reserved_bytes
 
 # --- one node ---------------------------------------------------------------------------------------------------------
@@ -21,6 +26,33 @@ COMMON_NODE_NAMES = ("pve", "proxmox")
 MIN_DISK_BYTES = 16 * GIB
 SPARE_OS_DISKS = 2
 """A rebuild creates an OS disk and keeps the old one, which may still exist at the next rebuild."""
+SLOWNESS = {DiskKind.HARD_DISK: 1, DiskKind.USB: 2}
+UNKNOWN_DISKS: Mapping[str, DiskKind] = MappingProxyType({})
+
+
+class VmNetwork(NamedTuple):
+    """A network, and as much of its addresses as is known."""
+
+    name: str
+    """As in NETWORK_IFACES_n, such as vmbr0, or vmbr0.40 for VLAN 40."""
+    subnet: ipaddress.IPv4Network | None = None
+    gateway: str = ""
+
+    @classmethod
+    def parse(cls, name: str, cidr: str, gateway: str) -> "VmNetwork":
+        """Return the network of an interface. A subnet without room for a VM, or a gateway outside it, is unknown."""
+        network = cls(name)
+        with suppress(ValueError):
+            subnet = ipaddress.IPv4Interface(cidr).network
+            if subnet.num_addresses > 2:
+                network = cls(name, subnet)
+                if subnet[0] < ipaddress.IPv4Address(gateway) < subnet[-1]:
+                    network = cls(name, subnet, gateway)
+        return network
+
+
+def to_network(interface: BridgeState) -> VmNetwork:
+    return VmNetwork.parse(interface.name, interface.cidr, interface.gateway)
 
 
 class DiscoveredNode(NamedTuple):
@@ -37,6 +69,11 @@ class DiscoveredNode(NamedTuple):
     storages: tuple[StorageState, ...] = ()
     thick_storages: frozenset[str] = frozenset()
     """The names of the storages that reserve the full size of a disk."""
+    disk_kinds: Mapping[str, DiskKind] = UNKNOWN_DISKS
+    """What each storage is on, if that is known."""
+    vlans: tuple[BridgeState, ...] = ()
+    memory: MemorySupply | None = None
+    """None if it cannot be read."""
     vm_name: str = ""
     """Empty if this is the node's only VM, and has the default name."""
     is_renamed: bool = False
@@ -49,7 +86,12 @@ class DiscoveredNode(NamedTuple):
     """The VM's part of the node's memory, or 0 for the default."""
     storage_parts: int = 1
     """The number of new VMs that share the free space of the storage."""
-    vm_exists: bool = False
+    existing_vm: VmConfig | None = None
+    chosen_network: VmNetwork | None = None
+    chosen_storage: StorageState | None = None
+    """The storage that the owner has chosen, if any. The next two fields are likewise 0 unless they were chosen."""
+    cores: int = 0
+    disk_bytes: int = 0
 
     @property
     def label(self) -> str:
@@ -57,46 +99,80 @@ class DiscoveredNode(NamedTuple):
 
     @property
     def bridge(self) -> BridgeState | None:
-        """The bridge with the node's address, otherwise one with a gateway, otherwise vmbr0 or the first active one."""
-        by_name = sorted(self.bridges, key=lambda bridge: (bridge.name != DEFAULT_BRIDGE, bridge.name))
-        active = [bridge for bridge in by_name if bridge.is_active and not bridge.is_vnet]
-        with_node_address = [bridge for bridge in active if self.has_own_address(bridge)]
-        return next(iter([*with_node_address, *(bridge for bridge in active if bridge.gateway), *active]), None)
+        """The bridge of the node's own network."""
+        return self.find_bridge(self.own_interface.name) if self.own_interface else None
+
+    @property
+    def interfaces(self) -> list[BridgeState]:
+        """The active bridges and the VLANs on them, with vmbr0 first. SDN networks have no address of the node."""
+        active = (one for one in (*self.bridges, *self.vlans) if one.is_active and not one.is_vnet)
+        usable = (interface for interface in active if self.has_network(interface.name))
+        return sorted(
+            usable, key=lambda interface: (interface.name != DEFAULT_BRIDGE, not interface.cidr, interface.name)
+        )
+
+    @property
+    def own_interface(self) -> BridgeState | None:
+        """The interface with the node's address, otherwise one with a gateway, otherwise the first."""
+        return min(self.interfaces, key=lambda one: (not self.has_own_address(one), not one.gateway), default=None)
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """The addresses of the node, its bridges and their gateways."""
-        bridge_addresses = (part for bridge in self.bridges for part in (bridge.cidr.partition("/")[0], bridge.gateway))
-        return (self.host, self.address, *bridge_addresses)
+        """The addresses of the node and its interfaces, and the gateways of those and of the VM."""
+        interfaces = (*self.bridges, *self.vlans)
+        of_interfaces = (part for one in interfaces for part in (one.cidr.partition("/")[0], one.gateway))
+        return (self.host, self.address, self.vm_network.gateway, *of_interfaces)
+
+    @property
+    def vm_network(self) -> VmNetwork:
+        """The network that was chosen for the VM, and until then the node's own."""
+        own = self.own_interface
+        return self.chosen_network or (to_network(own) if own else VmNetwork(DEFAULT_BRIDGE))
+
+    @property
+    def network(self) -> ipaddress.IPv4Network | None:
+        """The subnet for a static address of the VM, or None if it or its gateway is unknown."""
+        return self.vm_network.subnet if self.vm_network.gateway else None
 
     def has_own_address(self, bridge: BridgeState) -> bool:
         return bridge.cidr.partition("/")[0] in (self.host, self.address)
 
-    @property
-    def network(self) -> ipaddress.IPv4Network | None:
-        """The network for static addresses on `bridge`, or None if its address or gateway is unknown."""
-        try:
-            interface = ipaddress.IPv4Interface(self.bridge.cidr if self.bridge else "")
-            gateway = ipaddress.IPv4Address(self.bridge.gateway if self.bridge else "")
-        except ValueError:
-            return None
-        return interface.network if gateway in interface.network else None
+    def find_bridge(self, network: str) -> BridgeState | None:
+        """Return the active bridge that carries a network, such as vmbr0 for vmbr0.40."""
+        name = network_validator.resolve_network(network, self.bridges).partition(",")[0]
+        return next((bridge for bridge in self.bridges if bridge.name == name and bridge.is_active), None)
+
+    def has_network(self, network: str) -> bool:
+        return self.find_bridge(network) is not None
+
+    def is_in(self, network: VmNetwork) -> bool:
+        """Return whether the node itself has an address in the network."""
+        return any(to_network(interface).subnet == network.subnet for interface in self.interfaces if interface.cidr)
+
+    def is_slow(self, storage: StorageState) -> bool:
+        return self.disk_kinds.get(storage.name) in SLOWNESS
 
 
-def best_storage(storages: Iterable[StorageState]) -> StorageState | None:
+def best_storage(
+    storages: Iterable[StorageState], disk_kinds: Mapping[str, DiskKind] = UNKNOWN_DISKS
+) -> StorageState | None:
     """Return the storage with the most free space that accepts VM disks, or None.
 
-    Shared storages rank last, because etcd is slow and fragile on a NAS. Directory storages rank just above them,
-    because they may be backup disks. If no storage accepts disks, return a directory storage on which that can be
-    enabled.
+    Shared storages rank last, because etcd is slow and fragile on a NAS. Above them rank the storages that are known to
+    be on USB or hard disks, and then directories, which may be backup disks. If no storage accepts disks, return a
+    directory storage on which that can be enabled.
     """
+
+    def rank(storage: StorageState) -> tuple[int, bool, int, str]:
+        slowness = SLOWNESS.get(disk_kinds.get(storage.name, DiskKind.SSD), 0)
+        return -slowness, storage.kind not in DIRECTORY_KINDS, storage.free_bytes, storage.name
+
     active = [storage for storage in storages if storage.is_enabled and storage.is_active]
     usable = [storage for storage in active if accepts_vm_disks(storage)] or [
         storage for storage in active if storage.kind in DIRECTORY_KINDS
     ]
-    local = [storage for storage in usable if not storage.is_shared and has_room(storage)]
-    if local:
-        return max(local, key=lambda storage: (storage.kind not in DIRECTORY_KINDS, storage.free_bytes, storage.name))
+    if local := [storage for storage in usable if not storage.is_shared and has_room(storage)]:
+        return max(local, key=rank)
     return max(usable, key=lambda storage: (storage.free_bytes, storage.name), default=None)
 
 
@@ -171,9 +247,9 @@ def allocate_addresses(
 
 def ip_config(node: DiscoveredNode, address: str) -> str:
     """Return the value of CLOUD_IP_CONFIG_n for a static address."""
-    if node.network is None or node.bridge is None:
+    if node.network is None:
         return "dhcp"
-    return f"ip={address}/{node.network.prefixlen},gw={node.bridge.gateway}"
+    return f"ip={address}/{node.network.prefixlen},gw={node.vm_network.gateway}"
 
 
 def find_free_addresses(candidates: Iterator[str], count: int, find_holders: FindHolders) -> list[str]:

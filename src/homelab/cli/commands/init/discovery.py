@@ -1,56 +1,31 @@
-"""Discovers, or prompts for, the Proxmox nodes, an address for each VM, and the k3s cluster to join."""
+"""Discovers the Proxmox nodes, and finds or prompts for the k3s cluster to join."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
-from ipaddress import ip_address
 from pathlib import PurePosixPath
 
-from homelab.cli.command_table import CREATE_CLUSTER
 from homelab.cli.commands.init.connection import FirstNode
-from homelab.cli.commands.init.defaults import (
-    DiscoveredNode,
-    EnvBlock,
-    FindHolders,
-    allocate_addresses,
-    best_storage,
-    ip_config,
-    vm_names,
-)
-from homelab.cli.commands.init.node_keys import (
-    DHCP,
-    ExistingNodes,
-    addresses_in,
-    free_numbers,
-    node_block,
-    with_own_values,
-)
+from homelab.cli.commands.init.defaults import DiscoveredNode, best_storage, vm_names
 from homelab.cli.commands.init.prompts import Prompts
+from homelab.cli.commands.init.vm_layout import read_memory
+from homelab.clients.proxmox.disks import read_disk_kinds
 from homelab.clients.proxmox.parsers import expect_list, get_text
 from homelab.clients.proxmox.tls import NODE_CERTIFICATES
 from homelab.clients.ssh.host_keys import HostKey, KeyRefused, known_hosts_name
 from homelab.clients.ssh.shell import SshPool
 from homelab.config.parsers import BadValue, hosts
-from homelab.errors import HomelabError, NodeFailed
+from homelab.errors import HomelabError, NodeFailed, or_none
 from homelab.guest.address import find_known_address
 from homelab.model import TAG_SERVER, ProxmoxHost, VmRow
-from homelab.model.settings import Config, is_address
-from homelab.planning.vm_spec import static_address
+from homelab.model.settings import Config
 from homelab.runtime.invocation import command
 from homelab.runtime.thread_pool import ThreadPool
 from homelab.state import vm_notes
 from homelab.state.trust_store import TrustStore
-from homelab.vm_manager.preflight.addresses import (
-    GuestNetwork,
-    find_address_holder,
-    read_guest_networks,
-    read_neighbours,
-)
 from homelab.vm_manager.preflight.storage import accepts_vm_disks, is_thin
 
 NEW = "new"
-MAX_PARALLEL_PINGS = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,13 +87,18 @@ class ClusterDiscovery:
         except HomelabError as error:
             self.prompts.say(f"  Skipping {member.name}: {error}")
             return None
-        storage = best_storage(storages)
+        disk_kinds = read_disk_kinds(pve, member.name, filter(accepts_vm_disks, storages))
+        storage = best_storage(storages, disk_kinds)
         if storage is None:
             self.prompts.say(
                 f"  Skipping {member.name}: it has no storage for VM disks, or homelab lacks the privileges to see it."
             )
             return None
-        return DiscoveredNode(member.name, host, member.address, storage, bridges, storages, thick)
+        return DiscoveredNode(member.name, host, member.address, storage, bridges, storages, thick)._replace(
+            disk_kinds=disk_kinds,
+            vlans=or_none(lambda: pve.vlans(member.name)) or (),
+            memory=or_none(lambda: read_memory(pve, member.name, self.general.policy.host_reserve_mib)),
+        )
 
     def _confirm_host_keys(self, nodes: Sequence[DiscoveredNode]) -> None:
         """Connect over SSH to prompt for unknown host keys. Other failures are left for doctor to report."""
@@ -126,92 +106,12 @@ class ClusterDiscovery:
             with suppress(HomelabError):
                 self.shells.node(node.host, self.general.ssh_port).connect()
 
-    # --- node settings ---------------------------------------------------------------------------------------
-
-    def blocks(self, nodes: Sequence[DiscoveredNode], others: ExistingNodes) -> list[EnvBlock]:
-        """Return the settings for each VM, with the next free number and an address."""
-        ip_configs = self._choose_ip_configs(nodes, others) if others.have_static_addresses or not others.nodes else {}
-        is_pinned = others.has_any("PROXMOX_FINGERPRINT")
-        numbers = free_numbers((*others.values, *others.commented_out))
-        pve = self.first.pve
-        existing = {row.name.lower(): row for row in pve.cluster_vms() if not row.is_container}
-        first_blocks = {node.name: others.settings_of(node.first_block) for node in nodes if node.first_block}
-        blocks = []
-        for number, node in zip(numbers, nodes, strict=False):
-            fingerprint = self._read_fingerprint(node) if is_pinned and node.is_first_vm else ""
-            row = next((existing[name] for name in reversed(self.possible_vm_names(node)) if name in existing), None)
-            node = node._replace(vm_exists=row is not None)
-            block = node_block(number, node, others, ip_configs.get(node.label, ""), fingerprint)
-            if row and row.node == node.name:  # the storages and bridges of another host say nothing about this one
-                block = with_own_values(
-                    block, number, pve.vm_config(row.node, row.vmid), first_blocks.get(node.name, ())
-                )
-            first_blocks.setdefault(node.name, block)
-            blocks.append(block)
-        return blocks
-
-    def _read_fingerprint(self, node: DiscoveredNode) -> str:
+    def read_fingerprint(self, node: DiscoveredNode) -> str:
         """Return the fingerprint of a node's API certificate, as reported by the first node."""
         path = f"/nodes/{node.name}/certificates/info"
         certificates = expect_list(self.first.pve.link(self.first.name).call("GET", path), path)
         by_file = {get_text(row, "filename"): get_text(row, "fingerprint") for row in certificates}
         return next((by_file[file.name] for file in map(PurePosixPath, NODE_CERTIFICATES) if file.name in by_file), "")
-
-    def _choose_ip_configs(self, nodes: Sequence[DiscoveredNode], others: ExistingNodes) -> dict[str, str]:
-        """Return CLOUD_IP_CONFIG_n for each VM by label. An empty value means DHCP.
-
-        An existing VM keeps its address. A new VM gets the next address after those of the other VMs. If `.env` has no
-        nodes yet, prompt for the addresses.
-        """
-        self.prompts.say("Looking for free addresses ...")
-        guests = read_guest_networks(self.first.pve)
-        by_name = {guest.row.name.lower(): guest.settings for guest in guests if not guest.row.is_container}
-        vms = {node.label: by_name[name] for node in nodes for name in self.possible_vm_names(node) if name in by_name}
-        current = {name: settings.get("ipconfig0", "") for name, settings in vms.items()}
-        ip_configs = {name: config if static_address(config) else "" for name, config in current.items()}
-        if ip_configs:
-            self.prompts.say(f"  The existing VMs on {', '.join(ip_configs)} keep their addresses.")
-        taken = others.addresses | {member.address for member in self.first.members}
-        taken |= {address for guest in guests for address in guest.addresses}
-        taken |= {address for node in nodes for address in node.addresses}
-        if len(ip_configs) < len(nodes):
-            with suppress(HomelabError):
-                taken |= read_neighbours(self.first.pve, self.first.name)
-        find_holders = partial(self._find_holders, guests)
-        without_vm = [node for node in nodes if node.label not in ip_configs]
-        if not others.nodes:
-            return ip_configs | (self._ask_addresses(without_vm, taken, find_holders) if without_vm else {})
-        for node in without_vm:
-            ip_configs[node.label] = others.ip_config_for(node, taken, find_holders)
-            taken |= addresses_in([ip_configs[node.label]])
-        return ip_configs
-
-    def _ask_addresses(
-        self, nodes: Sequence[DiscoveredNode], taken: set[str], find_holders: FindHolders
-    ) -> dict[str, str]:
-        proposed = allocate_addresses(nodes, taken, find_holders)
-        if not proposed:
-            self.prompts.say("  No address could be confirmed as free, so the VMs will use DHCP.")
-            return {}
-        default = next(iter(proposed.values()))
-        width = max(map(len, proposed))
-        free_description = "appear to be free" if self.first.root else "belong to no VM and do not respond to SSH"
-        self.prompts.explain(
-            "",
-            f"A k3s server needs a fixed address. These addresses {free_description}:",
-            *(f"  {name:<{width}}  {address}" for name, address in proposed.items()),
-            "Exclude them from the DHCP range of your router, so that no other device gets them.",
-        )
-
-        def parsed(answer: str) -> Mapping[str, str]:
-            if answer.lower() == DHCP:
-                return {}
-            return proposed if answer == default else _allocate_addresses_from(answer, nodes, taken, find_holders)
-
-        chosen = self.prompts.ask(f'First address for the VMs, or "{DHCP}"', default, parsed)
-        if not chosen:
-            self.prompts.say(f"  {CREATE_CLUSTER} will show the MAC addresses to reserve in your router.")
-        return {node.label: ip_config(node, chosen[node.label]) for node in nodes if node.label in chosen}
 
     def possible_vm_names(self, node: DiscoveredNode) -> tuple[str, ...]:
         """Return the possible names of the node's VM, with the default name last. See `vm_names`."""
@@ -219,21 +119,20 @@ class ClusterDiscovery:
         name = node.vm_name or default_name
         return (name.replace(default_name, unique_name, 1), name) if len(self.first.members) == 1 else (name,)
 
-    def _find_holders(self, guests: Sequence[GuestNetwork], addresses: Sequence[str]) -> list[str]:
-        """Return the machine that uses each address, as seen from the first node, or an empty string if it is free."""
-        pve = self.first.pve
-        node = self.first.name
-        port = self.general.ssh.guest_port
-        with ThreadPool(MAX_PARALLEL_PINGS) as pool:
-            return list(pool.map(lambda address: find_address_holder(address, pve, node, port, guests), addresses))
-
     # --- the k3s cluster -------------------------------------------------------------------------------------
 
-    def servers(self, nodes: Sequence[DiscoveredNode], configured: str, managed: str) -> str:
+    def check_servers(self, nodes: Sequence[DiscoveredNode], servers: str, managed: str) -> str:
+        """Return the servers that the environment names or homelab created. Prompt if they cannot be used."""
+        is_interactive = not self.prompts.uses_defaults
+        if not servers or (is_interactive and self._is_usable(servers.partition(",")[0], is_own=servers == managed)):
+            return servers
+        return self.ask_servers(nodes, servers, managed)
+
+    def ask_servers(self, nodes: Sequence[DiscoveredNode], default: str, managed: str) -> str:
         """Prompt for K3S_EXISTING_NODE_IP and return it. An empty string means a new cluster.
 
-        The default is `configured`, or otherwise the `managed` servers that homelab created. A server that refuses the
-        SSH login must be entered a second time to confirm it.
+        `managed` are the servers that homelab created. A server that refuses the SSH login must be entered a second
+        time to confirm it.
         """
         node_names = {address: node.name for node in nodes for address in (node.host, node.address)}
 
@@ -247,11 +146,10 @@ class ClusterDiscovery:
                 )
             return ",".join(addresses)
 
-        self.prompts.explain("", "The VMs can form a new k3s cluster or join an existing one.")
         question = f'Address of an existing k3s server, or "{NEW}"'
         last_failed = ""
         while True:
-            servers = self.prompts.ask(question, configured or managed or NEW, parsed)
+            servers = self.prompts.ask(question, default or NEW, parsed)
             first = servers.partition(",")[0]
             if (
                 servers in ("", last_failed)
@@ -307,20 +205,3 @@ class ClusterDiscovery:
             self.prompts.show_error(error)
             return False
         return True
-
-
-def _allocate_addresses_from(
-    first: str, nodes: Sequence[DiscoveredNode], taken: set[str], find_holders: FindHolders
-) -> Mapping[str, str]:
-    """Return free addresses for the VMs, starting at `first`. Raise BadValue if that is in use or unsuitable."""
-    networks = dict.fromkeys(node.network for node in nodes if node.network)
-    if not is_address(first) or not any(ip_address(first) in network for network in networks):
-        why = "it is not an address in the network of your Proxmox nodes"
-        raise BadValue(why, f"an address in {' or '.join(map(str, networks))}, or {DHCP}")
-    addresses = allocate_addresses(nodes, taken - {first}, find_holders, first)
-    if first not in addresses.values():
-        holder = find_holders([first])[0] or "a Proxmox node or your router"
-        raise BadValue(f"{holder} already uses that address", f"another address, or {DHCP}")
-    if len(addresses) < sum(node.network is not None for node in nodes):
-        raise BadValue("there are not enough free addresses after it", f"a lower address, or {DHCP}")
-    return addresses

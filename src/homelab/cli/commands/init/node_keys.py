@@ -4,11 +4,10 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from ipaddress import IPv4Address, IPv4Interface, ip_address
+from ipaddress import IPv4Interface
 from itertools import chain
 from statistics import mode
 
-from homelab import network_validator
 from homelab.cli.commands.init.defaults import (
     DEFAULT_BRIDGE,
     DiscoveredNode,
@@ -26,7 +25,7 @@ from homelab.config import parsers
 from homelab.config.build import INHERITED_KEYS
 from homelab.config.env_file import node_number_of
 from homelab.model import GIB, MIB, StorageState, VmConfig
-from homelab.model.settings import Config, NodeConfig, Role, is_address
+from homelab.model.settings import Config, NodeConfig, Role
 from homelab.model.sizes import format_bytes, format_size
 from homelab.planning.values import get_os_storage, name_network
 from homelab.vm_manager.preflight.storage import accepts_vm_disks
@@ -110,9 +109,19 @@ class ExistingNodes:
     def have_static_addresses(self) -> bool:
         return any(_static_interface(node.ip_config) for node in self.nodes)
 
+    @property
+    def usual_network(self) -> str:
+        """The network of the first card in the most common NETWORK_IFACES_n. It is empty if most nodes set none."""
+        return self.usual("NETWORK_IFACES").partition(",")[0].strip()
+
     def storage_for(self, node: DiscoveredNode) -> StorageState:
-        """Return the storage that most nodes use if the new node has it with enough space, otherwise its best one."""
+        """Return the storage that most nodes use if the new node has it, otherwise its best one.
+
+        The usual storage must have enough space, and must not be on a slow disk if the best one is not.
+        """
         common_name = mode([other.disk_storage for other in reversed(self.nodes)] or [""])
+        if node.chosen_storage:
+            return node.chosen_storage
         if node.first_block:
             inherited = node.first_block.disk_storage
             return next((storage for storage in node.storages if storage.name == inherited), node.storage)
@@ -121,33 +130,29 @@ class ExistingNodes:
                 storage
                 for storage in node.storages
                 if storage.name == common_name and accepts_vm_disks(storage) and has_room(storage)
+                if node.is_slow(node.storage) or not node.is_slow(storage)
             ),
             node.storage,
         )
 
     def bridges_for(self, node: DiscoveredNode) -> str:
-        """Return the most common NETWORK_IFACES_n if the new node has those bridges, otherwise an empty string."""
+        """Return the most common NETWORK_IFACES_n if it begins with the VM's network and the node has all of it."""
         common_value = self.usual("NETWORK_IFACES")
-        names = [
-            network_validator.resolve_network(name.strip(), node.bridges).partition(",")[0]
-            for name in common_value.split(",")
-        ]
-        return common_value if {bridge.name for bridge in node.bridges if bridge.is_active}.issuperset(names) else ""
+        has_all = all(node.has_network(name.strip()) for name in common_value.split(","))
+        return common_value if has_all and self.usual_network == node.vm_network.name else ""
 
     def ip_config_for(self, node: DiscoveredNode, taken: Collection[str], find_holders: FindHolders) -> str:
         """Return CLOUD_IP_CONFIG_n with the next free address after those of the other VMs.
 
-        If none of them is in the node's network, choose the address as for a new file.
+        If none of them is in the VM's network, choose the address as for a new file.
         """
-        interfaces = {
-            other.ip_config: interface for other in self.nodes if (interface := _static_interface(other.ip_config))
+        network = node.vm_network
+        in_network = {
+            other.ip_config: interface
+            for other in self.nodes
+            if (interface := _static_interface(other.ip_config))
+            and (interface.network == network.subnet if network.subnet else other.bridges[0] == network.name)
         }
-        bridge = self.bridges_for(node).partition(",")[0].strip() or (
-            node.bridge.name if node.bridge else DEFAULT_BRIDGE
-        )
-        cidr = next((candidate.cidr for candidate in node.bridges if candidate.name == bridge), "")
-        network = IPv4Interface(cidr).network if _is_ipv4(cidr) else None
-        in_network = {text: interface for text, interface in interfaces.items() if network in (None, interface.network)}
         if in_network:
             text, last = max(in_network.items(), key=lambda item: item[1])
             if address := _next_address(last, taken, find_holders):
@@ -192,11 +197,6 @@ def _static_interface(text: str) -> IPv4Interface | None:
     return IPv4Interface(match[1]) if match else None
 
 
-def _is_ipv4(cidr: str) -> bool:
-    address = cidr.partition("/")[0]
-    return is_address(address) and isinstance(ip_address(address), IPv4Address)
-
-
 # --- the settings of one node -----------------------------------------------------------------------------------------
 
 
@@ -217,27 +217,34 @@ def node_block(
     if "images" not in storage.content:
         storage_comment = "This storage does not allow VM disks yet. Run doctor to see how to enable them."
     if vm_ip_config == DHCP:
-        address_comment = "No free address was found, so the VM uses DHCP."
+        address_comment = "The VM gets its address from DHCP."
+    disk_size = reduced_disk_size(share, desired_bytes, is_thick=is_thick)
+    if node.disk_bytes:
+        disk_size = format_size(node.disk_bytes)
+        size_comment = "Combined size of the VM's disks"
     specific = {
         "NODE": (node.name, "Name of the Proxmox node"),
         "VM_NAME": ("" if node.is_first_vm and not node.is_renamed else node.vm_name, ""),
         "NODE_HOST": ("" if can_omit_host else node.host, "Address of the Proxmox node"),
         "STORAGE": (storage.name, storage_comment),
+        "VM_CORES": (str(node.cores or ""), "CPU cores of the VM"),
         "VM_MEMORY": (format_size(node.memory_mib * MIB) if node.memory_mib else "", "Memory of the VM"),
-        "VM_DISK_SIZE": (reduced_disk_size(share, desired_bytes, is_thick=is_thick), size_comment),
+        "VM_DISK_SIZE": (disk_size, size_comment),
         "NETWORK_IFACES": _choose_bridge(node, others),
         "CLOUD_IP_CONFIG": (vm_ip_config, address_comment),
         "PROXMOX_FINGERPRINT": (fingerprint, "Certificate fingerprint, as reported by another node of the cluster"),
     }
     lines = {name: line for name, line in specific.items() if line[0]}
     shared = [(name, value) for name, value in others.shared_settings_for(node).items() if value and name not in lines]
-    for index, (name, value) in enumerate(shared):
+    replaced = {"CPU_RATIO": node.cores, "MEMORY_RATIO": node.memory_mib}
+    for index, (name, value) in enumerate((name, value) for name, value in shared if not replaced.get(name)):
         comment = "Copied from your other nodes" if index == 0 else ""
         lines[name] = (value, comment)
-    if node.vm_exists:
+    if node.existing_vm:
         lines = {name: line for name, line in lines.items() if name not in SIZE_KEYS}
     if not node.is_first_vm:
-        lines = {name: line for name, line in lines.items() if f"{name}_n" not in INHERITED_KEYS}
+        inherited = {*INHERITED_KEYS} - ({"STORAGE_n"} if node.chosen_storage and node.first_block else set())
+        lines = {name: line for name, line in lines.items() if f"{name}_n" not in inherited}
         written_name = node.first_block.name if node.first_block else node.name
         lines["NODE"] = (written_name, "Another VM on this node. It inherits the connection, storage and bridges.")
     return [EnvSetting(f"{name}_{number}", *line) for name, line in lines.items()]
@@ -259,13 +266,11 @@ def with_own_values(block: EnvBlock, number: int, vm: VmConfig, first_block: Env
 
 
 def _choose_bridge(node: DiscoveredNode, others: ExistingNodes) -> tuple[str, str]:
-    """Return the node's bridge and a comment. Both are empty if the other nodes' bridges or the default work."""
+    """Return the VM's network and a comment. Both are empty if the other nodes' bridges or the default work."""
     common_value = others.usual("NETWORK_IFACES")
-    bridge = node.bridge
-    if bridge is None or others.bridges_for(node) or (bridge.name == DEFAULT_BRIDGE and not common_value):
+    name = node.vm_network.name
+    if others.bridges_for(node) or (name == DEFAULT_BRIDGE and not common_value):
         return "", ""
-    if common_value:
-        return bridge.name, f"Your other nodes use {common_value}, but this node lacks at least one of those bridges."
-    if node.has_own_address(bridge):
-        return bridge.name, "Bridge that has the address of the Proxmox node"
-    return bridge.name, "Check that this is the right bridge for the VM."
+    if common_value and not all(node.has_network(other.strip()) for other in common_value.split(",")):
+        return name, f"Your other nodes use {common_value}, but this node lacks at least one of those bridges."
+    return name, "Network of the VM: a bridge, or BRIDGE.N for VLAN N"

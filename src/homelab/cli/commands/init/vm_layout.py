@@ -5,9 +5,8 @@ from itertools import count
 
 from homelab.cli.commands.init.defaults import DiscoveredNode, EnvBlock, vm_names
 from homelab.cli.commands.init.node_keys import ExistingNodes
-from homelab.cli.commands.init.prompts import Prompts
 from homelab.clients.proxmox.client import Proxmox
-from homelab.config.parsers import BadValue, whole_number
+from homelab.config.parsers import whole_number
 from homelab.errors import CannotBegin
 from homelab.model import MIB
 from homelab.model.settings import NodeConfig
@@ -25,24 +24,16 @@ MEMORY_STEP_MIB = 256
 parse_vm_count = whole_number(1, MAX_VMS_PER_NODE)
 
 
-def ask_vm_count(prompts: Prompts, pve: Proxmox, node: DiscoveredNode, reserve_mib: int) -> int:
-    """Ask how many VMs a standalone Proxmox node gets. The default is 1, or as many as an earlier `init` gave it."""
+def count_earlier_vms(pve: Proxmox, node: DiscoveredNode) -> int:
+    """Return how many VMs an earlier `init` gave the node, or otherwise 1."""
     existing = list_vm_names(pve)
     later_names = enumerate(_numbered_names(vm_names(node)[0], ()), start=1)
-    default = next(position for position, name in later_names if name not in existing)
-    if prompts.uses_defaults:
-        return default
+    return next(position for position, name in later_names if name not in existing)
 
-    def parse(answer: str) -> int:
-        vm_count = parse_vm_count(answer)
-        try:
-            divide_node(pve, node, vm_count, reserve_mib)
-        except CannotBegin as error:
-            raise BadValue(error.why, "a smaller number") from error
-        return vm_count
 
-    prompts.explain("", "Each VM becomes one k3s node. Several VMs share the memory and storage of the machine.")
-    return prompts.ask(f"Number of VMs on {node.name}", str(default), parse)
+def read_memory(pve: Proxmox, node: str, reserve_mib: int) -> MemorySupply:
+    """Return the node's memory, of which `reserve_mib` are not for VMs."""
+    return MemorySupply(pve.host(node), reserve_mib, 0, committed_memory_bytes(pve, node, ()) // MIB)
 
 
 def divide_node(
@@ -110,8 +101,7 @@ def rename_vms(blocks: Sequence[EnvBlock], old_prefix: str, new_prefix: str) -> 
 
 
 def _divide_memory(pve: Proxmox, node: str, parts: int, reserve_mib: int) -> int:
-    supply = MemorySupply(pve.host(node), reserve_mib, 0, committed_memory_bytes(pve, node, ()) // MIB)
-    available_mib = max(supply.uncommitted_mib, 0)
+    available_mib = max(read_memory(pve, node, reserve_mib).uncommitted_mib, 0)
     if share_mib := compute_memory_share(available_mib, parts):
         return share_mib
     raise CannotBegin(

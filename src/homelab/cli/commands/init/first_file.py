@@ -1,0 +1,145 @@
+"""`init` without a `.env`: proposes new VMs or adopts existing ones, and writes the file."""
+
+import argparse
+import shlex
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+from homelab import config
+from homelab.cli.commands.init import adoption, stopped_vms, vm_layout
+from homelab.cli.commands.init.connection import FirstNodeConnector
+from homelab.cli.commands.init.defaults import DiscoveredNode, EnvBlock
+from homelab.cli.commands.init.discovery import ClusterDiscovery
+from homelab.cli.commands.init.k3s_settings import SettingsRecovery
+from homelab.cli.commands.init.node_keys import ExistingNodes
+from homelab.cli.commands.init.prompts import Declined, Prompts
+from homelab.cli.commands.init.proposal import Proposer
+from homelab.cli.commands.init.review import Review
+from homelab.cli.commands.init.ssh_key import KeyChoice, choose_key
+from homelab.cli.commands.init.write_env import (
+    NewEnvFile,
+    connection_block,
+    describe_only_in_environment,
+    only_in_environment,
+    servers_block,
+)
+from homelab.config import writer
+from homelab.config.files import format_for_shell
+from homelab.config.k3s_args import has_secret_flag
+from homelab.config.keys import SERVERS_KEY
+from homelab.context import lifecycle
+from homelab.context.trust import TrustManager
+from homelab.errors import CannotBegin, run_hint
+from homelab.runtime.clock import Clock, format_date
+from homelab.runtime.invocation import command
+
+
+class ChosenVms(NamedTuple):
+    """The VMs of a new file, and the servers of the k3s cluster that they belong to or will join."""
+
+    blocks: list[EnvBlock]
+    names: set[str]
+    servers: str
+    are_managed: bool = False
+    are_adopted: bool = False
+
+
+def write_first_file(args: argparse.Namespace, prompts: Prompts, clock: Clock) -> tuple[Path, ChosenVms]:
+    """Inspect the cluster, let the owner review the result, and write `.env`. Return its path and its VMs."""
+    path = config.choose_new_env_path(args.env)
+    report = prompts.questions.report
+    if not prompts.can_answer:
+        address = shlex.quote(args.address) if args.address else "ADDRESS"
+        vm_options = ["--vms-per-node", str(args.vms_per_node)] if args.vms_per_node else []
+        vm_options += ["--adopt"] if args.adopt else []
+        cure = run_hint("To accept all defaults, run:", command("init", address, *vm_options, "--yes"))
+        raise CannotBegin("init cannot prompt for settings", "there is no terminal", cure)
+    base_config, environment = config.load_without_file()
+    report.secrets = lifecycle.collect_secrets(base_config, report)
+    identities = TrustManager(lifecycle.open_trust_store(report), None if args.yes else prompts.questions)
+    with lifecycle.create_ssh_pool(base_config, identities) as shells:
+        first_node = FirstNodeConnector(prompts, base_config, shells, identities, clock).first_node(args.address)
+        discovery = ClusterDiscovery(prompts, base_config, shells, identities.store, first_node)
+        setup = NewSetup(discovery, discovery.nodes(first_node.members), environment, path)
+        vms = setup.choose_vms(args.vms_per_node, adopts=args.adopt)
+        recovered = SettingsRecovery(first_node.pve, prompts).recover(vms.names, vms.servers.split(","))
+        if recovered and not vms.are_adopted:
+            prompts.say(f"Recovered {', '.join(setting.key for setting in recovered)} from the existing VMs.")
+        secrets = [setting for setting in recovered if has_secret_flag(setting.key, setting.value)]
+        k3s_block = [*servers_block(vms.servers), *(setting for setting in recovered if setting not in secrets)]
+        blocks = [connection_block(environment), k3s_block, *vms.blocks]
+        day = format_date(clock.now())
+        key = setup.choose_key(vms.servers)
+        file = NewEnvFile(prompts, path, day, blocks, only_in_environment(environment), secrets=secrets, key=key)
+        file.write(first_node, base_config, is_confirmed=not vms.are_adopted)
+    return path, vms
+
+
+@dataclass(frozen=True)
+class NewSetup:
+    """Chooses the VMs of a new file."""
+
+    discovery: ClusterDiscovery
+    hosts: Sequence[DiscoveredNode]
+    environment: Mapping[str, str]
+    path: Path
+
+    def choose_vms(self, vm_count: int | None, *, adopts: bool) -> ChosenVms:
+        """Return the VMs of an existing k3s cluster if the owner adopts them, and otherwise new ones."""
+        general = self.discovery.general
+        servers = ",".join(general.k3s.existing_servers)
+        user = self.environment.get(adoption.USER_KEY, "")
+        takeover = adoption.Adoption(self.discovery, self.hosts, ExistingNodes(general), user)
+        adopted = takeover.adopt_all(servers) if adopts else takeover.offer(servers)
+        if adopted is None and adopts:
+            raise Declined("No node of the k3s cluster can be adopted, so nothing was written.")
+        chosen = adopted or self._propose_vms(vm_count, takeover)
+        if isinstance(chosen, ChosenVms):
+            return chosen
+        blocks = [[] if user else [chosen.user_setting], *chosen.blocks]
+        return ChosenVms(blocks, chosen.names, chosen.servers, are_adopted=True)
+
+    def choose_key(self, servers: str) -> KeyChoice:
+        return choose_key(self.discovery.first, self.discovery.general, self.path.parent, has_vms=bool(servers))
+
+    def _propose_vms(self, vm_count: int | None, takeover: adoption.Adoption) -> ChosenVms | adoption.AdoptedVms:
+        """Show the table until the owner accepts it, or names a cluster and adopts that."""
+        discovery = self.discovery
+        configured = self.environment.get(SERVERS_KEY, "")
+        managed = "" if configured else discovery.find_managed_servers()
+        review = self._start_review(vm_count, discovery.check_servers(self.hosts, configured or managed, managed))
+
+        def ask_servers() -> None:
+            servers = discovery.ask_servers(self.hosts, review.choices.servers, managed)
+            review.change(review.choices._replace(servers=servers))
+
+        def ask_about_stopped_vms() -> None:
+            starts = stopped_vms.ask_whether_to_start(discovery.prompts, starts=review.choices.starts_stopped_vms)
+            review.change(review.choices._replace(starts_stopped_vms=starts))
+
+        has_stopped_rule = bool(managed) or writer.is_in_environment(stopped_vms.KEY)
+        more = {"join": ask_servers} | ({} if has_stopped_rule else {"stopped": ask_about_stopped_vms})
+        while True:
+            choices = review.choices
+            # Without guest agents, a cluster is found only after the owner has named a server.
+            if choices.servers not in ("", configured, managed) and (adopted := takeover.offer(choices.servers)):
+                return adopted
+            notes = [*self.choose_key(choices.servers).notes]
+            notes += [] if has_stopped_rule else [stopped_vms.describe(starts=choices.starts_stopped_vms)]
+            review.show([*notes, *describe_only_in_environment(only_in_environment(self.environment))])
+            if not review.ask_what_to_change(f"write {format_for_shell(self.path)}", more):
+                break
+        blocks = [[stopped_vms.START_SETTING] if choices.starts_stopped_vms else [], *review.proposal.blocks]
+        names = {name for vm in review.proposal.vms for name in discovery.possible_vm_names(vm.node)}
+        return ChosenVms(blocks, names, choices.servers, are_managed=bool(choices.servers and managed))
+
+    def _start_review(self, vm_count: int | None, servers: str) -> Review:
+        discovery = self.discovery
+        proposer = Proposer(discovery, self.hosts, ExistingNodes(discovery.general), self.environment)
+        if vm_count is None and proposer.networks.is_standalone:
+            vm_count = vm_layout.count_earlier_vms(discovery.first.pve, self.hosts[0])
+        review = Review(proposer, proposer.propose(proposer.choose_defaults(vm_count or 1, servers)))
+        review.ask_about_open_choices()
+        return review

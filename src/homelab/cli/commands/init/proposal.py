@@ -1,0 +1,230 @@
+"""Turns what `init` has discovered, and what the owner has chosen, into blocks for `.env` and the VMs they describe."""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import NamedTuple
+
+from homelab import config
+from homelab.cli.commands.init import vm_layout
+from homelab.cli.commands.init.defaults import (
+    DiscoveredNode,
+    EnvBlock,
+    VmNetwork,
+    allocate_addresses,
+    ip_config,
+    unique_vm_name_block,
+    vm_names,
+)
+from homelab.cli.commands.init.discovery import ClusterDiscovery
+from homelab.cli.commands.init.networks import OWN, HomeNetworks
+from homelab.cli.commands.init.node_keys import (
+    DHCP,
+    ExistingNodes,
+    addresses_in,
+    free_numbers,
+    node_block,
+    with_own_values,
+)
+from homelab.cli.commands.init.vm_sizes import ProposedVm, describe_vms
+from homelab.config.parsers import BadValue
+from homelab.errors import Failed
+from homelab.model import StorageState
+from homelab.model.settings import NodeConfig
+from homelab.planning.vm_spec import MIN_MEMORY_MIB, static_address
+from homelab.runtime.thread_pool import ThreadPool
+from homelab.vm_manager.preflight.addresses import find_address_holder, read_guest_networks, read_neighbours
+
+MAX_PARALLEL_PINGS = 8
+
+
+class HostChoices(NamedTuple):
+    """The VMs of one host. Where a value is missing, `init` or a run chooses."""
+
+    vm_count: int
+    """This includes the VMs that `.env` has already."""
+    cores: int = 0
+    memory_mib: int = 0
+    storage: StorageState | None = None
+    disk_bytes: int = 0
+
+
+class Choices(NamedTuple):
+    """Everything that the owner can change."""
+
+    hosts: Mapping[str, HostChoices]
+    network: str
+    first_address: str = ""
+    """An address, DHCP, or empty for the usual addresses."""
+    entered_network: VmNetwork | None = None
+    """The subnet and the gateway of `first_address`, if the owner has entered them."""
+    servers: str = ""
+    starts_stopped_vms: bool = False
+
+    def with_host(self, name: str, choices: HostChoices) -> "Choices":
+        return self._replace(hosts={**self.hosts, name: choices})
+
+
+class Proposal(NamedTuple):
+    """The result of some choices."""
+
+    choices: Choices
+    blocks: list[EnvBlock]
+    vms: list[ProposedVm]
+
+
+@dataclass(frozen=True)
+class Proposer:
+    """Proposes VMs for some hosts, in a new `.env` or beside those of an existing one. It asks and prints nothing."""
+
+    discovery: ClusterDiscovery
+    hosts: Sequence[DiscoveredNode]
+    others: ExistingNodes
+    settings: Mapping[str, str]
+    """The values that a run will read besides the proposed ones."""
+    configured: Mapping[str, Sequence[NodeConfig]] = field(default_factory=dict)
+    """The blocks that `.env` has for these hosts."""
+    _holders: dict[str, str] = field(default_factory=dict)
+
+    @cached_property
+    def networks(self) -> HomeNetworks:
+        first = self.discovery.first
+        return HomeNetworks(self.hosts, read_guest_networks(first.pve), is_standalone=len(first.members) == 1)
+
+    # --- the first proposal ----------------------------------------------------------------------------------
+
+    def choose_defaults(self, vm_count: int, servers: str = "") -> Choices:
+        """Return what an expert would choose. A new file keeps the hosts without room if there are no others."""
+        roomy = [host for host in self.hosts if self.has_room(host)]
+        if not (roomy or self.others.nodes):
+            roomy = list(self.hosts)
+        hosts = {host.name: HostChoices(vm_count if host in roomy else 0) for host in self.hosts}
+        usual = self.others.usual_network
+        is_usual_available = any(host.has_network(usual) for host in self.hosts)
+        return Choices(hosts, usual if is_usual_available else self.networks.list_options()[0].name, servers=servers)
+
+    def has_room(self, host: DiscoveredNode) -> bool:
+        """Return False if the host has no VM yet, and is known to lack the memory for one."""
+        if host.memory is None or host.memory.uncommitted_mib >= MIN_MEMORY_MIB or host.name in self.configured:
+            return True
+        names = {*self.discovery.possible_vm_names(host), self.others.default_name_for(host)}
+        return bool(names & vm_layout.list_vm_names(self.discovery.first.pve))
+
+    # --- proposing -------------------------------------------------------------------------------------------
+
+    def propose(self, choices: Choices) -> Proposal:
+        """Return the VMs for these choices. Raise CannotBegin if there are too many, or BadValue for the address."""
+        pve = self.discovery.first.pve
+        nodes = [vm for host in self.hosts for vm in self._divide(host, choices)]
+        ip_configs = self._choose_ip_configs(nodes, choices)
+        is_pinned = self.others.has_any("PROXMOX_FINGERPRINT")
+        existing = {row.name.lower(): row for row in pve.cluster_vms() if not row.is_container}
+        first_blocks = {node.name: self.others.settings_of(node.first_block) for node in nodes if node.first_block}
+        blocks = []
+        by_number = {}
+        for number, node in zip(free_numbers((*self.others.values, *self.others.commented_out)), nodes, strict=False):
+            fingerprint = self.discovery.read_fingerprint(node) if is_pinned and node.is_first_vm else ""
+            names = reversed(self.discovery.possible_vm_names(node))
+            row = next((existing[name] for name in names if name in existing), None)
+            vm = pve.vm_config(row.node, row.vmid) if row else None
+            node = node._replace(existing_vm=vm)
+            block = node_block(number, node, self.others, ip_configs.get(node.label, ""), fingerprint)
+            if row and vm and row.node == node.name:  # another host's storages and bridges say nothing about this one
+                block = with_own_values(block, number, vm, first_blocks.get(node.name, ()))
+            first_blocks.setdefault(node.name, block)
+            blocks.append(block)
+            by_number[number] = node
+        is_name_at_risk = choices.servers and self.networks.is_standalone and not self.others.nodes
+        if name_block := unique_vm_name_block(self.hosts[0], existing.values()) if is_name_at_risk else []:
+            blocks = [*vm_layout.rename_vms(blocks, *vm_names(self.hosts[0])), name_block]
+        values = {setting.key: setting.value for block in blocks for setting in block}
+        settings = config.build_from_values({**values, **self.settings})
+        is_new_cluster = not (choices.servers or self.others.nodes)
+        return Proposal(choices, blocks, describe_vms(settings, by_number, is_new_cluster=is_new_cluster))
+
+    def _divide(self, host: DiscoveredNode, choices: Choices) -> list[DiscoveredNode]:
+        """Return one entry for each VM that the host is to get."""
+        wanted = choices.hosts[host.name]
+        configured = self.configured.get(host.name, ())
+        if wanted.vm_count <= len(configured):
+            return []
+        network = self.networks.resolve(configured[0].bridges[0] if configured else choices.network, host)
+        if entered := choices.entered_network:
+            network = entered._replace(name=network.name)
+        node = host._replace(
+            chosen_network=network, chosen_storage=wanted.storage, cores=wanted.cores, disk_bytes=wanted.disk_bytes
+        )
+        if self.others.nodes and not configured:
+            node = vm_layout.with_free_name(node, self.others)
+        reserve_mib = self.discovery.general.policy.host_reserve_mib
+        taken = self.others.taken_names if self.others.nodes else ()
+        vms = vm_layout.divide_node(self.discovery.first.pve, node, wanted.vm_count, reserve_mib, configured, taken)
+        return [vm._replace(memory_mib=wanted.memory_mib or vm.memory_mib) for vm in vms]
+
+    # --- addresses -------------------------------------------------------------------------------------------
+
+    def _choose_ip_configs(self, nodes: Sequence[DiscoveredNode], choices: Choices) -> dict[str, str]:
+        """Return CLOUD_IP_CONFIG_n for each VM by label. A missing or empty value means DHCP.
+
+        An existing VM keeps its address. An added VM gets the next address after those of the other VMs.
+        """
+        others = self.others
+        by_name = {one.row.name.lower(): one.settings for one in self.networks.guests if not one.row.is_container}
+        current = {
+            node.label: by_name[name].get("ipconfig0", "")
+            for node in nodes
+            for name in self.discovery.possible_vm_names(node)
+            if name in by_name
+        }
+        kept = {label: text if static_address(text) else "" for label, text in current.items()}
+        new = [node for node in nodes if node.label not in kept]
+        if others.nodes and not others.have_static_addresses and choices.first_address in ("", DHCP):
+            return {}
+        if choices.first_address == DHCP or not new:
+            return kept | {node.label: DHCP for node in new if others.nodes}
+        if others.nodes and not choices.first_address:
+            taken = set(self._taken)
+            for node in new:
+                kept[node.label] = others.ip_config_for(node, taken, self._find_holders)
+                taken |= addresses_in([kept[node.label]])
+            return kept
+        addresses = self._allocate(new, choices.first_address)
+        return kept | {node.label: ip_config(node, addresses[node.label]) for node in new if node.label in addresses}
+
+    def _allocate(self, nodes: Sequence[DiscoveredNode], first: str) -> Mapping[str, str]:
+        """Return free addresses, from `first` on if it is given. Raise BadValue if that is in use or unsuitable."""
+        taken = self._taken - {first} | self.others.addresses
+        addresses = allocate_addresses(nodes, taken, self._find_holders, first)
+        if first and first not in addresses.values():
+            holder = self._find_holders([first])[0] or "a Proxmox node, your router or a setting in .env"
+            raise BadValue(f"{holder} already uses that address", f"another address, or {DHCP}")
+        if first and len(addresses) < sum(node.network is not None for node in nodes):
+            raise BadValue("there are not enough free addresses after it", f"a lower address, or {DHCP}")
+        return addresses
+
+    @cached_property
+    def _taken(self) -> set[str]:
+        """The addresses that are known to be in use without probing them."""
+        first = self.discovery.first
+        taken = self.others.addresses | {member.address for member in first.members}
+        taken |= {address for guest in self.networks.guests for address in guest.addresses}
+        taken |= {address for host in self.hosts for address in host.addresses}
+        with suppress(Failed):
+            taken |= read_neighbours(first.pve, first.name)
+        return taken
+
+    def _find_holders(self, addresses: Sequence[str]) -> list[str]:
+        """Return the machine that uses each address, or "" if it is free. Each address is probed only once."""
+        first = self.discovery.first
+        port = self.discovery.general.ssh.guest_port
+        guests = self.networks.guests
+        unknown = [address for address in addresses if address not in self._holders]
+        with ThreadPool(MAX_PARALLEL_PINGS) as pool:
+            holders = pool.map(lambda one: find_address_holder(one, first.pve, first.name, port, guests), unknown)
+            self._holders.update(zip(unknown, holders, strict=True))
+        return [self._holders[address] for address in addresses]
+
+    def name_network(self, name: str) -> str:
+        """Return the name of a network for a message. The hosts' own may have several."""
+        return ", ".join(dict.fromkeys(host.vm_network.name for host in self.hosts)) if name == OWN else name
