@@ -6,7 +6,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from homelab.assessment.status.self_repair import Schedule, State, describe_limit, judge
+from homelab.assessment.status.self_repair import Schedule, State, judge
+from homelab.cli.run_history import describe_repair_limit
 from homelab.errors import Problem
 from homelab.model.settings import HungVm, Step, StoppedVm
 from homelab.state.schedule import last_scheduled_run
@@ -79,7 +80,7 @@ def test_setting_that_was_made_after_the_last_run_counts():
     ],
 )
 def test_policy_is_a_limit_if_it_leaves_a_crashed_vm_off(policy, limit):
-    assert describe_limit(config(node_config(), **policy)) == limit
+    assert describe_repair_limit(config(node_config(), **policy)) == limit
 
 
 @pytest.mark.parametrize(
@@ -89,7 +90,7 @@ def test_policy_is_a_limit_if_it_leaves_a_crashed_vm_off(policy, limit):
 def test_invalid_setting_is_a_limit_if_it_blocks_a_repair(step, limit):
     setting = Mock(steps=(step,), numbers=None, problem=Problem("it is invalid"))
 
-    assert describe_limit(replace(config(node_config()), unusable=(setting,))) == limit
+    assert describe_repair_limit(replace(config(node_config()), unusable=(setting,))) == limit
 
 
 @pytest.mark.parametrize(("exit_code", "state"), [(0, State.ON), (3, State.ON), (1, State.FAILING)])

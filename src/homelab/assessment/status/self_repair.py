@@ -4,7 +4,6 @@ from enum import Enum
 from typing import NamedTuple
 
 from homelab.errors import ExitCode
-from homelab.model.settings import Config, Step, StoppedVm
 from homelab.runtime.durations import format_rough_duration
 from homelab.state.schedule.last_scheduled_run import ScheduledRun
 
@@ -40,16 +39,6 @@ class SelfRepair(NamedTuple):
     state: State = State.NOT_SCHEDULED
     text: str = "no schedule on this machine"
     schedule: Schedule = Schedule()
-
-
-def describe_limit(config: Config) -> str:
-    """Return why these settings keep a scheduled run from repairing a VM that is down, or an empty string."""
-    if config.policy.stopped_vm is StoppedVm.KEEP:
-        return "STOPPED_VM=keep leaves a crashed VM off"
-    if config.dropped:
-        return f"the settings of {', '.join(block.label for block in config.dropped)} are invalid"
-    blocked = (step for step in (Step.RESTART_HUNG, Step.REBUILD, Step.NEW_OS) if config.find_blocker(step))
-    return next((f"with an invalid setting, it will not {step.value}" for step in blocked), "")
 
 
 def judge(schedule: Schedule, limit: str, now: float) -> SelfRepair:
