@@ -66,6 +66,7 @@ def test_only_server_is_started_restarted_and_rebuilt_30_minutes_after_the_alert
     assert (repair.exit_code, all_ready(lab)) == (0, True), repair.text
     assert [vmid for vmid, system in uuids(lab).items() if system != systems[vmid]] == [100]
     assert "unused0" in vm_on(lab, "pve1")[1]["config"]
+    assert "went down, was rebuilt, and was Ready again" in homelab("status").out
 
 
 def test_guards_and_people_hold_the_rebuild_back_and_it_is_announced_again(lab, homelab, run_later, systems):
@@ -101,6 +102,7 @@ def test_manual_run_rebuilds_at_once_after_a_countdown(lab, homelab, run_later, 
     repair = homelab.at_terminal("", **ONLY_PVE3)
 
     assert (repair.exit_code, all_ready(lab), uuids(lab)[102] != systems[102]) == (0, True, True), repair.text
+    assert "went down, was rebuilt, and was Ready again" in homelab("status", **ONLY_PVE3).out
 
 
 def test_silent_new_os_is_rolled_back_and_the_vm_is_left_to_its_owner(lab, homelab, run_later, systems):
@@ -114,7 +116,9 @@ def test_silent_new_os_is_rolled_back_and_the_vm_is_left_to_its_owner(lab, homel
     assert "could not be repaired by a rebuild" in failed.err
     assert (later[0].text, "could not be repaired by a rebuild" in later[1].err) == ("", True)
     assert (uuids(lab), count_shutdowns(lab)) == (systems, shutdowns)
-    assert "Neither a restart nor a new OS has helped" in homelab("status", **ONLY_PVE3).text
+    status = homelab("status", **ONLY_PVE3).text
+    assert "Neither a restart nor a new OS has helped" in status
+    assert "Last repair  none recorded" in status
 
 
 @pytest.mark.usefixtures("systems")
@@ -153,7 +157,7 @@ def test_vm_that_lacked_memory_is_rebuilt_only_with_hung_vm_rebuild(lab, homelab
     assert (repair.exit_code, all_ready(lab), uuids(lab)[102] != systems[102]) == (0, True, True), repair.text
 
 
-def test_runs_that_are_killed_during_the_restart_and_the_rebuild_are_finished(lab, run_later, systems):
+def test_runs_that_are_killed_during_the_restart_and_the_rebuild_are_finished(lab, homelab, run_later, systems):
     lab.fault("broken-system", vm=NAME)
     lab.power_off(102)
     run_later(2)
@@ -169,3 +173,4 @@ def test_runs_that_are_killed_during_the_restart_and_the_rebuild_are_finished(la
     repair = run_later(20)
 
     assert (repair.exit_code, all_ready(lab), uuids(lab)[102] != systems[102]) == (0, True, True), repair.text
+    assert "went down, was rebuilt, and was Ready again" in homelab("status", **ONLY_PVE3).out
