@@ -7,7 +7,8 @@ import shutil
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
@@ -202,6 +203,14 @@ class Lab:
     def fault(self, name: str, /, **options: object) -> None:
         """Inject a fault. Raises UnknownChoice."""
         self._run(self._site.fault(name, options))
+
+    @contextmanager
+    def passing_fault(self, name: str, /, **options: object) -> Iterator[None]:
+        """Inject a fault of a machine for the length of the block. Earlier faults stay."""
+        kept_count = len(self._site.repairs)
+        self.fault(name, **options)
+        yield
+        self._run(self._site.undo_faults(kept_count))
 
     def clear_faults(self) -> None:
         """Undo all faults, and remove the listeners that `on_request` added."""

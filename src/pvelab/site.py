@@ -165,7 +165,11 @@ class Site:
         """Undo all faults, newest first."""
         self.traps.clear()
         await self._finish_begun()
-        while self.repairs:
+        await self.undo_faults(0)
+
+    async def undo_faults(self, kept_count: int) -> None:
+        """Undo the newest faults, until `repairs` has this many entries."""
+        while len(self.repairs) > kept_count:
             await _finished(self.repairs.pop()())
 
     def begin(self, work: Coroutine[Any, Any, None]) -> None:

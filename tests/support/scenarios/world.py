@@ -159,12 +159,10 @@ def never_joined(lab: Lab) -> None:
 def hang(lab: Lab, node: str = "pve3", *, is_busy: bool = False) -> None:
     """Restart the VM so that it hangs in this one boot. One that `is_busy` keeps using its disks, so it is not dead."""
     vmid, vm = vm_on(lab, node)
-    if is_busy:
-        lab.fault("slow-boot", machine=vm["config"]["name"], seconds=86_400)
-    else:
-        lab.fault("stuck-boot", vm=vm["config"]["name"])
-    lab.shell(node, f"qm stop {vmid}; qm start {vmid}")
-    lab.clear_faults()
+    name = vm["config"]["name"]
+    slow_boot = lab.passing_fault("slow-boot", machine=name, seconds=86_400)
+    with slow_boot if is_busy else lab.passing_fault("stuck-boot", vm=name):
+        lab.shell(node, f"qm stop {vmid}; qm start {vmid}")
 
 
 def break_os(lab: Lab, node: str = "pve3") -> None:
