@@ -1,5 +1,6 @@
 """Decides whether a VM that a restart has not brought back is rebuilt, and words the result. Pure."""
 
+import math
 from collections.abc import Iterator
 
 from homelab.errors import Problem, join_hints, run_hint
@@ -39,7 +40,7 @@ def find_objection_of_settings(node: NodeFacts, config: Config) -> str:
         return "HUNG_VM=report"
     if policy.stopped_vm is not StoppedVm.REPLACE:
         return f"STOPPED_VM={policy.stopped_vm.value}"
-    return "" if node.boot.follows_crash else "it did not go down by itself, and HUNG_VM is not set to rebuild"
+    return "" if node.boot.follows_crash else "HUNG_VM is not set to rebuild"
 
 
 def list_rebuild_objections(hang: Hang, config: Config, rebuilt_count: int) -> Iterator[str]:
@@ -59,7 +60,8 @@ def list_rebuild_objections(hang: Hang, config: Config, rebuilt_count: int) -> I
     if any((member.not_ready_since or 0) > boot.booted_at for member in hang.k3s.nodes_of(node.found)):
         yield "its k3s node has reported since that restart"
     # A rebuild that was interrupted before it had shut the VM down does not count.
-    if node.past.was_replaced_recently and not boot.booted_at < (node.past.replaced_at or 0) <= node.past.now:
+    was_interrupted = boot.booted_at < (node.past.replaced_at or 0) <= node.past.now
+    if node.past.was_replaced_recently and not was_interrupted:
         yield "it was already rebuilt less than 24 hours ago"
     if rebuilt_count >= config.policy.max_replacements:
         yield f"the limit MAX_REPLACEMENTS={config.policy.max_replacements} has been reached"
@@ -75,8 +77,9 @@ def advise_rebuild(node: NodeFacts, config: Config) -> str:
 
 
 def describe_announcement(node: NodeFacts, left_s: float) -> Problem:
+    left = format_duration(60 * math.ceil(left_s / 60))
     return Problem(
-        f"{node.config.vm_name} is stuck on boot, and will be rebuilt in {format_duration(60 * -(-left_s // 60))}",
+        f"{node.config.vm_name} is stuck on boot, and will be rebuilt in {left}",
         "a restart has not helped, so it gets a new OS and keeps its old disk",
         join_hints(PREVENTION, _rebuild_hint(node, "To rebuild it now, run:")),
     )

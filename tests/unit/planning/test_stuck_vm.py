@@ -60,7 +60,7 @@ def test_vm_that_meets_every_condition_is_rebuilt(changes):
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        pytest.param(with_node(boot=NEVER_STOPPED), "did not go down by itself", id="never-stopped"),
+        pytest.param(with_node(boot=NEVER_STOPPED), "HUNG_VM is not set", id="never-stopped"),
         pytest.param(with_node(is_silent=False), "unreachable from this machine", id="agent-answers"),
         pytest.param(with_node(is_hung=False), "accept connections", id="port-is-open"),
         pytest.param(with_node(has_blocked_disks=True), "accept connections", id="accepts-logins"),

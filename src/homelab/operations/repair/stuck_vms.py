@@ -30,37 +30,35 @@ def is_rebuild_due(context: Context, hang: Hang, *, is_confirmed: bool) -> bool:
     A manual run counts down instead of announcing it, and raises Interrupted if the user cancels.
     """
     node = hang.node
-    is_unattended = context.config.request.is_unattended
-    announced_at = node.boot.announced_at
     rebuilt_count = sum(vm.counts_as_replacement for vm in context.result.planned if vm.label != node.label)
     if objection := next(list_rebuild_objections(hang, context.config, rebuilt_count), ""):
-        if announced_at is not None:  # whoever has held it back gets another notice
-            silent_boots.record_announcement(context.journal, node.found, is_valid=False)
-        return _fail(context, node, describe_objection(node, objection))
-    left_s = NOTICE_S if announced_at is None else announced_at + NOTICE_S - context.clock.now()
-    if is_unattended and announced_at is not None and left_s > 0:
-        return _fail(context, node, describe_announcement(node, left_s))
-    is_busy = watch_disks(context, node.found)
-    if is_busy:
-        report_busy_disks(context, node)
+        _hold_back(context, node, objection)
         return False
-    if is_busy is None:
-        return _fail(context, node, describe_objection(node, "Proxmox does not show whether its disks are busy"))
+    is_unattended = context.config.request.is_unattended
+    announced_at = node.boot.announced_at
+    if is_unattended and announced_at is not None and (left_s := announced_at + NOTICE_S - context.clock.now()) > 0:
+        _report(context, node, describe_announcement(node, left_s))
+        return False
+    if not _are_disks_idle(context, node):
+        return False
     context.result.drop_failures(node.label)
     if not throttle.attempt(context, f"guards:{node.config.vm_name}", lambda: _passes_guards(context, node)):
         return False
-    if not (is_unattended or is_confirmed):
-        _count_down(context, node)
     if is_unattended and announced_at is None:
         silent_boots.record_announcement(context.journal, node.found, is_valid=True)
-        return _fail(context, node, describe_announcement(node, left_s), OutcomeKind.REBUILD_ANNOUNCED)
+        _report(context, node, describe_announcement(node, NOTICE_S), OutcomeKind.REBUILD_ANNOUNCED)
+        return False
+    if not (is_unattended or is_confirmed):
+        _count_down(context, node)
     return True
 
 
 def report_busy_disks(context: Context, node: NodeFacts) -> None:
     """Report a VM that may be checking a file system. That is no alert during the first hour of its boot."""
     why = "its disks are busy, so it may be checking a file system, and is neither restarted nor rebuilt"
-    _fail(context, node, Problem(f"{node.config.vm_name} has not finished booting", why, describe_console(node.found)))
+    _report(
+        context, node, Problem(f"{node.config.vm_name} has not finished booting", why, describe_console(node.found))
+    )
     if context.clock.now() - node.boot.booted_at < BUSY_ALERT_S:
         context.result.excused.add(node.label)
 
@@ -76,12 +74,26 @@ def _passes_guards(context: Context, node: NodeFacts) -> bool:
     """Return whether the guards, the preflight checks and the checkpoint allow the rebuild, and report it if not."""
     scoped = context.with_requests({node.config.number: REBUILD})
     (plan,) = phases.make_plan(scoped, K3sManager(scoped)).nodes
-    if plan.action is Action.REPLACE:
-        return True
+    if plan.action is not Action.REPLACE:
+        _hold_back(context, node, plan.reason, join_hints(*(problem.cure for problem in plan.problems)))
+    return plan.action is Action.REPLACE
+
+
+def _are_disks_idle(context: Context, node: NodeFacts) -> bool:
+    """Return whether the VM's disks are known to be idle, and report it if not. This takes two minutes."""
+    is_busy = watch_disks(context, node.found)
+    if is_busy:
+        report_busy_disks(context, node)
+    elif is_busy is None:
+        _hold_back(context, node, "Proxmox does not show whether its disks are busy")
+    return is_busy is False
+
+
+def _hold_back(context: Context, node: NodeFacts, objection: str, cure: str = "") -> None:
+    """Report why the VM is not rebuilt. Once the objection has passed, the rebuild has to be announced again."""
     if node.boot.announced_at is not None:
         silent_boots.record_announcement(context.journal, node.found, is_valid=False)
-    cure = join_hints(*(problem.cure for problem in plan.problems))
-    return _fail(context, node, describe_objection(node, plan.reason, cure))
+    _report(context, node, describe_objection(node, objection, cure))
 
 
 def _count_down(context: Context, node: NodeFacts) -> None:
@@ -101,9 +113,8 @@ def _count_down(context: Context, node: NodeFacts) -> None:
         raise Interrupted("the run was cancelled", f"{name} was not rebuilt")
 
 
-def _fail(context: Context, node: NodeFacts, problem: Problem, kind: OutcomeKind = OutcomeKind.OTHER) -> bool:
-    """Make the problem the VM's only failure, in place of the login that it did not answer. Return False."""
+def _report(context: Context, node: NodeFacts, problem: Problem, kind: OutcomeKind = OutcomeKind.OTHER) -> None:
+    """Make the problem the VM's only failure, in place of the login that it did not answer."""
     context.result.drop_failures(node.label)
     context.result.excused.discard(node.label)
     context.report.add([Outcome.failed(node.label, problem)._replace(kind=kind)])
-    return False
