@@ -1,8 +1,10 @@
 """Create .venv from poetry.lock with a per-user Poetry. `scripts/setup` runs this on a bare Python.
 
 It uses only the standard library, and does nothing if the lock and project files are unchanged since the last setup.
+It never puts `homelab` on the user's PATH, because uv and pipx refuse to install a command whose name is taken.
 """
 
+import argparse
 import fcntl
 import hashlib
 import os
@@ -67,21 +69,22 @@ class Places:
         return self.environment / "bin" / "homelab"
 
     @property
-    def homelab_link(self) -> Path:
-        return self.home / ".local" / "bin" / "homelab"
-
-    @property
     def virtualenv_cache(self) -> Path:
         return self.home / ".cache" / "homelab" / "virtualenv"
 
 
 def main() -> int:
     """Set up the project that contains this file, and return the exit code."""
+    parser = argparse.ArgumentParser(prog="scripts/setup", description="Create .venv from poetry.lock.")
+    parser.add_argument("--no-link", action="store_true", help="do not link `poetry` into ~/.local/bin")
+    links_poetry = not parser.parse_args().no_link
     places = Places(project=Path(__file__).resolve().parent.parent, home=Path.home())
     try:
         if not is_ready(places):
             with only_one_at_a_time(places):
                 set_up(places, os.environ)
+        if links_poetry:
+            link(places.poetry_link, places.poetry)
     except (SetupError, OSError) as error:
         say(
             getattr(error, "cure", "Make that path writable, or set HOME to a writable directory, then run this again.")
@@ -91,12 +94,14 @@ def main() -> int:
     except KeyboardInterrupt:
         say("scripts/setup: interrupted; run it again to resume")
         return 130
-    hint_at_path(places, os.environ)
+    if links_poetry:
+        hint_at_active_environment(places, os.environ)
+        hint_at_path(places, os.environ)
     return 0
 
 
 def set_up(places: Places, environ: Mapping[str, str]) -> None:
-    """Install or update Poetry, its symlink and `.venv` to match the lock file."""
+    """Install or update Poetry and `.venv` to match the lock file."""
     if is_ready(places):  # another set-up has just finished
         return
     python = base_python()
@@ -105,12 +110,9 @@ def set_up(places: Places, environ: Mapping[str, str]) -> None:
     if not has_poetry(places):
         say(f"Installing Poetry into {places.poetry_environment} (needed once, takes about 30 seconds)")
         install_poetry(places, python, environment)
-    link(places.poetry_link, places.poetry)
     say(f"Installing the libraries from poetry.lock into {places.environment}")
     install_libraries(places, python, environment)
-    link(places.homelab_link, places.homelab)
     places.stamp.write_text(f"{digest(places)}\n{places.poetry}\n")
-    hint_at_active_environment(places, environ)
 
 
 def is_ready(places: Places) -> bool:
@@ -225,7 +227,7 @@ def make_virtual_environment(python: Path, directory: Path, cache: Path, environ
 
 def link(place: Path, program: Path) -> None:
     """Symlink the program so that it can be run by name, unless the user already has one there."""
-    if place.exists():
+    if place.exists() or not program.exists():
         return
     place.parent.mkdir(parents=True, exist_ok=True)
     place.unlink(missing_ok=True)  # one that leads nowhere
@@ -253,12 +255,11 @@ PATH_LINE = 'export PATH="$HOME/.local/bin:$PATH"'
 
 
 def hint_at_path(places: Places, environ: Mapping[str, str]) -> None:
-    """Print how to make `homelab` and `poetry` work in a shell, if they do not already."""
+    """Print how to make `poetry` work in a shell if it does not, and warn if `homelab` is not this clone's."""
     path = environ.get("PATH", "")
     homelab, poetry = shutil.which("homelab", path=path), shutil.which("poetry", path=path)
-    places_of_links = {"homelab": (homelab, places.homelab_link), "poetry": (poetry, places.poetry_link)}
-    if missing := [f"`{name}`" for name, (found, link) in places_of_links.items() if found is None and link.exists()]:
-        say(f"To use {' and '.join(missing)} in your shell, add this line to its start-up file: {PATH_LINE}")
+    if poetry is None and places.poetry_link.exists():
+        say(f"To use `poetry` in your shell, add this line to its start-up file: {PATH_LINE}")
     if homelab and Path(homelab).resolve() != places.homelab.resolve():
         say(f"{homelab} is a different installation. For this clone, use `poetry run homelab` instead of `homelab`.")
     if poetry is None or Path(poetry).resolve() == places.poetry.resolve():

@@ -35,4 +35,6 @@ def _usual_command() -> str:
     found = shutil.which("homelab", path=os.pathsep.join(folders))
     if found and (not IS_CLONE or Path(found).resolve() == (programs / "homelab").resolve()):
         return "homelab"
-    return "poetry run python -m homelab.main" if IS_CLONE else f"{shlex.quote(sys.executable)} -m homelab"
+    if IS_CLONE and shutil.which("poetry"):
+        return "poetry run python -m homelab.main"
+    return f"{shlex.quote(sys.executable)} -m homelab"

@@ -1,6 +1,7 @@
-"""`scripts/setup` with a fake Poetry that records its installations."""
+"""`scripts/setup` and the scripts that call it, with a fake Poetry that records its installations."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -16,8 +17,15 @@ POETRY = """#!/bin/sh
 echo "$@" >> "$HOME/poetry-calls"
 echo "index=$POETRY_PYPI_MIRROR_URL active=$VIRTUAL_ENV" >> "$HOME/poetry-calls"
 [ -e "$HOME/poetry-fails" ] && { echo 'Package nowhere (1.0) not found'; exit 1; }
-mkdir -p "$4/.venv/bin" && ln -sf /bin/sh "$4/.venv/bin/python" && ln -sf /bin/true "$4/.venv/bin/homelab"
+mkdir -p "$4/.venv/bin" && ln -sf /bin/true "$4/.venv/bin/python" && ln -sf /bin/true "$4/.venv/bin/homelab"
 """
+INSTALLER = """#!/bin/sh
+link="$HOME/.local/bin/homelab"
+[ "$link" -ef "$0" ] && exit
+[ -e "$link" ] && { echo 'Executable already exists: homelab' >&2; exit 2; }
+mkdir -p "$HOME/.local/bin" && ln -sf "$0" "$link"
+"""
+"""Stands in for uv and pipx, which need a package index. Neither replaces a command that it has not installed."""
 
 
 class Machine:
@@ -31,11 +39,14 @@ class Machine:
         self.homelab_link = self.home / ".local/bin/homelab"
         self.tools = folder / "tools"
         self.tools.mkdir()
-        for name in ("dirname", "ln", "mkdir"):
+        for name in ("dirname", "getconf", "ln", "mkdir"):
             (self.tools / name).symlink_to(shutil.which(name) or os.devnull)
         (self.tools / "python3").symlink_to(sys.executable)
+        for name in ("uv", "pipx"):
+            (self.tools / name).write_text(INSTALLER)
+            (self.tools / name).chmod(0o755)
         (self.project / "scripts").mkdir(parents=True)
-        for name in ("setup", "environment.py"):
+        for name in ("setup", "environment.py", "demo", "test"):
             shutil.copy(SCRIPTS / name, self.project / "scripts" / name)
         (self.project / "pyproject.toml").write_text("[project]\n")
         (self.project / "poetry.lock").write_text("one\n")
@@ -47,10 +58,17 @@ class Machine:
 
     def setup(self, **environment: str) -> subprocess.CompletedProcess[str]:
         """Run scripts/setup from another directory, with a package index set and no poetry on PATH."""
+        return self.run([self.project / "scripts/setup"], self.home, **environment)
+
+    def type_in_clone(self, line: str) -> None:
+        done = self.run(["/bin/sh", "-c", line], self.project)
+        assert done.returncode == 0, f"{line}: {done.stderr}"
+
+    def run(self, command: list[str | Path], directory: Path, **environment: str) -> subprocess.CompletedProcess[str]:
         given = {"PATH": str(self.tools), "PIP_INDEX_URL": "https://index.example/simple"}
         return subprocess.run(
-            [self.project / "scripts/setup"],
-            cwd=self.home,
+            command,
+            cwd=directory,
             env=given | {"HOME": str(self.home)} | environment,
             capture_output=True,
             text=True,
@@ -108,13 +126,36 @@ def test_failed_install_shows_the_poetry_error_and_is_retried(machine: Machine) 
     assert len(machine.poetry_calls()) == 4
 
 
-def test_homelab_and_poetry_are_linked_and_the_path_hint_repeats_until_followed(machine: Machine) -> None:
-    line = "To use `homelab` and `poetry` in your shell, add this line to its start-up file: export PATH="
+def test_only_poetry_is_linked_and_the_path_hint_repeats_until_followed(machine: Machine) -> None:
+    line = "To use `poetry` in your shell, add this line to its start-up file: export PATH="
     assert line in machine.setup().stderr
     assert machine.link.resolve() == machine.poetry
-    assert machine.homelab_link.readlink() == machine.project / ".venv/bin/homelab"
+    assert list(machine.link.parent.iterdir()) == [machine.link]
     assert line in machine.setup().stderr
     assert machine.setup(PATH=f"{machine.link.parent}:{machine.tools}").stderr == ""
+
+
+@pytest.mark.parametrize("script", ["scripts/demo", "scripts/test"])
+def test_demo_and_tests_leave_nothing_on_the_path(machine: Machine, script: str) -> None:
+    machine.type_in_clone(script)
+
+    assert (machine.project / ".venv/bin/homelab").exists()
+    assert not machine.link.parent.exists()
+
+
+@pytest.mark.parametrize("before", [[], ["scripts/setup"]], ids=["fresh", "after-setup"])
+@pytest.mark.parametrize("install", ["uv tool install .", "pipx install ."])
+def test_readme_can_be_followed_from_top_to_bottom(machine: Machine, install: str, before: list[str]) -> None:
+    """tests/docs/test_manual_commands.py runs the commands that need the installed program."""
+    readme = (SCRIPTS.parent / "README.md").read_text()
+    lines = re.findall(rf"scripts/(?:demo|test|setup)|{re.escape(install)}", readme)
+    assert lines.index("scripts/demo") < lines.index(install) < lines.index("scripts/setup")
+
+    for line in [*before, *lines]:
+        machine.type_in_clone(line)
+
+    assert machine.homelab_link.resolve() == machine.tools / install.split()[0]
+    assert machine.link.resolve() == machine.poetry
 
 
 def test_homelab_that_was_installed_before_is_kept_and_named(machine: Machine) -> None:
