@@ -182,11 +182,13 @@ def test_invalid_address_is_reported_immediately(tmp_path: Path, url: str) -> No
     assert clock.now() == START
 
 
-def test_untrusted_server_is_reported(tmp_path: Path) -> None:
+def test_untrusted_server_is_reported_after_several_attempts(tmp_path: Path) -> None:
     from support.https_server import https_server, json_reply
 
+    clock = SteppingClock()
     with https_server(tmp_path, lambda _: json_reply()) as server, pytest.raises(DownloadFailed, match="not trusted"):
-        http.fetch(DownloadSource(f"https://127.0.0.1:{server.port}/x"), tmp_path / "x", clock=SteppingClock())
+        http.fetch(DownloadSource(f"https://127.0.0.1:{server.port}/x"), tmp_path / "x", clock=clock)
+    assert clock.now() - START == 1 + 2 + 4
 
 
 def test_directory_that_cannot_be_written_is_named(serve: Callable[..., Server], tmp_path: Path) -> None:

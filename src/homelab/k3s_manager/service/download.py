@@ -23,7 +23,8 @@ from homelab.k3s_manager.cluster.server import parse_version
 from homelab.model.settings import K3sConfig
 from homelab.runtime import safe_json
 
-DEFAULT_ARTIFACT_URL = "https://github.com/k3s-io/k3s/releases/download"
+RELEASES_PAGE = "https://github.com/k3s-io/k3s/releases"
+DEFAULT_ARTIFACT_URL = f"{RELEASES_PAGE}/download"
 """The default value of K3S_ARTIFACT_URL."""
 ARCHITECTURES: Mapping[str, str] = {"x86_64": "amd64", "aarch64": "arm64"}
 BINARY = "/usr/local/bin/k3s"
@@ -99,9 +100,12 @@ class ReleaseDownloader:
         if self.config.version:
             return self.config.version
         url = self.config.channel_url
-        return parse_stable_release(
-            url, self._fetch_text(url, "K3S_CHANNEL_URL", "the list of k3s releases", parse_stable_release)
-        )
+        try:
+            text = self._fetch_text(url, "K3S_CHANNEL_URL", "the list of k3s releases", parse_stable_release)
+        except DownloadFailed as error:
+            hint = f"To do without this list, set K3S_VERSION to one of the releases at {RELEASES_PAGE}."
+            raise error.reworded(error.what, error.why, join_hints(hint, error.cure)) from error
+        return parse_stable_release(url, text)
 
     def newest(self) -> Mapping[str, str]:
         """Return the newest release of each minor version.

@@ -2,6 +2,7 @@
 
 import hashlib
 import threading
+from unittest.mock import Mock
 
 import pytest
 
@@ -163,6 +164,19 @@ def test_install_script_of_an_earlier_run_is_used_where_it_cannot_be_fetched(tmp
     assert [releases.install_script() for _ in range(3)] == [SCRIPT] * 3
     assert said[0] == "using a cached copy of the k3s install script: download of it: no connection"
     assert "other than the k3s install script" in said[1]
+
+
+def test_channel_server_that_fails_is_not_needed_with_k3s_version(tmp_path):
+    def create_downloader(version):
+        config = K3sConfig((), version, "https://k3s.example/i.sh", None)
+        fetch = Mock(side_effect=DownloadFailed("cannot download it", "the server certificate is not trusted"))
+        return ReleaseDownloader(config, DownloadCache(tmp_path, Mock()), fetch, Mock(), Mock(), threading.Semaphore(1))
+
+    with pytest.raises(DownloadFailed, match="not trusted") as failure:
+        create_downloader(None).version_for_new_cluster()
+
+    assert "set K3S_VERSION" in failure.value.cure
+    assert create_downloader(VERSION).version_for_new_cluster() == VERSION
 
 
 def test_uncached_script_is_reported_as_missing(tmp_path):
