@@ -26,13 +26,15 @@ Shape = str | Mapping[str, "Shape"]
 TEXT = "text"
 SECRET = "secret"
 FILE = "file"
+REPLACEMENT = "replacement"
+"""The result of a rewrite, in which `${name}` is a group of its regular expression."""
 SWITCH = "switch"
 LIST = "list"
 ANY_KEY = "*"
 AUTH: Shape = {"username": TEXT, "password": SECRET, "auth": SECRET, "identity_token": SECRET}
 TLS: Shape = {"ca_file": FILE, "cert_file": FILE, "key_file": FILE, "insecure_skip_verify": SWITCH}
 SECTIONS: Mapping[str, Shape] = {
-    "mirrors": {ANY_KEY: {"endpoint": LIST, "rewrite": {ANY_KEY: TEXT}}},
+    "mirrors": {ANY_KEY: {"endpoint": LIST, "rewrite": {ANY_KEY: REPLACEMENT}}},
     "configs": {ANY_KEY: {"auth": AUTH, "tls": TLS}},
     "auths": {ANY_KEY: AUTH},
 }
@@ -43,6 +45,9 @@ PASTED_SPACES = re.compile("(?:^|(?<=[:-]))[ \u00a0]+", re.MULTILINE)
 """Text that was copied from a web page may have no-break spaces where YAML needs ordinary ones."""
 ESCAPED_SLASH = re.compile(r"(?<!\\)(?:\\\\)*\\/")
 """PyYAML knows this escape, but k3s does not."""
+UNKNOWN_TAG = re.compile(r"(?:&\S+\s+)?!(?!!(?:str|int|float|bool|null|binary|seq|map)\s)")
+"""YAML takes the first word of an unquoted value for a tag if it begins with `!`, and k3s drops that word."""
+VARIABLE = re.compile(r"\$\{[A-Za-z_][^}]*\}|^\$[A-Z_][A-Z0-9_]*$|\{\{.*\}\}")
 CURLY_QUOTES = tuple("\u201c\u201e\u2018")
 
 
@@ -147,6 +152,9 @@ class _Checker:
     def _check(self, node: yaml.Node, shape: Shape) -> None:
         if (node, id(shape)) in self._checked:  # aliases can repeat a node millions of times
             return
+        if UNKNOWN_TAG.match(self._text, node.start_mark.index):
+            why = f"the value in line {_line_of(node)} begins with `!`, which YAML takes for a tag"
+            raise InvalidFile(why, "Put the value in single quotes.")
         if isinstance(node, yaml.ScalarNode) and node.tag == NULL_TAG and shape != SECRET:
             return
         if not isinstance(shape, str):
@@ -186,7 +194,10 @@ class _Checker:
             self.tls_files.append(node.value)
         if kind == SECRET and node.value:
             self.secrets.append(Secret(node.value))
-        if kind == SECRET and not (node.value or node.style):  # as for a password that begins with #, ! or &
+        if kind == SECRET and not (node.value or node.style):  # as for a password that begins with # or &
             self.notices[_line_of(node)] = ("k3s reads its value as empty", "Put the value in single quotes.")
         elif not node.style and node.value.startswith(CURLY_QUOTES):
             self.notices[_line_of(node)] = ("k3s takes its curly quotes for text", "Replace them with straight ones.")
+        elif kind != REPLACEMENT and VARIABLE.search(node.value):
+            why = "it seems to contain a variable, which neither homelab nor k3s replaces"
+            self.notices[_line_of(node)] = (why, "Write the value itself into the file.")
