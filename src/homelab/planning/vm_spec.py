@@ -73,6 +73,7 @@ def compute_memory_mib(
     minimum = format_memory(minimum_mib)
     ratio = f"{node.key('MEMORY_RATIO')}={node.memory_ratio:g} of {format_memory(total_mib)}"
     share = f"{ratio} is {format_memory(desired_mib)}"
+    size = _suggest_memory(node, free_mib - reserve_mib)
     if available_mib < minimum_mib:
         if node.memory_mib:
             requirement = f"{node.key('VM_MEMORY')} requests {minimum}"
@@ -83,10 +84,9 @@ def compute_memory_mib(
             f"{requirement}, but only {format_memory(max(available_mib, 0))} are available "
             f"({_describe_limit(free_mib, unassigned_mib)}, minus {format_memory(reserve_mib)} reserved for the host)",
             join_hints(
-                f"Set {node.key('VM_MEMORY')} to a size such as 4G. It may include memory that other guests have "
-                "but do not use.",
-                f"Or free memory on {node.name}: stop or shrink other guests, or limit the ZFS cache "
-                "(zfs_arc_max), which counts as used.",
+                size and f"Set {size}. It may include memory that other guests have but do not use.",
+                f"{'Or free' if size else 'Free'} memory on {node.name}: stop or shrink other guests, or limit the ZFS "
+                "cache (zfs_arc_max), which counts as used.",
                 f"Or lower HOST_RESERVE_MIB, or skip this node with {node.key('NODE_ENABLED')}=0.",
             ),
         )
@@ -94,10 +94,18 @@ def compute_memory_mib(
         raise NodeFailed(
             f"{node.label}: {node.key('MEMORY_RATIO')} is too small",
             f"{share}, less than the {minimum} that a VM needs",
-            f"Set {node.key('MEMORY_RATIO')} to {ceil(100 * minimum_mib / total_mib) / 100:g} or more, "
-            f"or set {node.key('VM_MEMORY')} to a size such as 4G.",
+            f"Set {node.key('MEMORY_RATIO')} to {ceil(100 * minimum_mib / total_mib) / 100:g} or more, or set {size}.",
         )
     return min(desired_mib, available_mib)
+
+
+def _suggest_memory(node: NodeConfig, room_mib: int) -> str:
+    """Return a phrase such as `VM_MEMORY_1 to 6G or less` for a size that fits, or "" if no usable VM would fit."""
+    fitting_gib = room_mib // 1024
+    if room_mib < MIN_MEMORY_MIB:
+        return ""
+    size = f"{fitting_gib}G or less" if node.memory_mib else f"a size such as {min(fitting_gib, 4)}G"
+    return f"{node.key('VM_MEMORY')} to {size}"
 
 
 def _describe_limit(free_mib: int, unassigned_mib: int) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from fractions import Fraction
+from functools import partial
 from typing import Any
 
 import pytest
@@ -74,7 +75,30 @@ def test_less_than_two_gib_are_refused_with_the_numbers(free_gib: float) -> None
 
     assert "MEMORY_RATIO_2=0.5 of 32 GiB is 16 GiB, and a VM needs 2 GiB" in refusal.value.why
     assert f"{free_gib} GiB free, minus 2 GiB reserved for the host" in refusal.value.why
-    assert "VM_MEMORY_2" in refusal.value.cure
+    assert refusal.value.cure.startswith("Free memory on pve2: ")
+    assert "VM_MEMORY_2" not in refusal.value.cure  # no size would fit
+
+
+@pytest.mark.parametrize(
+    ("free_gib", "promised_gib", "keys", "advice", "suggested_gib"),
+    [
+        (10, 32, {}, "VM_MEMORY_2 to a size such as 4G.", 4),
+        (5.5, 32, {}, "VM_MEMORY_2 to a size such as 3G.", 3),
+        (4, 0, {"memory_ratio": 0.05}, "VM_MEMORY_2 to a size such as 2G.", 2),
+        (12.5, 0, {"memory_mib": 16384}, "VM_MEMORY_2 to 10G or less.", 10),
+    ],
+)
+def test_suggested_size_fits(
+    free_gib: float, promised_gib: int, keys: dict[str, Any], advice: str, suggested_gib: int
+) -> None:
+    host = replace(HOST, memory_free_bytes=int(free_gib * GIB))
+    compute = partial(compute_memory_mib, host=host, reserve_mib=2048, promised_bytes=promised_gib * GIB)
+
+    with pytest.raises(NodeFailed) as refusal:
+        compute(node_config(2, **keys))
+
+    assert advice in refusal.value.cure
+    assert compute(node_config(2, memory_mib=suggested_gib * 1024)) == suggested_gib * 1024
 
 
 def test_a_ratio_that_comes_to_less_than_two_gib_is_refused_on_a_host_with_room() -> None:
