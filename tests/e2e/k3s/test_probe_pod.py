@@ -32,6 +32,7 @@ def test_new_cluster_that_cannot_reach_the_registry_fails_with_the_pods_event(la
 
     assert run.exit_code == 3, run.text
     assert "lookup registry-1.docker.io" in run.err
+    assert "K3S_REGISTRIES_FILE" in run.err and "K3S_AIRGAP_IMAGES=1" in run.err
     assert " undo " not in run.text
     assert probed_nodes(lab, NAME) == [NAME]
     for exit_code, *arguments in ((1, "upgrade", "--to", PRESENT), (3, "renew")):
