@@ -26,7 +26,10 @@ class VmSetting(Setting):
         return [(vm, change) for vm in plan.nodes if self._is_comparable(vm) for change in self._find_for(vm)]
 
     def _is_comparable(self, vm: NodePlan) -> bool:
-        if vm.facts.vm is None or vm.facts.is_incomplete or vm.action is Action.NOTHING:
+        if vm.facts.vm is None or vm.action is Action.NOTHING:
+            return False
+        awaits_first_start = not vm.facts.vm.is_running and vm.facts.power.last_vm_start_time is None
+        if vm.facts.is_incomplete and (vm.makes_vm or awaits_first_start):  # both give it the values in .env
             return False
         return not self.context.config.find_blocker(Step.NEW_OS, vm.config.number)
 

@@ -1,4 +1,4 @@
-"""Gives a new OS a second boot if it has not set its static address.
+"""The first login to a new OS, which gets a second boot if it has not set its static address.
 
 At its first boot, Ubuntu 26.04 keeps the DHCP lease of its initramfs, because cloud-init cannot rename a network card
 that is in use (https://github.com/canonical/cloud-init/issues/6887). Later boots are not affected.
@@ -9,9 +9,10 @@ from typing import TypeVar
 
 from homelab.context import Context
 from homelab.errors import join_hints
-from homelab.guest.login import AtOtherAddress, VmUnresponsive, has_new_os, is_first_login
+from homelab.guest.login import AtOtherAddress, NoSshResponse, VmUnresponsive, has_new_os, is_first_login
 from homelab.model import VmFacts
 from homelab.model.settings import NodeConfig
+from homelab.planning.first_attempt import has_never_answered
 from homelab.planning.vm_spec import configured_address
 from homelab.state.records import second_boots
 
@@ -25,6 +26,22 @@ NO_SHUTDOWN_HINT = (
 
 
 def log_in(context: Context, node: NodeConfig, vm: VmFacts, login: Callable[[NodeConfig, VmFacts], T]) -> T:
+    """Return the result of `login`. If a new VM stays silent, the error names the keys that may be wrong."""
+    try:
+        return _log_in_or_boot_again(context, node, vm, login)
+    except (NoSshResponse, AtOtherAddress) as error:
+        if not has_never_answered(vm.config):
+            raise
+        hint = (
+            f"Check the bridge and VLAN in {node.key('NETWORK_IFACES')}, and the address and gateway in "
+            f"{node.key('CLOUD_IP_CONFIG')}. After a correction, run the same command again."
+        )
+        raise error.reworded(error.what, error.why, join_hints(hint, error.cure)) from error
+
+
+def _log_in_or_boot_again(
+    context: Context, node: NodeConfig, vm: VmFacts, login: Callable[[NodeConfig, VmFacts], T]
+) -> T:
     """Return the result of `login`. If a new OS is silent at its static address, restart it once and try again.
 
     The VM is never forced off, because it may merely be slow, and cloud-init does not repeat an interrupted step.

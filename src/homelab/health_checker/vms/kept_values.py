@@ -6,6 +6,7 @@ from homelab.context import Context
 from homelab.errors import or_none
 from homelab.model import TAG_AGENT, TAG_SERVER, K3sFacts, NodeFacts, VmConfig
 from homelab.model.settings import NodeConfig, Role
+from homelab.planning.first_attempt import is_first_attempt, with_removed_keys
 from homelab.planning.values import choose_values, keep_own_values
 from homelab.state import applied_values
 
@@ -14,7 +15,10 @@ def with_resolved_block(context: Context, node: NodeFacts, k3s: K3sFacts) -> Nod
     """Return the facts with the values that win. A VM that has never run keeps nothing, because it is created again."""
     if node.vm is None or (node.is_incomplete and node.power.has_never_run):
         return node
-    block = resolve_block(context, node.config, node.vm.config, may_get_disk=node.is_changeable)
+    block = node.config
+    if is_first_attempt(node):
+        block = with_removed_keys(block._replace(applied=applied_values.read(context.state_dir, node.vm.config)))
+    block = resolve_block(context, block, node.vm.config, may_get_disk=node.is_changeable)
     if keeps_own_values(node, is_unattended=context.config.request.is_unattended):
         untagged_role = Role.AGENT if k3s.has_member(node.vm) else None
         role = {TAG_SERVER: Role.SERVER, TAG_AGENT: Role.AGENT}.get(k3s.role_tag(node.vm), untagged_role)

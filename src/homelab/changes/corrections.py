@@ -1,0 +1,122 @@
+"""Lets an edit of `.env` correct a VM whose first attempt has failed, such as one in the wrong VLAN."""
+
+from collections.abc import Iterator, Sequence
+
+from homelab.changes import address
+from homelab.changes.vm_restart import NETWORK_KEY, merge_values
+from homelab.changes.vm_setting import VmSetting
+from homelab.context import Context
+from homelab.errors import Failed, NodeFailed, run_hint
+from homelab.guest.login import get_cloud_init_user
+from homelab.model import Action, K3sFacts, NodePlan, Plan, VmConfig
+from homelab.model.change import Approval, Change, Impact, VmEdit
+from homelab.model.plan import VmChange
+from homelab.network_validator import resolve_vlans
+from homelab.planning.first_attempt import has_never_answered, is_first_attempt, takes_corrections
+from homelab.planning.name_servers import gets_network_from_proxmox
+from homelab.planning.values import find_card_edits, find_cloud_init_edits
+from homelab.planning.vm_spec import merge_ssh_keys
+from homelab.runtime.invocation import command
+from homelab.vm_manager.preflight import addresses, host
+from homelab.vm_manager.preflight.new_settings import RestartPreflight
+from homelab.vm_manager.preflight.option_checks import find_problem
+
+
+class Login(VmSetting):
+    """The user and the SSH key of a VM that has never accepted a login. Any other VM gets them with a rebuild."""
+
+    keys = ("CLOUD_USER", "SSH_PUBKEY_PATH")
+
+    def find(self, plan: Plan) -> list[VmChange]:
+        config = self.context.config
+        silent = (
+            vm
+            for vm in plan.nodes
+            if takes_corrections(vm, plan.k3s, config.request) and has_never_answered(vm.facts.found.config)
+        )
+        needs_login = (vm for vm in silent if vm.facts.is_incomplete or config.k3s.are_members_wanted)
+        return super().find(plan._replace(nodes=tuple(needs_login)))
+
+    def compare(self, _vm: NodePlan, current: VmConfig) -> Iterator[Change]:
+        guest = self.context.config.guest
+        user = get_cloud_init_user(current)
+        if user and user != guest.user:
+            edit = VmEdit({"ciuser": guest.user})
+            yield Change("CLOUD_USER", "user", user, guest.user, Impact.VM_RESTART, detail=edit)
+        if user and guest.public_keys and (keys := merge_ssh_keys(guest, current)):
+            yield Change("SSH_PUBKEY_PATH", "SSH key", "", "", Impact.VM_RESTART, detail=VmEdit({"sshkeys": keys}))
+
+
+def include_corrections(context: Context, plan: Plan) -> Plan:
+    """Return the plan in which finishing a VM includes the edits that it lacks. Read-only."""
+    preflight = RestartPreflight(context)
+
+    def revise(vm: NodePlan) -> NodePlan:
+        if not (vm.changes and is_first_attempt(vm.facts)) or vm.gets_new_os:
+            return vm
+        is_allowed = takes_corrections(vm, plan.k3s, context.config.request)
+        corrections = [change for change in vm.changes if is_allowed and _is_correction(vm, change, plan.k3s)]
+        others = [change for change in vm.changes if change not in corrections]
+        if vm.facts.is_incomplete:
+            others = list(map(_postpone, others))
+        if not corrections:
+            return vm._replace(changes=tuple(others))
+        try:
+            edit = _check(context, preflight, vm, corrections, plan.k3s)
+        except Failed as error:
+            return vm.dropped(error.problem)._replace(action=Action.NOTHING, changes=())
+        included = (
+            change._replace(impact=Impact.VM_RESTART, approval=Approval.INCLUDED, notes=(), cure="", detail=edit)
+            for change in corrections
+        )
+        reason = "it is not in service yet, so it is restarted with the settings in .env"
+        return vm._replace(action=Action.FINISH, reason=reason, changes=(*included, *others))
+
+    return plan._replace(nodes=tuple(map(revise, plan.nodes)))
+
+
+def _is_correction(vm: NodePlan, change: Change, k3s: K3sFacts) -> bool:
+    """Return True for an edit that a restart applies. A finished VM may be in use, so only its access is corrected."""
+    found = vm.facts.found
+    if change.key in Login.keys:
+        return True
+    lacks_record = vm.config.applied is None and has_never_answered(found.config)  # its creation was killed
+    if change.error or not (vm.config.is_edited(change.source) or lacks_record):
+        return False
+    if change.subject in address.SUBJECTS:
+        member = k3s.node_of(found)
+        return gets_network_from_proxmox(found.config) and not (member and member.is_server)  # etcd knows its address
+    if change.vm_edit is None:
+        return False
+    return vm.facts.is_incomplete or any(map(NETWORK_KEY.fullmatch, change.vm_edit.values))
+
+
+def _postpone(change: Change) -> Change:
+    if not (change.source and change.is_applicable):
+        return change
+    cure = run_hint("To apply this once the VM is finished, run:", command())
+    return change._replace(approval=Approval.POSTPONED, cure=cure)
+
+
+def _check(
+    context: Context, preflight: RestartPreflight, vm: NodePlan, corrections: Sequence[Change], k3s: K3sFacts
+) -> VmEdit:
+    """Return the values of all corrections. Raise HomelabError if the VM could not work with them."""
+    pve = context.pve
+    found = vm.facts.found
+    current, upcoming = pve.current_and_pending_config(found.node, found.vmid)
+    values = merge_values(corrections, current)
+    subjects = {change.subject for change in corrections}
+    if "network" in subjects:
+        values = find_card_edits(resolve_vlans(pve, vm.config), current) | values
+    if "address" in subjects:
+        values |= find_cloud_init_edits(vm.config, current)
+        host.check_name_server(pve, vm.config)
+        addresses.check_address(pve, vm, k3s, context.config.ssh.guest_port)
+    if "ciuser" in values:
+        host.check_user(vm.name, context.config.guest, context.config.image.url)
+    options = tuple(option for option in vm.config.options if option.name in values)
+    if options and (problem := find_problem(context, vm.config._replace(options=options), found.vmid, current)):
+        raise NodeFailed(*problem)
+    preflight.check(vm, current, upcoming, values)
+    return VmEdit(values)
