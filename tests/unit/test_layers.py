@@ -64,6 +64,7 @@ MAY_ACCESS_FILES = frozenset(
         "cli.commands.schedule.launchd",
         "cli.commands.schedule.systemd",
         "cli.commands.help.pages",
+        "cli.commands.init.ssh_key",
         "cli.commands.ssh",
         "cli.options",
         "cli.process",

@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 from pvelab.lab import GIB, LOCAL, LOCAL_LVM, Lab, LabSpec, NodeSpec, StorageSpec
-from pvelab.proxmox.state import Interface
+from support.homes import move_hosts_to_vlan
 from support.scenarios.harness import Homelab
 from support.scenarios.world import ready_members
 
@@ -21,14 +21,7 @@ def home(shared_clock, tmp_path):
     lab = Lab(LabSpec(nodes=(FULL_HOST, BUSY_HOST)), folder=tmp_path / "home", clock=shared_clock)
     lab.start("bare")
     subnet = f"{lab.network.prefix}30"
-
-    def move_to_vlan(world):
-        for node in world.nodes.values():
-            bridge = node.interfaces["vmbr0"]
-            node.interfaces["vmbr0.10"] = Interface("vmbr0.10", "vlan", bridge.cidr, bridge.gateway)
-            bridge.cidr = bridge.gateway = ""
-
-    lab.look(move_to_vlan)
+    move_hosts_to_vlan(lab, 10)
     network = f"--net0 virtio,bridge=vmbr0,tag=30 --ipconfig0 ip={subnet}.5/24,gw={subnet}.1"
     lab.shell("pve2", f"qm create 200 --name apps --memory 36864 --onboot 1 {network}")
     shared_clock.advance(60)

@@ -23,15 +23,23 @@ from support.scenarios.world import (
 
 @pytest.fixture
 def other(homelab):
-    """A file with the public key of another machine."""
+    """The public half of another key."""
     path = homelab.home / "other"
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(path)], check=True, timeout=60)
-    path.unlink()
     return path.with_name("other.pub")
 
 
-def test_vm_that_would_reject_this_machine_is_not_created_until_the_suggested_command_is_run(lab, homelab, via, other):
-    settings = {**ONLY_PVE3, "SSH_PUBKEY_PATH": str(other)}
+@pytest.fixture
+def foreign(other):
+    """A file with the public key of another machine."""
+    other.with_suffix("").unlink()
+    return other
+
+
+def test_vm_that_would_reject_this_machine_is_not_created_until_the_suggested_command_is_run(
+    lab, homelab, via, foreign
+):
+    settings = {**ONLY_PVE3, "SSH_PUBKEY_PATH": str(foreign)}
 
     run = homelab("--via", via, **settings)
 
@@ -41,16 +49,16 @@ def test_vm_that_would_reject_this_machine_is_not_created_until_the_suggested_co
     looked = homelab("doctor", "--via", via, **settings)
     assert looked.exit_code == 1
     commands = re.findall(r"^ {6,}(\S.*>> .*)", looked.out, re.MULTILINE)
-    assert commands == [f"echo >> {other}", f"ssh-keygen -y -f {shlex.quote(lab.env['SSH_KEY_PATH'])} >> {other}"]
+    assert commands == [f"echo >> {foreign}", f"ssh-keygen -y -f {shlex.quote(lab.env['SSH_KEY_PATH'])} >> {foreign}"]
     subprocess.run(["bash", "-c", " && ".join(commands)], check=True, timeout=60)
     plan = homelab("plan", "--via", via, **settings)
     assert (plan.exit_code, "Plan: 1 to create" in plan.out) == (0, True), plan.text
 
 
-def test_suggested_command_adds_the_key_to_a_file_without_a_final_newline(lab, homelab, other):
+def test_suggested_command_adds_the_key_to_a_file_without_a_final_newline(lab, homelab, foreign):
     """Editors can leave it so. The added key must not become a comment of the previous one."""
-    other.write_text(other.read_text().strip())
-    settings = {**ONLY_PVE3, "SSH_PUBKEY_PATH": str(other)}
+    foreign.write_text(foreign.read_text().strip())
+    settings = {**ONLY_PVE3, "SSH_PUBKEY_PATH": str(foreign)}
 
     (commands,) = re.findall(r"To add the key, run:\n((?: {4}.*\n)+)", homelab(**settings).err)
     subprocess.run(["bash", "-ec", commands], check=True, timeout=60)

@@ -30,8 +30,7 @@ def choose(key, key_files, directory, *, has_vms=False, **environment):
     used = identify_used_key(SimpleNamespace(auth_handler=SimpleNamespace(private_key=key)), key_files)
     first = SimpleNamespace(root=SimpleNamespace(find_used_key=lambda: used))
     choice = choose_key(first, load_without_file(environment)[0], directory, has_vms=has_vms)
-    if choice.public_file:
-        choice.public_file[0].write_text(choice.public_file[1])
+    choice.write_public_file()
     return {setting.key: setting.value for setting in choice.block}, choice.notes
 
 

@@ -47,7 +47,7 @@ class HomeNetworks(NamedTuple):
         is_own_avoided = not counts[OWN] and any(votes[name] for name in names)
         return [NetworkOption(name, counts[name]) for name in ([*names, OWN] if is_own_avoided else [OWN, *names])]
 
-    def resolve(self, name: str, host: DiscoveredNode) -> VmNetwork:
+    def look_up(self, name: str, host: DiscoveredNode) -> VmNetwork:
         """Return that network as the host has it, or otherwise its own. Fill in what other hosts and guests know."""
         if not host.has_network(name):
             name = host.vm_network.name

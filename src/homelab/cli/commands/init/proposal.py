@@ -149,7 +149,7 @@ class Proposer:
         configured = self.configured.get(host.name, ())
         if wanted.vm_count <= len(configured):
             return []
-        network = self.networks.resolve(configured[0].bridges[0] if configured else choices.network, host)
+        network = self.networks.look_up(configured[0].bridges[0] if configured else choices.network, host)
         if entered := choices.entered_network:
             network = entered._replace(name=network.name)
         node = host._replace(

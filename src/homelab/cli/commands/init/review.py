@@ -178,7 +178,7 @@ class Review:
     def ask_network(self) -> None:
         proposer = self.proposer
         names = list(dict.fromkeys([*(name for name, _ in proposer.networks.list_options()), self.choices.network]))
-        subnets = {name: proposer.networks.resolve(name, proposer.hosts[0]).subnet for name in names}
+        subnets = {name: proposer.networks.look_up(name, proposer.hosts[0]).subnet for name in names}
         self._list_numbered(
             [
                 (proposer.name_network(one), str(subnets[one] or "?"), table.describe_users(proposer, one))

@@ -10,6 +10,7 @@ from homelab.clients.ssh.private_keys import PUBLIC_SUFFIX, UsedKey, find_login_
 from homelab.config.files import home, is_file
 from homelab.errors import or_none
 from homelab.model.settings import Config
+from homelab.runtime import private_files
 
 NEEDS_KEY_FILE = (
     "Your SSH key works only through an agent, which scheduled runs cannot use. For them, set SSH_KEY_PATH to a key "
@@ -24,6 +25,11 @@ class KeyChoice(NamedTuple):
     notes: tuple[str, ...] = ()
     public_file: tuple[Path, str] | None = None
     """A file that must be written for `block`, and its text."""
+
+    def write_public_file(self) -> None:
+        """Raises OSError. A file of that name is from an earlier `init`, and has the same key."""
+        if self.public_file and not is_file(self.public_file[0]):
+            private_files.write_new(*self.public_file)
 
 
 def choose_key(first: FirstNode, settings: Config, directory: Path, *, has_vms: bool) -> KeyChoice:
