@@ -3,14 +3,14 @@
 from collections.abc import Collection, Iterable, Sequence
 
 from homelab.errors import Problem, run_hint
-from homelab.model import TAG_SERVER, Facts, K3sFacts, K3sNode, NodeFacts, NodePlan, Plan, Verdict
+from homelab.model import TAG_SERVER, Action, Facts, K3sFacts, K3sNode, NodeFacts, NodePlan, Plan, Verdict
 from homelab.runtime.durations import format_rough_duration
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
 
 
 def note_downtime(facts: Facts) -> Facts:
-    """Return the facts with the records of `stop` and of restarts, and with what those explain."""
+    """Return the facts with the records of `stop` and of restarts. If stopped servers explain an outage, it says so."""
     nodes = [_with_record(node, facts.k3s) for node in facts.nodes]
     stopped = [node for node in nodes if node.is_stopped_on_purpose]
     needed_hosts = {node.name for node in nodes if node.config.is_enabled and not node.is_stopped_on_purpose}
@@ -18,6 +18,11 @@ def note_downtime(facts: Facts) -> Facts:
     if k3s.problem and is_k3s_down_without(stopped, facts):
         problem = Problem("k3s is not running", _describe_stopped(stopped), start_hint(stopped))
         k3s = k3s._replace(problem=problem, is_stopped_on_purpose=True)
+    elif k3s.problem and k3s.is_unreachable and k3s.known_servers and not k3s.is_diagnosed:
+        down = [node for node in nodes if node.is_startable and is_server(node, k3s)]
+        if is_k3s_down_without(down, facts):
+            why = f"the server {_join_names(down)} is" if len(down) == 1 else f"the servers {_join_names(down)} are"
+            k3s = k3s._replace(problem=k3s.problem._replace(why=f"{why} not running", cure=start_hint(down)))
     return facts._replace(nodes=tuple(_with_reason(node, needed_hosts) for node in nodes), k3s=k3s)
 
 
@@ -44,6 +49,11 @@ def _with_reason(node: NodeFacts, needed_hosts: Collection[str]) -> NodeFacts:
 
 def is_server(node: NodeFacts, k3s: K3sFacts) -> bool:
     return node.vm is not None and k3s.role_tag(node.vm) == TAG_SERVER
+
+
+def is_bystander(node: NodePlan) -> bool:
+    """Return whether the VM runs, does not hang and needs no work, so that it cannot be why k3s is down."""
+    return node.action is Action.KEEP and node.was_running and not (node.facts.is_hung or node.problem)
 
 
 def is_server_repair(node: NodePlan, k3s: K3sFacts) -> bool:

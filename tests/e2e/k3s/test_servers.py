@@ -349,6 +349,21 @@ def test_remembered_server_is_used_if_the_only_listed_one_is_off(
     assert f"; using k3s-vm-pve2 at {second} instead\n" in run.err
 
 
+def test_stopped_servers_are_named_and_the_list_of_servers_is_not_blamed(
+    lab: Lab, homelab: Homelab, remembered: list[str]
+) -> None:
+    settings = {"SSH_KNOWN_HOSTS": None, "K3S_EXISTING_NODE_IP": ",".join(remembered)}
+    lab.shell("pve1", "qm stop 100")
+    doctor = homelab("doctor", **settings)
+    lab.shell("pve2", "qm stop 101")
+
+    run = homelab("run", "pve3", **settings)
+
+    assert doctor.out.startswith("k3s-vm-pve1 is stopped."), doctor.text
+    assert (run.exit_code, "start k3s-vm-pve1 k3s-vm-pve2" in run.err) == (3, True), run.text
+    assert "K3S_EXISTING_NODE_IP" not in doctor.text + run.text
+
+
 def test_unlisted_servers_with_an_unknown_host_key_are_offered_and_not_blamed(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     homelab()

@@ -61,7 +61,8 @@ def explain_outage(context: Context, k3s: K3sFacts, inventory: VmInventory) -> K
         return k3s
     names = " and ".join(hosts)
     why = f"the k3s cluster is down while {names} {'is' if len(hosts) == 1 else 'are'} offline"
-    return k3s._replace(problem=k3s.problem._replace(why=why, cure=f"Bring {names} back online."), is_diagnosed=True)
+    problem = k3s.problem._replace(why=why, cure=f"Bring {names} back online.")
+    return k3s._replace(problem=problem, offline_hosts=tuple(hosts), is_diagnosed=True)
 
 
 def has_lost_etcd_quorum(context: Context, inventory: VmInventory) -> bool:
