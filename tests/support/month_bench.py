@@ -30,7 +30,6 @@ INTERVAL = 2
 HOUR = 60
 DAY = 24 * HOUR
 DAYS = 30
-MAX_LINES = 7
 ALERT = "needs attention (high)"
 REMINDER = "needs attention (default)"
 ALL_CLEAR = "healthy again (default)"
@@ -58,6 +57,7 @@ class Episode(NamedTuple):
     steps: Sequence[Step]
     expected: Sequence[str] = ()
     has_failed_pings: bool = False
+    max_lines: int = 6
 
 
 class Month:
@@ -101,10 +101,9 @@ class Month:
                 [UPDATE],
             ),
             Episode(
-                "a hang",
+                "a hang, which a restart cures",
                 [Step(at(11, 9, 1), "The VM on pve3 hangs.", partial(hang, lab, "pve3", is_busy=True), 35)],
-                [ALERT, ALL_CLEAR],
-                has_failed_pings=True,
+                [UPDATE],
             ),
             Episode(
                 "a planned reboot of pve1",
@@ -123,6 +122,14 @@ class Month:
                 ],
                 [ALERT, REMINDER, REMINDER, ALL_CLEAR],
                 has_failed_pings=True,
+                max_lines=7,
+            ),
+            Episode(
+                "a VM that is stuck on boot",
+                [Step(at(21, 11, 1), "The VM on pve2 crashes, and its OS no longer boots.", self._break_os, 70)],
+                [UPDATE, ALERT, ALL_CLEAR],
+                has_failed_pings=True,
+                max_lines=9,  # the all-clear also says what is only on the old disk
             ),
             Episode(
                 "a full disk on homelab's own machine",
@@ -178,10 +185,10 @@ class Month:
         is_right = (
             found == list(episode.expected)
             and (episode.has_failed_pings or not failed_pings)
-            and all(len(message.text.splitlines()) <= MAX_LINES for message in messages)
+            and all(len(message.text.splitlines()) <= episode.max_lines for message in messages)
         )
         verdict = (
-            "RIGHT" if is_right else f"WRONG: expected {list(episode.expected)}, in at most {MAX_LINES} lines each"
+            "RIGHT" if is_right else f"WRONG: expected {list(episode.expected)}, in {episode.max_lines} lines or fewer"
         )
         _say(f"{verdict}: {', '.join(found) or 'no message'}; {failed_pings} failed pings\n")
         return is_right
@@ -204,6 +211,10 @@ class Month:
                 body = "".join(f"    {line}\n" for line in message.text.splitlines())
                 _say(f"{_format_time(minute)}  priority {message.priority}\n    {message.title}\n{body}")
         return sent
+
+    def _break_os(self) -> None:
+        self.lab.fault("broken-system", vm="k3s-vm-pve2")
+        self.lab.power_off(101)
 
     def _edit(self, line: str) -> None:
         with (self.home / ".env").open("a") as env_file:

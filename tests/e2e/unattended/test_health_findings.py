@@ -11,7 +11,9 @@ def health_of(run):
     return [f"{finding['kind']}:{finding['subject']}" for finding in json.loads(run.out)["health"]]
 
 
-def test_all_commands_show_the_conditions_of_all_vms_and_a_run_that_grows_the_full_disk_succeeds(lab, homelab):
+def test_all_commands_show_the_conditions_of_all_vms_and_a_run_that_grows_the_full_disk_succeeds(
+    lab, homelab, receiver
+):
     lab.reset("healthy")
     lab.fault("data-disk-full", volume=vm_on(lab, "pve3")[1]["config"]["scsi20"].partition(",")[0], left=1 << 26)
     lab.fault("ghost-member", node="gone", ending="deadbeef")
@@ -26,6 +28,9 @@ def test_all_commands_show_the_conditions_of_all_vms_and_a_run_that_grows_the_fu
     assert status.out.startswith(f"Not healthy: the data disk of VM {NAME}")
     assert "4 of 4 nodes Ready; etcd has a leftover member" in status.out
     assert homelab().exit_code == 3
+    homelab("--cron", NOTIFY_URL=receiver.url, BACKUP_DIR="off")
+    assert receiver.taken()[0].text.split("\n\n")[0].endswith(" status")
+    assert "VM_DISK_SIZE_3" in status.out, "the alert leaves the cure to status"
     grown = homelab("--yes", "--json", VM_DISK_SIZE_3="60G")
     assert (grown.exit_code, health_of(grown)) == (0, []), grown.text
 

@@ -58,7 +58,10 @@ def test_only_server_that_is_not_dead_is_restarted_after_ten_minutes_and_once_a_
     systems = uuids(lab)
     hang(lab, "pve1", is_busy=True)
 
-    assert [run_later(10).exit_code, run_later(1).exit_code] == [3, 3]
+    first = run_later(10)
+    assert [first.exit_code, run_later(1).exit_code] == [3, 3]
+    assert (first.err.count("error:"), first.text.count("To restart the VM"), "1 failed" in first.out) == (1, 1, True)
+    assert "address is unknown" not in first.text
     for name in ("plan", "status"):
         shown = homelab(name)
         assert "the server k3s-vm-pve1 is not responding" in shown.text
@@ -71,6 +74,24 @@ def test_only_server_that_is_not_dead_is_restarted_after_ten_minutes_and_once_a_
     hang(lab, "pve1")
     assert "already restarted" in run_later(30).text
     assert run_later(30).exit_code == 3
+
+
+@with_sparse_polling
+def test_hang_is_no_alert_while_its_restart_is_pending_but_is_one_if_that_is_held_back(lab, receiver, run_later):
+    def run(minutes):
+        urls = {"NOTIFY_URL": f"{receiver.url}/notify", "PING_URL": f"{receiver.url}/ping"}
+        run_later(minutes, "--every", "2", BACKUP_DIR="off", **urls)
+        return [(message.path, message.priority) for message in receiver.taken()]
+
+    lab.reset("self-founded", servers=1)
+    run(0)
+    hang(lab, "pve1", is_busy=True)
+
+    booting, hung = run(1), run(2)
+    lab.fault("task-runs", node="pve1", kind="vncproxy", vmid=100)
+
+    assert booting == hung == [("/ping/0", "")]
+    assert run(2) == [("/ping/3", ""), ("/notify", "high")]
 
 
 @with_sparse_polling
@@ -173,9 +194,10 @@ def test_frozen_vm_that_allows_no_login_is_named_and_then_thawed(lab, run_later)
 def test_frozen_vm_that_cannot_be_thawed_is_restarted(lab, run_later):
     disk = lab.system_disk(102)
     lab.fault("on", do="error", path="/nodes/*/qemu/*/agent/fsfreeze-thaw")
-    run_later(5, **ONLY_PVE3)
+    waiting = run_later(5, "--every", "10", **ONLY_PVE3)
 
     repair = run_later(10, **ONLY_PVE3)
 
+    assert (waiting.exit_code, "error" in waiting.text) == (3, False), "a VM that is about to be thawed is no news"
     assert (repair.exit_code, all_ready(lab), lab.system_disk(102)) == (0, True, disk), repair.text
     assert "was restarted" in repair.text

@@ -108,6 +108,6 @@ def capitalize(text: str) -> str:
     """Capitalize the first word if it is certainly not a name."""
     common = (
         r"(a|an|the|it|its|this|that|there|they|no|not|nothing|none|only|all|some|another|after|cannot|scheduled"
-        r"|storage|pods?|timed|running|change|add|remove|set|deleted|restarted|you|your|with|without|in|on|for|at) "
+        r"|storage|pods?|timed|running|change|add|remove|set|deleted|restarted|you|your|with|without|in|on|for|at|any) "
     )
     return text[0].upper() + text[1:] if re.match(common, text) else text

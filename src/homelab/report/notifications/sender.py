@@ -253,7 +253,8 @@ def _follow_findings(state: NotificationState, assessment: Assessment | None, no
 
 def _tell_recovery(state: NotificationState, assessment: Assessment, news: Sequence[Story], now: float) -> list[Story]:
     """Return the all-clear. It includes the first piece of news, which is usually the repair."""
-    alert = shorten(state.alert, MAX_HEADLINE_CHARS - len(RESOLVED))
+    first_clause = state.alert.partition(", and ")[0]  # the rest may say what was going to happen
+    alert = shorten(first_clause, MAX_HEADLINE_CHARS - len(RESOLVED))
     duration = (
         f", {format_rough_duration(now - state.alerted_at)} after the alert" if 0 < state.alerted_at < now else ""
     )

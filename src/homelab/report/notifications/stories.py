@@ -28,6 +28,7 @@ def tell_news(news: News, result: RunResult, code: int, now: float) -> list[Stor
     findings = [of_findings[outcome] for outcome in news.outcomes if outcome in of_findings]
     findings += [of_warnings[warning] for warning in news.warnings if warning in of_warnings]
     outcomes = [one for one in news.outcomes if one not in of_findings and not _is_owners_work(one, vms.get(one.node))]
+    outcomes = [one for one in outcomes if one.status is not Status.FAILED or one.node not in result.excused]
     warnings = [warning.problem for warning in news.warnings if warning not in of_warnings]
 
     stories = [_tell_errors(news.errors, code)] if news.errors else []
@@ -39,7 +40,10 @@ def tell_news(news: News, result: RunResult, code: int, now: float) -> list[Stor
         outcomes = [one for one in outcomes if one.node not in symptoms or one.status is Status.CHANGED]
         failed -= symptoms
         warnings = [warning for warning in warnings if all(warning != cause.warning for cause in assessment.causes)]
-    of_failed = [outcome for outcome in outcomes if outcome.node in failed]
+    told = [vms[one.node] for one in outcomes if one.status in (Status.FAILED, Status.CHANGED) and one.node in vms]
+    asides = {warning: label for warning in warnings if (label := _find_story_of(warning, told))}
+    noted = [one for warning, label in asides.items() for one in Outcome.noted(label, warning)]
+    of_failed = [outcome for outcome in (*outcomes, *noted) if outcome.node in failed]
     failures = _merge(_tell_failures(of_failed, vms, assessment))
     if stories and failures and not news.errors and outages[0].kind in CLUSTER_OUTAGES:  # it is why the cluster is down
         cause = failures.pop(0)
@@ -49,13 +53,11 @@ def tell_news(news: News, result: RunResult, code: int, now: float) -> list[Stor
     remarks = [(_name_of(one, vms), _to_problem(one, vms)) for one in others if one.status is not Status.CHANGED]
     changes = [outcome for outcome in others if outcome.status is Status.CHANGED]
     changed = [vms[change.node] for change in changes if change.node in vms]
-    for warning in warnings:  # one that needs nothing from the reader only adds a line to the change of its VM
-        if vm := next(
-            (vm for vm in changed if not warning.cure and starts_with_name(warning.what, vm.config.vm_name)), None
-        ):
-            changes += Outcome.noted(vm.label, warning)
-        else:
-            remarks.append((warning.what, warning))
+    for waiting in (vm for vm in changed if vm.label in result.excused and result.has_failed(vm.label)):
+        what = f"{waiting.config.vm_name} is not Ready yet, and homelab keeps checking"
+        changes.append(Outcome(waiting.label, Status.SKIPPED, what))
+    changes += [outcome for outcome in noted if outcome.node not in failed]
+    remarks += [(warning.what, warning) for warning in warnings if warning not in asides]
     return [
         *stories,
         *failures,
@@ -106,6 +108,11 @@ def choose_advice(*cures: str) -> tuple[str, ...]:
 def _abridge(first: str) -> tuple[str, ...]:
     """Return the advice that consists of this line, and of where to find the rest."""
     return (first,) if first.endswith(command("status")) else (first, point_to_status())
+
+
+def _find_story_of(warning: Problem, vms: Sequence[NodePlan]) -> str:
+    """Return the label of the VM to whose story the warning only adds a line, because it has no cure, or ""."""
+    return next((vm.label for vm in vms if not warning.cure and starts_with_name(warning.what, vm.config.vm_name)), "")
 
 
 def _is_owners_work(outcome: Outcome, vm: NodePlan | None) -> bool:
@@ -272,9 +279,13 @@ def _to_problem(outcome: Outcome, vms: dict[str, NodePlan]) -> Problem:
         return Problem(f"{name} {event}", _explain_start(vm), "")
     if outcome.kind is OutcomeKind.RESET:
         return Problem(f"{name} stopped responding and was restarted", "It has kept its OS and its disks", "")
+    if outcome.kind is OutcomeKind.THAWED:
+        return Problem(f"{name} was frozen and was thawed", outcome.why, "")
     if outcome.kind in NEW_OS and vm.action is Action.REPLACE:
         if _is_renewal(outcome, vm):
             return Problem(f"{name} was renewed", "It has a new OS from the latest image", outcome.cure)
+        if vm.rule is Rule.STUCK:
+            return Problem(f"{name} was stuck on boot and was rebuilt", "It has a new OS", outcome.cure)
         event = "went down and was rebuilt" if vm.facts.is_down else "was rebuilt"
         return Problem(f"{name} {event}", f"It has a new OS, for this reason: {vm.reason}", outcome.cure)
     what = strip_name_prefix(outcome.what, vm.label).replace(vm.facts.vm_title, name)

@@ -160,11 +160,18 @@ def test_reminder_of_another_problem_than_the_last_one_claims_no_age(phone):
     assert phone.messages[-1] == (REMINDER, "backup failed", "Reminder: this is not resolved.\nIt is full.")
 
 
-def test_all_clear_names_even_the_longest_alert_in_its_title(phone):
-    phone.after(FAILING._replace(stories=[Story(f"a long title: {'word ' * 13}", is_alert=True)]))
+@pytest.mark.parametrize(
+    ("alert", "named"),
+    [
+        (f"a long title:{' word' * 13}", f"A long title:{' word' * 10}..."),
+        ("vm is stuck on boot, and will be rebuilt in 30m", "vm is stuck on boot"),
+    ],
+)
+def test_title_of_an_all_clear_names_the_first_clause_of_the_alert(phone, alert, named):
+    phone.after(FAILING._replace(stories=[Story(alert, is_alert=True)]))
     phone.after(IDLE)
 
-    assert phone.messages[-1].headline == f'Resolved "A long title:{" word" * 10}..."'
+    assert phone.messages[-1].headline == f'Resolved "{named}"'
 
 
 @pytest.mark.parametrize(

@@ -152,6 +152,25 @@ def test_start_that_did_not_help_is_told_with_the_failure():
     assert read(STARTED, outcomes)[:3] == ["k3s-vm-pve1 is not Ready", "Timed out.", "It went down and was started."]
 
 
+def test_start_that_has_not_helped_yet_is_no_alert_while_a_restart_is_pending():
+    outcomes = [Outcome("pve1", Status.CHANGED, "started", kind=OutcomeKind.STARTED), failure("pve1")]
+    result = RunResult(Plan(tuple(STARTED), NO_K3S), excused={"pve1"})
+    result.add(outcomes)
+
+    (story,) = tell_news(News(outcomes), result, 3, NOW)
+
+    assert (story.is_alert, story.lines[-1]) == (False, "it is not Ready yet, and homelab keeps checking")
+
+
+@pytest.mark.parametrize("outcome", [failure("pve1"), Outcome("pve1", Status.CHANGED, "restarted")])
+def test_warning_without_a_cure_is_only_a_line_in_the_story_of_its_vm(outcome):
+    forced = RunWarning(Problem("VM k3s-vm-pve1 (vmid=107) was forced off"))
+
+    lines = read([RUNNING], [outcome], warnings=[forced])
+
+    assert ("It was forced off." in lines, "" in lines) == (True, False)
+
+
 def test_end_of_a_stop_and_an_unapplied_edit_are_no_news():
     back = RUNNING._replace(facts=RUNNING.facts._replace(downtime=Downtime(0, is_stop=True)))
     edit = Outcome("k3s", Status.SKIPPED, "not applied", cure="Apply it.", kind=OutcomeKind.UNAPPLIED)
@@ -201,6 +220,8 @@ def test_story_that_gets_only_a_headline_points_to_status_for_its_cure():
         (STARTED[0], OutcomeKind.STARTED, "k3s-vm-pve1 went down and was started", False),
         (RUNNING, OutcomeKind.RESET, "k3s-vm-pve1 stopped responding and was restarted", False),
         (node_plan(Action.REPLACE, stopped(1)), OutcomeKind.UNDOABLE, "k3s-vm-pve1 went down and was rebuilt", False),
+        (RUNNING, OutcomeKind.THAWED, "k3s-vm-pve1 was frozen and was thawed", False),
+        (RENEWED._replace(rule=Rule.STUCK), OutcomeKind.NEW_OS, "k3s-vm-pve1 was stuck on boot and was rebuilt", False),
         (RENEWED, OutcomeKind.UNDOABLE, "k3s-vm-pve1 was renewed", True),
         (RENEWED, OutcomeKind.NEW_OS, "k3s-vm-pve1 was renewed", True),
         (RUNNING, OutcomeKind.UPDATED, "k3s-vm-pve1 was changed", True),
