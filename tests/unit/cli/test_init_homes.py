@@ -87,6 +87,21 @@ NETWORKS = {
         ["vmbr0", "vmbr0"],
         ["192.168.4.253", "192.168.4.254"],
     ),
+    "only one host has the guests' bridge": (
+        [Host(interfaces=(LAN, interface("vmbr1")), guests=(Guest("vmbr1", "10.9.9.5"),)), Host()],
+        ["vmbr0", "vmbr0"],
+        ["192.168.4.253", "192.168.4.254"],
+    ),
+    "an internal bridge without a gateway": (
+        [Host(interfaces=(LAN, INTERNAL), guests=(Guest("vmbr1"),))],
+        ["vmbr0"],
+        ["192.168.4.254"],
+    ),
+    "the cluster address is in a VLAN for corosync": (
+        [Host(interfaces=(interface("vmbr0.50", "10.0.50", has_gateway=False), LAN))] * 2,
+        ["vmbr0", "vmbr0"],
+        ["192.168.4.253", "192.168.4.254"],
+    ),
     "a guest on a bridge that is gone": ([Host(guests=(Guest("vmbr7"),))], ["vmbr0"], ["192.168.4.254"]),
     "bridges with different names": (
         [Host(guests=(Guest(),)), Host(interfaces=(TRUNK, interface("vmbr1", "192.168.4")), guests=(Guest("vmbr1"),))],
@@ -124,16 +139,13 @@ def test_vms_get_the_network_that_the_home_uses_for_guests(hosts, networks, addr
             [Host(guests=IN_VLAN)],
             "Network: vmbr0.30, 10.0.30.0/24 with gateway 10.0.30.1, used by both of your guests.",
         ),
-        ([Host(guests=IN_VLAN)], "pve1 is not in that network, so a firewall may have hidden a device"),
+        ([Host(guests=IN_VLAN)], "pve1 is not in 10.0.30.0/24, so init could not fully check"),
         ([Host(guests=(Guest("vmbr0.25"),))], "DHCP is used on pve1, because no host or guest has a fixed address on"),
         (
             [Host(interfaces=(interface("vmbr0", "192.168.4", has_gateway=False),))],
             "DHCP is used on pve1, because no host or guest has a gateway in 192.168.4.0/24.",
         ),
-        (
-            [Host(interfaces=(LAN, interface("vmbr1")), guests=(Guest("vmbr1", "10.9.9.5"),)), Host()],
-            "Network on pve2: vmbr0, 192.168.4.0/24 with gateway 192.168.4.1, because there is no vmbr1.",
-        ),
+        ([Host(storages=(Storage("small", 10, "ssd"),))], "small on pve1 has only 10 GiB free, so it may fill up."),
         ([Host(3.9), Host()], "Skipping pve1: a VM needs 2 GiB of memory, and the host and its guests leave 921 MiB."),
         ([Host(64, guests=(Guest(memory_gib=36),))], "This leaves no memory for further guests on pve1."),
         ([Host(unreadable=("host",))], "The size of pve1 cannot be read"),
@@ -150,6 +162,7 @@ def test_every_guess_is_explained(hosts, said):
         ([Host(3.9), Host(16), Host(8)], [("pve2", "server", 8192), ("pve3", "agent", 4096)]),
         ([Host(16), Host(16, guests=(Guest(memory_gib=13),))], [("pve1", "server", 8192)]),
         ([Host(64, guests=(Guest(memory_gib=36),))], [("pve1", "server", 26 * 1024)]),
+        ([Host(5), Host(16)], [("pve2", "server", 8192), ("pve1", "agent", 2048)]),
         ([Host(16)] * 4, [*((f"pve{number}", "server", 8192) for number in (1, 2, 3)), ("pve4", "agent", 8192)]),
     ],
 )
@@ -183,6 +196,7 @@ def test_largest_cluster_with_many_guests_needs_one_probe_for_each_vm():
 
 
 FIRST = {"NODE_1": "pve1", "STORAGE_1": "tank", "CLOUD_IP_CONFIG_1": at("10.0.30.50"), "NETWORK_IFACES_1": "vmbr0.30"}
+UNTAGGED = {"NODE_1": "pve1", "STORAGE_1": "tank", "CLOUD_IP_CONFIG_1": at("192.168.4.50")}
 
 
 @pytest.mark.parametrize(
@@ -191,6 +205,10 @@ FIRST = {"NODE_1": "pve1", "STORAGE_1": "tank", "CLOUD_IP_CONFIG_1": at("10.0.30
         (FIRST, Host(), ("local-lvm", "vmbr0.30", "10.0.30.51")),
         (FIRST, Host(storages=(SSD, Storage("tank", 900, "ssd"))), ("tank", "vmbr0.30", "10.0.30.51")),
         (FIRST, Host(storages=(SSD, Storage("tank", 900, "hdd"))), ("local-lvm", "vmbr0.30", "10.0.30.51")),
+        (FIRST | {"VM_CORES_1": "16", "VM_MEMORY_1": "64G"}, Host(), ("local-lvm", "vmbr0.30", "10.0.30.51")),
+        (UNTAGGED, Host(guests=IN_VLAN), ("local-lvm", "vmbr0", "192.168.4.51")),
+        (UNTAGGED, Host(interfaces=ROUTER_HOST), ("local-lvm", "vmbr0", "192.168.4.51")),
+        (UNTAGGED, Host(interfaces=(TRUNK, interface("vmbr1", "192.168.4"))), ("local-lvm", "vmbr1", "192.168.4.51")),
         (FIRST | {"NETWORK_IFACES_1": "vmbr2"}, Host(), ("local-lvm", "vmbr0", "192.168.4.254")),
         (
             FIRST | {"NETWORK_IFACES_1": "vmbr0.30,vmbr1"},
@@ -204,6 +222,7 @@ def test_added_host_follows_the_file_where_it_can_and_otherwise_the_same_rules(e
     init = Init(Host(), added, env=env).play()
 
     assert init.vms == [("pve2", *vm[:2], at(vm[2]))]
+    assert init.review.proposal.vms[0].size
     assert "1 VM to add:\n\n  HOST  CORES  MEMORY" in init.text
 
 

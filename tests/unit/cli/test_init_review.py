@@ -2,7 +2,10 @@
 
 import pytest
 
+from homelab.cli.commands.init.add_nodes import find_new_hosts
+from homelab.cli.commands.init.defaults import render_env
 from homelab.cli.commands.init.prompts import Declined
+from homelab.config.writer import read_existing_settings
 from unit.cli.homes import Guest, Host, Init, Storage, interface
 
 HOST = Host(storages=(Storage("local-lvm", 340, "ssd"), Storage("media", 150, "hdd"), Storage("full", 9, "ssd")))
@@ -19,7 +22,7 @@ IN_VLAN = Host(guests=(Guest("vmbr0.30", "10.0.30.5"),))
         (["storage", "MEDIA", ""], {"STORAGE_1": "media", "VM_DISK_SIZE_1": "120G"}),
         (["disk", "2", "100 GB"], {"STORAGE_1": "media", "VM_DISK_SIZE_1": "100G"}),
         (["vms", "2"], {"VM_NAME_2": "k3s-vm-pve1-2", "VM_MEMORY_2": "11776M"}),
-        (["memory", "24G", "vms", "2"], {"VM_MEMORY_1": "11776M"}),
+        (["memory", "8", "disk", "", "50", "vms", "2"], {"VM_MEMORY_2": "8G", "VM_DISK_SIZE_2": "50G"}),
         (["vms", "2", "memory", "4G"], {"VM_MEMORY_1": "4G", "VM_MEMORY_2": "4G"}),
         (["addresses", "192.168.4.50"], {"CLOUD_IP_CONFIG_1": "ip=192.168.4.50/24,gw=192.168.4.1"}),
         (["addresses", "192.168.4.50/24"], {"CLOUD_IP_CONFIG_1": "ip=192.168.4.50/24,gw=192.168.4.1"}),
@@ -55,15 +58,16 @@ def test_answers_become_settings(answers, values):
         (["vms"], "20", "each VM needs 2 GiB of memory", [""]),
         (["vms"], "two", "it is not a whole number", [""]),
         (["cores"], "9", "it is not between 1 and 8", [""]),
-        (["memory"], "16", "Enter a size such as 8G", [""]),
+        (["memory"], "1", "Enter a size such as 8G", [""]),
         (["memory"], "30G", "only 29 GiB are available", [""]),
         (["storage"], "tank", "Enter one of local-lvm, media, full", ["", ""]),
         (["storage"], "full", "it has less than 32 GiB free", ["", ""]),
         (["storage", ""], "1T", "local-lvm has only 340 GiB free", [""]),
         (["storage", ""], "8G", "Ubuntu and k3s need 16 GiB", [""]),
-        (["storage", ""], "100", "it has no unit", [""]),
+        (["storage", ""], "100000", "it has no unit", [""]),
         (["network"], "vmbr9", "no host has that bridge", [""]),
         (["network"], "vmbr0.5000", "no host has that bridge", [""]),
+        (["network"], "vmbr0,tag=40", "no host has that bridge", [""]),
         (["network"], "7", "no host has that bridge", [""]),
         (["addresses"], "10.0.0.5", "Enter an address in 192.168.4.0/24", [""]),
         (["addresses"], "192.168.4.255", "it is not an address in the network", [""]),
@@ -111,10 +115,36 @@ def test_network_is_asked_about_first_if_there_is_a_choice(answer, network):
     assert init.vms[0][2] == network
 
 
-def test_bridge_with_the_default_route_is_offered():
-    host = Host(interfaces=(interface("vmbr0", "192.168.4", has_gateway=False), interface("vmbr1", "10.1.1")))
+def test_host_that_lacks_the_chosen_bridge_keeps_its_own_network():
+    first = Host(interfaces=(interface("vmbr0", "192.168.4"), interface("vmbr1")), guests=(Guest("vmbr1", "10.9.9.5"),))
 
-    assert Init(host, answers=["2", ""]).play().vms[0][2:] == ("vmbr1", "ip=10.1.1.254/24,gw=10.1.1.1")
+    init = Init(first, Host(), answers=["2", ""]).play()
+
+    assert [vm[2] for vm in init.vms] == ["vmbr1", "vmbr0"]
+    assert "Network on pve2: vmbr0, 192.168.4.0/24 with gateway 192.168.4.1, because there is no vmbr1." in init.text
+
+
+def test_address_of_another_network_is_refused():
+    init = Init(IN_VLAN, answers=["2", "addresses", "10.0.30.77/24", "", ""]).play()
+
+    assert "it is on vmbr0.30" in init.text
+    assert init.vms[0][2:] == ("vmbr0", "ip=192.168.4.254/24,gw=192.168.4.1")
+
+
+def test_host_whose_size_is_unknown_cannot_be_divided():
+    init = Init(Host(unreadable=("host",)), answers=["vms", "2", "", ""]).play()
+
+    assert "Invalid answer: Permission check failed" in init.text
+
+
+def test_added_vm_gets_another_address_in_the_network_that_only_the_file_knows():
+    address = "ip=10.0.30.{}/24,gw=10.0.30.254"
+    env = {"NODE_1": "pve1", "STORAGE_1": "a1", "NETWORK_IFACES_1": "vmbr0.30", "CLOUD_IP_CONFIG_1": address.format(9)}
+    init = Init(Host(), Host(), env=env, answers=["10.0.30.77"])
+
+    init.review.ask_addresses()
+
+    assert init.vms[0][2:] == ("vmbr0.30", address.format(77))
 
 
 def test_address_is_asked_for_if_no_guest_shows_the_subnet():
@@ -129,6 +159,19 @@ def test_hosts_can_be_left_out_and_a_skipped_one_can_use_memory_that_its_guests_
     init = Init(Host(), crowded, answers=["vms", "", "1", "memory", "", "4G", "vms", "0", "", ""]).play()
 
     assert (init.values["NODE_1"], init.values["VM_MEMORY_1"], len(init.vms)) == ("pve2", "4G", 1)
+    assert "pve2 will run out of memory if the other guests use all of theirs." in init.text
+
+
+def test_host_that_was_left_out_is_not_proposed_by_the_next_init(tmp_path):
+    init = Init(Host(), Host(), answers=["vms", "", "0", ""]).play()
+    file = tmp_path / ".env"
+    file.write_text(render_env(init.review.proposal.blocks, "2026-01-01"))
+
+    new = find_new_hosts(
+        init.review.proposer.discovery.first.members, {"pve1"}, read_existing_settings(file).commented_out
+    )
+
+    assert (new.members, new.commented_out) == ((), {"pve2": "NODE_2"})
 
 
 def test_added_host_can_differ_from_the_others():

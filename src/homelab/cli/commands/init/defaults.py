@@ -145,9 +145,9 @@ class DiscoveredNode(NamedTuple):
     def has_network(self, network: str) -> bool:
         return self.find_bridge(network) is not None
 
-    def is_in(self, network: VmNetwork) -> bool:
-        """Return whether the node itself has an address in the network."""
-        return any(to_network(interface).subnet == network.subnet for interface in self.interfaces if interface.cidr)
+    def is_in(self, subnet: ipaddress.IPv4Network) -> bool:
+        """Return whether the node itself has an address in the subnet."""
+        return any(own.overlaps(subnet) for interface in self.interfaces if (own := to_network(interface).subnet))
 
     def is_slow(self, storage: StorageState) -> bool:
         return self.disk_kinds.get(storage.name) in SLOWNESS

@@ -2,12 +2,14 @@
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
 from ipaddress import IPv4Address, IPv4Network
 from typing import NamedTuple
 
 from homelab.cli.commands.init.defaults import DiscoveredNode, VmNetwork, to_network
 from homelab.model import NET_KEY, parse_property_string
+from homelab.model.settings import NodeConfig
 from homelab.planning.values import name_network
 from homelab.vm_manager.preflight.addresses import GuestNetwork
 
@@ -22,65 +24,100 @@ class NetworkOption(NamedTuple):
     guest_count: int
 
 
-class HomeNetworks(NamedTuple):
-    """What the hosts and the guests of a Proxmox cluster reveal about its networks."""
+@dataclass(frozen=True)
+class HomeNetworks:
+    """What the hosts and the guests of a Proxmox cluster, and the blocks of `.env`, reveal about its networks."""
 
     hosts: Sequence[DiscoveredNode]
     guests: Sequence[GuestNetwork]
     is_standalone: bool
+    blocks: Sequence[NodeConfig] = ()
 
-    def list_options(self) -> list[NetworkOption]:
-        """Return the hosts' own network, those of the guests and that of a default route, with the best one first.
+    @cached_property
+    def options(self) -> list[NetworkOption]:
+        """The hosts' own network and those of the guests, with the best one first.
 
-        That is the hosts' own, unless there are guests and none of them uses it.
+        That is the hosts' own, unless there are guests, none of them uses it, and all hosts can use theirs.
         """
         by_guest = [[(self._name_option(guest, card), card) for card in _list_cards(guest)] for guest in self.guests]
         counts = Counter(name for cards in by_guest for name in {name for name, _ in cards})
         # A guest with several cards and no gateway is probably a router, whose networks may include the uplink.
         votes = Counter(name for cards in by_guest for name, card in cards if len(cards) == 1 or card.gateway)
-        with_gateway = {name for cards in by_guest for name, card in cards if card.gateway}
-        routed = (
-            one.name for host in self.hosts for one in host.interfaces if one.gateway and one != host.own_interface
-        )
-        names = [name for name in {*counts, *routed} if name != OWN and self._can_connect_vms(name)]
-        names.sort(key=lambda name: (-votes[name], name not in with_gateway, name))
-        is_own_avoided = not counts[OWN] and any(votes[name] for name in names)
-        return [NetworkOption(name, counts[name]) for name in ([*names, OWN] if is_own_avoided else [OWN, *names])]
+        names = [name for name in counts if name != OWN and self._can_connect_vms(name)]
+        names.sort(key=lambda name: (-votes[name], not self._describe(name).gateway, name))
+        preferred = [] if counts[OWN] else [name for name in names if votes[name] and self._suits_all_hosts(name)]
+        return [NetworkOption(name, counts[name]) for name in dict.fromkeys([*preferred[:1], OWN, *names])]
 
     def look_up(self, name: str, host: DiscoveredNode) -> VmNetwork:
-        """Return that network as the host has it, or otherwise its own. Fill in what other hosts and guests know."""
-        if not host.has_network(name):
-            name = host.vm_network.name
-        own = [to_network(interface) for interface in host.interfaces if interface.name == name]
-        of_hosts = [to_network(interface) for other in self.hosts for interface in other.interfaces]
+        """Return that network as the host has it, even under another name, or otherwise the host's own."""
+        if name != OWN:
+            subnet = self._describe(name).subnet
+            same = [one.name for one in host.interfaces if subnet and to_network(one).subnet == subnet]
+            name = same[0] if same and name not in same else name
+        return self._describe(name, host) if host.has_network(name) else self._own_networks[host.name]
+
+    def find_by_address(self, address: str) -> VmNetwork | None:
+        return next((network for network in self._known if _is_in(address, network.subnet)), None)
+
+    @cached_property
+    def _known(self) -> list[VmNetwork]:
+        """Each network with a known subnet. Those with a gateway come first, and otherwise the most common ones."""
+        of_blocks = [_parse_card(block.bridges[0], block.ip_config) for block in self.blocks]
+        of_hosts = [to_network(interface) for host in self.hosts for interface in host.interfaces]
         of_guests = [card for guest in self.guests for card in _list_cards(guest)]
-        known = [network for network, _ in Counter([*of_hosts, *of_guests]).most_common() if network.subnet]
-        same_name = sorted((network for network in known if network.name == name), key=lambda one: not one.gateway)
-        subnet = next((network.subnet for network in (*own, *same_name) if network.subnet), None)
-        gateways = (network.gateway for network in (*own, *known) if _is_in(network.gateway, subnet))
-        return VmNetwork(name, subnet, next(gateways, ""))
+        networks = [*of_blocks, *(network for network, _ in Counter([*of_hosts, *of_guests]).most_common())]
+        return sorted((network for network in networks if network.subnet), key=lambda network: not network.gateway)
+
+    def _describe(self, name: str, host: DiscoveredNode | None = None) -> VmNetwork:
+        """Return the network with this name. What the host does not know about it comes from elsewhere."""
+        own = [to_network(interface) for interface in host.interfaces if interface.name == name] if host else []
+        known = [*own, *self._known]
+        subnet = next((network.subnet for network in known if network.name == name and network.subnet), None)
+        gateway = next((one.gateway for one in known if one.gateway and _is_in(one.gateway, subnet)), "")
+        return VmNetwork(name, subnet, gateway)
+
+    @cached_property
+    def _own_networks(self) -> dict[str, VmNetwork]:
+        return {host.name: self._find_own_network(host) for host in self.hosts}
+
+    def _find_own_network(self, host: DiscoveredNode) -> VmNetwork:
+        """Return the network with the host's address, or that of its default route if the first has no gateway.
+
+        The address may be in a network that only connects the hosts. A default route may lead to the provider.
+        """
+        own = self._describe(host.vm_network.name, host)
+        routed = (network for network in map(to_network, host.interfaces) if network.gateway)
+        return own if own.gateway else next((one for one in routed if IPv4Address(one.gateway).is_private), own)
 
     def _name_option(self, guest: GuestNetwork, card: VmNetwork) -> str:
         """Return the name of the card's network, or OWN if that is the network of the guest's host."""
-        hosts = [host for host in self.hosts if host.name == guest.row.node] or self.hosts
-        return OWN if any(card.name == host.vm_network.name for host in hosts) else card.name
+        own = self._own_networks
+        networks = [own[guest.row.node]] if guest.row.node in own else own.values()
+        return OWN if any(card.name == network.name for network in networks) else card.name
 
     def _can_connect_vms(self, name: str) -> bool:
         """Return whether a host has the network. A bridge without a port cannot connect the VMs of several hosts."""
         bridges = [bridge for host in self.hosts if (bridge := host.find_bridge(name))]
         return bool(bridges) and (self.is_standalone or not any(bridge.is_internal for bridge in bridges))
 
+    def _suits_all_hosts(self, name: str) -> bool:
+        """Return whether every host has the network. A bridge without a port must be known to lead somewhere."""
+        bridges = [host.find_bridge(name) for host in self.hosts]
+        return all(bridge and (self._describe(name).gateway or not bridge.is_internal) for bridge in bridges)
+
 
 def _list_cards(guest: GuestNetwork) -> Iterator[VmNetwork]:
     """Yield the network of each card. A container has its address in the card's settings, and a VM in ipconfigN."""
     for key, text in guest.settings.items():
         if NET_KEY.fullmatch(key) and (name := name_network(text)):
-            options = parse_property_string(guest.settings.get(key.replace("net", "ipconfig"), text))
             # VLAN 1 is the untagged network.
-            yield VmNetwork.parse(name.removesuffix(".1"), options.get("ip", ""), options.get("gw", ""))
+            yield _parse_card(name.removesuffix(".1"), guest.settings.get(key.replace("net", "ipconfig"), text))
+
+
+def _parse_card(name: str, ip_config: str) -> VmNetwork:
+    options = parse_property_string(ip_config)
+    return VmNetwork.parse(name, options.get("ip", ""), options.get("gw", ""))
 
 
 def _is_in(address: str, subnet: IPv4Network | None) -> bool:
-    with suppress(ValueError):
-        return subnet is not None and IPv4Address(address) in subnet
-    return False
+    return subnet is not None and IPv4Address(address) in subnet

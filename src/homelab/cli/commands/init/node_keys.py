@@ -111,8 +111,8 @@ class ExistingNodes:
 
     @property
     def usual_network(self) -> str:
-        """The network of the first card in the most common NETWORK_IFACES_n. It is empty if most nodes set none."""
-        return self.usual("NETWORK_IFACES").partition(",")[0].strip()
+        """The network of most nodes' first card. It is empty if there are no nodes."""
+        return mode([node.bridges[0] for node in reversed(self.nodes)] or [""])
 
     def storage_for(self, node: DiscoveredNode) -> StorageState:
         """Return the storage that most nodes use if the new node has it, otherwise its best one.
@@ -139,7 +139,7 @@ class ExistingNodes:
         """Return the most common NETWORK_IFACES_n if it begins with the VM's network and the node has all of it."""
         common_value = self.usual("NETWORK_IFACES")
         has_all = all(node.has_network(name.strip()) for name in common_value.split(","))
-        return common_value if has_all and self.usual_network == node.vm_network.name else ""
+        return common_value if has_all and common_value.partition(",")[0].strip() == node.vm_network.name else ""
 
     def ip_config_for(self, node: DiscoveredNode, taken: Collection[str], find_holders: FindHolders) -> str:
         """Return CLOUD_IP_CONFIG_n with the next free address after those of the other VMs.
@@ -162,8 +162,14 @@ class ExistingNodes:
         return DHCP
 
     def shared_settings_for(self, node: DiscoveredNode) -> dict[str, str]:
-        """Return the settings that a new node copies from the existing ones, by key without the number."""
+        """Return the settings that a new node copies from the existing ones if they fit, by key without the number."""
         shared = {name: self.usual(name) for name in COPIED_KEYS} | {"NETWORK_IFACES": self.bridges_for(node)}
+        if node.memory:
+            with suppress(parsers.BadValue):
+                if parsers.memory_size(0)(shared["VM_MEMORY"]) > node.memory.uncommitted_mib:
+                    del shared["VM_MEMORY"]
+            if shared["VM_CORES"].isdecimal() and int(shared["VM_CORES"]) > node.memory.host.threads:
+                del shared["VM_CORES"]
         if {other.role for other in self.nodes} == {Role.AGENT}:
             shared["K3S_ROLE"] = Role.AGENT.value
         if "{node" not in self.values.get("VM_NAME_TEMPLATE", "{node}"):
@@ -248,6 +254,11 @@ def node_block(
         written_name = node.first_block.name if node.first_block else node.name
         lines["NODE"] = (written_name, "Another VM on this node. It inherits the connection, storage and bridges.")
     return [EnvSetting(f"{name}_{number}", *line) for name, line in lines.items()]
+
+
+def left_out_block(number: int, node: DiscoveredNode) -> EnvBlock:
+    """Return a line that is commented out, which keeps a later `init` from proposing the node again."""
+    return [EnvSetting(f"# NODE_{number}", node.name, "This host gets no VM. To add one, delete this and run init.")]
 
 
 def with_own_values(block: EnvBlock, number: int, vm: VmConfig, first_block: EnvBlock = ()) -> EnvBlock:

@@ -24,6 +24,7 @@ from homelab.cli.commands.init.node_keys import (
     ExistingNodes,
     addresses_in,
     free_numbers,
+    left_out_block,
     node_block,
     with_own_values,
 )
@@ -37,6 +38,8 @@ from homelab.runtime.thread_pool import ThreadPool
 from homelab.vm_manager.preflight.addresses import find_address_holder, read_guest_networks, read_neighbours
 
 MAX_PARALLEL_PINGS = 8
+SERVER_MEMORY_MIB = 3072
+"""A smaller VM becomes a server only if the other hosts are not enough."""
 
 
 class HostChoices(NamedTuple):
@@ -90,7 +93,7 @@ class Proposer:
     @cached_property
     def networks(self) -> HomeNetworks:
         first = self.discovery.first
-        return HomeNetworks(self.hosts, read_guest_networks(first.pve), is_standalone=len(first.members) == 1)
+        return HomeNetworks(self.hosts, read_guest_networks(first.pve), len(first.members) == 1, self.others.nodes)
 
     # --- the first proposal ----------------------------------------------------------------------------------
 
@@ -102,28 +105,37 @@ class Proposer:
         hosts = {host.name: HostChoices(vm_count if host in roomy else 0) for host in self.hosts}
         usual = self.others.usual_network
         is_usual_available = any(host.has_network(usual) for host in self.hosts)
-        return Choices(hosts, usual if is_usual_available else self.networks.list_options()[0].name, servers=servers)
+        return Choices(hosts, usual if is_usual_available else self.networks.options[0].name, servers=servers)
 
     def has_room(self, host: DiscoveredNode) -> bool:
         """Return False if the host has no VM yet, and is known to lack the memory for one."""
-        if host.memory is None or host.memory.uncommitted_mib >= MIN_MEMORY_MIB or host.name in self.configured:
-            return True
+        return not self._lacks_memory(host, MIN_MEMORY_MIB)
+
+    def _is_too_small_for_server(self, host: DiscoveredNode) -> bool:
+        return self._lacks_memory(host, SERVER_MEMORY_MIB)
+
+    def _lacks_memory(self, host: DiscoveredNode, size_mib: int) -> bool:
+        if host.memory is None or host.memory.uncommitted_mib >= size_mib or host.name in self.configured:
+            return False
         names = {*self.discovery.possible_vm_names(host), self.others.default_name_for(host)}
-        return bool(names & vm_layout.list_vm_names(self.discovery.first.pve))
+        return names.isdisjoint(vm_layout.list_vm_names(self.discovery.first.pve))
 
     # --- proposing -------------------------------------------------------------------------------------------
 
     def propose(self, choices: Choices) -> Proposal:
         """Return the VMs for these choices. Raise CannotBegin if there are too many, or BadValue for the address."""
         pve = self.discovery.first.pve
-        nodes = [vm for host in self.hosts for vm in self._divide(host, choices)]
+        # The first VMs of a new cluster become its servers.
+        hosts = sorted(self.hosts, key=self._is_too_small_for_server)
+        nodes = [vm for host in hosts for vm in self._divide(host, choices)]
         ip_configs = self._choose_ip_configs(nodes, choices)
         is_pinned = self.others.has_any("PROXMOX_FINGERPRINT")
         existing = {row.name.lower(): row for row in pve.cluster_vms() if not row.is_container}
         first_blocks = {node.name: self.others.settings_of(node.first_block) for node in nodes if node.first_block}
         blocks = []
         by_number = {}
-        for number, node in zip(free_numbers((*self.others.values, *self.others.commented_out)), nodes, strict=False):
+        numbers = free_numbers((*self.others.values, *self.others.commented_out))
+        for node, number in zip(nodes, numbers, strict=False):
             fingerprint = self.discovery.read_fingerprint(node) if is_pinned and node.is_first_vm else ""
             names = reversed(self.discovery.possible_vm_names(node))
             row = next((existing[name] for name in names if name in existing), None)
@@ -140,6 +152,8 @@ class Proposer:
             blocks = [*vm_layout.rename_vms(blocks, *vm_names(self.hosts[0])), name_block]
         values = {setting.key: setting.value for block in blocks for setting in block}
         settings = config.build_from_values({**values, **self.settings})
+        declined = [host for host in self.hosts if not choices.hosts[host.name].vm_count and self.has_room(host)]
+        blocks += [left_out_block(number, host) for host, number in zip(declined, numbers, strict=False)]
         is_new_cluster = not (choices.servers or self.others.nodes)
         return Proposal(choices, blocks, describe_vms(settings, by_number, is_new_cluster=is_new_cluster))
 
@@ -200,7 +214,7 @@ class Proposer:
             holder = self._find_holders([first])[0] or "a Proxmox node, your router or a setting in .env"
             raise BadValue(f"{holder} already uses that address", f"another address, or {DHCP}")
         if first and len(addresses) < sum(node.network is not None for node in nodes):
-            raise BadValue("there are not enough free addresses after it", f"a lower address, or {DHCP}")
+            raise BadValue(f"there are not enough free addresses after {first}", f"a lower address, or {DHCP}")
         return addresses
 
     @cached_property
@@ -227,4 +241,4 @@ class Proposer:
 
     def name_network(self, name: str) -> str:
         """Return the name of a network for a message. The hosts' own may have several."""
-        return ", ".join(dict.fromkeys(host.vm_network.name for host in self.hosts)) if name == OWN else name
+        return name or ", ".join(dict.fromkeys(self.networks.look_up(OWN, host).name for host in self.hosts))

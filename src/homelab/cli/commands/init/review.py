@@ -1,5 +1,6 @@
 """Shows the proposal of `init`, and lets the owner change it until they accept it."""
 
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -17,7 +18,7 @@ from homelab.cli.commands.init.vm_sizes import ProposedVm
 from homelab.config import parsers
 from homelab.config.parsers import BadValue
 from homelab.context.prompts import NO, YES
-from homelab.errors import CannotBegin
+from homelab.errors import Failed
 from homelab.model import MIB
 from homelab.model.sizes import format_bytes
 from homelab.planning.vm_spec import MIN_MEMORY_MIB, static_address
@@ -73,8 +74,8 @@ class Review:
         """Use these choices. Raise BadValue, and change nothing, if they do not work."""
         try:
             proposal = self.proposer.propose(choices)
-        except CannotBegin as error:
-            raise BadValue(error.why, "a smaller number") from error
+        except Failed as error:
+            raise BadValue(error.why, "something else") from error
         self.proposal = proposal
 
     def _list_new_vms(self) -> list[ProposedVm]:
@@ -103,8 +104,10 @@ class Review:
         vm_count = parsers.whole_number(configured_count, MAX_VMS_PER_NODE)(answer)
         if vm_count == configured_count and all(vm.node.name == host.name for vm in self.proposal.vms):
             raise BadValue("no VM would be left", "a larger number")
-        resized = self.choices.hosts[host.name]._replace(vm_count=vm_count, memory_mib=0, disk_bytes=0)
-        self.change(self.choices.with_host(host.name, resized))
+        try:
+            self.change(self.choices.with_host(host.name, self.choices.hosts[host.name]._replace(vm_count=vm_count)))
+        except BadValue as bad:
+            raise BadValue(bad.why, "a smaller number") from bad
 
     def ask_cores(self) -> None:
         for vm, name in self._each_host():
@@ -122,7 +125,7 @@ class Review:
             self._ask(f"Memory for {name}{free}", default, partial(self._set_memory, vm.node))
 
     def _set_memory(self, host: DiscoveredNode, answer: str) -> None:
-        memory_mib = parsers.memory_size(MIN_MEMORY_MIB)(answer)
+        memory_mib = parsers.memory_size(MIN_MEMORY_MIB)(_with_unit(answer))
         choices = self.choices.with_host(host.name, self.choices.hosts[host.name]._replace(memory_mib=memory_mib))
         for vm in self.proposer.propose(choices).vms:
             if vm.problem and vm.node.name == host.name:
@@ -152,7 +155,7 @@ class Review:
         self.change(self.choices.with_host(host.name, moved))
 
     def _set_disk_size(self, host: DiscoveredNode, answer: str) -> None:
-        disk_bytes = parsers.disk_size(answer)
+        disk_bytes = parsers.disk_size(_with_unit(answer))
         vms = [vm for vm in self._list_new_vms() if vm.node.name == host.name]
         storage = self.proposer.others.storage_for(vms[0].node)
         if disk_bytes < MIN_DISK_BYTES:
@@ -170,14 +173,14 @@ class Review:
         """Ask about the network if there are several, and for an address if no host or guest shows the subnet."""
         if not self._list_new_vms():
             return
-        if len(self.proposer.networks.list_options()) > 1:
+        if len(self.proposer.networks.options) > 1:
             self.ask_network()
         else:
             self._ask_for_unknown_subnet()
 
     def ask_network(self) -> None:
         proposer = self.proposer
-        names = list(dict.fromkeys([*(name for name, _ in proposer.networks.list_options()), self.choices.network]))
+        names = list(dict.fromkeys([*(name for name, _ in proposer.networks.options), self.choices.network]))
         subnets = {name: proposer.networks.look_up(name, proposer.hosts[0]).subnet for name in names}
         self._list_numbered(
             [
@@ -191,9 +194,10 @@ class Review:
 
     def _set_network(self, names: Sequence[str], answer: str) -> None:
         name = _pick(answer, names)
-        if name != OWN and not any(host.has_network(name) for host in self.proposer.hosts):
-            raise BadValue("no host has that bridge", "a number, a bridge, or a name such as vmbr0.40 for VLAN 40")
-        if all(host.vm_network.name == name for host in self.proposer.hosts):
+        if name != OWN and ("," in name or not any(host.has_network(name) for host in self.proposer.hosts)):
+            wanted = "a number from the list, a bridge, or a name such as vmbr0.40 for VLAN 40"
+            raise BadValue("no host has that bridge", wanted)
+        if name == self.proposer.name_network(OWN):
             name = OWN
         self.change(self.choices._replace(network=name, first_address="", entered_network=None))
 
@@ -218,6 +222,9 @@ class Review:
         networks = dict.fromkeys(vm.node.vm_network for vm in self._list_new_vms())
         address, network = parse_first_address(answer, list(networks))
         entered = self.choices.entered_network
+        other = self.proposer.networks.find_by_address(address)
+        if other and other.name not in {one.name for one in networks}:
+            raise BadValue(f"it is on {other.name}", "another address, or nothing and then change the network")
         if network not in networks or not network.gateway:
             assert network.subnet is not None
             usual = network.gateway or str(network.subnet[1])
@@ -258,6 +265,11 @@ def _with_gateway(network: VmNetwork, answer: str) -> VmNetwork:
     if not entered.gateway:
         raise BadValue(f"it is not an address in {network.subnet}", "the address of your router in that network")
     return entered
+
+
+def _with_unit(answer: str) -> str:
+    """Read a small number without a unit as GiB."""
+    return f"{answer}G" if re.fullmatch(r"[0-9]{1,3}(\.[0-9]+)?", answer) else answer
 
 
 def _pick(answer: str, names: Sequence[str]) -> str:

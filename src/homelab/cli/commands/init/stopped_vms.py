@@ -9,8 +9,8 @@ START_SETTING = EnvSetting(KEY, "start", "Start a stopped VM, and rebuild it onl
 
 def describe(*, starts: bool) -> str:
     if starts:
-        return "If a VM is stopped when you run homelab, it is started."
-    return "If a VM is stopped when you run homelab, it gets a fresh OS and keeps its data."
+        return "A VM that a run finds stopped is started."
+    return "A VM that a run finds stopped gets a fresh OS, and keeps its data."
 
 
 def ask_whether_to_start(prompts: Prompts, *, starts: bool) -> bool:

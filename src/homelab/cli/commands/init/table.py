@@ -102,15 +102,26 @@ def _explain_sizes(vms: Sequence[ProposedVm]) -> Iterator[str]:
         yield f"{host} has no room for this: {why}."
     if unknown := [vm for vm in vms if vm.node.memory is None]:
         yield f"The size of {_join_hosts(unknown)} cannot be read, so a run will decide on cores and memory."
-    if full := [
-        vm for vm in vms if vm.size and vm.node.memory and vm.size.memory_mib >= vm.node.memory.uncommitted_mib
-    ]:
+    left_mib = {vm.node.name: vm.node.memory.uncommitted_mib for vm in vms if vm.node.memory}
+    for vm in vms:
+        if vm.size:
+            left_mib[vm.node.name] -= vm.size.memory_mib
+    sized = [vm for vm in vms if vm.size]
+    if full := [vm for vm in sized if left_mib[vm.node.name] == 0]:
         yield f"This leaves no memory for further guests on {_join_hosts(full)}."
+    if overcommitted := [vm for vm in sized if left_mib[vm.node.name] < 0]:
+        yield f"{_join_hosts(overcommitted)} will run out of memory if the other guests use all of theirs."
 
 
 def _explain_storages(vms: Sequence[ProposedVm]) -> Iterator[str]:
     notes = (note for vm in vms for note in _explain_storage(vm.config.disk_storage, vm.node))
     yield from dict.fromkeys(notes)
+    for host in {vm.node.name: vm.node for vm in vms}.values():
+        for storage in host.storages:
+            disks = [vm.config for vm in vms if (vm.node.name, vm.config.disk_storage) == (host.name, storage.name)]
+            if sum(block.disk_bytes for block in disks) > storage.free_bytes:
+                free = format_bytes(storage.free_bytes)
+                yield f"{storage.name} on {host.name} has only {free} free, so it may fill up."
 
 
 def _explain_storage(name: str, host: DiscoveredNode) -> Iterator[str]:
@@ -133,7 +144,7 @@ def _explain_storage(name: str, host: DiscoveredNode) -> Iterator[str]:
 def describe_users(proposer: Proposer, name: str) -> str:
     """Return who uses one of the networks, such as `used by all 6 of your guests`, or "" if nobody does."""
     total = len(proposer.networks.guests)
-    count = dict(proposer.networks.list_options()).get(name, 0)
+    count = dict(proposer.networks.options).get(name, 0)
     everyone = {1: "your guest", 2: "both of your guests"}.get(total, f"all {total} of your guests")
     guests = everyone if count == total else f"{count} of your {total} guests"
     hosts = "the host" if proposer.networks.is_standalone else "the hosts"
@@ -149,9 +160,9 @@ def _explain_networks(proposer: Proposer, proposal: Proposal, vms: Sequence[Prop
     for network, group in by_network.items():
         where = f" on {_join_hosts(group)}" if len(by_network) > 1 else ""
         details = [network.name, f"{network.subnet} with gateway {network.gateway}" if network.gateway else ""]
-        if chosen not in (OWN, network.name) and not group[0].node.first_block:
+        if chosen not in (OWN, network.name) and not (group[0].node.first_block or group[0].node.has_network(chosen)):
             details.append(f"because there is no {chosen}")
-        elif not proposer.others.nodes:
+        elif not (proposer.others.nodes or proposal.choices.entered_network):
             details.append(describe_users(proposer, chosen))
         yield f"Network{where}: {', '.join(filter(None, details))}."
 
@@ -173,8 +184,8 @@ def _explain_addresses(proposer: Proposer, proposal: Proposal, vms: Sequence[Pro
     probing = next((host for host in proposer.hosts if host.name == first.name), proposer.hosts[0])
     if not first.root:
         yield f"Without SSH, init could not ping {these}. Check that no other device has {_pronoun(static)}."
-    elif not all(probing.is_in(vm.node.vm_network) for vm in static if vm.node.vm_network.subnet):
-        yield f"{first.name} is not in that network, so a firewall may have hidden a device with {these}."
+    elif remote := [network for vm in static if (network := vm.node.network) and not probing.is_in(network)]:
+        yield f"{first.name} is not in {remote[0]}, so init could not fully check that the addresses there are free."
     yield f"Exclude {these} from your router's DHCP range."
 
 
