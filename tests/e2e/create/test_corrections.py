@@ -45,6 +45,7 @@ def test_first_server_that_never_answered_gets_its_corrected_network_size_user_a
     config = vm_on(lab, "pve3")[1]["config"]
 
     assert "bridge vmbr9 is missing" in create(**wrong, NETWORK_IFACES_3="vmbr9").err
+    assert "STORAGE_3 is not applied" in create(**wrong, IMG_STORAGE_3="local").out
     assert "vmbr0 -> vmbr0.45" in create("--dry-run", **right).out
     assert vm_on(lab, "pve3")[1]["config"]["net0"] == config["net0"]
 
