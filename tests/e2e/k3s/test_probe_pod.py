@@ -24,7 +24,7 @@ def os_disks(lab):
     return [system_disk(vm_on(lab, host)[1]) for host in ("pve1", "pve2", "pve3")]
 
 
-def test_new_cluster_that_cannot_reach_the_registry_fails_with_the_pods_event(lab, homelab):
+def test_new_cluster_that_cannot_reach_the_registry_fails_until_it_gets_its_images(lab, homelab):
     lab.reset("bare")
     lab.fault("k3s-trouble", kind="no-registry")
 
@@ -38,6 +38,13 @@ def test_new_cluster_that_cannot_reach_the_registry_fails_with_the_pods_event(la
     for exit_code, *arguments in ((1, "upgrade", "--to", PRESENT), (3, "renew")):
         idle = homelab(*arguments, K3S_EXISTING_NODE_IP=lab.shell(NAME, "hostname -I").split()[0], **ONLY_PVE3)
         assert (idle.exit_code, "not every node can run pods" in idle.err) == (exit_code, True), idle.text
+
+    corrected = {"K3S_EXISTING_NODE_IP": lab.shell(NAME, "hostname -I").split()[0], "K3S_AIRGAP_IMAGES": "1"}
+    again = homelab("create-cluster", **corrected, **ONLY_PVE3)
+    assert f" restart {NAME}\n" in again.text
+    restarted = homelab("restart", NAME, "--yes", **corrected, **ONLY_PVE3)
+    assert restarted.exit_code == 0, restarted.text
+    lab.wait_until(lambda: "ContainerCreating" not in lab.shell(NAME, "k3s kubectl get pods -A"))
 
 
 def test_broken_os_stays_on_one_node_until_it_is_rolled_back(lab, homelab, shared_clock):

@@ -125,11 +125,23 @@ class ReleaseDownloader:
         """Copy the k3s binary to a VM, and its container images if K3S_AIRGAP_IMAGES is set. Raises HomelabError."""
         architecture = _detect_architecture(shell, name)
         for asset in release_files(architecture, has_images=self.config.is_airgapped):
-            sha256, cached = self._download(version, architecture, asset.name)
-            with cached as file, self.slots:
-                self.progress(f"copying {asset.name} {version} to the VM")
-                put_file(SudoRunner(shell), FileTarget(asset.path, sha256, asset.mode, COPY_TIMEOUT_S), file)
+            self._copy(shell, version, architecture, asset)
         _check_version(shell, name, version)
+
+    def copy_missing_images_to(self, shell: Shell, name: str, version: str) -> bool:
+        """Copy the container images to a VM that has none, and return whether it had none. Raises HomelabError."""
+        architecture = _detect_architecture(shell, name)
+        _, images = release_files(architecture, has_images=True)
+        is_missing = not checked.exists(SudoRunner(shell), images.path)
+        if is_missing:
+            self._copy(shell, version, architecture, images)
+        return is_missing
+
+    def _copy(self, shell: Shell, version: str, architecture: str, asset: ReleaseFile) -> None:
+        sha256, cached = self._download(version, architecture, asset.name)
+        with cached as file, self.slots:
+            self.progress(f"copying {asset.name} {version} to the VM")
+            put_file(SudoRunner(shell), FileTarget(asset.path, sha256, asset.mode, COPY_TIMEOUT_S), file)
 
     def bring(self, version: str) -> None:
         """Download what copy_to will need in advance, so that a failed download cannot keep a VM out of the cluster."""
