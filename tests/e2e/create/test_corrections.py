@@ -17,13 +17,13 @@ def static(lab, number):
 
 
 def is_in_vlan(lab):
-    return lab.look(lambda world: any("tag=45" in vm.config.get("net0", "") for vm in world.vms.values()))
+    return any("tag=45" in vm["config"]["net0"] for vm in lab.snapshot()["vms"].values())
 
 
 def fail_until(lab, is_corrected, fault="guest-ssh", **options):
     """The emulator has no switch, so a fault stands in for the wrong network."""
     lab.fault(fault, **options)
-    lab.on_request(lambda _: lab.clear_faults() if is_corrected() else None)
+    lab.on_request(lambda asked: lab.clear_faults() if asked.path.endswith("/start") and is_corrected() else None)
 
 
 @with_sparse_polling
