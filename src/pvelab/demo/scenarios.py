@@ -48,7 +48,7 @@ def _begin(stage: Stage) -> None:
     """Start with three bare Proxmox hosts, and get a working k3s cluster with two commands."""
     stage.narrate("Proxmox is installed on three hosts. There is no .env, no VM and no k3s cluster yet.")
     stage.have_no_env()
-    stage.narrate("init needs the address of one host. It asks a few questions, and --yes accepts the defaults.")
+    stage.narrate("init needs the address of one host. It proposes the VMs in a table, and --yes accepts it.")
     stage.homelab("init", stage.lab.network.node(1), "--yes", says=["no problems found"])
     stage.narrate("Next, create the VMs and the cluster:")
     founded = stage.homelab("create-cluster")
