@@ -55,11 +55,13 @@ def test_every_command_reports_the_missing_data_disk_of_a_server_and_none_runs_k
     lab.reset("self-founded", servers=1)
     boot_without_data_disk(lab, "pve1")
 
-    runs = [homelab("status"), homelab("doctor"), homelab("kubeconfig"), homelab()]
+    reads = [homelab("status"), homelab("doctor"), homelab("kubeconfig")]
+    run = homelab()
 
-    for run in runs:
-        assert "its data disk is not mounted" in " ".join(run.text.split())
-        assert "not to an agent" not in run.text
+    for read in reads:
+        assert "its data disk is not mounted" in " ".join(read.text.split())
+    assert "its data disk is detached" in run.text
+    assert not any("not to an agent" in result.text for result in (*reads, run))
     assert lab.shell(SERVER, "ls /var/lib/rancher") == ""
     assert "Preparing data dir" in lab.shell(SERVER, "k3s kubectl get nodes 2>&1 || true")
     assert int(lab.shell(SERVER, "du -sxB1 /var/lib/rancher").split()[0]) >= 167_000_000
