@@ -23,6 +23,15 @@ def _start(stage: Stage, *, paused: bool = False, lock: str = "") -> None:
         stage.as_root("PUT", f"{VM}/config", {"lock": lock})
 
 
+def test_shutdown_gives_up_on_a_guest_that_never_finishes(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+    _start(stage)
+    guests = stage.look(lambda world: world.guests)
+    monkeypatch.setattr(guests, "obeys_acpi", lambda _vm: True)
+    monkeypatch.setattr(guests, "is_stopping_services", lambda _vm: True)
+
+    assert stage.outcome("POST", f"{VM}/status/shutdown", timeout="20")[0] == "VM quit/powerdown failed - got timeout"
+
+
 def test_forced_shutdown_of_a_paused_vm_cuts_its_power(stage: Stage) -> None:
     _start(stage, paused=True)
     assert stage.outcome("POST", f"{VM}/status/shutdown", forceStop="1") == ("OK", [])

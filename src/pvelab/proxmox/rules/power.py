@@ -87,8 +87,10 @@ async def shutdown(world: World, node: Node, params: Params, who: Who) -> str:
         if obeys and takes_s > timeout_s and "timeout" in params:
             obeys, pid = False, vm.pid
             world.clock.after(takes_s, lambda: switch_off(world, vm) if vm.pid == pid else None)
+        deadline = world.clock.now() + timeout_s
         yield world.timings.stop_s if is_paused else takes_s if obeys else timeout_s
         while obeys and world.guests.is_stopping_services(vm):
+            obeys = "timeout" not in params or world.clock.now() < deadline
             yield 1.0
         if not (is_paused or obeys or is_forced):
             raise refused("VM quit/powerdown failed - got timeout")
