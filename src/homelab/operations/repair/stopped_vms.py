@@ -31,13 +31,18 @@ def _count_down_for(context: Context, k3s: K3sManager, node: NodePlan) -> NodePl
     preview = os_changes.preview(context, k3s, node, shows_ages=True)
     node = node._replace(preview=tuple(preview), alternative="")
     context.report.note(_describe(node, task, now))
+    count_down_to_rebuild(context, node.config.vm_name)
+    return node
+
+
+def count_down_to_rebuild(context: Context, vm_name: str) -> None:
+    """Give the user a few seconds to cancel. Raise Interrupted if they do."""
     try:
         may_start = Prompter(context.report).confirm(Countdown("Rebuilding", context.clock))
     except KeyboardInterrupt:
         may_start = False
     if not may_start:
-        raise Interrupted("the run was cancelled", f"{node.config.vm_name} was not rebuilt")
-    return node
+        raise Interrupted("the run was cancelled", f"{vm_name} was not rebuilt")
 
 
 def _describe(node: NodePlan, task: TaskRow, now: float) -> str:

@@ -2,13 +2,13 @@
 
 from homelab import phases
 from homelab.context import Context
-from homelab.context.prompts import Countdown, Prompter
-from homelab.errors import Interrupted, Problem, join_hints, run_hint
+from homelab.errors import Problem, join_hints, run_hint
 from homelab.guest.login import describe_console
 from homelab.k3s_manager import K3sManager
 from homelab.model import Action, NodeFacts, Outcome, OutcomeKind
 from homelab.model.settings import Operation, VmRequest
 from homelab.operations.repair.dead_vms import watch_disks
+from homelab.operations.repair.stopped_vms import count_down_to_rebuild
 from homelab.planning.hung_vm import Hang
 from homelab.planning.stuck_vm import (
     BUSY_ALERT_S,
@@ -105,12 +105,7 @@ def _count_down(context: Context, node: NodeFacts) -> None:
             run_hint("To keep its OS and leave it off, cancel and run:", command("stop", name)),
         )
     )
-    try:
-        may_start = Prompter(context.report).confirm(Countdown("Rebuilding", context.clock))
-    except KeyboardInterrupt:
-        may_start = False
-    if not may_start:
-        raise Interrupted("the run was cancelled", f"{name} was not rebuilt")
+    count_down_to_rebuild(context, name)
 
 
 def _report(context: Context, node: NodeFacts, problem: Problem, kind: OutcomeKind = OutcomeKind.OTHER) -> None:

@@ -41,7 +41,7 @@ class Outage(NamedTuple):
 
 
 def record(journal: Journal, event: str, outage: Outage) -> None:
-    """Record that the outage goes on, was repaired, or has ended without a repair."""
+    """Record that the outage continues, was repaired, or has ended without a repair."""
     journal.note(event, vm=outage.vm, symptom=outage.symptom.value, since=outage.since, remedy=outage.remedy.value)
 
 
