@@ -149,6 +149,7 @@ def test_vms_get_the_network_that_the_home_uses_for_guests(hosts, networks, addr
         ([Host(3.9), Host()], "Skipping pve1: a VM needs 2 GiB of memory, and the host and its guests leave 921 MiB."),
         ([Host(64, guests=(Guest(memory_gib=36),))], "This leaves no memory for further guests on pve1."),
         ([Host(unreadable=("host",))], "The size of pve1 cannot be read"),
+        ([Host(storages=(Storage("full", 2, "ssd"),)), Host()], "Skipping pve1: no storage for VM disks has 16 GiB"),
         ([Host(3.9)], "pve1 has no room for this: "),
     ],
 )
@@ -163,6 +164,7 @@ def test_every_guess_is_explained(hosts, said):
         ([Host(16), Host(16, guests=(Guest(memory_gib=13),))], [("pve1", "server", 8192)]),
         ([Host(64, guests=(Guest(memory_gib=36),))], [("pve1", "server", 26 * 1024)]),
         ([Host(5), Host(16)], [("pve2", "server", 8192), ("pve1", "agent", 2048)]),
+        ([Host(16, storages=(Storage("full", 2, "ssd"),)), Host(16)], [("pve2", "server", 8192)]),
         ([Host(16)] * 4, [*((f"pve{number}", "server", 8192) for number in (1, 2, 3)), ("pve4", "agent", 8192)]),
     ],
 )

@@ -149,6 +149,10 @@ class DiscoveredNode(NamedTuple):
         """Return whether the node itself has an address in the subnet."""
         return any(own.overlaps(subnet) for interface in self.interfaces if (own := to_network(interface).subnet))
 
+    def lacks_memory(self, size_mib: int) -> bool:
+        """Return whether the node is known to have less unassigned memory than that."""
+        return self.memory is not None and self.memory.uncommitted_mib < size_mib
+
     def is_slow(self, storage: StorageState) -> bool:
         return self.disk_kinds.get(storage.name) in SLOWNESS
 

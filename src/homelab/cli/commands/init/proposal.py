@@ -9,6 +9,7 @@ from typing import NamedTuple
 from homelab import config
 from homelab.cli.commands.init import vm_layout
 from homelab.cli.commands.init.defaults import (
+    MIN_DISK_BYTES,
     DiscoveredNode,
     EnvBlock,
     VmNetwork,
@@ -108,17 +109,16 @@ class Proposer:
         return Choices(hosts, usual if is_usual_available else self.networks.options[0].name, servers=servers)
 
     def has_room(self, host: DiscoveredNode) -> bool:
-        """Return False if the host has no VM yet, and is known to lack the memory for one."""
-        return not self._lacks_memory(host, MIN_MEMORY_MIB)
+        """Return False if the host has no VM yet, and is known to lack the memory or the disk space for one."""
+        is_full = host.lacks_memory(MIN_MEMORY_MIB) or host.storage.free_bytes < MIN_DISK_BYTES
+        return not is_full or self._has_vm(host)
 
     def _is_too_small_for_server(self, host: DiscoveredNode) -> bool:
-        return self._lacks_memory(host, SERVER_MEMORY_MIB)
+        return host.lacks_memory(SERVER_MEMORY_MIB) and not self._has_vm(host)
 
-    def _lacks_memory(self, host: DiscoveredNode, size_mib: int) -> bool:
-        if host.memory is None or host.memory.uncommitted_mib >= size_mib or host.name in self.configured:
-            return False
+    def _has_vm(self, host: DiscoveredNode) -> bool:
         names = {*self.discovery.possible_vm_names(host), self.others.default_name_for(host)}
-        return names.isdisjoint(vm_layout.list_vm_names(self.discovery.first.pve))
+        return host.name in self.configured or bool(names & vm_layout.list_vm_names(self.discovery.first.pve))
 
     # --- proposing -------------------------------------------------------------------------------------------
 

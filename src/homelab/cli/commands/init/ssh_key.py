@@ -50,7 +50,7 @@ def choose_key(first: FirstNode, settings: Config, directory: Path, *, has_vms: 
         return KeyChoice(notes=notes)
     choice = describe_key(used, directory)
     block = [setting for setting in choice.block if setting.key != "SSH_KEY_PATH" or not settings.ssh.key_path]
-    shown = f"The VMs get the SSH key that has just logged in, {choice.block[0].value}."
+    shown = f"homelab will use the SSH key that has just logged in, {choice.block[0].value}."
     return choice._replace(block=block, notes=(shown, *notes))
 
 

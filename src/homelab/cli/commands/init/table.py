@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
 from homelab.cli.command_table import CREATE_CLUSTER
-from homelab.cli.commands.init.defaults import DiscoveredNode, VmNetwork, best_storage, has_room
+from homelab.cli.commands.init.defaults import MIN_DISK_BYTES, DiscoveredNode, VmNetwork, best_storage, has_room
 from homelab.cli.commands.init.networks import OWN
 from homelab.cli.commands.init.node_keys import DHCP
 from homelab.cli.commands.init.proposal import Proposal, Proposer
@@ -90,11 +90,15 @@ def _is_left_out(host: DiscoveredNode, proposal: Proposal) -> bool:
 def explain_skipped_hosts(proposer: Proposer, hosts: Iterable[DiscoveredNode]) -> Iterator[str]:
     """Yield a sentence for each of these hosts that has no room for a VM."""
     for host in hosts:
-        if host.memory and not proposer.has_room(host):
+        if proposer.has_room(host):
+            continue
+        if host.memory and host.lacks_memory(MIN_MEMORY_MIB):
             yield (
                 f"Skipping {host.name}: a VM needs {format_bytes(MIN_MEMORY_MIB * MIB)} of memory, and the host and "
                 f"its guests leave {format_bytes(max(host.memory.uncommitted_mib, 0) * MIB)}."
             )
+        else:
+            yield f"Skipping {host.name}: no storage for VM disks has {format_bytes(MIN_DISK_BYTES)} free."
 
 
 def _explain_sizes(vms: Sequence[ProposedVm]) -> Iterator[str]:
