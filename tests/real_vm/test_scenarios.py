@@ -28,7 +28,8 @@ def ensure_old_disk(vm: RealVm) -> str:
     """Return the VM's previous OS disk. Rebuild the VM unless an earlier scenario has left one."""
 
     def find() -> str:
-        return next((disk for key, disk in vm_on(vm.lab, "pve3")[1]["config"].items() if key.startswith("unused")), "")
+        config = vm_on(vm.lab, "pve3")[1]["config"]
+        return next((config[key] for key in sorted(config, reverse=True) if key.startswith("unused")), "")
 
     if not find():
         succeeds(vm.homelab, "rebuild", NAME, "--yes")
@@ -84,6 +85,46 @@ def test_frozen_file_systems_are_thawed_by_the_second_scheduled_run(vm: RealVm) 
 
     assert (vm.ask_agent("fsfreeze-status"), vm.boot_id()) == ("thawed", boot_id)
     vm.shell(f"touch /var/tmp/thawed {DATA}/thawed")
+    assert_healthy(vm)
+
+
+def test_stuck_boot_in_emergency_mode_ends_with_a_scheduled_rebuild(vm: RealVm) -> None:
+    def count_emergencies() -> int:
+        """Count the boots that have ended there. systemd can print its message several times in one."""
+        boots = (vm.home / "console.log").read_bytes().split(b"Welcome to")
+        return sum(b"You are in emergency mode" in boot for boot in boots)
+
+    impatient = {"VM_START_TIMEOUT": "120"}  # these boots never end
+    succeeds(vm.homelab)  # on a busy machine, the creation may have left the guest agent to the next run
+    succeeds(vm.homelab, "--cron")
+    old_system = vm.system_id()
+    vm.shell("echo kept >/var/lib/rancher/state")
+    vm.shell("echo LABEL=gone /mnt/gone ext4 x-systemd.device-timeout=1 0 0 >>/etc/fstab; sync")
+    vm.lab.power_off(VMID)
+    vm.wait_until(lambda: NAME not in ready_members(vm.lab))
+
+    start = vm.homelab("--cron", **impatient)
+
+    assert (start.exit_code, "started" in start.text) == (3, True), start.text
+    vm.wait_until(lambda: count_emergencies() == 1)
+
+    for _ in range(3):  # a VM that still answers on the network is restarted only by the second run
+        said = vm.homelab("--cron", **impatient).text
+        if "will be rebuilt in 30m" in said:
+            break
+        if count_emergencies() == 1:
+            vm.age_problem(600)
+
+    assert ("will be rebuilt in 30m" in said, count_emergencies()) == (True, 2), said
+    vm.age_entries(1800, "rebuild-announced")
+    vm.age_entries(86_400, "hang-restart")  # a later scenario needs another restart
+    timeout_s = min(vm.short_boot_timeout_s, 540)
+    vm.wait_until(lambda: vm.read_counters()["uptime"] > timeout_s)  # until then, it counts as booting
+
+    repair = succeeds(vm.homelab, "--cron", VM_START_TIMEOUT=str(timeout_s))
+
+    assert "it was stuck on boot" in repair
+    assert (vm.system_id() != old_system, vm.shell("cat /var/lib/rancher/state")) == (True, "kept")
     assert_healthy(vm)
 
 

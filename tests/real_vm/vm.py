@@ -81,7 +81,7 @@ class RealVm:
         """Return the counters that Proxmox reports for the VM."""
         line = f"pvesh get /nodes/pve3/qemu/{VMID}/status/current --output-format json"
         status = json.loads(self.lab.shell("pve3", line))
-        return {key: status[key] for key in ("netout", "diskread", "diskwrite")}
+        return {key: status[key] for key in ("uptime", "netout", "diskread", "diskwrite")}
 
     def boot_id(self) -> str:
         return self.shell(f"cat {BOOT_ID}")
@@ -115,9 +115,13 @@ class RealVm:
             world.vms[VMID].started_at -= seconds
 
         self.lab.look(start_earlier)
+        self.age_entries(seconds, "hang-seen", "freeze-seen", "scheduled-boot")
+
+    def age_entries(self, seconds: float, *events: str) -> None:
+        """Pretend that homelab wrote these entries of its journal this much earlier."""
         (journal,) = self.home.glob(".local/state/homelab/*/journal.jsonl")
         entries = [json.loads(line) for line in journal.read_text().splitlines() if line]
         for entry in entries:
-            if entry["event"] in ("hang-seen", "freeze-seen"):
+            if entry["event"] in events:
                 entry["at"] -= seconds
         journal.write_text("".join(f"{json.dumps(entry)}\n" for entry in entries))
