@@ -7,6 +7,7 @@ import pytest
 
 from homelab.errors import NodeFailed
 from homelab.k3s_manager.cluster import ca
+from homelab.k3s_manager.cluster.parsers import EtcdMember
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.membership import join, rejoin
 from homelab.k3s_manager.service import deleted_node, install
@@ -78,3 +79,23 @@ def test_only_an_agent_that_has_just_registered_keeps_its_certificate(
     joiner._install(shell, Mock(role=role), LocalK3s(unit, "active", OUR_CA))
 
     assert any(deleted_node.KUBELET_CERTIFICATE in line for line in shell.commands) != keeps_certificate
+
+
+@pytest.mark.parametrize(
+    ("member_count", "stored_uid", "uid", "is_refused"),
+    [
+        pytest.param(1, "original", "empty", True, id="a lone server has started an empty cluster"),
+        pytest.param(1, "original", "", True, id="the lone server's cluster is unknown"),
+        pytest.param(1, "original", "original", False, id="after --cluster-reset"),
+        pytest.param(2, "empty", "original", False, id="a stray server returns"),
+        pytest.param(1, None, "original", False, id="no database"),
+    ],
+)
+def test_server_gives_up_its_database_for_a_lone_server_only_if_that_has_the_same_cluster(
+    member_count, stored_uid, uid, is_refused
+):
+    member = Mock(has_file=lambda _: stored_uid is not None, contains_any=lambda wanted: wanted in stored_uid)
+    members = [EtcdMember(f"server{number}-0a1b2c3d") for number in range(member_count)]
+
+    with pytest.raises(rejoin.SplitCluster, match="server0 is the only server") if is_refused else nullcontext():
+        rejoin.check_not_joining_empty_cluster(member, "vm", members, uid)
