@@ -20,7 +20,7 @@ _OWN_NAMES: Sequence[tuple[re.Pattern[str], str]] = (
     (re.compile(r"(k3s token delete) \w+"), r"\1 *"),
     (re.compile(r"(backup-by-homelab-\S+-)\d+"), r"\1*"),
     (re.compile(r"(--suffix=\.homelab-)\S+"), r"\1*"),
-    (re.compile(r"(homelab/stopped=)\S+"), r"\1*"),
+    (re.compile(r"(homelab/(?:stopped|cordoned)=)\S+"), r"\1*"),
     (re.compile(r"(db\.before-)\S+"), r"\1*"),
     (re.compile(r"127\.\d+\.\d+\.\d+"), "ADDRESS"),
 )

@@ -155,7 +155,12 @@ def _find_cordons(scene: Scene, config: Config) -> Iterator[Reason]:
         own = {other.vm.config.uuid for other in scene.others if other.vm and _has_own_cordon(other, token)}
         for member in scene.k3s.nodes:
             is_other_server = (member.is_server or member.is_etcd) and member.system_uuid != node.found.config.uuid
-            if is_other_server and member.is_cordoned and member.system_uuid not in own:
+            if (
+                is_other_server
+                and member.is_cordoned
+                and not member.has_marked_cordon
+                and member.system_uuid not in own
+            ):
                 why = f"the server {member.name} is cordoned, and may be about to reboot"
                 yield Reason(Sign.OTHER_SERVER_CORDONED, why)
 
@@ -176,11 +181,12 @@ def _find_stopped_k3s(scene: Scene) -> Iterator[Reason]:
 
 def is_cordoned_by_others(node: NodeFacts, k3s: K3sFacts, token: ApiToken | None) -> bool:
     """Return whether a user, or a program such as kured, has cordoned the VM's k3s node."""
-    return any(member.is_cordoned for member in k3s.nodes_of(node.found)) and not _has_own_cordon(node, token)
+    is_unmarked = any(member.is_cordoned and not member.has_marked_cordon for member in k3s.nodes_of(node.found))
+    return is_unmarked and not _has_own_cordon(node, token)
 
 
 def _has_own_cordon(node: NodeFacts, token: ApiToken | None) -> bool:
-    """The journal knows only this machine's cordons. If homelab has stopped the VM, it has also cordoned it."""
+    """Return whether a cordon without a mark is homelab's. If homelab has stopped the VM, it has also cordoned it."""
     task = node.power.last_power_task
     has_stopped_it = task is not None and task.kind in STOP_TASKS and find_user_stop_task(node, token) is None
     return node.past.has_cordoned or has_stopped_it or (node.downtime is not None and node.downtime.owns_cordon)

@@ -43,6 +43,7 @@ RUNNING = node_facts(Verdict.HEALTHY, vm(), is_changeable=True)
 SECOND = node_facts(Verdict.HEALTHY, vm({"smbios1": f"uuid={OTHER_UUID}"}, node="pve2", vmid=108), number=2)
 SERVER = k3s_node("k3s-vm-pve1")
 CORDONED = k3s_cluster(SERVER._replace(is_cordoned=True))
+MARKED = {"is_cordoned": True, "has_marked_cordon": True}
 CORDONED_SECOND = k3s_node("k3s-vm-pve2", system_uuid=OTHER_UUID, is_cordoned=True)
 REBUILD = Rebuild(NOW, "scsi0", "local-zfs:vm-107-disk-0", was_running=True)
 
@@ -110,6 +111,8 @@ def test_table_has_every_sign():
         pytest.param(Scene(node_facts(Verdict.PAUSED, vm(**PAUSED), power=after("qmpause"))), id="first-pause"),
         pytest.param(Scene(RUNNING._replace(past=past(has_cordoned=True)), CORDONED), id="own-cordon"),
         pytest.param(Scene(RUNNING._replace(downtime=Downtime(NOW, owns_cordon=True)), CORDONED), id="noted-cordon"),
+        pytest.param(Scene(stopped(), k3s_cluster(SERVER._replace(**MARKED))), id="marked-cordon"),
+        pytest.param(Scene(RUNNING, k3s_cluster(SERVER, CORDONED_SECOND._replace(**MARKED))), id="marked-on-another"),
         pytest.param(Scene(RUNNING, services=[K3sService("k3s", is_stopped=False, is_disabled=False)]), id="k3s-runs"),
         pytest.param(Scene(RUNNING, k3s_cluster(agent_node("k3s-vm-pve1"), CORDONED_SECOND)), id="agent-beside-server"),
         pytest.param(

@@ -19,6 +19,7 @@ def find_cordoned_cluster(plan: Plan, unfinished: Sequence[UnfinishedWork], now:
         return []
     is_stopped = any(node.stopped_at is not None for node in nodes)
     is_at_work = any(vm.downtime or vm.past.rebuild or vm.past.has_cordoned for vm in plan.all_facts)
+    is_at_work = is_at_work or any(node.has_marked_cordon for node in nodes)
     if is_stopped or is_at_work or unfinished:
         return []
     subject = "the only node" if len(nodes) == 1 else "every node"

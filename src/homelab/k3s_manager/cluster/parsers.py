@@ -21,6 +21,10 @@ AGENT_ARGUMENTS = re.compile(r'\[("-[^"]*",)*"agent"')
 """Matches the start of that annotation on an agent. Global k3s options may precede the subcommand."""
 STOP_MARK = "homelab/stopped"
 """The annotation that `stop` sets, because a VM's notes cannot be read while its host is off."""
+CORDON_MARK = "homelab/cordoned"
+"""The annotation with the time, on the cluster's clock, at which homelab was about to drain the node."""
+CORDON_DELAY_S = 120
+"""A cordon that began this much later than its mark is a user's, who has lifted homelab's in between."""
 UNHEALTHY = "Unhealthy"
 """Reason of the condition EtcdIsVoter=False if a voter does not answer. Learners and non-members have other reasons."""
 VOTER_CONDITION_SINCE = {25: 16, 26: 11, 27: 8, 28: 4}
@@ -112,6 +116,7 @@ def _parse_node(item: Mapping[str, Any]) -> K3sNode:
         is_started_as_agent=AGENT_ARGUMENTS.match(str(annotations.get(NODE_ARGUMENTS))) is not None,
         flannel=cni.parse_flannel_peer(annotations, _as_mapping(item.get("spec", {}))),
         cordoned_since=_parse_cordon_time(_as_mapping(item.get("spec", {}))),
+        has_marked_cordon=_is_cordon_marked(str(annotations.get(CORDON_MARK)), _as_mapping(item.get("spec", {}))),
     )
 
 
@@ -120,6 +125,13 @@ def _parse_cordon_time(spec: Mapping[str, Any]) -> float | None:
     taints = (taint for taint in spec.get("taints") or () if taint["key"] == "node.kubernetes.io/unschedulable")
     taint = next(taints, None)
     return parse_time(str(taint.get("timeAdded"))) if taint and spec.get("unschedulable") else None
+
+
+def _is_cordon_marked(mark: str, spec: Mapping[str, Any]) -> bool:
+    marked_at = parse_time(mark)
+    if marked_at is None or not spec.get("unschedulable"):
+        return False
+    return (_parse_cordon_time(spec) or marked_at) <= marked_at + CORDON_DELAY_S
 
 
 def format_stop_mark(stopped_at: float, boot_id: str) -> str:

@@ -1,13 +1,12 @@
 """Updates the Nodes of VMs that have already joined and are Ready: uncordons them and sets labels and taints."""
 
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 from typing import Literal
 
-from homelab.errors import HomelabError, run_hint
+from homelab.errors import Failed, HomelabError, run_hint
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.cluster.server_pool import ServerPool
-from homelab.k3s_manager.nodes import roles
+from homelab.k3s_manager.nodes import cordons, roles
 from homelab.model import TAG_SERVER, K3sNode, NodePlan, Outcome, OutcomeKind, Status, VmConfig, VmFacts
 from homelab.model.settings import NodeConfig, Role
 from homelab.model.taints import find_counterpart
@@ -32,9 +31,10 @@ def dhcp_reservation_advice(node: NodeConfig, config: VmConfig, address: str) ->
 class NodeSync:
     """Reports on joined Nodes, cleans up after earlier runs, and applies changes made in `.env`."""
 
-    def __init__(self, servers: ServerPool, journal: Journal) -> None:
+    def __init__(self, servers: ServerPool, journal: Journal, acquire_lock: Callable[[], None]) -> None:
         self._servers = servers
         self._journal = journal
+        self._acquire_lock = acquire_lock
 
     def keep(self, plan: NodePlan, node: K3sNode) -> tuple[Outcome, ...]:
         """Uncordon the Node if homelab cordoned it, and return the outcomes to report."""
@@ -50,7 +50,9 @@ class NodeSync:
             if is_cordoned_by_us(self._journal, node.system_uuid):  # a user uncordoned it; a later cordon is theirs
                 self._journal.note(UNCORDONED, uuid=node.system_uuid)
             return (already_joined,)
-        if self.uncordon(node):
+        if plan.ends_downtime and plan.facts.downtime and plan.facts.downtime.owns_cordon:
+            return (already_joined,)  # the end of the downtime lifts it
+        if cordons.is_own(self._journal, node) and self.uncordon(node):
             return (
                 already_joined,
                 Outcome(plan.label, Status.CHANGED, f"{name} was uncordoned; an earlier run had drained it"),
@@ -63,20 +65,24 @@ class NodeSync:
 
     def uncordon(self, node: K3sNode) -> bool:
         """Uncordon the Node unless a user cordoned it. Return whether it was uncordoned."""
-        if not is_cordoned_by_us(self._journal, node.system_uuid):
-            return False
-        try:
-            self._servers.ask(lambda server: server.kubectl("uncordon", node.name))
-        except HomelabError:
-            return False
-        self._journal.note(UNCORDONED, uuid=node.system_uuid)
-        return True
+        return bool(self.uncordon_machine(node.system_uuid, node.name))
 
-    def uncordon_machine(self, uuid: str) -> None:
-        """Uncordon the Node of a machine that was paused. Errors are ignored, because the next run retries."""
-        with suppress(HomelabError):
-            if node := self._servers.node_of(uuid):
-                self.uncordon(node)
+    def uncordon_machine(self, uuid: str, name: str = "") -> bool | None:
+        """Lift homelab's own cordon from a machine's Node. Return whether it had one, or None after a failure.
+
+        Raises Locked, because a run on another machine may be draining the Node right now.
+        """
+        try:
+            node = self._servers.node_of(uuid, name)
+            if node is None or not cordons.is_own(self._journal, node):
+                return False
+            self._acquire_lock()
+            self._servers.ask(lambda server: cordons.lift(server, node))
+        except Failed:  # the next run tries again
+            return None
+        if is_cordoned_by_us(self._journal, uuid):
+            self._journal.note(UNCORDONED, uuid=uuid)
+        return True
 
     def take_over(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
         """Copy the user-defined labels and taints of a VM's previous Node to its new Node. This is done only once."""
