@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from enum import Enum
 
 from homelab.errors import Problem, run_hint
-from homelab.model import Action, K3sFacts, NodePlan, Outcome, Rule, Verdict
+from homelab.model import Action, K3sFacts, NodePlan, Outcome, Plan, Rule, Verdict
 from homelab.runtime.invocation import command
 
 DELAY_S = 30 * 60
 OUTAGE_GRACE_S = 15 * 60
-"""How long a VM may be AWAY before anyone is notified."""
+"""How long a VM may be AWAY, or wait for another run's lock, before anyone is notified."""
 
 
 class Condition(Enum):
@@ -67,6 +67,12 @@ def is_repair(node: NodePlan, k3s: K3sFacts) -> bool:
     """Return whether the pass changes the VM or its k3s. It only watches a hung VM, which every run has to do."""
     is_joining = node.facts.verdict is Verdict.JOINING and node.ends_running and k3s.is_known
     return node.is_write or (is_joining and not node.facts.is_hung)
+
+
+def list_waiting_vms(plan: Plan) -> list[str]:
+    """Return the names of the VMs that need a repair, without those that may only be waiting for one of the others."""
+    broken = [node for node in plan.nodes if node.facts.is_hung or is_repair(node, plan.k3s)]
+    return [node.config.vm_name for node in broken or [node for node in plan.nodes if node.awaits_k3s]]
 
 
 def delay_retry(node: NodePlan, failed_action: str, failures: Sequence[Outcome]) -> NodePlan:

@@ -66,15 +66,15 @@ def marked(lab: Lab) -> list[str]:
 @pytest.mark.usefixtures("stopped_vm")
 def test_other_runs_exit_at_once_and_name_the_one_in_progress(lab: Lab, homelab: Homelab) -> None:
     with under_way(lab, homelab):
-        runs = [homelab(), homelab.delete("pve1", "100", "--yes"), homelab("--cron")]
-        next_scheduled = homelab("--cron")
+        runs = [homelab(), homelab.delete("pve1", "100", "--yes")]
+        scheduled = homelab("--cron")
         dry = homelab("--dry-run")
 
     for run in runs:
         assert run.exit_code == 4, run.text
         assert "another run is in progress: " in run.err
         assert re.search(r"process \d+ on ", run.err)
-    assert (next_scheduled.exit_code, next_scheduled.text) == (4, "")
+    assert (scheduled.exit_code, scheduled.text) == (4, "")
     assert dry.exit_code == 0
     assert lab.writes == []
     assert homelab(**START_ONE).exit_code == 0
@@ -153,7 +153,7 @@ def test_vm_is_not_joined_while_a_run_of_another_machine_may_be_joining_it(
 
     run = homelab("--via", "api", KUBECONFIG=None)
 
-    assert run.exit_code == (4 if is_known else 3), run.text
+    assert run.exit_code == 4, run.text
     assert "run of laptop-1f2e3d4c until 2100" in run.err
     assert "k3s-vm-pve3" not in ready_members(lab)
 

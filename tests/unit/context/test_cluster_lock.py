@@ -9,7 +9,7 @@ import pytest
 
 from homelab.clients.proxmox.client import Proxmox
 from homelab.context.cluster_lock import ClusterLock, LockLost
-from homelab.errors import Locked, Refused, Unreachable
+from homelab.errors import Locked, LockedOut, Refused, Unreachable, or_none
 from homelab.runtime.clock import InterruptibleClock
 from homelab.state.journal import Journal
 from support.clock import SteppingClock
@@ -131,7 +131,8 @@ def test_lock_of_a_killed_run_is_taken_at_once_only_with_proof(
         with pytest.raises(Locked):
             run.acquire()
         assert pool.comment == left
-        work(run, clock, 1801)
+        clock.advance(1801)
+        run = start_run(run.journal.state_dir)
     run.acquire()
 
     assert pool.comment not in (None, left)
@@ -177,6 +178,35 @@ def test_released_version_waits_for_the_lock_even_with_the_same_state_directory(
 
     assert match["owner"] != OWNER
     assert match["until"] == "2025-10-09T09:23:20Z"
+
+
+def test_locked_out_run_stops_for_good_even_if_a_step_swallows_the_error(start_run, pool, clock):
+    pool.comment = FOREIGN
+    run = start_run()
+    assert or_none(run.acquire) is None
+    pool.comment = None
+
+    for step in (run.acquire, run.confirm, lambda: work(run, clock, 1)):
+        with pytest.raises(LockedOut, match="desktop/0a0b0c0d"):
+            step()
+
+    assert pool.comment is None
+
+
+@pytest.mark.parametrize(
+    ("comment", "is_found"),
+    [
+        (FOREIGN, True),
+        (FOREIGN.replace("2100", "2001"), False),
+        (FOREIGN.replace("desktop/0a0b0c0d", OWNER), False),
+        ("mine, do not touch", False),
+        (None, False),
+    ],
+)
+def test_other_run_is_one_whose_lock_has_not_expired(start_run, pool, comment, is_found):
+    pool.comment = comment
+
+    assert (start_run().find_other_run() is not None) is is_found
 
 
 # --- a run that has paused ---------------------------------------------------------------------------------------

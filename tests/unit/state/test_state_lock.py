@@ -36,9 +36,10 @@ def test_only_a_manual_command_waits_and_only_for_a_scheduled_run(tmp_path, hold
 
 
 @pytest.mark.parametrize(
-    ("second", "minutes", "is_reported"), [(CRON, 5, True), (FREQUENT, 29, False), (FREQUENT, 30, True)]
+    ("second", "minutes", "is_reported"),
+    [(CRON, 5, False), (CRON, 30, True), (FREQUENT, 29, False), (FREQUENT, 30, True)],
 )
-def test_frequent_schedule_reports_only_a_lock_that_is_held_for_long(tmp_path, second, minutes, is_reported):
+def test_schedule_reports_only_a_lock_that_is_held_for_long(tmp_path, second, minutes, is_reported):
     report = Report(is_cron=True)
 
     with lock_state_dir(tmp_path, MANUAL, SteppingClock(), Report()):
@@ -47,3 +48,4 @@ def test_frequent_schedule_reports_only_a_lock_that_is_held_for_long(tmp_path, s
         )
 
     assert (code, bool(report.printed)) == (4, is_reported)
+    assert report.result.is_excused is not is_reported

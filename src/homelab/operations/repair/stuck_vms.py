@@ -45,6 +45,7 @@ def is_rebuild_due(context: Context, hang: Hang, *, is_confirmed: bool) -> bool:
     if not throttle.attempt(context, f"guards:{node.config.vm_name}", lambda: _passes_guards(context, node)):
         return False
     if is_unattended and announced_at is None:
+        context.cluster_lock.acquire()  # a run that is locked out later would not send the announcement
         silent_boots.record_announcement(context.journal, node.found, is_valid=True)
         _report(context, node, describe_announcement(node, NOTICE_S), OutcomeKind.REBUILD_ANNOUNCED)
         return False

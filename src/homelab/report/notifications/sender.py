@@ -106,9 +106,7 @@ def send(setup: Setup, end: RunSummary, now: float) -> list[Problem]:
 def _ping(
     _setup: Setup, url: Secret, end: RunSummary, before: NotificationState, _now: float
 ) -> tuple[NotificationState, str]:
-    """Ping with the run's result. A run that was locked out sends nothing, because the other run will."""
-    if end.code == ExitCode.LOCKED:
-        return before, ""
+    """Ping with the run's result."""
     code = ExitCode.OK if end.is_excused and not before.is_failing else end.code
     return before._replace(is_failing=bool(code)), services.ping(url, code, end.in_full)
 
@@ -190,7 +188,7 @@ def choose_message(end: RunSummary, before: NotificationState, now: float) -> tu
     if any(story.is_alert for story in stories):
         is_known = before.is_failing and not is_alert_unsent and (is_same_error or not end.has_new_problem)
         message = lay_out(Tone.REMINDER if is_known else Tone.ALERT, stories, end.to_line)
-        return _raise_alert(message, after, end.code, now)
+        return _raise_alert(message, after, now)
     assessment = end.assessment
     if before.is_failing and end.code == ExitCode.OK and assessment and _is_resolved(assessment, after):
         tone = Tone.ALL_CLEAR if assessment.is_healthy and not after.findings else Tone.UPDATE
@@ -208,11 +206,7 @@ def choose_message(end: RunSummary, before: NotificationState, now: float) -> tu
     return None, after
 
 
-def _raise_alert(
-    message: Message, state: NotificationState, code: int, now: float
-) -> tuple[Message, NotificationState]:
-    if code == ExitCode.LOCKED:  # that says nothing about the cluster, so no all-clear follows
-        return message, state
+def _raise_alert(message: Message, state: NotificationState, now: float) -> tuple[Message, NotificationState]:
     if message.tone is Tone.REMINDER:
         is_dated = message.headline == state.alert and 0 < state.alerted_at < now
         age = f"was first reported {format_rough_duration(now - state.alerted_at)} ago"

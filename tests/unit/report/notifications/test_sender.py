@@ -97,7 +97,7 @@ STORIES = {
     "expiring-certificates": [(PRECAUTION, ALERT), (IDLE, None), (CHECKED, CLEAR)],
     "its-vm-is-busy": [(DISK, ALERT), (without_a_look_at("pve3"), None), (CHECKED, CLEAR)],
     "another-vm-is-busy": [(DISK, ALERT), (without_a_look_at("pve1"), CLEAR)],
-    "locked": [(FAILURE._replace(code=4), ALERT), (IDLE, None)],
+    "locked": [(RunSummary(4), None), (FAILURE._replace(code=4), ALERT), (RunSummary(4), None), (IDLE, CLEAR)],
     "interrupted": [(FAILURE._replace(code=130), None)],
     "invalid-env": [(INVALID, ALERT), (INVALID, None), (INVALID._replace(printed="other"), ALERT), (IDLE, CLEAR)],
     "full-disk": [(FULL, ALERT), (FULL, None), (IDLE, CLEAR), (IDLE, None)],
