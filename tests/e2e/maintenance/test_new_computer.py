@@ -1,8 +1,10 @@
 """A computer without a journal, host keys or kubeconfig assumes nothing, and can still repair the cluster."""
 
+from support.scenarios.hazards import boot_id
 from support.scenarios.interruptions import killed
 from support.scenarios.long_waits import with_sparse_polling
-from support.scenarios.new_computer import forget_everything
+from support.scenarios.new_computer import forget_everything, without_guest_keys
+from support.scenarios.releases import NEXT_MINOR
 from support.scenarios.world import address, k3s, trusting, voters
 
 pytestmark = with_sparse_polling
@@ -51,3 +53,35 @@ def test_servers_keep_their_data_if_the_listed_one_has_started_an_empty_cluster(
     assert (refused.exit_code, repaired.exit_code) == (3, 0), repaired.text
     assert lab.shell(FIRST, "k3s kubectl get namespace kube-system -o jsonpath={.metadata.uid}") == uid
     assert voters(lab) == list(SERVERS)
+
+
+def test_no_command_takes_a_second_server_down_but_the_hung_one_is_rebuilt(lab, homelab):
+    lab.reset("self-founded")
+    assert homelab("rebuild", FIRST, "--yes").exit_code == 0
+    lab.fault("panic", machine=THIRD)
+    forget_everything(homelab)
+    blind = without_guest_keys(lab, homelab.home)
+    booted = boot_id(lab, FIRST)
+    hung_os = lab.system_disk(102)
+
+    for command, settings, advice in (
+        (f"rebuild {FIRST} --force --yes", {}, "trust"),
+        (f"plan rebuild {FIRST}", {}, "etcd may lose quorum"),
+        (f"undo {FIRST} --yes", {}, "trust"),
+        (f"undo {FIRST} --yes", {"K3S_EXISTING_NODE_IP": None}, "K3S_EXISTING_NODE_IP is not set"),
+        (f"renew {FIRST}", {}, "is not in known_hosts"),
+        (f"restart {FIRST}", {}, "--yes"),
+        (f"stop {FIRST}", {}, "--yes"),
+        (f"upgrade --to {NEXT_MINOR} --yes", {}, "trust"),
+        (f"delete-vm {FIRST} --force --yes", {}, "etcd may lose its quorum"),
+        ("--yes", {"VM_MEMORY_1": "3G"}, "trust"),
+    ):
+        run = homelab(*command.split(), **blind, **settings)
+
+        assert (run.exit_code != 0, advice in run.text) == (True, True), f"{command}: {run.text}"
+        assert (boot_id(lab, FIRST), lab.vitals().has_quorum) == (booted, True), f"{command}: {run.text}"
+
+    homelab("rebuild", THIRD, "--yes", **blind)
+
+    assert lab.system_disk(102) != hung_os
+    assert lab.vitals().live_voters == lab.vitals().voters

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from homelab.errors import StillMember, or_none
 from homelab.health_checker.disruption_hazards.inspection import Inspection
+from homelab.health_checker.disruption_hazards.unseen_servers import find_unseen_voter
 from homelab.health_checker.hosts.down_nodes import mark_down_nodes, read_server_vms
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.membership import drain
@@ -19,7 +20,11 @@ def find_lost_quorum(inspection: Inspection) -> Iterator[Evidence]:
     context = inspection.context
     servers = inspection.k3s.servers
     member = inspection.member
-    if member is None or not (member.is_etcd and inspection.step.vm.is_running):
+    if not inspection.step.vm.is_running:
+        return
+    if member is None:
+        yield from find_unseen_voter(inspection)
+    if member is None or not member.is_etcd:
         return
     cluster = inspection.cluster._replace(nodes=or_none(servers.nodes) or inspection.cluster.nodes)
     if sum(node.is_etcd for node in cluster.nodes) == 1:

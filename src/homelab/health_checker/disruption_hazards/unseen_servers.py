@@ -1,0 +1,65 @@
+"""Looks for a working k3s server whose cluster this machine cannot see, so that its quorum cannot be judged."""
+
+from collections.abc import Iterator
+
+from homelab.clients.ssh.retry import no_retries
+from homelab.errors import Failed, Refused, TimedOut, join_hints, run_hint
+from homelab.guest.login import NoSshResponse
+from homelab.guest.qemu_agent import is_agent_responding
+from homelab.health_checker.disruption_hazards.inspection import Inspection
+from homelab.k3s_manager.cluster.server import GuestAgentShell, K3sFailed, K3sServer
+from homelab.model import TAG_SERVER, K3sNode
+from homelab.model.k3s import find_node
+from homelab.model.settings import NodeConfig
+from homelab.planning.hazards import Evidence
+from homelab.runtime.invocation import command
+
+
+def find_unseen_voter(inspection: Inspection) -> Iterator[Evidence]:
+    """Yield evidence against taking down a running VM for which the cluster shows no Node, if etcd may need it.
+
+    The VM itself is asked. One that hangs, whose k3s does not work, or that is the only server costs no quorum.
+    """
+    vm = inspection.step.vm
+    cluster = inspection.cluster
+    role = cluster.role_tag(vm)
+    may_be_server = role == TAG_SERVER or (not role and cluster.problem is not None and not cluster.known_servers)
+    if not (inspection.block and may_be_server) or cluster.is_only_server(vm):
+        return
+    nodes = _read_own_view(inspection, inspection.block)
+    if nodes is None and cluster.is_known:
+        return
+    cure = "Set K3S_EXISTING_NODE_IP to a server of the VM's cluster."
+    if nodes is None:
+        last_hint = run_hint("To accept an outage instead, stop the VM first:", command("stop", vm.config.name))
+    elif (own := find_node(nodes, vm.config.uuid)) and own.is_etcd and sum(node.is_etcd for node in nodes) > 1:
+        last_hint = f"To query the cluster through this VM, set K3S_EXISTING_NODE_IP={own.ip_address}."
+        last_hint = "" if own.ip_address in cluster.listed else last_hint
+    else:
+        return
+    if cluster.problem:
+        blindness = f"k3s cannot be queried: {cluster.problem.why}"
+        cure = cluster.problem.cure
+    elif cluster.is_wanted:
+        blindness = f"the cluster at {cluster.server_address} does not know it"
+    else:
+        blindness = "K3S_EXISTING_NODE_IP is not set"
+    yield Evidence(f"etcd may lose quorum without it, and {blindness}", join_hints(cure, last_hint))
+
+
+@no_retries()
+def _read_own_view(inspection: Inspection, block: NodeConfig) -> tuple[K3sNode, ...] | None:
+    """Return the Nodes that k3s in the VM lists. There are none if it hangs or k3s fails, and None means unknown."""
+    vm = inspection.step.vm
+    pve = inspection.context.pve
+    try:
+        return K3sServer.on(inspection.k3s.guests.connect_once(block, vm)).nodes()
+    except (Refused, TimedOut):
+        return ()
+    except Failed as error:
+        if not is_agent_responding(pve, vm):
+            return () if isinstance(error, NoSshResponse) else None
+    try:
+        return K3sServer(GuestAgentShell(pve, vm.node, vm.vmid), "").nodes()
+    except Failed as error:
+        return () if isinstance(error, K3sFailed) else None
