@@ -1,12 +1,14 @@
 """`homelab help` shows the manual in 80 columns, and answers a question from the words that a user would try."""
 
 import re
+import sqlite3
 import sys
 
 import pytest
 
-from homelab.cli.commands.help.pages import read_page
+from homelab.cli.commands.help.pages import read_page, read_sections
 from homelab.cli.help_topics import TOPICS
+from homelab.config.keys import NAMES
 from homelab.main import main
 
 
@@ -67,7 +69,7 @@ def test_page_in_a_pipe_is_plain_text_with_whole_words_and_commands(show, topic)
         ("slow etcd", "SLOG"),
         ("ha", "`ha-manager"),
         ("ntfy", "NOTIFY_URL"),
-        ("VM_MEMORY_7", "VM_MEMORY_2=24G"),
+        ("VM_MEMORY_7", "The VM's memory, such as 8G"),
         ("undo upgrade", "homelab restore --rollback"),
         ("fourth", "NODE_4=pve2"),
         ("How do I add a worker?", "NODE_4=pve2"),
@@ -89,6 +91,7 @@ def test_page_in_a_pipe_is_plain_text_with_whole_words_and_commands(show, topic)
         ("ingress", "kubectl create ingress"),
         ("Let's Encrypt", "cert-manager"),
         ("flux", "flux bootstrap"),
+        ("install flux for xyzzy", "flux bootstrap"),
         ("registries", "K3S_REGISTRIES_FILE"),
         ("offsite backup", "rclone copy"),
         ("wsl", "pct create"),
@@ -104,7 +107,86 @@ def test_search_shows_the_answer(show, words, answer):
 
 @pytest.mark.parametrize("words", ["update proxmox", "upgrade Proxmox"])
 def test_search_starts_with_the_section_about_the_task(show, words):
-    assert show(words).splitlines()[3].startswith("Update Proxmox")
+    assert show(words).startswith("Update Proxmox")
+
+
+@pytest.mark.parametrize(
+    ("question", "answer"),
+    [
+        ("Send alerts to my phone", "https://ntfy.sh/TOPIC"),
+        ("my laptop died", "ssh-copy-id"),
+        ("can I use debian instead of ubuntu", "cloud.debian.org"),
+        ("mount my nas", "nfs: {server"),
+        ("reboot a proxmox host safely", "homelab stop pve2"),
+        ("pass through intel igpu for jellyfin", "--hostpci0"),
+        ("give a vm more ram", "VM_MEMORY_2=24G"),
+        ("pin the k3s version", "K3S_VERSION"),
+        ("prometheus metrics", "exports no metrics"),
+        ("where are my backups stored", "~/.local/share/homelab/backups"),
+        ("put the vms on a vlan", "vmbr0.40"),
+        ("does it run on Windows?", "WSL"),
+        ("pods can't resolve DNS names", "--searchdomain"),
+        ("SSH says permission denied", "ssh-copy-id"),
+        ("what does --host-is-gone do", "removes the VM from k3s and etcd"),
+    ],
+)
+def test_first_screen_answers_a_question(show, question, answer):
+    assert answer in " ".join(show(question).splitlines()[:40])
+
+
+def test_every_key_is_a_section():
+    assert {section.title for section in read_sections() if section.page == ".env"} == NAMES
+
+
+@pytest.mark.parametrize(
+    ("key", "start"),
+    [
+        ("max_parallel", "MAX_PARALLEL (.env) The maximum number of images"),
+        ("SSH_PORT", "SSH_PORT (.env) The SSH port of the Proxmox hosts. The default is `22`."),
+        ("SSH_PORT_3", "SSH_PORT_n (.env) The SSH port of this host."),
+    ],
+)
+def test_key_is_shown_with_its_description(show, key, start):
+    assert " ".join(re.sub("---+", "", show(key)).split()).startswith(start)
+
+
+def test_title_in_the_list_of_other_sections_shows_that_section(show):
+    listed = re.findall(r"^ • (.+)$", show("rebuild a vm").partition("See also")[2], re.MULTILINE)
+
+    assert len(listed) == 5
+    for entry in listed:
+        assert show(entry.rpartition(" (")[0]).startswith(entry)
+
+
+@pytest.mark.parametrize(
+    "text", ['"gpu', "gpu AND NOT", "NEAR(gpu", "xyzzy:gpu*", "gpu'; --", "_ gpu", "--gpu", "gpu \udcff 显卡 \x1b[2J"]
+)
+def test_punctuation_and_operators_are_only_text(show, text):
+    assert "--hostpci0" in show(text)
+
+
+def test_only_the_start_of_a_long_text_is_searched(show):
+    assert len(show(f"{'xyzzy ' * 100_000} gpu", exit_code=2)) < 500
+
+
+def test_start_of_a_word_is_found_if_no_whole_word_is(show):
+    assert "slow fdatasync" in show("fdata")
+
+
+class WithoutFts5(sqlite3.Connection):
+    def execute(self, statement, *parameters):
+        return super().execute(statement.replace("fts5", "missing"), *parameters)
+
+
+@pytest.mark.parametrize("missing", ["sqlite3", "fts5"])
+def test_search_works_in_a_python_without_fts5(show, monkeypatch, missing):
+    if missing == "sqlite3":
+        monkeypatch.setitem(sys.modules, "sqlite3", None)
+    else:
+        monkeypatch.setattr(sqlite3, "connect", WithoutFts5)
+
+    assert show("how do I pass through a gpu?").startswith("Pass through a GPU")
+    assert "nothing in the manual matches" in show("xyzzy", exit_code=2)
 
 
 @pytest.mark.parametrize(("word", "unrelated"), [("proxy", "Proxmox has no quorum"), ("mac", "Interrupted commands")])
@@ -131,7 +213,7 @@ def test_help_of_a_command_names_its_topic(show):
         ("hardwrae", "help hardware"),
         ("xyzzy", "help"),
         ("(*", "help"),
-        ("install flux for xyzzy", "help flux"),
+        ("what is a xyzzy?", "help"),
     ],
 )
 def test_unknown_word_gets_a_suggestion(show, word, suggested):

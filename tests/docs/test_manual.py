@@ -109,7 +109,7 @@ def test_every_page_is_a_topic_that_the_runbook_lists():
     index = PAGES["RUNBOOK.md"].split("\n## Reference\n")[1]
 
     assert set(re.findall(r"\]\((\S+\.md)\)", index)) == set(HELP_PAGES)
-    assert set(map(find_page, TOPICS)) == {PROJECT / page for page in (*HELP_PAGES, "RUNBOOK.md")}
+    assert set(map(find_page, TOPICS)) == {PROJECT / page for page in PAGES}
 
 
 def test_topics_name_real_commands_and_are_not_hidden_by_one():

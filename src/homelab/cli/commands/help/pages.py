@@ -1,52 +1,63 @@
-"""Reads the Markdown pages of the manual, and splits them into sections."""
+"""Reads the Markdown pages of the manual and `.env.example`, and splits them into sections."""
 
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from homelab.cli.help_topics import RELEASE_NOTES, RUNBOOK, TOPICS
+from homelab.cli.help_topics import README, RELEASE_NOTES, RUNBOOK, TOPICS
+from homelab.config import env_file
 from homelab.runtime import invocation
 
+_TABLES_OF_CONTENTS = ("I want to…", "Reference", "Documentation")
+_IMAGE = re.compile(r"^!\[.*\n", re.MULTILINE)
 _LOCAL_LINK = re.compile(r"\[([^\[\]]+)\]\((?!https:)([^)#]*)[^)]*\)")
-_SECTION_START = re.compile(r"^(?=##+ )", re.MULTILINE)
+_SECTION = re.compile(r"(#+) (.+)\n((?s:.*?))(?=^##+ |\Z)", re.MULTILINE)
+_TABLE_ROW = re.compile(r"^\| (.+?) \| (.+) \|$", re.MULTILINE)
+_KEY = re.compile(r"((?:^#.*\n)+)(# )?(\w+?)(_1)?=(.*)\n$", re.MULTILINE)
 
 
 class Section(NamedTuple):
-    """The part of a page from one heading to the next."""
+    """The part of a page from one heading to the next, or the description of a key."""
 
-    topic: str
-    markdown: str
-
-    @property
-    def title(self) -> str:
-        return self.markdown.partition("\n")[0].lstrip("# ")
-
-    @property
-    def level(self) -> int:
-        return self.markdown.index(" ")
+    page: str
+    """A topic, or `.env`."""
+    level: int
+    title: str
+    body: str
 
 
 def find_page(topic: str) -> Path:
-    """Return the file of a topic. The build copies the runbook from the project's root into the package."""
-    if topic == RUNBOOK:
-        return (invocation.PROJECT if invocation.IS_CHECKOUT else invocation.PACKAGE) / "RUNBOOK.md"
+    """Return the file of a topic. The build copies the pages in the project's root into the package."""
+    if topic in (README, RUNBOOK):
+        return (invocation.PROJECT if invocation.IS_CHECKOUT else invocation.PACKAGE) / f"{topic.upper()}.md"
     return invocation.PACKAGE / "help" / f"{topic}.md"
 
 
 def read_page(topic: str) -> str:
     """Return a page for a terminal, where a link to another page becomes the command that shows it."""
-    return _LOCAL_LINK.sub(_replace_link, find_page(topic).read_text(encoding="utf-8"))
+    return _LOCAL_LINK.sub(_replace_link, _IMAGE.sub("", find_page(topic).read_text(encoding="utf-8")))
 
 
-def read_sections() -> list[Section]:
-    """Return the sections to search, in reading order. Of the release notes, that is only the introduction."""
-    sections = (Section(topic, text) for topic in TOPICS for text in _SECTION_START.split(read_page(topic)))
-    return [section for section in sections if section.topic != RELEASE_NOTES or section.level == 1]
+def read_sections() -> Iterator[Section]:
+    """Yield the sections to search, in reading order. Of the release notes, that is only the introduction."""
+    for topic in TOPICS:
+        for marks, title, body in _SECTION.findall(read_page(topic)):
+            section = Section(topic, len(marks), title, body)
+            if title not in _TABLES_OF_CONTENTS and (topic != RELEASE_NOTES or section.level == 1):
+                yield section
+            if title == "Troubleshooting":
+                rows = _TABLE_ROW.findall(body)[2:]
+                yield from (Section(topic, section.level, symptom, cure) for symptom, cure in rows)
+    for comment, is_optional, name, number, value in _KEY.findall(f"{env_file.example()}\n"):
+        text = re.sub(r"(?m)^#   (\w+) +", r"- `\1`: ", comment).replace("#", "")
+        default = f"\nThe default is `{value}`." if is_optional and value else ""
+        yield Section(".env", 1, f"{name}_n" if number else name, text + default)
 
 
 def _replace_link(link: re.Match[str]) -> str:
     label = link[1]
     topic = Path(link[2]).stem.lower()
-    if topic not in TOPICS or label == topic or "homelab help" in label:
+    if topic not in TOPICS or label.lower() == topic or "homelab help" in label:
         return label
     return f"{label} (see `homelab help {topic}`)"

@@ -1,90 +1,68 @@
-"""Finds the sections of the manual that cover some words."""
+"""Ranks the sections of the manual by how well they answer a question."""
 
 import re
-from collections.abc import Sequence
-from itertools import takewhile
-from typing import NamedTuple
+from collections.abc import Collection, Sequence
+from contextlib import closing, suppress
 
 from homelab.cli.commands.help.pages import Section
 
-MAX_SHOWN_WITHOUT_TITLE = 3
-MIN_PREFIX_LENGTH = 4
-"""A shorter word must match as a whole, so that `mac` does not find "machine"."""
+TITLE_WEIGHT = 4
+_PADDING = " a" * 60
+"""Lengthens every section. BM25 favours short texts, so a key of one line would otherwise beat a whole answer."""
 _FILLER = re.compile(
-    r"\b(a|all|an|and|are|can|do|does|for|how|i|in|is|it|me|my|now|of|on|should|the|to|was|were|what|where|which|why"
-    r"|with)\b|['\u2019]s\b",
-    re.IGNORECASE,
+    r"\w+['\u2019]t\b|['\u2019]\w+|\b(a|about|all|an|and|any|are|as|at|be|but|by|can|could|did|do|does|for|from|get|has"
+    r"|have|how|i|if|in|into|is|it|its|me|my|now|of|on|or|should|so|that|the|there|this|to|want|was|were|what|when"
+    r"|where|which|why|will|with|would|you|your)\b"
 )
-"""The words of a question that say nothing about its subject."""
+"""Words that say nothing about the subject. Many are rare in a manual, so they would count the most."""
 _OTHER_WORDS = {
     "agent": "worker workers",
     "alert": "email mail notification notifications telegram",
     "argo": "argocd",
-    "full": "space",
     "k3s": "kubernetes k8s",
     "memory": "ram",
-    "nas": "qnap synology truenas unraid",
     "off-site": "offsite",
     "remove": "delete uninstall",
     "resize": "bigger enlarge expand extend grow increase larger more shrink smaller",
     "server": "master masters",
-    "smb": "cifs samba",
     "update": "patch upgrade",
     "upgrade": "update",
     "volume": "persistent pv pvc",
-    "wsl": "windows",
 }
 """The manual's terms, each with other words that people use for it."""
 
 
-class Matches(NamedTuple):
-    """The sections to show in full, and the others that mention the words."""
-
-    best: list[Section]
-    others: list[Section]
-
-
-def search(sections: Sequence[Section], query: str) -> Matches:
-    """Find the sections with all words. The best have them in their title, or else mention them most often."""
-    patterns = [_compile(word) for word in _split_words(query)]
-
-    def has_words(text: str) -> bool:
-        return bool(patterns) and all(pattern.search(text) for pattern in patterns)
-
-    def relevance(section: Section) -> tuple[int, float]:
-        in_title = sum(bool(pattern.search(section.title)) for pattern in patterns)
-        return in_title, min(len(pattern.findall(section.markdown)) for pattern in patterns) / len(section.markdown)
-
-    found = sorted((section for section in sections if has_words(section.markdown)), key=relevance, reverse=True)
-    titled = [part for section in sections if has_words(section.title) for part in _with_subsections(section, sections)]
-    best = list(dict.fromkeys(titled)) or found[:MAX_SHOWN_WITHOUT_TITLE]
-    return Matches(best, [section for section in found if section not in best])
+def search(sections: Sequence[Section], query: str) -> list[Section]:
+    """Return the sections that have any word of the query, with the best first. An exact title always wins."""
+    text = re.sub(r"(?<=\w)_\d+\b", "_n", query.lower())  # the manual writes VM_MEMORY_2 as VM_MEMORY_n
+    words = set(re.findall(r"\w+", _FILLER.sub("", text)))
+    terms = words | {term for term, others in _OTHER_WORDS.items() if words & set(others.split())}
+    sections = [section for section in sections if section.body.strip()]
+    ranked = _rank_with_sqlite(sections, terms) or _rank_by_counting(sections, terms)
+    return sorted(ranked, key=lambda section: section.title.lower() not in (text, f"{text}s"))
 
 
-def find_rarest_word(sections: Sequence[Section], query: str) -> str:
-    """Return the word of the query that is in the fewest sections but at least one, or an empty string."""
-    counts = {word: sum(bool(_compile(word).search(one.markdown)) for one in sections) for word in _split_words(query)}
-    return min((word for word in counts if counts[word]), key=lambda word: counts[word], default="")
+def _rank_with_sqlite(sections: Sequence[Section], terms: Collection[str]) -> list[Section]:
+    """Rank with BM25, finding every form of a word. Return an empty list if this Python lacks SQLite or its FTS5."""
+    try:
+        import sqlite3  # noqa: PLC0415
+    except ImportError:
+        return []
+    rows = [(_FILLER.sub("", one.title.lower()), _FILLER.sub("", one.body.lower()) + _PADDING) for one in sections]
+    any_term = " OR ".join(f'"{term}"' for term in sorted(terms))  # the quotes keep a word from being an operator
+    with suppress(sqlite3.OperationalError), closing(sqlite3.connect(":memory:")) as database:
+        database.execute("CREATE VIRTUAL TABLE manual USING fts5(title, body, tokenize=porter)")
+        database.executemany("INSERT INTO manual VALUES (?, ?)", rows)
+        select = "SELECT rowid FROM manual WHERE manual MATCH ? ORDER BY bm25(manual, ?, 1), rowid"
+        return [sections[rowid - 1] for (rowid,) in database.execute(select, (any_term, TITLE_WEIGHT))]
+    return []
 
 
-def _split_words(query: str) -> list[str]:
-    return re.findall(r"\w+", _FILLER.sub("", query).lower()) or re.findall(r"\w+", query.lower())
+def _rank_by_counting(sections: Sequence[Section], terms: Collection[str]) -> list[Section]:
+    """Rank by the number of terms that begin a word in the section, so that `fdata` finds "fdatasync"."""
 
+    def score(section: Section) -> int:
+        parts = ((TITLE_WEIGHT, section.title.lower()), (1, section.body.lower()))
+        return sum(weight for weight, text in parts for term in terms if re.search(rf"\b{term}", text))
 
-def _compile(word: str) -> re.Pattern[str]:
-    """Return a pattern for the word and for the manual's term for it."""
-    word = re.sub(r"_\d+$", "", word)  # the manual writes VM_MEMORY_2 as VM_MEMORY_n
-    terms = [term for term, others in _OTHER_WORDS.items() if word in others.split()]
-    return re.compile("|".join(map(_match_forms, (word, *terms))), re.IGNORECASE)
-
-
-def _match_forms(word: str) -> str:
-    """Return a regular expression that also finds other forms of the word, so that `migrating` finds "migration"."""
-    stem = re.sub(r"(?<=\w{3})(y|ies)$", "[yi]", word)
-    stem = re.sub(r"(?<=\w{4})(ing|ion|ed|es|e)$|(?<=\w{3})s$", "", stem)
-    return rf"\b{stem}" if len(stem) >= MIN_PREFIX_LENGTH else rf"\b{stem}(s|ed|ing)?\b"
-
-
-def _with_subsections(section: Section, sections: Sequence[Section]) -> list[Section]:
-    following = sections[sections.index(section) + 1 :]
-    return [section, *takewhile(lambda other: other.level > section.level, following)]
+    return sorted(filter(score, sections), key=score, reverse=True)
