@@ -148,10 +148,11 @@ def shown(capsys, monkeypatch):
 def test_help_is_short_and_lists_every_command(shown):
     lines = shown("--help").splitlines()
 
-    assert len(lines) < 48
+    assert len(lines) < 36
     assert max(map(len, lines)) <= 80
-    (rare,) = (line.removeprefix("Other: ").split(", ") for line in lines if line.startswith("Other: "))
-    assert [*(line.split()[0] for line in lines if line.startswith("  ")), *rare] == list(COMMANDS)
+    described, _, rest = shown("--help").partition("Other: ")
+    everyday = [line.split()[0] for line in described.splitlines() if line.startswith("  ")]
+    assert [*everyday, *rest.partition("\n\n")[0].replace(",", "").split()] == list(COMMANDS)
     assert shown("-h") == shown("--help")
     assert shown("help").startswith("\n".join(lines[2:]))
 

@@ -13,7 +13,7 @@ def add_power_arguments(parser: CommandParser, description: str, all_help: str, 
     add_shared_options(parser, *listed, hidden=("--node", "--yes"), takes_names=True)
     parser.usage = f"%(prog)s {parser.command} [-h] [OPTIONS] (NAME ... | --all)"
     parser.description = (
-        f"{description}\n\nNAME is a VM name, a VMID, or a Proxmox node, which stands for all of its VMs."
+        f"{description}\n\nNAME is a VM name, a VMID, or a host, which stands for all of its VMs."
     )
     parser.epilog = TASK_EXIT_CODES
     parse_options = parser.parse_argv
@@ -21,7 +21,7 @@ def add_power_arguments(parser: CommandParser, description: str, all_help: str, 
     def parse(argv: Sequence[str]) -> argparse.Namespace:
         args = parse_options(argv)
         if args.all == bool(args.node):
-            parser.error(f"{parser.command} needs either the name of a VM or Proxmox node, or --all")
+            parser.error(f"{parser.command} needs either the name of a VM or host, or --all")
         return args
 
     parser.parse_argv = parse
