@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from homelab.config.files import file_path
+from homelab.config.keys import KEYS
 from homelab.config.parsers import (
     BadValue,
     api_token,
@@ -39,7 +40,7 @@ from homelab.config.parsers import (
     web_url,
     whole_number,
 )
-from homelab.model.settings import Role
+from homelab.model.settings import Role, StoppedVm
 
 GIB = 1024**3
 HEX_64 = "0123456789abcdef" * 4
@@ -281,3 +282,10 @@ def test_vm_name_is_a_dns_label(template: str, node: str, name: str) -> None:
 def test_vm_name_that_cannot_be_derived_is_refused(template: str, why: str) -> None:
     with pytest.raises(BadValue, match=why):
         vm_name(template, "pve")
+
+
+@pytest.mark.parametrize("text", ["rebuild", "replace", "Replace"])
+def test_stopped_vm_accepts_the_name_of_the_command_and_its_older_name(text):
+    (key,) = (key for key in KEYS if key.name == "STOPPED_VM")
+
+    assert key.parse(text) is StoppedVm.REPLACE

@@ -27,9 +27,7 @@ def add_arguments(parser: CommandParser) -> None:
         "4 another run is in progress, 130 interrupted"
     )
     parser.add_argument("--dry-run", action="store_true", help="show what would be deleted without changing anything")
-    parser.add_argument(
-        "--yes", metavar="NAME", help="skip the confirmation; NAME must be the first host in .env"
-    )
+    parser.add_argument("--yes", metavar="NAME", help="skip the confirmation; NAME must be the first host in .env")
     parser.add_argument("--keep-rest", action="store_true", help="cancel an interrupted destroy and keep what is left")
     add_connection_options(parser)
 

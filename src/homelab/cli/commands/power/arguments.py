@@ -12,9 +12,7 @@ def add_power_arguments(parser: CommandParser, description: str, all_help: str, 
     listed = ("--dry-run", "--yes") if can_ask else ("--dry-run",)
     add_shared_options(parser, *listed, hidden=("--node", "--yes"), takes_names=True)
     parser.usage = f"%(prog)s {parser.command} [-h] [OPTIONS] (NAME ... | --all)"
-    parser.description = (
-        f"{description}\n\nNAME is a VM name, a VMID, or a host, which stands for all of its VMs."
-    )
+    parser.description = f"{description}\n\nNAME is a VM name, a VMID, or a host, which stands for all of its VMs."
     parser.epilog = TASK_EXIT_CODES
     parse_options = parser.parse_argv
 
