@@ -56,7 +56,5 @@ def _build_entry(name: str, width: int, outcomes: Sequence[Outcome]) -> VmEntry:
     indent = " " * sum(len(text) for text, _ in head)
     rows: list[Row] = [(*head, ("; ".join(summary), ""))]
     rows += [((indent, ""), (remark, "")) for remark in remarks]
-    details = [detail for outcome in others for detail in outcome.details]
-    title_width = max((len(title) for title, _ in details), default=0) + 3
-    rows += [((CURE_INDENT + f"{title}:".ljust(title_width), "yellow"), (text, "")) for title, text in details]
+    rows += [((CURE_INDENT, ""), (detail, "yellow")) for outcome in others for detail in outcome.details]
     return VmEntry(rows, join_hints(*(outcome.cure for outcome in others if not outcome.details)))

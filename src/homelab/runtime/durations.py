@@ -1,5 +1,6 @@
 """Formats durations for all messages, in one notation. Pure."""
 
+import math
 from itertools import pairwise
 
 UNIT_LENGTHS_S = {"d": 86_400, "h": 3600, "m": 60, "s": 1}
@@ -14,6 +15,11 @@ def format_duration(seconds: float) -> str:
         if count:
             return f"{count}{unit} {next_count}{next_unit}" if next_count else f"{count}{unit}"
     return f"{whole_s}s"
+
+
+def format_period(seconds: float) -> str:
+    """Format a duration in whole minutes, rounded up."""
+    return format_duration(60 * max(math.ceil(seconds / 60), 1))
 
 
 def format_rough_duration(seconds: float) -> str:

@@ -186,7 +186,7 @@ def test_changes_on_the_os_disk_are_listed_through_a_rebuild_an_undo_and_a_renew
     assert lab.shell(NAME, f"tar -xzOf {DATA}/os-changes/*.tar.gz etc/pihole/custom.list") == "mine\n"
 
     # These shutdowns are power cuts too, so the result also warns of any change after the last scan.
-    assert not_kept(run("undo", NAME, "--yes")).startswith("any change to /etc/fstab and /home after")
+    assert not_kept(run("undo", NAME, "--yes")).startswith("any change to its OS or /home in the last")
     assert read(lab, "/etc/pihole/custom.list") == "mine"
-    assert not_kept(run("renew", NAME)).startswith(f"{CUSTOMIZED}; any change to /etc/fstab and /home after")
+    assert not_kept(run("renew", NAME)).startswith(f"{CUSTOMIZED}; any change to its OS or /home in the last")
     assert "Not kept" not in run("plan", "--replace", NAME)

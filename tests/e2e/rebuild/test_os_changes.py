@@ -75,10 +75,8 @@ def test_plan_and_result_list_what_a_paused_vm_loses_and_its_small_files_can_be_
     planned = succeeds(homelab, "plan")
     output = succeeds(homelab)
 
-    assert re.search(
-        r"/home \(as of (\S+) or later\) .*Not kept \(as of \1\): package jq; file /etc/multipath", planned
-    )
-    assert not_kept(output).startswith("package jq; file /etc/multipath.conf; any change to /etc/fstab and /home after")
+    assert re.search(r"hourly copy\) .*Not kept \(as of \d+m ago\): package jq; file /etc/multipath", planned)
+    assert not_kept(output).startswith("package jq; file /etc/multipath.conf; any change to its OS or /home in the")
     archive = re.search(r"sudo cat (\S+\.tar\.gz)", output)[1]
     program = f"import tarfile; print(tarfile.open(fileobj=open({archive!r}, 'rb')).getnames())"
     assert lab.shell(NAME, f"python3 -c {shlex.quote(program)}") == "['etc/multipath.conf']\n"
@@ -143,7 +141,7 @@ def test_directory_that_the_last_scan_of_1_8_1_missed_keeps_the_old_disk(
     assert expire(lab, homelab, shared_clock) == [system_disk(vm)]
 
 
-@pytest.mark.parametrize(("stop_s", "listed"), [(20, "file /srv/dump"), (130, "any change to /etc/fstab and /home")])
+@pytest.mark.parametrize(("stop_s", "listed"), [(20, "file /srv/dump"), (130, "any change to its OS or /home")])
 def test_write_of_a_service_during_the_shutdown_is_listed_or_the_scan_is_not_final(
     lab: Lab, homelab: Homelab, stop_s: int, listed: str
 ) -> None:
@@ -212,6 +210,7 @@ def test_new_vm_that_is_paused_within_its_first_hour_has_a_copy_whose_age_the_pl
     planned = succeeds(homelab, "plan")
     output = succeeds(homelab)
 
-    copied_at = re.search(r"/home \(as of (\S+) or later\)", planned)[1]
-    assert "Not kept: any change to the OS after 20" in planned
-    assert not_kept(output).startswith(f"any change to /etc/fstab and /home after {copied_at};")
+    before = re.search(r"Not kept: any change to the OS in the last (\d+)m", planned)[1]
+    after = re.fullmatch(r"any change to its OS or /home in the last (\d+)m", not_kept(output))[1]
+    assert 0 < int(before) <= int(after) < 60
+    assert ("help rebuilds`" in output, "--yes" in output) == (True, False), output

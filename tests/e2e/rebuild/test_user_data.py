@@ -48,7 +48,7 @@ def test_home_directory_of_a_shut_down_vm_is_preserved_except_for_authorized_key
     lab.shell(NAME, f"cp {HOME}/.ssh/id {HOME}/.ssh/authorized_keys2; chmod 777 {HOME}")
     switch_off(lab, "shutdown")
     planned = succeeds(homelab, "plan")
-    assert "Kept: k3s and its volumes, fstab entries, /home (as of the VM's last hourly copy)" in planned
+    assert "Kept: k3s and its volumes, fstab entries, /home (from its last hourly copy)" in planned
 
     told = succeeds(homelab)
 
@@ -65,6 +65,7 @@ def test_paused_vm_gets_its_last_hourly_copy_and_the_suggested_command_fetches_t
     lab: Lab, homelab: Homelab
 ) -> None:
     write(lab, "notes", "early")
+    lab.shell(NAME, "echo mine > /etc/motd")  # without a known change, the result only points to the manual
     hourly_job(lab)
     lab.shell(NAME, "sleep 5")
     write(lab, "notes", "late")
@@ -72,7 +73,7 @@ def test_paused_vm_gets_its_last_hourly_copy_and_the_suggested_command_fetches_t
 
     told = succeeds(homelab)
 
-    assert re.search(r"kept /home as of (\S+Z) .* /home after \1;", told)
+    assert re.search(r"kept /home as of (\d+m) ago .* /home in the last \1", told)
     assert read(lab, f"{HOME}/notes") == "early"
     new = system_disk(vm_on(lab, "pve3")[1])
     found = re.search(rf"before it succeeded:\s+(.*? --yes)\s+(.*?) > {NAME}.tar\s+(.*? --yes)", told)

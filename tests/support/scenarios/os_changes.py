@@ -6,6 +6,9 @@ import re
 
 
 def not_kept(output: str) -> str:
+    """Return what the result of a rebuild says is only on the old disk."""
+    if recent := re.search(r"changes (to its OS.*?) are only on the old disk", output):
+        return f"any change {recent[1]}"
     found = re.search(
         r"were not kept and exist only on its old OS disk \S+ (.*?)(?: To (?:fetch|boot|read) | pve3 |$)", output
     )

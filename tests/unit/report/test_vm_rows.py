@@ -15,7 +15,7 @@ READY = Outcome("pve1", Status.CHANGED, "k3s-vm-pve1 is Ready again")
 REBUILT = Outcome("pve1", Status.CHANGED, "rebuilt (it was off)", cure="Run undo.", is_advice=True, brief="rebuilt")
 KEPT = Outcome("pve1", Status.OK, "VM k3s-vm-pve1 (vmid=107) kept /home")
 WARNING = Outcome("pve1", Status.SKIPPED, "pve1 lost a package", cure="Install it.")
-LOSS = WARNING._replace(details=(("Not kept", "package jq"),))
+LOSS = WARNING._replace(details=("Only on the old disk: package jq.",))
 HUNG = Outcome("pve1", Status.FAILED, "not joined", "timed out", brief="k3s-vm-pve1 hangs")
 
 
@@ -40,7 +40,7 @@ def finish(monkeypatch, capsys):
         ([WELL, READY, KEPT], ["k3s-vm-pve1  changed  Ready again", " " * 22 + "kept /home"], ""),
         (
             [REBUILT, LOSS, READY],
-            ["k3s-vm-pve1  changed  rebuilt; Ready again", "  Not kept:  package jq", "  Run undo."],
+            ["k3s-vm-pve1  changed  rebuilt; Ready again", "  Only on the old disk: package jq.", "  Run undo."],
             "",
         ),
         ([WELL, WARNING], ["k3s-vm-pve1  ok       healthy"], "warning: pve1 lost a package\n  Install it.\n"),

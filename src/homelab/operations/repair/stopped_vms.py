@@ -28,7 +28,7 @@ def _count_down_for(context: Context, k3s: K3sManager, node: NodePlan) -> NodePl
     if task is None:  # it has crashed
         return node
     now = context.clock.now()
-    preview = os_changes.preview(context, k3s, node, shows_ages=True)
+    preview = os_changes.preview(context, k3s, node)
     node = node._replace(preview=tuple(preview), alternative="")
     context.report.note(_describe(node, task, now))
     count_down_to_rebuild(context, node.config.vm_name)

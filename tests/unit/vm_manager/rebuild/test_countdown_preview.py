@@ -24,4 +24,4 @@ def test_countdown_gives_the_age_of_the_scan(monkeypatch, changes, line):
     context.clock.now.return_value = 3 * DAY_S
     node = builders.node_plan(Action.REPLACE, builders.stopped())
 
-    assert list(os_changes.preview(context, MagicMock(), node, shows_ages=True))[-1].what == line
+    assert list(os_changes.preview(context, MagicMock(), node))[-1].what == line
