@@ -87,7 +87,7 @@ def test_undo_brings_back_the_files_of_the_old_os_and_keeps_the_current_k3s_data
     run = homelab("undo", "pve3", "--yes")
 
     assert run.exit_code == 0, run.text
-    assert ("go back to the previous OS" in run.text, "back to the old OS" in run.text) == (True, False), run.text
+    assert ("To switch back again" in run.text, "go back to the previous OS" in run.text) == (True, False), run.text
     assert lab.shell(PVE3, "cat /opt/photos") == "photos\n"
     assert (seen(lab)[0], identity(), ready_members(lab)) == (old, current, ALL_MEMBERS)
 
@@ -271,7 +271,7 @@ def test_status_lists_the_old_disk_and_undo_asks_first_and_fails_after_a_prune(l
 
     declined = homelab.at_terminal("n\n", "undo", PVE3)
 
-    assert "will boot from the OS disk that it had until 20" in declined.text
+    assert re.search(r"will boot from the OS disk that it had until \d+[sm].* ago", declined.text)
     assert "Nothing was changed." in declined.text
     assert homelab("undo", PVE3).exit_code == 2  # no terminal to ask on
     assert uuids(lab) == there
