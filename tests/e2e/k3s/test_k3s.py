@@ -266,7 +266,7 @@ def test_member_is_given_the_labels_that_it_lacks_once(lab: Lab, homelab: Homela
     lab.shell("k3s-server", f"kubectl label node {NAME} {ZONE}-")
 
     assert (
-        f"Changes to VM {NAME} (vmid=102):\n  label  + disk=ssd  K3S_LABELS_3\n  label  + gpu=      K3S_LABELS_3"
+        f"Changes to {NAME}:\n  label  + disk=ssd  K3S_LABELS_3\n  label  + gpu=      K3S_LABELS_3"
         in homelab("--dry-run", K3S_LABELS_3="disk=ssd,gpu=").out
     )
     assert (

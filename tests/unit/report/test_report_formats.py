@@ -25,7 +25,7 @@ def test_a_dry_run_prints_a_table_and_names_create_cluster_if_there_is_no_cluste
 
     said = capsys.readouterr().out.splitlines()
     assert said[:5] == [
-        "NODE  VM           ACTION   REASON",
+        "HOST  VM           ACTION   REASON",
         "pve1  k3s-vm-pve1  keep     VM is healthy",
         "pve2  k3s-vm-pve2  create   VM is absent",
         "pve3  k3s-vm-pve3  blocked  see the error below",
