@@ -20,6 +20,13 @@ MIN_TEXT_COLUMNS = 20
 INDENTED_SENTENCE = re.compile(r" +(?:[A-Z][a-z]*:? [a-z0-9]|[^# ].*[\w)]\.$)")
 """It starts with a capitalized word or ends with a period. Other indented lines are commands, settings or rows."""
 LABEL = re.compile(r"\S+: ")
+TOPIC_WIDTH = 14
+TOPIC = re.compile(rf"[A-Z][\w ]{{{TOPIC_WIDTH - 3}}}  (?=\S)")
+
+
+def format_topic(label: str, text: str) -> str:
+    """Return a line of a summary with two columns. If it is wrapped, it continues in the second one."""
+    return label.ljust(TOPIC_WIDTH) + text
 
 
 def wrap_line(prefix: str, text: str, width: int | None, indent: str | None = None) -> list[str]:
@@ -49,6 +56,8 @@ def format_cure(cure: str, width: int | None, indent: str = CURE_INDENT) -> list
         if INDENTED_SENTENCE.match(line):
             sentence = line.lstrip()
             lines += wrap_line(indent + line.removesuffix(sentence), sentence, width)
+        elif topic := TOPIC.match(line):
+            lines += wrap_line(indent + topic[0], line[topic.end() :], width)
         elif line.startswith(COMMAND_INDENT):
             lines.append(indent + line)
         else:

@@ -132,7 +132,7 @@ def test_destroy_deletes_the_file_with_its_cluster_unless_the_user_has_changed_i
 
     assert run.exit_code == 0, run.text
     assert default.exists() == is_changed
-    assert ("Deleted ~/.kube/config, which homelab had written" in run.out) != is_changed
+    assert ("Deleted ~/.kube/config, which homelab had written" in run.err) != is_changed
     assert ("On this machine: ~/.kube/config" in run.out) != is_changed
 
 

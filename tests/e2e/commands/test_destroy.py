@@ -106,7 +106,7 @@ def trial(preset: Trial) -> Trial:
 
 
 @pytest.mark.parametrize(("via", "vm_count"), [("api", 3), ("ssh", 1)])
-def test_after_a_trial_proxmox_is_as_it_was_before(lab: Lab, created: Trial, via: str) -> None:
+def test_after_a_trial_proxmox_is_as_it_was_before(lab: Lab, created: Trial, via: str, vm_count: int) -> None:
     run = created(*YES, "--via", via)
 
     assert run.exit_code == 0, run.text
@@ -119,9 +119,9 @@ def test_after_a_trial_proxmox_is_as_it_was_before(lab: Lab, created: Trial, via
     }
     assert {path.name for path in created.homelab.state_folder().iterdir()} == {"cluster.json", "destroyed"}
     assert not (home / ".cache" / "homelab").exists()
-    assert re.search(r"rm ~/new\.env( ~/new\.env\.\S+)+\n", run.out)
-    assert "rm ~/kubeconfig\n" in run.out
-    assert "rm -r ~/state/homelab\n" in run.out
+    deleted, kept = run.out.splitlines()[-4:-2]
+    assert re.match(rf"Deleted +{vm_count} VMs?, \d files?, the API token root@pam!homelab, ", deleted)
+    assert re.fullmatch(r"Kept .* ~/new\.env with \d backups? beside it, ~/kubeconfig, .* in ~/state/homelab", kept)
     again = created("destroy")
     assert (again.exit_code, again.out) == (0, NOTHING_LEFT), again.text
 
@@ -147,12 +147,13 @@ def test_same_settings_create_everything_again_with_a_manually_created_token(lab
     assert state(lab) == created.before
 
 
-def test_command_that_deletes_the_settings_leaves_no_copy_and_init_starts_over(lab: Lab, created: Trial) -> None:
-    told = re.search(r"writes new ones, run:\n +rm (.*)", created(*YES).out)
+def test_every_copy_of_the_settings_is_counted_and_init_starts_over_without_them(lab: Lab, created: Trial) -> None:
+    told = re.search(r"~/new\.env with (\d+) backups? beside it", created(*YES).out)
+    kept = list(created.homelab.home.glob("new.env*"))
     assert told
-    for path in told[1].split():
-        (created.homelab.home / path.removeprefix("~/")).unlink()
-    assert not list(created.homelab.home.glob("new.env*"))
+    assert len(kept) == 1 + int(told[1])
+    for path in kept:
+        path.unlink()
 
     words = ("--env", str(created.env_file), "init", lab.network.node(1), "--yes")
     run = created.homelab.without_file(lab.env_before_init, *words)
