@@ -17,7 +17,7 @@ K3S_CHECKED = "k3s   ok       access to the servers, settings for joining new VM
 HEALTHY = [
     *(f"pve{number}  {CHECKED}" for number in (1, 2, 3)),
     K3S_CHECKED,
-    "Checked 3 nodes: no problems found. Nothing was changed.",
+    "Checked 3 hosts: no problems found. Nothing was changed.",
 ]
 
 
@@ -106,7 +106,7 @@ def test_no_node_passes_if_a_rejected_token_prevented_the_checks(homelab: Homela
 
     assert run.exit_code == 1
     assert run.out.splitlines()[0].startswith("all  error    Proxmox rejected the API token root@pam!lab: 401 ")
-    assert run.out.splitlines()[-1] == "Checked 0 nodes: 1 problem found. Nothing was changed."
+    assert run.out.splitlines()[-1] == "Checked 0 hosts: 1 problem found. Nothing was changed."
 
 
 def test_machine_that_has_the_name_of_a_vm_in_k3s_is_reported(homelab: Homelab, lab: Lab) -> None:
@@ -131,7 +131,7 @@ def test_findings_are_reported_in_a_table_with_the_fix_below_each(homelab: Homel
         K3S_CHECKED,
         "pve2  error    not enough space on storage local-zfs: 4 GiB are needed, but only 50 MiB are free",
         "               Free some space on it, or set IMG_STORAGE_2 (or STORAGE_2) to another storage.",
-        "Checked 3 nodes: 1 problem found. Nothing was changed.",
+        "Checked 3 hosts: 1 problem found. Nothing was changed.",
     ]
     lab.clear_faults()
     assert homelab("doctor", "--quiet").text == ""
