@@ -46,7 +46,7 @@ def test_healthy_cluster_shows_one_line_per_node_and_nothing_to_do(homelab, lab,
 
     assert (run.exit_code, run.err) == (0, "")
     assert re.sub(r" [23]d ", " 3d ", run.out).splitlines() == [
-        f"NODE  VM           {'ADDRESS':<{len(first)}}  CPU  MEMORY  K3S             OS AGE  STATE",
+        f"HOST  VM           {'ADDRESS':<{len(first)}}  CPU  MEMORY  K3S             OS AGE  STATE",
         f"pve1  k3s-vm-pve1  {first}    2   8 GiB  server v1.36.2  3d      Ready",
         f"pve2  k3s-vm-pve2  {second}    4  16 GiB  server v1.36.2  3d      Ready",
         f"pve3  k3s-vm-pve3  {third}    1   4 GiB  agent v1.36.2   3d      Ready",
@@ -54,7 +54,7 @@ def test_healthy_cluster_shows_one_line_per_node_and_nothing_to_do(homelab, lab,
         "Cluster      healthy; survives the loss of one server",
         "Plan         nothing to do",
         "Backups      none                         poetry run python -m homelab.main backup",
-        "Volumes      no Proxmox backup job",
+        "VM backups   no Proxmox backup job",
         "Updates      k3s v1.36.3                  poetry run python -m homelab.main upgrade",
         "Self-repair  no schedule on this machine  poetry run python -m homelab.main schedule",
         "Settings     ~/.env",

@@ -39,7 +39,7 @@ def test_status_has_the_age_of_each_backup_and_the_command_for_a_job(lab: Lab, h
 
     assert run.exit_code == 0, run.text
     assert "1 of 3 VMs backed up 3h ago; no Proxmox backup job for 2 VMs" in run.out
-    assert "VM backups: 3h ago on local for k3s-vm-pve1; none for k3s-vm-pve2, k3s-vm-pve3." in run.out
+    assert "Latest: 3h ago on local for k3s-vm-pve1; none for k3s-vm-pve2, k3s-vm-pve3." in run.out
     told = re.search(r"covers\s+k3s-vm-pve2,\s+k3s-vm-pve3.\n.*\n +(pvesh .*)", run.out)
     assert told
     first, second, _ = backups(homelab).values()

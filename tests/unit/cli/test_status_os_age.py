@@ -2,7 +2,9 @@
 
 import pytest
 
-from homelab.model import KnownImage, PreviousOs, Rebuild, VmConfig
+from homelab.assessment.status.rows import StatusRow
+from homelab.cli.commands.status.screen import HEADER, format_cells
+from homelab.model import DAY_S, K3sFacts, KnownImage, PreviousOs, Rebuild, VmConfig
 from homelab.model.vm_record import VmRecord
 
 NEW = VmRecord(VmConfig({"meta": "creation-qemu=9.0.2,ctime=100"}), image=KnownImage("bb", published_at=1))
@@ -23,3 +25,18 @@ RECORDS = {
 @pytest.mark.parametrize(("record", "installed_at"), RECORDS.values(), ids=RECORDS)
 def test_os_dates_from_the_last_rebuild_and_not_from_its_image(record, installed_at):
     assert record.installed_at == installed_at
+
+
+@pytest.mark.parametrize(
+    ("days", "shown"),
+    [
+        ({"os_installed_at": 7, "vm_created_at": 1, "image_published_at": 5}, "3d"),
+        ({"vm_created_at": 1, "image_published_at": 5}, "max 5d"),
+        ({"vm_created_at": 6, "image_published_at": 5}, "max 4d"),
+        ({}, "?"),
+    ],
+)
+def test_os_without_a_date_is_no_older_than_its_vm_or_its_image(days, shown):
+    row = StatusRow("pve1", "Ready", "", is_in_desired_state=True, **{key: day * DAY_S for key, day in days.items()})
+
+    assert format_cells(row, K3sFacts(is_wanted=False), 10 * DAY_S)[HEADER.index("OS AGE")] == shown
