@@ -24,3 +24,8 @@ from homelab.model import subjects
 )
 def test_only_the_given_name_is_recognized(function, message, expected):
     assert function(message, "web1") == expected
+
+
+@pytest.mark.parametrize(("message", "expected"), [("web1 is off", "off"), ("web1 is a server", "is a server")])
+def test_row_of_a_vm_keeps_the_verb_before_a_noun(message, expected):
+    assert subjects.without_subject(message, "pve1", "web1") == expected
