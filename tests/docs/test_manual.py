@@ -120,7 +120,7 @@ def test_topics_name_real_commands_and_are_not_hidden_by_one():
 def test_keys_in_the_manual_exist():
     keys = {re.sub(r"_(\d+|N)$", "_n", key) for key in re.findall(r"`([A-Z][A-Z0-9]+_\w+)", MANUAL)}
 
-    assert keys - NAMES == {"NO_COLOR", "REQUESTS_CA_BUNDLE"}
+    assert keys - NAMES == {"HTTPS_PROXY", "NO_COLOR", "REQUESTS_CA_BUNDLE"}
 
 
 def test_sections_that_messages_refer_to_exist():
