@@ -244,7 +244,7 @@ def test_clone_of_a_live_server_is_deleted_and_the_server_stays_a_member(lab: La
     assert "keeping the k3s node with this name" in run.err
 
 
-def test_unreachable_cluster_blocks_deletion_unless_forced(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_unreachable_cluster_blocks_deletion_without_consent(lab: Lab, homelab: Homelab, via: str) -> None:
     vmid, _ = vm_on(lab, "pve3")
     change(lab, vmid, tags="homelab;homelab-agent")
     lab.fault("join-fails", how="server-down")
@@ -252,9 +252,11 @@ def test_unreachable_cluster_blocks_deletion_unless_forced(lab: Lab, homelab: Ho
     refused = homelab.delete("pve3", str(vmid), "--yes", "--via", via)
     assert refused.exit_code == 1
     assert "k3s is unreachable" in refused.err
+    unchecked = homelab.delete("pve3", str(vmid), "--yes", "--force", "--via", via)
+    assert (unchecked.exit_code, f"--force --allow-data-loss {vmid}" in unchecked.err) == (1, True), unchecked.text
     assert lab.writes == []
 
-    forced = homelab.delete("pve3", str(vmid), "--yes", "--force", "--via", via)
+    forced = homelab.delete("pve3", str(vmid), "--yes", "--force", "--allow-data-loss", str(vmid), "--via", via)
     assert forced.exit_code == 0, forced.text
     assert "kubectl delete node k3s-vm-pve3" in forced.err
 
