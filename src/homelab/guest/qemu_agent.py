@@ -6,13 +6,12 @@ from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.errors import is_agent_not_running
 from homelab.clients.proxmox.parsers import AgentFileSystem, AgentRefusal
 from homelab.errors import FORBIDDEN, HomelabError, Refused, or_none, run_hint
-from homelab.model import TAG_KEEP, TAG_UNFINISHED, VmFacts, parse_property_string
+from homelab.model import TAG_KEEP, TAG_UNFINISHED, VmFacts
 
 
 def has_agent_enabled(vm: VmFacts) -> bool:
     """Check whether the guest agent is enabled in the VM's Proxmox configuration."""
-    option = parse_property_string(vm.config.values.get("agent", "0"))
-    return "1" in (option.get(""), option.get("enabled"))
+    return vm.config.has_agent_enabled
 
 
 def _probe_agent(pve: Proxmox, vm: VmFacts) -> HomelabError | None:

@@ -18,11 +18,14 @@ def note_downtime(facts: Facts) -> Facts:
     if k3s.problem and is_k3s_down_without(stopped, facts):
         problem = Problem("k3s is not running", _describe_stopped(stopped), start_hint(stopped))
         k3s = k3s._replace(problem=problem, is_stopped_on_purpose=True)
-    elif k3s.problem and k3s.is_unreachable and k3s.known_servers and not k3s.is_diagnosed:
+    elif k3s.problem and k3s.is_unreachable and not k3s.is_diagnosed:
         down = [node for node in nodes if node.is_startable and is_server(node, k3s)]
-        if is_k3s_down_without(down, facts):
+        # A machine that has never seen the cluster can ask only the listed servers, so a single one may be the cause.
+        is_cause = is_k3s_down_without(down, facts) if k3s.known_servers else k3s.is_silent
+        if down and is_cause:
             why = f"the server {_join_names(down)} is" if len(down) == 1 else f"the servers {_join_names(down)} are"
-            k3s = k3s._replace(problem=k3s.problem._replace(why=f"{why} not running", cure=start_hint(down)))
+            why = f"{why} not running" if k3s.known_servers else f"{k3s.problem.why}, and {why} not running"
+            k3s = k3s._replace(problem=k3s.problem._replace(why=why, cure=start_hint(down)))
     return facts._replace(nodes=tuple(_with_reason(node, needed_hosts) for node in nodes), k3s=k3s)
 
 

@@ -1,5 +1,7 @@
 """A computer without a journal, host keys or kubeconfig assumes nothing, and can still repair the cluster."""
 
+import subprocess
+
 from support.scenarios.hazards import boot_id
 from support.scenarios.interruptions import killed
 from support.scenarios.long_waits import with_sparse_polling
@@ -85,3 +87,50 @@ def test_no_command_takes_a_second_server_down_but_the_hung_one_is_rebuilt(lab, 
 
     assert lab.system_disk(102) != hung_os
     assert lab.vitals().live_voters == lab.vitals().voters
+
+
+def test_undo_first_authorizes_the_key_of_this_computer_on_the_old_os(lab, homelab):
+    lab.reset("self-founded")
+    old_os = lab.system_disk(102)
+    assert homelab("rebuild", THIRD, "--yes").exit_code == 0
+    key = homelab.home / "new-key"
+    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
+    public_key = key.with_suffix(".pub").read_text().strip()
+    for name in SERVERS:
+        lab.shell(name, f"echo {public_key} >> /home/ubuntu/.ssh/authorized_keys")
+    for node in lab.spec.nodes:
+        lab.shell(node.name, f"mkdir -p -m 700 /root/.ssh; echo {public_key} >> /root/.ssh/authorized_keys")
+    forget_everything(homelab)
+
+    run = homelab("undo", THIRD, "--yes", SSH_KEY_PATH=str(key), SSH_PUBKEY_PATH=f"{key}.pub")
+
+    assert (run.exit_code, lab.system_disk(102)) == (0, old_os), run.text
+
+
+def test_server_that_is_down_is_named_as_the_cause_and_started(lab, homelab, shared_clock):
+    lab.reset("self-founded")
+    lab.power_off(100)
+    wait(lab, shared_clock, 120)
+    blind = without_guest_keys(lab, homelab.home)
+
+    runs = [homelab(command, **blind) for command in ("status", "doctor", "plan")]
+    trusting(homelab.home)
+    started = homelab("start", FIRST, **blind | {"SSH_KNOWN_HOSTS": None})
+
+    for run in runs:
+        assert "Check K3S_EXISTING_NODE_IP" not in run.text, run.text
+    assert f"start {FIRST}" in runs[0].text
+    assert (started.exit_code, voters(lab)) == (0, list(SERVERS)), started.text
+
+
+def test_hang_of_an_os_that_was_set_up_elsewhere_is_recognized(lab, homelab, shared_clock):
+    lab.reset("self-founded", servers=1)
+    assert homelab().exit_code == 0
+    forget_everything(homelab)
+    lab.fault("panic", machine=FIRST)
+    shared_clock.advance(900)
+
+    run = homelab("status")
+
+    assert f"restart {FIRST}" in run.text, run.text
+    assert "Check K3S_EXISTING_NODE_IP" not in run.text, run.text

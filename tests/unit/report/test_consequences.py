@@ -58,8 +58,16 @@ def test_agent_fails_only_if_no_failure_of_a_server_explains_it(server, fate, k3
         (stopped(), DOWN._replace(is_unreachable=False), False),
         (stopped(has_stale_etcd_data=True), DOWN, False),
         (stopped(values={"tags": "homelab-server"}), DOWN._replace(known_servers=()), False),
+        (stopped(values={"tags": "homelab-server"}), DOWN._replace(known_servers=(), is_silent=True), True),
     ],
-    ids=["only-server", "one-of-three", "another-cluster-answers", "must-not-start", "other-servers-unknown"],
+    ids=[
+        "only-server",
+        "one-of-three",
+        "another-cluster-answers",
+        "must-not-start",
+        "other-servers-unknown",
+        "new-computer",
+    ],
 )
 def test_stopped_server_is_named_as_the_cause_only_if_k3s_needs_it_and_it_may_be_started(server, k3s, is_named):
     problem = note_downtime(Facts((server, AGENT), k3s)).k3s.problem

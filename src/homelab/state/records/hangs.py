@@ -5,6 +5,7 @@ from typing import NamedTuple
 from homelab.model import DAY_S, VmFacts
 from homelab.state import vm_notes
 from homelab.state.journal import Journal, find_open
+from homelab.state.records import missing_packages
 
 AGENT_SEEN = "agent-seen"
 HANG_SEEN = "hang-seen"
@@ -19,7 +20,7 @@ UPTIME_TOLERANCE_S = 600
 
 
 class HangHistory(NamedTuple):
-    """What earlier runs on this machine know about a VM."""
+    """What earlier runs know about a VM."""
 
     has_agent: bool = False
     """Its present OS is known to have a guest agent."""
@@ -36,7 +37,13 @@ def read_history(journal: Journal, vm: VmFacts) -> HangHistory:
     if since_restart_s is not None and vm.status.uptime_s > since_restart_s + UPTIME_TOLERANCE_S:
         since_restart_s = None
     hung_for_s = _find_age_s(journal, vm, HANG_SEEN, HANG_ENDED) or 0
-    return HangHistory(_find_agent_age_s(journal, vm) is not None, hung_for_s, since_restart_s)
+    return HangHistory(_has_agent(journal, vm), hung_for_s, since_restart_s)
+
+
+def _has_agent(journal: Journal, vm: VmFacts) -> bool:
+    """The notes count too: a run on any machine that has set up the hourly job in this OS also installs the agent."""
+    is_set_up = vm.is_ours and vm.config.has_agent_enabled and vm_notes.read(vm.config).has_hourly_job
+    return _find_agent_age_s(journal, vm) is not None or (is_set_up and not missing_packages.find(journal, vm).reasons)
 
 
 def is_agent_record_due(journal: Journal, vm: VmFacts) -> bool:

@@ -1,0 +1,33 @@
+"""What shows that a VM's OS has a guest agent, so that its silence means something."""
+
+from pathlib import Path
+
+import pytest
+
+from homelab.state import vm_notes
+from homelab.state.journal import Journal
+from homelab.state.records import hangs, missing_packages
+from support.clock import SteppingClock
+from unit.builders import vm
+
+SET_UP = {"agent": "1", "tags": "homelab", "boot": "order=scsi0", "scsi0": "local-zfs:vm-107-disk-0"}
+
+
+@pytest.mark.parametrize(
+    ("later_values", "missing", "has_agent"),
+    [
+        pytest.param({}, {}, True, id="set up by a run on any machine"),
+        pytest.param({"scsi0": "local-zfs:vm-107-disk-2"}, {}, False, id="another OS"),
+        pytest.param({"agent": "0"}, {}, False, id="disabled in Proxmox"),
+        pytest.param({"tags": ""}, {}, False, id="not homelab's"),
+        pytest.param({}, {"qemu-guest-agent": "no mirror"}, False, id="known to be missing"),
+    ],
+)
+def test_notes_show_the_guest_agent_to_a_machine_that_has_never_seen_it(later_values, missing, has_agent):
+    journal = Journal(Path("no-journal.jsonl"), SteppingClock(), is_read_only=True)
+    notes = vm_notes.render_notes(vm_notes.read(vm(SET_UP).config).with_hourly_job())
+    found = vm({**SET_UP, "description": notes, **later_values})
+    if missing:
+        missing_packages.record_failure(journal, found, missing, is_renewal=False)
+
+    assert hangs.read_history(journal, found).has_agent is has_agent
