@@ -89,6 +89,22 @@ def test_no_command_takes_a_second_server_down_but_the_hung_one_is_rebuilt(lab, 
     assert lab.vitals().live_voters == lab.vitals().voters
 
 
+def test_working_agent_keeps_its_os_and_its_disks_while_its_data_cannot_be_checked(lab, homelab):
+    lab.reset("self-founded", servers=1)
+    assert homelab().exit_code == 0
+    forget_everything(homelab)
+    blind = without_guest_keys(lab, homelab.home)
+    booted = boot_id(lab, THIRD)
+
+    for settings in (blind, blind | {"K3S_EXISTING_NODE_IP": None}):
+        for command in ("rebuild", "delete-vm"):
+            run = homelab(command, THIRD, "--force", "--yes", **settings)
+
+            assert (run.exit_code != 0, "--allow-data-loss" in run.err) == (True, True), run.text
+            assert boot_id(lab, THIRD) == booted
+    assert homelab("plan", "rebuild", THIRD, "--allow-data-loss", THIRD, K3S_EXISTING_NODE_IP=None).exit_code == 0
+
+
 def test_undo_first_authorizes_the_key_of_this_computer_on_the_old_os(lab, homelab):
     lab.reset("self-founded")
     old_os = lab.system_disk(102)

@@ -4,7 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from homelab.errors import Problem
+from homelab.model import K3sFacts
 from homelab.planning.restored_servers import Server, State, Way, judge
+from unit.builders import stopped
 
 STATES = {state.name.lower(): state for state in State}
 
@@ -66,3 +69,10 @@ def test_cure_has_its_steps_in_a_safe_order(servers, steps):
 
     assert sorted(steps, key=cure.index) == steps
     assert ("qm start" in cure) == (servers == "*off *off *off")
+
+
+@pytest.mark.parametrize(("is_silent", "is_shared"), [(False, True), (True, False)])
+def test_stopped_server_has_peers_if_another_machine_answers_although_none_is_remembered(is_silent, is_shared):
+    blind = K3sFacts(is_wanted=True, problem=Problem("cannot query k3s"), is_unreachable=True, is_silent=is_silent)
+
+    assert blind.is_shared_by(stopped(values={"tags": "homelab-server"}).found) is is_shared

@@ -86,6 +86,8 @@ def same_node_guards(vm: VmFacts, k3s: K3sFacts, risks: DeletionRisks, consent: 
     lost.
     """
     guards = (*_name_conflict_guards(vm, k3s), *_data_guards(risks, consent))
+    if not k3s.is_known:
+        guards = prepend_data_cure(guards, k3s.problem.cure if k3s.problem else "Set K3S_EXISTING_NODE_IP.")
     if risks.unpinned_pods:
         pods = ", ".join(risks.unpinned_pods[:MAX_LISTED])
         selector = f"kubernetes.io/hostname: {vm.config.name.lower()}"
