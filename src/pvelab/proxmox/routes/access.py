@@ -143,6 +143,7 @@ def create_token(call: Call) -> dict[str, Any]:
         raise bad_parameter("tokenid", "Token already exists.")
     secret = str(uuid.UUID(int=call.world.random.getrandbits(128), version=4))
     token = Token(params["userid"], name, secret, params.get("privsep", "1") == "1", int(params.get("expire", 0)))
+    token.comment = params.get("comment", "")
     call.world.tokens[token.tokenid] = token
     info: dict[str, Any] = {"privsep": params.get("privsep", 1)}
     info |= {key: params[key] for key in ("comment", "expire") if key in params}
@@ -178,4 +179,6 @@ def _token(call: Call) -> Token:
 
 
 def _shown(token: Token) -> dict[str, Any]:
-    return {"expire": token.expire, "privsep": int(token.is_separated)}
+    return {"expire": token.expire, "privsep": int(token.is_separated)} | (
+        {"comment": token.comment} if token.comment else {}
+    )
