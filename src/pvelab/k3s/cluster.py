@@ -156,6 +156,8 @@ class Cluster:
     """Called when etcd has lacked quorum for so long that every leader lease has expired."""
     restore_needs_old_address: bool = True
     """A restore at another address never ends, as with a real k3s 1.22 and in k3s issue 12973."""
+    saving_until: dict[str, float] = field(default_factory=dict)
+    """When the latest etcd snapshot of each server ends, by address."""
     admin_tokens: set[str] = field(default_factory=set)
     """The bearer tokens that are accepted instead of the admin certificate."""
     raft: Raft = field(default_factory=Raft)

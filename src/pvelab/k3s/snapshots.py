@@ -34,7 +34,7 @@ async def etcd_snapshot(guest: GuestMachine, process: Process, cluster: Cluster)
     settings = read_settings(guest.files, guest.hostname, [], process.env)
     data_dir = options.get("--data-dir", settings.data_dir)
     if verb == "save":
-        await guest.clock.sleep(_SAVE_S)
+        await _take_turn(guest, cluster)
     if not guest.files.is_file(f"{data_dir}/server/token"):
         raise Fatal(f"open {data_dir}/server/token: no such file or directory")
     if not cluster.has_etcd:
@@ -50,6 +50,17 @@ async def etcd_snapshot(guest: GuestMachine, process: Process, cluster: Cluster)
         _delete(guest, process, folder, names)
     else:
         _list(guest, process, folder, options.get("-o") or options.get("--output", "table"))
+
+
+async def _take_turn(guest: GuestMachine, cluster: Cluster) -> None:
+    """Take the time of a snapshot. A server saves one at a time, and tells only its log why it refuses another."""
+    now = guest.clock.now()
+    if now < cluster.saving_until.get(guest.address, 0):
+        error = f"etcd-snapshot error ID {int(now) % 99999:05d}"
+        guest.journal.write("k3s.service", "k3s", log_line(now, "error", f"{error}: snapshot save already in progress"))
+        raise Fatal(f"see server log for details: Internal error occurred: {error}")
+    cluster.saving_until[guest.address] = now + _SAVE_S
+    await guest.clock.sleep(_SAVE_S)
 
 
 def _save(guest: GuestMachine, process: Process, cluster: Cluster, path: str, *, is_compressed: bool) -> None:

@@ -16,7 +16,7 @@ from pvelab.lab import Lab
 from support.clock import SteppingClock
 from support.scenarios.harness import Homelab, over_api_and_ssh
 from support.scenarios.interruptions import killed_at_command
-from support.scenarios.world import ALL_MEMBERS, NO_JOIN, servers, uuid_of, vm_on
+from support.scenarios.world import ALL_MEMBERS, NO_JOIN, before, servers, uuid_of, vm_on
 
 HOUR_S = 3600
 SNAPSHOTS = "/var/lib/rancher/k3s/server/db/snapshots"
@@ -359,3 +359,29 @@ def test_destroy_leaves_the_backups_and_says_where(lab: Lab, homelab: Homelab) -
     assert run.exit_code == 0, run.text
     assert f"KEEP: the backups in {usual(homelab)}\n" in run.out
     assert manifest(path)["taken_on"] == "k3s-vm-pve1"
+
+
+def test_backup_during_another_snapshot_says_so_and_leaves_that_one_alone(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("self-founded", servers=1)
+
+    def begin_snapshot_first() -> None:
+        save = "systemd-run --unit=other --collect k3s etcd-snapshot save --name backup-by-homelab"
+        before(
+            lab, lambda arrival: "etcd-snapshot save" in arrival.command_line, lambda: lab.shell("k3s-vm-pve1", save)
+        )
+
+    lab.shell("k3s-vm-pve1", "k3s etcd-snapshot save --name backup-by-homelab")
+    being_downloaded = set(left_on_servers(lab))
+    begin_snapshot_first()
+    manual = homelab("backup")
+
+    assert manual.exit_code == 4, manual.text
+    assert "another snapshot is in progress" in manual.err
+    assert "disk" not in manual.err
+    assert set() < being_downloaded <= set(left_on_servers(lab))
+
+    lab.shell("k3s-vm-pve1", "sleep 2")
+    begin_snapshot_first()
+    assert (homelab("--cron").exit_code, files(homelab)) == (0, [])
+    lab.shell("k3s-vm-pve1", "sleep 2")
+    assert (homelab("--cron").exit_code, len(files(homelab))) == (0, 1)

@@ -1,11 +1,12 @@
 """Saves the datastore of a k3s server (etcd or SQLite) and downloads it to this machine."""
 
 import hashlib
+import re
 from contextlib import suppress
 
 from homelab.clients.ssh.files import SudoRunner, hash_remote_file
 from homelab.clients.ssh.shell import OutputSink, Shell
-from homelab.errors import HomelabError, NodeFailed, run_hint
+from homelab.errors import HomelabError, Locked, NodeFailed, run_hint
 from homelab.k3s_manager.cluster import k3s_config
 from homelab.k3s_manager.cluster.server import K3S, K3sServer, last_line
 
@@ -20,6 +21,9 @@ MANUAL_SNAPSHOT_CURE = run_hint(
     "--data-dir if k3s uses a custom one):",
     f"sudo k3s etcd-snapshot save --name {KEPT_PREFIX}",
 )
+ERROR_ID = re.compile(r"etcd-snapshot error ID \d+")
+"""All that k3s tells its client about a failure. The server's log has the cause after the same words."""
+IN_PROGRESS = "snapshot save already in progress"
 COPY_SQLITE = (
     'import sqlite3,sys; s=sqlite3.connect(f"file:{sys.argv[1]}?mode=ro",uri=True); c=sqlite3.connect(sys.argv[2]); '
     's.backup(c); print(c.execute("pragma quick_check").fetchone()[0]); c.close()'
@@ -29,11 +33,22 @@ COPY_SQLITE = (
 # --- etcd -------------------------------------------------------------------------------------------------------------
 
 
+class SnapshotInProgress(Locked):
+    """The server is taking a snapshot for another backup, or on its own schedule."""
+
+
 def save_etcd(server: K3sServer, settings: k3s_config.K3sSettings, name: str = KEPT_PREFIX) -> str:
-    """Save a snapshot on the server's disk. Return the command's output if it failed, otherwise ""."""
+    """Save a snapshot on the server's disk. Return a text that ends with the cause if it failed, otherwise ""."""
     argv = [*K3S, "etcd-snapshot", "save", "--name", name, *_snapshot_flags(settings)]
     result = server.attempt(argv, timeout_s=SAVE_TIMEOUT_S)
-    return "" if result.exit_code == 0 else result.stdout + result.stderr or "no message"
+    if result.exit_code == 0:
+        return ""
+    output = result.stdout + result.stderr or "no message"
+    if error_id := ERROR_ID.search(output):
+        search = ["journalctl", "-u", "k3s", "--grep", f"{error_id[0]}: ", "-n", "1", "--reverse", "--no-pager"]
+        logged = server.attempt(["sudo", "-n", *search, "-o", "cat"])
+        return logged.stdout if error_id[0] in logged.stdout else output
+    return output
 
 
 def _snapshot_flags(settings: k3s_config.K3sSettings) -> list[str]:
@@ -61,15 +76,19 @@ def fetch_etcd(shell: Shell, settings: k3s_config.K3sSettings, write: OutputSink
         return [name for name in server.list_directory(snapshot_dir) if name.startswith(f"{TEMPORARY_PREFIX}-")]
 
     existing = list_snapshots()
+    is_busy = False
     try:
         if failure := save_etcd(server, settings, TEMPORARY_PREFIX):
+            if is_busy := IN_PROGRESS in failure:
+                why = f"another snapshot is in progress on {server.where}"
+                raise SnapshotInProgress(what, why, "Try again when it has finished.")
             raise NodeFailed(what, f"{server.where}: {last_line(failure)}", MANUAL_SNAPSHOT_CURE)
         if not (saved := [file_name for file_name in list_snapshots() if file_name not in existing]):
             raise NodeFailed(what, f"{server.where} has no new snapshot in {snapshot_dir}", MANUAL_SNAPSHOT_CURE)
         download(shell, f"{snapshot_dir}/{saved[0]}", write)
     finally:
         with suppress(HomelabError):  # the next backup deletes what is left
-            if leftovers := list_snapshots():
+            if not is_busy and (leftovers := list_snapshots()):  # another backup has yet to download its own
                 server.attempt(
                     [*K3S, "etcd-snapshot", "delete", *_snapshot_flags(settings), *leftovers], timeout_s=SAVE_TIMEOUT_S
                 )
