@@ -41,7 +41,7 @@ def test_virtual_ip_is_counted_down_and_backed_up_and_a_new_machine_asks_before_
     assert record.read_text() == f"{vip}\n"
     record.unlink()
 
-    for unconfirmed in (homelab(), homelab.at_terminal("\n")):
+    for unconfirmed in (homelab("--yes"), homelab.at_terminal("\n")):
         assert unconfirmed.exit_code == 0, unconfirmed.text
         assert f"add K3S_VIP={vip} to .env" in unconfirmed.text
         assert holders(lab, vip) == [SERVER]

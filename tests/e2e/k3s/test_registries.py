@@ -87,6 +87,28 @@ def test_broken_file_fails_a_manual_run_without_a_change_but_not_a_repair(lab: L
     assert installed(lab) == [f"600\n{TEXT}"] * 3
 
 
+def test_yes_does_not_revert_what_another_computer_has_applied(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("self-founded", servers=1)
+    assert homelab("--yes", K3S_AGENT_ARGS="--debug").exit_code == 0
+    laptop = {"XDG_STATE_HOME": str(homelab.home / "laptop")}
+    settings = lab.write_env(
+        homelab.home / "laptop.env", K3S_AGENT_ARGS="--kubelet-arg max-pods=200", **save(homelab, TEXT)
+    )
+    assert homelab.with_file(settings, laptop, "--yes").exit_code == 0
+    starts = k3s_starts(lab)
+
+    scheduled, confirmed = (homelab(option, K3S_AGENT_ARGS="--debug") for option in ("--cron", "--yes"))
+
+    assert "The cluster differs from this .env" in scheduled.text
+    assert "--yes" not in scheduled.text
+    assert (confirmed.exit_code, k3s_starts(lab)) == (0, starts), confirmed.text
+
+    asked = homelab.at_terminal("y\n", K3S_AGENT_ARGS="--debug")
+
+    assert asked.exit_code == 0, asked.text
+    assert TEXT not in installed(lab)
+
+
 def test_file_of_the_user_is_never_lost(lab: Lab, homelab: Homelab) -> None:
     lab.reset("self-founded", servers=1)
     lab.shell(FIRST, f"echo '# mine' > {IN_VM}; mkdir -p {K3S}/config.yaml.d/directory.yaml")

@@ -68,12 +68,12 @@ def tell_news(news: News, result: RunResult, code: int, now: float) -> list[Stor
 
 
 def tell_unapplied_edits(result: RunResult) -> list[Story]:
-    """Return one story about all edits of `.env` that wait for the owner, if there are any."""
+    """Return one story about all differences from `.env` that wait for the owner, if there are any."""
     edits = [outcome for outcome in result.outcomes if outcome.kind is OutcomeKind.UNAPPLIED]
     if not edits:
         return []
     lines = [str(edit) for edit in edits[:ERRORS_IN_FULL]]
-    return [Story("An edit of .env is not applied yet", lines, choose_advice(*(edit.cure for edit in edits)))]
+    return [Story("The cluster differs from .env", lines, choose_advice(*(edit.cure for edit in edits)))]
 
 
 def describe_state(assessment: Assessment) -> str:
