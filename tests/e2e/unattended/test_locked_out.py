@@ -1,5 +1,6 @@
 """While another machine's run holds the lock, the schedule waits silently, and nothing counts as an attempt."""
 
+from support.scenarios.interruptions import killed
 from support.scenarios.long_waits import with_sparse_polling
 from support.scenarios.world import NAME, ONLY_PVE3, all_ready, before, until_not_ready
 
@@ -84,6 +85,20 @@ def test_failure_during_a_run_that_began_later_is_no_news(lab, homelab):
     run = homelab("--cron")
 
     assert (run.exit_code, run.text) == (4, "")
+
+
+def test_status_and_plan_name_the_run_that_is_restarting_a_vm_until_its_lock_is_gone(lab, homelab):
+    lab.reset("healthy")
+    with killed("POST", "/nodes/pve3/qemu/102/status/start"):
+        homelab("restart", "pve3", "--yes")
+    assert "To resume" in homelab("status").text, "this machine knows that its own run is dead"
+    unlock(lab)
+    lock(lab)
+
+    runs = [homelab("status"), homelab("status", "--json"), homelab("plan")]
+
+    assert [(HOLDER in run.text, "To resume" in run.text) for run in runs] == [(True, False)] * 3
+    assert "Unfinished" not in runs[0].text
 
 
 def test_locked_out_growth_of_a_disk_is_left_to_the_next_run(lab, homelab):
