@@ -7,6 +7,7 @@ from homelab.guest.login import describe_console
 from homelab.k3s_manager import K3sManager
 from homelab.model import Action, NodeFacts, Outcome, OutcomeKind
 from homelab.model.settings import Operation, VmRequest
+from homelab.operations import runner
 from homelab.operations.repair.dead_vms import watch_disks
 from homelab.operations.repair.stopped_vms import count_down_to_rebuild
 from homelab.planning.hung_vm import Hang
@@ -45,8 +46,8 @@ def is_rebuild_due(context: Context, hang: Hang, *, is_confirmed: bool) -> bool:
     if not throttle.attempt(context, f"guards:{node.config.vm_name}", lambda: _passes_guards(context, node)):
         return False
     if is_unattended and announced_at is None:
-        context.cluster_lock.acquire()  # a run that is locked out later would not send the announcement
-        silent_boots.record_announcement(context.journal, node.found, is_valid=True)
+        # Under the lock, because a run that is locked out later would not send the announcement.
+        runner.perform(context, lambda: silent_boots.record_announcement(context.journal, node.found, is_valid=True))
         _report(context, node, describe_announcement(node, NOTICE_S), OutcomeKind.REBUILD_ANNOUNCED)
         return False
     if not (is_unattended or is_confirmed):
