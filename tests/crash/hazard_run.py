@@ -15,8 +15,10 @@ from crash.processes import KILLED, Ended
 from crash.soundness import OURS, unsound
 from crash.worlds import NODES
 from pvelab.lab import Arrival, Vitals
+from support.scenarios.new_computer import without_guest_keys
 
 SETTLED_S = 120.0
+LOCK_EXPIRY_S = 3600.0
 FIRST_RESCUE_VMID = 900
 BORROWED_SLOTS = {
     Hazard.OLD_DISK_BORROWED: "unused0",
@@ -63,22 +65,31 @@ class HazardRun:
             self.events["killed run"] += self._homelab(command, **settings).exit_code == KILLED
             killer.is_over = True
             command = f"run --via {encounter.via}"
-        if encounter.onset is Onset.DRAIN:
+        if encounter.onset is Onset.DRAIN and not self.setting.is_computer_new:  # that one cannot drain
             self._awaits_drain = encounter
         else:
             self._arise(encounter)
+        if self.setting.is_computer_new:
+            self._change_computers()
+            settings |= without_guest_keys(self.arena.lab, self.arena.home)
         was_running = self._is_running(encounter.node)
         ended = self._homelab(command, **settings)
         self._awaits_drain = None
         if encounter.hazard is Hazard.DEVICE_LOST and was_running and not self._is_running(encounter.node):
             self.wrong.append(f"{command}: a VM that cannot start again was shut down: {last_lines(ended)}")
 
-    def _prepare(self, encounter: Encounter) -> dict[str, str]:
+    def _change_computers(self) -> None:
+        """Discard the local state, and let the lock of a killed run expire."""
+        self.arena.forget()
+        if self.arena.lab.snapshot()["pools"]:
+            self.arena.pass_time(LOCK_EXPIRY_S)
+
+    def _prepare(self, encounter: Encounter) -> dict[str, str | None]:
         """Set up what the hazard needs, and return the command's settings in `.env`."""
         lab, node = self.arena.lab, encounter.node
         number = NODES.index(node) + 1
         vm = self._find_vm(node)
-        settings = {f"VM_MEMORY_{number}": "3G"} if encounter.command == "resize" else {}
+        settings: dict[str, str | None] = {f"VM_MEMORY_{number}": "3G"} if encounter.command == "resize" else {}
         rescue = FIRST_RESCUE_VMID + len(self._rescue_vms)
         self._rescue_vms[rescue] = node
         lab.shell(node, f"qm create {rescue} --name rescue --memory 512 --scsi0 {lab.spec.node(node).disk_storage}:1")
@@ -137,7 +148,7 @@ class HazardRun:
         nodes = lab.snapshot()["k3s"][0]["nodes"]
         self.wrong += [f"{name} is still cordoned" for name, node in nodes.items() if node["unschedulable"]]
 
-    def _homelab(self, command: str, **settings: str) -> Ended:
+    def _homelab(self, command: str, **settings: str | None) -> Ended:
         self._command = command
         self._vitals = self.arena.lab.vitals()
         ended = self.arena.homelab(*command.split(), **settings)

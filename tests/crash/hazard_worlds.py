@@ -86,6 +86,8 @@ class HazardSetting:
 
     disks: int
     encounters: tuple[Encounter, ...]
+    is_computer_new: bool = False
+    """Each hazard is met from a computer without a journal, the host keys of the VMs or a kubeconfig."""
 
 
 def has_hazards(number: int) -> bool:
@@ -99,7 +101,7 @@ def draw_hazard_world(number: int) -> HazardSetting:
     encounters = tuple(_draw_encounter(random) for _ in range(random.choice((1, 1, 2))))
     commands = {encounter.command for encounter in encounters}
     has_one_disk = "data-disk" in commands or ("undo" not in commands and random.randrange(4) == 0)
-    return HazardSetting(1 if has_one_disk else 2, encounters)
+    return HazardSetting(1 if has_one_disk else 2, encounters, is_computer_new=number % 3 == 0)
 
 
 def _draw_encounter(random: Random) -> Encounter:

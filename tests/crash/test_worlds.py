@@ -21,7 +21,9 @@ def test_random_world_breaks_no_invariant(wide_arena: Arena, number: int) -> Non
     assert not wrong, "\n".join((str(setting), *wrong))
 
 
-@pytest.mark.parametrize("number", [44, 97], ids=["borrowed disk", "crash during the drain of stop"])
+@pytest.mark.parametrize(
+    "number", [44, 97, 420], ids=["borrowed disk", "crash during the drain of stop", "new computer"]
+)
 def test_command_that_meets_a_hazard_does_no_damage(wide_arena: Arena, number: int) -> None:
     world = HazardRun(wide_arena, draw_hazard_world(number))
 

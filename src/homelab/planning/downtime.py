@@ -101,7 +101,7 @@ def count_remaining_servers(off: Sequence[NodeFacts], k3s: K3sFacts) -> tuple[in
 def describe_outage(going_down: Sequence[NodeFacts], facts: Facts) -> str:
     """Return a sentence if taking these VMs down stops the Kubernetes API or may do so, and otherwise ""."""
     k3s = facts.k3s
-    servers = [node for node in going_down if is_server(node, k3s) and node.found.is_running]
+    servers = [node for node in going_down if node.vm and node.vm.is_running and k3s.may_be_server(node.vm)]
     names = _join_names(servers)
     if not servers or k3s.is_stopped_on_purpose:
         return ""

@@ -2,6 +2,7 @@
 
 import pytest
 
+from homelab.errors import Problem
 from homelab.model import Action, Facts, K3sFacts, Verdict, VmConfig
 from homelab.model.downtime import Downtime, SpareDisk
 from homelab.model.settings import Request, StoppedVm
@@ -74,3 +75,23 @@ def test_confirmation_is_needed_only_for_the_quorum_or_the_only_server(members, 
     node = node_facts(Verdict.HEALTHY, vm())
 
     assert bool(describe_outage([node], Facts((node,), K3sFacts(is_wanted=True, nodes=tuple(members))))) == is_outage
+
+
+BLIND = K3sFacts(is_wanted=True, problem=Problem("cannot query k3s"))
+EMPTY = K3sFacts(is_wanted=True, nodes=(k3s_node("stray", system_uuid="another"),))
+
+
+@pytest.mark.parametrize(
+    ("tags", "k3s", "needs_consent"),
+    [
+        pytest.param("homelab-server", BLIND, True, id="server"),
+        pytest.param("homelab", BLIND, True, id="role unknown"),
+        pytest.param("homelab", BLIND._replace(known_servers=("another",)), False, id="known not to be a server"),
+        pytest.param("homelab-agent", BLIND, False, id="agent"),
+        pytest.param("homelab-server", EMPTY, True, id="empty cluster"),
+    ],
+)
+def test_outage_that_cannot_be_ruled_out_needs_consent(tags, k3s, needs_consent):
+    node = node_facts(Verdict.JOINING, vm({"tags": tags}))
+
+    assert bool(describe_outage([node], Facts((node,), k3s))) is needs_consent

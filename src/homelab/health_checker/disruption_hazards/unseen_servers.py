@@ -8,7 +8,7 @@ from homelab.guest.login import NoSshResponse
 from homelab.guest.qemu_agent import is_agent_responding
 from homelab.health_checker.disruption_hazards.inspection import Inspection
 from homelab.k3s_manager.cluster.server import GuestAgentShell, K3sFailed, K3sServer
-from homelab.model import TAG_SERVER, K3sNode
+from homelab.model import K3sNode
 from homelab.model.k3s import find_node
 from homelab.model.settings import NodeConfig
 from homelab.planning.hazards import Evidence
@@ -22,9 +22,7 @@ def find_unseen_voter(inspection: Inspection) -> Iterator[Evidence]:
     """
     vm = inspection.step.vm
     cluster = inspection.cluster
-    role = cluster.role_tag(vm)
-    may_be_server = role == TAG_SERVER or (not role and cluster.problem is not None and not cluster.known_servers)
-    if not (inspection.block and may_be_server) or cluster.is_only_server(vm):
+    if not (inspection.block and cluster.may_be_server(vm)) or cluster.is_only_server(vm):
         return
     nodes = _read_own_view(inspection, inspection.block)
     if nodes is None and cluster.is_known:
