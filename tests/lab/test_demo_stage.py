@@ -1,8 +1,13 @@
 """How the demo runs a command."""
 
+import re
+import sys
+
 import pytest
 
 from pvelab.demo import stage
+from pvelab.demo.__main__ import main
+from support.terminal import terminal
 
 
 @pytest.fixture
@@ -31,9 +36,33 @@ def test_command_does_not_inherit_the_settings_of_the_caller(tool, monkeypatch, 
     assert capfd.readouterr() == ("/lab None\ntrouble\n", "")
 
 
+def test_command_gets_a_terminal_of_the_same_width_if_the_demo_has_one(tool, monkeypatch, tmp_path):
+    tool(r"import os; print(f'\x1b[32m{os.get_terminal_size(1).columns} {os.isatty(2)}\x1b[0m')")
+
+    with monkeypatch.context() as patch, terminal("", patch, columns=72) as screen:
+        patch.setattr(sys, "stdout", sys.stderr)
+        ended = stage.run_homelab([], {}, tmp_path)
+
+    assert "\x1b[32m72 True\x1b[0m" in screen.text
+    assert (ended.exit_code, ended.output) == (0, "72 True\n")
+
+
 def test_command_that_does_not_end_fails_the_scenario(tool, monkeypatch, tmp_path):
     tool("import time; time.sleep(60)")
     monkeypatch.setattr(stage, "COMMAND_TIMEOUT_S", 0.1)
 
     with pytest.raises(stage.CheckFailed, match=r"did not finish within 0\.1 s"):
         stage.run_homelab([], {}, tmp_path)
+
+
+def test_terminal_shows_the_commands_and_the_rows_that_a_user_would_see(monkeypatch):
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.delenv("NO_COLOR", raising=False)
+
+    with monkeypatch.context() as patch, terminal("", patch) as screen:
+        patch.setattr(sys, "stdout", sys.stderr)
+        exit_code = main(["healthy"])
+
+    assert exit_code == 0, screen.text
+    assert re.search(r"k3s-vm-pve3  \x1b\[32mok +\x1b\[0m  healthy", screen.text)
+    assert "--env" not in screen.text

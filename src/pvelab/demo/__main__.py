@@ -14,7 +14,7 @@ from pathlib import Path
 from types import FrameType
 
 from pvelab.demo.scenarios import SCENARIOS, Scenario
-from pvelab.demo.stage import CheckFailed, Stage, show
+from pvelab.demo.stage import DIM, CheckFailed, Stage, show
 from pvelab.workstation.invocation import IS_CLONE, NEEDS_LINUX, PROJECT, is_on_linux
 
 CHECK_FAILED = 1
@@ -85,7 +85,7 @@ def _play(scenario: Scenario, via: str | None) -> int:
         stage = Stage(lab=lab, folder=Path(folder), via=via)
         stage.begin(scenario.seed, **scenario.seed_options)
         nodes = ", ".join(node.name for node in lab.spec.nodes)
-        show(f"# An emulated Proxmox VE cluster is running on this machine: {nodes}.")
+        show(f"# An emulated Proxmox VE cluster is running on this machine: {nodes}.", DIM)
         try:
             scenario.play(stage)
         except CheckFailed as failure:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -161,7 +162,7 @@ def _new_node(stage: Stage) -> None:
     before = stage.vms()
     stage.narrate(f"Add four lines for {AGENT_NODE} to .env:")
     stage.change_env(**added)
-    stage.homelab(says=["is healthy, skipping", "already in cluster, skipping"])
+    stage.homelab(says=_phrases_for_healthy_vms())
     stage.check(all(stage.vms()[node] == vm for node, vm in before.items()), "the existing VMs are unchanged")
     _all_are_members(stage)
 
@@ -349,9 +350,16 @@ def _bad_env(stage: Stage) -> None:
     stage.check(len(stage.lab.requests) == requests, "no host was contacted")
 
 
+def _phrases_for_healthy_vms() -> list[str]:
+    """A terminal gets one row for each VM, and a pipe gets the phrases that people grep for."""
+    return (
+        ["k3s-vm-pve1 ok healthy"] if sys.stdout.isatty() else ["is healthy, skipping", "already in cluster, skipping"]
+    )
+
+
 def _changes_nothing(stage: Stage) -> None:
     writes = len(stage.lab.writes)
-    stage.homelab(says=["is healthy, skipping", "already in cluster, skipping"])
+    stage.homelab(says=_phrases_for_healthy_vms())
     stage.check(len(stage.lab.writes) == writes, "nothing was written")
 
 

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import json
 import os
+import pty
+import re
 import selectors
 import shlex
 import shutil
 import subprocess
 import sys
+import termios
 import textwrap
 import time
 from codecs import getincrementaldecoder
@@ -16,7 +19,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from pvelab.workstation.account import make_account
 from pvelab.workstation.invocation import TYPED_AS, homelab_command
@@ -33,8 +36,10 @@ MEANINGS = {
     3: "partly done; the output shows what is left",
 }
 """Explanations of the nonzero exit codes that occur in scenarios."""
-KEPT = ("LANG", "TERM")
+KEPT = ("LANG", "TERM", "NO_COLOR")
 """The variables that commands inherit. Any other variable might point to a real machine."""
+BOLD, DIM = "1", "2"
+ESCAPE_CODE = re.compile(r"\x1b\[[\d;]*[A-Za-z]|\r")
 
 
 class CheckFailed(Exception):
@@ -43,7 +48,7 @@ class CheckFailed(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """The result of a command. `output` holds stdout and stderr in the order in which they were written."""
+    """The result of a command. `output` has stdout and stderr in the order of writing, without escape codes."""
 
     exit_code: int
     output: str
@@ -96,14 +101,13 @@ class Stage:
 
     def narrate(self, sentence: str) -> None:
         """Print a comment between two commands."""
-        show(
-            "\n" + textwrap.fill(sentence, COLUMNS, initial_indent="# ", subsequent_indent="# ", break_on_hyphens=False)
-        )
+        lines = textwrap.fill(sentence, COLUMNS, initial_indent="# ", subsequent_indent="# ", break_on_hyphens=False)
+        show(f"\n{lines}", DIM)
 
     def change_env(self, **changes: str) -> None:
         """Set these keys in `.env`, and print them."""
         for key, value in changes.items():
-            show(f"#   {key}={shlex.quote(value)}")
+            show(f"#   {key}={shlex.quote(value)}", DIM)
         self.env |= changes
         self._write_env()
 
@@ -129,7 +133,7 @@ class Stage:
 
     def type_as_shown(self, line: str, says: Sequence[str]) -> None:
         """Run a suggested command if its program is installed. Its output must contain each phrase in `says`."""
-        show(f"\n$ {line}")
+        show(f"\n$ {line}", BOLD)
         program = line.split()[0]
         if shutil.which(program) is None:
             show(f"({program} is not installed on this machine.)")
@@ -145,11 +149,16 @@ class Stage:
     def homelab(self, *arguments: str, exit_code: int = 0, says: Sequence[str] = ()) -> Ended:
         """Run `homelab ARGUMENTS`. It must exit with `exit_code` and print each phrase in `says`."""
         wire = () if self.via is None or arguments[0:1] == ("init",) else ("--via", self.via)
-        words = (*arguments, "--env", str(self.env_path), *wire)
-        show(f"\n$ {homelab_command(*words)}")
-        folders = {"XDG_STATE_HOME": str(self.folder / "state"), "TMPDIR": str(self.folder)}
-        ended = run_homelab(words, self.variables | self.account | folders, self.home)
-        show(": ".join(filter(None, (f"exit code {ended.exit_code}", MEANINGS.get(ended.exit_code)))))
+        is_watched = sys.stdout.isatty()
+        # A viewer sees the command as it is typed at home. A log shows which file it has read.
+        env_option = () if is_watched else ("--env", str(self.env_path))
+        words = (*arguments, *env_option, *wire)
+        show(f"\n$ {homelab_command(*words)}", BOLD)
+        paths = {"HOMELAB_ENV": self.env_path, "XDG_STATE_HOME": self.folder / "state", "TMPDIR": self.folder}
+        variables = self.variables | self.account | {name: str(path) for name, path in paths.items()}
+        ended = run_homelab(words, variables, self.home)
+        if ended.exit_code or not is_watched:
+            show(": ".join(filter(None, (f"exit code {ended.exit_code}", MEANINGS.get(ended.exit_code)))), DIM)
         if ended.exit_code != exit_code:
             raise CheckFailed(f"the exit code should be {exit_code}")
         _require(says, ended.output)
@@ -159,7 +168,7 @@ class Stage:
         """Print the sentence if the check passed, and otherwise raise CheckFailed."""
         if not holds:
             raise CheckFailed(f"this check failed: {sentence}")
-        show(f"# ok: {sentence}")
+        show(f"# ok: {sentence}", DIM)
 
     def wait_until(self, holds: Callable[[], bool], sentence: str) -> None:
         """Like `check`, but wait for the condition first."""
@@ -193,45 +202,62 @@ class Stage:
 
 
 def _require(phrases: Sequence[str], output: str) -> None:
+    """Raise CheckFailed unless the output has each phrase, which a terminal may have wrapped."""
     for phrase in phrases:
-        if phrase not in output:
+        if " ".join(phrase.split()) not in " ".join(output.split()):
             raise CheckFailed(f"the output should contain `{phrase}`")
 
 
 def run_homelab(arguments: Sequence[str], variables: Mapping[str, str], folder: Path) -> Ended:
     """Run homelab in a directory without the caller's settings, and stream its output.
 
-    It uses the same Python and module path as this process. -P excludes modules in the working directory.
+    If the demo runs on a terminal, homelab gets one too, so that it shows its colours and progress. It uses the same
+    Python and module path as this process. -P excludes modules in the working directory.
     """
     kept = {name: os.environ[name] for name in KEPT if name in os.environ}
-    process = subprocess.Popen(
-        [sys.executable, "-P", "-m", "homelab.main", *arguments],
-        cwd=folder,
-        env=kept | {"PYTHONPATH": os.pathsep.join(sys.path), TYPED_AS: homelab_command()} | dict(variables),
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,  # as on a terminal, where homelab reports each fact once
-    )
+    reader, writer = _open_terminal() if sys.stdout.isatty() else os.pipe()
     try:
-        output = _relay(cast("IO[bytes]", process.stdout))
+        process = subprocess.Popen(
+            [sys.executable, "-P", "-m", "homelab.main", *arguments],
+            cwd=folder,
+            env=kept | {"PYTHONPATH": os.pathsep.join(sys.path), TYPED_AS: homelab_command()} | dict(variables),
+            stdin=subprocess.DEVNULL,
+            stdout=writer,
+            stderr=writer,  # as on a terminal, where homelab reports each fact once
+        )
+    finally:
+        os.close(writer)
+    try:
+        output = _relay(reader)
         exit_code = process.wait(COMMAND_TIMEOUT_S)
     except subprocess.TimeoutExpired:
         raise CheckFailed(f"the command did not finish within {COMMAND_TIMEOUT_S} s") from None
     finally:
         process.kill()  # it must not outlive the emulator
         process.wait()
-    return Ended(exit_code, output)
+        os.close(reader)
+    return Ended(exit_code, ESCAPE_CODE.sub("", output))
 
 
-def _relay(stream: IO[bytes]) -> str:
-    """Show a command's output until the stream is closed, and return it. Raises TimeoutExpired."""
+def _open_terminal() -> tuple[int, int]:
+    """Return the reading and the writing end of a terminal that has the size of the demo's own."""
+    reader, writer = pty.openpty()
+    termios.tcsetwinsize(writer, termios.tcgetwinsize(sys.stdout))
+    return reader, writer
+
+
+def _relay(reader: int) -> str:
+    """Show a command's output until it closes its end, and return it. Raises TimeoutExpired."""
     deadline = time.monotonic() + COMMAND_TIMEOUT_S
     decoder = getincrementaldecoder("utf-8")("replace")
     output = ""
-    with selectors.DefaultSelector() as selector, stream:
-        selector.register(stream, selectors.EVENT_READ)
+    with selectors.DefaultSelector() as selector:
+        selector.register(reader, selectors.EVENT_READ)
         while selector.select(max(0, deadline - time.monotonic())):
-            data = os.read(stream.fileno(), CHUNK_BYTES)
+            try:
+                data = os.read(reader, CHUNK_BYTES)
+            except OSError:  # how Linux reports the end of a terminal's output
+                data = b""
             text = decoder.decode(data, final=not data)
             output += text
             sys.stdout.write(text)
@@ -241,7 +267,8 @@ def _relay(stream: IO[bytes]) -> str:
     raise subprocess.TimeoutExpired("homelab", COMMAND_TIMEOUT_S)
 
 
-def show(line: str) -> None:
+def show(line: str, style: str = "") -> None:
     """Print a line and flush it, so that it stays in order with the output of commands."""
-    sys.stdout.write(f"{line}\n")
+    has_colours = sys.stdout.isatty() and os.environ.get("TERM", "dumb") != "dumb" and not os.environ.get("NO_COLOR")
+    sys.stdout.write(f"\x1b[{style}m{line}\x1b[0m\n" if style and has_colours else f"{line}\n")
     sys.stdout.flush()
