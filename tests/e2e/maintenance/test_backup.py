@@ -73,13 +73,13 @@ def test_one_private_file_holds_the_cluster_and_its_vm_settings(lab: Lab, homela
     held, described = inside(path), manifest(path)
     assert run.out.splitlines() == [
         f"Created and verified the backup {path}",
-        "It contains the cluster's root credentials, so keep it private, or set BACKUP_RECIPIENTS to encrypt backups.",
-        f"Included: the etcd database and token of k3s {described['k3s_release']}, "
+        "",
+        f"Included      the etcd database and token of k3s {described['k3s_release']}, "
         "the k3s configuration of 4 nodes, and 3 VM definitions",
-        "Not included: the data of 1 volume",
-        "  default/web-0-data: 8 KiB on k3s-vm-pve3",
-        "Latest Proxmox VM backups, which include volumes: "
-        "none for k3s-vm-pve1, k3s-vm-pve2; 3h ago on local for k3s-vm-pve3",
+        "Not included  the data of 1 volume",
+        "              default/web-0-data: 8 KiB on k3s-vm-pve3",
+        "Encrypted     no. It has the cluster's root credentials, so keep it private, or set BACKUP_RECIPIENTS.",
+        "VM backups    none for k3s-vm-pve1, k3s-vm-pve2; 3h ago on local for k3s-vm-pve3",
     ]
     token = lab.shell("k3s-vm-pve1", "cat /var/lib/rancher/k3s/server/token").strip()
     assert held["token"].decode() == token
@@ -137,7 +137,7 @@ def test_dry_run_describes_the_backup_and_writes_nothing(lab: Lab, homelab: Home
 
     assert run.exit_code == 0, run.text
     assert run.out.startswith(f"Would create the backup {usual(homelab)}/homelab-")
-    assert "Not included: volume data (no volumes were found)" in run.out
+    assert "Not included  the data of volumes (none were found)" in run.out
     assert not usual(homelab).exists()
     assert not [words for one in lab.requests for words in one.programs if "etcd-snapshot" in words]
 
@@ -162,7 +162,7 @@ def test_vm_on_a_node_that_is_off_is_described_as_in_the_last_backup(lab: Lab, h
     run = homelab("backup")
 
     assert run.exit_code == 0, run.text
-    assert "Not included: the k3s configuration of k3s-vm-pve1 (k3s-vm-pve1 is not Ready)" in run.out
+    assert "Not included  the k3s configuration of k3s-vm-pve1 (k3s-vm-pve1 is not Ready)" in run.out
     before, now = map(manifest, files(homelab))
     assert all(member.pop("k3s_release") for member in before["members"])
     assert [member["name"] for member in now["members"] if not member.pop("k3s_release", None)] == ["k3s-vm-pve1"]
@@ -181,7 +181,7 @@ def test_backup_succeeds_and_records_the_gap_if_the_volumes_or_an_agent_cannot_b
     assert run.exit_code == 0, run.text
     gaps = manifest(files(homelab)[0])["gaps"]
     assert [gap[:22] for gap in gaps] == ["the k3s configuration ", "the list of volumes, s"]
-    assert all(f"Not included: {gap}" in run.out for gap in gaps)
+    assert all(f"Not included  {gap}" in run.out for gap in gaps)
 
 
 def test_incomplete_snapshot_download_fails_the_backup(lab: Lab, homelab: Homelab) -> None:
@@ -252,7 +252,7 @@ def test_old_backups_are_deleted_and_other_files_are_kept(lab: Lab, homelab: Hom
 
     run = homelab("backup")
 
-    assert "Deleted 2 expired backups" in run.out
+    assert "Expired       2 backups, deleted" in run.out
     assert [path for path in (first, *ours, *others) if not path.exists()] == ours[:2]
 
 

@@ -32,7 +32,7 @@ class TestOneVm:
         write_key(homelab.home / "other.txt")
         home = SavedHome(lab, homelab, BACKUP_RECIPIENTS=write_key(homelab.home / "key.txt")).save()
         assert [path.read_bytes()[:21] for path in home.file.parent.iterdir()] == [b"age-encryption.org/v1"]
-        assert str(home.file) in home("backup", "--list").out
+        assert home.file.name in home("backup", "--list").out
         assert home.file.name in home("status", "--json").out
         other_cluster = home.file.with_name(f"homelab-00000000-{home.file.name[17:]}")
         other_cluster.write_text("of another cluster")
@@ -102,10 +102,10 @@ def test_backups_are_listed_and_chosen_on_a_machine_without_settings(homelab: Ho
     old.symlink_to("deleted")
     new.write_text("age-encryption.org/v1\n")
 
-    rows = [line.split() for line in run("backup", "--list").out.splitlines()[1:]]
+    heading, _, *rows = run("backup", "--list").out.splitlines()
     listed = json.loads(run("backup", "--list", "--json").out)["backups"]
 
-    assert [row[-3:] for row in rows] == [["no", "upgrade", str(old)], ["yes", "-", str(new)]]
+    assert (heading, [row.split()[-1] for row in rows]) == (f"Backups in {share}:", [old.name, new.name])
     assert [(entry["encrypted"], entry["before"], entry["size_bytes"]) for entry in listed] == [
         (False, "upgrade", None),
         (True, None, 22),

@@ -116,14 +116,14 @@ def test_backup_of_an_earlier_vm_with_the_same_vmid_does_not_count(lab: Lab, hom
     [
         (
             ("plan", "renew", "pve3"),
-            r"down until their VM is back.*\nRollback: .* undo NAME` restores the old OS\.\n"
-            "Latest Proxmox VM backups:",
+            r"down until their VM is back.*\nRollback  .* undo NAME` restores the old OS\.\n"
+            "VM backups   ",
         ),
         (
             ("plan", "upgrade"),
-            r"Workloads keep running .*\nRollback: .* A backup is taken first, .*\n.* none for .*k3s-vm-pve2;",
+            r"Workloads keep running .*\nRollback  .* A backup is taken first, .*\n.* none for .*k3s-vm-pve2;",
         ),
-        (("data-disk", "pve3"), r"down for about a minute.*\nRollback: .* OS disk\.\nLatest Proxmox VM backups:"),
+        (("data-disk", "pve3"), r"down for about a minute.*\nRollback  .* OS disk\.\nVM backups   "),
     ],
     ids=["renew", "upgrade", "data-disk"],
 )
@@ -136,7 +136,7 @@ def test_downtime_rollback_and_backups_are_announced_before_apps_are_stopped(
     run = homelab(*words)
 
     assert run.exit_code == 0, run.text
-    assert len(re.findall(rf"{said} 2h ago on local for {NAME}\.\n", run.out)) == 1, run.text
+    assert len(re.findall(rf"{said} 2h ago on local for {NAME}\n", run.out)) == 1, run.text
 
 
 def test_plain_run_asks_for_no_backups(lab: Lab, homelab: Homelab) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from homelab.errors import Problem, join_hints, run_hint
 from homelab.report import Report
-from homelab.report.wrapping import GREP_PHRASES, wrap_line, wrap_text
+from homelab.report.wrapping import GREP_PHRASES, format_topic, wrap_line, wrap_text
 from support.output import Text, cures
 from support.terminal import terminal
 from unit.reported import Captured
@@ -76,3 +76,10 @@ def test_line_breaks_in_quoted_text_do_not_forge_lines(capsys: Captured) -> None
 )
 def test_sentences_are_wrapped_but_not_lines_that_can_be_pasted(text: str, wrapped: str | None) -> None:
     assert wrap_text(text, 30) == (wrapped or text)
+
+
+@pytest.mark.parametrize("label", ["Kept", "Not included"])
+def test_long_topic_continues_in_its_column(label):
+    lines = wrap_text(format_topic(label, "a word " * 5 + "more"), 40).splitlines()
+
+    assert lines == [f"{label:<14}a word a word a word a", " " * 14 + "word a word more"]

@@ -14,6 +14,7 @@ from homelab.health_checker.findings.survey import Survey
 from homelab.model import VmFacts
 from homelab.planning.backup_jobs import SuggestedJob, UncoveredVm, find_excluded_drive, suggest_jobs
 from homelab.planning.values import get_size_bytes
+from homelab.report.wrapping import format_topic
 from homelab.runtime.durations import format_rough_duration
 from homelab.runtime.thread_pool import ThreadPool
 from homelab.state.vm_notes import format_time
@@ -60,10 +61,8 @@ def _with_estimate(pve: Proxmox, status: VmBackupStatus) -> VmBackupStatus:
 
 def describe_downtime(context: Context, vms: Sequence[VmFacts], downtime: str, rollback: str) -> str:
     """Return the expected downtime, the rollback method and the age of these VMs' backups."""
-    backups = (
-        f"Latest Proxmox VM backups: {format_ages(read_statuses(context, vms), context.clock.now())}." if vms else ""
-    )
-    return join_hints(f"{downtime}.", f"Rollback: {rollback}.", backups)
+    backups = format_topic("VM backups", format_ages(read_statuses(context, vms), context.clock.now())) if vms else ""
+    return join_hints(format_topic("Downtime", f"{downtime}."), format_topic("Rollback", f"{rollback}."), backups)
 
 
 def format_ages(statuses: Sequence[VmBackupStatus], now: float) -> str:

@@ -16,7 +16,7 @@ from homelab.planning.data_disk import find_data_drive, is_in_use
 from homelab.vm_manager.rebuild.add_data_disk import choose_storage
 
 DOWNTIME = "The apps in this VM will be down for about a minute after the copy"
-ROLLBACK = "if the copy fails, k3s keeps using its data on the OS disk"
+ROLLBACK = "If the copy fails, k3s keeps using its data on the OS disk"
 
 
 def move_to_data_disk(context: Context) -> int:
