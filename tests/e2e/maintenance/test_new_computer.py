@@ -17,7 +17,7 @@ FIRST, SECOND, THIRD = SERVERS = ("k3s-vm-pve1", "k3s-vm-pve2", "k3s-vm-pve3")
 def wait(lab, clock, seconds):
     for _ in range(seconds // 10):
         clock.advance(10)
-        lab.look(lambda _: None)
+        lab.snapshot()
 
 
 def test_cordon_of_a_killed_rebuild_is_lifted_from_another_computer_and_the_owners_is_not(lab, homelab, shared_clock):

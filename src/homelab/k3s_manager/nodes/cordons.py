@@ -2,8 +2,8 @@
 
 from contextlib import suppress
 
-from homelab.errors import Failed
-from homelab.k3s_manager.cluster.parsers import CORDON_MARK, parse_errors_for
+from homelab.errors import Failed, Misunderstood
+from homelab.k3s_manager.cluster.parsers import CHECK_SERVER_CURE, CORDON_MARK
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.model import K3sNode
 from homelab.state.journal import Journal, is_cordoned_by_us
@@ -12,8 +12,10 @@ from homelab.state.vm_notes import format_time
 
 def mark(server: K3sServer, name: str) -> None:
     """Claim the cordon that the Node is about to get. Raises HomelabError."""
-    with parse_errors_for(f"the time of {server.where}"):
+    try:
         now = format_time(server.time_s())
+    except (ValueError, OverflowError, OSError) as error:
+        raise Misunderstood(f"cannot read the time of {server.where}", str(error), CHECK_SERVER_CURE) from error
     server.kubectl("annotate", "node", name, f"{CORDON_MARK}={now}", "--overwrite")
 
 

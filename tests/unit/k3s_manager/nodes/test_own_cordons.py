@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from homelab.errors import Locked
+from homelab.errors import Locked, Misunderstood
 from homelab.k3s_manager.cluster.parsers import parse_nodes
 from homelab.k3s_manager.nodes import cordons
 from homelab.k3s_manager.nodes.node_sync import NodeSync
@@ -49,6 +49,12 @@ def test_cordon_is_own_only_with_a_record_of_it(journal, mark, cordoned_at, is_i
         journal.note(CORDONED, uuid=UUID)
 
     assert cordons.is_own(journal, read_node(mark, cordoned_at)) is is_own
+
+
+@pytest.mark.parametrize("time_s", [float("nan"), float("inf"), 1e18])
+def test_node_is_not_marked_with_an_impossible_time(time_s):
+    with pytest.raises(Misunderstood):
+        cordons.mark(Mock(time_s=lambda: time_s), "vm")
 
 
 def test_cordon_stays_while_another_run_has_the_lock(journal):
