@@ -47,7 +47,8 @@ def ssh_commands(lab: Lab, homelab: Homelab, *arguments: str, **settings: str) -
 def test_new_cluster_gets_the_address_without_a_restart_and_keeps_it_when_the_holder_fails(lab, homelab, vip):
     lab.reset("bare")
     new = {"K3S_VIP": vip, "K3S_EXISTING_NODE_IP": None}
-    assert succeeded(homelab("plan", "create-cluster", **new)).out.count(f"+ {vip}") == 3
+    planned = succeeded(homelab("plan", "create-cluster", **new)).out
+    assert f"+ {vip}" in planned.partition("Changes to k3s-vm-pve1, k3s-vm-pve2, k3s-vm-pve3:\n")[2], planned
 
     run = succeeded(homelab("create-cluster", **new))
 

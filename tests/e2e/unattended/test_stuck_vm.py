@@ -102,6 +102,7 @@ def test_manual_run_rebuilds_at_once_after_a_countdown(lab, homelab, run_later, 
     repair = homelab.at_terminal("", **ONLY_PVE3)
 
     assert (repair.exit_code, all_ready(lab), uuids(lab)[102] != systems[102]) == (0, True, True), repair.text
+    assert ("are only on the old disk" in repair.text, f"undo {NAME}" in repair.text) == (True, False), repair.text
     assert "went down, was rebuilt, and was Ready again" in homelab("status", **ONLY_PVE3).out
 
 
@@ -155,6 +156,7 @@ def test_vm_that_lacked_memory_is_rebuilt_only_with_hung_vm_rebuild(lab, homelab
     repair = run_later(30, HUNG_VM="rebuild")
 
     assert (repair.exit_code, all_ready(lab), uuids(lab)[102] != systems[102]) == (0, True, True), repair.text
+    assert ("are only on the old disk" in repair.text, f"undo {NAME}" in repair.text) == (True, False), repair.text
 
 
 def test_runs_that_are_killed_during_the_restart_and_the_rebuild_are_finished(lab, homelab, run_later, systems):
@@ -173,4 +175,5 @@ def test_runs_that_are_killed_during_the_restart_and_the_rebuild_are_finished(la
     repair = run_later(20)
 
     assert (repair.exit_code, all_ready(lab), uuids(lab)[102] != systems[102]) == (0, True, True), repair.text
+    assert ("are only on the old disk" in repair.text, f"undo {NAME}" in repair.text) == (True, False), repair.text
     assert "went down, was rebuilt, and was Ready again" in homelab("status", **ONLY_PVE3).out
