@@ -34,11 +34,8 @@ def run(settings: Config, report: Report, now: float) -> int:
 
 def _to_row(backup: BackupFile, now: float) -> tuple[str, ...]:
     size_bytes = backup.read_size_bytes()
-    return (
-        format_rough_duration(now - backup.created_at) if backup.created_at <= now else "future",
-        "unknown" if size_bytes is None else format_bytes(size_bytes),
-        backup.path.name,
-    )
+    age = format_rough_duration(now - backup.created_at) if backup.created_at <= now else "future"
+    return age, "unknown" if size_bytes is None else format_bytes(size_bytes), backup.path.name
 
 
 def _to_json(backup: BackupFile) -> dict[str, object]:
