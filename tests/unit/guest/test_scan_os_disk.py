@@ -151,6 +151,7 @@ GENERATED_FILES = (
     *("/boot/initrd.img-6.8.0-84-generic", "/lib/modules/6.8.0-84-generic/modules.dep", "/root/.bash_history"),
     *("/usr/lib/python3/dist-packages/a/__pycache__/b.pyc", "/var/backups/dpkg.status.1.gz", "/home/ubuntu/notes"),
     *("/var/lib/update-notifier/updates-available", "/var/lib/snapd/state.json", "/opt/cni/bin/bridge"),
+    "/var/lib/snapd/pki/v1/merged/ca-certificates.crt",
     *("/var/lib/snapd/snaps/core22_1748.snap", "/var/lib/snapd/snaps/lxd_31333.snap", "/usr/local/bin/k3s"),
     *(f"{UNITS}/snap-core22-1748.mount", f"{UNITS}/snap.lxd.daemon.service", f"{UNITS}/k3s-agent.service.env"),
     *(f"{UNITS}/k3s-agent.service.d/homelab-data.conf", "/var/lib/rancher/k3s/agent/a", "/etc/rancher/k3s/config.yaml"),
