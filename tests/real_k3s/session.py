@@ -59,8 +59,7 @@ def _answer(lab: K3sLab, command: str, words: list[str]) -> dict[str, Any]:
         case "guest", name, *line:
             return asdict(lab.in_guest(name, _as_line(line) or "exec bash -l"))
         case "qm", *arguments:
-            host = lab.vm(arguments[1]).node if arguments[1:] else lab.spec.nodes[0].name
-            return _answer(lab, "host", [host, "qm", *arguments])
+            return _answer(lab, "host", _address_qm(lab, arguments))
         case "host", host, *line:
             done = lab.on_host(host, _as_line(line))
             return {"out": done.out.decode(), "err": done.err.decode(), "exit_code": done.exit_code}
@@ -76,6 +75,16 @@ def _answer(lab: K3sLab, command: str, words: list[str]) -> dict[str, Any]:
         case _:
             raise ValueError("wrong arguments; see scripts/real-k3s --help")
     return {}
+
+
+def _address_qm(lab: K3sLab, arguments: list[str]) -> list[str]:
+    """Return the host and the command for qm's arguments, with the VMID in place of the VM that follows the verb."""
+    verb_length = 2 if arguments[:1] in (["cloudinit"], ["disk"], ["guest"]) else 1
+    verb, rest = arguments[:verb_length], arguments[verb_length:]
+    if not rest or rest[0].startswith("-"):
+        return [lab.spec.nodes[0].name, "qm", *arguments]
+    vm = lab.vm(rest[0])
+    return [vm.node, "qm", *verb, str(vm.vmid), *rest[1:]]
 
 
 def _as_line(words: list[str]) -> str:
