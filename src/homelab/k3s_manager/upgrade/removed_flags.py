@@ -1,7 +1,7 @@
 """Finds settings that newer releases of k3s and Kubernetes refuse to start with. Pure functions.
 
-The tables list what was removed in the first release of each minor version. Sources: the release notes of Kubernetes
-1.23 to 1.37 (github.com/kubernetes/sig-release) and its page "Feature Gates (removed)". For the flags of k3s itself:
+The tables list what was removed in the first release of each minor version. Sources for the flags and admission
+plugins: the release notes of Kubernetes 1.23 to 1.37 (github.com/kubernetes/sig-release). For the flags of k3s itself:
 its pull requests 6069, 6574 and 7311, and the release notes of v1.29.0+k3s1. The notes for the first releases of later
 minor versions list no removals.
 """
@@ -93,38 +93,51 @@ FEATURE_GATES: Mapping[str, str] = {
     "ExpandPersistentVolumes IdentifyPodOS LocalStorageCapacityIsolation NetworkPolicyEndPort "
     "StatefulSetMinReadySeconds",
     "v1.28": "AdvancedAuditing CSIMigrationGCE CSIStorageCapacity DelegateFSGroupToCSIDriver DevicePlugins "
-    "DisableAcceleratorUsageMetrics EndpointSliceTerminatingCondition KubeletCredentialProviders "
-    "MixedProtocolLBService PodSecurity ServiceIPStaticSubrange ServiceInternalTrafficPolicy "
-    "WindowsHostProcessContainers",
+    "DisableAcceleratorUsageMetrics DryRun EndpointSliceTerminatingCondition KubeletCredentialProviders "
+    "MixedProtocolLBService NetworkPolicyStatus PodHasNetworkCondition PodSecurity ServiceIPStaticSubrange "
+    "ServiceInternalTrafficPolicy UserNamespacesStatelessPodsSupport WindowsHostProcessContainers",
     "v1.29": "CSIMigrationvSphere CronJobTimeZone DownwardAPIHugePages GRPCContainerProbe "
     "JobMutableNodeSchedulingDirectives JobTrackingWithFinalizers LegacyServiceAccountTokenNoAutoGeneration "
-    "OpenAPIV3 ProbeTerminationGracePeriod RetroactiveDefaultStorageClass SeccompDefault TopologyManager",
-    "v1.30": "APISelfSubjectReview ExpandedDNSConfig ExperimentalHostUserNamespaceDefaulting "
-    "IPTablesOwnershipCleanup KubeletPodResources KubeletPodResourcesGetAllocatable "
-    "LegacyServiceAccountTokenTracking MinimizeIPTablesRestore ProxyTerminatingEndpoints RemoveSelfLink",
-    "v1.31": "APIPriorityAndFairness CSINodeExpandSecret ConsistentHTTPGetHandlers "
+    "MultiCIDRRangeAllocator OpenAPIV3 ProbeTerminationGracePeriod RetroactiveDefaultStorageClass SeccompDefault "
+    "TopologyManager",
+    "v1.30": "APISelfSubjectReview CSIMigrationAzureFile ExpandedDNSConfig ExperimentalHostUserNamespaceDefaulting "
+    "IPTablesOwnershipCleanup KubeletPodResources KubeletPodResourcesGetAllocatable LegacyServiceAccountTokenTracking "
+    "MinimizeIPTablesRestore ProxyTerminatingEndpoints RemoveSelfLink SecurityContextDeny",
+    "v1.31": "APIPriorityAndFairness CSIMigrationRBD CSINodeExpandSecret ConsistentHTTPGetHandlers "
     "CustomResourceValidationExpressions DefaultHostNetworkHostPortsInPodTemplates InTreePluginAWSUnregister "
     "InTreePluginAzureDiskUnregister InTreePluginAzureFileUnregister InTreePluginGCEUnregister "
-    "InTreePluginOpenStackUnregister InTreePluginvSphereUnregister JobReadyPods ReadWriteOncePod "
-    "ServiceNodePortStaticSubrange SkipReadOnlyValidationGCE",
-    "v1.32": "AllowServiceLBStatusOnNonLB CloudDualStackNodeIPs ComponentSLIs DRAControlPlaneController "
-    "HPAContainerMetrics KMSv2 KMSv2KDF LegacyServiceAccountTokenCleanUp MinDomainsInPodTopologySpread "
-    "NewVolumeManagerReconstruction NodeOutOfServiceVolumeDetach PodHostIPs ServerSideApply "
-    "ServerSideFieldValidation StableLoadBalancerNodeSet ValidatingAdmissionPolicy "
-    "ZeroLimitedNominalConcurrencyShares",
-    "v1.33": "AppArmor AppArmorFields CPUManager DisableCloudProviders DisableKubeletCloudCredentialProviders "
+    "InTreePluginOpenStackUnregister InTreePluginRBDUnregister InTreePluginvSphereUnregister JobReadyPods "
+    "ReadWriteOncePod ServiceNodePortStaticSubrange SkipReadOnlyValidationGCE",
+    "v1.32": "CloudDualStackNodeIPs DRAControlPlaneController HPAContainerMetrics KMSv2 KMSv2KDF "
+    "LegacyServiceAccountTokenCleanUp MinDomainsInPodTopologySpread NewVolumeManagerReconstruction "
+    "NodeOutOfServiceVolumeDetach PodHostIPs ServerSideApply ServerSideFieldValidation StableLoadBalancerNodeSet "
+    "ValidatingAdmissionPolicy ZeroLimitedNominalConcurrencyShares",
+    "v1.33": "APIListChunking AdmissionWebhookMatchConditions AggregatedDiscoveryEndpoint AppArmor AppArmorFields "
+    "CPUManager DisableCloudProviders DisableKubeletCloudCredentialProviders EfficientWatchResumption "
     "JobPodFailurePolicy KubeProxyDrainingTerminatingNodes PDBUnhealthyPodEvictionPolicy "
-    "PersistentVolumeLastPhaseTransitionTime VolumeCapacityPriority",
-    "v1.34": "DevicePluginCDIDevices LegacySidecarContainers PodDisruptionConditions",
-    "v1.35": "ComponentSLIs SizeMemoryBackedVolumes StrictCostEnforcementForVAP "
+    "PersistentVolumeLastPhaseTransitionTime RemainingItemCount VolumeCapacityPriority WatchBookmark",
+    "v1.34": "DevicePluginCDIDevices ElasticIndexedJob LegacySidecarContainers PodDisruptionConditions "
+    "StatefulSetStartOrdinal",
+    "v1.35": "AllowServiceLBStatusOnNonLB ComponentSLIs CronJobsScheduledAnnotation LoadBalancerIPMode PodIndexLabel "
+    "ProbeHostPodSecurityStandards SizeMemoryBackedVolumes StatefulSetAutoDeletePVC StrictCostEnforcementForVAP "
     "StrictCostEnforcementForWebhooks UserNamespacesPodSecurityStandards",
-    "v1.36": "CSIMigrationPortworx HonorPVReclaimPolicy InTreePluginPortworxUnregister "
-    "WatchFromStorageWithoutResourceVersion",
-    "v1.37": "APIServerTracing AnyVolumeDataSource BtreeWatchCache ConsistentListFromCache GangScheduling "
-    "OrderedNamespaceDeletion PreventStaticPodAPIReferences RelaxedDNSSearchValidation "
-    "ResilientWatchCacheInitialization RetryGenerateName SidecarContainers StreamingCollectionEncodingToJSON "
-    "StreamingCollectionEncodingToProtobuf WorkloadAwarePreemption",
+    "v1.36": "CSIMigrationPortworx HonorPVReclaimPolicy InPlacePodVerticalScalingAllocatedStatus "
+    "InTreePluginPortworxUnregister MemoryManager ServiceTrafficDistribution StructuredAuthorizationConfiguration "
+    "TopologyAwareHints WatchFromStorageWithoutResourceVersion",
+    "v1.37": "APIServerTracing AnonymousAuthConfigurableEndpoints AnyVolumeDataSource AuthorizeNodeWithSelectors "
+    "AuthorizeWithSelectors BtreeWatchCache ConsistentListFromCache GangScheduling JobBackoffLimitPerIndex "
+    "JobPodReplacementPolicy JobSuccessPolicy LogarithmicScaleDown OrderedNamespaceDeletion PodLifecycleSleepAction "
+    "PodLifecycleSleepActionAllowZero PreventStaticPodAPIReferences RelaxedDNSSearchValidation "
+    "ResilientWatchCacheInitialization RetryGenerateName SchedulerQueueingHints SidecarContainers "
+    "StreamingCollectionEncodingToJSON StreamingCollectionEncodingToProtobuf StructuredAuthenticationConfiguration "
+    "WorkloadAwarePreemption",
 }
+"""The gates that the minor version before has and this one lacks. Release notes omit many, so do not rely on them.
+
+To add a row, compare the names in test/compatibility_lifecycle/reference/versioned_feature_list.yaml between the two
+release branches of github.com/kubernetes/kubernetes. That list is generated from the kube_features.go files, which
+also cover older versions. Only the rows up to v1.26 come from the page "Feature Gates (removed)".
+"""
 ADMISSION_PLUGINS: Mapping[str, str] = {"v1.25": "PodSecurityPolicy", "v1.30": "SecurityContextDeny"}
 LIST_ARGUMENTS: Mapping[str, Mapping[str, str]] = {
     "feature-gates": FEATURE_GATES,

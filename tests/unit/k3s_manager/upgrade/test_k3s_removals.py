@@ -50,6 +50,11 @@ KUBELET = {"kubelet-arg": ["max-pods=200", "pod-infra-container-image=pause:3.9"
             ("kube-apiserver-arg feature-gates=RemoveSelfLink (removed in v1.30)",),
         ),
         ({"kubelet-arg": ["address=0.0.0.0", "container-runtime-endpoint=unix:///a"]}, "v1.22.5+k3s1", LATE, ()),
+        (
+            *({"kube-scheduler-arg": "feature-gates=SchedulerQueueingHints=true"}, "v1.36.3+k3s1", "v1.37.1+k3s1"),
+            ("kube-scheduler-arg feature-gates=SchedulerQueueingHints (removed in v1.37)",),
+        ),
+        ({"kube-apiserver-arg": "feature-gates=ComponentSLIs=true"}, LATE, "v1.34.9+k3s1", ()),
         ({"no-deploy": "traefik"}, "v1.24.17+k3s1", "v1.25.0+k3s1", ("no-deploy (removed in v1.25)",)),
         ({"no-flannel": False}, "v1.24.17+k3s1", "v1.25.0+k3s1", ()),
         ({"flannel-backend": "wireguard-native"}, "v1.24.17+k3s1", "v1.27.2+k3s1", ()),
