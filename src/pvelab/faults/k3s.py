@@ -204,6 +204,14 @@ def restore_anywhere(site: Site) -> None:
         site.repairs.append(partial(setattr, cluster, "restore_needs_old_address", True))
 
 
+@FAULTS.add("reset-race")
+def reset_race(site: Site, times: int = 1) -> None:
+    """The next restores of a snapshot end with "tls: internal error", as a race in k3s sometimes makes them."""
+    cluster = site.first_cluster()
+    cluster.reset_races = int(times)
+    site.repairs.append(partial(setattr, cluster, "reset_races", 0))
+
+
 def _servers(site: Site, machine: str) -> list[str]:
     servers = [server.node_name for server in site.first_cluster().servers.values()]
     if machine != ALL and machine not in servers:

@@ -7,7 +7,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from pvelab.guest.timestamps import timestamp
-from pvelab.kubernetes.kube_objects import value_at
+from pvelab.k3s.release import kubernetes_minor
+from pvelab.kubernetes.kube_objects import DEFINITIONS, value_at
 from pvelab.kubernetes.kube_pods import EVERYWHERE, packaged_workload
 
 if TYPE_CHECKING:
@@ -27,6 +28,8 @@ _WORKLOADS = {
 }
 """Each packaged workload, with the components that it needs."""
 _CHARTS = ("traefik-crd", "traefik")
+_GATEWAY_CHART = "gateway-api-crd"
+_GATEWAY_GROUP = "gateway.networking.k8s.io"
 _COREFILE = ".:53 {\n    kubernetes cluster.local\n    forward . /etc/resolv.conf\n}\n"
 _HELPER_POD = """\
 apiVersion: v1
@@ -40,7 +43,7 @@ spec:
     imagePullPolicy: IfNotPresent"""
 
 
-def deploy(cluster: Cluster, settings: Settings, files: FileSystem) -> None:
+def deploy(cluster: Cluster, settings: Settings, files: FileSystem, version: str) -> None:
     """Set each component's ConfigMap, unless it is disabled or has a `.skip` file.
 
     Source: k3s, pkg/deploy/controller.go, manifests/local-storage.yaml, manifests/coredns.yaml.
@@ -61,7 +64,11 @@ def deploy(cluster: Cluster, settings: Settings, files: FileSystem) -> None:
     for component, (name, data) in components.items():
         if is_wanted(component):
             _apply(cluster, name, data)
-    for chart in _CHARTS if is_wanted("traefik") else ():
+    charts = list(_CHARTS) if is_wanted("traefik") else []
+    if kubernetes_minor(version) >= (1, 37) and is_wanted(_GATEWAY_CHART):
+        charts.append(_GATEWAY_CHART)
+        _take_over_gateway_crds(cluster)
+    for chart in charts:
         if not cluster.store.find("jobs", f"helm-install-{chart}", _NAMESPACE):
             cluster.store.create("jobs", _helm_job(chart, timestamp(cluster.timer.now())))
 
@@ -86,6 +93,21 @@ def _deploy_workloads(cluster: Cluster, disabled: frozenset[str], is_wanted: Cal
             cluster.uninstalled.remove(name)
             if not store.find(plural, name, _NAMESPACE):
                 store.create(plural, packaged_workload(name))
+
+
+def _take_over_gateway_crds(cluster: Cluster) -> None:
+    """Overwrite the CRDs that exist. The lab does not create the others. Source: manifests/gateway-api-crd.yaml."""
+
+    def edit(document: Document) -> None:
+        document["metadata"]["annotations"] = {
+            f"{_GATEWAY_GROUP}/channel": "standard",
+            "meta.helm.sh/release-name": _GATEWAY_CHART,
+            "meta.helm.sh/release-namespace": _NAMESPACE,
+        }
+
+    for crd in cluster.store.list(DEFINITIONS):
+        if value_at(crd, "spec.group") == _GATEWAY_GROUP:
+            cluster.store.change(DEFINITIONS, crd["metadata"]["name"], edit)
 
 
 def _helm_job(chart: str, now: str) -> Document:

@@ -154,6 +154,8 @@ class Cluster:
     """Called when a kubelet starts, which may not change its Node."""
     lease_holders: list[Callable[[], None]] = field(default_factory=list)
     """Called when etcd has lacked quorum for so long that every leader lease has expired."""
+    reset_races: int = 0
+    """How many of the next restores end with a TLS error."""
     restore_needs_old_address: bool = True
     """A restore at another address never ends, as with a real k3s 1.22 and in k3s issue 12973."""
     saving_until: dict[str, float] = field(default_factory=dict)

@@ -41,6 +41,8 @@ _DONE = (
     "Managed etcd cluster membership has been reset, restart without --cluster-reset flag now. Backup and delete "
     "${datadir}/server/db on each peer etcd server and rejoin the nodes"
 )
+_TLS_RACE = 'failed to get CA certs: Get "https://127.0.0.1:6443/cacerts": remote error: tls: internal error'
+"""Its end was seen on a real k3s. The rest follows pkg/clientaccess/token.go."""
 _TWO_CLUSTERS = "the lab does not emulate two clusters with the same data"
 
 
@@ -97,6 +99,9 @@ async def _restore(guest: GuestMachine, process: Process, settings: Settings) ->
     if cluster.is_available:
         raise Fatal(_TWO_CLUSTERS)
     await guest.clock.sleep(_RESTORE_S)
+    if cluster.reset_races:
+        cluster.reset_races -= 1
+        raise Fatal(_TLS_RACE)
     if key_of(token) != saved.key:
         process.complain("\n".join(panic_lines(ENCRYPTED)))
         return _PANIC

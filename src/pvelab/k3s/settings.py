@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 import yaml
@@ -104,6 +104,8 @@ class Settings:
     """A file that the API server is configured to read, but that does not exist."""
     unknown_apiserver_flag: str = ""
     unknown_kubelet_flag: str = ""
+    passed_on: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    """The arguments for the components, by the flag that passes them on, such as `kubelet-arg`."""
     unknown: tuple[str, ...] = ()
     """The unknown keys in the files, which a server skips with a warning."""
     arguments: tuple[str, ...] = ()
@@ -150,6 +152,7 @@ def read_settings(files: FileSystem, hostname: str, argv: Sequence[str], env: Ma
         missing_file=next((found[1] for found in named if found and not files.exists(found[1])), ""),
         unknown_apiserver_flag=_find_mistyped(values.get("kube-apiserver-arg", [])),
         unknown_kubelet_flag=_find_mistyped(values.get("kubelet-arg", [])),
+        passed_on={name: texts for name, texts in values.items() if name.endswith("-arg")},
         unknown=tuple(name for name in found if not _is_known(name)),
         arguments=tuple(_masked([*_flat(found), *_flat(given)])),
     )
