@@ -249,3 +249,19 @@ def test_rollback_continues_after_the_connection_to_a_vm_was_lost(lab: Lab, home
 
     assert run.exit_code == 0, run.text
     assert_is_rolled_back(lab, {SERVER, "k3s-vm-pve3"})
+
+
+def test_reset_that_loses_a_race_in_k3s_is_tried_once_more(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("fresh")
+    upgrade(lab, homelab)
+    lab.fault("reset-race", times=3)
+
+    failed = homelab(*ROLL_BACK)
+
+    assert 'Get "https://127.0.0.1:6443/cacerts": remote error: tls: internal error' in failed.err, failed.text
+    assert (failed.exit_code, "older backup" in failed.err) == (1, False)
+
+    run = homelab(*ROLL_BACK)
+
+    assert run.exit_code == 0, run.text
+    assert_is_rolled_back(lab, {SERVER})
