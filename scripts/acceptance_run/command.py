@@ -93,9 +93,10 @@ def _carry_out(driver: Driver, plan: Plan) -> int:
             story.log_evidence()
     finally:
         runner.run("Clean up", partial(_clean_up, driver))
-    runner.conclude(story.versions, driver.clock.now() - started_at)
-    if runner.errors:
-        note("\nThe rest is not part of the result, and may have addresses and host names.")
+    warnings = driver.log.list_warnings()
+    runner.conclude(story.versions, driver.clock.now() - started_at, len(warnings))
+    if warnings or runner.errors:
+        note("\n".join(["\nThe rest is not part of the result, and may have addresses and host names.", *warnings]))
         _explain(runner.errors.values(), driver.log)
     return runner.exit_code
 

@@ -1,5 +1,6 @@
 """The full log of a test. Unlike the result, it has addresses and host names."""
 
+import re
 import tempfile
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -28,6 +29,11 @@ class Log:
         for path in paths:
             self.begin(path.name)
             self.file.write(path.read_text(encoding="utf-8", errors="replace"))
+
+    def list_warnings(self) -> list[str]:
+        """Return each distinct warning that homelab has printed, with the indented lines of its hint."""
+        text = self.path.read_text(encoding="utf-8", errors="replace")
+        return list(dict.fromkeys(re.findall(r"(?m)^warning: .*(?:\n +.*)*", text)))
 
     def read_last_lines(self) -> list[str]:
         """Return the end of the current section, without the line that names homelab's own log, which is not kept."""

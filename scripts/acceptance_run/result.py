@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 from acceptance_run.log import Log
 from homelab.errors import ExitCode
+from homelab.report.text import count_of
 from homelab.runtime import invocation
 from homelab.runtime.clock import Clock
 from homelab.runtime.durations import format_duration
@@ -59,7 +60,7 @@ class StepRunner:
         self._say(f"{title:{TITLE_WIDTH}}  {status:11}  {reason or duration}")
         return title not in self.errors
 
-    def conclude(self, versions: Mapping[str, str], duration_s: float) -> None:
+    def conclude(self, versions: Mapping[str, str], duration_s: float, warning_count: int) -> None:
         """Print the versions and the verdict."""
         system = f"{platform.system()} {platform.machine()}, Python {platform.python_version()}"
         self._say("")
@@ -68,7 +69,8 @@ class StepRunner:
         self._say("")
         duration = format_duration(duration_s)
         if not self.errors:
-            self._say(f"Passed in {duration}.")
+            remark = f", with {count_of(warning_count, 'warning')} from homelab" if warning_count else ""
+            self._say(f"Passed in {duration}{remark}.")
             return
         title, error = next(iter(self.errors.items()))
         verdict = "Interrupted" if isinstance(error, KeyboardInterrupt) else "Failed"

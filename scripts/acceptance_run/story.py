@@ -35,6 +35,7 @@ class Story:
             ("Delete the server's VM", self._delete_server),
             ("Restore the backup", self._restore),
             ("Read the volume from another node", self._workload.read),
+            ("Check the pods in kube-system", self._workload.check_system_pods),
             ("Destroy the cluster", self._destroy),
         ]
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from acceptance_run.driver import CommandFailed, Driver
 from homelab.errors import HomelabError
-from homelab.runtime.clock import Backoff, Wait, wait_for
+from homelab.runtime.clock import Backoff, Wait, wait_for, wait_while
 
 Document = dict[str, Any]
 NAME = "diary"
@@ -17,6 +17,7 @@ NAME = "diary"
 FOLDER = "/diary"
 TIMEOUT_S = 600
 """A node has to pull the image, and the kubelet waits for up to five minutes before it restarts a container."""
+PACE = Backoff(first_s=5, longest_s=15)
 
 
 @dataclass
@@ -63,6 +64,22 @@ class Workload:
         if text != self._text:
             raise HomelabError("the file in the volume has changed", f"it has {text!r} instead of {self._text!r}")
 
+    def check_system_pods(self) -> None:
+        """Wait until the components of k3s, such as Traefik, are ready. Raises TimedOut, which names the others."""
+
+        def describe_unready() -> str:
+            try:
+                pods = json.loads(self.kubectl("get", "pods", "-n", "kube-system", "-o", "json"))["items"]
+            except CommandFailed:
+                return "kubectl cannot read them"
+            active = [pod for pod in pods if pod["status"]["phase"] not in ("Succeeded", "Failed")]
+            unready = [f"{pod['metadata']['name']} {_describe(pod)}" for pod in active if not _is_ready(pod)]
+            return ", ".join(unready) if active else "no pod is running"
+
+        wait_while(
+            describe_unready, Wait("waiting for the pods in kube-system", TIMEOUT_S, self.driver.clock, pace=PACE)
+        )
+
     def _run_pod(self, name: str, node: str, *command: str) -> Document:
         """Run a command until it succeeds, and return its finished pod."""
         self._create(_build("v1", "Pod", name, self._build_pod_spec(node, *command) | {"restartPolicy": "OnFailure"}))
@@ -92,12 +109,16 @@ class Workload:
             except CommandFailed:
                 return {}
 
-        wait = Wait(f"waiting for {name}", TIMEOUT_S, self.driver.clock, pace=Backoff(first_s=5, longest_s=15))
+        wait = Wait(f"waiting for {name}", TIMEOUT_S, self.driver.clock, pace=PACE)
         return wait_for(get, lambda found: bool(found and is_done(found)), wait, _describe)
 
 
 def _build(api_version: str, kind: str, name: str, spec: Document) -> Document:
     return {"apiVersion": api_version, "kind": kind, "metadata": {"name": name}, "spec": spec}
+
+
+def _is_ready(pod: Document) -> bool:
+    return any((one["type"], one["status"]) == ("Ready", "True") for one in pod["status"].get("conditions", ()))
 
 
 def _describe(found: Document) -> str:

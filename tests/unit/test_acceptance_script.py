@@ -256,6 +256,25 @@ def test_other_text_in_the_volume_fails_the_test():
         Workload(cluster, "server", "agent").read()
 
 
+def system_pod(name, phase, ready="False"):
+    return {"metadata": {"name": name}, "status": {"phase": phase, "conditions": [{"type": "Ready", "status": ready}]}}
+
+
+@pytest.mark.parametrize(
+    ("pods", "why"),
+    [
+        ([system_pod("coredns-1", "Running", "True"), system_pod("traefik-1", "Pending")], "last seen: traefik-1 "),
+        ([system_pod("metrics-server-1", "Running")], "last seen: metrics-server-1 "),
+        ([system_pod("helm-install-traefik-1", "Succeeded")], "no pod is running"),
+    ],
+)
+def test_component_of_k3s_that_never_gets_ready_fails_the_test(pods, why):
+    cluster = Mock(clock=SteppingClock(), **{"ssh.return_value": json.dumps({"items": pods})})
+
+    with pytest.raises(HomelabError, match=why):
+        Workload(cluster, "server", "agent").check_system_pods()
+
+
 def test_ctrl_c_asks_homelab_to_stop_and_waits_for_it(tmp_path, monkeypatch):
     started = tmp_path / "started"
     os.mkfifo(started)

@@ -74,7 +74,7 @@ def test_whole_story_passes_and_leaves_the_users_cluster_alone(lab, acceptance):
     run = acceptance("--env", env, "--host", "pve2", "--yes", VM_NAME_2="k3s-vm-pve2", K3S_EXISTING_NODE_IP="nowhere")
 
     assert run.exit_code == 0, run.text
-    assert list(list_steps(run).values()) == ["ok"] * 10
+    assert list(list_steps(run).values()) == ["ok"] * 11
     assert re.search(r"(?s)homelab +\d.*Proxmox +9.*OS +Ubuntu.*Passed in", str(run.out))
     assert "v1.36.2+k3s1, upgraded to v1.36.3+k3s1" in run.out
     assert_can_be_pasted(lab, run)
@@ -82,6 +82,7 @@ def test_whole_story_passes_and_leaves_the_users_cluster_alone(lab, acceptance):
     written_vmids = set(re.findall(r"/qemu/(\d+)", " ".join(write.what for write in lab.writes[writes_before:])))
     assert written_vmids == set(re.findall(r"vmid=(\d+)", str(run.err))) and "102" not in written_vmids
     assert "Waiting for another run of homelab to end." in run.err
+    assert re.search(r"with \d+ warnings? from homelab", str(run.out)) and "\nwarning: " in str(run.err), run.text
 
 
 def test_steps_that_cannot_be_tried_are_skipped_and_the_image_of_missing_vms_is_kept(lab, acceptance):
