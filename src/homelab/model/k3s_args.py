@@ -12,10 +12,24 @@ SHORT_NAMES: Mapping[str, str] = MappingProxyType(
 NETWORK_FLAGS = frozenset({"cluster-cidr", "cluster-dns", "service-cidr"})
 """These have one value for each IP family."""
 LIST_FLAGS = NETWORK_FLAGS | {"airgap-extra-registry", "disable", "node-label", "node-taint", "tls-san"}
+FETCHED_BY_AGENTS = frozenset(
+    {
+        "disable-kube-proxy",
+        "disable-network-policy",
+        "egress-selector-mode",
+        "embedded-registry",
+        "flannel-external-ip",
+        "flannel-ipv6-masq",
+        "supervisor-metrics",
+        "system-default-registry",
+    }
+)
+"""The server flags that an agent fetches only when it starts."""
 SECRET_NAME = re.compile(r"(secret-?key|access-?key|-secret|token|password|vpn-auth|datastore-endpoint)$")
 COMPONENTS: Mapping[str, str] = MappingProxyType(
     {
         "coredns": "CoreDNS, so pods cannot resolve names until you install another DNS server",
+        "gateway-api-crd": "the chart with which k3s 1.37 and later manage the CRDs of the Gateway API",
         "local-storage": "the local-path provisioner and its StorageClass, so no new local-path volumes are created",
         "metrics-server": "metrics-server, so kubectl top and autoscaling stop working",
         "runtimes": "the RuntimeClasses of k3s, so pods that use one cannot start",

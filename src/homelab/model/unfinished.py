@@ -40,10 +40,12 @@ class UnfinishedWork(NamedTuple):
     """A hint that says how to abandon the work instead."""
     rebuilt_vm: int | None = None
     """The number of the block whose VM is being rebuilt or renewed."""
+    first_step: str = ""
+    """A hint that says what to fix before resuming."""
 
     @property
     def cure(self) -> str:
-        return join_hints(run_hint("To resume, run:", self.command), self.alternative)
+        return join_hints(self.first_step, run_hint("To resume, run:", self.command), self.alternative)
 
     @property
     def warning(self) -> Problem:

@@ -38,10 +38,16 @@ class K3sChange(NamedTuple):
     outside_address: str = ""
     """Where to log in, if the machine is not a VM in `.env`."""
     is_rolling_back: bool = False
+    failure: str = ""
+    """Why k3s did not start, if a run has seen that and could not roll back."""
 
     @property
     def can_roll_back(self) -> bool:
         return isinstance(self.edit, NewOptions) or self.edit.can_roll_back
+
+    @property
+    def fate(self) -> str:
+        return "failed" if self.failure else "was interrupted"
 
     @property
     def title(self) -> str:
@@ -71,6 +77,7 @@ def record_change(journal: Journal, change: K3sChange) -> None:
         invocation=change.invocation,
         outside_address=change.outside_address,
         is_rolling_back=change.is_rolling_back,
+        failure=change.failure,
         **fields,
     )
 
@@ -110,4 +117,5 @@ def _parse(entry: JournalEntry) -> K3sChange:
         invocation=entry["invocation"],
         outside_address=entry.get("outside_address", ""),
         is_rolling_back=entry.get("is_rolling_back", False),
+        failure=entry.get("failure", ""),
     )

@@ -53,11 +53,12 @@ def wait(clock: SteppingClock, exits: Sequence[str], **options: bool) -> None:
         ('level=fatal msg="bootstrap data already found and encrypted with different token"', "different token"),
         (f"{BAD_FLAG}\n{NOISE}", "unknown flag: --event-tll"),
         (f'{BAD_FLAG}\nlevel=fatal msg="context canceled"', "unknown flag: --event-tll"),
+        (f"{BAD_FLAG}\npanic: close of closed channel", "unknown flag: --event-tll"),
         ('level=error msg="containerd exited: exit status 1"', "containerd exited: exit status 1"),
         ("panic: runtime error: index out of range", "index out of range"),
         ("Error: flag provided but not defined: -x", "not defined: -x"),
     ],
-    ids=["token", "flag", "flag-then-canceled", "containerd", "panic", "unrecognized"],
+    ids=["token", "flag", "flag-then-canceled", "flag-then-panic", "containerd", "panic", "unrecognized"],
 )
 def test_exit_at_every_start_is_quoted_within_a_minute(end: str, quoted: str, options: dict[str, bool]) -> None:
     clock = SteppingClock()
