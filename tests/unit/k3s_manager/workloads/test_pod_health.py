@@ -46,6 +46,7 @@ def stuck(*pods, **node):
 STUCK = {
     "no-sandbox": system_pod(),
     "no-image": system_pod("traefik-1", "ImagePullBackOff"),
+    "no-image-for-a-chart": system_pod("helm-install-gateway-api-crd-1", "ImagePullBackOff"),
     "no-container-after-a-rebuild": system_pod("svclb-traefik-1", "CreateContainerError", "Running"),
     "no-sandbox-after-a-reboot": system_pod("svclb-traefik-1", "Unknown", "Running"),
     "probe": system_pod("homelab-probe-a"),
