@@ -150,6 +150,10 @@ def test_key_is_shown_with_its_description(show, key, start):
     assert " ".join(re.sub("---+", "", show(key)).split()).startswith(start)
 
 
+def test_error_message_finds_its_own_row_of_the_troubleshooting_table(show):
+    assert show("etcd has no quorum").startswith("etcd has no quorum (runbook)")
+
+
 def test_title_in_the_list_of_other_sections_shows_that_section(show):
     listed = re.findall(r"^ • (.+)$", show("rebuild a vm").partition("See also")[2], re.MULTILINE)
 

@@ -48,7 +48,7 @@ def read_sections() -> Iterator[Section]:
                 yield section
             if title == "Troubleshooting":
                 rows = _TABLE_ROW.findall(body)[2:]
-                yield from (Section(topic, section.level, symptom, cure) for symptom, cure in rows)
+                yield from (Section(topic, section.level, symptom.replace("`", ""), cure) for symptom, cure in rows)
     for comment, is_optional, name, number, value in _KEY.findall(f"{env_file.example()}\n"):
         text = re.sub(r"(?m)^#   (\w+) +", r"- `\1`: ", comment).replace("#", "")
         default = f"\nThe default is `{value}`." if is_optional and value else ""
