@@ -4,7 +4,7 @@ import math
 from collections.abc import Iterator
 
 from homelab.errors import Problem, join_hints, run_hint
-from homelab.model import TAG_KEEP, NodeFacts, VmStatus
+from homelab.model import TAG_KEEP, K3sFacts, NodeFacts, VmFacts, VmStatus
 from homelab.model.history import BootCause
 from homelab.model.settings import Config, HungVm, Step, StoppedVm
 from homelab.planning.hung_vm import Hang, list_standing_objections
@@ -16,6 +16,8 @@ NOTICE_S = 30 * 60
 BUSY_BYTES_PER_S = 16 * 1024
 """A file system check on a slow disk does more than this, and the log of an emergency shell does less."""
 BUSY_ALERT_S = 3600
+LOST_AFTER_S = 60
+"""Kubernetes marks a node as not Ready within this time of its last report, which a quick start can precede."""
 PREVENTION = f"To prevent that, give the VM the tag {TAG_KEEP} in Proxmox."
 
 
@@ -74,6 +76,26 @@ def advise_rebuild(node: NodeFacts, config: Config) -> str:
     may_be_rebuilt = not find_objection_of_settings(node, config) and TAG_KEEP not in node.found.config.tags
     automatic = f"Otherwise, a run will rebuild it if that is safe. {PREVENTION}" if may_be_rebuilt else ""
     return join_hints(_rebuild_hint(node, "A restart has not helped. To rebuild the VM, run:"), automatic)
+
+
+def advise_rebuild_after_restart(node: NodeFacts, k3s: K3sFacts) -> str:
+    """Return the second cure for a hung VM whose k3s node has not reported in this boot, or else "".
+
+    Only the schedule records its restarts, so this is all that any computer can tell after one by the owner.
+    """
+    lost_at = [member.not_ready_since or math.inf for member in k3s.nodes_of(node.found)]
+    was_silent = bool(lost_at) and max(lost_at) < node.boot.booted_at + LOST_AFTER_S
+    return _rebuild_hint(node, "If a restart does not help, rebuild the VM:") if was_silent else ""
+
+
+def describe_failed_boot(vm: VmFacts, waited_s: float, console_hint: str) -> Problem:
+    """Return the error for a VM that was started or restarted, and answers neither SSH nor its guest agent."""
+    rebuild = run_hint("If its OS no longer boots, rebuild the VM:", command("rebuild", vm.config.name))
+    return Problem(
+        f"{vm.config.name} did not become Ready",
+        f"it has not responded to SSH or its guest agent for {format_duration(waited_s)}",
+        join_hints(console_hint, rebuild),
+    )
 
 
 def describe_announcement(node: NodeFacts, left_s: float) -> Problem:

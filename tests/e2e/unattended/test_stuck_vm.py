@@ -177,3 +177,15 @@ def test_runs_that_are_killed_during_the_restart_and_the_rebuild_are_finished(la
     assert (repair.exit_code, all_ready(lab), uuids(lab)[102] != systems[102]) == (0, True, True), repair.text
     assert ("are only on the old disk" in repair.text, f"undo {NAME}" in repair.text) == (True, False), repair.text
     assert "went down, was rebuilt, and was Ready again" in homelab("status", **ONLY_PVE3).out
+
+
+def test_owner_whose_restart_fails_is_pointed_to_the_rebuild(lab, homelab):
+    lab.reset("healthy")
+    lab.fault("broken-system", vm=NAME)
+
+    restart = homelab("restart", NAME, **QUICK)
+
+    assert (restart.exit_code, "journalctl" in restart.err) == (1, False), restart.text
+    for run in (restart, homelab("status", **QUICK)):
+        assert f"rebuild {NAME}" in run.text
+    assert (homelab("rebuild", NAME, "--yes", **QUICK).exit_code, all_ready(lab)) == (0, True)

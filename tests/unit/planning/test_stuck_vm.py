@@ -9,7 +9,13 @@ from homelab.model.settings import HungVm, Operation, Request, Step, StoppedVm, 
 from homelab.planning.hung_vm import Hang, list_objections
 from homelab.planning.repeated_stops import has_crashed
 from homelab.planning.signs import Reason, Sign
-from homelab.planning.stuck_vm import advise_rebuild, are_disks_busy, describe_announcement, list_rebuild_objections
+from homelab.planning.stuck_vm import (
+    advise_rebuild,
+    advise_rebuild_after_restart,
+    are_disks_busy,
+    describe_announcement,
+    list_rebuild_objections,
+)
 from homelab.state.records.hangs import HangHistory
 from homelab.vm_manager import plan
 from support.changes import replace
@@ -202,3 +208,17 @@ def test_advice_names_the_rebuild_and_how_to_prevent_an_automatic_one(changes, i
 
 def test_announcement_rounds_the_time_up_to_whole_minutes():
     assert describe_announcement(NODE, 61).what.endswith("will be rebuilt in 2m")
+
+
+@pytest.mark.parametrize(
+    ("k3s", "is_advised"),
+    [
+        pytest.param(k3s_cluster(LOST), True, id="lost-before-this-boot"),
+        pytest.param(k3s_cluster(LOST._replace(not_ready_since=BOOT.booted_at + 40)), True, id="quick-restart"),
+        pytest.param(k3s_cluster(LOST._replace(not_ready_since=NOW - 600)), False, id="hung-after-a-good-boot"),
+        pytest.param(k3s_cluster(LOST._replace(not_ready_since=None)), False, id="time-unknown"),
+        pytest.param(DOWN, False, id="k3s-is-down"),
+    ],
+)
+def test_rebuild_is_the_second_advice_only_if_the_node_has_not_reported_in_this_boot(k3s, is_advised):
+    assert ("rebuild k3s-vm-pve1" in advise_rebuild_after_restart(NODE, k3s)) == is_advised

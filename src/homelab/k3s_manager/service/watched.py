@@ -57,6 +57,10 @@ class BootingService:
         self._delay_s = LOGIN_DELAY_S
         self._next_attempt_at = context.clock.now() + (0 if shell else LOGIN_DELAY_S)
 
+    @property
+    def has_responded(self) -> bool:
+        return self._service is not None
+
     def read_state(self) -> ServiceState | None:
         clock = self._context.clock
         if self._service is None and clock.now() >= self._next_attempt_at:
