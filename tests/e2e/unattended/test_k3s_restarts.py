@@ -62,3 +62,17 @@ def test_only_server_in_a_crash_loop_is_explained(lab: Lab, homelab: Homelab, sh
 
     assert f"k3s keeps exiting on {name}" in run.text
     assert "unknown flag: --event-tll" in run.text
+
+
+def test_server_that_has_lost_its_database_is_not_told_to_delete_its_node(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock
+) -> None:
+    lab.reset("self-founded", servers=3)
+    lab.shell(SERVER, "systemctl stop k3s; rm -rf /var/lib/rancher/k3s/server/db/etcd; systemctl start --no-block k3s")
+    started_at = shared_clock.now()
+    lab.wait_until(lambda: shared_clock.now() > started_at + 400, 600)
+
+    run = homelab("status")
+
+    assert "it has lost its etcd data; its log says: etcd cluster join failed" in run.text
+    assert (f"run {SERVER}" in run.text, "delete node" in run.text) == (True, False)
