@@ -1,4 +1,4 @@
-"""Test recovery from crashes, faults and random sequences of events (worlds), using all cores."""
+"""Test recovery from crashes, faults and random sequences of events (worlds and lives), using all cores."""
 
 from __future__ import annotations
 
@@ -24,6 +24,8 @@ from crash import faults, matrix
 from crash.arena import Arena
 from crash.hazard_run import HazardRun
 from crash.hazard_worlds import draw_hazard_world, has_hazards
+from crash.lives.report import LifeOrder, try_life
+from crash.lives.stage import Stage
 from crash.processes import Ended, Endless
 from crash.stories import STORIES, WIRES
 from crash.world_run import WorldRun
@@ -33,6 +35,7 @@ from support.cores import stay_on_core
 from support.quiet_ssh import leave_empty_packets_unsent, leave_packets_unlogged
 
 WORLDS = 2000
+SHRINKING_PLAYS = 30
 POLL_INTERVAL_S = 5.0
 PARTS = 13
 """Each story is split into this many parts, so that no core is left with a long job at the end.
@@ -53,7 +56,7 @@ Case = TypeVar("Case")
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """Something for one core. `kind` is crash, fault or world; `part` of a story, or the number of a world."""
+    """Something for one core. `kind` is crash, fault, world or life; `part` of a story, or a random seed."""
 
     kind: str
     story: str = ""
@@ -61,6 +64,7 @@ class Job:
     part: int = 0
     only: re.Pattern[str] | None = None
     """Selects crash points and faults by their printed name."""
+    shrinking_plays: int = 0
 
     def share_of(self, cases: Iterable[Case]) -> list[Case]:
         """Return this part of the cases. Only the name decides, because the requests vary slightly between runs."""
@@ -75,7 +79,7 @@ class Job:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The problems found at one crash point or in one world. A result without a name marks the end of a job."""
+    """The problems found in one crash, fault, world or life. A result without a name marks the end of a job."""
 
     kind: str
     name: str = ""
@@ -89,14 +93,18 @@ def main(argv: Sequence[str] | None = None) -> int:
     arguments = _arguments(argv)
     if arguments.world is not None:
         return _replay(arguments.world)
+    if arguments.life is not None:
+        return _replay_life(LifeOrder(arguments.life, arguments.keep, arguments.shrink or 0))
     began_s = time.monotonic()
     stories = [
         *(_crash_jobs(arguments.stories) if arguments.crash_matrix else ()),
         *(_fault_jobs(arguments.stories) if arguments.fault_matrix else ()),
     ]
     worlds = [Job("world", part=arguments.seed + offset) for offset in range(arguments.worlds)]
+    plays = SHRINKING_PLAYS if arguments.shrink is None else arguments.shrink
+    lives = [Job("life", part=arguments.seed + offset, shrinking_plays=plays) for offset in range(arguments.lives)]
     parts = sorted({number - 1 for number in arguments.parts}) if arguments.parts else range(PARTS)
-    jobs = [*(replace(job, part=part, only=arguments.only) for part in parts for job in stories), *worlds]
+    jobs = [*(replace(job, part=part, only=arguments.only) for part in parts for job in stories), *worlds, *lives]
     _say(f"seed {arguments.seed}, {arguments.cores} processes")
     if not jobs:
         _parser().error("--fault-matrix does not support any of these scenarios")
@@ -109,7 +117,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         _report(result)
     for event in sorted(events, key=str.lower):
         _say(f"{events[event]:6}  {event}")
-    counts = f"crash points {found['crash']}, faults {found['fault']}, worlds {found['world']}"
+    counts = f"crash points {found['crash']}, faults {found['fault']}, worlds {found['world']}, lives {found['life']}"
     _say(f"{counts}, failures: {found['failures']}, {(time.monotonic() - began_s) / 60:.0f} min")
     return int(found["failures"] > 0)
 
@@ -124,6 +132,17 @@ def _replay(number: int) -> int:
     with Arena(WORLD_SPEC) as arena:
         arena.on_run = show
         result = _run_world(arena, number)
+    _report(result)
+    return int(bool(result.problems))
+
+
+def _replay_life(order: LifeOrder) -> int:
+    """Play one life, and print each step and command with its output."""
+    leave_empty_packets_unsent()
+    leave_packets_unlogged()
+    with Stage() as stage:
+        result = _run_life(stage, order)
+        _say("\n".join(stage.transcript))
     _report(result)
     return int(bool(result.problems))
 
@@ -168,8 +187,17 @@ def _parser() -> argparse.ArgumentParser:
         metavar="N",
         help=f"run only this part of each scenario, from 1 to {PARTS}; can be repeated",
     )
-    parser.add_argument("--seed", type=int, default=1, metavar="N", help="the number of the first random world")
+    parser.add_argument("--lives", type=int, default=0, metavar="N", help="the number of random lives")
+    parser.add_argument("--seed", type=int, default=1, metavar="N", help="the number of the first world or life")
     parser.add_argument("--world", type=int, metavar="N", help="replay one random world with homelab's output")
+    parser.add_argument("--life", type=int, metavar="SEED", help="replay one random life with homelab's output")
+    parser.add_argument("--keep", type=_numbers, metavar="N,N", help="with --life, play only these steps")
+    parser.add_argument(
+        "--shrink",
+        type=int,
+        metavar="PLAYS",
+        help=f"spend this many plays on shortening a life that fails (default: {SHRINKING_PLAYS}, or 0 with --life)",
+    )
     parser.add_argument("--cores", type=int, default=os.cpu_count() or 1, metavar="N", help="the number of processes")
     return parser
 
@@ -181,14 +209,23 @@ def _regex(text: str) -> re.Pattern[str]:
         raise argparse.ArgumentTypeError(f"invalid regular expression: {error}") from error
 
 
+def _numbers(text: str) -> frozenset[int]:
+    if not re.fullmatch(r"\d+(,\d+)*", text):
+        raise argparse.ArgumentTypeError("give the numbers of the steps with commas, such as 3,4,9")
+    return frozenset(map(int, text.split(",")))
+
+
 def _arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = _parser()
     arguments = parser.parse_args(argv)
     if arguments.worlds is None:
         is_partial = arguments.stories or arguments.only or arguments.parts
         arguments.worlds = WORLDS if arguments.crash_matrix and not is_partial else 0
-    if not (arguments.crash_matrix or arguments.fault_matrix or arguments.worlds > 0 or arguments.world is not None):
-        parser.error("specify --crash-matrix, --fault-matrix or --worlds N")
+    has_jobs = arguments.crash_matrix or arguments.fault_matrix or arguments.worlds > 0 or arguments.lives > 0
+    if not has_jobs and arguments.world is None and arguments.life is None:
+        parser.error("specify --crash-matrix, --fault-matrix, --worlds N or --lives N")
+    if arguments.keep and arguments.life is None:
+        parser.error("--keep needs --life SEED")
     return arguments
 
 
@@ -231,7 +268,7 @@ def _carried_out(jobs: Sequence[Job], cores: int) -> Iterator[Result]:
 
 
 def _work(todo: Queue[Job | None], done: Queue[Result], core: int) -> None:
-    """One core: an arena for stories and one for worlds, each started when it is first needed."""
+    """One core: an emulator each for stories, worlds and lives, which is started when it is first needed."""
     stay_on_core(core)
     gc.freeze()
     gc.set_threshold(20_000)  # most objects are freed by reference counting before then
@@ -240,10 +277,13 @@ def _work(todo: Queue[Job | None], done: Queue[Result], core: int) -> None:
     with ExitStack() as arenas:
         stories = cache(lambda: _Stories(arenas.enter_context(Arena())))
         wide = cache(lambda: arenas.enter_context(Arena(WORLD_SPEC)))
+        stage = cache(lambda: arenas.enter_context(Stage()))
         while job := todo.get():
             try:
                 if job.kind == "world":
                     done.put(_run_world(wide(), job.part))
+                elif job.kind == "life":
+                    done.put(_run_life(stage(), LifeOrder(job.part, shrinking_plays=job.shrinking_plays)))
                 else:
                     for result in stories().results(job):
                         done.put(result)
@@ -298,6 +338,11 @@ def _run_world(arena: Arena, number: int) -> Result:
         return result
     replay = f"To replay it, run: scripts/bench --world {number}"
     return replace(result, problems=(str(world.setting), *result.problems, replay))
+
+
+def _run_life(stage: Stage, order: LifeOrder) -> Result:
+    result = _timed("life", f"life {order.seed}", partial(try_life, stage, order))
+    return replace(result, events=stage.events)
 
 
 if __name__ == "__main__":

@@ -25,6 +25,7 @@ from pvelab.proxmox.rules import configs, drives, power
 from pvelab.proxmox.state import Action, Token, World
 from pvelab.seeds import k3s_servers
 from pvelab.seeds import table as seeds
+from pvelab.seeds.homelab_vms import HOURLY_JOB
 from pvelab.site import Setting, Site
 from pvelab.snapshot import Vitals, read_vitals, snapshot
 from pvelab.spec import (
@@ -45,6 +46,7 @@ from pvelab.workstation.env_file import OF_THE_HOME, PORTS_AND_TRUST, dotenv_tex
 
 __all__ = [
     "GIB",
+    "HOURLY_JOB",
     "K3S_VERSION",
     "LOCAL",
     "LOCAL_LVM",
@@ -63,6 +65,7 @@ __all__ = [
     "SeedFailed",
     "StorageSpec",
     "Vitals",
+    "dotenv_text",
     "nodes_called",
 ]
 """The public interface for tests and programs. The rest of the package is internal."""
@@ -212,6 +215,12 @@ class Lab:
         yield
         self._run(self._site.undo_faults(kept_count))
 
+    def lasting_fault(self, name: str, /, **options: object) -> None:
+        """Inject a fault that `clear_faults` does not undo, such as a broken OS. Only a reset ends it."""
+        kept_count = len(self._site.repairs)
+        self.fault(name, **options)
+        del self._site.repairs[kept_count:]
+
     def clear_faults(self) -> None:
         """Undo all faults, and remove the listeners that `on_request` added."""
         self._run(self._site.clear_faults())
@@ -230,6 +239,16 @@ class Lab:
                 raise
 
         self.look(lambda _: self._site.traps.listeners.append(heard))
+
+    @contextmanager
+    def listening(self, listener: Listener) -> Iterator[None]:
+        """Like `on_request`, but only for the length of the block. Faults stay."""
+        kept_count = len(self._site.traps.listeners)
+        self.on_request(listener)
+        try:
+            yield
+        finally:
+            del self._site.traps.listeners[kept_count:]
 
     def later(self, seconds: float, happens: Callable[[], object]) -> None:
         """Call a function after this many simulated seconds. It may use the emulator."""

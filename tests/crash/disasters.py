@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from crash.arena import Arena
+from crash.hints import find_hints
 from support.scenarios.world import k3s
 
 ETCD = "/var/lib/rancher/k3s/server/db/etcd"
@@ -21,9 +22,6 @@ DAMAGES = {
     "database": f"cp /etc/hostname {ETCD}/member/snap/db",
     "log": f"cp /etc/hostname {ETCD}/member/wal/*",
 }
-HINT = re.compile(
-    r"^ +(?:(?P<qm>qm \w+ (?P<vmid>\d+))|(?P<kubectl>kubectl delete .*)|\S.* --env \S+(?P<homelab>.*))", re.MULTILINE
-)
 MAX_STEPS = 8
 
 
@@ -128,16 +126,14 @@ def recover(arena: Arena, disaster: Disaster) -> str:
 
 def _follow(arena: Arena, text: str, tried: set[str]) -> list[str]:
     """Run the suggested commands up to the first one of homelab, and return its arguments."""
-    for hint in HINT.finditer(text[text.find("error: ") :]):
-        if hint[0] in tried:
+    for hint in find_hints(text[text.find("error: ") :]):
+        if hint in tried:
             continue
-        tried.add(hint[0])
-        if hint["qm"]:
-            arena.lab.shell(f"pve{int(hint['vmid']) - 99}", hint["qm"])
-        elif hint["kubectl"]:
-            arena.lab.shell(_name(2), hint["kubectl"])
-        else:
-            return shlex.split(hint["homelab"])
+        tried.add(hint)
+        program, *words = shlex.split(hint)
+        if program == "homelab":
+            return words
+        arena.lab.shell(f"pve{int(words[1]) - 99}" if program == "qm" else _name(2), hint)
         arena.pass_time(60)
     return []
 

@@ -1,0 +1,15 @@
+"""Finds the commands that homelab suggests, for the tests in which an owner does only what they are told."""
+
+from __future__ import annotations
+
+import re
+
+_HINT = re.compile(
+    r"homelab(?:\.main)? --env \S+(?P<homelab>[^`#\n]*)"
+    r"|(?:  |: |`)(?P<other>(?:qm (?!terminal)|pvesh delete|kubectl delete|kubectl uncordon)[^`#\n]+)"
+)
+
+
+def find_hints(text: str) -> list[str]:
+    """Return the suggested commands that can change something, in order. Those of homelab lose their `--env`."""
+    return [(hint["other"] or f"homelab{hint['homelab']}").strip() for hint in _HINT.finditer(text)]

@@ -1,0 +1,143 @@
+"""The home in which a life takes place: its computers, their `.env`, and what is true in the emulator."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
+
+from crash.lives.stage import Computer, Stage
+from crash.lives.steps import HOSTS, Laptop, Layout, Shape
+from pvelab.lab import dotenv_text
+from support.scenarios.world import trusting
+
+FOREIGN_VMS = {900: "web", 901: "k3s-vm-pve1-old"}
+PASSWORD = "registry-password-5f1c"
+TOPIC = "private-topic"
+REGISTRIES = f"configs:\n  registry.example:\n    auth:\n      username: me\n      password: {PASSWORD}\n"
+KEY_SETTINGS = ("SSH_KEY_PATH", "SSH_PUBKEY_PATH")
+
+
+def set_key(env: Path, key: str, value: str) -> None:
+    """Replace a key in a `.env`. An empty value removes it."""
+    others = [line for line in env.read_text().splitlines(keepends=True) if not line.startswith(f"{key}=")]
+    env.write_text("".join(others) + dotenv_text({key: value} if value else {}))
+
+
+class Home:
+    """Three hosts with two foreign VMs, a server that has the schedule, and a laptop. No cluster exists yet."""
+
+    def __init__(self, stage: Stage, shape: Shape) -> None:
+        self.stage, self.lab, self.shape = stage, stage.arena.lab, shape
+        self.server, self.laptop = self._add_computer("server"), self._add_computer("laptop")
+        self._traits = shape.laptop or Laptop()
+        self._laptop_keys: dict[str, str] = {}
+        settings = {"KUBECONFIG": None, "NOTIFY_URL": f"{stage.receiver.url}/{TOPIC}"}
+        for number in (1, 2, 3):
+            settings |= self._describe_block(number, HOSTS[0 if shape.layout is Layout.ONE_HOST else number - 1])
+        if shape.layout is Layout.ONE_SERVER:
+            settings |= {"K3S_ROLE_2": "agent", "K3S_ROLE_3": "agent"}
+        if shape.has_vip:
+            settings["K3S_VIP"] = f"{self.lab.network.prefix}2.250"
+        if self._traits.has_own_key:
+            settings |= self._add_laptop_key()
+        if self._traits.trusts_vms:
+            trusting(self.laptop.home)  # `homelab trust` needs a terminal
+        self.lab.write_env(self.server.env, **settings)
+        for vmid, name in FOREIGN_VMS.items():
+            self.lab.shell(HOSTS[0], f"qm create {vmid} --name {name} --memory 512 --scsi0 local-lvm:1")
+
+    def _add_computer(self, name: str) -> Computer:
+        folder = self.stage.arena.home / name
+        folder.mkdir()
+        (folder / "registries.yaml").write_text(REGISTRIES)
+        return Computer(self.stage.arena, folder, folder / "lab.env")
+
+    def _add_laptop_key(self) -> dict[str, str]:
+        """Give the laptop a key that the hosts accept, and return the server's settings that go with it."""
+        key = Ed25519PrivateKey.generate()
+        public = key.public_key().public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH).decode()
+        private_file, both_file = self.laptop.home / "key", self.laptop.home / "both.pub"
+        private_file.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption()))
+        both_file.write_text(f"{Path(self.lab.env['SSH_PUBKEY_PATH']).read_text().strip()}\n{public} laptop\n")
+        for host in HOSTS:
+            self.lab.shell(host, f"mkdir -p /root/.ssh; echo {public} >> /root/.ssh/authorized_keys")
+        self._laptop_keys = {"SSH_KEY_PATH": str(private_file), "SSH_PUBKEY_PATH": str(both_file)}
+        return {} if self._traits.is_key_unknown else {"SSH_PUBKEY_PATH": str(both_file)}
+
+    def _describe_block(self, number: int, host: str) -> dict[str, str]:
+        network = self.lab.network
+        keys = {
+            "NODE": host,
+            "NODE_HOST": network.node(HOSTS.index(host) + 1),
+            "VM_NAME": f"vm{number}",
+            "VM_MEMORY": "4G",
+            "MEMORY_RATIO": "",
+            "STORAGE": "local",
+            "IMG_STORAGE": self.lab.spec.node(host).disk_storage,
+        }
+        if self.shape.is_static:
+            keys["CLOUD_IP_CONFIG"] = f"ip={network.guest(200 + number)}/16,gw={network.gateway}"
+        return {f"{key}_{number}": value for key, value in keys.items()}
+
+    def add_fourth_block(self) -> None:
+        if "NODE_4=" not in self.server.env.read_text():
+            host = HOSTS[0 if self.shape.layout is Layout.ONE_HOST else 1]
+            self.server.env.write_text(self.server.env.read_text() + dotenv_text(self._describe_block(4, host)))
+
+    def choose_env(self, is_on_laptop: bool) -> Path:
+        """Return the file that an edit on that computer changes."""
+        return (self.laptop if is_on_laptop and self._traits.has_own_env else self.server).env
+
+    def update_laptop(self) -> None:
+        """Give the laptop the server's `.env`, with its own SSH key. A `.env` of its own is copied only once."""
+        if not (self._traits.has_own_env and self.laptop.env.exists()):
+            self.laptop.env.write_text(self.server.env.read_text())
+            for key, value in self._laptop_keys.items():
+                set_key(self.laptop.env, key, value)
+
+    def update_server(self) -> None:
+        """Take over what homelab has written to the laptop's `.env`, unless that is a file of its own."""
+        if not self._traits.has_own_env:
+            kept = [line for line in self.server.env.read_text().splitlines(True) if line.startswith(KEY_SETTINGS)]
+            taken = [line for line in self.laptop.env.read_text().splitlines(True) if not line.startswith(KEY_SETTINGS)]
+            if sorted(kept + taken) != sorted(self.server.env.read_text().splitlines(True)):
+                self.server.env.write_text("".join(kept + taken))
+
+    def read_vms(self, *, are_foreign: bool = False) -> dict[str, dict[str, Any]]:
+        """Return the VMs by name, each with its `vmid`."""
+        vms = self.lab.snapshot()["vms"]
+        chosen = (vmid for vmid in vms if (vmid in FOREIGN_VMS) == are_foreign)
+        return {vms[vmid]["config"].get("name"): vms[vmid] | {"vmid": vmid} for vmid in chosen}
+
+    def read_nodes(self) -> dict[str, dict[str, Any]]:
+        """Return the nodes of the first k3s cluster by name."""
+        return next(iter(self.lab.snapshot()["k3s"]), {"nodes": {}})["nodes"]
+
+    def list_ready(self) -> set[str]:
+        """Without quorum, a dead node stays Ready in the database, so none counts then."""
+        nodes = self.read_nodes() if self.lab.vitals().has_quorum else {}
+        return {name for name, node in nodes.items() if node["ready"]}
+
+    def list_running(self) -> set[str]:
+        return {name for name, vm in self.read_vms().items() if vm["status"] == "running"}
+
+    def list_kept_off(self) -> set[str]:
+        """Return the VMs with the tag that `stop` gives them."""
+        return {name for name, vm in self.read_vms().items() if "homelab-keep" in vm["config"].get("tags", "")}
+
+    def list_working(self) -> set[str]:
+        return self.list_running() & self.list_ready()
+
+    def list_disabled(self) -> set[str]:
+        numbers = re.findall(r"^NODE_ENABLED_(\d)=0", self.server.env.read_text(), re.MULTILINE)
+        return {f"vm{number}" for number in numbers}
+
+    def list_enabled(self) -> set[str]:
+        return set(re.findall(r"^VM_NAME_\d=(\w+)", self.server.env.read_text(), re.MULTILINE)) - self.list_disabled()
+
+    def is_everything_working(self) -> bool:
+        return self.list_enabled() | set(self.read_nodes()) <= self.list_working()

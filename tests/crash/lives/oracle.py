@@ -1,0 +1,126 @@
+"""Runs homelab, and checks the invariants that hold for every command and at any time."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from crash.damage import find_damage
+from crash.lives.home import PASSWORD, TOPIC, Home
+from crash.lives.steps import SCHEDULED_RUN
+from crash.matrix import NEVER_SAID
+from crash.processes import KILLED
+from pvelab.lab import SeedFailed, Vitals
+from support.scenarios.messages import Message
+
+STOPS_ETCD = ("stop --all", "restore")
+FIRST_NOTE, LATER_NOTE = "/home/ubuntu/first", "/home/ubuntu/later"
+CONFIG_MAP = "precious"
+
+
+@dataclass
+class Failure(Exception):
+    """A broken invariant, after `played` steps."""
+
+    invariant: str
+    detail: str
+    played: int = 0
+
+
+class Said(NamedTuple):
+    """What one command printed and sent."""
+
+    exit_code: int
+    text: str
+    messages: list[Message]
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether `status` has called the cluster healthy."""
+        return bool(re.search(r"^Cluster +healthy", self.text, re.MULTILINE))
+
+    @property
+    def is_quiet(self) -> bool:
+        return (self.exit_code, self.text, self.messages) == (0, "", [])
+
+
+@dataclass
+class Oracle:
+    home: Home
+    files: dict[tuple[str, str], str] = field(default_factory=dict)
+    """The content that each VM must have at each path."""
+    secrets: list[str] = field(default_factory=lambda: [PASSWORD, TOPIC])
+    has_open_alert: bool = False
+    _vitals: Vitals | None = None
+    _damage: list[str] = field(default_factory=list)
+
+    def homelab(self, line: str) -> Said:
+        """Run a command on the server."""
+        return self.observe(line, lambda: self.home.server.run(line))
+
+    def observe(self, line: str, run: Callable[[], tuple[int, str]]) -> Said:
+        """Run a command, and raise Failure if it does harm or says what it must not."""
+        foreign_vms = self.home.read_vms(are_foreign=True)
+        self._vitals = None if line.startswith(STOPS_ETCD) else self.home.lab.vitals()
+        exit_code, text = run()
+        self.watch()
+        self._vitals = None
+        said = self.hear(line, exit_code, text)
+        if self.home.read_vms(are_foreign=True) != foreign_vms:
+            raise Failure("foreign VM", f"`homelab {line}` has changed one")
+        if self._damage:
+            raise Failure("damage", f"`homelab {line}`: {self._damage}")
+        return said
+
+    def watch(self) -> None:
+        """Compare etcd and the disks with the previous look. Call this whenever time passes."""
+        if before := self._vitals:
+            self._vitals = self.home.lab.vitals()
+            self._damage += find_damage(before, self._vitals)
+
+    def hear(self, line: str, exit_code: int, text: str) -> Said:
+        """Record a command's output and notifications, and raise Failure if they show a bug or a secret."""
+        stage = self.home.stage
+        messages = stage.receiver.taken()
+        whole = text + "".join(f"[sent, {one.priority}] {one.title}\n{one.text}\n" for one in messages)
+        stage.note(f"$ homelab {line}\n{re.sub(r' --env [^ ]+[.]env', '', whole)}[exit code {exit_code}]")
+        stage.events["scheduled run" if line == SCHEDULED_RUN else "command"] += 1
+        stage.events["killed run"] += exit_code == KILLED
+        for one in messages:
+            is_over = one.title.endswith("healthy again") or "resolved" in f"{one.title} {one.text}".lower()
+            self.has_open_alert = one.title.endswith("needs attention") or (self.has_open_alert and not is_over)
+        if any(words in whole for words in NEVER_SAID):
+            raise Failure("internal error", f"in `homelab {line}`")
+        if any(secret in whole for secret in self.secrets):
+            raise Failure("secret", f"`homelab {line}` shows one")
+        return Said(exit_code, text, messages)
+
+    def check_files(self) -> None:
+        """The later note in /home may be on an old OS disk, as after a crash. All else must be in its place."""
+        working, vms = self.home.list_working(), self.home.read_vms()
+        for (name, path), text in self.files.items():
+            if name not in working or self._read(name, f"cat {path} || true") in (text, None):
+                continue
+            if not (path == LATER_NOTE and any(key.startswith("unused") for key in vms[name]["config"])):
+                raise Failure("data lost", f"{path} on {name}")
+
+    def check_cluster_data(self) -> None:
+        """Every server of a healthy cluster must have what was stored in it at the beginning."""
+        for name in self.home.lab.vitals().live_voters:
+            if CONFIG_MAP not in (self._read(name, "kubectl get configmaps -n default -o name") or ""):
+                raise Failure("data lost", f"the cluster of {name} lacks the ConfigMap")
+
+    def check_status(self) -> None:
+        """`status` must not call the cluster healthy while an enabled node is down."""
+        down = set(self.home.read_nodes()) - self.home.list_ready() - self.home.list_disabled()
+        if down and self.homelab("status").is_healthy and down - self.home.list_ready():
+            raise Failure("false health", f"status says healthy while {sorted(down)} is not Ready")
+
+    def _read(self, machine: str, line: str) -> str | None:
+        """Return a command's output, or None if the machine has just hung or stopped."""
+        with suppress(KeyError, SeedFailed):
+            return self.home.lab.shell(machine, line).strip()
+        return None

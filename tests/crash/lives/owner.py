@@ -1,0 +1,85 @@
+"""An owner who knows nothing, and only runs the commands that homelab prints."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+
+from crash.hints import find_hints
+from crash.lives.oracle import Failure, Oracle
+from crash.lives.steps import HOSTS
+from pvelab.lab import SeedFailed
+
+MAX_STEPS = 6
+WAIT = re.compile(r"Wait (for|until) that run")
+LOCK_EXPIRY_S = 1800
+LOOKS = ("status", "plan", "doctor")
+ASKS = ("", "run", "rebuild", "undo", "renew", "upgrade", "restore", "prune", "delete-vm", "restart", "data-disk")
+"""The commands whose question the owner answers with yes. "" is a plain run."""
+FOLLOWED = (*LOOKS, *ASKS, "start", "stop", "backup")
+"""Others reach beyond the emulator, as `schedule` does."""
+OFFERS = re.compile(r"^(?:Updates|Backups|Old disks|Self-repair) .*(?:\n  .*)*", re.MULTILINE)
+"""The rows of `status` whose commands are no repair."""
+
+
+def _verb_of(hint: str) -> str | None:
+    """Return homelab's command in a hint, or None for another program."""
+    found = re.match(r"homelab ?([a-z][a-z-]*)?", hint)
+    return found and (found[1] or "")
+
+
+def follow_hints(oracle: Oracle) -> int:
+    """Do what homelab says until the cluster is healthy and as wanted, and return the number of steps.
+
+    Each step is the first untried hint of the last failed command, or else of `status`. Looking costs no step, and
+    neither does waiting once for another run, if homelab says so.
+    """
+    steps: list[str] = []
+    tried: set[str] = set()
+    error, has_waited = "", False
+    while (advice := _look(oracle)) is not None:
+        if WAIT.search(error + advice) and not has_waited:
+            oracle.home.stage.arena.pass_time(LOCK_EXPIRY_S)
+            has_waited, error, tried = True, "", set()
+            continue
+        if len(steps) == MAX_STEPS:
+            raise Failure("too many steps", f"not healthy after {steps}")
+        hint, text = "homelab status", error + advice
+        while _verb_of(hint) in LOOKS:
+            hints = (one for one in find_hints(text) if _verb_of(one) in (None, *FOLLOWED))
+            hint = next((one for one in hints if one not in tried and steps.count(one) < 2), "")
+            if not hint:
+                raise Failure("dead end", f"after {steps}, status says: {advice.splitlines()[0]}")
+            tried.add(hint)
+            exit_code, output = _follow(oracle, hint)
+            text = output + text
+        steps.append(hint)
+        tried, error = ({hint}, output) if exit_code else (set(), "")
+        oracle.home.stage.arena.pass_time(120)
+    return len(steps)
+
+
+def _look(oracle: Oracle) -> str | None:
+    """Return what `status` and `plan` advise, or None if there is nothing to do."""
+    status = oracle.homelab("status")
+    is_healthy = status.exit_code == 0 and status.is_healthy
+    advice = OFFERS.sub("", status.text).partition("\nSettings ")[0]
+    if not (is_healthy or "a run would" in status.text):
+        return advice
+    plan = oracle.homelab("plan")
+    is_done = is_healthy and plan.exit_code == 0 and "To apply this plan" not in plan.text
+    return None if is_done else advice + plan.text
+
+
+def _follow(oracle: Oracle, hint: str) -> tuple[int, str]:
+    """Run a hint where it works, and return its exit code and what homelab printed."""
+    program, _, line = hint.partition(" ")
+    if program == "homelab":
+        said = oracle.homelab(line + " --yes" * (_verb_of(hint) in ASKS and "--yes" not in line))
+        return said.exit_code, said.text
+    home = oracle.home
+    for machine in sorted(home.list_working()) if program == "kubectl" else HOSTS:
+        with suppress(SeedFailed):
+            home.stage.note(f"[{machine}] $ {hint}\n{home.lab.shell(machine, hint)}")
+            return 0, ""
+    return 1, ""

@@ -1,0 +1,124 @@
+"""The emulator in which lives are played, and the computers on which homelab runs there."""
+
+from __future__ import annotations
+
+import io
+import os
+import shlex
+import socket
+import subprocess
+import threading
+from collections import Counter
+from collections.abc import Callable
+from contextlib import ExitStack, chdir, redirect_stderr, redirect_stdout
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Self
+from unittest.mock import patch
+
+import pytest
+
+from crash.arena import STATE, Arena
+from crash.lives.steps import DAY_S, HOSTS
+from crash.points import Moment, OrdinalKiller
+from crash.worlds import WORLD_SPEC
+from support.clock import SteppingClock, oversleeping
+from support.commands import commands
+from support.direct import send_requests_directly
+from support.names import numbers_only
+from support.quiet_ssh import asking_ssh_once
+from support.scenarios.messages import receiving
+from support.tracing import threads_unwatched
+
+INTERRUPTED = 130
+
+
+class Stage(ExitStack):
+    """An arena with the shortcuts of the scenarios, and a receiver for notifications. It serves one life at a time."""
+
+    def __enter__(self) -> Self:
+        self.transcript: list[str] = []
+        """The steps of the last life, with all that homelab printed and sent."""
+        self.events: Counter[str] = Counter()
+        """How often each thing happened in the last life."""
+        self.on_time: Callable[[], None] = lambda: None
+        self.callback(os.umask, os.umask(0o077))
+        patches = self.enter_context(pytest.MonkeyPatch.context())
+        send_requests_directly(patches)
+        with threads_unwatched():
+            self.arena = self.enter_context(Arena(replace(WORLD_SPEC, nodes=WORLD_SPEC.nodes[: len(HOSTS)])))
+            self.receiver = self.enter_context(receiving())
+        self.arena.tool.polls_sparsely = True
+        self.arena.tool.start()
+        self.arena.clock.subscribe(lambda: self.on_time())
+        patches.setattr(socket, "getaddrinfo", numbers_only(socket.getaddrinfo))
+        patches.setattr(subprocess, "run", asking_ssh_once(subprocess.run, self.arena.folder))
+        return self
+
+    def clear(self) -> None:
+        """Start again with empty hosts."""
+        self.transcript, self.events, self.on_time = [], Counter(), lambda: None
+        self.arena.clear_faults()
+        self.arena.clock.restart()
+        self.arena.begin("bare")
+        self.receiver.taken()
+
+    def note(self, text: str) -> None:
+        """Add an entry to the transcript, with the simulated time of day."""
+        hours, seconds = divmod(int(self.arena.clock.now() % DAY_S), 3600)
+        self.transcript.append(f"{hours:02}:{seconds // 60:02} {text}")
+
+
+class _RunClock:
+    """The clock of one run. It polls sparsely, and stands still while `event` happens during one of the waits."""
+
+    def __init__(self, clock: SteppingClock, wait_number: int, event: Callable[[], object]) -> None:
+        self.now = clock.now
+        self._clock, self._waits_left, self._event = clock, wait_number, event
+        self._lock = threading.Lock()
+
+    @oversleeping
+    def sleep(self, seconds: float) -> None:
+        self._clock.sleep(seconds)
+        with self._lock:
+            self._waits_left -= 1
+            if self._waits_left == 0:
+                self._event()
+
+
+@dataclass(frozen=True, slots=True)
+class Computer:
+    """A home directory and a `.env`. Each method runs a command, and returns its exit code and output."""
+
+    arena: Arena
+    home: Path
+    env: Path
+
+    def run(self, line: str, wait_number: int = 0, event: Callable[[], object] = str) -> tuple[int, str]:
+        """Run homelab in this process, which is cheaper. `event` happens during its wait with that number."""
+        environment = {"PATH": "/usr/bin:/bin", "HOME": str(self.home), "XDG_STATE_HOME": str(self.home / STATE)}
+        text = io.StringIO()
+        with (
+            patch.dict(os.environ, environment, clear=True, HOMELAB_TYPED_AS="homelab"),
+            chdir(self.home),
+            redirect_stdout(text),
+            redirect_stderr(text),
+        ):
+            exit_code = commands()["main"](self._words(line), clock=_RunClock(self.arena.clock, wait_number, event))
+        if exit_code == INTERRUPTED:  # homelab has caught a Ctrl-C that was meant for the explorer
+            raise KeyboardInterrupt
+        return exit_code, text.getvalue()
+
+    def run_apart(self, line: str) -> tuple[int, str]:
+        """Run homelab in a process of its own."""
+        ended = self.arena.tool.run("main", self._words(line), self.home)
+        return ended.exit_code, ended.text
+
+    def run_until_killed(self, line: str, write_number: int) -> tuple[int, str]:
+        """Kill the run before, during or after its write with that number, if it gets that far."""
+        moment = list(Moment)[write_number % len(Moment)]
+        with self.arena.lab.listening(OrdinalKiller.at(write_number, moment, self.arena.tool.kill).take):
+            return self.run_apart(line)
+
+    def _words(self, line: str) -> tuple[str, ...]:
+        return ("--env", str(self.env), *shlex.split(line))
