@@ -8,7 +8,7 @@ from homelab.model import TAG_KEEP, K3sFacts, NodeFacts, VmFacts, VmStatus
 from homelab.model.history import BootCause
 from homelab.model.settings import Config, HungVm, Step, StoppedVm
 from homelab.planning.hung_vm import Hang, list_standing_objections
-from homelab.runtime.durations import format_duration
+from homelab.runtime.durations import format_duration, format_period
 from homelab.runtime.invocation import command
 
 NOTICE_S = 30 * 60
@@ -18,6 +18,7 @@ BUSY_BYTES_PER_S = 16 * 1024
 BUSY_ALERT_S = 3600
 LOST_AFTER_S = 60
 """Kubernetes marks a node as not Ready within this time of its last report, which a quick start can precede."""
+WAIT_FOR_DISKS = "Its disks are busy, so it may be checking a file system. Give it time to finish."
 PREVENTION = f"To prevent that, give the VM the tag {TAG_KEEP} in Proxmox."
 
 
@@ -99,9 +100,8 @@ def describe_failed_boot(vm: VmFacts, waited_s: float, console_hint: str) -> Pro
 
 
 def describe_announcement(node: NodeFacts, left_s: float) -> Problem:
-    left = format_duration(60 * math.ceil(left_s / 60))
     return Problem(
-        f"{node.config.vm_name} is stuck on boot, and will be rebuilt in {left}",
+        f"{node.config.vm_name} is stuck on boot, and will be rebuilt in {format_period(left_s)}",
         "a restart has not helped, so it gets a new OS and keeps its old disk",
         join_hints(PREVENTION, _rebuild_hint(node, "To rebuild it now, run:")),
     )

@@ -123,11 +123,17 @@ def test_silent_new_os_is_rolled_back_and_the_vm_is_left_to_its_owner(lab, homel
 
 
 @pytest.mark.usefixtures("systems")
-def test_boot_with_busy_disks_is_left_alone_and_causes_an_alert_after_an_hour(lab, receiver, run_later):
+def test_boot_with_busy_disks_is_left_alone_and_causes_an_alert_after_an_hour(lab, homelab, receiver, run_later):
+    def assert_status_advises_waiting():
+        status = homelab("status", **ONLY_PVE3).text
+        assert ("may be checking a file system" in status, f"restart {NAME}" in status) == (True, False), status
+
     lab.fault("slow-boot", machine=NAME, seconds=7200)
     lab.power_off(102)
-    for minutes in (2, 10):
+    for minutes in (2, 2):
         run_later(minutes, NOTIFY_URL=receiver.url)
+    assert_status_advises_waiting()  # before a restart is due
+    run_later(8, NOTIFY_URL=receiver.url)
     receiver.taken()
 
     run_later(30, NOTIFY_URL=receiver.url)
@@ -137,6 +143,7 @@ def test_boot_with_busy_disks_is_left_alone_and_causes_an_alert_after_an_hour(la
     (alert,) = receiver.taken()
     assert alert.title.endswith("has not finished booting: needs attention")
     assert "may be checking a file system" in alert.text
+    assert_status_advises_waiting()
     assert count_shutdowns(lab) == 0
 
 

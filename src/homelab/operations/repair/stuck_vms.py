@@ -57,10 +57,10 @@ def is_rebuild_due(context: Context, hang: Hang, *, is_confirmed: bool) -> bool:
 
 def report_busy_disks(context: Context, node: NodeFacts) -> None:
     """Report a VM that may be checking a file system. That is no alert during the first hour of its boot."""
+    silent_boots.record_busy_disks(context.journal, node.found)
     why = "its disks are busy, so it may be checking a file system, and is neither restarted nor rebuilt"
-    _report(
-        context, node, Problem(f"{node.config.vm_name} has not finished booting", why, describe_console(node.found))
-    )
+    what = f"{node.config.vm_name} has not finished booting"
+    _report(context, node, Problem(what, why, describe_console(node.found)))
     if context.clock.now() - node.boot.booted_at < BUSY_ALERT_S:
         context.result.excused.add(node.label)
 

@@ -9,6 +9,8 @@ BOOTED = "scheduled-boot"
 ANSWERED = "boot-answered"
 ANNOUNCED = "rebuild-announced"
 WITHDRAWN = "rebuild-withdrawn"
+BUSY = "boot-busy"
+BUSY_VALID_S = 1800
 BOOT_TOLERANCE_S = 300
 """How far an entry may be from the start that it describes. A restart is recorded before the shutdown."""
 
@@ -28,6 +30,7 @@ def read(journal: Journal, vm: VmFacts) -> SilentBoot:
     present = find_boot(booted_at - BOOT_TOLERANCE_S, booted_at + BOOT_TOLERANCE_S, BootCause.START, BootCause.RESTART)
     restart = find_boot(0, booted_at + BOOT_TOLERANCE_S, BootCause.RESTART)
     replaced_at = vm_notes.read(vm.config).replaced_at or 0
+    busy = find_open(journal, BUSY, BOOTED, ANSWERED, ANNOUNCED, uuid=uuid)
     return SilentBoot(
         cause=BootCause(present["cause"]) if present else BootCause.OTHER,
         booted_at=booted_at,
@@ -35,6 +38,7 @@ def read(journal: Journal, vm: VmFacts) -> SilentBoot:
         has_failed_restart=bool(restart),
         has_failed_rebuild=bool(restart) and restart["at"] < replaced_at < booted_at,
         announced_at=find_open(journal, ANNOUNCED, WITHDRAWN, BOOTED, ANSWERED, uuid=uuid).get("at"),
+        has_busy_disks=busy.get("at", 0) > max(booted_at, journal.now - BUSY_VALID_S),
     )
 
 
@@ -53,6 +57,10 @@ def record_answer(journal: Journal, vm: VmFacts) -> None:
     """Record that the VM has shown a sign of life, so that no earlier start or restart counts against it."""
     if find_open(journal, BOOTED, ANSWERED, uuid=vm.config.uuid):
         journal.note(ANSWERED, uuid=vm.config.uuid)
+
+
+def record_busy_disks(journal: Journal, vm: VmFacts) -> None:
+    journal.note(BUSY, uuid=vm.config.uuid)
 
 
 def record_announcement(journal: Journal, vm: VmFacts, *, is_valid: bool) -> None:

@@ -24,6 +24,7 @@ def play(tmp_path, steps, uptime_steps):
         "answer": lambda: silent_boots.record_answer(journal, vm()),
         "announce": lambda: silent_boots.record_announcement(journal, vm(), is_valid=True),
         "withdraw": lambda: silent_boots.record_announcement(journal, vm(), is_valid=False),
+        "busy": lambda: silent_boots.record_busy_disks(journal, vm()),
         "rebuild": lambda: notes.update(description=f"homelab: replaced {vm_notes.format_time(clock.now())}"),
         "old-restart": lambda: hangs.record_restart(journal, vm()),
         "wait": lambda: None,
@@ -65,3 +66,17 @@ def test_entries_count_only_for_their_boot_and_until_the_vm_responds(tmp_path, s
         "announced": boot.announced_at,
     }
     assert (boot.cause, [name for name, value in found.items() if value]) == (cause, flags.split())
+
+
+@pytest.mark.parametrize(
+    ("steps", "uptime_steps", "is_busy"),
+    [
+        pytest.param("crash busy", 2, True, id="seen-by-the-last-run"),
+        pytest.param("crash busy wait wait wait", 5, False, id="seen-long-ago"),
+        pytest.param("crash busy wait", 1, False, id="seen-in-an-earlier-boot"),
+        pytest.param("restart busy announce", 3, False, id="idle-since"),
+        pytest.param("crash busy answer", 3, False, id="responded"),
+    ],
+)
+def test_disks_count_as_busy_only_while_that_is_the_latest_news(tmp_path, steps, uptime_steps, is_busy):
+    assert play(tmp_path, steps, uptime_steps).has_busy_disks is is_busy
