@@ -33,7 +33,7 @@ def type_command(homelab, *words):
 
 
 def test_picture_has_the_words_of_a_repair_and_of_status(lab, homelab, shared_clock):
-    lab.reset("healthy")
+    lab.reset("self-founded", servers=3)
     (homelab.home / ENV_FILE).parent.mkdir(parents=True)
     lab.write_env(homelab.home / ENV_FILE)
     hourly_job(lab)
@@ -43,7 +43,9 @@ def test_picture_has_the_words_of_a_repair_and_of_status(lab, homelab, shared_cl
     shared_clock.advance(45)
 
     comment = "\x1b[2m# k3s-vm-pve3 has crashed. A run gives it a new OS, and keeps its volumes.\x1b[0m"
-    recorded = draw([comment, *type_command(homelab), "", *type_command(homelab, "status")], DESCRIPTION)
+    repair = type_command(homelab)
+    shared_clock.advance(20)
+    recorded = draw([comment, *repair, "", *type_command(homelab, "status")], DESCRIPTION)
 
     if os.environ.get("RECORD_PICTURE"):
         PICTURE.write_text(recorded, encoding="utf-8")
