@@ -127,7 +127,7 @@ def recover(arena: Arena, disaster: Disaster) -> str:
 def _follow(arena: Arena, text: str, tried: set[str]) -> list[str]:
     """Run the suggested commands up to the first one of homelab, and return its arguments."""
     for hint in find_hints(text[text.find("error: ") :]):
-        if hint in tried:
+        if hint in tried or hint.startswith("ssh "):
             continue
         tried.add(hint)
         program, *words = shlex.split(hint)

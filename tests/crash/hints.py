@@ -7,9 +7,10 @@ import re
 _HINT = re.compile(
     r"homelab(?:\.main)? --env \S+(?P<homelab>[^`#\n]*)"
     r"|(?:  |: |`)(?P<other>(?:qm (?!terminal)|pvesh delete|kubectl delete|kubectl uncordon)[^`#\n]+)"
+    r"|(?:  |: )(?P<ssh>ssh [^'\n]+'sudo systemctl (?:start|restart) [^'\n]+')"
 )
 
 
 def find_hints(text: str) -> list[str]:
     """Return the suggested commands that can change something, in order. Those of homelab lose their `--env`."""
-    return [(hint["other"] or f"homelab{hint['homelab']}").strip() for hint in _HINT.finditer(text)]
+    return [(hint["other"] or hint["ssh"] or f"homelab{hint['homelab']}").strip() for hint in _HINT.finditer(text)]

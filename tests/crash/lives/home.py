@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from crash.lives.stage import Computer, Stage
 from crash.lives.steps import HOSTS, Laptop, Layout, Shape
-from pvelab.lab import dotenv_text
+from pvelab.lab import SeedFailed, dotenv_text
 from support.scenarios.world import trusting
 
 FOREIGN_VMS = {900: "web", 901: "k3s-vm-pve1-old"}
@@ -124,6 +125,14 @@ class Home:
 
     def list_running(self) -> set[str]:
         return {name for name, vm in self.read_vms().items() if vm["status"] == "running"}
+
+    def find_by_address(self, address: str) -> list[str]:
+        """Return the VMs that respond and have this address."""
+        found = []
+        for name in self.list_running():
+            with suppress(KeyError, SeedFailed):
+                found += [name] * (address in self.lab.shell(name, "hostname -I").split())
+        return found
 
     def list_kept_off(self) -> set[str]:
         """Return the VMs with the tag that `stop` gives them."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from contextlib import suppress
 
 from crash.hints import find_hints
@@ -18,7 +19,7 @@ ASKS = ("", "run", "rebuild", "undo", "renew", "upgrade", "restore", "prune", "d
 """The commands whose question the owner answers with yes. "" is a plain run."""
 FOLLOWED = (*LOOKS, *ASKS, "start", "stop", "backup")
 """Others reach beyond the emulator, as `schedule` does."""
-OFFERS = re.compile(r"^(?:Updates|Backups|Old disks|Self-repair) .*(?:\n  .*)*", re.MULTILINE)
+OFFERS = re.compile(r"^(?:Updates|Backups|VM backups|Old disks|Self-repair) .*(?:\n  .*)*", re.MULTILINE)
 """The rows of `status` whose commands are no repair."""
 
 
@@ -78,8 +79,13 @@ def _follow(oracle: Oracle, hint: str) -> tuple[int, str]:
         said = oracle.homelab(line + " --yes" * (_verb_of(hint) in ASKS and "--yes" not in line))
         return said.exit_code, said.text
     home = oracle.home
-    for machine in sorted(home.list_working()) if program == "kubectl" else HOSTS:
+    machines = sorted(home.list_working()) if program == "kubectl" else HOSTS
+    if program == "ssh":
+        *_, login, hint = shlex.split(hint)
+        machines = home.find_by_address(login.partition("@")[2])
+    for machine in machines:
         with suppress(SeedFailed):
-            home.stage.note(f"[{machine}] $ {hint}\n{home.lab.shell(machine, hint)}")
+            home.stage.note(f"[{machine}] $ {hint}")
+            home.lab.shell(machine, hint)
             return 0, ""
     return 1, ""
