@@ -108,7 +108,8 @@ class Life:
         line = str(step.value).format(vm=step.vm, host=vms[step.vm]["node"] if step.vm in vms else HOSTS[1])
         was_working = self.home.is_everything_working()
         write_count = len(self.lab.writes)
-        exit_code = self._run_command(line, step).exit_code
+        with self.oracle.keeping_registries(line, self.home.choose_env(step.is_on_laptop)):
+            exit_code = self._run_command(line, step).exit_code
         if line.startswith("stop"):
             self._parked |= self.home.list_kept_off()  # after a kill, the shutdown may still be under way
         elif line.startswith("delete-vm"):
@@ -160,6 +161,8 @@ class Life:
             if dotenv_text({key: value}) in env.read_text() and "DISK_SIZE" not in key:  # a disk cannot shrink
                 value = "4G" if "MEMORY" in key else ""
             set_key(env, key, value)
+            if key == "K3S_REGISTRIES_FILE":
+                self.oracle.envs_with_registries.add(env)
 
     def add_block(self, _step: Step) -> None:
         self.home.add_fourth_block()

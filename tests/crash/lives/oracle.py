@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import NamedTuple
 
 from crash.damage import find_damage
@@ -19,6 +20,7 @@ from support.scenarios.messages import Message
 STOPS_ETCD = ("stop --all", "restore")
 FIRST_NOTE, LATER_NOTE = "/home/ubuntu/first", "/home/ubuntu/later"
 CONFIG_MAP = "precious"
+LIST_REGISTRIES = "ls /etc/rancher/k3s/registries.yaml 2>/dev/null || true"
 
 
 @dataclass
@@ -53,13 +55,25 @@ class Oracle:
     files: dict[tuple[str, str], str] = field(default_factory=dict)
     """The content that each VM must have at each path."""
     secrets: list[str] = field(default_factory=lambda: [PASSWORD, TOPIC])
+    envs_with_registries: set[Path] = field(default_factory=set)
     has_open_alert: bool = False
     _vitals: Vitals | None = None
     _damage: list[str] = field(default_factory=list)
 
     def homelab(self, line: str) -> Said:
         """Run a command on the server."""
-        return self.observe(line, lambda: self.home.server.run(line))
+        with self.keeping_registries(line, self.home.server.env):
+            return self.observe(line, lambda: self.home.server.run(line))
+
+    @contextmanager
+    def keeping_registries(self, line: str, env: Path) -> Iterator[None]:
+        """`--yes` must not remove a registries.yaml that has never been in the `.env` of its computer."""
+        is_unknown = line == "--yes" and env not in self.envs_with_registries
+        names = self.home.list_working() if is_unknown else ()
+        before = [name for name in names if self._read(name, LIST_REGISTRIES)]
+        yield
+        if removed := [name for name in before if self._read(name, LIST_REGISTRIES) == ""]:
+            raise Failure("reverted", f"`homelab --yes` has removed the other computer's registries from {removed}")
 
     def observe(self, line: str, run: Callable[[], tuple[int, str]]) -> Said:
         """Run a command, and raise Failure if it does harm or says what it must not."""

@@ -76,7 +76,9 @@ def _follow(oracle: Oracle, hint: str) -> tuple[int, str]:
     """Run a hint where it works, and return its exit code and what homelab printed."""
     program, _, line = hint.partition(" ")
     if program == "homelab":
-        said = oracle.homelab(line + " --yes" * (_verb_of(hint) in ASKS and "--yes" not in line))
+        said = oracle.homelab(f"{line} --yes".strip() if _verb_of(hint) in ASKS and "--yes" not in line else line)
+        if "run on a terminal" in said.text:
+            said = oracle.observe("", lambda: oracle.home.server.run_at_terminal("", "y\n"))
         return said.exit_code, said.text
     home = oracle.home
     machines = sorted(home.list_working()) if program == "kubectl" else HOSTS

@@ -28,6 +28,7 @@ from support.direct import send_requests_directly
 from support.names import numbers_only
 from support.quiet_ssh import asking_ssh_once
 from support.scenarios.messages import receiving
+from support.terminal import terminal
 from support.tracing import threads_unwatched
 
 INTERRUPTED = 130
@@ -96,18 +97,23 @@ class Computer:
 
     def run(self, line: str, wait_number: int = 0, event: Callable[[], object] = str) -> tuple[int, str]:
         """Run homelab in this process, which is cheaper. `event` happens during its wait with that number."""
-        environment = {"PATH": "/usr/bin:/bin", "HOME": str(self.home), "XDG_STATE_HOME": str(self.home / STATE)}
         text = io.StringIO()
-        with (
-            patch.dict(os.environ, environment, clear=True, HOMELAB_TYPED_AS="homelab"),
-            chdir(self.home),
-            redirect_stdout(text),
-            redirect_stderr(text),
-        ):
-            exit_code = commands()["main"](self._words(line), clock=_RunClock(self.arena.clock, wait_number, event))
+        with redirect_stdout(text), redirect_stderr(text):
+            return self._call(line, _RunClock(self.arena.clock, wait_number, event)), text.getvalue()
+
+    def run_at_terminal(self, line: str, typed: str) -> tuple[int, str]:
+        text = io.StringIO()
+        with redirect_stdout(text), pytest.MonkeyPatch.context() as patches, terminal(typed, patches) as screen:
+            exit_code = self._call(line, _RunClock(self.arena.clock, 0, str))
+        return exit_code, screen.text + text.getvalue()
+
+    def _call(self, line: str, clock: _RunClock) -> int:
+        environment = {"PATH": "/usr/bin:/bin", "HOME": str(self.home), "XDG_STATE_HOME": str(self.home / STATE)}
+        with patch.dict(os.environ, environment, clear=True, HOMELAB_TYPED_AS="homelab"), chdir(self.home):
+            exit_code = commands()["main"](self._words(line), clock=clock)
         if exit_code == INTERRUPTED:  # homelab has caught a Ctrl-C that was meant for the explorer
             raise KeyboardInterrupt
-        return exit_code, text.getvalue()
+        return exit_code
 
     def run_apart(self, line: str) -> tuple[int, str]:
         """Run homelab in a process of its own."""
