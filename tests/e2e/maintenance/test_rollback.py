@@ -155,6 +155,26 @@ def test_vm_that_hangs_in_an_interrupted_rollback_gets_a_hint_that_works(
     assert_is_rolled_back(lab)
 
 
+def test_interrupted_rollback_can_go_on_without_a_vm_that_no_longer_boots(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock
+) -> None:
+    lab.reset("healthy")
+    upgrade(lab, homelab)
+    with killed_at_command("--cluster-reset"):
+        homelab(*ROLL_BACK)
+    lab.fault("broken-system", vm="k3s-vm-pve3")
+    lab.shell("pve3", "qm stop 102; qm start 102")
+    shared_clock.advance(1200)
+
+    assert "stop it on pve3, add --off k3s-vm-pve3, and rebuild it afterwards" in homelab(*ROLL_BACK).err
+
+    lab.shell("pve3", "qm stop 102")
+    for words in ((*ROLL_BACK, "--off", "k3s-vm-pve3"), ("rebuild", "k3s-vm-pve3", "--yes")):
+        run = homelab(*words)
+        assert run.exit_code == 0, run.text
+    assert ready_members(lab) == ALL_MEMBERS
+
+
 def test_failed_upgrade_is_undone_although_no_server_responds(lab: Lab, homelab: Homelab) -> None:
     lab.reset("self-founded", servers=1)
     members = ready_members(lab)
