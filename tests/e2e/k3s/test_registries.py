@@ -51,6 +51,7 @@ def test_new_cluster_gets_the_file_and_an_edit_but_nothing_shows_the_password(la
     save(homelab, EDITED)
     unconfirmed = [homelab("plan", **keys), homelab("--cron", **keys)]
     assert all("registries.yaml" in run.text and "ghcr.io" not in run.text for run in unconfirmed)
+    assert "restart k3s  registries" in unconfirmed[0].out
     assert installed(lab) == [f"600\n{TEXT}"] * 3
 
     edited = homelab("--yes", "--verbose", K3S_AGENT_ARGS="--debug", **keys)
