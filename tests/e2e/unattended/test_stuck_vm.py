@@ -196,3 +196,17 @@ def test_owner_whose_restart_fails_is_pointed_to_the_rebuild(lab, homelab):
     for run in (restart, homelab("status", **QUICK)):
         assert f"rebuild {NAME}" in run.text
     assert (homelab("rebuild", NAME, "--yes", **QUICK).exit_code, all_ready(lab)) == (0, True)
+
+
+def test_only_server_that_fails_with_new_and_old_settings_is_pointed_to_the_rebuild(lab, homelab):
+    name, settings = "k3s-vm-pve1", QUICK | {"VM_MEMORY_1": "6G", "MEMORY_RATIO_1": None}
+    lab.reset("self-founded", servers=1)
+    homelab("--cron", BACKUP_DIR="off")
+    lab.fault("broken-system", vm=name)
+
+    restart = homelab("restart", name, "--yes", **settings)
+
+    assert "the rollback also failed" in restart.err
+    assert f"rebuild {name}" in restart.err
+    rebuild = homelab("rebuild", name, "--yes", **settings)
+    assert (rebuild.exit_code, all_ready(lab)) == (0, True), rebuild.text
