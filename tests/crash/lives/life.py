@@ -107,6 +107,7 @@ class Life:
         vms = self.home.read_vms()
         line = str(step.value).format(vm=step.vm, host=vms[step.vm]["node"] if step.vm in vms else HOSTS[1])
         was_working = self.home.is_everything_working()
+        members = set(self.home.read_nodes())
         write_count = len(self.lab.writes)
         with self.oracle.keeping_registries(line, self.home.choose_env(step.is_on_laptop)):
             exit_code = self._run_command(line, step).exit_code
@@ -118,7 +119,7 @@ class Life:
         elif was_working and exit_code not in (0, KILLED) and not self._broken:
             starts = [write for write in self.lab.writes[write_count:] if write.path.endswith("/status/start")]
             was_rolled_back = len(starts) > len({start.path for start in starts})
-            if was_rolled_back or set(vms) - self.home.list_working():
+            if was_rolled_back or members - self.home.list_working():
                 raise Failure("needless outage", f"`homelab {line}` took a VM of a working cluster down, and failed")
 
     def _run_command(self, line: str, step: Step) -> Said:
