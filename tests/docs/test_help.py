@@ -6,7 +6,8 @@ import sys
 
 import pytest
 
-from homelab.cli.commands.help.pages import read_page, read_sections
+from homelab.cli.commands.help.pages import Section, read_page, read_sections
+from homelab.cli.commands.help.search import search
 from homelab.cli.help_topics import TOPICS
 from homelab.config.keys import NAMES
 from homelab.main import main
@@ -128,10 +129,33 @@ def test_search_starts_with_the_section_about_the_task(show, words):
         ("pods can't resolve DNS names", "--searchdomain"),
         ("SSH says permission denied", "ssh-copy-id"),
         ("what does --host-is-gone do", "removes the VM from k3s and etcd"),
+        ("how do I get started", "uv tool install"),
+        ("ssh into a node", "homelab ssh pve1"),
+        ("add a second proxmox server", "find the host and add it"),
+        ("the power went out", "each host starts its VMs"),
     ],
 )
 def test_first_screen_answers_a_question(show, question, answer):
     assert answer in " ".join(show(question).splitlines()[:40])
+
+
+@pytest.mark.parametrize(
+    ("question", "worse", "better"),
+    [
+        pytest.param("reboot a worker", ("Reboot a host", "Text."), ("Reboot a VM", "Text."), id="worker is VM"),
+        pytest.param("proxmox servers", ("A server", "Text."), ("A host", "Text."), id="Proxmox server is host"),
+        pytest.param("memory", ("Disks", "Text."), ("RAM", "Text."), id="synonym in the manual"),
+        pytest.param("quorum", ("One", "Text. Quorum."), ("Two", "Quorum. Text."), id="first sentence"),
+        pytest.param("quorum", ("One", "Text. Quorum."), ("Two", "```\nls\n```\nQuorum. Text."), id="after code"),
+        pytest.param("old disk", ("Disk, old", "Text."), ("Old disk", "Text."), id="adjacent words"),
+        pytest.param("start", ("VM_START", "Start."), ("Start it all up again", "Text."), id="name of a key"),
+    ],
+)
+def test_rule_of_the_ranking(question, worse, better):
+    others = [(f"Other {number}", "Nothing.") for number in range(8)]
+    sections = [Section(".env" if "_" in title else "k3s", 2, title, body) for title, body in (worse, better, *others)]
+
+    assert search(sections, question)[0].title == better[0]
 
 
 def test_every_key_is_a_section():
@@ -159,7 +183,8 @@ def test_title_in_the_list_of_other_sections_shows_that_section(show):
 
     assert len(listed) == 5
     for entry in listed:
-        assert show(entry.rpartition(" (")[0]).startswith(entry)
+        title = entry.rpartition(" (")[0]
+        assert show(title).startswith(f"{title}\n=" if title.lower() in TOPICS else entry)
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from homelab.cli.commands.help import display, pages
 from homelab.cli.commands.help.pages import Section
 from homelab.cli.commands.help.search import search
 from homelab.cli.common import App
-from homelab.cli.help_topics import TOPICS, format_topics
+from homelab.cli.help_topics import TOPICS
 from homelab.cli.options import CommandParser, parse_path
 from homelab.errors import ExitCode, join_hints, run_hint
 from homelab.report.terminal import Output
@@ -37,7 +37,8 @@ def run(args: argparse.Namespace, app: App) -> int:
     topic = "-".join(query.lower().split())
     sections = list(pages.read_sections())
     if not query:
-        app.report.say_verbatim(f"{format_overview().strip()}\n\n{format_topics()}")
+        topics = "\n".join(f"  {name:<20}{one.summary}" for name, one in TOPICS.items())
+        app.report.say_verbatim(f"{format_overview().strip()}\n\nTopics:\n{topics}")
     elif topic in TOPICS:
         display.show(pages.read_page(topic))
     elif ranked := search(sections, query):

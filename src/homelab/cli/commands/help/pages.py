@@ -56,8 +56,7 @@ def read_sections() -> Iterator[Section]:
 
 
 def _replace_link(link: re.Match[str]) -> str:
-    label = link[1]
-    topic = Path(link[2]).stem.lower()
+    label, topic = link[1], Path(link[2]).stem.lower()
     if topic not in TOPICS or label.lower() == topic or "homelab help" in label:
         return label
     return f"{label} (see `homelab help {topic}`)"
