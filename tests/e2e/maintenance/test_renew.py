@@ -135,7 +135,7 @@ def test_plan_names_what_each_vm_would_get_and_changes_nothing(lab: Lab, homelab
     runs = [homelab("plan", "renew"), homelab("renew", "--dry-run")]
 
     lines = "k3s-vm-pve3: rebuild\nk3s-vm-pve1: rebuild\nk3s-vm-pve2: rebuild\n"
-    assert [(run.exit_code, run.out.partition("VMs are renewed")[0]) for run in runs] == [(0, lines)] * 2, runs[0].text
+    assert [(run.exit_code, run.out.partition("Downtime")[0]) for run in runs] == [(0, lines)] * 2, runs[0].text
     assert (lab.snapshot(), len(lab.writes)) == (there, writes)
 
 
