@@ -6,7 +6,7 @@ import pytest
 
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import HomelabError
-from homelab.guest.os_update import install_updates
+from homelab.guest.system.os_update import install_updates
 from homelab.guest.user_data.os_scan import describe, scan_running_os
 from homelab.model import KnownImage
 from pvelab.lab import Lab

@@ -6,7 +6,7 @@ import pytest
 
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import HomelabError, TimedOut
-from homelab.guest import os_update
+from homelab.guest.system import os_update
 from homelab.runtime.clock import Wait, wait_for
 from pvelab.lab import Lab
 from support.clock import SteppingClock

@@ -17,7 +17,7 @@ import pytest
 from homelab.k3s_manager.backup.server_database import download_as_snapshot
 from homelab.k3s_manager.membership.rejoin import find_damage
 from homelab.k3s_manager.nodes.etcd_member import compare_members
-from homelab.planning.restored_servers import find_majority
+from homelab.planning.servers.restored_servers import find_majority
 from real_kubernetes.etcd_cluster import ADDRESSES, Member, create_certificates
 from real_kubernetes.waiting import wait_for
 

@@ -227,7 +227,7 @@ def main(argv: Sequence[str]) -> int:
         send_requests_directly(patch)
         patch.setattr(SteppingClock, "sleep", oversleeping(SteppingClock.sleep))
         patch.setattr(subprocess, "run", asking_ssh_once(subprocess.run, Path(directory)))
-        patch.setattr("homelab.guest.login.SUDO_TIMEOUT_S", 2)  # this timeout is in real time
+        patch.setattr("homelab.guest.access.login.SUDO_TIMEOUT_S", 2)  # this timeout is in real time
         sys.stdout.write("fault | result | status | doctor | notifications | status afterwards\n")
         for fault in sorted(name for name in FAULTS.things if re.fullmatch(arguments.only, name)):
             if fault in LEFT_OUT:

@@ -247,7 +247,7 @@ def main(argv: Sequence[str]) -> int:
         Lab(with_imports(LabSpec()), Path(folder) / "lab", clock) as lab,
         receiving() as receiver,
         patch("subprocess.run", asking_ssh_once(subprocess.run, Path(folder))),
-        patch("homelab.guest.login.SUDO_TIMEOUT_S", 2),  # this timeout is in real time
+        patch("homelab.guest.access.login.SUDO_TIMEOUT_S", 2),  # this timeout is in real time
         patch("homelab.runtime.invocation.program_command", lambda: "homelab"),
     ):
         home = Path(folder).resolve() / "homelab"

@@ -255,7 +255,7 @@ def main(argv: Sequence[str]) -> int:
         Lab(with_imports(LabSpec()), Path(home) / "lab", clock) as lab,
         receiving() as receiver,
         patch("subprocess.run", asking_ssh_once(subprocess.run, Path(home))),
-        patch("homelab.guest.login.SUDO_TIMEOUT_S", 2),  # this timeout is in real time
+        patch("homelab.guest.access.login.SUDO_TIMEOUT_S", 2),  # this timeout is in real time
     ):
         kind = arguments.kind
         week = Week(lab, clock, Path(home), receiver, is_troubled=kind == "troubled", is_slow=kind == "slow")

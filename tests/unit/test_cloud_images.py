@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from homelab.guest import keepalived
 from homelab.guest.files import read_file
-from homelab.guest.packages import NEEDED_PACKAGES
+from homelab.guest.network import keepalived
+from homelab.guest.new_os.packages import NEEDED_PACKAGES
 from pvelab.guest import ubuntu
 from pvelab.guest.commands import GUEST_COMMANDS
 from pvelab.shell.coreutils import COMMANDS

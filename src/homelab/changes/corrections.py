@@ -7,15 +7,15 @@ from homelab.changes.vm_restart import NETWORK_KEY, merge_values
 from homelab.changes.vm_setting import VmSetting
 from homelab.context import Context
 from homelab.errors import Failed, NodeFailed, run_hint
-from homelab.guest.login import get_cloud_init_user
+from homelab.guest.access.login import get_cloud_init_user
 from homelab.model import Action, K3sFacts, NodePlan, Plan, VmConfig
 from homelab.model.change import Approval, Change, Impact, VmEdit
 from homelab.model.plan import VmChange
 from homelab.network_validator import resolve_vlans
 from homelab.planning.first_attempt import has_never_answered, is_first_attempt, takes_corrections
-from homelab.planning.name_servers import gets_network_from_proxmox
-from homelab.planning.values import find_card_edits, find_cloud_init_edits
-from homelab.planning.vm_spec import merge_ssh_keys
+from homelab.planning.specification.name_servers import gets_network_from_proxmox
+from homelab.planning.specification.values import find_card_edits, find_cloud_init_edits
+from homelab.planning.specification.vm_spec import merge_ssh_keys
 from homelab.runtime.invocation import command
 from homelab.vm_manager.preflight import addresses, host
 from homelab.vm_manager.preflight.new_settings import RestartPreflight

@@ -9,9 +9,9 @@ from homelab.model import NodePlan, VmConfig, parse_property_string
 from homelab.model.change import Change, Impact, VmEdit
 from homelab.model.settings import NodeConfig
 from homelab.network_validator import resolve_vlans
-from homelab.planning.name_servers import gets_network_from_proxmox
-from homelab.planning.values import find_card_edits, find_cloud_init_edits, name_network, split_list
-from homelab.planning.vm_spec import parse_static_addresses
+from homelab.planning.specification.name_servers import gets_network_from_proxmox
+from homelab.planning.specification.values import find_card_edits, find_cloud_init_edits, name_network, split_list
+from homelab.planning.specification.vm_spec import parse_static_addresses
 
 IP_SUBJECTS = {"ip": "subnet", "gw": "gateway", "ip6": "IPv6 subnet", "gw6": "IPv6 gateway"}
 

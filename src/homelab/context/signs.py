@@ -1,4 +1,4 @@
-"""Reads a VM's running tasks, and asks planning/signs.py whether someone is at work on it.
+"""Reads a VM's running tasks, and asks planning/schedule/signs.py whether someone is at work on it.
 
 Ask only when a step has work to do, because each question costs a scheduled run requests. Other runs read nothing.
 """
@@ -7,7 +7,7 @@ from homelab.context.lifecycle import Context
 from homelab.errors import Blocked, or_none
 from homelab.model import CONSOLE_TASKS, TaskRow, VmFacts
 from homelab.model.hold import HeldWork, Hold
-from homelab.planning.signs import HELD_STEPS, Reason, Scene, ScheduledStep, Sign, find_reason_to_leave_alone
+from homelab.planning.schedule.signs import HELD_STEPS, Reason, Scene, ScheduledStep, Sign, find_reason_to_leave_alone
 
 REPAIRS = frozenset({ScheduledStep.RESET, ScheduledStep.THAW, ScheduledStep.MOUNT})
 

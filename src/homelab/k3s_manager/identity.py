@@ -2,14 +2,14 @@
 
 from homelab.context import Context
 from homelab.errors import or_none
-from homelab.guest.address import find_known_address
-from homelab.guest.qemu_agent import is_agent_responding
+from homelab.guest.access.address import find_known_address
+from homelab.guest.access.qemu_agent import is_agent_responding
 from homelab.k3s_manager.manager import K3sManager
 from homelab.k3s_manager.membership.rejoin import find_damage
 from homelab.model import TAG_AGENT, TAG_SERVER, VmFacts
 from homelab.model.settings import NodeConfig, Role
-from homelab.planning.data_disk import is_restored
-from homelab.planning.vm_spec import changes_address
+from homelab.planning.specification.data_disk import is_restored
+from homelab.planning.specification.vm_spec import changes_address
 
 
 def can_keep_identity(context: Context, k3s: K3sManager, node: NodeConfig, vm: VmFacts) -> bool:

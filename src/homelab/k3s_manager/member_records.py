@@ -6,7 +6,7 @@ from homelab.k3s_manager.manager import K3sManager
 from homelab.k3s_manager.nodes import vm_tags
 from homelab.k3s_manager.nodes.node_sync import dhcp_reservation_advice
 from homelab.model import MEMBER_TAGS, TAG_AGENT, TAG_SERVER, NodePlan, Outcome, Status, VmFacts
-from homelab.planning.data_disk import find_data_drive, is_restored, is_use_recorded
+from homelab.planning.specification.data_disk import find_data_drive, is_restored, is_use_recorded
 from homelab.runtime.invocation import command
 from homelab.state.journal import find_bootstrap_uuid
 

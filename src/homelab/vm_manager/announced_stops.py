@@ -9,7 +9,7 @@ from contextlib import suppress
 from homelab.context import Context
 from homelab.errors import HomelabError
 from homelab.model import DAY_S, K3sFacts, NodeFacts, Plan, Verdict
-from homelab.planning.throttle import Condition, find_condition
+from homelab.planning.schedule.throttle import Condition, find_condition
 from homelab.state.schedule import delays
 from homelab.state.schedule.delays import Delay
 

@@ -6,7 +6,7 @@ from homelab.context import Context
 from homelab.model import TAG_UNFINISHED, Action, NodePlan, Verdict, VmFacts
 from homelab.model.change import Approval
 from homelab.model.settings import Step
-from homelab.planning.values import settle
+from homelab.planning.specification.values import settle
 from homelab.state import applied_values
 
 GROWING = "growing"

@@ -7,13 +7,13 @@ from homelab.clients.ssh.files import SudoRunner
 from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
 from homelab.errors import NodeFailed, join_hints, run_hint
-from homelab.guest.disk_usage import name_disk
-from homelab.guest.fstab import DATA_MOUNT
+from homelab.guest.storage.disk_usage import name_disk
+from homelab.guest.storage.fstab import DATA_MOUNT
 from homelab.k3s_manager import K3sManager
 from homelab.model import Drive, NodePlan, Outcome, Status, VmFacts
 from homelab.model.sizes import format_bytes
-from homelab.planning.data_disk import find_data_drive
-from homelab.planning.values import get_size_bytes
+from homelab.planning.specification.data_disk import find_data_drive
+from homelab.planning.specification.values import get_size_bytes
 from homelab.runtime.clock import Wait, wait_for
 from homelab.runtime.invocation import command
 from homelab.vm_manager import applied

@@ -7,7 +7,7 @@ from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted
 from homelab.k3s_manager import K3sManager
 from homelab.model import NodeFacts, Plan, Verdict, VmFacts
-from homelab.planning.replicas import is_migrating, with_replica_mark
+from homelab.planning.servers.replicas import is_migrating, with_replica_mark
 from homelab.state import vm_notes
 from homelab.state.records.server_hosts import record_host
 

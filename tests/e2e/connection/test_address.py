@@ -163,7 +163,7 @@ def test_address_of_another_vm_is_noticed_before_anything_is_installed_there(lab
 
 def test_vm_that_gets_no_address_is_not_called_broken(homelab, monkeypatch):
     """--replace alone would give the same result again."""
-    monkeypatch.setattr("homelab.guest.login.find_routable_address", lambda *_: "")
+    monkeypatch.setattr("homelab.guest.access.login.find_routable_address", lambda *_: "")
 
     run = homelab(**ONLY_PVE3, VM_START_TIMEOUT="60")
 

@@ -152,7 +152,7 @@ def test_script_of_a_killed_run_is_awaited_and_not_started_again(lab: Lab, homel
 def test_script_that_exceeds_the_time_limit_keeps_the_vm_from_joining(
     lab: Lab, homelab: Homelab, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("homelab.guest.script_runner.TIME_LIMIT_S", 2)
+    monkeypatch.setattr("homelab.guest.new_os.script_runner.TIME_LIMIT_S", 2)
     script = write_script(tmp_path / "setup.sh", "sleep 86400")
 
     run = homelab(VM_SETUP_SCRIPT=script, **ONLY_PVE3)

@@ -156,7 +156,7 @@ def test_node_that_recovers_by_itself_during_a_run_is_reported_as_ready(lab, hom
 
 @pytest.fixture
 def frozen(lab, run_later, monkeypatch):
-    monkeypatch.setattr("homelab.guest.login.SUDO_TIMEOUT_S", 0.5)  # this timeout is in real time
+    monkeypatch.setattr("homelab.guest.access.login.SUDO_TIMEOUT_S", 0.5)  # this timeout is in real time
     lab.reset("healthy")
     run_later(0, **ONLY_PVE3)
     lab.fault("frozen", machine=NAME)

@@ -1,4 +1,4 @@
-"""Scheduled runs stay out of the way of someone who is working on a VM. unit/planning/test_signs.py has the table."""
+"""Scheduled runs leave a VM alone while someone works on it. unit/planning/schedule/test_signs.py has the table."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""A VM that is stuck on boot gets a new OS. unit/planning/test_stuck_vm.py has the table of objections."""
+"""A VM that is stuck on boot gets a new OS. unit/planning/schedule/test_stuck_vm.py has the table of objections."""
 
 import pytest
 

@@ -4,10 +4,10 @@ import pytest
 
 from homelab.changes.disks import compare_size
 from homelab.clients.proxmox.parsers import AgentFileSystem
-from homelab.guest.disk_usage import has_room_to_grow, suggest_disk_size_gib
-from homelab.guest.fstab import DATA_MOUNT
+from homelab.guest.storage.disk_usage import has_room_to_grow, suggest_disk_size_gib
+from homelab.guest.storage.fstab import DATA_MOUNT
 from homelab.model import GIB
-from homelab.planning.data_disk import SERIAL
+from homelab.planning.specification.data_disk import SERIAL
 from unit.builders import node_config, vm
 
 

@@ -8,8 +8,8 @@ from homelab.model import VmConfig
 from homelab.model.change import Impact
 from homelab.model.settings import Via, VmOption
 from homelab.operations.restore.hardware import is_portable, list_losses
-from homelab.planning import option_rules
-from homelab.planning.option_rules import find_edits, with_edits
+from homelab.planning.options import option_rules
+from homelab.planning.options.option_rules import find_edits, with_edits
 
 VM = VmConfig(
     {

@@ -7,9 +7,9 @@ import pytest
 from homelab.errors import Problem
 from homelab.model import Action, K3sFacts, Verdict, VmFacts
 from homelab.model.settings import Operation, Request, VmRequest
-from homelab.planning.data_disk import OPTIONS
 from homelab.planning.first_attempt import takes_corrections
 from homelab.planning.guards.k3s import data_migration_guards
+from homelab.planning.specification.data_disk import OPTIONS
 from homelab.state import vm_notes
 from unit.builders import agent_node, k3s_cluster, node_facts, node_plan, vm
 

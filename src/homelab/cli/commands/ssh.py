@@ -13,7 +13,7 @@ from homelab.clients.ssh.host_keys import HostKey
 from homelab.config.files import home
 from homelab.context import Context
 from homelab.errors import ExitCode, NodeFailed, run_hint
-from homelab.guest.login import GuestAccess, read_host_key
+from homelab.guest.access.login import GuestAccess, read_host_key
 from homelab.runtime.invocation import command
 
 

@@ -3,8 +3,8 @@
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from homelab.guest.fstab import BEFORE_K3S, DATA_MOUNT, LONGHORN_DIR, FstabEntry, parse_fstab
-from homelab.guest.paths import is_below
+from homelab.guest.storage.fstab import BEFORE_K3S, DATA_MOUNT, LONGHORN_DIR, FstabEntry, parse_fstab
+from homelab.guest.storage.paths import is_below
 from homelab.guest.user_data.mounts import (
     NUMBERED_DISK,
     SavedMount,

@@ -8,16 +8,16 @@ from homelab.clients.ssh import checked
 from homelab.clients.ssh.files import SudoRunner, get_text, put_short_files
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import NodeFailed
-from homelab.guest import tools
-from homelab.guest.apt import AptLocked
 from homelab.guest.files.scan_os_disk import ARCHIVE_FILE
-from homelab.guest.fstab import DATA_ID, DATA_MOUNT, LONGHORN_DIR
-from homelab.guest.mounts import read_mounts
-from homelab.guest.paths import is_below
+from homelab.guest.storage.fstab import DATA_ID, DATA_MOUNT, LONGHORN_DIR
+from homelab.guest.storage.mounts import read_mounts
+from homelab.guest.storage.paths import is_below
+from homelab.guest.system import tools
+from homelab.guest.system.apt import AptLocked
 from homelab.guest.user_data import os_scan
 from homelab.guest.user_data.save import SAVE_TIMEOUT_S, USER_DATA_DIR, read_scan
 from homelab.model.os_changes import SCAN_VERSION, OsScan
-from homelab.planning.data_disk import MOUNTED_DIRS
+from homelab.planning.specification.data_disk import MOUNTED_DIRS
 from homelab.runtime import safe_json
 from homelab.runtime.clock import Clock
 from homelab.state.vm_notes import format_time

@@ -13,7 +13,7 @@ from homelab.clients.ssh.files import SudoRunner
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import Misunderstood, NodeFailed
 from homelab.guest.files import read_file
-from homelab.guest.fstab import FstabEntry
+from homelab.guest.storage.fstab import FstabEntry
 from homelab.guest.user_data.fstab_merge import ScriptFstab
 from homelab.guest.user_data.restore import MergedFiles
 from homelab.runtime import safe_json

@@ -7,7 +7,7 @@ from homelab.errors import NodeFailed, join_hints, or_none, run_hint
 from homelab.health_checker.vms.migrations import read_history
 from homelab.model import PreviousOs, VmFacts, VmRecord
 from homelab.model.vm_record import NO_DISK
-from homelab.planning.disk_identity import Match, MigrationHistory, VolumeEvidence, follow_migrations, judge
+from homelab.planning.os_disks.disk_identity import Match, MigrationHistory, VolumeEvidence, follow_migrations, judge
 from homelab.state import vm_notes
 
 CLOCK_TOLERANCE_S = 5

@@ -1,6 +1,6 @@
 """Finds out where a rebuild gets the directories of pods from. The plan and its run both ask here. Read-only."""
 
-from homelab.guest.paths import is_below
+from homelab.guest.storage.paths import is_below
 from homelab.k3s_manager import K3sManager
 from homelab.model import VmFacts
 from homelab.state import vm_notes

@@ -9,9 +9,9 @@ from homelab.health_checker.findings.attached_os import find_attached_os
 from homelab.k3s_manager import K3sManager
 from homelab.model import K3sFacts, K3sNode, VmConfig
 from homelab.model.settings import NodeConfig
-from homelab.planning.attached_os import AttachedOs
-from homelab.planning.hazards import Disruption, Effect
-from homelab.planning.option_rules import with_edits
+from homelab.planning.disruption.hazards import Disruption, Effect
+from homelab.planning.options.option_rules import with_edits
+from homelab.planning.os_disks.attached_os import AttachedOs
 
 
 @dataclass

@@ -11,8 +11,8 @@ from homelab.k3s_manager.membership import drain
 from homelab.k3s_manager.workloads.disruption import read_volumes_going_offline
 from homelab.k3s_manager.workloads.local_data import members_without_node
 from homelab.k3s_manager.workloads.tolerations import describe_repelled_pods
-from homelab.planning.etcd_quorum import find_quorum_loss
-from homelab.planning.hazards import Effect, Evidence
+from homelab.planning.disruption.etcd_quorum import find_quorum_loss
+from homelab.planning.disruption.hazards import Effect, Evidence
 
 
 def find_lost_quorum(inspection: Inspection) -> Iterator[Evidence]:

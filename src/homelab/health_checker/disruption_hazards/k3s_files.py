@@ -9,7 +9,7 @@ from homelab.k3s_manager.cluster.node_login import log_in_to_node
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.cluster.start_files import list_unparsable_files
 from homelab.model import K3sNode
-from homelab.planning.hazards import Evidence
+from homelab.planning.disruption.hazards import Evidence
 
 
 def find_unparsable_files(inspection: Inspection) -> Iterator[Evidence]:

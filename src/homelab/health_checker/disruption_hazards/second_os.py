@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 
 from homelab.health_checker.disruption_hazards.inspection import Inspection
-from homelab.planning.attached_os import describe_detaching
-from homelab.planning.hazards import Evidence
+from homelab.planning.disruption.hazards import Evidence
+from homelab.planning.os_disks.attached_os import describe_detaching
 
 
 def find_second_os(inspection: Inspection) -> Iterator[Evidence]:

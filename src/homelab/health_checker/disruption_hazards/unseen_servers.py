@@ -4,14 +4,14 @@ from collections.abc import Iterator
 
 from homelab.clients.ssh.retry import no_retries
 from homelab.errors import Failed, Refused, TimedOut, join_hints, run_hint
-from homelab.guest.login import NoSshResponse
-from homelab.guest.qemu_agent import is_agent_responding
+from homelab.guest.access.login import NoSshResponse
+from homelab.guest.access.qemu_agent import is_agent_responding
 from homelab.health_checker.disruption_hazards.inspection import Inspection
 from homelab.k3s_manager.cluster.server import GuestAgentShell, K3sFailed, K3sServer
 from homelab.model import K3sNode
 from homelab.model.k3s import find_node
 from homelab.model.settings import NodeConfig
-from homelab.planning.hazards import Evidence
+from homelab.planning.disruption.hazards import Evidence
 from homelab.runtime.invocation import command
 
 

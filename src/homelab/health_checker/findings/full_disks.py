@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from homelab.guest import disk_usage
+from homelab.guest.storage import disk_usage
 from homelab.health_checker.findings.survey import Survey
 from homelab.model import NodeFacts
 from homelab.model.health import HealthFinding

@@ -7,8 +7,8 @@ from homelab.health_checker.findings.survey import Survey
 from homelab.model import DAY_S, NodeFacts, Severity
 from homelab.model.health import HealthFinding, HealthKind
 from homelab.model.hold import SILENT_HOST, HeldWork, Hold
-from homelab.planning.holds import follow_hold
-from homelab.planning.signs import Scene, Sign
+from homelab.planning.schedule.holds import follow_hold
+from homelab.planning.schedule.signs import Scene, Sign
 from homelab.runtime.durations import format_rough_duration
 from homelab.state.schedule import holds
 

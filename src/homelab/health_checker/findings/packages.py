@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from homelab.guest.packages import describe_missing, find_needed_missing
+from homelab.guest.new_os.packages import describe_missing, find_needed_missing
 from homelab.health_checker.findings.survey import Survey
 from homelab.model import Severity
 from homelab.model.health import HealthFinding, HealthKind

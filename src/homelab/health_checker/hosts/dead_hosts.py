@@ -7,7 +7,7 @@ from homelab.context.vm_inventory import VmInventory, find_node_vm
 from homelab.errors import join_hints, or_none, run_hint
 from homelab.model import TAG_SERVER, K3sFacts, NodeFacts, ProxmoxHost
 from homelab.model.settings import NodeConfig
-from homelab.planning.option_rules import list_host_devices
+from homelab.planning.options.option_rules import list_host_devices
 from homelab.runtime.invocation import command
 from homelab.state.trust_store import ClusterStore
 

@@ -12,8 +12,8 @@ from homelab.clients.ssh import checked
 from homelab.errors import or_none
 from homelab.model import Drive, VmFacts
 from homelab.model.proxmox import StorageUsage
-from homelab.planning.data_disk import find_data_drive
-from homelab.planning.option_rules import find_cloud_init_drive
+from homelab.planning.options.option_rules import find_cloud_init_drive
+from homelab.planning.specification.data_disk import find_data_drive
 
 
 class CopyKind(Enum):

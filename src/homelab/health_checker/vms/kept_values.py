@@ -7,7 +7,7 @@ from homelab.errors import or_none
 from homelab.model import TAG_AGENT, TAG_SERVER, K3sFacts, NodeFacts, VmConfig
 from homelab.model.settings import NodeConfig, Role
 from homelab.planning.first_attempt import is_first_attempt, with_removed_keys
-from homelab.planning.values import choose_values, keep_own_values
+from homelab.planning.specification.values import choose_values, keep_own_values
 from homelab.state import applied_values
 
 

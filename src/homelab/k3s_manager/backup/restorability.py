@@ -6,7 +6,7 @@ from homelab.k3s_manager.backup import node_config
 from homelab.k3s_manager.backup.manifest import Backup, SavedNode
 from homelab.k3s_manager.backup.node_files import NodeFiles
 from homelab.model.settings import NodeConfig, Role
-from homelab.planning.vm_spec import static_address
+from homelab.planning.specification.vm_spec import static_address
 
 NEW_ADDRESS_OPTION = "--new-address"
 NO_SERVER_VM = "none of the k3s servers in the backup is a VM in .env"

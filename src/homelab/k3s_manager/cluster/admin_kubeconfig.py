@@ -13,7 +13,7 @@ from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.model import K3sNode
 from homelab.model.settings import Config, Secret
-from homelab.planning.virtual_ip import has_in_certificate
+from homelab.planning.servers.virtual_ip import has_in_certificate
 from homelab.runtime.invocation import command
 
 

@@ -6,8 +6,8 @@ from typing import NamedTuple
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.ssh.host_keys import KeyRefused
 from homelab.errors import HomelabError
-from homelab.guest.address import find_routable_address, net0_mac
-from homelab.guest.login import describe_adding_key
+from homelab.guest.access.address import find_routable_address, net0_mac
+from homelab.guest.access.login import describe_adding_key
 from homelab.k3s_manager.cluster.server import GuestAgentShell, K3sServer
 from homelab.k3s_manager.cluster.vm_membership import PARALLEL_READS
 from homelab.model import VmConfig, VmRow

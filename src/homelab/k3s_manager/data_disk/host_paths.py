@@ -10,11 +10,11 @@ from homelab.clients.ssh import checked
 from homelab.clients.ssh.files import SudoRunner, get_text
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import NodeFailed, run_hint
-from homelab.guest.fstab import DATA_MOUNT, FSTAB, list_host_paths
-from homelab.guest.host_path_rules import select_outermost
-from homelab.guest.mounts import read_mounts
-from homelab.guest.path_inspection import PathKind, inspect_paths
-from homelab.guest.paths import is_below, with_parents
+from homelab.guest.storage.fstab import DATA_MOUNT, FSTAB, list_host_paths
+from homelab.guest.storage.host_path_rules import select_outermost
+from homelab.guest.storage.mounts import read_mounts
+from homelab.guest.storage.path_inspection import PathKind, inspect_paths
+from homelab.guest.storage.paths import is_below, with_parents
 from homelab.guest.user_data import save
 from homelab.k3s_manager.data_disk.migrate import DataMigrator, measure_used_bytes
 from homelab.k3s_manager.data_disk.mount import STEP_TIMEOUT_S, are_mounted

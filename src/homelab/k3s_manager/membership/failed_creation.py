@@ -1,12 +1,12 @@
 """Clears the way for another attempt to create the cluster, after the first start of k3s has failed."""
 
-from homelab.guest.login import MountedShell
+from homelab.guest.access.login import MountedShell
 from homelab.k3s_manager.cluster.vm_membership import membership_of
 from homelab.k3s_manager.membership import rejoin
 from homelab.k3s_manager.nodes.etcd_member import DATABASE, LocalMember
 from homelab.k3s_manager.service import server_data
 from homelab.model import VmConfig
-from homelab.planning.data_disk import is_restored
+from homelab.planning.specification.data_disk import is_restored
 
 CLUSTER_KEYS = ("/bootstrap/", "/minions/")
 """Parts of the etcd keys for k3s' bootstrap data and for Nodes. Every cluster that has been Ready has both."""

@@ -7,7 +7,7 @@ from homelab.clients.ssh import checked
 from homelab.clients.ssh.host_keys import LoginRefused, UnknownHostKey
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import ChangedIdentity, HomelabError, NodeFailed, Refused, Unreachable, run_hint
-from homelab.guest.address import find_known_address
+from homelab.guest.access.address import find_known_address
 from homelab.k3s_manager.cluster import ca, k3s_config
 from homelab.k3s_manager.cluster.api_reader import host_of_url
 from homelab.k3s_manager.cluster.server import API, UID, GuestAgentShell, K3sServer

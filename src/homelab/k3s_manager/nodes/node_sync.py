@@ -10,7 +10,7 @@ from homelab.k3s_manager.nodes import cordons, roles
 from homelab.model import TAG_SERVER, K3sNode, NodePlan, Outcome, OutcomeKind, Status, VmConfig, VmFacts
 from homelab.model.settings import NodeConfig, Role
 from homelab.model.taints import find_counterpart
-from homelab.planning.vm_spec import configured_address
+from homelab.planning.specification.vm_spec import configured_address
 from homelab.state.journal import NODE_SETTINGS_APPLIED, UNCORDONED, Journal, find_former_node, is_cordoned_by_us
 
 

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from homelab.clients.ssh import checked
 from homelab.clients.ssh.files import SudoRunner
 from homelab.errors import NodeFailed, run_hint
-from homelab.guest.login import MountedShell
+from homelab.guest.access.login import MountedShell
 from homelab.k3s_manager.service.install import RUNNING_STATES, read_unit_states
 from homelab.k3s_manager.service.stop import FLANNEL_SUBNET_FILE, stop_with_pods
 

@@ -8,13 +8,13 @@ from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
 from homelab.context.signs import require_nobody_at_work
 from homelab.errors import HomelabError
-from homelab.guest.login import GuestAccess
+from homelab.guest.access.login import GuestAccess
 from homelab.k3s_manager.cluster import k3s_config
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.k3s_manager.service import install
 from homelab.model import TAG_SERVER, K3sFacts, K3sNode, NodeFacts, VmFacts
-from homelab.planning.signs import Scene, ScheduledStep
+from homelab.planning.schedule.signs import Scene, ScheduledStep
 from homelab.state.records import first_server as record
 
 

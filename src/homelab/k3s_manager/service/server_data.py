@@ -6,7 +6,7 @@ from homelab.clients.ssh import checked
 from homelab.clients.ssh.files import SudoRunner
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import run_hint
-from homelab.guest.login import MountedShell
+from homelab.guest.access.login import MountedShell
 from homelab.k3s_manager.cluster.k3s_config import CONFIG_FILE
 
 AUTHORITIES = ("server-ca", "client-ca", "request-header-ca", "etcd/server-ca", "etcd/peer-ca")

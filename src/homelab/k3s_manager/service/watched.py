@@ -6,7 +6,7 @@ from typing import Protocol
 from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
 from homelab.errors import or_none
-from homelab.guest.login import GuestAccess
+from homelab.guest.access.login import GuestAccess
 from homelab.k3s_manager.service import install
 from homelab.k3s_manager.service.unit_watch import ServiceState, read_service_state
 from homelab.model import VmFacts

@@ -4,9 +4,9 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from typing import NamedTuple
 
 from homelab.errors import HomelabError, or_none
-from homelab.guest.host_path_rules import can_move, canonicalize
-from homelab.guest.path_inspection import PathKind
-from homelab.guest.paths import is_below
+from homelab.guest.storage.host_path_rules import can_move, canonicalize
+from homelab.guest.storage.path_inspection import PathKind
+from homelab.guest.storage.paths import is_below
 from homelab.k3s_manager.cluster.parsers import EtcdMember, KubeObject, parse_errors_for
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.cluster.server_pool import ServerPool

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from homelab.guest.host_path_rules import canonicalize, is_system_path
+from homelab.guest.storage.host_path_rules import canonicalize, is_system_path
 from homelab.k3s_manager.cluster.parsers import KubeObject
 
 WORKLOAD_KINDS = "daemonsets,deployments,statefulsets,cronjobs,jobs"

@@ -8,12 +8,12 @@ from homelab.clients.proxmox.backups import LastBackup, find_last_backup
 from homelab.clients.proxmox.client import Proxmox
 from homelab.context import Context
 from homelab.errors import join_hints, or_none
-from homelab.guest.fstab import DATA_MOUNT
-from homelab.guest.qemu_agent import query_agent
+from homelab.guest.access.qemu_agent import query_agent
+from homelab.guest.storage.fstab import DATA_MOUNT
 from homelab.health_checker.findings.survey import Survey
 from homelab.model import VmFacts
-from homelab.planning.backup_jobs import SuggestedJob, UncoveredVm, find_excluded_drive, suggest_jobs
-from homelab.planning.values import get_size_bytes
+from homelab.planning.advice.backup_jobs import SuggestedJob, UncoveredVm, find_excluded_drive, suggest_jobs
+from homelab.planning.specification.values import get_size_bytes
 from homelab.report.wrapping import format_topic
 from homelab.runtime.durations import format_rough_duration
 from homelab.runtime.thread_pool import ThreadPool

@@ -10,7 +10,7 @@ from homelab.model import VmConfig
 from homelab.model.settings import NodeConfig
 from homelab.operations import env_edits
 from homelab.operations.delete import vm as delete_vm
-from homelab.planning.option_rules import find_foreign_devices
+from homelab.planning.options.option_rules import find_foreign_devices
 from homelab.runtime.invocation import command
 from homelab.vm_manager.removal import replacement_blocks
 

@@ -12,7 +12,7 @@ from homelab.operations.backup import vm_backups as backup_status
 from homelab.operations.rebuild.pass_preview import preview_pass
 from homelab.operations.runner import Procedure
 from homelab.phases import make_plan, reconcile
-from homelab.planning.data_disk import find_data_drive, is_in_use
+from homelab.planning.specification.data_disk import find_data_drive, is_in_use
 from homelab.vm_manager.rebuild.add_data_disk import choose_storage
 
 DOWNTIME = "The apps in this VM will be down for about a minute after the copy"

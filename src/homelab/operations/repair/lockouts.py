@@ -8,7 +8,7 @@ from homelab.context import Context
 from homelab.errors import Failed, LockedOut
 from homelab.k3s_manager import K3sManager
 from homelab.model import DAY_S, Plan, Verdict
-from homelab.planning.throttle import OUTAGE_GRACE_S, list_waiting_vms
+from homelab.planning.schedule.throttle import OUTAGE_GRACE_S, list_waiting_vms
 from homelab.runtime.durations import format_rough_duration
 from homelab.state.records import hangs
 from homelab.state.schedule import delays

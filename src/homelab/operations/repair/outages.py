@@ -8,7 +8,7 @@ from homelab.errors import Failed
 from homelab.k3s_manager import K3sManager
 from homelab.model import DAY_S, PAUSE_TASKS, STOP_TASKS, K3sFacts, NodePlan, OutcomeKind, Plan, Rule
 from homelab.model.settings import ApiToken
-from homelab.planning.signs import find_user_stop_task
+from homelab.planning.schedule.signs import find_user_stop_task
 from homelab.state.records import repairs
 from homelab.state.records.repairs import Outage, Remedy, Symptom
 

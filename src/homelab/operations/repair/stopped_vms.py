@@ -5,7 +5,7 @@ from homelab.context.prompts import Countdown, Prompter
 from homelab.errors import Interrupted, join_hints, run_hint
 from homelab.k3s_manager import K3sManager
 from homelab.model import Action, NodePlan, Plan, Rule, TaskRow
-from homelab.planning.signs import find_user_stop_task
+from homelab.planning.schedule.signs import find_user_stop_task
 from homelab.runtime.durations import format_rough_duration
 from homelab.runtime.invocation import command
 from homelab.vm_manager.rebuild import os_changes

@@ -3,15 +3,15 @@
 from homelab import phases
 from homelab.context import Context
 from homelab.errors import Problem, join_hints, run_hint
-from homelab.guest.login import describe_console
+from homelab.guest.access.login import describe_console
 from homelab.k3s_manager import K3sManager
 from homelab.model import Action, NodeFacts, Outcome, OutcomeKind
 from homelab.model.settings import Operation, VmRequest
 from homelab.operations import runner
 from homelab.operations.repair.dead_vms import watch_disks
 from homelab.operations.repair.stopped_vms import count_down_to_rebuild
-from homelab.planning.hung_vm import Hang
-from homelab.planning.stuck_vm import (
+from homelab.planning.schedule.hung_vm import Hang
+from homelab.planning.schedule.stuck_vm import (
     BUSY_ALERT_S,
     NOTICE_S,
     describe_announcement,

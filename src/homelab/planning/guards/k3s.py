@@ -16,10 +16,10 @@ from homelab.model import (
     VmFacts,
 )
 from homelab.model.k3s import find_node, rename_cure
-from homelab.planning.data_disk import find_data_drive, is_in_use
 from homelab.planning.downtime import suggest_start_of_stopped
 from homelab.planning.first_attempt import has_never_answered
 from homelab.planning.guards.proxmox import start_cure
+from homelab.planning.specification.data_disk import find_data_drive, is_in_use
 from homelab.runtime.invocation import cite_help, command
 from homelab.state import vm_notes
 

@@ -7,8 +7,8 @@ from homelab.context import Context
 from homelab.health_checker.disk_facts.disk_identifier import DiskIdentifier
 from homelab.health_checker.disk_facts.disk_users import find_disk_users
 from homelab.model import PreviousOs, VmFacts
-from homelab.planning.disk_identity import Match
-from homelab.planning.disk_retention import find_redundant_systems
+from homelab.planning.os_disks.disk_identity import Match
+from homelab.planning.os_disks.disk_retention import find_redundant_systems
 from homelab.state import vm_notes
 
 

@@ -2,13 +2,13 @@
 
 from homelab.context import Context
 from homelab.errors import or_none
-from homelab.guest.cloud_init import keep_os_settings
+from homelab.guest.new_os.cloud_init import keep_os_settings
 from homelab.health_checker.disruption_hazards.checkpoint import Checkpoint
 from homelab.k3s_manager import K3sManager
 from homelab.model import NodePlan, VmFacts
-from homelab.planning.disruptions import describe_step
+from homelab.planning.disruption.disruptions import describe_step
+from homelab.planning.disruption.hazards import Effect
 from homelab.planning.first_attempt import has_never_answered
-from homelab.planning.hazards import Effect
 from homelab.vm_manager.applied import record_applied
 from homelab.vm_manager.power import switch, vm_values
 

@@ -8,7 +8,7 @@ from homelab.model import VmConfig, VmFacts
 from homelab.model.downtime import Downtime
 from homelab.model.proxmox import EMPTY_MAPPING
 from homelab.model.settings import VmOption
-from homelab.planning.option_rules import NEW_DISK, find_cloud_init_drive, find_edits, with_edits
+from homelab.planning.options.option_rules import NEW_DISK, find_cloud_init_drive, find_edits, with_edits
 from homelab.vm_manager.power.vm_values import limit_to_harmless, roll_back_values, with_spare_disks, write_values
 
 

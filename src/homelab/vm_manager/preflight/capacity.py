@@ -7,8 +7,8 @@ from homelab.errors import Problem
 from homelab.model import MIB, HostStatus, StorageState
 from homelab.model.settings import NodeConfig
 from homelab.model.sizes import format_bytes
-from homelab.planning.values import format_memory
-from homelab.planning.vm_spec import MIN_MEMORY_MIB
+from homelab.planning.specification.values import format_memory
+from homelab.planning.specification.vm_spec import MIN_MEMORY_MIB
 
 # --- memory -----------------------------------------------------------------------------------------------------------
 

@@ -13,8 +13,8 @@ from homelab.errors import NodeFailed, join_hints, or_none
 from homelab.model import MIB, NET_KEY, HostStatus, NodePlan, VmConfig, VmFacts, VmSize, parse_property_string
 from homelab.model.settings import NodeConfig
 from homelab.model.sizes import format_bytes, format_size
-from homelab.planning.values import get_cpu_type
-from homelab.planning.vm_spec import compute_cores
+from homelab.planning.specification.values import get_cpu_type
+from homelab.planning.specification.vm_spec import compute_cores
 from homelab.vm_manager.preflight import addresses, vm_config
 
 PRIVILEGES = {

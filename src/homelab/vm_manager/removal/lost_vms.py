@@ -7,7 +7,7 @@ from homelab.context.extra_hosts import connect_extra_hosts
 from homelab.errors import NodeFailed, join_hints, run_hint
 from homelab.model import ClusterStatus, VmFacts, VmRow, VmStatus
 from homelab.model.settings import is_address
-from homelab.planning.vm_spec import parse_static_addresses
+from homelab.planning.specification.vm_spec import parse_static_addresses
 from homelab.state import abandoned_vms
 from homelab.state.abandoned_vms import AbandonedVm
 from homelab.vm_manager.preflight.addresses import find_answering_macs

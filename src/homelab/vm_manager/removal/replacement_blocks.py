@@ -9,7 +9,7 @@ from homelab.context import Context
 from homelab.errors import CannotBegin, or_none, run_hint
 from homelab.model import EMPTY_MAPPING, ProxmoxHost
 from homelab.model.settings import NodeConfig
-from homelab.planning.option_rules import list_host_devices
+from homelab.planning.options.option_rules import list_host_devices
 from homelab.vm_manager.preflight.storage import accepts_vm_disks
 
 

@@ -14,9 +14,9 @@ from homelab.health_checker.hosts import dead_hosts
 from homelab.health_checker.hosts.surviving_copies import CopyKind, SurvivingCopies, VmCopy, list_copies
 from homelab.model import DRIVE_KEY, TAG_SERVER, K3sFacts, ProxmoxHost, VmConfig, VmFacts
 from homelab.model.settings import NodeConfig
-from homelab.planning.data_disk import is_in_use
-from homelab.planning.option_rules import list_host_devices
-from homelab.planning.schedule_pause import suggest_pause, suggest_resuming
+from homelab.planning.advice.schedule_pause import suggest_pause, suggest_resuming
+from homelab.planning.options.option_rules import list_host_devices
+from homelab.planning.specification.data_disk import is_in_use
 from homelab.runtime.durations import format_rough_duration
 from homelab.runtime.invocation import command
 from homelab.vm_manager.removal import replacement_blocks

@@ -3,7 +3,7 @@
 import pytest
 
 from homelab.clients.ssh.files import SudoRunner
-from homelab.guest.fstab import parse_fstab
+from homelab.guest.storage.fstab import parse_fstab
 from homelab.guest.user_data.mounts import check_mounts
 from support.fake_shell import FakeShell, done
 

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from homelab.errors import Interrupted, NodeFailed
-from homelab.guest.login import NoSshResponse
+from homelab.guest.access.login import NoSshResponse
 from homelab.health_checker.disruption_hazards.blocked_ssh import find_blocked_ssh
 from homelab.health_checker.disruption_hazards.inspection import Inspection
 from homelab.model import VmRow

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from homelab.health_checker.disruption_hazards.inspection import Inspection
-from homelab.planning.hazards import Disruption, Effect
+from homelab.planning.disruption.hazards import Disruption, Effect
 from unit.builders import OTHER_UUID, k3s_cluster, k3s_node, vm
 
 OWN = k3s_node("k3s-vm-pve1")

@@ -9,8 +9,8 @@ from homelab.health_checker.disruption_hazards.inspection import Inspection
 from homelab.health_checker.disruption_hazards.shared_disks import find_shared_disks
 from homelab.model import VmConfig, VmFacts, VmRow
 from homelab.model.proxmox import Resources, StorageUsage
-from homelab.planning.disruptions import OFF, RUNNING
-from homelab.planning.hazards import Disruption, Effect
+from homelab.planning.disruption.disruptions import OFF, RUNNING
+from homelab.planning.disruption.hazards import Disruption, Effect
 
 LOCAL = "tank:vm-100-disk-1"
 ON_NAS = "nas:100/vm-100-disk-1.raw"

@@ -6,14 +6,14 @@ from unittest.mock import Mock
 import pytest
 
 from homelab.errors import Blocked, NodeFailed, Problem, Refused, TimedOut
-from homelab.guest.login import VmUnresponsive
+from homelab.guest.access.login import VmUnresponsive
 from homelab.health_checker.disruption_hazards import unseen_servers
 from homelab.health_checker.disruption_hazards.checkpoint import Checkpoint
 from homelab.health_checker.disruption_hazards.inspection import Inspection
 from homelab.health_checker.disruption_hazards.k3s import find_lost_quorum
 from homelab.k3s_manager.cluster.server import K3sFailed
 from homelab.model import K3sFacts
-from homelab.planning.hazards import Disruption, Effect, Hazard
+from homelab.planning.disruption.hazards import Disruption, Effect, Hazard
 from unit.builders import OTHER_UUID, UUID, config, k3s_cluster, k3s_node, node_config, servers, vm
 from unit.contexts import context
 

@@ -13,7 +13,7 @@ from homelab.model import DAY_S, TAG_KEEP, K3sFacts, NodeFacts, Plan, RunResult,
 from homelab.model.downtime import Downtime
 from homelab.model.hold import HeldWork
 from homelab.model.settings import Request, StoppedVm
-from homelab.planning.signs import K3sService, Reason, Scene, ScheduledStep, Sign
+from homelab.planning.schedule.signs import K3sService, Reason, Scene, ScheduledStep, Sign
 from support.changes import replace
 from unit.builders import (
     LONG_UP,

@@ -4,8 +4,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from homelab.guest.packages import lacks_packages_since_renewal, needs_packages
-from homelab.guest.qemu_agent import AgentStatus
+from homelab.guest.access.qemu_agent import AgentStatus
+from homelab.guest.new_os.packages import lacks_packages_since_renewal, needs_packages
 from homelab.health_checker.findings.packages import find_missing_packages
 from homelab.health_checker.findings.survey import Survey
 from homelab.model import K3sFacts, Plan, Verdict

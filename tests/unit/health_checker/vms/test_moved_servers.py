@@ -11,7 +11,7 @@ from homelab.health_checker.vms.restored_servers import mark_if_replica
 from homelab.k3s_manager.data_disk.access import DataDisks
 from homelab.model import Action, DataDisk, Plan, TaskRow, Verdict
 from homelab.model.settings import ZONE_LABEL
-from homelab.planning.data_disk import OPTIONS
+from homelab.planning.specification.data_disk import OPTIONS
 from homelab.state import vm_notes
 from homelab.state.journal import Journal
 from homelab.state.records.server_hosts import find_last_host

@@ -10,7 +10,7 @@ from homelab.clients.ssh.shell import CommandResult
 from homelab.k3s_manager.backup import server_database
 from homelab.k3s_manager.backup.server_database import describe_copy, rank_copies
 from homelab.k3s_manager.nodes.etcd_member import METRICS_URL, LocalMember, compare_members
-from homelab.planning.restored_servers import find_majority
+from homelab.planning.servers.restored_servers import find_majority
 from homelab.state.records.rollback_progress import ServerCopy
 
 SAME = '{"hash": 7, "compact_revision": 3}'

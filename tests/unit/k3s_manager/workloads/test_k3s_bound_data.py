@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from homelab.errors import Misunderstood
-from homelab.guest.host_path_rules import select_outermost
-from homelab.guest.path_inspection import PathKind
+from homelab.guest.storage.host_path_rules import select_outermost
+from homelab.guest.storage.path_inspection import PathKind
 from homelab.k3s_manager.cluster.parsers import parse_errors_for, parse_items
 from homelab.k3s_manager.workloads.local_data import (
     LocalData,
@@ -20,7 +20,7 @@ from homelab.k3s_manager.workloads.local_data import (
     place_pods,
 )
 from homelab.model import DeletionRisks
-from homelab.planning.data_disk import MOUNTED_DIRS
+from homelab.planning.specification.data_disk import MOUNTED_DIRS
 
 HOST = "kubernetes.io/hostname"
 NODES = {"a": {HOST: "a", "zone": "pve1"}, "b": {HOST: "b", "zone": "pve2"}, "c": {HOST: "c", "zone": "pve2"}}

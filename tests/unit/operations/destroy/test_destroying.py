@@ -11,7 +11,7 @@ from homelab.cli.commands.schedule.command_line import ScheduledCommand
 from homelab.errors import Problem
 from homelab.model import K3sFacts, TaskRow, VmConfig
 from homelab.operations.destroy import messages, plan
-from homelab.planning.vm_spec import DESCRIPTION
+from homelab.planning.specification.vm_spec import DESCRIPTION
 from unit.builders import agent_node, k3s_node, vm
 
 NAMES = {"k3s-vm-pve1"}

@@ -7,7 +7,7 @@ import pytest
 from homelab.errors import Interrupted, Unreachable
 from homelab.model import Action, PreviousOs, Status
 from homelab.model.change import Change, Impact
-from homelab.planning.disk_identity import Match
+from homelab.planning.os_disks.disk_identity import Match
 from homelab.vm_manager.old_os_disks import disk_deletion
 from homelab.vm_manager.old_os_disks.disk_retention import delete_expired
 from unit.builders import OTHER_UUID, node_plan, vm

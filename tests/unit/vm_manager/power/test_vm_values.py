@@ -6,7 +6,7 @@ import pytest
 
 from homelab.model import GIB, VmConfig, VolumeRow
 from homelab.model.downtime import Downtime, SpareDisk
-from homelab.planning.disk_identity import Migration, MigrationHistory, identify_spare
+from homelab.planning.os_disks.disk_identity import Migration, MigrationHistory, identify_spare
 from homelab.vm_manager.power.vm_values import list_rollback_values, with_spare_disks
 from unit.builders import vm
 

@@ -6,7 +6,7 @@ import pytest
 
 from homelab.errors import Blocked
 from homelab.model import Action, K3sFacts, K3sNode, VmConfig, VmFacts
-from homelab.planning.disruptions import RUNNING
+from homelab.planning.disruption.disruptions import RUNNING
 from homelab.vm_manager.rebuild.disk_swap import SystemDisk
 from homelab.vm_manager.rebuild.membership import OsSwitcher
 

@@ -12,7 +12,7 @@ from homelab.health_checker.hosts import dead_hosts, surviving_copies
 from homelab.model import VmRow
 from homelab.model.proxmox import StorageUsage
 from homelab.model.settings import VmOption
-from homelab.planning.data_disk import OPTIONS
+from homelab.planning.specification.data_disk import OPTIONS
 from homelab.vm_manager.removal.replacement_blocks import describe_edits
 from homelab.vm_manager.removal.surviving_copy_hints import CopyRecovery, Removal
 from support.fake_shell import FakeShell, done

@@ -12,7 +12,7 @@ from homelab import network_validator
 from homelab.clients.proxmox.disks import DiskKind
 from homelab.model import GIB, BridgeState, StorageState, VmConfig, VmRow
 from homelab.model.settings import ApiToken, NodeConfig
-from homelab.planning.data_disk import split_disk_size
+from homelab.planning.specification.data_disk import split_disk_size
 from homelab.runtime.invocation import program_command
 from homelab.vm_manager.preflight.capacity import MemorySupply
 from homelab.vm_manager.preflight.storage import DIRECTORY_KINDS, accepts_vm_disks, reserved_bytes

@@ -16,7 +16,7 @@ from homelab.clients.ssh.host_keys import HostKey, KeyRefused, known_hosts_name
 from homelab.clients.ssh.shell import SshPool
 from homelab.config.parsers import BadValue, hosts
 from homelab.errors import HomelabError, NodeFailed, or_none
-from homelab.guest.address import find_known_address
+from homelab.guest.access.address import find_known_address
 from homelab.model import TAG_SERVER, ProxmoxHost, VmRow
 from homelab.model.settings import Config
 from homelab.runtime.invocation import command

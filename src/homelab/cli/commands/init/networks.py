@@ -10,7 +10,7 @@ from typing import NamedTuple
 from homelab.cli.commands.init.defaults import DiscoveredNode, VmNetwork, to_network
 from homelab.model import NET_KEY, parse_property_string
 from homelab.model.settings import NodeConfig
-from homelab.planning.values import name_network
+from homelab.planning.specification.values import name_network
 from homelab.vm_manager.preflight.addresses import GuestNetwork
 
 OWN = ""

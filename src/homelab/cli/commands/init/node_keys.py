@@ -27,7 +27,7 @@ from homelab.config.env_file import node_number_of
 from homelab.model import GIB, MIB, StorageState, VmConfig
 from homelab.model.settings import Config, NodeConfig, Role
 from homelab.model.sizes import format_bytes, format_size
-from homelab.planning.values import get_os_storage, name_network
+from homelab.planning.specification.values import get_os_storage, name_network
 from homelab.vm_manager.preflight.storage import accepts_vm_disks
 
 # --- the nodes already in .env ----------------------------------------------------------------------------------------

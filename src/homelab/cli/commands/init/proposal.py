@@ -34,7 +34,7 @@ from homelab.config.parsers import BadValue
 from homelab.errors import Failed
 from homelab.model import StorageState
 from homelab.model.settings import NodeConfig
-from homelab.planning.vm_spec import MIN_MEMORY_MIB, static_address
+from homelab.planning.specification.vm_spec import MIN_MEMORY_MIB, static_address
 from homelab.runtime.thread_pool import ThreadPool
 from homelab.vm_manager.preflight.addresses import find_address_holder, read_guest_networks, read_neighbours
 

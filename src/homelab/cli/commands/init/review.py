@@ -21,7 +21,7 @@ from homelab.context.prompts import NO, YES
 from homelab.errors import Failed
 from homelab.model import MIB
 from homelab.model.sizes import format_bytes
-from homelab.planning.vm_spec import MIN_MEMORY_MIB, static_address
+from homelab.planning.specification.vm_spec import MIN_MEMORY_MIB, static_address
 from homelab.vm_manager.preflight.storage import accepts_vm_disks
 
 SYNONYMS = {"host": "vms", "hosts": "vms", "cpu": "cores", "ram": "memory", "disk": "storage", "vlan": "network"}

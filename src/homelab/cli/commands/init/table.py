@@ -13,7 +13,7 @@ from homelab.clients.proxmox.disks import DiskKind
 from homelab.model import MIB
 from homelab.model.settings import Role
 from homelab.model.sizes import format_bytes
-from homelab.planning.vm_spec import MIN_MEMORY_MIB, static_address
+from homelab.planning.specification.vm_spec import MIN_MEMORY_MIB, static_address
 from homelab.report.text import count_of
 from homelab.vm_manager.preflight.storage import accepts_vm_disks
 

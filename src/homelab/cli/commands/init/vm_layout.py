@@ -10,8 +10,8 @@ from homelab.config.parsers import whole_number
 from homelab.errors import CannotBegin
 from homelab.model import MIB
 from homelab.model.settings import NodeConfig
-from homelab.planning.values import format_memory
-from homelab.planning.vm_spec import MIN_MEMORY_MIB
+from homelab.planning.specification.values import format_memory
+from homelab.planning.specification.vm_spec import MIN_MEMORY_MIB
 from homelab.report.text import count_of
 from homelab.vm_manager.preflight.capacity import MemorySupply
 from homelab.vm_manager.preflight.host import committed_memory_bytes

@@ -8,7 +8,7 @@ from homelab.errors import NodeFailed, Problem
 from homelab.k3s_manager.nodes.role_preview import preview_new_cluster
 from homelab.model import MIB, VmSize
 from homelab.model.settings import Config, NodeConfig, Role
-from homelab.planning.vm_spec import compute_cores, compute_memory_mib
+from homelab.planning.specification.vm_spec import compute_cores, compute_memory_mib
 from homelab.vm_manager.preflight.capacity import MemoryDemand, MemorySupply, divide_memory
 
 

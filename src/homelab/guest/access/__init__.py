@@ -1,0 +1,1 @@
+"""Reaches a VM: its address, its guest agent and the SSH login."""

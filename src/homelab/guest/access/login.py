@@ -1,0 +1,710 @@
+"""Logs in to VMs over SSH, which includes finding their addresses and verifying their host keys."""
+
+import logging
+import shlex
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import NewType
+
+from homelab.clients.proxmox.client import Proxmox
+from homelab.clients.proxmox.queries import LIST_INTERFACES, parse_interfaces
+from homelab.clients.ssh import checked
+from homelab.clients.ssh.connect import NoAnswer
+from homelab.clients.ssh.files import SudoRunner
+from homelab.clients.ssh.host_keys import (
+    HostKey,
+    KeyRefused,
+    LoginRefused,
+    PinnedKey,
+    TrustOnFirstUse,
+    known_hosts_name,
+)
+from homelab.clients.ssh.retry import no_retries
+from homelab.clients.ssh.shell import Shell
+from homelab.context import Context
+from homelab.context.lifecycle import state_root
+from homelab.errors import (
+    FORBIDDEN,
+    ChangedIdentity,
+    HomelabError,
+    Misunderstood,
+    NodeFailed,
+    Problem,
+    Refused,
+    TimedOut,
+    Undecided,
+    Unreachable,
+    join_hints,
+    or_none,
+    run_hint,
+)
+from homelab.guest.access.address import find_other_address, find_routable_address, link_local_address, net0_mac
+from homelab.guest.access.qemu_agent import query_agent
+from homelab.model import (
+    MEMBER_TAGS,
+    TAG_UNFINISHED,
+    RecordedHostKey,
+    VmConfig,
+    VmFacts,
+    VmRecord,
+    parse_property_string,
+)
+from homelab.model.settings import NodeConfig
+from homelab.planning.guards.proxmox import unlock_cure
+from homelab.planning.specification import vm_spec
+from homelab.planning.specification.data_disk import find_data_drive
+from homelab.runtime.clock import Backoff, Wait, wait_for
+from homelab.runtime.invocation import command
+from homelab.state import vm_notes
+from homelab.state.legacy import host_keys
+from homelab.state.records.restore_progress import find_unfinished_backup
+from homelab.state.trust_store import GuestKeyStore, TrustStore
+
+logger = logging.getLogger(__name__)
+
+HOST_KEY_FILE = "/etc/ssh/ssh_host_ed25519_key.pub"
+INSTALL_AGENT = "Install and start qemu-guest-agent in the VM."
+NO_ROUTE_HINT = "Check that this machine has a route to the network of the VM (VLAN, guest Wi-Fi, VPN)."
+DEFAULT_PUBLIC_KEY = "~/.ssh/id_ed25519.pub"
+"""Where ssh-keygen puts a new public key."""
+MIN_TIMEOUT_S = 15
+SUDO_TIMEOUT_S = 30
+BOOT_PACE = Backoff(first_s=1, longest_s=5)
+MAX_FIRST_BOOT_S = 900
+"""A VM that has been up for less than this may still be in its first boot, on a slow disk."""
+AGENT_DELAY_S = 60
+"""A new OS is not expected to have a guest agent for this long after it starts.
+
+Ubuntu's cloud image has none until homelab installs it, and Proxmox takes 3 s to refuse each query.
+"""
+CONNECTION_ERRORS = (Unreachable, Undecided, TimedOut)
+"""Errors that are expected while a VM boots. The connection is retried after them."""
+
+
+class UnknownGuestKey(NodeFailed):
+    """The VM's SSH host key is stored neither on this machine nor in the VM's notes."""
+
+
+class NoSshResponse(NodeFailed):
+    """The VM is running, but SSH does not respond."""
+
+
+class VmUnresponsive(NoSshResponse):
+    """The VM is running, but neither SSH nor its guest agent responds."""
+
+
+class AtOtherAddress(NodeFailed):
+    """The VM does not answer at its static address, and its guest agent reports another one."""
+
+
+def is_first_login(vm: VmFacts) -> bool:
+    """Check whether homelab has never logged in to the VM's OS from any machine. If so, any host key is accepted."""
+    record = vm_notes.read(vm.config)
+    if record.rebuild:
+        return TAG_UNFINISHED in record.tags and not record.host_key
+    return not MEMBER_TAGS & record.tags and (record.is_key_unseen or host_keys.is_key_unseen(record))
+
+
+def has_new_os(vm: VmFacts) -> bool:
+    """Check whether the VM has a fresh OS that no run has finished setting up. A rolled-back OS does not count."""
+    rebuild = vm_notes.read(vm.config).rebuild
+    if TAG_UNFINISHED not in vm.config.tags:
+        return False
+    if rebuild is None:
+        return True
+    has_new_disk = rebuild.is_lost or vm.config.volume(rebuild.drive) != rebuild.volume
+    return rebuild.is_new and has_new_disk
+
+
+def as_booted(context: Context, vm: VmFacts) -> VmFacts:
+    """Return the VM as if its time for booting had passed, so that a login does not wait minutes for a stuck one."""
+    uptime_s = max(vm.status.uptime_s, int(context.config.guest.start_timeout_s))
+    return vm._replace(status=vm.status._replace(uptime_s=uptime_s))
+
+
+def get_cloud_init_user(config: VmConfig) -> str:
+    """Return the user in the VM's cloud-init settings, or "" if there is none or a snippet overrides it."""
+    return "" if "user" in parse_property_string(config.values.get("cicustom", "")) else config.values.get("ciuser", "")
+
+
+def _key_of_renamed_disk(record: VmRecord) -> str:
+    """Return the key that the notes have for this VM under a disk name that a migration has changed, or ""."""
+    if record.noted_key is None or record.rebuild:
+        return ""
+    uuid, _, volume = record.noted_key.system.partition(" on ")
+    is_other_os = not volume or volume in record.config.unused_volumes
+    return "" if uuid != record.config.uuid or is_other_os else record.noted_key.key
+
+
+def _agent_delay_s(vm: VmFacts) -> float:
+    """Return for how long the VM's guest agent is not worth querying if there is another way."""
+    return max(AGENT_DELAY_S - vm.status.uptime_s, 0) if has_new_os(vm) else 0
+
+
+InstallPackage = Callable[[str], object]
+"""Installs a package in a VM, together with those in CLOUD_PACKAGES. Unavailable packages are skipped."""
+
+
+MountedShell = NewType("MountedShell", Shell)
+"""A shell on a VM that has its data disk mounted, if it has one. Only `DataDisks.ensure_mounted` returns one."""
+
+EnsureMounted = Callable[[NodeConfig, VmFacts], MountedShell]
+
+
+def read_host_key(shell: Shell, vm: VmFacts) -> HostKey:
+    """Return the host key that the VM has on its disk. Raises HomelabError."""
+    what = f"cannot read the SSH host key of {vm.title}"
+    cure = run_hint("To log in manually, run:", shell.login)
+    result = checked.query(shell, ["cat", HOST_KEY_FILE], checked.refused(what, cure))
+    try:
+        return HostKey.parse(result.stdout)
+    except ValueError as error:
+        raise Misunderstood(what, f"{HOST_KEY_FILE} does not contain a key", cure) from error
+
+
+@no_retries()
+def _is_answering(shell: Shell) -> bool:
+    try:
+        return shell.run(LIST_INTERFACES).exit_code == 0
+    except CONNECTION_ERRORS:
+        return False
+
+
+class GuestAccess:
+    """Connects to VMs over SSH and keeps track of their host keys. Never changes anything inside a VM."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self.pve = context.pve
+        self.config = context.config
+        self.shells = context.shells
+        self.clock = context.clock
+        self.note = context.report.note
+        self.keys = GuestKeyStore(context.state_dir, context.is_dry_run)
+        self.hanging: dict[str, VmUnresponsive] = {}
+        """The VMs that were unresponsive at the last login attempt, by system UUID."""
+        self._shells: dict[str, MountedShell] = {}
+        self._logins: dict[str, Shell] = {}
+        """The shells of `connect`, by system ID. Unlike a session, they say nothing about the data disk."""
+        self._recorded_keys: dict[str, str] = {}
+        self._trust_store = TrustStore(state_root() / "trust")
+        self._trust_lock = threading.Lock()
+
+    def connect(self, node: NodeConfig, vm: VmFacts) -> Shell:
+        """Wait until the VM answers over SSH, check its host key, and return a shell. Raises HomelabError.
+
+        This has no side effects: it stores nothing and does not mount the data disk. Use `DataDisks.ensure_mounted`
+        for work on k3s.
+        """
+        return self._connect_or_reuse(node, vm, MIN_TIMEOUT_S)
+
+    def connect_once(self, node: NodeConfig, vm: VmFacts) -> Shell:
+        """Like `connect`, but without waiting for the VM to boot."""
+        return self._connect_or_reuse(node, as_booted(self._context, vm), 0)
+
+    def _connect_or_reuse(self, node: NodeConfig, vm: VmFacts, least_s: float) -> Shell:
+        """Return the last login to this OS if it still answers, and otherwise a new one."""
+        system_id = vm_notes.read(vm.config).system_id
+        shell = self._logins.pop(system_id, None)
+        if shell is None or not _is_answering(shell):
+            shell = self._connect(node, vm, least_s, stores_key=False)
+        if system_id:
+            self._logins[system_id] = shell
+        return shell
+
+    def connect_directly(self, node: NodeConfig, vm: VmFacts) -> Shell:
+        """Like `connect_once`, but without a login to the Proxmox node if the guest agent reports the address."""
+        address = vm_spec.configured_address(node, vm.config) or or_none(lambda: self._ask_agent_for_address(vm))
+        return self._connect(node, as_booted(self._context, vm), 0, stores_key=False, address=address or "")
+
+    def has_blocked_disks(self, node: NodeConfig, vm: VmFacts) -> bool:
+        """Check whether a VM that has booted accepts a login, but a trivial sudo command times out. Tries only once."""
+        shell = or_none(lambda: self._connect(node, vm, 0, stores_key=False))
+        if shell is None:
+            return False
+        try:
+            SudoRunner(shell).run(["true"], timeout_s=SUDO_TIMEOUT_S)
+        except HomelabError as error:
+            return isinstance(error, TimedOut)
+        return False
+
+    def connect_and_store_key(self, node: NodeConfig, vm: VmFacts, least_s: float) -> Shell:
+        """Connect, store the host key on this machine and in the VM's notes, and record whether the VM responds."""
+        self.hanging.pop(vm.config.uuid, None)
+        self._logins.pop(vm_notes.read(vm.config).system_id, None)  # the work that follows may change the host key
+        try:
+            return self._connect(node, vm, least_s, stores_key=not self._context.is_dry_run)
+        except VmUnresponsive as error:
+            self.hanging[vm.config.uuid] = error
+            raise
+
+    @no_retries()
+    def _connect(self, node: NodeConfig, vm: VmFacts, least_s: float, *, stores_key: bool, address: str = "") -> Shell:
+        """Find the VM's address and log in. The timeout counts from the VM's start, but is never below the minimum.
+
+        A static address is used if there is one. Otherwise the address is queried from the guest agent, or from the VM
+        itself at its link-local address, through its Proxmox node.
+        """
+        timeout_s = max(self.config.guest.start_timeout_s - vm.status.uptime_s, least_s)
+        address = address or vm_spec.configured_address(node, vm.config) or ""
+        address = address or self._find_dhcp_address(node, vm, timeout_s, stores_key=stores_key)
+        trust = self._choose_verifier(vm, address, timeout_s, stores_key=stores_key)
+        shell = self._shell_at(vm, address, trust)
+
+        failure: HomelabError | None = None
+
+        def is_connected() -> bool:
+            nonlocal failure
+            try:
+                self._query_address(vm, shell, trust, stores_key=stores_key)
+            except ChangedIdentity:
+                raise
+            except CONNECTION_ERRORS as error:
+                if not isinstance(failure, LoginRefused):  # after repeated failures, sshd just drops the connection
+                    failure = error
+                return False
+            return True
+
+        try:
+            wait = Wait("SSH is not responding", timeout_s, self.clock, step="waiting for SSH")
+            wait_for(is_connected, bool, wait, lambda _: failure)
+        except TimedOut as error:
+            if isinstance(failure, LoginRefused):
+                raise _login_refused_error(self.pve, vm, failure) from error
+            hint = NO_ROUTE_HINT if isinstance(failure, NoAnswer) else ""
+            raise self._not_responding_error(vm, f"{error.what}, {error.why}", hint) from error
+        return shell
+
+    def follow_host_key(self, vm: VmFacts, shell: Shell) -> Shell:
+        """Store the host key that the VM has now, and return a shell that expects it.
+
+        A new OS gets the host key of the previous one when its data disk is mounted.
+        """
+        key = read_host_key(shell, vm)
+        self.keys.keep(vm_notes.read(vm.config).system_id, str(key))
+        self._record_key(vm, key)
+        return self.shells.guest(shell.machine.host, self.config.ssh.guest_port, self._user(vm), PinnedKey((key,)))
+
+    def session(self, vm: VmFacts) -> MountedShell | None:
+        """Return the shell that this run keeps open on the VM's current OS, if there is one."""
+        return self._shells.get(vm_notes.read(vm.config).system_id)
+
+    def keep_session(self, vm: VmFacts, shell: MountedShell) -> None:
+        self._shells[vm_notes.read(vm.config).system_id] = shell
+
+    def drop_session(self, vm: VmFacts) -> None:
+        system_id = vm_notes.read(vm.config).system_id
+        self._shells.pop(system_id, None)
+        self._logins.pop(system_id, None)
+
+    def store_key_for_disk(self, config: VmConfig) -> None:
+        """Store the host key under the ID that the current OS will have once the VM has a second OS disk."""
+        record = vm_notes.read(config)
+        self.keys.keep(record.disk_id, self.keys.load(record.system_id))
+
+    def log_out(self, vm: VmFacts) -> None:
+        """Drop the sessions for every OS of the VM, so that the next login mounts the data disk again if necessary."""
+        for system_id in [*self._shells, *self._logins]:
+            if system_id.partition(" ")[0] == vm.config.uuid:
+                self._shells.pop(system_id, None)
+                self._logins.pop(system_id, None)
+
+    def forget_key_command(self, vm: VmFacts) -> str:
+        """Return the command that removes the VM's old host key from known_hosts, or "" without a session."""
+        shell = self.session(vm)
+        host = known_hosts_name(shell.machine.host, self.config.ssh.guest_port) if shell else ""
+        return f"ssh-keygen -R {shlex.quote(host)}" if host else ""
+
+    def forget(self, vm: VmFacts) -> None:
+        """Forget the host key of the OS on this disk, because Proxmox reuses the names of deleted disks."""
+        self.drop_session(vm)
+        self.keys.keep(vm_notes.read(vm.config).system_id, "")
+
+    def trust_by_address(self, vm: VmFacts, addresses: Sequence[str] = ()) -> None:
+        """Store the VM's host key under its address too, as for the servers listed in K3S_EXISTING_NODE_IP.
+
+        `addresses` are those of its Node. They are used if this run has not logged in, which happens when it resumes an
+        interrupted run.
+        """
+        system_id = vm_notes.read(vm.config).system_id
+        shell = self._shells.get(system_id)
+        key = self.keys.load(system_id) or (vm_notes.read(vm.config).host_key if shell else "")
+        if not key:
+            return
+        for host in [shell.machine.host] if shell else addresses:
+            with self._trust_lock, suppress(HomelabError):
+                self._trust_store.keep_host_key(known_hosts_name(host, self.config.ssh.guest_port), key)
+
+    def _ask_agent_for_address(self, vm: VmFacts) -> str:
+        return find_routable_address(self.pve.agent_interfaces(vm.node, vm.vmid), net0_mac(vm.config))
+
+    def _find_dhcp_address(self, node: NodeConfig, vm: VmFacts, timeout_s: float, *, stores_key: bool) -> str:
+        """Query the address of a DHCP VM from its guest agent, or from the VM itself through its Proxmox node."""
+        ask_agent = partial(self._ask_agent_for_address, vm)
+        sources: list[Callable[[], str]] = [ask_agent]
+        ask_agent_at = 0.0
+        jump_error: HomelabError | None = None
+        try:
+            shell, trust = self._shell_through_node(vm)
+            sources.append(lambda: self._query_address(vm, shell, trust, stores_key=stores_key))
+            if delay_s := min(_agent_delay_s(vm), timeout_s / 2):
+                ask_agent_at = self.clock.now() + delay_s
+        except ChangedIdentity:
+            raise
+        except HomelabError as error:
+            jump_error = error
+            booting_s = max(self.config.guest.start_timeout_s - vm.status.uptime_s, 0)
+            if isinstance(error, UnknownGuestKey):
+                sources += self._known_server_sources(vm)
+            else:
+                timeout_s = booting_s  # only the remaining boot time is worth waiting for
+            if booting_s:
+                self.note(f"{vm.config.name}: waiting for the guest agent to report the address, because {error}")
+
+        refused: LoginRefused | None = None
+        has_answered = False
+
+        def poll() -> tuple[str, str]:
+            """Return the address, or "" and the reasons why it is not known yet."""
+            nonlocal refused, has_answered
+            has_answered = False
+            reasons: list[str] = []
+            for source in sources:
+                if source is ask_agent and self.clock.now() < ask_agent_at:
+                    continue
+                try:
+                    if address := source():
+                        return address, ""
+                    if source is sources[-1]:
+                        refused = None
+                    has_answered = True
+                    reasons.append("it has no address")
+                except ChangedIdentity:
+                    raise
+                except HomelabError as error:
+                    if isinstance(error, LoginRefused):
+                        refused = error
+                    reasons.append(str(error))
+            return "", "; ".join(reasons)
+
+        try:
+            wait = Wait(
+                "its address is unknown",
+                timeout_s,
+                self.clock,
+                pace=BOOT_PACE,
+                step="waiting for the VM to get an address",
+            )
+            return wait_for(poll, lambda result: bool(result[0]), wait, lambda result: result[1])[0]
+        except TimedOut as error:
+            if refused:
+                raise _login_refused_error(self.pve, vm, refused) from error
+            if jump_error is None:
+                hint = (
+                    f"Check that there is a DHCP server on {', '.join(node.bridges)}. If there is none, set "
+                    f"{node.key('CLOUD_IP_CONFIG')} to a static address or {node.key('NETWORK_IFACES')} to the VNet "
+                    "of a VLAN, and rebuild the VM."
+                )
+                why = f"{error.what}, {error.why}"
+                if has_answered:
+                    raise NodeFailed(*self._no_response_problem(vm, why, hint)) from error
+                raise self._not_responding_error(vm, why) from error
+            if isinstance(jump_error, UnknownGuestKey):
+                self._require_sign_of_life(vm, link_local_address(vm.config))
+            raise NodeFailed(
+                f"{vm.title}: cannot determine its address",
+                f"the VM uses DHCP, no guest agent reports the address, and {jump_error}",
+                join_hints(
+                    jump_error.cure,
+                    run_hint(
+                        f"Or set {node.key('CLOUD_IP_CONFIG')} to a static address, and rebuild the VM:",
+                        command("rebuild", vm.config.name),
+                    ),
+                ),
+            ) from error
+
+    def _shell_through_node(self, vm: VmFacts) -> tuple[Shell, PinnedKey | TrustOnFirstUse]:
+        """Return a shell on the VM with its Proxmox node as the jump host, and the verifier for its host key.
+
+        Raises HomelabError if the node is not in the VM's network, or if the host key is unknown.
+        """
+        address = link_local_address(vm.config)
+        if not address:
+            nic = vm.config.values.get("net0", "none")
+            raise NodeFailed(f"{vm.node} is not on the same network as the VM", f"net0: {nic}", INSTALL_AGENT)
+        trust = self._known_key(vm)
+        if trust is None:
+            cure = join_hints(host_keys.format_trust_cure(self.pve, vm), INSTALL_AGENT)
+            raise UnknownGuestKey("this machine does not know the SSH host key of the VM yet", "", cure)
+        return self._shell_at(vm, address, trust), trust
+
+    def _shell_at(self, vm: VmFacts, address: str, trust: PinnedKey | TrustOnFirstUse) -> Shell:
+        """Return a shell, with the node as jump host for a link-local address. Raises HomelabError if that fails."""
+        bridge = address.partition("%")[2]
+        jump_host = self.pve.jump_host(vm.node, bridge) if bridge else None
+        return self.shells.guest(address, self.config.ssh.guest_port, self._user(vm), trust, jump_host)
+
+    def _require_sign_of_life(self, vm: VmFacts, address: str) -> None:
+        """Raise NodeFailed if a VM with an unknown host key presents no key at all. This never logs in."""
+        try:
+            shell = self._shell_at(vm, address, PinnedKey(()))
+        except HomelabError:
+            return
+        try:
+            shell.run(LIST_INTERFACES)
+        except ChangedIdentity:
+            return
+        except CONNECTION_ERRORS as error:
+            raise self._not_responding_error(
+                vm, str(error), NO_ROUTE_HINT if isinstance(error, NoAnswer) else ""
+            ) from error
+
+    def _not_responding_error(self, vm: VmFacts, why: str, hint: str = "") -> NodeFailed:
+        """Return the error for a VM that does not answer over SSH.
+
+        It counts as unresponsive unless its agent answers.
+        """
+        try:
+            interfaces = self.pve.agent_interfaces(vm.node, vm.vmid)
+        except HomelabError:
+            return VmUnresponsive(*self._no_response_problem(vm, why, hint))
+        if other := find_other_address(interfaces, vm.config):
+            why = f"{why}; its guest agent reports the address {other} instead of the static one"
+            return AtOtherAddress(*self._no_response_problem(vm, why, ""))
+        return NoSshResponse(*self._no_response_problem(vm, why, hint))
+
+    def _no_response_problem(self, vm: VmFacts, why: str, hint: str) -> Problem:
+        may_be_booting = vm.status.uptime_s < MAX_FIRST_BOOT_S
+        booting = "The VM may still be booting. Run the same command again in a few minutes." if may_be_booting else ""
+        if vm.status.lock:
+            repairs = describe_restart(vm)
+        elif find_unfinished_backup(self._context.journal):  # `restart` and `rebuild` wait for a restore or rollback
+            text = f"To restart the VM, run this on {vm.node}, and then try again:"
+            repairs = run_hint(text, f"qm stop {vm.vmid}; qm start {vm.vmid}")
+        else:
+            rebuild = run_hint("To rebuild the VM, run:", command("rebuild", vm.config.name))
+            repairs = join_hints(describe_restart(vm), rebuild)
+        cure = join_hints(booting, hint, describe_console(vm), repairs)
+        return Problem(f"{vm.title} is running but not responding", why, cure)
+
+    def _user(self, vm: VmFacts) -> str:
+        """Return the user that the VM was created or adopted with, even if `.env` has changed since."""
+        configured = self.config.guest.user
+        if any(node.is_adopted and node.vm_name == vm.config.name.lower() for node in self.config.nodes):
+            return get_cloud_init_user(vm.config) or configured
+        return vm.config.values.get("ciuser", configured) if vm.is_ours else configured
+
+    def _query_address(self, vm: VmFacts, shell: Shell, trust: PinnedKey | TrustOnFirstUse, *, stores_key: bool) -> str:
+        """Log in and return the address of net0, or "" if it has none yet.
+
+        With `stores_key`, store the host key on this machine and in the VM's notes, where other machines read it.
+        Raises NodeFailed if a previously unseen key comes from a machine that does not have the VM's MAC address.
+        """
+        listing = checked.output(
+            shell, LIST_INTERFACES, lambda failure: Undecided(f"SSH to {shell.where}", f"ip failed: {failure.why}")
+        )
+        interfaces = parse_interfaces(listing)
+        mac = net0_mac(vm.config)
+        if isinstance(trust, PinnedKey):
+            if stores_key and len(trust.keys) == 1:  # otherwise follow_host_key finds out which one it is
+                self._record_key(vm, trust.keys[0])
+        elif trust.learned and not self.keys.load(vm_notes.read(vm.config).system_id):
+            if all(interface.mac != mac for interface in interfaces):
+                raise NodeFailed(
+                    f"{vm.title}: another machine is using its address",
+                    f"the machine at {shell.where} has no network interface with the MAC address {mac}",
+                    join_hints(
+                        "Give the other machine a different address, then run again.",
+                        run_hint("Or set CLOUD_IP_CONFIG_n, and rebuild the VM:", command("rebuild", vm.config.name)),
+                    ),
+                )
+            if stores_key:
+                self._record_key(vm, trust.learned)
+                self.keys.keep(vm_notes.read(vm.config).system_id, str(trust.learned))
+            note = self._context.report.mention if has_new_os(vm) else self.note
+            log = logger.info if shell.machine.jump else note
+            log(f"learned the SSH host key of {vm.config.name} at {shell.where}: {trust.learned.fingerprint}")
+        return find_routable_address(interfaces, mac)
+
+    def _record_key(self, vm: VmFacts, key: HostKey) -> None:
+        """Write the host key to the VM's notes.
+
+        Raises HomelabError if that fails and the VM would still count as new.
+        """
+        record = vm_notes.read(vm.config)
+        text = str(key)
+        system_id = record.system_id
+        is_recorded = record.host_key == text
+        if is_recorded or self._recorded_keys.get(system_id) == text or not (vm.is_ours and system_id):
+            return
+        try:
+            vm_notes.save(
+                self.pve, vm, vm_notes.load(self.pve, vm)._replace(noted_key=RecordedHostKey(system_id, text))
+            )
+        except HomelabError:
+            if is_first_login(vm):
+                raise
+        self._recorded_keys[system_id] = text
+
+    def _choose_verifier(
+        self, vm: VmFacts, address: str, timeout_s: float, *, stores_key: bool
+    ) -> PinnedKey | TrustOnFirstUse:
+        """Return a verifier for the host key that the guest agent reports, or else for the stored key.
+
+        A new VM without either may present any key. Any other VM must have its key in known_hosts, or this raises
+        NodeFailed.
+        """
+        known = self._known_key(vm)
+        if isinstance(known, PinnedKey) and _agent_delay_s(vm):
+            return known
+        candidates = [] if known else self._keys_in_known_hosts(vm, address)
+        try:
+            key = self._read_key_via_agent(
+                vm, 0 if known else timeout_s, lambda: self._try_keys(vm, address, candidates)
+            )
+        except TimedOut as error:
+            if known is None:
+                self._require_sign_of_life(vm, address)
+                raise _unverified_key_error(self.pve, vm, f"the guest agent did not return it: {error.why}") from error
+            return known
+        if stores_key:
+            self.keys.keep(vm_notes.read(vm.config).system_id, str(key))
+        return PinnedKey((key,))
+
+    def _keys_in_known_hosts(self, vm: VmFacts, address: str) -> list[HostKey]:
+        return list(or_none(lambda: self._shell_at(vm, address, PinnedKey(())).known_keys()) or ())
+
+    def _known_server_sources(self, vm: VmFacts) -> list[Callable[[], str]]:
+        """Return a function for each address in K3S_EXISTING_NODE_IP, which returns it if the VM answers there."""
+
+        def probe(address: str, candidates: list[HostKey]) -> str:
+            return address if self._try_keys(vm, address, candidates) else ""
+
+        keys = {address: self._keys_in_known_hosts(vm, address) for address in self.config.k3s.existing_servers}
+        return [partial(probe, address, candidates) for address, candidates in keys.items() if candidates]
+
+    def _try_keys(self, vm: VmFacts, address: str, candidates: list[HostKey]) -> HostKey | None:
+        """Return the key from known_hosts that the VM presents, or None. Keys that it does not present are removed.
+
+        known_hosts identifies an address, not a VM, so the machine must also have the VM's MAC address.
+        """
+        for key in list(candidates):
+            try:
+                result = self._shell_at(vm, address, PinnedKey((key,))).run(LIST_INTERFACES)
+                if any(interface.mac == net0_mac(vm.config) for interface in parse_interfaces(result.stdout)):
+                    return key
+            except (ChangedIdentity, LoginRefused):
+                pass
+            except HomelabError:  # it may still be booting
+                return None
+            candidates.remove(key)
+        return None
+
+    def _known_key(self, vm: VmFacts) -> PinnedKey | TrustOnFirstUse | None:
+        """Return a verifier for the host key that an earlier login stored on this machine or in the VM's notes.
+
+        If no key is stored, return one that trusts the first key for a new VM, and None for any other VM.
+        """
+        record = vm_notes.read(vm.config)
+        rebuild = record.rebuild if find_data_drive(vm.config) else None
+        known = [self.keys.load(record.system_id) or record.host_key or _key_of_renamed_disk(record)]
+        if known[0] and rebuild:  # an earlier run may have restored the host keys of the previous OS
+            known.append(self.keys.load(f"{vm.config.uuid} on {rebuild.volume}") or rebuild.host_key)
+        try:
+            return PinnedKey(tuple(HostKey.parse(key) for key in known if key or not known[0]))
+        except ValueError:
+            return TrustOnFirstUse() if is_first_login(vm) else None
+
+    def _read_key_via_agent(self, vm: VmFacts, timeout_s: float, fallback: Callable[[], HostKey | None]) -> HostKey:
+        """Read the host key through the guest agent, and call `fallback` whenever the agent does not answer.
+
+        Raises TimedOut, immediately if the token may not read files.
+        """
+
+        def poll() -> HostKey | HomelabError:
+            try:
+                return HostKey.parse(self.pve.agent_file_read(vm.node, vm.vmid, HOST_KEY_FILE))
+            except ValueError as error:
+                return Misunderstood("cannot parse the host key", str(error))
+            except ChangedIdentity:
+                raise
+            except HomelabError as error:
+                return fallback() or error
+
+        result = wait_for(
+            poll,
+            lambda result: isinstance(result, HostKey) or (isinstance(result, Refused) and result.status == FORBIDDEN),
+            Wait(
+                "the guest agent did not return a host key", timeout_s, self.clock, step="waiting for the guest agent"
+            ),
+        )
+        if isinstance(result, HomelabError):
+            raise TimedOut("the guest agent did not return a host key", str(result)) from result
+        return result
+
+
+def _unverified_key_error(pve: Proxmox, vm: VmFacts, why: str) -> NodeFailed:
+    return NodeFailed(
+        f"{vm.title}: cannot verify its SSH host key",
+        why,
+        join_hints(
+            host_keys.format_trust_cure(pve, vm),
+            f"{INSTALL_AGENT} Allow the API token to read files through it (VM.GuestAgent.FileRead, or VM.Monitor "
+            "before Proxmox VE 9).",
+        ),
+    )
+
+
+def build_authorize_key_command(pve: Proxmox, node: str, vmid: int, user: str, public_key: str) -> str:
+    """Return the command that authorizes a key through the guest agent. `public_key` is a shell-quoted path."""
+    home = "/root" if user == "root" else f"/home/{user}"
+    return f"{pve.login(node)} qm guest exec {vmid} --pass-stdin 1 -- tee -a {home}/.ssh/authorized_keys < {public_key}"
+
+
+def describe_adding_key(pve: Proxmox, node: str, vmid: int, config: VmConfig, refused: KeyRefused) -> str:
+    """Return a cure with the command that adds this machine's SSH key to a VM's authorized keys.
+
+    A cloud image has no password, so the command uses the guest agent instead of ssh-copy-id. The VM may have been
+    created manually or with a different user.
+    """
+    command = build_authorize_key_command(pve, node, vmid, refused.user, refused.public_key or DEFAULT_PUBLIC_KEY)
+    hint = run_hint("To authorize the SSH key of this machine, run:", command)
+    if not refused.public_key:
+        hint = join_hints(run_hint("If you have no SSH key yet, create one:", "ssh-keygen -t ed25519"), hint)
+    user = config.values.get("ciuser", "")
+    if refused.user in ("root", user):
+        return hint
+    suggestion = f" ({user})" if user else ""
+    return join_hints(f"If the VM has no user {refused.user}, set CLOUD_USER to an existing user{suggestion}.", hint)
+
+
+def _login_refused_error(pve: Proxmox, vm: VmFacts, refused: LoginRefused) -> NodeFailed:
+    cure = refused.cure
+    if isinstance(refused, KeyRefused) and query_agent(pve, vm).is_missing:
+        cure = join_hints(
+            "Set SSH_KEY_PATH to a key that the VM accepts.",
+            "Or log in from another machine, and add the public key of this machine to "
+            "~/.ssh/authorized_keys in the VM.",
+        )
+    elif isinstance(refused, KeyRefused):
+        cure = describe_adding_key(pve, vm.node, vm.vmid, vm.config, refused)
+    return NodeFailed(f"{vm.title} rejected the SSH login from this machine", refused.why, cure)
+
+
+def describe_console(vm: VmFacts) -> str:
+    """Return the hint to open the console. `qm terminal` leaves no task in Proxmox, so no scheduled run can see it."""
+    return join_hints(
+        run_hint(f"To look at its console, run this on {vm.node}:", f"qm terminal {vm.vmid}"),
+        "To work in it, open the console in Proxmox's web interface instead, so that no scheduled run resets the VM.",
+    )
+
+
+def describe_restart(vm: VmFacts) -> str:
+    """Return the hint to restart the VM, or to unlock it first. Return "" if `restart` would refuse it anyway."""
+    if vm.status.lock:
+        return unlock_cure(vm)
+    if vm.status.is_ha_managed or TAG_UNFINISHED in vm.config.tags:
+        return ""
+    return run_hint("To restart the VM, run:", command("restart", vm.config.name))

@@ -1,0 +1,1 @@
+"""Tests a VM's network from the inside, and manages the keepalived that holds the virtual IP."""

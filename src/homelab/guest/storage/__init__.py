@@ -1,0 +1,1 @@
+"""The disks, mounts and paths inside a VM."""

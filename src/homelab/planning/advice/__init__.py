@@ -1,0 +1,1 @@
+"""Works out the steps that a message asks the owner to take by hand."""

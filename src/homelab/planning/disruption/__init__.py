@@ -1,0 +1,1 @@
+"""Decides whether a VM may be taken down or started right now."""

@@ -1,0 +1,107 @@
+"""Describes planned actions as steps for the checkpoint, so that a plan and its run check the same step. Pure."""
+
+from collections.abc import Iterable
+
+from homelab.model import Action, K3sNode, NodeFacts, NodePlan, Verdict, VmConfig, VmFacts, VmStatus
+from homelab.model.settings import NodeConfig, Request
+from homelab.planning.disruption.hazards import Disruption, Effect, Hazard
+from homelab.planning.options.option_rules import find_edits
+from homelab.planning.specification.data_disk import find_data_drive, find_free_slot
+from homelab.state import vm_notes
+
+OFF = VmStatus("stopped", "stopped", "", 0, is_ha_managed=False, memory_bytes=0)
+RUNNING = OFF._replace(status="running", qmpstatus="running")
+
+
+def describe_action(node: NodePlan, request: Request) -> Disruption | None:
+    """Return what the planned action does to the VM, or None if it disrupts nothing."""
+    match node.action:
+        case Action.CREATE:
+            return describe_creation(node.config)
+        case Action.REPLACE if node.facts.is_incomplete:
+            return describe_creation(node.config, node.facts.found.vmid)
+        case Action.REPLACE | Action.UNDO if node.facts.past.rebuild is None:
+            return describe_os_swap(node, request)
+        case Action.START | Action.FINISH | Action.REPLACE | Action.UNDO:
+            return _describe_start(node)
+        case Action.MOVE_DATA:
+            return describe_data_move(node, request)
+        case Action.PATCH | Action.KEEP | Action.NOTHING:  # only the installed updates show whether a reboot follows
+            return None
+
+
+def _describe_start(node: NodePlan) -> Disruption | None:
+    """Return a start, or the rest of unfinished work. That was checked when it began, but may still open disks."""
+    vm = node.facts.found
+    rebuild = node.facts.past.rebuild
+    values: dict[str, str] = {}
+    if rebuild and node.action is Action.UNDO:
+        return Disruption(Effect.START, vm, {rebuild.drive: rebuild.volume}, action=f"roll back {vm.title}")
+    if node.action is not Action.START and not vm.is_running and (rebuild is None or rebuild.is_new):
+        values = find_edits(node.config.options, vm.config)
+    if rebuild and rebuild.reads_old_disk and node.action is Action.REPLACE:  # with FINISH, nothing is left to copy
+        return Disruption(
+            Effect.START, vm, {**values, find_free_slot(vm.config): rebuild.volume}, action=f"rebuild {vm.title}"
+        )
+    return None if vm.is_running else Disruption(Effect.START, vm, values)
+
+
+def describe_step(effect: Effect, node: NodePlan) -> Disruption:
+    """Return a step on the node's VM. A repair is never deferred, even after it has started the old OS once more."""
+    step = Disruption(effect, node.facts.found)
+    if node.facts.verdict is not Verdict.HEALTHY or node.facts.past.is_due:
+        step = step.accepting(Hazard.LAST_REPLICA, Hazard.STRANDED_POD, Hazard.DEAD_NAME_SERVER)
+    return step.accepting(Hazard.CANNOT_START) if node.facts.is_hung else step
+
+
+def describe_creation(block: NodeConfig, replaced_vmid: int = 0) -> Disruption:
+    """Return the first start of a new VM, to which VM_OPTIONS may give disks that exist already.
+
+    The VM that it replaces is deleted first, so it does not count as another user of those disks.
+    """
+    blank = VmFacts(block.name, replaced_vmid, OFF, VmConfig({"name": block.vm_name}))
+    return Disruption(Effect.START, blank, find_edits(block.options, blank.config), action=f"create VM {block.vm_name}")
+
+
+def describe_os_swap(node: NodePlan, request: Request) -> Disruption:
+    """Return a rebuild or an undo."""
+    vm = node.facts.found
+    drive = vm.config.system_drive
+    step = describe_step(Effect.SWAP_OS, node)
+    if node.action is Action.UNDO:
+        previous = vm_notes.read(vm.config).previous_system
+        values = {drive.key: previous.volume} if drive and previous else {}
+        return step._replace(values=values, action=f"roll back {vm.title}")
+    values = find_edits(node.config.options, vm.config)
+    if drive and not node.facts.moves_data:  # otherwise the old OS runs once more
+        values[drive.key] = ""
+    if node.facts.is_down or node.facts.past.is_due or request.for_vm(node.config.number).force:
+        step = step.accepting(Hazard.SSH_BLOCKED)
+    return _with_force(step._replace(values=values, is_rebuild=True), node, request)
+
+
+def describe_old_disk_read(vm: VmFacts) -> Disruption:
+    """Return the part of a rebuild in which the new OS opens the old OS disk."""
+    return Disruption(Effect.START, vm, action=f"rebuild {vm.title}")
+
+
+def _with_force(step: Disruption, node: NodePlan, request: Request) -> Disruption:
+    is_forced = request.for_vm(node.config.number).force
+    return step.accepting(Hazard.CANNOT_START, Hazard.UNPARSABLE_CONFIG) if is_forced else step
+
+
+def describe_data_move(node: NodePlan, request: Request) -> Disruption:
+    """Return the move to a data disk, which takes a restart if the disk cannot be plugged in."""
+    config = node.facts.found.config
+    step = _with_force(describe_step(Effect.RESTART, node), node, request)
+    if config.takes_disks_while_running or find_data_drive(config):
+        return step._replace(effect=Effect.STOP_PODS, drains=False)
+    return step
+
+
+def describe_upgrade(member: K3sNode, vms: Iterable[NodeFacts]) -> Disruption:
+    """Return the upgrade of a k3s node. If it is none of the `vms`, only its name and UUID matter."""
+    other = VmFacts("", 0, RUNNING, VmConfig({"name": member.name, "smbios1": f"uuid={member.system_uuid}"}))
+    running = (node.vm for node in vms if node.vm and node.vm.is_running)
+    machine = next((vm for vm in running if vm.config.uuid == member.system_uuid), other)
+    return Disruption(Effect.STOP_PODS, machine, action=f"upgrade k3s on {member.name}")

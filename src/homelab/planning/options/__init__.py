@@ -1,0 +1,1 @@
+"""Decides which Proxmox options may be written to an existing VM."""

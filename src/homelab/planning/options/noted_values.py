@@ -1,0 +1,49 @@
+"""Decides which values in a VM's notes a rollback may write. Pure.
+
+Proxmox users with few privileges can edit notes, and homelab may be root. So nothing that comes from the notes may give
+the VM a part of the host or another volume, run code on the host, or take away a disk that homelab did not add.
+"""
+
+import re
+from collections.abc import Container, Mapping
+
+from homelab.model import DRIVE_KEY, VmConfig
+from homelab.model.vm_schema import SCHEMAS, family_of, parse_value
+from homelab.planning.options.option_rules import CLOUD_INIT_VOLUME, MAPPING_KINDS, find_cloud_init_drive, needs_root
+from homelab.planning.specification.data_disk import find_data_drive
+
+HARMLESS_KEYS = re.compile(r"cores|memory|cpu|nameserver")
+"""The settings that a restart changes, apart from those that VM_OPTIONS accepts."""
+USES_HOST = (*MAPPING_KINDS, "cicustom", "rng")
+
+
+def keep_harmless(noted: Mapping[str, str], vm: VmConfig, declared: Container[str]) -> dict[str, str]:
+    """Return the values that are safe to write, whoever noted them. `declared` has the names in VM_OPTIONS."""
+    return {name: text for name, text in noted.items() if _is_harmless(name, text, vm, is_declared=name in declared)}
+
+
+def _is_harmless(name: str, text: str, vm: VmConfig, *, is_declared: bool) -> bool:
+    if name not in SCHEMAS:
+        return HARMLESS_KEYS.fullmatch(name) is not None
+    if DRIVE_KEY.fullmatch(name):
+        return _is_own_drive(name, text, vm) if text else _may_detach(name, vm, is_declared=is_declared)
+    if not text:
+        return is_declared or SCHEMAS[name].area != ""
+    return family_of(name) not in USES_HOST and not needs_root({name: text}, vm)
+
+
+def _is_own_drive(slot: str, text: str, vm: VmConfig) -> bool:
+    noted = VmConfig({slot: text})
+    properties = parse_value(slot, text)
+    if "import-from" in properties or properties.get("file") != noted.volume(slot) or needs_root(noted.values, vm):
+        return False
+    if slot in vm.values:
+        return noted.volume(slot) == vm.volume(slot)
+    return CLOUD_INIT_VOLUME.fullmatch(noted.volume(slot)) is not None  # a rollback allocates a new one
+
+
+def _may_detach(slot: str, vm: VmConfig, *, is_declared: bool) -> bool:
+    drive = vm.drive(slot)
+    if drive is None or drive == find_cloud_init_drive(vm):
+        return True
+    return is_declared and drive not in (vm.system_drive, find_data_drive(vm))

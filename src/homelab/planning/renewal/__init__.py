@@ -1,0 +1,1 @@
+"""Decides which VMs are due for a fresh OS or for package updates."""

@@ -1,0 +1,171 @@
+"""Decides whether a scheduled run restarts a hung VM, or thaws a frozen one. Pure."""
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from homelab.model import DAY_S, GIB, TAG_KEEP, K3sFacts, NodeFacts, StorageState, VmFacts, VmStatus
+from homelab.model.history import BootCause
+from homelab.model.settings import Config, HungVm, Step, StoppedVm
+from homelab.planning.schedule.signs import Reason
+from homelab.runtime.durations import format_rough_duration
+from homelab.state.records.hangs import HangHistory
+
+MIN_HANG_S = 10 * 60
+EARLY_TIMER_S = 60
+"""Runs are never exactly their interval apart, and one that is a little early should not leave the VM to the next."""
+DEAD_AFTER_S = 120
+"""A guest that is slow, frozen or waiting for its disks still answers on the network within this time."""
+DEAD_SHUTDOWN_S = 15
+
+
+class Hang(NamedTuple):
+    """A hung VM, and its circumstances. None means that a value could not be read."""
+
+    node: NodeFacts
+    k3s: K3sFacts
+    history: HangHistory
+    other_hung_vms: Sequence[str]
+    has_quorum: bool
+    left_alone: Reason | None
+    """Why someone may be at work on the VM, or None if nothing suggests that."""
+    unavailable_storages: Sequence[str] | None
+    full_storages: Sequence[str] = ()
+    is_dead: bool = False
+    """It has stood still for DEAD_AFTER_S, so it needs no time to recover."""
+
+
+def describe_symptom(node: NodeFacts) -> str:
+    """Return how a hung VM behaves, as the words that follow `the VM is`."""
+    if node.has_blocked_disks:
+        return "accepting logins while sudo times out, so its disks appear to be blocked"
+    return "not responding to SSH or its guest agent, so it appears to hang"
+
+
+def list_evidence(node: NodeFacts, k3s: K3sFacts, now: float, *, has_agent_answered: bool) -> list[str]:
+    """Return the lines that show a user why a VM counts as hung."""
+    vm = node.found
+    evidence = {
+        "SSH": "logins work, but sudo times out" if node.has_blocked_disks else "cannot connect",
+        "Guest agent": "answers" if has_agent_answered else "does not answer",
+    }
+    k3s_node = k3s.node(node.k3s_name)
+    if k3s.problem:
+        evidence["k3s"] = "the cluster does not respond"
+    elif k3s_node and k3s_node.not_ready_since is not None:
+        evidence["k3s"] = f"not Ready for {format_rough_duration(now - k3s_node.not_ready_since)}"
+    if vm.is_running:  # otherwise this run has started it
+        evidence["Started"] = f"{format_rough_duration(vm.status.uptime_s)} before this run"
+    evidence["Console"] = f"run on {vm.node}: qm terminal {vm.vmid}"
+    return [
+        f"{node.config.vm_name} is not responding, although Proxmox shows it as running.",
+        *(f"  {title:<13}{text}" for title, text in evidence.items()),
+    ]
+
+
+def has_had_time(lasted_s: float) -> bool:
+    """Return whether a hung or frozen VM has had its time to recover."""
+    return lasted_s >= MIN_HANG_S - EARLY_TIMER_S
+
+
+def measure_stillness_s(first: VmStatus, last: VmStatus, config: Config) -> int | None:
+    """Return for how long a VM has not sent, read or written anything between two readings, while QEMU answered.
+
+    Return None if it has, or if that is unknown. Firmware and a boot can be just as still, so the first reading counts
+    only if the VM has had its time since its last start. The time is the VM's uptime, which no clock change affects.
+    """
+    may_be_booting = first.uptime_s < config.guest.start_timeout_s or not has_had_time(first.uptime_s)
+    if may_be_booting or last.uptime_s < first.uptime_s:
+        return None
+    if any(status.is_qemu_blocked or status.qmpstatus != "running" or status.lock for status in (first, last)):
+        return None
+    if first.traffic_bytes is None or first.traffic_bytes != last.traffic_bytes:
+        return None
+    return last.uptime_s - first.uptime_s
+
+
+def is_full(storage: StorageState) -> bool:
+    """Return whether the storage has so little space that writes may be waiting for more."""
+    return storage.total_bytes > 0 and storage.free_bytes <= max(storage.total_bytes / 100, GIB)
+
+
+def find_objection_to_thaw(config: Config) -> str:
+    """Return the setting that forbids thawing a VM, or "". It also forbids a restart."""
+    if blocker := config.find_blocker(Step.RESTART_HUNG):
+        return blocker.what
+    return "HUNG_VM=report" if config.policy.hung_vm is HungVm.REPORT else ""
+
+
+def list_objections(hang: Hang, config: Config) -> Iterator[str]:
+    """Yield each reason not to restart the VM now. The one that passes with time comes last."""
+    yield from list_standing_objections(hang, config)
+    boot = hang.node.boot
+    is_first_since_crash = boot.follows_crash and boot.cause is BootCause.START
+    if not is_first_since_crash and hang.history.since_restart_s is not None and hang.history.since_restart_s < DAY_S:
+        yield "it was already restarted less than 24 hours ago"
+    if not (hang.is_dead or has_had_time(hang.history.hung_for_s)):
+        yield f"it first gets {MIN_HANG_S // 60} minutes to recover"
+
+
+def list_standing_objections(hang: Hang, config: Config) -> Iterator[str]:
+    """Yield the reasons against a restart that also forbid a rebuild."""
+    yield from _check_policy(config)
+    yield from _check_evidence(hang)
+    yield from _check_claims(hang)
+    yield from _check_safety(hang)
+
+
+def _check_policy(config: Config) -> Iterator[str]:
+    policy = config.policy
+    if objection := find_objection_to_thaw(config):
+        yield objection
+    if policy.hung_vm is None and policy.stopped_vm is StoppedVm.KEEP:
+        yield "STOPPED_VM=keep, and HUNG_VM is not set to restart"
+
+
+def _check_evidence(hang: Hang) -> Iterator[str]:
+    vm = hang.node.found
+    if hang.other_hung_vms:
+        names = ", ".join(hang.other_hung_vms)
+        yield f"there is no response from {names} either, which suggests a network or storage fault"
+    if not (hang.k3s.has_lost(vm) or (hang.k3s.problem and hang.k3s.is_only_server(vm))):
+        yield "k3s does not confirm that its node is down"
+    if hang.node.boot.has_failed_rebuild:
+        yield "a new OS has not helped either"
+    if hang.node.has_blocked_disks:  # the login has shown that it is reachable
+        return
+    if not hang.history.has_agent:
+        yield "no run on this machine has seen its guest agent, so it may only be unreachable"
+    if not hang.node.is_silent:
+        yield "it may only be unreachable from this machine, or still be booting"
+
+
+def _check_claims(hang: Hang) -> Iterator[str]:
+    vm = hang.node.found
+    if hang.left_alone:
+        yield hang.left_alone.why
+    if vm.status.is_ha_managed:
+        yield "Proxmox HA manages it"
+    if hang.node.downtime:
+        yield "an earlier stop or restart was not finished"
+    if TAG_KEEP in vm.config.tags:
+        yield f"it has the tag {TAG_KEEP}"
+
+
+def _check_safety(hang: Hang) -> Iterator[str]:
+    if not hang.has_quorum:
+        yield "Proxmox has no quorum"
+    if hang.node.has_stale_etcd_data:
+        yield "its etcd data is stale"
+    if hang.node.found.status.is_qemu_blocked:
+        yield "QEMU itself does not respond, so it may be waiting for its storage"
+    if hang.unavailable_storages is None:
+        yield "the state of its storages cannot be read"
+    for storage in hang.unavailable_storages or ():
+        yield f"it may be waiting for storage {storage}, which is unavailable"
+    for storage in hang.full_storages if hang.node.has_blocked_disks else ():
+        yield f"it may be waiting for storage {storage}, which is full"
+
+
+def has_recovered(vm: VmFacts, k3s: K3sFacts) -> bool:
+    """Return whether a thawed VM is Ready, or has no node to wait for. If k3s does not answer, it may be the server."""
+    return k3s.has_ready(vm) or not (k3s.problem or k3s.has_member(vm))

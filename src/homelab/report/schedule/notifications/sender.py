@@ -1,0 +1,261 @@
+"""Decides what each target receives at the end of a scheduled run, sends it, and records that."""
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from homelab.errors import ExitCode, HomelabError, Problem
+from homelab.model import DAILY_S, DAY_S, Severity
+from homelab.model.assessment import Assessment
+from homelab.model.settings import NotificationConfig, Secret
+from homelab.report.schedule.notifications import services
+from homelab.report.schedule.notifications.message import (
+    MAX_HEADLINE_CHARS,
+    Message,
+    Story,
+    Tone,
+    format_further_stories,
+    lay_out,
+    shorten,
+)
+from homelab.report.schedule.notifications.stories import describe_state, tell_problem
+from homelab.runtime.clock import minute_of_day
+from homelab.runtime.durations import format_rough_duration
+from homelab.state.files import CANNOT_SAVE
+from homelab.state.schedule import notified
+from homelab.state.schedule.notified import NotificationState
+
+HOUR_S = 3600
+EDIT_WAIT_S = HOUR_S
+FINDING_DAYS = 2
+"""How long a finding holds back the all-clear although no run checks it again."""
+RESOLVED = 'Resolved "{}"'
+"""The headline of an all-clear. A locked phone cuts off its end, so it must not begin like the alert."""
+AS_WARNING = "::warning"
+"""Follows the kind in the stored key of a finding that is only a warning."""
+
+
+class RunSummary(NamedTuple):
+    """How a scheduled run ended."""
+
+    code: int
+    printed: str = ""
+    """What the run printed. It only identifies an error in `.env` that has been sent before."""
+    in_full: str = ""
+    """The whole result, for the monitoring service."""
+    stories: Sequence[Story] = ()
+    """What is new, worst first."""
+    assessment: Assessment | None = None
+    is_excused: bool = False
+    """All failures are excused, as those of an outage that has just begun. That is neither an alarm nor a recovery."""
+    unapplied_edits: Sequence[Story] = ()
+    has_new_edit: bool = False
+    state_problem: Problem | None = None
+    """Why this machine cannot record anything."""
+    is_first_of_hour: bool = True
+    has_new_problem: bool = True
+    """False if the alerts among the stories only repeat what earlier runs have reported."""
+    to_line: Callable[[str], str] = str
+    """Masks the secrets in a text, and puts it on one line."""
+
+
+class Setup(NamedTuple):
+    """The `.env` that the run belongs to."""
+
+    targets: NotificationConfig
+    name: str
+    """Tells it apart from the user's other clusters in a title."""
+    env_id: str
+    messages_dir: Path
+
+
+def is_first_of_hour(started_at: float, interval_minutes: int | None) -> bool:
+    """Return whether no earlier run of the schedule began in this hour. One without --every has at most two."""
+    return minute_of_day(started_at) % 60 < (interval_minutes or 30)
+
+
+def send(setup: Setup, end: RunSummary, now: float) -> list[Problem]:
+    """Notify each configured target, and return the delivery failures, each at most once a day.
+
+    An undelivered message is sent again with that of a later run. An interrupted run is not reported.
+    """
+    problems = []
+    urls = setup.targets
+    for key, url, deliver in (("PING_URL", urls.ping_url, _ping), ("NOTIFY_URL", urls.notify_url, _notify)):
+        if url is None or end.code == ExitCode.INTERRUPTED:
+            continue
+        before = notified.read(setup.messages_dir, url, setup.env_id)
+        after, failure = deliver(setup, url, end, before, now)
+        is_warning_due = failure != "" and now - before.warned_at >= DAILY_S
+        if is_warning_due:
+            warned_at = now
+        elif failure:
+            warned_at = before.warned_at
+        else:
+            warned_at = 0.0
+        after = after._replace(warned_at=warned_at)
+        if after != before:
+            with suppress(HomelabError):  # the run has already reported that state cannot be saved
+                notified.write(setup.messages_dir, url, after, setup.env_id)
+        if is_warning_due:
+            problems.append(services.delivery_problem(key, url, failure))
+    return problems
+
+
+def _ping(
+    _setup: Setup, url: Secret, end: RunSummary, before: NotificationState, _now: float
+) -> tuple[NotificationState, str]:
+    """Ping with the run's result."""
+    code = ExitCode.OK if end.is_excused and not before.is_failing else end.code
+    return before._replace(is_failing=bool(code)), services.ping(url, code, end.in_full)
+
+
+def _notify(
+    setup: Setup, url: Secret, end: RunSummary, before: NotificationState, now: float
+) -> tuple[NotificationState, str]:
+    """Send the message that is due, if any. Return the target's new state, and why delivery failed if it did."""
+    stamp = notified.Stamp(setup.messages_dir, url, setup.env_id)
+    if end.state_problem:
+        return before, _notify_without_state(setup, url, end, tell_problem(end.state_problem), stamp, now)
+    if stamp.take():
+        before = before._replace(is_failing=True, alert=before.alert or CANNOT_SAVE)
+    message, after = choose_message(end, before, now)
+    if message is None:
+        return after, ""
+    whole = _with_unsent(message, before)
+    failure = services.notify(url, setup.name, whole)
+    if not failure:
+        return after._replace(last=end.printed, notified_at=now, unsent="", unsent_headline=""), ""
+    if message.tone is Tone.ALL_CLEAR:  # the next run writes it again, unless it is no longer true
+        after = after._replace(is_failing=True, alert=before.alert, alerted_at=before.alerted_at)
+        whole = Message(Tone.UPDATE, before.unsent_headline, before.unsent)
+        if end.stories:
+            whole = _with_unsent(lay_out(Tone.UPDATE, end.stories, end.to_line), before)
+    unsent = whole.body[: services.MAX_BODY_BYTES]
+    return after._replace(last=end.printed, notified_at=now, unsent=unsent, unsent_headline=whole.headline), failure
+
+
+def _notify_without_state(
+    setup: Setup, url: Secret, end: RunSummary, story: Story, stamp: notified.Stamp, now: float
+) -> str:
+    """Say that nothing can be recorded: daily, or hourly if the cluster has a problem too, since all now seems new.
+
+    A full disk still takes a time stamp. A read-only one does not, and then the time of day has to serve.
+    """
+    has_fault = end.assessment is not None and bool(end.assessment.faults)
+    sent_at = stamp.read()
+    if sent_at is not None and 0 <= now - sent_at < (HOUR_S if has_fault else DAILY_S):
+        return ""
+    if not (stamp.write(now) or end.is_first_of_hour):
+        return ""
+    reminder = "" if sent_at is None else "This is still not resolved"
+    story = story._replace(lines=(reminder, *story.lines, "Repairs and backups may fail until this is fixed"))
+    stories = [*end.stories, story] if has_fault else [story]
+    if end.assessment is None:  # the run may have ended for another reason
+        stories += end.stories
+    tone = Tone.ALERT if sent_at is None or has_fault else Tone.REMINDER
+    failure = services.notify(url, setup.name, lay_out(tone, stories, end.to_line))
+    if failure and sent_at is None:  # the next attempt is no reminder
+        stamp.take()
+    elif failure:
+        stamp.write(now - DAILY_S)
+    return failure
+
+
+def _with_unsent(message: Message, before: NotificationState) -> Message:
+    """Add what could not be delivered earlier, unless this message replaces it."""
+    if not before.unsent or before.unsent in message.body:
+        return message
+    if message.headline == before.unsent_headline:
+        return message._replace(body="\n\n".join((message.body, *before.unsent.split("\n\n")[1:])))
+    return message._replace(body=f"{message.body}\n\nNot delivered earlier: {before.unsent_headline}\n{before.unsent}")
+
+
+def choose_message(end: RunSummary, before: NotificationState, now: float) -> tuple[Message | None, NotificationState]:
+    """Return the message that is due, and the target's state once it has been delivered. Pure.
+
+    A run with an invalid `.env` cannot record what it has reported, so its error is sent only once a day.
+    """
+    after = before._replace(findings=_follow_findings(before, end.assessment, now))
+    if end.has_new_edit:
+        after = after._replace(edited_at=now)
+    elif end.code == ExitCode.OK and not end.unapplied_edits:
+        after = after._replace(edited_at=0.0)
+    is_same_error = end.code == ExitCode.CONFIGURATION and end.printed == before.last
+    stories = () if is_same_error and now - before.notified_at < DAILY_S else end.stories
+    is_alert_unsent = bool(before.unsent) and before.is_failing and before.unsent_headline in ("", before.alert)
+    if any(story.is_alert for story in stories):
+        is_known = before.is_failing and not is_alert_unsent and (is_same_error or not end.has_new_problem)
+        message = lay_out(Tone.REMINDER if is_known else Tone.ALERT, stories, end.to_line)
+        return _raise_alert(message, after, now)
+    assessment = end.assessment
+    if before.is_failing and end.code == ExitCode.OK and assessment and _is_resolved(assessment, after):
+        tone = Tone.ALL_CLEAR if assessment.is_healthy and not after.findings else Tone.UPDATE
+        message = lay_out(tone, _tell_recovery(before, assessment, stories, now), end.to_line)
+        return message, after._replace(is_failing=False, alert="", alerted_at=0.0)
+    if stories and not is_alert_unsent:
+        is_routine = all(story.is_routine for story in stories) and not before.unsent
+        return lay_out(Tone.ROUTINE if is_routine else Tone.UPDATE, stories, end.to_line), after
+    if before.unsent:
+        headline = before.unsent_headline or "An earlier message was not delivered"
+        body = "\n\n".join((before.unsent, *format_further_stories(stories, end.to_line)))
+        return Message(Tone.ALERT if is_alert_unsent else Tone.UPDATE, headline, body), after
+    if end.unapplied_edits and after.edited_at and not 0 <= now - after.edited_at < EDIT_WAIT_S:
+        return lay_out(Tone.ROUTINE, end.unapplied_edits, end.to_line), after._replace(edited_at=0.0)
+    return None, after
+
+
+def _raise_alert(message: Message, state: NotificationState, now: float) -> tuple[Message, NotificationState]:
+    if message.tone is Tone.REMINDER:
+        is_dated = message.headline == state.alert and 0 < state.alerted_at < now
+        age = f"was first reported {format_rough_duration(now - state.alerted_at)} ago"
+        message = message._replace(body=f"Reminder: this {age if is_dated else 'is not resolved'}.\n{message.body}")
+    since = state.alerted_at if state.is_failing and state.alerted_at else now
+    return message, state._replace(is_failing=True, alert=message.headline, alerted_at=since)
+
+
+def _is_resolved(assessment: Assessment, state: NotificationState) -> bool:
+    """Return whether nothing is left that an alert can have been about. A warning counts only if a VM is not back."""
+    has_fault = any(cause.severity is Severity.ERROR or cause.vms for cause in assessment.faults)
+    return not has_fault and all(key.endswith(AS_WARNING) for key in state.findings)
+
+
+def _follow_findings(state: NotificationState, assessment: Assessment | None, now: float) -> dict[str, int]:
+    """Return the findings that rule out `healthy again`, and the day on which each was last found.
+
+    Some are checked only daily, so the assessments in between lack them. So does one that cannot look into their VM.
+    """
+    today = int(now // DAY_S)
+    health = (assessment or Assessment()).health
+    checked = {kind.value for kind in health.checked}
+    known = {}
+    for key, day in state.findings.items():
+        kind, _, label = key.partition(":")
+        if (kind not in checked or label in health.unseen) and today - day <= FINDING_DAYS:
+            known[key] = day
+    errors = (cause for cause in (assessment.precautions if assessment else ()) if cause.severity is Severity.ERROR)
+    causes = (*(assessment.causes if assessment else ()), *errors)
+    for cause in causes:
+        if cause.finding and cause.severity is not Severity.ERROR:
+            known[cause.kind.value + AS_WARNING] = today
+        elif cause.finding:
+            label = cause.finding.label
+            known[f"{cause.kind.value}:{label}" if label else cause.kind.value] = today
+    return known
+
+
+def _tell_recovery(state: NotificationState, assessment: Assessment, news: Sequence[Story], now: float) -> list[Story]:
+    """Return the all-clear. It includes the first piece of news, which is usually the repair."""
+    first_clause = state.alert.partition(", and ")[0]  # the rest may say what was going to happen
+    alert = shorten(first_clause, MAX_HEADLINE_CHARS - len(RESOLVED))
+    duration = (
+        f", {format_rough_duration(now - state.alerted_at)} after the alert" if 0 < state.alerted_at < now else ""
+    )
+    lines = [f"{describe_state(assessment) or 'The problem is over'}{duration}"]
+    lines += [cause.text for cause in assessment.causes[:1]]
+    story = Story(RESOLVED.format(alert) if alert else "The last alert is resolved", lines)
+    if not news:
+        return [story]
+    first, *others = news
+    return [story._replace(lines=(*lines, first.headline, *first.lines), advice=first.advice), *others]

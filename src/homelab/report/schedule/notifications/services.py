@@ -1,0 +1,132 @@
+"""Sends a message or a ping in the format of each service. Whatever a message quotes stays plain text there."""
+
+import re
+from base64 import b64encode
+from collections.abc import Callable
+from typing import Any
+from urllib.parse import parse_qsl, urlencode, urlsplit
+
+from homelab.clients import http
+from homelab.errors import Problem, run_hint
+from homelab.model.settings import NotificationConfig, Secret
+from homelab.report.schedule.notifications.message import Message
+from homelab.runtime.invocation import command
+
+MAX_REPORT_CHARS = 50_000
+"""In characters; healthchecks.io keeps 100 kB."""
+MAX_BODY_BYTES = 1500
+"""Discord refuses more than 2000 characters, including the title, and ntfy turns 4096 bytes into an attachment."""
+UNKNOWN_CHECK = b"OK (not found)"
+"""What healthchecks.io answers, with status 200, if the check was mistyped or deleted."""
+KUMA_SETTING = "Heartbeat Interval 3600 seconds"
+"""The recommended setting, which allows for a long run. By default, Uptime Kuma expects a call every minute."""
+HEALTHCHECKS_SETTING = "Period 30 minutes, Grace Time 30 minutes"
+"""The recommended setting, which allows for a long run. By default, healthchecks.io expects one call a day."""
+ENTITIES = str.maketrans({"&": "&amp;", "<": "&lt;", ">": "&gt;"})
+MARKDOWN = re.compile(r"[\\*`~|<]|(?<![^\W_])_|_(?![^\W_])|(?<=\])[(\[:]|(?<!\w):(?=[\w+-]+:)|^[#>+=-]", re.MULTILINE)
+"""The characters that can begin markup or an emoji. An underscore inside a word, as in VM_MEMORY_2, cannot."""
+MENTION = re.compile(r"(?<![A-Za-z0-9])@")
+ZERO_WIDTH_SPACE = "\u200b"
+
+
+def describe_targets(messages: NotificationConfig) -> list[str]:
+    """Return lines that describe what each notification target receives. Only the host of its URL is shown."""
+    lines = []
+    if url := messages.ping_url:
+        setting = KUMA_SETTING if _is_kuma(url) else HEALTHCHECKS_SETTING
+        lines.append(f"{host_of(url)} receives the result of every unattended run (PING_URL).")
+        lines.append(f"  For a run at least every 30 minutes, use these settings in that service: {setting}")
+    if url := messages.notify_url:
+        lines.append(f"{host_of(url)} is notified of changes, new problems and recoveries (NOTIFY_URL).")
+    return lines
+
+
+def delivery_problem(key: str, url: Secret, why: str) -> Problem:
+    """Return the problem to report when a target did not receive a message."""
+    cure = run_hint(f"Check {key}, then send a test message:", command("notify --test"))
+    return Problem(f"{key}: {host_of(url)} did not receive the message", why, cure)
+
+
+def host_of(url: Secret) -> str:
+    return urlsplit(url.reveal()).hostname or ""
+
+
+# --- PING_URL ---------------------------------------------------------------------------------------------------------
+
+
+def ping(url: Secret, code: int, text: str) -> str:
+    """Send an exit code to healthchecks.io or Uptime Kuma. Return why delivery failed, or an empty string."""
+    parts = urlsplit(url.reveal())
+    if not _is_kuma(url):
+        with_code = parts._replace(path=f"{parts.path.rstrip('/')}/{code}")
+        return http.send("POST", with_code.geturl(), refusal=UNKNOWN_CHECK, data=text[:MAX_REPORT_CHARS].encode())
+    last_line = text.rpartition("\n")[2][:200]
+    query = {**dict(parse_qsl(parts.query)), "status": "down" if code else "up", "msg": last_line or "OK"}
+    return http.send("GET", parts._replace(query=urlencode(query)).geturl())  # Uptime Kuma 1.x takes no POST
+
+
+def _is_kuma(url: Secret) -> bool:
+    return "/api/push/" in urlsplit(url.reveal()).path
+
+
+# --- NOTIFY_URL -------------------------------------------------------------------------------------------------------
+
+
+def notify(url: Secret, setup_name: str, message: Message) -> str:
+    """Send a message to ntfy or a webhook. Return why delivery failed, or an empty string."""
+    title = " ".join(f"[{setup_name}] {message.headline}: {message.tone.ending}".split())
+    return http.send("POST", _build_url(url), **_build_request(url, title, message))
+
+
+def _build_url(url: Secret) -> str:
+    """Return the URL to post to. Discord reports a message that it could not save only with `wait=true`."""
+    if not _is_discord(url):
+        return url.reveal()
+    parts = urlsplit(url.reveal())
+    return parts._replace(query=urlencode({**dict(parse_qsl(parts.query)), "wait": "true"})).geturl()
+
+
+def _is_discord(url: Secret) -> bool:
+    return host_of(url).endswith(("discord.com", "discordapp.com"))
+
+
+def _build_request(url: Secret, title: str, message: Message) -> dict[str, Any]:
+    """Return the request arguments: plain text for ntfy, and JSON for webhooks."""
+
+    def format_text(escape: Callable[[str], str]) -> str:
+        return f"{escape(title)}\n{_cut(escape(message.body))}"
+
+    host = host_of(url)
+    if "ntfy" in host or "hook" not in url.reveal():  # the name of a topic may contain that word too
+        # ntfy also reads `Priority`, but that is a standard HTTP header too, which proxies change.
+        headers = {"Title": _encode_header(title), "X-Priority": message.tone.priority}
+        return {"data": _cut(message.body).encode(), "headers": headers}
+    if _is_discord(url):
+        return {"json": {"content": format_text(_escape_markdown), "allowed_mentions": {"parse": []}}}
+    if host == "hooks.slack.com":  # its markup has no escape character
+        return {"json": {"text": format_text(lambda text: text.translate(ENTITIES)), "mrkdwn": False}}
+    is_mattermost = "/hooks/" in urlsplit(url.reveal()).path
+    return {"json": {"text": format_text(_escape_for_mattermost if is_mattermost else str)}}
+
+
+def _encode_header(text: str) -> str:
+    """Encode the text as in RFC 2047 if it is not ASCII, or if ntfy would take it for encoded."""
+    is_plain = text.isascii() and text.isprintable() and "=?" not in text
+    return text if is_plain else f"=?UTF-8?B?{b64encode(text.encode(errors='replace')).decode()}?="
+
+
+def _escape_markdown(text: str) -> str:
+    return MARKDOWN.sub(r"\\\g<0>", text)
+
+
+def _escape_for_mattermost(text: str) -> str:
+    """Also disarm `<!channel>` and `@all`, which notify people even after a backslash."""
+    return MENTION.sub(f"@{ZERO_WIDTH_SPACE}", _escape_markdown(text.translate(ENTITIES)))
+
+
+def _cut(body: str) -> str:
+    """Return the whole lines that fit."""
+    if len(body.encode()) <= MAX_BODY_BYTES:
+        return body
+    kept = body.encode()[:MAX_BODY_BYTES].decode(errors="ignore")
+    return "{}\n...".format(kept.rpartition("\n")[0] or kept)

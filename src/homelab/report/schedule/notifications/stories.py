@@ -1,0 +1,314 @@
+"""Turns the news of a scheduled run and its assessment into stories, with one for each cause. Pure."""
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from homelab.errors import COMMAND_INDENT, RESUME_CURE, RETRY_CURE, ExitCode, Problem, join_hints, split_hints
+from homelab.model import Action, NodePlan, Outcome, OutcomeKind, Rule, RunResult, Severity, Status, Verdict
+from homelab.model.assessment import Assessment, Cause, CauseKind
+from homelab.model.health import HealthFinding
+from homelab.model.notice import News, identify_cause, without_last_request
+from homelab.model.subjects import starts_with_name, strip_name_prefix, with_name, with_pronoun
+from homelab.report.schedule.notifications.message import Story, as_sentence, point_to_status
+from homelab.report.text import count_of
+from homelab.runtime.durations import format_rough_duration
+from homelab.runtime.invocation import command
+
+CLUSTER_OUTAGES = (CauseKind.CLUSTER_LOST, CauseKind.CLUSTER_DOWN)
+HOST_OUTAGES = (CauseKind.HOST_OFFLINE, CauseKind.HOST_UNREACHABLE)
+NEW_OS = (OutcomeKind.UNDOABLE, OutcomeKind.NEW_OS)
+ERRORS_IN_FULL = 3
+
+
+def tell_news(news: News, result: RunResult, code: int, now: float) -> list[Story]:
+    """Return the stories, worst first. Unapplied edits and the end of a `stop` are left out."""
+    vms = {vm.label: vm for vm in result.planned}
+    assessment = result.assessment or Assessment()
+    of_findings = {finding.outcome: finding for finding in result.health.findings}
+    of_warnings = {finding.warning: finding for finding in result.health.findings}
+    findings = [of_findings[outcome] for outcome in news.outcomes if outcome in of_findings]
+    findings += [of_warnings[warning] for warning in news.warnings if warning in of_warnings]
+    outcomes = [one for one in news.outcomes if one not in of_findings and not _is_owners_work(one, vms.get(one.node))]
+    outcomes = [one for one in outcomes if one.status is not Status.FAILED or one.node not in result.excused]
+    warnings = [warning.problem for warning in news.warnings if warning not in of_warnings]
+
+    stories = [_tell_errors(news.errors, code)] if news.errors else []
+    failed = {outcome.node for outcome in outcomes if outcome.status is Status.FAILED}
+    outages = [cause for cause in assessment.causes if cause.kind in (*CLUSTER_OUTAGES, *HOST_OUTAGES)]
+    symptoms = _list_symptoms(outages, result.planned)
+    if failed & symptoms or (failed and outages and outages[0].kind in CLUSTER_OUTAGES):
+        stories.append(_tell_outage(outages, assessment, result, now))
+        outcomes = [one for one in outcomes if one.node not in symptoms or one.status is Status.CHANGED]
+        failed -= symptoms
+        warnings = [warning for warning in warnings if all(warning != cause.warning for cause in assessment.causes)]
+    told = [vms[one.node] for one in outcomes if one.status in (Status.FAILED, Status.CHANGED) and one.node in vms]
+    asides = {warning: label for warning in warnings if (label := _find_story_of(warning, told))}
+    noted = [one for warning, label in asides.items() for one in Outcome.noted(label, warning)]
+    of_failed = [outcome for outcome in (*outcomes, *noted) if outcome.node in failed]
+    failures = _merge(_tell_failures(of_failed, vms, assessment))
+    if stories and failures and not news.errors and outages[0].kind in CLUSTER_OUTAGES:  # it is why the cluster is down
+        cause = failures.pop(0)
+        lines = (*stories[0].lines[:1], cause.headline, *cause.lines)
+        stories[0] = stories[0]._replace(lines=lines, advice=cause.advice)
+    others = [outcome for outcome in outcomes if outcome.node not in failed]
+    remarks = [(_name_of(one, vms), _to_problem(one, vms)) for one in others if one.status is not Status.CHANGED]
+    changes = [outcome for outcome in others if outcome.status is Status.CHANGED]
+    changed = [vms[change.node] for change in changes if change.node in vms]
+    for waiting in (vm for vm in changed if vm.label in result.excused and result.has_failed(vm.label)):
+        what = f"{waiting.config.vm_name} is not Ready yet, and homelab keeps checking"
+        changes.append(Outcome(waiting.label, Status.SKIPPED, what))
+    changes += [outcome for outcome in noted if outcome.node not in failed]
+    remarks += [(warning.what, warning) for warning in warnings if warning not in asides]
+    return [
+        *stories,
+        *failures,
+        *_tell_findings(findings),
+        *_merge(_tell_changes(changes, vms)),
+        *_merge((name, tell_problem(problem)) for name, problem in remarks),
+    ]
+
+
+def tell_unapplied_edits(result: RunResult) -> list[Story]:
+    """Return one story about all differences from `.env` that wait for the owner, if there are any."""
+    edits = [outcome for outcome in result.outcomes if outcome.kind is OutcomeKind.UNAPPLIED]
+    if not edits:
+        return []
+    lines = [str(edit) for edit in edits[:ERRORS_IN_FULL]]
+    return [Story("The cluster differs from .env", lines, choose_advice(*(edit.cure for edit in edits)))]
+
+
+def describe_state(assessment: Assessment) -> str:
+    """Return how many nodes are Ready, or an empty string if k3s does not respond."""
+    if not assessment.total_nodes:
+        return ""
+    verb = "is" if assessment.ready_nodes == 1 else "are"
+    return f"{assessment.ready_nodes} of {count_of(assessment.total_nodes, 'node')} {verb} Ready"
+
+
+def tell_problem(problem: Problem, *, is_alert: bool = False) -> Story:
+    what, *hints = split_hints(problem.what)  # a warning from a log record has only a text
+    why = without_last_request(problem.why)
+    return Story(without_last_request(what), (why,), choose_advice(problem.cure or join_hints(*hints)), is_alert)
+
+
+def choose_advice(*cures: str) -> tuple[str, ...]:
+    """Return the first hint on one line, unless it has several commands. Point to `status` for all that is left out."""
+    hints = [hint for hint in split_hints(join_hints(*cures)) if hint not in ("", RETRY_CURE, RESUME_CURE)]
+    if not hints:
+        return ()
+    text, *commands = hints[0].split("\n")
+    if len(commands) > 1:
+        return (point_to_status(),)
+    if commands:
+        first = f"{text} {commands[0].strip()}"
+    else:
+        first = text.strip() if text.startswith(COMMAND_INDENT) else as_sentence(text)
+    return _abridge(first) if len(set(hints)) > 1 else (first,)
+
+
+def _abridge(first: str) -> tuple[str, ...]:
+    """Return the advice that consists of this line, and of where to find the rest."""
+    return (first,) if first.endswith(command("status")) else (first, point_to_status())
+
+
+def _find_story_of(warning: Problem, vms: Sequence[NodePlan]) -> str:
+    """Return the label of the VM to whose story the warning only adds a line, because it has no cure, or ""."""
+    return next((vm.label for vm in vms if not warning.cure and starts_with_name(warning.what, vm.config.vm_name)), "")
+
+
+def _is_owners_work(outcome: Outcome, vm: NodePlan | None) -> bool:
+    ends_stop = vm is not None and vm.facts.downtime is not None and vm.facts.downtime.is_stop
+    return outcome.kind is OutcomeKind.UNAPPLIED or (ends_stop and outcome.status is Status.CHANGED)
+
+
+def _merge(stories: Iterable[tuple[str, Story]]) -> list[Story]:
+    """Merge the stories that differ only in numbers and in their subject, which comes with each."""
+    groups: dict[str, dict[str, Story]] = {}
+    for name, story in stories:
+        text = "\n".join((story.headline, *story.lines[:1])).replace(name, "").strip()
+        groups.setdefault(identify_cause("", text or story.headline), {}).setdefault(name, story)
+    return [_merge_group(group) for group in groups.values()]
+
+
+def _merge_group(group: dict[str, Story]) -> Story:
+    (_, story), *others = group.items()
+    if not others:
+        return story
+    same = f"The same applies to {', '.join(name for name, _ in others)}"
+    lines = (*story.lines[:1], same, *story.lines[1:])
+    if story.advice and any(other.advice != story.advice for _, other in others):
+        story = story._replace(advice=_abridge(story.advice[0]))
+    is_routine = all(one.is_routine for one in group.values())
+    return story._replace(headline=f"{story.headline} (and {len(others)} more)", lines=lines, is_routine=is_routine)
+
+
+# --- problems ---------------------------------------------------------------------------------------------------------
+
+
+def _tell_errors(errors: Sequence[Problem], code: int) -> Story:
+    """Return the story of a run that has ended before its work."""
+    story = tell_problem(errors[0], is_alert=True)
+    if code != ExitCode.CONFIGURATION:
+        return story._replace(lines=(*story.lines, "The scheduled run could not do its work"))
+    lines = (*map(str, errors[:ERRORS_IN_FULL]), "homelab repairs and backs up nothing until this is fixed")
+    advice = choose_advice(*(error.cure for error in errors))
+    return Story(f"The settings have {count_of(len(errors), 'error')}", lines, advice, is_alert=True)
+
+
+def _list_symptoms(outages: Sequence[Cause], vms: Sequence[NodePlan]) -> set[str]:
+    """Return the labels whose failures only follow from the outages."""
+    labels = {label for cause in outages if cause.kind in HOST_OUTAGES for label in cause.vms}
+    if outages and outages[0].kind in CLUSTER_OUTAGES:
+        is_lost = outages[0].kind is CauseKind.CLUSTER_LOST
+        waiting = (vm for vm in vms if vm.was_running and not vm.facts.is_hung)
+        blocked = (vm for vm in vms if is_lost or (labels and not vm.is_write))
+        labels.update(("k3s", *(vm.label for vm in (*waiting, *blocked))))
+    return labels
+
+
+def _tell_outage(outages: Sequence[Cause], assessment: Assessment, result: RunResult, now: float) -> Story:
+    """Return the story of a cluster that is down, of hosts that do not respond, or of both."""
+    first = outages[0]
+    host_causes = [cause for cause in outages if cause.kind in HOST_OUTAGES]
+    hosts = sorted({host for cause in host_causes for host in cause.subjects})
+    away = [vm for vm in result.planned if any(vm.label in cause.vms for cause in host_causes)]
+    silence = f"{_join(hosts)} {'is' if len(hosts) == 1 else 'are'} not responding" if hosts else ""
+    # Only Proxmox can tell that a host is off. Otherwise the fault may be a key, a firewall or this machine's network.
+    reasons = [vm.facts.reason for vm in away if all(cause.kind is CauseKind.HOST_UNREACHABLE for cause in host_causes)]
+    if first.kind is CauseKind.CLUSTER_LOST:
+        headline = "The cluster needs a recovery"
+        lines = [first.text, silence]
+    elif len(away) == len(result.planned) and reasons and not assessment.total_nodes:
+        headline = silence
+        lines = ["homelab reaches neither Proxmox nor k3s", reasons[0]]
+    elif first.kind is CauseKind.CLUSTER_DOWN:
+        is_explained = first.vms or len(assessment.faults) > 1
+        headline = "The cluster is down" if is_explained else "The cluster does not respond"
+        lines = [first.text.removeprefix(f"{headline}: "), silence]
+    else:
+        headline = silence
+        lines = [*reasons[:1], _describe_away(away, result, now), _describe_impact(assessment, result)]
+    if not result.count(Status.CHANGED):
+        lines.append("homelab has changed nothing, and keeps checking")
+    cure = next((cause.cure for cause in outages if cause.cure), assessment.next_step)
+    if any(cause.kind is CauseKind.HOST_OFFLINE for cause in outages) and first.kind is not CauseKind.CLUSTER_LOST:
+        cure = f"Check the power and the network of {_join(hosts)}.\n{cure}"
+    return Story(headline, list(filter(None, lines)), choose_advice(cure), is_alert=True)
+
+
+def _describe_away(vms: Sequence[NodePlan], result: RunResult, now: float) -> str:
+    members = [result.plan.k3s.node(vm.facts.k3s_name) for vm in vms] if result.plan else []
+    times = [member.not_ready_since for member in members if member and member.not_ready_since]
+    names = _join([vm.config.vm_name for vm in vms])
+    if len(times) < len(vms):
+        return f"homelab cannot look after {names}"
+    return f"{names} {'has' if len(vms) == 1 else 'have'} been down for {format_rough_duration(now - max(times))}"
+
+
+def _describe_impact(assessment: Assessment, result: RunResult) -> str:
+    if assessment.ready_nodes == assessment.total_nodes:
+        return describe_state(assessment)
+    is_at_risk = result.plan is not None and len(result.plan.k3s.voters) > 1 and not assessment.survives_failure
+    risk = ", but would not survive the loss of another server" if is_at_risk else ""
+    return f"The cluster still works{risk}: {describe_state(assessment)}"
+
+
+def _tell_failures(
+    outcomes: Sequence[Outcome], vms: dict[str, NodePlan], assessment: Assessment
+) -> Iterator[tuple[str, Story]]:
+    """Yield the story of each failure, with what else the run has done or left undone about its VM."""
+    for failure in (outcome for outcome in outcomes if outcome.status is Status.FAILED):
+        vm = vms.get(failure.node)
+        name = _name_of(failure, vms)
+        story = tell_problem(_to_problem(failure, vms), is_alert=True)
+        own = [one for one in outcomes if one.node == failure.node and one.status is not Status.FAILED]
+        done = [with_pronoun(_summarize(one, vms), name) for one in own]
+        if vm and vm.facts.is_hung and not vm.facts.has_blocked_disks and failure.brief:
+            story = Story(f"{name} is not responding", ["It is running, but seems to hang"], is_alert=True)
+            story = story._replace(advice=choose_advice(vm.facts.cure))
+        elif vm and vm.facts.verdict is Verdict.UNKNOWN and vm.facts.error_kind:  # the reason quotes a request
+            story = story._replace(headline=f"{name} cannot be checked")
+        elif vm and vm.facts.verdict is Verdict.UNKNOWN and vm.action is Action.NOTHING and failure.why:
+            story = story._replace(headline=f"{name}: {failure.why}", lines=())
+        if vm and vm.action is Action.NOTHING and not done:
+            done = ["homelab has left the VM as it is" if vm.facts.vm else ""]
+        state = describe_state(assessment) if assessment.ready_nodes < assessment.total_nodes else ""
+        advice = story.advice or [f"For details, run: {command('logs')}"]
+        yield name, story._replace(lines=(*story.lines, *done, state), advice=advice)
+
+
+def _tell_findings(findings: Sequence[HealthFinding]) -> list[Story]:
+    """Return one story for each kind and severity, errors first."""
+    groups: dict[object, dict[str, Story]] = {}
+    for finding in sorted(findings, key=lambda finding: (finding.severity is not Severity.ERROR, -finding.level)):
+        story = tell_problem(finding.problem, is_alert=finding.severity is Severity.ERROR)
+        groups.setdefault((finding.kind, finding.severity), {})[finding.subject] = story
+    return [_merge_group(group) for group in groups.values()]
+
+
+# --- changes ----------------------------------------------------------------------------------------------------------
+
+
+def _tell_changes(changes: Sequence[Outcome], vms: dict[str, NodePlan]) -> Iterator[tuple[str, Story]]:
+    """Yield one story for each VM. Its first change is the headline."""
+    for label in dict.fromkeys(change.node for change in changes):
+        first, *later = (change for change in changes if change.node == label)
+        name = _name_of(first, vms)
+        story = tell_problem(_to_problem(first, vms))
+        lines = (*story.lines, *(with_pronoun(_summarize(change, vms), name) for change in later))
+        yield name, story._replace(lines=lines, is_routine=_is_renewal(first, vms.get(label)))
+
+
+def _is_renewal(outcome: Outcome, vm: NodePlan | None) -> bool:
+    is_asked = vm is not None and vm.action is Action.REPLACE and vm.rule is Rule.ASKED
+    return outcome.kind is OutcomeKind.UPDATED or (is_asked and outcome.kind in NEW_OS)
+
+
+def _summarize(outcome: Outcome, vms: dict[str, NodePlan]) -> str:
+    problem = _to_problem(outcome, vms)
+    return problem.what if outcome.kind is OutcomeKind.STARTED else str(problem)
+
+
+def _to_problem(outcome: Outcome, vms: dict[str, NodePlan]) -> Problem:
+    """Return the outcome in the words of a notification, which calls a VM by its name alone."""
+    vm = vms.get(outcome.node)
+    if vm is None:
+        return Problem(outcome.what, outcome.why, outcome.cure)
+    name = vm.config.vm_name
+    if outcome.kind is OutcomeKind.STARTED and vm.facts.is_down:
+        event = "was paused and was resumed" if vm.facts.verdict is Verdict.PAUSED else "went down and was started"
+        return Problem(f"{name} {event}", _explain_start(vm), "")
+    if outcome.kind is OutcomeKind.RESET:
+        return Problem(f"{name} stopped responding and was restarted", "It has kept its OS and its disks", "")
+    if outcome.kind is OutcomeKind.THAWED:
+        return Problem(f"{name} was frozen and was thawed", outcome.why, "")
+    if outcome.kind in NEW_OS and vm.action is Action.REPLACE:
+        if _is_renewal(outcome, vm):
+            return Problem(f"{name} was renewed", "It has a new OS from the latest image", outcome.cure)
+        if vm.rule is Rule.STUCK:
+            return Problem(f"{name} was stuck on boot and was rebuilt", "It has a new OS", outcome.cure)
+        event = "went down and was rebuilt" if vm.facts.is_down else "was rebuilt"
+        return Problem(f"{name} {event}", f"It has a new OS, for this reason: {vm.reason}", outcome.cure)
+    what = strip_name_prefix(outcome.what, vm.label).replace(vm.facts.vm_title, name)
+    return Problem(with_name(what, name), outcome.why, outcome.cure)
+
+
+def _explain_start(vm: NodePlan) -> str:
+    power = vm.facts.power
+    count = len(vm.facts.past.recent_starts) + 1
+    repetition = f", and has gone down {count} times in 24 hours" if count > 1 else ""
+    if vm.facts.verdict is Verdict.PAUSED:
+        return f"It was paused{repetition}"
+    if power.was_killed_for_memory:
+        return f"It was killed because {vm.name} ran out of memory{repetition}"
+    if vm.rule in (Rule.POWER_CUT, Rule.GRACE):
+        return f"It was off, probably after a power cut or a reboot of its host{repetition}"
+    has_crashed = not (power.was_switched_off or power.start_failure)
+    return f"It {'had crashed or shut itself down' if has_crashed else 'was off'}{repetition}"
+
+
+def _name_of(outcome: Outcome, vms: dict[str, NodePlan]) -> str:
+    return vms[outcome.node].config.vm_name if outcome.node in vms else outcome.what
+
+
+def _join(names: Sequence[str]) -> str:
+    return f"{', '.join(names[:-1])} and {names[-1]}" if names[1:] else "".join(names)

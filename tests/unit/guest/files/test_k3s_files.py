@@ -1,0 +1,329 @@
+"""The program that saves the files which k3s references, run on a directory that stands for an OS disk."""
+
+from __future__ import annotations
+
+import errno
+import io
+import os
+import tarfile
+from pathlib import Path
+
+import pytest
+import yaml
+
+from homelab.guest.files import k3s_files
+from homelab.guest.files.k3s_files import CONFIG, REGISTRIES, Disk
+from homelab.guest.storage.fstab import DATA_MOUNT
+from homelab.guest.user_data.system_files import K3S_FILES
+from homelab.planning.specification.data_disk import MOUNTED_DIRS
+
+UNIT = "/etc/systemd/system/k3s.service"
+DPKG_LIST = "/var/lib/dpkg/info/some.list"
+
+
+@pytest.fixture
+def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    data = tmp_path / "data"
+    data.mkdir()
+    monkeypatch.setattr(k3s_files, "DATA", str(data))
+    monkeypatch.setattr(k3s_files, "ARCHIVE", str(data / "system.tar"))
+    monkeypatch.setattr(k3s_files, "SELECTION", str(data / "selection.tar"))
+    plant(tmp_path / "os", {UNIT: "[Service]\nExecStart=/usr/local/bin/k3s server\n", "/usr/local/bin/k3s": "binary"})
+    return tmp_path / "os"
+
+
+def plant(root: Path, files: dict[str, str]) -> None:
+    """Create files; a text that starts with `-> ` makes a link."""
+    for name, text in files.items():
+        path = root / name.lstrip("/")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        if text.startswith("-> "):
+            path.symlink_to(text[3:])
+        else:
+            path.write_text(text)
+
+
+def files_in(archive: str) -> set[str]:
+    with tarfile.open(archive) as opened:
+        return {member.name for member in opened if not member.isdir()} - {UNIT}
+
+
+def saved(root: Path) -> set[str]:
+    k3s_files.save(Disk(str(root)))
+    return files_in(k3s_files.ARCHIVE)
+
+
+def registry(path: str) -> dict[str, str]:
+    return {REGISTRIES: yaml.safe_dump({"configs": {"nas": {"tls": {"ca_file": path}}}})}
+
+
+PLACES = {
+    "registries": registry,
+    "config": lambda path: {CONFIG: yaml.safe_dump({"kube-apiserver-arg": [f"audit-policy-file={path}"]}, width=20)},
+    "drop-in": lambda path: {f"{CONFIG}.d/a.yaml": yaml.safe_dump({"kubelet-arg+": f"config={path}"})},
+    "flag": lambda path: {UNIT: f'ExecStart=/usr/local/bin/k3s \\\n server \\\n "--token-file" "{path}"\n'},
+    "variable": lambda path: {UNIT: f'Environment="A=b" "SSL_CERT_FILE={path}"\n'},
+    "environment-file": lambda path: {UNIT: f"EnvironmentFile=-{path}\n"},
+}
+
+
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("path", ["/usr/local/share/ca-certificates/a.crt", "/var/x/it's my file", "/médias/a,b:c"])
+def test_referenced_file_is_saved_wherever_it_lies(root: Path, place: str, path: str) -> None:
+    plant(root, {**PLACES[place](path), path: "content", "/var/x/other": ""})
+
+    assert saved(root) == {path}
+
+
+def test_references_are_followed_through_other_files(root: Path) -> None:
+    files = {
+        "/etc/default/k3s": "K3S_CONFIG_FILE='/srv/k3s.yaml'",
+        "/srv/k3s.yaml": "debug: true",
+        "/srv/k3s.yaml.d/a.yml": "kube-apiserver-arg: [admission-control-config-file=/srv/admission.yaml]",
+        "/srv/admission.yaml": "plugins: &loop [{path: more/pods.yaml}, *loop]",
+        "/srv/more/pods.yaml": "",
+    }
+    plant(root, {**files, UNIT: "EnvironmentFile=-/etc/default/%N"})
+
+    assert saved(root) == set(files)
+
+
+def test_links_are_resolved_within_the_disk_and_saved_with_their_targets(root: Path) -> None:
+    files = {"/opt/certs": "-> /var/certs", "/var/certs/ca.crt": "-> ../store/1.crt", "/var/store/1.crt": "content"}
+    plant(root, {**files, **registry("/opt/certs/ca.crt")})
+
+    assert saved(root) == set(files)
+
+
+def test_link_into_run_is_saved_without_its_target(root: Path) -> None:
+    plant(root, {CONFIG: "resolv-conf: /etc/dns", "/etc/dns": "-> /run/resolv.conf", "/run/resolv.conf": ""})
+
+    assert saved(root) == {"/etc/dns"}
+
+
+def test_syntax_error_does_not_hide_the_other_lines(root: Path) -> None:
+    plant(root, {CONFIG: "token-file: /opt/token\nbroken: [\nkubelet-arg:\n- config=/opt/kubelet"})
+    plant(root, {"/opt/token": "", "/opt/kubelet": ""})
+
+    assert saved(root) == {"/opt/token", "/opt/kubelet"}
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {**registry("/etc/ssl/certs/ca-certificates.crt"), "/etc/ssl/certs/ca-certificates.crt": ""},
+        {UNIT: "ExecStartPre=-/usr/sbin/modprobe a", "/usr/sbin/modprobe": "", DPKG_LIST: "/sbin/modprobe\n"},
+        {**registry("/run/ca.crt"), "/run/ca.crt": ""},
+        {**registry("/opt/loop"), "/opt/loop": "-> loop"},
+        {**registry("/etc/rancher/ca.crt"), "/etc/rancher/ca.crt": ""},
+        {**registry("/my nas/ca.crt"), "/my nas/ca.crt": "", "/etc/fstab": r"nas:/ /my\040nas nfs defaults"},
+        {CONFIG: "log: /var/k3s.log\nkube-apiserver-arg: [audit-log-path=/var/k3s.log]", "/var/k3s.log": ""},
+        {UNIT: "ExecStart=/usr/local/bin/k3s server --log /var/k3s.log", "/var/k3s.log": ""},
+        {CONFIG: "# token-file: /opt/token", "/opt/token": ""},
+    ],
+    ids=["generated", "package", "run", "link-loop", "data-disk", "share", "logs", "log-flag", "comment"],
+)
+def test_file_is_not_saved(root: Path, files: dict[str, str]) -> None:
+    plant(root, files)
+
+    assert saved(root) == set()
+
+
+def test_configuration_of_an_old_disk_is_read_from_the_data_disk(root: Path) -> None:
+    data = k3s_files.DATA
+    plant(Path(data), registry("/opt/current.crt"))
+    plant(root, {**registry("/opt/hidden.crt"), "/opt/current.crt": "", "/opt/hidden.crt": ""})
+    plant(root, {"/etc/fstab": f"{data}/etc/rancher /etc/rancher none bind,nofail 0 0"})
+
+    assert saved(root) == {"/opt/current.crt"}
+
+
+def test_credentials_keep_their_modes_and_can_be_restored_first(root: Path, tmp_path: Path) -> None:
+    plant(root, {"/etc/fstab": r"//nas/a /mnt cifs ro,credentials=/keys/my\040nas,nofail", "/keys/my nas": "secret"})
+    (root / "keys").chmod(0o700)
+    (root / "keys/my nas").chmod(0o640)
+    saved(root)
+
+    k3s_files.select(Disk(str(tmp_path / "new")), "credentials")
+
+    with tarfile.open(k3s_files.SELECTION) as archive:
+        assert {member.name: member.mode for member in archive} == {"/keys": 0o700, "/keys/my nas": 0o640}
+
+
+def test_archive_of_an_earlier_version_does_not_overwrite_files_of_the_new_os(root: Path) -> None:
+    names = ["/etc/audit.yaml", "/etc/ssl/certs/ca-certificates.crt", "/etc/owned.conf", "/srv/nas/ca.crt"]
+    with tarfile.open(k3s_files.ARCHIVE, "w", format=tarfile.GNU_FORMAT) as archive:
+        for name in names:
+            archive.addfile(tarfile.TarInfo(name), io.BytesIO())
+    plant(root, {DPKG_LIST: "/etc/owned.conf\n", "/etc/fstab": "nas:/ /srv/nas nfs defaults"})
+
+    k3s_files.select(Disk(str(root)), "all")
+
+    assert files_in(k3s_files.SELECTION) == {"/etc/audit.yaml"}
+
+
+def test_os_on_which_k3s_did_not_run_last_leaves_the_archive_alone(root: Path) -> None:
+    plant(root, {**registry("/opt/ca.crt"), "/opt/ca.crt": "", "/var/lib/homelab/system-id": "old"})
+    saved(root)
+    plant(Path(k3s_files.DATA), {"system-id": "new"})
+    (root / "opt/ca.crt").unlink()
+
+    assert saved(root) == {"/opt/ca.crt"}
+
+
+def test_deleted_unit_stays_in_the_archive(root: Path) -> None:
+    saved(root)
+    (root / UNIT.lstrip("/")).unlink()
+
+    saved(root)
+
+    assert UNIT in k3s_files.read_archive(k3s_files.ARCHIVE)
+
+
+def test_files_for_guests_know_the_layout_of_the_data_disk() -> None:
+    assert k3s_files.DATA == DATA_MOUNT
+    assert set(MOUNTED_DIRS) <= set(k3s_files.PRESERVED_ELSEWHERE)
+    assert f"RequiresMountsFor={DATA_MOUNT} {' '.join(MOUNTED_DIRS)}\n" in K3S_FILES[f"{UNIT}.d/homelab-data.conf"]
+
+
+@pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs a device that is always full")
+def test_full_disk_keeps_the_old_archive_and_no_partial_one(tmp_path: Path) -> None:
+    archive = tmp_path / "system.tar"
+    archive.write_bytes(b"old")
+    (tmp_path / "system.tar.new").symlink_to("/dev/full")
+
+    with pytest.raises(OSError, match="No space"):
+        k3s_files.write_archive(str(archive), {})
+
+    assert (list(tmp_path.iterdir()), archive.read_bytes()) == ([archive], b"old")
+
+
+K3S = "/var/lib/rancher/k3s"
+PROVIDERS = "providers: [{name: ecr}]"
+
+
+def pod(*paths: str) -> str:
+    return yaml.safe_dump({"spec": {"volumes": [{"hostPath": {"path": path}} for path in paths]}})
+
+
+@pytest.mark.parametrize(
+    ("on_data_disk", "on_os_disk"),
+    [
+        ({f"{K3S}/agent/pod-manifests/vip.yaml": pod("/etc/vip.conf")}, {"/etc/vip.conf": ""}),
+        ({f"{K3S}/agent/etc/containerd/config.toml.tmpl": 'BinaryName = "/opt/runsc"'}, {"/opt/runsc": ""}),
+        ({f"{K3S}/agent/etc/containerd/certs.d/nas/hosts.toml": "ca = '/opt/ca.crt'"}, {"/opt/ca.crt": ""}),
+        ({f"{K3S}/agent/etc/kubelet.conf.d/50-dns.conf": "resolvConf: /etc/dns"}, {"/etc/dns": ""}),
+        ({f"{K3S}/server/manifests/app.yaml": "-> /opt/app.yaml"}, {"/opt/app.yaml": ""}),
+        ({CONFIG: "kubelet-arg: [pod-manifest-path=/etc/pods]"}, {"/etc/pods/a.yaml": pod("/opt/a"), "/opt/a": ""}),
+        ({CONFIG: "kubelet-arg: config-dir=/etc/kubelet/"}, {"/etc/kubelet/a/b.conf": "x: /opt/a", "/opt/a": ""}),
+        (
+            {CONFIG: "image-credential-provider-bin-dir: /opt", k3s_files.CREDENTIAL_PROVIDERS_CONFIG: PROVIDERS},
+            {"/opt/ecr": ""},
+        ),
+        (
+            {CONFIG: "kubelet-arg: [image-credential-provider-bin-dir=/opt, image-credential-provider-config=/etc/p]"},
+            {"/etc/p": PROVIDERS, "/opt/ecr": ""},
+        ),
+    ],
+    ids=["pod", "template", "hosts", "kubelet", "link", "pod-dir", "kubelet-dir", "provider", "provider-arg"],
+)
+def test_file_is_saved_if_k3s_finds_it_or_its_reference_by_location(
+    root: Path, on_data_disk: dict[str, str], on_os_disk: dict[str, str]
+) -> None:
+    fstab = "".join(f"{k3s_files.DATA}{path} {path} none bind 0 0\n" for path in MOUNTED_DIRS)
+    for mount_point in MOUNTED_DIRS:
+        (root / mount_point.lstrip("/")).mkdir(parents=True)
+    plant(Path(k3s_files.DATA), on_data_disk)
+    plant(root, {**on_os_disk, "/etc/fstab": fstab, "/opt/other": ""})
+
+    assert saved(root) == set(on_os_disk)
+
+
+def test_directories_and_dns_settings_of_static_pods_and_files_of_generated_configuration_stay(root: Path) -> None:
+    plant(root, {f"{K3S}/agent/pod-manifests/a.yaml": pod("/srv/data", "/etc/resolv.conf"), "/etc/resolv.conf": ""})
+    plant(root, {f"{K3S}/agent/etc/containerd/config.toml": 'BinaryName = "/srv/data/runc"', "/srv/data/runc": ""})
+
+    assert saved(root) == set()
+    assert "/srv/data" not in k3s_files.read_archive(k3s_files.ARCHIVE)
+
+
+@pytest.mark.parametrize("arguments", ["--token-file=/opt/token --debug", "--token-file /opt/token --node-label it's"])
+def test_flag_is_found_after_an_equals_sign_and_despite_an_open_quote(root: Path, arguments: str) -> None:
+    plant(root, {UNIT: f"ExecStart=/usr/local/bin/k3s server {arguments}\n", "/opt/token": ""})
+
+    assert saved(root) == {"/opt/token"}
+
+
+def test_share_that_is_commented_out_does_not_hide_the_files_at_its_mount_point(root: Path) -> None:
+    plant(root, {**registry("/nas/ca.crt"), "/nas/ca.crt": "", "/etc/fstab": "\n#nas:/ /nas nfs defaults\n"})
+
+    assert saved(root) == {"/nas/ca.crt"}
+
+
+def test_unreadable_disk_is_not_taken_for_a_missing_file(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(_path: str) -> str:
+        raise OSError(errno.EIO, "Input/output error")
+
+    disk = Disk(str(root))
+    monkeypatch.setattr(disk, "locate", fail)
+
+    with pytest.raises(OSError, match="Input/output error"):
+        disk.status("/opt/token")
+
+
+def test_full_disk_keeps_the_last_archive_and_no_partial_file(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def open_on_full_disk(path: str, mode: str) -> object:
+        if mode == "wb":
+            Path(path).touch()
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return Path(path).open(mode)
+
+    plant(root, {**registry("/opt/old.crt"), "/opt/old.crt": "", "/opt/new.crt": ""})
+    saved(root)
+    plant(root, registry("/opt/new.crt"))
+    monkeypatch.setattr(k3s_files, "open", open_on_full_disk, raising=False)
+
+    with pytest.raises(OSError, match="No space"):
+        saved(root)
+
+    assert files_in(k3s_files.ARCHIVE) == {"/opt/old.crt"}
+    assert [path.name for path in Path(k3s_files.DATA).iterdir()] == ["system.tar"]
+
+
+@pytest.fixture
+def umasks(root: Path, monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Make `root` the running OS of the program, and record the umasks that it sets."""
+    masks: list[int] = []
+    monkeypatch.setattr(os, "umask", masks.append)
+    monkeypatch.setattr(k3s_files, "Disk", lambda path: Disk(str(root) if path == "/" else path))
+    return masks
+
+
+def test_host_keys_are_saved_privately_and_can_be_selected_alone(root: Path, umasks: list[int]) -> None:
+    key = "/etc/ssh/ssh_host_ed25519_key"
+    plant(root, {**registry("/opt/ca.crt"), "/opt/ca.crt": "", key: "secret"})
+
+    k3s_files.main(["save"])
+    k3s_files.main(["select", "host-keys"])
+
+    assert files_in(k3s_files.ARCHIVE) == {"/opt/ca.crt", key}
+    assert files_in(k3s_files.SELECTION) == {key}
+    assert umasks == [0o077, 0o077]
+
+
+@pytest.mark.usefixtures("umasks")
+def test_files_are_saved_from_an_old_os_that_is_mounted_elsewhere(tmp_path: Path) -> None:
+    plant(tmp_path / "old", {UNIT: "", **registry("/opt/old.crt"), "/opt/old.crt": ""})
+
+    k3s_files.main(["save", str(tmp_path / "old")])
+
+    assert files_in(k3s_files.ARCHIVE) == {"/opt/old.crt"}
+
+
+@pytest.mark.usefixtures("umasks")
+@pytest.mark.parametrize("arguments", [[], ["select"], ["select", "host-key"], ["restore"]])
+def test_unknown_arguments_fail_and_write_nothing(arguments: list[str]) -> None:
+    with pytest.raises(SystemExit, match="usage"):
+        k3s_files.main(arguments)
+
+    assert not list(Path(k3s_files.DATA).iterdir())

@@ -1,0 +1,224 @@
+"""When a VM that a restart has not brought back is rebuilt."""
+
+import pytest
+
+from homelab.errors import Problem
+from homelab.model import Action, Facts, K3sFacts, Rule, TaskRow, Verdict
+from homelab.model.history import BootCause, SilentBoot
+from homelab.model.settings import HungVm, Operation, Request, Step, StoppedVm, UnusableSetting, VmRequest
+from homelab.planning.schedule.hung_vm import Hang, list_objections
+from homelab.planning.schedule.repeated_stops import has_crashed
+from homelab.planning.schedule.signs import Reason, Sign
+from homelab.planning.schedule.stuck_vm import (
+    advise_rebuild,
+    advise_rebuild_after_restart,
+    are_disks_busy,
+    describe_announcement,
+    list_rebuild_objections,
+)
+from homelab.state.records.hangs import HangHistory
+from homelab.vm_manager import plan
+from support.changes import replace
+from unit.builders import (
+    DAY_S,
+    LONG_UP,
+    NOW,
+    OTHER_UUID,
+    UUID,
+    agent_node,
+    config,
+    k3s_cluster,
+    node_config,
+    node_facts,
+    node_plan,
+    past,
+    stopped,
+    vm,
+)
+
+BOOT = SilentBoot(BootCause.RESTART, NOW - 2400, follows_crash=True, has_failed_restart=True)
+NEVER_STOPPED = BOOT._replace(follows_crash=False)
+NODE = node_facts(Verdict.JOINING, vm(), is_silent=True, is_hung=True, boot=BOOT, past=past())
+LOST = agent_node("k3s-vm-pve1", is_ready=False, not_ready_since=NOW - 3600)
+DOWN = K3sFacts(is_wanted=True, problem=Problem("cannot query k3s", "", ""))
+HISTORY = HangHistory(has_agent=True, hung_for_s=1800, since_restart_s=2400)
+STUCK = Hang(NODE, k3s_cluster(LOST), HISTORY, (), has_quorum=True, left_alone=None, unavailable_storages=())
+KEPT = vm({"tags": "homelab;homelab-keep"})
+
+
+def with_node(**changes):
+    return {"node": NODE._replace(**changes)}
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        pytest.param({}, id="restarted-within-24-hours"),
+        pytest.param({"k3s": DOWN._replace(known_servers=(UUID,))}, id="only-server"),
+        pytest.param(with_node(past=past(replaced_at=NOW - DAY_S)), id="rebuilt-yesterday"),
+        pytest.param(with_node(past=past(replaced_at=NOW - 60)), id="rebuild-was-killed-before-the-shutdown"),
+    ],
+)
+def test_vm_that_meets_every_condition_is_rebuilt(changes):
+    assert not list(list_rebuild_objections(STUCK._replace(**changes), config(), 0))
+
+
+@pytest.mark.parametrize(
+    ("changes", "words"),
+    [
+        pytest.param(with_node(boot=NEVER_STOPPED), "HUNG_VM is not set", id="never-stopped"),
+        pytest.param(with_node(is_silent=False), "unreachable from this machine", id="agent-answers"),
+        pytest.param(with_node(is_hung=False), "accept connections", id="port-is-open"),
+        pytest.param(with_node(has_blocked_disks=True), "accept connections", id="accepts-logins"),
+        pytest.param({"history": HISTORY._replace(has_agent=False)}, "only be unreachable", id="agent-never-seen"),
+        pytest.param({"k3s": k3s_cluster(LOST._replace(is_ready=True))}, "does not confirm", id="node-is-ready"),
+        pytest.param({"k3s": k3s_cluster(LOST._replace(not_ready_since=NOW))}, "has reported", id="was-ready"),
+        pytest.param({"k3s": DOWN._replace(known_servers=(UUID, OTHER_UUID))}, "not confirm", id="no-etcd-quorum"),
+        pytest.param(with_node(has_stale_etcd_data=True), "stale", id="stale-etcd-data"),
+        pytest.param({"has_quorum": False}, "Proxmox has no quorum", id="no-proxmox-quorum"),
+        pytest.param({"other_hung_vms": ["k3s-vm-pve2"]}, "k3s-vm-pve2", id="several-silent-vms"),
+        pytest.param({"unavailable_storages": ["nas"]}, "storage nas", id="missing-storage"),
+        pytest.param({"unavailable_storages": None}, "cannot be read", id="unknown-storage"),
+        pytest.param(with_node(vm=vm(is_qemu_blocked=True)), "QEMU itself", id="stalled-storage"),
+        pytest.param({"left_alone": Reason(Sign.CORDON, "it is cordoned")}, "cordoned", id="someone-at-work"),
+        pytest.param(with_node(boot=BOOT._replace(cause=BootCause.OTHER)), "started again", id="started-by-someone"),
+        pytest.param(with_node(vm=KEPT), "homelab-keep", id="tagged"),
+        pytest.param(with_node(vm=vm(is_ha_managed=True)), "HA", id="ha"),
+        pytest.param(with_node(config=node_config(is_adopted=True)), "adopted", id="adopted"),
+        pytest.param(with_node(past=past(replaced_at=NOW - 7200)), "24 hours", id="rebuilt-today"),
+        pytest.param(with_node(past=past(replaced_at=NOW + 60)), "24 hours", id="clock-was-set-back"),
+        pytest.param(with_node(boot=BOOT._replace(has_failed_rebuild=True)), "new OS", id="rolled-back"),
+    ],
+)
+def test_each_condition_alone_prevents_the_rebuild(changes, words):
+    hang = STUCK._replace(**changes)
+
+    (objection,) = list_rebuild_objections(hang, config(), 0)
+
+    assert words in objection
+    if hang.node.boot != NEVER_STOPPED:
+        assert list(list_rebuild_objections(hang, config(hung_vm=HungVm.REBUILD), 0)) == [objection]
+
+
+@pytest.mark.parametrize(
+    ("boot", "policy", "words"),
+    [
+        (BOOT, {"hung_vm": HungVm.RESTART}, ""),
+        (BOOT, {"hung_vm": HungVm.REPORT}, "HUNG_VM=report"),
+        (BOOT, {"stopped_vm": StoppedVm.START}, "STOPPED_VM=start"),
+        (BOOT, {"stopped_vm": StoppedVm.KEEP, "hung_vm": HungVm.RESTART}, "STOPPED_VM=keep"),
+        (BOOT, {"max_replacements": 0}, "MAX_REPLACEMENTS=0"),
+        (NEVER_STOPPED, {"hung_vm": HungVm.RESTART}, "HUNG_VM is not set to rebuild"),
+        (NEVER_STOPPED, {"hung_vm": HungVm.REBUILD}, ""),
+        (NEVER_STOPPED, {"hung_vm": HungVm.REBUILD, "stopped_vm": StoppedVm.START}, ""),
+    ],
+)
+def test_settings_decide_which_vms_are_rebuilt(boot, policy, words):
+    objection = next(list_rebuild_objections(STUCK._replace(**with_node(boot=boot)), config(**policy), 0), "")
+
+    assert (words in objection, bool(objection)) == (True, bool(words))
+
+
+@pytest.mark.parametrize("step", [Step.REBUILD, Step.RESTART_HUNG])
+def test_unusable_setting_prevents_the_rebuild(step):
+    unusable = UnusableSetting("KEY", Problem("KEY is unusable"), steps=(step,))
+
+    assert list(list_rebuild_objections(STUCK, replace(config(), unusable=(unusable,)), 0)) == ["KEY is unusable"]
+
+
+def test_other_rebuilds_of_the_run_count_towards_the_limit():
+    assert "MAX_REPLACEMENTS=1" in next(list_rebuild_objections(STUCK, config(), 1))
+
+
+@pytest.mark.parametrize(
+    ("boot", "is_restarted"),
+    [
+        (SilentBoot(BootCause.START, follows_crash=True), True),
+        (SilentBoot(BootCause.START), False),
+        (BOOT, False),
+    ],
+)
+def test_only_the_first_restart_after_a_crash_ignores_the_daily_limit(boot, is_restarted):
+    assert any(list_objections(STUCK._replace(**with_node(boot=boot)), config())) is not is_restarted
+
+
+STOP = TaskRow("UPID", "qmstop", "107", "root@pam", NOW - 60, NOW - 59, "OK")
+
+
+@pytest.mark.parametrize(
+    ("facts", "rule", "expected"),
+    [
+        pytest.param(stopped(), Rule.UNATTENDED_START, True, id="crashed"),
+        pytest.param(stopped(), Rule.POWER_CUT, False, id="with-other-vms"),
+        pytest.param(stopped(), Rule.START, False, id="stopped-vm-start"),
+        pytest.param(stopped()._replace(verdict=Verdict.PAUSED), Rule.UNATTENDED_START, False, id="paused"),
+        pytest.param(stopped(power=LONG_UP._replace(host_boot_time=NOW)), Rule.UNATTENDED_START, False, id="host"),
+        pytest.param(stopped(power=LONG_UP._replace(last_power_task=STOP)), Rule.UNATTENDED_START, False, id="task"),
+        pytest.param(
+            stopped(power=LONG_UP._replace(was_killed_for_memory=True)), Rule.UNATTENDED_START, False, id="memory"
+        ),
+    ],
+)
+def test_vm_has_crashed_only_if_nothing_else_took_it_down(facts, rule, expected):
+    assert has_crashed(node_plan(Action.START, facts, rule=rule)) is expected
+
+
+@pytest.mark.parametrize(
+    ("last", "expected"),
+    [
+        pytest.param({"traffic_bytes": (0, 0, 0)}, False, id="still"),
+        pytest.param({"traffic_bytes": (1 << 30, 0, 0)}, False, id="only-sending"),
+        pytest.param({"traffic_bytes": (0, 0, 1 << 19)}, False, id="log-of-an-emergency-shell"),
+        pytest.param({"traffic_bytes": (0, 4 << 20, 0)}, True, id="file-system-check-on-a-slow-disk"),
+        pytest.param({"traffic_bytes": (0, 0, 4 << 20)}, True, id="slow-boot"),
+        pytest.param({"traffic_bytes": None}, None, id="no-counters"),
+        pytest.param({"uptime_s": 10}, None, id="started-again"),
+    ],
+)
+def test_disks_are_busy_from_a_small_rate_on(last, expected):
+    first = vm(uptime_s=600, traffic_bytes=(0, 0, 0)).status
+
+    assert are_disks_busy(first, first._replace(uptime_s=720)._replace(**last)) is expected
+
+
+@pytest.mark.parametrize(
+    ("changes", "action"),
+    [
+        ({}, Action.REPLACE),
+        ({"verdict": Verdict.HEALTHY}, Action.KEEP),
+        ({"verdict": Verdict.STOPPED}, Action.NOTHING),
+        ({"vm": KEPT}, Action.KEEP),
+    ],
+)
+def test_rebuild_is_dropped_if_the_vm_has_changed_since_the_decision(changes, action):
+    request = Request(is_unattended=True, vms={1: VmRequest(Operation.REPAIR)})
+    facts = Facts((NODE._replace(is_changeable=True, **changes),), k3s_cluster(LOST))
+
+    assert plan(config(node_config(), request=request), facts).nodes[0].action is action
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_automatic"), [({}, True), ({"boot": NEVER_STOPPED}, False), ({"vm": KEPT}, False)]
+)
+def test_advice_names_the_rebuild_and_how_to_prevent_an_automatic_one(changes, is_automatic):
+    advice = advise_rebuild(NODE._replace(**changes), config())
+
+    assert ("rebuild k3s-vm-pve1" in advice, "To prevent that" in advice) == (True, is_automatic)
+
+
+def test_announcement_rounds_the_time_up_to_whole_minutes():
+    assert describe_announcement(NODE, 61).what.endswith("will be rebuilt in 2m")
+
+
+@pytest.mark.parametrize(
+    ("k3s", "is_advised"),
+    [
+        pytest.param(k3s_cluster(LOST), True, id="lost-before-this-boot"),
+        pytest.param(k3s_cluster(LOST._replace(not_ready_since=BOOT.booted_at + 40)), True, id="quick-restart"),
+        pytest.param(k3s_cluster(LOST._replace(not_ready_since=NOW - 600)), False, id="hung-after-a-good-boot"),
+        pytest.param(k3s_cluster(LOST._replace(not_ready_since=None)), False, id="time-unknown"),
+        pytest.param(DOWN, False, id="k3s-is-down"),
+    ],
+)
+def test_rebuild_is_the_second_advice_only_if_the_node_has_not_reported_in_this_boot(k3s, is_advised):
+    assert ("rebuild k3s-vm-pve1" in advise_rebuild_after_restart(NODE, k3s)) == is_advised

@@ -1,0 +1,262 @@
+"""What a notification says about a run."""
+
+import pytest
+
+from homelab.errors import RETRY_CURE, ErrorKind, Problem, Refused, join_hints, run_hint
+from homelab.model import Action, K3sFacts, Outcome, OutcomeKind, Plan, Rule, RunResult, Severity, Status, Verdict
+from homelab.model.assessment import Assessment, Cause, CauseKind
+from homelab.model.downtime import Downtime
+from homelab.model.health import Health, HealthFinding, HealthKind
+from homelab.model.notice import News
+from homelab.model.settings import Secret
+from homelab.model.warning import RunWarning
+from homelab.report import Report
+from homelab.report.schedule.notifications.message import Story, Tone, lay_out
+from homelab.report.schedule.notifications.stories import choose_advice, tell_news
+from homelab.runtime.invocation import TYPED_AS
+from unit.builders import k3s_node, node_facts, node_plan, stopped, vm
+
+NOW = 10_000.0
+NO_K3S = K3sFacts(is_wanted=False)
+DETAILS = "For details, run: homelab status"
+AWAY = [node_plan(Action.NOTHING, node_facts(Verdict.UNREACHABLE, number=number)) for number in (1, 2, 3)]
+RUNNING = node_plan(Action.KEEP, node_facts(Verdict.JOINING, vm()))
+STARTED = [node_plan(Action.START, stopped(number), rule=Rule.UNATTENDED_START) for number in (1, 2, 3)]
+RENEWED = RUNNING._replace(action=Action.REPLACE, rule=Rule.ASKED)
+DOWN = Cause(CauseKind.CLUSTER_DOWN, ("cluster",), "The cluster is down: etcd has no quorum.")
+
+
+@pytest.fixture(autouse=True)
+def typed_as_homelab(monkeypatch):
+    monkeypatch.setenv(TYPED_AS, "homelab")
+
+
+def failure(label, what="it failed", why="for a reason"):
+    return Outcome(label, Status.FAILED, what, why, "Fix it.\nOr give up.")
+
+
+def offline(*hosts, kind=CauseKind.HOST_OFFLINE):
+    return Cause(kind, hosts, "offline", "Check the key.\nOr give up.", hosts)
+
+
+def read(nodes, outcomes, assessment=None, *, k3s=NO_K3S, warnings=(), findings=(), errors=(), code=3):
+    """Return the headline and the lines of the message, or nothing if there is none."""
+    result = RunResult(Plan(tuple(nodes), k3s), assessment=assessment, health=Health(tuple(findings)))
+    result.add(outcomes)
+    stories = tell_news(News(outcomes, warnings, errors), result, code, NOW)
+    message = lay_out(Tone.UPDATE, stories, Report().to_line) if stories else None
+    return [message.headline, *message.body.split("\n")] if message else []
+
+
+def test_dead_host_is_told_with_its_effect_on_the_cluster():
+    members = (k3s_node("a"), k3s_node("b"), k3s_node("k3s-vm-pve3", is_ready=False, not_ready_since=NOW - 900))
+    assessment = Assessment((offline("pve3"),), ready_nodes=2, total_nodes=3)
+
+    assert read([RUNNING, AWAY[2]], [failure("pve3")], assessment, k3s=K3sFacts(is_wanted=True, nodes=members)) == [
+        "pve3 is not responding",
+        "k3s-vm-pve3 has been down for 15m.",
+        "The cluster still works, but would not survive the loss of another server: 2 of 3 nodes are Ready.",
+        "homelab has changed nothing, and keeps checking.",
+        "Check the power and the network of pve3.",
+        DETAILS,
+    ]
+
+
+def test_outage_of_the_cluster_is_one_story_without_its_symptoms():
+    quorum = Cause(CauseKind.PROXMOX_QUORUM, ("cluster",), "No quorum.", warning=Problem("no quorum"))
+    assessment = Assessment((DOWN, quorum, offline("pve2", "pve3")))
+    failures = [failure(label) for label in ("pve1", "pve2", "pve3")]
+
+    assert read([RUNNING, *AWAY[1:]], failures, assessment, warnings=[RunWarning(quorum.warning)]) == [
+        "The cluster is down",
+        "etcd has no quorum.",
+        "pve2 and pve3 are not responding.",
+        "homelab has changed nothing, and keeps checking.",
+        "Check the power and the network of pve2 and pve3.",
+        DETAILS,
+    ]
+
+
+def test_hosts_that_only_this_machine_cannot_reach_are_told_with_the_reason():
+    assessment = Assessment((DOWN, offline("pve1", "pve2", "pve3", kind=CauseKind.HOST_UNREACHABLE)))
+
+    lines = read(AWAY, [failure("pve1")], assessment)
+
+    assert (lines[0], lines[2], lines[-2:]) == (
+        "pve1, pve2 and pve3 are not responding",
+        "VM is unreachable.",
+        ["Check the key.", DETAILS],
+    )
+
+
+def test_server_that_cannot_start_is_told_as_the_reason_of_the_outage():
+    failures = [failure("pve1"), failure("pve2", "cannot start VM k3s-vm-pve2 (vmid=108)", "the bridge is missing")]
+    assessment = Assessment((DOWN, Cause(CauseKind.VM_STOPPED, ("k3s-vm-pve2",), "Stopped.")))
+
+    assert read([RUNNING, STARTED[1]], failures, assessment) == [
+        "The cluster is down",
+        "etcd has no quorum.",
+        "Cannot start k3s-vm-pve2.",
+        "The bridge is missing.",
+        "Fix it.",
+        DETAILS,
+    ]
+
+
+def test_vms_with_one_cause_share_a_story():
+    failures = [failure(one.label, f"cannot start {one.facts.vm_title}", f"{one.name} is full") for one in STARTED]
+
+    assert read(STARTED, failures) == [
+        "Cannot start k3s-vm-pve1 (and 2 more)",
+        "pve1 is full.",
+        "The same applies to k3s-vm-pve2, k3s-vm-pve3.",
+        "Fix it.",
+        DETAILS,
+    ]
+
+
+def test_different_warnings_without_a_reason_keep_their_own_cures():
+    warnings = [RunWarning(Problem("a typo", cure="Correct it.")), RunWarning(Problem("a leftover", cure="Delete it."))]
+
+    assert read([], [], warnings=warnings) == ["A typo", "Correct it.", "", "Also: a leftover.", "Delete it."]
+
+
+def test_cure_that_is_only_a_command_can_be_pasted():
+    warning = RunWarning(Problem("To restore it, run:", cure="  homelab restore latest"))
+
+    lines = read([], [failure("k3s")], warnings=[warning])
+
+    assert lines[-2:] == ["Also: To restore it, run:", "homelab restore latest"]
+
+
+def test_worst_problem_is_the_title_and_each_other_cause_has_a_paragraph():
+    full = HealthFinding(HealthKind.STORAGE_FULL, "tank", Severity.WARNING, Problem("tank is full"))
+    outcomes = [Outcome("pve1", Status.CHANGED, "started", kind=OutcomeKind.STARTED), failure("k3s", "backup failed")]
+
+    lines = read(STARTED, outcomes, findings=[full], warnings=[RunWarning(Problem("a typo")), full.warning])
+
+    assert [line for line in lines if line.startswith(("backup", "Also"))] == [
+        "backup failed",
+        "Also: tank is full.",
+        "Also: k3s-vm-pve1 went down and was started.",
+        "Also: a typo.",
+    ]
+
+
+def test_start_that_did_not_help_is_told_with_the_failure():
+    outcomes = [
+        Outcome("pve1", Status.CHANGED, "started", kind=OutcomeKind.STARTED),
+        failure("pve1", "k3s-vm-pve1 is not Ready", "timed out; last seen: GET /nodes/pve1"),
+    ]
+
+    assert read(STARTED, outcomes)[:3] == ["k3s-vm-pve1 is not Ready", "Timed out.", "It went down and was started."]
+
+
+def test_start_that_has_not_helped_yet_is_no_alert_while_a_restart_is_pending():
+    outcomes = [Outcome("pve1", Status.CHANGED, "started", kind=OutcomeKind.STARTED), failure("pve1")]
+    result = RunResult(Plan(tuple(STARTED), NO_K3S), excused={"pve1"})
+    result.add(outcomes)
+
+    (story,) = tell_news(News(outcomes), result, 3, NOW)
+
+    assert (story.is_alert, story.lines[-1]) == (False, "it is not Ready yet, and homelab keeps checking")
+
+
+@pytest.mark.parametrize("outcome", [failure("pve1"), Outcome("pve1", Status.CHANGED, "restarted")])
+def test_warning_without_a_cure_is_only_a_line_in_the_story_of_its_vm(outcome):
+    forced = RunWarning(Problem("VM k3s-vm-pve1 (vmid=107) was forced off"))
+
+    lines = read([RUNNING], [outcome], warnings=[forced])
+
+    assert ("It was forced off." in lines, "" in lines) == (True, False)
+
+
+def test_end_of_a_stop_and_an_unapplied_edit_are_no_news():
+    back = RUNNING._replace(facts=RUNNING.facts._replace(downtime=Downtime(0, is_stop=True)))
+    edit = Outcome("k3s", Status.SKIPPED, "not applied", cure="Apply it.", kind=OutcomeKind.UNAPPLIED)
+
+    assert read([back], [Outcome("pve1", Status.CHANGED, "back in service"), edit]) == []
+    assert read([back], [failure("pve1")]) != []
+
+
+def test_any_number_of_invalid_settings_fits_into_one_story():
+    lines = read([], [], errors=[Problem(f"KEY_{number} is invalid", "", "Fix it.") for number in range(9)], code=2)
+
+    assert (lines[0], len(lines)) == ("The settings have 9 errors", 6)
+
+
+@pytest.mark.parametrize(
+    ("cure", "expected"),
+    [
+        ("", ()),
+        (RETRY_CURE, ()),
+        ("Free some space.", ("Free some space.",)),
+        (join_hints("Free some space.", "Or wait."), ("Free some space.", DETAILS)),
+        (join_hints(run_hint("To restart it, run:", "a b"), RETRY_CURE), ("To restart it, run: a b",)),
+        (join_hints(run_hint("To restart it, run:", "a b"), "Or wait."), ("To restart it, run: a b", DETAILS)),
+        (join_hints(run_hint("To see why, run:", "homelab status"), "Or wait."), ("To see why, run: homelab status",)),
+        (run_hint("Run:", "first", "second"), (DETAILS,)),
+    ],
+)
+def test_advice_is_never_half_a_procedure_and_points_to_status_for_what_it_leaves_out(cure, expected):
+    assert choose_advice(cure) == expected
+
+
+def test_advice_for_one_of_several_vms_points_to_status_for_the_others():
+    failures = [failure(one.label)._replace(cure=f"Repair {one.name}.") for one in STARTED]
+
+    assert read(STARTED, failures)[-2:] == ["Repair pve1.", DETAILS]
+
+
+def test_story_that_gets_only_a_headline_points_to_status_for_its_cure():
+    warnings = [RunWarning(Problem(f"a {noun}", cure="Fix it.")) for noun in ("typo", "gap", "key", "file", "disk")]
+
+    assert read([], [], warnings=warnings)[-2:] == ["Also: a disk.", DETAILS]
+
+
+@pytest.mark.parametrize(
+    ("plan", "kind", "headline", "is_routine"),
+    [
+        (STARTED[0], OutcomeKind.STARTED, "k3s-vm-pve1 went down and was started", False),
+        (RUNNING, OutcomeKind.RESET, "k3s-vm-pve1 stopped responding and was restarted", False),
+        (node_plan(Action.REPLACE, stopped(1)), OutcomeKind.UNDOABLE, "k3s-vm-pve1 went down and was rebuilt", False),
+        (RUNNING, OutcomeKind.THAWED, "k3s-vm-pve1 was frozen and was thawed", False),
+        (RENEWED._replace(rule=Rule.STUCK), OutcomeKind.NEW_OS, "k3s-vm-pve1 was stuck on boot and was rebuilt", False),
+        (RENEWED, OutcomeKind.UNDOABLE, "k3s-vm-pve1 was renewed", True),
+        (RENEWED, OutcomeKind.NEW_OS, "k3s-vm-pve1 was renewed", True),
+        (RUNNING, OutcomeKind.UPDATED, "k3s-vm-pve1 was changed", True),
+        (RUNNING, OutcomeKind.OTHER, "k3s-vm-pve1 was changed", False),
+    ],
+)
+def test_title_says_what_happened_and_only_a_renewal_is_routine(plan, kind, headline, is_routine):
+    change = Outcome("pve1", Status.CHANGED, "k3s-vm-pve1 was changed", kind=kind)
+
+    (story,) = tell_news(News([change]), RunResult(Plan((plan,), NO_K3S)), 0, NOW)
+
+    assert (story.headline, story.is_routine) == (headline, is_routine)
+
+
+def test_text_of_a_log_is_masked_and_put_on_one_line_before_it_is_cut():
+    secret = "canary " * 80
+    text = f"the log says\n\x1b[31m\ud800 {secret}"
+
+    message = lay_out(Tone.ALERT, [Story(text, [text] * 9, [text])], Report(secrets=(Secret(secret),)).to_line)
+
+    assert message.headline == r"The log says \x1b[31m\ud800 ***"
+    assert (message.body.count("\n"), "canary" in message.body) == (1, False)
+
+
+@pytest.mark.parametrize(
+    ("text", "headline", "body"),
+    [(f"vm is not Ready: {'x' * 80}", "vm is not Ready", f"{'x' * 80}."), ("x" * 90, f"{'x' * 77}...", f"{'x' * 90}.")],
+)
+def test_long_headline_continues_in_the_body(text, headline, body):
+    assert lay_out(Tone.ALERT, [Story(text)], str)[1:] == (headline, body)
+
+
+def test_request_that_failed_to_read_a_vm_stays_out_of_the_title():
+    unread = node_facts(Verdict.UNKNOWN)._replace(reason="GET /status: refused", error_kind=ErrorKind(Refused))
+
+    lines = read([node_plan(Action.NOTHING, unread)], [failure("pve1", why=unread.reason)])
+
+    assert lines[:2] == ["k3s-vm-pve1 cannot be checked", "GET /status: refused."]
