@@ -1,4 +1,4 @@
-"""Verifies the recorded disk names, against which tests/lab/test_disk_names.py checks the emulator."""
+"""Verifies the recorded disk names, against which tests/lab/guest/test_disk_names.py checks the emulator."""
 
 import pytest
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from lab.guest_world import Bench, output, play, shell
-from lab.test_k3s_join import joined_agent, server_up
+from lab.k3s.test_k3s_join import joined_agent, server_up
 from pvelab.guest.machine import GuestMachine
 from pvelab.kubernetes.kube_pods import new_pod, run_on
 from pvelab.kubernetes.kube_table import age

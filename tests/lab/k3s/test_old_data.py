@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from lab.test_guest_faults import passes
-from lab.test_k3s_servers import k3s, voters
+from lab.faults.test_guest_faults import passes
+from lab.k3s.test_k3s_servers import k3s, voters
 from pvelab.lab import Lab
 
 FIRST, SECOND, THIRD = "k3s-vm-pve1", "k3s-vm-pve2", "k3s-vm-pve3"

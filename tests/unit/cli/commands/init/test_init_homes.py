@@ -2,7 +2,7 @@
 
 import pytest
 
-from unit.cli.homes import Guest, Host, Init, Storage, interface
+from unit.cli.commands.init.homes import Guest, Host, Init, Storage, interface
 
 SSD = Storage("local-lvm", 140, "ssd")
 LAN = interface("vmbr0", "192.168.4")

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from lab.guest_world import VERSION, Bench, output, play, shell
-from lab.test_k3s_join import install, server_up
+from lab.k3s.test_k3s_join import install, server_up
 from pvelab.guest.machine import GuestMachine
 from pvelab.k3s.release import commit_of
 from replay.k3s import in_the_lab, k3s_cases, missing_lines

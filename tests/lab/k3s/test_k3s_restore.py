@@ -9,11 +9,11 @@ import shlex
 import pytest
 import requests
 
+from lab.faults.test_guest_faults import passes
+from lab.k3s.test_k3s_reset import CONFIG, FIRST, SECOND, THIRD, is_ready, said
+from lab.k3s.test_k3s_servers import k3s, voters
+from lab.k3s.test_old_data import made, make
 from lab.lab_clients import version
-from lab.test_guest_faults import passes
-from lab.test_k3s_reset import CONFIG, FIRST, SECOND, THIRD, is_ready, said
-from lab.test_k3s_servers import k3s, voters
-from lab.test_old_data import made, make
 from pvelab.guest.python import COPY_DATABASE
 from pvelab.k3s.release import k3s_binary
 from pvelab.lab import Lab

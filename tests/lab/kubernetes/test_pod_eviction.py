@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from lab.guest_world import Bench, output, play, shell
-from lab.test_k3s_join import joined_agent, server_up
+from lab.k3s.test_k3s_join import joined_agent, server_up
 from pvelab.guest.machine import GuestMachine
 from pvelab.kubernetes.kube_containers import TASKS
 from pvelab.kubernetes.kube_pods import new_pod, run_on

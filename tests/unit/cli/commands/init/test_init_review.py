@@ -6,7 +6,7 @@ from homelab.cli.commands.init.add_nodes import find_new_hosts
 from homelab.cli.commands.init.defaults import render_env
 from homelab.cli.commands.init.prompts import Declined
 from homelab.config.writer import read_existing_settings
-from unit.cli.homes import Guest, Host, Init, Storage, interface
+from unit.cli.commands.init.homes import Guest, Host, Init, Storage, interface
 
 HOST = Host(storages=(Storage("local-lvm", 340, "ssd"), Storage("media", 150, "hdd"), Storage("full", 9, "ssd")))
 IN_VLAN = Host(guests=(Guest("vmbr0.30", "10.0.30.5"),))

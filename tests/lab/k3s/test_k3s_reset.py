@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from lab.test_guest_faults import passes
-from lab.test_k3s_servers import k3s, voters
+from lab.faults.test_guest_faults import passes
+from lab.k3s.test_k3s_servers import k3s, voters
 from pvelab.lab import Lab
 
 CONFIG = "/etc/rancher/k3s/config.yaml"

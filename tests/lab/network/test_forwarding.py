@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 
 from lab.lab_clients import address
-from lab.test_neighbours import address_of, mac
+from lab.network.test_neighbours import address_of, mac
 from pvelab.lab import Lab
 
 PATIENCE_S = 20.0

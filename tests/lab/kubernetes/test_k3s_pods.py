@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from lab.guest_world import Bench, output, play, shell
-from lab.test_k3s_join import joined_agent, server_up
+from lab.k3s.test_k3s_join import joined_agent, server_up
 from pvelab.guest.machine import GuestMachine
 
 PODS = "k3s kubectl get pods -n kube-system --no-headers"
