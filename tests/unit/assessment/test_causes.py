@@ -122,6 +122,18 @@ def test_each_cause_is_named_once_with_its_commands(monkeypatch, states, k3s, op
 
 
 @pytest.mark.parametrize(
+    ("states", "k3s", "servers", "why"),
+    [
+        ("ok offline offline", DOWN, 3, "etcd has no quorum without 2 of its 3 servers"),
+        ("hung ok ok", HUNG, 1, "its server hangs"),
+        ("offline ok ok", DOWN, 1, ""),
+    ],
+)
+def test_outage_has_its_reason_apart_from_its_text(states, k3s, servers, why):
+    assert find_causes(situation(states, k3s, servers=servers))[0].why == why
+
+
+@pytest.mark.parametrize(
     ("servers", "severity", "has_cure"),
     [(1, Severity.ERROR, False), (1, Severity.WARNING, True), (3, Severity.ERROR, True)],
 )

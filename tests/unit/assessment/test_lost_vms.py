@@ -6,10 +6,10 @@ import pytest
 
 from homelab.assessment import lost_vms
 from homelab.context.vm_inventory import VmInventory
-from homelab.errors import Unreachable
+from homelab.errors import Problem, Unreachable
 from homelab.model import Action, K3sFacts, Plan, Verdict, VmRow
 from homelab.model.assessment import CauseKind
-from unit.builders import node_facts, node_plan
+from unit.builders import node_facts, node_plan, vm
 
 LOST = VmRow(107, "pve1", "k3s-vm-pve1", has_statistics=False)
 PLAN = Plan((node_plan(Action.NOTHING, node_facts(Verdict.UNREACHABLE)),), K3sFacts(is_wanted=False))
@@ -33,3 +33,15 @@ def test_copy_that_cannot_be_checked_is_mentioned_unless_the_vm_may_return(tmp_p
 
     assert [cause.kind for cause in causes] == kinds
     assert all("no route" in cause.text for cause in causes)
+
+
+def test_each_copy_is_a_cause_with_the_steps_that_bring_it_back(tmp_path, monkeypatch):
+    options = [Problem("pve2 has a replica.", cure="Run:\n  qm start 107"), Problem("The backups are not visible.")]
+    monkeypatch.setattr(lost_vms, "read_inventory", lambda _pve: VmInventory((LOST,)))
+    monkeypatch.setattr(lost_vms, "read_lost_vm", lambda _context, _row: vm())
+    monkeypatch.setattr(lost_vms.CopyRecovery, "list_options", lambda _self, _removal: options)
+    context = Mock(pve=Mock(listed_vms=[LOST]), state_dir=tmp_path, is_offline=lambda host: host == "pve1")
+
+    causes = lost_vms.describe_copies(context, PLAN)
+
+    assert [Problem(cause.text, cure=cause.cure) for cause in causes] == options

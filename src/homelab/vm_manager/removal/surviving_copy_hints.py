@@ -9,7 +9,7 @@ from functools import cached_property
 
 from homelab.context import Context
 from homelab.context.vm_inventory import VmInventory
-from homelab.errors import join_hints, or_none, run_hint
+from homelab.errors import Problem, join_hints, or_none, run_hint
 from homelab.health_checker.hosts import dead_hosts
 from homelab.health_checker.hosts.surviving_copies import CopyKind, SurvivingCopies, VmCopy, list_copies
 from homelab.model import DRIVE_KEY, TAG_SERVER, K3sFacts, ProxmoxHost, VmConfig, VmFacts
@@ -75,10 +75,17 @@ class CopyRecovery:
         with self.context.report.at_work(text=f"looking for copies of {self._name}"):
             return list_copies(self.context.pve, self.vm, hosts, self.inventory.storages)
 
+    def list_options(self, removal: Removal = Removal.NOT_BEGUN) -> list[Problem]:
+        """Return a description of each copy, with the cure that brings it back. A note about the search has no cure."""
+        options = [
+            Problem(self._describe_copy(copy), cure=join_hints(*self._list_steps(copy, removal)))
+            for copy in self.copies.found
+        ]
+        return [*options, *map(Problem, self.copies.notes)]
+
     def list_hints(self, removal: Removal = Removal.NOT_BEGUN) -> list[str]:
-        """Return a hint for each copy. Its first line describes the copy, and the others bring it back."""
-        hints = (join_hints(self._describe_copy(copy), *self._list_steps(copy, removal)) for copy in self.copies.found)
-        return [*hints, *self.copies.notes]
+        """Return each option as one text."""
+        return [option.text for option in self.list_options(removal)]
 
     @property
     def _name(self) -> str:

@@ -5,7 +5,8 @@ from collections.abc import Callable, Sequence
 from enum import Enum
 from typing import NamedTuple
 
-from homelab.runtime.invocation import command
+from homelab.errors import Hint
+from homelab.report.schedule.notifications.advice import point_to
 
 MAX_HEADLINE_CHARS = 80
 MAX_LINE_CHARS = 400
@@ -34,7 +35,7 @@ class Story(NamedTuple):
 
     headline: str
     lines: Sequence[str] = ()
-    advice: Sequence[str] = ()
+    advice: Sequence[Hint] = ()
     """Each has a line of its own, so that a command at its end can be copied."""
     is_alert: bool = False
     is_routine: bool = False
@@ -65,21 +66,24 @@ def format_further_stories(stories: Sequence[Story], to_line: Callable[[str], st
     paragraphs = []
     for number, story in enumerate(stories, start=2):
         shown = (
-            story if number <= STORIES_IN_FULL else Story(story.headline, advice=story.advice and [point_to_status()])
+            story if number <= STORIES_IN_FULL else Story(story.headline, advice=story.advice and [point_to("status")])
         )
         paragraphs.append(_format_paragraph(shown, f"Also: {story.headline}", to_line))
     return paragraphs
 
 
-def point_to_status() -> str:
-    """Return the line that stands in for the hints that a message leaves out."""
-    return f"For details, run: {command('status')}"
-
-
 def _format_paragraph(story: Story, opening: str, to_line: Callable[[str], str]) -> str:
     texts = [to_line(text) for text in (opening, *story.lines) if text]
     lines = [as_sentence(shorten(text, MAX_LINE_CHARS)) for text in dict.fromkeys(texts)][:MAX_STORY_LINES]
-    return "\n".join(filter(None, (*lines, *map(to_line, story.advice))))
+    advice = [to_line(_format_hint(hint)) for hint in story.advice]
+    return "\n".join(filter(None, (*lines, *advice)))
+
+
+def _format_hint(hint: Hint) -> str:
+    """Return the hint on one line. A command gets no period, so that it can be copied."""
+    if not hint.commands:
+        return as_sentence(hint.text)
+    return " ".join((hint.text, *map(str.strip, hint.commands))).lstrip()
 
 
 def _split_headline(text: str) -> tuple[str, str]:

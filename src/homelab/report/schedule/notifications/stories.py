@@ -1,22 +1,32 @@
 """Turns the news of a scheduled run and its assessment into stories, with one for each cause. Pure."""
 
 from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
 
-from homelab.errors import COMMAND_INDENT, RESUME_CURE, RETRY_CURE, ExitCode, Problem, join_hints, split_hints
-from homelab.model import Action, NodePlan, Outcome, OutcomeKind, Rule, RunResult, Severity, Status, Verdict
+from homelab.errors import ExitCode, Problem, join_hints
+from homelab.model import Action, NodePlan, Outcome, OutcomeKind, RunResult, Severity, Status, Verdict
 from homelab.model.assessment import Assessment, Cause, CauseKind
 from homelab.model.health import HealthFinding
-from homelab.model.notice import News, identify_cause, without_last_request
-from homelab.model.subjects import starts_with_name, strip_name_prefix, with_name, with_pronoun
-from homelab.report.schedule.notifications.message import Story, as_sentence, point_to_status
+from homelab.model.notice import News
+from homelab.model.subjects import starts_with_name, with_pronoun
+from homelab.report.schedule.notifications import events
+from homelab.report.schedule.notifications.advice import abridge, choose_advice, point_to
+from homelab.report.schedule.notifications.events import Event, Topic
+from homelab.report.schedule.notifications.message import Story
 from homelab.report.text import count_of
 from homelab.runtime.durations import format_rough_duration
-from homelab.runtime.invocation import command
 
 CLUSTER_OUTAGES = (CauseKind.CLUSTER_LOST, CauseKind.CLUSTER_DOWN)
 HOST_OUTAGES = (CauseKind.HOST_OFFLINE, CauseKind.HOST_UNREACHABLE)
-NEW_OS = (OutcomeKind.UNDOABLE, OutcomeKind.NEW_OS)
 ERRORS_IN_FULL = 3
+
+
+class _Draft(NamedTuple):
+    """The story of one subject, before it is merged with the others on its topic."""
+
+    subject: str
+    topic: Topic
+    story: Story
 
 
 def tell_news(news: News, result: RunResult, code: int, now: float) -> list[Story]:
@@ -50,20 +60,20 @@ def tell_news(news: News, result: RunResult, code: int, now: float) -> list[Stor
         lines = (*stories[0].lines[:1], cause.headline, *cause.lines)
         stories[0] = stories[0]._replace(lines=lines, advice=cause.advice)
     others = [outcome for outcome in outcomes if outcome.node not in failed]
-    remarks = [(_name_of(one, vms), _to_problem(one, vms)) for one in others if one.status is not Status.CHANGED]
+    remarks = [_tell_outcome(one, vms.get(one.node)) for one in others if one.status is not Status.CHANGED]
     changes = [outcome for outcome in others if outcome.status is Status.CHANGED]
     changed = [vms[change.node] for change in changes if change.node in vms]
     for waiting in (vm for vm in changed if vm.label in result.excused and result.has_failed(vm.label)):
         what = f"{waiting.config.vm_name} is not Ready yet, and homelab keeps checking"
         changes.append(Outcome(waiting.label, Status.SKIPPED, what))
     changes += [outcome for outcome in noted if outcome.node not in failed]
-    remarks += [(warning.what, warning) for warning in warnings if warning not in asides]
+    remarks += [_tell_warning(warning) for warning in warnings if warning not in asides]
     return [
         *stories,
         *failures,
         *_tell_findings(findings),
         *_merge(_tell_changes(changes, vms)),
-        *_merge((name, tell_problem(problem)) for name, problem in remarks),
+        *_merge(remarks),
     ]
 
 
@@ -85,29 +95,17 @@ def describe_state(assessment: Assessment) -> str:
 
 
 def tell_problem(problem: Problem, *, is_alert: bool = False) -> Story:
-    what, *hints = split_hints(problem.what)  # a warning from a log record has only a text
-    why = without_last_request(problem.why)
-    return Story(without_last_request(what), (why,), choose_advice(problem.cure or join_hints(*hints)), is_alert)
+    what, why, cure = events.trim(problem)
+    return Story(what, (why,), choose_advice(cure), is_alert)
 
 
-def choose_advice(*cures: str) -> tuple[str, ...]:
-    """Return the first hint on one line, unless it has several commands. Point to `status` for all that is left out."""
-    hints = [hint for hint in split_hints(join_hints(*cures)) if hint not in ("", RETRY_CURE, RESUME_CURE)]
-    if not hints:
-        return ()
-    text, *commands = hints[0].split("\n")
-    if len(commands) > 1:
-        return (point_to_status(),)
-    if commands:
-        first = f"{text} {commands[0].strip()}"
-    else:
-        first = text.strip() if text.startswith(COMMAND_INDENT) else as_sentence(text)
-    return _abridge(first) if len(set(hints)) > 1 else (first,)
+def _tell_outcome(outcome: Outcome, vm: NodePlan | None) -> _Draft:
+    story = tell_problem(events.describe(outcome, vm), is_alert=outcome.status is Status.FAILED)
+    return _Draft(events.find_subject(outcome, vm), events.find_topic(outcome, vm), story)
 
 
-def _abridge(first: str) -> tuple[str, ...]:
-    """Return the advice that consists of this line, and of where to find the rest."""
-    return (first,) if first.endswith(command("status")) else (first, point_to_status())
+def _tell_warning(warning: Problem) -> _Draft:
+    return _Draft(warning.what, events.find_problem_topic(warning), tell_problem(warning))
 
 
 def _find_story_of(warning: Problem, vms: Sequence[NodePlan]) -> str:
@@ -120,12 +118,11 @@ def _is_owners_work(outcome: Outcome, vm: NodePlan | None) -> bool:
     return outcome.kind is OutcomeKind.UNAPPLIED or (ends_stop and outcome.status is Status.CHANGED)
 
 
-def _merge(stories: Iterable[tuple[str, Story]]) -> list[Story]:
-    """Merge the stories that differ only in numbers and in their subject, which comes with each."""
-    groups: dict[str, dict[str, Story]] = {}
-    for name, story in stories:
-        text = "\n".join((story.headline, *story.lines[:1])).replace(name, "").strip()
-        groups.setdefault(identify_cause("", text or story.headline), {}).setdefault(name, story)
+def _merge(drafts: Iterable[_Draft]) -> list[Story]:
+    """Return one story for each topic."""
+    groups: dict[Topic, dict[str, Story]] = {}
+    for subject, topic, story in drafts:
+        groups.setdefault(topic, {}).setdefault(subject, story)
     return [_merge_group(group) for group in groups.values()]
 
 
@@ -136,7 +133,7 @@ def _merge_group(group: dict[str, Story]) -> Story:
     same = f"The same applies to {', '.join(name for name, _ in others)}"
     lines = (*story.lines[:1], same, *story.lines[1:])
     if story.advice and any(other.advice != story.advice for _, other in others):
-        story = story._replace(advice=_abridge(story.advice[0]))
+        story = story._replace(advice=abridge(story.advice[0]))
     is_routine = all(one.is_routine for one in group.values())
     return story._replace(headline=f"{story.headline} (and {len(others)} more)", lines=lines, is_routine=is_routine)
 
@@ -183,7 +180,7 @@ def _tell_outage(outages: Sequence[Cause], assessment: Assessment, result: RunRe
     elif first.kind is CauseKind.CLUSTER_DOWN:
         is_explained = first.vms or len(assessment.faults) > 1
         headline = "The cluster is down" if is_explained else "The cluster does not respond"
-        lines = [first.text.removeprefix(f"{headline}: "), silence]
+        lines = [f"{first.why}." if is_explained and first.why else first.text, silence]
     else:
         headline = silence
         lines = [*reasons[:1], _describe_away(away, result, now), _describe_impact(assessment, result)]
@@ -191,7 +188,7 @@ def _tell_outage(outages: Sequence[Cause], assessment: Assessment, result: RunRe
         lines.append("homelab has changed nothing, and keeps checking")
     cure = next((cause.cure for cause in outages if cause.cure), assessment.next_step)
     if any(cause.kind is CauseKind.HOST_OFFLINE for cause in outages) and first.kind is not CauseKind.CLUSTER_LOST:
-        cure = f"Check the power and the network of {_join(hosts)}.\n{cure}"
+        cure = join_hints(f"Check the power and the network of {_join(hosts)}.", cure)
     return Story(headline, list(filter(None, lines)), choose_advice(cure), is_alert=True)
 
 
@@ -212,28 +209,28 @@ def _describe_impact(assessment: Assessment, result: RunResult) -> str:
     return f"The cluster still works{risk}: {describe_state(assessment)}"
 
 
-def _tell_failures(
-    outcomes: Sequence[Outcome], vms: dict[str, NodePlan], assessment: Assessment
-) -> Iterator[tuple[str, Story]]:
+def _tell_failures(outcomes: Sequence[Outcome], vms: dict[str, NodePlan], assessment: Assessment) -> Iterator[_Draft]:
     """Yield the story of each failure, with what else the run has done or left undone about its VM."""
+    state = describe_state(assessment) if assessment.ready_nodes < assessment.total_nodes else ""
     for failure in (outcome for outcome in outcomes if outcome.status is Status.FAILED):
         vm = vms.get(failure.node)
-        name = _name_of(failure, vms)
-        story = tell_problem(_to_problem(failure, vms), is_alert=True)
+        name, topic, story = _tell_outcome(failure, vm)
         own = [one for one in outcomes if one.node == failure.node and one.status is not Status.FAILED]
-        done = [with_pronoun(_summarize(one, vms), name) for one in own]
+        done = [with_pronoun(_summarize(one, vm), name) for one in own]
+        if vm and vm.action is Action.NOTHING and not done:
+            done = ["homelab has left the VM as it is" if vm.facts.vm else ""]
         if vm and vm.facts.is_hung and not vm.facts.has_blocked_disks and failure.brief:
+            topic = Topic(Event.FOUND_HUNG)
             story = Story(f"{name} is not responding", ["It is running, but seems to hang"], is_alert=True)
             story = story._replace(advice=choose_advice(vm.facts.cure))
         elif vm and vm.facts.verdict is Verdict.UNKNOWN and vm.facts.error_kind:  # the reason quotes a request
+            topic = Topic(Event.FOUND_UNREADABLE, events.identify_quote(name, failure.why))
             story = story._replace(headline=f"{name} cannot be checked")
         elif vm and vm.facts.verdict is Verdict.UNKNOWN and vm.action is Action.NOTHING and failure.why:
+            topic = Topic(Event.FOUND_IN_UNKNOWN_STATE, events.identify_quote(name, failure.why, done[0]))
             story = story._replace(headline=f"{name}: {failure.why}", lines=())
-        if vm and vm.action is Action.NOTHING and not done:
-            done = ["homelab has left the VM as it is" if vm.facts.vm else ""]
-        state = describe_state(assessment) if assessment.ready_nodes < assessment.total_nodes else ""
-        advice = story.advice or [f"For details, run: {command('logs')}"]
-        yield name, story._replace(lines=(*story.lines, *done, state), advice=advice)
+        advice = story.advice or [point_to("logs")]
+        yield _Draft(name, topic, story._replace(lines=(*story.lines, *done, state), advice=advice))
 
 
 def _tell_findings(findings: Sequence[HealthFinding]) -> list[Story]:
@@ -248,66 +245,20 @@ def _tell_findings(findings: Sequence[HealthFinding]) -> list[Story]:
 # --- changes ----------------------------------------------------------------------------------------------------------
 
 
-def _tell_changes(changes: Sequence[Outcome], vms: dict[str, NodePlan]) -> Iterator[tuple[str, Story]]:
+def _tell_changes(changes: Sequence[Outcome], vms: dict[str, NodePlan]) -> Iterator[_Draft]:
     """Yield one story for each VM. Its first change is the headline."""
     for label in dict.fromkeys(change.node for change in changes):
         first, *later = (change for change in changes if change.node == label)
-        name = _name_of(first, vms)
-        story = tell_problem(_to_problem(first, vms))
-        lines = (*story.lines, *(with_pronoun(_summarize(change, vms), name) for change in later))
-        yield name, story._replace(lines=lines, is_routine=_is_renewal(first, vms.get(label)))
+        vm = vms.get(label)
+        name, topic, story = _tell_outcome(first, vm)
+        lines = (*story.lines, *(with_pronoun(_summarize(change, vm), name) for change in later))
+        is_routine = first.kind is OutcomeKind.UPDATED or topic.event is Event.RENEWED
+        yield _Draft(name, topic, story._replace(lines=lines, is_routine=is_routine))
 
 
-def _is_renewal(outcome: Outcome, vm: NodePlan | None) -> bool:
-    is_asked = vm is not None and vm.action is Action.REPLACE and vm.rule is Rule.ASKED
-    return outcome.kind is OutcomeKind.UPDATED or (is_asked and outcome.kind in NEW_OS)
-
-
-def _summarize(outcome: Outcome, vms: dict[str, NodePlan]) -> str:
-    problem = _to_problem(outcome, vms)
+def _summarize(outcome: Outcome, vm: NodePlan | None) -> str:
+    problem = events.describe(outcome, vm)
     return problem.what if outcome.kind is OutcomeKind.STARTED else str(problem)
-
-
-def _to_problem(outcome: Outcome, vms: dict[str, NodePlan]) -> Problem:
-    """Return the outcome in the words of a notification, which calls a VM by its name alone."""
-    vm = vms.get(outcome.node)
-    if vm is None:
-        return Problem(outcome.what, outcome.why, outcome.cure)
-    name = vm.config.vm_name
-    if outcome.kind is OutcomeKind.STARTED and vm.facts.is_down:
-        event = "was paused and was resumed" if vm.facts.verdict is Verdict.PAUSED else "went down and was started"
-        return Problem(f"{name} {event}", _explain_start(vm), "")
-    if outcome.kind is OutcomeKind.RESET:
-        return Problem(f"{name} stopped responding and was restarted", "It has kept its OS and its disks", "")
-    if outcome.kind is OutcomeKind.THAWED:
-        return Problem(f"{name} was frozen and was thawed", outcome.why, "")
-    if outcome.kind in NEW_OS and vm.action is Action.REPLACE:
-        if _is_renewal(outcome, vm):
-            return Problem(f"{name} was renewed", "It has a new OS from the latest image", outcome.cure)
-        if vm.rule is Rule.STUCK:
-            return Problem(f"{name} was stuck on boot and was rebuilt", "It has a new OS", outcome.cure)
-        event = "went down and was rebuilt" if vm.facts.is_down else "was rebuilt"
-        return Problem(f"{name} {event}", f"It has a new OS, for this reason: {vm.reason}", outcome.cure)
-    what = strip_name_prefix(outcome.what, vm.label).replace(vm.facts.vm_title, name)
-    return Problem(with_name(what, name), outcome.why, outcome.cure)
-
-
-def _explain_start(vm: NodePlan) -> str:
-    power = vm.facts.power
-    count = len(vm.facts.past.recent_starts) + 1
-    repetition = f", and has gone down {count} times in 24 hours" if count > 1 else ""
-    if vm.facts.verdict is Verdict.PAUSED:
-        return f"It was paused{repetition}"
-    if power.was_killed_for_memory:
-        return f"It was killed because {vm.name} ran out of memory{repetition}"
-    if vm.rule in (Rule.POWER_CUT, Rule.GRACE):
-        return f"It was off, probably after a power cut or a reboot of its host{repetition}"
-    has_crashed = not (power.was_switched_off or power.start_failure)
-    return f"It {'had crashed or shut itself down' if has_crashed else 'was off'}{repetition}"
-
-
-def _name_of(outcome: Outcome, vms: dict[str, NodePlan]) -> str:
-    return vms[outcome.node].config.vm_name if outcome.node in vms else outcome.what
 
 
 def _join(names: Sequence[str]) -> str:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from homelab.errors import RETRY_CURE, ErrorKind, Problem, Refused, join_hints, run_hint
+from homelab.errors import RETRY_CURE, ErrorKind, Hint, Problem, Refused, join_hints, run_hint
 from homelab.model import Action, K3sFacts, Outcome, OutcomeKind, Plan, Rule, RunResult, Severity, Status, Verdict
 from homelab.model.assessment import Assessment, Cause, CauseKind
 from homelab.model.downtime import Downtime
@@ -11,8 +11,9 @@ from homelab.model.notice import News
 from homelab.model.settings import Secret
 from homelab.model.warning import RunWarning
 from homelab.report import Report
+from homelab.report.schedule.notifications.advice import choose_advice
 from homelab.report.schedule.notifications.message import Story, Tone, lay_out
-from homelab.report.schedule.notifications.stories import choose_advice, tell_news
+from homelab.report.schedule.notifications.stories import tell_news
 from homelab.runtime.invocation import TYPED_AS
 from unit.builders import k3s_node, node_facts, node_plan, stopped, vm
 
@@ -23,7 +24,7 @@ AWAY = [node_plan(Action.NOTHING, node_facts(Verdict.UNREACHABLE, number=number)
 RUNNING = node_plan(Action.KEEP, node_facts(Verdict.JOINING, vm()))
 STARTED = [node_plan(Action.START, stopped(number), rule=Rule.UNATTENDED_START) for number in (1, 2, 3)]
 RENEWED = RUNNING._replace(action=Action.REPLACE, rule=Rule.ASKED)
-DOWN = Cause(CauseKind.CLUSTER_DOWN, ("cluster",), "The cluster is down: etcd has no quorum.")
+DOWN = Cause(CauseKind.CLUSTER_DOWN, ("cluster",), "The cluster is down: etcd has no quorum.", why="etcd has no quorum")
 
 
 @pytest.fixture(autouse=True)
@@ -115,6 +116,54 @@ def test_vms_with_one_cause_share_a_story():
     ]
 
 
+def test_vms_with_different_causes_have_a_story_each():
+    failures = [failure("pve1", why="the bridge is missing"), failure("pve2", why="the storage is full")]
+
+    assert [line for line in read(STARTED, failures) if "it failed" in line] == [
+        "k3s-vm-pve1: it failed",
+        "Also: k3s-vm-pve2: it failed.",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("error_kind", "headline"),
+    [(ErrorKind(Refused), "k3s-vm-pve1 cannot be checked"), (None, "k3s-vm-pve1: it is locked")],
+)
+def test_vms_in_an_unknown_state_share_a_story_only_for_the_same_reason(error_kind, headline):
+    facts = (node_facts(Verdict.UNKNOWN, number=number, error_kind=error_kind) for number in (1, 2, 3))
+    failures = [
+        failure("pve1", why="it is locked"),
+        failure("pve2", why="it is odd"),
+        failure("pve3", why="it is locked"),
+    ]
+
+    lines = read([node_plan(Action.NOTHING, one) for one in facts], failures)
+
+    assert (lines[0], "The same applies to k3s-vm-pve3." in lines) == (f"{headline} (and 1 more)", True)
+
+
+def test_hung_vms_share_a_story_whatever_their_failures_say():
+    facts = (node_facts(Verdict.JOINING, vm(), number=number, is_hung=True, cure="Restart it.") for number in (1, 2))
+    failures = [failure("pve1", why="no SSH")._replace(brief="hung"), failure("pve2")._replace(brief="hung")]
+
+    assert read([node_plan(Action.KEEP, one) for one in facts], failures) == [
+        "k3s-vm-pve1 is not responding (and 1 more)",
+        "It is running, but seems to hang.",
+        "The same applies to k3s-vm-pve2.",
+        "Restart it.",
+    ]
+
+
+def test_failure_without_a_cure_points_to_the_logs():
+    assert read([RUNNING], [failure("pve1")._replace(cure="")])[-1] == "For details, run: homelab logs"
+
+
+def test_outage_that_nothing_explains_is_told_in_full():
+    lines = read([RUNNING], [failure("pve1")], Assessment((DOWN,)))
+
+    assert lines[:2] == ["The cluster does not respond", "The cluster is down: etcd has no quorum."]
+
+
 def test_different_warnings_without_a_reason_keep_their_own_cures():
     warnings = [RunWarning(Problem("a typo", cure="Correct it.")), RunWarning(Problem("a leftover", cure="Delete it."))]
 
@@ -199,7 +248,9 @@ def test_any_number_of_invalid_settings_fits_into_one_story():
     ],
 )
 def test_advice_is_never_half_a_procedure_and_points_to_status_for_what_it_leaves_out(cure, expected):
-    assert choose_advice(cure) == expected
+    message = lay_out(Tone.ALERT, [Story("It failed", ["It is full"], choose_advice(cure))], str)
+
+    assert message.body.split("\n") == ["It is full.", *expected]
 
 
 def test_advice_for_one_of_several_vms_points_to_status_for_the_others():
@@ -240,7 +291,7 @@ def test_text_of_a_log_is_masked_and_put_on_one_line_before_it_is_cut():
     secret = "canary " * 80
     text = f"the log says\n\x1b[31m\ud800 {secret}"
 
-    message = lay_out(Tone.ALERT, [Story(text, [text] * 9, [text])], Report(secrets=(Secret(secret),)).to_line)
+    message = lay_out(Tone.ALERT, [Story(text, [text] * 9, [Hint(text)])], Report(secrets=(Secret(secret),)).to_line)
 
     assert message.headline == r"The log says \x1b[31m\ud800 ***"
     assert (message.body.count("\n"), "canary" in message.body) == (1, False)

@@ -1,0 +1,29 @@
+"""Chooses the hints that a notification has room for. Pure."""
+
+from homelab.errors import RESUME_CURE, RETRY_CURE, Hint, join_hints, split_hints
+from homelab.runtime.invocation import command
+
+NEEDLESS = (Hint(RETRY_CURE), Hint(RESUME_CURE))
+"""The schedule runs again by itself."""
+
+
+def choose_advice(*cures: str) -> tuple[Hint, ...]:
+    """Return the first hint, unless it has several commands. Point to `status` for all that is left out."""
+    hints = [hint for hint in split_hints(join_hints(*cures)) if hint not in NEEDLESS]
+    if not hints:
+        return ()
+    first = hints[0]
+    if len(first.commands) > 1:
+        return (point_to("status"),)
+    return abridge(first) if len(set(hints)) > 1 else (first,)
+
+
+def abridge(first: Hint) -> tuple[Hint, ...]:
+    """Return the advice that consists of this hint, and of where to find the rest."""
+    rest = point_to("status")
+    return (first,) if first.commands == rest.commands else (first, rest)
+
+
+def point_to(command_name: str) -> Hint:
+    """Return the hint that stands in for whatever a message leaves out."""
+    return Hint("For details, run:", (command(command_name),))
