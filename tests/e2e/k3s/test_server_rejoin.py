@@ -1,9 +1,10 @@
-"""A server loses its etcd data outside the default directory, or all of its directory `server`."""
+"""A server joins again after it has lost its etcd data, or has missed an upgrade."""
 
 from pvelab.lab import Lab
 from support.scenarios.harness import Homelab
 from support.scenarios.long_waits import with_sparse_polling
-from support.scenarios.world import ready_members, until_not_ready
+from support.scenarios.releases import NEXT_MINOR, NEXT_RELEASE
+from support.scenarios.world import k3s, ready_members, until_not_ready
 
 SERVER = "k3s-vm-pve3"
 
@@ -38,3 +39,18 @@ def test_first_server_that_has_started_an_empty_cluster_returns_to_the_majority(
     assert (run.exit_code, "forget-cluster" in run.text) == (0, False), run.text
     assert lab.shell(SERVER, "k3s kubectl get nodes").split().count("Ready") == 3
     assert "db.before-" in lab.shell(first, "ls /var/lib/rancher/k3s/server"), run.text
+
+
+@with_sparse_polling
+def test_server_that_was_out_of_the_cluster_during_an_upgrade_of_etcd_gets_the_new_release(
+    lab: Lab, homelab: Homelab
+) -> None:
+    lab.reset("self-founded")
+    lab.shell(SERVER, "systemctl disable --now k3s")
+    lab.shell("k3s-vm-pve1", f"kubectl delete node {SERVER}")
+    assert homelab("upgrade", "--to", NEXT_MINOR, "--yes").exit_code == 0
+
+    run = homelab("run", SERVER)
+
+    assert (run.exit_code, SERVER in ready_members(lab)) == (0, True), run.text
+    assert k3s(lab)["nodes"][SERVER]["version"] == NEXT_RELEASE
