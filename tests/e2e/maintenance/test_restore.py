@@ -205,6 +205,22 @@ def test_restore_that_is_killed_twice_resumes_and_runs_do_nothing_meanwhile(lab,
     home.assert_is_back()
 
 
+def test_vm_that_no_longer_boots_is_rebuilt_during_the_restore_and_keeps_its_volume(lab, home):
+    home.save()
+    lab.fault("broken-system", vm=FIRST)
+    power_off(lab, *NODES)
+    assert f" rebuild {FIRST}\n" in home.restore().err
+
+    rebuilt = home("rebuild", FIRST, "--yes")
+
+    assert rebuilt.exit_code == 0, rebuilt.text
+    assert "qm shutdown 100" in home.restore().err, "a server that the restore has not started may run a cluster"
+    lab.shell("pve1", "qm shutdown 100")
+    run = home.restore()
+    assert run.exit_code == 0, run.text
+    home.assert_is_back()
+
+
 def test_ctrl_c_prints_the_command_to_resume(lab, home):
     home.save()
     power_off(lab, *NODES)

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PrivateFormat
 
 from pvelab.lab import Lab
 from support.clock import SteppingClock
-from support.scenarios.harness import Homelab
+from support.scenarios.harness import Homelab, Run
 from support.scenarios.interruptions import killed_at_command
 from support.scenarios.long_waits import with_sparse_polling
 from support.scenarios.releases import NEXT_MINOR, NEXT_RELEASE, PATCH, PRESENT
@@ -135,8 +135,12 @@ def test_killed_rollback_blocks_other_commands_until_it_is_resumed(
     assert len(voters(lab)) == 3
 
 
-@with_sparse_polling
-def test_vm_that_hangs_in_an_interrupted_rollback_gets_a_hint_that_works(
+def follow(homelab: Homelab, text: str, verb: str) -> Run:
+    """Run the first command with this verb that the text suggests."""
+    return homelab(*re.findall(rf" ({verb} k3s-.*)", text)[0].split(), "--yes")
+
+
+def test_vms_that_hang_or_crash_in_an_interrupted_rollback_get_one_hint_that_works(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock
 ) -> None:
     lab.reset("healthy")
@@ -144,35 +148,46 @@ def test_vm_that_hangs_in_an_interrupted_rollback_gets_a_hint_that_works(
     with killed_at_command("--cluster-reset"):
         homelab(*ROLL_BACK)
     lab.fault("panic", machine="k3s-vm-pve1")
+    lab.fault("panic", machine="k3s-vm-pve3")
+    power_off(lab, "pve2")
     shared_clock.advance(1200)
+    for words in (("restart", "k3s-vm-pve2"), ("restart", "--all"), ("rebuild", "k3s-vm-pve2")):
+        assert "an earlier `homelab restore --rollback` is not finished" in homelab(*words, "--yes").err
+    assert "VM k3s-vm-pve2 (vmid=101) is not running" in homelab(*ROLL_BACK, "--dry-run").err
 
-    resumed = homelab(*ROLL_BACK)
+    restarted = follow(homelab, homelab(*ROLL_BACK).err, "restart")
 
-    for run in (resumed, homelab("status"), homelab("doctor")):
-        assert not re.search("(restart|rebuild) k3s-vm-pve1", run.text), "both wait for the rollback"
-    lab.shell("pve1", re.findall(r"qm stop .*", resumed.text)[0])
+    assert (restarted.exit_code, "restore --rollback /" in restarted.err) == (0, True), restarted.text
+    assert homelab("rebuild", "k3s-vm-pve1", "--yes").exit_code == 1, "it responds, so only the rollback can help it"
     assert homelab(*ROLL_BACK).exit_code == 0
     assert_is_rolled_back(lab)
 
 
-def test_interrupted_rollback_can_go_on_without_a_vm_that_no_longer_boots(
+def test_only_server_that_no_longer_boots_is_rebuilt_in_an_interrupted_rollback(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock
 ) -> None:
-    lab.reset("healthy")
-    upgrade(lab, homelab)
+    server = "k3s-vm-pve1"
+    lab.reset("self-founded", servers=1)
+    members = ready_members(lab)
+    create_config_map(lab, "early", server)
+    assert homelab("upgrade", "--to", NEXT_MINOR, "--yes").exit_code == 0
+    create_config_map(lab, "late", server)
     with killed_at_command("--cluster-reset"):
         homelab(*ROLL_BACK)
-    lab.fault("broken-system", vm="k3s-vm-pve3")
-    lab.shell("pve3", "qm stop 102; qm start 102")
+    lab.fault("broken-system", vm=server)
+    power_off(lab, "pve1")
     shared_clock.advance(1200)
 
-    assert "stop it on pve3, add --off k3s-vm-pve3, and rebuild it afterwards" in homelab(*ROLL_BACK).err
+    restarted = follow(homelab, homelab(*ROLL_BACK).err, "restart")
+    assert (restarted.exit_code, re.findall(" (restart|restore) (?:k3s|--)", restarted.err)) == (1, []), restarted.text
+    rebuilt = follow(homelab, restarted.err, "rebuild")
 
-    lab.shell("pve3", "qm stop 102")
-    for words in ((*ROLL_BACK, "--off", "k3s-vm-pve3"), ("rebuild", "k3s-vm-pve3", "--yes")):
+    assert rebuilt.exit_code == 0, rebuilt.text
+    assert lab.shell(server, "systemctl is-active k3s || true").strip() == "inactive"
+    for words in (ROLL_BACK, ("status",)):
         run = homelab(*words)
         assert run.exit_code == 0, run.text
-    assert ready_members(lab) == ALL_MEMBERS
+    assert (releases(lab), ready_members(lab), config_maps(lab, server)) == ({PRESENT}, members, ["configmap/early"])
 
 
 def test_failed_upgrade_is_undone_although_no_server_responds(lab: Lab, homelab: Homelab) -> None:

@@ -59,7 +59,6 @@ from homelab.runtime.clock import Backoff, Wait, wait_for
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
 from homelab.state.legacy import host_keys
-from homelab.state.records.restore_progress import find_unfinished_backup
 from homelab.state.trust_store import GuestKeyStore, TrustStore
 
 logger = logging.getLogger(__name__)
@@ -480,9 +479,6 @@ class GuestAccess:
         booting = "The VM may still be booting. Run the same command again in a few minutes." if may_be_booting else ""
         if vm.status.lock:
             repairs = describe_restart(vm)
-        elif find_unfinished_backup(self._context.journal):  # `restart` and `rebuild` wait for a restore or rollback
-            text = f"To restart the VM, run this on {vm.node}, and then try again:"
-            repairs = run_hint(text, f"qm stop {vm.vmid}; qm start {vm.vmid}")
         else:
             rebuild = run_hint("To rebuild the VM, run:", command("rebuild", vm.config.name))
             repairs = join_hints(describe_restart(vm), rebuild)

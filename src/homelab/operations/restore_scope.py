@@ -1,0 +1,58 @@
+"""Lets a command work on VMs while a restore or rollback has their cluster."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from homelab.context import Context
+from homelab.errors import ExitCode, Failed
+from homelab.guest.access.login import GuestAccess, NoSshResponse, as_booted
+from homelab.health_checker.unfinished import list_unfinished
+from homelab.model import NodeFacts
+from homelab.model.settings import StoppedVm
+from homelab.state.records.restore_progress import find_unfinished_backup
+
+
+def scope(context: Context, *, server: str = "", numbers: frozenset[int] | None = None) -> Context:
+    """Return a context for these VMs, or for all, whose cluster is at `server` or does not run yet."""
+    config = context.config
+    k3s = config.k3s._replace(existing_servers=(server,) if server else (), is_new_cluster=not server, version=None)
+    policy = config.policy._replace(stopped_vm=StoppedVm.START)
+    request = config.request._replace(only=numbers, is_restore=True)
+    return replace(context, config=replace(config, k3s=k3s, policy=policy, request=request))
+
+
+def run_repair(context: Context, repair: Callable[[Context], int]) -> int:
+    """Run `restart` or `rebuild`, and return the exit code. During an unfinished restore, they leave k3s to it.
+
+    They cannot simply wait for the restore, because it cannot go on without a VM that hangs or no longer boots.
+    """
+    if not find_unfinished_backup(context.journal):
+        return repair(context)
+    exit_code = repair(scope(context, numbers=context.config.request.only))
+    if exit_code == ExitCode.OK:
+        for work in list_unfinished(context):
+            context.report.warn(work.warning)
+    return exit_code
+
+
+def require_broken(context: Context, nodes: Sequence[NodeFacts]) -> None:
+    """Raise Failed unless all these VMs need a repair that the unfinished restore cannot make.
+
+    A restore starts the VMs that are off by itself, in an order that keeps servers with stale data apart.
+    """
+    context.result.unfinished = list_unfinished(context)
+    if not (nodes and all(_is_broken(context, node) for node in nodes)):
+        raise Failed(*context.result.unfinished[0].refusal)
+
+
+def _is_broken(context: Context, node: NodeFacts) -> bool:
+    """Return whether the VM runs without answering, or an earlier repair of it was interrupted."""
+    if node.past.rebuild:
+        return True
+    if node.vm is None or not node.vm.is_running:
+        return False
+    try:
+        GuestAccess(context).connect(node.config, as_booted(context, node.vm))
+    except NoSshResponse:
+        return True
+    return False
