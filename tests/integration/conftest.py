@@ -12,6 +12,7 @@ from e2e.conftest import homelab, lab, no_names, processes, requests_as_publishe
 from homelab import config
 from homelab.clients.ssh.options import SshSettings
 from homelab.clients.ssh.shell import Shell, SshPool
+from homelab.clients.write_lock import NoLock
 from homelab.context import opened
 from homelab.report import Report
 from homelab.settings import Via
@@ -44,7 +45,7 @@ def new_login(lab: Lab, tmp_path: Path) -> Iterator[Callable[[], Shell]]:
 
         def log_in() -> Shell:
             address = lab.shell(NAME, "hostname -I").split()[0]
-            return shells.guest(address, int(lab.env["VM_SSH_PORT"]), "ubuntu", AnyKey())
+            return shells.guest(address, int(lab.env["VM_SSH_PORT"]), "ubuntu", AnyKey(), lock=NoLock())
 
         yield log_in
 

@@ -20,6 +20,7 @@ from homelab.clients.proxmox.pvesh_reader import PveshReader
 from homelab.clients.proxmox.transport import StorageLocation, Upload
 from homelab.clients.ssh.options import SshSettings
 from homelab.clients.ssh.shell import SshPool
+from homelab.clients.write_lock import NoLock
 from homelab.errors import HomelabError, NotThere, Refused, TaskFailed, Undecided, Unreachable
 from homelab.model import GIB
 from homelab.model.settings import Secret, Via
@@ -50,7 +51,7 @@ class Wired:
     @contextmanager
     def proxmox(self, via: Via, **changes: str | None) -> Iterator[Proxmox]:
         with self.find(via, **changes) as found:
-            yield Proxmox(found.links, self._clock)
+            yield Proxmox(found.links, self._clock, NoLock())
 
     def upload(self, node: str) -> Upload:
         """An upload of the emulator's image to a node's `local` storage, as import content."""

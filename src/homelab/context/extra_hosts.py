@@ -21,8 +21,7 @@ def connect_extra_hosts(context: Context, names: Collection[str]) -> Context:
     trust = TrustManager(open_trust_store(report), prompter, context.is_dry_run)
     known = DiscoveredNodes(context.config, context.pve.links, context.cluster, context.unreached, context.silent)
     found = NodeFinder(context.via, context.shells, report.fallback, clock, trust).add_members(known, names)
-    pve = Proxmox(found.links, clock, context.cluster_lock.write, LockWait(context.clock, report.note))
-    pve.before_unrecorded_write = context.cluster_lock.confirm
+    pve = Proxmox(found.links, clock, context.cluster_lock, LockWait(context.clock, report.note))
     pve.listed_vms = context.pve.listed_vms
     pve.abandoned = context.pve.abandoned
     return replace(context, pve=pve, unreached=found.problems, silent=found.silent)

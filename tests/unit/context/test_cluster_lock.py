@@ -332,8 +332,7 @@ def test_run_without_the_privilege_for_a_lock_stops_after_a_long_sleep(start_run
 )
 def test_write_that_the_journal_does_not_record_is_stopped_too(lock, pool, clock, write):
     link = Mock()
-    pve = Proxmox({"pve1": link}, clock)
-    pve.before_unrecorded_write = lock.confirm
+    pve = Proxmox({"pve1": link}, clock, lock)
     clock.advance(3600)
     pool.comment = FOREIGN
 

@@ -8,6 +8,7 @@ import pytest
 
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.connection import NodeConnection
+from homelab.clients.write_lock import NoLock
 from homelab.errors import NotThere, Unreachable
 from homelab.model import VmCreation
 from homelab.model.settings import Via
@@ -40,7 +41,7 @@ def looked_at(path: Path, answers: Answers, what: str, vmid: int = 107, upid: st
     journal.begin("PUT /nodes/pve1/qemu/100/config", "pve1", 100)
     record_creation(journal, VmCreation("pve9", 107, "local", ("local:107/mine.raw",)))
     transport = FakeTransport({"GET /cluster/status": WITH_PVE9, TASKS: [], **answers})
-    pve = Proxmox({"pve1": NodeConnection("pve1", transport, transport, Via.API, lambda *_: None)}, clock)
+    pve = Proxmox({"pve1": NodeConnection("pve1", transport, transport, Via.API, lambda *_: None)}, clock, NoLock())
     told: list[str] = []
     warn_of_removed_nodes(pve, journal, lambda problem: told.append(problem.text), {"pve1"})
     assert "pve1" in {intent.node for intent in journal.unfinished()}

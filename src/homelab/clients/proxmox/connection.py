@@ -2,7 +2,7 @@
 
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
 from homelab.clients.proxmox.api_transport import ApiTransport
@@ -163,15 +163,6 @@ class NodeConnection:
 
 
 # --- the record of writes ---------------------------------------------------------------------------------------------
-
-
-WriteRecorder = Callable[[str, str, int], AbstractContextManager[Callable[[str], None]]]
-"""Records a write (description, node, VMID) before the block that sends it, and its result after. See Journal.write."""
-
-
-def record_nothing(_what: str, _node: str, _vmid: int) -> AbstractContextManager[Callable[[str], None]]:
-    """Record nothing. Used by read-only clients and for the cluster lock."""
-    return nullcontext(lambda _upid: None)
 
 
 def parse_vmid(path: str, params: Params | None) -> int:

@@ -3,9 +3,8 @@
 from collections.abc import Iterable, Sequence
 from ipaddress import IPv6Address
 
-from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.parsers import AgentInterface
-from homelab.clients.proxmox.queries import VIRTUAL_IP_LABEL, is_link_local
+from homelab.clients.proxmox.queries import VIRTUAL_IP_LABEL, ProxmoxQueries, is_link_local
 from homelab.errors import or_none
 from homelab.model import VmConfig, parse_property_string
 from homelab.planning.specification import vm_spec
@@ -45,7 +44,7 @@ def find_other_address(interfaces: Sequence[AgentInterface], config: VmConfig) -
     return find_routable_address(interfaces, net0_mac(config))
 
 
-def find_known_address(pve: Proxmox, node: str, vmid: int, config: VmConfig, *, is_running: bool = True) -> str:
+def find_known_address(pve: ProxmoxQueries, node: str, vmid: int, config: VmConfig, *, is_running: bool = True) -> str:
     """Return the VM's static address, or else the one that its guest agent reports, or "" if neither is known."""
     static = vm_spec.static_address(config.values.get("ipconfig0", "")) or ""
     if static or not is_running:

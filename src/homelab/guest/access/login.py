@@ -9,7 +9,7 @@ from functools import partial
 from typing import NewType
 
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.queries import LIST_INTERFACES, parse_interfaces
+from homelab.clients.proxmox.queries import LIST_INTERFACES, ProxmoxQueries, parse_interfaces
 from homelab.clients.ssh import checked
 from homelab.clients.ssh.connect import NoAnswer
 from homelab.clients.ssh.files import SudoRunner
@@ -179,6 +179,7 @@ class GuestAccess:
         self.pve = context.pve
         self.config = context.config
         self.shells = context.shells
+        self._cluster_lock = context.cluster_lock
         self.clock = context.clock
         self.note = context.report.note
         self.keys = GuestKeyStore(context.state_dir, context.is_dry_run)
@@ -284,7 +285,9 @@ class GuestAccess:
         key = read_host_key(shell, vm)
         self.keys.keep(vm_notes.read(vm.config).system_id, str(key))
         self._record_key(vm, key)
-        return self.shells.guest(shell.machine.host, self.config.ssh.guest_port, self._user(vm), PinnedKey((key,)))
+        return self.shells.guest(
+            shell.machine.host, self.config.ssh.guest_port, self._user(vm), PinnedKey((key,)), lock=self._cluster_lock
+        )
 
     def session(self, vm: VmFacts) -> MountedShell | None:
         """Return the shell that this run keeps open on the VM's current OS, if there is one."""
@@ -443,7 +446,9 @@ class GuestAccess:
         """Return a shell, with the node as jump host for a link-local address. Raises HomelabError if that fails."""
         bridge = address.partition("%")[2]
         jump_host = self.pve.jump_host(vm.node, bridge) if bridge else None
-        return self.shells.guest(address, self.config.ssh.guest_port, self._user(vm), trust, jump_host)
+        return self.shells.guest(
+            address, self.config.ssh.guest_port, self._user(vm), trust, jump_host, lock=self._cluster_lock
+        )
 
     def _require_sign_of_life(self, vm: VmFacts, address: str) -> None:
         """Raise NodeFailed if a VM with an unknown host key presents no key at all. This never logs in."""
@@ -653,13 +658,13 @@ def _unverified_key_error(pve: Proxmox, vm: VmFacts, why: str) -> NodeFailed:
     )
 
 
-def build_authorize_key_command(pve: Proxmox, node: str, vmid: int, user: str, public_key: str) -> str:
+def build_authorize_key_command(pve: ProxmoxQueries, node: str, vmid: int, user: str, public_key: str) -> str:
     """Return the command that authorizes a key through the guest agent. `public_key` is a shell-quoted path."""
     home = "/root" if user == "root" else f"/home/{user}"
     return f"{pve.login(node)} qm guest exec {vmid} --pass-stdin 1 -- tee -a {home}/.ssh/authorized_keys < {public_key}"
 
 
-def describe_adding_key(pve: Proxmox, node: str, vmid: int, config: VmConfig, refused: KeyRefused) -> str:
+def describe_adding_key(pve: ProxmoxQueries, node: str, vmid: int, config: VmConfig, refused: KeyRefused) -> str:
     """Return a cure with the command that adds this machine's SSH key to a VM's authorized keys.
 
     A cloud image has no password, so the command uses the guest agent instead of ssh-copy-id. The VM may have been

@@ -9,6 +9,7 @@ import pytest
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.connection import NodeConnection
 from homelab.clients.proxmox.queries import PERMISSIONS_CACHE_S
+from homelab.clients.write_lock import NoLock
 from homelab.errors import Misunderstood, Refused
 from homelab.model import TagRules
 from homelab.model.settings import Via
@@ -18,7 +19,9 @@ from support.fake_transport import FakeTransport, Turns
 
 def read(path: str, answer: Any) -> Proxmox:
     transport = FakeTransport({f"GET {path}": answer})
-    return Proxmox({"pve1": NodeConnection("pve1", transport, transport, Via.AUTO, lambda *_: None)}, SteppingClock())
+    return Proxmox(
+        {"pve1": NodeConnection("pve1", transport, transport, Via.AUTO, lambda *_: None)}, SteppingClock(), NoLock()
+    )
 
 
 def test_privilege_on_all_vms_makes_every_vm_visible() -> None:
@@ -31,7 +34,9 @@ def test_privilege_on_all_vms_makes_every_vm_visible() -> None:
 
 def test_root_sees_all_vms_without_a_permission_query() -> None:
     transport = FakeTransport({})
-    by_ssh = Proxmox({"pve1": NodeConnection("pve1", None, transport, Via.SSH, lambda *_: None)}, SteppingClock())
+    by_ssh = Proxmox(
+        {"pve1": NodeConnection("pve1", None, transport, Via.SSH, lambda *_: None)}, SteppingClock(), NoLock()
+    )
     assert by_ssh.sees_all_vms()
     assert transport.calls == []
 
@@ -42,7 +47,7 @@ def test_root_on_one_node_does_not_hide_a_limited_token_on_another() -> None:
         "pve1": NodeConnection("pve1", None, by_ssh, Via.AUTO, lambda *_: None),
         "pve2": NodeConnection("pve2", by_api, by_api, Via.AUTO, lambda *_: None),
     }
-    pve = Proxmox(links, SteppingClock())
+    pve = Proxmox(links, SteppingClock(), NoLock())
     assert not pve.sees_all_vms()
     assert pve.granted("/vms") == {}
     assert by_ssh.calls == []
@@ -55,14 +60,16 @@ def test_permissions_are_read_from_the_node_or_from_another_in_its_place() -> No
         name: NodeConnection(name, transport, None, Via.API, lambda *_: None) for name, transport in transports.items()
     }
 
-    told = [Proxmox(links, SteppingClock()).granted("/vms", node=node) for node in ("pve2", "pve1", "pve3", "")]
+    told = [
+        Proxmox(links, SteppingClock(), NoLock()).granted("/vms", node=node) for node in ("pve2", "pve1", "pve3", "")
+    ]
 
     assert told == [{"pve2": 1}, {"pve1": 1}, {"pve1": 1}, {"pve1": 1}]
 
 
 def test_privileges_are_cached_for_a_minute_and_vm_visibility_is_never_cached() -> None:
     transport, clock = FakeTransport({"GET /access/permissions": {"/vms": {"VM.Audit": 1}}}), SteppingClock()
-    pve = Proxmox({"pve1": NodeConnection("pve1", transport, None, Via.API, lambda *_: None)}, clock)
+    pve = Proxmox({"pve1": NodeConnection("pve1", transport, None, Via.API, lambda *_: None)}, clock, NoLock())
 
     assert [pve.granted("/vms", node=node) for node in ("pve1", "pve2", "")] == [{"VM.Audit": 1}] * 3
     assert len(transport.calls) == 1
@@ -82,7 +89,9 @@ AUDITS = {"/vms": {"VM.Audit": 1}}
 )
 def test_privileges_are_read_again_after_a_long_step_unless_they_are_known_to_be_the_same(after, is_read_again) -> None:
     transport = FakeTransport({"GET /access/permissions": Turns(AUDITS, AUDITS, after, {})})
-    pve = Proxmox({"pve1": NodeConnection("pve1", transport, None, Via.API, lambda *_: None)}, SteppingClock())
+    pve = Proxmox(
+        {"pve1": NodeConnection("pve1", transport, None, Via.API, lambda *_: None)}, SteppingClock(), NoLock()
+    )
     pve.granted("/vms")
 
     with pve.watching_permissions("pve1"):
@@ -94,7 +103,9 @@ def test_privileges_are_read_again_after_a_long_step_unless_they_are_known_to_be
 def test_failed_read_is_not_cached() -> None:
     refused = Refused("GET /cluster/options", "permission check failed", "", status=403)
     transport = FakeTransport({"GET /cluster/options": Turns(refused, {"registered-tags": ["homelab"]})})
-    pve = Proxmox({"pve1": NodeConnection("pve1", transport, None, Via.API, lambda *_: None)}, SteppingClock())
+    pve = Proxmox(
+        {"pve1": NodeConnection("pve1", transport, None, Via.API, lambda *_: None)}, SteppingClock(), NoLock()
+    )
 
     with pytest.raises(Refused):
         pve.tag_rules()

@@ -11,6 +11,7 @@ import pytest
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.connection import NodeConnection
 from homelab.clients.proxmox.transport import StorageLocation, Upload
+from homelab.clients.write_lock import NoLock
 from homelab.errors import Misunderstood, NotThere, Refused, TaskFailed, TimedOut, Undecided, Unreachable
 from homelab.model.settings import Secret, Via
 from homelab.model.sizes import format_size, parse_size
@@ -39,7 +40,7 @@ ACTIVE = {"upid": UPID, "type": "qmstart", "id": "100", "user": "root@pam", "sta
 def proxmox(answers: Answers) -> tuple[Proxmox, FakeTransport]:
     transport = FakeTransport(answers)
     return Proxmox(
-        {"pve1": NodeConnection("pve1", transport, transport, Via.API, lambda *_: None)}, SteppingClock()
+        {"pve1": NodeConnection("pve1", transport, transport, Via.API, lambda *_: None)}, SteppingClock(), NoLock()
     ), transport
 
 
@@ -361,7 +362,7 @@ def test_pool_is_changed_by_the_first_node_that_is_reached() -> None:
         for name, transport in (("pve1", off), ("pve2", on))
     }
 
-    Proxmox(links, SteppingClock()).create_pool("p", "c")
+    Proxmox(links, SteppingClock(), NoLock()).create_pool("p", "c")
 
     assert on.calls == [("POST /pools", {"poolid": "p", "comment": "c"})]
 

@@ -13,6 +13,7 @@ from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.connection import NodeConnection
 from homelab.clients.proxmox.parsers import AgentInterface
 from homelab.clients.proxmox.transport import TargetUnreachable
+from homelab.clients.write_lock import NoLock
 from homelab.errors import ChangedIdentity, Misunderstood, NotThere, Refused, Unreachable
 from homelab.model import (
     MIB,
@@ -56,7 +57,7 @@ def proxmox(answers: Answers, via: Via = Via.API, **others: Answers) -> tuple[Pr
     links = {
         name: NodeConnection(name, transport, transport, via, lambda *_: None) for name, transport in transports.items()
     }
-    return Proxmox(links, SteppingClock()), transports["pve1"]
+    return Proxmox(links, SteppingClock(), NoLock()), transports["pve1"]
 
 
 def read(path: str, data: Any) -> Proxmox:
@@ -270,7 +271,7 @@ def test_no_answer_anywhere_gives_the_last_reason() -> None:
     with pytest.raises(Unreachable, match="connection refused"):
         read("/nodes/pve1/qemu", DOWN).vms("pve1")
     with pytest.raises(Unreachable, match="no Proxmox node is reachable"):
-        Proxmox({}, SteppingClock()).cluster_vms()
+        Proxmox({}, SteppingClock(), NoLock()).cluster_vms()
 
 
 def test_node_without_a_link_is_named() -> None:

@@ -33,6 +33,7 @@ from homelab.clients.ssh.host_keys import (
 )
 from homelab.clients.ssh.options import SshSettings
 from homelab.clients.ssh.shell import ENGLISH_LOCALE, Shell, SshPool, close
+from homelab.clients.write_lock import NoLock
 from homelab.errors import TimedOut, Undecided, Unreachable
 from support.clock import SteppingClock
 from support.macos import be_a_mac
@@ -113,11 +114,11 @@ def test_remote_commands_use_an_english_locale(shell: Shell, server: SshServer) 
     assert {"LANG=C.UTF-8", "LC_MESSAGES=C"} <= set(printed.splitlines())
 
 
-def test_hook_keeps_commands_from_vms_and_servers_but_not_from_nodes(shells: SshPool, server: SshServer) -> None:
-    guest = shells.guest("127.0.0.1", server.port, "root", Mock(preferred_key_types=lambda *_: ()))
-    shells.before_guest_command = Mock(side_effect=Unreachable("the lock is lost"))
+def test_lost_lock_keeps_commands_from_vms_and_servers_but_not_from_nodes(shells: SshPool, server: SshServer) -> None:
+    lock = Mock(confirm=Mock(side_effect=Unreachable("the lock is lost")))
+    guest = shells.guest("127.0.0.1", server.port, "root", Mock(preferred_key_types=lambda *_: ()), lock=lock)
 
-    for machine in (guest, shells.server("127.0.0.1", server.port, "root")):
+    for machine in (guest, shells.server("127.0.0.1", server.port, "root", lock=lock)):
         with pytest.raises(Unreachable, match="the lock is lost"):
             machine.run(["reboot"])
     shells.node("127.0.0.1", server.port).run(["pvesh"])
@@ -227,13 +228,13 @@ def test_connection_cut_between_commands_is_replaced(shell: Shell, server: SshSe
 def test_vm_that_has_answered_gets_no_command_twice_and_no_advice_about_its_port(tmp_path: Path, key: Path) -> None:
     with SshPool(SshSettings("root", key, None, tmp_path), clock=SteppingClock()) as shells:
         with ssh_server(key, answer) as server:
-            guest = shells.guest("127.0.0.1", server.port, "ubuntu", TrustOnFirstUse())
+            guest = shells.guest("127.0.0.1", server.port, "ubuntu", TrustOnFirstUse(), lock=NoLock())
             with pytest.raises(Undecided):
                 guest.run(["drop"])
             assert len(server.commands) == 1
 
         with pytest.raises(Unreachable, match="connection refused") as refused:
-            shells.server("127.0.0.1", server.port, "ubuntu").run(["x"])
+            shells.server("127.0.0.1", server.port, "ubuntu", lock=NoLock()).run(["x"])
 
     assert "answered earlier" in refused.value.cure
     assert "VM_SSH_PORT" not in refused.value.cure
@@ -256,15 +257,15 @@ def test_cheapest_cipher_is_negotiated(shell: Shell, server: SshServer) -> None:
 
 
 def test_pool_gives_one_shell_per_machine(shells: SshPool, server: SshServer) -> None:
-    first = shells.server("127.0.0.1", server.port, "ubuntu")
-    assert shells.server("127.0.0.1", server.port, "ubuntu") is first
+    first = shells.server("127.0.0.1", server.port, "ubuntu", lock=NoLock())
+    assert shells.server("127.0.0.1", server.port, "ubuntu", lock=NoLock()) is first
 
 
 def test_error_for_a_refused_connection_names_the_key_for_the_port(shells: SshPool) -> None:
     with pytest.raises(Unreachable, match="connection refused") as of_node:
         shells.node("127.0.0.1", closed_port()).run(["x"])
     with pytest.raises(Unreachable, match="connection refused") as of_server:
-        shells.server("127.0.0.1", closed_port(), "ubuntu").run(["x"])
+        shells.server("127.0.0.1", closed_port(), "ubuntu", lock=NoLock()).run(["x"])
     assert "set SSH_PORT or SSH_PORT_n" in of_node.value.cure
     assert "set VM_SSH_PORT" in of_server.value.cure
 
@@ -310,7 +311,7 @@ def test_wrong_key_is_a_refused_login_with_the_command_to_fix_it(tmp_path: Path,
         SshPool(SshSettings("root", other, None, tmp_path)) as shells,
         pytest.raises(LoginRefused, match="authentication failed") as refused,
     ):
-        shells.guest("127.0.0.1", server.port, "root", pinned).run(["x"])
+        shells.guest("127.0.0.1", server.port, "root", pinned, lock=NoLock()).run(["x"])
     assert refused.value.cure.splitlines()[1].startswith("  ssh-copy-id -i ")
     assert refused.value.cure.endswith(
         f" -p {server.port} root@127.0.0.1\nTo log in with another key or user, set SSH_KEY_PATH or CLOUD_USER."
@@ -332,7 +333,9 @@ def test_node_that_has_refused_the_key_is_not_asked_again(shell: Shell, server: 
 
 
 def test_vm_that_has_refused_the_key_is_asked_again(shells: SshPool, server: SshServer, key: Path) -> None:
-    guest = shells.guest("127.0.0.1", server.port, "root", PinnedKey((HostKey.parse(server.host_key_line),)))
+    guest = shells.guest(
+        "127.0.0.1", server.port, "root", PinnedKey((HostKey.parse(server.host_key_line),)), lock=NoLock()
+    )
     authorized = key.read_bytes()
     key.write_bytes(asyncssh.generate_private_key("ssh-ed25519").export_private_key())
     with pytest.raises(KeyRefused):
@@ -362,7 +365,7 @@ def test_key_copy_hint_follows_ssh_config(tmp_path: Path, server: SshServer) -> 
     (tmp_path / ".ssh" / "config").write_text("Host home\n  HostName 127.0.0.1\n")
     pinned = PinnedKey((HostKey.parse(server.host_key_line),))
     with SshPool(SshSettings("root", other, None, tmp_path)) as shells, pytest.raises(KeyRefused) as refused:
-        shells.guest("home", server.port, "root", pinned).run(["x"])
+        shells.guest("home", server.port, "root", pinned, lock=NoLock()).run(["x"])
     assert f"-p {server.port} root@home\n" in refused.value.cure
 
 
@@ -376,7 +379,7 @@ def test_rejected_key_is_reported_for_every_key_type(tmp_path: Path, server: Ssh
         SshPool(SshSettings("root", other, None, tmp_path)) as shells,
         pytest.raises(KeyRefused, match="authentication failed"),
     ):
-        shells.guest("127.0.0.1", server.port, "root", pinned).run(["x"])
+        shells.guest("127.0.0.1", server.port, "root", pinned, lock=NoLock()).run(["x"])
 
 
 def test_key_in_an_older_format_gets_a_command_to_convert_it(tmp_path: Path, server: SshServer) -> None:
@@ -387,7 +390,7 @@ def test_key_in_an_older_format_gets_a_command_to_convert_it(tmp_path: Path, ser
         SshPool(SshSettings("root", other, None, tmp_path)) as shells,
         pytest.raises(LoginRefused, match="the private key cannot be parsed") as refused,
     ):
-        shells.guest("127.0.0.1", server.port, "root", pinned).run(["x"])
+        shells.guest("127.0.0.1", server.port, "root", pinned, lock=NoLock()).run(["x"])
     assert refused.value.cure.endswith(f"ssh-keygen -p -f {other}")
 
 
@@ -397,7 +400,7 @@ def test_missing_key_file_names_the_setting(tmp_path: Path, server: SshServer) -
         SshPool(SshSettings("root", tmp_path / "none", None, tmp_path)) as shells,
         pytest.raises(LoginRefused, match="cannot be read") as refused,
     ):
-        shells.guest("127.0.0.1", server.port, "root", pinned).run(["x"])
+        shells.guest("127.0.0.1", server.port, "root", pinned, lock=NoLock()).run(["x"])
     assert "SSH_KEY_PATH" in refused.value.cure
 
 
@@ -430,7 +433,7 @@ def test_key_with_a_passphrase_points_to_the_agent(
         SshPool(SshSettings("root", locked, None, tmp_path)) as shells,
         pytest.raises(LoginRefused, match="passphrase") as refused,
     ):
-        shells.guest("127.0.0.1", server.port, "root", pinned).run(["x"])
+        shells.guest("127.0.0.1", server.port, "root", pinned, lock=NoLock()).run(["x"])
     assert cure in refused.value.cure
 
 
@@ -463,12 +466,14 @@ def test_changed_host_key_is_refused_with_the_file_that_holds_the_old_one(
 
 def test_guest_with_another_key_than_the_pinned_one_is_refused(shells: SshPool, server: SshServer) -> None:
     with pytest.raises(ChangedHostKey, match="is pinned"):
-        shells.guest("127.0.0.1", server.port, "ubuntu", PinnedKey((HostKey("ssh-ed25519", "AAAA"),))).run(["x"])
+        shells.guest(
+            "127.0.0.1", server.port, "ubuntu", PinnedKey((HostKey("ssh-ed25519", "AAAA"),)), lock=NoLock()
+        ).run(["x"])
 
 
 def test_key_learned_once_is_kept(shells: SshPool, server: SshServer) -> None:
     trust = TrustOnFirstUse()
-    guest = shells.guest("127.0.0.1", server.port, "ubuntu", trust)
+    guest = shells.guest("127.0.0.1", server.port, "ubuntu", trust, lock=NoLock())
     guest.run(["x"])
     guest.close()
     guest.run(["y"])
@@ -480,7 +485,7 @@ def test_key_learned_once_is_kept(shells: SshPool, server: SshServer) -> None:
 def test_guest_behind_a_node_is_reached_through_its_connection(shells, server, tmp_path, key):
     with ssh_server(tmp_path / "other", answer) as inner:
         node, trust = shells.node("127.0.0.1", server.port), TrustOnFirstUse()
-        guest = shells.guest("127.0.0.1", inner.port, "ubuntu", trust, node)
+        guest = shells.guest("127.0.0.1", inner.port, "ubuntu", trust, node, lock=NoLock())
         with pytest.raises(LoginRefused):
             guest.run(["x"])
         key.write_bytes((tmp_path / "other").read_bytes())
@@ -493,7 +498,7 @@ def test_guest_behind_a_node_is_reached_through_its_connection(shells, server, t
 
 def test_guest_can_be_closed_while_the_connection_to_its_node_breaks(shells, server, monkeypatch):
     node = shells.node("127.0.0.1", server.port)
-    guest = shells.guest("127.0.0.1", server.port, "u", TrustOnFirstUse(), node)
+    guest = shells.guest("127.0.0.1", server.port, "u", TrustOnFirstUse(), node, lock=NoLock())
     guest.run(["x"])
 
     with monkeypatch.context() as broken:
@@ -505,7 +510,9 @@ def test_guest_can_be_closed_while_the_connection_to_its_node_breaks(shells, ser
 
 
 def test_guest_that_does_not_answer_its_node_is_unreachable(shells, server):
-    guest = shells.guest("127.0.0.1", closed_port(), "u", TrustOnFirstUse(), shells.node("127.0.0.1", server.port))
+    guest = shells.guest(
+        "127.0.0.1", closed_port(), "u", TrustOnFirstUse(), shells.node("127.0.0.1", server.port), lock=NoLock()
+    )
     with pytest.raises(Unreachable, match=f"through root@127.0.0.1:{server.port}: no connection"):
         guest.run(["x"])
 
@@ -514,7 +521,9 @@ def test_node_without_forwarding_is_distinguished_from_a_stopped_guest(tmp_path,
     with ssh_server(key, answer, "forwarding") as server:
         (tmp_path / "known_hosts").write_text(server.known_hosts_line)
         with SshPool(SshSettings("root", key, tmp_path / "known_hosts", tmp_path)) as shells:
-            guest = shells.guest("fe80::1%vmbr0", 22, "u", TrustOnFirstUse(), shells.node("127.0.0.1", server.port))
+            guest = shells.guest(
+                "fe80::1%vmbr0", 22, "u", TrustOnFirstUse(), shells.node("127.0.0.1", server.port), lock=NoLock()
+            )
             with pytest.raises(ForwardingRefused, match="fe80::1%vmbr0") as refused:
                 guest.run(["x"])
     assert "AllowTcpForwarding yes" in refused.value.cure

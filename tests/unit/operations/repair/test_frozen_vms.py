@@ -6,6 +6,7 @@ import pytest
 
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.parsers import AgentRefusal
+from homelab.clients.write_lock import NoLock
 from homelab.errors import TimedOut
 from homelab.model import Action, NodePlan, Verdict
 from homelab.model.settings import HungVm, StoppedVm
@@ -58,6 +59,6 @@ def test_second_run_thaws_only_a_vm_that_nothing_needs_frozen(tmp_path, answers,
 @pytest.mark.parametrize(("running_vmid", "expected"), [(100, True), (101, False)])
 def test_vm_is_being_replicated_while_its_own_job_has_a_process(running_vmid, expected):
     jobs = [{"id": "100-0", "guest": 100}, {"id": f"{running_vmid}-1", "guest": running_vmid, "pid": 4711}]
-    pve = Proxmox({"pve1": Mock(call=Mock(return_value=jobs))}, SteppingClock())
+    pve = Proxmox({"pve1": Mock(call=Mock(return_value=jobs))}, SteppingClock(), NoLock())
 
     assert pve.is_replicating("pve1", 100) is expected

@@ -9,8 +9,8 @@ from homelab.clients import tcp_probe
 from homelab.clients.proxmox import parsers
 from homelab.clients.proxmox.api_token import NAME, USER
 from homelab.clients.proxmox.api_transport import ApiAddress, ApiTransport, UnknownCertificate
-from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.connection import NodeConnection
+from homelab.clients.proxmox.queries import ProxmoxQueries
 from homelab.clients.proxmox.ssh_transport import NOT_FOUND, SshTransport
 from homelab.clients.proxmox.tls import CertificateVerifier, TlsTrust
 from homelab.clients.ssh.host_keys import KeyRefused, LoginRefused, UnknownHostKey
@@ -49,7 +49,7 @@ class FirstNode(NamedTuple):
     host: str
     """The value for its NODE_HOST_n."""
     members: tuple[ProxmoxHost, ...]
-    pve: Proxmox
+    pve: ProxmoxQueries
     """A client for its whole cluster."""
     root: SshTransport | None
     """None if the API is used."""
@@ -240,7 +240,7 @@ class FirstNodeConnector:
         root = connection if isinstance(connection, SshTransport) else None
         api = connection if isinstance(connection, ApiTransport) else None
         link = NodeConnection(local_name, api, root, Via.SSH if root else Via.API, on_fallback)
-        return FirstNode(local_name, host, status.members, Proxmox({local_name: link}, self.clock), root)
+        return FirstNode(local_name, host, status.members, ProxmoxQueries({local_name: link}, self.clock), root)
 
 
 def _not_proxmox_error(api: tcp_probe.Endpoint, error: Unreachable, why: str) -> Unreachable:

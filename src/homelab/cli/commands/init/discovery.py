@@ -14,6 +14,7 @@ from homelab.clients.proxmox.parsers import expect_list, get_text
 from homelab.clients.proxmox.tls import NODE_CERTIFICATES
 from homelab.clients.ssh.host_keys import HostKey, KeyRefused, known_hosts_name
 from homelab.clients.ssh.shell import SshPool
+from homelab.clients.write_lock import NoLock
 from homelab.config.parsers import BadValue, hosts
 from homelab.errors import HomelabError, NodeFailed, or_none
 from homelab.guest.access.address import find_known_address
@@ -198,7 +199,7 @@ class ClusterDiscovery:
         ssh = self.general.ssh
         user = self.general.guest.user
         try:
-            self.shells.server(server, ssh.guest_port, user).connect()
+            self.shells.server(server, ssh.guest_port, user, lock=NoLock()).connect()
         except HomelabError as error:
             if is_own and isinstance(error, KeyRefused):
                 return True

@@ -5,7 +5,7 @@ from itertools import count
 
 from homelab.cli.commands.init.defaults import DiscoveredNode, EnvBlock, vm_names
 from homelab.cli.commands.init.node_keys import ExistingNodes
-from homelab.clients.proxmox.client import Proxmox
+from homelab.clients.proxmox.queries import ProxmoxQueries
 from homelab.config.parsers import whole_number
 from homelab.errors import CannotBegin
 from homelab.model import MIB
@@ -24,20 +24,20 @@ MEMORY_STEP_MIB = 256
 parse_vm_count = whole_number(1, MAX_VMS_PER_NODE)
 
 
-def count_earlier_vms(pve: Proxmox, node: DiscoveredNode) -> int:
+def count_earlier_vms(pve: ProxmoxQueries, node: DiscoveredNode) -> int:
     """Return how many VMs an earlier `init` gave the node, or otherwise 1."""
     existing = list_vm_names(pve)
     later_names = enumerate(_numbered_names(vm_names(node)[0], ()), start=1)
     return next(position for position, name in later_names if name not in existing)
 
 
-def read_memory(pve: Proxmox, node: str, reserve_mib: int) -> MemorySupply:
+def read_memory(pve: ProxmoxQueries, node: str, reserve_mib: int) -> MemorySupply:
     """Return the node's memory, of which `reserve_mib` are not for VMs."""
     return MemorySupply(pve.host(node), reserve_mib, 0, committed_memory_bytes(pve, node, ()) // MIB)
 
 
 def divide_node(
-    pve: Proxmox,
+    pve: ProxmoxQueries,
     node: DiscoveredNode,
     vm_count: int,
     reserve_mib: int,
@@ -100,7 +100,7 @@ def rename_vms(blocks: Sequence[EnvBlock], old_prefix: str, new_prefix: str) -> 
     ]
 
 
-def _divide_memory(pve: Proxmox, node: str, parts: int, reserve_mib: int) -> int:
+def _divide_memory(pve: ProxmoxQueries, node: str, parts: int, reserve_mib: int) -> int:
     available_mib = max(read_memory(pve, node, reserve_mib).uncommitted_mib, 0)
     if share_mib := compute_memory_share(available_mib, parts):
         return share_mib
@@ -116,5 +116,5 @@ def _numbered_names(first_name: str, taken: Collection[str]) -> Iterator[str]:
     return (name for position in count(2) if (name := f"{first_name}-{position}") not in taken)
 
 
-def list_vm_names(pve: Proxmox) -> set[str]:
+def list_vm_names(pve: ProxmoxQueries) -> set[str]:
     return {row.name.lower() for row in pve.cluster_vms() if not row.is_container}
