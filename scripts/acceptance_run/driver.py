@@ -12,7 +12,7 @@ from acceptance_run.log import Log
 from acceptance_run.result import note
 from acceptance_run.workspace import Workspace
 from homelab.context.cluster_lock import LOCK_TTL_S
-from homelab.errors import ExitCode, HomelabError, Locked, run_hint
+from homelab.errors import ExitCode, Failed, Locked, run_hint
 from homelab.runtime.clock import Clock
 
 Result = TypeVar("Result")
@@ -38,7 +38,7 @@ def launch_process(arguments: Sequence[str], stdin: IO[str], stdout: IO[str], st
         process.wait()
 
 
-class CommandFailed(HomelabError):
+class CommandFailed(Failed):
     """homelab exited with an error."""
 
 
@@ -52,11 +52,11 @@ class Driver:
     launch: Launch
 
     def run(self, *arguments: str) -> None:
-        """Run a command, after any run of the user's own cluster has ended. Raises HomelabError."""
+        """Run a command, after any run of the user's own cluster has ended. Raises Failed."""
         self.when_unlocked(lambda: self._run(arguments, "", self.log.file))
 
     def ssh(self, vm_name: str, *command: str, stdin: str = "") -> str:
-        """Run a command as root in a VM, and return its output. Raises HomelabError."""
+        """Run a command as root in a VM, and return its output. Raises Failed."""
         with tempfile.TemporaryFile("w+", encoding="utf-8", errors="replace") as stdout:
             self._run(["ssh", vm_name, "sudo", "-n", *command], stdin, stdout)
             stdout.seek(0)

@@ -26,7 +26,7 @@ class Plan(NamedTuple):
 
 
 def make_plan(driver: Driver, user: UserSettings, args: Namespace) -> Plan:
-    """Write the cluster's settings into the workspace, and let homelab check them. Raises HomelabError."""
+    """Write the cluster's settings into the workspace, and let homelab check them. Raises Failed."""
     via = Via(args.via)
     driver.workspace.prepare(user)
     server, agent = settings.name_vms()

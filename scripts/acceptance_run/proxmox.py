@@ -7,7 +7,7 @@ from pathlib import PurePosixPath
 from acceptance_run.driver import Driver, Result
 from homelab import config
 from homelab.context import Context, opened
-from homelab.errors import HomelabError, NotThere, Problem
+from homelab.errors import Failed, NotThere, Problem
 from homelab.model import VmFacts
 from homelab.operations.destroy import storage_files
 from homelab.operations.destroy.inventory import create_k3s_manager, take_inventory
@@ -18,7 +18,7 @@ from homelab.vm_manager.unfinished_writes import finish_earlier_writes
 
 @contextmanager
 def connect(driver: Driver, title: str, *, is_dry_run: bool = True) -> Iterator[Context]:
-    """Connect to the host with the throwaway cluster's settings. Messages go to the log. Raises HomelabError."""
+    """Connect to the host with the throwaway cluster's settings. Messages go to the log. Raises Failed."""
     workspace = driver.workspace
     log = driver.log
     log.begin(title)
@@ -29,7 +29,7 @@ def connect(driver: Driver, title: str, *, is_dry_run: bool = True) -> Iterator[
         opened(settings, workspace.via, Report(), driver.clock, is_dry_run=is_dry_run) as context,
     ):
         if problem := context.unreached.get(context.config.nodes[0].name):
-            raise HomelabError(*problem)
+            raise Failed(*problem)
         yield context
 
 
@@ -59,10 +59,10 @@ def find_vms(context: Context) -> dict[str, VmFacts]:
 
 
 def require_vm(context: Context, role: str) -> VmFacts:
-    """Return the server's or the agent's VM. Raises HomelabError if it is missing."""
+    """Return the server's or the agent's VM. Raises Failed if it is missing."""
     if vm := find_vms(context).get(role):
         return vm
-    raise HomelabError(f"cannot find the VM of the {role}", "Proxmox has none with its VMID and its name")
+    raise Failed(f"cannot find the VM of the {role}", "Proxmox has none with its VMID and its name")
 
 
 def delete_vm(context: Context, vm: VmFacts) -> None:
@@ -86,18 +86,18 @@ def would_destroy_more(context: Context) -> bool:
 
 
 def delete_leftovers(context: Context) -> None:
-    """Delete the test's VMs and image, in whatever state they are, and its lock. Raises HomelabError."""
+    """Delete the test's VMs and image, in whatever state they are, and its lock. Raises Failed."""
     context.cluster_lock.note_pools(context.pve.resources().pools)
     finish_earlier_writes(context)
     if context.journal.unfinished():
-        raise HomelabError("cannot delete everything yet", "a Proxmox task of the test has not ended")
+        raise Failed("cannot delete everything yet", "a Proxmox task of the test has not ended")
     for vm in find_vms(context).values():
         delete_vm(context, vm)
     host = context.config.nodes[0].home
     storages = storage_files.list_usable_storages(context, host)
     for file in [storages] if isinstance(storages, Problem) else storage_files.find_files(context, {host: storages}):
         if isinstance(file, Problem):
-            raise HomelabError(*file)
+            raise Failed(*file)
         if _is_own_image(context, file):
             storage_files.delete_file(context, file)
 

@@ -1,4 +1,4 @@
-"""The steps of the test. Each raises HomelabError if it fails."""
+"""The steps of the test. Each raises Failed if it fails."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -11,7 +11,7 @@ from acceptance_run.result import Skipped
 from acceptance_run.workload import Workload
 from homelab.config.writer import set_key
 from homelab.context import Context
-from homelab.errors import HomelabError
+from homelab.errors import Failed, HomelabError
 
 
 class Story:
@@ -65,7 +65,7 @@ class Story:
         self._driver.run()
         with proxmox.connect(self._driver, "inspecting the agent's VM") as context:
             if _read_os_disk(context) == old_disk:
-                raise HomelabError("the VM was not rebuilt", f"it still has the OS disk {old_disk}")
+                raise Failed("the VM was not rebuilt", f"it still has the OS disk {old_disk}")
 
     def _upgrade(self) -> None:
         releases = self._plan.releases
@@ -93,14 +93,14 @@ class Story:
         self._driver.run("destroy", "--yes", self._plan.block.home)
         with proxmox.connect(self._driver, "looking for the VMs") as context:
             if left := proxmox.find_vms(context):
-                raise HomelabError("the cluster was not destroyed", f"Proxmox still has the {' and the '.join(left)}")
+                raise Failed("the cluster was not destroyed", f"Proxmox still has the {' and the '.join(left)}")
 
     def _require_release(self, release: str) -> str:
-        """Raise HomelabError unless both nodes run this k3s release. Return the name of their OS."""
+        """Raise Failed unless both nodes run this k3s release. Return the name of their OS."""
         infos = self._workload.list_node_infos()
         running = [info["kubeletVersion"] for info in infos]
         if running != [release, release]:
-            raise HomelabError(f"expected two nodes with k3s {release}", f"the nodes run {', '.join(running)}")
+            raise Failed(f"expected two nodes with k3s {release}", f"the nodes run {', '.join(running)}")
         return str(infos[0]["osImage"])
 
 

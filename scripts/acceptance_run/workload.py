@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from acceptance_run.driver import CommandFailed, Driver
-from homelab.errors import HomelabError
+from homelab.errors import Failed
 from homelab.runtime.clock import Backoff, Wait, wait_for, wait_while
 
 Document = dict[str, Any]
@@ -31,7 +31,7 @@ class Workload:
     _image: str = ""
 
     def kubectl(self, *arguments: str, stdin: str = "") -> str:
-        """Run kubectl on the server, and return its output. Raises HomelabError."""
+        """Run kubectl on the server, and return its output. Raises Failed."""
         return self.driver.ssh(self.server, "k3s", "kubectl", *arguments, stdin=stdin)
 
     def list_node_infos(self) -> list[Document]:
@@ -43,7 +43,7 @@ class Workload:
         helper = self._wait_for("configmap/local-path-config", bool, "kube-system")["data"].get("helperPod.yaml", "")
         image = re.search(r'image: "?([^"\s]+)', helper)
         if image is None:
-            raise HomelabError("cannot find k3s' busybox image", "the ConfigMap local-path-config names no image")
+            raise Failed("cannot find k3s' busybox image", "the ConfigMap local-path-config names no image")
         self._image = image[1]
         claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}}
         self._create(_build("v1", "PersistentVolumeClaim", NAME, claim))
@@ -58,11 +58,11 @@ class Workload:
         self._wait_for(f"deployment/{NAME}", lambda found: found.get("status", {}).get("readyReplicas"))
 
     def read(self) -> None:
-        """Fetch the file by the service's name from the other node. Raises HomelabError unless it is intact."""
+        """Fetch the file by the service's name from the other node. Raises Failed unless it is intact."""
         pod = self._run_pod("reader", self.server, "wget", "-O", "/dev/termination-log", f"http://{NAME}/text")
         text = pod["status"]["containerStatuses"][0]["state"]["terminated"].get("message", "").strip()
         if text != self._text:
-            raise HomelabError("the file in the volume has changed", f"it has {text!r} instead of {self._text!r}")
+            raise Failed("the file in the volume has changed", f"it has {text!r} instead of {self._text!r}")
 
     def check_system_pods(self) -> None:
         """Wait until the components of k3s, such as Traefik, are ready. Raises TimedOut, which names the others."""

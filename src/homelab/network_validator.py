@@ -16,7 +16,7 @@ LAST_VLAN = 4094
 def resolve_vlans(pve: Proxmox, node: NodeConfig) -> NodeConfig:
     """Return the node with each VLAN in NETWORK_IFACES_n in Proxmox notation: `vmbr0.40` becomes `vmbr0,tag=40`.
 
-    Raises HomelabError if the node's bridges are needed and cannot be read.
+    Raises Failed if the node's bridges are needed and cannot be read.
     """
     if not any(map(VLAN.fullmatch, node.bridges)):
         return node
@@ -39,7 +39,7 @@ def to_permission_path(network: str) -> str:
 
 
 def check(pve: Proxmox, node: NodeConfig) -> tuple[Problem, ...]:
-    """Return the problems with the bridges in NETWORK_IFACES_n. Raises HomelabError if they cannot be read."""
+    """Return the problems with the bridges in NETWORK_IFACES_n. Raises Failed if they cannot be read."""
     return find_bridge_problems(node, pve.bridges(node.name))
 
 

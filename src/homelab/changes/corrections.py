@@ -101,7 +101,7 @@ def _postpone(change: Change) -> Change:
 def _check(
     context: Context, preflight: RestartPreflight, vm: NodePlan, corrections: Sequence[Change], k3s: K3sFacts
 ) -> VmEdit:
-    """Return the values of all corrections. Raise HomelabError if the VM could not work with them."""
+    """Return the values of all corrections. Raise Failed if the VM could not work with them."""
     pve = context.pve
     found = vm.facts.found
     current, upcoming = pve.current_and_pending_config(found.node, found.vmid)

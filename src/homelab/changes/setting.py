@@ -45,7 +45,7 @@ class Setting:
     def apply(self, plan: Plan, /) -> bool:
         """Make the changes, report an outcome for each VM, and return False if one is a failure.
 
-        A HomelabError is reported for the whole cluster.
+        A failure is reported for the whole cluster.
         """
         outcomes: list[Outcome] = []
         for vm in plan.changed_vms:

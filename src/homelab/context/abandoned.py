@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from homelab.clients.proxmox.queries import ProxmoxQueries
-from homelab.errors import HomelabError, NotThere, Problem, join_hints, or_none, run_hint
+from homelab.errors import Failed, NotThere, Problem, join_hints, or_none, run_hint
 from homelab.model import ClusterStatus, VmFacts
 from homelab.report import Report
 from homelab.runtime.invocation import command
@@ -41,7 +41,7 @@ def _check_returned(pve: ProxmoxQueries, record: AbandonedVm, report: Report) ->
         vm = pve.vm(record.node, record.vmid)
     except NotThere:
         return False
-    except HomelabError:
+    except Failed:
         return True
     if vm.config.uuid != record.uuid:
         return False

@@ -46,7 +46,7 @@ def require_nobody_at_work(context: Context, step: ScheduledStep, scene: Scene) 
 
 
 def _read_tasks(context: Context, step: ScheduledStep, vm: VmFacts) -> list[TaskRow]:
-    """Return the VM's running tasks and, if they hold this step back, all of its consoles. Raises HomelabError."""
+    """Return the VM's running tasks and, if they hold this step back, all of its consoles. Raises Failed."""
     tasks = list(context.pve.tasks(vm.node, vmid=vm.vmid, is_active=True, includes_consoles=True))
     if context.cluster and step in HELD_STEPS[Sign.CONSOLE]:
         # A console is a task of the host whose web interface has opened it, which need not be the VM's host.

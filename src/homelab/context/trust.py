@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from homelab.clients.ssh.host_keys import PresentedKey
 from homelab.context.prompts import Prompter
-from homelab.errors import HomelabError
+from homelab.errors import Failed
 from homelab.state.trust_store import TrustStore
 
 TRUST_QUESTION = "Trust it from now on?"
@@ -43,7 +43,7 @@ class TrustManager:
         with self._lock:
             self._learned[host, port] = fingerprint
             if not self.is_read_only:
-                with suppress(HomelabError):
+                with suppress(Failed):
                     self.store.save_certificate(host, port, fingerprint, is_confirmed=False)
 
     def confirm_certificate(self, host: str, port: int, fingerprint: str) -> bool:
@@ -71,7 +71,7 @@ class TrustManager:
                 return False
             try:
                 store()
-            except HomelabError as error:
+            except Failed as error:
                 questions.report.problem(error.problem)
                 return False
             return True

@@ -5,7 +5,7 @@ from contextlib import suppress
 from homelab.clients.ssh.host_keys import UnknownHostKey
 from homelab.context import Context
 from homelab.context.signs import LeftAlone
-from homelab.errors import ChangedIdentity, HomelabError, Interrupted
+from homelab.errors import ChangedIdentity, Failed, HomelabError
 from homelab.k3s_manager.manager import K3sManager
 from homelab.model import NodePlan, VmFacts
 from homelab.state import journal
@@ -16,7 +16,7 @@ def record_ready(context: Context, plan: NodePlan, vm: VmFacts) -> None:
     name = plan.config.vm_name
     starts = journal.read_unattended_starts(context.journal, name, vm.config)
     if starts and starts[-1].was_futile:
-        with suppress(HomelabError):  # a healthy run does not depend on a writable journal
+        with suppress(Failed):  # a healthy run does not depend on a writable journal
             journal.record_late_readiness(context.journal, name, vm.config.uuid)
 
 
@@ -25,9 +25,9 @@ def record_failure(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFact
     name = plan.config.vm_name
     starts = journal.read_unattended_starts(context.journal, name, vm.config)
     is_started_now = len(starts) > len(plan.facts.past.unattended_starts)
-    if not is_started_now or isinstance(error, Interrupted | LeftAlone | ChangedIdentity | UnknownHostKey):
+    if not is_started_now or isinstance(error, LeftAlone | ChangedIdentity | UnknownHostKey):
         return
-    with suppress(HomelabError):  # without the record, the VM is only started again
+    with suppress(Failed):  # without the record, the VM is only started again
         cluster = k3s.observe()
         if not cluster.is_wanted or cluster.has_ready(vm):
             return

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import TypeVar, cast
 
-from homelab.errors import HomelabError
+from homelab.errors import Failed
 from homelab.runtime.keyed_locks import KeyedLocks
 
 Fact = TypeVar("Fact")
@@ -22,9 +22,9 @@ class SharedReads:
             if key not in self._results:
                 try:
                     self._results[key] = read()
-                except HomelabError as error:
+                except Failed as error:
                     self._results[key] = error
-        if isinstance(result := self._results[key], HomelabError):
+        if isinstance(result := self._results[key], Failed):
             raise result
         return cast(Fact, result)
 

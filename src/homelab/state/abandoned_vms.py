@@ -26,7 +26,7 @@ class AbandonedVm(NamedTuple):
 
 
 def load(state_dir: Path) -> list[AbandonedVm]:
-    """Return the recorded VMs. Raises HomelabError if the file cannot be read."""
+    """Return the recorded VMs. Raises Failed if the file cannot be read."""
     path = state_dir / FILE
     rows = []
     try:
@@ -42,7 +42,7 @@ def load(state_dir: Path) -> list[AbandonedVm]:
 
 
 def save(state_dir: Path, vms: Iterable[AbandonedVm]) -> None:
-    """Replace the recorded VMs. Raises HomelabError."""
+    """Replace the recorded VMs. Raises Failed."""
     rows = [
         {"name": vm.name, "node": vm.node, "vmid": vm.vmid, "uuid": vm.uuid, "data": vm.may_have_data} for vm in vms
     ]

@@ -4,7 +4,7 @@ import logging
 from collections.abc import Mapping
 from pathlib import Path
 
-from homelab.errors import HomelabError
+from homelab.errors import Failed
 from homelab.model import VmConfig
 from homelab.model.settings import StatedValues
 from homelab.state.files import UNREADABLE, read_json, short_hash, write_json
@@ -30,7 +30,7 @@ def record(state_dir: Path, vm: VmConfig, values: StatedValues) -> None:
         return
     try:
         write_json(_path(state_dir, vm), {"vm": vm.name, "stated": dict(values)})
-    except HomelabError as error:
+    except Failed as error:
         logger.warning("cannot record the settings of VM %s: %s", vm.name, error)
 
 
@@ -53,7 +53,7 @@ def record_k3s(state_dir: Path, digests: Mapping[tuple[str, str], str]) -> None:
     rows = [{"vm": vm, "key": key, "digest": digest} for (vm, key), digest in after.items()]
     try:
         write_json(state_dir / K3S_FILE, {"keys": rows})
-    except HomelabError as error:
+    except Failed as error:
         logger.warning("cannot record the k3s settings: %s", error)
 
 

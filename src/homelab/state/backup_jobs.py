@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from homelab.errors import HomelabError
+from homelab.errors import Failed
 from homelab.state.files import UNREADABLE, read_json, write_json
 
 
@@ -19,7 +19,7 @@ def read(state_dir: Path, vmid: int) -> dict[str, float]:
 
 def record(state_dir: Path, vmid: int, first_seen: Mapping[str, float]) -> None:
     """Replace the VM's record, if possible."""
-    with suppress(HomelabError):
+    with suppress(Failed):
         write_json(_path(state_dir, vmid), {"first_seen": dict(first_seen)})
 
 

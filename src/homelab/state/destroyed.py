@@ -15,7 +15,7 @@ LIMITED_NOTICE = "While this file exists, homelab does not create anything for a
 
 
 def write_marker(state_dir: Path, only_names: Collection[str] = ()) -> None:
-    """Write the marker file. With `only_names`, it does not block a `.env` that has other VMs. Raises HomelabError."""
+    """Write the marker file. With `only_names`, it does not block a `.env` that has other VMs. Raises Failed."""
     lines = [LIMITED_NOTICE, *sorted({*_read_names(state_dir), *only_names})] if only_names else [NOTICE]
     replace_file(state_dir / MARKER_FILE, "\n".join(lines))
 
@@ -38,7 +38,7 @@ def has_marker(state_dir: Path) -> bool:
 
 
 def remove_marker(state_dir: Path) -> None:
-    """Remove the marker file, so that runs may create VMs again. Raises HomelabError."""
+    """Remove the marker file, so that runs may create VMs again. Raises Failed."""
     remove_file(state_dir / MARKER_FILE)
 
 

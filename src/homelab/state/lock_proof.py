@@ -17,7 +17,7 @@ NETWORK_INTERFACES = Path("/sys/class/net")
 
 
 def record_runs(state_dir: Path, runs: Iterable[str]) -> None:
-    """Record that these runs have held the directory's lock file, in place of earlier ones. Raises HomelabError."""
+    """Record that these runs have held the directory's lock file, in place of earlier ones. Raises Failed."""
     proofs = [proof for run in runs for proof in _list_proofs(state_dir, run)]
     replace_file(state_dir / PROOF_FILE, "\n".join(proofs))
 

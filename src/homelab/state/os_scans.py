@@ -4,7 +4,7 @@ import logging
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from homelab.errors import HomelabError
+from homelab.errors import Failed
 from homelab.state.files import UNREADABLE, read_json, short_hash, write_json
 
 logger = logging.getLogger(__name__)
@@ -34,7 +34,7 @@ class ScanCache(NamedTuple):
     def save(self, os_id: str, scan: CachedScan) -> None:
         try:
             write_json(self._path(os_id), {"fetched_at": scan.fetched_at, "result": scan.result})
-        except HomelabError as error:
+        except Failed as error:
             logger.info("cannot cache the scan of an OS disk: %s", error)
 
     def _path(self, os_id: str) -> Path:

@@ -56,7 +56,7 @@ class ClusterStore(NamedTuple):
             raise self._unreadable("the file is damaged or has an unknown format") from error
 
     def keep(self, cluster: KnownCluster) -> None:
-        """Store the cluster if it has changed. Raises HomelabError if that fails."""
+        """Store the cluster if it has changed. Raises Failed if that fails."""
         if self.is_read_only or cluster == self.load():
             return
         servers = [
@@ -67,7 +67,7 @@ class ClusterStore(NamedTuple):
         write_json(self.path, fields)
 
     def forget(self) -> None:
-        """Delete the file. Raises HomelabError if that fails."""
+        """Delete the file. Raises Failed if that fails."""
         remove_file(self.path)
 
     def _unreadable(self, why: str) -> Misunderstood:
@@ -106,7 +106,7 @@ class GuestKeyStore:
         return self._read().get(uuid, "")
 
     def keep(self, uuid: str, key: str) -> None:
-        """Store a VM's key, and drop the oldest if there are more than MAX_KEYS. Raises HomelabError if that fails."""
+        """Store a VM's key, and drop the oldest if there are more than MAX_KEYS. Raises Failed if that fails."""
         with self._lock:
             keys = self._read()
             if self.is_read_only or not uuid or keys.get(uuid) == key:
@@ -117,7 +117,7 @@ class GuestKeyStore:
     def save_data_disk(self, uuid: str, disk: DataDisk) -> None:
         """Store which disk holds a VM's k3s data, since its notes may come from an older backup.
 
-        Raises HomelabError.
+        Raises Failed.
         """
         self.keep(f"{DATA_DISK_OF}{uuid}", f"{disk.volume} {int(disk.since)}")
 
@@ -131,7 +131,7 @@ class GuestKeyStore:
         return uuid in self._read()
 
     def record_seen(self, uuids: Iterable[str]) -> None:
-        """Record that these VMs exist, even if their host keys are unknown. Raises HomelabError if that fails."""
+        """Record that these VMs exist, even if their host keys are unknown. Raises Failed if that fails."""
         with self._lock:
             keys = self._read()
             if unseen := [uuid for uuid in uuids if uuid and uuid not in keys]:
@@ -191,7 +191,7 @@ class TrustStore(NamedTuple):
         return fingerprints.get(endpoint) or (None if is_confirmed else fingerprints.get(f"{BY_SSH}{endpoint}"))
 
     def save_certificate(self, host: str, port: int, fingerprint: str, *, is_confirmed: bool = True) -> None:
-        """Store a fingerprint, replacing an earlier one for this endpoint. Raises HomelabError if that fails."""
+        """Store a fingerprint, replacing an earlier one for this endpoint. Raises Failed if that fails."""
         endpoint = _endpoint(host, port)
         fingerprints = self._certificates()
         for key in (endpoint, f"{BY_SSH}{endpoint}"):
@@ -200,7 +200,7 @@ class TrustStore(NamedTuple):
         replace_file(self.directory / CERTIFICATES, json.dumps(fingerprints, indent=1, sort_keys=True))
 
     def keep_host_key(self, name: str, key: str) -> None:
-        """Store a host key (type and base64 text), replacing one of the same type. Raises HomelabError."""
+        """Store a host key (type and base64 text), replacing one of the same type. Raises Failed."""
         key_type = key.partition(" ")[0]
         lines = read_text_or_empty(self.known_hosts).splitlines()
         others = [line for line in lines if line.split()[:2] != [name, key_type]]

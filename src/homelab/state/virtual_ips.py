@@ -13,7 +13,7 @@ def read_stated(state_dir: Path) -> list[str]:
 
 
 def record_stated(state_dir: Path, address: str) -> None:
-    """Add the address unless it is known. Raises HomelabError."""
+    """Add the address unless it is known. Raises Failed."""
     stated = read_stated(state_dir)
     if address not in stated:
         replace_file(state_dir / FILE, "\n".join((*stated, address)))

@@ -74,7 +74,7 @@ def read(config: VmConfig) -> VmRecord:
 
 
 def load(pve: VmConfigs, vm: VmFacts) -> VmRecord:
-    """Fetch the VM's current record from Proxmox. Raises HomelabError."""
+    """Fetch the VM's current record from Proxmox. Raises Failed."""
     return read(pve.vm_config(vm.node, vm.vmid))
 
 
@@ -83,7 +83,7 @@ def save(
 ) -> VmFacts:
     """Write the record's changes and return the updated VM. The same request sets `settings` and removes `delete`.
 
-    Nothing is sent if there is nothing to change. Raises HomelabError on failure, or if the VM has changed since the
+    Nothing is sent if there is nothing to change. Raises Failed on failure, or if the VM has changed since the
     record was read.
     """
     config = record.config

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 
 from homelab.context import Context
-from homelab.errors import HomelabError
+from homelab.errors import Failed
 from homelab.model import DAY_S, K3sFacts, NodeFacts, Plan, Verdict
 from homelab.planning.schedule.throttle import Condition, find_condition
 from homelab.state.schedule import delays
@@ -18,7 +18,7 @@ def record(context: Context, nodes: Iterable[NodeFacts], *, is_stopped: bool) ->
     """Record what `stop` or `start` has done. A failure is ignored, because the next run records the same."""
     now = context.clock.now()
     changes = {_key(node): Delay(now, node.found.config.uuid) if is_stopped else None for node in nodes}
-    with suppress(HomelabError):
+    with suppress(Failed):
         delays.update(context.state_dir, now, changes)
 
 

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from homelab.context import Context
-from homelab.errors import HomelabError, Interrupted
+from homelab.errors import Failed
 from homelab.k3s_manager import K3sManager
 from homelab.model import NodeFacts, Plan, Verdict, VmFacts
 from homelab.planning.servers.replicas import is_migrating, with_replica_mark
@@ -15,7 +15,7 @@ from homelab.state.records.server_hosts import record_host
 def save_marks(context: Context, plan: Plan) -> Plan:
     """Write the mark of each new replica to its notes, where all machines see it. Return the plan with those VMs.
 
-    Raises HomelabError if that fails for a VM that the plan changes. For any other, the next run tries again.
+    Raises Failed if that fails for a VM that the plan changes. For any other, the next run tries again.
     """
     nodes = tuple(node._replace(facts=_save_mark(context, node.facts, is_needed=node.is_write)) for node in plan.nodes)
     return plan._replace(nodes=nodes)
@@ -29,8 +29,8 @@ def _save_mark(context: Context, node: NodeFacts, *, is_needed: bool) -> NodeFac
         record = with_replica_mark(vm_notes.load(context.pve, node.vm), node.past.data_disk.replica_of)
         vm = vm_notes.save(context.pve, node.vm, record)
         record_host(context.journal, vm)
-    except HomelabError as error:
-        if is_needed or isinstance(error, Interrupted):
+    except Failed:
+        if is_needed:
             raise
         return node
     return node._replace(vm=vm, is_new_replica=False)
@@ -44,7 +44,7 @@ def record_hosts(context: Context, k3s: K3sManager, plan: Plan, usable: Iterable
     vms = {vm.config.uuid: vm for vm in (*(node.vm for node in plan.all_facts if node.vm), *usable)}
     doubtful = (node for node in plan.all_facts if node.is_new_replica or node.verdict is Verdict.UNKNOWN)
     unsettled = {node.vm.config.uuid for node in doubtful if node.vm}
-    with suppress(HomelabError):  # a healthy run does not depend on a writable journal
+    with suppress(Failed):  # a healthy run does not depend on a writable journal
         for uuid, vm in vms.items():
             if uuid in servers - unsettled and not is_migrating(vm):
                 record_host(context.journal, vm)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from homelab.context.cluster_lock import LockLost
 from homelab.model import Action, NodePlan, Verdict
 from homelab.report import Report
 from homelab.vm_manager import parallel
@@ -26,3 +27,15 @@ def test_crash_on_one_node_fails_only_that_node(capsys: pytest.CaptureFixture[st
     assert done == ["pve2"]
     assert report.finish() == 1
     assert "internal error in homelab: KeyError: 'vmid'" in capsys.readouterr().out
+
+
+def test_lost_lock_is_not_reported_as_an_internal_error() -> None:
+    report = Report()
+    stop = LockLost("this run has stopped making changes", "its lock was removed", "Run homelab again.")
+
+    def work(_node: NodePlan) -> None:
+        raise stop
+
+    parallel.for_each_node(context(None, report=report), None, [node_plan(Action.CREATE)], work)
+
+    assert [(one.node, one.what, one.why, one.cure) for one in report.result.outcomes] == [("pve1", *stop.problem)]

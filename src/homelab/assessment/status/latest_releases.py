@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 from homelab.clients import http
 from homelab.clients.http import DownloadCache
 from homelab.context.lifecycle import cache_root
-from homelab.errors import HomelabError
+from homelab.errors import Failed
 from homelab.image_manager.source import fetch_published_checksum
 from homelab.k3s_manager.cluster.server import parse_version
 from homelab.k3s_manager.service.download import parse_newest_releases
@@ -50,7 +50,7 @@ def start_lookup(config: Config, clock: Clock) -> Callable[[], LatestReleases]:
     results: dict[str, Any] = {}
 
     def run_lookup(key: str) -> None:
-        with suppress(HomelabError):
+        with suppress(Failed):
             results[key] = lookups[key]()
 
     def run_all_lookups() -> None:
@@ -102,7 +102,7 @@ def _parse_cache(text: str) -> tuple[LatestReleases, float]:
     """Parse the cache and return the result and its expiry time. Return an empty result and 0 if it is invalid."""
     try:
         return from_json(safe_json.read(text))
-    except (HomelabError, *DAMAGED):
+    except (Failed, *DAMAGED):
         return LatestReleases(), 0.0
 
 

@@ -48,7 +48,7 @@ def run(args: argparse.Namespace, app: App) -> int:
 
 
 def _find_endpoint(opened: Context, name: str) -> tuple[SshTarget, HostKey]:
-    """Log in with the same checks as a run, and return the VM's endpoint and host key. May raise HomelabError."""
+    """Log in with the same checks as a run, and return the VM's endpoint and host key. May raise Failed."""
     facts = find_named_vm(opened, SSH, name)
     node = facts.config
     vm = facts.vm

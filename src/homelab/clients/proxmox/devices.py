@@ -22,7 +22,7 @@ def list_mappings(pve: ProxmoxQueries, node: str, kind: str, *, as_root: bool) -
 
 
 def find_mapping_error(pve: ProxmoxQueries, node: str, kind: str, name: str) -> str:
-    """Return a clause that says why a VM with this mapping cannot start on the node. Raises HomelabError.
+    """Return a clause that says why a VM with this mapping cannot start on the node. Raises Failed.
 
     The result is empty without evidence, such as when the token may not see the mapping.
     """

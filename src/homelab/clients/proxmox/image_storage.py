@@ -45,7 +45,7 @@ def choose_location(
 
 
 def is_listed(pve: Proxmox, node: str, location: StorageLocation) -> bool:
-    """Return whether the node's storage has a file at this location. Raises HomelabError."""
+    """Return whether the node's storage has a file at this location. Raises Failed."""
     rows = pve.storage_content(node, location.storage, content=location.content)
     return any(row.volume == location.volume for row in rows)
 

@@ -28,6 +28,7 @@ from homelab.context.lifecycle import state_root
 from homelab.errors import (
     FORBIDDEN,
     ChangedIdentity,
+    Failed,
     HomelabError,
     Misunderstood,
     NodeFailed,
@@ -153,7 +154,7 @@ EnsureMounted = Callable[[NodeConfig, VmFacts], MountedShell]
 
 
 def read_host_key(shell: Shell, vm: VmFacts) -> HostKey:
-    """Return the host key that the VM has on its disk. Raises HomelabError."""
+    """Return the host key that the VM has on its disk. Raises Failed."""
     what = f"cannot read the SSH host key of {vm.title}"
     cure = run_hint("To log in manually, run:", shell.login)
     result = checked.query(shell, ["cat", HOST_KEY_FILE], checked.refused(what, cure))
@@ -193,7 +194,7 @@ class GuestAccess:
         self._trust_lock = threading.Lock()
 
     def connect(self, node: NodeConfig, vm: VmFacts) -> Shell:
-        """Wait until the VM answers over SSH, check its host key, and return a shell. Raises HomelabError.
+        """Wait until the VM answers over SSH, check its host key, and return a shell. Raises Failed.
 
         This has no side effects: it stores nothing and does not mount the data disk. Use `DataDisks.ensure_mounted`
         for work on k3s.
@@ -226,7 +227,7 @@ class GuestAccess:
             return False
         try:
             SudoRunner(shell).run(["true"], timeout_s=SUDO_TIMEOUT_S)
-        except HomelabError as error:
+        except Failed as error:
             return isinstance(error, TimedOut)
         return False
 
@@ -336,7 +337,7 @@ class GuestAccess:
         if not key:
             return
         for host in [shell.machine.host] if shell else addresses:
-            with self._trust_lock, suppress(HomelabError):
+            with self._trust_lock, suppress(Failed):
                 self._trust_store.keep_host_key(known_hosts_name(host, self.config.ssh.guest_port), key)
 
     def _ask_agent_for_address(self, vm: VmFacts) -> str:
@@ -355,7 +356,7 @@ class GuestAccess:
                 ask_agent_at = self.clock.now() + delay_s
         except ChangedIdentity:
             raise
-        except HomelabError as error:
+        except Failed as error:
             jump_error = error
             booting_s = max(self.config.guest.start_timeout_s - vm.status.uptime_s, 0)
             if isinstance(error, UnknownGuestKey):
@@ -385,7 +386,7 @@ class GuestAccess:
                     reasons.append("it has no address")
                 except ChangedIdentity:
                     raise
-                except HomelabError as error:
+                except Failed as error:
                     if isinstance(error, LoginRefused):
                         refused = error
                     reasons.append(str(error))
@@ -430,7 +431,7 @@ class GuestAccess:
     def _shell_through_node(self, vm: VmFacts) -> tuple[Shell, PinnedKey | TrustOnFirstUse]:
         """Return a shell on the VM with its Proxmox node as the jump host, and the verifier for its host key.
 
-        Raises HomelabError if the node is not in the VM's network, or if the host key is unknown.
+        Raises Failed if the node is not in the VM's network, or if the host key is unknown.
         """
         address = link_local_address(vm.config)
         if not address:
@@ -443,7 +444,7 @@ class GuestAccess:
         return self._shell_at(vm, address, trust), trust
 
     def _shell_at(self, vm: VmFacts, address: str, trust: PinnedKey | TrustOnFirstUse) -> Shell:
-        """Return a shell, with the node as jump host for a link-local address. Raises HomelabError if that fails."""
+        """Return a shell, with the node as jump host for a link-local address. Raises Failed if that fails."""
         bridge = address.partition("%")[2]
         jump_host = self.pve.jump_host(vm.node, bridge) if bridge else None
         return self.shells.guest(
@@ -454,7 +455,7 @@ class GuestAccess:
         """Raise NodeFailed if a VM with an unknown host key presents no key at all. This never logs in."""
         try:
             shell = self._shell_at(vm, address, PinnedKey(()))
-        except HomelabError:
+        except Failed:
             return
         try:
             shell.run(LIST_INTERFACES)
@@ -472,7 +473,7 @@ class GuestAccess:
         """
         try:
             interfaces = self.pve.agent_interfaces(vm.node, vm.vmid)
-        except HomelabError:
+        except Failed:
             return VmUnresponsive(*self._no_response_problem(vm, why, hint))
         if other := find_other_address(interfaces, vm.config):
             why = f"{why}; its guest agent reports the address {other} instead of the static one"
@@ -532,7 +533,7 @@ class GuestAccess:
     def _record_key(self, vm: VmFacts, key: HostKey) -> None:
         """Write the host key to the VM's notes.
 
-        Raises HomelabError if that fails and the VM would still count as new.
+        Raises Failed if that fails and the VM would still count as new.
         """
         record = vm_notes.read(vm.config)
         text = str(key)
@@ -544,7 +545,7 @@ class GuestAccess:
             vm_notes.save(
                 self.pve, vm, vm_notes.load(self.pve, vm)._replace(noted_key=RecordedHostKey(system_id, text))
             )
-        except HomelabError:
+        except Failed:
             if is_first_login(vm):
                 raise
         self._recorded_keys[system_id] = text
@@ -598,7 +599,7 @@ class GuestAccess:
                     return key
             except (ChangedIdentity, LoginRefused):
                 pass
-            except HomelabError:  # it may still be booting
+            except Failed:  # it may still be booting
                 return None
             candidates.remove(key)
         return None
@@ -631,7 +632,7 @@ class GuestAccess:
                 return Misunderstood("cannot parse the host key", str(error))
             except ChangedIdentity:
                 raise
-            except HomelabError as error:
+            except Failed as error:
                 return fallback() or error
 
         result = wait_for(

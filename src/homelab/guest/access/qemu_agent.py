@@ -5,7 +5,7 @@ from typing import NamedTuple
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.errors import is_agent_not_running
 from homelab.clients.proxmox.parsers import AgentFileSystem, AgentRefusal
-from homelab.errors import FORBIDDEN, HomelabError, Refused, or_none, run_hint
+from homelab.errors import FORBIDDEN, Failed, HomelabError, Refused, or_none, run_hint
 from homelab.model import TAG_KEEP, TAG_UNFINISHED, VmFacts
 
 
@@ -18,7 +18,7 @@ def _probe_agent(pve: Proxmox, vm: VmFacts) -> HomelabError | None:
     """Send the guest agent an ordinary request. Return the error, or None if it answers."""
     try:
         pve.agent_interfaces(vm.node, vm.vmid)
-    except HomelabError as error:
+    except Failed as error:
         return error
     return None
 
@@ -67,7 +67,7 @@ def query_agent(pve: Proxmox, vm: VmFacts) -> AgentStatus:
         return AgentStatus(file_systems=pve.agent_file_systems(vm.node, vm.vmid))
     except Refused as error:
         return AgentStatus(is_missing=error.status != FORBIDDEN or TAG_UNFINISHED in tags)
-    except HomelabError as error:
+    except Failed as error:
         return AgentStatus(has_refused=isinstance(error, AgentRefusal))
 
 

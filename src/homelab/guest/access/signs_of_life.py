@@ -3,7 +3,7 @@
 from contextlib import suppress
 
 from homelab.context import Context
-from homelab.errors import HomelabError
+from homelab.errors import Failed
 from homelab.guest.access.qemu_agent import AgentStatus, has_agent_enabled, is_agent_responding
 from homelab.model import NodeFacts, VmFacts
 from homelab.state.records import hangs, silent_boots
@@ -13,7 +13,7 @@ def record_alive(context: Context, vm: VmFacts, agent: AgentStatus) -> None:
     """Record that the VM does not hang, and whether it has a guest agent whose silence would mean something."""
     is_unasked = context.config.request.is_unattended and not vm.is_ours and has_agent_enabled(vm)
     must_ask = is_unasked and hangs.is_agent_record_due(context.journal, vm)
-    with suppress(HomelabError):  # a healthy run does not depend on a writable journal
+    with suppress(Failed):  # a healthy run does not depend on a writable journal
         hangs.record_state(context.journal, vm, is_hung=False)
         silent_boots.record_answer(context.journal, vm)
         if agent.file_systems or (must_ask and is_agent_responding(context.pve, vm)):
@@ -27,7 +27,7 @@ def record_failure(context: Context, facts: NodeFacts, vm: VmFacts, *, is_unansw
     """
     is_interrupted = context.interruption.is_requested
     is_hung = is_unanswered and (facts.is_silent or facts.has_blocked_disks) and not vm.status.is_qemu_blocked
-    with suppress(HomelabError):  # the failure may be that the journal cannot be written
+    with suppress(Failed):  # the failure may be that the journal cannot be written
         hangs.record_state(context.journal, vm, is_hung=is_hung)
         if facts.has_blocked_disks or not (is_unanswered or is_interrupted):
             silent_boots.record_answer(context.journal, vm)

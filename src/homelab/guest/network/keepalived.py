@@ -127,7 +127,7 @@ def _read_interfaces(shell: Shell, name: str) -> list[Interface]:
 
 
 def holds(shell: Shell, address: str) -> bool:
-    """Check whether the VM has the virtual IP now. Raises HomelabError."""
+    """Check whether the VM has the virtual IP now. Raises Failed."""
     interfaces = checked.output(SudoRunner(shell), LIST_INTERFACES, _vip_error(shell), timeout_s=STEP_TIMEOUT_S)
     return f'"local":"{address}"' in interfaces
 
@@ -151,7 +151,7 @@ def refuse_other_keepalived(shell: Shell, name: str) -> None:
 
 
 def listen(shell: Shell, interface: Interface) -> list[Advertisement]:
-    """Return the VRRP routers that advertise on the interface's network. Raises HomelabError."""
+    """Return the VRRP routers that advertise on the interface's network. Raises Failed."""
     command = ["python3", "-I", "-", str(interface.address.ip), str(LISTEN_S)]
     program = read_file("listen_vrrp.py").encode()
     output = checked.output(SudoRunner(shell), command, _vip_error(shell), stdin=program, timeout_s=STEP_TIMEOUT_S)
@@ -163,7 +163,7 @@ def listen(shell: Shell, interface: Interface) -> list[Advertisement]:
 
 
 def install(shell: Shell, name: str, clock: Clock) -> None:
-    """Install the package, which starts nothing, and keep it out of the OS scan. Raises HomelabError."""
+    """Install the package, which starts nothing, and keep it out of the OS scan. Raises Failed."""
     flag = "homelab installed keepalived for K3S_VIP.\n"
     put_short_files(SudoRunner(shell), {SCAN_PROGRAM: read_file("scan_os_disk.py"), KEEPALIVED_FLAG: flag})
     if missing := apt.install(shell, [PACKAGE], clock):
@@ -174,7 +174,7 @@ def install(shell: Shell, name: str, clock: Clock) -> None:
 
 
 def start(shell: MountedShell, instance: Instance) -> None:
-    """Configure and (re)start keepalived. k3s must be running. Raises HomelabError."""
+    """Configure and (re)start keepalived. k3s must be running. Raises Failed."""
     root = SudoRunner(shell)
     files = {
         CHECK_SCRIPT: read_file("check-vip.sh"),
@@ -192,7 +192,7 @@ def start(shell: MountedShell, instance: Instance) -> None:
 
 
 def remove(shell: MountedShell) -> None:
-    """Release the address and remove what `start` wrote. The package stays. Raises HomelabError."""
+    """Release the address and remove what `start` wrote. The package stays. Raises Failed."""
     root = SudoRunner(shell)
     error = _vip_error(shell)
     checked.output(root, ["rm", "-f", CONFIG_FILE], error, timeout_s=STEP_TIMEOUT_S)

@@ -33,7 +33,7 @@ class Pings(NamedTuple):
 
 
 def ping_peers(shell: Shell, peers: Sequence[FlannelPeer]) -> Pings:
-    """Ping these peers from the shell's machine, which must be one of them. Raises HomelabError."""
+    """Ping these peers from the shell's machine, which must be one of them. Raises Failed."""
     what = f"{shell.where}: cannot ping the other nodes"
     output = checked.output(
         SudoRunner(shell),

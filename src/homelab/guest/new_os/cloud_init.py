@@ -77,7 +77,7 @@ def keep_os_settings(shell: Shell) -> bool:
     """Configure cloud-init to leave host keys, apt sources and the password alone when the VM gets a new instance ID.
 
     Return False if the password cannot be protected, because that would override another file's `bootcmd`. Raises
-    HomelabError.
+    Failed.
     """
     root = SudoRunner(shell)
     search = ["grep", "-rls", "--include=*.cfg", "^bootcmd:", "/etc/cloud"]

@@ -17,7 +17,7 @@ SYSCTL_LINE = re.compile(r"^(?P<key>[\w.]+) = (?P<value>\d+)\n", re.MULTILINE)
 
 
 def apply_defaults(shell: Shell) -> None:
-    """Write the default settings and make them effective without a reboot. Raises HomelabError if that fails."""
+    """Write the default settings and make them effective without a reboot. Raises Failed if that fails."""
     root = SudoRunner(shell)
     minimums = read_file("homelab-inotify.conf")
     current = checked.query(root, ["sysctl", *_sysctl_values(minimums)]).stdout

@@ -118,7 +118,7 @@ class PackageInstaller:
         self._install(plan.config, vm, shell)
 
     def install_tools(self, plan: NodePlan, vm: VmFacts, shell: Shell) -> None:
-        """Install the packages if the VM lacks rsync or cron, unless this run has tried. Raises HomelabError."""
+        """Install the packages if the VM lacks rsync or cron, unless this run has tried. Raises Failed."""
         if vm.config.uuid not in self._missing and tools.list_missing(shell):
             with suppress(AptLocked):
                 self.install(plan, vm, shell)
@@ -153,7 +153,7 @@ class PackageInstaller:
     def _record_success(self, node: NodeConfig, vm: VmFacts) -> None:
         self._context.result.withdraw(node.label, OutcomeKind.MISSING_PACKAGES)
         self._missing[vm.config.uuid] = ()
-        with suppress(HomelabError):
+        with suppress(Failed):
             missing_packages.record_success(self._context.journal, vm)
 
     def _record_failure(self, node: NodeConfig, vm: VmFacts, problem: Problem, missing: Mapping[str, str]) -> None:
@@ -162,7 +162,7 @@ class PackageInstaller:
         context.result.withdraw(node.label, OutcomeKind.MISSING_PACKAGES)
         warning = Outcome(node.label, Status.SKIPPED, *problem)._replace(kind=OutcomeKind.MISSING_PACKAGES)
         is_renewal = context.config.request.for_vm(node.number).is_renewal
-        with suppress(HomelabError):
+        with suppress(Failed):
             missing_packages.record_failure(context.journal, vm, missing, is_renewal=is_renewal)
         if is_renewal:
             self._missing[vm.config.uuid] = (_as_failed_renewal(node, warning),)

@@ -65,7 +65,7 @@ class Provisioner:
     def provision(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
         """Provision the VM's OS if it is new, and return the warnings. A repeated call only returns them again.
 
-        Raises HomelabError if k3s must not start on this OS. The next run then resumes the provisioning.
+        Raises Failed if k3s must not start on this OS. The next run then resumes the provisioning.
         """
         if not has_new_os(vm):
             return ()
@@ -86,7 +86,7 @@ class Provisioner:
         try:
             if check and not isinstance(error, Interrupted):
                 check()
-        except HomelabError as cause:
+        except Failed as cause:
             return cause if isinstance(cause, NodeFailed) else error
         return error
 

@@ -102,13 +102,13 @@ class ScriptRunner:
         self._may_quote_output = report.stays_on_this_machine
 
     def wait_for_earlier_script(self) -> None:
-        """Wait for a script that an interrupted run started, and stop it at the time limit. Raises HomelabError."""
+        """Wait for a script that an interrupted run started, and stop it at the time limit. Raises Failed."""
         if not self._has_ended():
             self._progress("waiting for the setup script that an earlier run started")
             self._wait(lambda: None)
 
     def stop(self) -> None:
-        """Stop a running script with all of its processes. Raises HomelabError."""
+        """Stop a running script with all of its processes. Raises Failed."""
         self._root.run(["systemctl", "stop", UNIT], timeout_s=STOP_TIMEOUT_S)
 
     def run(self, script: SetupScript) -> None:

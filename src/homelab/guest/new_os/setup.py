@@ -38,7 +38,7 @@ class OsSetup:
         self.runner = ScriptRunner(shell, vm_name, context.clock, context.report)
 
     def run(self, scripts: Sequence[SetupScript]) -> None:
-        """Run the scripts that have not yet succeeded on this OS. Raises HomelabError."""
+        """Run the scripts that have not yet succeeded on this OS. Raises Failed."""
         shell = self._shell
         self._require_local_disks()
         self._boot_id = os_update.read_boot_id(shell)

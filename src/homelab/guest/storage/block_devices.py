@@ -20,7 +20,7 @@ class WrongOs(UnusableDisk):
 
 
 def read_disks(shell: Shell) -> list[GuestDisk]:
-    """Return the VM's disks. Raises HomelabError."""
+    """Return the VM's disks. Raises Failed."""
     return parse_disks(checked.query(shell, ["lsblk", "-rnpo", ",".join(COLUMNS)]).stdout)
 
 

@@ -27,14 +27,14 @@ def read_mounts(shell: Shell) -> dict[str, str]:
 
 
 def write_fstab(shell: Shell, text: str, path: str = FSTAB, *, like: str = FSTAB) -> None:
-    """Write an fstab to `path` with the mode of the file `like`, since it may hold passwords. Raises HomelabError."""
+    """Write an fstab to `path` with the mode of the file `like`, since it may hold passwords. Raises Failed."""
     content = text.encode()
     target = FileTarget(path, hashlib.sha256(content).hexdigest(), f"{_mode(shell, like):04o}", 60)
     put_file(SudoRunner(shell), target, content)
 
 
 def restrict_fstab(shell: Shell, like: str) -> None:
-    """Remove the permissions from /etc/fstab that the file `like` does not have. Raises HomelabError."""
+    """Remove the permissions from /etc/fstab that the file `like` does not have. Raises Failed."""
     current_mode = _mode(shell, FSTAB)
     new_mode = current_mode & _mode(shell, like)
     if new_mode != current_mode:
@@ -43,7 +43,7 @@ def restrict_fstab(shell: Shell, like: str) -> None:
 
 
 def remove_misplaced_mounts(shell: Shell, fstab: str) -> str:
-    """Remove and unmount the directories of the data disk that hide a mount of the user. Raises HomelabError.
+    """Remove and unmount the directories of the data disk that hide a mount of the user. Raises Failed.
 
     `fstab` is the present text, and the new one is returned. The files in those directories stay on the data disk.
     """

@@ -57,7 +57,7 @@ class _Entry(NamedTuple):
 
 
 def inspect_paths(shell: Shell, paths: Collection[str], root: str = "") -> dict[str, PathKind]:
-    """Classify canonical paths in the OS that is mounted at `root`, or in the running one. Raises HomelabError.
+    """Classify canonical paths in the OS that is mounted at `root`, or in the running one. Raises Failed.
 
     Nothing at or below a user's mount point is accessed, because a share that is offline would block.
     """

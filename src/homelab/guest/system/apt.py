@@ -57,7 +57,7 @@ class AptGet:
         self._waited_s = 0.0
 
     def run(self, *args: str) -> CommandResult:
-        """Return the result of the first attempt that gets the lock. Raises AptLocked or another HomelabError."""
+        """Return the result of the first attempt that gets the lock. Raises AptLocked or Failed."""
         while True:
             started_at = self._clock.now()
             result = self._shell.run([*APT, *args], timeout_s=self._timeout_s)
@@ -91,7 +91,7 @@ def install(
     """Install packages and start their services. Return the reason for each package that failed.
 
     If apt cannot install them together, finish any interrupted installation and try each package separately. Waits
-    while another program holds apt's lock. Raises AptLocked if that takes too long, or another HomelabError.
+    while another program holds apt's lock. Raises AptLocked if that takes too long, or Failed.
     """
     apt_get = AptGet(shell, clock, say)
     updated = apt_get.run("update")

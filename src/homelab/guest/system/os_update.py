@@ -37,7 +37,7 @@ class OsUpdateResult(NamedTuple):
 
 
 def install_updates(shell: Shell, clock: Clock, say: Callable[[str], None]) -> OsUpdateResult:
-    """Install all updates, and finish any that were interrupted. Raises HomelabError."""
+    """Install all updates, and finish any that were interrupted. Raises Failed."""
     apt = AptGet(shell, clock, say, timeout_s=TIMEOUT_S, lock_timeout_s=TIMEOUT_S).run
     say("checking for Ubuntu updates")
     updated = apt("update")
@@ -66,7 +66,7 @@ def install_updates(shell: Shell, clock: Clock, say: Callable[[str], None]) -> O
 
 
 def needs_reboot(shell: Shell) -> bool:
-    """Check whether an update requires a reboot to take effect. Raises HomelabError."""
+    """Check whether an update requires a reboot to take effect. Raises Failed."""
     cure = run_hint("Check the file, then run again:", f"{shell.login} ls {REBOOT_REQUIRED}")
     error = checked.refused(f"{shell.where}: cannot check whether a reboot is required", cure)
     return checked.exists(SudoRunner(shell), REBOOT_REQUIRED, error)
@@ -75,7 +75,7 @@ def needs_reboot(shell: Shell) -> bool:
 def reboot(shell: Shell) -> str:
     """Reboot from inside the OS, so that Proxmox does not stop the VM. Return the boot ID from before the reboot.
 
-    This does not wait. The reboot is complete when a new login finds a different boot ID. Raises HomelabError.
+    This does not wait. The reboot is complete when a new login finds a different boot ID. Raises Failed.
     """
     before = read_boot_id(shell)
     try:
@@ -89,7 +89,7 @@ def reboot(shell: Shell) -> str:
 
 
 def read_boot_id(shell: Shell) -> str:
-    """Return the kernel's boot ID, which changes at each boot. Raises HomelabError."""
+    """Return the kernel's boot ID, which changes at each boot. Raises Failed."""
     value = shell.run(["cat", BOOT_ID]).stdout.strip()
     if not re.fullmatch(r"[0-9a-f-]{36}", value):
         cure = run_hint("Check the file, then run again:", f"{shell.login} cat {BOOT_ID}")

@@ -15,20 +15,20 @@ CRONTAB = "/usr/bin/crontab"
 
 
 def list_missing(shell: Shell) -> list[str]:
-    """Return those of PACKAGES that the VM lacks. Raises HomelabError."""
+    """Return those of PACKAGES that the VM lacks. Raises Failed."""
     rsync = checked.query(shell, ["rsync", "--version"], accept=checked.exit_codes(COMMAND_NOT_FOUND))
     is_installed = {"rsync": rsync.exit_code == 0, "cron": checked.exists(shell, CRONTAB)}
     return [package for package in PACKAGES if not is_installed[package]]
 
 
 def install_missing(shell: Shell, clock: Clock, say: Callable[[str], None] = lambda _: None) -> dict[str, str]:
-    """Install what the VM lacks, and return the reason for each package that failed. Raises HomelabError."""
+    """Install what the VM lacks, and return the reason for each package that failed. Raises Failed."""
     missing = list_missing(shell)
     # cron recommends a mail server.
     return apt.install(shell, missing, clock, say, options=["--no-install-recommends"]) if missing else {}
 
 
 def require_rsync(shell: Shell, clock: Clock) -> None:
-    """Install what the VM lacks. Raises NodeFailed if it then has no rsync, and other HomelabErrors."""
+    """Install what the VM lacks. Raises NodeFailed if it then has no rsync, and otherwise Failed."""
     if why := install_missing(shell, clock).get("rsync"):
         raise NodeFailed("cannot install rsync", why, f"{apt.DOWNLOAD_CURE} Then run again.")

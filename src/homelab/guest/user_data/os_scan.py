@@ -30,13 +30,13 @@ MAX_LISTED_PATHS = 20
 def write_marker(shell: Shell) -> None:
     """Record what the provisioned OS contains, unless that is done. Later changes are the user's.
 
-    Raises HomelabError.
+    Raises Failed.
     """
     _run_program(shell, "scan_os_disk.py", "mark")
 
 
 def scan_running_os(shell: Shell, image: KnownImage | None, preserved: Collection[str] = ()) -> OsScan:
-    """Scan the disk without writing to the VM. Raises HomelabError if the scan does not finish.
+    """Scan the disk without writing to the VM. Raises Failed if the scan does not finish.
 
     `image` is the one that the OS was made from. `preserved` are directories that will move to the data disk.
     """
@@ -49,12 +49,12 @@ def scan_running_os(shell: Shell, image: KnownImage | None, preserved: Collectio
 
 
 def scan_mounted_os(shell: Shell, root: str, image: KnownImage | None, preserved: Collection[str], now: float) -> None:
-    """Scan an old OS that is mounted at `root`, and save the result on the data disk. Raises HomelabError."""
+    """Scan an old OS that is mounted at `root`, and save the result on the data disk. Raises Failed."""
     _run_program(shell, "scan_os_disk.py", "save", _options(root, image, preserved, now))
 
 
 def find_too_large_in_home(shell: Shell, root: str = "/") -> list[str]:
-    """Return the parts of /home that its copy would leave out. Raises HomelabError."""
+    """Return the parts of /home that its copy would leave out. Raises Failed."""
     output = _run_program(shell, "select_home_files.py", "print", root)
     try:
         return [str(path) for path in safe_json.read(output)]

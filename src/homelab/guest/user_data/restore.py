@@ -94,7 +94,7 @@ class RestoredUserData(NamedTuple):
 
 
 def record_result(shell: Shell, result: RestoredUserData) -> None:
-    """Store the result in the VM, together with the last scan of the previous OS. Raises HomelabError.
+    """Store the result in the VM, together with the last scan of the previous OS. Raises Failed.
 
     A copy of /home that was not restored is moved aside, because the hourly job of this OS would replace it.
     """
@@ -117,7 +117,7 @@ def _keep_archive(root: SudoRunner, scan: OsScan) -> str:
 
 
 def restore_home(shell: Shell, clock: Clock) -> RestoredUserData:
-    """Restore the copy of /home, if there is one, and return the result. This can be repeated. Raises HomelabError."""
+    """Restore the copy of /home, if there is one, and return the result. This can be repeated. Raises Failed."""
     saved_at = (get_text(shell, f"{USER_DATA_DIR}/saved-at") or "").strip()
     if not saved_at.isdigit():
         return RestoredUserData()
@@ -219,7 +219,7 @@ def _find(root: SudoRunner, directory: str, *tests: str, last: str = "") -> list
 
 
 def read_restore_result(shell: Shell) -> RestoredUserData:
-    """Read the result of the restore. Raises HomelabError.
+    """Read the result of the restore. Raises Failed.
 
     It is empty if the OS had nothing to restore or merge, or if the file is damaged.
     """

@@ -1,6 +1,6 @@
 """Runs the merge of a setup script's files with the user's data in a VM. The merge is files/merge_script_files.py.
 
-All functions can be repeated, and raise HomelabError.
+All functions can be repeated, and raise Failed.
 """
 
 import hashlib

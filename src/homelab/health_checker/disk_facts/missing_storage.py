@@ -7,7 +7,7 @@ from shlex import join
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.errors import is_unknown_storage
 from homelab.context import Context
-from homelab.errors import HomelabError, Problem, join_hints, run_hint
+from homelab.errors import Failed, Problem, join_hints, run_hint
 from homelab.model import NodeFacts, Severity, VmFacts
 from homelab.model.health import HealthFinding, HealthKind
 from homelab.runtime.invocation import command
@@ -66,7 +66,7 @@ def find_missing_storage(pve: Proxmox, vm: VmFacts) -> Problem | None:
 def _is_gone(pve: Proxmox, vm: VmFacts, storage: str) -> bool:
     try:
         pve.list_vm_disks(vm.node, storage, vm.vmid)
-    except HomelabError as error:
+    except Failed as error:
         return is_unknown_storage(error)
     return False
 
@@ -75,7 +75,7 @@ def _unreferenced_volumes(pve: Proxmox, vm: VmFacts) -> dict[str, set[str]]:
     """Return, for each readable storage, the volumes with the VM's VMID that its config does not list."""
     referenced = {drive.volume for drive in vm.config.drives}
     by_storage = {}
-    with suppress(HomelabError):
+    with suppress(Failed):
         for storage in pve.storages(vm.node):
             if "images" in storage.content and storage.is_active:
                 rows = pve.list_vm_disks(vm.node, storage.name, vm.vmid) or ()

@@ -16,7 +16,7 @@ from homelab.planning.os_disks.attached_os import AttachedOs
 
 @dataclass
 class Inspection:
-    """A step, with the facts that several hazards need. Each is read on first use, which may raise HomelabError."""
+    """A step, with the facts that several hazards need. Each is read on first use, which may raise Failed."""
 
     context: Context
     k3s: K3sManager

@@ -62,6 +62,6 @@ def find_stranded_pods(inspection: Inspection) -> Iterator[Evidence]:
 
 
 def predict_drain_refusal(inspection: Inspection) -> StillMember | None:
-    """Return the error with which the step's drain would fail at once, or None. Raises HomelabError."""
+    """Return the error with which the step's drain would fail at once, or None. Raises Failed."""
     member = inspection.member if inspection.depends_on_drain else None
     return drain.predict_refusal(inspection.k3s.servers, member.name) if member else None

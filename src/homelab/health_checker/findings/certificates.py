@@ -8,7 +8,7 @@ from homelab.clients.ssh import checked
 from homelab.clients.ssh.files import SudoRunner
 from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
-from homelab.errors import HomelabError, Misunderstood, Problem, run_hint
+from homelab.errors import Failed, Misunderstood, Problem, run_hint
 from homelab.k3s_manager.cluster import k3s_config
 from homelab.k3s_manager.cluster.node_login import log_in_to_node
 from homelab.k3s_manager.cluster.server import last_line
@@ -48,7 +48,7 @@ def find_expiring(
         try:
             shell = log_in_to_node(context, connect, node, vm)
             finding = judge_expiry(node, read_expiry(shell, node), now, shell.login)
-        except HomelabError as error:
+        except Failed as error:
             problem = Problem(f"Cannot check when the k3s certificates on {node.name} expire", f"{error}.", "")
             finding = HealthFinding(HealthKind.CERTIFICATES, node.name, Severity.UNKNOWN, problem)
         return finding._replace(label=vm.label) if finding and vm else finding
@@ -58,7 +58,7 @@ def find_expiring(
 
 
 def read_expiry(shell: Shell, node: K3sNode) -> float:
-    """Return when the first of the node's certificates expires, in Unix seconds. Raises HomelabError."""
+    """Return when the first of the node's certificates expires, in Unix seconds. Raises Failed."""
     data_dir = k3s_config.data_dir_of(node.settings or {})
     paths = [f"{data_dir}/{path}" for path in (SERVER_FILES if node.is_server else AGENT_FILES)]
     what = "the certificate files cannot be read"

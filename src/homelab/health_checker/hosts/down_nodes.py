@@ -4,14 +4,14 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from homelab.context import Context
-from homelab.errors import HomelabError
+from homelab.errors import Failed
 from homelab.model import K3sFacts, VmFacts
 
 
 def mark_down_nodes(
     context: Context, cluster: K3sFacts, vms: Sequence[VmFacts], *, counts_unreached: bool = True
 ) -> K3sFacts:
-    """Return the cluster with a Node marked not Ready if its VM or host is down. Raises HomelabError.
+    """Return the cluster with a Node marked not Ready if its VM or host is down. Raises Failed.
 
     k3s takes a minute to notice that. `vms` have just been read. Other VMs are matched by name in the Proxmox VM list,
     which is a few seconds old. A running VM may have a stopped copy, which does not count. With
@@ -42,7 +42,7 @@ def read_server_vms(context: Context, cluster: K3sFacts, known: Sequence[VmFacts
     vmids = {vm.vmid for vm in known if vm.config.uuid in servers}
     for row in pve.cluster_vms():
         if not row.is_container and (row.name.lower() in servers.values() or row.vmid in vmids):
-            with suppress(HomelabError):
+            with suppress(Failed):
                 status = pve.vm_status(row.node, row.vmid)
                 config = pve.vm_config(row.node, row.vmid)
                 vms.append(VmFacts(row.node, row.vmid, status, config))

@@ -71,6 +71,6 @@ def find_warnings(backup: Backup, nodes: Sequence[NodeConfig]) -> Iterator[str]:
 
 
 def find_omissions(backup: Backup) -> list[str]:
-    """Return what the backup contains but a restore leaves out. Raises HomelabError."""
+    """Return what the backup contains but a restore leaves out. Raises Failed."""
     adapted = (node_config.adapt(node, node_config.Destination(node.is_server)) for node in backup.nodes)
     return [omission for config in adapted for omission in config.omitted]

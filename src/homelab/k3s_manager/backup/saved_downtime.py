@@ -9,7 +9,7 @@ from homelab.state import vm_notes
 
 
 def end_saved_downtime(server: K3sServer, members: Iterable[SavedNode], running_names: Collection[str]) -> None:
-    """Remove homelab's mark and cordon from the running nodes. A user's cordon stays. Raises HomelabError."""
+    """Remove homelab's mark and cordon from the running nodes. A user's cordon stays. Raises Failed."""
     for member in members:
         downtime = vm_notes.read(member.vm.config).downtime if member.vm else None
         if downtime and member.name in running_names:

@@ -8,7 +8,7 @@ from homelab.clients import kubeconfig
 from homelab.clients.kubernetes import KubernetesApi, build_api_url
 from homelab.config.files import file_identity, file_path, is_file
 from homelab.context import Context
-from homelab.errors import HomelabError, Problem, run_hint
+from homelab.errors import Failed, Problem, run_hint
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.model import K3sNode
@@ -35,7 +35,7 @@ def fetch_admin_access(context: Context, servers: ServerPool) -> tuple[Secret, s
     for url in urls:
         try:
             KubernetesApi(access).get(url, "/version")
-        except HomelabError as error:
+        except Failed as error:
             failures.append(error)
         else:
             return text, url
@@ -58,7 +58,7 @@ def _virtual_ip_url(config: Config, servers: Sequence[K3sNode]) -> str:
 def update_kubeconfigs(context: Context, servers: ServerPool) -> Iterator[tuple[Path, str]]:
     """Point the contexts that homelab has added at the best URL, and yield each changed file with that URL.
 
-    No file or context is created, and a host name that the user has entered is kept. Raises HomelabError.
+    No file or context is created, and a host name that the user has entered is kept. Raises Failed.
     """
     config = context.config
     default = kubeconfig.DefaultKubeconfig(file_path(kubeconfig.KUBECTL_FILE), file_identity(config.file))

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.ssh.host_keys import KeyRefused
-from homelab.errors import HomelabError
+from homelab.errors import Failed
 from homelab.guest.access.address import find_routable_address, net0_mac
 from homelab.guest.access.login import describe_adding_key
 from homelab.k3s_manager.cluster.server import GuestAgentShell, K3sServer
@@ -60,7 +60,7 @@ class GuestAgentDiscovery(NamedTuple):
     def _read_guests(self) -> list[_Guest]:
         try:
             rows = [row for row in self.pve.cluster_vms() if not row.is_container]
-        except HomelabError:
+        except Failed:
             return []
         with ThreadPool(PARALLEL_READS) as pool:
             return [guest for guest in pool.map(self._read_guest, rows) if guest]
@@ -69,7 +69,7 @@ class GuestAgentDiscovery(NamedTuple):
         try:
             interfaces = self.pve.agent_interfaces(row.node, row.vmid)
             config = self.pve.vm_config(row.node, row.vmid)
-        except HomelabError:
+        except Failed:
             return None
         addresses = frozenset(address for interface in interfaces for address in interface.addresses)
         return _Guest(row, addresses, find_routable_address(interfaces, net0_mac(config)), config)

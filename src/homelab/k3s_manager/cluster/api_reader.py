@@ -7,7 +7,7 @@ from functools import partial
 
 from homelab.clients.kubeconfig import Credentials
 from homelab.clients.kubernetes import KubernetesApi, UntrustedServer, build_api_url
-from homelab.errors import FORBIDDEN, UNAUTHORIZED, HomelabError, Problem, Refused, Unreachable, run_hint
+from homelab.errors import FORBIDDEN, UNAUTHORIZED, Failed, HomelabError, Problem, Refused, Unreachable, run_hint
 from homelab.k3s_manager.cluster.parsers import KubeObject, parse_items, parse_nodes, parse_uid
 from homelab.k3s_manager.cluster.server import ServerState
 from homelab.k3s_manager.cluster.server_pool import DataLost, ServerPool
@@ -42,7 +42,7 @@ class ApiReader:
         try:
             access = self.access()
             response = self._query_endpoints(access) if access else None
-        except HomelabError as error:
+        except Failed as error:
             report = partial(self.note, f"{error}; querying the cluster over SSH instead")
             if isinstance(error, Unreachable) and not isinstance(error, UntrustedServer):
                 self.servers.report_outage(self.config.existing_servers[0], report)
@@ -53,7 +53,7 @@ class ApiReader:
         return response
 
     def list_objects(self, path: str) -> list[KubeObject]:
-        """Return the objects at an API path. This uses SSH only if the state was read that way. Raises HomelabError."""
+        """Return the objects at an API path. This uses SSH only if the state was read that way. Raises Failed."""
         if self._get and not self.is_disabled:
             return parse_items(self._get(path), path)
         return parse_items(self.servers.ask(lambda server: server.kubectl("get", "--raw", path)).raw_stdout, path)
@@ -73,7 +73,7 @@ class ApiReader:
             except UntrustedServer:
                 self.servers.is_api_foreign = True
                 raise
-            except HomelabError as error:
+            except Failed as error:
                 if isinstance(error, Refused) and error.status == UNAUTHORIZED and access.certificate_pem:
                     self.servers.warn(_expiry_warning(access))
                     raise

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from homelab.clients.ssh.files import SudoRunner, hash_remote_file
 from homelab.clients.ssh.shell import OutputSink, Shell
-from homelab.errors import HomelabError, Locked, NodeFailed, run_hint
+from homelab.errors import Failed, Locked, NodeFailed, run_hint
 from homelab.k3s_manager.cluster import k3s_config
 from homelab.k3s_manager.cluster.server import K3S, K3sServer, last_line
 
@@ -65,7 +65,7 @@ def _snapshot_flags(settings: k3s_config.K3sSettings) -> list[str]:
 
 
 def fetch_etcd(shell: Shell, settings: k3s_config.K3sSettings, write: OutputSink) -> None:
-    """Save a new snapshot, download it, and delete it from the server. Raises HomelabError."""
+    """Save a new snapshot, download it, and delete it from the server. Raises Failed."""
     server = K3sServer.on(shell)
     what = "cannot take an etcd snapshot"
     snapshot_dir = str(
@@ -87,7 +87,7 @@ def fetch_etcd(shell: Shell, settings: k3s_config.K3sSettings, write: OutputSink
             raise NodeFailed(what, f"{server.where} has no new snapshot in {snapshot_dir}", MANUAL_SNAPSHOT_CURE)
         download(shell, f"{snapshot_dir}/{saved[0]}", write)
     finally:
-        with suppress(HomelabError):  # the next backup deletes what is left
+        with suppress(Failed):  # the next backup deletes what is left
             if not is_busy and (leftovers := list_snapshots()):  # another backup has yet to download its own
                 server.attempt(
                     [*K3S, "etcd-snapshot", "delete", *_snapshot_flags(settings), *leftovers], timeout_s=SAVE_TIMEOUT_S
@@ -98,7 +98,7 @@ def fetch_etcd(shell: Shell, settings: k3s_config.K3sSettings, write: OutputSink
 
 
 def fetch_sqlite(shell: Shell, settings: k3s_config.K3sSettings, write: OutputSink) -> None:
-    """Download a copy of state.db while k3s is running. Raises HomelabError."""
+    """Download a copy of state.db while k3s is running. Raises Failed."""
     server = K3sServer.on(shell)
     server_dir = f"{k3s_config.data_dir_of(settings)}/server"
     copy = f"{server_dir}/{TEMPORARY_PREFIX}.db"
@@ -118,7 +118,7 @@ def fetch_sqlite(shell: Shell, settings: k3s_config.K3sSettings, write: OutputSi
             )
         download(shell, copy, write)
     finally:
-        with suppress(HomelabError):
+        with suppress(Failed):
             server.attempt(remove_copy)
 
 

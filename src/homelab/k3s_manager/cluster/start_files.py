@@ -13,7 +13,7 @@ def list_unparsable_files(machine: K3sServer, node: K3sNode, replaced: Container
     """Return a problem for each such file of a running node, except for those that are about to be `replaced`.
 
     A file that cannot be read is skipped, so that it neither blocks a restart nor hides a mistake in another file.
-    Raises HomelabError. Source: k3s, pkg/configfilearg/parser.go and pkg/agent/config/config.go.
+    Raises Failed. Source: k3s, pkg/configfilearg/parser.go and pkg/agent/config/config.go.
     """
     settings = node.settings or {}
     config = str(settings.get("config") or k3s_config.CONFIG_FILE)

@@ -69,7 +69,7 @@ class MembershipReader(NamedTuple):
     nodes: Sequence[NodeConfig]
 
     def read(self) -> tuple[VmMembership, ...]:
-        """Return the memberships, skipping VMs with an unreadable config. Raise HomelabError if listing VMs fails."""
+        """Return the memberships, skipping VMs with an unreadable config. Raise Failed if listing VMs fails."""
         with ThreadPool(PARALLEL_READS) as pool:
             return tuple(membership for membership in pool.map(self._read, self.rows()) if membership)
 

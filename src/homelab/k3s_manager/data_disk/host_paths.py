@@ -38,7 +38,7 @@ def move_to_data_disk(
 ) -> MovedHostPaths:
     """Move those of the host paths that are workload data on the OS disk.
 
-    `already_moved` are the paths that the VM's notes list as moved. This can be repeated. If it raises HomelabError, no
+    `already_moved` are the paths that the VM's notes list as moved. This can be repeated. If it raises Failed, no
     data is lost.
     """
     mover.wait_for_switch()

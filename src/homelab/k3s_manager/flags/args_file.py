@@ -108,7 +108,7 @@ def list_flags(settings: Mapping[str, object]) -> Flags:
 
 
 class SettingsReader:
-    """Reads a node's k3s configuration once, and computes its settings with other drop-ins. Raises HomelabError."""
+    """Reads a node's k3s configuration once, and computes its settings with other drop-ins. Raises Failed."""
 
     def __init__(self, machine: K3sServer, unit: str) -> None:
         self._unit = unit
@@ -147,7 +147,7 @@ class SettingsReader:
 
 
 def check_names(shell: Shell, name: str, role: Role, flags: Flags) -> None:
-    """Raise HomelabError unless the k3s in the VM has all these flags. k3s itself would only log a warning."""
+    """Raise Failed unless the k3s in the VM has all these flags. k3s itself would only log a warning."""
     if not flags:
         return
     result = shell.run([*K3S, role.value, "--help"], timeout_s=HELP_TIMEOUT_S)

@@ -43,7 +43,7 @@ def find_digest(settings: Mapping[str, object] | None) -> str:
 
 
 def plan_replacement(machine: K3sServer, text: str) -> Replacement:
-    """Return how the node gets this text, or loses homelab's file if it is empty. Read-only. Raises HomelabError."""
+    """Return how the node gets this text, or loses homelab's file if it is empty. Read-only. Raises Failed."""
     current = machine.file(REGISTRIES) or ""
     is_users = current not in ("", text) and LABEL + digest_of(current) not in (machine.file(DROP_IN) or "")
     if not text:

@@ -16,7 +16,7 @@ def set_unused_database_aside(shell: MountedShell, config: VmConfig, data_dir: s
     """Move an etcd database that has never held a cluster aside. Return its new path, or "" if nothing was moved.
 
     k3s cannot start from such a database. The database itself is searched, because a run may have been killed before
-    it recorded that the server was Ready. Raises HomelabError, also if the database cannot be read.
+    it recorded that the server was Ready. Raises Failed, also if the database cannot be read.
     """
     member = LocalMember(shell, data_dir)
     if membership_of(config).is_member or is_restored(config):

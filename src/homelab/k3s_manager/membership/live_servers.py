@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from homelab.clients.ssh import checked
 from homelab.clients.ssh.host_keys import LoginRefused, UnknownHostKey
 from homelab.clients.ssh.shell import Shell
-from homelab.errors import ChangedIdentity, HomelabError, NodeFailed, Refused, Unreachable, run_hint
+from homelab.errors import ChangedIdentity, Failed, HomelabError, NodeFailed, Refused, Unreachable, run_hint
 from homelab.guest.access.address import find_known_address
 from homelab.k3s_manager.cluster import ca, k3s_config
 from homelab.k3s_manager.cluster.api_reader import host_of_url
@@ -61,7 +61,7 @@ def _query_server(servers: ServerPool, known: KnownCluster, server: KnownServer,
             cluster = _identify_cluster_at(connection.remote, API)
         except Unreachable:
             continue
-        except HomelabError as error:
+        except Failed as error:
             errors[connection.address] = error
             continue
         if cluster and _is_same(known, cluster):
@@ -117,14 +117,14 @@ def _query_member_vms(servers: ServerPool, listed: KnownCluster | None, result: 
                 if cluster and not (listed and _is_same(listed, cluster)):
                     address = find_known_address(pve, row.node, row.vmid, config) if url == API else host_of_url(url)
                     result.living[address] = row.name if url == API else f"the server that {row.name} joined"
-        except HomelabError as error:
+        except Failed as error:
             result.unclear[row.name] = error
 
 
 def _identify_cluster_at(remote: Shell | GuestAgentShell, url: str) -> KnownCluster | None:
     """Return the cluster that a machine reaches at this URL, or None if nothing listens.
 
-    Raises HomelabError if that is unknown. A server that accepts the connection but times out counts as present, which
+    Raises Failed if that is unknown. A server that accepts the connection but times out counts as present, which
     shows in the address that curl prints.
     """
     command = ["curl", "-sfk", "-w", "%{remote_ip}", "--noproxy", "*", "--max-time", "10", f"{url}/cacerts"]

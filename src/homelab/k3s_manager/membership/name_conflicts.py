@@ -3,7 +3,7 @@
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.queries import OfflineVms, identify_vm
 from homelab.context import Context
-from homelab.errors import HomelabError, NodeFailed, Problem, join_hints, run_hint
+from homelab.errors import Failed, NodeFailed, Problem, join_hints, run_hint
 from homelab.model import K3sFacts, K3sNode, NodeFacts, NodePlan, VmFacts
 from homelab.model.k3s import rename_cure
 from homelab.runtime.invocation import command
@@ -26,7 +26,7 @@ def find_name_conflict(context: Context, plan: NodePlan, k3s: K3sFacts) -> Probl
         return None
     try:
         check_name(context, plan.facts, node)
-    except HomelabError as error:
+    except Failed as error:
         return error.problem
     return None
 

@@ -11,7 +11,7 @@ from homelab.state.vm_notes import format_time
 
 
 def mark(server: K3sServer, name: str) -> None:
-    """Claim the cordon that the Node is about to get. Raises HomelabError."""
+    """Claim the cordon that the Node is about to get. Raises Failed."""
     try:
         now = format_time(server.time_s())
     except (ValueError, OverflowError, OSError) as error:
@@ -20,7 +20,7 @@ def mark(server: K3sServer, name: str) -> None:
 
 
 def lift(server: K3sServer, node: K3sNode) -> None:
-    """Uncordon the Node and remove its mark. Raises HomelabError."""
+    """Uncordon the Node and remove its mark. Raises Failed."""
     server.kubectl("uncordon", node.name)
     if node.has_marked_cordon:
         with suppress(Failed):  # a leftover mark claims no later cordon

@@ -54,7 +54,7 @@ class LocalMember(NamedTuple):
             return None
 
     def has_file(self, path: str) -> bool:
-        """Return whether this path exists in the server's directory `db`. Raises HomelabError."""
+        """Return whether this path exists in the server's directory `db`. Raises Failed."""
         return checked.exists(SudoRunner(self.shell), f"{self.data_dir}/server/db/{path}")
 
     def has_data(self) -> bool:
@@ -62,7 +62,7 @@ class LocalMember(NamedTuple):
         return self.has_file("etcd/member/wal")
 
     def contains_any(self, *identifiers: str) -> bool:
-        """Return whether the database has one of these UIDs, which Kubernetes stores as text. Raises HomelabError."""
+        """Return whether the database has one of these UIDs, which Kubernetes stores as text. Raises Failed."""
         patterns = [word for identifier in identifiers for word in ("-e", identifier)]
         argv = ["grep", "-qF", *patterns, f"{self.data_dir}/server/db/{DATABASE}"]
         result = checked.query(SudoRunner(self.shell), argv, accept=checked.exit_codes(1), timeout_s=SEARCH_TIMEOUT_S)

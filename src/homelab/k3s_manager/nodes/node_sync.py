@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import Literal
 
-from homelab.errors import Failed, HomelabError, run_hint
+from homelab.errors import Failed, run_hint
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.k3s_manager.nodes import cordons, roles
@@ -106,7 +106,7 @@ class NodeSync:
         try:
             if commands:
                 self._servers.ask(run_commands)
-        except HomelabError as error:
+        except Failed as error:
             cure = run_hint("To set them, run:", *(f"kubectl {' '.join(args)}" for args in commands))
             return (Outcome(plan.label, Status.SKIPPED, f"{name} is missing {what}", str(error), cure),)
         self._journal.note(NODE_SETTINGS_APPLIED, uuid=vm.config.uuid)
@@ -130,7 +130,7 @@ class NodeSync:
         listed = f"the {kind}s {', '.join(values)}"
         try:
             self._servers.ask(lambda server: server.kubectl(kind, "node", name, *values, "--overwrite"))
-        except HomelabError as error:
+        except Failed as error:
             what = f"cannot set {listed} on {name}"
             return (Outcome(plan.label, Status.FAILED, what, str(error), error.cure or "Run again."),)
         return (Outcome(plan.label, Status.CHANGED, f"{name} now has {listed}"),)

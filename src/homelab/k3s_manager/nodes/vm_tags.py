@@ -4,7 +4,7 @@ from contextlib import suppress
 
 from homelab.clients.proxmox.client import Proxmox
 from homelab.context import Context
-from homelab.errors import RETRY_CURE, HomelabError
+from homelab.errors import RETRY_CURE, Failed, HomelabError
 from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.model import (
     MEMBER_TAGS,
@@ -57,7 +57,7 @@ def repair_membership_record(context: Context, servers: ServerPool, vm: VmFacts,
     is_mistagged = is_server and TAG_AGENT in vm.config.tags
     if vm.status.lock or (vm_notes.read(vm.config).cluster == servers.ca_hash and not is_mistagged):
         return False
-    with suppress(HomelabError):
+    with suppress(Failed):
         needs_role = is_mistagged or (vm.is_ours and not MEMBER_TAGS & vm.config.tags)
         role = role_tag(servers.node(vm.config.name.lower())) if needs_role else ""
         record = vm_notes.load(context.pve, vm)

@@ -15,7 +15,7 @@ from homelab.state.records.k3s_change import NewOptions
 
 
 def correct_flags(context: Context, node: NodeSession, label: str) -> bool:
-    """Write the edits of `.env` to the VM's drop-in, and return whether there were any. Raises HomelabError."""
+    """Write the edits of `.env` to the VM's drop-in, and return whether there were any. Raises Failed."""
     role = Role.SERVER if node.is_server else Role.AGENT
     context.config.require(Step.flags_of(role))
     current = args_file.SettingsReader(node.k3s, node.k3s.unit()).flags()

@@ -13,7 +13,7 @@ KUBELET_CERTIFICATE = "agent/client-kubelet.crt"
 
 
 def forget_node(shell: MountedShell, name: str, data_dir: str, has_node: Callable[[], bool] = lambda: False) -> None:
-    """Stop k3s and its pods, forget their network, and delete the kubelet's client certificate. Raises HomelabError.
+    """Stop k3s and its pods, forget their network, and delete the kubelet's client certificate. Raises Failed.
 
     A new Node gets another pod network, so a pod in the old one would be unreachable. A server rejects the
     certificate of a deleted Node, and an agent then fails to fall back to a temporary token. k3s requests a new

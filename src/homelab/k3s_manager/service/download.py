@@ -18,7 +18,7 @@ from homelab.clients.ssh.files import FileTarget, SudoRunner, put_file
 from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
 from homelab.context.lifecycle import cache_root
-from homelab.errors import HomelabError, NodeFailed, Problem, join_hints
+from homelab.errors import Failed, HomelabError, NodeFailed, Problem, join_hints
 from homelab.k3s_manager.cluster.server import parse_version
 from homelab.model.settings import K3sConfig
 from homelab.runtime import safe_json
@@ -84,7 +84,7 @@ class ReleaseDownloader:
     _lock: threading.RLock = field(default_factory=threading.RLock)
 
     def check(self, version: str, chosen_by: str = "K3S_VERSION") -> None:
-        """Raise HomelabError unless this k3s version can be downloaded, or was downloaded before.
+        """Raise Failed unless this k3s version can be downloaded, or was downloaded before.
 
         `chosen_by` is the key or option that the error tells the user to check.
         """
@@ -96,7 +96,7 @@ class ReleaseDownloader:
             self._checksums = {url: sums for url, sums in self._checksums.items() if not isinstance(sums, HomelabError)}
 
     def version_for_new_cluster(self) -> str:
-        """Return K3S_VERSION, or the current stable release. Raise HomelabError if it is neither online nor cached."""
+        """Return K3S_VERSION, or the current stable release. Raise Failed if it is neither online nor cached."""
         if self.config.version:
             return self.config.version
         url = self.config.channel_url
@@ -110,7 +110,7 @@ class ReleaseDownloader:
     def newest(self) -> Mapping[str, str]:
         """Return the newest release of each minor version.
 
-        Raise HomelabError if the list is neither online nor cached.
+        Raise Failed if the list is neither online nor cached.
         """
         url = self.config.channel_url
         return parse_newest_releases(
@@ -118,18 +118,18 @@ class ReleaseDownloader:
         )
 
     def install_script(self) -> str:
-        """Return the k3s install script. Raise HomelabError if it is neither online nor cached."""
+        """Return the k3s install script. Raise Failed if it is neither online nor cached."""
         return self._fetch_text(self.config.install_url, "K3S_INSTALL_URL", "the k3s install script", _check_script)
 
     def copy_to(self, shell: Shell, name: str, version: str) -> None:
-        """Copy the k3s binary to a VM, and its container images if K3S_AIRGAP_IMAGES is set. Raises HomelabError."""
+        """Copy the k3s binary to a VM, and its container images if K3S_AIRGAP_IMAGES is set. Raises Failed."""
         architecture = _detect_architecture(shell, name)
         for asset in release_files(architecture, has_images=self.config.is_airgapped):
             self._copy(shell, version, architecture, asset)
         _check_version(shell, name, version)
 
     def copy_missing_images_to(self, shell: Shell, name: str, version: str) -> bool:
-        """Copy the container images to a VM that has none, and return whether it had none. Raises HomelabError."""
+        """Copy the container images to a VM that has none, and return whether it had none. Raises Failed."""
         architecture = _detect_architecture(shell, name)
         _, images = release_files(architecture, has_images=True)
         is_missing = not checked.exists(SudoRunner(shell), images.path)
@@ -150,7 +150,7 @@ class ReleaseDownloader:
             cached.close()
 
     def _download(self, version: str, architecture: str, file: str) -> tuple[str, BinaryIO]:
-        """Return the SHA-256 of a release file and the open file from the cache. Raises HomelabError."""
+        """Return the SHA-256 of a release file and the open file from the cache. Raises Failed."""
         sha256 = self._checksum(version, architecture, file)
         with self._lock:  # one thread downloads the file, the others wait for it
             return sha256, self.cache.downloaded(self._url(version, file), f"{sha256[:12]}-{file}", sha256)
@@ -182,7 +182,7 @@ class ReleaseDownloader:
                 try:
                     text = self._fetch_text(url, "K3S_ARTIFACT_URL", "the list of k3s checksums")
                     self._checksums[url] = parse_checksums(text)
-                except HomelabError as error:
+                except Failed as error:
                     self._checksums[url] = error
             result = self._checksums[url]
         if isinstance(result, HomelabError):
@@ -190,16 +190,16 @@ class ReleaseDownloader:
         return result
 
     def _fetch_text(self, url: str, key: str, title: str, check: Callable[[str, str], object] | None = None) -> str:
-        """Download a text and cache it; if that fails, use the copy cached by an earlier run. Raises HomelabError.
+        """Download a text and cache it; if that fails, use the copy cached by an earlier run. Raises Failed.
 
-        `key` is the setting to name in errors. `check` raises HomelabError if the text is not what was expected.
+        `key` is the setting to name in errors. `check` raises Failed if the text is not what was expected.
         """
         cached_as = f"{hashlib.sha256(url.encode()).hexdigest()[:12]}-{url.rpartition('/')[2][:40]}"
         try:
             text = self.fetch(url, key)
             if check:
                 check(url, text)
-        except HomelabError as error:
+        except Failed as error:
             if cached := self.cache.text(cached_as):
                 self.warn(Problem(f"using a cached copy of {title}", str(error)))
                 return cached

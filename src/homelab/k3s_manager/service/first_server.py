@@ -7,7 +7,7 @@ from homelab.clients.kubernetes import build_api_url
 from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
 from homelab.context.signs import require_nobody_at_work
-from homelab.errors import HomelabError
+from homelab.errors import Failed
 from homelab.guest.access.login import GuestAccess
 from homelab.k3s_manager.cluster import k3s_config
 from homelab.k3s_manager.cluster.server import K3sServer
@@ -30,7 +30,7 @@ def awaits_second_voter(nodes: Iterable[K3sNode]) -> bool:
 
 
 def point_to_other_server(shell: Shell, name: str, nodes: Iterable[K3sNode]) -> None:
-    """Give this etcd member the address of another one and the token, unless it has an address. Raises HomelabError.
+    """Give this etcd member the address of another one and the token, unless it has an address. Raises Failed.
 
     No restart is needed. While k3s has its data, it starts even if that address does not respond.
     """
@@ -62,7 +62,7 @@ def protect(
         return
     vm_names = {block.vm_name for block in context.config.nodes if block.is_enabled}
     reachable = {facts.config.vm_name: (facts, vm) for facts, vm in ready}
-    with suppress(HomelabError):
+    with suppress(Failed):
         nodes = servers.nodes()
         names = {node.name for node in nodes if node.name in vm_names and may_create_cluster(node)}
         for name, (facts, vm) in reachable.items():

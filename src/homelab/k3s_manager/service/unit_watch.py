@@ -21,7 +21,7 @@ class ServiceState(NamedTuple):
 
 
 def read_service_state(shell: Shell, unit: str) -> ServiceState | None:
-    """Return the unit's state, or None if systemd does not report it. Raises HomelabError."""
+    """Return the unit's state, or None if systemd does not report it. Raises Failed."""
     result = shell.run(["systemctl", "show", "-p", "NRestarts,ActiveState,InvocationID", f"{unit}.service"])
     values = dict(line.partition("=")[::2] for line in result.stdout.splitlines())
     restarts = values.get("NRestarts", "0")

@@ -17,7 +17,7 @@ LOGIN_DELAY_S = 60
 
 
 class Service(Protocol):
-    """The k3s service of one machine. Both methods raise HomelabError."""
+    """The k3s service of one machine. Both methods raise Failed."""
 
     def read_state(self) -> ServiceState | None:
         """Return the state of the unit, or None if it is unknown."""

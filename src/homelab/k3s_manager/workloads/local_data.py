@@ -3,7 +3,7 @@
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from homelab.errors import HomelabError, or_none
+from homelab.errors import Failed, or_none
 from homelab.guest.storage.host_path_rules import can_move, canonicalize
 from homelab.guest.storage.path_inspection import PathKind
 from homelab.guest.storage.paths import is_below
@@ -362,7 +362,7 @@ def _read_data_risks(
 
     try:
         data, mounted = servers.ask(read)
-    except HomelabError:
+    except Failed:
         return DeletionRisks(data=None)
     paths_to_inspect = {item.path for item in data if item.is_presumed or not item.is_volume}
     unconfirmed = assessed(data)

@@ -23,7 +23,7 @@ def tolerates(pod: KubeObject, taint: str) -> bool:
 
 
 def describe_repelled_pods(servers: ServerPool, cluster: K3sFacts, name: str, taints: Iterable[str]) -> list[str]:
-    """Return a clause for each such pod on the Node `name`. Without a taint, nothing is read. Raises HomelabError."""
+    """Return a clause for each such pod on the Node `name`. Without a taint, nothing is read. Raises Failed."""
     repelling = sorted({taint for taint in taints if repel_pods([taint])})
     if not repelling:
         return []

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from homelab.clients.proxmox.backups import find_last_backup
 from homelab.clients.proxmox.image_storage import has_checksum_prefix
 from homelab.context import Context
-from homelab.errors import HomelabError, NodeFailed, Problem, run_hint
+from homelab.errors import Failed, HomelabError, NodeFailed, Problem, run_hint
 from homelab.model import StorageState, VmFacts
 from homelab.operations.destroy import plan
 from homelab.state.legacy.snippets import SNIPPET
@@ -33,7 +33,7 @@ def list_usable_storages(context: Context, node: str) -> tuple[StorageState, ...
     """Return the storages that the node can read now, or the problem if they cannot be listed."""
     try:
         return tuple(storage for storage in context.pve.storages(node) if storage.is_active and storage.is_enabled)
-    except HomelabError as error:
+    except Failed as error:
         return _unreadable_problem(node, error)
 
 
@@ -49,7 +49,7 @@ def find_files(context: Context, storages: Mapping[str, Sequence[StorageState]])
                 visited_shared.add(state.name)
             try:
                 rows = context.pve.storage_content(node, state.name)
-            except HomelabError as error:
+            except Failed as error:
                 yield _unreadable_problem(node, error)
                 continue
             for row in rows:
@@ -61,7 +61,7 @@ def find_files(context: Context, storages: Mapping[str, Sequence[StorageState]])
 
 
 def delete_file(context: Context, file: StorageFile) -> None:
-    """Delete an image or a snippet. Raise HomelabError if a VM uses it or its content is not homelab's."""
+    """Delete an image or a snippet. Raise Failed if a VM uses it or its content is not homelab's."""
     pve = context.pve
     what = f"cannot delete {file.volume}"
     cure = run_hint(f"If you no longer need it, run on {file.node}:", f"pvesm free {file.volume}")

@@ -27,7 +27,7 @@ def advise_on_reboot(context: Context, facts: Facts, hosts: Collection[str], off
 
 
 def _list_nodes_on(context: Context, host: str, nodes: Sequence[K3sNode]) -> list[K3sNode]:
-    """Return the nodes that run in a VM or container on the host, or on the host itself. Raises HomelabError."""
+    """Return the nodes that run in a VM or container on the host, or on the host itself. Raises Failed."""
     rows = [row for row in context.pve.cluster_vms() if row.node == host and row.is_running]
     uuids = {context.pve.vm_config(host, row.vmid).uuid for row in rows if not row.is_container} - {""}
     names = {host.lower(), *(row.name.lower() for row in rows if row.is_container)}

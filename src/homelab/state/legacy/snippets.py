@@ -3,7 +3,7 @@
 import re
 
 from homelab.clients.proxmox.client import Proxmox
-from homelab.errors import HomelabError, run_hint
+from homelab.errors import Failed, run_hint
 from homelab.model import Outcome, Status, VmFacts
 
 SNIPPET = re.compile(r"[^,:]+:snippets/homelab-vendor-[0-9a-f]+\.yaml")
@@ -23,14 +23,14 @@ def remove_old_snippet(pve: Proxmox, node: str, vm: VmFacts) -> tuple[VmFacts, t
     volume = match[1]
     try:
         config = pve.set_vm(vm.node, vm.vmid, {}, delete=("cicustom",), digest=vm.config.digest)
-    except HomelabError as error:
+    except Failed as error:
         what = f"VM {vm.config.name} still has the unneeded snippet {volume}"
         return vm, (Outcome(node, Status.SKIPPED, what, str(error), error.cure or "Run homelab again."),)
     updated_vm = vm._replace(config=config)
     try:
         if not pve.is_used_by_vms(vm.node, volume, except_vmid=vm.vmid):
             pve.delete_volume(vm.node, volume, as_root=True)
-    except HomelabError as error:
+    except Failed as error:
         what = f"{vm.node}: cannot delete the unneeded snippet {volume}"
         return updated_vm, (
             Outcome(

@@ -7,7 +7,7 @@ REFUSAL_REPORTED = "image-refusal-reported"
 
 
 def claim_report(journal: Journal, image: KnownImage) -> bool:
-    """Return True once for each image, and record that. Raises HomelabError.
+    """Return True once for each image, and record that. Raises Failed.
 
     The record of ordinary warnings would forget this one between two renewal windows.
     """

@@ -2,7 +2,7 @@
 
 from contextlib import suppress
 
-from homelab.errors import HomelabError
+from homelab.errors import Failed
 from homelab.state.journal import Journal
 
 VM_SEEN = "vm-seen"
@@ -16,5 +16,5 @@ def read_vmid(journal: Journal, vm_name: str) -> int | None:
 def record_vmid(journal: Journal, vm_name: str, vmid: int) -> None:
     """Record the VMID if it is new. A failure is ignored, because a healthy run does not depend on the journal."""
     if read_vmid(journal, vm_name) != vmid:
-        with suppress(HomelabError):
+        with suppress(Failed):
             journal.note(VM_SEEN, vm=vm_name, vmid=vmid)

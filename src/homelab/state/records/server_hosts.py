@@ -20,6 +20,6 @@ def find_last_host(journal: Journal, vm: VmFacts) -> LastHost | None:
 
 
 def record_host(journal: Journal, vm: VmFacts) -> None:
-    """Record the VM's present host if it has changed. Raises HomelabError."""
+    """Record the VM's present host if it has changed. Raises Failed."""
     if find_last_host(journal, vm) != LastHost(vm.node, vm.config.generation):
         journal.note(HOST_SEEN, uuid=vm.config.uuid, host=vm.node, generation=vm.config.generation)

@@ -27,7 +27,7 @@ def read(state_dir: Path, now: float) -> dict[str, Hold]:
 
 
 def update(state_dir: Path, now: float, holds: Mapping[str, Hold | None]) -> None:
-    """Store these holds, and remove those that are None. Write only if anything differs. Raises HomelabError."""
+    """Store these holds, and remove those that are None. Write only if anything differs. Raises Failed."""
     changes: dict[str, Delay | None] = {}
     for name, hold in holds.items():
         changes |= {FIRST + name: None, LATEST + name: None}

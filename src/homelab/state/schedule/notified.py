@@ -90,13 +90,13 @@ def read(directory: Path, target: Secret, env_id: str = "") -> NotificationState
 
 
 def write(directory: Path, target: Secret, state: NotificationState, env_id: str = "") -> None:
-    """Store the target's state for the `.env` with this ID. Raises HomelabError."""
+    """Store the target's state for the `.env` with this ID. Raises Failed."""
     fields = {key: value for key, value in _to_json(state).items() if value or key not in OPTIONAL_KEYS}
     write_json(_state_path(directory, target, env_id), fields)
 
 
 def forget_failure(directory: Path, target: Secret, env_id: str) -> None:
-    """Record that the target responds again. Raises HomelabError."""
+    """Record that the target responds again. Raises Failed."""
     state = read(directory, target, env_id)
     if state.warned_at:
         write(directory, target, state._replace(warned_at=0.0), env_id)

@@ -53,7 +53,7 @@ def select_unreported(
 ) -> tuple[Notice, ...]:
     """Return the notices that are due, record them as reported, and forget the conditions that are over.
 
-    Only scheduled runs call this. Raises HomelabError if the record cannot be written.
+    Only scheduled runs call this. Raises Failed if the record cannot be written.
     """
     now = journal.now
     before, legacy_times = _read(state_dir / FILE_NAME, journal)

@@ -28,7 +28,7 @@ class OldDisk(NamedTuple):
 
 
 def assess(context: Context, identifier: DiskIdentifier) -> list[OldDisk]:
-    """Return the VM's old OS disks, newest first. Read-only. Raises HomelabError."""
+    """Return the VM's old OS disks, newest first. Read-only. Raises Failed."""
     vm = identifier.vm
     systems = identifier.list_unused()
     if not systems:
@@ -55,7 +55,7 @@ def _find_obstacle(vm: VmFacts) -> str:
 def delete(
     context: Context, seen: VmFacts, planned: Collection[PreviousOs], *, allows_data_loss: bool = False
 ) -> Iterator[PreviousOs]:
-    """Check the VM again, delete the planned disks that still qualify, and yield each. Raises HomelabError."""
+    """Check the VM again, delete the planned disks that still qualify, and yield each. Raises Failed."""
     pve = context.pve
     vm = pve.vm(seen.node, seen.vmid)
     if vm.config.uuid != seen.config.uuid:

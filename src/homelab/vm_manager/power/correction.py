@@ -14,7 +14,7 @@ from homelab.vm_manager.power import switch, vm_values
 
 
 def apply_corrections(context: Context, k3s: K3sManager, node: NodePlan) -> VmFacts:
-    """Shut the VM down, write its `corrections`, and return it while it is off. Raises HomelabError.
+    """Shut the VM down, write its `corrections`, and return it while it is off. Raises Failed.
 
     Nothing is rolled back, because the previous settings have not worked either.
     """

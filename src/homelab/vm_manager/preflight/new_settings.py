@@ -35,7 +35,7 @@ class RestartPreflight:
         self._added_bytes: Counter[str] = Counter()
 
     def check(self, node: NodePlan, current: VmConfig, upcoming: VmConfig, values: Mapping[str, str]) -> None:
-        """Raise HomelabError unless the VM can get the values. `upcoming` includes its pending changes."""
+        """Raise Failed unless the VM can get the values. `upcoming` includes its pending changes."""
         block = node.config
         after = VmConfig({key: value for key, value in {**upcoming.values, **values}.items() if value})
         vm = node.facts.found._replace(config=after)

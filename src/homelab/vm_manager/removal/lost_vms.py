@@ -30,7 +30,7 @@ def list_static_addresses(vm: VmFacts) -> list[str]:
 
 
 def refuse_if_alive(context: Context, host: str, vm_addresses: Iterable[str]) -> None:
-    """Raise HomelabError unless the host and its VMs are silent, because a host that is only cut off looks dead too."""
+    """Raise Failed unless the host and its VMs are silent, because a host that is only cut off looks dead too."""
     if sign := _find_sign_of_life(connect_extra_hosts(context, [host]), host, vm_addresses):
         raise still_alive_error(host, sign)
 
@@ -62,7 +62,7 @@ def _find_sign_of_life(context: Context, host: str, vm_addresses: Iterable[str])
 
 
 def abandon(context: Context, vm: VmFacts, *, may_have_data: bool) -> None:
-    """Record that the VM is given up, and end the interrupted writes to it. Raises HomelabError."""
+    """Record that the VM is given up, and end the interrupted writes to it. Raises Failed."""
     record = AbandonedVm(vm.config.name.lower(), vm.node, vm.vmid, vm.config.uuid, may_have_data)
     abandoned_vms.save(context.state_dir, [*abandoned_vms.load(context.state_dir), record])
     for write in context.journal.unfinished():

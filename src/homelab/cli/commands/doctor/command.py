@@ -7,7 +7,7 @@ from homelab.cli.commands.doctor.checks import run_checks
 from homelab.cli.commands.doctor.screen import print_result
 from homelab.cli.common import App
 from homelab.cli.options import CommandParser, add_shared_options, read_request
-from homelab.errors import HomelabError
+from homelab.errors import Failed
 from homelab.model import Finding, Severity
 from homelab.model.settings import Config
 from homelab.report.plan_messages import K3S_NOT_CONFIGURED, create_cluster_cure
@@ -59,5 +59,5 @@ def check(app: App, config: Config, *, shows_next_step: bool = True) -> CheckRes
                 report.say_cure(f"{K3S_NOT_CONFIGURED}.\n{create_cluster_cure()}", indent="")
             has_error = any(finding.severity is Severity.ERROR for finding in findings)
             return CheckResult(code, has_error or bool(report.result.outcomes))
-    except HomelabError as error:
+    except Failed as error:
         return CheckResult(print_result(report, [], [Finding("", error.problem)], config.dropped), has_error=True)

@@ -21,8 +21,7 @@ from homelab.errors import (
     UNAUTHORIZED,
     CannotBegin,
     ChangedIdentity,
-    HomelabError,
-    Interrupted,
+    Failed,
     NodeFailed,
     Refused,
     Unreachable,
@@ -84,9 +83,9 @@ class FirstNodeConnector:
         while True:
             try:
                 return self._connect(host)
-            except (UnknownHostKey, UnknownCertificate, ChangedIdentity, Interrupted):
+            except (UnknownHostKey, UnknownCertificate, ChangedIdentity):
                 raise
-            except HomelabError as error:
+            except Failed as error:
                 if self.prompts.uses_defaults:
                     raise
                 self.prompts.show_error(error)
@@ -145,7 +144,7 @@ class FirstNodeConnector:
             self.prompts.show_error(error)
 
     def accepts(self, token: ApiToken, first: FirstNode) -> bool:
-        """Return whether the node accepts the token. Raise HomelabError if that cannot be determined.
+        """Return whether the node accepts the token. Raise Failed if that cannot be determined.
 
         The token is tried, because a token with the same name may have a different secret.
         """

@@ -16,7 +16,7 @@ from homelab.clients.ssh.host_keys import HostKey, KeyRefused, known_hosts_name
 from homelab.clients.ssh.shell import SshPool
 from homelab.clients.write_lock import NoLock
 from homelab.config.parsers import BadValue, hosts
-from homelab.errors import HomelabError, NodeFailed, or_none
+from homelab.errors import Failed, NodeFailed, or_none
 from homelab.guest.access.address import find_known_address
 from homelab.model import TAG_SERVER, ProxmoxHost, VmRow
 from homelab.model.settings import Config
@@ -85,7 +85,7 @@ class ClusterDiscovery:
                 for storage in storages
                 if accepts_vm_disks(storage) and not is_thin(pve, member.name, storage)
             )
-        except HomelabError as error:
+        except Failed as error:
             self.prompts.say(f"  Skipping {member.name}: {error}")
             return None
         disk_kinds = read_disk_kinds(pve, member.name, filter(accepts_vm_disks, storages))
@@ -104,7 +104,7 @@ class ClusterDiscovery:
     def _confirm_host_keys(self, nodes: Sequence[DiscoveredNode]) -> None:
         """Connect over SSH to prompt for unknown host keys. Other failures are left for doctor to report."""
         for node in nodes:
-            with suppress(HomelabError):
+            with suppress(Failed):
                 self.shells.node(node.host, self.general.ssh_port).connect()
 
     def read_fingerprint(self, node: DiscoveredNode) -> str:
@@ -178,13 +178,13 @@ class ClusterDiscovery:
     def keep_host_key(self, address: str, key: str) -> None:
         """Trust the host key that Proxmox reports for a VM. A key that is invalid or cannot be stored is skipped."""
         name = known_hosts_name(address, self.general.ssh.guest_port)
-        with suppress(HomelabError, ValueError):
+        with suppress(Failed, ValueError):
             self.trust_store.keep_host_key(name, str(HostKey.parse(key)))
 
     def _address_and_key(self, row: VmRow) -> tuple[str, str]:
         """Return the address and host key of a managed k3s server. Each is empty if unknown, or for another VM."""
         pve = self.first.pve
-        with suppress(HomelabError):
+        with suppress(Failed):
             config = pve.vm_config(row.node, row.vmid)
             if TAG_SERVER in config.tags:
                 key = vm_notes.read(config).host_key
@@ -200,7 +200,7 @@ class ClusterDiscovery:
         user = self.general.guest.user
         try:
             self.shells.server(server, ssh.guest_port, user, lock=NoLock()).connect()
-        except HomelabError as error:
+        except Failed as error:
             if is_own and isinstance(error, KeyRefused):
                 return True
             self.prompts.show_error(error)

@@ -5,7 +5,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from homelab.errors import ExitCode, HomelabError, Problem
+from homelab.errors import ExitCode, Failed, Problem
 from homelab.model import DAILY_S, DAY_S, Severity
 from homelab.model.assessment import Assessment
 from homelab.model.settings import NotificationConfig, Secret
@@ -96,7 +96,7 @@ def send(setup: Setup, end: RunSummary, now: float) -> list[Problem]:
             warned_at = 0.0
         after = after._replace(warned_at=warned_at)
         if after != before:
-            with suppress(HomelabError):  # the run has already reported that state cannot be saved
+            with suppress(Failed):  # the run has already reported that state cannot be saved
                 notified.write(setup.messages_dir, url, after, setup.env_id)
         if is_warning_due:
             problems.append(services.delivery_problem(key, url, failure))
