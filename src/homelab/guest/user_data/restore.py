@@ -30,6 +30,7 @@ UNREADABLE = "/home/"
 """In the list of omitted paths, this means that some files could not be copied."""
 NO_COPY = "the old OS made no copy, probably because it had no rsync"
 """The reason if the hourly job has recorded none, as that of homelab 1.13 and earlier never does."""
+RSYNC = ("rsync", "-aHAXSx")
 FREE_SPACE_FACTOR = 2
 """The OS disk needs this multiple of the copy's size as free space."""
 
@@ -78,7 +79,7 @@ class RestoredUserData(NamedTuple):
     @property
     def unrestored_home(self) -> str:
         """The directory for a copy of /home that could not be restored. The hourly job never changes it."""
-        return f"{DATA_MOUNT}/unrestored-home-{format_time(self.saved_at or 0).replace(':', '')}"
+        return f"{DATA_MOUNT}/unrestored-home-{_format_for_file_name(self.saved_at)}"
 
     @property
     def is_scan_final(self) -> bool:
@@ -91,6 +92,10 @@ class RestoredUserData(NamedTuple):
         if self.scan is None or self.scan.version < SCAN_VERSION or not self.is_scan_final:
             return False
         return not (self.scan.changes or self.scan.may_have_covered_files or self.left_out or self.restore_error)
+
+
+def _format_for_file_name(at: float | None) -> str:
+    return format_time(at or 0).replace(":", "")
 
 
 def record_result(shell: Shell, result: RestoredUserData) -> None:
@@ -108,7 +113,7 @@ def record_result(shell: Shell, result: RestoredUserData) -> None:
 
 def _keep_archive(root: SudoRunner, scan: OsScan) -> str:
     """Copy the scan's archive to where this OS will not overwrite it. Return its path, or "" if there is none."""
-    path = f"{KEPT_ARCHIVES}/{format_time(scan.scanned_at).replace(':', '')}.tar.gz"
+    path = f"{KEPT_ARCHIVES}/{_format_for_file_name(scan.scanned_at)}.tar.gz"
     commands = (["mkdir", "-p", KEPT_ARCHIVES], ["cp", "-p", ARCHIVE_FILE, path])
     return path if scan.archived_files and all(root.run(command).exit_code == 0 for command in commands) else ""
 
@@ -121,19 +126,20 @@ def restore_home(shell: Shell, clock: Clock) -> RestoredUserData:
     saved_at = (get_text(shell, f"{USER_DATA_DIR}/saved-at") or "").strip()
     if not saved_at.isdigit():
         return RestoredUserData()
-    is_final = checked.are_identical(SudoRunner(shell), f"{USER_DATA_DIR}/final", DATA_ID)
-    left_out = _read_lines(shell, "left-out")
+    root = SudoRunner(shell)
+    is_final = checked.are_identical(root, f"{USER_DATA_DIR}/final", DATA_ID)
+    left_out = _read_lines(root, "left-out")
     result = RestoredUserData(float(saved_at), is_final, left_out=left_out)
     if UNREADABLE in left_out:
-        result = result._replace(home_error=next(iter(_read_lines(shell, "copy-errors")), ""))
-        if not _ensure_copy_in_place(SudoRunner(shell), result):
+        result = result._replace(home_error=next(iter(_read_lines(root, "copy-errors")), ""))
+        if not _ensure_copy_in_place(root, result):
             return result._replace(home_error=result.home_error or NO_COPY)
     try:
         tools.require_rsync(shell, clock)
     except (NodeFailed, AptLocked) as error:  # the mirror may be unreachable until this VM runs its pods again
-        has_copy = _ensure_copy_in_place(SudoRunner(shell), result)
+        has_copy = _ensure_copy_in_place(root, result)
         return result._replace(restore_error=str(error)) if has_copy else result._replace(left_out=("/home",))
-    return _copy_home(shell, result)
+    return _copy_home(root, result)
 
 
 def _ensure_copy_in_place(root: SudoRunner, result: RestoredUserData) -> bool:
@@ -150,16 +156,15 @@ def _move_copy(root: SudoRunner, source: str, target: str) -> None:
     checked.output(root, ["mv", source, target], checked.node_failed("cannot move the copy of /home", "Run again."))
 
 
-def _read_lines(shell: Shell, name: str) -> tuple[str, ...]:
+def _read_lines(root: SudoRunner, name: str) -> tuple[str, ...]:
     """Return the lines of a file that the hourly job writes, or none if it does not exist."""
     command = ["cat", f"{USER_DATA_DIR}/{name}"]
-    return tuple(checked.query(SudoRunner(shell), command, accept=checked.missing_paths).stdout.splitlines())
+    return tuple(checked.query(root, command, accept=checked.missing_paths).stdout.splitlines())
 
 
-def _copy_home(shell: Shell, result: RestoredUserData) -> RestoredUserData:
+def _copy_home(root: SudoRunner, result: RestoredUserData) -> RestoredUserData:
     """Copy the saved files. If this OS has a file too, as after `undo`, the older version is kept as a backup."""
-    root = SudoRunner(shell)
-    suffix = f".homelab-{format_time(result.saved_at or 0).replace(':', '')}"
+    suffix = f".homelab-{_format_for_file_name(result.saved_at)}"
     size_bytes = _measure_copy(root)
     if size_bytes is None and _ensure_copy_in_place(root, result):
         size_bytes = _measure_copy(root)
@@ -170,27 +175,36 @@ def _copy_home(shell: Shell, result: RestoredUserData) -> RestoredUserData:
     # Never replace dotfiles such as .profile or the modes of directories, because either could prevent all logins.
     dotfiles = _find(root, "/home", "-mindepth", "2", "-maxdepth", "2", "-type", "f", "-name", ".*")
     differing = [path for path in dotfiles if _differs_from_copy(root, path)]
-    copy_newer = ["rsync", "-aHAXSx", "--update", "--backup", f"--suffix={suffix}"]
-    commands = [["rsync", "-aHAXSx", "--existing", "--include=*/", "--exclude=*", "/home/", f"{SAVED_HOME}/"]]
-    commands += (["cp", "-p", f"{USER_DATA_DIR}{path}", f"{path}{suffix}"] for path in differing)
+    renamed = {path: f"{path}{suffix}" for path in differing}
+    home = "/home/"
+    copy = f"{SAVED_HOME}/"
+    copy_newer = [*RSYNC, "--update", "--backup", f"--suffix={suffix}"]
+    commands = [[*RSYNC, "--existing", "--include=*/", "--exclude=*", home, copy]]
+    commands += (["cp", "-p", _locate_in_copy(path), new_path] for path, new_path in renamed.items())
     if result.is_final:
         # A saved file can be the user's latest version and still look older, as after `tar -x`. This gives it the
         # name of a backup, under which the next command copies it.
-        skipped = [f"--exclude={path.removeprefix('/home')}" for path in (*dotfiles, "/home/*/.cache")]
-        commands.append([*copy_newer, "--existing", *skipped, "/home/", f"{SAVED_HOME}/"])
-    skipped = [f"--exclude={path.removeprefix('/home')}" for path in differing]
-    commands.append([*copy_newer, *skipped, f"{SAVED_HOME}/", "/home/"])
+        commands.append([*copy_newer, "--existing", *_exclude(*dotfiles, "/home/*/.cache"), home, copy])
+    commands.append([*copy_newer, *_exclude(*differing), copy, home])
     for argv in commands:
         if (copied := root.run(argv, timeout_s=SAVE_TIMEOUT_S)).exit_code:
             return result._replace(restore_error=copied.stderr.strip().partition("\n")[0] or f"{argv[0]} failed")
     has_files = _find(root, SAVED_HOME, "-type", "f", "!", "-path", f"{SAVED_HOME}/*/.*", last="-quit")
-    renamed = tuple(f"{path}{suffix}" for path in differing)
-    return result._replace(restored=("/home",) if has_files else (), renamed=renamed)
+    return result._replace(restored=("/home",) if has_files else (), renamed=tuple(renamed.values()))
+
+
+def _exclude(*paths: str) -> list[str]:
+    """Return the options with which rsync skips these paths in /home, and their counterparts in the copy."""
+    return [f"--exclude={path.removeprefix('/home')}" for path in paths]
+
+
+def _locate_in_copy(path: str) -> str:
+    return f"{USER_DATA_DIR}{path}"
 
 
 def _differs_from_copy(root: SudoRunner, path: str) -> bool:
     """Check whether the copy of /home has another version of this file. cmp exits with 2 if it has none."""
-    command = ["cmp", "-s", f"{USER_DATA_DIR}{path}", path]
+    command = ["cmp", "-s", _locate_in_copy(path), path]
     return checked.query(root, command, accept=checked.exit_codes(1, 2)).exit_code == 1
 
 
