@@ -9,48 +9,46 @@ from contextlib import suppress
 from homelab.context import Context
 from homelab.errors import Failed
 from homelab.model import DAY_S, K3sFacts, NodeFacts, Plan, Verdict
+from homelab.model.announced_stop import AnnouncedStop
 from homelab.planning.schedule.throttle import Condition, find_condition
-from homelab.state.schedule import delays
-from homelab.state.schedule.delays import Delay
+from homelab.state.schedule import stops
 
 
 def record(context: Context, nodes: Iterable[NodeFacts], *, is_stopped: bool) -> None:
     """Record what `stop` or `start` has done. A failure is ignored, because the next run records the same."""
     now = context.clock.now()
-    changes = {_key(node): Delay(now, node.found.config.uuid) if is_stopped else None for node in nodes}
+    changes = {
+        node.config.vm_name: AnnouncedStop(now, node.found.config.uuid) if is_stopped else None for node in nodes
+    }
     with suppress(Failed):
-        delays.update(context.state_dir, now, changes)
+        stops.update(context.state_dir, now, changes)
 
 
-def follow(plan: Plan, known: Mapping[str, Delay]) -> dict[str, Delay | None]:
+def follow(plan: Plan, known: Mapping[str, AnnouncedStop]) -> dict[str, AnnouncedStop | None]:
     """Return the record of each VM as a pass has found it, since another machine may have stopped or started it."""
-    return {_key(node): _follow(node, plan.k3s, known.get(_key(node))) for node in plan.all_facts}
+    return {node.config.vm_name: _follow(node, plan.k3s, known.get(node.config.vm_name)) for node in plan.all_facts}
 
 
-def _follow(node: NodeFacts, k3s: K3sFacts, earlier: Delay | None) -> Delay | None:
+def _follow(node: NodeFacts, k3s: K3sFacts, earlier: AnnouncedStop | None) -> AnnouncedStop | None:
     member = k3s.node(node.k3s_name)
     if node.stopped_at is not None:
         uuid = node.vm.config.uuid if node.vm else member.system_uuid if member else ""
-        return earlier or Delay(node.stopped_at, uuid)
+        return earlier or AnnouncedStop(node.stopped_at, uuid)
     is_in_sight = node.vm or node.verdict is Verdict.ABSENT or (member and member.is_ready)
     return None if is_in_sight else earlier
 
 
-def find_expected_outage(plan: Plan, records: Mapping[str, Delay | None], now: float) -> tuple[list[str], bool]:
+def find_expected_outage(plan: Plan, records: Mapping[str, AnnouncedStop | None], now: float) -> tuple[list[str], bool]:
     """Return the labels of the stopped VMs whose hosts are off, and whether the stops explain that k3s is down.
 
     Unless all VMs were stopped, that is expected only for a day, because a host may never come back.
     """
     enabled = [node for node in plan.all_facts if node.config.is_enabled]
-    stops = {node.label: stop for node in enabled if (stop := records.get(_key(node)))}
-    is_all_stopped = len(stops) == len(enabled)
+    stopped = {node.label: stop for node in enabled if (stop := records.get(node.config.vm_name))}
+    is_all_stopped = len(stopped) == len(enabled)
     if not is_all_stopped:
-        stops = {label: stop for label, stop in stops.items() if now - stop.since < DAY_S}
-    away = [vm.label for vm in plan.nodes if vm.label in stops and vm.problem and find_condition(vm) is Condition.AWAY]
+        stopped = {label: stop for label, stop in stopped.items() if now - stop.since < DAY_S}
+    away = [vm.label for vm in plan.nodes if vm.problem and find_condition(vm) is Condition.AWAY]
     servers = plan.k3s.known_servers
-    stopped_count = sum(stop.kind in servers for stop in stops.values())
-    return away, is_all_stopped or 0 < len(servers) <= 2 * stopped_count
-
-
-def _key(node: NodeFacts) -> str:
-    return f"stop:{node.config.vm_name}"
+    stopped_count = sum(stop.uuid in servers for stop in stopped.values())
+    return [label for label in away if label in stopped], is_all_stopped or 0 < len(servers) <= 2 * stopped_count

@@ -4,14 +4,14 @@ import pytest
 
 from homelab.errors import Problem
 from homelab.model import DAY_S, Action, K3sFacts, NodePlan, Plan, Verdict
-from homelab.state.schedule.delays import Delay
+from homelab.model.announced_stop import AnnouncedStop
 from homelab.vm_manager.announced_stops import find_expected_outage, follow
 from unit.builders import UUID, k3s_cluster, k3s_node, node_facts, stopped, vm
 
 PROBLEM = Problem("cannot reach it", "", "")
 DOWN = K3sFacts(is_wanted=True, problem=PROBLEM, known_servers=("1",))
-KEY = "stop:k3s-vm-pve1"
-EARLIER = Delay(5, UUID)
+KEY = "k3s-vm-pve1"
+EARLIER = AnnouncedStop(5, UUID)
 AWAY = node_facts(Verdict.UNREACHABLE)
 
 
@@ -48,6 +48,6 @@ def test_record_follows_what_a_run_can_see(facts, k3s, earlier, expected):
 )
 def test_only_the_outage_that_a_stop_explains_is_expected(stopped_numbers, days, expected):
     nodes = (NodePlan(node_facts(Verdict.UNREACHABLE, number=n), Action.NOTHING, "", PROBLEM) for n in (1, 2, 3))
-    records = {f"stop:k3s-vm-pve{number}": Delay(0, number) for number in stopped_numbers}
+    records = {f"k3s-vm-pve{number}": AnnouncedStop(0, number) for number in stopped_numbers}
 
     assert find_expected_outage(Plan(tuple(nodes), DOWN), records, days * DAY_S) == expected
