@@ -2,12 +2,14 @@
 
 import json
 import re
+from contextlib import suppress
 
 import pytest
 import requests
+from proxmoxer import ResourceException
 
-from lab.lab_clients import PATIENCE_S, address, ssh, version
-from pvelab.lab import LabBroken
+from lab.lab_clients import PATIENCE_S, address, api, ssh, version
+from pvelab.lab import Lab, LabBroken
 
 
 def running_tasks(lab, node):
@@ -112,3 +114,35 @@ def test_k3s_cluster_is_gone_with_the_last_disk_that_had_its_data_until_a_backup
     lab.shell("pve1", f"qmrestore {archive} {vmid} && qm start {vmid}")
     lab.wait_until(lambda: lab.snapshot()["k3s"])
     assert lab.snapshot()["k3s"][0]["members"] == before["members"]
+
+
+def test_lasting_fault_survives_the_clearing_of_other_faults_until_a_reset(lab: Lab) -> None:
+    def has_agent(node: str) -> bool:
+        (vm,) = api(lab).nodes(node).qemu.get()
+        try:
+            api(lab).nodes(node).qemu(vm["vmid"]).agent.ping.post()
+        except ResourceException:
+            return False
+        return True
+
+    lab.reset("healthy")
+    lab.fault("agent-missing", vm="k3s-vm-pve1")
+    lab.lasting_fault("agent-missing", vm="k3s-vm-pve2")
+    lab.clear_faults()
+    assert (has_agent("pve1"), has_agent("pve2")) == (True, False)
+
+    lab.reset("healthy")
+    assert has_agent("pve2")
+
+
+def test_listening_ends_with_its_block_and_keeps_earlier_listeners(lab: Lab) -> None:
+    always: list[str] = []
+    meanwhile: list[str] = []
+    lab.on_request(lambda arrival: always.append(arrival.path))
+
+    with suppress(ZeroDivisionError), lab.listening(lambda arrival: meanwhile.append(arrival.path)):
+        api(lab).version.get()
+        raise ZeroDivisionError
+    api(lab).pools.get()
+
+    assert (always, meanwhile) == (["/version", "/pools"], ["/version"])
