@@ -4,6 +4,7 @@ import os
 import signal
 import threading
 from contextlib import ExitStack
+from types import SimpleNamespace
 
 import pytest
 
@@ -107,8 +108,13 @@ def test_ctrl_c_lets_the_current_step_end_and_starts_no_other(open_context, monk
     is_noticed = threading.Event()
     monkeypatch.setattr(Report, "on_interrupt", lambda _: is_noticed.set())
     is_waiting = threading.Event()
-    wait = clock._wait
-    monkeypatch.setattr(clock, "_wait", lambda events: is_waiting.set() or wait(events))
+    start_thread = clock.start_thread
+
+    def start_watched_thread(work, name):
+        has_ended = start_thread(work, name)
+        return SimpleNamespace(wait=lambda timeout_s: is_waiting.set() or has_ended.wait(timeout_s))
+
+    monkeypatch.setattr(clock, "start_thread", start_watched_thread)
     ended = []
 
     def prepare():

@@ -78,7 +78,7 @@ class K3sPlayer:
             asked = json.loads(line)
             process = K3sProcess(self.guest, asked["argv"], asked["env"], writer)
             if "NOTIFY_SOCKET" in process.env:
-                await self._serve(process, reader)
+                await self.serve(process, reader)
                 return
             path, *words = process.argv
             variables = [f"{name}={value}" for name, value in process.env.items() if name.startswith(("K3S_", "KUBE"))]
@@ -92,7 +92,7 @@ class K3sPlayer:
         if program := self.services.pop(process, None):
             program.stop()
 
-    async def _serve(self, process: K3sProcess, reader: asyncio.StreamReader) -> None:
+    async def serve(self, process: K3sProcess, reader: asyncio.StreamReader) -> None:
         program = k3s_program(process)
         if program is None:
             process.exited(_EXEC_FAILED)

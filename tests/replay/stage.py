@@ -104,7 +104,9 @@ class Stage:
         self.world = self.run(self._new_world())
         self._listener = self.run(self._listen())
         self.port = self._listener.runner.addresses[0][1]
-        tls = ssl._create_unverified_context()
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        tls.check_hostname = False
+        tls.verify_mode = ssl.CERT_NONE
         self._connection = http.client.HTTPSConnection(ADDRESS, self.port, context=tls)
         self._ssh_port = _free_port()
         self._ssh_server = SshServer(lambda: self.world.nodes["pve1"], SshHooks())

@@ -12,8 +12,9 @@ SOURCES_PORT = 8080
 LOOPBACK = 127
 
 _CLAIM_PORT = 8000
-_FIRST_OCTET, _LAST_OCTET = 10, 250
-FIRST_PREFIX = f"127.{_FIRST_OCTET}."
+OCTETS = range(10, 251)
+"""The second octets of the networks that emulators may claim."""
+FIRST_PREFIX = f"127.{OCTETS[0]}."
 """The address prefix of the first emulator on a machine."""
 
 
@@ -85,7 +86,7 @@ class Network:
 
 def claim_network(first_octet: int = LOOPBACK) -> Network:
     """Take the first free network. Raises NoNetworkFree."""
-    for octet in range(_FIRST_OCTET, _LAST_OCTET + 1):
+    for octet in OCTETS:
         claim = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
         try:
             claim.bind((f"127.{octet}.0.1", _CLAIM_PORT))

@@ -74,19 +74,21 @@ def test_login_is_refused_without_the_host_key_of_the_vm(lab, homelab):
     assert "cannot read the SSH host key of VM k3s-vm-pve2" in run.err
 
 
-def test_missing_ssh_client_is_reported(homelab):
-    run = homelab.with_file(homelab._env_file({}), {"PATH": str(homelab.home)}, "ssh", "pve1")
+def test_missing_ssh_client_is_reported(lab, homelab):
+    run = homelab.with_file(lab.write_env(homelab.home / "lab.env"), {"PATH": str(homelab.home)}, "ssh", "pve1")
 
     assert run.exit_code == 1
     assert "ssh cannot be started (No such file or directory)" in run.err
 
 
-def test_ctrl_c_behaves_as_in_ssh(homelab):
+def test_ctrl_c_behaves_as_in_ssh(lab, homelab):
     ssh = homelab.home / "ssh"
     ssh.write_text('#!/bin/sh\n[ "$1" = -G ] && exec /usr/bin/ssh "$@"\nkill -INT $PPID $$\n')
     ssh.chmod(0o700)
 
-    run = homelab.with_file(homelab._env_file({}), {"PATH": str(homelab.home)}, "ssh", "pve1", "sleep", "9")
+    run = homelab.with_file(
+        lab.write_env(homelab.home / "lab.env"), {"PATH": str(homelab.home)}, "ssh", "pve1", "sleep", "9"
+    )
 
     assert (run.exit_code, run.text) == (130, "")
 

@@ -19,8 +19,8 @@ def test_run_makes_the_same_requests_in_memory_as_over_sockets(lab, homelab, mon
     run_and_list_requests()  # the first run also learns keys and certificates
     over_sockets = run_and_list_requests()
     direct.send_requests_directly(monkeypatch)
-    commands = mocker.spy(direct._Session, "exec_command")
-    api_requests = mocker.spy(direct._Request, "send")
+    commands = mocker.spy(direct.DirectSession, "exec_command")
+    api_requests = mocker.spy(direct.DirectRequest, "send")
 
     assert run_and_list_requests() == over_sockets
     assert commands.called

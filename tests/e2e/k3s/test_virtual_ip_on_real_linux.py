@@ -102,7 +102,7 @@ def test_api_stays_reachable_and_k3s_never_starts_with_the_address(lab: Lab, hom
     vip = lab.network.guest(200)
     route_to_guests(lab.network, vip)
     starts_with_vip: list[bool] = []
-    serve = K3sPlayer._serve
+    serve = K3sPlayer.serve
 
     async def serve_and_record(player, process, reader):
         own_addresses = player.guest.files.read(ADDRESSES).decode().split()
@@ -110,7 +110,7 @@ def test_api_stays_reachable_and_k3s_never_starts_with_the_address(lab: Lab, hom
         starts_with_vip.append(vip in own_addresses)
         await serve(player, process, reader)
 
-    monkeypatch.setattr(K3sPlayer, "_serve", serve_and_record)
+    monkeypatch.setattr(K3sPlayer, "serve", serve_and_record)
     succeeds(homelab, "create-cluster", K3S_VIP=vip, K3S_EXISTING_NODE_IP=None)
     settings = {"K3S_VIP": vip, "K3S_EXISTING_NODE_IP": ",".join(address(lab, name) for name in sorted(SERVERS))}
     file = homelab.home / "kubeconfig"

@@ -3,7 +3,8 @@
 import asyncio
 import time
 
-from pvelab.downloads.server import Sources
+from aiohttp.web import StreamResponse
+
 from pvelab.lab import Lab
 
 BUSY_S = 6.0
@@ -12,13 +13,14 @@ BUSY_S = 6.0
 def test_download_is_waited_for_however_long_a_busy_machine_takes(lab: Lab, monkeypatch):
     lab.reset("unjoined")
     lab.publish("/late", b"here\n")
-    serve = Sources._send
+    prepare = StreamResponse.prepare
 
-    async def late(self, *words):
-        await asyncio.sleep(BUSY_S)
-        return await serve(self, *words)
+    async def prepare_late(response, request):
+        if not response.prepared:
+            await asyncio.sleep(BUSY_S)
+        return await prepare(response, request)
 
-    monkeypatch.setattr(Sources, "_send", late)
+    monkeypatch.setattr(StreamResponse, "prepare", prepare_late)
     url = f"http://{lab.network.sources}:8080/late"
     assert lab.shell("k3s-vm-pve3", f"curl -sf --max-time 30 {url}") == "here\n"
 

@@ -172,7 +172,7 @@ def test_an_unknown_seed_is_refused_and_nothing_is_left_running(lab: Lab) -> Non
 
 
 def test_an_emulator_that_finds_no_network_says_so_and_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(network, "_LAST_OCTET", 0)
+    monkeypatch.setattr(network, "OCTETS", [])
     lab = Lab()
     with pytest.raises(network.NoNetworkFree):
         lab.start()

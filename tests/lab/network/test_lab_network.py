@@ -19,8 +19,7 @@ def test_two_labs_get_different_networks() -> None:
 
 def test_a_released_network_is_free_again(monkeypatch: pytest.MonkeyPatch) -> None:
     held = network.claim_network()
-    monkeypatch.setattr(network, "_FIRST_OCTET", held.octet)
-    monkeypatch.setattr(network, "_LAST_OCTET", held.octet)
+    monkeypatch.setattr(network, "OCTETS", [held.octet])
     with pytest.raises(network.NoNetworkFree, match="stop a lab"):
         network.claim_network()
     held.release()

@@ -25,8 +25,8 @@ STATUS = [{"type": "node", "name": "pve1", "ip": HOST, "online": 1, "local": 1}]
 @pytest.fixture(autouse=True)
 def api(monkeypatch):
     """The API of a node whose port is open and whose name only ssh_config resolves."""
-    api = Mock(ApiTransport, **{"call.return_value": STATUS})
-    monkeypatch.setattr(FirstNodeConnector, "_create_api", lambda *_: api)
+    api = Mock(**{"call.return_value": STATUS})
+    monkeypatch.setattr(ApiTransport, "call", api.call)
     monkeypatch.setattr(connection.tcp_probe, "TcpProber", Mock())
     monkeypatch.setattr(connection.tcp_probe, "find_resolvable_name", lambda *_: "")
     return api
