@@ -83,6 +83,7 @@ MAY_ACCESS_FILES = frozenset(
         "operations.restore.registries",
         "operations.restore.setup_scripts",
         "report.terminal",
+        "runtime.home_dir",
         "runtime.invocation",
         "runtime.private_files",
         "state",

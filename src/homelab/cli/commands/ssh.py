@@ -10,10 +10,10 @@ from homelab.cli.vm_names import find_named_vm
 from homelab.clients.ssh import interactive
 from homelab.clients.ssh.connect import SshTarget
 from homelab.clients.ssh.host_keys import HostKey
-from homelab.config.files import home
 from homelab.context import Context
 from homelab.errors import ExitCode, NodeFailed, run_hint
 from homelab.guest.access.login import GuestAccess, read_host_key
+from homelab.runtime.home_dir import home
 from homelab.runtime.invocation import command
 
 

@@ -7,10 +7,11 @@ from typing import NamedTuple
 from homelab.cli.commands.init.connection import FirstNode
 from homelab.cli.commands.init.defaults import EnvBlock, EnvSetting
 from homelab.clients.ssh.private_keys import PUBLIC_SUFFIX, UsedKey, find_login_keys, opens_without_passphrase
-from homelab.config.files import home, is_file
+from homelab.config.files import is_file
 from homelab.errors import or_none
 from homelab.model.settings import Config
 from homelab.runtime import private_files
+from homelab.runtime.home_dir import home
 
 NEEDS_KEY_FILE = (
     "Your SSH key works only through an agent, which scheduled runs cannot use. For them, set SSH_KEY_PATH to a key "

@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from homelab.config.files import file_identity, home
+from homelab.config.files import file_identity
+from homelab.runtime.home_dir import home
 
 NAME_ENV_FILE_HINT = "If it is for another .env, add --env with the full path of that file to its command."
 _ENV_ASSIGNMENT = re.compile(r"(?:--env|HOMELAB_ENV)=(.*)", re.DOTALL)
