@@ -19,7 +19,7 @@ def test_manual_shows_the_command(command: str) -> None:
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_help_describes_every_option(command: str) -> None:
-    actions = build_parser(command)._actions  # argparse has no other list of them
+    actions = build_parser(command)._actions  # noqa: SLF001 # argparse has no other list of them
     options = [action for action in actions if action.option_strings]
 
     assert [option.option_strings for option in options if not option.help] == []

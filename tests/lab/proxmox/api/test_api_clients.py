@@ -22,7 +22,7 @@ def proxmoxer_client(stage: Stage, **login: str) -> Iterator[Any]:
     certificate = str(stage.folder / "throwaway-ca.pem")
     client = ProxmoxAPI(ADDRESS, port=stage.port, verify_ssl=certificate, **login)
     yield client
-    client._store["session"].close()  # proxmoxer has no other way to close it
+    client._store["session"].close()  # noqa: SLF001 # proxmoxer has no other way to close it
 
 
 @pytest.fixture
