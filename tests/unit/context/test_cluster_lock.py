@@ -9,7 +9,7 @@ import pytest
 
 from homelab.clients.proxmox.client import Proxmox
 from homelab.context.cluster_lock import ClusterLock, LockLost
-from homelab.errors import Locked, LockedOut, Refused, Unreachable, or_none
+from homelab.errors import Locked, LockedOut, Refused, Unreachable
 from homelab.runtime.clock import InterruptibleClock
 from homelab.state.journal import Journal
 from support.clock import SteppingClock
@@ -183,7 +183,8 @@ def test_released_version_waits_for_the_lock_even_with_the_same_state_directory(
 def test_locked_out_run_stops_for_good_even_if_a_step_swallows_the_error(start_run, pool, clock):
     pool.comment = FOREIGN
     run = start_run()
-    assert or_none(run.acquire) is None
+    with pytest.raises(LockedOut):
+        run.acquire()
     pool.comment = None
 
     for step in (run.acquire, run.confirm, lambda: work(run, clock, 1)):
