@@ -92,6 +92,36 @@ def test_volume_survives_a_minor_upgrade(no_cluster, diary):
     assert diary.read()[: len(lines)] == lines
 
 
+def test_only_server_that_rejects_a_flag_in_1_37_is_upgraded_once_it_is_corrected(no_cluster, diary):
+    """Kubernetes 1.37 locks the gate, which the check for removed gates does not foresee."""
+    cluster, gate = no_cluster, "RelaxedServiceNameValidation"
+    previous, goal = list_patches(RELEASES_DIR, minors_back=1), list_patches(RELEASES_DIR)[-1]
+    if not (previous and goal.startswith("v1.37.")):
+        pytest.skip("the two newest minor versions in RELEASES are not 1.36 and 1.37")
+    rejected = f"--kube-apiserver-arg=feature-gates={gate}=false"
+    cluster.configure(NODE_ENABLED_2="0", NODE_ENABLED_3="0", K3S_SERVER_ARGS=rejected)
+    cluster.succeeds(f"K3S_VERSION={previous[-1]}", "create-cluster")
+    diary.deploy(writer=FIRST, reader=FIRST)
+    lines = diary.read()
+    cluster.mark("before-the-upgrade")
+
+    failed = cluster.homelab("upgrade", "--to", "v1.37", "--yes")
+
+    assert failed.exit_code != 0
+    assert "was not rolled back" in failed.text
+    for run in (failed, cluster.homelab("status"), cluster.homelab("doctor")):
+        assert (gate in run.text, "K3S_SERVER_ARGS" in run.text) == (True, True), run.text
+        assert [words for words in ("VM_CPU_TYPE", "interrupted", "other k3s servers") if words in run.text] == []
+    cluster.configure(K3S_SERVER_ARGS="--kube-apiserver-arg=event-ttl=2h")
+
+    cluster.succeeds()
+
+    assert (cluster.versions(), cluster.ready_nodes()) == ({goal}, {FIRST})
+    assert cluster.marks() == {"before-the-upgrade"}
+    assert diary.read()[: len(lines)] == lines
+    assert "Unfinished" not in cluster.succeeds("status")
+
+
 def test_acceptance_script_passes_and_leaves_nothing_behind(no_cluster):
     lab = no_cluster.lab
     addresses = f"{lab.network.guest(201)},{lab.network.guest(202)}"
