@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from real_k3s.cluster import FIRST, SECOND, THIRD
-from real_k3s.upgrades import upgrade_and_roll_back
+from real_k3s.upgrades import patch_and_roll_back
 
 SERVERS = (FIRST, SECOND, THIRD)
 
@@ -139,7 +139,7 @@ def test_kubectl_works_again_after_the_holder_of_the_virtual_ip_lost_power(three
 
 
 def test_patch_upgrade_of_three_servers_is_rolled_back(three_servers, diary):
-    upgrade_and_roll_back(three_servers, diary)
+    patch_and_roll_back(three_servers, diary)
 
 
 @pytest.mark.ends_cluster

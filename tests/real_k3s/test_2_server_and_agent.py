@@ -19,7 +19,7 @@ from real_k3s.cluster import is_ready
 from real_k3s.paths import RELEASES_DIR, RUN_DIR
 from real_k3s.registry import PASSWORD, USER, serve_registry
 from real_k3s.releases import AIRGAP_IMAGES
-from real_k3s.upgrades import upgrade_and_roll_back
+from real_k3s.upgrades import patch_and_roll_back
 
 DATA_DIR = "/var/lib/rancher/k3s"
 CONFIG = "/etc/rancher/k3s/config.yaml"
@@ -165,7 +165,7 @@ def test_helm_chart_among_the_manifests_is_installed(server_and_agent):
 
 
 def test_patch_upgrade_of_a_server_and_an_agent_is_rolled_back(server_and_agent, diary):
-    upgrade_and_roll_back(server_and_agent, diary)
+    patch_and_roll_back(server_and_agent, diary)
 
 
 def test_deleted_namespace_returns_with_a_rollback_to_an_earlier_backup(server_and_agent, diary):

@@ -11,6 +11,7 @@ from real_k3s.cluster import FIRST, SECOND, is_ready
 from real_k3s.paths import ENV_FILE, RELEASES_DIR
 from real_k3s.registry import PASSWORD, USER, serve_registry
 from real_k3s.releases import list_patches
+from real_k3s.upgrades import upgrade_and_roll_back
 
 ACCEPTANCE = Path(__file__).parents[2] / "scripts/acceptance"
 
@@ -76,20 +77,15 @@ def test_registries_file_is_installed_and_edited_and_a_broken_one_changes_nothin
     assert cluster.ready_nodes() == {FIRST}
 
 
-def test_volume_survives_a_minor_upgrade(no_cluster, diary):
+def test_volume_survives_a_minor_upgrade_and_its_rollback(no_cluster, diary):
     previous, goal = list_patches(RELEASES_DIR, minors_back=1), list_patches(RELEASES_DIR)[-1]
     if not previous:
         pytest.skip("RELEASES has no release of the previous minor version")
     no_cluster.configure(NODE_ENABLED_3="0")
     no_cluster.succeeds(f"K3S_VERSION={previous[-1]}", "create-cluster")
     diary.deploy(writer=SECOND, reader=FIRST)
-    lines = diary.read()
-    assert no_cluster.versions() == {previous[-1]}
 
-    no_cluster.succeeds("upgrade", "--to", goal.rpartition(".")[0], "--yes")
-
-    assert no_cluster.versions() == {goal}
-    assert diary.read()[: len(lines)] == lines
+    upgrade_and_roll_back(no_cluster, diary, "--to", goal.rpartition(".")[0], old=previous[-1], new=goal)
 
 
 def test_only_server_that_rejects_a_flag_in_1_37_is_upgraded_once_it_is_corrected(no_cluster, diary):
