@@ -20,6 +20,7 @@ UPGRADE = ("upgrade", "--to", NEXT_MINOR, "--yes")
 DROP_IN = "/etc/rancher/k3s/config.yaml.d/zz-homelab-args.yaml"
 GATE = "RelaxedServiceNameValidation"
 """The next minor version locks it, which no check foresees."""
+PANIC = "panic: failed to merge global and in-flight KubeletConfiguration while setting defaults, error"
 REJECTED = {"K3S_SERVER_ARGS": f"--kube-apiserver-arg=feature-gates={GATE}=false"}
 CORRECTED = {"K3S_SERVER_ARGS": "--kube-apiserver-arg=event-ttl=2h"}
 
@@ -55,7 +56,7 @@ def test_only_server_that_rejects_a_flag_is_upgraded_by_the_run_after_the_correc
     assert f"{SERVER} skipped the node's state is unknown" in " ".join(failed.out.split())
     for command in ("status", "status --json", "doctor"):
         shown = small(*command.split(), **REJECTED)
-        assert f"on {SERVER} failed: panic: cannot set feature gate {GATE}" in shown.text
+        assert f"on {SERVER} failed: {PANIC}: cannot set feature gate {GATE}" in shown.text
         assert "K3S_SERVER_ARGS" in shown.text
         assert [words for words in ("interrupted", "other k3s servers", "start k3s") if words in shown.text] == []
 

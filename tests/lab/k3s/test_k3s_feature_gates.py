@@ -28,7 +28,16 @@ def test_only_the_newer_release_refuses_a_gate(argument: str, refusal: str) -> N
     assert (find_refusal([argument], PRESENT), find_refusal([argument], NEXT_RELEASE)) == ("", refusal)
 
 
-@pytest.mark.parametrize(("flag", "prefix"), [("kube-apiserver-arg", "panic"), ("kubelet-arg", "kubelet exited")])
+@pytest.mark.parametrize(
+    ("flag", "prefix"),
+    [
+        (
+            "kube-apiserver-arg",
+            "panic: failed to merge global and in-flight KubeletConfiguration while setting defaults, error",
+        ),
+        ("kubelet-arg", "kubelet exited"),
+    ],
+)
 def test_server_with_a_removed_gate_keeps_exiting(lab: Lab, flag: str, prefix: str) -> None:
     async def install(admin):
         admin.site.machine(SERVER).files.write("/usr/local/bin/k3s", k3s_binary(NEXT_RELEASE))
