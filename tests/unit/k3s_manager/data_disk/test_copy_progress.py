@@ -7,6 +7,7 @@ import pytest
 from homelab.clients.ssh.shell import CommandResult
 from homelab.k3s_manager.data_disk.migrate import DataMigrator
 from homelab.model import GIB, MIB
+from homelab.runtime.durations import format_rough_duration
 from support.clock import SteppingClock
 from support.fake_shell import FakeShell, done
 
@@ -27,3 +28,22 @@ def test_what_the_disk_had_before_does_not_count_as_copied(unit: int, copied: in
     DataMigrator(shell, "VM", SteppingClock(), said.append).run_all(["true"], 2 * unit)
 
     assert said == [f"{text} copied"]
+
+
+def test_time_left_is_estimated_from_the_speed_so_far() -> None:
+    clock, said = SteppingClock(), list[str]()
+    used_gib = 0
+
+    def respond(line: str, _: bytes) -> CommandResult:
+        nonlocal used_gib
+        if "is-active" in line and any("systemd-run" in one for one in shell.commands) and not used_gib:
+            clock.advance(300)
+            used_gib = 1
+            return done("active\n")
+        return done(f"Used\n{used_gib * GIB}\n" if " df " in line else "0\n")
+
+    shell = FakeShell(respond)
+
+    DataMigrator(shell, "VM", clock, said.append).run_all(["true"], 3 * GIB)
+
+    assert said == [f"1 GiB of 3 GiB copied, {format_rough_duration(600)} left"]

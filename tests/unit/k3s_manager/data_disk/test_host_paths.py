@@ -1,9 +1,19 @@
-"""Whether the data disk has room for the host paths of pods."""
+"""Moving the host paths of pods to the data disk, and what prevents that."""
+
+from unittest.mock import Mock
 
 import pytest
 
-from homelab.k3s_manager.data_disk.host_paths import MAX_USAGE_PERCENT, find_space_blockers
+from homelab.errors import NodeFailed
+from homelab.guest.storage.fstab import FSTAB, with_host_paths
+from homelab.k3s_manager.data_disk.host_paths import (
+    MAX_USAGE_PERCENT,
+    MovedHostPaths,
+    find_space_blockers,
+    move_to_data_disk,
+)
 from support.fake_shell import FakeShell, done
+from unit.k3s_manager.data_disk.machines import DISK_FSTAB, machine
 
 
 @pytest.mark.parametrize(
@@ -19,3 +29,30 @@ def test_move_is_blocked_unless_the_disk_is_known_to_have_room(usage, is_blocked
     blockers = list(find_space_blockers(FakeShell(lambda *_: done(usage)), needed_bytes=10))
 
     assert bool(blockers) == is_blocked
+
+
+def test_outdated_directory_on_the_os_disk_is_not_copied_over_the_one_that_has_moved():
+    mover = Mock()
+
+    with pytest.raises(NodeFailed, match="/opt/app is not mounted at /opt/app, and may be newer"):
+        move_to_data_disk(machine({"/opt/app/db": "outdated"}), mover, ["/opt/app"], already_moved=["/opt/app"])
+
+    mover.move_host_paths.assert_not_called()
+
+
+def test_nothing_is_moved_or_deleted_if_the_only_host_path_is_a_file():
+    shell = machine({"/opt/app.conf": "settings"})
+    mover = Mock()
+
+    result = move_to_data_disk(shell, mover, ["/opt/app.conf"], already_moved=[])
+
+    assert result == MovedHostPaths(on_data_disk=[], dismissed=["/opt/app.conf"])
+    assert not any(" rm " in line for line in shell.commands)
+    mover.move_host_paths.assert_not_called()
+
+
+def test_move_fails_if_the_hourly_job_has_not_saved_the_fstab_for_a_new_os():
+    shell = machine({FSTAB: with_host_paths(DISK_FSTAB, ["/opt/app"])}, {"flock": done()}, mounted=["/opt/app"])
+
+    with pytest.raises(NodeFailed, match="a new OS would not mount the host paths"):
+        move_to_data_disk(shell, Mock(), ["/opt/app"], already_moved=["/opt/app"])

@@ -1,11 +1,14 @@
-"""A data disk that cannot be identified or checked is never formatted."""
+"""Mounting a data disk and its directories. One that cannot be identified or checked is never formatted."""
 
 import pytest
 
 from homelab.clients.ssh.checked import CheckFailed
 from homelab.errors import BeingMoved, UnusableDisk
-from homelab.k3s_manager.data_disk.mount import mount_data_disk
+from homelab.guest.storage.fstab import DATA_ID, FSTAB, SYSTEM_ID, with_data_directories
+from homelab.k3s_manager.data_disk.mount import mount_data_disk, mount_directories
+from homelab.planning.specification.data_disk import MOUNTED_DIRS, MountResult
 from support.fake_shell import FakeShell, done
+from unit.k3s_manager.data_disk.machines import DISK_FSTAB, list_mounts, machine
 
 NEW_VM = {
     "cmp": done(stderr="cmp: system-id: No such file or directory", exit_code=2),
@@ -44,3 +47,40 @@ def test_file_system_without_a_uuid_is_not_written_to_fstab():
         mount_data_disk(shell, "VM", may_format=True, rebuild=None)
 
     assert not [line for line in shell.commands if "fstab" in line]
+
+
+def test_longhorn_entry_that_loses_at_boot_is_reported_and_kept(caplog):
+    fstab = f"{with_data_directories(DISK_FSTAB)}/dev/sdc /var/lib/longhorn ext4 defaults 0 2\n"
+    shell = machine({FSTAB: fstab, SYSTEM_ID: "this OS", DATA_ID: "this OS"}, mounted=MOUNTED_DIRS)
+
+    assert mount_data_disk(shell, "VM", may_format=False, rebuild=None) is MountResult.IN_USE
+
+    assert "VM: your fstab entry for /var/lib/longhorn is ignored at boot" in caplog.text
+    assert shell.files.read(FSTAB).decode() == fstab
+
+
+@pytest.mark.parametrize(("mounted", "result"), [([], MountResult.NOT_YET), (MOUNTED_DIRS[:1], MountResult.UNUSED)])
+def test_unclaimed_disk_of_a_k3s_node_is_ready_once_its_first_directory_is_mounted(mounted, result):
+    installed = {"LoadState": done("Id=k3s.service\nLoadState=loaded\nActiveState=inactive\n")}
+
+    assert mount_data_disk(machine({}, installed, mounted=mounted), "VM", may_format=False, rebuild=None) is result
+
+
+def test_directories_that_fstab_has_lost_are_added_again_and_mounted():
+    def mount():
+        assert shell.files.read(FSTAB).decode() == with_data_directories(DISK_FSTAB)
+        shell.files.provide("/proc/mounts", list_mounts(*MOUNTED_DIRS).encode())
+        return done()
+
+    shell = machine(answers={"systemctl start": mount})
+
+    mount_directories(shell, "VM", DISK_FSTAB)
+
+    assert f"sudo -n systemctl start {' '.join(MOUNTED_DIRS)}" in shell.commands
+
+
+def test_directory_that_systemd_silently_leaves_unmounted_makes_the_disk_unusable():
+    fstab = with_data_directories(DISK_FSTAB)
+
+    with pytest.raises(UnusableDisk, match="/etc/rancher could not be mounted"):
+        mount_directories(machine({FSTAB: fstab}, mounted=MOUNTED_DIRS[:-1]), "VM", fstab)

@@ -56,3 +56,12 @@ def test_disk_whose_root_partition_never_shows_a_file_system_is_unreadable() -> 
 def test_read_error_means_a_damaged_disk_but_a_killed_check_does_not(answer, error) -> None:
     with pytest.raises(error):
         old_disk.mount(guest(WITHOUT_ROOT, elsewhere=answer))
+
+
+def test_nothing_is_mounted_if_the_old_disk_never_appears() -> None:
+    shell = FakeShell(lambda *_: done("/dev/sda \n/dev/sdb homelab-data\n"))
+
+    with pytest.raises(NodeFailed, match="the VM detects no file system on that disk"):
+        old_disk.mount(shell)
+
+    assert mounted(shell) == []
