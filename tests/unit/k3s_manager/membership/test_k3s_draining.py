@@ -6,6 +6,7 @@ import json
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,7 +15,9 @@ from homelab.errors import StillMember
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.k3s_manager.membership.drain import DrainResult, drain, predict_refusal
+from homelab.k3s_manager.membership.leave import MembershipChanges
 from homelab.model import K3sNode
+from support.clock import SteppingClock
 from unit.builders import agent_node
 from unit.k3s_manager.workloads.test_k3s_budgets import MIN, NODE, Document, budget, pod
 
@@ -239,3 +242,20 @@ def test_node_that_longhorn_holds_may_restart_whatever_the_health_of_the_others_
     assert cluster.drain() == DrainResult(held_by_longhorn=("default/web-0",))
     with pytest.raises(StillMember, match="last healthy replica"):
         cluster.drain(comes_back=False)
+
+
+@pytest.mark.parametrize(
+    ("cluster", "comes_back", "reason"),
+    [
+        (Cluster([pod()], [pod()], [NEVER], BUDGET), True, ": the disruption budget never allows it"),
+        (Cluster([with_host_path("/opt/app")]), False, ", because it has data on this node"),
+    ],
+    ids=["budget", "local data"],
+)
+def test_pod_that_stays_on_the_node_is_named_with_the_reason(cluster: Cluster, comes_back: bool, reason: str) -> None:
+    notes: list[str] = []
+    changes = MembershipChanges(cast(ServerPool, cluster), SteppingClock(), Mock(), Mock(), note=notes.append)
+
+    changes.evict_pods(NODE, comes_back=comes_back)
+
+    assert notes == [f"{NODE}: not evicting default/web-0{reason}"]

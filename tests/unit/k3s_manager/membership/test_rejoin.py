@@ -1,24 +1,29 @@
 """Joining a VM that has been a node before."""
 
+import json
 from contextlib import nullcontext
 from unittest.mock import MagicMock, Mock
 
 import pytest
 
-from homelab.errors import NodeFailed
+from homelab.errors import NodeFailed, Problem, Unreachable
 from homelab.k3s_manager.cluster import ca
+from homelab.k3s_manager.cluster.k3s_config import DEFAULT_DATA_DIR
 from homelab.k3s_manager.cluster.parsers import EtcdMember
 from homelab.k3s_manager.cluster.server import K3sServer
+from homelab.k3s_manager.flags.shared_config import ServerBlocker
 from homelab.k3s_manager.membership import join, join_checks, rejoin
 from homelab.k3s_manager.service import deleted_node, install
 from homelab.k3s_manager.service.install import LocalK3s
+from homelab.k3s_manager.service.readiness import NotReady
 from homelab.model import Action, NodePlan, Verdict
-from homelab.model.settings import Role
+from homelab.model.settings import Role, Secret
+from homelab.planning.servers.restored_servers import rollback_hint
 from homelab.state.journal import Journal
 from homelab.state.records import k3s_stops
 from support.clock import SteppingClock
-from support.fake_shell import FakeShell, done
-from unit.builders import NODE, k3s_cluster, k3s_node, node_facts, vm
+from support.fake_shell import FakeShell, FileShell, done
+from unit.builders import NODE, agent_node, k3s_cluster, k3s_node, node_facts, vm
 
 PEM = "-----BEGIN CERTIFICATE-----\nb3Vycw==\n-----END CERTIFICATE-----\n"
 OUR_CA = ca.fingerprints(PEM)
@@ -126,3 +131,122 @@ def test_server_gives_up_its_database_for_a_lone_server_only_if_that_has_the_sam
 
     with pytest.raises(rejoin.SplitCluster, match="server0 is the only server") if is_refused else nullcontext():
         rejoin.check_not_joining_empty_cluster(member, "vm", members, uid)
+
+
+MUTE = Unreachable("no server answers")
+WAL = f"{DEFAULT_DATA_DIR}/server/db/etcd/member/wal/0.wal"
+OLD_CONFIG = b"token: old\n"
+
+
+def former_member(unit="k3s", state="inactive", *, log="", peers=()):
+    """A VM that has joined our cluster before. `peers` are the members that its own etcd lists."""
+    answers = {
+        "LoadState": done(f"Id={unit}.service\nLoadState=loaded\nActiveState={state}\n"),
+        "systemctl": done(),
+        "journalctl": done(log),
+        "/db/info": done(json.dumps({"members": [{"ID": 1, "name": f"{peer}-0a1b2c3d"} for peer in peers]})),
+    }
+    shell = FileShell(lambda line, _: next((answer for part, answer in answers.items() if part in line), None))
+    shell.files.provide(install.CONFIG, OLD_CONFIG)
+    shell.files.provide(f"{DEFAULT_DATA_DIR}/agent/server-ca.crt", PEM.encode())
+    shell.files.provide(f"{DEFAULT_DATA_DIR}/{install.ETCD_NAME_FILE}", f"{NODE.vm_name}-0a1b2c3d".encode())
+    shell.files.provide(WAL, b"log")
+    return shell
+
+
+def was_started(shell):
+    return any("systemctl restart" in line for line in shell.commands)
+
+
+def test_stopped_server_is_started_and_not_removed_while_etcd_does_not_answer(joiner, servers):
+    member = k3s_node(NODE.vm_name, is_ready=False)
+    shell = joiner.data_disks.ensure_mounted.return_value = former_member()
+    servers.nodes.return_value = (member,)
+    servers.ask = Mock(side_effect=MUTE)
+    servers.node = lambda _: member._replace(is_ready=was_started(shell))
+
+    (outcome,) = joiner.keep_member(PLAN, vm(), k3s_cluster(member))
+
+    assert outcome.what == "k3s-vm-pve1 is Ready again"
+    joiner.changes.remove.assert_not_called()
+
+
+def test_server_with_stale_etcd_data_is_not_started(joiner, servers):
+    member = k3s_node(NODE.vm_name, is_ready=False)
+    shell = joiner.data_disks.ensure_mounted.return_value = former_member()
+    servers.nodes.return_value = (member,)
+    plan = PLAN._replace(facts=PLAN.facts._replace(has_stale_etcd_data=True))
+
+    with pytest.raises(NodeFailed, match="is not started: its etcd data may differ from the cluster's"):
+        joiner.keep_member(plan, vm(), k3s_cluster(member))
+
+    assert not was_started(shell)
+
+
+def test_rejected_token_is_reported_and_kept_if_the_cluster_stops_answering(joiner, servers):
+    member = agent_node(NODE.vm_name, is_ready=False)
+    shell = joiner.data_disks.ensure_mounted.return_value = former_member("k3s-agent", "active", log="not authorized")
+    servers.nodes.side_effect = [(member,), MUTE]
+    servers.node.return_value = member
+
+    with pytest.raises(NotReady, match="the server rejected the token"):
+        joiner.keep_member(PLAN, vm(), k3s_cluster(member))
+
+    assert shell.files.read(install.CONFIG) == OLD_CONFIG
+
+
+def test_damaged_server_without_a_working_cluster_is_advised_to_roll_back_instead_of_rejoining(joiner, servers, roles):
+    joiner.data_disks.find_session.return_value = former_member(log="walpb: crc mismatch")
+    servers.nodes.side_effect = MUTE
+    roles.list_plans.return_value = [PLAN]
+
+    with pytest.raises(NodeFailed, match="k3s cannot start") as failure:
+        joiner.keep_member(PLAN, vm(), k3s_cluster())
+
+    assert failure.value.cure.endswith(rollback_hint())
+
+
+def test_etcd_data_stays_if_there_is_no_cluster_to_join(joiner, servers):
+    servers.config.is_join_wanted = False
+    shell = former_member()
+
+    joiner.retire_member(PLAN, vm(), shell)
+
+    assert shell.commands == []
+    joiner.data_disks.accept_restored.assert_not_called()
+
+
+@pytest.mark.parametrize(
+    ("peers", "error", "why"),
+    [
+        (["a", "b"], rejoin.SplitCluster, "a, b run a cluster apart from the one at K3S_EXISTING_NODE_IP"),
+        (["a"], NodeFailed, "cannot stop k3s on a: it is still running"),
+    ],
+    ids=["has-a-quorum", "does-not-stop"],
+)
+def test_database_of_a_server_that_still_uses_it_is_not_set_aside(peers, error, why):
+    shell = former_member(state="active", peers=peers)
+
+    with pytest.raises(error, match=why):
+        rejoin.set_member_aside(shell, "a", DEFAULT_DATA_DIR, "https://192.0.2.1:6443", Secret("new"), "now")
+
+    assert shell.files.exists(WAL)
+    assert shell.files.read(install.CONFIG) == OLD_CONFIG
+
+
+@pytest.mark.parametrize(("role", "suggests_agent_role"), [(Role.AUTO, False), (Role.SERVER, True)])
+def test_vm_that_can_never_be_a_server_joins_as_an_agent_and_says_why(
+    monkeypatch, joiner, servers, roles, role, suggests_agent_role
+):
+    problem = Problem("cannot copy the settings", "the datastore is local", "Set up servers manually.")
+    joiner.join_configs.credentials().inherited.obstacle = ServerBlocker(problem, is_fixable=False)
+    roles.begin.return_value = Role.SERVER
+    servers.node.return_value = agent_node(NODE.vm_name)
+    monkeypatch.setattr(join_checks, "check_vm", Mock())
+    monkeypatch.setattr(install, "install_k3s", Mock())
+    plan = PLAN._replace(facts=PLAN.facts._replace(config=NODE._replace(role=role)))
+
+    joined, note = joiner.join(plan, vm(), FakeShell(lambda *_: done()))
+
+    assert (joined.what, note.why) == ("k3s-vm-pve1 joined cluster as agent", problem.why)
+    assert ("K3S_ROLE_1=agent" in note.cure) is suggests_agent_role

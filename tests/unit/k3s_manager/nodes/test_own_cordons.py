@@ -10,9 +10,10 @@ from homelab.errors import Locked, Misunderstood
 from homelab.k3s_manager.cluster.parsers import parse_nodes
 from homelab.k3s_manager.nodes import cordons
 from homelab.k3s_manager.nodes.node_sync import NodeSync
+from homelab.model import Action
 from homelab.state.journal import CORDONED, Journal
 from support.clock import SteppingClock
-from unit.builders import UUID, k3s_node
+from unit.builders import UUID, k3s_node, node_plan
 
 NOON = "2026-01-01T12:00:00Z"
 
@@ -65,3 +66,11 @@ def test_cordon_stays_while_another_run_has_the_lock(journal):
         NodeSync(servers, journal, Mock(side_effect=Locked("another run is at work"))).uncordon(node)
 
     servers.ask.assert_not_called()
+
+
+def test_cordon_of_an_earlier_version_that_the_owner_has_lifted_does_not_claim_a_later_one(journal):
+    journal.note(CORDONED, uuid=UUID)
+
+    NodeSync(Mock(), journal, Mock()).keep(node_plan(Action.KEEP), k3s_node("vm"))
+
+    assert not cordons.is_own(journal, k3s_node("vm", is_cordoned=True))
