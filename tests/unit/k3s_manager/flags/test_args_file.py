@@ -103,6 +103,13 @@ def test_unreadable_help_does_not_accept_the_flags() -> None:
         args_file.check_names(shell, "vm", Role.SERVER, server_args("--debug"))
 
 
+def test_help_without_any_output_does_not_accept_the_flags() -> None:
+    with pytest.raises(Misunderstood) as caught:
+        args_file.check_names(FakeShell(lambda *_: done()), "vm", Role.SERVER, server_args("--debug"))
+
+    assert caught.value.why == "`k3s server --help` printed no list of flags on vm"
+
+
 @pytest.mark.parametrize(
     ("text", "outside", "why"),
     [

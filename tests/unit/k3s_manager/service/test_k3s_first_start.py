@@ -6,9 +6,10 @@ from itertools import chain, repeat
 
 import pytest
 
-from homelab.k3s_manager.service.first_start import find_os_failure, keeps_exiting
-from homelab.k3s_manager.service.unit_watch import ServiceState
+from homelab.k3s_manager.service.first_start import detect_start_failure, find_os_failure, keeps_exiting
+from homelab.k3s_manager.service.unit_watch import ServiceState, read_service_state
 from support.clock import SteppingClock
+from support.fake_shell import FakeShell, done
 from support.k3s_service import find_known_problem
 
 SHUTDOWN = r'level=error msg="Shutdown request received: \"{}\""'
@@ -95,3 +96,20 @@ def test_only_repeated_exits_count(states: list[ServiceState | None], is_exiting
     readings = chain(states, repeat(states[-1]))
 
     assert keeps_exiting(lambda: next(readings), SteppingClock()) is is_exiting
+
+
+@pytest.mark.parametrize(("is_enabled", "failure"), [(True, "failed to find memory cgroup (v2)"), (False, "")])
+def test_failed_unit_counts_against_the_os_only_if_it_is_enabled(is_enabled: bool, failure: str) -> None:
+    answers = {
+        "is-enabled": done("enabled\n") if is_enabled else done("disabled\n", exit_code=1),
+        "systemctl show": done("Id=k3s.service\nLoadState=loaded\nActiveState=failed\n"),
+        "journalctl": done(FATAL.format("failed to find memory cgroup (v2)")),
+    }
+    shell = FakeShell(lambda line, _: next(answer for part, answer in answers.items() if part in line))
+
+    assert detect_start_failure(shell, "VM", "@0", SteppingClock()) == failure
+
+
+@pytest.mark.parametrize("printed", ["", "ActiveState=active\nNRestarts=[not set]\n"])
+def test_state_of_the_unit_is_unknown_if_systemd_gives_no_usable_answer(printed: str) -> None:
+    assert read_service_state(FakeShell(lambda *_: done(printed)), "k3s") is None

@@ -12,8 +12,17 @@ import pytest
 import yaml
 
 from homelab.errors import NodeFailed, Refused
+from homelab.k3s_manager.cluster.server import REGISTRIES
+from homelab.k3s_manager.flags.shared_config import SharedServerConfig
 from homelab.k3s_manager.service.download import BINARY, ReleaseDownloader
-from homelab.k3s_manager.service.install import CONFIG, JoinConfig, install_k3s, renew_token
+from homelab.k3s_manager.service.install import (
+    CONFIG,
+    JoinConfig,
+    install_k3s,
+    renew_token,
+    replace_label,
+    update_config,
+)
 from homelab.k3s_manager.service.install import SCRIPT as INSTALL_SCRIPT
 from homelab.model.settings import K3sConfig, Role, Secret
 from support.fake_shell import FakeShell, FileShell, done
@@ -44,7 +53,7 @@ class OneFile:
 def installed():
     """The machine after the installation, whose script ends as given."""
 
-    def install(script=None, *, is_airgapped=False, left=()):
+    def install(script=None, *, is_airgapped=False, left=(), join_config=ORDER, say=lambda _: None):
         def respond(line, _):
             if " env -i " in line:
                 return script or done()
@@ -57,14 +66,12 @@ def installed():
 
         shell = FileShell(respond)
         for path in left:
-            shell.files.provide(path)
+            shell.files.provide(path, b"from before")
         config = K3sConfig((), None, "https://k3s.example/i.sh", None, is_airgapped=is_airgapped)
         sha256 = hashlib.sha256(FILE).hexdigest()
         sums = f"{sha256}  k3s\n{sha256}  {IMAGES}\n"
-        releases = ReleaseDownloader(
-            config, OneFile(), lambda *_: sums, lambda _: None, lambda _: None, threading.Semaphore(1)
-        )
-        install_k3s(shell, ORDER, releases)
+        releases = ReleaseDownloader(config, OneFile(), lambda *_: sums, say, lambda _: None, threading.Semaphore(1))
+        install_k3s(shell, join_config, releases)
         return shell
 
     return install
@@ -155,3 +162,51 @@ def test_settings_that_cannot_be_read_are_not_written_over() -> None:
         renew_token(shell, ORDER)
 
     assert set(shell.commands) == {"sudo -n cat /etc/rancher/k3s/config.yaml"}
+
+
+WITH_REGISTRIES = ORDER._replace(registries=Secret("mirrors: {}\n"))
+
+
+def test_own_registries_file_of_the_machine_is_kept_under_another_name(installed) -> None:
+    said: list[str] = []
+
+    shell = installed(left=[REGISTRIES], join_config=WITH_REGISTRIES, say=said.append)
+
+    assert shell.files.read(REGISTRIES) == b"mirrors: {}\n"
+    assert shell.files.read(f"{REGISTRIES}.saved-1") == b"from before"
+    assert f"keeping its own registries.yaml as {REGISTRIES}.saved-1" in said
+
+
+def test_registries_of_the_server_are_not_copied_if_env_names_a_file(installed) -> None:
+    inherited = SharedServerConfig(registries=Secret("configs: {}\n"))
+
+    shell = installed(join_config=WITH_REGISTRIES._replace(inherited=inherited))
+
+    assert shell.files.read(REGISTRIES) == b"mirrors: {}\n"
+    assert not shell.files.exists(f"{REGISTRIES}.saved-1")
+
+
+def test_server_with_an_external_datastore_joins_again_without_a_server_address() -> None:
+    shell = joined({CONFIG: "server: https://old:6443\ndatastore-endpoint: postgres://db\n"})
+
+    renew_token(shell, ORDER._replace(role=Role.SERVER, server_url=""))
+
+    settings = yaml.safe_load(shell.files.read(CONFIG))
+    assert settings == {"datastore-endpoint": "postgres://db", "token": "K10x::y", "node-name": "a"}
+
+
+@pytest.mark.parametrize("text", ["{debug: true, token: old}\n", "debug: true\ntoken: >\n  old\n"])
+def test_config_that_cannot_be_edited_line_by_line_keeps_its_other_settings(text: str) -> None:
+    shell = joined({CONFIG: text})
+
+    update_config(shell, {"token": "new"})
+
+    assert yaml.safe_load(shell.files.read(CONFIG)) == {"debug": True, "token": "new"}
+
+
+def test_no_config_is_created_to_replace_a_label() -> None:
+    shell = joined({})
+
+    replace_label(shell, "zone=pve1", "zone=pve2")
+
+    assert not shell.files.exists(CONFIG)

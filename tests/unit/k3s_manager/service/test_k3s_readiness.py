@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from unittest.mock import Mock
 
 import pytest
 
+from homelab.errors import ChangedIdentity
 from homelab.k3s_manager.service.readiness import NotReady, WaitTarget, wait_until_ready
 from support.clock import SteppingClock
 from support.k3s_service import FakeService
@@ -85,3 +87,12 @@ def test_first_start_of_k3s_is_waited_for_as_long_as_it_makes_progress(log: Call
 
     assert clock.now() - began == pytest.approx(ends_s, abs=15)
     assert bool(told) is (ends_s > 600)
+
+
+def test_changed_host_key_ends_the_wait_at_once() -> None:
+    read_log = Mock(side_effect=ChangedIdentity("the host key of a has changed"))
+
+    with pytest.raises(ChangedIdentity):
+        wait_until_ready(lambda: None, WaitTarget("a", vm(), FakeService(read_log)), SteppingClock(), 600)
+
+    read_log.assert_called_once()

@@ -8,7 +8,7 @@ import pytest
 
 from homelab.clients.http import DownloadCache, DownloadFailed
 from homelab.errors import HomelabError, NodeFailed, Unreachable
-from homelab.k3s_manager.service.download import ReleaseDownloader, parse_checksums, release_files
+from homelab.k3s_manager.service.download import ReleaseDownloader, parse_checksums, parse_stable_release, release_files
 from homelab.model.settings import K3sConfig
 from support.fake_shell import FileShell, done
 
@@ -195,3 +195,22 @@ def test_file_names_match_the_release_assets():
 def test_checksums_match_whole_file_names_only():
     text = f"{'a' * 64}  k3s\n{'b' * 64} *k3s-arm64\nabc  k3s-armhf\n<html>\n\n"
     assert parse_checksums(text) == {"k3s": "a" * 64, "k3s-arm64": "b" * 64}
+
+
+@pytest.mark.parametrize(
+    "text", ["<html>", "[]", '{"data": ["stable"]}', '{"data": [{"name": "latest", "latest": "v1.34.1+k3s1"}]}']
+)
+def test_channel_list_without_a_stable_release_suggests_k3s_version(text):
+    with pytest.raises(NodeFailed, match="did not return a list of k3s release channels") as failure:
+        parse_stable_release("https://k3s.example/channels", text)
+
+    assert "Set K3S_VERSION" in failure.value.cure
+
+
+def test_images_are_not_downloaded_for_a_machine_that_has_them(tmp_path, machine):
+    source, shell = Source(tmp_path), machine()
+    shell.files.provide(f"{FOLDER}/{IMAGES}", b"its own")
+
+    assert source.releases.copy_missing_images_to(shell, "a", VERSION) is False
+
+    assert (source.asked, shell.files.read(f"{FOLDER}/{IMAGES}")) == ([], b"its own")

@@ -49,3 +49,12 @@ def test_pods_are_stopped_although_a_dead_mount_keeps_the_flush_from_ending():
 
     assert re.search(r"timeout \d+ systemd-run --wait", shell.commands[position(shell, " sync")])
     assert shell.commands[-1].endswith(stop.KILLALL)
+
+
+def test_k3s_keeps_running_if_its_restart_cannot_be_scheduled():
+    running = done("Id=k3s.service\nLoadState=loaded\nActiveState=active\n")
+    shell = FakeShell(lambda line, _: done(exit_code=1) if stop.RESTART_UNIT in line else running)
+
+    stop.stop_for_shutdown(shell, "vm")
+
+    assert not any("systemctl stop" in line or stop.KILLALL in line for line in shell.commands)

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from homelab.errors import Unreachable
 from homelab.k3s_manager.cluster.parsers import EtcdMember
 from homelab.k3s_manager.workloads.disruption import (
+    budgets_to_wait_for,
     count_ready_pods,
     describe_lost_pods,
     describe_unhealthy,
     describe_unsafe_volumes,
     list_volumes_going_offline,
+    nodes_to_wait_for,
 )
 from unit.builders import agent_node, k3s_node
 
@@ -184,3 +188,22 @@ def test_volumes_are_named_by_claim_and_long_lists_are_shortened() -> None:
 )
 def test_volume_goes_offline_with_its_last_healthy_replica(replicas, leaving, online, offline) -> None:
     assert list_volumes_going_offline([volume(state="detached"), *replicas], leaving, online) == offline
+
+
+# --- without an answer from the cluster ---------------------------------------------------------------------------
+
+MUTE = Unreachable("no server answers")
+
+
+def test_cluster_that_cannot_be_read_is_waited_for_but_not_blamed_on_a_budget() -> None:
+    servers = Mock(nodes=Mock(side_effect=MUTE), ask=Mock(side_effect=MUTE))
+
+    assert nodes_to_wait_for(servers, "a") == ["no server answers"]
+    assert budgets_to_wait_for(servers, "a") == ()
+
+
+def test_no_budget_is_read_without_a_cluster() -> None:
+    servers = Mock(config=Mock(is_join_wanted=False))
+
+    assert budgets_to_wait_for(servers, "a") == ()
+    servers.ask.assert_not_called()

@@ -8,13 +8,14 @@ import pytest
 from homelab.clients.ssh.shell import CommandResult
 from homelab.errors import Undecided
 from homelab.k3s_manager.cluster.server import K3sServer
-from homelab.k3s_manager.workloads.probe_pod import ProbeFailed, build_manifest, find_pause_image
+from homelab.k3s_manager.workloads import due_probes
+from homelab.k3s_manager.workloads.probe_pod import TIMEOUT_S, ProbeFailed, build_manifest, find_pause_image
 from homelab.k3s_manager.workloads.probes import Prober
-from homelab.model import RunResult
+from homelab.model import Action, RunResult, Status
 from homelab.state.journal import Journal
 from homelab.state.records import pod_probes
-from support.clock import SteppingClock
-from unit.builders import UUID, k3s_node
+from support.clock import START, SteppingClock
+from unit.builders import UUID, k3s_node, node_plan, vm
 
 RUNNING = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
 PENDING = {"phase": "Pending"}
@@ -40,6 +41,7 @@ class Cluster:
         self.new_status = RUNNING
         self.rejections = 0
         self.lost_answers = []
+        self.events = EVENTS
         self.pods = []
         self.requests = []
         self.notes = []
@@ -81,7 +83,7 @@ class Cluster:
     def run(self, command, **_options):
         verb = next(word for word in ("cat", "create", "delete", "events", "get") if word in command)
         self.requests.append(verb)
-        text = json.dumps({"items": EVENTS if verb == "events" else self.pods})
+        text = json.dumps({"items": self.events if verb == "events" else self.pods})
         if verb == "cat":
             assert command[-1] == "/srv/k3s/agent/etc/containerd/config.toml"
             text = self.containerd_config
@@ -261,3 +263,39 @@ def test_pod_that_a_restart_has_evicted_is_created_again(failed):
 
     with pytest.raises(ProbeFailed):
         failed.prober.require_others_run_pods("b")
+
+
+def test_pod_that_starts_just_after_the_timeout_is_not_a_failure(cluster):
+    answer = cluster.run
+
+    def answer_and_start_late(command, **options):
+        result = answer(command, **options)
+        if cluster.pods and cluster.context.clock.now() > START + TIMEOUT_S:
+            cluster.put_pod(RUNNING)
+        return result
+
+    cluster.run = answer_and_start_late
+    cluster.new_status = PENDING
+
+    cluster.probe()
+
+    assert (cluster.is_settled, cluster.notes) == (True, [])
+
+
+def test_failure_without_events_is_reported_with_the_timeout_alone(cluster):
+    cluster.new_status = PENDING
+    cluster.events = []
+
+    with pytest.raises(ProbeFailed) as failure:
+        cluster.probe()
+
+    assert failure.value.why == "its probe pod did not start within 5m"
+
+
+def test_probe_that_has_failed_before_does_not_fail_a_later_run(failed):
+    failed.pods = []
+    failed.node = failed.node._replace(boot_id="second")
+
+    (outcome,) = due_probes.probe(failed.context, failed.prober, node_plan(Action.KEEP), vm())
+
+    assert (outcome.status, outcome.what) == (Status.SKIPPED, "a is Ready, but cannot run pods")
