@@ -5,6 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from homelab.errors import Interrupted, Unreachable
+from homelab.health_checker.disk_facts.disk_identifier import DiskIdentifier
 from homelab.model import Action, PreviousOs, Status
 from homelab.model.change import Change, Impact
 from homelab.planning.os_disks.disk_identity import Match
@@ -12,6 +13,7 @@ from homelab.vm_manager.old_os_disks import disk_deletion
 from homelab.vm_manager.old_os_disks.disk_retention import delete_expired
 from unit.builders import OTHER_UUID, node_plan, vm
 from unit.contexts import context
+from unit.vm_manager.one_vm import OLD_OS, REBUILD, SWAPPED, OneVm, noted
 
 OLD = PreviousOs("local-zfs:vm-107-disk-1", "16G", 1_600_000_000)
 EXPIRY = Change("KEEP_OLD_DISK_DAYS", "old OS disk", OLD.volume, "", Impact.NONE, detail=OLD)
@@ -46,3 +48,26 @@ def test_expired_disk_is_kept_without_failing_the_run_if_its_vm_is_not_confirmed
     outcomes = delete_expired(context(pve), node_plan(Action.KEEP, changes=(EXPIRY,)), vm())
 
     assert [outcome.status for outcome in outcomes] == statuses
+
+
+def test_disk_is_kept_while_a_rebuild_may_roll_back_to_it():
+    found = noted(vm(SWAPPED), rebuild=REBUILD)
+    run = context(OneVm(found))
+
+    (disk,) = disk_deletion.assess(run, DiskIdentifier(run, found))
+
+    assert (disk.system.volume, disk.obstacle) == (OLD_OS, "a rebuild of the VM is unfinished")
+    assert not disk.may_delete(allows_data_loss=True)
+
+
+def test_disk_that_qualifies_but_was_not_planned_is_kept():
+    planned = PreviousOs("local-zfs:vm-107-disk-1", "50G", 1_600_000_000)
+    other = PreviousOs("local-zfs:vm-107-disk-2", "50G", 1_500_000_000)
+    found = noted(vm({"unused0": planned.volume, "unused1": other.volume}), replaced_systems=(other, planned))
+    pve = OneVm(found)
+
+    deleted = list(disk_deletion.delete(context(pve), found, [planned], allows_data_loss=True))
+
+    assert deleted == [planned]
+    assert pve.deleted_volumes == [planned.volume]
+    assert other in pve.record.old_systems

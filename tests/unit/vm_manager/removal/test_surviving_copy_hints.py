@@ -3,13 +3,15 @@
 from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from homelab.clients.proxmox.backups import LastBackup
 from homelab.context.vm_inventory import VmInventory
+from homelab.errors import Unreachable
 from homelab.health_checker.hosts import dead_hosts, surviving_copies
-from homelab.model import VmRow
+from homelab.model import ClusterStatus, ProxmoxHost, VmRow
 from homelab.model.proxmox import StorageUsage
 from homelab.model.settings import VmOption
 from homelab.planning.specification.data_disk import OPTIONS
@@ -17,6 +19,7 @@ from homelab.vm_manager.removal.replacement_blocks import describe_edits
 from homelab.vm_manager.removal.surviving_copy_hints import CopyRecovery, Removal
 from support.fake_shell import FakeShell, done
 from unit import builders
+from unit.contexts import context as make_context
 
 OS, DATA = REPLICAS = ("tank:vm-107-disk-0", "tank:vm-107-disk-1")
 CLOUD_INIT = "tank:vm-107-cloudinit"
@@ -104,3 +107,19 @@ def test_printed_values_never_give_the_replacement_a_device_of_its_new_host(opti
     hint = describe_edits(context, block, {"NODE_1": "pve2"}, "To move it")
 
     assert [line.strip() for line in hint.splitlines()[1:]] == lines
+
+
+@pytest.mark.parametrize("storage", ["local-zfs", "tank"], ids=["same-storage", "other-storage"])
+def test_backup_is_restored_to_a_storage_of_a_host_that_has_no_block(monkeypatch, storage):
+    monkeypatch.setattr(surviving_copies, "find_last_backup", lambda *_: BACKUP)
+    pve = Mock(links=["pve2"])
+    pve.replication_jobs.return_value = ()
+    pve.storages.return_value = [builders.STORAGE._replace(name=storage)]
+    pve.bridges.side_effect = Unreachable("pve2", "no route")
+    cluster = ClusterStatus((ProxmoxHost("pve2", "192.0.2.12", is_online=True, is_local=True),), is_quorate=True)
+    vm = builders.vm()
+    inventory = VmInventory((VmRow(107, "pve1", vm.config.name),))
+
+    (hint,) = CopyRecovery(make_context(pve, cluster=cluster), vm, inventory, False, "pve2").list_hints()
+
+    assert f"qmrestore nas:backup/b 107 --storage {storage}\n  qm start 107" in hint  # no card is changed blindly

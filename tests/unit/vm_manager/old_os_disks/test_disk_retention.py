@@ -1,0 +1,67 @@
+"""When an old OS disk expires, and what happens to one that the user has attached again."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from homelab.errors import Interrupted, Unreachable
+from homelab.model import DAY_S, DataDisk, PreviousOs, Status
+from homelab.model.change import Change
+from homelab.model.vm_record import RedundantDisk
+from homelab.planning.specification.vm_spec import DESCRIPTION
+from homelab.vm_manager import VmManager
+from homelab.vm_manager.old_os_disks import disk_retention
+from support.clock import START
+from unit.builders import NODE, config, vm
+from unit.contexts import context
+from unit.vm_manager.one_vm import DATA, OLD_OS, SWAPPED, WITH_DATA_DISK, OneVm, fake_k3s, noted, plan_for
+
+OLD = PreviousOs(OLD_OS, "50G", START - 30 * DAY_S)
+EXPIRY = Change("KEEP_OLD_DISK_DAYS", "old OS disk", OLD_OS, "", detail=OLD)
+REBUILT = noted(
+    vm({**SWAPPED, **WITH_DATA_DISK, "description": DESCRIPTION}),
+    data_disk=DataDisk(DATA, 0),
+    replaced_systems=(OLD,),
+    redundant_disks=frozenset({RedundantDisk(OLD_OS, int(OLD.replaced_at))}),
+)
+
+
+@pytest.mark.parametrize(
+    ("error", "expired"), [(None, [OLD]), (Unreachable("pve1", "no route"), [])], ids=["read", "unreadable"]
+)
+def test_disk_expires_only_if_the_clock_of_the_host_confirms_its_age(error, expired):
+    pve = OneVm(REBUILT)
+    pve.host_time = Mock(return_value=START, side_effect=error)
+    run = context(pve, config=config(NODE, keep_old_disk_days=7))
+
+    assert disk_retention.list_expired(run, plan_for(REBUILT), fake_k3s().last_facts) == expired
+
+
+@pytest.mark.parametrize(
+    ("keep_days", "changes", "deleted"),
+    [(7, (EXPIRY,), [OLD_OS]), (7, (), []), (None, (EXPIRY,), [])],
+    ids=["planned", "not-planned", "kept-forever"],
+)
+def test_public_method_deletes_only_a_planned_disk_that_may_expire(keep_days, changes, deleted):
+    pve = OneVm(REBUILT)
+    manager = VmManager(context(pve, config=config(NODE, keep_old_disk_days=keep_days)), Mock(), Mock(), fake_k3s())
+
+    outcomes = list(manager.delete_old_disks(plan_for(REBUILT)._replace(changes=changes), REBUILT))
+
+    assert pve.deleted_volumes == deleted
+    assert [outcome.status for outcome in outcomes] == [Status.CHANGED] * len(deleted)
+
+
+@pytest.mark.parametrize(
+    ("error", "reported"),
+    [(Unreachable("pve1", "no route"), [(Status.SKIPPED, "pve1: no route")]), (Interrupted("interrupted"), [])],
+    ids=["unreachable", "interrupted"],
+)
+def test_failure_to_record_a_reattached_disk_does_not_fail_the_run(error, reported):
+    found = noted(vm({"scsi0": SWAPPED["scsi0"], "scsi1": OLD_OS}), replaced_systems=(OLD,))
+    pve = OneVm(found)
+    pve.set_vm = Mock(side_effect=error)
+
+    outcomes = disk_retention.forget_reattached(context(pve), plan_for(found), found)
+
+    assert [(outcome.status, outcome.why) for outcome in outcomes] == reported
