@@ -1,12 +1,14 @@
-"""What `backup` and `delete-vm` say about the user's files on an OS disk."""
+"""What `backup`, `delete-vm` and `rebuild` say about the user's files on an OS disk."""
 
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
-from homelab.model.os_changes import OsScan
+from homelab.model.os_changes import OsChange, OsChangeKind, OsScan
 from homelab.vm_manager.rebuild import os_changes
+from unit import builders
+from unit.vm_manager.one_vm import WITH_DATA_DISK, plan_for
 
 
 @pytest.mark.parametrize(
@@ -26,3 +28,12 @@ def test_description_names_only_what_may_be_on_the_disk(monkeypatch, scan, descr
     vm = SimpleNamespace(is_ours=True, config=SimpleNamespace(name="vm"))
 
     assert os_changes.describe_local_files(context, Mock(), vm) == description
+
+
+@pytest.mark.parametrize(
+    ("disks", "changes"), [({}, (OsChange(OsChangeKind.FILE, "/home"),)), (WITH_DATA_DISK, ())], ids=["one", "two"]
+)
+def test_home_counts_as_not_kept_only_without_a_data_disk(disks, changes):
+    scan = os_changes.with_unsaved_home(OsScan(0, has_home_files=True), plan_for(builders.vm(disks)))
+
+    assert scan.changes == changes
