@@ -1,4 +1,4 @@
-"""Who is to blame for a failed start, and how to control a VM that HA manages."""
+"""Who is to blame for a failed start, and how to control a VM that HA manages or that is in use."""
 
 import pytest
 
@@ -42,3 +42,19 @@ def test_advice_for_an_ha_resource_is_one_command(verb, status, line):
         require_control(vm(is_ha_managed=True, status=status), verb)
 
     assert [text.strip() for text in refusal.value.cure.splitlines()[1:]] == [line]
+
+
+@pytest.mark.parametrize(
+    ("found", "why", "advice"),
+    [
+        (vm(lock="snapshot"), "it is locked (snapshot)", "qm unlock 107"),
+        (vm({"tags": "homelab;homelab-unfinished"}), "its creation or rebuild is not finished", "plan k3s-vm-pve1"),
+    ],
+    ids=["locked", "unfinished"],
+)
+def test_vm_that_other_work_has_a_claim_on_is_not_stopped(found, why, advice):
+    with pytest.raises(InUse, match="cannot stop VM k3s-vm-pve1") as refusal:
+        require_control(found, "stop")
+
+    assert refusal.value.why == why
+    assert advice in refusal.value.cure

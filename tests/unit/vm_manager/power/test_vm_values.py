@@ -12,6 +12,7 @@ from unit.builders import vm
 
 DISK = "tank:vm-107-disk-2"
 OTHER = "tank:vm-107-disk-3"
+ISO = "local:iso/tools.iso,media=cdrom"
 
 
 def row(volume, gib=300, created_at=None):
@@ -27,8 +28,9 @@ def row(volume, gib=300, created_at=None):
         ({"scsi1": DISK}, {"unused0": DISK}, {"scsi1": DISK}),
         ({"scsi0": DISK}, {"scsi0": "tank:vm-107-disk-3", "unused0": DISK}, {}),
         ({"ide2": "tank:vm-107-cloudinit,media=cdrom"}, {}, {"ide2": "tank:cloudinit"}),
+        ({"ide0": ISO}, {"ide0": "none,media=cdrom"}, {"ide0": ISO}),
     ],
-    ids=["partly-written", "new-disk", "disk-option", "detached", "rebuilt-since", "cloud-init-moved"],
+    ids=["partly-written", "new-disk", "disk-option", "detached", "rebuilt-since", "cloud-init-moved", "cd"],
 )
 def test_rollback_restores_settings_and_never_exchanges_a_disk(previous, now, written):
     assert list_rollback_values(Downtime(0, previous=previous), VmConfig(now)) == written

@@ -1,0 +1,53 @@
+"""When a VM counts as back from its downtime, and what is cleaned up then."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from homelab.errors import NodeFailed, Problem, Unreachable
+from homelab.k3s_manager.service import known_errors
+from homelab.k3s_manager.service.readiness import NotReady
+from homelab.model.downtime import Downtime
+from homelab.state.journal import CORDONED, is_cordoned_by_us
+from homelab.vm_manager.power import downtime
+from homelab.vm_manager.power.downtime import VmDowntime
+from support.clock import START
+from unit.builders import NODE, UUID, vm
+from unit.contexts import context
+from unit.vm_manager.one_vm import OneVm, fake_k3s, noted
+
+
+def test_ready_node_is_not_back_until_it_sends_a_heartbeat():
+    run = context(OneVm(vm()))
+    k3s = fake_k3s()
+    k3s.servers.is_silent.side_effect = lambda _name: run.clock.now() < START + 2
+
+    VmDowntime(run, k3s, NODE, vm()).wait_until_back()
+
+    assert run.clock.now() >= START + 2
+
+
+def test_damaged_server_is_not_told_to_rejoin_a_cluster_that_does_not_answer(monkeypatch):
+    damage = NotReady(Problem("its etcd data is damaged", cure="Join it again."), known_errors.DAMAGED_ETCD)
+    monkeypatch.setattr(downtime, "wait_until_ready", Mock(side_effect=damage))
+    k3s = fake_k3s()
+    k3s.servers.nodes.side_effect = Unreachable("k3s", "no route")
+
+    with pytest.raises(NodeFailed, match="k3s cannot start: its etcd data is damaged") as failure:
+        VmDowntime(context(OneVm(vm())), k3s, NODE, vm()).wait_until_back()
+
+    assert failure.value.cure.startswith("If other k3s servers are off, start them")
+    assert "Join it again." not in failure.value.cure
+
+
+def test_cordon_of_an_earlier_run_is_forgotten_when_the_downtime_ends():
+    found = noted(vm(), downtime=Downtime(START, owns_cordon=True))
+    pve = OneVm(found)
+    run = context(pve)
+    run.journal.note(CORDONED, uuid=UUID)
+    assert is_cordoned_by_us(run.journal, UUID)
+
+    VmDowntime(run, fake_k3s(), NODE, found).end()
+
+    assert not is_cordoned_by_us(run.journal, UUID)
+    assert pve.record.downtime is None
