@@ -1,10 +1,12 @@
 """Which keys this machine can log in with, and whether a new VM would accept one of them."""
 
 import subprocess
+from unittest.mock import Mock
 
+import paramiko
 import pytest
 
-from homelab.clients.ssh.private_keys import LoginKeys, find_login_keys
+from homelab.clients.ssh.private_keys import LoginKeys, UsedKey, find_login_keys, identify_used_key
 from homelab.errors import NodeFailed
 from homelab.vm_manager.preflight.host import check_login, check_user
 from support.changes import replace
@@ -135,3 +137,21 @@ def test_fix_for_a_key_that_only_the_agent_has_copies_its_public_half(home):
         check_login("pve1", guest, keys)
 
     assert refused.value.cure == f"To add the key, run:\n  echo >> {home}/vm.pub\n  cat {home}/lab.pub >> {home}/vm.pub"
+
+
+def test_login_without_a_key_names_none():
+    assert identify_used_key(Mock(auth_handler=None), []) is None
+
+
+def test_key_that_has_logged_in_with_its_certificate_is_not_proposed_for_vms(home):
+    path = home / "key"
+    public = made(path)
+    made(home / "ca")
+    subprocess.run(["ssh-keygen", "-q", "-s", home / "ca", "-I", "me", f"{path}.pub"], check=True, timeout=60)
+    key = paramiko.Ed25519Key.from_private_key_file(str(path))
+    transport = Mock(auth_handler=Mock(private_key=key))
+    assert identify_used_key(transport, [path]) == UsedKey("ssh-ed25519", public, path)
+
+    key.load_certificate(f"{path}-cert.pub")
+
+    assert identify_used_key(transport, [path]) is None
