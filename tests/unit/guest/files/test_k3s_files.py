@@ -5,8 +5,11 @@ from __future__ import annotations
 import errno
 import io
 import os
+import runpy
+import sys
 import tarfile
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import yaml
@@ -327,3 +330,76 @@ def test_unknown_arguments_fail_and_write_nothing(arguments: list[str]) -> None:
         k3s_files.main(arguments)
 
     assert not list(Path(k3s_files.DATA).iterdir())
+
+
+def test_static_pod_that_is_named_as_a_single_file_is_saved_with_what_it_mounts(root: Path) -> None:
+    files = {"/etc/pod.yaml": pod("/opt/a"), "/opt/a": ""}
+    plant(root, {**files, CONFIG: "kubelet-arg: [pod-manifest-path=/etc/pod.yaml]"})
+
+    assert saved(root) == set(files)
+
+
+def test_line_of_plain_text_does_not_hide_the_settings(root: Path) -> None:
+    plant(root, {CONFIG: "my settings\ntoken-file: /opt/token\n", "/opt/token": ""})
+
+    assert saved(root) == {"/opt/token"}
+
+
+def test_mounts_of_the_image_and_swap_do_not_count_as_other_disks(root: Path) -> None:
+    fstab = "LABEL=rootfs / ext4 defaults\nLABEL=BOOT /boot ext4 defaults\n/swap.img none swap sw\n"
+    plant(root, {**registry("/boot/ca.crt"), "/boot/ca.crt": "", "/etc/fstab": fstab})
+
+    assert saved(root) == {"/boot/ca.crt"}
+
+
+def test_pipe_and_huge_file_are_left_out(root: Path) -> None:
+    plant(root, {CONFIG: "a: /opt/pipe\nb: /opt/huge\nc: /opt/token", "/opt/huge": "", "/opt/token": ""})
+    os.mkfifo(root / "opt/pipe")
+    os.truncate(root / "opt/huge", k3s_files.MAX_FILE_BYTES + 1)
+
+    assert saved(root) == {"/opt/token"}
+
+
+def test_directory_that_the_new_os_has_is_not_extracted_again(root: Path, tmp_path: Path) -> None:
+    plant(root, {**registry("/home/ann/certs/ca.crt"), "/home/ann/certs/ca.crt": ""})
+    saved(root)
+    (tmp_path / "new/home/ann").mkdir(parents=True)
+
+    k3s_files.select(Disk(str(tmp_path / "new")), "all")
+
+    in_home = {path for path in k3s_files.read_archive(k3s_files.SELECTION) if path.startswith("/home")}
+    assert in_home == {"/home/ann/certs", "/home/ann/certs/ca.crt"}
+
+
+def test_hard_link_in_an_earlier_archive_is_restored_without_its_target(root: Path) -> None:
+    original = tarfile.TarInfo("/etc/owned.crt")
+    original.size = 7
+    link = tarfile.TarInfo("/opt/ca.crt")
+    link.type = tarfile.LNKTYPE
+    link.linkname = original.name
+    with tarfile.open(k3s_files.ARCHIVE, "w", format=tarfile.GNU_FORMAT) as archive:
+        archive.addfile(original, io.BytesIO(b"content"))
+        archive.addfile(link)
+    plant(root, {DPKG_LIST: "/etc/owned.crt\n"})
+
+    k3s_files.select(Disk(str(root)), "all")
+
+    selected = k3s_files.read_archive(k3s_files.SELECTION)
+    assert {path: content for path, (_, content) in selected.items()} == {"/opt/ca.crt": b"content"}
+
+
+def test_archive_that_cannot_be_created_fails_with_the_original_error(tmp_path: Path) -> None:
+    with pytest.raises(FileNotFoundError) as failed:
+        k3s_files.write_archive(str(tmp_path / "unmounted/system.tar"), {})
+
+    assert failed.value.__context__ is None
+
+
+@pytest.mark.usefixtures("umasks")
+def test_program_reports_a_damaged_disk_in_one_line(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    plant(root, {"/etc/fstab": ""})
+    monkeypatch.setattr(sys, "argv", ["k3s_files.py", "save", str(root)])
+    damaged = {"open": Mock(side_effect=OSError(errno.EIO, "Input/output error"))}
+
+    with pytest.raises(SystemExit, match=r"^cannot copy the files that k3s needs: .*Input/output error$"):
+        runpy.run_path(k3s_files.__file__, damaged, "__main__")

@@ -16,11 +16,14 @@ from pathlib import Path
 
 import pytest
 
+from homelab.errors import Misunderstood
 from homelab.guest.files import k3s_files
 from homelab.guest.files import merge_script_files as program
 from homelab.guest.files.merge_script_files import DATA_DISK, DATA_ID, K3S_CONFIG, SCRIPT_FILES_DIR, Files, Merge
 from homelab.guest.storage import fstab
+from homelab.guest.user_data import script_files
 from homelab.guest.user_data.save import USER_DATA_DIR
+from support.fake_shell import FakeShell, done
 
 REGISTRIES = "/etc/rancher/k3s/registries.yaml"
 ADDED = "/etc/rancher/k3s/more/added.yaml"
@@ -356,3 +359,108 @@ def test_action_prints_its_result_as_json_or_fails_with_the_reason(
     with pytest.raises(SystemExit, match="Not a directory"):
         program.main(arguments)
     assert capsys.readouterr().out == ""
+
+
+def test_write_is_flushed_before_and_after_it_replaces_the_file(vm: Vm, monkeypatch: pytest.MonkeyPatch) -> None:
+    texts_at_sync = []
+
+    def sync(command: list[str], **_: object) -> subprocess.CompletedProcess[bytes]:
+        texts_at_sync.append(vm.read(REGISTRIES))
+        return subprocess.CompletedProcess(command, 0)
+
+    monkeypatch.setattr(subprocess, "run", sync)
+
+    Files(vm.root).write(REGISTRIES, "two")
+
+    assert texts_at_sync == ["one", "two"]
+
+
+def test_config_of_an_interrupted_script_is_not_taken_for_the_original(vm: Vm) -> None:
+    vm.boot("b")
+    program.before_script(vm, "v2")
+    vm.write(K3S_CONFIG, "disable: traefik")
+
+    assert vm.run_script("v2", {})
+
+    assert vm.status(K3S_CONFIG) is None
+
+
+def test_file_of_the_image_that_the_script_has_edited_stays_in_place_when_it_is_set_aside(vm: Vm) -> None:
+    policy = "/etc/audit.yaml"
+    vm.boot("b")
+    k3s_files.write_archive(vm.root + k3s_files.ARCHIVE, {policy: (tarfile.TarInfo(policy), b"")})
+    vm.write(policy, "image")
+    created_at = vm.status(policy).st_ctime
+    vm.run_script("v2", {})
+    while vm.status(policy).st_ctime == created_at:  # file times advance only with the kernel's tick
+        vm.write(policy, "script")
+
+    program.set_aside(vm, ["/etc/rancher"], [])
+
+    assert (vm.read(policy), vm.read(SCRIPT_FILES_DIR + policy)) == ("script", "script")
+
+
+@pytest.mark.parametrize(
+    ("owner", "saved_as", "mode"),
+    [(0, "directory", 0o750), (0, "file", 0o700), (0, "", 0o700), (1000, "directory", 0o700)],
+)
+def test_directory_that_root_has_created_in_home_gets_its_saved_access(
+    vm: Vm, monkeypatch: pytest.MonkeyPatch, owner: int, saved_as: str, mode: int
+) -> None:
+    path = "/home/ann"
+    saved = Path(vm.root + USER_DATA_DIR + path)
+    saved.parent.mkdir(parents=True)
+    if saved_as:
+        saved.mkdir() if saved_as == "directory" else saved.touch()
+        saved.chmod(0o750)
+    created = Path(vm.root + path)
+    created.mkdir(0o700, parents=True)
+    status = created.stat()
+    with_owner = os.stat_result((*status[:4], owner, *status[5:]))
+    monkeypatch.setattr(vm, "status", lambda name: with_owner if name == path else Files.status(vm, name))
+
+    program.restore_access_in_home(vm)
+
+    assert created.stat().st_mode & 0o777 == mode
+
+
+@pytest.mark.parametrize(("has_own_copy", "expected"), [(True, "one"), (False, "two")])
+def test_rollback_never_installs_a_damaged_copy(vm: Vm, has_own_copy: bool, expected: str) -> None:
+    result = vm.rebuild("b", "v2", {REGISTRIES: "two"})
+    vm.write(result["replaced"][REGISTRIES], "damaged")
+    vm.boot("a")
+    if not has_own_copy:
+        vm.remove(SCRIPT_FILES_DIR + REGISTRIES)
+
+    vm.take_over()
+
+    assert vm.read(REGISTRIES) == expected
+
+
+def test_changed_script_updates_a_file_in_home_and_leaves_no_second_copy_there(vm: Vm) -> None:
+    def write_readable(path: str, text: str) -> None:
+        vm.write(path, text)
+        Path(vm.root + path).chmod(0o644)
+
+    vm.boot("b")
+    vm.run_script("v2", {})
+    write_readable(NOTES, "two")
+    vm.take_over()
+    vm.copy(NOTES, USER_DATA_DIR + NOTES)
+    vm.boot("c")
+    vm.run_script("v3", {})
+    write_readable(NOTES, "three")
+    program.set_aside(vm, ["/etc/rancher"], [])
+    for restored in (NOTES, f"{NOTES}.homelab-1"):
+        write_readable(restored, "two")
+
+    result = vm.take_over()
+
+    assert (vm.read(NOTES), vm.read(result["replaced"][NOTES])) == ("three", "two")
+    assert vm.names("/home/ubuntu") == ["notes"]
+
+
+@pytest.mark.parametrize("output", ["", '{"before": "', '{"before": ""}', "[1]"])
+def test_incomplete_output_is_not_taken_for_a_script_that_changed_nothing(output: str) -> None:
+    with pytest.raises(Misunderstood, match="the output of the step set-aside is incomplete"):
+        script_files.set_aside(FakeShell(lambda *_: done(output)), [], [])

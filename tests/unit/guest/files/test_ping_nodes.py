@@ -1,7 +1,10 @@
 """The program that pings the other nodes, on a network that is played here."""
 
 import json
+import runpy
 import socket
+import subprocess
+import sys
 from unittest.mock import Mock
 
 import pytest
@@ -81,3 +84,28 @@ def test_request_has_the_checksum_of_rfc_1071(identifier):
 @pytest.mark.parametrize("message", [b"\x08\0\0\0\0\x07\0\0", b"\0\0\0\0\0\x08\0\0", b"\x03\x01\0\0\0\x07\0\0", b""])
 def test_request_or_error_or_reply_to_another_program_is_no_answer(message):
     assert ping_nodes.parse_reply(packet("10.42.1.0", message), 7) is None
+
+
+@pytest.fixture
+def run_program(monkeypatch):
+    """Return a function that runs the file as a VM does, on a network that answers nothing."""
+    monkeypatch.setattr(subprocess, "run", lambda *_, **__: Mock(stdout=json.dumps(LINKS)))
+    monkeypatch.setattr(socket, "socket", lambda *_: Mock(recv=Mock(side_effect=TimeoutError)))
+
+    def run(*arguments):
+        monkeypatch.setattr(sys, "argv", ["ping_nodes.py", *arguments])
+        runpy.run_path(ping_nodes.__file__, run_name="__main__")
+
+    return run
+
+
+def test_program_takes_pairs_of_addresses_and_prints_json(run_program, capsys):
+    run_program("print", "10.42.0.0,192.0.2.0", "10.42.1.0,192.0.2.1")
+
+    assert json.loads(capsys.readouterr().out) == {"source": "10.42.0.0", "mtu": 1450, "reach": {"10.42.1.0": "none"}}
+
+
+@pytest.mark.parametrize("arguments", [[], ["10.42.0.0,192.0.2.0"]])
+def test_program_without_its_action_prints_the_usage(run_program, arguments):
+    with pytest.raises(SystemExit, match="usage"):
+        run_program(*arguments)

@@ -1,6 +1,8 @@
 """The program that records which host paths pods write to, run on a directory that stands for a VM."""
 
 import json
+import os
+import runpy
 from pathlib import Path
 
 import pytest
@@ -74,3 +76,17 @@ def test_incomplete_files_do_not_hide_the_other_containers(root):
     start_container(root, "running", "music")
 
     assert record(root) == ["music"]
+
+
+def test_program_drops_deleted_paths_from_the_list_while_k3s_is_stopped(tmp_path, monkeypatch):
+    def in_vm(path):
+        return tmp_path / Path(path).name
+
+    in_vm(program.POD_MOUNTS_FILE).write_text(json.dumps([str(tmp_path), str(tmp_path / "deleted")]))
+    is_directory, replace = os.path.isdir, os.replace
+    monkeypatch.setattr(os.path, "isdir", lambda path: path != program.CONTAINERS and is_directory(path))
+    monkeypatch.setattr(os, "replace", lambda source, target: replace(in_vm(source), in_vm(target)))
+
+    runpy.run_path(program.__file__, {"open": lambda path, mode: in_vm(path).open(mode)}, "__main__")
+
+    assert json.loads(in_vm(program.POD_MOUNTS_FILE).read_text()) == [str(tmp_path)]

@@ -6,6 +6,7 @@ import io
 import json
 import os
 import random
+import runpy
 import shutil
 import subprocess
 import sys
@@ -13,7 +14,7 @@ import tarfile
 
 import pytest
 
-from homelab.guest.files import record_pod_mounts, scan_os_disk, select_home_files
+from homelab.guest.files import k3s_files, record_pod_mounts, scan_os_disk, select_home_files
 from homelab.guest.files.scan_os_disk import MARKER, Disk, Scan, condense
 from homelab.guest.user_data import os_scan
 from homelab.model.os_changes import SCAN_VERSION, OsChange, OsChangeKind, OsScan
@@ -668,3 +669,77 @@ def test_os_of_unknown_age_is_not_reported_as_unchanged(image, monkeypatch, outp
 
     with pytest.raises(OSError, match=why):
         image.changes()
+
+
+def test_os_without_a_marker_or_an_image_time_counts_from_the_creation_of_its_file_system(image, monkeypatch):
+    output = f"1700000000 2023-11-14 22:13:20|{image.root}/\n".encode()
+    monkeypatch.setattr(subprocess, "run", lambda *_, **__: subprocess.CompletedProcess([], 0, output))
+
+    assert image.scan().since == 1_700_000_000 + scan_os_disk.IMAGE_BUILD_S
+
+
+def test_file_that_disappears_during_the_inventory_gets_an_empty_entry(tmp_path):
+    file = tmp_path / "lock"
+    file.touch()
+    status = file.stat()
+    file.unlink()
+
+    assert Disk(str(tmp_path)).inventory_entry("/lock", status) == ""
+
+
+@pytest.mark.parametrize(("zone", "listed"), [("Etc/UTC", []), ("Europe/Berlin", [("file", "/etc/localtime")])])
+def test_new_link_to_a_time_zone_is_listed_unless_it_is_utc(ubuntu, zone, listed):
+    ubuntu.link("/etc/localtime", f"/usr/share/zoneinfo/{zone}")
+
+    assert ubuntu.changes() == listed
+
+
+def test_file_that_the_next_os_gets_with_k3s_is_listed_only_if_it_has_changed_since(ubuntu, monkeypatch):
+    policy = "/etc/audit.yaml"
+    archive = str(ubuntu.path("/var/lib/homelab/data/system.tar"))
+    ubuntu.path("/var/lib/homelab/data").mkdir()
+    monkeypatch.setattr(scan_os_disk, "SYSTEM_FILES_ARCHIVE", archive)
+    ubuntu.write(policy, "saved")
+    ubuntu.write("/etc/rancher/k3s/config.yaml", f"kube-apiserver-arg: [audit-policy-file={policy}]")
+    k3s_files.write_archive(archive, k3s_files.collect(k3s_files.Disk(str(ubuntu.root))))
+    assert ubuntu.changes() == []
+
+    ubuntu.write(policy, "edited later")
+
+    assert ubuntu.changes() == [("file", policy)]
+
+
+def test_only_the_edited_one_among_the_rewritten_files_of_a_package_is_listed(image):
+    image.install("tools", "/usr/bin/same", "/usr/bin/edited")
+    image.provision()
+
+    image.write("/usr/bin/same")
+    image.write("/usr/bin/edited", "mine")
+
+    assert image.changes() == [("file", "/usr/bin/edited")]
+
+
+def test_settings_and_units_that_a_package_took_with_it_are_not_listed(ubuntu):
+    for path in ("/etc/crontab", "/lib/systemd/system/cron.service", f"{WANTS}/cron.service"):
+        ubuntu.path(path).unlink()
+
+    ubuntu.install("cron", "/etc/cron.d/e2scrub_all")
+
+    assert ubuntu.changes() == []
+
+
+def test_scan_without_changes_leaves_no_archive(ubuntu, belongings):
+    scan = save_scan(ubuntu, belongings)
+
+    assert (scan.changes, scan.archived_files) == ((), 0)
+    assert [path.name for path in belongings.iterdir()] == ["scan.json"]
+
+
+def test_program_reports_a_disk_that_it_cannot_scan_in_one_line(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(os, "umask", lambda _mask: 0)
+    monkeypatch.setattr(sys, "argv", ["scan_os_disk.py", "print", json.dumps({"root": str(tmp_path)})])
+
+    with pytest.raises(SystemExit, match=r"^cannot scan the OS disk: dpkg's database is missing$"):
+        runpy.run_path(scan_os_disk.__file__, run_name="__main__")
+
+    assert capsys.readouterr().out == ""

@@ -2,6 +2,8 @@
 
 import json
 import os
+import runpy
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -61,3 +63,13 @@ def test_copy_excludes_what_does_not_fit_and_what_is_already_on_the_data_disk(
 
     assert (tmp_path / "left-out").read_text() == f"{left_out}\n"
     assert (tmp_path / "excluded").read_text() == f"{left_out}\0/home/ann/my app\0"
+
+
+def test_program_prints_an_empty_list_for_a_small_home(tmp_path, monkeypatch, capsys):
+    (tmp_path / "home/ann").mkdir(parents=True)
+    (tmp_path / "home/ann/notes").write_text("mine")
+    monkeypatch.setattr(sys, "argv", ["select_home_files.py", "print", str(tmp_path)])
+
+    runpy.run_path(program.__file__, run_name="__main__")
+
+    assert json.loads(capsys.readouterr().out) == []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import runpy
 import socket
 import subprocess
 import sys
@@ -136,3 +137,13 @@ def test_listening_ends_at_the_deadline_on_a_busy_or_silent_network(monkeypatch,
     monkeypatch.setattr(socket, "socket", lambda *_: Mock(recv=Mock(side_effect=[PACKET, PACKET, TimeoutError])))
 
     assert list(listen_vrrp.receive("192.0.2.21", duration_s)) == [PACKET] * count
+
+
+def test_listener_prints_each_router_once(monkeypatch, capsys) -> None:
+    packets = [PACKET, PACKET[:24], PACKET, TimeoutError]
+    monkeypatch.setattr(socket, "socket", lambda *_: Mock(recv=Mock(side_effect=packets)))
+    monkeypatch.setattr(sys, "argv", ["listen_vrrp.py", "192.0.2.21", "3600"])
+
+    runpy.run_path(listen_vrrp.__file__, run_name="__main__")
+
+    assert json.loads(capsys.readouterr().out) == [["192.0.2.9", 51, ["192.0.2.53"]]]

@@ -1,10 +1,11 @@
-"""The inotify defaults are minimums."""
+"""The settings that every new OS gets. Its inotify limits are minimums."""
 
 from __future__ import annotations
 
 import pytest
 
-from homelab.guest.new_os.defaults import drop_exceeded_limits
+from homelab.guest.new_os.defaults import apply_defaults, drop_exceeded_limits
+from support.fake_shell import FakeShell, done
 
 MINIMUMS = "# comment\na.instances = 1024\na.watches = 524288\n"
 
@@ -20,3 +21,21 @@ MINIMUMS = "# comment\na.instances = 1024\na.watches = 524288\n"
 )
 def test_higher_limit_is_never_lowered(current: str, expected: str) -> None:
     assert drop_exceeded_limits(MINIMUMS, current) == expected
+
+
+@pytest.mark.parametrize(("state", "is_reloaded"), [("active", True), ("inactive", False)])
+def test_multipathd_is_reloaded_only_if_it_runs(state: str, is_reloaded: bool) -> None:
+    shell = FakeShell(lambda line, _: done(state if "is-active" in line else ""))
+
+    apply_defaults(shell)
+
+    assert ("sudo -n systemctl reload multipathd" in shell.commands) is is_reloaded
+
+
+def test_limits_that_cannot_be_applied_now_are_only_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    shell = FakeShell(lambda line, _: done("", "permission denied on key\n", 1) if "sysctl -p" in line else done())
+
+    apply_defaults(shell)
+
+    (warning,) = caplog.messages
+    assert warning.endswith("homelab-inotify.conf` failed: permission denied on key")

@@ -2,6 +2,7 @@
 
 import pytest
 
+from homelab.errors import Refused
 from homelab.guest.storage.fstab import (
     DATA_MOUNT,
     DIRECTORY_ENTRIES,
@@ -13,6 +14,8 @@ from homelab.guest.storage.fstab import (
     with_host_paths,
     without_misplaced_host_paths,
 )
+from homelab.guest.storage.mounts import write_fstab
+from support.fake_shell import FakeShell, done
 
 IMAGE = "LABEL=cloudimg-rootfs\t/\t ext4\tdiscard,commit=30,errors=remount-ro\t0 1\n"
 OLD = f"/dev/disk/by-id/scsi-0QEMU_QEMU_HARDDISK_homelab-data {DATA_MOUNT} ext4 nofail,private 0 2\n"
@@ -73,3 +76,14 @@ def test_mount_that_homelab_commented_out_still_reserves_its_mount_point() -> No
 
     assert user_mounts(text) == []
     assert [line.place for line in user_mounts(text, with_disabled=True)] == ["/mnt/a"]
+
+
+@pytest.mark.parametrize("printed", ["", "Welcome!\n600", "999"])
+def test_fstab_is_not_written_if_its_mode_is_unknown(printed):
+    """It may hold passwords."""
+    shell = FakeShell(lambda *_: done(printed))
+
+    with pytest.raises(Refused, match="cannot read the mode of /etc/fstab"):
+        write_fstab(shell, IMAGE)
+
+    assert shell.commands == ["sudo -n stat -L -c %a /etc/fstab"]

@@ -1,12 +1,18 @@
 """How packages are installed in a VM: together, one by one, and when others use apt."""
 
 import re
+from unittest.mock import Mock
 
 import pytest
 
+from homelab.errors import Undecided
+from homelab.guest.new_os.packages import PackageInstaller
 from homelab.guest.system import apt
+from homelab.model import TAG_UNFINISHED, Action, OutcomeKind
 from support.clock import SteppingClock
 from support.fake_shell import FakeShell, done
+from unit.builders import node_plan, vm
+from unit.contexts import context
 
 LISTS_LOCKED = done(
     stderr="E: Could not get lock /var/lib/apt/lists/lock. It is held by process 9 (apt-get)\n", exit_code=100
@@ -90,3 +96,17 @@ def test_service_that_does_not_start_counts_as_missing():
     assert apt.install(shell, ("open-iscsi=2.1*", AGENT), SteppingClock()) == {
         "open-iscsi=2.1*": "Job for iscsid.service failed."
     }
+
+
+def test_connection_that_is_lost_during_the_installation_leaves_a_warning_about_all_packages():
+    shell = FakeShell(Mock(side_effect=Undecided("SSH", "the connection was lost")))
+    installer = PackageInstaller(context(None), lambda *_: shell)
+    plan = node_plan(Action.CREATE)
+    new_vm = vm({"tags": f"homelab;{TAG_UNFINISHED}"})
+
+    installer.install(plan, new_vm, shell)
+
+    (warning,) = installer.finish(plan, new_vm)
+    assert warning.kind is OutcomeKind.MISSING_PACKAGES
+    assert warning.what.endswith(f"is missing nfs-common, open-iscsi, {AGENT}")
+    assert warning.why == "SSH: the connection was lost"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from homelab.errors import HomelabError, Undecided
+from homelab.errors import HomelabError, Misunderstood, Undecided
 from homelab.guest.system import os_update
 from support.clock import SteppingClock
 from support.fake_shell import FakeShell, done
@@ -69,3 +69,12 @@ def test_os_that_refuses_to_reboot_says_why():
 
     with pytest.raises(HomelabError, match=r"cannot reboot \S+: Call to Reboot failed: Access denied"):
         os_update.reboot(FakeShell(answer))
+
+
+def test_vm_is_not_rebooted_without_a_boot_id_to_compare():
+    shell = FakeShell(lambda *_: done("Welcome!\n"))
+
+    with pytest.raises(Misunderstood, match=r"cannot read the boot ID.*contains 'Welcome!'"):
+        os_update.reboot(shell)
+
+    assert shell.commands == [f"cat {os_update.BOOT_ID}"]

@@ -92,3 +92,11 @@ def test_commented_entry_is_carried_over_once_until_it_is_in_use_again() -> None
     assert list_disabled_mounts(first) == SavedFstab(first).unused() == disabled
     assert with_mounts(first, disabled) == first
     assert list_disabled_mounts(with_mounts(first, [SavedMount(entry)])) == []
+
+
+@pytest.mark.parametrize("mounted", [{}, {"/mnt": "a"}])
+def test_first_of_two_entries_wins_unless_the_second_was_mounted(mounted: dict[str, str]) -> None:
+    saved = SavedFstab(f"{DISK}\n{OTHER_DISK}", mounted=mounted)
+
+    assert str(saved.entries()["/mnt"]) == DISK
+    assert [str(mount.line) for mount in saved.unused()] == [OTHER_DISK]

@@ -92,3 +92,13 @@ def test_result_that_an_earlier_version_stored_can_be_read(shell):
     shell.files.provide(restore.RESULT_FILE, stored)
 
     assert restore.read_restore_result(shell) == restore.RestoredUserData(1, True, ("/home",))
+
+
+def test_incomplete_copy_is_restored_with_the_reason_for_what_it_lacks(shell):
+    shell.files.provide(f"{USER_DATA_DIR}/left-out", f"{restore.UNREADABLE}\n".encode())
+    shell.files.provide(f"{USER_DATA_DIR}/copy-errors", b"rsync: Input/output error\nrsync error: code 23\n")
+
+    result = take_over(shell)
+
+    assert (result.home_error, result.restore_error) == ("rsync: Input/output error", "")
+    assert any(line.endswith(f"{restore.SAVED_HOME}/ /home/") for line in shell.commands)
