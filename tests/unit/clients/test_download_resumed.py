@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import hashlib
 import json
@@ -10,6 +11,7 @@ from contextlib import ExitStack, closing
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
+from unittest.mock import Mock
 
 import pytest
 
@@ -244,3 +246,26 @@ def test_only_older_copies_and_abandoned_partial_files_are_removed(tmp_path: Pat
     assert {path.name for path in tmp_path.iterdir()} == {*names} - {"22-a.img"}
     http.remove_other_versions(tmp_path / "11-a.img", "[0-9][0-9]-a.img", SteppingClock(modified_at + 90_000))
     assert {path.name for path in tmp_path.iterdir()} == {"11-a.img", "33-b.img", "a.img"}
+
+
+def test_download_works_on_a_file_system_without_locks(
+    serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fcntl, "flock", Mock(side_effect=OSError(errno.ENOLCK, "No locks available")))
+
+    assert fetched(serve(Step(200, BODY)), tmp_path) == BODY
+
+
+def test_partial_file_that_another_run_removes_just_before_it_is_locked_is_created_again(
+    serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    flock = fcntl.flock
+
+    def remove_and_lock(file: int, operation: int) -> None:
+        monkeypatch.setattr(fcntl, "flock", flock)
+        (tmp_path / ".x.img.part").unlink()
+        flock(file, operation)
+
+    monkeypatch.setattr(fcntl, "flock", remove_and_lock)
+
+    assert fetched(serve(Step(200, BODY)), tmp_path) == BODY

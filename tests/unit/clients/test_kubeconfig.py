@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import yaml
 
-from homelab.clients.kubeconfig import Credentials, read_credentials
+from homelab.clients.kubeconfig import Credentials, parse_credentials, read_credentials
 from homelab.errors import HomelabError
 
 CA, CERTIFICATE, KEY = "the CA\n", "a certificate\n", "a key canary\n"
@@ -169,3 +169,19 @@ def test_known_cluster_wins_if_two_had_the_same_address(tmp_path: Path) -> None:
     found = read_credentials([file], ["192.0.2.10"], lambda authority: authority == CA)
 
     assert found and found.authority_pem == CA
+
+
+def test_context_whose_ca_file_is_gone_does_not_hide_another_at_the_same_address(tmp_path: Path) -> None:
+    broken = document("old")
+    broken["clusters"][0]["cluster"] = {"server": "https://192.0.2.10:6443", "certificate-authority": "gone.crt"}
+    files = [written(tmp_path, broken, "one"), written(tmp_path, document("home"), "two")]
+
+    found = read_credentials(files, ["192.0.2.10"], lambda authority: authority == CA)
+
+    assert found and found.authority_pem == CA
+
+
+@pytest.mark.parametrize("missing", ["clusters", "users"])
+def test_incomplete_kubeconfig_of_a_server_is_refused(missing: str) -> None:
+    with pytest.raises(HomelabError, match="it lacks a cluster or a user"):
+        parse_credentials(yaml.safe_dump({**document(), missing: []}), Path("k3s.yaml"))

@@ -1,8 +1,14 @@
 """A cluster gets a context in a kubeconfig, and nothing else in there is lost."""
 
-import pytest
+import errno
+import os
+from unittest.mock import Mock
 
-from homelab.clients.kubeconfig import CONTEXT_NAME, merge_context
+import pytest
+import yaml
+
+from homelab.clients.kubeconfig import CONTEXT_NAME, add_context, merge_context
+from homelab.errors import Failed
 
 URL = "https://192.0.2.1:6443"
 AUTHORITY = "certificate-authority-data"
@@ -107,3 +113,26 @@ def test_unknown_fields_are_preserved(tmp_path):
     before = {**kubeconfig(("work", "a")), "preferences": {"colors": True}}
 
     assert merge_context(before, NEW, URL, tmp_path).document["preferences"] == {"colors": True}
+
+
+def test_missing_and_empty_files_beside_it_are_skipped(tmp_path):
+    path = tmp_path / "config"
+    (tmp_path / "empty").touch()
+
+    add_context(path, yaml.safe_dump(NEW), URL, [tmp_path / "missing", tmp_path / "empty", path])
+
+    after = yaml.safe_load(path.read_text())
+    assert (read(after), after["current-context"]) == ({CONTEXT_NAME: OURS}, CONTEXT_NAME)
+
+
+def test_full_disk_is_reported_and_leaves_the_kubeconfig_as_it_was(tmp_path, monkeypatch):
+    path = tmp_path / "config"
+    before = yaml.safe_dump(kubeconfig(("work", "a")))
+    path.write_text(before)
+    monkeypatch.setattr(os, "fsync", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+
+    with pytest.raises(Failed, match="config cannot be written: No space left on device") as failed:
+        add_context(path, yaml.safe_dump(NEW), URL)
+
+    assert "--output" in failed.value.cure
+    assert (list(tmp_path.iterdir()), path.read_text()) == ([path], before)

@@ -12,7 +12,7 @@ from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.connection import NodeConnection
 from homelab.clients.proxmox.transport import StorageLocation, Upload
 from homelab.clients.write_lock import NoLock
-from homelab.errors import Misunderstood, NotThere, Refused, TaskFailed, TimedOut, Undecided, Unreachable
+from homelab.errors import Misunderstood, NodeFailed, NotThere, Refused, TaskFailed, TimedOut, Undecided, Unreachable
 from homelab.model.settings import Secret, Via
 from homelab.model.sizes import format_size, parse_size
 from support.clock import SteppingClock
@@ -477,3 +477,36 @@ def test_unsearchable_configs_do_not_prove_that_a_name_is_free() -> None:
 
     with pytest.raises(Refused, match="Input/output error"):
         pve.is_used_by_vms("pve1", "local:snippets/v.yaml")
+
+
+def test_growing_that_keeps_timing_out_is_tried_five_times_with_one_more_mib_each() -> None:
+    timeout = Refused("PUT", "command 'qemu-img resize' failed: got timeout", status=500)
+    pve, transport = proxmox({f"PUT {VM}/resize": timeout, CONFIG: disk("3584M")})
+
+    with pytest.raises(TaskFailed, match="got timeout"):
+        pve.resize_disk("pve1", 100, "scsi0", 20 << 30)
+
+    sizes = [params["size"] for key, params in transport.calls if key.startswith("PUT")]
+    assert sizes == ["20G", "20481M", "20482M", "20483M", "20484M"]
+
+
+def test_unrelated_refusal_does_not_mean_that_nobody_is_changing_the_vm() -> None:
+    pve, _ = proxmox({CONFIG: MADE, f"PUT {VM}/config": Refused("PUT", "Permission check failed", status=403)})
+
+    with pytest.raises(Refused, match="Permission check failed"):
+        pve.is_being_changed("pve1", 100)
+
+
+@pytest.mark.parametrize(
+    ("rows", "error"),
+    [
+        ([], Misunderstood),
+        ([{"type": "master", "quorate": 1}], Misunderstood),
+        ([{"type": "master", "quorate": 1}, {"type": "quorum", "quorate": 0}], NodeFailed),
+    ],
+)
+def test_only_the_entry_for_the_quorum_can_confirm_it(rows: list[dict[str, Any]], error: type[Exception]) -> None:
+    pve, _ = proxmox({"GET /cluster/ha/status/current": rows})
+
+    with pytest.raises(error, match="quorum"):
+        pve.require_quorum("pve1")

@@ -9,11 +9,12 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from homelab.clients import tcp_probe
-from homelab.clients.proxmox.discovery import DiscoveredNodes, NodeFinder
+from homelab.clients.proxmox.discovery import DiscoveredNodes, NodeFinder, configured_hosts
 from homelab.clients.proxmox.transport import ChangedCertificate
 from homelab.clients.ssh.host_keys import UnknownHostKey
 from homelab.clients.ssh.options import SshSettings
@@ -84,6 +85,7 @@ class Net:
         self.ssh_port = self._free_port()
         self.said: list[tuple[str, str]] = []
         self.shells = FakeShells({}, {})
+        self.certificates: Mock | None = None
 
     def _free_port(self) -> int:
         with socket.create_server(("127.0.0.1", 0)) as listener:
@@ -109,7 +111,9 @@ class Net:
             node_domain="invalid",
             api=ApiConfig(TOKEN, server.ca_bundle if server else None),
         )
-        finder = NodeFinder(via, self.shells, lambda *words: self.said.append(words), SteppingClock())
+        finder = NodeFinder(
+            via, self.shells, lambda *words: self.said.append(words), SteppingClock(), self.certificates
+        )
         return finder.find(replace(config, **changes))  # type: ignore[arg-type]
 
 
@@ -482,3 +486,18 @@ def test_nodes_at_one_address_are_distinguished_by_port(net: Net) -> None:
     config: Config = replace(CONFIG, nodes=nodes, api=ApiConfig(TOKEN, bundle))
     found = NodeFinder(Via.AUTO, net.shells, lambda *_: None, SteppingClock()).find(config)
     assert set(found.links) == {"pve1", "pve2"}
+
+
+@pytest.mark.parametrize(("domain", "hosts"), [("lan", ["pve1.lan", "pve1"]), ("", ["pve1"])])
+def test_short_name_is_tried_with_the_domain_only_if_there_is_one(domain: str, hosts: list[str]) -> None:
+    assert configured_hosts(named("pve1"), domain) == hosts
+
+
+def test_token_that_may_not_list_the_members_is_reported_if_ssh_is_no_alternative(net: Net) -> None:
+    server = net.api(lambda _: json_reply(status="403 Permission check failed (/, Sys.Audit)"))
+    net.certificates = Mock(**{"certificate.return_value": server.fingerprint})
+
+    with pytest.raises(Refused, match="GET /cluster/status"):
+        net.find(named("pve1", "127.0.0.1"), server=server, api=ApiConfig(TOKEN, None))
+
+    assert net.said == []

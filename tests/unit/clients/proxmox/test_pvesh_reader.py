@@ -2,12 +2,16 @@
 
 import asyncio
 import os
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import asyncssh
 import pytest
 
+from homelab.clients.proxmox import pvesh_reader
 from homelab.clients.proxmox.pvesh_reader import PveshReader
 from homelab.clients.ssh.options import SshSettings
 from homelab.clients.ssh.shell import SshPool
@@ -134,3 +138,41 @@ def test_plain_pvesh_is_used_where_the_modules_cannot_be_preloaded(node, pvesh, 
 
     assert [pvesh("echo", word).stdout for word in ("one", "two")] == ["one", "two"]
     assert ["perl" in command for command in node.commands] == [True, False, False]
+
+
+def answering(*responses):
+    """Return a reader whose program prints these lines after the first request, and then ends."""
+    is_asked = threading.Event()
+
+    def lines():
+        yield "ready"
+        is_asked.wait(TIMEOUT_S)
+        yield from responses
+
+    program = Mock(lines=lines, send_line=lambda _line: is_asked.set())
+    return PveshReader(Mock(where="pve1", start=lambda _command: program), list)
+
+
+def test_response_to_an_unknown_request_is_ignored():
+    reader = answering(f"7:0:{b'other'.hex()}:", f"1:0:{b'mine'.hex()}:")
+
+    assert reader.run(["pvesh", "get", "/version"], TIMEOUT_S).stdout == "mine"
+
+
+def test_damaged_response_ends_the_session():
+    reader = answering("1:0:6d6:", f"1:0:{b'late'.hex()}:")
+
+    with pytest.raises(Undecided, match="the connection was lost"):
+        reader.run(["pvesh", "get", "/version"], TIMEOUT_S)
+
+
+def test_read_does_not_wait_for_a_program_that_has_just_ended(monkeypatch):
+    at_once = SimpleNamespace(Lock=threading.Lock, Thread=lambda target, **_: SimpleNamespace(start=target))
+    monkeypatch.setattr(pvesh_reader, "threading", at_once)
+    program = Mock(lines=lambda: ["ready"])
+    reader = PveshReader(Mock(where="pve1", start=lambda _command: program), list)
+
+    with pytest.raises(Undecided, match="the connection was lost"):
+        reader.run(["pvesh", "get", "/version"], timeout_s=0)
+
+    program.send_line.assert_not_called()

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from homelab.clients.proxmox.tls import ca_context
+from homelab.clients.proxmox.tls import ca_context, parse_fingerprints
+from homelab.errors import Misunderstood
 from pvelab.network.certs import cluster_authority
 
 
@@ -48,3 +49,10 @@ def test_bundle_is_exempt_from_strict_x509_checks(tmp_path: Path, monkeypatch: p
 def test_without_a_bundle_the_usual_authorities_are_trusted() -> None:
     assert ca_context(None) is ca_context(None)
     assert len(ca_context(None).get_ca_certs()) > 10
+
+
+def test_damaged_certificate_of_a_node_is_reported_with_the_command_to_regenerate_it() -> None:
+    with pytest.raises(Misunderstood, match="it is damaged") as failed:
+        parse_fingerprints(f"{ssl.PEM_HEADER}\nMIIFz\n{ssl.PEM_FOOTER}\n")
+
+    assert failed.value.cure.endswith("pvecm updatecerts -f")

@@ -8,6 +8,7 @@ import pytest
 
 from homelab.clients.proxmox.queries import ProxmoxQueries
 from homelab.clients.proxmox.vm_locks import is_backup_running
+from homelab.errors import Refused
 from homelab.model import TaskRow
 
 JOB = "INFO: starting new backup job: vzdump"
@@ -31,3 +32,11 @@ def test_backup_counts_unless_it_is_known_to_skip_the_vm(kind: str, vmid: str, l
     pve.task_log.return_value = [log]
 
     assert is_backup_running(pve, "pve3", 102) is expected
+
+
+def test_backup_job_whose_log_may_not_be_read_counts() -> None:
+    pve = create_autospec(ProxmoxQueries, instance=True)
+    pve.tasks.return_value = [TaskRow("UPID:pve3:1", "vzdump", "", "root@pam", 0, None, "")]
+    pve.task_log.side_effect = Refused("GET log", "Permission check failed", status=403)
+
+    assert is_backup_running(pve, "pve3", 102)

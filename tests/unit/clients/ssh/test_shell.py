@@ -575,3 +575,58 @@ def test_key_that_only_the_agent_can_use_logs_in_where_ssh_config_names_it(
     (tmp_path / "my.pub").write_bytes(public)
     with SshPool(SshSettings("root", None, tmp_path / "known_hosts", tmp_path)) as shells:
         assert shells.node("127.0.0.1", server.port).run(["hello"]).stdout == "hello"
+
+
+def test_key_of_another_user_gets_a_command_to_take_it_over(
+    shell: Shell, key: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    denied = PermissionError(errno.EACCES, "Permission denied", str(key))
+    monkeypatch.setattr(paramiko.RSAKey, "from_private_key_file", Mock(side_effect=denied))
+
+    with pytest.raises(LoginRefused, match=r"cannot be read \(Permission denied\)") as refused:
+        shell.connect()
+
+    assert f'sudo chown "$USER" {key}\n' in refused.value.cure
+
+
+@pytest.mark.parametrize(
+    ("error", "why"),
+    [
+        (paramiko.SSHException("Timeout opening channel."), "Timeout opening channel."),
+        (EOFError(), "no answer within 5s"),
+    ],
+)
+def test_tunnel_that_gets_no_answer_is_unreachable_but_not_forbidden(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch, error: Exception, why: str
+) -> None:
+    monkeypatch.setattr(paramiko.Transport, "open_channel", Mock(side_effect=error))
+
+    shell.check_forwarding()
+    with pytest.raises(Unreachable) as failed:
+        shell.tunnel("192.0.2.5", 22)
+
+    assert failed.value.why == why
+
+
+def test_closing_does_not_wait_for_a_login_in_progress(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    closing = threading.Thread(target=shell.close, daemon=True)
+
+    def connect_while_closing(*_args: object) -> socket.socket:
+        closing.start()
+        closing.join(60)
+        assert not closing.is_alive()
+        raise TimeoutError
+
+    monkeypatch.setattr("socket.create_connection", connect_while_closing)
+
+    with pytest.raises(NoAnswer):
+        shell.connect()
+
+
+def test_program_that_the_server_refuses_to_start_only_ends_its_output(tmp_path: Path, key: Path) -> None:
+    with ssh_server(key, answer, "exec") as server, SshPool(SshSettings("root", key, None, tmp_path)) as shells:
+        program = shells.guest("127.0.0.1", server.port, "root", TrustOnFirstUse(), lock=NoLock()).start(["perl"])
+
+        program.send_line("request")
+
+        assert list(program.lines()) == []
