@@ -23,6 +23,7 @@ FINGERPRINTS = {
     "good": "9C539E33E94BCB049D935233600E92778C303F8F",
     "expired": "FA03EDC596CA4ADC85D4BFFC0F9E1AC293374F62",
     "revoked": "7369D20771CCD0EF9210419EE323F2EB230F34F9",
+    "rotated": "5D5C4B5FD32F541DEE5B137BA350BEDAC87C258F",
 }
 EXPIRED_SUBKEY = "1853360F689150FAC0B32471998F128E8117F509"
 REVOKED_SUBKEY = "A9A9CD84B076D143FEED97CCD17A32B4D628055E"
@@ -102,3 +103,7 @@ def test_a_subkey_is_good_until_it_expires() -> None:
 def test_the_key_does_not_show_in_messages() -> None:
     assert "BEGIN PGP" not in repr(replace(load_ubuntu_key(), fingerprint="AB"))
     assert signature.STRONG_HASHES.isdisjoint({"md5", "sha1", "ripemd160"})
+
+
+def test_expired_subkey_does_not_invalidate_the_signature_of_its_successor() -> None:
+    assert verify_signature(CONTENT, signed("rotated"), key("rotated"), IN_2020 + 10 * DAY_S) == MADE_AT
