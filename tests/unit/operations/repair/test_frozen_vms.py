@@ -9,7 +9,7 @@ from homelab.clients.proxmox.parsers import AgentRefusal
 from homelab.clients.write_lock import NoLock
 from homelab.errors import TimedOut
 from homelab.model import Action, NodePlan, Verdict
-from homelab.model.settings import HungVm, StoppedVm
+from homelab.model.settings import HungVm, Request, StoppedVm
 from homelab.operations.repair.frozen_vms import Thaw, thaw_if_due
 from homelab.report import Report
 from homelab.state.journal import Journal
@@ -54,6 +54,26 @@ def test_second_run_thaws_only_a_vm_that_nothing_needs_frozen(tmp_path, answers,
 
     assert thaw_if_due(context, node, has_agent_refused=True) is expected
     assert context.pve.agent_thaw.called is (expected in (Thaw.DONE, Thaw.FAILED))
+
+
+def test_schedule_does_not_thaw_a_vm_on_which_a_task_begins_at_the_last_moment(tmp_path):
+    node = NodePlan(node_facts(Verdict.HEALTHY, vm(uptime_s=DAY_S)), Action.KEEP, "")
+    clock = SteppingClock()
+    context = Mock(config=config(request=Request(is_unattended=True)), result=Report().result, is_dry_run=False)
+    context.journal = Journal(tmp_path / "journal", clock)
+    context.pve = Mock(**FROZEN)
+    thaw_if_due(context, node, has_agent_refused=True)
+    clock.advance(600)
+
+    def begin_snapshot(*_):
+        context.pve.tasks.return_value = [Mock(kind="qmsnapshot")]
+        return False
+
+    context.pve.is_replicating.side_effect = begin_snapshot  # the last question about why it is frozen
+
+    assert thaw_if_due(context, node, has_agent_refused=True) is Thaw.POSTPONED
+    assert context.result.holds["k3s-vm-pve1"].why == "a Proxmox task is running on it (qmsnapshot)"
+    context.pve.agent_thaw.assert_not_called()
 
 
 @pytest.mark.parametrize(("running_vmid", "expected"), [(100, True), (101, False)])

@@ -1,0 +1,35 @@
+"""When a run does not apply the changes that need approval."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from homelab.changes.manager import ChangeManager
+from homelab.errors import Problem
+from homelab.model import Action, Outcome, Plan, Verdict
+from homelab.model.change import Change
+from homelab.operations.repair import changes
+from homelab.state.records.k3s_change import K3sChange, NewOptions, record_change
+from unit.builders import UUID, facts, node_facts, node_plan, vm
+from unit.operations.worlds import World
+
+
+@pytest.mark.parametrize(("is_unfinished", "has_failed"), [(True, True), (True, False), (False, True)])
+def test_no_change_is_applied_while_a_node_could_not_be_rolled_back(request, is_unfinished, has_failed):
+    world = World(request, changes)
+    apply = Mock(return_value=True)
+    world.patch.setattr(ChangeManager, "apply", apply)
+    for step in ("refresh", "check"):
+        world.patch.setattr(ChangeManager, step, lambda _, plan: plan)
+    context = world.context()
+    if is_unfinished:
+        edit = NewOptions("/etc/rancher/k3s/config.yaml.d/50-homelab.yaml", "k3s flags")
+        record_change(context.journal, K3sChange(edit, UUID, "k3s-vm-pve1", "k3s", "1"))
+    if has_failed:
+        context.report.add([Outcome.failed("pve1", Problem("k3s does not start"))])
+    taint = Change("K3S_TAINTS_1", "taint", "", "gpu:NoSchedule")
+    node = node_plan(Action.KEEP, node_facts(Verdict.HEALTHY, vm()), changes=(taint,))
+
+    changes.confirm_and_apply(context, Plan((node,), facts().k3s), is_confirmed=True)
+
+    assert apply.called is not (is_unfinished and has_failed)

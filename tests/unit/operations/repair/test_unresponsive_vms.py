@@ -1,0 +1,218 @@
+"""Which repairs a run offers or makes for a VM that does not respond, and when it holds them back."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from homelab import phases
+from homelab.context.prompts import Prompter
+from homelab.errors import Interrupted, Problem
+from homelab.model import GIB, TAG_KEEP, Action, Outcome, Plan, Status, Verdict
+from homelab.model.history import BootCause, SilentBoot
+from homelab.model.run_result import PassResult
+from homelab.model.settings import HungVm, Operation, Request
+from homelab.operations.repair import dead_vms, stopped_vms, stuck_vms, unresponsive_vms
+from homelab.planning.schedule.hung_vm import DEAD_AFTER_S, MIN_HANG_S, Hang
+from homelab.planning.schedule.stuck_vm import NOTICE_S
+from homelab.state.records import hangs, silent_boots
+from homelab.state.records.hangs import HangHistory
+from homelab.vm_manager.power.restarter import VmRestarter
+from unit.builders import STOPPED, STORAGE, config, k3s_cluster, k3s_node, node_config, node_facts, node_plan
+from unit.operations.worlds import NO_ANSWER, World, numbered_vm
+
+NAME = "k3s-vm-pve1"
+VM = numbered_vm(1, traffic_bytes=(0, 0, 0))
+HUNG = node_facts(Verdict.JOINING, VM, is_hung=True, is_silent=True)
+NOT_READY = k3s_cluster(k3s_node(NAME, is_ready=False))
+READY = k3s_cluster(k3s_node(NAME))
+UNRESPONSIVE = PassResult({}, unresponsive=frozenset({1}))
+SCHEDULED = config(node_config(), request=Request(is_unattended=True), hung_vm=HungVm.REBUILD)
+RESTART = f"Restart {NAME}? [y/N] "
+REBUILD = f"Rebuild {NAME}? [y/N] "
+
+
+class RepairWorld(World):
+    """A user at a terminal, and a hung VM. A restart is only recorded, and no pass finds the VM responding."""
+
+    def __init__(self, request):
+        super().__init__(request, unresponsive_vms)
+        self.pve.vms = [VM]
+        self.pve.failing = {"agent_interfaces": NO_ANSWER}
+        self.pve.storages = lambda _: [STORAGE]
+        self.node = HUNG
+        self.set_cluster(NOT_READY)
+        self.questions = []
+        self.restart = Mock(return_value=Outcome("pve1", Status.CHANGED, f"{NAME} was restarted"))
+        self.reconcile = Mock(return_value=UNRESPONSIVE)
+        self.patch.setattr(VmRestarter, "restart", self.restart)
+        self.patch.setattr(phases, "reconcile", self.reconcile)
+        self.patch.setattr(phases, "make_plan", self._make_plan)
+        self.patch.setattr(Prompter, "can_prompt", True)
+
+    def _make_plan(self, context, _k3s):
+        is_rebuild = context.config.request.for_vm(1).operation is Operation.REBUILD
+        return Plan((node_plan(Action.REPLACE if is_rebuild else Action.KEEP, self.node),), self.k3s.last_facts)
+
+    def repair(self, *nodes, agrees_to=(), settings=None):
+        """Repair the VMs as the pass has found them. `node` is what a second look finds."""
+
+        def ask(question):
+            self.questions.append(question)
+            return "y" if question in agrees_to else "n"
+
+        context = self.context(settings or config(*(node.config for node in nodes)), ask=ask)
+        plan = Plan(tuple(node_plan(Action.KEEP, node) for node in nodes), NOT_READY)
+        found = PassResult({}, unresponsive=frozenset(node.config.number for node in nodes))
+        unresponsive_vms.repair(context, plan, found)
+        return context
+
+
+@pytest.fixture
+def world(request):
+    return RepairWorld(request)
+
+
+def test_vm_that_is_shut_down_while_the_question_is_open_is_not_restarted(world):
+    world.node = node_facts(Verdict.STOPPED, numbered_vm(1, **STOPPED))
+
+    world.repair(HUNG, agrees_to=[RESTART])
+
+    world.restart.assert_not_called()
+    world.reconcile.assert_not_called()
+
+
+def test_vm_that_recovers_while_the_question_is_open_is_not_restarted(world):
+    world.set_cluster(READY)
+    world.reconcile.return_value = PassResult({1: VM})
+
+    world.repair(HUNG, agrees_to=[RESTART])
+
+    assert world.questions == [RESTART]
+    world.restart.assert_not_called()
+    world.reconcile.assert_called_once()
+
+
+@pytest.mark.parametrize(("does_agent_answer", "questions"), [(True, [RESTART]), (False, [RESTART, REBUILD])])
+def test_rebuild_is_offered_after_a_futile_restart_unless_the_os_works(world, does_agent_answer, questions):
+    if does_agent_answer:
+        world.pve.failing = {}
+
+    world.repair(HUNG, agrees_to=[RESTART])
+
+    world.restart.assert_called_once()
+    assert world.questions == questions
+
+
+def test_rebuild_of_an_adopted_vm_is_not_offered(world):
+    world.node = HUNG._replace(config=node_config(is_adopted=True))
+
+    world.repair(world.node, agrees_to=[RESTART])
+
+    assert world.questions == [RESTART]
+
+
+@pytest.mark.parametrize(
+    "node",
+    [HUNG._replace(has_stale_etcd_data=True), HUNG._replace(boot=SilentBoot(has_failed_restart=True))],
+    ids=["stale-etcd-data", "restart-has-failed"],
+)
+def test_only_a_rebuild_is_offered_if_a_restart_cannot_help_and_it_can_be_declined(world, node):
+    world.repair(node)
+
+    assert world.questions == [REBUILD]
+    world.reconcile.assert_not_called()
+
+
+def test_offer_to_rebuild_an_unfinished_vm_says_that_it_is_deleted(world):
+    world.node = node_facts(Verdict.UNFINISHED, numbered_vm(1, {"tags": "homelab;homelab-unfinished"}))
+
+    world.repair(world.node)
+
+    assert "A rebuild deletes the VM and creates it again" in world.read_output()
+
+
+def test_no_repair_of_another_vm_is_offered_after_a_failed_rebuild(world):
+    world.reconcile.side_effect = lambda context: context.report.add([Outcome.failed("pve1", Problem("no boot"))])
+    second = node_facts(Verdict.JOINING, numbered_vm(2), number=2, is_hung=True)
+
+    world.repair(HUNG._replace(has_stale_etcd_data=True), second, agrees_to=[REBUILD])
+
+    assert world.questions == [REBUILD]
+
+
+@pytest.mark.parametrize("is_tagged", [False, True])
+def test_schedule_does_not_restart_a_vm_that_was_tagged_since_the_pass(world, is_tagged):
+    journal = world.context().journal
+    hangs.record_agent(journal, VM)
+    hangs.record_state(journal, VM, is_hung=True)
+    world.clock.advance(MIN_HANG_S)
+    if is_tagged:
+        world.node = HUNG._replace(vm=numbered_vm(1, {"tags": f"homelab;{TAG_KEEP}"}))
+
+    context = world.repair(HUNG, settings=SCHEDULED)
+
+    assert world.restart.called is not is_tagged
+    assert any(TAG_KEEP in outcome.why for outcome in context.result.outcomes) is is_tagged
+
+
+def test_later_run_reports_only_the_failed_rebuild_and_not_the_login(world):
+    context = world.context(SCHEDULED)
+    node = node_plan(Action.KEEP, HUNG._replace(boot=SilentBoot(has_failed_restart=True, has_failed_rebuild=True)))
+    context.report.add([Outcome.failed("pve1", NO_ANSWER.problem)])
+
+    unresponsive_vms.repair(context, Plan((node,), NOT_READY), UNRESPONSIVE)
+
+    assert [outcome.what for outcome in context.result.outcomes] == [f"{NAME} could not be repaired by a rebuild"]
+
+
+def test_run_whose_own_rebuild_has_failed_keeps_the_cause(world):
+    context = world.context(SCHEDULED)
+    node = node_plan(Action.FINISH, HUNG._replace(boot=SilentBoot(has_failed_restart=True, has_failed_rebuild=True)))
+    world.node = node.facts
+    plan = Plan((node,), NOT_READY)
+    context.result.add_plan(plan)
+    context.report.add([Outcome.failed("pve1", Problem("the new OS did not boot"))])
+
+    unresponsive_vms.repair(context, plan, UNRESPONSIVE)
+
+    assert [outcome.what for outcome in context.result.outcomes] == [
+        "the new OS did not boot",
+        f"{NAME} could not be repaired by a rebuild",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("status", "why"),
+    [
+        (VM.status._replace(uptime_s=VM.status.uptime_s + DEAD_AFTER_S, traffic_bytes=(0, GIB, 0)), "disks are busy"),
+        (VM.status._replace(traffic_bytes=None), "Proxmox does not show whether its disks are busy"),
+    ],
+    ids=["busy", "unknown"],
+)
+def test_announced_rebuild_is_not_due_unless_the_disks_are_known_to_be_idle(world, status, why):
+    world.pve.vms = [VM._replace(status=status)]
+    context = world.context(SCHEDULED)
+    silent_boots.record_announcement(context.journal, VM, is_valid=True)
+    boot = SilentBoot(BootCause.RESTART, world.clock.now(), has_failed_restart=True, announced_at=world.clock.now())
+    hang = Hang(HUNG._replace(boot=boot), NOT_READY, HangHistory(has_agent=True), (), True, None, ())
+    world.clock.advance(NOTICE_S)
+
+    assert not stuck_vms.is_rebuild_due(context, hang, is_confirmed=False)
+
+    (outcome,) = context.result.outcomes
+    assert why in outcome.why
+
+
+def test_vm_whose_uptime_does_not_advance_is_not_proven_dead(world):
+    started_at = world.clock.now()
+
+    assert not dead_vms.prove_dead(world.context(), VM)
+
+    assert world.clock.now() - started_at == 2 * DEAD_AFTER_S
+
+
+def test_ctrl_c_during_the_countdown_cancels_the_rebuild(world):
+    world.patch.setattr(Prompter, "confirm", Mock(side_effect=KeyboardInterrupt))
+
+    with pytest.raises(Interrupted, match=f"{NAME} was not rebuilt"):
+        stopped_vms.count_down_to_rebuild(world.context(), NAME)
