@@ -203,3 +203,13 @@ def test_only_members_are_kept_for_the_cluster_and_agents_are_deleted_first() ->
     assert plan.apply_cluster_blocker(server, found, facts).reasons
     assert not plan.apply_cluster_blocker(other, found, facts).reasons
     assert plan.sort_for_deletion([server, agent, other], facts) == [agent, other, server]
+
+
+@pytest.mark.parametrize(("notes", "is_kept"), [("my NAS", True), (DESCRIPTION, False)])
+def test_vm_with_an_unfinished_rebuild_is_kept_unless_homelab_created_it(notes: str, is_kept: bool) -> None:
+    old_disk = "homelab: old system disk local-zfs:vm-107-disk-1 (16G), replaced 2026-01-01T00:00:00Z"
+    found = vm({"tags": "homelab;homelab-unfinished", "description": f"{notes}\n\n{old_disk}"})
+
+    reasons = [guard.sentence for guard in plan.config_guards(found)]
+
+    assert reasons == (["someone else may have created it, and its rebuild is unfinished"] if is_kept else [])

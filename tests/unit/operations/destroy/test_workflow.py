@@ -1,0 +1,151 @@
+"""When `destroy` stops before it deletes anything, and how it cleans up this machine."""
+
+import errno
+import shutil
+from unittest.mock import Mock
+
+import pytest
+
+from homelab.config import writer
+from homelab.errors import ExitCode, Failed
+from homelab.model import K3sFacts
+from homelab.operations.destroy import cleanup, inventory, local_files, workflow
+from homelab.operations.destroy.local_files import Schedule
+from homelab.planning.specification.vm_spec import DESCRIPTION
+from homelab.state import destroyed
+from homelab.state.records.destroy_progress import DestroyRecord, find_unfinished_destroy, record_destroy_start
+from support.changes import replace
+from unit.builders import CONFIG, STOPPED
+from unit.operations.worlds import World, numbered_vm
+
+VM = numbered_vm(1, {"description": DESCRIPTION}, **STOPPED)
+
+
+@pytest.fixture
+def world(request):
+    world = World(request, inventory)
+    for link in world.pve.links.values():
+        link.call.return_value = []  # the API tokens
+    return world
+
+
+@pytest.fixture
+def schedule():
+    return Schedule(is_active=lambda: True, remove=Mock(return_value=True))
+
+
+def test_nothing_is_deleted_if_a_vm_gets_a_disk_while_the_prompt_is_open(world, schedule):
+    world.pve.vms = [VM]
+
+    def add_disk_and_confirm(_prompt):
+        world.pve.set_vm("pve1", VM.vmid, {"scsi3": "local-zfs:vm-107-disk-3,size=1T"})
+        return "pve1"
+
+    with pytest.raises(Failed, match="the list of things to delete has changed"):
+        workflow.destroy(world.context(ask=add_disk_and_confirm), schedule, confirmed_node=None)
+
+    assert [vm.config.name for vm in world.pve.vms] == [VM.config.name]
+    schedule.remove.assert_not_called()
+
+
+def test_dry_run_warns_of_the_ha_resource_that_a_real_run_would_refuse(world, schedule):
+    world.pve.vms = [VM._replace(status=VM.status._replace(is_ha_managed=True))]
+
+    assert workflow.destroy(world.context(is_dry_run=True), schedule, confirmed_node=None) == ExitCode.OK
+
+    assert "warning: nothing can be deleted: Proxmox HA manages VM k3s-vm-pve1" in world.read_output()
+
+
+def test_unfinished_destroy_of_other_vms_whose_env_is_gone_is_refused_without_naming_that_file(world, schedule):
+    context = world.context()
+    record = DestroyRecord(names=frozenset({"test-vm"}), env_file=str(world.home / "gone.env"))
+    record_destroy_start(context.journal, record)
+
+    with pytest.raises(Failed, match=r"other VMs is not finished \(test-vm\)") as raised:
+        workflow.destroy(context, schedule, confirmed_node="pve1")
+
+    assert "use a .env file that names those VMs" in raised.value.cure
+    assert "gone.env" not in raised.value.cure
+
+
+def test_dry_run_with_nothing_left_in_proxmox_keeps_the_schedule_and_the_state(world, schedule):
+    (world.state_dir / "known_hosts").touch()
+
+    assert workflow.destroy(world.context(is_dry_run=True), schedule, confirmed_node=None) == ExitCode.OK
+
+    assert [path.name for path in world.state_dir.iterdir()] == ["known_hosts"]
+    schedule.remove.assert_not_called()
+
+
+def test_etcd_snapshots_are_kept_if_there_was_no_confirmation_because_nothing_is_left_in_proxmox(world, schedule):
+    snapshot = world.state_dir / "snapshots" / "before-upgrade"
+    snapshot.parent.mkdir()
+    snapshot.touch()
+    context = world.context()
+    record_destroy_start(context.journal, DestroyRecord())
+
+    assert workflow.destroy(context, schedule, confirmed_node=None) == ExitCode.OK
+
+    assert snapshot.exists()
+    assert f"rm -r {world.state_dir}" in world.read_output()
+    assert destroyed.has_marker(world.state_dir)
+    assert find_unfinished_destroy(context.journal) is None
+
+
+def test_other_api_tokens_are_named_if_nothing_else_is_left(world, schedule):
+    world.pve.links["pve1"].call.return_value = [{"tokenid": "homelab"}]
+
+    assert workflow.destroy(world.context(), schedule, confirmed_node=None) == ExitCode.OK
+
+    assert "KEEP: API token root@pam!homelab, which another .env may use" in world.read_output()
+
+
+def test_env_that_cannot_be_written_is_a_warning_and_the_cleanup_goes_on(world, schedule):
+    env_file = world.home / ".env"
+    env_file.write_text("K3S_EXISTING_NODE_IP=192.0.2.107\n")
+    config = replace(CONFIG, file=env_file, k3s=replace(CONFIG.k3s, existing_servers=("192.0.2.107",)))
+    world.set_cluster(K3sFacts(is_wanted=True))
+    world.patch.setattr(writer, "set_keys", Mock(side_effect=OSError(errno.EROFS, "Read-only file system")))
+    (world.state_dir / "known_hosts").touch()
+
+    assert workflow.destroy(world.context(config), schedule, confirmed_node=None) == ExitCode.OK
+
+    output = world.read_output()
+    assert f"warning: cannot update {env_file}" in output
+    assert "Read-only file system" in output
+    assert "Set K3S_EXISTING_NODE_IP= in that file manually" in output
+    assert not (world.state_dir / "known_hosts").exists()
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_summary_lists_the_schedule_unless_env_has_vms_that_a_resumed_destroy_leaves_alone(world, schedule, is_resumed):
+    world.pve.vms = [VM]
+    context = world.context()
+    if is_resumed:
+        record_destroy_start(context.journal, DestroyRecord(uuids=frozenset({"uuid-of-a-deleted-vm"})))
+    found = inventory.take_inventory(context, world.k3s)
+
+    lines = list(cleanup.describe_tokens_and_local_files(context, found, None, schedule))
+
+    assert ("On this machine: the schedule for automatic runs" in lines) is not is_resumed
+
+
+def test_directory_that_cannot_be_deleted_names_the_file_and_the_command(tmp_path, monkeypatch):
+    target = tmp_path / "my cache"
+    target.mkdir()
+    denied = PermissionError(errno.EACCES, "Permission denied", "noble.img")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(shutil, "rmtree", Mock(side_effect=denied))
+        with pytest.raises(Failed) as raised:
+            local_files.remove_directory(target)
+
+    assert raised.value.why == "noble.img: Permission denied"
+    assert f"rm -r '{target}'" in raised.value.cure
+
+
+@pytest.mark.usefixtures("world")
+def test_settings_from_the_environment_leave_no_env_file_to_delete():
+    (kept,) = local_files.list_kept_files(CONFIG, is_cluster_gone=True)
+
+    assert kept.startswith("the logs and trusted keys in ")
