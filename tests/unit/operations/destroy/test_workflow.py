@@ -144,6 +144,20 @@ def test_directory_that_cannot_be_deleted_names_the_file_and_the_command(tmp_pat
     assert f"rm -r '{target}'" in raised.value.cure
 
 
+def test_directory_behind_a_symbolic_link_is_kept_and_the_error_says_why(tmp_path):
+    image = tmp_path / "other-disk" / "noble.img"
+    image.parent.mkdir()
+    image.touch()
+    link = tmp_path / "cache"
+    link.symlink_to(image.parent)
+
+    with pytest.raises(Failed) as raised:
+        local_files.remove_directory(link)
+
+    assert raised.value.why == f"{link}: it is a symbolic link"
+    assert image.exists()
+
+
 @pytest.mark.usefixtures("world")
 def test_settings_from_the_environment_leave_no_env_file_to_delete():
     (kept,) = local_files.list_kept_files(CONFIG, is_cluster_gone=True)
