@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from homelab.changes.manager import ChangeManager
-from homelab.errors import CannotBegin, ExitCode, NodeFailed, Problem
+from homelab.errors import Blocked, CannotBegin, ExitCode, NodeFailed, Problem
 from homelab.model import TAG_KEEP, Status, Verdict
 from homelab.model.change import Change, Impact
 from homelab.model.downtime import Downtime
@@ -178,6 +178,18 @@ def test_stop_first_rolls_back_the_untried_settings_of_an_interrupted_restart(wo
     after = world.pve.vms[0].config
     assert after.values["memory"] == "4096"
     assert vm_notes.read(after).downtime.is_stop
+
+
+def test_stop_that_cannot_roll_back_an_interrupted_restart_keeps_its_record_for_the_next_run(world, shut_down):
+    unverified = RESTARTING._replace(needs_verification=True)
+    world.set_observation(HEALTHY[0]._replace(vm=with_notes(VMS[0], downtime=unverified), downtime=unverified))
+    world.hazards[Hazard.ETCD_QUORUM] = [Evidence("another server is down")]
+
+    with pytest.raises(Blocked, match="another server is down"):
+        stop.stop_vms(world.context(), [NAME], is_confirmed=True)
+
+    assert vm_notes.read(world.pve.vms[0].config).downtime == unverified
+    shut_down.assert_not_called()
 
 
 def test_healthy_vm_is_not_restarted_if_its_new_settings_are_refused(world):
