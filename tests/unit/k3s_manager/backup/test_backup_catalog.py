@@ -2,21 +2,27 @@
 
 import hashlib
 import io
+from contextlib import nullcontext
+from dataclasses import replace
 
 import pyrage
 import pytest
 
 from homelab import config
-from homelab.errors import CannotBegin
+from homelab.errors import CannotBegin, Problem
 from homelab.k3s_manager.backup import archive, encryption, retention
 from homelab.k3s_manager.backup.catalog import Origin
 from homelab.k3s_manager.backup.manifest import Backup, Manifest
 from homelab.k3s_manager.backup.node_files import NodeFiles
+from homelab.k3s_manager.backup.rollback_point import find_default
 from homelab.model import KnownCluster
-from homelab.model.settings import Secret
+from homelab.model.settings import Secret, UnusableSetting
 from homelab.operations.restore.keyring import Keyring
-from homelab.operations.restore.source import find_latest
+from homelab.operations.restore.source import find_latest, read_origin
 from homelab.report import Report
+from homelab.state.records.restore_progress import RestoreProgress
+from homelab.state.records.upgrade_progress import record_upgrade_start
+from unit.k3s_manager.backup.fake_nodes import context_with_state
 
 NOW = 1_800_000_000
 SNAPSHOT = bytes(512) + hashlib.sha256(bytes(512)).digest()
@@ -103,3 +109,47 @@ def test_series_that_a_machine_prunes_has_only_its_own_files(share, form):
     series = retention.BackupSeries(share, LAPTOP, True, ORIGIN.cluster_id)
 
     assert [file.path for file in series.files()] == [own]
+
+
+def test_backup_that_names_no_ca_is_identified_by_another_of_its_series(share):
+    write(share, LAPTOP, OURS, 30)
+    write(share, SERVER, OURS, 40)
+    newest = write(share, SERVER, KnownCluster((), uid="unknown"), 20)
+
+    assert latest(share) == (newest, ())
+
+
+def test_default_directory_is_not_searched_in_place_of_an_unusable_backup_dir(share):
+    settings, _ = config.load_without_file({"BACKUP_DIR": "off"})
+    problem = Problem("BACKUP_DIR is invalid", "it is a relative path", "Use an absolute path.")
+    unusable = (UnusableSetting("OTHER", Problem("other"), ()), UnusableSetting("BACKUP_DIR", problem, ()))
+    (share / "homelab/backups").mkdir(parents=True)
+    write(share / "homelab/backups", LAPTOP, OURS, 30)
+
+    with pytest.raises(CannotBegin) as refused:
+        find_latest(replace(settings, unusable=unusable), Report(), NOW, Keyring([], Report()), lambda: ORIGIN)
+
+    assert refused.value.problem == Problem("cannot find the latest backup", str(problem), problem.cure)
+
+
+def test_unfinished_restore_identifies_the_cluster_on_a_machine_that_does_not_know_it(share):
+    context = context_with_state(share)
+    ours = write(share, SERVER, OURS, 20)
+    write(share, "33333333", THEIRS, 10)
+    RestoreProgress(context.journal, "sha256").begin(str(ours))
+
+    assert latest(share, read_origin(context)) == (ours, ())
+
+
+def test_rollback_does_not_guess_among_the_upgrade_backups_of_several_clusters(share):
+    context = context_with_state(share, config=config.load_without_file({"BACKUP_DIR": str(share)})[0])
+    ours = retention.BackupSeries(share, LAPTOP, True, retention.cluster_id_of(OURS)).path_at(NOW - 20, "upgrade")
+    theirs = retention.BackupSeries(share, SERVER, True, retention.cluster_id_of(THEIRS)).path_at(NOW - 10, "upgrade")
+    ours.touch()
+    theirs.touch()
+    with pytest.raises(CannotBegin, match="no backup from an upgrade of this cluster"):
+        find_default(context, None, nullcontext)
+
+    record_upgrade_start(context.journal, ours, "v1.34.1+k3s1", {})
+
+    assert find_default(context, None, nullcontext) == ours

@@ -66,3 +66,9 @@ def test_backup_that_version_1_8_took_before_a_change_of_options_is_found(tmp_pa
     path.touch()
 
     assert BackupSeries(tmp_path, "0123abcd").last(NOW).path == path
+
+
+def test_file_with_an_impossible_date_is_not_a_backup(tmp_path):
+    (tmp_path / "homelab-0123abcd-2024-13-02T03-04-05Z.tar.gz").touch()
+
+    assert BackupSeries(tmp_path, "0123abcd").files() == []

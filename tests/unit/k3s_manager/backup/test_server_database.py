@@ -7,11 +7,13 @@ from types import SimpleNamespace
 import pytest
 
 from homelab.clients.ssh.shell import CommandResult
+from homelab.errors import NodeFailed
 from homelab.k3s_manager.backup import server_database
 from homelab.k3s_manager.backup.server_database import describe_copy, rank_copies
 from homelab.k3s_manager.nodes.etcd_member import METRICS_URL, LocalMember, compare_members
 from homelab.planning.servers.restored_servers import find_majority
 from homelab.state.records.rollback_progress import ServerCopy
+from unit.k3s_manager.backup.fake_nodes import SERVER_DIR, FakeCluster
 
 SAME = '{"hash": 7, "compact_revision": 3}'
 
@@ -88,3 +90,11 @@ def test_moved_database_is_read_even_if_its_token_could_not_be_copied(monkeypatc
     server = SimpleNamespace(shell=None, data_dir="/k3s", k3s=SimpleNamespace(file=files.get))
 
     assert server_database.read_point(server, "v1", 0, BytesIO()).token.reveal() == expected
+
+
+def test_database_without_its_token_is_refused(monkeypatch):
+    server = FakeCluster(monkeypatch).add_server("s1")
+    server.write(f"{SERVER_DIR}/token", "")
+
+    with pytest.raises(NodeFailed, match="s1 lacks the token that decrypts its database"):
+        server_database.read_point(server.session(), "v1", 0, BytesIO())
