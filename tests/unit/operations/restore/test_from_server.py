@@ -1,0 +1,172 @@
+"""`restore --rollback --from-server`: which database it uses, and when it refuses."""
+
+import json
+from contextlib import nullcontext
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from homelab.errors import CannotBegin, ExitCode, NodeFailed
+from homelab.k3s_manager.backup import rollback_nodes
+from homelab.k3s_manager.cluster.k3s_config import CONFIG_FILE, DEFAULT_DATA_DIR
+from homelab.k3s_manager.nodes.etcd_member import DATABASE, HASH_URL, METRICS_URL
+from homelab.model import Facts, K3sFacts, Verdict
+from homelab.operations.restore import from_server
+from homelab.operations.restore.request import RestoreRequest
+from homelab.state.records.rollback_progress import find_unfinished_rollback, record_rollback_start
+from support.fake_shell import done
+from unit.builders import STOPPED, node_config, node_facts, vm
+from unit.k3s_manager.backup.fake_nodes import CLUSTER, OTHER_PEM, SERVER_DIR, FakeCluster, context_with_state
+
+FIRST, SECOND, THIRD = "k3s-vm-pve1", "k3s-vm-pve2", "k3s-vm-pve3"
+DB = f"{SERVER_DIR}/db"
+
+
+class Servers:
+    """Three servers in VMs, which have the same data and report its revision."""
+
+    def __init__(self, monkeypatch, state_dir):
+        cluster = FakeCluster(monkeypatch)
+        self.context = context_with_state(state_dir)
+        self.machines = {name: cluster.add_server(name, system_uuid=f"uuid-{name}") for name in (FIRST, SECOND, THIRD)}
+        self.stopped = set()
+        self.disabled = set()
+        for machine in self.machines.values():
+            machine.write(f"{DB}/{DATABASE}", f"{CLUSTER.uid} uuid-{FIRST} uuid-{SECOND} uuid-{THIRD}")
+            machine.write(f"{DB}/etcd/member/wal/0.wal", "")
+            report_data(machine, revision=5)
+        k3s = Mock(cluster=CLUSTER, **{"servers.known": CLUSTER, "servers.expecting_outages": nullcontext})
+        k3s.data_disks.ensure_mounted = lambda node, _vm: self.machines[node.vm_name]
+        self.context.pve.vm = lambda host, _vmid: self.read_vm(int(host[-1]))
+        self.context.pve.start_vm = lambda host, *_, **__: self.stopped.remove(f"k3s-vm-{host}")
+        monkeypatch.setattr(from_server, "K3sManager", lambda _: k3s)
+        monkeypatch.setattr(from_server, "VMHealthChecker", lambda *_: Mock(observe=self.observe))
+        monkeypatch.setattr(from_server.rollback, "conclude", lambda *_: ExitCode.OK)
+        monkeypatch.setattr(rollback_nodes, "find_listening", lambda _: set())
+
+    def read_vm(self, number):
+        name = f"k3s-vm-pve{number}"
+        values = {"tags": "homelab;homelab-server", "smbios1": f"uuid=uuid-{name}", "onboot": "0"}
+        return vm(values, node=f"pve{number}", **STOPPED if name in self.stopped else {})
+
+    def observe(self):
+        blocks = [node_config(number, is_enabled=f"k3s-vm-pve{number}" not in self.disabled) for number in (1, 2, 3)]
+        nodes = (node_facts(Verdict.HEALTHY, self.read_vm(block.number), config=block) for block in blocks)
+        return Facts(tuple(nodes), K3sFacts(is_wanted=False))
+
+    def roll_back(self, name="", off=()):
+        return from_server.run(self.context, name, RestoreRequest(None, is_confirmed=True, off=off))
+
+    def list_loaded(self):
+        """Return the name of a server for each time that it has loaded a database."""
+        return [name for name, one in self.machines.items() for line in one.commands if "--cluster-reset" in line]
+
+    def list_stopped(self):
+        return [name for name, machine in self.machines.items() if machine.has_run("systemctl disable")]
+
+
+def report_data(machine, *, revision, data_hash=7):
+    machine.answers[METRICS_URL] = done(f"etcd_debugging_mvcc_current_revision {revision}\n")
+    machine.answers[HASH_URL] = done(json.dumps({"hash": data_hash}))
+
+
+@pytest.fixture
+def servers(monkeypatch, tmp_path):
+    return Servers(monkeypatch, tmp_path)
+
+
+def test_unfinished_rollback_to_a_backup_must_be_resumed_first(servers):
+    record_rollback_start(servers.context.journal, Path("backup.tar.gz"), "sha256", (), 0)
+
+    with pytest.raises(CannotBegin, match="a rollback to a backup is not finished"):
+        servers.roll_back()
+
+    assert servers.list_stopped() == []
+
+
+@pytest.mark.parametrize(
+    ("path", "text", "why"),
+    [
+        (f"{DEFAULT_DATA_DIR}/agent/server-ca.crt", OTHER_PEM, f"{FIRST} has the CA of another cluster"),
+        (CONFIG_FILE, "datastore-endpoint: postgres://db.example", "it has an external datastore"),
+    ],
+    ids=["other-cluster", "external-datastore"],
+)
+def test_unsuitable_server_is_refused_before_anything_is_stopped(servers, path, text, why):
+    servers.machines[FIRST].write(path, text)
+
+    with pytest.raises(NodeFailed, match=why):
+        servers.roll_back()
+
+    assert (servers.list_stopped(), find_unfinished_rollback(servers.context.journal)) == ([], None)
+
+
+def test_server_that_disagrees_with_a_current_majority_is_not_used_despite_its_higher_revision(servers, capsys):
+    report_data(servers.machines[FIRST], revision=9, data_hash=8)
+
+    assert servers.roll_back() == ExitCode.OK
+    assert servers.list_loaded() == [SECOND]
+    assert f"{FIRST}: revision 9, not restored, disagrees with the majority" in capsys.readouterr().out
+
+
+def test_server_that_is_declared_off_is_neither_started_nor_used(servers):
+    servers.stopped = {FIRST}
+    servers.disabled = {FIRST}
+
+    assert servers.roll_back(off=(FIRST,)) == ExitCode.OK
+    assert (servers.list_loaded(), servers.stopped, servers.machines[FIRST].commands) == ([SECOND], {FIRST}, [])
+
+
+def test_server_that_was_removed_from_etcd_is_not_started_to_read_its_revision(servers, capsys):
+    removed = servers.machines[FIRST]
+    removed.write(f"{DB}/etcd/tombstone", "")
+    removed.answers[METRICS_URL] = done(exit_code=7)
+
+    assert servers.roll_back() == ExitCode.OK
+    assert (servers.list_loaded(), removed.has_run("systemctl start")) == ([SECOND], False)
+    assert f"{FIRST}: revision unknown" in capsys.readouterr().out
+
+
+def test_other_servers_are_offered_if_the_named_one_boots_without_a_database(servers):
+    servers.stopped = {FIRST}
+    servers.machines[FIRST].run(["rm", "-r", DB])
+
+    with pytest.raises(NodeFailed, match=f"{FIRST} has no etcd database") as failed:
+        servers.roll_back(FIRST)
+
+    assert (servers.list_loaded(), f"--from-server {SECOND}" in failed.value.cure) == ([], True)
+
+
+def test_no_database_is_chosen_if_none_knows_the_cluster(servers):
+    for machine in servers.machines.values():
+        machine.write(f"{DB}/{DATABASE}", "an empty cluster")
+
+    with pytest.raises(NodeFailed, match="no database is known to be that of the cluster"):
+        servers.roll_back()
+
+    assert servers.list_loaded() == []
+
+
+def test_resumed_rollback_keeps_the_revision_of_a_server_that_was_turned_off_since(servers):
+    report_data(servers.machines[THIRD], revision=9)
+    servers.machines[THIRD].answers["systemctl disable"] = done(stderr="timed out", exit_code=1)
+    with pytest.raises(NodeFailed, match="timed out"):
+        servers.roll_back()
+    del servers.machines[THIRD].answers["systemctl disable"]
+    servers.machines[THIRD].answers[METRICS_URL] = done(exit_code=7)
+    servers.stopped = {THIRD}
+
+    assert servers.roll_back() == ExitCode.OK
+    assert servers.list_loaded() == [THIRD]
+
+
+def test_resumed_rollback_does_not_load_the_database_again(servers):
+    servers.machines[THIRD].answers["systemctl enable"] = done(stderr="timed out", exit_code=1)
+    with pytest.raises(NodeFailed, match="timed out"):
+        servers.roll_back()
+    del servers.machines[THIRD].answers["systemctl enable"]
+
+    assert servers.roll_back() == ExitCode.OK
+    assert servers.list_loaded() == [FIRST]
+    assert [machine.units for machine in servers.machines.values()] == [{"k3s": "active"}] * 3
