@@ -55,6 +55,7 @@ def test_moved_block_keeps_its_vm_name_and_changes_no_other_block(move, number, 
         (2, "a", {"zfs": "ssd", "vmbr0": "vmbr7"}, ("192.0.2.1", "ssd", ("vmbr7",))),
         (2, "c", {}, (None, "tank", ("lan",))),
         (5, "b", {"san": "none"}, (None, "zfs", ("vmbr0",))),
+        (5, "b", {"lan": "none", "san": "none"}, (None, "zfs", ("vmbr0",))),
         (3, "d", {}, ("192.0.2.9", "lvm", ("vmbr5.40",))),
     ],
 )

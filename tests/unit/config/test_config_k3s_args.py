@@ -138,3 +138,11 @@ def test_flag_that_cannot_work_blocks_only_the_steps_that_use_it(tmp_path: Path,
     assert notice.what == "K3S_SERVER_ARGS cannot be used"
     assert advice in notice.why + notice.cure
     assert set(filter(settings.find_blocker, Step)) == {Step.NEW_CLUSTER, Step.SERVER_FLAGS}
+
+
+@pytest.mark.parametrize("flag", ["--cluster-cidr 10.52.0.0/33", "--service-cidr pods/16"])
+def test_malformed_network_is_rejected(flag):
+    with pytest.raises(BadValue) as refused:
+        server_args(flag)
+
+    assert "not a network" in refused.value.why

@@ -5,12 +5,20 @@ from __future__ import annotations
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from homelab.config import env_file, load, skip_foreign_file
+from homelab.config import (
+    choose_new_env_path,
+    env_file,
+    load,
+    load_message_config,
+    load_without_file,
+    skip_foreign_file,
+)
 from homelab.errors import ConfigError
-from homelab.model.settings import Via
+from homelab.model.settings import NotificationConfig, Via
 from homelab.runtime import invocation
 
 NODE = "API_TOKEN=root@pam!homelab=secret-canary\nNODE_1={}\nSTORAGE_1=local-zfs\n"
@@ -368,3 +376,51 @@ def test_foreign_file_is_not_skipped_if_the_environment_has_a_node(project, monk
     monkeypatch.setenv("NODE_1", "b")
 
     assert [skip_foreign_file(None, is_read_only=value) for value in (True, False)] == [None, None]
+
+
+@pytest.mark.parametrize("text", [NODE.format("a"), "TZ=UTC\n"], ids=["own", "foreign"])
+def test_first_file_is_not_skipped_for_another_of_the_same_kind(project, text):
+    for directory in ("elsewhere", "home/.config/homelab"):
+        (project / directory / ".env").write_text(text)
+
+    assert [skip_foreign_file(None, is_read_only=value) for value in (True, False)] == [None, None]
+
+
+def test_file_is_found_from_a_directory_that_was_deleted(project):
+    (project / "home/.config/homelab/.env").write_text(NODE.format("a"))
+    (project / "elsewhere").rmdir()
+
+    assert load(None, Via.AUTO, {}).nodes[0].name == "a"
+
+
+def test_search_continues_after_a_directory_that_cannot_be_entered(project, monkeypatch):
+    (project / "home/.config/homelab/.env").write_text(NODE.format("a"))
+    is_file = Path.is_file
+    denied = Mock(side_effect=PermissionError)
+    monkeypatch.setattr(Path, "is_file", lambda path: denied() if path.parent.name == "elsewhere" else is_file(path))
+
+    assert load(None, Via.AUTO, {}).nodes[0].name == "a"
+    assert denied.called
+
+
+def test_directory_in_place_of_the_file_is_reported(project):
+    with pytest.raises(ConfigError, match="elsewhere cannot be read: Is a directory"):
+        load(project / "elsewhere", Via.AUTO, {})
+
+
+def test_file_that_cannot_be_read_has_no_notification_targets(project):
+    assert load_message_config(project / "missing.env") == NotificationConfig()
+
+
+def test_new_file_is_refused_in_a_directory_without_write_access(project, monkeypatch):
+    monkeypatch.setattr("os.access", lambda path, _mode: path != project)
+
+    with pytest.raises(ConfigError) as refused:
+        choose_new_env_path(project / "new/.env")
+
+    assert [problem.why for problem in refused.value.problems] == [f"you do not have write access to {project}"]
+
+
+def test_misspelled_variable_is_reported_before_there_is_a_file():
+    with pytest.raises(ConfigError, match="the environment variable node_1"):
+        load_without_file({"node_1": "pve"})

@@ -16,6 +16,7 @@ from homelab.config.parsers import (
     boolean,
     bridges,
     disk_size,
+    dns_name,
     domain,
     fingerprint,
     host,
@@ -289,3 +290,11 @@ def test_stopped_vm_accepts_the_name_of_the_command_and_its_older_name(text):
     (key,) = (key for key in KEYS if key.name == "STOPPED_VM")
 
     assert key.parse(text) is StoppedVm.REPLACE
+
+
+@pytest.mark.parametrize("text", ["192.0.2.1", f"{'a' * 40}.{'b' * 40}"], ids=["address", "too-long"])
+def test_vm_name_of_valid_labels_must_also_be_a_host_name(text):
+    with pytest.raises(BadValue) as refused:
+        dns_name(text)
+
+    assert refused.value.why == "it is not a valid host name"
