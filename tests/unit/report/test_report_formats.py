@@ -8,7 +8,7 @@ import pytest
 
 from homelab.errors import ConfigError, NodeFailed, Problem
 from homelab.model import GIB, Action, NodePlan, Rule, Verdict, VmSize
-from homelab.model.settings import Secret
+from homelab.model.settings import Role, Secret
 from homelab.report import Report
 from support.changes import replace
 from unit.builders import node_facts, node_plan, stopped
@@ -170,3 +170,27 @@ def test_json_reports_an_aborted_or_interrupted_run(capsys: Captured) -> None:
     }
     assert report.interrupted() == 130
     assert json.loads(capsys.readouterr().out)["problems"][0]["what"] == "interrupted"
+
+
+def test_plan_for_a_new_cluster_says_that_an_existing_vm_joins_it(capsys: Captured) -> None:
+    report = Report(is_dry_run=True)
+    report.result.roles = {1: Role.SERVER}
+    report.show_plan(plan(HEALTHY))
+    report.finish()
+
+    said = capsys.readouterr().out
+    assert said.splitlines()[1].split()[:3] == ["pve1", "k3s-vm-pve1", "join"]
+    assert "Role: k3s server" in said
+
+
+def test_second_ctrl_c_still_prints_what_the_run_has_done(capsys: Captured) -> None:
+    report = Report(is_json=True)
+    report.show_plan(plan(HEALTHY, ABSENT))
+    report.add([OK])
+    report.on_interrupt()
+
+    assert report.interrupted() == 130
+
+    result = json.loads(capsys.readouterr().out)
+    assert OK.what in json.dumps(result["outcomes"])
+    assert [problem["what"] for problem in result["problems"]] == ["interrupted"]

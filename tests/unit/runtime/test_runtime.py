@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import time
 from collections.abc import Callable
 from itertools import pairwise
@@ -9,7 +10,7 @@ from itertools import pairwise
 import pytest
 
 from homelab.errors import TimedOut
-from homelab.runtime.clock import Backoff, SystemClock, Wait, wait_for
+from homelab.runtime.clock import Backoff, SystemClock, Wait, handle_termination_signals, wait_for
 from support.clock import SteppingClock
 
 
@@ -113,3 +114,14 @@ def test_real_clock_advances_with_real_time() -> None:
     clock.sleep(0.01)
 
     assert before + 0.009 < clock.now() <= time.time()
+
+
+def test_background_job_ignores_ctrl_c_but_still_stops_on_sigterm() -> None:
+    previous = signal.signal(signal.SIGINT, signal.SIG_IGN)
+    try:
+        with handle_termination_signals():
+            assert signal.getsignal(signal.SIGINT) is signal.SIG_IGN
+            with pytest.raises(KeyboardInterrupt):
+                signal.raise_signal(signal.SIGTERM)
+    finally:
+        signal.signal(signal.SIGINT, previous)

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from homelab.errors import ConfigError, Failed, HomelabError, Locked, Problem
-from homelab.model import Action, NodePlan, Outcome, Plan, Status, Verdict
+from homelab.model import Action, NodePlan, Outcome, Plan, Rule, RunResult, Status, Verdict
 from homelab.model.health import Health
 from homelab.model.notice import Examined, Notice
 from homelab.model.warning import RunWarning
 from homelab.report import Report
-from homelab.report.schedule.cron_filter import find_warning_notices
+from homelab.report.schedule.cron_filter import find_persistent_notices, find_warning_notices
 from homelab.report.text import ALL_NODES
 from unit.builders import facts, node_facts, node_plan, stopped, vm
 
@@ -203,3 +203,12 @@ def test_failed_rebuild_has_a_higher_level_than_a_failed_start() -> None:
         levels += [notice.level for notice in told.known if notice.is_problem]
 
     assert levels == [0, 1, 2]
+
+
+@pytest.mark.parametrize(("host_uptime_s", "is_reported"), [(60, False), (None, True)])
+def test_stopped_vm_is_not_reported_while_proxmox_may_be_about_to_start_it(host_uptime_s, is_reported):
+    booted = stopped(2, power=PARKED.facts.power._replace(host_uptime_s=host_uptime_s))
+    result = RunResult(Plan((node_plan(Action.KEEP, booted, rule=Rule.GRACE),), facts().k3s))
+    result.add([LEFT])
+
+    assert (LEFT in find_persistent_notices(result)) == is_reported

@@ -263,3 +263,12 @@ def test_script_output_that_an_earlier_version_could_not_deliver_is_never_sent(t
 
     assert "setup script failed" in unsent
     assert "tskey-secret" not in unsent
+
+
+def test_undelivered_reminder_of_a_full_disk_is_sent_by_the_next_run(phone):
+    phone.after(FULL)
+    phone.failure = "it answered 502"
+    phone.after(FULL, 1440)
+    phone.failure = ""
+
+    assert [phone.after(FULL, minute) for minute in (1442, 1444)] == [REMINDER, None]

@@ -311,3 +311,24 @@ def test_request_that_failed_to_read_a_vm_stays_out_of_the_title():
     lines = read([node_plan(Action.NOTHING, unread)], [failure("pve1", why=unread.reason)])
 
     assert lines[:2] == ["k3s-vm-pve1 cannot be checked", "GET /status: refused."]
+
+
+def test_lost_cluster_is_told_with_its_recovery_and_not_with_advice_about_power():
+    lost = Cause(CauseKind.CLUSTER_LOST, ("cluster",), "All servers are gone.", "Restore the backup.")
+
+    assert read([AWAY[2]], [failure("pve3")], Assessment((lost, offline("pve3")))) == [
+        "The cluster needs a recovery",
+        "All servers are gone.",
+        "pve3 is not responding.",
+        "homelab has changed nothing, and keeps checking.",
+        "Restore the backup.",
+    ]
+
+
+def test_outage_does_not_claim_that_nothing_was_changed_if_another_vm_was_started():
+    outcomes = [Outcome("pve1", Status.CHANGED, "VM k3s-vm-pve1 (vmid=107) started"), failure("pve3")]
+
+    lines = read([STARTED[0], AWAY[2]], outcomes, Assessment((offline("pve3"),), ready_nodes=2, total_nodes=3))
+
+    assert lines[0] == "pve3 is not responding"
+    assert "changed nothing" not in " ".join(lines)
