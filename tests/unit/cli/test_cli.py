@@ -274,3 +274,22 @@ def test_version_is_that_of_the_project_file_in_a_clone_and_of_the_package_elsew
 
     monkeypatch.setattr("homelab.runtime.invocation.IS_CHECKOUT", False)
     assert shown("--version") == f"homelab {metadata.version('homelab')}\n"
+
+
+@pytest.mark.parametrize(
+    ("typed", "said"),
+    [
+        ("stop", "stop needs either the name of a VM or host, or --all"),
+        ("restart pve1 --all", "restart needs either the name of a VM or host, or --all"),
+        ("upgrade --to latest", "'latest' is not a minor version"),
+        ("upgrade --to v1.33.10", "'v1.33.10' is not a minor version"),
+        ("restore latest --place pve1", "expected an old and a new name"),
+        ("delete-vm pve1 --place =pve2", "expected an old and a new name"),
+    ],
+)
+def test_incomplete_or_ambiguous_argument_is_a_usage_error(shown, typed, said):
+    assert said in shown(*typed.split(), exit_code=2)
+
+
+def test_path_that_begins_with_a_tilde_but_names_no_user_is_kept():
+    assert args_of(["--env=~no-such-user.env"]).env == Path("~no-such-user.env")

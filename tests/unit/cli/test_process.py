@@ -2,6 +2,7 @@
 
 import errno
 import os
+import runpy
 import signal
 import sys
 from types import SimpleNamespace
@@ -9,7 +10,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from homelab import main
 from homelab.cli import process
+from homelab.runtime.invocation import PACKAGE
 
 
 @pytest.fixture
@@ -79,3 +82,30 @@ def test_lost_output_fails_the_run_unless_the_reader_has_left(system, flush_erro
         process.exit_now(code)
 
     assert (exited.value.code, system.write.called) == (final_code, is_reported)
+
+
+@pytest.mark.parametrize(
+    "start",
+    [
+        lambda: runpy.run_path(str(PACKAGE / "__main__.py"), run_name="__main__"),
+        lambda: runpy.run_path(str(PACKAGE / "main.py"), run_name="__main__"),
+        main.start,
+    ],
+    ids=["python -m homelab", "python -m homelab.main", "script of an earlier version"],
+)
+def test_each_entry_point_handles_ctrl_c_and_exits_with_the_code_of_the_command(system, monkeypatch, capsys, start):
+    monkeypatch.setattr(sys, "argv", ["homelab", "stauts"])
+
+    with pytest.raises(SystemExit) as exited:
+        start()
+
+    assert exited.value.code == 2
+    assert "unknown command 'stauts'" in capsys.readouterr().err
+    assert system.handlers[signal.SIGINT] is not signal.default_int_handler
+
+
+def test_importing_the_main_module_starts_nothing(system, capsys):
+    runpy.run_path(str(PACKAGE / "__main__.py"), run_name="homelab.__main__")
+
+    assert capsys.readouterr() == ("", "")
+    assert system.handlers[signal.SIGINT] is signal.default_int_handler

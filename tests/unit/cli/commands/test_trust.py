@@ -9,11 +9,13 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import Mock
 
 import asyncssh
 import pytest
 
-from homelab.cli.commands.trust import IdentityChecks, TrustStatus
+from homelab.cli.commands import trust
+from homelab.cli.commands.trust import IdentityChecks, TrustEndpoint, TrustReview, TrustStatus
 from homelab.clients.proxmox.connection import NodeConnection
 from homelab.clients.proxmox.transport import ChangedCertificate
 from homelab.clients.ssh.host_keys import HostKey, PresentedKey
@@ -27,7 +29,7 @@ from homelab.report import Report
 from homelab.runtime.clock import handle_termination_signals, start_thread
 from homelab.state.trust_store import TrustStore
 from support.changes import replace
-from support.fake_transport import FakeTransport
+from support.fake_transport import FakeTransport, Turns
 from support.https_server import HttpsServer, https_server, json_reply
 from support.ssh_server import SshServer, ssh_server
 from unit.builders import CONFIG, NODE
@@ -290,3 +292,76 @@ def _shells(folder: Path, known: str) -> SshPool:
 
 def _line(kind: str) -> str:
     return str(asyncssh.generate_private_key(kind).export_public_key().decode())
+
+
+# --- the review of all machines --------------------------------------------------------------------------------------
+
+ENDPOINT = TrustEndpoint("pve1", 8006, 22, NODE)
+
+
+@pytest.fixture
+def review(store, monkeypatch):
+    """The review of a host on which only the API listens, with a certificate that nobody has confirmed."""
+    monkeypatch.setattr(sys, "stdin", None)
+    monkeypatch.setattr(trust, "find_listening", lambda _: {("pve1", 8006)})
+    monkeypatch.setattr(trust.tls, "fetch_fingerprint", lambda *_: ONE)
+    monkeypatch.setattr(trust.tls, "find_ca_error", lambda *_: "it is self-signed")
+    return TrustReview(CONFIG, Via.AUTO, Report(), Mock(), store)
+
+
+def test_host_key_that_cannot_be_fetched_fails_the_review(review, monkeypatch, capsys):
+    monkeypatch.setattr(trust, "find_listening", lambda _: {("pve1", 22)})
+    review.shells.node.return_value.host_key.side_effect = Unreachable("SSH to pve1 failed", "connection reset")
+
+    review.check([ENDPOINT])
+
+    assert review.finish() == 1
+    assert capsys.readouterr() == ("", "error: SSH to pve1 failed: connection reset\n")
+
+
+def test_certificate_that_cannot_be_fetched_fails_the_review(review, monkeypatch, capsys):
+    monkeypatch.setattr(trust.tls, "fetch_fingerprint", Mock(side_effect=OSError("Connection reset")))
+
+    review.check([ENDPOINT])
+
+    assert review.finish() == 1
+    assert "cannot reach the API at pve1 port 8006: connection reset" in capsys.readouterr().err
+
+
+def test_certificate_of_a_host_whose_key_has_changed_is_refused_without_a_question(review, monkeypatch, capsys):
+    changed = ChangedIdentity("SSH to pve1 failed", "its host key has changed")
+    monkeypatch.setattr(trust, "is_node_certificate", Mock(side_effect=changed))
+    monkeypatch.setattr(trust, "Prompter", lambda _: Person())
+
+    review.check([ENDPOINT])
+
+    assert review.finish() == 1
+    assert "NOT TRUSTED: its host key has changed" in capsys.readouterr().out
+    assert review.store.certificate("pve1", 8006) is None
+
+
+def test_declined_certificate_is_not_stored_and_can_be_confirmed_later(review, monkeypatch, capsys):
+    monkeypatch.setattr(trust, "is_node_certificate", lambda *_: None)
+    monkeypatch.setattr(trust, "Prompter", lambda _: Person(False))
+
+    review.check([ENDPOINT])
+
+    assert review.finish() == 1
+    assert "Then run this again and answer y" in capsys.readouterr().err
+    assert review.store.certificate("pve1", 8006) is None
+
+
+def test_no_further_host_is_reviewed_if_the_vms_cannot_be_listed(review, monkeypatch):
+    members = [
+        {"type": "node", "name": f"pve{number}", "ip": f"192.0.2.{number}", "online": 1, "local": int(number == 1)}
+        for number in (1, 2)
+    ]
+    migrated = [{"type": "qemu", "vmid": 107, "node": "pve2", "name": NODE.vm_name}]
+    listings = Turns(migrated, Unreachable("SSH to pve1 failed", "connection reset"))
+    ssh = FakeTransport({"GET /cluster/status": members, "GET /cluster/resources": listings})
+    monkeypatch.setattr(trust, "SshTransport", lambda *_: ssh)
+    monkeypatch.setattr(trust, "is_node_certificate", lambda *_: True)
+    review.check([ENDPOINT])
+
+    assert [endpoint.host for endpoint in review.discover_migration_targets()] == ["192.0.2.2"]
+    assert review.discover_migration_targets() == []

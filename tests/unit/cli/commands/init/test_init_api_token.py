@@ -8,6 +8,7 @@ from homelab.cli.commands.init.api_token import DeletedToken, create_and_save, r
 from homelab.cli.commands.init.prompts import Prompts
 from homelab.errors import Failed, HomelabError, Misunderstood, Refused
 from homelab.model.settings import ApiToken, Secret
+from homelab.runtime.clock import Interruption
 from support.fake_shell import FakeShell, done
 
 CREATED = done('{"value": "canary"}')
@@ -61,3 +62,15 @@ def test_recreated_token_is_removed_if_the_env_file_cannot_be_written(tmp_path):
         recreate(lost, Prompts(Mock(), uses_defaults=True), "backup")
 
     assert token_actions(shell) == ["add", "remove"]
+
+
+def test_second_ctrl_c_warns_that_the_token_may_remain(monkeypatch):
+    monkeypatch.setattr(Interruption, "run_to_completion", Mock(side_effect=KeyboardInterrupt))
+    report = Mock()
+
+    with pytest.raises(KeyboardInterrupt):
+        create_and_save(node(), "homelab", Mock(), report)
+
+    warning = report.warn.call_args.args[0].text
+    assert "the new API token may still exist" in warning
+    assert "token remove root@pam homelab" in warning

@@ -10,7 +10,7 @@ from homelab.cli.commands.init.connection import FirstNode
 from homelab.cli.commands.init.discovery import ClusterDiscovery
 from homelab.cli.commands.init.k3s_search import K3sSearch
 from homelab.cli.commands.init.prompts import Prompts
-from homelab.clients.ssh.host_keys import UnknownHostKey
+from homelab.clients.ssh.host_keys import KeyRefused, UnknownHostKey
 from homelab.errors import Interrupted, NodeFailed, Refused, Unreachable
 from homelab.model import ProxmoxHost
 from support.fake_shell import FakeShell, done
@@ -87,3 +87,17 @@ def test_no_cluster_is_chosen_if_the_servers_belong_to_several():
 
     assert K3sSearch(discovery(pve, said)).find_nodes("", vms) == ()
     assert "kube1 (192.0.2.1), kube2 (192.0.2.2)" in said[-1]
+
+
+def test_refused_key_gets_the_command_that_adds_it_through_the_guest_agent():
+    said = []
+    pve = Mock(**{"agent_file_read.return_value": "ssh-ed25519 AAAA", "login.return_value": "ssh root@pve1"})
+    shell = server(KeyRefused("login refused", "", "Run ssh-copy-id.", user="ubuntu", public_key="id.pub", commands=()))
+
+    assert K3sSearch(discovery(pve, said, shell)).log_in("192.0.2.1", "ubuntu", vm()) is None
+    assert "ssh root@pve1 qm guest exec 107 " in said[-1]
+    assert "ssh-copy-id" not in said[-1]
+
+
+def test_new_cluster_needs_no_server():
+    assert discovery(Mock(), []).ask_servers([], default="", managed="") == ""

@@ -426,3 +426,11 @@ def test_block_of_an_existing_vm_states_no_other_storage_or_bridge_than_it_has(p
 @pytest.mark.parametrize(("key", "is_foreign"), [("VMID_1", False), ("VM_ADOPTED_1", True)])
 def test_adoption_mentions_terraform_only_for_a_vm_that_another_tool_created(key, is_foreign):
     assert ("Terraform" in describe_next_steps([[EnvSetting(key, "1")]])) is is_foreign
+
+
+def test_storage_that_does_not_allow_vm_disks_yet_is_written_with_a_comment_that_says_so():
+    host = node(its_storage=storage("local", 300, "iso", kind="dir"))
+
+    block = node_block(1, host, ExistingNodes(load_without_file({})[0]))
+
+    assert "# This storage does not allow VM disks yet." in render_env([block], DAY).partition("STORAGE_1=local")[0]

@@ -1,7 +1,10 @@
 """The owner changes what `init` proposes. A wrong answer gets its reason and another try."""
 
+from unittest.mock import Mock
+
 import pytest
 
+from homelab.cli.commands.init import proposal
 from homelab.cli.commands.init.add_nodes import find_new_hosts
 from homelab.cli.commands.init.defaults import render_env
 from homelab.cli.commands.init.prompts import Declined
@@ -188,3 +191,56 @@ def test_added_host_can_differ_from_the_others():
         "CLOUD_IP_CONFIG_2": "ip=192.168.4.60/24,gw=192.168.4.1",
         "NETWORK_IFACES_2": "vmbr0",
     }
+
+
+def test_only_the_disk_size_is_asked_for_if_the_host_has_one_storage():
+    init = Init(Host(), answers=["storage", "60G", ""]).play()
+
+    assert init.values["VM_DISK_SIZE_1"] == "60G"
+    assert "Storage for" not in init.text
+
+
+def test_first_address_must_leave_room_for_the_other_vms():
+    init = Init(Host(), Host(), answers=["addresses", "192.168.4.254", "192.168.4.253", ""]).play()
+
+    assert "there are not enough free addresses after 192.168.4.254" in init.text
+    assert [vm[3] for vm in init.vms] == [f"ip=192.168.4.{last}/24,gw=192.168.4.1" for last in (253, 254)]
+
+
+@pytest.mark.parametrize(
+    "other",
+    [None, "ip=192.168.4.9/24,gw=192.168.4.1", "ip=10.0.0.9/24,gw=10.0.0.1"],
+    ids=["first-vm", "added-vm", "added-in-another-network"],
+)
+def test_vm_uses_dhcp_if_every_address_is_taken(monkeypatch, other):
+    monkeypatch.setattr(proposal, "find_address_holder", Mock(return_value="another machine"))
+    env = other and {"NODE_1": "pve1", "STORAGE_1": "local-lvm", "CLOUD_IP_CONFIG_1": other}
+    init = Init(Host(), Host(), env=env)
+
+    init.review.show()
+
+    assert {vm[3] for vm in init.vms} == {"ip=dhcp"}
+    assert "no free address was found in 192.168.4.0/24" in init.text
+
+
+def test_added_vm_does_not_copy_a_size_that_its_host_lacks():
+    env = {
+        "NODE_1": "pve1",
+        "STORAGE_1": "local-lvm",
+        "VM_CORES_1": "16",
+        "VM_MEMORY_1": "64G",
+        "VM_DISK_SIZE_1": "50G",
+    }
+
+    values = Init(Host(128), Host(32), env=env).values
+
+    assert [values.get(f"{key}_2") for key in ("VM_CORES", "VM_MEMORY", "VM_DISK_SIZE")] == [None, None, "50G"]
+
+
+def test_vm_of_a_standalone_host_with_a_common_name_gets_a_unique_name_when_it_joins_a_cluster(monkeypatch):
+    monkeypatch.setattr("homelab.cli.commands.init.defaults.COMMON_NODE_NAMES", ("pve1",))
+    init = Init(Host())
+
+    init.review.change(init.review.choices._replace(servers="192.168.4.5"))
+
+    assert init.values["VM_NAME_1"] == "k3s-vm-pve1-11"

@@ -129,3 +129,9 @@ def test_proposed_options_leave_a_storage_alone_on_the_node_that_still_has_it():
     found = placed(nodes, refused.value.cure.partition("add: ")[2].replace("--place", ""))
 
     assert (found["STORAGE_1"], found["STORAGE_2"]) == ("lvm", "zfs")
+
+
+def test_vms_that_come_to_share_a_node_keep_their_different_vmids():
+    found = placed([node("x", 1)], "a=x b.lan=x", VMID_1="100", VMID_2="101")
+
+    assert (found["VMID_1"], found["VMID_2"]) == ("100", "101")

@@ -6,6 +6,7 @@ import re
 import shlex
 import subprocess
 import sys
+from errno import ENOSPC
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -272,6 +273,46 @@ def test_directory_that_cannot_be_written_is_named(with_systemd):
 
     assert code == 1
     assert f"cannot write {with_systemd.units}/homelab.service: " in said
+
+
+def test_service_without_its_timer_is_no_schedule(with_systemd):
+    with_systemd.schedule()
+    (with_systemd.units / "homelab.timer").unlink()
+
+    code, said = with_systemd.schedule("--show")
+
+    assert (code, said.startswith("homelab is not scheduled.")) == (1, True)
+
+
+def test_service_that_names_no_env_is_shown_with_that_doubt(with_systemd):
+    with_systemd.schedule()
+    (with_systemd.units / "homelab.service").write_text("[Service]\nExecStart=/usr/bin/homelab --cron\n")
+
+    code, said = with_systemd.schedule("--show")
+
+    assert (code, "homelab.service does not say which .env it reads." in said) == (0, True)
+
+
+def test_second_service_for_the_same_env_is_kept_and_reported_when_the_schedule_is_removed(with_systemd):
+    with_systemd.schedule()
+    second = with_systemd.units / "homelab-0123abcd.service"
+    second.write_text("[Service]\nExecStart=/usr/bin/homelab --cron\n")
+
+    code, said = with_systemd.schedule("--off")
+
+    assert (code, list(with_systemd.units.iterdir())) == (1, [second])
+    assert "homelab-0123abcd.service may still run homelab" in said
+    assert f"rm {second}" in said
+
+
+def test_unit_that_cannot_be_read_is_not_mistaken_for_a_missing_one(with_systemd):
+    service = with_systemd.units / "homelab.service"
+    service.mkdir(parents=True)
+
+    code, said = with_systemd.schedule()
+
+    assert (code, list(with_systemd.units.iterdir())) == (1, [service])
+    assert f"cannot read {service}: Is a directory" in said
 
 
 # --- cron -------------------------------------------------------------------------------------------------------------
@@ -582,6 +623,16 @@ def test_mac_has_a_daemon_for_each_env_and_replaces_one_with_another_command(mac
     assert (mac.schedules(), mac.schedule("--show")[0]) == (of_mine, 0)
 
 
+def test_daemon_that_cannot_be_prepared_gets_no_commands_to_install_it(mac, monkeypatch):
+    full = OSError(ENOSPC, "No space left on device", "daemon.plist")
+    monkeypatch.setattr("homelab.cli.commands.schedule.launchd.write_atomically", Mock(side_effect=full))
+
+    code, said = mac.schedule()
+
+    assert (code, "sudo" in said) == (1, False)
+    assert "cannot prepare the launch daemon: daemon.plist: No space left on device" in said
+
+
 def test_daemon_that_launchd_has_not_loaded_is_reported_and_loaded_again(mac):
     paste(mac.schedule()[1])
     next(mac.home.glob("loaded-*")).unlink()
@@ -618,6 +669,7 @@ def test_env_in_a_directory_that_macos_keeps_daemons_out_of_is_refused(mac):
         ("SSH_KNOWN_HOSTS", "~/desktop/known_hosts"),
         ("KUBECONFIG", "~/Downloads/k3s.yaml"),
         ("VM_SETUP_SCRIPT", "~/link/setup.sh"),
+        ("K3S_REGISTRIES_FILE", "~/Documents/registries.yaml"),
     ],
 )
 def test_setting_with_a_path_that_macos_denies_to_daemons_is_refused(mac, key, path):
@@ -676,6 +728,23 @@ def test_last_scheduled_run_is_shown_with_its_result_and_log_until_the_schedule_
     assert "Last scheduled run" not in with_cron.schedule(env_file=with_cron.copy_of_env("other.env"))[1]
     with_cron.schedule("--off")
     assert "No scheduled run has been recorded yet." in with_cron.schedule()[1]
+
+
+def test_last_scheduled_run_without_a_log_names_none(with_cron):
+    with_cron.schedule()
+    run_history.record_scheduled_run(file_identity(with_cron.env_file), ScheduledRun(START, 0, None))
+
+    shown = with_cron.schedule("--show")[1]
+
+    assert ("Last scheduled run: " in shown, "Log:" in shown) == (True, False)
+
+
+def test_only_the_missing_notification_target_is_suggested(with_cron):
+    with_cron.env_file.write_text(f"{with_cron.env_file.read_text()}PING_URL=https://ping.example/a\n")
+
+    code, said = with_cron.schedule()
+
+    assert (code, "Set NOTIFY_URL" in said, "Set PING_URL" in said) == (0, True, False)
 
 
 def test_relative_path_is_warned_of_because_scheduled_runs_start_in_another_directory(with_cron):

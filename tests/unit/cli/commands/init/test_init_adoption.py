@@ -1,0 +1,75 @@
+"""Which VMs of an existing k3s cluster `init` adopts, and when it offers that."""
+
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from homelab.cli.commands.init.adoption import Adoption
+from homelab.cli.commands.init.first_file import NewSetup
+from homelab.cli.commands.init.k3s_search import K3sSearch
+from homelab.cli.commands.init.node_keys import ExistingNodes
+from homelab.cli.commands.init.prompts import Declined
+from homelab.cli.commands.init.ssh_key import KeyChoice
+from unit.builders import agent_node, k3s_node, vm
+from unit.cli.commands.init.homes import Host, Init
+
+SERVER = "192.168.4.5"
+
+
+class Cluster:
+    """One foreign VM and its k3s node. Without a guest agent, it is found only through the address of a server."""
+
+    def __init__(self, monkeypatch, node, answers=None, **values):
+        self.init = Init(Host(), answers=answers)
+        self.discovery = self.init.review.proposer.discovery
+        self.hosts = self.init.review.proposer.hosts
+        self.log_in = Mock()
+        monkeypatch.setattr(K3sSearch, "vms", [vm({"name": "kube", "tags": "", "ciuser": "me", **values})])
+        monkeypatch.setattr(K3sSearch, "find_nodes", lambda _search, servers, _vms: (node,) if servers else ())
+        monkeypatch.setattr(K3sSearch, "log_in", self.log_in)
+
+    def adoption(self):
+        return Adoption(self.discovery, self.hosts, ExistingNodes(self.discovery.general), "")
+
+
+def test_address_that_env_cannot_express_is_left_out_of_the_block(monkeypatch):
+    cluster = Cluster(monkeypatch, k3s_node("kube"), ipconfig0="gw=192.168.4.1")
+
+    (block,) = cluster.adoption().adopt_all(SERVER).blocks
+
+    keys = [setting.key for setting in block]
+    assert ("VM_ADOPTED_1" in keys, "CLOUD_IP_CONFIG_1" in keys) == (True, False)
+
+
+def test_node_without_an_address_is_adopted_without_a_login(monkeypatch):
+    cluster = Cluster(monkeypatch, agent_node("kube", addresses=()))
+
+    adopted = cluster.adoption().adopt_all(SERVER)
+
+    assert (adopted.names, adopted.servers, cluster.log_in.called) == ({"kube"}, SERVER, False)
+
+
+def test_nothing_is_offered_if_no_foreign_vm_can_be_adopted(monkeypatch):
+    cluster = Cluster(monkeypatch, k3s_node("other-name"), answers=[])
+
+    assert cluster.adoption().offer(SERVER) is None
+    assert "Skipping the k3s node other-name" in cluster.init.text
+
+
+def test_adopt_writes_no_file_if_no_vm_can_be_adopted(monkeypatch):
+    cluster = Cluster(monkeypatch, k3s_node("other-name"), answers=[SERVER])
+    cluster.discovery.prompts.questions.can_prompt = True
+
+    with pytest.raises(Declined, match="No node of the k3s cluster can be adopted"):
+        NewSetup(cluster.discovery, cluster.hosts, {}, Path(".env")).choose_vms(None, adopts=True)
+
+
+def test_adoption_is_offered_once_the_owner_has_named_a_server(monkeypatch):
+    cluster = Cluster(monkeypatch, k3s_node("kube"), answers=["join", SERVER])
+    cluster.discovery.prompts.questions.agreed = Mock(return_value=True)
+    monkeypatch.setattr(NewSetup, "choose_key", lambda *_: KeyChoice())
+
+    chosen = NewSetup(cluster.discovery, cluster.hosts, {}, Path(".env")).choose_vms(1, adopts=False)
+
+    assert (chosen.names, chosen.are_adopted) == ({"kube"}, True)
