@@ -20,7 +20,7 @@ from homelab.state.journal import Journal
 from homelab.state.records.rollback_progress import ServerChoice, record_rollback_start
 from support.clock import SteppingClock
 from unit.builders import node_facts, vm
-from unit.cli.commands.local_machine import env_file
+from unit.cli.commands.local_machine import ENV, env_file
 from unit.contexts import context
 
 __all__ = ["env_file"]
@@ -77,6 +77,17 @@ def test_status_after_destroy_says_how_to_start_over_without_connecting(homelab,
     assert (code, connect.called) == (1, False)
     assert "`homelab destroy` has deleted the VMs of this setup" in said
     assert " init\n" in said
+
+
+@pytest.mark.parametrize("key", ["PING_ULR", "PING_ADDRESS"], ids=["misspelled", "unknown"])
+def test_notify_warns_about_a_key_that_it_ignores(homelab, env_file, key):
+    env_file.write_text(f"{ENV}NOTIFY_URL=https://ntfy.example/home\n{key}=https://ping.example/home\n")
+
+    code, said = homelab("notify")
+
+    assert code == 0
+    assert key in said.partition("warning: ")[2]
+    assert "ping.example" not in said
 
 
 def test_rollback_from_a_server_is_resumed_without_naming_the_server_again(homelab, connect, tmp_path, monkeypatch):
