@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import shlex
 import textwrap
 from collections.abc import Callable
 from contextlib import nullcontext
@@ -22,6 +23,7 @@ from homelab.clients.ssh.shell import CommandResult, Shell
 from homelab.errors import HomelabError, Misunderstood, NodeFailed, Problem, Refused, TimedOut, Unreachable
 from homelab.k3s_manager.cluster import ca
 from homelab.k3s_manager.cluster.agent_discovery import GuestAgentDiscovery
+from homelab.k3s_manager.cluster.parsers import ETCD
 from homelab.k3s_manager.cluster.server import K3sServer, ServerState
 from homelab.k3s_manager.cluster.server_pool import SILENCE_VALID_S, NoServerLeft, ServerPool
 from homelab.k3s_manager.cluster.tokens import delete_token
@@ -768,3 +770,82 @@ def test_diagnosed_servers_are_not_asked_until_the_pass_is_over() -> None:
 
     assert machines[ONE].commands == []
     assert with_none_left.read_state()[0].address == ONE
+
+
+def answering(results: dict[str, CommandResult | HomelabError]) -> Machine:
+    """Return a server that gives these results for the commands that contain their keys."""
+    usual = Machine("server")
+
+    def respond(line: str, _: bytes) -> CommandResult:
+        result = next((result for text, result in results.items() if text in line), None)
+        if isinstance(result, HomelabError):
+            raise result
+        return result or usual.run(shlex.split(line))
+
+    return cast(Machine, FakeShell(respond, "server"))
+
+
+def test_server_whose_cluster_uid_cannot_be_read_is_not_accused_of_having_lost_its_data() -> None:
+    said: list[str] = []
+    busy = answering({"namespace": done(stderr="etcdserver: request timed out", exit_code=1)})
+
+    servers({ONE: Machine("one"), TWO: busy}, said.append).check_single_cluster()
+
+    assert said == []
+
+
+@pytest.mark.parametrize(
+    ("interfaces", "has_moved"),
+    [
+        (done(json.dumps([{"ifname": "eth0", "addr_info": [{"local": ONE}]}])), True),
+        (done(json.dumps([{"ifname": "eth0", "addr_info": [{"local": THREE}]}])), False),
+        (TimedOut("ip", "no answer"), False),
+    ],
+    ids=["new address", "old address", "unknown"],
+)
+def test_old_addresses_are_suggested_only_if_a_failing_server_has_certainly_lost_its_own(
+    interfaces: CommandResult | HomelabError, has_moved: bool
+) -> None:
+    known = KnownCluster(ca.cluster_ids(pem("the CA")), (KnownServer("one", "uuid", (THREE,)),))
+    failing = answering({"ip -j": interfaces, "get nodes": done(stderr="connection refused", exit_code=1)})
+
+    with pytest.raises(Unreachable, match="cannot query any k3s server") as failed:
+        servers({ONE: failing}, known=known).nodes()
+
+    assert (f"If the servers have new addresses ({ONE})" in failed.value.cure) is has_moved
+
+
+@pytest.mark.parametrize(
+    ("members", "is_server"),
+    [
+        ('{"members": [{"ID": 1, "name": "old-1a2b3c4d"}]}', False),
+        ('{"members": [{"name": "old-1a2b3c4d"}]}', True),
+        ("<html>", True),
+    ],
+    ids=["not a member", "etcd does not respond", "malformed"],
+)
+def test_unlabelled_node_counts_as_a_server_unless_etcd_says_otherwise(members: str, is_server: bool) -> None:
+    labelled = item("old") | {"metadata": {"name": "old", "labels": {ETCD: "true"}}}
+    machine = answering({"get nodes": done(json.dumps({"items": [labelled, item("new")]})), "/db/info": done(members)})
+
+    _, new = K3sServer.on(machine).nodes()
+
+    assert (new.is_server, new.is_etcd, new.is_etcd_voter) == (is_server, is_server, False)
+
+
+def test_missing_kubeconfig_is_reported_with_a_command_to_look_for_it() -> None:
+    missing = "cat: /etc/rancher/k3s/k3s.yaml: No such file or directory"
+
+    with pytest.raises(Refused, match="cannot read the kubeconfig") as refused:
+        K3sServer.on(answering({"cat": done(stderr=missing, exit_code=1)})).kubeconfig()
+
+    assert refused.value.why.endswith(missing)
+    assert "sudo ls -l /etc/rancher/k3s/k3s.yaml" in refused.value.cure
+
+
+@pytest.mark.parametrize("stderr", ["bash: line 1: sudo: command not found", "sh: 1: sudo: not found"])
+def test_missing_sudo_is_reported_with_the_command_to_install_it(stderr: str) -> None:
+    with pytest.raises(NodeFailed, match="sudo is not installed") as refused:
+        K3sServer.on(answering({"sudo": done(stderr=stderr, exit_code=127)})).nodes()
+
+    assert "apt install sudo" in refused.value.cure
