@@ -94,6 +94,15 @@ def test_dry_run_can_neither_lock_nor_write(lab, open_context):
     assert lab.writes == []
 
 
+def test_dry_run_notices_a_run_on_this_machine_that_holds_the_lock(open_context):
+    open_context().cluster_lock.acquire()
+
+    other_run = open_context(is_dry_run=True).other_run
+
+    assert other_run.what == "another run is in progress"
+    assert str(os.getpid()) in other_run.why
+
+
 def test_resumed_operation_keeps_its_first_backup_and_warns_if_that_is_gone(open_context, tmp_path):
     context = open_context()
     backup = SafetyBackup("test", K3sManager(context), lambda: tmp_path / "gone.tar", must_not_run)

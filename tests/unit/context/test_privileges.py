@@ -274,3 +274,15 @@ def test_image_goes_to_the_configured_storage(shown, hidden, configured, preferr
     node = replace(NODE, image_storage=configured, storage=preferred)
 
     assert privileges.choose_image_storage(cluster, node, states(shown)) == chosen
+
+
+def test_refusal_stays_as_it_is_without_a_token():
+    assert privileges.missing_privileges_error(Cluster({"/": {"Sys.Audit"}}), CONFIG, FORBIDDEN) is FORBIDDEN
+
+
+def test_refusal_stays_as_it_is_if_the_permissions_cannot_be_read():
+    cluster = Cluster()
+    cluster.granted = lambda *_, **__: said(Unreachable("pve1", "no answer"))
+    config = replace(CONFIG, api=replace(CONFIG.api, token=TOKEN))
+
+    assert privileges.missing_privileges_error(cluster, config, FORBIDDEN) is FORBIDDEN
