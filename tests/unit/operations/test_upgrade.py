@@ -1,0 +1,85 @@
+"""What `upgrade` decides before it changes a node."""
+
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from homelab.changes.manager import ChangeManager
+from homelab.errors import NodeFailed
+from homelab.k3s_manager.backup import safety
+from homelab.k3s_manager.service.download import ReleaseDownloader
+from homelab.k3s_manager.service.transaction import Transaction
+from homelab.model import Facts
+from homelab.model.change import Change, Impact
+from homelab.operations import runner, upgrade
+from homelab.state import journal
+from homelab.state.records import pod_probes
+from homelab.state.records.upgrade_progress import find_last_upgrade, record_upgrade_start
+from homelab.vm_manager import resumption
+from unit.k3s_machines import OLD, PATCH, Cluster
+from unit.reported import FAILED, HEALTHY, plan
+
+FUTURE = "v1.98.1+k3s1"
+AFTER_FUTURE = "v1.99.1+k3s1"
+
+
+def check_without_vms(_context, k3s):
+    return SimpleNamespace(observe=lambda: Facts((), k3s.observe()))
+
+
+@pytest.fixture
+def cluster(monkeypatch):
+    """A cluster without VMs, whose releases need no download."""
+    for module in (upgrade, runner, resumption):
+        monkeypatch.setattr(module, "VMHealthChecker", check_without_vms)
+    monkeypatch.setattr(ReleaseDownloader, "newest", lambda _: {"v1.34": OLD, "v1.98": FUTURE, "v1.99": AFTER_FUTURE})
+    monkeypatch.setattr(ReleaseDownloader, "check", Mock())
+    monkeypatch.setattr(ReleaseDownloader, "bring", Mock())
+    return Cluster()
+
+
+def test_upgrade_without_a_cluster_names_the_missing_key(cluster, tmp_path):
+    with pytest.raises(NodeFailed, match="K3S_EXISTING_NODE_IP is not set"):
+        upgrade.upgrade_cluster(cluster.open_context(tmp_path, existing_servers=()), "", is_confirmed=True)
+
+
+def test_dry_run_with_nothing_to_upgrade_neither_uncordons_nor_probes(cluster, tmp_path, capsys):
+    context = cluster.open_context(tmp_path, is_dry_run=True)
+    cluster.agent.is_cordoned = True
+    context.journal.note(journal.CORDONED, uuid=cluster.agent.uuid)
+    pod_probes.record_due(context.journal, cluster.agent.uuid)
+
+    assert upgrade.upgrade_cluster(context, "", is_confirmed=False) == 0
+    assert f"All nodes already run k3s {OLD}." in capsys.readouterr().out
+    assert all("kubectl get" in line for line in cluster.server.commands if "kubectl" in line)
+    assert cluster.agent.commands == []
+
+
+def test_release_that_is_newer_than_the_table_of_removals_gets_a_warning(cluster, tmp_path):
+    for machine in cluster.machines:
+        machine.running = FUTURE
+    context = cluster.open_context(tmp_path, is_dry_run=True)
+
+    assert upgrade.upgrade_cluster(context, "v1.99", is_confirmed=False) == 0
+    assert any("not checked for settings that Kubernetes v1.99 removed" in one for one in context.report.warnings)
+
+
+def test_no_release_is_installed_if_the_corrected_flags_cannot_be_applied(cluster, tmp_path, monkeypatch):
+    context = cluster.open_context(tmp_path)
+    record_upgrade_start(context.journal, tmp_path / "backup.tar", PATCH, {"server": OLD, "agent": OLD})
+    correction = Change("K3S_SERVER_ARGS", "k3s flags", "--old", "--new", Impact.K3S_RESTART)
+
+    def fail(*_):
+        context.report.add([FAILED])
+        return False
+
+    monkeypatch.setattr(ChangeManager, "check", lambda *_: plan(HEALTHY._replace(changes=(correction,))))
+    monkeypatch.setattr(ChangeManager, "apply", fail)
+    monkeypatch.setattr(safety, "take_safety_backup", Mock(return_value=tmp_path / "backup.tar"))
+    monkeypatch.setattr(Transaction, "install_release", install := Mock())
+
+    assert upgrade.upgrade_cluster(context, PATCH, is_confirmed=True) == 1
+    assert FAILED in context.result.outcomes
+    assert not find_last_upgrade(context.journal).is_finished
+    install.assert_not_called()
