@@ -53,3 +53,11 @@ def test_withdrawn_warning_can_be_reported_again_and_others_stay():
 
     result.add([WARNING])
     assert result.outcomes == (*others, WARNING)
+
+
+def test_command_that_has_shown_no_plan_gets_none_from_a_later_look_at_the_changes():
+    result = RunResult()
+
+    result.update_changes(Plan((node_plan(Action.KEEP),), facts().k3s))
+
+    assert result.plan is None

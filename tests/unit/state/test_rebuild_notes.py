@@ -133,3 +133,9 @@ def test_each_os_of_a_vm_has_its_own_name_from_its_first_boot_on() -> None:
     assert vm_notes.read(before).system_id == before.uuid
     assert vm_notes.read(during).system_id == vm_notes.read(after).system_id != before.uuid
     assert vm_notes.read(rolled_back).system_id == vm_notes.read(before).disk_id != vm_notes.read(after).system_id
+
+
+def test_rebuild_record_without_a_valid_time_is_ignored() -> None:
+    text = noted(rebuild=BEGUN)
+
+    assert record_in(text.replace(vm_notes.format_time(BEGUN.at), "yesterday")).rebuild is None

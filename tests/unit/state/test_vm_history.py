@@ -318,3 +318,22 @@ def test_directory_that_cannot_be_written_to_is_reported(tmp_path: Path) -> None
         ClusterStore(tmp_path / "folder").keep(SEEN)
 
     assert "XDG_STATE_HOME" in refused.value.cure
+
+
+def test_both_vms_of_a_recreation_are_recognized_later_and_no_other(path: Path, clock: SteppingClock) -> None:
+    def list_recreated() -> list[str]:
+        return [uuid for uuid in ("old", "new", "other") if journal.was_recreated(Journal(path, clock), uuid)]
+
+    preserved = PreservedSettings(vmid=107, uuid="old", macs={}, kept={}, tags=frozenset(), pool="", volumes=())
+    record_deletion(Journal(path, clock), "k3s-vm-pve1", "pve1", preserved)
+    assert list_recreated() == ["old"]
+
+    end_recreation(Journal(path, clock), "k3s-vm-pve1", VmConfig({"smbios1": "uuid=new"}))
+    assert list_recreated() == ["old", "new"]
+
+
+def test_result_of_a_start_that_is_not_in_the_journal_is_ignored(path: Path, clock: SteppingClock) -> None:
+    journal.record_futile_start(Journal(path, clock), "k3s-vm-pve1", "a-uuid", has_stopped=True, not_ready_since=None)
+    record_unattended_start(Journal(path, clock), "k3s-vm-pve1", "a-uuid")
+
+    assert read_vm_history(Journal(path, clock), "k3s-vm-pve1").unattended_starts == (UnattendedStart(START),)

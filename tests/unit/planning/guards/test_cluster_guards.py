@@ -8,15 +8,18 @@ from typing import Any
 import pytest
 
 from homelab.errors import Problem
-from homelab.model import DeletionRisks, K3sFacts
+from homelab.model import Attachments, DeletionRisks, K3sFacts, RiskAssessment
+from homelab.model.settings import Operation, VmRequest
 from homelab.planning.guards.k3s import k3s_guards
 from homelab.planning.guards.overrides import (
     respected_by_allow_data_loss,
     respected_by_force_delete,
     respected_by_force_replace,
 )
+from homelab.planning.guards.rules import find_deletion_guards, find_rebuild_guards
+from homelab.planning.specification.data_disk import OPTIONS
 from support.changes import replace
-from unit.builders import OTHER_UUID, STOPPED, UUID, agent_node, k3s_cluster, k3s_node, servers, vm
+from unit.builders import OTHER_UUID, STOPPED, UUID, agent_node, k3s_cluster, k3s_node, node_config, servers, vm
 
 NAME = "k3s-vm-pve1"
 
@@ -295,3 +298,28 @@ def test_server_that_is_stopped_on_purpose_is_to_be_started(stopped_at: float | 
     (guard,) = k3s_guards(vm(), cluster)
 
     assert guard.cure.endswith(ending)
+
+
+@pytest.mark.parametrize(("tags", "offers_deletion"), [("homelab", True), ("homelab;homelab-server", False)])
+def test_first_server_of_a_new_cluster_may_be_abandoned_only_until_it_has_joined(tags, offers_deletion) -> None:
+    stakes = RiskAssessment(Attachments(), DeletionRisks(), is_bootstrapping=True)
+
+    guards = find_deletion_guards(vm({"tags": tags}), NAME, K3sFacts(is_wanted=False), stakes, "")
+
+    (cure,) = (guard.cure for guard in guards if guard.sentence == "a k3s cluster is being created on it")
+    assert "create-cluster" in cure
+    assert ("delete-vm pve1 107 --force" in cure) is offers_deletion
+
+
+def test_server_that_has_to_leave_etcd_only_for_its_new_address_is_told_so() -> None:
+    found = vm({"ipconfig0": "ip=192.0.2.5/24", "scsi20": f"local-zfs:vm-107-disk-1,{OPTIONS}"})
+    block = node_config(ip_config="ip=192.0.2.6/24")
+    cluster = k3s_cluster(k3s_node(NAME), *servers(2, is_ready=False))
+    stakes = RiskAssessment(Attachments(), DeletionRisks())
+
+    (guard,) = find_rebuild_guards(found, block, cluster, stakes, VmRequest(Operation.REBUILD))
+
+    assert guard.sentence.startswith(
+        "CLOUD_IP_CONFIG_1 changes its address, so it has to join the cluster again, but it is or was a k3s server"
+    )
+    assert "another etcd member is unhealthy" in guard.sentence

@@ -11,11 +11,18 @@ from homelab.guest.access.qemu_agent import is_agent_silent
 from homelab.model import GIB, K3sFacts, Verdict
 from homelab.model.downtime import Downtime
 from homelab.model.settings import HungVm, StoppedVm
-from homelab.planning.schedule.hung_vm import Hang, has_recovered, is_full, list_objections, measure_stillness_s
+from homelab.planning.schedule.hung_vm import (
+    Hang,
+    has_recovered,
+    is_full,
+    list_evidence,
+    list_objections,
+    measure_stillness_s,
+)
 from homelab.planning.schedule.signs import Reason, Sign
 from homelab.state.records.hangs import HangHistory
 from support.changes import replace
-from unit.builders import DAY_S, OTHER_UUID, UUID, agent_node, config, k3s_cluster, node_facts, vm
+from unit.builders import DAY_S, NOW, OTHER_UUID, STOPPED, UUID, agent_node, config, k3s_cluster, node_facts, vm
 
 NODE = node_facts(Verdict.JOINING, vm(), is_silent=True)
 BLOCKED = node_facts(Verdict.JOINING, vm(), has_blocked_disks=True)
@@ -177,3 +184,18 @@ def test_storage_is_full_with_one_percent_or_one_gib_left(free_gib, total_gib, e
 )
 def test_thawed_vm_is_waited_for_until_k3s_shows_it_as_ready(k3s, is_recovered):
     assert has_recovered(vm(), k3s) is is_recovered
+
+
+@pytest.mark.parametrize(
+    ("found", "member", "titles"),
+    [
+        (vm(), LOST._replace(not_ready_since=NOW - 600), ["SSH", "Guest", "k3s", "Started", "Console"]),
+        (vm(), LOST, ["SSH", "Guest", "Started", "Console"]),
+        (vm(**STOPPED), LOST._replace(not_ready_since=NOW - 600), ["SSH", "Guest", "k3s", "Console"]),
+    ],
+    ids=["all is known", "k3s does not say since when", "this run has started it"],
+)
+def test_evidence_of_a_hang_leaves_out_the_times_that_are_unknown(found, member, titles):
+    _, *rows = list_evidence(NODE._replace(vm=found), k3s_cluster(member), NOW, has_agent_answered=False)
+
+    assert [row.split()[0] for row in rows] == titles

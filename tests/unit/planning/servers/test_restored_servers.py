@@ -5,9 +5,9 @@ from types import SimpleNamespace
 import pytest
 
 from homelab.errors import Problem
-from homelab.model import K3sFacts
-from homelab.planning.servers.restored_servers import Server, State, Way, judge
-from unit.builders import stopped
+from homelab.model import DataDisk, K3sFacts, Verdict
+from homelab.planning.servers.restored_servers import Server, State, Way, judge, list_servers
+from unit.builders import k3s_node, node_facts, past, stopped, vm
 
 STATES = {state.name.lower(): state for state in State}
 
@@ -76,3 +76,19 @@ def test_stopped_server_has_peers_if_another_machine_answers_although_none_is_re
     blind = K3sFacts(is_wanted=True, problem=Problem("cannot query k3s"), is_unreachable=True, is_silent=is_silent)
 
     assert blind.is_shared_by(stopped(values={"tags": "homelab-server"}).found) is is_shared
+
+
+@pytest.mark.parametrize(
+    ("others", "state"),
+    [([k3s_node("k3s-vm-pve2", is_ready=False)], State.NOT_READY), ([], State.EXCLUDED)],
+    ids=["not Ready", "joined after the backup"],
+)
+def test_running_server_beside_a_restored_one_counts_even_if_k3s_does_not_list_it(others, state):
+    history = past(data_disk=DataDisk("tank:vm-107-disk-1", 1.0, "first"))
+    restored = node_facts(Verdict.HEALTHY, vm({"vmgenid": "second"}), past=history)
+    current = node_facts(Verdict.JOINING, vm({"tags": "homelab-server"}, node="pve2", vmid=108), number=2)
+    cluster = K3sFacts(is_wanted=True, nodes=(k3s_node("k3s-vm-pve1"), *others))
+
+    listed = list_servers([restored, current], cluster, ())
+
+    assert [(server.state, server.is_restored) for server in listed] == [(State.WORKING, True), (state, False)]

@@ -8,9 +8,9 @@ from urllib.parse import unquote
 import pytest
 
 from homelab.model import ImageOnNode, PreservedSettings, VmSpec, parse_property_string
-from homelab.planning.specification.vm_spec import build_vm_parameters, static_address
+from homelab.planning.specification.vm_spec import build_rebuild_settings, build_vm_parameters, static_address
 from support.changes import replace
-from unit.builders import GUEST, SPEC
+from unit.builders import GUEST, SPEC, vm
 
 VOLUME = ImageOnNode("local:import/noble-0123456789ab.qcow2", needs_root=False)
 PATH = ImageOnNode("/var/lib/vz/template/iso/noble-0123456789ab.img", needs_root=True)
@@ -147,3 +147,10 @@ def test_address_of_a_further_network_card_stays_where_the_card_keeps_its_bridge
 
     assert made.get("ipconfig1") == kept
     assert made["ipconfig0"] == SPEC.ip_config
+
+
+@pytest.mark.parametrize(("ide2", "slot"), [("", "ide2"), ("none,media=cdrom", "ide0")])
+def test_rebuild_adds_a_missing_cloud_init_drive_in_a_free_slot(ide2: str, slot: str) -> None:
+    settings = build_rebuild_settings(SPEC, GUEST, vm({"ide2": ide2}).config)
+
+    assert {key: value for key, value in settings.items() if key.startswith("ide")} == {slot: "local-zfs:cloudinit"}

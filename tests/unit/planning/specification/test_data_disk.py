@@ -110,3 +110,9 @@ def test_restored_server_that_runs_is_told_that_k3s_has_started(disks: dict[str,
     assert ("k3s has already started" in problem.cure) == (status == "running")
     assert ("Do not start k3s" in problem.cure) == (status == "stopped")
     assert "kubectl delete node k3s-vm-pve1" in problem.cure
+
+
+def test_use_is_not_recorded_for_a_data_disk_that_has_been_detached() -> None:
+    record = vm_notes.read(config(description=noted(is_data_disk_new=True), unused0="vmdata:vm-101-disk-1"))
+
+    assert data_disk.with_use_recorded(record, 1_760_000_000.0) == record

@@ -31,3 +31,13 @@ def test_notes_show_the_guest_agent_to_a_machine_that_has_never_seen_it(later_va
         missing_packages.record_failure(journal, found, missing, is_renewal=False)
 
     assert hangs.read_history(journal, found).has_agent is has_agent
+
+
+@pytest.mark.parametrize(("uptime_s", "since_restart_s"), [(3_590, 3_600), (86_400, None)], ids=["done", "interrupted"])
+def test_restart_counts_only_if_the_vm_has_booted_since(uptime_s, since_restart_s):
+    clock = SteppingClock()
+    journal = Journal(Path("no-journal.jsonl"), clock, is_read_only=True)
+    hangs.record_restart(journal, vm())
+    clock.advance(3_600)
+
+    assert hangs.read_history(journal, vm(uptime_s=uptime_s)).since_restart_s == since_restart_s
