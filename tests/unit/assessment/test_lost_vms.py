@@ -7,8 +7,9 @@ import pytest
 from homelab.assessment import lost_vms
 from homelab.context.vm_inventory import VmInventory
 from homelab.errors import Problem, Unreachable
-from homelab.model import Action, K3sFacts, Plan, Verdict, VmRow
+from homelab.model import Action, K3sFacts, Plan, RunResult, Verdict, VmRow
 from homelab.model.assessment import CauseKind
+from homelab.state import abandoned_vms
 from unit.builders import node_facts, node_plan, vm
 
 LOST = VmRow(107, "pve1", "k3s-vm-pve1", has_statistics=False)
@@ -45,3 +46,13 @@ def test_each_copy_is_a_cause_with_the_steps_that_bring_it_back(tmp_path, monkey
     causes = lost_vms.describe_copies(context, PLAN)
 
     assert [Problem(cause.text, cure=cause.cure) for cause in causes] == options
+
+
+@pytest.mark.parametrize(("action", "kinds"), [(Action.CREATE, [CauseKind.VM_GIVEN_UP]), (Action.NOTHING, [])])
+def test_replacement_on_another_host_is_suggested_only_if_a_run_could_create_it(tmp_path, action, kinds):
+    abandoned_vms.save(tmp_path, [abandoned_vms.AbandonedVm("k3s-vm-pve1", "pve9", 107, "a-uuid", may_have_data=False)])
+    context = Mock(state_dir=tmp_path, result=RunResult(), is_offline=lambda host: host == "pve9")
+
+    causes = lost_vms.describe_unreplaced(context, PLAN._replace(nodes=(node_plan(action),)))
+
+    assert [cause.kind for cause in causes] == kinds

@@ -102,3 +102,12 @@ def test_doctor_names_a_missing_vm_only_if_it_was_a_member(number, shown):
 )
 def test_next_step_leaves_out_the_last_resort_unless_the_cluster_is_lost(kind, step):
     assert Cause(kind, (), "", "Look first.\nThen run:\n  restore\nOr run:\n  forget").next_step == step
+
+
+@pytest.mark.parametrize(("outage", "texts"), [(None, ["Virtual IP: it failed: for a reason"]), (PROBLEM, [])])
+def test_problem_of_the_virtual_ip_is_a_cause_unless_k3s_is_down(outage, texts):
+    plan = Plan((), K3sFacts(is_wanted=True, problem=outage))
+
+    causes = assess(Situation(plan, None, NOW, virtual_ip_problems=[PROBLEM])).causes
+
+    assert [cause.text for cause in causes if cause.kind is HealthKind.VIRTUAL_IP] == texts

@@ -178,3 +178,10 @@ def test_vmid_n_that_is_free_while_another_vm_has_the_name_creates_no_second_vm(
 
 def test_vmid_n_and_name_both_free_make_the_vm_absent() -> None:
     assert observed(ProxmoxReads(), node_config(vmid=105)).verdict is Verdict.ABSENT
+
+
+def test_no_vm_counts_as_absent_while_another_vm_on_its_node_cannot_be_read() -> None:
+    """That VM may be the missing one under another name."""
+    found = observed(ProxmoxReads([vm({"name": "renamed"})], failing={"vm_config": NO_ANSWER}))
+
+    assert (found.verdict, found.cure) == (Verdict.UNKNOWN, NO_ANSWER.cure)

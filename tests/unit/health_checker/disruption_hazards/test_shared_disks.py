@@ -90,3 +90,16 @@ def test_hint_offers_to_leave_a_disk_to_the_other_vm_unless_it_is_the_vms_own():
     assert "remove it from VM_OPTIONS." in declared.cure
     assert "qm set 100 --delete scsi1" in attached.cure
     assert "qm set 100" not in own.cure
+
+
+@pytest.mark.parametrize(
+    ("volume", "host", "is_refused"), [("/dev/sdb", "pve1", True), ("/dev/sdb", "pve2", False), (ON_NAS, "pve2", True)]
+)
+def test_two_vms_of_one_plan_may_get_the_same_name_only_if_it_means_different_disks(volume, host, is_refused):
+    pve = SimpleNamespace(resources=lambda: Resources((), storages=STORAGES))
+    earlier = Disruption(Effect.START, VmFacts(host, 900, OFF, VmConfig({"name": "other"})), {"scsi1": volume})
+    step = Disruption(Effect.START, VmFacts("pve1", 100, OFF, VmConfig({})), {"scsi1": volume})
+
+    evidence = find_shared_disks(Inspection(SimpleNamespace(pve=pve), None, step, [earlier]))
+
+    assert [one.why for one in evidence] == [f"other will use the disk {volume} too"] * is_refused

@@ -73,6 +73,7 @@ def test_server_that_may_be_needed_is_kept_and_the_cure_says_how_to_see_the_clus
             {"ssh": REJECTED, "cluster": BLIND._replace(known_servers=(UUID,))}, id="known to be the only one"
         ),
         pytest.param({"tags": "homelab;homelab-agent"}, id="agent"),
+        pytest.param({"ssh": REJECTED, "cluster": k3s_cluster(*servers(3))}, id="the cluster works without it"),
     ],
 )
 def test_vm_that_costs_no_quorum_can_be_repaired_without_seeing_the_cluster(inspect, situation):

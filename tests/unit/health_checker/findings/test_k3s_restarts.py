@@ -100,3 +100,12 @@ def test_no_login_is_tried(tier, is_responsive):
     collect(survey, tier, K3S_RESTARTS)
 
     survey.k3s.guests.connect_directly.assert_not_called()
+
+
+def test_silence_of_systemd_leaves_the_result_unknown():
+    survey = survey_with()
+    survey.k3s.guests.connect_directly.return_value = FakeShell(lambda *_: done("", "Failed to connect to bus", 1))
+
+    health = collect(survey, Tier.ASKED, K3S_RESTARTS)
+
+    assert (health.findings, health.checked) == ((), frozenset())

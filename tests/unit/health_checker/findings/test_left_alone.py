@@ -61,6 +61,7 @@ class Run(NamedTuple):
     k3s: K3sFacts = cluster()
     other: NodeFacts = other_vm()
     renewal_meets: Sign | None = None
+    other_renewal_meets: Sign | None = None
     renews: bool = False
     has_stopped_k3s: bool = False
     is_scheduled: bool = True
@@ -78,6 +79,8 @@ def play(state_dir, runs):
             note_hold(
                 context, HeldWork.RENEWAL, Scene(run.node), run.renewal_meets and Reason(run.renewal_meets, "why")
             )
+        if run.other_renewal_meets:
+            note_hold(context, HeldWork.RENEWAL, Scene(run.other), Reason(run.other_renewal_meets, "why"))
         if run.has_stopped_k3s:
             service = K3sService("k3s", is_stopped=True, is_disabled=False)
             ask_who_is_at_work(context, ScheduledStep.MOUNT, Scene(run.node, services=[service]))
@@ -169,3 +172,11 @@ def test_healthy_cluster_stores_nothing(tmp_path):
     play(tmp_path, daily(Run(HEALTHY, renews=True)))
 
     assert list(tmp_path.iterdir()) == []
+
+
+def test_cordon_that_holds_back_several_servers_is_reported_once(tmp_path):
+    run = CORDONED._replace(other_renewal_meets=Sign.OTHER_SERVER_CORDONED)
+
+    (finding,) = play(tmp_path, daily(run))
+
+    assert finding.problem.cure.endswith(f"kubectl uncordon {NAME}")

@@ -198,3 +198,13 @@ def test_node_is_pinged_at_the_first_address_of_its_ipv4_pod_network(annotations
     annotations = {cni.FLANNEL_PREFIX + key: value for key, value in (annotations | {"backend-type": "vxlan"}).items()}
 
     assert cni.parse_flannel_peer(annotations, spec) == (pod_address and FlannelPeer("vxlan", "192.0.2.1", pod_address))
+
+
+def test_failure_that_another_server_repeats_leaves_the_condition_unknown():
+    cluster = Cluster(nodes_of(2))
+    cluster.shell.run.side_effect = [
+        answer(0, json.dumps({"source": source, "mtu": 1450, "reach": {target: "own-address"}}))
+        for source, target in (("10.42.0.0", "10.42.1.0"), ("10.42.1.0", "10.42.0.0"))
+    ]
+
+    assert cluster.check() == UNKNOWN

@@ -1,0 +1,51 @@
+"""What can be said about a VM whose host is dead, while the other hosts are out of reach too."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from homelab.context.vm_inventory import VmInventory
+from homelab.health_checker.hosts.dead_hosts import add_advice
+from homelab.health_checker.hosts.surviving_copies import CopyKind, list_copies
+from homelab.health_checker.vms.vms_without_block import list_warnings
+from homelab.model import GIB, ClusterStatus, K3sFacts, Plan, ProxmoxHost, Verdict, VmRow, VolumeRow
+from homelab.model.proxmox import StorageUsage
+from unit.builders import HOST, k3s_cluster, k3s_node, node_facts, vm
+from unit.contexts import context
+
+
+def hosts(**is_online):
+    members = tuple(ProxmoxHost(name, "", is_online=value, is_local=False) for name, value in is_online.items())
+    return ClusterStatus(members, is_quorate=True)
+
+
+@pytest.mark.parametrize("has_spare", [True, False])
+def test_block_of_a_dead_host_is_offered_a_new_place_only_on_a_host_that_is_online(has_spare):
+    pve = Mock(links={}, abandoned=frozenset(), **{"host.return_value": HOST})
+    run = context(pve, cluster=hosts(pve1=False, pve2=has_spare), silent=frozenset({"pve1"}))
+
+    cure = add_advice(run, node_facts(Verdict.UNREACHABLE), K3sFacts(is_wanted=False), VmInventory(())).cure
+
+    assert "set NODE_ENABLED_1=0" in cure
+    assert ("--place pve1=pve2" in cure) is has_spare
+
+
+@pytest.mark.parametrize(("jobs", "copies"), [(("107-0",), [(CopyKind.REPLICA, "pve2", None)]), ((), [])])
+def test_volume_on_a_host_without_a_connection_is_a_replica_of_unknown_age_if_the_vm_has_a_job(jobs, copies):
+    pve = Mock(links={}, **{"replication_jobs.return_value": jobs, "storages.return_value": []})
+    pve.storage_content.return_value = [VolumeRow("local-zfs:vm-107-disk-0", "images", 50 * GIB, 107)]
+
+    found = list_copies(pve, vm(), ["pve2"], [StorageUsage("pve2", "local-zfs", "zfspool", False, 0, 0)]).found
+
+    assert [(copy.kind, copy.host, copy.saved_at) for copy in found] == copies
+
+
+def test_member_without_a_block_on_a_dead_host_is_offered_the_removal_that_works_there():
+    row = VmRow(108, "pve2", "k3s-vm-pve2", tags=frozenset({"homelab"}))
+    pve = Mock(links={}, listed_vms=[row], **{"offline_vm_config.return_value": vm(node="pve2").config})
+    run = context(pve, cluster=hosts(pve1=True, pve2=False))
+
+    (warning,) = list_warnings(run, Plan((), k3s_cluster(k3s_node("k3s-vm-pve2"))))
+
+    assert warning.cure.endswith(" delete-vm k3s-vm-pve2 --host-is-gone")
+    assert "init --adopt" not in warning.cure
