@@ -51,3 +51,14 @@ def test_advice_for_a_server_fits_its_cluster(k3s, advised, omitted):
 
     assert advised in cure
     assert omitted not in cure
+
+
+def test_server_under_dhcp_is_warned_that_it_needs_the_same_address_in_another_network():
+    block = node_config(bridges=("vmbr1",), stated=(("NETWORK_IFACES", "vmbr1"),))
+    found = vm({"ipconfig0": "ip=dhcp"})
+    (change,) = compare(block, found.config)
+
+    cure = choose_step(change, block, found, ONLY_SERVER, ["192.0.2.5"]).cure
+
+    assert cure.startswith("A k3s server needs the same address from DHCP afterwards.")
+    assert cure.endswith(f" rebuild {NAME}")

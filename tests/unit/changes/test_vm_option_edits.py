@@ -83,6 +83,7 @@ def test_gateway_without_a_static_address_is_refused(value):
         ("--sockets 4", "only 8 threads"),
         ("--vcpus 5", "which is 4"),
         ("--hugepages 2", "NUMA"),
+        ("--hotplug disk,memory", "memory hotplug needs NUMA"),
         ("--net1 mtu=9000", "no network card net1"),
         ("--scsi2 ssd=1", "no disk in scsi2"),
         ("--scsi1 /dev/sdb", "never detaches"),
