@@ -155,3 +155,13 @@ def test_key_that_has_logged_in_with_its_certificate_is_not_proposed_for_vms(hom
     key.load_certificate(f"{path}-cert.pub")
 
     assert identify_used_key(transport, [path]) is None
+
+
+def test_fix_for_a_key_without_any_file_takes_it_from_the_agent(home):
+    keys = LoginKeys(frozenset({"mine"}), (), is_complete=True)
+    guest = replace(GUEST, public_keys="ssh-ed25519 other", public_keys_file=home / "vm.pub")
+
+    with pytest.raises(NodeFailed) as refused:
+        check_login("pve1", guest, keys)
+
+    assert refused.value.cure.endswith(f"ssh-add -L >> {home}/vm.pub")

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -23,12 +25,16 @@ from homelab.model import (
     HostStatus,
     NodePlan,
     Plan,
+    Rebuild,
     StorageState,
     Verdict,
     VmRow,
     VmSize,
     VolumeRow,
 )
+from homelab.model.settings import ScriptSource, VmOption
+from homelab.vm_manager.preflight.checklist import CheckLevel
+from homelab.vm_manager.preflight.combined import check_together
 from homelab.vm_manager.preflight.host import check_clock, check_release, committed_memory_bytes
 from homelab.vm_manager.preflight.runner import Preflight
 from homelab.vm_manager.preflight.storage import check_vmid
@@ -37,6 +43,7 @@ from support.clock import SteppingClock
 from unit.builders import (
     CONFIG,
     HOST,
+    NOW,
     STORAGE,
     facts,
     node_config,
@@ -359,3 +366,85 @@ def test_ballooned_vm_may_keep_its_memory_on_a_full_host_but_not_grow(wanted: di
     node = node_plan(Action.REPLACE, node_facts(Verdict.HEALTHY, ballooned, config=node_config(**wanted)))
 
     assert findings(cluster, node) == ([] if fits else ["error: pve1: not enough memory for the VM"])
+
+
+# --- several VMs on one node -------------------------------------------------------------------------------------
+
+
+def on_pve1(number: int, found: Any = None, **block: Any) -> NodePlan:
+    """Return the plan that creates a VM on pve1, or rebuilds the one that was found."""
+    config = node_config(number, name="pve1", **{"memory_mib": 8192} | block)
+    verdict, action = (Verdict.HEALTHY, Action.REPLACE) if found else (Verdict.ABSENT, Action.CREATE)
+    return node_plan(action, node_facts(verdict, found, config=config))
+
+
+def test_disks_that_fit_only_one_at_a_time_block_both_vms() -> None:
+    thick = replace(STORAGE, kind="lvm", free_bytes=80 * GIB)
+
+    plan = checked(Cluster(storages_are=(thick, LOCAL)), on_pve1(1), on_pve1(2))
+
+    assert [node.action for node in plan.nodes] == [Action.NOTHING, Action.NOTHING]
+    assert all("local-zfs" in node.reason for node in plan.nodes)
+
+
+def test_vm_without_its_storage_does_not_block_its_neighbour() -> None:
+    plan = checked(Cluster(), on_pve1(1), on_pve1(2, storage="gone", disk_storage="gone"))
+
+    assert [node.action for node in plan.nodes] == [Action.CREATE, Action.NOTHING]
+
+
+def test_memory_that_cannot_be_divided_blocks_only_the_rebuild_that_needs_more() -> None:
+    cluster = Cluster()
+    nodes = [on_pve1(1, vm()), on_pve1(2, vm(vmid=108), memory_mib=12288)]
+    same, growing = (preflight(cluster).check_node(node, facts().k3s) for node in nodes)
+    cluster.cluster_vms = Mock(side_effect=NO_ANSWER)
+
+    check_together([same, growing], [node.facts for node in nodes])
+
+    assert (same.obstacles, growing.obstacles) == ((), (NO_ANSWER.problem,))
+
+
+# --- work that an earlier run has begun --------------------------------------------------------------------------
+
+
+def test_unfinished_vm_is_finished_with_a_warning_if_its_setup_script_is_missing(tmp_path: Path) -> None:
+    block = node_config(setup_scripts=(ScriptSource("VM_SETUP_SCRIPT", tmp_path / "missing.sh"),))
+
+    plan = checked(Cluster(), node_plan(Action.FINISH, node_facts(Verdict.UNFINISHED, vm(), config=block)))
+
+    assert plan.nodes[0].action is Action.FINISH
+    (warning,) = plan.warnings
+    assert warning.startswith("k3s-vm-pve1 may still need its setup script, but ")
+
+
+def test_option_that_cannot_work_blocks_a_rebuild_only_before_it_has_begun() -> None:
+    block = node_config(options=(VmOption("hugepages", "2", "VM_OPTIONS"),))
+    planned = node_facts(Verdict.HEALTHY, vm(), config=block)
+    begun = planned._replace(past=past(rebuild=Rebuild(NOW, "scsi0", "local-zfs:vm-107-disk-0", was_running=True)))
+
+    (refusal,) = findings(Cluster(), node_plan(Action.REPLACE, planned))
+
+    assert "hugepages" in refusal
+    assert findings(Cluster(), node_plan(Action.REPLACE, begun)) == []
+
+
+# --- the network -------------------------------------------------------------------------------------------------
+
+
+def test_vlan_that_cannot_be_resolved_is_reported_once_by_the_check_of_the_bridges() -> None:
+    node = node_plan(Action.CREATE, node_facts(Verdict.ABSENT, config=node_config(bridges=("vmbr0.40",))))
+
+    assert findings(Cluster(bridges_are=NO_ANSWER), node) == ["unknown: pve1: cannot read the node's bridges"]
+
+
+@pytest.mark.parametrize(
+    ("error", "told"), [(NO_ANSWER, ["pve1: the node cannot download the image"]), (FORBIDDEN, [])]
+)
+def test_doctor_warns_about_the_download_unless_the_token_may_not_test_it(error: HomelabError, told: list[str]) -> None:
+    cluster = Cluster()
+    cluster.check_url = Mock(side_effect=error)
+    images = Mock(image=CONFIG.image, **{"size_bytes.return_value": GIB})
+
+    looked = preflight(cluster, images=images).check_node(node_plan(Action.CREATE), facts().k3s, CheckLevel.DOCTOR)
+
+    assert [finding.problem.what for finding in looked.findings] == told
