@@ -17,6 +17,7 @@ from unit.builders import node_config, vm
     [
         pytest.param("users: [admin]", True, id="another user"),
         pytest.param("users: [admin", False, id="invalid YAML"),
+        pytest.param("users: [{name: admin, expiredate: 2032-02-30}]", False, id="impossible date"),
     ],
 )
 def test_file_blocks_a_rebuild_only_if_it_is_known_to_lack_the_login(settings, is_refused):
