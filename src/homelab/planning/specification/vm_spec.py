@@ -171,7 +171,8 @@ def merge_ssh_keys(guest: GuestConfig, config: VmConfig) -> str:
 def build_rebuild_settings(spec: VmSpec, guest: GuestConfig, config: VmConfig) -> dict[str, str]:
     """Return the VM settings to change for a rebuild, so that size, network and login match `.env`.
 
-    Everything else is left alone, such as hardware and extra network cards that the user has added.
+    Everything else is left alone, such as hardware and extra network cards that the user has added. Raises NodeFailed
+    if the VM needs a cloud-init drive and has no slot for it.
     """
     desired = build_vm_parameters(spec, guest, ImageOnNode("", needs_root=True))
     settings = {
@@ -179,7 +180,11 @@ def build_rebuild_settings(spec: VmSpec, guest: GuestConfig, config: VmConfig) -
     }
     devices = {}
     if not any("cloudinit" in drive.volume for drive in config.drives):
-        free_slot = next(key for key in ("ide2", "ide0", "ide1", "ide3") if key not in config.values)
+        free_slot = next((key for key in ("ide2", "ide0", "ide1", "ide3") if key not in config.values), None)
+        if free_slot is None:
+            why = "it has no cloud-init drive, and no IDE slot is free for one"
+            cure = "Remove one of its IDE drives in Proxmox, or add a CloudInit drive on another bus."
+            raise NodeFailed(f"cannot rebuild VM {spec.name}", why, cure, is_refusal=True)
         devices[free_slot] = f"{spec.disk_storage}:cloudinit"
     for required_key in ("agent", "serial0"):
         if required_key not in config.values:

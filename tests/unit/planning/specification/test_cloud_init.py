@@ -7,6 +7,7 @@ from urllib.parse import unquote
 
 import pytest
 
+from homelab.errors import NodeFailed
 from homelab.model import ImageOnNode, PreservedSettings, VmSpec, parse_property_string
 from homelab.planning.specification.vm_spec import build_rebuild_settings, build_vm_parameters, static_address
 from support.changes import replace
@@ -154,3 +155,10 @@ def test_rebuild_adds_a_missing_cloud_init_drive_in_a_free_slot(ide2: str, slot:
     settings = build_rebuild_settings(SPEC, GUEST, vm({"ide2": ide2}).config)
 
     assert {key: value for key, value in settings.items() if key.startswith("ide")} == {slot: "local-zfs:cloudinit"}
+
+
+def test_rebuild_is_refused_if_no_slot_is_free_for_the_missing_cloud_init_drive() -> None:
+    config = vm({f"ide{number}": "none,media=cdrom" for number in range(4)}).config
+
+    with pytest.raises(NodeFailed, match="no cloud-init drive"):
+        build_rebuild_settings(SPEC, GUEST, config)
