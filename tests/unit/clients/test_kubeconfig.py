@@ -144,6 +144,10 @@ def test_unusable_kubeconfig_is_reported_with_the_reason(tmp_path: Path, changes
     assert why in refusal(written(tmp_path, {**document(), **changes})).why
 
 
+def test_kubeconfig_with_an_impossible_date_is_reported(tmp_path: Path) -> None:
+    assert "it is not YAML" in refusal(written(tmp_path, "expires: 2032-02-30")).why
+
+
 def test_cluster_that_skips_tls_verification_is_not_trusted(tmp_path: Path) -> None:
     content = document()
     content["clusters"][0]["cluster"]["insecure-skip-tls-verify"] = True

@@ -67,10 +67,17 @@ def read_config(server: K3sServer) -> ChartConfig:
     return parse_config(configs[0].get("spec") or {}) if configs else ChartConfig()
 
 
+class _ValuesLoader(yaml.SafeLoader):
+    """Reads dates as text, as Helm does. PyYAML raises ValueError for one that does not exist."""
+
+
+_ValuesLoader.add_constructor("tag:yaml.org,2002:timestamp", yaml.SafeLoader.construct_yaml_str)
+
+
 def parse_config(spec: Mapping[str, Any]) -> ChartConfig:
     """Parse the spec of a HelmChartConfig. Invalid YAML counts as empty, since no chart is installed with it."""
     try:
-        content = yaml.safe_load(spec.get("valuesContent") or "")
+        content = yaml.load(spec.get("valuesContent") or "", _ValuesLoader)
     except yaml.YAMLError:
         content = None
     values = _merge(content if isinstance(content, dict) else {}, spec.get("values") or {})

@@ -97,3 +97,7 @@ def test_values_are_read_from_both_fields(spec, values):
 )
 def test_values_are_not_checked_against_a_release_that_is_newer_than_the_table(values, goal, is_warned):
     assert ("not checked" in describe_unchecked(ChartConfig(values), f"{goal}+k3s1")) == is_warned
+
+
+def test_impossible_date_in_the_values_is_read_as_text():
+    assert parse_config({"valuesContent": "expires: 2032-02-30"}).values == {"expires": "2032-02-30"}
