@@ -71,7 +71,7 @@ class _ValuesLoader(yaml.SafeLoader):
     """Reads dates as text, as Helm does. PyYAML raises ValueError for one that does not exist."""
 
 
-_ValuesLoader.add_constructor("tag:yaml.org,2002:timestamp", yaml.SafeLoader.construct_yaml_str)
+_ValuesLoader.add_constructor("tag:yaml.org,2002:timestamp", lambda _loader, node: node.value)
 
 
 def parse_config(spec: Mapping[str, Any]) -> ChartConfig:
