@@ -10,6 +10,7 @@ from homelab.errors import Problem
 from homelab.model import Action, K3sFacts, NodePlan, Outcome, Plan, RunResult, Severity, Status, Verdict
 from homelab.model.assessment import Cause, CauseKind
 from homelab.model.health import Health, HealthFinding, HealthKind
+from homelab.model.unfinished import UnfinishedWork, WorkKind
 from unit.builders import NOW, k3s_node, node_facts, stopped, vm
 
 NAME = "k3s-vm-pve1"
@@ -49,6 +50,20 @@ def test_node_is_not_also_called_not_ready_if_its_k3s_keeps_exiting():
     plan = Plan((NodePlan(RUNNING._replace(verdict=Verdict.JOINING), Action.KEEP, ""),), cluster(is_ready=False))
 
     assert kinds(assess(Situation(plan, None, NOW, health=Health((finding,)))).causes) == ["k3s-restarts"]
+
+
+@pytest.mark.parametrize(
+    ("work", "order"),
+    [(WorkKind.REPAIR, ["k3s-restarts", "unfinished"]), (WorkKind.K3S_STEP, ["unfinished", "k3s-restarts"])],
+)
+def test_k3s_that_cannot_start_is_cured_before_unfinished_work_unless_that_has_stopped_it(work, order):
+    finding = HealthFinding(HealthKind.K3S_RESTARTS, NAME, Severity.ERROR, PROBLEM, label=RUNNING.label)
+    plan = Plan((NodePlan(RUNNING, Action.KEEP, ""),), K3sFacts(is_wanted=True, problem=PROBLEM))
+    unfinished = [UnfinishedWork(work, "some work is not finished", "homelab")]
+
+    causes = assess(Situation(plan, None, NOW, unfinished=unfinished, health=Health((finding,)))).causes
+
+    assert kinds(causes)[-2:] == order
 
 
 @pytest.mark.parametrize(

@@ -109,3 +109,19 @@ def test_silence_of_systemd_leaves_the_result_unknown():
     health = collect(survey, Tier.ASKED, K3S_RESTARTS)
 
     assert (health.findings, health.checked) == ((), frozenset())
+
+
+@pytest.mark.parametrize(("cmp_code", "hint"), [(1, "run k3s-vm-pve1"), (0, "To read its log")])
+def test_k3s_whose_os_has_not_taken_over_the_data_disk_is_left_to_a_run(cmp_code, hint):
+    with_data_disk = vm({"scsi1": "local-zfs:vm-107-disk-1,serial=homelab-data,size=32G"})
+    survey = survey_with(with_data_disk, cause="k3s.service: Control process exited, code=exited, status=1/FAILURE")
+    others = survey.k3s.guests.connect_directly.return_value
+
+    def respond(line, _):
+        return done("differ" * cmp_code, exit_code=cmp_code) if "cmp " in line else others.run(line.split())
+
+    survey.k3s.guests.connect_directly.return_value = FakeShell(respond)
+
+    (finding,) = collect(survey, Tier.ASKED, K3S_RESTARTS).findings
+
+    assert hint in finding.problem.cure
