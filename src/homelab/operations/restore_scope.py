@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from homelab.context import Context
-from homelab.errors import ExitCode, Failed
+from homelab.errors import ExitCode, Failed, run_hint
 from homelab.guest.access.login import GuestAccess, NoSshResponse, as_booted
 from homelab.health_checker.unfinished import list_unfinished
 from homelab.model import NodeFacts
@@ -31,7 +31,7 @@ def run_repair(context: Context, repair: Callable[[Context], int]) -> int:
     exit_code = repair(scope(context, numbers=context.config.request.only))
     if exit_code == ExitCode.OK:
         for work in list_unfinished(context):
-            context.report.warn(work.warning)
+            context.report.note(run_hint("To bring the cluster back, run:", work.command))
     return exit_code
 
 
