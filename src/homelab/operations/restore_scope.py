@@ -1,4 +1,4 @@
-"""Lets a command work on VMs while a restore or rollback has their cluster."""
+"""Lets a command work on VMs, but not on k3s, during a restore or rollback."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -24,7 +24,7 @@ def scope(context: Context, *, server: str = "", numbers: frozenset[int] | None 
 def run_repair(context: Context, repair: Callable[[Context], int]) -> int:
     """Run `restart` or `rebuild`, and return the exit code. During an unfinished restore, they leave k3s to it.
 
-    They cannot simply wait for the restore, because it cannot go on without a VM that hangs or no longer boots.
+    They cannot simply wait for the restore, because it cannot continue while a VM hangs or no longer boots.
     """
     if not find_unfinished_backup(context.journal):
         return repair(context)
@@ -38,7 +38,7 @@ def run_repair(context: Context, repair: Callable[[Context], int]) -> int:
 def require_broken(context: Context, nodes: Sequence[NodeFacts]) -> None:
     """Raise Failed unless all these VMs need a repair that the unfinished restore cannot make.
 
-    A restore starts the VMs that are off by itself, in an order that keeps servers with stale data apart.
+    The restore starts stopped VMs itself, in an order that keeps servers with stale data apart.
     """
     context.result.unfinished = list_unfinished(context)
     if not (nodes and all(_is_broken(context, node) for node in nodes)):

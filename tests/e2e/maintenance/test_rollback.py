@@ -190,6 +190,20 @@ def test_only_server_that_no_longer_boots_is_rebuilt_in_an_interrupted_rollback(
     assert (releases(lab), ready_members(lab), config_maps(lab, server)) == ({PRESENT}, members, ["configmap/early"])
 
 
+def test_interrupted_rollback_can_continue_without_an_agent_that_no_longer_boots(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    upgrade(lab, homelab)
+    with killed_at_command("--cluster-reset"):
+        homelab(*ROLL_BACK)
+    lab.fault("broken-system", vm="k3s-vm-pve3")
+    power_off(lab, "pve3")
+
+    for words in ((*ROLL_BACK, "--off", "k3s-vm-pve3"), ("rebuild", "k3s-vm-pve3", "--yes")):
+        run = homelab(*words)
+        assert run.exit_code == 0, run.text
+    assert ready_members(lab) == ALL_MEMBERS
+
+
 def test_failed_upgrade_is_undone_although_no_server_responds(lab: Lab, homelab: Homelab) -> None:
     lab.reset("self-founded", servers=1)
     members = ready_members(lab)

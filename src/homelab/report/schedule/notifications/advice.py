@@ -4,7 +4,7 @@ from homelab.errors import RESUME_CURE, RETRY_CURE, Hint, join_hints, split_hint
 from homelab.runtime.invocation import command
 
 NEEDLESS = (Hint(RETRY_CURE), Hint(RESUME_CURE))
-"""The schedule runs again by itself."""
+"""The schedule runs again automatically."""
 
 
 def choose_advice(*cures: str) -> tuple[Hint, ...]:
