@@ -1,6 +1,7 @@
 """A computer without a journal, host keys or kubeconfig assumes nothing, and can still repair the cluster."""
 
 import subprocess
+from pathlib import Path
 
 from support.scenarios.hazards import boot_id
 from support.scenarios.interruptions import killed
@@ -116,9 +117,11 @@ def test_undo_first_authorizes_the_key_of_this_computer_on_the_old_os(lab, homel
         lab.shell(name, f"echo {public_key} >> /home/ubuntu/.ssh/authorized_keys")
     for node in lab.spec.nodes:
         lab.shell(node.name, f"mkdir -p -m 700 /root/.ssh; echo {public_key} >> /root/.ssh/authorized_keys")
+    both_keys = homelab.home / "both.pub"  # as the runbook advises for two computers
+    both_keys.write_text(f"{Path(lab.env['SSH_PUBKEY_PATH']).read_text().strip()}\n{public_key}\n")
     forget_everything(homelab)
 
-    run = homelab("undo", THIRD, "--yes", SSH_KEY_PATH=str(key), SSH_PUBKEY_PATH=f"{key}.pub")
+    run = homelab("undo", THIRD, "--yes", SSH_KEY_PATH=str(key), SSH_PUBKEY_PATH=str(both_keys))
 
     assert (run.exit_code, lab.system_disk(102)) == (0, old_os), run.text
 

@@ -155,17 +155,22 @@ def build_vm_parameters(spec: VmSpec, guest: GuestConfig, image: ImageOnNode) ->
     return parameters | build_network_cards(spec.bridges, preserved)
 
 
+KEY_DATA_PREFIX = "AAAA"
+"""The base64 data of every OpenSSH public key begins with this."""
+
+
 def merge_ssh_keys(guest: GuestConfig, config: VmConfig) -> str:
     """Return an `sshkeys` value that authorizes this machine from the VM's next boot on.
 
-    Return an empty string if the VM already has one of this machine's keys.
+    Return an empty string if the VM already has every key in SSH_PUBKEY_PATH. One of them is not enough, because the
+    file may list the keys of other computers too.
     """
     current_keys = unquote(config.values.get("sshkeys", ""))
-    if any(
-        key_field in current_keys.split() for key_field in guest.public_keys.split() if key_field.startswith("AAAA")
-    ):
+    present = {field for field in current_keys.split() if field.startswith(KEY_DATA_PREFIX)}
+    missing = [line for line in guest.public_keys.strip().splitlines() if present.isdisjoint(line.split())]
+    if not missing:
         return ""
-    return quote(f"{current_keys.strip()}\n{guest.public_keys.strip()}\n".lstrip(), safe="")
+    return quote("\n".join([current_keys.strip(), *missing]).lstrip() + "\n", safe="")
 
 
 def build_rebuild_settings(spec: VmSpec, guest: GuestConfig, config: VmConfig) -> dict[str, str]:

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 from typing import Any
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 import pytest
 
 from homelab.errors import NodeFailed
 from homelab.model import ImageOnNode, PreservedSettings, VmSpec, parse_property_string
-from homelab.planning.specification.vm_spec import build_rebuild_settings, build_vm_parameters, static_address
+from homelab.planning.specification.vm_spec import (
+    build_rebuild_settings,
+    build_vm_parameters,
+    merge_ssh_keys,
+    static_address,
+)
 from support.changes import replace
 from unit.builders import GUEST, SPEC, vm
 
@@ -71,6 +76,26 @@ def test_user_keys_and_address_reach_cloud_init_as_they_were_configured() -> Non
     assert unquote(given["sshkeys"]) == "ssh-ed25519 AAAA+/= me@laptop\nssh-rsa BBBB you@desk\n"
     assert not set(given["sshkeys"]) & set(" +/=\n")
     assert given["ipconfig0"] == "ip=192.0.2.5/24,gw=192.0.2.1"
+
+
+LAPTOP, SERVER = "ssh-ed25519 AAAAlap+/= me@laptop\n", "ssh-ed25519 AAAAsrv me@server\n"
+
+
+@pytest.mark.parametrize(
+    ("in_vm", "listed", "merged"),
+    [
+        pytest.param("", LAPTOP, LAPTOP, id="no key yet"),
+        pytest.param(SERVER, LAPTOP, SERVER + LAPTOP, id="only the key of another computer"),
+        pytest.param(SERVER, SERVER + LAPTOP, SERVER + LAPTOP, id="one of two listed keys"),
+        pytest.param(SERVER + LAPTOP, LAPTOP, "", id="more than the listed key"),
+        pytest.param(LAPTOP.replace("me@laptop", "renamed"), LAPTOP, "", id="same key with another comment"),
+        pytest.param(SERVER, "", "", id="no listed key"),
+    ],
+)
+def test_existing_vm_gets_each_listed_key_that_it_lacks_and_loses_none(in_vm, listed, merged) -> None:
+    config = vm({"sshkeys": quote(in_vm, safe="")}).config
+
+    assert unquote(merge_ssh_keys(replace(GUEST, public_keys=listed), config)) == merged
 
 
 def test_packages_are_upgraded_only_when_asked_for() -> None:
