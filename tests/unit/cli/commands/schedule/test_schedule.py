@@ -417,6 +417,16 @@ def test_shell_variables_are_ignored(with_cron, monkeypatch):
     assert "API_TOKEN is not set" in said
 
 
+def test_misspelled_key_is_warned_of_and_the_run_still_scheduled(with_cron):
+    with_cron.env_file.write_text(with_cron.env_file.read_text() + "PING_ULR=https://ping.example/home\n")
+
+    code, said = with_cron.schedule()
+
+    assert (code, "--cron" in with_cron.crontab.read_text()) == (0, True)
+    assert "PING_ULR" in said.partition("warning: ")[2]
+    assert "ping.example" not in said
+
+
 def test_variable_that_only_the_shell_defines_is_reported(with_cron, monkeypatch):
     with_cron.env_file.write_text(with_cron.env_file.read_text() + "BACKUP_DIR=${HOME}/${NAS}\n")
     monkeypatch.setenv("NAS", "nas")
