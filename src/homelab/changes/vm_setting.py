@@ -1,5 +1,6 @@
 """What the settings that are stored in a VM's Proxmox configuration have in common."""
 
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
 
 from homelab.changes.setting import Setting
@@ -11,12 +12,12 @@ from homelab.model.settings import Config, NodeConfig, Step
 from homelab.runtime.invocation import command
 
 
-class VmSetting(Setting):
+class VmSetting(Setting, ABC):
     """A setting that is compared with the configuration that a VM is running with."""
 
+    @abstractmethod
     def compare(self, vm: NodePlan, current: VmConfig, /) -> Iterable[Change]:
         """Return how this configuration differs from the VM's block. Each change needs a `source`."""
-        raise NotImplementedError
 
     def may_be_pending(self, vm: NodePlan, /) -> bool:
         """Return True if a pending change in Proxmox may hide a difference, so that it is worth a request."""

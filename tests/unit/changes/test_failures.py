@@ -71,6 +71,13 @@ def test_change_that_fails_is_a_failure_of_its_vm(run, change):
     assert run.result.outcomes == (Outcome.failed("pve1", NO_ROUTE.problem),)
 
 
+def test_setting_without_a_way_to_apply_a_change_never_reports_it_as_done(run):
+    with pytest.raises(NotImplementedError, match=r"Size cannot apply.*VM_MEMORY_1"):
+        Size(run, Mock()).apply(plan_with(MEMORY))
+
+    assert (run.pve.mock_calls, run.result.outcomes) == ([], ())
+
+
 def test_expired_disk_is_kept_if_the_run_has_failed_on_its_vm(run):
     old = PreviousOs("local-zfs:vm-107-disk-5", "16G", NOW)
     failure = Outcome.failed("pve1", NO_ROUTE.problem)
