@@ -227,7 +227,7 @@ FindHolders = Callable[[Sequence[str]], Sequence[str]]
 
 def allocate_addresses(
     nodes: Iterable[DiscoveredNode], taken: Collection[str], find_holders: FindHolders, first: str = ""
-) -> Mapping[str, str]:
+) -> Mapping[str, ipaddress.IPv4Interface]:
     """Return a free address for each VM, by label. Nodes whose network is unknown are omitted.
 
     Use the highest free addresses of the network, or count upwards from `first` if it is given.
@@ -237,7 +237,7 @@ def allocate_addresses(
         if node.network:
             by_network.setdefault(node.network, []).append(node)
     used = {*taken, *(address for group in by_network.values() for node in group for address in node.addresses)}
-    assigned: dict[str, str] = {}
+    assigned: dict[str, ipaddress.IPv4Interface] = {}
     for network, group in by_network.items():
         start = ipaddress.IPv4Address(first) if first else None
         end = network.num_addresses - 1
@@ -245,15 +245,14 @@ def allocate_addresses(
         candidates = (str(network[index]) for index in from_start or range(end - 1, 0, -1))
         free = find_free_addresses((address for address in candidates if address not in used), len(group), find_holders)
         used.update(free)
-        assigned |= dict(zip((node.label for node in group), sorted(free, key=ipaddress.IPv4Address), strict=False))
+        addresses = sorted(ipaddress.IPv4Interface((address, network.prefixlen)) for address in free)
+        assigned |= dict(zip((node.label for node in group), addresses, strict=False))
     return assigned
 
 
-def ip_config(node: DiscoveredNode, address: str) -> str:
+def ip_config(node: DiscoveredNode, address: ipaddress.IPv4Interface) -> str:
     """Return the value of CLOUD_IP_CONFIG_n for a static address."""
-    if node.network is None:
-        return "dhcp"
-    return f"ip={address}/{node.network.prefixlen},gw={node.vm_network.gateway}"
+    return f"ip={address},gw={node.vm_network.gateway}"
 
 
 def find_free_addresses(candidates: Iterator[str], count: int, find_holders: FindHolders) -> list[str]:

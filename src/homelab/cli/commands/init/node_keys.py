@@ -157,8 +157,8 @@ class ExistingNodes:
             text, last = max(in_network.items(), key=lambda item: item[1])
             if address := _next_address(last, taken, find_holders):
                 return _with_address(text, last, address)
-        elif address := allocate_addresses([node], taken, find_holders).get(node.label, ""):
-            return ip_config(node, address)
+        elif allocated := allocate_addresses([node], taken, find_holders).get(node.label):
+            return ip_config(node, allocated)
         return DHCP
 
     def shared_settings_for(self, node: DiscoveredNode) -> dict[str, str]:

@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
+from ipaddress import IPv4Interface
 from typing import NamedTuple
 
 from homelab import config
@@ -206,11 +207,11 @@ class Proposer:
         addresses = self._allocate(new, choices.first_address)
         return kept | {node.label: ip_config(node, addresses[node.label]) for node in new if node.label in addresses}
 
-    def _allocate(self, nodes: Sequence[DiscoveredNode], first: str) -> Mapping[str, str]:
+    def _allocate(self, nodes: Sequence[DiscoveredNode], first: str) -> Mapping[str, IPv4Interface]:
         """Return free addresses, from `first` on if it is given. Raise BadValue if that is in use or unsuitable."""
         taken = self._taken - {first} | self.others.addresses
         addresses = allocate_addresses(nodes, taken, self._find_holders, first)
-        if first and first not in addresses.values():
+        if first and first not in (str(address.ip) for address in addresses.values()):
             holder = self._find_holders([first])[0] or "a Proxmox node, your router or a setting in .env"
             raise BadValue(f"{holder} already uses that address", f"another address, or {DHCP}")
         if first and len(addresses) < sum(node.network is not None for node in nodes):

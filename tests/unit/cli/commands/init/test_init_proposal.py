@@ -152,7 +152,7 @@ def test_addresses_are_the_last_free_ones_or_start_at_the_requested_one(nodes, t
     found = allocate_addresses(nodes, taken, holders, first)
 
     assert list(found) == [one.name for one in nodes][: len(last_parts)]
-    assert [int(address.rpartition(".")[2]) for address in found.values()] == last_parts
+    assert [address.packed[-1] for address in found.values()] == last_parts
 
 
 networks = st.builds(
@@ -184,13 +184,14 @@ def test_each_vm_gets_a_unique_usable_address_in_the_network_of_its_node(home):
 
     found = allocate_addresses(nodes, (), somebody_at(*taken))
 
-    assert len(set(found.values())) == len(found)
-    assert not set(found.values()) & (taken | of_hosts)
+    addresses = {str(address.ip) for address in found.values()}
+    assert len(addresses) == len(found)
+    assert not addresses & (taken | of_hosts)
     for one in nodes:
         if one.name in found:
             config = ip_config(one, found[one.name])
             assert checked_ip_config(config) == config
-            assert ipaddress.IPv4Address(found[one.name]) in one.network
+            assert found[one.name].network == one.network
 
 
 # --- the file -----------------------------------------------------------------------------------------------------
