@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from unittest.mock import Mock
 
 import pytest
 
 from crash.lives.life import play
+from crash.lives.oracle import Failure, Said
+from crash.lives.owner import follow_hints
 from crash.lives.report import LifeOrder, try_life
 from crash.lives.stage import Stage
 from crash.lives.steps import Layout, Shape, Step
@@ -31,3 +34,28 @@ def test_accepted_loss_of_quorum_counts_as_damage(stage: Stage) -> None:
     failure = play(stage, Shape(Layout.THREE_SERVERS), steps)
 
     assert (failure.invariant, failure.played) == ("damage", 2)
+
+
+def make_oracle(errors: list[str]) -> Mock:
+    """Return a homelab whose `status` advises a restore, which fails with each of these errors and then works."""
+    remaining = [f"error: {what}\n  homelab --env .env start vm{number}" for number, what in enumerate(errors)]
+    status = Said(1, "Unfinished:\n  homelab --env .env restore", [])
+
+    def run(line: str) -> Said:
+        nonlocal status
+        if line.startswith("restore") and remaining:
+            return Said(1, remaining.pop(0), [])
+        if line.startswith("restore"):
+            status = Said(0, "Cluster  healthy", [])
+        return status if line == "status" else Said(0, "", [])
+
+    return Mock(homelab=run)
+
+
+def test_owner_repeats_a_command_that_meets_another_obstacle_each_time() -> None:
+    assert follow_hints(make_oracle(["vm0 is locked", "vm1 hangs"])) == 5
+
+
+def test_command_that_twice_meets_the_same_obstacle_is_a_dead_end() -> None:
+    with pytest.raises(Failure, match="dead end"):
+        follow_hints(make_oracle(["vm0 hangs: for 5s", "vm0 hangs: for 9s"]))

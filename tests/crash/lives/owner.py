@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+from collections import Counter
 from contextlib import suppress
 
 from crash.hints import find_hints
@@ -29,13 +30,21 @@ def _verb_of(hint: str) -> str | None:
     return found and (found[1] or "")
 
 
+def _find_error(output: str) -> str:
+    """Return what the first error is about, without its reason, which may contain times."""
+    found = re.search(r"^error: ([^:\n]*)", output, re.MULTILINE)
+    return found[1] if found else ""
+
+
 def follow_hints(oracle: Oracle) -> int:
     """Do what homelab says until the cluster is healthy and as wanted, and return the number of steps.
 
     Each step is the first untried hint of the last failed command, or else of `status`. Looking costs no step, and
-    neither does waiting once for another run, if homelab says so.
+    neither does waiting once for another run, if homelab says so. The owner gives up on a command that has twice
+    ended in the same way. Another error is progress, since a command reports one obstacle at a time.
     """
     steps: list[str] = []
+    endings: Counter[tuple[str, str]] = Counter()
     tried: set[str] = set()
     error, has_waited = "", False
     while (advice := _look(oracle)) is not None:
@@ -46,15 +55,17 @@ def follow_hints(oracle: Oracle) -> int:
         if len(steps) == MAX_STEPS:
             raise Failure("too many steps", f"not healthy after {steps}")
         hint, text = "homelab status", error + advice
+        given_up = {command for (command, _), count in endings.items() if count == 2}
         while _verb_of(hint) in LOOKS:
             hints = (one for one in find_hints(text) if _verb_of(one) in (None, *FOLLOWED))
-            hint = next((one for one in hints if one not in tried and steps.count(one) < 2), "")
+            hint = next((one for one in hints if one not in tried | given_up), "")
             if not hint:
                 raise Failure("dead end", f"after {steps}, status says: {advice.splitlines()[0]}")
             tried.add(hint)
             exit_code, output = _follow(oracle, hint)
             text = output + text
         steps.append(hint)
+        endings[hint, _find_error(output)] += 1
         tried, error = ({hint}, output) if exit_code else (set(), "")
         oracle.home.stage.arena.pass_time(120)
     return len(steps)
