@@ -11,7 +11,7 @@ from homelab.model import Action, K3sFacts, NodePlan, Outcome, Plan, RunResult, 
 from homelab.model.assessment import Cause, CauseKind
 from homelab.model.health import Health, HealthFinding, HealthKind
 from homelab.model.unfinished import UnfinishedWork, WorkKind
-from unit.builders import NOW, k3s_node, node_facts, stopped, vm
+from unit.builders import NOW, k3s_node, node_config, node_facts, stopped, vm
 
 NAME = "k3s-vm-pve1"
 PROBLEM = Problem("it failed", "for a reason", "Fix it.")
@@ -78,6 +78,26 @@ def test_node_without_a_block_that_is_out_of_service_is_a_cause(fields, causes, 
     assessment = assess(Situation(Plan((), cluster(**fields)), None, NOW))
 
     assert (kinds(assessment.causes), kinds(assessment.faults)) == (causes, faults)
+
+
+OFF = stopped(2)._replace(stopped_at=NOW)
+DISABLED = OFF._replace(config=node_config(2, is_enabled=False))
+
+
+@pytest.mark.parametrize(
+    ("block", "action", "k3s", "causes"),
+    [
+        pytest.param(OFF, Action.KEEP, cluster(is_ready=True), ["vm-off"], id="stopped on purpose"),
+        pytest.param(stopped(2), Action.START, cluster(is_ready=True), ["vm-stopped"], id="crashed"),
+        pytest.param(DISABLED, Action.NOTHING, cluster(is_ready=True), [], id="disabled"),
+        pytest.param(OFF, Action.KEEP, K3sFacts(is_wanted=False), [], id="no cluster is wanted"),
+    ],
+)
+def test_vm_that_is_off_is_one_cause_even_without_a_k3s_node(block, action, k3s, causes):
+    assessment = assess(Situation(Plan((NodePlan(block, action, ""),), k3s), None, NOW))
+
+    assert kinds(assessment.causes) == causes
+    assert all(cause.cure.endswith("start k3s-vm-pve2") for cause in assessment.causes)
 
 
 @pytest.mark.parametrize(
