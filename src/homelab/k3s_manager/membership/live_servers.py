@@ -68,7 +68,7 @@ def _query_server(servers: ServerPool, known: KnownCluster, server: KnownServer,
             result.living[connection.address] = server.name
             return
         result.silent.add(server.name)
-        if isinstance(connection.remote, GuestAgentShell):
+        if connection.uses_guest_agent:
             return  # this is the right machine, whatever now has its old address
         errors.pop(connection.address, None)  # SSH has answered what the guest agent could not
     result.unclear |= errors

@@ -17,14 +17,14 @@ import pytest
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.parsers import AgentInterface
 from homelab.clients.ssh.connect import NoAnswer, SshTarget
-from homelab.clients.ssh.host_keys import ChangedHostKey, UnknownHostKey
+from homelab.clients.ssh.host_keys import ChangedHostKey, KeyRefused, UnknownHostKey
 from homelab.clients.ssh.retry import LoginHistory
 from homelab.clients.ssh.shell import CommandResult, Shell
 from homelab.errors import HomelabError, Misunderstood, NodeFailed, Problem, Refused, TimedOut, Unreachable
 from homelab.k3s_manager.cluster import ca
 from homelab.k3s_manager.cluster.agent_discovery import GuestAgentDiscovery
 from homelab.k3s_manager.cluster.parsers import ETCD
-from homelab.k3s_manager.cluster.server import K3sServer, ServerState
+from homelab.k3s_manager.cluster.server import GuestAgentShell, K3sFailed, K3sServer, ServerState
 from homelab.k3s_manager.cluster.server_pool import SILENCE_VALID_S, NoServerLeft, ServerPool
 from homelab.k3s_manager.cluster.tokens import delete_token
 from homelab.k3s_manager.cluster.vm_membership import (
@@ -743,6 +743,59 @@ def test_guest_agent_is_used_only_where_it_can_do_more_than_ssh(stderr: str, age
         pool.read_state()
 
     assert bool(warnings) == is_used
+
+
+KEY_REFUSED = KeyRefused("SSH", "authentication failed", "", user="ubuntu", public_key="", commands=())
+NO_AGENT = Refused("guest agent", "QEMU guest agent is not running", status=500)
+
+
+def only_server(over_ssh: Machine, through_agent: Machine) -> ServerPool:
+    """Return the pool of a cluster with one server, which each route reaches unless it has a `failure`."""
+
+    def connect(_address: str) -> Shell:
+        if isinstance(over_ssh.failure, Unreachable):
+            raise over_ssh.failure
+        return over_ssh
+
+    pve = Mock(agent_exec=lambda _node, _vmid, argv, **_: through_agent.run(argv))
+    pool = servers({})
+    pool.config = pool.config._replace(existing_servers=(ONE,))
+    pool.connect = _connecting(connect)
+    pool.guests = Mock(find=lambda *_: [K3sServer(GuestAgentShell(pve, "pve1", 100), ONE)])
+    pool.guests.command_to_add_key.return_value = ""
+    return pool
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "uses_agent"),
+    [
+        pytest.param((KEY_REFUSED, None), (None, NO_AGENT), False, id="new OS has the key, but no agent"),
+        pytest.param((None, NO_AGENT), (KEY_REFUSED, None), True, id="old OS has the agent, but not the key"),
+    ],
+)
+def test_only_server_is_reached_by_the_other_route_after_its_os_has_changed(before, after, uses_agent) -> None:
+    over_ssh, through_agent = Machine("one"), Machine("one")
+    over_ssh.failure, through_agent.failure = before
+    pool = only_server(over_ssh, through_agent)
+    assert pool.read_state()[0].uses_guest_agent != uses_agent
+
+    over_ssh.failure, through_agent.failure = after
+
+    assert pool.read_state()[0].uses_guest_agent == uses_agent
+
+
+@pytest.mark.parametrize(
+    "failure", [K3sFailed("k3s", "it is down", status=1), NO_AGENT], ids=["k3s is down", "no route is left"]
+)
+def test_failure_through_the_guest_agent_is_raised_if_ssh_cannot_help(failure: HomelabError) -> None:
+    through_agent = Machine("one")
+    pool = only_server(Machine("one", failure=KEY_REFUSED), through_agent)
+    pool.read_state()
+
+    through_agent.failure = failure
+
+    with pytest.raises(type(failure), match=failure.why):
+        pool.nodes()
 
 
 @pytest.mark.parametrize(("addresses", "answering"), [((ONE,), ONE), ((ONE, TWO), TWO)])
