@@ -180,7 +180,7 @@ def test_stopped_k3s_on_the_server_is_reported_with_the_start_command(lab: Lab, 
 
     run = homelab("--dry-run", KUBECONFIG=None)
 
-    command = re.search(r"'(sudo systemctl start k3s)'\s+If it stops again.*\s+journalctl -u k3s", run.err)
+    command = re.search(r"'(sudo systemctl start --no-block k3s)'\s+If it stops again.*\s+journalctl -u k3s", run.err)
     assert command, run.text
     lab.shell("k3s-server", command[1])
     lab.wait_until(lambda: "k3s-server" in ready_members(lab))
@@ -210,7 +210,7 @@ def test_agent_configured_as_the_server_is_distinguished_from_a_stopped_server(l
 
     assert run.exit_code == 3, run.text
     assert "Set K3S_EXISTING_NODE_IP to a k3s server (control-plane in kubectl get nodes), not to an a" in run.err
-    assert "systemctl start k3s" not in run.err
+    assert "systemctl start" not in run.err
     assert homelab(K3S_EXISTING_NODE_IP=address_of(lab, "pve1"), SSH_KNOWN_HOSTS=None).exit_code == 0
 
 

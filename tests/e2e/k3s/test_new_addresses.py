@@ -139,4 +139,4 @@ def test_server_that_is_listed_by_a_name_has_not_moved_when_its_k3s_stops(lab: L
     assert run.exit_code == 3, run.text
     assert "the address has changed" not in run.text
     assert "help runbook" not in run.text
-    assert "'sudo systemctl start k3s'" in run.err
+    assert "'sudo systemctl start --no-block k3s'" in run.err

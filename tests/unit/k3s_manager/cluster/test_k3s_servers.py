@@ -220,7 +220,7 @@ def test_failure_of_the_only_server_that_answers_is_reported_as_it_is() -> None:
         (
             "curl: (7) Failed to connect to 127.0.0.1 port 6443\n",
             "curl: (7) Failed to connect to 127.0.0.1 port 6443",
-            "sudo systemctl start k3s",
+            "sudo systemctl start --no-block k3s",
         ),
         ("", "exit code 1", "k3s kubectl get nodes -o json --request-timeout=10s'"),
     ],
