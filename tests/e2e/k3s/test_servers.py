@@ -373,7 +373,7 @@ def test_unlisted_servers_with_an_unknown_host_key_are_offered_and_not_blamed(la
 
     assert re.search(r"k3s on \S+ failed: The connection to the server \S+ was refused\n", run.out), run.text
     assert re.search(
-        "(?s)systemctl start k3s'.* set K3S_EXISTING_NODE_IP to another server .*: k3s-vm-pve1 at ", run.out
+        "(?s)systemctl start --no-block k3s'.* set K3S_EXISTING_NODE_IP to another server .*: k3s-vm-pve1 at ", run.out
     )
     assert "known_hosts" not in run.out
 
