@@ -17,7 +17,7 @@ OUTAGE_HINTS = {
     "login-rejected": "certificates expire",
     "no-quorum": "lost quorum",
     "server-frozen": "journalctl -u k3s",
-    "server-stopped": "systemctl start k3s",
+    "server-stopped": "systemctl start --no-block k3s",
 }
 
 
