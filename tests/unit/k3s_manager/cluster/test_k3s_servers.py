@@ -785,16 +785,20 @@ def test_only_server_is_reached_by_the_other_route_after_its_os_has_changed(befo
 
 
 @pytest.mark.parametrize(
-    "failure", [K3sFailed("k3s", "it is down", status=1), NO_AGENT], ids=["k3s is down", "no route is left"]
+    ("ssh_failure", "agent_failure"),
+    [
+        pytest.param(None, K3sFailed("k3s", "it is down", status=1), id="SSH would ask the same k3s"),
+        pytest.param(KEY_REFUSED, NO_AGENT, id="no route is left"),
+    ],
 )
-def test_failure_through_the_guest_agent_is_raised_if_ssh_cannot_help(failure: HomelabError) -> None:
-    through_agent = Machine("one")
-    pool = only_server(Machine("one", failure=KEY_REFUSED), through_agent)
+def test_failure_through_the_guest_agent_is_raised_if_ssh_cannot_help(ssh_failure, agent_failure) -> None:
+    over_ssh, through_agent = Machine("one", failure=KEY_REFUSED), Machine("one")
+    pool = only_server(over_ssh, through_agent)
     pool.read_state()
 
-    through_agent.failure = failure
+    over_ssh.failure, through_agent.failure = ssh_failure, agent_failure
 
-    with pytest.raises(type(failure), match=failure.why):
+    with pytest.raises(type(agent_failure), match=agent_failure.why):
         pool.nodes()
 
 
