@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-Doing = Callable[..., Any]
+RequestEffect = Callable[..., Any]
 _NUMBERS: Mapping[str, Callable[[str], float]] = {"int": int, "float": float}
 
 
@@ -22,16 +22,16 @@ class Catalogue:
     """The seeds or the faults, by name."""
 
     kind: str
-    things: dict[str, Doing] = field(default_factory=dict)
-    plans: dict[str, Doing] = field(default_factory=dict)
+    things: dict[str, RequestEffect] = field(default_factory=dict)
+    plans: dict[str, RequestEffect] = field(default_factory=dict)
 
-    def add(self, name: str, plan: Doing | None = None) -> Callable[[Doing], Doing]:
+    def add(self, name: str, plan: RequestEffect | None = None) -> Callable[[RequestEffect], RequestEffect]:
         """Register the decorated function. The emulator passes its first argument, and the others are options.
 
         If a dataclass is given as `plan`, its fields are the options, and the function receives an instance as `plan`.
         """
 
-        def added(function: Doing) -> Doing:
+        def added(function: RequestEffect) -> RequestEffect:
             self.things[name] = function
             if plan:
                 self.plans[name] = plan
@@ -44,7 +44,7 @@ class Catalogue:
         self.things |= other.things
         self.plans |= other.plans
 
-    def choose(self, name: str, options: Mapping[str, object]) -> tuple[Doing, dict[str, Any]]:
+    def choose(self, name: str, options: Mapping[str, object]) -> tuple[RequestEffect, dict[str, Any]]:
         """Return the function and its arguments, with numeric options converted. Raises UnknownChoice."""
         if name not in self.things:
             raise UnknownChoice(f"no {self.kind} {name!r}; there are: {', '.join(self.things)}")

@@ -24,7 +24,14 @@ from pvelab.k3s.cluster import Cluster
 from pvelab.k3s.installer import INSTALL_SCRIPT
 from pvelab.k3s.release import k3s_binary, kubernetes_minor, release_files, release_of
 from pvelab.network.addresses import K3S_PORT, SOURCES_PORT, Network, claim_network
-from pvelab.network.credentials import Identity, known_hosts, new_identity, new_image_key, node_addresses, write_papers
+from pvelab.network.credentials import (
+    Identity,
+    known_hosts,
+    new_identity,
+    new_image_key,
+    node_addresses,
+    write_credential_files,
+)
 from pvelab.network.interception import Traps
 from pvelab.network.machines import Machine
 from pvelab.network.neighbours import Neighbourhood
@@ -37,7 +44,7 @@ from pvelab.proxmox.listeners import NodeListeners
 from pvelab.proxmox.state import Hooks, World
 from pvelab.seeds import table as seeds
 from pvelab.spec import DAY_S, IMAGE_BYTES, K3S_RELEASES, K3S_VERSION, LabSpec
-from pvelab.workstation.env_file import Papers, environment
+from pvelab.workstation.env_file import CredentialFiles, environment
 
 Repair = Callable[[], object]
 _IMAGE_SEED = 2404
@@ -72,7 +79,7 @@ class Site:
     clock: LabClock = field(init=False)
     sources: Sources = field(init=False)
     identity: Identity = field(init=False)
-    papers: Papers = field(init=False)
+    credentials: CredentialFiles = field(init=False)
     listeners: NodeListeners = field(init=False)
     guests: Guests = field(init=False)
     world: World = field(init=False)
@@ -183,7 +190,7 @@ class Site:
 
     def environment(self) -> dict[str, str]:
         """Return the variables of a complete `.env`."""
-        found = environment(self.spec, self.network, self.papers)
+        found = environment(self.spec, self.network, self.credentials)
         if not self.names_ca:
             del found["PROXMOX_CA_BUNDLE"]
         if not self.k3s_addresses:
@@ -230,7 +237,7 @@ class Site:
 
     def publish_image(self) -> None:
         """Publish the initial image with its signed checksums, and provide the signing key."""
-        self.papers.image_key_path.write_text(self.image_key.armored)
+        self.credentials.image_key_path.write_text(self.image_key.armored)
         self.sources.publish_image(self.spec.image_name, self.image, self.image_key, self.image_built_at)
 
     @property
@@ -262,7 +269,7 @@ class Site:
 
     def _move_to(self, spec: LabSpec) -> None:
         self._install(spec, new_identity(spec, self.network, self.image_key))
-        self.papers = write_papers(self.identity, spec, self.network, self.setting.folder)
+        self.credentials = write_credential_files(self.identity, spec, self.network, self.setting.folder)
 
     def _install(self, spec: LabSpec, identity: Identity) -> None:
         self.spec, self.identity = spec, identity
@@ -294,7 +301,7 @@ class Site:
         Any file that an earlier seed or a program left there is removed.
         """
         self.k3s_addresses[:] = [self.guest(name).address for name in self.k3s_machines]
-        path = self.papers.kubeconfig_path
+        path = self.credentials.kubeconfig_path
         path.unlink(missing_ok=True)
         if not self.k3s_addresses:
             return
@@ -306,7 +313,7 @@ class Site:
         """Write known_hosts, which includes each k3s server because the user has logged in to it before."""
         servers = [self.guest(name) for name in self.k3s_machines]
         lines = {server.address: server.files.read(f"{ubuntu.HOST_KEY}.pub").decode() for server in servers}
-        self.papers.known_hosts_path.write_text(known_hosts(self.identity, self.spec, self.network, lines))
+        self.credentials.known_hosts_path.write_text(known_hosts(self.identity, self.spec, self.network, lines))
 
 
 async def _finished(result: object) -> None:

@@ -53,7 +53,7 @@ class Bridge:
     async def _run_kubectl(self, guest: GuestMachine, process: Process) -> int:
         try:
             await emulated._connect(guest, process, patience_s=10)
-        except (emulated.Complaint, KubeError):
+        except (emulated.KubectlError, KubeError):
             process.out.clear()
             return await emulated.kubectl(guest, process)  # prints why k3s does not answer on this machine
         arguments = process.argv[1:]

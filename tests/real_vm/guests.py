@@ -12,7 +12,7 @@ from typing import Any
 
 from pvelab.guest.cloud_init import Seed
 from pvelab.guest.commands import BOOT_ID
-from pvelab.guest.defects import Ailment
+from pvelab.guest.defects import Defect
 from pvelab.guest.disks import Plugged
 from pvelab.guest.guests import Inside
 from pvelab.network.machines import AgentSilent, Machine, Traffic
@@ -94,7 +94,7 @@ class QemuGuests(LinuxGuests):
     def _boot(self, vm: Vm, inside: Inside, seed: Seed | None) -> None:
         assert self.running is None, "only one real VM can run at a time"
         machine = inside.machine
-        keeps_lease = any(machine.disk.boots < boots for boots in machine.ails(Ailment.LATE_ADDRESS))
+        keeps_lease = any(machine.disk.boots < boots for boots in machine.defect_values(Defect.LATE_ADDRESS))
         qemu = Qemu(RUN_DIR, machine.hardware, vm.cloudinit_seed, self._drives(vm), keeps_lease=keeps_lease)
         running = self.running = RunningVm(qemu, K3sPlayer(machine))
         inside.agent = RealAgent(machine, RUN_DIR / "agent")

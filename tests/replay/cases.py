@@ -22,7 +22,7 @@ class Case:
 
     id: str
     via: str
-    who: str
+    caller: str
     given: list[dict[str, Any]]
     request: Mapping[str, Any]
     response: Mapping[str, Any]
@@ -53,7 +53,7 @@ def _case(record: Mapping[str, Any]) -> Case:
     return Case(
         id=record["id"],
         via=record["via"],
-        who=record["as"],
+        caller=record["as"],
         given=record["given"],
         request=record["request"],
         response=record["response"],

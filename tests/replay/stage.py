@@ -166,9 +166,9 @@ class Stage:
             self.clock.advance(0.5)
         raise AssertionError(f"{upid} does not end")
 
-    def ask(self, method: str, path: str, who: str = "root-token", **request: Any) -> Reply:
+    def ask(self, method: str, path: str, caller: str = "root-token", **request: Any) -> Reply:
         """One HTTPS request; params, json_body and upload as in the recordings."""
-        headers = authorization(who)
+        headers = authorization(caller)
         target, body = f"/api2/json{quote(path, safe='/:!@,')}", None
         params = request.get("params") or {}
         if request.get("upload"):
@@ -248,7 +248,7 @@ class Stage:
         return world
 
 
-def authorization(who: str) -> dict[str, str]:
+def authorization(caller: str) -> dict[str, str]:
     """The Authorization header of one of the recordings' callers."""
     root = SECRETS["root@pam!test"]
     headers = {
@@ -266,7 +266,7 @@ def authorization(who: str) -> dict[str, str]:
         "unknown-realm": f"PVEAPIToken=root@nosuch!test={WRONG}",
         "basic": "Basic cm9vdEBwYW06c2VjcmV0",
     }
-    return {} if who == "none" else {"Authorization": headers[who]}
+    return {} if caller == "none" else {"Authorization": headers[caller]}
 
 
 def _multipart(params: Mapping[str, str], upload: Mapping[str, str]) -> tuple[bytes, str]:

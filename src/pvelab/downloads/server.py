@@ -132,10 +132,10 @@ class Sources:
             return response
         await response.write(content[part.first : min(part.end, up_to)])
         if part.end > up_to:
-            await self._break_off(request)
+            await self._interrupt_response(request)
         return response
 
-    async def _break_off(self, request: web.Request) -> None:
+    async def _interrupt_response(self, request: web.Request) -> None:
         """Close the connection or let it stall in the middle of a response."""
         damage = self.damaged.get(request.path)
         if damage is Damage.CUT_ONCE:

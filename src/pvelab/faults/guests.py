@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Literal
 from pvelab.catalogue import Catalogue, UnknownChoice
 from pvelab.downloads.server import RELEASES_FOLDER, Damage
 from pvelab.faults import primitives
-from pvelab.guest.defects import ALL, Ailment, Flapping, Wall
+from pvelab.guest.defects import ALL, Defect, FirewallRule, Flapping
 from pvelab.guest.guests import NotRunning
 from pvelab.k3s.release import release_files
 from pvelab.network.addresses import SOURCES_PORT
@@ -33,10 +33,10 @@ POD_DATA = "/var/lib/rancher/k3s/storage/pvc-7d1f5b60_default_data/data"
 CLOUD_INIT = ("error", "degraded", "hang")
 DAMAGES = {"truncated": Damage.TRUNCATED, "wrong-checksum": Damage.WRONG_CONTENT, "missing": Damage.MISSING}
 TROUBLES = {
-    "memory-cgroup": Ailment.NO_CGROUP,
-    "containerd": Ailment.CONTAINERD,
-    "apparmor": Ailment.APPARMOR,
-    "no-registry": Ailment.NO_IMAGES,
+    "memory-cgroup": Defect.NO_CGROUP,
+    "containerd": Defect.CONTAINERD,
+    "apparmor": Defect.APPARMOR,
+    "no-registry": Defect.NO_IMAGES,
 }
 
 
@@ -85,9 +85,9 @@ def _check_address(option: str, text: str) -> None:
         raise UnknownChoice(f"{option}={text}: give an IP address") from None
 
 
-def _plant(site: Site, machine: str, ailment: Ailment, how: object = True) -> None:
+def _plant(site: Site, machine: str, defect: Defect, how: object = True) -> None:
     check_machine(site, machine)
-    site.repairs.append(site.guests.ailments.plant(machine, ailment, how))
+    site.repairs.append(site.guests.defects.plant(machine, defect, how))
 
 
 @FAULTS.add("boot-race")
@@ -99,7 +99,7 @@ def boot_race(site: Site, machine: str = ALL, other_wins: str = "boot") -> None:
     mount_points = {"root": ("/",), "boot": ("/boot",), "both": ("/", "/boot"), "none": ()}
     if other_wins not in mount_points:
         raise UnknownChoice(f"other_wins={other_wins}: give {', '.join(mount_points)}")
-    _plant(site, machine, Ailment.BOOT_RACE, mount_points[other_wins])
+    _plant(site, machine, Defect.BOOT_RACE, mount_points[other_wins])
 
 
 @FAULTS.add("guest-ssh")
@@ -107,13 +107,13 @@ async def guest_ssh(site: Site, machine: str = ALL, mode: Literal["refused", "ha
     """Nothing listens on the SSH port of a guest or k3s server, even after a reboot. Its guest agent responds."""
     if mode not in ("refused", "hang"):
         raise UnknownChoice(f"mode={mode}: give refused or hang")
-    site.repairs.append(partial(_look_at_ssh, site, machine))
-    _plant(site, machine, Ailment.SSH, mode)
-    await _look_at_ssh(site, machine)
+    site.repairs.append(partial(_update_ssh_listener, site, machine))
+    _plant(site, machine, Defect.SSH, mode)
+    await _update_ssh_listener(site, machine)
 
 
-async def _look_at_ssh(site: Site, machine: str) -> None:
-    site.guests.look_at_ssh(machine)
+async def _update_ssh_listener(site: Site, machine: str) -> None:
+    site.guests.update_ssh_listener(machine)
     await site.guests.settled()
 
 
@@ -167,37 +167,37 @@ def wall(
         raise UnknownChoice(f"mode={mode}: give drop or reject")
     if to != ALL:
         _check_address("to", to)
-    _plant(site, machine, Ailment.WALL, Wall(to, port, mode == "drop"))
+    _plant(site, machine, Defect.WALL, FirewallRule(to, port, mode == "drop"))
 
 
 @FAULTS.add("vrrp-blocked")
 def vrrp_blocked(site: Site, machine: str = ALL) -> None:
     """A firewall drops the VRRP advertisements that are sent to a guest, so its keepalived takes the virtual IP."""
-    _plant(site, machine, Ailment.NO_VRRP)
+    _plant(site, machine, Defect.NO_VRRP)
 
 
 @FAULTS.add("clock-skew")
 def clock_skew(site: Site, machine: str = ALL, seconds: float = -600.0) -> None:
     """The clock of a guest is not synchronized, and is ahead by `seconds` (behind if negative)."""
-    _plant(site, machine, Ailment.CLOCK, float(seconds))
+    _plant(site, machine, Defect.CLOCK, float(seconds))
 
 
 @FAULTS.add("no-default-route")
 def no_default_route(site: Site, machine: str = ALL) -> None:
     """A guest has no default route; k3s does not start without one."""
-    _plant(site, machine, Ailment.NO_ROUTE)
+    _plant(site, machine, Defect.NO_ROUTE)
 
 
 @FAULTS.add("dead-address")
 def dead_address(site: Site, address: str = "192.0.2.1", machine: str = ALL) -> None:
     """No gateway or DNS server answers at this address."""
-    _plant(site, machine, Ailment.DEAD_ADDRESS, address)
+    _plant(site, machine, Defect.DEAD_ADDRESS, address)
 
 
 @FAULTS.add("late-address")
 def late_address(site: Site, machine: str = ALL, boots: int = 1) -> None:
     """For its first boots, an OS keeps a DHCP lease in place of its static address. Ubuntu 26.04 does so once."""
-    _plant(site, machine, Ailment.LATE_ADDRESS, boots)
+    _plant(site, machine, Defect.LATE_ADDRESS, boots)
 
 
 @FAULTS.add("blocked-disks")
@@ -232,7 +232,7 @@ async def panic(site: Site, machine: str) -> None:
 @FAULTS.add("slow-boot")
 def slow_boot(site: Site, machine: str = ALL, seconds: float = 480.0) -> None:
     """Guests that boot from now on first work on their disks for `seconds`, as in a file system check."""
-    _plant(site, machine, Ailment.SLOW_BOOT, float(seconds))
+    _plant(site, machine, Defect.SLOW_BOOT, float(seconds))
 
 
 @FAULTS.add("sudo-password")
@@ -255,7 +255,7 @@ def slow_disk(site: Site, machine: str = ALL, mb_per_s: float = 1.0) -> None:
     """cp and rsync in a guest copy `mb_per_s` MB per second instead of 100."""
     if not float(mb_per_s) > 0:
         raise UnknownChoice(f"mb_per_s={mb_per_s}: give more than 0")
-    _plant(site, machine, Ailment.SLOW_DISK, float(mb_per_s) * 1e6)
+    _plant(site, machine, Defect.SLOW_DISK, float(mb_per_s) * 1e6)
 
 
 @FAULTS.add("pod-data")
@@ -296,19 +296,19 @@ def bad_release(site: Site, version: str, machine: str = ALL) -> None:
     """A k3s release, such as v1.33.10+k3s1, fails to start because it no longer supports a configured setting."""
     if version not in K3S_RELEASES:
         raise UnknownChoice(f"version={version}: give {', '.join(K3S_RELEASES)}")
-    _plant(site, machine, Ailment.BAD_RELEASE, version)
+    _plant(site, machine, Defect.BAD_RELEASE, version)
 
 
 @FAULTS.add("node-flaps")
 def node_flaps(site: Site, machine: str = ALL, after: float = 10.0, seconds: float = 60.0) -> None:
     """A k3s node that starts from now on becomes Ready, turns NotReady after `after` seconds, and then recovers."""
-    _plant(site, machine, Ailment.FLAPS, Flapping(float(after), float(seconds)))
+    _plant(site, machine, Defect.FLAPS, Flapping(float(after), float(seconds)))
 
 
 @FAULTS.add("slow-k3s")
 def slow_k3s(site: Site, machine: str = ALL, seconds: float = 1500.0) -> None:
     """The first start of k3s takes `seconds`, as on a small machine. At times it logs nothing for minutes."""
-    _plant(site, machine, Ailment.SLOW, float(seconds))
+    _plant(site, machine, Defect.SLOW, float(seconds))
 
 
 @FAULTS.add("cloud-init")
@@ -316,7 +316,7 @@ def cloud_init(site: Site, how: Literal["error", "degraded", "hang"], machine: s
     """In guests that boot from now on, cloud-init fails (exit code 1), is degraded (2), or never finishes."""
     if how not in CLOUD_INIT:
         raise UnknownChoice(f"how={how}: give {', '.join(CLOUD_INIT)}")
-    _plant(site, machine, Ailment.CLOUD_INIT, how)
+    _plant(site, machine, Defect.CLOUD_INIT, how)
 
 
 @FAULTS.add("apt-lock")
@@ -325,7 +325,7 @@ def apt_lock(site: Site, machine: str = ALL, seconds: float = 0.0) -> None:
 
     apt-get waits or fails, and cloud-init does not install its packages.
     """
-    _plant(site, machine, Ailment.APT_LOCK, float(seconds))
+    _plant(site, machine, Defect.APT_LOCK, float(seconds))
 
 
 @FAULTS.add("apt-lists-lock")
@@ -334,21 +334,21 @@ def apt_lists_lock(site: Site, machine: str = ALL, seconds: float = 0.0) -> None
 
     `apt-get update` fails at once, whatever its lock timeout.
     """
-    _plant(site, machine, Ailment.APT_LISTS_LOCK, float(seconds))
+    _plant(site, machine, Defect.APT_LISTS_LOCK, float(seconds))
 
 
 @FAULTS.add("lean-image")
 def lean_image(site: Site) -> None:
     """An OS that is installed from now on lacks rsync and cron, as one from Debian's cloud image does."""
-    _plant(site, ALL, Ailment.LEAN_IMAGE)
+    _plant(site, ALL, Defect.LEAN_IMAGE)
 
 
 @FAULTS.add("no-internet")
 def no_internet(site: Site, machine: str = ALL) -> None:
     """A guest can reach only the local network, so it gets no packages, downloads or container images."""
-    _plant(site, machine, Ailment.OFFLINE)
-    _plant(site, machine, Ailment.NO_IMAGES)
-    _plant(site, machine, Ailment.WALL, Wall(site.network.sources, SOURCES_PORT, is_silent=True))
+    _plant(site, machine, Defect.OFFLINE)
+    _plant(site, machine, Defect.NO_IMAGES)
+    _plant(site, machine, Defect.WALL, FirewallRule(site.network.sources, SOURCES_PORT, is_silent=True))
 
 
 @FAULTS.add("guest-hostname")
@@ -356,7 +356,7 @@ def guest_hostname(site: Site, machine: str, name: str = "ubuntu") -> None:
     """A guest that boots from now on gets this host name, regardless of its cloud-init data."""
     if not re.fullmatch(DNS_LABEL, name):
         raise UnknownChoice(f"name={name}: give a host name")
-    _plant(site, machine, Ailment.HOSTNAME, name)
+    _plant(site, machine, Defect.HOSTNAME, name)
 
 
 @FAULTS.add("new-address")

@@ -97,7 +97,7 @@ def _sign_as(site: Site, *, lasts_s: int | None = None, is_weak: bool = False) -
 
 def _show(site: Site, key: SigningKey) -> None:
     """Replace the key file that .env names."""
-    site.papers.image_key_path.write_text(key.armored)
+    site.credentials.image_key_path.write_text(key.armored)
     site.repairs.append(site.publish_image)
 
 

@@ -18,7 +18,7 @@ Service = Literal["api", "ssh"]
 PVE = "/etc/pve"
 
 
-async def shut(site: Site, node: Node, service: Service, mode: Literal["refused", "hang"] = "refused") -> None:
+async def close_port(site: Site, node: Node, service: Service, mode: Literal["refused", "hang"] = "refused") -> None:
     """Nothing listens at a node's API or SSH, or with mode=hang connections time out."""
     if service == "api":
         node.api = "hangs" if mode == "hang" else "refuses"
@@ -32,8 +32,8 @@ async def power_off(site: Site, node: Node, mode: Literal["refused", "hang"] = "
     power.node_went_down(site.world, node)
     ha.fence_later(site.world, node)
     site.repairs.append(lambda: power.node_came_up(site.world, node))
-    await shut(site, node, "api", mode)
-    await shut(site, node, "ssh", mode)
+    await close_port(site, node, "api", mode)
+    await close_port(site, node, "ssh", mode)
 
 
 async def close_listener(site: Site, listener: Listener, mode: Literal["refused", "hang"] = "refused") -> None:
@@ -42,7 +42,7 @@ async def close_listener(site: Site, listener: Listener, mode: Literal["refused"
     site.repairs.append(listener.open)
 
 
-async def shut_guest(site: Site, hostname: str) -> None:
+async def close_guest_port(site: Site, hostname: str) -> None:
     """Close the SSH port of a guest until the fault is cleared or the guest boots again."""
     listener = site.guests.listener_of(hostname)
     if listener is None:

@@ -10,7 +10,7 @@ from pvelab.catalogue import UnknownChoice
 from pvelab.faults import primitives
 from pvelab.faults.guests import check_machine
 from pvelab.network.interception import ALL, Aim, Arrival, Trap
-from pvelab.proxmox.state import Action, Fate
+from pvelab.proxmox.state import Action, TaskFault
 
 if TYPE_CHECKING:
     from pvelab.site import Site
@@ -101,7 +101,7 @@ def _arm(site: Site, plan: At | On) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Doing:
+class RequestEffect:
     """An effect on a request, and the transports to which it applies."""
 
     act: Callable[[Site, At | On, Arrival], Action]
@@ -115,9 +115,9 @@ def _always(action: Action) -> Callable[[Site, At | On, Arrival], Action]:
 def _refuse(site: Site, _plan: At | On, arrival: Arrival) -> Action:
     node = site.world.nodes.get(arrival.machine)
     if node:
-        site.begin(primitives.shut(site, node, "api" if arrival.wire == "api" else "ssh"))
+        site.begin(primitives.close_port(site, node, "api" if arrival.wire == "api" else "ssh"))
     else:
-        site.begin(primitives.shut_guest(site, arrival.machine))
+        site.begin(primitives.close_guest_port(site, arrival.machine))
     return Action("reset")
 
 
@@ -136,7 +136,7 @@ def _tls(site: Site, _plan: At | On, arrival: Arrival) -> Action:
 
 
 def _task_error(_site: Site, plan: At | On, _arrival: Arrival) -> Action:
-    return Action(fate=Fate(plan.text))
+    return Action(task_fault=TaskFault(plan.text))
 
 
 def _power_loss(site: Site, plan: At | On, arrival: Arrival) -> Action:
@@ -151,19 +151,19 @@ def _disk_full(site: Site, _plan: At | On, arrival: Arrival) -> Action:
     return Action()
 
 
-DOINGS: Mapping[str, Doing] = {
-    "refuse": Doing(_refuse),
-    "hang": Doing(_always(Action("hang"))),
-    "reset": Doing(_always(Action("reset"))),
-    "reset-after": Doing(_always(Action("reset-after"))),
-    "slow": Doing(_slow),
-    "error": Doing(_error),
-    "tls": Doing(_tls, "api"),
-    "half-json": Doing(_always(Action("half"))),
-    "task-error": Doing(_task_error),
-    "task-never-ends": Doing(_always(Action(fate=Fate()))),
-    "ssh-drop": Doing(_always(Action("drop")), "ssh"),
-    "upload-drop": Doing(_always(Action("drop")), "api"),
-    "disk-full": Doing(_disk_full),
-    "power-loss": Doing(_power_loss),
+DOINGS: Mapping[str, RequestEffect] = {
+    "refuse": RequestEffect(_refuse),
+    "hang": RequestEffect(_always(Action("hang"))),
+    "reset": RequestEffect(_always(Action("reset"))),
+    "reset-after": RequestEffect(_always(Action("reset-after"))),
+    "slow": RequestEffect(_slow),
+    "error": RequestEffect(_error),
+    "tls": RequestEffect(_tls, "api"),
+    "half-json": RequestEffect(_always(Action("half"))),
+    "task-error": RequestEffect(_task_error),
+    "task-never-ends": RequestEffect(_always(Action(task_fault=TaskFault()))),
+    "ssh-drop": RequestEffect(_always(Action("drop")), "ssh"),
+    "upload-drop": RequestEffect(_always(Action("drop")), "api"),
+    "disk-full": RequestEffect(_disk_full),
+    "power-loss": RequestEffect(_power_loss),
 }

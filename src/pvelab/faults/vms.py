@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from pvelab.catalogue import Catalogue, UnknownChoice
 from pvelab.faults import primitives
 from pvelab.proxmox import workers
-from pvelab.proxmox.responses import Who
+from pvelab.proxmox.responses import Caller
 from pvelab.proxmox.rules import backups, power
 from pvelab.shell.files import Mounted
 from pvelab.spec import DAY_S, GIB
@@ -89,7 +89,7 @@ async def task_runs(site: Site, node: str, kind: str, vmid: int) -> None:
         while True:
             yield DAY_S
 
-    job = workers.Job(site.world.nodes[node], kind, str(vmid), Who("root@pam"))
+    job = workers.Job(site.world.nodes[node], kind, str(vmid), Caller("root@pam"))
     task = site.world.tasks[await workers.begin(site.world, job, work)]
     site.repairs.append(lambda: workers.cut_off(site.world, task))
 
@@ -105,7 +105,7 @@ async def backup_job(site: Site, node: str, seconds: float = 600.0, vmids: str =
         task.log.append(f"INFO: starting new backup job: vzdump {guests} --storage local --mode snapshot")
         yield float(seconds)
 
-    job = workers.Job(site.world.nodes[node], "vzdump", "", Who("root@pam"))
+    job = workers.Job(site.world.nodes[node], "vzdump", "", Caller("root@pam"))
     task = site.world.tasks[await workers.begin(site.world, job, work)]
     site.repairs.append(lambda: workers.cut_off(site.world, task))
 
@@ -116,7 +116,7 @@ async def backup_begins(site: Site, vmid: int) -> None:
     vm = site.world.vms.get(int(vmid))
     if vm is None:
         raise UnknownChoice(f"vmid={vmid}: no such VM")
-    await backups.back_up(site.world, site.world.nodes[vm.node], {"vmid": str(vmid)}, Who("root@pam"))
+    await backups.back_up(site.world, site.world.nodes[vm.node], {"vmid": str(vmid)}, Caller("root@pam"))
 
 
 @FAULTS.add("slow-tasks")

@@ -11,8 +11,8 @@ from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING
 
 from pvelab.guest import ubuntu
-from pvelab.guest.defects import Ailment
-from pvelab.network.machines import Misused, read_options
+from pvelab.guest.defects import Defect
+from pvelab.network.machines import UsageError, read_options
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine
@@ -49,17 +49,17 @@ _UNRESOLVED = "Temporary failure resolving 'archive.ubuntu.com'"
 
 def lock_holder(guest: GuestMachine) -> str:
     """The process that installs packages now, as apt names it; empty if there is none."""
-    return "1187 (unattended-upgr)" if _is_held(guest, Ailment.APT_LOCK) else guest.installing
+    return "1187 (unattended-upgr)" if _is_held(guest, Defect.APT_LOCK) else guest.installing
 
 
-def _is_held(guest: GuestMachine, lock: Ailment) -> bool:
+def _is_held(guest: GuestMachine, lock: Defect) -> bool:
     up_s = guest.clock.now() - guest.booted_at
-    return any(isinstance(how, float) and (how == 0 or up_s < how) for how in guest.ails(lock))
+    return any(isinstance(how, float) and (how == 0 or up_s < how) for how in guest.defect_values(lock))
 
 
 def is_offline(guest: GuestMachine) -> bool:
     """Return whether the package archive is unreachable."""
-    return bool(guest.ails(Ailment.OFFLINE) or guest.ails(Ailment.NO_ROUTE))
+    return bool(guest.defect_values(Defect.OFFLINE) or guest.defect_values(Defect.NO_ROUTE))
 
 
 def refresh(guest: GuestMachine) -> None:
@@ -120,9 +120,9 @@ async def apt_get(guest: GuestMachine, process: Process) -> int:
     options, words = read_options(process, "qyo:", ["fix-broken", "no-install-recommends", "with-new-pkgs"])
     verb, *names = words or [""]
     if verb not in ("update", "install", "upgrade"):
-        raise Misused(f"invalid operation '{verb}'", _FAILED)
+        raise UsageError(f"invalid operation '{verb}'", _FAILED)
     if process.user != "root":
-        process.complain(f"E: Could not open lock file {LOCK} - open (13: Permission denied)")
+        process.print_error(f"E: Could not open lock file {LOCK} - open (13: Permission denied)")
     elif verb == "update":
         return await _update(guest, process)
     elif await _is_free(guest, process, dict(one.partition("=")[::2] for one in options.get("-o", "").split("\n"))):
@@ -139,9 +139,9 @@ async def apt_get(guest: GuestMachine, process: Process) -> int:
 async def dpkg(guest: GuestMachine, process: Process) -> int:
     """`dpkg [--force-confold] --configure -a`: finish an interrupted installation"""
     if [word for word in process.argv[1:] if word != "--force-confold"] != ["--configure", "-a"]:
-        raise Misused("only --configure -a is known here", 2)
+        raise UsageError("only --configure -a is known here", 2)
     if process.user != "root":
-        process.complain("dpkg: error: requested operation requires superuser privilege")
+        process.print_error("dpkg: error: requested operation requires superuser privilege")
         return 2
     for name in _cut_off(guest):
         guest.files.remove(f"{UPDATES}/{name}")
@@ -152,14 +152,14 @@ async def dpkg_query(guest: GuestMachine, process: Process) -> int:
     """`dpkg-query -S PATH...`: the packages that own files"""
     options, paths = read_options(process, "S")
     if "-S" not in options or not paths:
-        raise Misused("only -S PATH... is known here", 2)
+        raise UsageError("only -S PATH... is known here", 2)
     code = 0
     for path in paths:
         owners = [name for name in installed(guest) if path in _listed_paths(guest, name)]
         if owners:
             process.print(f"{', '.join(owners)}: {path}")
         else:
-            process.complain(f"dpkg-query: no path found matching pattern {path}")
+            process.print_error(f"dpkg-query: no path found matching pattern {path}")
             code = 1
     return code
 
@@ -171,7 +171,7 @@ def _listed_paths(guest: GuestMachine, package: str) -> list[str]:
 async def apt_mark(guest: GuestMachine, process: Process) -> int:
     """`apt-mark showmanual`: list the packages that were not installed as dependencies"""
     if process.argv[1:] != ["showmanual"]:
-        raise Misused("only showmanual is known here", _FAILED)
+        raise UsageError("only showmanual is known here", _FAILED)
     automatic = guest.files.read(AUTOMATIC).decode() if guest.files.is_file(AUTOMATIC) else ""
     for name in sorted(installed(guest)):
         if f"Package: {name}\n" not in automatic:
@@ -185,17 +185,17 @@ def _cut_off(guest: GuestMachine) -> list[str]:
 
 async def _update(guest: GuestMachine, process: Process) -> int:
     """Update the lists. This succeeds offline too, needs no dpkg lock, and never waits for the lock on the lists."""
-    if _is_held(guest, Ailment.APT_LISTS_LOCK):
+    if _is_held(guest, Defect.APT_LISTS_LOCK):
         process.print("Reading package lists...")
-        process.complain("E: Could not get lock /var/lib/apt/lists/lock. It is held by process 1102 (apt-get)")
-        process.complain("E: Unable to lock directory /var/lib/apt/lists/")
+        process.print_error("E: Could not get lock /var/lib/apt/lists/lock. It is held by process 1102 (apt-get)")
+        process.print_error("E: Unable to lock directory /var/lib/apt/lists/")
         return _FAILED
     await guest.clock.sleep(OFFLINE_S if is_offline(guest) else UPDATE_S)
     refresh(guest)
     if is_offline(guest):
         process.print(f"Ign:1 {ARCHIVE} noble InRelease\nErr:1 {ARCHIVE} noble InRelease\n  {_UNRESOLVED}")
-        process.complain(f"W: Failed to fetch {ARCHIVE}/dists/noble/InRelease  {_UNRESOLVED}")
-        process.complain("W: Some index files failed to download. They have been ignored, or old ones used instead.")
+        process.print_error(f"W: Failed to fetch {ARCHIVE}/dists/noble/InRelease  {_UNRESOLVED}")
+        process.print_error("W: Some index files failed to download. They have been ignored, or old ones used instead.")
     else:
         process.print(f"Hit:1 {ARCHIVE} noble InRelease")
     process.print("Reading package lists...")
@@ -210,8 +210,8 @@ async def _is_free(guest: GuestMachine, process: Process, settings: dict[str, st
         what = f"Could not get lock {LOCK}. It is held by process {holder}"
         if left_s == 0:
             if not is_patient:
-                process.complain(f"E: {what}")
-            process.complain(f"E: Unable to acquire the dpkg frontend lock ({LOCK}), is another process using it?")
+                process.print_error(f"E: {what}")
+            process.print_error(f"E: Unable to acquire the dpkg frontend lock ({LOCK}), is another process using it?")
             return False
         process.print(f"Waiting for cache lock: {what}...")
         await guest.clock.sleep(1.0)
@@ -223,7 +223,7 @@ def _must_be_repaired(guest: GuestMachine, process: Process) -> bool:
     """Report an error if dpkg was interrupted."""
     if _cut_off(guest):
         repair = "you must manually run 'sudo dpkg --configure -a' to correct the problem."
-        process.complain(f"E: dpkg was interrupted, {repair} ")
+        process.print_error(f"E: dpkg was interrupted, {repair} ")
     return bool(_cut_off(guest))
 
 
@@ -234,8 +234,8 @@ async def _fetch(guest: GuestMachine, process: Process, names: Sequence[str]) ->
     await guest.clock.sleep(OFFLINE_S)
     for name in names:
         version = VERSIONS.get(name, VERSIONS[KERNEL])
-        process.complain(f"E: Failed to fetch {ARCHIVE}/pool/{name}_{version}_amd64.deb  {_UNRESOLVED}")
-    process.complain("E: Unable to fetch some archives, maybe run apt-get update or try with --fix-missing?")
+        process.print_error(f"E: Failed to fetch {ARCHIVE}/pool/{name}_{version}_amd64.deb  {_UNRESOLVED}")
+    process.print_error("E: Unable to fetch some archives, maybe run apt-get update or try with --fix-missing?")
     return False
 
 
@@ -278,10 +278,10 @@ async def _install(guest: GuestMachine, process: Process, wanted: Sequence[str])
     unknown = missing(guest, [*versions])
     for name, version in versions.items():
         if name in unknown:
-            process.complain(f"E: Unable to locate package {name}")
+            process.print_error(f"E: Unable to locate package {name}")
         elif version and not fnmatchcase(VERSIONS[name], version):
             unknown.append(name)
-            process.complain(f"E: Version '{version}' for '{name}' was not found")
+            process.print_error(f"E: Version '{version}' for '{name}' was not found")
     if unknown:
         return _FAILED
     new = [name for name in versions if not is_installed(guest, name)]
@@ -293,5 +293,5 @@ async def _install(guest: GuestMachine, process: Process, wanted: Sequence[str])
     await guest.clock.sleep(WORK_S)
     put_in_place(guest, new)
     if AGENT in new:
-        process.complain(f"{ubuntu.AGENT_UNIT} is a disabled or a static unit, not starting it.")
+        process.print_error(f"{ubuntu.AGENT_UNIT} is a disabled or a static unit, not starting it.")
     return 0

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from pvelab.guest import apt, cloud_init, mounts, sysctl, ubuntu
 from pvelab.guest.cloud_init import Seed
-from pvelab.guest.defects import Ailment
+from pvelab.guest.defects import Defect
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine, Nic
@@ -52,7 +52,7 @@ class Boot:
         if not mounts.mount_all(self.guest):
             return
         self.guest.has_os = True
-        delay_s = sum(how for how in self.guest.ails(Ailment.SLOW_BOOT) if isinstance(how, float))
+        delay_s = sum(how for how in self.guest.defect_values(Defect.SLOW_BOOT) if isinstance(how, float))
         self.guest.after(delay_s + pace.network_s, self._network)
         self.guest.after(delay_s + pace.sshd_s, self._sshd)
         self.guest.after(delay_s + pace.final_s, self._final)
@@ -74,7 +74,8 @@ class Boot:
             return nic
         address, prefix = seed.addresses[mac]
         if any(
-            isinstance(boots, int) and self.guest.disk.boots <= boots for boots in self.guest.ails(Ailment.LATE_ADDRESS)
+            isinstance(boots, int) and self.guest.disk.boots <= boots
+            for boots in self.guest.defect_values(Defect.LATE_ADDRESS)
         ):
             address = ""
         if address:

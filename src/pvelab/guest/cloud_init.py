@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any
 import yaml
 
 from pvelab.guest import apt, ubuntu
-from pvelab.guest.defects import Ailment
-from pvelab.network.machines import Misused
+from pvelab.guest.defects import Defect
+from pvelab.network.machines import UsageError
 from pvelab.shell.command_line import run
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ def begin(guest: GuestMachine, seed: Seed) -> bool:
     state.status, state.detail, state.updated_at = "running", DATASOURCE, guest.clock.now()
     for warning in seed.warnings:
         state.recovered("WARNING", warning)
-    held = guest.ails(Ailment.HOSTNAME)
+    held = guest.defect_values(Defect.HOSTNAME)
     hostname = str(held[-1] if held else seed.config.get("hostname") or "").partition(".")[0]
     if hostname:
         ubuntu.set_hostname(disk, hostname)
@@ -129,14 +129,14 @@ def deletes_host_keys(disk: Disk) -> bool:
 
 def finish(guest: GuestMachine, seed: Seed, *, is_new: bool) -> None:
     """The final stage: packages and commands of a new instance, then the status."""
-    if "hang" not in guest.ails(Ailment.CLOUD_INIT):
+    if "hang" not in guest.defect_values(Defect.CLOUD_INIT):
         guest.background(_finish(guest, seed.config if is_new else {}))
 
 
 async def _finish(guest: GuestMachine, config: Mapping[str, Any]) -> None:
-    state, has_failed = guest.cloud_init, "error" in guest.ails(Ailment.CLOUD_INIT)
+    state, has_failed = guest.cloud_init, "error" in guest.defect_values(Defect.CLOUD_INIT)
     if config.get("packages") or config.get("package_upgrade"):
-        await _see_to_packages(guest, list(config.get("packages", [])), upgrades=bool(config.get("package_upgrade")))
+        await _install_packages(guest, list(config.get("packages", [])), upgrades=bool(config.get("package_upgrade")))
     for command in config.get("runcmd", []):
         line = shlex.join(map(str, command)) if isinstance(command, list) else str(command)
         result = await run(guest, "root", line)
@@ -149,7 +149,7 @@ async def _finish(guest: GuestMachine, config: Mapping[str, Any]) -> None:
         await guest.sleep(1.0)
     if has_failed:
         state.fail("scripts_user", "RuntimeError('Runparts: 1 failures (runcmd) in 1 attempted commands')")
-    if "degraded" in guest.ails(Ailment.CLOUD_INIT):
+    if "degraded" in guest.defect_values(Defect.CLOUD_INIT):
         state.recovered("WARNING", "Could not match supplied host pattern, ignoring: all")
     state.status, state.updated_at = "done", guest.clock.now()
     state.errors += state.errors_of_stage
@@ -157,7 +157,7 @@ async def _finish(guest: GuestMachine, config: Mapping[str, Any]) -> None:
     _say(guest, f"Cloud-init v. {VERSION} finished at {when:%a, %d %b %Y %H:%M:%S +0000}. Datasource {DATASOURCE}.\n")
 
 
-async def _see_to_packages(guest: GuestMachine, names: list[str], *, upgrades: bool) -> None:
+async def _install_packages(guest: GuestMachine, names: list[str], *, upgrades: bool) -> None:
     """Upgrade and install packages, after waiting briefly for the dpkg lock."""
     waited_s = 0.0
     while apt.lock_holder(guest):
@@ -198,7 +198,7 @@ async def cloud_init(guest: GuestMachine, process: Process) -> int:
         case ["status"]:
             process.print(f"status: {_document(state)['status']}")
         case _:
-            raise Misused("only `status [--format json]` is known here", 2)
+            raise UsageError("only `status [--format json]` is known here", 2)
     return 1 if state.errors else 2 if state.recoverable else 0
 
 

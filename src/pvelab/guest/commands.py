@@ -21,7 +21,7 @@ from pvelab.guest.systemctl import reboot, systemctl, systemd_run
 from pvelab.guest.systemd import Idle, Program, Run
 from pvelab.k3s.installer import install, killall, uninstall
 from pvelab.k3s.service import k3s_program
-from pvelab.network.machines import Misused
+from pvelab.network.machines import UsageError
 from pvelab.shell.coreutils import COMMANDS, show_date
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ async def sudo(guest: GuestMachine, process: Process) -> int:
 async def uname(_guest: GuestMachine, process: Process) -> int:
     """`uname -m`"""
     if process.argv[1:] != ["-m"]:
-        raise Misused("only -m is known here")
+        raise UsageError("only -m is known here")
     process.print("x86_64")
     return 0
 
@@ -75,7 +75,7 @@ async def hostnamectl(guest: GuestMachine, process: Process) -> int:
             ubuntu.set_hostname(guest.disk, name)
             guest.hostname = name
             return 0
-    raise Misused("only set-hostname NAME is known here")
+    raise UsageError("only set-hostname NAME is known here")
 
 
 GUEST_COMMANDS: Mapping[str, GuestCommand] = MappingProxyType(

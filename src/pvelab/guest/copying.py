@@ -11,8 +11,8 @@ from pathlib import PurePosixPath
 from typing import TYPE_CHECKING
 
 from pvelab.guest import ubuntu
-from pvelab.guest.defects import Ailment
-from pvelab.network.machines import Misused, read_options
+from pvelab.guest.defects import Defect
+from pvelab.network.machines import UsageError, read_options
 from pvelab.shell import copies, coreutils
 from pvelab.shell.command_line import NOT_FOUND, find_program, start
 
@@ -32,7 +32,7 @@ _PARTIAL = "some files/attrs were not transferred (see previous errors)"
 
 
 def _seconds(guest: GuestMachine, size_bytes: int) -> float:
-    slow = [how for how in guest.ails(Ailment.SLOW_DISK) if isinstance(how, float)]
+    slow = [how for how in guest.defect_values(Defect.SLOW_DISK) if isinstance(how, float)]
     return size_bytes / (slow[-1] if slow else BYTES_PER_S)
 
 
@@ -60,7 +60,7 @@ async def dd(guest: GuestMachine, process: Process) -> int:
     if operands.pop("if", "") != "/dev/zero":
         return await coreutils.dd(process)
     if operands.get("bs") != "1M" or not operands.get("count", "").isdecimal():
-        raise Misused("only bs=1M count=N is known here with if=")
+        raise UsageError("only bs=1M count=N is known here with if=")
     await _work(guest, _seconds(guest, int(operands["count"]) << 20))
     guest.files.write(process.path(operands["of"]), b"", process.user)
     return 0
@@ -72,14 +72,14 @@ async def rsync(guest: GuestMachine, process: Process) -> int:
     With the options in _RSYNC_OPTIONS; what --include names is never excluded.
     """
     if not guest.files.exists(ubuntu.RSYNC):
-        process.complain(f"{process.shell}: rsync: not found")
+        process.print_error(f"{process.shell}: rsync: not found")
         return NOT_FOUND
     if process.argv[1:] == ["--version"]:
         process.print("rsync  version 3.2.7  protocol version 31")
         return 0
     options, words = read_options(process, "aHAXSx", _RSYNC_OPTIONS)
     if not options.keys() >= {"-a", "-H", "-A", "-X", "-S", "-x"} or len(words) != 2 or not words[1].endswith("/"):
-        raise Misused("only -aHAXSx [OPTION...] SOURCE[/] TARGET/ is known here")
+        raise UsageError("only -aHAXSx [OPTION...] SOURCE[/] TARGET/ is known here")
     files, (source, target) = guest.files, (posixpath.normpath(process.path(word)) for word in words)
     top = "" if words[0].endswith("/") else f"/{posixpath.basename(source)}"
     if not files.is_folder(source):
@@ -109,10 +109,10 @@ async def rsync(guest: GuestMachine, process: Process) -> int:
         try:
             entry = files.entry(source + name, follow=False)
         except FileNotFoundError:
-            process.complain(f'file has vanished: "{source}{name}"')
+            process.print_error(f'file has vanished: "{source}{name}"')
             lost = True
             continue
-        there = _there(guest, target + name, entry)
+        there = _find_unchanged(guest, target + name, entry)
         if entry.content and not there and files.is_file(target + name):
             if "--update" in options and files.entry(target + name).modified > entry.modified:
                 continue
@@ -129,20 +129,20 @@ async def rsync(guest: GuestMachine, process: Process) -> int:
             reason = f'[receiver] write failed on "{target}{name}": {failed.strerror} ({failed.errno})'
             return _fail(process, reason, "error in file IO", 11)
     if lost:
-        process.complain(
+        process.print_error(
             "rsync warning: some files vanished before they could be transferred (code 24) at main.c(1347)"
         )
     return 24 if lost else 0
 
 
 def _filter(process: Process, options: dict[str, str]) -> Callable[..., bool]:
-    """Return a test for excluded paths, in which / is the root of the copy. Raises Misused."""
+    """Return a test for excluded paths, in which / is the root of the copy. Raises UsageError."""
     excluded = options.get("--exclude", "").splitlines()
     if "--exclude-from" in options:
         text = os.fsdecode(process.machine.files.read(process.path(options["--exclude-from"])))
         excluded += filter(None, text.split("\0" if "--from0" in options else "\n"))
     if excluded and "--delete" in options and "--delete-excluded" not in options:
-        raise Misused("--exclude with --delete is known here only with --delete-excluded")
+        raise UsageError("--exclude with --delete is known here only with --delete-excluded")
 
     def matches(pattern: str, path: str, *, is_folder: bool) -> bool:
         if re.search(r"[*?\[]", pattern):  # only then is a backslash an escape character
@@ -156,7 +156,7 @@ def _filter(process: Process, options: dict[str, str]) -> Callable[..., bool]:
     return is_excluded
 
 
-def _there(guest: GuestMachine, path: str, wanted: Entry) -> Entry | None:
+def _find_unchanged(guest: GuestMachine, path: str, wanted: Entry) -> Entry | None:
     """Return the existing entry if it needs no copy: a file of equal size and time, the same link, or a directory."""
     files = guest.files
     if posixpath.basename(path) not in files.names(posixpath.dirname(path)):
@@ -188,8 +188,8 @@ def _put(guest: GuestMachine, path: str, wanted: Entry, there: Entry | None) -> 
 
 def _fail(process: Process, reason: str, summary: str, code: int) -> int:
     where = {23: "main.c(1347) [sender=3.2.7]"}.get(code, "receiver.c(401) [receiver=3.2.7]")
-    process.complain(f"rsync: {reason}")
-    process.complain(f"rsync error: {summary} (code {code}) at {where}")
+    process.print_error(f"rsync: {reason}")
+    process.print_error(f"rsync error: {summary} (code {code}) at {where}")
     return code
 
 
@@ -199,16 +199,16 @@ async def flock(guest: GuestMachine, process: Process) -> int:
         case [name, program, *_] if not name.startswith("-"):
             path = process.path(name)
         case _:
-            raise Misused("only a file and a program are known here", 64)
+            raise UsageError("only a file and a program are known here", 64)
     if not guest.files.exists(path):
         try:
             guest.files.write(path, b"", process.user)
         except OSError as failed:
-            process.complain(f"flock: cannot open lock file {name}: {failed.strerror}")
+            process.print_error(f"flock: cannot open lock file {name}: {failed.strerror}")
             return 66
     async with guest.locks.setdefault(path, asyncio.Lock()):
         process.argv = process.argv[2:]
         if find_program(process, program):
             return await start(process)
-    process.complain(f"flock: failed to execute {program}: No such file or directory")
+    process.print_error(f"flock: failed to execute {program}: No such file or directory")
     return 69

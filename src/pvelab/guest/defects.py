@@ -9,8 +9,8 @@ from enum import Enum
 ALL = "all"
 
 
-class Ailment(Enum):
-    """The kinds of defects. Each value describes the defect, or the argument that `Ailments.plant` takes for it."""
+class Defect(Enum):
+    """The kinds of defects. Each value describes the defect, or the argument that `Defects.plant` takes for it."""
 
     SSH = "refused or hang"
     WALL = "a Wall"
@@ -41,7 +41,7 @@ class Ailment(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Wall:
+class FirewallRule:
     """A firewall between a machine and an address (or all) and port: packets are dropped, or rejected."""
 
     to: str
@@ -62,20 +62,20 @@ class Flapping:
 
 
 @dataclass(slots=True)
-class Ailments:
+class Defects:
     """The defects of each machine, by VM name or external host name. ALL stands for every machine."""
 
-    _held: list[tuple[str, Ailment, object]] = field(default_factory=list)
+    _held: list[tuple[str, Defect, object]] = field(default_factory=list)
 
-    def plant(self, machine: str, ailment: Ailment, how: object = True) -> Callable[[], None]:
+    def plant(self, machine: str, defect: Defect, how: object = True) -> Callable[[], None]:
         """Give a machine a defect, and return the function that removes it."""
-        entry = (machine, ailment, how)
+        entry = (machine, defect, how)
         self._held.append(entry)
         return lambda: self._held.remove(entry) if entry in self._held else None
 
-    def of(self, machine: str, ailment: Ailment) -> list[object]:
+    def of(self, machine: str, defect: Defect) -> list[object]:
         """Return a machine's values for a defect, newest last. The result is empty if it has none."""
-        return [how for name, kind, how in self._held if kind is ailment and name in (ALL, machine)]
+        return [how for name, kind, how in self._held if kind is defect and name in (ALL, machine)]
 
     def clear(self) -> None:
         """Remove all defects."""

@@ -17,7 +17,7 @@ from pvelab.k3s import endpoint as k3s_endpoint
 from pvelab.k3s.join_connection import PEER_PORT
 from pvelab.k3s.raft import hash_at
 from pvelab.network.addresses import K3S_PORT
-from pvelab.network.machines import Misused, read_options
+from pvelab.network.machines import UsageError, read_options
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine
@@ -36,7 +36,7 @@ _DEFAULT_LIMIT_S = 130.0
 _HTTP_FAILED, _CANNOT_WRITE = 22, 23
 
 
-class Trouble(Enum):
+class CurlFailure(Enum):
     """Why there was no answer: curl's exit code."""
 
     RESOLVE = 6
@@ -48,26 +48,30 @@ class Trouble(Enum):
 
 
 _TEXTS = {
-    Trouble.RESOLVE: "Could not resolve host: {host}",
-    Trouble.CONNECT: "Failed to connect to {host} port {port} after 0 ms: Couldn't connect to server",
-    Trouble.PARTIAL: "transfer closed with outstanding read data remaining",
-    Trouble.TIMEOUT: "Connection timed out after {limit} milliseconds",
-    Trouble.UNPROVEN: "OpenSSL SSL_read: error:0A00045C:SSL routines::tlsv13 alert certificate required, errno 0",
-    Trouble.CERTIFICATE: "SSL certificate problem: unable to get local issuer certificate",
+    CurlFailure.RESOLVE: "Could not resolve host: {host}",
+    CurlFailure.CONNECT: "Failed to connect to {host} port {port} after 0 ms: Couldn't connect to server",
+    CurlFailure.PARTIAL: "transfer closed with outstanding read data remaining",
+    CurlFailure.TIMEOUT: "Connection timed out after {limit} milliseconds",
+    CurlFailure.UNPROVEN: "OpenSSL SSL_read: error:0A00045C:SSL routines::tlsv13 alert certificate required, errno 0",
+    CurlFailure.CERTIFICATE: "SSL certificate problem: unable to get local issuer certificate",
 }
 
 
 class NoAnswer(Exception):
     """A request got no complete response. `is_connected` means that it stalled after connecting."""
 
-    def __init__(self, trouble: Trouble, *, is_connected: bool = False) -> None:
+    def __init__(self, trouble: CurlFailure, *, is_connected: bool = False) -> None:
         super().__init__(trouble.name)
         self.trouble = trouble
-        self.is_connected = is_connected or trouble in (Trouble.PARTIAL, Trouble.UNPROVEN, Trouble.CERTIFICATE)
+        self.is_connected = is_connected or trouble in (
+            CurlFailure.PARTIAL,
+            CurlFailure.UNPROVEN,
+            CurlFailure.CERTIFICATE,
+        )
 
 
 @dataclass(frozen=True, slots=True)
-class Inquiry:
+class GetRequest:
     """One GET; `login` is USER:PASSWORD."""
 
     url: str
@@ -90,25 +94,25 @@ class Answer:
     url: str
 
 
-async def fetch(guest: GuestMachine, inquiry: Inquiry) -> Answer:
+async def fetch(guest: GuestMachine, inquiry: GetRequest) -> Answer:
     """Send a request. Raises NoAnswer."""
     parts, clusters = urlsplit(inquiry.url), guest.surroundings.clusters
     host, port = parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80)
     if host in ("127.0.0.1", "localhost"):
         return _ask_self(guest, inquiry, port)
     if not host.replace(".", "").isdigit():
-        raise NoAnswer(Trouble.RESOLVE)
+        raise NoAnswer(CurlFailure.RESOLVE)
     if port == DISCARD_PORT:
-        raise NoAnswer(Trouble.CONNECT)
+        raise NoAnswer(CurlFailure.CONNECT)
     if wall := guest.wall(host, port):
-        raise NoAnswer(Trouble.TIMEOUT if wall.is_silent else Trouble.CONNECT)
+        raise NoAnswer(CurlFailure.TIMEOUT if wall.is_silent else CurlFailure.CONNECT)
     if port in ETCD_PORTS and clusters.etcd_at(host):
         if port == CLIENT_PORT and not clusters.has_quorum_at(host):
-            raise NoAnswer(Trouble.TIMEOUT, is_connected=True)
-        raise NoAnswer(Trouble.UNPROVEN)
+            raise NoAnswer(CurlFailure.TIMEOUT, is_connected=True)
+        raise NoAnswer(CurlFailure.UNPROVEN)
     listener = clusters.listener_at(host)
     if listener and listener.is_hanging and port == K3S_PORT:
-        raise NoAnswer(Trouble.TIMEOUT)
+        raise NoAnswer(CurlFailure.TIMEOUT)
     try:
         connector = aiohttp.TCPConnector(ssl=inquiry.verify)
         async with (
@@ -118,41 +122,41 @@ async def fetch(guest: GuestMachine, inquiry: Inquiry) -> Answer:
             body = await response.read()
             return Answer(response.status, response.reason or "", dict(response.headers), body, str(response.url))
     except TimeoutError as late:
-        raise NoAnswer(Trouble.TIMEOUT) from late
+        raise NoAnswer(CurlFailure.TIMEOUT) from late
     except aiohttp.ClientConnectorCertificateError as untrusted:
-        raise NoAnswer(Trouble.CERTIFICATE) from untrusted
+        raise NoAnswer(CurlFailure.CERTIFICATE) from untrusted
     except aiohttp.ClientConnectorError as refused:
-        raise NoAnswer(Trouble.CONNECT) from refused
+        raise NoAnswer(CurlFailure.CONNECT) from refused
     except (aiohttp.ClientError, OSError) as broken:
-        raise NoAnswer(Trouble.PARTIAL) from broken
+        raise NoAnswer(CurlFailure.PARTIAL) from broken
 
 
-def _proof(inquiry: Inquiry) -> dict[str, str]:
+def _proof(inquiry: GetRequest) -> dict[str, str]:
     shown = base64.b64encode(inquiry.login.encode()).decode()
     return {"Authorization": f"Basic {shown}"} if shown else {}
 
 
-def _ask_self(guest: GuestMachine, inquiry: Inquiry, port: int) -> Answer:
+def _ask_self(guest: GuestMachine, inquiry: GetRequest, port: int) -> Answer:
     endpoint = guest.surroundings.clusters.endpoints.get(guest.address)
-    if endpoint and port in (PEER_PORT, METRICS_PORT) and not endpoint.is_cast_out:
+    if endpoint and port in (PEER_PORT, METRICS_PORT) and not endpoint.is_removed_from_etcd:
         status, text = _ask_etcd(guest, endpoint.cluster.data_id, inquiry, port)
         return Answer(status, HTTPStatus(status).phrase, {}, text.encode(), inquiry.url)
     if endpoint is None or port != K3S_PORT:
-        raise NoAnswer(Trouble.CONNECT)
+        raise NoAnswer(CurlFailure.CONNECT)
     if inquiry.verify:
-        raise NoAnswer(Trouble.CERTIFICATE)
+        raise NoAnswer(CurlFailure.CERTIFICATE)
     asked = k3s_endpoint.ask_k3s(endpoint, urlsplit(inquiry.url).path, inquiry.login, is_local=True)
     reply = asked or k3s_endpoint.unauthorized()
     return Answer(reply.status, HTTPStatus(reply.status).phrase, {"Content-Type": reply.kind}, reply.body, inquiry.url)
 
 
-def _ask_etcd(guest: GuestMachine, data_id: str, inquiry: Inquiry, port: int) -> tuple[int, str]:
+def _ask_etcd(guest: GuestMachine, data_id: str, inquiry: GetRequest, port: int) -> tuple[int, str]:
     """Return the status and text with which the guest's own etcd member answers, even without a quorum."""
     member, path = guest.surroundings.clusters.members[guest.address], urlsplit(inquiry.url).path
     if member is None:
-        raise NoAnswer(Trouble.CONNECT)
+        raise NoAnswer(CurlFailure.CONNECT)
     if port == PEER_PORT and not inquiry.is_peer:
-        raise NoAnswer(Trouble.UNPROVEN)
+        raise NoAnswer(CurlFailure.UNPROVEN)
     current = member.version + (1000 if member.divergence else 0)  # it also counts the writes that the others lack
     if (port, path) == (METRICS_PORT, "/metrics"):
         name = "etcd_debugging_mvcc_current_revision"
@@ -171,17 +175,17 @@ async def curl(guest: GuestMachine, process: Process) -> int:
     long_options = ["max-time=", "connect-timeout=", "noproxy=", "http1.1", "cacert=", "cert=", "key="]
     options, words = read_options(process, "sSfkLio:u:w:X:d:", long_options)
     if options.get("-X", "POST" if "-d" in options else "GET") != "GET":
-        raise Misused("only GET is known here", 2)
+        raise UsageError("only GET is known here", 2)
     if len(words) != 1:
-        raise Misused("only one URL is known here", 2)
-    told = _Told(options.get("-w", ""), urlsplit(words[0]).hostname or "")
+        raise UsageError("only one URL is known here", 2)
+    told = _WriteOut(options.get("-w", ""), urlsplit(words[0]).hostname or "")
     code = await _transfer(guest, process, options, words[0], told)
     process.out += told.text.encode()
     return code
 
 
 @dataclass(slots=True)
-class _Told:
+class _WriteOut:
     """The output that curl's `-w` option prints at the end."""
 
     form: str
@@ -191,7 +195,7 @@ class _Told:
 
     def __post_init__(self) -> None:
         if unknown := set(re.findall(r"%\{(\w+)\}", self.form)) - {"http_code", "remote_ip"}:
-            raise Misused(f"the lab's curl does not know %{{{min(unknown)}}}", 2)
+            raise UsageError(f"the lab's curl does not know %{{{min(unknown)}}}", 2)
 
     @property
     def text(self) -> str:
@@ -200,12 +204,12 @@ class _Told:
         return self.form.replace("%{http_code}", f"{self.status:03}").replace("%{remote_ip}", address)
 
 
-async def _transfer(guest: GuestMachine, process: Process, options: dict[str, str], url: str, told: _Told) -> int:
+async def _transfer(guest: GuestMachine, process: Process, options: dict[str, str], url: str, told: _WriteOut) -> int:
     """Send the request, write the response to its destination, and return the exit code."""
     try:
         login = options.get("-u", "")
         is_peer = process.user == "root" and {"--http1.1", "--cacert", "--cert", "--key"} <= options.keys()
-        inquiry = Inquiry(url, "-k" not in options, "-L" in options, login, options.get("-d", ""), is_peer)
+        inquiry = GetRequest(url, "-k" not in options, "-L" in options, login, options.get("-d", ""), is_peer)
         answer = await fetch(guest, inquiry)
         told.status, told.is_connected = answer.status, True
         code = _HTTP_FAILED if answer.status >= 400 and "-f" in options else 0
@@ -214,12 +218,12 @@ async def _transfer(guest: GuestMachine, process: Process, options: dict[str, st
         code, parts, told.is_connected = nothing.trouble.value, urlsplit(url), nothing.is_connected
         limits = [options.get(name) for name in ("--connect-timeout", "--max-time")[nothing.is_connected :]]
         limit_s = float(next((text for text in limits if text), _DEFAULT_LIMIT_S))
-        if nothing.trouble is Trouble.TIMEOUT:
+        if nothing.trouble is CurlFailure.TIMEOUT:
             await guest.clock.sleep(limit_s)
         text = _TEXTS[nothing.trouble].format(host=parts.hostname, port=parts.port or 443, limit=int(limit_s * 1000))
     if code:
         if "-s" not in options or "-S" in options:
-            process.complain(f"curl: ({code}) {text}")
+            process.print_error(f"curl: ({code}) {text}")
         return code
     head = [f"HTTP/1.1 {answer.status} {answer.reason}", *(f"{k}: {v}" for k, v in answer.headers.items()), "", ""]
     content = ("\r\n".join(head).encode() if "-i" in options else b"") + answer.body
@@ -230,6 +234,6 @@ async def _transfer(guest: GuestMachine, process: Process, options: dict[str, st
         try:
             guest.files.write(process.path(name), content, process.user)
         except OSError as failed:
-            process.complain(f"curl: ({_CANNOT_WRITE}) {failed.strerror}")
+            process.print_error(f"curl: ({_CANNOT_WRITE}) {failed.strerror}")
             return _CANNOT_WRITE
     return 0

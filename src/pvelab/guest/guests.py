@@ -14,7 +14,7 @@ from pvelab.guest.agent import Agent
 from pvelab.guest.boot import Boot
 from pvelab.guest.cloud_init import Seed, read_seed
 from pvelab.guest.commands import GUEST_COMMANDS, program
-from pvelab.guest.defects import ALL, Ailment, Ailments
+from pvelab.guest.defects import ALL, Defect, Defects
 from pvelab.guest.disks import DataDisk, Plugged
 from pvelab.guest.external_servers import ExistingServer
 from pvelab.guest.machine import Disk, GuestMachine, Hardware, Nic, Surroundings
@@ -92,7 +92,7 @@ class Guests:
     world: World = field(init=False)
     """Set as soon as there is one, before any VM is switched on."""
     clusters: Clusters = field(init=False)
-    ailments: Ailments = field(default_factory=Ailments)
+    defects: Defects = field(default_factory=Defects)
     _leases: Leases = field(init=False)
     _disks: dict[Volume, Disk | DataDisk] = field(default_factory=dict)
     """The content of each volume, so that swapping a VM's disk swaps its OS."""
@@ -303,12 +303,12 @@ class Guests:
             raise NotRunning(hostname)
         return inside.machine
 
-    def look_at_ssh(self, name: str) -> None:
+    def update_ssh_listener(self, name: str) -> None:
         """Update the SSH listener of a machine, or of ALL, after its defects have changed."""
         for inside in self._powered():
             listener, machine = inside.listener, inside.machine
             if listener and not machine.is_paused and name in (ALL, machine.name):
-                if machine.ails(Ailment.SSH):
+                if machine.defect_values(Defect.SSH):
                     self._guest_listeners.close(listener)
                 self._listen(inside, listener)
 
@@ -361,7 +361,7 @@ class Guests:
         self._outside.clear()
         for hit in (self.stuck, self.stuck_when_new, self.broken, self.silent, self.crashing):
             hit.clear()
-        self.ailments.clear()
+        self.defects.clear()
         self.clusters.forget()
         await self.settled()
         self.clusters = self._new_clusters()
@@ -388,7 +388,7 @@ class Guests:
         return Surroundings(
             self.clock,
             self.clusters,
-            self.ailments,
+            self.defects,
             COMMANDS,
             GUEST_COMMANDS,
             k3s_commands,
@@ -424,7 +424,7 @@ class Guests:
         plugged = {option: drive for option, drive in drives.of_config(self.world, vm.config) if drives.volume(drive)}
         others = (self._volume(vm, drive) for option, drive in plugged.items() if option != first)
         boots_from = self._volume(vm, plugged[first]) if first in plugged else None
-        *_, from_other = [("/",), *self.ailments.of(vm.name, Ailment.BOOT_RACE)]
+        *_, from_other = [("/",), *self.defects.of(vm.name, Defect.BOOT_RACE)]
         if self._system_on(boots_from) and isinstance(from_other, tuple) and mount_point in from_other:
             return next(filter(self._system_on, others), boots_from)
         return boots_from
@@ -441,7 +441,7 @@ class Guests:
         if volume is None:
             return None
         if volume not in self._disks and _is_bootable(volume):
-            is_lean = bool(self.ailments.of(ALL, Ailment.LEAN_IMAGE))
+            is_lean = bool(self.defects.of(ALL, Defect.LEAN_IMAGE))
             self._disks[volume] = ubuntu.new_disk(self.clock, volume.size_bytes, is_lean=is_lean)
         held = self._disks.get(volume)
         return held if isinstance(held, Disk) else None
@@ -490,9 +490,9 @@ class Guests:
             text = f"error: Bind to port {SSH_PORT} on {machine.address} failed: {error.strerror}."
             machine.journal.write("ssh.service", "sshd", text)
 
-        if SHUT_HANGING in machine.ails(Ailment.SSH):
+        if SHUT_HANGING in machine.defect_values(Defect.SSH):
             self._guest_listeners.hang(listener)
-        elif not machine.ails(Ailment.SSH):
+        elif not machine.defect_values(Defect.SSH):
             self._guest_listeners.open(listener, lambda: not machine.is_off.is_set(), failed)
 
     def _cut(self, inside: Inside) -> None:

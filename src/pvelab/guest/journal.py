@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
-from pvelab.network.machines import Misused, read_options
+from pvelab.network.machines import UsageError, read_options
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine
@@ -51,7 +51,7 @@ async def journalctl(guest: GuestMachine, process: Process) -> int:
     options, _ = read_options(process, "u:n:o:", ["grep=", "no-pager", "reverse", "since="])
     since, lines = options.get("--since", "@0"), options.get("-n", str(_KEPT_ENTRIES))
     if not re.fullmatch(r"@\d+(\.\d+)?", since) or not lines.isdigit():
-        raise Misused("only a number after -n and @UNIX_TIME after --since are known here")
+        raise UsageError("only a number after -n and @UNIX_TIME after --since are known here")
     units = {unit if "." in unit else f"{unit}.service" for unit in options.get("-u", "").split()}
     entries = [
         one

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
-from pvelab.guest.defects import Ailment
+from pvelab.guest.defects import Defect
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine
@@ -78,7 +78,7 @@ class Keepalived:
     @property
     def is_isolated(self) -> bool:
         """Check whether a firewall keeps the advertisements of the others from this machine."""
-        return bool(self.run.guest.ails(Ailment.NO_VRRP))
+        return bool(self.run.guest.defect_values(Defect.NO_VRRP))
 
 
 @dataclass(slots=True, eq=False)
@@ -106,7 +106,7 @@ class Vrrp:
 
 def open_vrrp_socket(guest: GuestMachine) -> SimpleNamespace:
     """Return a raw socket that receives one advertisement of each master, and then times out."""
-    masters = [] if guest.ails(Ailment.NO_VRRP) else guest.surroundings.clusters.vrrp.masters()
+    masters = [] if guest.defect_values(Defect.NO_VRRP) else guest.surroundings.clusters.vrrp.masters()
 
     def receive(_limit: int) -> bytes:
         if not masters:

@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from pvelab.clock import in_background
-from pvelab.guest.defects import Ailment, Ailments, Wall
+from pvelab.guest.defects import Defect, Defects, FirewallRule
 from pvelab.guest.disks import Devices
 from pvelab.guest.journal import Journal
 from pvelab.guest.systemd import Program, Run, Systemd
@@ -105,7 +105,7 @@ class Surroundings:
 
     clock: LabClock
     clusters: Clusters
-    ailments: Ailments
+    defects: Defects
     commands: Mapping[str, Command]
     guest_commands: Mapping[str, GuestCommand]
     k3s_commands: Mapping[str, GuestCommand]
@@ -182,15 +182,15 @@ class GuestMachine:
 
     def now(self) -> float:
         """Return the Unix time on this machine's clock."""
-        return self.clock.now() + sum(how for how in self.ails(Ailment.CLOCK) if isinstance(how, float))
+        return self.clock.now() + sum(how for how in self.defect_values(Defect.CLOCK) if isinstance(how, float))
 
-    def ails(self, ailment: Ailment) -> list[object]:
+    def defect_values(self, defect: Defect) -> list[object]:
         """Return the machine's values for a defect. The result is empty if it has none."""
-        return self.surroundings.ailments.of(self.name or self.hostname, ailment)
+        return self.surroundings.defects.of(self.name or self.hostname, defect)
 
-    def wall(self, host: str, port: int) -> Wall | None:
+    def wall(self, host: str, port: int) -> FirewallRule | None:
         """Return the firewall that blocks this machine from an address and port, if any."""
-        walls = (how for how in self.ails(Ailment.WALL) if isinstance(how, Wall))
+        walls = (how for how in self.defect_values(Defect.WALL) if isinstance(how, FirewallRule))
         return next((one for one in walls if one.stops(host, port)), None)
 
     def after(self, delay_s: float, callback: Callback) -> None:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from pvelab.guest.disks import SYSTEM_LABELS, SYSTEM_TYPES, DataDisk
-from pvelab.network.machines import Misused, read_options
+from pvelab.network.machines import UsageError, read_options
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine
@@ -184,14 +184,14 @@ async def mount(guest: GuestMachine, process: Process) -> int:
     if options == {"-o": "ro"} and len(words) == 2:
         return _mount_system(guest, process, *map(process.path, words))
     if options or len(words) != 1:
-        raise Misused("only a folder of /etc/fstab, and -o ro PARTITION FOLDER, are known here")
+        raise UsageError("only a folder of /etc/fstab, and -o ro PARTITION FOLDER, are known here")
     point = process.path(words[0])
     line = next((line for line in read_fstab(guest.files) if line.point == point), None)
     if line is None:
-        process.complain(f"mount: {point}: can't find in {FSTAB}.")
+        process.print_error(f"mount: {point}: can't find in {FSTAB}.")
         return 1
     if process.user != "root":
-        process.complain(f"mount: {point}: must be superuser to use mount.{_DMESG}")
+        process.print_error(f"mount: {point}: must be superuser to use mount.{_DMESG}")
         return FAILED
     try:
         attach(guest, line)
@@ -199,9 +199,9 @@ async def mount(guest: GuestMachine, process: Process) -> int:
         if isinstance(failed, SourceMissing) and line.may_fail:
             return 0
         if isinstance(failed, SourceMissing) and line.source.startswith(BY_UUID):
-            process.complain(f"mount: {point}: can't find UUID={line.source.removeprefix(BY_UUID)}.")
+            process.print_error(f"mount: {point}: can't find UUID={line.source.removeprefix(BY_UUID)}.")
             return 1
-        process.complain(f"mount: {point}: {failed}{_DMESG}")
+        process.print_error(f"mount: {point}: {failed}{_DMESG}")
         return FAILED
     return 0
 
@@ -209,10 +209,10 @@ async def mount(guest: GuestMachine, process: Process) -> int:
 def _mount_system(guest: GuestMachine, process: Process, device: str, point: str) -> int:
     system = guest.devices.system_at(device)
     if not guest.files.exists(device):
-        process.complain(f"mount: {point}: special device {device} does not exist.{_DMESG}")
+        process.print_error(f"mount: {point}: special device {device} does not exist.{_DMESG}")
         return FAILED
     if system is None or system is guest.disk:
-        raise Misused("only the root partition of another system is known here")
+        raise UsageError("only the root partition of another system is known here")
     system.files.mounted[0].device = device
     guest.files.mount(point, system.files)
     guest.devices.show_mounts()
@@ -223,7 +223,7 @@ async def umount(guest: GuestMachine, process: Process) -> int:
     """`umount DIRECTORY`"""
     options, words = read_options(process)
     if options or len(words) != 1:
-        raise Misused("only a folder is known here")
+        raise UsageError("only a folder is known here")
     point, trouble = process.path(words[0]), ""
     if not guest.files.exists(point):
         trouble = "no mount point specified."
@@ -239,7 +239,7 @@ async def umount(guest: GuestMachine, process: Process) -> int:
         except OSError:
             trouble = "target is busy."
     if trouble:
-        process.complain(f"umount: {point}: {trouble}")
+        process.print_error(f"umount: {point}: {trouble}")
         return FAILED
     guest.devices.show_mounts()
     return 0
@@ -249,10 +249,10 @@ async def blkid(guest: GuestMachine, process: Process) -> int:
     """`blkid -p -o value -s TYPE|LABEL|UUID DEVICE`: 2 for a disk that is empty, not there, or cannot be read"""
     options, words = read_options(process, "po:s:")
     if options.keys() != {"-p", "-o", "-s"} or options["-o"] != "value" or len(words) != 1:
-        raise Misused("only -p -o value -s TAG DEVICE is known here", 4)
+        raise UsageError("only -p -o value -s TAG DEVICE is known here", 4)
     name = guest.devices.at(process.path(words[0]))
     if name and process.user != "root":
-        process.complain(f"blkid: error: {words[0]}: Permission denied")
+        process.print_error(f"blkid: error: {words[0]}: Permission denied")
         return 2
     held = guest.devices.disks[name].held if name else None
     if not isinstance(held, DataDisk):
@@ -268,11 +268,11 @@ async def blkid(guest: GuestMachine, process: Process) -> int:
 async def blockdev(guest: GuestMachine, process: Process) -> int:
     """`blockdev --getsize64 DEVICE`"""
     if process.argv[1:-1] != ["--getsize64"]:
-        raise Misused("only --getsize64 DEVICE is known here")
+        raise UsageError("only --getsize64 DEVICE is known here")
     if name := guest.devices.at(process.path(process.argv[-1])):
         process.print(str(guest.devices.disks[name].volume.size_bytes))
         return 0
-    process.complain(f"blockdev: cannot open {process.argv[-1]}: No such file or directory")
+    process.print_error(f"blockdev: cannot open {process.argv[-1]}: No such file or directory")
     return 1
 
 
@@ -282,7 +282,7 @@ async def resize2fs(guest: GuestMachine, process: Process) -> int:
     name = guest.devices.at(process.path(words[0])) if len(words) == 1 else ""
     disk = guest.devices.disks[name] if name else None
     if disk is None or not isinstance(disk.held, DataDisk) or disk.held.files is None:
-        process.complain("resize2fs: Bad magic number in super-block")
+        process.print_error("resize2fs: Bad magic number in super-block")
         return 1
     disk.held.grow(disk.volume.size_bytes)
     return 0
@@ -292,21 +292,21 @@ async def mkfs_ext4(guest: GuestMachine, process: Process) -> int:
     """`mkfs.ext4 -q [-L LABEL] DEVICE`: it does not ask, whatever is on the disk"""
     options, words = read_options(process, "qL:")
     if "-q" not in options or len(words) != 1:
-        raise Misused("only -q, -L LABEL and a device are known here")
+        raise UsageError("only -q, -L LABEL and a device are known here")
     name = guest.devices.at(process.path(words[0]))
     disk = guest.devices.disks[name] if name else None
     if disk is None:
-        process.complain(f"The file {words[0]} does not exist and no size was specified.")
+        process.print_error(f"The file {words[0]} does not exist and no size was specified.")
     elif disk.held is guest.disk:
-        process.complain(f"{words[0]} is apparently in use by the system; will not make a filesystem here!")
+        process.print_error(f"{words[0]} is apparently in use by the system; will not make a filesystem here!")
     elif not isinstance(disk.held, DataDisk):
-        raise Misused("the lab formats no disk with a system on it")
+        raise UsageError("the lab formats no disk with a system on it")
     elif disk.held.files and any(one.files is disk.held.files for one in guest.files.mounts):
-        process.complain(f"{words[0]} is mounted; will not make a filesystem here!")
+        process.print_error(f"{words[0]} is mounted; will not make a filesystem here!")
     elif process.user != "root":
-        process.complain("mkfs.ext4: Permission denied while trying to determine filesystem size")
+        process.print_error("mkfs.ext4: Permission denied while trying to determine filesystem size")
     elif disk.held.is_unreadable:
-        process.complain(_UNREADABLE)
+        process.print_error(_UNREADABLE)
     else:
         disk.held.format(guest.clock.now, options.get("-L", "")[:16], disk.volume.size_bytes)
         guest.devices.show()
@@ -350,10 +350,10 @@ async def lsblk(guest: GuestMachine, process: Process) -> int:
         return 0
     asks_types = options == {"-r": "", "-n": "", "-p": "", "-o": "NAME,FSTYPE"}
     if not (asks_types or options == {"-b": "", "-n": "", "-o": "SIZE"}) or len(words) != 1:
-        raise Misused("only SIZE or NAME,FSTYPE of a device, and NAME,SERIAL or NAME,UUID of all are known here")
+        raise UsageError("only SIZE or NAME,FSTYPE of a device, and NAME,SERIAL or NAME,UUID of all are known here")
     name = guest.devices.at(process.path(words[0]))
     if not name:
-        process.complain(f"lsblk: {words[0]}: not a block device")
+        process.print_error(f"lsblk: {words[0]}: not a block device")
         return FAILED
     disk = guest.devices.disks[name]
     if asks_types:
@@ -378,7 +378,7 @@ async def findmnt(guest: GuestMachine, process: Process) -> int:
             process.print(f"{target.decode()} {uuid}")
         return 0
     if options != {"-f": "", "-n": "", "-o": "SOURCE"} or len(words) != 1:
-        raise Misused("only -fno SOURCE FOLDER and -rno TARGET,UUID are known here")
+        raise UsageError("only -fno SOURCE FOLDER and -rno TARGET,UUID are known here")
     mount = guest.files.mount_at(process.path(words[0]))
     if mount is None:
         return 1
@@ -392,9 +392,9 @@ async def df(guest: GuestMachine, process: Process) -> int:
     titles = {"size": "1B-blocks", "used": "Used", "avail": "Avail", "pcent": "Use%"}
     names = options.get("--output", "").split(",")
     if (options.get("-B") != "1" and names != ["pcent"]) or not titles.keys() >= set(names) or len(words) != 1:
-        raise Misused("only -B1 --output=size,used,avail,pcent PATH is known here")
+        raise UsageError("only -B1 --output=size,used,avail,pcent PATH is known here")
     if not guest.files.exists(process.path(words[0])):
-        process.complain(f"df: {words[0]}: No such file or directory")
+        process.print_error(f"df: {words[0]}: No such file or directory")
         return 1
     usage = guest.files.usage(process.path(words[0]))
     percent = f"{-(-usage.used_bytes * 100 // usage.total_bytes)}%"

@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from pvelab.guest.defects import Ailment
+from pvelab.guest.defects import Defect
 from pvelab.guest.pod_network import CARD_MTU, find_tunnel_end
 from pvelab.network import iproute
 from pvelab.network.iproute import LOOPBACK, Address, Link, link_local
-from pvelab.network.machines import Misused
+from pvelab.network.machines import UsageError
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine, Nic
@@ -37,11 +37,11 @@ async def ip(guest: GuestMachine, process: Process) -> int:
 async def getent(guest: GuestMachine, process: Process) -> int:
     """`getent hosts NAME`. A DNS server that answers knows every name outside of .invalid."""
     if process.argv[1:-1] != ["hosts"]:
-        raise Misused("only `hosts NAME` is known here")
+        raise UsageError("only `hosts NAME` is known here")
     name = process.argv[-1]
     servers = {server for nic in guest.hardware.nics for server in nic.name_servers}
-    is_silent = bool(servers) and servers <= set(guest.ails(Ailment.DEAD_ADDRESS))
-    if is_silent or guest.ails(Ailment.OFFLINE) or name.endswith(".invalid"):
+    is_silent = bool(servers) and servers <= set(guest.defect_values(Defect.DEAD_ADDRESS))
+    if is_silent or guest.defect_values(Defect.OFFLINE) or name.endswith(".invalid"):
         return 2
     process.print(f"192.0.2.80      {name}")
     return 0
@@ -50,7 +50,7 @@ async def getent(guest: GuestMachine, process: Process) -> int:
 def _list_gateways(guest: GuestMachine) -> Iterator[iproute.Neighbour]:
     for nic in guest.hardware.nics:
         if nic.address:
-            state = "FAILED" if _gateway_of(nic) in guest.ails(Ailment.DEAD_ADDRESS) else "REACHABLE"
+            state = "FAILED" if _gateway_of(nic) in guest.defect_values(Defect.DEAD_ADDRESS) else "REACHABLE"
             yield iproute.Neighbour(_gateway_of(nic), nic.name, "02:00:00:00:00:01", state)
 
 
@@ -71,7 +71,7 @@ def _show_routes(guest: GuestMachine) -> iproute.Topic:
 def _routes(guest: GuestMachine) -> Iterator[str]:
     """The IPv4 routes as `ip route` prints them."""
     with_address = [nic for nic in guest.hardware.nics if nic.address]
-    for nic in with_address[:1] if not guest.ails(Ailment.NO_ROUTE) else ():
+    for nic in with_address[:1] if not guest.defect_values(Defect.NO_ROUTE) else ():
         yield f"default via {_gateway_of(nic)} dev {nic.name} proto dhcp src {nic.address} metric 100 "
     for nic in with_address:
         network = ipaddress.ip_interface(f"{nic.address}/{nic.prefix}").network

@@ -6,7 +6,7 @@ import socket
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
-from pvelab.guest.defects import Ailment
+from pvelab.guest.defects import Defect
 from pvelab.kubernetes.kube_flannel import BACKEND_TYPE
 
 if TYPE_CHECKING:
@@ -54,16 +54,18 @@ def answers_ping(source: GuestMachine, address: str, size: int) -> bool:
         if target.is_paused:
             continue
         if target.address == address:
-            return not target.ails(Ailment.NO_PING) and _carries(source, target, size)
+            return not target.defect_values(Defect.NO_PING) and _carries(source, target, size)
         far = find_tunnel_end(target)
         if near and far and far.cluster is near.cluster and address == f"{far.network}.0":
-            is_blocked = any(near.tunnel.port in machine.ails(Ailment.BLOCKED_UDP) for machine in (source, target))
+            is_blocked = any(
+                near.tunnel.port in machine.defect_values(Defect.BLOCKED_UDP) for machine in (source, target)
+            )
             return not is_blocked and _carries(source, target, size + near.tunnel.overhead_bytes)
     return False
 
 
 def _carries(one: GuestMachine, other: GuestMachine, size: int) -> bool:
-    limits = (*one.ails(Ailment.PATH_MTU), *other.ails(Ailment.PATH_MTU))
+    limits = (*one.defect_values(Defect.PATH_MTU), *other.defect_values(Defect.PATH_MTU))
     return all(size <= limit for limit in limits if isinstance(limit, int))
 
 

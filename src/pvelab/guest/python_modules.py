@@ -21,7 +21,7 @@ import yaml
 from pvelab.guest import cached_yaml
 from pvelab.guest.keepalived import VRRP_PROTOCOL, open_vrrp_socket
 from pvelab.guest.pod_network import IcmpSocket
-from pvelab.network.machines import Misused
+from pvelab.network.machines import UsageError
 from pvelab.shell.command_line import run_argv
 
 if TYPE_CHECKING:
@@ -115,13 +115,13 @@ class System:
         elif mode in ("w", "wb"):
             stream = _WrittenFile(self, path)
         else:
-            raise Misused(f"the file mode {mode!r} is not emulated")
+            raise UsageError(f"the file mode {mode!r} is not emulated")
         return stream if "b" in mode else io.TextIOWrapper(stream, encoding, errors)
 
     def open_socket(self, family: int, kind: int, protocol: int) -> IcmpSocket | SimpleNamespace:
         """Open a raw socket, which only root may."""
         if (family, kind) != (socket.AF_INET, socket.SOCK_RAW) or protocol not in (socket.IPPROTO_ICMP, VRRP_PROTOCOL):
-            raise Misused("only raw IPv4 sockets for ICMP and VRRP are emulated")
+            raise UsageError("only raw IPv4 sockets for ICMP and VRRP are emulated")
         if self.process.user != "root":
             raise PermissionError(1, os.strerror(1))
         return open_vrrp_socket(self.guest) if protocol == VRRP_PROTOCOL else IcmpSocket(self.guest)
@@ -187,14 +187,14 @@ class System:
     def run(self, argv: Sequence[str], *, capture_output: bool, check: bool) -> subprocess.CompletedProcess[bytes]:
         """Run a command that takes no emulated time, since the Python program cannot be suspended."""
         if not capture_output or check:
-            raise Misused("only subprocess.run(..., capture_output=True, check=False) is emulated")
+            raise UsageError("only subprocess.run(..., capture_output=True, check=False) is emulated")
         command = run_argv(self.guest, self.process.user, argv)
         try:
             command.send(None)
         except StopIteration as end:
             return subprocess.CompletedProcess(argv, end.value.exit_code, end.value.out, end.value.err)
         command.close()
-        raise Misused(f"{argv[0]} takes time, which is not emulated for a subprocess of Python")
+        raise UsageError(f"{argv[0]} takes time, which is not emulated for a subprocess of Python")
 
     @contextmanager
     def standard_streams(self, stdin: bytes) -> Iterator[dict[str, IO[str]]]:

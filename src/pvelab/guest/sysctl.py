@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from pvelab.network.machines import Misused
+from pvelab.network.machines import UsageError
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine
@@ -29,14 +29,14 @@ async def sysctl(guest: GuestMachine, process: Process) -> int:
     match process.argv[1:]:
         case ["-p", name] if process.user == "root":
             if not guest.files.is_file(process.path(name)):
-                raise Misused(f'cannot open "{name}": No such file or directory')
+                raise UsageError(f'cannot open "{name}": No such file or directory')
             values = _parse(guest.files.read(process.path(name)))
             guest.sysctls.update(values)
             keys = list(values)
         case [*keys] if keys and all(key in guest.sysctls for key in keys):
             pass
         case _:
-            raise Misused("only the inotify limits, and -p FILE as root, are known here")
+            raise UsageError("only the inotify limits, and -p FILE as root, are known here")
     for key in keys:
         process.print(f"{key} = {guest.sysctls[key]}")
     return 0

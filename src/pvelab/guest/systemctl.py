@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from pvelab.guest.mounts import MountFailed, SourceMissing, mount_unit, note_failure, reach
 from pvelab.guest.systemd import NoSuchUnit, Unit
 from pvelab.guest.ubuntu import AGENT_UNIT, SSH_UNIT
-from pvelab.network.machines import Misused, read_options
+from pvelab.network.machines import UsageError, read_options
 from pvelab.shell.command_line import start
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ async def systemctl(guest: GuestMachine, process: Process) -> int:
     options, words = read_options(process, "p:", ["now", "no-block", "no-legend", "value"])
     verb, *names = words or [""]
     if verb in _NEEDS_ROOT and process.user != "root":
-        process.complain(f"Failed to {verb} {' '.join(names)}: Interactive authentication required.")
+        process.print_error(f"Failed to {verb} {' '.join(names)}: Interactive authentication required.")
         return 1
     if verb in ("reboot", "poweroff"):
         return _shut_down(guest, process, stays_off=verb == "poweroff")
@@ -61,7 +61,7 @@ async def systemctl(guest: GuestMachine, process: Process) -> int:
             process.print("")
         full = mount_unit(name) if name.startswith("/") else name if "." in name else f"{name}.service"
         code = await _do(guest, process, options, (verb, full)) or code
-    return code if names or verb == "daemon-reload" else _complain(process, f"Unknown command verb '{verb}'.", 1)
+    return code if names or verb == "daemon-reload" else _fail_with(process, f"Unknown command verb '{verb}'.", 1)
 
 
 def _list_jobs(guest: GuestMachine, process: Process) -> int:
@@ -75,17 +75,17 @@ def _list_jobs(guest: GuestMachine, process: Process) -> int:
 async def reboot(guest: GuestMachine, process: Process) -> int:
     """reboot [now]"""
     if process.argv[1:] not in ([], ["now"]):
-        raise Misused("no options are known here")
+        raise UsageError("no options are known here")
     return _shut_down(guest, process)
 
 
 def _shut_down(guest: GuestMachine, process: Process, *, stays_off: bool = False) -> int:
     """Start the shutdown as soon as the command has exited."""
     if process.user != "root":
-        return _complain(process, "Call to Reboot failed: Interactive authentication required.", 1)
+        return _fail_with(process, "Call to Reboot failed: Interactive authentication required.", 1)
     finish = guest.systemd.power_off if stays_off else guest.systemd.reboot
     if finish is None:
-        raise Misused("the lab does not reboot this machine")
+        raise UsageError("the lab does not reboot this machine")
 
     def finish_when_stopped() -> None:
         if guest.systemd.is_stopping_services:
@@ -106,11 +106,11 @@ async def systemd_run(guest: GuestMachine, process: Process) -> int:
         case [named, "--collect", *argv] if named.startswith("--unit=") and argv and process.user == "root":
             name = f"{named.removeprefix('--unit=')}.service"
         case _:
-            raise Misused("only --unit=NAME --collect PROGRAM..., as root, is known here")
+            raise UsageError("only --unit=NAME --collect PROGRAM..., as root, is known here")
     if not guest.systemd.run_transient(name, argv):
         why = f"Unit {name} was already loaded or has a fragment file."
-        return _complain(process, f"Failed to start transient service unit: {why}", 1)
-    process.complain(f"Running as unit: {name}")
+        return _fail_with(process, f"Failed to start transient service unit: {why}", 1)
+    process.print_error(f"Running as unit: {name}")
     return 0
 
 
@@ -140,12 +140,12 @@ async def _do(guest: GuestMachine, process: Process, options: Options, job: tupl
             systemd.reset_failed(unit)
         case "enable":
             if link := systemd.enable(unit):
-                process.complain(f"Created symlink {link} → {unit.path}.")
+                process.print_error(f"Created symlink {link} → {unit.path}.")
             systemd.reload()
             return await _start(guest, process, unit, waits=True) if "--now" in options else 0
         case "disable":
             if link := systemd.disable(unit.name):
-                process.complain(f'Removed "{link}".')
+                process.print_error(f'Removed "{link}".')
             systemd.reload()
             if "--now" in options:
                 systemd.stop(unit)
@@ -163,7 +163,7 @@ async def _do(guest: GuestMachine, process: Process, options: Options, job: tupl
                 process.print(f"\n# {path}" if number else f"# {path}")
                 process.out += guest.files.read(path)
         case _:
-            return _complain(process, f"Unknown command verb '{verb}'.", 1)
+            return _fail_with(process, f"Unknown command verb '{verb}'.", 1)
     return 0
 
 
@@ -176,11 +176,11 @@ def _without_unit(process: Process, options: Options, job: tuple[str, str]) -> i
         process.print("inactive" if verb == "is-active" else "not-found")
         return _UNKNOWN
     text, code = _MISSING.get(verb, ("Unknown command verb '{0}'.", 1))
-    return _complain(process, text.format(verb, name), code)
+    return _fail_with(process, text.format(verb, name), code)
 
 
-def _complain(process: Process, text: str, code: int) -> int:
-    process.complain(text)
+def _fail_with(process: Process, text: str, code: int) -> int:
+    process.print_error(text)
     return code
 
 
@@ -195,15 +195,15 @@ async def _mount(guest: GuestMachine, process: Process, name: str) -> int:
     """Mount what a line of /etc/fstab says, and what it needs; nothing is mounted twice."""
     line = next((line for line in guest.systemd.fstab if mount_unit(line.point) == name), None)
     if line is None:
-        return _complain(process, f"Failed to start {name}: Unit {name} not found.", 5)
+        return _fail_with(process, f"Failed to start {name}: Unit {name} not found.", 5)
     try:
         reach(guest, line.point, guest.systemd.fstab)
     except MountFailed as failed:
         note_failure(guest, failed)
         if isinstance(failed, SourceMissing):
             await guest.clock.sleep(failed.line.device_timeout_s)
-            return _complain(process, _LACKS_OTHER.format(name), 1)
-        return _complain(process, 'Job failed. See "journalctl -xe" for details.', 1)
+            return _fail_with(process, _LACKS_OTHER.format(name), 1)
+        return _fail_with(process, 'Job failed. See "journalctl -xe" for details.', 1)
     return 0
 
 
@@ -211,7 +211,7 @@ async def _start(guest: GuestMachine, process: Process, unit: Unit, *, waits: bo
     """Start a unit, and wait for the job: for ever, where the unit sets no limit."""
     if unit.name == AGENT_UNIT and not guest.hardware.has_agent_port:
         await guest.clock.sleep(_DEVICE_TIMEOUT_S)
-        return _complain(process, _LACKS_OTHER.format(unit.name), 1)
+        return _fail_with(process, _LACKS_OTHER.format(unit.name), 1)
     guest.systemd.start(unit)
     if not waits:
         return 0
@@ -227,6 +227,6 @@ async def _start(guest: GuestMachine, process: Process, unit: Unit, *, waits: bo
     if run and unit.run is run:
         return 0
     if unit.lacks_mount:
-        return _complain(process, _LACKS_OTHER.format(unit.name), 1)
-    process.complain(f"Job for {unit.name} failed because the control process exited with error code.")
-    return _complain(process, f'See "systemctl status {unit.name}" and "journalctl -xeu {unit.name}" for details.', 1)
+        return _fail_with(process, _LACKS_OTHER.format(unit.name), 1)
+    process.print_error(f"Job for {unit.name} failed because the control process exited with error code.")
+    return _fail_with(process, f'See "systemctl status {unit.name}" and "journalctl -xeu {unit.name}" for details.', 1)

@@ -396,7 +396,7 @@ class Systemd:
         except MountFailed as failed:
             if isinstance(failed, SourceMissing) and waited_s < failed.line.device_timeout_s:
                 unit.is_waiting = True
-                self.guest.after(_LOOK_FOR_DEVICE_S, lambda: self._look_again(unit, waited_s + _LOOK_FOR_DEVICE_S))
+                self.guest.after(_LOOK_FOR_DEVICE_S, lambda: self._recheck(unit, waited_s + _LOOK_FOR_DEVICE_S))
                 return
             note_failure(self.guest, failed)
             unit.lacks_mount = True
@@ -406,7 +406,7 @@ class Systemd:
         else:
             self._launch(unit)
 
-    def _look_again(self, unit: Unit, waited_s: float) -> None:
+    def _recheck(self, unit: Unit, waited_s: float) -> None:
         if unit.is_waiting:
             self._mount_and_launch(unit, waited_s)
 

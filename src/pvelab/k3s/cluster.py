@@ -276,7 +276,7 @@ class Cluster:
         if not self.etcd.promote(member):
             self.timer.after(PROMOTION_S, lambda: self._promote(member))
         elif (node := self.store.find("nodes", member.node_name)) and kube_nodes.condition(node, "EtcdIsVoter"):
-            self._tell_vote(member)
+            self._publish_vote(member)
 
     def _evict(self, member: Member) -> None:
         if member in self.etcd.members and member.is_learner and not member.is_up and self.etcd.has_quorum:
@@ -290,7 +290,7 @@ class Cluster:
         if self.has_etcd and any(brings_back_members(server.version, one.version) for one in self.servers.values()):
             self._bring_back_removed()
         self.etcd.agree_on_version({address: etcd_in(one.version) for address, one in self.servers.items()})
-        self.timer.after(GRACE_S, self._look_for_silent)
+        self.timer.after(GRACE_S, self._mark_silent_nodes)
 
     def _bring_back_removed(self) -> None:
         for member in self._removed:
@@ -301,7 +301,7 @@ class Cluster:
     def data_came_back(self, owner: str, version: int) -> None:
         """Start the only server from the data on its disk, which the user may have replaced with an older copy."""
         if self.raft.is_stale(owner, version):
-            self._go_back(version)
+            self._revert_to(version)
 
     def member_started(self, member: Member, *, had_quorum: bool) -> None:
         """Bring a member up to date. If it completes a quorum of stale members, newer writes are lost silently."""
@@ -312,13 +312,13 @@ class Cluster:
         for one in running:
             self.raft.follow(one, older_version or self.store.version)
         if older_version:
-            self._go_back(older_version)
+            self._revert_to(older_version)
         for one in running:
             one.save()
 
-    def _go_back(self, version: int) -> None:
+    def _revert_to(self, version: int) -> None:
         self.raft.jumps.append((self.store.version, version))
-        undone = self.store.go_back(version)
+        undone = self.store.revert_to(version)
         if len(self.etcd.members) > 1:
             self.lost_writes += undone
         for name, running in list(self.kubelets.items()):
@@ -330,12 +330,12 @@ class Cluster:
     def server_stopped(self, address: str) -> None:
         """A server's process is gone."""
         self.servers.pop(address, None)
-        self.timer.after(LEASE_S, self._look_at_leases)
+        self.timer.after(LEASE_S, self._check_leases)
         if self._last_removed and self.timer.now() - self._last_removed[1] < self.forgets_removals_s:
             self.etcd.members.append(self._last_removed[0])
             self._last_removed = None
 
-    def _look_at_leases(self) -> None:
+    def _check_leases(self) -> None:
         if self.has_etcd and not self.etcd.has_quorum:
             for lose in list(self.lease_holders):
                 lose()
@@ -347,17 +347,17 @@ class Cluster:
         """
         member = self.etcd.reset(name, address)
         self.data_came_back(before, version)
-        self._go_on_alone(member)
+        self._reset_to_one_member(member)
 
     def restore_etcd(self, version: int, etcd: tuple[int, int], name: str, address: str) -> None:
         """Like `reset_etcd`, from a snapshot. Nodes and pods keep that state until kubelets report or time out."""
         member = self.etcd.reset(name, address)
         self.etcd.version, self.etcd.is_restored = etcd, True
         self._removed, self._last_removed = [], None
-        self._go_back(version)
-        self._go_on_alone(member)
+        self._revert_to(version)
+        self._reset_to_one_member(member)
 
-    def _go_on_alone(self, member: Member) -> None:
+    def _reset_to_one_member(self, member: Member) -> None:
         self.servers.clear()
         for node in self.store.list("nodes"):
             other = node["metadata"]["name"]
@@ -390,7 +390,7 @@ class Cluster:
         if node and kubelet.is_server and len(self.servers) > 1 and not kube_nodes.is_server(node):
             self.timer.after(ROLE_S, lambda: self._describe_joined(kubelet))
         elif member := self._describe(kubelet):
-            self._tell_vote(member)
+            self._publish_vote(member)
 
     def _describe_joined(self, kubelet: Kubelet) -> None:
         """Mark a joined server's Node as a server. Until then, it looks like an agent."""
@@ -399,7 +399,7 @@ class Cluster:
         if not self.is_available:
             self.timer.after(RETRY_S, lambda: self._describe_joined(kubelet))
         elif member := self._describe(kubelet):
-            self.timer.after(VOTE_S, lambda: self._tell_vote(member))
+            self.timer.after(VOTE_S, lambda: self._publish_vote(member))
 
     def _describe(self, kubelet: Kubelet) -> Member | None:
         """Write the k3s metadata to the Node, and return its etcd member, if any."""
@@ -411,7 +411,7 @@ class Cluster:
         self._change_node(name, lambda node: self._name_member(node, members[0]))
         return members[0]
 
-    def _tell_vote(self, member: Member) -> None:
+    def _publish_vote(self, member: Member) -> None:
         if member in self.etcd.members and self.store.find("nodes", member.node_name):
             texts, now = _LEARNER if member.is_learner else _VOTER, self.timer.now()
             self._change_node(member.node_name, lambda node: kube_nodes.set_vote(node, texts, now))
@@ -431,10 +431,10 @@ class Cluster:
             self.timer.after(RETRY_S, lambda: self.kubelet_ready(kubelet))
         elif not self._has_cni():
             if not self._awaits_cni(self.store.get("nodes", kubelet.node_name)):
-                self._tell_ready(kubelet.node_name, _NO_CNI)
+                self._mark_ready(kubelet.node_name, _NO_CNI)
             self.timer.after(RETRY_S, lambda: self.kubelet_ready(kubelet))
         elif not self.is_too_old(kubelet):
-            self._tell_ready(kubelet.node_name, ("True", "KubeletReady", "kubelet is posting ready status"))
+            self._mark_ready(kubelet.node_name, ("True", "KubeletReady", "kubelet is posting ready status"))
 
     def _has_cni(self) -> bool:
         """Check whether flannel is on, or the user has created the DaemonSet of another CNI."""
@@ -449,7 +449,7 @@ class Cluster:
     def kubelet_unready(self, kubelet: Kubelet) -> None:
         """Record that a running kubelet cannot run pods."""
         if self._reports(kubelet):
-            self._tell_ready(kubelet.node_name, ("False", "KubeletNotReady", "container runtime is down"))
+            self._mark_ready(kubelet.node_name, ("False", "KubeletNotReady", "container runtime is down"))
 
     def kubelet_stopped(self, kubelet: Kubelet) -> None:
         """Record that a kubelet has stopped reporting. Another machine may already have its name."""
@@ -477,16 +477,16 @@ class Cluster:
     def _no_longer_missed(self, node_name: str, stop: object) -> None:
         if self._missed.get(node_name) is stop:
             del self._missed[node_name]
-        self._look_for_silent()
+        self._mark_silent_nodes()
 
-    def _look_for_silent(self) -> None:
+    def _mark_silent_nodes(self) -> None:
         for node in self.store.list("nodes") if self.is_available else []:
             name = node["metadata"]["name"]
             was_reporting = kube_nodes.is_ready(node) or self._awaits_cni(node)
             if name not in self.kubelets and name not in self._missed and was_reporting:
-                self._tell_ready(name, _SILENT)
+                self._mark_ready(name, _SILENT)
 
-    def _tell_ready(self, name: str, texts: tuple[str, str, str]) -> None:
+    def _mark_ready(self, name: str, texts: tuple[str, str, str]) -> None:
         self._change_node(name, lambda node: kube_nodes.mark_ready(node, texts, self.timer.now()))
 
     def _change_node(self, name: str, edit: Callable[[Document], None]) -> None:
@@ -518,9 +518,9 @@ class Cluster:
             self.store.delete("leases", name, LEASES)
         running = self.kubelets.get(name)
         if running:
-            self.timer.after(NODE_LOST_S, lambda: self._tell_kubelet(name, running))
+            self.timer.after(NODE_LOST_S, lambda: self._notify_kubelet(name, running))
 
-    def _tell_kubelet(self, name: str, running: Running) -> None:
+    def _notify_kubelet(self, name: str, running: Running) -> None:
         """Notify a kubelet that its Node was deleted. It registers a new one only after a restart."""
         if self.kubelets.get(name) is running and not self.store.find("nodes", name):
             del self.kubelets[name]
@@ -531,12 +531,12 @@ class Cluster:
         node = self.store.find("nodes", name)
         if not node or "deletionTimestamp" not in node["metadata"]:
             return
-        if self.is_available and self._let_member_go(node):
+        if self.is_available and self._remove_member_of(node):
             self._change_node(name, lambda found: found["metadata"].update(finalizers=[]))
         else:
             self.timer.after(RETRY_S, lambda: self._finalize(name))
 
-    def _let_member_go(self, node: Document) -> bool:
+    def _remove_member_of(self, node: Document) -> bool:
         """Remove the member that the Node names, if it has etcd's label; False while that is not possible."""
         metadata = node["metadata"]
         member = self.etcd.find(metadata["annotations"].get(kube_nodes.MEMBER_NAME, ""))

@@ -110,7 +110,7 @@ class Endpoint:
         return self.is_serving and self.cluster.is_available
 
     @property
-    def is_cast_out(self) -> bool:
+    def is_removed_from_etcd(self) -> bool:
         """Whether this server was removed from etcd while its k3s keeps running."""
         return self.address in self.cluster.cast_out
 
@@ -151,7 +151,7 @@ class Clusters:
         PodController(cluster)
         return cluster
 
-    def found_again(self, old: Cluster, critical: dict[str, str]) -> Cluster:
+    def recreate(self, old: Cluster, critical: dict[str, str]) -> Cluster:
         """Make an empty cluster with the CA and token of another, as a server does that has lost only its database."""
         data_id = f"{old.tokens.ca_hash}+{len(self.by_hash)}"
         cluster = Cluster(self.timer, replace(old.tokens, bootstrap={}), old.ca_pem, critical=critical, data_id=data_id)
@@ -178,7 +178,7 @@ class Clusters:
     def etcd_at(self, address: str) -> Etcd | None:
         """The etcd that listens there, whether it has found the other members or not."""
         if endpoint := self.endpoints.get(address):
-            return endpoint.cluster.etcd if endpoint.cluster.has_etcd and not endpoint.is_cast_out else None
+            return endpoint.cluster.etcd if endpoint.cluster.has_etcd and not endpoint.is_removed_from_etcd else None
         etcds = (cluster.etcd for cluster in self.by_hash.values())
         return next((etcd for etcd in etcds if any(one.address == address and one.is_up for one in etcd.members)), None)
 
@@ -208,12 +208,12 @@ class Clusters:
         """The server at address is gone: connections are refused."""
         endpoint = self.endpoints.pop(address, None)
         if endpoint and endpoint.cluster.data_id != endpoint.cluster.tokens.ca_hash:
-            self.lost.add(endpoint.cluster.data_id)  # a cluster from `found_again` counts only while it runs
+            self.lost.add(endpoint.cluster.data_id)  # a cluster from `recreate` counts only while it runs
         listener = self._listeners.pop(address, None)
         if listener:
             self.guest_listeners.close(listener)
 
-    def stand_before(self, virtual: str, address: str) -> None:
+    def route_virtual_address(self, virtual: str, address: str) -> None:
         """Route a virtual address to any responding server in the cluster of the server at `address`."""
         self._virtual[virtual] = self.endpoints[address].cluster
 

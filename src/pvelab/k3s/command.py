@@ -45,7 +45,7 @@ async def k3s(guest: GuestMachine, process: Process) -> int:
         process.argv = words
         return await kubectl(guest, process)
     if words[:1] != ["server"] and words[:2] not in _TOPICS:
-        process.complain(f"No help topic for '{' '.join(words[:2])}'")
+        process.print_error(f"No help topic for '{' '.join(words[:2])}'")
         return _NO_TOPIC
     try:
         if words[0] == "server":
@@ -55,7 +55,7 @@ async def k3s(guest: GuestMachine, process: Process) -> int:
         else:
             await etcd_snapshot(guest, process, _own_cluster(guest, process))
     except Fatal as problem:
-        process.complain(log_line(guest.clock.now(), "fatal", str(problem)))
+        process.print_error(log_line(guest.clock.now(), "fatal", str(problem)))
         return 1
     return 0
 
@@ -68,7 +68,7 @@ def _show_version(guest: GuestMachine, process: Process) -> int:
             guest.files.read(CONFIG_FILE, process.user)
         except PermissionError:
             text = f"open {CONFIG_FILE}: permission denied"
-            process.complain(log_line(guest.clock.now(), "fatal", text))
+            process.print_error(log_line(guest.clock.now(), "fatal", text))
             return 1
     process.print(f"k3s version {version} ({commit_of(version)})\ngo version go{components_of(version).go}")
     return 0

@@ -149,7 +149,7 @@ class K3sServing:
         is_known = certificate and endpoint.accepts(int(certificate["serialNumber"], 16))
         if not is_known and token not in endpoint.cluster.admin_tokens:
             return unauthorized()
-        if endpoint.is_cast_out:
+        if endpoint.is_removed_from_etcd:
             return _refusal(500, "", ETCD_STOPPED)
         if endpoint.address in endpoint.cluster.starting:
             return Reply(500, "text/plain; charset=utf-8", API_NOT_READY.encode())

@@ -65,7 +65,7 @@ async def install(guest: GuestMachine, process: Process) -> int:
     try:
         await _install(guest, process)
     except Fatal as problem:
-        process.complain(f"[ERROR]  {problem}" if str(problem) else "")
+        process.print_error(f"[ERROR]  {problem}" if str(problem) else "")
         return problem.code
     return 0
 

@@ -34,7 +34,7 @@ def reach(guest: GuestMachine, url: str, *, is_server: bool) -> Cluster:
         trouble = _TIMEOUT
     elif endpoint is None:
         trouble = f"dial tcp {parts.netloc}: connect: connection refused"
-    elif mistrust := _mistrust(guest, endpoint, host):
+    elif mistrust := _find_certificate_error(guest, endpoint, host):
         trouble = f"tls: failed to verify certificate: x509: {mistrust}"
     if endpoint is None or trouble:
         check = "CA cert validation failed" if endpoint else "failed to get CA certs"
@@ -49,7 +49,7 @@ def has_peers(guest: GuestMachine, cluster: Cluster) -> bool:
     return not any(guest.wall(address, PEER_PORT) for address in cluster.servers)
 
 
-def _mistrust(guest: GuestMachine, endpoint: Endpoint, host: str) -> str:
+def _find_certificate_error(guest: GuestMachine, endpoint: Endpoint, host: str) -> str:
     """Return why this machine rejects a server's certificate, or an empty string."""
     now, begins, ends = guest.now(), endpoint.cluster.founded_at, endpoint.valid_until
     if not begins <= now <= ends:

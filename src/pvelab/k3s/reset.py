@@ -17,7 +17,7 @@ from pvelab.k3s.service import ENCRYPTED, OTHER_TOKEN
 from pvelab.k3s.settings import Settings, SettingsProblem, read_settings
 from pvelab.k3s.snapshots import NO_S3
 from pvelab.k3s.tokens import ca_hash
-from pvelab.network.machines import Misused
+from pvelab.network.machines import UsageError
 from pvelab.shell.coreutils import TIMED_OUT
 
 if TYPE_CHECKING:
@@ -47,10 +47,10 @@ _TWO_CLUSTERS = "the lab does not emulate two clusters with the same data"
 
 
 async def cluster_reset(guest: GuestMachine, process: Process) -> int:
-    """Returns the exit code. Raises Fatal, Misused."""
+    """Returns the exit code. Raises Fatal, UsageError."""
     words = process.argv[2:]
     if _RESET not in words:
-        raise Misused(f"only server {_RESET} is known here; the service runs k3s otherwise")
+        raise UsageError(f"only server {_RESET} is known here; the service runs k3s otherwise")
     if process.user != "root":
         raise Fatal(_NOT_ROOT)
     try:
@@ -79,7 +79,7 @@ async def _reset(guest: GuestMachine, process: Process, settings: Settings) -> i
     _say_start(guest, process)
     cluster.reset_etcd(before, data_version, files.note_reset(settings.node_name), guest.address)
     await guest.clock.sleep(_RESET_S)
-    process.complain(log_line(guest.now(), "info", _DONE))
+    process.print_error(log_line(guest.now(), "info", _DONE))
     return 0
 
 
@@ -103,7 +103,7 @@ async def _restore(guest: GuestMachine, process: Process, settings: Settings) ->
         cluster.reset_races -= 1
         raise Fatal(_TLS_RACE)
     if key_of(token) != saved.key:
-        process.complain("\n".join(panic_lines(ENCRYPTED)))
+        process.print_error("\n".join(panic_lines(ENCRYPTED)))
         return _PANIC
     files.forget_reset()
     has_wrong_address = cluster.restore_needs_old_address and guest.address not in saved.addresses
@@ -114,7 +114,7 @@ async def _restore(guest: GuestMachine, process: Process, settings: Settings) ->
     cluster.tokens.server_password = token.rpartition(":")[2]
     cluster.restore_etcd(saved.version, etcd_in(saved.release), files.note_reset(settings.node_name), guest.address)
     files.keep_server(cluster, saved.release)
-    process.complain(log_line(guest.now(), "info", _DONE))
+    process.print_error(log_line(guest.now(), "info", _DONE))
     return 0
 
 
@@ -127,7 +127,7 @@ def _unpack(guest: GuestMachine, process: Process, settings: Settings, files: K3
         raise Fatal(f"{_DATABASE}etcd: snapshot path does not exist: {settings.restore_path}")
     files.member_name(settings.node_name)
     aside = files.set_etcd_aside(guest.clock.now())
-    process.complain(log_line(guest.now(), "info", f"Pre-restore etcd database moved to {aside}"))
+    process.print_error(log_line(guest.now(), "info", f"Pre-restore etcd database moved to {aside}"))
     try:
         return read_snapshot(guest.files.read(path))
     except Damaged as problem:
@@ -135,7 +135,7 @@ def _unpack(guest: GuestMachine, process: Process, settings: Settings, files: K3
 
 
 async def _never_end(guest: GuestMachine, process: Process) -> int:
-    process.complain(log_line(guest.now(), "info", "Waiting for etcd server to become available"))
+    process.print_error(log_line(guest.now(), "info", "Waiting for etcd server to become available"))
     await process.flush()
     await (guest.is_off.wait() if process.limit_s is None else guest.clock.sleep(process.limit_s))
     return TIMED_OUT
@@ -143,4 +143,4 @@ async def _never_end(guest: GuestMachine, process: Process) -> int:
 
 def _say_start(guest: GuestMachine, process: Process) -> None:
     version = guest.k3s_version(guest.k3s_binary("k3s")) or ""
-    process.complain(log_line(guest.now(), "info", f"Starting k3s {version} ({commit_of(version)})"))
+    process.print_error(log_line(guest.now(), "info", f"Starting k3s {version} ({commit_of(version)})"))

@@ -29,7 +29,7 @@ _SAVE_S = 1.0
 
 
 async def etcd_snapshot(guest: GuestMachine, process: Process, cluster: Cluster) -> None:
-    """Raises Fatal, Misused."""
+    """Raises Fatal, UsageError."""
     options, (_, verb, *names) = read_options(process, "o:", _OPTIONS)
     settings = read_settings(guest.files, guest.hostname, [], process.env)
     data_dir = options.get("--data-dir", settings.data_dir)
@@ -72,10 +72,12 @@ def _save(guest: GuestMachine, process: Process, cluster: Cluster, path: str, *,
         addresses = tuple(member.address for member in cluster.etcd.members)
         saved = Saved(tokens.ca_hash, cluster.store.version, key_of(tokens.server_token), release, addresses)
         guest.files.provide(path, snapshot_file(saved), mode=0o600)
-    process.complain(log_line(now, "info", f"Saving etcd snapshot to {path}"))
+    process.print_error(log_line(now, "info", f"Saving etcd snapshot to {path}"))
     process.print(json.dumps({"level": "info", "msg": "saved", "path": path}, separators=(",", ":")))
-    process.complain(log_line(now, "info", "Reconciling etcd snapshot data in k3s-etcd-snapshots ConfigMap"))
-    process.complain(log_line(now, "info", "Reconciliation of snapshot data in k3s-etcd-snapshots ConfigMap complete"))
+    process.print_error(log_line(now, "info", "Reconciling etcd snapshot data in k3s-etcd-snapshots ConfigMap"))
+    process.print_error(
+        log_line(now, "info", "Reconciliation of snapshot data in k3s-etcd-snapshots ConfigMap complete")
+    )
 
 
 def _delete(guest: GuestMachine, process: Process, folder: str, names: list[str]) -> None:
@@ -87,7 +89,7 @@ def _delete(guest: GuestMachine, process: Process, folder: str, names: list[str]
         if is_there:
             guest.files.remove(f"{folder}/{name}")
         level, outcome = ("info", "deleted") if is_there else ("warning", "not found")
-        process.complain(log_line(guest.clock.now(), level, f"Snapshot {name} {outcome}."))
+        process.print_error(log_line(guest.clock.now(), level, f"Snapshot {name} {outcome}."))
 
 
 def _list(guest: GuestMachine, process: Process, folder: str, form: str) -> None:

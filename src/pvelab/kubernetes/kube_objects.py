@@ -182,7 +182,7 @@ class ObjectStore:
             metadata.update(deletionTimestamp=due, deletionGracePeriodSeconds=grace_s)
             self._changed("MODIFIED", plural, held)
 
-    def go_back(self, version: int) -> tuple[str, ...]:
+    def revert_to(self, version: int) -> tuple[str, ...]:
         """Revert all objects to a version, and return the names of those that were written since."""
         then: dict[Key, bytes | None] = {}
         since: set[Key] = set()

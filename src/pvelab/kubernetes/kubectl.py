@@ -40,7 +40,7 @@ _LOOK_S, _RETRY_S = 1, 5
 _NO_VERSION = {"resourceVersion": "", "selfLink": ""}
 
 
-class Complaint(Exception):
+class KubectlError(Exception):
     """An error that kubectl prints to stderr before it exits with 1."""
 
 
@@ -70,40 +70,40 @@ async def kubectl(guest: GuestMachine, process: Process) -> int:
     verb, *rest = words or ["help"]
     try:
         if verb not in _VERBS:
-            raise Complaint(f'error: unknown command "{verb}" for "kubectl"')
+            raise KubectlError(f'error: unknown command "{verb}" for "kubectl"')
         cluster = await _connect(guest, process, seconds(options.get("--request-timeout", "0")))
         await _VERBS[verb](Call(guest, process, cluster, options, rest))
-    except Complaint as problem:
-        process.complain(str(problem))
+    except KubectlError as problem:
+        process.print_error(str(problem))
     except KubeError as error:
-        process.complain(f"Error from server ({error.reason}): {error.message}")
+        process.print_error(f"Error from server ({error.reason}): {error.message}")
     else:
         return 0
     return 1
 
 
 async def _connect(guest: GuestMachine, process: Process, patience_s: float) -> Cluster:
-    """The cluster of this machine's own server. Raises Complaint."""
+    """The cluster of this machine's own server. Raises KubectlError."""
     if not guest.files.exists(KUBECONFIG):
-        raise Complaint(
+        raise KubectlError(
             "The connection to the server localhost:8080 was refused - did you specify the right host or port?"
         )
     try:
         guest.files.read(KUBECONFIG, process.user)
     except PermissionError:
         text = f'error: error loading config file "{KUBECONFIG}": open {KUBECONFIG}: permission denied'
-        raise Complaint(text) from None
+        raise KubectlError(text) from None
     endpoint = guest.surroundings.clusters.endpoints.get(guest.address)
     if endpoint is None and "json" in process.argv:
         process.print(_indented(json.dumps({"apiVersion": "v1", "items": [], "kind": "List", "metadata": _NO_VERSION})))
     if endpoint is None:
-        raise Complaint(
+        raise KubectlError(
             "The connection to the server 127.0.0.1:6443 was refused - did you specify the right host or port?"
         )
     if endpoint.now() > endpoint.valid_until:
-        raise Complaint("error: You must be logged in to the server (Unauthorized)")
-    if endpoint.is_cast_out:
-        raise Complaint(f"Error from server: {ETCD_STOPPED}")
+        raise KubectlError("error: You must be logged in to the server (Unauthorized)")
+    if endpoint.is_removed_from_etcd:
+        raise KubectlError(f"Error from server: {ETCD_STOPPED}")
     if endpoint.address in endpoint.cluster.starting:
         text = f'an error on the server ("{API_NOT_READY}") has prevented the request from succeeding'
         raise KubeError(500, "InternalError", text)
@@ -113,7 +113,7 @@ async def _connect(guest: GuestMachine, process: Process, patience_s: float) -> 
             raise KubeError(504, "Timeout", _NO_RESPONSE)
         await guest.clock.sleep(patience_s)
         text = "net/http: request canceled (Client.Timeout exceeded while awaiting headers)"
-        raise Complaint(f"Unable to connect to the server: {text}")
+        raise KubectlError(f"Unable to connect to the server: {text}")
     return endpoint.cluster
 
 
@@ -123,16 +123,16 @@ def seconds(text: str) -> float:
 
 
 def _target(call: Call, words: Sequence[str]) -> tuple[Kind, list[str]]:
-    """Kind and names, from `node X Y` or `node/X`. Raises Complaint."""
+    """Kind and names, from `node X Y` or `node/X`. Raises KubectlError."""
     if not words:
-        raise Complaint("error: You must specify the type of resource.")
+        raise KubectlError("error: You must specify the type of resource.")
     word, _, name = words[0].partition("/")
     kind = _kind(word, filter(call.cluster.store.serves, KINDS.values()))
     return kind, [*([name] if name else []), *words[1:]]
 
 
 def _kind(word: str, kinds: Iterable[Kind]) -> Kind:
-    """From `pods`, `Pod`, `po`, `volumes.longhorn.io` or `deployments.v1.apps`. Raises Complaint."""
+    """From `pods`, `Pod`, `po`, `volumes.longhorn.io` or `deployments.v1.apps`. Raises KubectlError."""
     name, _, group = word.lower().partition(".")
     for kind in kinds:
         is_named = name and name in (kind.plural, kind.name.lower(), kind.short)
@@ -141,8 +141,8 @@ def _kind(word: str, kinds: Iterable[Kind]) -> Kind:
     raise _unknown(word)
 
 
-def _unknown(word: str) -> Complaint:
-    return Complaint(f'error: the server doesn\'t have a resource type "{word.partition(".")[0]}"')
+def _unknown(word: str) -> KubectlError:
+    return KubectlError(f'error: the server doesn\'t have a resource type "{word.partition(".")[0]}"')
 
 
 # --- get --------------------------------------------------------------------------------------------------------------
@@ -172,7 +172,7 @@ async def _get(call: Call) -> None:
     for kind, documents in listed:
         _print(call, kind, documents, is_list=len(targets) > 1 or len(targets[0][1]) != 1)
     if failures and "--ignore-not-found" not in call.options:
-        raise Complaint("\n".join(failures))
+        raise KubectlError("\n".join(failures))
 
 
 def _raw(cluster: Cluster, path: str) -> bytes:
@@ -197,11 +197,11 @@ def _print(call: Call, kind: Kind, documents: Sequence[Document], *, is_list: bo
     elif path:
         call.process.out += str(value_at(whole if is_list else documents[0], path[1]) or "").encode()
     elif output not in ("", "wide"):
-        raise Complaint(
+        raise KubectlError(
             f"error: the lab's kubectl has no output {output!r}: give json, name, wide or jsonpath={{.PATH}}"
         )
     elif not documents:
-        call.process.complain("No resources found")
+        call.process.print_error("No resources found")
     else:
         call.process.print(table(_rows(call, kind, documents)))
 
@@ -244,7 +244,7 @@ async def _create(call: Call) -> None:
     elif call.guest.files.is_file(path):
         text = call.guest.files.read(path, call.process.user)
     else:
-        raise Complaint(f'error: the path "{path}" does not exist')
+        raise KubectlError(f'error: the path "{path}" does not exist')
     for document in yaml.safe_load_all(text):
         group = document.get("apiVersion", "").rpartition("/")[0]
         kind, metadata = _kind(f"{document['kind']}.{group}", KINDS.values()), document["metadata"]
@@ -265,7 +265,7 @@ async def _delete(call: Call) -> None:
     """Return when the objects are gone, or at once with --wait=false."""
     kind, names = _target(call, call.words)
     if not names:
-        raise Complaint("error: resource(s) were provided, but no name was specified")
+        raise KubectlError("error: resource(s) were provided, but no name was specified")
     store, place, left_s = call.cluster.store, call.place(kind), call.timeout_s
     for name in names:
         if "--ignore-not-found" in call.options and not store.find(kind.key, name, place):
@@ -274,7 +274,7 @@ async def _delete(call: Call) -> None:
         call.process.print(f'{kind.shown} "{name}" deleted')
         while call.options.get("--wait") != "false" and store.find(kind.key, name, place):
             if left_s <= 0:
-                raise Complaint(f"error: timed out waiting for the condition on {kind.qualified}/{name}")
+                raise KubectlError(f"error: timed out waiting for the condition on {kind.qualified}/{name}")
             await call.guest.clock.sleep(_LOOK_S)
             left_s -= _LOOK_S
 
@@ -284,13 +284,13 @@ async def _annotate(call: Call) -> None:
     kind, words = _target(call, call.words)
     changes = _parse_updates(words[1:])
     if not changes:
-        raise Complaint("error: at least one annotation update is required")
+        raise KubectlError("error: at least one annotation update is required")
     name = words[0]
     held = call.cluster.store.get(kind.key, name, call.place(kind))["metadata"].get("annotations") or {}
     for key, value in changes.items():
         if value is not None and held.get(key, value) != value and "--overwrite" not in call.options:
             found = f"'{key}' already has a value ({held[key]})"
-            raise Complaint(f"error: --overwrite is false but found the following declared annotation(s): {found}")
+            raise KubectlError(f"error: --overwrite is false but found the following declared annotation(s): {found}")
     kube_api.patch(call.cluster, kind, name, {"metadata": {"annotations": changes}}, call.place(kind))
     call.process.print(f"{kind.shown}/{name} annotated")
 
@@ -305,7 +305,7 @@ async def _patch(call: Call) -> None:
     kind, names = _target(call, call.words)
     change = _parse_patch(call.options)
     if not names:
-        raise Complaint("error: resource(s) were provided, but no name was specified")
+        raise KubectlError("error: resource(s) were provided, but no name was specified")
     for name in names:
         before = _contents(call.cluster.store.get(kind.key, name, call.place(kind)))
         after = _contents(kube_api.patch(call.cluster, kind, name, change, call.place(kind)))
@@ -315,14 +315,14 @@ async def _patch(call: Call) -> None:
 def _parse_patch(options: Mapping[str, str]) -> Document:
     text = options.get("-p") or options.get("--patch")
     if not text:
-        raise Complaint("error: must specify --patch or --patch-file containing the contents of the patch")
+        raise KubectlError("error: must specify --patch or --patch-file containing the contents of the patch")
     try:
         change = yaml.safe_load(text)
     except yaml.YAMLError as error:
-        raise Complaint(f"error: unable to parse {json.dumps(text)}") from error
+        raise KubectlError(f"error: unable to parse {json.dumps(text)}") from error
     style = options.get("--type", "strategic")
     if not (isinstance(change, dict) and (style == "merge" or (style == "strategic" and not _has_list(change)))):
-        raise Complaint("error: the emulator's kubectl only applies merge patches, and strategic ones without lists")
+        raise KubectlError("error: the emulator's kubectl only applies merge patches, and strategic ones without lists")
     return change
 
 
@@ -339,12 +339,12 @@ async def _label(call: Call) -> None:
     kind, words = _target(call, call.words)
     labels = _parse_updates(words[1:])
     if kind.plural not in ("nodes", "pods") or not labels:
-        raise Complaint("error: at least one label update is required, of a node or a pod")
+        raise KubectlError("error: at least one label update is required, of a node or a pod")
     name = words[0]
     held = call.cluster.store.get(kind.key, name, call.place(kind))["metadata"].get("labels") or {}
     for key, value in labels.items():
         if value is not None and held.get(key, value) != value and "--overwrite" not in call.options:
-            raise Complaint(f"error: '{key}' already has a value ({held[key]}), and --overwrite is false")
+            raise KubectlError(f"error: '{key}' already has a value ({held[key]}), and --overwrite is false")
     kube_api.patch(call.cluster, kind, name, {"metadata": {"labels": labels}}, call.place(kind))
     is_changed = any(held.get(key) != value for key, value in labels.items())
     call.process.print(f"{kind.shown}/{name} {'' if is_changed else 'not '}labeled")
@@ -354,19 +354,21 @@ async def _taint(call: Call) -> None:
     """`taint node NAME KEY=VALUE:EFFECT KEY:EFFECT- KEY-`."""
     kind, (name, *texts) = _target(call, call.words)
     if kind.plural != "nodes" or not texts:
-        raise Complaint("error: at least one taint update is required, of a node")
+        raise KubectlError("error: at least one taint update is required, of a node")
     held = call.cluster.store.get("nodes", name)["spec"].get("taints", [])
     given = [parse_taint(text) for text in texts if not text.endswith("-")]
     kept = [one for one in held if all((one["key"], one["effect"]) != (new["key"], new["effect"]) for new in given)]
     if kept != held and "--overwrite" not in call.options:
         keys = ",".join(one["key"] for one in held if one not in kept)
-        raise Complaint(f"error: node {name} already has {keys} taint(s) with same effect(s) and --overwrite is false")
+        raise KubectlError(
+            f"error: node {name} already has {keys} taint(s) with same effect(s) and --overwrite is false"
+        )
     removals = [text.removesuffix("-") for text in texts if text.endswith("-")]
     for text in removals:
         pair, _, effect = text.partition(":")
         removed = [one for one in kept if one["key"] == pair.partition("=")[0] and effect in ("", one["effect"])]
         if not removed:
-            raise Complaint(f'error: taint "{text}" not found')
+            raise KubectlError(f'error: taint "{text}" not found')
         kept = [one for one in kept if one not in removed]
     kube_api.patch(call.cluster, kind, name, {"spec": {"taints": [*given, *kept] or None}})
     if "--overwrite" in call.options or (given and removals):
@@ -396,7 +398,7 @@ def _schedule(call: Call, name: str, *, is_allowed: bool) -> None:
 
 
 async def _drain(call: Call) -> None:
-    """Cordon nodes and evict their pods. Raises Complaint where some may not be evicted, or time is up."""
+    """Cordon nodes and evict their pods. Raises KubectlError where some may not be evicted, or time is up."""
     for name in call.words:
         _schedule(call, name, is_allowed=False)
         pods = call.cluster.store.list("pods", selector=f"spec.nodeName={name}")
@@ -405,22 +407,22 @@ async def _drain(call: Call) -> None:
         others = [pod for pod in pods if pod not in of_daemons]
         problems = _problems(call, of_daemons, others)
         if of_daemons and not problems:
-            call.process.complain(f"Warning: ignoring DaemonSet-managed Pods: {_names(of_daemons)}")
+            call.process.print_error(f"Warning: ignoring DaemonSet-managed Pods: {_names(of_daemons)}")
         problems = problems or await _evict(call, others)
         if problems:
             told = problems[0] if len(problems) == 1 else f"[{', '.join(problems)}]"
             error = f'error: unable to drain node "{name}" due to error: {told}, continuing command...'
-            raise Complaint("\n".join([error, "There are pending nodes to be drained:", f" {name}", *problems]))
+            raise KubectlError("\n".join([error, "There are pending nodes to be drained:", f" {name}", *problems]))
         call.process.print(f"node/{name} drained")
 
 
 def _is_selected(call: Call, pod: Document) -> bool:
-    """Apply --pod-selector. Raises Complaint unless it has the form KEY=VALUE or KEY!=VALUE."""
+    """Apply --pod-selector. Raises KubectlError unless it has the form KEY=VALUE or KEY!=VALUE."""
     if "--pod-selector" not in call.options:
         return True
     found = re.fullmatch(r"([\w./-]+)(!?=)([\w.-]*)", call.options["--pod-selector"])
     if not found:
-        raise Complaint("error: the emulator's kubectl only selects pods by KEY=VALUE or KEY!=VALUE")
+        raise KubectlError("error: the emulator's kubectl only selects pods by KEY=VALUE or KEY!=VALUE")
     key, operator, value = found.groups()
     return bool(((pod["metadata"].get("labels") or {}).get(key) == value) == (operator == "="))
 
@@ -479,7 +481,7 @@ def _try_eviction(call: Call, pod: Document) -> bool:
     except KubeError as error:
         if error.code != HTTPStatus.TOO_MANY_REQUESTS:
             raise
-        call.process.complain(f"error when {_evicting(pod)} (will retry after {_RETRY_S}s): {error.message}")
+        call.process.print_error(f"error when {_evicting(pod)} (will retry after {_RETRY_S}s): {error.message}")
         return False
     return True
 

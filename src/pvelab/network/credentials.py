@@ -11,7 +11,7 @@ from pvelab.downloads.openpgp import SigningKey
 from pvelab.network import certs
 from pvelab.network.addresses import SSH_PORT, Network
 from pvelab.spec import LabSpec
-from pvelab.workstation.env_file import Papers
+from pvelab.workstation.env_file import CredentialFiles
 
 TOKEN_USER, TOKEN_NAME = "root@pam", "lab"
 IMAGE_SIGNER = "Lab Image Automatic Signing Key <images@lab>"
@@ -70,7 +70,7 @@ def known_hosts(identity: Identity, spec: LabSpec, network: Network, others: Map
     return "".join(certs.known_hosts_line(address, SSH_PORT, line) + "\n" for address, line in keys.items())
 
 
-def write_papers(identity: Identity, spec: LabSpec, network: Network, folder: Path) -> Papers:
+def write_credential_files(identity: Identity, spec: LabSpec, network: Network, folder: Path) -> CredentialFiles:
     """Write CA, key pair, known_hosts and the key of the images into folder."""
     keys = folder / "ssh"
     keys.mkdir(parents=True, exist_ok=True)
@@ -80,7 +80,7 @@ def write_papers(identity: Identity, spec: LabSpec, network: Network, folder: Pa
     known_hosts_path.write_text(known_hosts(identity, spec, network, {}))
     image_key_path = folder / "image-signing-key.asc"
     image_key_path.write_text(identity.image_key.armored)
-    return Papers(
+    return CredentialFiles(
         ca_path=ca_path,
         known_hosts_path=known_hosts_path,
         key_path=keys / "id_ed25519",

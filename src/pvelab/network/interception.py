@@ -124,19 +124,19 @@ class Traps:
 
     async def on_api(self, node: str, method: str, path: str, params: Mapping[str, str]) -> Action | None:
         """Intercept a request to a node's API."""
-        return await self._sprung_by(Arrival(node, method, path, params=dict(params)))
+        return await self._find_triggered(Arrival(node, method, path, params=dict(params)))
 
     async def on_ssh(self, machine: Machine, user: str, command_line: str) -> Action | None:
         """Intercept a command line on any machine."""
         del user
-        return await self._sprung_by(Arrival(machine.hostname, command_line=command_line))
+        return await self._find_triggered(Arrival(machine.hostname, command_line=command_line))
 
     def clear(self) -> None:
         """Remove all traps and listeners."""
         self.waiting.clear()
         self.listeners.clear()
 
-    async def _sprung_by(self, arrival: Arrival) -> Action | None:
+    async def _find_triggered(self, arrival: Arrival) -> Action | None:
         taken = [trap.take(arrival) for trap in self.waiting]
         if self.listeners:
             async with self._turn:

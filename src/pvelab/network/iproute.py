@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from pvelab.network.machines import Misused, Process, read_options
+from pvelab.network.machines import Process, UsageError, read_options
 
 FOREVER_S = 4294967295
 WRONG_USAGE = 255
@@ -107,10 +107,10 @@ def ip(process: Process, topics: Mapping[str, Topic]) -> int:
     words = [word for word in process.argv[1:] if word not in options]
     topic = next((name for name in topics if words and name.startswith(words[0])), None)
     if unknown := options - {"-j", "-4", "-6"}:
-        process.complain(f'Option "{min(unknown)}" is unknown, try "ip -help".')
+        process.print_error(f'Option "{min(unknown)}" is unknown, try "ip -help".')
         return WRONG_USAGE
     if topic is None:
-        process.complain(f'Object "{" ".join(words[:1])}" is unknown, try "ip help".')
+        process.print_error(f'Object "{" ".join(words[:1])}" is unknown, try "ip help".')
         return 1
     version = 4 if "-4" in options else 6 if "-6" in options else None
     return topics[topic](process, version, words[2:] if words[1:2] == ["show"] else words[1:])
@@ -121,7 +121,7 @@ def addresses(links: Sequence[Link]) -> Topic:
 
     def show(process: Process, version: int | None, words: list[str]) -> int:
         if words or "-j" not in process.argv:
-            raise Misused("only `ip -j [-4|-6] address show` is known here", WRONG_USAGE)
+            raise UsageError("only `ip -j [-4|-6] address show` is known here", WRONG_USAGE)
         rows = [link.as_json(number, version) for number, link in enumerate(links, 1)]
         process.print(json.dumps([row for row in rows if row["addr_info"] or not version], separators=(",", ":")))
         return 0
@@ -135,7 +135,7 @@ def neighbours(table: Iterable[Neighbour]) -> Topic:
     def show(process: Process, version: int | None, words: list[str]) -> int:
         wanted = words[-1] if words else ""
         if words not in ([], [wanted], ["to", wanted]) or "-j" in process.argv:
-            raise Misused("only `ip [-4|-6] neighbour show [to ADDRESS]` is known here", WRONG_USAGE)
+            raise UsageError("only `ip [-4|-6] neighbour show [to ADDRESS]` is known here", WRONG_USAGE)
         for one in table:
             if wanted in ("", one.address) and _is_of(version, one.address):
                 mac = "" if one.state in ("INCOMPLETE", "FAILED") else f" lladdr {one.mac}"
@@ -149,7 +149,7 @@ def ping(process: Process, devices: Iterable[str], reach: Callable[[str, str], b
     """ping -c COUNT [-W SECONDS] ADDRESS[%DEVICE]; no time passes. `reach` tells if an address answers on a device."""
     options, words = read_options(process, "c:W:")
     if len(words) != 1 or not options.get("-c", "").isdigit():
-        raise Misused("only -c COUNT, -W SECONDS and one address are known here", 2)
+        raise UsageError("only -c COUNT, -W SECONDS and one address are known here", 2)
     target, count = words[0], int(options["-c"])
     plain, _, device = target.partition("%")
     try:
@@ -157,7 +157,7 @@ def ping(process: Process, devices: Iterable[str], reach: Callable[[str, str], b
         if device and device not in devices:
             raise ValueError(device)
     except ValueError:
-        raise Misused(f"{target}: Name or service not known", 2) from None
+        raise UsageError(f"{target}: Name or service not known", 2) from None
     answers = reach(str(address), device)
     name = f"{target}({target})" if address.version == 6 else f"{target} ({target})"
     process.print(f"PING {name} 56 data bytes\n")

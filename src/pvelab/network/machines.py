@@ -91,7 +91,7 @@ class Process:
         """Write a line to standard output."""
         self.out += text.encode() + b"\n"
 
-    def complain(self, text: str) -> None:
+    def print_error(self, text: str) -> None:
         """Write a line to standard error."""
         self.err += text.encode() + b"\n"
 
@@ -99,7 +99,7 @@ class Process:
 Command = Callable[[Process], Awaitable[int]]
 
 
-class Misused(Exception):
+class UsageError(Exception):
     """The arguments are invalid or not emulated. The message says which, and `code` is the exit code."""
 
     def __init__(self, text: str, code: int = 1) -> None:
@@ -108,14 +108,14 @@ class Misused(Exception):
 
 
 def read_options(process: Process, short: str = "", long: Sequence[str] = ()) -> tuple[dict[str, str], list[str]]:
-    """A program's options as getopt(3) reads them, and its other words. Raises Misused.
+    """A program's options as getopt(3) reads them, and its other words. Raises UsageError.
 
     Values of an option that is given repeatedly are lines of one text.
     """
     try:
         found, words = getopt.gnu_getopt(process.argv[1:], short, list(long))
     except getopt.GetoptError as refused:
-        raise Misused(f"unrecognized option '{refused.opt}'") from None
+        raise UsageError(f"unrecognized option '{refused.opt}'") from None
     return {name: "\n".join(text for one, text in found if one == name) for name, _ in found}, words
 
 

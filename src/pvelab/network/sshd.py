@@ -237,7 +237,7 @@ class _Command:
                 self.exit_code = 1
                 await streams.err(_NO_PROMPT)
             elif action.kind != "reset":
-                with workers.fated(action.fate):
+                with workers.with_task_fault(action.task_fault):
                     self.exit_code = await terminal.run(self._text)
                 if out is not streams.out:
                     await streams.out(action.altered(bytes(held)))

@@ -9,8 +9,8 @@ from pvelab.proxmox.responses import (
     ROOT_SSH,
     Answer,
     ApiError,
+    Caller,
     UploadedFile,
-    Who,
     bad_parameter,
     refused,
     without_config,
@@ -19,7 +19,7 @@ from pvelab.proxmox.routes import ROUTES, Call, Route, transfer
 from pvelab.proxmox.rules import permissions
 from pvelab.proxmox.state import Node, World
 
-__all__ = ["ROOT_SSH", "Answer", "Api", "ApiError", "UploadedFile", "Who"]
+__all__ = ["ROOT_SSH", "Answer", "Api", "ApiError", "Caller", "UploadedFile"]
 
 PROXY_TIMEOUT_S = 30.0
 INVALID_PARAMETERS = "Parameter verification failed."
@@ -32,20 +32,24 @@ class Api:
     def __init__(self, world: World) -> None:
         self.world = world
 
-    async def call(self, method: str, path: str, params: Mapping[str, str], who: Who, node: str) -> Answer:
+    async def call(self, method: str, path: str, params: Mapping[str, str], caller: Caller, node: str) -> Answer:
         """Carry out METHOD path (without /api2/json) as received by `node`.
 
         Worker methods return the UPID as data at once. Raises ApiError.
         """
-        route, call = await self._find(method, path, params, who, node)
+        route, call = await self._find(method, path, params, caller, node)
         return await route(call)
 
-    async def upload(self, path: str, params: Mapping[str, str], file: UploadedFile, who: Who, node: str) -> Answer:
+    async def upload(
+        self, path: str, params: Mapping[str, str], file: UploadedFile, caller: Caller, node: str
+    ) -> Answer:
         """POST /nodes/{node}/storage/{storage}/upload with a file that has arrived. Raises ApiError."""
-        _, call = await self._find("POST", path, {**params, "filename": file.filename}, who, node)
+        _, call = await self._find("POST", path, {**params, "filename": file.filename}, caller, node)
         return Answer(await transfer.upload(call, file, self.world.nodes[node]))
 
-    async def _find(self, method: str, path: str, params: Mapping[str, str], who: Who, node: str) -> tuple[Route, Call]:
+    async def _find(
+        self, method: str, path: str, params: Mapping[str, str], caller: Caller, node: str
+    ) -> tuple[Route, Call]:
         """Return the handler of a request that is valid and permitted. Raises ApiError."""
         path = "/" + path.strip("/")
         declared = schema.load(self.world.profile.release).find(method, path)
@@ -58,14 +62,14 @@ class Api:
         values = {**params, **declared.in_path}
         if values.get("node") == "localhost":
             values["node"] = node
-        permissions.check(self.world, who, declared.permission, values)
+        permissions.check(self.world, caller, declared.permission, values)
         target = self._node(values.get("node", values.get("check-node", node)))
         if declared.is_proxied and target.hostname != node:
             await self._reach(target)
         errors = schema.verify(declared.properties, values)
         if errors:
             raise ApiError(400, INVALID_PARAMETERS, errors)
-        return route, Call(self.world, who, target, values)
+        return route, Call(self.world, caller, target, values)
 
     def _node(self, name: str) -> Node:
         target = self.world.nodes.get(name)

@@ -19,7 +19,7 @@ from aiohttp.multipart import BodyPartReader
 
 from pvelab.proxmox import workers
 from pvelab.proxmox.api import Api
-from pvelab.proxmox.responses import ApiError, UploadedFile, Who, without_config
+from pvelab.proxmox.responses import ApiError, Caller, UploadedFile, without_config
 from pvelab.proxmox.state import Action, ApiRequest, World
 
 PREFIX = "/api2/json"
@@ -101,19 +101,19 @@ class NodeApi:
             _check_request(request)
             if not world.nodes[self.hostname].has_config:
                 raise without_config()
-            who = _who(world, request, path)
+            caller = _identify_caller(world, request, path)
             if UPLOAD_PATH.fullmatch(path) and request.content_type == "multipart/form-data":
-                return await self._upload(world, exchange, who)
+                return await self._upload(world, exchange, caller)
             exchange.params = await _params(request)
             action = await world.hooks.intercept(self.hostname, request.method, path, exchange.params) or UNTOUCHED
             await _before(world, request, action)
-            with workers.fated(action.fate):
-                answer = await Api(world).call(request.method, path, exchange.params, who, self.hostname)
+            with workers.with_task_fault(action.task_fault):
+                answer = await Api(world).call(request.method, path, exchange.params, caller, self.hostname)
         except ApiError as error:
             return _failure(error)
         return _after(action, _response(200, "OK", {"data": answer.data, **answer.beside}))
 
-    async def _upload(self, world: World, exchange: _Exchange, who: Who) -> web.Response:
+    async def _upload(self, world: World, exchange: _Exchange, caller: Caller) -> web.Response:
         action = await world.hooks.intercept(self.hostname, "POST", exchange.path, exchange.params) or UNTOUCHED
         if action.kind == "drop":
             await _take_half(exchange.request)
@@ -121,8 +121,8 @@ class NodeApi:
         exchange.params, file = await _read_upload(world, exchange.request)
         try:
             await _before(world, exchange.request, action)
-            with workers.fated(action.fate):
-                answer = await Api(world).upload(exchange.path, exchange.params, file, who, self.hostname)
+            with workers.with_task_fault(action.task_fault):
+                answer = await Api(world).upload(exchange.path, exchange.params, file, caller, self.hostname)
         except (ApiError, Cut):
             file.path.unlink(missing_ok=True)
             raise
@@ -149,11 +149,11 @@ def _check_request(request: web.BaseRequest) -> None:
         raise ApiError(NOT_IMPLEMENTED, f"no such file '{request.path}'", has_body=False)
 
 
-def _who(world: World, request: web.BaseRequest, path: str) -> Who:
+def _identify_caller(world: World, request: web.BaseRequest, path: str) -> Caller:
     """Return the owner of the API token. Tickets are not emulated."""
     given = TOKEN_HEADER.match(request.headers.get("Authorization", ""))
     if given is None and path == "/access/ticket":
-        return Who("")
+        return Caller("")
     if given is None:
         raise ApiError(401, "No ticket", has_body=False)
     match = TOKEN.fullmatch(unquote(given[1]))
@@ -161,7 +161,7 @@ def _who(world: World, request: web.BaseRequest, path: str) -> Who:
     is_valid = match and token and token.secret == match[3] and world.users[token.userid].is_enabled
     if not token or not is_valid or (token.expire and token.expire <= world.clock.now()):
         raise ApiError(401, "Authentication failed!", has_body=False)
-    return Who(token.userid, token.name)
+    return Caller(token.userid, token.name)
 
 
 async def _params(request: web.BaseRequest) -> dict[str, str]:

@@ -9,7 +9,7 @@ from typing import Any
 
 
 @dataclass(frozen=True, slots=True)
-class Who:
+class Caller:
     """The caller: a user, or one of their tokens."""
 
     user: str
@@ -27,7 +27,7 @@ class Who:
 
 
 FAILURE = 500
-ROOT_SSH = Who("root@pam")
+ROOT_SSH = Caller("root@pam")
 
 
 class WarningLine(str):

@@ -106,11 +106,11 @@ def load(release: str) -> Schema:
     packed = resources.files("pvelab.proxmox").joinpath("schemas", name).read_bytes()
     paths = json.loads(gzip.decompress(packed))["paths"]
     if release == "8.2":
-        _take_back(paths)
+        _downgrade_schema(paths)
     return Schema(paths)
 
 
-def _take_back(paths: Mapping[str, Mapping[str, Any]]) -> None:
+def _downgrade_schema(paths: Mapping[str, Mapping[str, Any]]) -> None:
     """Remove what 8.2 lacks from the 8.4 schema. Source: the Debian changelogs of qemu-server and pve-storage."""
     for methods in paths.values():
         for method in methods.values():

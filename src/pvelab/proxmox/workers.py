@@ -9,15 +9,15 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from math import inf
 
-from pvelab.proxmox.responses import ApiError, Who
-from pvelab.proxmox.state import Fate, Node, Task, World
+from pvelab.proxmox.responses import ApiError, Caller
+from pvelab.proxmox.state import Node, Task, TaskFault, World
 
 POLL_S = 0.5
 LOCK_TIMEOUT_S = 10.0
 STUCK_LOOK_S = 5.0
 CUT_OFF = "unexpected status"
 """What is read as the end of a task whose log breaks off. Source: pve-common, Tools.pm, upid_read_status."""
-_fate: ContextVar[Fate | None] = ContextVar("fate", default=None)
+_task_fault: ContextVar[TaskFault | None] = ContextVar("task_fault", default=None)
 UPID = re.compile(
     r"UPID:(?P<node>[A-Za-z0-9][A-Za-z0-9-]*):(?P<pid>[0-9A-F]{8}):(?P<pstart>[0-9A-F]{8,9}):"
     r"(?P<starttime>[0-9A-F]{8}):(?P<type>[^:\s]+):(?P<id>[^:\s]*):(?P<user>[^:\s]+):"
@@ -38,7 +38,7 @@ class Job:
     node: Node
     type: str
     id: str
-    who: Who
+    caller: Caller
     vmid: int = 0
 
 
@@ -50,13 +50,13 @@ class Interrupted(ApiError):
 
 
 @contextmanager
-def fated(fate: Fate | None) -> Iterator[None]:
-    """Apply a `Fate` to the tasks that start within this block."""
-    before = _fate.set(fate)
+def with_task_fault(task_fault: TaskFault | None) -> Iterator[None]:
+    """Apply a `TaskFault` to the tasks that start within this block."""
+    before = _task_fault.set(task_fault)
     try:
         yield
     finally:
-        _fate.reset(before)
+        _task_fault.reset(before)
 
 
 async def begin(world: World, job: Job, worker: Worker) -> str:
@@ -96,7 +96,7 @@ async def carry_out(world: World, node: Node, vmid: int, steps: Steps, patience_
             if delay_s > patience_s:
                 await world.clock.sleep(patience_s)
                 is_left_alone = True
-                _go_on(world, node, vmid, steps, delay_s - patience_s)
+                _finish_in_background(world, node, vmid, steps, delay_s - patience_s)
                 raise ApiError(596, "Connection timed out", has_body=False)
             patience_s -= delay_s
             await world.clock.sleep(delay_s)
@@ -107,13 +107,13 @@ async def carry_out(world: World, node: Node, vmid: int, steps: Steps, patience_
             world.held.discard(vmid)
 
 
-def _go_on(world: World, node: Node, vmid: int, steps: Steps, delay_s: float) -> None:
+def _finish_in_background(world: World, node: Node, vmid: int, steps: Steps, delay_s: float) -> None:
     """Finish a call's work in the background, and discard its result."""
 
     async def next_step() -> None:
         try:
             if node.is_up:
-                _go_on(world, node, vmid, steps, await anext(steps))
+                _finish_in_background(world, node, vmid, steps, await anext(steps))
                 return
         except (StopAsyncIteration, ApiError):
             pass
@@ -161,7 +161,9 @@ def _new_task(world: World, job: Job) -> Task:
     while True:
         pid = world.random.randrange(1000, 4_000_000)
         pstart = int(max(0.0, now - job.node.booted_at) * 100) & 0xFFFFFFFF
-        upid = f"UPID:{job.node.hostname}:{pid:08X}:{pstart:08X}:{int(now):08X}:{job.type}:{job.id}:{job.who.authid}:"
+        upid = (
+            f"UPID:{job.node.hostname}:{pid:08X}:{pstart:08X}:{int(now):08X}:{job.type}:{job.id}:{job.caller.authid}:"
+        )
         if upid not in world.tasks:
             return Task(
                 upid=upid,
@@ -171,9 +173,9 @@ def _new_task(world: World, job: Job) -> Task:
                 starttime=int(now),
                 type=job.type,
                 id=job.id,
-                user=job.who.user,
-                tokenid=job.who.token,
-                fate=_fate.get(),
+                user=job.caller.user,
+                tokenid=job.caller.token,
+                task_fault=_task_fault.get(),
             )
 
 
@@ -205,11 +207,11 @@ class _Run:
         if not self.task.is_running:
             await self.steps.aclose()
             return
-        fate = self.task.fate
-        fault = self.world.hooks.task_fault(self.task) or (fate.failure if fate else "")
+        task_fault = self.task.task_fault
+        fault = self.world.hooks.task_fault(self.task) or (task_fault.failure if task_fault else "")
         if self.task.interrupted:
             await self._advance(Interrupted())
-        elif fate and not fault:
+        elif task_fault and not fault:
             self.world.clock.after(STUCK_LOOK_S, self._next)
         else:
             await self._advance(ApiError(500, fault) if fault else None)

@@ -88,7 +88,7 @@ async def set_up(site: Site, plan: K3sServers) -> None:
         site.k3s_machines.append(name)
         await (Admin(site).start_existing(server) if plan.where == "outside" else _start_in_vm(site, server, number))
     if plan.vip:
-        site.guests.clusters.stand_before(site.network.virtual, site.first_server().address)
+        site.guests.clusters.route_virtual_address(site.network.virtual, site.first_server().address)
     await Admin(site).wait_for_pods()
 
 

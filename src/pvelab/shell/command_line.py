@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from functools import lru_cache, partial
 
-from pvelab.network.machines import Command, Executed, Input, Machine, Misused, Output, Process
+from pvelab.network.machines import Command, Executed, Input, Machine, Output, Process, UsageError
 from pvelab.shell.files import FileSystem, Writer
 
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -250,7 +250,7 @@ class Terminal:
                     reason = missing if isinstance(failed, FileNotFoundError) else failed.strerror
                     await self.err(f"{self.shell}: cannot {doing} {name}: {reason}\n".encode())
                     return REFUSED
-            return await _to_its_end(process, outputs["1"], outputs["2"], partial(self._start, code))
+            return await _run_to_completion(process, outputs["1"], outputs["2"], partial(self._start, code))
         finally:
             for writer in writers:
                 writer.close()
@@ -261,14 +261,14 @@ class Terminal:
             case ["cd", folder]:
                 path = posixpath.normpath(process.path(folder))
                 if not process.machine.files.is_folder(path):
-                    process.complain(f"{self.shell}: cd: can't cd to {folder}")
+                    process.print_error(f"{self.shell}: cd: can't cd to {folder}")
                     return REFUSED
                 self.cwd = path
                 return 0
             case ["exit", *words]:
                 self.has_ended = True
                 if words and not words[0].isdigit():
-                    process.complain(f"{self.shell}: exit: Illegal number: {words[0]}")
+                    process.print_error(f"{self.shell}: exit: Illegal number: {words[0]}")
                     return REFUSED
                 return int(words[0]) % 256 if words else code
         return await start(process)
@@ -281,7 +281,7 @@ def _into(writer: Writer) -> Output:
     return write
 
 
-async def _to_its_end(process: Process, out: Output, err: Output, program: Command) -> int:
+async def _run_to_completion(process: Process, out: Output, err: Output, program: Command) -> int:
     if out is err:
         process.err = process.out
 
@@ -319,11 +319,11 @@ async def start(process: Process) -> int:
     if program:
         try:
             return await program(process)
-        except Misused as problem:
-            process.complain(f"{word}: {problem}")
+        except UsageError as problem:
+            process.print_error(f"{word}: {problem}")
             return problem.code
     is_there = "/" in word and process.machine.files.exists(process.path(word))
-    process.complain(f"{process.shell}: {word}: {'Permission denied' if is_there else 'not found'}")
+    process.print_error(f"{process.shell}: {word}: {'Permission denied' if is_there else 'not found'}")
     return NOT_EXECUTABLE if is_there else NOT_FOUND
 
 
@@ -381,7 +381,7 @@ async def sh(process: Process) -> int:
     try:
         return await _run_script(process.path(process.argv[0]), process.argv[0], process)
     except (IndexError, OSError):
-        process.complain(f"sh: 0: cannot open {' '.join(process.argv[:1])}: No such file")
+        process.print_error(f"sh: 0: cannot open {' '.join(process.argv[:1])}: No such file")
         return REFUSED
 
 
@@ -404,10 +404,10 @@ async def sudo(process: Process) -> int:
     words = process.argv[2:] if process.argv[1:2] == ["-n"] else process.argv[1:]
     account = process.machine.accounts.get(process.user)
     if process.user != "root" and not (account and account.sudo):
-        process.complain("sudo: a password is required")
+        process.print_error("sudo: a password is required")
         return 1
     if not words or words[0].startswith("-"):
-        raise Misused(f"only -n and a program are known here, not {' '.join(words[:1])}")
+        raise UsageError(f"only -n and a program are known here, not {' '.join(words[:1])}")
     process.user, process.env = "root", {"HOME": "/root", "PATH": PATH, "USER": "root"}
     process.argv = words
     _take_assignments(process)
@@ -424,5 +424,5 @@ def _take_assignments(process: Process) -> None:
 async def _start_inner(process: Process, otherwise: str, code: int) -> int:
     if process.argv and find_program(process, process.argv[0]):
         return await start(process)
-    process.complain(otherwise)
+    process.print_error(otherwise)
     return code

@@ -9,7 +9,7 @@ import tarfile
 from collections import Counter
 from collections.abc import Iterator
 
-from pvelab.network.machines import Misused, Process, read_options
+from pvelab.network.machines import Process, UsageError, read_options
 from pvelab.shell.contents import Memory
 from pvelab.shell.files import Entry, FileSystem
 
@@ -22,31 +22,31 @@ async def cp(process: Process) -> int:
     """cp [-fp] SOURCE TARGET: one file, with owner and time after -p"""
     options, words = read_options(process, "fp")
     if len(words) != 2:
-        raise Misused("only one file and its target are known here")
+        raise UsageError("only one file and its target are known here")
     files, user, (source, target) = process.machine.files, process.user, map(process.path, words)
     try:
         found = files.entry(source, user)
     except OSError as failed:
-        raise Misused(f"cannot stat '{words[0]}': {failed.strerror}") from None
+        raise UsageError(f"cannot stat '{words[0]}': {failed.strerror}") from None
     if found.is_folder:
-        raise Misused(f"-r not specified; omitting directory '{words[0]}'")
+        raise UsageError(f"-r not specified; omitting directory '{words[0]}'")
     if files.is_folder(target):
         target, words[1] = (posixpath.join(one, posixpath.basename(source)) for one in (target, words[1]))
     if files.exists(target) and files.entry(target) is found:
-        raise Misused(f"'{words[0]}' and '{words[1]}' are the same file")
+        raise UsageError(f"'{words[0]}' and '{words[1]}' are the same file")
     try:
         content = files.content(source, user)
     except OSError as failed:
-        raise Misused(f"cannot open '{words[0]}' for reading: {failed.strerror}") from None
+        raise UsageError(f"cannot open '{words[0]}' for reading: {failed.strerror}") from None
     try:
         files.write(target, b"", user, mode=found.mode & ~_UMASK)
     except OSError as failed:
         reason = "Not a directory" if target.endswith("/") else failed.strerror
-        raise Misused(f"cannot create regular file '{words[1]}': {reason}") from None
+        raise UsageError(f"cannot create regular file '{words[1]}': {reason}") from None
     try:
         files.write(target, content, user)
     except OSError as failed:
-        raise Misused(f"error writing '{words[1]}': {failed.strerror}") from None
+        raise UsageError(f"error writing '{words[1]}': {failed.strerror}") from None
     if "-p" in options:
         owner = found.owner if user == "root" else ""
         files.change(target, user, mode=found.mode, owner=owner, modified=found.modified)
@@ -57,14 +57,14 @@ async def cmp(process: Process) -> int:
     """cmp [-s] ONE OTHER"""
     options, names = read_options(process, "s")
     if len(names) != 2:
-        raise Misused("only two files are known here", 2)
+        raise UsageError("only two files are known here", 2)
     data = []
     for name in names:
         try:
             data.append(process.machine.files.read(process.path(name), process.user))
         except OSError as failed:
             if "-s" not in options:
-                process.complain(f"cmp: {name}: {failed.strerror}")
+                process.print_error(f"cmp: {name}: {failed.strerror}")
             return 2
     one, other = data
     if one == other:
@@ -79,7 +79,7 @@ async def cmp(process: Process) -> int:
     where = (
         f"after byte {same}, line {line}" if one[:same].endswith(b"\n") else f"after byte {same}, in line {line + 1}"
     )
-    process.complain(f"cmp: EOF on {names[len(one) > len(other)]} {where if same else 'which is empty'}")
+    process.print_error(f"cmp: EOF on {names[len(one) > len(other)]} {where if same else 'which is empty'}")
     return 1
 
 
@@ -89,7 +89,7 @@ async def sync(process: Process) -> int:
     code = 0
     for name in names:
         if not process.machine.files.exists(process.path(name)):
-            process.complain(f"sync: error opening '{name}': No such file or directory")
+            process.print_error(f"sync: error opening '{name}': No such file or directory")
             code = 1
     return code
 
@@ -100,12 +100,12 @@ async def du(process: Process) -> int:
     depth, least = ("0" if "-s" in options else options.get("-d", "")), options.get("-t", "0M")
     is_known = "-x" in options and options.get("-B") == "1" and ("-s" in options) != ("-a" in options)
     if not (is_known and depth.isdigit() and re.fullmatch(r"\d+M", least) and names):
-        raise Misused("only -xB1 (-s | -a -d DEPTH) [-t MIBM] [-X FILE] NAME... is known here")
+        raise UsageError("only -xB1 (-s | -a -d DEPTH) [-t MIBM] [-X FILE] NAME... is known here")
     files, counted, code = process.machine.files, set[str](), 0
     excluded = files.read(process.path(options["-X"])).decode().splitlines() if "-X" in options else []
     for name in names:
         if not files.exists(path := process.path(name)):
-            process.complain(f"du: cannot access '{name}': No such file or directory")
+            process.print_error(f"du: cannot access '{name}': No such file or directory")
             code = 1
             continue
         top, sizes = files.resolved(path), Counter[str]()
@@ -144,11 +144,11 @@ async def tar(process: Process) -> int:
     long_options = ["ignore-failed-read", "no-recursion", "one-file-system", "transform="]
     options, words = read_options(process, "cxPf:T:", long_options)
     if options.get("--transform", _TO_TOP) != _TO_TOP:
-        raise Misused(f"only --transform={_TO_TOP} is known here", 2)
+        raise UsageError(f"only --transform={_TO_TOP} is known here", 2)
     is_known = options.keys() >= {"-P", "-f"} and ("-c" in options) != ("-x" in options)
     source = options.get("-f" if "-x" in options else "-T", "")
     if not is_known or bool(source) == bool(words):
-        raise Misused("only -cPf FILE (-T NAMES | NAME...) and -xPf FILE are known here", 2)
+        raise UsageError("only -cPf FILE (-T NAMES | NAME...) and -xPf FILE are known here", 2)
     if words:
         return _pack(process, options, words)
     try:
@@ -170,7 +170,7 @@ def _pack(process: Process, options: dict[str, str], names: list[str]) -> int:
             try:
                 files.entry(process.path(name), follow=False)
             except OSError as failed:
-                process.complain(f"tar: {name}: {'Warning: ' * may_lack}Cannot stat: {failed.strerror}")
+                process.print_error(f"tar: {name}: {'Warning: ' * may_lack}Cannot stat: {failed.strerror}")
                 code = code if may_lack else 2
                 continue
             for member, entry in _members(files, process.path(name), name, options):
@@ -186,7 +186,7 @@ def _pack(process: Process, options: dict[str, str], names: list[str]) -> int:
     except OSError:
         return _give_up(process, f"{archive}: Wrote only 0 of {tarfile.RECORDSIZE} bytes")
     if code:
-        process.complain("tar: Exiting with failure status due to previous errors")
+        process.print_error("tar: Exiting with failure status due to previous errors")
     return code
 
 
@@ -212,8 +212,8 @@ def _unpack(process: Process, data: bytes) -> int:
                 stream = tape.extractfile(member) if member.isreg() else None
                 _put(files, process.path(member.name), member, stream.read() if stream else b"")
     except tarfile.TarError:
-        process.complain("tar: This does not look like a tar archive")
-        process.complain("tar: Exiting with failure status due to previous errors")
+        process.print_error("tar: This does not look like a tar archive")
+        process.print_error("tar: Exiting with failure status due to previous errors")
         return 2
     except OSError as failed:
         return _give_up(process, f"{failed.filename}: Cannot write: {failed.strerror}")
@@ -240,6 +240,6 @@ def _put(files: FileSystem, path: str, member: tarfile.TarInfo, data: bytes) -> 
 
 
 def _give_up(process: Process, reason: str) -> int:
-    process.complain(f"tar: {reason}")
-    process.complain("tar: Error is not recoverable: exiting now")
+    process.print_error(f"tar: {reason}")
+    process.print_error("tar: Error is not recoverable: exiting now")
     return 2

@@ -15,7 +15,7 @@ from fnmatch import fnmatchcase
 from functools import partial
 from types import MappingProxyType
 
-from pvelab.network.machines import Command, Misused, Process, read_options
+from pvelab.network.machines import Command, Process, UsageError, read_options
 from pvelab.shell.command_line import env, sh, start, sudo
 from pvelab.shell.contents import Memory
 from pvelab.shell.copies import cmp, cp, du, sync, tar
@@ -34,7 +34,7 @@ def _for_each(
     async def command(process: Process) -> int:
         options, names = read_options(process, short)
         if not names and not reads_input:
-            raise Misused("missing operand")
+            raise UsageError("missing operand")
         code = 0
         for name in names or ["-"]:
             try:
@@ -42,7 +42,7 @@ def _for_each(
             except OSError as failed:
                 if not failed.filename:  # what is wrong is the output
                     raise
-                process.complain(f"{process.argv[0]}: {doing.format(name)}: {failed.strerror}")
+                process.print_error(f"{process.argv[0]}: {doing.format(name)}: {failed.strerror}")
                 code = 1
         return code
 
@@ -73,9 +73,9 @@ async def cat(process: Process, _options: Options, name: str) -> None:
 async def tail(process: Process, options: Options, name: str) -> None:
     """tail [-n LINES | -c +FIRST_BYTE] [NAME...]"""
     if not re.fullmatch(r"\+[1-9]\d*", options.get("-c", "+1")):
-        raise Misused("only +NUMBER is known here after -c")
+        raise UsageError("only +NUMBER is known here after -c")
     if not options.get("-n", "10").isdigit():
-        raise Misused(f"invalid number of lines: '{options['-n']}'")
+        raise UsageError(f"invalid number of lines: '{options['-n']}'")
     data = b"".join([chunk async for chunk in _pieces(process, name)])
     if "-c" in options:
         process.out += data[int(options["-c"]) - 1 :]
@@ -101,7 +101,7 @@ async def echo(process: Process) -> int:
 async def printf(process: Process) -> int:
     """printf TEXT"""
     if len(process.argv) != 2 or "%" in process.argv[1].replace("%%", ""):
-        raise Misused("only a text without arguments is known here", 2)
+        raise UsageError("only a text without arguments is known here", 2)
     process.out += _unescaped(process.argv[1].replace("%%", "%")).encode()
     return 0
 
@@ -114,12 +114,12 @@ async def grep(process: Process) -> int:
     """grep [-acEFhloqrsv] [--include=GLOB] PATTERN [NAME...], or -e PATTERN once or more"""
     options, words = read_options(process, "acEFe:hloqrsv", ["include="])
     if not words and "-e" not in options:
-        raise Misused("missing pattern", 2)
+        raise UsageError("missing pattern", 2)
     patterns = (options["-e"] if "-e" in options else words.pop(0)).split("\n")
     try:
         pattern = re.compile("|".join(re.escape(one) if "-F" in options else one for one in patterns))
     except re.error as problem:
-        raise Misused(f"invalid regular expression: {problem}", 2) from None
+        raise UsageError(f"invalid regular expression: {problem}", 2) from None
     names = words or ["-"]
     if "-r" in options:
         names = [one for name in names for one in _inside(process, name, options.get("--include", "*"))]
@@ -130,7 +130,7 @@ async def grep(process: Process) -> int:
         except OSError as failed:
             code = 2
             if "-s" not in options:
-                process.complain(f"grep: {name}: {failed.strerror}")
+                process.print_error(f"grep: {name}: {failed.strerror}")
             continue
         hits = [line for line in text.splitlines() if bool(pattern.search(line)) != ("-v" in options)]
         is_found = is_found or bool(hits)
@@ -158,7 +158,7 @@ async def sed(process: Process) -> int:
     script, *names = words or [""]
     deletion = re.fullmatch("/([^/]+)/d", script)
     if "-i" not in options or not deletion or not names:
-        raise Misused("only -i /PATTERN/d NAME... is known here")
+        raise UsageError("only -i /PATTERN/d NAME... is known here")
     pattern, files, code = re.compile(deletion[1]), process.machine.files, 0
     for name in names:
         try:
@@ -166,7 +166,7 @@ async def sed(process: Process) -> int:
             kept = "".join(line for line in lines if not pattern.search(line))
             files.write(process.path(name), kept.encode(), process.user)
         except OSError as failed:
-            process.complain(f"sed: can't read {name}: {failed.strerror}")
+            process.print_error(f"sed: can't read {name}: {failed.strerror}")
             code = 2
     return code
 
@@ -186,9 +186,9 @@ async def chmod(process: Process) -> int:
 
 
 def _bits(mode: str) -> int:
-    """Raises Misused."""
+    """Raises UsageError."""
     if not re.fullmatch("[0-7]{3,4}", mode):
-        raise Misused(f"invalid mode: '{mode}'")
+        raise UsageError(f"invalid mode: '{mode}'")
     return int(mode, 8)
 
 
@@ -196,11 +196,11 @@ async def ln(process: Process) -> int:
     """ln -s TARGET NAME"""
     options, words = read_options(process, "s")
     if "-s" not in options or len(words) != 2:
-        raise Misused("only -s TARGET NAME is known here")
+        raise UsageError("only -s TARGET NAME is known here")
     try:
         process.machine.files.make_link(process.path(words[1]), words[0])
     except OSError as failed:
-        raise Misused(f"failed to create symbolic link '{words[1]}': {failed.strerror}") from None
+        raise UsageError(f"failed to create symbolic link '{words[1]}': {failed.strerror}") from None
     return 0
 
 
@@ -208,7 +208,7 @@ async def mv(process: Process) -> int:
     """mv [-f] SOURCE TARGET: into the target when that is a folder"""
     _, words = read_options(process, "f")
     if len(words) != 2:
-        raise Misused("only one file and its target are known here")
+        raise UsageError("only one file and its target are known here")
     source, target = map(process.path, words)
     try:
         process.machine.files.entry(source, process.user, follow=False)
@@ -216,7 +216,7 @@ async def mv(process: Process) -> int:
         place = posixpath.join(target, posixpath.basename(source)) if is_folder else target
         process.machine.files.rename(source, place, process.user)
     except OSError as failed:
-        raise Misused(f"cannot stat '{words[0]}': {failed.strerror}") from None
+        raise UsageError(f"cannot stat '{words[0]}': {failed.strerror}") from None
     return 0
 
 
@@ -225,17 +225,17 @@ async def dd(process: Process) -> int:
     operands = dict(word.partition("=")[::2] for word in process.argv[1:])
     name = operands.get("of")
     if not name or operands.keys() - {"of", "bs", "conv", "status"}:
-        raise Misused("only of=, bs=, conv= and status= are known here")
+        raise UsageError("only of=, bs=, conv= and status= are known here")
     try:
         writer = process.machine.files.open_writer(process.path(name), process.user)
     except OSError as failed:
-        raise Misused(f"failed to open '{name}': {failed.strerror}") from None
+        raise UsageError(f"failed to open '{name}': {failed.strerror}") from None
     try:
         async for chunk in _pieces(process, "-"):
             writer.write(chunk)
             await asyncio.sleep(0)
     except OSError as failed:
-        raise Misused(f"error writing '{name}': {failed.strerror}") from None
+        raise UsageError(f"error writing '{name}': {failed.strerror}") from None
     finally:
         writer.close()
     return 0
@@ -245,14 +245,14 @@ async def tee(process: Process) -> int:
     """tee [-a] NAME: write the input to a file and to the output"""
     options, names = read_options(process, "a")
     if len(names) != 1:
-        raise Misused("only one file is known here")
+        raise UsageError("only one file is known here")
     data = await process.read()
     process.out += data
     try:
         writer = process.machine.files.open_writer(process.path(names[0]), process.user, append="-a" in options)
         writer.write(data)
     except OSError as failed:
-        raise Misused(f"{names[0]}: {failed.strerror}") from None
+        raise UsageError(f"{names[0]}: {failed.strerror}") from None
     writer.close()
     return 0
 
@@ -272,7 +272,7 @@ async def ls(process: Process) -> int:
             inside = files.names(path, process.user)
         except OSError as failed:
             doing = "open directory" if files.exists(path) else "access"
-            process.complain(f"ls: cannot {doing} '{name}': {failed.strerror}")
+            process.print_error(f"ls: cannot {doing} '{name}': {failed.strerror}")
             code = 2
             continue
         if len(names) > 1:
@@ -295,7 +295,7 @@ async def mktemp(process: Process, _options: Options, template: str) -> None:
     """mktemp TEMPLATE"""
     blanks = max(re.findall("X*", template), key=len)
     if len(blanks) < 3:
-        raise Misused(f"too few X's in template '{template}'")
+        raise UsageError(f"too few X's in template '{template}'")
     letters = "".join(random.choices(string.ascii_letters, k=len(blanks)))
     name = letters.join(template.rsplit(blanks, 1))
     process.machine.files.write(process.path(name), b"", process.user, mode=0o600)
@@ -344,7 +344,7 @@ async def touch(process: Process, _options: Options, name: str) -> None:
 async def hostname(process: Process) -> int:
     """hostname [-I]"""
     if process.argv[1:] not in ([], ["-I"]):
-        raise Misused("only -I is known here")
+        raise UsageError("only -I is known here")
     process.print(f"{process.machine.address} " if process.argv[1:] else process.machine.hostname)
     return 0
 
@@ -358,7 +358,7 @@ def show_date(process: Process, unix_time_s: float) -> int:
     """What `date` prints at that moment."""
     template = (process.argv[1:] or ["+%a %b %e %H:%M:%S UTC %Y"])[0]
     if not template.startswith("+"):
-        raise Misused(f"invalid date '{template}'")
+        raise UsageError(f"invalid date '{template}'")
     seconds, fraction = divmod(unix_time_s, 1)  # datetime would round up to the next second
     microseconds = min(round(fraction * 1e6), 999_999)
     text = template[1:].replace("%s", str(int(seconds))).replace("%N", f"{microseconds:06}000")
@@ -369,7 +369,7 @@ def show_date(process: Process, unix_time_s: float) -> int:
 async def sleep(process: Process) -> int:
     """sleep SECONDS"""
     if not re.fullmatch(r"\d+(\.\d+)?", process.argv[-1]):
-        raise Misused(f"invalid time interval '{process.argv[-1]}'")
+        raise UsageError(f"invalid time interval '{process.argv[-1]}'")
     await process.machine.clock.sleep(float(process.argv[-1]))
     return 0
 
@@ -386,7 +386,7 @@ async def xargs(process: Process) -> int:
         case ["-r", program, *arguments]:
             words = shlex.split((await process.read()).decode())
         case _:
-            raise Misused("only -r PROGRAM is known here")
+            raise UsageError("only -r PROGRAM is known here")
     if not words:
         return 0
     process.argv = [program, *arguments, *words]
@@ -399,7 +399,7 @@ TIMED_OUT = 124
 async def timeout(process: Process) -> int:
     """timeout SECONDS PROGRAM [ARGUMENT...]: a long-running program must enforce the limit itself"""
     if len(process.argv) < 3 or not process.argv[1].isdigit():
-        raise Misused("only SECONDS PROGRAM is known here", 125)
+        raise UsageError("only SECONDS PROGRAM is known here", 125)
     process.limit_s, process.argv = float(process.argv[1]), process.argv[2:]
     return await start(process)
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 
-from pvelab.network.machines import Misused, Process
+from pvelab.network.machines import Process, UsageError
 from pvelab.shell.files import Entry
 
 _ESCAPES = {"0": "\0", "n": "\n", "t": "\t", "\\": "\\"}
@@ -69,7 +69,7 @@ def _act(process: Process, wanted: Wanted, found: Found) -> bool:
 
 
 def _read(words: list[str]) -> Wanted:
-    """Parse the arguments. Raises Misused for any that are not emulated."""
+    """Parse the arguments. Raises UsageError for any that are not emulated."""
     wanted, left, is_not = Wanted(), list(words), False
     while left and left[0] != "!" and not left[0].startswith("-"):
         wanted.folders.append(left.pop(0))
@@ -84,7 +84,7 @@ def _read(words: list[str]) -> Wanted:
         elif word in ("-mindepth", "-maxdepth"):
             wanted.depths[word] = int(_value(word, left))
         elif wanted.actions:
-            raise Misused("tests after an action are not known here")
+            raise UsageError("tests after an action are not known here")
         else:
             test = _test(word, _value(word, left))
             wanted.tests.append(_opposite(test) if is_not else test)
@@ -94,7 +94,7 @@ def _read(words: list[str]) -> Wanted:
 
 def _value(word: str, left: list[str]) -> str:
     if not left:
-        raise Misused(f"missing argument to `{word}'")
+        raise UsageError(f"missing argument to `{word}'")
     return left.pop(0)
 
 
@@ -107,7 +107,7 @@ def _test(word: str, value: str) -> Callable[[Found], bool]:
         return lambda found: _kind(found.entry) == value
     if word == "-newerct" and re.fullmatch(r"@\d+(\.\d+)?", value):
         return lambda found: found.entry.changed > float(value[1:])
-    raise Misused(f"unknown predicate `{word} {value}'")
+    raise UsageError(f"unknown predicate `{word} {value}'")
 
 
 def _opposite(test: Callable[[Found], bool]) -> Callable[[Found], bool]:
@@ -130,7 +130,7 @@ def _below(process: Process, wanted: Wanted, shown: str, complaints: list[str], 
         names = files.names(path, process.user)
     except OSError as failed:
         complaints.append(f"find: '{shown}': {failed.strerror}")
-        process.complain(complaints[-1])
+        process.print_error(complaints[-1])
         return
     for name in names:
         yield from _below(process, wanted, posixpath.join(shown, name), complaints, depth + 1)
@@ -158,7 +158,7 @@ def _formatted(template: str, found: Found) -> str:
         if part[0][0] == "\\":
             return _ESCAPES.get(part[0][1], part[0])
         if part[0] not in values:
-            raise Misused(f"the lab does not know {part[0]}")
+            raise UsageError(f"the lab does not know {part[0]}")
         return values[part[0]]
 
     return re.sub(r"\\.|%[A-Z]@|%.", value, template)

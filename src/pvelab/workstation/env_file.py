@@ -27,7 +27,7 @@ _NEEDS_NO_QUOTES = re.compile(r"[\w./:@%+,-]*")
 
 
 @dataclass(frozen=True, slots=True)
-class Papers:
+class CredentialFiles:
     """The user's credential files, the API token and the image signing key."""
 
     ca_path: Path
@@ -40,30 +40,30 @@ class Papers:
     image_key_fingerprint: str
 
 
-def environment(spec: LabSpec, network: Network, papers: Papers) -> dict[str, str]:
+def environment(spec: LabSpec, network: Network, credentials: CredentialFiles) -> dict[str, str]:
     """Every variable, by name."""
     base_url = f"http://{network.sources}:{SOURCES_PORT}"
     addresses = [network.node(number) for number in range(1, len(spec.nodes) + 1)]
     found = {
-        "API_TOKEN": papers.token,
+        "API_TOKEN": credentials.token,
         "PVE_IPS": ", ".join(addresses),
         "PROXMOX_PORT": str(API_PORT),
-        "PROXMOX_CA_BUNDLE": str(papers.ca_path),
+        "PROXMOX_CA_BUNDLE": str(credentials.ca_path),
         "SSH_PORT": str(SSH_PORT),
-        "SSH_KNOWN_HOSTS": str(papers.known_hosts_path),
-        "SSH_KEY_PATH": str(papers.key_path),
-        "SSH_PUBKEY_PATH": str(papers.public_key_path),
+        "SSH_KNOWN_HOSTS": str(credentials.known_hosts_path),
+        "SSH_KEY_PATH": str(credentials.key_path),
+        "SSH_PUBKEY_PATH": str(credentials.public_key_path),
         "VM_SSH_PORT": str(SSH_PORT),
         "VM_DISK_SIZE": spec.disk_size,
         "ISO_NAME": spec.image_name,
         "ISO_URL": f"{base_url}{sources.IMAGE_FOLDER}/{spec.image_name}",
-        "IMAGE_SIGNING_KEY": str(papers.image_key_path),
-        "IMAGE_SIGNING_FINGERPRINT": papers.image_key_fingerprint,
+        "IMAGE_SIGNING_KEY": str(credentials.image_key_path),
+        "IMAGE_SIGNING_FINGERPRINT": credentials.image_key_fingerprint,
         "K3S_EXISTING_NODE_IP": network.outside(1),
         "K3S_INSTALL_URL": base_url + sources.INSTALLER_PATH,
         "K3S_ARTIFACT_URL": base_url + sources.RELEASES_FOLDER,
         "K3S_CHANNEL_URL": base_url + sources.CHANNELS_PATH,
-        "KUBECONFIG": str(papers.kubeconfig_path),
+        "KUBECONFIG": str(credentials.kubeconfig_path),
     }
     for number, node in enumerate(spec.nodes, start=1):
         found.update(node_environment(number, node, network.node(number)))

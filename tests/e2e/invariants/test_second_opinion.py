@@ -59,15 +59,15 @@ class SecondOpinion:
 @pytest.fixture
 def second_opinion(lab: Lab) -> Iterator[SecondOpinion]:
     token, _, secret = lab.env["API_TOKEN"].partition("=")
-    host, papers = lab.network.node(1), lab.folder / "tls" / "pve1"
+    host, credentials = lab.network.node(1), lab.folder / "tls" / "pve1"
     storages = {
         name: {"type": storage.type, "content": ",".join(storage.content)}
         for name, (storage, _) in lab.spec.storages.items()
     }
     setting = {
         "host": host,
-        "certificate": f"{papers}.pem",
-        "key": f"{papers}.key",
+        "certificate": f"{credentials}.pem",
+        "key": f"{credentials}.key",
         "token": token,
         "secret": secret,
         "nodes": [node.name for node in lab.spec.nodes],

@@ -6,7 +6,7 @@ import pytest
 
 from pvelab.network import iproute
 from pvelab.network.iproute import LOOPBACK, Address, Link, link_local
-from pvelab.network.machines import Misused, Process
+from pvelab.network.machines import Process, UsageError
 
 MAC = "bc:24:11:b5:99:b2"
 LEASED = Address("10.9.0.5", 24, metric=100, is_dynamic=True, has_broadcast=True, left_s=3597)
@@ -24,7 +24,7 @@ def ip(line):
     process = Process(None, line.split())
     try:
         code = iproute.ip(process, {"address": iproute.addresses([LOOPBACK, ETH0, SPARE])})
-    except Misused as problem:
+    except UsageError as problem:
         return problem.code, "", f"{problem}\n"
     return code, process.out.decode(), process.err.decode()
 

@@ -9,9 +9,9 @@ import pytest
 
 from pvelab.network.addresses import claim_network
 from pvelab.spec import LOCAL, OLD_NODES, LabSpec, NodeSpec, NoSuchNode, nodes_called
-from pvelab.workstation.env_file import Papers, dotenv_text, environment
+from pvelab.workstation.env_file import CredentialFiles, dotenv_text, environment
 
-PAPERS = Papers(
+CREDENTIALS = CredentialFiles(
     ca_path=Path("/l/ca.pem"),
     known_hosts_path=Path("/l/known_hosts"),
     key_path=Path("/l/id"),
@@ -26,7 +26,7 @@ PAPERS = Papers(
 def test_the_default_emulator_names_every_node_with_its_storages_and_bridges() -> None:
     network = claim_network()
     network.release()
-    found = environment(LabSpec(), network, PAPERS)
+    found = environment(LabSpec(), network, CREDENTIALS)
     assert {name: found[name] for name in found if name.endswith(("_1", "_3"))} == {
         "NODE_1": "pve1",
         "NODE_HOST_1": network.node(1),

@@ -34,10 +34,10 @@ def _delete_node(world: World, process: Process, name: str) -> int:
     world.removed_nodes.add(name)
     world.expected_votes = 0
     process.print(f"Killing node {world.nodes[name].nodeid}")
-    process.complain("Could not kill node (error = CS_ERR_NOT_EXIST)")
+    process.print_error("Could not kill node (error = CS_ERR_NOT_EXIST)")
     return 0
 
 
 def _fail(process: Process, message: str, exit_code: int = FAILED) -> int:
-    process.complain(message)
+    process.print_error(message)
     return exit_code

@@ -13,10 +13,10 @@ from pvelab.proxmox.commands.tool import (
     FORMAT_OPTIONS,
     Entry,
     Invocation,
-    complain,
     is_upid,
     may_run,
-    misused,
+    print_error,
+    print_usage_error,
     show_data,
     verify,
 )
@@ -37,7 +37,7 @@ def pvesh(api: Api, node: Node) -> Command:
             return refused
         verb, path, *words = [*process.argv[1:], "", ""][: max(2, len(process.argv) - 1)]
         if verb not in VERBS or not path:
-            process.complain(f"ERROR: unknown command 'pvesh {verb}'" if path else "ERROR: no command specified")
+            process.print_error(f"ERROR: unknown command 'pvesh {verb}'" if path else "ERROR: no command specified")
             return FAILED
         return await _call(Invocation(api, node, process, Entry(f"pvesh {verb}")), verb, path, words)
 
@@ -58,13 +58,13 @@ async def _call(run: Invocation, verb: str, given: str, words: list[str]) -> int
         form = run.params.pop("output-format", "")
         answer = await run.call(VERBS[verb], path, run.params)
     except UsageRefused as refused:
-        return misused(run.process, refused, usage)
+        return print_usage_error(run.process, refused, usage)
     except ApiError as refusal:
         if refusal.status == 501:
             return _no_handler(run, verb, given)
         there = run.api.world.nodes.get(method.in_path.get("node", "")) if method.is_proxied else None
         if there is None or there is run.node:
-            return complain(run.process, refusal, usage)
+            return print_error(run.process, refusal, usage)
         return _proxy_failed(run, there, refusal, usage)
     if is_upid(answer.data):
         await run.follow(answer.data)
@@ -76,11 +76,11 @@ def _proxy_failed(run: Invocation, there: Node, refusal: ApiError, usage: str) -
     """Report a failure on another node, which is reached over SSH. Its last line gets a prefix."""
     if refusal.status in _UNREACHED:
         refusal = ApiError(refusal.status, f"ssh: connect to host {there.address} port 22: {refusal.reason}")
-    return complain(run.process, refusal, usage, prefix="proxy handler failed: ")
+    return print_error(run.process, refusal, usage, prefix="proxy handler failed: ")
 
 
 def _no_handler(run: Invocation, verb: str, path: str) -> int:
-    run.process.complain(f"No '{verb}' handler defined for '{path}'")
+    run.process.print_error(f"No '{verb}' handler defined for '{path}'")
     return NO_HANDLER
 
 

@@ -12,7 +12,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 
 from pvelab.network import sshd
-from pvelab.network.machines import Input, Misused, Process
+from pvelab.network.machines import Input, Process, UsageError
 from pvelab.shell.command_line import collect
 
 PVESH_S = 2.0
@@ -25,7 +25,7 @@ pvesh_start_s: ContextVar[float] = ContextVar("pvesh_start_s", default=PVESH_S)
 async def perl(process: Process) -> int:
     """perl -e PROGRAM"""
     if process.argv[1:2] != ["-e"] or sshd.PVESH_READER not in " ".join(process.argv[2:]):
-        raise Misused("the emulator has no Perl, except for the program that preloads pvesh")
+        raise UsageError("the emulator has no Perl, except for the program that preloads pvesh")
     await process.machine.clock.take(PVESH_S)
     pvesh_start_s.set(PRELOADED_PVESH_S)
     process.print("ready")

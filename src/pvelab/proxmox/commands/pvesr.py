@@ -26,7 +26,7 @@ async def delete(run: Invocation) -> int:
     """pvesr delete."""
     await run.call_own()
     if run.params.get("force") != "1":
-        run.process.complain("Replication job removal is a background task and will take some time.")
+        run.process.print_error("Replication job removal is a background task and will take some time.")
     return 0
 
 

@@ -6,7 +6,7 @@ from typing import Any
 from urllib.parse import quote
 
 from pvelab.proxmox.commands.options import ARRAY_SEPARATOR, Properties
-from pvelab.proxmox.commands.tool import FAILED, Entry, Invocation, call_api, pretty, tells_no_failure
+from pvelab.proxmox.commands.tool import FAILED, Entry, Invocation, call_api, call_ignoring_task_failure, pretty
 from pvelab.proxmox.responses import ROOT_SSH, ApiError, bad_parameter, refused
 from pvelab.proxmox.rules import configs, transfers
 from pvelab.proxmox.rules.status import vms_on
@@ -140,12 +140,12 @@ async def shutdown(run: Invocation) -> int:
     except ApiError as refusal:
         if refusal.errors:
             raise
-        run.process.complain(f"unable to find configuration file for VM {vmid} on node '{run.node.hostname}'\n")
+        run.process.print_error(f"unable to find configuration file for VM {vmid} on node '{run.node.hostname}'\n")
     else:
         if shown["status"] == "stopped":
-            run.process.complain(f"VM {vmid} not running\n")
+            run.process.print_error(f"VM {vmid} not running\n")
         elif shown["qmpstatus"] == "paused" and run.params.get("forceStop") == "1":
-            run.process.complain("VM is paused - stop instead of shutdown")
+            run.process.print_error("VM is paused - stop instead of shutdown")
     return await call_api(run)
 
 
@@ -174,7 +174,7 @@ async def execute(run: Invocation) -> int:
         ended = await run.get("/agent/exec-status", pid=str(started["pid"]))
         if not ended["exited"]:
             if run.node.clock.now() >= waits_until:
-                run.process.complain("timeout reached, returning pid")
+                run.process.print_error("timeout reached, returning pid")
                 break
             await run.node.clock.sleep(LOOK_EVERY_S)
     run.process.print(pretty(ended if ended["exited"] else {"pid": started["pid"]}))
@@ -228,7 +228,7 @@ QM = (
     Entry("qm disk import <vmid> <source> <storage> [OPTIONS]", run=import_disk, options={**_VMID, **_IMPORT}),
     Entry("qm disk move <vmid> <disk> [<storage>] [OPTIONS]", "POST", f"{VM}/move_disk"),
     Entry("qm disk rescan  [OPTIONS]", run=rescan, options=_RESCAN),
-    Entry("qm disk resize <vmid> <disk> <size> [OPTIONS]", "PUT", f"{VM}/resize", tells_no_failure),
+    Entry("qm disk resize <vmid> <disk> <size> [OPTIONS]", "PUT", f"{VM}/resize", call_ignoring_task_failure),
     Entry("qm disk unlink <vmid> --idlist <string> [OPTIONS]", "PUT", f"{VM}/unlink"),
     Entry("qm guest cmd <vmid> <command>", run=ask_agent, options={**_VMID, **_AGENT}),
     Entry("qm guest exec <vmid> [<extra-args>] [OPTIONS]", run=execute, options={**_VMID, **_EXEC}),
@@ -239,7 +239,7 @@ QM = (
     Entry("qm set <vmid> [OPTIONS]", "PUT", f"{VM}/config", write, asked_later=_PASSWORD),
     Entry("qm snapshot <vmid> <snapname> [OPTIONS]", "POST", f"{VM}/snapshot"),
     Entry("qm status <vmid> [OPTIONS]", run=status, options={**_VMID, **_VERBOSE}),
-    Entry("qm template <vmid> [OPTIONS]", "POST", f"{VM}/template", tells_no_failure),
+    Entry("qm template <vmid> [OPTIONS]", "POST", f"{VM}/template", call_ignoring_task_failure),
     Entry("qm unlock <vmid>", run=unlock, options=_VMID),
     *map(_power, ("reboot", "reset", "resume", "shutdown", "start", "stop", "suspend")),
 )

@@ -14,10 +14,10 @@ async def mv(world: World, node: Node, process: Process) -> int:
     """A VM belongs to the node whose directory has its file, and no disk moves with it. Source: pmxcfs.adoc."""
     source = next(filter(None, map(_CONFIG.fullmatch, process.argv[1:-1])), None)
     if source and not world.is_writable_on(node):
-        process.complain(f"mv: cannot move '{source[0]}' to '{process.argv[-1]}': Permission denied")
+        process.print_error(f"mv: cannot move '{source[0]}' to '{process.argv[-1]}': Permission denied")
         return 1
     if source and world.nodes[source["node"]].is_up:
-        process.complain("pvelab does not implement moving a configuration off a node that is running")
+        process.print_error("pvelab does not implement moving a configuration off a node that is running")
         return 1
     code = await COMMANDS["mv"](process)
     if source and code == 0:
@@ -33,7 +33,7 @@ async def mv(world: World, node: Node, process: Process) -> int:
 async def zfs(world: World, node: Node, process: Process) -> int:
     """List the snapshots that replication has left on this target. Source: ReplicationState.pm."""
     if process.argv[1:] != ["list", "-H", "-t", "snapshot", "-o", "name"]:
-        process.complain("pvelab implements only `zfs list -H -t snapshot -o name`")
+        process.print_error("pvelab implements only `zfs list -H -t snapshot -o name`")
         return 2
     for name, state in world.replication_states.items():
         if world.replications[name]["target"] == node.hostname:

@@ -87,14 +87,14 @@ class Invocation:
         last = -1 if task.exitstatus == "OK" or task.log[-2:-1] != [""] else -2
         self.show(task.log[shown:last])
         if task.exitstatus != "OK":
-            self.process.complain(task.exitstatus or "")
+            self.process.print_error(task.exitstatus or "")
         return task
 
     def show(self, lines: Any) -> int:
         """Print lines, and return their number."""
         for line in lines:
             if isinstance(line, WarningLine):
-                self.process.complain(line)
+                self.process.print_error(line)
             else:
                 self.process.print(line)
         return len(lines)
@@ -113,7 +113,7 @@ async def call_api(run: Invocation, *, tells_failure: bool = True) -> int:
     return FAILED if task.exitstatus != "OK" and tells_failure else 0
 
 
-async def tells_no_failure(run: Invocation) -> int:
+async def call_ignoring_task_failure(run: Invocation) -> int:
     """Run an API call that exits with 0 even if its task fails. resize and template lack the hook that reports it."""
     return await call_api(run, tells_failure=False)
 
@@ -175,7 +175,7 @@ def tool_command(tool: str, entries: tuple[Entry, ...], aliases: Mapping[str, st
             entry = by_name.get(" ".join(words[:length]))
             if entry:
                 return await _run_entry(Invocation(api, node, process, entry), words[length:])
-        process.complain(f"ERROR: unknown command '{' '.join([tool, *words[:1]])}'")
+        process.print_error(f"ERROR: unknown command '{' '.join([tool, *words[:1]])}'")
         return FAILED
 
     return run
@@ -199,9 +199,9 @@ async def _run_entry(invocation: Invocation, words: list[str]) -> int:
         verify(entry.options, invocation.params, is_whole=not entry.method)
         return await entry.run(invocation)
     except UsageRefused as refused:
-        return misused(process, refused, entry.usage)
+        return print_usage_error(process, refused, entry.usage)
     except ApiError as refusal:
-        return complain(process, refusal, entry.usage)
+        return print_error(process, refusal, entry.usage)
 
 
 def verify(options: Properties, params: Mapping[str, str], *, is_whole: bool = False) -> None:
@@ -214,12 +214,12 @@ def verify(options: Properties, params: Mapping[str, str], *, is_whole: bool = F
 def may_run(node: Node, process: Process) -> int:
     """0, or the exit code of a tool that cannot run: not for this user, or without the cluster file system."""
     if process.user != "root":
-        process.complain("please run as root")
+        process.print_error("please run as root")
         return FAILED
     if not node.has_config:
         for number in (1, 2, 3):
-            process.complain(f"ipcc_send_rec[{number}] failed: Connection refused")
-        process.complain("Unable to load access control list: Connection refused")
+            process.print_error(f"ipcc_send_rec[{number}] failed: Connection refused")
+        process.print_error("Unable to load access control list: Connection refused")
         return ECONNREFUSED
     return 0
 
@@ -229,25 +229,25 @@ def is_upid(data: Any) -> bool:
     return isinstance(data, str) and data.startswith("UPID:")
 
 
-def misused(process: Process, refused: UsageRefused, usage: str) -> int:
+def print_usage_error(process: Process, refused: UsageRefused, usage: str) -> int:
     """Print a usage error, and return the exit code."""
     for warning in refused.warnings:
-        process.complain(warning)
-    process.complain(f"400 {refused}\n{usage}")
+        process.print_error(warning)
+    process.print_error(f"400 {refused}\n{usage}")
     return FAILED
 
 
-def complain(process: Process, refusal: ApiError, usage: str, prefix: str = "") -> int:
+def print_error(process: Process, refusal: ApiError, usage: str, prefix: str = "") -> int:
     """Print an error as the real tools do, with `prefix` before its last line, and return the exit code."""
     if refusal.errors:
-        process.complain(f"{refusal.status} {refusal.reason}")
+        process.print_error(f"{refusal.status} {refusal.reason}")
         for name, text in sorted(refusal.errors.items()):
-            process.complain(f"{name}: {text}")
-        process.complain(prefix + usage)
+            process.print_error(f"{name}: {text}")
+        process.print_error(prefix + usage)
         return FAILED
     if not refusal.reason.isascii() and max(refusal.reason) > "\xff":
-        process.complain(WIDE_CHARACTER)
-    process.complain(prefix + refusal.reason)
+        process.print_error(WIDE_CHARACTER)
+    process.print_error(prefix + refusal.reason)
     return next((code for pattern, code in _EXIT_CODES if pattern.match(refusal.reason)), FAILED)
 
 

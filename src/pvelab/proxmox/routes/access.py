@@ -8,7 +8,7 @@ from collections.abc import Container, Mapping
 from typing import Any
 
 from pvelab.proxmox.formats import split_list
-from pvelab.proxmox.responses import ApiError, Who, bad_parameter, refused
+from pvelab.proxmox.responses import ApiError, Caller, bad_parameter, refused
 from pvelab.proxmox.routes.call import Call, route
 from pvelab.proxmox.rules import configs, permissions
 from pvelab.proxmox.state import Token, User
@@ -27,16 +27,16 @@ ACL_PATH = re.compile(
 
 @route("GET", "/access/permissions")
 def list_permissions(call: Call) -> dict[str, dict[str, int]]:
-    who = call.who
-    if "userid" in call.params and call.params["userid"] != who.authid:
+    caller = call.caller
+    if "userid" in call.params and call.params["userid"] != caller.authid:
         user, _, token = call.params["userid"].partition("!")
-        if not (token and user == who.authid):
-            permissions.require(call.world, who, "/access", "Sys.Audit")
-        who = Who(user, token)
+        if not (token and user == caller.authid):
+            permissions.require(call.world, caller, "/access", "Sys.Audit")
+        caller = Caller(user, token)
     if "path" in call.params:
         path = call.params["path"]
-        return {path: permissions.flagged(call.world, who, path)}
-    return permissions.all_privileges(call.world, who)
+        return {path: permissions.flagged(call.world, caller, path)}
+    return permissions.all_privileges(call.world, caller)
 
 
 @route("GET", "/access/acl")
@@ -62,7 +62,7 @@ def update_acl(call: Call) -> None:
         text = "either 'users', 'groups' or 'tokens' is required."
         raise ApiError(400, "Parameter verification failed.", dict.fromkeys(named, text))
     path = "/" + re.sub("/+", "/", given).strip("/")
-    permissions.require_modify(call.world, call.who, path)
+    permissions.require_modify(call.world, call.caller, path)
     if not re.fullmatch(r"[A-Za-z0-9.\-_/]+", path) or not (call.flag("delete") or ACL_PATH.fullmatch(path)):
         raise bad_parameter("path", f"invalid ACL path '{given}'")
     for role in split_list(call.params["roles"]):

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from pvelab.proxmox.responses import Answer, Who
+from pvelab.proxmox.responses import Answer, Caller
 from pvelab.proxmox.rules import permissions
 from pvelab.proxmox.state import Node, World
 
@@ -16,7 +16,7 @@ class Call:
     """A request whose parameters are verified: `params` has those of the path too, `node` carries it out."""
 
     world: World
-    who: Who
+    caller: Caller
     node: Node
     params: Mapping[str, str]
 
@@ -36,7 +36,7 @@ class Call:
 
     def may(self, path: str, *privileges: str) -> bool:
         """Has the caller any of the privileges there?"""
-        return permissions.has_any(self.world, self.who, path, privileges)
+        return permissions.has_any(self.world, self.caller, path, privileges)
 
 
 Route = Callable[[Call], Awaitable[Answer]]

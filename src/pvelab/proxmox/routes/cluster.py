@@ -55,7 +55,7 @@ def cluster_status(call: Call) -> list[dict[str, Any]]:
         return members
     count = len(members)
     # pvedaemon caches this until the membership changes, so only pvesh sees the effect of `pvecm expected`.
-    is_quorate = world.has_majority_of(count) if call.who.token else world.is_quorate
+    is_quorate = world.has_majority_of(count) if call.caller.token else world.is_quorate
     head = {
         "id": "cluster",
         "name": world.cluster_name,
@@ -98,7 +98,7 @@ def show_options(call: Call) -> dict[str, Any]:
         found["registered-tags"] = sorted(access.registered_tags(call.world))
     if not call.may("/", "Sys.Audit"):
         found = {name: value for name, value in found.items() if name in SEEN_BY_ALL}
-    return {**found, "allowed-tags": sorted(access.allowed_tags(call.world, call.who))}
+    return {**found, "allowed-tags": sorted(access.allowed_tags(call.world, call.caller))}
 
 
 @route("PUT", OPTIONS)

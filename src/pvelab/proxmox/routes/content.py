@@ -53,7 +53,7 @@ def allocate(call: Call) -> Answer:
 @route("GET", VOLUME)
 def read(call: Call) -> dict[str, Any]:
     volid, place, name = _volume(call)
-    access.check_volume(call.world, call.who, volid)
+    access.check_volume(call.world, call.caller, volid)
     parsed = volume_names.parse(place.storage, name)
     where = volume_names.path(place.storage, name)
     if not volumes.exists(place, name):
@@ -77,10 +77,10 @@ async def delete(call: Call) -> str:
     parsed = volume_names.parse(place.storage, name)
     where = f"/storage/{place.storage.name}"
     if parsed.content == "backup" and parsed.vmid:
-        permissions.require(call.world, call.who, where, "Datastore.AllocateSpace")
-        permissions.require(call.world, call.who, f"/vms/{parsed.vmid}", "VM.Backup")
+        permissions.require(call.world, call.caller, where, "Datastore.AllocateSpace")
+        permissions.require(call.world, call.caller, f"/vms/{parsed.vmid}", "VM.Backup")
     else:
-        permissions.require(call.world, call.who, where, "Datastore.Allocate")
+        permissions.require(call.world, call.caller, where, "Datastore.Allocate")
 
     async def work(task: Task) -> workers.Steps:
         yield 0.0
@@ -88,7 +88,7 @@ async def delete(call: Call) -> str:
         task.log.append(f"Removed volume '{volid}'")
 
     owner = f"{parsed.vmid}@" if parsed.vmid else ""
-    job = workers.Job(call.node, "imgdel", f"{owner}{place.storage.name}", call.who)
+    job = workers.Job(call.node, "imgdel", f"{owner}{place.storage.name}", call.caller)
     return await workers.begin(call.world, job, work)
 
 
@@ -111,7 +111,7 @@ def _format(params: Mapping[str, str]) -> str:
 
 def _may_see(call: Call, listed: Listed) -> bool:
     try:
-        access.check_volume(call.world, call.who, listed.volid)
+        access.check_volume(call.world, call.caller, listed.volid)
     except ApiError:
         return False
     return True

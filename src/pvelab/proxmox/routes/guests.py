@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from pvelab.network.machines import AgentError, AgentSilent
-from pvelab.proxmox.responses import Answer, ApiError, Who, refused
+from pvelab.proxmox.responses import Answer, ApiError, Caller, refused
 from pvelab.proxmox.routes.call import Call, route
 from pvelab.proxmox.rules import (
     backups,
@@ -55,19 +55,19 @@ def read_config(call: Call) -> dict[str, Any]:
 
 @route("PUT", f"{VM}/config")
 async def update_config(call: Call) -> Answer:
-    return Answer(None, log=await updates.update(call.world, call.node, call.params, call.who))
+    return Answer(None, log=await updates.update(call.world, call.node, call.params, call.caller))
 
 
 @route("POST", f"{VM}/config")
 async def begin_update_of_config(call: Call) -> str | None:
-    return await updates.begin_update(call.world, call.node, call.params, call.who)
+    return await updates.begin_update(call.world, call.node, call.params, call.caller)
 
 
 @route("PUT", f"{VM}/unlink")
 async def unlink_disks(call: Call) -> Answer:
     params = {**call.params, "delete": call.params["idlist"]}
     del params["idlist"]
-    return Answer(None, log=await updates.update(call.world, call.node, params, call.who))
+    return Answer(None, log=await updates.update(call.world, call.node, params, call.caller))
 
 
 @route("GET", f"{VM}/pending")
@@ -104,8 +104,8 @@ def read_status(call: Call) -> dict[str, Any]:
     return status.current(call.world, call.node, configs.find(call.world, call.vmid, call.node))
 
 
-def _begin(call: Call, work: Callable[[World, Node, Mapping[str, str], Who], Awaitable[str]]) -> Awaitable[str]:
-    return work(call.world, call.node, call.params, call.who)
+def _begin(call: Call, work: Callable[[World, Node, Mapping[str, str], Caller], Awaitable[str]]) -> Awaitable[str]:
+    return work(call.world, call.node, call.params, call.caller)
 
 
 for method, path, work in (

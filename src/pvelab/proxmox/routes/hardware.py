@@ -34,7 +34,9 @@ def _check_mapping(call: Call, kind: str, name: str) -> dict[str, list[dict[str,
         checks.append({"severity": "warning", "message": f"No mapping for node {call.node.hostname}."})
     elif error := devices.find_error(call.world, call.node, kind, name):
         checks.append({"severity": "error", "message": f"Invalid configuration: {error}\n"})
-    elif kind == "dir" and entry.get("path", "").startswith("/root/") and call.who != ROOT_SSH:  # pveproxy is www-data
+    elif (
+        kind == "dir" and entry.get("path", "").startswith("/root/") and call.caller != ROOT_SSH
+    ):  # pveproxy is www-data
         checks.append({"severity": "error", "message": f"Invalid configuration: Path {entry['path']} does not exist\n"})
     return {"errors" if kind == "usb" else "checks": checks}
 

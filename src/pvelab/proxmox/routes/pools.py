@@ -73,7 +73,7 @@ def _find(call: Call) -> Pool:
 
 
 def _change_vm(call: Call, pool: Pool, vmid: int) -> None:
-    permissions.require_modify(call.world, call.who, f"/vms/{vmid}")
+    permissions.require_modify(call.world, call.caller, f"/vms/{vmid}")
     if call.flag("delete"):
         if vmid not in pool.vmids:
             raise bad_parameter("vms", f"VM {vmid} is not a pool member")
@@ -83,7 +83,7 @@ def _change_vm(call: Call, pool: Pool, vmid: int) -> None:
     if holder and not call.flag("allow-move"):
         raise ApiError(500, f"VM {vmid} belongs already to pool '{holder.poolid}' and 'allow-move' is not set")
     if holder:
-        permissions.require(call.world, call.who, f"/pool/{holder.poolid}", "Pool.Allocate")
+        permissions.require(call.world, call.caller, f"/pool/{holder.poolid}", "Pool.Allocate")
         holder.vmids.discard(vmid)
     pool.vmids.add(vmid)
 

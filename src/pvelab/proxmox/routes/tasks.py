@@ -59,13 +59,13 @@ def _find(call: Call, privilege: str = "Sys.Audit") -> Task:
     if task is None:
         raise bad_parameter("upid", "no such task")
     if not _is_own(call, task):
-        permissions.require(call.world, call.who, f"/nodes/{call.node.hostname}", privilege)
+        permissions.require(call.world, call.caller, f"/nodes/{call.node.hostname}", privilege)
     return task
 
 
 def _is_own(call: Call, task: Task) -> bool:
     """Check who owns a task. Users also own the tasks of their tokens, but not the reverse. Source: API2/Tasks.pm."""
-    return call.who.authid in (_authid(task), task.user)
+    return call.caller.authid in (_authid(task), task.user)
 
 
 def _newest_first(call: Call) -> Iterator[Task]:

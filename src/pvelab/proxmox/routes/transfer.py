@@ -118,7 +118,7 @@ async def upload(call: Call, file: UploadedFile, receiver: Node) -> str:
         finally:
             receiver.files.remove(arrived)
 
-    return await workers.begin(call.world, workers.Job(receiver, "imgcopy", "", call.who), work)
+    return await workers.begin(call.world, workers.Job(receiver, "imgcopy", "", call.caller), work)
 
 
 def _copy(receiver: Node, target: Target, arrived: str, task: Task) -> None:
@@ -172,7 +172,7 @@ async def download(call: Call) -> str:
         yield call.world.timings.download_s
         await _download(call.world, target, url, task)
 
-    return await workers.begin(call.world, workers.Job(node, "download", target.name, call.who), work)
+    return await workers.begin(call.world, workers.Job(node, "download", target.name, call.caller), work)
 
 
 async def _download(world: World, target: Target, url: str, task: Task) -> None:

@@ -6,7 +6,7 @@ import re
 from collections.abc import Collection, Mapping
 
 from pvelab.proxmox.formats import PROPERTY_FORMATS, split_list, split_property_string
-from pvelab.proxmox.responses import ApiError, Who, bad_parameter, forbidden, refused
+from pvelab.proxmox.responses import ApiError, Caller, bad_parameter, forbidden, refused
 from pvelab.proxmox.rules import configs, devices, drives, permissions, storages, volume_names
 from pvelab.proxmox.rules.drives import NEW_DISK, Drive
 from pvelab.proxmox.schema_additions import TAG_ACCESS
@@ -40,24 +40,26 @@ JUDGED_BY_VALUE = re.compile(r"tags|(?:unused|serial|usb|hostpci|virtiofs)\d+")
 class ConfigAccess:
     """One caller's rights over one VM's configuration."""
 
-    def __init__(self, world: World, who: Who, vmid: int, pool: str = "") -> None:
+    def __init__(self, world: World, caller: Caller, vmid: int, pool: str = "") -> None:
         self.world = world
-        self.who = who
+        self.caller = caller
         self.vmid = vmid
         self.pool = pool
 
     def check_creation(self, params: Mapping[str, str]) -> None:
         """Check the permission to create the VM, and for anything requested besides its options."""
         if "storage" in params:
-            permissions.require(self.world, self.who, f"/storage/{params['storage']}", "Datastore.AllocateSpace")
+            permissions.require(self.world, self.caller, f"/storage/{params['storage']}", "Datastore.AllocateSpace")
         if params.get("ha-managed") == "1":
-            permissions.require(self.world, self.who, "/", "Sys.Console")
+            permissions.require(self.world, self.caller, "/", "Sys.Console")
         if params.get("start") == "1" and permissions.is_9(self.world.profile.release):
             self._need("VM.PowerMgmt")
-        may_allocate = any(permissions.has_any(self.world, self.who, path, ["VM.Allocate"]) for path in self._paths())
+        may_allocate = any(
+            permissions.has_any(self.world, self.caller, path, ["VM.Allocate"]) for path in self._paths()
+        )
         is_replaced = "archive" in params and params.get("force") == "1" and self.vmid in self.world.vms
         if not may_allocate and not (
-            is_replaced and permissions.has_any(self.world, self.who, f"/vms/{self.vmid}", ["VM.Backup"])
+            is_replaced and permissions.has_any(self.world, self.caller, f"/vms/{self.vmid}", ["VM.Backup"])
         ):
             raise forbidden()
 
@@ -72,7 +74,7 @@ class ConfigAccess:
 
     def check_options(self, options: Collection[str]) -> None:
         """Check the permission to set or delete options. Some need root@pam itself, and drives are checked later."""
-        for option in options if not self.who.is_root else ():
+        for option in options if not self.caller.is_root else ():
             if drives.is_drive(option) or JUDGED_BY_VALUE.fullmatch(option):
                 continue
             privilege = PRIVILEGES.get(option) or NUMBERED.get(option.rstrip("0123456789"))
@@ -80,7 +82,7 @@ class ConfigAccess:
                 raise refused(f"only root can set '{option}' config")
             self._need(*((privilege, CLOUDINIT_INSTEAD) if privilege == "VM.Config.Cloudinit" else (privilege,)))
             if option == "startup":
-                permissions.require(self.world, self.who, "/", "Sys.Modify")
+                permissions.require(self.world, self.caller, "/", "Sys.Modify")
 
     def check_devices(self, options: Mapping[str, str]) -> None:
         """May a new VM have these ports and devices of the host, and these tags?"""
@@ -90,7 +92,7 @@ class ConfigAccess:
 
     def check_change(self, option: str, before: str | None, after: str | None) -> None:
         """Check the permission to change an option from one value to another. None means unset."""
-        if self.who.is_root:
+        if self.caller.is_root:
             return
         values = [value for value in (before, after) if value]
         stem = option.rstrip("0123456789")
@@ -102,7 +104,7 @@ class ConfigAccess:
             self._check_model(before or "", after or "")
         elif option == "tags":
             self._need("VM.Config.Options")
-            check_tags(self.world, self.who, before or "", after or "")
+            check_tags(self.world, self.caller, before or "", after or "")
         elif stem == "unused":
             self._need("VM.Config.Disk")
         elif stem == "serial":
@@ -134,23 +136,23 @@ class ConfigAccess:
             card = drives.parse_net(self.world, value) if drives.NET.fullmatch(option) else {}
             if bridge := card.get("bridge"):
                 vlan = f"/{card['tag']}" if "tag" in card else ""
-                permissions.require(self.world, self.who, f"/sdn/zones/localnetwork/{bridge}{vlan}", "SDN.Use")
+                permissions.require(self.world, self.caller, f"/sdn/zones/localnetwork/{bridge}{vlan}", "SDN.Use")
 
     def check_volume(self, volid: str) -> None:
         """May this volume be read?"""
         if volid.startswith("/"):
-            if not self.who.is_root:
+            if not self.caller.is_root:
                 text = "Only root can pass arbitrary filesystem paths. at /usr/share/perl5/PVE/Storage.pm line 651."
                 raise refused(text)
             return
-        check_volume(self.world, self.who, volid, self.vmid)
+        check_volume(self.world, self.caller, volid, self.vmid)
 
     def _paths(self) -> list[str]:
         return [f"/vms/{self.vmid}", *([f"/pool/{self.pool}"] if self.pool else [])]
 
     def _need(self, *privileges: str) -> None:
         """Require one of the privileges on the VM or its pool."""
-        if not any(permissions.has_any(self.world, self.who, path, privileges) for path in self._paths()):
+        if not any(permissions.has_any(self.world, self.caller, path, privileges) for path in self._paths()):
             raise forbidden(f"/vms/{self.vmid}, {'|'.join(privileges)}")
 
     def _drive_privileges(self, option: str, value: str) -> tuple[str, ...]:
@@ -166,9 +168,9 @@ class ConfigAccess:
             return
         if permissions.is_9(self.world.profile.release):
             name = model.removeprefix(MADE_BY_HAND)
-            permissions.require(self.world, self.who, f"/mapping/cpu/{name}", "Mapping.Use")
+            permissions.require(self.world, self.caller, f"/mapping/cpu/{name}", "Mapping.Use")
         else:
-            permissions.require(self.world, self.who, "/nodes", "Sys.Audit")
+            permissions.require(self.world, self.caller, "/nodes", "Sys.Audit")
 
     def _check_device(self, option: str, values: Collection[str]) -> None:
         """A token may use a mapping, but only root@pam in person may name a device of the host."""
@@ -178,7 +180,7 @@ class ConfigAccess:
                 raise refused(f"only root can set '{option}' config for {kind} devices")
             self._need("VM.Config.Disk" if device.kind == "dir" else "VM.Config.HWType")
             if device.mapping:
-                permissions.require(self.world, self.who, f"/mapping/{device.kind}/{device.mapping}", "Mapping.Use")
+                permissions.require(self.world, self.caller, f"/mapping/{device.kind}/{device.mapping}", "Mapping.Use")
             if "romfile" in device.fields:
                 raise bad_parameter(option, "only root@pam can set 'romfile' option")
 
@@ -195,7 +197,7 @@ class ConfigAccess:
         volid, is_cdrom = drive["file"], drives.is_cdrom(drive)
         new = NEW_DISK.fullmatch(volid)
         if is_cdrom and volid == "cdrom":
-            permissions.require(self.world, self.who, "/", "Sys.Console")
+            permissions.require(self.world, self.caller, "/", "Sys.Console")
         elif new and not is_cdrom:
             self._check_new_disk(new[1] or "")
         elif volid != "none" and not volid.endswith(":cloudinit"):
@@ -219,7 +221,7 @@ class ConfigAccess:
     def _check_new_disk(self, name: str) -> None:
         if not name:
             raise refused("no storage ID specified (and no default storage)")
-        permissions.require(self.world, self.who, f"/storage/{name}", "Datastore.AllocateSpace")
+        permissions.require(self.world, self.caller, f"/storage/{name}", "Datastore.AllocateSpace")
         if "images" not in storages.find(self.world, name).content:
             raise bad_parameter("storage", f"storage '{name}' does not support vm images")
 
@@ -233,23 +235,23 @@ class ConfigAccess:
         self.check_volume(source)
 
 
-def check_volume(world: World, who: Who, volid: str, vmid: int = 0) -> None:
+def check_volume(world: World, caller: Caller, volid: str, vmid: int = 0) -> None:
     """Check the permission to read a volume for a VM. Raises ApiError."""
     name, volume = volume_names.split(volid)
     parsed = volume_names.parse(storages.find(world, name), volume)
     where = f"/storage/{name}"
-    if permissions.has_any(world, who, where, ["Datastore.Allocate"]):
+    if permissions.has_any(world, caller, where, ["Datastore.Allocate"]):
         return
     if parsed.content in ("iso", "vztmpl", "import"):
-        permissions.require_any(world, who, where, "Datastore.AllocateSpace", "Datastore.Audit")
+        permissions.require_any(world, caller, where, "Datastore.AllocateSpace", "Datastore.Audit")
     elif parsed.vmid and parsed.vmid == vmid:
         return
     elif parsed.content == "backup" and parsed.vmid:
-        permissions.require(world, who, where, "Datastore.AllocateSpace")
-        permissions.require(world, who, f"/vms/{parsed.vmid}", "VM.Backup")
+        permissions.require(world, caller, where, "Datastore.AllocateSpace")
+        permissions.require(world, caller, f"/vms/{parsed.vmid}", "VM.Backup")
     elif parsed.content == "images":
-        permissions.require(world, who, where, "Datastore.Audit")
-        permissions.require(world, who, f"/vms/{parsed.vmid}", "VM.Config.Disk")
+        permissions.require(world, caller, where, "Datastore.Audit")
+        permissions.require(world, caller, f"/vms/{parsed.vmid}", "VM.Config.Disk")
     else:
         raise ApiError(500, f"missing privileges to access {volid}")
 
@@ -259,23 +261,23 @@ def registered_tags(world: World) -> frozenset[str]:
     return frozenset(split_list(world.options.get("registered-tags", "")))
 
 
-def allowed_tags(world: World, who: Who) -> frozenset[str]:
+def allowed_tags(world: World, caller: Caller) -> frozenset[str]:
     """Return the tags that a caller may use. Source: PVE/GuestHelpers.pm of pve-guest-common."""
     choice, listed = _tag_access(world)
-    may_modify = permissions.has_any(world, who, "/", ["Sys.Modify"])
+    may_modify = permissions.has_any(world, caller, "/", ["Sys.Modify"])
     found = set(listed) if choice != "none" or may_modify else set()
     if choice in ("free", "existing") or may_modify:
         for vm in world.vms.values():
-            if may_modify or permissions.has_any(world, who, f"/vms/{vm.vmid}", ["VM.Audit"]):
+            if may_modify or permissions.has_any(world, caller, f"/vms/{vm.vmid}", ["VM.Audit"]):
                 found |= set(split_list(vm.config.get("tags", "")))
     return frozenset(found | registered_tags(world) if may_modify else found - registered_tags(world))
 
 
-def check_tags(world: World, who: Who, before: str, after: str) -> None:
+def check_tags(world: World, caller: Caller, before: str, after: str) -> None:
     """Refuse a change of a VM's tags that takes Sys.Modify on / for one of them."""
-    if permissions.has_any(world, who, "/", ["Sys.Modify"]):
+    if permissions.has_any(world, caller, "/", ["Sys.Modify"]):
         return
-    is_free, allowed = _tag_access(world)[0] == "free", allowed_tags(world, who)
+    is_free, allowed = _tag_access(world)[0] == "free", allowed_tags(world, caller)
     for tag in sorted(set(split_list(before)) ^ set(split_list(after))):
         if tag in registered_tags(world) or not (is_free or tag in allowed):
             raise forbidden(f"/, Sys.Modify for modifying tag '{tag}'")
@@ -287,10 +289,10 @@ def _tag_access(world: World) -> tuple[str, list[str]]:
     return given.get("user-allow", "free"), split_list(given.get("user-allow-list", ""))
 
 
-def only_root(who: Who, params: Mapping[str, str], *names: str) -> None:
+def only_root(caller: Caller, params: Mapping[str, str], *names: str) -> None:
     """Refuse options that only root@pam in person may use."""
     for name in names:
-        if params.get(name, "0") != "0" and not who.is_root:
+        if params.get(name, "0") != "0" and not caller.is_root:
             raise bad_parameter(name, "Only root may use this option.")
 
 

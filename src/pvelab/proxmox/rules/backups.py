@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from pvelab.proxmox import workers
-from pvelab.proxmox.responses import ROOT_SSH, ApiError, WarningLine, Who, bad_parameter, refused
+from pvelab.proxmox.responses import ROOT_SSH, ApiError, Caller, WarningLine, bad_parameter, refused
 from pvelab.proxmox.rules import configs, disks, drives, permissions, power, storages, transfers, volume_names, volumes
 from pvelab.proxmox.rules.access import ConfigAccess
 from pvelab.proxmox.rules.volumes import Log, Place
@@ -56,7 +56,7 @@ class Archive(Hole):
 # --- vzdump -----------------------------------------------------------------------------------------------------------
 
 
-async def back_up(world: World, node: Node, params: Mapping[str, str], who: Who) -> str:
+async def back_up(world: World, node: Node, params: Mapping[str, str], caller: Caller) -> str:
     """POST vzdump of one VM. Returns the UPID, or OK where the VM is on another node. Raises ApiError."""
     if "vmid" not in params:
         raise bad_parameter("vmid", "property is missing")
@@ -65,12 +65,12 @@ async def back_up(world: World, node: Node, params: Mapping[str, str], who: Who)
     if vm and vm.node != node.hostname:
         return "OK"
     if "storage" in params:
-        permissions.require(world, who, f"/storage/{storage}", "Datastore.AllocateSpace")
+        permissions.require(world, caller, f"/storage/{storage}", "Datastore.AllocateSpace")
 
     async def work(task: Task) -> workers.Steps:
         place, log, began = _target(world, node, storage), task.log, world.clock.now()
         if vm:
-            permissions.require(world, who, f"/vms/{vmid}", "VM.Backup")
+            permissions.require(world, caller, f"/vms/{vmid}", "VM.Backup")
         log.append(f"INFO: starting new backup job: vzdump {_shown(params)}")
         log.append(f"INFO: Starting Backup of VM {vmid} (qemu)")
         log.append(f"INFO: Backup started at {_date(began)}")
@@ -101,7 +101,7 @@ async def back_up(world: World, node: Node, params: Mapping[str, str], who: Who)
                 power.switch_on(world, node, vm, log, is_frozen=True)
             if was_on and vm.qmp == "prelaunch":
                 log.append("INFO: resuming VM again")
-                power.let_go(world, vm)
+                power.unfreeze(world, vm)
             for delay_s in disks.copy_parts(world, archive.size_bytes):
                 yield delay_s
             _write(node, where, archive, began)
@@ -122,7 +122,7 @@ async def back_up(world: World, node: Node, params: Mapping[str, str], who: Who)
         log.append(f"INFO: Backup finished at {_date(world.clock.now())}")
         log.append("INFO: Backup job finished successfully")
 
-    return await workers.begin(world, workers.Job(node, "vzdump", str(vmid), who), work)
+    return await workers.begin(world, workers.Job(node, "vzdump", str(vmid), caller), work)
 
 
 def _target(world: World, node: Node, name: str) -> Place:
@@ -185,7 +185,9 @@ def _leave(world: World, node: Node, vm: Vm, log: Log, *, was_on: bool) -> None:
 # --- qmrestore --------------------------------------------------------------------------------------------------------
 
 
-async def restore(world: World, node: Node, params: Mapping[str, str], who: Who, options: Mapping[str, str]) -> str:
+async def restore(
+    world: World, node: Node, params: Mapping[str, str], caller: Caller, options: Mapping[str, str]
+) -> str:
     """POST qemu with `archive`: create a VM, or overwrite one with `force`. Returns the UPID. Raises ApiError.
 
     `options` replace those of the backup.
@@ -212,8 +214,8 @@ async def restore(world: World, node: Node, params: Mapping[str, str], who: Who,
             task.log.append(f"restore vma archive: vma extract -v -r /var/tmp/vzdumptmp{task.pid}.fifo {source}")
             if not isinstance(archive, Archive):
                 raise refused(f"command 'vma extract -v {source}' failed: exit code 133")
-            ConfigAccess(world, who, vmid).check_bridges({**archive.config, **options})
-            targets = _targets(world, node, archive, params.get("storage", ""), who)
+            ConfigAccess(world, caller, vmid).check_bridges({**archive.config, **options})
+            targets = _targets(world, node, archive, params.get("storage", ""), caller)
             _take_away(world, node, vm, targets, task.log)
             for option, place in targets.items():
                 made[option] = _new_disk(place, vmid, archive.disks.get(option), task.log)
@@ -237,7 +239,7 @@ async def restore(world: World, node: Node, params: Mapping[str, str], who: Who,
             task.log.append("Execute autostart")
             power.switch_on(world, node, vm, task.log)
 
-    return await workers.begin(world, workers.Job(node, "qmrestore", str(vmid), who, vmid), work)
+    return await workers.begin(world, workers.Job(node, "qmrestore", str(vmid), caller, vmid), work)
 
 
 def _find_file(world: World, node: Node, archive: str) -> str:
@@ -251,7 +253,7 @@ def _find_file(world: World, node: Node, archive: str) -> str:
     return volume_names.path(storages.find(world, storage), name)
 
 
-def _targets(world: World, node: Node, archive: Archive, storage: str, who: Who) -> dict[str, Place]:
+def _targets(world: World, node: Node, archive: Archive, storage: str, caller: Caller) -> dict[str, Place]:
     """The storage for each disk and cloud-init drive of the backup: the given one, or the one it was on."""
     wanted = {option: disk.storage for option, disk in archive.disks.items()}
     for option, drive in drives.of_config(world, archive.config):
@@ -262,7 +264,7 @@ def _targets(world: World, node: Node, archive: Archive, storage: str, who: Who)
         place = volumes.at(world, node, storage or before)
         if "images" not in place.storage.content:
             raise refused(f"Content type 'images' is not available on storage '{place.storage.name}'")
-        permissions.require(world, who, f"/storage/{place.storage.name}", "Datastore.AllocateSpace")
+        permissions.require(world, caller, f"/storage/{place.storage.name}", "Datastore.AllocateSpace")
         found[option] = place
     return found
 

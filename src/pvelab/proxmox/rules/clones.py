@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from pvelab.proxmox import workers
-from pvelab.proxmox.responses import ApiError, Who, refused
+from pvelab.proxmox.responses import ApiError, Caller, refused
 from pvelab.proxmox.rules import backups, configs, disks, drives, volumes
 from pvelab.proxmox.rules.images import format_size
 from pvelab.proxmox.state import Node, Task, Vm, Volume, World
@@ -13,7 +13,7 @@ from pvelab.proxmox.state import Node, Task, Vm, Volume, World
 NOT_COPIED = ("template", "parent", "lock")
 
 
-async def clone(world: World, node: Node, params: Mapping[str, str], who: Who) -> str:
+async def clone(world: World, node: Node, params: Mapping[str, str], caller: Caller) -> str:
     """POST clone. The copy keeps notes and tags, but has a new UUID and MACs. Returns the UPID. Raises ApiError."""
     source = configs.find(world, params["vmid"], node)
     vmid = int(params["newid"])
@@ -43,7 +43,7 @@ async def clone(world: World, node: Node, params: Mapping[str, str], who: Who) -
         vm.config = backups.copy_config(world, config, made, is_unique=True)
         configs.save(world, vm)
 
-    return await workers.begin(world, workers.Job(node, "qmclone", str(source.vmid), who, source.vmid), work)
+    return await workers.begin(world, workers.Job(node, "qmclone", str(source.vmid), caller, source.vmid), work)
 
 
 def _check(world: World, node: Node, source: Vm, params: Mapping[str, str], *, is_full: bool) -> None:

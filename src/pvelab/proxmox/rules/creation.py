@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from pvelab.proxmox import workers
-from pvelab.proxmox.responses import ApiError, Who, forbidden, refused
+from pvelab.proxmox.responses import ApiError, Caller, forbidden, refused
 from pvelab.proxmox.rules import backups, configs, disks, drives, permissions, power, replication, volume_names, volumes
 from pvelab.proxmox.rules.access import ConfigAccess, only_root
 from pvelab.proxmox.rules.volumes import Log
 from pvelab.proxmox.state import Node, Task, Vm, World
 
 
-async def create(world: World, node: Node, params: Mapping[str, str], who: Who) -> str:
+async def create(world: World, node: Node, params: Mapping[str, str], caller: Caller) -> str:
     """POST: check, reserve the VMID and start the task. Returns its UPID. Raises ApiError."""
     vmid, pool = int(params["vmid"]), params.get("pool", "")
     if pool and pool not in world.pools:
         raise forbidden(f"pool '{pool}' does not exist")
-    access = ConfigAccess(world, who, vmid, pool)
+    access = ConfigAccess(world, caller, vmid, pool)
     access.check_creation(params)
     options = configs.options_of(params, configs.NOT_CONFIG)
     if "archive" in params:
@@ -29,7 +29,7 @@ async def create(world: World, node: Node, params: Mapping[str, str], who: Who) 
     plain = configs.normalised(world, {name: value for name, value in options.items() if name not in wanted})
     configs.require_quorum(world, node)
     if "archive" in params:
-        return await backups.restore(world, node, params, who, plain)
+        return await backups.restore(world, node, params, caller, plain)
     if vmid in world.vms:
         there = f"VM {vmid} already exists on node '{world.vms[vmid].node}'"
         raise refused(f"unable to create VM {vmid} - {there}")
@@ -54,7 +54,7 @@ async def create(world: World, node: Node, params: Mapping[str, str], who: Who) 
             task.log.append("Execute autostart")
             _autostart(world, node, vm)
 
-    return await workers.begin(world, workers.Job(node, "qmcreate", str(vmid), who, vmid), work)
+    return await workers.begin(world, workers.Job(node, "qmcreate", str(vmid), caller, vmid), work)
 
 
 def _complete(world: World, options: Mapping[str, str]) -> dict[str, str]:
@@ -76,9 +76,9 @@ def _autostart(world: World, node: Node, vm: Vm) -> None:
         return
 
 
-async def destroy(world: World, node: Node, params: Mapping[str, str], who: Who) -> str:
+async def destroy(world: World, node: Node, params: Mapping[str, str], caller: Caller) -> str:
     """DELETE: refused at once if the VM runs or is protected; a lock shows in the task. Returns the UPID."""
-    only_root(who, params, "skiplock")
+    only_root(caller, params, "skiplock")
     vm = configs.find(world, params["vmid"], node)
     _check_removable(world, vm, params)
 
@@ -103,7 +103,7 @@ async def destroy(world: World, node: Node, params: Mapping[str, str], who: Who)
         configs.remove(world, vm)
         world.guests.remove(vm)
 
-    return await workers.begin(world, workers.Job(node, "qmdestroy", str(vm.vmid), who, vm.vmid), work)
+    return await workers.begin(world, workers.Job(node, "qmdestroy", str(vm.vmid), caller, vm.vmid), work)
 
 
 def _check_removable(world: World, vm: Vm, params: Mapping[str, str]) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 
 from pvelab.proxmox import workers
-from pvelab.proxmox.responses import ROOT_SSH, ApiError, Who, refused
+from pvelab.proxmox.responses import ROOT_SSH, ApiError, Caller, refused
 from pvelab.proxmox.rules import configs, migration, power
 from pvelab.proxmox.state import Node, Task, Vm, World
 
@@ -20,7 +20,7 @@ FENCED_AFTER_S = 120.0
 """How long the manager waits for the lock of a dead node to expire."""
 
 Params = Mapping[str, str]
-Work = Callable[[World, Node, Params, Who], Awaitable[str]]
+Work = Callable[[World, Node, Params, Caller], Awaitable[str]]
 
 
 def add(world: World, params: Params) -> None:
@@ -53,10 +53,10 @@ def remove(world: World, params: Params) -> None:
 def unless_managed(work: Work) -> Work:
     """Start, stop or migrate a VM. Under HA, the task only submits the request and ends at once."""
 
-    async def begin(world: World, node: Node, params: Params, who: Who) -> str:
+    async def begin(world: World, node: Node, params: Params, caller: Caller) -> str:
         vmid, sid = params["vmid"], f"vm:{params['vmid']}"
         if sid not in world.ha or world.ha[sid]["state"] == "ignored":
-            return await work(world, node, params, who)
+            return await work(world, node, params, caller)
         if work is migration.migrate:
             _, target = migration.check(world, node, params)
             kind, text = "hamigrate", f"Requesting HA migration for VM {vmid} to node {target.hostname}"
@@ -71,7 +71,7 @@ def unless_managed(work: Work) -> Work:
             task.log.append(text)
             yield 0.0
 
-        return await workers.begin(world, workers.Job(node, kind, vmid, who), say)
+        return await workers.begin(world, workers.Job(node, kind, vmid, caller), say)
 
     return begin
 

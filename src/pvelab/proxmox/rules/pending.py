@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from pvelab.proxmox.responses import ROOT_SSH, ApiError, WarningLine, Who, refused
+from pvelab.proxmox.responses import ROOT_SSH, ApiError, Caller, WarningLine, refused
 from pvelab.proxmox.rules import configs, drives, permissions, storages, volume_names, volumes
 from pvelab.proxmox.rules.drives import Drive
 from pvelab.proxmox.rules.volumes import Log
@@ -26,17 +26,17 @@ class _Waits(Exception):
     """The change cannot be applied while the VM runs. This is not an error."""
 
 
-def apply(world: World, vm: Vm, changed: Collection[str], log: Log, who: Who) -> dict[str, str]:
+def apply(world: World, vm: Vm, changed: Collection[str], log: Log, caller: Caller) -> dict[str, str]:
     """Apply the pending changes that are possible now, and return the errors by option.
 
     A running VM gets only the given options.
     """
     if vm.is_running:
-        return apply_running(world, vm, changed, log, who)
-    return apply_stopped(world, vm, log, who)
+        return apply_running(world, vm, changed, log, caller)
+    return apply_stopped(world, vm, log, caller)
 
 
-def apply_stopped(world: World, vm: Vm, log: Log, who: Who = ROOT_SSH) -> dict[str, str]:
+def apply_stopped(world: World, vm: Vm, log: Log, caller: Caller = ROOT_SSH) -> dict[str, str]:
     """Apply all pending changes to a stopped VM, and return the errors by option."""
     vm.half_unplugged.clear()
     if not vm.pending and not vm.unplug:
@@ -44,7 +44,7 @@ def apply_stopped(world: World, vm: Vm, log: Log, who: Who = ROOT_SSH) -> dict[s
     problems: dict[str, str] = {}
     for option, is_forced in sorted(vm.unplug.items()):
         try:
-            _take_away(world, vm, option, is_forced, log, who)
+            _take_away(world, vm, option, is_forced, log, caller)
         except ApiError as error:
             problems[option] = f"unable to apply pending change {option} : {error.reason}\n"
     for option in list(vm.pending):
@@ -58,7 +58,7 @@ def apply_stopped(world: World, vm: Vm, log: Log, who: Who = ROOT_SSH) -> dict[s
     return problems
 
 
-def apply_running(world: World, vm: Vm, changed: Collection[str], log: Log, who: Who) -> dict[str, str]:
+def apply_running(world: World, vm: Vm, changed: Collection[str], log: Log, caller: Caller) -> dict[str, str]:
     """Hotplug the given options where possible, and return the errors by option."""
     problems: dict[str, str] = {}
     for option in [name for name in vm.pending if name in APPLIED_AT_ONCE]:
@@ -67,7 +67,7 @@ def apply_running(world: World, vm: Vm, changed: Collection[str], log: Log, who:
         if option in changed:
             try:
                 _require_removable(world, vm, option)
-                _take_away(world, vm, option, is_forced, log, who)
+                _take_away(world, vm, option, is_forced, log, caller)
             except _Waits:
                 continue
             except ApiError as error:
@@ -105,11 +105,11 @@ def keep_unused(world: World, vm: Vm, drive: Drive, log: Log) -> None:
             volumes.note_written(world, world.nodes[vm.node], volid)
 
 
-def destroy(world: World, vm: Vm, option: str, volid: str, who: Who, log: Log) -> None:
+def destroy(world: World, vm: Vm, option: str, volid: str, caller: Caller, log: Log) -> None:
     """Remove the disk of an option for good; one that is another VM's stays. Raises ApiError."""
     if volumes.owner(world, volid) != vm.vmid:
         return
-    permissions.require(world, who, f"/storage/{volume_names.split(volid)[0]}", "Datastore.AllocateSpace")
+    permissions.require(world, caller, f"/storage/{volume_names.split(volid)[0]}", "Datastore.AllocateSpace")
     if is_used_elsewhere(world, vm, option, volid):
         raise refused(f"unable to delete '{volid}' - volume is still in use (snapshot?)")
     _free(world, vm, volid, log)
@@ -127,12 +127,12 @@ def _free(world: World, vm: Vm, volid: str, log: Log) -> None:
     volumes.remove(volumes.at(world, world.nodes[vm.node], storage), name, log)
 
 
-def _take_away(world: World, vm: Vm, option: str, is_forced: bool, log: Log, who: Who) -> None:
+def _take_away(world: World, vm: Vm, option: str, is_forced: bool, log: Log, caller: Caller) -> None:
     """Take an option out of the configuration: a drive's disk becomes unusedN, or is destroyed if forced."""
     if option in vm.config and drives.is_drive(option):
         drive = drives.parse(world, option, vm.config[option])
         if is_forced and drives.volume(drive) and not drives.is_cdrom(drive):
-            destroy(world, vm, option, drive["file"], who, log)
+            destroy(world, vm, option, drive["file"], caller, log)
         else:
             keep_unused(world, vm, drive, log)
     vm.config.pop(option, None)

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from pvelab.proxmox.responses import ApiError, Who, forbidden, refused
+from pvelab.proxmox.responses import ApiError, Caller, forbidden, refused
 from pvelab.proxmox.state import Acl, World
 
 TOP_PATHS = ("/", "/access", "/access/groups", "/access/realm", "/nodes", "/pool", "/sdn", "/storage", "/vms")
@@ -95,20 +95,20 @@ def _built_in(has_9: bool) -> Mapping[str, frozenset[str]]:
 # --- who has which ----------------------------------------------------------------------------------------------------
 
 
-def privileges(world: World, who: Who, path: str) -> frozenset[str]:
+def privileges(world: World, caller: Caller, path: str) -> frozenset[str]:
     """Every privilege that somebody has on a path."""
-    return frozenset(flagged(world, who, path))
+    return frozenset(flagged(world, caller, path))
 
 
-def flagged(world: World, who: Who, path: str) -> dict[str, int]:
+def flagged(world: World, caller: Caller, path: str) -> dict[str, int]:
     """Return privileges as the API shows them, with 1 for those that propagate."""
     of_user = dict.fromkeys(sorted(known_privileges(world.profile.release)), 1)
-    if who.user != "root@pam":
-        of_user = _granted(world, who.user, path)
-    token = world.tokens.get(who.authid) if who.token else None
+    if caller.user != "root@pam":
+        of_user = _granted(world, caller.user, path)
+    token = world.tokens.get(caller.authid) if caller.token else None
     if token is None or not token.is_separated:
         return of_user
-    of_token = _granted(world, who.authid, path)
+    of_token = _granted(world, caller.authid, path)
     return {name: of_user[name] & flag for name, flag in of_token.items() if name in of_user}
 
 
@@ -117,41 +117,41 @@ def known_roles(world: World) -> Mapping[str, frozenset[str]]:
     return {**roles(world.profile.release), **world.roles}
 
 
-def all_privileges(world: World, who: Who) -> dict[str, dict[str, int]]:
+def all_privileges(world: World, caller: Caller) -> dict[str, dict[str, int]]:
     """Privileges by path, wherever there are any."""
     paths = {*TOP_PATHS, *(acl.path for acl in world.acls)}
-    found = {path: flagged(world, who, path) for path in sorted(paths)}
+    found = {path: flagged(world, caller, path) for path in sorted(paths)}
     return {path: flags for path, flags in found.items() if flags}
 
 
-def has_any(world: World, who: Who, path: str, names: Collection[str]) -> bool:
+def has_any(world: World, caller: Caller, path: str, names: Collection[str]) -> bool:
     """Does somebody have one of the privileges on a path?"""
-    _note(world, who, names)
-    return not privileges(world, who, path).isdisjoint(names)
+    _note(world, caller, names)
+    return not privileges(world, caller, path).isdisjoint(names)
 
 
-def require(world: World, who: Who, path: str, *names: str) -> None:
+def require(world: World, caller: Caller, path: str, *names: str) -> None:
     """Reject with 403 unless the caller has all of the privileges."""
-    held = privileges(world, who, path)
+    held = privileges(world, caller, path)
     for name in names:
-        _note(world, who, [name])
+        _note(world, caller, [name])
         if name not in held:
             raise forbidden(f"{path}, {name}")
 
 
-def _note(world: World, who: Who, names: Collection[str]) -> None:
-    world.asked_privileges.setdefault(who.user, set()).add(frozenset(names))
+def _note(world: World, caller: Caller, names: Collection[str]) -> None:
+    world.asked_privileges.setdefault(caller.user, set()).add(frozenset(names))
 
 
-def require_any(world: World, who: Who, path: str, *names: str) -> None:
+def require_any(world: World, caller: Caller, path: str, *names: str) -> None:
     """Reject with 403 unless the caller has one of the privileges."""
-    if not has_any(world, who, path, names):
+    if not has_any(world, caller, path, names):
         raise forbidden(f"{path}, {'|'.join(names)}")
 
 
-def require_modify(world: World, who: Who, path: str) -> None:
+def require_modify(world: World, caller: Caller, path: str) -> None:
     """Reject with 403 unless the caller may change the permissions on a path."""
-    require_any(world, who, path, *modifying(path))
+    require_any(world, caller, path, *modifying(path))
 
 
 def modifying(path: str) -> tuple[str, ...]:
@@ -161,27 +161,27 @@ def modifying(path: str) -> tuple[str, ...]:
     return ("Permissions.Modify", *made_by)
 
 
-def check(world: World, who: Who, expression: Any, values: Mapping[str, str]) -> None:
+def check(world: World, caller: Caller, expression: Any, values: Mapping[str, str]) -> None:
     """Evaluate a permission expression from the schema, filling the path's placeholders from `values`.
 
     root@pam itself is exempt.
     """
-    if who.is_root or not isinstance(expression, list):
+    if caller.is_root or not isinstance(expression, list):
         return
     kind, *rest = expression
     if kind == "and":
         for part in rest:
-            check(world, who, part, values)
+            check(world, caller, part, values)
     elif kind == "or":
-        if not any(_holds(world, who, part, values) for part in rest):
+        if not any(_holds(world, caller, part, values) for part in rest):
             raise forbidden()
     elif kind == "perm":
-        _check_path(world, who, rest, values)
-    elif kind == "userid-param" and who.authid != values["userid"]:
+        _check_path(world, caller, rest, values)
+    elif kind == "userid-param" and caller.authid != values["userid"]:
         raise forbidden()
     elif kind == "userid-group" and values["userid"] not in world.users:
         raise refused(f"no such user ('{values['userid']}')")
-    elif kind == "userid-group" and not has_any(world, who, "/access/groups", rest[0]):
+    elif kind == "userid-group" and not has_any(world, caller, "/access/groups", rest[0]):
         raise forbidden()
 
 
@@ -201,20 +201,20 @@ def forget(world: World, path: str) -> None:
     world.acls = {acl for acl in world.acls if acl.path != path and not acl.path.startswith(f"{path}/")}
 
 
-def _check_path(world: World, who: Who, rest: list[Any], values: Mapping[str, str]) -> None:
+def _check_path(world: World, caller: Caller, rest: list[Any], values: Mapping[str, str]) -> None:
     template, names, *options = rest
     if options[:1] == ["require_param"] and options[1] not in values:
         raise forbidden()
     path = _filled(template, values)
     if options[:1] == ["any"]:
-        require_any(world, who, path, *dict.fromkeys(names))
+        require_any(world, caller, path, *dict.fromkeys(names))
     else:
-        require(world, who, path, *names)
+        require(world, caller, path, *names)
 
 
-def _holds(world: World, who: Who, expression: Any, values: Mapping[str, str]) -> bool:
+def _holds(world: World, caller: Caller, expression: Any, values: Mapping[str, str]) -> bool:
     try:
-        check(world, who, expression, values)
+        check(world, caller, expression, values)
     except ApiError:
         return False
     return True

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from pvelab.network.machines import AgentSilent
 from pvelab.proxmox import schema, workers
-from pvelab.proxmox.responses import ApiError, Who, refused
+from pvelab.proxmox.responses import ApiError, Caller, refused
 from pvelab.proxmox.rules import cloudinit, configs, devices, drives, filling, pending, storages, volume_names, volumes
 from pvelab.proxmox.rules.access import only_root
 from pvelab.proxmox.state import MIB, Node, Task, Vm, World
@@ -23,9 +23,9 @@ PAUSED_STATES = ("paused", "suspended", "prelaunch")
 Params = Mapping[str, str]
 
 
-async def start(world: World, node: Node, params: Params, who: Who) -> str:
+async def start(world: World, node: Node, params: Params, caller: Caller) -> str:
     """POST status/start. Returns a UPID; a missing VM shows in the task only."""
-    only_root(who, params, *ROOT_STARTS)
+    only_root(caller, params, *ROOT_STARTS)
     vmid = int(params["vmid"])
     configs.require_quorum(world, node)
 
@@ -44,12 +44,12 @@ async def start(world: World, node: Node, params: Params, who: Who) -> str:
         yield world.timings.start_s + cloudinit.activation_delay_s(world, node, vm)
         switch_on(world, node, vm, task.log)
 
-    return await workers.begin(world, workers.Job(node, "qmstart", str(vmid), who, vmid), work)
+    return await workers.begin(world, workers.Job(node, "qmstart", str(vmid), caller, vmid), work)
 
 
-async def stop(world: World, node: Node, params: Params, who: Who) -> str:
+async def stop(world: World, node: Node, params: Params, caller: Caller) -> str:
     """POST status/stop: the power is cut."""
-    only_root(who, params, "skiplock", "keepActive", "migratedfrom")
+    only_root(caller, params, "skiplock", "keepActive", "migratedfrom")
     vmid = int(params["vmid"])
 
     async def work(_task: Task) -> workers.Steps:
@@ -59,15 +59,15 @@ async def stop(world: World, node: Node, params: Params, who: Who) -> str:
             yield world.timings.stop_s
             switch_off(world, vm)
 
-    return await workers.begin(world, workers.Job(node, "qmstop", str(vmid), who, vmid), work)
+    return await workers.begin(world, workers.Job(node, "qmstop", str(vmid), caller, vmid), work)
 
 
-async def shutdown(world: World, node: Node, params: Params, who: Who) -> str:
+async def shutdown(world: World, node: Node, params: Params, caller: Caller) -> str:
     """POST status/shutdown: ask the guest to shut down, and wait until the timeout.
 
     Without a timeout, the emulator waits for a guest that its pods delay, whereas Proxmox gives up.
     """
-    only_root(who, params, "skiplock", "keepActive")
+    only_root(caller, params, "skiplock", "keepActive")
     vmid, is_forced = int(params["vmid"]), params.get("forceStop") == "1"
     known = world.vms.get(vmid)
     is_paused = known is not None and known.node == node.hostname and known.qmp in PAUSED_STATES
@@ -98,7 +98,7 @@ async def shutdown(world: World, node: Node, params: Params, who: Who) -> str:
             task.log.append("VM still running - terminating now with SIGTERM")
         switch_off(world, vm)
 
-    return await workers.begin(world, workers.Job(node, "qmshutdown", str(vmid), who, vmid), work)
+    return await workers.begin(world, workers.Job(node, "qmshutdown", str(vmid), caller, vmid), work)
 
 
 def has_agent(vm: Vm) -> bool:
@@ -114,7 +114,7 @@ def _ping_agent(world: World, vm: Vm, log: list[str]) -> None:
         log.append(f"QEMU Guest Agent is not running - VM {vm.vmid} qga command 'guest-ping' failed - got timeout")
 
 
-async def reboot(world: World, node: Node, params: Params, who: Who) -> str:
+async def reboot(world: World, node: Node, params: Params, caller: Caller) -> str:
     """POST status/reboot: a shutdown and a start, which apply the pending changes."""
     vm = _running(world, node, params)
     if vm.qmp in PAUSED_STATES:
@@ -132,12 +132,12 @@ async def reboot(world: World, node: Node, params: Params, who: Who) -> str:
         yield world.timings.start_s
         switch_on(world, node, vm, task.log)
 
-    return await workers.begin(world, workers.Job(node, "qmreboot", str(vm.vmid), who, vm.vmid), work)
+    return await workers.begin(world, workers.Job(node, "qmreboot", str(vm.vmid), caller, vm.vmid), work)
 
 
-async def reset(world: World, node: Node, params: Params, who: Who) -> str:
+async def reset(world: World, node: Node, params: Params, caller: Caller) -> str:
     """POST status/reset: the guest boots again in the same QEMU process, so changes stay pending."""
-    only_root(who, params, "skiplock")
+    only_root(caller, params, "skiplock")
     vm = _running(world, node, params)
 
     async def work(_task: Task) -> workers.Steps:
@@ -146,12 +146,12 @@ async def reset(world: World, node: Node, params: Params, who: Who) -> str:
         if vm.qmp == "running":
             world.guests.power_on(vm)
 
-    return await workers.begin(world, workers.Job(node, "qmreset", str(vm.vmid), who, vm.vmid), work)
+    return await workers.begin(world, workers.Job(node, "qmreset", str(vm.vmid), caller, vm.vmid), work)
 
 
-async def suspend(world: World, node: Node, params: Params, who: Who) -> str:
+async def suspend(world: World, node: Node, params: Params, caller: Caller) -> str:
     """POST status/suspend: QEMU stops the processors; the state stays in memory."""
-    only_root(who, params, "skiplock")
+    only_root(caller, params, "skiplock")
     vm = _running(world, node, params)
     if params.get("todisk") == "1":
         raise refused("can't suspend VM to disk: the lab's QEMU cannot save its state")
@@ -163,12 +163,12 @@ async def suspend(world: World, node: Node, params: Params, who: Who) -> str:
             world.guests.pause(vm)
         yield 0.0
 
-    return await workers.begin(world, workers.Job(node, "qmpause", str(vm.vmid), who, vm.vmid), work)
+    return await workers.begin(world, workers.Job(node, "qmpause", str(vm.vmid), caller, vm.vmid), work)
 
 
-async def resume(world: World, node: Node, params: Params, who: Who) -> str:
+async def resume(world: World, node: Node, params: Params, caller: Caller) -> str:
     """POST status/resume, which also works for a VM that was started frozen."""
-    only_root(who, params, "skiplock", "nocheck")
+    only_root(caller, params, "skiplock", "nocheck")
     vm = _running(world, node, params)
 
     async def work(_task: Task) -> workers.Steps:
@@ -183,7 +183,7 @@ async def resume(world: World, node: Node, params: Params, who: Who) -> str:
             world.guests.resume(vm)
         filling.pause_if_full(world, vm)
 
-    return await workers.begin(world, workers.Job(node, "qmresume", str(vm.vmid), who, vm.vmid), work)
+    return await workers.begin(world, workers.Job(node, "qmresume", str(vm.vmid), caller, vm.vmid), work)
 
 
 def _running(world: World, node: Node, params: Params) -> Vm:
@@ -221,7 +221,7 @@ def switch_on(world: World, node: Node, vm: Vm, log: list[str], *, is_frozen: bo
         filling.pause_if_full(world, vm)
 
 
-def let_go(world: World, vm: Vm) -> None:
+def unfreeze(world: World, vm: Vm) -> None:
     """Start the processors of a VM that was started frozen."""
     vm.qmp = "running"
     world.guests.power_on(vm)
@@ -256,7 +256,7 @@ def node_came_up(world: World, node: Node) -> None:
                 switch_on(world, node, vm, [])
             except ApiError:
                 continue
-            workers.note_done(world, workers.Job(node, "qmstart", str(vm.vmid), Who("root@pam")))
+            workers.note_done(world, workers.Job(node, "qmstart", str(vm.vmid), Caller("root@pam")))
 
 
 def _lose_power(world: World, vm: Vm) -> None:

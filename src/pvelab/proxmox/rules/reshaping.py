@@ -6,16 +6,16 @@ import posixpath
 from collections.abc import Mapping
 
 from pvelab.proxmox import workers
-from pvelab.proxmox.responses import Who, refused
+from pvelab.proxmox.responses import Caller, refused
 from pvelab.proxmox.rules import configs, drives, permissions, storages, volume_names, volumes
 from pvelab.proxmox.rules.access import only_root
 from pvelab.proxmox.rules.images import format_size, parse_size
 from pvelab.proxmox.state import Node, Task, Vm, World
 
 
-async def resize(world: World, node: Node, params: Mapping[str, str], who: Who) -> str:
+async def resize(world: World, node: Node, params: Mapping[str, str], caller: Caller) -> str:
     """PUT resize: every refusal shows in the task only. Returns the UPID."""
-    only_root(who, params, "skiplock")
+    only_root(caller, params, "skiplock")
     vmid = int(params["vmid"])
 
     async def work(task: Task) -> workers.Steps:
@@ -26,7 +26,7 @@ async def resize(world: World, node: Node, params: Mapping[str, str], who: Who) 
         yield world.timings.resize_s
         _grow(world, node, vm, params, task)
 
-    return await workers.begin(world, workers.Job(node, "resize", str(vmid), who, vmid), work)
+    return await workers.begin(world, workers.Job(node, "resize", str(vmid), caller, vmid), work)
 
 
 def _grow(world: World, node: Node, vm: Vm, params: Mapping[str, str], task: Task) -> None:
@@ -37,7 +37,7 @@ def _grow(world: World, node: Node, vm: Vm, params: Mapping[str, str], task: Tas
     storage, name = volume_names.split(drive["file"])
     if drives.is_cdrom(drive):
         raise refused("you can't resize a cdrom")
-    permissions.require(world, Who(task.user, task.tokenid), f"/storage/{storage}", "Datastore.AllocateSpace")
+    permissions.require(world, Caller(task.user, task.tokenid), f"/storage/{storage}", "Datastore.AllocateSpace")
     place = volumes.at(world, node, storage)
     volume = volumes.find(place, name)
     if volume is None:
@@ -56,7 +56,7 @@ def _grow(world: World, node: Node, vm: Vm, params: Mapping[str, str], task: Tas
         world.guests.disks_changed(vm)
 
 
-async def make_template(world: World, node: Node, params: Mapping[str, str], who: Who) -> str:
+async def make_template(world: World, node: Node, params: Mapping[str, str], caller: Caller) -> str:
     """POST template: its disks become base images. Returns the UPID. Raises ApiError."""
     vm = configs.find(world, params["vmid"], node)
     configs.check_lock(vm)
@@ -81,4 +81,4 @@ async def make_template(world: World, node: Node, params: Mapping[str, str], who
         vm.config["template"] = "1"
         configs.save(world, vm)
 
-    return await workers.begin(world, workers.Job(node, "qmtemplate", str(vm.vmid), who, vm.vmid), work)
+    return await workers.begin(world, workers.Job(node, "qmtemplate", str(vm.vmid), caller, vm.vmid), work)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from pvelab.proxmox import workers
-from pvelab.proxmox.responses import Who, refused
+from pvelab.proxmox.responses import Caller, refused
 from pvelab.proxmox.rules import configs, drives, pending, power, storages, volumes
 from pvelab.proxmox.rules.drives import Drive
 from pvelab.proxmox.rules.images import parse_size
@@ -15,7 +15,7 @@ NOT_KEPT = frozenset({"description", "lock", "snaptime"})
 """What a snapshot does not keep of a configuration, beside unused disks."""
 
 
-async def take(world: World, node: Node, params: Mapping[str, str], who: Who) -> str:
+async def take(world: World, node: Node, params: Mapping[str, str], caller: Caller) -> str:
     """POST snapshot: of every disk, whatever storage it is on. Returns the UPID. Raises ApiError."""
     name, vm = params["snapname"], configs.find(world, params["vmid"], node)
 
@@ -32,10 +32,10 @@ async def take(world: World, node: Node, params: Mapping[str, str], who: Who) ->
         vm.config["parent"] = name
         configs.save(world, vm)
 
-    return await workers.begin(world, workers.Job(node, "qmsnapshot", str(vm.vmid), who, vm.vmid), work)
+    return await workers.begin(world, workers.Job(node, "qmsnapshot", str(vm.vmid), caller, vm.vmid), work)
 
 
-async def delete(world: World, node: Node, params: Mapping[str, str], who: Who) -> str:
+async def delete(world: World, node: Node, params: Mapping[str, str], caller: Caller) -> str:
     """DELETE snapshot: a disk that only the snapshot had becomes unusedN. Returns the UPID. Raises ApiError."""
     name, vm = params["snapname"], configs.find(world, params["vmid"], node)
 
@@ -52,10 +52,10 @@ async def delete(world: World, node: Node, params: Mapping[str, str], who: Who) 
             pending.keep_unused(world, vm, drive, task.log)
         configs.save(world, vm)
 
-    return await workers.begin(world, workers.Job(node, "qmdelsnapshot", str(vm.vmid), who, vm.vmid), work)
+    return await workers.begin(world, workers.Job(node, "qmdelsnapshot", str(vm.vmid), caller, vm.vmid), work)
 
 
-async def roll_back(world: World, node: Node, params: Mapping[str, str], who: Who) -> str:
+async def roll_back(world: World, node: Node, params: Mapping[str, str], caller: Caller) -> str:
     """POST rollback: the VM is stopped, and is as it was; newer disks become unusedN. Returns the UPID.
 
     Its notes and its unused disks stay as they are now. Raises ApiError.
@@ -84,7 +84,7 @@ async def roll_back(world: World, node: Node, params: Mapping[str, str], who: Wh
         if params.get("start") == "1":
             power.switch_on(world, node, vm, task.log)
 
-    return await workers.begin(world, workers.Job(node, "qmrollback", str(vm.vmid), who, vm.vmid), work)
+    return await workers.begin(world, workers.Job(node, "qmrollback", str(vm.vmid), caller, vm.vmid), work)
 
 
 def _require_room(world: World, node: Node, volume: Volume, name: str, task: Task) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from pvelab.proxmox import workers
-from pvelab.proxmox.responses import ROOT_SSH, ApiError, Who, bad_parameter, refused
+from pvelab.proxmox.responses import ROOT_SSH, ApiError, Caller, bad_parameter, refused
 from pvelab.proxmox.rules import configs, disks, drives, pending, permissions, updates, volume_names, volumes
 from pvelab.proxmox.rules.drives import UNUSED
 from pvelab.proxmox.rules.images import format_size
@@ -69,19 +69,19 @@ def rescan(world: World, node: Node, vm: Vm, log: Log, *, is_dry: bool) -> None:
         configs.save(world, vm)
 
 
-async def move(world: World, node: Node, params: Mapping[str, str], who: Who) -> str:
+async def move(world: World, node: Node, params: Mapping[str, str], caller: Caller) -> str:
     """POST move_disk: to another storage, or to another VM of the node. Returns the UPID. Raises ApiError."""
     if ("storage" in params) == ("target-vmid" in params):
         text = "both 'storage' and 'target-vmid' missing, either needs to be set"
         text = "either set 'storage' or 'target-vmid', but not both" if "storage" in params else text
         raise ApiError(400, "Parameter verification failed.", dict.fromkeys(("storage", "target-vmid"), text))
-    return await (_move_to_storage if "storage" in params else _move_to_vm)(world, node, params, who)
+    return await (_move_to_storage if "storage" in params else _move_to_vm)(world, node, params, caller)
 
 
-async def _move_to_storage(world: World, node: Node, params: Mapping[str, str], who: Who) -> str:
+async def _move_to_storage(world: World, node: Node, params: Mapping[str, str], caller: Caller) -> str:
     """The disk is copied, also while its VM runs; the old one becomes unusedN unless it is to be deleted."""
     vm, option = configs.find(world, params["vmid"], node), params["disk"]
-    permissions.require(world, who, f"/storage/{params['storage']}", "Datastore.AllocateSpace")
+    permissions.require(world, caller, f"/storage/{params['storage']}", "Datastore.AllocateSpace")
     source, volume, target = _check_copy(world, node, vm, params)
 
     async def work(task: Task) -> workers.Steps:
@@ -109,7 +109,7 @@ async def _move_to_storage(world: World, node: Node, params: Mapping[str, str], 
             log.append(f"adding source volume '{old}' as '{unused}' to config")
         configs.save(world, vm)
 
-    return await workers.begin(world, workers.Job(node, "qmmove", str(vm.vmid), who, vm.vmid), work)
+    return await workers.begin(world, workers.Job(node, "qmmove", str(vm.vmid), caller, vm.vmid), work)
 
 
 def _check_copy(world: World, node: Node, vm: Vm, params: Mapping[str, str]) -> tuple[Place, Volume, Place]:
@@ -136,11 +136,11 @@ def _check_copy(world: World, node: Node, vm: Vm, params: Mapping[str, str]) -> 
     return source, volume, target
 
 
-async def _move_to_vm(world: World, node: Node, params: Mapping[str, str], who: Who) -> str:
+async def _move_to_vm(world: World, node: Node, params: Mapping[str, str], caller: Caller) -> str:
     """The disk stays where it is, and gets a new name."""
     vmid, option = int(params["vmid"]), params["disk"]
     target_vmid, target = int(params["target-vmid"]), params.get("target-disk", option)
-    permissions.require(world, who, f"/vms/{target_vmid}", "VM.Config.Disk")
+    permissions.require(world, caller, f"/vms/{target_vmid}", "VM.Config.Disk")
     _check_move(world, node, vmid, option, target_vmid, target)
 
     async def work(task: Task) -> workers.Steps:
@@ -161,11 +161,11 @@ async def _move_to_vm(world: World, node: Node, params: Mapping[str, str], who: 
             configs.save(world, other)
         else:
             change = {"vmid": str(target_vmid), target: drives.show(world, target, drive)}
-            async for delay_s in updates.steps(world, node, change, who, task.log):
+            async for delay_s in updates.steps(world, node, change, caller, task.log):
                 yield delay_s
         yield 0.0
 
-    return await workers.begin(world, workers.Job(node, "qmmove", str(vmid), who, vmid), work)
+    return await workers.begin(world, workers.Job(node, "qmmove", str(vmid), caller, vmid), work)
 
 
 def _check_move(world: World, node: Node, vmid: int, option: str, target_vmid: int, target: str) -> tuple[Vm, Vm, str]:

@@ -8,7 +8,7 @@ from math import inf
 
 from pvelab.proxmox import schema, workers
 from pvelab.proxmox.formats import split_list
-from pvelab.proxmox.responses import ApiError, WarningLine, Who, bad_parameter, refused
+from pvelab.proxmox.responses import ApiError, Caller, WarningLine, bad_parameter, refused
 from pvelab.proxmox.rules import cloudinit, configs, disks, drives, pending, replication
 from pvelab.proxmox.rules.access import ConfigAccess, only_root
 from pvelab.proxmox.rules.drives import UNUSED, Drive
@@ -37,30 +37,30 @@ class Change:
     access: ConfigAccess
 
 
-async def update(world: World, node: Node, params: Params, who: Who) -> Log:
+async def update(world: World, node: Node, params: Params, caller: Caller) -> Log:
     """PUT config: wait for the VM's lock, apply the change, and return the output. Raises ApiError.
 
     For callers with a token, who use HTTPS, pveproxy limits the wait.
     """
     log: Log = []
     try:
-        patience_s = PROXY_TIMEOUT_S if who.token else inf
-        await workers.carry_out(world, node, int(params["vmid"]), steps(world, node, params, who, log), patience_s)
+        patience_s = PROXY_TIMEOUT_S if caller.token else inf
+        await workers.carry_out(world, node, int(params["vmid"]), steps(world, node, params, caller, log), patience_s)
     except ApiError as error:
         error.log = log
         raise
     return log
 
 
-async def begin_update(world: World, node: Node, params: Params, who: Who) -> str | None:
+async def begin_update(world: World, node: Node, params: Params, caller: Caller) -> str | None:
     """POST config: start a task. Return its UPID, or None if it succeeds within `background_delay`. Raises ApiError."""
-    vmid = _check(world, node, params, who).vm.vmid
+    vmid = _check(world, node, params, caller).vm.vmid
     is_copying = any("import-from=" in value for value in params.values())
 
     def work(task: Task) -> workers.Steps:
-        return steps(world, node, params, who, task.log, 0.0 if is_copying else world.timings.config_s)
+        return steps(world, node, params, caller, task.log, 0.0 if is_copying else world.timings.config_s)
 
-    upid = await workers.begin(world, workers.Job(node, "qmconfig", str(vmid), who, vmid), work)
+    upid = await workers.begin(world, workers.Job(node, "qmconfig", str(vmid), caller, vmid), work)
     task, left_s = world.tasks[upid], float(params.get("background_delay", "0"))
     while task.is_running and left_s > 0:
         await world.clock.sleep(DELAY_LOOK_S)
@@ -72,11 +72,11 @@ async def begin_update(world: World, node: Node, params: Params, who: Who) -> st
     return None
 
 
-def _check(world: World, node: Node, params: Params, who: Who) -> Change:
+def _check(world: World, node: Node, params: Params, caller: Caller) -> Change:
     vmid = int(params["vmid"])
     options = configs.options_of(params, CONTROL)
     deletions = split_list(params.get("delete", ""))
-    only_root(who, params, "skiplock")
+    only_root(caller, params, "skiplock")
     reverted = split_list(params.get("revert", ""))
     if not options and not deletions and not reverted:
         raise refused("no options specified")
@@ -94,7 +94,7 @@ def _check(world: World, node: Node, params: Params, who: Who) -> Change:
             raise bad_parameter("revert", f"you can't use '-delete {option}' and -revert {option}' at the same time")
         if option not in known:
             raise bad_parameter("delete", f"unknown option '{option}'")
-    access = ConfigAccess(world, who, vmid)
+    access = ConfigAccess(world, caller, vmid)
     access.check_options([*deletions, *options])
     wanted = access.check_drives(options)
     access.check_bridges(options)
@@ -126,7 +126,7 @@ def _shown(params: Params) -> str:
 
 
 async def steps(
-    world: World, node: Node, params: Params, who: Who, log: Log, begins_after_s: float = 0.0
+    world: World, node: Node, params: Params, caller: Caller, log: Log, begins_after_s: float = 0.0
 ) -> workers.Steps:
     """Create each option's disk and make the option pending, and then apply the pending changes.
 
@@ -134,7 +134,7 @@ async def steps(
     """
     if begins_after_s:
         yield begins_after_s
-    change = _check(world, node, params, who)
+    change = _check(world, node, params, caller)
     vm = change.vm
     log.append(f"update VM {vm.vmid}: {_shown(params)}")
     _check_values(world, change, log)
@@ -167,7 +167,7 @@ async def steps(
         configs.save(world, vm)
     _forget_unchanged(vm)
     changed = {"boot", *change.deletions, *change.options, *change.drives}
-    problems = pending.apply(world, vm, changed, log, who)
+    problems = pending.apply(world, vm, changed, log, caller)
     if cloudinit.drive(world, vm) in change.drives:
         cloudinit.generate(world, node, vm, log)
     if problems:
@@ -205,7 +205,7 @@ def _delete(world: World, change: Change, option: str, log: Log) -> None:
         what = f"unused disk '{value.split(',')[0]}'" if is_unused else f"drive '{option}'"
         raise refused(f"can't remove {what} - protection mode enabled")
     if is_unused:
-        pending.destroy(world, vm, option, value, change.access.who, log)
+        pending.destroy(world, vm, option, value, change.access.caller, log)
         del vm.config[option]
     else:
         if vm.pending.pop(option, "") and is_drive:  # the disk that holds now, not the one that waits, as in Proxmox

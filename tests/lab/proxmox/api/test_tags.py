@@ -14,8 +14,8 @@ def options(stage: Stage, **given: str) -> None:
     assert stage.line(f"pvesh set /cluster/options {words}").exit_code == 0
 
 
-def tagged(stage: Stage, tags: str, who: str = "svc-token") -> Reply:
-    return stage.ask("PUT", f"{VM}/config", who, params={"tags": tags})
+def tagged(stage: Stage, tags: str, caller: str = "svc-token") -> Reply:
+    return stage.ask("PUT", f"{VM}/config", caller, params={"tags": tags})
 
 
 @pytest.fixture

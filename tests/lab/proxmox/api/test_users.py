@@ -7,7 +7,7 @@ import json
 import pytest
 
 from pvelab.proxmox.api import Api
-from pvelab.proxmox.responses import ApiError, Who
+from pvelab.proxmox.responses import ApiError, Caller
 from replay.stage import Stage
 
 
@@ -33,7 +33,7 @@ def test_removed_token_is_unknown(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize(
-    ("who", "path", "status", "reason"),
+    ("caller", "path", "status", "reason"),
     [
         ("root-token", "/access/users/svc@pve/token", 200, "OK"),
         ("root-token", "/access/users/nobody@pve/token", 403, "Permission check failed"),
@@ -43,8 +43,8 @@ def test_removed_token_is_unknown(stage: Stage) -> None:
         ("root-token", "/access/ticket", 501, "Method 'GET /access/ticket' not implemented"),
     ],
 )
-def test_who_may_see_tokens(stage: Stage, who: str, path: str, status: int, reason: str) -> None:
-    reply = stage.ask("GET", path, who)
+def test_who_may_see_tokens(stage: Stage, caller: str, path: str, status: int, reason: str) -> None:
+    reply = stage.ask("GET", path, caller)
     assert (reply.status, reply.reason) == (status, reason)
 
 
@@ -114,7 +114,7 @@ def test_privilege_to_create_vms_allows_granting_access_to_them(stage: Stage) ->
 
 def test_user_can_see_the_permissions_of_their_token(stage: Stage) -> None:
     def seen_of(userid: str) -> object:
-        call = Api(stage.world).call("GET", "/access/permissions", {"userid": userid}, Who("svc@pve"), "pve1")
+        call = Api(stage.world).call("GET", "/access/permissions", {"userid": userid}, Caller("svc@pve"), "pve1")
         return stage.run(call).data
 
     assert seen_of("svc@pve!test") == seen_of("svc@pve") != {}
@@ -126,12 +126,12 @@ def test_user_sees_the_tasks_of_their_tokens_and_a_token_its_own_alone(stage: St
     upid = stage.ask("POST", "/nodes/pve1/qemu", "svc-token", params={"vmid": "100"}).json["data"]
     stage.wait_for(upid)
 
-    def seen_by(who: Who) -> list[str]:
-        call = Api(stage.world).call("GET", "/nodes/pve1/tasks", {}, who, "pve1")
+    def seen_by(caller: Caller) -> list[str]:
+        call = Api(stage.world).call("GET", "/nodes/pve1/tasks", {}, caller, "pve1")
         return [one["upid"] for one in stage.run(call).data]
 
-    assert seen_by(Who("svc@pve")) == seen_by(Who("svc@pve", "test")) == [upid]
-    assert seen_by(Who("svc@pve", "another")) == seen_by(Who("other@pve")) == []
+    assert seen_by(Caller("svc@pve")) == seen_by(Caller("svc@pve", "test")) == [upid]
+    assert seen_by(Caller("svc@pve", "another")) == seen_by(Caller("other@pve")) == []
 
 
 def test_privileges_are_granted_and_revoked_on_the_command_line(stage: Stage) -> None:
