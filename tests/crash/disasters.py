@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import argparse
 import itertools
 import re
 import shlex
-import sys
-from collections.abc import Sequence
 from typing import NamedTuple
 
 from crash.arena import Arena
@@ -136,18 +133,3 @@ def _follow(arena: Arena, text: str, tried: set[str]) -> list[str]:
         arena.lab.shell(f"pve{int(words[1]) - 99}" if program == "qm" else _name(2), hint)
         arena.pass_time(60)
     return []
-
-
-def main(argv: Sequence[str]) -> int:
-    """Try all disasters, and return 1 if the hints do not lead out of one."""
-    parser = argparse.ArgumentParser(prog="scripts/bench --disasters", description=__doc__)
-    parser.add_argument("--only", default="", metavar="REGEX", help="select disasters by their printed name")
-    only = parser.parse_args(argv).only
-    exit_code = 0
-    with Arena() as arena:
-        for disaster in (one for one in list_disasters() if re.search(only, str(one))):
-            wrong = recover(arena, disaster)
-            exit_code |= bool(wrong)
-            sys.stdout.write(f"FAILED  {disaster}\n{wrong}\n" if wrong else f"ok      {disaster}\n")
-            sys.stdout.flush()
-    return exit_code

@@ -2,7 +2,7 @@
 
 import pytest
 
-from support.agreement_bench import observe
+from bench.agreement import observe
 from support.scenarios.long_waits import with_sparse_polling
 
 

@@ -1,7 +1,7 @@
 """A schedule that runs every five minutes causes no more alarms or attempts than one that runs every 30."""
 
+from bench.week import Week
 from support.scenarios.world import ONLY_PVE3, all_ready, uuids, vm_on
-from support.week_bench import Week
 
 CRON = ("--cron", "--every", "5")
 

@@ -17,11 +17,11 @@ from pathlib import Path
 from typing import NamedTuple
 from unittest.mock import patch
 
+from bench.common.runs import run_homelab
 from pvelab.lab import Lab, LabSpec
 from support.clock import SteppingClock
 from support.homes import with_imports
 from support.quiet_ssh import asking_ssh_once, leave_empty_packets_unsent, leave_packets_unlogged
-from support.repair_bench import run_homelab
 from support.scenarios.messages import Message, Receiver, receiving
 from support.scenarios.world import all_ready, hang
 
@@ -235,9 +235,8 @@ def _say(text: str) -> None:
     sys.stdout.flush()
 
 
-def main(argv: Sequence[str]) -> int:
+def main(_arguments: argparse.Namespace) -> int:
     """Print each notification. Return 0 if they are the expected ones."""
-    argparse.ArgumentParser(prog="scripts/bench --month", description=__doc__, allow_abbrev=False).parse_args(argv)
     _say(__doc__ or "")
     leave_packets_unlogged()
     leave_empty_packets_unsent()

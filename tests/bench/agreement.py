@@ -17,17 +17,16 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from bench.common.runs import run_homelab
 from pvelab.faults.table import FAULTS
 from pvelab.lab import Lab, LabSpec
 from support.clock import SteppingClock, oversleeping
 from support.direct import send_requests_directly
 from support.homes import with_imports
-from support.quiet_ssh import leave_packets_unlogged
-from support.repair_bench import run_homelab
+from support.quiet_ssh import asking_ssh_once, leave_packets_unlogged
 from support.reusable_lab import ReusableLab
 from support.scenarios.messages import Message, Receiver, receiving
 from support.scenarios.world import ready_members, vm_on
-from support.week_bench import asking_ssh_once
 
 HOST = "pve3"
 VM = "k3s-vm-pve3"
@@ -209,12 +208,13 @@ def _try_fault(lab: ReusableLab, clock: SteppingClock, receiver: Receiver, home:
     return observe(lab, clock, receiver, lambda *words: run_homelab(home, clock, *words, may_fail=True), fault)
 
 
-def main(argv: Sequence[str]) -> int:
-    """Print one row for each fault. Return 0 if the three agree on all of them."""
-    parser = argparse.ArgumentParser(prog="scripts/bench --agreement", description=__doc__, allow_abbrev=False)
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--only", metavar="REGEX", default=".*", help="try only the faults with such a name")
     parser.add_argument("--verbose", action="store_true", help="also print doctor's output and the messages")
-    arguments = parser.parse_args(argv)
+
+
+def main(arguments: argparse.Namespace) -> int:
+    """Print one row for each fault. Return 0 if the three agree on all of them."""
     leave_packets_unlogged()
     clock = SteppingClock()
     do_agree = True

@@ -88,9 +88,9 @@ class Result:
     events: Counter[str] = field(default_factory=Counter)
 
 
-def main(argv: Sequence[str] | None = None) -> int:
+def main(arguments: argparse.Namespace) -> int:
     """Run the selected checks, and return 0 if none failed."""
-    arguments = _arguments(argv)
+    _complete(arguments)
     if arguments.world is not None:
         return _replay(arguments.world)
     if arguments.life is not None:
@@ -107,10 +107,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     jobs = [*(replace(job, part=part, only=arguments.only) for part in parts for job in stories), *worlds, *lives]
     _say(f"seed {arguments.seed}, {arguments.cores} processes")
     if not jobs:
-        _parser().error("--fault-matrix does not support any of these scenarios")
+        raise argparse.ArgumentError(None, "--fault-matrix does not support any of these scenarios")
     found: Counter[str] = Counter()
     events: Counter[str] = Counter()
-    for result in _carried_out(jobs, arguments.cores):
+    for result in _run_jobs(jobs, arguments.cores):
         found[result.kind] += 1
         found["failures"] += bool(result.problems)
         events += result.events
@@ -158,12 +158,7 @@ def _say(line: str) -> None:
     sys.stdout.flush()
 
 
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="scripts/bench", description=__doc__, allow_abbrev=False)
-    parser.epilog = (
-        "Without options, measure speed. See also --agreement, --disasters, --month, --repair, --resize, "
-        "--unattended, --week."
-    )
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--crash-matrix", action="store_true", help="kill a run at every write, and run random worlds")
     parser.add_argument("--fault-matrix", action="store_true", help="inject every fault into every kind of request")
     parser.add_argument(
@@ -173,7 +168,12 @@ def _parser() -> argparse.ArgumentParser:
         help=f"the number of random worlds (default: {WORLDS} with the whole --crash-matrix, otherwise 0)",
     )
     parser.add_argument(
-        "--story", dest="stories", action="append", choices=STORIES, help="run only this scenario; can be repeated"
+        "--story",
+        dest="stories",
+        action="append",
+        choices=STORIES,
+        metavar="NAME",
+        help="run only this scenario; can be repeated: %(choices)s",
     )
     parser.add_argument(
         "--only", type=_regex, metavar="REGEX", help="run only the crash points and faults whose printed name matches"
@@ -199,7 +199,6 @@ def _parser() -> argparse.ArgumentParser:
         help=f"spend this many plays on shortening a life that fails (default: {SHRINKING_PLAYS}, or 0 with --life)",
     )
     parser.add_argument("--cores", type=int, default=os.cpu_count() or 1, metavar="N", help="the number of processes")
-    return parser
 
 
 def _regex(text: str) -> re.Pattern[str]:
@@ -215,18 +214,16 @@ def _numbers(text: str) -> frozenset[int]:
     return frozenset(map(int, text.split(",")))
 
 
-def _arguments(argv: Sequence[str] | None) -> argparse.Namespace:
-    parser = _parser()
-    arguments = parser.parse_args(argv)
+def _complete(arguments: argparse.Namespace) -> None:
+    """Fill in the default number of worlds, and reject options that do not fit together."""
     if arguments.worlds is None:
         is_partial = arguments.stories or arguments.only or arguments.parts
         arguments.worlds = WORLDS if arguments.crash_matrix and not is_partial else 0
     has_jobs = arguments.crash_matrix or arguments.fault_matrix or arguments.worlds > 0 or arguments.lives > 0
     if not has_jobs and arguments.world is None and arguments.life is None:
-        parser.error("specify --crash-matrix, --fault-matrix, --worlds N or --lives N")
+        raise argparse.ArgumentError(None, "specify --crash-matrix, --fault-matrix, --worlds N or --lives N")
     if arguments.keep and arguments.life is None:
-        parser.error("--keep needs --life SEED")
-    return arguments
+        raise argparse.ArgumentError(None, "--keep needs --life SEED")
 
 
 def _crash_jobs(chosen: Sequence[str] | None) -> list[Job]:
@@ -240,7 +237,7 @@ def _fault_jobs(chosen: Sequence[str] | None) -> list[Job]:
 # --- on all cores ----------------------------------------------------------------------------------------------------
 
 
-def _carried_out(jobs: Sequence[Job], cores: int) -> Iterator[Result]:
+def _run_jobs(jobs: Sequence[Job], cores: int) -> Iterator[Result]:
     context = multiprocessing.get_context("spawn")
     todo: Queue[Job | None] = context.Queue()
     done: Queue[Result] = context.Queue()
@@ -343,7 +340,3 @@ def _run_world(arena: Arena, number: int) -> Result:
 def _run_life(stage: Stage, order: LifeOrder) -> Result:
     result = _timed("life", f"life {order.seed}", partial(try_life, stage, order))
     return replace(result, events=stage.events)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

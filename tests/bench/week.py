@@ -19,13 +19,13 @@ from pathlib import Path
 from typing import NamedTuple
 from unittest.mock import patch
 
+from bench.common.runs import run_homelab
 from homelab.cli.commands.schedule.interval import DEFAULT_MINUTES
 from pvelab.lab import Lab, LabSpec, Request
 from pvelab.proxmox.state import Task
 from support.clock import SteppingClock
 from support.homes import with_imports
 from support.quiet_ssh import asking_ssh_once, leave_empty_packets_unsent, leave_packets_unlogged
-from support.repair_bench import run_homelab
 from support.scenarios.messages import Message, Receiver, receiving
 from support.scenarios.world import NAME, all_ready
 
@@ -240,13 +240,14 @@ def _print_run(run: Run) -> None:
     sys.stdout.flush()
 
 
-def main(argv: Sequence[str]) -> int:
-    """Print each notification, and then the figures. Return 0 if all of them are in their range."""
-    parser = argparse.ArgumentParser(prog="scripts/bench --week", description=__doc__, allow_abbrev=False)
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("kind", choices=("quiet", "troubled", "slow"))
     parser.add_argument("--every", type=int, default=DEFAULT_MINUTES, metavar="MINUTES", help="the schedule's interval")
     parser.add_argument("--hours", type=int, default=7 * 24, help="play only the first hours")
-    arguments = parser.parse_args(argv)
+
+
+def main(arguments: argparse.Namespace) -> int:
+    """Print each notification, and then the figures. Return 0 if all of them are in their range."""
     leave_packets_unlogged()
     leave_empty_packets_unsent()
     clock = SteppingClock()

@@ -9,14 +9,14 @@ from __future__ import annotations
 import argparse
 import sys
 import tempfile
-from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from bench.common.runs import run_homelab
+from bench.common.timing import HOSTS, OverlappingClock, Stages, silent_addresses
 from pvelab.lab import Lab, LabSpec
 from pvelab.proxmox.state import World
 from support.quiet_ssh import leave_packets_unlogged
-from support.repair_bench import HOSTS, OverlappingClock, Stages, run_homelab, silent_addresses
 from support.scenarios.world import vm_on
 
 API_AIM = 1.15
@@ -80,11 +80,13 @@ def measure(host: str, via: str) -> tuple[float, float]:
             lab.stop()
 
 
-def main(argv: Sequence[str]) -> int:
-    """Print each measurement. Return 0 if those over the API reach their aim."""
-    parser = argparse.ArgumentParser(prog="scripts/bench --resize", description=__doc__, allow_abbrev=False)
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--via", choices=("api", "ssh"), default="api", help="the transport; only api has an aim")
-    via = parser.parse_args(argv).via
+
+
+def main(arguments: argparse.Namespace) -> int:
+    """Print each measurement. Return 0 if those over the API reach their aim."""
+    via = arguments.via
     aim = f" (aim: {API_AIM})" if via == "api" else ""
     ratios = []
     for scenario, host in HOSTS.items():

@@ -1,19 +1,19 @@
 """Measure the time from the failure of a VM to a Ready node, if the failure comes just after a scheduled run.
 
-Time is simulated, with the delays of a real host that `scripts/bench --repair --help` describes.
+Time is simulated, with the delays of a real host that are described for --repair.
 """
 
 import argparse
 import sys
 import tempfile
-from collections.abc import Sequence
 from itertools import product
 from pathlib import Path
 
+from bench.common.runs import run_homelab
+from bench.common.timing import HOSTS, OverlappingClock, Stages, silent_addresses
 from homelab.cli.commands.schedule.interval import DEFAULT_MINUTES
 from pvelab.lab import Lab, LabSpec
 from support.quiet_ssh import leave_packets_unlogged
-from support.repair_bench import HOSTS, OverlappingClock, Stages, run_homelab, silent_addresses
 from support.scenarios.world import hang, vm_on
 
 FAILURES = {
@@ -65,12 +65,13 @@ def measure(failure: str, host: str, interval_minutes: int) -> float:
             lab.stop()
 
 
-def main(argv: Sequence[str]) -> int:
-    """Print each measurement. Return 0 if all of them reach their aim."""
-    parser = argparse.ArgumentParser(prog="scripts/bench --unattended", description=__doc__, allow_abbrev=False)
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--every", type=int, metavar="MINUTES", help=f"only this interval, not {DEFAULT_MINUTES} and 1")
     parser.add_argument("--failure", choices=FAILURES, help="only this failure")
-    arguments = parser.parse_args(argv)
+
+
+def main(arguments: argparse.Namespace) -> int:
+    """Print each measurement. Return 0 if all of them reach their aim."""
     leave_packets_unlogged()
     is_reached = True
     intervals = [arguments.every] if arguments.every else [DEFAULT_MINUTES, 1]
