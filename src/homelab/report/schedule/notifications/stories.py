@@ -33,48 +33,24 @@ def tell_news(news: News, result: RunResult, code: int, now: float) -> list[Stor
     """Return the stories, worst first. Unapplied edits and the end of a `stop` are left out."""
     vms = {vm.label: vm for vm in result.planned}
     assessment = result.assessment or Assessment()
-    of_findings = {finding.outcome: finding for finding in result.health.findings}
-    of_warnings = {finding.warning: finding for finding in result.health.findings}
-    findings = [of_findings[outcome] for outcome in news.outcomes if outcome in of_findings]
-    findings += [of_warnings[warning] for warning in news.warnings if warning in of_warnings]
-    outcomes = [one for one in news.outcomes if one not in of_findings and not _is_owners_work(one, vms.get(one.node))]
-    outcomes = [one for one in outcomes if one.status is not Status.FAILED or one.node not in result.excused]
-    warnings = [warning.problem for warning in news.warnings if warning not in of_warnings]
+    findings, outcomes, warnings = _separate_findings(news, result.health.findings)
+    outcomes = [outcome for outcome in outcomes if _is_worth_telling(outcome, vms.get(outcome.node), result)]
 
     stories = [_tell_errors(news.errors, code)] if news.errors else []
-    failed = {outcome.node for outcome in outcomes if outcome.status is Status.FAILED}
-    outages = [cause for cause in assessment.causes if cause.kind in (*CLUSTER_OUTAGES, *HOST_OUTAGES)]
-    symptoms = _list_symptoms(outages, result.planned)
-    if failed & symptoms or (failed and outages and outages[0].kind in CLUSTER_OUTAGES):
+    outages = _find_outages_behind(_list_failed(outcomes), assessment, result.planned)
+    if outages:
         stories.append(_tell_outage(outages, assessment, result, now))
-        outcomes = [one for one in outcomes if one.node not in symptoms or one.status is Status.CHANGED]
-        failed -= symptoms
-        warnings = [warning for warning in warnings if all(warning != cause.warning for cause in assessment.causes)]
-    told = [vms[one.node] for one in outcomes if one.status in (Status.FAILED, Status.CHANGED) and one.node in vms]
-    asides = {warning: label for warning in warnings if (label := _find_story_of(warning, told))}
-    noted = [one for warning, label in asides.items() for one in Outcome.noted(label, warning)]
-    of_failed = [outcome for outcome in (*outcomes, *noted) if outcome.node in failed]
-    failures = _merge(_tell_failures(of_failed, vms, assessment))
-    if stories and failures and not news.errors and outages[0].kind in CLUSTER_OUTAGES:  # it is why the cluster is down
-        cause = failures.pop(0)
-        lines = (*stories[0].lines[:1], cause.headline, *cause.lines)
-        stories[0] = stories[0]._replace(lines=lines, advice=cause.advice)
-    others = [outcome for outcome in outcomes if outcome.node not in failed]
-    remarks = [_tell_outcome(one, vms.get(one.node)) for one in others if one.status is not Status.CHANGED]
-    changes = [outcome for outcome in others if outcome.status is Status.CHANGED]
-    changed = [vms[change.node] for change in changes if change.node in vms]
-    for waiting in (vm for vm in changed if vm.label in result.excused and result.has_failed(vm.label)):
-        what = f"{waiting.config.vm_name} is not Ready yet, and homelab keeps checking"
-        changes.append(Outcome(waiting.label, Status.SKIPPED, what))
-    changes += [outcome for outcome in noted if outcome.node not in failed]
-    remarks += [_tell_warning(warning) for warning in warnings if warning not in asides]
-    return [
-        *stories,
-        *failures,
-        *_tell_findings(findings),
-        *_merge(_tell_changes(changes, vms)),
-        *_merge(remarks),
-    ]
+        outcomes = _without_symptoms(outcomes, outages, result.planned)
+        explained = [cause.warning for cause in assessment.causes]
+        warnings = [warning for warning in warnings if warning not in explained]
+
+    asides, warnings = _separate_asides(warnings, outcomes, vms)
+    failures = _merge(_tell_failures([*outcomes, *asides], vms, assessment))
+    if failures and _is_cluster_out(outages) and not news.errors:
+        stories[0] = _explain_outage(stories[0], failures.pop(0))
+    changes = _merge(_tell_changes(_list_changes(outcomes, asides, vms, result), vms))
+    remarks = _merge(_tell_remarks(outcomes, warnings, vms))
+    return [*stories, *failures, *_tell_findings(findings), *changes, *remarks]
 
 
 def tell_unapplied_edits(result: RunResult) -> list[Story]:
@@ -104,8 +80,48 @@ def _tell_outcome(outcome: Outcome, vm: NodePlan | None) -> _Draft:
     return _Draft(events.find_subject(outcome, vm), events.find_topic(outcome, vm), story)
 
 
-def _tell_warning(warning: Problem) -> _Draft:
-    return _Draft(warning.what, events.find_problem_topic(warning), tell_problem(warning))
+def _tell_remarks(
+    outcomes: Sequence[Outcome], warnings: Sequence[Problem], vms: dict[str, NodePlan]
+) -> Iterator[_Draft]:
+    """Yield a story for each warning, and for each outcome that is part of neither a failure nor a change."""
+    failed = _list_failed(outcomes)
+    for outcome in outcomes:
+        if outcome.node not in failed and outcome.status is not Status.CHANGED:
+            yield _tell_outcome(outcome, vms.get(outcome.node))
+    for warning in warnings:
+        yield _Draft(warning.what, events.find_problem_topic(warning), tell_problem(warning))
+
+
+def _list_failed(outcomes: Sequence[Outcome]) -> set[str]:
+    return {outcome.node for outcome in outcomes if outcome.status is Status.FAILED}
+
+
+def _separate_findings(
+    news: News, known: Sequence[HealthFinding]
+) -> tuple[list[HealthFinding], list[Outcome], list[Problem]]:
+    """Return the health findings that the news reports, and its other outcomes and warnings."""
+    by_outcome = {finding.outcome: finding for finding in known}
+    by_warning = {finding.warning: finding for finding in known}
+    findings = [by_outcome[outcome] for outcome in news.outcomes if outcome in by_outcome]
+    findings += [by_warning[warning] for warning in news.warnings if warning in by_warning]
+    outcomes = [outcome for outcome in news.outcomes if outcome not in by_outcome]
+    warnings = [warning.problem for warning in news.warnings if warning not in by_warning]
+    return findings, outcomes, warnings
+
+
+def _separate_asides(
+    warnings: Sequence[Problem], outcomes: Sequence[Outcome], vms: dict[str, NodePlan]
+) -> tuple[list[Outcome], list[Problem]]:
+    """Return the warnings that only add a line to a VM's story, as outcomes of that VM, and the other warnings."""
+    told = [vms[one.node] for one in outcomes if one.status in (Status.FAILED, Status.CHANGED) and one.node in vms]
+    asides: list[Outcome] = []
+    others = []
+    for warning in dict.fromkeys(warnings):
+        if label := _find_story_of(warning, told):
+            asides += Outcome.noted(label, warning)
+        else:
+            others.append(warning)
+    return asides, others
 
 
 def _find_story_of(warning: Problem, vms: Sequence[NodePlan]) -> str:
@@ -113,9 +129,14 @@ def _find_story_of(warning: Problem, vms: Sequence[NodePlan]) -> str:
     return next((vm.label for vm in vms if not warning.cure and starts_with_name(warning.what, vm.config.vm_name)), "")
 
 
-def _is_owners_work(outcome: Outcome, vm: NodePlan | None) -> bool:
+def _is_worth_telling(outcome: Outcome, vm: NodePlan | None, result: RunResult) -> bool:
+    """Return False for an excused failure, and for what only follows from the owner's own work."""
+    if outcome.kind is OutcomeKind.UNAPPLIED:
+        return False
+    if outcome.status is Status.FAILED:
+        return outcome.node not in result.excused
     ends_stop = vm is not None and vm.facts.downtime is not None and vm.facts.downtime.is_stop
-    return outcome.kind is OutcomeKind.UNAPPLIED or (ends_stop and outcome.status is Status.CHANGED)
+    return not (ends_stop and outcome.status is Status.CHANGED)
 
 
 def _merge(drafts: Iterable[_Draft]) -> list[Story]:
@@ -151,10 +172,26 @@ def _tell_errors(errors: Sequence[Problem], code: int) -> Story:
     return Story(f"The settings have {count_of(len(errors), 'error')}", lines, advice, is_alert=True)
 
 
+def _find_outages_behind(failed: set[str], assessment: Assessment, vms: Sequence[NodePlan]) -> list[Cause]:
+    """Return all outages of the cluster and its hosts, or none if they have nothing to do with the failed labels."""
+    outages = [cause for cause in assessment.causes if cause.kind in (*CLUSTER_OUTAGES, *HOST_OUTAGES)]
+    related = failed if _is_cluster_out(outages) else failed & _list_symptoms(outages, vms)
+    return outages if related else []
+
+
+def _is_cluster_out(outages: Sequence[Cause]) -> bool:
+    return bool(outages) and outages[0].kind in CLUSTER_OUTAGES
+
+
+def _without_symptoms(outcomes: Sequence[Outcome], outages: Sequence[Cause], vms: Sequence[NodePlan]) -> list[Outcome]:
+    symptoms = _list_symptoms(outages, vms)
+    return [outcome for outcome in outcomes if outcome.node not in symptoms or outcome.status is Status.CHANGED]
+
+
 def _list_symptoms(outages: Sequence[Cause], vms: Sequence[NodePlan]) -> set[str]:
     """Return the labels whose failures only follow from the outages."""
     labels = {label for cause in outages if cause.kind in HOST_OUTAGES for label in cause.vms}
-    if outages and outages[0].kind in CLUSTER_OUTAGES:
+    if _is_cluster_out(outages):
         is_lost = outages[0].kind is CauseKind.CLUSTER_LOST
         waiting = (vm for vm in vms if vm.was_running and not vm.facts.is_hung)
         blocked = (vm for vm in vms if is_lost or (labels and not vm.is_write))
@@ -190,6 +227,11 @@ def _tell_outage(outages: Sequence[Cause], assessment: Assessment, result: RunRe
     if any(cause.kind is CauseKind.HOST_OFFLINE for cause in outages) and first.kind is not CauseKind.CLUSTER_LOST:
         cure = join_hints(f"Check the power and the network of {_join(hosts)}.", cure)
     return Story(headline, list(filter(None, lines)), choose_advice(cure), is_alert=True)
+
+
+def _explain_outage(outage: Story, failure: Story) -> Story:
+    """Return the story of the cluster's outage, with the failure as its cause."""
+    return outage._replace(lines=(*outage.lines[:1], failure.headline, *failure.lines), advice=failure.advice)
 
 
 def _describe_away(vms: Sequence[NodePlan], result: RunResult, now: float) -> str:
@@ -243,6 +285,21 @@ def _tell_findings(findings: Sequence[HealthFinding]) -> list[Story]:
 
 
 # --- changes ----------------------------------------------------------------------------------------------------------
+
+
+def _list_changes(
+    outcomes: Sequence[Outcome], asides: Sequence[Outcome], vms: dict[str, NodePlan], result: RunResult
+) -> list[Outcome]:
+    """Return the changes, followed by the lines that add to them. Those of a failed VM are told with its failure."""
+    changes = [outcome for outcome in outcomes if outcome.status is Status.CHANGED]
+    waits = []
+    for change in changes:
+        vm = vms.get(change.node)
+        if vm and vm.label in result.excused and result.has_failed(vm.label):
+            what = f"{vm.config.vm_name} is not Ready yet, and homelab keeps checking"
+            waits.append(Outcome(vm.label, Status.SKIPPED, what))
+    failed = _list_failed(outcomes)
+    return [outcome for outcome in (*changes, *waits, *asides) if outcome.node not in failed]
 
 
 def _tell_changes(changes: Sequence[Outcome], vms: dict[str, NodePlan]) -> Iterator[_Draft]:
