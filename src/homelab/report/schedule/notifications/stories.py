@@ -29,6 +29,25 @@ class _Draft(NamedTuple):
     story: Story
 
 
+class _SilentHosts(NamedTuple):
+    """The hosts that do not respond, and the VMs on them."""
+
+    names: Sequence[str]
+    vms: Sequence[NodePlan]
+    is_any_offline: bool
+    """Only Proxmox can tell that. Otherwise the fault may be a key, a firewall or this machine's network."""
+
+    @property
+    def text(self) -> str:
+        verb = "is" if len(self.names) == 1 else "are"
+        return f"{_join(self.names)} {verb} not responding" if self.names else ""
+
+    @property
+    def reasons(self) -> list[str]:
+        """Why each VM cannot be reached, unless an offline host explains that."""
+        return [] if self.is_any_offline else [vm.facts.reason for vm in self.vms]
+
+
 def tell_news(news: News, result: RunResult, code: int, now: float) -> list[Story]:
     """Return the stories, worst first. Unapplied edits and the end of a `stop` are left out."""
     vms = {vm.label: vm for vm in result.planned}
@@ -202,31 +221,43 @@ def _list_symptoms(outages: Sequence[Cause], vms: Sequence[NodePlan]) -> set[str
 def _tell_outage(outages: Sequence[Cause], assessment: Assessment, result: RunResult, now: float) -> Story:
     """Return the story of a cluster that is down, of hosts that do not respond, or of both."""
     first = outages[0]
-    host_causes = [cause for cause in outages if cause.kind in HOST_OUTAGES]
-    hosts = sorted({host for cause in host_causes for host in cause.subjects})
-    away = [vm for vm in result.planned if any(vm.label in cause.vms for cause in host_causes)]
-    silence = f"{_join(hosts)} {'is' if len(hosts) == 1 else 'are'} not responding" if hosts else ""
-    # Only Proxmox can tell that a host is off. Otherwise the fault may be a key, a firewall or this machine's network.
-    reasons = [vm.facts.reason for vm in away if all(cause.kind is CauseKind.HOST_UNREACHABLE for cause in host_causes)]
+    hosts = _find_silent_hosts(outages, result.planned)
     if first.kind is CauseKind.CLUSTER_LOST:
         headline = "The cluster needs a recovery"
-        lines = [first.text, silence]
-    elif len(away) == len(result.planned) and reasons and not assessment.total_nodes:
-        headline = silence
-        lines = ["homelab reaches neither Proxmox nor k3s", reasons[0]]
+        lines = [first.text, hosts.text]
+    elif len(hosts.vms) == len(result.planned) and hosts.reasons and not assessment.total_nodes:
+        headline = hosts.text
+        lines = ["homelab reaches neither Proxmox nor k3s", hosts.reasons[0]]
+    elif first.kind is CauseKind.CLUSTER_DOWN and (first.vms or len(assessment.faults) > 1):
+        headline = "The cluster is down"
+        lines = [f"{first.why}." if first.why else first.text, hosts.text]
     elif first.kind is CauseKind.CLUSTER_DOWN:
-        is_explained = first.vms or len(assessment.faults) > 1
-        headline = "The cluster is down" if is_explained else "The cluster does not respond"
-        lines = [f"{first.why}." if is_explained and first.why else first.text, silence]
+        headline = "The cluster does not respond"
+        lines = [first.text, hosts.text]
     else:
-        headline = silence
-        lines = [*reasons[:1], _describe_away(away, result, now), _describe_impact(assessment, result)]
+        headline = hosts.text
+        lines = [*hosts.reasons[:1], _describe_away(hosts.vms, result, now), _describe_impact(assessment, result)]
     if not result.count(Status.CHANGED):
         lines.append("homelab has changed nothing, and keeps checking")
-    cure = next((cause.cure for cause in outages if cause.cure), assessment.next_step)
-    if any(cause.kind is CauseKind.HOST_OFFLINE for cause in outages) and first.kind is not CauseKind.CLUSTER_LOST:
-        cure = join_hints(f"Check the power and the network of {_join(hosts)}.", cure)
+    cure = _choose_outage_cure(outages, hosts, assessment)
     return Story(headline, list(filter(None, lines)), choose_advice(cure), is_alert=True)
+
+
+def _find_silent_hosts(outages: Sequence[Cause], vms: Sequence[NodePlan]) -> _SilentHosts:
+    causes = [cause for cause in outages if cause.kind in HOST_OUTAGES]
+    labels = {label for cause in causes for label in cause.vms}
+    return _SilentHosts(
+        names=sorted({host for cause in causes for host in cause.subjects}),
+        vms=[vm for vm in vms if vm.label in labels],
+        is_any_offline=any(cause.kind is CauseKind.HOST_OFFLINE for cause in causes),
+    )
+
+
+def _choose_outage_cure(outages: Sequence[Cause], hosts: _SilentHosts, assessment: Assessment) -> str:
+    cure = next((cause.cure for cause in outages if cause.cure), assessment.next_step)
+    if hosts.is_any_offline and outages[0].kind is not CauseKind.CLUSTER_LOST:
+        return join_hints(f"Check the power and the network of {_join(hosts.names)}.", cure)
+    return cure
 
 
 def _explain_outage(outage: Story, failure: Story) -> Story:
