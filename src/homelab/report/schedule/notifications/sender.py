@@ -177,33 +177,64 @@ def choose_message(end: RunSummary, before: NotificationState, now: float) -> tu
 
     A run with an invalid `.env` cannot record what it has reported, so its error is sent only once a day.
     """
-    after = before._replace(findings=_follow_findings(before, end.assessment, now))
-    if end.has_new_edit:
-        after = after._replace(edited_at=now)
-    elif end.code == ExitCode.OK and not end.unapplied_edits:
-        after = after._replace(edited_at=0.0)
-    is_same_error = end.code == ExitCode.CONFIGURATION and end.printed == before.last
-    stories = () if is_same_error and now - before.notified_at < DAILY_S else end.stories
-    is_alert_unsent = bool(before.unsent) and before.is_failing and before.unsent_headline in ("", before.alert)
-    if any(story.is_alert for story in stories):
-        is_known = before.is_failing and not is_alert_unsent and (is_same_error or not end.has_new_problem)
-        message = lay_out(Tone.REMINDER if is_known else Tone.ALERT, stories, end.to_line)
-        return _raise_alert(message, after, now)
+    findings = _follow_findings(before, end.assessment, now)
+    after = before._replace(findings=findings, edited_at=_follow_edits(end, before, now))
+    was_sent_today = _is_same_env_error(end, before) and now - before.notified_at < DAILY_S
+    stories = () if was_sent_today else end.stories
     assessment = end.assessment
+
+    if any(story.is_alert for story in stories):
+        return _raise_alert(lay_out(_choose_alert_tone(end, before), stories, end.to_line), after, now)
     if before.is_failing and end.code == ExitCode.OK and assessment and _is_resolved(assessment, after):
-        tone = Tone.ALL_CLEAR if assessment.is_healthy and not after.findings else Tone.UPDATE
+        tone = Tone.ALL_CLEAR if assessment.is_healthy and not findings else Tone.UPDATE
         message = lay_out(tone, _tell_recovery(before, assessment, stories, now), end.to_line)
         return message, after._replace(is_failing=False, alert="", alerted_at=0.0)
-    if stories and not is_alert_unsent:
-        is_routine = all(story.is_routine for story in stories) and not before.unsent
-        return lay_out(Tone.ROUTINE if is_routine else Tone.UPDATE, stories, end.to_line), after
+    if stories and not _is_alert_unsent(before):
+        return lay_out(_choose_news_tone(stories, before), stories, end.to_line), after
     if before.unsent:
-        headline = before.unsent_headline or "An earlier message was not delivered"
-        body = "\n\n".join((before.unsent, *format_further_stories(stories, end.to_line)))
-        return Message(Tone.ALERT if is_alert_unsent else Tone.UPDATE, headline, body), after
-    if end.unapplied_edits and after.edited_at and not 0 <= now - after.edited_at < EDIT_WAIT_S:
+        return _repeat_unsent(before, stories, end.to_line), after
+    if end.unapplied_edits and _is_edit_overdue(after, now):
         return lay_out(Tone.ROUTINE, end.unapplied_edits, end.to_line), after._replace(edited_at=0.0)
     return None, after
+
+
+def _follow_edits(end: RunSummary, state: NotificationState, now: float) -> float:
+    """Return when the latest unapplied edit of `.env` was found, or 0 if none is left to report."""
+    if end.has_new_edit:
+        return now
+    if end.code == ExitCode.OK and not end.unapplied_edits:
+        return 0.0
+    return state.edited_at
+
+
+def _is_edit_overdue(state: NotificationState, now: float) -> bool:
+    return bool(state.edited_at) and not 0 <= now - state.edited_at < EDIT_WAIT_S
+
+
+def _is_same_env_error(end: RunSummary, state: NotificationState) -> bool:
+    return end.code == ExitCode.CONFIGURATION and end.printed == state.last
+
+
+def _is_alert_unsent(state: NotificationState) -> bool:
+    return bool(state.unsent) and state.is_failing and state.unsent_headline in ("", state.alert)
+
+
+def _choose_alert_tone(end: RunSummary, state: NotificationState) -> Tone:
+    was_alerted = state.is_failing and not _is_alert_unsent(state)
+    is_repeated = _is_same_env_error(end, state) or not end.has_new_problem
+    return Tone.REMINDER if was_alerted and is_repeated else Tone.ALERT
+
+
+def _choose_news_tone(stories: Sequence[Story], state: NotificationState) -> Tone:
+    is_routine = all(story.is_routine for story in stories) and not state.unsent
+    return Tone.ROUTINE if is_routine else Tone.UPDATE
+
+
+def _repeat_unsent(state: NotificationState, news: Sequence[Story], to_line: Callable[[str], str]) -> Message:
+    """Return the message that could not be delivered, followed by the news."""
+    headline = state.unsent_headline or "An earlier message was not delivered"
+    body = "\n\n".join((state.unsent, *format_further_stories(news, to_line)))
+    return Message(Tone.ALERT if _is_alert_unsent(state) else Tone.UPDATE, headline, body)
 
 
 def _raise_alert(message: Message, state: NotificationState, now: float) -> tuple[Message, NotificationState]:
