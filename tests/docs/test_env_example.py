@@ -103,7 +103,8 @@ def test_token_and_names_alone_give_one_clear_problem_for_each_node() -> None:
 
 def test_commented_keys_show_their_defaults() -> None:
     def read_values(*, commented):
-        config = read(assignments(commented=commented))
+        # The default of HUNG_VM depends on STOPPED_VM, so `Config` does not have it.
+        config = read({"HUNG_VM": "restart"} | assignments(commented=commented))
         return replace(config, nodes=tuple(node._replace(stated=()) for node in config.nodes))
 
     assert read_values(commented=True) == read_values(commented=False)

@@ -83,6 +83,7 @@ OTHER_VALUES = {
     "K3S_EXISTING_NODE_IP": "192.0.2.3",
     "K3S_SERVER_URL": "192.0.2.4",
     "K3S_VIP": "192.0.2.250",
+    "K3S_SYSTEM_REPLICAS": "2",
     "K3S_SERVER_ARGS": "--disable traefik",
     "K3S_AGENT_ARGS": "--debug",
     "K3S_REGISTRIES_FILE": "registries.yaml",
