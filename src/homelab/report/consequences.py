@@ -1,8 +1,8 @@
 """Reports servers that are down as one cause, instead of a failure for each VM that needs them. Pure."""
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 
-from homelab.model import Facts, Outcome, OutcomeKind, RunResult, Status
+from homelab.model import Facts, NodeFacts, Outcome, OutcomeKind, Plan, RunResult, Status
 from homelab.planning.downtime import is_k3s_down_without, is_server
 
 
@@ -16,21 +16,33 @@ def revise_consequences(result: RunResult) -> Iterator[tuple[Outcome, Outcome]]:
         return
     consequences = [outcome for outcome in result.outcomes if outcome.kind is OutcomeKind.K3S_UNREACHABLE]
     failed = {one.node for one in result.outcomes if one.status is Status.FAILED and one not in consequences}
-    servers = [
-        node
-        for node in plan.all_facts
-        if is_server(node, plan.k3s)
-        and (node.label in failed or node.is_hung or (node.is_down and node.config.number not in result.running))
-    ]
-    offline = [node for node in plan.all_facts if node.name in plan.k3s.offline_hosts and node.label in failed]
-    if not (offline or is_k3s_down_without(servers, Facts(plan.all_facts, plan.k3s))):
+    servers = _list_down_servers(plan, failed, result.running)
+    if _has_failed_on_offline_host(plan, failed):
+        why = plan.k3s.problem.why
+        is_cause_reported = True
+    elif is_k3s_down_without(servers, Facts(plan.all_facts, plan.k3s)):
+        why = f"k3s is down without {', '.join(server.config.vm_name for server in servers)}"
+        is_cause_reported = any(server.label in failed for server in servers)
+    else:
         return
-    names = ", ".join(node.config.vm_name for node in servers)
-    why = plan.k3s.problem.why if offline else f"k3s is down without {names}"
     vms = {vm.label: vm for vm in plan.nodes}
     for outcome in consequences:
         what = vms[outcome.node].unknown_membership
-        if offline or any(node.label in failed for node in servers):
+        if is_cause_reported:
             yield outcome, Outcome(outcome.node, Status.SKIPPED, what, why)
         else:
             yield outcome, Outcome.failed(outcome.node, plan.k3s.problem._replace(what=what))
+
+
+def _list_down_servers(plan: Plan, failed_labels: Container[str], running_numbers: Container[int]) -> list[NodeFacts]:
+    """Return the servers that have failed, that hang, or that were down and have not been started."""
+
+    def is_down(vm: NodeFacts) -> bool:
+        is_still_off = vm.is_down and vm.config.number not in running_numbers
+        return vm.label in failed_labels or vm.is_hung or is_still_off
+
+    return [vm for vm in plan.all_facts if is_server(vm, plan.k3s) and is_down(vm)]
+
+
+def _has_failed_on_offline_host(plan: Plan, failed_labels: Container[str]) -> bool:
+    return any(vm.name in plan.k3s.offline_hosts and vm.label in failed_labels for vm in plan.all_facts)
