@@ -112,23 +112,35 @@ def plan_virtual_ip(address: str, members: Sequence[Member], limit: str, include
     `limit` says why this run may not restart k3s or give up an address, and is empty if it may. Such a change is made
     on all servers or on none.
     """
+    needed = _plan_all_changes(address, members)
+    obstacle = limit
+    if address and not obstacle:
+        obstacle = _describe_unavailable(needed.servers)
+    if needed.is_disruptive and obstacle:
+        return VirtualIpPlan(address, needed.servers, deferred=(*needed.set_up, *needed.remove), why_deferred=obstacle)
+    return needed._replace(
+        set_up=tuple(server for server in needed.set_up if server.is_available and server.config.number in included),
+        remove=tuple(member for member in needed.remove if member.is_running and member.config.number in included),
+    )
+
+
+def _plan_all_changes(address: str, members: Sequence[Member]) -> VirtualIpPlan:
+    """Return every change that is needed, whether or not this run can make it."""
     servers = tuple(member for member in members if member.is_server)
-    outdated = [server for server in servers if address and not server.is_set_up(address)]
-    surplus = [
-        member for member in members if member.record and not (address and (member.is_server or not member.node))
-    ]
-    disruptive = [
-        *(server for server in outdated if not server.has_certificate(address)),
-        *(server for server in outdated if server.record and not server.is_recorded(address)),
-        *(member for member in surplus if not address),
-    ]
-    unavailable = [server.name for server in servers if not server.is_available]
-    why = f"{', '.join(unavailable)} {'is' if len(unavailable) == 1 else 'are'} not Ready" if unavailable else ""
-    if disruptive and (limit or (why and address)):
-        return VirtualIpPlan(address, servers, deferred=(*outdated, *surplus), why_deferred=limit or why)
-    set_up = tuple(server for server in outdated if server.is_available and server.config.number in included)
-    remove = tuple(member for member in surplus if member.is_running and member.config.number in included)
-    return VirtualIpPlan(address, servers, set_up, remove, is_disruptive=bool(disruptive))
+    recorded = tuple(member for member in members if member.record)
+    if not address:
+        return VirtualIpPlan(address, servers, remove=recorded, is_disruptive=bool(recorded))
+    outdated = tuple(server for server in servers if not server.is_set_up(address))
+    agents = tuple(member for member in recorded if member.node and not member.is_server)
+    restarts_k3s = any(not server.has_certificate(address) for server in outdated)
+    gives_up_address = any(server.record and not server.is_recorded(address) for server in outdated)
+    return VirtualIpPlan(address, servers, outdated, agents, is_disruptive=restarts_k3s or gives_up_address)
+
+
+def _describe_unavailable(servers: Sequence[Member]) -> str:
+    names = [server.name for server in servers if not server.is_available]
+    verb = "is" if len(names) == 1 else "are"
+    return f"{', '.join(names)} {verb} not Ready" if names else ""
 
 
 def choose_router_id(address: str, taken: Iterable[int]) -> int | None:
