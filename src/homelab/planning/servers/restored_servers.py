@@ -115,14 +115,25 @@ def judge(servers: Sequence[Server], hashes: Mapping[str, str]) -> Judgement:
     agreeing = find_majority(hashes, len(servers))
     if len(agreeing) == len(servers):
         return Judgement(Way.ACCEPT, agreeing, {})
-    current = [server for server in servers if not server.is_restored]
-    working = {server.name for server in current if server.state is State.WORKING}
-    if 2 * len(working) > len(servers) and len({hashes[name] for name in working & hashes.keys()}) <= 1:
+    if working := _find_current_majority(servers, hashes):
         return Judgement(Way.REJOIN, working, {})
-    if agreeing and all(server.vm or server.name in agreeing or server.state is State.DELETED for server in servers):
-        outside = (server.name for server in current if server.vm and server.name not in agreeing)
-        return Judgement(Way.REJOIN, agreeing, {name: _describe_outsider(name) for name in outside})
+    others = [server for server in servers if server.name not in agreeing]
+    if agreeing and all(server.vm or server.state is State.DELETED for server in others):
+        outsiders = (server.name for server in others if server.vm and not server.is_restored)
+        return Judgement(Way.REJOIN, agreeing, {name: _describe_outsider(name) for name in outsiders})
+    return _judge_without_majority(servers)
 
+
+def _find_current_majority(servers: Sequence[Server], hashes: Mapping[str, str]) -> set[str]:
+    """Return the working servers that were not restored, if they are a majority that is not known to disagree."""
+    working = {server.name for server in servers if server.state is State.WORKING and not server.is_restored}
+    known_hashes = {hashes[name] for name in working if name in hashes}
+    return working if 2 * len(working) > len(servers) and len(known_hashes) <= 1 else set()
+
+
+def _judge_without_majority(servers: Sequence[Server]) -> Judgement:
+    """Decide when no running majority can be trusted. While a restored server runs, all servers are held."""
+    current = [server for server in servers if not server.is_restored]
     restored = [server for server in servers if server.is_restored]
     is_restored_running = any(server.is_running for server in restored)
     available = [server for server in current if server.is_running or server.state is State.OFF]
