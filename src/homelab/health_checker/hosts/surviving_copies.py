@@ -1,7 +1,7 @@
 """Lists the copies of a VM that have survived its host: on shared storage, as a ZFS replica or as a backup."""
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from enum import Enum
 from functools import partial
 from typing import NamedTuple
@@ -47,13 +47,23 @@ class SurvivingCopies(NamedTuple):
         return bool(self.found or self.notes)
 
 
+class _HostStorages(NamedTuple):
+    """The storages of one host, by name, on which the disks of a VM can have survived."""
+
+    shared: set[str]
+    zfs_pools: set[str]
+    zfs_volumes: set[str]
+    """The VM's volumes in those pools."""
+
+
 def list_copies(
     pve: ProxmoxQueries, vm: VmFacts, hosts: Sequence[str], storages: Sequence[StorageUsage]
 ) -> SurvivingCopies:
     """Search the online `hosts`, of which the first is preferred. Whatever cannot be read becomes a note."""
     name = vm.config.name
     jobs = or_none(lambda: pve.replication_jobs("", vm.vmid))
-    on_disks = list(_find_disks(pve, vm, hosts, storages, may_be_replicated=jobs != ()))
+    by_host = (_find_disks(pve, vm, host, storages, may_be_replicated=jobs != ()) for host in hosts)
+    on_disks = list(filter(None, by_host))
     found = [copy for copy in on_disks if copy.kind is CopyKind.SHARED][:1]
     found += [copy for copy in on_disks if copy.kind is CopyKind.REPLICA]
     notes = []
@@ -77,34 +87,39 @@ def list_copies(
 
 
 def _find_disks(
-    pve: ProxmoxQueries, vm: VmFacts, hosts: Sequence[str], storages: Sequence[StorageUsage], *, may_be_replicated: bool
-) -> Iterator[VmCopy]:
-    """Yield a copy for each host that has the VM's disks, either on shared storage or as replicas."""
+    pve: ProxmoxQueries, vm: VmFacts, host: str, storages: Sequence[StorageUsage], *, may_be_replicated: bool
+) -> VmCopy | None:
+    """Return the copy of the VM's disks that the host has, on shared storage or as replicas, if it has one."""
+    found = _read_host_storages(pve, vm, host, storages)
     disks = vm.config.attached_disks
-    cloud_init = find_cloud_init_drive(vm.config)
-    for host in hosts:
-        shared = {storage.name for storage in storages if storage.node == host and storage.is_shared}
-        pools = {storage.name for storage in storages if storage.node == host and storage.kind == "zfspool"}
-        local = [disk for disk in disks if disk.storage not in shared]
-        volumes = {
-            row.volume
-            for pool in pools & vm.config.needed_storages
-            for row in or_none(partial(pve.storage_content, host, pool, vmid=vm.vmid)) or ()
-        }
-        replicas = [disk for disk in local if disk.volume in volumes]
-        missing = [disk for disk in local if disk not in replicas]
-        if len(missing) == len(disks) or _has_essential_disk(vm, missing):
-            continue
-        slots = tuple(disk.key for disk in missing)
-        if not replicas:
-            yield VmCopy(CopyKind.SHARED, host, None, slots)
-            continue
-        synced_at = or_none(partial(_read_last_sync, pve, host, replicas))
-        if synced_at or may_be_replicated:  # otherwise, an earlier VM may have left volumes with these names
-            is_missing = cloud_init and cloud_init.storage in pools and cloud_init.volume not in volumes
-            yield VmCopy(
-                CopyKind.REPLICA, host, synced_at, slots, missing_cloud_init=cloud_init if is_missing else None
-            )
+    local = [disk for disk in disks if disk.storage not in found.shared]
+    replicas = [disk for disk in local if disk.volume in found.zfs_volumes]
+    missing = [disk for disk in local if disk not in replicas]
+    if len(missing) == len(disks) or _has_essential_disk(vm, missing):
+        return None
+    slots = tuple(disk.key for disk in missing)
+    if not replicas:
+        return VmCopy(CopyKind.SHARED, host, None, slots)
+    synced_at = or_none(partial(_read_last_sync, pve, host, replicas))
+    if not (synced_at or may_be_replicated):  # an earlier VM may have left volumes with these names
+        return None
+    return VmCopy(CopyKind.REPLICA, host, synced_at, slots, missing_cloud_init=_find_missing_cloud_init(vm, found))
+
+
+def _read_host_storages(pve: ProxmoxQueries, vm: VmFacts, host: str, storages: Sequence[StorageUsage]) -> _HostStorages:
+    own = [storage for storage in storages if storage.node == host]
+    shared = {storage.name for storage in own if storage.is_shared}
+    pools = {storage.name for storage in own if storage.kind == "zfspool"}
+    volumes: set[str] = set()
+    for pool in pools & vm.config.needed_storages:
+        rows = or_none(partial(pve.storage_content, host, pool, vmid=vm.vmid))
+        volumes.update(row.volume for row in rows or ())
+    return _HostStorages(shared, pools, volumes)
+
+
+def _find_missing_cloud_init(vm: VmFacts, found: _HostStorages) -> Drive | None:
+    drive = find_cloud_init_drive(vm.config)
+    return drive if drive and drive.storage in found.zfs_pools and drive.volume not in found.zfs_volumes else None
 
 
 def _read_last_sync(pve: ProxmoxQueries, host: str, disks: Sequence[Drive]) -> int | None:
