@@ -1,6 +1,6 @@
 """Create .venv from poetry.lock with a per-user Poetry. `scripts/setup` runs this on a bare Python.
 
-It uses only the standard library, and does nothing if the lock and project files are unchanged since the last setup.
+It uses only the standard library, and does nothing if the project files and .venv are unchanged since the last setup.
 It never puts `homelab` on the user's PATH, because uv and pipx refuse to install a command whose name is taken.
 """
 
@@ -20,6 +20,7 @@ from pathlib import Path
 # The plugin reaches into Poetry, so both move together.
 POETRY_REQUIREMENTS = ("poetry~=2.5.1", "poetry-plugin-pypi-mirror~=0.6.5")
 ACTIVE_ENVIRONMENT = ("VIRTUAL_ENV", "CONDA_PREFIX", "CONDA_DEFAULT_ENV", "PYTHONHOME")
+OLDEST_PYTHON = (3, 11)
 OUTPUT_LINES_SHOWN = 20
 CURE_INDEX = "See the output above. If the package index is unreachable, set PIP_INDEX_URL and run this again."
 
@@ -111,7 +112,9 @@ def set_up(places: Places, environ: Mapping[str, str]) -> None:
         say(f"Installing Poetry into {places.poetry_environment} (needed once, takes about 30 seconds)")
         install_poetry(places, python, environment)
     say(f"Installing the libraries from poetry.lock into {places.environment}")
-    install_libraries(places, python, environment)
+    if not is_usable(places.environment, environment):
+        create_environment(places, python, environment)
+    install_libraries(places, environment)
     places.stamp.write_text(f"{digest(places)}\n{places.poetry}\n")
 
 
@@ -129,9 +132,13 @@ def is_ready(places: Places) -> bool:
 
 
 def digest(places: Places) -> str:
-    """Return a digest of all that `.venv` depends on; its scripts and its link to `src` hold the project's path."""
+    """Return a digest of all that `.venv` depends on, and of its packages, which uv or pip may have changed.
+
+    Its scripts and its link to `src` hold the project's path.
+    """
     content = [str(places.project).encode()]
     content += [(places.project / name).read_bytes() for name in ("pyproject.toml", "poetry.lock")]
+    content += sorted(path.name.encode() for path in places.environment.glob("lib/*/site-packages/*.dist-info"))
     return hashlib.sha256(b"\0".join(content)).hexdigest()
 
 
@@ -234,14 +241,37 @@ def link(place: Path, program: Path) -> None:
     place.symlink_to(program)
 
 
-def install_libraries(places: Places, python: Path, environment: Mapping[str, str]) -> None:
-    """Install what poetry.lock names, and the project itself, into `.venv`. A new `.venv` uses `python`."""
-    poetry = str(places.poetry)
-    options = ["--no-ansi", "--directory", str(places.project)]
-    if not places.environment.exists():  # Poetry would choose its own Python, which may be from an earlier setup
-        cure = f"See the output above. Remove {places.environment}, then run this again."
-        run([poetry, "env", "use", str(python), *options], environment, f"Poetry could not use {python}", cure)
-    run([poetry, "install", *options], environment, "Poetry could not install the libraries in poetry.lock", CURE_INDEX)
+def is_usable(directory: Path, environment: Mapping[str, str]) -> bool:
+    """Return whether a virtual environment has a pip of its own that runs on a supported Python.
+
+    That is not so if it was moved or copied, if its Python is gone, or if uv created it. The tests need pip.
+    """
+    command = [str(directory / "bin" / "pip"), "--version"]
+    try:
+        answer = subprocess.run(command, env=environment, capture_output=True, text=True, check=False).stdout
+    except OSError:
+        return False
+    found = re.search(r" from (.+) \(python (\d+)\.(\d+)\)", answer)
+    if found is None:
+        return False
+    is_own = Path(found[1]).resolve().is_relative_to(directory.resolve())
+    return is_own and (int(found[2]), int(found[3])) >= OLDEST_PYTHON
+
+
+def create_environment(places: Places, python: Path, environment: Mapping[str, str]) -> None:
+    """Create or replace `.venv`. Poetry would not create it if its cache has an environment for this project."""
+    if places.environment.is_symlink():
+        places.environment.unlink()  # its target is not ours to clear
+    virtualenv = [str(places.poetry_environment / "bin" / "python"), "-m", "virtualenv", "--no-periodic-update"]
+    command = [*virtualenv, "--clear", "--prompt", "homelab", "--python", str(python), str(places.environment)]
+    cure = f"See the output above. Make sure that you can write to {places.project}, then run this again."
+    run(command, environment, f"could not create {places.environment} with {python}", cure)
+
+
+def install_libraries(places: Places, environment: Mapping[str, str]) -> None:
+    """Install what poetry.lock names, and the project itself, into `.venv`."""
+    command = [str(places.poetry), "install", "--no-ansi", "--directory", str(places.project)]
+    run(command, environment, "Poetry could not install the libraries in poetry.lock", CURE_INDEX)
 
 
 def hint_at_active_environment(places: Places, environ: Mapping[str, str]) -> None:

@@ -13,7 +13,6 @@ from environment import POETRY_REQUIREMENTS
 
 SCRIPTS = Path(__file__).resolve().parents[3] / "scripts"
 POETRY = """#!/bin/sh
-[ "$1" = env ] && exit
 echo "$@" >> "$HOME/poetry-calls"
 echo "index=$POETRY_PYPI_MIRROR_URL active=$VIRTUAL_ENV" >> "$HOME/poetry-calls"
 [ -e "$HOME/poetry-fails" ] && { echo 'Package nowhere (1.0) not found'; exit 1; }
@@ -53,7 +52,7 @@ class Machine:
         self.poetry.parent.mkdir(parents=True)
         self.poetry.write_text(POETRY)
         self.poetry.chmod(0o755)
-        (self.poetry.parent / "python").symlink_to(sys.executable)
+        (self.poetry.parent / "python").symlink_to("/bin/true")
         (self.poetry.parent.parent / "requirements").write_text("\n".join(POETRY_REQUIREMENTS))
 
     def setup(self, **environment: str) -> subprocess.CompletedProcess[str]:
@@ -111,6 +110,13 @@ def test_second_setup_starts_no_poetry_and_takes_less_than_a_second(machine: Mac
 def test_changed_lock_or_project_file_is_installed_again(machine: Machine, name: str) -> None:
     machine.setup()
     (machine.project / name).write_text("two\n")
+    machine.setup()
+    assert len(machine.poetry_calls()) == 4
+
+
+def test_library_that_another_tool_has_replaced_is_installed_again(machine: Machine) -> None:
+    machine.setup()
+    (machine.project / ".venv/lib/python3.11/site-packages/paramiko-99.dist-info").mkdir(parents=True)
     machine.setup()
     assert len(machine.poetry_calls()) == 4
 
@@ -193,7 +199,15 @@ def test_dangling_symlink_is_replaced(machine: Machine) -> None:
     assert machine.link.resolve() == machine.poetry
 
 
+def test_python_of_uv_is_used_if_none_is_on_the_path(machine: Machine) -> None:
+    (machine.tools / "python3").unlink()
+    (machine.tools / "uv").write_text(f"#!/bin/sh\necho '{sys.executable}'\n")
+    assert machine.setup().returncode == 0
+    assert (machine.project / ".venv/bin/homelab").exists()
+
+
 def test_missing_python_is_reported_with_what_to_install(machine: Machine) -> None:
+    (machine.tools / "uv").write_text("#!/bin/sh\nexit 2\n")
     (machine.tools / "python3").unlink()
     done = machine.setup()
     assert done.returncode == 1
