@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from acceptance_run.settings import UserSettings, is_setting
-from homelab.cli.commands.init.defaults import EnvSetting, render_block
+from homelab.cli.commands.init.env_text import EnvSetting, render_block
 from homelab.config import env_file
 from homelab.context.lifecycle import state_root
 from homelab.model.settings import Via

@@ -6,8 +6,9 @@ from dataclasses import dataclass
 from pathlib import PurePosixPath
 
 from homelab.cli.commands.init.connection import FirstNode
-from homelab.cli.commands.init.defaults import DiscoveredNode, best_storage, vm_names
+from homelab.cli.commands.init.hosts import DiscoveredNode, vm_names
 from homelab.cli.commands.init.prompts import Prompts
+from homelab.cli.commands.init.storages import best_storage
 from homelab.cli.commands.init.vm_layout import read_memory
 from homelab.clients.proxmox.disks import read_disk_kinds
 from homelab.clients.proxmox.parsers import expect_list, get_text

@@ -10,8 +10,9 @@ from typing import NamedTuple
 from homelab import config
 from homelab.cli.commands.init import adoption, stopped_vms, vm_layout
 from homelab.cli.commands.init.connection import FirstNodeConnector
-from homelab.cli.commands.init.defaults import DiscoveredNode, EnvBlock
 from homelab.cli.commands.init.discovery import ClusterDiscovery
+from homelab.cli.commands.init.env_text import EnvBlock
+from homelab.cli.commands.init.hosts import DiscoveredNode
 from homelab.cli.commands.init.k3s_settings import SettingsRecovery
 from homelab.cli.commands.init.node_keys import ExistingNodes
 from homelab.cli.commands.init.prompts import Declined, Prompts

@@ -7,7 +7,7 @@ from functools import cached_property
 from ipaddress import IPv4Address, IPv4Network
 from typing import NamedTuple
 
-from homelab.cli.commands.init.defaults import DiscoveredNode, VmNetwork, to_network
+from homelab.cli.commands.init.hosts import DiscoveredNode, VmNetwork, to_network
 from homelab.model import NET_KEY, parse_property_string
 from homelab.model.settings import NodeConfig
 from homelab.planning.specification.values import name_network

@@ -8,19 +8,10 @@ from ipaddress import IPv4Interface
 from itertools import chain
 from statistics import mode
 
-from homelab.cli.commands.init.defaults import (
-    DEFAULT_BRIDGE,
-    DiscoveredNode,
-    EnvBlock,
-    EnvSetting,
-    FindHolders,
-    allocate_addresses,
-    find_free_addresses,
-    has_room,
-    ip_config,
-    reduced_disk_size,
-    vm_names,
-)
+from homelab.cli.commands.init.addresses import FindHolders, allocate_addresses, find_free_addresses, ip_config
+from homelab.cli.commands.init.env_text import EnvBlock, EnvSetting
+from homelab.cli.commands.init.hosts import DEFAULT_BRIDGE, DiscoveredNode, vm_names
+from homelab.cli.commands.init.storages import has_room, reduced_disk_size
 from homelab.config import parsers
 from homelab.config.build import INHERITED_KEYS
 from homelab.config.env_file import node_number_of

@@ -9,17 +9,10 @@ from typing import NamedTuple
 
 from homelab import config
 from homelab.cli.commands.init import vm_layout
-from homelab.cli.commands.init.defaults import (
-    MIN_DISK_BYTES,
-    DiscoveredNode,
-    EnvBlock,
-    VmNetwork,
-    allocate_addresses,
-    ip_config,
-    unique_vm_name_block,
-    vm_names,
-)
+from homelab.cli.commands.init.addresses import allocate_addresses, ip_config
 from homelab.cli.commands.init.discovery import ClusterDiscovery
+from homelab.cli.commands.init.env_text import EnvBlock
+from homelab.cli.commands.init.hosts import DiscoveredNode, VmNetwork, vm_names
 from homelab.cli.commands.init.networks import OWN, HomeNetworks
 from homelab.cli.commands.init.node_keys import (
     DHCP,
@@ -30,6 +23,8 @@ from homelab.cli.commands.init.node_keys import (
     node_block,
     with_own_values,
 )
+from homelab.cli.commands.init.storages import MIN_DISK_BYTES
+from homelab.cli.commands.init.vm_layout import unique_vm_name_block
 from homelab.cli.commands.init.vm_sizes import ProposedVm, describe_vms
 from homelab.config.parsers import BadValue
 from homelab.errors import Failed

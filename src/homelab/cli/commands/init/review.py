@@ -8,11 +8,12 @@ from functools import partial
 from ipaddress import IPv4Interface
 
 from homelab.cli.commands.init import table
-from homelab.cli.commands.init.defaults import MIN_DISK_BYTES, DiscoveredNode, VmNetwork, has_room
+from homelab.cli.commands.init.hosts import DiscoveredNode, VmNetwork
 from homelab.cli.commands.init.networks import OWN
 from homelab.cli.commands.init.node_keys import DHCP
 from homelab.cli.commands.init.prompts import NOTHING_WRITTEN, Declined
 from homelab.cli.commands.init.proposal import Choices, Proposal, Proposer
+from homelab.cli.commands.init.storages import MIN_DISK_BYTES, has_room
 from homelab.cli.commands.init.vm_layout import MAX_VMS_PER_NODE
 from homelab.cli.commands.init.vm_sizes import ProposedVm
 from homelab.config import parsers

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from homelab.cli.commands.init.connection import FirstNode
-from homelab.cli.commands.init.defaults import EnvBlock, EnvSetting
+from homelab.cli.commands.init.env_text import EnvBlock, EnvSetting
 from homelab.clients.ssh.private_keys import PUBLIC_SUFFIX, UsedKey, find_login_keys, opens_without_passphrase
 from homelab.config.files import is_file
 from homelab.errors import or_none

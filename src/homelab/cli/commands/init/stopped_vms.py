@@ -1,6 +1,6 @@
 """What a run does with a stopped VM, as the owner of a new setup sees and changes it."""
 
-from homelab.cli.commands.init.defaults import EnvSetting
+from homelab.cli.commands.init.env_text import EnvSetting
 from homelab.cli.commands.init.prompts import Prompts, parse_yes_or_no
 
 KEY = "STOPPED_VM"

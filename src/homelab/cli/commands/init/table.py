@@ -4,10 +4,11 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
 from homelab.cli.command_table import CREATE_CLUSTER
-from homelab.cli.commands.init.defaults import MIN_DISK_BYTES, DiscoveredNode, VmNetwork, best_storage, has_room
+from homelab.cli.commands.init.hosts import DiscoveredNode, VmNetwork
 from homelab.cli.commands.init.networks import OWN
 from homelab.cli.commands.init.node_keys import DHCP
 from homelab.cli.commands.init.proposal import Proposal, Proposer
+from homelab.cli.commands.init.storages import MIN_DISK_BYTES, best_storage, has_room
 from homelab.cli.commands.init.vm_sizes import ProposedVm
 from homelab.clients.proxmox.disks import DiskKind
 from homelab.model import MIB

@@ -1,14 +1,15 @@
 """Divides a Proxmox node among several VMs for `init`: their number, names, memory and share of the storage."""
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import count
 
-from homelab.cli.commands.init.defaults import DiscoveredNode, EnvBlock, vm_names
+from homelab.cli.commands.init.env_text import EnvBlock, EnvSetting
+from homelab.cli.commands.init.hosts import DiscoveredNode, vm_names
 from homelab.cli.commands.init.node_keys import ExistingNodes
 from homelab.clients.proxmox.queries import ProxmoxQueries
 from homelab.config.parsers import whole_number
 from homelab.errors import CannotBegin
-from homelab.model import MIB
+from homelab.model import MIB, VmRow
 from homelab.model.settings import NodeConfig
 from homelab.planning.specification.values import format_memory
 from homelab.planning.specification.vm_spec import MIN_MEMORY_MIB
@@ -20,6 +21,8 @@ MAX_VMS_PER_NODE = 64
 MEMORY_SHARE = 0.8
 """The part of the available memory that is divided. A rebuild needs the rest once QEMU and the ZFS cache have grown."""
 MEMORY_STEP_MIB = 256
+COMMON_NODE_NAMES = ("pve", "proxmox")
+"""Host names that many people keep when they install Proxmox."""
 
 parse_vm_count = whole_number(1, MAX_VMS_PER_NODE)
 
@@ -85,6 +88,24 @@ def compute_memory_share(available_mib: int, parts: int) -> int:
     """Return the memory in MiB for each of `parts` VMs, or 0 if they cannot all have the minimum."""
     share_mib = int(available_mib * MEMORY_SHARE) // parts // MEMORY_STEP_MIB * MEMORY_STEP_MIB
     return max(share_mib, MIN_MEMORY_MIB) if available_mib >= parts * MIN_MEMORY_MIB else 0
+
+
+def unique_vm_name_block(node: DiscoveredNode, guests: Iterable[VmRow]) -> EnvBlock:
+    """Return a setting for a unique VM name if the node has a common name that another machine may share."""
+    default_name, unique_name = vm_names(node)
+    if (
+        node.name not in COMMON_NODE_NAMES
+        or not node.address
+        or any(guest.name.lower() == default_name for guest in guests)
+    ):
+        return []
+    return [
+        EnvSetting(
+            "VM_NAME_1",
+            unique_name,
+            f"VM name that is unique in the k3s cluster, even if another machine is also named {node.name}",
+        )
+    ]
 
 
 def rename_vms(blocks: Sequence[EnvBlock], old_prefix: str, new_prefix: str) -> list[EnvBlock]:

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from homelab.cli.commands.init.defaults import DiscoveredNode
+from homelab.cli.commands.init.hosts import DiscoveredNode
 from homelab.errors import NodeFailed, Problem
 from homelab.k3s_manager.nodes.role_preview import preview_new_cluster
 from homelab.model import MIB, VmSize

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from itertools import product
 
 from homelab import network_validator
-from homelab.cli.commands.init.defaults import DEFAULT_BRIDGE, DiscoveredNode
+from homelab.cli.commands.init.hosts import DEFAULT_BRIDGE, DiscoveredNode
 from homelab.cli.commands.init.prompts import Prompts
 from homelab.cli.place_option import PLACE_OPTION
 from homelab.config import parsers

@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from homelab.cli.commands.init.defaults import EnvSetting, render_env
+from homelab.cli.commands.init.env_text import EnvSetting, render_env
 from homelab.cli.commands.init.k3s_settings import SettingsRecovery, to_env_value
 from homelab.config.k3s_args import server_args
 from homelab.config.writer import read_existing_settings

@@ -9,20 +9,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from homelab.cli.commands.init.add_nodes import find_new_hosts
+from homelab.cli.commands.init.addresses import allocate_addresses, ip_config
 from homelab.cli.commands.init.adoption import describe_next_steps
-from homelab.cli.commands.init.defaults import (
-    DiscoveredNode,
-    EnvSetting,
-    VmNetwork,
-    allocate_addresses,
-    best_storage,
-    ip_config,
-    reduced_disk_size,
-    render_env,
-    unique_vm_name_block,
-)
+from homelab.cli.commands.init.env_text import EnvSetting, render_env
+from homelab.cli.commands.init.hosts import DiscoveredNode, VmNetwork
 from homelab.cli.commands.init.node_keys import ExistingNodes, free_numbers, node_block, with_own_values
-from homelab.cli.commands.init.vm_layout import with_free_name
+from homelab.cli.commands.init.storages import best_storage, reduced_disk_size
+from homelab.cli.commands.init.vm_layout import unique_vm_name_block, with_free_name
 from homelab.config import env_file, load_without_file
 from homelab.config.build import RawValues, build
 from homelab.config.parsers import ip_config as checked_ip_config

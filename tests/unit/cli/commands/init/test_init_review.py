@@ -6,7 +6,7 @@ import pytest
 
 from homelab.cli.commands.init import proposal
 from homelab.cli.commands.init.add_nodes import find_new_hosts
-from homelab.cli.commands.init.defaults import render_env
+from homelab.cli.commands.init.env_text import render_env
 from homelab.cli.commands.init.prompts import Declined
 from homelab.config.writer import read_existing_settings
 from unit.cli.commands.init.homes import Guest, Host, Init, Storage, interface
@@ -238,7 +238,7 @@ def test_added_vm_does_not_copy_a_size_that_its_host_lacks():
 
 
 def test_vm_of_a_standalone_host_with_a_common_name_gets_a_unique_name_when_it_joins_a_cluster(monkeypatch):
-    monkeypatch.setattr("homelab.cli.commands.init.defaults.COMMON_NODE_NAMES", ("pve1",))
+    monkeypatch.setattr("homelab.cli.commands.init.vm_layout.COMMON_NODE_NAMES", ("pve1",))
     init = Init(Host())
 
     init.review.change(init.review.choices._replace(servers="192.168.4.5"))

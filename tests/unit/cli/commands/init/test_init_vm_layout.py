@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from homelab.cli.commands.init.defaults import DiscoveredNode, EnvSetting
+from homelab.cli.commands.init.env_text import EnvSetting
+from homelab.cli.commands.init.hosts import DiscoveredNode
 from homelab.cli.commands.init.node_keys import ExistingNodes, node_block
 from homelab.cli.commands.init.vm_layout import compute_memory_share, count_earlier_vms, divide_node, rename_vms
 from homelab.errors import CannotBegin

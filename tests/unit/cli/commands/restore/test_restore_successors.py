@@ -2,7 +2,7 @@
 
 import pytest
 
-from homelab.cli.commands.init.defaults import DiscoveredNode
+from homelab.cli.commands.init.hosts import DiscoveredNode
 from homelab.cli.commands.init.prompts import Prompts
 from homelab.cli.commands.restore.node_mapping import NameMapper, find_unapplied, map_to_new_nodes
 from homelab.context.prompts import Prompter

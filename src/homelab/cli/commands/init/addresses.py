@@ -1,0 +1,51 @@
+"""Chooses the free addresses that `init` proposes."""
+
+import ipaddress
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import islice
+
+from homelab.cli.commands.init.hosts import DiscoveredNode
+
+MAX_PROBED = 64
+"""The maximum number of addresses to probe in one network."""
+FindHolders = Callable[[Sequence[str]], Sequence[str]]
+"""Returns, for each address, the machine that uses it, or an empty string if it is free."""
+
+
+def allocate_addresses(
+    nodes: Iterable[DiscoveredNode], taken: Collection[str], find_holders: FindHolders, first: str = ""
+) -> Mapping[str, ipaddress.IPv4Interface]:
+    """Return a free address for each VM, by label. Nodes whose network is unknown are omitted.
+
+    Use the highest free addresses of the network, or count upwards from `first` if it is given.
+    """
+    by_network: dict[ipaddress.IPv4Network, list[DiscoveredNode]] = {}
+    for node in nodes:
+        if node.network:
+            by_network.setdefault(node.network, []).append(node)
+    used = {*taken, *(address for group in by_network.values() for node in group for address in node.addresses)}
+    assigned: dict[str, ipaddress.IPv4Interface] = {}
+    for network, group in by_network.items():
+        start = ipaddress.IPv4Address(first) if first else None
+        end = network.num_addresses - 1
+        from_start = range(max(int(start) - int(network[0]), 1), end) if start and start in network else ()
+        candidates = (str(network[index]) for index in from_start or range(end - 1, 0, -1))
+        free = find_free_addresses((address for address in candidates if address not in used), len(group), find_holders)
+        used.update(free)
+        addresses = sorted(ipaddress.IPv4Interface((address, network.prefixlen)) for address in free)
+        assigned |= dict(zip((node.label for node in group), addresses, strict=False))
+    return assigned
+
+
+def ip_config(node: DiscoveredNode, address: ipaddress.IPv4Interface) -> str:
+    """Return the value of CLOUD_IP_CONFIG_n for a static address."""
+    return f"ip={address},gw={node.vm_network.gateway}"
+
+
+def find_free_addresses(candidates: Iterator[str], count: int, find_holders: FindHolders) -> list[str]:
+    """Return the first `count` unused addresses. There may be fewer, because at most MAX_PROBED are probed."""
+    candidates = islice(candidates, MAX_PROBED)
+    free: list[str] = []
+    while probed := list(islice(candidates, count - len(free))):
+        free += [address for address, holder in zip(probed, find_holders(probed), strict=True) if not holder]
+    return free

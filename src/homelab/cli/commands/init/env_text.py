@@ -1,0 +1,55 @@
+"""The settings that `init` writes, and their text in `.env`."""
+
+import re
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from homelab.model.settings import ApiToken
+from homelab.runtime.invocation import program_command
+
+UNQUOTED = re.compile(r"[\w./:@%+,=!~*-]*")
+
+
+class EnvSetting(NamedTuple):
+    """A line of `.env`."""
+
+    key: str
+    value: str
+    """If empty, the line is commented out."""
+    reason: str = ""
+    """An optional comment above the line."""
+
+
+EnvBlock = Sequence[EnvSetting]
+"""Settings that are written together, without blank lines between them."""
+
+
+def token_block(token: ApiToken, reason: str) -> EnvBlock:
+    return [EnvSetting("API_TOKEN", f"{token.user}!{token.token_id}={token.secret.reveal()}", reason)]
+
+
+def render_env(blocks: Iterable[EnvBlock], day: str, written_by: str = "init") -> str:
+    """Return the text of the whole file. `day` is the date in its header."""
+    lines = [
+        f"# Written by homelab {written_by} on {day}.",
+        f"# To list all settings, run: {program_command()} init --example",
+    ]
+    for block in filter(None, blocks):
+        lines += ["", *render_block(block)]
+    return "\n".join([*lines, ""])
+
+
+def render_block(block: EnvBlock) -> list[str]:
+    """Return the lines of a block, with each setting below its comment."""
+    lines = []
+    for setting in block:
+        if setting.reason:
+            lines.append(f"# {setting.reason}")
+        lines.append(f"{setting.key}={_quote_value(setting.value)}" if setting.value else f"# {setting.key}=")
+    return lines
+
+
+def _quote_value(value: str) -> str:
+    if UNQUOTED.fullmatch(value):
+        return value
+    return "'" + value.replace("\\", "\\\\").replace("'", "\\'") + "'"
