@@ -202,49 +202,87 @@ def node_block(
 ) -> EnvBlock:
     """Return the settings of a node and its VM, with node-specific ones before shared ones. Omit empty values."""
     storage = others.storage_for(node)
-    desired_bytes = mode(other.disk_bytes for other in reversed(others.config.nodes))
+    specific = [
+        *_identify(node, others),
+        _describe_storage(storage),
+        EnvSetting("VM_CORES", str(node.cores or ""), "CPU cores of the VM"),
+        EnvSetting("VM_MEMORY", format_size(node.memory_mib * MIB) if node.memory_mib else "", "Memory of the VM"),
+        _choose_disk_size(node, storage, others),
+        EnvSetting("NETWORK_IFACES", *_choose_bridge(node, others)),
+        _describe_address(vm_ip_config),
+        EnvSetting(
+            "PROXMOX_FINGERPRINT", fingerprint, "Certificate fingerprint, as reported by another node of the cluster"
+        ),
+    ]
+    settings = [setting for setting in specific if setting.value]
+    settings += _copy_shared_settings(node, others, settings)
+    omitted = _list_omitted_keys(node)
+    return [setting._replace(key=f"{setting.key}_{number}") for setting in settings if setting.key not in omitted]
+
+
+def _identify(node: DiscoveredNode, others: ExistingNodes) -> EnvBlock:
+    """Return the settings that name the host and the VM."""
+    if not node.is_first_vm:
+        written_name = node.first_block.name if node.first_block else node.name
+        reason = "Another VM on this node. It inherits the connection, storage and bridges."
+        return [EnvSetting("NODE", written_name, reason), EnvSetting("VM_NAME", node.vm_name)]
     can_omit_host = bool(others.nodes) and not others.has_any("NODE_HOST") and node.host == node.address
-    storage_comment = f"Storage for the VM disks ({format_bytes(storage.free_bytes)} free)"
-    address_comment = "Static address of the VM. Exclude it from the DHCP range of your router."
+    return [
+        EnvSetting("NODE", node.name, "Name of the Proxmox node"),
+        EnvSetting("VM_NAME", node.vm_name if node.is_renamed else ""),
+        EnvSetting("NODE_HOST", "" if can_omit_host else node.host, "Address of the Proxmox node"),
+    ]
+
+
+def _describe_storage(storage: StorageState) -> EnvSetting:
+    reason = f"Storage for the VM disks ({format_bytes(storage.free_bytes)} free)"
+    if "images" not in storage.content:
+        reason = "This storage does not allow VM disks yet. Run doctor to see how to enable them."
+    return EnvSetting("STORAGE", storage.name, reason)
+
+
+def _choose_disk_size(node: DiscoveredNode, storage: StorageState, others: ExistingNodes) -> EnvSetting:
+    """Return the size that the owner has chosen, or one that fits. The value is empty if the usual size fits."""
+    if node.disk_bytes:
+        return EnvSetting("VM_DISK_SIZE", format_size(node.disk_bytes), "Combined size of the VM's disks")
+    usual_bytes = mode(other.disk_bytes for other in reversed(others.config.nodes))
     share = storage._replace(free_bytes=storage.free_bytes // node.storage_parts)
     # Several VMs always get room for their rebuilds, because a full thin storage would stop all of them.
     is_thick = storage.name in node.thick_storages or node.vm_name != ""
     shortage = "leave no room for rebuilds" if is_thick else "not fit"
-    size_comment = f"The usual {desired_bytes // GIB}G would {shortage} on this storage."
-    if "images" not in storage.content:
-        storage_comment = "This storage does not allow VM disks yet. Run doctor to see how to enable them."
+    reason = f"The usual {usual_bytes // GIB}G would {shortage} on this storage."
+    return EnvSetting("VM_DISK_SIZE", reduced_disk_size(share, usual_bytes, is_thick=is_thick), reason)
+
+
+def _describe_address(vm_ip_config: str) -> EnvSetting:
+    reason = "Static address of the VM. Exclude it from the DHCP range of your router."
     if vm_ip_config == DHCP:
-        address_comment = "The VM gets its address from DHCP."
-    disk_size = reduced_disk_size(share, desired_bytes, is_thick=is_thick)
-    if node.disk_bytes:
-        disk_size = format_size(node.disk_bytes)
-        size_comment = "Combined size of the VM's disks"
-    specific = {
-        "NODE": (node.name, "Name of the Proxmox node"),
-        "VM_NAME": ("" if node.is_first_vm and not node.is_renamed else node.vm_name, ""),
-        "NODE_HOST": ("" if can_omit_host else node.host, "Address of the Proxmox node"),
-        "STORAGE": (storage.name, storage_comment),
-        "VM_CORES": (str(node.cores or ""), "CPU cores of the VM"),
-        "VM_MEMORY": (format_size(node.memory_mib * MIB) if node.memory_mib else "", "Memory of the VM"),
-        "VM_DISK_SIZE": (disk_size, size_comment),
-        "NETWORK_IFACES": _choose_bridge(node, others),
-        "CLOUD_IP_CONFIG": (vm_ip_config, address_comment),
-        "PROXMOX_FINGERPRINT": (fingerprint, "Certificate fingerprint, as reported by another node of the cluster"),
-    }
-    lines = {name: line for name, line in specific.items() if line[0]}
-    shared = [(name, value) for name, value in others.shared_settings_for(node).items() if value and name not in lines]
-    replaced = {"CPU_RATIO": node.cores, "MEMORY_RATIO": node.memory_mib}
-    for index, (name, value) in enumerate((name, value) for name, value in shared if not replaced.get(name)):
-        comment = "Copied from your other nodes" if index == 0 else ""
-        lines[name] = (value, comment)
-    if node.existing_vm:
-        lines = {name: line for name, line in lines.items() if name not in SIZE_KEYS}
+        reason = "The VM gets its address from DHCP."
+    return EnvSetting("CLOUD_IP_CONFIG", vm_ip_config, reason)
+
+
+def _copy_shared_settings(node: DiscoveredNode, others: ExistingNodes, own: EnvBlock) -> EnvBlock:
+    """Return the settings of the other nodes that the node's own do not replace."""
+    replaced = {setting.key for setting in own}
+    if node.cores:
+        replaced.add("CPU_RATIO")
+    if node.memory_mib:
+        replaced.add("MEMORY_RATIO")
+    shared = others.shared_settings_for(node)
+    copied = [EnvSetting(key, value) for key, value in shared.items() if value and key not in replaced]
+    if copied:
+        copied[0] = copied[0]._replace(reason="Copied from your other nodes")
+    return copied
+
+
+def _list_omitted_keys(node: DiscoveredNode) -> set[str]:
+    """Return the keys whose values come from the existing VM, or from the first block of the same node."""
+    omitted = set(SIZE_KEYS) if node.existing_vm else set()
     if not node.is_first_vm:
-        inherited = {*INHERITED_KEYS} - ({"STORAGE_n"} if node.chosen_storage and node.first_block else set())
-        lines = {name: line for name, line in lines.items() if f"{name}_n" not in inherited}
-        written_name = node.first_block.name if node.first_block else node.name
-        lines["NODE"] = (written_name, "Another VM on this node. It inherits the connection, storage and bridges.")
-    return [EnvSetting(f"{name}_{number}", *line) for name, line in lines.items()]
+        omitted |= {key.removesuffix("_n") for key in INHERITED_KEYS}
+    if node.chosen_storage and node.first_block:
+        omitted.discard("STORAGE")
+    return omitted
 
 
 def left_out_block(number: int, node: DiscoveredNode) -> EnvBlock:
