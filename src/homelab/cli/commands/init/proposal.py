@@ -1,6 +1,6 @@
 """Turns what `init` has discovered, and what the owner has chosen, into blocks for `.env` and the VMs they describe."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -24,12 +24,11 @@ from homelab.cli.commands.init.node_keys import (
     with_own_values,
 )
 from homelab.cli.commands.init.storages import MIN_DISK_BYTES
-from homelab.cli.commands.init.vm_layout import unique_vm_name_block
 from homelab.cli.commands.init.vm_sizes import ProposedVm, describe_vms
 from homelab.config.parsers import BadValue
 from homelab.errors import Failed
-from homelab.model import StorageState
-from homelab.model.settings import NodeConfig
+from homelab.model import StorageState, VmRow
+from homelab.model.settings import Config, NodeConfig
 from homelab.planning.specification.vm_spec import MIN_MEMORY_MIB, static_address
 from homelab.runtime.thread_pool import ThreadPool
 from homelab.vm_manager.preflight.addresses import find_address_holder, read_guest_networks, read_neighbours
@@ -37,6 +36,8 @@ from homelab.vm_manager.preflight.addresses import find_address_holder, read_gue
 MAX_PARALLEL_PINGS = 8
 SERVER_MEMORY_MIB = 3072
 """A smaller VM becomes a server only if the other hosts are not enough."""
+VmsByName = Mapping[str, VmRow]
+"""The VMs in Proxmox, by their names in lower case."""
 
 
 class HostChoices(NamedTuple):
@@ -120,38 +121,22 @@ class Proposer:
 
     def propose(self, choices: Choices) -> Proposal:
         """Return the VMs for these choices. Raise CannotBegin if there are too many, or BadValue for the address."""
-        pve = self.discovery.first.pve
-        # The first VMs of a new cluster become its servers.
-        hosts = sorted(self.hosts, key=self._is_too_small_for_server)
-        nodes = [vm for host in hosts for vm in self._divide(host, choices)]
-        ip_configs = self._choose_ip_configs(nodes, choices)
-        is_pinned = self.others.has_any("PROXMOX_FINGERPRINT")
-        existing = {row.name.lower(): row for row in pve.cluster_vms() if not row.is_container}
-        first_blocks = {node.name: self.others.settings_of(node.first_block) for node in nodes if node.first_block}
-        blocks = []
-        by_number = {}
+        existing = {row.name.lower(): row for row in self.discovery.first.pve.cluster_vms() if not row.is_container}
         numbers = free_numbers((*self.others.values, *self.others.commented_out))
-        for node, number in zip(nodes, numbers, strict=False):
-            fingerprint = self.discovery.read_fingerprint(node) if is_pinned and node.is_first_vm else ""
-            names = reversed(self.discovery.possible_vm_names(node))
-            row = next((existing[name] for name in names if name in existing), None)
-            vm = pve.vm_config(row.node, row.vmid) if row else None
-            node = node._replace(existing_vm=vm)
-            block = node_block(number, node, self.others, ip_configs.get(node.label, ""), fingerprint)
-            if row and vm and row.node == node.name:  # another host's storages and bridges say nothing about this one
-                block = with_own_values(block, number, vm, first_blocks.get(node.name, ()))
-            first_blocks.setdefault(node.name, block)
-            blocks.append(block)
-            by_number[number] = node
-        is_name_at_risk = choices.servers and self.networks.is_standalone and not self.others.nodes
-        if name_block := unique_vm_name_block(self.hosts[0], existing.values()) if is_name_at_risk else []:
-            blocks = [*vm_layout.rename_vms(blocks, *vm_names(self.hosts[0])), name_block]
-        values = {setting.key: setting.value for block in blocks for setting in block}
-        settings = config.build_from_values({**values, **self.settings})
-        declined = [host for host in self.hosts if not choices.hosts[host.name].vm_count and self.has_room(host)]
-        blocks += [left_out_block(number, host) for host, number in zip(declined, numbers, strict=False)]
-        is_new_cluster = not (choices.servers or self.others.nodes)
-        return Proposal(choices, blocks, describe_vms(settings, by_number, is_new_cluster=is_new_cluster))
+        nodes = {
+            number: self._with_existing_vm(node, existing)
+            for node, number in zip(self._lay_out(choices), numbers, strict=False)
+        }
+        blocks = self._write_blocks(nodes, choices, existing)
+        if choices.servers:
+            blocks = self._with_unique_names(blocks, existing)
+        vms = describe_vms(self._read_back(blocks), nodes, is_new_cluster=not (choices.servers or self.others.nodes))
+        return Proposal(choices, [*blocks, *self._mark_declined_hosts(choices, numbers)], vms)
+
+    def _lay_out(self, choices: Choices) -> list[DiscoveredNode]:
+        """Return one entry for each VM. Small hosts come last, because the first VMs of a new cluster are servers."""
+        hosts = sorted(self.hosts, key=self._is_too_small_for_server)
+        return [vm for host in hosts for vm in self._divide(host, choices)]
 
     def _divide(self, host: DiscoveredNode, choices: Choices) -> list[DiscoveredNode]:
         """Return one entry for each VM that the host is to get."""
@@ -171,6 +156,55 @@ class Proposer:
         taken = self.others.taken_names if self.others.nodes else ()
         vms = vm_layout.divide_node(self.discovery.first.pve, node, wanted.vm_count, reserve_mib, configured, taken)
         return [vm._replace(memory_mib=wanted.memory_mib or vm.memory_mib) for vm in vms]
+
+    def _find_row(self, node: DiscoveredNode, existing: VmsByName) -> VmRow | None:
+        names = reversed(self.discovery.possible_vm_names(node))
+        return next((existing[name] for name in names if name in existing), None)
+
+    def _with_existing_vm(self, node: DiscoveredNode, existing: VmsByName) -> DiscoveredNode:
+        row = self._find_row(node, existing)
+        return node._replace(existing_vm=self.discovery.first.pve.vm_config(row.node, row.vmid) if row else None)
+
+    # --- the blocks ------------------------------------------------------------------------------------------
+
+    def _write_blocks(
+        self, nodes: Mapping[int, DiscoveredNode], choices: Choices, existing: VmsByName
+    ) -> list[EnvBlock]:
+        """Return the block of each VM, with its number in `nodes`."""
+        ip_configs = self._choose_ip_configs(list(nodes.values()), choices)
+        first_blocks = {name: self.others.settings_of(blocks[0]) for name, blocks in self.configured.items()}
+        blocks = []
+        for number, node in nodes.items():
+            block = node_block(number, node, self.others, ip_configs.get(node.label, ""), self._read_fingerprint(node))
+            row = self._find_row(node, existing)
+            # The storages and bridges of a VM on another host say nothing about this one.
+            if row and row.node == node.name and node.existing_vm:
+                block = with_own_values(block, number, node.existing_vm, first_blocks.get(node.name, ()))
+            first_blocks.setdefault(node.name, block)
+            blocks.append(block)
+        return blocks
+
+    def _read_fingerprint(self, node: DiscoveredNode) -> str:
+        """Return the fingerprint for the first block of a host if `.env` pins certificates, and otherwise nothing."""
+        is_pinned = self.others.has_any("PROXMOX_FINGERPRINT")
+        return self.discovery.read_fingerprint(node) if is_pinned and node.is_first_vm else ""
+
+    def _with_unique_names(self, blocks: list[EnvBlock], existing: VmsByName) -> list[EnvBlock]:
+        """Rename the first VMs of a standalone host if the cluster that they join may have nodes of the same name."""
+        if self.others.nodes or not self.networks.is_standalone:
+            return blocks
+        host = self.hosts[0]
+        name_block = vm_layout.unique_vm_name_block(host, existing.values())
+        return [*vm_layout.rename_vms(blocks, *vm_names(host)), name_block] if name_block else blocks
+
+    def _read_back(self, blocks: Sequence[EnvBlock]) -> Config:
+        """Return the settings that a run would have with these blocks."""
+        values = {setting.key: setting.value for block in blocks for setting in block}
+        return config.build_from_values({**values, **self.settings})
+
+    def _mark_declined_hosts(self, choices: Choices, numbers: Iterator[int]) -> list[EnvBlock]:
+        declined = [host for host in self.hosts if not choices.hosts[host.name].vm_count and self.has_room(host)]
+        return [left_out_block(number, host) for host, number in zip(declined, numbers, strict=False)]
 
     # --- addresses -------------------------------------------------------------------------------------------
 
