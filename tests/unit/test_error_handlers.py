@@ -16,6 +16,8 @@ from homelab import errors
 from homelab.context.cluster_lock import LockLost
 from homelab.errors import Failed, HomelabError, Interrupted, Locked, LockedOut, or_none
 
+pytestmark = pytest.mark.slow
+
 SOURCE = Path(homelab.__file__).parent
 SCRIPTS = Path(__file__).parents[2] / "scripts"
 

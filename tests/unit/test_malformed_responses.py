@@ -22,6 +22,8 @@ from homelab.model.sizes import parse_size
 from homelab.runtime import safe_json
 from support.fake_shell import FakeShell, done
 
+pytestmark = pytest.mark.slow
+
 WHERE = "ubuntu@192.0.2.9"
 HALF_A_PAIR = r'{"name": "\ud800"}'
 

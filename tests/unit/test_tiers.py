@@ -7,10 +7,13 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 PROJECT = Path(__file__).parents[2]
 SCENARIOS = PROJECT / "tests" / "e2e"
 MAX_CORE_SCENARIOS = 80
-LEFT_OUT = "The quick tier left out 2 scenario, emulator and crash tests. To run them: scripts/test --all"
+MAX_QUICK_SCENARIOS = 15
+LEFT_OUT = "This was the quick tier. To run mypy and every test: scripts/test --all"
 
 
 def run_pytest(directory, *arguments):
@@ -28,6 +31,12 @@ def test_number_of_core_scenarios_is_limited(core_scenarios):
     assert 0 < len(core_scenarios) <= MAX_CORE_SCENARIOS
 
 
+def test_number_of_scenarios_in_the_quick_tier_is_limited():
+    marks = sum(path.read_text().count("mark.quick") for path in SCENARIOS.rglob("test_*.py"))
+
+    assert 0 < marks <= MAX_QUICK_SCENARIOS
+
+
 def test_every_scenario_directory_has_a_core_scenario(core_scenarios):
     directories = {path.parent.name for path in SCENARIOS.glob("*/test_*.py")}
     with_core = {Path(scenario.partition("::")[0]).parent.name for scenario in core_scenarios}
@@ -38,16 +47,18 @@ def test_every_scenario_directory_has_a_core_scenario(core_scenarios):
 
 @pytest.mark.parametrize(
     ("arguments", "passed", "reports_left_out"),
-    [([], 3, True), (["-n1"], 3, True), (["tests/e2e/test_area.py"], 2, False), (["-k", "other"], 1, False)],
+    [([], 2, True), (["-n1"], 2, True), (["tests/e2e/test_area.py"], 2, False), (["-k", "other"], 4, False)],
 )
 def test_quick_tier_applies_unless_tests_are_selected(tmp_path, arguments, passed, reports_left_out):
+    trace = "open('imported', 'w').close()"
     files = {
-        "pytest.ini": "[pytest]\ntestpaths = tests\npythonpath = tests\nmarkers = core\n",
+        "pytest.ini": "[pytest]\ntestpaths = tests\npythonpath = tests\nmarkers =\n quick\n slow\n",
         "tests/support/tiers.py": (PROJECT / "tests/support/tiers.py").read_text(),
-        "tests/unit/test_unit.py": "def test_unit(): ...",
-        "tests/lab/test_emulator.py": "def test_emulator(): ...",
-        "tests/e2e/test_promise_one.py": "def test_promise(): ...",
-        "tests/e2e/test_area.py": "import pytest\n@pytest.mark.core\ndef test_main(): ...\ndef test_other(): ...",
+        "tests/unit/test_unit.py": "import pytest\ndef test_unit(): ...\n@pytest.mark.slow\ndef test_other(): ...",
+        "tests/unit/test_slow.py": f"import pytest\npytestmark = pytest.mark.slow\n{trace}\ndef test_other(): ...",
+        "tests/lab/conftest.py": trace,
+        "tests/lab/test_emulator.py": "def test_other(): ...",
+        "tests/e2e/test_area.py": "import pytest\n@pytest.mark.quick\ndef test_main(): ...\ndef test_other(): ...",
     }
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
@@ -59,6 +70,7 @@ def test_quick_tier_applies_unless_tests_are_selected(tmp_path, arguments, passe
 
     assert any(line.startswith(f"{passed} passed") for line in lines), lines
     assert (lines[-1] == LEFT_OUT) == reports_left_out
+    assert (tmp_path / "imported").exists() == ("-k" in arguments)
 
 
 def run_script(project, *arguments):
@@ -77,6 +89,17 @@ def run_script(project, *arguments):
 )
 def test_script_runs_the_quick_tier_unless_all_tests_or_coverage_are_requested(tmp_path, arguments, expected):
     assert run_script(tmp_path, *arguments).splitlines()[-1] == f"-m pytest {expected}"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "is_quick"),
+    [([], True), (["-x"], True), (["--all"], False), (["--cov"], False), (["tests/a"], False)],
+)
+def test_only_the_quick_tier_leaves_out_mypy_and_first_says_how_long_it_takes(tmp_path, arguments, is_quick):
+    output = run_script(tmp_path, *arguments)
+
+    assert output.startswith("The quick tests take about") == is_quick
+    assert output.count("-m mypy") == (0 if is_quick else 2)
 
 
 def test_help_describes_the_tiers_and_runs_nothing(tmp_path):

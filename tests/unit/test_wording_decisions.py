@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 PACKAGE = Path(__file__).parents[2] / "src" / "homelab"
 MESSAGE_NAMES = {"what", "why", "cure", "sentence"}
 STRING_METHODS = {name for name in dir(str) if not name.startswith("_")} - {"format", "join", "encode"}

@@ -63,6 +63,7 @@ def small_home(lab, homelab):
 
 
 @pytest.mark.core
+@pytest.mark.quick
 def test_three_nodes_become_a_cluster_whose_first_server_a_plain_run_rebuilds(lab, home, via):
     founded = home("create-cluster", "--via", via)
 

@@ -11,6 +11,7 @@ from support.scenarios.world import ALL_MEMBERS, ONLY_PVE3, ready_members, serve
 
 @over_api_and_ssh
 @pytest.mark.core
+@pytest.mark.quick
 def test_fresh_cluster_gets_a_joined_vm_on_every_node(lab: Lab, homelab: Homelab, via: str) -> None:
     run = homelab("--via", via)
 
@@ -54,6 +55,7 @@ def assert_made_as_promised(config: dict[str, str]) -> None:
 
 
 @pytest.mark.core
+@pytest.mark.quick
 def test_second_run_changes_nothing(lab: Lab, homelab: Homelab, via: str) -> None:
     homelab("--via", via, **ONLY_PVE3)
     before, writes = lab.snapshot(), len(lab.writes)
@@ -90,6 +92,7 @@ def test_healthy_cluster_is_skipped_without_a_write_or_download(lab: Lab, homela
     assert not [request for request in lab.requests if request.via == "http"]
 
 
+@pytest.mark.quick
 def test_new_node_of_four_lines_gets_a_joined_vm_and_the_others_are_untouched(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:

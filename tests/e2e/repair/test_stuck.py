@@ -32,6 +32,7 @@ from support.scenarios.world import (
 @over_api_and_ssh
 @pytest.mark.parametrize("seed", ["stopped", "paused"])
 @pytest.mark.core
+@pytest.mark.quick
 def test_stopped_agent_is_rebuilt_and_becomes_ready(lab: Lab, homelab: Homelab, via: str, seed: str) -> None:
     lab.reset(seed)
     vmid, before = vm_on(lab, "pve3")

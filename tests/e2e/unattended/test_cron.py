@@ -53,6 +53,7 @@ def cron(homelab: Homelab, shared_clock: SteppingClock) -> Cron:
 
 @pytest.mark.core
 @with_sparse_polling
+@pytest.mark.quick
 def test_vm_that_crashes_is_started_and_is_rebuilt_only_if_it_stops_again_before_it_is_ready(
     lab: Lab, cron: Cron, via: str
 ) -> None:

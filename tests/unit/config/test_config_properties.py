@@ -16,6 +16,8 @@ from homelab.config.keys import GENERAL_KEYS, NODE_KEYS
 from homelab.errors import ConfigError
 from homelab.model.settings import Config, Via
 
+pytestmark = pytest.mark.slow
+
 GOOD = {"API_TOKEN": "root@pam!homelab=0", "NODE_1": "pve", "STORAGE_1": "local", "NODE_2": "b", "STORAGE_2": "local"}
 
 

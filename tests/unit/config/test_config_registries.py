@@ -8,6 +8,8 @@ from homelab.context.lifecycle import collect_secrets
 from homelab.model.settings import Secret, Step, Via
 from homelab.report import Report
 
+pytestmark = pytest.mark.slow
+
 TEXT = "mirrors:\n  docker.io:\n    endpoint: [https://nas]\nconfigs:\n  nas:\n    auth:\n      password: c\u00e4nary\n"
 AUTH = "configs:\n  nas:\n    auth:\n      "
 

@@ -10,6 +10,8 @@ from homelab.config.unknown_keys import FORMATS, SYNONYMS
 from homelab.errors import ConfigError
 from support.env_files import load_lines
 
+pytestmark = pytest.mark.slow
+
 seeded = settings(derandomize=True, max_examples=200, deadline=None)
 
 

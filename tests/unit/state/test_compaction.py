@@ -18,6 +18,8 @@ from homelab.state.records.restore_progress import RestoreProgress, RestoreStep,
 from homelab.state.records.upgrade_progress import find_last_upgrade, record_upgrade_end, record_upgrade_start
 from support.clock import START, SteppingClock
 
+pytestmark = pytest.mark.slow
+
 LABELLED = FormerNode("agent", ("disk=ssd",), ())
 CREATIONS = [VmCreation(node, vmid, "local-lvm", ()) for node, vmid in (("pve1", 100), ("pve1", 101), ("pve2", 100))]
 

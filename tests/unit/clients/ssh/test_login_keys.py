@@ -12,6 +12,8 @@ from homelab.vm_manager.preflight.host import check_login, check_user
 from support.changes import replace
 from unit.builders import GUEST
 
+pytestmark = pytest.mark.slow
+
 PEM = ("-t", "rsa", "-m", "PEM")
 
 

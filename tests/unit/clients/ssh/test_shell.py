@@ -40,6 +40,8 @@ from support.macos import be_a_mac
 from support.names import without_name_server
 from support.ssh_server import SshServer, ssh_server
 
+pytestmark = pytest.mark.slow
+
 BIG = 2_500_000
 
 

@@ -19,7 +19,7 @@ from homelab.guest.files.scan_os_disk import MARKER, Disk, Scan, condense
 from homelab.guest.user_data import os_scan
 from homelab.model.os_changes import SCAN_VERSION, OsChange, OsChangeKind, OsScan
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the scan runs in Linux VMs")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="the scan runs in Linux VMs")]
 
 UNITS = "/etc/systemd/system"
 WANTS = f"{UNITS}/multi-user.target.wants"

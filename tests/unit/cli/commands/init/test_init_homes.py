@@ -4,6 +4,8 @@ import pytest
 
 from unit.cli.commands.init.homes import Guest, Host, Init, Storage, interface
 
+pytestmark = pytest.mark.slow
+
 SSD = Storage("local-lvm", 140, "ssd")
 LAN = interface("vmbr0", "192.168.4")
 TRUNK = interface("vmbr0")

@@ -29,6 +29,8 @@ from homelab.state.schedule.last_scheduled_run import ScheduledRun
 from support.clock import START, SteppingClock
 from support.macos import be_a_mac
 
+pytestmark = pytest.mark.slow
+
 SYSTEMCTL = """\
 [ "$2" = show-environment ] || echo "$*" >> "$HOME/asked"
 [ -e "$HOME/no-systemd" ] && { echo 'Failed to connect to bus: No medium found' >&2; exit 1; }
