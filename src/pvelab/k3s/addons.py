@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from pvelab.guest.timestamps import timestamp
 from pvelab.k3s.release import kubernetes_minor
+from pvelab.kubernetes import kube_helm
 from pvelab.kubernetes.kube_objects import DEFINITIONS, value_at
 from pvelab.kubernetes.kube_pods import EVERYWHERE, packaged_workload
 
@@ -65,6 +66,9 @@ def deploy(cluster: Cluster, settings: Settings, files: FileSystem, version: str
         if is_wanted(component):
             _apply(cluster, name, data)
     charts = list(_CHARTS) if is_wanted("traefik") else []
+    if charts and not cluster.store.find("helmcharts", "traefik", _NAMESPACE):
+        cluster.store.create("helmcharts", kube_helm.traefik_chart())
+        kube_helm.upgrade_traefik(cluster.store)
     if kubernetes_minor(version) >= (1, 37) and is_wanted(_GATEWAY_CHART):
         charts.append(_GATEWAY_CHART)
         _take_over_gateway_crds(cluster)
@@ -86,7 +90,7 @@ def _deploy_workloads(cluster: Cluster, disabled: frozenset[str], is_wanted: Cal
                 if value_at(pod, "metadata.labels.app") == name
             ]
             jobs = [("jobs", f"helm-install-{chart}") for chart in _CHARTS if name == "traefik"]
-            for kind, object_name in ((plural, name), *pods, *jobs):
+            for kind, object_name in (("helmcharts", name), (plural, name), *pods, *jobs):
                 if store.find(kind, object_name, _NAMESPACE):
                     store.delete(kind, object_name, _NAMESPACE)
         elif name in cluster.uninstalled and all(map(is_wanted, components)):

@@ -188,6 +188,7 @@ class Cluster:
             self.store.create("namespaces", {"apiVersion": "v1", "kind": "Namespace"} | namespace)
         self.data_id = self.data_id or self.tokens.ca_hash
         self.identifiers.add(self.store.get("namespaces", "kube-system")["metadata"]["uid"])
+        self.store.define(KINDS["helmcharts"])
         self.store.define(KINDS["helmchartconfigs"])
         self.store.listeners.append(self._control)
         self.etcd.removed.append(self._member_removed)

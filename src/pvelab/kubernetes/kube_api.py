@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from pvelab.kubernetes import kube_apps, kube_nodes, kube_pods, kube_watch
-from pvelab.kubernetes.kube_objects import DEFINITIONS, KINDS, Document, Kind, KubeError
+from pvelab.kubernetes.kube_objects import DEFINITIONS, KINDS, Document, Kind, KubeError, value_at
 from pvelab.kubernetes.kube_table import table_document
 
 if TYPE_CHECKING:
@@ -64,9 +64,12 @@ def status_document(error: KubeError) -> Document:
 
 
 def patch(cluster: Cluster, kind: Kind, name: str, change: Document, namespace: str = "") -> Document:
-    """Merge a change into an object; None removes what is there. Raises KubeError (NotFound)."""
+    """Merge a change into an object; None removes what is there. Raises KubeError (NotFound, Conflict)."""
 
     def edit(document: Document) -> None:
+        if value_at(change, "metadata.resourceVersion") not in (None, document["metadata"]["resourceVersion"]):
+            why = "the object has been modified; please apply your changes to the latest version and try again"
+            raise KubeError(409, "Conflict", f'Operation cannot be fulfilled on {kind.qualified} "{name}": {why}')
         _merge(document, change)
         if kind.plural == "nodes":
             kube_nodes.keep_cordon(document, cluster.timer.now())

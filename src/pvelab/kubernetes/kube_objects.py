@@ -89,6 +89,7 @@ KINDS = {
         Kind("jobs", "Job", "", "batch"),
         Kind("leases", "Lease", "", "coordination.k8s.io"),
         Kind(DEFINITIONS, "CustomResourceDefinition", "crd", "apiextensions.k8s.io", is_namespaced=False),
+        Kind("helmcharts", "HelmChart", "", "helm.cattle.io", is_custom=True),
         Kind("helmchartconfigs", "HelmChartConfig", "", "helm.cattle.io", is_custom=True),
         *(
             Kind(f"{name.lower()}s", name, "", group, release="v1alpha1", is_custom=True, is_of_old_group=is_old)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from pvelab.guest.timestamps import timestamp
-from pvelab.kubernetes import kube_containers, kube_flannel, kube_nodes, kube_scheduler
+from pvelab.kubernetes import kube_containers, kube_flannel, kube_helm, kube_nodes, kube_scheduler
 from pvelab.kubernetes.kube_objects import Document, KubeError, value_at
 
 if TYPE_CHECKING:
@@ -21,9 +21,18 @@ if TYPE_CHECKING:
 
 SYSTEM = "kube-system"
 DEPLOYED = ("coredns", "local-path-provisioner", "metrics-server", "traefik")
-"""One pod of each, on whichever node takes pods."""
+"""The Deployments. Each has one pod unless it is scaled."""
 EVERYWHERE = "svclb-traefik"
 """A DaemonSet with a pod on each node."""
+_LABELS = {
+    "coredns": {"k8s-app": "kube-dns"},
+    "traefik": {"app.kubernetes.io/name": "traefik"},
+    EVERYWHERE: {"svccontroller.k3s.cattle.io/svcname": "traefik"},
+}
+_COREDNS_SPREAD = [
+    {"maxSkew": 1, "topologyKey": "kubernetes.io/hostname", "whenUnsatisfiable": "DoNotSchedule"},
+    {"maxSkew": 1, "topologyKey": "topology.kubernetes.io/zone", "whenUnsatisfiable": "ScheduleAnyway"},
+]
 _WITH_SCRATCH = ("metrics-server", "traefik")
 _PERIOD_S = 1.0
 _GRACE_S = 30
@@ -45,7 +54,11 @@ def packaged_workload(name: str) -> Document:
     metadata = {"name": name, "namespace": SYSTEM}
     if name == EVERYWHERE:
         return {"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": metadata}
-    return {"apiVersion": "apps/v1", "kind": "Deployment", "spec": {"replicas": 1}, "metadata": metadata}
+    spec: Document = {"replicas": 1}
+    if name == "coredns":
+        metadata = kube_helm.packaged_metadata(name)
+        spec["template"] = {"spec": {"topologySpreadConstraints": _COREDNS_SPREAD}}
+    return {"apiVersion": "apps/v1", "kind": "Deployment", "spec": spec, "metadata": metadata}
 
 
 def new_pod(name: str, namespace: str, kind: str, owner: str) -> Document:
@@ -234,6 +247,10 @@ class PodController:
             self._store.create("deployments", packaged_workload(name))
 
     def _note(self, event: str, plural: str, document: Document) -> None:
+        if plural == "helmchartconfigs":
+            self._cluster.timer.after(kube_helm.JOB_S, lambda: kube_helm.upgrade_traefik(self._store))
+        if (event, plural) == ("MODIFIED", "deployments") and document["metadata"]["name"] in DEPLOYED:
+            self._wake()
         if plural not in ("nodes", "pods"):
             return
         if event == "DELETED" and plural == "nodes":
@@ -335,10 +352,21 @@ class PodController:
         for name in sorted(nodes.keys() - {pod["spec"].get("nodeName") for pod in living if _owner(pod) == EVERYWHERE}):
             if EVERYWHERE not in self._cluster.uninstalled and not _list_evicting_taints(nodes[name]):
                 self._start(EVERYWHERE, "DaemonSet", nodes[name])
-        free = [node for node in nodes.values() if kube_nodes.is_ready(node) and not node["spec"].get("taints")]
-        for name in DEPLOYED if free else ():
-            if name not in self._cluster.uninstalled and not any(_owner(pod) == name for pod in living):
-                self._start(name, "ReplicaSet", free[DEPLOYED.index(name) % len(free)])
+        for name in DEPLOYED:
+            if name not in self._cluster.uninstalled:
+                own = [pod for pod in living if (_owner(pod), pod["metadata"]["namespace"]) == (name, SYSTEM)]
+                self._scale(name, own, nodes)
+
+    def _scale(self, name: str, pods: Sequence[Document], nodes: Mapping[str, Document]) -> None:
+        """Bring one of k3s' Deployments closer to its number of pods. A pod that fits on no node is not created."""
+        spec = (self._store.find("deployments", name, SYSTEM) or packaged_workload(name))["spec"]
+        for pod in pods[spec["replicas"] :]:
+            terminate(self._cluster, pod)
+        if len(pods) < spec["replicas"]:
+            free = [node for node in nodes.values() if kube_nodes.is_ready(node) and not node["spec"].get("taints")]
+            constraints = value_at(spec, "template.spec.topologySpreadConstraints") or []
+            if best := kube_scheduler.spread(constraints, free, nodes, [pod["spec"].get("nodeName") for pod in pods]):
+                self._start(name, "ReplicaSet", best[DEPLOYED.index(name) % len(best)])
 
     def _schedule(self, pod: Document) -> Document | None:
         """Return the node for a pod, or mark the pod as unschedulable."""
@@ -360,6 +388,7 @@ class PodController:
 
     def _start(self, owner: str, kind: str, node: Document) -> None:
         pod = new_pod(f"{owner}-{secrets.token_hex(5)}-{secrets.token_hex(2)}", SYSTEM, kind, owner)
+        pod["metadata"]["labels"] |= _LABELS.get(owner, {})
         if owner in _WITH_SCRATCH:
             pod["spec"]["volumes"] = [{"name": "tmp", "emptyDir": {}}]
         run_on(pod, node, self._cluster.timer.now(), self._trouble(node))

@@ -26,6 +26,23 @@ def choose_node(store: ObjectStore, pod: Document) -> Document | None:
     return min(eligible, key=count_pods, default=None)
 
 
+def spread(
+    constraints: Sequence[Document], eligible: Sequence[Document], nodes: Mapping[str, Document], taken: Sequence[str]
+) -> list[Document]:
+    """Return the `eligible` nodes that suit a pod's topology spread constraints. Its siblings are on the `taken` nodes.
+
+    A node that accepts no pods still counts as an empty domain, as it does with the default nodeTaintsPolicy.
+    """
+    best = {node["metadata"]["name"]: node for node in eligible}
+    for constraint in constraints:
+        domains = {name: node["metadata"]["labels"].get(constraint["topologyKey"]) for name, node in nodes.items()}
+        counts = {name: sum(domains.get(other) == domain for other in taken) for name, domain in domains.items()}
+        compared = nodes if constraint["whenUnsatisfiable"] == "DoNotSchedule" else best
+        limit = min((counts[name] for name in compared), default=0) + constraint["maxSkew"]
+        best = {name: node for name, node in best.items() if counts[name] < limit}
+    return list(best.values())
+
+
 def volumes_of(store: ObjectStore, pod: Document) -> list[Document]:
     """Return the PersistentVolumes that are bound to the pod's claims."""
     claims = {value_at(one, "persistentVolumeClaim.claimName") for one in pod["spec"].get("volumes", [])} - {None}

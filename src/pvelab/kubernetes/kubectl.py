@@ -27,8 +27,27 @@ if TYPE_CHECKING:
     from pvelab.k3s.cluster import Cluster
     from pvelab.network.machines import Process
 
-_FLAGS = ("ignore-not-found", "no-headers", "overwrite", "ignore-daemonsets", "delete-emptydir-data", "force")
-_VALUES = ("request-timeout=", "timeout=", "field-selector=", "raw=", "pod-selector=", "patch=", "type=", "wait=")
+_FLAGS = (
+    "ignore-not-found",
+    "no-headers",
+    "overwrite",
+    "ignore-daemonsets",
+    "delete-emptydir-data",
+    "force",
+    "save-config",
+)
+_VALUES = (
+    "request-timeout=",
+    "timeout=",
+    "field-selector=",
+    "raw=",
+    "pod-selector=",
+    "patch=",
+    "type=",
+    "wait=",
+    "replicas=",
+    "current-replicas=",
+)
 _DURATION = re.compile(r"(\d+)([smh]?)")
 _UNITS_S = {"": 1.0, "s": 1.0, "m": 60.0, "h": 3600.0}
 _SERVER_TIMEOUT_S = 60.0
@@ -250,6 +269,9 @@ async def _create(call: Call) -> None:
         kind, metadata = _kind(f"{document['kind']}.{group}", KINDS.values()), document["metadata"]
         if kind.is_namespaced:
             metadata.setdefault("namespace", call.place(kind))
+        if "--save-config" in call.options:
+            saved = {"kubectl.kubernetes.io/last-applied-configuration": json.dumps(document)}
+            metadata["annotations"] = metadata.get("annotations", {}) | saved
         if kind.plural == "pods":
             document.setdefault("status", {"phase": "Pending"})
         if kind.plural == "deployments" and kube_busybox.command_of(value_at(document, "spec.template")):
@@ -332,6 +354,20 @@ def _has_list(value: object) -> bool:
 
 def _contents(document: Document) -> str:
     return json.dumps({**document, "metadata": {**document["metadata"], "resourceVersion": ""}}, sort_keys=True)
+
+
+async def _scale(call: Call) -> None:
+    """`scale deployment NAME --replicas=N`, optionally with --current-replicas."""
+    kind, names = _target(call, call.words)
+    replicas = call.options.get("--replicas", "")
+    if kind.plural != "deployments" or not names or not replicas.isdecimal():
+        raise KubectlError("error: the emulator's kubectl only scales a named Deployment, with --replicas=COUNT")
+    for name in names:
+        current = str(call.cluster.store.get(kind.key, name, call.place(kind))["spec"]["replicas"])
+        if (expected := call.options.get("--current-replicas", current)) != current:
+            raise KubectlError(f"error: Expected replicas to be {expected}, was {current}")
+        kube_api.patch(call.cluster, kind, name, {"spec": {"replicas": int(replicas)}}, call.place(kind))
+        call.process.print(f"{kind.shown}/{name} scaled")
 
 
 async def _label(call: Call) -> None:
@@ -509,6 +545,7 @@ _VERBS: dict[str, Callable[[Call], Awaitable[None]]] = {
     "get": _get,
     "label": _label,
     "patch": _patch,
+    "scale": _scale,
     "taint": _taint,
     "uncordon": _uncordon,
 }
