@@ -28,7 +28,7 @@ class Setting:
         return change.key.rstrip("_0123456789") in self.keys
 
     def find(self, _plan: Plan, /) -> Iterable[VmChange]:
-        """Compare the existing VMs with `.env`. Every run calls this, so send no request unless something differs."""
+        """Compare the existing VMs with `.env`. Every run calls this, so send no request for a key that is unset."""
         return ()
 
     def list_for_new_node(self, _vm: NodePlan, _role: Role, /) -> Iterable[Change]:

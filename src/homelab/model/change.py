@@ -72,6 +72,8 @@ class Change(NamedTuple):
     """The name of the value in `NodeConfig.stated`, if `--yes` is to apply it only after an edit."""
     is_first_value: bool = False
     """`new` is the value of something that was not set, and not an addition to a list."""
+    is_cluster_wide: bool = False
+    """The value belongs to the cluster, and not to the VM that lists the change."""
 
     @property
     def is_automatic(self) -> bool:

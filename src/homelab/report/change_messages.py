@@ -88,7 +88,7 @@ def format_confirmation(changes: Iterable[VmChange]) -> Iterator[str]:
     """Yield the lines that precede a question: the changes of each VM, and then their consequences."""
     groups = _group(changes)
     for shared, vms in groups.items():
-        yield f"Changes to {_names_of(vms)}:"
+        yield f"Changes to {_name_target(shared, vms)}:"
         yield from (f"  {line}" for line in format_table(shared))
     yield from list_notes(change for shared in groups for change in shared)
 
@@ -113,10 +113,11 @@ def list_unapplied(changes: Sequence[VmChange]) -> Iterator[Outcome]:
         for shared, vms in _group(with_cure).items():
             keys = list(dict.fromkeys(change.key for change in shared))
             difference = describe(shared) if cure else describe_with_impact(shared)
+            target = _name_target(shared, vms)
             yield Outcome(
-                vms[0].label if len(vms) == 1 else CLUSTER,
+                vms[0].label if len(vms) == 1 and not shared[0].is_cluster_wide else CLUSTER,
                 Status.SKIPPED,
-                f"{' and '.join(keys)} {'is' if len(keys) == 1 else 'are'} not applied to {_names_of(vms)} yet",
+                f"{' and '.join(keys)} {'is' if len(keys) == 1 else 'are'} not applied to {target} yet",
                 " ".join((f"{difference}.", *list_notes(shared))).removesuffix("."),
                 cure or run_hint("To apply this, run:", command("--yes")),
                 is_advice=shared[0].approval is Approval.OTHER_COMMAND,
@@ -125,15 +126,15 @@ def list_unapplied(changes: Sequence[VmChange]) -> Iterator[Outcome]:
 
 
 def _group(changes: Iterable[VmChange]) -> dict[tuple[Change, ...], list[NodePlan]]:
-    """Return each distinct list of changes with the VMs that have it."""
-    by_vm: dict[str, tuple[NodePlan, list[Change]]] = {}
+    """Return each distinct list of changes with the VMs that have it. Those of the cluster are a list apart."""
+    by_vm: dict[tuple[str, bool], tuple[NodePlan, list[Change]]] = {}
     for vm, change in changes:
-        by_vm.setdefault(vm.label, (vm, []))[1].append(change._replace(detail=None))
+        by_vm.setdefault((vm.label, change.is_cluster_wide), (vm, []))[1].append(change._replace(detail=None))
     groups: dict[tuple[Change, ...], list[NodePlan]] = {}
     for vm, own in by_vm.values():
         groups.setdefault(tuple(own), []).append(vm)
     return groups
 
 
-def _names_of(vms: Sequence[NodePlan]) -> str:
-    return ", ".join(vm.config.vm_name for vm in vms)
+def _name_target(changes: Sequence[Change], vms: Sequence[NodePlan]) -> str:
+    return "the cluster" if changes[0].is_cluster_wide else ", ".join(vm.config.vm_name for vm in vms)

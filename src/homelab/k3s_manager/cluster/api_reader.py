@@ -56,7 +56,7 @@ class ApiReader:
         """Return the objects at an API path. This uses SSH only if the state was read that way. Raises Failed."""
         if self._get and not self.is_disabled:
             return parse_items(self._get(path), path)
-        return parse_items(self.servers.ask(lambda server: server.kubectl("get", "--raw", path)).raw_stdout, path)
+        return self.servers.ask(lambda server: server.list_objects(path))
 
     def _query_endpoints(self, access: Credentials) -> tuple[str, ServerState]:
         """Query the first endpoint that responds.

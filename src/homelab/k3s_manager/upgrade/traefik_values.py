@@ -13,6 +13,7 @@ from homelab.errors import Problem, join_hints, run_hint
 from homelab.k3s_manager.cluster.server import K3sServer, parse_version
 from homelab.k3s_manager.cluster.versions import minor_version_of
 from homelab.k3s_manager.upgrade.charts import TRAEFIK
+from homelab.k3s_manager.workloads.system_replicas import parse_own_replicas
 
 CONFIGS = "helmchartconfigs.helm.cattle.io"
 FIRST_RELEASES: Mapping[int, Sequence[str]] = {
@@ -64,7 +65,10 @@ class ChartConfig(NamedTuple):
 
 def read_config(server: K3sServer) -> ChartConfig:
     configs = [item for item in server.objects(CONFIGS, "-n", "kube-system") if item["metadata"]["name"] == TRAEFIK]
-    return parse_config(configs[0].get("spec") or {}) if configs else ChartConfig()
+    if not configs:
+        return ChartConfig()
+    has_only_own_values = parse_own_replicas(configs[0]) is not None
+    return ChartConfig({}) if has_only_own_values else parse_config(configs[0].get("spec") or {})
 
 
 class _ValuesLoader(yaml.SafeLoader):

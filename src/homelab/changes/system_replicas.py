@@ -1,0 +1,107 @@
+"""K3S_SYSTEM_REPLICAS: gives k3s' own CoreDNS and Traefik more pods. It never takes one away."""
+
+from collections.abc import Iterator, Sequence
+from functools import cache, partial
+
+from homelab.changes.setting import Setting
+from homelab.errors import Failed, Problem, run_hint
+from homelab.k3s_manager.flags.args_file import list_flags
+from homelab.k3s_manager.workloads.system_replicas import (
+    COREDNS,
+    KEY,
+    TRAEFIK,
+    Component,
+    are_tolerated,
+    list_eligible_nodes,
+)
+from homelab.model import K3sNode, Outcome, Plan, Status
+from homelab.model.change import Approval, Change
+from homelab.model.plan import VmChange
+from homelab.model.settings import Role
+from homelab.report.change_messages import CLUSTER
+from homelab.runtime import activity
+from homelab.runtime.invocation import command
+
+
+class SystemReplicas(Setting):
+    """The number of pods for cluster DNS and ingress. The plan lists these changes with its first running VM."""
+
+    keys = (KEY,)
+    _unreadable: Problem | None = None
+
+    def find(self, plan: Plan) -> list[VmChange]:
+        self._unreadable = None
+        first = next((vm for vm in plan.nodes if vm.ends_running), None)
+        wanted = self._limit_to(count_eligible_after(plan))
+        if first is None or wanted <= 1 or plan.others:  # a command that names VMs leaves the cluster alone
+            return []
+        components = self._list_enabled(plan.k3s.nodes)
+        if self.context.config.k3s.is_new_cluster:
+            return [(first, _describe(component, 1, wanted, Approval.INCLUDED)) for component in components]
+        return [(first, change) for change in self._compare(components, wanted)] if plan.k3s.is_known else []
+
+    def review(self, _plan: Plan) -> Problem | None:
+        return None if self.context.config.request.is_unattended else self._unreadable
+
+    def apply(self, plan: Plan) -> bool:
+        problems = self._scale_up([change.detail for _, change in plan.changes if isinstance(change.detail, Component)])
+        self.context.report.add([Outcome.failed(CLUSTER, problem) for problem in problems])
+        return not problems
+
+    def apply_to_new_cluster(self) -> None:
+        """Scale the components once all VMs have joined. A failure is only a warning, because the cluster works."""
+        if self.context.config.k3s.system_replicas:
+            for problem in self._scale_up(self._list_enabled(())):
+                self.context.report.warn(problem)
+
+    def _limit_to(self, node_count: int) -> int:
+        """Return the wanted number of pods. A second one on the same node would add nothing, or stay Pending."""
+        return min(self.context.config.k3s.system_replicas or 0, node_count)
+
+    def _list_enabled(self, nodes: Sequence[K3sNode]) -> list[Component]:
+        running = [flag for node in nodes if node.is_server for flag in list_flags(node.settings or {})]
+        flags = {str(flag) for flag in (*self.context.config.k3s.args_for(Role.SERVER), *running)}
+        return [component for component in (COREDNS, TRAEFIK) if not component.disabling_flags & flags]
+
+    def _compare(self, components: Sequence[Component], wanted: int) -> Iterator[Change]:
+        list_objects = cache(self.k3s.list_objects)
+        for component in components:
+            try:
+                scale = component.read(list_objects)
+            except Failed as error:
+                self._unreadable = Problem(f"cannot check whether {KEY} is applied", str(error), error.cure)
+                continue
+            if scale and scale.can_rise_to(wanted):
+                yield _describe(component, scale.replicas, wanted, Approval.COUNTDOWN)
+
+    def _scale_up(self, components: Sequence[Component]) -> list[Problem]:
+        """Report each component that gets more pods, and return the failures."""
+        servers = self.k3s.servers
+        problems = []
+        activity.mark_change()
+        for component in components:
+            try:
+                wanted = self._limit_to(len(list_eligible_nodes(servers.nodes())))
+                if servers.ask(partial(component.scale_up, wanted=wanted)):
+                    what = f"scaled {component.title} to {wanted} pods"
+                    self.context.report.add([Outcome(CLUSTER, Status.CHANGED, what)])
+            except Failed as error:
+                cure = run_hint("To try again, run:", command())
+                problems.append(Problem(f"cannot apply {KEY} to {component.title}", str(error), cure))
+        return problems
+
+
+def count_eligible_after(plan: Plan) -> int:
+    """Count the nodes that will accept k3s' own pods once the plan's VMs have started and joined."""
+    names = {node.name for node in list_eligible_nodes(plan.k3s.nodes)}
+    for vm in plan.nodes:
+        node = plan.k3s.node(vm.facts.k3s_name)
+        is_coming = vm.is_write or (vm.ends_running and node is None)
+        if is_coming and are_tolerated(node.taints if node else vm.config.taints):
+            names.add(vm.facts.k3s_name)
+    return len(names)
+
+
+def _describe(component: Component, current: int, wanted: int, approval: Approval) -> Change:
+    subject = f"{component.title} replicas"
+    return Change(KEY, subject, str(current), str(wanted), approval=approval, detail=component, is_cluster_wide=True)
