@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from homelab.errors import Interrupted, Unreachable
+from homelab.errors import Interrupted, NodeFailed, Unreachable
 from homelab.health_checker.disk_facts.disk_identifier import DiskIdentifier
 from homelab.model import Action, PreviousOs, Status
 from homelab.model.change import Change, Impact
@@ -71,3 +71,24 @@ def test_disk_that_qualifies_but_was_not_planned_is_kept():
     assert deleted == [planned]
     assert pve.deleted_volumes == [planned.volume]
     assert other in pve.record.old_systems
+
+
+def test_disk_of_a_clone_that_has_taken_over_the_vmid_is_kept():
+    seen = noted(vm({"unused0": OLD.volume}), replaced_systems=(OLD._replace(size="50G"),))
+    pve = OneVm(seen)
+    planned = pve.record.old_systems
+    pve.values["smbios1"] = f"uuid={OTHER_UUID}"
+
+    assert list(disk_deletion.delete(context(pve), seen, planned, allows_data_loss=True)) == []
+    assert pve.deleted_volumes == []
+
+
+def test_disk_is_kept_without_proxmox_quorum():
+    seen = noted(vm({"unused0": OLD.volume}), replaced_systems=(OLD._replace(size="50G"),))
+    pve = OneVm(seen)
+    pve.require_quorum = Mock(side_effect=NodeFailed("Proxmox has no quorum"))
+
+    with pytest.raises(NodeFailed, match="no quorum"):
+        list(disk_deletion.delete(context(pve), seen, pve.record.old_systems, allows_data_loss=True))
+
+    assert pve.deleted_volumes == []

@@ -12,9 +12,20 @@ from homelab.planning.specification.vm_spec import DESCRIPTION
 from homelab.vm_manager import VmManager
 from homelab.vm_manager.old_os_disks import disk_retention
 from support.clock import START
-from unit.builders import NODE, config, vm
+from unit.builders import NODE, agent_node, config, vm
 from unit.contexts import context
-from unit.vm_manager.one_vm import DATA, OLD_OS, SWAPPED, WITH_DATA_DISK, OneVm, fake_k3s, noted, plan_for
+from unit.vm_manager.one_vm import (
+    DATA,
+    NAME,
+    OLD_OS,
+    REBUILD,
+    SWAPPED,
+    WITH_DATA_DISK,
+    OneVm,
+    fake_k3s,
+    noted,
+    plan_for,
+)
 
 OLD = PreviousOs(OLD_OS, "50G", START - 30 * DAY_S)
 EXPIRY = Change("KEEP_OLD_DISK_DAYS", "old OS disk", OLD_OS, "", detail=OLD)
@@ -65,3 +76,34 @@ def test_failure_to_record_a_reattached_disk_does_not_fail_the_run(error, report
     outcomes = disk_retention.forget_reattached(context(pve), plan_for(found), found)
 
     assert [(outcome.status, outcome.why) for outcome in outcomes] == reported
+
+
+@pytest.mark.parametrize(
+    ("is_ready", "uptime_s", "host_time"),
+    [(False, DAY_S, START), (True, DAY_S - 1, START), (True, DAY_S, OLD.replaced_at + DAY_S)],
+    ids=["not-ready", "just-booted", "clocks-disagree"],
+)
+def test_disk_does_not_expire_while_it_may_still_be_needed(is_ready, uptime_s, host_time):
+    found = REBUILT._replace(status=REBUILT.status._replace(uptime_s=uptime_s))
+    pve = OneVm(found)
+    pve.host_time = lambda _node: host_time
+    cluster = fake_k3s(agent_node(NAME, is_ready=is_ready)).last_facts
+    run = context(pve, config=config(NODE, keep_old_disk_days=7))
+
+    assert disk_retention.list_expired(run, plan_for(found), cluster) == []
+
+
+@pytest.mark.parametrize(
+    ("notes", "is_users"),
+    [({"replaced_systems": (OLD,)}, True), ({"rebuild": REBUILD}, False)],
+    ids=["by-the-user", "by-a-rebuild"],
+)
+def test_attached_old_disk_counts_as_the_users_unless_a_rebuild_reads_it(notes, is_users):
+    found = noted(vm({"scsi0": SWAPPED["scsi0"], "scsi1": OLD_OS}), **notes)
+    pve = OneVm(found)
+    run = context(pve, config=config(NODE, keep_old_disk_days=7))
+
+    assert list(disk_retention.forget_reattached(run, plan_for(found), found)) == []
+
+    assert (OLD_OS in pve.record.only_copies) is is_users
+    assert any(old.volume == OLD_OS for old in pve.record.old_systems) is not is_users

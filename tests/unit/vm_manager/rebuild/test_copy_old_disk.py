@@ -7,6 +7,7 @@ import pytest
 from homelab.errors import NodeFailed
 from homelab.k3s_manager.data_disk import old_disk
 from homelab.model import GIB, Action
+from homelab.vm_manager.rebuild import copy_old_disk
 from homelab.vm_manager.rebuild.copy_old_disk import copy_host_paths, copy_k3s_data, detach_old_disk
 from support.fake_shell import FakeShell, done
 from unit.builders import vm
@@ -24,7 +25,7 @@ def guest(monkeypatch):
     steps = Mock()
     contents = old_disk.OldDiskContents((), ("/srv/db",), (), 10 * GIB, "", "")
     steps.read_contents_outside_data_disk.return_value = contents
-    for name in ("mount", "read_contents_outside_data_disk", "copy", "commit_copy"):
+    for name in ("mount", "unmount", "read_contents_outside_data_disk", "copy", "commit_copy"):
         monkeypatch.setattr(old_disk, name, getattr(steps, name))
     return steps
 
@@ -34,6 +35,7 @@ def copy_pod_directory(pve, used_gib=1):
     k3s = fake_k3s(shell=shell)
     k3s.risks.host_paths_to_migrate.return_value = ("/srv/db",)
     copy_host_paths(context(pve), k3s, plan_for(FOUND, Action.REPLACE), COPYING)
+    return k3s
 
 
 def test_data_disk_on_which_k3s_may_have_run_is_not_filled_again(guest):
@@ -95,3 +97,14 @@ def test_old_disk_that_an_interrupted_copy_left_attached_is_detached_and_kept(pe
 
     assert pve.events == ["shutdown"]
     assert pve.vm_config().unused_volumes == {OLD_OS}
+
+
+def test_finished_copy_is_committed_so_that_no_later_run_overwrites_newer_files(guest, monkeypatch):
+    monkeypatch.setattr(copy_old_disk, "read_mounts", lambda _shell: {old_disk.OLD_ROOT: "/dev/sdc1"})
+    pve = OneVm(FOUND)
+
+    k3s = copy_pod_directory(pve)
+
+    assert [name for name, *_ in guest.mock_calls[-3:]] == ["copy", "unmount", "commit_copy"]
+    assert not pve.record.rebuild.copies_host_paths
+    k3s.risks.dismiss.assert_called_once_with(FOUND, [])

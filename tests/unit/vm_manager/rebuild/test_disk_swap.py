@@ -1,14 +1,18 @@
 """The refusals of a disk swap, and which disks its rollback deletes."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from homelab.errors import NodeFailed
+from homelab.guest.user_data import restore
 from homelab.model import Action
 from homelab.state.journal import record_detached_disk
+from homelab.vm_manager.rebuild import disk_swap
 from homelab.vm_manager.rebuild.disk_swap import DiskSwapper, SystemDisk
 from unit.builders import vm
 from unit.contexts import context
-from unit.vm_manager.one_vm import NEW_OS, OLD_OS, REBUILD, SWAPPED, OneVm, fake_k3s, noted, plan_for
+from unit.vm_manager.one_vm import NEW_OS, OLD_OS, REBUILD, SWAPPED, WITH_DATA_DISK, OneVm, fake_k3s, noted, plan_for
 
 
 def test_vm_that_boots_from_no_disk_is_not_rebuilt():
@@ -66,3 +70,72 @@ def test_failed_disk_that_cannot_be_deleted_does_not_fail_the_rollback(capsys):
     resume_rollback(pve)
 
     assert f"cannot delete the failed OS disk {NEW_OS}, which remains as unused0" in capsys.readouterr().err
+
+
+def test_resumed_rollback_keeps_an_unused_disk_of_the_user():
+    pve = OneVm(noted(vm({"unused0": "tank:vm-107-disk-5", "unused1": NEW_OS}), rebuild=REBUILD))
+
+    resume_rollback(pve)
+
+    assert pve.deleted_volumes == [NEW_OS]
+
+
+def test_rollback_starts_a_vm_that_was_running_on_its_old_disk():
+    rebuild = REBUILD._replace(was_running=True)
+    pve = OneVm(noted(vm(SWAPPED), rebuild=rebuild))
+
+    DiskSwapper(context(pve), fake_k3s()).roll_back(pve.vm(), rebuild)
+
+    assert (pve.vm_config().volume("scsi0"), pve.deleted_volumes, pve.events) == (OLD_OS, [NEW_OS], ["stop", "start"])
+
+
+@pytest.mark.parametrize(
+    ("rebuild", "why"),
+    [
+        (REBUILD._replace(copies_data=True), "k3s now uses the data disk"),
+        (REBUILD._replace(disk=f"{OLD_OS},size=16G"), f"its previous OS disk was {OLD_OS}, but"),
+    ],
+    ids=["stale-k3s-data", "other-disk-with-that-name"],
+)
+def test_rollback_to_a_disk_that_must_not_boot_is_refused(rebuild, why):
+    found = noted(vm({**SWAPPED, **WITH_DATA_DISK}), rebuild=rebuild)
+    pve = OneVm(found)
+
+    with pytest.raises(NodeFailed, match=why):
+        DiskSwapper(context(pve), fake_k3s()).roll_back(found, rebuild)
+
+    assert (pve.values, pve.events) == (found.config.values, [])
+
+
+@pytest.mark.parametrize("previous", [None, "none"])
+def test_edited_notes_cannot_make_a_rollback_remove_a_disk(previous):
+    rebuild = REBUILD._replace(settings={"unused5": previous})
+    pve = OneVm(noted(vm({"unused5": "tank:vm-107-disk-5"}), rebuild=rebuild))
+
+    DiskSwapper(context(pve), fake_k3s()).roll_back(pve.vm(), rebuild)
+
+    assert pve.vm_config().unused_volumes == {"tank:vm-107-disk-5"}
+
+
+def boot_new_os(rebuild):
+    found = noted(vm({**SWAPPED, **WITH_DATA_DISK}), rebuild=rebuild)
+    swapper = DiskSwapper(context(OneVm(found)), fake_k3s())
+    swapper.boot_from_disk(plan_for(found, Action.FINISH), rebuild, SystemDisk(NEW_OS, is_new=True))
+
+
+@pytest.mark.parametrize(
+    ("field", "step"), [("copies_data", "copy_k3s_data"), ("copies_host_paths", "copy_host_paths")]
+)
+def test_new_os_is_not_accepted_without_the_data_from_the_old_disk(monkeypatch, field, step):
+    monkeypatch.setattr(disk_swap, step, Mock(side_effect=NodeFailed("cannot read the old disk")))
+
+    with pytest.raises(NodeFailed, match="cannot read the old disk"):
+        boot_new_os(REBUILD._replace(**{field: True}))
+
+
+def test_new_os_is_not_accepted_if_pods_would_start_without_a_mount(monkeypatch):
+    result = restore.RestoredUserData(not_mounted={"/var/lib/longhorn": "no such device"})
+    monkeypatch.setattr(restore, "read_restore_result", lambda _shell: result)
+
+    with pytest.raises(NodeFailed, match="/var/lib/longhorn is not mounted: no such device"):
+        boot_new_os(REBUILD)

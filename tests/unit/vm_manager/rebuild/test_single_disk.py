@@ -6,14 +6,15 @@ from unittest.mock import Mock
 import pytest
 
 from homelab.clients.ssh.checked import CheckKilled, Failure
-from homelab.errors import NodeFailed, Problem
+from homelab.errors import Blocked, InUse, NodeFailed, Problem
+from homelab.health_checker.disruption_hazards.checkpoint import Checkpoint
 from homelab.health_checker.risks import RiskAssessor
-from homelab.model import Action, DataMigration
+from homelab.model import GIB, Action, DataMigration, Guard
 from homelab.planning.specification.data_disk import is_in_use
 from homelab.state import vm_notes
-from homelab.vm_manager.rebuild import single_disk
+from homelab.vm_manager.rebuild import add_data_disk, single_disk
 from support.fake_shell import done
-from unit.builders import vm
+from unit.builders import STORAGE, vm
 from unit.contexts import context
 from unit.vm_manager.one_vm import NAME, WITH_DATA_DISK, OneVm, fake_k3s, noted, plan_for, remove_hazards
 
@@ -69,3 +70,49 @@ def test_rebuild_continues_if_k3s_fails_after_its_data_was_moved(capsys, move):
     assert is_in_use(node.facts.found.config)
     assert node.facts.data_migration is DataMigration.LIVE
     assert "its data was moved, but a later step failed: k3s keeps crashing" in capsys.readouterr().err
+
+
+def test_vm_keeps_its_os_if_its_data_cannot_be_moved(move):
+    move.side_effect = NodeFailed("rsync failed")
+
+    with pytest.raises(NodeFailed, match="its k3s data cannot be preserved: rsync failed"):
+        prepare(OneVm(FOUND), fake_k3s())
+
+
+def test_data_of_a_vm_that_has_changed_since_the_plan_is_not_moved(move):
+    pve = OneVm(FOUND)
+    pve.values["name"] = "database"
+
+    with pytest.raises(InUse, match="it has changed since it was checked"):
+        prepare(pve, fake_k3s())
+
+    move.assert_not_called()
+
+
+@pytest.mark.parametrize(
+    ("owner", "check", "answer"),
+    [
+        (Checkpoint, "require", Blocked("cannot rebuild it", "etcd needs it")),
+        (RiskAssessor, "reasons_against_rebuilding", (Guard("etcd needs it", ""),)),
+    ],
+    ids=["hazard", "guard"],
+)
+def test_data_is_not_moved_if_the_rebuild_has_become_unsafe(monkeypatch, move, owner, check, answer):
+    monkeypatch.setattr(owner, check, Mock(side_effect=[answer]))
+
+    with pytest.raises(NodeFailed, match="etcd needs it"):
+        prepare(OneVm(FOUND), fake_k3s())
+
+    move.assert_not_called()
+
+
+@pytest.mark.parametrize(("free_gib", "why"), [(10, "are needed on local-zfs"), (101, "local-zfs")], ids=["data", "os"])
+def test_data_is_not_moved_if_it_would_fill_the_storage(monkeypatch, move, free_gib, why):
+    monkeypatch.setattr(add_data_disk, "measure_data_bytes", lambda *_: 76 * GIB)
+    pve = OneVm(vm())
+    pve.storages = lambda _node: [STORAGE._replace(kind="lvm", free_bytes=free_gib * GIB)]
+
+    with pytest.raises(NodeFailed, match=why):
+        prepare(pve, fake_k3s())
+
+    move.assert_not_called()

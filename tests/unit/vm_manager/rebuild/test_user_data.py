@@ -1,16 +1,20 @@
-"""The hourly job in a VM that someone is working on, and the mounts of a new VM's setup script."""
+"""The hourly job in a VM that someone is working on, the mounts of a setup script, and when an old disk may expire."""
 
 from pathlib import Path
 
+import pytest
+
 from homelab.context.signs import LeftAlone
+from homelab.guest.files.scan_os_disk import VERSION
 from homelab.guest.user_data import restore
-from homelab.model import Action
+from homelab.model import DAY_S, Action
+from homelab.model.os_changes import OsScan
 from homelab.model.settings import ScriptSource
 from homelab.planning.schedule.signs import Reason, Sign
 from homelab.vm_manager.rebuild import user_data
 from unit.builders import node_config, vm
 from unit.contexts import context
-from unit.vm_manager.one_vm import NAME, TITLE, WITH_DATA_DISK, OneVm, fake_k3s, plan_for
+from unit.vm_manager.one_vm import NAME, REBUILD, SWAPPED, TITLE, WITH_DATA_DISK, OneVm, fake_k3s, noted, plan_for
 
 
 def test_vm_that_is_left_alone_causes_no_warning_and_is_tried_again_by_the_next_run():
@@ -38,3 +42,25 @@ def test_mount_of_a_setup_script_that_fails_in_a_new_vm_is_a_warning(monkeypatch
     assert warning.startswith(f"{TITLE} cannot mount /mnt/nas: access denied by server")
     assert "sudo mount -a" in warning
     assert outcomes == ()
+
+
+@pytest.mark.parametrize(
+    ("copy_age_s", "old_script", "is_lost", "may_expire"),
+    [(0, "", False, True), (DAY_S, "", False, False), (0, "0123456789ab", False, False), (0, "", True, False)],
+    ids=["all-saved", "copy-of-an-earlier-shutdown", "script-not-run-again", "disk-is-lost"],
+)
+def test_old_disk_may_expire_only_if_nothing_exists_only_there(
+    monkeypatch, tmp_path, copy_age_s, old_script, is_lost, may_expire
+):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    saved_at = REBUILD.at - copy_age_s
+    result = restore.RestoredUserData(saved_at, is_final=True, scan=OsScan(saved_at, version=VERSION))
+    monkeypatch.setattr(restore, "read_restore_result", lambda _shell: result)
+    rebuild = REBUILD._replace(was_running=True, is_lost=is_lost)
+    found = noted(vm({**SWAPPED, **WITH_DATA_DISK}), rebuild=rebuild, setup_script=old_script)
+    pve = OneVm(found)
+    pve.zvol_written_bytes = lambda *_: 0
+
+    user_data.summarize(context(pve), fake_k3s(), plan_for(found, Action.REPLACE), found)
+
+    assert bool(pve.record.redundant_disks) is may_expire

@@ -6,7 +6,9 @@ import pytest
 
 from homelab.errors import RESUME_CURE, NodeFailed, Problem
 from homelab.health_checker.risks import RiskAssessor
-from homelab.model import TAG_UNFINISHED, Action, DataMigration, Guard, ImageOnNode, Rule, Status, Verdict
+from homelab.model import TAG_UNFINISHED, Action, DataMigration, Guard, ImageOnNode, PreviousOs, Rule, Status, Verdict
+from homelab.vm_manager.rebuild import single_disk
+from homelab.vm_manager.rebuild import workflow as rebuild_workflow
 from homelab.vm_manager.rebuild.disk_swap import HalfRebuilt
 from homelab.vm_manager.rebuild.workflow import RebuildWorkflow
 from homelab.vm_manager.start import VmStarter
@@ -122,3 +124,47 @@ def test_failed_copy_suggests_a_new_node_only_if_the_cluster_can_spare_the_old_o
 
     assert outcome.status is Status.FAILED
     assert ("--force" in outcome.cure) is suggests_force
+
+
+def assert_os_is_kept(pve, result, why):
+    (outcome,) = result.outcomes
+    assert outcome.status is Status.FAILED
+    assert why in outcome.why
+    assert (pve.record.rebuild, pve.events) == (None, [])
+
+
+def test_vm_keeps_its_os_if_a_guard_has_arisen_since_the_plan(guards):
+    guards.append(Guard("it has volumes", "", is_data=True))
+    pve = OneVm(vm())
+
+    assert_os_is_kept(pve, workflow(pve).replace(plan_for(vm(), Action.REPLACE)), "it has volumes")
+
+
+def test_single_disk_vm_keeps_its_os_until_its_data_is_safe(monkeypatch):
+    monkeypatch.setattr(single_disk.SingleDiskMigrator, "prepare", Mock(side_effect=NodeFailed("rsync failed")))
+    pve = OneVm(vm())
+    node = plan_for(vm(), Action.REPLACE, data_migration=DataMigration.LIVE)
+
+    assert_os_is_kept(pve, workflow(pve).replace(node), "rsync failed")
+
+
+def test_vm_keeps_its_os_if_it_could_not_join_again(monkeypatch):
+    monkeypatch.setattr(rebuild_workflow, "check_replaceable", Mock(side_effect=NodeFailed("no server responds")))
+    pve = OneVm(vm())
+
+    assert_os_is_kept(pve, workflow(pve).replace(plan_for(vm(), Action.REPLACE)), "no server responds")
+
+
+def test_running_vm_is_not_shut_down_on_a_host_that_cannot_start_vms():
+    pve = OneVm(vm())
+    rebuilds = workflow(pve)
+    rebuilds.creator.probe_host.side_effect = NodeFailed("KVM is not available")
+
+    assert_os_is_kept(pve, rebuilds.replace(plan_for(vm(), Action.REPLACE)), "KVM is not available")
+
+
+def test_undo_does_not_boot_another_disk_that_has_the_name_of_the_previous_one():
+    found = noted(vm(SWAPPED), replaced_systems=(PreviousOs(OLD_OS, "16G", REBUILD.at),))
+    pve = OneVm(found)
+
+    assert_os_is_kept(pve, workflow(pve).undo(plan_for(found, Action.UNDO)), f"its previous OS disk was {OLD_OS}, but")
