@@ -45,7 +45,8 @@ NO_ANSWER = Unreachable("no answer", "connection refused", "Check the network.")
 def numbered_vm(number: int, values: dict[str, str] | None = None, **status: Any) -> VmFacts:
     """Build the VM of the block with this number. The first one is `builders.vm()`."""
     vmid = 106 + number
-    own = {"smbios1": f"uuid={builders.UUID[:-3]}{vmid}", **(values or {})}
+    disks = {slot: builders.VM_CONFIG[slot].replace("vm-107-", f"vm-{vmid}-") for slot in ("scsi0", "ide2")}
+    own = {**disks, "smbios1": f"uuid={builders.UUID[:-3]}{vmid}", **(values or {})}
     return builders.vm(own, node=f"pve{number}", vmid=vmid, **status)
 
 

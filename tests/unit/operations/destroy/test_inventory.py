@@ -2,15 +2,19 @@
 
 import pytest
 
-from homelab.model import DeletionRisks
+from homelab.model import DeletionRisks, VmRow
+from homelab.model.proxmox import ABANDONED_NAME
 from homelab.model.settings import ApiToken, Secret
 from homelab.operations.destroy import inventory, messages
+from homelab.planning.disruption.hazards import Evidence, Hazard
 from homelab.planning.specification.vm_spec import DESCRIPTION
+from homelab.state.records.destroy_progress import DestroyRecord, record_destroy_start
 from support.changes import replace
-from unit.builders import CONFIG
-from unit.operations.worlds import NO_ANSWER, World, numbered_vm
+from unit.builders import CONFIG, OTHER_UUID, STOPPED, config, node_config
+from unit.operations.worlds import NO_ANSWER, World, k3s_with_servers, numbered_vm
 
 OURS = {"description": DESCRIPTION}
+KEPT = {**OURS, "tags": "homelab;homelab-keep"}
 
 
 @pytest.fixture
@@ -20,8 +24,8 @@ def world(request):
     return world
 
 
-def take(world, config=CONFIG, **options):
-    return inventory.take_inventory(world.context(config, **options), world.k3s)
+def take(world, settings=CONFIG, **options):
+    return inventory.take_inventory(world.context(settings, **options), world.k3s)
 
 
 def list_reasons(found):
@@ -108,3 +112,94 @@ def test_summary_keeps_the_volume_of_a_pod_and_does_not_list_it_among_the_disks(
     lines = [line for line in messages.describe_inventory(take(world)) if volume in line]
 
     assert lines == [f"  KEEP: scsi5 {volume} (1 GiB), a k3s volume that stays on its storage"]
+
+
+@pytest.mark.parametrize(
+    ("values", "blocks"),
+    [
+        ({}, [node_config()]),
+        ({**OURS, "name": "test", "tags": "homelab-unfinished"}, [node_config()]),
+        (OURS, [node_config(vmid=900)]),
+        (KEPT, [node_config()]),
+        (OURS, [node_config(is_enabled=False)]),
+    ],
+    ids=["created-by-the-user", "not-in-env", "other-vmid", "tagged-to-keep", "disabled"],
+)
+def test_vm_that_only_resembles_one_to_delete_is_listed_as_kept(world, values, blocks):
+    world.pve.vms = [numbered_vm(1, values)]
+
+    found = take(world, config(*blocks))
+
+    assert found.going == ()
+    assert sum(line.startswith("KEEP: VM ") for line in messages.describe_inventory(found)) == 1
+
+
+def test_vm_without_a_block_is_kept_on_a_disabled_host_although_another_host_is_enabled(world):
+    world.pve.vms = [numbered_vm(1, {"name": "homelab-start-test", "tags": "homelab-unfinished"})]
+
+    found = take(world, config(node_config(1, is_enabled=False), node_config(2)))
+
+    assert list_reasons(found) == ["its node is disabled (NODE_ENABLED_1=0)"]
+
+
+def test_container_and_vm_that_was_given_up_with_its_host_are_ignored(world):
+    world.pve.vms = [numbered_vm(1, {"name": ABANDONED_NAME, "tags": "homelab-unfinished"})]
+    world.pve.containers = [VmRow(200, "pve1", "k3s-vm-pve1", is_container=True)]
+
+    found = take(world)
+
+    assert found.is_empty
+    assert not found.is_shared
+
+
+def test_unreadable_vm_with_a_name_from_env_leaves_the_destroy_unfinished_on_any_host(world):
+    world.pve.vms = [numbered_vm(3, {"name": "k3s-vm-pve1"})]
+    del world.pve.links["pve3"]
+    world.pve.failing = {"vm_status": NO_ANSWER}
+
+    assert not take(world).is_complete
+
+
+def test_vm_with_a_hazard_is_kept(world):
+    world.hazards[Hazard.SHARED_DISK] = [Evidence("VM 900 uses its disk")]
+
+    assert list_reasons(take(world)) == ["VM 900 uses its disk"]
+
+
+@pytest.mark.parametrize(
+    ("states", "going", "is_whole_cluster"),
+    [
+        ("up up up", [107, 108, 109], True),
+        ("up up kept", [107, 108], False),
+        ("up kept kept-off", [], False),
+        ("up up kept kept-off", [107], False),
+    ],
+)
+def test_servers_are_deleted_only_while_those_that_stay_keep_their_quorum(world, states, going, is_whole_cluster):
+    servers = {
+        number: numbered_vm(number, KEPT if "kept" in state else OURS, **STOPPED if "off" in state else {})
+        for number, state in enumerate(states.split(), 1)
+    }
+    world.pve.vms = list(servers.values())
+    world.set_cluster(k3s_with_servers(*servers.values()))
+
+    found = take(world, config(*map(node_config, servers)))
+
+    assert [managed.vm.vmid for managed in found.going] == going
+    assert found.member_removal.is_whole_cluster is is_whole_cluster
+
+
+def test_cluster_does_not_end_while_a_node_with_a_name_from_env_runs_outside_proxmox(world):
+    world.set_cluster(k3s_with_servers(numbered_vm(1), numbered_vm(2)))
+
+    assert not take(world, config(node_config(1), node_config(2))).member_removal.is_whole_cluster
+
+
+def test_resumed_destroy_ignores_a_new_cluster_that_responds_in_place_of_the_ending_one(world):
+    uuids = frozenset({numbered_vm(1).config.uuid})
+    record_destroy_start(world.context().journal, DestroyRecord(ending_uuids=uuids, uuids=uuids))
+    world.set_cluster(k3s_with_servers(numbered_vm(1, {"smbios1": f"uuid={OTHER_UUID}"})))
+
+    found = take(world)
+
+    assert (found.k3s.nodes, found.member_removal.is_whole_cluster) == ((), True)
