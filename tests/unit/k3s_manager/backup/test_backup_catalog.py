@@ -153,3 +153,10 @@ def test_rollback_does_not_guess_among_the_upgrade_backups_of_several_clusters(s
     record_upgrade_start(context.journal, ours, "v1.34.1+k3s1", {})
 
     assert find_default(context, None, nullcontext) == ours
+
+
+def test_backup_that_a_wrong_clock_has_dated_in_the_future_is_not_the_latest(share):
+    write(share, SERVER, OURS, -3600)
+    newest = write(share, LAPTOP, OURS, 30)
+
+    assert latest(share)[0] == newest

@@ -2,6 +2,7 @@
 
 import json
 from contextlib import nullcontext
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -14,6 +15,8 @@ from homelab.k3s_manager.nodes.etcd_member import DATABASE, HASH_URL, METRICS_UR
 from homelab.model import Facts, K3sFacts, Verdict
 from homelab.operations.restore import from_server
 from homelab.operations.restore.request import RestoreRequest
+from homelab.report import Report
+from homelab.state.journal import Journal
 from homelab.state.records.rollback_progress import find_unfinished_rollback, record_rollback_start
 from support.fake_shell import done
 from unit.builders import STOPPED, node_config, node_facts, vm
@@ -170,3 +173,59 @@ def test_resumed_rollback_does_not_load_the_database_again(servers):
     assert servers.roll_back() == ExitCode.OK
     assert servers.list_loaded() == [FIRST]
     assert [machine.units for machine in servers.machines.values()] == [{"k3s": "active"}] * 3
+
+
+def test_dry_run_stops_no_server(servers, tmp_path):
+    journal = Journal(tmp_path / "journal.jsonl", servers.context.clock, is_read_only=True)
+    servers.context = replace(servers.context, journal=journal)
+
+    assert (servers.roll_back(), servers.list_stopped()) == (ExitCode.OK, [])
+
+
+def test_declined_rollback_stops_no_server(servers):
+    context = replace(servers.context, report=Report(ask=lambda _: "n"))
+
+    assert (from_server.run(context, "", RestoreRequest(None)), servers.list_stopped()) == (ExitCode.FAILED, [])
+
+
+def test_running_server_without_a_database_is_refused_before_anything_is_stopped(servers):
+    servers.machines[FIRST].run(["rm", "-r", DB])
+
+    with pytest.raises(CannotBegin, match=f"{FIRST} is not a server with an etcd database"):
+        servers.roll_back(FIRST)
+
+    assert servers.list_stopped() == []
+
+
+def test_restored_majority_overwrites_the_only_current_server_only_if_the_user_chooses_that(servers, monkeypatch):
+    monkeypatch.setattr(from_server, "is_restored", lambda node: node.config.vm_name != FIRST)
+    report_data(servers.machines[FIRST], revision=9, data_hash=8)
+
+    with pytest.raises(CannotBegin, match=f"disagree with {FIRST}, which may have the only current data"):
+        servers.roll_back()
+    assert servers.list_stopped() == []
+
+    assert (servers.roll_back(SECOND), servers.list_loaded()) == (ExitCode.OK, [SECOND])
+
+
+def test_server_that_is_off_is_used_if_it_has_the_newest_data(servers):
+    servers.stopped = {THIRD}
+    report_data(servers.machines[THIRD], revision=9)
+
+    assert (servers.roll_back(), servers.list_loaded()) == (ExitCode.OK, [THIRD])
+
+
+def test_database_that_knows_only_its_own_server_is_not_used_despite_its_higher_revision(servers):
+    servers.machines[FIRST].write(f"{DB}/{DATABASE}", f"{CLUSTER.uid} uuid-{FIRST}")
+    report_data(servers.machines[FIRST], revision=9)
+
+    assert (servers.roll_back(), servers.list_loaded()) == (ExitCode.OK, [SECOND])
+
+
+def test_enabled_server_that_is_declared_off_is_not_started(servers):
+    servers.stopped = {FIRST}
+
+    with pytest.raises(NodeFailed, match="is not running"):
+        servers.roll_back(off=(FIRST,))
+
+    assert (servers.stopped, servers.list_stopped()) == ({FIRST}, [])

@@ -7,7 +7,7 @@ import pytest
 
 from homelab.errors import Refused
 from homelab.k3s_manager.backup.manifest import VolumeRecord
-from homelab.model import BridgeState, Verdict
+from homelab.model import BridgeState, KnownCluster, Verdict
 from homelab.model.settings import Role
 from homelab.operations.restore.checks import describe_address_fix, find_blockers
 from homelab.operations.restore.messages import describe_plan
@@ -15,6 +15,7 @@ from homelab.operations.restore.vzdump import suggest_vm_backups
 from unit.builders import CONFIG, NODE, PAUSED, STOPPED, config, node_config, node_facts, stopped, vm
 from unit.contexts import context
 from unit.operations.restore.inventories import ADDRESS, FIRST, backup, inventory, member
+from unit.operations.worlds import with_notes
 
 LOST = node_facts(Verdict.ABSENT)
 
@@ -46,6 +47,7 @@ def test_vm_is_not_created_beside_a_renamed_one_with_its_uuid():
     ("values", "status", "why", "command"),
     [
         ({}, PAUSED, "it is paused", "qm stop 107"),
+        ({}, {**STOPPED, "is_ha_managed": True}, "it is managed by Proxmox HA", "ha-manager remove vm:107"),
         ({"tags": "homelab;homelab-keep;media"}, STOPPED, "the tag homelab-keep", "qm set 107 --tags 'homelab;media'"),
     ],
 )
@@ -108,3 +110,19 @@ def test_plan_says_that_a_vm_backup_may_exist_if_the_storages_cannot_be_listed(c
 
     said = capsys.readouterr().out
     assert f"Proxmox may have a backup of {FIRST} that is not visible: cannot list storages: denied" in said
+
+
+@pytest.mark.parametrize(
+    ("found", "why"),
+    [
+        (inventory(saved=backup(member(2))), "its VMs are k3s-vm-pve2, and .env has none of them"),
+        (inventory(known=KnownCluster(("f" * 64,))), "but the current cluster has ffff"),
+        (inventory(node_facts(Verdict.STOPPED, with_notes(vm(**STOPPED), cluster="f" * 12))), "but the cluster of VM"),
+    ],
+    ids=["names", "remembered-cluster", "cluster-of-a-vm"],
+)
+def test_backup_of_another_setup_is_refused(found, why):
+    (problem,) = find_blockers(found, CONFIG)
+
+    assert problem.what == "the backup belongs to a different setup"
+    assert why in problem.why

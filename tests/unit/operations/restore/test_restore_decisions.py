@@ -112,3 +112,17 @@ def test_missing_setup_script_is_copied_from_an_unpacked_backup(tmp_path):
     _, (warning,) = with_backup_copies(config, backup, tmp_path)
 
     assert warning.cure.endswith(f"cp {tmp_path}/setup-scripts/VM_SETUP_SCRIPT {tmp_path}/new/setup.sh")
+
+
+def test_cluster_without_etcd_gets_no_further_server():
+    targets = [target(number, word) for number, word in enumerate("snn")]
+    manifest = SimpleNamespace(has_etcd=False, members=(targets[0].member,))
+
+    assert list(choose_roles(manifest, targets, targets[0]).values()) == [Role.SERVER, Role.AGENT, Role.AGENT]
+
+
+def test_role_in_env_wins_over_the_one_in_the_backup():
+    targets = [target(0, "s"), target(1, "s"), target(2, "a")]
+    targets[2].config.role = Role.SERVER
+
+    assert set(choose_roles(MANIFEST, targets, targets[0]).values()) == {Role.SERVER}

@@ -7,7 +7,7 @@ import pytest
 from homelab.config.build import RawValues, build
 from homelab.model import BridgeState
 from homelab.model.settings import Via
-from homelab.operations.restore.hardware import list_losses, with_saved_hardware
+from homelab.operations.restore.hardware import is_portable, list_losses, with_saved_hardware
 from unit.builders import HOST, STORAGE, vm
 from unit.contexts import context
 from unit.operations.restore.inventories import member
@@ -68,3 +68,18 @@ def test_medium_or_disk_is_reported_as_lost_unless_env_provides_it(saved, option
     losses = list_losses(read_block(options), vm(saved).config, vm().config)
 
     assert [said in loss.what for loss in losses] == ([True] if said else [])
+
+
+@pytest.mark.parametrize(
+    ("options", "is_same_host", "is_safe"),
+    [
+        ("--hostpci0 0000:01:00.0", True, False),
+        ("--hostpci0 mapping=gpu", False, True),
+        ("--usb0 host=1-2", True, True),
+        ("--usb0 host=1-2", False, False),
+    ],
+)
+def test_address_that_may_now_be_a_disk_of_the_host_is_not_passed_through(options, is_same_host, is_safe):
+    (option,) = read_block(options).options
+
+    assert is_portable(option, is_same_host=is_same_host) is is_safe

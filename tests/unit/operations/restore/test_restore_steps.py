@@ -1,6 +1,7 @@
 """Creating the VMs of a restore, and starting the cluster on the first server."""
 
 import json
+from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -8,7 +9,7 @@ import pytest
 
 from homelab.errors import NodeFailed
 from homelab.k3s_manager.backup.node_files import NodeFiles
-from homelab.k3s_manager.cluster.k3s_config import CONFIG_FILE
+from homelab.k3s_manager.cluster.k3s_config import CONFIG_FILE, DEFAULT_DATA_DIR
 from homelab.k3s_manager.flags.shared_config import CopiedFile
 from homelab.model import Rebuild, Verdict
 from homelab.model.settings import Secret
@@ -19,8 +20,8 @@ from homelab.state.journal import read_vm_history
 from homelab.state.records.restore_progress import RestoreProgress, RestoreStep, VmRestoreState
 from homelab.state.trust_store import ClusterStore
 from support.fake_shell import done
-from unit.builders import STOPPED, VM_STATUS, node_config, node_facts, stopped, vm
-from unit.k3s_manager.backup.fake_nodes import FakeCluster, context_with_state
+from unit.builders import STOPPED, VM_STATUS, agent_node, k3s_node, node_config, node_facts, stopped, vm
+from unit.k3s_manager.backup.fake_nodes import OTHER_PEM, SERVER_DIR, FakeCluster, context_with_state
 from unit.operations.restore.inventories import ADDRESS, FIRST, backup, inventory, member
 
 SECOND = "k3s-vm-pve2"
@@ -149,3 +150,63 @@ def test_setting_that_does_not_fit_the_vm_is_left_out_with_a_warning(context, ma
     assert context.report.warnings == (
         f"Not restored: the setting flannel-iface of {SECOND} (the VM has no interface bond0).",
     )
+
+
+def test_only_missing_vms_are_created(context, monkeypatch):
+    create = Mock(return_value={2: vm()})
+    monkeypatch.setattr(steps.passes, "create_vms", create)
+    found = inventory(stopped(), node_facts(Verdict.ABSENT, number=2))
+
+    ClusterRestorer(context, found, Path("backup"), progress_of(context)).create_missing_vms()
+
+    create.assert_called_once_with(context, [node_config(2)])
+    assert not progress_of(context).has_done(RestoreStep.MAKING, FIRST)
+
+
+def test_vm_of_another_cluster_keeps_its_k3s(context, machines):
+    machines[SECOND].write(f"{DEFAULT_DATA_DIR}/agent/server-ca.crt", OTHER_PEM)
+
+    with pytest.raises(NodeFailed, match="belongs to another cluster"):
+        resume(context, stopped(2))
+
+    assert not machines[SECOND].has_run("systemctl disable")
+
+
+def test_further_server_has_its_old_database_and_keys_moved_aside(context, machines, capsys):
+    server = machines[SECOND] = machines[FIRST].cluster.add_server(SECOND)
+    paths = [f"{SERVER_DIR}/db/etcd/name", f"{SERVER_DIR}/cred/passwd"]
+    for path in paths:
+        server.write(path, "old")
+
+    resume(context, stopped(2))
+
+    assert not any(map(server.read, paths))
+    assert f"The old database of {SECOND} was moved to" in capsys.readouterr().out
+
+
+def test_nodes_of_the_only_etcd_member_and_of_an_outside_agent_are_not_deleted(context, machines, monkeypatch):
+    deleted = []
+    monkeypatch.setattr(steps.K3sServer, "delete_node", lambda _, name: deleted.append(name))
+    machines[FIRST].cluster.nodes |= {"pi4": agent_node("pi4"), "lost": k3s_node("lost")}
+
+    resume(context)
+
+    assert deleted == ["lost"]
+
+
+@pytest.mark.parametrize(
+    ("address", "allows_new_address", "is_loaded"),
+    [(ADDRESS, False, True), ("192.0.2.100", False, False), ("192.0.2.100", True, True)],
+)
+def test_database_is_loaded_only_at_its_old_address_unless_a_new_one_is_allowed(
+    context, machines, monkeypatch, address, allows_new_address, is_loaded
+):
+    monkeypatch.setattr(steps.archive, "open_database", nullcontext)
+    monkeypatch.setattr(steps.restore, "load_database", Mock())
+    machines[FIRST].answers["ip -j address"] = done(json.dumps([{"ifname": "eth0", "addr_info": [{"local": address}]}]))
+    found = inventory(RUNNING, allows_new_address=allows_new_address)
+
+    with nullcontext() if is_loaded else pytest.raises(NodeFailed, match="needs its old address"):
+        ClusterRestorer(context, found, Path("backup"), progress_of(context)).start_cluster({1: vm()})
+
+    assert steps.restore.load_database.called is is_loaded

@@ -9,7 +9,7 @@ import pytest
 from homelab.config.build import RawValues, build
 from homelab.context.vm_inventory import VmInventory
 from homelab.errors import CannotBegin, ExitCode, Failed, Interrupted, Problem
-from homelab.model import K3sFacts, Rebuild
+from homelab.model import ClusterStatus, K3sFacts, Plan, Rebuild, Verdict
 from homelab.model.settings import Via
 from homelab.operations.restore import relocation, workflow
 from homelab.operations.restore.keyring import Keyring
@@ -19,12 +19,13 @@ from homelab.operations.restore_scope import require_broken
 from homelab.report import Report
 from homelab.state.journal import Journal
 from homelab.state.records.restore_progress import RestoreProgress, RestoreStep, find_unfinished_backup
-from unit.builders import CONFIG, past, stopped
+from unit.builders import CONFIG, node_facts, past, stopped
 from unit.k3s_manager.backup.fake_nodes import context_with_state
-from unit.operations.restore.inventories import ADDRESS, FIRST, backup, inventory
+from unit.operations.restore.inventories import ADDRESS, FIRST, backup, inventory, member
 
 FILE = Path("/backups/new.tar.gz")
 REQUEST = RestoreRequest(Keyring([], Report()))
+CONFIRMED = REQUEST._replace(is_confirmed=True)
 
 
 @pytest.fixture
@@ -143,3 +144,73 @@ def test_stopped_vm_may_be_repaired_during_a_restore_only_if_its_rebuild_was_int
     require_broken(context, [stopped(past=past(rebuild=Rebuild(0, "scsi0", "old", True)))])
     with pytest.raises(Failed, match="is not finished"):
         require_broken(context, [stopped()])
+
+
+@pytest.fixture
+def restorer(monkeypatch):
+    """Replace the steps that change the VMs, for a cluster whose only server is stopped."""
+    monkeypatch.setattr(workflow, "take_inventory", Mock(return_value=inventory(stopped())))
+    monkeypatch.setattr(workflow, "create_downloader", Mock())
+    monkeypatch.setattr(workflow, "ClusterRestorer", Mock(return_value=Mock(workflow.ClusterRestorer)))
+    return workflow.ClusterRestorer.return_value
+
+
+def test_dry_run_changes_no_vm(context, restorer):
+    dry_run = replace(context, journal=Journal(context.state_dir / "journal.jsonl", context.clock, is_read_only=True))
+
+    assert workflow.run(dry_run, backup(), FILE, CONFIRMED) == ExitCode.OK
+    assert restorer.mock_calls == []
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_declined_restore_changes_no_vm(context, restorer, is_resumed):
+    if is_resumed:
+        RestoreProgress(context.journal, "new").begin(str(FILE))
+
+    assert workflow.run(replace(context, report=Report(ask=lambda _: "n")), backup(), FILE, REQUEST) == ExitCode.FAILED
+    assert restorer.mock_calls == []
+
+
+def test_yes_does_not_confirm_that_a_server_outside_proxmox_is_off(context, restorer):
+    saved = backup(member(vm=None))
+    workflow.take_inventory.return_value = inventory(stopped(), saved=saved)
+
+    assert workflow.run(replace(context, report=Report(ask=lambda _: "y")), saved, FILE, CONFIRMED) == ExitCode.FAILED
+    assert restorer.mock_calls == []
+
+
+def test_restore_is_refused_before_the_question_without_proxmox_quorum(context, restorer):
+    with pytest.raises(Failed, match="quorum"):
+        workflow.run(replace(context, cluster=ClusterStatus((), is_quorate=False)), backup(), FILE, REQUEST)
+
+    assert restorer.mock_calls == []
+
+
+def test_no_vm_is_changed_if_the_k3s_release_of_the_backup_is_unavailable(context, restorer):
+    workflow.create_downloader.return_value.check.side_effect = Failed("cannot download k3s")
+
+    with pytest.raises(Failed, match="cannot download k3s"):
+        workflow.run(context, backup(), FILE, CONFIRMED)
+
+    assert restorer.mock_calls == []
+
+
+def test_vm_is_not_created_on_another_host_with_the_pci_address_of_its_old_one(context, restorer, monkeypatch, capsys):
+    values = {"NODE_1": "pve2", "STORAGE_1": "local", "VM_NAME_1": FIRST, "VM_OPTIONS": "--hostpci0 0000:01:00.0"}
+    (block,) = build(RawValues(values), Via.SSH).nodes
+    workflow.take_inventory.return_value = inventory(node_facts(Verdict.ABSENT, config=block))
+    monkeypatch.setattr(workflow.passes, "plan_vms", lambda *_: Plan((), K3sFacts(is_wanted=False)))
+
+    assert workflow.run(context, backup(), FILE, CONFIRMED) == ExitCode.FAILED
+
+    assert "may be another device on pve2" in capsys.readouterr().err
+    assert restorer.mock_calls == []
+
+
+def test_no_vm_joins_if_the_first_server_has_failed(context, restorer, join_vms):
+    restorer.start_cluster.side_effect = Failed("k3s created an empty cluster")
+
+    assert workflow.run(context, backup(), FILE, CONFIRMED) != ExitCode.OK
+
+    join_vms.assert_not_called()
+    assert find_unfinished_backup(context.journal) == str(FILE)
