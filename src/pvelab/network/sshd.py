@@ -257,12 +257,16 @@ async def run_nested(user: str, text: str, streams: Streams) -> int | None:
     return await _current.get().run_nested(user, text, streams)
 
 
+MAX_AUTH_TRIES = 6
+
+
 class _Login(asyncssh.SSHServer):
     """Decides who may log in."""
 
     def __init__(self, server: SshServer) -> None:
         self._server = server
         self._connection: asyncssh.SSHServerConnection | None = None
+        self._refused_keys = 0
 
     def connection_made(self, conn: asyncssh.SSHServerConnection) -> None:
         self._connection = conn
@@ -285,7 +289,15 @@ class _Login(asyncssh.SSHServer):
     def validate_public_key(self, username: str, key: asyncssh.SSHKey) -> bool:
         machine = self._server.machine()
         account = machine.accounts.get(username)
-        return account is not None and _is_authorized(machine, account, key)
+        assert self._connection is not None
+        # paramiko requests the service again before each key. sshd allows that, and asyncssh has no option for it.
+        self._connection._next_service = b"ssh-userauth"
+        if account is not None and _is_authorized(machine, account, key):
+            return True
+        self._refused_keys += 1
+        if self._refused_keys == MAX_AUTH_TRIES:
+            raise asyncssh.ProtocolError("Too many authentication failures")
+        return False
 
     def connection_requested(
         self, dest_host: str, dest_port: int, orig_host: str, orig_port: int

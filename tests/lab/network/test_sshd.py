@@ -136,6 +136,19 @@ def test_wrong_key_or_user_is_refused(served: Use[None], tmp_path: Path, user: s
     served(refused)
 
 
+@pytest.mark.parametrize(("wrong_keys", "logs_in"), [(5, True), (6, False)])
+def test_client_may_offer_six_keys(served: Use[bool], tmp_path: Path, wrong_keys: int, logs_in: bool) -> None:
+    def offer(server: Server) -> bool:
+        with paramiko.Transport(_quick_socket(server.port)) as transport:
+            transport.start_client(timeout=5)
+            for name in ["other-key"] * wrong_keys + ["key"]:
+                with suppress(paramiko.SSHException):
+                    transport.auth_publickey("root", paramiko.PKey.from_path(tmp_path / name))
+            return transport.is_authenticated()
+
+    assert served(offer) is logs_in
+
+
 def test_password_login_is_not_offered(served: Use[list[str]]) -> None:
     def offered(server: Server) -> list[str]:
         with paramiko.Transport(_quick_socket(server.port)) as transport:
