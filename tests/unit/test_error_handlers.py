@@ -69,8 +69,7 @@ HAND_OVER = {
 }
 """These keep the error for another thread or for their caller, or raise it again with a different cure."""
 NEVER_ASK_THE_LOCK = {
-    "clients/ssh/private_keys.py:opens_without_passphrase",
-    "clients/ssh/private_keys.py:read_public_key",
+    "clients/ssh/key_files.py:load_private_key",
     "report/run_log.py:emit",
     "report/run_log.py:finish",
 }

@@ -44,13 +44,25 @@ class KeyRefused(LoginRefused):
     """The machine accepts none of the keys offered for `user`. Running `commands` would authorize one.
 
     `public_key` is the path of the first public key, quoted for a shell. It is empty if there is no key file.
+    `untried_key_hint` says how to make another key usable, which the machine may already accept.
     """
 
-    def __init__(self, what: str, why: str, cure: str, *, user: str, public_key: str, commands: Sequence[str]) -> None:
+    def __init__(
+        self,
+        what: str,
+        why: str,
+        cure: str,
+        *,
+        user: str,
+        public_key: str,
+        commands: Sequence[str],
+        untried_key_hint: str = "",
+    ) -> None:
         super().__init__(what, why, cure)
         self.user = user
         self.public_key = public_key
         self.commands = commands
+        self.untried_key_hint = untried_key_hint
 
 
 class ForwardingRefused(Unreachable):

@@ -675,6 +675,7 @@ def describe_adding_key(pve: ProxmoxQueries, node: str, vmid: int, config: VmCon
     hint = run_hint("To authorize the SSH key of this machine, run:", command)
     if not refused.public_key:
         hint = join_hints(run_hint("If you have no SSH key yet, create one:", "ssh-keygen -t ed25519"), hint)
+    hint = join_hints(refused.untried_key_hint, hint)
     user = config.values.get("ciuser", "")
     if refused.user in ("root", user):
         return hint
@@ -686,6 +687,7 @@ def _login_refused_error(pve: Proxmox, vm: VmFacts, refused: LoginRefused) -> No
     cure = refused.cure
     if isinstance(refused, KeyRefused) and query_agent(pve, vm).is_missing:
         cure = join_hints(
+            refused.untried_key_hint,
             "Set SSH_KEY_PATH to a key that the VM accepts.",
             "Or log in from another machine, and add the public key of this machine to "
             "~/.ssh/authorized_keys in the VM.",

@@ -1,7 +1,6 @@
 """Which keys this machine can log in with, and whether a new VM would accept one of them."""
 
 import subprocess
-from unittest.mock import Mock
 
 import paramiko
 import pytest
@@ -141,22 +140,17 @@ def test_fix_for_a_key_that_only_the_agent_has_copies_its_public_half(home):
     assert refused.value.cure == f"To add the key, run:\n  echo >> {home}/vm.pub\n  cat {home}/lab.pub >> {home}/vm.pub"
 
 
-def test_login_without_a_key_names_none():
-    assert identify_used_key(Mock(auth_handler=None), []) is None
-
-
 def test_key_that_has_logged_in_with_its_certificate_is_not_proposed_for_vms(home):
     path = home / "key"
     public = made(path)
     made(home / "ca")
     subprocess.run(["ssh-keygen", "-q", "-s", home / "ca", "-I", "me", f"{path}.pub"], check=True, timeout=60)
     key = paramiko.Ed25519Key.from_private_key_file(str(path))
-    transport = Mock(auth_handler=Mock(private_key=key))
-    assert identify_used_key(transport, [path]) == UsedKey("ssh-ed25519", public, path)
+    assert identify_used_key(key.asbytes(), [path]) == UsedKey("ssh-ed25519", public, path)
 
     key.load_certificate(f"{path}-cert.pub")
 
-    assert identify_used_key(transport, [path]) is None
+    assert identify_used_key(key.public_blob.key_blob, [path]) is None
 
 
 def test_fix_for_a_key_without_any_file_takes_it_from_the_agent(home):

@@ -373,7 +373,6 @@ def test_key_copy_hint_follows_ssh_config(tmp_path: Path, server: SshServer) -> 
 
 @pytest.mark.parametrize("kind", ["ssh-rsa", "ecdsa-sha2-nistp256"])
 def test_rejected_key_is_reported_for_every_key_type(tmp_path: Path, server: SshServer, kind: str) -> None:
-    """paramiko tries each file as every kind of key, and reports the last attempt."""
     other = tmp_path / "other"
     other.write_bytes(asyncssh.generate_private_key(kind).export_private_key())
     pinned = PinnedKey((HostKey.parse(server.host_key_line),))
@@ -583,7 +582,7 @@ def test_key_of_another_user_gets_a_command_to_take_it_over(
     shell: Shell, key: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     denied = PermissionError(errno.EACCES, "Permission denied", str(key))
-    monkeypatch.setattr(paramiko.RSAKey, "from_private_key_file", Mock(side_effect=denied))
+    monkeypatch.setattr(paramiko.Ed25519Key, "from_private_key_file", Mock(side_effect=denied))
 
     with pytest.raises(LoginRefused, match=r"cannot be read \(Permission denied\)") as refused:
         shell.connect()

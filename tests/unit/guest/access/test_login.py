@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from homelab.clients.ssh.host_keys import HostKey, LoginRefused, PinnedKey
+from homelab.clients.ssh.host_keys import HostKey, KeyRefused, LoginRefused, PinnedKey
 from homelab.errors import FORBIDDEN, ChangedIdentity, NodeFailed, Refused, Unreachable
 from homelab.guest.access.login import GuestAccess, VmUnresponsive
 from homelab.model import TAG_UNFINISHED
@@ -166,3 +166,16 @@ def test_refused_login_is_reported_with_its_own_cure_although_the_agent_knows_no
         guests.connect(NODE, vm())
 
     assert (failed.value.why, failed.value.cure) == (refused.why, refused.cure)
+
+
+def test_vm_that_refuses_one_key_gets_the_hint_for_a_locked_one_first(tmp_path):
+    guests = access(tmp_path)
+    guests.keys.keep(UUID, str(KEY))
+    guests.pve.agent_interfaces.return_value = ()
+    refused = KeyRefused("SSH", "", "", user="root", public_key="old.pub", commands=(), untried_key_hint="Unlock it.")
+    guests.shells.guest.side_effect = [FakeShell(Mock(side_effect=refused))]
+
+    with pytest.raises(NodeFailed) as failed:
+        guests.connect(NODE, vm())
+
+    assert failed.value.cure.startswith("Unlock it.\n")

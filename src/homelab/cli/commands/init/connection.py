@@ -180,7 +180,7 @@ class FirstNodeConnector:
             raise _not_proxmox_error(endpoint, error, probes.describe_failure(endpoint))
         if self.prompts.uses_defaults:
             raise error
-        if isinstance(error, KeyRefused):
+        if isinstance(error, KeyRefused) and not error.untried_key_hint:
             commands = [f"  {line}" for line in error.commands]
             self.prompts.explain(
                 f"{error}", "To allow SSH logins from this machine, run this in another terminal:", *commands

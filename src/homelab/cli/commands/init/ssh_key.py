@@ -6,7 +6,8 @@ from typing import NamedTuple
 
 from homelab.cli.commands.init.connection import FirstNode
 from homelab.cli.commands.init.env_text import EnvBlock, EnvSetting
-from homelab.clients.ssh.private_keys import PUBLIC_SUFFIX, UsedKey, find_login_keys, opens_without_passphrase
+from homelab.clients.ssh.key_files import PUBLIC_SUFFIX, opens_without_passphrase
+from homelab.clients.ssh.private_keys import UsedKey, find_login_keys
 from homelab.config.files import is_file
 from homelab.errors import or_none
 from homelab.model.settings import Config

@@ -27,7 +27,7 @@ def make_key(path):
 
 
 def choose(key, key_files, directory, *, has_vms=False, **environment):
-    used = identify_used_key(SimpleNamespace(auth_handler=SimpleNamespace(private_key=key)), key_files)
+    used = identify_used_key(key.asbytes(), key_files)
     first = SimpleNamespace(root=SimpleNamespace(find_used_key=lambda: used))
     choice = choose_key(first, load_without_file(environment)[0], directory, has_vms=has_vms)
     choice.write_public_file()

@@ -1,0 +1,99 @@
+"""Offers keys to a machine whose host key has been verified, and records what happens to each."""
+
+import threading
+import time
+from contextlib import suppress
+
+import paramiko
+from paramiko.ssh_exception import PartialAuthentication
+
+from homelab.clients.ssh.key_files import CERTIFICATE_SUFFIX, get_key_type
+from homelab.clients.ssh.private_keys import KeyResult, KeyRing, Offer
+from homelab.runtime.durations import format_duration
+
+
+def authenticate(transport: paramiko.Transport, keys: KeyRing, timeout_s: float) -> bytes | None:
+    """Return the public key that logs in, or None if there is none. `keys` then has the result of each.
+
+    `timeout_s` limits each answer of the machine, and does not include the time that an agent takes to sign.
+    Raises SSHException, EOFError or OSError if the connection fails for a reason other than the keys.
+    """
+    for offer in keys.list_offers():
+        result = _try_key(transport, keys, offer, timeout_s)
+        if result is KeyResult.ACCEPTED:
+            return offer.public
+        keys.record(offer.source, result)
+        if result is KeyResult.NOT_APPROVED:  # only the agent's keys are left, and each would take as long
+            break
+    return None
+
+
+def _try_key(transport: paramiko.Transport, keys: KeyRing, offer: Offer, timeout_s: float) -> KeyResult:
+    signer = _Signer(offer)
+    with suppress(paramiko.SSHException, EOFError):  # the machine has closed the connection
+        _send_key(transport, keys.options.user, signer, timeout_s)
+    if transport.is_authenticated():
+        return KeyResult.ACCEPTED
+    if signer.failure:
+        return signer.failure
+    # sshd disconnects after MaxAuthTries keys. If it does so at the first key, something else is wrong.
+    if not transport.is_active() and not keys.list_sources(
+        KeyResult.REFUSED, KeyResult.NOT_SIGNED, KeyResult.NOT_ENOUGH
+    ):
+        raise EOFError
+    if not signer.has_begun:
+        return KeyResult.NOT_OFFERED
+    answer = transport.get_exception()
+    if isinstance(answer, PartialAuthentication):
+        if "keyboard-interactive" in answer.allowed_types:
+            _ask_for_second_factor(transport, keys)
+        return KeyResult.ACCEPTED if transport.is_authenticated() else KeyResult.NOT_ENOUGH
+    return KeyResult.REFUSED
+
+
+def _send_key(transport: paramiko.Transport, user: str, signer: "_Signer", timeout_s: float) -> None:
+    """Send the key, and wait for the answer. Raises TimeoutError if the machine is silent."""
+    answered = threading.Event()
+    transport.auth_publickey(user, signer, answered)
+    if not answered.wait(timeout_s) and signer.has_begun:
+        signer.finished.wait()
+        answered.wait(signer.finished_at + timeout_s - time.monotonic())
+    if not answered.is_set():
+        raise TimeoutError(f"no answer to the login within {format_duration(timeout_s)}")
+
+
+def _ask_for_second_factor(transport: paramiko.Transport, keys: KeyRing) -> None:
+    """Pass the machine's questions to the terminal. A scheduled run succeeds only if there are none."""
+    transport.auth_timeout = keys.agent.timeout_s
+    with suppress(paramiko.SSHException):
+        transport.auth_interactive_dumb(keys.options.user, (lambda *_: []) if keys.options.is_unattended else None)
+
+
+class _Signer(paramiko.PKey):
+    """An offer in the form that paramiko takes. paramiko asks for the signature from the connection's thread."""
+
+    def __init__(self, offer: Offer) -> None:
+        super().__init__()
+        self._offer = offer
+        self.has_begun = False
+        self.finished = threading.Event()
+        self.finished_at = 0.0
+        self.failure: KeyResult | None = None
+
+    def get_name(self) -> str:
+        return get_key_type(self._offer.public)
+
+    def asbytes(self) -> bytes:
+        return self._offer.public
+
+    def sign_ssh_data(self, data: bytes, algorithm: str | None = None) -> paramiko.Message:
+        """Return the signature, or an empty one, which the machine refuses. An exception would end the connection."""
+        self.has_begun = True
+        try:
+            return paramiko.Message(self._offer.sign(data, (algorithm or "").removesuffix(CERTIFICATE_SUFFIX)))
+        except OSError as error:
+            self.failure = KeyResult.NOT_APPROVED if isinstance(error, TimeoutError) else KeyResult.NOT_SIGNED
+            return paramiko.Message()
+        finally:
+            self.finished_at = time.monotonic()
+            self.finished.set()
