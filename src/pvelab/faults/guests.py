@@ -235,6 +235,12 @@ def slow_boot(site: Site, machine: str = ALL, seconds: float = 480.0) -> None:
     _plant(site, machine, Defect.SLOW_BOOT, float(seconds))
 
 
+@FAULTS.add("emergency-mode")
+def emergency_mode(site: Site, machine: str = ALL) -> None:
+    """Guests that boot from now on end in an emergency shell. They have no network, and write only their log."""
+    _plant(site, machine, Defect.EMERGENCY_MODE)
+
+
 @FAULTS.add("sudo-password")
 def sudo_password(site: Site, machine: str) -> None:
     """sudo asks for a password on a running machine."""

@@ -52,6 +52,9 @@ class Boot:
         if not mounts.mount_all(self.guest):
             return
         self.guest.has_os = True
+        if self.guest.defect_values(Defect.EMERGENCY_MODE):
+            self.guest.is_in_emergency_mode = True
+            return
         delay_s = sum(how for how in self.guest.defect_values(Defect.SLOW_BOOT) if isinstance(how, float))
         self.guest.after(delay_s + pace.network_s, self._network)
         self.guest.after(delay_s + pace.sshd_s, self._sshd)

@@ -29,6 +29,7 @@ class Defect(Enum):
     FLAPS = "a Flapping"
     SLOW = "how many seconds the first start of k3s takes"
     SLOW_BOOT = "for how many seconds it works on its disks before its network comes up"
+    EMERGENCY_MODE = "its boot ends in an emergency shell"
     LATE_ADDRESS = "for how many boots an OS keeps a DHCP lease in place of its static address"
     CLOUD_INIT = "error, degraded or hang"
     APT_LOCK = "until how many seconds after the boot something holds dpkg's lock; 0.0: for ever"

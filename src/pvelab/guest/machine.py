@@ -127,6 +127,7 @@ class GuestMachine:
     booted_at: float = 0.0
     has_os: bool = False
     """An OS is booting or running. A machine that hangs has none."""
+    is_in_emergency_mode: bool = False
     is_booted: bool = False
     is_paused: bool = False
     is_frozen: bool = False

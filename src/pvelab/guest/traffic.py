@@ -12,6 +12,8 @@ if TYPE_CHECKING:
 
 SENT_BYTES_PER_S = 2_000
 WRITTEN_BYTES_PER_S = 40_000
+LOGGED_BYTES_PER_S = 500
+"""In emergency mode, a guest writes only its log."""
 READ_BYTES_PER_BOOT = 300 << 20
 """Afterwards, a guest reads only from its cache."""
 
@@ -44,7 +46,8 @@ class Meter:
         if is_sending or self.was_sending:
             self.sent_bytes += elapsed_s * SENT_BYTES_PER_S
         if is_writing or self.was_writing:
-            self.written_bytes += elapsed_s * WRITTEN_BYTES_PER_S
+            bytes_per_s = LOGGED_BYTES_PER_S if machine.is_in_emergency_mode else WRITTEN_BYTES_PER_S
+            self.written_bytes += elapsed_s * bytes_per_s
         self.read_at, self.was_sending, self.was_writing = now, is_sending, is_writing
         disk_bytes = None if self.is_qemu_blocked else (self.read_bytes, int(self.written_bytes))
         return Traffic(int(self.sent_bytes), disk_bytes)

@@ -157,11 +157,11 @@ def never_joined(lab: Lab) -> None:
 
 
 def hang(lab: Lab, node: str = "pve3", *, is_busy: bool = False) -> None:
-    """Restart the VM so that it hangs in this one boot. One that `is_busy` keeps using its disks, so it is not dead."""
+    """Restart the VM so that it hangs in this one boot. One that `is_busy` keeps writing its log, so it is not dead."""
     vmid, vm = vm_on(lab, node)
     name = vm["config"]["name"]
-    slow_boot = lab.passing_fault("slow-boot", machine=name, seconds=86_400)
-    with slow_boot if is_busy else lab.passing_fault("stuck-boot", vm=name):
+    emergency_mode = lab.passing_fault("emergency-mode", machine=name)
+    with emergency_mode if is_busy else lab.passing_fault("stuck-boot", vm=name):
         lab.shell(node, f"qm stop {vmid}; qm start {vmid}")
 
 
