@@ -5,7 +5,7 @@ import re
 
 from support.output import unwrapped
 from support.scenarios.long_waits import with_sparse_polling
-from support.scenarios.world import NAME, until_not_ready, vm_on
+from support.scenarios.world import NAME, change, until_not_ready, vm_on
 
 CRON = ("--cron", "--every", "2")
 
@@ -40,6 +40,9 @@ def test_start_and_restart_are_shown_as_repairs_and_the_owners_work_is_not(lab, 
     state, repair = status(homelab)
     assert (state, repair["vm"], repair["symptom"], repair["remedy"]) == ("on", NAME, "hung", "restart")
     assert started[1]["repaired_at"] < repair["failed_at"] < repair["repaired_at"]
+
+    change(lab, 102, tags="homelab;homelab-keep")
+    assert f"on except for {NAME} (tagged homelab-keep), checked" in homelab("status").out
 
 
 def test_scheduled_run_that_could_not_repair_is_not_called_on(lab, homelab):

@@ -6,13 +6,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from homelab.assessment.status.self_repair import Schedule, State, judge
+from homelab.assessment.status.self_repair import Schedule, State, find_obstacle, judge
 from homelab.cli.run_history import describe_repair_limit
 from homelab.errors import Problem
+from homelab.model import Verdict
 from homelab.model.settings import HungVm, Step, StoppedVm
 from homelab.state.schedule import last_scheduled_run
 from homelab.state.schedule.last_scheduled_run import ScheduledRun
-from unit.builders import NOW, config, node_config
+from unit.builders import NOW, config, k3s_cluster, k3s_node, node_config, node_facts, vm
 
 
 def run(minutes_ago=3, exit_code=0, every=2, **fields):
@@ -106,3 +107,20 @@ def test_run_is_read_as_it_was_written(tmp_path):
     last_scheduled_run.write(tmp_path, "id", recorded)
 
     assert last_scheduled_run.read(tmp_path, "id") == recorded
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_cordoned", "obstacle"),
+    [
+        ({}, False, ""),
+        ({"vm": None}, False, ""),
+        ({"config": node_config(is_enabled=False)}, False, "NODE_ENABLED_1=0"),
+        ({"vm": vm({"tags": "homelab;homelab-keep"})}, False, "tagged homelab-keep"),
+        ({"vm": vm(is_ha_managed=True)}, False, "managed by HA"),
+        ({}, True, "cordoned"),
+    ],
+)
+def test_vm_that_would_stay_off_after_a_crash_has_an_obstacle(changes, is_cordoned, obstacle):
+    cluster = k3s_cluster(k3s_node("k3s-vm-pve1", is_cordoned=is_cordoned))
+
+    assert find_obstacle(node_facts(Verdict.HEALTHY, vm())._replace(**changes), cluster) == obstacle

@@ -1,10 +1,14 @@
 """Decides whether the schedule on this machine would repair a VM, and says why not. Pure."""
 
+from collections.abc import Sequence
 from enum import Enum
 from typing import NamedTuple
 
 from homelab.errors import ExitCode
+from homelab.model import TAG_KEEP, K3sFacts, NodeFacts
+from homelab.planning.schedule.signs import is_cordoned_by_others
 from homelab.runtime.durations import format_rough_duration
+from homelab.state import vm_notes
 from homelab.state.schedule.last_scheduled_run import ScheduledRun
 
 MAX_INTERVAL_MINUTES = 60
@@ -41,8 +45,24 @@ class SelfRepair(NamedTuple):
     schedule: Schedule = Schedule()
 
 
-def judge(schedule: Schedule, limit: str, now: float) -> SelfRepair:
-    """Return the state. `limit` is that of the present settings, which the next run will have."""
+def find_obstacle(node: NodeFacts, k3s: K3sFacts) -> str:
+    """Return what keeps the schedule from repairing this VM, or "". The marks of `homelab stop` do not count."""
+    if node.vm is None:
+        return ""
+    if not node.config.is_enabled:
+        return f"{node.config.key('NODE_ENABLED')}=0"
+    if TAG_KEEP in vm_notes.read(node.vm.config).tags_without_stop:
+        return f"tagged {TAG_KEEP}"
+    if node.vm.status.is_ha_managed:
+        return "managed by HA"
+    return "cordoned" if is_cordoned_by_others(node, k3s, token=None) else ""
+
+
+def judge(schedule: Schedule, limit: str, now: float, left_out: Sequence[str] = ()) -> SelfRepair:
+    """Return the state.
+
+    `limit` is that of the present settings, which the next run will have. `left_out` describes the VMs that it skips.
+    """
     run = schedule.last_run
     minutes = (run and run.interval_minutes) or schedule.interval_minutes or MAX_INTERVAL_MINUTES
     idle_s = now - max(filter(None, (run and run.ended_at, schedule.installed_at)), default=now)
@@ -64,4 +84,8 @@ def judge(schedule: Schedule, limit: str, now: float) -> SelfRepair:
         return SelfRepair(State.FAILING, f"not working: could not check the VMs {ago}", schedule)
     if limit := run.repair_limit or limit:
         return SelfRepair(State.LIMITED, f"limited: {limit}", schedule)
-    return SelfRepair(State.ON, f"on, checked {ago}", schedule)
+    return SelfRepair(State.ON, f"on{_describe_exceptions(left_out)}, checked {ago}", schedule)
+
+
+def _describe_exceptions(left_out: Sequence[str]) -> str:
+    return f" except for {' and '.join(left_out)}" if left_out else ""
