@@ -95,7 +95,8 @@ class Week:
         self.interval = minutes.step
         self.lab.reset("self-founded", servers=1)
         url = self.receiver.url
-        self.lab.write_env(self.home / ".env", NOTIFY_URL=f"{url}/notify", PING_URL=f"{url}/ping")
+        hung_vm = "rebuild" if self.is_slow else None  # the value with which a mistake would cost the most
+        self.lab.write_env(self.home / ".env", NOTIFY_URL=f"{url}/notify", PING_URL=f"{url}/ping", HUNG_VM=hung_vm)
         local = time.localtime(self.clock.now())
         self.clock.advance(60 * ((120 + minutes.start - 60 * local.tm_hour - local.tm_min) % DAY))
         began_at = self.clock.now() - 60 * minutes.start

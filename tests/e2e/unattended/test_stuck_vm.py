@@ -57,7 +57,8 @@ def test_only_server_is_started_restarted_and_rebuilt_30_minutes_after_the_alert
     alert = receiver.taken()[-1]
 
     assert ANNOUNCEMENT in f"{alert.title} {alert.text}"
-    assert "To prevent that, give the VM the tag homelab-keep" in alert.text
+    assert ("keep its console open" in alert.text, "stop k3s-vm-pve1" in alert.text) == (True, True), alert.text
+    assert "Plan: 1 to rebuild, 2 unchanged." in homelab("plan").out
 
     assert (run_later(25).exit_code, uuids(lab), receiver.taken()) == (3, systems, [])
 
@@ -92,9 +93,22 @@ def test_guards_and_people_hold_the_rebuild_back_and_it_is_announced_again(lab, 
     assert (uuids(lab), count_shutdowns(lab)) == (systems, shutdowns)
 
 
+def test_owner_who_resets_the_vm_at_the_last_moment_keeps_its_os_and_can_stop_it(lab, homelab, run_later, systems):
+    crash_and_restart_in_vain(lab, run_later)
+    shutdowns = count_shutdowns(lab)
+    before(lab, "POST /nodes/pve3/qemu", lambda: lab.shell("pve3", "qm reset 102"))  # after the run has decided
+
+    for minutes in (31, 40):
+        assert "someone may be working on it" in run_later(minutes, HUNG_VM="rebuild").text
+
+    assert (uuids(lab), count_shutdowns(lab)) == (systems, shutdowns)
+    assert homelab("stop", NAME).exit_code == 0
+
+
 def test_manual_run_rebuilds_at_once_after_a_countdown(lab, homelab, run_later, systems):
     crash_and_restart_in_vain(lab, run_later)
 
+    assert "Plan: 1 to rebuild" in homelab("plan", **ONLY_PVE3).out
     cancelled = homelab.at_terminal("no\n", **ONLY_PVE3)
 
     assert (cancelled.exit_code, "Rebuilding in 10s" in cancelled.err, uuids(lab)) == (130, True, systems)
@@ -129,7 +143,7 @@ def test_boot_with_busy_disks_is_left_alone_and_causes_an_alert_after_an_hour(la
         assert ("may be checking a file system" in status, f"restart {NAME}" in status) == (True, False), status
 
     lab.fault("slow-boot", machine=NAME, seconds=7200)
-    lab.power_off(102)
+    lab.shell("pve3", "qm stop 102; qm start 102")
     for minutes in (2, 2):
         run_later(minutes, NOTIFY_URL=receiver.url)
     assert_status_advises_waiting()  # before a restart is due
@@ -143,6 +157,7 @@ def test_boot_with_busy_disks_is_left_alone_and_causes_an_alert_after_an_hour(la
     (alert,) = receiver.taken()
     assert alert.title.endswith("has not finished booting: needs attention")
     assert "may be checking a file system" in alert.text
+    assert f"rebuild {NAME}" in alert.text
     assert_status_advises_waiting()
     assert count_shutdowns(lab) == 0
 

@@ -29,7 +29,7 @@ def test_vm_hangs_only_if_it_is_known_to_have_an_agent_and_no_port_is_open(
 ):
     monkeypatch.setattr(diagnosis, "find_listening", lambda targets: [one for one in targets if one[1] in open_ports])
     found = vm({"ipconfig0": "ip=192.0.2.5/24"})
-    run = context(Mock(**{"agent_interfaces.side_effect": NO_AGENT}))
+    run = context(Mock(**{"agent_interfaces.side_effect": NO_AGENT, "tasks.return_value": ()}))
     if had_agent:
         hangs.record_agent(run.journal, found)
 

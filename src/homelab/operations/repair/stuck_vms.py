@@ -5,18 +5,20 @@ from homelab.context import Context
 from homelab.errors import Problem, join_hints, run_hint
 from homelab.guest.access.login import describe_console
 from homelab.k3s_manager import K3sManager
-from homelab.model import Action, NodeFacts, Outcome, OutcomeKind
+from homelab.model import Action, NodeFacts, Outcome, OutcomeKind, Plan
 from homelab.model.settings import Operation, VmRequest
 from homelab.operations import runner
 from homelab.operations.repair.dead_vms import watch_disks
 from homelab.operations.repair.stopped_vms import count_down_to_rebuild
 from homelab.planning.schedule.hung_vm import Hang
 from homelab.planning.schedule.stuck_vm import (
-    BUSY_ALERT_S,
     NOTICE_S,
+    advise_on_busy_disks,
     describe_announcement,
     describe_objection,
+    is_boot_overdue,
     list_rebuild_objections,
+    measure_notice_left_s,
 )
 from homelab.runtime.invocation import command
 from homelab.state.records import silent_boots
@@ -36,8 +38,8 @@ def is_rebuild_due(context: Context, hang: Hang, *, is_confirmed: bool) -> bool:
         _hold_back(context, node, objection)
         return False
     is_unattended = context.config.request.is_unattended
-    announced_at = node.boot.announced_at
-    if is_unattended and announced_at is not None and (left_s := announced_at + NOTICE_S - context.clock.now()) > 0:
+    left_s = measure_notice_left_s(node, context.config, context.clock.now())
+    if is_unattended and left_s:
         _report(context, node, describe_announcement(node, left_s))
         return False
     if not _are_disks_idle(context, node):
@@ -45,7 +47,7 @@ def is_rebuild_due(context: Context, hang: Hang, *, is_confirmed: bool) -> bool:
     context.result.drop_failures(node.label)
     if not throttle.attempt(context, f"guards:{node.config.vm_name}", lambda: _passes_guards(context, node)):
         return False
-    if is_unattended and announced_at is None:
+    if is_unattended and left_s is None:
         # Under the lock, because a run that is locked out later would not send the announcement.
         runner.perform(context, lambda: silent_boots.record_announcement(context.journal, node.found, is_valid=True))
         _report(context, node, describe_announcement(node, NOTICE_S), OutcomeKind.REBUILD_ANNOUNCED)
@@ -55,13 +57,26 @@ def is_rebuild_due(context: Context, hang: Hang, *, is_confirmed: bool) -> bool:
     return True
 
 
+def preview_rebuild(context: Context, hang: Hang, rebuilt_count: int) -> Plan | None:
+    """Return the rebuild that `is_rebuild_due` would allow, or None. It does not take the time to watch the disks."""
+    if any(list_rebuild_objections(hang, context.config, rebuilt_count)):
+        return None
+    plan = _plan_rebuild(context, hang.node)
+    (node,) = plan.nodes
+    if node.action is not Action.REPLACE:
+        return None
+    delay = f"{NOTICE_S // 60} minutes after its announcement, " if context.config.request.is_unattended else ""
+    note = "; ".join(filter(None, (node.note, f"{delay}unless its disks are busy")))
+    return plan._replace(nodes=(node._replace(note=note),))
+
+
 def report_busy_disks(context: Context, node: NodeFacts) -> None:
     """Report a VM that may be checking a file system. That is no alert during the first hour of its boot."""
     silent_boots.record_busy_disks(context.journal, node.found)
-    why = "its disks are busy, so it may be checking a file system, and is neither restarted nor rebuilt"
+    why = "its disks are busy, so it is neither restarted nor rebuilt automatically"
     what = f"{node.config.vm_name} has not finished booting"
-    _report(context, node, Problem(what, why, describe_console(node.found)))
-    if context.clock.now() - node.boot.booted_at < BUSY_ALERT_S:
+    _report(context, node, Problem(what, why, join_hints(advise_on_busy_disks(node), describe_console(node.found))))
+    if not is_boot_overdue(node):
         context.result.excused.add(node.label)
 
 
@@ -72,10 +87,14 @@ def report_failed_rebuild(context: Context, node: NodeFacts) -> None:
     context.report.add([Outcome.failed(node.label, Problem(what, why, node.cure))])
 
 
+def _plan_rebuild(context: Context, node: NodeFacts) -> Plan:
+    scoped = context.with_requests({node.config.number: REBUILD})
+    return phases.make_plan(scoped, K3sManager(scoped))
+
+
 def _passes_guards(context: Context, node: NodeFacts) -> bool:
     """Return whether the guards, the preflight checks and the checkpoint allow the rebuild, and report it if not."""
-    scoped = context.with_requests({node.config.number: REBUILD})
-    (plan,) = phases.make_plan(scoped, K3sManager(scoped)).nodes
+    (plan,) = _plan_rebuild(context, node).nodes
     if plan.action is not Action.REPLACE:
         _hold_back(context, node, plan.reason, join_hints(*(problem.cure for problem in plan.problems)))
     return plan.action is Action.REPLACE

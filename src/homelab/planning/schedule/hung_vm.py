@@ -55,6 +55,8 @@ def list_evidence(node: NodeFacts, k3s: K3sFacts, now: float, *, has_agent_answe
         evidence["k3s"] = f"not Ready for {format_rough_duration(now - k3s_node.not_ready_since)}"
     if vm.is_running:  # otherwise this run has started it
         evidence["Started"] = f"{format_rough_duration(vm.status.uptime_s)} before this run"
+    if node.boot.has_busy_disks:
+        evidence["Disks"] = "busy, so it may be checking a file system"
     evidence["Console"] = f"run on {vm.node}: qm terminal {vm.vmid}"
     return [
         f"{node.config.vm_name} is not responding, although Proxmox shows it as running.",
@@ -67,14 +69,17 @@ def has_had_time(lasted_s: float) -> bool:
     return lasted_s >= MIN_HANG_S - EARLY_TIMER_S
 
 
+def has_had_time_to_boot(booting_s: float, config: Config) -> bool:
+    return booting_s >= config.guest.start_timeout_s and has_had_time(booting_s)
+
+
 def measure_stillness_s(first: VmStatus, last: VmStatus, config: Config) -> int | None:
     """Return for how long a VM has not sent, read or written anything between two readings, while QEMU answered.
 
     Return None if it has, or if that is unknown. Firmware and a boot can be just as still, so the first reading counts
     only if the VM has had its time since its last start. The time is the VM's uptime, which no clock change affects.
     """
-    may_be_booting = first.uptime_s < config.guest.start_timeout_s or not has_had_time(first.uptime_s)
-    if may_be_booting or last.uptime_s < first.uptime_s:
+    if not has_had_time_to_boot(first.uptime_s, config) or last.uptime_s < first.uptime_s:
         return None
     if any(status.is_qemu_blocked or status.qmpstatus != "running" or status.lock for status in (first, last)):
         return None
@@ -102,7 +107,8 @@ def list_objections(hang: Hang, config: Config) -> Iterator[str]:
     is_first_since_crash = boot.follows_crash and boot.cause is BootCause.START
     if not is_first_since_crash and hang.history.since_restart_s is not None and hang.history.since_restart_s < DAY_S:
         yield "it was already restarted less than 24 hours ago"
-    if not (hang.is_dead or has_had_time(hang.history.hung_for_s)):
+    has_waited = has_had_time(hang.history.hung_for_s) and has_had_time_to_boot(boot.since_reset_s, config)
+    if not (hang.is_dead or has_waited):
         yield f"it first gets {MIN_HANG_S // 60} minutes to recover"
 
 

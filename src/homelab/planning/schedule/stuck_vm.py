@@ -4,22 +4,43 @@ import math
 from collections.abc import Iterator
 
 from homelab.errors import Problem, join_hints, run_hint
-from homelab.model import TAG_KEEP, K3sFacts, NodeFacts, VmFacts, VmStatus
-from homelab.model.history import BootCause
+from homelab.model import DAY_S, TAG_KEEP, K3sFacts, NodeFacts, VmFacts, VmStatus
+from homelab.model.history import BootCause, SilentBoot
 from homelab.model.settings import Config, HungVm, Step, StoppedVm
+from homelab.planning.options.option_rules import find_cloud_init_drive
 from homelab.planning.schedule.hung_vm import Hang, list_standing_objections
 from homelab.runtime.durations import format_duration, format_period
 from homelab.runtime.invocation import command
 
 NOTICE_S = 30 * 60
 """The time between the announcement of a rebuild and the rebuild."""
+NOTICE_VALID_S = 3 * 3600
+"""A frequent schedule that has not acted on an announcement by then was off, and may have missed a recovery."""
 BUSY_BYTES_PER_S = 16 * 1024
 """A file system check on a slow disk does more than this, and the log of an emergency shell does less."""
 BUSY_ALERT_S = 3600
 LOST_AFTER_S = 60
 """Kubernetes marks a node as not Ready within this time of its last report, which a quick start can precede."""
-WAIT_FOR_DISKS = "Its disks are busy, so it may be checking a file system. Give it time to finish."
-PREVENTION = f"To prevent that, give the VM the tag {TAG_KEEP} in Proxmox."
+
+
+def may_be_checking_disks(node: NodeFacts) -> bool:
+    """Return whether busy disks would mean that the VM is still booting, so that it must not be forced off.
+
+    Proxmox does not show a reboot from inside. A boot opens no port until it has checked its file systems, whereas an
+    OS that is only overloaded keeps its ports open.
+    """
+    has_no_open_port = node.is_hung and not node.has_blocked_disks
+    return has_no_open_port or node.boot.cause is not BootCause.OTHER
+
+
+def measure_notice_left_s(node: NodeFacts, config: Config, now: float) -> float | None:
+    """Return the time until the announced rebuild is due, or None if it has to be announced first."""
+    if node.boot.announced_at is None:
+        return None
+    age_s = now - node.boot.announced_at
+    if config.request.is_frequent and age_s > NOTICE_VALID_S:
+        return None
+    return max(NOTICE_S - age_s, 0)
 
 
 def are_disks_busy(first: VmStatus, last: VmStatus) -> bool | None:
@@ -53,15 +74,14 @@ def list_rebuild_objections(hang: Hang, config: Config, rebuilt_count: int) -> I
     """
     node = hang.node
     boot = node.boot
+    yield from _check_restart(hang)
     if objection := find_objection_of_settings(node, config):
         yield objection
     yield from list_standing_objections(hang, config)
     if node.has_blocked_disks or not node.is_hung:
         yield "it may still accept connections"
-    if boot.cause is not BootCause.RESTART:
-        yield "it has been started again since that restart, so someone may be working on it"
-    if any((member.not_ready_since or 0) > boot.booted_at for member in hang.k3s.nodes_of(node.found)):
-        yield "its k3s node has reported since that restart"
+    if cd := _find_inserted_cd(node.found):
+        yield f"its CD drive holds {cd}, so it may be running a rescue system"
     # A rebuild that was interrupted before it had shut the VM down does not count.
     was_interrupted = boot.booted_at < (node.past.replaced_at or 0) <= node.past.now
     if node.past.was_replaced_recently and not was_interrupted:
@@ -70,13 +90,52 @@ def list_rebuild_objections(hang: Hang, config: Config, rebuilt_count: int) -> I
         yield f"the limit MAX_REPLACEMENTS={config.policy.max_replacements} has been reached"
 
 
+def _check_restart(hang: Hang) -> Iterator[str]:
+    """Yield the reasons why the failed restart may say nothing about the VM as it is now."""
+    boot = hang.node.boot
+    if objection := find_objection_to_boot(boot):
+        yield objection
+    if any((member.not_ready_since or 0) > boot.booted_at for member in hang.k3s.nodes_of(hang.node.found)):
+        yield "its k3s node has reported since that restart"
+    if (hang.history.since_restart_s or 0) >= DAY_S:
+        yield "that restart was more than 24 hours ago"
+
+
+def find_objection_to_boot(boot: SilentBoot) -> str:
+    """Return why the VM may no longer be in the boot that the schedule's restart began, or ""."""
+    if boot.cause is not BootCause.RESTART:
+        return "it has been started again or reset since homelab restarted it, so someone may be working on it"
+    return "" if boot.are_resets_known else "Proxmox does not show whether someone has reset it"
+
+
+def _find_inserted_cd(vm: VmFacts) -> str:
+    """Return the volume of a CD, or "". The boot order does not matter, because the boot menu overrides it."""
+    drives = (drive for drive in vm.config.drives if drive.is_cdrom and drive != find_cloud_init_drive(vm.config))
+    return next((drive.volume for drive in drives if drive.volume != "none"), "")
+
+
+def is_boot_overdue(node: NodeFacts) -> bool:
+    """Return whether busy disks have stopped being a good explanation for the VM's silence."""
+    return node.boot.silent_for_s >= BUSY_ALERT_S
+
+
+def advise_on_busy_disks(node: NodeFacts) -> str:
+    """Return the cure for a silent VM whose disks are busy."""
+    if is_boot_overdue(node):
+        return _rebuild_hint(node, "It may be checking a file system. If its console shows no progress, rebuild it:")
+    return "It may be checking a file system. Give it time to finish."
+
+
 def advise_rebuild(node: NodeFacts, config: Config) -> str:
     """Return the cure for a VM whose restart has failed."""
     if node.boot.has_failed_rebuild:
         return "Neither a restart nor a new OS has helped, so check the VM's hardware, storage and network in Proxmox."
-    may_be_rebuilt = not find_objection_of_settings(node, config) and TAG_KEEP not in node.found.config.tags
-    automatic = f"Otherwise, a run will rebuild it if that is safe. {PREVENTION}" if may_be_rebuilt else ""
-    return join_hints(_rebuild_hint(node, "A restart has not helped. To rebuild the VM, run:"), automatic)
+    rebuild = _rebuild_hint(node, "A restart has not helped. To rebuild the VM, run:")
+    if objection := find_objection_of_settings(node, config):
+        return join_hints(rebuild, f"It is not rebuilt automatically, because {objection}.")
+    if TAG_KEEP in node.found.config.tags:
+        return rebuild
+    return join_hints(rebuild, "Otherwise, a run will rebuild it if that is safe.", _prevention_hint(node))
 
 
 def advise_rebuild_after_restart(node: NodeFacts, k3s: K3sFacts) -> str:
@@ -103,7 +162,7 @@ def describe_announcement(node: NodeFacts, left_s: float) -> Problem:
     return Problem(
         f"{node.config.vm_name} is stuck on boot, and will be rebuilt in {format_period(left_s)}",
         "a restart has not helped, so it gets a new OS and keeps its old disk",
-        join_hints(PREVENTION, _rebuild_hint(node, "To rebuild it now, run:")),
+        join_hints(_prevention_hint(node), _rebuild_hint(node, "To rebuild it now, run:")),
     )
 
 
@@ -113,6 +172,11 @@ def describe_objection(node: NodeFacts, objection: str, cure: str = "") -> Probl
         f"it is not rebuilt automatically, because {objection}",
         cure or _rebuild_hint(node, "To rebuild the VM, run:"),
     )
+
+
+def _prevention_hint(node: NodeFacts) -> str:
+    text = "To prevent that, keep its console open in Proxmox's web interface, or stop the VM:"
+    return run_hint(text, command("stop", node.config.vm_name))
 
 
 def _rebuild_hint(node: NodeFacts, text: str) -> str:

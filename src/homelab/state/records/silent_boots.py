@@ -4,6 +4,7 @@ from homelab.model import VmFacts
 from homelab.model.history import BootCause, SilentBoot
 from homelab.state import vm_notes
 from homelab.state.journal import Journal, JournalEntry, find_open
+from homelab.state.records import hangs
 
 BOOTED = "scheduled-boot"
 ANSWERED = "boot-answered"
@@ -13,6 +14,8 @@ BUSY = "boot-busy"
 BUSY_VALID_S = 1800
 BOOT_TOLERANCE_S = 300
 """How far an entry may be from the start that it describes. A restart is recorded before the shutdown."""
+UNNOTICED_S = 1800
+"""How long a VM may have been silent before a run found it so. Its uptime does not show a reboot from inside."""
 
 
 def read(journal: Journal, vm: VmFacts) -> SilentBoot:
@@ -39,6 +42,7 @@ def read(journal: Journal, vm: VmFacts) -> SilentBoot:
         has_failed_rebuild=bool(restart) and restart["at"] < replaced_at < booted_at,
         announced_at=find_open(journal, ANNOUNCED, WITHDRAWN, BOOTED, ANSWERED, uuid=uuid).get("at"),
         has_busy_disks=busy.get("at", 0) > max(booted_at, journal.now - BUSY_VALID_S),
+        silent_for_s=min(vm.status.uptime_s, hangs.read_history(journal, vm).hung_for_s + UNNOTICED_S),
     )
 
 

@@ -14,6 +14,7 @@ from homelab.model.settings import HungVm, Operation, Request
 from homelab.operations.repair import dead_vms, stopped_vms, stuck_vms, unresponsive_vms
 from homelab.planning.schedule.hung_vm import DEAD_AFTER_S, MIN_HANG_S, Hang
 from homelab.planning.schedule.stuck_vm import NOTICE_S
+from homelab.report.plan_messages import describe_action
 from homelab.state.records import hangs, silent_boots
 from homelab.state.records.hangs import HangHistory
 from homelab.vm_manager.power.restarter import VmRestarter
@@ -216,3 +217,39 @@ def test_ctrl_c_during_the_countdown_cancels_the_rebuild(world):
 
     with pytest.raises(Interrupted, match=f"{NAME} was not rebuilt"):
         stopped_vms.count_down_to_rebuild(world.context(), NAME)
+
+
+@pytest.mark.parametrize(("since_reset_s", "is_restarted"), [(60, False), (MIN_HANG_S, True)])
+def test_vm_that_was_reset_gets_its_time_to_boot(world, since_reset_s, is_restarted):
+    journal = world.context().journal
+    hangs.record_agent(journal, VM)
+    hangs.record_state(journal, VM, is_hung=True)
+    world.clock.advance(2 * MIN_HANG_S)
+    world.node = HUNG._replace(boot=SilentBoot(since_reset_s=since_reset_s))
+    world.patch.setattr(unresponsive_vms, "measure_stillness_s", lambda *_: DEAD_AFTER_S)
+    world.patch.setattr(unresponsive_vms, "prove_dead", lambda *_: True)
+
+    world.repair(world.node, settings=SCHEDULED)
+
+    assert world.restart.called is is_restarted
+
+
+@pytest.mark.parametrize(
+    ("changes", "guarded_action", "shown"),
+    [
+        pytest.param({}, Action.REPLACE, "rebuild", id="stuck"),
+        pytest.param({}, Action.KEEP, "rebuild after asking", id="guarded"),
+        pytest.param({"boot": SilentBoot(has_failed_restart=True)}, Action.REPLACE, "rebuild after asking", id="reset"),
+        pytest.param({"boot": SilentBoot()}, Action.REPLACE, "restart after asking", id="not-restarted-yet"),
+        pytest.param({"config": node_config(is_adopted=True)}, Action.REPLACE, "keep", id="adopted"),
+    ],
+)
+def test_plan_shows_what_a_run_does_with_a_hung_vm(world, changes, guarded_action, shown):
+    node = HUNG._replace(boot=SilentBoot(BootCause.RESTART, has_failed_restart=True))._replace(**changes)
+    world.patch.setattr(phases, "make_plan", lambda *_: Plan((node_plan(guarded_action, node),), NOT_READY))
+    hangs.record_agent(world.context().journal, VM)
+    context = world.context(config(node.config, hung_vm=HungVm.REBUILD), is_dry_run=True)
+
+    plan = unresponsive_vms.preview_rebuild(context, Plan((node_plan(Action.KEEP, node),), NOT_READY))
+
+    assert describe_action(plan.nodes[0], NOT_READY) == shown

@@ -6,15 +6,18 @@ from homelab.errors import Problem
 from homelab.model import Action, Facts, K3sFacts, Rule, TaskRow, Verdict
 from homelab.model.history import BootCause, SilentBoot
 from homelab.model.settings import HungVm, Operation, Request, Step, StoppedVm, UnusableSetting, VmRequest
-from homelab.planning.schedule.hung_vm import Hang, list_objections
+from homelab.planning.schedule.hung_vm import Hang, list_evidence, list_objections
 from homelab.planning.schedule.repeated_stops import has_crashed
 from homelab.planning.schedule.signs import Reason, Sign
 from homelab.planning.schedule.stuck_vm import (
+    advise_on_busy_disks,
     advise_rebuild,
     advise_rebuild_after_restart,
     are_disks_busy,
     describe_announcement,
     list_rebuild_objections,
+    may_be_checking_disks,
+    measure_notice_left_s,
 )
 from homelab.state.records.hangs import HangHistory
 from homelab.vm_manager import plan
@@ -54,6 +57,8 @@ def with_node(**changes):
     "changes",
     [
         pytest.param({}, id="restarted-within-24-hours"),
+        pytest.param(with_node(vm=vm({"ide0": "none,media=cdrom"})), id="empty-cd-drive"),
+        pytest.param(with_node(vm=vm({"ide2": "local:107/vm-107-cloudinit.qcow2,media=cdrom"})), id="cloud-init-drive"),
         pytest.param({"k3s": DOWN._replace(known_servers=(UUID,))}, id="only-server"),
         pytest.param(with_node(past=past(replaced_at=NOW - DAY_S)), id="rebuilt-yesterday"),
         pytest.param(with_node(past=past(replaced_at=NOW - 60)), id="rebuild-was-killed-before-the-shutdown"),
@@ -82,6 +87,9 @@ def test_vm_that_meets_every_condition_is_rebuilt(changes):
         pytest.param(with_node(vm=vm(is_qemu_blocked=True)), "QEMU itself", id="stalled-storage"),
         pytest.param({"left_alone": Reason(Sign.CORDON, "it is cordoned")}, "cordoned", id="someone-at-work"),
         pytest.param(with_node(boot=BOOT._replace(cause=BootCause.OTHER)), "started again", id="started-by-someone"),
+        pytest.param(with_node(boot=BOOT._replace(are_resets_known=False)), "has reset it", id="unknown-resets"),
+        pytest.param({"history": HISTORY._replace(since_restart_s=DAY_S)}, "more than 24 hours", id="old-restart"),
+        pytest.param(with_node(vm=vm({"ide0": "local:iso/grml.iso,media=cdrom"})), "grml.iso", id="rescue-cd"),
         pytest.param(with_node(vm=KEPT), "homelab-keep", id="tagged"),
         pytest.param(with_node(vm=vm(is_ha_managed=True)), "HA", id="ha"),
         pytest.param(with_node(config=node_config(is_adopted=True)), "adopted", id="adopted"),
@@ -222,3 +230,49 @@ def test_announcement_rounds_the_time_up_to_whole_minutes():
 )
 def test_rebuild_is_the_second_advice_only_if_the_node_has_not_reported_in_this_boot(k3s, is_advised):
     assert ("rebuild k3s-vm-pve1" in advise_rebuild_after_restart(NODE, k3s)) == is_advised
+
+
+def test_advice_names_the_key_that_would_rebuild_the_vm():
+    assert "HUNG_VM is not set to rebuild" in advise_rebuild(NODE._replace(boot=NEVER_STOPPED), config())
+
+
+@pytest.mark.parametrize(
+    ("announced_at", "is_frequent", "left_s"),
+    [
+        pytest.param(None, True, None, id="not-announced"),
+        pytest.param(NOW - 600, True, 1200, id="waiting"),
+        pytest.param(NOW - 1900, True, 0, id="due"),
+        pytest.param(NOW - 6 * 3600, True, None, id="schedule-was-off"),
+        pytest.param(NOW - 6 * 3600, False, 0, id="schedule-runs-rarely"),
+    ],
+)
+def test_announcement_counts_until_the_schedule_has_missed_it(announced_at, is_frequent, left_s):
+    node = NODE._replace(boot=BOOT._replace(announced_at=announced_at))
+
+    assert measure_notice_left_s(node, config(request=Request(is_frequent=is_frequent)), NOW) == left_s
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_protected"),
+    [
+        pytest.param({}, True, id="no-open-port"),
+        pytest.param({"is_hung": False}, False, id="overloaded"),
+        pytest.param({"has_blocked_disks": True}, False, id="accepts-logins"),
+        pytest.param({"is_hung": False, "boot": BOOT}, True, id="silent-since-a-scheduled-start"),
+    ],
+)
+def test_busy_disks_protect_only_a_vm_that_may_be_booting(changes, is_protected):
+    assert may_be_checking_disks(NODE._replace(boot=SilentBoot())._replace(**changes)) is is_protected
+
+
+@pytest.mark.parametrize(("minutes", "is_offered"), [(59, False), (60, True)])
+def test_rebuild_of_a_vm_with_busy_disks_is_offered_after_an_hour(minutes, is_offered):
+    advice = advise_on_busy_disks(NODE._replace(boot=SilentBoot(silent_for_s=60 * minutes)))
+
+    assert ("rebuild k3s-vm-pve1" in advice, "Give it time" in advice) == (is_offered, not is_offered)
+
+
+def test_question_about_a_restart_mentions_busy_disks():
+    node = NODE._replace(boot=SilentBoot(has_busy_disks=True))
+
+    assert any("checking a file system" in line for line in list_evidence(node, DOWN, NOW, has_agent_answered=False))

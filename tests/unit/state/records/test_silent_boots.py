@@ -27,6 +27,7 @@ def play(tmp_path, steps, uptime_steps):
         "busy": lambda: silent_boots.record_busy_disks(journal, vm()),
         "rebuild": lambda: notes.update(description=f"homelab: replaced {vm_notes.format_time(clock.now())}"),
         "old-restart": lambda: hangs.record_restart(journal, vm()),
+        "hang": lambda: hangs.record_state(journal, vm(), is_hung=True),
         "wait": lambda: None,
     }
     for step in steps.split():
@@ -80,3 +81,8 @@ def test_entries_count_only_for_their_boot_and_until_the_vm_responds(tmp_path, s
 )
 def test_disks_count_as_busy_only_while_that_is_the_latest_news(tmp_path, steps, uptime_steps, is_busy):
     assert play(tmp_path, steps, uptime_steps).has_busy_disks is is_busy
+
+
+@pytest.mark.parametrize(("uptime_steps", "silent_for_s"), [(2, 1170), (1000, 600 + silent_boots.UNNOTICED_S)])
+def test_silence_counts_from_the_start_unless_the_vm_hung_much_later(tmp_path, uptime_steps, silent_for_s):
+    assert play(tmp_path, "hang", uptime_steps).silent_for_s == pytest.approx(silent_for_s, abs=1)
