@@ -1,7 +1,9 @@
 """Resolves a name on the command line to a node. It may be the node's name, its VM's name or its VM's VMID."""
 
+import re
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
+from difflib import get_close_matches
 from types import MappingProxyType
 
 from homelab.errors import ConfigError, Problem
@@ -34,7 +36,7 @@ def find_one_vm(config: Config, option: str, name: str, vmids: Mapping[int, int]
     """Return the block number of the VM that the name after this option or command means, or why there is none."""
     numbers = node_numbers_by_name(config, vmids).get(name.lower())
     if numbers is None:
-        return unknown_name_problem(config, option, name, vmids)
+        return unknown_name_problem(config, name, vmids)
     blocks = [block for block in _list_blocks(config) if block.number in numbers]
     candidates = [block for block in blocks if block.vm_name == name.lower()] or blocks
     if len(candidates) == 1:
@@ -83,7 +85,7 @@ def with_request(config: Config, by_name: RequestByName, vmids: Mapping[int, int
             number_by_name[name.lower()] = found
             vm_arguments.append((option, name))
     if unresolved:
-        raise ConfigError(unresolved)
+        raise ConfigError(list(dict.fromkeys(unresolved)))
 
     def numbers(names: Iterable[str]) -> frozenset[int]:
         return frozenset(number_by_name[name.lower()] for name in names)
@@ -131,15 +133,21 @@ def with_request(config: Config, by_name: RequestByName, vmids: Mapping[int, int
     return replace(config, request=request)
 
 
-def unknown_name_problem(config: Config, option: str, name: str, vmids: Mapping[int, int] = NO_VMIDS) -> Problem:
-    """Return the problem to report when the name after this option or command matches no node or VM."""
+def unknown_name_problem(config: Config, name: str, vmids: Mapping[int, int] = NO_VMIDS) -> Problem:
+    """Return the problem to report when a name on the command line matches no host or VM."""
     nodes = dict.fromkeys(block.home for block in _list_blocks(config))
     vms = [node.vm_name + (f" ({vmids[node.number]})" if node.number in vmids else "") for node in config.nodes]
     valid_names = ", ".join([*nodes, *vms])
-    expected = "any configured Proxmox node" if option == "--node" else "any configured Proxmox node or VM"
-    return Problem(
-        f"{option} {name} does not match {expected}", f"the valid names are {valid_names}", "Use one of these names."
-    )
+    similar = _find_similar_name(name.lower(), [*nodes, *(node.vm_name for node in config.nodes)])
+    cure = f"Did you mean {similar}?" if similar else "Use one of these names."
+    return Problem(f"no VM or host is named {name}", f"the valid names are {valid_names}", cure)
+
+
+def _find_similar_name(name: str, known: Iterable[str]) -> str:
+    """Return the name that was probably meant, or "". One with other digits is another machine, not a typing error."""
+    digits = re.findall(r"\d", name)
+    candidates = [other for other in known if re.findall(r"\d", other) == digits]
+    return next(iter(get_close_matches(name, candidates, n=1)), "")
 
 
 def _names_with_options(by_name: RequestByName) -> list[tuple[str, str]]:

@@ -73,11 +73,11 @@ def test_run_for_one_node_that_fails_is_partly_done_while_another_vm_runs(lab: L
     [
         (
             ("--node", "pve9"),
-            "--node pve9 does not match any configured Proxmox node: the valid names are pve1, pve2, pve3",
+            "no VM or host is named pve9: the valid names are pve1, pve2, pve3",
         ),
         (
             ("--replace", "vm"),
-            "--replace vm does not match any configured Proxmox node or VM: the valid names are pve1, pve2, pve3",
+            "no VM or host is named vm: the valid names are pve1, pve2, pve3",
         ),
         (("--node", "pve1", "--replace", "pve2"), "--replace pve2 is not among the nodes of this run"),
         (("--cron", "--replace", "pve1"), "cannot be used with --cron"),

@@ -41,7 +41,7 @@ def test_vmid_of_a_foreign_vm_is_refused_and_managed_vms_are_listed(lab, homelab
     run = homelab(*words, "150")
 
     assert run.exit_code == 2
-    assert "150 does not match any configured Proxmox node or VM" in run.err
+    assert "no VM or host is named 150" in run.err
     assert "k3s-vm-pve3 (102)" in run.err
     assert "nothing was contacted" not in run.err
     assert lab.snapshot()["vms"] == before
@@ -114,4 +114,4 @@ def test_vmid_is_not_called_unknown_where_the_vms_cannot_be_listed(lab, homelab)
     run = homelab("plan", "102")
 
     assert run.exit_code == 1
-    assert "does not match any configured Proxmox node" not in run.err
+    assert "no VM or host is named" not in run.err

@@ -219,7 +219,7 @@ def test_manual_deletion_needs_the_same_data_loss_consent(lab: Lab, homelab: Hom
     assert other.exit_code == 1
     unknown = homelab.delete("pve3", "102", "--yes", "--allow-data-loss", "pve9")
     assert unknown.exit_code == 2
-    assert "--allow-data-loss pve9 does not match any configured Proxmox node or VM" in unknown.err
+    assert "no VM or host is named pve9" in unknown.err
 
     assert homelab.delete("pve3", "102", "--yes", "--allow-data-loss", AGENT).exit_code == 0
     assert 102 not in lab.snapshot()["vms"]

@@ -100,7 +100,7 @@ def test_undo_without_an_old_os_reports_that(lab: Lab, homelab: Homelab, name: s
     run = homelab("undo", name, "--yes")
 
     assert (run.exit_code, lab.snapshot()["vms"]) == ((2 if name == "pve9" else 3), there)
-    assert ("does not match any configured Proxmox node" if name == "pve9" else "it has no previous OS disk") in run.err
+    assert ("no VM or host is named" if name == "pve9" else "it has no previous OS disk") in run.err
 
 
 @with_two_disks_and_one

@@ -81,12 +81,12 @@ def test_unknown_names_are_reported_together_with_the_valid_ones() -> None:
     node, vm, forced = refused("pve9", "drone", replaced=("pve8",), forced=())[:3]
 
     assert node == Problem(
-        "--node pve9 does not match any configured Proxmox node",
+        "no VM or host is named pve9",
         "the valid names are pve1, pve2, pve3, pve4, k3s-vm-pve1, k3s-vm-pve2, worker",
         "Use one of these names.",
     )
-    assert vm.what == "--node drone does not match any configured Proxmox node"
-    assert forced.what == "--replace pve8 does not match any configured Proxmox node or VM"
+    assert vm.what == "no VM or host is named drone"
+    assert forced.what == "no VM or host is named pve8"
     assert forced.why.endswith("k3s-vm-pve1, k3s-vm-pve2, worker")
 
 
@@ -96,3 +96,17 @@ def test_rebuild_on_an_unselected_node_is_refused() -> None:
     assert problem.what == "--force-replace pve3 is not among the nodes of this run"
     assert problem.why == "the command is limited to pve1, pve2"
     assert problem.cure == "Name that VM too, or remove --force-replace pve3."
+
+
+@pytest.mark.parametrize(
+    ("typed", "cure"),
+    [
+        ("pv2", "Did you mean pve2?"),
+        ("K3S-pve1", "Did you mean k3s-vm-pve1?"),
+        ("wroker", "Did you mean worker?"),
+        ("k3s-vm-pve7", "Use one of these names."),
+        ("pve", "Use one of these names."),
+    ],
+)
+def test_mistyped_name_gets_a_suggestion_but_never_another_machine(typed, cure):
+    assert [problem.cure for problem in refused(typed)] == [cure]
