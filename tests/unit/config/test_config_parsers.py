@@ -136,7 +136,7 @@ def test_valid_value_is_accepted(convert: Callable[[str], object], text: str, va
         (disk_size, "200", "has no unit"),
         (disk_size, "+200G", "not a disk size"),
         (disk_size, "200B", "not a disk size"),
-        (memory_size(512), "8", "not between 512 and"),
+        (memory_size(512), "8", "without a unit means MiB, and the minimum is 512 MiB"),
         (memory_size(512), "17T", "not between 512 and"),
         (memory_size(512), "4096.5", "not a whole number"),
         (memory_size(512), "1,5G", "not a whole number"),
