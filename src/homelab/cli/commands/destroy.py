@@ -2,7 +2,7 @@
 
 import argparse
 
-from homelab import config, context
+from homelab import config
 from homelab.cli.commands.schedule import command as schedule_command
 from homelab.cli.common import App
 from homelab.cli.options import CommandParser, add_connection_options
@@ -37,7 +37,7 @@ def run(args: argparse.Namespace, app: App) -> int:
 
     def destroy_via(via: Via) -> int:
         settings = config.load(args.env, via)
-        with context.opened(settings, via, app.report, app.clock, is_dry_run=args.dry_run) as opened:
+        with app._replace(via=via).connect(settings, is_dry_run=args.dry_run) as opened:
             if args.keep_rest:
                 return keep_rest(opened)
             schedule = Schedule(
