@@ -16,6 +16,8 @@ steps = logging.getLogger("homelab.transcript.steps")
 """Receives each step of the work. The screen shows a step only while it runs, unless --verbose is given."""
 changes = logging.getLogger("homelab.transcript.changes")
 """Receives a record when a run changes something, which makes its log worth keeping."""
+failed_requests = logging.getLogger("homelab.requests.failed")
+"""Receives the result of each request that has ended with an exception."""
 FORMATTER = logging.Formatter("%(asctime)s.%(msecs)03d %(message)s", "%H:%M:%S")
 
 _requests = logging.getLogger("homelab.requests")
@@ -44,14 +46,16 @@ def log_request(where: str, what: str) -> Iterator[LoggedRequest]:
     request = LoggedRequest()
     started_at = time.monotonic()
     _requests.debug("[%d] %s: %s", number, where, what)
+    results = _requests
     try:
         yield request
     except BaseException as error:
+        results = failed_requests
         # The messages of other libraries' exceptions may contain credentials.
         request.result = f"failed: {error if isinstance(error, HomelabError) else type(error).__name__}"
         raise
     finally:
-        _requests.debug("[%d] %s (%.3fs)", number, request.result, time.monotonic() - started_at)
+        results.debug("[%d] %s (%.3fs)", number, request.result, time.monotonic() - started_at)
 
 
 @contextmanager

@@ -9,6 +9,7 @@ from math import inf
 import pytest
 
 from support.macos import be_a_mac
+from support.scenarios.world import before
 
 BY_NAME = {"PVE_IPS": None, "NODE_HOST_1": None, "NODE_HOST_2": None, "NODE_HOST_3": None}
 
@@ -57,6 +58,18 @@ def test_run_without_a_network_sends_no_notification_then_or_later(homelab, unpl
 
     assert (asleep.exit_code, asleep.text, round(waited_s)) == (1, "", 60)
     assert (awake.exit_code, awake.text, [one.path for one in receiver.taken()]) == (0, "", ["/check/0"])
+
+
+def test_run_that_loses_its_network_sends_no_notification_then_or_later(lab, homelab, unplug, receiver):
+    settings = {"NOTIFY_URL": f"{receiver.url}/home", "BACKUP_DIR": "off"}
+    before(lab, "GET /cluster/status", lambda: unplug(inf))
+
+    cut_off = homelab("--cron", **settings)
+    unplug(0)
+    awake = homelab("--cron", **settings)
+
+    assert (cut_off.exit_code in (1, 3), cut_off.text) == (True, "")
+    assert (awake.exit_code, awake.text, receiver.taken()) == (0, "", [])
 
 
 def test_json_and_interactive_runs_still_explain_why_nothing_was_done(homelab, unplug):
