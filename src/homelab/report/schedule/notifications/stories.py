@@ -6,9 +6,10 @@ from typing import NamedTuple
 from homelab.errors import ExitCode, Problem, join_hints
 from homelab.model import Action, NodePlan, Outcome, OutcomeKind, RunResult, Severity, Status, Verdict
 from homelab.model.assessment import Assessment, Cause, CauseKind
-from homelab.model.health import HealthFinding
+from homelab.model.health import HealthFinding, HealthKind
 from homelab.model.notice import News
 from homelab.model.subjects import starts_with_name, with_pronoun
+from homelab.model.unfinished import UnfinishedWork, WorkKind
 from homelab.report.schedule.notifications import events
 from homelab.report.schedule.notifications.advice import abridge, choose_advice, point_to
 from homelab.report.schedule.notifications.events import Event, Topic
@@ -19,6 +20,11 @@ from homelab.runtime.durations import format_rough_duration
 CLUSTER_OUTAGES = (CauseKind.CLUSTER_LOST, CauseKind.CLUSTER_DOWN)
 HOST_OUTAGES = (CauseKind.HOST_OFFLINE, CauseKind.HOST_UNREACHABLE)
 ERRORS_IN_FULL = 3
+UNFINISHED_HEADLINES = {
+    WorkKind.DESTROY: "The deletion of the cluster is not finished",
+    WorkKind.RESTORE: "A restore is not finished",
+    WorkKind.ROLLBACK: "A rollback is not finished",
+}
 
 
 class _Draft(NamedTuple):
@@ -55,7 +61,7 @@ def tell_news(news: News, result: RunResult, code: int, now: float) -> list[Stor
     findings, outcomes, warnings = _separate_findings(news, result.health.findings)
     outcomes = [outcome for outcome in outcomes if _is_worth_telling(outcome, vms.get(outcome.node), result)]
 
-    stories = [_tell_errors(news.errors, code)] if news.errors else []
+    stories = [_tell_errors(news.errors, code, result.unfinished)] if news.errors else []
     outages = _find_outages_behind(_list_failed(outcomes), assessment, result.planned)
     if outages:
         stories.append(_tell_outage(outages, assessment, result, now))
@@ -181,8 +187,12 @@ def _merge_group(group: dict[str, Story]) -> Story:
 # --- problems ---------------------------------------------------------------------------------------------------------
 
 
-def _tell_errors(errors: Sequence[Problem], code: int) -> Story:
+def _tell_errors(errors: Sequence[Problem], code: int, unfinished: Sequence[UnfinishedWork]) -> Story:
     """Return the story of a run that has ended before its work."""
+    if work := next((work for work in unfinished if work.refusal == errors[0]), None):
+        headline = UNFINISHED_HEADLINES.get(work.kind, work.what)
+        why = "homelab repairs and backs up nothing until it is finished"
+        return tell_problem(Problem(headline, why, work.cure), is_alert=True)
     story = tell_problem(errors[0], is_alert=True)
     if code != ExitCode.CONFIGURATION:
         return story._replace(lines=(*story.lines, "The scheduled run could not do its work"))
@@ -307,12 +317,21 @@ def _tell_failures(outcomes: Sequence[Outcome], vms: dict[str, NodePlan], assess
 
 
 def _tell_findings(findings: Sequence[HealthFinding]) -> list[Story]:
-    """Return one story for each kind and severity, errors first."""
+    """Return one story for each kind, aspect and severity, errors first."""
     groups: dict[object, dict[str, Story]] = {}
     for finding in sorted(findings, key=lambda finding: (finding.severity is not Severity.ERROR, -finding.level)):
         story = tell_problem(finding.problem, is_alert=finding.severity is Severity.ERROR)
-        groups.setdefault((finding.kind, finding.severity), {})[finding.subject] = story
+        name, aspect = _split_subject(finding)
+        groups.setdefault((finding.kind, aspect, finding.severity), {})[name] = story
     return [_merge_group(group) for group in groups.values()]
+
+
+def _split_subject(finding: HealthFinding) -> tuple[str, str]:
+    """Return the subject's name for a person, and which of a VM's conditions of this kind it is, such as `overdue`."""
+    if finding.kind not in (HealthKind.VM_BACKUP, HealthKind.DISK_FULL):
+        return finding.subject, ""
+    name, _, aspect = finding.subject.partition("/")
+    return name, aspect
 
 
 # --- changes ----------------------------------------------------------------------------------------------------------

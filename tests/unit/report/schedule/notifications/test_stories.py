@@ -9,6 +9,7 @@ from homelab.model.downtime import Downtime
 from homelab.model.health import Health, HealthFinding, HealthKind
 from homelab.model.notice import News
 from homelab.model.settings import Secret
+from homelab.model.unfinished import UnfinishedWork, WorkKind
 from homelab.model.warning import RunWarning
 from homelab.report import Report
 from homelab.report.schedule.notifications.advice import choose_advice
@@ -332,3 +333,24 @@ def test_outage_does_not_claim_that_nothing_was_changed_if_another_vm_was_starte
 
     assert lines[0] == "pve3 is not responding"
     assert "changed nothing" not in " ".join(lines)
+
+
+def test_alert_about_work_that_blocks_the_schedule_names_that_work():
+    work = UnfinishedWork(WorkKind.ROLLBACK, "an earlier rollback is not finished", "homelab restore --rollback")
+
+    (story,) = tell_news(News(errors=[work.refusal]), RunResult(unfinished=(work,)), 1, NOW)
+
+    assert (story.headline, story.is_alert) == ("A rollback is not finished", True)
+    assert story.advice[0].commands == (work.command,)
+
+
+def test_findings_share_a_story_only_if_they_are_the_same_and_it_names_their_vms():
+    findings = [
+        HealthFinding(HealthKind.VM_BACKUP, f"{name}/{aspect}", Severity.WARNING, Problem(f"{name} is {aspect}"))
+        for name, aspect in [("vm-1", "overdue"), ("vm-2", "overdue"), ("vm-2", "excluded")]
+    ]
+
+    lines = read([], [], warnings=[finding.warning for finding in findings], findings=findings)
+
+    assert "The same applies to vm-2." in lines
+    assert "vm-2 is excluded" in " ".join(lines)
