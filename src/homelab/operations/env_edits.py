@@ -33,11 +33,15 @@ def write(context: Context, edits: Mapping[str, str], manual_hint: str = "Set th
         raise NodeFailed(f"cannot write {file}", why, cure) from error
 
 
-def offer(context: Context, edits: Mapping[str, str], question: str, lines: Sequence[str] = ()) -> bool:
+def offer(
+    context: Context, edits: Mapping[str, str], question: str, lines: Sequence[str] = (), *, default: bool = True
+) -> bool:
     """Ask whether to set the keys if that is possible, and return whether they were set. A failure is a warning."""
     prompter = Prompter(context.report)
     can_ask = prompter.can_prompt and not context.interruption.is_requested
-    if not (can_ask and find_editable_file(context.config, edits) and prompter.agreed(lines, question, default=True)):
+    if not (
+        can_ask and find_editable_file(context.config, edits) and prompter.agreed(lines, question, default=default)
+    ):
         return False
     try:
         backup = write(context, edits)

@@ -26,6 +26,7 @@ from support.scenarios.world import (
     vm_on,
     voters,
 )
+from support.terminal import terminal
 
 
 @pytest.fixture(autouse=True)
@@ -450,3 +451,12 @@ def test_k3s_member_is_untouched_while_a_run_from_another_machine_is_active(lab:
     assert run.exit_code == 4, run.text
     assert ready_members(lab) == ALL_MEMBERS
     assert not k3s(lab)["nodes"]["k3s-vm-pve3"].get("unschedulable")
+
+
+def test_enter_leaves_the_vm_enabled_for_the_next_run(lab: Lab, homelab: Homelab) -> None:
+    with pytest.MonkeyPatch.context() as patch, terminal("k3s-vm-pve3\n\n", patch) as screen:
+        run = homelab.delete("pve3", "102")
+
+    assert (run.exit_code, 102 in lab.snapshot()["vms"]) == (0, False), screen.text
+    assert "[y/N]" in screen.text
+    assert "NODE_ENABLED_3=0" not in (homelab.home / "lab.env").read_text()
