@@ -4,7 +4,7 @@ from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.queries import OfflineVms, identify_vm
 from homelab.context import Context
 from homelab.errors import Failed, NodeFailed, Problem, join_hints, run_hint
-from homelab.model import K3sFacts, K3sNode, NodeFacts, NodePlan, Verdict, VmFacts
+from homelab.model import K3sFacts, K3sNode, NodeFacts, NodePlan, VmFacts
 from homelab.model.k3s import rename_cure
 from homelab.runtime.invocation import command
 from homelab.state.journal import was_recreated
@@ -19,9 +19,7 @@ def find_name_conflict(context: Context, plan: NodePlan, k3s: K3sFacts) -> Probl
     node = k3s.node(plan.config.vm_name)
     old = plan.facts.vm
     replacing = plan.facts.past.replacing
-    if node is None or node.is_ready:
-        return None
-    if old is None and plan.facts.verdict is not Verdict.ABSENT:  # the Node may be that of the unreadable VM
+    if node is None or node.is_ready or plan.facts.is_unread:
         return None
     previous_uuids = {old.config.uuid if old else "", replacing.uuid if replacing else ""}
     if node.system_uuid and node.system_uuid in previous_uuids:
