@@ -48,6 +48,20 @@ def test_a_deployment_has_as_many_ready_pods_as_run_on_ready_nodes(tmp_path: Pat
     play(tmp_path, scenario)
 
 
+def test_scale_and_patch_refuse_an_object_that_has_changed(tmp_path: Path) -> None:
+    async def scenario(bench: Bench) -> None:
+        existing = await server_up(bench)
+        coredns = "deployment coredns -n kube-system"
+        scale = await shell(existing, f"k3s kubectl scale {coredns} --current-replicas=3 --replicas=2")
+        assert b"Expected replicas to be 3, was 1" in scale.err
+        patch = await shell(
+            existing, f"""k3s kubectl patch {coredns} -p '{{"metadata": {{"resourceVersion": "1"}}}}'"""
+        )
+        assert b"the object has been modified" in patch.err
+
+    play(tmp_path, scenario)
+
+
 def test_drain_retries_a_disruption_budget_until_allowed_or_timed_out(tmp_path: Path) -> None:
     async def scenario(bench: Bench) -> None:
         existing = await server_up(bench)

@@ -7,6 +7,7 @@ from homelab.clients.proxmox.parsers import BackupJob
 from homelab.context import Context
 from homelab.health_checker.checker import RECENT_BOOT_S
 from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.cluster.parsers import KubeObject
 from homelab.k3s_manager.workloads.pod_health import is_in_service
 from homelab.model import NodeFacts, Plan, VmFacts
 from homelab.runtime.shared_reads import SharedReads
@@ -49,6 +50,10 @@ class Survey:
 
         enabled = (node for node in self.plan.all_facts if node.config.is_enabled)
         return frozenset(node.label for node in enabled if not (node.vm and is_settled(node.vm)))
+
+    def list_objects(self, path: str) -> list[KubeObject]:
+        """Return the objects at a path of the Kubernetes API, which is read once for all checks. Raises Failed."""
+        return self.reads.get(path, lambda: self.k3s.list_objects(path))
 
     def read_last_backup(self, vm: VmFacts) -> LastBackup:
         return self.reads.get(f"last backup of {vm.vmid}", lambda: find_last_backup(self.context.pve, vm))

@@ -1,0 +1,104 @@
+"""Cluster DNS and ingress: K3S_SYSTEM_REPLICAS, what `status` promises, and the alert when they are down."""
+
+import json
+from shlex import quote
+from textwrap import dedent
+
+import yaml
+
+from support.scenarios.long_waits import with_sparse_polling
+
+pytestmark = with_sparse_polling
+
+TWO = {"K3S_SYSTEM_REPLICAS": "2"}
+PROMISE = "healthy; survives the loss of one host"
+
+
+def kubectl(lab, words):
+    return lab.shell("k3s-vm-pve1", f"k3s kubectl -n kube-system {words}")
+
+
+def pods_of(lab, name):
+    pods = json.loads(kubectl(lab, "get pods -o json"))["items"]
+    return [pod for pod in pods if pod["metadata"]["name"].startswith(name)]
+
+
+def until_spread(lab, coredns, traefik):
+    """Wait until the components have pods on these numbers of nodes."""
+
+    def count_nodes(name):
+        return len({pod["spec"]["nodeName"] for pod in pods_of(lab, name)})
+
+    lab.wait_until(lambda: (count_nodes("coredns"), count_nodes("traefik")) == (coredns, traefik))
+
+
+def set_traefik_values(lab, text):
+    kubectl(
+        lab, f"patch helmchartconfig traefik --type=merge -p {quote(json.dumps({'spec': {'valuesContent': text}}))}"
+    )
+
+
+def test_new_cluster_gets_the_pods_and_names_the_address_for_apps(lab, homelab):
+    lab.reset("bare")
+    address = lab.network.guest(200)
+
+    run = homelab("create-cluster", K3S_VIP=address, **TWO)
+
+    assert run.exit_code == 0, run.text
+    assert f"your apps at {address}" in run.out
+    until_spread(lab, 2, 2)
+
+
+def test_manual_run_scales_an_existing_cluster_until_the_owner_replaces_the_values(lab, homelab):
+    lab.reset("self-founded", servers=3)
+    assert "set K3S_SYSTEM_REPLICAS=2" in homelab("status").out
+    assert "Changes to the cluster:" in homelab("plan", **TWO).out
+    assert "not applied to the cluster" in homelab("--cron", BACKUP_DIR="off", **TWO).err
+    assert kubectl(lab, "get helmchartconfigs -o name") == ""
+
+    assert homelab(**TWO).exit_code == 0
+    until_spread(lab, 2, 2)
+    assert PROMISE in homelab("status", **TWO).out
+    assert homelab(K3S_SYSTEM_REPLICAS="9").exit_code == 0
+    until_spread(lab, 3, 3)
+
+    set_traefik_values(lab, "log: {level: DEBUG}")
+    until_spread(lab, 3, 1)
+    assert "K3S_SYSTEM_REPLICAS" not in homelab("--yes", **TWO).text
+    assert kubectl(lab, "get helmchartconfig traefik -o jsonpath={.spec.valuesContent}") == "log: {level: DEBUG}"
+    earlier = len(lab.requests)
+    assert "warning" not in homelab("--cron", BACKUP_DIR="off", **TWO).text
+    assert [request for request in lab.requests[earlier:] if request.via == "ssh"] == []
+    status, doctor = homelab("status", **TWO), homelab("doctor", **TWO)
+    assert (status.exit_code, doctor.exit_code, "ingress does not" in status.out) == (0, 0, True)
+    values, from_doctor = (read_suggested_values(run.text) for run in (status, doctor))
+    assert yaml.safe_load(values) == yaml.safe_load(from_doctor)
+    set_traefik_values(lab, values)
+    until_spread(lab, 3, 2)
+    assert PROMISE in homelab("status", **TWO).out
+
+
+def read_suggested_values(text):
+    return dedent(text.partition("valuesContent:\n")[2].rpartition("}}")[0] + "}}")
+
+
+def test_crashing_dns_is_sent_once_and_blames_no_node(lab, homelab, shared_clock, receiver):
+    lab.reset("self-founded", servers=3)
+    name = pods_of(lab, "coredns")[0]["metadata"]["name"]
+
+    def crash(pod):
+        pod["status"]["conditions"] = [{"type": "Ready", "status": "False"}]
+        pod["status"]["containerStatuses"][0].update(ready=False, state={"waiting": {"reason": "CrashLoopBackOff"}})
+
+    lab.look(lambda world: world.guests.clusters.left[0].store.change("pods", name, crash, "kube-system"))
+    shared_clock.advance(600)
+
+    runs = [homelab("--cron", NOTIFY_URL=receiver.url, BACKUP_DIR="off") for _ in range(2)]
+    status, doctor = homelab("status"), homelab("doctor")
+
+    (alert,) = receiver.taken()
+    assert [run.exit_code for run in (*runs, status, doctor)] == [0, 0, 0, 0]
+    assert status.out.startswith("Not healthy: the cluster's DNS is down")
+    for text in (alert.text, status.text, doctor.text):
+        assert f"kubectl -n kube-system logs {name}" in text
+    assert "k3s-vm-" not in alert.text
