@@ -6,7 +6,7 @@ from contextlib import suppress
 from homelab.context import Context
 from homelab.errors import Failed
 from homelab.k3s_manager import K3sManager
-from homelab.model import DAY_S, PAUSE_TASKS, STOP_TASKS, K3sFacts, NodePlan, OutcomeKind, Plan, Rule
+from homelab.model import DAY_S, PAUSE_TASKS, STOP_TASKS, K3sFacts, NodeFacts, NodePlan, OutcomeKind, Plan, Rule
 from homelab.model.settings import ApiToken
 from homelab.planning.schedule.signs import find_user_stop_task
 from homelab.state.records import repairs
@@ -55,28 +55,52 @@ def follow(
     is_back: bool,
 ) -> tuple[str, Outage] | None:
     """Return the event to record about the VM, if any. `kinds` are those of its outcomes in this run. Pure."""
-    facts = node.facts
-    now = facts.past.now
     symptom = _find_symptom(node, kinds, token)
-    remedy = next((remedy for kind, remedy in REMEDIES.items() if kind in kinds), Remedy.NONE)
-    is_resumed = node.gets_new_os and facts.past.rebuild is not None and facts.past.rebuild.keeps_values
-    if node.rule in (Rule.ASKED, Rule.FORCED) or not (symptom or (earlier and is_resumed)):
-        remedy = Remedy.NONE  # the owner has asked for it, or it is a renewal
-    if symptom and (earlier is None or now - earlier.noted_at > DAY_S):  # a manual command may have ended that one
-        member = k3s.node(facts.k3s_name)
-        outage = Outage(node.config.vm_name, symptom, min((member and member.not_ready_since) or now, now), remedy, now)
-    elif earlier:
-        outage = earlier if remedy is Remedy.NONE else earlier._replace(remedy=remedy, noted_at=now)
-    else:
+    remedy = _find_remedy(kinds) if _is_repair(node, symptom, earlier) else Remedy.NONE
+    outage = _update_outage(node.facts, earlier, symptom, remedy, k3s)
+    if outage is None:
         return None
     if is_back and remedy is not Remedy.NONE:
         return repairs.OUTAGE_REPAIRED, outage
     if is_back and not symptom:
-        waited_s = now - outage.noted_at
-        is_same_boot = facts.vm is not None and facts.vm.status.uptime_s >= waited_s and not node.is_write
-        is_late_success = outage.remedy is not Remedy.NONE and is_same_boot and waited_s <= MAX_SLOW_BOOT_S
-        return repairs.OUTAGE_REPAIRED if is_late_success else repairs.OUTAGE_ENDED, outage
+        event = repairs.OUTAGE_REPAIRED if _is_late_success(node, outage) else repairs.OUTAGE_ENDED
+        return event, outage
     return None if outage is earlier else (repairs.OUTAGE, outage)
+
+
+def _is_repair(node: NodePlan, symptom: Symptom | None, earlier: Outage | None) -> bool:
+    """Return whether the run's work on the VM answers a failure, unlike a renewal or what the owner has asked for."""
+    if node.rule in (Rule.ASKED, Rule.FORCED):
+        return False
+    rebuild = node.facts.past.rebuild
+    resumes_rebuild = node.gets_new_os and rebuild is not None and rebuild.keeps_values
+    return symptom is not None or (earlier is not None and resumes_rebuild)
+
+
+def _find_remedy(kinds: Collection[OutcomeKind]) -> Remedy:
+    return next((remedy for kind, remedy in REMEDIES.items() if kind in kinds), Remedy.NONE)
+
+
+def _update_outage(
+    facts: NodeFacts, earlier: Outage | None, symptom: Symptom | None, remedy: Remedy, k3s: K3sFacts
+) -> Outage | None:
+    """Return a new outage, the earlier one with this run's remedy, or `earlier` itself if nothing has changed."""
+    now = facts.past.now
+    if symptom and (earlier is None or now - earlier.noted_at > DAY_S):  # a manual command may have ended that one
+        member = k3s.node(facts.k3s_name)
+        failed_at = (member and member.not_ready_since) or now
+        return Outage(facts.config.vm_name, symptom, min(failed_at, now), remedy, now)
+    if earlier and remedy is not Remedy.NONE:
+        return earlier._replace(remedy=remedy, noted_at=now)
+    return earlier
+
+
+def _is_late_success(node: NodePlan, outage: Outage) -> bool:
+    """Return whether an earlier run's remedy has brought the VM back, after that run had stopped waiting."""
+    vm = node.facts.vm
+    waited_s = node.facts.past.now - outage.noted_at
+    is_same_boot = vm is not None and vm.status.uptime_s >= waited_s and not node.is_write
+    return outage.remedy is not Remedy.NONE and is_same_boot and waited_s <= MAX_SLOW_BOOT_S
 
 
 def _find_symptom(node: NodePlan, kinds: Collection[OutcomeKind], token: ApiToken | None) -> Symptom | None:
