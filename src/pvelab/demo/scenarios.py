@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -10,7 +11,8 @@ from pathlib import Path
 
 from dotenv import dotenv_values
 
-from pvelab.demo.stage import Stage
+from pvelab.demo.stage import Stage, show
+from pvelab.demo.volume import CONTENT, write_file
 
 AGENT_NODE = "pve3"
 SERVER_NODES = ("pve1", "pve2")
@@ -46,18 +48,49 @@ def scenario(name: str, seed: str = "fresh", **seed_options: str) -> Callable[[C
 
 @scenario("begin", seed="bare")
 def _begin(stage: Stage) -> None:
-    """Start with three bare Proxmox hosts, and get a working k3s cluster with two commands."""
-    stage.narrate("Proxmox is installed on three hosts. There is no .env, no VM and no k3s cluster yet.")
-    stage.have_no_env()
-    stage.narrate("init needs the address of one host. It proposes the VMs in a table, and --yes accepts it.")
-    stage.homelab("init", stage.lab.network.node(1), "--yes", says=["no problems found"])
-    stage.narrate("Next, create the VMs and the cluster:")
-    founded = stage.homelab("create-cluster")
+    """Build a k3s cluster, and watch it repair itself and keep its data."""
+    _create_first_cluster(stage)
+    stage.narrate("A pod on k3s-vm-pve3 saves a file in its volume.")
+    path = write_file(stage, "k3s-vm-pve3")
+    _schedule_repairs_a_crash(stage)
+    _rebuild_keeps_the_file(stage, path)
+    stage.narrate("What to try next:")
+    show(f"  {stage.typed_as} --shell  # break and repair a cluster yourself")
+    show(f"  {stage.typed_as} --list   # see the other scenarios")
+    show("To set up your own hosts, follow the quick start in the README.")
+
+
+def _create_first_cluster(stage: Stage) -> None:
+    stage.lab.shell("pve1", "pvesh create /cluster/backup --all 1 --storage local --schedule 01:00")
+    stage.narrate("The hosts have no VM yet. init needs the address of one host, and proposes the VMs in a table.")
+    stage.init(stage.lab.network.node(1), "--yes", says=["no problems found"])
+    stage.homelab("create-cluster", says=["kubectl get nodes"])
     _all_are_members(stage)
-    stage.narrate("The output shows the command for using the cluster:")
-    stage.type_as_shown(founded.output.splitlines()[-2].strip(), says=["k3s-vm-pve1", "Ready"])
-    stage.narrate("From now on, run homelab manually or on a schedule. Right now it has nothing to do:")
-    _changes_nothing(stage)
+    stage.type_as_shown("kubectl get nodes", says=["k3s-vm-pve1", "Ready"])
+
+
+def _schedule_repairs_a_crash(stage: Stage) -> None:
+    stage.narrate("Turn on self-repair. The demo has its own crontab, so yours is not changed.")
+    stage.schedule()
+    disks = _os_disks(stage)
+    stage.narrate("At night, k3s-vm-pve2 crashes.")
+    stage.lab.power_off(stage.vms()["pve2"].vmid)
+    stage.wait_until(lambda: not stage.members()["k3s-vm-pve2"], "k3s reports k3s-vm-pve2 as NotReady")
+    stage.narrate("Nobody has to get up. Within two minutes, the schedule runs this command:")
+    stage.homelab("--cron", "--every", "2")
+    stage.check(_os_disks(stage) == disks, "starting the VM was enough")
+    _are_ready(stage, ["pve1", "pve2", "pve3"])
+
+
+def _rebuild_keeps_the_file(stage: Stage, path: str) -> None:
+    stage.narrate("k3s-vm-pve3 misbehaves, so you stop it in Proxmox. A run gives it a new OS:")
+    stage.run_hourly_jobs()
+    stage.lab.shell("pve3", f"qm stop {stage.vms()['pve3'].vmid}")
+    _is_rebuilt(stage)
+    stage.narrate("The OS is new. Is the file still in the volume?")
+    if shutil.which("ssh"):
+        stage.homelab("ssh", "pve3", "sudo", "cat", path, says=[CONTENT])
+    stage.check(stage.lab.shell("k3s-vm-pve3", f"cat {path}").strip() == CONTENT, "the file has survived the rebuild")
 
 
 @scenario("one-host", seed="bare")

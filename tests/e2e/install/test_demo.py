@@ -30,7 +30,7 @@ class Person:
         for one in (self.here, self.home, self.temporary):
             one.mkdir()
 
-    def start(self, *words, first=None):
+    def start(self, *words, first=None, **variables):
         """Start the demo. `first` is a directory to put first on the module path."""
         paths = [str(path) for path in (first, self.packages) if path]
         environment = {
@@ -42,8 +42,9 @@ class Person:
         }
         return subprocess.Popen(
             [sys.executable, "-m", "homelab", "demo", *words],
-            env=environment,
+            env=environment | variables,
             cwd=self.here,
+            stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
@@ -105,10 +106,38 @@ def test_installed_demo_shows_the_installed_command_and_leaves_no_files(installe
 
     shown = out.splitlines()
     assert shown[-1].startswith("healthy ended as expected"), out + err
-    assert any(re.fullmatch(rf"\$ {re.escape(sys.executable)} -m homelab --env \S+/\.env", line) for line in shown)
+    assert f"$ {sys.executable} -m homelab" in shown
     assert "exit code 0" in shown
     assert "# ok: nothing was written" in shown
     assert installed.left() == []
+
+
+@pytest.mark.skipif(not shutil.which("ssh"), reason="OpenSSH's client is not installed")
+def test_shell_needs_no_kubectl_obeys_its_own_env_file_and_has_nothing_of_the_user(person):
+    programs = person.folder / "programs"
+    programs.mkdir()
+    for name in ("bash", "ssh", "env", "cat", "grep"):
+        (programs / name).symlink_to(shutil.which(name))
+    startup_file = person.home / ".bashrc"
+    startup_file.write_text("export KUBECONFIG=the-persons-own\n")
+    own = dict.fromkeys(("HOMELAB_ENV", "SSH_AUTH_SOCK", "XDG_STATE_HOME", "KUBECONFIG"), "the-persons-own")
+    typed = """
+        set -e; env
+        ssh -n pve3 qm status 102
+        kubectl get nodes </dev/null
+        echo VM_MEMORY_3=5G >> .env; homelab plan
+        homelab schedule; crontab -l
+        exit 7
+    """
+
+    shell = person.start("--shell", PATH=str(programs), BASH_ENV=str(startup_file), **own)
+    out, err = shell.communicate(typed, timeout=600)
+
+    assert shell.returncode == 7, out + err
+    assert not re.search("the.person'?s.own|^NODE_1=", out, re.MULTILINE)
+    for expected in ("status: running", "k3s-vm-pve3 +Ready", "4 GiB -> 5 GiB", "--cron --every 2", "left the lab"):
+        assert re.search(expected, out), out
+    assert person.left() == [startup_file]
 
 
 @pytest.mark.parametrize(

@@ -2,9 +2,11 @@
 
 import re
 import sys
+import textwrap
 
 import pytest
 
+from homelab.cli.commands.init.write_env import describe_only_in_environment
 from pvelab.demo import stage
 from pvelab.demo.__main__ import main
 from support.terminal import terminal
@@ -45,6 +47,24 @@ def test_command_gets_a_terminal_of_the_same_width_if_the_demo_has_one(tool, mon
 
     assert "\x1b[32m72 True\x1b[0m" in screen.text
     assert (ended.exit_code, ended.output) == (0, "72 True\n")
+
+
+@pytest.mark.parametrize("columns", [40, 200])
+def test_note_about_the_variables_of_the_emulator_is_not_shown(tool, capfd, tmp_path, columns):
+    note = [textwrap.fill(line, columns) for line in describe_only_in_environment(["ISO_URL", "PVE_IPS"])]
+    tool(f"for line in {['before', *note, 'after']}: print(line, flush=True)")
+
+    stage.run_homelab([], {}, tmp_path)
+
+    assert capfd.readouterr().out == "before\nafter\n"
+
+
+@pytest.mark.parametrize("words", [["stuck"], ["--via", "ssh"]])
+def test_shell_rejects_the_arguments_of_a_scenario(words, capsys):
+    with pytest.raises(SystemExit, match="2"):
+        main(["--shell", *words])
+
+    assert "--shell takes neither" in capsys.readouterr().err
 
 
 def test_command_that_does_not_end_fails_the_scenario(tool, monkeypatch, tmp_path):
