@@ -20,6 +20,7 @@ from pvelab.network.machines import Account, Executed, Input, Machine, Output
 from pvelab.proxmox import workers
 from pvelab.proxmox.state import Action
 from pvelab.shell.command_line import Terminal, collect
+from pvelab.shell.prompt import converse, with_carriage_returns
 
 SSH_PORT = 2222
 _WINDOW_BYTES = 8 << 20
@@ -31,7 +32,7 @@ _LOCALE = re.compile(r"^(?:(?:LANG|LC_MESSAGES)=\S* )+")
 PVESH_READER = "PVE::CLI::pvesh"
 """Identifies the program that preloads pvesh. Faults and the request log see its requests instead of the program."""
 UNTOUCHED = Action()
-_NO_PROMPT = b"the machines of the lab have no prompt: give ssh a command, as in `ssh root@pve1 qm list`\n"
+_NO_PROMPT = b"the machines of the lab have no prompt: give ssh a command or a terminal\n"
 
 
 @lru_cache(maxsize=256)
@@ -139,6 +140,9 @@ class SshServer:
         user = str(stdout.get_extra_info("username"))
         connection = stdout.get_extra_info("connection")
         streams = Streams(_FromClient(stdin), _to_client(stdout), _to_client(stderr))
+        if isinstance(channel, asyncssh.SSHServerChannel) and channel.get_terminal_type() is not None:
+            screen = with_carriage_returns(streams.out)
+            streams = Streams(streams.stdin, screen, screen, is_terminal=True)
         command = _Command(self, user, channel.get_command() or "", connection.abort)
         is_killed = await self._finish(command, streams, channel.wait_closed())
         if command.is_cut:
@@ -233,6 +237,8 @@ class _Command:
             elif action.kind == "answer":
                 self.exit_code = action.status
                 await streams.err(action.reason.encode() + b"\n")
+            elif streams.is_terminal and not self._text:
+                self.exit_code = await converse(terminal)
             elif not self._text:
                 self.exit_code = 1
                 await streams.err(_NO_PROMPT)
@@ -345,6 +351,7 @@ class Streams:
     stdin: Input
     out: Output
     err: Output
+    is_terminal: bool = False
 
 
 class _FromClient(Input):
@@ -355,10 +362,13 @@ class _FromClient(Input):
 
     async def chunk(self) -> bytes:
         """The next piece; empty at the end, and when the client is gone."""
-        try:
-            return await self._reader.read(_READ_BYTES)
-        except asyncssh.Error:
-            return b""
+        while True:
+            try:
+                return await self._reader.read(_READ_BYTES)
+            except asyncssh.TerminalSizeChanged:
+                continue
+            except asyncssh.Error:
+                return b""
 
 
 def _to_client(writer: asyncssh.SSHWriter[bytes]) -> Output:

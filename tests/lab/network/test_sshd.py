@@ -266,6 +266,20 @@ def test_fault_may_answer_in_place_of_the_command(served: Use[tuple[int, bytes, 
     assert served(ask) == (5, b"", b"no\n")
 
 
+@pytest.mark.parametrize(("ending", "exit_code"), [(b"exit 3\r", 3), (b"\x04", 0)])
+def test_terminal_gets_a_prompt_that_survives_typing_errors(served: Use[object], ending: bytes, exit_code: int) -> None:
+    def type_lines(server: Server) -> tuple[list[bytes], int]:
+        with paramiko.SSHClient() as client:
+            client.set_missing_host_key_policy(paramiko.AutoAddPolicy())
+            client.connect("127.0.0.1", server.port, "root", key_filename=str(server.key_path), allow_agent=False)
+            channel = client.invoke_shell()
+            channel.resize_pty(100, 30)
+            channel.sendall(b"echo $(\rexit 9\x03\x1b[Awhoamx\x7fi\r" + ending)
+            return channel.makefile("rb").read().split(b"\r\n")[-3:-2], channel.recv_exit_status()
+
+    assert served(type_lines) == ([b"root"], exit_code)
+
+
 @pytest.mark.skipif(not shutil.which("ssh"), reason="OpenSSH's client is not installed")
 def test_openssh_runs_a_command_and_gets_no_prompt(served: Use[list[str]], tmp_path: Path) -> None:
     def ask(server: Server) -> list[str]:
