@@ -7,20 +7,24 @@ from pathlib import Path
 import pytest
 
 from support.picture import COLUMNS, draw, final_lines, read_words
-from support.scenarios.user_data import hourly_job
 from support.terminal import terminal
 
 PICTURE = Path(__file__).parents[3] / ".assets" / "repair.svg"
 DESCRIPTION = (
-    "A terminal in which homelab rebuilds a crashed VM, which is Ready again after about a minute. "
+    "A terminal in which a scheduled run of homelab starts a crashed VM, which is then Ready again. "
     "homelab status then shows three Ready VMs, a healthy cluster, and that self-repair is on."
 )
+SCHEDULED_RUN = ("--cron", "--every", "2")
 ENV_FILE = ".config/homelab/.env"
 
 
 def run_at_home(homelab, *words):
     variables = {"TERM": "xterm", "COLUMNS": str(COLUMNS), "HOMELAB_TYPED_AS": "homelab"}
     return homelab.without_file(variables | {"HOMELAB_ENV": str(homelab.home / ENV_FILE)}, *words)
+
+
+def comment(text):
+    return f"\x1b[2m# {text}\x1b[0m"
 
 
 def type_command(homelab, *words):
@@ -32,20 +36,23 @@ def type_command(homelab, *words):
     return [f"\x1b[1m{' '.join(('$ homelab', *words))}\x1b[0m", *final_lines(screen.text)]
 
 
-def test_picture_has_the_words_of_a_repair_and_of_status(lab, homelab, shared_clock):
+def test_picture_has_the_words_of_a_scheduled_repair_and_of_status(lab, homelab, shared_clock):
     lab.reset("self-founded", servers=3)
     (homelab.home / ENV_FILE).parent.mkdir(parents=True)
-    lab.write_env(homelab.home / ENV_FILE)
-    hourly_job(lab)
+    lab.write_env(homelab.home / ENV_FILE, K3S_SYSTEM_REPLICAS="2")
+    assert run_at_home(homelab, "--yes").exit_code == 0
     shared_clock.advance(600)
-    assert run_at_home(homelab, "--cron", "--every", "2").exit_code == 0
+    assert run_at_home(homelab, *SCHEDULED_RUN).exit_code == 0
+    disk = lab.system_disk(102)
     lab.power_off(102)
-    shared_clock.advance(45)
+    shared_clock.advance(120)
 
-    comment = "\x1b[2m# k3s-vm-pve3 has crashed. A run gives it a new OS, and keeps its volumes.\x1b[0m"
-    repair = type_command(homelab)
-    shared_clock.advance(20)
-    recorded = draw([comment, *repair, "", *type_command(homelab, "status")], DESCRIPTION)
+    lines = [comment("k3s-vm-pve3 has crashed. Within two minutes, the schedule runs this for you:")]
+    lines += type_command(homelab, *SCHEDULED_RUN)
+    shared_clock.advance(40)
+    assert lab.system_disk(102) == disk
+    lines += ["", comment("By the time you look, the VM is back, with its data."), *type_command(homelab, "status")]
+    recorded = draw(lines, DESCRIPTION)
 
     if os.environ.get("RECORD_PICTURE"):
         PICTURE.write_text(recorded, encoding="utf-8")
