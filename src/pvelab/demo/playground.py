@@ -10,6 +10,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from dotenv import set_key
+
 from pvelab.demo.stage import BOLD, COMMAND_TIMEOUT_S, CheckFailed, Stage, base_variables, show
 from pvelab.workstation.account import add_program
 from pvelab.workstation.invocation import TYPED_AS
@@ -49,6 +51,7 @@ def visit(stage: Stage) -> int:
     """Run the shell until the user leaves, and return its exit code. Raises CheckFailed."""
     stage.env_path = stage.home / ".env"
     stage.begin(SEED)
+    set_key(stage.env_path, "K3S_SYSTEM_REPLICAS", "2", quote_mode="never")  # as `init` does
     stage.run_hourly_jobs()
     _configure_clients(stage)
     _add_programs(stage)
@@ -97,7 +100,7 @@ def _shell_variables(stage: Stage) -> dict[str, str]:
 def _run_once(stage: Stage, variables: dict[str, str]) -> None:
     """Let homelab record the VMs' keys and settings, as it has in a real home."""
     ended = subprocess.run(
-        ["homelab", "--quiet"],
+        ["homelab", "--quiet", "--yes"],
         cwd=stage.home,
         env=variables,
         stdin=subprocess.DEVNULL,
