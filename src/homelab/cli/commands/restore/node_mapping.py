@@ -1,7 +1,7 @@
 """Maps each node, storage and bridge in a backup's `.env` to its replacement on a new Proxmox cluster."""
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import product
 
@@ -15,7 +15,7 @@ from homelab.config.build import CONNECTION_KEYS, RawValues, list_inherited_keys
 from homelab.config.keys import SERVERS_KEY
 from homelab.config.parsers import BadValue
 from homelab.errors import CannotBegin, join_hints
-from homelab.k3s_manager.backup.manifest import Backup
+from homelab.k3s_manager.backup.manifest import Backup, Manifest
 from homelab.model import ProxmoxHost
 from homelab.model.settings import is_address
 from homelab.operations.restore.checks import NOT_RESTORED
@@ -197,36 +197,55 @@ def _map_nodes(
     The VMs of an old node stay together. Servers are mapped first, and at least one of them must get a node. A node
     that already has a VM can be chosen too, but is never the default.
     """
-    manifest = backup.manifest
+    servers, others = _split_by_role(values, backup.manifest)
+    old = {number: values[f"NODE_{number}"] for number in (*servers, *others)}
+    mapping = _find_unchanged_nodes(old, hosts, choices.given)
+    has_server = any(number in mapping or choices.given.get(old[number], NONE) != NONE for number in servers)
+    if servers and not has_server and set(online) <= set(mapping.values()):  # agents would take every node
+        mapping = {}
+    for number, name in old.items():
+        if number in mapping:
+            continue
+        together = [other for other in old if old[other].lower() == name.lower()]
+        other_servers = set(servers).difference(together)
+        is_last_server = number in servers and all(mapping.get(server) == NONE for server in other_servers)
+        at_old_address = {host for host in online if hosts[host] == values.get(f"NODE_HOST_{number}")}
+        options = _list_node_options(online, mapping.values(), at_old_address, needs_node=is_last_server)
+        mapping |= dict.fromkeys(together, choices.choose("node", name, options))
+    return mapping
+
+
+def _split_by_role(values: Mapping[str, str], manifest: Manifest) -> tuple[list[int], list[int]]:
+    """Return the enabled blocks of the servers, starting with the one that made the backup, and the other blocks."""
     ranks = {
         member.vm.number: (member.name == manifest.taken_on) + member.is_server
         for member in manifest.members
         if member.vm
     }
-    old = {
-        number: values[f"NODE_{number}"] for number in sorted(_enabled_numbers(values), key=lambda n: -ranks.get(n, 0))
-    }
-    servers = [number for number in old if ranks.get(number)]
-    by_address = {host: name for name, host in hosts.items()}
+    enabled = list(_enabled_numbers(values))
+    servers = sorted((number for number in enabled if ranks.get(number)), key=lambda number: -ranks[number])
+    return servers, [number for number in enabled if number not in servers]
+
+
+def _find_unchanged_nodes(old: Mapping[int, str], hosts: Mapping[str, str], given: Collection[str]) -> dict[int, str]:
+    """Return the node of each block whose NODE_n still names a host, unless a --place replaces it."""
+    by_address = {address: name for name, address in hosts.items()}
     by_name = {name.lower(): name for name in hosts}
-    mapping: dict[int, str] = {}
+    unchanged = {}
     for number, text in old.items():
         match = by_address.get(text) if is_address(text) else by_name.get(text.partition(".")[0].lower())
-        if match and text not in choices.given:
-            mapping[number] = match
-    has_server = any(number in mapping or choices.given.get(old[number], NONE) != NONE for number in servers)
-    if servers and not has_server and set(online) <= set(mapping.values()):
-        mapping = {}
-    for number in (unmapped for unmapped in old if unmapped not in mapping):
-        together = [other for other in old if old[other].lower() == old[number].lower()]
-        free = [name for name in online if name not in mapping.values()]
-        free.sort(key=lambda name: hosts[name] != values.get(f"NODE_HOST_{number}"))
-        used = [name for name in online if name not in free]
-        other_servers = (server for server in servers if server not in together)
-        is_last_server = number in servers and all(mapping.get(server) == NONE for server in other_servers)
-        options = [*free, *used] if is_last_server and online else [*free, NONE, *used]
-        mapping |= dict.fromkeys(together, choices.choose("node", old[number], options))
-    return mapping
+        if match and text not in given:
+            unchanged[number] = match
+    return unchanged
+
+
+def _list_node_options(
+    online: Sequence[str], taken: Collection[str], preferred: Collection[str], *, needs_node: bool
+) -> list[str]:
+    """Return the choices for an old node, with the default first: the free nodes, NONE, and those that have a VM."""
+    free = sorted((name for name in online if name not in taken), key=lambda name: name not in preferred)
+    used = [name for name in online if name in taken]
+    return [*free, *used] if needs_node and online else [*free, NONE, *used]
 
 
 def _block_numbers(values: Mapping[str, str]) -> list[int]:
