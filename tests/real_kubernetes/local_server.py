@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, cast
@@ -35,6 +36,8 @@ class LocalServer:
 
     def run(self, command: Sequence[str], *, stdin: bytes = b"", **_options: Any) -> CommandResult:
         """Run kubectl to its end, without the time limit that a real shell puts on a command."""
+        if command[0] == "date":
+            return CommandResult(0, str(int(time.time())), "")
         arguments = command[command.index("kubectl") + 1 :]
         done = self._plane.kubectl([*arguments, *self._extra_options], stdin)
         result = CommandResult(done.returncode, done.stdout.decode(), done.stderr.decode(), done.stdout)

@@ -68,7 +68,7 @@ def _budget(name: str, labels: dict[str, str]) -> Document:
         "kind": "PodDisruptionBudget",
         "metadata": {"name": name, "namespace": "default"},
         "spec": {"minAvailable": 1, "selector": {"matchLabels": labels}},
-        "status": {"disruptionsAllowed": 0},
+        "status": {"currentHealthy": 1, "desiredHealthy": 1, "disruptionsAllowed": 0, "expectedPods": 1},
     }
 
 

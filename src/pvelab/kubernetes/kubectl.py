@@ -13,6 +13,7 @@ from urllib.parse import parse_qsl, urlsplit
 
 import yaml
 
+from pvelab.guest.timestamps import timestamp
 from pvelab.k3s.cluster import API_NOT_READY, ETCD_STOPPED
 from pvelab.k3s.files import KUBECONFIG
 from pvelab.kubernetes import kube_api, kube_apps, kube_busybox, kube_pods
@@ -47,6 +48,7 @@ _VALUES = (
     "wait=",
     "replicas=",
     "current-replicas=",
+    "skip-wait-for-delete-timeout=",
 )
 _DURATION = re.compile(r"(\d+)([smh]?)")
 _UNITS_S = {"": 1.0, "s": 1.0, "m": 60.0, "h": 3600.0}
@@ -439,6 +441,7 @@ async def _drain(call: Call) -> None:
         _schedule(call, name, is_allowed=False)
         pods = call.cluster.store.list("pods", selector=f"spec.nodeName={name}")
         pods = [pod for pod in pods if _is_selected(call, pod) and not kube_pods.is_static(pod)]
+        pods = [pod for pod in pods if not _is_given_up(call, pod)]
         of_daemons = [pod for pod in pods if owner_kind(pod) == "DaemonSet" and not is_finished(pod)]
         others = [pod for pod in pods if pod not in of_daemons]
         problems = _problems(call, of_daemons, others)
@@ -461,6 +464,13 @@ def _is_selected(call: Call, pod: Document) -> bool:
         raise KubectlError("error: the emulator's kubectl only selects pods by KEY=VALUE or KEY!=VALUE")
     key, operator, value = found.groups()
     return bool(((pod["metadata"].get("labels") or {}).get(key) == value) == (operator == "="))
+
+
+def _is_given_up(call: Call, pod: Document) -> bool:
+    """Apply --skip-wait-for-delete-timeout, which counts from the end of the pod's grace period."""
+    patience_s = int(call.options.get("--skip-wait-for-delete-timeout", "0"))
+    due = value_at(_held(call, pod), "metadata.deletionTimestamp")
+    return bool(patience_s and due and due < timestamp(call.cluster.timer.now() - patience_s))
 
 
 def _problems(call: Call, of_daemons: list[Document], others: list[Document]) -> list[str]:
@@ -497,6 +507,7 @@ async def _evict(call: Call, pods: Sequence[Document]) -> list[str]:
         for pod in [pod for pod in left if not _held(call, pod)]:
             call.process.print(f"pod/{pod['metadata']['name']} evicted")
             left.remove(pod)
+        left = [pod for pod in left if not _is_given_up(call, pod)]
         if not left or waited_s >= call.timeout_s:
             break
         await call.guest.clock.sleep(_LOOK_S)

@@ -74,3 +74,17 @@ def test_vm_that_longhorn_holds_is_deleted_only_after_it_was_stopped(lab: Lab, h
     assert (refused.exit_code, f"stop {VM}" in refused.err) == (1, True), refused.text
     assert (stopped.exit_code, "Longhorn did not release" in stopped.err) == (0, True), stopped.text
     assert lab.snapshot()["vms"] == {}, deleted.text
+
+
+def test_restart_waits_neither_for_a_stuck_pod_nor_for_a_hopeless_budget(lab: Lab, homelab: Homelab, shared_clock):
+    lab.reset("healthy")
+    lab.fault("pod-on", node="k3s-vm-pve3", kind="stuck", pod="nfs-0")
+    lab.fault("pod-on", node="k3s-vm-pve3", kind="budget", pod="db-0")
+    began = shared_clock.now()
+
+    run = homelab("restart", "pve3", "--yes")
+
+    assert run.exit_code == 0, run.text
+    assert shared_clock.now() - began < 300, "in simulated time, the drain has not reached its timeout"
+    assert "not waiting for default/nfs-0" in run.text
+    assert "not evicting default/db-0" in run.text

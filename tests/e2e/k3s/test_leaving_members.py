@@ -94,23 +94,23 @@ def test_member_drained_by_a_killed_run_is_uncordoned(lab: Lab, homelab: Homelab
 
 
 @pytest.mark.parametrize(
-    ("wire", "disks", "kind", "said", "cure"),
+    ("wire", "wait_s", "kind", "said", "cure"),
     [
-        ("api", 1, "budget", "a disruption budget forbids evicting default/web-0", "kubectl get pdb -A"),
-        ("ssh", 2, "stuck", "default/web-0 did not stop within 5m", f"--field-selector spec.nodeName={AGENT}"),
+        ("api", 0, "budget", "a disruption budget forbids evicting default/web-0", "kubectl get pdb -A"),
+        ("ssh", 300, "stuck", "default/web-0 did not stop within 5m", f"--field-selector spec.nodeName={AGENT}"),
     ],
 )
-def test_drain_timeout_keeps_the_member_and_names_the_pod(
-    lab: Lab, homelab: Homelab, shared_clock: SteppingClock, wire: str, disks: int, kind: str, said: str, cure: str
+def test_failed_drain_for_a_removal_keeps_the_member_and_names_the_pod(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock, wire: str, wait_s: int, kind: str, said: str, cure: str
 ) -> None:
-    lab.reset("healthy", disks=disks)
+    lab.reset("healthy", disks=1)
     lab.fault("pod-on", node=AGENT, kind=kind)
     there, began = uuids(lab), shared_clock.now()
 
     run = homelab("--via", wire, "--force-replace", "pve3")
 
     assert run.exit_code == 3, run.text
-    assert 300 <= shared_clock.now() - began < 330
+    assert wait_s <= shared_clock.now() - began < wait_s + 30
     assert f"{AGENT} already in cluster, skipping" in run.out
     assert f"cannot drain {AGENT}: {said}" in run.err
     assert cure in run.err

@@ -9,6 +9,8 @@ from homelab.k3s_manager.cluster.parsers import KubeObject
 from homelab.k3s_manager.workloads.local_data import FINISHED_PHASES, matches_requirement
 from homelab.k3s_manager.workloads.pod_specs import condition_of, name_of, owners_of
 
+CLOUDNATIVE_PG = "postgresql.cnpg.io/"
+
 
 def is_terminating(pod: KubeObject) -> bool:
     """Check whether the pod has been deleted and is still stopping."""
@@ -49,6 +51,21 @@ def may_recover(budget: KubeObject, pods: Sequence[KubeObject] = ()) -> bool:
         expected -= sum(_selects(budget, pod) and _is_gone_for_good(pod) for pod in pods)
     is_short = status.get("currentHealthy", 0) <= status.get("desiredHealthy", 0) < expected
     return is_short and not status.get("disruptionsAllowed")
+
+
+def is_refusal_final(budget: KubeObject, pod: KubeObject, pods: Sequence[KubeObject]) -> bool:
+    """Check whether a budget that refuses the pod's eviction will still do so after any wait.
+
+    An operator may answer a drain by removing its budget, or by handing the protected role to another pod. For a
+    database with one instance, CloudNativePG is known to do neither. `pods` are those of the budget's namespace.
+    """
+    operators = budget["metadata"].get("ownerReferences", [])
+    if not all(operator["apiVersion"].startswith(CLOUDNATIVE_PG) for operator in operators):
+        return False
+    siblings = (other for other in pods if owners_of(other) & owners_of(pod) and not _is_gone_for_good(other))
+    has_standby = not all(_selects(budget, sibling) for sibling in siblings)
+    is_counted = bool(budget.get("status", {}).get("expectedPods"))
+    return is_counted and not has_standby and not may_recover(budget, pods)
 
 
 def describe_blocking_budgets(

@@ -17,6 +17,7 @@ from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.k3s_manager.membership.drain import DrainResult, drain, predict_refusal
 from homelab.k3s_manager.membership.leave import MembershipChanges
 from homelab.model import K3sNode
+from homelab.state.vm_notes import parse_time
 from support.clock import SteppingClock
 from unit.builders import agent_node
 from unit.k3s_manager.workloads.test_k3s_budgets import MIN, NODE, Document, budget, pod
@@ -58,6 +59,8 @@ class Cluster:
     volumes: list[Document] = field(default_factory=list)
     failing: tuple[str, str] | None = None
     """Part of another command that fails, and its message."""
+    now: str = "2026-12-26T17:49:59Z"
+    """By default, Terminating pods have a second of their grace period left."""
     ran: list[str] = field(default_factory=list)
     where = "the server"
     login = "ssh server"
@@ -70,6 +73,8 @@ class Cluster:
         return request(K3sServer(cast(Any, self), "192.0.2.10"))
 
     def run(self, command: list[str], **_options: Any) -> CommandResult:
+        if command[0] == "date":
+            return CommandResult(0, str(parse_time(self.now)), "")
         line = " ".join(command[command.index("kubectl") + 1 :])
         self.ran.append(line)
         if self.failing and self.failing[0] in line:
@@ -169,6 +174,52 @@ def test_pod_whose_budget_never_allows_eviction_stays_only_on_a_node_that_comes_
     assert cluster.drain() == DrainResult(held_by_budget=("default/web-0",))
     with pytest.raises(StillMember, match="budget forbids evicting default/web-0"):
         cluster.drain(comes_back=False)
+
+
+def managed_by(api_version: str) -> Document:
+    return NEVER | {"metadata": NEVER["metadata"] | {"ownerReferences": [{"apiVersion": api_version}]}}
+
+
+REFUSALS = {
+    "the only pod": ([pod()], NEVER, True),
+    "one CloudNativePG instance": ([pod()], managed_by("postgresql.cnpg.io/v1"), True),
+    "a primary with a standby": ([pod(), pod("standby", labels={})], managed_by("postgresql.cnpg.io/v1"), False),
+    "another operator's budget": ([pod()], managed_by("kubevirt.io/v1"), False),
+    "Longhorn": ([pod(owner="InstanceManager")], NEVER, False),
+    "a replica is starting": ([pod(), pod("web-1", "Pending")], budget((2, 1, 1, 0), **MIN), False),
+    "not counted yet": ([pod()], budget((0, 0, 0, 0), **MIN), False),
+}
+
+
+@pytest.mark.parametrize(("pods", "refusing", "is_final"), REFUSALS.values(), ids=list(REFUSALS))
+def test_drain_waits_for_a_budget_unless_its_refusal_is_final(pods, refusing, is_final) -> None:
+    cluster = Cluster(pods, [], [refusing])
+
+    assert cluster.drain().held_by_budget == (("default/web-0",) if is_final else ())
+    assert any("--pod-selector" in line for line in cluster.ran) is is_final
+
+
+def test_removal_that_a_budget_will_never_allow_evicts_nothing() -> None:
+    cluster = Cluster([pod()], [], [NEVER])
+
+    with pytest.raises(StillMember, match="budget forbids"):
+        cluster.drain(comes_back=False)
+
+    assert not any(line.startswith("drain") for line in cluster.ran)
+
+
+def test_budget_is_not_passed_over_unless_the_cluster_is_known_to_be_healthy() -> None:
+    with pytest.raises(StillMember, match="budget forbids"):
+        Cluster([pod()], [pod()], [NEVER], BUDGET, failing=("get crd", NO_QUORUM)).drain()
+
+
+def test_pod_whose_grace_period_is_over_holds_up_only_a_removal() -> None:
+    cluster = Cluster([DB], [STOPPING_DB], [], SLOW, now="2026-12-26T17:50:15Z")
+
+    with pytest.raises(StillMember, match="default/db-0 did not stop"):
+        cluster.drain(comes_back=False)
+    assert not any("--skip-wait" in line for line in cluster.ran)
+    assert cluster.drain() == DrainResult(stuck=("default/db-0",))
 
 
 def test_drain_succeeds_if_the_last_pod_stops_just_after_kubectl_gave_up() -> None:
