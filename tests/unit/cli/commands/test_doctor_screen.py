@@ -7,7 +7,7 @@ import pytest
 from homelab.cli.commands.doctor.checks import Examination
 from homelab.cli.commands.doctor.screen import print_result
 from homelab.errors import Problem
-from homelab.model import Action, Finding, Severity
+from homelab.model import Action, Finding, Outcome, Severity
 from homelab.model.assessment import Assessment, Cause, CauseKind
 from homelab.model.unfinished import UnfinishedWork, WorkKind
 from homelab.report import Report
@@ -51,3 +51,13 @@ def test_json_keeps_the_findings_that_the_text_folds_into_a_cause(capsys):
 
     findings = json.loads(capsys.readouterr().out)["findings"]
     assert [finding["what"] for finding in findings] == [WORK.what, SYMPTOM.problem.what, WARNING.problem.what]
+
+
+def test_only_the_row_that_a_cause_repeats_is_left_out(capsys):
+    report = Report()
+    report.result.add([Outcome.failed("pve2", Problem("VM_MEMORY_2 is invalid"))])
+
+    show(report, [Cause(CauseKind.INVALID_BLOCK, ("pve2",), "VM_MEMORY_2 is invalid.")], [])
+
+    printed = capsys.readouterr().out
+    assert (printed.count("VM_MEMORY_2"), printed.count(WORK.what)) == (1, 1)
