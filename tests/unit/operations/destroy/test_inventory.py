@@ -2,16 +2,17 @@
 
 import pytest
 
-from homelab.model import DeletionRisks, VmRow
+from homelab.model import DataDisk, DeletionRisks, PreviousOs, VmRow
 from homelab.model.proxmox import ABANDONED_NAME
 from homelab.model.settings import ApiToken, Secret
 from homelab.operations.destroy import inventory, messages
+from homelab.operations.destroy.plan import changes_to_unmark
 from homelab.planning.disruption.hazards import Evidence, Hazard
 from homelab.planning.specification.vm_spec import DESCRIPTION
 from homelab.state.records.destroy_progress import DestroyRecord, record_destroy_start
 from support.changes import replace
 from unit.builders import CONFIG, OTHER_UUID, STOPPED, config, node_config
-from unit.operations.worlds import NO_ANSWER, World, k3s_with_servers, numbered_vm
+from unit.operations.worlds import NO_ANSWER, World, k3s_with_servers, numbered_vm, with_notes
 
 OURS = {"description": DESCRIPTION}
 KEPT = {**OURS, "tags": "homelab;homelab-keep"}
@@ -203,3 +204,26 @@ def test_resumed_destroy_ignores_a_new_cluster_that_responds_in_place_of_the_end
     found = take(world)
 
     assert (found.k3s.nodes, found.member_removal.is_whole_cluster) == ((), True)
+
+
+def test_running_copy_of_a_stopped_server_does_not_count_for_the_quorum(world):
+    original = with_notes(numbered_vm(3, KEPT, **STOPPED), data_disk=DataDisk("local-zfs:vm-109-disk-1", 0))
+    copy = numbered_vm(3)._replace(vmid=900, config=original.config)
+    servers = [numbered_vm(1, OURS), numbered_vm(2, KEPT), original]
+    world.pve.vms = [*servers, copy]
+    world.set_cluster(k3s_with_servers(*servers))
+
+    found = take(world, config(*map(node_config, (1, 2, 3))))
+
+    assert (found.going, [vm.vmid for vm in found.copies]) == ((), [900])
+
+
+def test_rebuilt_vm_of_the_user_keeps_the_location_of_its_old_os(world):
+    old, deleted = (PreviousOs(f"local-zfs:vm-107-disk-{number}", "50G", number) for number in (3, 4))
+    world.pve.vms = [with_notes(numbered_vm(1, {"unused0": old.volume}), replaced_systems=(old, deleted))]
+
+    found = take(world)
+
+    notes = changes_to_unmark(found.marked[0].config)["description"]
+    assert (old.volume in notes, deleted.volume in notes) == (True, False)
+    assert f"Its previous OS is on {old.volume}" in "\n".join(messages.describe_inventory(found))

@@ -229,3 +229,15 @@ def test_enabled_server_that_is_declared_off_is_not_started(servers):
         servers.roll_back(off=(FIRST,))
 
     assert (servers.stopped, servers.list_stopped()) == ({FIRST}, [])
+
+
+def test_agent_does_not_count_when_a_majority_outvotes_a_server(servers, monkeypatch):
+    monkeypatch.setattr(from_server.rollback, "start_cluster", lambda *_: None)
+    agent = servers.machines[FIRST].cluster.add_agent("k3s-vm-pve4", system_uuid="uuid-agent")
+    servers.machines[agent.node.name] = agent
+    found = vm({"tags": "homelab;homelab-agent", "smbios1": "uuid=uuid-agent"}, node="pve4")
+    facts = servers.observe()
+    servers.observe = lambda: facts._replace(nodes=(*facts.nodes, node_facts(Verdict.HEALTHY, found, number=4)))
+    report_data(servers.machines[FIRST], revision=9, data_hash=8)
+
+    assert (servers.roll_back(), servers.list_loaded()) == (ExitCode.OK, [SECOND])

@@ -56,3 +56,9 @@ def test_host_that_returns_after_the_plan_keeps_its_vms(context):
         relocation.apply(context, planned)
 
     assert not abandoned_vms.load(context.state_dir)
+
+
+def test_vm_with_the_same_name_on_a_living_host_is_not_given_up(context):
+    context.pve.vms.append(numbered_vm(2, {"name": "k3s-vm-pve3"}))
+
+    assert [vm.vmid for vm in relocation.plan(context, BACKUP, {"pve3": "none"}).vms] == [109]

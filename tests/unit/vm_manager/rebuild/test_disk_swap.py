@@ -139,3 +139,21 @@ def test_new_os_is_not_accepted_if_pods_would_start_without_a_mount(monkeypatch)
 
     with pytest.raises(NodeFailed, match="/var/lib/longhorn is not mounted: no such device"):
         boot_new_os(REBUILD)
+
+
+def test_data_disk_is_recorded_before_the_swap_so_that_undo_accepts_the_old_os():
+    pve = OneVm(vm(WITH_DATA_DISK))
+    node = plan_for(pve.vm(), Action.REPLACE)
+
+    rebuild = DiskSwapper(context(pve), fake_k3s()).begin(node, SystemDisk("tank:0"), "", copies_host_paths=False)
+
+    assert pve.record.data_disk.since <= rebuild.at
+
+
+def test_rollback_restores_changed_settings_and_removes_only_added_ones():
+    rebuild = REBUILD._replace(settings={"cores": "2", "memory": "8192", "serial0": None})
+    pve = OneVm(noted(vm(), rebuild=rebuild))
+
+    DiskSwapper(context(pve), fake_k3s()).roll_back(pve.vm(), rebuild)
+
+    assert {key: pve.values.get(key) for key in rebuild.settings} == rebuild.settings

@@ -12,7 +12,7 @@ from homelab.model import Action, DataMigration
 from homelab.model.settings import Request
 from homelab.planning.disruption.hazards import Evidence, Hazard
 from homelab.vm_manager.rebuild import host_paths, membership
-from homelab.vm_manager.rebuild.disk_swap import DiskSwapper, SystemDisk
+from homelab.vm_manager.rebuild.disk_swap import DiskSwapper, HalfRebuilt, SystemDisk
 from unit.builders import NODE, config, k3s_cluster, k3s_node, servers, vm
 from unit.contexts import context
 from unit.vm_manager.one_vm import NAME, NEW_OS, OLD_OS, REBUILD, WITH_DATA_DISK, OneVm, fake_k3s, noted, plan_for
@@ -188,3 +188,19 @@ def test_undo_to_a_disk_with_the_only_copy_of_files_mounts_nothing_over_them(swi
 
     assert "move" not in switch.steps
     assert OLD_OS in switch.pve.record.only_copies
+
+
+@pytest.mark.parametrize(("step", "may_roll_back"), [("swap", True), ("reset k3s", False)])
+def test_failure_is_rolled_back_only_while_the_old_os_is_still_a_member(switch, step, may_roll_back):
+    def leave(_):
+        switch.swapper.has_new_disk.return_value = True
+        switch.k3s.servers.boot_id.return_value = ""
+
+    switch.stays_member = False
+    switch.k3s.observe.return_value = k3s_cluster(k3s_node(NAME), *servers(2))
+    switch.during = {"leave": leave, step: Mock(side_effect=NodeFailed("cannot log in"))}
+
+    with pytest.raises(NodeFailed, match="cannot log in") as failure:
+        switch.run()
+
+    assert isinstance(failure.value, HalfRebuilt) is not may_roll_back

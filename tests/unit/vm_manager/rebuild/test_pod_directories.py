@@ -37,3 +37,13 @@ def test_undo_marks_the_disk_that_it_leaves_only_if_pods_have_files_on_it(moved,
 
     assert pve.record.only_copies == only_copies
     assert len(run.report.warnings) == len(only_copies)
+
+
+def test_no_directory_is_moved_in_a_vm_without_a_data_disk():
+    pve = OneVm(vm())
+    k3s = fake_k3s()
+    k3s.risks.host_paths_to_migrate.return_value = ("/srv/db",)
+
+    host_paths.migrate_host_paths(context(pve), k3s, plan_for(vm(), Action.REPLACE), may_read_old_disk=False)
+
+    assert (k3s.data_disks.ensure_mounted().commands, pve.record.host_paths) == ([], set())

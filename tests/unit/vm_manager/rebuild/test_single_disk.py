@@ -1,6 +1,7 @@
 """Which failures before the rebuild of a single-disk VM show that its data cannot be moved, and which do not."""
 
 import threading
+from contextlib import nullcontext
 from unittest.mock import Mock
 
 import pytest
@@ -10,11 +11,12 @@ from homelab.errors import Blocked, InUse, NodeFailed, Problem
 from homelab.health_checker.disruption_hazards.checkpoint import Checkpoint
 from homelab.health_checker.risks import RiskAssessor
 from homelab.model import GIB, Action, DataMigration, Guard
+from homelab.model.settings import Operation, Request, VmRequest
 from homelab.planning.specification.data_disk import is_in_use
 from homelab.state import vm_notes
 from homelab.vm_manager.rebuild import add_data_disk, single_disk
 from support.fake_shell import done
-from unit.builders import STORAGE, vm
+from unit.builders import NODE, STORAGE, config, vm
 from unit.contexts import context
 from unit.vm_manager.one_vm import NAME, WITH_DATA_DISK, OneVm, fake_k3s, noted, plan_for, remove_hazards
 
@@ -30,9 +32,9 @@ def move(monkeypatch):
     return single_disk.move_to_data_disk
 
 
-def prepare(pve, k3s):
+def prepare(pve, k3s, **changes):
     node = plan_for(FOUND, Action.REPLACE, data_migration=DataMigration.LIVE)
-    return single_disk.SingleDiskMigrator(context(pve), k3s, threading.Lock()).prepare(node)[0]
+    return single_disk.SingleDiskMigrator(context(pve, **changes), k3s, threading.Lock()).prepare(node)[0]
 
 
 def test_killed_check_does_not_count_as_an_unusable_os(move):
@@ -116,3 +118,36 @@ def test_data_is_not_moved_if_it_would_fill_the_storage(monkeypatch, move, free_
         prepare(pve, fake_k3s())
 
     move.assert_not_called()
+
+
+@pytest.mark.parametrize(("operation", "is_refused"), [(Operation.RENEW, True), (Operation.REBUILD, False)])
+def test_renewal_never_leaves_the_data_of_a_healthy_vm_behind(move, operation, is_refused):
+    move.side_effect = NodeFailed("rsync failed")
+    request = Request(vms={1: VmRequest(operation, allow_data_loss=True)})
+
+    with pytest.raises(NodeFailed, match="cannot be preserved") if is_refused else nullcontext():
+        prepare(OneVm(FOUND), fake_k3s(), config=config(NODE, request=request))
+
+
+@pytest.mark.usefixtures("move")
+def test_new_os_copies_the_data_of_an_unusable_os_only_if_it_can_attach_the_old_disk():
+    k3s = fake_k3s()
+    k3s.data_disks.ensure_mounted.side_effect = NodeFailed("cannot log in")
+    pve = OneVm(FOUND)
+
+    assert prepare(pve, k3s).facts.data_migration is DataMigration.FROM_OLD_DISK
+
+    pve.values["hotplug"] = "0"
+    with pytest.raises(NodeFailed, match="disk hotplug is disabled"):
+        prepare(pve, k3s)
+
+
+def test_server_that_etcd_needs_gets_no_data_disk(monkeypatch):
+    monkeypatch.setattr(add_data_disk, "measure_data_bytes", lambda *_: GIB)
+    monkeypatch.setattr(Checkpoint, "require", Mock(side_effect=Blocked("cannot stop k3s", "etcd needs it")))
+    pve = OneVm(vm())
+
+    with pytest.raises(Blocked):
+        add_data_disk.move_to_data_disk(context(pve), fake_k3s(), plan_for(vm()))
+
+    assert pve.values == vm().config.values

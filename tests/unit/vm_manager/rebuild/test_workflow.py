@@ -168,3 +168,31 @@ def test_undo_does_not_boot_another_disk_that_has_the_name_of_the_previous_one()
     pve = OneVm(found)
 
     assert_os_is_kept(pve, workflow(pve).undo(plan_for(found, Action.UNDO)), f"its previous OS disk was {OLD_OS}, but")
+
+
+def test_vm_that_recovers_at_its_last_start_is_not_rebuilt():
+    pve = OneVm(vm(**STOPPED))
+    rebuilds = workflow(pve)
+    rebuilds.starter = Mock(VmStarter)
+
+    result = rebuilds.replace(plan_for(pve.vm(), Action.REPLACE, Verdict.STOPPED)._replace(tries_start_first=True))
+
+    assert (result, pve.record.rebuild) == (rebuilds.starter.start_once_more.return_value, None)
+
+
+def test_vm_keeps_its_os_while_the_name_of_the_new_disk_would_break_its_replication(monkeypatch):
+    monkeypatch.setattr(
+        rebuild_workflow, "free_next_disk_name", Mock(side_effect=NodeFailed("a replica has that name"))
+    )
+    pve = OneVm(vm())
+
+    assert_os_is_kept(pve, workflow(pve).replace(plan_for(vm(), Action.REPLACE)), "a replica has that name")
+
+
+def test_undo_that_was_interrupted_after_the_swap_is_finished_and_not_reversed():
+    undo = REBUILD._replace(is_new=False)
+    pve = OneVm(noted(vm({**SWAPPED, **UNFINISHED}, **STOPPED), rebuild=undo))
+
+    workflow(pve).finish(plan_for(pve.vm(), Action.FINISH, Verdict.UNFINISHED), undo)
+
+    assert (pve.vm_config().volume("scsi0"), pve.events) == (NEW_OS, ["start"])
