@@ -8,7 +8,7 @@ import pytest
 from homelab.errors import Blocked, NodeFailed
 from homelab.health_checker.disruption_hazards import checkpoint
 from homelab.health_checker.risks import RiskAssessor
-from homelab.model import Action, DataMigration
+from homelab.model import Action, DataMigration, Rule
 from homelab.model.settings import Request
 from homelab.planning.disruption.hazards import Evidence, Hazard
 from homelab.vm_manager.rebuild import host_paths, membership
@@ -64,9 +64,9 @@ class Switch:
 
         return record
 
-    def run(self, disk=NEW_DISK, **facts):
+    def run(self, disk=NEW_DISK, rule=Rule.ASKED, **facts):
         run = context(self.pve, config=config(NODE, request=self.request))
-        node = plan_for(self.pve.vm(), Action.REPLACE, **facts)
+        node = plan_for(self.pve.vm(), Action.REPLACE, **facts)._replace(rule=rule)
         membership.OsSwitcher(run, self.k3s, self.swapper).change(node, disk, lambda: None)
 
 
@@ -204,3 +204,10 @@ def test_failure_is_rolled_back_only_while_the_old_os_is_still_a_member(switch, 
         switch.run()
 
     assert isinstance(failure.value, HalfRebuilt) is not may_roll_back
+
+
+def test_stuck_vm_that_someone_else_has_booted_is_not_rebuilt(switch):
+    with pytest.raises(NodeFailed, match="it has been started again or reset"):
+        switch.run(rule=Rule.STUCK)
+
+    assert switch.steps == []
