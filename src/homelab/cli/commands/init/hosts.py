@@ -14,7 +14,6 @@ from homelab.model.settings import NodeConfig
 from homelab.vm_manager.preflight.capacity import MemorySupply
 
 DEFAULT_BRIDGE = "vmbr0"
-SLOWNESS = {DiskKind.HARD_DISK: 1, DiskKind.USB: 2}
 UNKNOWN_DISKS: Mapping[str, DiskKind] = MappingProxyType({})
 
 
@@ -142,7 +141,7 @@ class DiscoveredNode(NamedTuple):
         return self.memory is not None and self.memory.uncommitted_mib < size_mib
 
     def is_slow(self, storage: StorageState) -> bool:
-        return self.disk_kinds.get(storage.name) in SLOWNESS
+        return self.disk_kinds.get(storage.name) in (DiskKind.HARD_DISK, DiskKind.USB)
 
 
 def vm_names(node: DiscoveredNode) -> tuple[str, str]:

@@ -2,13 +2,15 @@
 
 from collections.abc import Iterable, Mapping
 
-from homelab.cli.commands.init.hosts import SLOWNESS, UNKNOWN_DISKS
+from homelab.cli.commands.init.hosts import UNKNOWN_DISKS
 from homelab.clients.proxmox.disks import DiskKind
 from homelab.model import GIB, StorageState
 from homelab.planning.specification.data_disk import split_disk_size
 from homelab.vm_manager.preflight.storage import DIRECTORY_KINDS, accepts_vm_disks, reserved_bytes
 
 MIN_DISK_BYTES = 16 * GIB
+SIZE_STEP_GIB = 10
+FASTEST_FIRST = (DiskKind.SSD, None, DiskKind.HARD_DISK, DiskKind.USB)
 SPARE_OS_DISKS = 2
 """A rebuild creates an OS disk and keeps the old one, which may still exist at the next rebuild."""
 
@@ -16,15 +18,15 @@ SPARE_OS_DISKS = 2
 def best_storage(
     storages: Iterable[StorageState], disk_kinds: Mapping[str, DiskKind] = UNKNOWN_DISKS
 ) -> StorageState | None:
-    """Return the storage with the most free space that accepts VM disks, or None.
+    """Return the fastest storage for VM disks that has room, and of several the emptiest, or None.
 
-    Shared storages rank last, because etcd is slow and fragile on a NAS. Above them rank the storages that are known to
-    be on USB or hard disks, and then directories, which may be backup disks. If no storage accepts disks, return a
-    directory storage on which that can be enabled.
+    An SSD ranks first, then an unknown disk, which is what Proxmox calls SAS and RAID disks, then a hard disk and a USB
+    disk. Among equals, a directory ranks lower, because it may be a backup disk. Shared storages rank last, because
+    etcd is slow and fragile on a NAS. If no storage accepts disks, return a directory on which that can be enabled.
     """
 
     def rank(storage: StorageState) -> tuple[int, bool, int, str]:
-        slowness = SLOWNESS.get(disk_kinds.get(storage.name, DiskKind.SSD), 0)
+        slowness = FASTEST_FIRST.index(disk_kinds.get(storage.name))
         return -slowness, storage.kind not in DIRECTORY_KINDS, storage.free_bytes, storage.name
 
     active = [storage for storage in storages if storage.is_enabled and storage.is_active]
@@ -42,28 +44,28 @@ def has_room(storage: StorageState) -> bool:
 
 
 def reduced_disk_size(storage: StorageState, wanted_bytes: int, *, is_thick: bool = False) -> str:
-    """Return a smaller size such as 100G if the desired size does not fit.
+    """Return a smaller size such as 100G if the desired size does not fit, and otherwise an empty string.
 
-    Return an empty string if it fits or the storage is too full. With `is_thick`, the storage reserves the full size of
-    each disk, so the disks of later rebuilds need space too.
+    The size is never below MIN_DISK_BYTES. With `is_thick`, the storage reserves the full size of each disk, so the
+    disks of later rebuilds need space too.
     """
-    if is_thick:
-        return _thick_disk_size(storage, wanted_bytes)
-    fitting_gib = storage.free_bytes * 8 // 10 // (10 * GIB) * 10
-    return f"{fitting_gib}G" if storage.free_bytes < wanted_bytes and fitting_gib * GIB >= MIN_DISK_BYTES else ""
+    needed_bytes = _reserved_bytes(storage, wanted_bytes) if is_thick else wanted_bytes
+    if needed_bytes <= storage.free_bytes or wanted_bytes <= MIN_DISK_BYTES:
+        return ""
+    fitting_gib = (
+        _fit_thick_disk_gib(storage, wanted_bytes) if is_thick else _round_down_gib(storage.free_bytes * 8 // 10)
+    )
+    return f"{max(fitting_gib, MIN_DISK_BYTES // GIB)}G"
 
 
-def _thick_disk_size(storage: StorageState, wanted_bytes: int) -> str:
-    """Find the largest size that leaves room for the spare OS disks, or else the smallest usable size."""
-    smallest_gib = MIN_DISK_BYTES // GIB
-    if _reserved_bytes(storage, wanted_bytes) <= storage.free_bytes:
-        return ""
-    if min(storage.free_bytes, wanted_bytes) <= MIN_DISK_BYTES:
-        return ""
-    largest_gib = min(storage.free_bytes, wanted_bytes) // (10 * GIB) * 10
-    sizes_gib = range(largest_gib, smallest_gib, -10)
-    fitting_gib = (size for size in sizes_gib if _reserved_bytes(storage, size * GIB) <= storage.free_bytes)
-    return f"{next(fitting_gib, smallest_gib)}G"
+def _fit_thick_disk_gib(storage: StorageState, wanted_bytes: int) -> int:
+    """Return the largest size that leaves room for the spare OS disks, or 0."""
+    sizes_gib = range(_round_down_gib(min(storage.free_bytes, wanted_bytes)), MIN_DISK_BYTES // GIB, -SIZE_STEP_GIB)
+    return next((size for size in sizes_gib if _reserved_bytes(storage, size * GIB) <= storage.free_bytes), 0)
+
+
+def _round_down_gib(size_bytes: int) -> int:
+    return size_bytes // GIB // SIZE_STEP_GIB * SIZE_STEP_GIB
 
 
 def _reserved_bytes(storage: StorageState, size_bytes: int) -> int:

@@ -131,16 +131,25 @@ def _explain_storages(vms: Sequence[ProposedVm]) -> Iterator[str]:
 
 def _explain_storage(name: str, host: DiscoveredNode) -> Iterator[str]:
     kind = host.disk_kinds.get(name)
-    usable = (storage for storage in host.storages if accepts_vm_disks(storage) and has_room(storage))
-    on_ssd = best_storage(storage for storage in usable if host.disk_kinds.get(storage.name) is DiskKind.SSD)
-    alternative = f" {on_ssd.name} is on an SSD." if on_ssd else ""
+    alternative = _suggest_storage(name, host)
     if kind in (DiskKind.HARD_DISK, DiskKind.USB):
         disk = "a USB disk" if kind is DiskKind.USB else "a hard disk"
         yield f"{name} on {host.name} is on {disk}, which may be too slow for k3s.{alternative}"
     elif any(storage.name == name and storage.is_shared for storage in host.storages):
         yield f"{name} on {host.name} is a network storage, which may be too slow for k3s.{alternative}"
-    elif kind is None and on_ssd:
+    elif kind is None and alternative:
         yield f"Proxmox does not say whether {name} on {host.name} is on a fast disk, as k3s needs.{alternative}"
+
+
+def _suggest_storage(chosen: str, host: DiscoveredNode) -> str:
+    """Return a further sentence about another local storage that may be faster, or nothing."""
+    local = (storage for storage in host.storages if storage.name != chosen and not storage.is_shared)
+    other = best_storage((one for one in local if accepts_vm_disks(one) and has_room(one)), host.disk_kinds)
+    if other is None or host.is_slow(other):
+        return ""
+    if other.name in host.disk_kinds:
+        return f" {other.name} is on an SSD."
+    return f" If {other.name} is on an SSD, choose that storage instead."
 
 
 # --- the network ------------------------------------------------------------------------------------------------------

@@ -22,7 +22,10 @@ def at(address):
         ([SSD, Storage("backups", 1300, "usb"), Storage("files", 900, "hdd")], "local-lvm", "local-lvm, SSD"),
         ([SSD, Storage("fast", 900, "nvme"), Storage("media", 7000, "hdd")], "fast", "fast, SSD"),
         ([Storage("raid", 500, "unknown"), Storage("media", 7000, "hdd")], "raid", "on raid  "),
-        ([SSD, Storage("raid", 900, "unknown")], "raid", "is on a fast disk, as k3s needs. local-lvm is on an SSD."),
+        ([SSD, Storage("raid", 900, "unknown")], "local-lvm", "local-lvm, SSD"),
+        ([Storage("full", 10, "ssd"), Storage("raid", 900, "unknown")], "raid", "on raid  "),
+        ([Storage("boot", 90, "unknown"), Storage("raid", 900, "unknown")], "raid", "If boot is on an SSD, choose"),
+        ([Storage("tiny", 20, "ssd")], "tiny", "16 GiB on tiny"),
         ([Storage("disk", 500, "hdd"), Storage("backups", 4000, "usb")], "disk", "on pve1 is on a hard disk"),
         ([Storage("disk", 500, "hdd"), Storage("nas", 9000, "nfs")], "disk", "disk, hard disk"),
         ([Storage("stick", 500, "usb")], "stick", "on a USB disk, which may be too slow for k3s."),
@@ -35,6 +38,12 @@ def test_vm_avoids_slow_disks_and_says_so_if_it_cannot(storages, chosen, said):
 
     assert init.values["STORAGE_1"] == chosen
     assert said in init.text
+
+
+def test_owner_who_chooses_an_unknown_disk_is_told_of_the_ssd():
+    init = Init(Host(storages=(SSD, Storage("raid", 900, "unknown"))), answers=["storage", "raid", "", ""]).play()
+
+    assert "is on a fast disk, as k3s needs. local-lvm is on an SSD." in init.text
 
 
 def test_disks_that_cannot_be_read_change_nothing():

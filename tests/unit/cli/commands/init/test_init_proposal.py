@@ -62,7 +62,7 @@ def test_disk_goes_to_the_storage_with_most_space_that_supports_or_could_support
 
 
 @pytest.mark.parametrize(
-    ("free_gib", "size"), [(300, ""), (200, ""), (199, "150G"), (120, "90G"), (25, "20G"), (24, ""), (0, "")]
+    ("free_gib", "size"), [(300, ""), (200, ""), (199, "150G"), (120, "90G"), (25, "20G"), (24, "16G"), (0, "16G")]
 )
 def test_disk_is_smaller_where_the_usual_size_does_not_fit(free_gib, size):
     assert reduced_disk_size(storage(free_gib=free_gib), 200 * GIB) == size
@@ -76,7 +76,7 @@ def test_disk_is_smaller_where_the_usual_size_does_not_fit(free_gib, size):
         ("lvm", 100, "60G"),
         ("lvm", 40, "20G"),
         ("lvm", 32, "16G"),
-        ("lvm", 10, ""),
+        ("lvm", 10, "16G"),
         ("zfspool", 256, ""),
         ("zfspool", 232, "170G"),
         ("zfspool", 100, "50G"),
