@@ -370,9 +370,10 @@ def test_setup_without_an_api_token_continues_over_ssh(lab, homelab, written):
     assert tokens(lab) == known
 
 
-def test_unedited_example_env_finds_no_node_and_shows_the_options(lab, homelab):
+def test_example_env_with_only_a_token_finds_no_node_and_shows_the_options(lab, homelab):
     file = homelab.home / "copy.env"
-    file.write_text(homelab.without_file({}, "init", "--example").out)
+    example = homelab.without_file({}, "init", "--example").out
+    file.write_text(example.replace("\nAPI_TOKEN=", f"\nAPI_TOKEN={lab.env['API_TOKEN']}"))
 
     run = init(homelab, file, lab.network.node(1), "--yes")
 

@@ -47,15 +47,22 @@ class ChosenVms(NamedTuple):
     are_adopted: bool = False
 
 
+def repeat_arguments(args: argparse.Namespace) -> list[str]:
+    """Return the arguments of this `init`, quoted for a hint."""
+    words = [shlex.quote(args.address)] if args.address else []
+    words += ["--vms-per-node", str(args.vms_per_node)] if args.vms_per_node else []
+    words += ["--adopt"] if args.adopt else []
+    words += ["--yes"] if args.yes else []
+    return words
+
+
 def write_first_file(args: argparse.Namespace, prompts: Prompts, clock: Clock) -> tuple[Path, ChosenVms]:
     """Inspect the cluster, let the owner review the result, and write `.env`. Return its path and its VMs."""
     path = config.choose_new_env_path(args.env)
     report = prompts.questions.report
     if not prompts.can_answer:
-        address = shlex.quote(args.address) if args.address else "ADDRESS"
-        vm_options = ["--vms-per-node", str(args.vms_per_node)] if args.vms_per_node else []
-        vm_options += ["--adopt"] if args.adopt else []
-        cure = run_hint("To accept all defaults, run:", command("init", address, *vm_options, "--yes"))
+        address = [] if args.address else ["ADDRESS"]
+        cure = run_hint("To accept all defaults, run:", command("init", *address, *repeat_arguments(args), "--yes"))
         raise CannotBegin("init cannot prompt for settings", "there is no terminal", cure)
     base_config, environment = config.load_without_file()
     report.secrets = lifecycle.collect_secrets(base_config, report)

@@ -12,12 +12,14 @@ from homelab.cli.commands.init.first_file import ChosenVms
 from homelab.cli.common import App
 from homelab.clients.proxmox.discovery import DiscoveredNodes, NodeFinder
 from homelab.clients.ssh.host_keys import UnknownHostKey
+from homelab.config import example
 from homelab.context.prompts import Prompter
 from homelab.errors import UNAUTHORIZED, Refused
 from homelab.main import main
 from homelab.model import ClusterStatus, ProxmoxHost
 from homelab.model.settings import Via
 from homelab.report import Report
+from homelab.state import destroyed
 from support.clock import SteppingClock
 from unit.cli.commands.init.homes import Host, Proxmox
 from unit.cli.commands.local_machine import ENV, env_file
@@ -136,3 +138,27 @@ def test_table_is_shown_again_after_a_change_and_can_still_be_declined(init, env
 
     assert (code, env_file.read_text()) == (1, ENV)
     assert [" 6 GiB" in line for line in said.splitlines() if line.split()[:1] == ["pve2"]] == [False, True], said
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_unfinished_copy_of_the_example_is_left_alone_with_the_steps_to_replace_it(init, env_file, encoding):
+    env_file.write_text(example(), encoding)
+
+    code, said = init([Host()], "192.168.4.11")
+
+    assert (code, env_file.read_text(encoding)) == (1, example())
+    assert f"mv {env_file} {env_file}." in said
+    assert f"--env {env_file} init 192.168.4.11 --yes" in said
+
+
+@pytest.mark.parametrize(
+    ("lines", "is_destroyed"),
+    [("", False), ("API_TOKEN=\nK3S_EXISTING_NODE_IP=192.168.4.5", False), ("API_TOKEN=", True)],
+)
+def test_file_that_is_used_over_ssh_needs_no_token(init, env_file, monkeypatch, lines, is_destroyed):
+    env_file.write_text(f"NODE_1=pve1\nSTORAGE_1=local-lvm\n{lines}\n")
+    monkeypatch.setattr(destroyed, "has_marker", Mock(side_effect=[is_destroyed, False]))
+
+    code, said = init([Host()])
+
+    assert (code, "Nothing to add" in said) == (0, True), said
