@@ -1,13 +1,15 @@
 """Chooses the free addresses that `init` proposes."""
 
 import ipaddress
+import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from itertools import islice
+from itertools import chain, islice
 
 from homelab.cli.commands.init.hosts import DiscoveredNode
 
 MAX_PROBED = 64
 """The maximum number of addresses to probe in one network."""
+_ADDRESS = re.compile(r"(?<![\d.])\d{1,3}(?:\.\d{1,3}){3}(?![\d.])")
 FindHolders = Callable[[Sequence[str]], Sequence[str]]
 """Returns, for each address, the machine that uses it, or an empty string if it is free."""
 
@@ -49,3 +51,24 @@ def find_free_addresses(candidates: Iterator[str], count: int, find_holders: Fin
     while probed := list(islice(candidates, count - len(free))):
         free += [address for address, holder in zip(probed, find_holders(probed), strict=True) if not holder]
     return free
+
+
+def find_next_address(last: ipaddress.IPv4Interface, taken: Collection[str], find_holders: FindHolders) -> str:
+    """Return the nearest free address after `last`, otherwise before it, or an empty string if there is none."""
+    network = last.network
+    last_index = int(last.ip) - int(last.network[0])
+    indexes = chain(range(last_index + 1, network.num_addresses - 1), range(last_index - 1, 0, -1))
+    candidates = (str(network[index]) for index in indexes)
+    return next(
+        iter(find_free_addresses((address for address in candidates if address not in taken), 1, find_holders)), ""
+    )
+
+
+def parse_static_interface(text: str) -> ipaddress.IPv4Interface | None:
+    match = re.search(r"\bip=([\d.]+/\d+)", text)
+    return ipaddress.IPv4Interface(match[1]) if match else None
+
+
+def addresses_in(texts: Iterable[str]) -> set[str]:
+    """Return all IPv4 addresses in these `.env` values."""
+    return {address for text in texts for address in _ADDRESS.findall(text)}

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from homelab import config
-from homelab.cli.commands.init import adoption, stopped_vms, vm_layout
+from homelab.cli.commands.init import adoption, failover, stopped_vms, vm_layout
 from homelab.cli.commands.init.connection import FirstNodeConnector
 from homelab.cli.commands.init.discovery import ClusterDiscovery
 from homelab.cli.commands.init.env_text import EnvBlock
@@ -73,6 +73,8 @@ def write_first_file(args: argparse.Namespace, prompts: Prompts, clock: Clock) -
         setup = NewSetup(discovery, discovery.nodes(first_node.members), environment, path)
         vms = setup.choose_vms(args.vms_per_node, adopts=args.adopt)
         recovered = SettingsRecovery(first_node.pve, prompts).recover(vms.names, vms.servers.split(","))
+        if vms.are_managed:
+            recovered += failover.recover_replicas(discovery, vms.servers.partition(",")[0])
         if recovered and not vms.are_adopted:
             prompts.say(f"Recovered {', '.join(setting.key for setting in recovered)} from the existing VMs.")
         secrets = [setting for setting in recovered if has_secret_flag(setting.key, setting.value)]
@@ -139,7 +141,11 @@ class NewSetup:
             review.show([*notes, *describe_only_in_environment(only_in_environment(self.environment))])
             if not review.ask_what_to_change(f"write {format_for_shell(self.path)}", more):
                 break
-        blocks = [[stopped_vms.START_SETTING] if choices.starts_stopped_vms else [], *review.proposal.blocks]
+        blocks = [
+            review.proposal.failover.block,
+            [stopped_vms.START_SETTING] if choices.starts_stopped_vms else [],
+            *review.proposal.blocks,
+        ]
         names = {name for vm in review.proposal.vms for name in discovery.possible_vm_names(vm.node)}
         return ChosenVms(blocks, names, choices.servers, are_managed=bool(choices.servers and managed))
 

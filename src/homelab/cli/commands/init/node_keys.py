@@ -1,6 +1,5 @@
 """The settings that `init` proposes for a node, modelled on any nodes already in `.env`. Pure functions."""
 
-import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -8,7 +7,14 @@ from ipaddress import IPv4Interface
 from itertools import chain
 from statistics import mode
 
-from homelab.cli.commands.init.addresses import FindHolders, allocate_addresses, find_free_addresses, ip_config
+from homelab.cli.commands.init.addresses import (
+    FindHolders,
+    addresses_in,
+    allocate_addresses,
+    find_next_address,
+    ip_config,
+    parse_static_interface,
+)
 from homelab.cli.commands.init.env_text import EnvBlock, EnvSetting
 from homelab.cli.commands.init.hosts import DEFAULT_BRIDGE, DiscoveredNode, vm_names
 from homelab.cli.commands.init.storages import has_room, reduced_disk_size
@@ -26,7 +32,6 @@ from homelab.vm_manager.preflight.storage import accepts_vm_disks
 
 DHCP = "dhcp"
 MAX_NUMBER = 9999
-_ADDRESS = re.compile(r"(?<![\d.])\d{1,3}(?:\.\d{1,3}){3}(?![\d.])")
 
 
 def free_numbers(keys: Iterable[str]) -> Iterator[int]:
@@ -34,11 +39,6 @@ def free_numbers(keys: Iterable[str]) -> Iterator[int]:
     used = {int(number) for number in map(node_number_of, keys) if number}
     next_number = max(used, default=0) + 1
     return (number for number in chain(range(next_number, MAX_NUMBER + 1), range(1, next_number)) if number not in used)
-
-
-def addresses_in(texts: Iterable[str]) -> set[str]:
-    """Return all IPv4 addresses in these `.env` values."""
-    return {address for text in texts for address in _ADDRESS.findall(text)}
 
 
 SIZE_KEYS = ("CPU_RATIO", "MEMORY_RATIO", "VM_CORES", "VM_MEMORY", "VM_DISK_SIZE")
@@ -98,7 +98,7 @@ class ExistingNodes:
 
     @property
     def have_static_addresses(self) -> bool:
-        return any(_static_interface(node.ip_config) for node in self.nodes)
+        return any(parse_static_interface(node.ip_config) for node in self.nodes)
 
     @property
     def usual_network(self) -> str:
@@ -141,12 +141,12 @@ class ExistingNodes:
         in_network = {
             other.ip_config: interface
             for other in self.nodes
-            if (interface := _static_interface(other.ip_config))
+            if (interface := parse_static_interface(other.ip_config))
             and (interface.network == network.subnet if network.subnet else other.bridges[0] == network.name)
         }
         if in_network:
             text, last = max(in_network.items(), key=lambda item: item[1])
-            if address := _next_address(last, taken, find_holders):
+            if address := find_next_address(last, taken, find_holders):
                 return _with_address(text, last, address)
         elif allocated := allocate_addresses([node], taken, find_holders).get(node.label):
             return ip_config(node, allocated)
@@ -168,17 +168,6 @@ class ExistingNodes:
         return shared
 
 
-def _next_address(last: IPv4Interface, taken: Collection[str], find_holders: FindHolders) -> str:
-    """Return the nearest free address after `last`, otherwise before it, or an empty string if there is none."""
-    network = last.network
-    last_index = int(last.ip) - int(last.network[0])
-    indexes = chain(range(last_index + 1, network.num_addresses - 1), range(last_index - 1, 0, -1))
-    candidates = (str(network[index]) for index in indexes)
-    return next(
-        iter(find_free_addresses((address for address in candidates if address not in taken), 1, find_holders)), ""
-    )
-
-
 def _with_address(text: str, last: IPv4Interface, address: str) -> str:
     """Return another VM's CLOUD_IP_CONFIG_n with this address, and without any static IPv6 address."""
     parts = dict(part.split("=", 1) for part in text.split(","))
@@ -187,11 +176,6 @@ def _with_address(text: str, last: IPv4Interface, address: str) -> str:
         del parts["ip6"]
         parts.pop("gw6", None)
     return ",".join(f"{name}={value}" for name, value in parts.items())
-
-
-def _static_interface(text: str) -> IPv4Interface | None:
-    match = re.search(r"\bip=([\d.]+/\d+)", text)
-    return IPv4Interface(match[1]) if match else None
 
 
 # --- the settings of one node -----------------------------------------------------------------------------------------

@@ -9,15 +9,15 @@ from typing import NamedTuple
 
 from homelab import config
 from homelab.cli.commands.init import vm_layout
-from homelab.cli.commands.init.addresses import allocate_addresses, ip_config
+from homelab.cli.commands.init.addresses import addresses_in, allocate_addresses, ip_config
 from homelab.cli.commands.init.discovery import ClusterDiscovery
 from homelab.cli.commands.init.env_text import EnvBlock
+from homelab.cli.commands.init.failover import Failover, propose_failover
 from homelab.cli.commands.init.hosts import DiscoveredNode, VmNetwork, vm_names
 from homelab.cli.commands.init.networks import OWN, HomeNetworks
 from homelab.cli.commands.init.node_keys import (
     DHCP,
     ExistingNodes,
-    addresses_in,
     free_numbers,
     left_out_block,
     node_block,
@@ -62,6 +62,8 @@ class Choices(NamedTuple):
     """The subnet and the gateway of `first_address`, if the owner has entered them."""
     servers: str = ""
     starts_stopped_vms: bool = False
+    virtual_ip: str = ""
+    """An address, `failover.NONE`, or empty for the usual address."""
 
     def with_host(self, name: str, choices: HostChoices) -> "Choices":
         return self._replace(hosts={**self.hosts, name: choices})
@@ -73,6 +75,7 @@ class Proposal(NamedTuple):
     choices: Choices
     blocks: list[EnvBlock]
     vms: list[ProposedVm]
+    failover: Failover
 
 
 @dataclass(frozen=True)
@@ -131,7 +134,8 @@ class Proposer:
         if choices.servers:
             blocks = self._with_unique_names(blocks, existing)
         vms = describe_vms(self._read_back(blocks), nodes, is_new_cluster=not (choices.servers or self.others.nodes))
-        return Proposal(choices, [*blocks, *self._mark_declined_hosts(choices, numbers)], vms)
+        failover = propose_failover(vms, self.discovery.general, choices.virtual_ip, self._taken, self._find_holders)
+        return Proposal(choices, [*blocks, *self._mark_declined_hosts(choices, numbers)], vms, failover)
 
     def _lay_out(self, choices: Choices) -> list[DiscoveredNode]:
         """Return one entry for each VM. Small hosts come last, because the first VMs of a new cluster are servers."""
@@ -254,6 +258,7 @@ class Proposer:
         taken = self.others.addresses | {member.address for member in first.members}
         taken |= {address for guest in self.networks.guests for address in guest.addresses}
         taken |= {address for host in self.hosts for address in host.addresses}
+        taken |= addresses_in([self.discovery.general.k3s.virtual_ip or ""])
         with suppress(Failed):
             taken |= read_neighbours(first.pve, first.name)
         return taken

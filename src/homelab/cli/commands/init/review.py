@@ -5,9 +5,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from ipaddress import IPv4Interface
+from ipaddress import IPv4Interface, IPv4Network
 
-from homelab.cli.commands.init import table
+from homelab.cli.commands.init import failover, table
 from homelab.cli.commands.init.hosts import DiscoveredNode, VmNetwork
 from homelab.cli.commands.init.networks import OWN
 from homelab.cli.commands.init.node_keys import DHCP
@@ -18,6 +18,7 @@ from homelab.cli.commands.init.vm_layout import MAX_VMS_PER_NODE
 from homelab.cli.commands.init.vm_sizes import ProposedVm
 from homelab.config import parsers
 from homelab.config.parsers import BadValue
+from homelab.config.virtual_ip import parse_virtual_ip
 from homelab.context.prompts import NO, YES
 from homelab.errors import Failed
 from homelab.model import MIB
@@ -64,6 +65,8 @@ class Review:
             "network": self.ask_network,
             "addresses": self.ask_addresses,
         }
+        if subnet := self.proposal.failover.subnet:
+            changes["vip"] = partial(self.ask_virtual_ip, subnet)
         changes = {**(changes if self._list_new_vms() else {"vms": self.ask_vm_counts}), **more}
         self.prompts.explain(f"Press Enter to {action}, or type what to change")
         word = self.prompts.ask(f"({', '.join(changes)})", "", partial(parse_change, words=list(changes)))
@@ -231,6 +234,23 @@ class Review:
             usual = network.gateway or str(network.subnet[1])
             entered = self.prompts.ask("Gateway", usual, partial(_with_gateway, network))
         self.change(self.choices._replace(first_address=address, entered_network=entered))
+
+    def ask_virtual_ip(self, subnet: IPv4Network) -> None:
+        default = self.proposal.failover.virtual_ip or failover.NONE
+        self._ask(f'Virtual IP, or "{failover.NONE}"', default, partial(self._set_virtual_ip, subnet))
+
+    def _set_virtual_ip(self, subnet: IPv4Network, answer: str) -> None:
+        if answer.lower() in (failover.NONE, *NO):
+            self.change(self.choices._replace(virtual_ip=failover.NONE))
+            return
+        address = parse_virtual_ip(answer)
+        wanted = f"a free address in {subnet}, or {failover.NONE}"
+        if not failover.is_host_address(address, subnet):
+            raise BadValue("it is not an address in the network of the servers", wanted)
+        choices = self.choices._replace(virtual_ip=address)
+        if self.proposer.propose(choices).failover.virtual_ip != address:
+            raise BadValue("another machine or one of the VMs has that address", wanted)
+        self.change(choices)
 
 
 def parse_change(answer: str, words: Sequence[str]) -> str:

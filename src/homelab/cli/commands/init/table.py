@@ -36,6 +36,7 @@ def describe_proposal(proposer: Proposer, proposal: Proposal) -> list[str]:
         *_explain_sizes(new),
         *_explain_storages(new),
         *_explain_networks(proposer, proposal, new),
+        *proposal.failover.describe(),
         *_explain_addresses(proposer, proposal, new),
     ]
 

@@ -205,7 +205,8 @@ def test_plain_home_sees_one_table():
 def test_largest_cluster_with_many_guests_needs_one_probe_for_each_vm():
     init = Init(*[Host(128, guests=(Guest(),) * 30)] * 32).play()
 
-    assert len({vm[3] for vm in init.vms}) == len(init.pve.pings) == 32
+    assert len({vm[3] for vm in init.vms}) == 32
+    assert len(init.pve.pings) == 33, "one more is for the virtual IP"
 
 
 FIRST = {"NODE_1": "pve1", "STORAGE_1": "tank", "CLOUD_IP_CONFIG_1": at("10.0.30.50"), "NETWORK_IFACES_1": "vmbr0.30"}

@@ -1,0 +1,103 @@
+"""The settings that keep apps reachable while a host is down: a virtual IP, and a second pod for DNS and ingress."""
+
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from typing import NamedTuple
+
+from homelab.cli.commands.init.addresses import FindHolders, addresses_in, find_next_address, parse_static_interface
+from homelab.cli.commands.init.discovery import ClusterDiscovery
+from homelab.cli.commands.init.env_text import EnvBlock, EnvSetting
+from homelab.cli.commands.init.vm_sizes import ProposedVm
+from homelab.clients.write_lock import NoLock
+from homelab.errors import Failed
+from homelab.k3s_manager.cluster.server import K3sServer
+from homelab.k3s_manager.workloads import system_replicas
+from homelab.model.settings import Config, Role
+
+MIN_HOSTS = 3
+"""With servers on fewer hosts, etcd does not survive the loss of each."""
+REPLICAS = 2
+REPLICAS_REASON = (
+    "Least number of pods for k3s' CoreDNS and Traefik, so that DNS and ingress survive the loss of a host"
+)
+NONE = "none"
+"""The answer that declines a virtual IP."""
+
+
+class Failover(NamedTuple):
+    """What `init` proposes."""
+
+    has_replicas: bool = False
+    subnet: IPv4Network | None = None
+    """The servers' subnet, if `init` can offer a virtual IP."""
+    virtual_ip: str = ""
+
+    @property
+    def block(self) -> EnvBlock:
+        reason = "Virtual IP for your apps and kubectl. Exclude it from the DHCP range of your router."
+        settings = [
+            EnvSetting("K3S_VIP", self.virtual_ip, reason),
+            EnvSetting(system_replicas.KEY, str(REPLICAS) if self.has_replicas else "", REPLICAS_REASON),
+        ]
+        return [setting for setting in settings if setting.value]
+
+    def describe(self) -> Iterator[str]:
+        if self.has_replicas:
+            yield f"Cluster DNS and ingress get {REPLICAS} pods each, on different hosts."
+        if self.virtual_ip:
+            yield f"Virtual IP for your apps and kubectl: {self.virtual_ip}. It moves if a host fails."
+        elif self.subnet:
+            yield "There is no virtual IP, so the address of your apps will depend on one host."
+
+
+def propose_failover(
+    vms: Sequence[ProposedVm], general: Config, wanted_ip: str, taken: Collection[str], find_holders: FindHolders
+) -> Failover:
+    """Return the settings for a new cluster, except those that the environment has in `general`.
+
+    `wanted_ip` is the owner's answer, if any. Unless it is free and in the subnet, an address beside the VMs' is used.
+    """
+    servers = [vm for vm in vms if vm.role is Role.SERVER]
+    # Existing VMs may be a cluster that is switched off, and that has its own settings.
+    if len({vm.node.name for vm in servers}) < MIN_HOSTS or any(vm.node.existing_vm for vm in vms):
+        return Failover()
+    has_replicas = not general.k3s.system_replicas
+    last = _find_last_address(servers)
+    if last is None or general.k3s.virtual_ip or general.k3s.server_url:
+        return Failover(has_replicas)
+    used = {*taken, *addresses_in(vm.config.ip_config for vm in vms)}
+    return Failover(has_replicas, last.network, _choose_address(wanted_ip, last, used, find_holders))
+
+
+def _find_last_address(servers: Sequence[ProposedVm]) -> IPv4Interface | None:
+    """Return the highest address of the servers, or None unless all have static addresses in one subnet."""
+    addresses = [address for vm in servers if (address := parse_static_interface(vm.config.ip_config))]
+    is_one_subnet = len(addresses) == len(servers) and len({address.network for address in addresses}) == 1
+    return max(addresses) if is_one_subnet else None
+
+
+def _choose_address(wanted: str, last: IPv4Interface, used: Collection[str], find_holders: FindHolders) -> str:
+    if wanted == NONE:
+        return ""
+    if wanted and is_host_address(wanted, last.network) and wanted not in used and not find_holders([wanted])[0]:
+        return wanted
+    return find_next_address(last, used, find_holders)
+
+
+def is_host_address(address: str, subnet: IPv4Network) -> bool:
+    return subnet.network_address < IPv4Address(address) < subnet.broadcast_address
+
+
+def recover_replicas(discovery: ClusterDiscovery, server: str) -> list[EnvSetting]:
+    """Return the number of pods that homelab has set for Traefik in an existing cluster, if SSH can read it.
+
+    A file without the key leaves the pods alone, so a failure needs no message.
+    """
+    general = discovery.general
+    shell = discovery.shells.server(server, general.ssh.guest_port, general.guest.user, lock=NoLock())
+    with suppress(Failed):
+        for chart_config in K3sServer(shell, server).list_objects(system_replicas.CHART_CONFIGS):
+            if replicas := system_replicas.parse_own_replicas(chart_config):
+                return [EnvSetting(system_replicas.KEY, str(replicas), REPLICAS_REASON)]
+    return []

@@ -1,0 +1,84 @@
+"""The virtual IP and the system replicas that `init` proposes."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from homelab.cli.commands.init.failover import propose_failover, recover_replicas
+from homelab.config import build_from_values, load_without_file
+from homelab.errors import Unreachable
+from homelab.k3s_manager.cluster.server import K3sServer
+from unit.cli.commands.init.homes import Guest, Host, Init, interface
+
+THREE = [Host()] * 3
+
+
+def read_back(init):
+    values = {setting.key: setting.value for setting in init.review.proposal.failover.block}
+    settings = build_from_values(init.values | values)
+    assert not settings.unusable
+    return settings.k3s.virtual_ip, settings.k3s.system_replicas
+
+
+@pytest.mark.parametrize(
+    ("hosts", "answers", "address", "replicas"),
+    [
+        (THREE, [], "192.168.4.251", 2),
+        ([Host()] * 4, [], "192.168.4.250", 2),
+        ([Host(guests=(Guest(address="192.168.4.251"),)), Host(), Host()], [], "192.168.4.250", 2),
+        (THREE, ["addresses", "192.168.4.50"], "192.168.4.53", 2),
+        (THREE, ["addresses", "192.168.4.251"], "192.168.4.254", 2),
+        (THREE, ["vip", "192.168.4.40/24"], "192.168.4.40", 2),
+        (THREE, ["vip", "192.168.4.51", "addresses", "192.168.4.50"], "192.168.4.53", 2),
+        (THREE, ["vip", "None"], None, 2),
+        (THREE, ["vip", "no", "vip", "192.168.4.40"], "192.168.4.40", 2),
+        (THREE, ["addresses", "dhcp"], None, 2),
+        ([Host(), Host(), Host(interfaces=(interface("vmbr0", "10.0.0"),))], [], None, 2),
+        (THREE, ["vms", "2", "1", "0"], None, None),
+        ([Host()], ["vms", "3"], None, None),
+    ],
+)
+def test_servers_on_three_hosts_get_failover(hosts, answers, address, replicas):
+    init = Init(*hosts, answers=[*answers, ""]).play()
+
+    assert read_back(init) == (address, replicas)
+    assert (f"kubectl: {address}." in init.text) is bool(address)
+
+
+@pytest.mark.parametrize("answer", ["yes", "10.0.0.5", "192.168.4.255", "192.168.4.1", "192.168.4.12", "192.168.4.253"])
+def test_unusable_virtual_ip_is_asked_for_again(answer):
+    init = Init(*THREE, answers=["vip", answer, "", ""]).play()
+
+    assert ("Invalid answer" in init.text, read_back(init)) == (True, ("192.168.4.251", 2))
+
+
+def test_cluster_that_is_joined_keeps_its_settings():
+    init = Init(*THREE)
+
+    init.review.change(init.review.choices._replace(servers="192.168.4.5"))
+
+    assert read_back(init) == (None, None)
+
+
+@pytest.mark.parametrize(
+    ("environment", "holder", "keys"),
+    [
+        ({"K3S_VIP": "192.168.4.9"}, "", ["K3S_SYSTEM_REPLICAS"]),
+        ({"K3S_SERVER_URL": "https://192.168.4.9:6443"}, "", ["K3S_SYSTEM_REPLICAS"]),
+        ({"K3S_SYSTEM_REPLICAS": "3"}, "", ["K3S_VIP"]),
+        ({}, "a printer", ["K3S_SYSTEM_REPLICAS"]),
+    ],
+)
+def test_setting_is_left_out_if_the_environment_has_it_or_no_address_is_free(environment, holder, keys):
+    vms = Init(*THREE).review.proposal.vms
+
+    proposed = propose_failover(vms, load_without_file(environment)[0], "192.168.4.40", (), lambda _: [holder])
+
+    assert [setting.key for setting in proposed.block] == keys
+
+
+@pytest.mark.parametrize("answer", [Unreachable("SSH"), [{"metadata": {}, "spec": {"valuesContent": "replicas: 2"}}]])
+def test_replicas_are_not_recovered_without_values_that_homelab_wrote(monkeypatch, answer):
+    monkeypatch.setattr(K3sServer, "list_objects", Mock(side_effect=[answer]))
+
+    assert recover_replicas(Init(Host()).review.proposer.discovery, "192.168.4.5") == []
