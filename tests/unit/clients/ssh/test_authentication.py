@@ -278,6 +278,13 @@ def test_machine_that_falls_silent_has_not_refused_the_key(laptop, monkeypatch):
         laptop.log_in("id_ed25519")
 
 
+def test_unfinished_handshake_is_reported_as_a_timeout(laptop, monkeypatch):
+    monkeypatch.setattr(paramiko.Transport, "start_client", lambda *_, **__: None)
+
+    with pytest.raises(Unreachable, match="no SSH connection: no answer within"):
+        laptop.log_in("")
+
+
 def test_machine_that_disconnects_at_the_first_key_has_not_refused_it(laptop):
     laptop.make_keys("id_ed25519")
     laptop.server.max_tries = 1
