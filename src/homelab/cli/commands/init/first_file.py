@@ -129,23 +129,19 @@ class NewSetup:
             starts = stopped_vms.ask_whether_to_start(discovery.prompts, starts=review.choices.starts_stopped_vms)
             review.change(review.choices._replace(starts_stopped_vms=starts))
 
-        has_stopped_rule = bool(managed) or writer.is_in_environment(stopped_vms.KEY)
+        has_stopped_rule = writer.is_in_environment(stopped_vms.KEY)
         more = {"join": ask_servers} | ({} if has_stopped_rule else {"stopped": ask_about_stopped_vms})
         while True:
             choices = review.choices
             # Without guest agents, a cluster is found only after the owner has named a server.
             if choices.servers not in ("", configured, managed) and (adopted := takeover.offer(choices.servers)):
                 return adopted
-            notes = [*self.choose_key(choices.servers).notes]
-            notes += [] if has_stopped_rule else [stopped_vms.describe(starts=choices.starts_stopped_vms)]
+            repairs = stopped_vms.choose_settings(starts=choices.starts_stopped_vms)
+            notes = [*self.choose_key(choices.servers).notes, *stopped_vms.describe(repairs)]
             review.show([*notes, *describe_only_in_environment(only_in_environment(self.environment))])
             if not review.ask_what_to_change(f"write {format_for_shell(self.path)}", more):
                 break
-        blocks = [
-            review.proposal.failover.block,
-            [stopped_vms.START_SETTING] if choices.starts_stopped_vms else [],
-            *review.proposal.blocks,
-        ]
+        blocks = [review.proposal.failover.block, repairs, *review.proposal.blocks]
         names = {name for vm in review.proposal.vms for name in discovery.possible_vm_names(vm.node)}
         return ChosenVms(blocks, names, choices.servers, are_managed=bool(choices.servers and managed))
 
