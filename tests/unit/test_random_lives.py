@@ -6,7 +6,7 @@ from crash.hints import find_hints
 from crash.lives.life import Life
 from crash.lives.oracle import Failure
 from crash.lives.shrinking import shrink
-from crash.lives.steps import TEXTS, Laptop, draw_life
+from crash.lives.steps import REBUILD_HUNG_VMS, SYSTEM_REPLICAS, TEXTS, Laptop, draw_life
 
 LIVES = [draw_life(seed) for seed in range(200)]
 
@@ -26,6 +26,12 @@ def test_every_trait_of_the_laptop_varies():
     laptops = [shape.laptop for shape, _ in LIVES if shape.laptop]
 
     assert all({getattr(laptop, trait) for laptop in laptops} == {True, False} for trait in Laptop._fields)
+
+
+def test_homes_are_drawn_with_and_without_the_settings_of_init():
+    drawn = {(shape.has_vip, shape.settings) for shape, _ in LIVES}
+
+    assert drawn >= {(False, ()), (False, (REBUILD_HUNG_VMS,)), (True, (REBUILD_HUNG_VMS, SYSTEM_REPLICAS))}
 
 
 def play_with_cause(numbers):

@@ -43,6 +43,7 @@ class Home:
             settings |= {"K3S_ROLE_2": "agent", "K3S_ROLE_3": "agent"}
         if shape.has_vip:
             settings["K3S_VIP"] = f"{self.lab.network.prefix}2.250"
+        settings |= dict(line.split("=") for line in shape.settings)
         if self._traits.has_own_key:
             settings |= self._add_laptop_key()
         if self._traits.trusts_vms:

@@ -13,7 +13,7 @@ from crash.lives.home import Home, set_key
 from crash.lives.oracle import CONFIG_MAP, FIRST_NOTE, LATER_NOTE, Failure, Oracle, Said
 from crash.lives.owner import follow_hints
 from crash.lives.stage import Stage
-from crash.lives.steps import DAY_S, HOSTS, INTERVAL_S, SCHEDULED_RUN, Shape, Step
+from crash.lives.steps import DAY_S, HOSTS, INTERVAL_S, REBUILD_HUNG_VMS, SCHEDULED_RUN, Shape, Step
 from crash.processes import KILLED
 from crash.soundness import unsound_members
 from pvelab.lab import HOURLY_JOB, SeedFailed, dotenv_text
@@ -221,6 +221,10 @@ class Life:
         is_looked_after = step.vm in self.home.list_enabled() and "lock" not in self._find_vm(step)["config"]
         if not (is_first and is_looked_after and self.home.is_everything_working()):
             raise Skipped("the schedule need not repair it")
+        if step.value == "harmful_power_cut":
+            if REBUILD_HUNG_VMS not in self.home.server.env.read_text():
+                raise Skipped("the VM would keep its OS")
+            self._pass_time(DAY_S)  # a VM is not rebuilt twice in a day
         if not self.oracle.homelab("status").is_healthy:
             raise Skipped("the cluster is not healthy")
         getattr(self, str(step.value))(step)
@@ -248,9 +252,7 @@ class Life:
         self._down_at[step.vm] = self.stage.arena.clock.now()
 
     def broken_os(self, step: Step) -> None:
-        self._find_vm(step)
-        self.lab.lasting_fault("broken-system", vm=step.vm)
-        self._broken.add(step.vm)
+        self._break_os(step)
         self.crash(step)
 
     def lost_database(self, step: Step) -> None:
@@ -277,6 +279,11 @@ class Life:
         self._pass_time(600)
         self.mend(step)
 
+    def harmful_power_cut(self, step: Step) -> None:
+        self._break_os(step)
+        self.power_cut(step)
+        self._down_at[step.vm] = self.stage.arena.clock.now()
+
     def mend(self, _step: Step) -> None:
         self.lab.clear_faults()
         self._pass_time(120)
@@ -300,6 +307,11 @@ class Life:
         if step.vm not in vms:
             raise Skipped(f"{step.vm} does not exist")
         return vms[step.vm]
+
+    def _break_os(self, step: Step) -> None:
+        self._find_vm(step)
+        self.lab.lasting_fault("broken-system", vm=step.vm)
+        self._broken.add(step.vm)
 
     def _qm(self, verb: str, step: Step, options: str = "") -> None:
         vm = self._find_vm(step)

@@ -22,6 +22,8 @@ FOLLOWED = (*LOOKS, *ASKS, "start", "stop", "backup")
 """Others reach beyond the emulator, as `schedule` does."""
 OFFERS = re.compile(r"^(?:Updates|Backups|VM backups|Old disks|Self-repair) .*(?:\n  .*)*", re.MULTILINE)
 """The rows of `status` whose commands are no repair."""
+PREVENTION = re.compile(r"To prevent that, keep its console open[^:]*:\n.*")
+"""The hint for an owner who does not want the repair."""
 
 
 def _verb_of(hint: str) -> str | None:
@@ -57,7 +59,7 @@ def follow_hints(oracle: Oracle) -> int:
         hint, text = "homelab status", error + advice
         given_up = {command for (command, _), count in endings.items() if count == 2}
         while _verb_of(hint) in LOOKS:
-            hints = (one for one in find_hints(text) if _verb_of(one) in (None, *FOLLOWED))
+            hints = (one for one in find_hints(PREVENTION.sub("", text)) if _verb_of(one) in (None, *FOLLOWED))
             hint = next((one for one in hints if one not in tried | given_up), "")
             if not hint:
                 raise Failure("dead end", f"after {steps}, status says: {advice.splitlines()[0]}")

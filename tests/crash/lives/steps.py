@@ -14,6 +14,8 @@ DAY_S = 86_400
 HOSTS = ("pve1", "pve2", "pve3")
 SCHEDULED_RUN = "--cron --every 5"
 INTERVAL_S = 300
+REBUILD_HUNG_VMS = "HUNG_VM=rebuild"
+SYSTEM_REPLICAS = "K3S_SYSTEM_REPLICAS=2"
 
 
 class Layout(Enum):
@@ -39,9 +41,12 @@ class Shape(NamedTuple):
     is_static: bool = True
     has_vip: bool = False
     laptop: Laptop | None = None
+    settings: tuple[str, ...] = ()
+    """Further lines of `.env`."""
 
     def __str__(self) -> str:
         parts = [self.layout.value, "static addresses" if self.is_static else "DHCP", *["virtual IP"] * self.has_vip]
+        parts += self.settings
         if self.laptop:
             traits = [name.replace("_", " ") for name, is_so in self.laptop._asdict().items() if is_so]
             parts.append(f"a laptop ({', '.join(traits) or 'plain'})")
@@ -86,6 +91,7 @@ TEXTS: Mapping[str, str] = {
     "reboot": "{host} reboots.",
     "outage": "{host} goes off.",
     "power_cut": "The power fails for ten minutes.",
+    "harmful_power_cut": "The power fails for ten minutes, and the OS of {vm} no longer boots.",
     "mend": "All hosts are back, and other outside faults end.",
     "migrate": "The owner migrates {vm} to {value}.",
     "snapshot": "The owner takes a snapshot of {vm} in Proxmox.",
@@ -109,6 +115,7 @@ WEIGHTS: Mapping[str, int] = {
     "reboot": 4,
     "outage": 4,
     "power_cut": 2,
+    "harmful_power_cut": 2,
     "migrate": 3,
     "snapshot": 2,
     "shutdown": 3,
@@ -156,9 +163,11 @@ EDITS = (
     "NODE_ENABLED_{n}=0",
     "RENEW_AFTER_DAYS=7; RENEW_WINDOW=00:00-23:59",
     "KEEP_OLD_DISK_DAYS=7",
+    REBUILD_HUNG_VMS,
+    SYSTEM_REPLICAS,
 )
 VALUES: Mapping[str, tuple[str | int, ...]] = {
-    "unattended": ("crash", "hang"),
+    "unattended": ("crash", "hang", "harmful_power_cut"),
     "migrate": HOSTS,
     "wait": (3600, DAY_S, 3 * DAY_S, 10 * DAY_S, 30 * DAY_S),
 }
@@ -187,7 +196,15 @@ def _draw_shape(random: Random) -> Shape:
     layout = random.choice((Layout.THREE_SERVERS, *Layout))
     has_own_key = random.random() < 0.5
     laptop = Laptop(random.random() < 0.7, random.random() < 0.5, has_own_key, has_own_key and random.random() < 0.5)
-    return Shape(layout, random.random() < 0.6, random.random() < 0.4, laptop if random.random() < 0.4 else None)
+    shape = Shape(layout, random.random() < 0.6, random.random() < 0.4, laptop if random.random() < 0.4 else None)
+    return _add_settings_of_init(shape) if random.random() < 0.6 else shape
+
+
+def _add_settings_of_init(shape: Shape) -> Shape:
+    """Return the home with the defaults that `init` writes into a new `.env`."""
+    if shape.layout is not Layout.THREE_SERVERS:
+        return shape._replace(settings=(REBUILD_HUNG_VMS,))
+    return shape._replace(has_vip=shape.has_vip or shape.is_static, settings=(REBUILD_HUNG_VMS, SYSTEM_REPLICAS))
 
 
 def _draw_event(random: Random, kind: str, number: int, shape: Shape) -> list[Step]:
