@@ -24,7 +24,6 @@ EXCEPTIONS = {
     ],
     "A line names its node or VM only once, which affects nothing but the display.": ["model/subjects.py"],
     "These are errors of other libraries, which have no classes for them.": [
-        "clients/ssh/connect.py",
         "k3s_manager/backup/encryption.py",
         "k3s_manager/backup/identities.py",
     ],
