@@ -9,6 +9,7 @@ import pytest
 from real_vm.network import GATEWAY
 from real_vm.vm import VMID, RealVm
 from support.manual import PAGES
+from support.scenarios.harness import Run
 from support.scenarios.on_real_linux import succeeds
 from support.scenarios.user_data import add_pod
 from support.scenarios.world import NAME, ready_members, vm_on
@@ -125,6 +126,50 @@ def test_stuck_boot_in_emergency_mode_ends_with_a_scheduled_rebuild(vm: RealVm) 
 
     assert "it was stuck on boot" in repair
     assert (vm.system_id() != old_system, vm.shell("cat /var/lib/rancher/state")) == (True, "kept")
+    assert_healthy(vm)
+
+
+def test_damaged_disk_stays_unmounted_until_the_printed_command_has_repaired_it(vm: RealVm) -> None:
+    def unmount() -> str:
+        device = vm.shell(f"findmnt -fno SOURCE {DATA}")
+        vm.shell(f"systemctl stop k3s-agent {DATA}")
+        return device
+
+    def follow_advice(run: Run) -> None:
+        """Skip the snapshot, which the disks of this VM do not support."""
+        assert (run.exit_code, DATA in vm.shell("cat /proc/mounts")) == (3, False), run.text
+        repair = re.findall(r"ssh \S+ sudo e2fsck .*", run.text)[0]
+        assert "FILE SYSTEM WAS MODIFIED" in vm.homelab(*repair.split()).text
+
+    list_checksums = "cksum /var/lib/rancher/photo-*"
+    vm.shell(f"head -c 4M /dev/urandom | split -b 1M - /var/lib/rancher/photo-; echo nameless >{DATA}/letter")
+    checksums = vm.shell(list_checksums)
+    # A file without a name, and the flag that the kernel sets when it meets an error.
+    vm.shell(f"printf 'unlink letter\\nssv state 2\\n' | debugfs -w {unmount()}; sync")
+    vm.lab.power_off(VMID)
+    vm.wait_until(lambda: NAME not in ready_members(vm.lab))
+    vm.lab.shell("pve3", f"qm start {VMID}")
+    vm.wait_until(vm.is_responding)
+    vm.wait_until(lambda: vm.shell("systemctl is-active ssh || true") == "active")
+    assert "RUN fsck MANUALLY" in vm.shell("journalctl -b -u 'systemd-fsck@*'")
+    wait_for_outage(vm)
+
+    scheduled = vm.homelab("--cron")
+
+    assert "it has failed its file system check (Unattached inode" in scheduled.text
+    follow_advice(scheduled)
+    succeeds(vm.homelab)
+    assert (vm.shell(list_checksums), vm.shell(f"cat {DATA}/lost+found/*")) == (checksums, "nameless")
+    assert_healthy(vm)
+
+    vm.shell(f"dd if=/dev/zero of={unmount()} bs=4k count=1 conv=fsync")  # the superblock
+    wait_for_outage(vm)
+
+    follow_advice(vm.homelab())
+
+    vm.shell("systemctl start k3s-agent")  # homelab leaves a service alone that was stopped by hand
+    succeeds(vm.homelab)
+    assert vm.shell(list_checksums) == checksums
     assert_healthy(vm)
 
 

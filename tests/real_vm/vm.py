@@ -98,6 +98,10 @@ class RealVm:
         """Return the size of the file system that holds a path."""
         return int(self.shell(f"findmnt -bno SIZE -T {path}")) / 2**30
 
+    def is_responding(self) -> bool:
+        """Return whether the VM has booted far enough for `shell`."""
+        return self.lab.look(lambda world: world.guests.running is not None and world.guests.running.is_responding)
+
     def is_ready(self) -> bool:
         """Return whether the node is Ready in the VM's current boot."""
         return boot_of_member(self.lab) == self.boot_id()

@@ -33,7 +33,7 @@ PROGRAMS = {
     "dash": "cd exec exit sh [",
     "diffutils": "cmp",
     "dpkg": "dpkg dpkg-query",
-    "e2fsprogs": "mkfs.ext4 resize2fs",
+    "e2fsprogs": "e2fsck mkfs.ext4 resize2fs",
     "findutils": "find xargs",
     "grep": "grep",
     "hostname": "hostname",

@@ -166,6 +166,14 @@ def data_disk_unreadable(site: Site, volume: str) -> None:
     site.repairs.append(lambda: setattr(disk, "is_unreadable", False))
 
 
+@FAULTS.add("data-disk-damaged")
+def data_disk_damaged(site: Site, volume: str) -> None:
+    """A data disk fails its file system check, so the next boot leaves it unmounted. `e2fsck -fy` repairs it."""
+    disk = _data_on(site, volume)
+    disk.has_errors = True
+    site.repairs.append(lambda: setattr(disk, "has_errors", False))
+
+
 @FAULTS.add("data-disk-full")
 def data_disk_full(site: Site, volume: str, left: int = 0) -> None:
     """The file system on a disk, such as vmdata:102/vm-102-disk-1.raw, has only the given number of bytes free."""

@@ -13,7 +13,7 @@ from pvelab.guest.copying import cp, dd, flock, rsync
 from pvelab.guest.fetch import curl
 from pvelab.guest.journal import journalctl
 from pvelab.guest.machine import GuestCommand
-from pvelab.guest.mounts import blkid, blockdev, df, findmnt, lsblk, mkfs_ext4, mount, resize2fs, umount
+from pvelab.guest.mounts import blkid, blockdev, df, e2fsck, findmnt, lsblk, mkfs_ext4, mount, resize2fs, umount
 from pvelab.guest.network import getent, ip
 from pvelab.guest.python import python3
 from pvelab.guest.sysctl import sysctl
@@ -91,6 +91,7 @@ GUEST_COMMANDS: Mapping[str, GuestCommand] = MappingProxyType(
         "date": date,
         "dd": dd,
         "df": df,
+        "e2fsck": e2fsck,
         "findmnt": findmnt,
         "flock": flock,
         "dpkg": dpkg,

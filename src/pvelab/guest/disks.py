@@ -36,14 +36,17 @@ class DataDisk:
     label: str = ""
     uuid: str = ""
     is_unreadable: bool = False
+    has_errors: bool = False
+    """The file system fails its check until it is repaired. The kernel mounts it nevertheless."""
 
     def copy(self) -> DataDisk:
         """Return a copy with the same UUID."""
-        return DataDisk(self.files.copy() if self.files else None, self.label, self.uuid)
+        return DataDisk(self.files.copy() if self.files else None, self.label, self.uuid, has_errors=self.has_errors)
 
     def format(self, now: Callable[[], float], label: str, size_bytes: int) -> None:
         """Make a new, empty file system."""
         self.files, self.label, self.uuid = FileSystem(now), label, str(uuid.uuid4())
+        self.has_errors = False
         self.files.mounted = [Mounted("", "ext4", "/", 0, _LOST_AND_FOUND_BYTES)]
         self.files.make_folder("/lost+found", mode=0o700)
         self.grow(size_bytes)

@@ -1,4 +1,4 @@
-"""A guest's /etc/fstab, and the commands `mount`, `umount`, `blkid`, `mkfs.ext4`, `lsblk` and `df`.
+"""A guest's /etc/fstab, and the commands `mount`, `umount`, `blkid`, `mkfs.ext4`, `e2fsck`, `lsblk` and `df`.
 
 The messages and exit codes are those of util-linux 2.38, e2fsprogs 1.47 and coreutils 9.1.
 """
@@ -25,6 +25,7 @@ FAILED = 32
 """The exit code of mount and umount if the kernel refuses."""
 _DEVICE_TIMEOUT_S = 90.0
 _DMESG = "\n       dmesg(1) may have more information after failed mount system call."
+_INCONSISTENT = "UNEXPECTED INCONSISTENCY; RUN fsck MANUALLY."
 _UNREADABLE = """Warning: could not erase sector 2: Input/output error
 Warning: could not read block 0: Input/output error
 Warning: could not erase sector 0: Input/output error
@@ -38,6 +39,8 @@ class Line:
     source: str
     point: str
     options: tuple[str, ...]
+    is_checked: bool = False
+    """Whether systemd checks the file system first, as the sixth field says."""
 
     @property
     def is_bind(self) -> bool:
@@ -69,12 +72,19 @@ class SourceMissing(MountFailed):
     """The device or directory does not exist. systemd waits for a missing device."""
 
 
+class CheckFailed(MountFailed):
+    """The file system has failed its check, so systemd does not try to mount it."""
+
+
 def read_fstab(files: FileSystem) -> list[Line]:
     """Return the fstab entries other than those of the OS itself."""
     text = files.read(FSTAB).decode() if files.is_file(FSTAB) else ""
     rows = [line.split() for line in text.splitlines() if not line.lstrip().startswith("#")]
     rows = [[re.sub("^UUID=", BY_UUID, row[0]), *row[1:]] for row in rows if len(row) >= 4]
-    lines = [Line(_unescaped(row[0]), _unescaped(row[1]), tuple(row[3].split(","))) for row in rows]
+    lines = [
+        Line(_unescaped(row[0]), _unescaped(row[1]), tuple(row[3].split(",")), row[5:6] not in ([], ["0"]))
+        for row in rows
+    ]
     return [line for line in lines if line.source.startswith("/") and line.point.startswith("/")]
 
 
@@ -119,7 +129,16 @@ def reach(guest: GuestMachine, path: str, lines: Sequence[Line]) -> None:
             reach(guest, line.source, others)
             guest.files.make_folder(line.source, parents=True)
         guest.files.make_folder(line.point, parents=True)
+        disk = _find_data_disk(guest, line.source)
+        if line.is_checked and disk and disk.has_errors:
+            raise CheckFailed(line, f"{disk.label}: {_INCONSISTENT}")
         attach(guest, line)
+
+
+def _find_data_disk(guest: GuestMachine, device: str) -> DataDisk | None:
+    name = guest.devices.at(device)
+    held = guest.devices.disks[name].held if name else None
+    return held if isinstance(held, DataDisk) else None
 
 
 def mount_unit(point: str) -> str:
@@ -138,6 +157,9 @@ def note_failure(guest: GuestMachine, failed: MountFailed) -> None:
         device = f"{_escaped(source)}.device"
         texts = [f"{device}: Job {device}/start timed out.", f"Timed out waiting for device {device} - {source}."]
         texts.append(f"Dependency failed for {unit} - {point}.")
+    elif isinstance(failed, CheckFailed):
+        guest.journal.write(f"systemd-fsck@{_escaped(source)}.service", "systemd-fsck", str(failed))
+        texts = [f"Dependency failed for {unit} - {point}."]
     else:
         guest.journal.write(unit, "mount", f"mount: {point}: {failed}")
         texts = [f"{unit}: Mount process exited, code=exited, status=32/n/a", f"Failed to mount {unit} - {point}."]
@@ -311,6 +333,33 @@ async def mkfs_ext4(guest: GuestMachine, process: Process) -> int:
         disk.held.format(guest.clock.now, options.get("-L", "")[:16], disk.volume.size_bytes)
         guest.devices.show()
         return 0
+    return 1
+
+
+async def e2fsck(guest: GuestMachine, process: Process) -> int:
+    """`e2fsck -p DEVICE` exits with 4 if there are errors, and `e2fsck -fy DEVICE` with 1 after repairing them"""
+    options, words = read_options(process, "pfy")
+    disk = _find_data_disk(guest, process.path(words[0])) if len(words) == 1 else None
+    if set(options) not in ({"-p"}, {"-f", "-y"}) or disk is None or process.user != "root":
+        raise UsageError("only -p or -fy and a data disk, as root, are known here", 16)
+    if disk.is_unreadable or disk.files is None:
+        why = "Input/output error" if disk.is_unreadable else "Bad magic number in super-block"
+        process.print_error(f"e2fsck: {why} while trying to open {words[0]}")
+        return 8
+    if any(one.files is disk.files for one in guest.files.mounts):
+        process.print(f"{words[0]} is mounted.")
+        process.print_error("e2fsck: Cannot continue, aborting.\n\n")
+        return 8
+    if not disk.has_errors:
+        process.print(f"{disk.label}: clean")
+        return 0
+    if "-p" in options:
+        process.print(f"{disk.label} contains a file system with errors, check forced.")
+        process.print(f"{disk.label}: Unattached inode 12")
+        process.print_error(f"\n\n{disk.label}: {_INCONSISTENT}\n\t(i.e., without -a or -p options)")
+        return 4
+    disk.has_errors = False
+    process.print(f"{disk.label}: ***** FILE SYSTEM WAS MODIFIED *****")
     return 1
 
 

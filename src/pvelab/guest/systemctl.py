@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
-from pvelab.guest.mounts import MountFailed, SourceMissing, mount_unit, note_failure, reach
+from pvelab.guest.mounts import CheckFailed, MountFailed, SourceMissing, mount_unit, note_failure, reach
 from pvelab.guest.systemd import NoSuchUnit, Unit
 from pvelab.guest.ubuntu import AGENT_UNIT, SSH_UNIT
 from pvelab.network.machines import UsageError, read_options
@@ -202,6 +202,7 @@ async def _mount(guest: GuestMachine, process: Process, name: str) -> int:
         note_failure(guest, failed)
         if isinstance(failed, SourceMissing):
             await guest.clock.sleep(failed.line.device_timeout_s)
+        if isinstance(failed, SourceMissing | CheckFailed):
             return _fail_with(process, _LACKS_OTHER.format(name), 1)
         return _fail_with(process, 'Job failed. See "journalctl -xe" for details.', 1)
     return 0

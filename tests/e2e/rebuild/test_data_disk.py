@@ -297,6 +297,28 @@ def test_data_disk_that_cannot_be_read_is_named_and_not_formatted(lab: Lab, home
     assert (lab.shell(PVE3, f"cat {VOLUME}"), ready_members(lab)) == (f"{PVE3}\n", ALL_MEMBERS)
 
 
+def test_damaged_data_disk_stays_unmounted_until_the_printed_steps_have_repaired_it(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    add_volume(lab, PVE3)
+    vmid, vm = vm_on(lab, "pve3")
+    lab.fault("data-disk-damaged", volume=vm["config"]["scsi20"].partition(",")[0])
+    lab.shell("pve3", f"qm reset {vmid}")
+    lab.wait_until(lambda: PVE3 not in ready_members(lab))
+
+    for arguments in (["--cron"], ["rebuild", PVE3, "--yes"]):
+        run = homelab(*arguments)
+
+        assert (run.exit_code, "failed its file system check" in run.text) == (3, True), run.text
+        assert "/var/lib/homelab/data" not in lab.shell(PVE3, "cat /proc/mounts")
+
+    snapshot, repair, clean_up = re.findall(r"qm \w*snapshot .*|sudo e2fsck .*", run.err)[:3]
+    lab.shell("pve3", snapshot)
+    lab.shell(PVE3, f"{repair} || true")
+    assert homelab().exit_code == 0
+    lab.shell("pve3", clean_up)
+    assert (lab.shell(PVE3, f"cat {VOLUME}"), ready_members(lab)) == (f"{PVE3}\n", ALL_MEMBERS)
+
+
 def test_data_disk_is_created_over_ssh_on_the_given_storage_and_appears_after_a_restart(
     lab: Lab, homelab: Homelab
 ) -> None:

@@ -262,7 +262,18 @@ def test_disk_that_cannot_be_read_looks_empty_to_blkid_and_is_neither_mounted_no
     assert say(vm, f"mount {DATA}") == ("", 0)
 
 
-@pytest.mark.parametrize("name", ["data-disk-full", "data-disk-unreadable"])
+def test_damaged_disk_is_refused_by_systemd_until_it_is_repaired_but_not_by_mount(vm):
+    prepare(vm)
+    vm.shell(VM, f"umount /var/lib/rancher; umount {DATA}; systemctl daemon-reload")
+    vm.fault("data-disk-damaged", volume=VOLUME)
+
+    assert "A dependency job" in say(vm, f"systemctl start {DATA}")[0]
+    assert say(vm, f"mount {DATA} && umount {DATA}") == ("", 0)
+    assert [say(vm, f"e2fsck {option} {DEVICE}")[1] for option in ("-p", "-p", "-fy", "-p")] == [4, 4, 1, 0]
+    assert say(vm, f"systemctl start {DATA}") == ("", 0)
+
+
+@pytest.mark.parametrize("name", ["data-disk-damaged", "data-disk-full", "data-disk-unreadable"])
 def test_data_disk_fault_requires_a_data_disk(vm, name):
     with pytest.raises(UnknownChoice, match="without a system"):
         vm.fault(name, volume="vmdata:100/vm-100-disk-0.raw")

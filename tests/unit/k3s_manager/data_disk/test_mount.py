@@ -1,5 +1,7 @@
 """Mounting a data disk and its directories. One that cannot be identified or checked is never formatted."""
 
+import re
+
 import pytest
 
 from homelab.clients.ssh.checked import CheckFailed
@@ -8,6 +10,7 @@ from homelab.guest.storage.fstab import DATA_ID, FSTAB, SYSTEM_ID, with_data_dir
 from homelab.k3s_manager.data_disk.mount import mount_data_disk, mount_directories
 from homelab.planning.specification.data_disk import MOUNTED_DIRS, MountResult
 from support.fake_shell import FakeShell, done
+from unit.builders import vm
 from unit.k3s_manager.data_disk.machines import DISK_FSTAB, list_mounts, machine
 
 NEW_VM = {
@@ -35,16 +38,33 @@ def test_nothing_is_formatted_in_an_unclear_state(answers, error, why):
     shell = guest(**answers)
 
     with pytest.raises(error, match=why):
-        mount_data_disk(shell, "VM", may_format=True, rebuild=None)
+        mount_data_disk(shell, vm(), may_format=True, rebuild=None)
 
     assert not [line for line in shell.commands if "mkfs" in line]
+
+
+@pytest.mark.parametrize(("fs_type", "advised"), [("", ["qm snapshot", "e2fsck -fy", "mkfs"]), ("xfs", ["mkfs"])])
+def test_disk_that_looks_empty_is_to_be_saved_and_repaired_before_any_formatting(fs_type, advised):
+    with pytest.raises(UnusableDisk, match="it contains") as failure:
+        mount_data_disk(guest(blkid=done(fs_type)), vm(), may_format=False, rebuild=None)
+
+    assert re.findall("qm snapshot|e2fsck -fy|mkfs", failure.value.cure) == advised
+
+
+def test_nothing_follows_a_failed_check_even_on_a_disk_that_counts_as_new():
+    shell = guest(blkid=done("ext4"), e2fsck=done(exit_code=4))
+
+    with pytest.raises(UnusableDisk, match="failed its file system check"):
+        mount_data_disk(shell, vm(), may_format=True, rebuild=None)
+
+    assert shell.commands[-1] == "sudo -n e2fsck -p /dev/sdb"
 
 
 def test_file_system_without_a_uuid_is_not_written_to_fstab():
     shell = guest()
 
     with pytest.raises(UnusableDisk, match="no UUID for /dev/sdb"):
-        mount_data_disk(shell, "VM", may_format=True, rebuild=None)
+        mount_data_disk(shell, vm(), may_format=True, rebuild=None)
 
     assert not [line for line in shell.commands if "fstab" in line]
 
@@ -53,9 +73,9 @@ def test_longhorn_entry_that_loses_at_boot_is_reported_and_kept(caplog):
     fstab = f"{with_data_directories(DISK_FSTAB)}/dev/sdc /var/lib/longhorn ext4 defaults 0 2\n"
     shell = machine({FSTAB: fstab, SYSTEM_ID: "this OS", DATA_ID: "this OS"}, mounted=MOUNTED_DIRS)
 
-    assert mount_data_disk(shell, "VM", may_format=False, rebuild=None) is MountResult.IN_USE
+    assert mount_data_disk(shell, vm(), may_format=False, rebuild=None) is MountResult.IN_USE
 
-    assert "VM: your fstab entry for /var/lib/longhorn is ignored at boot" in caplog.text
+    assert f"{vm().title}: your fstab entry for /var/lib/longhorn is ignored at boot" in caplog.text
     assert shell.files.read(FSTAB).decode() == fstab
 
 
@@ -63,7 +83,7 @@ def test_longhorn_entry_that_loses_at_boot_is_reported_and_kept(caplog):
 def test_unclaimed_disk_of_a_k3s_node_is_ready_once_its_first_directory_is_mounted(mounted, result):
     installed = {"LoadState": done("Id=k3s.service\nLoadState=loaded\nActiveState=inactive\n")}
 
-    assert mount_data_disk(machine({}, installed, mounted=mounted), "VM", may_format=False, rebuild=None) is result
+    assert mount_data_disk(machine({}, installed, mounted=mounted), vm(), may_format=False, rebuild=None) is result
 
 
 def test_directories_that_fstab_has_lost_are_added_again_and_mounted():

@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from homelab.errors import NodeFailed, Problem, Unreachable
+from homelab.errors import NodeFailed, Problem, Unreachable, UnusableDisk
 from homelab.k3s_manager.service import known_errors
 from homelab.k3s_manager.service.readiness import NotReady
 from homelab.model.downtime import Downtime
@@ -38,6 +38,30 @@ def test_damaged_server_is_not_told_to_rejoin_a_cluster_that_does_not_answer(mon
 
     assert failure.value.cure.startswith("If other k3s servers are off, start them")
     assert "Join it again." not in failure.value.cure
+
+
+@pytest.mark.parametrize(
+    ("mount_error", "raised"),
+    [(UnusableDisk("damaged"), UnusableDisk), (Unreachable("VM", "no route"), NotReady), (None, NotReady)],
+)
+def test_unusable_data_disk_explains_a_node_that_does_not_come_back(monkeypatch, mount_error, raised):
+    monkeypatch.setattr(downtime, "wait_until_ready", Mock(side_effect=NotReady(Problem("timed out"), None)))
+    monkeypatch.setattr(downtime.BootingService, "has_responded", True)
+    k3s = fake_k3s()
+    k3s.data_disks.mount_disk.side_effect = mount_error
+
+    with pytest.raises(raised):
+        VmDowntime(context(OneVm(vm())), k3s, NODE, vm()).wait_until_back()
+
+
+def test_vm_that_accepts_no_login_is_not_asked_about_its_data_disk(monkeypatch):
+    monkeypatch.setattr(downtime, "wait_until_ready", Mock(side_effect=NotReady(Problem("timed out"), None)))
+    monkeypatch.setattr(downtime, "is_agent_silent", lambda *_: False)
+    k3s = fake_k3s()
+    k3s.data_disks.mount_disk.side_effect = UnusableDisk("damaged")
+
+    with pytest.raises(NotReady):
+        VmDowntime(context(OneVm(vm())), k3s, NODE, vm()).wait_until_back()
 
 
 def test_cordon_of_an_earlier_run_is_forgotten_when_the_downtime_ends():
