@@ -118,11 +118,11 @@ def test_stuck_boot_in_emergency_mode_ends_with_a_scheduled_rebuild(vm: RealVm) 
 
     assert ("will be rebuilt in 30m" in said, count_emergencies()) == (True, 2), said
     vm.age_entries(1800, "rebuild-announced")
-    vm.age_entries(86_400, "hang-restart")  # a later scenario needs another restart
     timeout_s = min(vm.short_boot_timeout_s, 540)
     vm.wait_until(lambda: vm.read_counters()["uptime"] > timeout_s)  # until then, it counts as booting
 
     repair = succeeds(vm.homelab, "--cron", VM_START_TIMEOUT=str(timeout_s))
+    vm.age_entries(86_400, "hang-restart")  # a later scenario needs another restart
 
     assert "it was stuck on boot" in repair
     assert (vm.system_id() != old_system, vm.shell("cat /var/lib/rancher/state")) == (True, "kept")
