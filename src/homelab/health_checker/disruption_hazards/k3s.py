@@ -8,8 +8,9 @@ from homelab.health_checker.disruption_hazards.unseen_servers import find_unseen
 from homelab.health_checker.hosts.down_nodes import mark_down_nodes, read_server_vms
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.membership import drain
-from homelab.k3s_manager.workloads.disruption import read_volumes_going_offline
+from homelab.k3s_manager.workloads.disruption import read_volumes_going_offline, summarize_volumes
 from homelab.k3s_manager.workloads.local_data import members_without_node
+from homelab.k3s_manager.workloads.longhorn_replicas import MAKE_ROOM, read_shortages
 from homelab.k3s_manager.workloads.tolerations import describe_repelled_pods
 from homelab.planning.disruption.etcd_quorum import find_quorum_loss
 from homelab.planning.disruption.hazards import Effect, Evidence
@@ -40,7 +41,10 @@ def find_lost_quorum(inspection: Inspection) -> Iterator[Evidence]:
 
 
 def find_last_replicas(inspection: Inspection) -> Iterator[Evidence]:
-    """Yield the Longhorn volumes that go offline with the node. In a cluster of one node, that is no surprise."""
+    """Yield the Longhorn volumes that go offline with the node, or that could lose a further replica for good.
+
+    In a cluster of one node, neither is a surprise.
+    """
     member = inspection.member
     is_deletion = inspection.step.effect is Effect.DELETE
     if member is None or len(inspection.cluster.nodes) == 1 or not (member.is_ready or is_deletion):
@@ -48,6 +52,11 @@ def find_last_replicas(inspection: Inspection) -> Iterator[Evidence]:
     if names := read_volumes_going_offline(inspection.k3s.servers, {member.name}, only_attached=not is_deletion):
         why = f"it has the last replica of these Longhorn volumes: {', '.join(names)}"
         yield Evidence(why, "Give those volumes a second replica.")
+    others = [node for node in inspection.cluster.nodes if node.name != member.name]
+    shortages = inspection.k3s.servers.ask(lambda server: read_shortages(server, others))
+    if names := [shortage.volume for shortage in shortages if member.name in shortage.holders]:
+        why = f"it could lose another replica of {summarize_volumes(names)}, which Longhorn cannot replace"
+        yield Evidence(why, MAKE_ROOM)
 
 
 def find_stranded_pods(inspection: Inspection) -> Iterator[Evidence]:

@@ -43,6 +43,7 @@ class Hazard(Enum):
     POSSIBLE_SECOND_OS = auto()
     """An attached disk only has the name of an old OS disk, which Proxmox may have reused."""
     LAST_REPLICA = auto()
+    """The VM has the only replica of a Longhorn volume, or one of the last because lost ones are not replaced."""
     STRANDED_POD = auto()
     PENDING_CHANGES = auto()
 
