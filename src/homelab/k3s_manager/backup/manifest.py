@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple, TypeVar
 
 from homelab.k3s_manager.backup.node_files import NodeFiles
+from homelab.k3s_manager.workloads.longhorn_replicas import Replica
 from homelab.model import VmConfig
 from homelab.model.settings import Secret, is_address
 
@@ -101,6 +102,8 @@ class Manifest(NamedTuple):
     """What could not be saved, apart from the data of volumes."""
     os_changes: Mapping[str, str] = {}
     """A description of the user's changes on each VM's OS disk, by VM name. Only `homelab backup` scans for them."""
+    replicas: tuple[Replica, ...] | None = None
+    """Those of Longhorn. None if they could not be read, or if an earlier version created the backup."""
 
     @property
     def has_etcd(self) -> bool:
@@ -146,11 +149,13 @@ def manifest_to_json(manifest: Manifest) -> dict[str, object]:
         "volumes": [volume_to_json(volume) for volume in manifest.volumes],
         **({"gaps": list(manifest.gaps)} if manifest.gaps else {}),
         **({"os_changes": dict(manifest.os_changes)} if manifest.os_changes else {}),
+        **({} if manifest.replicas is None else {"longhorn_replicas": list(map(_replica_to_json, manifest.replicas))}),
     }
 
 
 def manifest_from_json(document: Mapping[str, Any]) -> Manifest:
     """Ignore unknown keys. Raise ValueError if a required key is missing or a value has the wrong type."""
+    has_replicas = "longhorn_replicas" in document
     return Manifest(
         created_at=_value(document, "made_at", int),
         taken_on=_value(document, "taken_on", str),
@@ -162,6 +167,7 @@ def manifest_from_json(document: Mapping[str, Any]) -> Manifest:
         volumes=tuple(map(_volume_from_json, _items(document, "volumes", dict))),
         gaps=_items(document, "gaps", str) if "gaps" in document else (),
         os_changes=string_map(document.get("os_changes", {}), "os_changes"),
+        replicas=tuple(map(_replica_from_json, _items(document, "longhorn_replicas", dict))) if has_replicas else None,
     )
 
 
@@ -227,6 +233,19 @@ def _volume_from_json(document: Mapping[str, Any]) -> VolumeRecord:
         used_bytes=None if document.get("used_bytes") is None else _value(document, "used_bytes", int),
         may_move=_value(document, "may_move", bool, default=False),
         driver=_value(document, "driver", str, default=""),
+    )
+
+
+def _replica_to_json(replica: Replica) -> dict[str, object]:
+    return {"volume": replica.volume, "node": replica.node, "path": replica.path, "has_failed": replica.has_failed}
+
+
+def _replica_from_json(document: Mapping[str, Any]) -> Replica:
+    return Replica(
+        volume=_value(document, "volume", str),
+        node=_value(document, "node", str),
+        path=_value(document, "path", str),
+        has_failed=_value(document, "has_failed", bool),
     )
 
 

@@ -139,6 +139,16 @@ def test_host_path_on_an_outside_node_is_listed_as_a_volume_without_being_examin
     assert not server.has_run("/srv/films")
 
 
+def test_replicas_that_cannot_be_listed_are_unknown_and_do_not_prevent_the_backup(context, server):
+    server.answers["get crd"] = done(stderr="etcdserver: request timed out", exit_code=1)
+
+    path, _ = BackupWriter(context, FACTS, CLUSTER).take()
+
+    manifest = archive.read(path).manifest
+    assert manifest.replicas is None
+    assert any("Longhorn's replicas" in gap for gap in manifest.gaps)
+
+
 def test_expired_backup_that_cannot_be_deleted_is_a_warning_and_the_others_are_deleted(context):
     now = context.clock.now()
     series = retention.series_of(context, CLUSTER)

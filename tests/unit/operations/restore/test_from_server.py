@@ -241,3 +241,12 @@ def test_agent_does_not_count_when_a_majority_outvotes_a_server(servers, monkeyp
     report_data(servers.machines[FIRST], revision=9, data_hash=8)
 
     assert (servers.roll_back(), servers.list_loaded()) == (ExitCode.OK, [SECOND])
+
+
+@pytest.mark.parametrize("stopped", [set(), {THIRD}])
+def test_longhorn_is_mentioned_as_a_possibility_only_if_a_vm_cannot_be_asked(servers, capsys, stopped):
+    servers.stopped |= stopped
+
+    servers.roll_back()
+
+    assert ("If you use Longhorn" in capsys.readouterr().out) is bool(stopped)

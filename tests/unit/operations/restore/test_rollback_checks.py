@@ -10,6 +10,7 @@ from homelab.errors import ExitCode, Failed
 from homelab.k3s_manager.backup import rollback_nodes
 from homelab.k3s_manager.backup.rollback_point import RollbackPoint
 from homelab.k3s_manager.cluster.k3s_config import DEFAULT_DATA_DIR
+from homelab.k3s_manager.workloads.longhorn_replicas import Replica
 from homelab.model import Verdict
 from homelab.model.settings import Secret
 from homelab.operations.restore import rollback
@@ -17,6 +18,7 @@ from homelab.operations.restore.keyring import Keyring
 from homelab.operations.restore.request import RestoreRequest
 from homelab.planning.disruption.hazards import Evidence, Hazard
 from homelab.state.records.rollback_progress import record_database_loaded
+from support.fake_shell import done
 from unit.builders import STOPPED, node_facts
 from unit.k3s_manager.backup.fake_nodes import CLUSTER, OTHER_PEM, RELEASE, TOKEN, FakeCluster
 from unit.operations.worlds import World, k3s_with_servers, numbered_vm
@@ -41,7 +43,7 @@ class TwoServers(World):
         self.steps = []
         steps = rollback.ClusterRollback
         self.patch.setattr(steps, "load_backup", lambda one: self.steps.append(f"load {one.machines[0].name}"))
-        self.patch.setattr(steps, "start_cluster", lambda one: self.steps.append(f"start {one.machines[0].name}"))
+        self.patch.setattr(steps, "start_cluster", lambda one, **_: self.steps.append(f"start {one.machines[0].name}"))
         self.patch.setattr(steps, "is_prepared", lambda _: True)
         self.patch.setattr(rollback.power, "power_on", lambda *_: self.steps.append("power on"))
         self.patch.setattr(rollback.rollback_point, "read", lambda _: POINT)
@@ -70,6 +72,27 @@ def test_confirmed_rollback_loads_the_backup_and_no_vm_counts_as_stale_afterward
 @pytest.mark.parametrize(("answer", "is_dry_run", "code"), [("n", False, ExitCode.FAILED), ("y", True, ExitCode.OK)])
 def test_declined_rollback_or_dry_run_changes_nothing(world, answer, is_dry_run, code):
     assert (world.roll_back(answer, is_dry_run=is_dry_run), world.steps) == (code, [])
+
+
+def test_backup_without_a_list_of_replicas_is_warned_about_only_where_longhorn_has_run(world, capsys):
+    world.roll_back("n")
+    assert "Longhorn" not in capsys.readouterr().err
+
+    world.machines[SECOND].write("/var/lib/longhorn/engine-binaries/v1/longhorn", "")
+    world.roll_back("n")
+
+    assert "can empty Longhorn volumes" in capsys.readouterr().err
+
+
+def test_replicas_that_cannot_be_examined_are_warned_about_before_the_question(world, capsys):
+    point = POINT._replace(replicas=(Replica("apps/photos", "metal", "/var/lib/longhorn/replicas/pvc-1-a"),))
+    world.patch.setattr(rollback.rollback_point, "read", lambda _: point)
+    world.machines[FIRST].answers["get crd"] = done(stderr="connection refused", exit_code=1)
+
+    world.roll_back("n")
+
+    warnings = capsys.readouterr().err
+    assert ("(apps/photos) on metal" in warnings, "out of date" in warnings) == (True, True)
 
 
 def test_backup_of_another_cluster_is_not_loaded(world):
