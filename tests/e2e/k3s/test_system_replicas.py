@@ -85,12 +85,9 @@ def read_suggested_values(text):
 def test_crashing_dns_is_sent_once_and_blames_no_node(lab, homelab, shared_clock, receiver):
     lab.reset("self-founded", servers=3)
     name = pods_of(lab, "coredns")[0]["metadata"]["name"]
-
-    def crash(pod):
-        pod["status"]["conditions"] = [{"type": "Ready", "status": "False"}]
-        pod["status"]["containerStatuses"][0].update(ready=False, state={"waiting": {"reason": "CrashLoopBackOff"}})
-
-    lab.look(lambda world: world.guests.clusters.left[0].store.change("pods", name, crash, "kube-system"))
+    container = {"name": "coredns", "ready": False, "state": {"waiting": {"reason": "CrashLoopBackOff"}}}
+    crashing = {"conditions": [{"type": "Ready", "status": "False"}], "containerStatuses": [container]}
+    kubectl(lab, f"patch pod {name} --type=merge -p {quote(json.dumps({'status': crashing}))}")
     shared_clock.advance(600)
 
     runs = [homelab("--cron", NOTIFY_URL=receiver.url, BACKUP_DIR="off") for _ in range(2)]

@@ -5,10 +5,10 @@ from unittest.mock import Mock
 import pytest
 
 from homelab import phases
-from homelab.errors import NodeFailed, Unreachable
+from homelab.errors import NodeFailed, Problem, Unreachable
 from homelab.k3s_manager.cluster import ca
 from homelab.k3s_manager.membership.bootstrap import ClusterCreator
-from homelab.model import KnownCluster, KnownServer
+from homelab.model import KnownCluster, KnownServer, Outcome
 from homelab.model.settings import Role
 from homelab.operations.create_cluster import ClusterCreation
 from homelab.state import journal
@@ -69,3 +69,15 @@ def test_cluster_is_complete_although_the_last_reads_fail(tmp_path, capsys, serv
     assert ("warning: cannot list the VMs" in err) is needs_proxmox
     assert "warning: cannot read the kubeconfig" in err
     assert " kubeconfig\n" in out, "the command to try again is the next step"
+
+
+@pytest.mark.usefixtures("reconcile")
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_address_for_apps_is_named_only_if_nothing_has_failed(tmp_path, capsys, has_failed):
+    context = resume(Cluster(), tmp_path, OUTSIDE)
+    if has_failed:
+        context.report.add([Outcome.failed("k3s", Problem("cannot set up the virtual IP"))])
+
+    ClusterCreation(context).run()
+
+    assert ("your apps at 192.0.2.10" in capsys.readouterr().out) is not has_failed
