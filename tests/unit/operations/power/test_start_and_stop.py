@@ -43,7 +43,7 @@ def list_outcomes(context):
 
 
 def test_unknown_name_is_refused_with_the_valid_names(world):
-    with pytest.raises(CannotBegin, match="stop k3s-vm-pev1 does not match") as raised:
+    with pytest.raises(CannotBegin, match="no VM or host is named k3s-vm-pev1") as raised:
         selection.select_vms(world.context(), facts(HEALTHY[0]), "stop", ["k3s-vm-pev1"])
 
     assert f"{NAME} (107)" in raised.value.why
