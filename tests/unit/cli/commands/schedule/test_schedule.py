@@ -163,7 +163,7 @@ def test_timer_is_installed_once_and_removed(with_systemd):
     assert (code, said.splitlines()) == (
         0,
         [
-            "homelab runs every 2 minutes.",
+            "Self-repair is on: homelab runs every 2 minutes.",
             "Next run: Tue 2026-12-22 17:30:00 UTC",
             "No scheduled run has been recorded yet.",
             "To see the output of scheduled runs, run:",
@@ -178,7 +178,7 @@ def test_timer_is_installed_once_and_removed(with_systemd):
     assert f"\nEnvironment=PATH={with_systemd.home}/bin\n" in service
     assert again == (code, said)
     assert with_systemd.files().keys() == installed.keys()
-    assert with_systemd.schedule("--show") == (code, said)
+    assert with_systemd.schedule("--show") == (code, said.removeprefix("Self-repair is on: "))
 
     assert with_systemd.schedule("--off") == (0, "homelab is no longer scheduled.\n")
     assert with_systemd.files().keys() - {"asked", "linger"} == before.keys()
@@ -215,7 +215,7 @@ def test_units_that_were_changed_are_used_and_not_removed(with_systemd):
     off = with_systemd.schedule("--off")
 
     assert again[0] == 0
-    assert again[1].startswith(f"homelab runs on the schedule in {timer}.\nNext run: ")
+    assert again[1].startswith(f"Self-repair is on: homelab runs on the schedule in {timer}.\nNext run: ")
     assert off[0] == 1
     assert f"cannot remove the schedule: {timer} was written or edited outside homelab\n" in off[1]
     assert f"systemctl --user disable --now homelab.timer\n    rm {timer} {timer.with_suffix('.service')}\n" in off[1]
@@ -330,14 +330,18 @@ def test_line_is_added_to_the_crontab_once_and_removed_with_all_others_kept(with
     line = crontab.splitlines()[-1].decode()
 
     assert code == 0
-    assert said.startswith(f"homelab runs every 2 minutes. Your crontab has this line:\n  {line}\n")
+    assert said.startswith("Self-repair is on: homelab runs every 2 minutes.")
+    assert line not in said
     assert "cron mails you the output" in said
     assert crontab.startswith(before or b"")
     words = shlex.split(line.replace(r"\%", "%"), comments=True)
     script = Path(sys.executable).with_name("homelab")
     assert words[:5] == ["*/2", "*", "*", "*", "*"]
     assert words[5:] == [f"PATH={with_cron.home}/bin", str(script), "--env", str(with_cron.env_file), *CRON]
-    assert with_cron.schedule() == with_cron.schedule("--show") == (code, said)
+    assert with_cron.schedule() == (code, said)
+    details = said.partition("\n")[2]
+    shown = f"homelab runs every 2 minutes. Your crontab has this line:\n  {line}\n{details}"
+    assert with_cron.schedule("--show") == (code, shown)
     assert with_cron.crontab.read_bytes() == crontab
 
     assert with_cron.schedule("--off") == (0, "homelab is no longer scheduled.\n")
@@ -372,7 +376,9 @@ def test_custom_crontab_line_is_reported_and_neither_duplicated_nor_removed(with
     off = with_systemd.schedule("--off")
 
     assert code == 0
-    assert said.startswith(f"homelab runs on a custom schedule. Your crontab has this line:\n  {BY_HAND}\n")
+    assert said.startswith(
+        f"Self-repair is on: homelab runs on a custom schedule. Your crontab has this line:\n  {BY_HAND}\n"
+    )
     assert not with_systemd.units.exists()
     assert (off[0], f"your crontab still runs homelab: {BY_HAND}\n" in off[1]) == (1, True)
     assert BY_HAND in with_systemd.crontab.read_text()
@@ -497,7 +503,7 @@ def test_each_env_has_its_own_schedule_which_the_other_leaves_alone(linux):
     code, said = linux.schedule(env_file=parents)
     of_parents = linux.schedules() - of_mine
 
-    assert (code, said.startswith("homelab runs every 2 minutes")) == (0, True)
+    assert (code, said.startswith("Self-repair is on: homelab runs every 2 minutes")) == (0, True)
     assert said.endswith(" --env ~/'100% mine/.env' schedule --show\n")
     assert (of_mine < linux.schedules(), f" --env {parents} --cron" in "".join(of_parents)) == (True, True)
 
@@ -613,7 +619,7 @@ def test_printed_commands_install_and_remove_the_macos_launch_daemon(mac):
         "ExitTimeOut": 90,
     }
     code, said = mac.schedule()
-    assert (code, said) == mac.schedule("--show")
+    assert (code, said.removeprefix("Self-repair is on: ")) == mac.schedule("--show")
     assert (code, f"\n  tail ~/Library/Logs/{file.stem}.log\n" in said, "sudo" in said) == (0, True, False)
 
     code, said = mac.schedule("--off")
@@ -786,7 +792,7 @@ def test_interval_is_changed_on_request_and_then_kept(linux, minutes, words, pas
     code, said = linux.schedule("--every", minutes)
     linux.schedule("--via", "ssh")
 
-    assert (code, said.startswith(f"homelab runs every {words}.")) == (0, True)
+    assert (code, said.startswith(f"Self-repair is on: homelab runs every {words}.")) == (0, True)
     assert linux.schedule()[1] == said
     assert re.findall(r"--every (\d+)", "".join(linux.schedules())) == passed
 
@@ -798,7 +804,7 @@ def test_line_without_every_is_given_its_own_interval_and_not_the_default(with_c
 
     code, said = with_cron.schedule()
 
-    assert (code, said.startswith("homelab runs every 5 minutes.")) == (0, True)
+    assert (code, said.startswith("Self-repair is on: homelab runs every 5 minutes.")) == (0, True)
     assert with_cron.crontab.read_text() == installed
 
 
@@ -808,7 +814,7 @@ def test_launch_daemon_gets_another_interval_and_then_keeps_it(mac):
 
     code, said = mac.schedule()
 
-    assert (code, said.startswith("homelab runs every 30 minutes")) == (0, True)
+    assert (code, said.startswith("Self-repair is on: homelab runs every 30 minutes")) == (0, True)
 
 
 @pytest.mark.parametrize("words", ["--every 7", "--every 0", "--every 5m", "--every 5 --off"])
@@ -952,3 +958,9 @@ def test_only_a_battery_of_the_machine_itself_makes_it_a_laptop(with_cron, files
     code, said = with_cron.schedule()
 
     assert (code, "A laptop runs nothing" in said, "help first-month" in said) == (0, is_laptop, is_laptop)
+
+
+def test_setting_that_limits_self_repair_is_named(with_cron):
+    with_cron.env_file.write_text(f"{with_cron.env_file.read_text()}\nSTOPPED_VM=keep\n")
+
+    assert "self-repair is limited: STOPPED_VM=keep leaves a crashed VM off" in with_cron.schedule()[1]
