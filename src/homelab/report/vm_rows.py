@@ -38,7 +38,7 @@ def shorten_failure(outcome: Outcome) -> Outcome:
 
 
 def _build_entry(name: str, width: int, outcomes: Sequence[Outcome]) -> VmEntry:
-    status = min((outcome.status for outcome in outcomes), key=PRECEDENCE.index)
+    status = min((outcome.shown_status for outcome in outcomes), key=PRECEDENCE.index)
     summary = ["see the error below"] if status is Status.FAILED else []
     remarks = []
     others = [outcome for outcome in outcomes if outcome.status is not Status.FAILED]
@@ -47,7 +47,7 @@ def _build_entry(name: str, width: int, outcomes: Sequence[Outcome]) -> VmEntry:
         if outcome.details or is_implied:
             continue
         text = outcome.brief or subjects.without_subject(str(outcome), outcome.node, name)
-        if outcome.status is status:
+        if outcome.shown_status is status:
             summary.append(text)
         else:
             remarks.append(text)

@@ -129,14 +129,8 @@ def test_second_ctrl_c_while_a_node_hangs_ends_the_run_with_its_report(lab, tmp_
 
     assert process.returncode == 130
     assert err.startswith("Creating k3s-vm-pve3: interrupted (")
-    assert err.splitlines()[1:] == [
-        "error: pve3: not finished: the run was interrupted",
-        "  Run the same command again to resume.",
-    ]
-    assert out.splitlines() == [
-        "pve3  FAILED   not finished: the run was interrupted",
-        "Interrupted: 0 of 1 VM running; 0 changed, 1 failed.",
-    ]
+    assert err.splitlines()[1:-1] == ["", "Interrupted. To see what is down and how to resume, run:"]
+    assert (err.endswith(" status\n"), out) == (True, "")
 
 
 def test_run_that_exited_normally_does_not_count_as_interrupted(lab, homelab):

@@ -196,7 +196,8 @@ def test_after_ctrl_c_every_command_suggests_how_to_resume(lab, homelab, moment,
     interrupted = home("create-cluster")
 
     assert interrupted.exit_code == 130
-    assert "error: the new k3s cluster is not finished: interrupted\n  " in interrupted.err
+    assert "Interrupted. To resume, run:\n  " in interrupted.err
+    assert [interrupted.text.count(word) for word in ("To resume", "FAILED", "error:")] == [1, 0, 0], interrupted.text
     assert interrupted.err.endswith(" create-cluster\n")
     for run in (interrupted, home("status"), home("plan"), home("plan", "--json"), home("doctor"), home("kubeconfig")):
         assert f" --env {home.env_file} create-cluster" in run.text

@@ -81,6 +81,7 @@ def test_deletion_that_was_begun_is_finished_after_ctrl_c(lab: Lab, homelab: Hom
 
     assert run.exit_code == 130, run.text
     assert "interrupted: stopping after the current operation" in run.err
+    assert "Nothing is left to resume." in run.err
     assert "Deleted VM k3s-vm-pve3 (vmid=102) on pve3." in run.out
     assert 102 not in lab.snapshot()["vms"]
     assert lab.snapshot()["pools"] == {}
@@ -96,7 +97,8 @@ def test_after_sigterm_a_stop_is_finished_and_neither_node_nor_vm_is_deleted(
     run = homelab.delete("pve3", "102", "--yes", "--via", via)
 
     assert run.exit_code == 130, run.text
-    assert "interrupted: no new work was started" in run.err
+    assert "k3s-vm-pve3 is off.\nInterrupted. To resume, run:" in run.err
+    assert run.err.endswith(f" pve3 102 --yes --via {via}\n")
     assert vm_on(lab, "pve3")[1]["status"] == "stopped"
     assert "k3s-vm-pve3" in k3s(lab)["nodes"]
     assert lab.snapshot()["pools"] == {}

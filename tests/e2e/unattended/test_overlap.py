@@ -349,7 +349,8 @@ def test_interrupted_run_finishes_the_current_operation_and_can_be_resumed(
 
     assert run.exit_code == 130, run.text
     assert "interrupted: stopping after the current operation" in run.err
-    assert "Run the same command again to resume." in run.err
+    assert "k3s-vm-pve1 is not set up yet.\nInterrupted. To resume, run:" in run.err
+    assert run.err.endswith(" --node pve1\n")
     assert "Traceback" not in run.err
     (vm,) = lab.snapshot()["vms"].values()
     assert (vm["status"], "homelab-unfinished" in vm["config"]["tags"]) == ("stopped", True)
