@@ -120,11 +120,13 @@ def _advise_on_adding(keys: KeyRing, files: Sequence[KeySource]) -> str:
     elif keys.agent_keys is None:
         text = "Start an SSH agent and add the key, then try again in the same terminal:"
         start = ['eval "$(ssh-agent)"']
-    hints = [run_hint(text, *start, _format_ssh_add(keys, *files))]
-    if is_on_macos():
-        from_keychain = _format_ssh_add(keys, "--apple-use-keychain", *files)
-        hints.append(run_hint("If its passphrase is in your keychain, add it like this instead:", from_keychain))
-    return join_hints(*hints)
+    add = _format_ssh_add(keys, *files)
+    if not is_on_macos():
+        return run_hint(text, *start, add)
+    return join_hints(
+        run_hint(text, *start, _format_ssh_add(keys, "--apple-use-keychain", *files)),
+        run_hint("If you do not want its passphrase in your keychain, add it like this instead:", add),
+    )
 
 
 def _is_agent_from_config(keys: KeyRing) -> bool:

@@ -20,6 +20,8 @@ from homelab.clients.ssh.options import SshSettings, resolve_host_options
 from homelab.errors import Unreachable
 from support.macos import be_a_mac
 
+pytestmark = pytest.mark.slow
+
 HOST_KEY = paramiko.ECDSAKey.generate()
 
 
@@ -194,7 +196,9 @@ def test_locked_key_on_a_mac_is_loaded_from_the_keychain_into_the_right_agent(la
 
     error = laptop.fail("lab", f"{NAMED}IdentityAgent {socket_path}")
 
-    assert error.cure.endswith(f"SSH_AUTH_SOCK={socket_path} ssh-add --apple-use-keychain {laptop.folder}/lab")
+    assert error.cure.splitlines()[1].endswith(
+        f"SSH_AUTH_SOCK={socket_path} ssh-add --apple-use-keychain {laptop.folder}/lab"
+    )
 
 
 def test_hardware_key_needs_an_agent(laptop):
