@@ -15,6 +15,7 @@ from homelab.model.settings import Request, VmRequest
 from homelab.model.unfinished import UnfinishedWork, WorkKind
 from homelab.operations.rebuild.workflow import format_command
 from homelab.report import Report
+from homelab.report.text import select_completed
 from homelab.runtime.invocation import TYPED_AS
 from unit.builders import NOW, VM_CONFIG, config, node_config, node_facts, node_plan, past, stopped, vm
 from unit.contexts import context
@@ -155,3 +156,9 @@ def test_upgrade_and_resumed_rebuild_are_changes_only_on_the_screen(capsys, kind
     report.finish()
 
     assert shown in capsys.readouterr().out
+
+
+def test_vm_that_has_joined_is_not_also_shown_in_its_earlier_state():
+    joined = Outcome("pve1", Status.CHANGED, "joined the cluster")
+
+    assert select_completed([Outcome("pve1", Status.OK, "not in k3s yet"), joined]) == [joined]
