@@ -65,7 +65,7 @@ def find_bridge_problems(node: NodeConfig, bridges: Sequence[BridgeState]) -> tu
 def _missing_bridge_problem(node: NodeConfig, missing: Sequence[str], existing: Sequence[str]) -> Problem:
     return Problem(
         f"{node.name}: bridge {', '.join(missing)} is missing",
-        f"the node has only {', '.join(existing)}" if existing else "the node has no bridges",
+        f"the host has only {', '.join(existing)}" if existing else "the host has no bridges",
         f"Create it on {node.name} (System > Network, then Apply Configuration), "
         f"or correct {node.key('NETWORK_IFACES')}.",
     )

@@ -22,7 +22,7 @@ def test_a_missing_bridge_is_named_with_those_that_exist_and_the_key() -> None:
     (problem,) = find_bridge_problems(node_config(2, bridges=("vmbr0", "vmbr7", "vmbr8")), [LAN, UP])
 
     assert problem.what == "pve2: bridge vmbr7, vmbr8 is missing"
-    assert problem.why == "the node has only vmbr0, vmbr25gbe"
+    assert problem.why == "the host has only vmbr0, vmbr25gbe"
     assert "NETWORK_IFACES_2" in problem.cure
 
 

@@ -1,4 +1,4 @@
-"""Finds the edits of `.env` that move blocks to another Proxmox node and leave all other VMs as they are. Pure."""
+"""Finds the edits of `.env` that move blocks to another Proxmox host and leave all other VMs as they are. Pure."""
 
 from collections.abc import Collection, Mapping, Sequence
 from itertools import zip_longest

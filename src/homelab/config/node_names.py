@@ -13,7 +13,7 @@ NO_VMIDS: Mapping[int, int] = MappingProxyType({})
 
 
 def node_numbers_by_name(config: Config, vmids: Mapping[int, int] = NO_VMIDS) -> dict[str, frozenset[int]]:
-    """Map every lower-case name of a Proxmox node or a VM to the numbers of the blocks that it selects.
+    """Map every lower-case name of a Proxmox host or a VM to the numbers of the blocks that it selects.
 
     `vmids` has the VMIDs that Proxmox reports, by block number, and overrides VMID_n. If a node and a VM have the same
     name, the node wins.
@@ -44,7 +44,7 @@ def find_one_vm(config: Config, option: str, name: str, vmids: Mapping[int, int]
     names = ", ".join(block.vm_name or f"NODE_{block.number}" for block in candidates)
     return Problem(
         f"{option} {name} is ambiguous",
-        f"Proxmox node {candidates[0].home} has several VMs: {names}",
+        f"Proxmox host {candidates[0].home} has several VMs: {names}",
         "Use the name of one VM instead.",
     )
 

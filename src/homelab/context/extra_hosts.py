@@ -1,4 +1,4 @@
-"""Connects to Proxmox nodes that have no block in `.env`, so that a VM on them can be deleted."""
+"""Connects to Proxmox hosts that have no block in `.env`, so that a VM on them can be deleted."""
 
 from collections.abc import Collection
 from dataclasses import replace
@@ -12,7 +12,7 @@ from homelab.context.trust import TrustManager
 
 
 def connect_extra_hosts(context: Context, names: Collection[str]) -> Context:
-    """Return a context in which each of these Proxmox nodes is either connected or listed in `unreached`."""
+    """Return a context in which each of these Proxmox hosts is either connected or listed in `unreached`."""
     if set(names) <= {*context.pve.links, *context.unreached}:
         return context
     report = context.report

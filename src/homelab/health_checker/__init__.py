@@ -1,4 +1,4 @@
-"""Observes each Proxmox node and its VMs. Read-only."""
+"""Observes each Proxmox host and its VMs. Read-only."""
 
 from homelab.health_checker.checker import VMHealthChecker
 

@@ -150,7 +150,7 @@ class GuestKeyStore:
         write_json(self.directory / GUESTS_FILE, dict([*keys.items()][-MAX_KEYS:]))
 
 
-# --- certificates and host keys of Proxmox nodes and k3s servers ------------------------------------------------------
+# --- certificates and host keys of Proxmox hosts and k3s servers ------------------------------------------------------
 
 
 CERTIFICATES = "certificates.json"

@@ -155,7 +155,7 @@ def _fresh(stage: Stage) -> None:
 @scenario("healthy", seed="healthy")
 def _healthy(stage: Stage) -> None:
     """Run on a healthy cluster. Nothing changes."""
-    stage.narrate("Every Proxmox node has a VM, and every VM is a Ready k3s node.")
+    stage.narrate("Every Proxmox host has a VM, and every VM is a Ready k3s node.")
     _changes_nothing(stage)
 
 
@@ -414,7 +414,7 @@ def _falls_back(stage: Stage, fault: str) -> None:
 
 
 def _holders(stage: Stage, address: str) -> list[str]:
-    """Return the Proxmox nodes whose VM has the address."""
+    """Return the Proxmox hosts whose VM has the address."""
     running = [node for node, vm in stage.vms().items() if vm.state == "running"]
     return [node for node in running if f'"{address}"' in stage.lab.shell(f"k3s-vm-{node}", "ip -j address show")]
 

@@ -21,11 +21,11 @@ from support.clock import SteppingClock
 from support.turns import is_process_idle
 
 HOSTS = {"only-server": "pve1", "agent": "pve3"}
-"""The Proxmox node of the VM that is repaired in each scenario."""
+"""The Proxmox host of the VM that is repaired in each scenario."""
 STEP_S = 0.25
 """The most that the time moves at once, which is also the precision of the figures."""
 TUNNEL_RETRIES_S = (1.0, 2.0, 2.0)
-"""homelab gives up a connection through a Proxmox node after 5 s. It measures those in real time."""
+"""homelab gives up a connection through a Proxmox host after 5 s. It measures those in real time."""
 
 
 class OverlappingClock(SteppingClock):

@@ -236,5 +236,5 @@ def test_unresolvable_node_is_reported_with_the_key_to_set(lab, homelab):
     run = homelab.with_file(env_file, environment)
 
     assert run.exit_code == 1, run.text
-    assert "\n  Set NODE_HOST_1 to the IP address of the Proxmox node.\n" in run.err
+    assert "\n  Set NODE_HOST_1 to the IP address of the Proxmox host.\n" in run.err
     assert "pve1: name not known" in run.err

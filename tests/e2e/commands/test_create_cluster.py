@@ -102,7 +102,7 @@ def test_unreachable_nodes_are_reported_with_the_cause(lab, home):
     refused = home("create-cluster", "--via", "api")
 
     assert refused.exit_code == 1
-    assert len(re.findall(r"cannot reach Proxmox node \S+: .*certificate verify failed", refused.err)) == 3, (
+    assert len(re.findall(r"cannot reach Proxmox host \S+: .*certificate verify failed", refused.err)) == 3, (
         refused.text
     )
 

@@ -148,7 +148,7 @@ def test_vm_on_an_offline_node_is_refused_with_the_same_error_as_in_a_run(lab: L
     run = homelab.delete("pve2", str(vmid), "--yes")
 
     assert run.exit_code == 1
-    assert "error: cannot reach Proxmox node pve2: " in run.err
+    assert "error: cannot reach Proxmox host pve2: " in run.err
     assert "Check the power" in run.err
 
 
@@ -164,7 +164,7 @@ def test_node_that_is_not_configured_is_refused(homelab: Homelab) -> None:
     run = homelab.delete("pve9", "100", "--yes")
 
     assert run.exit_code == 1
-    assert "the nodes in .env are pve1, pve2, pve3" in run.err
+    assert "the hosts in .env are pve1, pve2, pve3" in run.err
 
 
 @pytest.mark.parametrize("name", ["PVE3", "pve3.home.arpa", "the address"])

@@ -144,7 +144,7 @@ def test_run_reports_every_problem_on_a_node_and_writes_nothing_there(homelab: H
     run = homelab("--via", via, **{"NODE_ENABLED_2": "0"}, K3S_EXISTING_NODE_IP=None)
 
     assert run.exit_code == 3, run.text
-    assert "error: pve1: bridge vmbr1 is missing: the node has only vmbr0" in run.err
+    assert "error: pve1: bridge vmbr1 is missing: the host has only vmbr0" in run.err
     assert "error: pve1: not enough space on storage local-lvm: 4 GiB are needed, but only 50 MiB are free" in run.err
     assert [vm["node"] for vm in lab.snapshot()["vms"].values()] == ["pve3"]
     assert [one.what for one in lab.writes if "pve1" in one.what] == []

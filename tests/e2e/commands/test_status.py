@@ -155,11 +155,11 @@ SITUATIONS = {
     ),
     "node-away": (
         *("healthy", node_away, {}, 1),
-        *("unreachable, not Ready 6m", "Proxmox node pve3 is offline. Check the power"),
+        *("unreachable, not Ready 6m", "Proxmox host pve3 is offline. Check the power"),
     ),
     "node-just-gone": (
         *("healthy", broken("node-down", node="pve3"), {}, 1),
-        *("unreachable, but Ready", "Proxmox node pve3 is offline."),
+        *("unreachable, but Ready", "Proxmox host pve3 is offline."),
     ),
     "no-quorum": (
         *("fresh", broken("no-quorum"), {}, 1),

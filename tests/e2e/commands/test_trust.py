@@ -51,7 +51,7 @@ def test_user_confirms_each_host_key_once_and_certificates_are_verified_over_ssh
     assert first.err.count(QUESTION) == 4
     assert "ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub" in first.err
     assert first.out.count("trusted: you confirmed it") == 4
-    assert first.out.count("trusted: verified on the node over SSH") == 3
+    assert first.out.count("trusted: verified on the host over SSH") == 3
     assert certificate(lab, 1) in first.out
     assert lab.env["API_TOKEN"].rpartition("=")[2] not in first.text
     assert {path.stat().st_mode & 0o777 for path in folder(homelab).iterdir()} == {0o600}
@@ -98,7 +98,7 @@ def test_foreign_certificate_is_rejected_without_a_prompt(lab: Lab, homelab: Hom
 
     assert run.exit_code == 1, run.text
     assert run.err.count(QUESTION) == 4
-    assert run.out.count("NOT TRUSTED: it is not installed on the node") == 1
+    assert run.out.count("NOT TRUSTED: it is not installed on the host") == 1
 
 
 def test_without_ssh_the_user_confirms_certificates(lab: Lab, homelab: Homelab) -> None:
@@ -134,7 +134,7 @@ def test_unreachable_node_or_conflict_with_env_is_reported_without_a_prompt(lab:
     assert "STORAGE_5" in run.err
     assert "trusted: PROXMOX_FINGERPRINT_1" in run.out
     assert "NOT TRUSTED: it does not match PROXMOX_FINGERPRINT_2" in run.out
-    assert "error: cannot reach Proxmox node pve4" in run.err
+    assert "error: cannot reach Proxmox host pve4" in run.err
     assert f"SSH to ubuntu@{lab.network.outside(9)}:2222: connection refused" in run.err
     assert "API" not in "".join(line for line in run.out.splitlines() if lab.network.node(3) in line)
 

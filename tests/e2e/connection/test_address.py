@@ -177,7 +177,7 @@ def test_vlan_can_be_given_in_linux_notation(lab, homelab, via):
     with_dhcp = homelab("--via", via, **in_vlan)
 
     assert (with_dhcp.exit_code, lab.snapshot()["vms"]) == (1, {}), with_dhcp.text
-    assert "can only be discovered through its Proxmox node: pve3 is not in VLAN 40" in with_dhcp.err
+    assert "can only be discovered through its Proxmox host: pve3 is not in VLAN 40" in with_dhcp.err
     assert "set CLOUD_IP_CONFIG_3 to a static address" in with_dhcp.err
     run = homelab("--via", via, **in_vlan, **static(lab, 77))
     assert run.exit_code == 0, run.text

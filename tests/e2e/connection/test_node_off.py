@@ -108,7 +108,7 @@ def test_node_that_may_be_off_does_not_fail_the_run_while_unreachable(lab: Lab, 
 
     run = homelab("--via", via, NODE_OFTEN_OFF_2="1")
     assert run.exit_code == 0, run.text
-    assert "k3s-vm-pve2 is left unchanged: the Proxmox node is off, which NODE_OFTEN_OFF_2 allows" in run.out
+    assert "k3s-vm-pve2 is left unchanged: the Proxmox host is off, which NODE_OFTEN_OFF_2 allows" in run.out
     assert homelab("--cron", "--via", via, NODE_OFTEN_OFF_2="1").text == ""
     assert homelab("status", "--via", via, NODE_OFTEN_OFF_2="1").exit_code == 0
 

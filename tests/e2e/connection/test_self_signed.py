@@ -32,7 +32,7 @@ def seeded(lab, seed, **options):
 
 
 def asked(lab, node=""):
-    """Return the requests to the Proxmox nodes, by transport."""
+    """Return the requests to the Proxmox hosts, by transport."""
     told = {"api": [], "ssh": []}
     for request in lab.requests:
         if request.node in NODES and (not node or request.node == node):
@@ -224,7 +224,7 @@ def test_man_in_the_middle_gets_no_token_and_the_run_uses_ssh(lab, homelab, tmp_
 
     assert run.exit_code == 0, run.text
     assert [line.partition(" (")[0] for line in run.err.splitlines()] == ["pve2: using CLI fallback"]
-    assert "certificate verify failed: the certificate does not belong to the Proxmox node" in run.err
+    assert "certificate verify failed: the certificate does not belong to the Proxmox host" in run.err
     assert stranger.connections > 0
     assert stranger.asked == []
 

@@ -19,7 +19,7 @@ REFUSED = "Proxmox rejected the API token root@pam!lab: 401 Authentication faile
     [
         ("<secret>", "API_TOKEN must end with the secret that Proxmox showed when the token was created"),
         (ZEROS[:-1], "API_TOKEN must end with the secret that Proxmox showed when the token was created"),
-        (ZEROS, "On a Proxmox node, run:\n    pveum user token list root@pam"),
+        (ZEROS, "On a Proxmox host, run:\n    pveum user token list root@pam"),
     ],
     ids=["placeholder", "cut-off", "slip"],
 )
@@ -53,5 +53,5 @@ def test_advice_for_the_only_node_that_rejects_the_token_is_to_check_it_not_remo
 
     assert run.exit_code == 3
     assert f"error: pve3: no changes were made: {REFUSED}" in run.err
-    assert "If other nodes accept the token, run `pvecm status` on this node" in run.err
+    assert "If other hosts accept the token, run `pvecm status` on this host" in run.err
     assert "delnode" not in run.err

@@ -347,7 +347,7 @@ def test_error_says_that_the_image_needs_ssh(
         assert run.exit_code != 0
         assert "cannot import the image without SSH: SSH to " in said
         assert why in said
-        first, _, other = said.partition(why)[2].partition("To import it without SSH, run on any Proxmox node:")
+        first, _, other = said.partition(why)[2].partition("To import it without SSH, run on any Proxmox host:")
         assert cure in first
         assert other.strip().startswith("pvesm set local --content backup,import,iso,vztmpl")
         assert "no storage can hold the image" not in said

@@ -122,7 +122,7 @@ def edited(lab: Lab) -> None:
         (edited, "it has changed since it was checked (these settings differ: onboot)", "Try again."),
         (backed_up, "a Proxmox task is running on it (vzdump)", "--source active"),
         (given_a_disk, "it has changed since it was checked (these settings differ: scsi1)", "Try again."),
-        (moved_away, "where the VM is now", "on each Proxmox node:\n    qm list"),
+        (moved_away, "where the VM is now", "on each Proxmox host:\n    qm list"),
     ],
 )
 def test_vm_that_changes_between_inspection_and_rebuild_keeps_its_os(
@@ -166,7 +166,7 @@ def test_no_vm_is_created_on_a_node_while_another_run_creates_one_there(lab: Lab
 
     assert run.exit_code == 1, run.text
     assert lab.snapshot()["vms"] == {}
-    assert ": another VM is being created on this node" in run.err
+    assert ": another VM is being created on this host" in run.err
 
 
 def test_short_lived_vm_does_not_block_a_concurrent_creation(lab: Lab, homelab: Homelab) -> None:

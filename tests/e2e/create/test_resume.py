@@ -133,7 +133,7 @@ def test_unfinished_work_on_an_unconfigured_node_is_reported_until_it_is_resolve
     run = homelab("--via", via, **WITHOUT_PVE3, **NO_JOIN)
 
     assert run.exit_code == 0, run.text
-    assert "start of VM 102, and the node is no longer in .env. " in run.err
+    assert "start of VM 102, and the host is no longer in .env. " in run.err
     assert "To finish the VM, set NODE_n=pve3 and run homelab again." in run.err
     assert lab.writes[written:] == []
     assert open_writes(homelab) == 1

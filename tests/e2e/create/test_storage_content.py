@@ -61,5 +61,5 @@ def test_no_storage_is_proposed_if_none_accepts_disks(homelab, lab):
 
     run = homelab("doctor", IMG_STORAGE_3="tank", **NO_JOIN)
 
-    assert "storage tank does not exist: the storages on this node are: local" in run.out
+    assert "storage tank does not exist: the storages on this host are: local" in run.out
     assert "none" not in run.out

@@ -24,7 +24,7 @@ def of_a_k3s_server(lab):
 
 
 def of_a_proxmox_node(lab):
-    return lab.network.node(2), "the Proxmox node pve2"
+    return lab.network.node(2), "the Proxmox host pve2"
 
 
 def of_a_vm_that_is_off(lab):

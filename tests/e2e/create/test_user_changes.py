@@ -62,7 +62,7 @@ def test_never_started_vm_is_not_recreated_while_another_creation_may_take_its_n
     run = homelab(**NO_JOIN)
 
     assert run.exit_code == 3, run.text
-    assert "another VM is being created on this node" in run.err
+    assert "another VM is being created on this host" in run.err
     assert uuids(lab) == there
 
 

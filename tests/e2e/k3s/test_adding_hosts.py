@@ -1,4 +1,4 @@
-"""Setups that gain Proxmox nodes after their k3s cluster was created."""
+"""Setups that gain Proxmox hosts after their k3s cluster was created."""
 
 import json
 import re
@@ -117,7 +117,7 @@ def test_servers_that_use_dhcp_are_reported_with_the_address_to_reserve(lab, hom
 # --- `homelab init` adds the lines of a new machine ---------------------------------------------------------------
 
 
-NOTHING_NEW = "every node of your Proxmox cluster is already listed"
+NOTHING_NEW = "every host of your Proxmox cluster is already listed"
 
 
 def without_node(lab, number):
@@ -354,7 +354,7 @@ def test_address_where_no_proxmox_answers_is_named(lab, homelab, written):
     run = init(homelab, file, lab.network.guest(99), "--yes")
 
     assert run.exit_code == 1, run.text
-    assert f"no Proxmox node responds at {lab.network.guest(99)}" in run.err
+    assert f"no Proxmox host responds at {lab.network.guest(99)}" in run.err
     assert file.read_text() == before
 
 
@@ -378,7 +378,7 @@ def test_example_env_with_only_a_token_finds_no_node_and_shows_the_options(lab, 
     run = init(homelab, file, lab.network.node(1), "--yes")
 
     assert run.exit_code == 1, run.text
-    assert f"cannot reach any Proxmox node in {file}" in run.err
+    assert f"cannot reach any Proxmox host in {file}" in run.err
     assert "Set NODE_HOST_1" in run.err
     assert "--env FILE init" in run.err
 

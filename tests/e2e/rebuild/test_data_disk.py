@@ -331,7 +331,7 @@ def test_data_disk_is_created_over_ssh_on_the_given_storage_and_appears_after_a_
     wrong = homelab("data-disk", PVE3, "--storage", "nfs", "--via", "ssh")
     run = homelab("data-disk", "pve3", "--storage", "roomy", "--via", "ssh")
 
-    assert (wrong.exit_code, "storage nfs does not accept VM disks on this node" in wrong.err) == (3, True), wrong.text
+    assert (wrong.exit_code, "storage nfs does not accept VM disks on this host" in wrong.err) == (3, True), wrong.text
     assert run.exit_code == 0, run.text
     assert vm_on(lab, "pve3")[1]["config"]["scsi20"].startswith("roomy:")
     assert (identity(lab, PVE3), membership(lab), ready_members(lab)) == (there, members, ALL_MEMBERS)

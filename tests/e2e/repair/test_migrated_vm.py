@@ -33,7 +33,7 @@ def test_run_succeeds_while_the_old_host_is_off(lab, homelab, settings, warns):
     run = homelab(**settings)
 
     assert run.exit_code == 0, run.text
-    assert ("cannot reach Proxmox node pve3" in run.err) is warns
+    assert ("cannot reach Proxmox host pve3" in run.err) is warns
     assert "3 of 3 VMs running" in run.out
     assert k3s(lab)["nodes"][NAME]["labels"]["topology.kubernetes.io/zone"] == "pve1"
     assert f"pve1  {NAME}" in homelab("status", "pve1", **settings).out

@@ -49,7 +49,7 @@ def test_node_with_a_different_name_in_proxmox_keeps_its_vm(homelab, lab, via, i
 
     assert run.exit_code == 3, run.text
     assert (
-        f"VM k3s-vm-pve1 (vmid=100) is left unchanged: this Proxmox node is named pve1, not {written['NODE_1']}"
+        f"VM k3s-vm-pve1 (vmid=100) is left unchanged: this Proxmox host is named pve1, not {written['NODE_1']}"
         in run.err
     )
     assert "Set NODE_1=pve1" in run.err
@@ -66,7 +66,7 @@ def test_typo_in_a_node_name_is_reported_before_the_first_vm_is_created(homelab,
     for arguments, exit_code in ((("doctor",), 1), (("--dry-run",), 3), (("--node", "pv2"), 1)):
         run = homelab(*arguments, "--via", via, **slip)
         assert run.exit_code == exit_code, run.text
-        assert "this Proxmox node is named pve2, not pv2" in run.text
+        assert "this Proxmox host is named pve2, not pv2" in run.text
         assert "Set NODE_2=pve2 in .env. To name the VM k3s-vm-pv2 anyway, set VM_NAME_2=k3s-vm-pv2" in run.text
 
     assert lab.snapshot()["vms"] == {}

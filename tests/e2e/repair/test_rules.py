@@ -234,7 +234,7 @@ def test_vm_that_does_not_start_and_keeps_its_os_is_reported(lab: Lab, homelab: 
     assert run.exit_code == 3, run.text
     assert uuids(lab) == before
     assert f"cannot start VM k3s-vm-pve3 (vmid={vmid})" in run.err
-    assert "Create the bridge vmbr9 on the Proxmox node." in run.err
+    assert "Create the bridge vmbr9 on the Proxmox host." in run.err
     assert "change NETWORK_IFACES_n and the network interface of this VM" in run.err
     assert "it has the additional disk scsi1" in run.text
 

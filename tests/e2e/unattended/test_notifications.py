@@ -38,7 +38,7 @@ def test_monitor_receives_the_result_and_report_of_each_scheduled_run(
     told = [homelab("--cron", PING_URL=check) for _ in range(2)]
     assert [run.exit_code for run in told] == [3, 3]
     assert "secret-check" not in told[0].text
-    assert [(one.path, "cannot reach Proxmox node pve2" in one.text) for one in receiver.taken()] == [
+    assert [(one.path, "cannot reach Proxmox host pve2" in one.text) for one in receiver.taken()] == [
         ("/secret-check/3", True)
     ] * 2
 
@@ -59,7 +59,7 @@ def test_user_is_notified_once_of_a_problem_and_once_of_the_recovery(
     lab.fault("node-down", node="pve2")
     run = homelab("--cron", NOTIFY_URL=topic)
     (told,) = receiver.taken()
-    assert "cannot reach Proxmox node pve2" in run.text
+    assert "cannot reach Proxmox host pve2" in run.text
     assert (told.path, told.priority, len(told.text.splitlines()) <= 6) == ("/home", "high", True)
     assert told.title.endswith("/lab] pve2 is not responding: needs attention")
     assert ("k3s-vm-pve2" in told.text, "Check the power" in told.text) == (True, True)

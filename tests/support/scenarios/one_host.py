@@ -1,4 +1,4 @@
-"""Settings and queries for several VMs on one Proxmox node."""
+"""Settings and queries for several VMs on one Proxmox host."""
 
 from __future__ import annotations
 

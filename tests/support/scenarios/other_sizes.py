@@ -1,4 +1,4 @@
-"""Emulators with more or fewer Proxmox nodes than the shared one."""
+"""Emulators with more or fewer Proxmox hosts than the shared one."""
 
 from __future__ import annotations
 

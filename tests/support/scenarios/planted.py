@@ -20,7 +20,7 @@ from support.scenarios.releases import NEXT_RELEASE
 
 FAULTS: tuple[Fault, ...] = (
     # --- the ways to a node
-    Fault("node-off", broken("node-down", node="pve2"), ["pve2"], "cannot reach Proxmox node pve2", "Check the power"),
+    Fault("node-off", broken("node-down", node="pve2"), ["pve2"], "cannot reach Proxmox host pve2", "Check the power"),
     Fault(
         "api-off",
         broken("api-down", node="pve2"),
@@ -121,7 +121,7 @@ FAULTS: tuple[Fault, ...] = (
         broken("other-release", version="8.1.10"),
         EVERY,
         "Proxmox VE 8.1.10 is too old",
-        "Upgrade the node",
+        "Upgrade the host",
     ),
     Fault(
         "newer-release",
@@ -177,7 +177,7 @@ FAULTS: tuple[Fault, ...] = (
         "storages-unreadable",
         broken("on", do="error", method="GET", path="/nodes/pve2/storage", status=500, text="got timeout"),
         ["pve2"],
-        "cannot read the node's storages",
+        "cannot read the host's storages",
         "journalctl",
         severity="unknown",
     ),
@@ -269,7 +269,7 @@ FAULTS: tuple[Fault, ...] = (
             text="500 Can't connect",
         ),
         ["pve2"],
-        "the node cannot download the image",
+        "the host cannot download the image",
         "DNS",
         severity="warning",
     ),

@@ -1,4 +1,4 @@
-"""Blocks of `.env` that put several VMs on one Proxmox node, and how names select them."""
+"""Blocks of `.env` that put several VMs on one Proxmox host, and how names select them."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def test_node_name_is_ambiguous_where_one_vm_is_changed(field: str) -> None:
         with_request(read(), RequestByName(nodes=("pve",), **{field: ("pve",)}))
 
     (problem,) = error.value.problems
-    assert problem.why == "Proxmox node pve has several VMs: k3s-vm-pve, second"
+    assert problem.why == "Proxmox host pve has several VMs: k3s-vm-pve, second"
 
 
 def test_vm_that_is_named_like_its_node_can_be_changed_by_that_name() -> None:

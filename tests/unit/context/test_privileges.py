@@ -143,7 +143,7 @@ def test_token_of_root_lacks_only_what_privilege_separation_takes_from_it():
     judgement = judged(Cluster({"/vms/107": {"VM.Allocate"}}), token=ApiToken("root@pam", "home", Secret("5ecret")))
 
     assert judgement.problem.cure == (
-        f"To give the token all privileges, run this on a Proxmox node:\n"
+        f"To give the token all privileges, run this on a Proxmox host:\n"
         f"  pveum user token modify root@pam home --privsep 0\n{RECIPE}"
     )
 
@@ -178,7 +178,7 @@ def test_image_is_transferred_over_ssh_if_the_token_lacks_privileges():
 def test_keeping_the_startup_order_requires_sys_modify():
     why, cure = told(Cluster(), replace(WANTED, has_start_order=True))
     assert why == "Sys.Modify on /"
-    assert cure.endswith("remove the start order from the VM. On its Proxmox node, run:\n  qm set 107 --delete startup")
+    assert cure.endswith("remove the start order from the VM. On its Proxmox host, run:\n  qm set 107 --delete startup")
 
 
 @pytest.mark.parametrize("cpu_type", ["custom-lab,flags=+aes", "cputype=custom-lab"])

@@ -12,7 +12,7 @@ from support.terminal import terminal
 from unit.reported import Captured
 
 LONG_COMMAND = "pvesh create /cluster/backup --vmid 100,101,102 --storage local --schedule 01:00 --mode snapshot"
-SENTENCE = "Check that the token exists and has not expired, and that the clock of the Proxmox node is right."
+SENTENCE = "Check that the token exists and has not expired, and that the clock of the Proxmox host is right."
 PROBLEM = Problem("cannot log in", "the token was rejected", join_hints(SENTENCE, run_hint("Or run:", LONG_COMMAND)))
 
 

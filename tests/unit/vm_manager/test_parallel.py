@@ -1,4 +1,4 @@
-"""Tests the work on all Proxmox nodes in parallel."""
+"""Tests the work on all Proxmox hosts in parallel."""
 
 from __future__ import annotations
 

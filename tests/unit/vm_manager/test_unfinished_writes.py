@@ -84,7 +84,7 @@ def test_work_that_proxmox_shows_as_finished_is_forgotten(
         (
             {TASKS: Unreachable("pve9", "no route", "")},
             "",
-            "no route\nThis warning stops when the node responds or leaves the Proxmox cluster.",
+            "no route\nThis warning stops when the host responds or leaves the Proxmox cluster.",
         ),
     ],
     ids=["task", "known-task", "half-made", "disks", "off"],
@@ -93,7 +93,7 @@ def test_unfinished_work_is_reported_with_its_fix(tmp_path: Path, answers: Answe
     (told,), is_open = looked_at(tmp_path / "journal.jsonl", answers, CREATION, upid=upid)
 
     assert told.startswith(
-        "pve9: an earlier run did not finish the creation of VM 107, and the node is no longer in .env"
+        "pve9: an earlier run did not finish the creation of VM 107, and the host is no longer in .env"
     )
     assert said in told
     assert is_open
@@ -116,7 +116,7 @@ def test_unfinished_write_is_described_in_words(tmp_path: Path, what: str, vmid:
 
     (told,), _ = looked_at(tmp_path / "journal.jsonl", away, what, vmid)
 
-    assert told.startswith(f"pve9: an earlier run did not finish the {said}, and the node is no longer in .env")
+    assert told.startswith(f"pve9: an earlier run did not finish the {said}, and the host is no longer in .env")
 
 
 def test_possibly_partial_file_is_reported_once(tmp_path: Path) -> None:

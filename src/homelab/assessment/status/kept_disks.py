@@ -18,7 +18,7 @@ class KeptDisk(NamedTuple):
     """A previous OS disk of a VM."""
 
     node: str
-    """The Proxmox node that hosts the VM."""
+    """The Proxmox host that hosts the VM."""
     drive: str
     """The disk's key in the VM config, such as unused0."""
     volume: str

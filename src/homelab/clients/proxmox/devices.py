@@ -1,4 +1,4 @@
-"""Reads which host devices a Proxmox node can give to a VM."""
+"""Reads which host devices a Proxmox host can give to a VM."""
 
 from homelab.clients.proxmox.connection import NodeConnection
 from homelab.clients.proxmox.parsers import Row, expect_list, get_text

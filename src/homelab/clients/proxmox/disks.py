@@ -1,4 +1,4 @@
-"""Finds out which kind of physical disk each local storage of a Proxmox node is on.
+"""Finds out which kind of physical disk each local storage of a Proxmox host is on.
 
 Source: PVE/API2/Disks and PVE/Diskmanage.pm of pve-storage.
 """

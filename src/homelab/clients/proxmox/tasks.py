@@ -68,7 +68,7 @@ def wait_for_task(transport: Transport, upid: str, *, clock: Clock, timeout_s: f
             what,
             state.exit_status,
             run_hint(
-                "To find out where the VM is now, run this on a Proxmox node:", "pvesh get /cluster/resources --type vm"
+                "To find out where the VM is now, run this on a Proxmox host:", "pvesh get /cluster/resources --type vm"
             ),
             status=500,
         )

@@ -47,7 +47,7 @@ class Upload(NamedTuple):
 
 
 class Transport(Protocol):
-    """Sends requests to a Proxmox node: the API, SSH, or a NodeConnection that chooses between them."""
+    """Sends requests to a Proxmox host: the API, SSH, or a NodeConnection that chooses between them."""
 
     def call(self, method: str, path: str, params: Params | None = None, *, timeout_s: float = 30) -> Any:
         """Send one request and return the response data."""

@@ -15,7 +15,7 @@ def net0_mac(config: VmConfig) -> str:
 
 
 def link_local_address(config: VmConfig) -> str:
-    """Return the address at which the Proxmox node can reach the VM, such as `fe80::be24:11ff:feb5:99b2%vmbr0`.
+    """Return the address at which the Proxmox host can reach the VM, such as `fe80::be24:11ff:feb5:99b2%vmbr0`.
 
     It is derived from the MAC of net0 (RFC 4291, appendix A). Return "" if net0 has no bridge, or if it has a VLAN tag
     and is therefore not in the node's own network.

@@ -216,7 +216,7 @@ class GuestAccess:
         return shell
 
     def connect_directly(self, node: NodeConfig, vm: VmFacts) -> Shell:
-        """Like `connect_once`, but without a login to the Proxmox node if the guest agent reports the address."""
+        """Like `connect_once`, but without a login to the Proxmox host if the guest agent reports the address."""
         address = vm_spec.configured_address(node, vm.config) or or_none(lambda: self._ask_agent_for_address(vm))
         return self._connect(node, as_booted(self._context, vm), 0, stores_key=False, address=address or "")
 
@@ -246,7 +246,7 @@ class GuestAccess:
         """Find the VM's address and log in. The timeout counts from the VM's start, but is never below the minimum.
 
         A static address is used if there is one. Otherwise the address is queried from the guest agent, or from the VM
-        itself at its link-local address, through its Proxmox node.
+        itself at its link-local address, through its Proxmox host.
         """
         timeout_s = max(self.config.guest.start_timeout_s - vm.status.uptime_s, least_s)
         address = address or vm_spec.configured_address(node, vm.config) or ""
@@ -344,7 +344,7 @@ class GuestAccess:
         return find_routable_address(self.pve.agent_interfaces(vm.node, vm.vmid), net0_mac(vm.config))
 
     def _find_dhcp_address(self, node: NodeConfig, vm: VmFacts, timeout_s: float, *, stores_key: bool) -> str:
-        """Query the address of a DHCP VM from its guest agent, or from the VM itself through its Proxmox node."""
+        """Query the address of a DHCP VM from its guest agent, or from the VM itself through its Proxmox host."""
         ask_agent = partial(self._ask_agent_for_address, vm)
         sources: list[Callable[[], str]] = [ask_agent]
         ask_agent_at = 0.0
@@ -429,7 +429,7 @@ class GuestAccess:
             ) from error
 
     def _shell_through_node(self, vm: VmFacts) -> tuple[Shell, PinnedKey | TrustOnFirstUse]:
-        """Return a shell on the VM with its Proxmox node as the jump host, and the verifier for its host key.
+        """Return a shell on the VM with its Proxmox host as the jump host, and the verifier for its host key.
 
         Raises Failed if the node is not in the VM's network, or if the host key is unknown.
         """

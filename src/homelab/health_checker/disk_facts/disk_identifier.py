@@ -73,7 +73,7 @@ class DiskIdentifier:
         else:
             why = f"its previous OS disk was {old.volume}, but {match.value}"
             cure = join_hints(
-                "" if self.is_traced(old) else "If a node that the VM was on is off, switch it on and try again.",
+                "" if self.is_traced(old) else "If a host that the VM was on is off, switch it on and try again.",
                 run_hint(f"To see which disks the VM has, run on {vm.node}:", f"qm config {vm.vmid}"),
             )
         raise NodeFailed(f"cannot roll back {vm.title}", why, cure, is_refusal=True)

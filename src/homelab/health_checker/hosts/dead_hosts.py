@@ -1,4 +1,4 @@
-"""Says what to do about a VM whose Proxmox node may never come back. Read-only."""
+"""Says what to do about a VM whose Proxmox host may never come back. Read-only."""
 
 from collections import Counter
 
@@ -47,7 +47,7 @@ def add_advice(context: Context, node: NodeFacts, k3s: K3sFacts, inventory: VmIn
     elif inventory.named(block.vm_name) or k3s.node(block.vm_name):
         hint = suggest_removal(context, block.vm_name, host)
     elif host in context.silent:
-        hint = f"If {host} is gone for good, set {block.key('NODE_ENABLED')}=0, or move its block to another node."
+        hint = f"If {host} is gone for good, set {block.key('NODE_ENABLED')}=0, or move its block to another host."
         if spare := choose_spare_host(context):
             hint = join_hints(hint, suggest_place(block, spare.name))
     else:

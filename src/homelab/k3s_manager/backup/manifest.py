@@ -19,7 +19,7 @@ class SavedVm(NamedTuple):
     number: int
     """The n of its NODE_n."""
     node: str
-    """The Proxmox node that it was on."""
+    """The Proxmox host that it was on."""
     vmid: int
     values: Mapping[str, str]
     """Its Proxmox config, without the password."""

@@ -88,4 +88,4 @@ def find_newest_backup(context: Context, vm: VmFacts) -> str | None:
 
 
 def _unreadable_problem(node: str, error: HomelabError) -> Problem:
-    return Problem(f"{node}: cannot read the node's storages", str(error), error.cure or "Try again.")
+    return Problem(f"{node}: cannot read the host's storages", str(error), error.cure or "Try again.")

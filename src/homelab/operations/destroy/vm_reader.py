@@ -19,7 +19,7 @@ class UnreadVms(NamedTuple):
     hidden: tuple[VmRow, ...]
     """Those on unreachable nodes that have a name from `.env`."""
     unchecked_nodes: tuple[str, ...]
-    """The Proxmox nodes without a block that have such VMs. They do not keep `destroy` from finishing."""
+    """The Proxmox hosts without a block that have such VMs. They do not keep `destroy` from finishing."""
     problems: tuple[Problem, ...]
 
 
@@ -43,7 +43,7 @@ def _read_vm(context: Context, row: VmRow) -> VmFacts | Problem | None:
     except NotThere:
         return None
     except Failed as error:
-        return Problem(f"{row.node}: cannot read the node's VMs", str(error), error.cure or "Try again.")
+        return Problem(f"{row.node}: cannot read the host's VMs", str(error), error.cure or "Try again.")
 
 
 def _sort_unread(context: Context, failures: Mapping[VmRow, Problem]) -> UnreadVms:

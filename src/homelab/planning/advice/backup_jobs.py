@@ -72,7 +72,7 @@ def _suggest_job(storage: StorageState | None, members: Sequence[UncoveredVm]) -
         )
     vmids = ",".join(str(vm.vmid) for vm in vms)
     command = f"pvesh create /cluster/backup --vmid {vmids} --storage {storage.name} {JOB_OPTIONS}"
-    advice = run_hint("To add a job, run on a Proxmox node:", command)
+    advice = run_hint("To add a job, run on a Proxmox host:", command)
     if names := ", ".join(vm.config.name for vm in vms if any(map(PASSTHROUGH_KEY.fullmatch, vm.config.values))):
         caution = (
             f"A snapshot backup can disturb the passthrough devices of {names}, so check them after the first one."

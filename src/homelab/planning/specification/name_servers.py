@@ -51,5 +51,5 @@ def describe_loss(host_servers: Sequence[str]) -> str:
     if not host_servers or list_reachable(host_servers):
         return ""
     return (
-        f"it would inherit the node's name server {' and '.join(host_servers)}, which only answers on the node itself"
+        f"it would inherit the host's name server {' and '.join(host_servers)}, which only answers on the host itself"
     )

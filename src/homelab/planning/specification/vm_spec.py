@@ -87,7 +87,7 @@ def compute_memory_mib(
                 size and f"Set {size}. It may include memory that other guests have but do not use.",
                 f"{'Or free' if size else 'Free'} memory on {node.name}: stop or shrink other guests, or limit the ZFS "
                 "cache (zfs_arc_max), which counts as used.",
-                f"Or lower HOST_RESERVE_MIB, or skip this node with {node.key('NODE_ENABLED')}=0.",
+                f"Or lower HOST_RESERVE_MIB, or skip this host with {node.key('NODE_ENABLED')}=0.",
             ),
         )
     if desired_mib < minimum_mib:

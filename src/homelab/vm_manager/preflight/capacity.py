@@ -1,4 +1,4 @@
-"""Checks that the VMs of one Proxmox node fit on it together, once each has been checked on its own. Pure functions."""
+"""Checks that the VMs of one Proxmox host fit on it together, once each has been checked on its own. Pure functions."""
 
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
@@ -32,7 +32,7 @@ class MemoryDemand(NamedTuple):
 
 
 class MemorySupply(NamedTuple):
-    """The memory of a Proxmox node."""
+    """The memory of a Proxmox host."""
 
     host: HostStatus
     reserve_mib: int
@@ -78,7 +78,7 @@ def _memory_problem(demands: Sequence[MemoryDemand], needed_mib: int, supply: Me
     keys = [demand.vm.key("VM_MEMORY") for demand in demands]
     existing = f"{format_memory(supply.managed_mib)} belong to its existing VMs and " if supply.managed_mib else ""
     return Problem(
-        f"the VMs of Proxmox node {node} do not fit into its memory together",
+        f"the VMs of Proxmox host {node} do not fit into its memory together",
         f"{format_memory(needed_mib)} are needed for {_join_names(demand.vm for demand in demands)}, but only "
         f"{format_memory(max(supply.available_mib, 0))} of {format_bytes(supply.host.memory_total_bytes)} are "
         f"available ({existing}{format_memory(supply.reserve_mib)} are reserved for the host)",
@@ -108,7 +108,7 @@ def find_storage_shortage(demands: Sequence[DiskDemand]) -> Problem | None:
     if needed_bytes <= storage.free_bytes:
         return None
     return Problem(
-        f"the VMs of Proxmox node {demands[0].vm.name} do not fit on storage {storage.name} together",
+        f"the VMs of Proxmox host {demands[0].vm.name} do not fit on storage {storage.name} together",
         f"{format_bytes(needed_bytes)} are needed for {_join_names(demand.vm for demand in demands)}, but only "
         f"{format_bytes(storage.free_bytes)} are free",
         _storage_cure(demands),

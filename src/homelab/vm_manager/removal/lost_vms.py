@@ -1,4 +1,4 @@
-"""Gives up a VM whose Proxmox node is dead. Used by `delete-vm --host-is-gone` and `restore --place`."""
+"""Gives up a VM whose Proxmox host is dead. Used by `delete-vm --host-is-gone` and `restore --place`."""
 
 from collections.abc import Iterable, Iterator
 
@@ -19,8 +19,8 @@ def read_lost_vm(context: Context, row: VmRow) -> VmFacts:
     """Return the VM as the surviving nodes know it. Raise NodeFailed if Proxmox HA may start it on one of them."""
     vm = VmFacts(row.node, row.vmid, LOST, context.pve.offline_vm_config(row.node, row.vmid), row.pool)
     if row.is_ha_resource:
-        cure = run_hint("If HA cannot recover it, run this on a Proxmox node:", f"ha-manager remove vm:{vm.vmid}")
-        raise NodeFailed(f"cannot give up {vm.title}", "Proxmox HA may restart it on another node", cure)
+        cure = run_hint("If HA cannot recover it, run this on a Proxmox host:", f"ha-manager remove vm:{vm.vmid}")
+        raise NodeFailed(f"cannot give up {vm.title}", "Proxmox HA may restart it on another host", cure)
     return vm
 
 
@@ -52,7 +52,7 @@ def _find_sign_of_life(context: Context, host: str, vm_addresses: Iterable[str])
     owners |= dict.fromkeys(vm_addresses, "its VM's address")
     witnesses = [node for node in pve.links if pve.has_root(node)]
     if not witnesses:
-        why = "that needs SSH to a surviving Proxmox node"
+        why = "that needs SSH to a surviving Proxmox host"
         raise NodeFailed(f"cannot check that {host} is off", why, "Allow root to log in there with your SSH key.")
     for address in filter(is_address, owners):
         for witness in witnesses:
@@ -88,7 +88,7 @@ def advise_on_node_removal(context: Context, host: str, *, is_still_needed: bool
             'its VMs. Then follow "Remove a Cluster Node" in the Proxmox manual.'
         )
     return join_hints(
-        f'Proxmox still lists the guests of {host}. Before you remove the node, read "Remove a Cluster Node" in the '
+        f'Proxmox still lists the guests of {host}. Before you remove the host, read "Remove a Cluster Node" in the '
         "Proxmox manual, recover its other guests, and remove its replication jobs and any QDevice.",
         run_hint("Then run on a remaining node:", *_list_removal_commands(context.cluster, host)),
     )

@@ -79,5 +79,5 @@ def _find_target(context: Context, old: str, new: str) -> ProxmoxHost:
     online = {host.name: host for host in context.pve.members() if host.is_online}
     if new not in online:
         cure = f"Use --place {old}=NEW, where NEW is one of {', '.join([*sorted(online), NONE])}."
-        raise CannotBegin(f"cannot use --place {old}={new}", "no such Proxmox node is online", cure)
+        raise CannotBegin(f"cannot use --place {old}={new}", "no such Proxmox host is online", cure)
     return online[new]

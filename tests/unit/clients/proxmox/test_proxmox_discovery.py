@@ -248,13 +248,13 @@ def test_fix_for_untrusted_certificates_names_the_key_of_each_node(net: Net, is_
         cure = found.problems[f"pve{number}"].cure
         assert f"PROXMOX_FINGERPRINT_{number} to the last fingerprint that `pvenode cert info` prints" in cure
         assert f"PROXMOX_FINGERPRINT_{other}" not in cure
-        assert ("Check that the node is powered on" in cure) is not is_given
+        assert ("Check that the host is powered on" in cure) is not is_given
 
 
 def test_fix_for_an_unnamed_node_uses_its_address(net: Net) -> None:
     problem = net.find(named("pve1"), server=None).problems["pve1"]
     assert problem.why == "pve1.invalid: name not known; pve1: name not known"
-    assert problem.cure == "Set NODE_HOST_1 to the IP address of the Proxmox node."
+    assert problem.cure == "Set NODE_HOST_1 to the IP address of the Proxmox host."
 
 
 @pytest.mark.parametrize("count", [1, 2])
@@ -273,7 +273,7 @@ def test_unverified_host_keys_share_one_fix(net: Net, count: int) -> None:
     )
     assert (
         problem.cure
-        == f"{first}\nCheck that the node is powered on, and that NODE_HOST_1, PROXMOX_PORT and SSH_PORT_1 are correct."
+        == f"{first}\nCheck that the host is powered on, and that NODE_HOST_1, PROXMOX_PORT and SSH_PORT_1 are correct."
     )
 
 
@@ -284,7 +284,7 @@ def test_unreached_node_that_no_cluster_knows_is_a_wrong_name_and_not_switched_o
     assert problem.what == "node NODE_2=pve22 is not in the Proxmox cluster"
     assert problem.why.endswith("consists of pve1, pve2")
     assert problem.cure.startswith("Correct NODE_2.")
-    assert "Check that the node is powered on" in found.problems["192.0.2.9"].cure
+    assert "Check that the host is powered on" in found.problems["192.0.2.9"].cure
 
 
 def test_via_ssh_does_not_contact_the_api(net: Net) -> None:
@@ -436,7 +436,7 @@ def test_second_entry_for_one_node_is_a_problem_and_the_first_continues(net: Net
     found = net.find(*(named(name, "127.0.0.1") for name in names), server=server)
     assert list(found.links) == ["pve1"]
     problem = found.problems[f"NODE_2={names[1]}"]
-    assert problem.why == f"NODE_2={names[1]} is the same Proxmox node as NODE_1"
+    assert problem.why == f"NODE_2={names[1]} is the same Proxmox host as NODE_1"
     assert [node.name for node in found.config.nodes] == ["pve1", f"NODE_2={names[1]}"]
 
 

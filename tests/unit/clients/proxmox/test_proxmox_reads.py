@@ -270,7 +270,7 @@ def test_other_node_answers_for_the_cluster_where_the_first_may_be_another_machi
 def test_no_answer_anywhere_gives_the_last_reason() -> None:
     with pytest.raises(Unreachable, match="connection refused"):
         read("/nodes/pve1/qemu", DOWN).vms("pve1")
-    with pytest.raises(Unreachable, match="no Proxmox node is reachable"):
+    with pytest.raises(Unreachable, match="no Proxmox host is reachable"):
         Proxmox({}, SteppingClock(), NoLock()).cluster_vms()
 
 

@@ -223,7 +223,7 @@ def test_machine_without_proxmox_is_named_as_such() -> None:
     ssh, _ = transport(always("", "sh: 1: pvesh: not found\n", 127))
     with pytest.raises(Refused) as refused:
         ssh.call("GET", "/version")
-    assert "points to a Proxmox node" in refused.value.cure
+    assert "points to a Proxmox host" in refused.value.cure
 
 
 def failing(*errors: Exception) -> Respond:

@@ -56,7 +56,7 @@ def test_privilege_that_only_the_task_misses_is_named_with_its_fix() -> None:
         wait(stopped("403 Permission check failed (/vms/100, VM.Config.Disk)"), [])
     assert failed.value.cure.startswith(
         "The token lacks VM.Config.Disk on /vms/100.\n"
-        "To give the token all privileges, run this on a Proxmox node:\n"
+        "To give the token all privileges, run this on a Proxmox host:\n"
         "  pveum user token modify root@pam home --privsep 0"
     )
 

@@ -1,4 +1,4 @@
-"""Which VM belongs to which block when a Proxmox node has several."""
+"""Which VM belongs to which block when a Proxmox host has several."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The roles of VMs that share Proxmox nodes."""
+"""The roles of VMs that share Proxmox hosts."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ OUTSIDE = k3s_node("outside", system_uuid="outside")
 
 
 def new_vms(names: str, **roles: Role) -> list[NodePlan]:
-    """Return plans for VMs such as a1 and a2, whose letter is their Proxmox node."""
+    """Return plans for VMs such as a1 and a2, whose letter is their Proxmox host."""
     configs = [
         node_config(number, name=name[0], vm_name=name, shares_node=True, role=roles.get(name, Role.AUTO))
         for number, name in enumerate(names.split(), start=1)

@@ -49,7 +49,7 @@ def test_vm_that_was_deleted_after_it_was_listed_leaves_nothing_to_do(world):
 @pytest.mark.parametrize(
     ("read", "what"),
     [
-        ("vm_config", "pve1: cannot read the node's VMs"),
+        ("vm_config", "pve1: cannot read the host's VMs"),
         ("tasks", "cannot check whether VM k3s-vm-pve1 (vmid=107) is a copy of another VM"),
     ],
 )
@@ -102,7 +102,7 @@ def test_summary_keeps_the_vms_of_an_unreadable_host_without_a_block_and_what_th
 
     host, shared = messages.describe_excluded(take(world))
 
-    assert host == "KEEP: the VMs on pve3: that node is not in .env, and its VMs cannot be read"
+    assert host == "KEEP: the VMs on pve3: that host is not in .env, and its VMs cannot be read"
     assert shared.startswith("KEEP: the images, the API token and homelab's state")
 
 

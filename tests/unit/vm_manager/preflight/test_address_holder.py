@@ -1,4 +1,4 @@
-"""Who has an address, judging by a ping and the neighbour table of a Proxmox node."""
+"""Who has an address, judging by a ping and the neighbour table of a Proxmox host."""
 
 from collections.abc import Sequence
 from types import SimpleNamespace

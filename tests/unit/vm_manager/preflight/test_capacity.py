@@ -1,4 +1,4 @@
-"""Whether the VMs of one Proxmox node fit on it together."""
+"""Whether the VMs of one Proxmox host fit on it together."""
 
 from __future__ import annotations
 

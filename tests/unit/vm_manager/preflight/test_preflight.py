@@ -205,9 +205,9 @@ def test_unreadable_state_is_reported_and_does_not_pass() -> None:
     cluster = Cluster(host_is=NO_ANSWER, storages_are=NO_ANSWER, bridges_are=NO_ANSWER)
 
     assert findings(cluster) == [
-        "unknown: pve1: cannot read the node's storages",
-        "unknown: pve1: cannot read the node's status",
-        "unknown: pve1: cannot read the node's bridges",
+        "unknown: pve1: cannot read the host's storages",
+        "unknown: pve1: cannot read the host's status",
+        "unknown: pve1: cannot read the host's bridges",
     ]
     (dropped,) = checked(cluster, node_plan(Action.CREATE)).nodes
     assert dropped.action is Action.NOTHING
@@ -223,7 +223,7 @@ def test_access_denied_or_hidden_by_a_missing_privilege_is_reported_once() -> No
     assert findings(Cluster(storages_are=(LOCAL,)), lacks=LACKS)[1:] == [
         "error: pve1: storage local-zfs does not exist"
     ]
-    assert findings(Cluster(host_is=FORBIDDEN)) == ["unknown: pve1: cannot read the node's status"]
+    assert findings(Cluster(host_is=FORBIDDEN)) == ["unknown: pve1: cannot read the host's status"]
 
 
 def test_hidden_image_storage_is_not_reported_as_missing() -> None:
@@ -242,7 +242,7 @@ def test_steps_skipped_by_the_token_warn_and_unreadable_privileges_do_not_pass()
     lost = Problem("pve1: not all that is of use", "it lacks Pool.Audit on /pool/homelab-run", "pveum")
     loss = PrivilegeCheck(warning=lost, hidden=frozenset({"/pool/homelab-run"}))
     assert findings(Cluster(), lacks=loss) == ["warning: pve1: not all that is of use"]
-    unread = ["warning: pve1: not all that is of use", "unknown: pve1: cannot read the node's status"]
+    unread = ["warning: pve1: not all that is of use", "unknown: pve1: cannot read the host's status"]
     assert findings(Cluster(host_is=FORBIDDEN), lacks=loss) == unread
     assert findings(Cluster(), lacks=NO_ANSWER) == [f"unknown: {NO_ANSWER.what}"]
 
@@ -262,7 +262,7 @@ def test_vm_that_cannot_be_rebuilt_is_started_instead() -> None:
     (dropped,) = checked(Cluster(bridges_are=()), node_plan(Action.REPLACE, stopped())).nodes
 
     assert dropped.action is Action.START
-    assert dropped.reason == "not rebuilt, because bridge vmbr0 is missing: the node has no bridges"
+    assert dropped.reason == "not rebuilt, because bridge vmbr0 is missing: the host has no bridges"
 
 
 @pytest.mark.parametrize(
@@ -434,11 +434,11 @@ def test_option_that_cannot_work_blocks_a_rebuild_only_before_it_has_begun() -> 
 def test_vlan_that_cannot_be_resolved_is_reported_once_by_the_check_of_the_bridges() -> None:
     node = node_plan(Action.CREATE, node_facts(Verdict.ABSENT, config=node_config(bridges=("vmbr0.40",))))
 
-    assert findings(Cluster(bridges_are=NO_ANSWER), node) == ["unknown: pve1: cannot read the node's bridges"]
+    assert findings(Cluster(bridges_are=NO_ANSWER), node) == ["unknown: pve1: cannot read the host's bridges"]
 
 
 @pytest.mark.parametrize(
-    ("error", "told"), [(NO_ANSWER, ["pve1: the node cannot download the image"]), (FORBIDDEN, [])]
+    ("error", "told"), [(NO_ANSWER, ["pve1: the host cannot download the image"]), (FORBIDDEN, [])]
 )
 def test_doctor_warns_about_the_download_unless_the_token_may_not_test_it(error: HomelabError, told: list[str]) -> None:
     cluster = Cluster()

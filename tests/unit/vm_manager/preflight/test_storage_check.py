@@ -102,7 +102,7 @@ def test_a_disk_that_may_outgrow_a_thin_storage_is_reported() -> None:
         ({"name": "local-256-gb-zfs"}, "storage local-zfs does not exist", "Set IMG_STORAGE_2"),
         ({"is_enabled": False, "is_active": False}, "storage local-zfs is disabled", "Set IMG_STORAGE_2"),
         ({"content": frozenset({"rootdir"})}, "storage local-zfs does not accept VM disks",
-         "To allow VM disks on it, run on any Proxmox node:\n  pvesm set local-zfs --content images,rootdir"),
+         "To allow VM disks on it, run on any Proxmox host:\n  pvesm set local-zfs --content images,rootdir"),
         ({"is_active": False}, "storage local-zfs is not active", "To check it, run on pve2:\n  pvesm status"),
     ],
     ids=["missing", "disabled", "wrong-content", "inactive"],
@@ -160,7 +160,7 @@ def test_an_image_that_only_root_can_import_needs_ssh() -> None:
         check_image("iso")
     assert (
         refusal.value.cure
-        == "turn it on\nTo import it without SSH, run on any Proxmox node:\n  pvesm set local --content import,iso"
+        == "turn it on\nTo import it without SSH, run on any Proxmox host:\n  pvesm set local --content import,iso"
     )
 
 

@@ -37,7 +37,7 @@ def test_block_keeps_its_storage_and_cards_if_the_new_host_cannot_list_its_own()
 @pytest.mark.parametrize(
     ("places", "why", "cure"),
     [
-        ({"pve1": "pve3"}, "no such Proxmox node is online", "Use --place pve1=NEW, where NEW is one of pve2, none."),
+        ({"pve1": "pve3"}, "no such Proxmox host is online", "Use --place pve1=NEW, where NEW is one of pve2, none."),
         ({"pve1": "pve2", "vmbr0": "none"}, "a VM needs its first network card", "Name a bridge for it."),
     ],
     ids=["offline-host", "no-first-card"],

@@ -1,4 +1,4 @@
-"""Connects `init` to the first Proxmox node, as root over SSH or otherwise with an API token."""
+"""Connects `init` to the first Proxmox host, as root over SSH or otherwise with an API token."""
 
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -77,7 +77,7 @@ class FirstNodeConnector:
             raise CannotBegin(
                 "no Proxmox address was given",
                 why,
-                run_hint("Pass the address of a Proxmox node:", command("init ADDRESS --yes")),
+                run_hint("Pass the address of a Proxmox host:", command("init ADDRESS --yes")),
             )
         host = parse_address_argument(node_address) if node_address else self._ask_address(resolved)
         while True:
@@ -92,7 +92,7 @@ class FirstNodeConnector:
             host = self._ask_address(host if is_address(host_and_port(host)[0]) else resolved)
 
     def _ask_address(self, default: str) -> str:
-        return self.prompts.ask("Address of one of your Proxmox nodes", default, parse_address)
+        return self.prompts.ask("Address of one of your Proxmox hosts", default, parse_address)
 
     def _connect(self, host: str) -> FirstNode:
         """Connect over SSH, and fall back to the API."""
@@ -126,7 +126,7 @@ class FirstNodeConnector:
                 raise
             why = "the pvesh command was not found there"
             raise NodeFailed(
-                f"{shell.where} is not a Proxmox node", why, "Use the address of a Proxmox node."
+                f"{shell.where} is not a Proxmox host", why, "Use the address of a Proxmox host."
             ) from refused
         return self._build_first_node(host, status, root)
 
@@ -222,7 +222,7 @@ class FirstNodeConnector:
             status = parsers.parse_cluster_status(api.call("GET", "/cluster/status"))
         except UnknownCertificate as unknown:
             cure = join_hints(
-                f"Verify the fingerprint on the console of the Proxmox node, then {self.again}.",
+                f"Verify the fingerprint on the console of the Proxmox host, then {self.again}.",
                 "Alternatively, set PROXMOX_CA_BUNDLE to a copy of /etc/pve/pve-root-ca.pem from the cluster.",
             )
             raise UnknownCertificate(unknown.what, unknown.why, cure, shown=unknown.shown) from None
@@ -249,12 +249,12 @@ def _not_proxmox_error(api: tcp_probe.Endpoint, error: Unreachable, why: str) ->
     if isinstance(error, LoginRefused):
         service = run_hint(f"If {host} is the right address, run this on it:", "systemctl status pveproxy")
         return Unreachable(
-            f"{host} does not appear to be a Proxmox node",
+            f"{host} does not appear to be a Proxmox host",
             f"port {port}: {why}; SSH: {error.why}",
             join_hints(cure, service),
         )
     cure = join_hints(tcp_probe.local_network_hint(why, error.why), cure)
-    return Unreachable(f"no Proxmox node responds at {host}", f"port {port}: {why}; SSH: {error.why}", cure)
+    return Unreachable(f"no Proxmox host responds at {host}", f"port {port}: {why}; SSH: {error.why}", cure)
 
 
 def parse_address(text: str) -> str:

@@ -1,4 +1,4 @@
-"""Discovers the Proxmox nodes, and finds or prompts for the k3s cluster to join."""
+"""Discovers the Proxmox hosts, and finds or prompts for the k3s cluster to join."""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -48,9 +48,9 @@ class ClusterDiscovery:
         usable = self.examined(members)
         if not usable:
             cure = (
-                'In Proxmox, under Datacenter > Storage, enable the content type "Disk image" on a storage of the node.'
+                'In Proxmox, under Datacenter > Storage, enable the content type "Disk image" on a storage of the host.'
             )
-            raise NodeFailed("cannot create any VM", "no Proxmox node has a visible storage for VM disks", cure)
+            raise NodeFailed("cannot create any VM", "no Proxmox host has a visible storage for VM disks", cure)
         return usable
 
     def examined(self, members: Sequence[ProxmoxHost]) -> list[DiscoveredNode]:
@@ -144,7 +144,7 @@ class ClusterDiscovery:
             addresses = hosts(answer)
             if node := next((node_names[address] for address in addresses if address in node_names), ""):
                 raise BadValue(
-                    f"that is the address of the Proxmox node {node}", f'the address of a k3s server, or "{NEW}"'
+                    f"that is the address of the Proxmox host {node}", f'the address of a k3s server, or "{NEW}"'
                 )
             return ",".join(addresses)
 

@@ -43,7 +43,7 @@ def to_network(interface: BridgeState) -> VmNetwork:
 
 
 class DiscoveredNode(NamedTuple):
-    """An online Proxmox node, and one VM that `init` proposes for it."""
+    """An online Proxmox host, and one VM that `init` proposes for it."""
 
     name: str
     host: str

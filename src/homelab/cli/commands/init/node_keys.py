@@ -195,7 +195,7 @@ def node_block(
         EnvSetting("NETWORK_IFACES", *_choose_bridge(node, others)),
         _describe_address(vm_ip_config),
         EnvSetting(
-            "PROXMOX_FINGERPRINT", fingerprint, "Certificate fingerprint, as reported by another node of the cluster"
+            "PROXMOX_FINGERPRINT", fingerprint, "Certificate fingerprint, as reported by another host of the cluster"
         ),
     ]
     settings = [setting for setting in specific if setting.value]
@@ -208,13 +208,13 @@ def _identify(node: DiscoveredNode, others: ExistingNodes) -> EnvBlock:
     """Return the settings that name the host and the VM."""
     if not node.is_first_vm:
         written_name = node.first_block.name if node.first_block else node.name
-        reason = "Another VM on this node. It inherits the connection, storage and bridges."
+        reason = "Another VM on this host. It inherits the connection, storage and bridges."
         return [EnvSetting("NODE", written_name, reason), EnvSetting("VM_NAME", node.vm_name)]
     can_omit_host = bool(others.nodes) and not others.has_any("NODE_HOST") and node.host == node.address
     return [
-        EnvSetting("NODE", node.name, "Name of the Proxmox node"),
+        EnvSetting("NODE", node.name, "Name of the Proxmox host"),
         EnvSetting("VM_NAME", node.vm_name if node.is_renamed else ""),
-        EnvSetting("NODE_HOST", "" if can_omit_host else node.host, "Address of the Proxmox node"),
+        EnvSetting("NODE_HOST", "" if can_omit_host else node.host, "Address of the Proxmox host"),
     ]
 
 
@@ -255,7 +255,7 @@ def _copy_shared_settings(node: DiscoveredNode, others: ExistingNodes, own: EnvB
     shared = others.shared_settings_for(node)
     copied = [EnvSetting(key, value) for key, value in shared.items() if value and key not in replaced]
     if copied:
-        copied[0] = copied[0]._replace(reason="Copied from your other nodes")
+        copied[0] = copied[0]._replace(reason="Copied from your other hosts")
     return copied
 
 
@@ -296,5 +296,5 @@ def _choose_bridge(node: DiscoveredNode, others: ExistingNodes) -> tuple[str, st
     if others.bridges_for(node) or (name == DEFAULT_BRIDGE and not common_value):
         return "", ""
     if common_value and not all(node.has_network(other.strip()) for other in common_value.split(",")):
-        return name, f"Your other nodes use {common_value}, but this node lacks at least one of those bridges."
+        return name, f"Your other hosts use {common_value}, but this host lacks at least one of those bridges."
     return name, "Network of the VM: a bridge, or BRIDGE.N for VLAN N"

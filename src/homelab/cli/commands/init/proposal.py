@@ -245,7 +245,7 @@ class Proposer:
         taken = self._taken - {first} | self.others.addresses
         addresses = allocate_addresses(nodes, taken, self._find_holders, first)
         if first and first not in (str(address.ip) for address in addresses.values()):
-            holder = self._find_holders([first])[0] or "a Proxmox node, your router or a setting in .env"
+            holder = self._find_holders([first])[0] or "a Proxmox host, your router or a setting in .env"
             raise BadValue(f"{holder} already uses that address", f"another address, or {DHCP}")
         if first and len(addresses) < sum(node.network is not None for node in nodes):
             raise BadValue(f"there are not enough free addresses after {first}", f"a lower address, or {DHCP}")

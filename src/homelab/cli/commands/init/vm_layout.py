@@ -1,4 +1,4 @@
-"""Divides a Proxmox node among several VMs for `init`: their number, names, memory and share of the storage."""
+"""Divides a Proxmox host among several VMs for `init`: their number, names, memory and share of the storage."""
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import count
@@ -126,10 +126,10 @@ def _divide_memory(pve: ProxmoxQueries, node: str, parts: int, reserve_mib: int)
     if share_mib := compute_memory_share(available_mib, parts):
         return share_mib
     raise CannotBegin(
-        f"cannot add {count_of(parts, 'VM')} to Proxmox node {node}",
+        f"cannot add {count_of(parts, 'VM')} to Proxmox host {node}",
         f"each VM needs {format_memory(MIN_MEMORY_MIB)} of memory, "
         f"and only {format_memory(available_mib)} are available",
-        "Choose a smaller --vms-per-node, or stop or shrink other guests on the node.",
+        "Choose a smaller --vms-per-node, or stop or shrink other guests on the host.",
     )
 
 

@@ -79,11 +79,11 @@ class NameMapper:
             cure = join_hints(
                 "To choose the replacements interactively, run the command in a terminal without --yes.",
                 f"To accept the suggested replacements, add: {options}",
-                f"Instead of `{NONE}`, you can name a node or bridge that is already used." if has_omitted_node else "",
+                f"Instead of `{NONE}`, you can name a host or bridge that is already used." if has_omitted_node else "",
             )
             raise CannotBegin(NOT_RESTORED, f"this Proxmox installation has no {', '.join(old)}", cure)
         if key := next((key for key in self.given if key not in self._used), ""):
-            why = f"no VM that is restored uses a node, storage or bridge named {key}"
+            why = f"no VM that is restored uses a host, storage or bridge named {key}"
             if nodes := dict.fromkeys(node for node, name in self._kept if name == key):
                 why = f"{self.given[key]} is not available on {', '.join(nodes)}"
             cure = "Correct or remove that option. OLD must be spelled as in the .env that was backed up."

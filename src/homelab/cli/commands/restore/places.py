@@ -32,7 +32,7 @@ def apply_places(
     if unapplied := find_unapplied(other_places, backup.env, settings.texts):
         raise CannotBegin(
             f"cannot use {PLACE_OPTION} {unapplied[0]}",
-            "your .env decides where the VMs are created, except for those of a node that Proxmox reports as offline",
+            "your .env decides where the VMs are created, except for those of a host that Proxmox reports as offline",
             join_hints(
                 "To move a VM, change its NODE_n and NODE_HOST_n in that file, and keep its name with VM_NAME_n.",
                 "To use another storage or bridge, change IMG_STORAGE_n or NETWORK_IFACES_n.",
@@ -51,6 +51,6 @@ def _plan_relocation(app: App, settings: Config, backup: Backup, places: Mapping
         if context.cluster and not context.pve.links:
             context = connect_extra_hosts(context, context.cluster.online_names)
         if not (context.pve.links or address):
-            cure = "Add the address of a working Proxmox node after the backup's name."
-            raise CannotBegin(f"{PLACE_OPTION} needs an ADDRESS", "no Proxmox node in .env can be used", cure)
+            cure = "Add the address of a working Proxmox host after the backup's name."
+            raise CannotBegin(f"{PLACE_OPTION} needs an ADDRESS", "no Proxmox host in .env can be used", cure)
         return relocation.plan(context, backup, places)

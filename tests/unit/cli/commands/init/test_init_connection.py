@@ -58,7 +58,7 @@ def test_invalid_address_argument_is_a_usage_error(text):
 def test_machine_without_pvesh_is_not_a_proxmox_node():
     shell = FakeShell(lambda *_: done(stderr="bash: pvesh: command not found", exit_code=127))
 
-    with pytest.raises(NodeFailed, match="is not a Proxmox node"):
+    with pytest.raises(NodeFailed, match="is not a Proxmox host"):
         connector(shell).first_node(HOST)
 
 

@@ -1,4 +1,4 @@
-"""What `init` does with Proxmox nodes and k3s servers that it cannot use."""
+"""What `init` does with Proxmox hosts and k3s servers that it cannot use."""
 
 from types import SimpleNamespace
 from unittest.mock import Mock

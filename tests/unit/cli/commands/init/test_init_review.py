@@ -77,7 +77,7 @@ def test_answers_become_settings(answers, values):
         (["addresses"], "192.168.4.9/32", "it is not an address in the network", [""]),
         (["addresses"], "fd00::5/64", "it is not an address in the network", [""]),
         (["addresses"], "192.168.4.1", "your router", [""]),
-        (["addresses"], "192.168.4.11", "a Proxmox node", [""]),
+        (["addresses"], "192.168.4.11", "a Proxmox host", [""]),
     ],
 )
 def test_wrong_answer_gets_the_reason_and_changes_nothing(before, wrong, why, after):

@@ -1,4 +1,4 @@
-"""How `init` divides a Proxmox node among several VMs."""
+"""How `init` divides a Proxmox host among several VMs."""
 
 from __future__ import annotations
 
