@@ -15,6 +15,7 @@ from real_k3s.sysctl_filter import forbid_sysctls
 
 _CGROUPS = Path("/sys/fs/cgroup")
 _POWER_OFF = signal.SIGRTMIN + 4
+_AS_UDEVD = 'nsenter --mount --target "$(systemctl show -p MainPID --value systemd-udevd)"'
 _DROPPED = ("sys_rawio", "syslog", "wake_alarm", "block_suspend", "audit_control")
 """Capabilities that only act on the whole machine. No real guest has those for its clock and its modules."""
 _HARMLESS = ("null", "zero", "full", "random", "urandom", "tty", "ptmx", "tun")
@@ -66,10 +67,21 @@ class K3sContainer(Container):
         return {"SYSTEM": f"{LAYER_DIR}:{IMAGE / 'root'}", "NSPAWN_OPTIONS": " ".join(options)}
 
     def _attach(self, disk: BlockDevice) -> str:
-        """udev hears of a disk through its uevent file, which image/init has made read-only."""
+        """udev hears of a disk through its uevent file, which image/init has made read-only.
+
+        udevd, which has its own mounts, also writes that file to announce a new file system.
+        """
         commands = super()._attach(disk)
-        own = f"/sys/devices/virtual/block/loop{os.minor(os.fstat(self._loops[disk.image]).st_rdev)}"
-        return f"mount --bind {own} {own} && mount -o remount,bind,rw {own}\n{commands}\numount {own}"
+        own = self._uevent_file(disk.image)
+        unlock = f"mount --bind {own} {own} && mount -o remount,bind,rw {own}"
+        return f"{unlock}\n{commands}\numount {own}\n{_AS_UDEVD} sh -c '{unlock}'"
+
+    def _detach(self, image: Path) -> str:
+        lock = f"{_AS_UDEVD} umount {self._uevent_file(image)}"
+        return f"{lock}; {super()._detach(image)}"
+
+    def _uevent_file(self, image: Path) -> str:
+        return f"/sys/devices/virtual/block/loop{os.minor(os.fstat(self._loops[image]).st_rdev)}/uevent"
 
 
 def _list_cgroups(pid: int | str) -> dict[str, Path]:
