@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass
 
 from real_k3s.cluster import RealCluster, is_ready
@@ -57,8 +56,8 @@ class Diary:
 
     def deploy(self, *, writer: str, reader: str) -> None:
         """Put the volume on one node, and a pod that reads it on another. Wait until it can be read."""
-        manifest = _MANIFEST.replace("WRITER", writer).replace("READER", reader).replace("IMAGE", self._find_busybox())
-        self.cluster.kubectl("apply", "-f-", stdin=manifest)
+        manifest = _MANIFEST.replace("WRITER", writer).replace("READER", reader)
+        self.cluster.kubectl("apply", "-f-", stdin=manifest.replace("IMAGE", self.cluster.find_busybox()))
         self.read()
 
     def fetch(self) -> list[str]:
@@ -79,8 +78,3 @@ class Diary:
         """Wait until the app has started again, and return whether its volume still has the earlier lines."""
         self.cluster.wait_until(lambda: self.fetch() != earlier)
         return self.read()[: len(earlier)] == earlier
-
-    def _find_busybox(self) -> str:
-        """Return the image that this release uses to create volumes."""
-        helper = self.cluster.get("-n", "kube-system", "configmap", "local-path-config")["data"]["helperPod.yaml"]
-        return re.findall(r'image: "?([^"\s]+)', helper)[0]

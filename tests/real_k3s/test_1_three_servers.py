@@ -126,7 +126,7 @@ def test_kubectl_works_again_after_the_holder_of_the_virtual_ip_lost_power(three
     address = three_servers.lab.network.virtual
     three_servers.configure(K3S_VIP=address)
     three_servers.succeeds("--yes")
-    (holder,) = [name for name in SERVERS if f" {address}/" in three_servers.shell(name, "ip -4 address")]
+    holder = three_servers.find_holder()
     kubectl = three_servers.lab.as_user(
         ["sh", "-c", "kubectl --kubeconfig ~/kubeconfig --request-timeout 5s get nodes"]
     )
