@@ -178,3 +178,12 @@ def test_upgrade_asks_the_owner_to_check_only_their_own_values(values, warns):
     server = Mock(spec=K3sServer, objects=Mock(return_value=[chart_config(values)]))
 
     assert bool(describe_unchecked(read_config(server), "v1.99.0+k3s1")) is warns
+
+
+@pytest.mark.parametrize("chart_spec", [{}, {"failurePolicy": "retry"}])
+def test_new_config_keeps_the_failure_policy_of_the_chart(chart_spec):
+    setting, server = setting_for(installed() | {CHARTS: [packaged("traefik", **chart_spec)]})
+
+    setting.apply_to_new_cluster()
+
+    assert json.loads(server.create.call_args.args[0])["spec"] == {"valuesContent": written_values(3), **chart_spec}

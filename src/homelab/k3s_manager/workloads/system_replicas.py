@@ -49,6 +49,8 @@ class Scale(NamedTuple):
     is_set_by_owner: bool = False
     config_version: str = ""
     """The resourceVersion of Traefik's HelmChartConfig, if there is one."""
+    failure_policy: str = ""
+    """The chart's policy, which a new HelmChartConfig must repeat. Its default uninstalls Traefik if Helm fails."""
 
     def can_rise_to(self, wanted: int) -> bool:
         """Check whether homelab may add pods. A component without any has been switched off."""
@@ -130,7 +132,7 @@ def _read_traefik(list_objects: ListObjects) -> Scale | None:
         replicas = int(deployment["spec"]["replicas"]) if deployment else 1  # Helm may still be installing it
         config = _find(list_objects(CHART_CONFIGS), "traefik")
         if config is None:
-            return Scale(replicas)
+            return Scale(replicas, failure_policy=chart["spec"].get("failurePolicy", ""))
         written = parse_own_replicas(config)
         if written is None or replicas == 0:
             return Scale(replicas, is_set_by_owner=True)
@@ -144,6 +146,8 @@ def _is_packaged_chart(chart: KubeObject) -> bool:
 
 def _write_traefik(server: K3sServer, scale: Scale, wanted: int) -> None:
     spec = {"valuesContent": _format_own_values(wanted)}
+    if scale.failure_policy:
+        spec["failurePolicy"] = scale.failure_policy
     if scale.config_version:
         patch = json.dumps({"metadata": {"resourceVersion": scale.config_version}, "spec": spec})
         server.kubectl("patch", "helmchartconfig", "traefik", "-n", "kube-system", "--type=merge", "-p", patch)
