@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tempfile
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from cryptography.hazmat.primitives import serialization
@@ -14,10 +15,12 @@ from homelab.clients.kubeconfig import Credentials
 from homelab.clients.kubernetes import KubernetesApi, UntrustedServer
 from homelab.errors import HomelabError, Refused, Undecided, Unreachable
 from homelab.model.settings import Secret
+from homelab.runtime.clock import Clock
 from pvelab.network.certs import cluster_authority, node_certificate
 from support.https_server import Asked, HttpsServer, Reply, https_server, text_reply
 
 PATH = "/api/v1/nodes"
+BUSY = text_reply("storage is (re)initializing", "429 Too Many Requests", "Retry-After: 1\r\n")
 
 
 def ok(_: Asked) -> Reply:
@@ -82,6 +85,23 @@ def test_unexpected_responses_yield_nothing(
 
     assert why in refused.value.why
     assert "canary" not in str(refused.value)
+
+
+def test_server_that_is_filling_its_cache_is_asked_again(tmp_path: Path) -> None:
+    replies, clock = iter([BUSY, text_reply("{}")]), Mock(spec=Clock)
+
+    with https_server(tmp_path, lambda _: next(replies)) as server:
+        assert KubernetesApi(with_token(server), clock).get(url(server), PATH) == "{}"
+
+    clock.sleep.assert_called_once_with(1)
+
+
+def test_server_that_stays_busy_is_not_blamed_on_the_kubeconfig(tmp_path: Path) -> None:
+    with https_server(tmp_path, lambda _: BUSY) as server, pytest.raises(Refused) as refused:
+        KubernetesApi(with_token(server), Mock(spec=Clock)).get(url(server), PATH)
+
+    assert len(server.asked) == 4
+    assert refused.value.cure == "Try again in a minute."
 
 
 def test_token_that_is_invalid_in_a_header_only_disables_api_access(tmp_path: Path) -> None:

@@ -34,7 +34,7 @@ def fetch_admin_access(context: Context, servers: ServerPool) -> tuple[Secret, s
     failures = []
     for url in urls:
         try:
-            KubernetesApi(access).get(url, "/version")
+            KubernetesApi(access, context.clock).get(url, "/version")
         except Failed as error:
             failures.append(error)
         else:

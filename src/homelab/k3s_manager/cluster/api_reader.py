@@ -64,7 +64,7 @@ class ApiReader:
         Raise at once if it is not in both our cluster and the kubeconfig's.
         """
         failures: dict[str, HomelabError] = {}
-        api = KubernetesApi(access)
+        api = KubernetesApi(access, self.servers.clock)
         ca_pem = access.authority_pem
         for address, url in self._endpoints():
             try:
