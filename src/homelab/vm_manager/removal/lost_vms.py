@@ -90,7 +90,7 @@ def advise_on_node_removal(context: Context, host: str, *, is_still_needed: bool
     return join_hints(
         f'Proxmox still lists the guests of {host}. Before you remove the host, read "Remove a Cluster Node" in the '
         "Proxmox manual, recover its other guests, and remove its replication jobs and any QDevice.",
-        run_hint("Then run on a remaining node:", *_list_removal_commands(context.cluster, host)),
+        run_hint("Then run on a remaining host:", *_list_removal_commands(context.cluster, host)),
     )
 
 
