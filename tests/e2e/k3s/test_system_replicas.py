@@ -53,6 +53,7 @@ def test_manual_run_scales_an_existing_cluster_until_the_owner_replaces_the_valu
     lab.reset("self-founded", servers=3)
     assert "set K3S_SYSTEM_REPLICAS=2" in homelab("status").out
     assert "Changes to the cluster:" in homelab("plan", **TWO).out
+    assert "k3s: a run would change the CoreDNS replicas" in homelab("status", **TWO).out
     assert "not applied to the cluster" in homelab("--cron", BACKUP_DIR="off", **TWO).err
     assert kubectl(lab, "get helmchartconfigs -o name") == ""
 
