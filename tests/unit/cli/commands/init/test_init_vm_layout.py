@@ -13,6 +13,7 @@ from homelab.cli.commands.init.node_keys import ExistingNodes, node_block
 from homelab.cli.commands.init.vm_layout import compute_memory_share, count_earlier_vms, divide_node, rename_vms
 from homelab.errors import CannotBegin
 from homelab.model import GIB, VmRow
+from support.changes import replace
 from unit.builders import HOST, STORAGE, config, node_config
 
 NODE = DiscoveredNode("pve1", "10.0.0.1", "10.0.0.1", STORAGE, (), (STORAGE,))
@@ -65,3 +66,13 @@ def test_only_vm_names_get_the_unique_prefix() -> None:
     (renamed,) = rename_vms([block], "k3s-vm-pve", "k3s-vm-pve-11")
 
     assert [setting.value for setting in renamed] == ["k3s-vm-pve", "k3s-vm-pve-11-2"]
+
+
+def test_added_vm_states_the_storage_that_the_owner_has_chosen_instead_of_inheriting_one() -> None:
+    first = node_config(1)
+    (added,) = divide_node(proxmox_with("k3s-vm-pve1"), NODE, 2, 2048, [first])
+    added = replace(added, chosen_storage=replace(STORAGE, name="tank"))
+
+    block = node_block(2, added, ExistingNodes(config(first)))
+
+    assert {key: value for key, value, _ in block}["STORAGE_2"] == "tank"

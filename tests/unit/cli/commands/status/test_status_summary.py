@@ -6,7 +6,10 @@ from homelab.assessment.status.kept_disks import KeptDisk
 from homelab.assessment.status.rows import StatusRow
 from homelab.assessment.status.snapshot import StatusSnapshot
 from homelab.cli.commands.status.summary import list_topics
+from homelab.errors import Problem
 from homelab.model import K3sFacts
+from homelab.planning.servers.virtual_ip import VirtualIpPlan
+from homelab.vm_manager.virtual_ip.summary import VirtualIpStatus
 from unit.builders import NOW
 
 
@@ -18,3 +21,12 @@ def test_old_disks_have_a_total_only_if_the_notes_give_every_size(size, text):
     topics = list_topics(StatusSnapshot((row,), K3sFacts(is_wanted=False), (), NOW))
 
     assert [topic.text for topic in topics if topic.label == "Old disks"] == [text]
+
+
+@pytest.mark.parametrize(("cure", "lines"), [("", ["it is not set up"]), ("Run homelab.", [])])
+def test_problem_of_the_virtual_ip_is_left_to_the_causes_if_it_has_a_cure(cure, lines):
+    virtual_ip = VirtualIpStatus(VirtualIpPlan("10.0.0.9"), None, (Problem("it is not set up", "", cure),))
+
+    topics = list_topics(StatusSnapshot((), K3sFacts(is_wanted=False), (), NOW, virtual_ip=virtual_ip))
+
+    assert [topic.text for topic in topics if topic.label == "Virtual IP"] == lines
