@@ -340,7 +340,7 @@ def _split_subject(finding: HealthFinding) -> tuple[str, str]:
 def _list_changes(
     outcomes: Sequence[Outcome], asides: Sequence[Outcome], vms: dict[str, NodePlan], result: RunResult
 ) -> list[Outcome]:
-    """Return the changes, followed by the lines that add to them. Those of a failed VM are told with its failure."""
+    """Return the changes, followed by the lines that add to them. Those of a failed VM appear with its failure."""
     changes = [outcome for outcome in outcomes if outcome.status is Status.CHANGED]
     waits = []
     for change in changes:
