@@ -7,15 +7,23 @@ from pathlib import Path
 import pytest
 
 from support.picture import COLUMNS, draw, final_lines, read_words
+from support.scenarios.harness import Homelab
 from support.terminal import terminal
 
 PICTURE = Path(__file__).parents[3] / ".assets" / "repair.svg"
 DESCRIPTION = (
     "A terminal in which a scheduled run of homelab starts a crashed VM, which is then Ready again. "
-    "homelab status then shows three Ready VMs, a healthy cluster, and that self-repair is on."
+    "Its file is intact, and homelab status shows three Ready VMs, a healthy cluster, and that self-repair is on."
 )
 SCHEDULED_RUN = ("--cron", "--every", "2")
 ENV_FILE = ".config/homelab/.env"
+VOLUME = "/var/lib/rancher/k3s/storage/notes"
+
+
+@pytest.fixture
+def homelab(lab, shared_clock, tmp_path, capfd):
+    """A runner that also captures the output of ssh."""
+    return Homelab(lab, shared_clock, tmp_path, capfd)
 
 
 def run_at_home(homelab, *words):
@@ -33,7 +41,7 @@ def type_command(homelab, *words):
         patch.setattr(sys, "stdout", sys.stderr)
         run = run_at_home(homelab, *words)
     assert run.exit_code == 0, screen.text
-    return [f"\x1b[1m{' '.join(('$ homelab', *words))}\x1b[0m", *final_lines(screen.text)]
+    return [f"\x1b[1m{' '.join(('$ homelab', *words))}\x1b[0m", *final_lines(screen.text), *run.out.splitlines()]
 
 
 def test_picture_has_the_words_of_a_scheduled_repair_and_of_status(lab, homelab, shared_clock):
@@ -43,6 +51,7 @@ def test_picture_has_the_words_of_a_scheduled_repair_and_of_status(lab, homelab,
     assert run_at_home(homelab, "--yes").exit_code == 0
     shared_clock.advance(600)
     assert run_at_home(homelab, *SCHEDULED_RUN).exit_code == 0
+    lab.shell("k3s-vm-pve3", f"mkdir -p {VOLUME} && echo irreplaceable > {VOLUME}/note.txt && sync")
     disk = lab.system_disk(102)
     lab.power_off(102)
     shared_clock.advance(120)
@@ -51,7 +60,9 @@ def test_picture_has_the_words_of_a_scheduled_repair_and_of_status(lab, homelab,
     lines += type_command(homelab, *SCHEDULED_RUN)
     shared_clock.advance(40)
     assert lab.system_disk(102) == disk
-    lines += ["", comment("By the time you look, the VM is back, with its data."), *type_command(homelab, "status")]
+    lines += ["", comment("By the time you look, the VM is back, with its data.")]
+    lines += type_command(homelab, "ssh", "pve3", "sudo", "cat", f"{VOLUME}/note.txt")
+    lines += ["", *type_command(homelab, "status")]
     recorded = draw(lines, DESCRIPTION)
 
     if os.environ.get("RECORD_PICTURE"):
