@@ -17,6 +17,7 @@ from homelab.k3s_manager.workloads.disruption import (
     read_longhorn_objects,
 )
 from homelab.model import K3sNode
+from homelab.model.taints import repel_pods
 
 DRIVER = "driver.longhorn.io"
 MAKE_ROOM = join_hints(
@@ -26,7 +27,7 @@ MAKE_ROOM = join_hints(
 
 
 class Replica(NamedTuple):
-    """A directory that Longhorn takes for a complete copy of a volume."""
+    """A directory that Longhorn treats as a complete copy of a volume."""
 
     volume: str
     """The volume's claim as NAMESPACE/NAME, or else its name."""
@@ -89,8 +90,7 @@ def _stays_degraded(volume: KubeObject) -> bool:
 
 def _accepts_replicas(node: K3sNode, specs: Sequence[KubeObject]) -> bool:
     """Check whether Longhorn can use the node. It runs on a tainted one only if it has been given a toleration."""
-    is_tainted = any(taint.endswith((":NoSchedule", ":NoExecute")) for taint in node.taints)
-    runs_longhorn = not is_tainted or any(spec.get("nodeID") == node.name for spec in specs)
+    runs_longhorn = not repel_pods(node.taints) or any(spec.get("nodeID") == node.name for spec in specs)
     return node.is_ready and not node.is_cordoned and runs_longhorn
 
 

@@ -51,3 +51,11 @@ def test_replica_is_missing_only_if_a_node_could_have_it(objects, third_node, mi
     nodes = [k3s_node("a"), k3s_node("b"), k3s_node("c", **third_node)]
 
     assert [shortage.missing_count for shortage in list_shortages(objects, nodes)] == missing
+
+
+def test_taint_of_a_full_disk_does_not_hide_the_replica_that_is_missing_there():
+    full = k3s_node("c", taints=("node.kubernetes.io/disk-pressure:NoSchedule",))
+
+    shortages = list_shortages([STUCK, *TWO], [k3s_node("a"), k3s_node("b"), full])
+
+    assert [shortage.missing_count for shortage in shortages] == [1]
