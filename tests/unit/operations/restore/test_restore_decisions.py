@@ -29,7 +29,7 @@ def target(number, word):
         name=name,
         member=None if word[0] == "n" else member(name, is_server=word[0] == "s"),
         is_new="kept" not in word,
-        config=SimpleNamespace(role=role, name="host0" if "shared" in word else f"host{number}"),
+        config=SimpleNamespace(role=role, pve_host="host0" if "shared" in word else f"host{number}"),
         facts=SimpleNamespace(vm=None),
     )
 
