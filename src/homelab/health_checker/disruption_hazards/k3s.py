@@ -8,9 +8,9 @@ from homelab.health_checker.disruption_hazards.unseen_servers import find_unseen
 from homelab.health_checker.hosts.down_nodes import mark_down_nodes, read_server_vms
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.membership import drain
-from homelab.k3s_manager.workloads.disruption import read_volumes_going_offline, summarize_volumes
 from homelab.k3s_manager.workloads.local_data import members_without_node
 from homelab.k3s_manager.workloads.longhorn_replicas import MAKE_ROOM, read_shortages
+from homelab.k3s_manager.workloads.longhorn_volumes import read_volumes_going_offline, summarize_volumes
 from homelab.k3s_manager.workloads.tolerations import describe_repelled_pods
 from homelab.planning.disruption.etcd_quorum import find_quorum_loss
 from homelab.planning.disruption.hazards import Effect, Evidence

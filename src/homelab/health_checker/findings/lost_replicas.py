@@ -3,8 +3,8 @@
 from homelab.errors import Failed, Problem
 from homelab.health_checker.findings.survey import Survey
 from homelab.k3s_manager.cluster.parsers import parse_errors_for
-from homelab.k3s_manager.workloads.disruption import summarize_volumes
 from homelab.k3s_manager.workloads.longhorn_replicas import DRIVER, MAKE_ROOM, read_shortages
+from homelab.k3s_manager.workloads.longhorn_volumes import summarize_volumes
 from homelab.k3s_manager.workloads.pod_health import VOLUMES, is_in_service
 from homelab.model import Severity
 from homelab.model.health import HealthFinding, HealthKind

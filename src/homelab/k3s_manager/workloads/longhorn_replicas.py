@@ -10,7 +10,7 @@ from typing import NamedTuple
 from homelab.errors import join_hints, run_hint
 from homelab.k3s_manager.cluster.parsers import KubeObject, parse_errors_for
 from homelab.k3s_manager.cluster.server import K3sServer
-from homelab.k3s_manager.workloads.disruption import (
+from homelab.k3s_manager.workloads.longhorn_volumes import (
     is_healthy_replica,
     is_unschedulable,
     name_volume,

@@ -14,10 +14,10 @@ from homelab.errors import Problem, join_hints, run_hint
 from homelab.guest.storage.fstab import LONGHORN_DIR
 from homelab.k3s_manager.backup.manifest import VolumeRecord
 from homelab.k3s_manager.backup.restore import block_missing_paths, find_missing_paths
-from homelab.k3s_manager.workloads.disruption import summarize_volumes
 from homelab.k3s_manager.workloads.longhorn_replicas import DRIVER, Replica
+from homelab.k3s_manager.workloads.longhorn_volumes import summarize_volumes
+from homelab.operations.restore.blocked_paths import may_be_blocked
 from homelab.operations.restore.inventory import RestoreInventory
-from homelab.operations.restore.messages import may_be_blocked
 from homelab.report import Report
 
 BACK_UP_FIRST = "First back up the VMs in Proxmox, or the volumes in Longhorn."

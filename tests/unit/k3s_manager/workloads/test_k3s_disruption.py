@@ -14,10 +14,9 @@ from homelab.k3s_manager.workloads.disruption import (
     count_ready_pods,
     describe_lost_pods,
     describe_unhealthy,
-    describe_unsafe_volumes,
-    list_volumes_going_offline,
     nodes_to_wait_for,
 )
+from homelab.k3s_manager.workloads.longhorn_volumes import describe_unsafe_volumes, list_volumes_going_offline
 from unit.builders import agent_node, k3s_node
 
 TWO, THREE = {"a", "b"}, {"a", "b", "c"}
