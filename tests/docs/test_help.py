@@ -112,6 +112,21 @@ def test_search_starts_with_the_section_about_the_task(show, words):
 
 
 @pytest.mark.parametrize(
+    ("question", "title"),
+    [
+        ("uninstall", "Uninstall"),
+        ("how do I uninstall homelab", "Uninstall"),
+        ("remove homelab", "Uninstall"),
+        ("stop using homelab but keep the cluster", "Uninstall"),
+        ("I have a new laptop", "Move to a new computer"),
+        ("move everything to a new laptop", "Move to a new computer"),
+    ],
+)
+def test_question_about_this_computer_does_not_lead_to_destroy(show, question, title):
+    assert show(question).startswith(title)
+
+
+@pytest.mark.parametrize(
     ("question", "answer"),
     [
         ("Send alerts to my phone", "https://ntfy.sh/TOPIC"),
@@ -133,6 +148,10 @@ def test_search_starts_with_the_section_about_the_task(show, words):
         ("ssh into a node", "homelab ssh pve1"),
         ("add a second proxmox server", "find the host and add it"),
         ("the power went out", "each host starts its VMs"),
+        ("move a vm to another ssd", "Move Storage"),
+        ("replace my only host", "Restore them on the new host"),
+        ("give another person ssh access", "SSH_PUBKEY_PATH"),
+        ("thin pool is full", "fstrim"),
     ],
 )
 def test_first_screen_answers_a_question(show, question, answer):

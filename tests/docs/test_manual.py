@@ -79,6 +79,13 @@ def test_documented_command_is_valid(arguments):
     parser.parse_arguments(words)
 
 
+@pytest.mark.parametrize("page", PAGES)
+def test_commands_have_no_comments_that_zsh_would_take_for_arguments(page):
+    blocks = [block for block in CODE.findall(PAGES[page]) if not block.startswith("#!")]
+
+    assert [line for block in blocks for line in block.splitlines() if "#" in line.split()] == []
+
+
 def test_running_from_a_clone_is_explained_once():
     assert MANUAL.count("poetry run python -m homelab.main") == 1
 

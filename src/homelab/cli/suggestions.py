@@ -25,7 +25,8 @@ _SYNONYMS = {
     "rollback revert": ["undo NAME"],
     "snapshot save": ["backup"],
     "rm remove delete": ["delete-vm NAME"],
-    "teardown uninstall purge": ["destroy"],
+    "teardown purge": ["destroy"],
+    "uninstall": ["help uninstall"],
     "cron timer": ["schedule"],
     "kubectl": ["kubeconfig"],
 }

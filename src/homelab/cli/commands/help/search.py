@@ -23,7 +23,7 @@ _SYNONYMS = {
     "k3s": "kubernetes|k8s",
     "memory": "ram",
     "off-site": "offsite",
-    "remove": "delete|uninstall",
+    "remove": "delete",
     "resize": "bigger|enlarge|expand|extend|grow|increase|larger|shrink|smaller",
     "server": "master",
     "update": "patch|patches|upgrade",
