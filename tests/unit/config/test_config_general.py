@@ -394,3 +394,10 @@ def test_shared_address_without_servers_is_accepted_for_create_cluster() -> None
 
     assert not config.k3s.is_join_wanted
     assert config.warnings == ()
+
+
+@pytest.mark.parametrize("start", ["/", "~/", "../", "keys/"])
+def test_long_path_is_shown_in_full(start):
+    path = f"{start}{'folder/' * 20}people.pub"
+
+    assert RawValues(BASE).shown(path) == f"'{path}'"
