@@ -19,7 +19,7 @@ def status(homelab):
 def test_start_and_restart_are_shown_as_repairs_and_the_owners_work_is_not(lab, homelab, shared_clock):
     lab.reset("healthy")
     assert status(homelab) == ("not-scheduled", None)
-    lab.power_off(vm_on(lab, "pve3")[0])
+    lab.shell(NAME, "systemctl poweroff")  # the test that the README suggests
     until_not_ready(lab, NAME)
     shared_clock.advance(120)
 
@@ -29,6 +29,7 @@ def test_start_and_restart_are_shown_as_repairs_and_the_owners_work_is_not(lab, 
     assert re.search(rows, unwrapped(homelab("status").out))
     started = status(homelab)
     lab.shell("pve3", f"qm shutdown {vm_on(lab, 'pve3')[0]}")
+    assert f"on except for {NAME} (stopped by hand), checked" in homelab("status").out
     assert "started" in homelab(STOPPED_VM="start").out
     assert status(homelab) == started
 

@@ -118,9 +118,11 @@ def test_run_is_read_as_it_was_written(tmp_path):
         ({"vm": vm({"tags": "homelab;homelab-keep"})}, False, "tagged homelab-keep"),
         ({"vm": vm(is_ha_managed=True)}, False, "managed by HA"),
         ({}, True, "cordoned"),
+        ({"vm": vm(lock="backup")}, False, "locked"),
     ],
 )
 def test_vm_that_would_stay_off_after_a_crash_has_an_obstacle(changes, is_cordoned, obstacle):
     cluster = k3s_cluster(k3s_node("k3s-vm-pve1", is_cordoned=is_cordoned))
+    node = node_facts(Verdict.HEALTHY, vm())._replace(**changes)
 
-    assert find_obstacle(node_facts(Verdict.HEALTHY, vm())._replace(**changes), cluster) == obstacle
+    assert find_obstacle(node, cluster, config(node_config())) == obstacle

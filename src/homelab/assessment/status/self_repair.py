@@ -6,7 +6,8 @@ from typing import NamedTuple
 
 from homelab.errors import ExitCode
 from homelab.model import TAG_KEEP, K3sFacts, NodeFacts
-from homelab.planning.schedule.signs import is_cordoned_by_others
+from homelab.model.settings import Config
+from homelab.planning.schedule.signs import HELD_STEPS, Scene, ScheduledStep, Sign, list_reasons
 from homelab.runtime.durations import format_rough_duration
 from homelab.state import vm_notes
 from homelab.state.schedule.last_scheduled_run import ScheduledRun
@@ -14,6 +15,7 @@ from homelab.state.schedule.last_scheduled_run import ScheduledRun
 MAX_INTERVAL_MINUTES = 60
 LONG_RUN_S = 10 * 60
 """A run is recorded when it ends, and one that rebuilds a VM takes about this long."""
+SIGN_WORDS = {Sign.SHUT_DOWN: "stopped by hand", Sign.LOCK: "locked", Sign.CORDON: "cordoned"}
 
 
 class State(Enum):
@@ -45,8 +47,8 @@ class SelfRepair(NamedTuple):
     schedule: Schedule = Schedule()
 
 
-def find_obstacle(node: NodeFacts, k3s: K3sFacts) -> str:
-    """Return what keeps the schedule from repairing this VM, or "". The marks of `homelab stop` do not count."""
+def find_obstacle(node: NodeFacts, k3s: K3sFacts, config: Config) -> str:
+    """Return what keeps the schedule from repairing this VM, or an empty string."""
     if node.vm is None:
         return ""
     if not node.config.is_enabled:
@@ -55,7 +57,9 @@ def find_obstacle(node: NodeFacts, k3s: K3sFacts) -> str:
         return f"tagged {TAG_KEEP}"
     if node.vm.status.is_ha_managed:
         return "managed by HA"
-    return "cordoned" if is_cordoned_by_others(node, k3s, token=None) else ""
+    reasons = list_reasons(Scene(node, k3s), config)
+    holding = [reason for reason in reasons if ScheduledStep.START in HELD_STEPS[reason.sign]]
+    return SIGN_WORDS.get(holding[0].sign, holding[0].why) if holding else ""
 
 
 def judge(schedule: Schedule, limit: str, now: float, left_out: Sequence[str] = ()) -> SelfRepair:
