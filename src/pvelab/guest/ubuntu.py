@@ -168,7 +168,7 @@ def add_unit(files: FileSystem, name: str, description: str, command: str, *, is
 
 
 def add_account(disk: Disk, name: str, keys: list[str], *, sudo: bool) -> None:
-    """Create a user, or replace the keys of an existing one."""
+    """Create a user if necessary, and add these keys. Like cloud-init, never remove a key."""
     account = disk.accounts.get(name)
     if account is None:
         home = "/root" if name == "root" else f"/home/{name}"
@@ -182,8 +182,10 @@ def add_account(disk: Disk, name: str, keys: list[str], *, sudo: bool) -> None:
     folder = f"{account.home}/.ssh"
     disk.files.make_folder(folder, parents=True)
     disk.files.change(folder, mode=0o700, owner=name)
-    lines = "".join(f"{key}\n" for key in keys)
-    disk.files.provide(f"{folder}/authorized_keys", lines.encode(), mode=0o600, owner=name)
+    path = f"{folder}/authorized_keys"
+    present = disk.files.read(path).decode().splitlines() if disk.files.is_file(path) else []
+    lines = "".join(f"{key}\n" for key in [*present, *(key for key in keys if key not in present)])
+    disk.files.provide(path, lines.encode(), mode=0o600, owner=name)
 
 
 def new_identity(disk: Disk, system_uuid: str = "") -> None:

@@ -153,10 +153,11 @@ def _inside(process: Process, name: str, glob: str) -> list[str]:
 
 
 async def sed(process: Process) -> int:
-    """sed -i /PATTERN/d NAME..."""
-    options, words = read_options(process, "i")
+    """sed [-E] -i [--follow-symlinks] /PATTERN/d NAME..."""
+    options, words = read_options(process, "Ei", ["follow-symlinks"])
+    follows_links = "--follow-symlinks" in options
     script, *names = words or [""]
-    deletion = re.fullmatch("/([^/]+)/d", script)
+    deletion = re.fullmatch(r"/((?:\\.|[^/\\])+)/d", script)
     if "-i" not in options or not deletion or not names:
         raise UsageError("only -i /PATTERN/d NAME... is known here")
     pattern, files, code = re.compile(deletion[1]), process.machine.files, 0
@@ -164,6 +165,8 @@ async def sed(process: Process) -> int:
         try:
             lines = files.read(process.path(name), process.user).decode().splitlines(keepends=True)
             kept = "".join(line for line in lines if not pattern.search(line))
+            if not follows_links and files.entry(process.path(name), process.user, follow=False).target:
+                files.remove(process.path(name), process.user)
             files.write(process.path(name), kept.encode(), process.user)
         except OSError as failed:
             process.print_error(f"sed: can't read {name}: {failed.strerror}")
