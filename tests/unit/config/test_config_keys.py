@@ -100,6 +100,9 @@ OTHER_VALUES = {
     "KEEP_OLD_DISK_DAYS": "30",
     "BACKUP_DIR": "/mnt/nas/homelab",
     "BACKUP_RECIPIENTS": "age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p",
+    "SCHEDULE_ON": "me@nas",
+    "SCHEDULE_PUBKEY": FILES["login.pub"].replace("me@laptop", "homelab-schedule-0123abcd"),
+    "SCHEDULE_BACKUP_DIR": "/mnt/nas/homelab",
     "PING_URL": "https://ping.example/check",
     "NOTIFY_URL": "https://me:secret@ntfy.example/home",
 }
