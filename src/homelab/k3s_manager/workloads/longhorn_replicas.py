@@ -20,9 +20,10 @@ from homelab.model import K3sNode
 from homelab.model.taints import repel_pods
 
 DRIVER = "driver.longhorn.io"
+SHOW_REASON = run_hint("To see Longhorn's own reason, run:", "kubectl describe volumes.longhorn.io -A")
 MAKE_ROOM = join_hints(
     "By default, Longhorn puts no replica on a disk that would be over 75% full. Free space, or raise VM_DISK_SIZE_n.",
-    run_hint("To see Longhorn's own reason, run:", "kubectl describe volumes.longhorn.io -A"),
+    SHOW_REASON,
 )
 
 
@@ -82,6 +83,16 @@ def list_shortages(objects: Sequence[KubeObject], nodes: Iterable[K3sNode]) -> I
         if missing_count > 0:
             holders = frozenset(spec["nodeID"] for spec in live if is_healthy_replica(spec))
             yield Shortage(name_volume(volume), holders, missing_count)
+
+
+def list_faulted(objects: Sequence[KubeObject]) -> dict[str, set[str]]:
+    """Return the volumes whose replicas have all failed, each with the nodes that those replicas are on."""
+    specs = [spec for spec in _list_replica_specs(objects) if spec.get("nodeID")]
+    return {
+        name_volume(volume): {spec["nodeID"] for spec in specs if spec["volumeName"] == volume["metadata"]["name"]}
+        for volume in _list_volumes(objects)
+        if volume["status"].get("robustness") == "faulted"
+    }
 
 
 def _stays_degraded(volume: KubeObject) -> bool:
