@@ -26,6 +26,10 @@ ERRORS_LEFT = (4, 8, 12)
 SNAPSHOT = "before-e2fsck"
 
 
+class DamagedDisk(UnusableDisk):
+    """The file system on the data disk needs a repair, so waiting for the disk is pointless."""
+
+
 def check_file_system(shell: Shell, vm: VmFacts, device: str) -> None:
     """Check the data disk as a boot does, which makes only safe repairs. Raises UnusableDisk unless it passes."""
     root = SudoRunner(shell)
@@ -47,18 +51,15 @@ def check_file_system(shell: Shell, vm: VmFacts, device: str) -> None:
     raise UnusableDisk(what, "another program is using it", cure)
 
 
-def damaged_disk_error(vm: VmFacts, device: str, why: str, last_resort: str = "") -> UnusableDisk:
+def damaged_disk_error(vm: VmFacts, device: str, why: str, last_resort: str = "") -> DamagedDisk:
     """Return the error for a data disk that stays unmounted until its owner has repaired it."""
     cure = join_hints(
         run_hint(
             f"A repair can discard files, so first back up the VM, or take a snapshot on {vm.node}:",
             f"qm snapshot {vm.vmid} {SNAPSHOT}",
         ),
-        run_hint(
-            "Then repair the file system, and run again:",
-            command("ssh", vm.config.name, f"sudo e2fsck -fy {device}"),
-            command(),
-        ),
+        run_hint("Then repair the file system:", command("ssh", vm.config.name, f"sudo e2fsck -fy {device}")),
+        run_hint("To start k3s afterwards, run:", command()),
         run_hint(
             f"Files that have lost their names are in {DATA_MOUNT}/lost+found. If your apps work, delete the snapshot:",
             f"qm delsnapshot {vm.vmid} {SNAPSHOT}",
@@ -66,7 +67,7 @@ def damaged_disk_error(vm: VmFacts, device: str, why: str, last_resort: str = ""
         "If the repair fails, restore the VM from a backup.",
         last_resort,
     )
-    return UnusableDisk(f"{vm.title}: cannot use the data disk", why, cure)
+    return DamagedDisk(f"{vm.title}: cannot use the data disk", why, cure)
 
 
 def _quote_finding(result: CommandResult) -> str:

@@ -54,6 +54,8 @@ class BootingService:
         self._vm = vm
         self._shell = shell
         self._service: StartedService | None = None
+        self.is_inactive = False
+        """At the last reading, systemd had not even tried to start k3s, as when a mount is missing."""
         self._delay_s = LOGIN_DELAY_S
         self._next_attempt_at = context.clock.now() + (0 if shell else LOGIN_DELAY_S)
 
@@ -67,7 +69,9 @@ class BootingService:
             self._service = or_none(self._find_service)
             self._next_attempt_at = clock.now() + self._delay_s
             self._delay_s *= 2
-        return self._service.read_state() if self._service else None
+        state = self._service.read_state() if self._service else None
+        self.is_inactive = state is not None and state.state == "inactive"
+        return state
 
     def read_log(self) -> str:
         return self._service.read_log() if self._service else ""

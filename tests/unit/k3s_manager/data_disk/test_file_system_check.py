@@ -4,6 +4,7 @@ import pytest
 
 from homelab.errors import UnusableDisk
 from homelab.k3s_manager.data_disk.check import check_file_system
+from homelab.report.schedule.notifications.advice import choose_advice
 from support.fake_shell import done
 from unit.builders import vm
 from unit.k3s_manager.data_disk.machines import list_mounts, machine
@@ -59,3 +60,13 @@ def test_disk_that_has_not_passed_is_unusable_and_only_damage_calls_for_a_repair
 
     assert why in failure.value.why
     assert ("e2fsck -fy /dev/sdb" in failure.value.cure) is is_damaged
+
+
+def test_alert_about_damage_has_the_snapshot_and_then_the_repair():
+    with pytest.raises(UnusableDisk) as failure:
+        check([done(exit_code=4)])
+
+    snapshot, repair, _ = choose_advice(failure.value.cure)
+
+    assert snapshot.commands[0].strip().startswith("qm snapshot")
+    assert repair.commands[0].endswith("sudo e2fsck -fy /dev/sdb")

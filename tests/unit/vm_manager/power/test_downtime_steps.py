@@ -5,13 +5,15 @@ from unittest.mock import Mock
 import pytest
 
 from homelab.errors import NodeFailed, Problem, Unreachable, UnusableDisk
-from homelab.k3s_manager.service import known_errors
+from homelab.k3s_manager.data_disk.check import DamagedDisk
+from homelab.k3s_manager.service import known_errors, watched
 from homelab.k3s_manager.service.readiness import NotReady
 from homelab.model.downtime import Downtime
 from homelab.state.journal import CORDONED, is_cordoned_by_us
 from homelab.vm_manager.power import downtime
 from homelab.vm_manager.power.downtime import VmDowntime
 from support.clock import START
+from support.fake_shell import FakeShell, done
 from unit.builders import NODE, UUID, vm
 from unit.contexts import context
 from unit.vm_manager.one_vm import OneVm, fake_k3s, noted
@@ -52,6 +54,25 @@ def test_unusable_data_disk_explains_a_node_that_does_not_come_back(monkeypatch,
 
     with pytest.raises(raised):
         VmDowntime(context(OneVm(vm())), k3s, NODE, vm()).wait_until_back()
+
+
+@pytest.mark.parametrize(
+    ("error", "minutes", "attempts"), [(DamagedDisk("damaged"), 1, 1), (UnusableDisk("busy"), 8, 2)]
+)
+def test_only_a_damaged_data_disk_ends_the_wait_at_the_first_login(monkeypatch, error, minutes, attempts):
+    shell = FakeShell(lambda *_: done("ActiveState=inactive\n"))
+    monkeypatch.setattr(watched.GuestAccess, "connect_once", lambda *_: shell)
+    monkeypatch.setattr(watched.install, "read_unit_states", lambda *_: {"k3s": "inactive"})
+    monkeypatch.setattr(watched.install, "read_vm_time", lambda *_: "@0")
+    run = context(OneVm(vm()))
+    k3s = fake_k3s()
+    k3s.servers.is_silent.return_value = True
+    k3s.data_disks.mount_disk.side_effect = error
+
+    with pytest.raises(type(error)):
+        VmDowntime(run, k3s, NODE, vm()).wait_until_back()
+
+    assert ((run.clock.now() - START) // 60, k3s.data_disks.mount_disk.call_count) == (minutes, attempts)
 
 
 def test_vm_that_accepts_no_login_is_not_asked_about_its_data_disk(monkeypatch):
