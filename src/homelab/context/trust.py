@@ -87,19 +87,12 @@ def describe_certificate(host: str, port: int, fingerprint: str, before: str = "
 
 
 def describe_host_key(shown: PresentedKey, before: str = "") -> tuple[str, ...]:
-    """Return the text to show before asking whether to trust a host key.
-
-    It warns if the host is known by a key of another type that it does not present, since it may be a different
-    machine.
-    """
-    others = ", ".join(f"{key.kind} {key.fingerprint}" for key in shown.known if key.kind != shown.key.kind)
-    lines = [
+    """Return the text to show before asking whether to trust a host key."""
+    return (
         f"The SSH server at {shown.host} port {shown.port} presented a host key that {_describe_change(before)}:",
         *_fingerprint_lines(f"{shown.key.kind} {shown.key.fingerprint}", before),
-    ]
-    if others:
-        lines.append(f"This host is known by a key of another type, which it did not present: {others}")
-    return (*lines, *_verification_lines([f"ssh-keygen -lf {shown.key.file}"]))
+        *_verification_lines([f"ssh-keygen -lf {shown.key.file}"]),
+    )
 
 
 def _describe_change(before: str) -> str:

@@ -261,13 +261,14 @@ class KnownHosts:
         known = [entry.key for entry in entries if not entry.is_revoked]
         if key in known:
             return
-        if any(other.kind == key.kind for other in known):
+        if known:
+            # The machine was asked for the known types first, so a key of another type is a change too.
             # This applies even with StrictHostKeyChecking=no, because the API certificate is verified over SSH.
             raise self._changed_key_error(host, port, key)
         if self.accepts_new:
             self._add(host, port, key)
             return
-        raise self._unknown_key_error(host, port, key, known)
+        raise self._unknown_key_error(host, port, key)
 
     def _lookup_names(self, host: str, port: int) -> tuple[str, ...]:
         """Return the names to look up in order, as OpenSSH does: only the alias, or `[host]:port` and then `host`."""
@@ -316,11 +317,10 @@ class KnownHosts:
         files = [path for path in self.files if any(entry.is_for(name) for entry in read_entries(path))]
         return next(iter(files), self.writable)
 
-    def _unknown_key_error(self, host: str, port: int, key: HostKey, known: Sequence[HostKey]) -> UnknownHostKey:
-        known_types = f" (known: {', '.join(other.kind for other in known)})" if known else ""
+    def _unknown_key_error(self, host: str, port: int, key: HostKey) -> UnknownHostKey:
         return UnknownHostKey(
             f"SSH to {host} port {port}",
-            f"its {key.kind} host key {key.fingerprint} is not in known_hosts{known_types}",
+            f"its {key.kind} host key {key.fingerprint} is not in known_hosts",
             join_hints(
                 run_hint("To review and trust the key, run:", command("trust")),
                 run_hint(

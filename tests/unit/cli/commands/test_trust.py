@@ -20,9 +20,9 @@ from homelab.clients.proxmox.connection import NodeConnection
 from homelab.clients.proxmox.transport import ChangedCertificate
 from homelab.clients.ssh.host_keys import HostKey, PresentedKey
 from homelab.clients.ssh.options import SshSettings
-from homelab.clients.ssh.shell import SshPool
+from homelab.clients.ssh.shell import CheckedKey, Shell, SshPool
 from homelab.context.prompts import Prompter
-from homelab.context.trust import TrustManager, describe_host_key
+from homelab.context.trust import TrustManager
 from homelab.errors import ChangedIdentity, HomelabError, Unreachable
 from homelab.model.settings import ApiConfig, ApiToken, Secret, Via
 from homelab.report import Report
@@ -186,14 +186,14 @@ def test_suggested_file_matches_the_key_type() -> None:
     assert [HostKey(kind, "").file.split("_")[2] for kind in kinds] == ["ed25519", "rsa", "ecdsa"]
 
 
-def test_machine_that_is_known_by_another_kind_of_key_is_reported_as_such() -> None:
-    shown, known = HostKey.parse(_line("ssh-rsa")), HostKey.parse(_line("ssh-ed25519"))
+def test_key_of_another_type_is_shown_as_a_change(store: TrustStore) -> None:
+    shown, known = HostKey.parse(_line("ecdsa-sha2-nistp256")), HostKey.parse(_line("ssh-ed25519"))
+    checked = CheckedKey(PresentedKey("pve1", 22, "pve1", shown, (known,)), ChangedIdentity("SSH to pve1"))
 
-    told = describe_host_key(PresentedKey("pve1", 22, "pve1", shown, (known, shown)))
-    assert f"is known by a key of another type, which it did not present: ssh-ed25519 {known.fingerprint}" in "\n".join(
-        told
-    )
-    assert "another type" not in "\n".join(describe_host_key(PresentedKey("pve1", 22, "pve1", shown, (shown,))))
+    presented = IdentityChecks(CONFIG, store).host_key(Mock(spec=Shell, where="pve1", host_key=lambda: checked))
+
+    assert presented.trust_status is TrustStatus.CHANGED
+    assert f"  before: ssh-ed25519 {known.fingerprint}" in presented.lines
 
 
 # --- certificates on the wire ----------------------------------------------------------------------------------------

@@ -76,9 +76,12 @@ def test_other_key_of_the_same_type_is_a_change(tmp_path: Path) -> None:
         known(tmp_path, f"pve1 {OTHER}\n").check("pve1", 22, KEY)
 
 
-def test_key_of_another_type_is_unknown_and_says_which_is_known(tmp_path: Path) -> None:
-    with pytest.raises(UnknownHostKey, match="known: ssh-rsa"):
-        known(tmp_path, f"pve1 {RSA}\n").check("pve1", 22, KEY)
+@pytest.mark.parametrize("accepts_new", [False, True])
+def test_key_of_another_type_is_a_change(tmp_path: Path, accepts_new: bool) -> None:
+    hosts = known(tmp_path, f"pve1 {RSA}\n", accepts_new=accepts_new)
+    with pytest.raises(ChangedHostKey):
+        hosts.check("pve1", 22, KEY)
+    assert hosts.known("pve1", 22) == (RSA,)
 
 
 def test_revoked_key_is_refused_even_when_checking_is_off(tmp_path: Path) -> None:
