@@ -1,5 +1,6 @@
 """Offers keys to a machine whose host key has been verified, and records what happens to each."""
 
+import logging
 import threading
 import time
 from contextlib import suppress
@@ -10,6 +11,12 @@ from paramiko.ssh_exception import PartialAuthentication
 from homelab.clients.ssh.key_files import CERTIFICATE_SUFFIX, get_key_type
 from homelab.clients.ssh.private_keys import KeyResult, KeyRing, Offer
 from homelab.runtime.durations import format_duration
+
+logger = logging.getLogger(__name__)
+
+MAX_BANNER_BYTES = 400
+ALGORITHMS_TIMEOUT_S = 2.0
+POLL_S = 0.005
 
 
 def authenticate(transport: paramiko.Transport, keys: KeyRing, timeout_s: float) -> bytes | None:
@@ -30,8 +37,10 @@ def authenticate(transport: paramiko.Transport, keys: KeyRing, timeout_s: float)
 
 def _try_key(transport: paramiko.Transport, keys: KeyRing, offer: Offer, timeout_s: float) -> KeyResult:
     signer = _Signer(offer)
+    if signer.get_name().startswith("ssh-rsa") and not _accepts_rsa(transport):
+        return KeyResult.RSA_FORBIDDEN
     with suppress(paramiko.SSHException, EOFError):  # the machine has closed the connection
-        _send_key(transport, keys.options.user, signer, timeout_s)
+        _send_key(transport, keys, signer, timeout_s)
     if transport.is_authenticated():
         return KeyResult.ACCEPTED
     if signer.failure:
@@ -51,15 +60,44 @@ def _try_key(transport: paramiko.Transport, keys: KeyRing, offer: Offer, timeout
     return KeyResult.REFUSED
 
 
-def _send_key(transport: paramiko.Transport, user: str, signer: "_Signer", timeout_s: float) -> None:
-    """Send the key, and wait for the answer. Raises TimeoutError if the machine is silent."""
+def _accepts_rsa(transport: paramiko.Transport) -> bool:
+    """Return False if the machine's list of algorithms lacks RSA. paramiko would end the connection at such a key.
+
+    The list follows the handshake, and paramiko has no event for its arrival. An old server sends none.
+    """
+    deadline = time.monotonic() + ALGORITHMS_TIMEOUT_S
+    while not (extensions := getattr(transport, "server_extensions", {})) and time.monotonic() < deadline:
+        time.sleep(POLL_S)
+    algorithms = extensions.get("server-sig-algs")
+    return not algorithms or not {b"rsa-sha2-256", b"rsa-sha2-512"}.isdisjoint(algorithms.split(b","))
+
+
+def _send_key(transport: paramiko.Transport, keys: KeyRing, signer: "_Signer", timeout_s: float) -> None:
+    """Send the key, and wait for the answer. Raises TimeoutError if the machine is silent.
+
+    Tailscale SSH, for example, holds a login until a person has opened a link. A manual run shows it, and waits.
+    """
     answered = threading.Event()
-    transport.auth_publickey(user, signer, answered)
+    transport.auth_publickey(keys.options.user, signer, answered)
     if not answered.wait(timeout_s) and signer.has_begun:
         signer.finished.wait()
         answered.wait(signer.finished_at + timeout_s - time.monotonic())
+    keys.banner = _read_banner(transport) or keys.banner
+    if not answered.is_set() and "https://" in keys.banner and not keys.options.is_unattended:
+        timeout_s = keys.agent.timeout_s
+        limit = format_duration(timeout_s)
+        logger.warning("waiting up to %s for the login to %s, which says: %s", limit, keys.options.host, keys.banner)
+        answered.wait(timeout_s)
     if not answered.is_set():
         raise TimeoutError(f"no answer to the login within {format_duration(timeout_s)}")
+
+
+def _read_banner(transport: paramiko.Transport) -> str:
+    """Return the machine's message on one line, so that no part of it can pass for a hint of homelab."""
+    # Transport.get_banner() returns nothing once the machine has disconnected.
+    banner = getattr(transport.auth_handler, "banner", None) or b""
+    text = " ".join(banner[:MAX_BANNER_BYTES].decode(errors="replace").split())
+    return f"{text}..." if len(banner) > MAX_BANNER_BYTES else text
 
 
 def _ask_for_second_factor(transport: paramiko.Transport, keys: KeyRing) -> None:

@@ -32,7 +32,7 @@ def explain_failed_login(keys: KeyRing, what: str, host: str, user_key: str) -> 
     refused = keys.list_sources(KeyResult.REFUSED)
     obstacle = next(_list_obstacles(keys), None)
     if obstacle and (not refused or keys.list_sources(KeyResult.NOT_ENOUGH)):
-        return LoginRefused(what, obstacle.why, obstacle.cure)
+        return LoginRefused(what, add_banner(obstacle.why, keys), obstacle.cure)
     file = next((source for source in (*refused, *options.key_files) if isinstance(source, Path)), None)
     key_option = f"-i {_quote(file)} " if file else ""
     commands = [f"ssh-copy-id {key_option}-p {options.port} {options.user}@{host}"]
@@ -50,9 +50,15 @@ def explain_failed_login(keys: KeyRing, what: str, host: str, user_key: str) -> 
         )
     public_key = _quote(str(file).removesuffix(PUBLIC_SUFFIX) + PUBLIC_SUFFIX) if file else ""
     hint = obstacle.cure if obstacle else ""
+    why = add_banner(why, keys)
     return KeyRefused(
         what, why, cure, user=options.user, public_key=public_key, commands=commands, untried_key_hint=hint
     )
+
+
+def add_banner(why: str, keys: KeyRing) -> str:
+    """Add the machine's own message to the cause of a failed login, if it has sent one."""
+    return f"{why}; the machine says: {keys.banner}" if keys.banner else why
 
 
 def _describe_refusal(refused: Sequence[KeySource]) -> str:
@@ -84,6 +90,9 @@ def _list_obstacles(keys: KeyRing) -> Iterator[Obstacle]:
     for source in keys.list_sources(KeyResult.NOT_IN_AGENT):
         cure = SCHEDULE_NEEDS_FILE if keys.options.is_unattended else START_THE_AGENT
         yield Obstacle(f"no SSH agent has the private key for {source}", cure)
+    for source in keys.list_sources(KeyResult.RSA_FORBIDDEN):
+        cure = join_hints(NAME_THE_KEY, run_hint("If you have no other key, create one:", KEYGEN_COMMAND))
+        yield Obstacle(f"the machine accepts no RSA keys, such as {source}", cure)
 
 
 def _list_unusable_files(keys: KeyRing) -> Iterator[Obstacle]:

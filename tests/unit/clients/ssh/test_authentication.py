@@ -5,6 +5,7 @@ import socket
 import subprocess
 import tempfile
 import threading
+import time
 from base64 import b64encode
 from contextlib import contextmanager
 from unittest.mock import Mock
@@ -12,7 +13,7 @@ from unittest.mock import Mock
 import paramiko
 import pytest
 
-from homelab.clients.ssh import connect, private_keys
+from homelab.clients.ssh import authentication, connect, private_keys
 from homelab.clients.ssh.agent import Agent
 from homelab.clients.ssh.host_keys import ChangedHostKey, KeyRefused, LoginRefused, PinnedKey, TrustOnFirstUse
 from homelab.clients.ssh.key_files import read_public_key
@@ -34,12 +35,18 @@ class Server(paramiko.ServerInterface):
         self.offered = []
         self.max_tries = 6
         self.second_factor = ""
+        self.forbidden = []
+        self.banner = None
 
     def serve(self, connection):
-        self.transport = paramiko.Transport(connection)
+        self.transport = paramiko.Transport(connection, disabled_algorithms={"pubkeys": self.forbidden})
         self.transport.add_server_key(HOST_KEY)
         self.transport.start_server(threading.Event(), self)
         return self.transport
+
+    def get_banner(self):
+        """Send the message only before the first key, as sshd does."""
+        return (None if self.offered else self.banner), "en"
 
     def get_allowed_auths(self, _user):
         return f"publickey,{self.second_factor}"
@@ -282,6 +289,64 @@ def test_machine_that_falls_silent_has_not_refused_the_key(laptop, monkeypatch):
         laptop.log_in("id_ed25519")
 
 
+@pytest.mark.parametrize("old_key", ["id_rsa rsa", "id_rsa rsa certified", "old rsa agent"])
+def test_rsa_key_is_skipped_if_the_machine_accepts_none(laptop, old_key):
+    laptop.server.forbidden = ["rsa-sha2-256", "rsa-sha2-512"]
+    laptop.make_keys(old_key)
+    assert "accepts no RSA keys" in laptop.fail("lab").why
+
+    laptop.make_keys("lab agent")
+    assert laptop.log_in("lab") == ["lab"]
+
+
+def test_rsa_key_waits_for_the_list_of_algorithms(laptop, monkeypatch):
+    laptop.make_keys("id_rsa rsa")
+    keys = private_keys.KeyRing(resolve_host_options("pve1", 22, SshSettings("root", None, None, laptop.folder.parent)))
+    transport = Mock(spec=paramiko.Transport, server_extensions={})
+
+    def receive_list(_seconds):
+        transport.server_extensions = {"server-sig-algs": b"ssh-ed25519"}
+
+    monkeypatch.setattr(authentication, "time", Mock(spec=time, monotonic=lambda: 0, sleep=receive_list))
+
+    assert authentication.authenticate(transport, keys, 0) is None
+    transport.auth_publickey.assert_not_called()
+
+
+@pytest.mark.parametrize(
+    ("banner", "shown"),
+    [(b"Closed.\r\n  Ask Ann \xff\n", "Closed. Ask Ann \ufffd"), (b"x" * 9000, "x" * 400 + "...")],
+    ids=["lines", "long"],
+)
+def test_message_of_the_machine_is_shown_only_if_the_login_fails(laptop, caplog, banner, shown):
+    laptop.make_keys("id_ed25519", "lab agent")
+    laptop.server.banner = banner
+    laptop.log_in("lab").clear()
+
+    assert laptop.fail("").why.endswith(f"; the machine says: {shown}")
+    assert "says" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("banner", "is_unattended", "waits"),
+    [("Open https://a.example", False, True), ("Open https://a.example", True, False), ("Welcome", False, False)],
+)
+def test_only_a_manual_run_waits_for_a_link_to_be_opened(laptop, monkeypatch, caplog, banner, is_unattended, waits):
+    laptop.make_keys("id_ed25519")
+    timeouts = []
+
+    def hold(transport, _user, _key, answered):
+        transport.auth_handler = paramiko.AuthHandler(transport)
+        transport.auth_handler.banner = banner.encode()
+        answered.wait = timeouts.append
+
+    monkeypatch.setattr(paramiko.Transport, "auth_publickey", hold)
+
+    with pytest.raises(Unreachable, match=f"the machine says: {banner}"):
+        laptop.log_in("id_ed25519", is_unattended=is_unattended)
+    assert (120 in timeouts, banner in caplog.text) == (waits, waits)
+
+
 def test_unfinished_handshake_is_reported_as_a_timeout(laptop, monkeypatch):
     monkeypatch.setattr(paramiko.Transport, "start_client", lambda *_, **__: None)
 
@@ -328,6 +393,7 @@ def test_only_a_key_that_the_agent_allows_gets_a_valid_signature(laptop):
         answered.set()
 
     transport = Mock(spec=paramiko.Transport, auth_publickey=verify, is_authenticated=lambda: verified[-1])
+    transport.configure_mock(auth_handler=None, server_extensions={"server-sig-algs": b"rsa-sha2-512"})
 
     assert connect.authenticate(transport, keys, 0) == read_public_key(laptop.folder / "lab")
     assert verified == [False, True]
