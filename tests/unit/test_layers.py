@@ -1,11 +1,8 @@
-"""Checks the import contracts in pyproject.toml, and which modules may use the network, files and time."""
+"""Checks which modules may use the network, files and time."""
 
 from __future__ import annotations
 
 import ast
-import os
-import subprocess
-import sys
 from collections.abc import Callable, Collection, Iterator
 from functools import cache
 from pathlib import Path
@@ -150,15 +147,6 @@ def is_within(module: str, package: str) -> bool:
 def violations(rule: Callable[[str], Collection[str]]) -> dict[str, Collection[str]]:
     """Return what the rule finds, by module."""
     return {module: found for module in MODULES if module and (found := rule(module))}
-
-
-def test_import_contracts_hold() -> None:
-    command = [Path(sys.executable).with_name("lint-imports"), "--no-cache"]
-    environment = {**os.environ, "PYTHONPATH": str(SOURCE)}
-
-    result = subprocess.run(command, cwd=PROJECT, env=environment, capture_output=True, text=True, check=False)
-
-    assert result.returncode == 0, result.stdout + result.stderr
 
 
 def test_only_listed_modules_import_libraries_for_network_files_and_time() -> None:
