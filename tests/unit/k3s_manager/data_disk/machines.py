@@ -8,6 +8,7 @@ from support.fake_shell import FileShell, done
 
 DISK_UUID = "5d1c0c52-8f0b-4a53-9d52-0b6a3c1e7f10"
 DISK_FSTAB = with_data_disk("", DISK_UUID)
+NAS_ENTRY = "nas:/photos /mnt/photos nfs defaults 0 0\n"
 USUAL_ANSWERS = {
     "systemctl is-active": done("inactive\n", exit_code=3),
     "systemctl": done(),

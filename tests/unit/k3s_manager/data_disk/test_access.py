@@ -6,10 +6,12 @@ import pytest
 
 from homelab.errors import Unreachable, UnusableDisk
 from homelab.guest.new_os.provisioning import ConnectedGuest
+from homelab.guest.storage.block_devices import WrongOs
 from homelab.guest.storage.fstab import DATA_ID, SYSTEM_ID
+from homelab.k3s_manager.data_disk import takeover
 from homelab.k3s_manager.data_disk.access import DataDisks
 from homelab.k3s_manager.data_disk.mount import SWITCH_UNIT
-from homelab.model import TAG_UNFINISHED, Action, Rebuild, Verdict
+from homelab.model import TAG_UNFINISHED, Action, PreviousOs, Rebuild, Verdict
 from homelab.model.settings import Request
 from homelab.planning.specification.data_disk import MOUNTED_DIRS, OPTIONS, MountResult
 from homelab.state import vm_notes
@@ -19,6 +21,7 @@ from support.fake_shell import done
 from unit.builders import NODE, NOW, config, node_config, node_facts, node_plan, vm
 from unit.contexts import context
 from unit.k3s_manager.data_disk.machines import list_mounts, machine
+from unit.vm_manager.one_vm import OneVm
 
 
 @pytest.fixture
@@ -109,3 +112,51 @@ def test_scheduled_run_silently_leaves_the_record_of_a_vm_whose_k3s_was_disabled
     assert all("systemctl" in line for line in shell.commands)
     run.pve.set_vm.assert_not_called()
     run.report.warn.assert_not_called()
+
+
+def test_dry_run_sends_no_command_that_could_format_a_disk():
+    shell = machine()
+
+    guest = DataDisks(context(None), logins_to(shell)).mount_disk(NODE, vm_with_data_disk(is_data_disk_new=True))
+
+    assert (guest.disk, shell.commands) == (MountResult.NOT_YET, [])
+
+
+def test_os_that_may_have_booted_from_an_attached_old_disk_does_not_take_over(run):
+    old = PreviousOs("local-zfs:vm-107-disk-9", "16G", NOW)
+    found = vm({"scsi1": f"{old.volume},size=16G", "scsi20": f"local-zfs:vm-107-disk-1,{OPTIONS},size=34G"})
+    found = vm_notes.preview(found, vm_notes.read(found.config)._replace(replaced_systems=(old,)))
+
+    with pytest.raises(WrongOs):
+        DataDisks(run, logins_to(machine({DATA_ID: "newer OS"}))).mount_disk(NODE, found)
+
+
+@pytest.mark.parametrize(
+    ("disk", "is_first_os", "may_still_be_formatted"),
+    [
+        (MountResult.NOT_YET, [], True),
+        (MountResult.IN_USE, [], False),
+        (MountResult.UNUSED, [True], False),
+        (MountResult.OTHER_OS, [False], False),
+    ],
+)
+def test_disk_that_is_taken_over_is_never_formatted_again(run, mocker, disk, is_first_os, may_still_be_formatted):
+    take_over = mocker.patch.object(takeover, "take_over", autospec=True)
+    found = vm_with_data_disk(is_data_disk_new=True)
+    pve = OneVm(found)
+    guests = Mock()
+
+    DataDisks(replace(run, pve=pve), guests).take_over(NODE, found, ConnectedGuest(machine(), disk))
+
+    assert [call.kwargs["is_first_os"] for call in take_over.call_args_list] == is_first_os
+    assert pve.record.is_data_disk_new is may_still_be_formatted
+    assert guests.keys.save_data_disk.called is not may_still_be_formatted
+
+
+def test_failed_login_is_an_error_while_the_notes_allow_formatting_the_disk(run):
+    found = vm_with_data_disk(is_data_disk_new=True)
+    guests = logins_to(None)
+    guests.connect_and_store_key.side_effect = Unreachable("SSH to the VM")
+
+    with pytest.raises(Unreachable):
+        DataDisks(run, guests).repair_use_record(node_plan(Action.KEEP, node_facts(Verdict.HEALTHY, found)), found)

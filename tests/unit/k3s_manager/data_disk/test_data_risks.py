@@ -2,11 +2,19 @@
 
 from unittest.mock import Mock
 
+import pytest
+
 from homelab.errors import Unreachable
 from homelab.k3s_manager.data_disk.data_risks import DataRiskAssessor
-from unit.builders import NODE, agent_node, k3s_cluster, vm
+from homelab.k3s_manager.workloads import local_data
+from homelab.model import DeletionRisks
+from unit.builders import NODE, STOPPED, agent_node, config, k3s_cluster, node_config, vm
 from unit.contexts import context
+from unit.k3s_manager.data_disk.machines import machine
 from unit.k3s_manager.membership.test_k3s_draining import Cluster, with_host_path
+from unit.vm_manager.one_vm import REBUILD, WITH_DATA_DISK, noted
+
+A_FILE = {"/opt/app": "settings"}
 
 
 def test_host_path_counts_as_data_if_the_vm_cannot_be_asked():
@@ -19,3 +27,46 @@ def test_host_path_counts_as_data_if_the_vm_cannot_be_asked():
 
     assert ["/opt/app" in lost for lost in risks.data] == [True]
     report.note.assert_called_once_with("k3s-vm-pve1: assuming that all host paths hold data: SSH to the VM: no route")
+
+
+@pytest.mark.parametrize(
+    ("found", "may_read_old_disk", "may_move", "is_drained"),
+    [
+        pytest.param(vm(WITH_DATA_DISK), False, True, True, id="running"),
+        pytest.param(vm(**STOPPED), False, True, True, id="started-to-get-a-data-disk"),
+        pytest.param(vm(WITH_DATA_DISK, **STOPPED), True, True, False, id="read-by-the-next-os"),
+        pytest.param(vm(WITH_DATA_DISK, **STOPPED), False, False, True, id="unreadable"),
+        pytest.param(noted(vm(WITH_DATA_DISK), rebuild=REBUILD), False, True, False, id="resumed"),
+    ],
+)
+def test_directory_is_either_moved_or_stays_a_risk(mocker, found, may_read_old_disk, may_move, is_drained):
+    paths = ("/opt/app",)
+    read = mocker.patch.object(local_data, "read_deletion_risks", return_value=DeletionRisks(movable=paths))
+    assessor = DataRiskAssessor(context(None), Mock([]), Mock([]))
+
+    risks = assessor.assess_rebuild(found, k3s_cluster(), may_read_old_disk=may_read_old_disk)
+
+    assert (assessor.host_paths_to_migrate(found), risks.movable) == ((paths, ()) if may_move else ((), paths))
+    assert read.call_args.args[3].is_drained is is_drained
+
+
+@pytest.mark.parametrize(
+    ("found", "is_ready", "files", "is_dismissed"),
+    [
+        pytest.param(vm(), True, A_FILE, True, id="a-file"),
+        pytest.param(vm(), True, {"/opt/app/db": "only copy"}, False, id="has-data"),
+        pytest.param(vm(), False, A_FILE, False, id="not-ready"),
+        pytest.param(vm(**STOPPED), True, A_FILE, False, id="stopped"),
+        pytest.param(noted(vm(), rebuild=REBUILD), True, A_FILE, False, id="on-the-other-os-disk"),
+    ],
+)
+def test_host_path_is_dismissed_only_if_the_working_os_of_that_vm_shows_no_directory(
+    found, is_ready, files, is_dismissed
+):
+    servers = Mock(cluster=None, ask=Cluster([with_host_path("/opt/app", nodeName=NODE.vm_name)]).ask)
+    guests = Mock(connect=lambda node, _vm: machine(files if node == NODE else A_FILE))
+    assessor = DataRiskAssessor(context(None, config=config(node_config(2), NODE)), servers, guests)
+
+    assessor.assess_rebuild(found, k3s_cluster(agent_node(NODE.vm_name, is_ready=is_ready)))
+
+    assert ("/opt/app" in assessor.dismissed(found)) is is_dismissed

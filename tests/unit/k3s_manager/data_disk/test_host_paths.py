@@ -6,14 +6,18 @@ import pytest
 
 from homelab.errors import NodeFailed
 from homelab.guest.storage.fstab import FSTAB, with_host_paths
+from homelab.guest.storage.path_inspection import PathKind
+from homelab.guest.user_data.save import USER_DATA_DIR
 from homelab.k3s_manager.data_disk.host_paths import (
     MAX_USAGE_PERCENT,
     MovedHostPaths,
     find_space_blockers,
+    find_symlink_blockers,
     move_to_data_disk,
 )
+from homelab.k3s_manager.data_disk.migrate import DataMigrator
 from support.fake_shell import FakeShell, done
-from unit.k3s_manager.data_disk.machines import DISK_FSTAB, machine
+from unit.k3s_manager.data_disk.machines import DISK_FSTAB, list_mounts, machine
 
 
 @pytest.mark.parametrize(
@@ -56,3 +60,34 @@ def test_move_fails_if_the_hourly_job_has_not_saved_the_fstab_for_a_new_os():
 
     with pytest.raises(NodeFailed, match="a new OS would not mount the host paths"):
         move_to_data_disk(shell, Mock(), ["/opt/app"], already_moved=["/opt/app"])
+
+
+def test_directory_moves_even_if_fstab_already_lists_it_and_a_missing_one_is_dismissed():
+    fstab = with_host_paths(DISK_FSTAB, ["/opt/app"])
+    shell = machine({FSTAB: fstab, f"{USER_DATA_DIR}/fstab": fstab, "/opt/app/db": "only copy"}, {"flock": done()})
+    mover = Mock(DataMigrator)
+
+    result = move_to_data_disk(shell, mover, ["/opt/app", "/opt/missing"], already_moved=[])
+
+    assert result == MovedHostPaths(on_data_disk=["/opt/app"], dismissed=["/opt/missing"])
+    mover.move_host_paths.assert_called_once_with(("/opt/app",))
+
+
+def test_moved_directory_that_has_lost_its_mount_point_is_not_dismissed():
+    with pytest.raises(NodeFailed, match="is not mounted at /opt/app"):
+        move_to_data_disk(machine(), Mock(["wait_for_switch"]), ["/opt/app"], already_moved=["/opt/app"])
+
+
+@pytest.mark.parametrize("mount_point", ["/opt", "/opt/app/photos"])
+def test_directory_with_another_mount_above_or_inside_it_is_not_moved(mount_point):
+    shell = machine({"/opt/app/db": "data", "/proc/mounts": f"{list_mounts()}/dev/sdc {mount_point} ext4 rw 0 0\n"})
+
+    with pytest.raises(NodeFailed, match=f"data disk: {mount_point} is a separate mount point$"):
+        move_to_data_disk(shell, Mock(["wait_for_switch"]), ["/opt/app"], already_moved=[])
+
+
+@pytest.mark.parametrize(("linked", "is_blocked"), [("/opt/link/db", True), ("/opt/app/link/db", False)])
+def test_path_behind_a_link_blocks_the_move_unless_the_link_moves_too(linked, is_blocked):
+    findings = {"/opt/app": PathKind.DIRECTORY, linked: PathKind.BEHIND_LINK}
+
+    assert any(find_symlink_blockers(findings)) is is_blocked

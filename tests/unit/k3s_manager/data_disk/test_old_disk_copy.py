@@ -8,7 +8,9 @@ from homelab.errors import NodeFailed
 from homelab.guest.files.record_pod_mounts import POD_MOUNTS_FILE
 from homelab.guest.storage.fstab import FSTAB, with_host_paths
 from homelab.k3s_manager.data_disk import old_disk
+from homelab.k3s_manager.data_disk.migrate import DataMigrator
 from homelab.k3s_manager.data_disk.old_disk import OLD_ROOT
+from homelab.k3s_manager.service.download import BINARY
 from support.fake_shell import done
 from unit.builders import NOW
 from unit.k3s_manager.data_disk.machines import DISK_FSTAB, machine
@@ -54,3 +56,54 @@ def test_copy_can_be_committed_although_the_scan_of_the_old_os_fails(caplog):
 
     assert old_disk.is_copied(shell)
     assert "cannot scan the OS disk: OSError: Input/output error" in caplog.text
+
+
+def test_k3s_directory_that_is_a_link_on_the_old_disk_is_not_copied_from_the_new_os():
+    shell = machine(answers={**NOTHING_TOO_LARGE, "%n %F": done(f"{OLD_ROOT}/var/lib/rancher symbolic link\n")})
+
+    with pytest.raises(NodeFailed, match="/var/lib/rancher is a symbolic link"):
+        old_disk.read_contents(shell, [])
+
+
+def test_only_existing_directories_are_copied():
+    files = {f"{OLD_ROOT}{path}": "data" for path in ("/var/lib/rancher/db", "/opt/app/db", "/opt/app.conf")}
+
+    contents = old_disk.read_contents(machine(files, NOTHING_TOO_LARGE), ["/opt/app", "/opt/app.conf", "/opt/missing"])
+
+    assert (contents.directories, contents.host_paths) == (("/var/lib/rancher",), ("/opt/app",))
+
+
+@pytest.mark.parametrize("host_paths", [["/data/moved/db", "/data/new"], None], ids=["listed", "guessed"])
+def test_outdated_files_never_replace_those_that_have_moved(host_paths):
+    files = {f"{OLD_ROOT}/data/moved/db/table": "outdated", f"{OLD_ROOT}/data/new/photo": "only copy"}
+    shell = machine({OLD_FSTAB: DISK_FSTAB, **files}, NOTHING_TOO_LARGE)
+
+    contents = old_disk.read_contents_outside_data_disk(shell, host_paths, already_moved=["/data/moved"])
+
+    assert contents.host_paths == ("/data/new",)
+
+
+def test_saved_pod_mount_is_copied_although_it_would_not_be_guessed():
+    files = {POD_MOUNTS_FILE: '[7, "relative", "/var/lib/app"]', f"{OLD_ROOT}/var/lib/app/db": "only copy"}
+
+    assert old_disk.read_contents(machine(files, NOTHING_TOO_LARGE), None).host_paths == ("/var/lib/app",)
+
+
+def test_k3s_data_from_before_the_data_disk_is_never_guessed_to_be_a_host_path():
+    volume = "/var/lib/rancher/k3s/storage/app"
+    files = {OLD_FSTAB: DISK_FSTAB, POD_MOUNTS_FILE: f'["{volume}"]', f"{OLD_ROOT}{volume}/db": "outdated"}
+
+    contents = old_disk.read_contents_outside_data_disk(machine(files, NOTHING_TOO_LARGE), None, already_moved=[])
+
+    assert contents.host_paths == ()
+
+
+@pytest.mark.parametrize("directories", [(), ("/var/lib/rancher",)])
+def test_k3s_binary_is_copied_only_together_with_its_data(mocker, directories):
+    mocker.patch.object(old_disk.os_scan, "scan_mounted_os", autospec=True)
+    mover = Mock(DataMigrator)
+
+    old_disk.copy(machine(), mover, old_disk.OldDiskContents(directories, (), (), 0, "", ""), NOW, None)
+
+    lines, _ = mover.run_all.call_args.args
+    assert any(f"{OLD_ROOT}{BINARY}" in line for line in lines) == bool(directories)

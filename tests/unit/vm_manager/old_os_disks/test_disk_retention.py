@@ -4,8 +4,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from homelab.errors import Interrupted, Unreachable
-from homelab.model import DAY_S, DataDisk, PreviousOs, Status
+from homelab.errors import Interrupted, Problem, Unreachable
+from homelab.model import DAY_S, Action, DataDisk, PreviousOs, Status, Verdict
 from homelab.model.change import Change
 from homelab.model.vm_record import RedundantDisk
 from homelab.planning.specification.vm_spec import DESCRIPTION
@@ -107,3 +107,21 @@ def test_attached_old_disk_counts_as_the_users_unless_a_rebuild_reads_it(notes, 
 
     assert (OLD_OS in pve.record.only_copies) is is_users
     assert any(old.volume == OLD_OS for old in pve.record.old_systems) is not is_users
+
+
+@pytest.mark.parametrize(
+    ("changes", "snapshots"),
+    [
+        pytest.param({"action": Action.REPLACE}, {}, id="to-be-rebuilt"),
+        pytest.param({"facts": plan_for(REBUILT).facts._replace(verdict=Verdict.JOINING)}, {}, id="not-healthy"),
+        pytest.param({"problem": Problem("its data disk is detached")}, {}, id="has-a-problem"),
+        pytest.param({}, {"before-upgrade": [OLD_OS]}, id="in-a-snapshot"),
+    ],
+)
+def test_disk_does_not_expire_while_its_vm_has_trouble_or_a_snapshot_contains_it(changes, snapshots):
+    pve = OneVm(REBUILT)
+    pve.host_time = lambda _node: START
+    pve.snapshot_volumes = lambda _node, _vmid: snapshots
+    run = context(pve, config=config(NODE, keep_old_disk_days=7))
+
+    assert disk_retention.list_expired(run, plan_for(REBUILT)._replace(**changes), fake_k3s().last_facts) == []
