@@ -114,14 +114,16 @@ def _answered(cluster: Cluster, request: Request) -> Document:
 
 
 def _read(cluster: Cluster, request: Request, kind: Kind, name: str | None, namespace: str | None) -> Document:
-    if "labelSelector" in request.query:
-        raise KubeError(501, "NotImplemented", "the lab does not select by labels")
+    label = request.query.get("labelSelector", "")
+    if not re.fullmatch(r"[\w./-]*", label):
+        raise KubeError(501, "NotImplemented", "the lab selects only by the presence of one label")
     if kind.plural == "leases":
         cluster.renew_leases()
     store = cluster.store
     documents = [store.get(kind.key, name, namespace or "")] if name else []
     if not name:
         documents = store.list(kind.key, namespace, request.query.get("fieldSelector", ""))
+        documents = [one for one in documents if not label or label in one["metadata"].get("labels", {})]
     documents = kube_pods.counted(cluster, kind.plural, documents)
     if "as=Table" in request.accept.partition(",")[0]:
         return table_document(kind.plural, documents, cluster.timer.now())

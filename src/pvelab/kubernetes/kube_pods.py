@@ -23,7 +23,12 @@ SYSTEM = "kube-system"
 DEPLOYED = ("coredns", "local-path-provisioner", "metrics-server", "traefik")
 """The Deployments. Each has one pod unless it is scaled."""
 EVERYWHERE = "svclb-traefik"
-"""A DaemonSet with a pod on each node."""
+"""A DaemonSet with a pod on each node whose taints it tolerates."""
+_SERVICELB_TOLERATIONS = [
+    {"key": "node-role.kubernetes.io/control-plane", "operator": "Exists", "effect": "NoSchedule"},
+    {"key": "CriticalAddonsOnly", "operator": "Exists"},
+]
+"""Source: k3s, pkg/cloudprovider/servicelb.go."""
 _LABELS = {
     "coredns": {"k8s-app": "kube-dns"},
     "traefik": {"app.kubernetes.io/name": "traefik"},
@@ -350,7 +355,7 @@ class PodController:
                 self._kubelets_seen[name] = running.kubelet
                 self._publish_containers(name)
         for name in sorted(nodes.keys() - {pod["spec"].get("nodeName") for pod in living if _owner(pod) == EVERYWHERE}):
-            if EVERYWHERE not in self._cluster.uninstalled and not _list_evicting_taints(nodes[name]):
+            if EVERYWHERE not in self._cluster.uninstalled and _admits_servicelb(nodes[name]):
                 self._start(EVERYWHERE, "DaemonSet", nodes[name])
         for name in DEPLOYED:
             if name not in self._cluster.uninstalled:
@@ -389,6 +394,10 @@ class PodController:
     def _start(self, owner: str, kind: str, node: Document) -> None:
         pod = new_pod(f"{owner}-{secrets.token_hex(5)}-{secrets.token_hex(2)}", SYSTEM, kind, owner)
         pod["metadata"]["labels"] |= _LABELS.get(owner, {})
+        if owner == EVERYWHERE:
+            pod["spec"]["tolerations"] = list(_SERVICELB_TOLERATIONS)
+            ports = [{"containerPort": port, "hostPort": port, "protocol": "TCP"} for port in (80, 443)]
+            pod["spec"]["containers"][0]["ports"] = ports
         if owner in _WITH_SCRATCH:
             pod["spec"]["volumes"] = [{"name": "tmp", "emptyDir": {}}]
         run_on(pod, node, self._cluster.timer.now(), self._trouble(node))
@@ -486,6 +495,16 @@ def _is_due_for_replacement(pod: Document, *, is_gone: bool) -> bool:
 
 def _list_evicting_taints(node: Document) -> list[Document]:
     return [taint for taint in node["spec"].get("taints", []) if taint["effect"] == "NoExecute"]
+
+
+def _admits_servicelb(node: Document) -> bool:
+    """Check the node's taints. Kubernetes' own NoSchedule taints, such as that of a cordon, do not count."""
+    for taint in node["spec"].get("taints", []):
+        is_own = taint["key"].startswith("node.kubernetes.io/") and taint["effect"] == "NoSchedule"
+        is_tolerated = any(kube_scheduler.tolerates(one, taint) for one in _SERVICELB_TOLERATIONS)
+        if not (is_own or is_tolerated or taint["effect"] == "PreferNoSchedule"):
+            return False
+    return True
 
 
 def _is_expelled(pod: Document, node: Document) -> bool:
