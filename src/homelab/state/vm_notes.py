@@ -133,6 +133,7 @@ HOURLY_JOB = _line_pattern(r"hourly job (?P<version>[0-9]{1,9}) installed on (?P
 VIRTUAL_IP = _line_pattern(
     r"virtual IP (?P<address>[0-9.]+), router ID (?P<id>[0-9]{1,3}), (?:not set up yet|set up on (?P<volume>\S+))"
 )
+KEEPALIVED = _line_pattern(r"keepalived configuration (?P<version>[0-9]{1,9}) installed on (?P<volume>\S+)")
 REFUSED_IMAGE = _line_pattern(r"not renewed with image (?P<sum>[0-9a-f]{8,64})")
 IMAGE = _line_pattern(IMAGE_PATTERN)
 IMAGE_NAME = _line_pattern(rf"image (?P<sum>[0-9a-f]{{8,64}}) is named (?P<name>{IMAGE_NAME_PATTERN})")
@@ -197,8 +198,7 @@ def _record_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
     if job := record.hourly_job:
         yield HOURLY_JOB, f"hourly job {job.version} installed on {job.volume}"
     if vip := record.virtual_ip:
-        state = f"set up on {vip.volume}" if vip.volume else "not set up yet"
-        yield VIRTUAL_IP, f"virtual IP {vip.address}, router ID {vip.router_id}, {state}"
+        yield from _virtual_ip_lines(vip)
     yield from _identity_lines(record)
     yield from _downtime_lines(record)
     if due := record.due:
@@ -246,6 +246,13 @@ def _data_disk_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
         yield HOST_PATHS, f"data disk also has {' '.join(plain)}"
     if encoded:
         yield ENCODED_HOST_PATHS, f"data disk also has, percent-encoded: {' '.join(encoded)}"
+
+
+def _virtual_ip_lines(vip: VirtualIp) -> Iterator[tuple[re.Pattern[str], str]]:
+    state = f"set up on {vip.volume}" if vip.volume else "not set up yet"
+    yield VIRTUAL_IP, f"virtual IP {vip.address}, router ID {vip.router_id}, {state}"
+    if vip.volume and vip.version > 1:
+        yield KEEPALIVED, f"keepalived configuration {vip.version} installed on {vip.volume}"
 
 
 def _identity_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
@@ -310,7 +317,6 @@ def _parse_notes(text: str) -> VmRecord:
     images = {line["volume"]: named(_read_image(line.groupdict(""))) for line in IMAGE_ON.finditer(text)}
     scripts = {line["volume"]: line["digest"] for line in SETUP_SCRIPT_ON.finditer(text)}
     job = first(HOURLY_JOB)
-    vip = first(VIRTUAL_IP)
     record = VmRecord(
         config=VmConfig({"description": text}),
         claim=None if until is None else Claim(claim["owner"], until),
@@ -346,9 +352,18 @@ def _parse_notes(text: str) -> VmRecord:
             SpareDisk(line["slot"], line["request"], line["volume"], line["size"], at) for line, at in dated(SPARE_DISK)
         ),
         hourly_job=HourlyJob(int(job["version"]), job["volume"]) if job["volume"] else None,
-        virtual_ip=VirtualIp(vip["address"], int(vip["id"]), vip["volume"]) if vip["address"] else None,
+        virtual_ip=_read_virtual_ip(first(VIRTUAL_IP), first(KEEPALIVED)),
     )
     return complete_record(record)
+
+
+def _read_virtual_ip(line: Mapping[str, str], keepalived: Mapping[str, str]) -> VirtualIp | None:
+    if not line["address"]:
+        return None
+    # If an earlier homelab has rebuilt the VM, the line about keepalived still names the previous disk.
+    is_same_disk = line["volume"] != "" and keepalived["volume"] == line["volume"]
+    version = int(keepalived["version"]) if is_same_disk else 1
+    return VirtualIp(line["address"], int(line["id"]), line["volume"], version)
 
 
 def _generation(line: Mapping[str, str]) -> str:

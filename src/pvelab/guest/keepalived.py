@@ -13,6 +13,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 from pvelab.guest.defects import Defect
+from pvelab.guest.timestamps import timestamp
 
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine
@@ -24,6 +25,8 @@ TAKEOVER_S = 6.0
 """The first health check, and three missed advertisements."""
 VRRP_PROTOCOL = 112
 _CONFIG_ERROR = 6
+_CORDON = "node.kubernetes.io/unschedulable"
+_SERVICELB_LABEL = "svccontroller.k3s.cattle.io/svcname"
 
 
 @dataclass(slots=True, eq=False)
@@ -35,6 +38,8 @@ class Keepalived:
     label: str = ""
     router_id: int = 0
     tracks_k3s: bool = False
+    tracks_penalty: bool = False
+    preempts: bool = True
     started_at: float = 0.0
     is_master: bool = False
 
@@ -52,6 +57,8 @@ class Keepalived:
         self.label = address[2] or ""
         self.router_id = int(router[1])
         self.tracks_k3s = "track_script" in text
+        self.tracks_penalty = "track_file" in text
+        self.preempts = "nopreempt" not in text
         self.started_at = guest.clock.now()
         clusters = guest.surroundings.clusters
         clusters.vrrp.instances.append(self)
@@ -76,6 +83,30 @@ class Keepalived:
         return is_ready and not guest.is_paused and guest.clock.now() >= self.started_at + TAKEOVER_S
 
     @property
+    def penalty(self) -> int:
+        """Return what homelab's check subtracts from the priority. A cordon takes effect after TAKEOVER_S."""
+        guest = self.run.guest
+        endpoint = guest.surroundings.clusters.endpoints.get(guest.address)
+        node = endpoint.cluster.store.find("nodes", endpoint.node_name) if endpoint else None
+        if not (self.tracks_penalty and endpoint and node):
+            return 0
+        noticed = timestamp(endpoint.cluster.timer.now() - TAKEOVER_S)
+        taints = node["spec"].get("taints", [])
+        is_cordoned = any(taint["key"] == _CORDON and taint.get("timeAdded", "") <= noticed for taint in taints)
+        has_servicelb = any(
+            container["ready"]
+            for pod in endpoint.cluster.store.list("pods", None, f"spec.nodeName={endpoint.node_name}")
+            if _SERVICELB_LABEL in pod["metadata"].get("labels", {})
+            for container in pod["status"].get("containerStatuses", [])
+        )
+        return (10 if is_cordoned else 0) + (0 if has_servicelb else 20)
+
+    @property
+    def rank(self) -> tuple[bool, int, bool]:
+        """The lowest rank wins. A master yields only to an instance that preempts and has a lower penalty."""
+        return not (self.is_master or self.preempts), self.penalty, not self.is_master
+
+    @property
     def is_isolated(self) -> bool:
         """Check whether a firewall keeps the advertisements of the others from this machine."""
         return bool(self.run.guest.defect_values(Defect.NO_VRRP))
@@ -88,9 +119,9 @@ class Vrrp:
     instances: list[Keepalived] = field(default_factory=list)
 
     def masters(self) -> list[Keepalived]:
-        """Return the instances that hold their address: one for each router ID, which keeps it while it can."""
+        """Return the instances that hold their address: one for each router ID."""
         taken: set[int] = set()
-        for instance in sorted(self.instances, key=lambda one: not one.is_master):
+        for instance in sorted(self.instances, key=lambda one: one.rank):
             instance.is_master = instance.is_eligible and (instance.is_isolated or instance.router_id not in taken)
             if instance.is_master:
                 taken.add(instance.router_id)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+import shlex
 
 import pytest
 
@@ -16,6 +18,7 @@ from support.scenarios.world import address, before, power_off, ready_members, s
 
 FIRST, SECOND, THIRD = VMS = ("k3s-vm-pve1", "k3s-vm-pve2", "k3s-vm-pve3")
 DROP_IN = "/etc/rancher/k3s/config.yaml.d/zz-homelab-vip.yaml"
+CONFIG = "/etc/rancher/homelab/keepalived.conf"
 OWN_KEEPALIVED = (
     "apt-get update; apt-get install -y keepalived; systemctl daemon-reload; "
     "echo 'vrrp_instance dns {{ virtual_router_id {} virtual_ipaddress {{ {} }} }}' > /etc/keepalived/keepalived.conf; "
@@ -125,6 +128,46 @@ def test_only_server_has_the_address_again_after_a_killed_run_a_rebuild_and_an_u
         assert "pve1: installing keepalived" in run.steps
         lab.wait_until(lambda: holders(lab, vip) == [FIRST])
         succeeded(homelab("status", K3S_VIP=vip))
+
+
+def install_earlier_configuration(lab: Lab, name: str, vip: str) -> None:
+    """Give a server the notes of homelab 1.17, and a keepalived that knows no priorities."""
+    host = name.removeprefix("k3s-vm-")
+    vmid, vm = vm_on(lab, host)
+    notes = re.sub(r"homelab: keepalived .*", "", vm["config"]["description"])
+    lab.shell(host, f"qm set {vmid} --description {shlex.quote(notes)}")
+    config = f"vrrp_instance k3s_api {{ nopreempt virtual_router_id 200 virtual_ipaddress {{ {vip} label eth0:vip }} }}"
+    lab.shell(name, f"echo '{config}' > {CONFIG}; systemctl restart homelab-vip; sleep 9")
+
+
+def test_earlier_servers_are_updated_in_turn_and_then_yield_the_address_to_a_better_one(lab, homelab, vip):
+    lab.reset("self-founded")
+    succeeded(homelab(K3S_VIP=vip))
+    for name in VMS:
+        install_earlier_configuration(lab, name, vip)
+    starts = k3s_starts(lab)
+    (holder,) = holders(lab, vip)
+    assert "update the keepalived configuration" in succeeded(homelab("status", K3S_VIP=vip)).text
+    at_restarts = []
+    before(lab, ".*restart homelab-vip.*", lambda: at_restarts.append(holders(lab, vip)), each=True)
+
+    succeeded(homelab("--cron", K3S_VIP=vip, BACKUP_DIR="off"))
+
+    assert all("track_file" in lab.shell(name, f"cat {CONFIG}") for name in VMS)
+    assert k3s_starts(lab) == starts
+    (tainted,) = holders(lab, vip)
+    settings = {"K3S_VIP": vip, f"K3S_TAINTS_{tainted[-1]}": "gpu=true:NoExecute"}
+
+    succeeded(homelab("--yes", **settings))
+
+    assert at_restarts == [[holder]] * 3
+    lab.wait_until(lambda: holders(lab, vip) != [tainted])
+    (drained,) = holders(lab, vip)
+
+    with killed_at_command(" drain "):
+        homelab("stop", drained, "--yes", **settings)
+
+    assert set(holders(lab, vip)) == set(VMS) - {tainted, drained}
 
 
 def test_two_servers_on_one_host_share_the_address(lab, homelab, vip):

@@ -1,6 +1,7 @@
 """Installs, inspects and removes the keepalived that holds the virtual IP in the VM of a k3s server.
 
 Its configuration is on the data disk, so that a rolled-back OS cannot claim an address that has changed since.
+After a change to that file or to the scripts, raise KEEPALIVED_VERSION.
 """
 
 import json
@@ -26,10 +27,13 @@ K3S_UNIT_DROP_IN = "/etc/systemd/system/k3s.service.d/homelab-vip.conf"
 CONFIG_FILE = "/etc/rancher/homelab/keepalived.conf"
 CHECK_SCRIPT = "/var/lib/homelab/check-vip.sh"
 FOLLOW_SCRIPT = "/var/lib/homelab/follow-vip-interface.sh"
+PENALTY_FILE = "/run/homelab-vip-penalty"
 SCAN_PROGRAM = "/var/lib/homelab/scan_os_disk.py"
 USER_CONFIG_FILE = "/etc/keepalived/keepalived.conf"
 LISTEN_S = 3
 """How long to listen for other VRRP routers. By default, they advertise every second."""
+ELECTION_S = 8
+"""How long the servers need to agree on a holder: one check, three advertisements and a margin."""
 STEP_TIMEOUT_S = 60
 
 
@@ -56,10 +60,11 @@ class Instance(NamedTuple):
     interface: str
     data_dir: str
     has_flannel: bool
+    node_name: str
 
 
 def render_config(instance: Instance) -> str:
-    """Return keepalived.conf. All servers are equal, and the address stays where it is until that server fails."""
+    """Return keepalived.conf. The address stays where it is until that server fails, or another has a lower penalty."""
     network = "flannel" if instance.has_flannel else "no-flannel"
     return f"""\
 # Written by homelab for K3S_VIP.
@@ -68,25 +73,37 @@ global_defs {{
     script_user root
 }}
 vrrp_script k3s_ready {{
-    script "/bin/sh {CHECK_SCRIPT} '{instance.data_dir}' {network}"
+    # keepalived 2.3 ignores a check below /bin, which is a symbolic link.
+    script "/usr/bin/sh {CHECK_SCRIPT} '{instance.data_dir}' {network} {instance.node_name} {PENALTY_FILE}"
     interval 2
-    timeout 3
-    fall 2
+    timeout 5
+    # While etcd elects a leader, the check fails on all servers, but apps still work.
+    # If k3s stops, systemd stops keepalived without this delay.
+    fall 15
     rise 1
     init_fail
 }}
+track_file penalty {{
+    file {PENALTY_FILE}
+    weight -1
+    init_file 0
+}}
 vrrp_instance k3s_api {{
     state BACKUP
-    nopreempt
     interface {instance.interface}
     virtual_router_id {instance.router_id}
     priority 100
     advert_int 1
+    # If two servers take the address at once, this makes the winner correct the clients' ARP entries.
+    higher_prio_send_advert true
     virtual_ipaddress {{
         {instance.address}/32 dev {instance.interface} label {instance.interface[:11]}{VIRTUAL_IP_LABEL}
     }}
     track_script {{
         k3s_ready
+    }}
+    track_file {{
+        penalty
     }}
 }}
 """
@@ -189,6 +206,12 @@ def start(shell: MountedShell, instance: Instance) -> None:
     checked.output(root, ["systemctl", "daemon-reload"], error, timeout_s=STEP_TIMEOUT_S)
     put_private_file(root, CONFIG_FILE, render_config(instance).encode())
     checked.output(root, ["systemctl", "restart", UNIT], error, timeout_s=STEP_TIMEOUT_S)
+
+
+def require_running(shell: Shell, name: str) -> None:
+    """Raise NodeFailed if keepalived has exited since `start`."""
+    if not systemd.is_active(shell, UNIT):
+        raise NodeFailed(f"cannot update keepalived on {name}", "it does not keep running", log_hint(shell.login))
 
 
 def remove(shell: MountedShell) -> None:

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from homelab.model import K3sFacts, K3sNode, NodeFacts, VmFacts
 from homelab.model.settings import NodeConfig
-from homelab.model.vm_record import VirtualIp
+from homelab.model.vm_record import KEEPALIVED_VERSION, VirtualIp
 
 ROUTER_IDS = range(1, 256)
 
@@ -57,6 +57,10 @@ class Member(NamedTuple):
     def is_available(self) -> bool:
         return self.is_running and self.node is not None and (self.is_starting or self.node.is_ready)
 
+    @property
+    def has_old_files(self) -> bool:
+        return self.record is not None and self.record.version < KEEPALIVED_VERSION
+
     def has_certificate(self, address: str) -> bool:
         return self.node is not None and has_in_certificate(self.node, address)
 
@@ -89,6 +93,8 @@ class VirtualIpPlan(NamedTuple):
     why_deferred: str = ""
     is_disruptive: bool = False
     """k3s restarts, or an address is given up."""
+    update: tuple[Member, ...] = ()
+    """The servers that have the address, but with the files of an earlier homelab."""
 
     @property
     def restart(self) -> tuple[Member, ...]:
@@ -103,6 +109,7 @@ class VirtualIpPlan(NamedTuple):
 
     @property
     def has_changes(self) -> bool:
+        """Whether a VM differs from K3S_VIP. One that only needs an update does not."""
         return bool(self.set_up or self.remove)
 
 
@@ -120,6 +127,7 @@ def plan_virtual_ip(address: str, members: Sequence[Member], limit: str, include
         return VirtualIpPlan(address, needed.servers, deferred=(*needed.set_up, *needed.remove), why_deferred=obstacle)
     return needed._replace(
         set_up=tuple(server for server in needed.set_up if server.is_available and server.config.number in included),
+        update=tuple(server for server in needed.update if server.is_available and server.config.number in included),
         remove=tuple(member for member in needed.remove if member.is_running and member.config.number in included),
     )
 
@@ -134,7 +142,9 @@ def _plan_all_changes(address: str, members: Sequence[Member]) -> VirtualIpPlan:
     agents = tuple(member for member in recorded if member.node and not member.is_server)
     restarts_k3s = any(not server.has_certificate(address) for server in outdated)
     gives_up_address = any(server.record and not server.is_recorded(address) for server in outdated)
-    return VirtualIpPlan(address, servers, outdated, agents, is_disruptive=restarts_k3s or gives_up_address)
+    is_disruptive = restarts_k3s or gives_up_address
+    update = tuple(server for server in servers if server.is_set_up(address) and server.has_old_files)
+    return VirtualIpPlan(address, servers, outdated, agents, is_disruptive=is_disruptive, update=update)
 
 
 def _describe_unavailable(servers: Sequence[Member]) -> str:

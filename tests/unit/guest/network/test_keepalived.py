@@ -97,10 +97,51 @@ def test_removal_does_not_stop_a_unit_that_this_os_never_had() -> None:
 
 
 def test_check_waits_for_flannel_only_if_the_cluster_has_it() -> None:
-    instance = keepalived.Instance(VIP, 50, "eth0", "/srv/k3s", has_flannel=False)
+    instance = keepalived.Instance(VIP, 50, "eth0", "/srv/k3s", has_flannel=False, node_name="vm")
 
-    assert "check-vip.sh '/srv/k3s' no-flannel\"" in keepalived.render_config(instance)
-    assert "check-vip.sh '/srv/k3s' flannel\"" in keepalived.render_config(instance._replace(has_flannel=True))
+    assert "check-vip.sh '/srv/k3s' no-flannel vm " in keepalived.render_config(instance)
+    assert "check-vip.sh '/srv/k3s' flannel vm " in keepalived.render_config(instance._replace(has_flannel=True))
+
+
+def test_check_outlasts_an_election_and_has_a_path_that_newer_keepalived_accepts() -> None:
+    config = keepalived.render_config(keepalived.Instance(VIP, 50, "eth0", "/k3s", has_flannel=True, node_name="vm"))
+    settings = dict(line.strip().partition(" ")[::2] for line in config.splitlines())
+
+    assert int(settings["interval"]) * (int(settings["fall"]) - 1) > 20
+    assert settings["script"].startswith('"/usr/bin/')
+
+
+@pytest.mark.parametrize(
+    ("answers", "exit_code", "penalty"),
+    [
+        pytest.param({}, 0, "0", id="in service"),
+        pytest.param({"NODE": '{"unschedulable": true}'}, 0, "10", id="cordoned"),
+        pytest.param({"PODS": '{"items": []}'}, 0, "20", id="no ServiceLB"),
+        pytest.param({"NODE": '{"unschedulable":true}', "PODS": '{"ready":false}'}, 0, "30", id="both"),
+        pytest.param({"NODE": ""}, 0, "as before", id="node unknown"),
+        pytest.param({"PODS": ""}, 0, "as before", id="pods unknown"),
+        pytest.param({"READY": ""}, 1, "as before", id="not ready"),
+    ],
+)
+def test_check_fails_without_the_api_and_otherwise_writes_a_penalty(tmp_path, answers, exit_code, penalty) -> None:
+    (tmp_path / "server/tls").mkdir(parents=True)
+    file = tmp_path / "penalty"
+    file.write_text("as before")
+    curl = """curl() {
+        case "$*" in */readyz) echo "$READY" ;; *nodes/vm*) echo "$NODE" ;; *nodeName=vm) echo "$PODS" ;; esac | grep .
+    }
+    """
+    env = {"PATH": os.defpath, "READY": "ok", "NODE": '{"f:unschedulable": {}}', "PODS": '{"ready": true}'} | answers
+    command = ["sh", "-c", curl + read_file("check-vip.sh"), "sh", tmp_path, "no-flannel", "vm", file]
+
+    result = subprocess.run(command, env=env, check=False)
+
+    assert (result.returncode, file.read_text().strip()) == (exit_code, penalty)
+
+
+def test_keepalived_that_keeps_restarting_is_an_error() -> None:
+    with pytest.raises(NodeFailed, match="does not keep running"):
+        keepalived.require_running(answering("activating", exit_code=3), "vm")
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the script needs /sys and GNU sed")
@@ -115,7 +156,7 @@ def test_check_waits_for_flannel_only_if_the_cluster_has_it() -> None:
     ids=["renamed", "long-name", "no-route", "still-there"],
 )
 def test_configuration_follows_an_interface_that_was_renamed(tmp_path, configured, routed, expected) -> None:
-    instance = keepalived.Instance(VIP, 50, configured, "/srv/k3s", has_flannel=True)
+    instance = keepalived.Instance(VIP, 50, configured, "/srv/k3s", has_flannel=True, node_name="vm")
     config = tmp_path / "keepalived.conf"
     config.write_text(keepalived.render_config(instance))
     route = f"192.0.2.0/24 dev {routed} src 192.0.2.21 metric 100" if routed else ""

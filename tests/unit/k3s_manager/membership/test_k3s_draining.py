@@ -19,7 +19,7 @@ from homelab.k3s_manager.membership.leave import MembershipChanges
 from homelab.model import K3sNode
 from homelab.state.vm_notes import parse_time
 from support.clock import SteppingClock
-from unit.builders import agent_node
+from unit.builders import agent_node, k3s_node
 from unit.k3s_manager.workloads.test_k3s_budgets import MIN, NODE, Document, budget, pod
 
 EVICTING = 'error when evicting pods/"web-0" -n "default"'
@@ -310,3 +310,25 @@ def test_pod_that_stays_on_the_node_is_named_with_the_reason(cluster: Cluster, c
     changes.evict_pods(NODE, comes_back=comes_back)
 
     assert notes == [f"{NODE}: not evicting default/web-0{reason}"]
+
+
+@pytest.mark.parametrize(
+    ("nodes", "failing", "waits"),
+    [
+        pytest.param((k3s_node(NODE), k3s_node("other")), None, True, id="one of two servers"),
+        pytest.param((k3s_node(NODE), k3s_node("other")), ("cordon", NO_QUORUM), False, id="the cordon fails"),
+        pytest.param((k3s_node(NODE), k3s_node("other", is_ready=False)), None, False, id="the last server"),
+        pytest.param((agent_node(NODE), k3s_node("one"), k3s_node("two")), None, False, id="an agent"),
+    ],
+)
+def test_drain_waits_for_the_virtual_ip_only_if_it_can_move(monkeypatch, nodes, failing, waits) -> None:
+    cluster = Cluster([pod()], failing=failing)
+    monkeypatch.setattr(cluster, "nodes", lambda: nodes)
+    clock = SteppingClock()
+    started_at = clock.now()
+    changes = MembershipChanges(cast(ServerPool, cluster), clock, Mock(), Mock(), has_virtual_ip=True)
+
+    changes.evict_pods(NODE, comes_back=True)
+
+    assert (clock.now() > started_at) is waits
+    assert cluster.pods == []
