@@ -11,6 +11,7 @@ from unit.reported import HEALTHY, OK, plan
 
 WELL = OK._replace(kind=OutcomeKind.HEALTHY, brief="healthy")
 JOINED = WELL._replace(what="k3s-vm-pve1 already in cluster, skipping", brief="in the cluster")
+NOT_READY = Outcome("pve1", Status.OK, "k3s-vm-pve1 is not Ready", kind=OutcomeKind.FOUND_RUNNING)
 READY = Outcome("pve1", Status.CHANGED, "k3s-vm-pve1 is Ready again")
 REBUILT = Outcome("pve1", Status.CHANGED, "rebuilt (it was off)", cure="Run undo.", is_advice=True, brief="rebuilt")
 KEPT = Outcome("pve1", Status.OK, "VM k3s-vm-pve1 (vmid=107) kept /home")
@@ -37,6 +38,8 @@ def finish(monkeypatch, capsys):
     ("outcomes", "rows", "problems"),
     [
         ([WELL, JOINED], ["k3s-vm-pve1  ok       healthy"], ""),
+        ([NOT_READY], ["k3s-vm-pve1  ok       not Ready"], ""),
+        ([NOT_READY, READY], ["k3s-vm-pve1  changed  Ready again"], ""),
         ([WELL, READY, KEPT], ["k3s-vm-pve1  changed  Ready again", " " * 22 + "kept /home"], ""),
         (
             [REBUILT, LOSS, READY],
