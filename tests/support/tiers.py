@@ -27,15 +27,30 @@ def may_have_quick_tests(file: Path) -> bool:
     return "mark.quick" in text
 
 
-def runs_quick_tier(config: pytest.Config) -> bool:
-    """Return whether `--quick` applies. A selection by path, name, marker or previous failure overrides it."""
+def has_selection(config: pytest.Config) -> bool:
+    """Return whether tests are selected by path, name, marker or previous failure."""
     has_paths = config.args_source is pytest.Config.ArgsSource.ARGS
-    has_filter = any(config.getoption(name, None) for name in ("keyword", "markexpr", "lf"))
-    return config.getoption("--quick") and not (has_paths or has_filter)
+    return has_paths or any(config.getoption(name, None) for name in ("keyword", "markexpr", "lf"))
+
+
+def runs_quick_tier(config: pytest.Config) -> bool:
+    """Return whether `--quick` applies. A selection overrides it."""
+    return config.getoption("--quick") and not has_selection(config)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--quick", action="store_true", help="run the quick tier, unless tests are selected explicitly")
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    """Say how long a plain `pytest` takes, before it collects the tests."""
+    config = session.config
+    is_parallel = config.getoption("numprocesses", None) or hasattr(config, "workerinput")
+    if not (config.getoption("--quick") or has_selection(config) or is_parallel):
+        writer = config.get_terminal_writer()
+        writer.line("This runs every test in one process, which can take hours.", yellow=True)
+        writer.line("For the quick tier, which takes about two minutes, run: scripts/test", yellow=True)
+        writer.flush()
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

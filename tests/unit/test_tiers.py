@@ -73,6 +73,16 @@ def test_quick_tier_applies_unless_tests_are_selected(tmp_path, arguments, passe
     assert (tmp_path / "imported").exists() == ("-k" in arguments)
 
 
+@pytest.mark.parametrize(("arguments", "warns"), [([], True), (["--quick"], False), (["-k", "one"], False)])
+def test_plain_pytest_first_says_how_long_it_takes(tmp_path, arguments, warns):
+    shutil.copy(PROJECT / "tests/support/tiers.py", tmp_path / "conftest.py")
+    (tmp_path / "test_one.py").write_text("import pytest\n@pytest.mark.quick\ndef test_one(): ...")
+
+    lines = run_pytest(tmp_path, "--disable-plugin-autoload", *arguments)
+
+    assert ("can take hours" in lines[0], lines[1].endswith("run: scripts/test")) == (warns, warns)
+
+
 def run_script(project, *arguments):
     """Run a copy of scripts/test whose Python only prints its arguments, and return the output."""
     for name, body in (("scripts/setup", ""), (".venv/bin/python", 'echo "$@"')):
