@@ -54,9 +54,8 @@ def _begin(stage: Stage) -> None:
     path = write_file(stage, "k3s-vm-pve3")
     _schedule_repairs_a_crash(stage)
     _rebuild_keeps_the_file(stage, path)
-    stage.narrate("What to try next:")
-    show(f"  {stage.typed_as} --shell  # break and repair a cluster yourself")
-    show(f"  {stage.typed_as} --list   # see the other scenarios")
+    show(f"\nTo break a cluster yourself and watch its repair, run:\n  {stage.typed_as} --shell")
+    show(f"To list the other scenarios, run:\n  {stage.typed_as} --list")
     show("To set up your own hosts, follow the quick start in the README.")
 
 

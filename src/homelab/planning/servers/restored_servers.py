@@ -182,9 +182,10 @@ def _suggest_rollback(servers: Sequence[Server]) -> str:
     elif all(server.is_running for server in servers):
         hints.insert(0, "If the servers have only just started, try again in a few minutes.")
     elif all(server.is_restored and server.state is State.OFF for server in servers):
-        starts = (f"qm start {server.vm.vmid}  # on {server.vm.node}" for server in servers if server.vm)
-        text = "Only if all copies were made during the same stop of all servers, start them instead:"
-        hints.append(run_hint(text, *starts))
+        vms = [server.vm for server in servers if server.vm]
+        places = ", ".join(f"{vm.vmid} on {vm.node}" for vm in vms)
+        text = f"Only if all copies were made during the same stop of all servers, start them instead ({places}):"
+        hints.append(run_hint(text, *(f"qm start {vm.vmid}" for vm in vms)))
     return join_hints(*hints, run_hint("To look for a backup with newer data, run:", command("backup --list")))
 
 

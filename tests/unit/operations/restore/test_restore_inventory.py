@@ -27,4 +27,6 @@ def test_old_server_that_still_runs_blocks_the_restore(request, vms, is_listenin
 
     found = inventory.take_inventory(context, backup(), RestoreProgress(context.journal, "sha256"))
 
-    assert [problem.why for problem in find_blockers(found, CONFIG)] == evidence
+    blockers = find_blockers(found, CONFIG)
+    assert [problem.why for problem in blockers] == evidence
+    assert all(" restore --rollback FILE\n" in problem.cure for problem in blockers)
