@@ -36,6 +36,8 @@ pytestmark = pytest.mark.skipif("not config.getoption('--real-guests')")
 
 SERVERS = {"k3s-vm-pve1", "k3s-vm-pve2", "k3s-vm-pve3"}
 MAX_GAP_S = 10
+STALL_S = 20
+CLIENT_KEY = "/var/lib/rancher/k3s/server/tls/client-admin.key"
 POLL_INTERVAL_S = 0.1
 CONNECT_TIMEOUT_S = 0.5
 READ_TIMEOUT_S = 2.0
@@ -159,7 +161,21 @@ def test_api_stays_reachable_and_k3s_never_starts_with_the_address(lab: Lab, hom
 
         return action
 
+    def fail_checks(name: str) -> None:
+        lab.shell(name, f"mv {CLIENT_KEY} {CLIENT_KEY}.away")
+        time.sleep(STALL_S)
+        lab.shell(name, f"mv {CLIENT_KEY}.away {CLIENT_KEY}")
+        assert holders(lab, vip) == [name]
+
+    def cordon(name: str) -> None:
+        lab.shell(name, f"k3s kubectl cordon {name}")
+        lab.wait_until(lambda: name not in holders(lab, vip))
+        lab.shell(name, f"k3s kubectl uncordon {name}")
+
     crash = "systemctl kill --signal=KILL k3s"
+    measure("checks failed", fail_checks)
+    measure("cordoned", cordon)
+    measure("k3s stopped", restart_after("systemctl stop k3s; systemctl start --no-block k3s"))
     measure("stopped", stop)
     succeeds(homelab, STOPPED_VM="start", **settings)
     measure("rebuilt", new_os_by("--replace"))
@@ -171,7 +187,7 @@ def test_api_stays_reachable_and_k3s_never_starts_with_the_address(lab: Lab, hom
     measure("address left behind", restart_after(leftover))
 
     holder = settled_holder()
-    check = "sh /var/lib/homelab/check-vip.sh /var/lib/rancher/k3s flannel; echo $?"
+    check = f"sh /var/lib/homelab/check-vip.sh /var/lib/rancher/k3s flannel {holder} /dev/null; echo $?"
     assert lab.shell(holder, f"{check}; touch /run/homelab-k3s-started; {check}").split() == ["0", "1"]
     succeeds(homelab, **settings | {"K3S_VIP": None})
 
