@@ -77,6 +77,16 @@ def test_confirmation_is_needed_only_for_the_quorum_or_the_only_server(members, 
     assert bool(describe_outage([node], Facts((node,), K3sFacts(is_wanted=True, nodes=tuple(members))))) == is_outage
 
 
+@pytest.mark.parametrize("others", [[], servers(1)], ids=["only server", "no quorum"])
+@pytest.mark.parametrize("notes", ["", "homelab: virtual IP 192.0.2.50, router ID 50, set up on local:vm-107-disk-0"])
+def test_outage_names_the_address_of_the_apps_if_there_is_one(others, notes):
+    node = node_facts(Verdict.HEALTHY, vm({"description": notes}))
+
+    outage = describe_outage([node], Facts((node,), K3sFacts(is_wanted=True, nodes=(k3s_node("this"), *others))))
+
+    assert outage.endswith(". Your apps also stop answering at the virtual IP 192.0.2.50.") is bool(notes)
+
+
 BLIND = K3sFacts(is_wanted=True, problem=Problem("cannot query k3s"))
 EMPTY = K3sFacts(is_wanted=True, nodes=(k3s_node("stray", system_uuid="another"),))
 

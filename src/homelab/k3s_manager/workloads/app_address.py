@@ -11,7 +11,7 @@ def describe_app_address(config: K3sConfig, k3s: K3sFacts) -> str:
     nodes = list_eligible_nodes(k3s.nodes)
     if not nodes or Flag("disable", "servicelb") in config.args_for(Role.SERVER):
         return ""
-    if config.virtual_ip and all(node in nodes for node in k3s.nodes if node.is_server):
+    if config.virtual_ip and any(node.is_server for node in nodes):
         return f"Point the DNS names of your apps at {config.virtual_ip}, the virtual IP."
     advice = f"Point the DNS names of your apps at {nodes[0].ip_address} ({nodes[0].name})."
     if len(k3s.voters) > 2 and not config.virtual_ip:

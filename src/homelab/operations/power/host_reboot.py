@@ -5,8 +5,8 @@ from functools import partial
 
 from homelab.context import Context
 from homelab.errors import or_none
-from homelab.model import Facts, K3sFacts, K3sNode, NodeFacts
-from homelab.planning.downtime import count_remaining_servers
+from homelab.model import Facts, K3sNode, NodeFacts
+from homelab.planning.downtime import count_remaining_servers, describe_address_loss
 
 
 def advise_on_reboot(context: Context, facts: Facts, hosts: Collection[str], off: Sequence[NodeFacts]) -> list[str]:
@@ -20,7 +20,7 @@ def advise_on_reboot(context: Context, facts: Facts, hosts: Collection[str], off
         if remaining is None or (facts.k3s.problem and not facts.k3s.is_stopped_on_purpose):
             notes.append(f"Before you reboot {host}, check that it runs no other k3s node. homelab could not tell.")
         elif remaining:
-            notes += describe_remaining(host, remaining, off, facts.k3s)
+            notes += describe_remaining(host, remaining, off, facts)
         else:
             free_hosts.append(host)
     return [f"You can now reboot {', '.join(free_hosts)}.", *notes] if free_hosts else notes
@@ -34,8 +34,9 @@ def _list_nodes_on(context: Context, host: str, nodes: Sequence[K3sNode]) -> lis
     return [node for node in nodes if node.system_uuid in uuids or node.name in names]
 
 
-def describe_remaining(host: str, nodes: Sequence[K3sNode], off: Sequence[NodeFacts], k3s: K3sFacts) -> Iterator[str]:
+def describe_remaining(host: str, nodes: Sequence[K3sNode], off: Sequence[NodeFacts], facts: Facts) -> Iterator[str]:
     """Yield the k3s nodes that remain on the host, and what its reboot would mean for the cluster."""
+    k3s = facts.k3s
     titles = ", ".join(f"{node.name} ({'server' if node.is_server else 'agent'})" for node in nodes)
     yield f"{host} still runs k3s nodes that are not in .env and were not drained: {titles}."
     rebooting = tuple(node._replace(is_ready=False) if node in nodes else node for node in k3s.nodes)
@@ -43,4 +44,5 @@ def describe_remaining(host: str, nodes: Sequence[K3sNode], off: Sequence[NodeFa
     if remaining > (total // 2 if k3s.voters else 0):
         yield f"A reboot of {host} stops their pods. The cluster keeps running."
     else:
-        yield f"A reboot of {host} stops their pods. With {remaining} of {total} servers, the Kubernetes API is down."
+        outage = f"With {remaining} of {total} servers, the Kubernetes API is down.{describe_address_loss(facts.nodes)}"
+        yield f"A reboot of {host} stops their pods. {outage}"
