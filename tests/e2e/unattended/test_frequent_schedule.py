@@ -41,7 +41,7 @@ def test_hosts_that_are_off_after_a_stop_of_all_vms_are_never_notified(lab, home
         shared_clock.advance(2 * 86_400)
 
 
-def test_failed_start_is_neither_repeated_nor_reported_again_by_the_next_run(lab, homelab, shared_clock):
+def test_failed_start_is_not_repeated_and_the_rebuild_is_announced_once(lab, homelab, shared_clock):
     lab.reset("stopped")
     lab.fault("task-fails", kind="qmstart")
     first = homelab(*CRON, **ONLY_PVE3)
@@ -49,9 +49,11 @@ def test_failed_start_is_neither_repeated_nor_reported_again_by_the_next_run(lab
     shared_clock.advance(5 * 60)
 
     second = homelab(*CRON, **ONLY_PVE3)
+    third = homelab(*CRON, **ONLY_PVE3)
 
     assert "cannot start" in first.text
-    assert (second.exit_code, second.text, lab.writes) == (first.exit_code, "", writes)
+    assert "wait 30 minutes before they rebuild it" in second.text
+    assert (third.exit_code, third.text, lab.writes) == (first.exit_code, "", writes)
 
 
 def test_only_server_that_is_killed_again_and_again_is_started_each_time_and_keeps_its_os(lab, homelab, shared_clock):

@@ -20,6 +20,7 @@ class Condition(Enum):
 
     MISSING = "missing"
     DOWN = "down"
+    """Counts from the announcement of its rebuild."""
     AWAY = "away"
     """Its host is unreachable or still booting, or it is off during a Proxmox backup."""
 
@@ -41,6 +42,11 @@ def find_condition(node: NodePlan) -> Condition | None:
     return Condition.DOWN if facts.is_down else None
 
 
+def is_due_for_rebuild(node: NodePlan) -> bool:
+    """Return whether the schedule rebuilds a VM that is down, now or after its delay."""
+    return node.announces_rebuild or (node.action is Action.REPLACE and node.rule is Rule.UNATTENDED_REPLACE)
+
+
 def delay_new_os(node: NodePlan, lasted_s: float) -> NodePlan:
     """Return the plan without its creation or rebuild, unless the VM's condition has lasted long enough."""
     name = node.config.vm_name
@@ -50,7 +56,7 @@ def delay_new_os(node: NodePlan, lasted_s: float) -> NodePlan:
         what = f"VM {name} is missing"
         verb = "create"
         cure = run_hint("To create it now, run:", command("run", name))
-    elif node.action is Action.REPLACE and node.rule is Rule.UNATTENDED_REPLACE:
+    elif is_due_for_rebuild(node):
         what = f"{node.facts.vm_title} is down, and starting it has not helped"
         verb = "rebuild"
         if node.facts.is_startable:
@@ -60,7 +66,9 @@ def delay_new_os(node: NodePlan, lasted_s: float) -> NodePlan:
     else:
         return node
     why = f"scheduled runs wait {DELAY_S // 60} minutes before they {verb} it, in case someone is working on it"
-    return NodePlan(node.facts, Action.NOTHING, why, Problem(what, why, cure))
+    return NodePlan(
+        node.facts, Action.NOTHING, why, Problem(what, why, cure), announces_rebuild=is_due_for_rebuild(node)
+    )
 
 
 def is_repair(node: NodePlan, k3s: K3sFacts) -> bool:
