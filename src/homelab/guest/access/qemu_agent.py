@@ -1,10 +1,14 @@
-"""Queries a VM's QEMU guest agent: whether it is running, and which file systems it reports."""
+"""Uses a VM's QEMU guest agent: checks that it is running, lists its file systems, and runs commands."""
 
+import threading
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.errors import is_agent_not_running
 from homelab.clients.proxmox.parsers import AgentFileSystem, AgentRefusal
+from homelab.clients.ssh.shell import CommandResult, Readable
 from homelab.errors import FORBIDDEN, Failed, HomelabError, Refused, or_none, run_hint
 from homelab.model import TAG_KEEP, TAG_UNFINISHED, VmFacts
 
@@ -86,3 +90,30 @@ class AgentAnswers:
     def take(self, vm: VmFacts) -> AgentStatus:
         """Return the kept answer and forget it. Without one, query the agent."""
         return self._kept.pop(vm.vmid) if vm.vmid in self._kept else query_agent(self._pve, vm)
+
+
+@dataclass(frozen=True, slots=True)
+class GuestAgentShell:
+    """Runs commands in a VM through its guest agent, as root and one at a time."""
+
+    pve: Proxmox
+    node: str
+    vmid: int
+    _lock: threading.Lock = field(default_factory=threading.Lock, compare=False)
+
+    @property
+    def where(self) -> str:
+        return f"VM {self.vmid} on {self.node} (through the guest agent)"
+
+    @property
+    def login(self) -> str:
+        return f"{self.pve.login(self.node)} qm guest exec {self.vmid} --"
+
+    def run(
+        self, command: Sequence[str], *, stdin: bytes | Readable | None = None, timeout_s: float = 30
+    ) -> CommandResult:
+        """Run a command with English messages, and with HOME set, which kubectl needs and the guest agent lacks."""
+        assert stdin is None or isinstance(stdin, bytes), "the guest agent takes no stream"
+        argv = ["env", "HOME=/root", "LC_MESSAGES=C", *command]
+        with self._lock:
+            return self.pve.agent_exec(self.node, self.vmid, argv, stdin=stdin, timeout_s=timeout_s)

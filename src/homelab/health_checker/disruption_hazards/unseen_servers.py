@@ -5,9 +5,9 @@ from collections.abc import Iterator
 from homelab.clients.ssh.retry import no_retries
 from homelab.errors import Failed, Refused, TimedOut, join_hints, run_hint
 from homelab.guest.access.login import NoSshResponse
-from homelab.guest.access.qemu_agent import is_agent_responding
+from homelab.guest.access.qemu_agent import GuestAgentShell, is_agent_responding
 from homelab.health_checker.disruption_hazards.inspection import Inspection
-from homelab.k3s_manager.cluster.server import GuestAgentShell, K3sFailed, K3sServer
+from homelab.k3s_manager.cluster.server import K3sFailed, K3sServer
 from homelab.model import K3sNode
 from homelab.model.k3s import find_node
 from homelab.model.settings import NodeConfig

@@ -8,9 +8,10 @@ from homelab.clients.ssh.host_keys import LoginRefused, UnknownHostKey
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import ChangedIdentity, Failed, HomelabError, NodeFailed, Refused, Unreachable, run_hint
 from homelab.guest.access.address import find_known_address
+from homelab.guest.access.qemu_agent import GuestAgentShell
 from homelab.k3s_manager.cluster import ca, k3s_config
 from homelab.k3s_manager.cluster.api_reader import host_of_url
-from homelab.k3s_manager.cluster.server import API, UID, GuestAgentShell, K3sServer
+from homelab.k3s_manager.cluster.server import API, UID, K3sServer
 from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.k3s_manager.cluster.vm_membership import membership_of
 from homelab.k3s_manager.membership.join_checks import NOT_CONNECTED

@@ -21,10 +21,11 @@ from homelab.clients.ssh.host_keys import ChangedHostKey, KeyRefused, UnknownHos
 from homelab.clients.ssh.retry import LoginHistory
 from homelab.clients.ssh.shell import CommandResult, Shell
 from homelab.errors import HomelabError, Misunderstood, NodeFailed, Problem, Refused, TimedOut, Unreachable
+from homelab.guest.access.qemu_agent import GuestAgentShell
 from homelab.k3s_manager.cluster import ca
 from homelab.k3s_manager.cluster.agent_discovery import GuestAgentDiscovery
 from homelab.k3s_manager.cluster.parsers import ETCD
-from homelab.k3s_manager.cluster.server import GuestAgentShell, K3sFailed, K3sServer, ServerState
+from homelab.k3s_manager.cluster.server import K3sFailed, K3sServer, ServerState
 from homelab.k3s_manager.cluster.server_pool import SILENCE_VALID_S, NoServerLeft, ServerPool
 from homelab.k3s_manager.cluster.tokens import delete_token
 from homelab.k3s_manager.cluster.vm_membership import (
