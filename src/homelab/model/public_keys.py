@@ -2,8 +2,15 @@
 
 import re
 from collections.abc import Iterable
+from urllib.parse import quote, unquote
 
-KEY = re.compile(r"(?:^|\s)(?:ssh|ecdsa|sk)-\S+\s+(?P<data>[A-Za-z0-9+/=]+)(?:\s+(?P<comment>.*))?$")
+from homelab.model.proxmox import VmConfig
+from homelab.model.settings import SCHEDULE_NAME_PATTERN
+
+KEY = re.compile(r"(?:^|\s)(?:ssh|ecdsa|sk)-\S+\s+(?P<data>[A-Za-z0-9+/=]+)(?:\s|$)")
+ADDED_MARK = " (added by homelab)"
+"""Tells people, and guest/files/scan_os_disk.py, that a line in a VM is not the user's own edit."""
+MAX_COMMENT_CHARS = 40
 
 
 def get_data(line: str) -> str:
@@ -21,3 +28,30 @@ def select_missing(keys: Iterable[str], present: Iterable[str]) -> list[str]:
             seen.add(get_data(line))
             missing.append(line.strip())
     return missing
+
+
+def is_of_schedule(line: str) -> bool:
+    """Check whether the key belongs to a schedule that `schedule --on` has installed, from any computer."""
+    return re.search(SCHEDULE_NAME_PATTERN, line) is not None
+
+
+def mark_as_added(line: str) -> str:
+    return line.removesuffix(ADDED_MARK) + ADDED_MARK
+
+
+def describe(line: str) -> str:
+    """Return the end of a key's line, such as `...Xy12ab34 anna@laptop`, by which people find it in their file."""
+    data = get_data(line)
+    comment = line.removesuffix(ADDED_MARK).partition(data)[2].strip()
+    printable = "".join(filter(str.isprintable, comment))
+    return f"...{data[-8:]} {printable[:MAX_COMMENT_CHARS]}".rstrip()
+
+
+def list_in_vm(config: VmConfig) -> list[str]:
+    """Return the lines of the VM's `sshkeys`, which cloud-init adds to authorized_keys."""
+    return unquote(config.values.get("sshkeys", "")).strip().splitlines()
+
+
+def encode(keys: Iterable[str]) -> str:
+    """Return the keys as a value for `sshkeys`."""
+    return quote("\n".join(keys) + "\n", safe="")

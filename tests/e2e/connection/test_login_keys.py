@@ -5,6 +5,8 @@ import re
 import shlex
 import subprocess
 import time
+from pathlib import Path
+from urllib.parse import unquote
 
 import pytest
 
@@ -88,6 +90,30 @@ def test_healthy_vm_is_left_alone_whatever_key_a_new_one_would_get(lab, homelab,
 
     assert run.exit_code == 0, run.text
     assert work_on(lab) == []
+
+
+def test_edited_key_file_reaches_the_vm_and_a_removal_takes_a_question(lab, homelab, foreign):
+    lab.reset("healthy")
+    own = Path(lab.env["SSH_PUBKEY_PATH"]).read_text().strip()
+    flatmate = foreign.read_text().split()[1]
+    settings = {**ONLY_PVE3, "SSH_PUBKEY_PATH": str(foreign)}
+
+    def count_in_vm_and_proxmox(key):
+        in_vm = lab.shell(NAME, "cat /home/ubuntu/.ssh/authorized_keys")
+        return in_vm.count(key), unquote(lab.snapshot()["vms"][102]["config"]["sshkeys"]).count(key)
+
+    foreign.write_text(f"{own}\nssh-ed25519 {flatmate} flatmate\n")
+    assert f"+ ...{flatmate[-8:]} flatmate" in homelab("plan", **settings).out
+    added = homelab("--yes", **settings)
+    assert (added.exit_code, count_in_vm_and_proxmox(flatmate)) == (0, (1, 1)), added.text
+
+    foreign.write_text(own)
+    assert "run on a terminal" in homelab("--yes", **settings).text
+    assert count_in_vm_and_proxmox(flatmate) == (1, 1)
+    removed = homelab.at_terminal("y\n", **settings)
+    assert (removed.exit_code, count_in_vm_and_proxmox(flatmate)) == (0, (0, 0)), removed.text
+    assert count_in_vm_and_proxmox(own) == (1, 1)
+    assert "SSH key" not in homelab("plan", **settings).text
 
 
 # --- a new machine -----------------------------------------------------------------------------------------------

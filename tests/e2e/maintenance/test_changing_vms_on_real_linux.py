@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from pvelab.network.certs import ssh_key_pair
 from support.scenarios.on_real_linux import BOOT_ID, succeeds
 from support.scenarios.world import NAME, ONLY_PVE3, ready_members
 
@@ -60,3 +61,26 @@ def test_new_dns_server_leaves_host_keys_apt_sources_and_password_alone(lab, hom
     assert lab.shell(NAME, INSTANCE_ID) != instance_id
     assert lab.shell(NAME, OS_SETTINGS) == settings
     assert NAME in ready_members(lab)
+
+
+def test_edited_ssh_keys_outlast_a_restart_that_leaves_the_password_alone(lab, homelab, env):
+    lab.shell(NAME, "echo ubuntu:by-hand | chpasswd")
+    own = Path(lab.env["SSH_PUBKEY_PATH"]).read_text().strip()
+    anna, ben = (ssh_key_pair(name).public_line for name in ("anna", "ben"))
+    file = homelab.home / "people.pub"
+    env["SSH_PUBKEY_PATH"] = str(file)
+    for key in (anna, ben):
+        file.write_text(f"{own}\n{key}\n")
+        run = homelab.at_terminal("y\n", **env)
+        assert run.exit_code == 0, run.text
+    settings = lab.shell(NAME, OS_SETTINGS)
+    instance_id = lab.shell(NAME, INSTANCE_ID)
+    assert (anna in settings, ben in settings) == (False, True)
+    assert lab.shell(NAME, "stat -c '%U %a' ~ubuntu/.ssh/authorized_keys") == "ubuntu 600\n"
+    lab.shell(NAME, "sed -i /added/d ~ubuntu/.ssh/authorized_keys")  # shows that cloud-init still installs new keys
+
+    succeeds(homelab, "restart", NAME, "--yes", **env)
+
+    assert "done" in lab.shell(NAME, "cloud-init status --wait")
+    assert lab.shell(NAME, INSTANCE_ID) != instance_id
+    assert lab.shell(NAME, OS_SETTINGS) == settings

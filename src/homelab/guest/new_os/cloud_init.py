@@ -73,11 +73,11 @@ def wait_for_cloud_init(name: str, shell: Shell, clock: Clock) -> Problem | None
     return None
 
 
-def keep_os_settings(shell: Shell) -> bool:
+def keep_os_settings(shell: Shell, *, replaces_older: bool = False) -> bool:
     """Configure cloud-init to leave host keys, apt sources and the password alone when the VM gets a new instance ID.
 
-    Return False if the password cannot be protected, because that would override another file's `bootcmd`. Raises
-    Failed.
+    Return False if the password cannot be protected, because that would override another file's `bootcmd`. Pass
+    `replaces_older` before a change of SSH keys, which the file of versions before 1.18 does not cover. Raises Failed.
     """
     root = SudoRunner(shell)
     search = ["grep", "-rls", "--include=*.cfg", "^bootcmd:", "/etc/cloud"]
@@ -85,7 +85,7 @@ def keep_os_settings(shell: Shell) -> bool:
     is_free = set(with_bootcmd) <= {CONFIG_FILE}
     text = read_file("homelab-cloud-init.cfg")
     content = (text if is_free else text.partition("bootcmd:")[0]).encode()
-    if with_bootcmd != [CONFIG_FILE]:
+    if replaces_older or with_bootcmd != [CONFIG_FILE]:
         put_file(root, FileTarget(CONFIG_FILE, hashlib.sha256(content).hexdigest(), "0644", 30), content)
     return is_free
 

@@ -18,6 +18,7 @@ from homelab.guest.files import k3s_files, record_pod_mounts, scan_os_disk, sele
 from homelab.guest.files.scan_os_disk import MARKER, Disk, Scan, condense
 from homelab.guest.user_data import os_scan
 from homelab.model.os_changes import SCAN_VERSION, OsChange, OsChangeKind, OsScan
+from homelab.model.public_keys import mark_as_added
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="the scan runs in Linux VMs")]
 
@@ -385,6 +386,16 @@ def test_added_login_key_is_reported_even_after_cloud_init_has_run_again(image):
     image.write("/var/lib/cloud/instances/2/sem/config_ssh")
 
     assert image.changes() == [("file", keys)]
+
+
+def test_login_keys_that_homelab_has_added_are_not_changes_of_the_user(image):
+    keys = "/home/ubuntu/.ssh/authorized_keys"
+    image.write(keys, "one\n")
+    image.provision()
+
+    image.write(keys, f"one\n{mark_as_added('two')}\nthree homelab-schedule-0123abcd\n")
+
+    assert image.changes() == []
 
 
 def test_edited_apt_sources_are_reported_after_cloud_init_has_only_changed_the_network(image):

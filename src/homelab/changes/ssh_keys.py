@@ -1,0 +1,100 @@
+"""SSH_PUBKEY_PATH: gives running VMs the keys in that file, and removes those that it no longer has.
+
+The file is compared with the VM's `sshkeys` in Proxmox, which takes no login. A key that is only in authorized_keys is
+therefore left alone, and so is the key of a schedule on another machine.
+"""
+
+from collections.abc import Iterator
+from functools import cached_property
+
+from homelab.changes.k3s_edits import require_terminal
+from homelab.changes.setting import Setting
+from homelab.clients.ssh.private_keys import find_login_keys
+from homelab.errors import Failed, NodeFailed, or_none
+from homelab.guest.access.login import get_cloud_init_user
+from homelab.model import Action, NodePlan, Outcome, Plan, Status, public_keys
+from homelab.model.change import Approval, Change, Impact
+from homelab.model.plan import VmChange
+from homelab.planning.first_attempt import is_first_attempt
+from homelab.report.change_messages import summarize
+from homelab.vm_manager.vm_keys import edit_keys
+
+KEY = "SSH_PUBKEY_PATH"
+SUBJECT = "SSH key"
+OWN_KEY_CURE = (
+    f"This machine logs in with that key. Add it to the file in {KEY}, or set SSH_KEY_PATH to another key and take "
+    "this one out of your SSH agent."
+)
+
+
+class SshKeys(Setting):
+    """The keys that may log in to each VM. The `detail` of a change is the key's line."""
+
+    keys = (KEY,)
+
+    def owns(self, change: Change) -> bool:
+        return change.key == KEY and change.impact is Impact.NONE  # see corrections.Login for the others
+
+    def find(self, plan: Plan) -> Iterator[VmChange]:
+        if not self.context.config.guest.are_keys_stated:  # each computer has other default keys
+            return
+        for vm in filter(_is_comparable, plan.nodes):
+            for change in self._compare(vm):
+                if vm.gets_new_os:
+                    yield vm, change._replace(approval=Approval.INCLUDED, cure="")
+                elif vm.ends_running:
+                    yield vm, change
+                else:
+                    cure = "Start the VM first, then run again."
+                    yield vm, change._replace(approval=Approval.OTHER_COMMAND, cure=cure)
+
+    def apply_to(self, vm: NodePlan) -> list[Outcome]:
+        try:
+            with self.context.report.at_work(vm.label):
+                self._edit(vm)
+        except Failed as error:
+            return [Outcome.failed(vm.label, error.problem)]
+        return [Outcome(vm.label, Status.CHANGED, f"updated {vm.config.vm_name}: {summarize(vm.changes)}")]
+
+    def _compare(self, vm: NodePlan) -> Iterator[Change]:
+        config = self.context.config
+        wanted = config.guest.public_keys.splitlines()
+        current = public_keys.list_in_vm(vm.facts.found.config)
+        of_schedules = list(filter(public_keys.is_of_schedule, [*wanted, *current]))
+        for key in public_keys.select_missing(wanted, [*current, *of_schedules]):
+            yield Change(KEY, SUBJECT, "", public_keys.describe(key), approval=Approval.ATTENDED, detail=key)
+        if config.request.is_unattended:  # a key that another computer has added is no reason to notify anyone
+            return
+        for key in public_keys.select_missing(current, [*wanted, *of_schedules]):
+            removal = Change(KEY, SUBJECT, public_keys.describe(key), "", detail=key)
+            if public_keys.get_data(key) in self._own_keys:
+                yield removal._replace(approval=Approval.OTHER_COMMAND, cure=OWN_KEY_CURE)
+            else:
+                yield require_terminal(removal)
+
+    @cached_property
+    def _own_keys(self) -> frozenset[str]:
+        """The keys that this machine is known to offer. Only a login shows which one it really uses."""
+        config = self.context.config
+        keys = or_none(lambda: find_login_keys(config.guest.user, None, config.ssh.key_path))
+        return keys.public if keys else frozenset()
+
+    def _edit(self, vm: NodePlan) -> None:
+        added = [str(change.detail) for change in vm.changes if change.new]
+        removed = [str(change.detail) for change in vm.changes if change.old]
+        shell = self.k3s.guests.connect(vm.config, vm.facts.found)
+        used = shell.find_used_key()
+        for key in removed:
+            is_in_use = public_keys.get_data(key) == used.base64 if used else "cert-authority" in key
+            if is_in_use:
+                what = f"cannot remove the SSH key {public_keys.describe(key)} from {vm.config.vm_name}"
+                raise NodeFailed(what, "it is in use", OWN_KEY_CURE)
+        edit_keys(self.context.pve, vm.facts.found, shell, added=added, removed=removed)
+
+
+def _is_comparable(vm: NodePlan) -> bool:
+    """Check that the VM is in service, and has got its keys from homelab."""
+    found = vm.facts.vm
+    if found is None or vm.action in (Action.NOTHING, Action.UNDO) or is_first_attempt(vm.facts):
+        return False
+    return found.is_ours and not vm.facts.is_adopted and get_cloud_init_user(found.config) != ""
