@@ -20,7 +20,7 @@ def copy(tmp_path):
     """A copy of the project without git history, as from an archive."""
     copy = tmp_path / "infra" / "homelab"
     shutil.copytree(PROJECT / "src", copy / "src", ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("pyproject.toml", "README.md", "RUNBOOK.md", ".env.example", ".gitignore"):
+    for name in ("pyproject.toml", "poetry.lock", "README.md", "RUNBOOK.md", ".env.example", ".gitignore"):
         shutil.copy(PROJECT / name, copy)
     return copy
 
