@@ -130,6 +130,8 @@ def neighbour(site: Site, plan: Entry) -> None:
     if plan.node != ALL:
         site.spec.node(plan.node)
     mac = _running(site, plan.vm).hardware.nics[0].mac if plan.vm else plan.mac
+    if plan.node == ALL and plan.state == "REACHABLE" and not plan.vm:  # the VMs see that machine too
+        _plant(site, ALL, Defect.STRANGER, Neighbour(plan.address, "eth0", mac.lower(), plan.state))
     table = site.neighbourhood.planted
     for node in site.world.nodes.values():
         if plan.node in (ALL, node.hostname):

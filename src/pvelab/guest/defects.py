@@ -17,6 +17,7 @@ class Defect(Enum):
     CLOCK = "seconds by which the clock is ahead"
     NO_ROUTE = "no default route"
     DEAD_ADDRESS = "the address of a gateway or DNS server that does not answer"
+    STRANGER = "the Neighbour that answers ARP for an address in place of its owner"
     NO_VRRP = "a firewall drops VRRP"
     NO_PING = "a firewall drops pings to its own address"
     BLOCKED_UDP = "the UDP port that a firewall drops"

@@ -13,9 +13,11 @@ from urllib.parse import urlsplit
 
 import aiohttp
 
+from pvelab.guest.network import list_strangers
 from pvelab.k3s import endpoint as k3s_endpoint
 from pvelab.k3s.join_connection import PEER_PORT
 from pvelab.k3s.raft import hash_at
+from pvelab.kubernetes.kube_objects import value_at
 from pvelab.network.addresses import K3S_PORT
 from pvelab.network.machines import UsageError, read_options
 
@@ -27,6 +29,7 @@ CLIENT_PORT = 2379
 ETCD_PORTS = (CLIENT_PORT, PEER_PORT)
 """Both require a client certificate. Without quorum, the first accepts connections and never responds."""
 METRICS_PORT = 2381
+INGRESS_PORTS = (80, 443)
 DISCARD_PORT = 9
 """Nothing listens there."""
 _SILENCE_S = 60.0
@@ -102,10 +105,12 @@ async def fetch(guest: GuestMachine, inquiry: GetRequest) -> Answer:
         return _ask_self(guest, inquiry, port)
     if not host.replace(".", "").isdigit():
         raise NoAnswer(CurlFailure.RESOLVE)
-    if port == DISCARD_PORT:
+    if port == DISCARD_PORT or any(one.address == host for one in list_strangers(guest)):
         raise NoAnswer(CurlFailure.CONNECT)
     if wall := guest.wall(host, port):
         raise NoAnswer(CurlFailure.TIMEOUT if wall.is_silent else CurlFailure.CONNECT)
+    if port in INGRESS_PORTS:
+        return _ask_ingress(guest, inquiry, clusters.vrrp.holder_of(host) or host)
     if port in ETCD_PORTS and clusters.etcd_at(host):
         if port == CLIENT_PORT and not clusters.has_quorum_at(host):
             raise NoAnswer(CurlFailure.TIMEOUT, is_connected=True)
@@ -134,6 +139,16 @@ async def fetch(guest: GuestMachine, inquiry: GetRequest) -> Answer:
 def _proof(inquiry: GetRequest) -> dict[str, str]:
     shown = base64.b64encode(inquiry.login.encode()).decode()
     return {"Authorization": f"Basic {shown}"} if shown else {}
+
+
+def _ask_ingress(guest: GuestMachine, inquiry: GetRequest, address: str) -> Answer:
+    """Answer as a Traefik without routes does, if the server at this address runs ServiceLB."""
+    endpoint = guest.surroundings.clusters.endpoints.get(address)
+    for pod in endpoint.cluster.store.list("pods", "kube-system") if endpoint else ():
+        is_running_there = (value_at(pod, "status.phase"), value_at(pod, "status.hostIP")) == ("Running", address)
+        if is_running_there and pod["metadata"]["name"].startswith("svclb-"):
+            return Answer(404, "Not Found", {}, b"404 page not found\n", inquiry.url)
+    raise NoAnswer(CurlFailure.CONNECT)
 
 
 def _ask_self(guest: GuestMachine, inquiry: GetRequest, port: int) -> Answer:

@@ -28,7 +28,7 @@ async def ip(guest: GuestMachine, process: Process) -> int:
         return 0  # the emulated keepalived never leaves its address behind
     topics = {
         "address": iproute.addresses(links(guest)),
-        "neighbour": iproute.neighbours(_list_gateways(guest)),
+        "neighbour": iproute.neighbours([*_list_gateways(guest), *list_strangers(guest)]),
         "route": _show_routes(guest),
     }
     return iproute.ip(process, topics)
@@ -45,6 +45,13 @@ async def getent(guest: GuestMachine, process: Process) -> int:
         return 2
     process.print(f"192.0.2.80      {name}")
     return 0
+
+
+def list_strangers(guest: GuestMachine) -> list[iproute.Neighbour]:
+    """Return the unrelated machines that get this guest's packets. It sends none out for an address of its own."""
+    planted = [one for one in guest.defect_values(Defect.STRANGER) if isinstance(one, iproute.Neighbour)]
+    vrrp = guest.surroundings.clusters.vrrp
+    return [one for one in planted if guest.address not in (one.address, vrrp.holder_of(one.address))]
 
 
 def _list_gateways(guest: GuestMachine) -> Iterator[iproute.Neighbour]:

@@ -186,6 +186,8 @@ class GuestAccess:
         self.keys = GuestKeyStore(context.state_dir, context.is_dry_run)
         self.hanging: dict[str, VmUnresponsive] = {}
         """The VMs that were unresponsive at the last login attempt, by system UUID."""
+        self.without_ssh: set[str] = set()
+        """The system UUIDs of the VMs in which only the guest agent responded at the last login attempt."""
         self._shells: dict[str, MountedShell] = {}
         self._logins: dict[str, Shell] = {}
         """The shells of `connect`, by system ID. Unlike a session, they say nothing about the data disk."""
@@ -248,6 +250,7 @@ class GuestAccess:
         A static address is used if there is one. Otherwise the address is queried from the guest agent, or from the VM
         itself at its link-local address, through its Proxmox host.
         """
+        self.without_ssh.discard(vm.config.uuid)
         timeout_s = max(self.config.guest.start_timeout_s - vm.status.uptime_s, least_s)
         address = address or vm_spec.configured_address(node, vm.config) or ""
         address = address or self._find_dhcp_address(node, vm, timeout_s, stores_key=stores_key)
@@ -412,6 +415,7 @@ class GuestAccess:
                 )
                 why = f"{error.what}, {error.why}"
                 if has_answered:
+                    self.without_ssh.add(vm.config.uuid)
                     raise NodeFailed(*self._no_response_problem(vm, why, hint)) from error
                 raise self._not_responding_error(vm, why) from error
             if isinstance(jump_error, UnknownGuestKey):
@@ -475,6 +479,7 @@ class GuestAccess:
             interfaces = self.pve.agent_interfaces(vm.node, vm.vmid)
         except Failed:
             return VmUnresponsive(*self._no_response_problem(vm, why, hint))
+        self.without_ssh.add(vm.config.uuid)
         if other := find_other_address(interfaces, vm.config):
             why = f"{why}; its guest agent reports the address {other} instead of the static one"
             return AtOtherAddress(*self._no_response_problem(vm, why, ""))

@@ -1,11 +1,13 @@
-"""Tests whether a VM reaches its gateway and resolves names. A k3s node can be Ready without either."""
+"""Tests what a VM reaches: its gateway, DNS and other addresses. A k3s node can be Ready without any of them."""
 
 import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from typing import NamedTuple
 
 from homelab.clients.ssh import checked
-from homelab.clients.ssh.shell import Shell
+from homelab.clients.ssh.checked import Machine
+from homelab.clients.ssh.shell import CommandResult, Shell
 from homelab.errors import NodeFailed, TimedOut
 from homelab.runtime.clock import Clock, happens_within
 
@@ -13,33 +15,96 @@ TEST_NAME = "registry-1.docker.io"
 """Where k3s pulls its images from. The name is only looked up."""
 DISCARD_PORT = 9
 SETTLE_TIMEOUT_S = 30
+REQUEST_TIMEOUT_S = 3
+CURL_FAILURES = (1, *range(5, 100))
+"""The exit codes of curl for a request that has failed. Any other code means that curl did not send it."""
+CURL_REFUSED = 7
+CURL_TIMED_OUT = 28
+NAME_NOT_FOUND = 2
+TIMEOUT_EXPIRED = 124
 
 
-def _reaches_gateway(family: str, shell: Shell) -> bool:
-    """Send a packet to the gateway, and return whether its MAC address was found. A router may well ignore pings."""
+class Neighbour(NamedTuple):
+    """An entry in a VM's neighbour table. `mac` and `state` are empty if the table lacks them."""
+
+    address: str
+    mac: str
+    state: str
+
+
+def read_neighbour(machine: Machine, address: str) -> Neighbour:
+    entry = checked.query(machine, ["ip", "neighbour", "show", "to", address]).stdout
+    mac = re.search(r"\blladdr (\S+)", entry)
+    state = re.search(r"\b[A-Z]{5,}\b", entry)
+    return Neighbour(address, mac[1] if mac else "", state[0] if state else "")
+
+
+def _read_default_routes(machine: Machine, family: str) -> str:
     # ip exits with 2 if this family has no routing table.
-    routes = checked.query(shell, ["ip", family, "route", "show", "default"], accept=checked.exit_codes(2))
-    route = re.search(r"\bvia (\S+) dev (\S+)", routes.stdout)
+    return checked.query(machine, ["ip", family, "route", "show", "default"], accept=checked.exit_codes(2)).stdout
+
+
+def _probe_gateway(machine: Machine, routes: str) -> Neighbour | None:
+    """Make the VM look for the MAC address of its gateway, if it has one. A router may well ignore pings."""
+    route = re.search(r"\bvia (\S+) dev (\S+)", routes)
     if route is None:
-        return False
-    gateway, device = route.groups()
-    host = f"[{gateway}%25{device}]" if ":" in gateway else gateway
-    shell.run(["curl", "-s", "--noproxy", "*", "--max-time", "1", f"http://{host}:{DISCARD_PORT}"])
-    return "lladdr" in checked.query(shell, ["ip", "neighbour", "show", "to", gateway]).stdout
+        return None
+    address, device = route.groups()
+    gateway = read_neighbour(machine, address)
+    if gateway.state == "REACHABLE":
+        return gateway
+    host = f"[{address}%25{device}]" if ":" in address else address
+    machine.run(["curl", "-s", "--noproxy", "*", "--max-time", "1", f"http://{host}:{DISCARD_PORT}"])
+    return read_neighbour(machine, address)
 
 
-def _resolves_name(shell: Shell) -> bool:
+def _reaches_gateway(family: str, machine: Machine) -> bool:
+    gateway = _probe_gateway(machine, _read_default_routes(machine, family))
+    return gateway is not None and gateway.mac != ""
+
+
+def find_gateway_fault(machine: Machine) -> str:
+    """Return why the VM has no working gateway, or "". A route without ARP, as through a tunnel, is no fault."""
+    routes = _read_default_routes(machine, "-4") or _read_default_routes(machine, "-6")
+    if not routes:
+        return "it has no default route"
+    gateway = _probe_gateway(machine, routes)
+    if gateway and gateway.state in ("INCOMPLETE", "FAILED"):
+        return f"its gateway {gateway.address} does not answer"
+    return ""
+
+
+def resolves_name(machine: Machine, timeout_s: int = 60) -> bool:
+    command = ["timeout", str(timeout_s), "getent", "hosts", TEST_NAME]
+    is_answer = checked.exit_codes(NAME_NOT_FOUND, TIMEOUT_EXPIRED)
     try:
-        lookup = checked.query(shell, ["getent", "hosts", TEST_NAME], accept=checked.exit_codes(2), timeout_s=60)
+        return checked.query(machine, command, accept=is_answer, timeout_s=timeout_s + SETTLE_TIMEOUT_S).exit_code == 0
     except TimedOut:
         return False
-    return lookup.exit_code == 0
+
+
+def fetch(machine: Machine, url: str) -> str:
+    """Return what the VM gets from a URL, or "" if the request fails. The certificate is not verified."""
+    return _curl(machine, url).stdout
+
+
+def is_port_open(machine: Machine, address: str, port: int) -> bool:
+    """Return whether the VM gets a TCP connection, however the server then responds."""
+    result = _curl(machine, "-o", "/dev/null", "-w", "%{remote_ip}", f"http://{address}:{port}")
+    if result.exit_code == CURL_TIMED_OUT:
+        return result.stdout != ""
+    return result.exit_code != CURL_REFUSED
+
+
+def _curl(machine: Machine, *arguments: str) -> CommandResult:
+    command = ["curl", "-sfk", "--noproxy", "*", "--max-time", str(REQUEST_TIMEOUT_S), *arguments]
+    return checked.query(machine, command, accept=checked.exit_codes(*CURL_FAILURES))
 
 
 ABILITIES: Mapping[str, Callable[[Shell], bool]] = {
     "reach its gateway": partial(_reaches_gateway, "-4"),
     "reach its IPv6 gateway": partial(_reaches_gateway, "-6"),
-    f"resolve the name {TEST_NAME}": _resolves_name,
+    f"resolve the name {TEST_NAME}": resolves_name,
 }
 
 

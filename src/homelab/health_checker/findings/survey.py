@@ -4,12 +4,16 @@ from dataclasses import dataclass, field
 
 from homelab.clients.proxmox.backups import LastBackup, find_backup_jobs, find_last_backup
 from homelab.clients.proxmox.parsers import BackupJob
+from homelab.clients.ssh.checked import Machine
+from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
+from homelab.errors import Failed
 from homelab.health_checker.checker import RECENT_BOOT_S
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.parsers import KubeObject
+from homelab.k3s_manager.cluster.server import GuestAgentShell
 from homelab.k3s_manager.workloads.pod_health import is_in_service
-from homelab.model import NodeFacts, Plan, VmFacts
+from homelab.model import TAG_UNFINISHED, NodeFacts, Plan, VmFacts
 from homelab.runtime.shared_reads import SharedReads
 
 
@@ -50,6 +54,41 @@ class Survey:
 
         enabled = (node for node in self.plan.all_facts if node.config.is_enabled)
         return frozenset(node.label for node in enabled if not (node.vm and is_settled(node.vm)))
+
+    @property
+    def relies_on_guest_agent(self) -> bool:
+        """Whether a VM has answered this command through its guest agent, but not over SSH."""
+        return self.k3s.servers.uses_guest_agent or bool(self.k3s.guests.without_ssh)
+
+    def may_ask(self, node: NodeFacts) -> bool:
+        """Return whether a check may run commands in this VM: it is in the cluster, responds, and is not busy."""
+        vm = node.found
+        cluster = self.plan.k3s
+        is_outside = not cluster.is_wanted or (cluster.is_known and cluster.node_of(vm) is None)
+        if is_outside or vm.status.lock or TAG_UNFINISHED in vm.config.tags:
+            return False
+        return self.reads.get(f"response of {node.label}", lambda: self.k3s.is_responsive(vm))
+
+    def log_in(self, node: NodeFacts) -> Shell:
+        """Return a shell on the VM. All checks share one attempt to log in. Raises Failed."""
+        guests = self.k3s.guests
+        vm = node.found
+        return self.reads.get(
+            f"login to {node.label}", lambda: guests.session(vm) or guests.connect_directly(node.config, vm)
+        )
+
+    def reach(self, node: NodeFacts) -> Machine:
+        """Return a way to run commands in the VM: SSH, or the guest agent if only that responds. Raises Failed."""
+        vm = node.found
+        agent = GuestAgentShell(self.context.pve, vm.node, vm.vmid)
+        if self.k3s.servers.uses_guest_agent or vm.config.uuid in self.k3s.guests.without_ssh:
+            return agent
+        try:
+            return self.log_in(node)
+        except Failed:
+            if vm.config.uuid in self.k3s.guests.without_ssh:
+                return agent
+            raise
 
     def list_objects(self, path: str) -> list[KubeObject]:
         """Return the objects at a path of the Kubernetes API, which is read once for all checks. Raises Failed."""
