@@ -80,6 +80,7 @@ class Week:
         *,
         is_troubled: bool,
         is_slow: bool = False,
+        virtual_ip: str | None = None,
     ) -> None:
         self.lab = lab
         self.clock = clock
@@ -87,6 +88,7 @@ class Week:
         self.receiver = receiver
         self.is_troubled = is_troubled
         self.is_slow = is_slow
+        self.virtual_ip = virtual_ip
         self.interval = DEFAULT_MINUTES
         self.runs: list[Run] = []
 
@@ -96,7 +98,15 @@ class Week:
         self.lab.reset("self-founded", servers=1)
         url = self.receiver.url
         hung_vm = "rebuild" if self.is_slow else None  # the value with which a mistake would cost the most
-        self.lab.write_env(self.home / ".env", NOTIFY_URL=f"{url}/notify", PING_URL=f"{url}/ping", HUNG_VM=hung_vm)
+        self.lab.write_env(
+            self.home / ".env",
+            NOTIFY_URL=f"{url}/notify",
+            PING_URL=f"{url}/ping",
+            HUNG_VM=hung_vm,
+            K3S_VIP=self.virtual_ip,
+        )
+        if self.virtual_ip:
+            run_homelab(self.home, self.clock, "--yes")
         local = time.localtime(self.clock.now())
         self.clock.advance(60 * ((120 + minutes.start - 60 * local.tm_hour - local.tm_min) % DAY))
         began_at = self.clock.now() - 60 * minutes.start
@@ -245,6 +255,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("kind", choices=("quiet", "troubled", "slow"))
     parser.add_argument("--every", type=int, default=DEFAULT_MINUTES, metavar="MINUTES", help="the schedule's interval")
     parser.add_argument("--hours", type=int, default=7 * 24, help="play only the first hours")
+    parser.add_argument("--virtual-ip", action="store_true", help="give the cluster a virtual IP")
 
 
 def main(arguments: argparse.Namespace) -> int:
@@ -260,7 +271,10 @@ def main(arguments: argparse.Namespace) -> int:
         patch("homelab.guest.access.login.SUDO_TIMEOUT_S", 2),  # this timeout is in real time
     ):
         kind = arguments.kind
-        week = Week(lab, clock, Path(home), receiver, is_troubled=kind == "troubled", is_slow=kind == "slow")
+        address = lab.network.guest(200) if arguments.virtual_ip else None
+        week = Week(
+            lab, clock, Path(home), receiver, is_troubled=kind == "troubled", is_slow=kind == "slow", virtual_ip=address
+        )
         week.play(range(0, 60 * arguments.hours, arguments.every), _print_run)
         counts = week.count()
     for count in counts:
