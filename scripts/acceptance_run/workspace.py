@@ -10,10 +10,10 @@ from typing import NamedTuple
 from acceptance_run.settings import UserSettings, is_setting
 from homelab.cli.commands.init.env_text import EnvSetting, render_block
 from homelab.config import env_file
-from homelab.context.lifecycle import state_root
 from homelab.model.settings import Via
 from homelab.operations.kubeconfig import OUTPUT_VARIABLE
 from homelab.runtime import private_files
+from homelab.runtime.home_dir import state_root
 from homelab.state.directory import hold_lock
 
 _NO_CRONTAB = "#!/bin/sh\necho 'no crontab for this test' >&2\nexit 1\n"

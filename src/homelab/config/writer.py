@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from homelab.config import env_file, files
-from homelab.runtime import activity
+from homelab.config import env_copies, env_file, files
+from homelab.runtime import activity, private_files
 
 # --- reading ----------------------------------------------------------------------------------------------------------
 
@@ -50,7 +50,7 @@ def is_in_environment(key: str) -> bool:
 
 
 def set_key(path: Path, key: str, value: str, backup_suffix: str) -> Path:
-    """Write `key=value` into the file, and return the path of the backup, FILE.SUFFIX.
+    """Write `key=value` into the file, and return the path of the backup, which is named FILE.SUFFIX.
 
     Raises OSError or UnicodeDecodeError, in which case the file is unchanged.
     """
@@ -78,7 +78,7 @@ def rewrite(path: Path, text: str, backup_suffix: str) -> Path:
 
 
 def _write(path: Path, old: bytes, new: bytes, backup_suffix: str) -> Path:
-    """Save `old` as a backup beside the file, overwrite the file with `new`, and return the backup's path.
+    """Save `old` as a backup in the state directory, overwrite the file with `new`, and return the backup's path.
 
     The file is written in place rather than replaced, because it may be a symbolic link, belong to a group, or be
     bind-mounted into a container.
@@ -87,8 +87,10 @@ def _write(path: Path, old: bytes, new: bytes, backup_suffix: str) -> Path:
     # Backups that are made within the same second have the same suffix, so the later ones are numbered.
     name = f"{path.name}.{backup_suffix}"
     names = [name, *(f"{name}-{number}" for number in range(1, 100))]
-    backup = next(candidate for candidate in map(path.with_name, names) if not os.path.lexists(candidate))
+    directory = env_copies.locate_directory(path)
+    backup = next(candidate for candidate in map(directory.joinpath, names) if not os.path.lexists(candidate))
     with path.open("r+b"):  # Fail before creating a backup if the file is not writable.
+        private_files.create_directory(directory)
         os.close(os.open(backup, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
     try:
         _overwrite(backup, old)

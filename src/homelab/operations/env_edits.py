@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from homelab.config import writer
+from homelab.config.files import format_for_shell
 from homelab.context import Context
 from homelab.context.prompts import Prompter
 from homelab.errors import NodeFailed, run_hint
@@ -48,5 +49,5 @@ def offer(
     except NodeFailed as error:
         context.report.problem(error.problem, "warning")
         return False
-    context.report.say(f"Updated .env (backup: {backup.name}).")
+    context.report.say(f"Updated .env (backup: {format_for_shell(backup)}).")
     return True

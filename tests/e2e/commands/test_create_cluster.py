@@ -358,7 +358,7 @@ def test_env_on_a_full_disk_is_a_failure_that_names_the_line_and_leaves_no_empty
     assert founded.exit_code == 3, founded.text
     assert f"cannot write {small_home.env_file}: No space left on device" in founded.err
     assert f"so that later runs find the cluster: {KEY}=" in founded.err
-    assert [file.read_bytes() for file in small_home.homelab.home.glob(".env*")] == [before]
+    assert [file.read_bytes() for file in small_home.homelab.home.rglob(".env*")] == [before]
 
 
 # --- the kubeconfig ---------------------------------------------------------------------------------------------------

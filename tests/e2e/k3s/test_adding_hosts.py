@@ -170,7 +170,7 @@ def test_new_machine_is_added_to_env_and_a_run_creates_its_vm_and_touches_no_oth
         "MEMORY_RATIO_3": "0.5",
         "NETWORK_IFACES_3": "vmbr0",
     }
-    (kept,) = file.parent.glob("home.env.*")
+    (kept,) = homelab.home.glob("state/homelab/env/*/home.env.*")
     assert kept.read_text() == before
     assert kept.name in made.out
     assert "pve3  ok" in made.out
@@ -221,7 +221,7 @@ def test_machine_that_env_names_in_any_way_is_not_proposed_again(homelab, writte
     assert NOTHING_NEW in run.out
     assert run.out.endswith(f"homelab.main --env {file}\n")
     assert file.read_bytes() == before
-    assert list(file.parent.glob("home.env*")) == [file]
+    assert list(file.parent.rglob("home.env*")) == [file]
 
 
 def test_number_of_a_node_that_is_commented_out_is_not_given_again(homelab, written):

@@ -165,7 +165,7 @@ def test_changed_host_keys_are_asked_about_and_the_old_env_is_kept_with_its_secr
 
     assert "presented a host key that has changed" in run.err and not re.search("Which .* replaces", run.err)
     assert "Nothing was changed" in run.out and "mine" not in run.text
-    assert [one.read_text() for one in homelab.home.glob("home.env.*")] == [before]
+    assert [one.read_text() for one in homelab.home.rglob("home.env.*")] == [before]
     assert home.settings["CLOUD_PASSWORD"] == r"'it\'s mine'" and "PROXMOX_CA_BUNDLE" not in home.settings
 
 
@@ -191,7 +191,7 @@ def test_fewer_nodes_without_a_terminal_require_placement_and_the_restore_resume
     run = home.restore("--yes", *options)
 
     assert run.exit_code == 0, run.text
-    assert home.tokens() == ["homelab"] and len(list(homelab.home.glob("home.env.*"))) == 1
+    assert home.tokens() == ["homelab"] and len(list(homelab.home.rglob("home.env.*"))) == 1
     assert (home.settings["NODE_ENABLED_2"], home.settings["NODE_ENABLED_3"], voters(lab)) == ("0", "0", [FIRST])
     home.assert_is_back(FIRST)
 

@@ -23,6 +23,7 @@ KEPT = ("name", "vm_name", "host", "ssh_port", "disk_storage", "bridges", "vmid"
 @pytest.fixture
 def move(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     file = tmp_path / ".env"
     file.write_text("".join(f"{key}_{n}={text}\n" for n, block in BLOCKS.items() for key, text in block.items()))
 

@@ -5,9 +5,14 @@ from errno import ENOSPC
 
 import pytest
 
-from homelab.config.writer import set_key, with_key
+from homelab.config.writer import rewrite, set_key, with_key
 
 KEY = "K3S_EXISTING_NODE_IP"
+
+
+@pytest.fixture(autouse=True)
+def _state_directory(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
 
 
 @pytest.mark.parametrize(
@@ -39,7 +44,8 @@ def test_file_keeps_its_encoding_and_mode_and_is_backed_up(tmp_path, encoding):
 
     assert path.read_bytes() == before + f"{KEY}=10.0.0.1\n".encode()
     assert path.stat().st_mode & 0o777 == 0o640
-    assert (kept, kept.read_bytes(), kept.stat().st_mode & 0o777) == (tmp_path / ".env.old", before, 0o600)
+    assert (kept.name, kept.read_bytes(), kept.stat().st_mode & 0o777) == (".env.old", before, 0o600)
+    assert kept.is_relative_to(tmp_path / "state/homelab")
 
 
 def test_utf_16_becomes_utf_8(tmp_path):
@@ -53,13 +59,13 @@ def test_utf_16_becomes_utf_8(tmp_path):
 
 def test_backup_copy_never_overwrites_another_file(tmp_path):
     path = tmp_path / ".env"
-    path.write_text("NODE_1=pve\n")
-    (tmp_path / ".env.old").write_text("mine")
+    path.write_text("mine")
+    first = rewrite(path, "NODE_1=pve\n", "old")
 
     backup = set_key(path, KEY, "10.0.0.1", "old")
 
     assert (backup.name, backup.read_text()) == (".env.old-1", "NODE_1=pve\n")
-    assert (tmp_path / ".env.old").read_text() == "mine"
+    assert first.read_text() == "mine"
 
 
 def test_file_is_unchanged_if_the_disk_is_full(tmp_path, monkeypatch):
@@ -76,4 +82,4 @@ def test_file_is_unchanged_if_the_disk_is_full(tmp_path, monkeypatch):
     with pytest.raises(OSError, match="No space left"):
         set_key(path, KEY, "10.0.0.1", "old")
 
-    assert {file.name: file.read_text() for file in tmp_path.iterdir()} == {".env": "NODE_1=pve\n"}
+    assert {file.name: file.read_text() for file in tmp_path.rglob(".env*")} == {".env": "NODE_1=pve\n"}

@@ -24,7 +24,6 @@ from homelab.clients.ssh.host_keys import (
 from homelab.clients.ssh.retry import no_retries
 from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
-from homelab.context.lifecycle import state_root
 from homelab.errors import (
     FORBIDDEN,
     ChangedIdentity,
@@ -57,6 +56,7 @@ from homelab.planning.guards.proxmox import unlock_cure
 from homelab.planning.specification import vm_spec
 from homelab.planning.specification.data_disk import find_data_drive
 from homelab.runtime.clock import Backoff, Wait, wait_for
+from homelab.runtime.home_dir import state_root
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
 from homelab.state.legacy import host_keys

@@ -6,9 +6,9 @@ from pathlib import Path
 
 from homelab.config.files import file_path
 from homelab.config.parsers import BadValue
-from homelab.context.lifecycle import state_root
 from homelab.k3s_manager.backup import directory
 from homelab.model.settings import Config
+from homelab.runtime.home_dir import state_root
 from homelab.runtime.invocation import PACKAGE
 
 _FILE_KEYS = (

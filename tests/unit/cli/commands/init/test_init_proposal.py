@@ -368,7 +368,8 @@ def test_storage_of_a_further_node_is_the_usual_one_if_it_has_room():
         ("A=1\n".encode("utf-16") + b"C=3\n", "A=1\n".encode("utf-16") + b"C=3\n\nB=2\n"),
     ],
 )
-def test_lines_are_added_in_the_encoding_and_line_ends_of_the_file(tmp_path, before, after):
+def test_lines_are_added_in_the_encoding_and_line_ends_of_the_file(tmp_path, monkeypatch, before, after):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     path = tmp_path / ".env"
     path.write_bytes(before)
     path.chmod(0o640)

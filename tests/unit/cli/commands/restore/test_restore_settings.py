@@ -65,7 +65,7 @@ def test_invalid_env_is_backed_up_and_replaced_by_that_of_the_backup(env_file, m
     settings = write_settings(env_file)
 
     assert [(node.name, node.host) for node in settings.nodes] == [("pve1", PVE1.address)]
-    assert [path.read_text() for path in env_file.parent.glob(".env.*")] == ["PROXMOX_PORT=none\n"]
+    assert [path.read_text() for path in env_file.parent.rglob(".env.*")] == ["PROXMOX_PORT=none\n"]
 
 
 @pytest.mark.parametrize("path", ["~/gone/k3s.yaml", "~someone/k3s.yaml"])
