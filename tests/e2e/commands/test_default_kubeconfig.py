@@ -111,6 +111,22 @@ def test_file_that_homelab_wrote_follows_a_new_cluster_until_the_user_changes_it
     assert authority_in(default) == (first if is_changed else authority_in(homelab.home / "kubeconfig"))
 
 
+def test_every_file_that_homelab_wrote_is_renewed_even_if_one_cannot_be_written(homelab, default):
+    usual, extra, stuck = (homelab.home / name for name in ("kubeconfig", "extra", "stuck"))
+    homelab("kubeconfig")
+    for file in (extra, stuck):
+        homelab("kubeconfig", "--output", str(file))
+    current = usual.read_text()
+    for file in (default, extra, stuck):
+        file.write_text(re.sub(r"(client-certificate-data:) \S+", r"\1 b2xk", current))
+    (homelab.home / ".stuck.new").mkdir()
+
+    run = homelab("kubeconfig", "--output", str(usual))
+
+    assert (run.exit_code, default.read_text(), extra.read_text()) == (0, current, current)
+    assert f"warning: {stuck} cannot be written" in run.err
+
+
 def test_cluster_of_a_second_env_does_not_replace_the_first(lab, homelab, default):
     homelab("kubeconfig")
     first = default.read_text()

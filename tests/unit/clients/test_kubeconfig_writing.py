@@ -7,7 +7,15 @@ from unittest.mock import Mock
 import pytest
 import yaml
 
-from homelab.clients.kubeconfig import CONTEXT_NAME, add_context, merge_context
+from homelab.clients.kubeconfig import (
+    CONTEXT_NAME,
+    DefaultKubeconfig,
+    add_context,
+    merge_context,
+    parse_credentials,
+    render_standalone,
+    renew_credentials,
+)
 from homelab.errors import Failed
 
 URL = "https://192.0.2.1:6443"
@@ -136,3 +144,56 @@ def test_full_disk_is_reported_and_leaves_the_kubeconfig_as_it_was(tmp_path, mon
 
     assert "--output" in failed.value.cure
     assert (list(tmp_path.iterdir()), path.read_text()) == ([path], before)
+
+
+@pytest.mark.parametrize(
+    ("kind", "key"),
+    [
+        *(("user", key) for key in ("tokenFile", "client-key", "exec", "as")),
+        *(("cluster", key) for key in ("proxy-url", "certificate-authority", "insecure-skip-tls-verify")),
+    ],
+)
+def test_only_the_ca_and_embedded_credentials_are_taken_from_a_server(tmp_path, kind, key):
+    (tmp_path / "marker").write_text("private")
+    document = kubeconfig(("default", "b3Vycw=="))
+    document[f"{kind}s"][0][kind][key] = "marker"
+    text = yaml.safe_dump(document)
+
+    add_context(tmp_path / "config", text, URL)
+
+    assert "marker" not in (tmp_path / "config").read_text() + render_standalone(text, URL)
+    assert parse_credentials(text, tmp_path / "k3s.yaml").key_pem is None
+
+
+RENEWED = yaml.safe_dump(with_user(NEW, {"token": "new"}))
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_renewal_changes_only_the_credentials_that_homelab_added(tmp_path, is_edited):
+    document = kubeconfig((CONTEXT_NAME, "a"), ("homelab-2", "ours"), ("viewer", "ours"), current="viewer")
+    document["contexts"][1]["name"] = "renamed"
+    default = DefaultKubeconfig(tmp_path / "config", "env")
+    default.write(yaml.safe_dump(document), may_create=True)
+    default.path.write_text(default.path.read_text() + "\n" * is_edited)
+
+    assert [renew_credentials(default.path, RENEWED, default) for _ in range(2)] == [True, False]
+
+    document["users"][1]["user"] = {"token": "new"}
+    assert yaml.safe_load(default.path.read_text()) == document
+    assert default.is_ours() != is_edited
+
+
+@pytest.mark.parametrize(
+    "document",
+    [
+        pytest.param([1], id="no kubeconfig"),
+        pytest.param(with_user(kubeconfig((CONTEXT_NAME, "ours")), {"exec": {}}), id="another type of login"),
+        pytest.param({**kubeconfig((CONTEXT_NAME, "ours")), "contexts": []}, id="no context"),
+    ],
+)
+def test_renewal_skips_a_file_without_a_user_of_homelab(tmp_path, document):
+    path = tmp_path / "config"
+    path.write_text(yaml.safe_dump(document))
+
+    assert not renew_credentials(path, RENEWED, DefaultKubeconfig(path, "env"))
+    assert yaml.safe_load(path.read_text()) == document

@@ -17,8 +17,9 @@ def add_arguments(parser: CommandParser) -> None:
     """Declare the help text and the arguments of the command."""
     parser.description = (
         "Add the k3s cluster to ~/kubeconfig. If ~/.kube/config does not exist, create\n"
-        "it too, so that kubectl works without options. A ~/.kube/config that homelab\n"
-        "did not write is never changed."
+        "it too, so that kubectl works without options. The credentials last for a year.\n"
+        "This command renews them in every file to which homelab has added the cluster,\n"
+        "and keeps your other entries."
     )
     parser.epilog = TASK_EXIT_CODES
     add_shared_options(parser, "--output", hidden=("--node",))
