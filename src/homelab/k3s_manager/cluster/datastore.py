@@ -9,6 +9,7 @@ from homelab.clients.ssh.shell import OutputSink, Shell
 from homelab.errors import Failed, Locked, NodeFailed, run_hint
 from homelab.k3s_manager.cluster import k3s_config
 from homelab.k3s_manager.cluster.server import K3S, K3sServer, last_line
+from homelab.runtime.invocation import quote_for_ssh
 
 SAVE_TIMEOUT_S = 180
 COPY_TIMEOUT_S = 600
@@ -113,7 +114,7 @@ def fetch_sqlite(shell: Shell, settings: k3s_config.K3sSettings, write: OutputSi
                 f"{server.where}: {last_line(result.stderr or result.stdout)}",
                 run_hint(
                     "The server needs python3 and enough free space for a copy. To check both, run:",
-                    f"{shell.login} 'python3 -V; sudo df -h {server_dir}'",
+                    f"{shell.login} 'python3 -V; sudo df -h' {quote_for_ssh(server_dir)}",
                 ),
             )
         download(shell, copy, write)

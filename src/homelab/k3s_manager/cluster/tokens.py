@@ -1,6 +1,7 @@
 """Reads, creates and deletes the tokens that machines use to join the cluster."""
 
 import re
+import shlex
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -53,7 +54,8 @@ def read_tokens(
     Releases before August 2022 write no agent-token: agents then get the server token.
     """
     files = tuple(f"{data_dir}/{name}" for name in TOKEN_FILES)
-    result = server.attempt(["sudo", "-n", "cat", *files])
+    read_files = ["sudo", "-n", "cat", *files]
+    result = server.attempt(read_files)
     _hide_tokens(result.stdout, hide)
     lacks_agent_token = result.stdout != "" and checked.missing_paths(result) and files[1] in result.stderr
     if result.exit_code and not lacks_agent_token:
@@ -62,7 +64,7 @@ def read_tokens(
             f"{server.where}: {last_line(result.stderr)}",
             run_hint(
                 "Check that K3S_EXISTING_NODE_IP is a k3s server and that the user can run sudo without a password:",
-                f"{server.remote.login} 'sudo -n cat {' '.join(files)}'",
+                f"{server.remote.login} {shlex.quote(shlex.join(read_files))}",
             ),
             status=result.exit_code,
         )

@@ -13,7 +13,7 @@ from homelab.errors import UnusableDisk, join_hints, run_hint
 from homelab.guest.storage.fstab import DATA_MOUNT
 from homelab.guest.storage.mounts import read_mounts
 from homelab.model import VmFacts
-from homelab.runtime.invocation import command
+from homelab.runtime.invocation import command, quote_for_ssh
 
 CHECK_TIMEOUT_S = 3600
 """A clean file system takes a moment. Only one that has recorded errors is read in full."""
@@ -58,7 +58,9 @@ def damaged_disk_error(vm: VmFacts, device: str, why: str, last_resort: str = ""
             f"A repair can discard files, so first back up the VM, or take a snapshot on {vm.node}:",
             f"qm snapshot {vm.vmid} {SNAPSHOT}",
         ),
-        run_hint("Then repair the file system:", command("ssh", vm.config.name, f"sudo e2fsck -fy {device}")),
+        run_hint(
+            "Then repair the file system:", command("ssh", vm.config.name, f"sudo e2fsck -fy {quote_for_ssh(device)}")
+        ),
         run_hint("To start k3s afterwards, run:", command()),
         run_hint(
             f"Files that have lost their names are in {DATA_MOUNT}/lost+found. If your apps work, delete the snapshot:",
