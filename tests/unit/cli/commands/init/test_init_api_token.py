@@ -32,6 +32,15 @@ def test_existing_token_of_that_name_is_not_removed():
     assert token_actions(shell) == ["add"]
 
 
+def test_refusal_is_quoted_with_the_way_to_use_another_token():
+    shell = node(done(stderr="a token must expire", exit_code=255))
+
+    with pytest.raises(Refused, match="a token must expire") as refused:
+        create_and_save(shell, "homelab", Mock(), Mock())
+
+    assert "API_TOKEN='root@pam!homelab=SECRET'" in refused.value.cure
+
+
 @pytest.mark.parametrize("output", ["{}", "value: canary"])
 def test_token_whose_secret_cannot_be_read_is_removed_and_not_quoted(output):
     shell = node(done(output), done())
