@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shutil
 import sys
+import uuid
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -361,7 +362,10 @@ def _delete(stage: Stage) -> None:
 def _old_env(stage: Stage) -> None:
     """Use a .env that was written for the older script, without changing it."""
     stage.take_env(OLD_ENV)
-    stage.lab.accept_token(str(dotenv_values(OLD_ENV)["API_TOKEN"]))
+    published = str(dotenv_values(OLD_ENV)["API_TOKEN"])
+    token = f"{published.partition('=')[0]}={uuid.uuid4()}"  # every local user can reach the emulator's API
+    stage.env_path.write_text(stage.env_path.read_text().replace(published, token))
+    stage.lab.accept_token(token)
     variables = ", ".join(stage.variables)
     stage.narrate(f"This .env names real hosts. These variables redirect it to the emulator: {variables}.")
     stage.homelab()

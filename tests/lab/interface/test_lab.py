@@ -207,3 +207,13 @@ def test_what_fails_inside_the_emulator_is_reported_at_the_next_reset(is_shared:
         with pytest.raises(LabBroken, match="KeyError"):
             lab.reset()
         lab.reset()
+
+
+def test_same_seed_gives_a_new_token_another_secret(lab):
+    secrets = set()
+    for _ in range(2):
+        lab.reset("bare")
+        lab.shell("pve1", "pveum user token add root@pam new")
+        secrets.add(lab.look(lambda world: world.tokens["root@pam!new"].secret))
+
+    assert len(secrets) == 2

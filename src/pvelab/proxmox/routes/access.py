@@ -141,7 +141,7 @@ def create_token(call: Call) -> dict[str, Any]:
     name, params = call.params["tokenid"], call.params
     if name in _tokens(call):
         raise bad_parameter("tokenid", "Token already exists.")
-    secret = str(uuid.UUID(int=call.world.random.getrandbits(128), version=4))
+    secret = str(uuid.uuid4())  # not from the seeded generator, because every local user can reach the API
     token = Token(params["userid"], name, secret, params.get("privsep", "1") == "1", int(params.get("expire", 0)))
     token.comment = params.get("comment", "")
     call.world.tokens[token.tokenid] = token
