@@ -42,3 +42,7 @@ def test_run_that_starts_the_only_server_quotes_why_it_exits(
     assert run.exit_code == 3, run.text
     assert "apiserver exited: open /etc/audit.yaml: no such file or directory" in run.err
     assert shared_clock.now() - began < 180
+    assert "k3s exits on" not in homelab("status", **settings).out  # the VM may still be booting
+    lab.wait_until(lambda: shared_clock.now() - began > 360, timeout_s=400)
+    for command in ("status", "--cron"):
+        assert "open /etc/audit.yaml: no such file or directory" in homelab(command, **settings).text

@@ -1,4 +1,4 @@
-"""Whether a VM whose guest agent is silent counts as hung while k3s does not answer."""
+"""While k3s does not answer: whether a VM with a silent guest agent counts as hung, and why a server exits."""
 
 from unittest.mock import Mock
 
@@ -6,8 +6,9 @@ import pytest
 
 from homelab.errors import Problem, Refused
 from homelab.health_checker import diagnosis
-from homelab.model import Facts, K3sFacts, Verdict
+from homelab.model import TAG_SERVER, Facts, K3sFacts, Verdict
 from homelab.state.records import hangs
+from support.fake_shell import FakeShell, done
 from unit.builders import node_facts, vm
 from unit.contexts import context
 
@@ -36,3 +37,25 @@ def test_vm_hangs_only_if_it_is_known_to_have_an_agent_and_no_port_is_open(
     (node,) = diagnosis.diagnose(run, Mock(), Facts((node_facts(Verdict.JOINING, found),), DOWN)).nodes
 
     assert (node.is_silent, node.is_hung) == (is_silent, is_hung)
+
+
+@pytest.mark.parametrize(
+    ("level", "message", "is_quoted", "has_cure"),
+    [
+        ("fatal", "bootstrap data already found and encrypted with different token", True, True),
+        ("fatal", "something new", True, False),
+        ("fatal", "leaderelection lost", False, False),
+        ("info", "Starting k3s", False, False),
+    ],
+)
+def test_outage_quotes_the_fatal_line_unless_the_server_only_misses_the_others(level, message, is_quoted, has_cure):
+    log = f'k3s.service: Scheduled restart job, restart counter is at 9.\nlevel={level} msg="{message}"\n'
+    k3s = Mock()
+    k3s.guests.has_blocked_disks.return_value = False
+    k3s.guests.connect_once.return_value = FakeShell(lambda *_: done(log))
+    k3s.addresses.last_known.return_value = ()
+    server = node_facts(Verdict.JOINING, vm({"tags": TAG_SERVER}))
+
+    outage = diagnosis.diagnose(context(Mock()), k3s, Facts((server,), DOWN)).k3s.problem
+
+    assert (message in outage.why, bool(outage.cure)) == (is_quoted, has_cure)
