@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -17,6 +18,7 @@ from homelab.config import (
     load_without_file,
     skip_foreign_file,
 )
+from homelab.config.files import is_writable_by_others
 from homelab.errors import ConfigError
 from homelab.model.settings import NotificationConfig, Via
 from homelab.runtime import invocation
@@ -384,6 +386,45 @@ def test_first_file_is_not_skipped_for_another_of_the_same_kind(project, text):
         (project / directory / ".env").write_text(text)
 
     assert [skip_foreign_file(None, is_read_only=value) for value in (True, False)] == [None, None]
+
+
+def test_file_that_others_may_write_is_read_only_if_it_is_named_or_alone(project):
+    stray = project / "elsewhere/.env"
+    stray.write_text(NODE.format("stray"))
+    stray.chmod(0o666)
+    assert load(None, Via.AUTO, {}).file == stray
+
+    (project / "home/.config/homelab/.env").write_text(NODE.format("own"))
+
+    assert load(stray, Via.AUTO, {}).file == load(None, Via.AUTO, {"HOMELAB_ENV": str(stray)}).file == stray
+    with pytest.raises(ConfigError, match="other users may write it"):
+        load(None, Via.AUTO, {})
+    with pytest.raises(ConfigError, match="other users may write it"):
+        skip_foreign_file(None, is_read_only=True)
+
+
+@pytest.mark.parametrize(
+    ("mode", "owner", "link_owner", "group", "is_writable"),
+    [
+        pytest.param(0o644, 1000, 1000, "staff", False, id="own"),
+        pytest.param(0o644, 0, 0, "root", False, id="of root"),
+        pytest.param(0o600, 1001, 1001, "ann", False, id="of the caller of sudo"),
+        pytest.param(0o664, 1000, 1000, "ann", False, id="private group"),
+        pytest.param(0o664, 1000, 1000, "staff", True, id="shared group"),
+        pytest.param(0o664, 1000, 1000, KeyError, True, id="unknown group"),
+        pytest.param(0o644, 1002, 1002, "ann", True, id="of another user"),
+        pytest.param(0o600, 1000, 1002, "ann", True, id="link of another user"),
+    ],
+)
+def test_owner_and_mode_decide_whether_others_may_write(monkeypatch, mode, owner, link_owner, group, is_writable):
+    monkeypatch.setattr("os.geteuid", lambda: 1000)
+    monkeypatch.setenv("SUDO_UID", "1001")
+    path = Mock(spec=Path, owner=lambda: "ann")
+    path.stat.return_value = SimpleNamespace(st_mode=mode, st_uid=owner)
+    path.lstat.return_value = SimpleNamespace(st_uid=link_owner)
+    path.group.side_effect = [group]
+
+    assert is_writable_by_others(path) == is_writable
 
 
 def test_file_is_found_from_a_directory_that_was_deleted(project):
