@@ -32,6 +32,18 @@ def test_no_other_vmid_is_used_if_the_configured_one_is_taken_during_the_run(
     assert [vm["config"]["name"] for vm in lab.snapshot()["vms"].values()] == ["theirs"]
 
 
+def test_vmid_that_proxmox_does_not_give_out_again_is_replaced_unless_env_sets_it(lab: Lab, homelab: Homelab) -> None:
+    refusal = "unable to create VM 100 - guest ID 100 was used before"
+    lab.fault("on", do="error", method="POST", path="/nodes/pve1/qemu", status=500, text=refusal, times=2)
+    one_vm = {"NODE_ENABLED_2": "0", "NODE_ENABLED_3": "0", **NO_JOIN}
+
+    refused = homelab(VMID_1="100", **one_vm)
+    run = homelab(**one_vm)
+
+    assert (refused.exit_code, "Set VMID_n to a new ID" in refused.err) == (1, True), refused.text
+    assert (run.exit_code, list(lab.snapshot()["vms"])) == (0, [101]), run.text
+
+
 def test_creation_fails_if_every_chosen_vmid_is_taken_first(lab: Lab, homelab: Homelab, via: str) -> None:
     def take() -> None:
         vmid = max(lab.snapshot()["vms"], default=99) + 1

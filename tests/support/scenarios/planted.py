@@ -125,7 +125,7 @@ FAULTS: tuple[Fault, ...] = (
     ),
     Fault(
         "newer-release",
-        broken("other-release", version="9.9.1"),
+        broken("other-release", version="10.0.1"),
         EVERY,
         "is newer than the versions that homelab knows",
         "homelab",

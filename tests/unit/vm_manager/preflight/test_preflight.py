@@ -290,7 +290,7 @@ def test_node_that_gets_no_new_vm_is_not_even_asked(action: Action) -> None:
 
 
 @pytest.mark.parametrize(
-    ("version", "warns"), [("8.2.2", ""), ("9.2.11", ""), ("9.3.1", "newer"), ("x", "unknown Proxmox VE version")]
+    ("version", "warns"), [("8.2.2", ""), ("9.3.1", ""), ("10.0.1", "newer"), ("x", "unknown Proxmox VE version")]
 )
 def test_release_that_is_known_is_fine_and_a_newer_one_is_reported(version: str, warns: str) -> None:
     told = check_release("pve1", replace(HOST, version=version))
@@ -300,7 +300,7 @@ def test_release_that_is_known_is_fine_and_a_newer_one_is_reported(version: str,
 
 @pytest.mark.parametrize("version", ["8.1.10", "7.4-3"])
 def test_release_before_the_oldest_is_refused(version: str) -> None:
-    with pytest.raises(NodeFailed, match=r"is too old: homelab supports versions 8\.2 to 9\.2"):
+    with pytest.raises(NodeFailed, match=r"is too old: homelab supports versions 8\.2 to 9\.x"):
         check_release("pve1", replace(HOST, version=version))
 
 
