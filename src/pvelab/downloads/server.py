@@ -39,6 +39,7 @@ class Damage(enum.Enum):
     WEB_PAGE = "web-page"
     INSTALLER = "installer"
     MISSING = "missing"
+    UNAVAILABLE = "unavailable"
 
 
 @dataclass(slots=True)
@@ -115,6 +116,8 @@ class Sources:
         file = self._file(path)
         if path not in self._published or damage is Damage.MISSING or not file.is_file():
             return self._logged(request, web.Response(status=404, text="404 page not found\n"))
+        if damage is Damage.UNAVAILABLE:
+            return self._logged(request, web.Response(status=503))
         if damage is Damage.WEB_PAGE:
             return self._logged(request, web.Response(text=_LOGIN_PAGE, content_type="text/html"))
         content = _DAMAGED.get(damage, bytes)(file.read_bytes())

@@ -10,6 +10,7 @@ from pvelab.catalogue import UnknownChoice
 from pvelab.downloads.openpgp import SigningKey
 from pvelab.downloads.qcow2 import qcow2_image
 from pvelab.downloads.server import IMAGE_FOLDER, SIGNATURE_PATH, SUMS_PATH, Damage
+from pvelab.guest.ubuntu import NEXT_OS_RELEASE
 from pvelab.network.credentials import IMAGE_KEY_MADE_AT, new_image_key
 from pvelab.spec import DAY_S, IMAGE_BYTES
 
@@ -44,7 +45,7 @@ def sums_broken(site: Site, how: str) -> None:
     how is one of: missing, unsigned, altered (a checksum was changed), garbled (the signature is corrupt), web-page
     (instead of the signature), other-key (signed by a key that is not in .env), expired-key and revoked-key (according
     to the key file), weak (signed with SHA-1), expired (the signature has expired), unlisted (the signed list omits the
-    image).
+    image), unavailable (the server answers 503).
     """
     _chosen(how, _SUMS_FAULTS)(site)
 
@@ -52,6 +53,8 @@ def sums_broken(site: Site, how: str) -> None:
 def image_renewed(site: Site, days: int = 30, name: str = "") -> None:
     """The image is replaced by a build that is `days` newer, with its own signed checksums and perhaps a new `name`."""
     newer = qcow2_image(IMAGE_BYTES, seed=days)
+    if name.startswith("resolute"):
+        newer = newer[: -len(NEXT_OS_RELEASE)] + NEXT_OS_RELEASE
     built_at = site.image_built_at + days * DAY_S
     site.sources.publish_image(name or site.spec.image_name, newer, site.image_key, built_at)
     site.repairs.append(site.publish_image)
@@ -104,6 +107,7 @@ def _show(site: Site, key: SigningKey) -> None:
 _SUMS_FAULTS: dict[str, Callable[[Site], None]] = {
     "missing": lambda site: _withdraw(site, SUMS_PATH),
     "unsigned": lambda site: _withdraw(site, SIGNATURE_PATH),
+    "unavailable": lambda site: _damage(site, SUMS_PATH, Damage.UNAVAILABLE),
     "altered": _alter,
     "garbled": _garble,
     "web-page": lambda site: _damage(site, SIGNATURE_PATH, Damage.WEB_PAGE),

@@ -442,7 +442,11 @@ class Guests:
             return None
         if volume not in self._disks and _is_bootable(volume):
             is_lean = bool(self.defects.of(ALL, Defect.LEAN_IMAGE))
-            self._disks[volume] = ubuntu.new_disk(self.clock, volume.size_bytes, is_lean=is_lean)
+            disk = ubuntu.new_disk(self.clock, volume.size_bytes, is_lean=is_lean)
+            if volume.origin and next(volume.origin.chunks()).endswith(ubuntu.NEXT_OS_RELEASE):
+                disk.files.provide("/etc/os-release", ubuntu.NEXT_OS_RELEASE)
+                disk.files.date(ubuntu.BUILT_AT)
+            self._disks[volume] = disk
         held = self._disks.get(volume)
         return held if isinstance(held, Disk) else None
 

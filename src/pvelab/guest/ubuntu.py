@@ -93,6 +93,8 @@ VERSION_CODENAME=noble
 ID=ubuntu
 ID_LIKE=debian
 """
+NEXT_OS_RELEASE = b'PRETTY_NAME="Ubuntu 26.04 LTS"\nNAME="Ubuntu"\nVERSION_ID="26.04"\nID=ubuntu\n'
+"""An image that ends with these bytes has them as its /etc/os-release. It differs in nothing else."""
 
 
 def new_disk(clock: LabClock, size_bytes: int, *, is_lean: bool = False) -> Disk:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import json
+import re
 import secrets
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -97,9 +98,16 @@ def report(node: Document, kubelet: Kubelet) -> None:
         "kubeletVersion": kubelet.version,
         "machineID": kubelet.machine_id,
         "operatingSystem": "linux",
-        "osImage": "Ubuntu 24.04.3 LTS",
+        "osImage": _read_os_name(kubelet.files),
         "systemUUID": kubelet.system_uuid,
     }
+
+
+def _read_os_name(files: FileSystem | None) -> str:
+    """Return the Ubuntu release in /etc/os-release. A real guest with Debian stands in for the default one."""
+    text = files.read("/etc/os-release").decode() if files and files.is_file("/etc/os-release") else ""
+    name = re.search(r'PRETTY_NAME="(Ubuntu .*)"', text)
+    return name[1] if name else "Ubuntu 24.04.3 LTS"
 
 
 def describe(node: Document, kubelet: Kubelet) -> None:
