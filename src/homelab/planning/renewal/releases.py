@@ -1,9 +1,11 @@
 """Tells whether a VM has another release of its OS than the image at ISO_URL. Pure."""
 
 import re
+from collections.abc import Iterator
 from typing import NamedTuple
 
-from homelab.model import K3sFacts, NodeFacts
+from homelab.errors import Problem
+from homelab.model import K3sFacts, NodeFacts, Plan
 from homelab.model.settings import ImageConfig
 
 UBUNTU_CODE_NAMES = {"jammy": "22.04", "noble": "24.04", "plucky": "25.04", "questing": "25.10", "resolute": "26.04"}
@@ -17,6 +19,15 @@ class ReleaseChange(NamedTuple):
     installed: str
     wanted: str
 
+    @property
+    def is_downgrade(self) -> bool:
+        installed, wanted = map(NUMBERED.fullmatch, self)
+        return bool(installed and wanted and installed[1] == wanted[1] and installed[2] > wanted[2])
+
+    @property
+    def keep_hint(self) -> str:
+        return f"To keep {self.installed} in a rebuild, set ISO_URL to its cloud image."
+
 
 def parse_release(name: str) -> str:
     """Return the release in the file name of an image or the name of an OS, or "" if it has none."""
@@ -29,15 +40,24 @@ def parse_release(name: str) -> str:
 def find_release_change(node: NodeFacts, k3s: K3sFacts, image: ImageConfig) -> ReleaseChange | None:
     """Return how the OS that homelab has installed in the VM differs from ISO_URL. None if it is the same or unknown.
 
-    Earlier versions did not record the image's name. For their VMs, the release comes from the k3s node.
+    The k3s node knows best, because the owner may have upgraded the OS from inside. It cannot tell custom images apart.
     """
     if node.vm is None or not node.vm.is_ours or node.is_adopted or not image.source_name:
         return None
     wanted = parse_release(image.source_name)
-    if node.past.image and node.past.image.name:
-        installed = parse_release(node.past.image.name) or node.past.image.name
-    else:
-        member = k3s.node_of(node.vm)
-        installed = parse_release(member.os_name) if member and wanted else ""
+    member = k3s.node_of(node.vm)
+    reported = parse_release(member.os_name) if member and wanted else ""
+    recorded = node.past.image.name if node.past.image else ""
+    is_custom = bool(recorded) and not parse_release(recorded)
+    installed = recorded if is_custom else reported or parse_release(recorded)
     change = ReleaseChange(installed, wanted or image.source_name)
     return change if installed not in ("", change.wanted) else None
+
+
+def list_downgrades(plan: Plan, image: ImageConfig) -> Iterator[Problem]:
+    """Yield a warning for each VM that the plan rebuilds with an older release."""
+    for node in plan.nodes:
+        change = find_release_change(node.facts, plan.k3s, image)
+        if node.makes_vm and change and change.is_downgrade:
+            what = f"the rebuild takes {node.config.vm_name} from {change.installed} back to {change.wanted}"
+            yield Problem(what, "ISO_URL names the older release", change.keep_hint)

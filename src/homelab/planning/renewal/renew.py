@@ -12,6 +12,8 @@ from homelab.planning.renewal.releases import ReleaseChange
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
 
+JUST_RENEWED_S = 3600
+
 
 class RenewalKind(Enum):
     """The kind of renewal that a VM gets."""
@@ -34,6 +36,7 @@ class RenewalStep(NamedTuple):
     is_named: bool = False
     """The user named this VM on the command line."""
     release: ReleaseChange | None = None
+    has_newest_image: bool = False
 
     @property
     def name(self) -> str:
@@ -64,9 +67,11 @@ class RenewalStep(NamedTuple):
         return join_hints(summary, textwrap.indent(self.cure, "  "))
 
 
-def plan_renewal(node: NodePlan, newest: KnownImage | None, *, is_named: bool) -> RenewalStep:
+def plan_renewal(
+    node: NodePlan, newest: KnownImage | None, *, is_named: bool, release: ReleaseChange | None = None
+) -> RenewalStep:
     """Decide how to renew a VM from the Proxmox and k3s facts. `newest` is None if that image is unknown."""
-    step = RenewalStep(node, RenewalKind.NOTHING, is_named=is_named)
+    step = RenewalStep(node, RenewalKind.NOTHING, is_named=is_named, release=release)
     if step.is_begun:
         return step._replace(work=RenewalKind.FRESH)
     if blocker := _find_blocker(node, is_named=is_named):
@@ -78,9 +83,11 @@ def plan_renewal(node: NodePlan, newest: KnownImage | None, *, is_named: bool) -
     record = vm_notes.read(node.facts.found.config)
     current_image = node.facts.past.image
     renew_cure = run_hint("To rebuild it anyway, run:", command("renew", node.config.vm_name))
+    if release and release.is_downgrade and not is_named:
+        return without_rebuild(step, f"it has {release.installed}, and ISO_URL has {release.wanted}", release.keep_hint)
     if newest and not is_named:
         if current_image and newest.sha256.startswith(current_image.sha256):
-            return step._replace(why="it already has the newest image")
+            return step._replace(work=RenewalKind.UPDATES, why="it already has the newest image", has_newest_image=True)
         if record.refuses(newest):
             return step._replace(why="a rebuild from the newest image failed or was rolled back", cure=renew_cure)
     if newest is None and not is_named:
@@ -91,6 +98,14 @@ def plan_renewal(node: NodePlan, newest: KnownImage | None, *, is_named: bool) -
         return step._replace(work=RenewalKind.FRESH)
     why, cure = (node.problem.why, node.problem.cure) if node.problem else (node.reason, "")
     return without_rebuild(step, why, cure)
+
+
+def is_just_renewed(step: RenewalStep, now: float) -> bool:
+    """Return whether the VM has only just had its turn, so that a resumed renewal must not take it down again."""
+    if not step.has_newest_image:
+        return False
+    record = vm_notes.read(step.node.facts.found.config)
+    return any(abs(now - at) < JUST_RENEWED_S for at in (record.replaced_at, record.updated_at) if at)
 
 
 def describe_refusal(nodes: Sequence[NodeFacts], newest: KnownImage) -> Problem | None:

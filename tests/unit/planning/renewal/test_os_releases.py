@@ -29,6 +29,9 @@ def compare(recorded, reported, wanted, tags="homelab"):
         (NOBLE, "", "golden.img?signature=secret", ("Ubuntu 24.04", "golden.img")),
         ("golden.img", "Ubuntu 24.04.3 LTS", "golden.img", None),
         (NOBLE, "", "", None),
+        (NOBLE, "Ubuntu 26.04.1 LTS", NOBLE, ("Ubuntu 26.04", "Ubuntu 24.04")),
+        (NOBLE, "Ubuntu 26.04.1 LTS", RESOLUTE, None),
+        ("golden.img", "Ubuntu 24.04.3 LTS", NOBLE, ("golden.img", "Ubuntu 24.04")),
         ("", "Ubuntu 24.04.3 LTS", NOBLE, None),
         ("", "Ubuntu 24.04.3 LTS", RESOLUTE, ("Ubuntu 24.04", "Ubuntu 26.04")),
         ("", "Debian GNU/Linux 12 (bookworm)", "debian-13-generic-amd64.qcow2", ("Debian 12", "Debian 13")),
@@ -36,7 +39,7 @@ def compare(recorded, reported, wanted, tags="homelab"):
         ("", "", RESOLUTE, None),
     ],
 )
-def test_release_comes_from_the_recorded_image_or_else_from_the_node(recorded, reported, wanted, change):
+def test_release_comes_from_the_node_or_else_from_the_recorded_image(recorded, reported, wanted, change):
     assert compare(recorded, reported, wanted) == change
 
 

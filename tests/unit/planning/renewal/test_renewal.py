@@ -5,14 +5,17 @@ import pytest
 from homelab.config.parsers import BadValue, window
 from homelab.errors import Problem
 from homelab.model import DAY_S, Action, DataMigration, Guard, KnownImage, Verdict
+from homelab.planning.renewal.releases import ReleaseChange
 from homelab.planning.renewal.renew import (
     RenewalKind,
     is_due,
+    is_just_renewed,
     plan_renewal,
     plan_updates,
     sort_steps,
     with_customizations,
 )
+from homelab.state.vm_notes import format_time
 from unit.builders import agent_node, k3s_cluster, k3s_node, node_facts, node_plan, past, vm
 
 OLD, NEW = KnownImage("a" * 64, 1000.0 * DAY_S), KnownImage("b" * 64, 1030.0 * DAY_S)
@@ -41,7 +44,7 @@ HA = Guard("it is managed by Proxmox HA", "ha-manager remove vm:107", is_absolut
     ("node", "wanted", "when_named"),
     [
         (planned(), RenewalKind.FRESH, RenewalKind.FRESH),
-        (planned(image=KnownImage("b" * 12)), RenewalKind.NOTHING, RenewalKind.FRESH),
+        (planned(image=KnownImage("b" * 12)), RenewalKind.UPDATES, RenewalKind.FRESH),
         (planned(image=None), RenewalKind.FRESH, RenewalKind.FRESH),
         (
             planned(values={"description": f"homelab: not renewed with image {'b' * 12}"}),
@@ -159,3 +162,27 @@ def test_window_accepts_common_formats(text, inside, outside):
 def test_invalid_window_is_refused(text):
     with pytest.raises(BadValue):
         window(text)
+
+
+@pytest.mark.parametrize(
+    ("installed", "wanted", "unnamed"),
+    [
+        ("Ubuntu 26.04", "Ubuntu 24.04", RenewalKind.UPDATES),
+        ("Ubuntu 24.04", "Ubuntu 26.04", RenewalKind.FRESH),
+        ("Ubuntu 24.04", "Debian 13", RenewalKind.FRESH),
+        ("Ubuntu 24.04", "golden.img", RenewalKind.FRESH),
+    ],
+)
+def test_vm_gets_an_older_release_only_if_it_is_named(installed, wanted, unnamed):
+    release = ReleaseChange(installed, wanted)
+
+    assert plan_renewal(planned(), NEW, is_named=False, release=release).work is unnamed
+    assert plan_renewal(planned(), NEW, is_named=True, release=release).work is RenewalKind.FRESH
+
+
+@pytest.mark.parametrize("event", ["replaced", "packages updated"])
+@pytest.mark.parametrize(("image", "age_s", "is_done"), [(NEW, 3599, True), (NEW, 3600, False), (OLD, 1, False)])
+def test_vm_with_the_newest_image_counts_as_renewed_for_an_hour(event, image, age_s, is_done):
+    node = planned(image=image, values={"description": f"homelab: {event} {format_time(20_000 * DAY_S)}"})
+
+    assert is_just_renewed(work(node), 20_000 * DAY_S + age_s) is is_done
