@@ -220,3 +220,21 @@ def test_previous_image_is_kept_while_a_vm_references_it(lab: Lab, homelab: Home
 
     assert run.exit_code == 0, run.text
     assert len(images_on(lab, "pve3")) == 2
+
+
+def test_another_computer_rebuilds_from_the_stored_image_if_the_list_is_unreachable_but_not_if_it_is_forged(
+    lab: Lab, homelab: Homelab
+) -> None:
+    homelab(**ONE_VM)
+    old_disk = lab.system_disk(100)
+    lab.power_off(100)
+    lab.fault("sums-broken", how="altered")
+    assert FORGED in homelab(**ONE_VM).err
+    assert lab.system_disk(100) == old_disk
+    lab.fault("sums-broken", how="unavailable")
+
+    run = homelab.elsewhere("rebuild", "pve3", "--yes", **ONE_VM)
+
+    assert run.exit_code == 0, run.text
+    assert "using the last verified image" in run.err
+    assert lab.system_disk(100) != old_disk

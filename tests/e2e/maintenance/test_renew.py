@@ -89,6 +89,11 @@ def test_status_lists_the_vms_that_are_left_on_the_old_release(lab: Lab, homelab
     assert json.loads(homelab("status", "--json").out)["newer"]["os_releases"] == [
         {"vm": "k3s-vm-pve3", "installed": "Ubuntu 26.04", "wanted": "Ubuntu 24.04"}
     ]
+    lab.clear_faults()
+    status = homelab("status")
+    assert "ISO_URL has Ubuntu 24.04, so a rebuild would downgrade" in status.out
+    assert "renew k3s-vm-pve3" not in status.out
+    assert "from Ubuntu 26.04 back to Ubuntu 24.04" in homelab("plan", "rebuild", "pve3").text
 
 
 def test_new_vm_is_renewed_over_ssh_only_once_there_is_a_newer_image(lab: Lab, homelab: Homelab) -> None:

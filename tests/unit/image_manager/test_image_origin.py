@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,6 +13,7 @@ from homelab.clients import http
 from homelab.clients.http import DownloadFailed, SmallFile, TemporaryDownloadFailure
 from homelab.errors import HomelabError
 from homelab.image_manager import source
+from homelab.image_manager.signature import WrongSignature
 from homelab.image_manager.source import ImageSource
 from homelab.model import KnownImage
 from homelab.model.settings import ImageConfig
@@ -152,3 +154,12 @@ def test_a_whole_copy_of_an_earlier_run_is_not_downloaded_again(tmp_path: Path) 
     said: list[str] = []
     origin = ImageSource(replace(DEFAULT, sha256=wanted), tmp_path, SteppingClock(), said.append)
     assert (origin.local_copy(), said) == (copy, [])
+
+
+def test_outage_after_a_bad_signature_is_reported_as_the_bad_signature(monkeypatch: pytest.MonkeyPatch) -> None:
+    forged = [SmallFile(b"forged", None), SmallFile((UBUNTU / "SHA256SUMS.gpg").read_bytes(), None)]
+    outage = TemporaryDownloadFailure("cannot download the list", "no connection")
+    monkeypatch.setattr(http, "fetch_small", Mock(spec=http.fetch_small, side_effect=[*forged, outage]))
+
+    with pytest.raises(WrongSignature):
+        source.fetch_published_checksum(DEFAULT, SteppingClock())

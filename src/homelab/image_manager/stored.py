@@ -1,0 +1,48 @@
+"""Finds an image that an earlier run has verified and left on a host, for when its publisher cannot be reached.
+
+The broken VM may be the one that runs the home's DNS server. The checksums come from the VMs' notes, because the
+computer that repairs a VM is often not the one that created it.
+"""
+
+from functools import partial
+from typing import NamedTuple
+
+from homelab.clients.proxmox import image_storage
+from homelab.clients.proxmox.client import Proxmox
+from homelab.clients.proxmox.transport import StorageLocation
+from homelab.errors import or_none
+from homelab.model import KnownImage
+from homelab.model.settings import Config, NodeConfig
+from homelab.state import vm_notes
+
+
+class StoredImage(NamedTuple):
+    """A verified image on a host."""
+
+    known: KnownImage
+    location: StorageLocation
+
+
+def find_stored_image(pve: Proxmox, config: Config, node: NodeConfig) -> StoredImage | None:
+    """Return the newest image of the cluster's VMs of which the host has an intact copy. Raises Failed."""
+    host = node.pve_host
+    storages = pve.storages(host)
+    for known in _list_installed_images(pve, config):
+        location = image_storage.choose_location(pve, node, storages, config.image.name, known.sha256)
+        if not image_storage.is_listed(pve, host, location):
+            continue
+        if image_storage.has_checksum_prefix(pve, host, pve.image_path(host, location.volume), known.sha256):
+            return StoredImage(known, location)
+    return None
+
+
+def _list_installed_images(pve: Proxmox, config: Config) -> list[KnownImage]:
+    """Return the images that the VMs were installed from, newest first, without those of an earlier ISO_URL."""
+    names = {block.vm_name for block in config.nodes}
+    images = set()
+    for row in pve.cluster_vms():
+        vm = or_none(partial(pve.vm_config, row.node, row.vmid)) if row.name in names else None
+        image = vm_notes.read(vm).image if vm else None
+        if image and image.name in ("", config.image.source_name):  # earlier versions recorded no name
+            images.add(image)
+    return sorted(images, key=lambda image: image.published_at or 0, reverse=True)

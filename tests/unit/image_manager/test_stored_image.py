@@ -1,0 +1,63 @@
+"""Which image stands in while the checksum list is unreachable."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from homelab.clients.proxmox.client import Proxmox
+from homelab.image_manager import ImageManager, source
+from homelab.model import DAY_S, KnownImage, VmConfig, VmRecord, VmRow, VolumeRow
+from homelab.state.vm_notes import render_notes
+from support.changes import replace
+from unit.builders import CONFIG, NODE, STORAGE
+from unit.contexts import context
+
+IMAGE = CONFIG.image._replace(name="noble.img", url="https://images.example/noble.img", sha256=None)
+OLD = KnownImage("a" * 12, 20_000 * DAY_S, "noble.img")
+NEW = KnownImage("b" * 12, 20_030 * DAY_S, "noble.img")
+
+
+@pytest.fixture(autouse=True)
+def outage(monkeypatch):
+    fetch = Mock(spec=source.fetch_published_checksum, side_effect=source.ListUnreachable("cannot download the list"))
+    monkeypatch.setattr(source, "fetch_published_checksum", fetch)
+
+
+def choose(installed, stored, *, vm_name=NODE.vm_name, is_intact=True):
+    """Return the image for a rebuild. Each image in `installed` is in the notes of one VM."""
+    files = {f"local:import/noble-{image.sha256}.qcow2": image.sha256 if is_intact else "0" for image in stored}
+    rows = [Mock(spec=VmRow, node="pve1", vmid=index) for index in range(len(installed))]
+    for row in rows:
+        row.name = vm_name
+    pve = Mock(spec=Proxmox)
+    pve.uses_ssh.return_value = False
+    pve.storages.return_value = [STORAGE._replace(name="local", content=frozenset({"import"}))]
+    pve.cluster_vms.return_value = rows
+    pve.vm_config = lambda _host, vmid: VmConfig(
+        {"description": render_notes(VmRecord(VmConfig({}), image=installed[vmid]))}
+    )
+    pve.storage_content.return_value = [Mock(spec=VolumeRow, volume=volume) for volume in files]
+    pve.image_path = lambda _host, volume: volume
+    pve.hash_file = lambda _host, path, _algorithm: files[path]
+    return ImageManager(context(pve, config=replace(CONFIG, image=IMAGE))).ensure(NODE).known
+
+
+@pytest.mark.parametrize(("stored", "chosen"), [([OLD, NEW], NEW), ([OLD], OLD)])
+def test_newest_installed_image_that_the_host_has_is_used(stored, chosen):
+    assert choose([OLD, NEW], stored) == chosen
+
+
+@pytest.mark.parametrize(
+    ("installed", "options"),
+    [
+        ([NEW], {}),
+        ([None], {}),
+        ([OLD], {"is_intact": False}),
+        ([OLD], {"vm_name": "foreign"}),
+        ([OLD._replace(name="jammy.img")], {}),
+    ],
+    ids=["never-installed", "no-record", "altered", "foreign-vm", "earlier-url"],
+)
+def test_outage_stays_an_error_without_a_verified_copy(installed, options):
+    with pytest.raises(source.ListUnreachable):
+        choose(installed, [OLD], **options)
