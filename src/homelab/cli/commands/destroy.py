@@ -6,12 +6,14 @@ from homelab import config
 from homelab.cli.commands.schedule import command as schedule_command
 from homelab.cli.common import App
 from homelab.cli.options import CommandParser, add_connection_options
+from homelab.context import Context
 from homelab.errors import UNAUTHORIZED, ExitCode, Refused
-from homelab.model.settings import Via
+from homelab.model.settings import Config, Via
 from homelab.operations.destroy import api_token
 from homelab.operations.destroy.cancel import keep_rest
 from homelab.operations.destroy.local_files import Schedule
 from homelab.operations.destroy.workflow import destroy
+from homelab.operations.remote_schedule import workflow as remote_schedule
 from homelab.runtime.clock import handle_termination_signals
 
 
@@ -40,11 +42,7 @@ def run(args: argparse.Namespace, app: App) -> int:
         with app._replace(via=via).connect(settings, is_dry_run=args.dry_run) as opened:
             if args.keep_rest:
                 return keep_rest(opened)
-            schedule = Schedule(
-                is_active=lambda: schedule_command.is_scheduled(settings.file),
-                remove=lambda: schedule_command.remove(settings.file, app.report) == ExitCode.OK,
-            )
-            return destroy(opened, schedule, confirmed_node=args.yes)
+            return destroy(opened, _find_schedule(opened, settings), confirmed_node=args.yes)
 
     with handle_termination_signals():
         try:
@@ -58,3 +56,20 @@ def run(args: argparse.Namespace, app: App) -> int:
             "Using SSH instead."
         )
         return destroy_via(Via.SSH)
+
+
+def _find_schedule(context: Context, settings: Config) -> Schedule:
+    """Return the schedule of these settings, on this machine and on another one."""
+    machine = settings.schedule.machine
+
+    def is_local() -> bool:
+        return schedule_command.is_scheduled(settings.file)
+
+    def remove() -> bool:
+        if is_local() and schedule_command.remove(settings.file, context.report) != ExitCode.OK:
+            return False
+        if machine:
+            remote_schedule.remove(context, settings, keeps_machine=False)
+        return True
+
+    return Schedule(lambda: bool(machine) or is_local(), remove)

@@ -3,6 +3,7 @@
 import argparse
 from typing import NamedTuple
 
+from homelab.cli import remote_schedule
 from homelab.cli.commands.doctor.checks import run_checks
 from homelab.cli.commands.doctor.screen import print_result
 from homelab.cli.common import App
@@ -43,6 +44,7 @@ def add_arguments(parser: CommandParser) -> None:
 def run(args: argparse.Namespace, app: App) -> int:
     """Check the named nodes, or all nodes."""
     with app.use_config(read_request(args)) as config:
+        remote_schedule.inspect(config, app.report, app.clock)  # the checks need its newest backup
         return check(app, config).exit_code
 
 

@@ -20,7 +20,7 @@ def suggest_another_machine() -> str:
         limit = "A laptop runs nothing while it sleeps."
     else:
         return ""
-    return run_hint(f"{limit} To use a machine that is always on, see:", command("help first-month"))
+    return run_hint(f"{limit} To use a Proxmox host instead, run:", command("schedule --on HOST"))
 
 
 def _is_system_battery(supply: Path) -> bool:

@@ -8,7 +8,7 @@ import subprocess
 import sys
 from errno import ENOSPC
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import ANY, Mock
 
 import pytest
 from cryptography.hazmat.primitives import serialization
@@ -152,6 +152,10 @@ def with_cron(machine):
 # --- systemd ----------------------------------------------------------------------------------------------------------
 
 
+def without_test_hint(said):
+    return re.sub(r"To test it, .*\n.* poweroff\n", "", said)
+
+
 def test_timer_is_installed_once_and_removed(with_systemd):
     before = with_systemd.files()
 
@@ -171,14 +175,17 @@ def test_timer_is_installed_once_and_removed(with_systemd):
             "",
             "Set NOTIFY_URL in .env to be notified of changes and new problems.",
             "Set PING_URL in .env to be alerted if scheduled runs stop.",
+            "To test it, switch a VM off from the inside. A VM that you stop in Proxmox stays off.",
+            ANY,
         ],
     )
+    assert re.search(r" ssh k3s-vm-\S+ sudo systemctl poweroff\n$", said)
     script = Path(sys.executable).with_name("homelab")
     assert f'\nExecStart={script} --env "{with_systemd.home}/100%% mine/.env" --cron --every 2\n' in service
     assert f"\nEnvironment=PATH={with_systemd.home}/bin\n" in service
     assert again == (code, said)
     assert with_systemd.files().keys() == installed.keys()
-    assert with_systemd.schedule("--show") == (code, said.removeprefix("Self-repair is on: "))
+    assert with_systemd.schedule("--show") == (code, without_test_hint(said).removeprefix("Self-repair is on: "))
 
     assert with_systemd.schedule("--off") == (0, "homelab is no longer scheduled.\n")
     assert with_systemd.files().keys() - {"asked", "linger"} == before.keys()
@@ -339,7 +346,7 @@ def test_line_is_added_to_the_crontab_once_and_removed_with_all_others_kept(with
     assert words[:5] == ["*/2", "*", "*", "*", "*"]
     assert words[5:] == [f"PATH={with_cron.home}/bin", str(script), "--env", str(with_cron.env_file), *CRON]
     assert with_cron.schedule() == (code, said)
-    details = said.partition("\n")[2]
+    details = without_test_hint(said).partition("\n")[2]
     shown = f"homelab runs every 2 minutes. Your crontab has this line:\n  {line}\n{details}"
     assert with_cron.schedule("--show") == (code, shown)
     assert with_cron.crontab.read_bytes() == crontab
@@ -445,8 +452,15 @@ def test_variable_that_only_the_shell_defines_is_reported(with_cron, monkeypatch
     assert "in scheduled runs, BACKUP_DIR cannot be used: the variable NAS is not defined" in said
 
 
-def test_wrong_option_exits_with_2(machine):
-    assert machine.schedule("--on")[0] == 2
+def test_bare_on_is_the_plain_command(with_cron):
+    assert with_cron.schedule("--on") == with_cron.schedule()
+
+
+@pytest.mark.parametrize(
+    "words", ["--onward", "--on=-oProxyCommand=x", "--on=me@nas:22", "--on=", "--on pve --off", "--here --show"]
+)
+def test_wrong_option_exits_with_2(machine, words):
+    assert machine.schedule(*words.split())[0] == 2
 
 
 def test_setup_without_a_token_is_scheduled_over_ssh(with_cron):
@@ -619,6 +633,7 @@ def test_printed_commands_install_and_remove_the_macos_launch_daemon(mac):
         "ExitTimeOut": 90,
     }
     code, said = mac.schedule()
+    said = without_test_hint(said)
     assert (code, said.removeprefix("Self-repair is on: ")) == mac.schedule("--show")
     assert (code, f"\n  tail ~/Library/Logs/{file.stem}.log\n" in said, "sudo" in said) == (0, True, False)
 
@@ -667,7 +682,11 @@ def test_mac_with_a_line_in_its_crontab_gets_no_daemon_beside_it(mac):
 
     code, said = mac.schedule()
 
-    assert (code, "sudo" in said, "That line does not say which .env it reads" in said) == (0, False, True)
+    assert (code, "sudo" in without_test_hint(said), "That line does not say which .env it reads" in said) == (
+        0,
+        False,
+        True,
+    )
 
 
 def test_env_in_a_directory_that_macos_keeps_daemons_out_of_is_refused(mac):
@@ -916,7 +935,7 @@ def test_mac_is_pointed_to_a_machine_that_is_always_on(mac):
     _, said = mac.schedule()
 
     assert "A Mac runs nothing while it sleeps." in said
-    assert said.endswith(" help first-month\n")
+    assert said.endswith(" schedule --on HOST\n")
 
 
 @pytest.mark.parametrize(
@@ -934,7 +953,7 @@ def test_schedule_in_wsl_says_that_it_stops_with_the_last_terminal(with_cron, mo
 
     for code, said in (with_cron.schedule(), with_cron.schedule("--show")):
         assert (code, "WSL stops seconds after its last terminal closes" in said) == (0, True)
-        assert said.endswith(" help first-month\n")
+        assert said.endswith(" schedule --on HOST\n")
     assert with_cron.schedule("--off") == (0, "homelab is no longer scheduled.\n")
 
 
@@ -957,7 +976,7 @@ def test_only_a_battery_of_the_machine_itself_makes_it_a_laptop(with_cron, files
 
     code, said = with_cron.schedule()
 
-    assert (code, "A laptop runs nothing" in said, "help first-month" in said) == (0, is_laptop, is_laptop)
+    assert (code, "A laptop runs nothing" in said, "schedule --on HOST" in said) == (0, is_laptop, is_laptop)
 
 
 def test_setting_that_limits_self_repair_is_named(with_cron):

@@ -1,0 +1,85 @@
+"""The part of `homelab schedule` that concerns another machine."""
+
+from contextlib import suppress
+from pathlib import Path
+
+from homelab import config
+from homelab.cli import remote_schedule, run_history
+from homelab.cli.common import App
+from homelab.context import opened
+from homelab.errors import ExitCode, Failed, Problem, run_hint
+from homelab.model.settings import Config, Via
+from homelab.operations import runner
+from homelab.operations.remote_schedule import settings_copy, workflow
+from homelab.report import Report
+from homelab.report.schedule.notifications.services import describe_targets
+from homelab.runtime.invocation import command
+
+
+def install(app: App, destination: str | None, minutes: int | None, *, is_confirmed: bool) -> bool:
+    """Install or update the schedule there, or on SCHEDULE_ON, and say so. Return False if the user has declined."""
+    report = app.report
+    with app.use_config() as settings:
+        settings_copy.build(settings.file)  # refuses invalid settings before anything is contacted
+        destination = destination or str(settings.schedule.machine)
+        with app.connect(settings, is_dry_run=False) as context:
+            times = workflow.install(context, settings, destination, minutes, is_confirmed=is_confirmed)
+    if not times:
+        report.say(runner.NOTHING_CHANGED)
+        return False
+    if limit := run_history.describe_repair_limit(settings):
+        report.warn(Problem("self-repair is limited", limit))
+    report.say(f"\n{times} on {destination}.")
+    report.say("Keep using homelab here. It sends your edits of .env there, and fetches the newest backup.")
+    _describe_alerts(settings, destination, report)
+    return True
+
+
+def show(app: App) -> int:
+    """Print the state of the schedule. Return 1 if it is off or cannot be reached."""
+    report = app.report
+    settings = config.load(app.env_file, app.via)
+    destination = str(settings.schedule.machine)
+    state = remote_schedule.inspect(settings, report, app.clock)
+    for warning in remote_schedule.list_warnings(settings, state, app.clock) if state else ():
+        report.warn(warning)
+    if isinstance(state, Problem):
+        return ExitCode.FAILED
+    if state is None or not state.is_scheduled:
+        report.say(run_hint(f"homelab is not scheduled. To run it on {destination}, run:", command("schedule")))
+        return ExitCode.FAILED
+    now = app.clock.now()
+    report.say(f"Self-repair: {remote_schedule.judge(settings, state, now).text}.")
+    if state.last_run:
+        report.say(f"Last scheduled run: {run_history.describe_result(state.last_run, now)}.")
+        report.say(run_hint("To see the last change or failure, run:", command("logs")))
+    _describe_alerts(settings, destination, report)
+    return ExitCode.OK
+
+
+def remove(app: App, *, keeps_machine: bool) -> None:
+    """Remove the schedule from its machine, even if that is dead. Raises Failed."""
+    with app.use_config() as settings, app.connect(settings, is_dry_run=False) as context:
+        workflow.remove(context, settings, keeps_machine=keeps_machine)
+    app.report.say(f"homelab is no longer scheduled on {settings.schedule.machine}.")
+
+
+def rejoin(app: App, env_file: Path) -> None:
+    """Tell the owner of a new `.env` about the cluster's schedule, and put it into that file."""
+    destination = ""
+    with suppress(Failed):  # doctor reports it
+        settings = config.load(env_file, Via.AUTO)
+        with opened(settings, Via.AUTO, Report(is_cron=True), app.clock, is_dry_run=True) as context:
+            destination = workflow.rejoin(context)
+    if destination:
+        app.report.say(f"Self-repair already runs on {destination}, with the settings of another computer.")
+        app.report.say(run_hint("To replace those once this .env has all your settings, run:", command("schedule")))
+
+
+def _describe_alerts(settings: Config, destination: str, report: Report) -> None:
+    for line in ("", *describe_targets(settings.messages)):
+        report.say(line)
+    if not settings.messages.notify_url:
+        report.say("Set NOTIFY_URL in .env to be notified of changes and new problems.")
+    advice = "PING_URL then alerts you." if settings.messages.ping_url else "Set PING_URL in .env to be alerted then."
+    report.say(f"If {destination} dies, the schedule dies with it. {advice}")

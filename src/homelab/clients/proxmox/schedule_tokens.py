@@ -1,0 +1,104 @@
+"""The API tokens of schedules on other machines. Their comments tell every computer which schedules exist."""
+
+import re
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from homelab.clients.proxmox.parsers import expect_list, expect_object, get_text
+from homelab.clients.proxmox.ssh_transport import node_command_error
+from homelab.clients.ssh import checked
+from homelab.clients.ssh.files import RootRunner
+from homelab.errors import Failed, Misunderstood
+from homelab.model.settings import SCHEDULE_NAME_PATTERN, ApiToken, Secret
+from homelab.runtime import safe_json
+
+ROOT = "root@pam"
+COMMENT = re.compile(r"homelab schedule on (?P<machine>[\w:][\w.:@-]*) for (?P<vms>\S+) with key (?P<key>[\w+/]+)")
+
+
+class ScheduleToken(NamedTuple):
+    """A schedule, as the token with its name describes it."""
+
+    user: str
+    name: str
+    machine: str
+    public_key: str
+    vm_names: tuple[str, ...] = ()
+    """The VMs at the time of its installation. They tell the schedules of two k3s clusters apart."""
+
+
+class Limits(NamedTuple):
+    """What restricts a token beyond the privileges of its user."""
+
+    is_separated: bool = False
+    expires_at: str = "0"
+    acls: frozenset[tuple[str, str, str]] = frozenset()
+    """The path, role and propagation of each entry."""
+
+
+def list_schedules(root: RootRunner, user: str = ROOT) -> list[ScheduleToken]:
+    """Return the schedules whose token belongs to this user or to root. Raises Failed."""
+    schedules = []
+    for owner in dict.fromkeys((user, ROOT)):
+        for name, row in _list_tokens(root, owner).items():
+            match = COMMENT.fullmatch(get_text(row, "comment"))
+            if match and re.fullmatch(SCHEDULE_NAME_PATTERN, name):
+                key = f"ssh-ed25519 {match['key']} {name}"
+                schedules.append(ScheduleToken(owner, name, match["machine"], key, tuple(match["vms"].split(","))))
+    return schedules
+
+
+def exists(root: RootRunner, user: str, name: str) -> bool:
+    return name in _list_tokens(root, user)
+
+
+def read_limits(root: RootRunner, user: str, name: str) -> Limits:
+    """Return the limits of a token. Raises Failed, also if it does not exist."""
+    row = _list_tokens(root, user).get(name)
+    if row is None:
+        raise Failed(f"the API token {user}!{name} does not exist", "", "Correct API_TOKEN in .env.")
+    entries = expect_list(_query(root, "acl", "list"), "list of permissions")
+    acls = frozenset(
+        (get_text(entry, "path"), get_text(entry, "roleid"), str(entry.get("propagate", 1)))
+        for entry in entries
+        if get_text(entry, "ugid") == f"{user}!{name}"
+    )
+    return Limits(str(row.get("privsep", 1)) != "0", str(row.get("expire", 0)), acls)
+
+
+def create(root: RootRunner, schedule: ScheduleToken, limits: Limits) -> ApiToken:
+    """Create the schedule's token. Raises Failed."""
+    key = schedule.public_key.split()[1]
+    comment = f"homelab schedule on {schedule.machine} for {','.join(schedule.vm_names)} with key {key}"
+    options = ["--privsep", str(int(limits.is_separated)), "--expire", limits.expires_at, "--comment", comment]
+    created = _query(root, "user", "token", "add", schedule.user, schedule.name, *options)
+    for acl in sorted(limits.acls):
+        _change_acl(root, "modify", schedule, acl)
+    return ApiToken(schedule.user, schedule.name, Secret(get_text(expect_object(created, "new API token"), "value")))
+
+
+def delete(root: RootRunner, schedule: ScheduleToken) -> None:
+    """Delete the token if it exists, and its permissions, which a later one would inherit. Raises Failed."""
+    if exists(root, schedule.user, schedule.name):
+        for acl in sorted(read_limits(root, schedule.user, schedule.name).acls):
+            _change_acl(root, "delete", schedule, acl)
+        checked.output(root, ["pveum", "user", "token", "remove", schedule.user, schedule.name], node_command_error)
+
+
+def _change_acl(root: RootRunner, verb: str, schedule: ScheduleToken, acl: tuple[str, str, str]) -> None:
+    path, role, propagates = acl
+    options = ["--roles", role, "--tokens", f"{schedule.user}!{schedule.name}", "--propagate", propagates]
+    checked.output(root, ["pveum", "acl", verb, path, *options], node_command_error)
+
+
+def _list_tokens(root: RootRunner, user: str) -> dict[str, Mapping[str, Any]]:
+    rows = expect_list(_query(root, "user", "token", "list", user), "list of API tokens")
+    return {get_text(row, "tokenid"): row for row in rows}
+
+
+def _query(root: RootRunner, *words: str) -> object:
+    stdout = checked.output(root, ["pveum", *words, "--output-format", "json"], node_command_error)
+    try:
+        return safe_json.read(stdout)
+    except ValueError:
+        raise Misunderstood(f"cannot read the output of pveum on {root.where}", "it is not JSON") from None

@@ -1,0 +1,97 @@
+"""Stops a schedule on another machine through Proxmox, which works even while that machine is dead.
+
+It runs only while its API token exists, and while no resource pool says that it is paused.
+"""
+
+import shlex
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from homelab.clients.proxmox import schedule_tokens
+from homelab.context.lifecycle import Context
+from homelab.errors import UNAUTHORIZED, Failed, NoNodeReached, Problem, Refused, join_hints, run_hint
+from homelab.model import RunResult
+from homelab.runtime.invocation import command
+from homelab.state.schedule import installation
+
+PAUSED = "paused for a restore"
+REVOKED = "off: its API token is no longer valid"
+"""The repair limits that such runs record. They are stored, and the owner's computer reads them."""
+
+
+def pause(context: Context) -> None:
+    """Keep the schedule on another machine, if there is one, out of a restore. A failure is a warning."""
+    name = context.config.schedule.name
+    if not name:
+        return
+    pve = context.cluster_lock.pve
+    try:
+        if pve.pool_comment(_name_pool(name)) is None:
+            pve.create_pool(_name_pool(name), _format_comment(context))
+    except Failed as error:
+        cure = run_hint("If this command is interrupted, run:", command("schedule --off"))
+        context.report.warn(Problem(f"cannot pause the schedule on {context.config.schedule.machine}", error.why, cure))
+
+
+def resume(context: Context, name: str, *, is_forced: bool) -> None:
+    """End this computer's pause, or with `is_forced` that of any computer. Raises Failed."""
+    pve = context.cluster_lock.pve
+    comment = pve.pool_comment(_name_pool(name))
+    if comment is not None and (is_forced or comment == _format_comment(context)):
+        pve.delete_pool(_name_pool(name))
+
+
+def require_no_pause(context: Context) -> None:
+    """On the schedule's machine, raise Failed while it is paused."""
+    if installation.find_own() and context.pve.pool_comment(_name_pool(context.config.schedule.name)) is not None:
+        context.result.repair_limit = PAUSED
+        cure = run_hint("Finish the restore on the computer that began it, then run:", command("schedule"))
+        raise Failed("self-repair is paused", "a restore is unfinished, or its result has not been sent", cure)
+
+
+def require_token(context: Context) -> None:
+    """On the schedule's machine, raise Failed unless its token is known to exist, even if SSH would do without it."""
+    if not installation.find_own():
+        return
+    token = context.config.api.token
+    missing = Refused("the API token does not exist", "", status=UNAUTHORIZED)
+    if token is None:
+        raise missing
+    error: Failed = NoNodeReached("cannot check the VMs")
+    for link in context.pve.links.values():
+        try:
+            link.call("GET", "/version")  # this may switch to SSH
+            exists = not link.uses_ssh or schedule_tokens.exists(link.root, token.user, token.token_id)
+        except Failed as failure:
+            error = failure
+            continue
+        if not exists:
+            raise missing
+        return
+    raise error
+
+
+@contextmanager
+def explaining_revocation(result: RunResult) -> Iterator[None]:
+    """On the schedule's machine, explain a rejection of the API token inside the block, and note it in the result."""
+    try:
+        yield
+    except Refused as refused:
+        root = installation.find_own()
+        if root is None or refused.status != UNAUTHORIZED:
+            raise
+        result.repair_limit = REVOKED
+        script = shlex.quote(f"{root}/homelab")
+        cure = join_hints(
+            run_hint("To turn it on again, run this on your own computer:", command("schedule")),
+            run_hint("To remove it, run this on the schedule's machine:", f"{script} --uninstall"),
+        )
+        raise Failed("this schedule is turned off", "Proxmox no longer accepts its API token", cure) from refused
+
+
+def _name_pool(name: str) -> str:
+    return f"{name}-paused"
+
+
+def _format_comment(context: Context) -> str:
+    return f"homelab: restore by {context.journal.owner}"

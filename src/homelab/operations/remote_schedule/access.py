@@ -1,0 +1,151 @@
+"""Lets a schedule into Proxmox and the VMs, and shuts it out again without having to reach its machine."""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+
+from homelab.clients.proxmox import schedule_tokens
+from homelab.clients.proxmox.discovery import configured_hosts
+from homelab.clients.proxmox.schedule_tokens import Limits, ScheduleToken
+from homelab.clients.proxmox.ssh_transport import SshTransport
+from homelab.clients.ssh import authorized_keys, checked
+from homelab.clients.ssh.files import SudoRunner
+from homelab.clients.ssh.host_keys import known_hosts_name
+from homelab.clients.ssh.shell import Shell
+from homelab.context import Context
+from homelab.errors import Failed, NoNodeReached, Problem, run_hint
+from homelab.guest.access.login import GuestAccess
+from homelab.model import Facts, Verdict, VmFacts
+from homelab.runtime.invocation import command
+from homelab.vm_manager import vm_keys
+
+
+def connect_as_root(context: Context) -> SshTransport:
+    """Return a connection to the first host that accepts a login. Raises Failed."""
+    error: Failed = NoNodeReached("cannot manage the schedule's API token")
+    for host in context.pve.links:
+        try:
+            return context.pve.root(host)
+        except Failed as failure:
+            error = failure
+    raise error
+
+
+def get_token_user(context: Context) -> str:
+    """Return the Proxmox user of the owner's token. An owner who has none works as root over SSH."""
+    token = context.config.api.token
+    return token.user if token else schedule_tokens.ROOT
+
+
+def read_owner_limits(context: Context) -> Limits:
+    token = context.config.api.token
+    return schedule_tokens.read_limits(connect_as_root(context), token.user, token.token_id) if token else Limits()
+
+
+def list_schedules(context: Context) -> list[ScheduleToken]:
+    """Return the schedules that have a token for these VMs, whichever computer installed them. Raises Failed."""
+    vm_names = {node.vm_name for node in context.config.nodes}
+    return [
+        schedule
+        for schedule in schedule_tokens.list_schedules(connect_as_root(context), get_token_user(context))
+        if schedule.name == context.config.schedule.name or vm_names.intersection(schedule.vm_names)
+    ]
+
+
+def find_authorized(context: Context) -> ScheduleToken | None:
+    """Return a schedule of these VMs whose key the hosts accept. A token's comment alone must not earn that access."""
+    for schedule in list_schedules(context):
+        path = authorized_keys.get_path(context.config.ssh.user)
+        if schedule.public_key in checked.query(connect_as_root(context), ["cat", path]).stdout.splitlines():
+            return schedule
+    return None
+
+
+def add_key(context: Context, facts: Facts, key: str) -> list[str]:
+    """Add the key on each host and k3s node, and warn about those that fail. Return the hosts that have it."""
+    cure = run_hint("Once that is solved, run:", command("schedule"))
+
+    def add(shell: Shell, _vm: VmFacts | None) -> None:
+        authorized_keys.add_keys(SudoRunner(shell), str(shell.machine.user), [key])
+
+    hosts = []
+    for host in context.pve.links:
+        with _warning(context, f"the schedule's SSH key was not added to {host}", cure):
+            authorized_keys.add_keys(context.pve.root(host), context.config.ssh.user, [key])
+            hosts.append(host)
+    _visit_nodes(context, facts, add, "the schedule's SSH key was not added to", cure)
+    return hosts
+
+
+def remove_key(context: Context, facts: Facts, key: str) -> None:
+    """Remove the key from each host and k3s node, and warn about those that may keep it."""
+    what = "the schedule's SSH key may remain on"
+    cure = f"Delete the line that ends in {key.split()[-1]} from its ~/.ssh/authorized_keys."
+
+    def remove(shell: Shell, vm: VmFacts | None) -> None:
+        if vm:
+            vm_keys.edit_keys(context.pve, vm, shell, removed=[key])
+        else:
+            authorized_keys.remove_keys(SudoRunner(shell), str(shell.machine.user), [key])
+
+    user = context.config.ssh.user
+    # The hosts of a cluster share root's file, so one that is off loses the key too.
+    for host in [*context.pve.links, *(() if user == "root" else context.unreached)]:
+        with _warning(context, f"{what} {host}", cure):
+            authorized_keys.remove_keys(context.pve.root(host), user, [key])
+    _visit_nodes(context, facts, remove, what, cure)
+
+
+def collect_host_keys(context: Context) -> dict[str, list[str]]:
+    """Return the keys that this computer trusts for the hosts and servers, also for those that are off."""
+    config = context.config
+    members = {member.name: member.address for member in context.cluster.members} if context.cluster else {}
+    keys: dict[str, list[str]] = {}
+
+    def collect(shells: list[Shell]) -> None:
+        """Record the keys of one machine under all its addresses, because the schedule may use another one."""
+        known = sorted({str(key) for shell in shells for key in shell.known_keys()})
+        if known:
+            keys.update({known_hosts_name(shell.machine.host, shell.machine.port): known for shell in shells})
+
+    for address in filter(None, (*config.fallback_addresses, *members.values())):
+        collect([context.shells.node(address, config.ssh_port)])
+    for host in config.hosts:
+        addresses = filter(None, (*configured_hosts(host, config.node_domain), members.get(host.pve_host)))
+        shells = [context.shells.node(address, host.ssh_port) for address in addresses]
+        with suppress(Failed):
+            shells.append(context.pve.root(host.pve_host).shell)
+        collect(shells)
+    for address in config.k3s.existing_servers:
+        collect([context.server_shell(address)])
+    return keys
+
+
+def _visit_nodes(
+    context: Context, facts: Facts, visit: Callable[[Shell, VmFacts | None], None], what: str, cure: str
+) -> None:
+    """Log in to each VM, and to each server that is none of them. A failure is a warning."""
+    servers = set(context.config.k3s.existing_servers)
+    for node in facts.nodes:
+        if member := facts.k3s.node(node.config.vm_name):
+            servers -= set(member.addresses)
+        if not node.config.is_enabled or node.verdict is Verdict.ABSENT:
+            continue
+        with _warning(context, f"{what} {node.config.vm_name}", cure):
+            if not (node.vm and node.vm.is_running):
+                raise Failed(what, "the VM or its host is not running")
+            shell = GuestAccess(context).connect(node.config, node.vm)
+            servers.discard(shell.machine.host)
+            visit(shell, node.vm)
+    for address in sorted(servers):
+        with _warning(context, f"{what} {address}", cure):
+            shell = context.server_shell(address)
+            shell.connect()
+            visit(shell, None)
+
+
+@contextmanager
+def _warning(context: Context, what: str, cure: str) -> Iterator[None]:
+    try:
+        yield
+    except Failed as error:
+        context.report.warn(Problem(what, error.why, cure))

@@ -1,0 +1,116 @@
+"""Sends the schedule what the owner's computer knows, and fetches its newest backup."""
+
+from contextlib import suppress
+from pathlib import Path
+
+from homelab.config.files import file_identity
+from homelab.context import Context, opened, schedule_control
+from homelab.context.lifecycle import locate_state_dir
+from homelab.errors import Failed, Problem
+from homelab.health_checker import VMHealthChecker
+from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.backup import directory, retention
+from homelab.model import DAY_S, GIB, Facts
+from homelab.model.settings import Config, Via
+from homelab.operations.remote_schedule import access, protocol, settings_copy
+from homelab.operations.remote_schedule.machine import Machine
+from homelab.operations.remote_schedule.protocol import Delivery, RemoteState
+from homelab.operations.remote_schedule.settings_copy import SettingsCopy
+from homelab.report import Report
+from homelab.runtime import private_files
+from homelab.runtime.clock import Clock
+from homelab.runtime.home_dir import state_root
+from homelab.state import abandoned_vms, trust_store
+from homelab.state.directory import read_owner_id
+from homelab.state.files import read_text_or_empty
+from homelab.state.journal import Journal
+from homelab.state.records.cluster_records import find_replacement_time
+from homelab.state.records.restore_progress import find_unfinished_backup
+from homelab.state.schedule import installation
+from homelab.state.schedule.installation import Receipt
+
+MAX_BACKUP_BYTES = 4 * GIB
+
+
+def build_receipt(config: Config, copy: SettingsCopy, clock: Clock) -> Receipt:
+    """Return the receipt of a schedule that knows all that this computer does. Nothing is contacted."""
+    state_dir = locate_state_dir(config)
+    replaced_at = find_replacement_time(Journal(state_dir / "journal.jsonl", clock, is_read_only=True))
+    trust_dir = state_root() / "trust"
+    paths = (trust_dir / trust_store.KNOWN_HOSTS, trust_dir / trust_store.CERTIFICATES, state_dir / abandoned_vms.FILE)
+    knowledge = repr([replaced_at, *map(read_text_or_empty, paths)])
+    return Receipt(
+        sender=f"{read_owner_id(state_dir)}/{file_identity(config.file)}",
+        settings_digest=copy.digest,
+        knowledge_digest=settings_copy.digest(knowledge.encode()),
+        replaced_at=replaced_at,
+    )
+
+
+def is_conflict(own: Receipt, remote: Receipt) -> bool:
+    """Return whether the schedule has other settings from another computer, which may be the newer ones. Pure."""
+    return remote.sender not in ("", own.sender) and remote.settings_digest != own.settings_digest
+
+
+def send_changes(config: Config, via: Via, machine: Machine, remote: Receipt, report: Report) -> None:
+    """Bring the schedule up to date, unless it is. Raises Failed or Locked."""
+    copy = settings_copy.build(config.file)
+    own = build_receipt(config, copy, machine.clock)
+    if is_conflict(own, remote):
+        raise Failed("it has different settings from another computer")
+    has_new_settings = own.settings_digest != remote.settings_digest
+    if not (has_new_settings or own.knowledge_digest != remote.knowledge_digest or remote.awaits_host):
+        return
+    silent_report = Report(is_cron=True)  # the command itself reports what is wrong with the cluster
+    with opened(config, via, silent_report, machine.clock) as context:
+        facts = VMHealthChecker(context, K3sManager(context)).observe()
+        state = send(context, facts, machine, copy, str(config.schedule.public_key))
+        if not find_unfinished_backup(context.journal):
+            schedule_control.resume(context, machine.name, is_forced=False)
+            provide_kubeconfig(machine, state, facts)
+    if has_new_settings:
+        report.note(f"Sent your settings to the schedule on {machine.destination}.")
+
+
+def send(context: Context, facts: Facts, machine: Machine, copy: SettingsCopy, public_key: str) -> RemoteState:
+    """Let the schedule's key into every machine, and send it the settings and what is trusted. Raises Failed."""
+    hosts = access.add_key(context, facts, public_key)
+    host_keys = access.collect_host_keys(context)
+    guests = trust_store.GuestKeyStore(context.state_dir)
+    uuids = [node.vm.config.uuid for node in facts.nodes if node.vm and node.vm.is_running]
+    awaits_host = any(node.is_enabled and node.pve_host not in hosts for node in context.config.nodes)
+    delivery = Delivery(
+        receipt=build_receipt(context.config, copy, context.clock)._replace(awaits_host=awaits_host),
+        env_text=copy.env_text,
+        copies=copy.copies,
+        owner_texts=copy.owner_texts,
+        host_keys=host_keys,
+        guest_keys={uuid: key for uuid in uuids if (key := guests.load(uuid))},
+        certificates=read_text_or_empty(state_root() / "trust" / trust_store.CERTIFICATES),
+        abandoned_vms=read_text_or_empty(context.state_dir / abandoned_vms.FILE),
+    )
+    return machine.request("receive", protocol.format_delivery(delivery))
+
+
+def provide_kubeconfig(machine: Machine, state: RemoteState, facts: Facts) -> None:
+    """Let the schedule fetch a kubeconfig if it can. Without one, each of its runs has to log in to a server."""
+    if facts.k3s.is_known and not state.has_kubeconfig:
+        path = f"{installation.get_relative_path(machine.name)}/{installation.KUBECONFIG_FILE}"
+        with suppress(Failed):
+            machine.homelab("kubeconfig", "--output", path)
+
+
+def fetch_backup(config: Config, machine: Machine, state: RemoteState, report: Report) -> None:
+    """Copy the schedule's newest backup to this computer, and expire older copies. A failure is a warning."""
+    now = machine.clock.now()
+    backup = retention.parse_name(directory.locate(config) / Path(state.backup).name)
+    if backup is None or backup.created_at > now + DAY_S or directory.has_file(backup.path):
+        return
+    try:
+        directory.prepare(config, is_dry_run=False)
+        with private_files.open_atomically(backup.path, Path(f"{backup.path}.part")) as file:
+            machine.download(state.backup, file.write, MAX_BACKUP_BYTES)
+        for expired in retention.find_expired(retention.BackupSeries(backup.path.parent, backup.home).files(), now):
+            expired.path.unlink()
+    except (Failed, OSError) as error:
+        report.warn(Problem(f"cannot fetch the newest backup from {machine.destination}", str(error)))

@@ -1,0 +1,166 @@
+"""Installs, starts and removes homelab on the schedule's machine, where it runs with only the standard library.
+
+Everything is in one directory. Programs and libraries are named after their content, and one rename switches to them,
+so neither an interrupted installation nor an update affects a run.
+"""
+
+import fcntl
+import hashlib
+import importlib
+import io
+import os
+import shutil
+import subprocess
+import sys
+import zipfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+NO_PACKAGES = 71
+NOT_WRITABLE = 73
+"""Exit codes, which the owner's computer turns into advice."""
+NEEDED_MIB = 300
+PIP_OPTIONS = (
+    *("--require-hashes", "--no-deps", "--only-binary=:all:", "--no-cache-dir", "--no-compile", "--retries=2"),
+    *("--quiet", "--no-input", "--disable-pip-version-check", "--root-user-action=ignore"),
+)
+SCRIPT = "homelab"
+DATA_DIR = "data"
+"""It has the backups, and is never removed."""
+OWN_SOURCE = "homelab/operations/remote_schedule/launcher.py"
+AGENT_MODULE = "homelab.cli.commands.schedule.agent"
+
+
+def main(action: str, directory: str) -> None:
+    """Carry out a request of the owner's computer. `install` reads the program from standard input."""
+    root = Path.home() / directory
+    try:
+        if action == "install":
+            install(root, sys.stdin.buffer.read())
+        elif action == "remove":
+            remove(root)
+        else:
+            for path in Path("/sys/class/net").glob("*/address"):
+                sys.stdout.write(path.read_text())
+    except OSError as error:
+        sys.stderr.write(f"{error}\n")
+        sys.exit(NOT_WRITABLE)
+
+
+def install(root: Path, archive: bytes) -> None:
+    """Install the program, and switch to it once it has proved that it starts."""
+    root.mkdir(mode=0o700, parents=True, exist_ok=True)
+    program = root / f"program-{_digest(archive)}"
+    with _staging(root) as staging:
+        if not program.exists():
+            zipfile.ZipFile(io.BytesIO(archive)).extractall(staging / "program")
+            _commit(staging / "program", program)
+        libraries = _install_libraries(program, staging)
+        script = staging / SCRIPT
+        source = (program / OWN_SOURCE).read_text()
+        script.write_text(f"#!{sys.executable} -IS\n{source}\nstart(Path({str(program)!r}))\n")
+        script.chmod(0o700)
+        if subprocess.call([script, "version"]):
+            sys.exit(1)
+        _commit(script, root / SCRIPT)
+        with suppress(BlockingIOError), _lock(root / "in-use", fcntl.LOCK_EX | fcntl.LOCK_NB):
+            for old in {*root.glob("program-*"), *root.glob("libraries-*")} - {program, libraries}:
+                old.rename(staging / old.name)
+
+
+def remove(root: Path) -> None:
+    """Stop the schedule, wait for a run in progress, and delete everything except the backups."""
+    if not root.exists():
+        return
+    if (root / SCRIPT).exists() and subprocess.call([root / SCRIPT, "schedule", "--off"]):
+        sys.exit(1)
+    with _lock(root / "in-use", fcntl.LOCK_EX), _staging(root) as staging:
+        (root / SCRIPT).unlink(missing_ok=True)
+        for path in set(root.iterdir()) - {root / DATA_DIR, staging}:
+            path.rename(staging / path.name)
+    with suppress(OSError):
+        root.rmdir()
+
+
+def start(program: Path) -> None:
+    """Run homelab with the settings and the state in its own directory."""
+    root = program.parent
+    if sys.argv[1:] == ["--uninstall"]:
+        remove(root)
+        return
+    with _lock(root / "in-use", fcntl.LOCK_SH):
+        libraries = _locate_libraries(program)
+        if not libraries.exists():  # Python has been upgraded
+            with _staging(root) as staging:
+                _install_libraries(program, staging)
+        sys.path[:0] = [str(program), str(libraries)]
+        os.environ.update(list_variables(root))
+        if sys.argv[1:2] == ["--env"]:  # the commands in alerts are for the owner's computer, so they must not name it
+            del sys.argv[1:3]
+        importlib.import_module(AGENT_MODULE).start()
+
+
+def list_variables(root: Path) -> dict[str, str]:
+    """Return the environment variables that keep homelab inside this directory."""
+    return {
+        "HOMELAB_ENV": str(root / "homelab.env"),
+        "HOMELAB_SCHEDULE_DIR": str(root),
+        "HOMELAB_TYPED_AS": "homelab",
+        "XDG_STATE_HOME": str(root / "state"),
+        "XDG_CACHE_HOME": str(root / "cache"),
+        "XDG_DATA_HOME": str(root / DATA_DIR),
+    }
+
+
+def _locate_libraries(program: Path) -> Path:
+    requirements = (program / "requirements.txt").read_bytes()
+    return program.with_name(f"libraries-{sys.implementation.cache_tag}-{_digest(requirements)}")
+
+
+def _install_libraries(program: Path, staging: Path) -> Path:
+    """Install the program's dependencies unless this Python has them, and return their directory."""
+    libraries = _locate_libraries(program)
+    if libraries.exists():
+        return libraries
+    free_mib = shutil.disk_usage(staging).free // 1024**2
+    if free_mib < NEEDED_MIB:
+        raise OSError(f"{program.parent} has {free_mib} MiB free, but needs {NEEDED_MIB} MiB")
+    target = staging / "libraries"
+    pip = [sys.executable, "-I", f"{program}/pip", "install", *PIP_OPTIONS, "-r", f"{program}/requirements.txt"]
+    if subprocess.call([*pip, "--target", target], env={**os.environ, "TMPDIR": str(staging)}):
+        sys.exit(NO_PACKAGES)
+    _commit(target, libraries)
+    return libraries
+
+
+def _commit(new: Path, path: Path) -> None:
+    """Rename a file or directory once it is on disk, so that a power cut cannot leave empty files under that name."""
+    for file in filter(Path.is_file, (new, *new.rglob("*"))):
+        with file.open("rb") as stream:
+            os.fsync(stream.fileno())
+    new.rename(path)
+
+
+@contextmanager
+def _staging(root: Path) -> Iterator[Path]:
+    """Yield an empty directory, and delete it afterwards. Wait for an installation that has outlived its SSH login."""
+    staging = root / "staging"
+    with _lock(root / "installing", fcntl.LOCK_EX):
+        shutil.rmtree(staging, ignore_errors=True)
+        staging.mkdir()
+        try:
+            yield staging
+        finally:
+            shutil.rmtree(staging)
+
+
+@contextmanager
+def _lock(path: Path, mode: int) -> Iterator[None]:
+    with path.open("a+") as file:
+        fcntl.flock(file, mode)
+        yield
+
+
+def _digest(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()[:12]

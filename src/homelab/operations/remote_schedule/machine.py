@@ -1,0 +1,178 @@
+"""The SSH connection to the schedule's machine. Secrets travel on standard input, and every answer has a size limit."""
+
+import json
+import os
+import textwrap
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import NamedTuple
+
+from homelab.clients.proxmox.discovery import NodeFinder, short_name
+from homelab.clients.ssh.shell import CommandResult, OutputSink, Shell, SshPool
+from homelab.context.lifecycle import create_ssh_pool, open_trust_store
+from homelab.context.prompts import Prompter
+from homelab.context.trust import TrustManager
+from homelab.errors import CannotBegin, Failed, Misunderstood, Refused, Silent, Unreachable, run_hint
+from homelab.model import MIB
+from homelab.model.settings import Config, NodeConfig, Via
+from homelab.operations.remote_schedule import launcher, protocol
+from homelab.operations.remote_schedule.protocol import RemoteState
+from homelab.report import Report
+from homelab.runtime import safe_json
+from homelab.runtime.clock import Clock
+from homelab.runtime.invocation import command
+from homelab.state.files import DAMAGED
+from homelab.state.schedule import installation
+
+STATE_TIMEOUT_S = 10
+WORK_TIMEOUT_S = 900
+MAX_ANSWER_BYTES = 16 * MIB
+MAX_ERROR_LENGTH = 1000
+NOT_FOUND = 127
+BOOTSTRAP = (
+    f"import sys; sys.version_info >= (3, 11) or sys.exit({NOT_FOUND}); "
+    "exec(sys.stdin.buffer.read(int(sys.argv[1]))); main(*sys.argv[2:])"
+)
+"""Reads the launcher from standard input, and runs it."""
+LAUNCHER_CURES = {
+    NOT_FOUND: run_hint("Install it there, then try again. On Debian, run:", "apt install python3"),
+    launcher.NO_PACKAGES: "Check that it reaches pypi.org, or name a package index in its /etc/pip.conf.",
+    launcher.NOT_WRITABLE: "Check the free space and the permissions of its home directory, then try again.",
+}
+
+
+class Machine(NamedTuple):
+    """A machine, and the name of the schedule on it. All methods raise Failed."""
+
+    destination: str
+    name: str
+    shell: Shell
+    clock: Clock
+
+    @property
+    def script(self) -> str:
+        return f"{installation.get_relative_path(self.name)}/{launcher.SCRIPT}"
+
+    def read_macs(self) -> set[str]:
+        return set(self._launch("macs", "install").upper().split())
+
+    def install(self, archive: bytes) -> None:
+        self._launch("install", "install", archive)
+
+    def remove(self) -> None:
+        """Stop the schedule, and delete its files except the backups."""
+        self._launch("remove", "remove")
+
+    def read_state(self) -> RemoteState:
+        return self.request("state", timeout_s=STATE_TIMEOUT_S)
+
+    def request(self, action: str, argument: object = None, *, timeout_s: float = 120) -> RemoteState:
+        """Let the agent there carry out an action, and return the state afterwards."""
+        answer = self.homelab("--agent", action, stdin=json.dumps(argument).encode(), timeout_s=timeout_s)
+        try:
+            last_line = answer.rpartition("\n")[2]  # the login shell may have printed a greeting
+            return protocol.parse_state(safe_json.read(last_line), self.clock.now())
+        except DAMAGED:
+            raise Misunderstood(self._failure, "its answer is not readable", _suggest_update()) from None
+
+    def homelab(self, *words: str, stdin: bytes = b"", timeout_s: float = WORK_TIMEOUT_S) -> str:
+        """Run homelab there, and return its output. A Refused has its exit code."""
+        result = self._run([self.script, *words], stdin, timeout_s)
+        if result.exit_code == NOT_FOUND:
+            raise Refused(self._failure, "it is not installed there", _suggest_update(), status=NOT_FOUND)
+        if result.exit_code:
+            why, _, cure = _read_error(result).removeprefix("error: ").partition("\n")
+            raise Refused(self._failure, why, textwrap.dedent(cure), status=result.exit_code)
+        return result.stdout
+
+    def download(self, path: str, write: OutputSink, max_bytes: int) -> None:
+        result = self.shell.stream(["cat", "--", path], self._limit(write, max_bytes), timeout_s=WORK_TIMEOUT_S)
+        if result.exit_code:
+            raise Failed(f"cannot read {path} on {self.destination}", _read_error(result))
+
+    @property
+    def _failure(self) -> str:
+        return f"homelab failed on {self.destination}"
+
+    def _launch(self, action: str, verb: str, content: bytes = b"") -> str:
+        source = Path(launcher.__file__).read_bytes()
+        words = ["python3", "-Ic", BOOTSTRAP, str(len(source)), action, installation.get_relative_path(self.name)]
+        result = self._run(words, source + content, WORK_TIMEOUT_S)
+        if result.exit_code:
+            last_line = _read_error(result).splitlines()[-1]
+            why = "it needs Python 3.11 or newer" if result.exit_code == NOT_FOUND else last_line
+            cure = LAUNCHER_CURES.get(result.exit_code, "Correct that, then try again.")
+            raise Failed(f"cannot {verb} homelab on {self.destination}", why, cure)
+        return result.stdout
+
+    def _run(self, words: Sequence[str], stdin: bytes, timeout_s: float) -> CommandResult:
+        output = bytearray()
+        result = self.shell.stream(
+            words, self._limit(output.extend, MAX_ANSWER_BYTES), stdin=stdin, timeout_s=timeout_s
+        )
+        return result._replace(stdout=output.decode(errors="replace").strip())
+
+    def _limit(self, write: OutputSink, max_bytes: int) -> OutputSink:
+        received = 0
+
+        def write_within_limit(chunk: bytes) -> None:
+            nonlocal received
+            received += len(chunk)
+            if received > max_bytes:
+                raise Misunderstood(self._failure, f"it sent more than {max_bytes // MIB} MiB")
+            write(chunk)
+
+        return write_within_limit
+
+
+@contextmanager
+def connect(
+    config: Config, destination: str, name: str, report: Report, clock: Clock, *, may_prompt: bool = False
+) -> Iterator[Machine]:
+    """Log in once, and yield the machine. With `may_prompt`, ask about an unknown host key. Raises Failed."""
+    if os.environ.get("HOMELAB_DEMO"):
+        cure = run_hint("To turn on self-repair in the demo, run:", command("schedule --here"))
+        raise CannotBegin(f"cannot use {destination}", "the demo installs nothing on a real machine", cure)
+    trust = TrustManager(open_trust_store(report), Prompter(report) if may_prompt else None, is_read_only=True)
+    with create_ssh_pool(config, trust) as shells:
+        try:
+            shell = _find_shell(config, destination, shells, clock)
+            shell.connect()
+        except Unreachable as error:
+            cure = run_hint("Check that it is on, and that this logs in without a password:", f"ssh {destination}")
+            raise Unreachable(
+                f"cannot reach {destination}", error.why, cure if "@" in destination else error.cure
+            ) from error
+        yield Machine(destination, name, shell, clock)
+
+
+def _find_shell(config: Config, destination: str, shells: SshPool, clock: Clock) -> Shell:
+    user, _, address = destination.rpartition("@")
+    if user:
+        return shells.other(address, user)
+    host = _find_host(config, destination)
+    if host.host:
+        return shells.node(host.host, host.ssh_port)
+    found = NodeFinder(Via.SSH, shells, lambda _host, _why: None, clock).find(replace(config, nodes=(host,)))
+    for problem in found.problems.values():
+        raise Silent(*problem) if found.silent else Unreachable(*problem)
+    return next(iter(found.links.values())).root.shell
+
+
+def _find_host(config: Config, name: str) -> NodeConfig:
+    for host in config.hosts:
+        if name in (host.pve_host, short_name(host), host.host):
+            return host
+    why = f"its hosts are {', '.join(map(short_name, config.hosts))}"
+    cure = run_hint("For any other machine, name the user too:", command(f"schedule --on USER@{name}"))
+    raise CannotBegin(f"{name} is not a Proxmox host of .env", why, cure)
+
+
+def _read_error(result: CommandResult) -> str:
+    return (result.stderr.strip() or result.stdout)[-MAX_ERROR_LENGTH:] or f"it ended with code {result.exit_code}"
+
+
+def _suggest_update() -> str:
+    return run_hint("To install it again, run:", command("schedule"))

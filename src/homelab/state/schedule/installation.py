@@ -1,0 +1,81 @@
+"""The directory in which `homelab schedule --on` has installed homelab on the schedule's machine."""
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from homelab.state.files import UNREADABLE, read_json, write_json
+
+ENV_FILE = "homelab.env"
+KEY_FILE = "key"
+TOKEN_FILE = "token"
+KUBECONFIG_FILE = "kubeconfig"
+COPIES_DIR = "files"
+RECEIPT_FILE = "receipt.json"
+
+
+class Receipt(NamedTuple):
+    """What the schedule has received from the owner's computer."""
+
+    sender: str = ""
+    """Identifies the computer and the `.env` that last changed the settings."""
+    settings_digest: str = ""
+    knowledge_digest: str = ""
+    awaits_host: bool = False
+    """A Proxmox host was off, so it may lack the schedule's key."""
+    replaced_at: float = 0
+    """When the owner last restored or forgot the k3s cluster."""
+
+
+def get_relative_path(name: str) -> str:
+    """Return the directory of the schedule with this name, relative to the home directory."""
+    return f".local/share/{name}"
+
+
+def find_own() -> Path | None:
+    """Return the directory if this process runs from one, and None on the owner's computer."""
+    directory = os.environ.get("HOMELAB_SCHEDULE_DIR")
+    return Path(directory) if directory else None
+
+
+def format_receipt(receipt: Receipt) -> dict[str, object]:
+    return {
+        "sender": receipt.sender,
+        "settings": receipt.settings_digest,
+        "knowledge": receipt.knowledge_digest,
+        "awaits_host": receipt.awaits_host,
+        "replaced_at": receipt.replaced_at,
+    }
+
+
+def parse_receipt(fields: Mapping[str, Any]) -> Receipt:
+    """Read what `format_receipt` has written. Raises one of DAMAGED."""
+    return Receipt(
+        str(fields["sender"]),
+        str(fields["settings"]),
+        str(fields["knowledge"]),
+        bool(fields["awaits_host"]),
+        float(fields["replaced_at"]),
+    )
+
+
+def write_receipt(root: Path, receipt: Receipt, owner_texts: Mapping[str, str]) -> None:
+    """Store the receipt, and the owner's settings without their secrets. Raises Failed."""
+    write_json(root / RECEIPT_FILE, {**format_receipt(receipt), "owner_texts": dict(owner_texts)})
+
+
+def read_receipt(root: Path) -> Receipt:
+    try:
+        return parse_receipt(read_json(root / RECEIPT_FILE))
+    except UNREADABLE:
+        return Receipt()
+
+
+def read_owner_texts() -> dict[str, str]:
+    """Return the settings with the owner's paths, which are those that a backup needs. Elsewhere, return none."""
+    root = find_own()
+    try:
+        return dict(read_json(root / RECEIPT_FILE)["owner_texts"]) if root else {}
+    except UNREADABLE:
+        return {}

@@ -1,0 +1,96 @@
+"""A machine for `schedule --on` that needs no package index: its homelab runs in this process, in a home of its own.
+
+It stands in for SSH and for the launcher, which has unit tests. `scripts/real-guests` has a real machine.
+"""
+
+import io
+import os
+from contextlib import redirect_stderr, redirect_stdout
+from pathlib import Path
+
+import pytest
+
+from homelab.cli.commands.schedule import agent
+from homelab.clients.ssh.connect import NoAnswer
+from homelab.clients.ssh.shell import CommandResult, SshPool
+from homelab.operations.remote_schedule import launcher, program
+from homelab.runtime.invocation import use_env_file
+from pvelab.workstation.account import make_account
+from support.scenarios.harness import Run
+
+
+class AlwaysOn:
+    def __init__(self, folder, clock):
+        self.folder = folder
+        self.account = make_account(folder)
+        self.home = Path(self.account["HOME"])
+        self.clock = clock
+        self.is_dead = False
+        self.mac = "02:00:00:00:00:01"
+        self.commands = []
+        self.before = lambda _words: None
+        """Is called with each command, and may raise."""
+
+    @property
+    def root(self):
+        (root,) = self.home.glob(".local/share/homelab-schedule-*")
+        return root
+
+    @property
+    def is_scheduled(self):
+        crontab = self.folder / "crontab"
+        return crontab.exists() and f"{self.root}/homelab " in crontab.read_text()
+
+    def tick(self, *options):
+        """Start a scheduled run."""
+        return self.homelab(self.root, ["--cron", *options])
+
+    def homelab(self, root, words, stdin=b""):
+        out, err = io.StringIO(), io.StringIO()
+        with pytest.MonkeyPatch.context() as patch, redirect_stdout(out), redirect_stderr(err), use_env_file(None):
+            for name in list(os.environ):
+                patch.delenv(name)
+            for name, value in (self.account | launcher.list_variables(root)).items():
+                patch.setenv(name, value)
+            patch.chdir(self.home)
+            patch.setattr("sys.stdin", io.StringIO(stdin.decode()))
+            code = agent.main(words, self.clock)
+        return Run(code, out.getvalue(), err.getvalue())
+
+    def connect(self):
+        if self.is_dead:
+            raise NoAnswer("SSH", "no answer within 5s")
+
+    def stream(self, words, write, *, stdin=b"", **_options):
+        self.commands.append(words)
+        self.before(words)
+        if words[0] == "cat":
+            write(Path(words[-1]).read_bytes())
+        elif words[0] == "python3":
+            write(self.mac.encode())
+            self._launch(words[-2], self.home / words[-1])
+        elif (self.home / words[0]).exists():
+            run = self.homelab((self.home / words[0]).parent, words[1:], stdin)
+            write(run.out.encode())
+            return CommandResult(run.exit_code, "", run.err)
+        else:
+            return CommandResult(127, "", "No such file or directory")
+        return CommandResult(0, "", "")
+
+    def _launch(self, action, root):
+        if action == "install":
+            root.mkdir(parents=True, exist_ok=True)
+            (root / launcher.SCRIPT).touch()
+        elif action == "remove":
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr("subprocess.call", lambda words: self.homelab(root, words[1:]).exit_code)
+                launcher.remove(root)
+
+
+@pytest.fixture
+def machines(tmp_path, shared_clock, monkeypatch):
+    """The machines that USER@nas and USER@pi reach."""
+    by_name = {name: AlwaysOn(tmp_path / name, shared_clock) for name in ("nas", "pi")}
+    monkeypatch.setattr(SshPool, "other", lambda _pool, host, _user: by_name[host])
+    monkeypatch.setattr(program, "pack", bytes)
+    return by_name
