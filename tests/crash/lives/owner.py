@@ -12,7 +12,7 @@ from crash.lives.oracle import Failure, Oracle
 from crash.lives.steps import HOSTS
 from pvelab.lab import SeedFailed
 
-MAX_STEPS = 6
+MAX_STEPS = 7
 WAIT = re.compile(r"Wait (for|until) that run")
 LOCK_EXPIRY_S = 1800
 LOOKS = ("status", "plan", "doctor")

@@ -170,7 +170,8 @@ def test_frozen_vm_is_thawed_without_a_restart_despite_a_stale_lock(lab, run_lat
     early = run_later(5, **ONLY_PVE3)
     repair = run_later(5, "--via", "ssh", **ONLY_PVE3)
 
-    assert (still_ready.exit_code, still_ready.text) == (0, "")
+    assert (still_ready.exit_code, "qm unlock 102" in still_ready.text) == (0, True), still_ready.text
+    assert "thaw" not in still_ready.out
     assert (early.exit_code, "qm guest cmd 102 fsfreeze-thaw" in early.text) == (3, True), early.text
     assert (repair.exit_code, all_ready(lab), "was thawed" in repair.text) == (0, True, True), repair.text
     assert "not Ready" not in repair.text
