@@ -7,16 +7,18 @@ import time
 from pathlib import Path
 
 from pvelab.workstation.account import make_account
-from support.scenarios.world import NAME, ready_members, uuids
+from support.scenarios.world import NAME, change, ready_members, uuids, vm_on
 
 RUNBOOK = (Path(__file__).parents[3] / "RUNBOOK.md").read_text(encoding="utf-8")
 BLOCK = re.compile(r"^### Move to a new computer.*?^```bash\n(.*?)^```", re.MULTILINE | re.DOTALL)
 OF_THE_OLD_MACHINE = ("SSH_KEY_PATH", "SSH_PUBKEY_PATH", "SSH_KNOWN_HOSTS", "PROXMOX_CA_BUNDLE", "PVE_IPS")
-VMIDS = {"pve1": 100, "pve2": 101, "pve3": 102}
+HOSTS = ("pve1", "pve2", "pve3")
 
 
 def test_new_machine_finds_the_cluster_gets_into_its_vms_and_repairs_one(lab, homelab):
     lab.reset("self-founded")
+    notes = vm_on(lab, "pve3")[1]["config"]["description"]
+    change(lab, 102, description=f"{notes}\n\nhomelab: setup script 0a1b")
     members, systems = ready_members(lab), uuids(lab)
     environment = {key: text for key, text in lab.env_before_init.items() if key not in OF_THE_OLD_MACHINE}
     environment |= make_account(homelab.home) | {"HOMELAB_ENV": str(homelab.home / "new.env")}
@@ -38,12 +40,9 @@ def test_new_machine_finds_the_cluster_gets_into_its_vms_and_repairs_one(lab, ho
         program, *words = shlex.split(line.replace("192.168.4.11", lab.network.node(1)), comments=True)
         if program == "ssh-copy-id":  # it asks for a password, and the lab has none
             (keys / "known_hosts").write_text(Path(lab.env["SSH_KNOWN_HOSTS"]).read_text())
-            for node in VMIDS:
+            for node in HOSTS:
                 key = (keys / "id_ed25519.pub").read_text().strip()
                 lab.shell(node, f"mkdir -p -m 700 /root/.ssh; echo {key} > /root/.ssh/authorized_keys")
-        elif program == "ssh":  # for each VM
-            for number, vmid in enumerate(VMIDS.values(), start=1):
-                in_shell(line.replace("192.168.4.11", lab.network.node(number)).replace(" 100 ", f" {vmid} "))
         elif program == "homelab":
             said[words[0]] = at_terminal(*words, typed="\n\n" if words[0] == "init" else "").text
         else:
@@ -52,6 +51,9 @@ def test_new_machine_finds_the_cluster_gets_into_its_vms_and_repairs_one(lab, ho
     assert "presented a host key" not in "".join(said.values()), "those of the VMs are in their notes"
     assert "qm guest exec 100 --pass-stdin 1" in said["init"]
     assert "ssh-copy-id" not in said["init"], "the VMs have no password that it could ask for"
+    for host in HOSTS:
+        assert f"k3s-vm-{host} refused the SSH key of this machine, so homelab has added it" in said["backup"]
+    assert f".env lacks the setup script that ran on {NAME}" in said["init"]
     assert "Wrote ~/.kube/config." in said["kubeconfig"]
     assert " --cron --every 2 # homelab schedule" in (homelab.home / "crontab").read_text()
     well = homelab.without_file(environment, "--cron")

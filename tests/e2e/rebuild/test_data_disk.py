@@ -418,7 +418,7 @@ def test_move_that_was_not_recorded_is_finished_without_another_copy(lab: Lab, h
         assert is_use_known(lab, "pve3")
 
     forget_use(lab, "pve3")
-    lab.shell(PVE3, "rm /home/ubuntu/.ssh/authorized_keys")
+    lab.shell(PVE3, "chmod 666 /home/ubuntu/.ssh/authorized_keys")  # sshd then ignores it
     locked_out = homelab()
 
     assert f"{PVE3} already in cluster, skipping" in locked_out.out

@@ -158,7 +158,7 @@ def test_scheduled_run_does_not_start_k3s_that_a_user_stopped(lab: Lab, homelab:
 def test_vm_that_cannot_be_prepared_is_a_warning(lab: Lab, homelab: Homelab) -> None:
     reset_on_proxmox_8(lab)
     as_made_by_1_0_0(lab, VMS[2])
-    lab.shell(VMS[2], "rm /home/ubuntu/.ssh/authorized_keys")
+    lab.shell(VMS[2], "chmod 666 /home/ubuntu/.ssh/authorized_keys")  # sshd then ignores it
 
     run = homelab()
 

@@ -109,7 +109,7 @@ def test_pods_that_were_not_evicted_can_stop_gracefully_before_being_killed(lab:
 def test_member_without_ssh_access_is_still_shut_down(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     old = system_disk(vm_on(lab, "pve3")[1])
-    lab.shell(NAME, "rm /home/ubuntu/.ssh/authorized_keys")
+    lab.shell(NAME, "chmod 666 /home/ubuntu/.ssh/authorized_keys")  # sshd then ignores it
 
     run = homelab("--replace", NAME)
 

@@ -10,7 +10,7 @@ from typing import NewType
 
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.queries import LIST_INTERFACES, ProxmoxQueries, parse_interfaces
-from homelab.clients.ssh import checked
+from homelab.clients.ssh import authorized_keys, checked
 from homelab.clients.ssh.connect import NoAnswer
 from homelab.clients.ssh.files import SudoRunner
 from homelab.clients.ssh.host_keys import (
@@ -41,6 +41,7 @@ from homelab.errors import (
     run_hint,
 )
 from homelab.guest.access.address import find_other_address, find_routable_address, link_local_address, net0_mac
+from homelab.guest.access.own_key import authorize_own_key
 from homelab.guest.access.qemu_agent import query_agent
 from homelab.model import (
     MEMBER_TAGS,
@@ -164,6 +165,12 @@ def read_host_key(shell: Shell, vm: VmFacts) -> HostKey:
         raise Misunderstood(what, f"{HOST_KEY_FILE} does not contain a key", cure) from error
 
 
+def _list_interfaces(shell: Shell) -> str:
+    return checked.output(
+        shell, LIST_INTERFACES, lambda failure: Undecided(f"SSH to {shell.where}", f"ip failed: {failure.why}")
+    )
+
+
 @no_retries()
 def _is_answering(shell: Shell) -> bool:
     try:
@@ -173,7 +180,7 @@ def _is_answering(shell: Shell) -> bool:
 
 
 class GuestAccess:
-    """Connects to VMs over SSH and keeps track of their host keys. Never changes anything inside a VM."""
+    """Connects to VMs over SSH and keeps track of their host keys. Its only change in a VM is `authorize_own_key`."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -198,8 +205,7 @@ class GuestAccess:
     def connect(self, node: NodeConfig, vm: VmFacts) -> Shell:
         """Wait until the VM answers over SSH, check its host key, and return a shell. Raises Failed.
 
-        This has no side effects: it stores nothing and does not mount the data disk. Use `DataDisks.ensure_mounted`
-        for work on k3s.
+        This stores nothing, and does not mount the data disk. Use `DataDisks.ensure_mounted` for work on k3s.
         """
         return self._connect_or_reuse(node, vm, MIN_TIMEOUT_S)
 
@@ -509,9 +515,12 @@ class GuestAccess:
         With `stores_key`, store the host key on this machine and in the VM's notes, where other machines read it.
         Raises NodeFailed if a previously unseen key comes from a machine that does not have the VM's MAC address.
         """
-        listing = checked.output(
-            shell, LIST_INTERFACES, lambda failure: Undecided(f"SSH to {shell.where}", f"ip failed: {failure.why}")
-        )
+        try:
+            listing = _list_interfaces(shell)
+        except KeyRefused as refused:
+            if not authorize_own_key(self._context, vm, refused.user, shell.machine.host):
+                raise
+            listing = _list_interfaces(shell)
         interfaces = parse_interfaces(listing)
         mac = net0_mac(vm.config)
         if isinstance(trust, PinnedKey):
@@ -666,8 +675,8 @@ def _unverified_key_error(pve: Proxmox, vm: VmFacts, why: str) -> NodeFailed:
 
 def build_authorize_key_command(pve: ProxmoxQueries, node: str, vmid: int, user: str, public_key: str) -> str:
     """Return the command that authorizes a key through the guest agent. `public_key` is a shell-quoted path."""
-    home = "/root" if user == "root" else f"/home/{user}"
-    return f"{pve.login(node)} qm guest exec {vmid} --pass-stdin 1 -- tee -a {home}/.ssh/authorized_keys < {public_key}"
+    path = authorized_keys.get_path(user)
+    return f"{pve.login(node)} qm guest exec {vmid} --pass-stdin 1 -- tee -a {path} < {public_key}"
 
 
 def describe_adding_key(pve: ProxmoxQueries, node: str, vmid: int, config: VmConfig, refused: KeyRefused) -> str:

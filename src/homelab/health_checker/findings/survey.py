@@ -8,10 +8,10 @@ from homelab.clients.ssh.checked import Machine
 from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
 from homelab.errors import Failed
+from homelab.guest.access.qemu_agent import GuestAgentShell
 from homelab.health_checker.checker import RECENT_BOOT_S
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.parsers import KubeObject
-from homelab.k3s_manager.cluster.server import GuestAgentShell
 from homelab.k3s_manager.workloads.pod_health import is_in_service
 from homelab.model import TAG_UNFINISHED, NodeFacts, Plan, VmFacts
 from homelab.runtime.shared_reads import SharedReads

@@ -1,16 +1,17 @@
 """Finds k3s servers among the VMs through their guest agents, for example when SSH access is refused."""
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import NamedTuple
 
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.ssh.host_keys import KeyRefused
-from homelab.errors import Failed
+from homelab.errors import Failed, or_none
 from homelab.guest.access.address import find_routable_address, net0_mac
 from homelab.guest.access.login import describe_adding_key
-from homelab.k3s_manager.cluster.server import GuestAgentShell, K3sServer
+from homelab.guest.access.qemu_agent import GuestAgentShell
+from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.cluster.vm_membership import PARALLEL_READS
-from homelab.model import VmConfig, VmRow
+from homelab.model import VmConfig, VmFacts, VmRow
 from homelab.runtime.thread_pool import ThreadPool
 
 
@@ -33,6 +34,8 @@ class GuestAgentDiscovery(NamedTuple):
     """Finds k3s servers among the VMs by querying every guest agent for its addresses."""
 
     pve: Proxmox
+    authorize: Callable[[VmFacts, str, str], bool] | None = None
+    """`authorize_own_key`, unless the command only reads."""
 
     def find(self, addresses: Collection[str], uuids: Collection[str]) -> Iterator[K3sServer]:
         """Yield the VMs with one of these addresses, then the VMs with one of these UUIDs at their current address.
@@ -46,6 +49,14 @@ class GuestAgentDiscovery(NamedTuple):
         for guest in guests:
             if guest.config.uuid in uuids and guest.net0_address and guest.net0_address not in addresses:
                 yield self._server(guest, guest.net0_address)
+
+    def add_key(self, address: str, refused: KeyRefused) -> bool:
+        """Try to authorize our SSH key on the VM at this address, and return whether another login is worth trying."""
+        if self.authorize is None:
+            return False
+        guest = _guest_with_address(address, self._read_guests())
+        vm = or_none(lambda: self.pve.vm(guest.row.node, guest.row.vmid)) if guest else None
+        return vm is not None and self.authorize(vm, refused.user, address)
 
     def command_to_add_key(self, address: str, refused: KeyRefused) -> str:
         """Return the command that authorizes our SSH key on the VM at this address, or "" if there is no such VM."""

@@ -195,7 +195,7 @@ class ClusterDiscovery:
     def _is_usable(self, server: str, *, is_own: bool) -> bool:
         """Return whether an SSH login to this k3s server works. Prompt for an unknown host key, and print any error.
 
-        A managed VM is accepted even if it lacks this machine's key, because doctor prints the command that adds it.
+        A managed VM is accepted even if it lacks this machine's key, because a later command adds it.
         """
         ssh = self.general.ssh
         user = self.general.guest.user
