@@ -5,7 +5,15 @@ from unittest.mock import Mock
 
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.workloads.system_pods import COREDNS_PODS
-from homelab.k3s_manager.workloads.system_replicas import CHART_CONFIGS, CHARTS, DEPLOYMENTS, TRAEFIK, Scale
+from homelab.k3s_manager.workloads.system_replicas import (
+    CHART_CONFIGS,
+    CHARTS,
+    DEPLOYMENTS,
+    SERVICES,
+    TRAEFIK,
+    Scale,
+    Target,
+)
 from homelab.state.vm_notes import format_time
 
 NOW = 1_760_000_000
@@ -21,16 +29,17 @@ def chart_config(values, manifest="", **spec):
     return packaged("traefik", manifest, valuesContent=values, **spec)
 
 
-def written_values(replicas):
+def written_values(replicas, prefers_same_node=False):
     server = Mock(spec=K3sServer)
-    TRAEFIK.write(server, Scale(1), replicas)
+    TRAEFIK.write(server, Scale(1), Target(replicas, prefers_same_node))
     return json.loads(server.create.call_args.args[0])["spec"]["valuesContent"]
 
 
-def installed(coredns=1, traefik=1, config=None):
+def installed(coredns=1, traefik=1, config=None, **of_services):
     """Return the objects by their path in the API."""
     return {
         DEPLOYMENTS: [packaged("coredns", replicas=coredns), packaged("traefik", "", replicas=traefik)],
+        SERVICES: [packaged("kube-dns", "coredns", **of_services), packaged("traefik", "", **of_services)],
         CHARTS: [packaged("traefik-crd", "traefik"), packaged("traefik")],
         CHART_CONFIGS: [config] if config else [],
     }

@@ -9,9 +9,12 @@ from homelab.k3s_manager.flags.args_file import list_flags
 from homelab.k3s_manager.workloads.system_replicas import (
     COREDNS,
     KEY,
+    SAME_NODE,
     TRAEFIK,
     Component,
+    Target,
     are_tolerated,
+    choose_target,
     list_eligible_nodes,
 )
 from homelab.model import K3sNode, Outcome, Plan, Status
@@ -24,7 +27,7 @@ from homelab.runtime.invocation import command
 
 
 class SystemReplicas(Setting):
-    """The number of pods for cluster DNS and ingress. The plan lists these changes with its first running VM."""
+    """The pods and Services for cluster DNS and ingress. The plan lists these changes with its first running VM."""
 
     keys = (KEY,)
     _unreadable: Problem | None = None
@@ -32,19 +35,20 @@ class SystemReplicas(Setting):
     def find(self, plan: Plan) -> list[VmChange]:
         self._unreadable = None
         first = next((vm for vm in plan.nodes if vm.ends_running), None)
-        wanted = self._limit_to(count_eligible_after(plan))
-        if first is None or wanted <= 1 or plan.others:  # a command that names VMs leaves the cluster alone
+        wanted = choose_target(self.context.config.k3s.system_replicas, count_eligible_after(plan), plan.k3s.nodes)
+        if first is None or wanted.replicas <= 1 or plan.others:  # a command that names VMs leaves the cluster alone
             return []
         components = self._list_enabled(plan.k3s.nodes)
         if self.context.config.k3s.is_new_cluster:
-            return [(first, _describe(component, 1, wanted, Approval.INCLUDED)) for component in components]
+            return [(first, change) for one in components for change in _describe(one, 1, wanted, Approval.INCLUDED)]
         return [(first, change) for change in self._compare(components, wanted)] if plan.k3s.is_known else []
 
     def review(self, _plan: Plan) -> Problem | None:
         return None if self.context.config.request.is_unattended else self._unreadable
 
     def apply(self, plan: Plan) -> bool:
-        problems = self._scale_up([change.detail for _, change in plan.changes if isinstance(change.detail, Component)])
+        components = dict.fromkeys(change.detail for _, change in plan.changes if isinstance(change.detail, Component))
+        problems = self._scale_up(list(components))
         self.context.report.add([Outcome.failed(CLUSTER, problem) for problem in problems])
         return not problems
 
@@ -54,16 +58,12 @@ class SystemReplicas(Setting):
             for problem in self._scale_up(self._list_enabled(())):
                 self.context.report.warn(problem)
 
-    def _limit_to(self, node_count: int) -> int:
-        """Return the wanted number of pods. A second one on the same node would add nothing, or stay Pending."""
-        return min(self.context.config.k3s.system_replicas or 0, node_count)
-
     def _list_enabled(self, nodes: Sequence[K3sNode]) -> list[Component]:
         running = [flag for node in nodes if node.is_server for flag in list_flags(node.settings or {})]
         flags = {str(flag) for flag in (*self.context.config.k3s.args_for(Role.SERVER), *running)}
         return [component for component in (COREDNS, TRAEFIK) if not component.disabling_flags & flags]
 
-    def _compare(self, components: Sequence[Component], wanted: int) -> Iterator[Change]:
+    def _compare(self, components: Sequence[Component], wanted: Target) -> Iterator[Change]:
         list_objects = cache(self.k3s.list_objects)
         for component in components:
             try:
@@ -71,20 +71,20 @@ class SystemReplicas(Setting):
             except Failed as error:
                 self._unreadable = Problem(f"cannot check whether {KEY} is applied", str(error), error.cure)
                 continue
-            if scale and scale.can_rise_to(wanted):
-                yield _describe(component, scale.replicas, wanted, Approval.COUNTDOWN)
+            if scale and (step := scale.find_step(wanted)):
+                yield from _describe(component, scale.replicas, step, Approval.COUNTDOWN)
 
     def _scale_up(self, components: Sequence[Component]) -> list[Problem]:
-        """Report each component that gets more pods, and return the failures."""
+        """Report each component that changes, and return the failures."""
         servers = self.k3s.servers
         problems = []
         activity.mark_change()
         for component in components:
             try:
-                wanted = self._limit_to(len(list_eligible_nodes(servers.nodes())))
-                if servers.ask(partial(component.scale_up, wanted=wanted)):
-                    what = f"scaled {component.title} to {wanted} pods"
-                    self.context.report.add([Outcome(CLUSTER, Status.CHANGED, what)])
+                nodes = servers.nodes()
+                wanted = choose_target(self.context.config.k3s.system_replicas, len(list_eligible_nodes(nodes)), nodes)
+                if done := servers.ask(partial(component.apply, wanted=wanted)):
+                    self.context.report.add([Outcome(CLUSTER, Status.CHANGED, "; ".join(done))])
             except Failed as error:
                 cure = run_hint("To try again, run:", command())
                 problems.append(Problem(f"cannot apply {KEY} to {component.title}", str(error), cure))
@@ -102,6 +102,9 @@ def count_eligible_after(plan: Plan) -> int:
     return len(names)
 
 
-def _describe(component: Component, current: int, wanted: int, approval: Approval) -> Change:
-    subject = f"{component.title} replicas"
-    return Change(KEY, subject, str(current), str(wanted), approval=approval, detail=component, is_cluster_wide=True)
+def _describe(component: Component, current: int, step: Target, approval: Approval) -> Iterator[Change]:
+    change = partial(Change, KEY, approval=approval, detail=component, is_cluster_wide=True)
+    if step.replicas > current:
+        yield change(f"{component.title} replicas", str(current), str(step.replicas))
+    if step.prefers_same_node:
+        yield change(f"{component.title} traffic distribution", "", SAME_NODE, is_first_value=True)

@@ -65,6 +65,8 @@ def deploy(cluster: Cluster, settings: Settings, files: FileSystem, version: str
     for component, (name, data) in components.items():
         if is_wanted(component):
             _apply(cluster, name, data)
+    if is_wanted("coredns") and not cluster.store.find("services", "kube-dns", _NAMESPACE):
+        cluster.store.create("services", _dns_service())
     charts = list(_CHARTS) if is_wanted("traefik") else []
     if charts and not cluster.store.find("helmcharts", "traefik", _NAMESPACE):
         cluster.store.create("helmcharts", kube_helm.traefik_chart())
@@ -75,6 +77,13 @@ def deploy(cluster: Cluster, settings: Settings, files: FileSystem, version: str
     for chart in charts:
         if not cluster.store.find("jobs", f"helm-install-{chart}", _NAMESPACE):
             cluster.store.create("jobs", _helm_job(chart, timestamp(cluster.timer.now())))
+
+
+def _dns_service() -> Document:
+    ports = [{"port": 53, "protocol": protocol} for protocol in ("UDP", "TCP")]
+    spec = {"type": "ClusterIP", "clusterIP": "10.43.0.10", "ports": ports}
+    metadata = kube_helm.packaged_metadata("coredns") | {"name": "kube-dns"}
+    return {"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}
 
 
 def _deploy_workloads(cluster: Cluster, disabled: frozenset[str], is_wanted: Callable[[str], bool]) -> None:

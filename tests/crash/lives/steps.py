@@ -15,7 +15,7 @@ HOSTS = ("pve1", "pve2", "pve3")
 SCHEDULED_RUN = "--cron --every 5"
 INTERVAL_S = 300
 REBUILD_HUNG_VMS = "HUNG_VM=rebuild"
-SYSTEM_REPLICAS = "K3S_SYSTEM_REPLICAS=2"
+SYSTEM_REPLICAS = "K3S_SYSTEM_REPLICAS=all"
 
 
 class Layout(Enum):

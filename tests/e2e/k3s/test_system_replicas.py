@@ -11,6 +11,7 @@ from support.scenarios.long_waits import with_sparse_polling
 pytestmark = with_sparse_polling
 
 TWO = {"K3S_SYSTEM_REPLICAS": "2"}
+ALL = {"K3S_SYSTEM_REPLICAS": "all"}
 PROMISE = "healthy; survives the loss of one host"
 
 
@@ -32,6 +33,11 @@ def until_spread(lab, coredns, traefik):
     lab.wait_until(lambda: (count_nodes("coredns"), count_nodes("traefik")) == (coredns, traefik))
 
 
+def prefer_same_node(lab):
+    names = ("service kube-dns", "helmchartconfig traefik")
+    return ["PreferSameNode" in kubectl(lab, f"get {name} -o json") for name in names]
+
+
 def set_traefik_values(lab, text):
     kubectl(
         lab, f"patch helmchartconfig traefik --type=merge -p {quote(json.dumps({'spec': {'valuesContent': text}}))}"
@@ -42,16 +48,17 @@ def test_new_cluster_gets_the_pods_and_names_the_address_for_apps(lab, homelab):
     lab.reset("bare")
     address = lab.network.guest(200)
 
-    run = homelab("create-cluster", K3S_VIP=address, **TWO)
+    run = homelab("create-cluster", K3S_VIP=address, **ALL)
 
     assert run.exit_code == 0, run.text
     assert f"your apps at {address}" in run.out
-    until_spread(lab, 2, 2)
+    until_spread(lab, 3, 3)
+    assert all(prefer_same_node(lab))
 
 
 def test_manual_run_scales_an_existing_cluster_until_the_owner_replaces_the_values(lab, homelab):
     lab.reset("self-founded", servers=3)
-    assert "set K3S_SYSTEM_REPLICAS=2" in homelab("status").out
+    assert "set K3S_SYSTEM_REPLICAS=all" in homelab("status").out
     assert "Changes to the cluster:" in homelab("plan", **TWO).out
     assert "k3s: a run would change the CoreDNS replicas" in homelab("status", **TWO).out
     assert "not applied to the cluster" in homelab("--cron", BACKUP_DIR="off", **TWO).err
@@ -60,8 +67,10 @@ def test_manual_run_scales_an_existing_cluster_until_the_owner_replaces_the_valu
     assert homelab(**TWO).exit_code == 0
     until_spread(lab, 2, 2)
     assert PROMISE in homelab("status", **TWO).out
-    assert homelab(K3S_SYSTEM_REPLICAS="9").exit_code == 0
+    assert not any(prefer_same_node(lab))
+    assert homelab(**ALL).exit_code == 0
     until_spread(lab, 3, 3)
+    assert all(prefer_same_node(lab))
 
     set_traefik_values(lab, "log: {level: DEBUG}")
     until_spread(lab, 3, 1)

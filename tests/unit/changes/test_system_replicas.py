@@ -6,13 +6,15 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from homelab.changes.system_replicas import SystemReplicas
+from homelab.config.parsers import BadValue, system_replicas
 from homelab.errors import Problem, Unreachable
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.upgrade.traefik_values import describe_unchecked, read_config
-from homelab.k3s_manager.workloads.system_replicas import CHARTS, DEPLOYMENTS
+from homelab.k3s_manager.workloads.system_replicas import CHARTS, DEPLOYMENTS, SERVICES, Target, choose_target
 from homelab.model import Action, K3sFacts, Plan, Status, Verdict
 from homelab.model.change import Approval
 from homelab.model.k3s_args import Flag
+from homelab.model.replica_counts import ON_ALL_NODES
 from homelab.model.settings import Request
 from support.changes import replace
 from unit.builders import CONFIG, k3s_node, node_config, node_facts, node_plan, vm
@@ -34,6 +36,11 @@ topologySpreadConstraints:
   matchLabelKeys: [pod-template-hash]
   labelSelector: {matchLabels: {app.kubernetes.io/name: traefik}}"""
 """What existing clusters have. Every later release must recognize it."""
+SAME_NODE_VALUES = STORED_VALUES.replace("2", "3").replace(
+    "topologySpread", "service:\n  spec:\n    trafficDistribution: PreferSameNode\ntopologySpread"
+)
+"""The same for the values that were added in 1.18."""
+OLD, NEW = "v1.33.13+k3s1", "v1.34.1+k3s1"
 KEPT = node_plan(Action.KEEP, node_facts(Verdict.HEALTHY, vm()))
 BOTH = ["CoreDNS", "Traefik"]
 
@@ -187,3 +194,84 @@ def test_new_config_keeps_the_failure_policy_of_the_chart(chart_spec):
     setting.apply_to_new_cluster()
 
     assert json.loads(server.create.call_args.args[0])["spec"] == {"valuesContent": written_values(3), **chart_spec}
+
+
+@pytest.mark.parametrize(
+    ("key", "versions", "target"),
+    [
+        (2, [NEW] * 3, Target(2)),
+        (3, [NEW] * 4, Target(3, True)),
+        (ON_ALL_NODES, [NEW] * 12, Target(12, True)),
+        (ON_ALL_NODES, [NEW] * 2, Target(2)),
+        (ON_ALL_NODES, [NEW, NEW, OLD], Target(3)),
+        (ON_ALL_NODES, [NEW, NEW, ""], Target(3)),
+        (ON_ALL_NODES, [NEW, NEW, NEW, OLD], Target(4, True)),
+    ],
+)
+def test_own_pod_is_preferred_from_three_pods_on_if_all_servers_know_the_field(key, versions, target):
+    nodes = [k3s_node(str(at), version=version, is_server=at < 3) for at, version in enumerate(versions)]
+
+    assert choose_target(key, len(nodes), nodes) == target
+
+
+DNS_PATCH = {"trafficDistribution": "PreferSameNode"}
+RECENT_CLUSTERS = {
+    "two pods from 1.17": (
+        installed(2, 2, chart_config(STORED_VALUES)),
+        ["3", "PreferSameNode"] * 2,
+        [DNS_PATCH, {"valuesContent": SAME_NODE_VALUES}],
+    ),
+    "scaled further by the owner": (
+        installed(12, 12, chart_config(STORED_VALUES)),
+        ["PreferSameNode"] * 2,
+        [DNS_PATCH, {"valuesContent": written_values(12, True)}],
+    ),
+    "applied": (installed(3, 3, chart_config(SAME_NODE_VALUES), **DNS_PATCH), [], []),
+    "Helm is still at work": (with_config(SAME_NODE_VALUES), ["PreferSameNode"], [DNS_PATCH]),
+    "a node has joined": (
+        installed(2, 2, chart_config(written_values(2, True)), **DNS_PATCH),
+        ["3", "3"],
+        [{"valuesContent": SAME_NODE_VALUES}],
+    ),
+    "the owner's distribution": (
+        installed(3, 2, chart_config(STORED_VALUES), trafficDistribution="PreferClose"),
+        ["3"],
+        [{"valuesContent": written_values(3)}],
+    ),
+    "the owner's values and Service": (with_config("log: {}") | {SERVICES: [packaged("kube-dns", "")]}, [], []),
+    "the distribution was edited": (
+        with_config(written_values(2, True).replace("Node", "Zone")) | {SERVICES: []},
+        [],
+        [],
+    ),
+    "scaled to zero": (installed(0, 0), [], []),
+}
+
+
+@pytest.mark.parametrize(("objects", "planned", "patches"), RECENT_CLUSTERS.values(), ids=list(RECENT_CLUSTERS))
+def test_distribution_is_set_once_and_never_replaces_the_owners(objects, planned, patches):
+    setting, server = setting_for(objects)
+    plan = Plan(
+        (KEPT,), K3sFacts(is_wanted=True, nodes=tuple(replace(one, version=NEW) for one in plan_of().k3s.nodes))
+    )
+    setting.k3s.servers.nodes = lambda: plan.k3s.nodes
+
+    changes = setting.find(plan)
+    assert setting.apply(plan.with_changes(changes))
+
+    sent = [json.loads(call.args[-1]) for call in server.kubectl.call_args_list if call.args[0] == "patch"]
+    assert [change.new for _, change in changes] == planned
+    assert sent == [{"metadata": {"resourceVersion": "7"}, "spec": spec} for spec in patches]
+
+
+@pytest.mark.parametrize(("text", "replicas"), [("all", ON_ALL_NODES), ("ALL", ON_ALL_NODES), ("9", 9)])
+def test_key_is_a_number_or_all(text, replicas):
+    assert system_replicas(text) == replicas
+
+
+@pytest.mark.parametrize("text", ["0", "10", str(ON_ALL_NODES), "every"])
+def test_other_value_is_rejected_with_both_choices(text):
+    with pytest.raises(BadValue) as error:
+        system_replicas(text)
+
+    assert error.value.wanted == '"all" or a whole number of pods from 1 to 9'

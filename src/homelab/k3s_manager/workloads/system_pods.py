@@ -47,6 +47,7 @@ class Spread(NamedTuple):
 
     group: PodGroup
     hosts_by_pod: Mapping[str, str]
+    nodes_by_pod: Mapping[str, str]
 
     @property
     def survives_host_loss(self) -> bool:
@@ -59,8 +60,9 @@ def list_spreads(pods: Sequence[KubeObject], hosts: Mapping[str, str]) -> list[S
     with parse_errors_for("a pod"):
         for group in GROUPS:
             if own := group.select(pods):
-                nodes = {pod["metadata"]["name"]: pod["spec"].get("nodeName") for pod in own if _is_ready(pod)}
-                spreads.append(Spread(group, {name: hosts[node] for name, node in nodes.items() if node in hosts}))
+                serving = [pod for pod in own if _is_ready(pod) and pod["spec"].get("nodeName") in hosts]
+                nodes = {pod["metadata"]["name"]: pod["spec"]["nodeName"] for pod in serving}
+                spreads.append(Spread(group, {name: hosts[node] for name, node in nodes.items()}, nodes))
     return spreads
 
 

@@ -1,23 +1,25 @@
-"""Reads and raises the number of pods of the CoreDNS and the Traefik that k3s ships.
+"""Gives the CoreDNS and the Traefik that k3s ships more pods, and lets each node prefer its own.
 
-k3s' manifest for CoreDNS states no number, so a scaled Deployment stays scaled. Traefik's number is a value of its Helm
-chart. A chart has only one HelmChartConfig, which homelab leaves to the owner unless it has written all of its values.
+k3s' manifest for CoreDNS states neither, so k3s keeps both changes. For Traefik, they are values of its Helm chart. A
+chart has only one HelmChartConfig, which homelab leaves to the owner unless it has written all of its values.
 """
 
 import json
-from collections.abc import Callable, Iterable
+import re
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
+from homelab.errors import or_none
 from homelab.k3s_manager.cluster.parsers import KubeObject, parse_errors_for
-from homelab.k3s_manager.cluster.server import K3sServer
+from homelab.k3s_manager.cluster.server import K3sServer, parse_version
 from homelab.k3s_manager.workloads.pod_health import ListObjects
 from homelab.k3s_manager.workloads.tolerations import tolerates
 from homelab.model import K3sNode
-from homelab.model.settings import MAX_SYSTEM_REPLICAS
 from homelab.model.taints import repel_pods
 
 KEY = "K3S_SYSTEM_REPLICAS"
 DEPLOYMENTS = "/apis/apps/v1/namespaces/kube-system/deployments"
+SERVICES = "/api/v1/namespaces/kube-system/services"
 CHARTS = "/apis/helm.cattle.io/v1/namespaces/kube-system/helmcharts"
 CHART_CONFIGS = "/apis/helm.cattle.io/v1/namespaces/kube-system/helmchartconfigs"
 MANIFEST_ANNOTATION = "objectset.rio.cattle.io/owner-name"
@@ -40,21 +42,43 @@ topologySpreadConstraints:
   matchLabelKeys: [pod-template-hash]
   labelSelector: {matchLabels: {app.kubernetes.io/name: traefik}}"""
 """The zone is the Proxmox host. As for CoreDNS, it is only a preference, because other machines may have no zone."""
+DISTRIBUTION = "trafficDistribution"
+SAME_NODE = "PreferSameNode"
+"""A node then uses its own pod, and so need not wait until Kubernetes notices that another node has died."""
+SAME_NODE_SINCE = (1, 34)
+"""Earlier versions reject the value. Source: Kubernetes, the feature gate PreferSameTrafficDistribution."""
+SAME_NODE_MIN_REPLICAS = 3
+
+
+class Target(NamedTuple):
+    """The settings that homelab wants for a component, or that it has written."""
+
+    replicas: int
+    prefers_same_node: bool = False
 
 
 class Scale(NamedTuple):
-    """How many pods a component is meant to have."""
+    """How many pods a component is meant to have, and how its Service chooses among them."""
 
     replicas: int
+    lacks_distribution: bool = False
+    """Neither homelab nor the owner has chosen a traffic distribution."""
     is_set_by_owner: bool = False
-    config_version: str = ""
-    """The resourceVersion of Traefik's HelmChartConfig, if there is one."""
+    version: str = ""
+    """The resourceVersion of what homelab would patch: the Service of CoreDNS, or Traefik's HelmChartConfig."""
+    written: Target | None = None
+    """What homelab has put into that HelmChartConfig."""
     failure_policy: str = ""
     """The chart's policy, which a new HelmChartConfig must repeat. Its default uninstalls Traefik if Helm fails."""
 
-    def can_rise_to(self, wanted: int) -> bool:
-        """Check whether homelab may add pods. A component without any has been switched off."""
-        return 0 < self.replicas < wanted and not self.is_set_by_owner
+    def find_lacking(self, wanted: Target) -> Target | None:
+        """Return what must be set to reach `wanted` without losing a pod, or None if nothing."""
+        step = Target(max(self.replicas, wanted.replicas), wanted.prefers_same_node and self.lacks_distribution)
+        return step if step.replicas > self.replicas or step.prefers_same_node else None
+
+    def find_step(self, wanted: Target) -> Target | None:
+        """Return the same, if homelab may set it. A component without pods has been switched off."""
+        return None if self.is_set_by_owner or self.replicas == 0 else self.find_lacking(wanted)
 
 
 class Component(NamedTuple):
@@ -64,16 +88,35 @@ class Component(NamedTuple):
     disabling_flags: frozenset[str]
     read: Callable[[ListObjects], Scale | None]
     """Returns None if the component is missing or is not k3s' own. Raises Failed."""
-    write: Callable[[K3sServer, Scale, int], None]
+    write: Callable[[K3sServer, Scale, Target], None]
     """Raises Failed, also if someone else has changed the scale since it was read."""
 
-    def scale_up(self, server: K3sServer, wanted: int) -> bool:
-        """Raise the number of pods if it is lower, and return whether it was. This is safe to repeat."""
+    def apply(self, server: K3sServer, wanted: Target) -> list[str]:
+        """Set what the component lacks, and return a description of each change. This is safe to repeat."""
         scale = self.read(server.list_objects)
-        if scale is None or not scale.can_rise_to(wanted):
-            return False
-        self.write(server, scale, wanted)
-        return True
+        if scale is None or (step := scale.find_step(wanted)) is None:
+            return []
+        self.write(server, scale, step)
+        done = []
+        if step.replicas > scale.replicas:
+            done.append(f"scaled {self.title} to {step.replicas} pods")
+        if step.prefers_same_node:
+            done.append(f"each node now prefers its own {self.title} pod")
+        return done
+
+
+def choose_target(replicas: int | None, eligible_count: int, nodes: Sequence[K3sNode]) -> Target:
+    """Return what a value of the key asks for. A second pod on the same node would add nothing, or stay Pending."""
+    count = min(replicas or 0, eligible_count)
+    if count < SAME_NODE_MIN_REPLICAS:
+        return Target(count)
+    oldest = min((_read_version(node) for node in nodes if node.is_server), default=())
+    return Target(count, prefers_same_node=oldest >= SAME_NODE_SINCE)
+
+
+def _read_version(node: K3sNode) -> tuple[int, ...]:
+    """A version that cannot be read counts as older than any other."""
+    return or_none(lambda: parse_version(node.version)) or ()
 
 
 def are_tolerated(taints: Iterable[str]) -> bool:
@@ -87,40 +130,50 @@ def list_eligible_nodes(nodes: Iterable[K3sNode]) -> list[K3sNode]:
     return [node for node in working if are_tolerated(node.taints)]
 
 
-def format_traefik_values(replicas: int) -> str:
-    """Return the chart values for this many pods on different hosts."""
-    return f"deployment:\n  replicas: {replicas}\n{SPREAD_VALUES}"
+def format_traefik_values(target: Target) -> str:
+    """Return the chart values that put the pods on different hosts."""
+    service = f"service:\n  spec:\n    {DISTRIBUTION}: {SAME_NODE}\n" if target.prefers_same_node else ""
+    return f"deployment:\n  replicas: {target.replicas}\n{service}{SPREAD_VALUES}"
 
 
-def _format_own_values(replicas: int) -> str:
+def _format_own_values(target: Target) -> str:
     """Return the values that homelab writes. It recognizes them by this text, which is therefore a stored format."""
-    comment = f"# homelab wrote these values for {replicas} pods. After any edit, it leaves them alone."
-    return f"{comment}\n{format_traefik_values(replicas)}"
+    comment = f"# homelab wrote these values for {target.replicas} pods. After any edit, it leaves them alone."
+    return f"{comment}\n{format_traefik_values(target)}"
 
 
-def parse_own_replicas(config: KubeObject) -> int | None:
-    """Return the number of pods in a HelmChartConfig that has only homelab's values, and None for any other.
+def parse_own_replicas(config: KubeObject) -> Target | None:
+    """Return the settings in a HelmChartConfig that has only homelab's values, and None for any other.
 
     A label would prove nothing, because both `kubectl apply` and k3s keep it when they replace the values.
     """
     spec = config.get("spec") or {}
-    if spec.get("values") or spec.get("valuesSecrets") or _manifest_of(config):
+    text = str(spec.get("valuesContent"))
+    count = re.search(r"replicas: (\d{1,4})", text)
+    if count is None or spec.get("values") or spec.get("valuesSecrets") or _manifest_of(config):
         return None
-    counts = range(1, MAX_SYSTEM_REPLICAS + 1)
-    return next((count for count in counts if spec.get("valuesContent") == _format_own_values(count)), None)
+    target = Target(int(count[1]), prefers_same_node=SAME_NODE in text)
+    return target if text == _format_own_values(target) else None
 
 
 def _read_coredns(list_objects: ListObjects) -> Scale | None:
-    with parse_errors_for("the Deployment of CoreDNS"):
+    with parse_errors_for("the Deployment or Service of CoreDNS"):
         deployment = _find(list_objects(DEPLOYMENTS), "coredns")
         if deployment is None or _manifest_of(deployment) != "coredns":
             return None
-        return Scale(int(deployment["spec"]["replicas"]))
+        replicas = int(deployment["spec"]["replicas"])
+        service = _find(list_objects(SERVICES), "kube-dns")
+        if service is None or _manifest_of(service) != "coredns":
+            return Scale(replicas)
+        return Scale(replicas, _lack_distribution(service), version=service["metadata"]["resourceVersion"])
 
 
-def _write_coredns(server: K3sServer, scale: Scale, wanted: int) -> None:
-    counts = (f"--current-replicas={scale.replicas}", f"--replicas={wanted}")
-    server.kubectl("scale", "deployment", "coredns", "-n", "kube-system", *counts)
+def _write_coredns(server: K3sServer, scale: Scale, step: Target) -> None:
+    if step.replicas > scale.replicas:
+        counts = (f"--current-replicas={scale.replicas}", f"--replicas={step.replicas}")
+        server.kubectl("scale", "deployment", "coredns", "-n", "kube-system", *counts)
+    if step.prefers_same_node:
+        _patch(server, "service", "kube-dns", scale.version, {DISTRIBUTION: SAME_NODE})
 
 
 def _read_traefik(list_objects: ListObjects) -> Scale | None:
@@ -131,12 +184,19 @@ def _read_traefik(list_objects: ListObjects) -> Scale | None:
         deployment = _find(list_objects(DEPLOYMENTS), "traefik")
         replicas = int(deployment["spec"]["replicas"]) if deployment else 1  # Helm may still be installing it
         config = _find(list_objects(CHART_CONFIGS), "traefik")
+        scale = Scale(replicas, _lack_distribution(chart, config, _find(list_objects(SERVICES), "traefik")))
         if config is None:
-            return Scale(replicas, failure_policy=chart["spec"].get("failurePolicy", ""))
+            return scale._replace(failure_policy=chart["spec"].get("failurePolicy", ""))
         written = parse_own_replicas(config)
         if written is None or replicas == 0:
-            return Scale(replicas, is_set_by_owner=True)
-        return Scale(max(replicas, written), config_version=config["metadata"]["resourceVersion"])
+            return scale._replace(is_set_by_owner=True)
+        version = config["metadata"]["resourceVersion"]
+        return scale._replace(replicas=max(replicas, written.replicas), version=version, written=written)
+
+
+def _lack_distribution(*objects: KubeObject | None) -> bool:
+    """Check that none of the objects mentions a traffic distribution, as a field or in Helm values."""
+    return not any(DISTRIBUTION in json.dumps(item.get("spec")) for item in objects if item)
 
 
 def _is_packaged_chart(chart: KubeObject) -> bool:
@@ -144,17 +204,23 @@ def _is_packaged_chart(chart: KubeObject) -> bool:
     return _manifest_of(chart) == "traefik" and "acme" not in json.dumps(chart["spec"])
 
 
-def _write_traefik(server: K3sServer, scale: Scale, wanted: int) -> None:
-    spec = {"valuesContent": _format_own_values(wanted)}
+def _write_traefik(server: K3sServer, scale: Scale, step: Target) -> None:
+    if scale.written and scale.written.prefers_same_node:  # the new values replace all earlier ones
+        step = step._replace(prefers_same_node=True)
+    spec = {"valuesContent": _format_own_values(step)}
     if scale.failure_policy:
         spec["failurePolicy"] = scale.failure_policy
-    if scale.config_version:
-        patch = json.dumps({"metadata": {"resourceVersion": scale.config_version}, "spec": spec})
-        server.kubectl("patch", "helmchartconfig", "traefik", "-n", "kube-system", "--type=merge", "-p", patch)
+    if scale.version:
+        _patch(server, "helmchartconfig", "traefik", scale.version, spec)
     else:
         metadata = {"name": "traefik", "namespace": "kube-system"}
         config = {"apiVersion": "helm.cattle.io/v1", "kind": "HelmChartConfig", "metadata": metadata, "spec": spec}
         server.create(json.dumps(config), "--save-config")  # so that the owner's `kubectl apply` removes these values
+
+
+def _patch(server: K3sServer, kind: str, name: str, version: str, spec: KubeObject) -> None:
+    patch = json.dumps({"metadata": {"resourceVersion": version}, "spec": spec})
+    server.kubectl("patch", kind, name, "-n", "kube-system", "--type=merge", "-p", patch)
 
 
 def _find(objects: Iterable[KubeObject], name: str) -> KubeObject | None:

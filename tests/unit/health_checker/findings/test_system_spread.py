@@ -7,6 +7,7 @@ from homelab.health_checker.findings.system_spread import find_lacking_spread, r
 from homelab.k3s_manager.workloads.pod_health import SYSTEM_PODS
 from homelab.k3s_manager.workloads.system_pods import GROUPS
 from homelab.model import K3sFacts
+from homelab.model.replica_counts import ON_ALL_NODES
 from unit.builders import UUID, k3s_node, vm
 from unit.surveys import survey_of
 from unit.system_objects import chart_config, installed, system_pod, written_values
@@ -17,9 +18,15 @@ OWNERS = chart_config("log: {level: DEBUG}")
 
 def survey_with(coredns="ac", traefik="ac", servicelb="abc", *, replicas=2, config=None, down=""):
     vms = [vm({"smbios1": f"uuid={name}{UUID[1:]}"}, node=host) for name, host in HOSTS.items()]
-    nodes = tuple(k3s_node(name, system_uuid=name + UUID[1:], is_ready=name not in down) for name in "abcx")
+    nodes = tuple(
+        k3s_node(name, version="v1.36.2+k3s1", system_uuid=name + UUID[1:], is_ready=name not in down)
+        for name in "abcx"
+    )
     placement = zip(GROUPS, (coredns, traefik, servicelb), strict=True)
     pods = [system_pod(name, group) for group, names in placement for name in names]
+    for pod in pods:
+        if pods.count(pod) > 1:
+            pod["metadata"]["name"] += "2"
     survey = survey_of(*vms, k3s=K3sFacts(is_wanted=True, nodes=nodes))
     survey.context.config.k3s.system_replicas = replicas
     survey.k3s.list_objects = (installed(len(coredns), len(traefik), config) | {SYSTEM_PODS: pods}).get
@@ -34,10 +41,11 @@ def test_pods_on_two_hosts_survive_also_without_the_key(cluster):
 @pytest.mark.parametrize(
     ("cluster", "replicas", "caveat"),
     [
-        ({"coredns": "a", "traefik": "c"}, None, "DNS and ingress do not; set K3S_SYSTEM_REPLICAS=2 in .env"),
-        ({"traefik": "c"}, 1, "ingress does not; set K3S_SYSTEM_REPLICAS=2 in .env"),
+        ({"coredns": "a", "traefik": "c"}, None, "DNS and ingress do not; set K3S_SYSTEM_REPLICAS=all in .env"),
+        ({"traefik": "c"}, 1, "ingress does not; set K3S_SYSTEM_REPLICAS=all in .env"),
         ({"coredns": "ab"}, 2, "DNS does not yet, despite K3S_SYSTEM_REPLICAS=2"),
         ({"coredns": "ax", "down": "x"}, 2, "DNS does not yet, despite K3S_SYSTEM_REPLICAS=2"),
+        ({"coredns": "a"}, ON_ALL_NODES, "DNS does not yet, despite K3S_SYSTEM_REPLICAS=all"),
         ({"servicelb": "ab"}, None, "ingress does not, because ServiceLB is not ready on two hosts"),
         ({"traefik": ""}, 2, "ingress was not checked"),
         ({"coredns": "", "traefik": ""}, 2, "DNS and ingress were not checked"),
@@ -56,6 +64,8 @@ def test_only_the_api_is_promised_otherwise(cluster, replicas, caveat):
         ({"traefik": "ab", "config": chart_config(written_values(2))}, "delete pod traefik-b"),
         ({"traefik": "a", "config": OWNERS}, "replicas: 2"),
         ({"traefik": "ab", "config": OWNERS}, "topologySpreadConstraints"),
+        ({"traefik": "abc", "config": OWNERS, "replicas": 3}, "trafficDistribution: PreferSameNode"),
+        ({"coredns": "aacx", "replicas": ON_ALL_NODES}, "delete pod coredns-a2"),
     ],
 )
 def test_owner_is_told_what_a_run_cannot_do(cluster, hint):
@@ -69,6 +79,13 @@ SILENT = {
     "the plan has the change": {"coredns": "a", "traefik": "a"},
     "the owner's values suffice": {"config": OWNERS},
     "they suffice, and a node is down": {"config": OWNERS, "down": "c"},
+    "the owner has chosen a distribution": {
+        "traefik": "abc",
+        "config": chart_config("service: {spec: {trafficDistribution: PreferClose}}"),
+        "replicas": 3,
+    },
+    "a node was removed": {"coredns": "aabcx", "replicas": ON_ALL_NODES},
+    "a pod waits for a stopped server": {"coredns": [*"abx", None], "down": "c", "replicas": ON_ALL_NODES},
     "one host": {"coredns": "ab", "traefik": "ab", "down": "cx"},
     "ServiceLB is confined to one host": {"servicelb": "ab"},
 }

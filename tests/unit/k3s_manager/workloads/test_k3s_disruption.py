@@ -14,10 +14,11 @@ from homelab.k3s_manager.workloads.disruption import (
     count_ready_pods,
     describe_lost_pods,
     describe_unhealthy,
+    limit_to_eligible_nodes,
     nodes_to_wait_for,
 )
 from homelab.k3s_manager.workloads.longhorn_volumes import describe_unsafe_volumes, list_volumes_going_offline
-from unit.builders import agent_node, k3s_node
+from unit.builders import agent_node, k3s_node, servers
 
 TWO, THREE = {"a", "b"}, {"a", "b", "c"}
 
@@ -206,3 +207,10 @@ def test_no_budget_is_read_without_a_cluster() -> None:
 
     assert budgets_to_wait_for(servers, "a") == ()
     servers.ask.assert_not_called()
+
+
+@pytest.mark.parametrize(("last", "pods"), [({}, 3), ({"is_cordoned": True}, 2), ({"taints": ("gpu:NoSchedule",)}, 2)])
+def test_system_pod_that_cannot_return_to_its_node_is_not_waited_for(last, pods):
+    before = {"deployment kube-system/coredns": 3, "deployment kube-system/traefik": 1, "deployment default/web": 3}
+
+    assert list(limit_to_eligible_nodes(before, servers(3, **last)).values()) == [pods, 1, 3]

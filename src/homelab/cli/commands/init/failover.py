@@ -1,4 +1,4 @@
-"""The settings that keep apps reachable while a host is down: a virtual IP, and a second pod for DNS and ingress."""
+"""The settings that keep apps reachable while a host is down: a virtual IP, and DNS and ingress on every node."""
 
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
@@ -13,14 +13,13 @@ from homelab.clients.write_lock import NoLock
 from homelab.errors import Failed
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.workloads import system_replicas
+from homelab.model import K3sNode
+from homelab.model.replica_counts import ALL_NODES, MAX_SYSTEM_REPLICAS
 from homelab.model.settings import Config, Role
 
 MIN_HOSTS = 3
 """With servers on fewer hosts, etcd does not survive the loss of each."""
-REPLICAS = 2
-REPLICAS_REASON = (
-    "Least number of pods for k3s' CoreDNS and Traefik, so that DNS and ingress survive the loss of a host"
-)
+REPLICAS_REASON = "How many nodes run k3s' CoreDNS and Traefik, so that DNS and ingress survive the loss of a host"
 NONE = "none"
 """The answer that declines a virtual IP."""
 
@@ -38,13 +37,13 @@ class Failover(NamedTuple):
         reason = "Virtual IP for your apps and kubectl. Exclude it from the DHCP range of your router."
         settings = [
             EnvSetting("K3S_VIP", self.virtual_ip, reason),
-            EnvSetting(system_replicas.KEY, str(REPLICAS) if self.has_replicas else "", REPLICAS_REASON),
+            EnvSetting(system_replicas.KEY, ALL_NODES if self.has_replicas else "", REPLICAS_REASON),
         ]
         return [setting for setting in settings if setting.value]
 
     def describe(self) -> Iterator[str]:
         if self.has_replicas:
-            yield f"Cluster DNS and ingress get {REPLICAS} pods each, on different hosts."
+            yield "Cluster DNS and ingress run on every node."
         if self.virtual_ip:
             yield f"Virtual IP for your apps and kubectl: {self.virtual_ip}. It moves if a host fails."
         elif self.subnet:
@@ -90,14 +89,21 @@ def is_host_address(address: str, subnet: IPv4Network) -> bool:
 
 
 def recover_replicas(discovery: ClusterDiscovery, server: str) -> list[EnvSetting]:
-    """Return the number of pods that homelab has set for Traefik in an existing cluster, if SSH can read it.
+    """Return the setting with which homelab has scaled Traefik in an existing cluster, if SSH can read it.
 
     A file without the key leaves the pods alone, so a failure needs no message.
     """
     general = discovery.general
     shell = discovery.shells.server(server, general.ssh.guest_port, general.guest.user, lock=NoLock())
+    k3s = K3sServer(shell, server)
     with suppress(Failed):
-        for chart_config in K3sServer(shell, server).list_objects(system_replicas.CHART_CONFIGS):
-            if replicas := system_replicas.parse_own_replicas(chart_config):
-                return [EnvSetting(system_replicas.KEY, str(replicas), REPLICAS_REASON)]
+        for chart_config in k3s.list_objects(system_replicas.CHART_CONFIGS):
+            if written := system_replicas.parse_own_replicas(chart_config):
+                value = ALL_NODES if _covers_all_nodes(written.replicas, k3s.nodes()) else str(written.replicas)
+                return [EnvSetting(system_replicas.KEY, value, REPLICAS_REASON)]
     return []
+
+
+def _covers_all_nodes(replicas: int, nodes: Sequence[K3sNode]) -> bool:
+    eligible = system_replicas.list_eligible_nodes(nodes)
+    return replicas > MAX_SYSTEM_REPLICAS or replicas >= max(len(eligible), MIN_HOSTS)

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 
 from homelab.k3s_manager.workloads.system_pods import DNS, INGRESS, SERVICELB_PODS, Spread
 from homelab.k3s_manager.workloads.system_replicas import KEY
+from homelab.model.replica_counts import ALL_NODES, format_replicas
 
 
 def describe_survival(spreads: Sequence[Spread], replicas: int | None, machine: str) -> list[str]:
@@ -26,5 +27,5 @@ def _explain(weak: Sequence[Spread], replicas: int | None) -> str:
     if weak[0].group is SERVICELB_PODS:  # it is listed last, so more replicas would not help
         return ", because ServiceLB is not ready on two hosts"
     if replicas is None or replicas == 1:
-        return f"; set {KEY}=2 in .env"
-    return f" yet, despite {KEY}={replicas}"
+        return f"; set {KEY}={ALL_NODES} in .env"
+    return f" yet, despite {KEY}={format_replicas(replicas)}"

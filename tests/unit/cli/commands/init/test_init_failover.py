@@ -8,7 +8,10 @@ from homelab.cli.commands.init.failover import propose_failover, recover_replica
 from homelab.config import build_from_values, load_without_file
 from homelab.errors import Unreachable
 from homelab.k3s_manager.cluster.server import K3sServer
+from homelab.model.replica_counts import ON_ALL_NODES
+from unit.builders import servers
 from unit.cli.commands.init.homes import Guest, Host, Init, interface
+from unit.system_objects import chart_config, written_values
 
 THREE = [Host()] * 3
 
@@ -23,17 +26,17 @@ def read_back(init):
 @pytest.mark.parametrize(
     ("hosts", "answers", "address", "replicas"),
     [
-        (THREE, [], "192.168.4.251", 2),
-        ([Host()] * 4, [], "192.168.4.250", 2),
-        ([Host(guests=(Guest(address="192.168.4.251"),)), Host(), Host()], [], "192.168.4.250", 2),
-        (THREE, ["addresses", "192.168.4.50"], "192.168.4.53", 2),
-        (THREE, ["addresses", "192.168.4.251"], "192.168.4.254", 2),
-        (THREE, ["vip", "192.168.4.40/24"], "192.168.4.40", 2),
-        (THREE, ["vip", "192.168.4.51", "addresses", "192.168.4.50"], "192.168.4.53", 2),
-        (THREE, ["vip", "None"], None, 2),
-        (THREE, ["vip", "no", "vip", "192.168.4.40"], "192.168.4.40", 2),
-        (THREE, ["addresses", "dhcp"], None, 2),
-        ([Host(), Host(), Host(interfaces=(interface("vmbr0", "10.0.0"),))], [], None, 2),
+        (THREE, [], "192.168.4.251", ON_ALL_NODES),
+        ([Host()] * 4, [], "192.168.4.250", ON_ALL_NODES),
+        ([Host(guests=(Guest(address="192.168.4.251"),)), Host(), Host()], [], "192.168.4.250", ON_ALL_NODES),
+        (THREE, ["addresses", "192.168.4.50"], "192.168.4.53", ON_ALL_NODES),
+        (THREE, ["addresses", "192.168.4.251"], "192.168.4.254", ON_ALL_NODES),
+        (THREE, ["vip", "192.168.4.40/24"], "192.168.4.40", ON_ALL_NODES),
+        (THREE, ["vip", "192.168.4.51", "addresses", "192.168.4.50"], "192.168.4.53", ON_ALL_NODES),
+        (THREE, ["vip", "None"], None, ON_ALL_NODES),
+        (THREE, ["vip", "no", "vip", "192.168.4.40"], "192.168.4.40", ON_ALL_NODES),
+        (THREE, ["addresses", "dhcp"], None, ON_ALL_NODES),
+        ([Host(), Host(), Host(interfaces=(interface("vmbr0", "10.0.0"),))], [], None, ON_ALL_NODES),
         (THREE, ["vms", "2", "1", "0"], None, None),
         ([Host()], ["vms", "3"], None, None),
     ],
@@ -49,7 +52,7 @@ def test_servers_on_three_hosts_get_failover(hosts, answers, address, replicas):
 def test_unusable_virtual_ip_is_asked_for_again(answer):
     init = Init(*THREE, answers=["vip", answer, "", ""]).play()
 
-    assert ("Invalid answer" in init.text, read_back(init)) == (True, ("192.168.4.251", 2))
+    assert ("Invalid answer" in init.text, read_back(init)) == (True, ("192.168.4.251", ON_ALL_NODES))
 
 
 def test_cluster_that_is_joined_keeps_its_settings():
@@ -82,3 +85,13 @@ def test_replicas_are_not_recovered_without_values_that_homelab_wrote(monkeypatc
     monkeypatch.setattr(K3sServer, "list_objects", Mock(side_effect=[answer]))
 
     assert recover_replicas(Init(Host()).review.proposer.discovery, "192.168.4.5") == []
+
+
+@pytest.mark.parametrize(("pods", "nodes", "value"), [(2, 2, "2"), (3, 4, "3"), (4, 4, "all"), (10, 11, "all")])
+def test_recovered_replicas_are_all_if_every_node_has_a_pod(monkeypatch, pods, nodes, value):
+    monkeypatch.setattr(K3sServer, "list_objects", lambda *_: [chart_config(written_values(pods, pods > 2))])
+    monkeypatch.setattr(K3sServer, "nodes", lambda _: servers(nodes))
+
+    (setting,) = recover_replicas(Init(Host()).review.proposer.discovery, "192.168.4.5")
+
+    assert setting.value == value
