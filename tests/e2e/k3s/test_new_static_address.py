@@ -40,16 +40,17 @@ def test_agent_gets_a_free_address_by_a_restart(lab, homelab):
     assert (address(lab, NAME), all_ready(lab), uuids(lab)) == (lab.network.guest(151), True, systems)
 
 
-def test_printed_procedure_moves_the_only_server(lab, homelab, shared_clock, env):
+def test_printed_procedure_moves_the_only_server_and_its_agent(lab, homelab, shared_clock, env):
     systems = uuids(lab)
     env["CLOUD_IP_CONFIG_1"] = static(lab, 151)
+    env["CLOUD_IP_CONFIG_3"] = static(lab, 152)
     advice = homelab("status", **env).out
     assert ".env rebuild " not in advice
     assert "CLOUD_IP_CONFIG_1 changes its address" in homelab("--replace", SERVER, **env).err
 
     succeeds(homelab, "backup", **env)
-    for machine, program in (("pve1", "qm"), (SERVER, "sudo")):
-        for line in re.findall(rf"^ +({program} .*)", advice, re.MULTILINE):
+    for machine, program in (("pve1", r"qm \w+ 100"), ("pve3", r"qm \w+ 101"), (SERVER, "sudo ")):
+        for line in re.findall(rf"^ +({program}.*)", advice, re.MULTILINE):
             lab.shell(machine, line)
         shared_clock.advance(120)
     (env["K3S_EXISTING_NODE_IP"],) = re.findall(r"Set K3S_EXISTING_NODE_IP to (\S+)", advice)
@@ -57,6 +58,7 @@ def test_printed_procedure_moves_the_only_server(lab, homelab, shared_clock, env
         succeeds(homelab, *words, **env)
 
     assert lab.network.guest(151) in list_nodes(lab)
+    assert lab.network.guest(152) in list_nodes(lab)
     assert (all_ready(lab), uuids(lab)) == (True, systems)
 
 

@@ -2,9 +2,11 @@
 
 import pytest
 
-from homelab.changes.address import choose_step, compare
+from homelab.changes.address import choose_step, compare, list_manual_moves
+from homelab.errors import Problem
 from homelab.model import K3sFacts
 from homelab.model.change import Impact
+from homelab.planning.advice.new_address import Move
 from unit.builders import agent_node, k3s_cluster, k3s_node, node_config, servers, vm
 
 NAME = "k3s-vm-pve1"
@@ -62,3 +64,37 @@ def test_server_under_dhcp_is_warned_that_it_needs_the_same_address_in_another_n
 
     assert cure.startswith("A k3s server needs the same address from DHCP afterwards.")
     assert cure.endswith(f" rebuild {NAME}")
+
+
+def move(number, subnet="198.51.100"):
+    name = f"vm{number}"
+    block = node_config(vm_name=name, ip_config=f"ip={subnet}.2{number}/24,gw={subnet}.1")
+    values = {"name": name, "smbios1": f"uuid={name}", "ipconfig0": f"ip=192.0.2.1{number}/24,gw=192.0.2.1"}
+    return Move(block, vm(values, vmid=100 + number))
+
+
+def silent(*server_uuids):
+    return K3sFacts(is_wanted=True, problem=Problem("cannot query k3s"), known_servers=server_uuids)
+
+
+def pair(make_second, *, is_ready):
+    nodes = (k3s_node("vm1", system_uuid="vm1"), make_second("vm2", system_uuid="vm2", is_ready=is_ready))
+    return K3sFacts(is_wanted=True, nodes=nodes)
+
+
+@pytest.mark.parametrize(
+    ("moves", "k3s", "edits"),
+    [
+        ([move(1), move(2)], silent("vm1"), {"vm1": 2, "vm2": 0}),
+        ([move(1), move(2)], silent("vm1", "vm2"), {"vm1": 2, "vm2": 0}),
+        ([move(1), move(2)], silent("vm1", "vm2", "vm3"), {}),
+        ([move(1), move(2)], silent(), {}),
+        ([move(1), move(2)], pair(k3s_node, is_ready=False), {}),
+        ([move(1), move(2)], pair(agent_node, is_ready=True), {"vm1": 2}),
+        ([move(2)], pair(agent_node, is_ready=False), {"vm2": 1}),
+        ([move(2)], pair(agent_node, is_ready=True), {}),
+        ([move(2, "192.0.2")], pair(agent_node, is_ready=False), {}),
+    ],
+)
+def test_owner_gets_steps_only_for_the_moves_that_no_run_can_make(moves, k3s, edits):
+    assert {name: steps.count("qm set") for name, steps in list_manual_moves(moves, k3s).items()} == edits

@@ -1,13 +1,15 @@
-"""Explains how a k3s server gets another address, which etcd does not simply accept. Pure."""
+"""Explains how to change the addresses that no run can: those that etcd knows, and those in a dead subnet. Pure."""
 
 import shlex
 from collections.abc import Sequence
+from ipaddress import ip_address, ip_interface
+from typing import NamedTuple
 
 from homelab.errors import Problem, join_hints, run_hint
-from homelab.model import K3sFacts, VmFacts
+from homelab.model import K3sFacts, VmFacts, parse_property_string
 from homelab.model.settings import NodeConfig
 from homelab.planning.advice.schedule_pause import suggest_pause, suggest_resuming
-from homelab.planning.specification.values import find_card_edits, find_cloud_init_edits
+from homelab.planning.specification.values import find_card_edits, find_cloud_init_edits, split_list
 from homelab.planning.specification.vm_spec import configured_address, static_address
 from homelab.runtime.invocation import cite_help, command
 
@@ -19,30 +21,81 @@ RESET_COMMANDS = (
 )
 
 
-def describe_move(block: NodeConfig, vm: VmFacts, k3s: K3sFacts) -> str:
-    """Return the complete procedure that gives the only server the address in `.env`."""
-    address = static_address(block.ip_config) or "its new address"
+class Move(NamedTuple):
+    """A VM whose block has another address."""
+
+    block: NodeConfig
+    vm: VmFacts
+
+    @property
+    def address(self) -> str:
+        return static_address(self.block.ip_config) or "its new address"
+
+    def leaves_behind(self, address: str) -> bool:
+        """Return whether the address is in the VM's old subnet, but not in its new one."""
+        old = self.vm.config.values.get("ipconfig0", "")
+        return _is_in_subnet(address, old) and not _is_in_subnet(address, self.block.ip_config)
+
+
+def _is_in_subnet(address: str, ip_config: str) -> bool:
+    try:
+        return ip_address(address) in ip_interface(parse_property_string(ip_config).get("ip", "")).network
+    except ValueError:  # DHCP
+        return False
+
+
+def describe_move(block: NodeConfig, vm: VmFacts, k3s: K3sFacts, others: Sequence[Move] = ()) -> str:
+    """Return the complete procedure that gives a server and `others` their addresses, if no server keeps its own."""
+    server = Move(block, vm)
     member = k3s.node(block.vm_name)
-    if member and address in member.addresses:
+    if member and server.address in member.addresses:
         return run_hint("k3s already uses that address. To apply it, run:", command("restart", block.vm_name))
+    steps = [run_hint("Back up the cluster:", command("backup"))] if k3s.is_known else []
+    steps += map(_describe_edit, (server, *others))
+    if member and not member.is_etcd:
+        steps.append(_describe_logins([server]))
+    else:
+        text = f"Log in to the VM at {server.address} with SSH, and reset etcd to that address:"
+        steps.append(run_hint(text, *RESET_COMMANDS))
+    if others:
+        steps.append(_describe_logins(others))
+    steps.append("If the subnet changes, update any K3S_VIP, K3S_SERVER_URL and CLOUD_NAMESERVER in .env.")
+    text = f"Set K3S_EXISTING_NODE_IP to {server.address} in .env, and run:"
+    steps.append(run_hint(text, command(), command("kubeconfig")))
+    subject = "the cluster" if others else "the only k3s server"
+    return _number(
+        f"To move {subject} with all of its data, follow these steps. The cluster is down in between.", steps
+    )
+
+
+def describe_agent_move(agent: Move) -> str:
+    """Return the procedure for an agent that is cut off in its old subnet."""
+    steps = [_describe_edit(agent), _describe_logins([agent]), run_hint("To reconnect it to k3s, run:", command())]
+    return _number("To move the agent with all of its data, follow these steps.", steps)
+
+
+def _number(introduction: str, steps: Sequence[str]) -> str:
+    all_steps = (suggest_pause(), *steps, suggest_resuming())
+    return join_hints(introduction, *(f"{number}. {step}" for number, step in enumerate(all_steps, start=1)))
+
+
+def _describe_edit(move: Move) -> str:
+    """Return the step on the VM's host. The new gateway replaces a DNS server that stays in the old subnet."""
+    block, vm = move
+    text = f"Change the address on {vm.node}:"
+    gateway = parse_property_string(block.ip_config).get("gw")
+    servers = split_list(block.nameserver or "")
+    if gateway and not block.states("CLOUD_NAMESERVER") and any(map(move.leaves_behind, servers)):
+        reachable = dict.fromkeys(gateway if move.leaves_behind(server) else server for server in servers)
+        block = block._replace(nameserver=" ".join(reachable))
+        text = f"Change the address on {vm.node}, with the new gateway for DNS unless you set CLOUD_NAMESERVER:"
     edits = {**find_cloud_init_edits(block, vm.config), **find_card_edits(block, vm.config)}
     options = shlex.join(word for key, value in edits.items() for word in (f"--{key}", value))
-    on_host = (f"qm shutdown {vm.vmid} --timeout 300", f"qm set {vm.vmid} {options}", f"qm start {vm.vmid}")
-    steps = [suggest_pause()]
-    if k3s.is_known:
-        steps.append(run_hint("Back up the cluster:", command("backup")))
-    steps.append(run_hint(f"Change the address on {vm.node}:", *on_host))
-    login = f"Log in to the VM at {address} with SSH"
-    if member and not member.is_etcd:
-        steps.append(f"{login} once, to accept its host key.")
-    else:
-        steps.append(run_hint(f"{login}, and reset etcd to that address:", *RESET_COMMANDS))
-    steps.append(run_hint(f"Set K3S_EXISTING_NODE_IP to {address} in .env, and run:", command(), command("kubeconfig")))
-    steps.append(suggest_resuming())
-    return join_hints(
-        "To move the only k3s server with all of its data, follow these steps. The cluster is down in between.",
-        *(f"{number}. {step}" for number, step in enumerate(steps, start=1)),
-    )
+    return run_hint(text, f"qm shutdown {vm.vmid} --timeout 300", f"qm set {vm.vmid} {options}", f"qm start {vm.vmid}")
+
+
+def _describe_logins(moves: Sequence[Move]) -> str:
+    return f"Log in with SSH once at {' and '.join(move.address for move in moves)}, to accept the new host key."
 
 
 def describe_moved_server(block: NodeConfig, vm: VmFacts, known_addresses: Sequence[str]) -> Problem | None:

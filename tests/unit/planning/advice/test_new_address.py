@@ -41,3 +41,21 @@ def test_way_back_for_a_server_that_was_moved_in_proxmox_edits_env_only_if_neces
     problem = describe_moved_server(node_config(ip_config=in_env), vm({"ipconfig0": NEW}), ["192.0.2.5"])
 
     assert problem.cure.startswith(advice)
+
+
+@pytest.mark.parametrize(
+    ("old", "servers", "stated", "option"),
+    [
+        (OLD, "192.0.2.1", (), " --nameserver 198.51.100.1"),
+        (OLD, "192.0.2.1 192.0.2.2 9.9.9.9", (), " --nameserver '198.51.100.1 9.9.9.9'"),
+        (OLD, "9.9.9.9", (), ""),
+        (OLD, "192.0.2.1", (("CLOUD_NAMESERVER", "192.0.2.1"),), ""),
+        ("ip=dhcp", "192.0.2.1", (), ""),
+    ],
+)
+def test_new_gateway_replaces_a_dns_server_in_the_old_subnet_unless_env_names_it(old, servers, stated, option):
+    block = node_config(ip_config="ip=198.51.100.5/24,gw=198.51.100.1", nameserver=servers, stated=stated)
+
+    cure = describe_move(block, vm({"ipconfig0": old, "nameserver": servers}), K3sFacts(is_wanted=True))
+
+    assert f"--ipconfig0 {block.ip_config}{option}\n" in cure
