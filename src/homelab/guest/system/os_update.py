@@ -72,6 +72,15 @@ def needs_reboot(shell: Shell) -> bool:
     return checked.exists(SudoRunner(shell), REBOOT_REQUIRED, error)
 
 
+def read_reboot_request_time(shell: Shell) -> int | None:
+    """Return the Unix time since which a reboot is required, or None if none is. Raises Failed.
+
+    Each further update writes the file again, so its creation counts. A kernel that does not record that reports 0.
+    """
+    result = checked.query(SudoRunner(shell), ["stat", "-c", "%W %Y", REBOOT_REQUIRED], accept=checked.missing_paths)
+    return min(map(int, re.findall(r"\b[1-9][0-9]{0,11}\b", result.stdout)), default=None)
+
+
 def reboot(shell: Shell) -> str:
     """Reboot from inside the OS, so that Proxmox does not stop the VM. Return the boot ID from before the reboot.
 
