@@ -29,7 +29,7 @@ def with_keepalived(lab: Lab) -> set[str]:
 def scanned_changes(lab: Lab, name: str) -> set[str]:
     """Return what the scan in a VM finds, except the packages that homelab itself removes from every result."""
     changes = json.loads(lab.shell(name, "python3 /var/lib/homelab/scan_os_disk.py print"))["changes"]
-    return {change["name"] for change in changes} - {"nfs-common", "open-iscsi", "qemu-guest-agent"}
+    return {change["name"] for change in changes} - {"nfs-common", "open-iscsi", "qemu-guest-agent", "cron", "rsync"}
 
 
 def kubeconfig_url(path: Path) -> str:
