@@ -35,7 +35,16 @@ def survey_with(coredns="ac", traefik="ac", servicelb="abc", *, replicas=2, conf
 
 @pytest.mark.parametrize("cluster", [{}, {"coredns": "ax"}, {"servicelb": ""}])
 def test_pods_on_two_hosts_survive_also_without_the_key(cluster):
-    assert describe_survival(read_spreads(survey_with(**cluster)), None, "host") == ["survives the loss of one host"]
+    lines = describe_survival(read_spreads(survey_with(**cluster)), None, "host", has_shared_address=True)
+
+    assert lines == ["survives the loss of one host"]
+
+
+@pytest.mark.parametrize("servicelb", ["abc", ""])
+def test_virtual_ip_is_missed_only_if_apps_use_the_addresses_of_the_nodes(servicelb):
+    lines = describe_survival(read_spreads(survey_with(servicelb=servicelb)), None, "host", has_shared_address=False)
+
+    assert ("K3S_VIP" in lines[-1]) is bool(servicelb)
 
 
 @pytest.mark.parametrize(
@@ -52,7 +61,7 @@ def test_pods_on_two_hosts_survive_also_without_the_key(cluster):
     ],
 )
 def test_only_the_api_is_promised_otherwise(cluster, replicas, caveat):
-    lines = describe_survival(read_spreads(survey_with(**cluster)), replicas, "host")
+    lines = describe_survival(read_spreads(survey_with(**cluster)), replicas, "host", has_shared_address=True)
 
     assert lines == ["the API survives the loss of one host", caveat]
 

@@ -7,7 +7,9 @@ from homelab.k3s_manager.workloads.system_replicas import KEY
 from homelab.model.replica_counts import ALL_NODES, format_replicas
 
 
-def describe_survival(spreads: Sequence[Spread], replicas: int | None, machine: str) -> list[str]:
+def describe_survival(
+    spreads: Sequence[Spread], replicas: int | None, machine: str, *, has_shared_address: bool
+) -> list[str]:
     """Return the promise, and a second line if it has a caveat. `machine` is `host` or `server`.
 
     Nothing is promised for a service whose pods were not found, such as another ingress controller.
@@ -20,6 +22,9 @@ def describe_survival(spreads: Sequence[Spread], replicas: int | None, machine: 
     found = {spread.group.service for spread in spreads if spread.group is not SERVICELB_PODS}
     if unknown := [service for service in (DNS, INGRESS) if service not in found]:
         return [f"the API {promise}", f"{' and '.join(unknown)} {'were' if unknown[1:] else 'was'} not checked"]
+    # ServiceLB serves apps at the nodes' own addresses, whereas another load balancer brings its own.
+    if not has_shared_address and any(spread.group is SERVICELB_PODS for spread in spreads):
+        return [promise, "but the address of your apps does not; that needs K3S_VIP"]
     return [promise]
 
 
