@@ -13,7 +13,7 @@ from homelab.state.trust_store import TrustStore
 TRUST_QUESTION = "Trust it from now on?"
 CERTIFICATE_COMMANDS = (
     "openssl x509 -in /etc/pve/local/pve-ssl.pem -noout -fingerprint -sha256",
-    "pvenode cert info    # lists all certificates; the API uses pveproxy-ssl.pem if it exists",
+    "pvenode cert info",
 )
 
 
@@ -83,6 +83,7 @@ def describe_certificate(host: str, port: int, fingerprint: str, before: str = "
         f"The API at {host} port {port} presented a certificate that {_describe_change(before)}:",
         *_fingerprint_lines(f"SHA-256 {fingerprint}", f"SHA-256 {before}" if before else ""),
         *_verification_lines(CERTIFICATE_COMMANDS),
+        "The second command lists all certificates. The API uses pveproxy-ssl.pem if it exists.",
     )
 
 
