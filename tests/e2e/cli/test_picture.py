@@ -6,14 +6,16 @@ from pathlib import Path
 
 import pytest
 
+from pvelab.lab import HOURLY_JOB
 from support.picture import COLUMNS, draw, final_lines, read_words
 from support.scenarios.harness import Homelab
+from support.scenarios.long_waits import with_sparse_polling
 from support.terminal import terminal
 
 PICTURE = Path(__file__).parents[3] / ".assets" / "repair.svg"
 DESCRIPTION = (
-    "A terminal in which a scheduled run of homelab starts a crashed VM, which is then Ready again. "
-    "Its file is intact, and homelab status shows three Ready VMs, a healthy cluster, and that self-repair is on."
+    "A terminal in which a scheduled run of homelab rebuilds a VM that no longer boots. Its file is intact, "
+    "and homelab status shows its new OS, three Ready VMs, a healthy cluster, and that self-repair is on."
 )
 SCHEDULED_RUN = ("--cron", "--every", "2")
 ENV_FILE = ".config/homelab/.env"
@@ -44,23 +46,29 @@ def type_command(homelab, *words):
     return [f"\x1b[1m{' '.join(('$ homelab', *words))}\x1b[0m", *final_lines(screen.text), *run.out.splitlines()]
 
 
+@with_sparse_polling
 def test_picture_has_the_words_of_a_scheduled_repair_and_of_status(lab, homelab, shared_clock):
     lab.reset("self-founded", servers=3)
     (homelab.home / ENV_FILE).parent.mkdir(parents=True)
-    lab.write_env(homelab.home / ENV_FILE, K3S_SYSTEM_REPLICAS="2")
+    lab.write_env(homelab.home / ENV_FILE, K3S_SYSTEM_REPLICAS="all", K3S_VIP=lab.network.guest(200))
     assert run_at_home(homelab, "--yes").exit_code == 0
     shared_clock.advance(600)
     assert run_at_home(homelab, *SCHEDULED_RUN).exit_code == 0
     lab.shell("k3s-vm-pve3", f"mkdir -p {VOLUME} && echo irreplaceable > {VOLUME}/note.txt && sync")
     disk = lab.system_disk(102)
+    lab.shell("k3s-vm-pve3", HOURLY_JOB)
+    lab.fault("broken-system", vm="k3s-vm-pve3")
     lab.power_off(102)
-    shared_clock.advance(120)
+    for expected in ("started", "will be rebuilt in 30m"):
+        shared_clock.advance(120)
+        assert expected in run_at_home(homelab, *SCHEDULED_RUN).text
+    shared_clock.advance(30 * 60)
 
-    lines = [comment("k3s-vm-pve3 has crashed. Within two minutes, the schedule runs this for you:")]
+    lines = [comment("k3s-vm-pve3 no longer boots, even after a restart. The schedule runs this:")]
     lines += type_command(homelab, *SCHEDULED_RUN)
     shared_clock.advance(40)
-    assert lab.system_disk(102) == disk
-    lines += ["", comment("By the time you look, the VM is back, with its data.")]
+    assert lab.system_disk(102) != disk
+    lines += ["", comment("By the time you look, the VM has a new OS, and the same file in its volume.")]
     lines += type_command(homelab, "ssh", "pve3", "sudo", "cat", f"{VOLUME}/note.txt")
     lines += ["", *type_command(homelab, "status")]
     recorded = draw(lines, DESCRIPTION)
