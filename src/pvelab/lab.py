@@ -215,11 +215,19 @@ class Lab:
         yield
         self._run(self._site.undo_faults(kept_count))
 
-    def lasting_fault(self, name: str, /, **options: object) -> None:
-        """Inject a fault that `clear_faults` does not undo, such as a broken OS. Only a reset ends it."""
+    def lasting_fault(self, name: str, /, **options: object) -> Callable[[], None]:
+        """Inject a fault that `clear_faults` does not undo, such as a broken OS. Return the function that does."""
         kept_count = len(self._site.repairs)
         self.fault(name, **options)
+        repairs = self._site.repairs[kept_count:]
         del self._site.repairs[kept_count:]
+
+        def undo() -> None:
+            others_count = len(self._site.repairs)
+            self._site.repairs.extend(repairs)
+            self._run(self._site.undo_faults(others_count))
+
+        return undo
 
     def clear_faults(self) -> None:
         """Undo all faults, and remove the listeners that `on_request` added."""

@@ -2,39 +2,63 @@
 
 from __future__ import annotations
 
+import math
 import os
 import shlex
 import shutil
 import signal
 import subprocess
 import sys
+import tempfile
+import time
+from collections.abc import Callable
 from pathlib import Path
 
 from dotenv import set_key
 
+from pvelab.demo.accidents import Accidents
+from pvelab.demo.fast_clock import TICK_S, FastClock
 from pvelab.demo.stage import BOLD, COMMAND_TIMEOUT_S, CheckFailed, Stage, base_variables, show
+from pvelab.demo.volume import write_file
 from pvelab.workstation.account import add_program
 from pvelab.workstation.invocation import TYPED_AS
 
 SEED = "self-founded"
+SETTLING_S = 60
+"""Simulated time for k3s to start the additional DNS and ingress pods."""
 KEPT = ("EDITOR", "VISUAL", "PAGER", "TERMINFO", "TZ")
 """The user's preferences that the shell inherits, in addition to the variables of every demo."""
 BANNER = """\
-The hosts pve1, pve2 and pve3 each run one VM of a healthy k3s cluster.
-Your own settings and keys are not used here. Three things to try:
+Self-repair is on. Break something, and let minutes pass in seconds:
 
-  Look around          homelab status; kubectl get nodes
-  Repair a stopped VM  ssh pve3 qm stop 102; homelab
-  Plan a resize        echo VM_MEMORY_3=5G >> .env; homelab plan
+  Crash a VM     lab crash pve3; lab wait 2
+  Hang a VM      lab hang pve2; lab wait 6
+  Break an OS    lab break pve3; lab wait 60
+  Kill a host    lab kill pve3; lab wait 20
+  Revive it      lab revive pve3; lab wait 4
+  Read the file  homelab ssh pve3 sudo cat $FILE
+  Look around    homelab status; kubectl get nodes
+  Plan a resize  echo VM_MEMORY_3=5G >> .env; homelab plan
 
-To leave, type exit.
+The hosts pve1, pve2 and pve3 each run one VM, and $FILE is in a volume on pve3.
+No containers really run, and only a part of kubectl works.
+Your own settings and keys are not used here. To leave, type exit.
 """
+_LAUNCHER = """\
+from homelab.cli import app, process
+process.set_up()
+import pathlib, sys
+from pvelab.demo.fast_clock import TERMINAL_PAUSE_S, TICK_S, FastClock
+folder, *argv = sys.argv[1:]
+clock = FastClock(pathlib.Path(folder), TERMINAL_PAUSE_S if sys.stdin.isatty() else TICK_S)
+process.exit_now(app.main(argv, clock=clock))"""
+"""Starts homelab in a process of its own, and passes it the lab's clock as the tests do."""
 _HOMELAB = """\
-run() {{ {python} -P -m homelab.main "$@"; }}
+run() {{ exec {launcher} "$@"; }}
 case $* in
 schedule | 'schedule --every'*)
     crontab -l 2>/dev/null | grep -q homelab || echo {cron_line} | crontab -
-    run "$@" && echo 'The lab has no cron. To start a scheduled run, type: homelab --cron' ;;
+    (run "$@") && echo 'In the lab, the schedule runs only while you wait, as in: lab wait 10' ;;
 *) run "$@" ;;
 esac"""
 _KUBECTL = """\
@@ -47,19 +71,32 @@ echo 'kubectl: no k3s server of the lab is running' >&2; exit 1"""
 _NO_SUDO = "echo 'sudo is turned off in the lab, because it would change your real computer.' >&2; exit 1"
 
 
-def visit(stage: Stage) -> int:
+def visit(stage: Stage, clock: FastClock) -> int:
     """Run the shell until the user leaves, and return its exit code. Raises CheckFailed."""
+    accidents = Accidents(stage.lab)
+
+    def tick() -> None:
+        clock.notify()
+        accidents.answer_requests(stage.folder)
+
     stage.env_path = stage.home / ".env"
     stage.begin(SEED)
-    set_key(stage.env_path, "K3S_SYSTEM_REPLICAS", "2", quote_mode="never")  # as `init` does
-    stage.run_hourly_jobs()
+    as_init_writes = {"K3S_SYSTEM_REPLICAS": "all", "K3S_VIP": stage.lab.network.guest(200), "HUNG_VM": "rebuild"}
+    for key, value in as_init_writes.items():
+        set_key(stage.env_path, key, value, quote_mode="never")
     _configure_clients(stage)
     _add_programs(stage)
-    variables = _shell_variables(stage)
-    _run_once(stage, variables)
-    show("\nYou are now in the lab, an emulated Proxmox VE cluster.", BOLD)
+    variables = _shell_variables(stage) | {"FILE": write_file(stage, "k3s-vm-pve3")}
+    stage.lab.shell("pve1", "pvesh create /cluster/backup --all 1 --storage local --schedule 01:00")
+    subprocess.run(["crontab", "-"], env=variables, input=f"{stage.cron_line}\n", text=True, check=True)
+    _run_silently(["homelab", "--yes"], stage.home, variables, tick)
+    settled_at = clock.now() + SETTLING_S
+    stage.lab.wait_until(lambda: clock.now() >= settled_at)
+    _run_silently(["homelab", "--cron", "--every", "2"], stage.home, variables, tick)
+    stage.run_hourly_jobs()
+    show("\nYou are now in the lab, an emulated k3s cluster on Proxmox VE.", BOLD)
     show(BANNER)
-    return _run_shell(stage.home, variables)
+    return _run_shell(stage.home, variables, tick)
 
 
 def _configure_clients(stage: Stage) -> None:
@@ -79,7 +116,10 @@ def _configure_clients(stage: Stage) -> None:
 
 def _add_programs(stage: Stage) -> None:
     python = shlex.quote(sys.executable)
-    add_program(stage.folder, "homelab", _HOMELAB.format(python=python, cron_line=shlex.quote(stage.cron_line)))
+    folder = shlex.quote(str(stage.folder))
+    launcher = f"{python} -P -c {shlex.quote(_LAUNCHER)} {folder}"
+    add_program(stage.folder, "homelab", _HOMELAB.format(launcher=launcher, cron_line=shlex.quote(stage.cron_line)))
+    add_program(stage.folder, "lab", f'exec {python} -P -m pvelab.demo.lab_command {folder} "$@"')
     add_program(stage.folder, "sudo", _NO_SUDO)
     if shutil.which("kubectl") is None:
         hosts = shlex.join(node.name for node in stage.lab.spec.nodes)
@@ -91,33 +131,44 @@ def _shell_variables(stage: Stage) -> dict[str, str]:
     preferences = {name: os.environ[name] for name in KEPT if name in os.environ}
     own = {
         TYPED_AS: "homelab",
+        "HOMELAB_DEMO": "1",  # `schedule --on` could otherwise reach a real machine
         "PS1": "(lab) $ ",
         "BASH_SILENCE_DEPRECATION_WARNING": "1",  # macOS would advertise zsh
     }
     return preferences | base_variables() | stage.user_variables() | own
 
 
-def _run_once(stage: Stage, variables: dict[str, str]) -> None:
-    """Let homelab record the VMs' keys and settings, as it has in a real home."""
-    ended = subprocess.run(
-        ["homelab", "--quiet", "--yes"],
-        cwd=stage.home,
-        env=variables,
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        timeout=COMMAND_TIMEOUT_S,
-        check=False,
-    )
-    if ended.returncode:
-        raise CheckFailed(f"the first run of homelab failed:\n{ended.stdout}{ended.stderr}")
+def _run_silently(command: list[str], home: Path, variables: dict[str, str], tick: Callable[[], None]) -> None:
+    """Run a command that a real home has already seen. Raises CheckFailed with its output."""
+    with (
+        tempfile.TemporaryFile("w+") as log,
+        subprocess.Popen(command, cwd=home, env=variables, stdin=subprocess.DEVNULL, stdout=log, stderr=log) as process,
+    ):
+        try:
+            exit_code = _serve(process, tick, COMMAND_TIMEOUT_S)
+        finally:
+            process.kill()  # it must not outlive the emulator
+        if exit_code:
+            log.seek(0)
+            raise CheckFailed(f"`{shlex.join(command)}` failed:\n{log.read()}")
 
 
-def _run_shell(home: Path, variables: dict[str, str]) -> int:
+def _serve(process: subprocess.Popen[bytes], tick: Callable[[], None], timeout_s: float = math.inf) -> int:
+    """Keep the emulator going until the process ends, and return its exit code. Raises CheckFailed."""
+    deadline = time.monotonic() + timeout_s
+    while process.poll() is None:
+        if time.monotonic() > deadline:
+            raise CheckFailed(f"homelab did not finish within {timeout_s} s")
+        tick()
+        time.sleep(TICK_S)
+    return process.returncode
+
+
+def _run_shell(home: Path, variables: dict[str, str], tick: Callable[[], None]) -> int:
     """Run a shell that reads no startup file, because one could export the settings of real machines."""
     command = ["bash", "--noprofile", "--norc"] if shutil.which("bash") else ["sh"]
     with subprocess.Popen(command, cwd=home, env=variables) as shell:
         try:
-            return shell.wait()
+            return _serve(shell, tick)
         finally:
             shell.send_signal(signal.SIGHUP)  # unlike SIGTERM, this ends an interactive shell and its jobs

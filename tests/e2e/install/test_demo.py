@@ -113,7 +113,7 @@ def test_installed_demo_shows_the_installed_command_and_leaves_no_files(installe
 
 
 @pytest.mark.skipif(not shutil.which("ssh"), reason="OpenSSH's client is not installed")
-def test_shell_needs_no_kubectl_obeys_its_own_env_file_and_has_nothing_of_the_user(person):
+def test_shell_repairs_a_crash_needs_no_kubectl_obeys_its_own_env_file_and_has_nothing_of_the_user(person):
     programs = person.folder / "programs"
     programs.mkdir()
     for name in ("bash", "ssh", "env", "cat", "grep"):
@@ -123,6 +123,9 @@ def test_shell_needs_no_kubectl_obeys_its_own_env_file_and_has_nothing_of_the_us
     own = dict.fromkeys(("HOMELAB_ENV", "SSH_AUTH_SOCK", "XDG_STATE_HOME", "KUBECONFIG"), "the-persons-own")
     typed = """
         set -e; env
+        lab crash pve9 || echo "refused with $?"
+        lab crash pve3; ssh -n pve3 qm status 102; lab wait 2
+        homelab ssh pve3 sudo cat $FILE </dev/null
         ssh -n pve3 qm status 102
         kubectl get nodes </dev/null
         echo VM_MEMORY_3=5G >> .env; homelab plan
@@ -137,6 +140,9 @@ def test_shell_needs_no_kubectl_obeys_its_own_env_file_and_has_nothing_of_the_us
     assert not re.search("the.person'?s.own|^NODE_1=", out, re.MULTILINE)
     for expected in ("status: running", "k3s-vm-pve3 +Ready", "4 GiB -> 5 GiB", "--cron --every 2", "left the lab"):
         assert re.search(expected, out), out
+    assert re.search(r"(?s)refused with 1\n.*status: stopped\n.*Ready again.*\nirreplaceable\nstatus: running", out), (
+        out
+    )
     assert person.left() == [startup_file]
 
 
