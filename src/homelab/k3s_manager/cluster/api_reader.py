@@ -100,8 +100,9 @@ def _expiry_warning(access: Credentials) -> Problem:
     """Build the warning about a rejected kubeconfig. The run continues over SSH, but the user's kubectl fails too."""
     renew = command("kubeconfig", "--output", shlex.quote(str(access.source)))
     return Problem(
-        f"k3s rejected the kubeconfig {access.source}; its certificate is valid for one year and may have expired",
-        cure=run_hint("To renew it, run:", renew),
+        "k3s rejected the kubeconfig",
+        f"the certificate in {access.source} is valid for one year and may have expired",
+        run_hint("To renew it, run:", renew),
     )
 
 

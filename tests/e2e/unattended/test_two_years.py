@@ -1,0 +1,146 @@
+"""A cluster from the quick start lives for two years. Its owner runs only the commands that homelab prints.
+
+To read all notifications, run this file with `-rP`.
+"""
+
+import json
+import logging
+import re
+import shlex
+import ssl
+from base64 import b64decode
+from contextlib import closing
+from http.client import HTTPSConnection
+
+import pytest
+
+from pvelab.lab import Lab, LabSpec, nodes_called
+from support.homes import with_imports
+from support.scenarios.long_waits import with_sparse_polling
+from support.scenarios.releases import NEXT_MINOR, NEXT_RELEASE, PRESENT
+from support.scenarios.world import ready_members
+
+logger = logging.getLogger(__name__)
+
+DAY_S = 86_400
+SERVER = "k3s-vm-pve2"
+VMS = (SERVER, "k3s-vm-pve2-2")
+ANY_TIME = {"RENEW_WINDOW": "00:00-24:00"}
+REBOOT_REQUIRED = "/run/reboot-required"
+ALBUM = "/var/lib/rancher/k3s/storage/album"
+PRINTED_COMMAND = re.compile(r"--env \S+ ([^`\n]+)$", re.MULTILINE)
+
+
+class Home:
+    """The cluster, its schedule and its owner's phone."""
+
+    def __init__(self, lab, homelab, clock, phone):
+        self.lab = lab
+        self.homelab = homelab
+        self.clock = clock
+        self.phone = phone
+        self.started_at = clock.now()
+        self.settings = {}
+
+    def run(self, *words):
+        environment = {**self.lab.env_before_init, "NOTIFY_URL": self.phone.url, **self.settings}
+        run = self.homelab.with_file(self.homelab.home / "own.env", environment, *words)
+        assert run.exit_code == 0, run.text
+        return run.text
+
+    def live_until(self, day):
+        """Skip to a scheduled run on that day, and return what it sends."""
+        self.clock.advance(self.started_at + day * DAY_S - self.clock.now())
+        self.run("--cron", "--every", "2")
+        text = "\n".join(f"{message.title}\n{message.text}" for message in self.phone.taken())
+        logger.warning("Day %d: %s", day, text)
+        return text
+
+    def follow(self, text):
+        """Run the homelab commands in a text, and return their names. `live_until` stands in for the schedule."""
+        lines = dict.fromkeys(PRINTED_COMMAND.findall(text))
+        commands = [shlex.split(line) for line in lines if not line.startswith("schedule")]
+        for words in commands:
+            self.run(*words, *(["--yes"] if words[0] in ("upgrade", "prune") else []))
+        return [words[0] for words in commands]
+
+    def install_kernel_fix(self):
+        """Do what Ubuntu's unattended upgrades do."""
+        for name in VMS:
+            self.lab.shell(name, f"apt-get update; apt-get -y --with-new-pkgs upgrade; touch {REBOOT_REQUIRED}")
+
+    def list_unpatched(self):
+        return [name for name in VMS if REBOOT_REQUIRED in self.lab.files(name)]
+
+    def publish_k3s(self, channels):
+        rows = [{"id": name, "name": name, "latest": release} for name, release in channels.items()]
+        self.lab.publish("/k3s/channels", json.dumps({"data": rows}).encode())
+
+
+@pytest.fixture
+def lab(shared_clock, tmp_path):
+    """One host, because each VM adds to the cost of every step."""
+    lab = Lab(with_imports(LabSpec(nodes=nodes_called("pve2"))), folder=tmp_path / "lab", clock=shared_clock)
+    lab.start("bare")
+    yield lab
+    lab.stop()
+
+
+@with_sparse_polling
+def test_cluster_is_patched_and_reachable_after_two_years(lab, homelab, shared_clock, receiver):
+    home = Home(lab, homelab, shared_clock, receiver)
+    home.publish_k3s({"stable": PRESENT, "v1.36": PRESENT})
+    home.run("init", lab.network.node(1), "--yes", "--vms-per-node", "2")
+    home.run("create-cluster")
+    lab.shell(SERVER, f"mkdir -p {ALBUM}; echo photo > {ALBUM}/1")
+    first_disk = lab.system_disk(100)
+
+    # In the first year, the owner puts everything off until the certificates are about to expire.
+    home.install_kernel_fix()
+    assert home.live_until(20) == ""
+    assert "waiting for a reboot: update" in home.live_until(35)
+    lab.fault("other-release", version="9.3.1")
+    assert home.live_until(200) == ""
+    assert re.search(r"certificates .* expire on [\d-]+ \(and 1 more\): update", home.live_until(320))
+    assert home.follow(home.run("status")) == ["renew"]
+    assert (home.list_unpatched(), lab.system_disk(100)) == ([], first_disk)
+    expiry = home.live_until(370)
+    assert "k3s rejected the kubeconfig: update" in expiry
+    assert home.follow(expiry) == ["kubeconfig"]
+
+    # In the second year, there are new releases, and the owner acts at once.
+    lab.fault("image-renewed", days=5)
+    home.publish_k3s({"stable": NEXT_RELEASE, "v1.36": PRESENT, NEXT_MINOR: NEXT_RELEASE})
+    home.install_kernel_fix()
+    reminder = home.live_until(410)
+    assert home.follow(reminder) == ["renew"]
+    assert lab.system_disk(100) != first_disk
+    assert home.live_until(500) == ""
+    assert "upgrade" in home.follow(home.run("status"))
+
+    # In the end, the owner takes the reminder's advice and leaves the reboots to the schedule.
+    home.settings = {"RENEW_AFTER_DAYS": re.search(r"RENEW_AFTER_DAYS=(\d+)", reminder)[1], **ANY_TIME}
+    assert home.live_until(600) == ""
+    home.install_kernel_fix()
+    for day in (601, 602):
+        assert "updated" in home.live_until(day)
+    assert home.follow(home.live_until(690)) == ["kubeconfig"]
+    assert home.live_until(730) == ""
+
+    assert (home.list_unpatched(), ready_members(lab)) == ([], set(VMS))
+    assert lab.shell(SERVER, "k3s kubectl get nodes").count(NEXT_RELEASE) == len(VMS)
+    assert lab.shell(SERVER, f"cat {ALBUM}/1") == "photo\n"
+    assert ask_as_kubectl(homelab.home / ".kube/config", "/api/v1/nodes") == 200
+
+
+def ask_as_kubectl(kubeconfig, path):
+    """Return the HTTP status of a request with the server and the certificates in this file."""
+    values = dict(re.findall(r"(\S+): (\S+)", kubeconfig.read_text()))
+    client = kubeconfig.with_name("client.pem")
+    client.write_bytes(b64decode(values["client-certificate-data"]) + b64decode(values["client-key-data"]))
+    context = ssl.create_default_context(cadata=b64decode(values["certificate-authority-data"]).decode())
+    context.load_cert_chain(client)
+    with closing(HTTPSConnection(values["server"].removeprefix("https://"), context=context)) as connection:
+        connection.request("GET", path)
+        with connection.getresponse() as response:
+            return response.status
