@@ -67,7 +67,7 @@ def _accepts_rsa(transport: paramiko.Transport) -> bool:
     """
     deadline = time.monotonic() + ALGORITHMS_TIMEOUT_S
     while not (extensions := getattr(transport, "server_extensions", {})) and time.monotonic() < deadline:
-        time.sleep(POLL_S)
+        transport.join(POLL_S)  # its thread receives the list
     algorithms = extensions.get("server-sig-algs")
     return not algorithms or not {b"rsa-sha2-256", b"rsa-sha2-512"}.isdisjoint(algorithms.split(b","))
 

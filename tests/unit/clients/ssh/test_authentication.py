@@ -5,7 +5,6 @@ import socket
 import subprocess
 import tempfile
 import threading
-import time
 from base64 import b64encode
 from contextlib import contextmanager
 from unittest.mock import Mock
@@ -307,7 +306,8 @@ def test_rsa_key_waits_for_the_list_of_algorithms(laptop, monkeypatch):
     def receive_list(_seconds):
         transport.server_extensions = {"server-sig-algs": b"ssh-ed25519"}
 
-    monkeypatch.setattr(authentication, "time", Mock(spec=time, monotonic=lambda: 0, sleep=receive_list))
+    transport.join = receive_list
+    monkeypatch.setattr(authentication, "ALGORITHMS_TIMEOUT_S", float("inf"))
 
     assert authentication.authenticate(transport, keys, 0) is None
     transport.auth_publickey.assert_not_called()
