@@ -7,11 +7,11 @@ CI does not run this. To run it:
 
 from __future__ import annotations
 
+import subprocess
 from pathlib import Path
 
 import pytest
 
-from pvelab.network.certs import ssh_key_pair
 from support.scenarios.on_real_linux import BOOT_ID, succeeds
 from support.scenarios.world import NAME, ONLY_PVE3, ready_members
 
@@ -63,10 +63,15 @@ def test_new_dns_server_leaves_host_keys_apt_sources_and_password_alone(lab, hom
     assert NAME in ready_members(lab)
 
 
+def make_public_key(path: Path) -> str:
+    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", path], check=True, timeout=60)
+    return path.with_suffix(".pub").read_text().strip()
+
+
 def test_edited_ssh_keys_outlast_a_restart_that_leaves_the_password_alone(lab, homelab, env):
     lab.shell(NAME, "echo ubuntu:by-hand | chpasswd")
     own = Path(lab.env["SSH_PUBKEY_PATH"]).read_text().strip()
-    anna, ben = (ssh_key_pair(name).public_line for name in ("anna", "ben"))
+    anna, ben = (make_public_key(homelab.home / name) for name in ("anna", "ben"))
     file = homelab.home / "people.pub"
     env["SSH_PUBKEY_PATH"] = str(file)
     for key in (anna, ben):
