@@ -9,7 +9,7 @@ import re
 from homelab.clients.ssh import checked
 from homelab.clients.ssh.files import SudoRunner
 from homelab.clients.ssh.shell import CommandResult, Shell
-from homelab.errors import UnusableDisk, join_hints, run_hint
+from homelab.errors import REPAIR_STEP, UnusableDisk, join_hints, run_hint
 from homelab.guest.storage.fstab import DATA_MOUNT
 from homelab.guest.storage.mounts import read_mounts
 from homelab.model import VmFacts
@@ -58,9 +58,7 @@ def damaged_disk_error(vm: VmFacts, device: str, why: str, last_resort: str = ""
             f"A repair can discard files, so first back up the VM, or take a snapshot on {vm.node}:",
             f"qm snapshot {vm.vmid} {SNAPSHOT}",
         ),
-        run_hint(
-            "Then repair the file system:", command("ssh", vm.config.name, f"sudo e2fsck -fy {quote_for_ssh(device)}")
-        ),
+        run_hint(REPAIR_STEP, command("ssh", vm.config.name, f"sudo e2fsck -fy {quote_for_ssh(device)}")),
         run_hint("To start k3s afterwards, run:", command()),
         run_hint(
             f"Files that have lost their names are in {DATA_MOUNT}/lost+found. If your apps work, delete the snapshot:",

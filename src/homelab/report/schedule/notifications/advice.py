@@ -1,24 +1,22 @@
 """Chooses the hints that a notification has room for. Pure."""
 
-from homelab.errors import RESUME_CURE, RETRY_CURE, Hint, join_hints, split_hints
+from homelab.errors import REPAIR_STEP, RESUME_CURE, RETRY_CURE, Hint, join_hints, split_hints
 from homelab.runtime.invocation import command
 
 NEEDLESS = (Hint(RETRY_CURE), Hint(RESUME_CURE))
 """The schedule runs again automatically."""
-NEXT_STEP = "Then "
-"""How a hint begins that completes the one before it, instead of offering an alternative."""
 
 
 def choose_advice(*cures: str) -> tuple[Hint, ...]:
-    """Return the first hint and its next step, unless they have several commands. Point to `status` for the rest."""
+    """Return the first hint, unless it has several commands, and any REPAIR_STEP. Point to `status` for the rest."""
     hints = [hint for hint in split_hints(join_hints(*cures)) if hint not in NEEDLESS]
     if not hints:
         return ()
     first = hints[0]
     if len(first.commands) > 1:
         return (point_to("status"),)
-    if len(hints) > 1 and hints[1].text.startswith(NEXT_STEP) and len(hints[1].commands) == 1:
-        return (first, *abridge(hints[1])) if len(hints) > 2 else (first, hints[1])
+    if len(hints) > 1 and hints[1].text == REPAIR_STEP:
+        return (first, *abridge(hints[1]))
     return abridge(first) if len(set(hints)) > 1 else (first,)
 
 
