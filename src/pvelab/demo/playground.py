@@ -35,7 +35,7 @@ Self-repair is on. Break something, and let minutes pass in seconds:
   Hang a VM      lab hang pve2; lab wait 6
   Break an OS    lab break pve3; lab wait 60
   Kill a host    lab kill pve3; lab wait 20
-  Revive it      lab revive pve3; lab wait 4
+  Revive it      lab revive pve3; lab wait 4; homelab status
   Read the file  homelab ssh pve3 sudo cat $FILE
   Look around    homelab status; kubectl get nodes
   Plan a resize  echo VM_MEMORY_3=5G >> .env; homelab plan
