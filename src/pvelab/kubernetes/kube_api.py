@@ -116,7 +116,7 @@ def _answered(cluster: Cluster, request: Request) -> Document:
 def _read(cluster: Cluster, request: Request, kind: Kind, name: str | None, namespace: str | None) -> Document:
     label = request.query.get("labelSelector", "")
     if not re.fullmatch(r"[\w./-]*", label):
-        raise KubeError(501, "NotImplemented", "the lab selects only by the presence of one label")
+        raise KubeError(501, "NotImplemented", "the lab does not select by labels, except by the presence of one")
     if kind.plural == "leases":
         cluster.renew_leases()
     store = cluster.store
