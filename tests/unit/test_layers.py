@@ -46,6 +46,10 @@ ALLOWED_LIBRARIES: dict[str, frozenset[str]] = {
     "context.prompts": frozenset({"os"}),
     "k3s_manager.backup": FILES,
     "operations.kubeconfig": FILES,
+    "operations.remote_schedule.launcher": FILES,
+    "operations.remote_schedule.machine": frozenset({"os"}),
+    "operations.remote_schedule.program": frozenset({"io"}),
+    "operations.remote_schedule.settings_copy": frozenset({"os"}),
     "report.report": FILES,
     "report.terminal": FILES,
     "runtime.activity": TIME,
@@ -61,6 +65,7 @@ MAY_ACCESS_FILES = frozenset(
         "operations.destroy.api_token",
         "operations.destroy.local_files",
         "operations.destroy.workflow",
+        "cli.commands.schedule.agent",
         "cli.commands.schedule.availability",
         "cli.commands.schedule.command_line",
         "cli.commands.schedule.entries",
@@ -84,6 +89,12 @@ MAY_ACCESS_FILES = frozenset(
         "context.lifecycle",
         "image_manager.signature",
         "k3s_manager.backup",
+        "operations.remote_schedule.exchange",
+        "operations.remote_schedule.launcher",
+        "operations.remote_schedule.machine",
+        "operations.remote_schedule.program",
+        "operations.remote_schedule.receiver",
+        "operations.remote_schedule.settings_copy",
         "operations.restore.registries",
         "operations.restore.setup_scripts",
         "report.terminal",
@@ -178,7 +189,8 @@ def test_only_the_prompter_reads_the_terminal() -> None:
     def reads(module: str) -> set[str]:
         return {"input", "getpass"} & set(calls(MODULES[module])) | {"stdin"} & uses_of(MODULES[module], "sys")
 
-    assert set(violations(reads)) == {"context.prompts"}
+    started_over_ssh = {"cli.commands.schedule.agent", "operations.remote_schedule.launcher"}  # they read a request
+    assert set(violations(reads)) == {"context.prompts", *started_over_ssh}
 
 
 def test_operations_lock_back_up_and_shield_only_through_the_runner() -> None:

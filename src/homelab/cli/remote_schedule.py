@@ -20,6 +20,9 @@ from homelab.runtime.clock import Clock
 from homelab.runtime.invocation import command, version
 from homelab.state.schedule import installation
 
+BRIEF_DOWNLOAD_S = 3
+"""How long a command that only reads waits for a backup."""
+
 
 def is_on(settings: Config) -> bool:
     """Return whether another machine runs the schedule of these settings."""
@@ -48,9 +51,9 @@ def connect(settings: Config, report: Report, clock: Clock) -> AbstractContextMa
 
 
 def run_between_exchanges(
-    work: Callable[[], int], env_file: Path | None, via: Via, report: Report, clock: Clock
+    name: str, work: Callable[[], int], env_file: Path | None, via: Via, report: Report, clock: Clock
 ) -> int:
-    """Run a command that changes something, and return its exit code.
+    """Run the command `name`, which changes something, and return its exit code.
 
     The exchange before it gives `restore latest` the newest backup, and keeps the schedule from undoing the command
     with old settings. The exchange after it sends what the command has changed.
@@ -58,11 +61,11 @@ def run_between_exchanges(
     is_dead = not _exchange(env_file, via, report, clock)
     code = work()
     if not is_dead and code != ExitCode.INTERRUPTED:
-        _exchange(env_file, via, report, clock)
+        _exchange(env_file, via, report, clock, after=name)
     return code
 
 
-def _exchange(env_file: Path | None, via: Via, report: Report, clock: Clock) -> bool:
+def _exchange(env_file: Path | None, via: Via, report: Report, clock: Clock, *, after: str = "") -> bool:
     """Fetch the newest backup and send what has changed. Return False if another attempt would only cost time."""
     settings = load_settings(env_file, via)
     if settings is None:
@@ -71,9 +74,11 @@ def _exchange(env_file: Path | None, via: Via, report: Report, clock: Clock) -> 
         with connect(settings, report, clock) as there:
             state = there.read_state()
             exchange.fetch_backup(settings, there, state, report)
-            exchange.send_changes(settings, via, there, state.receipt, report)
+            # No digest shows that a host is back, or that ~/.ssh/known_hosts has another key.
+            is_forced = after == "trust" or (bool(after) and state.receipt.awaits_host)
+            exchange.send_changes(settings, via, there, state.receipt, report, is_forced=is_forced)
     except (Failed, Locked) as error:
-        cure = run_hint("It keeps its previous settings. To send these, run:", command("schedule"))
+        cure = run_hint("It keeps its previous settings. Once that is solved, run:", command("schedule"))
         report.warn(Problem(f"the schedule on {settings.schedule.machine} was not updated", str(error), cure))
         return not any(isinstance(cause, NoAnswer | Silent | TimedOut) for cause in error.chain)
     return True
@@ -86,7 +91,7 @@ def inspect(settings: Config, report: Report, clock: Clock) -> RemoteState | Pro
     try:
         with connect(settings, report, clock) as there:
             state = there.read_state()
-            exchange.fetch_backup(settings, there, state, report)
+            exchange.fetch_backup(settings, there, state, report, BRIEF_DOWNLOAD_S)
     except Failed as error:
         return error.problem
     return state

@@ -61,7 +61,7 @@ def require_token(context: Context) -> None:
     for link in context.pve.links.values():
         try:
             link.call("GET", "/version")  # this may switch to SSH
-            exists = not link.uses_ssh or schedule_tokens.exists(link.root, token.user, token.token_id)
+            exists = not link.uses_ssh or schedule_tokens.is_listed(link.root, token.user, token.token_id)
         except Failed as failure:
             error = failure
             continue

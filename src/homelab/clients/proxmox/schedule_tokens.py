@@ -48,7 +48,7 @@ def list_schedules(root: RootRunner, user: str = ROOT) -> list[ScheduleToken]:
     return schedules
 
 
-def exists(root: RootRunner, user: str, name: str) -> bool:
+def is_listed(root: RootRunner, user: str, name: str) -> bool:
     return name in _list_tokens(root, user)
 
 
@@ -79,7 +79,7 @@ def create(root: RootRunner, schedule: ScheduleToken, limits: Limits) -> ApiToke
 
 def delete(root: RootRunner, schedule: ScheduleToken) -> None:
     """Delete the token if it exists, and its permissions, which a later one would inherit. Raises Failed."""
-    if exists(root, schedule.user, schedule.name):
+    if is_listed(root, schedule.user, schedule.name):
         for acl in sorted(read_limits(root, schedule.user, schedule.name).acls):
             _change_acl(root, "delete", schedule, acl)
         checked.output(root, ["pveum", "user", "token", "remove", schedule.user, schedule.name], node_command_error)

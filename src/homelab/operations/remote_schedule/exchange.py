@@ -6,20 +6,21 @@ from pathlib import Path
 from homelab.config.files import file_identity
 from homelab.context import Context, opened, schedule_control
 from homelab.context.lifecycle import locate_state_dir
-from homelab.errors import Failed, Problem
+from homelab.errors import Failed, Problem, TimedOut, run_hint
 from homelab.health_checker import VMHealthChecker
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.backup import directory, retention
 from homelab.model import DAY_S, GIB, Facts
 from homelab.model.settings import Config, Via
 from homelab.operations.remote_schedule import access, protocol, settings_copy
-from homelab.operations.remote_schedule.machine import Machine
+from homelab.operations.remote_schedule.machine import WORK_TIMEOUT_S, Machine
 from homelab.operations.remote_schedule.protocol import Delivery, RemoteState
 from homelab.operations.remote_schedule.settings_copy import SettingsCopy
 from homelab.report import Report
 from homelab.runtime import private_files
 from homelab.runtime.clock import Clock
 from homelab.runtime.home_dir import state_root
+from homelab.runtime.invocation import command
 from homelab.state import abandoned_vms, trust_store
 from homelab.state.directory import read_owner_id
 from homelab.state.files import read_text_or_empty
@@ -52,14 +53,16 @@ def is_conflict(own: Receipt, remote: Receipt) -> bool:
     return remote.sender not in ("", own.sender) and remote.settings_digest != own.settings_digest
 
 
-def send_changes(config: Config, via: Via, machine: Machine, remote: Receipt, report: Report) -> None:
-    """Bring the schedule up to date, unless it is. Raises Failed or Locked."""
+def send_changes(
+    config: Config, via: Via, machine: Machine, remote: Receipt, report: Report, *, is_forced: bool
+) -> None:
+    """Bring the schedule up to date. Unless `is_forced`, do nothing if it seems to be. Raises Failed or Locked."""
     copy = settings_copy.build(config.file)
     own = build_receipt(config, copy, machine.clock)
     if is_conflict(own, remote):
         raise Failed("it has different settings from another computer")
     has_new_settings = own.settings_digest != remote.settings_digest
-    if not (has_new_settings or own.knowledge_digest != remote.knowledge_digest or remote.awaits_host):
+    if not (has_new_settings or own.knowledge_digest != remote.knowledge_digest or is_forced):
         return
     silent_report = Report(is_cron=True)  # the command itself reports what is wrong with the cluster
     with opened(config, via, silent_report, machine.clock) as context:
@@ -100,7 +103,9 @@ def provide_kubeconfig(machine: Machine, state: RemoteState, facts: Facts) -> No
             machine.homelab("kubeconfig", "--output", path)
 
 
-def fetch_backup(config: Config, machine: Machine, state: RemoteState, report: Report) -> None:
+def fetch_backup(
+    config: Config, machine: Machine, state: RemoteState, report: Report, timeout_s: float = WORK_TIMEOUT_S
+) -> None:
     """Copy the schedule's newest backup to this computer, and expire older copies. A failure is a warning."""
     now = machine.clock.now()
     backup = retention.parse_name(directory.locate(config) / Path(state.backup).name)
@@ -109,8 +114,11 @@ def fetch_backup(config: Config, machine: Machine, state: RemoteState, report: R
     try:
         directory.prepare(config, is_dry_run=False)
         with private_files.open_atomically(backup.path, Path(f"{backup.path}.part")) as file:
-            machine.download(state.backup, file.write, MAX_BACKUP_BYTES)
+            machine.download(state.backup, file.write, MAX_BACKUP_BYTES, timeout_s)
         for expired in retention.find_expired(retention.BackupSeries(backup.path.parent, backup.home).files(), now):
             expired.path.unlink()
+    except TimedOut:
+        cure = run_hint("To fetch it and take another one, run:", command("backup"))
+        report.warn(Problem(f"the newest backup is only on {machine.destination}", "its download is slow", cure))
     except (Failed, OSError) as error:
         report.warn(Problem(f"cannot fetch the newest backup from {machine.destination}", str(error)))

@@ -25,6 +25,7 @@ PIP_OPTIONS = (
     *("--require-hashes", "--no-deps", "--only-binary=:all:", "--no-cache-dir", "--no-compile", "--retries=2"),
     *("--quiet", "--no-input", "--disable-pip-version-check", "--root-user-action=ignore"),
 )
+INTERFACES = Path("/sys/class/net")
 SCRIPT = "homelab"
 DATA_DIR = "data"
 """It has the backups, and is never removed."""
@@ -41,7 +42,7 @@ def main(action: str, directory: str) -> None:
         elif action == "remove":
             remove(root)
         else:
-            for path in Path("/sys/class/net").glob("*/address"):
+            for path in INTERFACES.glob("*/address"):
                 sys.stdout.write(path.read_text())
     except OSError as error:
         sys.stderr.write(f"{error}\n")
@@ -136,9 +137,7 @@ def _install_libraries(program: Path, staging: Path) -> Path:
 
 def _commit(new: Path, path: Path) -> None:
     """Rename a file or directory once it is on disk, so that a power cut cannot leave empty files under that name."""
-    for file in filter(Path.is_file, (new, *new.rglob("*"))):
-        with file.open("rb") as stream:
-            os.fsync(stream.fileno())
+    subprocess.call(["sync", "-f", new])  # os.sync() would also wait for the VMs' storage, and for any dead share
     new.rename(path)
 
 

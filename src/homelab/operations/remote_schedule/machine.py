@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import textwrap
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -29,7 +30,9 @@ from homelab.state.schedule import installation
 STATE_TIMEOUT_S = 10
 WORK_TIMEOUT_S = 900
 MAX_ANSWER_BYTES = 16 * MIB
-MAX_ERROR_LENGTH = 1000
+MAX_ERROR_LENGTH = 4000
+FIRST_ERROR = re.compile(r"^error: (?P<why>.*)(?P<cure>(\n .*)*)", re.MULTILINE)
+"""An error as homelab prints it, without earlier warnings and the path of a log on that machine."""
 NOT_FOUND = 127
 BOOTSTRAP = (
     f"import sys; sys.version_info >= (3, 11) or sys.exit({NOT_FOUND}); "
@@ -83,12 +86,15 @@ class Machine(NamedTuple):
         if result.exit_code == NOT_FOUND:
             raise Refused(self._failure, "it is not installed there", _suggest_update(), status=NOT_FOUND)
         if result.exit_code:
-            why, _, cure = _read_error(result).removeprefix("error: ").partition("\n")
-            raise Refused(self._failure, why, textwrap.dedent(cure), status=result.exit_code)
+            text = _read_error(result)
+            error = FIRST_ERROR.search(text)
+            why = error["why"] if error else text.splitlines()[-1]
+            cure = textwrap.dedent(error["cure"]).strip() if error else ""
+            raise Refused(self._failure, why, cure, status=result.exit_code)
         return result.stdout
 
-    def download(self, path: str, write: OutputSink, max_bytes: int) -> None:
-        result = self.shell.stream(["cat", "--", path], self._limit(write, max_bytes), timeout_s=WORK_TIMEOUT_S)
+    def download(self, path: str, write: OutputSink, max_bytes: int, timeout_s: float) -> None:
+        result = self.shell.stream(["cat", "--", path], self._limit(write, max_bytes), timeout_s=timeout_s)
         if result.exit_code:
             raise Failed(f"cannot read {path} on {self.destination}", _read_error(result))
 
@@ -101,7 +107,7 @@ class Machine(NamedTuple):
         words = ["python3", "-Ic", BOOTSTRAP, str(len(source)), action, installation.get_relative_path(self.name)]
         result = self._run(words, source + content, WORK_TIMEOUT_S)
         if result.exit_code:
-            last_line = _read_error(result).splitlines()[-1]
+            last_line = re.sub(r"ERROR: |\[Errno \d+\] ", "", _read_error(result).splitlines()[-1])
             why = "it needs Python 3.11 or newer" if result.exit_code == NOT_FOUND else last_line
             cure = LAUNCHER_CURES.get(result.exit_code, "Correct that, then try again.")
             raise Failed(f"cannot {verb} homelab on {self.destination}", why, cure)

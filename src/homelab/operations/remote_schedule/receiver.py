@@ -16,7 +16,7 @@ from homelab.runtime.clock import Clock
 from homelab.runtime.home_dir import state_root
 from homelab.runtime.private_files import create_directory, write_atomically
 from homelab.state import abandoned_vms, trust_store
-from homelab.state.directory import create_state_dir, hold_lock
+from homelab.state.directory import StateDirLocked, create_state_dir, hold_lock
 from homelab.state.files import read_text_or_empty
 from homelab.state.journal import Journal
 from homelab.state.records.cluster_records import end_cluster_records
@@ -96,7 +96,7 @@ def _store_knowledge(state_dir: Path, delivery: Delivery) -> None:
 def _wait_for_lock(state_dir: Path, clock: Clock) -> ExitStack:
     lock = ExitStack()
     for _ in range(RUN_WAIT_S):
-        with suppress(Locked):
+        with suppress(StateDirLocked):
             lock.enter_context(hold_lock(state_dir, clock.now()))
             return lock
         clock.sleep(1)

@@ -3,9 +3,10 @@
 import posixpath
 import re
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 
 from homelab.clients.proxmox import schedule_tokens
-from homelab.clients.proxmox.schedule_tokens import ScheduleToken
+from homelab.clients.proxmox.schedule_tokens import Limits, ScheduleToken
 from homelab.config.files import file_identity
 from homelab.context import Context, schedule_control
 from homelab.context.prompts import Question
@@ -19,6 +20,8 @@ from homelab.model.unfinished import BLOCKS_RUNS
 from homelab.operations import env_edits, runner
 from homelab.operations.remote_schedule import access, exchange, program, receiver, settings_copy
 from homelab.operations.remote_schedule.machine import Machine, connect
+from homelab.operations.remote_schedule.protocol import RemoteState
+from homelab.report import Report
 from homelab.runtime import activity
 from homelab.runtime.invocation import command, version
 from homelab.state.schedule import installation
@@ -48,9 +51,7 @@ def install(context: Context, settings: Config, destination: str, minutes: int |
         if not runner.carry_out(context, procedure, is_confirmed=is_confirmed):
             return ""
         activity.mark_change()
-        with context.report.phase(f"Installing homelab on {destination}", f"Installed homelab {version()}"):
-            machine.install(program.pack())
-            state = machine.request("state")
+        state = _install_program(machine, context.report, is_new=same is None)
         vm_names = tuple(node.vm_name for node in settings.nodes)
         key = f"{state.public_key.rpartition(' ')[0]} {name}"  # that machine does not choose the name
         schedule = ScheduleToken(access.get_token_user(context), name, destination, key, vm_names)
@@ -61,6 +62,9 @@ def install(context: Context, settings: Config, destination: str, minutes: int |
         except Failed:
             if same is None:
                 _retire(context, settings, schedule)
+            else:
+                what = f"{destination} already has homelab {version()}, so its scheduled runs may fail in the same way"
+                context.report.warn(Problem(what))
             raise
     if (destination, key) != (settings.schedule.machine, settings.schedule.public_key):
         _record(context, schedule)
@@ -78,10 +82,18 @@ def remove(context: Context, settings: Config, *, keeps_machine: bool) -> None:
     for schedule in schedules:
         _retire(context, settings, schedule)
     if destination and not schedules:  # the machine may have been dead when it was turned off
-        _remove_files(context, settings, destination, _choose_name(settings, destination))
+        _try_to_remove_files(context, settings, destination, _choose_name(settings, destination))
     keys = [PUBLIC_KEY] if keeps_machine else [PUBLIC_KEY, MACHINE_KEY]
     if edits := {key: "" for key in keys if key in settings.texts}:
         env_edits.write(context, edits)
+
+
+def remove_files(settings: Config, machine: Machine, report: Report) -> None:
+    """Fetch the newest backup, stop the schedule, and delete all its files except the backups. Raises Failed."""
+    if (state := or_none(machine.read_state)) and state.backup:
+        exchange.fetch_backup(settings, machine, state, report)
+        report.note(f"The backups on {machine.destination} stay in {posixpath.dirname(state.backup)}")
+    machine.remove()
 
 
 def rejoin(context: Context) -> str:
@@ -153,6 +165,19 @@ def _describe(machine: Machine, others: Sequence[ScheduleToken]) -> Iterator[str
         yield f"The schedule on {other.machine} is then removed."
 
 
+def _install_program(machine: Machine, report: Report, *, is_new: bool) -> RemoteState:
+    """Install homelab and check that it can be scheduled. A first installation that fails is removed again."""
+    try:
+        with report.phase(f"Installing homelab on {machine.destination}", f"Installed homelab {version()}"):
+            machine.install(program.pack())
+            return machine.request("check")
+    except Failed:
+        if is_new:
+            with suppress(Failed):
+                machine.remove()
+        raise
+
+
 def _give_access(
     context: Context,
     facts: Facts,
@@ -171,18 +196,24 @@ def _give_access(
         if previous and previous.public_key != schedule.public_key:
             access.remove_key(context, facts, previous.public_key)
         if not (has_token and is_right):
-            machine.request("token", "")  # after an interruption, the old secret must not pass for the new one
-            schedule_tokens.delete(root, previous or schedule)
-            token = schedule_tokens.create(root, schedule, limits)
-            context.report.hide(token.secret)
-            machine.request("token", f"{token.user}!{token.token_id}={token.secret.reveal()}")
+            runner.perform(context, lambda: _replace_token(context, machine, previous or schedule, schedule, limits))
         exchange.send(context, facts, machine, copy, schedule.public_key)
+
+
+def _replace_token(context: Context, machine: Machine, old: ScheduleToken, new: ScheduleToken, limits: Limits) -> None:
+    """Give the machine a new token. Call this under the lock, because a repair in progress needs the old one."""
+    root = access.connect_as_root(context)
+    machine.request("token", "")  # after an interruption, the old secret must not pass for the new one
+    schedule_tokens.delete(root, old)
+    token = schedule_tokens.create(root, new, limits)
+    context.report.hide(token.secret)
+    machine.request("token", f"{token.user}!{token.token_id}={token.secret.reveal()}")
 
 
 def _prove(context: Context, facts: Facts, machine: Machine) -> None:
     """Try a dry run there, and a backup if the cluster responds."""
     config = context.config
-    context.cluster_lock.release()
+    context.cluster_lock.release()  # that machine needs it now
     with context.report.phase("Trying a dry run there", "Tried a dry run there"):
         state = machine.request("prove", [host for host in context.pve.links if context.pve.has_root(host)])
         exchange.provide_kubeconfig(machine, state, facts)
@@ -204,24 +235,21 @@ def _take_backup(machine: Machine) -> None:
 
 def _retire(context: Context, settings: Config, schedule: ScheduleToken) -> None:
     """Remove one schedule. Its files go first, because that waits for a repair in progress."""
-    _remove_files(context, settings, schedule.machine, schedule.name)
+    _try_to_remove_files(context, settings, schedule.machine, schedule.name)
     schedule_tokens.delete(access.connect_as_root(context), schedule)
     access.remove_key(context, _observe(context), schedule.public_key)
     schedule_control.resume(context, schedule.name, is_forced=True)
     context.report.note(f"Revoked the API token and SSH key of the schedule on {schedule.machine}.")
 
 
-def _remove_files(context: Context, settings: Config, destination: str, name: str) -> None:
+def _try_to_remove_files(context: Context, settings: Config, destination: str, name: str) -> None:
     report = context.report
     try:
         with (
             report.at_work(text=f"removing the schedule from {destination}"),
             connect(settings, destination, name, report, context.clock) as machine,
         ):
-            if (state := or_none(machine.read_state)) and state.backup:
-                exchange.fetch_backup(settings, machine, state, report)
-                report.note(f"The backups on {destination} stay in {posixpath.dirname(state.backup)}")
-            machine.remove()
+            remove_files(settings, machine, report)
     except Failed as error:
         cure = run_hint(
             "Without its API token, it changes nothing. To delete its files later, run this there:",

@@ -1,16 +1,20 @@
 """The entry point on the schedule's machine. With `--agent ACTION`, it answers a request of the owner's computer."""
 
+import getpass
 import json
+import shlex
 import sys
 from pathlib import Path
 from typing import Any, NoReturn
 
 from homelab import config, phases
 from homelab.cli import app, process, run_history
+from homelab.cli.commands.schedule import crontab
+from homelab.cli.commands.schedule.command import can_use_systemd
 from homelab.cli.commands.schedule.health import read_schedule
 from homelab.cli.common import App
 from homelab.context.lifecycle import locate_state_dir
-from homelab.errors import ExitCode, Failed, or_none
+from homelab.errors import ExitCode, Failed, join_hints, or_none, run_hint
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.backup import directory, retention
 from homelab.model.settings import Config, Via
@@ -52,12 +56,23 @@ def main(argv: list[str], clock: Clock) -> int:
 
 
 def _carry_out(root: Path, action: str, argument: Any, clock: Clock) -> None:
-    if action == "token":
+    if action == "check":
+        _require_scheduler()
+    elif action == "token":
         receiver.store_token(root, argument)
     elif action == "receive":
         receiver.receive(root, protocol.parse_delivery(argument), clock)
     elif action == "prove":
         _prove(argument, clock)
+
+
+def _require_scheduler() -> None:
+    if not (crontab.is_available() or can_use_systemd()):
+        cure = join_hints(
+            run_hint("To install cron, run this there as root:", "apt install cron"),
+            run_hint("To use systemd instead, run:", f"loginctl enable-linger {shlex.quote(getpass.getuser())}"),
+        )
+        raise Failed("it has neither cron nor a systemd user manager that runs without a login", "", cure)
 
 
 def _prove(hosts: list[str], clock: Clock) -> None:

@@ -57,6 +57,26 @@ def show(app: App) -> int:
     return ExitCode.OK
 
 
+def turn_off(app: App) -> None:
+    """Remove the schedule until the next `homelab schedule`. Either Proxmox or its machine must work. Raises Failed."""
+    try:
+        remove(app, keeps_machine=True)
+    except Failed as error:
+        settings = remote_schedule.load_settings(app.env_file, app.via)
+        if settings is None or not _remove_files(app, settings):
+            raise
+        app.report.say(f"homelab is no longer scheduled on {settings.schedule.machine}.")
+        cure = run_hint("Once that is solved, run:", command("schedule --off"))
+        app.report.warn(Problem("its API token and SSH key may still be listed in Proxmox", str(error), cure))
+
+
+def _remove_files(app: App, settings: Config) -> bool:
+    with suppress(Failed), remote_schedule.connect(settings, app.report, app.clock) as machine:
+        workflow.remove_files(settings, machine, app.report)
+        return True
+    return False
+
+
 def remove(app: App, *, keeps_machine: bool) -> None:
     """Remove the schedule from its machine, even if that is dead. Raises Failed."""
     with app.use_config() as settings, app.connect(settings, is_dry_run=False) as context:

@@ -452,6 +452,14 @@ def test_variable_that_only_the_shell_defines_is_reported(with_cron, monkeypatch
     assert "in scheduled runs, BACKUP_DIR cannot be used: the variable NAS is not defined" in said
 
 
+def test_machine_of_on_gets_cron_if_its_timer_would_end_with_the_login(with_systemd, monkeypatch):
+    monkeypatch.setenv("HOMELAB_SCHEDULE_DIR", str(with_systemd.home))
+    with_systemd.is_so("no-linger")
+
+    assert with_systemd.schedule()[0] == 0
+    assert (with_systemd.crontab.exists(), with_systemd.units.exists()) == (True, False)
+
+
 def test_bare_on_is_the_plain_command(with_cron):
     assert with_cron.schedule("--on") == with_cron.schedule()
 

@@ -3,15 +3,22 @@
 import re
 import shutil
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from dotenv import dotenv_values, set_key
 
+from e2e.conftest import direct_requests, programs_only, sparse_polling, tried_on_real_linux  # noqa: F401
+from homelab.errors import ExitCode, Refused
 from homelab.k3s_manager.backup import archive
 from pvelab.workstation.account import make_account
-from support.scenarios.always_on import machines  # noqa: F401
+from support.always_on import machines  # noqa: F401
 from support.scenarios.interruptions import killed_at_command
-from support.scenarios.world import NAME, all_ready, power_off, uuids, vm_on
+from support.scenarios.long_waits import with_sparse_polling
+from support.scenarios.messages import receiving
+from support.scenarios.world import NAME, all_ready, limited_token, power_off, uuids, vm_on
+
+pytestmark = with_sparse_polling
 
 ON_NAS = ("schedule", "--on", "me@nas", "--yes")
 
@@ -53,6 +60,12 @@ def pi(request):
     return request.getfixturevalue("machines")["pi"]
 
 
+@pytest.fixture
+def receiver():
+    with receiving() as started:
+        yield started
+
+
 def schedule_tokens(lab):
     return lab.look(lambda world: [token for token in world.tokens.values() if "schedule" in token.name])
 
@@ -81,7 +94,7 @@ def test_edited_script_reaches_a_scheduled_rebuild_after_which_both_machines_log
     assert archive.read(backup).env["SSH_KEY_PATH"] == lab.env["SSH_KEY_PATH"]
 
     (laptop.folder / "setup.sh").write_text("touch /etc/edited\n")
-    laptop.set(VM_SETUP_SCRIPT_3="setup.sh", STOPPED_VM="rebuild")
+    laptop.set(VM_SETUP_SCRIPT_3="setup.sh", VM_START_TIMEOUT="60")
     assert "does not have your latest edits" in laptop("schedule", "--show").err
     assert "Sent your settings" in laptop("backup").err
     systems = uuids(lab)
@@ -90,6 +103,8 @@ def test_edited_script_reaches_a_scheduled_rebuild_after_which_both_machines_log
     laptop("--cron")
     assert vm_on(lab, "pve3")[1]["status"] == "stopped"
 
+    nas.tick()  # starts it in vain
+    power_off(lab, "pve3")
     repaired = nas.tick()
 
     assert (repaired.exit_code, all_ready(lab), uuids(lab) != systems) == (0, True, True), repaired.text
@@ -187,6 +202,9 @@ def test_failed_move_keeps_the_old_schedule_and_an_interrupted_one_is_finished(l
     pi.mac = re.search(r"(\w\w:){5}\w\w", vm_on(lab, "pve3")[1]["config"]["net0"])[0].lower()
     assert "could not repair itself" in laptop(*on_pi, exit_code=2).err
     pi.mac = nas.mac
+    with patch.dict(pi.account, PATH="/nonexistent"):
+        assert "neither cron nor" in laptop(*on_pi, exit_code=1).err
+    assert (list(pi.home.glob(".local/share/*")), "token" in [words[-1] for words in pi.commands]) == ([], False)
     laptop.set(SCHEDULE_BACKUP_DIR="~/share")
     assert "the directory does not exist" in laptop(*on_pi, exit_code=1).err
     assert ([token.name for token in schedule_tokens(lab)], nas.is_scheduled) == ([nas.root.name], True)
@@ -200,7 +218,7 @@ def test_failed_move_keeps_the_old_schedule_and_an_interrupted_one_is_finished(l
     assert [token.name for token in schedule_tokens(lab)] == [pi.root.name]
     assert (nas.is_scheduled, pi.is_scheduled, nas.root.name in authorized_keys(lab)) == (False, True, False)
 
-    laptop("destroy", "--yes", "pve1")
+    assert "On me@pi: the schedule" in laptop("destroy", "--yes", "pve1").out
 
     assert (schedule_tokens(lab), list(pi.home.glob(".local/share/*"))) == ([], [])
     assert len(list(pi.home.glob("share/*"))) == 1
@@ -208,16 +226,58 @@ def test_failed_move_keeps_the_old_schedule_and_an_interrupted_one_is_finished(l
 
 
 def test_host_that_was_off_gets_the_key_later_and_a_reinstalled_machine_gets_a_new_one(lab, laptop, nas):
+    def prove():
+        return nas.homelab(nas.root, ["--agent", "prove"], b'["pve2"]')
+
     with lab.passing_fault("node-down", node="pve2"):
         assert "was not added to k3s-vm-pve2" in laptop(*ON_NAS).err
+        assert "cannot reach Proxmox host pve2" in prove().err
     lab.wait_until(lambda: all_ready(lab), timeout_s=600)
     old_key = dotenv_values(laptop.env)["SCHEDULE_PUBKEY"]
 
-    laptop("trust")
+    nas.tick()
+    assert list(nas.root.glob("state/homelab/*/k3s.json"))
 
-    assert nas.homelab(nas.root, ["--agent", "prove"], b'["pve2"]').exit_code == 0
+    laptop("forget-cluster", "--yes")
+
+    assert not list(nas.root.glob("state/homelab/*/k3s.json"))
+
+    assert prove().exit_code == 0
     shutil.rmtree(nas.root)
     lab.shell("pve1", f"pveum user token remove {schedule_tokens(lab)[0].tokenid.replace('!', ' ')}")
     laptop("schedule")
     assert old_key not in authorized_keys(lab)
     assert nas.tick().exit_code == 0
+
+
+def test_failed_update_leaves_the_schedule_on(lab, laptop, nas):
+    def fail_at(word, status):
+        def before(words):
+            if word in words:
+                nas.before = lambda _: None
+                raise Refused("it failed", "", status=status)
+
+        nas.before = before
+
+    fail_at("backup", ExitCode.LOCKED)
+    laptop(*ON_NAS)
+    fail_at("install", 1)
+    laptop("schedule", exit_code=1)
+    fail_at("prove", 1)
+    laptop.set(API_TOKEN=limited_token(lab, without=""))
+
+    assert "may fail in the same way" in laptop("schedule", exit_code=1).err
+    assert (nas.is_scheduled, [token.is_separated for token in schedule_tokens(lab)]) == (True, [True])
+
+
+def test_schedule_can_be_turned_off_while_proxmox_is_down(lab, laptop, nas):
+    laptop.set(BACKUP_DIR="off")
+    laptop(*ON_NAS)
+    for host in ("pve1", "pve2", "pve3"):
+        lab.fault("node-down", node=host)
+    nas.is_dead = True
+    laptop("schedule", "--off", exit_code=1)
+    nas.is_dead = False
+
+    assert "may still be listed in Proxmox" in laptop("schedule", "--off").err
+    assert "homelab" not in (nas.folder / "crontab").read_text()

@@ -1,0 +1,130 @@
+"""The launcher installs a tiny program, whose pip copies nothing from an index."""
+
+import fcntl
+import io
+import os
+import shutil
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from homelab.operations.remote_schedule import launcher
+
+PIP = """
+import os, sys
+assert {"--require-hashes", "--only-binary=:all:"} <= set(sys.argv)
+os.mkdir(sys.argv[-1])
+"""
+
+
+def pack(work="print('first')", pip=PIP, requirements=""):
+    buffer = io.BytesIO()
+    with zipfile.ZipFile(buffer, "w") as archive:
+        archive.write(launcher.__file__, launcher.OWN_SOURCE)
+        archive.writestr(f"{launcher.AGENT_MODULE.replace('.', '/')}.py", f"import sys\ndef start(): {work}")
+        archive.writestr("pip/__main__.py", pip)
+        archive.writestr("requirements.txt", requirements)
+    return buffer.getvalue()
+
+
+@pytest.fixture
+def root(tmp_path, monkeypatch):
+    """The directory of a finished installation."""
+    (tmp_path / "sync").symlink_to(shutil.which("true"))
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setattr(sys, "executable", os.path.realpath(sys.executable))
+    monkeypatch.setattr(launcher, "NEEDED_MIB", 0)
+    monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=io.BytesIO(pack())))
+    launcher.main("install", "own")
+    return tmp_path / "own"
+
+
+def run(root):
+    return subprocess.check_output([root / "homelab"], text=True).strip()
+
+
+def test_update_keeps_the_previous_program_only_while_a_run_uses_it(root):
+    update = pack("print('second')")
+    (root / "staging/left-by-a-killed-installation").mkdir(parents=True)
+    with (root / "in-use").open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_SH)
+        launcher.install(root, update)
+    assert (run(root), len(list(root.glob("program-*")))) == ("second", 2)
+
+    launcher.install(root, update)
+
+    assert (len(list(root.glob("program-*"))), (root / "staging").exists()) == (1, False)
+    assert root.stat().st_mode & 0o077 == 0
+
+
+@pytest.mark.parametrize(
+    ("changes", "needed_mib", "code"),
+    [
+        ({"pip": "raise SystemExit(1)"}, 0, launcher.NO_PACKAGES),
+        ({}, 10**12, launcher.NOT_WRITABLE),
+        ({"work": "import missing"}, 0, 1),
+    ],
+    ids=["no-index", "full", "does-not-start"],
+)
+def test_failed_update_leaves_the_previous_program_working(root, monkeypatch, changes, needed_mib, code):
+    monkeypatch.setattr(launcher, "NEEDED_MIB", needed_mib)
+    sys.stdin.buffer = io.BytesIO(pack(**{"work": "print('second')", "requirements": "newer"} | changes))
+
+    with pytest.raises(SystemExit) as ended:
+        launcher.main("install", "own")
+
+    assert (ended.value.code, run(root)) == (code, "first")
+
+
+@pytest.mark.parametrize(("is_upgraded", "words"), [(False, ["--cron"]), (True, ["--env", "FILE", "--cron"])])
+def test_run_has_its_libraries_and_settings_also_after_an_upgrade_of_python(root, monkeypatch, is_upgraded, words):
+    (libraries,) = root.glob("libraries-*")
+    if is_upgraded:
+        libraries.rename(root / "libraries-of-an-older-python")
+    seen = []
+    monkeypatch.setattr(os, "environ", dict(os.environ))
+    monkeypatch.setattr(sys, "path", sys.path[:])
+    monkeypatch.setattr(sys, "argv", ["homelab", *words])
+    monkeypatch.setitem(sys.modules, launcher.AGENT_MODULE, SimpleNamespace(start=lambda: seen.extend(sys.argv)))
+
+    launcher.start(next(root.glob("program-*")))
+
+    assert (seen, sys.path[1], libraries.exists()) == (["homelab", "--cron"], str(libraries), True)
+    assert Path(os.environ["HOMELAB_ENV"]).parent == root
+
+
+def test_removal_keeps_only_the_backups(root, monkeypatch):
+    (root / "data").mkdir()
+    monkeypatch.setattr(sys, "argv", ["homelab", "--uninstall"])
+
+    launcher.start(next(root.glob("program-*")))
+
+    assert list(root.iterdir()) == [root / "data"]
+    (root / "data").rmdir()
+    for _ in range(2):
+        launcher.main("remove", "own")
+        assert not root.exists()
+
+
+def test_files_stay_if_the_timer_cannot_be_removed(root):
+    launcher.install(root, pack("sys.exit('--off' in sys.argv)"))
+
+    with pytest.raises(SystemExit):
+        launcher.remove(root)
+
+    assert (root / "homelab").exists()
+
+
+def test_mac_addresses_are_listed(tmp_path, monkeypatch, capsys):
+    (tmp_path / "eth0").mkdir()
+    (tmp_path / "eth0/address").write_text("bc:24:11:00:00:01\n")
+    monkeypatch.setattr(launcher, "INTERFACES", tmp_path)
+
+    launcher.main("macs", "own")
+
+    assert capsys.readouterr().out == "bc:24:11:00:00:01\n"
