@@ -21,10 +21,7 @@ from homelab.vm_manager.vm_keys import edit_keys
 
 KEY = "SSH_PUBKEY_PATH"
 SUBJECT = "SSH key"
-OWN_KEY_CURE = (
-    f"This machine logs in with that key. Add it to the file in {KEY}, or set SSH_KEY_PATH to another key and take "
-    "this one out of your SSH agent."
-)
+OWN_KEY_CURE = f"This machine logs in with that key. Add it to the file in {KEY}, or set SSH_KEY_PATH to another key."
 
 
 class SshKeys(Setting):
