@@ -7,6 +7,7 @@ import time
 from pathlib import Path
 
 from pvelab.workstation.account import make_account
+from support.scenarios.new_computer import forget_everything
 from support.scenarios.world import NAME, change, ready_members, uuids, vm_on
 
 RUNBOOK = (Path(__file__).parents[3] / "RUNBOOK.md").read_text(encoding="utf-8")
@@ -17,6 +18,8 @@ HOSTS = ("pve1", "pve2", "pve3")
 
 def test_new_machine_finds_the_cluster_gets_into_its_vms_and_repairs_one(lab, homelab):
     lab.reset("self-founded")
+    assert homelab(K3S_SYSTEM_REPLICAS="2").exit_code == 0
+    forget_everything(homelab)
     notes = vm_on(lab, "pve3")[1]["config"]["description"]
     change(lab, 102, description=f"{notes}\n\nhomelab: setup script 0a1b")
     members, systems = ready_members(lab), uuids(lab)
@@ -53,7 +56,9 @@ def test_new_machine_finds_the_cluster_gets_into_its_vms_and_repairs_one(lab, ho
     assert "ssh-copy-id" not in said["init"], "the VMs have no password that it could ask for"
     for host in HOSTS:
         assert f"k3s-vm-{host} refused the SSH key of this machine, so homelab has added it" in said["backup"]
-    assert f".env lacks the setup script that ran on {NAME}" in said["init"]
+    for text in (said["init"], at_terminal("status").text):
+        assert f".env lacks the setup script that ran on {NAME}" in text
+    assert "\nK3S_SYSTEM_REPLICAS=2\n" in (homelab.home / "new.env").read_text()
     assert "Wrote ~/.kube/config." in said["kubeconfig"]
     assert " --cron --every 2 # homelab schedule" in (homelab.home / "crontab").read_text()
     well = homelab.without_file(environment, "--cron")

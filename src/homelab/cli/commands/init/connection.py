@@ -238,7 +238,8 @@ class FirstNodeConnector:
         on_fallback = self.prompts.questions.report.fallback
         root = connection if isinstance(connection, SshTransport) else None
         api = connection if isinstance(connection, ApiTransport) else None
-        link = NodeConnection(local_name, api, root, Via.SSH if root else Via.API, on_fallback)
+        ssh = root.expecting(local_name) if root else None  # `qm` runs only on a host whose name is known
+        link = NodeConnection(local_name, api, ssh, Via.SSH if root else Via.API, on_fallback)
         return FirstNode(local_name, host, status.members, ProxmoxQueries({local_name: link}, self.clock), root)
 
 

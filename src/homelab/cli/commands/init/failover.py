@@ -9,13 +9,16 @@ from homelab.cli.commands.init.addresses import FindHolders, addresses_in, find_
 from homelab.cli.commands.init.discovery import ClusterDiscovery
 from homelab.cli.commands.init.env_text import EnvBlock, EnvSetting
 from homelab.cli.commands.init.vm_sizes import ProposedVm
+from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.write_lock import NoLock
 from homelab.errors import Failed
+from homelab.k3s_manager.cluster.agent_discovery import GuestAgentDiscovery
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.workloads import system_replicas
 from homelab.model import K3sNode
 from homelab.model.replica_counts import ALL_NODES, MAX_SYSTEM_REPLICAS
 from homelab.model.settings import Config, Role
+from homelab.runtime.clock import Clock
 
 MIN_HOSTS = 3
 """With servers on fewer hosts, etcd does not survive the loss of each."""
@@ -88,19 +91,29 @@ def is_host_address(address: str, subnet: IPv4Network) -> bool:
     return subnet.network_address < IPv4Address(address) < subnet.broadcast_address
 
 
-def recover_replicas(discovery: ClusterDiscovery, server: str) -> list[EnvSetting]:
-    """Return the setting with which homelab has scaled Traefik in an existing cluster, if SSH can read it.
+def recover_replicas(discovery: ClusterDiscovery, servers: Sequence[str], clock: Clock) -> list[EnvSetting]:
+    """Return the setting with which homelab has scaled Traefik in an existing cluster. Say so if it cannot be read."""
+    for k3s in _list_routes(discovery, servers, clock):
+        with suppress(Failed):
+            return _read_replicas(k3s)
+    discovery.prompts.say(f"Cannot read {system_replicas.KEY} from the cluster. If you used it, add it to the file.")
+    return []
 
-    A file without the key leaves the pods alone, so a failure needs no message.
-    """
+
+def _list_routes(discovery: ClusterDiscovery, servers: Sequence[str], clock: Clock) -> Iterator[K3sServer]:
+    """Yield the first server over SSH, and then the guest agents, because no VM accepts a new computer's key yet."""
     general = discovery.general
-    shell = discovery.shells.server(server, general.ssh.guest_port, general.guest.user, lock=NoLock())
-    k3s = K3sServer(shell, server)
-    with suppress(Failed):
-        for chart_config in k3s.list_objects(system_replicas.CHART_CONFIGS):
-            if written := system_replicas.parse_own_replicas(chart_config):
-                value = ALL_NODES if _covers_all_nodes(written.replicas, k3s.nodes()) else str(written.replicas)
-                return [EnvSetting(system_replicas.KEY, value, REPLICAS_REASON)]
+    shell = discovery.shells.server(servers[0], general.ssh.guest_port, general.guest.user, lock=NoLock())
+    yield K3sServer(shell, servers[0])
+    pve = Proxmox(discovery.first.pve.links, clock, NoLock())
+    yield from GuestAgentDiscovery(pve).find(servers, uuids=())
+
+
+def _read_replicas(k3s: K3sServer) -> list[EnvSetting]:
+    for chart_config in k3s.list_objects(system_replicas.CHART_CONFIGS):
+        if written := system_replicas.parse_own_replicas(chart_config):
+            value = ALL_NODES if _covers_all_nodes(written.replicas, k3s.nodes()) else str(written.replicas)
+            return [EnvSetting(system_replicas.KEY, value, REPLICAS_REASON)]
     return []
 
 

@@ -74,7 +74,7 @@ def write_first_file(args: argparse.Namespace, prompts: Prompts, clock: Clock) -
         vms = setup.choose_vms(args.vms_per_node, adopts=args.adopt)
         recovered = SettingsRecovery(first_node.pve, prompts).recover(vms.names, vms.servers.split(","))
         if vms.are_managed:
-            recovered += failover.recover_replicas(discovery, vms.servers.partition(",")[0])
+            recovered += failover.recover_replicas(discovery, vms.servers.split(","), clock)
         if recovered and not vms.are_adopted:
             prompts.say(f"Recovered {', '.join(setting.key for setting in recovered)} from the existing VMs.")
         secrets = [setting for setting in recovered if has_secret_flag(setting.key, setting.value)]

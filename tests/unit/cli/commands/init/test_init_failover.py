@@ -9,6 +9,7 @@ from homelab.config import build_from_values, load_without_file
 from homelab.errors import Unreachable
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.model.replica_counts import ON_ALL_NODES
+from support.clock import SteppingClock
 from unit.builders import servers
 from unit.cli.commands.init.homes import Guest, Host, Init, interface
 from unit.system_objects import chart_config, written_values
@@ -83,8 +84,11 @@ def test_setting_is_left_out_if_the_environment_has_it_or_no_address_is_free(env
 @pytest.mark.parametrize("answer", [Unreachable("SSH"), [{"metadata": {}, "spec": {"valuesContent": "replicas: 2"}}]])
 def test_replicas_are_not_recovered_without_values_that_homelab_wrote(monkeypatch, answer):
     monkeypatch.setattr(K3sServer, "list_objects", Mock(side_effect=[answer]))
+    init = Init(Host())
+    init.pve.links = {}
 
-    assert recover_replicas(Init(Host()).review.proposer.discovery, "192.168.4.5") == []
+    assert recover_replicas(init.review.proposer.discovery, ["192.168.4.5"], SteppingClock()) == []
+    assert ("Cannot read K3S_SYSTEM_REPLICAS" in "".join(init.lines)) == isinstance(answer, Unreachable)
 
 
 @pytest.mark.parametrize(("pods", "nodes", "value"), [(2, 2, "2"), (3, 4, "3"), (4, 4, "all"), (10, 11, "all")])
@@ -92,6 +96,6 @@ def test_recovered_replicas_are_all_if_every_node_has_a_pod(monkeypatch, pods, n
     monkeypatch.setattr(K3sServer, "list_objects", lambda *_: [chart_config(written_values(pods, pods > 2))])
     monkeypatch.setattr(K3sServer, "nodes", lambda _: servers(nodes))
 
-    (setting,) = recover_replicas(Init(Host()).review.proposer.discovery, "192.168.4.5")
+    (setting,) = recover_replicas(Init(Host()).review.proposer.discovery, ["192.168.4.5"], SteppingClock())
 
     assert setting.value == value
