@@ -56,7 +56,7 @@ process.exit_now(app.main(argv, clock=clock))"""
 _HOMELAB = """\
 run() {{ exec {launcher} "$@"; }}
 case $* in
-schedule | 'schedule --every'*)
+schedule | 'schedule --on' | 'schedule --here'* | 'schedule --every'*)
     crontab -l 2>/dev/null | grep -q homelab || echo {cron_line} | crontab -
     (run "$@") && echo 'In the lab, the schedule runs only while you wait, as in: lab wait 10' ;;
 *) run "$@" ;;
