@@ -37,6 +37,10 @@ def find_outages(answers: Sequence[bool]) -> list[Outage]:
     return [Outage(times[0], times[-1] + INTERVAL_S, len(times) * INTERVAL_S) for times in groups]
 
 
+def count_failed_s(answers: Sequence[bool]) -> float:
+    return answers.count(False) * INTERVAL_S
+
+
 def has_worked_for(answers: Sequence[bool], duration_s: float) -> bool:
     count = round(duration_s / INTERVAL_S)
     return len(answers) >= count and all(answers[-count:])
@@ -44,7 +48,7 @@ def has_worked_for(answers: Sequence[bool], duration_s: float) -> bool:
 
 def describe(answers: Sequence[bool]) -> str:
     outages = find_outages(answers)
-    total = f"{sum(one.failed_s for one in outages):g} s of failed requests in {len(answers) * INTERVAL_S:g} s"
+    total = f"{count_failed_s(answers):g} s of failed requests in {len(answers) * INTERVAL_S:g} s"
     return "; ".join([total, *(f"{one.failed_s:g} s between {one.start_s:g} and {one.end_s:g} s" for one in outages)])
 
 

@@ -8,10 +8,13 @@ from typing import Any
 
 import pytest
 
-from real_k3s.cluster import FIRST, SECOND, THIRD, RealCluster, is_ready
+from real_k3s import leaders
+from real_k3s.cluster import FIRST, RealCluster, is_ready
+from real_k3s.leaders import SERVERS
 from real_k3s.website import Website
 
-SERVERS = (FIRST, SECOND, THIRD)
+KEY_BY_REPLICAS = {1: "", 2: "2", 3: "all"}
+"""homelab never scales down, so the scenarios use these in ascending order."""
 SYSTEM = ("-n", "kube-system")
 LABELS = {"coredns": "k8s-app=kube-dns", "traefik": "app.kubernetes.io/name=traefik"}
 TRAEFIK_CONFIG = (*SYSTEM, "helmchartconfig", "traefik")
@@ -38,17 +41,17 @@ def is_spread(cluster: RealCluster, replicas: int) -> bool:
 
 
 def apply_settings(cluster: RealCluster, replicas: int) -> None:
-    """One replica is the default of k3s, which needs no key."""
-    cluster.configure(K3S_VIP=cluster.lab.network.virtual, K3S_SYSTEM_REPLICAS=str(replicas) if replicas > 1 else "")
+    cluster.configure(K3S_VIP=cluster.lab.network.virtual, K3S_SYSTEM_REPLICAS=KEY_BY_REPLICAS[replicas])
     cluster.succeeds("--yes")
     cluster.wait_until(lambda: is_spread(cluster, replicas))
     cluster.wait_for_rollout("kube-system", "traefik")
 
 
 def prepare_worst_case(cluster: RealCluster) -> str:
-    """Give the holder of the virtual IP a pod of each component and none of the website. Return its name."""
-    holder = cluster.find_holder()
-    others = [name for name in SERVERS if name != holder]
+    """Return the leader of the controllers, after giving it all other roles and pods except those of the website."""
+    holder = leaders.find_controller_leader(cluster)
+    others = leaders.list_others(holder)
+    leaders.move_virtual_ip(cluster, holder)
     cluster.kubectl("cordon", *others)
     for component in LABELS:
         if holder not in find_serving_nodes(cluster, component):
@@ -56,20 +59,28 @@ def prepare_worst_case(cluster: RealCluster) -> str:
     cluster.wait_until(lambda: all(holder in find_serving_nodes(cluster, component) for component in LABELS))
     cluster.kubectl("uncordon", *others)
     Website(cluster).deploy(others)
-    assert cluster.find_holder() == holder
+    leaders.move_etcd_leader(cluster, holder)
+    assert (
+        cluster.find_holder() == leaders.find_etcd_leader(cluster) == leaders.find_controller_leader(cluster) == holder
+    )
     return holder
 
 
+def kill_host(cluster: RealCluster, name: str) -> None:
+    """Return when Kubernetes has noticed."""
+    cluster.shell(name, "ip link set eth0 down")  # a killed container would still close its connections
+    cluster.power_off(name)
+    cluster.wait_until(lambda: not is_ready(cluster.get("node", name)))
+
+
 @pytest.mark.parametrize("replicas", [1, 2])
-def test_downtime_of_a_dead_host_lasts_until_pods_move_unless_they_have_replicas(three_servers, replicas):
+def test_outage_after_a_dead_host_lasts_until_pods_move_unless_they_have_replicas(three_servers, replicas):
     cluster, website = three_servers, Website(three_servers)
     apply_settings(cluster, replicas)
     dead = prepare_worst_case(cluster)
 
     with website.measuring(f"A host stays dead, with {replicas} of each system pod"):
-        cluster.shell(dead, "ip link set eth0 down")  # a killed container would still close its connections
-        cluster.power_off(dead)
-        cluster.wait_until(lambda: not is_ready(cluster.get("node", dead)))
+        kill_host(cluster, dead)
         cluster.wait_until(website.works)
         nodes_at_recovery = {pod["spec"].get("nodeName") for one in LABELS for pod in list_pods(cluster, one)}
         cluster.wait_until(lambda: is_spread(cluster, replicas))
@@ -78,24 +89,39 @@ def test_downtime_of_a_dead_host_lasts_until_pods_move_unless_they_have_replicas
     cluster.qm("start", dead)
 
 
-def test_downtime_of_a_renewal_ends_with_system_pods_on_different_hosts(three_servers):
+@pytest.mark.parametrize("trial", [1, 2])
+def test_downtime_of_a_dead_host_is_at_most_five_seconds(three_servers, trial):
     cluster, website = three_servers, Website(three_servers)
-    apply_settings(cluster, replicas=2)
-    website.deploy(SERVERS)
-    disks = {name: cluster.os_disk(name) for name in SERVERS}
+    apply_settings(cluster, replicas=3)
+    dead = prepare_worst_case(cluster)
+
+    with website.measuring(f"Trial {trial}: the host of {dead} dies, with system pods on all nodes", limit_s=5):
+        kill_host(cluster, dead)
+
+    cluster.qm("start", dead)
+
+
+def test_downtime_of_a_renewal_is_at_most_two_seconds_for_each_vm(three_servers):
+    cluster, website = three_servers, Website(three_servers)
+    apply_settings(cluster, replicas=3)
     cluster.lab.fault("image-renewed", days=30)
 
-    with website.measuring("All three VMs are renewed"):
-        cluster.succeeds("renew", "--yes")
+    for name in SERVERS:
+        disk = cluster.os_disk(name)
+        website.deploy(SERVERS)
+        leaders.move_virtual_ip(cluster, name)
 
-    assert all(cluster.os_disk(name) != disks[name] for name in SERVERS)
-    assert is_spread(cluster, replicas=2)
+        with website.measuring(f"{name} is renewed while it holds the virtual IP", limit_s=2):
+            cluster.succeeds("renew", name, "--yes")
+            cluster.wait_until(lambda: is_spread(cluster, replicas=3))
+
+        assert cluster.os_disk(name) != disk
 
 
 @pytest.mark.parametrize("way", ["kubectl", "manifests"])
 def test_owners_traefik_config_replaces_homelabs_and_is_left_alone(three_servers, way):
     cluster = three_servers
-    apply_settings(cluster, replicas=2)
+    apply_settings(cluster, replicas=3)
 
     if way == "kubectl":
         cluster.kubectl("apply", "-f-", stdin=json.dumps(OWNERS_CONFIG))

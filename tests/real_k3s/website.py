@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
 from real_k3s.cluster import RealCluster
-from real_k3s.downtime import describe, has_worked_for, polling, resolves, serves_page
+from real_k3s.downtime import count_failed_s, describe, has_worked_for, polling, resolves, serves_page
 from real_k3s.paths import DOWNTIME_REPORT
 
 _SITE = "website.test"
@@ -58,7 +59,11 @@ spec:
 apiVersion: v1
 kind: Service
 metadata: {name: polled-dns, namespace: kube-system}
-spec: {type: NodePort, selector: {k8s-app: kube-dns}, ports: [{port: 53, protocol: UDP, nodePort: %(dns_port)d}]}
+spec:
+  type: NodePort
+  selector: {k8s-app: kube-dns}
+  ports: [{port: 53, protocol: UDP, nodePort: %(dns_port)d}]
+  trafficDistribution: %(dns_distribution)s
 """
 
 
@@ -69,6 +74,8 @@ class Website:
     def deploy(self, nodes: Sequence[str]) -> None:
         """Run a pod on two of these nodes, and wait until the site and DNS answer."""
         fields = {"nodes": json.dumps(nodes), "image": self.cluster.find_busybox(), "site": _SITE}
+        dns = self.cluster.get("-n", "kube-system", "service", "kube-dns")["spec"]
+        fields["dns_distribution"] = json.dumps(dns.get("trafficDistribution"))
         self.cluster.kubectl("apply", "-f-", stdin=_MANIFEST % (fields | {"dns_port": _DNS_PORT}))
         self.cluster.wait_for_rollout("default", "website")
         self.cluster.wait_until(self.works)
@@ -85,7 +92,7 @@ class Website:
         return resolves(self.cluster.lab.network.virtual, _DNS_PORT, "website.default.svc.cluster.local")
 
     @contextmanager
-    def measuring(self, event: str) -> Iterator[None]:
+    def measuring(self, event: str, limit_s: float = math.inf) -> Iterator[None]:
         """Poll the site and DNS until the block has ended and both have worked for a minute. Report their downtime."""
         with polling(self.is_served) as pages, polling(self.is_in_dns) as lookups:
             yield
@@ -93,5 +100,7 @@ class Website:
                 lambda: has_worked_for(pages, _RECOVERED_S) and has_worked_for(lookups, _RECOVERED_S)
             )
         load = f"five-minute load {os.getloadavg()[1]:.1f} on {os.cpu_count()} cores"
+        result = f"{event} ({load})\n  Ingress: {describe(pages)}\n  DNS: {describe(lookups)}\n"
         with DOWNTIME_REPORT.open("a") as report:
-            report.write(f"{event} ({load})\n  Ingress: {describe(pages)}\n  DNS: {describe(lookups)}\n")
+            report.write(result)
+        assert max(count_failed_s(pages), count_failed_s(lookups)) <= limit_s, result
