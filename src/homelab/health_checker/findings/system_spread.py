@@ -1,6 +1,5 @@
 """Finds out whether DNS and ingress depend on one host, and why they still do with K3S_SYSTEM_REPLICAS."""
 
-from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from homelab.errors import Problem, run_hint
@@ -38,11 +37,11 @@ def find_lacking_spread(survey: Survey) -> Iterator[HealthFinding]:
         is_crowded = has_several_hosts and len(spread.hosts_by_pod) > 1 and not spread.survives_host_loss
         if spread.group is TRAEFIK_PODS and (values := _find_values_for_owner(survey, wanted, is_crowded=is_crowded)):
             yield _finding(spread, _suggest_values(values))
+        elif wanted.prefers_same_node and (problem := _find_server_without_pod(spread, eligible)):
+            yield _finding(spread, problem)
         elif is_crowded:
             pod, host = max(spread.hosts_by_pod.items())
             yield _finding(spread, _suggest_move(f"all ready pods of {spread.group.title} are on the host {host}", pod))
-        elif wanted.prefers_same_node and (problem := _find_server_without_pod(spread, eligible)):
-            yield _finding(spread, problem)
 
 
 def _find_values_for_owner(survey: Survey, wanted: Target, *, is_crowded: bool) -> Target | None:
@@ -54,13 +53,13 @@ def _find_values_for_owner(survey: Survey, wanted: Target, *, is_crowded: bool) 
 
 
 def _find_server_without_pod(spread: Spread, eligible: Sequence[K3sNode]) -> Problem | None:
-    """Look for a server whose pod has moved in with another, as when its Node was deleted. It never moves back."""
-    counts = Counter(spread.nodes_by_pod.values())
-    spare = [pod for pod, node in spread.nodes_by_pod.items() if counts[node] > 1]
-    without = [node.name for node in eligible if node.is_server and node.name not in counts]
+    """Look for a server whose pod has moved in with another, as in a restore. It never moves back."""
+    kept_by_node = {node: pod for pod, node in spread.nodes_by_pod.items()}
+    spare = sorted(spread.nodes_by_pod.keys() - kept_by_node.values())
+    without = [node.name for node in eligible if node.is_server and node.name not in kept_by_node]
     if not spare or not without:
         return None
-    return _suggest_move(f"{without[0]} has no {spread.group.title} pod, while another node has several", max(spare))
+    return _suggest_move(f"{without[0]} has no {spread.group.title} pod, while another node has several", *spare)
 
 
 def _map_hosts(plan: Plan) -> dict[str, str]:
@@ -82,9 +81,9 @@ def _suggest_values(target: Target) -> Problem:
     )
 
 
-def _suggest_move(what: str, pod: str) -> Problem:
-    cure = run_hint("To let Kubernetes place one of them again, run:", f"kubectl -n kube-system delete pod {pod}")
-    return Problem(what, cure=cure)
+def _suggest_move(what: str, *pods: str) -> Problem:
+    deletion = f"kubectl -n kube-system delete pod {' '.join(pods)}"
+    return Problem(what, cure=run_hint("To let Kubernetes spread them again, run:", deletion))
 
 
 def _finding(spread: Spread, problem: Problem) -> HealthFinding:

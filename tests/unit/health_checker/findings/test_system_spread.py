@@ -26,7 +26,7 @@ def survey_with(coredns="ac", traefik="ac", servicelb="abc", *, replicas=2, conf
     pods = [system_pod(name, group) for group, names in placement for name in names]
     for pod in pods:
         if pods.count(pod) > 1:
-            pod["metadata"]["name"] += "2"
+            pod["metadata"]["name"] += str(pods.count(pod))
     survey = survey_of(*vms, k3s=K3sFacts(is_wanted=True, nodes=nodes))
     survey.context.config.k3s.system_replicas = replicas
     survey.k3s.list_objects = (installed(len(coredns), len(traefik), config) | {SYSTEM_PODS: pods}).get
@@ -75,6 +75,7 @@ def test_only_the_api_is_promised_otherwise(cluster, replicas, caveat):
         ({"traefik": "ab", "config": OWNERS}, "topologySpreadConstraints"),
         ({"traefik": "abc", "config": OWNERS, "replicas": 3}, "trafficDistribution: PreferSameNode"),
         ({"coredns": "aacx", "replicas": ON_ALL_NODES}, "delete pod coredns-a2"),
+        ({"coredns": "aaa", "replicas": ON_ALL_NODES}, "delete pod coredns-a2 coredns-a3"),
     ],
 )
 def test_owner_is_told_what_a_run_cannot_do(cluster, hint):
