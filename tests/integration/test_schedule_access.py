@@ -13,6 +13,7 @@ from homelab.errors import Failed, Refused, Unreachable
 from homelab.health_checker import VMHealthChecker
 from homelab.k3s_manager import K3sManager
 from homelab.model.settings import ScheduleConfig
+from homelab.model.unfinished import UnfinishedWork, WorkKind
 from homelab.operations.remote_schedule import access, machine, workflow
 from homelab.state import destroyed
 from support.remote_schedule import KEY, NAME
@@ -62,6 +63,12 @@ def test_key_is_added_to_and_removed_from_a_server_outside_proxmox(lab, context)
     assert (KEY in lab.shell("k3s-server", read), KEY in lab.shell("k3s-vm-pve3", read)) == (True, False)
     access.remove_key(context, facts._replace(k3s=facts.k3s._replace(nodes=())), KEY)
     assert KEY not in lab.shell("k3s-server", read)
+
+
+def test_only_trusted_host_keys_are_collected(lab, context):
+    names = " ".join(access.collect_host_keys(with_settings(context, fallback_addresses=("unknown.invalid",))))
+
+    assert (lab.network.node(3) in names, "unknown" in names) == (True, False)
 
 
 def test_machine_is_reached_by_its_host_name_or_as_ssh_does(lab, context, tmp_path):
@@ -116,6 +123,8 @@ def test_schedule_needs_one_host_that_confirms_its_token(lab, context, monkeypat
 
 
 def test_nothing_is_installed_after_destroy_or_without_an_editable_file(context, monkeypatch):
+    harmless = UnfinishedWork(WorkKind.REPAIR, "a repair is not finished", "homelab")
+    monkeypatch.setattr(workflow, "list_unfinished", lambda _: [harmless])
     destroyed.write_marker(context.state_dir, [])
     with pytest.raises(Failed, match="has deleted the VMs"):
         workflow.install(context, context.config, "pve1", None, is_confirmed=True)

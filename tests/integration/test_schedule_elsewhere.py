@@ -11,8 +11,11 @@ from dotenv import dotenv_values, set_key
 from e2e.conftest import direct_requests, programs_only, sparse_polling, tried_on_real_linux  # noqa: F401
 from homelab.errors import ExitCode, Refused
 from homelab.k3s_manager.backup import archive
+from pvelab.lab import Lab, LabSpec, nodes_called
 from pvelab.workstation.account import make_account
 from support.always_on import machines  # noqa: F401
+from support.homes import with_imports
+from support.scenarios.harness import Homelab
 from support.scenarios.interruptions import killed_at_command
 from support.scenarios.long_waits import with_sparse_polling
 from support.scenarios.messages import receiving
@@ -271,8 +274,8 @@ def test_failed_update_leaves_the_schedule_on(lab, laptop, nas):
 
 
 def test_schedule_can_be_turned_off_while_proxmox_is_down(lab, laptop, nas):
-    laptop.set(BACKUP_DIR="off")
-    laptop(*ON_NAS)
+    laptop.set(BACKUP_DIR="off", STOPPED_VM="keep")
+    assert "self-repair is limited" in laptop(*ON_NAS).err
     for host in ("pve1", "pve2", "pve3"):
         lab.fault("node-down", node=host)
     nas.is_dead = True
@@ -281,3 +284,31 @@ def test_schedule_can_be_turned_off_while_proxmox_is_down(lab, laptop, nas):
 
     assert "may still be listed in Proxmox" in laptop("schedule", "--off").err
     assert "homelab" not in (nas.folder / "crontab").read_text()
+
+
+@pytest.fixture
+def standalone(shared_clock, tmp_path):
+    lab = Lab(with_imports(LabSpec(nodes=nodes_called("pve2"))), folder=tmp_path / "standalone", clock=shared_clock)
+    lab.start("bare")
+    yield lab
+    lab.stop()
+
+
+def test_machine_that_missed_a_restore_on_a_standalone_host_waits_for_its_result(
+    standalone, shared_clock, tmp_path, capsys, nas
+):
+    laptop = Computer(Homelab(standalone, shared_clock, tmp_path, capsys), tmp_path)
+    standalone.write_env(laptop.env, K3S_EXISTING_NODE_IP=None, KUBECONFIG=None)
+    laptop(*ON_NAS)
+    assert "Sent your settings" in laptop("create-cluster").err
+    nas.tick()
+    laptop("schedule", "--show")  # fetches the backup
+    nas.is_dead = True
+    power_off(standalone, "pve2")
+
+    assert "self-repair stays paused" in laptop("restore", "latest", "--yes").err
+
+    nas.is_dead = False
+    assert "self-repair is paused" in nas.tick().text
+    laptop()
+    assert nas.tick().exit_code == 0

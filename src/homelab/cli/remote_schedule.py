@@ -11,7 +11,17 @@ from homelab.assessment.status.snapshot import StatusSnapshot
 from homelab.clients.ssh.connect import NoAnswer
 from homelab.config import writer
 from homelab.context.schedule_control import PAUSED, REVOKED
-from homelab.errors import ExitCode, Failed, Locked, Problem, Silent, TimedOut, join_hints, or_none, run_hint
+from homelab.errors import (
+    ExitCode,
+    Failed,
+    HomelabError,
+    Locked,
+    Problem,
+    Silent,
+    join_hints,
+    or_none,
+    run_hint,
+)
 from homelab.model.settings import Config, Via
 from homelab.operations.remote_schedule import exchange, machine, settings_copy
 from homelab.operations.remote_schedule.protocol import RemoteState
@@ -58,18 +68,22 @@ def run_between_exchanges(
     The exchange before it gives `restore latest` the newest backup, and keeps the schedule from undoing the command
     with old settings. The exchange after it sends what the command has changed.
     """
-    is_dead = not _exchange(env_file, via, report, clock)
+    error = _exchange(env_file, via, report, clock)
+    is_dead = error is not None and any(isinstance(cause, NoAnswer | Silent) for cause in error.chain)
     code = work()
     if not is_dead and code != ExitCode.INTERRUPTED:
-        _exchange(env_file, via, report, clock, after=name)
+        error = _exchange(env_file, via, report, clock, after=name)
+    if error and name == "restore" and code == ExitCode.OK:
+        cure = run_hint("Once its machine responds, run:", command("schedule"))
+        report.warn(Problem("self-repair stays paused", "the schedule does not know of this restore yet", cure))
     return code
 
 
-def _exchange(env_file: Path | None, via: Via, report: Report, clock: Clock, *, after: str = "") -> bool:
-    """Fetch the newest backup and send what has changed. Return False if another attempt would only cost time."""
+def _exchange(env_file: Path | None, via: Via, report: Report, clock: Clock, *, after: str = "") -> HomelabError | None:
+    """Fetch the newest backup and send what has changed. If that fails, warn and return the error."""
     settings = load_settings(env_file, via)
     if settings is None:
-        return True
+        return None
     try:
         with connect(settings, report, clock) as there:
             state = there.read_state()
@@ -80,8 +94,8 @@ def _exchange(env_file: Path | None, via: Via, report: Report, clock: Clock, *, 
     except (Failed, Locked) as error:
         cure = run_hint("It keeps its previous settings. Once that is solved, run:", command("schedule"))
         report.warn(Problem(f"the schedule on {settings.schedule.machine} was not updated", str(error), cure))
-        return not any(isinstance(cause, NoAnswer | Silent | TimedOut) for cause in error.chain)
-    return True
+        return error
+    return None
 
 
 def inspect(settings: Config, report: Report, clock: Clock) -> RemoteState | Problem | None:

@@ -15,7 +15,7 @@ from homelab.clients.ssh.shell import CommandResult, OutputSink, Shell, SshPool
 from homelab.context.lifecycle import create_ssh_pool, open_trust_store
 from homelab.context.prompts import Prompter
 from homelab.context.trust import TrustManager
-from homelab.errors import CannotBegin, Failed, Misunderstood, Refused, Silent, Unreachable, run_hint
+from homelab.errors import CannotBegin, Failed, Misunderstood, Refused, Silent, TimedOut, Unreachable, run_hint
 from homelab.model import MIB
 from homelab.model.settings import Config, NodeConfig, Via
 from homelab.operations.remote_schedule import launcher, protocol
@@ -23,11 +23,13 @@ from homelab.operations.remote_schedule.protocol import RemoteState
 from homelab.report import Report
 from homelab.runtime import safe_json
 from homelab.runtime.clock import Clock
+from homelab.runtime.durations import format_duration
 from homelab.runtime.invocation import command
 from homelab.state.files import DAMAGED
 from homelab.state.schedule import installation
 
-STATE_TIMEOUT_S = 10
+STATE_TIMEOUT_S = 30
+"""Enough for a busy Raspberry Pi. A dead machine has already failed the login."""
 WORK_TIMEOUT_S = 900
 MAX_ANSWER_BYTES = 16 * MIB
 MAX_ERROR_LENGTH = 4000
@@ -115,9 +117,13 @@ class Machine(NamedTuple):
 
     def _run(self, words: Sequence[str], stdin: bytes, timeout_s: float) -> CommandResult:
         output = bytearray()
-        result = self.shell.stream(
-            words, self._limit(output.extend, MAX_ANSWER_BYTES), stdin=stdin, timeout_s=timeout_s
-        )
+        write = self._limit(output.extend, MAX_ANSWER_BYTES)
+        try:
+            result = self.shell.stream(words, write, stdin=stdin, timeout_s=timeout_s)
+        except TimedOut as error:
+            why = f"homelab did not finish there within {format_duration(timeout_s)}"
+            cure = "Check its load and its network shares, then try again."
+            raise TimedOut(f"{self.destination} is too slow", why, cure) from error
         return result._replace(stdout=output.decode(errors="replace").strip())
 
     def _limit(self, write: OutputSink, max_bytes: int) -> OutputSink:

@@ -123,6 +123,13 @@ def test_command_that_only_reads_gives_up_on_a_slow_backup(shell, write_env, moc
     assert "only on me@nas" in report.warnings[0]
 
 
+def test_slow_machine_is_named_without_its_command_line(machine, shell):
+    shell.stream = Mock(side_effect=TimedOut("homelab --agent ..."))
+
+    with pytest.raises(TimedOut, match=r"^me@nas is too slow: .* within 30s$"):
+        machine.read_state()
+
+
 def test_bootstrap_runs_the_launcher_from_standard_input(tmp_path):
     source = Path(launcher.__file__).read_bytes()
     (tmp_path / "own").mkdir()
