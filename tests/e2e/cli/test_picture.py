@@ -9,7 +9,6 @@ import pytest
 from pvelab.lab import HOURLY_JOB
 from support.picture import COLUMNS, draw, final_lines, read_words
 from support.scenarios.harness import Homelab
-from support.scenarios.long_waits import with_sparse_polling
 from support.terminal import terminal
 
 PICTURE = Path(__file__).parents[3] / ".assets" / "repair.svg"
@@ -46,7 +45,6 @@ def type_command(homelab, *words):
     return [f"\x1b[1m{' '.join(('$ homelab', *words))}\x1b[0m", *final_lines(screen.text), *run.out.splitlines()]
 
 
-@with_sparse_polling
 def test_picture_has_the_words_of_a_scheduled_repair_and_of_status(lab, homelab, shared_clock):
     lab.reset("self-founded", servers=3)
     (homelab.home / ENV_FILE).parent.mkdir(parents=True)
