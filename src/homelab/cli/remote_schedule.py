@@ -146,6 +146,11 @@ def list_warnings(settings: Config, state: RemoteState | Problem, clock: Clock) 
     cure = run_hint("To update it, run:", command("schedule"))
     if state.last_run and state.last_run.repair_limit == REVOKED:
         yield Problem(f"{title} needs a new API token", cure=cure)
+    if state.last_run and state.last_run.repair_limit == PAUSED:
+        yield Problem(
+            f"{title} was paused at its last run",
+            cure=run_hint("If that outlasts the restore, run:", command("schedule")),
+        )
     if state.version != version():
         yield Problem(f"{title} runs homelab {state.version}, and this is {version()}", cure=cure)
     try:

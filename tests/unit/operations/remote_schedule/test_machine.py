@@ -12,7 +12,7 @@ import pytest
 from homelab import config
 from homelab.cli import remote_schedule, run_history
 from homelab.cli.app import main
-from homelab.context.schedule_control import REVOKED
+from homelab.context.schedule_control import PAUSED, REVOKED
 from homelab.errors import Failed, TimedOut
 from homelab.k3s_manager.backup import directory, retention
 from homelab.model import DAY_S
@@ -180,6 +180,7 @@ def test_only_a_complete_backup_displaces_old_ones(
         ({"is_scheduled": False}, "", "not scheduled"),
         ({"receipt": Receipt("other", "x")}, "", "from another computer"),
         ({"last_run": ScheduledRun(NOW, 1, None, 2, False, REVOKED)}, "", "needs a new API token"),
+        ({"last_run": ScheduledRun(NOW, 1, None, 2, False, PAUSED)}, "", "If that outlasts the restore, run:"),
         ({}, "VM_SETUP_SCRIPT=missing.sh", "keeps its previous settings"),
     ],
 )
