@@ -332,7 +332,8 @@ async def _patch(call: Call) -> None:
         raise KubectlError("error: resource(s) were provided, but no name was specified")
     for name in names:
         before = _contents(call.cluster.store.get(kind.key, name, call.place(kind)))
-        after = _contents(kube_api.patch(call.cluster, kind, name, change, call.place(kind)))
+        merge_patch = change if call.options.get("--type") == "merge" else _merge_lists(json.loads(before), change)
+        after = _contents(kube_api.patch(call.cluster, kind, name, merge_patch, call.place(kind)))
         call.process.print(f"{kind.shown}/{name} patched{' (no change)' if before == after else ''}")
 
 
@@ -351,7 +352,24 @@ def _parse_patch(options: Mapping[str, str]) -> Document:
 
 
 def _has_list(value: object) -> bool:
-    return isinstance(value, list) or (isinstance(value, dict) and any(map(_has_list, value.values())))
+    """Check for a list that _merge_lists does not know."""
+    if isinstance(value, dict):
+        return any(_has_list(item) for key, item in value.items() if key != "topologySpreadConstraints")
+    return isinstance(value, list)
+
+
+def _merge_lists(held: Document, change: Document) -> Document:
+    """Turn a strategic patch into a merge patch. Spread constraints are merged by their topologyKey."""
+    merged = dict(change)
+    for key, value in change.items():
+        if isinstance(value, dict):
+            merged[key] = _merge_lists(held.get(key) or {}, value)
+        elif isinstance(value, list):
+            by_key: dict[str, Document] = {}
+            for constraint in (*held.get(key, ()), *value):
+                by_key.setdefault(constraint["topologyKey"], {}).update(constraint)
+            merged[key] = list(by_key.values())
+    return merged
 
 
 def _contents(document: Document) -> str:

@@ -53,6 +53,8 @@ def test_new_cluster_gets_the_pods_and_names_the_address_for_apps(lab, homelab):
     assert run.exit_code == 0, run.text
     assert f"your apps at {address}" in run.out
     until_spread(lab, 3, 3)
+    pod_spec = json.loads(kubectl(lab, "get deployment coredns -o json"))["spec"]["template"]["spec"]
+    assert [one.get("matchLabelKeys") for one in pod_spec["topologySpreadConstraints"]] == [["pod-template-hash"], None]
     assert all(prefer_same_node(lab))
 
 

@@ -42,6 +42,8 @@ topologySpreadConstraints:
   matchLabelKeys: [pod-template-hash]
   labelSelector: {matchLabels: {app.kubernetes.io/name: traefik}}"""
 """The zone is the Proxmox host. As for CoreDNS, it is only a preference, because other machines may have no zone."""
+SPREAD_EACH_REVISION = {"topologyKey": "kubernetes.io/hostname", "matchLabelKeys": ["pod-template-hash"]}
+"""Extends k3s' constraint for CoreDNS, which also counts the old pods of an update and so can leave a node out."""
 DISTRIBUTION = "trafficDistribution"
 SAME_NODE = "PreferSameNode"
 """A node then uses its own pod, and so need not wait until Kubernetes notices that another node has died."""
@@ -68,6 +70,8 @@ class Scale(NamedTuple):
     """The resourceVersion of what homelab would patch: the Service of CoreDNS, or Traefik's HelmChartConfig."""
     written: Target | None = None
     """What homelab has put into that HelmChartConfig."""
+    is_spread_by_node: bool = False
+    """CoreDNS still has the constraint that SPREAD_EACH_REVISION extends."""
     failure_policy: str = ""
     """The chart's policy, which a new HelmChartConfig must repeat. Its default uninstalls Traefik if Helm fails."""
 
@@ -165,14 +169,23 @@ def _read_coredns(list_objects: ListObjects) -> Scale | None:
         service = _find(list_objects(SERVICES), "kube-dns")
         if service is None or _manifest_of(service) != "coredns":
             return Scale(replicas)
-        return Scale(replicas, _lack_distribution(service), version=service["metadata"]["resourceVersion"])
+        constraints = deployment["spec"].get("template", {}).get("spec", {}).get("topologySpreadConstraints", [])
+        return Scale(
+            replicas,
+            _lack_distribution(service),
+            version=service["metadata"]["resourceVersion"],
+            is_spread_by_node=any(one["topologyKey"] == SPREAD_EACH_REVISION["topologyKey"] for one in constraints),
+        )
 
 
 def _write_coredns(server: K3sServer, scale: Scale, step: Target) -> None:
     if step.replicas > scale.replicas:
         counts = (f"--current-replicas={scale.replicas}", f"--replicas={step.replicas}")
         server.kubectl("scale", "deployment", "coredns", "-n", "kube-system", *counts)
-    if step.prefers_same_node:
+    if step.prefers_same_node and scale.is_spread_by_node:  # after the scaling, so that a pod keeps serving
+        patch = {"spec": {"template": {"spec": {"topologySpreadConstraints": [SPREAD_EACH_REVISION]}}}}
+        server.kubectl("patch", "deployment", "coredns", "-n", "kube-system", "-p", json.dumps(patch))
+    if step.prefers_same_node:  # last, because the next run takes this for the sign that all is done
         _patch(server, "service", "kube-dns", scale.version, {DISTRIBUTION: SAME_NODE})
 
 
