@@ -82,7 +82,8 @@ def list_script_programs(name: str) -> set[str]:
     """Return the first word of each command in one of the shell scripts for VMs."""
     text = re.sub(r"'[^'\n]*'|(^|\s)#.*|\\\n|\d?>&\d", " ", read_file(name), flags=re.MULTILINE)
     functions = set(re.findall(r"^(\w+)\(\)", text, flags=re.MULTILINE))
-    plain_assignment = r'\b\w+=(\d+|"[^"(`]*"|\$\(\([^()]*\)\))$'
+    text = re.sub(r'"[^"\n]*"', lambda string: string[0] if "$(" in string[0] else '""', text)
+    plain_assignment = r'\b\w+=(\d+|""|\$\(\([^()]*\)\))$'
     text = re.sub(rf"^\w+\(\) {{$|^}}$|{plain_assignment}", " ", text, flags=re.MULTILINE)
     commands = (part.split() for part in re.split(r"[\n;|&]|\w+=\$\(|\b(?:if|then|fi|while|do|done|exec)\b", text))
     return {words[0] for words in commands if words} - functions
