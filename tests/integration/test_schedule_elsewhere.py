@@ -221,8 +221,10 @@ def test_failed_move_keeps_the_old_schedule_and_an_interrupted_one_is_finished(l
     assert [token.name for token in schedule_tokens(lab)] == [pi.root.name]
     assert (nas.is_scheduled, pi.is_scheduled, nas.root.name in authorized_keys(lab)) == (False, True, False)
 
+    laptop("rebuild", "pve3", "--yes")  # this puts the schedule's key into the VM's configuration
     assert "On me@pi: the schedule" in laptop("destroy", "--yes", "pve1").out
 
+    assert lab.snapshot()["vms"] == {}
     assert (schedule_tokens(lab), list(pi.home.glob(".local/share/*"))) == ([], [])
     assert len(list(pi.home.glob("share/*"))) == 1
     assert dotenv_values(laptop.env)["SCHEDULE_ON"] == ""

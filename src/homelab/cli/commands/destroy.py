@@ -1,6 +1,7 @@
 """`homelab destroy`: deletes everything that homelab created, and nothing that a user added."""
 
 import argparse
+from collections.abc import Collection
 
 from homelab import config
 from homelab.cli.commands.schedule import command as schedule_command
@@ -65,11 +66,11 @@ def _find_schedule(context: Context, settings: Config) -> Schedule:
     def is_local() -> bool:
         return schedule_command.is_scheduled(settings.file)
 
-    def remove() -> bool:
+    def remove(doomed_vmids: Collection[int]) -> bool:
         if is_local() and schedule_command.remove(settings.file, context.report) != ExitCode.OK:
             return False
         if machine:
-            remote_schedule.remove(context, settings, keeps_machine=False)
+            remote_schedule.remove(context, settings, keeps_machine=False, skipped_vmids=doomed_vmids)
         return True
 
     return Schedule(lambda: bool(machine) or is_local(), remove)

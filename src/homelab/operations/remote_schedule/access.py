@@ -1,6 +1,6 @@
 """Lets a schedule into Proxmox and the VMs, and shuts it out again without having to reach its machine."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 
 from homelab.clients.proxmox import schedule_tokens
@@ -76,7 +76,7 @@ def add_key(context: Context, facts: Facts, key: str) -> list[str]:
     return hosts
 
 
-def remove_key(context: Context, facts: Facts, key: str) -> None:
+def remove_key(context: Context, facts: Facts, key: str, skipped_vmids: Collection[int] = ()) -> None:
     """Remove the key from each host and k3s node, and warn about those that may keep it."""
     what = "the schedule's SSH key may remain on"
     cure = f"Delete the line that ends in {key.split()[-1]} from its ~/.ssh/authorized_keys."
@@ -92,7 +92,7 @@ def remove_key(context: Context, facts: Facts, key: str) -> None:
     for host in [*context.pve.links, *(() if user == "root" else context.unreached)]:
         with _warning(context, f"{what} {host}", cure):
             authorized_keys.remove_keys(context.pve.root(host), user, [key])
-    _visit_nodes(context, facts, remove, what, cure)
+    _visit_nodes(context, facts, remove, what, cure, skipped_vmids)
 
 
 def collect_host_keys(context: Context) -> dict[str, list[str]]:
@@ -121,14 +121,19 @@ def collect_host_keys(context: Context) -> dict[str, list[str]]:
 
 
 def _visit_nodes(
-    context: Context, facts: Facts, visit: Callable[[Shell, VmFacts | None], None], what: str, cure: str
+    context: Context,
+    facts: Facts,
+    visit: Callable[[Shell, VmFacts | None], None],
+    what: str,
+    cure: str,
+    skipped_vmids: Collection[int] = (),
 ) -> None:
     """Log in to each VM, and to each server that is none of them. A failure is a warning."""
     servers = set(context.config.k3s.existing_servers)
     for node in facts.nodes:
         if member := facts.k3s.node(node.config.vm_name):
             servers -= set(member.addresses)
-        if not node.config.is_enabled or node.verdict is Verdict.ABSENT:
+        if not node.config.is_enabled or node.verdict is Verdict.ABSENT or (node.vm and node.vm.vmid in skipped_vmids):
             continue
         with _warning(context, f"{what} {node.config.vm_name}", cure):
             if not (node.vm and node.vm.is_running):

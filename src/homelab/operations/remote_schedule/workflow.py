@@ -2,7 +2,7 @@
 
 import posixpath
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 
 from homelab.clients.proxmox import schedule_tokens
@@ -74,13 +74,13 @@ def install(context: Context, settings: Config, destination: str, minutes: int |
     return re.split(r"\.\s", times)[0]
 
 
-def remove(context: Context, settings: Config, *, keeps_machine: bool) -> None:
+def remove(context: Context, settings: Config, *, keeps_machine: bool, skipped_vmids: Collection[int] = ()) -> None:
     """Remove the schedule's token, key and files. With `keeps_machine`, `homelab schedule` installs it there again."""
     activity.mark_change()
     destination = settings.schedule.machine
     schedules = _list_known(context)
     for schedule in schedules:
-        _retire(context, settings, schedule)
+        _retire(context, settings, schedule, skipped_vmids)
     if destination and not schedules:  # the machine may have been dead when it was turned off
         _try_to_remove_files(context, settings, destination, _choose_name(settings, destination))
     keys = [PUBLIC_KEY] if keeps_machine else [PUBLIC_KEY, MACHINE_KEY]
@@ -233,11 +233,11 @@ def _take_backup(machine: Machine) -> None:
         machine.homelab("backup")
 
 
-def _retire(context: Context, settings: Config, schedule: ScheduleToken) -> None:
+def _retire(context: Context, settings: Config, schedule: ScheduleToken, skipped_vmids: Collection[int] = ()) -> None:
     """Remove one schedule. Its files go first, because that waits for a repair in progress."""
     _try_to_remove_files(context, settings, schedule.machine, schedule.name)
     schedule_tokens.delete(access.connect_as_root(context), schedule)
-    access.remove_key(context, _observe(context), schedule.public_key)
+    access.remove_key(context, _observe(context), schedule.public_key, skipped_vmids)
     schedule_control.resume(context, schedule.name, is_forced=True)
     context.report.note(f"Revoked the API token and SSH key of the schedule on {schedule.machine}.")
 
