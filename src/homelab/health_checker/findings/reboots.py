@@ -4,41 +4,27 @@ from collections.abc import Iterator, Sequence
 
 from homelab.errors import Failed, Problem, run_hint
 from homelab.guest.system.os_update import read_reboot_request_time
-from homelab.health_checker.findings.survey import Survey
+from homelab.health_checker.findings.survey import Survey, check_each_vm
 from homelab.model import DAY_S, TAG_KEEP, NodeFacts, Severity
 from homelab.model.health import HealthFinding, HealthKind
 from homelab.runtime.invocation import command
-from homelab.runtime.thread_pool import ThreadPool
 
 OVERDUE_S = 30 * DAY_S
 
 
 def find_overdue_reboots(survey: Survey) -> Iterator[HealthFinding]:
     """Yield one finding for all VMs, so that the owner is told once. Without any, raise if a VM could not be read."""
-    errors: list[Failed] = []
-
-    def check(node: NodeFacts) -> NodeFacts | None:
-        try:
-            return node if _is_overdue(survey, node) else None
-        except Failed as error:
-            errors.append(error)
-            return None
-
     long_running = [node for node in survey.running if node.found.status.uptime_s >= OVERDUE_S]
-    with ThreadPool() as pool:
-        overdue = list(filter(None, pool.map(check, long_running)))
+    overdue = check_each_vm(long_running, lambda node: node if _is_overdue(survey, node) else None)
     if overdue:
         yield HealthFinding(HealthKind.REBOOT_OVERDUE, "cluster", Severity.WARNING, _describe(overdue))
-    elif errors:
-        raise errors[0]
 
 
 def _is_overdue(survey: Survey, node: NodeFacts) -> bool:
     vm = node.found
     if not survey.k3s.is_responsive(vm):
         raise Failed(f"{vm.title} is not responding")
-    shell = survey.k3s.guests.session(vm) or survey.k3s.guests.connect_directly(node.config, vm)
-    since = read_reboot_request_time(shell)
+    since = read_reboot_request_time(survey.log_in(node))
     return since is not None and survey.context.clock.now() - since >= OVERDUE_S
 
 

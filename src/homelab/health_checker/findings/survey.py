@@ -1,6 +1,8 @@
 """What every health check is given."""
 
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from typing import TypeVar
 
 from homelab.clients.proxmox.backups import LastBackup, find_backup_jobs, find_last_backup
 from homelab.clients.proxmox.parsers import BackupJob
@@ -15,6 +17,9 @@ from homelab.k3s_manager.cluster.parsers import KubeObject
 from homelab.k3s_manager.workloads.pod_health import is_in_service
 from homelab.model import TAG_UNFINISHED, NodeFacts, Plan, VmFacts
 from homelab.runtime.shared_reads import SharedReads
+from homelab.runtime.thread_pool import ThreadPool
+
+Fault = TypeVar("Fault")
 
 
 @dataclass(frozen=True)
@@ -101,3 +106,21 @@ class Survey:
         """Return the jobs that back up each VM, by VMID, or None if they cannot be read."""
         vms = [node.vm for node in self.plan.all_facts if node.vm]
         return self.reads.get("backup jobs", lambda: find_backup_jobs(self.context.pve, vms))
+
+
+def check_each_vm(nodes: Iterable[NodeFacts], check: Callable[[NodeFacts], Fault | None]) -> list[Fault]:
+    """Check the VMs in parallel, and return their faults. Without any, raise Failed if a VM could not be checked."""
+    errors: list[Failed] = []
+
+    def try_check(node: NodeFacts) -> Fault | None:
+        try:
+            return check(node)
+        except Failed as error:
+            errors.append(error)
+            return None
+
+    with ThreadPool() as pool:
+        faults = [fault for fault in pool.map(try_check, nodes) if fault is not None]
+    if errors and not faults:
+        raise errors[0]
+    return faults

@@ -6,11 +6,10 @@ from homelab.clients.ssh.checked import Machine
 from homelab.errors import Failed, Problem, or_none
 from homelab.guest.network import connectivity
 from homelab.health_checker.checker import RECENT_BOOT_S
-from homelab.health_checker.findings.survey import Survey
+from homelab.health_checker.findings.survey import Survey, check_each_vm
 from homelab.model import NodeFacts, Severity
 from homelab.model.health import HealthFinding, HealthKind
 from homelab.runtime.clock import pause
-from homelab.runtime.thread_pool import ThreadPool
 
 ROUTER_RESTART_S = 60
 """A scheduled run tries again after this time, so that a short outage of the router wakes nobody."""
@@ -68,11 +67,9 @@ def _find_lasting_faults(survey: Survey, find: FindFault, retry_s: float) -> lis
 
 
 def _find_faults(survey: Survey, find: FindFault, nodes: Sequence[NodeFacts]) -> list[tuple[NodeFacts, str]]:
-    def ask(node: NodeFacts) -> str | None:
-        return or_none(lambda: find(survey.reach(node))) if survey.may_ask(node) else ""
+    def ask(node: NodeFacts) -> tuple[NodeFacts, str] | None:
+        if survey.may_ask(node) and (why := find(survey.reach(node))):
+            return node, why
+        return None
 
-    with ThreadPool() as pool:
-        answers = list(pool.map(ask, nodes))
-    if None in answers and not any(answers):
-        raise Failed("a VM cannot be asked")
-    return [(node, why) for node, why in zip(nodes, answers, strict=True) if why]
+    return check_each_vm(nodes, ask)
