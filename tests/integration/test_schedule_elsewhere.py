@@ -64,6 +64,11 @@ def pi(request):
 
 
 @pytest.fixture
+def pve1(request):
+    return request.getfixturevalue("machines")["pve1"]
+
+
+@pytest.fixture
 def receiver():
     with receiving() as started:
         yield started
@@ -79,20 +84,20 @@ def authorized_keys(lab):
     )
 
 
-def test_edited_script_reaches_a_scheduled_rebuild_after_which_both_machines_log_in(lab, laptop, nas):
+def test_edited_script_reaches_a_scheduled_rebuild_after_which_both_machines_log_in(lab, laptop, pve1):
     laptop("schedule")
-    declined = laptop("schedule", "--on", "me@nas", typed="n\n", exit_code=1)
+    declined = laptop("schedule", "--on", "pve1", typed="n\n", exit_code=1)
     assert "root access" in declined.err
-    assert (schedule_tokens(lab), list(nas.home.glob(".local"))) == ([], [])
+    assert (schedule_tokens(lab), list(pve1.home.glob(".local"))) == ([], [])
 
-    installed = laptop("schedule", "--on", "me@nas", typed="y\n")
+    installed = laptop("schedule", "--on", "pve1", typed="y\n")
 
-    assert "homelab runs every 2 minutes on me@nas" in installed.out
+    assert "homelab runs every 2 minutes on pve1" in installed.out
     assert "Set PING_URL" in installed.out
-    assert nas.is_scheduled
+    assert pve1.is_scheduled
     assert "homelab" not in (laptop.folder / "crontab").read_text()
     (token,) = schedule_tokens(lab)
-    assert token.secret not in installed.text + str(nas.commands) + laptop.env.read_text()
+    assert token.secret not in installed.text + str(pve1.commands) + laptop.env.read_text()
     (backup,) = laptop.folder.glob("home/.local/share/homelab/backups/*")
     assert archive.read(backup).env["SSH_KEY_PATH"] == lab.env["SSH_KEY_PATH"]
 
@@ -106,24 +111,24 @@ def test_edited_script_reaches_a_scheduled_rebuild_after_which_both_machines_log
     laptop("--cron")
     assert vm_on(lab, "pve3")[1]["status"] == "stopped"
 
-    nas.tick()  # starts it in vain
+    pve1.tick()  # starts it in vain
     power_off(lab, "pve3")
-    repaired = nas.tick()
+    repaired = pve1.tick()
 
     assert (repaired.exit_code, all_ready(lab), uuids(lab) != systems) == (0, True, True), repaired.text
     assert "/etc/edited" in lab.files(NAME)
     assert authorized_keys(lab).count(token.name) == 2
     assert Path(lab.env["SSH_PUBKEY_PATH"]).read_text().split()[1] in authorized_keys(lab)
     status = laptop("status")
-    assert "(me@nas)" in status.out
+    assert "(pve1)" in status.out
     assert f"{NAME} went down, was rebuilt" in status.out
     assert "Last scheduled run" in laptop("schedule", "--show").out
 
     laptop("schedule", "--here")
 
-    assert (schedule_tokens(lab), nas.is_scheduled) == ([], False)
+    assert (schedule_tokens(lab), pve1.is_scheduled) == ([], False)
     assert token.name not in authorized_keys(lab) + vm_on(lab, "pve3")[1]["config"]["sshkeys"]
-    assert [path.name for path in nas.root.iterdir()] == ["data"]
+    assert [path.name for path in pve1.root.iterdir()] == ["data"]
     assert "--cron" in (laptop.folder / "crontab").read_text()
 
 

@@ -13,7 +13,8 @@ import pytest
 from homelab.cli.commands.schedule import agent
 from homelab.clients.ssh.connect import NoAnswer
 from homelab.clients.ssh.shell import CommandResult, SshPool
-from homelab.operations.remote_schedule import launcher, program
+from homelab.operations.remote_schedule import launcher, machine, program
+from homelab.operations.remote_schedule.machine import Machine
 from homelab.runtime.invocation import use_env_file
 from pvelab.workstation.account import make_account
 from support.scenarios.harness import Run
@@ -89,8 +90,13 @@ class AlwaysOn:
 
 @pytest.fixture
 def machines(tmp_path, shared_clock, monkeypatch):
-    """The machines that USER@nas and USER@pi reach."""
-    by_name = {name: AlwaysOn(tmp_path / name, shared_clock) for name in ("nas", "pi")}
+    """The machines USER@nas, USER@pi and pve1. That host handles only the login, because it cannot run Python."""
+    by_name = {name: AlwaysOn(tmp_path / name, shared_clock) for name in ("nas", "pi", "pve1")}
+
+    def after_login(destination, name, shell, clock):
+        return Machine(destination, name, by_name.get(destination, shell), clock)
+
+    monkeypatch.setattr(machine, "Machine", after_login)
     monkeypatch.setattr(SshPool, "other", lambda _pool, host, _user: by_name[host])
     monkeypatch.setattr(program, "pack", bytes)
     return by_name
