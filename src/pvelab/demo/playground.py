@@ -44,15 +44,6 @@ The hosts pve1, pve2 and pve3 each run one VM, and $FILE is in a volume on pve3.
 No containers really run, and only a part of kubectl works.
 Your own settings and keys are not used here. To leave, type exit.
 """
-_LAUNCHER = """\
-from homelab.cli import app, process
-process.set_up()
-import pathlib, sys
-from pvelab.demo.fast_clock import TERMINAL_PAUSE_S, TICK_S, FastClock
-folder, *argv = sys.argv[1:]
-clock = FastClock(pathlib.Path(folder), TERMINAL_PAUSE_S if sys.stdin.isatty() else TICK_S)
-process.exit_now(app.main(argv, clock=clock))"""
-"""Starts homelab in a process of its own, and passes it the lab's clock as the tests do."""
 _HOMELAB = """\
 run() {{ exec {launcher} "$@"; }}
 case $* in
@@ -117,7 +108,7 @@ def _configure_clients(stage: Stage) -> None:
 def _add_programs(stage: Stage) -> None:
     python = shlex.quote(sys.executable)
     folder = shlex.quote(str(stage.folder))
-    launcher = f"{python} -P -c {shlex.quote(_LAUNCHER)} {folder}"
+    launcher = f"{python} -P -m pvelab.demo.homelab_command {folder}"
     add_program(stage.folder, "homelab", _HOMELAB.format(launcher=launcher, cron_line=shlex.quote(stage.cron_line)))
     add_program(stage.folder, "lab", f'exec {python} -P -m pvelab.demo.lab_command {folder} "$@"')
     add_program(stage.folder, "sudo", _NO_SUDO)
