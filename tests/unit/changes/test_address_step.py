@@ -1,13 +1,16 @@
 """Which step gives a VM a new address."""
 
+from unittest.mock import Mock
+
 import pytest
 
-from homelab.changes.address import choose_step, compare, list_manual_moves
+from homelab.changes.address import Address, choose_step, compare, list_manual_moves
 from homelab.errors import Problem
-from homelab.model import K3sFacts
+from homelab.model import Action, K3sFacts, Plan, Verdict
 from homelab.model.change import Impact
 from homelab.planning.advice.new_address import Move
-from unit.builders import agent_node, k3s_cluster, k3s_node, node_config, servers, vm
+from unit.builders import agent_node, k3s_cluster, k3s_node, node_config, node_facts, node_plan, servers, vm
+from unit.contexts import context
 
 NAME = "k3s-vm-pve1"
 NEW = "ip=192.0.2.6/24,gw=192.0.2.1"
@@ -98,3 +101,17 @@ def pair(make_second, *, is_ready):
 )
 def test_owner_gets_steps_only_for_the_moves_that_no_run_can_make(moves, k3s, edits):
     assert {name: steps.count("qm set") for name, steps in list_manual_moves(moves, k3s).items()} == edits
+
+
+@pytest.mark.parametrize("ip_config", [NEW, "ip=dhcp"])
+@pytest.mark.parametrize(("action", "has_steps"), [(Action.KEEP, True), (Action.REPLACE, False)])
+def test_only_server_gets_the_manual_steps_unless_the_run_rebuilds_it(ip_config, action, has_steps):
+    block = node_config(ip_config=ip_config, stated=(("CLOUD_IP_CONFIG", ip_config),))
+    found = vm({"ipconfig0": "ip=192.0.2.5/24,gw=192.0.2.1", "tags": "homelab"})
+    plan = Plan((node_plan(action, node_facts(Verdict.HEALTHY, found, config=block)),), silent(found.config.uuid))
+    pve = Mock(["vm_config"], **{"vm_config.return_value": found.config})
+    k3s = Mock(["addresses"], **{"addresses.last_known.return_value": ["192.0.2.5"]})
+
+    ((_, change),) = Address(context(pve), k3s).find(plan)
+
+    assert ("qm set" in change.cure) is has_steps

@@ -23,8 +23,8 @@ def outage(monkeypatch):
     monkeypatch.setattr(source, "fetch_published_checksum", fetch)
 
 
-def choose(installed, stored, *, vm_name=NODE.vm_name, is_intact=True):
-    """Return the image for a rebuild. Each image in `installed` is in the notes of one VM."""
+def manager_with(installed, stored, *, vm_name=NODE.vm_name, is_intact=True):
+    """Return a manager whose host has the `stored` images. Each image in `installed` is in the notes of one VM."""
     files = {f"local:import/noble-{image.sha256}.qcow2": image.sha256 if is_intact else "0" for image in stored}
     rows = [Mock(spec=VmRow, node="pve1", vmid=index) for index in range(len(installed))]
     for row in rows:
@@ -39,12 +39,19 @@ def choose(installed, stored, *, vm_name=NODE.vm_name, is_intact=True):
     pve.storage_content.return_value = [Mock(spec=VolumeRow, volume=volume) for volume in files]
     pve.image_path = lambda _host, volume: volume
     pve.hash_file = lambda _host, path, _algorithm: files[path]
-    return ImageManager(context(pve, config=replace(CONFIG, image=IMAGE))).ensure(NODE).known
+    return ImageManager(context(pve, config=replace(CONFIG, image=IMAGE)))
 
 
 @pytest.mark.parametrize(("stored", "chosen"), [([OLD, NEW], NEW), ([OLD], OLD)])
 def test_newest_installed_image_that_the_host_has_is_used(stored, chosen):
-    assert choose([OLD, NEW], stored) == chosen
+    assert manager_with([OLD, NEW], stored).ensure(NODE).known == chosen
+
+
+def test_stored_image_needs_no_space_for_a_download():
+    images = manager_with([OLD], [OLD])
+    images.fall_back(NODE, source.ListUnreachable("cannot download the list"))
+
+    assert images.check_place(NODE, node_storages=[]).volume == f"local:import/noble-{OLD.sha256}.qcow2"
 
 
 @pytest.mark.parametrize(
@@ -60,4 +67,4 @@ def test_newest_installed_image_that_the_host_has_is_used(stored, chosen):
 )
 def test_outage_stays_an_error_without_a_verified_copy(installed, options):
     with pytest.raises(source.ListUnreachable):
-        choose(installed, [OLD], **options)
+        manager_with(installed, [OLD], **options).ensure(NODE)
