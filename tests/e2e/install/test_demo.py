@@ -140,9 +140,8 @@ def test_shell_repairs_a_crash_needs_no_kubectl_obeys_its_own_env_file_and_has_n
     assert not re.search("the.person'?s.own|^NODE_1=", out, re.MULTILINE)
     for expected in ("status: running", "k3s-vm-pve3 +Ready", "4 GiB -> 5 GiB", "--cron --every 2", "left the lab"):
         assert re.search(expected, out), out
-    assert re.search(r"(?s)refused with 1\n.*status: stopped\n.*Ready again.*\nirreplaceable\nstatus: running", out), (
-        out
-    )
+    crash_and_repair = r"refused with 1\n.*status: stopped\n.*Ready again.*\nirreplaceable\nstatus: running"
+    assert re.search(crash_and_repair, out, re.DOTALL), out
     assert person.left() == [startup_file]
 
 

@@ -690,11 +690,8 @@ def test_mac_with_a_line_in_its_crontab_gets_no_daemon_beside_it(mac):
 
     code, said = mac.schedule()
 
-    assert (code, "sudo" in without_test_hint(said), "That line does not say which .env it reads" in said) == (
-        0,
-        False,
-        True,
-    )
+    assert (code, "sudo" in without_test_hint(said)) == (0, False)
+    assert "That line does not say which .env it reads" in said
 
 
 def test_env_in_a_directory_that_macos_keeps_daemons_out_of_is_refused(mac):
