@@ -115,3 +115,21 @@ def test_only_server_gets_the_manual_steps_unless_the_run_rebuilds_it(ip_config,
     ((_, change),) = Address(context(pve), k3s).find(plan)
 
     assert ("qm set" in change.cure) is has_steps
+
+
+@pytest.mark.parametrize(("action", "edits"), [(Action.KEEP, 2), (Action.REPLACE, 1)])
+def test_steps_for_the_only_server_leave_out_an_agent_that_the_run_rebuilds(action, edits):
+    def planned(number, action):
+        block, found = move(number)
+        block = block._replace(number=number, stated=(("CLOUD_IP_CONFIG", block.ip_config),))
+        found = vm({**found.config.values, "tags": "homelab"}, vmid=found.vmid)
+        return node_plan(action, node_facts(Verdict.HEALTHY, found, config=block))
+
+    plan = Plan((planned(1, Action.KEEP), planned(2, action)), silent("vm1"))
+    configs = {node.facts.found.vmid: node.facts.found.config for node in plan.nodes}
+    pve = Mock(["vm_config"], vm_config=lambda _host, vmid, **_: configs[vmid])
+    k3s = Mock(["addresses"], **{"addresses.last_known.return_value": []})
+
+    _, of_server = Address(context(pve), k3s).find(plan)[0]
+
+    assert of_server.cure.count("qm set") == edits
