@@ -88,15 +88,20 @@ class AlwaysOn:
                 launcher.remove(root)
 
 
-@pytest.fixture
-def machines(tmp_path, shared_clock, monkeypatch):
-    """The machines USER@nas, USER@pi and pve1. That host handles only the login, because it cannot run Python."""
-    by_name = {name: AlwaysOn(tmp_path / name, shared_clock) for name in ("nas", "pi", "pve1")}
+def connect_machines(by_name, patch):
+    """Lead `schedule --on` to these machines. An emulated host handles only the login, because it cannot run Python."""
 
     def after_login(destination, name, shell, clock):
         return Machine(destination, name, by_name.get(destination, shell), clock)
 
-    monkeypatch.setattr(machine, "Machine", after_login)
-    monkeypatch.setattr(SshPool, "other", lambda _pool, host, _user: by_name[host])
-    monkeypatch.setattr(program, "pack", bytes)
+    patch.setattr(machine, "Machine", after_login)
+    patch.setattr(SshPool, "other", lambda _pool, host, _user: by_name[host])
+    patch.setattr(program, "pack", bytes)
+
+
+@pytest.fixture
+def machines(tmp_path, shared_clock, monkeypatch):
+    """The machines USER@nas, USER@pi and pve1."""
+    by_name = {name: AlwaysOn(tmp_path / name, shared_clock) for name in ("nas", "pi", "pve1")}
+    connect_machines(by_name, monkeypatch)
     return by_name
