@@ -5,7 +5,7 @@ import re
 from pathlib import Path
 
 from homelab.config import env_file, files
-from homelab.errors import or_none, run_hint
+from homelab.errors import Problem, or_none, run_hint
 from homelab.runtime.home_dir import state_root
 
 SUFFIX = re.compile(r"\.\d{4}-\d\d-\d\dT\d\d-\d\d-\d\dZ(-\d+)?")
@@ -22,13 +22,13 @@ def list_old_copies(path: Path) -> list[Path]:
     return sorted(copy for copy in candidates if SUFFIX.fullmatch(copy.name.removeprefix(path.name)))
 
 
-def describe_old_copies(path: Path) -> list[str]:
-    """Return a warning that names the old backups with a secret, if there are any."""
+def describe_old_copies(path: Path) -> list[Problem]:
+    """Return a notice that names the old backups with a secret, if there are any."""
     copies = [files.format_for_shell(copy.absolute()) for copy in list_old_copies(path) if _has_secret(copy)]
     if not copies:
         return []
-    text = f"old backups beside {path} contain secrets, and could end up in Git. To delete them, run:"
-    return [run_hint(text, f"rm {' '.join(copies)}")]
+    cure = run_hint("To delete them, run:", f"rm {' '.join(copies)}")
+    return [Problem(f"old backups beside {path} contain secrets, and could end up in Git", cure=cure)]
 
 
 def _has_secret(copy: Path) -> bool:

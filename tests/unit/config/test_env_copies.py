@@ -16,8 +16,8 @@ def test_printed_command_deletes_only_homelabs_copies_with_a_secret(tmp_path, mo
     for suffix, text in {**kept, ".2026-03-01T10-00-00Z": TOKEN, ".2026-03-01T10-00-00Z-1": TOKEN}.items():
         path.with_name(path.name + suffix).write_text(text)
 
-    (warning,) = load(path, Via.SSH, {}).warnings
-    subprocess.run(["/bin/sh", "-c", warning.splitlines()[-1]], check=True, timeout=60)
+    (notice,) = load(path, Via.SSH, {}).notices
+    subprocess.run(["/bin/sh", "-c", notice.cure.splitlines()[-1]], check=True, timeout=60)
 
     assert {file.name.removeprefix(path.name) for file in tmp_path.iterdir()} == kept.keys()
-    assert not load(path, Via.SSH, {}).warnings
+    assert not load(path, Via.SSH, {}).notices
