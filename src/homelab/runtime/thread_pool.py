@@ -69,7 +69,19 @@ class ThreadPool(Executor):
             for future in self._futures:
                 future.cancel()
         wait(self._futures, INTERRUPTED_WAIT_S if is_interrupted else None)
-        for _ in range(self._threads):
-            self._tasks.put(None)
+        self.dismiss()
         if hides_interruption:
             raise KeyboardInterrupt from None
+
+    def dismiss(self) -> None:
+        """Let each thread end once the submitted tasks are done, without waiting for that."""
+        for _ in range(self._threads):
+            self._tasks.put(None)
+
+
+def call_within(timeout_s: float, work: Callable[[], Result]) -> Result | None:
+    """Return the result of `work`, or None if it takes longer in real time. It is not stopped, so it must only read."""
+    pool = ThreadPool()
+    future = pool.submit(work)
+    pool.dismiss()
+    return future.result() if wait([future], timeout_s).done else None

@@ -1,14 +1,16 @@
 """Decides whether the schedule on this machine would repair a VM, and says why not. Pure."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from enum import Enum
 from typing import NamedTuple
 
-from homelab.errors import ExitCode
-from homelab.model import TAG_KEEP, K3sFacts, NodeFacts
+from homelab.errors import ExitCode, Problem, join_hints, run_hint
+from homelab.model import DAY_S, TAG_KEEP, K3sFacts, NodeFacts, Severity
+from homelab.model.health import HealthFinding, HealthKind
 from homelab.model.settings import Config
 from homelab.planning.schedule.signs import HELD_STEPS, Scene, ScheduledStep, Sign, list_reasons
 from homelab.runtime.durations import format_rough_duration
+from homelab.runtime.invocation import command
 from homelab.state import vm_notes
 from homelab.state.schedule.last_scheduled_run import ScheduledRun
 
@@ -37,6 +39,11 @@ class Schedule(NamedTuple):
     interval_minutes: int | None = None
     """The interval that follows from the times of a crontab line, which may lack --every."""
     last_run: ScheduledRun | None = None
+
+    def measure_idle_s(self, now: float) -> float:
+        """Return the time since the last run or the installation, whichever is later."""
+        ended_at = self.last_run.ended_at if self.last_run else None
+        return now - max(filter(None, (ended_at, self.installed_at)), default=now)
 
 
 class SelfRepair(NamedTuple):
@@ -69,7 +76,7 @@ def judge(schedule: Schedule, limit: str, now: float, left_out: Sequence[str] = 
     """
     run = schedule.last_run
     minutes = (run and run.interval_minutes) or schedule.interval_minutes or MAX_INTERVAL_MINUTES
-    idle_s = now - max(filter(None, (run and run.ended_at, schedule.installed_at)), default=now)
+    idle_s = schedule.measure_idle_s(now)
     patience_s = 2 * 60 * minutes + LONG_RUN_S
     is_recent = run is not None and abs(now - run.ended_at) <= patience_s
     # Only a scheduler passes --every, and it may be one that homelab cannot see.
@@ -89,6 +96,19 @@ def judge(schedule: Schedule, limit: str, now: float, left_out: Sequence[str] = 
     if limit := run.repair_limit or limit:
         return SelfRepair(State.LIMITED, f"limited: {limit}", schedule)
     return SelfRepair(State.ON, f"on{_describe_exceptions(left_out)}, checked {ago}", schedule)
+
+
+def find_overdue(schedule: Schedule, now: float) -> Iterator[HealthFinding]:
+    """Yield a finding if the schedule has started no run for a day."""
+    idle_s = schedule.measure_idle_s(now)
+    if idle_s > DAY_S:
+        what = f"the schedule has started no run for {format_rough_duration(idle_s)}"
+        cure = join_hints(
+            "Check that its machine stays on, and that its scheduler is running.",
+            run_hint("To see the schedule, run:", command("schedule --show")),
+        )
+        problem = Problem(what, "nothing is repaired, backed up or reported", cure)
+        yield HealthFinding(HealthKind.SCHEDULE_OVERDUE, "schedule", Severity.WARNING, problem)
 
 
 def _describe_exceptions(left_out: Sequence[str]) -> str:

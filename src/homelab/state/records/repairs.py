@@ -1,7 +1,7 @@
 """The journal entries about outages of VMs and their repairs, from which `status` shows the last one."""
 
 from enum import Enum
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from homelab.state.files import DAMAGED
 from homelab.state.journal import DESTROYED, Journal, JournalEntry, find_open
@@ -42,21 +42,26 @@ class Outage(NamedTuple):
 
 def record(journal: Journal, event: str, outage: Outage) -> None:
     """Record that the outage continues, was repaired, or has ended without a repair."""
-    journal.note(event, vm=outage.vm, symptom=outage.symptom.value, since=outage.since, remedy=outage.remedy.value)
+    journal.note(event, **format_outage(outage))
 
 
 def find_open_outage(journal: Journal, vm: str) -> Outage | None:
-    return _parse(find_open(journal, OUTAGE, OUTAGE_REPAIRED, OUTAGE_ENDED, vm=vm))
+    return parse_outage(find_open(journal, OUTAGE, OUTAGE_REPAIRED, OUTAGE_ENDED, vm=vm))
 
 
 def find_last_repair(journal: Journal) -> Outage | None:
     """Return the newest repair, unless the cluster has been destroyed since."""
-    return _parse(find_open(journal, OUTAGE_REPAIRED, DESTROYED))
+    return parse_outage(find_open(journal, OUTAGE_REPAIRED, DESTROYED))
 
 
-def _parse(entry: JournalEntry) -> Outage | None:
+def format_outage(outage: Outage) -> dict[str, Any]:
+    return {"vm": outage.vm, "symptom": outage.symptom.value, "since": outage.since, "remedy": outage.remedy.value}
+
+
+def parse_outage(entry: JournalEntry) -> Outage | None:
+    """Return the outage in an entry, or None if that is empty or damaged."""
     try:
         symptom = Symptom(entry["symptom"])
-        return Outage(str(entry["vm"]), symptom, float(entry["since"]), Remedy(entry["remedy"]), entry["at"])
+        return Outage(str(entry["vm"]), symptom, float(entry["since"]), Remedy(entry["remedy"]), float(entry["at"]))
     except DAMAGED:
         return None

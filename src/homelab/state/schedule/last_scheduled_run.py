@@ -6,9 +6,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from homelab.errors import ExitCode
+from homelab.model.health import HealthFinding
 from homelab.runtime import private_files
 from homelab.state import log_files
 from homelab.state.files import UNREADABLE, read_json
+from homelab.state.schedule.findings import format_findings, parse_findings
 
 
 class ScheduledRun(NamedTuple):
@@ -23,6 +25,7 @@ class ScheduledRun(NamedTuple):
     has_seen_vms: bool = True
     repair_limit: str = ""
     """See RunResult."""
+    open_problems: tuple[HealthFinding, ...] = ()
 
 
 def write(directory: Path, env_id: str, run: ScheduledRun) -> None:
@@ -34,6 +37,7 @@ def write(directory: Path, env_id: str, run: ScheduledRun) -> None:
         "every": run.interval_minutes or 0,
         "has_seen_vms": run.has_seen_vms,
         "repair_limit": run.repair_limit,
+        "open_problems": format_findings(run.open_problems),
     }
     with suppress(OSError):
         log_files.create_directory(directory)
@@ -54,6 +58,7 @@ def read(directory: Path, env_id: str) -> ScheduledRun | None:
             int(fields.get("every", 0)) or None,
             bool(fields.get("has_seen_vms", exit_code in (ExitCode.OK, ExitCode.PARTLY))),
             str(fields.get("repair_limit", "")),
+            parse_findings(fields.get("open_problems", [])),  # since 1.19
         )
     except UNREADABLE:
         return None

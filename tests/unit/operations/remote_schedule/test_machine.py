@@ -12,6 +12,7 @@ import pytest
 from homelab import config
 from homelab.cli import remote_schedule, run_history
 from homelab.cli.app import main
+from homelab.cli.commands.schedule import remote_health
 from homelab.context.schedule_control import PAUSED, REVOKED
 from homelab.errors import Failed, TimedOut
 from homelab.k3s_manager.backup import directory, retention
@@ -206,7 +207,7 @@ def test_logs_shows_the_newest_readable_log_of_both_machines(shell, write_env, c
 
 
 def test_status_names_a_machine_whose_timer_is_gone(write_env):
-    verdict = remote_schedule.judge(config.load(write_env(), Via.AUTO), STATE._replace(is_scheduled=False), NOW)
+    verdict = remote_health.judge(config.load(write_env(), Via.AUTO), STATE._replace(is_scheduled=False), NOW)
 
     assert (verdict.state.value, verdict.text) == ("not-scheduled", "no schedule on me@nas")
 

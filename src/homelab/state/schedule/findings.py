@@ -1,0 +1,46 @@
+"""Health findings as JSON, in the record of a scheduled run and in the answer of a schedule on another machine."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from homelab.errors import Problem
+from homelab.model import Severity
+from homelab.model.health import HealthFinding, HealthKind
+from homelab.model.notice import HEALTH_KINDS
+
+MAX_FINDINGS = 200
+MAX_TEXT_LENGTH = 2000
+
+
+def format_findings(findings: Sequence[HealthFinding]) -> list[dict[str, str]]:
+    return [
+        {
+            "kind": finding.kind.value,
+            "subject": finding.subject,
+            "vm": finding.label,
+            "what": finding.problem.what[:MAX_TEXT_LENGTH],
+            "why": finding.problem.why[:MAX_TEXT_LENGTH],
+            "cure": finding.problem.cure[:MAX_TEXT_LENGTH],
+        }
+        for finding in findings[:MAX_FINDINGS]
+    ]
+
+
+def parse_findings(rows: Sequence[Mapping[str, Any]]) -> tuple[HealthFinding, ...]:
+    """Return the findings as warnings in printable text. Raises one of DAMAGED."""
+    return tuple(map(_parse_finding, rows[:MAX_FINDINGS]))
+
+
+def _parse_finding(row: Mapping[str, Any]) -> HealthFinding:
+    subject = _parse_line(row["subject"])
+    kind = HEALTH_KINDS.get(row["kind"])
+    if kind is None:  # a later version has more checks
+        kind = HealthKind.SCHEDULE_FAILS
+        subject = f"{_parse_line(row['kind'])}/{subject}"
+    cure = "\n".join(map(_parse_line, row["cure"][:MAX_TEXT_LENGTH].split("\n")))
+    problem = Problem(_parse_line(row["what"]), _parse_line(row["why"]), cure)
+    return HealthFinding(kind, subject, Severity.WARNING, problem, label=_parse_line(row["vm"]))
+
+
+def _parse_line(text: str) -> str:
+    return "".join(filter(str.isprintable, text[:MAX_TEXT_LENGTH].replace("\n", " ")))

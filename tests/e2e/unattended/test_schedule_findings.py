@@ -1,0 +1,44 @@
+"""The laptop shows what the schedule on pve1 has found and done."""
+
+import json
+
+from support.scenarios.long_waits import with_sparse_polling
+from support.scenarios.world import NAME
+
+pytestmark = with_sparse_polling
+
+DAY = 24 * 60
+
+
+def test_laptop_shows_failing_backups_lost_alerts_unsent_edits_and_a_schedule_that_has_stopped(quick_start, tmp_path):
+    (tmp_path / "share").mkdir()
+    home = quick_start(SCHEDULE_BACKUP_DIR=tmp_path / "share")
+    (tmp_path / "share").rename(tmp_path / "unmounted")
+    home.receiver.status = 403
+    home.tick(DAY, every=DAY)
+    home.tick(6, every=6)
+
+    status = home.must("status").text
+    assert "the scheduled backup failed" in status
+    assert "After an edit of .env, run:" in status
+    assert "NOTIFY_URL" in status
+
+    home.clock.advance(2 * DAY * 60)
+    home.set(MAX_PARALLEL="2")
+
+    kinds = {finding["kind"] for finding in json.loads(home.must("doctor", "--json").out)["health"]}
+    assert kinds == {"schedule-overdue", "notifications-fail", "schedule-outdated"}
+    assert "does not have your latest edits" in home.must("plan").err
+
+
+def test_status_shows_an_announced_rebuild_until_the_owner_stops_the_vm(quick_start):
+    home = quick_start(HUNG_VM="rebuild")
+    home.break_os("pve3")
+    home.tick(45, every=10)
+
+    status = home.laptop("status")
+
+    assert f"{NAME} is stuck on boot, and will be rebuilt in" in status.out
+    assert ["restart", NAME] not in home.hints(status.text)
+    home.must("stop", NAME, "--yes")
+    assert "will be rebuilt" not in home.laptop("status").text
