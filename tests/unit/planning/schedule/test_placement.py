@@ -1,0 +1,81 @@
+"""Which host is suggested for the schedule, and when its daily backups are at risk."""
+
+import pytest
+
+from homelab.model import Facts, K3sFacts, Verdict
+from homelab.model.proxmox import StorageUsage
+from homelab.model.settings import BackupConfig, Role
+from homelab.planning.schedule import placement
+from support.changes import replace
+from unit.builders import config, k3s_node, node_config, node_facts
+
+ONE, TWO, THREE = map(node_config, (1, 2, 3))
+OFTEN_OFF = node_config(2, is_often_off=True)
+
+
+def servers_on(*numbers, vms=()):
+    return Facts(vms, K3sFacts(True, tuple(k3s_node(f"k3s-vm-pve{number}") for number in numbers)))
+
+
+@pytest.mark.parametrize(
+    ("blocks", "facts", "excluded", "host"),
+    [
+        ([ONE], servers_on(1), [], "pve1"),
+        ([ONE], servers_on(1), ["root@pve1"], ""),
+        ([ONE, TWO], servers_on(1), [], "pve2"),
+        ([ONE, TWO], servers_on(1, 9), [], "pve1"),
+        ([ONE, TWO], servers_on(9, vms=[node_facts(Verdict.HEALTHY, joined_as="k3s-vm-pve9")]), [], "pve2"),
+        ([ONE, OFTEN_OFF], servers_on(1), [], "pve1"),
+        ([ONE, node_config(2, is_enabled=False)], servers_on(1), [], "pve1"),
+        ([ONE, TWO, THREE], servers_on(1, 2, 3), [], "pve1"),
+        ([ONE, TWO, THREE], servers_on(1, 2, 3, vms=[node_facts(Verdict.UNREACHABLE)]), [], "pve2"),
+        ([ONE, OFTEN_OFF, THREE], None, ["pve1"], "pve3"),
+        ([ONE, TWO, THREE], None, [], "pve1"),
+        ([ONE, TWO], None, [], "pve2"),
+        ([ONE, node_config(2, role=Role.SERVER)], None, [], "pve1"),
+    ],
+)
+def test_suggested_host_is_on_and_would_outlive_the_servers(blocks, facts, excluded, host):
+    assert placement.choose_host(config(*blocks), facts, excluded=excluded) == host
+
+
+def test_host_is_suggested_as_env_names_it():
+    assert placement.choose_host(replace(config(ONE), texts={"NODE_1": "192.0.2.1"})) == "192.0.2.1"
+
+
+def test_host_that_is_often_off_gets_a_warning_that_names_another():
+    settings = config(ONE, OFTEN_OFF)
+
+    assert placement.check_uptime(settings, servers_on(1), "pve2").cure.endswith("schedule --on pve1")
+    assert placement.check_uptime(settings, servers_on(1), "pve1") is None
+
+
+@pytest.mark.parametrize(
+    ("machine", "servers", "is_scheduled", "is_at_risk"),
+    [
+        ("pve1", [1], True, True),
+        ("pve1", [1], False, False),
+        ("pve1", [1, 2, 3], True, False),
+        ("pve2", [1], True, False),
+        ("me@nas", [1], True, False),
+    ],
+)
+def test_daily_backups_are_at_risk_only_beside_every_server(machine, servers, is_scheduled, is_at_risk):
+    settings = replace(config(ONE, TWO, THREE), backup=BackupConfig(is_scheduled=is_scheduled))
+
+    assert bool(placement.check_backups(settings, servers_on(*servers), machine, ())) == is_at_risk
+
+
+@pytest.mark.parametrize("other", [TWO, OFTEN_OFF])
+def test_advice_names_only_a_dependable_host_and_a_mounted_share(other):
+    storages = [
+        StorageUsage("pve1", "local", "dir", False, 1, 9),
+        StorageUsage("pve1", "dead", "nfs", True, 0, 0),
+        StorageUsage("pve2", "elsewhere", "nfs", True, 1, 9),
+        StorageUsage("pve1", "nas", "cifs", True, 1, 9),
+    ]
+
+    cure = placement.check_backups(config(ONE, other), servers_on(1), "pve1", storages).cure
+
+    assert "such as /mnt/pve/nas." in cure
+    assert ("--on pve2" in cure) == (other is TWO)
