@@ -5,15 +5,17 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-from homelab.clients.kubeconfig import Credentials
+from homelab.clients.kubeconfig import Credentials, add_context
 from homelab.clients.kubernetes import KubernetesApi, UntrustedServer, build_api_url
 from homelab.errors import FORBIDDEN, UNAUTHORIZED, Failed, HomelabError, Problem, Refused, Unreachable, run_hint
 from homelab.k3s_manager.cluster.parsers import KubeObject, parse_items, parse_nodes, parse_uid
-from homelab.k3s_manager.cluster.server import ServerState
+from homelab.k3s_manager.cluster.server import K3sServer, ServerState
 from homelab.k3s_manager.cluster.server_pool import DataLost, ServerPool
 from homelab.model.settings import K3sConfig
 from homelab.runtime.invocation import command
+from homelab.state.schedule import installation
 
+REJECTED = "k3s rejected the kubeconfig"
 NODES = "/api/v1/nodes"
 KUBE_SYSTEM = "/api/v1/namespaces/kube-system"
 
@@ -75,7 +77,7 @@ class ApiReader:
                 raise
             except Failed as error:
                 if isinstance(error, Refused) and error.status == UNAUTHORIZED and access.certificate_pem:
-                    self.servers.warn(_expiry_warning(access))
+                    self._handle_expiry(access, url)
                     raise
                 failures[address] = error
                 continue
@@ -87,6 +89,15 @@ class ApiReader:
             self._get = partial(api.get, url)
             return address, state
         raise next(iter(failures.values()))
+
+    def _handle_expiry(self, access: Credentials, url: str) -> None:
+        """Warn of a rejected kubeconfig. A schedule on another machine renews its own. Raises Failed."""
+        if not installation.find_own():
+            self.servers.warn(_expiry_warning(access))
+            return
+        why = "its certificate is valid for one year. The schedule renews its own, but yours may have expired too"
+        self.servers.warn(Problem(REJECTED, why, run_hint("To renew yours, run:", command("kubeconfig"))))
+        add_context(access.source, self.servers.ask(K3sServer.kubeconfig).reveal(), url)
 
     def _endpoints(self) -> list[tuple[str, str]]:
         """Return the host and URL of each listed server, followed by those of K3S_SERVER_URL."""
@@ -100,7 +111,7 @@ def _expiry_warning(access: Credentials) -> Problem:
     """Build the warning about a rejected kubeconfig. The run continues over SSH, but the user's kubectl fails too."""
     renew = command("kubeconfig", "--output", shlex.quote(str(access.source)))
     return Problem(
-        "k3s rejected the kubeconfig",
+        REJECTED,
         f"the certificate in {access.source} is valid for one year and may have expired",
         run_hint("To renew it, run:", renew),
     )
