@@ -18,9 +18,9 @@ def format_findings(findings: Sequence[HealthFinding]) -> list[dict[str, str]]:
             "kind": finding.kind.value,
             "subject": finding.subject,
             "vm": finding.label,
-            "what": finding.problem.what[:MAX_TEXT_LENGTH],
-            "why": finding.problem.why[:MAX_TEXT_LENGTH],
-            "cure": finding.problem.cure[:MAX_TEXT_LENGTH],
+            "what": finding.problem.what,
+            "why": finding.problem.why,
+            "cure": finding.problem.cure,
         }
         for finding in findings[:MAX_FINDINGS]
     ]
