@@ -49,7 +49,7 @@ class RunLog(logging.Handler):
 
     def _add(self, record: logging.LogRecord) -> None:
         if record.name == activity.changes.name:
-            self._keep(self._kind)
+            self._keep(self._kind + getattr(record, "log_suffix", ""))
             return
         entry = self._format_entry(record)
         size = len(entry.encode())

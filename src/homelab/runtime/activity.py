@@ -24,9 +24,9 @@ _requests = logging.getLogger("homelab.requests")
 _request_numbers = itertools.count(1)
 
 
-def mark_change() -> None:
-    """Note that the run is changing something. From now on its log is written to disk."""
-    changes.info("change")
+def mark_change(log_suffix: str = "") -> None:
+    """Note that the run is changing something. From now on its log is written to disk. The first call names that."""
+    changes.info("change", extra={"log_suffix": log_suffix})
 
 
 @dataclass(slots=True)

@@ -23,7 +23,7 @@ class LogFile(NamedTuple):
     modified_at: float
     path: Path
     kind: str
-    """The command, or `cron`. It ends in `-unchanged` if the run failed without changing anything."""
+    """The command, `cron`, or `cron-backup`. It ends in `-unchanged` if the run failed without changing anything."""
 
 
 def create(directory: Path, started: str, kind: str) -> tuple[Path, BinaryIO]:
@@ -60,10 +60,16 @@ def list_logs(directory: Path) -> list[LogFile]:
     """Return the logs, oldest first. Raise OSError if the directory exists but cannot be read."""
     logs = []
     for path in directory.iterdir() if directory.exists() else ():
-        if match := _NAME.fullmatch(path.name):
+        if kind := parse_kind(path):
             with suppress(FileNotFoundError):  # another run has just deleted it
-                logs.append(LogFile(path.stat().st_mtime, path, match["kind"]))
+                logs.append(LogFile(path.stat().st_mtime, path, kind))
     return sorted(logs)
+
+
+def parse_kind(path: Path) -> str:
+    """Return the kind of a log, or "" if this is not the name of one."""
+    match = _NAME.fullmatch(path.name)
+    return match["kind"] if match else ""
 
 
 def read(path: Path) -> str:

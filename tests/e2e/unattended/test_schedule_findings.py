@@ -42,3 +42,20 @@ def test_status_shows_an_announced_rebuild_until_the_owner_stops_the_vm(quick_st
     assert ["restart", NAME] not in home.hints(status.text)
     home.must("stop", NAME, "--yes")
     assert "will be rebuilt" not in home.laptop("status").text
+
+
+def test_repair_is_found_after_a_daily_backup_and_remembered_when_its_machine_is_dead(quick_start):
+    home = quick_start(on="me@nas")
+    home.crash("pve3")
+    home.tick()
+    home.tick(DAY + 2, every=DAY + 2)
+    home.kill_host("nas")
+    assert "Last repair  unknown" in home.must("status").out
+    assert "cannot tell whether the schedule has your latest edits" in home.must("plan").err
+    home.revive_host("nas")
+
+    assert "status/start" in home.must("logs", "cron").out
+
+    home.must("schedule", "--show")
+    home.kill_host("nas")
+    assert f"{NAME} went down" in home.must("status").out

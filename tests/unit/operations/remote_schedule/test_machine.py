@@ -1,7 +1,6 @@
 """What the owner's computer makes of the answers of the schedule's machine."""
 
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -10,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from homelab import config
-from homelab.cli import remote_schedule, run_history
+from homelab.cli import remote_schedule
 from homelab.cli.app import main
 from homelab.cli.commands.schedule import remote_health
 from homelab.context.schedule_control import PAUSED, REVOKED
@@ -18,11 +17,10 @@ from homelab.errors import Failed, TimedOut
 from homelab.k3s_manager.backup import directory, retention
 from homelab.model import DAY_S
 from homelab.model.settings import Via
-from homelab.operations.remote_schedule import exchange, launcher, protocol
+from homelab.operations.remote_schedule import backups, launcher, protocol
 from homelab.operations.remote_schedule.machine import BOOTSTRAP, Machine, connect
 from homelab.report import Report
 from homelab.runtime.clock import SystemClock
-from homelab.state import log_files
 from homelab.state.records.repairs import Outage, Remedy, Symptom
 from homelab.state.schedule.installation import Receipt
 from homelab.state.schedule.last_scheduled_run import ScheduledRun
@@ -165,10 +163,10 @@ def test_only_a_complete_backup_displaces_old_ones(
     for path in old:
         path.touch()
     new = series.path_at(NOW - age_days * DAY_S)
-    monkeypatch.setattr(exchange, "MAX_BACKUP_BYTES", 10)
+    monkeypatch.setattr(backups, "MAX_BACKUP_BYTES", 10)
     shell.answer(content, code)
 
-    exchange.fetch_backup(settings, machine, STATE._replace(backup=f"../../{new.name}"), Report())
+    backups.fetch_backup(settings, machine, STATE._replace(backup=f"../../{new.name}"), Report())
 
     assert set(series.directory.iterdir()) == ({new, *old[:-1]} if is_fetched else set(old))
 
@@ -191,19 +189,6 @@ def test_show_says_how_the_schedule_differs(shell, write_env, capsys, changes, l
     main(["--env", str(write_env(line, "NOTIFY_URL=https://ntfy.example/x")), "schedule", "--show"], clock=CLOCK)
 
     assert words in "".join(capsys.readouterr())
-
-
-@pytest.mark.parametrize(("age_s", "code", "shown"), [(5, 0, "remote"), (50, 0, "local"), (5, 1, "local")])
-def test_logs_shows_the_newest_readable_log_of_both_machines(shell, write_env, capsys, age_s, code, shown):
-    path, file = log_files.create(run_history.logs_dir(), "2027-01-01T00-00-00", "run")
-    with file:
-        file.write(b"local")
-    os.utime(path, (NOW - 10, NOW - 10))
-    shell.answer_state(NOW, logged_at=NOW - age_s)
-    shell.answer("remote", code)
-
-    assert main(["--env", str(write_env()), "logs"], clock=CLOCK) == 0
-    assert capsys.readouterr().out == f"{shown}\n"
 
 
 def test_status_names_a_machine_whose_timer_is_gone(write_env):
