@@ -147,3 +147,10 @@ def test_credentials_that_tls_cannot_read_are_reported_without_a_passphrase_prom
         with pytest.raises(HomelabError) as refused:
             KubernetesApi(access).get("https://127.0.0.1:1", PATH)
         assert str(refused.value) == ("cannot use the kubeconfig kubeconfig: it contains an invalid certificate or key")
+
+
+def test_response_beyond_the_limit_is_dropped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(kubernetes, "MAX_RESPONSE_BYTES", 5)
+
+    with https_server(tmp_path, ok) as server, pytest.raises(Undecided, match="is larger than"):
+        KubernetesApi(with_token(server)).get(url(server), PATH)

@@ -137,6 +137,15 @@ def test_output_on_both_streams_beyond_the_window_is_read_whole(shell: Shell) ->
     assert (result.exit_code, len(result.stdout), len(result.stderr)) == (0, BIG, BIG)
 
 
+def test_output_beyond_the_limit_ends_only_that_command(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("homelab.clients.ssh.shell.MAX_STDOUT_BYTES", 100)
+
+    with pytest.raises(Undecided, match="printed more than"):
+        shell.run(["echo", "x" * 101])
+
+    assert shell.run(["echo", "x"]).exit_code == 0
+
+
 def test_large_input_is_streamed(shell: Shell) -> None:
     assert shell.run(["count"], stdin=io.BytesIO(b"x" * BIG), timeout_s=20).stdout == str(BIG)
     assert shell.run(["count"], stdin=b"").stdout == "0"

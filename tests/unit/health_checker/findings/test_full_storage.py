@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from unittest.mock import Mock
+
 import pytest
 
 from homelab.clients.proxmox.parsers import parse_backup_jobs
 from homelab.health_checker.findings.full_storage import find_full_storages
 from homelab.model import GIB
 from homelab.model.proxmox import StorageUsage
-from unit.builders import vm
+from homelab.model.settings import ScheduleConfig
+from support.remote_schedule import KEY
+from unit.builders import config, node_config, vm
 from unit.surveys import survey_of
 
 
@@ -58,3 +63,25 @@ def test_backup_storage_is_reported_only_if_a_job_saves_these_vms_there(job, cou
     jobs = [{"id": "nightly", "vmid": "107", "storage": "nas", **job}]
 
     assert len(find_warnings([usage(99, 100)._replace(name="nas")], [vm()], jobs)) == count
+
+
+def survey_with_schedule(machine):
+    survey = survey_of()
+    survey.context.config = replace(config(node_config(1), node_config(2)), schedule=ScheduleConfig(machine, KEY))
+    survey.context.result.storages = [usage(95, 100, "dir")._replace(name="local")]
+    return survey
+
+
+@pytest.mark.parametrize(("machine", "subjects"), [("pve1", ["pve1/local"]), ("pve2", []), ("me@nas", []), (None, [])])
+def test_root_disk_is_watched_on_the_host_of_the_schedule(machine, subjects):
+    assert [finding.subject for finding in find_full_storages(survey_with_schedule(machine))] == subjects
+
+
+@pytest.mark.parametrize(
+    ("free_bytes", "said"), [(GIB, []), (GIB - 1, ["the disk of me@nas has less than 1 GiB free"])]
+)
+def test_schedule_measures_its_own_disk(tmp_path, monkeypatch, free_bytes, said):
+    monkeypatch.setenv("HOMELAB_SCHEDULE_DIR", str(tmp_path))
+    monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(free=free_bytes))
+
+    assert [finding.problem.what for finding in find_full_storages(survey_with_schedule("me@nas"))] == said

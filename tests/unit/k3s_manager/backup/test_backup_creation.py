@@ -11,7 +11,7 @@ from homelab.k3s_manager.backup import archive, create, directory, retention
 from homelab.k3s_manager.backup.create import BackupWriter
 from homelab.k3s_manager.backup.node_files import NodeFiles
 from homelab.k3s_manager.backup.safety import take_safety_backup
-from homelab.model import DAY_S, Action, Facts, K3sFacts, KnownServer, Plan, Status
+from homelab.model import DAY_S, GIB, MIB, Action, Facts, K3sFacts, KnownServer, Plan, Status
 from homelab.model.settings import BackupConfig, Secret
 from homelab.operations.backup import workflow
 from homelab.report import Report
@@ -70,6 +70,33 @@ def with_nodes(*nodes):
 
 
 # --- writing ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_share_full", [False, True])
+def test_backup_fails_before_it_fills_either_disk(context, share, monkeypatch, is_share_full):
+    free_bytes = {share if is_share_full else context.state_dir: 512 * MIB + len(SNAPSHOT) - 1}
+    monkeypatch.setattr("shutil.disk_usage", lambda path: Mock(total=99 * GIB, free=free_bytes.get(path, GIB)))
+
+    with pytest.raises(Failed, match="less than 512 MiB of disk space would be left"):
+        BackupWriter(context, FACTS, CLUSTER).take()
+
+    assert not any(share.iterdir())
+
+
+@pytest.mark.parametrize("size_bytes", [0, 100 * MIB], ids=["unknown", "small"])
+def test_empty_disk_takes_a_backup_whatever_its_size(context, monkeypatch, size_bytes):
+    monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(total=size_bytes, free=size_bytes))
+
+    path, _ = BackupWriter(context, FACTS, CLUSTER).take()
+
+    assert path.exists()
+
+
+def test_download_ends_at_the_size_that_a_restore_accepts(context, monkeypatch):
+    monkeypatch.setattr(archive, "MAX_DATABASE_BYTES", len(SNAPSHOT) - 1)
+
+    with pytest.raises(Failed, match="cannot back up this cluster: its database is larger than"):
+        BackupWriter(context, FACTS, CLUSTER).take()
 
 
 def test_incomplete_snapshot_is_discarded_and_expires_no_older_backup(context, share, monkeypatch):
