@@ -50,7 +50,7 @@ def test_output_of_pveum_that_is_not_json_is_never_shown():
     root = Mock(Shell, where="pve1", run=Mock(return_value=CommandResult(0, "secret", "")))
 
     with pytest.raises(Failed, match=r"on pve1: it is not JSON$"):
-        schedule_tokens.list_schedules(root)
+        schedule_tokens.is_listed(root, "root@pam", NAME)
 
 
 def test_key_is_added_to_and_removed_from_a_server_outside_proxmox(lab, context):
@@ -66,7 +66,9 @@ def test_key_is_added_to_and_removed_from_a_server_outside_proxmox(lab, context)
 
 
 def test_only_trusted_host_keys_are_collected(lab, context):
-    names = " ".join(access.collect_host_keys(with_settings(context, fallback_addresses=("unknown.invalid",))))
+    facts = VMHealthChecker(context, K3sManager(context)).observe()
+
+    names = " ".join(access.collect_host_keys(with_settings(context, fallback_addresses=("unknown.invalid",)), facts))
 
     assert (lab.network.node(3) in names, "unknown" in names) == (True, False)
 

@@ -46,12 +46,12 @@ class AlwaysOn:
         """Start a scheduled run."""
         return self.homelab(self.root, ["--cron", *options])
 
-    def homelab(self, root, words, stdin=b""):
+    def homelab(self, root, words, stdin=b"", suffix=""):
         out, err = io.StringIO(), io.StringIO()
         with pytest.MonkeyPatch.context() as patch, redirect_stdout(out), redirect_stderr(err), use_env_file(None):
             for name in list(os.environ):
                 patch.delenv(name)
-            for name, value in (self.account | launcher.list_variables(root)).items():
+            for name, value in (self.account | launcher.list_variables(root, suffix)).items():
                 patch.setenv(name, value)
             patch.chdir(self.home)
             patch.setattr("sys.stdin", io.StringIO(stdin.decode()))
@@ -66,26 +66,32 @@ class AlwaysOn:
         self.commands.append(words)
         self.before(words)
         if words[0] == "cat":
-            write(Path(words[-1]).read_bytes())
+            write((self.home / words[-1]).read_bytes())
         elif words[0] == "python3":
-            write(self.mac.encode())
-            self._launch(words[-2], self.home / words[-1])
+            write(self._launch(words[-2], self.home / words[-1], stdin[int(words[-3]) :]).encode())
         elif (self.home / words[0]).exists():
-            run = self.homelab((self.home / words[0]).parent, words[1:], stdin)
+            run = self.homelab((self.home / words[0]).parent, words[1:], stdin, Path(words[0]).suffix)
             write(run.out.encode())
             return CommandResult(run.exit_code, "", run.err)
         else:
             return CommandResult(127, "", "No such file or directory")
         return CommandResult(0, "", "")
 
-    def _launch(self, action, root):
+    def _launch(self, action, root, content):
+        def call(words):
+            return 0 if words[0] == "sync" else self.homelab(root, words[1:]).exit_code
+
+        if action == "macs":
+            return self.mac
         if action == "install":
             root.mkdir(parents=True, exist_ok=True)
-            (root / launcher.SCRIPT).touch()
-        elif action == "remove":
-            with pytest.MonkeyPatch.context() as patch:
-                patch.setattr("subprocess.call", lambda words: self.homelab(root, words[1:]).exit_code)
-                launcher.remove(root)
+            (root / f"{launcher.SCRIPT}{launcher.TRIAL_SUFFIX}").write_bytes(content)
+            return ""
+        with pytest.MonkeyPatch.context() as patch, redirect_stdout(io.StringIO()) as out:
+            patch.setattr("subprocess.call", call)
+            patch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(content)))
+            launcher.main(action, str(root))
+        return out.getvalue()
 
 
 def connect_machines(by_name, patch):
@@ -101,7 +107,7 @@ def connect_machines(by_name, patch):
 
 @pytest.fixture
 def machines(tmp_path, shared_clock, monkeypatch):
-    """The machines USER@nas, USER@pi and pve1."""
-    by_name = {name: AlwaysOn(tmp_path / name, shared_clock) for name in ("nas", "pi", "pve1")}
+    """The machines USER@nas, USER@pi and the three hosts."""
+    by_name = {name: AlwaysOn(tmp_path / name, shared_clock) for name in ("nas", "pi", "pve1", "pve2", "pve3")}
     connect_machines(by_name, monkeypatch)
     return by_name

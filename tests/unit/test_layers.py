@@ -49,7 +49,7 @@ ALLOWED_LIBRARIES: dict[str, frozenset[str]] = {
     "operations.remote_schedule.launcher": FILES,
     "operations.remote_schedule.machine": frozenset({"os"}),
     "operations.remote_schedule.program": frozenset({"io"}),
-    "operations.remote_schedule.settings_copy": frozenset({"os"}),
+    "operations.remote_schedule.settings_copy": frozenset({"io", "os"}),
     "report.report": FILES,
     "report.terminal": FILES,
     "runtime.activity": TIME,

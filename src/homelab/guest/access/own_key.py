@@ -5,12 +5,14 @@ import logging
 from homelab.clients.ssh import authorized_keys
 from homelab.clients.ssh.private_keys import find_login_keys
 from homelab.context import Context
-from homelab.errors import Failed
+from homelab.errors import Failed, Problem, run_hint
 from homelab.guest.access.qemu_agent import GuestAgentShell
 from homelab.model import TAG_UNFINISHED, VmFacts, public_keys
 from homelab.model.settings import Config
 from homelab.runtime import activity
+from homelab.runtime.invocation import command
 from homelab.state import vm_notes
+from homelab.state.schedule import installation
 
 logger = logging.getLogger(__name__)
 
@@ -27,11 +29,20 @@ def authorize_own_key(context: Context, vm: VmFacts, user: str, address: str) ->
         agent = GuestAgentShell(context.pve, vm.node, vm.vmid)
         if keys and authorized_keys.add_keys(agent, user, map(public_keys.mark_as_added, keys)):
             activity.mark_change()
-            context.report.note(f"{vm.config.name} refused the SSH key of this machine, so homelab has added it")
+            _report_added_key(context, vm.config.name)
     except Failed as error:
         logger.info("cannot add the SSH key of this machine to %s: %s", vm.title, error)
         return False
     return bool(keys)
+
+
+def _report_added_key(context: Context, vm_name: str) -> None:
+    if installation.find_own():  # the owner may have removed the key on purpose
+        what = f"{vm_name} refused the SSH key of the schedule, so the schedule has added it"
+        cure = run_hint("If the schedule should no longer have access, run:", command("schedule --off"))
+        context.report.warn(Problem(what, cure=cure))
+    else:
+        context.report.note(f"{vm_name} refused the SSH key of this machine, so homelab has added it")
 
 
 def _may_add_key(config: Config, vm: VmFacts, user: str) -> bool:

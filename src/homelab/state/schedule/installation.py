@@ -39,6 +39,11 @@ def find_own() -> Path | None:
     return Path(directory) if directory else None
 
 
+def get_trial_suffix() -> str:
+    """Return the suffix of the settings and the receipt of a version that is on trial, and otherwise ""."""
+    return os.environ.get("HOMELAB_SCHEDULE_SUFFIX", "")
+
+
 def format_receipt(receipt: Receipt) -> dict[str, object]:
     return {
         "sender": receipt.sender,
@@ -62,7 +67,7 @@ def parse_receipt(fields: Mapping[str, Any]) -> Receipt:
 
 def write_receipt(root: Path, receipt: Receipt, owner_texts: Mapping[str, str]) -> None:
     """Store the receipt, and the owner's settings without their secrets. Raises Failed."""
-    write_json(root / RECEIPT_FILE, {**format_receipt(receipt), "owner_texts": dict(owner_texts)})
+    write_json(_locate_new_receipt(root), {**format_receipt(receipt), "owner_texts": dict(owner_texts)})
 
 
 def read_receipt(root: Path) -> Receipt:
@@ -76,6 +81,10 @@ def read_owner_texts() -> dict[str, str]:
     """Return the settings with the owner's paths, which are those that a backup needs. Elsewhere, return none."""
     root = find_own()
     try:
-        return dict(read_json(root / RECEIPT_FILE)["owner_texts"]) if root else {}
+        return dict(read_json(_locate_new_receipt(root))["owner_texts"]) if root else {}
     except UNREADABLE:
         return {}
+
+
+def _locate_new_receipt(root: Path) -> Path:
+    return root / f"{RECEIPT_FILE}{get_trial_suffix()}"

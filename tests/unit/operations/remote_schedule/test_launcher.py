@@ -41,11 +41,17 @@ def root(tmp_path, monkeypatch):
     monkeypatch.setattr(launcher, "NEEDED_MIB", 0)
     monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=io.BytesIO(pack())))
     launcher.main("install", "own")
+    launcher.main("accept", "own")
     return tmp_path / "own"
 
 
-def run(root):
-    return subprocess.check_output([root / "homelab"], text=True).strip()
+def update_to(root, archive):
+    launcher.install(root, archive)
+    launcher.end_trial(root, has_passed=True)
+
+
+def run(root, script="homelab"):
+    return subprocess.check_output([root / script], text=True).strip()
 
 
 def test_update_keeps_the_previous_program_only_while_a_run_uses_it(root):
@@ -53,10 +59,10 @@ def test_update_keeps_the_previous_program_only_while_a_run_uses_it(root):
     (root / "staging/left-by-a-killed-installation").mkdir(parents=True)
     with (root / "in-use").open() as lock:
         fcntl.flock(lock, fcntl.LOCK_SH)
-        launcher.install(root, update)
+        update_to(root, update)
     assert (run(root), len(list(root.glob("program-*")))) == ("second", 2)
 
-    launcher.install(root, update)
+    update_to(root, update)
 
     assert (len(list(root.glob("program-*"))), (root / "staging").exists()) == (1, False)
     assert root.stat().st_mode & 0o077 == 0
@@ -112,7 +118,7 @@ def test_removal_keeps_only_the_backups(root, monkeypatch):
 
 
 def test_files_stay_if_the_timer_cannot_be_removed(root):
-    launcher.install(root, pack("sys.exit('--off' in sys.argv)"))
+    update_to(root, pack("sys.exit('--off' in sys.argv)"))
 
     with pytest.raises(SystemExit):
         launcher.remove(root)
