@@ -110,6 +110,24 @@ async def backup_job(site: Site, node: str, seconds: float = 600.0, vmids: str =
     site.repairs.append(lambda: workers.cut_off(site.world, task))
 
 
+@FAULTS.add("bulk-shutdown")
+async def bulk_shutdown(site: Site, node: str, seconds: float = 180.0) -> None:
+    """A node shuts down all of its guests, as it does before a reboot. The slowest of them takes `seconds`."""
+    world = site.world
+    if node not in world.nodes:
+        raise UnknownChoice(f"no node {node!r}; there are: {', '.join(world.nodes)}")
+    job = workers.Job(world.nodes[node], "stopall", "", Caller("root@pam"))
+
+    async def work(_task: Task) -> workers.Steps:
+        for vm in [vm for vm in world.vms.values() if vm.node == node and vm.is_running]:
+            asked = {"vmid": str(vm.vmid), "timeout": "180", "forceStop": "1"}
+            await power.shutdown(world, job.node, asked, job.caller)
+        yield float(seconds)
+
+    task = world.tasks[await workers.begin(world, job, work)]
+    site.repairs.append(lambda: workers.cut_off(world, task))
+
+
 @FAULTS.add("backup-begins")
 async def backup_begins(site: Site, vmid: int) -> None:
     """Proxmox starts to back up a VM to `local`, and locks the VM meanwhile. Use slow-tasks to prolong the backup."""

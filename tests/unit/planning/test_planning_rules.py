@@ -16,6 +16,7 @@ from unit.builders import (
     PAUSED,
     STOPPED,
     config,
+    facts,
     k3s_node,
     node_facts,
     node_plan,
@@ -69,6 +70,16 @@ def test_vm_with_autostart_is_left_to_start_on_a_freshly_booted_host(power: Powe
 @pytest.mark.parametrize("power", [JUST_BOOTED, NO_UPTIME], ids=["8-minutes", "unread"])
 def test_vm_without_autostart_is_started_and_not_deleted_on_a_freshly_booted_host(power: PowerHistory) -> None:
     decided = plan_of(stopped(values={"onboot": "0"}, power=power))
+
+    assert (decided.action, decided.problem) == (Action.START, None)
+
+
+@pytest.mark.parametrize("is_unattended", [True, False])
+def test_vm_that_crashes_after_its_autostart_is_started_on_a_freshly_booted_host(is_unattended: bool) -> None:
+    crashed = stopped(power=replace(JUST_BOOTED, last_vm_start_time=JUST_BOOTED.host_boot_time + 30))
+    settings = replace(config(), request=Request(is_unattended=is_unattended))
+
+    (decided,) = plan(settings, facts(crashed)).nodes
 
     assert (decided.action, decided.problem) == (Action.START, None)
 

@@ -22,7 +22,7 @@ class Condition(Enum):
     DOWN = "down"
     """Counts from the announcement of its rebuild."""
     AWAY = "away"
-    """Its host is unreachable or still booting, or it is off during a Proxmox backup."""
+    """Its host is unreachable, shutting down or still booting, or it is off during a Proxmox backup."""
 
 
 def is_frequent(interval_minutes: int | None) -> bool:
@@ -35,7 +35,8 @@ def find_condition(node: NodePlan) -> Condition | None:
     facts = node.facts
     is_unreachable = facts.verdict is Verdict.UNREACHABLE or facts.unreachable_host != ""
     is_in_backup = facts.verdict is Verdict.UNKNOWN and facts.vm is not None and facts.vm.status.lock == "backup"
-    if is_unreachable or is_in_backup or (node.rule is Rule.GRACE and not node.is_write):
+    is_host_rebooting = facts.power.is_host_stopping or (node.rule is Rule.GRACE and not node.is_write)
+    if is_unreachable or is_in_backup or is_host_rebooting:
         return Condition.AWAY
     if facts.verdict is Verdict.ABSENT:
         return Condition.MISSING

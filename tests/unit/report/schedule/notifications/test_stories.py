@@ -60,6 +60,7 @@ def test_dead_host_is_told_with_its_effect_on_the_cluster():
         "The cluster still works, but would not survive the loss of another server: 2 of 3 nodes are Ready.",
         "homelab has changed nothing, and keeps checking.",
         "Check the power and the network of pve3.",
+        "If you often switch it off, set NODE_OFTEN_OFF_3=1 in .env.",
         DETAILS,
     ]
 
