@@ -1,32 +1,29 @@
-"""Simulate a week of scheduled runs, and check what they do and send.
+"""Simulate a week of scheduled runs on a Proxmox host, and check what they do and send.
 
-The quiet week has nightly Proxmox backups, two reboots of hosts, and a VM that is stopped on purpose for a day. The
-troubled week adds a VM that its owner restores in Proxmox, automatic renewals, and a VM that cannot start for two days.
-The slow week adds to the quiet one, in three of its nights, a slow boot and two kinds of stalled storage.
+Every week has nightly Proxmox backups, short power cuts of hosts, and a VM that is stopped on purpose for a day. The
+quiet week follows the quick start, and must send no urgent message. Its backups stop the VMs, and its owner reboots
+every host and a VM, and does the README's test, each day at another offset from the schedule. The other weeks have a
+server and two agents. The troubled week adds a VM that its owner restores in Proxmox, automatic renewals, and a VM that
+cannot start for two days. The slow week adds, in three of its nights, a slow boot and two kinds of stalled storage.
 """
 
 import argparse
 import re
-import subprocess
 import sys
-import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import pairwise, product
 from pathlib import Path
 from typing import NamedTuple
-from unittest.mock import patch
 
-from bench.common.runs import run_homelab
+from bench.common.household import back_up_in_stop_mode, open_home, wait_until
 from homelab.cli.commands.schedule.interval import DEFAULT_MINUTES
-from pvelab.lab import Lab, LabSpec, Request
+from pvelab.lab import Request
 from pvelab.proxmox.state import Task
-from support.clock import SteppingClock
-from support.homes import with_imports
-from support.quiet_ssh import asking_ssh_once, leave_empty_packets_unsent, leave_packets_unlogged
-from support.scenarios.messages import Message, Receiver, receiving
+from support.quick_start import QuickStart
+from support.scenarios.messages import Message
 from support.scenarios.world import NAME, all_ready
 
 # All times are minutes since 02:00 on the first day, when the window for renewals opens.
@@ -41,8 +38,20 @@ BLOCKED_QEMU = range(135, 160)
 RECOVERY_MINUTES = 3
 POWER_CUTS = ("/status/stop", "/status/shutdown", "/status/reset", "/status/reboot")
 VMS = {"pve1": 100, "pve2": 101, "pve3": 102}
+STOP = range(2 * DAY + 601, 3 * DAY + 601)
+OFFSETS_S = (90, 5, 50, 25, 70, 115, 45)
+"""How long after a scheduled run the quiet week's events begin on each day."""
+CHORES_BEGIN = 1000
+CHORE_MINUTES = 20
+DENSE_MINUTES = 12
 
-Event = tuple[int, Callable[[], object]]
+
+class Event(NamedTuple):
+    """Something that happens to the home. It waits for the end of a run, unless it can interrupt one."""
+
+    minute: float
+    happen: Callable[[], object]
+    can_interrupt: bool = False
 
 
 class Run(NamedTuple):
@@ -50,6 +59,7 @@ class Run(NamedTuple):
 
     minute: int
     messages: list[Message]
+    has_failed: bool
     has_failed_ping: bool
     writes: list[Request]
     has_renewed: bool
@@ -69,78 +79,92 @@ class Count(NamedTuple):
 
 
 class Week:
-    """A server and two agents, their owner and their schedule."""
+    """A cluster, its owner and its schedule."""
 
-    def __init__(
-        self,
-        lab: Lab,
-        clock: SteppingClock,
-        home: Path,
-        receiver: Receiver,
-        *,
-        is_troubled: bool,
-        is_slow: bool = False,
-        virtual_ip: str | None = None,
-    ) -> None:
-        self.lab = lab
-        self.clock = clock
+    def __init__(self, home: QuickStart, kind: str, *, is_sparse: bool = False, virtual_ip: str | None = None) -> None:
         self.home = home
-        self.receiver = receiver
-        self.is_troubled = is_troubled
-        self.is_slow = is_slow
+        self.lab = home.lab
+        self.clock = home.clock
+        self.hosts = [node.name for node in self.lab.spec.nodes]
+        self.is_quiet = kind == "quiet"
+        self.is_troubled = kind == "troubled"
+        self.is_slow = kind == "slow"
+        self.is_sparse = is_sparse
         self.virtual_ip = virtual_ip
+        self.schedule_host = "pve1" if self.is_quiet else "pve2"
         self.interval = DEFAULT_MINUTES
+        self.self_test_count = 0
         self.runs: list[Run] = []
 
     def play(self, minutes: range, on_run: Callable[[Run], None] = lambda _: None) -> None:
         """Play these minutes of the week. As with a real timer, a run is left out while another is in progress."""
         self.interval = minutes.step
-        self.lab.reset("self-founded", servers=1)
-        url = self.receiver.url
-        hung_vm = "rebuild" if self.is_slow else None  # the value with which a mistake would cost the most
-        self.lab.write_env(
-            self.home / ".env",
-            NOTIFY_URL=f"{url}/notify",
-            PING_URL=f"{url}/ping",
-            HUNG_VM=hung_vm,
-            K3S_VIP=self.virtual_ip,
-        )
-        if self.virtual_ip:
-            run_homelab(self.home, self.clock, "--yes")
+        self._set_up()
         local = time.localtime(self.clock.now())
         self.clock.advance(60 * ((120 + minutes.start - 60 * local.tm_hour - local.tm_min) % DAY))
         began_at = self.clock.now() - 60 * minutes.start
-        events = [event for event in self._list_events() if minutes.start <= event[0] < minutes.stop]
-        for minute, happen in sorted([*events, *((minute, None) for minute in minutes)], key=lambda event: event[0]):
+        events = [event for event in self._list_events() if minutes.start <= event.minute < minutes.stop]
+        steps = []
+        for event in events:
+            if event.can_interrupt:
+                self.lab.later(60 * (event.minute - minutes.start), event.happen)
+            else:
+                steps.append((event.minute, event.happen))
+        for minute, happen in sorted([*steps, *((minute, None) for minute in minutes)], key=lambda step: step[0]):
+            if not happen and self._is_left_out(minute, events):
+                continue
             is_late = self.clock.now() > began_at + 60 * minute
-            while (left_s := began_at + 60 * minute - self.clock.now()) > 0:
-                self.clock.advance(min(left_s, 10))  # in steps, because each stage of a boot schedules the next
+            wait_until(self.clock, began_at + 60 * minute)
             if happen:
                 happen()
-            elif not is_late:
+            elif not is_late and not self.home.is_dead(self.schedule_host):
                 self.runs.append(self._run(minute))
                 on_run(self.runs[-1])
 
+    def _set_up(self) -> None:
+        home = self.home
+        ping_url = f"{home.receiver.url}/ping"
+        if self.is_quiet:
+            home.create(on="", PING_URL=ping_url)
+        else:
+            self.lab.reset("self-founded", servers=1)
+            hung_vm = "rebuild" if self.is_slow else None  # the value with which a mistake would cost the most
+            home.start_from(None, on="", PING_URL=ping_url, HUNG_VM=hung_vm)
+        if self.virtual_ip:
+            home.set(K3S_VIP=self.virtual_ip)
+            home.must("--yes")
+        home.must("schedule", "--on", self.schedule_host, "--every", self.interval, "--yes")
+        home.taken()
+
+    def _is_left_out(self, minute: int, events: Sequence[Event]) -> bool:
+        """Return whether a sparse week skips this run, because all is well and nothing is happening."""
+        if not self.is_sparse or minute % 60 == 0 or (self.runs and self.runs[-1].has_failed):
+            return False
+        return not any(-self.interval <= minute - event.minute <= DENSE_MINUTES for event in events)
+
     def _list_events(self) -> list[Event]:
-        lab = self.lab
-        quiet: list[Event] = [
-            *((day * DAY + 4, self._begin_backups) for day in range(7)),
-            (14, partial(lab.fault, "node-down", node="pve1")),
-            (23, lab.clear_faults),
-            (904, partial(lab.fault, "node-down", node="pve3")),
-            (916, lab.clear_faults),  # before the new image appears, because this would withdraw it
-            (2 * DAY + 601, partial(run_homelab, self.home, self.clock, "stop", "pve2", "--yes")),
-            (3 * DAY + 601, partial(run_homelab, self.home, self.clock, "start", "pve2")),
+        home, lab = self.home, self.lab
+        stopped = self.hosts[len(self.hosts) // 2]
+        events = [
+            Event(14, partial(home.kill_host, "pve1")),
+            Event(23, partial(home.revive_host, "pve1")),
+            Event(904, partial(home.kill_host, self.hosts[-1])),
+            Event(916, partial(home.revive_host, self.hosts[-1])),
+            Event(STOP.start, partial(home.must, "stop", stopped, "--yes")),
+            Event(STOP.stop, partial(home.must, "start", stopped)),
         ]
-        troubles: list[Event] = [
-            (RESTORE.start, partial(lab.shell, "pve3", "qm stop 102 && qm destroy 102")),
-            (RESTORE.stop, self._restore_vm),
-            (DAY - 1, self._turn_on_renewal),
-            (FAILING_START.start, partial(lab.fault, "task-fails", kind="qmstart")),
-            (FAILING_START.start, partial(lab.power_off, 102)),
-            (FAILING_START.stop, lab.clear_faults),
+        if self.is_quiet:
+            return events + [event for day in range(7) for event in self._list_chores(day)]
+        events += [Event(day * DAY + 4, self._begin_backups) for day in range(7)]
+        troubles = [
+            Event(RESTORE.start, partial(lab.shell, "pve3", "qm stop 102 && qm destroy 102")),
+            Event(RESTORE.stop, self._restore_vm),
+            Event(DAY - 1, self._turn_on_renewal),
+            Event(FAILING_START.start, partial(lab.fault, "task-fails", kind="qmstart")),
+            Event(FAILING_START.start, partial(lab.power_off, 102)),
+            Event(FAILING_START.stop, lab.clear_faults),
         ]
-        delays: list[Event] = [
+        delays = [
             (SLOW_BOOT.start, self._boot_slowly),
             (BLOCKED_DISKS.start, partial(lab.fault, "blocked-disks", machine=NAME)),
             (BLOCKED_DISKS.stop, lab.clear_faults),
@@ -148,8 +172,30 @@ class Week:
             (BLOCKED_QEMU.stop, lab.clear_faults),
         ]
         if self.is_slow:
-            return quiet + [(night + minute, happen) for night in SLOW_NIGHTS for minute, happen in delays]
-        return quiet + troubles if self.is_troubled else quiet
+            return events + [Event(night + minute, happen) for night in SLOW_NIGHTS for minute, happen in delays]
+        return events + troubles
+
+    def _list_chores(self, day: int) -> Iterator[Event]:
+        """Yield a day of the quiet week. A host takes two minutes to shut down, and three to come back."""
+        home, lab = self.home, self.lab
+        start = day * DAY + OFFSETS_S[day] / 60
+        yield Event(start + 4, partial(back_up_in_stop_mode, lab), can_interrupt=True)
+        if day * DAY + CHORES_BEGIN in STOP:
+            return
+        minute = start + CHORES_BEGIN
+        for host in self.hosts:
+            is_elsewhere = host != self.schedule_host  # a run cannot outlive its own host
+            yield Event(minute, partial(lab.fault, "bulk-shutdown", node=host, seconds=3600), can_interrupt=True)
+            yield Event(minute + 2, partial(home.kill_host, host), is_elsewhere)
+            yield Event(minute + 5, partial(home.revive_host, host), is_elsewhere)
+            minute += CHORE_MINUTES
+        name = f"k3s-vm-{self.hosts[day % len(self.hosts)]}"
+        yield Event(minute, partial(lab.shell, name, "systemctl reboot"), can_interrupt=True)
+        yield Event(minute + 60, partial(self._test_self_repair, name))
+
+    def _test_self_repair(self, name: str) -> None:
+        self.lab.shell(name, "systemctl poweroff")
+        self.self_test_count += 1
 
     def _boot_slowly(self) -> None:
         self.lab.fault("slow-boot", machine=NAME, seconds=60 * len(SLOW_BOOT))
@@ -172,17 +218,18 @@ class Week:
 
     def _turn_on_renewal(self) -> None:
         self.lab.fault("image-renewed")
-        with (self.home / ".env").open("a") as env_file:
-            env_file.write("RENEW_AFTER_DAYS=7\n")
+        self.home.set(RENEW_AFTER_DAYS=7)
+        self.home.must("schedule", "--yes")
 
     def _run(self, minute: int) -> Run:
         request_count = len(self.lab.requests)
         disks = self._read_os_disks()
-        run_homelab(self.home, self.clock, "--cron", "--every", str(self.interval), may_fail=True)
-        sent = self.receiver.taken()
+        (run,) = self.home.scheduled_runs()
+        sent = self.home.taken()
         return Run(
             minute,
-            messages=[message for message in sent if message.path == "/notify"],
+            messages=[message for message in sent if message.path == "/topic"],
+            has_failed=run.exit_code != 0,
             has_failed_ping=not any(message.path == "/ping/0" for message in sent),
             writes=[request for request in self.lab.requests[request_count:] if request.is_write],
             has_renewed=self._read_os_disks() != disks,
@@ -202,7 +249,7 @@ class Week:
             for minute in range(outage.start, outage.stop + RECOVERY_MINUTES)
         }
         resets = [run for run in runs if any(one.path.endswith(POWER_CUTS) for one in run.writes)]
-        most_messages = 20 if self.is_troubled else 3 + 3 * len(outages)
+        most_messages = 20 if self.is_troubled else 3 + 3 * len(outages) + self.self_test_count
         alarms = {run.minute for run in runs if any("needs attention" in one.title for one in run.messages)}
         failed_pings = {run.minute for run in runs if run.has_failed_ping}
         idle = [run for run in runs if run.minute not in slow and not run.writes]
@@ -216,12 +263,16 @@ class Week:
         renewals = [run.minute for run in runs if run.has_renewed]
         due_count = len(VMS) if self.is_troubled and runs[0].minute < DAY < runs[-1].minute else 0
         too_soon = sum(later - earlier < 30 for earlier, later in (*pairwise(starts), *pairwise(renewals)))
-        files = [file for file in (self.home / ".local/state").rglob("*") if file.is_file()]
+        urgent = [one for run in runs for one in run.messages if one.priority == "high"]
+        state = next(self.home.machines[self.schedule_host].home.rglob("messages")).parent
+        files = [file for file in state.rglob("*") if file.is_file()]
         logs = [file for file in files if file.suffix == ".log"]
         return [
             Count("scheduled runs", len(runs), 1, 7 * DAY // self.interval),
+            Count("of them, runs that found a failure", sum(run.has_failed for run in runs), 0, len(runs)),
+            Count("urgent messages", len(urgent), 0, 0 if self.is_quiet else most_messages),
             Count("VMs reset, other than for a new OS", len(other_resets), 0, 0),
-            Count("notifications", sum(len(run.messages) for run in runs), 0, most_messages),
+            Count("notifications", sum(len(run.messages) for run in runs), self.self_test_count, most_messages),
             Count("false alarms and false failed pings", len((alarms | failed_pings) - faulty - slow), 0, 0),
             Count("repeated warnings", warnings.total() - len(warnings), 0, 0),
             Count("good pings while the repair fails", sum(not run.has_failed_ping for run in failing), 0, 0),
@@ -254,27 +305,20 @@ def _print_run(run: Run) -> None:
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("kind", choices=("quiet", "troubled", "slow"))
     parser.add_argument("--every", type=int, default=DEFAULT_MINUTES, metavar="MINUTES", help="the schedule's interval")
+    parser.add_argument("--hosts", type=int, choices=(1, 3), default=3, help="the size of the quiet week's home")
+    sparse = f"run only hourly, except after a failed run and for {DENSE_MINUTES} minutes after each event"
+    parser.add_argument("--sparse", action="store_true", help=sparse)
     parser.add_argument("--hours", type=int, default=7 * 24, help="play only the first hours")
     parser.add_argument("--virtual-ip", action="store_true", help="give the cluster a virtual IP")
 
 
 def main(arguments: argparse.Namespace) -> int:
     """Print each notification, and then the figures. Return 0 if all of them are in their range."""
-    leave_packets_unlogged()
-    leave_empty_packets_unsent()
-    clock = SteppingClock()
-    with (
-        tempfile.TemporaryDirectory(prefix="homelab-week-") as home,
-        Lab(with_imports(LabSpec()), Path(home) / "lab", clock) as lab,
-        receiving() as receiver,
-        patch("subprocess.run", asking_ssh_once(subprocess.run, Path(home))),
-        patch("homelab.guest.access.login.SUDO_TIMEOUT_S", 2),  # this timeout is in real time
-    ):
-        kind = arguments.kind
-        address = lab.network.guest(200) if arguments.virtual_ip else None
-        week = Week(
-            lab, clock, Path(home), receiver, is_troubled=kind == "troubled", is_slow=kind == "slow", virtual_ip=address
-        )
+    if arguments.kind != "quiet" and (arguments.hosts != 3 or arguments.sparse):
+        raise argparse.ArgumentError(None, "--hosts and --sparse are only for the quiet week")
+    with open_home(arguments.hosts) as home:
+        address = home.lab.network.guest(200) if arguments.virtual_ip else None
+        week = Week(home, arguments.kind, is_sparse=arguments.sparse, virtual_ip=address)
         week.play(range(0, 60 * arguments.hours, arguments.every), _print_run)
         counts = week.count()
     for count in counts:

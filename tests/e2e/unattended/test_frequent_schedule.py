@@ -1,17 +1,59 @@
 """A schedule that runs every five minutes causes no more alarms or attempts than one that runs every 30."""
 
+from bench.common.household import back_up_in_stop_mode, wait_until
 from bench.week import Week
+from support.quick_start import QuickStart
 from support.scenarios.world import ONLY_PVE3, all_ready, uuids, vm_on
 
 CRON = ("--cron", "--every", "5")
+GOOD_PING = [("/ping/0", "")]
 
 
-def test_first_hour_of_the_week_with_backups_a_reboot_and_a_restore(lab, shared_clock, tmp_path, receiver):
-    week = Week(lab, shared_clock, tmp_path, receiver, is_troubled=True)
-
-    week.play(range(0, 61, 5))
+def test_first_hour_of_the_week_with_backups_a_reboot_and_a_restore(lab, shared_clock, tmp_path, monkeypatch):
+    with QuickStart(lab, shared_clock, tmp_path, patch=monkeypatch) as home:
+        week = Week(home, "troubled")
+        week.play(range(0, 61, 5))
 
     assert [count for count in week.count() if not count.is_right] == [], week.runs
+
+
+def run_next(home, seconds):
+    """Return the exit code of the next scheduled run, and the path and priority of what it has sent."""
+    wait_until(home.clock, home.clock.now() + seconds)
+    (run,) = home.scheduled_runs()
+    return run.exit_code, [(message.path, message.priority) for message in home.taken()]
+
+
+def add_ping(home):
+    home.set(PING_URL=f"{home.receiver.url}/ping")
+    home.schedule("pve1")
+
+
+def test_backup_in_stop_mode_and_reboot_of_a_host_cause_no_alarm_and_no_start(lab, quick_start):
+    home = quick_start(on="", STOPPED_VM="start", BACKUP_DIR="off")
+    add_ping(home)
+
+    back_up_in_stop_mode(lab)
+    during_backup, after_backup = run_next(home, 30), run_next(home, 600)
+    lab.fault("bulk-shutdown", node="pve3", seconds=600)
+    stopping, stopped = run_next(home, 60), run_next(home, 120)
+
+    assert during_backup == stopping == stopped == (3, GOOD_PING)
+    assert (after_backup, vm_on(lab, "pve3")[1]["status"]) == ((0, GOOD_PING), "stopped")
+    assert "pve3 is shutting down its guests" in home.laptop("status").text
+
+
+def test_schedule_that_cannot_reach_proxmox_reports_that_after_five_minutes(lab, quick_start):
+    home = quick_start(on="")
+    add_ping(home)
+    lab.fault("api-down")
+    lab.fault("ssh-refused")
+
+    (first,) = home.scheduled_runs()
+
+    assert (first.exit_code, first.text, [message.path for message in home.taken()]) == (1, "", ["/ping/0"])
+    assert run_next(home, 240) == (1, GOOD_PING)
+    assert sorted(run_next(home, 60)[1]) == [("/ping/1", ""), ("/topic", "high")]
 
 
 def test_outage_of_every_host_is_notified_only_after_a_quarter_of_an_hour(lab, homelab, shared_clock, receiver):

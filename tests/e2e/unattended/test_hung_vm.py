@@ -31,6 +31,7 @@ def test_dead_vm_is_restarted_by_the_run_that_finds_it(lab, shared_clock, run_la
     repair = run_later(0, **ONLY_PVE3)
 
     assert (repair.exit_code, all_ready(lab), uuids(lab)) == (0, True, systems), repair.text
+    assert ("is now healthy" in repair.text, "is healthy, skipping" in repair.text) == (True, False)
     assert shutdowns[0] - found_at >= 119  # Proxmox rounds the uptime down
     assert [write.params["timeout"] for write in lab.requests if write.path.endswith("/shutdown")] == ["15"]
 

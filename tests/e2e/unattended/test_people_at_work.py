@@ -47,7 +47,8 @@ def test_hung_vm_is_not_reset_under_an_open_console(lab, run_later):
     run_later(5, **ONLY_PVE3)
 
     assert [write.what for write in lab.writes[count:] if re.search("stop|shutdown|reset", write.what)] == []
-    assert "root@pam has had its console open since" in runs[0].text
+    assert runs[0].text == ""
+    assert "root@pam has had its console open since" in runs[1].text
     lab.clear_faults()
     assert (run_later(5, **ONLY_PVE3).exit_code, all_ready(lab)) == (0, True)
 
@@ -71,7 +72,8 @@ def test_k3s_that_has_failed_while_it_was_stopped_stays_stopped(lab, run_later):
     lab.shell(NAME, "systemctl stop k3s-agent")
     until_not_ready(lab, NAME)
 
-    run = run_later(0, **ONLY_PVE3)
+    run_later(0, **ONLY_PVE3)
+    run = run_later(5, **ONLY_PVE3)
 
     assert lab.shell(NAME, "systemctl is-active k3s-agent || true") == "failed\n", run.text
     assert "k3s-agent is stopped in the VM" in run.text
@@ -138,11 +140,11 @@ def test_retired_server_is_not_joined_again_and_is_reported_once(lab, homelab, r
     lab.shell(NAME, "systemctl disable --now k3s")
     lab.shell(FIRST, f"k3s kubectl delete node {NAME}")
 
-    first, *later = (run_later(minutes) for minutes in (2, 5, 25 * 60))
+    early, first, *later = (run_later(minutes) for minutes in (2, 5, 5, 25 * 60))
 
     assert NAME not in k3s(lab)["nodes"]
     assert "k3s is stopped in the VM" in first.text
-    assert [run.text for run in later if "k3s is stopped" in run.text] == []
+    assert [run.text for run in (early, *later) if "k3s is stopped" in run.text] == []
     assert (homelab().exit_code, NAME in ready_members(lab)) == (0, True)
 
 
