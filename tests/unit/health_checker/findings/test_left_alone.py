@@ -7,6 +7,7 @@ import pytest
 
 from homelab.context.signs import ask_who_is_at_work, note_hold
 from homelab.errors import Problem
+from homelab.health_checker.findings.after_run import record_holds
 from homelab.health_checker.findings.left_alone import find_forgotten_vms
 from homelab.health_checker.findings.survey import Survey
 from homelab.model import DAY_S, TAG_KEEP, K3sFacts, NodeFacts, Plan, RunResult, TaskRow, Verdict
@@ -84,7 +85,9 @@ def play(state_dir, runs):
         if run.has_stopped_k3s:
             service = K3sService("k3s", is_stopped=True, is_disabled=False)
             ask_who_is_at_work(context, ScheduledStep.MOUNT, Scene(run.node, services=[service]))
-        findings = list(find_forgotten_vms(Survey(context, Mock(), Plan((), run.k3s, others=(run.node, run.other)))))
+        survey = Survey(context, Mock(), Plan((), run.k3s, others=(run.node, run.other)))
+        findings = list(find_forgotten_vms(survey))
+        record_holds(survey)
     return findings
 
 
