@@ -20,7 +20,7 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - os: ubuntu-latest
+          - os: ubuntu-24.04
             tests: scripts/test --all
           - os: macos-latest
             tests: scripts/test
@@ -38,7 +38,7 @@ jobs:
 
   real-vm:
     if: inputs.real-vm
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 240
     steps:
       - uses: actions/checkout@v6
