@@ -1,10 +1,12 @@
 """Which host is suggested for the schedule, and when its daily backups are at risk."""
 
+from pathlib import Path
+
 import pytest
 
 from homelab.model import Facts, K3sFacts, Verdict
 from homelab.model.proxmox import StorageUsage
-from homelab.model.settings import BackupConfig, Role
+from homelab.model.settings import BackupConfig, Role, ScheduleConfig
 from homelab.planning.schedule import placement
 from support.changes import replace
 from unit.builders import config, k3s_node, node_config, node_facts
@@ -79,3 +81,17 @@ def test_advice_names_only_a_dependable_host_and_a_mounted_share(other):
 
     assert "such as /mnt/pve/nas." in cure
     assert ("--on pve2" in cure) == (other is TWO)
+
+
+@pytest.mark.parametrize(
+    ("own_dir", "schedule_dir", "said"),
+    [
+        (None, None, []),
+        (Path("/share"), None, ["the daily backups stay on pve2"]),
+        (Path("/share"), "/mnt/pve/nas", []),
+    ],
+)
+def test_owner_is_told_that_backup_dir_gets_no_daily_backups(own_dir, schedule_dir, said):
+    settings = replace(config(ONE, TWO), backup=BackupConfig(own_dir), schedule=ScheduleConfig(backup_dir=schedule_dir))
+
+    assert [problem.what for problem in placement.list_warnings(settings, servers_on(1), "pve2", ())] == said
