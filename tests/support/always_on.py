@@ -5,6 +5,7 @@ It stands in for SSH and for the launcher, which has unit tests. `scripts/real-g
 
 import io
 import os
+import subprocess
 from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
 
@@ -67,6 +68,10 @@ class AlwaysOn:
         self.before(words)
         if words[0] == "cat":
             write((self.home / words[-1]).read_bytes())
+        elif words[0] == "ls":
+            listed = subprocess.run(words, cwd=self.home, env={"PATH": os.defpath}, capture_output=True, check=False)
+            write(listed.stdout)
+            return CommandResult(listed.returncode, "", listed.stderr.decode())
         elif words[0] == "python3":
             write(self._launch(words[-2], self.home / words[-1], stdin[int(words[-3]) :]).encode())
         elif (self.home / words[0]).exists():

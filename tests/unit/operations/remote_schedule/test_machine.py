@@ -163,8 +163,8 @@ def test_only_a_complete_backup_displaces_old_ones(
     for path in old:
         path.touch()
     new = series.path_at(NOW - age_days * DAY_S)
-    monkeypatch.setattr(backups, "MAX_BACKUP_BYTES", 10)
-    shell.answer(content, code)
+    monkeypatch.setattr(backups, "MAX_BACKUP_BYTES", 32)
+    shell.answer(f"age-encryption.org/v1\n{content}", code)
 
     backups.fetch_backup(settings, machine, STATE._replace(backup=f"../../{new.name}"), Report())
 
