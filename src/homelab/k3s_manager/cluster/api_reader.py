@@ -34,6 +34,7 @@ class ApiReader:
     servers: ServerPool
     note: Callable[[str], None]
     is_disabled: bool = field(default=False)
+    warn_of_skipped_api: Callable[[Problem], None] | None = None
     _get: Callable[[str], str] | None = None
     """Requests a path from the endpoint that responded last."""
 
@@ -85,7 +86,7 @@ class ApiReader:
             if wrong_cluster := self.servers.wrong_cluster_error(address, state):
                 self.servers.is_api_foreign = not isinstance(wrong_cluster, DataLost)
                 raise wrong_cluster
-            self.servers.warn_skipped(failures, address)
+            self.servers.warn_skipped(failures, address, self.warn_of_skipped_api)
             self._get = partial(api.get, url)
             return address, state
         raise next(iter(failures.values()))

@@ -203,6 +203,15 @@ def test_start_that_did_not_help_is_told_with_the_failure():
     assert read(STARTED, outcomes)[:3] == ["k3s-vm-pve1 is not Ready", "Timed out.", "It went down and was started."]
 
 
+@pytest.mark.parametrize(("started_k3s", "count"), [(set(), 0), ({"pve1"}, 1)])
+def test_node_that_is_ready_again_is_news_only_if_the_run_has_helped_it(started_k3s, count):
+    outcomes = [Outcome("pve1", Status.CHANGED, "k3s-vm-pve1 is Ready again", kind=OutcomeKind.READY_AGAIN)]
+    result = RunResult(Plan((RUNNING,), NO_K3S), started_k3s=started_k3s)
+    result.add(outcomes)
+
+    assert len(tell_news(News(outcomes), result, 0, NOW)) == count
+
+
 def test_start_that_has_not_helped_yet_is_no_alert_while_a_restart_is_pending():
     outcomes = [Outcome("pve1", Status.CHANGED, "started", kind=OutcomeKind.STARTED), failure("pve1")]
     result = RunResult(Plan(tuple(STARTED), NO_K3S), excused={"pve1"})
