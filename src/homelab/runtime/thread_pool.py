@@ -80,7 +80,7 @@ class ThreadPool(Executor):
 
 
 def call_within(timeout_s: float, work: Callable[[], Result]) -> Result | None:
-    """Return the result of `work`, or None if it takes longer in real time. It is not stopped, so it must only read."""
+    """Return the result of `work`, or None if it takes longer in real time. It is not stopped, and may finish later."""
     pool = ThreadPool()
     future = pool.submit(work)
     pool.dismiss()

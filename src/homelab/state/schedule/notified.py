@@ -14,6 +14,8 @@ from homelab.state.legacy.notified import drop_script_output, migrate_shared_fil
 
 OPTIONAL_KEYS = ("unsent_headline", "alert", "alerted_at", "edited_at", "findings")
 """They are written only while they have a value, because versions up to 1.13 ignore a file that has one."""
+REFUSED = "refused"
+"""The event of the stamp that says when a target last refused a message."""
 
 
 class NotificationState(NamedTuple):
@@ -41,18 +43,22 @@ class NotificationState(NamedTuple):
 
 
 class Stamp:
-    """An empty file whose time says when the target was told that homelab cannot save its state.
+    """An empty file whose time says when a target had an event. By default, it was told that state is not saved.
 
     It needs no space, so it works on a full disk. No method raises an error.
     """
 
-    def __init__(self, directory: Path, target: Secret, env_id: str) -> None:
-        self._path = _state_path(directory, target, env_id).with_suffix(".unsaved")
+    def __init__(self, directory: Path, target: Secret, env_id: str, event: str = "unsaved") -> None:
+        self._path = _state_path(directory, target, env_id).with_suffix(f".{event}")
 
     def read(self) -> float | None:
         with suppress(OSError):
             return self._path.stat().st_mtime
         return None
+
+    def is_within(self, age_s: float, now: float) -> bool:
+        at = self.read()
+        return at is not None and 0 <= now - at < age_s
 
     def write(self, at: float) -> bool:
         """Return whether the time was recorded."""
@@ -97,6 +103,7 @@ def write(directory: Path, target: Secret, state: NotificationState, env_id: str
 
 def forget_failure(directory: Path, target: Secret, env_id: str) -> None:
     """Record that the target responds again. Raises Failed."""
+    Stamp(directory, target, env_id, REFUSED).take()
     state = read(directory, target, env_id)
     if state.warned_at:
         write(directory, target, state._replace(warned_at=0.0), env_id)
