@@ -12,7 +12,7 @@ from homelab.k3s_manager.backup.create import BackupWriter
 from homelab.k3s_manager.backup.node_files import NodeFiles
 from homelab.k3s_manager.backup.safety import take_safety_backup
 from homelab.model import DAY_S, GIB, MIB, Action, Facts, K3sFacts, KnownServer, Plan, Status
-from homelab.model.settings import BackupConfig, Secret
+from homelab.model.settings import BackupConfig, Request, Secret
 from homelab.operations.backup import workflow
 from homelab.report import Report
 from homelab.state.trust_store import ClusterStore
@@ -273,6 +273,23 @@ def test_scheduled_backup_that_is_cut_short_lets_the_run_end_and_is_retried_at_o
 
     workflow.create_backup_if_due(context)
     assert len(retention.list_backups(share)) == 1
+
+
+@pytest.mark.parametrize(("is_frequent", "expected"), [(True, [1, 1, 2, 2, 3, 3]), (False, [1, 1, 1, 1, 2, 2])])
+def test_frequent_schedule_retries_a_failed_backup_once_before_its_alert(context, monkeypatch, is_frequent, expected):
+    settings = replace(context.config, request=Request(is_frequent=is_frequent))
+    context = replace(context, config=settings, report=Report(is_cron=True))
+    context.result.add_plan(Plan((), K3S))
+    attempt = Mock(spec=workflow.create_backup, side_effect=Failed("cannot take a snapshot", "the server has gone"))
+    monkeypatch.setattr(workflow, "create_backup", attempt)
+    counts = []
+
+    for minutes in (0, 4, 1, 5, 240, 5):
+        context.clock.sleep(60 * minutes)
+        workflow.create_backup_if_due(context)
+        counts.append(attempt.call_count)
+
+    assert counts == expected
 
 
 @pytest.mark.parametrize("has_backup", [True, False])
