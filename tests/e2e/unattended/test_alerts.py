@@ -51,27 +51,26 @@ def test_host_mails_root_until_that_is_turned_off_and_failing_mail_changes_no_ex
 
 def test_one_answer_adds_an_alarm_that_rings_for_a_dead_host_survives_a_move_and_ends_with_off(quick_start, ntfy):
     home = quick_start(on="", NOTIFY_URL=None)
-    installed = home.must("schedule", "--on", "pve1", typed="y\ny\n")
+    installed = home.must("schedule", "--on", "pve3", typed="y\ny\n")
     topic = home.settings["NOTIFY_URL"].rpartition("/")[2]
     assert installed.text.count(topic) == 1
     home.tick()
     ntfy.taken()
     home.must("notify", "--test")
 
-    home.machines["pve1"].is_dead = True
+    home.kill_host("pve3")
     home.tick(60, every=60)
     assert headlines(ntfy) == [
         "homelab can notify you: a test",
         "The silence alarm works: a test",
         "Self-repair has been silent for 1h: needs attention",
     ]
-    home.kill_host("pve1")
     assert home.laptop("notify", "--test").exit_code == 1
     assert "cannot ask the schedule" in home.must("notify").err
 
     home.must("schedule", "--on", "pve2", "--yes")
-    home.revive_host("pve1")
-    old = home.machines["pve1"]
+    home.revive_host("pve3")
+    old = home.machines["pve3"]
     old.tick()
     old.homelab(old.root, ["schedule", "--off"])
     assert (headlines(ntfy), len(ntfy.waiting)) == ([], 1)
