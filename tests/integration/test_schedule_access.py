@@ -36,6 +36,8 @@ def test_token_has_the_permissions_and_expiry_of_the_owners_and_leaves_none_behi
 
     assert (limits.is_separated, limits.expires_at, len(limits.acls)) == (True, "4000000000", 4)
     assert schedule_tokens.read_limits(root, "root@pam", NAME) == limits
+    links = context.pve.links.values()
+    assert [schedule_tokens.is_valid(links, "root@pam", NAME, now) for now in (3e9, 5e9)] == [True, False]
     assert access.list_schedules(context) == [SCHEDULE]
     assert access.list_schedules(with_settings(context, nodes=context.config.nodes[1:])) == []
     lab.shell("pve1", "mkdir -p /root/.ssh; touch /root/.ssh/authorized_keys")
@@ -88,9 +90,14 @@ def test_machine_is_reached_by_its_host_name_or_as_ssh_does(lab, context, tmp_pa
     ]
     with pytest.raises(Failed, match="nas is not a Proxmox host"):
         read_hostname("nas")
+    without_block = replace(context.config, nodes=context.config.nodes[:1], schedule=ScheduleConfig("pve2", KEY))
+    assert read_hostname("pve2", without_block) == "pve2"
     lab.fault("node-down", node="pve2")
     with pytest.raises(Unreachable, match="cannot reach pve2"):
         read_hostname("pve2", only_names)
+    with pytest.raises(machine.UnknownHost) as lost:
+        read_hostname("pve2", without_block)
+    assert lost.value.cure.endswith("schedule --on pve1")
 
 
 def test_pause_of_another_computer_ends_only_by_force(lab, context, monkeypatch, tmp_path):

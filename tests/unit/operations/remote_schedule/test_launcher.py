@@ -3,6 +3,7 @@
 import fcntl
 import io
 import os
+import runpy
 import shutil
 import subprocess
 import sys
@@ -14,6 +15,7 @@ import pytest
 
 from homelab.operations.remote_schedule import launcher
 
+LAUNCHER_1_18 = Path(__file__).parents[3] / "data/schedule_1_18/launcher.py.txt"
 PIP = """
 import os, sys
 assert {"--require-hashes", "--only-binary=:all:"} <= set(sys.argv)
@@ -21,11 +23,11 @@ os.mkdir(sys.argv[-1])
 """
 
 
-def pack(work="print('first')", pip=PIP, requirements=""):
+def pack(work="print('first')", pip=PIP, requirements="", source=launcher.__file__):
     buffer = io.BytesIO()
     with zipfile.ZipFile(buffer, "w") as archive:
-        archive.write(launcher.__file__, launcher.OWN_SOURCE)
-        archive.writestr(f"{launcher.AGENT_MODULE.replace('.', '/')}.py", f"import sys\ndef start(): {work}")
+        archive.write(source, launcher.OWN_SOURCE)
+        archive.writestr(f"{launcher.AGENT_MODULE.replace('.', '/')}.py", f"import os, sys\ndef start(): {work}")
         archive.writestr("pip/__main__.py", pip)
         archive.writestr("requirements.txt", requirements)
     return buffer.getvalue()
@@ -57,6 +59,7 @@ def run(root, script="homelab"):
 def test_update_keeps_the_previous_program_only_while_a_run_uses_it(root):
     update = pack("print('second')")
     (root / "staging/left-by-a-killed-installation").mkdir(parents=True)
+    (root / "ca-bundle.pem.trial").write_text("left by an interrupted trial")
     with (root / "in-use").open() as lock:
         fcntl.flock(lock, fcntl.LOCK_SH)
         update_to(root, update)
@@ -65,6 +68,7 @@ def test_update_keeps_the_previous_program_only_while_a_run_uses_it(root):
     update_to(root, update)
 
     assert (len(list(root.glob("program-*"))), (root / "staging").exists()) == (1, False)
+    assert list(root.glob("ca-bundle*")) == []
     assert root.stat().st_mode & 0o077 == 0
 
 
@@ -102,6 +106,36 @@ def test_run_has_its_libraries_and_settings_also_after_an_upgrade_of_python(root
 
     assert (seen, sys.path[1], libraries.exists()) == (["homelab", "--cron"], str(libraries), True)
     assert Path(os.environ["HOMELAB_ENV"]).parent == root
+
+
+@pytest.mark.parametrize(("action", "kept"), [("discard", "old"), ("accept", "new")])
+def test_installation_of_1_18_keeps_its_program_and_settings_until_the_new_ones_pass(root, action, kept):
+    def pack_version(name, **changes):
+        return pack(
+            f"print({name!r}, sys.argv[1:] or open(os.environ['HOMELAB_ENV']).read())", requirements=name, **changes
+        )
+
+    def write_settings(name, suffix):
+        (root / "files").mkdir(exist_ok=True)
+        (root / f"files/{name}123-setup.sh").touch()
+        (root / f"homelab.env{suffix}").write_text(f"{name}123-setup.sh")
+
+    shutil.rmtree(root)
+    runpy.run_path(LAUNCHER_1_18)["install"](root, pack_version("old", source=LAUNCHER_1_18))
+    write_settings("old", "")
+    launcher.install(root, pack_version("new"))
+    write_settings("new", ".trial")
+    assert (run(root), run(root, "homelab.trial")) == ("old old123-setup.sh", "new new123-setup.sh")
+
+    launcher.main(action, "own")
+
+    assert [len(list(root.glob(pattern))) for pattern in ("program-*", "libraries-*", "*.trial")] == [1, 1, 0]
+    assert (run(root), [path.name for path in root.glob("files/*")]) == (
+        f"{kept} {kept}123-setup.sh",
+        [f"{kept}123-setup.sh"],
+    )
+    launcher.remove(root)
+    assert not root.exists()
 
 
 def test_removal_keeps_only_the_backups(root, monkeypatch):
