@@ -38,7 +38,7 @@ PROGRAMS = {
     "grep": "grep",
     "hostname": "hostname",
     "iproute2": "ip",
-    "iptables": "iptables-save iptables-restore ip6tables-save ip6tables-restore",
+    "iptables": "iptables iptables-save iptables-restore ip6tables-save ip6tables-restore",
     "libc-bin": "getent",
     "mount": "mount umount",
     "procps": "sysctl",

@@ -123,6 +123,8 @@ class GuestMachine:
     surroundings: Surroundings
     address: str = ""
     hostname: str = "ubuntu"
+    untracked_addresses: list[str] = field(default_factory=list)
+    """The destinations that have a NOTRACK rule in this boot."""
     boot_id: str = field(default_factory=lambda: str(uuid.uuid4()))
     booted_at: float = 0.0
     has_os: bool = False

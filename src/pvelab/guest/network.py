@@ -22,6 +22,19 @@ _FIRST_SLOT = 18
 """Where Proxmox puts net0 on the PCI bus, which systemd makes names of."""
 
 
+async def iptables(guest: GuestMachine, process: Process) -> int:
+    """`iptables`, which only adds and checks NOTRACK rules. They have no effect, because a guest has no NAT."""
+    match process.argv[1:]:
+        case ["-w", "-t", "raw", "-A", "OUTPUT", "-d", address, "-j", "NOTRACK"]:
+            guest.untracked_addresses.append(address)
+            return 0
+        case ["-w", "-t", "raw", "-C", "OUTPUT", "-d", address, "-j", "NOTRACK"]:
+            if address in guest.untracked_addresses:
+                return 0
+            raise UsageError("Bad rule (does a matching rule exist in that chain?).")
+    raise UsageError("only -w -t raw -A|-C OUTPUT -d ADDRESS -j NOTRACK is known here")
+
+
 async def ip(guest: GuestMachine, process: Process) -> int:
     """`ip -j address show`, `ip route show [default]`, `ip neighbour show` and `ip -4 address flush label PATTERN`."""
     if process.argv[1:-1] == ["-4", "address", "flush", "label"] and process.user == "root":

@@ -49,7 +49,7 @@ GUEST_FILES = Path(__file__).parents[2] / "homelab" / "guest" / "files"
 """The files that homelab installs in its VMs."""
 PROGRAMS = (
     *("before-k3s.sh", "k3s_files.py", "record_pod_mounts.py", "save-belongings.sh", "save-system-files.sh"),
-    *("scan_os_disk.py", "select_home_files.py", "wait-for-services.sh"),
+    *("protect-dns.sh", "scan_os_disk.py", "select_home_files.py", "wait-for-services.sh"),
 )
 INSTALLED_FILES = {
     **{f"{FOLDER}/{name}": name for name in PROGRAMS},
@@ -121,7 +121,7 @@ class HomelabVms:
             uuid, volume = vm.config["smbios1"].removeprefix("uuid="), vm.config[SLOT].partition(",")[0]
             since = f"in use since {_stamp(self.site.clock.now())}, generation {vm.config['vmgenid']}"
             disk = (f"data disk {volume}, {since}", "data disk mounted by UUID")
-            job = f"hourly job 4 installed on {vm.config['scsi0'].partition(',')[0]}"
+            job = f"hourly job 5 installed on {vm.config['scsi0'].partition(',')[0]}"
             description = _notes(*self._image_lines, f"SSH host key of {uuid}: {key}", *disk, job)
         await self._note(vm, tags="homelab", description=description)
 

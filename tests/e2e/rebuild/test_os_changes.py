@@ -6,13 +6,16 @@ import json
 import random
 import re
 import shlex
+from pathlib import Path
 
 import pytest
 
 from pvelab.lab import Lab
+from pvelab.network.certs import ssh_key_pair
 from support.clock import SteppingClock
 from support.scenarios.harness import Homelab
 from support.scenarios.interruptions import killed_at_command
+from support.scenarios.on_real_linux import boot_of_member
 from support.scenarios.one_agent import reset_to_one_agent
 from support.scenarios.os_changes import not_kept
 from support.scenarios.user_data import add_pod, as_made_by_1_1_0, hourly_job, read, succeeds, switch_off
@@ -165,6 +168,46 @@ def test_run_installs_the_hourly_job_once_in_a_vm_of_an_earlier_version(lab: Lab
 
     assert "/etc/motd" in read(lab, "/var/lib/homelab/data/belongings/scan.json")
     assert [request for request in lab.requests[requests:] if "belongings.sh" in request.what] == []
+
+
+def test_key_that_homelab_has_removed_is_no_change(lab: Lab, homelab: Homelab) -> None:
+    own = Path(lab.env["SSH_PUBKEY_PATH"]).read_text().strip()
+    old = ssh_key_pair("old-laptop").public_line
+    keys = "/home/ubuntu/.ssh/authorized_keys"
+    lab.shell("pve3", f"echo '{own}' > /root/keys; echo '{old}' >> /root/keys")
+    change(lab, vm_on(lab, "pve3")[0], sshkeys="/root/keys")
+    lab.shell(NAME, f"echo '{old}' >> {keys}")
+    lab.shell(NAME, "rm /var/lib/homelab/provisioned; python3 /var/lib/homelab/scan_os_disk.py mark")
+
+    run = homelab.at_terminal("y\n", **ONLY_PVE3)
+    hourly_job(lab)
+
+    assert old not in read(lab, keys), run.text
+    assert json.loads(read(lab, "/var/lib/homelab/data/belongings/scan.json"))["changes"] == []
+
+
+def test_vm_of_1_18_keeps_its_dns_out_of_nat_at_once_and_after_a_reboot(lab: Lab, homelab: Homelab) -> None:
+    def has_rule() -> bool:
+        check = "iptables -w -t raw -C OUTPUT -d 127.0.0.53 -j NOTRACK && echo found; true"
+        return "found" in lab.shell(NAME, check)
+
+    def reboot() -> None:
+        before = boot_of_member(lab)
+        lab.shell("pve3", f"qm stop {vmid} && qm start {vmid}")
+        lab.wait_until(lambda: boot_of_member(lab) not in ("", before))
+
+    vmid, vm = vm_on(lab, "pve3")
+    change(lab, vmid, description=re.sub(r"hourly job \d+", "hourly job 4", vm["config"]["description"]))
+    lab.shell(NAME, "rm /var/lib/homelab/protect-dns.sh")
+    reboot()
+    assert not has_rule()
+    process = lab.shell(NAME, "systemctl show -p MainPID k3s-agent")
+
+    succeeds(homelab)
+
+    assert (has_rule(), lab.shell(NAME, "systemctl show -p MainPID k3s-agent")) == (True, process)
+    reboot()
+    assert has_rule()
 
 
 def test_backup_delete_vm_and_destroy_name_what_is_only_on_the_os_disk(lab: Lab, homelab: Homelab) -> None:

@@ -35,6 +35,11 @@ def write_marker(shell: Shell) -> None:
     _run_program(shell, "scan_os_disk.py", "mark")
 
 
+def excuse_key_removal(shell: Shell, path: str, keys: Collection[str]) -> None:
+    """Record that homelab, and not the user, is about to remove the keys with this base64 data. Raises Failed."""
+    _run_program(shell, "scan_os_disk.py", "excuse", json.dumps({"path": path, "keys": sorted(keys)}))
+
+
 def scan_running_os(shell: Shell, image: KnownImage | None, preserved: Collection[str] = ()) -> OsScan:
     """Scan the disk without writing to the VM. Raises Failed if the scan does not finish.
 

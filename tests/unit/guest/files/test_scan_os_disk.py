@@ -398,6 +398,25 @@ def test_login_keys_that_homelab_has_added_are_not_changes_of_the_user(image):
     assert image.changes() == []
 
 
+@pytest.mark.parametrize(
+    ("edit", "is_change"),
+    [("rsa C\n", False), ("rsa C\nrsa D\n", True), ("", True)],
+    ids=["no edit", "the user added a key", "the user removed a key"],
+)
+def test_keys_that_homelab_removes_are_no_change_and_hide_none(image, edit, is_change):
+    keys = "/home/ubuntu/.ssh/authorized_keys"
+    image.write(keys, "rsa A anna\nrsa AB\nrsa C\n")
+    image.provision()
+    image.write(keys, f"rsa A anna\nrsa AB\n{edit}")
+    expected = [("file", keys)] if is_change else []
+
+    for key, remaining in (("A", f"rsa AB\n{edit}"), ("AB", edit)):
+        scan_os_disk.excuse_removal(Disk(str(image.root)), keys, [key])
+        assert image.changes() == expected
+        image.write(keys, remaining)
+        assert image.changes() == expected
+
+
 def test_edited_apt_sources_are_reported_after_cloud_init_has_only_changed_the_network(image):
     image.provision()
     image.write("/etc/apt/sources.list", "mine")
