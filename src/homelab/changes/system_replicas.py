@@ -1,9 +1,10 @@
-"""K3S_SYSTEM_REPLICAS: gives k3s' own CoreDNS and Traefik more pods. It never takes one away."""
+"""K3S_SYSTEM_REPLICAS: gives k3s' own CoreDNS and Traefik more pods. Only a taint takes one of Traefik's away."""
 
 from collections.abc import Iterator, Sequence
 from functools import cache, partial
 
 from homelab.changes.setting import Setting
+from homelab.changes.taints import predict_taints
 from homelab.errors import Failed, Problem, run_hint
 from homelab.k3s_manager.flags.args_file import list_flags
 from homelab.k3s_manager.workloads.system_replicas import (
@@ -15,6 +16,7 @@ from homelab.k3s_manager.workloads.system_replicas import (
     Target,
     are_tolerated,
     choose_target,
+    find_limit,
     list_eligible_nodes,
 )
 from homelab.model import K3sNode, Outcome, Plan, Status
@@ -24,6 +26,8 @@ from homelab.model.settings import Role
 from homelab.report.change_messages import CLUSTER
 from homelab.runtime import activity
 from homelab.runtime.invocation import command
+
+LOWERING_NOTE = "Tainted nodes accept no new Traefik pod, so its updates could not finish with more pods."
 
 
 class SystemReplicas(Setting):
@@ -35,8 +39,12 @@ class SystemReplicas(Setting):
     def find(self, plan: Plan) -> list[VmChange]:
         self._unreadable = None
         first = next((vm for vm in plan.nodes if vm.ends_running), None)
-        wanted = choose_target(self.context.config.k3s.system_replicas, count_eligible_after(plan), plan.k3s.nodes)
-        if first is None or wanted.replicas <= 1 or plan.others:  # a command that names VMs leaves the cluster alone
+        replicas = self.context.config.k3s.system_replicas or 1
+        if first is None or replicas == 1 or plan.others:  # a command that names VMs leaves the cluster alone
+            return []
+        wanted = choose_target(replicas, count_eligible_after(plan), plan.k3s.nodes)
+        wanted = wanted._replace(limit=find_limit(predict_taints(plan).values()))
+        if wanted.replicas <= 1 and wanted.limit is None:
             return []
         components = self._list_enabled(plan.k3s.nodes)
         if self.context.config.k3s.is_new_cluster:
@@ -104,7 +112,10 @@ def count_eligible_after(plan: Plan) -> int:
 
 def _describe(component: Component, current: int, step: Target, approval: Approval) -> Iterator[Change]:
     change = partial(Change, KEY, approval=approval, detail=component, is_cluster_wide=True)
+    scaling = change(f"{component.title} replicas", str(current), str(step.replicas))
     if step.replicas > current:
-        yield change(f"{component.title} replicas", str(current), str(step.replicas))
+        yield scaling
+    elif 0 < step.replicas < current:  # the run that may set a taint may also do this
+        yield scaling._replace(approval=Approval.ATTENDED, notes=(LOWERING_NOTE,))
     if step.prefers_same_node:
         yield change(f"{component.title} traffic distribution", "", SAME_NODE, is_first_value=True)

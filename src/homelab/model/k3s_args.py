@@ -33,7 +33,11 @@ COMPONENTS: Mapping[str, str] = MappingProxyType(
         "local-storage": "the local-path provisioner and its StorageClass, so no new local-path volumes are created",
         "metrics-server": "metrics-server, so kubectl top and autoscaling stop working",
         "runtimes": "the RuntimeClasses of k3s, so pods that use one cannot start",
-        "servicelb": "ServiceLB, so LoadBalancer services are unreachable until you install another load balancer",
+        "servicelb": (
+            "ServiceLB, so LoadBalancer services are unreachable until you install another load balancer. "
+            "Your apps then no longer answer at the virtual IP or at a VM's address, "
+            "so point their DNS names at their new addresses"
+        ),
         "traefik": "Traefik and its CRDs, so Ingresses stop working and IngressRoutes are deleted",
     }
 )

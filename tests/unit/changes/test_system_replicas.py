@@ -40,6 +40,10 @@ SAME_NODE_VALUES = STORED_VALUES.replace("2", "3").replace(
     "topologySpread", "service:\n  spec:\n    trafficDistribution: PreferSameNode\ntopologySpread"
 )
 """The same for the values that were added in 1.18."""
+UPDATE_VALUES = SAME_NODE_VALUES.replace(
+    "service:", "updateStrategy:\n  rollingUpdate:\n    maxUnavailable: 1\nservice:"
+)
+"""The same for those that were added in 1.19."""
 OLD, NEW = "v1.33.13+k3s1", "v1.34.1+k3s1"
 KEPT = node_plan(Action.KEEP, node_facts(Verdict.HEALTHY, vm()))
 BOTH = ["CoreDNS", "Traefik"]
@@ -219,7 +223,7 @@ RECENT_CLUSTERS = {
     "two pods from 1.17": (
         installed(2, 2, chart_config(STORED_VALUES)),
         ["3", "PreferSameNode"] * 2,
-        [DNS_PATCH, {"valuesContent": SAME_NODE_VALUES}],
+        [DNS_PATCH, {"valuesContent": UPDATE_VALUES}],
     ),
     "scaled further by the owner": (
         installed(12, 12, chart_config(STORED_VALUES)),
@@ -231,7 +235,7 @@ RECENT_CLUSTERS = {
     "a node has joined": (
         installed(2, 2, chart_config(written_values(2, True)), **DNS_PATCH),
         ["3", "3"],
-        [{"valuesContent": SAME_NODE_VALUES}],
+        [{"valuesContent": UPDATE_VALUES}],
     ),
     "the owner's distribution": (
         installed(3, 2, chart_config(STORED_VALUES), trafficDistribution="PreferClose"),
@@ -275,3 +279,37 @@ def test_other_value_is_rejected_with_both_choices(text):
         system_replicas(text)
 
     assert error.value.wanted == '"all" or a whole number of pods from 1 to 9'
+
+
+GPU = ("gpu=true:NoSchedule",)
+TAINTED_CLUSTERS = {
+    "one node": (with_config(UPDATE_VALUES, 3), [(), (), GPU], 2),
+    "two nodes": (with_config(UPDATE_VALUES, 3), [(), GPU, GPU], 1),
+    "values from 1.18": (with_config(SAME_NODE_VALUES, 3), [(), (), GPU], 2),
+    "the taint is gone": (with_config(written_values(1, True), 1), [(), (), ()], 3),
+    "Helm is still at work": (with_config(written_values(2, True), 3), [(), (), GPU], None),
+    "every node": (with_config(UPDATE_VALUES, 3), [GPU, GPU, GPU], None),
+    "a dead node": (with_config(UPDATE_VALUES, 3), [(), (), ("node.kubernetes.io/unreachable:NoExecute",)], None),
+    "a tolerated taint": (with_config(UPDATE_VALUES, 3), [(), (), ("CriticalAddonsOnly:NoExecute",)], None),
+    "the owner's values": (with_config(f"{UPDATE_VALUES}\nlog: {{}}", 3), [(), (), GPU], None),
+    "the owner's count": (with_config(UPDATE_VALUES, 4), [(), (), GPU], None),
+}
+
+
+@pytest.mark.parametrize(("objects", "taints", "count"), TAINTED_CLUSTERS.values(), ids=list(TAINTED_CLUSTERS))
+def test_own_count_of_traefik_follows_the_nodes_that_accept_it(objects, taints, count):
+    setting, server = setting_for(objects)
+    nodes = tuple(replace(node, taints=own) for node, own in zip(plan_of().k3s.nodes, taints, strict=True))
+    plan = Plan((KEPT,), K3sFacts(is_wanted=True, nodes=nodes))
+    setting.k3s.servers.nodes = lambda: nodes
+
+    changes = setting.find(plan)
+    assert setting.apply(plan.with_changes(changes))
+
+    sent = [json.loads(call.args[-1])["spec"]["valuesContent"] for call in server.kubectl.call_args_list]
+    assert [change.new for _, change in changes] == ([str(count)] if count else [])
+    assert sent == ([written_values(count, True)] if count else [])
+
+
+def test_only_pod_of_traefik_stays_available_during_an_update():
+    assert "maxUnavailable" not in written_values(1)

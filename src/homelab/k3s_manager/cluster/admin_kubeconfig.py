@@ -29,7 +29,8 @@ def fetch_admin_access(context: Context, servers: ServerPool) -> tuple[Secret, s
     nodes = [node for node in servers.nodes() if node.is_server]
     addresses = [address for node in nodes for address in node.addresses]
     server_urls = [build_api_url(address) for address in (*context.config.k3s.existing_servers, *addresses)]
-    shared_urls = (_virtual_ip_url(context.config, nodes), context.config.k3s.server_url)
+    virtual_ip_url = _virtual_ip_url(context.config, nodes)
+    shared_urls = (virtual_ip_url, context.config.k3s.server_url)
     urls = list(dict.fromkeys([*filter(None, shared_urls), *server_urls]))
     failures = []
     for url in urls:
@@ -38,11 +39,21 @@ def fetch_admin_access(context: Context, servers: ServerPool) -> tuple[Secret, s
         except Failed as error:
             failures.append(error)
         else:
+            if virtual_ip_url and url not in shared_urls:
+                context.report.warn(_describe_single_server(url, virtual_ip_url))
             return text, url
     context.report.warn(
         Problem("the Kubernetes API is not reachable from this machine", str(failures[0]), failures[0].cure)
     )
     return text, urls[0]
+
+
+def _describe_single_server(url: str, virtual_ip_url: str) -> Problem:
+    return Problem(
+        f"the kubeconfig depends on the one server at {url}",
+        f"the virtual IP does not answer at {virtual_ip_url}",
+        run_hint("Once it answers, run:", command("kubeconfig")),
+    )
 
 
 def _virtual_ip_url(config: Config, servers: Sequence[K3sNode]) -> str:

@@ -6,10 +6,14 @@ from homelab.model.k3s_args import Flag
 from homelab.model.settings import K3sConfig, Role
 
 
+def uses_servicelb(config: K3sConfig) -> bool:
+    return Flag("disable", "servicelb") not in config.args_for(Role.SERVER)
+
+
 def describe_app_address(config: K3sConfig, k3s: K3sFacts) -> str:
     """Return advice with the address, or "" if ServiceLB, which opens the apps' ports on the nodes, runs nowhere."""
     nodes = list_eligible_nodes(k3s.nodes)
-    if not nodes or Flag("disable", "servicelb") in config.args_for(Role.SERVER):
+    if not nodes or not uses_servicelb(config):
         return ""
     if config.virtual_ip and any(node.is_server for node in nodes):
         return f"Point the DNS names of your apps at {config.virtual_ip}, the virtual IP."

@@ -6,7 +6,7 @@ chart has only one HelmChartConfig, which homelab leaves to the owner unless it 
 
 import json
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import NamedTuple
 
 from homelab.errors import or_none
@@ -16,6 +16,7 @@ from homelab.k3s_manager.workloads.pod_health import ListObjects
 from homelab.k3s_manager.workloads.tolerations import tolerates
 from homelab.model import K3sNode
 from homelab.model.taints import repel_pods
+from homelab.report.text import count_of
 
 KEY = "K3S_SYSTEM_REPLICAS"
 DEPLOYMENTS = "/apis/apps/v1/namespaces/kube-system/deployments"
@@ -42,6 +43,10 @@ topologySpreadConstraints:
   matchLabelKeys: [pod-template-hash]
   labelSelector: {matchLabels: {app.kubernetes.io/name: traefik}}"""
 """The zone is the Proxmox host. As for CoreDNS, it is only a preference, because other machines may have no zone."""
+UPDATE_VALUES = "updateStrategy:\n  rollingUpdate:\n    maxUnavailable: 1\n"
+"""With the chart's default of 0, an old pod keeps serving for as long as one node accepts no new pod."""
+STATE_TAINT_PREFIX = "node.kubernetes.io/"
+"""Such a taint lasts only while its node is down, cordoned or under pressure."""
 SPREAD_EACH_REVISION = {"topologyKey": "kubernetes.io/hostname", "matchLabelKeys": ["pod-template-hash"]}
 """Extends k3s' constraint for CoreDNS, which also counts the old pods of an update and so can leave a node out."""
 DISTRIBUTION = "trafficDistribution"
@@ -57,6 +62,8 @@ class Target(NamedTuple):
 
     replicas: int
     prefers_same_node: bool = False
+    limit: int | None = None
+    """The number of pods for which the nodes' taints leave room, if they restrict it."""
 
 
 class Scale(NamedTuple):
@@ -71,14 +78,18 @@ class Scale(NamedTuple):
     written: Target | None = None
     """What homelab has put into that HelmChartConfig."""
     is_spread_by_node: bool = False
-    """CoreDNS still has the constraint that SPREAD_EACH_REVISION extends."""
+    """The Deployment has a constraint that spreads its pods over the nodes, which SPREAD_EACH_REVISION can extend."""
     failure_policy: str = ""
     """The chart's policy, which a new HelmChartConfig must repeat. Its default uninstalls Traefik if Helm fails."""
 
     def find_lacking(self, wanted: Target) -> Target | None:
-        """Return what must be set to reach `wanted` without losing a pod, or None if nothing."""
-        step = Target(max(self.replicas, wanted.replicas), wanted.prefers_same_node and self.lacks_distribution)
-        return step if step.replicas > self.replicas or step.prefers_same_node else None
+        """Return what must be set to reach `wanted`, or None. Only a count that homelab has written is lowered."""
+        replicas = max(self.replicas, wanted.replicas)
+        is_own_count = self.written is not None and self.written.replicas == self.replicas
+        if wanted.limit and is_own_count:
+            replicas = min(replicas, wanted.limit)
+        step = Target(replicas, wanted.prefers_same_node and self.lacks_distribution)
+        return step if step.replicas != self.replicas or step.prefers_same_node else None
 
     def find_step(self, wanted: Target) -> Target | None:
         """Return the same, if homelab may set it. A component without pods has been switched off."""
@@ -102,8 +113,8 @@ class Component(NamedTuple):
             return []
         self.write(server, scale, step)
         done = []
-        if step.replicas > scale.replicas:
-            done.append(f"scaled {self.title} to {step.replicas} pods")
+        if step.replicas != scale.replicas:
+            done.append(f"scaled {self.title} to {count_of(step.replicas, 'pod')}")
         if step.prefers_same_node:
             done.append(f"each node now prefers its own {self.title} pod")
         return done
@@ -112,10 +123,24 @@ class Component(NamedTuple):
 def choose_target(replicas: int | None, eligible_count: int, nodes: Sequence[K3sNode]) -> Target:
     """Return what a value of the key asks for. A second pod on the same node would add nothing, or stay Pending."""
     count = min(replicas or 0, eligible_count)
+    limit = find_limit([node.taints for node in nodes])
     if count < SAME_NODE_MIN_REPLICAS:
-        return Target(count)
+        return Target(count, limit=limit)
     oldest = min((_read_version(node) for node in nodes if node.is_server), default=())
-    return Target(count, prefers_same_node=oldest >= SAME_NODE_SINCE)
+    return Target(count, prefers_same_node=oldest >= SAME_NODE_SINCE, limit=limit)
+
+
+def find_limit(taints_of_nodes: Collection[Iterable[str]]) -> int | None:
+    """Count the nodes that accept k3s' own pods whenever they are up. Return None if all or none of them do.
+
+    The scheduler counts a tainted node as empty, so it gives no other node a second pod. `nodeTaintsPolicy: Honor`
+    would allow that, but then every drain would move a pod away for good.
+    """
+    count = 0
+    for taints in taints_of_nodes:
+        if are_tolerated(taint for taint in taints if not taint.startswith(STATE_TAINT_PREFIX)):
+            count += 1
+    return count if 0 < count < len(taints_of_nodes) else None
 
 
 def _read_version(node: K3sNode) -> tuple[int, ...]:
@@ -137,7 +162,8 @@ def list_eligible_nodes(nodes: Iterable[K3sNode]) -> list[K3sNode]:
 def format_traefik_values(target: Target) -> str:
     """Return the chart values that put the pods on different hosts."""
     service = f"service:\n  spec:\n    {DISTRIBUTION}: {SAME_NODE}\n" if target.prefers_same_node else ""
-    return f"deployment:\n  replicas: {target.replicas}\n{service}{SPREAD_VALUES}"
+    update = UPDATE_VALUES if target.replicas > 1 else ""  # the only pod must serve until the next one is ready
+    return f"deployment:\n  replicas: {target.replicas}\n{update}{service}{SPREAD_VALUES}"
 
 
 def _format_own_values(target: Target) -> str:
@@ -157,7 +183,9 @@ def parse_own_replicas(config: KubeObject) -> Target | None:
     if count is None or spec.get("values") or spec.get("valuesSecrets") or _manifest_of(config):
         return None
     target = Target(int(count[1]), prefers_same_node=SAME_NODE in text)
-    return target if text == _format_own_values(target) else None
+    current = _format_own_values(target)
+    until_1_18 = current.replace(UPDATE_VALUES, "")
+    return target if text in (current, until_1_18) else None
 
 
 def _read_coredns(list_objects: ListObjects) -> Scale | None:
@@ -169,13 +197,17 @@ def _read_coredns(list_objects: ListObjects) -> Scale | None:
         service = _find(list_objects(SERVICES), "kube-dns")
         if service is None or _manifest_of(service) != "coredns":
             return Scale(replicas)
-        constraints = deployment["spec"].get("template", {}).get("spec", {}).get("topologySpreadConstraints", [])
         return Scale(
             replicas,
             _lack_distribution(service),
             version=service["metadata"]["resourceVersion"],
-            is_spread_by_node=any(one["topologyKey"] == SPREAD_EACH_REVISION["topologyKey"] for one in constraints),
+            is_spread_by_node=_is_spread_by_node(deployment),
         )
+
+
+def _is_spread_by_node(deployment: KubeObject) -> bool:
+    constraints = deployment["spec"].get("template", {}).get("spec", {}).get("topologySpreadConstraints", [])
+    return any(one["topologyKey"] == SPREAD_EACH_REVISION["topologyKey"] for one in constraints)
 
 
 def _write_coredns(server: K3sServer, scale: Scale, step: Target) -> None:
@@ -202,7 +234,8 @@ def _read_traefik(list_objects: ListObjects) -> Scale | None:
             return scale._replace(failure_policy=chart["spec"].get("failurePolicy", ""))
         written = parse_own_replicas(config)
         if written is None or replicas == 0:
-            return scale._replace(is_set_by_owner=True)
+            is_spread = deployment is not None and _is_spread_by_node(deployment)
+            return scale._replace(is_set_by_owner=True, is_spread_by_node=is_spread)
         version = config["metadata"]["resourceVersion"]
         return scale._replace(replicas=max(replicas, written.replicas), version=version, written=written)
 

@@ -10,7 +10,7 @@ from homelab.errors import Unreachable
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.model.replica_counts import ON_ALL_NODES
 from support.clock import SteppingClock
-from unit.builders import servers
+from unit.builders import k3s_node, servers
 from unit.cli.commands.init.homes import Guest, Host, Init, interface
 from unit.system_objects import chart_config, written_values
 
@@ -99,3 +99,12 @@ def test_recovered_replicas_are_all_if_every_node_has_a_pod(monkeypatch, pods, n
     (setting,) = recover_replicas(Init(Host()).review.proposer.discovery, ["192.168.4.5"], SteppingClock())
 
     assert setting.value == value
+
+
+def test_count_that_a_taint_has_lowered_is_recovered_as_all(monkeypatch):
+    monkeypatch.setattr(K3sServer, "list_objects", lambda *_: [chart_config(written_values(2, True))])
+    monkeypatch.setattr(K3sServer, "nodes", lambda _: (*servers(2), k3s_node("c", taints=("gpu:NoSchedule",))))
+
+    (setting,) = recover_replicas(Init(Host()).review.proposer.discovery, ["192.168.4.5"], SteppingClock())
+
+    assert setting.value == "all"
