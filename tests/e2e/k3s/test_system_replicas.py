@@ -28,7 +28,7 @@ def until_spread(lab, coredns, traefik):
     """Wait until the components have pods on these numbers of nodes."""
 
     def count_nodes(name):
-        return len({pod["spec"]["nodeName"] for pod in pods_of(lab, name)})
+        return len({pod["spec"].get("nodeName") for pod in pods_of(lab, name)} - {None})
 
     lab.wait_until(lambda: (count_nodes("coredns"), count_nodes("traefik")) == (coredns, traefik))
 
@@ -57,6 +57,29 @@ def test_new_cluster_gets_the_pods_and_names_the_address_for_apps(lab, homelab):
     assert [one.get("matchLabelKeys") for one in pod_spec["topologySpreadConstraints"]] == [["pod-template-hash"], None]
     assert all(prefer_same_node(lab))
 
+    for host in ("pve1", "pve2", "pve3"):
+        lab.shell(f"k3s-vm-{host}", "systemctl stop homelab-vip")
+    settings = {"K3S_VIP": address, "K3S_EXISTING_NODE_IP": lab.shell("k3s-vm-pve1", "hostname -I").split()[0]}
+    assert "the kubeconfig depends on the one server" in homelab("kubeconfig", **settings).err
+    lab.shell("k3s-vm-pve1", "systemctl start homelab-vip")
+    lab.wait_until(lambda: address in lab.shell("k3s-vm-pve1", "ip -j -4 address show"))
+    assert "warning" not in homelab("kubeconfig", **settings).err
+    assert all(address in (homelab.home / name).read_text() for name in ("kubeconfig", ".kube/config"))
+
+
+def test_restore_spreads_the_pods_again(lab, homelab):
+    lab.reset("self-founded", servers=3)
+    assert homelab(**ALL).exit_code == 0
+    until_spread(lab, 3, 3)
+    assert homelab("backup", **ALL).exit_code == 0
+    for vmid, vm in lab.snapshot()["vms"].items():
+        lab.shell(vm["node"], f"qm stop {vmid}")
+
+    run = homelab("restore", "latest", "--yes", **ALL)
+
+    assert (run.exit_code, "deleted the spare pods of Traefik" in run.text) == (0, True), run.text
+    until_spread(lab, 3, 3)
+
 
 def test_manual_run_scales_an_existing_cluster_until_the_owner_replaces_the_values(lab, homelab):
     lab.reset("self-founded", servers=3)
@@ -73,6 +96,9 @@ def test_manual_run_scales_an_existing_cluster_until_the_owner_replaces_the_valu
     assert homelab(**ALL).exit_code == 0
     until_spread(lab, 3, 3)
     assert all(prefer_same_node(lab))
+
+    assert homelab("--yes", K3S_TAINTS_2="gpu=true:NoSchedule", **ALL).exit_code == 0
+    until_spread(lab, 3, 2)
 
     set_traefik_values(lab, "log: {level: DEBUG}")
     until_spread(lab, 3, 1)

@@ -1,11 +1,12 @@
 """Finds out whether DNS and ingress depend on one host, and why they still do with K3S_SYSTEM_REPLICAS."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 from homelab.errors import Problem, run_hint
 from homelab.health_checker.findings.survey import Survey
+from homelab.k3s_manager.workloads.crowded_pods import find_crowding, map_hosts
 from homelab.k3s_manager.workloads.pod_health import SYSTEM_PODS
-from homelab.k3s_manager.workloads.system_pods import SERVICELB_PODS, TRAEFIK_PODS, Spread, list_spreads
+from homelab.k3s_manager.workloads.system_pods import SERVICELB_PODS, TRAEFIK_PODS, PodGroup, Spread, list_spreads
 from homelab.k3s_manager.workloads.system_replicas import (
     KEY,
     TRAEFIK,
@@ -14,7 +15,7 @@ from homelab.k3s_manager.workloads.system_replicas import (
     format_traefik_values,
     list_eligible_nodes,
 )
-from homelab.model import K3sNode, Plan, Severity
+from homelab.model import Plan, Severity
 from homelab.model.health import HealthFinding, HealthKind
 
 
@@ -30,18 +31,15 @@ def find_lacking_spread(survey: Survey) -> Iterator[HealthFinding]:
     if wanted.replicas <= 1:
         return
     hosts = _map_hosts(survey.plan)
-    has_several_hosts = len({hosts[node.name] for node in eligible}) > 1
-    for spread in read_spreads(survey):
-        if spread.group is SERVICELB_PODS:  # a DaemonSet's pod cannot move
+    pods = survey.list_objects(SYSTEM_PODS)
+    for group in (spread.group for spread in read_spreads(survey)):
+        if group is SERVICELB_PODS:  # a DaemonSet's pod cannot move
             continue
-        is_crowded = has_several_hosts and len(spread.hosts_by_pod) > 1 and not spread.survives_host_loss
-        if spread.group is TRAEFIK_PODS and (values := _find_values_for_owner(survey, wanted, is_crowded=is_crowded)):
-            yield _finding(spread, _suggest_values(values))
-        elif wanted.prefers_same_node and (problem := _find_server_without_pod(spread, eligible)):
-            yield _finding(spread, problem)
-        elif is_crowded:
-            pod, host = max(spread.hosts_by_pod.items())
-            yield _finding(spread, _suggest_move(f"all ready pods of {spread.group.title} are on the host {host}", pod))
+        crowding = find_crowding(group, pods, survey.plan.k3s.nodes, hosts)
+        if group is TRAEFIK_PODS and (values := _find_values_for_owner(survey, wanted, is_crowded=bool(crowding))):
+            yield _finding(group, _suggest_values(values))
+        elif crowding:
+            yield _finding(group, crowding.problem)
 
 
 def _find_values_for_owner(survey: Survey, wanted: Target, *, is_crowded: bool) -> Target | None:
@@ -49,25 +47,15 @@ def _find_values_for_owner(survey: Survey, wanted: Target, *, is_crowded: bool) 
     scale = TRAEFIK.read(survey.list_objects)
     if scale is None or not scale.is_set_by_owner:
         return None
+    if is_crowded and scale.is_spread_by_node:  # repeating its constraints would move no pod
+        return None
     return scale.find_lacking(wanted) or (Target(scale.replicas) if is_crowded else None)
 
 
-def _find_server_without_pod(spread: Spread, eligible: Sequence[K3sNode]) -> Problem | None:
-    """Look for a server whose pod has moved in with another, as in a restore. It never moves back."""
-    kept_by_node = {node: pod for pod, node in spread.nodes_by_pod.items()}
-    spare = sorted(spread.nodes_by_pod.keys() - kept_by_node.values())
-    without = [node.name for node in eligible if node.is_server and node.name not in kept_by_node]
-    if not spare or not without:
-        return None
-    return _suggest_move(f"{without[0]} has no {spread.group.title} pod, while another node has several", *spare)
-
-
 def _map_hosts(plan: Plan) -> dict[str, str]:
-    """Return the Proxmox host of each working k3s node. A machine that is not in `.env` is its own host."""
     vms = [facts.vm for facts in plan.all_facts if facts.vm]
     hosts = {node.name: vm.node for vm in vms for node in plan.k3s.nodes_of(vm)}
-    working = (node.name for node in plan.k3s.nodes if node.is_ready and node.stopped_at is None)
-    return {name: hosts.get(name, name) for name in working}
+    return map_hosts(plan.k3s.nodes, hosts)
 
 
 def _suggest_values(target: Target) -> Problem:
@@ -75,16 +63,12 @@ def _suggest_values(target: Target) -> Problem:
         f"{KEY} does not cover Traefik",
         "homelab leaves your HelmChartConfig alone",
         run_hint(
-            "Unless Traefik has a volume or uses ACME, which allows only one pod, add this to its valuesContent:",
+            "Unless Traefik has a volume or uses ACME, which allows only one pod, it needs these values. "
+            "Helm keeps only the last of two equal keys, so merge them with the keys in your valuesContent:",
             *format_traefik_values(target).splitlines(),
         ),
     )
 
 
-def _suggest_move(what: str, *pods: str) -> Problem:
-    deletion = f"kubectl -n kube-system delete pod {' '.join(pods)}"
-    return Problem(what, cure=run_hint("To let Kubernetes spread them again, run:", deletion))
-
-
-def _finding(spread: Spread, problem: Problem) -> HealthFinding:
-    return HealthFinding(HealthKind.SYSTEM_REPLICAS, spread.group.title.lower(), Severity.WARNING, problem)
+def _finding(group: PodGroup, problem: Problem) -> HealthFinding:
+    return HealthFinding(HealthKind.SYSTEM_REPLICAS, group.title.lower(), Severity.WARNING, problem)

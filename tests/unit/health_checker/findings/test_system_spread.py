@@ -6,6 +6,7 @@ from homelab.cli.commands.status.host_loss import describe_survival
 from homelab.health_checker.findings.system_spread import find_lacking_spread, read_spreads
 from homelab.k3s_manager.workloads.pod_health import SYSTEM_PODS
 from homelab.k3s_manager.workloads.system_pods import GROUPS
+from homelab.k3s_manager.workloads.system_replicas import DEPLOYMENTS
 from homelab.model import K3sFacts
 from homelab.model.replica_counts import ON_ALL_NODES
 from unit.builders import UUID, k3s_node, vm
@@ -74,6 +75,7 @@ def test_only_the_api_is_promised_otherwise(cluster, replicas, caveat):
         ({"traefik": "a", "config": OWNERS}, "replicas: 2"),
         ({"traefik": "ab", "config": OWNERS}, "topologySpreadConstraints"),
         ({"traefik": "abc", "config": OWNERS, "replicas": 3}, "trafficDistribution: PreferSameNode"),
+        ({"traefik": "abc", "config": OWNERS, "replicas": 3}, "merge them with the keys"),
         ({"coredns": "aacx", "replicas": ON_ALL_NODES}, "delete pod coredns-a2"),
         ({"coredns": "aaa", "replicas": ON_ALL_NODES}, "delete pod coredns-a2 coredns-a3"),
     ],
@@ -82,6 +84,16 @@ def test_owner_is_told_what_a_run_cannot_do(cluster, hint):
     (finding,) = find_lacking_spread(survey_with(**cluster))
 
     assert hint in finding.problem.cure
+
+
+def test_owner_whose_values_spread_the_pods_is_told_to_delete_the_spare_ones():
+    survey = survey_with(traefik="aaa", config=OWNERS, replicas=3)
+    pod_spec = {"topologySpreadConstraints": [{"topologyKey": "kubernetes.io/hostname"}]}
+    survey.list_objects(DEPLOYMENTS)[1]["spec"]["template"] = {"spec": pod_spec}
+
+    (finding,) = find_lacking_spread(survey)
+
+    assert finding.problem.cure.endswith("delete pod traefik-a2 traefik-a3")
 
 
 SILENT = {
