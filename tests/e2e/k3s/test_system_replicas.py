@@ -1,6 +1,7 @@
 """Cluster DNS and ingress: K3S_SYSTEM_REPLICAS, what `status` promises, and the alert when they are down."""
 
 import json
+import time
 from shlex import quote
 from textwrap import dedent
 
@@ -124,8 +125,14 @@ def test_crashing_dns_is_sent_once_and_blames_no_node(lab, homelab, shared_clock
     lab.reset("self-founded", servers=3)
     name = pods_of(lab, "coredns")[0]["metadata"]["name"]
     container = {"name": "coredns", "ready": False, "state": {"waiting": {"reason": "CrashLoopBackOff"}}}
-    crashing = {"conditions": [{"type": "Ready", "status": "False"}], "containerStatuses": [container]}
+    now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(shared_clock.now()))
+    condition = {"type": "Ready", "status": "False", "lastTransitionTime": now}
+    crashing = {"conditions": [condition], "containerStatuses": [container]}
     kubectl(lab, f"patch pod {name} --type=merge -p {quote(json.dumps({'status': crashing}))}")
+    for run in (homelab("status"), homelab("doctor")):
+        assert (run.exit_code, "DNS is down: CoreDNS has no ready pod" in run.out) == (0, True), run.text
+        assert "healthy" not in run.out
+    assert json.loads(homelab("status", "--json").out)["is_healthy"]
     shared_clock.advance(600)
 
     runs = [homelab("--cron", NOTIFY_URL=receiver.url, BACKUP_DIR="off") for _ in range(2)]

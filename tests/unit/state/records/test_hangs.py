@@ -41,3 +41,10 @@ def test_restart_counts_only_if_the_vm_has_booted_since(uptime_s, since_restart_
     clock.advance(3_600)
 
     assert hangs.read_history(journal, vm(uptime_s=uptime_s)).since_restart_s == since_restart_s
+
+
+def test_notes_of_1_18_show_the_guest_agent_before_the_job_is_updated():
+    journal = Journal(Path("no-journal.jsonl"), SteppingClock(), is_read_only=True)
+    found = vm({**SET_UP, "description": f"homelab: hourly job 4 installed on {SET_UP['scsi0']}"})
+
+    assert hangs.read_history(journal, found).has_agent
