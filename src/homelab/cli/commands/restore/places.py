@@ -43,7 +43,7 @@ def apply_places(
 
 
 def _plan_relocation(app: App, settings: Config, backup: Backup, places: Mapping[str, str], address: str) -> Relocation:
-    silent_report = Report(is_cron=True)  # the restore itself prints the same warnings later
+    silent_report = Report.silent()  # the restore itself prints the same warnings later
     app.report.hide(*collect_secrets(settings, silent_report))
     if address:  # the dead node may be the only one in .env
         settings = replace(settings, fallback_addresses=(*settings.fallback_addresses, address))
