@@ -9,6 +9,10 @@ RESERVE_SHARE = 0.05
 """A small disk keeps only this share of its size free."""
 
 
+def read_free_bytes(directory: Path) -> int:
+    return shutil.disk_usage(directory).free
+
+
 def require_room(directory: Path, size_bytes: int) -> None:
     """Raise OSError unless this much can be written to the directory without using the reserve."""
     usage = shutil.disk_usage(directory)
