@@ -96,3 +96,12 @@ def test_schedule_that_predates_the_new_values_repairs_without_them(quick_start,
     assert [line[0] for line in copy.splitlines() if re.search("(NOTIFY|PING)_URL", line)] == ["#", "#"]
     assert ([run.exit_code for run in home.tick()], ntfy.requests) == ([0], [])
     assert "neither mails root nor sets a silence alarm" in home.must("notify").out
+
+
+def test_destroy_cancels_the_alarm(quick_start, ntfy):
+    home = quick_start(on=None, PING_URL=ntfy.alarm_url)
+    assert len(ntfy.waiting) == 1
+
+    home.must("destroy", "--yes", "pve1")
+
+    assert ntfy.stored == []

@@ -63,7 +63,7 @@ def refuse_connections(monkeypatch, count):
 def test_message_arrives_once_after_two_refused_connections(server, monkeypatch):
     refuse_connections(monkeypatch, 2)
 
-    assert http.send("POST", url_of(server), data=b"hello") == ""
+    assert http.send("POST", url_of(server), data=b"hello") is None
     assert [asked.body for asked in server.asked] == [b"hello"]
 
 
@@ -71,19 +71,19 @@ def test_message_arrives_once_after_two_refused_connections(server, monkeypatch)
 def test_message_is_given_up_after_three_refused_connections(server, monkeypatch, scheme):
     attempts = refuse_connections(monkeypatch, 3)
 
-    assert http.send("POST", url_of(server, scheme)) == "Connection refused"
+    assert http.send("POST", url_of(server, scheme)).why == "Connection refused"
     assert len(attempts) == 3
 
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
 @pytest.mark.parametrize("replies", [[Reply(then="close")], [text_reply("", "429 Slow down", "Retry-After: 1\r\n")]])
 def test_message_that_reached_the_server_is_not_sent_again(server, method):
-    assert http.send(method, url_of(server)) != ""
+    assert http.send(method, url_of(server)).why != ""
     assert len(server.asked) == 1
 
 
 def test_home_made_ca_is_trusted_for_messages_and_downloads(server):
-    assert http.send("POST", url_of(server)) == ""
+    assert http.send("POST", url_of(server)) is None
     assert http.fetch_prefix(url_of(server), 4).content == b"fine"
 
 
@@ -93,7 +93,7 @@ def test_certificate_from_another_ca_is_refused(server, monkeypatch, has_bundle)
     if not has_bundle:
         monkeypatch.delenv("REQUESTS_CA_BUNDLE")
 
-    assert http.send("POST", url_of(server)) != ""
+    assert http.send("POST", url_of(server)).why != ""
     with pytest.raises(http.DownloadFailed, match="not trusted"):
         http.fetch_prefix(url_of(server), 4)
     assert server.asked == []

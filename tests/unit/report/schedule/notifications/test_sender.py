@@ -2,6 +2,7 @@
 
 import pytest
 
+from homelab.clients.http import Undelivered
 from homelab.errors import Problem
 from homelab.model import DAY_S, Severity
 from homelab.model.assessment import Assessment, Cause, CauseKind
@@ -60,7 +61,7 @@ class Phone:
 
     def notify(self, _url, _name, message):
         self.messages.append(message)
-        return self.failure
+        return Undelivered(self.failure) if self.failure else None
 
     def after(self, end, minute=0):
         """Return the tone of the message that this run sends, if any."""

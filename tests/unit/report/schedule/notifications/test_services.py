@@ -21,7 +21,7 @@ MARKUP = "<!channel> @all *a* _b_ [c](d) `e` :x: VM_MEMORY_2 root@pam ü"
 def sent(monkeypatch):
     """The URL and the content of each request; none is sent."""
     found = []
-    monkeypatch.setattr("homelab.clients.http.send", lambda _method, url, **content: found.append((url, content)) or "")
+    monkeypatch.setattr("homelab.clients.http.send", lambda _method, url, **content: found.append((url, content)))
     return found
 
 
@@ -153,4 +153,6 @@ def test_ping_of_a_check_that_does_not_exist_has_failed(tmp_path, monkeypatch, a
     with https_server(tmp_path, lambda _: text_reply(answer, headers="")) as server:
         monkeypatch.setenv("REQUESTS_CA_BUNDLE", str(server.ca_bundle))
 
-        assert services.ping(Secret(f"https://127.0.0.1:{server.port}/uuid"), 0, "fine") == failure
+        result = services.ping(Secret(f"https://127.0.0.1:{server.port}/uuid"), 0, "fine")
+
+    assert (result.why if result else "") == failure

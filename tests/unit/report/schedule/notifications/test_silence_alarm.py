@@ -103,7 +103,7 @@ def test_refusals_are_retried_every_quarter_of_an_hour_and_lose_no_message(sched
 
 
 def test_server_that_was_not_reached_is_tried_by_the_next_run(schedule):
-    with mock.patch.object(http, "send", autospec=True, return_value="Network is unreachable"):
+    with mock.patch.object(http, "send", autospec=True, return_value=http.Undelivered("Network is unreachable")):
         schedule.run()
     schedule.run()
 
