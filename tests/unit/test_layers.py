@@ -48,7 +48,7 @@ ALLOWED_LIBRARIES: dict[str, frozenset[str]] = {
     "operations.kubeconfig": FILES,
     "operations.remote_schedule.launcher": FILES,
     "operations.remote_schedule.program": frozenset({"io"}),
-    "operations.remote_schedule.settings_copy": frozenset({"io", "os"}),
+    "operations.remote_schedule.settings_copy": frozenset({"os"}),
     "report.report": FILES,
     "report.terminal": FILES,
     "runtime.activity": TIME,
