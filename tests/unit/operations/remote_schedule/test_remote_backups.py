@@ -6,19 +6,24 @@ from unittest.mock import Mock
 
 import pytest
 
+from homelab import config
 from homelab.cli import remote_backups
 from homelab.cli.app import main
 from homelab.cli.common import App
+from homelab.context.lifecycle import locate_state_dir
 from homelab.errors import CannotBegin, TimedOut
 from homelab.k3s_manager.backup.retention import BackupSeries
 from homelab.model import DAY_S, GIB
 from homelab.model.settings import Via
 from homelab.operations.remote_schedule import backups
+from homelab.operations.remote_schedule.machine import Machine
 from homelab.operations.restore.source import LATEST
 from homelab.report import Report
 from homelab.runtime.clock import SystemClock
+from homelab.state.journal import Journal
+from homelab.state.records.rollback_progress import record_rollback_start
 from support.always_on import AlwaysOn, connect_machines
-from support.remote_schedule import NAME
+from support.remote_schedule import NAME, STATE
 
 NOW = 1_800_000_000
 CLOCK = Mock(SystemClock, now=lambda: NOW)
@@ -146,6 +151,19 @@ def test_backup_that_cannot_be_fetched_stops_only_a_restore_that_names_it(app, n
 
     assert why in app.report.warnings[0]
     assert [path.name for path in here.iterdir() if path.is_file()] == [own]
+
+
+def test_no_newer_backup_displaces_that_of_an_unfinished_restore(app, nas, here):
+    settings = config.load(app.env_file, app.via)
+    in_use = here / store(here, 9)
+    state = STATE._replace(backup=f"{THERE}/{store(nas.home / THERE, 1)}")
+    locate_state_dir(settings).mkdir(parents=True)
+    record_rollback_start(Journal(locate_state_dir(settings) / "journal.jsonl", CLOCK), in_use, "hash", (), NOW, ())
+
+    backups.fetch_backup(settings, Machine("me@nas", NAME, nas, CLOCK), state, app.report)
+    remote_backups.provide(app, LATEST)
+
+    assert (list(here.iterdir()), app.report.warnings) == ([in_use], ())
 
 
 def test_invalid_settings_are_left_to_the_restore(app, nas):
