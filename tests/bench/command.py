@@ -8,12 +8,13 @@ import sys
 from collections.abc import Sequence
 from types import ModuleType
 
-from bench import agreement, disasters, month, recovery, repair, resize, speed, unattended, week
+from bench import agreement, alerts, disasters, month, recovery, repair, resize, speed, unattended, week
 
 BY_OPTION = {
     "--repair": repair,
     "--resize": resize,
     "--unattended": unattended,
+    "--alerts": alerts,
     "--week": week,
     "--month": month,
     "--agreement": agreement,

@@ -284,7 +284,7 @@ class Week:
             Count("k3s VMs created", sum(name.startswith("k3s-vm-") for name in created), 0, 0),
             Count("all nodes Ready at the end", int(all_ready(self.lab)), 1, 1),
             Count("KiB of state", _sum_kib(files) - _sum_kib(logs), 0, 256 if self.is_troubled else 32),
-            Count("log files", len(logs), 0, 42),
+            Count("log files", len(logs), 0, 62),  # 20 of each of the three kinds of scheduled runs
             Count("KiB of logs", _sum_kib(logs), 0, 4096),
         ]
 
