@@ -23,6 +23,8 @@ ACTIONS = {
 DEFAULT_INTERVAL_MINUTES = 2
 MAX_MINUTES = 24 * 60
 INTERRUPTED = 130
+NOTHING_NEW = "the schedule keeps checking, and has nothing new to report."
+WAITING = "the schedule waits, in case the fault passes or you are fixing it."
 
 
 def main(folder: Path, argv: Sequence[str]) -> int:
@@ -74,22 +76,35 @@ def wait(clock: FastClock, minutes: int, interval_minutes: int | None) -> None:
         show("Self-repair is off. To turn it on, run: homelab schedule")
     else:
         interval_s = 60 * interval_minutes
+        previous_reason = ""
         while (due := (clock.now() // interval_s + 1) * interval_s) <= end:
             clock.sleep(due - clock.now())
-            show(f"Minute {(due - began) / 60:.0f}: the schedule runs homelab.", DIM)
-            run_on_schedule(interval_minutes)
+            minute = f"Minute {(due - began) / 60:.0f}"
+            reason = run_on_schedule(interval_minutes, f"{minute}: the schedule runs homelab.")
+            if reason and reason != previous_reason:
+                show(f"{minute}: {reason}", DIM)
+            previous_reason = reason
     clock.sleep(end - clock.now())
     show(f"Minute {(clock.now() - began) / 60:.0f}: the wait is over.", DIM)
 
 
-def run_on_schedule(interval_minutes: int) -> None:
-    """Run homelab as cron does. It prints only what is new."""
-    with subprocess.Popen(["homelab", "--cron", "--every", str(interval_minutes)], stdin=subprocess.DEVNULL) as run:
+def run_on_schedule(interval_minutes: int, heading: str) -> str:
+    """Run homelab as cron does, and show its output below the heading. If it prints nothing, return the reason."""
+    command = ["homelab", "--cron", "--every", str(interval_minutes)]
+    with subprocess.Popen(
+        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    ) as run:
         try:
-            run.wait()
+            output, _ = run.communicate()
         except KeyboardInterrupt:
-            run.wait()  # it has received Ctrl-C too, and finishes its current step
+            output, _ = run.communicate()  # it has received Ctrl-C too, and finishes its current step
+            show(output.rstrip())
             raise
+    if not output:
+        return WAITING if run.returncode else NOTHING_NEW
+    show(heading, DIM)
+    show(output.rstrip())
+    return ""
 
 
 if __name__ == "__main__":

@@ -70,7 +70,10 @@ def _create_first_cluster(stage: Stage) -> None:
 
 
 def _schedule_repairs_a_crash(stage: Stage) -> None:
-    stage.narrate("Turn on self-repair. The demo has its own crontab, so yours is not changed.")
+    stage.narrate(
+        "Turn on self-repair. At home, you would add --on pve1, but an emulated host cannot run homelab. "
+        "The demo uses a crontab of its own instead, so yours is not changed."
+    )
     stage.schedule()
     disks = _os_disks(stage)
     stage.narrate("At night, k3s-vm-pve2 crashes.")

@@ -60,7 +60,7 @@ def test_wait_follows_the_crontab(tmp_path, monkeypatch, crontab, run_s, starts_
     clock = FastClock(tmp_path)
     started = []
 
-    def run(_interval_minutes):
+    def run(_interval_minutes, _heading):
         started.append(clock.now())
         clock.advance(run_s)
 
@@ -69,6 +69,29 @@ def test_wait_follows_the_crontab(tmp_path, monkeypatch, crontab, run_s, starts_
     lab_command.wait(clock, 7, lab_command.read_interval_minutes(crontab))
 
     assert (started, clock.now()) == (starts_s, end_s)
+
+
+@pytest.mark.usefixtures("pauses")
+def test_silent_runs_share_one_line_with_the_reason(tmp_path, monkeypatch, capsys):
+    program = tmp_path / "homelab"
+    program.write_text(
+        '#!/bin/sh\nprintf x >> "$0.runs"; read -r runs < "$0.runs"\n'
+        "case $runs in x) echo stuck >&2; exit 3 ;; xx | xxx) exit 3 ;; xxxx) echo rebuilt ;; esac\n"
+    )
+    program.chmod(0o700)
+    monkeypatch.setenv("PATH", str(tmp_path))
+
+    lab_command.wait(FastClock(tmp_path), 14, 2)
+
+    assert capsys.readouterr().out.splitlines() == [
+        "Minute 2: the schedule runs homelab.",
+        "stuck",
+        f"Minute 4: {lab_command.WAITING}",
+        "Minute 8: the schedule runs homelab.",
+        "rebuilt",
+        f"Minute 10: {lab_command.NOTHING_NEW}",
+        "Minute 14: the wait is over.",
+    ]
 
 
 @pytest.mark.parametrize("minutes", ["0", "-1", "1.5", "5m", "1441", ""])
