@@ -11,6 +11,7 @@ from homelab.cli.commands.help.search import search
 from homelab.cli.help_topics import TOPICS
 from homelab.config.keys import NAMES
 from homelab.main import main
+from support.manual import MANUAL
 
 
 @pytest.fixture
@@ -126,6 +127,32 @@ def test_search_starts_with_the_section_about_the_task(show, words):
     ],
 )
 def test_question_about_this_computer_does_not_lead_to_destroy(show, question, title):
+    assert show(question).startswith(title)
+
+
+def test_questions_that_the_manual_quotes_get_the_right_answer_first(show):
+    quoted = re.findall(r"`homelab help (\w+ [^`]+)`", MANUAL)
+
+    assert {question: show(question).splitlines()[0] for question in quoted} == {
+        "how do I mount my NAS": "Mount a NAS share with NFS or SMB (first-month)"
+    }
+
+
+@pytest.mark.parametrize(
+    ("question", "title"),
+    [
+        ("does it keep working when my laptop is off", "Run the schedule on a machine that is always on"),
+        ("I changed .env, does the schedule know", "Send a changed .env"),
+        ("how do I move the schedule to another host", "Move the schedule"),
+        ("who tells me if the power goes out", "Get an alarm"),
+        ("a machine died for good", "A host is dead"),
+        ("I have a new router", "Give a VM a new IP address"),
+        ("what is the console password", "Log in to a VM"),
+        ("replace traefik", "Customize or replace Traefik"),
+        ("does ubuntu patch itself", "Update Ubuntu"),
+    ],
+)
+def test_question_in_an_owners_words_finds_its_section_first(show, question, title):
     assert show(question).startswith(title)
 
 
