@@ -66,7 +66,7 @@ def test_picture_has_the_words_of_a_scheduled_repair_and_of_status(lab, homelab,
     lines += type_command(homelab, *SCHEDULED_RUN)
     shared_clock.advance(40)
     assert lab.system_disk(102) != disk
-    lines += ["", comment("By the time you look, the VM has a new OS, and the same file in its volume.")]
+    lines += ["", comment("That warning is about the OS disk. Your apps' data is on a disk of its own.")]
     lines += type_command(homelab, "ssh", "pve3", "sudo", "cat", f"{VOLUME}/note.txt")
     lines += ["", *type_command(homelab, "status")]
     recorded = draw(lines, DESCRIPTION)
