@@ -8,6 +8,9 @@ from homelab.cli.commands.schedule import alert_routes, ntfy_offer
 from homelab.config import env_file
 from pvelab.workstation.account import add_program
 from support.ntfy import serving_ntfy
+from support.quick_start import quick_start
+
+__all__ = ["quick_start"]
 
 
 @pytest.fixture
