@@ -59,3 +59,13 @@ def test_repair_is_found_after_a_daily_backup_and_remembered_when_its_machine_is
     home.must("schedule", "--show")
     home.kill_host("nas")
     assert f"{NAME} went down" in home.must("status").out
+
+
+def test_host_that_init_adds_is_not_reported_as_an_unsent_edit(lab, quick_start):
+    lab.reset("healthy", without="pve3")
+    home = quick_start(None, **{key: None for key in lab.env if key.endswith("_3")})
+
+    run = home.must("init", "--yes")
+
+    assert "NODE_3=" in (home.machines["pve1"].root / "homelab.env").read_text()
+    assert "latest edits" not in run.text

@@ -9,5 +9,7 @@ def suggest_pause() -> str:
     return run_hint(text, command("schedule", "--off"))
 
 
-def suggest_resuming() -> str:
-    return f"If you turned the schedule off, turn it on again with `{command('schedule')}`."
+def suggest_resuming(new_host: str = "") -> str:
+    """Return the last step. Pass `new_host` if the schedule's own host is dead."""
+    line = command("schedule --on", new_host) if new_host else command("schedule")
+    return f"If you turned the schedule off, turn it on again with `{line}`."

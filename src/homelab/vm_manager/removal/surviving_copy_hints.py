@@ -16,6 +16,7 @@ from homelab.model import DRIVE_KEY, TAG_SERVER, K3sFacts, ProxmoxHost, VmConfig
 from homelab.model.settings import NodeConfig
 from homelab.planning.advice.schedule_pause import suggest_pause, suggest_resuming
 from homelab.planning.options.option_rules import list_host_devices
+from homelab.planning.schedule import placement
 from homelab.planning.specification.data_disk import is_in_use
 from homelab.runtime.durations import format_rough_duration
 from homelab.runtime.invocation import command
@@ -142,7 +143,8 @@ class CopyRecovery:
             yield run_hint(text, command("rebuild", self._name))
         elif copy.kind is CopyKind.BACKUP and is_in_use(self.vm.config):
             yield run_hint("When it has booted, accept its older data:", command("data-disk", self._name))
-        yield suggest_resuming()
+        schedule_host = placement.find_host(context.config, context.config.schedule.machine or "")
+        yield suggest_resuming(copy.host if schedule_host == self.vm.node else "")
 
     def _find_host_block(self, copy: VmCopy) -> NodeConfig | None:
         return next((block for block in self.context.config.nodes if block.home == copy.host), None)

@@ -75,7 +75,7 @@ def test_hints_fit_the_copies_and_the_role(monkeypatch, changes, expected, unexp
             bridges=lambda _: [SimpleNamespace(name="vmbr0")],
         ),
         cluster=SimpleNamespace(members=[SimpleNamespace(name="pve2", is_online=True)], is_quorate=case.is_quorate),
-        config=SimpleNamespace(nodes=()),
+        config=SimpleNamespace(nodes=(), hosts=(), schedule=SimpleNamespace(machine=None)),
         clock=SimpleNamespace(now=lambda: 10_000),
         report=SimpleNamespace(at_work=lambda **_: nullcontext()),
     )
