@@ -1,7 +1,9 @@
 """Adapts the hints of a schedule on another machine to an owner who follows them on their own computer."""
 
 import re
+import shlex
 from collections.abc import Sequence
+from pathlib import Path
 
 from homelab.config.env_file import is_known
 from homelab.errors import Hint
@@ -14,11 +16,21 @@ def adapt(hints: Sequence[Hint]) -> list[Hint]:
     root = installation.find_own()
     if root is None:
         return list(hints)
+    hints = [_use_owners_key(hint, root / installation.KEY_FILE) for hint in hints]
     adapted = [_locate(hint) if any(root.name in line for line in hint.commands) else hint for hint in hints]
     send = command("schedule")
     if any(map(_names_setting, hints)) and not any(send in hint.commands for hint in hints):
         adapted.append(Hint("After an edit of .env, run:", (send,)))
     return adapted
+
+
+def _use_owners_key(hint: Hint, own_key: Path) -> Hint:
+    """Return the hint with the owner's SSH_KEY_PATH in its logins, because the schedule's key stays on its machine."""
+    path = installation.read_owner_texts().get("SSH_KEY_PATH", "").strip()
+    home = "~/" if path.startswith("~/") else ""
+    owners_login = f"ssh -i {home}{shlex.quote(path.removeprefix(home))} " if path else "ssh "
+    own_login = f"ssh -i {shlex.quote(str(own_key))} "
+    return hint._replace(commands=tuple(line.replace(own_login, owners_login) for line in hint.commands))
 
 
 def _locate(hint: Hint) -> Hint:
