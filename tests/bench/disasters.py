@@ -1,4 +1,7 @@
-"""Restore or damage k3s servers, and then do only what homelab's hints say."""
+"""Restore or damage k3s servers, and then do only what homelab's hints say.
+
+The owner works on a laptop. The schedule runs on pve1, and finds each disaster first.
+"""
 
 import argparse
 import re

@@ -1,4 +1,7 @@
-"""Test recovery from crashes, faults and random sequences of events (worlds and lives), using all cores."""
+"""Test recovery from crashes, faults and random sequences of events (worlds and lives), using all cores.
+
+The lives 10 to 19, 30 to 39 and so on are in the quick start's home, where the schedule runs on pve1.
+"""
 
 from __future__ import annotations
 

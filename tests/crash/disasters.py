@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import itertools
+import json
 import re
 import shlex
 from typing import NamedTuple
 
+import pytest
+
 from crash.arena import Arena
 from crash.hints import find_hints
+from support.direct import send_requests_directly
+from support.laptop_rules import list_broken_commands, list_computers, list_hidden_problems
+from support.quick_start import QuickStart
 from support.scenarios.world import k3s
 
 ETCD = "/var/lib/rancher/k3s/server/db/etcd"
@@ -42,14 +48,23 @@ def list_disasters() -> list[Disaster]:
     return restored + [Disaster(servers, kind, hosts) for (servers, hosts) in choices[:3] for kind in DAMAGES]
 
 
-def strike(arena: Arena, disaster: Disaster) -> str:
-    """Let the disaster happen, and return the newest write that still exists when homelab is first asked."""
-    lab = arena.lab
+def strike(arena: Arena, disaster: Disaster) -> None:
+    """Let the disaster happen in a home whose schedule runs on the owner's computer."""
+    _begin(arena, disaster)
+    assert arena.homelab("--cron").exit_code == 0
+    _damage(arena, disaster)
+
+
+def _begin(arena: Arena, disaster: Disaster) -> None:
     arena.begin("self-founded", {"servers": disaster.servers})
     for host in (1, 2, 3):
-        lab.shell(_name(host), f"mkdir -p {PHOTO}")
+        arena.lab.shell(_name(host), f"mkdir -p {PHOTO}")
     _write(arena, "backed-up")
-    assert arena.homelab("--cron").exit_code == 0
+
+
+def _damage(arena: Arena, disaster: Disaster) -> str:
+    """Let the disaster happen, and return the newest write that still exists when homelab is first asked."""
+    lab = arena.lab
     if disaster.kind in DAMAGES:
         _write(arena, "latest")
         damage = DAMAGES[disaster.kind]
@@ -93,15 +108,47 @@ def _name(host: int) -> str:
     return f"k3s-vm-pve{host}"
 
 
-def recover(arena: Arena, disaster: Disaster) -> str:
+def recover(arena: Arena, disaster: Disaster, *, is_schedule_first: bool = True) -> str:
+    """Play the disaster in the quick start's home, and return what went wrong, or "".
+
+    With `is_schedule_first`, the schedule finds the disaster before the owner does.
+    """
+    _begin(arena, disaster)
+    with pytest.MonkeyPatch.context() as patch, QuickStart(arena.lab, arena.clock, arena.home, patch=patch) as home:
+        send_requests_directly(patch)
+        home.start_from(None)
+        assert [run.exit_code for run in home.tick()] == [0]
+        newest = _damage(arena, disaster)
+        if is_schedule_first and (wrong := _check_alerts(home)):
+            return wrong
+        return _follow_hints(arena, home, disaster, newest) or _check_schedule(home)
+
+
+def _check_alerts(home: QuickStart) -> str:
+    """Let the schedule find the disaster, and return the rules that the laptop then breaks."""
+    home.tick(12, every=6)
+    text = "\n".join(message.text for message in home.taken())
+    computers = list_computers(home)
+    wrong = [*list_broken_commands(text, *computers), *list_hidden_problems(*computers)]
+    return "\n".join([*wrong, text, *(computer("status")[1] for computer in computers)]) if wrong else ""
+
+
+def _check_schedule(home: QuickStart) -> str:
+    """Return the evidence if self-repair is not back after the recovery."""
+    (run,) = home.tick()
+    status = home.laptop("status", "--json")
+    is_back = run.exit_code == 0 and json.loads(status.out)["self_repair"]["state"] == "on"
+    return "" if is_back else f"Self-repair is not back:\n{run.text}{status.text}"
+
+
+def _follow_hints(arena: Arena, home: QuickStart, disaster: Disaster, newest: str) -> str:
     """Follow the first suggestion of each failed command, until a run succeeds. Return what went wrong, or ""."""
-    newest = strike(arena, disaster)
     lab = arena.lab
     transcript: list[str] = []
     tried: set[str] = set()
     words: list[str] = []
     for _ in range(MAX_STEPS):
-        ended = arena.homelab(*words, *["--yes"] * ("restore" in words))
+        ended = home.laptop("--env", home.env, *words, *["--yes"] * ("restore" in words))
         transcript.append(f"$ homelab {' '.join(words)}\n{ended.text}")
         if ended.exit_code == 0 and not words:
             break

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 _HINT = re.compile(
-    r"homelab(?:\.main)? --env \S+(?P<homelab>[^`#\n]*)"
+    r"(?:homelab(?:\.main)? --env \S+|(?<=:\n) +homelab(?! --env)(?=\s|$))(?P<homelab>[^`#\n]*)"
     r"|(?:  |: |`)(?P<other>(?:qm (?!terminal)|pvesh delete|kubectl delete|kubectl uncordon)[^`#\n]+)"
     r"|(?:  |: )(?P<ssh>ssh [^'\n]+'sudo systemctl (?:start|restart) [^'\n]+')"
 )

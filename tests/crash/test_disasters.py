@@ -17,4 +17,6 @@ from crash.disasters import Disaster, recover
     ids=str,
 )
 def test_hints_lead_to_a_cluster_whose_members_agree_on_the_newest_data(arena: Arena, disaster: Disaster) -> None:
-    assert not (wrong := recover(arena, disaster)), wrong
+    wrong = recover(arena, disaster, is_schedule_first=disaster.kind == "deleted")
+
+    assert not wrong, wrong

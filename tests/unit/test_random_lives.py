@@ -34,6 +34,10 @@ def test_homes_are_drawn_with_and_without_the_settings_of_init():
     assert drawn >= {(False, ()), (False, (REBUILD_HUNG_VMS,)), (True, (REBUILD_HUNG_VMS, SYSTEM_REPLICAS))}
 
 
+def test_half_of_the_lives_are_in_the_home_of_the_quick_start():
+    assert sum(shape.is_quick_start for shape, _ in LIVES) == len(LIVES) / 2
+
+
 def play_with_cause(numbers):
     """Steps 3 and 11 together lose data. Without step 3, step 7 breaks another invariant."""
     if 3 in numbers and 11 in numbers:
@@ -54,6 +58,7 @@ def test_shrinking_keeps_only_what_breaks_the_same_invariant(max_plays, kept):
         ("To start it, run:\n    homelab --env /a.env start vm1\n", ["homelab start vm1"]),
         ("  poetry run python -m homelab.main --env /a.env\n", ["homelab"]),
         ("Run `homelab --env /a.env plan`, then:\n  qm unlock 100  # on pve1", ["homelab plan", "qm unlock 100"]),
+        ("After an edit, run:\n    homelab schedule\n  homelab keeps checking.", ["homelab schedule"]),
         ("  qm terminal 100\n  kubectl describe node vm1\n", []),
     ],
 )

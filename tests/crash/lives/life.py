@@ -12,8 +12,8 @@ from typing import Any
 from crash.lives.home import Home, set_key
 from crash.lives.oracle import CONFIG_MAP, FIRST_NOTE, LATER_NOTE, Failure, Oracle, Said
 from crash.lives.owner import follow_hints
-from crash.lives.stage import Stage
-from crash.lives.steps import DAY_S, HOSTS, INTERVAL_S, REBUILD_HUNG_VMS, SCHEDULED_RUN, Shape, Step
+from crash.lives.stage import Computer, Stage
+from crash.lives.steps import DAY_S, HOSTS, INTERVAL_S, SCHEDULE_HOST, SCHEDULED_RUN, Shape, Step
 from crash.processes import KILLED
 from crash.soundness import unsound_members
 from pvelab.lab import HOURLY_JOB, SeedFailed, dotenv_text
@@ -64,6 +64,8 @@ class Life:
         self.oracle.secrets.append(self.lab.env["API_TOKEN"].rpartition("=")[2])
         created = self.oracle.homelab("create-cluster")
         assert created.exit_code == 0, created.text
+        if self.home.shape.is_quick_start:
+            self._install_schedule()
         self.home.update_laptop()
         token = self.lab.shell("vm1", "cat /var/lib/rancher/k3s/server/token")
         self.oracle.secrets.append(token.strip().rpartition(":")[2])
@@ -74,6 +76,14 @@ class Life:
             self.write(Step("write", number))
         self._pass_time(7200)
         self._run_schedule()
+
+    def _install_schedule(self) -> None:
+        host = self.stage.add_schedule_host()
+        installed = self.oracle.homelab(f"schedule --on {SCHEDULE_HOST} --every {INTERVAL_S // 60} --yes")
+        assert installed.exit_code == 0, installed.text
+        self.home.use_schedule_of(host)
+        token_file = self.home.read_scheduled_settings()["API_TOKEN_FILE"].removeprefix("~/")
+        self.oracle.secrets.append((host.home / token_file).read_text().strip().rpartition("=")[2])
 
     def take(self, step: Step) -> None:
         """Let a step happen if it can, and check what must hold at any time."""
@@ -123,25 +133,28 @@ class Life:
                 raise Failure("needless outage", f"`homelab {line}` took a VM of a working cluster down, and failed")
 
     def _run_command(self, line: str, step: Step) -> Said:
-        computer = self.home.laptop if step.is_on_laptop else self.home.server
+        computer = self.home.laptop if step.is_on_laptop else self.home.main
+        if line == SCHEDULED_RUN:
+            self._require_scheduler()
+            computer = self.home.scheduler
         self.home.update_laptop()
         if step.kill_at:
             said = self.oracle.observe(line, lambda: computer.run_until_killed(line, step.kill_at))
-        elif step.schedule_at:
-            said = self._run_beside_schedule(line, step.schedule_at)
+        elif step.schedule_at and self.home.is_scheduler_up():
+            said = self._run_beside_schedule(computer, line, step.schedule_at)
         else:
             said = self.oracle.observe(line, lambda: computer.run(line))
         if step.is_on_laptop:
-            self.home.update_server()
+            self.home.update_main()
         return said
 
-    def _run_beside_schedule(self, line: str, wait_number: int) -> Said:
-        """Run a command on the laptop. A scheduled run in the middle of it must raise no alarm about that work."""
+    def _run_beside_schedule(self, computer: Computer, line: str, wait_number: int) -> Said:
+        """Run a command. A scheduled run in the middle of it must raise no alarm about that work."""
         was_calm = self._run_schedule(0).is_quiet and self.home.is_everything_working()
         results: list[tuple[int, str]] = []
 
         def run() -> tuple[int, str]:
-            ended = self.home.laptop.run(line, wait_number, run_schedule)
+            ended = computer.run(line, wait_number, run_schedule)
             for result in results:
                 titles = [message.title for message in self.oracle.hear(SCHEDULED_RUN, *result).messages]
                 if titles and was_calm:
@@ -149,7 +162,7 @@ class Life:
             return ended
 
         def run_schedule() -> None:
-            results.append(self.home.server.run_apart(SCHEDULED_RUN))
+            results.append(self.home.scheduler.run_apart(SCHEDULED_RUN))
 
         return self.oracle.observe(line, run)
 
@@ -194,7 +207,7 @@ class Life:
         self.lab.clear_faults()
         self._pass_time(900)
         for name in self.home.list_disabled():  # the hints rightly leave such a VM alone
-            set_key(self.home.server.env, f"NODE_ENABLED_{name.removeprefix('vm')}", "")
+            set_key(self.home.main.env, f"NODE_ENABLED_{name.removeprefix('vm')}", "")
         self.stage.events[f"recovery in {follow_hints(self.oracle)} steps"] += 1
         enabled = self.home.list_enabled()
         if wrong := list(unsound_members(self.lab.snapshot(), set())) or sorted(enabled - self.home.list_ready()):
@@ -206,23 +219,28 @@ class Life:
     # --- The schedule -------------------------------------------------------------------------------------------------
 
     def schedule(self, step: Step) -> None:
-        down = self.home.list_enabled() - self.home.list_ready() - self._parked
+        self._require_scheduler()
+        down = self.home.list_scheduled() - self.home.list_ready() - self._parked
+        messages = []
         for _ in range(int(step.value)):
-            self._run_schedule()
+            messages += self._run_schedule().messages
             down -= self.home.list_ready()
         is_off_on_purpose = self._parked and not self.lab.vitals().has_quorum
         is_known = self.oracle.has_open_alert or is_off_on_purpose
         if int(step.value) >= ALERT_RUNS and down & set(self.home.read_nodes()) and not is_known:
             raise Failure("silence", f"{sorted(down)} was down for 45 minutes, without a repair or an alert")
+        if messages:
+            self.oracle.check_same_problems()
 
     def unattended(self, step: Step) -> None:
         """The first fault of the day in a healthy cluster must be repaired without the owner."""
+        self._require_scheduler()
         is_first = self.stage.arena.clock.now() - self._down_at.get(step.vm, 0) > 2 * DAY_S
-        is_looked_after = step.vm in self.home.list_enabled() and "lock" not in self._find_vm(step)["config"]
+        is_looked_after = step.vm in self.home.list_scheduled() and "lock" not in self._find_vm(step)["config"]
         if not (is_first and is_looked_after and self.home.is_everything_working()):
             raise Skipped("the schedule need not repair it")
         if step.value == "harmful_power_cut":
-            if REBUILD_HUNG_VMS not in self.home.server.env.read_text():
+            if self.home.read_scheduled_settings().get("HUNG_VM") != "rebuild":
                 raise Skipped("the VM would keep its OS")
             self._pass_time(DAY_S)  # a VM is not rebuilt twice in a day
         if not self.oracle.homelab("status").is_healthy:
@@ -236,10 +254,11 @@ class Life:
 
     def wait(self, step: Step) -> None:
         self._pass_time(int(step.value))
+        self.oracle.check_same_problems()
 
     def _run_schedule(self, after_s: float = INTERVAL_S) -> Said:
         self._pass_time(after_s)
-        return self.oracle.homelab(SCHEDULED_RUN)
+        return self.oracle.run_schedule()
 
     # --- Faults -------------------------------------------------------------------------------------------------------
 
@@ -301,6 +320,10 @@ class Life:
         self.lab.lasting_fault("image-renewed", days=self._image_count)
 
     # --- What may be impossible ---------------------------------------------------------------------------------------
+
+    def _require_scheduler(self) -> None:
+        if not self.home.is_scheduler_up():
+            raise Skipped("the schedule's host is off")
 
     def _find_vm(self, step: Step) -> dict[str, Any]:
         vms = self.home.read_vms()

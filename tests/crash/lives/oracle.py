@@ -15,10 +15,12 @@ from crash.lives.steps import SCHEDULED_RUN
 from crash.matrix import NEVER_SAID
 from crash.processes import KILLED
 from pvelab.lab import SeedFailed, Vitals
+from support.laptop_rules import list_broken_commands, list_hidden_problems
 from support.scenarios.messages import Message
 
 STOPS_ETCD = ("stop --all", "restore")
 FIRST_NOTE, LATER_NOTE = "/home/ubuntu/first", "/home/ubuntu/later"
+UNSENT_EDITS = "does not have your latest edits"
 CONFIG_MAP = "precious"
 LIST_REGISTRIES = "ls /etc/rancher/k3s/registries.yaml 2>/dev/null || true"
 
@@ -61,9 +63,34 @@ class Oracle:
     _damage: list[str] = field(default_factory=list)
 
     def homelab(self, line: str) -> Said:
-        """Run a command on the server."""
-        with self.keeping_registries(line, self.home.server.env):
-            return self.observe(line, lambda: self.home.server.run(line))
+        """Run a command on the main computer."""
+        with self.keeping_registries(line, self.home.main.env):
+            return self.observe(line, lambda: self.home.main.run(line))
+
+    def run_schedule(self) -> Said:
+        """Start a scheduled run if its machine is up, and try the commands in its notifications."""
+        home = self.home
+        if not home.is_scheduler_up():
+            home.stage.note("(no scheduled run, because its host is off)")
+            return Said(0, "", [])
+        said = self.observe(SCHEDULED_RUN, lambda: home.scheduler.run(SCHEDULED_RUN))
+        if home.shape.is_quick_start and said.messages:
+            home.stage.events["notification tried on the laptop"] += len(said.messages)
+            text = "\n".join(message.text for message in said.messages)
+            if broken := list_broken_commands(text, home.main.run, home.scheduler.run):
+                raise Failure("broken command", broken[0])
+        return said
+
+    def check_same_problems(self) -> None:
+        """The owner's computer must report every problem that the schedule's host does."""
+        home = self.home
+        if not (home.shape.is_quick_start and home.is_scheduler_up()):
+            return
+        home.stage.events["comparison of the two machines"] += 1
+        if hidden := list_hidden_problems(home.main.run, home.scheduler.run):
+            self.observe("status (on the schedule's host)", lambda: home.scheduler.run("status"))
+            if UNSENT_EDITS not in self.homelab("status").text:  # other settings have other problems
+                raise Failure("hidden problem", f"only the schedule's host reports {hidden}")
 
     @contextmanager
     def keeping_registries(self, line: str, env: Path) -> Iterator[None]:

@@ -9,7 +9,7 @@ import socket
 import subprocess
 import threading
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, chdir, redirect_stderr, redirect_stdout
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -18,14 +18,16 @@ from unittest.mock import patch
 
 import pytest
 
-from crash.arena import STATE, Arena
-from crash.lives.steps import DAY_S, HOSTS
+from crash.arena import Arena
+from crash.lives.steps import DAY_S, HOSTS, SCHEDULE_HOST
 from crash.points import Moment, OrdinalKiller
 from crash.worlds import WORLD_SPEC
+from support.always_on import AlwaysOn
 from support.clock import SteppingClock, oversleeping
 from support.commands import commands
 from support.direct import send_requests_directly
 from support.names import numbers_only
+from support.quick_start import add_machines
 from support.quiet_ssh import asking_ssh_once
 from support.scenarios.messages import receiving
 from support.terminal import terminal
@@ -54,15 +56,25 @@ class Stage(ExitStack):
         self.arena.clock.subscribe(lambda: self.on_time())
         patches.setattr(socket, "getaddrinfo", numbers_only(socket.getaddrinfo))
         patches.setattr(subprocess, "run", asking_ssh_once(subprocess.run, self.arena.folder))
+        self._patches_of_life = self.enter_context(pytest.MonkeyPatch.context())
         return self
 
     def clear(self) -> None:
         """Start again with empty hosts."""
         self.transcript, self.events, self.on_time = [], Counter(), lambda: None
+        self._patches_of_life.undo()
+        self.arena.tool.schedule_host = ""
         self.arena.clear_faults()
         self.arena.clock.restart()
         self.arena.begin("bare")
         self.receiver.taken()
+
+    def add_schedule_host(self) -> AlwaysOn:
+        """Prepare SCHEDULE_HOST for `schedule --on`, for the rest of this life."""
+        clock = _RunClock(self.arena.clock, 0, str)
+        host = add_machines([SCHEDULE_HOST], self.arena.home, clock, self._patches_of_life)[SCHEDULE_HOST]
+        self.arena.tool.schedule_host = str(host.folder)
+        return host
 
     def note(self, text: str) -> None:
         """Add an entry to the transcript, with the simulated time of day."""
@@ -94,6 +106,8 @@ class Computer:
     arena: Arena
     home: Path
     env: Path
+    environment: Mapping[str, str]
+    program: str = "main"
 
     def run(self, line: str, wait_number: int = 0, event: Callable[[], object] = str) -> tuple[int, str]:
         """Run homelab in this process, which is cheaper. `event` happens during its wait with that number."""
@@ -108,16 +122,15 @@ class Computer:
         return exit_code, screen.text + text.getvalue()
 
     def _call(self, line: str, clock: _RunClock) -> int:
-        environment = {"PATH": "/usr/bin:/bin", "HOME": str(self.home), "XDG_STATE_HOME": str(self.home / STATE)}
-        with patch.dict(os.environ, environment, clear=True, HOMELAB_TYPED_AS="homelab"), chdir(self.home):
-            exit_code = commands()["main"](self._words(line), clock=clock)
+        with patch.dict(os.environ, self.environment, clear=True), chdir(self.home):
+            exit_code = commands()[self.program](self._words(line), clock=clock)
         if exit_code == INTERRUPTED:  # homelab has caught a Ctrl-C that was meant for the explorer
             raise KeyboardInterrupt
         return exit_code
 
     def run_apart(self, line: str) -> tuple[int, str]:
         """Run homelab in a process of its own."""
-        ended = self.arena.tool.run("main", self._words(line), self.home)
+        ended = self.arena.tool.run(self.program, self._words(line), self.home, environment=self.environment)
         return ended.exit_code, ended.text
 
     def run_until_killed(self, line: str, write_number: int) -> tuple[int, str]:
@@ -127,4 +140,5 @@ class Computer:
             return self.run_apart(line)
 
     def _words(self, line: str) -> tuple[str, ...]:
-        return ("--env", str(self.env), *shlex.split(line))
+        env_option = () if "HOMELAB_ENV" in self.environment else ("--env", str(self.env))
+        return (*env_option, *shlex.split(line))

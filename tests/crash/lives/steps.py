@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 DAY_S = 86_400
 HOSTS = ("pve1", "pve2", "pve3")
+SCHEDULE_HOST = HOSTS[0]
 SCHEDULED_RUN = "--cron --every 5"
 INTERVAL_S = 300
 REBUILD_HUNG_VMS = "HUNG_VM=rebuild"
@@ -43,10 +44,14 @@ class Shape(NamedTuple):
     laptop: Laptop | None = None
     settings: tuple[str, ...] = ()
     """Further lines of `.env`."""
+    is_quick_start: bool = False
+    """The owner has one computer, and the schedule runs on SCHEDULE_HOST."""
 
     def __str__(self) -> str:
         parts = [self.layout.value, "static addresses" if self.is_static else "DHCP", *["virtual IP"] * self.has_vip]
         parts += self.settings
+        if self.is_quick_start:
+            parts.append(f"the schedule on {SCHEDULE_HOST}")
         if self.laptop:
             traits = [name.replace("_", " ") for name, is_so in self.laptop._asdict().items() if is_so]
             parts.append(f"a laptop ({', '.join(traits) or 'plain'})")
@@ -189,7 +194,15 @@ def draw_life(seed: int) -> tuple[Shape, list[Step]]:
         steps.insert(index + random.randint(2, 5), Step("mend"))
     for _ in range(random.randint(1, 4)):  # or one stopped VM would make homelab refuse most later commands
         steps.insert(random.randrange(3, len(steps)), Step("heed"))
-    return shape, [*steps, Step("mend"), *[Step("schedule", value=9)] * (random.random() < 0.5)]
+    steps += [Step("mend"), *[Step("schedule", value=9)] * (random.random() < 0.5)]
+    if is_quick_start(seed):
+        return shape._replace(laptop=None, is_quick_start=True), [step._replace(is_on_laptop=False) for step in steps]
+    return shape, steps
+
+
+def is_quick_start(seed: int) -> bool:
+    """Return whether the life is in the quick start's home. The homes take turns, with ten seeds each."""
+    return seed // 10 % 2 == 1
 
 
 def _draw_shape(random: Random) -> Shape:

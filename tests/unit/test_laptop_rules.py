@@ -1,0 +1,59 @@
+"""The checks of the two rules for a schedule on another machine. A mistake here would look like a pass."""
+
+import json
+
+import pytest
+
+from support.laptop_rules import list_broken_commands, list_hidden_problems
+
+ROOT = "/root/.local/share/homelab-schedule-0123abcd"
+
+
+def exiting_with(code):
+    return lambda _line: (code, "")
+
+
+def reporting(*kinds):
+    report = {"is_healthy": True, "health": [{"kind": kind, "subject": "vm1"} for kind in kinds]}
+    return lambda _line: (0, f"warning: before\n{json.dumps(report)}\nwarning: after")
+
+
+@pytest.mark.parametrize(
+    ("text", "trials"),
+    [
+        ("To start it, run: homelab start vm1\nFor details, run: homelab status", ["start vm1 --dry-run"]),
+        ("Pods keep running. homelab", ["--dry-run"]),
+        ("See `homelab help k3s`, then run: homelab schedule --off", ["help k3s", "schedule --help"]),
+        ("homelab has changed nothing. homelab keeps checking.", []),
+    ],
+)
+def test_commands_of_a_notification_are_tried_without_changing_anything(text, trials):
+    tried = []
+
+    def laptop(line):
+        tried.append(line)
+        return 0, ""
+
+    assert (list_broken_commands(text, laptop, exiting_with(0)), tried) == ([], trials)
+
+
+@pytest.mark.parametrize(
+    ("command", "on_laptop", "on_scheduler", "is_broken"),
+    [
+        (f"homelab kubeconfig --output {ROOT}/kubeconfig", 0, 0, True),
+        (f"ssh -i {ROOT}/key ubuntu@vm1 'sudo reboot'", 0, 0, True),
+        ("homelab undo vm1", 1, 0, True),
+        ("homelab unknown", 2, 2, True),
+        ("homelab start pve2", 1, 1, False),
+    ],
+)
+def test_command_is_broken_if_it_is_invalid_or_needs_the_schedules_machine(command, on_laptop, on_scheduler, is_broken):
+    broken = list_broken_commands(f"Run: {command}", exiting_with(on_laptop), exiting_with(on_scheduler))
+
+    assert bool(broken) == is_broken
+
+
+def test_problem_is_hidden_if_only_the_schedules_machine_reports_it():
+    hidden = list_hidden_problems(reporting("disk-full"), reporting("disk-full", "left-alone"))
+
+    assert hidden == ["status: left-alone vm1", "doctor: left-alone vm1"]
