@@ -160,6 +160,7 @@ def change_token(call: Call) -> dict[str, Any]:
 
 @route("DELETE", ONE_TOKEN)
 def remove_token(call: Call) -> None:
+    configs.require_lock(call.world, "user.cfg", "deleting token failed: ", node=call.node)
     del call.world.tokens[_token(call).tokenid]
 
 
