@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from homelab.assessment.status.reader import suggest_schedule_host
 from homelab.model import Facts, K3sFacts, Verdict
 from homelab.model.proxmox import StorageUsage
 from homelab.model.settings import BackupConfig, Role, ScheduleConfig
@@ -39,6 +40,13 @@ def servers_on(*numbers, vms=()):
 )
 def test_suggested_host_is_on_and_would_outlive_the_servers(blocks, facts, excluded, host):
     assert placement.choose_host(config(*blocks), facts, excluded=excluded) == host
+
+
+@pytest.mark.parametrize(("verdict", "host"), [(Verdict.HEALTHY, ""), (Verdict.UNREACHABLE, "pve2")])
+def test_host_of_a_schedule_that_was_turned_off_is_replaced_only_if_it_is_dead(verdict, host):
+    settings = replace(config(ONE, TWO, THREE), schedule=ScheduleConfig(machine="pve1"))
+
+    assert suggest_schedule_host(settings, servers_on(1, 2, 3, vms=[node_facts(verdict)])) == host
 
 
 def test_host_is_suggested_as_env_names_it():
