@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from pvelab.lab import Lab
-from pvelab.network.certs import ssh_key_pair
 from support.clock import SteppingClock
 from support.scenarios.harness import Homelab
 from support.scenarios.interruptions import killed_at_command
@@ -172,7 +171,7 @@ def test_run_installs_the_hourly_job_once_in_a_vm_of_an_earlier_version(lab: Lab
 
 def test_key_that_homelab_has_removed_is_no_change(lab: Lab, homelab: Homelab) -> None:
     own = Path(lab.env["SSH_PUBKEY_PATH"]).read_text().strip()
-    old = ssh_key_pair("old-laptop").public_line
+    old = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIKtECoe2hUmUPLMVFNbayOgCaZgxGNRR5ANaTWzj3Xg8 old-laptop"
     keys = "/home/ubuntu/.ssh/authorized_keys"
     lab.shell("pve3", f"echo '{own}' > /root/keys; echo '{old}' >> /root/keys")
     change(lab, vm_on(lab, "pve3")[0], sshkeys="/root/keys")
