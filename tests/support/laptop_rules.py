@@ -69,7 +69,7 @@ def list_broken_commands(notification: str, laptop: Computer, scheduler: Compute
 def _make_harmless(arguments: str) -> str:
     if arguments.startswith(READ_ONLY):
         return arguments
-    if arguments.startswith(WITHOUT_DRY_RUN):
+    if arguments.startswith(WITHOUT_DRY_RUN) or "NAME" in arguments.split():  # the owner chooses that VM
         return f"{arguments.split(maxsplit=1)[0]} --help"
     return f"{arguments} --dry-run".strip()
 

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from homelab.config.env_file import is_known
+from homelab.config.keys import NAMES
 from homelab.errors import Hint
 from homelab.runtime.invocation import command
 from homelab.state.schedule import installation
@@ -38,4 +39,4 @@ def _locate(hint: Hint) -> Hint:
 
 
 def _names_setting(hint: Hint) -> bool:
-    return any(word == ".env" or is_known(word) for word in re.findall(r"\.?\w+", hint.text))
+    return any(word == ".env" or word in NAMES or is_known(word) for word in re.findall(r"\.?\w+", hint.text))
