@@ -23,6 +23,8 @@ WITHOUT_DRY_RUN = ("schedule", "kubeconfig", "trust", "ssh", "notify", "init")
 USAGE_ERROR = 2
 OTHER_RUN = "other-run cluster"
 """The lock of a killed command. The laptop knows more then, because it has the record of that work."""
+STOP_THE_CLUSTER = {"unfinished rollback", "unfinished restore"}
+"""The laptop names such a cause in place of the outage, which is all that the other machine sees."""
 WITH_SCHEDULE_PATH = re.compile(r"\b(?:homelab|ssh|kubectl) .*/homelab-schedule-.*[^.\n]$", re.MULTILINE)
 COMMAND = re.compile(r"(?:^ *|[.:] |`)(homelab(?: [^`\n]*[^`\n.:])?)(?:`|$)", re.MULTILINE)
 """A sentence can also begin with "homelab", but it ends with a full stop or a colon."""
@@ -44,7 +46,10 @@ def list_hidden_problems(laptop: Computer, scheduler: Computer) -> list[str]:
         return []
     hidden = []
     for command in REPORTS:
-        if missing := problems - read_problems(laptop, command):
+        reported = read_problems(laptop, command)
+        if reported & STOP_THE_CLUSTER:
+            reported.add("cluster-down cluster")
+        if missing := problems - reported:
             missing &= read_problems(scheduler, command)  # a problem may have ended while the laptop looked
             hidden += [f"{command}: {problem}" for problem in sorted(missing)]
     return hidden
