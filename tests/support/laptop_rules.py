@@ -24,7 +24,7 @@ USAGE_ERROR = 2
 OTHER_RUN = "other-run cluster"
 """The lock of a killed command. The laptop knows more then, because it has the record of that work."""
 STOP_THE_CLUSTER = {"unfinished rollback", "unfinished restore"}
-"""The laptop names such a cause in place of the outage, which is all that the other machine sees."""
+"""The laptop names only such a cause, wherever the schedule runs. The other machine sees just its symptoms."""
 WITH_SCHEDULE_PATH = re.compile(r"\b(?:homelab|ssh|kubectl) .*/homelab-schedule-.*[^.\n]$", re.MULTILINE)
 COMMAND = re.compile(r"(?:^ *|[.:] |`)(homelab(?: [^`\n]*[^`\n.:])?)(?:`|$)", re.MULTILINE)
 """A sentence can also begin with "homelab", but it ends with a full stop or a colon."""
@@ -48,7 +48,7 @@ def list_hidden_problems(laptop: Computer, scheduler: Computer) -> list[str]:
     for command in REPORTS:
         reported = read_problems(laptop, command)
         if reported & STOP_THE_CLUSTER:
-            reported.add("cluster-down cluster")
+            continue
         if missing := problems - reported:
             missing &= read_problems(scheduler, command)  # a problem may have ended while the laptop looked
             hidden += [f"{command}: {problem}" for problem in sorted(missing)]
