@@ -1,5 +1,6 @@
 """Manual, scheduled and safety backups of a cluster, and what happens if a part of them fails."""
 
+import errno
 import json
 from dataclasses import replace
 from unittest.mock import Mock
@@ -290,6 +291,20 @@ def test_frequent_schedule_retries_a_failed_backup_once_before_its_alert(context
         counts.append(attempt.call_count)
 
     assert counts == expected
+
+
+@pytest.mark.parametrize(("number", "urgent"), [(errno.ENOSPC, {"k3s"}), (errno.EIO, set())])
+def test_backup_that_finds_no_disk_space_is_reported_at_once(context, monkeypatch, number, urgent):
+    def fail(*_):
+        raise Failed("cannot write the backup") from OSError(number, "")
+
+    context = replace(context, report=Report(is_cron=True))
+    context.result.add_plan(Plan((), K3S))
+    monkeypatch.setattr(workflow, "create_backup", fail)
+
+    workflow.create_backup_if_due(context)
+
+    assert context.result.urgent == urgent
 
 
 @pytest.mark.parametrize("has_backup", [True, False])
