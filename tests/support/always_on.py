@@ -39,6 +39,11 @@ class AlwaysOn:
         return root
 
     @property
+    def environment(self):
+        """The variables with which the launcher starts a scheduled run."""
+        return self.account | launcher.list_variables(self.root)
+
+    @property
     def is_scheduled(self):
         crontab = self.folder / "crontab"
         return crontab.exists() and f"{self.root}/homelab " in crontab.read_text()
