@@ -87,7 +87,7 @@ class NodeSync:
     def take_over(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
         """Copy the user-defined labels and taints of a VM's previous Node to its new Node. This is done only once."""
         previous = find_former_node(self._journal, plan.config.vm_name, vm.config)
-        if previous is None or not (previous.labels or previous.taints):
+        if previous is None:
             return ()
         name = plan.config.vm_name
         configured = dict(plan.config.labels)
@@ -109,7 +109,7 @@ class NodeSync:
         except Failed as error:
             cure = run_hint("To set them, run:", *(f"kubectl {' '.join(args)}" for args in commands))
             return (Outcome(plan.label, Status.SKIPPED, f"{name} is missing {what}", str(error), cure),)
-        self._journal.note(NODE_SETTINGS_APPLIED, uuid=vm.config.uuid)
+        self._journal.note(NODE_SETTINGS_APPLIED, uuid=vm.config.uuid)  # the VM counts as a member again
         return (Outcome(plan.label, Status.CHANGED, f"{name} now has {what}"),) if commands else ()
 
     def check_role(self, plan: NodePlan, node: K3sNode) -> tuple[Outcome, ...]:

@@ -7,7 +7,7 @@ from homelab.k3s_manager.nodes.node_sync import NodeSync
 from homelab.k3s_manager.nodes.vm_tags import repair_membership_record
 from homelab.model import TAG_AGENT, Action, Verdict
 from homelab.model.history import FormerNode
-from homelab.state.journal import find_former_node, record_leaving_node
+from homelab.state.journal import find_former_node, has_left_k3s, record_leaving_node
 from unit.builders import NODE, UUID, k3s_node, node_config, node_facts, node_plan, vm
 from unit.contexts import context
 
@@ -22,6 +22,16 @@ def test_label_of_the_previous_node_does_not_override_the_one_in_env():
 
     servers.ask.assert_not_called()
     assert find_former_node(journal, NODE.vm_name, vm().config) is None
+
+
+def test_node_without_labels_counts_as_a_member_once_it_has_joined_again():
+    journal = context(None).journal
+    record_leaving_node(journal, UUID, FormerNode(TAG_AGENT))
+    assert has_left_k3s(journal, UUID)
+
+    NodeSync(Mock(), journal, Mock()).take_over(node_plan(Action.KEEP, node_facts(Verdict.HEALTHY, vm())), vm())
+
+    assert not has_left_k3s(journal, UUID)
 
 
 def test_wrong_agent_tag_is_not_reported_as_corrected_if_proxmox_does_not_answer():
