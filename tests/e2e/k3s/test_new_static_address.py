@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from support.scenarios.long_waits import with_sparse_polling
 from support.scenarios.on_real_linux import succeeds
 from support.scenarios.world import NAME, ONLY_PVE3, address, all_ready, trusting, uuids
 
@@ -73,3 +74,19 @@ def test_server_whose_address_was_changed_in_proxmox_returns_by_the_advised_rest
     assert f"restart {SERVER}" in run.err
     succeeds(homelab, "restart", SERVER, **env)
     assert lab.network.guest(150) in list_nodes(lab)
+
+
+@with_sparse_polling
+def test_three_moved_servers_return_one_by_one_although_the_first_finds_no_quorum(lab, homelab, shared_clock):
+    lab.reset("self-founded", servers=3)
+    succeeds(homelab)
+    env = {}
+    for number, vmid in enumerate((100, 101, 102), start=1):
+        env[f"CLOUD_IP_CONFIG_{number}"] = f"ip={address(lab, f'k3s-vm-pve{number}')}/16,gw={lab.network.gateway}"
+        lab.shell(f"pve{number}", f"qm stop {vmid}; qm set {vmid} --ipconfig0 {static(lab, vmid)}; qm start {vmid}")
+    shared_clock.advance(600)
+
+    for host in ("pve1", "pve2", "pve3"):
+        succeeds(homelab, "restart", host, **env)
+
+    lab.wait_until(lambda: all_ready(lab))
