@@ -5,7 +5,7 @@ from homelab.runtime.invocation import command
 
 
 def suggest_pause() -> str:
-    text = "If homelab is scheduled, first turn that off, so that no run gets between these steps:"
+    text = "If homelab is scheduled, turn that off now, so that no run gets between these steps:"
     return run_hint(text, command("schedule", "--off"))
 
 

@@ -115,6 +115,9 @@ class CopyRecovery:
         needs_rollback = (
             stays_off and removal is Removal.NOT_BEGUN and dead_hosts.has_lost_etcd_quorum(context, self.inventory)
         )
+        if context.cluster and not context.cluster.is_quorate:  # turning off a schedule needs a quorum too
+            text = f"To regain Proxmox's quorum, make sure that {self.vm.node} is off, and run on {copy.host}:"
+            yield run_hint(text, f"pvecm expected {len(self._hosts)}")
         yield suggest_pause()
         if stays_off and removal is Removal.RUNNING:
             yield "To use it, first let this command remove the old etcd member."
@@ -161,8 +164,6 @@ class CopyRecovery:
         """Yield the commands for the copy's host. The VM keeps its VMID. Source: pmxcfs.adoc, "Recovery"."""
         vm = self.vm
         file = f"/etc/pve/nodes/{vm.node}/qemu-server/{vm.vmid}.conf"
-        if self.context.cluster and not self.context.cluster.is_quorate:
-            yield f"pvecm expected {len(self._hosts)}"
         changes = dict.fromkeys([*list_host_devices(vm.config.values), *copy.missing_disks], "")
         # Each move shares a line with its sequel, because a run would create a missing VM, or start an unmarked one.
         if copy.kind is CopyKind.BACKUP:

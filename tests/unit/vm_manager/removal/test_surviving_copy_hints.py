@@ -88,7 +88,9 @@ def test_hints_fit_the_copies_and_the_role(monkeypatch, changes, expected, unexp
     assert expected in text
     assert unexpected not in text
     if "mv /etc/pve" in text:
-        assert next(line for line in text.splitlines() if line.startswith(" ")).endswith(" schedule --off")
+        commands = (line.strip() for line in text.splitlines() if line.startswith(" "))
+        assert case.is_quorate or next(commands) == "pvecm expected 1"
+        assert next(commands).endswith(" schedule --off")
 
 
 @pytest.mark.parametrize(
