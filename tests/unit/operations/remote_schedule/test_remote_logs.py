@@ -22,12 +22,12 @@ def logs(shell, write_env, capsys):
     os.utime(path, (START - 10, START - 10))
     stream = shell.stream
 
-    def answer_cat(words, write, **options):
-        if words[0] == "cat":
-            shell.answer(words[-1])
-        return stream(words, write, **options)
+    def run(*words, age_s=5, code=0, download_code=0):
+        def answer_cat(words, write, **options):
+            if words[0] == "cat":
+                shell.answer(words[-1], download_code)
+            return stream(words, write, **options)
 
-    def run(*words, age_s=5, code=0):
         shell.stream = answer_cat
         shell.answer_state(START, logged_at=age_s and START - age_s)
         shell.answer(f"Welcome to nas\n/etc/shadow\n{REPAIR}\n{BACKUP}", code)
@@ -43,6 +43,22 @@ def logs(shell, write_env, capsys):
 )
 def test_logs_shows_the_newest_readable_log_of_both_machines(logs, age_s, code, shown):
     assert logs(age_s=age_s, code=code)[:2] == (0, [shown])
+
+
+def test_failed_download_leaves_the_local_log_if_there_is_one(logs):
+    code, shown, err = logs(download_code=1)
+    assert (code, shown, "cannot read the logs of the schedule" in err) == (0, ["local"], True)
+
+    log_files.list_logs(run_history.logs_dir())[0].path.unlink()
+    assert logs(download_code=1)[:2] == (1, [])
+
+
+def test_repair_from_before_a_move_does_not_hide_that_of_the_present_schedule(logs):
+    old = run_history.logs_dir() / "2026-12-01T00-00-00-cron.log"
+    old.write_text("before the move")
+    os.utime(old, (START - 900, START - 900))
+
+    assert logs("cron", age_s=50)[:2] == (0, [REPAIR])
 
 
 @pytest.mark.parametrize("age_s", [5, 50], ids=["backup", "local-command"])
