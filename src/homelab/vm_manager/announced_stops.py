@@ -5,11 +5,13 @@ The VM's notes and its k3s node say the same, but neither can be read while the 
 
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from pathlib import Path
 
 from homelab.context import Context
 from homelab.errors import Failed
 from homelab.model import DAY_S, K3sFacts, NodeFacts, Plan, Verdict
 from homelab.model.announced_stop import AnnouncedStop
+from homelab.model.settings import Config
 from homelab.planning.schedule.throttle import Condition, find_condition
 from homelab.state.schedule import stops
 
@@ -36,6 +38,12 @@ def _follow(node: NodeFacts, k3s: K3sFacts, earlier: AnnouncedStop | None) -> An
         return earlier or AnnouncedStop(node.stopped_at, uuid)
     is_in_sight = node.vm or node.verdict is Verdict.ABSENT or (member and member.is_ready)
     return None if is_in_sight else earlier
+
+
+def is_cluster_stopped(config: Config, state_dir: Path, now: float) -> bool:
+    """Return whether every VM was stopped on purpose when a run last saw it."""
+    stopped = stops.read(state_dir, now)
+    return bool(stopped) and all(node.vm_name in stopped for node in config.nodes if node.is_enabled)
 
 
 def find_expected_outage(plan: Plan, records: Mapping[str, AnnouncedStop | None], now: float) -> tuple[list[str], bool]:

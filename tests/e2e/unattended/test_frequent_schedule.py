@@ -43,7 +43,9 @@ def test_backup_in_stop_mode_and_reboot_of_a_host_cause_no_alarm_and_no_start(la
     assert "pve3 is shutting down its guests" in home.laptop("status").text
 
 
-def test_schedule_that_cannot_reach_proxmox_reports_that_after_five_minutes(lab, quick_start):
+def test_schedule_that_cannot_reach_proxmox_reports_that_after_five_minutes_unless_all_vms_are_stopped(
+    lab, quick_start
+):
     home = quick_start(on="")
     add_ping(home)
     lab.fault("api-down")
@@ -54,6 +56,14 @@ def test_schedule_that_cannot_reach_proxmox_reports_that_after_five_minutes(lab,
     assert (first.exit_code, first.text, [message.path for message in home.taken()]) == (1, "", ["/ping/0"])
     assert run_next(home, 240) == (1, GOOD_PING)
     assert sorted(run_next(home, 60)[1]) == [("/ping/1", ""), ("/topic", "high")]
+
+    lab.clear_faults()
+    run_next(home, 120)
+    home.must("stop", "--all", "--yes")
+    run_next(home, 120)
+    lab.fault("api-down")
+    lab.fault("ssh-refused")
+    assert [run_next(home, seconds) for seconds in (120, 1200)] == [(1, GOOD_PING)] * 2
 
 
 def test_outage_of_every_host_is_notified_only_after_a_quarter_of_an_hour(lab, homelab, shared_clock, receiver):
