@@ -9,7 +9,7 @@ from homelab.clients.proxmox import schedule_tokens
 from homelab.clients.proxmox.schedule_tokens import ScheduleToken
 from homelab.clients.ssh.shell import CommandResult, Shell
 from homelab.context import schedule_control
-from homelab.errors import Failed, Refused, Unreachable
+from homelab.errors import Failed, Problem, Refused, Unreachable
 from homelab.health_checker import VMHealthChecker
 from homelab.k3s_manager import K3sManager
 from homelab.model.settings import ScheduleConfig
@@ -63,7 +63,8 @@ def test_key_is_added_to_and_removed_from_a_server_outside_proxmox(lab, context)
 
     access.add_key(context, facts, KEY)
     assert (KEY in lab.shell("k3s-server", read), KEY in lab.shell("k3s-vm-pve3", read)) == (True, False)
-    access.remove_key(context, facts._replace(k3s=facts.k3s._replace(nodes=())), KEY)
+    access.remove_key(context, facts._replace(k3s=facts.k3s._replace(nodes=(), problem=Problem("down"))), KEY)
+    assert "may remain on any k3s agent outside .env" in context.report.warnings[-1]
     assert KEY not in lab.shell("k3s-server", read)
 
 
