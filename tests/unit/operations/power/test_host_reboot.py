@@ -35,6 +35,7 @@ def test_note_depends_on_the_nodes_that_remain(tmp_path, k3s, containers, words)
     ("lines", "notes"),
     [
         ("SCHEDULE_ON=me@nas", []),
+        ("SCHEDULE_ON=root@pve", ["Self-repair pauses while root@pve is off."]),
         ("SCHEDULE_ON=pve", ["Self-repair pauses while pve is off."]),
         (
             "SCHEDULE_ON=pve\nPING_URL=https://ntfy.example/t/n?delay=1h",
