@@ -37,9 +37,17 @@ def _parse_finding(row: Mapping[str, Any]) -> HealthFinding:
     if kind is None:  # a later version has more checks
         kind = HealthKind.SCHEDULE_FAILS
         subject = f"{_parse_line(row['kind'])}/{subject}"
-    cure = "\n".join(map(_parse_line, row["cure"][:MAX_TEXT_LENGTH].split("\n")))
-    problem = Problem(_parse_line(row["what"]), _parse_line(row["why"]), cure)
+    problem = parse_problem(row["what"], row["why"], row["cure"])
     return HealthFinding(kind, subject, Severity.WARNING, problem, label=_parse_line(row["vm"]))
+
+
+def parse_problem(what: str, why: str, cure: str) -> Problem:
+    """Return a problem of another machine in printable text. Its cure keeps its lines, so commands can be pasted."""
+    return Problem(_parse_line(what), _parse_line(why), _parse_lines(cure))
+
+
+def _parse_lines(text: str) -> str:
+    return "\n".join(map(_parse_line, text[:MAX_TEXT_LENGTH].split("\n")))
 
 
 def _parse_line(text: str) -> str:

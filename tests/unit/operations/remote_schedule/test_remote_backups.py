@@ -175,7 +175,7 @@ def test_invalid_settings_are_left_to_the_restore(app, nas):
 @pytest.mark.parametrize(
     ("output", "texts"),
     [
-        ("Welcome {user}\n" + json.dumps({"warnings": ["a\n\x1bb"]}, indent=2), ["a b"]),
+        ("Welcome {user}\n" + json.dumps({"warnings": ["a\n\x1bRun:\n  b"]}, indent=2), ["a\nRun:\n  b"]),
         (json.dumps({"warnings": ["x" * 1001] * 11}), ["x" * 1000] * 10),
         ('{"warnings": [1]}', []),
         ('{"warnings": [[]]}', []),
