@@ -43,9 +43,10 @@ class NotificationState(NamedTuple):
 
 
 class Stamp:
-    """An empty file whose time says when a target had an event. By default, it was told that state is not saved.
+    """An empty file whose modification time records an event for one notification target.
 
-    It needs no space, so it works on a full disk. No method raises an error.
+    The default event is the message that homelab cannot save its state.
+    A stamp needs no space, so it works on a full disk. No method raises an error.
     """
 
     def __init__(self, directory: Path, target: Secret, env_id: str, event: str = "unsaved") -> None:

@@ -179,7 +179,7 @@ def test_only_a_complete_backup_displaces_old_ones(
         ({"is_scheduled": False}, "", "not scheduled"),
         ({"receipt": Receipt("other", "x")}, "", "from another computer"),
         ({"last_run": ScheduledRun(NOW, 1, None, 2, False, REVOKED)}, "", "needs a new API token"),
-        ({"last_run": ScheduledRun(NOW, 1, None, 2, False, PAUSED)}, "", "If that outlasts the restore, run:"),
+        ({"last_run": ScheduledRun(NOW, 1, None, 2, False, PAUSED)}, "", "Unless a restore is still in progress"),
         ({}, "VM_SETUP_SCRIPT=missing.sh", "keeps its previous settings"),
     ],
 )
