@@ -59,6 +59,7 @@ def test_schedule_reaches_the_servers_that_env_does_not_list(lab, quick_start):
     installed = home.must("schedule", "--on", "pve1", "--yes")
 
     assert f"root access: {', '.join(others)}." in installed.err
+    assert "root access" not in home.must("schedule").err
     home.tick()
     lab.fault("server-off", machine="k3s-server")
     pve1 = home.machines["pve1"]

@@ -403,7 +403,8 @@ def test_login_keys_that_homelab_has_added_are_not_changes_of_the_user(image):
     [("rsa C\n", False), ("rsa C\nrsa D\n", True), ("", True)],
     ids=["no edit", "the user added a key", "the user removed a key"],
 )
-def test_keys_that_homelab_removes_are_no_change_and_hide_none(image, edit, is_change):
+def test_keys_that_homelab_removes_are_no_change_and_hide_none(image, monkeypatch, edit, is_change):
+    monkeypatch.setattr(os, "umask", lambda _mask: 0)
     keys = "/home/ubuntu/.ssh/authorized_keys"
     image.write(keys, "rsa A anna\nrsa AB\nrsa C\n")
     image.provision()
@@ -411,7 +412,7 @@ def test_keys_that_homelab_removes_are_no_change_and_hide_none(image, edit, is_c
     expected = [("file", keys)] if is_change else []
 
     for key, remaining in (("A", f"rsa AB\n{edit}"), ("AB", edit)):
-        scan_os_disk.excuse_removal(Disk(str(image.root)), keys, [key])
+        scan_os_disk.main("excuse", json.dumps({"root": str(image.root), "path": keys, "keys": [key]}))
         assert image.changes() == expected
         image.write(keys, remaining)
         assert image.changes() == expected

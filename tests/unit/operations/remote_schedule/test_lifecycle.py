@@ -46,6 +46,10 @@ def test_keys_that_would_change_are_named_without_their_values(nas, shell, write
     assert "secret" not in str(lines)
 
 
+def test_key_that_homelab_writes_is_no_difference():
+    assert list(foreign_settings.describe_differences({"SCHEDULE_ON": "pve1"}, {"SCHEDULE_ON": "pve2"})) == []
+
+
 def test_settings_of_another_computer_are_deleted_only_once_they_are_saved(nas, shell, settings):
     saved = locate_state_dir(settings) / f"{NAME}.env"
     saved.mkdir(parents=True)
@@ -106,6 +110,15 @@ def test_off_without_proxmox_fails_only_if_env_has_the_key_of_a_schedule(write_e
 
     assert remote.remove_unnamed(app) is False
     assert "cannot ask Proxmox" in app.report.warnings[-1]
+
+
+def test_token_cannot_be_managed_without_a_root_login_on_any_host():
+    context = Mock(Context)
+    context.pve.links = {"pve1": None, "pve2": None}
+    context.pve.root.side_effect = [TimedOut("SSH to pve1"), TimedOut("SSH to pve2")]
+
+    with pytest.raises(TimedOut, match="SSH to pve2"):
+        access.connect_as_root(context)
 
 
 def test_destroy_warns_if_it_cannot_list_the_schedules(settings):

@@ -123,6 +123,8 @@ def test_latest_gets_the_newest_backup_of_each_cluster(app, nas, here):
 
     assert remote_backups.provide(app, LATEST) == LATEST
     assert {path.name for path in here.iterdir()} == {newest, other}
+    nas.before = hang_at("cat")  # a second download would be a warning
+    assert (remote_backups.provide(app, LATEST), app.report.warnings) == (LATEST, ())
 
 
 @pytest.mark.parametrize(

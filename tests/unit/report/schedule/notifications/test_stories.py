@@ -212,6 +212,15 @@ def test_node_that_is_ready_again_is_news_only_if_the_run_has_helped_it(started_
     assert len(tell_news(News(outcomes), result, 0, NOW)) == count
 
 
+def test_skipped_step_of_a_working_vm_is_told_with_its_reason_and_is_no_alert():
+    outcomes = [Outcome("pve1", Status.SKIPPED, "k3s-vm-pve1 was not renewed", "its storage is full")]
+
+    (story,) = tell_news(News(outcomes), RunResult(Plan((RUNNING,), NO_K3S)), 0, NOW)
+
+    assert (story.headline, story.is_alert) == ("k3s-vm-pve1 was not renewed", False)
+    assert "its storage is full" in story.lines
+
+
 def test_start_that_has_not_helped_yet_is_no_alert_while_a_restart_is_pending():
     outcomes = [Outcome("pve1", Status.CHANGED, "started", kind=OutcomeKind.STARTED), failure("pve1")]
     result = RunResult(Plan(tuple(STARTED), NO_K3S), excused={"pve1"})
