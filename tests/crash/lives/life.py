@@ -64,9 +64,6 @@ class Life:
         self.oracle.secrets.append(self.lab.env["API_TOKEN"].rpartition("=")[2])
         created = self.oracle.homelab("create-cluster")
         assert created.exit_code == 0, created.text
-        if self.home.shape.is_quick_start:
-            self._install_schedule()
-        self.home.update_laptop()
         token = self.lab.shell("vm1", "cat /var/lib/rancher/k3s/server/token")
         self.oracle.secrets.append(token.strip().rpartition(":")[2])
         config_map = json.dumps({"kind": "ConfigMap", "metadata": {"name": CONFIG_MAP, "namespace": "default"}})
@@ -74,6 +71,9 @@ class Life:
         for number in (1, 2, 3):
             self.lab.fault("pod-on", node=f"vm{number}", kind="local-path", pod=f"app-vm{number}")
             self.write(Step("write", number))
+        if self.home.shape.is_quick_start:
+            self._install_schedule()  # it takes a backup, which must have that data in case of a rollback
+        self.home.update_laptop()
         self._pass_time(7200)
         self._run_schedule()
 
