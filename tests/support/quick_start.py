@@ -7,6 +7,7 @@ import io
 import os
 import re
 import shlex
+import shutil
 from contextlib import ExitStack, chdir, redirect_stderr, redirect_stdout
 from pathlib import Path
 from unittest import mock
@@ -183,6 +184,12 @@ class QuickStart(ExitStack):
         self.machines[name].is_dead = False
         if name != NAS:
             self._revive.pop(name)()
+
+    def reinstall_host(self, name, **options):
+        """Replace the boot disk of the only host, with its schedule. `options` are those of the fault `reinstalled`."""
+        self.lab.fault("reinstalled", untouched=1, **options)
+        shutil.rmtree(self.machines[name].folder)
+        self.machines[name] = AlwaysOn(self.machines[name].folder, self.clock)
 
     def is_dead(self, name):
         return self.machines[name].is_dead or (name != NAS and not is_host_up(self.lab, name))

@@ -14,6 +14,7 @@ from pvelab.network.machines import AgentError, Process
 from pvelab.shell.command_line import Result, find_program, run_argv
 
 if TYPE_CHECKING:
+    from pvelab.guest.disks import Plugged
     from pvelab.guest.machine import GuestMachine
     from pvelab.network.iproute import Link
     from pvelab.shell.files import Usage
@@ -61,7 +62,8 @@ class Agent:
             case "get-fsinfo":
                 points = ["/", *(mount.point for mount in self.guest.files.mounts)]
                 usages = {point: self.guest.files.usage(point) for point in points}
-                return [_file_system(point, usage) for point, usage in usages.items() if usage.mounted.kind == "ext4"]
+                disks = self.guest.devices.disks
+                return [_file_system(point, one, disks) for point, one in usages.items() if one.mounted.kind == "ext4"]
             case "exec":
                 return self._execute([str(word) for word in params["command"]], str(params.get("input-data", "")))
             case "exec-status":
@@ -113,11 +115,13 @@ class Agent:
         return found | ({"truncated": 1} if len(data) >= _TRUNCATED_BYTES else {})
 
 
-def _file_system(point: str, usage: Usage) -> dict[str, Any]:
-    """Source: QEMU 8.2, qga/qapi-schema.json, GuestFilesystemInfo; without the addresses of its disks."""
+def _file_system(point: str, usage: Usage, disks: Mapping[str, Plugged]) -> dict[str, Any]:
+    """Source: QEMU 8.2, qga/qapi-schema.json, GuestFilesystemInfo. Only a SCSI disk has an address here."""
     name = usage.mounted.device.rpartition("/")[2]
+    disk = disks.get(name.rstrip("0123456789"))
+    address = [{"bus-type": "scsi", "bus": 0, "target": 0, "unit": disk.number}] if disk and disk.bus == "scsi" else []
     sizes = {"used-bytes": usage.used_bytes, "total-bytes": usage.total_bytes}
-    return {"name": name, "mountpoint": point, "type": usage.mounted.kind, "disk": [], **sizes}
+    return {"name": name, "mountpoint": point, "type": usage.mounted.kind, "disk": address, **sizes}
 
 
 def _split_aliases(link: Link) -> list[Link]:

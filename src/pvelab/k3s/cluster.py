@@ -358,6 +358,14 @@ class Cluster:
         self._revert_to(version)
         self._reset_to_one_member(member)
 
+    def resume_if_alone(self, name: str, version: int) -> None:
+        """Return to a disk from before a reset whose etcd had one member. It needs no other, so it simply starts."""
+        etcd = self.etcd
+        if len(etcd.left_out.get(name, ())) == 1 and not any(member.is_up for member in etcd.members):
+            etcd.left_out |= {member.name: etcd.members for member in etcd.members}
+            etcd.members = etcd.left_out.pop(name)
+            self._revert_to(version)
+
     def _reset_to_one_member(self, member: Member) -> None:
         self.servers.clear()
         for node in self.store.list("nodes"):

@@ -1,8 +1,8 @@
 """A minimal shell, which runs programs with arguments, joined by `;` `&&` `||` and `|`.
 
-It supports the redirections `<` `>` `>>` `2>` and `2>&1`, `*` in file names, and `$?`. It rejects variables,
-substitutions, loops and functions by name. A script may also use `cd` and `exit`, and under `timeout`, it may end in
-one `while true; do` loop.
+It supports the redirections `<` `>` `>>` `2>` and `2>&1`, `*` in file names, `$?`, and `$'\\n'`. It rejects
+variables, substitutions, loops and functions by name. A script may also use `cd` and `exit`, and under `timeout`, it
+may end in one `while true; do` loop.
 """
 
 from __future__ import annotations
@@ -25,13 +25,15 @@ _TOKEN = re.compile(
         (?P<sign> && | \|\| | [;|\n])
         | (?P<to> 2>&1 | [12]?>>? | <)
         | (?P<comment> \#[^\n]*)
-        | (?P<word> (?: '[^']*' | "(?:\\.|[^"\\])*" | \\. | [^\s'"\\;&|<>()] )+ )
+        | (?P<word> (?: \$'(?:\\.|[^'\\])*' | '[^']*' | "(?:\\.|[^"\\])*" | \\. | [^\s'"\\;&|<>()] )+ )
         | (?P<end> $)
         | (?P<bad> .)
     )""",
     re.VERBOSE | re.DOTALL,
 )
-_QUOTED = re.compile(r"""'(?P<one>[^']*)'|"(?P<two>(?:\\.|[^"\\])*)"|\\(?P<escaped>.)|\$\?""", re.DOTALL)
+_QUOTED = re.compile(
+    r"""\$'(?P<ansi>(?:\\.|[^'\\])*)'|'(?P<one>[^']*)'|"(?P<two>(?:\\.|[^"\\])*)"|\\(?P<escaped>.)|\$\?""", re.DOTALL
+)
 _UNKNOWN = re.compile(r"\$(?:\w+|\{\w*|\(|[@*#!])|`|^~(?=/|$)")
 _SPECIAL = frozenset("'\"\\$*")
 _GRAMMAR = frozenset({"if", "while", "until", "for", "case", "{", "!", "function"})
@@ -95,7 +97,7 @@ def _syntax_error(text: str) -> str:
 def _refuse_what_is_unknown(word: str, *, is_first: bool) -> None:
     if is_first and word in _GRAMMAR:
         raise Refused(f"{word}: the lab knows no conditions, loops and functions")
-    if found := _UNKNOWN.search(re.sub(r"'[^']*'|\\.", "'", word, flags=re.DOTALL)):
+    if found := _UNKNOWN.search(re.sub(r"\$'(?:\\.|[^'\\])*'|'[^']*'|\\.", "'", word, flags=re.DOTALL)):
         raise Refused(f"{found[0]}: the lab knows no variables and substitutions")
 
 
@@ -105,6 +107,8 @@ def _expanded(files: FileSystem, cwd: str, word: str, last_code: int) -> list[st
         return [word]
 
     def plain(found: re.Match[str]) -> str:
+        if found["ansi"] is not None:
+            return re.sub(r"\\([n'\\])", lambda escape: escape[1].replace("n", "\n"), found["ansi"])
         if found["two"] is not None:
             return re.sub(r'\\([$`"\\])', r"\1", found["two"].replace("$?", str(last_code)))
         return found["one"] or found["escaped"] or (str(last_code) if found[0] == "$?" else "")

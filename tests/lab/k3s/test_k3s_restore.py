@@ -14,6 +14,7 @@ from lab.k3s.test_k3s_reset import CONFIG, FIRST, SECOND, THIRD, is_ready, said
 from lab.k3s.test_k3s_servers import k3s, voters
 from lab.k3s.test_old_data import made, make
 from lab.lab_clients import version
+from pvelab.catalogue import UnknownChoice
 from pvelab.guest.python import COPY_DATABASE
 from pvelab.k3s.release import k3s_binary
 from pvelab.lab import Lab
@@ -201,3 +202,35 @@ def test_backup_on_a_share_outlives_the_vms_and_proxmox(lab: Lab, fault: str) ->
     assert made(lab) == ["configmap/early"]
     lab.reset()
     assert version(lab, "pve1").status_code == 200
+
+
+def test_untouched_host_knows_no_share_job_or_key_but_a_spared_storage_has_its_disks(lab: Lab) -> None:
+    lab.reset("self-founded", servers=1)
+    lab.shell("pve2", "pvesm add nfs nas --server nas --export /backups --content backup")
+    lab.shell("pve2", "pvesh create /cluster/backup --all 1 --storage nas --schedule daily")
+    with pytest.raises(UnknownChoice, match="no LVM or ZFS storage 'nas'"):
+        lab.fault("reinstalled", spared="nas")
+
+    lab.fault("reinstalled", untouched=1, spared="local-zfs")
+
+    assert [line.split()[0] for line in lab.shell("pve2", "pvesm status").splitlines()[1:]] == ["local"]
+    assert lab.look(lambda world: (world.backup_jobs, world.nodes["pve2"].accounts["root"].authorized_keys)) == ({}, [])
+    lab.shell("pve2", "pvesm add zfspool local-zfs --pool rpool/data")
+    assert "local-zfs:vm-101-disk-1" in lab.shell("pve2", "pvesm list local-zfs")
+
+
+def test_only_server_from_before_a_restore_starts_with_its_own_data(lab: Lab) -> None:
+    lab.reset("self-founded", servers=1)
+    make(lab, "early")
+    lab.shell(FIRST, "k3s etcd-snapshot save")
+    make(lab, "late")
+    lab.shell("pve1", "qm snapshot 100 before")
+    snapshot = f"{SNAPSHOTS}/{lab.shell(FIRST, f'ls {SNAPSHOTS}').strip()}"
+    lab.shell(FIRST, f"cp {snapshot} /root/saved; cp {TOKEN} /root/token; systemctl stop k3s")
+    lab.shell(FIRST, f"{WITH_TOKEN} && systemctl start k3s")
+    assert made(lab) == ["configmap/early"]
+
+    lab.shell("pve1", "qm stop 100; qm rollback 100 before; qm start 100")
+    passes(lab, 120)
+
+    assert made(lab) == ["configmap/early", "configmap/late"]

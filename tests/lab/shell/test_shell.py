@@ -95,3 +95,7 @@ def test_write_to_a_full_disk_keeps_what_fitted() -> None:
     result = asyncio.run(start())
     assert result.err == b"cat: write error: No space left on device\n"
     assert result.out == b"1\n2097152\n"
+
+
+def test_quotes_of_bash_may_contain_line_breaks_and_other_quotes() -> None:
+    assert run_on_plain_machine(r"echo $'it\'s\n`$x`'").out == b"it's\n`$x`\n"

@@ -71,6 +71,16 @@ def read(call: Call) -> dict[str, Any]:
     return {"format": facts.format, "path": where, "size": facts.size_bytes, "used": used_bytes}
 
 
+@route("PUT", VOLUME)
+def update(call: Call) -> None:
+    volid, place, name = _volume(call)
+    access.check_volume(call.world, call.caller, volid)
+    if "notes" in call.params:
+        raise ApiError(501, "pvelab does not implement the notes of a backup")
+    if "protected" in call.params:
+        volumes.protect(place, name, is_protected=call.flag("protected"))
+
+
 @route("DELETE", VOLUME)
 async def delete(call: Call) -> str:
     volid, place, name = _volume(call)
@@ -136,5 +146,5 @@ def _shown(storage: Storage, listed: Listed) -> dict[str, Any]:
         else:
             shown["ctime"] = str(shown["ctime"])
     elif listed.vmid:
-        shown |= {"subtype": "qemu", "vmid": listed.vmid}
+        shown |= {"subtype": "qemu", "vmid": listed.vmid} | ({"protected": 1} if listed.is_protected else {})
     return shown

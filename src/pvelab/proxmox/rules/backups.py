@@ -106,6 +106,7 @@ async def back_up(world: World, node: Node, params: Mapping[str, str], caller: C
                 yield delay_s
             _write(node, where, archive, began)
             log.append(f"INFO: archive file size: {archive.size_bytes >> 20}MB")
+            _prune(place, vmid, params.get("prune-backups", ""), log)
         except ApiError as error:
             failure = error
         if vm and is_locked:
@@ -168,6 +169,19 @@ def _write(node: Node, where: str, archive: Archive, began: float) -> None:
     except OSError as error:
         raise refused(f"job failed with err -{error.errno} - {error.strerror}") from error
     node.files.change(where, modified=began)
+
+
+def _prune(place: Place, vmid: int, rule: str, log: Log) -> None:
+    """Remove the oldest backups of a VMID, whichever VM they were made of. Protected ones do not count."""
+    if not rule:
+        return
+    kept = re.fullmatch(r"keep-last=([1-9]\d*)", rule)
+    if kept is None:
+        raise refused(f"pvelab does not implement the retention '{rule}'")
+    own = [one for one in volumes.listing(place, vmid) if one.content == "backup" and not one.is_protected]
+    for listed in sorted(own, key=lambda one: one.created_at)[: -int(kept[1])]:
+        log.append(f"INFO: removing backup '{listed.volid}'")
+        volumes.remove(place, volume_names.split(listed.volid)[1], [])
 
 
 def _leave(world: World, node: Node, vm: Vm, log: Log, *, was_on: bool) -> None:

@@ -14,6 +14,7 @@ from pvelab.proxmox.state import Node, Storage, Volume, World
 from pvelab.shell.contents import Content
 
 LISTED_WITHOUT_OWNER = ("import", "snippets")
+PROTECTION_MARK = ".protected"
 METADATA_BYTES = 65_536
 EXTENT_BYTES = {"lvmthin": lvm.EXTENT_BYTES, "zfspool": 1 << 20}
 """Block storages give out whole extents."""
@@ -52,6 +53,7 @@ class Listed:
     created_at: float
     vmid: int = 0
     used_bytes: int = 0
+    is_protected: bool = False
 
 
 def at(world: World, node: Node, name: str) -> Place:
@@ -289,7 +291,19 @@ def _files(place: Place, content: str) -> Iterator[Listed]:
                 size_bytes=place.node.files.content(where).size_bytes,
                 created_at=place.node.files.entry(where).modified,
                 vmid=volume_names.parse(place.storage, f"{content}/{file}").vmid,
+                is_protected=place.node.files.is_file(where + PROTECTION_MARK),
             )
+
+
+def protect(place: Place, name: str, *, is_protected: bool) -> None:
+    """Keep a backup from being pruned, or end that. Source: update_volume_attribute in DirPlugin.pm."""
+    if volume_names.parse(place.storage, name).content != "backup":
+        raise refused("only backups support attribute 'protected'")
+    mark = volume_names.path(place.storage, name) + PROTECTION_MARK
+    if is_protected:
+        place.node.files.write(mark, b"")
+    elif place.node.files.is_file(mark):
+        place.node.files.remove(mark)
 
 
 def _notice_files(place: Place) -> None:

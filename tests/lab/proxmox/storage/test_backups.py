@@ -208,3 +208,25 @@ def test_backup_privilege_allows_restoring_only_that_vm(cluster):
     assert ended(lab, keeper.qemu.post(vmid=102, archive=archive, force=1)) == "OK"
     with pytest.raises(ResourceException, match="403"):
         keeper.qemu.post(vmid=201, archive=archive)
+
+
+def test_retention_removes_the_oldest_backups_of_a_vmid_unless_they_are_protected(cluster):
+    def save(rule="keep-last=1"):
+        cluster.shell("pve3", f"sleep 2; vzdump 102 --storage local --prune-backups {rule}")
+        return [(row["volid"], row.get("protected")) for row in backups(cluster)]
+
+    ((first, _),) = save()
+    content = pve3(cluster).storage("local").content
+    content(first).put(protected=1)
+    save()
+
+    assert [is_protected for _, is_protected in save()] == [1, None]
+    content(first).put(protected=0)
+    content(first).put(protected=0)
+    content(first).put()
+    assert first not in dict(save())
+    with pytest.raises(ResourceException, match="only backups support"):
+        pve3(cluster).storage("vmdata").content(DISK).put(protected=1)
+    with pytest.raises(ResourceException, match="does not implement"):
+        content(first).put(notes="mine")
+    assert "does not implement" in cluster.shell("pve3", "vzdump 102 --prune-backups keep-daily=1 2>&1 || true")
