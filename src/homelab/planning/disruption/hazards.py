@@ -42,6 +42,8 @@ class Hazard(Enum):
     """An old OS disk is attached, and may boot instead of the VM's own."""
     POSSIBLE_SECOND_OS = auto()
     """An attached disk only has the name of an old OS disk, which Proxmox may have reused."""
+    SECOND_DATA_DISK = auto()
+    """A copy of the data disk is attached, and may be mounted instead of it."""
     LAST_REPLICA = auto()
     """The VM has the only replica of a Longhorn volume, or one of the last because lost ones are not replaced."""
     STRANDED_POD = auto()
@@ -187,6 +189,16 @@ POLICY: Mapping[Hazard, Mapping[Effect, Response | Exempt]] = {
         Effect.STOP: WARN,
         Effect.DELETE: IS_DELETED,
     },
+    Hazard.SECOND_DATA_DISK: {
+        Effect.START: WARN,
+        Effect.RESET: IS_DOWN,
+        Effect.STOP_PODS: STAYS_ON,
+        Effect.REBOOT: REFUSE,
+        Effect.RESTART: REFUSE,
+        Effect.SWAP_OS: REFUSE,
+        Effect.STOP: WARN,
+        Effect.DELETE: IS_DELETED,
+    },
     Hazard.LAST_REPLICA: {
         Effect.START: IS_DOWN,
         Effect.RESET: IS_DOWN,
@@ -223,8 +235,8 @@ POLICY: Mapping[Hazard, Mapping[Effect, Response | Exempt]] = {
 def choose_response(hazard: Hazard, step: Disruption, *, is_unattended: bool) -> Response | None:
     """Return what the hazard would mean for this step in this run, or None if there is no need to look for it."""
     is_start = step.vm.status.status == "stopped" and step.effect not in (Effect.STOP, Effect.DELETE)
-    if (hazard, step.effect) == (Hazard.SECOND_OS, Effect.SWAP_OS):
-        is_start = False  # a stopped VM is started as it is, since the old OS could boot in place of a new one
+    if hazard in (Hazard.SECOND_OS, Hazard.SECOND_DATA_DISK) and step.effect is Effect.SWAP_OS:
+        is_start = False  # a stopped VM is started as it is, since a new OS could meet the wrong disk
     response = POLICY[hazard][Effect.START if is_start else step.effect]
     if isinstance(response, Exempt):
         return None

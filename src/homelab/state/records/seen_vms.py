@@ -3,9 +3,11 @@
 from contextlib import suppress
 
 from homelab.errors import Failed
+from homelab.model import DAILY_S, VmRow
 from homelab.state.journal import Journal
 
 VM_SEEN = "vm-seen"
+VM_HARMLESS = "other-vm-harmless"
 
 
 def read_vmid(journal: Journal, vm_name: str) -> int | None:
@@ -18,3 +20,18 @@ def record_vmid(journal: Journal, vm_name: str, vmid: int) -> None:
     if read_vmid(journal, vm_name) != vmid:
         with suppress(Failed):
             journal.note(VM_SEEN, vm=vm_name, vmid=vmid)
+
+
+def was_harmless(journal: Journal, row: VmRow) -> bool:
+    """Return whether a run of the last day has found that this VM, as it is listed now, is no threat to ours."""
+    entry = journal.latest((VM_HARMLESS,), listing=_format_listing(row))
+    return entry is not None and 0 <= journal.now - entry["at"] < DAILY_S
+
+
+def record_harmless(journal: Journal, row: VmRow) -> None:
+    with suppress(Failed):
+        journal.note(VM_HARMLESS, listing=_format_listing(row))
+
+
+def _format_listing(row: VmRow) -> str:
+    return f"{row.vmid} {row.name} {'running' if row.is_running else 'off'}"

@@ -86,3 +86,18 @@ def test_static_address_is_not_suggested_as_the_cure_for_a_changed_host_key() ->
     check_address_discovery(pve, node_plan(Action.CREATE), image)
     with pytest.raises(NodeFailed, match="unable to find a new VM"):
         check_address_discovery(pve, node_plan(Action.CREATE), image)
+
+
+@pytest.mark.parametrize(
+    ("is_running", "own_address", "is_taken"),
+    [(False, ADDRESS, False), (True, ADDRESS, True), (False, "10.0.0.1", True)],
+)
+def test_guest_that_is_off_does_not_take_an_address_from_the_vm_that_has_it(
+    is_running: bool, own_address: str, is_taken: bool
+) -> None:
+    own = vm({"net0": f"virtio={OWN_MAC},bridge=vmbr0", "ipconfig0": f"ip={own_address}/24"}, **STOPPED)
+    copy = GuestNetwork(VmRow(900, "pve1", "copy", is_running=is_running), {"ipconfig0": f"ip={ADDRESS}/24"})
+
+    holder = find_address_holder(ADDRESS, proxmox_that_sees(OWN_MAC, answers_ping=False), "pve1", 22, [copy], own)
+
+    assert holder == (str(copy) if is_taken else "")
