@@ -1,6 +1,7 @@
 """Reading a VM's host key through its guest agent, and checking the machine that first presents one."""
 
 import json
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -8,13 +9,14 @@ import pytest
 from homelab.clients.ssh.host_keys import HostKey, KeyRefused, LoginRefused, PinnedKey
 from homelab.errors import FORBIDDEN, ChangedIdentity, NodeFailed, Refused, Unreachable
 from homelab.guest.access.login import GuestAccess, VmUnresponsive
-from homelab.model import TAG_UNFINISHED
+from homelab.model import TAG_UNFINISHED, RecordedHostKey
 from homelab.state.journal import Journal
 from support.changes import replace
 from support.clock import SteppingClock
 from support.fake_shell import FakeShell, done
 from unit.builders import GUEST, NODE, UUID, vm
 from unit.contexts import context
+from unit.operations.worlds import with_notes
 
 KEY = HostKey.parse(GUEST.public_keys)
 STATIC = {"ipconfig0": "ip=192.0.2.5/24"}
@@ -179,3 +181,32 @@ def test_vm_that_refuses_one_key_gets_the_hint_for_a_locked_one_first(tmp_path):
         guests.connect(NODE, vm())
 
     assert failed.value.cure.startswith("Unlock it.\n")
+
+
+OLD_KEY = (Path(__file__).parents[3] / "data/somebody.pub").read_text().strip()
+BOOTING = Refused("GET file-read", "QEMU guest agent is not running", status=500)
+
+
+def restored_elsewhere(guests):
+    """Return a VM whose notes have KEY, while this machine has stored another."""
+    guests.keys.keep(UUID, str(HostKey.parse(OLD_KEY)))
+    return with_notes(vm(STATIC, uptime_s=1), noted_key=RecordedHostKey(UUID, str(KEY)))
+
+
+@pytest.mark.parametrize("stores_key", [False, True])
+def test_key_in_the_notes_is_accepted_once_the_guest_agent_has_confirmed_it(tmp_path, stores_key):
+    guests = access(tmp_path, BOOTING, BOOTING, GUEST.public_keys, BOOTING)
+    restored = restored_elsewhere(guests)
+
+    guests.connect_and_store_key(NODE, restored, 0) if stores_key else guests.connect(NODE, restored)
+
+    assert PinnedKey((KEY,)) in guests.shells.guest.call_args.args
+    assert (guests.keys.load(UUID) == str(KEY)) is stores_key
+
+
+@pytest.mark.parametrize("answer", [FORBIDDEN_READ, BOOTING, OLD_KEY], ids=["forbidden", "silent", "contradicts"])
+def test_notes_alone_do_not_overrule_a_stored_key(tmp_path, answer):
+    guests = access(tmp_path, *[answer] * 1000)
+
+    with pytest.raises(ChangedIdentity):
+        guests.connect(NODE, restored_elsewhere(guests))
