@@ -1,5 +1,6 @@
 """What `restore --rollback` checks before it replaces the cluster's database with that of a backup."""
 
+import re
 from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import Mock
@@ -8,8 +9,10 @@ import pytest
 
 from homelab.errors import ExitCode, Failed
 from homelab.k3s_manager.backup import rollback_nodes
+from homelab.k3s_manager.backup.manifest import VolumeRecord
 from homelab.k3s_manager.backup.rollback_point import RollbackPoint
 from homelab.k3s_manager.cluster.k3s_config import DEFAULT_DATA_DIR
+from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.workloads.longhorn_replicas import Replica
 from homelab.model import Verdict
 from homelab.model.settings import Secret
@@ -132,3 +135,19 @@ def test_resumed_rollback_does_not_start_a_vm_that_is_in_use(world, lock, eviden
         world.roll_back()
 
     assert world.steps == []
+
+
+def test_plan_names_the_claims_that_are_newer_than_the_backup_or_says_that_they_are_unknown(world, capsys):
+    old = VolumeRecord("pvc-1", "apps/old", "local", FIRST, "/data/old", "1Gi")
+    current = [old, old._replace(name="pvc-2", claim="apps/new", path="/data/new"), old._replace(name="pvc-3", path="")]
+    world.patch.setattr(rollback.rollback_point, "read", lambda _: POINT._replace(volumes=(old._replace(path=""),)))
+    world.patch.setattr(K3sServer, "objects", lambda *_: [])
+    world.patch.setattr(K3sServer, "nodes", lambda _: [])
+    world.patch.setattr(rollback, "list_volumes", Mock(side_effect=[current, Failed("k3s is down")]))
+
+    world.roll_back("n")
+    places = re.findall(r"newer than the backup, .* Its files stay in (.*)\.", capsys.readouterr().out)
+    world.roll_back("n")
+
+    assert places == [f"/data/new on {FIRST}", "the volume pvc-3"]
+    assert "k3s cannot list the volumes now" in capsys.readouterr().out
