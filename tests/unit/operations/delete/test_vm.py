@@ -1,5 +1,7 @@
 """What `delete-vm` refuses, and what it says before and after a deletion."""
 
+from dataclasses import replace
+
 import pytest
 
 from homelab.errors import ExitCode, NodeFailed, Problem, Unreachable
@@ -78,6 +80,16 @@ def test_vm_named_after_a_misspelled_host_is_created_again_only_if_env_has_its_n
     output = world.read_output()
     assert "To have the next run create it again, set VM_NAME_1=k3s-vm-pev1." in output
     assert "The next run will create it again" not in output
+
+
+@pytest.mark.parametrize("machine", ["pve2", None])
+def test_advice_to_disable_the_block_names_the_command_that_tells_a_remote_schedule(world, machine):
+    settings = config(node_config())
+    schedule = settings.schedule._replace(machine=machine, public_key="ssh-ed25519 AAAA homelab-schedule-1")
+
+    assert delete_vm.delete(world.context(replace(settings, schedule=schedule)), REQUEST, is_confirmed=True) == 0
+
+    assert (" schedule\n" in world.read_output().partition("NODE_ENABLED_1=0")[2]) is bool(machine)
 
 
 @pytest.mark.parametrize(("remaining", "tolerated"), [(3, 1), (4, 1), (5, 2)])
