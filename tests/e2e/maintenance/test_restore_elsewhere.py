@@ -234,7 +234,7 @@ def test_printed_commands_restore_volumes_to_a_proxmox_with_other_names(lab, hom
 
     offer = home.restore(typed="y\n" * 3 + "\n" * 9 + "n\n")
 
-    assert "Only those backups contain the volumes" in offer.out, offer.text
+    assert "Only those copies contain the volumes" in offer.out, offer.text
     assert re.findall(r"\nRestore (\S+) as of \d{4}-", offer.out) == list(VMS)
     assert lab.snapshot()["vms"] == {}
     home.paste(offered(offer))

@@ -252,7 +252,7 @@ def test_proxmox_backup_is_offered_in_place_of_the_empty_vm_that_only_a_manual_r
 
     offer = home.restore("--dry-run").out
 
-    assert offer.index(" schedule --off") < offer.index("qm destroy 100") < offer.index("qmrestore")
+    assert offer.index(" schedule --off") < offer.index("qm destroy 101") < offer.index("qmrestore")
     lab.shell("pve1", "; ".join(re.findall(r"^  ssh .*?root@\S+ (qm stop.*|qm destroy.*|qmrestore.*)", offer, re.M)))
     assert home.restore().exit_code == 0
     assert lab.shell(FIRST, f"cat {volume_of('db-0')}/file") == "precious\n"

@@ -4,11 +4,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from homelab.assessment import lost_vms
+from homelab.assessment import lost_vms, rules
+from homelab.assessment.causes import Situation
 from homelab.context.vm_inventory import VmInventory
 from homelab.errors import Problem, Unreachable
 from homelab.model import Action, K3sFacts, Plan, RunResult, Verdict, VmRow
-from homelab.model.assessment import CauseKind
+from homelab.model.assessment import Cause, CauseKind
 from homelab.state import abandoned_vms
 from unit.builders import node_facts, node_plan, vm
 
@@ -56,3 +57,14 @@ def test_replacement_on_another_host_is_suggested_only_if_a_run_could_create_it(
     causes = lost_vms.describe_unreplaced(context, PLAN._replace(nodes=(node_plan(action),)))
 
     assert [cause.kind for cause in causes] == kinds
+
+
+def test_cure_of_a_lost_cluster_begins_with_the_copies_that_have_its_volumes(monkeypatch):
+    lost = Cause(CauseKind.CLUSTER_LOST, ("cluster",), "The cluster is gone.", "Restore it.")
+    copy = Cause(CauseKind.VM_COPY, ("k3s-vm-pve1",), "Proxmox has a backup.", "Use that.")
+    monkeypatch.setattr(rules, "find_causes", lambda _situation: [lost])
+
+    (cause,) = rules.assess(Situation(PLAN, None, 0, lost_vms=[copy])).causes
+
+    assert cause.text == "The cluster is gone. Proxmox has a backup."
+    assert cause.cure.splitlines() == ["Use that.", rules.WITHOUT_COPIES, "Restore it."]

@@ -1,4 +1,4 @@
-"""Finds out which kind of physical disk each local storage of a Proxmox host is on.
+"""Finds out which physical disks each local storage of a Proxmox host is on, and of which kind they are.
 
 Source: PVE/API2/Disks and PVE/Diskmanage.pm of pve-storage.
 """
@@ -11,7 +11,7 @@ from functools import partial
 
 from homelab.clients.proxmox.parsers import Row, expect_list, expect_object, get_int, get_text
 from homelab.clients.proxmox.queries import ProxmoxQueries
-from homelab.errors import Failed
+from homelab.errors import Failed, or_none
 from homelab.model import StorageState
 
 
@@ -46,6 +46,29 @@ def read_disk_kinds(pve: ProxmoxQueries, node: str, storages: Iterable[StorageSt
     return kinds
 
 
+def list_storages_on_other_disks(pve: ProxmoxQueries, node: str, name: str) -> set[str]:
+    """Return the storages that are known to share no disk with this one, nor the root file system. Raises Failed."""
+    disks = expect_list(pve.disks(node, "list", {"include-partitions": 1, "skipsmart": 1}), "disks")
+    by_path = {get_text(row, "devpath"): row for row in disks}
+    settings = {get_text(row, "storage"): row for row in pve.storage_settings(node)}
+    storages = [storage for storage in pve.storages(node) if storage.is_active and not storage.is_shared]
+
+    def find_disks(storage: StorageState) -> set[str]:
+        devices = or_none(partial(_find_devices, pve, node, storage, settings.get(storage.name, {}), disks)) or ()
+        return {get_text(_find_disk(device, by_path), "devpath") for device in devices}
+
+    paths = {storage.name: find_disks(storage) for storage in storages}
+    known = {storage: found for storage, found in paths.items() if found and "" not in found}
+    system = [storage for storage in storages if get_text(settings.get(storage.name, {}), "path") == SYSTEM_PATH]
+    if name not in known or not system:
+        return set()
+
+    # A directory on the root file system has the size of that, wherever it is.
+    excluded = known[name] | paths[system[0].name]
+    others = (storage.name for storage in storages if storage.total_bytes != system[0].total_bytes)
+    return {other for other in others if other in known and not known[other] & excluded}
+
+
 def _find_devices(
     pve: ProxmoxQueries, node: str, storage: StorageState, settings: Row, disks: Sequence[Row]
 ) -> list[str]:
@@ -60,12 +83,14 @@ def _find_devices(
     if storage.kind not in ("dir", "btrfs"):
         return []
     # Proxmox does not say where a partition is mounted, so only its size tells.
-    return [
+    partitions = [
         get_text(row, "devpath")
         for row in disks
         if get_text(row, "used") in FILE_SYSTEMS
         and get_int(row, "size") * MIN_USABLE_SHARE <= storage.total_bytes <= get_int(row, "size")
     ]
+    pool = get_text(settings, "path").strip("/").partition("/")[0]  # a ZFS pool is mounted under its name
+    return partitions or (read_members(f"zfs/{pool}", pool) if pool not in ("", "mnt") else [])
 
 
 def _read_members(pve: ProxmoxQueries, node: str, listing: str, name: str) -> list[str]:

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from homelab.clients.proxmox.backups import LastBackup, find_last_backup
 from homelab.clients.proxmox.client import Proxmox
+from homelab.clients.proxmox.disks import list_storages_on_other_disks
 from homelab.context import Context
 from homelab.errors import join_hints, or_none
 from homelab.guest.access.qemu_agent import query_agent
@@ -13,6 +14,7 @@ from homelab.guest.storage.fstab import DATA_MOUNT
 from homelab.health_checker.findings.survey import Survey
 from homelab.model import VmFacts
 from homelab.planning.advice.backup_jobs import SuggestedJob, UncoveredVm, find_excluded_drive, suggest_jobs
+from homelab.planning.specification.data_disk import find_data_drive
 from homelab.planning.specification.values import get_size_bytes
 from homelab.report.wrapping import format_topic
 from homelab.runtime.durations import format_rough_duration
@@ -29,6 +31,8 @@ class VmBackupStatus(NamedTuple):
     """The IDs of the backup jobs that cover the VM, or None if they are unknown."""
     estimated_bytes: int = 0
     """The size of one backup. It is read only if a job could be suggested."""
+    on_other_disks: frozenset[str] = frozenset()
+    """The storages for backups on other disks of its host. They are read only if there is no shared one."""
 
 
 def read_statuses(context: Context, vms: Sequence[VmFacts]) -> list[VmBackupStatus]:
@@ -50,13 +54,28 @@ def read_statuses_with_jobs(survey: Survey, vms: Sequence[VmFacts]) -> list[VmBa
 
 
 def _with_estimate(pve: Proxmox, status: VmBackupStatus) -> VmBackupStatus:
-    if status.jobs != () or not any(storage.is_shared for storage in status.last.places):
+    if status.jobs != ():
         return status
     vm = status.vm
+    if not any(storage.is_shared for storage in status.last.places):
+        status = status._replace(on_other_disks=_list_places_on_other_disks(pve, status))
+        if not status.on_other_disks:
+            return status
+
     drives = [drive for drive in vm.config.drives if drive.is_backed_up]
     allocated = sum(or_none(partial(pve.allocated_bytes, vm.node, drive.volume)) or 0 for drive in drives)
     used = sum(fs.used_bytes for fs in query_agent(pve, vm).file_systems if fs.mount_point in ("/", DATA_MOUNT))
     return status._replace(estimated_bytes=max(allocated, used) or sum(map(get_size_bytes, drives)))
+
+
+def _list_places_on_other_disks(pve: Proxmox, status: VmBackupStatus) -> frozenset[str]:
+    config = status.vm.config
+    drive = find_data_drive(config) or config.system_drive
+    candidates = frozenset(storage.name for storage in status.last.places) - {"local"}
+    if not (drive and candidates):
+        return frozenset()
+    separate = or_none(lambda: list_storages_on_other_disks(pve, status.vm.node, drive.storage))
+    return candidates.intersection(separate or ())
 
 
 def describe_downtime(context: Context, vms: Sequence[VmFacts], downtime: str, rollback: str) -> str:
@@ -107,7 +126,7 @@ def to_json(statuses: Sequence[VmBackupStatus]) -> Mapping[int, Mapping[str, obj
             "jobs": None if jobs is None else list(jobs),
             "command": commands.get(vm.vmid),
         }
-        for vm, last, jobs, _ in statuses
+        for vm, last, jobs, *_ in statuses
     }
 
 
@@ -118,4 +137,7 @@ def _backup_exists(last: LastBackup) -> bool | None:
 
 
 def _suggest_jobs(statuses: Sequence[VmBackupStatus]) -> list[SuggestedJob]:
-    return suggest_jobs(UncoveredVm(vm, last.places, size) for vm, last, jobs, size in statuses if jobs == ())
+    uncovered = (status for status in statuses if status.jobs == ())
+    return suggest_jobs(
+        UncoveredVm(one.vm, one.last.places, one.estimated_bytes, one.on_other_disks) for one in uncovered
+    )

@@ -1,14 +1,17 @@
 """Decides which Proxmox backup job to suggest for VMs that have none. Pure."""
 
-from collections.abc import Iterable, Sequence
+import shlex
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from homelab.errors import join_hints, run_hint
+from homelab.errors import Problem, join_hints, run_hint
 from homelab.model import PASSTHROUGH_KEY, Drive, StorageState, VmConfig, VmFacts
 from homelab.model.sizes import format_bytes
 from homelab.planning.specification.data_disk import find_data_drive
 
 KEPT_BACKUPS = 3
+KEPT_WEEKS = 2
+"""Weekly backups are added if they fit, because damage is often noticed late."""
 JOB_OPTIONS = f"--schedule 01:00 --mode snapshot --compress zstd --prune-backups keep-last={KEPT_BACKUPS}"
 
 
@@ -19,6 +22,8 @@ class UncoveredVm(NamedTuple):
     storages: Sequence[StorageState]
     """The storages on its node that accept backups."""
     backup_bytes: int
+    on_other_disks: Collection[str] = ()
+    """The names of the local storages that share no disk with its volumes, and are not on the root file system."""
 
 
 class SuggestedJob(NamedTuple):
@@ -36,19 +41,33 @@ def find_excluded_drive(config: VmConfig) -> Drive | None:
     return drive if drive and not drive.is_backed_up else None
 
 
+def describe_pruning(vm_name: str, host: str, volume: str) -> Problem:
+    """Return the warning for the newest backup of an earlier VM, whose VMID this VM has."""
+    path = shlex.quote(f"/nodes/{host}/storage/{volume.partition(':')[0]}/content/{volume}")
+    return Problem(
+        f"a backup job for {vm_name} will delete {volume}",
+        "that is the last backup of an earlier VM with its VMID, and Proxmox prunes by VMID",
+        run_hint(f"If you need its data, protect it. On {host}, run:", f"pvesh set {path} --protected 1"),
+    )
+
+
 def suggest_jobs(uncovered: Iterable[UncoveredVm]) -> list[SuggestedJob]:
-    """Return one job for each storage. Only a shared storage qualifies, because any other is lost with its host."""
-    groups: dict[str, tuple[StorageState | None, list[UncoveredVm]]] = {}
-    for vm in uncovered:
-        best = max((storage for storage in vm.storages if storage.is_shared), key=_capacity_bytes, default=None)
-        _, members = groups.setdefault(best.name if best else "", (best, []))
-        members.append(vm)
+    """Return one job for each storage. A shared one survives the VM's host, and another disk at least the VM's disk."""
+    groups: dict[tuple[str, str], tuple[StorageState | None, list[UncoveredVm]]] = {}
+    for member in uncovered:
+        suitable = (
+            storage for storage in member.storages if storage.is_shared or storage.name in member.on_other_disks
+        )
+        best = max(suitable, key=lambda storage: (storage.is_shared, _capacity_bytes(storage)), default=None)
+        place = (best.name, "" if best.is_shared else member.vm.node) if best else ("", "")
+        _, members = groups.setdefault(place, (best, []))
+        members.append(member)
     return [_suggest_job(storage, members) for storage, members in groups.values()]
 
 
-def _count_copies(storage: StorageState) -> int:
+def _count_copies(storage: StorageState, kept: int = KEPT_BACKUPS) -> int:
     """Proxmox prunes only after it has written the new backup. A Proxmox Backup Server stores unchanged data once."""
-    return 1 if storage.kind == "pbs" else KEPT_BACKUPS + 1
+    return 1 if storage.kind == "pbs" else kept + 1
 
 
 def _capacity_bytes(storage: StorageState) -> int:
@@ -60,22 +79,32 @@ def _suggest_job(storage: StorageState | None, members: Sequence[UncoveredVm]) -
     if storage is None:
         return SuggestedJob(
             vms,
-            "A job needs a storage on another machine, because a backup on the same host is lost with it. "
-            "Connect a NAS or a Proxmox Backup Server under Datacenter > Storage.",
+            "A job needs a storage on another machine, or at least on another disk. "
+            "Connect a NAS or a Proxmox Backup Server under Datacenter > Storage, or add a disk as a directory.",
         )
-    needed_bytes = sum(member.backup_bytes for member in members) * _count_copies(storage)
+
+    backup_bytes = sum(member.backup_bytes for member in members)
+    needed_bytes = backup_bytes * _count_copies(storage)
     if needed_bytes > storage.free_bytes:
         return SuggestedJob(
             vms,
             f"Storage {storage.name} is too small for a job that keeps {KEPT_BACKUPS} backups: it has "
             f"{format_bytes(storage.free_bytes)} free, and the job may need {format_bytes(needed_bytes)}.",
         )
+
     vmids = ",".join(str(vm.vmid) for vm in vms)
     command = f"pvesh create /cluster/backup --vmid {vmids} --storage {storage.name} {JOB_OPTIONS}"
-    advice = run_hint("To add a job, run on a Proxmox host:", command)
-    if names := ", ".join(vm.config.name for vm in vms if any(map(PASSTHROUGH_KEY.fullmatch, vm.config.values))):
-        caution = (
-            f"A snapshot backup can disturb the passthrough devices of {names}, so check them after the first one."
-        )
-        advice = join_hints(advice, caution)
+    if backup_bytes * _count_copies(storage, KEPT_BACKUPS + KEPT_WEEKS) <= storage.free_bytes:
+        command += f",keep-weekly={KEPT_WEEKS}"
+    advice = join_hints(run_hint("To add a job, run on a Proxmox host:", command), *_list_cautions(storage, vms))
     return SuggestedJob(vms, advice, command)
+
+
+def _list_cautions(storage: StorageState, vms: Sequence[VmFacts]) -> Iterator[str]:
+    if not storage.is_shared:
+        yield (
+            f"{storage.name} is on another disk of {vms[0].node}. Those backups survive a dead disk or a mistake, but "
+            "not the loss of the whole machine to a surge, a fire or a theft."
+        )
+    if names := ", ".join(vm.config.name for vm in vms if any(map(PASSTHROUGH_KEY.fullmatch, vm.config.values))):
+        yield f"A snapshot backup can disturb the passthrough devices of {names}, so check them after the first one."

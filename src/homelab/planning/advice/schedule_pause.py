@@ -10,6 +10,6 @@ def suggest_pause() -> str:
 
 
 def suggest_resuming(new_host: str = "") -> str:
-    """Return the last step. Pass `new_host` if the schedule's own host is dead."""
+    """Return the last step. Pass `new_host` to name the machine, as after the death of the schedule's own."""
     line = command("schedule --on", new_host) if new_host else command("schedule")
     return f"If you turned the schedule off, turn it on again with `{line}`."

@@ -11,14 +11,13 @@ from homelab.context import Context
 from homelab.context.vm_inventory import VmInventory
 from homelab.errors import Problem, join_hints, or_none, run_hint
 from homelab.health_checker.hosts import dead_hosts
-from homelab.health_checker.hosts.surviving_copies import CopyKind, SurvivingCopies, VmCopy, list_copies
+from homelab.health_checker.hosts.surviving_copies import CopyKind, SurvivingCopies, VmCopy, describe_copy, list_copies
 from homelab.model import DRIVE_KEY, TAG_SERVER, K3sFacts, ProxmoxHost, VmConfig, VmFacts
 from homelab.model.settings import NodeConfig
 from homelab.planning.advice.schedule_pause import suggest_pause, suggest_resuming
 from homelab.planning.options.option_rules import list_host_devices
 from homelab.planning.schedule import placement
 from homelab.planning.specification.data_disk import is_in_use
-from homelab.runtime.durations import format_rough_duration
 from homelab.runtime.invocation import command
 from homelab.vm_manager.removal import replacement_blocks
 
@@ -78,8 +77,9 @@ class CopyRecovery:
 
     def list_options(self, removal: Removal = Removal.NOT_BEGUN) -> list[Problem]:
         """Return a description of each copy, with the cure that brings it back. A note about the search has no cure."""
+        now = self.context.clock.now()
         options = [
-            Problem(self._describe_copy(copy), cure=join_hints(*self._list_steps(copy, removal)))
+            Problem(describe_copy(copy, self._name, now), cure=join_hints(*self._list_steps(copy, removal)))
             for copy in self.copies.found
         ]
         return [*options, *map(Problem, self.copies.notes)]
@@ -96,17 +96,6 @@ class CopyRecovery:
     def _hosts(self) -> dict[str, ProxmoxHost]:
         members = self.context.cluster.members if self.context.cluster else ()
         return {host.name: host for host in members if host.is_online}
-
-    def _describe_copy(self, copy: VmCopy) -> str:
-        age = "of unknown age"
-        if copy.saved_at:
-            age = f"from {format_rough_duration(max(self.context.clock.now() - copy.saved_at, 0))} ago"
-        text = {
-            CopyKind.SHARED: f"The disks of {self._name} are on shared storage, with its current data.",
-            CopyKind.REPLICA: f"{copy.host} has a ZFS replica of {self._name} {age}, with its volumes.",
-            CopyKind.BACKUP: f"Proxmox has a backup of {self._name} {age}, with its volumes: {copy.volume}.",
-        }[copy.kind]
-        return f"{text} This copy lacks {', '.join(copy.missing_disks)}." if copy.missing_disks else text
 
     def _list_steps(self, copy: VmCopy, removal: Removal) -> Iterator[str]:
         context = self.context

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from homelab.clients.proxmox.disks import DiskKind, find_slowest, read_disk_kinds
+from homelab.clients.proxmox.disks import DiskKind, find_slowest, list_storages_on_other_disks, read_disk_kinds
 from homelab.clients.proxmox.parsers import parse_bridges, parse_vlans
 from homelab.errors import Refused
 from homelab.model import GIB, StorageState
@@ -122,3 +122,31 @@ def test_vlan_interface_is_named_after_its_bridge(row, names):
 )
 def test_bridge_without_ports_is_internal(row, is_internal):
     assert parse_bridges([{"iface": "vmbr1", "type": "bridge", **row}], "pve1")[0].is_internal is is_internal
+
+
+@pytest.mark.parametrize(
+    ("data_storage", "changes", "separate"),
+    [
+        pytest.param("local-lvm", {}, {"tank", "backups", "dataset"}, id="on the system disk"),
+        pytest.param("tank", {}, {"backups"}, id="on a second disk"),
+        pytest.param("local-lvm", {"backups": 94}, {"tank", "dataset"}, id="share is not mounted"),
+        pytest.param("local-lvm", {"local": 983}, {"tank", "dataset"}, id="root is a partition"),
+        pytest.param("exported", {}, set(), id="unknown disk"),
+    ],
+)
+def test_storage_is_on_another_disk_only_if_that_is_known(data_storage, changes, separate):
+    def disks(_node, listing, _params=None):
+        if listing not in ANSWERS:
+            raise Refused("GET", "refused", status=500)
+        return ANSWERS[listing]
+
+    known = SETTINGS | {"dataset": ("dir", {"path": "/tank/dump"}), "on-root": ("dir", {"path": "/backup"})}
+    sizes = {"local": 94, "on-root": changes.get("local", 94), "backups": 983} | changes
+    storages = [
+        StorageState(name, kind, frozenset(), True, True, kind == "nfs", 0, sizes.get(name, 500) * GIB)
+        for name, (kind, _) in known.items()
+    ]
+    settings = [{"storage": name, **options} for name, (_, options) in known.items()]
+    pve = SimpleNamespace(disks=disks, storage_settings=lambda _: settings, storages=lambda _: storages)
+
+    assert list_storages_on_other_disks(pve, "pve1", data_storage) == separate

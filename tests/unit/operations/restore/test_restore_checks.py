@@ -9,9 +9,9 @@ from homelab.errors import Refused
 from homelab.k3s_manager.backup.manifest import VolumeRecord
 from homelab.model import BridgeState, KnownCluster, Verdict
 from homelab.model.settings import Role
+from homelab.operations.restore import copies
 from homelab.operations.restore.checks import describe_address_fix, find_blockers
 from homelab.operations.restore.messages import describe_plan
-from homelab.operations.restore.vzdump import suggest_vm_backups
 from unit.builders import CONFIG, NODE, PAUSED, STOPPED, config, node_config, node_facts, stopped, vm
 from unit.contexts import context
 from unit.operations.restore.inventories import ADDRESS, FIRST, backup, inventory, member
@@ -104,9 +104,9 @@ def test_plan_warns_about_the_volumes_of_a_node_that_is_removed():
 
 
 def test_plan_says_that_a_vm_backup_may_exist_if_the_storages_cannot_be_listed(capsys):
-    pve = Mock(**{"storages.side_effect": Refused("cannot list storages", "denied", status=403)})
+    pve = Mock(listed_vms=[], **{"storages.side_effect": Refused("cannot list storages", "denied", status=403)})
 
-    suggest_vm_backups(context(pve), inventory(), ())
+    assert copies.offer(context(pve), inventory()) == []
 
     said = capsys.readouterr().out
     assert f"Proxmox may have a backup of {FIRST} that is not visible: cannot list storages: denied" in said

@@ -1,4 +1,4 @@
-"""A backup job is suggested only for a storage that survives the host and has room."""
+"""A backup job is suggested only for a storage that survives the VM's disk and has room."""
 
 import pytest
 
@@ -8,6 +8,7 @@ from unit.builders import STORAGE, vm
 
 LOCAL = STORAGE._replace(name="local", kind="dir", free_bytes=9000 * GIB)
 NAS = STORAGE._replace(name="nas", kind="nfs", is_shared=True, free_bytes=400 * GIB)
+HDD = LOCAL._replace(name="hdd")
 PBS = NAS._replace(name="pbs", kind="pbs", free_bytes=300 * GIB)
 
 
@@ -32,3 +33,18 @@ def test_only_vms_with_passthrough_are_named():
     (job,) = suggest_jobs(UncoveredVm(one, [NAS], GIB) for one in (vm(), vm({"hostpci0": "01:00"}, node="pve2")))
 
     assert "passthrough devices of k3s-vm-pve2, so" in job.advice
+
+
+@pytest.mark.parametrize(("gib", "retention"), [(60, "keep-last=3,keep-weekly=2"), (70, "keep-last=3")])
+def test_weekly_backups_are_kept_where_they_fit(gib, retention):
+    (job,) = suggest_jobs([UncoveredVm(vm(), [NAS], gib * GIB)])
+
+    assert job.command.endswith(f"--prune-backups {retention}")
+
+
+@pytest.mark.parametrize(("storages", "chosen"), [([LOCAL, HDD], ["hdd", "hdd"]), ([HDD, NAS], ["nas"])])
+def test_without_a_nas_each_host_is_offered_its_other_disk_with_a_caution(storages, chosen):
+    jobs = suggest_jobs(UncoveredVm(vm(node=host), storages, GIB, {"hdd"}) for host in ("pve1", "pve2"))
+
+    assert [job.command.split("--storage ")[1].split()[0] for job in jobs] == chosen
+    assert all(("not the loss of the whole machine" in job.advice) is (chosen[0] == "hdd") for job in jobs)

@@ -1,0 +1,51 @@
+"""Shows the copies of the missing VMs before a restore, because only those contain the volumes. Read-only."""
+
+from collections.abc import Iterator, Sequence
+
+from homelab.context import Context
+from homelab.errors import Problem, join_hints
+from homelab.operations.restore.inventory import RestoreInventory
+from homelab.planning.advice.vm_definition import is_cloud_init_volume
+from homelab.vm_manager.removal import deleted_vms
+from homelab.vm_manager.removal.deleted_vm_hints import DeletedVmRecovery
+from homelab.vm_manager.removal.deleted_vms import DeletedVm
+
+
+def offer(context: Context, inventory: RestoreInventory) -> list[Problem]:
+    """Print what is left of the missing VMs, and how to use it. Return the leftovers that prevent new VMs."""
+    manifest = inventory.backup.manifest
+    deleted = deleted_vms.find(context, (target.facts for target in inventory.places if target.saved_vm), manifest)
+    if not deleted:
+        return []
+
+    servers = {member.name for member in manifest.members if member.is_server}
+    recovery = DeletedVmRecovery(context, deleted, servers, is_cluster_lost=True)
+    steps = recovery.describe_steps("Leave the VMs stopped and run this command again. They then keep their volumes.")
+    context.report.say(recovery.summarize())
+    context.report.say_cure(steps, indent="")
+
+    blockers = list(_find_blockers(context, deleted))
+    if steps and not blockers:
+        context.report.say(
+            "To combine the volumes with the cluster in this file, do not start a VM, and run this again."
+        )
+        context.report.say("Without those copies, this is the plan:")
+    return blockers
+
+
+def _find_blockers(context: Context, deleted: Sequence[DeletedVm]) -> Iterator[Problem]:
+    """Yield a problem for each VM that Proxmox would refuse to create, because its cloud-init drive still exists."""
+    listed = {row.vmid for row in context.pve.listed_vms}
+    free_vmid = max(listed | {one.vm.vmid for one in deleted})
+    for block, vm, copies, stand_in in deleted:
+        keeps_vmid = stand_in is None and vm.vmid not in listed and block.vmid in (None, vm.vmid)
+        on_storage = (volume for volume in copies.left_volumes if volume.startswith(f"{block.disk_storage}:"))
+        if keeps_vmid and any(map(is_cloud_init_volume, on_storage)):
+            free_vmid += 1
+            cure = join_hints(
+                "To keep the data, follow the steps above." if copies.newest else "",
+                f"If those disks are ruined, set {block.key('VMID')}={free_vmid} in .env, and run this command again. "
+                "The old disks are kept.",
+            )
+            why = f"its old disks still exist ({', '.join(copies.left_volumes)})"
+            yield Problem(f"cannot create an empty {block.vm_name}", why, cure)

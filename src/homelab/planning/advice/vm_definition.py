@@ -1,0 +1,64 @@
+"""Writes the commands that create a VM again from its saved configuration, around the disks that it has left. Pure."""
+
+import re
+import shlex
+from collections.abc import Mapping, Sequence
+
+from homelab.model import DRIVE_KEY, PASSTHROUGH_KEY, VmFacts
+from homelab.model.settings import NodeConfig
+
+OMITTED = frozenset({"meta", "lock", "parent", "digest", "args", "hookscript", "cicustom"})
+"""What Proxmox sets itself, and what runs code from the old host. Host devices may have changed with it too."""
+NEW_OS_DISK_GIB = 1
+"""The size of an empty disk that only holds the place of the OS until a rebuild."""
+
+
+def list_definition_commands(
+    vm: VmFacts,
+    block: NodeConfig,
+    drives: Mapping[str, str],
+    cards: Mapping[str, str],
+    *,
+    left_volumes: Sequence[str],
+    is_stale: bool,
+) -> list[str]:
+    """Return the commands for the block's host. The VM keeps its identity and its notes, and stays off.
+
+    `drives` has the volume for each slot, and `cards` the network cards that have to change. With `is_stale`, the VM
+    gets a new vmgenid, which marks it as restored.
+    """
+    config = vm.config
+    values = {
+        key: value
+        for key, value in config.values.items()
+        if not (key in OMITTED or DRIVE_KEY.fullmatch(key) or PASSTHROUGH_KEY.fullmatch(key))
+    }
+    values |= cards
+    if is_stale:
+        values["vmgenid"] = "1"
+
+    for drive in config.drives:
+        if drive.key in drives:
+            values[drive.key] = config.values[drive.key].replace(drive.volume, drives[drive.key])
+        elif is_cloud_init_volume(drive.volume):
+            values[drive.key] = f"{block.disk_storage}:cloudinit"
+        elif drive == config.system_drive:
+            values[drive.key] = f"{block.disk_storage}:{NEW_OS_DISK_GIB}"
+    values["boot"] = f"order={';'.join(slot for slot in config.boot_drives if slot in values)}"
+
+    # Proxmox writes the cloud-init drive at each start, and cannot create one while the old one exists.
+    commands = [f"pvesm free {shlex.quote(volume)}" for volume in left_volumes if is_cloud_init_volume(volume)]
+    options = " ".join(f"--{shlex.quote(key)} {quote_as_one_line(value)}" for key, value in values.items() if value)
+    return [*commands, f"pvesh create /nodes/{block.pve_host}/qemu --vmid {vm.vmid} {options}"]
+
+
+def is_cloud_init_volume(volume: str) -> bool:
+    return re.search(r"[:-]cloudinit(\.\w+)?$", volume) is not None
+
+
+def quote_as_one_line(text: str) -> str:
+    """Quote a word for bash and zsh, without line breaks or other control characters."""
+    if text.isprintable():
+        return shlex.quote(text)
+    escaped = text.replace("\\", "\\\\").replace("'", "\\'").replace("\n", "\\n")
+    return f"$'{''.join(letter if letter.isprintable() else ' ' for letter in escaped)}'"

@@ -1,0 +1,77 @@
+"""An empty VM does not push out the backups of a lost one, and a copy of a data disk does not pass for the real one."""
+
+import re
+
+from support.scenarios.saved_home import volume_of
+from support.scenarios.world import NAME, until_not_ready, vm_on
+
+NAS = "pvesm add nfs nas --server nas --export /backups --content backup"
+
+
+def back_up(lab, vmid, *, nights=1):
+    """Run the manual's job, and return the backups that are left."""
+    for _ in range(nights):
+        lab.shell("pve3", f"sleep 2; vzdump {vmid} --storage nas --prune-backups keep-last=3")
+    return re.findall(r"nas:backup/\S+", lab.shell("pve3", "pvesm list nas"))
+
+
+def lose_vm_with_a_volume(lab):
+    """Return the only backup of the volume."""
+    lab.fault("pod-on", node=NAME, kind="local-path")
+    lab.shell(NAME, f"mkdir -p {volume_of('web-0')}")
+    lab.shell("pve3", NAS)
+    (archive,) = back_up(lab, 102)
+    lab.shell("pve3", "qm stop 102; qm destroy 102")
+    until_not_ready(lab, NAME)
+    return archive
+
+
+def test_schedule_gives_a_deleted_agent_another_vmid_and_names_its_volume_and_backup(lab, quick_start):
+    home = quick_start("healthy")
+    home.tick()
+    archive = lose_vm_with_a_volume(lab)
+    status = home.laptop("status")
+    assert f"qmrestore {archive} 102" in status.out, status.text
+    home.taken()
+
+    home.tick(120, every=30, until=lambda: len(lab.snapshot()["vms"]) == 3)
+
+    vmid, _ = vm_on(lab, "pve3")
+    assert archive in back_up(lab, vmid, nights=3)
+    (message,) = (message for message in home.taken() if "is empty" in f"{message.title} {message.text}")
+    assert "default/web-0-data" in f"{message.title} {message.text}" and archive in message.text
+
+
+def test_printed_command_protects_the_last_backup_of_a_fixed_vmid_and_a_failing_nas_blocks_nothing(lab, homelab):
+    lab.reset("healthy")
+    homelab()
+    archive = lose_vm_with_a_volume(lab)
+
+    (protection,) = re.findall(r"pvesh set .*", homelab("plan", VMID_3="102").err)
+    lab.shell("pve3", protection)
+    assert "pvesh set" not in homelab("plan", VMID_3="102").err
+    lab.fault("on", do="error", method="GET", path="/nodes/*/storage/nas/content", status=500, times=99)
+    run = homelab(VMID_3="102")
+
+    assert (run.exit_code, vm_on(lab, "pve3")[0]) == (0, 102), run.text
+    assert "default/web-0-data" in run.err and "the storage nas cannot be read" in run.err
+    assert archive in back_up(lab, 102, nights=4)
+
+
+def test_vm_with_a_copy_of_its_data_disk_keeps_its_notes_and_is_not_restarted(lab, homelab):
+    lab.reset("healthy")
+    homelab()
+    lab.shell("pve3", NAS)
+    (archive,) = back_up(lab, 102)
+    lab.shell("pve3", f"qmrestore {archive} 900; qm disk move 900 scsi20 --target-vmid 102 --target-disk scsi1")
+    lab.shell("pve3", "qm destroy 900")
+    notes = vm_on(lab, "pve3")[1]["config"]["description"]
+
+    run = homelab()
+    refused = homelab("restart", NAME, "--yes")
+
+    assert (run.exit_code, refused.exit_code) == (0, 1), run.text + refused.text
+    assert vm_on(lab, "pve3")[1]["config"]["description"] == notes
+    assert set(re.findall(r"qm set .*", run.err + refused.err)) == {"qm set 102 --delete scsi1"}
+    lab.shell("pve3", "qm set 102 --delete scsi1")
+    assert "old data" not in homelab("status").text

@@ -1,0 +1,205 @@
+"""What is found of a deleted VM, and what the user is told to do with it."""
+
+import shlex
+import subprocess
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from homelab.errors import TimedOut
+from homelab.k3s_manager.backup.manifest import SavedVm
+from homelab.model import Action, K3sFacts, Plan, PreservedSettings, Verdict, VmRow, VolumeRow
+from homelab.model.history import VmHistory
+from homelab.operations.restore import copies
+from homelab.planning.advice.vm_definition import quote_as_one_line
+from homelab.planning.specification.data_disk import OPTIONS
+from homelab.state.records import seen_vms
+from homelab.vm_manager.provision import VmidPool
+from homelab.vm_manager.removal import deleted_vms
+from homelab.vm_manager.removal.deleted_vm_hints import DeletedVmRecovery
+from support.fake_shell import FakeShell, done
+from unit.builders import NOW, STORAGE, config, node_config, node_facts, node_plan, vm
+from unit.contexts import context
+from unit.operations.restore.inventories import FIRST, backup, inventory, member
+
+OS, DATA, CLOUD_INIT = DISKS = [f"local-zfs:vm-107-{name}" for name in ("disk-0", "disk-1", "cloudinit")]
+NAS = STORAGE._replace(name="nas", kind="nfs", content=frozenset({"backup"}), is_shared=True)
+ARCHIVE = VolumeRow("nas:backup/vzdump-qemu-107.vma", "backup", 1, 107, changed_at=int(NOW))
+ABSENT = node_facts(Verdict.ABSENT)
+SLOW = TimedOut("GET content", "no answer within 30s")
+DEFAULTS = {
+    "values": {},
+    "host": "pve1",
+    "disks": [],
+    "backups": [],
+    "storages": [STORAGE, NAS],
+    "listed": [],
+    "snapshots": "",
+    "servers": {FIRST},
+    "is_cluster_lost": True,
+}
+
+
+def proxmox(case):
+    def list_disks(_node, storage, _vmid):
+        if isinstance(case.disks, Exception):
+            raise case.disks
+        return [VolumeRow(volume, "images", 1, 107) for volume in case.disks if volume.startswith(f"{storage}:")]
+
+    pve = Mock(links={"pve1": Mock()}, listed_vms=case.listed, list_vm_disks=list_disks, login=lambda _: "ssh")
+    pve.storages.return_value = case.storages
+    pve.storage_content.side_effect = (
+        case.backups if isinstance(case.backups, Exception) else lambda *_, **__: case.backups
+    )
+    pve.bridges.return_value = [SimpleNamespace(name="vmbr0")]
+    pve.root.return_value = FakeShell(lambda *_: done(case.snapshots))
+    pve.vm_config.return_value = vm(
+        {"scsi0": "local-zfs:vm-107-disk-2", "ide2": "", "meta": f"ctime={int(NOW)}"}
+    ).config
+    pve.cluster_vms.return_value = case.listed
+    return pve
+
+
+def saved_backup(case):
+    values = vm({"scsi20": f"{DATA},{OPTIONS}", "vmgenid": "first", **case.values}).config.values
+    return backup(member(vm=SavedVm(1, case.host, 107, values)))
+
+
+REPLICA = {"host": "pve9", "disks": [OS, DATA], "snapshots": f"rpool/vm-107-disk-1@__replicate_107-0_{int(NOW)}__\n"}
+CASES = {
+    "own disks": ({"disks": DISKS}, f"--scsi20 {DATA},", "data-disk"),
+    "they keep their generation": ({"disks": DISKS}, "--vmgenid first", "rebuild"),
+    "old cloud-init drive": ({"disks": DISKS}, f"pvesm free {CLOUD_INIT}\n", f"pvesm free {DATA}"),
+    "disks are newer than a backup": ({"disks": DISKS, "backups": [ARCHIVE]}, "pvesh create", "qmrestore"),
+    "storage has a new name": (
+        {"disks": ["tank:vm-107-disk-0", "tank:vm-107-disk-1"], "storages": [STORAGE._replace(name="tank")]},
+        "--scsi20 tank:vm-107-disk-1,",
+        "may hold data too",
+    ),
+    "rebuilt since": ({"disks": [*DISKS, "local-zfs:vm-107-disk-2"]}, f"rebuild {FIRST}", f"--scsi0 {OS}"),
+    "old OS was pruned": ({"disks": [DATA]}, "--scsi0 local-zfs:1 ", "qm start"),
+    "no data disk": ({"disks": [OS]}, f"may hold data too: {OS}", "pvesh"),
+    "extra disk is gone": ({"disks": DISKS, "values": {"scsi1": "hdd:vm-107-disk-0x"}}, "lacks scsi1", "--scsi1"),
+    "host's code and devices": ({"disks": DISKS, "values": {"args": "secret", "usb0": "secret"}}, "pvesh", "secret"),
+    "missing bridge": ({"disks": DISKS, "values": {"net0": "virtio=BC:24:11:00:00:01,bridge=old"}}, "=vmbr0", "=old"),
+    "replica": (REPLICA, "--vmgenid 1 ", "latest data"),
+    "VMID has a new owner": (
+        {"disks": [DATA, "local-zfs:vm-107-disk-2"], "listed": [VmRow(107, "pve1", "nas")], "backups": [ARCHIVE]},
+        f"may hold data too: {DATA}.",
+        "qmrestore",
+    ),
+    "backup takes a free VMID": (
+        {"listed": [VmRow(107, "pve1", "nas")], "backups": [ARCHIVE._replace(changed_at=5)]},
+        ".vma 108 --storage local-zfs",
+        "qm start 107",
+    ),
+    "backup": ({"backups": [ARCHIVE]}, f"data-disk {FIRST}", "reinstalled"),
+    "nothing": ({}, "was found on nas. If Proxmox was reinstalled", "schedule --off"),
+    "storage is not added yet": ({"storages": [NAS]}, "were on the storage local-zfs, which pve1 does not", "pvesh"),
+    "slow storage for disks": ({"disks": SLOW}, "may still exist on the storage local-zfs", "pvesh"),
+    "slow storage for backups": ({"backups": SLOW}, "not visible: the storage nas cannot be read", "found on nas"),
+    "one of several servers": ({"disks": DISKS, "servers": {FIRST, "b"}}, "Leave them off", "qm start"),
+    "server of a working cluster": (
+        {"disks": DISKS, "servers": {FIRST, "b"}, "is_cluster_lost": False},
+        "whose etcd data is old",
+        "--vmgenid first",
+    ),
+    "agent": ({"backups": [ARCHIVE], "servers": {"b"}, "is_cluster_lost": False}, "qm start 107", "Leave them off"),
+}
+
+
+@pytest.mark.parametrize(("changes", "expected", "unexpected"), CASES.values(), ids=list(CASES))
+def test_advice_fits_what_is_left(changes, expected, unexpected):
+    case = SimpleNamespace(**DEFAULTS | changes)
+    run = context(proxmox(case))
+
+    deleted = deleted_vms.find(run, [ABSENT], saved_backup(case).manifest)
+    recovery = DeletedVmRecovery(run, deleted, case.servers, case.is_cluster_lost)
+    text = f"{recovery.summarize()}\n{recovery.describe_steps('Leave them off.')}"
+
+    assert expected in text
+    assert unexpected not in text
+
+
+def test_block_that_has_its_vm_or_never_had_one_costs_no_request():
+    pve = Mock()
+
+    assert deleted_vms.find(context(pve), [node_facts(Verdict.HEALTHY, vm()), ABSENT]) == []
+    assert pve.mock_calls == []
+
+
+@pytest.mark.parametrize(
+    ("disks", "vmid", "is_refused"),
+    [(DISKS, None, True), ([CLOUD_INIT], None, True), ([OS, DATA], None, False), (DISKS, 200, False)],
+    ids=["all disks", "only cloud-init", "works today", "another VMID"],
+)
+def test_restore_is_refused_only_where_proxmox_would_refuse_and_names_a_way_on(disks, vmid, is_refused):
+    case = SimpleNamespace(**DEFAULTS | {"disks": disks})
+    lost = ABSENT._replace(config=node_config(vmid=vmid))
+
+    problems = copies.offer(context(proxmox(case)), inventory(lost, saved=saved_backup(case)))
+
+    assert ["set VMID_1=108" in problem.cure for problem in problems] == [True] * is_refused
+
+
+@pytest.mark.parametrize("text", ["plain", "two words", "it's\n\n$(id) `id` \\n \\", "tab\there"])
+def test_quoted_value_reaches_the_command_unchanged_but_for_control_characters(text):
+    line = f"printf %s {quote_as_one_line(text)}"
+
+    printed = subprocess.run(["bash", "-c", line], capture_output=True, text=True, check=True).stdout
+
+    assert (printed, line.isprintable()) == (text.replace("\t", " "), True)
+
+
+# --- a run that creates an empty VM -----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("backups", "former", "chosen"),
+    [([], [107], 107), ([ARCHIVE], [], 108), (SLOW, [107], 108), (SLOW, [], 107)],
+    ids=["certainly no backup", "backup", "slow storage", "slow storage and a new VM"],
+)
+def test_new_vm_gets_no_vmid_that_may_have_backups(backups, former, chosen):
+    pve = proxmox(SimpleNamespace(**DEFAULTS | {"backups": backups}))
+    pve.next_vmid.return_value = 107
+    pool = VmidPool(pve)
+    pool.note_former(former)
+
+    pool.reserve(FIRST, "pve1")
+    pool.reserve("second", "pve1")
+
+    assert pool.next_free(SimpleNamespace(name=FIRST)) == chosen
+    assert pve.storage_content.call_count == 1
+
+
+@pytest.mark.parametrize(
+    ("facts", "backups", "said"),
+    [
+        pytest.param(ABSENT, [ARCHIVE], ["is empty"], id="free to choose"),
+        pytest.param(
+            ABSENT._replace(config=node_config(vmid=107)), [ARCHIVE], ["is empty", "will delete"], id="VMID_n"
+        ),
+        pytest.param(
+            ABSENT._replace(past=VmHistory(replacing=PreservedSettings(107))), [ARCHIVE], ["will delete"], id="restore"
+        ),
+        pytest.param(
+            ABSENT._replace(config=node_config(vmid=107)),
+            [ARCHIVE._replace(is_protected=True)],
+            ["is empty"],
+            id="protected",
+        ),
+        pytest.param(ABSENT._replace(config=node_config(vmid=107)), [], [], id="nothing to lose"),
+    ],
+)
+def test_plan_names_the_backup_and_protects_it_where_the_vmid_is_fixed(monkeypatch, facts, backups, said):
+    monkeypatch.setattr(seen_vms, "read_vmid", lambda *_: 107)
+    run = context(proxmox(SimpleNamespace(**DEFAULTS | {"backups": backups})), config=config(facts.config))
+    plan = Plan((node_plan(Action.CREATE, facts),), K3sFacts(is_wanted=False))
+
+    warnings = list(deleted_vms.list_warnings(run, Mock(), plan))
+
+    assert [words in warning.what for words, warning in zip(said, warnings, strict=True)] == [True] * len(said)
+    assert all(ARCHIVE.volume in warning.text for warning in warnings)
+    protections = [shlex.split(warning.cure.splitlines()[-1]) for warning in warnings if "will delete" in warning.what]
+    assert all(words[-2:] == ["--protected", "1"] for words in protections)
