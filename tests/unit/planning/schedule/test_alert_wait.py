@@ -1,0 +1,27 @@
+"""When a short failure has returned often enough to be reported."""
+
+import pytest
+
+from homelab.model.failure_history import FailureHistory
+from homelab.planning.schedule import alert_wait
+from support.clock import START
+
+
+@pytest.mark.parametrize(
+    ("count", "gap_minutes", "how_often"),
+    [
+        (2, 10, ""),
+        (3, 10, "at least 3 times within an hour"),
+        (5, 40, ""),
+        (6, 40, "at least 6 times within a day"),
+        (6, 287, "at least 6 times within a day"),
+        (20, 288, ""),
+    ],
+)
+def test_three_short_failures_in_an_hour_or_six_in_a_day_are_due_at_once(count, gap_minutes, how_often):
+    history = FailureHistory()
+    for number in range(count):
+        now = START + 60 * gap_minutes * number
+        history = alert_wait.follow(alert_wait.follow(history, now, is_failing=False), now, is_failing=True)
+
+    assert (alert_wait.describe_flapping(history, now), alert_wait.is_due(history, now)) == (how_often, bool(how_often))
