@@ -16,6 +16,7 @@ PROBLEM = Problem(
     join_hints(
         "Check that a load balancer such as MetalLB runs, and that its pool has a free address for Traefik.",
         run_hint("To see the service's events, run:", "kubectl -n kube-system describe service traefik"),
+        "If you reach Traefik through a tunnel, change its service's type to ClusterIP in its HelmChartConfig.",
     ),
 )
 

@@ -7,10 +7,12 @@ from homelab.assessment.status.rows import StatusRow
 from homelab.assessment.status.snapshot import StatusSnapshot
 from homelab.cli.commands.status.summary import list_topics
 from homelab.errors import Problem
+from homelab.k3s_manager.workloads.system_pods import TRAEFIK_PODS, Spread
 from homelab.model import K3sFacts
+from homelab.model.assessment import Assessment, Cause, CauseKind
 from homelab.planning.servers.virtual_ip import VirtualIpPlan
 from homelab.vm_manager.virtual_ip.summary import VirtualIpStatus
-from unit.builders import NOW
+from unit.builders import NOW, k3s_cluster, k3s_node
 
 
 @pytest.mark.parametrize(("size", "text"), [("512M", "2, 10.5 GiB"), ("?", "2"), ("10GB", "2")])
@@ -30,3 +32,14 @@ def test_problem_of_the_virtual_ip_is_left_to_the_causes_if_it_has_a_cure(cure, 
     topics = list_topics(StatusSnapshot((), K3sFacts(is_wanted=False), (), NOW, virtual_ip=virtual_ip))
 
     assert [topic.text for topic in topics if topic.label == "Virtual IP"] == lines
+
+
+def test_other_problem_does_not_hide_that_ingress_is_down():
+    assessment = Assessment((Cause(CauseKind.VM_STOPPED, ("vm3",), "vm3 is stopped."),))
+    cluster = k3s_cluster(k3s_node("vm1"))
+
+    topics = list_topics(
+        StatusSnapshot((), cluster, (), NOW, assessment=assessment, spreads=(Spread(TRAEFIK_PODS, {}),))
+    )
+
+    assert "ingress is down: Traefik has no ready pod" in [topic.text for topic in topics]
