@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 from contextlib import suppress
 
-from homelab.config import parsers
+from homelab.config import notifications, parsers
 from homelab.config.build import RawValues, is_node_number
 from homelab.config.env_file import is_known, node_number_of, row_of
 from homelab.errors import Problem
@@ -24,6 +24,7 @@ def find_ineffective(texts: RawValues) -> Iterator[Problem]:
         if texts.get(key) not in ("", row_of(key).default):
             yield from _check_key(key, texts)
             yield from _check_value(key, texts.get(key))
+    yield from notifications.find_mistakes(texts.get("NOTIFY_URL"), texts.get("PING_URL"))
 
 
 def _check_key(key: str, texts: RawValues) -> Iterator[Problem]:
