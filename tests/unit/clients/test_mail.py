@@ -2,6 +2,8 @@
 
 import email
 import email.policy
+import os
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,6 +15,7 @@ from pvelab.workstation.account import add_program, make_account
 def _account(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", make_account(tmp_path)["PATH"])
     monkeypatch.setattr(mail, "SENDMAIL", str(tmp_path / "missing"))
+    monkeypatch.setattr(mail, "QUEUE", str(tmp_path / "missing"))
 
 
 @pytest.mark.parametrize("text", ["plain", "Küche 🏠", "=?utf-8?q?a=0ABcc:_me@example.org?=", "long " * 40 + "end"])
@@ -45,3 +48,24 @@ def test_missing_sendmail_is_named(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
 
     assert mail.send_to_root("a", "b") == "sendmail cannot be started: No such file or directory"
+
+
+@pytest.mark.parametrize(
+    ("free_blocks", "flags", "has_forwarder", "program"),
+    [
+        (10**6, 0, True, "sendmail"),
+        (0, 0, True, "proxmox-mail-forward"),
+        (10**6, os.ST_RDONLY, True, "proxmox-mail-forward"),
+        (0, 0, False, "sendmail"),
+    ],
+    ids=["room", "full", "read-only", "full-without-proxmox"],
+)
+def test_mail_goes_straight_to_proxmox_if_postfix_cannot_queue_it(
+    tmp_path, monkeypatch, free_blocks, flags, has_forwarder, program
+):
+    for name in ("sendmail", *["proxmox-mail-forward"] * has_forwarder):
+        add_program(tmp_path, name, "grep -q 'Subject: a' && exit 9")
+    monkeypatch.setattr(mail, "FORWARDER_PATH", os.environ["PATH"].partition(":")[0])
+    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_bavail=free_blocks, f_frsize=4096, f_flag=flags))
+
+    assert mail.send_to_root("a", "b") == f"{program} ended with code 9"

@@ -1,5 +1,6 @@
 """The launcher installs a tiny program, whose pip copies nothing from an index."""
 
+import errno
 import fcntl
 import io
 import os
@@ -168,3 +169,25 @@ def test_mac_addresses_are_listed(tmp_path, monkeypatch, capsys):
     launcher.main("macs", "own")
 
     assert capsys.readouterr().out == "bc:24:11:00:00:01\n"
+
+
+def test_run_starts_on_a_read_only_disk(root, monkeypatch):
+    real_open = Path.open
+
+    def open_read_only(path, mode="r", *args, **options):
+        if mode not in ("r", "rb"):
+            raise OSError(errno.EROFS, "Read-only file system")
+        return real_open(path, mode, *args, **options)
+
+    started = []
+    agent = SimpleNamespace(start=lambda: started.append(True))
+    monkeypatch.setitem(sys.modules, launcher.AGENT_MODULE, agent)
+    monkeypatch.setattr(sys, "argv", ["homelab", "--cron"])
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.setattr(os, "environ", {})
+    monkeypatch.setattr(Path, "open", open_read_only)
+
+    launcher.start(next(root.glob("program-*")))
+
+    monkeypatch.undo()
+    assert started == [True]
