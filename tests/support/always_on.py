@@ -73,7 +73,7 @@ class AlwaysOn:
         self.before(words)
         if words[0] == "cat":
             write((self.home / words[-1]).read_bytes())
-        elif words[0] == "ls":
+        elif "ls" in words[:3]:
             listed = subprocess.run(words, cwd=self.home, env={"PATH": os.defpath}, capture_output=True, check=False)
             write(listed.stdout)
             return CommandResult(listed.returncode, "", listed.stderr.decode())

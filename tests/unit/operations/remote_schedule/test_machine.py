@@ -202,3 +202,12 @@ def test_cron_on_a_terminal_says_where_the_schedule_is(write_env, monkeypatch, c
 
     assert main(["--env", str(write_env()), "--cron"], clock=CLOCK) == 0
     assert "runs on me@nas" in capsys.readouterr().err
+
+
+def test_failure_of_pip_after_a_change_of_python_names_the_command_that_installs_again(machine, shell):
+    shell.answer("", launcher.NO_PACKAGES, "ERROR: No matching distribution found for cffi==2.0.0\n")
+
+    with pytest.raises(Failed, match="its Python has changed") as raised:
+        machine.read_state()
+
+    assert raised.value.cure.splitlines()[1].endswith(" schedule")

@@ -62,7 +62,7 @@ def list_as_json(env_file, capsys):
 
 def hang_at(program):
     def before(words):
-        if words[0] == program:
+        if program in words[:3]:
             raise TimedOut("me@nas", "the command timed out")
 
     return before
@@ -187,3 +187,9 @@ def test_invalid_settings_are_left_to_the_restore(app, nas):
 )
 def test_warnings_of_the_first_backup_are_limited_text(output, texts):
     assert [problem.text for problem in backups.parse_warnings(output)] == texts
+
+
+def test_backups_are_listed_in_english_whatever_the_language_of_the_machine(nas, write_env, capsys):
+    list_as_json(write_env(), capsys)
+
+    assert {tuple(words[:3]) for words in nas.commands if "ls" in words} == {("env", "LC_ALL=C", "ls")}
