@@ -10,9 +10,11 @@ import pytest
 from crash.lives.life import play
 from crash.lives.oracle import Failure, Said
 from crash.lives.owner import follow_hints
+from crash.lives.phone import Phone
 from crash.lives.report import LifeOrder, try_life
 from crash.lives.stage import Stage
 from crash.lives.steps import Layout, Shape, Step
+from support.scenarios.messages import Message
 
 
 @pytest.fixture
@@ -59,3 +61,43 @@ def test_owner_repeats_a_command_that_meets_another_obstacle_each_time() -> None
 def test_command_that_twice_meets_the_same_obstacle_is_a_dead_end() -> None:
     with pytest.raises(Failure, match="dead end"):
         follow_hints(make_oracle(["vm0 hangs: for 5s", "vm0 hangs: for 9s"]))
+
+
+def make_message(title: str, priority: str = "high", text: str = "") -> Message:
+    return Mock(spec=Message, title=title, text=text, priority=priority)
+
+
+@pytest.mark.parametrize(
+    ("gap_s", "priority", "last_text", "is_flood"),
+    [
+        (1700, "high", "down for 9m", True),
+        (1800, "high", "down for 9m", False),
+        (60, "default", "down for 9m", False),
+        (60, "high", "another cause", False),
+    ],
+)
+def test_third_urgent_message_of_a_cause_within_an_hour_is_a_flood(gap_s, priority, last_text, is_flood) -> None:
+    phone = Phone()
+    texts = ("down for 5m", "down for 7m", last_text)
+
+    causes = [phone.receive(make_message("vm1", priority, text), n * gap_s) for n, text in enumerate(texts)]
+
+    assert list(map(bool, causes)) == [False, False, is_flood]
+
+
+@pytest.mark.parametrize(
+    ("title", "runs", "gap_s", "untold"),
+    [
+        ("healthy again", "xxxxx", 300, ["full"]),
+        ("healthy again", "xxxx", 3600, []),
+        ("healthy again", "xxxxx", 60, []),
+        ("healthy again", "xxx-xxx", 300, []),
+        ("needs attention", "xxxxx", 300, []),
+    ],
+)
+def test_error_must_not_outlast_twenty_minutes_of_runs_under_an_all_clear(title, runs, gap_s, untold) -> None:
+    phone = Phone(title)
+
+    found = [phone.list_untold(["full"] * (run == "x"), n * gap_s) for n, run in enumerate(runs)]
+
+    assert found == [[]] * (len(runs) - 1) + [untold]

@@ -57,6 +57,7 @@ class Life:
         """The VMs that have had an OS that does not boot, which may still be on an old disk."""
         self._down_at: dict[str, float] = {}
         """When each VM last crashed or hung."""
+        self._full_disks: set[str] = set()
         self._image_count = 0
 
     def begin(self) -> None:
@@ -102,8 +103,8 @@ class Life:
     def end(self) -> None:
         """The printed commands must lead to a cluster that is healthy, has nothing to do, and is quiet."""
         self.take(Step("heed"))
-        for _ in range(8):  # time for the all-clear, and for renewals that are due
-            if self._run_schedule(HALF_AN_HOUR_AND_MORE_S).is_quiet:
+        for _ in range(8):  # time for an all-clear after a quiet hour, and for renewals that are due
+            if self._run_schedule(HALF_AN_HOUR_AND_MORE_S).is_quiet and not self.oracle.has_open_alert:
                 break
         for seconds in (INTERVAL_S, HALF_AN_HOUR_AND_MORE_S):
             if not (said := self._run_schedule(seconds)).is_quiet:
@@ -258,7 +259,40 @@ class Life:
 
     def _run_schedule(self, after_s: float = INTERVAL_S) -> Said:
         self._pass_time(after_s)
-        return self.oracle.run_schedule()
+        said = self.oracle.run_schedule()
+        errors = self._list_errors() if self.home.is_scheduler_up() else []
+        if untold := self.oracle.phone.list_untold(errors, self.stage.arena.clock.now()):
+            raise Failure("stale all-clear", f"the newest message says healthy again, but for 20 minutes {untold[0]}")
+        return said
+
+    def _list_errors(self) -> list[str]:
+        """Return what is wrong in the emulator, as far as every scheduled run checks it."""
+        down = (self.home.list_scheduled() & set(self.home.read_nodes())) - self.home.list_ready() - self._parked
+        if self._parked and not self.lab.vitals().has_quorum:
+            down = set()
+        return [*(f"{name} is down" for name in down), *(f"the disk of {name} is full" for name in self._full_disks)]
+
+    def refill(self, step: Step) -> None:
+        self._require_calm(step)
+        for run_count in (3, 6):
+            free_space = self.lab.lasting_fault("guest-disk-full", machine=step.vm)
+            self._full_disks.add(step.vm)
+            for _ in range(run_count):
+                self._run_schedule()
+
+            free_space()
+            self._full_disks.clear()
+            for _ in range(3):
+                self._run_schedule()
+
+    def flicker(self, step: Step) -> None:
+        self._require_calm(step)
+        for _ in range(6):
+            self._fault("kubernetes-api")
+            self._fault("on", do="error", command="*kubectl*", status=1, text="etcdserver: request timed out")
+            self._run_schedule()
+            self.lab.clear_faults()
+            self._run_schedule()
 
     # --- Faults -------------------------------------------------------------------------------------------------------
 
@@ -324,6 +358,11 @@ class Life:
     def _require_scheduler(self) -> None:
         if not self.home.is_scheduler_up():
             raise Skipped("the schedule's host is off")
+
+    def _require_calm(self, step: Step) -> None:
+        self._require_scheduler()
+        if not (step.vm in self.home.list_scheduled() and self.home.is_everything_working()):
+            raise Skipped("the cluster has other problems")
 
     def _find_vm(self, step: Step) -> dict[str, Any]:
         vms = self.home.read_vms()

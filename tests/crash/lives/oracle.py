@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from crash.damage import find_damage
 from crash.lives.home import PASSWORD, TOPIC, Home
+from crash.lives.phone import Phone
 from crash.lives.steps import SCHEDULED_RUN
 from crash.matrix import NEVER_SAID
 from crash.processes import KILLED
@@ -59,6 +60,7 @@ class Oracle:
     secrets: list[str] = field(default_factory=lambda: [PASSWORD, TOPIC])
     envs_with_registries: set[Path] = field(default_factory=set)
     has_open_alert: bool = False
+    phone: Phone = field(default_factory=Phone)
     _vitals: Vitals | None = None
     _damage: list[str] = field(default_factory=list)
 
@@ -133,6 +135,8 @@ class Oracle:
         for one in messages:
             is_over = one.title.endswith("healthy again") or "resolved" in f"{one.title} {one.text}".lower()
             self.has_open_alert = one.title.endswith("needs attention") or (self.has_open_alert and not is_over)
+            if cause := self.phone.receive(one, stage.arena.clock.now()):
+                raise Failure("flood", f"a third urgent message within an hour says: {cause}")
         if any(words in whole for words in NEVER_SAID):
             raise Failure("internal error", f"in `homelab {line}`")
         if any(secret in whole for secret in self.secrets):

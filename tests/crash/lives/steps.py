@@ -89,6 +89,8 @@ TEXTS: Mapping[str, str] = {
     "write": "An app writes to its volume on {vm}, and the owner to /home.",
     "schedule": "The schedule runs {value} times.",
     "unattended": "{vm} has a {value}, and the schedule gets an hour to repair it.",
+    "refill": "The disk of {vm} fills up twice within an hour, while the schedule runs.",
+    "flicker": "For an hour, the k3s API times out for every other scheduled run.",
     "crash": "{vm} crashes.",
     "hang": "The kernel of {vm} panics.",
     "broken_os": "{vm} crashes, and its OS no longer boots.",
@@ -129,6 +131,8 @@ WEIGHTS: Mapping[str, int] = {
     "new_image": 3,
     "wait": 6,
 }
+RETURNING_FAULTS: Mapping[int, str] = {0: "refill", 1: "flicker"}
+"""Each takes many runs and needs a working cluster, so every fifth life has it once, after the first recovery."""
 COMMANDS = (
     "--yes",
     "stop {vm}",
@@ -194,6 +198,8 @@ def draw_life(seed: int) -> tuple[Shape, list[Step]]:
         steps.insert(index + random.randint(2, 5), Step("mend"))
     for _ in range(random.randint(1, 4)):  # or one stopped VM would make homelab refuse most later commands
         steps.insert(random.randrange(3, len(steps)), Step("heed"))
+    if kind := RETURNING_FAULTS.get(seed % 5):
+        steps.insert(steps.index(Step("heed")) + 1, Step(kind, favourite))
     steps += [Step("mend"), *[Step("schedule", value=9)] * (random.random() < 0.5)]
     if is_quick_start(seed):
         return shape._replace(laptop=None, is_quick_start=True), [step._replace(is_on_laptop=False) for step in steps]
