@@ -28,6 +28,7 @@ FAILING = RunSummary(3, assessment=Assessment((FAULT,)))
 FAILURE = FAILING._replace(stories=[Story("pve3 is not responding", ["It is off"], is_alert=True)])
 UNHEALTHY = FAILING._replace(code=0)
 STOPPED = RunSummary(0, assessment=Assessment((FAULT._replace(kind=CauseKind.VM_OFF),)))
+ALL_STOPPED = RunSummary(0, assessment=Assessment((FAULT._replace(kind=CauseKind.CLUSTER_OFF),)))
 FINDING = FAILURE._replace(code=0, assessment=Assessment((OF_NETWORK,)))
 PRECAUTION = FINDING._replace(assessment=Assessment(precautions=(OF_CERTIFICATES,)))
 CHECKED = RunSummary(0, assessment=HEALTHY._replace(health=Health(checked=frozenset(HealthKind))))
@@ -89,6 +90,7 @@ STORIES = {
     "exit-code-is-not-enough": [(FAILURE, ALERT), (UNHEALTHY, None), (RunSummary(0), None), (IDLE, CLEAR)],
     "assessment-is-not-enough": [(FAILURE, ALERT), (IDLE._replace(code=3), None), (IDLE, CLEAR)],
     "over-but-a-vm-is-stopped": [(FAILURE, ALERT), (STOPPED, UPDATE), (IDLE, None)],
+    "the-whole-cluster-is-stopped": [(FAILURE, ALERT), (ALL_STOPPED, None), (IDLE, CLEAR)],
     "over-but-a-warning-lasts": [(FAILURE, ALERT), (WARNED, UPDATE), (WARNED, None), (CHECKED, None)],
     "over-but-a-daily-warning-may-last": [(WARNED, None), (FAILURE, ALERT), (IDLE, UPDATE), (IDLE, None)],
     "over-and-so-is-the-warning": [(WARNED, None), (FAILURE, ALERT), (CHECKED, CLEAR)],
