@@ -48,6 +48,7 @@ def read_kept_disks(context: Context, vm: VmFacts) -> tuple[KeptDisk, ...]:
     remaining = [old for old in record.old_systems if old.volume in drive_keys]
     if record.rebuild or not remaining:
         return ()
+
     snapshots = or_none(lambda: pve.snapshot_volumes(vm.node, vm.vmid)) or {}
     return tuple(
         KeptDisk(

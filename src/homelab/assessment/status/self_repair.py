@@ -79,13 +79,16 @@ def judge(schedule: Schedule, limit: str, now: float, left_out: Sequence[str] = 
     idle_s = schedule.measure_idle_s(now)
     patience_s = 2 * 60 * minutes + LONG_RUN_S
     is_recent = run is not None and abs(now - run.ended_at) <= patience_s
+
     # Only a scheduler passes --every, and it may be one that homelab cannot see.
     if not (schedule.is_installed or (run and run.interval_minutes and is_recent)):
         return SelfRepair(schedule=schedule)
+
     if run is None or not is_recent:
         if idle_s > patience_s:
             return SelfRepair(State.OVERDUE, f"not running: no check for {format_rough_duration(idle_s)}", schedule)
         return SelfRepair(State.WAITING, "scheduled, but has not run yet", schedule)
+
     ago = f"{format_rough_duration(now - run.ended_at)} ago"
     if run.exit_code == ExitCode.LOCKED:
         return SelfRepair(State.WAITING, f"waiting: another run was in progress {ago}", schedule)

@@ -89,6 +89,7 @@ class ClusterDiscovery:
         except Failed as error:
             self.prompts.say(f"  Skipping {member.name}: {error}")
             return None
+
         disk_kinds = read_disk_kinds(pve, member.name, filter(accepts_vm_disks, storages))
         storage = best_storage(storages, disk_kinds)
         if storage is None:
@@ -96,6 +97,7 @@ class ClusterDiscovery:
                 f"  Skipping {member.name}: it has no storage for VM disks, or homelab lacks the privileges to see it."
             )
             return None
+
         return DiscoveredNode(member.name, host, member.address, storage, bridges, storages, thick)._replace(
             disk_kinds=disk_kinds,
             vlans=or_none(lambda: pve.vlans(member.name)) or (),

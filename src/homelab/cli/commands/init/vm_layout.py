@@ -54,16 +54,19 @@ def divide_node(
     """
     if vm_count == 1:
         return [node]
+
     first_name = configured[0].vm_name if configured else node.vm_name or vm_names(node)[0]
     later_names = _numbered_names(first_name, {*taken, *(block.vm_name for block in configured)})
     names = [] if configured else [first_name]
     names += [next(later_names) for _ in range(vm_count - len(configured) - len(names))]
+
     existing = list_vm_names(pve)
     pending = [block for block in configured if block.is_enabled and block.vm_name not in existing]
     new_names = [name for name in names if name not in existing]
     parts = len(new_names) + sum(not block.memory_mib for block in pending)
     claimed_mib = sum(block.memory_mib or 0 for block in pending)
     memory_mib = _divide_memory(pve, node.name, parts, reserve_mib + claimed_mib) if new_names else 0
+
     return [
         node._replace(
             vm_name=name,

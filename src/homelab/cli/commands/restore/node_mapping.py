@@ -136,6 +136,7 @@ def map_to_new_nodes(
     vms = {member.vm.number: member for member in backup.manifest.members if member.vm}
     hosts = {member.name: member.address for member in offline} | {host.name: host.host for host in online}
     changed = {**values, "PVE_IPS": ""}
+
     mapping = _map_nodes(values, backup, hosts, [host.name for host in online], choices)
     for number, name in mapping.items():
         old = values[f"NODE_{number}"]
@@ -151,6 +152,7 @@ def map_to_new_nodes(
             node_values = _block_values(values, number)
             keys |= _map_storages(node_values, node, choices) | _map_bridges(node_values, node, choices)
         changed |= {f"{key}_{number}": text for key, text in keys.items()}
+
     choices.require_all()
     return _without_conflicts(changed)
 
