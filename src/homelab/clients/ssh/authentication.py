@@ -39,12 +39,14 @@ def _try_key(transport: paramiko.Transport, keys: KeyRing, offer: Offer, timeout
     signer = _Signer(offer)
     if signer.get_name().startswith("ssh-rsa") and not _accepts_rsa(transport):
         return KeyResult.RSA_FORBIDDEN
+
     with suppress(paramiko.SSHException, EOFError):  # the machine has closed the connection
         _send_key(transport, keys, signer, timeout_s)
     if transport.is_authenticated():
         return KeyResult.ACCEPTED
     if signer.failure:
         return signer.failure
+
     # sshd disconnects after MaxAuthTries keys. If it does so at the first key, something else is wrong.
     if not transport.is_active() and not keys.list_sources(
         KeyResult.REFUSED, KeyResult.NOT_SIGNED, KeyResult.NOT_ENOUGH
@@ -52,6 +54,7 @@ def _try_key(transport: paramiko.Transport, keys: KeyRing, offer: Offer, timeout
         raise EOFError
     if not signer.has_begun:
         return KeyResult.NOT_OFFERED
+
     answer = transport.get_exception()
     if isinstance(answer, PartialAuthentication):
         if "keyboard-interactive" in answer.allowed_types:

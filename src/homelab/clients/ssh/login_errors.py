@@ -33,9 +33,11 @@ def explain_failed_login(keys: KeyRing, what: str, host: str, user_key: str) -> 
     obstacle = next(_list_obstacles(keys), None)
     if obstacle and (not refused or keys.list_sources(KeyResult.NOT_ENOUGH)):
         return LoginRefused(what, add_banner(obstacle.why, keys), obstacle.cure)
+
     file = next((source for source in (*refused, *options.key_files) if isinstance(source, Path)), None)
     key_option = f"-i {_quote(file)} " if file else ""
     commands = [f"ssh-copy-id {key_option}-p {options.port} {options.user}@{host}"]
+
     if not refused:
         commands.insert(0, KEYGEN_COMMAND)
         why, cure = _explain_missing_key(keys, commands)
@@ -48,6 +50,7 @@ def explain_failed_login(keys: KeyRing, what: str, host: str, user_key: str) -> 
             run_hint("To authorize your key on that machine, run:", *commands),
             f"To log in with another key or user, set SSH_KEY_PATH or {user_key}.",
         )
+
     public_key = _quote(str(file).removesuffix(PUBLIC_SUFFIX) + PUBLIC_SUFFIX) if file else ""
     hint = obstacle.cure if obstacle else ""
     why = add_banner(why, keys)

@@ -52,6 +52,7 @@ def query_ssh_config(host: str, port: int, user: str | None, home: Path) -> Mapp
     """
     config = home / ".ssh" / "config"
     config_exists = has_config(home)
+
     try:
         passwd_home = _passwd_home()
         config_args = config_options(home)
@@ -66,8 +67,10 @@ def query_ssh_config(host: str, port: int, user: str | None, home: Path) -> Mapp
                 why = f"ssh cannot be started ({error.strerror})"
             _warn_once(f"{config} is not used: {why}")
         return {}
+
     if result.returncode:
         raise _config_error(host, result.stderr, shlex.join(["ssh", *config_args, "-G", host]))
+
     options: dict[str, str] = {}
     for line in result.stdout.splitlines():
         name, _, value = line.partition(" ")
