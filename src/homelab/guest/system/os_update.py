@@ -39,6 +39,7 @@ class OsUpdateResult(NamedTuple):
 def install_updates(shell: Shell, clock: Clock, say: Callable[[str], None]) -> OsUpdateResult:
     """Install all updates, and finish any that were interrupted. Raises Failed."""
     apt = AptGet(shell, clock, say, timeout_s=TIMEOUT_S, lock_timeout_s=TIMEOUT_S).run
+
     say("checking for Ubuntu updates")
     updated = apt("update")
     if not FETCHED.search(updated.stdout):
@@ -48,6 +49,7 @@ def install_updates(shell: Shell, clock: Clock, say: Callable[[str], None]) -> O
         raise Failed(f"{shell.where}: cannot download the package lists", extract_error(updated), cure)
     if "Failed to fetch" in updated.stderr or updated.exit_code:
         logger.warning("%s: some package sources are unavailable: %s", shell.where, extract_error(updated))
+
     say("installing Ubuntu updates")
     result = apt(*UPGRADE)
     is_repaired = result.exit_code != 0
@@ -61,6 +63,7 @@ def install_updates(shell: Shell, clock: Clock, say: Callable[[str], None]) -> O
             f"{shell.login} 'df -h / /boot; sudo apt-get check'",
         )
         raise Failed(f"{shell.where}: cannot install the updates", extract_error(result), cure)
+
     counts = COUNTS.search(result.stdout)
     return OsUpdateResult(is_repaired or counts is None or counts.groups() != ("0", "0"), needs_reboot(shell))
 

@@ -170,12 +170,15 @@ def _copy_home(root: SudoRunner, result: RestoredUserData) -> RestoredUserData:
         size_bytes = _measure_copy(root)
     if size_bytes is None:
         return result._replace(left_out=("/home",))
+
     if not _has_free_space(root, size_bytes):
         return result._replace(restore_error="the OS disk has too little free space")
+
     # Never replace dotfiles such as .profile or the modes of directories, because either could prevent all logins.
     dotfiles = _find(root, "/home", "-mindepth", "2", "-maxdepth", "2", "-type", "f", "-name", ".*")
     differing = [path for path in dotfiles if _differs_from_copy(root, path)]
     renamed = {path: f"{path}{suffix}" for path in differing}
+
     home = "/home/"
     copy = f"{SAVED_HOME}/"
     copy_newer = [*RSYNC, "--update", "--backup", f"--suffix={suffix}"]
@@ -186,9 +189,11 @@ def _copy_home(root: SudoRunner, result: RestoredUserData) -> RestoredUserData:
         # name of a backup, under which the next command copies it.
         commands.append([*copy_newer, "--existing", *_exclude(*dotfiles, "/home/*/.cache"), home, copy])
     commands.append([*copy_newer, *_exclude(*differing), copy, home])
+
     for argv in commands:
         if (copied := root.run(argv, timeout_s=SAVE_TIMEOUT_S)).exit_code:
             return result._replace(restore_error=copied.stderr.strip().partition("\n")[0] or f"{argv[0]} failed")
+
     has_files = _find(root, SAVED_HOME, "-type", "f", "!", "-path", f"{SAVED_HOME}/*/.*", last="-quit")
     return result._replace(restored=("/home",) if has_files else (), renamed=tuple(renamed.values()))
 

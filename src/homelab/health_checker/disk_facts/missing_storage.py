@@ -40,13 +40,16 @@ def find_missing_storage(pve: Proxmox, vm: VmFacts) -> Problem | None:
     missing = next((storage for storage in needed if _is_gone(pve, vm, storage)), None)
     if missing is None:
         return None
+
     drives = [drive for drive in vm_drives if drive.storage == missing]
     slots = ", ".join(drive.key for drive in drives)
     what = f"it has disks ({slots}) on storage {missing}, which no longer exists in Proxmox"
+
     disks = [drive for drive in drives if drive in vm.config.attached_disks]
     if not disks and (system := vm.config.system_drive):  # Proxmox fills a new cloud-init drive at the next start
         cloud_init_drives = {drive.key: f"{system.storage}:cloudinit" for drive in drives if drive.is_cdrom}
         return Problem(what, "", _qm_set_hint(vm, cloud_init_drives))
+
     for storage, volumes in _unreferenced_volumes(pve, vm).items():
         matching = [drive for drive in drives if drive.volume.replace(f"{missing}:", f"{storage}:", 1) in volumes]
         if all(disk in matching for disk in disks):
@@ -55,6 +58,7 @@ def find_missing_storage(pve: Proxmox, vm: VmFacts) -> Problem | None:
             }
             cure = f"If {missing} was renamed to {storage}, update the disks of the VM. {_qm_set_hint(vm, settings)}"
             return Problem(what, f"storage {storage} has disks with the same names", cure)
+
     delete = command(f"delete-vm {vm.node} {vm.vmid} --force")
     cure = join_hints(
         f"Add storage {missing} again under Datacenter > Storage.",

@@ -21,18 +21,22 @@ def find_lost_quorum(inspection: Inspection) -> Iterator[Evidence]:
     context = inspection.context
     servers = inspection.k3s.servers
     member = inspection.member
+
     if not inspection.step.vm.is_running:
         return
     if member is None:
         yield from find_unseen_voter(inspection)
     if member is None or not member.is_etcd:
         return
+
     cluster = inspection.cluster._replace(nodes=or_none(servers.nodes) or inspection.cluster.nodes)
     if sum(node.is_etcd for node in cluster.nodes) == 1:
         return
+
     known = [node.vm for node in context.result.plan.all_facts if node.vm] if context.result.plan else []
     vms = or_none(lambda: read_server_vms(context, cluster, known)) or []
     checked = or_none(lambda: mark_down_nodes(context, cluster, vms, counts_unreached=False)) or cluster
+
     leftovers = members_without_node(or_none(lambda: servers.ask(K3sServer.etcd_members)) or (), cluster.nodes)
     off = {vm.config.name.lower() for vm in vms if not vm.is_running}
     startable = off & {block.vm_name for block in context.config.nodes}

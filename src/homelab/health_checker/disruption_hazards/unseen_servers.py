@@ -24,9 +24,11 @@ def find_unseen_voter(inspection: Inspection) -> Iterator[Evidence]:
     cluster = inspection.cluster
     if not (inspection.block and cluster.may_be_server(vm)) or cluster.is_only_server(vm):
         return
+
     nodes = _read_own_view(inspection, inspection.block)
     if nodes is None and cluster.is_known:
         return
+
     cure = "Set K3S_EXISTING_NODE_IP to a server of the VM's cluster."
     if nodes is None:
         last_hint = run_hint("To accept an outage instead, stop the VM first:", command("stop", vm.config.name))
@@ -35,6 +37,7 @@ def find_unseen_voter(inspection: Inspection) -> Iterator[Evidence]:
         last_hint = "" if own.ip_address in cluster.listed else last_hint
     else:
         return
+
     if cluster.problem:
         blindness = f"k3s cannot be queried: {cluster.problem.why}"
         cure = cluster.problem.cure

@@ -26,6 +26,7 @@ def find_lost_replicas(survey: Survey) -> list[HealthFinding]:
         drivers = {volume["spec"].get("csi", {}).get("driver") for volume in survey.k3s.list_objects(VOLUMES)}
     if DRIVER not in drivers:
         return []
+
     nodes = survey.plan.k3s.nodes
     now = survey.context.clock.now()
     settled = [node for node in nodes if is_in_service(node, now)]
@@ -33,12 +34,15 @@ def find_lost_replicas(survey: Survey) -> list[HealthFinding]:
     with parse_errors_for("a Longhorn volume"):
         shortages = list(list_shortages(objects, settled))
         faulted = list_faulted(objects)
+
     # A volume is also faulted while the nodes with its replicas are off. Longhorn salvages it when they return.
     away = {node.name for node in nodes if not is_steady(node, now)}
     dead = [volume for volume, holders in faulted.items() if not holders & away]
+
     findings = [_describe_dead(dead)] if dead else []
     if shortages:
         findings.append(_describe_shortages(shortages))
+
     has_returned = any(node.is_ready and not node.is_cordoned and node not in settled for node in nodes)
     if not findings and (faulted or has_returned):
         raise Failed("a node is off or has only just returned, and may or may not get its replicas back")
