@@ -90,22 +90,27 @@ def _try_ingress(survey: Survey, holder: NodeFacts, address: str) -> HealthFindi
     pods = survey.list_objects(SYSTEM_PODS)
     spreads = list_spreads(pods, {node.name: node.name for node in nodes if node.is_ready})
     ready_on = {spread.group: set(spread.hosts_by_pod.values()) for spread in spreads}
+
     with parse_errors_for("a pod"):
         ports = sorted(set(_list_public_ports(SERVICELB_PODS.select(pods))))
     if not (ports and ready_on.get(TRAEFIK_PODS) and ready_on.get(SERVICELB_PODS)):
         return None
+
     if any(connectivity.is_port_open(survey.reach(holder), address, port) for port in ports):
         return None
+
     now = survey.context.clock.now()
     serving = {holder.k3s_name, *ready_on[TRAEFIK_PODS]}
     if not all(is_in_service(node, now) for node in nodes if node.name in serving):
         raise Failed("a node that ingress depends on is cordoned, or has only just returned")
+
     what = f"no app answers at the virtual IP {address}"
     name = holder.config.vm_name
     show_pods = run_hint("To see the pods of Traefik and ServiceLB, run:", "kubectl -n kube-system get pods -o wide")
     if holder.k3s_name in ready_on[SERVICELB_PODS]:
         why = f"its holder {name} accepts no connection on port {' or '.join(map(str, ports))}"
         return _to_finding(address, Problem(what, why, show_pods))
+
     why = f"ServiceLB, which opens the apps' ports, does not run on its holder {name}"
     cure = "Remove the taints from a server, or give them the key CriticalAddonsOnly, which ServiceLB tolerates."
     # This is only a warning, because the owner may use the address for the API alone.

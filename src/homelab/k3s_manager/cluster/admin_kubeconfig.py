@@ -26,12 +26,14 @@ def fetch_admin_access(context: Context, servers: ServerPool) -> tuple[Secret, s
     context.report.hide(text)
     access = kubeconfig.parse_credentials(text.reveal(), Path("k3s.yaml"))
     context.report.hide(*(secret for secret in (access.key_pem, access.token) if secret))
+
     nodes = [node for node in servers.nodes() if node.is_server]
     addresses = [address for node in nodes for address in node.addresses]
     server_urls = [build_api_url(address) for address in (*context.config.k3s.existing_servers, *addresses)]
     virtual_ip_url = _virtual_ip_url(context.config, nodes)
     shared_urls = (virtual_ip_url, context.config.k3s.server_url)
     urls = list(dict.fromkeys([*filter(None, shared_urls), *server_urls]))
+
     failures = []
     for url in urls:
         try:
@@ -42,6 +44,7 @@ def fetch_admin_access(context: Context, servers: ServerPool) -> tuple[Secret, s
             if virtual_ip_url and url not in shared_urls:
                 context.report.warn(_describe_single_server(url, virtual_ip_url))
             return text, url
+
     context.report.warn(
         Problem("the Kubernetes API is not reachable from this machine", str(failures[0]), failures[0].cure)
     )

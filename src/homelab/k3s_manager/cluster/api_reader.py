@@ -69,6 +69,7 @@ class ApiReader:
         failures: dict[str, HomelabError] = {}
         api = KubernetesApi(access, self.servers.clock)
         ca_pem = access.authority_pem
+
         for address, url in self._endpoints():
             try:
                 nodes = parse_nodes(api.get(url, NODES), url)
@@ -82,13 +83,16 @@ class ApiReader:
                     raise
                 failures[address] = error
                 continue
+
             state = ServerState("", ca_pem, nodes, uid)
             if wrong_cluster := self.servers.wrong_cluster_error(address, state):
                 self.servers.is_api_foreign = not isinstance(wrong_cluster, DataLost)
                 raise wrong_cluster
+
             self.servers.warn_skipped(failures, address, self.warn_of_skipped_api)
             self._get = partial(api.get, url)
             return address, state
+
         raise next(iter(failures.values()))
 
     def _handle_expiry(self, access: Credentials, url: str) -> None:

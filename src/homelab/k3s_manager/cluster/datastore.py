@@ -104,6 +104,7 @@ def fetch_sqlite(shell: Shell, settings: k3s_config.K3sSettings, write: OutputSi
     server_dir = f"{k3s_config.data_dir_of(settings)}/server"
     copy = f"{server_dir}/{TEMPORARY_PREFIX}.db"
     remove_copy = ["sudo", "-n", "rm", "-f", *(f"{copy}{suffix}" for suffix in ("", "-wal", "-shm", "-journal"))]
+
     server.run(remove_copy)
     try:
         argv = ["sudo", "-n", "python3", "-c", COPY_SQLITE, f"{server_dir}/db/state.db", copy]

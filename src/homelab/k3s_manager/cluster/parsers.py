@@ -80,6 +80,7 @@ def _parse_node(item: Mapping[str, Any]) -> K3sNode:
     labels = _as_mapping(metadata.get("labels", {}))
     info = _as_mapping(status["nodeInfo"])
     annotations = _as_mapping(metadata.get("annotations") or {})
+
     conditions = {
         _get_string(condition, "type"): {**condition, "status": _get_string(condition, "status")}
         for condition in status.get("conditions", [])
@@ -90,6 +91,7 @@ def _parse_node(item: Mapping[str, Any]) -> K3sNode:
     is_unhealthy = voter.get("reason") == UNHEALTHY
     version = _get_string(info, "kubeletVersion")
     is_presumed_voter = ETCD in labels and not voter and not _reports_voter_status(version)
+
     return K3sNode(
         name=_get_string(metadata, "name"),
         is_ready=ready.get("status") == "True" and "deletionTimestamp" not in metadata,

@@ -29,12 +29,14 @@ class ServerAddresses:
         current = {address for node in servers for address in node.addresses}
         to_remember = []
         warnings = []
+
         for node in servers:
             stale = self._stale_addresses(self.remembered(node), current)
             to_remember.append(KnownServer(node.name, node.system_uuid, (*node.addresses, *stale)))
             if stale:
                 new_addresses = ", ".join(address for address in node.addresses if address != node.name)
                 warnings.append(f"{node.name} has moved from {', '.join(stale)} to {new_addresses}")
+
         managed_vms = {node.vm_name for node in self._config.nodes if node.is_enabled}
         expected_names = managed_vms | {node.name for node in servers}
         departed = [server for server in self._known_servers if server.name not in expected_names]
@@ -42,6 +44,7 @@ class ServerAddresses:
             if stale := self._stale_addresses(server.addresses, current):
                 to_remember.append(server._replace(addresses=stale))
                 warnings.append(f"{server.name} at {', '.join(stale)} has left the cluster")
+
         suggested = ",".join(node.ip_address or node.name for node in servers)
         cure = run_hint(f"Set K3S_EXISTING_NODE_IP to {suggested}, then update the kubeconfig:", command("kubeconfig"))
         for warning in warnings:

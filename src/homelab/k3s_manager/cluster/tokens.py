@@ -57,6 +57,7 @@ def read_tokens(
     read_files = ["sudo", "-n", "cat", *files]
     result = server.attempt(read_files)
     _hide_tokens(result.stdout, hide)
+
     lacks_agent_token = result.stdout != "" and checked.missing_paths(result) and files[1] in result.stderr
     if result.exit_code and not lacks_agent_token:
         raise Refused(
@@ -68,6 +69,7 @@ def read_tokens(
             ),
             status=result.exit_code,
         )
+
     lines = result.stdout.splitlines()[:1] * 2 if lacks_agent_token else [*result.stdout.splitlines(), "", ""]
     hashes = ca.token_hashes(authority_pem)
     for_servers, for_agents = (

@@ -42,8 +42,10 @@ def move_to_data_disk(
     data is lost.
     """
     mover.wait_for_switch()
+
     mounted = [path for path in list_host_paths(get_text(shell, FSTAB) or "") if are_mounted(shell, path)]
     findings = inspect_paths(shell, [path for path in paths if not is_below(path, mounted)])
+
     # A missing path is not created, because the OS that `undo` brings back may have a file there.
     data_paths = [
         path
@@ -51,6 +53,7 @@ def move_to_data_disk(
         if finding is PathKind.DIRECTORY or (finding is PathKind.MISSING and path in already_moved)
     ]
     to_move = select_outermost(data_paths)
+
     blockers = list(find_symlink_blockers(findings))
     if to_move:
         blockers += _find_blockers(shell, to_move, already_moved)
@@ -58,8 +61,10 @@ def move_to_data_disk(
         raise NodeFailed(
             "cannot move the host paths to the data disk", "; ".join(blockers), "Fix this, then run again."
         )
+
     if to_move:
         mover.move_host_paths(to_move)
+
     if on_disk := [*mounted, *to_move]:
         # rsync -x never deletes below a mount point, so the copy of /home would keep outdated files there.
         SudoRunner(shell).run(
@@ -73,6 +78,7 @@ def move_to_data_disk(
             raise NodeFailed(
                 "a new OS would not mount the host paths", f"{FSTAB} was not copied to the data disk", cure
             )
+
     return MovedHostPaths(on_disk, [path for path in findings if path not in data_paths])
 
 

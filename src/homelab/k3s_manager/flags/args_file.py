@@ -196,6 +196,7 @@ def find_conflict(before: Mapping[str, object], after: K3sSettings, others: Sequ
     """
     what = f"cannot apply {key_of(Role.SERVER)}"
     changed = _list_differences(before, after)
+
     if fixed := [name for name in changed if name in DEFAULTS]:
         changes = (f"--{name} from {_value_of(before, name)} to {_value_of(after, name)}" for name in fixed)
         change = f"it changes {' and '.join(changes)}"
@@ -205,6 +206,7 @@ def find_conflict(before: Mapping[str, object], after: K3sSettings, others: Sequ
             return Problem(what, why, join_hints("Revert that change in .env.", ENCRYPTION_HINT))
         cure = join_hints("Revert that change in .env.", "To use the new value, create a new cluster with it.")
         return Problem(what, f"{change}, which is not possible once a cluster exists", cure)
+
     for server in others:
         differing = changed if server.settings is None else _list_differences(server.settings, after)
         if names := ", ".join(f"--{name}" for name in changed if name in differing):
@@ -218,6 +220,7 @@ def find_conflict(before: Mapping[str, object], after: K3sSettings, others: Sequ
                 "Otherwise, make sure that its VM is running and enabled, and run again without --node.",
             )
             return Problem(what, why, cure)
+
     return None
 
 

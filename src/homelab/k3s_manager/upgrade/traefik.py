@@ -122,6 +122,7 @@ def check_traefik_3(setup: Traefik2Objects, running: str, goal: str) -> tuple[Pr
 def _api_group_problems(setup: Traefik2Objects, traefik_3: str, running: str) -> Iterator[Problem]:
     if not setup.objects:
         return
+
     kinds = ",".join(setup.kinds)
     first_step = ""
     if parse_version(running) < parse_version(BOTH_GROUPS_SINCE):
@@ -129,10 +130,12 @@ def _api_group_problems(setup: Traefik2Objects, traefik_3: str, running: str) ->
             "First upgrade to a release whose Traefik reads both API groups:",
             command(f"upgrade --to {BOTH_GROUPS_SINCE}"),
         )
+
     copy = (
         f"kubectl get {kinds} -A -o yaml | sed -E '/^    (resourceVersion|uid):/d; s/{OLD_GROUP}/traefik.io/' "
         "| kubectl apply -f -"
     )
+
     yield Problem(
         f"{traefik_3} ignores objects in the API group {OLD_GROUP}",
         ", ".join(setup.objects),
@@ -166,9 +169,11 @@ def _rule_problems(setup: Traefik2Objects, traefik_3: str) -> Iterator[Problem]:
 def _chart_value_problems(values: Mapping[str, Any], traefik_3: str) -> Iterator[Problem]:
     """Report values that keep the new chart from installing. Cures use arguments, which both charts accept."""
     cures = {}
+
     tag = str(get_nested(values, "image", "tag") or "")
     if tag.removeprefix("v").startswith("2."):
         cures[f"image.tag to {tag}"] = "Remove image.tag."
+
     for port in list_ports(values):
         if get_nested(values, "ports", port, "redirectTo"):
             option = f"--entryPoints.{port}.http.redirections.entryPoint"
@@ -180,11 +185,13 @@ def _chart_value_problems(values: Mapping[str, Any], traefik_3: str) -> Iterator
             cures[f"ports.{port}.expose to true"] = (
                 f"Remove ports.{port}.expose, and set it to {{default: true}} after the upgrade."
             )
+
     if values.get("certResolvers"):
         cures["certResolvers"] = (
             "Replace certResolvers with one entry in additionalArguments for each value, such as "
             "--certificatesResolvers.NAME.acme.email=ADDRESS."
         )
+
     if cures:
         yield Problem(
             f"the Helm chart for {traefik_3} cannot be installed with your values",

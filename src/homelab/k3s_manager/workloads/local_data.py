@@ -74,6 +74,7 @@ def place_pods(
     with_node_name = {
         (workload["kind"], name_of(workload)) for workload in workloads if pod_spec_of(workload).get("nodeName")
     }
+
     placed = []
     for pod in filter(_is_active, pods):
         spec = pod["spec"]
@@ -82,11 +83,13 @@ def place_pods(
         node = spec.get("nodeName") or (eligible[0] if len(eligible) == 1 else "")
         if node not in nodes:
             continue
+
         owners = owners_of(pod)
         is_per_node = any(kind in PER_NODE_OWNERS for kind, _ in owners)
         is_pinned = set(eligible) <= {node} or not owners or is_per_node or bool(owners & with_node_name)
         mounted = host_paths_of(spec, only_writable=False)
         placed.append(PlacedPod(name_of(pod), node, is_pinned, claims, host_paths_of(spec), mounted))
+
     templates = [
         template for workload in workloads for template in _placed_templates(workload, nodes, by_claim, placed)
     ]
