@@ -105,10 +105,12 @@ def list_unapplied(changes: Sequence[VmChange]) -> Iterator[Outcome]:
     )
     for error in dict.fromkeys(errors):  # the VM's own row has the error that also prevented its rebuild
         yield Outcome.failed(CLUSTER, error)
+
     by_cure: dict[str, list[VmChange]] = {}
     for vm, change in changes:
         if not change.error:
             by_cure.setdefault(change.cure, []).append((vm, change))
+
     for cure, with_cure in by_cure.items():
         for shared, vms in _group(with_cure).items():
             keys = list(dict.fromkeys(change.key for change in shared))

@@ -456,6 +456,7 @@ def _rebuild_from_json(fields: Mapping[str, Any]) -> Rebuild:
         raise ValueError("it has no time")
     if not DRIVE_KEY.fullmatch(fields["drive"]):  # a rollback writes to this key, perhaps as root
         raise ValueError("it names no disk slot")
+
     return Rebuild(
         at=at,
         drive=str(fields["drive"]),

@@ -76,10 +76,12 @@ def plan_renewal(
         return step._replace(work=RenewalKind.FRESH)
     if blocker := _find_blocker(node, is_named=is_named):
         return step._replace(why=blocker[0], cure=blocker[1])
+
     absolute_guards = tuple(guard for guard in node.facts.guards if guard.is_absolute)
     if absolute_guards:
         why, cure = combine_guards(absolute_guards)
         return step._replace(why=why, cure=cure)
+
     record = vm_notes.read(node.facts.found.config)
     current_image = node.facts.past.image
     renew_cure = run_hint("To rebuild it anyway, run:", command("renew", node.config.vm_name))
@@ -93,6 +95,7 @@ def plan_renewal(
     if newest is None and not is_named:
         why = "homelab cannot check for a newer image while IMAGE_UNVERIFIED is set"
         return step._replace(work=RenewalKind.UPDATES, why=why, cure=renew_cure)
+
     # For a single-disk VM, what the new OS would lack is reported later, once the size of its data is known.
     if node.action is Action.REPLACE or (node.facts.moves_data and not node.facts.guards):
         return step._replace(work=RenewalKind.FRESH)

@@ -25,6 +25,7 @@ def follow_hold(
     uptime_s = max((other.vm.status.uptime_s for other in scene.others if other.vm and other.vm.is_running), default=0)
     if node.config.is_often_off or not uptime_s:  # nothing runs after `stop --all`
         return None
+
     current = _find_held_start(scene, config, now)
     if current is None:
         current = met.get(name)
@@ -35,6 +36,7 @@ def follow_hold(
             return earlier  # a passing sign, such as the lock of a nightly backup, does not restart the count
         if current is None or _has_ended(current, scene, config):
             return None
+
     if earlier is None:  # the time during which the whole cluster was off does not count
         return current._replace(since=max(current.since, now - uptime_s))
     if earlier.sign != current.sign:

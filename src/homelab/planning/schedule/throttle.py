@@ -53,6 +53,7 @@ def delay_new_os(node: NodePlan, lasted_s: float) -> NodePlan:
     name = node.config.vm_name
     if lasted_s >= DELAY_S:
         return node
+
     if node.action is Action.CREATE:
         what = f"VM {name} is missing"
         verb = "create"
@@ -66,6 +67,7 @@ def delay_new_os(node: NodePlan, lasted_s: float) -> NodePlan:
             cure = run_hint("To rebuild it now, run:", command("rebuild", name))
     else:
         return node
+
     why = f"scheduled runs wait {DELAY_S // 60} minutes before they {verb} it, in case someone is working on it"
     return NodePlan(
         node.facts, Action.NOTHING, why, Problem(what, why, cure), announces_rebuild=is_due_for_rebuild(node)

@@ -20,12 +20,14 @@ def remove_old_snippet(pve: Proxmox, node: str, vm: VmFacts) -> tuple[VmFacts, t
     match = OLD_SNIPPET.fullmatch(vm.config.values.get("cicustom", ""))
     if match is None:
         return vm, ()
+
     volume = match[1]
     try:
         config = pve.set_vm(vm.node, vm.vmid, {}, delete=("cicustom",), digest=vm.config.digest)
     except Failed as error:
         what = f"VM {vm.config.name} still has the unneeded snippet {volume}"
         return vm, (Outcome(node, Status.SKIPPED, what, str(error), error.cure or "Run homelab again."),)
+
     updated_vm = vm._replace(config=config)
     try:
         if not pve.is_used_by_vms(vm.node, volume, except_vmid=vm.vmid):
@@ -41,4 +43,5 @@ def remove_old_snippet(pve: Proxmox, node: str, vm: VmFacts) -> tuple[VmFacts, t
                 run_hint(f"To delete it, run this on {vm.node}:", f"pvesm free {volume}"),
             ),
         )
+
     return updated_vm, ()

@@ -69,6 +69,7 @@ def record_change(journal: Journal, change: K3sChange) -> None:
         }
     else:
         fields = {"old_release": edit.old, "release": edit.new, "can_roll_back": edit.can_roll_back}
+
     journal.note(
         RECONFIGURING,
         uuid=change.uuid,
