@@ -46,20 +46,24 @@ class DiskGrower:
         growth_bytes = size_bytes - get_size_bytes(drive)
         if growth_bytes <= 0:
             return ()
+
         name = drive.storage
         what = f"cannot grow the data disk of {vm.title}"
         storage = next((row for row in self._pve.storages(vm.node) if row.name == name and row.is_active), None)
         if storage is None:
             cure = f"Check that it is active, and that the API token has Datastore.AllocateSpace on /storage/{name}."
             raise NodeFailed(what, f"storage {name} is unavailable", cure)
+
         place = ("" if storage.is_shared else vm.node, name)
         free_bytes = max(storage.free_bytes - self._promised_bytes[place], 0)
         is_sparse = is_thin(self._pve, vm.node, storage)
         needed_bytes = growth_bytes if is_sparse else reserved_bytes(storage, growth_bytes)
         shortage = f"storage {name} on {vm.node} has only {format_bytes(free_bytes)} free"
+
         if needed_bytes > free_bytes and not is_sparse:
             cure = f"Free some space on that storage, or lower {node.config.key('VM_DISK_SIZE')}."
             raise NodeFailed(what, f"it needs {format_bytes(needed_bytes)} more, but {shortage}", cure)
+
         self._promised_bytes[place] += needed_bytes
         return (f"A VM stops when its storage is full, and {shortage}.",) if needed_bytes > free_bytes else ()
 

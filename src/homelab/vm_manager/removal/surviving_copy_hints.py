@@ -104,10 +104,12 @@ class CopyRecovery:
         needs_rollback = (
             stays_off and removal is Removal.NOT_BEGUN and dead_hosts.has_lost_etcd_quorum(context, self.inventory)
         )
+
         if context.cluster and not context.cluster.is_quorate:  # turning off a schedule needs a quorum too
             text = f"To regain Proxmox's quorum, make sure that {self.vm.node} is off, and run on {copy.host}:"
             yield run_hint(text, f"pvecm expected {len(self._hosts)}")
         yield suggest_pause()
+
         if stays_off and removal is Removal.RUNNING:
             yield "To use it, first let this command remove the old etcd member."
         elif stays_off and removal is Removal.NOT_BEGUN and not needs_rollback:
@@ -115,6 +117,7 @@ class CopyRecovery:
                 "To use it, first remove the old etcd member:",
                 command("delete-vm", self._name, dead_hosts.HOST_IS_GONE),
             )
+
         block = next((block for block in context.config.nodes if block.vm_name == self._name), None)
         edits = replacement_blocks.plan_replacement(context, [block], self._hosts[copy.host]) if block else {}
         commands = self._list_commands(copy, self._choose_storage(copy, block, edits), stays_off=stays_off)
@@ -122,6 +125,7 @@ class CopyRecovery:
         yield run_hint(f"{purpose}, make sure that {self.vm.node} is off, and run on {copy.host}:", *commands)
         if block and edits:
             yield replacement_blocks.describe_edits(context, block, edits, f"To move its block to {copy.host}")
+
         if stays_off:
             reboot = (
                 f", or reboot {copy.host}, which would start it (onboot=1)" if self.vm.config.starts_on_boot else ""
@@ -135,6 +139,7 @@ class CopyRecovery:
             yield run_hint(text, command("rebuild", self._name))
         elif copy.kind is CopyKind.BACKUP and is_in_use(self.vm.config):
             yield run_hint("When it has booted, accept its older data:", command("data-disk", self._name))
+
         schedule_host = placement.find_host(context.config, context.config.schedule.machine or "")
         yield suggest_resuming(copy.host if schedule_host == self.vm.node else "")
 
@@ -154,6 +159,7 @@ class CopyRecovery:
         vm = self.vm
         file = f"/etc/pve/nodes/{vm.node}/qemu-server/{vm.vmid}.conf"
         changes = dict.fromkeys([*list_host_devices(vm.config.values), *copy.missing_disks], "")
+
         # Each move shares a line with its sequel, because a run would create a missing VM, or start an unmarked one.
         if copy.kind is CopyKind.BACKUP:
             restore = ["qmrestore", copy.volume, str(vm.vmid), *(["--storage", storage] if storage else [])]
@@ -166,11 +172,13 @@ class CopyRecovery:
             if drive := copy.missing_cloud_init:
                 # A start creates it too, but qemu-server 9.2.6 first waits five minutes for its ZFS device.
                 yield f"pvesm alloc {drive.storage} {vm.vmid} vm-{vm.vmid}-cloudinit 4M"
+
         if available := sorted(bridge.name for bridge in or_none(lambda: self.context.pve.bridges(copy.host)) or ()):
             model = self._find_host_block(copy)
             bridges = [network.partition(".")[0] for network in model.bridges] if model else available[:1]
             changes |= list_card_changes(vm.config, available, bridges)
         if changes:
             yield format_qm_set(vm.vmid, changes)
+
         if not stays_off:
             yield f"qm start {vm.vmid}"
