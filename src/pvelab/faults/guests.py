@@ -231,6 +231,23 @@ async def panic(site: Site, machine: str) -> None:
     await site.guests.settled()
 
 
+@FAULTS.add("starved")
+async def starved(site: Site, machine: str, agent: Literal["silent", "answers"] = "silent") -> None:
+    """A running VM is out of memory until it is restarted. Its ports accept connections, but nothing replies."""
+    if agent not in ("silent", "answers"):
+        raise UnknownChoice(f"agent={agent}: give silent or answers")
+    site.guests.starve(_running_vm(site, machine), spares_agent=agent == "answers")
+    await site.guests.settled()
+
+
+@FAULTS.add("read-only-disk")
+def read_only_disk(site: Site, machine: str, path: str = "/var/lib/rancher") -> None:
+    """The file system that holds `path` on a running machine refuses to write files until its next boot."""
+    files, _ = _running(site, machine).files.holder(path)
+    files.is_read_only = True
+    site.repairs.append(partial(setattr, files, "is_read_only", False))
+
+
 @FAULTS.add("slow-boot")
 def slow_boot(site: Site, machine: str = ALL, seconds: float = 480.0) -> None:
     """Guests that boot from now on first work on their disks for `seconds`, as in a file system check."""

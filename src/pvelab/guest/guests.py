@@ -58,6 +58,9 @@ class Inside:
     machine: GuestMachine
     agent: Agent
     listener: Listener | None = None
+    stalled: list[Listener] = field(default_factory=list)
+    """The ports that only its kernel still serves, because it is out of memory."""
+    is_agent_starved: bool = False
 
 
 @dataclass(slots=True, eq=False)
@@ -226,7 +229,7 @@ class Guests:
     def agent(self, vm: Vm, command: str, params: Mapping[str, Any]) -> Any:
         """What the guest agent answers. Raises AgentSilent, AgentError."""
         inside = self._inside.get(vm.vmid)
-        if inside is None or not inside.agent.answers or self._is_hit(self.silent, vm):
+        if inside is None or inside.is_agent_starved or not inside.agent.answers or self._is_hit(self.silent, vm):
             raise AgentSilent
         return inside.agent.ask(command, params)
 
@@ -236,6 +239,19 @@ class Guests:
         """Stop the guest's kernel for good, while QEMU keeps running."""
         self.traffic(vm)
         self._replace_machine(vm)
+
+    def starve(self, vm: Vm, *, spares_agent: bool) -> None:
+        """Let the guest run out of memory until its next boot. Its ports stay open, and it keeps reading its disks."""
+        inside = self._inside[vm.vmid]
+        machine = inside.machine
+        self.traffic(vm)
+        listeners = (inside.listener, self.clusters.listener_at(machine.address))
+        inside.stalled = list(filter(None, listeners))
+        inside.is_agent_starved = not spares_agent
+        machine.is_thrashing = True
+        machine.block_disks()
+        for listener in inside.stalled:
+            self._guest_listeners.stall(listener)
 
     def block_qemu(self, vm: Vm) -> Callable[[], None]:
         """Let QEMU wait for its storage, so that neither it nor its guest responds. Return what ends that."""
@@ -501,8 +517,8 @@ class Guests:
 
     def _cut(self, inside: Inside) -> None:
         inside.machine.cut_power()
-        if inside.listener:
-            self._guest_listeners.close(inside.listener)
+        for listener in filter(None, (inside.listener, *inside.stalled)):
+            self._guest_listeners.close(listener)
 
 
 def _is_bootable(volume: Volume) -> bool:

@@ -132,6 +132,8 @@ class GuestMachine:
     is_in_emergency_mode: bool = False
     is_booted: bool = False
     is_paused: bool = False
+    is_thrashing: bool = False
+    """It is out of memory, so it reads its programs from the disk again and again."""
     is_frozen: bool = False
     """The guest agent has frozen the file systems."""
     disks_return: asyncio.Event | None = None
@@ -264,6 +266,8 @@ class GuestMachine:
         self.systemd.halt()
         for task in self._tasks:
             task.cancel()
+        for files in (self.files, *(mount.files for mount in self.files.mounts)):
+            files.is_read_only = False
         self.files.unmount_all()
 
     def k3s_binary(self, name: str) -> str:

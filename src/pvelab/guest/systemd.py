@@ -8,7 +8,7 @@ import shlex
 import uuid
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from errno import ENOSPC
+from errno import ENOSPC, EROFS
 from typing import TYPE_CHECKING, Protocol
 
 from pvelab.guest.mounts import Line, MountFailed, SourceMissing, note_failure, reach, read_fstab
@@ -130,14 +130,14 @@ class Run:
         self.guest.after(delay_s, lambda: self.do(callback))
 
     def do(self, step: Callable[[], None]) -> None:
-        """Run a step unless the run has ended. If the disk is full, log that and exit."""
+        """Run a step unless the run has ended. If the disk is full or read-only, log that and exit."""
         try:
             if self.is_current:
                 step()
         except OSError as failed:
-            if failed.errno != ENOSPC:
+            if failed.errno not in (ENOSPC, EROFS):
                 raise
-            self.log(f"Error: write {failed.filename}: no space left on device")
+            self.log(f"Error: write {failed.filename}: {str(failed.strerror).lower()}")
             self.exited(1)
 
     def log(self, text: str) -> None:

@@ -14,6 +14,7 @@ SENT_BYTES_PER_S = 2_000
 WRITTEN_BYTES_PER_S = 40_000
 LOGGED_BYTES_PER_S = 500
 """In emergency mode, a guest writes only its log."""
+THRASHED_BYTES_PER_S = 50 << 20
 READ_BYTES_PER_BOOT = 300 << 20
 """Afterwards, a guest reads only from its cache."""
 
@@ -48,6 +49,8 @@ class Meter:
         if is_writing or self.was_writing:
             bytes_per_s = LOGGED_BYTES_PER_S if machine.is_in_emergency_mode else WRITTEN_BYTES_PER_S
             self.written_bytes += elapsed_s * bytes_per_s
+        if machine.is_thrashing:
+            self.read_bytes += int(elapsed_s * THRASHED_BYTES_PER_S)
         self.read_at, self.was_sending, self.was_writing = now, is_sending, is_writing
         disk_bytes = None if self.is_qemu_blocked else (self.read_bytes, int(self.written_bytes))
         return Traffic(int(self.sent_bytes), disk_bytes)

@@ -42,6 +42,10 @@ class GuestListeners:
         """Make connections to a listener time out."""
         self._begin(listener, listener.hang)
 
+    def stall(self, listener: Listener) -> None:
+        """Make a listener accept connections without ever replying."""
+        self._begin(listener, listener.stall)
+
     async def opened(self) -> None:
         """Wait, though not for long, until the listeners that are being opened are open."""
         if self._opening:

@@ -9,7 +9,7 @@ import os
 import posixpath
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
-from errno import EACCES, EBUSY, EEXIST, EINVAL, EISDIR, ELOOP, ENOENT, ENOSPC, ENOTDIR, ENOTEMPTY
+from errno import EACCES, EBUSY, EEXIST, EINVAL, EISDIR, ELOOP, ENOENT, ENOSPC, ENOTDIR, ENOTEMPTY, EROFS
 
 from pvelab.shell.contents import Content, Hole, Memory
 
@@ -125,6 +125,8 @@ class FileSystem:
         self.mounted = [Mounted("/dev/mapper/pve-root", "ext4", "/", root_bytes)]
         self.on_write: Callable[[FileSystem, int], None] = lambda _files, _size_bytes: None
         """Called with the file system (this or a mounted one) and the number of bytes that `write` has added."""
+        self.is_read_only = False
+        """ext4 refuses writes after an error, although /proc/mounts still says rw."""
         self._ever_written_bytes = 0
         """An upper bound for the used space, which usually avoids adding up the file sizes."""
 
@@ -487,6 +489,8 @@ class FileSystem:
 
     def _file_to_write(self, path: str, user: str, mode: int) -> Entry:
         where = self._resolved(path, user)
+        if self._held_by(where)[0].is_read_only and not where.startswith(("/dev/", "/proc/", "/run/")):
+            raise _error(EROFS, path)
         found = self._find(where)
         if path.endswith("/") or (found and found.is_folder):
             raise _error(EISDIR, path)

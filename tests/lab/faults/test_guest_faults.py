@@ -434,6 +434,7 @@ def test_removal_of_a_member_is_lost_where_a_server_stops_too_soon(lab: Lab) -> 
     [
         ("guest-ssh", {"machine": "nobody"}, "no machine 'nobody'"),
         ("guest-ssh", {"mode": "slow"}, "give refused or hang"),
+        ("starved", {"machine": NAME, "agent": "slow"}, "give silent or answers"),
         ("server-off", {"machine": NAME}, "no k3s server"),
         ("wall", {"mode": "melt"}, "give drop or reject"),
         ("guest-disk-full", {"machine": NAME}, "is not on"),
