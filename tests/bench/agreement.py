@@ -1,8 +1,10 @@
-"""Inject each fault into a running cluster of three servers, and compare `status`, `doctor` and the notifications.
+"""Inject each fault into a cluster on one host and on three, and compare `status`, `doctor` and the notifications.
 
 They agree if `doctor` prints every cause that `status` has, and if the schedule then either repairs the cluster and
 says so, or sends a message about the first cause. A cluster that `status` calls healthy must raise no alarm, unless
-`doctor` has found a problem that hinders a run.
+`doctor` has found a problem that hinders a run. No advice may start a k3s that systemd is already restarting.
+
+If a fault of the only server lasts, `status` and an alert must both name its true cause, and give the same cure.
 """
 
 import argparse
@@ -19,7 +21,7 @@ import pytest
 
 from bench.common.runs import run_homelab
 from pvelab.faults.table import FAULTS
-from pvelab.lab import Lab, LabSpec
+from pvelab.lab import Lab, LabSpec, nodes_called
 from support.clock import SteppingClock, oversleeping
 from support.direct import send_requests_directly
 from support.homes import with_imports
@@ -27,13 +29,12 @@ from support.quiet_ssh import asking_ssh_once, leave_packets_unlogged
 from support.reusable_lab import ReusableLab
 from support.scenarios.messages import Message, Receiver, receiving
 from support.scenarios.world import ready_members, vm_on
+from support.server_faults import SERVER_FAULTS, START_ADVICE, Server, break_server, shorten_waits_for_stalled_ports
 
-HOST = "pve3"
-VM = "k3s-vm-pve3"
 OPTIONS: dict[str, dict[str, object]] = {
     "bad-config": {"option": "memory"},
     "bad-release": {"version": "v1.33.10+k3s1"},
-    "burnt-down": {"nodes": HOST},
+    "burnt-down": {"nodes": "{host}"},
     "cloud-init": {"how": "error"},
     "device-unplugged": {"mapping": "zigbee"},
     "ghost-member": {"node": "k3s-gone"},
@@ -45,7 +46,7 @@ OPTIONS: dict[str, dict[str, object]] = {
     "neighbour": {"address": "192.0.2.7"},
     "node-password": {"node": "k3s-gone"},
     "other-release": {"version": "8.1.4"},
-    "pod-on": {"node": VM},
+    "pod-on": {"node": "k3s-vm-{host}"},
     "reinstalled": {"storage": ""},
     "server-off": {"machine": "k3s-server"},
     "server-token": {"how": "missing"},
@@ -56,12 +57,12 @@ OPTIONS: dict[str, dict[str, object]] = {
     "task-runs": {"kind": "vzdump"},
     "token-lacks": {"privileges": "VM.PowerMgmt"},
 }
-"""What a fault needs besides its target, which is HOST or its VM."""
+"""What a fault needs besides its target, which is the last host or its VM."""
 SEEDS = {"server-off": "healthy"}
 """The faults that need another seed than `self-founded`. In `healthy`, one of the servers is outside Proxmox."""
 PREPARATIONS = {
     "device-unplugged": (
-        f"pvesh create /cluster/mapping/usb --id zigbee --map node={HOST},id=1a86:55d4",
+        "pvesh create /cluster/mapping/usb --id zigbee --map node={host},id=1a86:55d4",
         "qm set {vmid} --usb0 mapping=zigbee",
     ),
     "storage-offline": (
@@ -70,7 +71,7 @@ PREPARATIONS = {
         "qm disk move {vmid} scsi20 nas --delete 1",
     ),
 }
-"""The commands that give the VM what a fault takes away. They run on HOST while the VM is off."""
+"""The commands that give the VM what a fault takes away. They run on its host while the VM is off."""
 LEFT_OUT = {
     "at": "hits a request of a run, which --fault-matrix covers",
     "on": "hits the requests of a run, which --fault-matrix covers",
@@ -95,8 +96,34 @@ class Views(NamedTuple):
     doctor: str
     messages: Sequence[Message]
     status_after: dict[str, Any]
+    is_k3s_restarting: bool = False
+    """systemd was restarting k3s before the schedule ran, and afterwards."""
+    true_cause: str = ""
+    """A pattern for the words that must explain a lasting fault of the only server."""
 
     def list_disagreements(self) -> Iterator[str]:
+        yield from self._compare_causes()
+        yield from self._check_advice()
+
+    def _check_advice(self) -> Iterator[str]:
+        alerts = "\n".join(f"{message.title}\n{message.text}" for message in self.messages)
+        remaining = self.status_after.get("causes", [])
+        status = "\n".join(f"{cause['what']}\n{cause['cure']}" for cause in remaining)
+        if self.is_k3s_restarting and START_ADVICE.search(f"{alerts}\n{status}\n{self.doctor}"):
+            yield "advice starts a k3s that systemd is restarting"
+        if not (remaining and self.true_cause):
+            return
+
+        for name, text in (("status", status), ("the alert", alerts)):
+            if not re.search(self.true_cause, text):
+                yield f"{name} does not name the cause"
+        cure = self.messages and re.search(
+            r": ((?:homelab|poetry|python|qm|ssh|sudo|kubectl) .*)", self.messages[-1].text
+        )
+        if cure and not cure[1].endswith(" status") and cure[1] not in status:
+            yield "status lacks the cure of the alert"
+
+    def _compare_causes(self) -> Iterator[str]:
         doctor = " ".join(self.doctor.split())
         has_alarm = any(message.title.endswith(ALARM) for message in self.messages)
         if "causes" not in self.status:  # it could not connect
@@ -135,15 +162,18 @@ def _is_about(message: Message, cause: dict[str, Any]) -> bool:
     return not machines or any(name in message.title + message.text for name in machines)
 
 
-def choose_options(lab: Lab, fault: str) -> dict[str, object]:
-    """Return the options that aim the fault at HOST or its VM."""
-    vmid, vm = vm_on(lab, HOST)
+def choose_options(server: Server, fault: str) -> dict[str, object]:
+    """Return the options that aim the fault at the server or its host."""
+    vmid, vm = vm_on(server.lab, server.host)
     volume = vm["config"]["scsi20"].partition(",")[0]
-    targets = {"machine": VM, "vm": VM, "node": HOST, "vmid": vmid, "volume": volume}
+    targets = {"machine": server.name, "vm": server.name, "node": server.host, "vmid": vmid, "volume": volume}
     targets["storage"] = volume.partition(":")[0]
     (description,) = (text for text, _ in FAULTS.described() if text.partition(":")[0] == fault)
     names = re.findall(r"(\w+)=", description)
-    return {name: targets[name] for name in names if name in targets} | OPTIONS.get(fault, {})
+    options = {name: targets[name] for name in names if name in targets}
+    for name, value in OPTIONS.get(fault, {}).items():
+        options[name] = value.format(host=server.host) if isinstance(value, str) else value
+    return options
 
 
 def observe(lab: Lab, clock: SteppingClock, receiver: Receiver, homelab: Command, fault: str) -> Views:
@@ -157,17 +187,28 @@ def observe(lab: Lab, clock: SteppingClock, receiver: Receiver, homelab: Command
         printed = homelab("status", "--json")
         return dict(json.JSONDecoder().raw_decode(printed, re.search(r"^\{", printed, re.MULTILINE).start())[0])
 
+    server = Server(lab, clock, lab.spec.nodes[-1].name)
     homelab()
-    lab.fault(fault, **choose_options(lab, fault))
+    if fault in SERVER_FAULTS:
+        homelab("--cron", "--every", "20")  # takes the backup that a cure may need
+        receiver.taken()
+        break_server(server, fault)
+    else:
+        lab.fault(fault, **choose_options(server, fault))
     wait()
+
+    was_restarting = server.is_restarting
     status = read_status()
     doctor = homelab("doctor")
     for _ in range(SCHEDULED_RUNS):
         homelab("--cron", "--every", "20")
         wait()
+
     messages = receiver.taken()
     is_quiet = status.get("is_healthy") and not messages
-    return Views(status, doctor, messages, status if is_quiet else read_status())
+    true_cause = SERVER_FAULTS[fault][0] if fault in SERVER_FAULTS and len(lab.spec.nodes) == 1 else ""
+    is_restarting = was_restarting and server.is_restarting
+    return Views(status, doctor, messages, status if is_quiet else read_status(), is_restarting, true_cause)
 
 
 def _describe(fault: str, views: Views) -> str:
@@ -191,12 +232,16 @@ def _describe(fault: str, views: Views) -> str:
 
 def _set_up_cluster(lab: Lab, fault: str) -> None:
     """Reset the lab to a healthy cluster that has what the fault needs."""
-    lab.reset(SEEDS.get(fault, "self-founded"))
+    if fault in SEEDS:
+        lab.reset(SEEDS[fault])
+    else:
+        lab.reset("self-founded", servers=len(lab.spec.nodes))
     if fault in PREPARATIONS:
-        vmid, _ = vm_on(lab, HOST)
+        host = lab.spec.nodes[-1].name
+        vmid, _ = vm_on(lab, host)
         for line in ("qm shutdown {vmid}", *PREPARATIONS[fault], "qm start {vmid}"):
-            lab.shell(HOST, line.format(vmid=vmid))
-        lab.wait_until(lambda: VM in ready_members(lab))
+            lab.shell(host, line.format(vmid=vmid, host=host))
+        lab.wait_until(lambda: f"k3s-vm-{host}" in ready_members(lab))
 
 
 def _try_fault(lab: ReusableLab, clock: SteppingClock, receiver: Receiver, home: Path, fault: str) -> Views:
@@ -210,17 +255,23 @@ def _try_fault(lab: ReusableLab, clock: SteppingClock, receiver: Receiver, home:
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--only", metavar="REGEX", default=".*", help="try only the faults with such a name")
+    parser.add_argument("--hosts", type=int, choices=(1, 3), help="only the home of this size")
     parser.add_argument("--verbose", action="store_true", help="also print doctor's output and the messages")
 
 
 def main(arguments: argparse.Namespace) -> int:
     """Print one row for each fault. Return 0 if the three agree on all of them."""
     leave_packets_unlogged()
+    results = [_try_home(count, arguments) for count in ([arguments.hosts] if arguments.hosts else [1, 3])]
+    return int(not all(results))
+
+
+def _try_home(host_count: int, arguments: argparse.Namespace) -> bool:
     clock = SteppingClock()
     do_agree = True
     with (
         tempfile.TemporaryDirectory(prefix="homelab-agreement-") as directory,
-        ReusableLab(with_imports(LabSpec()), Path(directory) / "lab", clock) as lab,
+        ReusableLab(with_imports(LabSpec(nodes=nodes_called(str(host_count)))), Path(directory) / "lab", clock) as lab,
         receiving() as receiver,
         pytest.MonkeyPatch.context() as patch,
     ):
@@ -228,8 +279,11 @@ def main(arguments: argparse.Namespace) -> int:
         patch.setattr(SteppingClock, "sleep", oversleeping(SteppingClock.sleep))
         patch.setattr(subprocess, "run", asking_ssh_once(subprocess.run, Path(directory)))
         patch.setattr("homelab.guest.access.login.SUDO_TIMEOUT_S", 2)  # this timeout is in real time
-        sys.stdout.write("fault | result | status | doctor | notifications | status afterwards\n")
-        for fault in sorted(name for name in FAULTS.things if re.fullmatch(arguments.only, name)):
+        shorten_waits_for_stalled_ports(patch)
+        sys.stdout.write(
+            f"fault, --hosts {host_count} | result | status | doctor | notifications | status afterwards\n"
+        )
+        for fault in sorted(name for name in (*FAULTS.things, *SERVER_FAULTS) if re.fullmatch(arguments.only, name)):
             if fault in LEFT_OUT:
                 sys.stdout.write(f"{fault} | not tried: {LEFT_OUT[fault]}\n")
                 continue
@@ -238,4 +292,4 @@ def main(arguments: argparse.Namespace) -> int:
             sys.stdout.write("\n".join((_describe(fault, views), *(details if arguments.verbose else ()))) + "\n")
             sys.stdout.flush()
             do_agree = do_agree and not any(views.list_disagreements())
-    return int(not do_agree)
+    return do_agree

@@ -34,11 +34,18 @@ class Failure(NamedTuple):
     """Matches the title of a message about it."""
     aim_minutes: int = 20
     least_hosts: int = 1
+    urgent_minutes: int | None = None
+    """With one host, only an urgent message counts, and this is its aim."""
 
 
 def _crash_vm(home: QuickStart) -> Repair:
     home.crash("pve1")
     return lambda: None
+
+
+def _break_os(home: QuickStart) -> Repair:
+    home.break_os("pve1")
+    return partial(home.must, "rebuild", VM, "--yes")
 
 
 def _break_vm(fault: str, home: QuickStart) -> Repair:
@@ -79,6 +86,7 @@ def _cut_power(home: QuickStart) -> Repair:
 FAILURES = {
     "vm-crash": Failure(_crash_vm, VM),
     "vm-hang": Failure(partial(_break_vm, "panic"), VM),
+    "no-boot": Failure(_break_os, f"{VM}|The cluster", urgent_minutes=12),
     "k3s": Failure(_break_k3s, "k3s|The cluster"),
     "ingress": Failure(_crash_ingress, "ingress"),
     "full-disk": Failure(partial(_break_vm, "guest-disk-full"), "full"),
@@ -88,7 +96,7 @@ FAILURES = {
 }
 
 
-def measure(home: QuickStart, ntfy: Ntfy, failure: Failure) -> tuple[float, Published]:
+def measure(home: QuickStart, ntfy: Ntfy, failure: Failure, *, is_urgent: bool = False) -> tuple[float, Published]:
     """Cause the failure in a healthy home, and return the minutes until its first message, and that message."""
     clock = home.clock
     for _ in range(2):
@@ -103,7 +111,7 @@ def measure(home: QuickStart, ntfy: Ntfy, failure: Failure) -> tuple[float, Publ
         wait_until(clock, failed_at + (elapsed_s // INTERVAL_S + 1) * INTERVAL_S)
         home.scheduled_runs()
         for message in ntfy.taken():
-            if re.search(failure.title, message.title, re.IGNORECASE):
+            if re.search(failure.title, message.title, re.IGNORECASE) and (message.priority == "high" or not is_urgent):
                 repair()
                 return (message.at - failed_at) / 60, message
     raise SystemExit(f"no message has matched {failure.title!r} within {GIVE_UP_AFTER_S // 60} minutes")
@@ -124,9 +132,11 @@ def main(arguments: argparse.Namespace) -> int:
                 failure = FAILURES[name]
                 if host_count < failure.least_hosts:
                     continue
-                minutes, message = measure(home, ntfy, failure)
-                figure = f"--hosts {host_count}, {name}: {minutes:.1f} minutes (aim: {failure.aim_minutes})"
+                urgent_minutes = failure.urgent_minutes if host_count == 1 else None
+                aim_minutes = urgent_minutes or failure.aim_minutes
+                minutes, message = measure(home, ntfy, failure, is_urgent=urgent_minutes is not None)
+                figure = f"--hosts {host_count}, {name}: {minutes:.1f} minutes (aim: {aim_minutes})"
                 sys.stdout.write(f"{figure}, {message.priority} priority: {message.title}\n")
                 sys.stdout.flush()
-                is_reached = is_reached and minutes <= failure.aim_minutes
+                is_reached = is_reached and minutes <= aim_minutes
     return int(not is_reached)

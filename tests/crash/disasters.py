@@ -1,4 +1,4 @@
-"""Restores or damages k3s servers, and then does only what homelab's hints say. See `scripts/bench --disasters`."""
+"""Restores or damages k3s servers, and does only what the alert and `status` say. See `scripts/bench --disasters`."""
 
 from __future__ import annotations
 
@@ -11,11 +11,12 @@ from typing import NamedTuple
 import pytest
 
 from crash.arena import Arena
-from crash.hints import find_hints
+from crash.hints import OFFERS, find_hints
 from support.direct import send_requests_directly
 from support.laptop_rules import list_broken_commands, list_computers, list_hidden_problems
 from support.quick_start import QuickStart
 from support.scenarios.world import k3s
+from support.server_faults import START_ADVICE, Server
 
 ETCD = "/var/lib/rancher/k3s/server/db/etcd"
 PHOTO = "/var/lib/rancher/k3s/storage/photo"
@@ -26,6 +27,11 @@ DAMAGES = {
     "log": f"cp /etc/hostname {ETCD}/member/wal/*",
 }
 MAX_STEPS = 8
+HOSTS = ("pve1", "pve2", "pve3")
+HEALTHY = re.compile(r"^Cluster +healthy", re.MULTILINE)
+INLINE_COMMAND = re.compile(r": (?=(?:homelab|qm|kubectl|ssh)\b)")
+"""A notification has each command on the line of its hint."""
+LOOKS = ("ssh ", "homelab ssh ", "homelab status", "homelab logs", "homelab schedule")
 
 
 class Disaster(NamedTuple):
@@ -119,15 +125,23 @@ def recover(arena: Arena, disaster: Disaster, *, is_schedule_first: bool = True)
         home.start_from(None)
         assert [run.exit_code for run in home.tick()] == [0]
         newest = _damage(arena, disaster)
-        if is_schedule_first and (wrong := _check_alerts(home)):
-            return wrong
-        return _follow_hints(arena, home, disaster, newest) or _check_schedule(home)
+        alert = _wait_for_alert(home) if is_schedule_first else ""
+        wrong = _check_alert(home, alert) if is_schedule_first else ""
+        return (
+            wrong
+            or _follow_hints(arena, home, alert)
+            or _check_cluster(arena, disaster, newest)
+            or _check_schedule(home)
+        )
 
 
-def _check_alerts(home: QuickStart) -> str:
-    """Let the schedule find the disaster, and return the rules that the laptop then breaks."""
+def _wait_for_alert(home: QuickStart) -> str:
     home.tick(12, every=6)
-    text = "\n".join(message.text for message in home.taken())
+    return "\n".join(message.text for message in home.taken())
+
+
+def _check_alert(home: QuickStart, text: str) -> str:
+    """Return the rules that the laptop breaks after the schedule has found the disaster."""
     computers = list_computers(home)
     wrong = [*list_broken_commands(text, *computers), *list_hidden_problems(*computers)]
     return "\n".join([*wrong, text, *(computer("status")[1] for computer in computers)]) if wrong else ""
@@ -141,20 +155,37 @@ def _check_schedule(home: QuickStart) -> str:
     return "" if is_back else f"Self-repair is not back:\n{run.text}{status.text}"
 
 
-def _follow_hints(arena: Arena, home: QuickStart, disaster: Disaster, newest: str) -> str:
-    """Follow the first suggestion of each failed command, until a run succeeds. Return what went wrong, or ""."""
-    lab = arena.lab
-    transcript: list[str] = []
+def _follow_hints(arena: Arena, home: QuickStart, alert: str) -> str:
+    """Follow the alert, `status` and each command that fails, until `status` is content. Return what went wrong, or "".
+
+    Only a printed hint starts a run.
+    """
+    transcript = [alert]
     tried: set[str] = set()
-    words: list[str] = []
+    advice = INLINE_COMMAND.sub(r":\n  ", alert)
     for _ in range(MAX_STEPS):
-        ended = home.laptop("--env", home.env, *words, *["--yes"] * ("restore" in words))
-        transcript.append(f"$ homelab {' '.join(words)}\n{ended.text}")
-        if ended.exit_code == 0 and not words:
-            break
-        words = [] if ended.exit_code == 0 else _follow(arena, ended.text, tried)
-    else:
-        return "\n".join(transcript)
+        status = home.laptop("--env", home.env, "status")
+        transcript.append(f"$ homelab status\n{status.text}")
+        if status.exit_code == 0 and HEALTHY.search(status.text):
+            return ""
+
+        advice = f"{advice}\n{OFFERS.sub('', status.text)}"
+        if START_ADVICE.search(advice) and any(Server(arena.lab, arena.clock, host).is_restarting for host in HOSTS):
+            return "\n".join([*transcript, "The advice starts a k3s that systemd is already restarting."])
+
+        words, advice = _follow(arena, advice, tried), ""
+        if words is not None:
+            ended = home.laptop("--env", home.env, *words, *["--yes"] * ("restore" in words or "rebuild" in words))
+            transcript.append(f"$ homelab {' '.join(words)}\n{ended.text}")
+            advice = ended.text[ended.text.find("error: ") :] if ended.exit_code else ""
+            tried = tried if ended.exit_code else set()
+        arena.pass_time(60)
+    return "\n".join(transcript)
+
+
+def _check_cluster(arena: Arena, disaster: Disaster, newest: str) -> str:
+    """Return the state of the cluster, unless all its members agree on the newest data."""
+    lab = arena.lab
     cluster = k3s(lab)
     found = (
         [node["ready"] for node in cluster["nodes"].values()],
@@ -165,13 +196,13 @@ def _follow_hints(arena: Arena, home: QuickStart, disaster: Disaster, newest: st
         {lab.shell(_name(host), f"ls -d {PHOTO}").strip() for host in (1, 2, 3)},
     )
     wanted = ([True] * 3, ["voter"] * disaster.servers, [], True, [True] * 3, {PHOTO})
-    return "" if found == wanted else "\n".join([*transcript, str(found)])
+    return "" if found == wanted else f"The cluster has {found}, and not {wanted}."
 
 
-def _follow(arena: Arena, text: str, tried: set[str]) -> list[str]:
-    """Run the suggested commands up to the first one of homelab, and return its arguments."""
-    for hint in find_hints(text[text.find("error: ") :]):
-        if hint in tried or hint.startswith("ssh "):
+def _follow(arena: Arena, text: str, tried: set[str]) -> list[str] | None:
+    """Run the suggested commands up to the first one of homelab that changes something, and return its arguments."""
+    for hint in find_hints(text):
+        if hint in tried or hint.startswith(LOOKS):
             continue
         tried.add(hint)
         program, *words = shlex.split(hint)
@@ -179,4 +210,4 @@ def _follow(arena: Arena, text: str, tried: set[str]) -> list[str]:
             return words
         arena.lab.shell(f"pve{int(words[1]) - 99}" if program == "qm" else _name(2), hint)
         arena.pass_time(60)
-    return []
+    return None

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+OFFERS = re.compile(r"^(?:Updates|Backups|VM backups|Old disks|Self-repair) .*(?:\n  .*)*", re.MULTILINE)
+"""The rows of `status` whose commands are no repair."""
 _HINT = re.compile(
     r"(?:homelab(?:\.main)? --env \S+|(?<=:\n) +homelab(?! --env)(?=\s|$))(?P<homelab>[^`#\n]*)"
     r"|(?:  |: |`)(?P<other>(?:qm (?!terminal)|pvesh delete|kubectl delete|kubectl uncordon)[^`#\n]+)"
