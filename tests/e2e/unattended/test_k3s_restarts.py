@@ -50,7 +50,9 @@ def test_third_exit_in_a_day_is_reported_with_its_cause_until_a_day_has_passed(
     assert "k3s-restarts" not in kinds(homelab)
 
 
-def test_only_server_in_a_crash_loop_is_explained(lab: Lab, homelab: Homelab, shared_clock: SteppingClock) -> None:
+def test_only_server_in_a_crash_loop_is_explained_until_it_is_cured(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock
+) -> None:
     name = "k3s-vm-pve1"
     lab.reset("self-founded", servers=1)
     lab.shell(name, "echo 'kube-apiserver-arg: [event-tll=2h]' >> /etc/rancher/k3s/config.yaml")
@@ -62,6 +64,11 @@ def test_only_server_in_a_crash_loop_is_explained(lab: Lab, homelab: Homelab, sh
 
     assert f"k3s keeps exiting on {name}" in run.text
     assert "unknown flag: --event-tll" in run.text
+    assert "Correct or remove that flag" in run.text
+
+    lab.shell(name, "sed -i /event-tll/d /etc/rancher/k3s/config.yaml")
+    lab.wait_until(lambda: shared_clock.now() > started_at + 600, 600)
+    assert "k3s-restarts" not in kinds(homelab)
 
 
 def test_server_that_has_lost_its_database_is_not_told_to_delete_its_node(

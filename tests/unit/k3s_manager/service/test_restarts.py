@@ -6,7 +6,14 @@ import re
 
 import pytest
 
-from homelab.k3s_manager.service.restarts import WANTED_LINES, LogLine, Restart, Strain, list_faulty_restarts
+from homelab.k3s_manager.service.restarts import (
+    WANTED_LINES,
+    LogLine,
+    Restart,
+    Strain,
+    has_stayed_up,
+    list_faulty_restarts,
+)
 
 STARTING = "Starting k3s.service - Lightweight Kubernetes..."
 STARTED = "Started k3s.service - Lightweight Kubernetes."
@@ -54,6 +61,7 @@ def judge(log: list[LogLine], *, is_up: bool = True, is_only_server: bool = Fals
         ((LEASE, EXITED), None, '"leaderelection lost"'),
         ((SCHEDULER_LEASE, EXITED), None, '"Leaderelection lost"'),
         ((LEASE, CANCELED, EXITED), None, '"leaderelection lost"'),
+        (("Error: failed to load config file", EXITED), None, "Error: failed to load config file"),
         ((KILLED,), None, "Main process exited, code=killed, status=9/KILL"),
         ((), None, ""),
     ],
@@ -76,6 +84,22 @@ def test_failed_starts_count_while_they_continue() -> None:
     log = [*start(0, succeeds=False), *exits(HOUR, 20, BAD_FLAG, EXITED, comes_up=False)]
 
     assert len(judge(log, is_up=False)) == 3
+
+
+@pytest.mark.parametrize(
+    ("every_s", "times", "up_for_s", "count"),
+    [
+        pytest.param(20, 9, 5, 9, id="the loop goes on"),
+        pytest.param(20, 9, 60, 1, id="only the exit that began a cured loop remains"),
+        pytest.param(20, 3, HOUR, 3, id="a few exits are no loop"),
+        pytest.param(HOUR, 9, HOUR, 9, id="a k3s that runs between its exits may fail again"),
+    ],
+)
+def test_crash_loop_is_over_once_k3s_stays_up(every_s: int, times: int, up_for_s: int, count: int) -> None:
+    log = exits(HOUR, every_s, BAD_FLAG, EXITED, times=times)
+    is_steady = has_stayed_up(log, log[-1].at + up_for_s)
+
+    assert len(list_faulty_restarts(log, is_up=True, is_only_server=True, is_steady=is_steady)) == count
 
 
 SILENT = {
