@@ -1,12 +1,12 @@
 """When a run does not apply the changes that need approval."""
 
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
 from homelab.changes.manager import ChangeManager
 from homelab.errors import Problem
-from homelab.model import Action, Outcome, Plan, Verdict
+from homelab.model import Action, K3sFacts, Outcome, Plan, Verdict
 from homelab.model.change import Change
 from homelab.operations.repair import changes
 from homelab.state.records.k3s_change import K3sChange, NewOptions, record_change
@@ -33,3 +33,22 @@ def test_no_change_is_applied_while_a_node_could_not_be_rolled_back(request, is_
     changes.confirm_and_apply(context, Plan((node,), facts().k3s), is_confirmed=True)
 
     assert apply.called is not (is_unfinished and has_failed)
+
+
+@pytest.mark.parametrize(("has_failed", "is_back"), [(True, True), (True, False), (False, True)])
+def test_pass_is_repeated_only_for_failed_vms_and_if_the_change_has_brought_k3s_back(request, has_failed, is_back):
+    world = World(request, changes)
+    down = K3sFacts(is_wanted=True, problem=Problem("cannot query k3s"))
+    reconcile = Mock()
+    world.patch.setattr(changes.phases, "reconcile", reconcile)
+    world.patch.setattr(changes, "confirm_and_apply", Mock(return_value=True))
+    world.patch.setattr(changes, "report_remaining", Mock())
+    world.patch.setattr(changes, "K3sManager", lambda _: MagicMock(observe=lambda: K3sFacts(True) if is_back else down))
+    context = world.context()
+    context.result.plan = Plan((node_plan(Action.KEEP, node_facts(Verdict.JOINING, vm())),), down)
+    if has_failed:
+        context.report.add([Outcome.failed("pve1", Problem("k3s does not start"))])
+
+    changes.apply_remaining_changes(context, is_confirmed=True)
+
+    assert reconcile.called is (has_failed and is_back)

@@ -1,0 +1,92 @@
+"""The only k3s server fails, and takes the cluster with it. `scripts/bench --agreement --hosts 1` tries every fault."""
+
+import re
+
+import pytest
+
+from support.scenarios.long_waits import with_sparse_polling
+from support.scenarios.world import power_off, ready_members, vm_on
+from support.server_faults import START_ADVICE, Server, break_server, shorten_waits_for_stalled_ports
+
+NAME = "k3s-vm-pve1"
+
+
+@pytest.fixture
+def server(lab, shared_clock):
+    lab.reset("self-founded", servers=1)
+    return Server(lab, shared_clock, "pve1")
+
+
+@pytest.fixture
+def schedule(homelab, receiver, shared_clock):
+    """Return a function that lets minutes pass, starts a scheduled run, and returns its notifications."""
+
+    def run(minutes=0):
+        for _ in range(minutes * 12):
+            shared_clock.advance(5)
+        homelab("--cron", "--every", "2", NOTIFY_URL=f"{receiver.url}/notify", BACKUP_DIR="off")
+        return receiver.taken()
+
+    return run
+
+
+def boot_id(lab):
+    return lab.shell(NAME, "cat /proc/sys/kernel/random/boot_id")
+
+
+@with_sparse_polling
+def test_starved_server_is_restarted_after_ten_minutes(lab, server, schedule, monkeypatch):
+    schedule(10)
+    first_boot = boot_id(lab)
+    shorten_waits_for_stalled_ports(monkeypatch)
+    lab.fault("starved", machine=server.name)
+
+    schedule(2)
+    assert boot_id(lab) == first_boot
+
+    (message,) = schedule(10)
+    assert boot_id(lab) != first_boot
+    assert "stopped responding and was restarted" in message.title
+
+
+@with_sparse_polling
+def test_full_data_disk_grows_while_k3s_is_down(lab, homelab, server, schedule):
+    schedule(10)
+    break_server(server, "start-with-full-data-disk")
+
+    (alert,) = [*schedule(2), *schedule(6)]
+    key, size = re.search(r"set (VM_DISK_SIZE_1)=(\w+)", alert.text).groups()
+    run = homelab("--yes", **{key: size})
+
+    assert ("its data disk is full" in alert.text, START_ADVICE.search(alert.text)) == (True, None)
+    assert run.exit_code == 0, run.text
+    assert NAME in ready_members(lab)
+
+
+@with_sparse_polling
+def test_starved_server_gets_more_memory_while_k3s_is_down(lab, homelab, server, shared_clock, monkeypatch):
+    homelab()
+    shared_clock.advance(600)
+    shorten_waits_for_stalled_ports(monkeypatch)
+    break_server(server, "starved-with-agent")
+
+    run = homelab("--yes", VM_MEMORY_1="9G")
+
+    assert run.exit_code == 0, run.text
+    assert vm_on(lab, "pve1")[1]["config"]["memory"] == "9216"
+    assert NAME in ready_members(lab)
+
+
+@with_sparse_polling
+def test_start_of_the_server_is_confirmed_and_an_os_that_no_longer_boots_is_urgent(lab, server, schedule):
+    schedule(10)
+    power_off(lab, "pve1")
+
+    (update,) = schedule(2)
+    assert (update.priority, "It is Ready again" in update.text) == ("default", True)
+
+    break_server(server, "os-broken-by-crash")
+    (alert,) = schedule(2)
+    assert (alert.priority, "The cluster is down" in alert.title) == ("high", True)
+    assert f"rebuild {NAME}" in alert.text
+    assert "is not running" not in alert.text
