@@ -1,0 +1,23 @@
+"""A disk that refuses writes while its node stays Ready. To try it with a real kernel and ext4, run:
+
+scripts/real-guests stories tests/e2e/repair/test_read_only_disk.py
+"""
+
+from support.scenarios.on_real_linux import succeeds
+from support.scenarios.world import NAME, ONLY_PVE3
+
+FINDING = f"{NAME} cannot write to its data disk"
+
+
+def test_daily_check_reports_a_read_only_data_disk_and_the_advised_restart_cures_it(lab, homelab, request):
+    succeeds(homelab, **ONLY_PVE3)
+    if request.config.getoption("--real-guests"):
+        lab.shell(NAME, "mount -o remount,abort /var/lib/homelab/data")
+    else:
+        lab.fault("read-only-disk", machine=NAME)
+
+    run = homelab("--cron", **ONLY_PVE3)
+
+    assert (FINDING in run.text, f"restart {NAME}" in run.text, run.exit_code) == (True, True, 0), run.text
+    succeeds(homelab, "restart", NAME, "--yes", **ONLY_PVE3)
+    assert lab.shell(NAME, "cd /var/lib/homelab/data; echo works > file; cat file") == "works\n"
