@@ -254,6 +254,7 @@ def test_unmanaged_server_vm_that_refuses_ssh_is_queried_through_its_guest_agent
     assert run.exit_code == 0, run.text
     assert f"K3S_EXISTING_NODE_IP: skipping {address} (SSH to ubuntu@{address}" in run.err
     assert ready_members(lab) == {OUTSIDE, NAME}
+    assert "backups and upgrades need SSH" in homelab("doctor", "--via", via, **ONLY_PVE3).text
 
 
 def test_token_that_the_agent_cannot_read_comes_with_the_command_that_shows_why(lab: Lab, homelab: Homelab) -> None:
