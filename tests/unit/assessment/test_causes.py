@@ -163,4 +163,5 @@ def test_recovery_is_described_if_no_host_responds_at_all(monkeypatch, states, s
 
     cures = "\n".join(cause.cure for cause in causes)
     assert re.findall(r"\n +(?:homelab )?(.*)", cures) == commands
-    assert ("Recover from a disaster" in cures) is ("journalctl" not in commands)
+    guide = "Recover your only host" if states == "unreachable" else "Recover from a disaster"
+    assert (guide in cures) is ("journalctl" not in commands)
