@@ -9,6 +9,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from pvelab.demo import phone
 from pvelab.demo.accidents import Refused, request
 from pvelab.demo.fast_clock import FastClock
 from pvelab.demo.stage import DIM, show
@@ -32,7 +33,7 @@ def main(folder: Path, argv: Sequence[str]) -> int:
     arguments = _parse(argv)
     if arguments.action == "wait":
         crontab = subprocess.run(["crontab", "-l"], capture_output=True, text=True, check=False)
-        wait(FastClock(folder), arguments.minutes, read_interval_minutes(crontab.stdout))
+        wait(folder, arguments.minutes, read_interval_minutes(crontab.stdout))
         return 0
     try:
         show(request(folder, arguments.action, arguments.name))
@@ -68,10 +69,12 @@ def read_interval_minutes(crontab: str) -> int | None:
     return int(entry[1] or DEFAULT_INTERVAL_MINUTES) if entry else None
 
 
-def wait(clock: FastClock, minutes: int, interval_minutes: int | None) -> None:
+def wait(folder: Path, minutes: int, interval_minutes: int | None) -> None:
     """Let the minutes pass, and run homelab when cron would. No run starts while the previous one is at work."""
+    clock = FastClock(folder)
     began = clock.now()
     end = began + 60 * minutes
+
     if interval_minutes is None:
         show("Self-repair is off. To turn it on, run: homelab schedule")
     else:
@@ -84,6 +87,8 @@ def wait(clock: FastClock, minutes: int, interval_minutes: int | None) -> None:
             if reason and reason != previous_reason:
                 show(f"{minute}: {reason}", DIM)
             previous_reason = reason
+            phone.show_unread(folder)
+
     clock.sleep(end - clock.now())
     show(f"Minute {(clock.now() - began) / 60:.0f}: the wait is over.", DIM)
 

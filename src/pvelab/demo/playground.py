@@ -62,7 +62,7 @@ echo 'kubectl: no k3s server of the lab is running' >&2; exit 1"""
 _NO_SUDO = "echo 'sudo is turned off in the lab, because it would change your real computer.' >&2; exit 1"
 
 
-def visit(stage: Stage, clock: FastClock) -> int:
+def visit(stage: Stage, clock: FastClock, notify_url: str) -> int:
     """Run the shell until the user leaves, and return its exit code. Raises CheckFailed."""
     accidents = Accidents(stage.lab)
 
@@ -73,18 +73,21 @@ def visit(stage: Stage, clock: FastClock) -> int:
     stage.env_path = stage.home / ".env"
     stage.begin(SEED)
     as_init_writes = {"K3S_SYSTEM_REPLICAS": "all", "K3S_VIP": stage.lab.network.guest(200), "HUNG_VM": "rebuild"}
-    for key, value in as_init_writes.items():
+    for key, value in (as_init_writes | {"NOTIFY_URL": notify_url}).items():
         set_key(stage.env_path, key, value, quote_mode="never")
+
     _configure_clients(stage)
     _add_programs(stage)
     variables = _shell_variables(stage) | {"FILE": write_file(stage, "k3s-vm-pve3")}
     stage.lab.shell("pve1", "pvesh create /cluster/backup --all 1 --storage local --schedule 01:00")
     subprocess.run(["crontab", "-"], env=variables, input=f"{stage.cron_line}\n", text=True, check=True)
+
     _run_silently(["homelab", "--yes"], stage.home, variables, tick)
     settled_at = clock.now() + SETTLING_S
     stage.lab.wait_until(lambda: clock.now() >= settled_at)
     _run_silently(["homelab", "--cron", "--every", "2"], stage.home, variables, tick)
     stage.run_hourly_jobs()
+
     show("\nYou are now in the lab, an emulated k3s cluster on Proxmox VE.", BOLD)
     show(BANNER)
     return _run_shell(stage.home, variables, tick)

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from homelab.main import main
+from pvelab.demo.__main__ import main as run_demo
 
 SOURCE = Path(__file__).parents[3] / "src"
 OFFERED = (
@@ -65,6 +66,17 @@ def test_list_shows_every_scenario_with_its_description(capfd):
     lines = capfd.readouterr().out.splitlines()
     assert [line.split()[0] for line in lines] == OFFERED.split()
     assert all(line.endswith(".") for line in lines)
+
+
+def test_list_fits_a_terminal(capfd, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+
+    assert run_demo(["--list"]) == 0
+
+    lines = capfd.readouterr().out.splitlines()
+    assert [line.split()[0] for line in lines if not line.startswith(" ")] == OFFERED.split()
+    assert max(map(len, lines)) <= 80
 
 
 def test_unknown_scenario_is_a_usage_error_that_names_the_others(capfd):
@@ -142,6 +154,7 @@ def test_shell_repairs_a_crash_needs_no_kubectl_obeys_its_own_env_file_and_has_n
         assert re.search(expected, out), out
     crash_and_repair = r"refused with 1\n.*status: stopped\n.*Ready again.*\nirreplaceable\nstatus: running"
     assert re.search(crash_and_repair, out, re.DOTALL), out
+    assert re.search(r"Your phone shows:\n  .*k3s-vm-pve3 went down and was started", out), out
     assert person.left() == [startup_file]
 
 

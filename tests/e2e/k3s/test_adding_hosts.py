@@ -101,7 +101,7 @@ def test_servers_that_use_dhcp_are_reported_with_the_address_to_reserve(lab, hom
     def told(run):
         assert run.exit_code == 0, run.text
         return re.findall(
-            r"is a k3s server, so its address must not change\. Reserve (\S+) for (\S+) in your router", run.out
+            r"The address of the k3s server \S+ must not change\. Reserve (\S+) for (\S+) in your router", run.out
         )
 
     def to_reserve(node):

@@ -66,7 +66,7 @@ def test_wait_follows_the_crontab(tmp_path, monkeypatch, crontab, run_s, starts_
 
     monkeypatch.setattr(lab_command, "run_on_schedule", run)
 
-    lab_command.wait(clock, 7, lab_command.read_interval_minutes(crontab))
+    lab_command.wait(tmp_path, 7, lab_command.read_interval_minutes(crontab))
 
     assert (started, clock.now()) == (starts_s, end_s)
 
@@ -81,7 +81,7 @@ def test_silent_runs_share_one_line_with_the_reason(tmp_path, monkeypatch, capsy
     program.chmod(0o700)
     monkeypatch.setenv("PATH", str(tmp_path))
 
-    lab_command.wait(FastClock(tmp_path), 14, 2)
+    lab_command.wait(tmp_path, 14, 2)
 
     assert capsys.readouterr().out.splitlines() == [
         "Minute 2: the schedule runs homelab.",
