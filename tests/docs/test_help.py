@@ -103,6 +103,10 @@ def test_page_in_a_pipe_is_plain_text_with_whole_words_and_commands(show, topic)
         ("first month", "schedule --on pve1"),
         ("update kubernetes", "homelab upgrade --to"),
         ("release notes", "From older versions"),
+        ("I have only one host", "--vms-per-node 3"),
+        ("kubectl over a VPN says x509", "--tls-san ADDRESS"),
+        ("VM is locked after a backup", "qm unlock VMID"),
+        ("Proxmox shows 90% memory used", "file cache"),
         ("changelog", "homelab help release-notes"),
     ],
 )

@@ -14,7 +14,7 @@ from support.terminal import terminal
 PICTURE = Path(__file__).parents[3] / ".assets" / "repair.svg"
 DESCRIPTION = (
     "A terminal in which a scheduled run of homelab rebuilds a VM that no longer boots. Its file is intact, "
-    "and homelab status shows its new OS, three Ready VMs, a healthy cluster, and that self-repair is on."
+    "and homelab status shows its new OS and three Ready VMs."
 )
 SCHEDULED_RUN = ("--cron", "--every", "2")
 ENV_FILE = ".config/homelab/.env"
@@ -45,6 +45,11 @@ def type_command(homelab, *words):
     return [f"\x1b[1m{' '.join(('$ homelab', *words))}\x1b[0m", *final_lines(screen.text), *run.out.splitlines()]
 
 
+def cut_after(words, lines):
+    """Return the lines up to the first one with these words."""
+    return lines[: next(number for number, line in enumerate(lines, start=1) if words in line)]
+
+
 def test_picture_has_the_words_of_a_scheduled_repair_and_of_status(lab, homelab, shared_clock):
     lab.reset("self-founded", servers=3)
     (homelab.home / ENV_FILE).parent.mkdir(parents=True)
@@ -63,12 +68,11 @@ def test_picture_has_the_words_of_a_scheduled_repair_and_of_status(lab, homelab,
     shared_clock.advance(30 * 60)
 
     lines = [comment("k3s-vm-pve3 no longer boots, even after a restart. The schedule runs this:")]
-    lines += type_command(homelab, *SCHEDULED_RUN)
+    lines += cut_after("is Ready again", type_command(homelab, *SCHEDULED_RUN))
     shared_clock.advance(40)
     assert lab.system_disk(102) != disk
-    lines += ["", comment("That warning is about the OS disk. Your apps' data is on a disk of its own.")]
-    lines += type_command(homelab, "ssh", "pve3", "sudo", "cat", f"{VOLUME}/note.txt")
-    lines += ["", *type_command(homelab, "status")]
+    lines += ["", *type_command(homelab, "ssh", "pve3", "sudo", "cat", f"{VOLUME}/note.txt")]
+    lines += ["", *cut_after("k3s-vm-pve3", type_command(homelab, "status"))]
     recorded = draw(lines, DESCRIPTION)
 
     if os.environ.get("RECORD_PICTURE"):
