@@ -9,7 +9,7 @@ import pytest
 
 from homelab.context.cluster_lock import ClusterLock
 from homelab.errors import Problem
-from homelab.health_checker.checker import why_not_member
+from homelab.health_checker.checker.k3s_verdicts import why_not_member
 from homelab.model import ClusterStatus, K3sFacts, Verdict
 from support.changes import replace
 from unit.builders import DAY_S, OTHER_UUID, PAUSED, STOPPED, agent_node, k3s_cluster, node_config, vm
