@@ -12,7 +12,8 @@ from homelab.clients.ssh.connect import SshTarget
 from homelab.clients.ssh.host_keys import HostKey
 from homelab.context import Context
 from homelab.errors import ExitCode, NodeFailed, run_hint
-from homelab.guest.access.login import GuestAccess, read_host_key
+from homelab.guest.access.known_keys import read_host_key
+from homelab.guest.access.login import GuestAccess
 from homelab.runtime.home_dir import home
 from homelab.runtime.invocation import command
 

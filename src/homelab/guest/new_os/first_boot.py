@@ -9,7 +9,8 @@ from typing import TypeVar
 
 from homelab.context import Context
 from homelab.errors import join_hints
-from homelab.guest.access.login import AtOtherAddress, NoSshResponse, VmUnresponsive, has_new_os, is_first_login
+from homelab.guest.access.known_keys import is_first_login
+from homelab.guest.access.login import AtOtherAddress, NoSshResponse, VmUnresponsive, has_new_os
 from homelab.model import VmFacts
 from homelab.model.settings import NodeConfig
 from homelab.planning.first_attempt import has_never_answered

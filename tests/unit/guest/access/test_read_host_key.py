@@ -3,7 +3,7 @@
 import pytest
 
 from homelab.errors import HomelabError
-from homelab.guest.access.login import read_host_key
+from homelab.guest.access.known_keys import read_host_key
 from support.fake_shell import FakeShell, done
 from unit.builders import vm
 
