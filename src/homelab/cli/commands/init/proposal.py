@@ -1,39 +1,26 @@
 """Turns what `init` has discovered, and what the owner has chosen, into blocks for `.env` and the VMs they describe."""
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
-from ipaddress import IPv4Interface
 from typing import NamedTuple
 
 from homelab import config
 from homelab.cli.commands.init import vm_layout
-from homelab.cli.commands.init.addresses import addresses_in, allocate_addresses, ip_config
 from homelab.cli.commands.init.discovery import ClusterDiscovery
 from homelab.cli.commands.init.env_text import EnvBlock
 from homelab.cli.commands.init.failover import Failover, propose_failover
 from homelab.cli.commands.init.hosts import DiscoveredNode, VmNetwork, vm_names
 from homelab.cli.commands.init.networks import OWN, HomeNetworks
-from homelab.cli.commands.init.node_keys import (
-    DHCP,
-    ExistingNodes,
-    free_numbers,
-    left_out_block,
-    node_block,
-    with_own_values,
-)
+from homelab.cli.commands.init.node_keys import ExistingNodes, free_numbers, left_out_block, node_block, with_own_values
 from homelab.cli.commands.init.storages import MIN_DISK_BYTES
+from homelab.cli.commands.init.vm_addresses import AddressChooser
 from homelab.cli.commands.init.vm_sizes import ProposedVm, describe_vms
-from homelab.config.parsers import BadValue
-from homelab.errors import Failed
 from homelab.model import StorageState, VmRow
 from homelab.model.settings import Config, NodeConfig
-from homelab.planning.specification.vm_spec import MIN_MEMORY_MIB, static_address
-from homelab.runtime.thread_pool import ThreadPool
-from homelab.vm_manager.preflight.addresses import find_address_holder, read_guest_networks, read_neighbours
+from homelab.planning.specification.vm_spec import MIN_MEMORY_MIB
+from homelab.vm_manager.preflight.addresses import read_guest_networks
 
-MAX_PARALLEL_PINGS = 8
 SERVER_MEMORY_MIB = 3072
 """A smaller VM becomes a server only if the other hosts are not enough."""
 VmsByName = Mapping[str, VmRow]
@@ -85,25 +72,37 @@ class Proposer:
     discovery: ClusterDiscovery
     hosts: Sequence[DiscoveredNode]
     others: ExistingNodes
+    """The VMs that `.env` has already."""
     settings: Mapping[str, str]
     """The values that a run will read besides the proposed ones."""
     configured: Mapping[str, Sequence[NodeConfig]] = field(default_factory=dict)
     """The blocks that `.env` has for these hosts."""
-    _holders: dict[str, str] = field(default_factory=dict)
 
     @cached_property
     def networks(self) -> HomeNetworks:
         first = self.discovery.first
         return HomeNetworks(self.hosts, read_guest_networks(first.pve), len(first.members) == 1, self.others.nodes)
 
+    @cached_property
+    def _addresses(self) -> AddressChooser:
+        return AddressChooser(self.discovery, self.hosts, self.others, self.networks)
+
+    def name_network(self, name: str) -> str:
+        """Return the name of a network for a message. The hosts' own may have several."""
+        return name or ", ".join(dict.fromkeys(self.networks.look_up(OWN, host).name for host in self.hosts))
+
     # --- the first proposal ----------------------------------------------------------------------------------
 
     def choose_defaults(self, vm_count: int, servers: str = "") -> Choices:
-        """Return what an expert would choose. A new file keeps the hosts without room if there are no others."""
+        """Return the first choices: `vm_count` VMs on each host that has room, in the usual network.
+
+        If no host has room and `.env` has no VM yet, every host gets them anyway.
+        """
         roomy = [host for host in self.hosts if self.has_room(host)]
         if not (roomy or self.others.nodes):
             roomy = list(self.hosts)
         hosts = {host.name: HostChoices(vm_count if host in roomy else 0) for host in self.hosts}
+
         usual = self.others.usual_network
         is_usual_available = any(host.has_network(usual) for host in self.hosts)
         return Choices(hosts, usual if is_usual_available else self.networks.options[0].name, servers=servers)
@@ -130,17 +129,21 @@ class Proposer:
             number: self._with_existing_vm(node, existing)
             for node, number in zip(self._lay_out(choices), numbers, strict=False)
         }
+
         blocks = self._write_blocks(nodes, choices, existing)
         if choices.servers:
             blocks = self._with_unique_names(blocks, existing)
+
         vms = describe_vms(self._read_back(blocks), nodes, is_new_cluster=not (choices.servers or self.others.nodes))
-        failover = propose_failover(vms, self.discovery.general, choices.virtual_ip, self._taken, self._find_holders)
+        failover = propose_failover(
+            vms, self.discovery.general, choices.virtual_ip, self._addresses.taken, self._addresses.find_holders
+        )
         return Proposal(choices, [*blocks, *self._mark_declined_hosts(choices, numbers)], vms, failover)
 
     def _lay_out(self, choices: Choices) -> list[DiscoveredNode]:
         """Return one entry for each VM. Small hosts come last, because the first VMs of a new cluster are servers."""
         hosts = sorted(self.hosts, key=self._is_too_small_for_server)
-        return [vm for host in hosts for vm in self._divide(host, choices)]
+        return [node for host in hosts for node in self._divide(host, choices)]
 
     def _divide(self, host: DiscoveredNode, choices: Choices) -> list[DiscoveredNode]:
         """Return one entry for each VM that the host is to get."""
@@ -148,6 +151,7 @@ class Proposer:
         configured = self.configured.get(host.name, ())
         if wanted.vm_count <= len(configured):
             return []
+
         network = self.networks.look_up(configured[0].bridges[0] if configured else choices.network, host)
         if entered := choices.entered_network:
             network = entered._replace(name=network.name)
@@ -156,12 +160,14 @@ class Proposer:
         )
         if self.others.nodes and not configured:
             node = vm_layout.with_free_name(node, self.others)
+
         reserve_mib = self.discovery.general.policy.host_reserve_mib
         taken = self.others.taken_names if self.others.nodes else ()
-        vms = vm_layout.divide_node(self.discovery.first.pve, node, wanted.vm_count, reserve_mib, configured, taken)
-        return [vm._replace(memory_mib=wanted.memory_mib or vm.memory_mib) for vm in vms]
+        shares = vm_layout.divide_node(self.discovery.first.pve, node, wanted.vm_count, reserve_mib, configured, taken)
+        return [share._replace(memory_mib=wanted.memory_mib or share.memory_mib) for share in shares]
 
     def _find_row(self, node: DiscoveredNode, existing: VmsByName) -> VmRow | None:
+        """Return the VM in Proxmox that has one of the names which this entry could get, if there is one."""
         names = reversed(self.discovery.possible_vm_names(node))
         return next((existing[name] for name in names if name in existing), None)
 
@@ -174,9 +180,10 @@ class Proposer:
     def _write_blocks(
         self, nodes: Mapping[int, DiscoveredNode], choices: Choices, existing: VmsByName
     ) -> list[EnvBlock]:
-        """Return the block of each VM, with its number in `nodes`."""
-        ip_configs = self._choose_ip_configs(list(nodes.values()), choices)
+        """Return the block of each VM, which `nodes` has by block number."""
+        ip_configs = self._addresses.choose_ip_configs(list(nodes.values()), choices.first_address)
         first_blocks = {name: self.others.settings_of(blocks[0]) for name, blocks in self.configured.items()}
+
         blocks = []
         for number, node in nodes.items():
             block = node_block(number, node, self.others, ip_configs.get(node.label, ""), self._read_fingerprint(node))
@@ -207,73 +214,6 @@ class Proposer:
         return config.build_from_values({**values, **self.settings})
 
     def _mark_declined_hosts(self, choices: Choices, numbers: Iterator[int]) -> list[EnvBlock]:
+        """Return a block for each host that has room but gets no VM, which records that it was left out."""
         declined = [host for host in self.hosts if not choices.hosts[host.name].vm_count and self.has_room(host)]
         return [left_out_block(number, host) for host, number in zip(declined, numbers, strict=False)]
-
-    # --- addresses -------------------------------------------------------------------------------------------
-
-    def _choose_ip_configs(self, nodes: Sequence[DiscoveredNode], choices: Choices) -> dict[str, str]:
-        """Return CLOUD_IP_CONFIG_n for each VM by label. A missing or empty value means DHCP.
-
-        An existing VM keeps its address. An added VM gets the next address after those of the other VMs.
-        """
-        others = self.others
-        by_name = {one.row.name.lower(): one.settings for one in self.networks.guests if not one.row.is_container}
-        current = {
-            node.label: by_name[name].get("ipconfig0", "")
-            for node in nodes
-            for name in self.discovery.possible_vm_names(node)
-            if name in by_name
-        }
-        kept = {label: text if static_address(text) else "" for label, text in current.items()}
-        new = [node for node in nodes if node.label not in kept]
-        if others.nodes and not others.have_static_addresses and choices.first_address in ("", DHCP):
-            return {}
-        if choices.first_address == DHCP or not new:
-            return kept | {node.label: DHCP for node in new if others.nodes}
-        if others.nodes and not choices.first_address:
-            taken = set(self._taken)
-            for node in new:
-                kept[node.label] = others.ip_config_for(node, taken, self._find_holders)
-                taken |= addresses_in([kept[node.label]])
-            return kept
-        addresses = self._allocate(new, choices.first_address)
-        return kept | {node.label: ip_config(node, addresses[node.label]) for node in new if node.label in addresses}
-
-    def _allocate(self, nodes: Sequence[DiscoveredNode], first: str) -> Mapping[str, IPv4Interface]:
-        """Return free addresses, from `first` on if it is given. Raise BadValue if that is in use or unsuitable."""
-        taken = self._taken - {first} | self.others.addresses
-        addresses = allocate_addresses(nodes, taken, self._find_holders, first)
-        if first and first not in (str(address.ip) for address in addresses.values()):
-            holder = self._find_holders([first])[0] or "a Proxmox host, your router or a setting in .env"
-            raise BadValue(f"{holder} already uses that address", f"another address, or {DHCP}")
-        if first and len(addresses) < sum(node.network is not None for node in nodes):
-            raise BadValue(f"there are not enough free addresses after {first}", f"a lower address, or {DHCP}")
-        return addresses
-
-    @cached_property
-    def _taken(self) -> set[str]:
-        """The addresses that are known to be in use without probing them."""
-        first = self.discovery.first
-        taken = self.others.addresses | {member.address for member in first.members}
-        taken |= {address for guest in self.networks.guests for address in guest.addresses}
-        taken |= {address for host in self.hosts for address in host.addresses}
-        taken |= addresses_in([self.discovery.general.k3s.virtual_ip or ""])
-        with suppress(Failed):
-            taken |= read_neighbours(first.pve, first.name)
-        return taken
-
-    def _find_holders(self, addresses: Sequence[str]) -> list[str]:
-        """Return the machine that uses each address, or "" if it is free. Each address is probed only once."""
-        first = self.discovery.first
-        port = self.discovery.general.ssh.guest_port
-        guests = self.networks.guests
-        unknown = [address for address in addresses if address not in self._holders]
-        with ThreadPool(MAX_PARALLEL_PINGS) as pool:
-            holders = pool.map(lambda one: find_address_holder(one, first.pve, first.name, port, guests), unknown)
-            self._holders.update(zip(unknown, holders, strict=True))
-        return [self._holders[address] for address in addresses]
-
-    def name_network(self, name: str) -> str:
-        """Return the name of a network for a message. The hosts' own may have several."""
-        return name or ", ".join(dict.fromkeys(self.networks.look_up(OWN, host).name for host in self.hosts))

@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from homelab.cli.commands.init import proposal
+from homelab.cli.commands.init import vm_addresses
 from homelab.cli.commands.init.add_nodes import find_new_hosts
 from homelab.cli.commands.init.env_text import render_env
 from homelab.cli.commands.init.prompts import Declined
@@ -213,7 +213,7 @@ def test_first_address_must_leave_room_for_the_other_vms():
     ids=["first-vm", "added-vm", "added-in-another-network"],
 )
 def test_vm_uses_dhcp_if_every_address_is_taken(monkeypatch, other):
-    monkeypatch.setattr(proposal, "find_address_holder", Mock(return_value="another machine"))
+    monkeypatch.setattr(vm_addresses, "find_address_holder", Mock(return_value="another machine"))
     env = other and {"NODE_1": "pve1", "STORAGE_1": "local-lvm", "CLOUD_IP_CONFIG_1": other}
     init = Init(Host(), Host(), env=env)
 
