@@ -45,7 +45,7 @@ class Servers:
         self.context.pve.start_vm = lambda host, *_, **__: self.stopped.remove(f"k3s-vm-{host}")
         monkeypatch.setattr(from_server, "K3sManager", lambda _: k3s)
         monkeypatch.setattr(from_server, "VMHealthChecker", lambda *_: Mock(observe=self.observe))
-        monkeypatch.setattr(from_server.rollback, "conclude", lambda *_: ExitCode.OK)
+        monkeypatch.setattr(from_server.rollback_result, "conclude", lambda *_: ExitCode.OK)
         monkeypatch.setattr(rollback_nodes, "find_listening", lambda _: set())
 
     def read_vm(self, number):
