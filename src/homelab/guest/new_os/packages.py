@@ -1,4 +1,8 @@
-"""Installs packages in VMs: the guest agent, the storage clients that pods need, rsync, cron and CLOUD_PACKAGES."""
+"""Installs packages in VMs: the guest agent, the storage clients that pods need, rsync, cron and CLOUD_PACKAGES.
+
+A run installs them at most once in each VM, at the first step that needs them. A missing package does not fail that
+step. It is recorded in the journal, so that a later run tries again, and `PackageInstaller.finish` reports it.
+"""
 
 import shlex
 from collections.abc import Iterator, Mapping
@@ -26,6 +30,7 @@ STORAGE_PACKAGES = ("nfs-common", "open-iscsi")
 NEEDED_PACKAGES = (*STORAGE_PACKAGES, AGENT_PACKAGE, *tools.PACKAGES)
 """What homelab installs without being asked."""
 RETRY_S = 30 * 60
+"""How long scheduled runs wait before they try again to install one of NEEDED_PACKAGES."""
 
 
 def needs_packages(context: Context, node: NodeConfig, vm: VmFacts, agent: AgentStatus) -> bool:
@@ -35,6 +40,7 @@ def needs_packages(context: Context, node: NodeConfig, vm: VmFacts, agent: Agent
     """
     if has_new_os(vm):
         return True
+
     journal = context.journal
     lacks_needed = bool(find_needed_missing(journal, node, vm))
     has_just_failed = missing_packages.has_failed_within(journal, vm, RETRY_S if lacks_needed else DAILY_S)
@@ -44,10 +50,14 @@ def needs_packages(context: Context, node: NodeConfig, vm: VmFacts, agent: Agent
 
 
 def find_needed_missing(journal: Journal, node: NodeConfig, vm: VmFacts) -> Mapping[str, str]:
-    """Return the reason for each missing package if one of NEEDED_PACKAGES is among them, except in an adopted VM."""
+    """Return the reason for each missing package, if one of NEEDED_PACKAGES is among them.
+
+    Return nothing for an adopted VM, unless homelab has installed its OS since.
+    """
     reasons = missing_packages.find(journal, vm).reasons
-    is_adopted = node.is_adopted and not (vm.is_ours and vm_notes.read(vm.config).image)
-    return reasons if not is_adopted and any(package in NEEDED_PACKAGES for package in reasons) else {}
+    has_foreign_os = node.is_adopted and not (vm.is_ours and vm_notes.read(vm.config).image)
+    lacks_needed = any(package in NEEDED_PACKAGES for package in reasons)
+    return reasons if lacks_needed and not has_foreign_os else {}
 
 
 def lacks_packages_since_renewal(journal: Journal, vm: VmFacts) -> bool:
@@ -56,16 +66,17 @@ def lacks_packages_since_renewal(journal: Journal, vm: VmFacts) -> bool:
 
 
 def _may_have_just_hung(context: Context, vm: VmFacts) -> bool:
-    """Check whether a scheduled run should take an unresponsive VM for one that has just hung, and lacks no package.
+    """Check whether a scheduled run should keep quiet about a VM that did not respond to the installation.
 
-    Its node stays Ready for a moment, and the next run handles the hang. A VM that stays Ready is reported a day later.
+    A VM whose guest agent used to answer has probably just hung, and lacks no package. Its node stays Ready for a
+    moment, and the next run handles the hang. A VM that stays Ready is reported a day later.
     """
     journal = context.journal
     if not context.config.request.is_unattended or has_new_os(vm) or lacks_packages_since_renewal(journal, vm):
         return False
-    return hangs.read_history(journal, vm).has_agent and not missing_packages.has_failed_within(
-        journal, vm, 2 * DAILY_S
-    )
+
+    had_agent = hangs.read_history(journal, vm).has_agent
+    return had_agent and not missing_packages.has_failed_within(journal, vm, 2 * DAILY_S)
 
 
 class PackageInstaller:
@@ -75,39 +86,49 @@ class PackageInstaller:
         self._context = context
         self._ensure_mounted = ensure_mounted
         self._say = context.report.progress
-        self._missing: dict[str, tuple[Outcome, ...]] = {}
+        self._outcomes: dict[str, tuple[Outcome, ...]] = {}
+        """What `finish` reports for each VM that this run has tried, by system UUID."""
+
+    def _has_tried(self, vm: VmFacts) -> bool:
+        return vm.config.uuid in self._outcomes
 
     @contextmanager
     def installing(self, plan: NodePlan, vm: VmFacts, shell: Shell) -> Iterator[None]:
-        """Install the packages of a new OS, unless provisioning did, while the block works on k3s; wait for both."""
-        if not has_new_os(vm) or vm.config.uuid in self._missing:
+        """Install the packages of a new OS in the background while the block runs, unless this run has tried."""
+        if not has_new_os(vm) or self._has_tried(vm):
             yield
             return
+
         with ThreadPool(1) as pool:
             installed = pool.submit(self._install, plan.config, vm, shell)
             yield
             if not installed.done():
                 self._say("waiting for the package installation to finish")
+
         with suppress(Interrupted, AptLocked):
             installed.result()
 
     def finish(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
         """Install the packages unless this run already has. Return an outcome for any failure. Raises Interrupted."""
-        if vm.config.uuid not in self._missing:
-            try:
-                shell = self._ensure_mounted(plan.config, vm)
-                # The guest agent may have started since it was last queried.
-                if has_new_os(vm) or needs_packages(self._context, plan.config, vm, query_agent(self._context.pve, vm)):
-                    with suppress(AptLocked):
-                        self.install(plan, vm, shell)
-            except LeftAlone:
+        if self._has_tried(vm):
+            return self._outcomes[vm.config.uuid]
+
+        try:
+            shell = self._ensure_mounted(plan.config, vm)
+            # The guest agent may have started since it was last queried.
+            if has_new_os(vm) or needs_packages(self._context, plan.config, vm, query_agent(self._context.pve, vm)):
+                with suppress(AptLocked):
+                    self.install(plan, vm, shell)
+        except LeftAlone:
+            return ()
+        except Failed as error:
+            # This is asked first, because `skip` records a failure.
+            is_new_hang = isinstance(error, VmUnresponsive) and _may_have_just_hung(self._context, vm)
+            self.skip(plan, vm, error)
+            if is_new_hang:
                 return ()
-            except Failed as error:
-                is_new_hang = isinstance(error, VmUnresponsive) and _may_have_just_hung(self._context, vm)
-                self.skip(plan, vm, error)
-                if is_new_hang:
-                    return ()
-        return self._missing.get(vm.config.uuid, ())
+
+        return self._outcomes.get(vm.config.uuid, ())
 
     def install(self, plan: NodePlan, vm: VmFacts, shell: Shell) -> None:
         """Install the packages now. `finish` reports those that are missing.
@@ -119,7 +140,7 @@ class PackageInstaller:
 
     def install_tools(self, plan: NodePlan, vm: VmFacts, shell: Shell) -> None:
         """Install the packages if the VM lacks rsync or cron, unless this run has tried. Raises Failed."""
-        if vm.config.uuid not in self._missing and tools.list_missing(shell):
+        if not self._has_tried(vm) and tools.list_missing(shell):
             with suppress(AptLocked):
                 self.install(plan, vm, shell)
 
@@ -131,9 +152,11 @@ class PackageInstaller:
         self._record_failure(plan.config, vm, Problem(what, why, error.cure or "Run again."), {})
 
     def _install(self, node: NodeConfig, vm: VmFacts, shell: Shell) -> None:
+        """Install the packages and record the result. A failure is raised only if it is AptLocked."""
         agent = [AGENT_PACKAGE] if has_agent_enabled(vm) else []
         packages = deduplicate_packages([*STORAGE_PACKAGES, *agent, *node.packages])
         waiting = "waiting for another program to release the apt lock"
+
         try:
             or_none(lambda: cloud_init.keep_os_settings(shell))
             missing = install(shell, packages, self._context.clock, lambda _: self._say(waiting))
@@ -143,6 +166,7 @@ class PackageInstaller:
             if isinstance(error, AptLocked):
                 self._record_failure(node, vm, describe_missing(node, vm, missing), missing)
                 raise
+
         if agent and AGENT_PACKAGE not in missing:
             or_none(lambda: hangs.record_agent(self._context.journal, vm))
         if missing:
@@ -152,24 +176,28 @@ class PackageInstaller:
 
     def _record_success(self, node: NodeConfig, vm: VmFacts) -> None:
         self._context.result.withdraw(node.label, OutcomeKind.MISSING_PACKAGES)
-        self._missing[vm.config.uuid] = ()
+        self._outcomes[vm.config.uuid] = ()
         with suppress(Failed):
             missing_packages.record_success(self._context.journal, vm)
 
     def _record_failure(self, node: NodeConfig, vm: VmFacts, problem: Problem, missing: Mapping[str, str]) -> None:
-        """Keep the warning for `finish`. It fails a renewal, which would otherwise take the packages from every VM."""
+        """Record the failure in the journal, and keep its outcome for `finish`.
+
+        It is a warning, except in a renewal, which must stop before it takes the packages from every VM.
+        """
         context = self._context
         context.result.withdraw(node.label, OutcomeKind.MISSING_PACKAGES)
         warning = Outcome(node.label, Status.SKIPPED, *problem)._replace(kind=OutcomeKind.MISSING_PACKAGES)
         is_renewal = context.config.request.for_vm(node.number).is_renewal
         with suppress(Failed):
             missing_packages.record_failure(context.journal, vm, missing, is_renewal=is_renewal)
+
         if is_renewal:
-            self._missing[vm.config.uuid] = (_as_failed_renewal(node, warning),)
+            self._outcomes[vm.config.uuid] = (_as_failed_renewal(node, warning),)
         elif context.config.request.is_unattended and find_needed_missing(context.journal, node, vm):
-            self._missing[vm.config.uuid] = ()  # the health finding reports it, and only once
+            self._outcomes[vm.config.uuid] = ()  # the health finding reports it, and only once
         else:
-            self._missing[vm.config.uuid] = (warning,)
+            self._outcomes[vm.config.uuid] = (warning,)
 
 
 def _as_failed_renewal(node: NodeConfig, warning: Outcome) -> Outcome:
