@@ -1,4 +1,7 @@
-"""Tracks an unfinished `restore` in the journal, so that the command can resume and other runs change nothing."""
+"""Tracks an unfinished `restore` in the journal, so that the command can resume and other runs change nothing.
+
+A restore writes one RESTORING entry, then a STEP entry for each step on a VM, and a RESTORED entry at its end.
+"""
 
 from collections.abc import Mapping, Sequence
 from enum import Enum
@@ -12,7 +15,7 @@ STEP = "restore-step"
 START_S = 120
 """How long Proxmox may take to start a VM after RestoreStep.TAKEN was recorded."""
 ROUNDING_S = 5
-"""A boot time computed from the uptime is late by the time that reading the VM takes."""
+"""The tolerance for a boot time. It is computed from the uptime, so it is late by the time that reading takes."""
 RECENT_S = 1800
 """A server that the restore started may be reset for this long. After that, it may hold new data."""
 
@@ -69,6 +72,7 @@ class RestoreProgress(NamedTuple):
         return find_open(self.journal, RESTORING, RESTORED).get("backup") == self.backup
 
     def begin(self, file: str, options: Sequence[str] = ()) -> None:
+        """Record that the restore of this file has begun, with the options that are needed to resume it."""
         self.journal.note(RESTORING, file=file, backup=self.backup, options=list(options))
 
     def note(self, step: RestoreStep, name: str, config: VmConfig | None = None, **details: object) -> None:
@@ -88,22 +92,25 @@ class RestoreProgress(NamedTuple):
         if not vm.is_running:
             return None
         booted_at = self.journal.now - vm.status.uptime_s
-        changed = self._latest(RestoreStep.PREPARED, RestoreStep.LOADED, name=name, disks=_disks_id(vm.config))
+        this_vm = {"name": name, "disks": _disks_id(vm.config)}
+
+        changed = self._latest(RestoreStep.PREPARED, RestoreStep.LOADED, **this_vm)
         if changed and changed["at"] >= booted_at:
-            step = RestoreStep(changed["step"])
-            is_current = changed.get("backup") == self.backup
-            may_run_k3s = step is RestoreStep.LOADED and (is_current or self._is_recent(changed))
-            return VmRestoreState(step if is_current else RestoreStep.TAKEN, may_run_k3s)
-        last = self._latest(
-            RestoreStep.TAKEN, RestoreStep.PREPARED, RestoreStep.LOADED, name=name, disks=_disks_id(vm.config)
-        )
-        if last is None or last["step"] != RestoreStep.TAKEN.value:
-            return None
-        boot_deadline = last["at"] + (ROUNDING_S if last.get("is_running") else START_S)
-        if booted_at > boot_deadline:
-            return None
-        # an old VM starts its k3s when it boots
-        return VmRestoreState(RestoreStep.TAKEN, may_run_k3s=self._is_recent(last))
+            return self._state_after_change(changed)
+
+        last = self._latest(RestoreStep.TAKEN, RestoreStep.PREPARED, RestoreStep.LOADED, **this_vm)
+        if last and last["step"] == RestoreStep.TAKEN.value and _explains_boot(last, booted_at):
+            # An old VM starts its k3s when it boots.
+            return VmRestoreState(RestoreStep.TAKEN, may_run_k3s=self._is_recent(last))
+        return None
+
+    def _state_after_change(self, entry: JournalEntry) -> VmRestoreState:
+        """Return the state of a VM that was prepared or loaded. With another backup, that has to be done again."""
+        step = RestoreStep(entry["step"])
+        is_loaded = step is RestoreStep.LOADED
+        if entry.get("backup") == self.backup:
+            return VmRestoreState(step, may_run_k3s=is_loaded)
+        return VmRestoreState(RestoreStep.TAKEN, may_run_k3s=is_loaded and self._is_recent(entry))
 
     def _is_recent(self, entry: JournalEntry) -> bool:
         return bool(self.journal.now - entry["at"] < RECENT_S)
@@ -124,12 +131,22 @@ class RestoreProgress(NamedTuple):
         return None if roles is None else {name: Role(role) for name, role in roles.items()}
 
     def _latest(self, *steps: RestoreStep, **fields: str) -> JournalEntry | None:
-        def matches(entry: JournalEntry) -> bool:
-            has_step = entry.get("step") in [step.value for step in steps]
-            return entry["event"] == RESTORED or (has_step and all(entry.get(key) == fields[key] for key in fields))
+        """Return the newest entry for one of these steps that has these fields, unless a restore has ended since."""
+        step_names = [step.value for step in steps]
 
-        entry = self.journal.latest((STEP, RESTORED), matches)
+        def is_match_or_end(entry: JournalEntry) -> bool:
+            if entry["event"] == RESTORED:
+                return True
+            return entry.get("step") in step_names and all(entry.get(key) == value for key, value in fields.items())
+
+        entry = self.journal.latest((STEP, RESTORED), is_match_or_end)
         return entry if entry and entry["event"] == STEP else None
+
+
+def _explains_boot(taken: JournalEntry, booted_at: float) -> bool:
+    """Return whether the VM's present boot is the one that the restore found or caused, and not a later one."""
+    allowance_s = ROUNDING_S if taken.get("is_running") else START_S
+    return bool(booted_at <= taken["at"] + allowance_s)
 
 
 def _disks_id(config: VmConfig | None) -> str:
