@@ -332,7 +332,9 @@ def test_healthy_run_is_silent_and_backs_up_only_once_a_day(lab: Lab, cron: Cron
     run = cron()
 
     assert (first.exit_code, first.text, run.exit_code, run.text) == (0, "", 0, "")
-    assert [one.what for one in daily_backup if "backup-by-homelab" not in one.what] == []
+    others = [one.what for one in daily_backup if "backup-by-homelab" not in one.what]
+    trial_files = "/var/tmp/.homelab-write-check /var/lib/homelab/data/.homelab-write-check"
+    assert set(others) == {f"sudo -n env LC_ALL=C touch {trial_files}", f"sudo -n rm -f {trial_files}"}
     assert lab.writes == daily_backup
 
 
