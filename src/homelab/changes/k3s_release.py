@@ -29,9 +29,9 @@ class K3sRelease(Setting):
         return suggest_upgrade(self.context.config.k3s.version, plan.k3s) if self.context.is_dry_run else None
 
 
-def suggest_upgrade(wanted: str | None, k3s: K3sFacts) -> Problem | None:
+def suggest_upgrade(wanted: str | None, k3s_facts: K3sFacts) -> Problem | None:
     """Return a warning if K3S_VERSION is newer than the release of every server."""
-    running = [node.version for node in k3s.nodes if node.is_server]
+    running = [node.version for node in k3s_facts.nodes if node.is_server]
     if not (wanted and running and or_none(lambda: parse_version(wanted) > max(map(parse_version, running)))):
         return None
     return Problem(

@@ -59,8 +59,8 @@ class Network(VmSetting):
     def owns(self, change: Change) -> bool:
         return super().owns(change) and change.subject not in address.SUBJECTS
 
-    def compare(self, vm: NodePlan, current: VmConfig) -> Iterator[Change]:
-        block = vm.config
+    def compare(self, node_plan: NodePlan, current: VmConfig) -> Iterator[Change]:
+        block = node_plan.config
         if find_card_edits(block, current):  # if the bridges cannot be read, the check before the restart says so
-            block = or_none(lambda: resolve_vlans(self.context.pve, vm.config)) or block
+            block = or_none(lambda: resolve_vlans(self.context.pve, node_plan.config)) or block
         return compare(block, current)

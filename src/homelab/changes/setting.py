@@ -54,9 +54,9 @@ class Setting:
             outcomes += own
         return all(outcome.status is not Status.FAILED for outcome in outcomes)
 
-    def apply_to(self, vm: NodePlan, /) -> Sequence[Outcome]:
+    def apply_to(self, node_plan: NodePlan, /) -> Sequence[Outcome]:
         """Make the changes of one VM, and return its outcomes."""
-        raise NotImplementedError(f"{type(self).__name__} cannot apply {vm.changes}")
+        raise NotImplementedError(f"{type(self).__name__} cannot apply {node_plan.changes}")
 
     def identify_goal(self, plan: Plan, /) -> list[str]:
         """Return the wanted values, by which a resumed run recognizes the backup that was taken for them."""

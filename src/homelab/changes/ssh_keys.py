@@ -45,18 +45,22 @@ class SshKeys(Setting):
                     cure = "Start the VM first, then run again."
                     yield vm, change._replace(approval=Approval.OTHER_COMMAND, cure=cure)
 
-    def apply_to(self, vm: NodePlan) -> list[Outcome]:
+    def apply_to(self, node_plan: NodePlan) -> list[Outcome]:
         try:
-            with self.context.report.at_work(vm.label):
-                self._edit(vm)
+            with self.context.report.at_work(node_plan.label):
+                self._edit(node_plan)
         except Failed as error:
-            return [Outcome.failed(vm.label, error.problem)]
-        return [Outcome(vm.label, Status.CHANGED, f"updated {vm.config.vm_name}: {summarize(vm.changes)}")]
+            return [Outcome.failed(node_plan.label, error.problem)]
+        return [
+            Outcome(
+                node_plan.label, Status.CHANGED, f"updated {node_plan.config.vm_name}: {summarize(node_plan.changes)}"
+            )
+        ]
 
-    def _compare(self, vm: NodePlan) -> Iterator[Change]:
+    def _compare(self, node_plan: NodePlan) -> Iterator[Change]:
         config = self.context.config
         wanted = config.guest.public_keys.splitlines()
-        current = public_keys.list_in_vm(vm.facts.found.config)
+        current = public_keys.list_in_vm(node_plan.facts.found.config)
         of_schedules = list(filter(public_keys.is_of_schedule, [*wanted, *current]))
         for key in public_keys.select_missing(wanted, [*current, *of_schedules]):
             yield Change(KEY, SUBJECT, "", public_keys.describe(key), approval=Approval.ATTENDED, detail=key)
@@ -76,22 +80,22 @@ class SshKeys(Setting):
         keys = or_none(lambda: find_login_keys(config.guest.user, None, config.ssh.key_path))
         return keys.public if keys else frozenset()
 
-    def _edit(self, vm: NodePlan) -> None:
-        added = [str(change.detail) for change in vm.changes if change.new]
-        removed = [str(change.detail) for change in vm.changes if change.old]
-        shell = self.k3s.guests.connect(vm.config, vm.facts.found)
+    def _edit(self, node_plan: NodePlan) -> None:
+        added = [str(change.detail) for change in node_plan.changes if change.new]
+        removed = [str(change.detail) for change in node_plan.changes if change.old]
+        shell = self.k3s.guests.connect(node_plan.config, node_plan.facts.found)
         used = shell.find_used_key()
         for key in removed:
             is_in_use = public_keys.get_data(key) == used.base64 if used else "cert-authority" in key
             if is_in_use:
-                what = f"cannot remove the SSH key {public_keys.describe(key)} from {vm.config.vm_name}"
+                what = f"cannot remove the SSH key {public_keys.describe(key)} from {node_plan.config.vm_name}"
                 raise NodeFailed(what, "it is in use", OWN_KEY_CURE)
-        edit_keys(self.context.pve, vm.facts.found, shell, added=added, removed=removed)
+        edit_keys(self.context.pve, node_plan.facts.found, shell, added=added, removed=removed)
 
 
-def _is_comparable(vm: NodePlan) -> bool:
+def _is_comparable(node_plan: NodePlan) -> bool:
     """Check that the VM is in service, and has got its keys from homelab."""
-    found = vm.facts.vm
-    if found is None or vm.action in (Action.NOTHING, Action.UNDO) or is_first_attempt(vm.facts):
+    found = node_plan.facts.vm
+    if found is None or node_plan.action in (Action.NOTHING, Action.UNDO) or is_first_attempt(node_plan.facts):
         return False
-    return found.is_ours and not vm.facts.is_adopted and get_cloud_init_user(found.config) != ""
+    return found.is_ours and not node_plan.facts.is_adopted and get_cloud_init_user(found.config) != ""

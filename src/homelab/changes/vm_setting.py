@@ -16,49 +16,51 @@ class VmSetting(Setting, ABC):
     """A setting that is compared with the configuration that a VM is running with."""
 
     @abstractmethod
-    def compare(self, vm: NodePlan, current: VmConfig, /) -> Iterable[Change]:
+    def compare(self, node_plan: NodePlan, current: VmConfig, /) -> Iterable[Change]:
         """Return how this configuration differs from the VM's block. Each change needs a `source`."""
 
-    def may_be_pending(self, vm: NodePlan, /) -> bool:
+    def may_be_pending(self, node_plan: NodePlan, /) -> bool:
         """Return True if a pending change in Proxmox may hide a difference, so that it is worth a request."""
-        return any(map(vm.config.is_edited, self.keys))
+        return any(map(node_plan.config.is_edited, self.keys))
 
     def find(self, plan: Plan) -> list[VmChange]:
         return [(vm, change) for vm in plan.nodes if self._is_comparable(vm) for change in self._find_for(vm)]
 
-    def _is_comparable(self, vm: NodePlan) -> bool:
-        if vm.facts.vm is None or vm.action is Action.NOTHING:
+    def _is_comparable(self, node_plan: NodePlan) -> bool:
+        if node_plan.facts.vm is None or node_plan.action is Action.NOTHING:
             return False
-        awaits_first_start = not vm.facts.vm.is_running and vm.facts.power.last_vm_start_time is None
-        if vm.facts.is_incomplete and (vm.makes_vm or awaits_first_start):  # both give it the values in .env
+        awaits_first_start = not node_plan.facts.vm.is_running and node_plan.facts.power.last_vm_start_time is None
+        if node_plan.facts.is_incomplete and (
+            node_plan.makes_vm or awaits_first_start
+        ):  # both give it the values in .env
             return False
-        return not self.context.config.find_blocker(Step.NEW_OS, vm.config.number)
+        return not self.context.config.find_blocker(Step.NEW_OS, node_plan.config.number)
 
-    def _find_for(self, vm: NodePlan) -> Iterator[Change]:
-        found = vm.facts.found
-        changes = self._list_relevant(vm, found.config)  # this configuration includes the pending changes
-        if found.is_running and not vm.gets_env_values and (changes or self.may_be_pending(vm)):
+    def _find_for(self, node_plan: NodePlan) -> Iterator[Change]:
+        found = node_plan.facts.found
+        changes = self._list_relevant(node_plan, found.config)  # this configuration includes the pending changes
+        if found.is_running and not node_plan.gets_env_values and (changes or self.may_be_pending(node_plan)):
             running = or_none(lambda: self.context.pve.vm_config(found.node, found.vmid, is_current=True))
             if running and running.values != found.config.values:
-                changes = self._list_relevant(vm, running)
+                changes = self._list_relevant(node_plan, running)
         for change in changes:
-            if vm.gets_env_values and change.impact > Impact.NONE:
+            if node_plan.gets_env_values and change.impact > Impact.NONE:
                 yield change._replace(impact=Impact.REBUILD, approval=Approval.INCLUDED, notes=())
-            elif change.is_applicable and not vm.ends_running:
+            elif change.is_applicable and not node_plan.ends_running:
                 yield change._replace(approval=Approval.OTHER_COMMAND, cure="Start the VM first, then run again.")
             else:
                 yield change
 
-    def _list_relevant(self, vm: NodePlan, current: VmConfig) -> list[Change]:
+    def _list_relevant(self, node_plan: NodePlan, current: VmConfig) -> list[Change]:
         """A VM that another tool created never had the values for new VMs, so only edits and its own keys count."""
         return [
             change
-            for change in self.compare(vm, current)
-            if vm.facts.found.is_ours
-            or vm.gets_env_values
-            or vm.config.is_edited(change.source)
+            for change in self.compare(node_plan, current)
+            if node_plan.facts.found.is_ours
+            or node_plan.gets_env_values
+            or node_plan.config.is_edited(change.source)
             or change.source in ("VM_CORES", "VM_MEMORY")
-            or change.key == vm.config.key("VM_OPTIONS")
+            or change.key == node_plan.config.key("VM_OPTIONS")
         ]
 
 

@@ -7,9 +7,9 @@ from homelab.state import vm_notes
 RESET_WHEN_REMOVED = ("NETWORK_IFACES", "CLOUD_IP_CONFIG", "VM_CPU_TYPE")
 
 
-def has_never_answered(vm: VmConfig) -> bool:
+def has_never_answered(vm_config: VmConfig) -> bool:
     """Return True if the VM's notes say that homelab created it and has never logged in, from any machine."""
-    record = vm_notes.read(vm)
+    record = vm_notes.read(vm_config)
     return record.is_key_unseen and not (record.rebuild or record.cluster or MEMBER_TAGS & record.tags)
 
 
@@ -18,7 +18,7 @@ def is_first_attempt(node: NodeFacts) -> bool:
     return node.vm is not None and (node.is_incomplete or has_never_answered(node.vm.config))
 
 
-def takes_corrections(node: NodePlan, k3s: K3sFacts, request: Request) -> bool:
+def takes_corrections(node: NodePlan, k3s_facts: K3sFacts, request: Request) -> bool:
     """Return True if this run may restart the VM with other settings, without a question, a drain or a rollback."""
     facts = node.facts
     if not is_first_attempt(facts) or node.action not in (Action.FINISH, Action.KEEP) or not node.ends_running:
@@ -28,7 +28,7 @@ def takes_corrections(node: NodePlan, k3s: K3sFacts, request: Request) -> bool:
     has_other_work = request.is_restore or request.for_vm(node.config.number).has_operation
     if is_left_alone or has_other_work or request.is_unattended:
         return False
-    may_be_ready = k3s.has_ready(vm) or (k3s.problem is not None and not has_never_answered(vm.config))
+    may_be_ready = k3s_facts.has_ready(vm) or (k3s_facts.problem is not None and not has_never_answered(vm.config))
     return not may_be_ready
 
 

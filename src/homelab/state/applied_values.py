@@ -15,23 +15,23 @@ DIRECTORY = "applied"
 K3S_FILE = "applied-k3s.json"
 
 
-def read(state_dir: Path, vm: VmConfig) -> StatedValues | None:
+def read(state_dir: Path, vm_config: VmConfig) -> StatedValues | None:
     """Return the VM's record, or None if it is missing or unreadable. Nothing counts as edited then."""
     try:
-        document = read_json(_path(state_dir, vm))
+        document = read_json(_path(state_dir, vm_config))
         return tuple((name, str(text)) for name, text in document["stated"].items())
     except UNREADABLE:
         return None
 
 
-def record(state_dir: Path, vm: VmConfig, values: StatedValues) -> None:
+def record(state_dir: Path, vm_config: VmConfig, values: StatedValues) -> None:
     """Replace the VM's record. A failure is only logged, because it must not fail a repair."""
-    if values == read(state_dir, vm):
+    if values == read(state_dir, vm_config):
         return
     try:
-        write_json(_path(state_dir, vm), {"vm": vm.name, "stated": dict(values)})
+        write_json(_path(state_dir, vm_config), {"vm": vm_config.name, "stated": dict(values)})
     except Failed as error:
-        logger.warning("cannot record the settings of VM %s: %s", vm.name, error)
+        logger.warning("cannot record the settings of VM %s: %s", vm_config.name, error)
 
 
 def read_k3s(state_dir: Path) -> dict[tuple[str, str], str]:
@@ -57,6 +57,6 @@ def record_k3s(state_dir: Path, digests: Mapping[tuple[str, str], str]) -> None:
         logger.warning("cannot record the k3s settings: %s", error)
 
 
-def _path(state_dir: Path, vm: VmConfig) -> Path:
-    identity = vm.uuid or vm.name
+def _path(state_dir: Path, vm_config: VmConfig) -> Path:
+    identity = vm_config.uuid or vm_config.name
     return state_dir / DIRECTORY / f"{short_hash(identity)}.json"

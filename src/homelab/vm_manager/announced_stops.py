@@ -31,8 +31,8 @@ def follow(plan: Plan, known: Mapping[str, AnnouncedStop]) -> dict[str, Announce
     return {node.config.vm_name: _follow(node, plan.k3s, known.get(node.config.vm_name)) for node in plan.all_facts}
 
 
-def _follow(node: NodeFacts, k3s: K3sFacts, earlier: AnnouncedStop | None) -> AnnouncedStop | None:
-    member = k3s.node(node.k3s_name)
+def _follow(node: NodeFacts, k3s_facts: K3sFacts, earlier: AnnouncedStop | None) -> AnnouncedStop | None:
+    member = k3s_facts.node(node.k3s_name)
     if node.stopped_at is not None:
         uuid = node.vm.config.uuid if node.vm else member.system_uuid if member else ""
         return earlier or AnnouncedStop(node.stopped_at, uuid)

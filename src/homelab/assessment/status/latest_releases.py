@@ -83,10 +83,12 @@ def _select_lookups(config: Config, clock: Clock) -> Mapping[str, Callable[[], o
     return lookups
 
 
-def _follows_channels(k3s: K3sConfig) -> bool:
+def _follows_channels(k3s_config: K3sConfig) -> bool:
     """Return True if k3s is enabled, its version is not pinned, and any mirror has its own channel list."""
-    is_mirrored = k3s.artifact_url is not None and urlsplit(k3s.channel_url).hostname == PUBLIC_CHANNEL_HOST
-    return k3s.is_join_wanted and k3s.version is None and not is_mirrored
+    is_mirrored = (
+        k3s_config.artifact_url is not None and urlsplit(k3s_config.channel_url).hostname == PUBLIC_CHANNEL_HOST
+    )
+    return k3s_config.is_join_wanted and k3s_config.version is None and not is_mirrored
 
 
 def _follows_publisher(image: ImageConfig) -> bool:

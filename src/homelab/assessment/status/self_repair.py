@@ -54,7 +54,7 @@ class SelfRepair(NamedTuple):
     schedule: Schedule = Schedule()
 
 
-def find_obstacle(node: NodeFacts, k3s: K3sFacts, config: Config) -> str:
+def find_obstacle(node: NodeFacts, k3s_facts: K3sFacts, config: Config) -> str:
     """Return what keeps the schedule from repairing this VM, or an empty string."""
     if node.vm is None:
         return ""
@@ -64,7 +64,7 @@ def find_obstacle(node: NodeFacts, k3s: K3sFacts, config: Config) -> str:
         return f"tagged {TAG_KEEP}"
     if node.vm.status.is_ha_managed:
         return "managed by HA"
-    reasons = list_reasons(Scene(node, k3s), config)
+    reasons = list_reasons(Scene(node, k3s_facts), config)
     holding = [reason for reason in reasons if ScheduledStep.START in HELD_STEPS[reason.sign]]
     return SIGN_WORDS.get(holding[0].sign, holding[0].why) if holding else ""
 

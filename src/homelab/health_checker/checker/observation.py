@@ -120,12 +120,12 @@ class VMHealthChecker:
         return PowerReader(self._context).read_history(vm)
 
     @deprecated
-    def reasons_against_deleting(self, vm: VmFacts, expected_name: str, k3s: K3sFacts) -> tuple[Guard, ...]:
-        return self._assessor.reasons_against_deleting(vm, expected_name, k3s)
+    def reasons_against_deleting(self, vm: VmFacts, expected_name: str, k3s_facts: K3sFacts) -> tuple[Guard, ...]:
+        return self._assessor.reasons_against_deleting(vm, expected_name, k3s_facts)
 
     @deprecated
-    def reasons_against_rebuilding(self, vm: VmFacts, node: NodeConfig, k3s: K3sFacts) -> tuple[Guard, ...]:
-        return self._assessor.reasons_against_rebuilding(vm, node, k3s)
+    def reasons_against_rebuilding(self, vm: VmFacts, node: NodeConfig, k3s_facts: K3sFacts) -> tuple[Guard, ...]:
+        return self._assessor.reasons_against_rebuilding(vm, node, k3s_facts)
 
 
 def _explains_outage(node: NodeFacts) -> bool:

@@ -193,8 +193,14 @@ def _member_from_json(document: Mapping[str, Any]) -> SavedNode:
     )
 
 
-def _vm_to_json(vm: SavedVm) -> dict[str, object]:
-    return {"number": vm.number, "node": vm.node, "vmid": vm.vmid, "values": dict(vm.values), "pool": vm.pool}
+def _vm_to_json(saved: SavedVm) -> dict[str, object]:
+    return {
+        "number": saved.number,
+        "node": saved.node,
+        "vmid": saved.vmid,
+        "values": dict(saved.values),
+        "pool": saved.pool,
+    }
 
 
 def _vm_from_json(document: Mapping[str, Any]) -> SavedVm:

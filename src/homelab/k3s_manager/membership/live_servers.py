@@ -90,10 +90,12 @@ def _connections_to(servers: ServerPool, server: KnownServer, errors: dict[str, 
             yield K3sServer(shell, address)
 
 
-def _server_down_error(vm: VmRow) -> NodeFailed:
+def _server_down_error(row: VmRow) -> NodeFailed:
     """Return the error for a server VM that does not answer. It may only be powered off, as after a power cut."""
-    cure = run_hint(f"If the VM is off, start it and run this command again. On {vm.node}, run:", f"qm start {vm.vmid}")
-    return NodeFailed(f"VM {vm.name} (vmid={vm.vmid}) is a server of the cluster and is not responding", "", cure)
+    cure = run_hint(
+        f"If the VM is off, start it and run this command again. On {row.node}, run:", f"qm start {row.vmid}"
+    )
+    return NodeFailed(f"VM {row.name} (vmid={row.vmid}) is a server of the cluster and is not responding", "", cure)
 
 
 def _query_member_vms(servers: ServerPool, listed: KnownCluster | None, result: LiveServers) -> None:

@@ -11,12 +11,12 @@ from homelab.state.journal import was_recreated
 from homelab.state.trust_store import GuestKeyStore
 
 
-def find_name_conflict(context: Context, plan: NodePlan, k3s: K3sFacts) -> Problem | None:
+def find_name_conflict(context: Context, plan: NodePlan, k3s_facts: K3sFacts) -> Problem | None:
     """Return why a new VM could not join under its name, or None if it could.
 
     The plan already handles a Ready Node with that name. The Node of a VM that was just deleted soon stops being Ready.
     """
-    node = k3s.node(plan.config.vm_name)
+    node = k3s_facts.node(plan.config.vm_name)
     old = plan.facts.vm
     replacing = plan.facts.past.replacing
     if node is None or node.is_ready or plan.facts.is_unread:

@@ -8,11 +8,11 @@ from homelab.model.settings import NodeConfig
 from homelab.report.text import count_of
 
 
-def list_final_states(vms: Sequence[NodeConfig], k3s: K3sFacts) -> list[Outcome]:
+def list_final_states(vms: Sequence[NodeConfig], k3s_facts: K3sFacts) -> list[Outcome]:
     """Return the rows for Conclusion.vms: the role, version and address of each VM that is a Ready k3s node."""
     states = []
     for vm in vms:
-        node = k3s.node(vm.vm_name)
+        node = k3s_facts.node(vm.vm_name)
         if node and node.is_ready:
             details = ", ".join(filter(None, (role_of(node).value, f"k3s {node.version}", node.ip_address)))
             state = "waiting for a CNI" if node.awaits_cni else "Ready"
@@ -20,9 +20,9 @@ def list_final_states(vms: Sequence[NodeConfig], k3s: K3sFacts) -> list[Outcome]
     return states
 
 
-def describe_cluster(k3s: K3sFacts) -> str:
+def describe_cluster(k3s_facts: K3sFacts) -> str:
     """Return Conclusion.detail, such as `3 servers, 1 agent, k3s v1.33.5+k3s1`, or "" if no k3s node is known."""
-    roles = [role_of(node).value for node in k3s.nodes]
+    roles = [role_of(node).value for node in k3s_facts.nodes]
     counts = [count_of(roles.count(role), role) for role in ("server", "agent") if role in roles]
-    versions = " and ".join(sorted({node.version for node in k3s.nodes}))
+    versions = " and ".join(sorted({node.version for node in k3s_facts.nodes}))
     return ", ".join((*counts, f"k3s {versions}")) if counts else ""

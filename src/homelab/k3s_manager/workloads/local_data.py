@@ -312,7 +312,7 @@ DELETION = DataSurvival()
 def read_deletion_risks(
     servers: ServerPool,
     vm: VmFacts,
-    k3s: K3sFacts,
+    k3s_facts: K3sFacts,
     survival: DataSurvival = DELETION,
     inspect: PathInspector | None = None,
 ) -> DeletionRisks:
@@ -322,21 +322,21 @@ def read_deletion_risks(
     """
     name = vm.config.name.lower()
     uuid = vm.config.uuid
-    vm_nodes = [node for node in k3s.nodes if node.system_uuid == uuid]
+    vm_nodes = [node for node in k3s_facts.nodes if node.system_uuid == uuid]
     membership = membership_of(vm.config)
-    if not k3s.is_known or not (vm_nodes or membership.is_member):
+    if not k3s_facts.is_known or not (vm_nodes or membership.is_member):
         return DeletionRisks()
-    if servers.cluster and not membership.is_in(servers.cluster, k3s.nodes):
+    if servers.cluster and not membership.is_in(servers.cluster, k3s_facts.nodes):
         return DeletionRisks(other_cluster=membership.ca_hash or None)
     names = [node.name for node in vm_nodes]
-    if name not in names and not any(node.name == name and node.is_ready for node in k3s.nodes):
+    if name not in names and not any(node.name == name and node.is_ready for node in k3s_facts.nodes):
         names.append(name)  # its Node is gone, or was that of the VM from which this one was cloned
     is_server = TAG_SERVER in vm.config.tags or any(node.is_server for node in vm_nodes)
-    has_etcd = any(node.is_etcd for node in k3s.nodes)
-    risks = _read_data_risks(servers, names, k3s.nodes, survival, inspect)
+    has_etcd = any(node.is_etcd for node in k3s_facts.nodes)
+    risks = _read_data_risks(servers, names, k3s_facts.nodes, survival, inspect)
     if not (is_server and has_etcd):
         return risks
-    nodeless = or_none(lambda: members_without_node(servers.ask(K3sServer.etcd_members), k3s.nodes))
+    nodeless = or_none(lambda: members_without_node(servers.ask(K3sServer.etcd_members), k3s_facts.nodes))
     return risks._replace(nodeless_members=nodeless)
 
 

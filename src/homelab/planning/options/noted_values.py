@@ -17,33 +17,39 @@ HARMLESS_KEYS = re.compile(r"cores|memory|cpu|nameserver")
 USES_HOST = (*MAPPING_KINDS, "cicustom", "rng")
 
 
-def keep_harmless(noted: Mapping[str, str], vm: VmConfig, declared: Container[str]) -> dict[str, str]:
+def keep_harmless(noted: Mapping[str, str], vm_config: VmConfig, declared: Container[str]) -> dict[str, str]:
     """Return the values that are safe to write, whoever noted them. `declared` has the names in VM_OPTIONS."""
-    return {name: text for name, text in noted.items() if _is_harmless(name, text, vm, is_declared=name in declared)}
+    return {
+        name: text for name, text in noted.items() if _is_harmless(name, text, vm_config, is_declared=name in declared)
+    }
 
 
-def _is_harmless(name: str, text: str, vm: VmConfig, *, is_declared: bool) -> bool:
+def _is_harmless(name: str, text: str, vm_config: VmConfig, *, is_declared: bool) -> bool:
     if name not in SCHEMAS:
         return HARMLESS_KEYS.fullmatch(name) is not None
     if DRIVE_KEY.fullmatch(name):
-        return _is_own_drive(name, text, vm) if text else _may_detach(name, vm, is_declared=is_declared)
+        return _is_own_drive(name, text, vm_config) if text else _may_detach(name, vm_config, is_declared=is_declared)
     if not text:
         return is_declared or SCHEMAS[name].area != ""
-    return family_of(name) not in USES_HOST and not needs_root({name: text}, vm)
+    return family_of(name) not in USES_HOST and not needs_root({name: text}, vm_config)
 
 
-def _is_own_drive(slot: str, text: str, vm: VmConfig) -> bool:
+def _is_own_drive(slot: str, text: str, vm_config: VmConfig) -> bool:
     noted = VmConfig({slot: text})
     properties = parse_value(slot, text)
-    if "import-from" in properties or properties.get("file") != noted.volume(slot) or needs_root(noted.values, vm):
+    if (
+        "import-from" in properties
+        or properties.get("file") != noted.volume(slot)
+        or needs_root(noted.values, vm_config)
+    ):
         return False
-    if slot in vm.values:
-        return noted.volume(slot) == vm.volume(slot)
+    if slot in vm_config.values:
+        return noted.volume(slot) == vm_config.volume(slot)
     return CLOUD_INIT_VOLUME.fullmatch(noted.volume(slot)) is not None  # a rollback allocates a new one
 
 
-def _may_detach(slot: str, vm: VmConfig, *, is_declared: bool) -> bool:
-    drive = vm.drive(slot)
-    if drive is None or drive == find_cloud_init_drive(vm):
+def _may_detach(slot: str, vm_config: VmConfig, *, is_declared: bool) -> bool:
+    drive = vm_config.drive(slot)
+    if drive is None or drive == find_cloud_init_drive(vm_config):
         return True
-    return is_declared and drive not in (vm.system_drive, find_data_drive(vm))
+    return is_declared and drive not in (vm_config.system_drive, find_data_drive(vm_config))

@@ -37,7 +37,7 @@ def parse_release(name: str) -> str:
     return f"Ubuntu {version}" if version else ""
 
 
-def find_release_change(node: NodeFacts, k3s: K3sFacts, image: ImageConfig) -> ReleaseChange | None:
+def find_release_change(node: NodeFacts, k3s_facts: K3sFacts, image: ImageConfig) -> ReleaseChange | None:
     """Return how the OS that homelab has installed in the VM differs from ISO_URL. None if it is the same or unknown.
 
     The k3s node knows best, because the owner may have upgraded the OS from inside. It cannot tell custom images apart.
@@ -45,7 +45,7 @@ def find_release_change(node: NodeFacts, k3s: K3sFacts, image: ImageConfig) -> R
     if node.vm is None or not node.vm.is_ours or node.is_adopted or not image.source_name:
         return None
     wanted = parse_release(image.source_name)
-    member = k3s.node_of(node.vm)
+    member = k3s_facts.node_of(node.vm)
     reported = parse_release(member.os_name) if member and wanted else ""
     recorded = node.past.image.name if node.past.image else ""
     is_custom = bool(recorded) and not parse_release(recorded)

@@ -160,16 +160,16 @@ def with_customizations(step: RenewalStep, description: str) -> RenewalStep:
     return step._replace(work=RenewalKind.UPDATES, why=f"a rebuild would not keep {description}", cure=cure)
 
 
-def sort_steps(steps: Sequence[RenewalStep], k3s: K3sFacts) -> list[RenewalStep]:
+def sort_steps(steps: Sequence[RenewalStep], k3s_facts: K3sFacts) -> list[RenewalStep]:
     """Sort the steps: resumed rebuilds first, then agents before servers, and the oldest OS first in each group.
 
     The server that this machine talks to comes last.
     """
-    answering_node = k3s.answering_node
+    answering_node = k3s_facts.answering_node
 
     def sort_key(step: RenewalStep) -> tuple[bool, bool, bool, float]:
         vm = step.node.facts.vm
-        k3s_node = k3s.node_of(vm) if vm else None
+        k3s_node = k3s_facts.node_of(vm) if vm else None
         is_server = bool(k3s_node and k3s_node.is_server)
         is_answering = k3s_node is not None and k3s_node == answering_node
         return not step.is_begun, is_server, is_answering, os_timestamp(step.node) or 0.0

@@ -179,9 +179,9 @@ def _find_stopped_k3s(scene: Scene) -> Iterator[Reason]:
             yield Reason(Sign.K3S_STOPPED, why, cure)
 
 
-def is_cordoned_by_others(node: NodeFacts, k3s: K3sFacts, token: ApiToken | None) -> bool:
+def is_cordoned_by_others(node: NodeFacts, k3s_facts: K3sFacts, token: ApiToken | None) -> bool:
     """Return whether a user, or a program such as kured, has cordoned the VM's k3s node."""
-    is_unmarked = any(member.is_cordoned and not member.has_marked_cordon for member in k3s.nodes_of(node.found))
+    is_unmarked = any(member.is_cordoned and not member.has_marked_cordon for member in k3s_facts.nodes_of(node.found))
     return is_unmarked and not _has_own_cordon(node, token)
 
 

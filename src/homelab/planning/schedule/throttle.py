@@ -74,9 +74,9 @@ def delay_new_os(node: NodePlan, lasted_s: float) -> NodePlan:
     )
 
 
-def is_repair(node: NodePlan, k3s: K3sFacts) -> bool:
+def is_repair(node: NodePlan, k3s_facts: K3sFacts) -> bool:
     """Return whether the pass changes the VM or its k3s. It only watches a hung VM, which every run has to do."""
-    is_joining = node.facts.verdict is Verdict.JOINING and node.ends_running and k3s.is_known
+    is_joining = node.facts.verdict is Verdict.JOINING and node.ends_running and k3s_facts.is_known
     return node.is_write or (is_joining and not node.facts.is_hung)
 
 

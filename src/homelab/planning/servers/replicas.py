@@ -16,12 +16,12 @@ from homelab.state.records.server_hosts import LastHost
 MOVED_WITH_ERRORS = "migration problems"
 
 
-def find_former_host(vm: VmFacts, last: LastHost | None, k3s: K3sFacts, hosts: Iterable[str]) -> str:
+def find_former_host(vm: VmFacts, last: LastHost | None, k3s_facts: K3sFacts, hosts: Iterable[str]) -> str:
     """Return the host on which runs last saw the VM, or "" if that is unknown or its present host.
 
     `last` is what this machine remembers. The zone label of the VM's Node also shows what other machines have seen.
     """
-    member = k3s.node_of(vm)
+    member = k3s_facts.node_of(vm)
     zone = member.labels.get(ZONE_LABEL, "") if member else ""
     if zone == vm.node:
         return ""
@@ -30,13 +30,13 @@ def find_former_host(vm: VmFacts, last: LastHost | None, k3s: K3sFacts, hosts: I
     return last.host if last.host != vm.node and last.generation == vm.config.generation else ""
 
 
-def could_be_replica(vm: VmFacts, k3s: K3sFacts, storages: Iterable[StorageUsage]) -> bool:
+def could_be_replica(vm: VmFacts, k3s_facts: K3sFacts, storages: Iterable[StorageUsage]) -> bool:
     """Return whether the VM is one of several servers, with its etcd data on a local disk and without a mark."""
     drive = find_data_drive(vm.config)
     if drive is None or not is_in_use(vm.config) or is_restored(vm.config) or is_migrating(vm):
         return False
     is_local = not any(storage.is_shared for storage in storages if storage.name == drive.storage)
-    return is_local and k3s.knows_as_server(vm) and k3s.is_shared_by(vm)
+    return is_local and k3s_facts.knows_as_server(vm) and k3s_facts.is_shared_by(vm)
 
 
 def is_migrating(vm: VmFacts) -> bool:

@@ -70,18 +70,18 @@ def is_restored(node: NodeFacts) -> bool:
     return bool(node.vm and node.past.data_disk and is_from_backup(node.vm.config, node.past.data_disk, None))
 
 
-def list_servers(nodes: Sequence[NodeFacts], k3s: K3sFacts, remembered: Iterable[KnownServer]) -> list[Server]:
+def list_servers(nodes: Sequence[NodeFacts], k3s_facts: K3sFacts, remembered: Iterable[KnownServer]) -> list[Server]:
     """Return the members of etcd. Tags and earlier runs count too, unless an unrestored member has listed them."""
     by_name = {node.config.vm_name: node for node in nodes}
-    names = {member.name for member in k3s.nodes if member.is_etcd}
-    if not k3s.is_known:
+    names = {member.name for member in k3s_facts.nodes if member.is_etcd}
+    if not k3s_facts.is_known:
         removed = {
             name for name, node in by_name.items() if node.verdict is Verdict.ABSENT and not node.config.is_enabled
         }
         names = {server.name for server in remembered} - removed
-    if not k3s.is_known or (names and all(name in by_name and is_restored(by_name[name]) for name in names)):
+    if not k3s_facts.is_known or (names and all(name in by_name and is_restored(by_name[name]) for name in names)):
         names |= {name for name, node in by_name.items() if _is_tagged_server(node)}
-    return [_describe_server(name, by_name.get(name), k3s) for name in sorted(names)]
+    return [_describe_server(name, by_name.get(name), k3s_facts) for name in sorted(names)]
 
 
 def _is_tagged_server(node: NodeFacts) -> bool:
@@ -89,15 +89,15 @@ def _is_tagged_server(node: NodeFacts) -> bool:
     return is_settled and node.vm is not None and TAG_SERVER in node.vm.config.tags
 
 
-def _describe_server(name: str, node: NodeFacts | None, k3s: K3sFacts) -> Server:
-    member = k3s.node(name)
+def _describe_server(name: str, node: NodeFacts | None, k3s_facts: K3sFacts) -> Server:
+    member = k3s_facts.node(name)
     is_ready = member is not None and member.is_ready
     if node is None or node.vm is None:
         missing = State.DELETED if node and node.verdict is Verdict.ABSENT else State.UNREACHABLE
         return Server(name, State.WORKING if is_ready else missing)
     if not node.vm.is_running:
         state = State.OFF
-    elif is_ready or not k3s.is_known:
+    elif is_ready or not k3s_facts.is_known:
         state = State.WORKING
     else:
         state = State.NOT_READY if member else State.EXCLUDED

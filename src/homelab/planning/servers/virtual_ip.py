@@ -74,10 +74,10 @@ class Member(NamedTuple):
         return is_current and self.is_recorded(address) and self.has_certificate(address)
 
 
-def describe_member(facts: NodeFacts, record: VirtualIp | None, k3s: K3sFacts) -> Member:
+def describe_member(facts: NodeFacts, record: VirtualIp | None, k3s_facts: K3sFacts) -> Member:
     """Match a VM with its Node by system UUID, or by name if the VM could not be examined."""
-    node = k3s.node(facts.k3s_name)
-    return Member(facts, node if facts.vm is None or node == k3s.node_of(facts.vm) else None, record)
+    node = k3s_facts.node(facts.k3s_name)
+    return Member(facts, node if facts.vm is None or node == k3s_facts.node_of(facts.vm) else None, record)
 
 
 class VirtualIpPlan(NamedTuple):

@@ -19,29 +19,29 @@ BRIDGE_PROPERTIES = ("tag", "trunks", "mtu")
 
 
 def choose_values(
-    block: NodeConfig, vm: VmConfig, applied: StatedValues | None, is_storage_usable: Callable[[str], bool]
+    block: NodeConfig, vm_config: VmConfig, applied: StatedValues | None, is_storage_usable: Callable[[str], bool]
 ) -> NodeConfig:
     """Return the block with the VM's own values in place of the defaults.
 
     `applied` is what `.env` stated when it was last applied to the VM, or None if there is no such record.
     """
     block = block._replace(applied=applied)
-    storage = get_os_storage(vm)
+    storage = get_os_storage(vm_config)
     keeps_storage = storage not in ("", block.disk_storage) and not _is_due(block, "STORAGE")
     return block._replace(
-        kept_cores=None if block.cores or _is_due(block, "CPU_RATIO") else vm.cores,
-        kept_memory_mib=None if block.memory_mib or _is_due(block, "MEMORY_RATIO") else vm.memory_bytes // MIB,
-        cpu_type=_resolve_cpu(block, vm.values.get("cpu") or PROXMOX_CPU_TYPE),
-        nameserver=block.nameserver or vm.values.get("nameserver"),
-        ip_config=_resolve_ip_config(block, vm.values.get("ipconfig0", "")),
-        bridges=_resolve_bridges(block, vm),
+        kept_cores=None if block.cores or _is_due(block, "CPU_RATIO") else vm_config.cores,
+        kept_memory_mib=None if block.memory_mib or _is_due(block, "MEMORY_RATIO") else vm_config.memory_bytes // MIB,
+        cpu_type=_resolve_cpu(block, vm_config.values.get("cpu") or PROXMOX_CPU_TYPE),
+        nameserver=block.nameserver or vm_config.values.get("nameserver"),
+        ip_config=_resolve_ip_config(block, vm_config.values.get("ipconfig0", "")),
+        bridges=_resolve_bridges(block, vm_config),
         disk_storage=storage if keeps_storage and is_storage_usable(storage) else block.disk_storage,
-        disk_bytes=block.disk_bytes if block.states("VM_DISK_SIZE") else _measure_disks(vm) or block.disk_bytes,
+        disk_bytes=block.disk_bytes if block.states("VM_DISK_SIZE") else _measure_disks(vm_config) or block.disk_bytes,
     )
 
 
 def keep_own_values(
-    wanted: NodeConfig, vm: VmConfig, role: Role | None, is_storage_usable: Callable[[str], bool]
+    wanted: NodeConfig, vm_config: VmConfig, role: Role | None, is_storage_usable: Callable[[str], bool]
 ) -> NodeConfig:
     """Return a block with which a rebuild changes only the OS, as if `.env` stated nothing about the VM itself.
 
@@ -49,7 +49,7 @@ def keep_own_values(
     """
     wanted = wanted._replace(keeps_values=True)
     unstated = wanted._replace(stated=(), cores=None, memory_mib=None, nameserver=None, options=())
-    own = choose_values(unstated, vm, wanted.applied, is_storage_usable)
+    own = choose_values(unstated, vm_config, wanted.applied, is_storage_usable)
     return own._replace(
         role=wanted.role if role in (None, wanted.role) else Role.AUTO,
         # The measured size is rounded up, which must not enlarge a VM that `.env` has always kept small.
@@ -63,9 +63,9 @@ def _is_due(block: NodeConfig, name: str) -> bool:
     return block.is_edited(name) or (block.states(name) and block.applied is None and not block.is_migrated)
 
 
-def _resolve_bridges(block: NodeConfig, vm: VmConfig) -> tuple[str, ...]:
+def _resolve_bridges(block: NodeConfig, vm_config: VmConfig) -> tuple[str, ...]:
     """Return the networks of the first cards. After a migration, unedited bridges are those of the old host."""
-    bridge = parse_property_string(vm.values.get("net0", "")).get("bridge")
+    bridge = parse_property_string(vm_config.values.get("net0", "")).get("bridge")
     is_enforced = block.is_edited("NETWORK_IFACES") if block.is_migrated else block.states("NETWORK_IFACES")
     return (bridge,) if bridge and not is_enforced else block.bridges
 
@@ -91,10 +91,10 @@ def _resolve_ip_config(block: NodeConfig, current: str) -> str:
     return current if wanted == existing else format_properties(wanted)
 
 
-def _measure_disks(vm: VmConfig) -> int:
+def _measure_disks(vm_config: VmConfig) -> int:
     """Return the VM_DISK_SIZE that matches the VM's disks and leaves a new OS enough room, or 0 if it is unknown."""
-    data_bytes = get_size_bytes(find_data_drive(vm))
-    total_bytes = data_bytes + MAX_OS_DISK_BYTES if data_bytes else get_size_bytes(vm.system_drive)
+    data_bytes = get_size_bytes(find_data_drive(vm_config))
+    total_bytes = data_bytes + MAX_OS_DISK_BYTES if data_bytes else get_size_bytes(vm_config.system_drive)
     return max(total_bytes, 2 * MAX_OS_DISK_BYTES) if total_bytes else 0
 
 
@@ -109,35 +109,35 @@ def settle(block: NodeConfig, pending: Container[str]) -> StatedValues:
 # --- the Proxmox settings that differ from a resolved block -----------------------------------------------------------
 
 
-def find_edits(block: NodeConfig, vm: VmConfig, size: VmSize) -> dict[str, str]:
+def find_edits(block: NodeConfig, vm_config: VmConfig, size: VmSize) -> dict[str, str]:
     """Return all settings that differ."""
-    size_edits = find_size_edits(block, vm, size.cores, size.memory_mib)
-    return size_edits | find_cloud_init_edits(block, vm) | find_card_edits(block, vm)
+    size_edits = find_size_edits(block, vm_config, size.cores, size.memory_mib)
+    return size_edits | find_cloud_init_edits(block, vm_config) | find_card_edits(block, vm_config)
 
 
-def find_size_edits(block: NodeConfig, vm: VmConfig, cores: int, memory_mib: int) -> dict[str, str]:
+def find_size_edits(block: NodeConfig, vm_config: VmConfig, cores: int, memory_mib: int) -> dict[str, str]:
     """Return the settings that give the VM these cores and this memory, and the block's CPU type."""
     edits = {}
-    if cores != vm.cores:
+    if cores != vm_config.cores:
         edits["cores"] = str(cores)
-    if memory_mib * MIB != vm.memory_bytes:
+    if memory_mib * MIB != vm_config.memory_bytes:
         edits["memory"] = str(memory_mib)
-    if block.states("VM_CPU_TYPE") and get_cpu_type(block.cpu_type) != get_cpu_type(vm.values.get("cpu", "")):
+    if block.states("VM_CPU_TYPE") and get_cpu_type(block.cpu_type) != get_cpu_type(vm_config.values.get("cpu", "")):
         edits["cpu"] = block.cpu_type
     return edits
 
 
-def find_cloud_init_edits(block: NodeConfig, vm: VmConfig) -> dict[str, str]:
+def find_cloud_init_edits(block: NodeConfig, vm_config: VmConfig) -> dict[str, str]:
     """Return the settings that give the VM the block's addresses, gateways and DNS servers."""
     edits = {}
-    if parse_property_string(block.ip_config) != parse_property_string(vm.values.get("ipconfig0", "")):
+    if parse_property_string(block.ip_config) != parse_property_string(vm_config.values.get("ipconfig0", "")):
         edits["ipconfig0"] = block.ip_config
-    if block.nameserver and split_list(block.nameserver) != split_list(vm.values.get("nameserver", "")):
+    if block.nameserver and split_list(block.nameserver) != split_list(vm_config.values.get("nameserver", "")):
         edits["nameserver"] = block.nameserver
     return edits
 
 
-def find_card_edits(block: NodeConfig, vm: VmConfig) -> dict[str, str]:
+def find_card_edits(block: NodeConfig, vm_config: VmConfig) -> dict[str, str]:
     """Return the settings that put the VM's cards on the block's networks. Further cards stay.
 
     A card keeps its model and MAC address. It also keeps its VLAN on the same bridge, unless `.env` used to state it.
@@ -148,7 +148,7 @@ def find_card_edits(block: NodeConfig, vm: VmConfig) -> dict[str, str]:
     )
     edits = {}
     for position, network in enumerate(block.bridges):
-        text = vm.values.get(f"net{position}", "virtio")
+        text = vm_config.values.get(f"net{position}", "virtio")
         if network == name_network(text):
             continue
         current = parse_property_string(text)
@@ -172,9 +172,9 @@ def get_cpu_type(cpu: str) -> str:
     return properties.get("cputype") or properties.get("", PROXMOX_CPU_TYPE)
 
 
-def get_os_storage(vm: VmConfig) -> str:
+def get_os_storage(vm_config: VmConfig) -> str:
     """Return the storage of the OS disk, or an empty string if it is on none."""
-    drive = vm.system_drive
+    drive = vm_config.system_drive
     storage, is_volume, _ = (drive.volume if drive else "").partition(":")
     return storage if is_volume and not storage.startswith("/") else ""
 

@@ -45,8 +45,8 @@ def record(journal: Journal, event: str, outage: Outage) -> None:
     journal.note(event, **format_outage(outage))
 
 
-def find_open_outage(journal: Journal, vm: str) -> Outage | None:
-    return parse_outage(find_open(journal, OUTAGE, OUTAGE_REPAIRED, OUTAGE_ENDED, vm=vm))
+def find_open_outage(journal: Journal, vm_name: str) -> Outage | None:
+    return parse_outage(find_open(journal, OUTAGE, OUTAGE_REPAIRED, OUTAGE_ENDED, vm=vm_name))
 
 
 def find_last_repair(journal: Journal) -> Outage | None:

@@ -22,10 +22,10 @@ from homelab.runtime.invocation import command
 from homelab.vm_manager.removal import replacement_blocks
 
 
-def has_etcd_peers(vm: VmFacts, k3s: K3sFacts, inventory: VmInventory) -> bool:
+def has_etcd_peers(vm: VmFacts, k3s_facts: K3sFacts, inventory: VmInventory) -> bool:
     """Return whether the VM is one of several servers. The tags decide if k3s is down and nothing is remembered."""
-    if k3s.is_known or k3s.known_servers:
-        return k3s.is_shared_by(vm)
+    if k3s_facts.is_known or k3s_facts.known_servers:
+        return k3s_facts.is_shared_by(vm)
     return TAG_SERVER in vm.config.tags and sum(TAG_SERVER in row.tags for row in inventory.rows) > 1
 
 

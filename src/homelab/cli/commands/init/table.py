@@ -59,23 +59,30 @@ def _format_heading(proposer: Proposer, proposal: Proposal) -> str:
     return f"A new k3s cluster with {roles or vms}:"
 
 
-def _format_row(vm: ProposedVm) -> tuple[str, ...]:
-    storage = vm.config.disk_storage
-    kind = vm.node.disk_kinds.get(storage)
+def _format_row(proposed: ProposedVm) -> tuple[str, ...]:
+    storage = proposed.config.disk_storage
+    kind = proposed.node.disk_kinds.get(storage)
     disk = f"{storage}, {kind.value}" if kind else storage
-    cores = str(vm.size.cores) if vm.size else "?"
-    memory = format_bytes(vm.size.memory_mib * MIB) if vm.size else "?"
-    if existing := vm.node.existing_vm:
+    cores = str(proposed.size.cores) if proposed.size else "?"
+    memory = format_bytes(proposed.size.memory_mib * MIB) if proposed.size else "?"
+    if existing := proposed.node.existing_vm:
         cores = str(existing.cores)
         memory = format_bytes(existing.memory_bytes)
     else:
-        disk = f"{format_bytes(vm.config.disk_bytes)} on {disk}"
-    return vm.node.name, vm.role.value if vm.role else "", cores, memory, disk, _get_address(vm) or "DHCP"
+        disk = f"{format_bytes(proposed.config.disk_bytes)} on {disk}"
+    return (
+        proposed.node.name,
+        proposed.role.value if proposed.role else "",
+        cores,
+        memory,
+        disk,
+        _get_address(proposed) or "DHCP",
+    )
 
 
-def _get_address(vm: ProposedVm) -> str | None:
-    existing = vm.node.existing_vm
-    return static_address(existing.values.get("ipconfig0", "") if existing else vm.config.ip_config)
+def _get_address(proposed: ProposedVm) -> str | None:
+    existing = proposed.node.existing_vm
+    return static_address(existing.values.get("ipconfig0", "") if existing else proposed.config.ip_config)
 
 
 def _join_hosts(vms: Iterable[ProposedVm]) -> str:

@@ -35,18 +35,18 @@ def describe_vms(settings: Config, nodes: Mapping[int, DiscoveredNode], *, is_ne
     return [vm for vms in by_host.values() for vm in _size_together(vms, vms[0].node.memory)]
 
 
-def _size_alone(vm: ProposedVm) -> ProposedVm:
-    supply = vm.node.memory
-    if supply is None or vm.node.existing_vm:
-        return vm
+def _size_alone(proposed: ProposedVm) -> ProposedVm:
+    supply = proposed.node.memory
+    if supply is None or proposed.node.existing_vm:
+        return proposed
     try:
-        cores = compute_cores(vm.config, supply.host)
+        cores = compute_cores(proposed.config, supply.host)
         memory_mib = compute_memory_mib(
-            vm.config, supply.host, reserve_mib=supply.reserve_mib, promised_bytes=supply.committed_mib * MIB
+            proposed.config, supply.host, reserve_mib=supply.reserve_mib, promised_bytes=supply.committed_mib * MIB
         )
     except NodeFailed as error:
-        return vm._replace(problem=error.problem)
-    return vm._replace(size=VmSize(cores, memory_mib, vm.config.disk_bytes))
+        return proposed._replace(problem=error.problem)
+    return proposed._replace(size=VmSize(cores, memory_mib, proposed.config.disk_bytes))
 
 
 def _size_together(vms: Sequence[ProposedVm], supply: MemorySupply | None) -> Iterator[ProposedVm]:
