@@ -110,6 +110,7 @@ def _query_member_vms(servers: ServerPool, listed: KnownCluster | None, result: 
             if TAG_SERVER in config.tags:
                 result.unclear[row.name] = _server_down_error(row)
             continue
+
         guest = GuestAgentShell(pve, row.node, row.vmid)
         try:
             text = checked.query(guest, ["cat", CONFIG], accept=checked.missing_paths).stdout

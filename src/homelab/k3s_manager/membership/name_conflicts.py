@@ -44,6 +44,7 @@ def check_name(context: Context, facts: NodeFacts, node: K3sNode) -> None:
                 run_hint("To see which machine it is, run:", f"kubectl get node {name} -o wide"), rename_cure(vm)
             ),
         )
+
     _check_no_vm_has_uuid(context.pve, node, vm)
     if not _was_local_vm(context, uuid):
         rename = run_hint(f"Then rename the VM. On {vm.node}, run:", f"qm set {vm.vmid} --name NAME") if vm else ""
@@ -74,6 +75,7 @@ def _check_no_vm_has_uuid(pve: Proxmox, node: K3sNode, vm: VmFacts | None) -> No
             "the API token cannot see all VMs, so that machine may be a VM that still exists",
             "Give the API token the VM.Audit privilege on /vms.",
         )
+
     offline: OfflineVms = {}
     for row in pve.cluster_vms():
         if row.is_container or row.is_abandoned:
