@@ -1,7 +1,4 @@
-"""A disk that refuses writes while its node stays Ready. To try it with a real kernel and ext4, run:
-
-scripts/real-guests stories tests/e2e/repair/test_read_only_disk.py
-"""
+"""A disk that refuses writes while its node stays Ready."""
 
 from support.scenarios.on_real_linux import succeeds
 from support.scenarios.world import NAME, ONLY_PVE3
@@ -14,10 +11,7 @@ def test_daily_check_reports_a_read_only_data_disk_and_the_advised_restart_cures
 ):
     succeeds(homelab, **ONLY_PVE3)
     shared_clock.advance(1000)
-    if request.config.getoption("--real-guests"):
-        lab.shell(NAME, "mount -o remount,abort /var/lib/homelab/data")
-    else:
-        lab.fault("read-only-disk", machine=NAME)
+    lab.fault("read-only-disk", machine=NAME)
 
     homelab("--cron", "--every", "2", **ONLY_PVE3)
     shared_clock.advance(300)
