@@ -6,9 +6,7 @@ from support.scenarios.world import NAME, ONLY_PVE3
 FINDING = f"{NAME} cannot write to its data disk"
 
 
-def test_daily_check_reports_a_read_only_data_disk_and_the_advised_restart_cures_it(
-    lab, homelab, shared_clock, request
-):
+def test_daily_check_reports_a_read_only_data_disk_and_the_advised_restart_cures_it(lab, homelab, shared_clock):
     succeeds(homelab, **ONLY_PVE3)
     shared_clock.advance(1000)
     lab.fault("read-only-disk", machine=NAME)
