@@ -104,7 +104,12 @@ def find_script_wins(
 ) -> list[str]:
     """Return the paths in `saved` that get the script's version. Both mappings hold fingerprints.
 
-    `previous` is None for a VM from version 1.8.1 or earlier, which has no record of what its script wrote.
+    The script's version wins if no version is saved, or if the script has changed and the saved file is still what an
+    earlier script wrote. It never replaces a private file of a user or pod, the public key beside such a file, or the
+    cluster's identity.
+
+    `previous` is None for a VM from version 1.8.1 or earlier, which has no record of what its script wrote. There the
+    script's version replaces only the files of k3s.
     """
     differing = [path for path in saved if saved[path] != script[path]]
     personal = {path for path in differing if is_below(path, (*PERSONAL_DIRS, *pod_dirs))}
@@ -142,7 +147,10 @@ def is_below(path: str, directories: Iterable[str]) -> bool:
 
 
 class Files:
-    """The files of the OS at `root`, by the paths that they have in that OS. Links are never followed."""
+    """The files of the OS at `root`, by the paths that they have in that OS.
+
+    `status`, `walk`, `fingerprint` and `copy` treat a link as a file of its own. `read` and `names` follow it.
+    """
 
     def __init__(self, root: str = "") -> None:
         self.root = root
@@ -389,7 +397,10 @@ def read_unmerged_output(files: Files) -> ScriptOutput | None:
 
 
 def read_last_os(files: Files) -> str:
-    """Return the ID of the OS that last took over the data disk, or "" if none has."""
+    """Return the ID of the OS that last took over the data disk, or "" if none has.
+
+    The "+" that lock_out_last_os appends is not part of the ID.
+    """
     return files.read(DATA_ID).removesuffix("+")
 
 
@@ -482,7 +493,10 @@ def switch_to(files: Files, history: list[str]) -> None:
 
 
 def lock_out_last_os(files: Files) -> None:
-    """Change the ID on the data disk, so that after a rollback k3s waits until its files have been put back."""
+    """Append "+" to the ID on the data disk, so that after a rollback k3s waits until its files have been put back.
+
+    The file `final` has the same ID if that OS saved the user's data at its shutdown, and must keep matching.
+    """
     last_os = read_last_os(files)
     for path in (DATA_ID, f"{USER_DATA_DIR}/final"):
         if last_os and files.read(path) == last_os:
@@ -490,7 +504,10 @@ def lock_out_last_os(files: Files) -> None:
 
 
 def switch_files(files: Files, name: str, old: str, new: str) -> None:
-    """Replace the `old` version of each file of a merge by the `new` one, and keep it. Edited files stay."""
+    """Replace the `old` version of each file of a merge by the `new` one. Edited files stay.
+
+    The `old` version is copied to the merge's directory first, so that the switch can be reverted.
+    """
     record = read_last_merge(files, [name])
     installed = record["installed"] if record else {}
     unedited = [path for path, versions in installed.items() if files.fingerprint(path) == versions[old]]

@@ -26,9 +26,11 @@ class Inspection:
 
     @cached_property
     def cluster(self) -> K3sFacts:
-        """The last observation of k3s. A new K3sManager has none, which must not pass for an empty cluster."""
+        """The last observation of k3s, or a new one if there has been none."""
         facts = self.k3s.last_facts
-        return self.k3s.observe() if facts.is_known and not facts.nodes else facts
+        # A new K3sManager starts with facts that have no problem and no nodes, which would pass for an empty cluster.
+        is_unobserved = facts.is_known and not facts.nodes
+        return self.k3s.observe() if is_unobserved else facts
 
     @property
     def member(self) -> K3sNode | None:
@@ -65,6 +67,7 @@ class Inspection:
     def attached_systems(self) -> list[AttachedOs]:
         """The disks that could win the VM's next boot against its OS disk."""
         vm = self.step.vm
+        # A rebuild's values remove the OS disk, and find_attached_os finds nothing in a VM that has none.
         values = {key: value for key, value in self.step.values.items() if key not in vm.config.boot_drives}
         config = self.running_config if self.step.effect is Effect.REBOOT else with_edits(vm.config, values)
         return find_attached_os(self.context, self.k3s, self.block, vm._replace(config=config))

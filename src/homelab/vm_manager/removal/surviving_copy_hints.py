@@ -30,7 +30,10 @@ def has_etcd_peers(vm: VmFacts, k3s_facts: K3sFacts, inventory: VmInventory) -> 
 
 
 def list_card_changes(config: VmConfig, available: Collection[str], bridges: Sequence[str]) -> dict[str, str]:
-    """Return the new value of each card whose bridge is not `available`. It is empty if `bridges` has none for it."""
+    """Return the new value of each card whose bridge is not `available`.
+
+    The card netN gets `bridges[N]`. If there is no such bridge, its value is "", which deletes the card.
+    """
     changes = {}
     for key in sorted(config.macs):
         card = config.values[key]
@@ -148,8 +151,8 @@ class CopyRecovery:
 
     def _choose_storage(self, copy: VmCopy, block: NodeConfig | None, edits: dict[str, str]) -> str:
         """Return the storage that the block has after the edits, or "" to keep that of the backup."""
-        if model := self._find_host_block(copy):
-            return model.disk_storage
+        if host_block := self._find_host_block(copy):
+            return host_block.disk_storage
         if block is None:
             return ""
         return edits.get(block.key("IMG_STORAGE")) or edits.get(block.key("STORAGE")) or block.disk_storage
@@ -160,7 +163,8 @@ class CopyRecovery:
         file = f"/etc/pve/nodes/{vm.node}/qemu-server/{vm.vmid}.conf"
         changes = dict.fromkeys([*list_host_devices(vm.config.values), *copy.missing_disks], "")
 
-        # Each move shares a line with its sequel, because a run would create a missing VM, or start an unmarked one.
+        # `mv` and the command after it share a line, so that no run of homelab comes between them. That run would
+        # create the missing VM anew, or start a VM that is not yet marked as restored.
         if copy.kind is CopyKind.BACKUP:
             restore = ["qmrestore", copy.volume, str(vm.vmid), *(["--storage", storage] if storage else [])]
             yield f"mv {file} /root/{self._name}.conf && {shlex.join(restore)}"
@@ -174,8 +178,8 @@ class CopyRecovery:
                 yield f"pvesm alloc {drive.storage} {vm.vmid} vm-{vm.vmid}-cloudinit 4M"
 
         if available := sorted(bridge.name for bridge in or_none(lambda: self.context.pve.bridges(copy.host)) or ()):
-            model = self._find_host_block(copy)
-            bridges = [network.partition(".")[0] for network in model.bridges] if model else available[:1]
+            host_block = self._find_host_block(copy)
+            bridges = [network.partition(".")[0] for network in host_block.bridges] if host_block else available[:1]
             changes |= list_card_changes(vm.config, available, bridges)
         if changes:
             yield format_qm_set(vm.vmid, changes)

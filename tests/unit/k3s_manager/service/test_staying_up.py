@@ -48,3 +48,8 @@ def test_unit_that_cannot_be_read_has_not_stayed_up() -> None:
 )
 def test_node_is_back_a_full_minute_after_its_last_start(first: ServiceState, then: ServiceState, takes_s: int) -> None:
     assert wait(lambda now: first if now < 40 else then, "etcdserver: server stopped") == pytest.approx(takes_s, abs=5)
+
+
+def test_unit_that_becomes_unreadable_during_the_minute_has_not_stayed_up() -> None:
+    with pytest.raises(NotReady, match="not active"):
+        wait(lambda now: ServiceState("active", "a", 0) if now < 40 else None)
