@@ -112,7 +112,7 @@ class FirstNodeConnector:
                 if not self._accepts_new_key(shell):
                     raise
             except Unreachable as error:
-                if self.config.api.token or not self._should_retry_ssh(name, error):
+                if self.config.api.token or not self._should_retry_ssh(host, error):
                     return self._connect_by_token(host)
 
     def _connect_by_ssh(self, host: str, shell: Shell) -> FirstNode:
@@ -172,7 +172,8 @@ class FirstNodeConnector:
 
         Raise `error` if prompting is disabled, or Unreachable if the API does not respond either.
         """
-        endpoint = (host, self.config.api_port)
+        name, port = host_and_port(host)
+        endpoint = (name, port or self.config.api_port)
         probes = tcp_probe.TcpProber()
         probes.start([endpoint])
         probes.wait_until(probes.all_done)

@@ -78,6 +78,14 @@ def test_invalid_choice_is_asked_again_and_a_token_replaces_ssh():
     assert "Enter again or token" in printed(init)
 
 
+@pytest.mark.parametrize(("address", "port"), [(HOST, CONFIG.api_port), (f"{HOST}:443", 443)])
+def test_token_is_offered_after_a_failed_login_if_the_port_of_the_address_is_open(address, port):
+    connection.tcp_probe.TcpProber().is_open.side_effect = lambda endpoint: endpoint == (HOST, port)
+    init = connector(refusing(LoginRefused("SSH", "no key")), "token", SECRET)
+
+    assert init.first_node(address).host == address
+
+
 def test_api_failure_asks_for_the_address_again_instead_of_blaming_the_secret(api):
     api.call.side_effect = [Refused("GET /cluster/status", "proxy loop", status=500), STATUS]
     init = connector(refusing(LoginRefused("SSH", "no key")), "token", SECRET, "192.0.2.12", "token", SECRET)
