@@ -9,9 +9,9 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from pvelab.demo import phone
 from pvelab.demo.accidents import Refused, request
 from pvelab.demo.fast_clock import FastClock
+from pvelab.demo.phone import show_unread
 from pvelab.demo.stage import DIM, show
 
 ACTIONS = {
@@ -87,7 +87,7 @@ def wait(folder: Path, minutes: int, interval_minutes: int | None) -> None:
             if reason and reason != previous_reason:
                 show(f"{minute}: {reason}", DIM)
             previous_reason = reason
-            phone.show_unread(folder)
+            show_unread(folder)
 
     clock.sleep(end - clock.now())
     show(f"Minute {(clock.now() - began) / 60:.0f}: the wait is over.", DIM)

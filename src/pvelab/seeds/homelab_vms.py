@@ -31,6 +31,10 @@ if TYPE_CHECKING:
 
 MADE_BY_HOMELAB = "Made by homelab. Its settings come from .env; changes by hand are kept until the VM is replaced."
 """What every VM that homelab makes has in its notes."""
+CAUTION = (
+    "Keep the lines that begin like this one, because homelab needs these records. "
+    "A manual run rebuilds a stopped VM, unless the command homelab stop has turned it off."
+)
 CLAIMED_S = 1800
 """How long other runs leave a VM alone that one is making."""
 LARGEST_SYSTEM_BYTES = 16 * GIB
@@ -198,7 +202,7 @@ class HomelabVms:
 
 
 def _notes(*lines: str) -> str:
-    return "\n\n".join([MADE_BY_HOMELAB, *(f"homelab: {line}" for line in lines)])
+    return "\n\n".join([MADE_BY_HOMELAB, *(f"homelab: {line}" for line in (CAUTION, *lines))])
 
 
 def _stamp(at: float) -> str:

@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from homelab.main import main
-from pvelab.demo.__main__ import main as run_demo
 
 SOURCE = Path(__file__).parents[3] / "src"
 OFFERED = (
@@ -66,17 +65,6 @@ def test_list_shows_every_scenario_with_its_description(capfd):
     lines = capfd.readouterr().out.splitlines()
     assert [line.split()[0] for line in lines] == OFFERED.split()
     assert all(line.endswith(".") for line in lines)
-
-
-def test_list_fits_a_terminal(capfd, monkeypatch):
-    monkeypatch.setenv("COLUMNS", "80")
-    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-
-    assert run_demo(["--list"]) == 0
-
-    lines = capfd.readouterr().out.splitlines()
-    assert [line.split()[0] for line in lines if not line.startswith(" ")] == OFFERED.split()
-    assert max(map(len, lines)) <= 80
 
 
 def test_unknown_scenario_is_a_usage_error_that_names_the_others(capfd):

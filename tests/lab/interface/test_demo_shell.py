@@ -1,13 +1,16 @@
 """The clock of the demo's shell, and its `lab` command."""
 
+import sys
 from types import SimpleNamespace
 
 import pytest
 
 from homelab.context.prompts import KEYBOARD_POLLS_PER_S
 from pvelab.demo import fast_clock, lab_command
+from pvelab.demo.__main__ import main as run_demo
 from pvelab.demo.accidents import Accidents, Refused
 from pvelab.demo.fast_clock import TERMINAL_PAUSE_S, FastClock
+from pvelab.demo.scenarios import SCENARIOS
 from pvelab.lab import Lab
 from support.clock import SteppingClock
 
@@ -20,6 +23,17 @@ def pauses(monkeypatch):
     slept = []
     monkeypatch.setattr(fast_clock, "time", SimpleNamespace(time=lambda: 0.0, sleep=slept.append))
     return slept
+
+
+def test_list_of_scenarios_fits_a_terminal(capfd, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+
+    assert run_demo(["--list"]) == 0
+
+    lines = capfd.readouterr().out.splitlines()
+    assert [line.split()[0] for line in lines if not line.startswith(" ")] == list(SCENARIOS)
+    assert max(map(len, lines)) <= 80
 
 
 def test_ten_minutes_pass_in_seconds_for_every_clock_in_the_directory(tmp_path, pauses):
