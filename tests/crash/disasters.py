@@ -130,8 +130,8 @@ def recover(arena: Arena, disaster: Disaster, *, is_schedule_first: bool = True)
         return (
             wrong
             or _follow_hints(arena, home, alert)
+            or _check_schedule(home)  # its run accepts restored servers whose data is identical
             or _check_cluster(arena, disaster, newest)
-            or _check_schedule(home)
         )
 
 
