@@ -164,7 +164,7 @@ class CopyRecovery:
         changes = dict.fromkeys([*list_host_devices(vm.config.values), *copy.missing_disks], "")
 
         # `mv` and the command after it share a line, so that no run of homelab comes between them. That run would
-        # create the missing VM anew, or start a VM that is not yet marked as restored.
+        # recreate the missing VM, or start a VM that is not yet marked as restored.
         if copy.kind is CopyKind.BACKUP:
             restore = ["qmrestore", copy.volume, str(vm.vmid), *(["--storage", storage] if storage else [])]
             yield f"mv {file} /root/{self._name}.conf && {shlex.join(restore)}"
