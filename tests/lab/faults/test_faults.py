@@ -65,12 +65,16 @@ def test_vms_of_a_node_that_went_down_are_off_and_start_with_it(lab: Lab) -> Non
     assert (newest["type"], newest["user"], newest["status"]) == ("qmstart", "root@pam", "OK")
 
 
-def test_a_locked_vm_does_not_start_with_its_node(lab: Lab) -> None:
+@pytest.mark.parametrize(
+    ("lock", "status", "lock_afterwards"), [("snapshot", "stopped", "snapshot"), ("backup", "running", None)]
+)
+def test_a_locked_vm_starts_with_its_node_only_if_a_backup_left_the_lock(lab, lock, status, lock_afterwards):
     lab.reset("healthy")
-    lab.look(lambda world: world.vms[102].config.update(lock="backup"))
+    lab.look(lambda world: world.vms[102].config.update(lock=lock))
     lab.fault("node-down", node="pve3")
     lab.clear_faults()
-    assert lab.snapshot()["vms"][102]["status"] == "stopped"
+    vm = lab.snapshot()["vms"][102]
+    assert (vm["status"], vm["config"].get("lock")) == (status, lock_afterwards)
     assert lab.snapshot()["vms"][101]["status"] == "running"
 
 

@@ -246,12 +246,18 @@ def node_went_down(world: World, node: Node) -> None:
 
 
 def node_came_up(world: World, node: Node) -> None:
-    """After a node's boot, start each unlocked VM that has onboot, in a task owned by root."""
+    """After a node's boot, start each unlocked VM that has onboot, in a task owned by root.
+
+    A backup's lock is removed first, and any other lock stays. Source: `startall` in PVE/API2/Nodes.pm.
+    """
     node.is_up = True
     world.expected_votes = 0
     node.booted_at = world.clock.now()
-    for vm in world.vms.values():
-        if vm.node == node.hostname and vm.config.get("onboot") == "1" and not {"template", "lock"} & vm.config.keys():
+
+    for vm in [vm for vm in world.vms.values() if vm.node == node.hostname]:
+        if vm.config.get("lock") == "backup":
+            del vm.config["lock"]
+        if vm.config.get("onboot") == "1" and not {"template", "lock"} & vm.config.keys():
             try:
                 switch_on(world, node, vm, [])
             except ApiError:
