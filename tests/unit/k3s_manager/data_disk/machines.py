@@ -15,6 +15,7 @@ USUAL_ANSWERS = {
     "blkid": done(f"{DISK_UUID}\n"),
     "lsblk": done(),
     "sync -f": done(),
+    f"chmod 700 {DATA_MOUNT}": done(),
     "grep -rahF": done(exit_code=1),
     "du -sxB1": done("4096\t/directory\n"),
     "df -B1": done("1B-blocks Used\n1000000 0\n"),
