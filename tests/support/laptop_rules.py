@@ -23,6 +23,8 @@ WITHOUT_DRY_RUN = ("schedule", "kubeconfig", "trust", "ssh", "notify", "init")
 USAGE_ERROR = 2
 OTHER_RUN = "other-run cluster"
 """The lock of a killed command. The laptop knows more then, because it has the record of that work."""
+CLAIM = "another run is creating it"
+"""The same for the claim that a killed command has left in a VM's notes. Only its own machine knows that it is over."""
 STOP_THE_CLUSTER = {"unfinished rollback", "unfinished restore"}
 """The laptop names only such a cause, wherever the schedule runs. The other machine sees just its symptoms."""
 WITH_SCHEDULE_PATH = re.compile(r"\b(?:homelab|ssh|kubectl) .*/homelab-schedule-.*[^.\n]$", re.MULTILINE)
@@ -35,7 +37,8 @@ def read_problems(computer: Computer, command: str) -> set[str]:
     _, text = computer(f"{command} --json")
     report, _ = json.JSONDecoder().raw_decode(text, re.search(r"^\{", text, re.MULTILINE).start())
     problems = {f"{one['kind']} {one['subject']}" for one in report.get("health", ())}
-    problems |= {f"{one['kind']} {subject}" for one in report.get("causes", ()) for subject in one["subjects"]}
+    causes = (one for one in report.get("causes", ()) if CLAIM not in one["what"])
+    problems |= {f"{one['kind']} {subject}" for one in causes for subject in one["subjects"]}
     return problems if report.get("is_healthy") else {*problems, "not healthy"}
 
 

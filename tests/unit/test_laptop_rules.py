@@ -57,3 +57,19 @@ def test_problem_is_hidden_if_only_the_schedules_machine_reports_it():
     hidden = list_hidden_problems(reporting("disk-full"), reporting("disk-full", "left-alone"))
 
     assert hidden == ["status: left-alone vm1", "doctor: left-alone vm1"]
+
+
+@pytest.mark.parametrize(
+    ("why", "is_healthy_on_laptop", "hidden"),
+    [
+        ("another run is creating it: laptop-1f2e3d4c", False, []),
+        ("another run is creating it: laptop-1f2e3d4c", True, ["status: not healthy", "doctor: not healthy"]),
+        ("it is a template", False, ["status: vm-blocked vm1", "doctor: vm-blocked vm1"]),
+    ],
+)
+def test_laptop_need_not_report_its_own_claim_but_must_not_call_the_cluster_healthy(why, is_healthy_on_laptop, hidden):
+    cause = {"kind": "vm-blocked", "subjects": ["vm1"], "what": f"VM vm1 is left unchanged: {why}"}
+    laptop = json.dumps({"is_healthy": is_healthy_on_laptop})
+    scheduler = json.dumps({"is_healthy": False, "causes": [cause]})
+
+    assert list_hidden_problems(lambda _line: (1, laptop), lambda _line: (1, scheduler)) == hidden
