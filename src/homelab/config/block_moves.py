@@ -20,23 +20,34 @@ def plan_move(
 
     They use the storage and bridges of the target's own block if it has one, unless `replacements` has a new name for
     theirs. An empty value unsets a key.
+
+    A block inherits HOST_KEYS from the first block of its host, and a move can change which block that is. Blocks that
+    stay may therefore get edits too, which preserve their values.
     """
-    model = next((block for block in config.nodes if block.home == target.name), None)
-    first_values: dict[str, HostValues] = {}
+    target_block = next((block for block in config.nodes if block.home == target.name), None)
+    inherited_by_host: dict[str, HostValues] = {}
     edits = {}
     for block in config.nodes:
-        is_moved = block.number in numbers
-        node = target.name if is_moved else block.home
-        wanted = _read_host_values(config, block)
-        if is_moved:
+        host = block.home
+        if block.number in numbers:
+            host = target.name
             edits[block.key("VMID")] = ""  # the lost VM may still have it
-        if node != block.home:
-            edits[block.key("NODE")] = config.texts[model.key("NODE")] if model else target.name
-            wanted = _choose_host_values(config, block, model, target, replacements)
-        if node != block.home or node in first_values:
+
+        changes_host = host != block.home
+        if changes_host:
+            edits[block.key("NODE")] = config.texts[target_block.key("NODE")] if target_block else target.name
+            wanted = _choose_host_values(config, block, target_block, target, replacements)
+        else:
+            wanted = _read_host_values(config, block)
+
+        # The default name is derived from the host, and only a host's first block may use it.
+        is_first_on_host = host not in inherited_by_host
+        if changes_host or not is_first_on_host:
             edits[block.key("VM_NAME")] = block.vm_name
-        edits |= _state_values(config, block, wanted, first_values.get(node, {}))
-        first_values.setdefault(node, wanted)
+
+        edits |= _find_host_edits(config, block, wanted, inherited_by_host.get(host, {}))
+        if is_first_on_host:
+            inherited_by_host[host] = wanted
     return {key: text for key, text in edits.items() if text != config.texts.get(key, "")}
 
 
@@ -55,41 +66,63 @@ def _read_host_values(config: Config, block: NodeConfig) -> HostValues:
 
 
 def _choose_host_values(
-    config: Config, block: NodeConfig, model: NodeConfig | None, target: ProxmoxHost, replacements: Mapping[str, str]
+    config: Config,
+    block: NodeConfig,
+    target_block: NodeConfig | None,
+    target: ProxmoxHost,
+    replacements: Mapping[str, str],
 ) -> HostValues:
-    """Return the values of a moved block. `model` is the first block of its new node."""
-    values = _read_host_values(config, model or block)
-    if model is None:
+    """Return the values of a moved block. They are based on `target_block`, the first block of its new host, if any."""
+    template = target_block or block
+    values = _read_host_values(config, template)
+    if target_block is None:  # these still describe the old host
         values |= {"NODE_HOST": target.address, "PROXMOX_FINGERPRINT": "", "NODE_OFTEN_OFF": ""}
+
     if storage := replacements.get(block.disk_storage):
-        values["IMG_STORAGE" if values["IMG_STORAGE"] else "STORAGE"] = storage
-    local_networks = (model or block).bridges
-    networks = _choose_networks(block.bridges, local_networks, replacements)
-    if networks != block.bridges or networks != local_networks:
+        storage_key = "IMG_STORAGE" if values["IMG_STORAGE"] else "STORAGE"  # IMG_STORAGE_n overrides STORAGE_n
+        values[storage_key] = storage
+
+    networks = _choose_networks(block.bridges, template.bridges, replacements)
+    is_same_everywhere = networks == block.bridges == template.bridges
+    if not is_same_everywhere:
         values["NETWORK_IFACES"] = ",".join(networks)
     return values
 
 
-def _choose_networks(old: Sequence[str], local: Sequence[str], replacements: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the network of each card: the one that the new node's VM uses at that position, in the card's own VLAN."""
+def _choose_networks(old: Sequence[str], on_target: Sequence[str], replacements: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the network of each card of a moved VM, as BRIDGE or BRIDGE.VLAN. A card keeps its own VLAN.
+
+    A card gets the replacement for its bridge, or else the network at the same position in `on_target`, or else its
+    old one. The replacement NONE removes the card.
+    """
     networks: list[str] = []
-    for network, local_network in zip_longest(old, local[: len(old)], fillvalue=""):
-        bridge, _, vlan = network.partition(".")
-        chosen = replacements.get(bridge) or local_network or network
-        if chosen == NONE and not networks:  # the first card has the VM's address
-            chosen = local_network
+    for old_network, target_network in zip_longest(old, on_target[: len(old)], fillvalue=""):
+        bridge, _, vlan = old_network.partition(".")
+        chosen = replacements.get(bridge) or target_network or old_network
+        if chosen == NONE and not networks:  # the first card cannot be removed, because it has the VM's address
+            chosen = target_network
         if chosen != NONE:
             networks.append(f"{chosen.partition('.')[0]}.{vlan}" if vlan else chosen)
     return tuple(networks)
 
 
-def _state_values(config: Config, block: NodeConfig, wanted: HostValues, inherited: HostValues) -> dict[str, str]:
-    """Return the keys that the block must state to have the `wanted` values, given those that it would inherit."""
+def _find_host_edits(config: Config, block: NodeConfig, wanted: HostValues, inherited: HostValues) -> dict[str, str]:
+    """Return the keys to set, so that the block has the `wanted` values, given those that it would inherit."""
     defaults = {"NETWORK_IFACES": ",".join(block.bridges), "IMG_STORAGE": wanted["STORAGE"]}
+    storage_key = block.key("STORAGE")
     edits: dict[str, str] = {}
-    for name, text in wanted.items():
-        if name == "IMG_STORAGE" and edits.get(block.key("STORAGE"), config.texts.get(block.key("STORAGE"))):
-            inherited = {**inherited, name: ""}  # a block that states STORAGE_n does not inherit IMG_STORAGE_n
-        if text != (config.texts.get(block.key(name)) or inherited.get(name, "")):
-            edits[block.key(name)] = defaults.get(name, "") if inherited.get(name) and not text else text
+    for name, wanted_text in wanted.items():
+        inherited_text = inherited.get(name, "")
+        # A block that sets STORAGE_n does not inherit IMG_STORAGE_n. HOST_KEYS has STORAGE first, so its edit is known.
+        if name == "IMG_STORAGE" and edits.get(storage_key, config.texts.get(storage_key)):
+            inherited_text = ""
+
+        key = block.key(name)
+        text_without_edit = config.texts.get(key) or inherited_text
+        if wanted_text == text_without_edit:
+            continue
+        if inherited_text and not wanted_text:  # an unset key would inherit, so the default has to be written out
+            edits[key] = defaults.get(name, "")
+        else:
+            edits[key] = wanted_text
     return edits

@@ -13,23 +13,28 @@ def mark_down_nodes(
 ) -> K3sFacts:
     """Return the cluster with a Node marked not Ready if its VM or host is down. Raises Failed.
 
-    k3s takes a minute to notice that. `vms` have just been read. Other VMs are matched by name in the Proxmox VM list,
-    which is a few seconds old. A running VM may have a stopped copy, which does not count. With
-    `counts_unreached`, a host that only this machine cannot reach is taken to be down too.
+    k3s takes a minute to notice that. `vms` have just been read, and are matched by UUID. Other VMs are matched by name
+    in the Proxmox VM list, which is a few seconds old. With `counts_unreached`, a host that only this machine cannot
+    reach is taken to be down too.
     """
     down_hosts = {member.name for member in context.pve.members() if not member.is_online}
     if counts_unreached:
         down_hosts |= context.unreached.keys()
+
     fresh_vmids = {vm.vmid for vm in vms}
-    rows = [row for row in context.pve.cluster_vms() if not row.is_container and row.vmid not in fresh_vmids]
-    running = [vm.config for vm in vms if vm.is_running and vm.node not in down_hosts]
-    stopped = {vm.config.uuid for vm in vms}
-    stopped |= {row.name.lower() for row in rows if row.node in down_hosts or not row.is_running}
-    stopped.discard("")
-    for config in running:
-        stopped -= {config.uuid, config.name.lower()}
+    other_rows = [row for row in context.pve.cluster_vms() if not row.is_container and row.vmid not in fresh_vmids]
+    down_names = {row.name.lower() for row in other_rows if row.node in down_hosts or not row.is_running}
+    down_uuids = {vm.config.uuid for vm in vms if vm.node in down_hosts or not vm.is_running}
+
+    # A running VM may have a stopped copy with the same name or UUID, which does not count.
+    running = [vm for vm in vms if vm.is_running and vm.node not in down_hosts]
+    down_names -= {vm.config.name.lower() for vm in running}
+    down_uuids -= {vm.config.uuid for vm in running}
+    down_uuids.discard("")  # a VM without a UUID must not match a Node without one
+
     nodes = (
-        node._replace(is_ready=False) if {node.system_uuid, node.name} & stopped else node for node in cluster.nodes
+        node._replace(is_ready=False) if node.system_uuid in down_uuids or node.name in down_names else node
+        for node in cluster.nodes
     )
     return cluster._replace(nodes=tuple(nodes))
 

@@ -41,9 +41,13 @@ def read_history(journal: Journal, vm: VmFacts) -> HangHistory:
 
 
 def _has_agent(journal: Journal, vm: VmFacts) -> bool:
-    """The notes count too: a run on any machine that has set up the hourly job in this OS also installs the agent."""
+    """Return whether the journal or the VM's notes show that its present OS has a guest agent."""
+    if _find_agent_age_s(journal, vm) is not None:
+        return True
+
+    # A run on any machine that sets up the hourly job also installs the agent, unless installing packages fails.
     is_set_up = vm.is_ours and vm.config.has_agent_enabled and vm_notes.read(vm.config).has_hourly_job
-    return _find_agent_age_s(journal, vm) is not None or (is_set_up and not missing_packages.find(journal, vm).reasons)
+    return is_set_up and not missing_packages.find(journal, vm).reasons
 
 
 def is_agent_record_due(journal: Journal, vm: VmFacts) -> bool:
@@ -69,8 +73,11 @@ def record_freeze(journal: Journal, vm: VmFacts, *, is_frozen: bool) -> float:
 
 
 def _record_period(journal: Journal, vm: VmFacts, seen: str, ended: str, *, is_present: bool) -> None:
+    """Write the entry `seen` when a hang or freeze begins, and the entry `ended` when it is over."""
     age_s = _find_age_s(journal, vm, seen, ended)
-    if is_present and (age_s is None or not 0 <= age_s <= vm.status.uptime_s):
+    # An entry from before the VM's start is about an earlier period. One from the future means that the clock was set.
+    is_recorded = age_s is not None and 0 <= age_s <= vm.status.uptime_s
+    if is_present and not is_recorded:
         journal.note(seen, uuid=vm.config.uuid)
     elif not is_present and age_s is not None:
         journal.note(ended, uuid=vm.config.uuid)
