@@ -68,6 +68,7 @@ def read_kept_disks(context: Context, vm: VmFacts) -> tuple[KeptDisk, ...]:
 
 
 def _read_used_bytes(pve: Proxmox, vm: VmFacts, volume: str) -> int:
+    """Return the amount of data on a ZFS volume or, if its name has a slash, in a file. Return 0 if it is unknown."""
     if "/" not in volume:
         return or_none(lambda: pve.zvol_written_bytes(vm.node, volume)) or 0
     rows = or_none(lambda: pve.list_vm_disks(vm.node, volume.partition(":")[0], vm.vmid)) or ()

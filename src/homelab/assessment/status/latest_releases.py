@@ -41,12 +41,15 @@ def start_lookup(config: Config, clock: Clock) -> Callable[[], LatestReleases]:
     Return a function that waits briefly for the result, caches it and returns it.
     """
     lookups = _select_lookups(config, clock)
+
     cache = DownloadCache(cache_root(), lambda *_: None)
-    addresses = f"{config.k3s.channel_url} {config.image.url} {config.image.sums_url} {sorted(lookups)}"
-    name = f"{hashlib.sha256(addresses.encode()).hexdigest()[:12]}-published.json"
-    cached, expires_at = _parse_cache(cache.text(name))
-    if not lookups or 0 <= expires_at - clock.now() <= DAY_S:
+    # Setups that look up different things get different cache files.
+    cache_key = f"{config.k3s.channel_url} {config.image.url} {config.image.sums_url} {sorted(lookups)}"
+    cache_name = f"{hashlib.sha256(cache_key.encode()).hexdigest()[:12]}-published.json"
+    cached, expires_at = _parse_cache(cache.text(cache_name))
+    if not lookups or 0 <= expires_at - clock.now() <= DAY_S:  # no valid entry expires more than a day from now
         return lambda: cached
+
     results: dict[str, Any] = {}
 
     def run_lookup(key: str) -> None:
@@ -61,11 +64,11 @@ def start_lookup(config: Config, clock: Clock) -> Callable[[], LatestReleases]:
 
     def wait_for_result() -> LatestReleases:
         finished.wait(LOOKUP_WAIT_S)
-        snapshot = dict(results)
+        snapshot = dict(results)  # a slow lookup may still add to them
         published = cached._replace(**snapshot)
         is_complete = snapshot.keys() == lookups.keys()
         expires_at = clock.now() + (DAY_S if is_complete else RETRY_AFTER_FAILURE_S)
-        cache.save_text(name, json.dumps(to_json(published, expires_at)))
+        cache.save_text(cache_name, json.dumps(to_json(published, expires_at)))
         return published
 
     return wait_for_result
@@ -120,7 +123,7 @@ def to_json(published: LatestReleases, expires_at: float) -> dict[str, object]:
 def from_json(stored: Any) -> tuple[LatestReleases, float]:
     releases = {str(minor_version): str(release) for minor_version, release in stored["releases"].items()}
     for release in releases.values():
-        parse_version(release)
+        parse_version(release)  # raises Failed for a damaged entry
     sha256, published_at = stored["image"] or ("", None)
     image = KnownImage(str(sha256), published_at and float(published_at)) if sha256 else None
     return LatestReleases(releases, image), float(stored["until"])

@@ -70,18 +70,20 @@ def find_obstacle(node: NodeFacts, k3s_facts: K3sFacts, config: Config) -> str:
 
 
 def judge(schedule: Schedule, limit: str, now: float, left_out: Sequence[str] = ()) -> SelfRepair:
-    """Return the state.
+    """Return the state of self-repair.
 
-    `limit` is that of the present settings, which the next run will have. `left_out` describes the VMs that it skips.
+    `limit` says how the present settings will limit the next run's repairs, and is empty if they do not.
+    `left_out` describes the VMs that the schedule skips.
     """
     run = schedule.last_run
     minutes = (run and run.interval_minutes) or schedule.interval_minutes or MAX_INTERVAL_MINUTES
     idle_s = schedule.measure_idle_s(now)
-    patience_s = 2 * 60 * minutes + LONG_RUN_S
+    patience_s = 2 * 60 * minutes + LONG_RUN_S  # two intervals, and a long run
     is_recent = run is not None and abs(now - run.ended_at) <= patience_s
 
     # Only a scheduler passes --every, and it may be one that homelab cannot see.
-    if not (schedule.is_installed or (run and run.interval_minutes and is_recent)):
+    was_started_by_scheduler = run and run.interval_minutes and is_recent
+    if not (schedule.is_installed or was_started_by_scheduler):
         return SelfRepair(schedule=schedule)
 
     if run is None or not is_recent:
