@@ -23,20 +23,29 @@ def require_terminal(change: Change) -> Change:
 
 
 def limit_to_edits(context: Context, plan: Plan, changes: Sequence[VmChange]) -> list[VmChange]:
-    """Return the changes so that `--yes` applies a key only if it was edited, or this machine has begun to apply it."""
+    """Return the changes, and mark those of an unedited key as needing a terminal, so that `--yes` skips them.
+
+    A key counts as edited if it differs from what this machine last applied, or if this machine has begun to apply it.
+    """
     if not any(change.approval is Approval.QUESTION for _, change in changes):
         return list(changes)
-    stated = _digest_stated(context)
-    applied = applied_values.read_k3s(context.state_dir)
-    begun = args_backup.list_open_nodes(context.journal)
+
+    env_digests = _digest_stated(context)
+    applied_digests = applied_values.read_k3s(context.state_dir)
+    begun_vm_names = args_backup.list_open_nodes(context.journal)
     agents = {vm.label for vm, node in plan.members if not node.is_server}
     differing = [
         (vm.config.vm_name, change.key)
         for vm, change in changes
-        if change.key in stated and change.approval is not Approval.INCLUDED
+        if change.key in env_digests and change.approval is not Approval.INCLUDED
         if not (vm.label in agents and change.key == args_file.key_of(Role.SERVER))  # they only follow the servers
     ]
-    edited = {key for name, key in differing if name in begun or applied.get((name, key), "") != stated[key]}
+
+    edited = {
+        key
+        for name, key in differing
+        if name in begun_vm_names or applied_digests.get((name, key), "") != env_digests[key]
+    }
     unedited = {key for _, key in differing} - edited
 
     def limit(change: Change) -> Change:
@@ -48,7 +57,7 @@ def limit_to_edits(context: Context, plan: Plan, changes: Sequence[VmChange]) ->
 
 
 def record_matches(context: Context, plan: Plan) -> None:
-    """Record the keys in which a node does not differ from `.env`, and those that it has got by joining."""
+    """Record the digest of each key in which a node matches `.env`, or whose value it gets by joining in this run."""
     compared = [vm for vm, node in plan.members if node.settings is not None and not vm.problem]
     stated = _digest_stated(context)
     matches = [(vm, key) for vm in compared for key in stated if all(change.key != key for change in vm.changes)]

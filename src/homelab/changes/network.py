@@ -18,22 +18,27 @@ IP_SUBJECTS = {"ip": "subnet", "gw": "gateway", "ip6": "IPv6 subnet", "gw6": "IP
 
 def compare(block: NodeConfig, current: VmConfig) -> Iterator[Change]:
     """Yield the changes. Whatever has to change together with the address is left to address.py."""
-    with_address = {change.subject for change in address.compare(block, current)}
+    left_to_address = {change.subject for change in address.compare(block, current)}
     cards = find_card_edits(block, current) if block.states("NETWORK_IFACES") else {}
-    networks = [name_network(current.values.get(f"net{position}", "")) for position in range(len(block.bridges))]
+    current_networks = [
+        name_network(current.values.get(f"net{position}", "")) for position in range(len(block.bridges))
+    ]
     for option, card in cards.items():
-        if option != "net0" or "network" not in with_address:
+        if option != "net0" or "network" not in left_to_address:
             old = name_network(current.values.get(option, ""))
             change = Change(block.key("NETWORK_IFACES"), "bridge", old, name_network(card), source="NETWORK_IFACES")
-            yield explain_unedited(_by_restart(change, option, card), block, ",".join(filter(None, networks)))
-    for change in _compare_cloud_init(block, current, is_moving="address" in with_address):
+            yield explain_unedited(_by_restart(change, option, card), block, ",".join(filter(None, current_networks)))
+
+    for change in _compare_cloud_init(block, current, is_moving="address" in left_to_address):
         yield change if gets_network_from_proxmox(current) else by_rebuild(change, block)
 
 
 def _compare_cloud_init(block: NodeConfig, current: VmConfig, *, is_moving: bool) -> Iterator[Change]:
+    """Yield the changes of the subnet, the gateway and the DNS servers. `is_moving` says that the address changes."""
     ip_config = current.values.get("ipconfig0", "")
     if not parse_static_addresses(ip_config):
         return  # DHCP provides the gateway and the DNS servers
+
     edits = find_cloud_init_edits(block, current)
     if "ipconfig0" in edits and not is_moving:
         for name, subject in IP_SUBJECTS.items():
@@ -41,6 +46,7 @@ def _compare_cloud_init(block: NodeConfig, current: VmConfig, *, is_moving: bool
             if old != new:
                 change = Change(block.key("CLOUD_IP_CONFIG"), subject, old, new, source="CLOUD_IP_CONFIG")
                 yield explain_unedited(_by_restart(change, "ipconfig0", block.ip_config), block, ip_config)
+
     if servers := edits.get("nameserver"):
         old, new = (",".join(split_list(text)) for text in (current.values.get("nameserver", ""), servers))
         change = Change("CLOUD_NAMESERVER", "DNS servers", old, new, source="CLOUD_NAMESERVER")

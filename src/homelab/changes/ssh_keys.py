@@ -58,12 +58,14 @@ class SshKeys(Setting):
         ]
 
     def _compare(self, node_plan: NodePlan) -> Iterator[Change]:
+        """Yield the keys to add and, in a manual run, those to remove. The keys of schedules are neither."""
         config = self.context.config
         wanted = config.guest.public_keys.splitlines()
         current = public_keys.list_in_vm(node_plan.facts.found.config)
         of_schedules = list(filter(public_keys.is_of_schedule, [*wanted, *current]))
         for key in public_keys.select_missing(wanted, [*current, *of_schedules]):
             yield Change(KEY, SUBJECT, "", public_keys.describe(key), approval=Approval.ATTENDED, detail=key)
+
         if config.request.is_unattended:  # a key that another computer has added is no reason to notify anyone
             return
         for key in public_keys.select_missing(current, [*wanted, *of_schedules]):
@@ -83,10 +85,12 @@ class SshKeys(Setting):
     def _edit(self, node_plan: NodePlan) -> None:
         added = [str(change.detail) for change in node_plan.changes if change.new]
         removed = [str(change.detail) for change in node_plan.changes if change.old]
+
         shell = self.k3s.guests.connect(node_plan.config, node_plan.facts.found)
-        used = shell.find_used_key()
+        login_key = shell.find_used_key()
         for key in removed:
-            is_in_use = public_keys.get_data(key) == used.base64 if used else "cert-authority" in key
+            # If the login was made with a certificate, no key is known, and any certificate authority may be in use.
+            is_in_use = public_keys.get_data(key) == login_key.base64 if login_key else "cert-authority" in key
             if is_in_use:
                 what = f"cannot remove the SSH key {public_keys.describe(key)} from {node_plan.config.vm_name}"
                 raise NodeFailed(what, "it is in use", OWN_KEY_CURE)
@@ -94,8 +98,8 @@ class SshKeys(Setting):
 
 
 def _is_comparable(node_plan: NodePlan) -> bool:
-    """Check that the VM is in service, and has got its keys from homelab."""
-    found = node_plan.facts.vm
-    if found is None or node_plan.action in (Action.NOTHING, Action.UNDO) or is_first_attempt(node_plan.facts):
+    """Return whether the VM is in service, and has got its keys from homelab."""
+    vm = node_plan.facts.vm
+    if vm is None or node_plan.action in (Action.NOTHING, Action.UNDO) or is_first_attempt(node_plan.facts):
         return False
-    return found.is_ours and not node_plan.facts.is_adopted and get_cloud_init_user(found.config) != ""
+    return vm.is_ours and not node_plan.facts.is_adopted and get_cloud_init_user(vm.config) != ""

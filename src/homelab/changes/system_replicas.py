@@ -35,21 +35,28 @@ class SystemReplicas(Setting):
 
     keys = (KEY,)
     _unreadable: Problem | None = None
+    """Why the last `find` could not read a component. `review` reports it."""
 
     def find(self, plan: Plan) -> list[VmChange]:
         self._unreadable = None
-        first = next((vm for vm in plan.nodes if vm.ends_running), None)
+        listed_with = next((vm for vm in plan.nodes if vm.ends_running), None)
         replicas = self.context.config.k3s.system_replicas or 1
-        if first is None or replicas == 1 or plan.others:  # a command that names VMs leaves the cluster alone
+        if listed_with is None or replicas == 1 or plan.others:  # a command that names VMs leaves the cluster alone
             return []
+
         wanted = choose_target(replicas, count_eligible_after(plan), plan.k3s.nodes)
         wanted = wanted._replace(limit=find_limit(predict_taints(plan).values()))
         if wanted.replicas <= 1 and wanted.limit is None:
             return []
+
         components = self._list_enabled(plan.k3s.nodes)
         if self.context.config.k3s.is_new_cluster:
-            return [(first, change) for one in components for change in _describe(one, 1, wanted, Approval.INCLUDED)]
-        return [(first, change) for change in self._compare(components, wanted)] if plan.k3s.is_known else []
+            return [
+                (listed_with, change)
+                for component in components
+                for change in _describe(component, 1, wanted, Approval.INCLUDED)
+            ]
+        return [(listed_with, change) for change in self._compare(components, wanted)] if plan.k3s.is_known else []
 
     def review(self, _plan: Plan) -> Problem | None:
         return None if self.context.config.request.is_unattended else self._unreadable
@@ -67,6 +74,7 @@ class SystemReplicas(Setting):
                 self.context.report.warn(problem)
 
     def _list_enabled(self, nodes: Sequence[K3sNode]) -> list[Component]:
+        """Return the components that neither `.env` nor a server among `nodes` disables."""
         running = [flag for node in nodes if node.is_server for flag in list_flags(node.settings or {})]
         flags = {str(flag) for flag in (*self.context.config.k3s.args_for(Role.SERVER), *running)}
         return [component for component in (COREDNS, TRAEFIK) if not component.disabling_flags & flags]
@@ -83,7 +91,7 @@ class SystemReplicas(Setting):
                 yield from _describe(component, scale.replicas, step, Approval.COUNTDOWN)
 
     def _scale_up(self, components: Sequence[Component]) -> list[Problem]:
-        """Report each component that changes, and return the failures."""
+        """Scale the components for the present nodes, report each one that changes, and return the failures."""
         servers = self.k3s.servers
         problems = []
         activity.mark_change()
@@ -111,6 +119,7 @@ def count_eligible_after(plan: Plan) -> int:
 
 
 def _describe(component: Component, current: int, step: Target, approval: Approval) -> Iterator[Change]:
+    """Yield the changes that take a component from `current` replicas to the target `step`."""
     change = partial(Change, KEY, approval=approval, detail=component, is_cluster_wide=True)
     scaling = change(f"{component.title} replicas", str(current), str(step.replicas))
     if step.replicas > current:

@@ -30,19 +30,19 @@ class VmSetting(Setting, ABC):
         if node_plan.facts.vm is None or node_plan.action is Action.NOTHING:
             return False
         awaits_first_start = not node_plan.facts.vm.is_running and node_plan.facts.power.last_vm_start_time is None
-        if node_plan.facts.is_incomplete and (
-            node_plan.makes_vm or awaits_first_start
-        ):  # both give it the values in .env
-            return False
+        if node_plan.facts.is_incomplete and (node_plan.makes_vm or awaits_first_start):
+            return False  # in both cases, the run gives it the values in .env
         return not self.context.config.find_blocker(Step.NEW_OS, node_plan.config.number)
 
     def _find_for(self, node_plan: NodePlan) -> Iterator[Change]:
-        found = node_plan.facts.found
-        changes = self._list_relevant(node_plan, found.config)  # this configuration includes the pending changes
-        if found.is_running and not node_plan.gets_env_values and (changes or self.may_be_pending(node_plan)):
-            running = or_none(lambda: self.context.pve.vm_config(found.node, found.vmid, is_current=True))
-            if running and running.values != found.config.values:
+        """Yield the changes of one VM, with an approval that fits what this run does to it."""
+        vm = node_plan.facts.found
+        changes = self._list_relevant(node_plan, vm.config)  # this configuration includes the pending changes
+        if vm.is_running and not node_plan.gets_env_values and (changes or self.may_be_pending(node_plan)):
+            running = or_none(lambda: self.context.pve.vm_config(vm.node, vm.vmid, is_current=True))
+            if running and running.values != vm.config.values:
                 changes = self._list_relevant(node_plan, running)
+
         for change in changes:
             if node_plan.gets_env_values and change.impact > Impact.NONE:
                 yield change._replace(impact=Impact.REBUILD, approval=Approval.INCLUDED, notes=())
@@ -52,7 +52,10 @@ class VmSetting(Setting, ABC):
                 yield change
 
     def _list_relevant(self, node_plan: NodePlan, current: VmConfig) -> list[Change]:
-        """A VM that another tool created never had the values for new VMs, so only edits and its own keys count."""
+        """Return the differences between `current` and the VM's block that count.
+
+        A VM that another tool created never had the values for new VMs, so only edits and its own keys count.
+        """
         return [
             change
             for change in self.compare(node_plan, current)
@@ -65,7 +68,10 @@ class VmSetting(Setting, ABC):
 
 
 def limit_to_edits(change: Change, block: NodeConfig, config: Config) -> Change:
-    """Return the change so that scripts and scheduled runs neither apply nor fail over a value that nobody edited."""
+    """Return the change so that scripts and scheduled runs neither apply nor fail over a value that nobody edited.
+
+    A refusal becomes a note if the value is unedited or the run is scheduled. An unedited value needs a terminal.
+    """
     if not change.source:
         return change
     is_edited = block.is_edited(change.source)
