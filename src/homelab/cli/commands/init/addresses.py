@@ -26,17 +26,23 @@ def allocate_addresses(
         if node.network:
             by_network.setdefault(node.network, []).append(node)
     used = {*taken, *(address for group in by_network.values() for node in group for address in node.addresses)}
+
     assigned: dict[str, ipaddress.IPv4Interface] = {}
     for network, group in by_network.items():
-        start = ipaddress.IPv4Address(first) if first else None
-        end = network.num_addresses - 1
-        from_start = range(max(int(start) - int(network[0]), 1), end) if start and start in network else ()
-        candidates = (str(network[index]) for index in from_start or range(end - 1, 0, -1))
+        candidates = (str(network[index]) for index in _order_indexes(network, first))
         free = find_free_addresses((address for address in candidates if address not in used), len(group), find_holders)
         used.update(free)
         addresses = sorted(ipaddress.IPv4Interface((address, network.prefixlen)) for address in free)
         assigned |= dict(zip((node.label for node in group), addresses, strict=False))
     return assigned
+
+
+def _order_indexes(network: ipaddress.IPv4Network, first: str) -> range:
+    """Return the indexes of the addresses to try: upwards from `first` if the network has it, or else from the top."""
+    start = ipaddress.IPv4Address(first) if first else None
+    broadcast_index = network.num_addresses - 1
+    upwards = range(max(int(start) - int(network[0]), 1), broadcast_index) if start and start in network else range(0)
+    return upwards or range(broadcast_index - 1, 0, -1)
 
 
 def ip_config(node: DiscoveredNode, address: ipaddress.IPv4Interface) -> str:
@@ -59,9 +65,8 @@ def find_next_address(last: ipaddress.IPv4Interface, taken: Collection[str], fin
     last_index = int(last.ip) - int(last.network[0])
     indexes = chain(range(last_index + 1, network.num_addresses - 1), range(last_index - 1, 0, -1))
     candidates = (str(network[index]) for index in indexes)
-    return next(
-        iter(find_free_addresses((address for address in candidates if address not in taken), 1, find_holders)), ""
-    )
+    free = find_free_addresses((address for address in candidates if address not in taken), 1, find_holders)
+    return free[0] if free else ""
 
 
 def parse_static_interface(text: str) -> ipaddress.IPv4Interface | None:

@@ -79,6 +79,7 @@ class FirstNodeConnector:
                 why,
                 run_hint("Pass the address of a Proxmox host:", command("init ADDRESS --yes")),
             )
+
         host = parse_address_argument(node_address) if node_address else self._ask_address(resolved)
         while True:
             try:
@@ -181,6 +182,7 @@ class FirstNodeConnector:
             raise _not_proxmox_error(endpoint, error, probes.describe_failure(endpoint))
         if self.prompts.uses_defaults:
             raise error
+
         if isinstance(error, KeyRefused) and not error.untried_key_hint:
             commands = [f"  {line}" for line in error.commands]
             self.prompts.explain(
@@ -230,12 +232,14 @@ class FirstNodeConnector:
         return self._build_first_node(host, status, api)
 
     def _build_first_node(self, host: str, status: ClusterStatus, connection: ApiTransport | SshTransport) -> FirstNode:
+        """Return the node that answered with this `status`, and a client that uses the same `connection`."""
         local_name, address = next(
             ((member.name, member.address) for member in status.members if member.is_local), ("", "")
         )
         name, port = host_and_port(host)
         if address and not is_address(name) and not tcp_probe.find_resolvable_name([name], DNS_TIMEOUT_S):
             host = join_host_port(address, port)  # only ssh_config resolves the name, so the API could not use it
+
         on_fallback = self.prompts.questions.report.fallback
         root = connection if isinstance(connection, SshTransport) else None
         api = connection if isinstance(connection, ApiTransport) else None

@@ -21,9 +21,11 @@ def refuse_unfinished_copy(file: CurrentEnvFile, arguments: Sequence[str], backu
     """
     if file.path is None or file.via is not Via.SSH or SERVERS_KEY in file.written.values:
         return
+    # The file is used over SSH because it has no token, so a line with that key must be blank.
     has_blank_token = any(line.key == api_token.KEY for line in env_file.read(file.path).lines)
     if not has_blank_token or destroyed.has_marker(lifecycle.locate_state_dir(file.config)):
         return
+
     move = shlex.join(["mv", str(file.path), f"{file.path}.{backup_suffix}"])
     cure = join_hints(
         run_hint(

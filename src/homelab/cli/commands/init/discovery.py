@@ -64,6 +64,7 @@ class ClusterDiscovery:
             self.prompts.say(f"Inspecting {', '.join(member.name for member in online)} ...")
         with ThreadPool() as pool:
             usable = [node for node in pool.map(self._inspect_node, online) if node]
+
         for member in by_name:
             if member not in online:
                 self.prompts.say(
@@ -118,7 +119,10 @@ class ClusterDiscovery:
         return next((by_file[file.name] for file in map(PurePosixPath, NODE_CERTIFICATES) if file.name in by_file), "")
 
     def possible_vm_names(self, node: DiscoveredNode) -> tuple[str, ...]:
-        """Return the possible names of the node's VM, with the default name last. See `vm_names`."""
+        """Return the names that the node's VM may have, with the usual one last.
+
+        On a standalone host, the first is the variant from `vm_names` that ends in a part of the host's address.
+        """
         default_name, unique_name = vm_names(node)
         name = node.vm_name or default_name
         return (name.replace(default_name, unique_name, 1), name) if len(self.first.members) == 1 else (name,)
@@ -126,7 +130,10 @@ class ClusterDiscovery:
     # --- the k3s cluster -------------------------------------------------------------------------------------
 
     def check_servers(self, nodes: Sequence[DiscoveredNode], servers: str, managed: str) -> str:
-        """Return the servers that the environment names or homelab created. Prompt if they cannot be used."""
+        """Return `servers` for K3S_EXISTING_NODE_IP, but ask the owner if the login to the first one fails.
+
+        `servers` come from the environment, or are the `managed` ones, which homelab created.
+        """
         is_interactive = not self.prompts.uses_defaults
         if not servers or (is_interactive and self._is_usable(servers.partition(",")[0], is_own=servers == managed)):
             return servers
@@ -154,11 +161,11 @@ class ClusterDiscovery:
         last_failed = ""
         while True:
             servers = self.prompts.ask(question, default or NEW, parsed)
-            first = servers.partition(",")[0]
+            first_server = servers.partition(",")[0]
             if (
                 servers in ("", last_failed)
                 or self.prompts.uses_defaults
-                or self._is_usable(first, is_own=servers == managed)
+                or self._is_usable(first_server, is_own=servers == managed)
             ):
                 return servers
             last_failed = servers

@@ -91,7 +91,10 @@ class DiscoveredNode(NamedTuple):
 
     @property
     def interfaces(self) -> list[BridgeState]:
-        """The active bridges and the VLANs on them, with vmbr0 first. SDN networks have no address of the node."""
+        """The active bridges and the VLANs on them: vmbr0, then those with an address, then the others.
+
+        SDN networks are left out, because the node has no address in them.
+        """
         active = (one for one in (*self.bridges, *self.vlans) if one.is_active and not one.is_vnet)
         usable = (interface for interface in active if self.has_network(interface.name))
         return sorted(
@@ -101,13 +104,19 @@ class DiscoveredNode(NamedTuple):
     @property
     def own_interface(self) -> BridgeState | None:
         """The interface with the node's address, otherwise one with a gateway, otherwise the first."""
-        return min(self.interfaces, key=lambda one: (not self.has_own_address(one), not one.gateway), default=None)
+        return min(
+            self.interfaces,
+            key=lambda interface: (not self.has_own_address(interface), not interface.gateway),
+            default=None,
+        )
 
     @property
     def addresses(self) -> tuple[str, ...]:
         """The addresses of the node and its interfaces, and the gateways of those and of the VM."""
         interfaces = (*self.bridges, *self.vlans)
-        of_interfaces = (part for one in interfaces for part in (one.cidr.partition("/")[0], one.gateway))
+        of_interfaces = (
+            part for interface in interfaces for part in (interface.cidr.partition("/")[0], interface.gateway)
+        )
         return (self.host, self.address, self.vm_network.gateway, *of_interfaces)
 
     @property

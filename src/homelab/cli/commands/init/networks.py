@@ -37,23 +37,30 @@ class HomeNetworks:
     def options(self) -> list[NetworkOption]:
         """The hosts' own network and those of the guests, with the best one first.
 
-        That is the hosts' own, unless there are guests, none of them uses it, and all hosts can use theirs.
+        The best is the hosts' own if any guest uses it. Otherwise it is the most common network of the guests that
+        suits all hosts, if there is one.
         """
         by_guest = [[(self._name_option(guest, card), card) for card in _list_cards(guest)] for guest in self.guests]
-        counts = Counter(name for cards in by_guest for name in {name for name, _ in cards})
+        guest_counts = Counter(name for cards in by_guest for name in {name for name, _ in cards})
         # A guest with several cards and no gateway is probably a router, whose networks may include the uplink.
         votes = Counter(name for cards in by_guest for name, card in cards if len(cards) == 1 or card.gateway)
-        names = [name for name in counts if name != OWN and self._can_connect_vms(name)]
+
+        names = [name for name in guest_counts if name != OWN and self._can_connect_vms(name)]
         names.sort(key=lambda name: (-votes[name], not self._describe(name).gateway, name))
-        preferred = [] if counts[OWN] else [name for name in names if votes[name] and self._suits_all_hosts(name)]
-        return [NetworkOption(name, counts[name]) for name in dict.fromkeys([*preferred[:1], OWN, *names])]
+        preferred = [] if guest_counts[OWN] else [name for name in names if votes[name] and self._suits_all_hosts(name)]
+        return [NetworkOption(name, guest_counts[name]) for name in dict.fromkeys([*preferred[:1], OWN, *names])]
 
     def look_up(self, name: str, host: DiscoveredNode) -> VmNetwork:
-        """Return that network as the host has it, even under another name, or otherwise the host's own."""
+        """Return the network as this host has it, or the host's own network if it lacks that one.
+
+        An interface of the host in the same subnet counts as that network, even under another name.
+        """
         if name != OWN:
             subnet = self._describe(name).subnet
-            same = [one.name for one in host.interfaces if subnet and to_network(one).subnet == subnet]
-            name = same[0] if same and name not in same else name
+            in_same_subnet = [
+                interface.name for interface in host.interfaces if subnet and to_network(interface).subnet == subnet
+            ]
+            name = in_same_subnet[0] if in_same_subnet and name not in in_same_subnet else name
         return self._describe(name, host) if host.has_network(name) else self._own_networks[host.name]
 
     def find_by_address(self, address: str) -> VmNetwork | None:
@@ -69,7 +76,7 @@ class HomeNetworks:
         return sorted((network for network in networks if network.subnet), key=lambda network: not network.gateway)
 
     def _describe(self, name: str, host: DiscoveredNode | None = None) -> VmNetwork:
-        """Return the network with this name. What the host does not know about it comes from elsewhere."""
+        """Return the network with this name. Its subnet and gateway come from `host`, or else from the known ones."""
         own = [to_network(interface) for interface in host.interfaces if interface.name == name] if host else []
         known = [*own, *self._known]
         subnet = next((network.subnet for network in known if network.name == name and network.subnet), None)
@@ -81,9 +88,9 @@ class HomeNetworks:
         return {host.name: self._find_own_network(host) for host in self.hosts}
 
     def _find_own_network(self, host: DiscoveredNode) -> VmNetwork:
-        """Return the network with the host's address, or that of its default route if the first has no gateway.
+        """Return the network with the host's address or, if that has no gateway, one with a private gateway.
 
-        The address may be in a network that only connects the hosts. A default route may lead to the provider.
+        The address may be in a network that only connects the hosts, and a public gateway may be the provider's.
         """
         own = self._describe(host.vm_network.name, host)
         routed = (network for network in map(to_network, host.interfaces) if network.gateway)

@@ -53,9 +53,10 @@ class Review:
             self.prompts.say(line)
 
     def ask_what_to_change(self, action: str, more: Mapping[str, Callable[[], None]]) -> bool:
-        """Ask for one change, which may be one of `more`, and make it. Return False if the owner accepts the proposal.
+        """Ask for one change and make it. Return False if the owner accepts the proposal instead.
 
-        `action` says what happens then. Raise Declined if the owner says no.
+        `action` says what accepting does, and `more` has further changes by the word that selects them. Raise Declined
+        if the owner says no.
         """
         changes = {
             "vms": self.ask_vm_counts,
@@ -67,7 +68,10 @@ class Review:
         }
         if subnet := self.proposal.failover.subnet:
             changes["vip"] = partial(self.ask_virtual_ip, subnet)
-        changes = {**(changes if self._list_new_vms() else {"vms": self.ask_vm_counts}), **more}
+        if not self._list_new_vms():  # existing VMs keep their sizes and addresses
+            changes = {"vms": self.ask_vm_counts}
+        changes = {**changes, **more}
+
         self.prompts.explain(f"Press Enter to {action}, or type what to change")
         word = self.prompts.ask(f"({', '.join(changes)})", "", partial(parse_change, words=list(changes)))
         if word:
@@ -94,8 +98,8 @@ class Review:
     def _each_host(self) -> Iterator[tuple[ProposedVm, str]]:
         """Yield the first new VM of each host, and how a question names the host's VMs."""
         for name in dict.fromkeys(vm.node.name for vm in self._list_new_vms()):
-            first, *others = (vm for vm in self._list_new_vms() if vm.node.name == name)
-            yield first, f"{'each' if others else 'the'} VM on {name}"
+            first_vm, *others = (vm for vm in self._list_new_vms() if vm.node.name == name)
+            yield first_vm, f"{'each' if others else 'the'} VM on {name}"
 
     def ask_vm_counts(self) -> None:
         self.prompts.explain("Each VM becomes one k3s node. The VMs of a host share its memory and storage.")
@@ -145,8 +149,10 @@ class Review:
                 rows = [(one.name, f"{format_bytes(one.free_bytes)} free", kinds.get(one.name, "")) for one in usable]
                 self._list_numbered(rows)
                 self._ask(f"Storage for {name}", vm.config.disk_storage, partial(self._set_storage, host))
-            current = next(one for one in self._list_new_vms() if one.node.name == host.name).config
-            self._ask(f"Disk size for {name}", format_bytes(current.disk_bytes), partial(self._set_disk_size, host))
+
+            # The answer may have replaced the proposal, and with it the size of the disk.
+            block = next(one for one in self._list_new_vms() if one.node.name == host.name).config
+            self._ask(f"Disk size for {name}", format_bytes(block.disk_bytes), partial(self._set_disk_size, host))
 
     def _set_storage(self, host: DiscoveredNode, answer: str) -> None:
         usable = {storage.name: storage for storage in host.storages if accepts_vm_disks(storage)}
@@ -188,8 +194,8 @@ class Review:
         subnets = {name: proposer.networks.look_up(name, proposer.hosts[0]).subnet for name in names}
         self._list_numbered(
             [
-                (proposer.name_network(one), str(subnets[one] or "?"), table.describe_users(proposer, one))
-                for one in names
+                (proposer.name_network(network), str(subnets[network] or "?"), table.describe_users(proposer, network))
+                for network in names
             ]
         )
         default = str(names.index(self.choices.network) + 1)
@@ -220,19 +226,22 @@ class Review:
         self._ask(f'First address for the VMs, or "{DHCP}"', default, self._set_first_address)
 
     def _set_first_address(self, answer: str) -> None:
+        """Use the answer as the first address, and ask for the gateway if its network is new or has none."""
         if answer.lower() == DHCP:
             self.change(self.choices._replace(first_address=DHCP))
             return
+
         networks = dict.fromkeys(vm.node.vm_network for vm in self._list_new_vms())
         address, network = parse_first_address(answer, list(networks))
         entered = self.choices.entered_network
-        other = self.proposer.networks.find_by_address(address)
-        if other and other.name not in {one.name for one in networks}:
-            raise BadValue(f"it is on {other.name}", "another address, or nothing and then change the network")
+        known_network = self.proposer.networks.find_by_address(address)
+        if known_network and known_network.name not in {vm_network.name for vm_network in networks}:
+            raise BadValue(f"it is on {known_network.name}", "another address, or nothing and then change the network")
+
         if network not in networks or not network.gateway:
             assert network.subnet is not None
-            usual = network.gateway or str(network.subnet[1])
-            entered = self.prompts.ask("Gateway", usual, partial(_with_gateway, network))
+            usual_gateway = network.gateway or str(network.subnet[1])
+            entered = self.prompts.ask("Gateway", usual_gateway, partial(_with_gateway, network))
         self.change(self.choices._replace(first_address=address, entered_network=entered))
 
     def ask_virtual_ip(self, subnet: IPv4Network) -> None:
@@ -268,14 +277,17 @@ def parse_change(answer: str, words: Sequence[str]) -> str:
 
 def parse_first_address(answer: str, networks: Sequence[VmNetwork]) -> tuple[str, VmNetwork]:
     """Return an address and its network, which is one of these unless the answer has another prefix length."""
-    subnets = "".join(f"an address in {subnet}, " for subnet in dict.fromkeys(one.subnet for one in networks) if subnet)
+    subnets = "".join(
+        f"an address in {subnet}, " for subnet in dict.fromkeys(option.subnet for option in networks) if subnet
+    )
     wanted = f"{subnets}an address with its prefix length such as {WITH_PREFIX}, or {DHCP}"
+
     with suppress(ValueError):
         typed = IPv4Interface(answer.replace(" ", ""))
-        known = next((one for one in networks if one.subnet and typed.ip in one.subnet), None)
-        network = VmNetwork.parse(networks[0].name, str(typed), known.gateway if known else "")
-        if known and "/" not in answer:
-            network = known
+        containing = next((option for option in networks if option.subnet and typed.ip in option.subnet), None)
+        network = VmNetwork.parse(networks[0].name, str(typed), containing.gateway if containing else "")
+        if containing and "/" not in answer:
+            network = containing
         if network.subnet and typed.ip not in (network.subnet[0], network.subnet[-1]):
             return str(typed.ip), network
     raise BadValue("it is not an address in the network of the VMs", wanted)

@@ -44,12 +44,15 @@ def choose_key(first: FirstNode, settings: Config, directory: Path, *, has_vms: 
     offered = or_none(lambda: find_login_keys(settings.guest.user, None, settings.ssh.key_path))
     if used is None or offered is None:
         return KeyChoice()
-    working = offered.public & set(settings.guest.public_keys.split())
+
+    # These are the keys that this machine offers, and that the VMs get without further settings.
+    default_keys = offered.public & set(settings.guest.public_keys.split())
     notes = () if used.file and opens_without_passphrase(used.file) else (NEEDS_KEY_FILE,)
-    if has_vms and working:
+    if has_vms and default_keys:
         return KeyChoice()
-    if used.base64 in working:
+    if used.base64 in default_keys:
         return KeyChoice(notes=notes)
+
     choice = describe_key(used, directory)
     block = [setting for setting in choice.block if setting.key != "SSH_KEY_PATH" or not settings.ssh.key_path]
     shown = f"homelab will use the SSH key that has just logged in, {choice.block[0].value}."
@@ -61,6 +64,8 @@ def describe_key(used: UsedKey, directory: Path) -> KeyChoice:
     reason = "The SSH key that logged in to Proxmox"
     if used.file and (used.file.suffix == PUBLIC_SUFFIX or is_file(Path(f"{used.file}{PUBLIC_SUFFIX}"))):
         return KeyChoice([EnvSetting("SSH_KEY_PATH", _format_path(used.file), reason)])
+
+    # The public key has no file yet.
     public_file = directory / f"ssh-key-{hashlib.sha256(used.base64.encode()).hexdigest()[:8]}{PUBLIC_SUFFIX}"
     block = [EnvSetting("SSH_KEY_PATH", _format_path(used.file or public_file), reason)]
     if used.file:

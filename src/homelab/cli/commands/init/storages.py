@@ -52,6 +52,8 @@ def reduced_disk_size(storage: StorageState, wanted_bytes: int, *, is_thick: boo
     needed_bytes = _reserved_bytes(storage, wanted_bytes) if is_thick else wanted_bytes
     if needed_bytes <= storage.free_bytes or wanted_bytes <= MIN_DISK_BYTES:
         return ""
+
+    # On a thin storage, the disk gets 80 % of the free space.
     fitting_gib = (
         _fit_thick_disk_gib(storage, wanted_bytes) if is_thick else _round_down_gib(storage.free_bytes * 8 // 10)
     )

@@ -43,6 +43,7 @@ def describe_proposal(proposer: Proposer, proposal: Proposal) -> list[str]:
 
 def align(rows: Sequence[Sequence[str]]) -> list[str]:
     """Return indented lines, which are never wrapped. A column that is empty below its first row is left out."""
+    # A table with a single row keeps the cells that are not empty.
     columns = [column for column in zip(*rows, strict=True) if any(column[1:] or column)]
     padded = [[cell.ljust(max(map(len, column))) for cell in column] for column in columns]
     return [f"  {'  '.join(row)}".rstrip() for row in zip(*padded, strict=True)]
@@ -111,10 +112,12 @@ def explain_skipped_hosts(proposer: Proposer, hosts: Iterable[DiscoveredNode]) -
 
 
 def _explain_sizes(vms: Sequence[ProposedVm]) -> Iterator[str]:
+    """Yield a sentence for the hosts that are too small, cannot be read, or have no memory left with these VMs."""
     for host, why in dict.fromkeys((vm.node.name, vm.problem.why) for vm in vms if vm.problem):
         yield f"{host} has no room for this: {why}."
     if unknown := [vm for vm in vms if vm.node.memory is None]:
         yield f"The size of {_join_hosts(unknown)} cannot be read, so a run will decide on cores and memory."
+
     left_mib = {vm.node.name: vm.node.memory.uncommitted_mib for vm in vms if vm.node.memory}
     for vm in vms:
         if vm.size:
@@ -129,15 +132,17 @@ def _explain_sizes(vms: Sequence[ProposedVm]) -> Iterator[str]:
 def _explain_storages(vms: Sequence[ProposedVm]) -> Iterator[str]:
     notes = (note for vm in vms for note in _explain_storage(vm.config.disk_storage, vm.node))
     yield from dict.fromkeys(notes)
+
     for host in {vm.node.name: vm.node for vm in vms}.values():
         for storage in host.storages:
-            disks = [vm.config for vm in vms if (vm.node.name, vm.config.disk_storage) == (host.name, storage.name)]
-            if sum(block.disk_bytes for block in disks) > storage.free_bytes:
+            blocks = [vm.config for vm in vms if (vm.node.name, vm.config.disk_storage) == (host.name, storage.name)]
+            if sum(block.disk_bytes for block in blocks) > storage.free_bytes:
                 free = format_bytes(storage.free_bytes)
                 yield f"{storage.name} on {host.name} has only {free} free, so it may fill up."
 
 
 def _explain_storage(name: str, host: DiscoveredNode) -> Iterator[str]:
+    """Yield a warning if the storage may be too slow for k3s."""
     kind = host.disk_kinds.get(name)
     alternative = _suggest_storage(name, host)
     if kind in (DiskKind.HARD_DISK, DiskKind.USB):
@@ -179,10 +184,13 @@ def _explain_networks(proposer: Proposer, proposal: Proposal, vms: Sequence[Prop
     by_network: dict[VmNetwork, list[ProposedVm]] = {}
     for vm in vms:
         by_network.setdefault(vm.node.vm_network, []).append(vm)
+
     for network, group in by_network.items():
         where = f" on {_join_hosts(group)}" if len(by_network) > 1 else ""
         details = [network.name, f"{network.subnet} with gateway {network.gateway}" if network.gateway else ""]
-        if chosen not in (OWN, network.name) and not (group[0].node.first_block or group[0].node.has_network(chosen)):
+        host = group[0].node
+        is_other_network = chosen not in (OWN, network.name)
+        if is_other_network and not (host.first_block or host.has_network(chosen)):
             details.append(f"because there is no {chosen}")
         elif not (proposer.others.nodes or proposal.choices.entered_network):
             details.append(describe_users(proposer, chosen))
@@ -190,6 +198,7 @@ def _explain_networks(proposer: Proposer, proposal: Proposal, vms: Sequence[Prop
 
 
 def _explain_addresses(proposer: Proposer, proposal: Proposal, vms: Sequence[ProposedVm]) -> Iterator[str]:
+    """Yield why some VMs use DHCP, and then what the owner has to check about the static addresses."""
     by_reason: dict[str, list[ProposedVm]] = {}
     for vm in vms:
         if not _get_address(vm):
@@ -198,15 +207,16 @@ def _explain_addresses(proposer: Proposer, proposal: Proposal, vms: Sequence[Pro
         yield f"DHCP is used on {_join_hosts(group)}, because {reason}."
     if by_reason and not (proposer.others.nodes or proposal.choices.servers):
         yield f"A k3s server needs a fixed address. {CREATE_CLUSTER} shows the MAC addresses to reserve in your router."
+
     static = [vm for vm in vms if _get_address(vm)]
     if not static:
         return
     these = "this address" if len(static) == 1 else "these addresses"
     first = proposer.discovery.first
-    probing = next((host for host in proposer.hosts if host.name == first.name), proposer.hosts[0])
+    probing_host = next((host for host in proposer.hosts if host.name == first.name), proposer.hosts[0])
     if not first.root:
         yield f"Without SSH, init could not ping {these}. Check that no other device has {_pronoun(static)}."
-    elif remote := [network for vm in static if (network := vm.node.network) and not probing.is_in(network)]:
+    elif remote := [network for vm in static if (network := vm.node.network) and not probing_host.is_in(network)]:
         yield f"{first.name} is not in {remote[0]}, so init could not fully check that the addresses there are free."
     yield f"Exclude {these} from your router's DHCP range."
 
@@ -216,6 +226,7 @@ def _pronoun(vms: Sequence[ProposedVm]) -> str:
 
 
 def _explain_dhcp(proposer: Proposer, proposal: Proposal, network: VmNetwork) -> str:
+    """Return why a VM in this network gets no static address, as a clause."""
     if proposal.choices.first_address == DHCP:
         return "you chose it"
     if proposer.others.nodes and not proposer.others.have_static_addresses and not proposal.choices.first_address:

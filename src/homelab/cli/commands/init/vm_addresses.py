@@ -41,7 +41,7 @@ class AddressChooser:
         new = [node for node in nodes if node.label not in kept]
 
         if others.nodes and not others.have_static_addresses and first_address in ("", DHCP):
-            return {}
+            return {}  # the VMs in `.env` use DHCP, and the new ones do the same
         if first_address == DHCP or not new:
             return kept | {node.label: DHCP for node in new if others.nodes}
         if others.nodes and not first_address:
@@ -52,7 +52,9 @@ class AddressChooser:
 
     def _read_existing_ip_configs(self, nodes: Sequence[DiscoveredNode]) -> dict[str, str]:
         """Return the value for each VM that exists in Proxmox, by label. It is empty unless the address is static."""
-        by_name = {one.row.name.lower(): one.settings for one in self.networks.guests if not one.row.is_container}
+        by_name = {
+            guest.row.name.lower(): guest.settings for guest in self.networks.guests if not guest.row.is_container
+        }
         current = {
             node.label: by_name[name].get("ipconfig0", "")
             for node in nodes
@@ -72,7 +74,7 @@ class AddressChooser:
 
     def _allocate(self, nodes: Sequence[DiscoveredNode], first: str) -> Mapping[str, IPv4Interface]:
         """Return free addresses, from `first` on if it is given. Raise BadValue if that is in use or unsuitable."""
-        taken = self.taken - {first} | self.others.addresses
+        taken = (self.taken - {first}) | self.others.addresses  # `first` is probed, unless `.env` has it
         addresses = allocate_addresses(nodes, taken, self.find_holders, first)
 
         if first and first not in (str(address.ip) for address in addresses.values()):

@@ -30,6 +30,7 @@ parse_vm_count = whole_number(1, MAX_VMS_PER_NODE)
 def count_earlier_vms(pve: ProxmoxQueries, node: DiscoveredNode) -> int:
     """Return how many VMs an earlier `init` gave the node, or otherwise 1."""
     existing = list_vm_names(pve)
+    # The names continue with -2, -3 and so on, so the position of the first missing one is the number of VMs.
     later_names = enumerate(_numbered_names(vm_names(node)[0], ()), start=1)
     return next(position for position, name in later_names if name not in existing)
 
@@ -61,6 +62,7 @@ def divide_node(
     names += [next(later_names) for _ in range(vm_count - len(configured) - len(names))]
 
     existing = list_vm_names(pve)
+    # Blocks whose VMs have yet to be created need memory too: the size that they state, or otherwise an equal share.
     pending = [block for block in configured if block.is_enabled and block.vm_name not in existing]
     new_names = [name for name in names if name not in existing]
     parts = len(new_names) + sum(not block.memory_mib for block in pending)
@@ -137,6 +139,7 @@ def _divide_memory(pve: ProxmoxQueries, node: str, parts: int, reserve_mib: int)
 
 
 def _numbered_names(first_name: str, taken: Collection[str]) -> Iterator[str]:
+    """Yield NAME-2, NAME-3 and so on, except those that are `taken`."""
     return (name for position in count(2) if (name := f"{first_name}-{position}") not in taken)
 
 

@@ -36,6 +36,7 @@ def describe_vms(settings: Config, nodes: Mapping[int, DiscoveredNode], *, is_ne
 
 
 def _size_alone(proposed: ProposedVm) -> ProposedVm:
+    """Return the VM with the size that it would get as the only new one on its host, or with why it does not fit."""
     supply = proposed.node.memory
     if supply is None or proposed.node.existing_vm:
         return proposed
@@ -50,6 +51,7 @@ def _size_alone(proposed: ProposedVm) -> ProposedVm:
 
 
 def _size_together(vms: Sequence[ProposedVm], supply: MemorySupply | None) -> Iterator[ProposedVm]:
+    """Yield the VMs of one host with their shares of its memory, or with the problem if they do not fit together."""
     demands = [MemoryDemand(vm.config, vm.size.memory_mib) for vm in vms if vm.size]
     shares = divide_memory(demands, supply) if supply and demands else {}
     for vm in vms:
