@@ -11,6 +11,7 @@ from homelab.runtime import invocation
 from homelab.runtime.clock import handle_termination_signals
 
 KILLED_BY_SIGNAL = 128
+"""A shell reports this plus the number of the signal, whereas subprocess returns the negative number."""
 
 
 def add_arguments(parser: CommandParser) -> None:

@@ -37,7 +37,7 @@ def run(args: argparse.Namespace, app: App) -> int:
     topic = "-".join(query.lower().split())
     sections = list(pages.read_sections())
     if not query:
-        topics = "\n".join(f"  {name:<20}{one.summary}" for name, one in TOPICS.items())
+        topics = "\n".join(f"  {name:<20}{page.summary}" for name, page in TOPICS.items())
         app.report.say_verbatim(f"{format_overview().strip()}\n\nTopics:\n{topics}")
     elif topic in TOPICS:
         display.show(pages.read_page(topic))
@@ -63,7 +63,7 @@ def _choose_shown(query: str, ranked: Sequence[Section], sections: Sequence[Sect
     if query.lower() in best.title.lower():
         shown += takewhile(lambda section: section.level > best.level, sections[sections.index(best) + 1 :])
     for section in ranked[:MAX_SHOWN]:
-        if section not in shown and sum(len(one.body) for one in shown) < SCREEN_CHARACTERS:
+        if section not in shown and sum(len(chosen.body) for chosen in shown) < SCREEN_CHARACTERS:
             shown.append(section)
     return shown
 

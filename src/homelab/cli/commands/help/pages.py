@@ -15,6 +15,7 @@ _LOCAL_LINK = re.compile(r"\[([^\[\]]+)\]\((?!https:)([^)#]*)[^)]*\)")
 _SECTION = re.compile(r"(#+) (.+)\n((?s:.*?))(?=^##+ |\Z)", re.MULTILINE)
 _TABLE_ROW = re.compile(r"^\| (.+?) \| (.+) \|$", re.MULTILINE)
 _KEY = re.compile(r"((?:^#.*\n)+)(# )?(\w+?)(_1)?=(.*)\n$", re.MULTILINE)
+"""A key of `.env.example`: its comment, the `# ` of an optional key, its name, a block's suffix, and its value."""
 
 
 class Section(NamedTuple):
@@ -40,23 +41,29 @@ def read_page(topic: str) -> str:
 
 
 def read_sections() -> Iterator[Section]:
-    """Yield the sections to search, in reading order. Of the release notes, that is only the introduction."""
+    """Yield the sections to search, in reading order. Of the release notes, that is only the introduction.
+
+    Each row of the troubleshooting table and each key of `.env` is a section too.
+    """
     for topic in TOPICS:
         for marks, title, body in _SECTION.findall(read_page(topic)):
             section = Section(topic, len(marks), title, body)
             if title not in _TABLES_OF_CONTENTS and (topic != RELEASE_NOTES or section.level == 1):
                 yield section
             if title == "Troubleshooting":
-                rows = _TABLE_ROW.findall(body)[2:]
+                rows = _TABLE_ROW.findall(body)[2:]  # without the header and the line below it
                 yield from (Section(topic, section.level, symptom.replace("`", ""), cure) for symptom, cure in rows)
+
     for comment, is_optional, name, number, value in _KEY.findall(f"{env_file.example()}\n"):
+        # The indented lines of a comment, which explain one value each, become a Markdown list.
         text = re.sub(r"(?m)^#   (\w+) +", r"- `\1`: ", comment).replace("#", "")
         default = f"\nThe default is `{value}`." if is_optional and value else ""
         yield Section(".env", 1, f"{name}_n" if number else name, text + default)
 
 
 def _replace_link(link: re.Match[str]) -> str:
-    label, topic = link[1], Path(link[2]).stem.lower()
+    label = link[1]
+    topic = Path(link[2]).stem.lower()
     if topic not in TOPICS or label.lower() == topic or "homelab help" in label:
         return label
     return f"{label} (see `homelab help {topic}`)"

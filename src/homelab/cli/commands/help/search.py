@@ -36,17 +36,19 @@ def search(sections: Sequence[Section], query: str) -> list[Section]:
     """Return the sections that have any word of the query, with the best first. An exact title always wins."""
     text = re.sub(r"(?<=\w)_\d+\b", "_n", query.lower())  # the manual writes VM_MEMORY_2 as VM_MEMORY_n
     words = re.findall(r"\w+", _normalize(text))
+
     sections = [section for section in sections if section.body.strip()]
     subjects = [_normalize(_describe_subject(section)) for section in sections]
     texts = [_normalize(f"{section.title} {section.body}") for section in sections]
+
     scores = _score_with_sqlite(subjects, words) + _score_with_sqlite(texts, words)
     scores = scores or _score_by_counting(subjects, words) + _score_by_counting(texts, words)
     ranked = [sections[index] for index, _ in scores.most_common()]
-    return sorted(ranked, key=lambda section: section.title.lower() not in (text, f"{text}s"))
+    return sorted(ranked, key=lambda section: section.title.lower() not in (text, f"{text}s"))  # exact titles first
 
 
 def _describe_subject(section: Section) -> str:
-    """Return the title, twice for its weight, and the first sentence. A key's name is no subject."""
+    """Return the title, twice for its weight, and the first sentence. Return "" for a key of `.env`."""
     first_sentence = re.split(r"\. |\n", re.sub(r"(?s)```.*?```", "", section.body).strip())[0]
     return "" if section.page == ".env" else f"{section.title} {section.title} {first_sentence}"
 

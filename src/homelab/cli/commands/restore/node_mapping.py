@@ -32,12 +32,14 @@ class NameMapper:
     missing: list[str] = field(default_factory=list)
     """The options that the user could add. Filled with the defaults that were assumed when prompting was impossible."""
     _answers: dict[str, str] = field(default_factory=dict)
+    """The first answer for each old name, which further nodes reuse if they can."""
     _used: set[str] = field(default_factory=set)
+    """The keys of `given` that have had an effect."""
     _kept: list[tuple[str, str]] = field(default_factory=list)
-    """The storages and bridges that are not replaced, each after its node."""
+    """The node and the name of each storage or bridge that is not replaced."""
 
     def keeps(self, old: str, options: Sequence[str], node: str) -> bool:
-        """Return whether a storage or bridge that this node still has stays, because no --place replaces it there."""
+        """Return whether no --place replaces a storage or bridge that this node still has. If so, record it as kept."""
         if f"{node}:{old}" in self.given or self.given.get(old) in options:
             return False
         self._kept.append((node, old))
@@ -58,10 +60,12 @@ class NameMapper:
             except BadValue as bad:
                 cure = f"Use {PLACE_OPTION} {f'{node}:' if node else ''}{old}=NEW, where NEW is {bad.wanted}."
                 raise CannotBegin(f"cannot use {PLACE_OPTION} {key}={self.given[key]}", bad.why, cure) from bad
+
         if node and self._answers.get(old) in options:
             return self._answers[old]
         if self.prompts.uses_defaults or not self.prompts.questions.can_prompt:
-            self.missing.append(f"{f'{node}:' if old in self._answers else ''}{old}={options[0]}")
+            prefix = f"{node}:" if old in self._answers else ""  # the first answer does not suit this node
+            self.missing.append(f"{prefix}{old}={options[0]}")
             answer = options[0]
         else:
             question = f"Which {kind}{f' of {node}' if node else ''} replaces {old} (choices: {', '.join(options)})?"
@@ -72,8 +76,9 @@ class NameMapper:
     def require_all(self) -> None:
         """Raise CannotBegin if a question is unanswered or a --place had no effect. Locations are never guessed."""
         if self.missing:
-            old = dict.fromkeys(mapping.partition("=")[0].rpartition(":")[2] for mapping in self.missing)
-            exceptions = dict.fromkeys(f"{node}:{name}={name}" for node, name in self._kept if name in old)
+            old_names = dict.fromkeys(mapping.partition("=")[0].rpartition(":")[2] for mapping in self.missing)
+            # OLD=NEW applies to every node, so each node that keeps OLD needs an option that says so.
+            exceptions = dict.fromkeys(f"{node}:{name}={name}" for node, name in self._kept if name in old_names)
             options = " ".join(f"{PLACE_OPTION} {mapping}" for mapping in (*self.missing, *exceptions))
             has_omitted_node = any(mapping.endswith(f"={NONE}") for mapping in self.missing)
             cure = join_hints(
@@ -81,7 +86,8 @@ class NameMapper:
                 f"To accept the suggested replacements, add: {options}",
                 f"Instead of `{NONE}`, you can name a host or bridge that is already used." if has_omitted_node else "",
             )
-            raise CannotBegin(NOT_RESTORED, f"this Proxmox installation has no {', '.join(old)}", cure)
+            raise CannotBegin(NOT_RESTORED, f"this Proxmox installation has no {', '.join(old_names)}", cure)
+
         if key := next((key for key in self.given if key not in self._used), ""):
             why = f"no VM that is restored uses a host, storage or bridge named {key}"
             if nodes := dict.fromkeys(node for node, name in self._kept if name == key):
@@ -95,6 +101,7 @@ def find_unapplied(given: Mapping[str, str], saved: Mapping[str, str], current: 
     saved = _with_inherited_values(saved)
     current = _with_inherited_values(current)
     enabled = set(_enabled_numbers(current))
+
     applied = set()
     for number in _enabled_numbers(saved):
         old = _block_values(saved, number)
@@ -133,22 +140,27 @@ def map_to_new_nodes(
     invalid or missing.
     """
     values = _with_inherited_values(values)
-    vms = {member.vm.number: member for member in backup.manifest.members if member.vm}
-    hosts = {member.name: member.address for member in offline} | {host.name: host.host for host in online}
+    members_by_number = {member.vm.number: member for member in backup.manifest.members if member.vm}
+    address_by_host = {member.name: member.address for member in offline} | {host.name: host.host for host in online}
     changed = {**values, "PVE_IPS": ""}
 
-    mapping = _map_nodes(values, backup, hosts, [host.name for host in online], choices)
-    for number, name in mapping.items():
-        old = values[f"NODE_{number}"]
-        keys = {"NODE": name, "NODE_HOST": hosts.get(name, ""), "SSH_PORT": ""}
-        if name == NONE:
-            keys |= {"NODE": f"{old}-gone" if old in mapping.values() else old, "NODE_ENABLED": "0"}
-            lost_addresses = vms[number].addresses if number in vms else ()
+    mapping = _map_nodes(values, backup, address_by_host, [host.name for host in online], choices)
+    for number, new_host in mapping.items():
+        old_host = values[f"NODE_{number}"]
+        keys = {"NODE": new_host, "NODE_HOST": address_by_host.get(new_host, ""), "SSH_PORT": ""}
+        if new_host == NONE:
+            # The disabled block must not name a host on which other blocks now are.
+            keys |= {"NODE": f"{old_host}-gone" if old_host in mapping.values() else old_host, "NODE_ENABLED": "0"}
+            lost_addresses = members_by_number[number].addresses if number in members_by_number else ()
             servers = parsers.hosts(changed[SERVERS_KEY]) if changed.get(SERVERS_KEY) else ()
             changed[SERVERS_KEY] = ",".join(server for server in servers if server not in lost_addresses)
-        if (keys["NODE"] != old or list(mapping.values()).count(name) > 1) and number in vms and (vm := vms[number].vm):
+
+        # The default name is derived from the host, and only a host's first block may use it.
+        needs_name = keys["NODE"] != old_host or list(mapping.values()).count(new_host) > 1
+        if needs_name and number in members_by_number and (vm := members_by_number[number].vm):
             keys["VM_NAME"] = vm.config.name
-        if node := next((host for host in online if host.name == name), None):
+
+        if node := next((host for host in online if host.name == new_host), None):
             node_values = _block_values(values, number)
             keys |= _map_storages(node_values, node, choices) | _map_bridges(node_values, node, choices)
         changed |= {f"{key}_{number}": text for key, text in keys.items()}
@@ -200,25 +212,27 @@ def _map_nodes(
     that already has a VM can be chosen too, but is never the default.
     """
     servers, others = _split_by_role(values, backup.manifest)
-    old = {number: values[f"NODE_{number}"] for number in (*servers, *others)}
-    mapping = _find_unchanged_nodes(old, hosts, choices.given)
-    has_server = any(number in mapping or choices.given.get(old[number], NONE) != NONE for number in servers)
+    old_hosts = {number: values[f"NODE_{number}"] for number in (*servers, *others)}
+    mapping = _find_unchanged_nodes(old_hosts, hosts, choices.given)
+    has_server = any(number in mapping or choices.given.get(old_hosts[number], NONE) != NONE for number in servers)
     if servers and not has_server and set(online) <= set(mapping.values()):  # agents would take every node
         mapping = {}
-    for number, name in old.items():
+
+    for number, name in old_hosts.items():
         if number in mapping:
             continue
-        together = [other for other in old if old[other].lower() == name.lower()]
-        other_servers = set(servers).difference(together)
+        on_same_host = [other for other in old_hosts if old_hosts[other].lower() == name.lower()]
+        other_servers = set(servers).difference(on_same_host)
         is_last_server = number in servers and all(mapping.get(server) == NONE for server in other_servers)
         at_old_address = {host for host in online if hosts[host] == values.get(f"NODE_HOST_{number}")}
         options = _list_node_options(online, mapping.values(), at_old_address, needs_node=is_last_server)
-        mapping |= dict.fromkeys(together, choices.choose("node", name, options))
+        mapping |= dict.fromkeys(on_same_host, choices.choose("node", name, options))
     return mapping
 
 
 def _split_by_role(values: Mapping[str, str], manifest: Manifest) -> tuple[list[int], list[int]]:
     """Return the enabled blocks of the servers, starting with the one that made the backup, and the other blocks."""
+    # The server that made the backup has rank 2, the other servers 1, and agents 0.
     ranks = {
         member.vm.number: (member.name == manifest.taken_on) + member.is_server
         for member in manifest.members
@@ -244,7 +258,10 @@ def _find_unchanged_nodes(old: Mapping[int, str], hosts: Mapping[str, str], give
 def _list_node_options(
     online: Sequence[str], taken: Collection[str], preferred: Collection[str], *, needs_node: bool
 ) -> list[str]:
-    """Return the choices for an old node, with the default first: the free nodes, NONE, and those that have a VM."""
+    """Return the choices for an old node, with the default first: the free nodes, NONE, and those that have a VM.
+
+    Among the free nodes, the `preferred` ones come first. With `needs_node`, NONE is not offered if a node is online.
+    """
     free = sorted((name for name in online if name not in taken), key=lambda name: name not in preferred)
     used = [name for name in online if name in taken]
     return [*free, *used] if needs_node and online else [*free, NONE, *used]
@@ -282,8 +299,10 @@ def _map_storages(node_values: Mapping[str, str], node: DiscoveredNode, choices:
     options = list(
         dict.fromkeys([node.storage.name, *(storage.name for storage in node.storages if accepts_vm_disks(storage))])
     )
+
     key = _disk_storage_key(node_values)
     old = node_values.get(key, "")
+    # A key that names a storage which this node lacks is removed.
     keys = {name: "" for name in ("STORAGE", "ISO_STORAGE") if node_values.get(name) not in enabled}
     is_kept = old in options and choices.keeps(old, options, node.name)
     return keys | {key: old if is_kept else choices.choose("storage", old, options, node.name)}
@@ -297,6 +316,7 @@ def _map_bridges(node_values: Mapping[str, str], node: DiscoveredNode, choices: 
     old = _interfaces(node_values)
     available = [bridge.name for bridge in node.bridges]
     options = list(dict.fromkeys([*([node.bridge.name] if node.bridge else []), *available]))
+
     new = []
     for position, name in enumerate(old):
         bridge = _bridge_of(name)

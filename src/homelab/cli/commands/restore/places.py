@@ -43,10 +43,12 @@ def apply_places(
 
 
 def _plan_relocation(app: App, settings: Config, backup: Backup, places: Mapping[str, str], address: str) -> Relocation:
+    """Return how the blocks of the offline hosts among the --place options move. Read-only."""
     silent_report = Report.silent()  # the restore itself prints the same warnings later
     app.report.hide(*collect_secrets(settings, silent_report))
     if address:  # the dead node may be the only one in .env
         settings = replace(settings, fallback_addresses=(*settings.fallback_addresses, address))
+
     with opened(settings, app.via, silent_report, app.clock, is_dry_run=True) as context:
         if context.cluster and not context.pve.links:
             context = connect_extra_hosts(context, context.cluster.online_names)
