@@ -1,4 +1,7 @@
-"""Sets and cancels the silence alarm when the schedule is turned on or off. A failure is a warning."""
+"""Sets and cancels the silence alarm when the schedule is turned on or off. A failure is a warning.
+
+The alarm is a delayed message at the ntfy server of PING_URL. It is delivered unless scheduled runs keep postponing it.
+"""
 
 from pathlib import Path
 
@@ -26,14 +29,19 @@ def start(env_file: Path | None, report: Report, clock: Clock) -> None:
 
 
 def cancel(env_file: Path | None, report: Report, clock: Clock) -> None:
-    """Cancel the alarm after the schedule's removal. The machine of `--on` does not, as it may have a successor."""
+    """Cancel the alarm after the schedule's removal.
+
+    This does nothing on the machine of `schedule --on`, because another machine may have taken over the schedule.
+    """
     if installation.find_own():
         return
+
     current = parse_alarm_url(config.load_message_config(env_file).ping_url)
     remembered = alarm_url.read(messages_dir(), config.file_id(env_file))
     if current or remembered:
         clock.sleep(STORE_WAIT_S)
-    follow(None, env_file, report)
+
+    follow(None, env_file, report)  # cancels the remembered alarm
     if current and current != remembered:
         for problem in silence_alarm.cancel(current):
             report.warn(problem)
