@@ -1,4 +1,4 @@
-"""The connection to one node: API or SSH transport, the fallback to SSH, and the record of writes."""
+"""The connection to one node, which uses the API or SSH transport and falls back to SSH."""
 
 import threading
 from collections.abc import Callable, Iterator
@@ -109,7 +109,7 @@ class NodeConnection:
                 except ChangedIdentity:
                     raise
                 except TargetUnreachable as failure:
-                    if target not in ("", self.node):
+                    if target not in ("", self.node):  # the fault lies with the other node, and not with this API
                         raise
                     self._fall_back(failure)
                 except Unreachable as failure:
@@ -135,8 +135,9 @@ class NodeConnection:
         if not self._may_fall_back or self._ssh is None:
             raise failure
         with self._lock:
-            if self.uses_ssh:
+            if self.uses_ssh:  # another thread has switched meanwhile
                 return
+
             try:
                 self._ssh.connect()
             except Unreachable as ssh_error:
@@ -144,6 +145,7 @@ class NodeConnection:
                 raise ssh_error.reworded(
                     f"node {self.node}", why, join_hints(failure.cure, ssh_error.cure)
                 ) from ssh_error
+
             if isinstance(failure, ApiBusy) and not self._was_busy:
                 self._was_busy = True
                 return
@@ -162,12 +164,12 @@ class NodeConnection:
         return self._ssh
 
 
-# --- the record of writes ---------------------------------------------------------------------------------------------
+# --- API paths --------------------------------------------------------------------------------------------------------
 
 
 def parse_vmid(path: str, params: Params | None) -> int:
     """Return the VMID from an API path or from the parameters of a create request, or 0 if there is none."""
-    parts = path.split("/")
+    parts = path.split("/")  # /nodes/NODE/qemu/VMID/...
     is_vm_path = len(parts) > 4 and parts[3] == "qemu"
     number = parts[4] if is_vm_path else str((params or {}).get("vmid", ""))
     return int(number) if number.isdigit() else 0

@@ -6,7 +6,7 @@ from homelab.clients.proxmox.queries import ProxmoxQueries
 from homelab.clients.proxmox.ssh_transport import SshTransport
 
 BRIDGE_CLASS = "06"
-"""By default, Proxmox also hides the class of co-processors, which some AI accelerators belong to."""
+"""The only PCI class to leave out of a listing. Proxmox's default also hides co-processors, such as AI accelerators."""
 MAPPING_TITLES = {"pci": "PCI", "usb": "USB", "dir": "directory"}
 SEES_MAPPING = frozenset({"Mapping.Audit", "Mapping.Modify", "Mapping.Use"})
 
@@ -33,6 +33,7 @@ def find_mapping_error(pve: ProxmoxQueries, node: str, kind: str, name: str) -> 
         return missing if may_see else ""
     if not _has_entry(row, node):
         return missing
+
     reason = _find_failed_check(row, kind)
     if reason and kind == "dir" and not pve.uses_ssh(node):
         # The API checks the path as www-data, which cannot see into a private directory. The VM starts as root.
@@ -42,6 +43,7 @@ def find_mapping_error(pve: ProxmoxQueries, node: str, kind: str, name: str) -> 
 
 
 def _read_checked_mapping(transport: NodeConnection | SshTransport, node: str, kind: str, name: str) -> Row | None:
+    """Return the mapping with the results of Proxmox's checks on the node, or None if it is not listed."""
     rows = expect_list(transport.call("GET", f"/cluster/mapping/{kind}", {"check-node": node}), "mappings")
     return next((row for row in rows if get_text(row, "id") == name), None)
 
@@ -54,6 +56,7 @@ def _find_failed_check(row: Row, kind: str) -> str:
 
 
 def _has_entry(row: Row, node: str) -> bool:
+    """Return whether the mapping names a device or directory on this node."""
     return isinstance(row.get("map"), list) and any(f"node={node}" in str(entry).split(",") for entry in row["map"])
 
 

@@ -16,7 +16,7 @@ from homelab.model import StorageState
 
 
 class DiskKind(Enum):
-    """The values are words for messages."""
+    """The kind of a physical disk. The values are words for messages."""
 
     SSD = "SSD"
     HARD_DISK = "hard disk"
@@ -24,7 +24,7 @@ class DiskKind(Enum):
 
 
 KINDS = {"ssd": DiskKind.SSD, "nvme": DiskKind.SSD, "hdd": DiskKind.HARD_DISK, "usb": DiskKind.USB}
-"""By Proxmox's type of a disk. One behind a RAID controller may have the type `unknown`."""
+"""The kind for each of Proxmox's disk types. A disk behind a RAID controller may have the type `unknown`."""
 SYSTEM_PATH = "/var/lib/vz"
 """The directory of the storage `local`, which the installer puts into the volume group `pve` or the pool `rpool`."""
 FILE_SYSTEMS = ("ext4", "xfs", "btrfs")
@@ -47,26 +47,30 @@ def read_disk_kinds(pve: ProxmoxQueries, node: str, storages: Iterable[StorageSt
 
 
 def list_storages_on_other_disks(pve: ProxmoxQueries, node: str, name: str) -> set[str]:
-    """Return the storages that are known to share no disk with this one, nor the root file system. Raises Failed."""
+    """Return the storages that are known to share no disk with the storage `name` or with the root file system.
+
+    Raises Failed.
+    """
     disks = expect_list(pve.disks(node, "list", {"include-partitions": 1, "skipsmart": 1}), "disks")
     by_path = {get_text(row, "devpath"): row for row in disks}
     settings = {get_text(row, "storage"): row for row in pve.storage_settings(node)}
     storages = [storage for storage in pve.storages(node) if storage.is_active and not storage.is_shared]
 
     def find_disks(storage: StorageState) -> set[str]:
+        """Return the paths of the storage's disks, with "" for a disk that cannot be identified."""
         devices = or_none(partial(_find_devices, pve, node, storage, settings.get(storage.name, {}), disks)) or ()
         return {get_text(_find_disk(device, by_path), "devpath") for device in devices}
 
-    paths = {storage.name: find_disks(storage) for storage in storages}
-    known = {storage: found for storage, found in paths.items() if found and "" not in found}
-    system = [storage for storage in storages if get_text(settings.get(storage.name, {}), "path") == SYSTEM_PATH]
-    if name not in known or not system:
+    disks_by_storage = {storage.name: find_disks(storage) for storage in storages}
+    fully_known = {storage: paths for storage, paths in disks_by_storage.items() if paths and "" not in paths}
+    on_root = [storage for storage in storages if get_text(settings.get(storage.name, {}), "path") == SYSTEM_PATH]
+    if name not in fully_known or not on_root:
         return set()
 
-    # A directory on the root file system has the size of that, wherever it is.
-    excluded = known[name] | paths[system[0].name]
-    others = (storage.name for storage in storages if storage.total_bytes != system[0].total_bytes)
-    return {other for other in others if other in known and not known[other] & excluded}
+    excluded_disks = fully_known[name] | disks_by_storage[on_root[0].name]
+    # A storage with the size of the root file system is taken for a directory on it, whatever its path is.
+    others = (storage.name for storage in storages if storage.total_bytes != on_root[0].total_bytes)
+    return {other for other in others if other in fully_known and not fully_known[other] & excluded_disks}
 
 
 def _find_devices(
@@ -82,19 +86,21 @@ def _find_devices(
         return read_members("lvm", "pve") or read_members("zfs/rpool", "rpool")
     if storage.kind not in ("dir", "btrfs"):
         return []
-    # Proxmox does not say where a partition is mounted, so only its size tells.
+
+    # Proxmox does not say where a partition is mounted, so a directory is matched to the partitions of its size.
     partitions = [
         get_text(row, "devpath")
         for row in disks
         if get_text(row, "used") in FILE_SYSTEMS
         and get_int(row, "size") * MIN_USABLE_SHARE <= storage.total_bytes <= get_int(row, "size")
     ]
-    pool = get_text(settings, "path").strip("/").partition("/")[0]  # a ZFS pool is mounted under its name
+    # If there is none, the path's first directory may be a ZFS pool, which is mounted under its name.
+    pool = get_text(settings, "path").strip("/").partition("/")[0]
     return partitions or (read_members(f"zfs/{pool}", pool) if pool not in ("", "mnt") else [])
 
 
 def _read_members(pve: ProxmoxQueries, node: str, listing: str, name: str) -> list[str]:
-    """Return the devices of a volume group or a pool. A pool's cache, log and spares are listed beside it."""
+    """Return the devices of a volume group or a pool. A pool's cache, log and spares are not among them."""
     tree = expect_object(pve.disks(node, listing), listing)
     return [leaf for child in _list_children(tree) if get_text(child, "name") == name for leaf in _list_leaves(child)]
 
@@ -112,7 +118,8 @@ def find_slowest(devices: Iterable[str], disks: Sequence[Row]) -> DiskKind | Non
     """Return the kind of the slowest of these devices, or None if an unknown one could be slower than an SSD."""
     by_path = {get_text(row, "devpath"): row for row in disks}
     kinds = {KINDS.get(get_text(_find_disk(device, by_path), "type")) for device in devices}
-    return next((kind for kind in (DiskKind.USB, DiskKind.HARD_DISK, None, DiskKind.SSD) if kind in kinds), None)
+    slowest_first = (DiskKind.USB, DiskKind.HARD_DISK, None, DiskKind.SSD)  # None is an unknown kind
+    return next((kind for kind in slowest_first if kind in kinds), None)
 
 
 def _find_disk(device: str, by_path: Mapping[str, Row]) -> Row:
@@ -122,6 +129,7 @@ def _find_disk(device: str, by_path: Mapping[str, Row]) -> Row:
     """
     if row := by_path.get(device):
         return by_path.get(get_text(row, "parent"), row)
+
     link = re.sub(r"-part\d+$", "", device)
     for row in by_path.values():
         ids = [re.escape(text) for key in ("wwn", "serial") if (text := get_text(row, key)) not in ("", "unknown")]

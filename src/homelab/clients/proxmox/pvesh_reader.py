@@ -32,6 +32,7 @@ class _Session:
 
     def __init__(self, program: RunningCommand) -> None:
         self.has_started = False
+        """Whether the program has printed `ready`. This stays True after it has ended."""
         self.has_ended = False
         self._program = program
         self._numbers = count(1)
@@ -97,7 +98,8 @@ class PveshReader:
     def run(self, command: Sequence[str], timeout_s: float) -> CommandResult:
         """Run `command`, which starts with `pvesh`. Raises the same errors as Shell.run. Thread-safe."""
         session = self._open_session()
-        result = None if session.has_ended and not session.has_started else self._ask(session, command, timeout_s)
+        has_failed_to_start = session.has_ended and not session.has_started
+        result = None if has_failed_to_start else self._ask(session, command, timeout_s)
         return result or self._shell.run(self._as_root(command), timeout_s=timeout_s)
 
     def _open_session(self) -> _Session:

@@ -57,12 +57,14 @@ def wait_for_task(transport: Transport, upid: str, *, clock: Clock, timeout_s: f
         raise TimedOut(
             what, f"its state could not be read for {MAX_UNREADABLE_S // 60} minutes: {state.read_error}", cure
         )
+
     if state.exit_status == "OK":
         return state.exit_status
     log = _read_log_tail(transport, path)
     if state.exit_status.startswith("WARNINGS"):
         logger.warning("%s ended with %s: %s", what, state.exit_status, "; ".join(log))
         return state.exit_status
+
     if NOT_FOUND_MESSAGE.search(state.exit_status):
         raise NotThere(
             what,
@@ -72,7 +74,7 @@ def wait_for_task(transport: Transport, upid: str, *, clock: Clock, timeout_s: f
             ),
             status=500,
         )
-    target, token = upid.split(":")[6:8]
+    target, token = upid.split(":")[6:8]  # the fields `id` and `user`; see _parse_upid
     vmid = target if target.isdecimal() else ""
     failure_cure = find_cure("\n".join([state.exit_status, *log]), token, vmid) or _show_log_cure(path)
     raise TaskFailed(f"{what} failed", _describe_failure(state.exit_status, log), failure_cure)
@@ -88,7 +90,10 @@ def check_upid(answer: Any, what: str) -> None:
 
 
 def _parse_upid(upid: str) -> tuple[str, str, str]:
-    """Return the node, type and subject (for messages) from `UPID:node:pid:pstart:starttime:type:id:user:`."""
+    """Return the node, type and subject from `UPID:node:pid:pstart:starttime:type:id:user:`.
+
+    The subject is a phrase for messages, such as "of VM 100 " with its trailing space, or is empty.
+    """
     check_upid(upid, "cannot track a Proxmox task")
     parts = upid.split(":")
     subject = f"VM {parts[6]}" if parts[6].isdigit() else parts[6]
