@@ -36,6 +36,7 @@ def authenticate(transport: paramiko.Transport, keys: KeyRing, timeout_s: float)
 
 
 def _try_key(transport: paramiko.Transport, keys: KeyRing, offer: Offer, timeout_s: float) -> KeyResult:
+    """Offer one key, and return what happened to it. Raises EOFError if the machine disconnects for another reason."""
     signer = _Signer(offer)
     if signer.get_name().startswith("ssh-rsa") and not _accepts_rsa(transport):
         return KeyResult.RSA_FORBIDDEN
@@ -48,9 +49,8 @@ def _try_key(transport: paramiko.Transport, keys: KeyRing, offer: Offer, timeout
         return signer.failure
 
     # sshd disconnects after MaxAuthTries keys. If it does so at the first key, something else is wrong.
-    if not transport.is_active() and not keys.list_sources(
-        KeyResult.REFUSED, KeyResult.NOT_SIGNED, KeyResult.NOT_ENOUGH
-    ):
+    earlier_attempts = keys.list_sources(KeyResult.REFUSED, KeyResult.NOT_SIGNED, KeyResult.NOT_ENOUGH)
+    if not transport.is_active() and not earlier_attempts:
         raise EOFError
     if not signer.has_begun:
         return KeyResult.NOT_OFFERED
@@ -76,21 +76,22 @@ def _accepts_rsa(transport: paramiko.Transport) -> bool:
 
 
 def _send_key(transport: paramiko.Transport, keys: KeyRing, signer: "_Signer", timeout_s: float) -> None:
-    """Send the key, and wait for the answer. Raises TimeoutError if the machine is silent.
-
-    Tailscale SSH, for example, holds a login until a person has opened a link. A manual run shows it, and waits.
-    """
+    """Send the key, and wait for the answer. Raises TimeoutError if the machine is silent."""
     answered = threading.Event()
     transport.auth_publickey(keys.options.user, signer, answered)
     if not answered.wait(timeout_s) and signer.has_begun:
+        # The time that the agent takes to sign does not count, so the limit starts again when it has finished.
         signer.finished.wait()
         answered.wait(signer.finished_at + timeout_s - time.monotonic())
+
+    # Tailscale SSH, for example, holds a login until a person has opened a link. A manual run shows it, and waits.
     keys.banner = _read_banner(transport) or keys.banner
     if not answered.is_set() and "https://" in keys.banner and not keys.options.is_unattended:
         timeout_s = keys.agent.timeout_s
         limit = format_duration(timeout_s)
         logger.warning("waiting up to %s for the login to %s, which says: %s", limit, keys.options.host, keys.banner)
         answered.wait(timeout_s)
+
     if not answered.is_set():
         raise TimeoutError(f"no answer to the login within {format_duration(timeout_s)}")
 
@@ -117,6 +118,7 @@ class _Signer(paramiko.PKey):
         super().__init__()
         self._offer = offer
         self.has_begun = False
+        """Whether paramiko has asked for the signature."""
         self.finished = threading.Event()
         self.finished_at = 0.0
         self.failure: KeyResult | None = None

@@ -25,11 +25,12 @@ def add_keys(machine: checked.SshMachine, user: str, keys: Iterable[str]) -> boo
     lines = public_keys.select_missing(keys, text.splitlines())
     if not lines:
         return False
+
     error = checked.refused(f"{machine.where}: cannot add an SSH key to {path}", CURE)
     if not text:
         checked.output(machine, ["mkdir", "-p", posixpath.dirname(path)], error)
     elif not text.endswith("\n"):
-        lines.insert(0, "")
+        lines.insert(0, "")  # ends the file's last line
     checked.output(machine, ["tee", "-a", path], error, stdin="".join(f"{line}\n" for line in lines).encode())
     return True
 

@@ -83,6 +83,7 @@ class HostKey(NamedTuple):
         """Parse `ssh-ed25519 AAAA... comment`, the content of an ssh_host_*_key.pub. Raises ValueError."""
         kind, text = line.split()[:2]
         blob = base64.b64decode(text, validate=True)
+        # The data begins with the type again, after its length in four bytes.
         if blob[4 : 4 + int.from_bytes(blob[:4], "big")] != kind.encode():
             raise ValueError(f"it is not a public key of type {kind}")
         return cls(kind, text)
@@ -179,7 +180,7 @@ class KnownHostsEntry(NamedTuple):
         """Return whether the line matches this name (`host` or `[host]:port`). A negated pattern excludes the name."""
         matches = False
         for pattern in self.patterns:
-            if pattern.startswith("|1|"):
+            if pattern.startswith("|1|"):  # a hashed name
                 matches = matches or _is_hash_of(pattern, name)
             elif pattern.startswith("!"):
                 if fnmatchcase(name, _glob(pattern[1:])):
@@ -277,6 +278,7 @@ class KnownHosts:
         return tuple(dict.fromkeys((known_hosts_name(host, port), host.lower())))
 
     def _entries(self, host: str, port: int) -> list[KnownHostsEntry]:
+        """Return the lines for the first of the machine's names that has any."""
         all_entries = [entry for path in self.files for entry in read_entries(path)]
         for name in self._lookup_names(host, port):
             matching = [entry for entry in all_entries if entry.is_for(name)]

@@ -34,7 +34,7 @@ def run(machine: SshTarget, key: HostKey, command: Sequence[str], home: Path) ->
         except (OSError, KeyError) as error:
             why = f"ssh cannot be started ({getattr(error, 'strerror', 'this user is not in /etc/passwd')})"
             raise Unreachable(f"SSH to {machine.where}", why, "Install the OpenSSH client.") from error
-    return code if code >= 0 else KILLED_BY_SIGNAL - code
+    return code if code >= 0 else KILLED_BY_SIGNAL - code  # Python reports signal N as -N, and a shell as 128 + N
 
 
 @contextmanager

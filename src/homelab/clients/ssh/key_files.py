@@ -53,14 +53,16 @@ def read_public_key(path: Path) -> bytes | None:
     """
     with suppress(OSError, ValueError, IndexError, paramiko.SSHException):
         text = path.read_text(encoding="utf-8").strip()
-        if "PRIVATE KEY-----" not in text:
+        if "PRIVATE KEY-----" not in text:  # TYPE BASE64 COMMENT
             return b64decode(text.split()[1], validate=True)
-        if not text.startswith(_OPENSSH):
+        if not text.startswith(_OPENSSH):  # a private key in the older PEM format
             return load_private_key(path).asbytes()
+
+        # Decode what lies between the BEGIN and END lines, and skip the fields before the first public key.
         content = paramiko.Message(b64decode("".join(text.splitlines()[1:-1])).removeprefix(_MAGIC))
         for _ in ("cipher", "key derivation", "its options"):
             content.get_string()
-        content.get_int()
+        content.get_int()  # the number of keys
         return content.get_string() or None
     return None
 
@@ -87,6 +89,7 @@ def is_certificate_of(certificate: bytes, public: bytes) -> bool:
     for _ in ("type", "nonce"):
         certified.get_binary()
     plain = paramiko.Message(public)
-    plain.get_binary()
+    plain.get_binary()  # the type
+
     certificate_type = get_key_type(public).removesuffix("@openssh.com") + CERTIFICATE_SUFFIX
     return get_key_type(certificate) == certificate_type and certified.get_remainder().startswith(plain.get_remainder())

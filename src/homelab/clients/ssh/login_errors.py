@@ -27,18 +27,23 @@ class Obstacle(NamedTuple):
 
 
 def explain_failed_login(keys: KeyRing, what: str, host: str, user_key: str) -> LoginRefused:
-    """Return the error. `host` is the machine's name for ssh, and `user_key` the key in `.env` for its user."""
+    """Return the error for the failed login. It is a KeyRefused if authorizing a key on the machine may help.
+
+    `host` is the machine's name for ssh, and `user_key` the key in `.env` for its user.
+    """
     options = keys.options
     refused = keys.list_sources(KeyResult.REFUSED)
     obstacle = next(_list_obstacles(keys), None)
+    # The obstacle is the whole explanation if the machine has refused no key, or has accepted one as a first factor.
     if obstacle and (not refused or keys.list_sources(KeyResult.NOT_ENOUGH)):
         return LoginRefused(what, add_banner(obstacle.why, keys), obstacle.cure)
 
+    # The key to authorize is the first file that was refused, or else the first configured one.
     file = next((source for source in (*refused, *options.key_files) if isinstance(source, Path)), None)
     key_option = f"-i {_quote(file)} " if file else ""
     commands = [f"ssh-copy-id {key_option}-p {options.port} {options.user}@{host}"]
 
-    if not refused:
+    if not refused:  # there is no obstacle either, so there was no key at all
         commands.insert(0, KEYGEN_COMMAND)
         why, cure = _explain_missing_key(keys, commands)
     elif obstacle:

@@ -111,7 +111,7 @@ def _config_error(host: str, stderr: str, check_command: str) -> Unreachable:
 
 def _relocate_paths(home: Path, passwd_home: Path, paths: str) -> str:
     """Return the paths with `home` substituted for the directory that ssh used to expand ~."""
-    subdirectory = ".ssh" if passwd_home == Path("/") else ""
+    subdirectory = ".ssh" if passwd_home == Path("/") else ""  # every path is below /, so only /.ssh is replaced then
     return re.sub(
         rf"(?<!\S){re.escape(str(passwd_home / subdirectory))}(?=/)", lambda _: str(home / subdirectory), paths
     )

@@ -38,6 +38,7 @@ class LoginHistory:
     def __init__(self, clock: Clock | None = None) -> None:
         self._clock = clock
         self._is_up: dict[tuple[str, int], bool] = {}
+        """Has an entry for each host and port that has accepted a login. It is False if `retry` has since given up."""
 
     def record_login(self, machine: SshTarget) -> None:
         self._is_up[machine.host, machine.port] = True
@@ -65,7 +66,7 @@ class LoginHistory:
 
 
 def _try(attempt: Callable[[], Result]) -> Result | Unreachable:
-    """Return the result, or an error that may pass. Raise any other error."""
+    """Return the result of `attempt`, or its error if that may be temporary. Raise any other error."""
     try:
         return attempt()
     except LASTING_ERRORS:
