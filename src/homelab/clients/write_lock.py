@@ -1,4 +1,4 @@
-"""What a client asks before it changes anything. A client that can write is given this when it is built."""
+"""The interface of the lock that a client asks before each change. Every client that can write is built with one."""
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
