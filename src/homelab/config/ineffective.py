@@ -16,6 +16,7 @@ OVERRIDDEN_BY = {
     "UBUNTU_IMG_URL": "ISO_URL",
 }
 SHELL_SYNTAX = re.compile(r"(?<![\w$])\$(?:(?!HOME\b)[A-Z_][A-Z0-9_]+\b|\()|\$\{")
+"""What only a shell would expand: `$NAME` other than `$HOME`, `$(`, or a `${` that homelab's expansion has left."""
 
 
 def find_ineffective(texts: RawValues) -> Iterator[Problem]:
@@ -28,6 +29,7 @@ def find_ineffective(texts: RawValues) -> Iterator[Problem]:
 
 
 def _check_key(key: str, texts: RawValues) -> Iterator[Problem]:
+    """Yield a problem if the whole key is ignored, because of its number or because of another key."""
     what = f"{key} has no effect"
     number = node_number_of(key)
     winner = OVERRIDDEN_BY.get(row_of(key).name, "").replace("_n", f"_{number}")
@@ -40,17 +42,22 @@ def _check_key(key: str, texts: RawValues) -> Iterator[Problem]:
 
 
 def _check_value(key: str, text: str) -> Iterator[Problem]:
+    """Yield a problem for each part of the value that is ignored or taken literally."""
     if swallowed := list(filter(is_known, re.findall(r"[\s;](\w+)=", text))):
         why = f"it is part of the value of {key}"
         yield Problem(f"{swallowed[0]} has no effect", why, "Put each key on a line of its own.")
+
     if SHELL_SYNTAX.search(text):
         why = "homelab expands only ${NAME} and ${NAME:-default}, without nesting"
         yield Problem(
             f"the $ in {key} is taken literally", why, "If you meant a variable, write it in one of these forms."
         )
+
+    # A browser's `/#...` and the API's own path are expected after the port. Any other path is not, nor a second word.
     if row_of(key).parse is parsers.api_address and re.search(r"[^:/]/(?!#|$|api2/json/?$)|\s", text):
         why = "homelab uses only the host and the port"
         yield Problem(f"the end of {key} has no effect", why, "Remove everything after them.")
+
     if row_of(key).parse is parsers.packages:
         with suppress(parsers.BadValue):  # it is reported as an error
             packages = set(parsers.packages(text))

@@ -23,6 +23,8 @@ def node_numbers_by_name(config: Config, vmids: Mapping[int, int] = NO_VMIDS) ->
     for block in blocks:
         on_node[block.home.lower()] = on_node.get(block.home.lower(), frozenset()) | {block.number}
     vmid_by_number = {node.number: node.vmid for node in config.nodes if node.vmid} | dict(vmids)
+
+    # A later line wins. A VMID or a VM's name selects one block, and each name of a host selects all of its blocks.
     return (
         {str(vmid): frozenset({number}) for number, vmid in vmid_by_number.items()}
         | {block.vm_name.lower(): frozenset({block.number}) for block in blocks if block.vm_name}
@@ -37,7 +39,9 @@ def find_one_vm(config: Config, option: str, name: str, vmids: Mapping[int, int]
     numbers = node_numbers_by_name(config, vmids).get(name.lower())
     if numbers is None:
         return unknown_name_problem(config, name, vmids)
+
     blocks = [block for block in _list_blocks(config) if block.number in numbers]
+    # A host's name selects all of its VMs. If one of them has that name too, it is the one that is meant.
     candidates = [block for block in blocks if block.vm_name == name.lower()] or blocks
     if len(candidates) == 1:
         return candidates[0].number
@@ -72,29 +76,31 @@ def with_request(config: Config, by_name: RequestByName, vmids: Mapping[int, int
     Raises ConfigError with every unknown name.
     """
     numbers_by_name = node_numbers_by_name(config, vmids)
-    number_by_name: dict[str, int] = {}
+    vm_number_by_name: dict[str, int] = {}
     unresolved = []
     vm_arguments = []
     for option, name in _names_with_options(by_name):
         if option == "--node" and name.lower() in numbers_by_name:  # Only --node may select several VMs.
             continue
-        found = find_one_vm(config, option, name, vmids)
-        if isinstance(found, Problem):
-            unresolved.append(found)
+        resolved = find_one_vm(config, option, name, vmids)
+        if isinstance(resolved, Problem):
+            unresolved.append(resolved)
         else:
-            number_by_name[name.lower()] = found
+            vm_number_by_name[name.lower()] = resolved
             vm_arguments.append((option, name))
     if unresolved:
         raise ConfigError(list(dict.fromkeys(unresolved)))
 
     def numbers(names: Iterable[str]) -> frozenset[int]:
-        return frozenset(number_by_name[name.lower()] for name in names)
+        return frozenset(vm_number_by_name[name.lower()] for name in names)
 
     selected = frozenset(number for name in by_name.nodes for number in numbers_by_name[name.lower()])
     undone = numbers(by_name.undone)
     moved = numbers(by_name.moved)
     rebuilt = numbers(by_name.rebuilt)
     forced = rebuilt if by_name.forces_rebuild else numbers(by_name.forced)
+
+    # --node limits the run. Without it, `rebuild`, `undo` and `data-disk` limit the run to the VMs that they name.
     only = selected or rebuilt or undone or moved or None
     problems = [
         Problem(
@@ -103,10 +109,11 @@ def with_request(config: Config, by_name: RequestByName, vmids: Mapping[int, int
             f"Name that VM too, or remove {option} {name}.",
         )
         for option, name in vm_arguments
-        if only is not None and number_by_name[name.lower()] not in only
+        if only is not None and vm_number_by_name[name.lower()] not in only
     ]
     if problems:
         raise ConfigError(problems)
+
     operations = {
         **dict.fromkeys(numbers((*by_name.replaced, *by_name.renewed)) | rebuilt | forced, Operation.REBUILD),
         **dict.fromkeys(moved, Operation.ADD_DATA_DISK),
@@ -122,6 +129,7 @@ def with_request(config: Config, by_name: RequestByName, vmids: Mapping[int, int
         )
         for number in {*operations, *data_loss}
     }
+
     request = Request(
         is_unattended=by_name.is_unattended,
         is_frequent=by_name.is_frequent,

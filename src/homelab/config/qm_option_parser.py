@@ -55,7 +55,7 @@ def parse_options(text: str) -> dict[str, str]:
         raise BadValue("it contains the command", "only the options that follow `qm set VMID`")
     options: dict[str, str] = {}
     for name, value in _pair_up(words):
-        if name == "tags":
+        if name == "tags":  # only --tags may be repeated with other values, which add up
             options[name] = _read_tags(f"{options.get(name, '')};{value}")
         elif options.setdefault(name, normalized := _read_value(name, value)) != normalized:
             raise BadValue(f"it has --{name} twice", "the same options, each only once. Join properties with commas")
@@ -71,20 +71,24 @@ def _pair_up(words: list[str]) -> Iterator[tuple[str, str]]:
             raise BadValue(f"{place} is not an option", f"{EXAMPLE}. Put quotes around a value that contains spaces")
         name = match["name"].lower()
         _check_name(name)
+
         value = match["value"]
+        # The next word is the value unless it looks like an option. The value of --args may start with a single dash.
         if value is None and words and not re.match("--" if name == "args" else r"-\D", words[0]):
             value = words.pop(0)
-        elif value is None and SCHEMAS[name].rules.get("", TEXT).pattern == OFF.pattern:
+        elif value is None and SCHEMAS[name].rules.get("", TEXT).pattern == OFF.pattern:  # the option is a boolean
             value = "1"
         if not (value or "").strip(" ,;"):
             raise BadValue(f"--{name} has no value", f"the same options with a value after --{name}")
-        while value.endswith((",", ";")) and words and not words[0].startswith("-"):
+        while value.endswith((",", ";")) and words and not words[0].startswith("-"):  # a list that contains spaces
             value += words.pop(0)
+
         yield name, value.strip()
         place = f"the word after the value of --{name}"
 
 
 def _check_name(name: str) -> None:
+    """Raise BadValue unless VM_OPTIONS may have this option. For an unknown one, suggest what was probably meant."""
     without = f"the same options without --{name}"
     if name in OWN_KEYS:
         raise BadValue(f"--{name} has a key of its own", f"{without}, and use {OWN_KEYS[name]} instead")
@@ -93,7 +97,8 @@ def _check_name(name: str) -> None:
             raise BadValue(f"--{name} is not allowed, because {why}", without)
     if name in SCHEMAS:
         return
-    family = family_of(name)
+
+    family = family_of(name)  # such as usb for usb99, whose number is too high
     if slots := next((schema.slots for known, schema in FAMILIES if known == family and schema.slots), 0):
         wanted = f"the same options with one of --{family}0 to --{family}{slots - 1}"
     elif similar := get_close_matches(name, [*SCHEMAS, *OWN_KEYS], 1, 0.7):
@@ -112,10 +117,13 @@ def _read_tags(text: str) -> str:
 
 
 def _read_value(name: str, text: str) -> str:
+    """Check each property in the option's value, and return the value in its normal form. Raises BadValue."""
     if PLACEHOLDER.search(text):
         why = f"the value of --{name} contains a variable or placeholder, and no shell expands it"
         raise BadValue(why, "the same options with the value itself")
-    parts = [text] if "" in SCHEMAS[name].rules else [part.strip() for part in text.split(",")]
+
+    has_no_properties = "" in SCHEMAS[name].rules
+    parts = [text] if has_no_properties else [part.strip() for part in text.split(",")]
     properties: dict[str, str] = {}
     for key, value in (item for part in parts for item in parse_value(name, part).items()):
         _check_property(name, key, value)
@@ -127,16 +135,17 @@ def _read_value(name: str, text: str) -> str:
 
 def _check_property(name: str, key: str, value: str) -> None:
     schema = SCHEMAS[name]
-    if key == schema.main and value in schema.rules:
+    if key == schema.main and value in schema.rules:  # a property's name without `=` was read as the main value
         raise BadValue(f"{value} in --{name} has no value", f"the same options with {value}=VALUE")
     for pattern, keys, instead in OWN_PROPERTIES:
         if key in keys and re.fullmatch(pattern, name):
             subject = "a volume" if key == "file" else f"{key}="
             raise BadValue(f"--{name} cannot have {subject}", f"the same options without it, and use {instead} instead")
+
     if key not in schema.rules:
-        known = get_close_matches(key.lower(), schema.rules, 1, 0.7) or schema.rules
+        suggested = get_close_matches(key.lower(), schema.rules, 1, 0.7) or schema.rules
         why = f"homelab knows no property {key[:40]} of --{name}" if key else f"a value of --{name} has no name"
-        raise BadValue(why, f"the same options with {', '.join(f'{other}=' for other in known)} instead")
+        raise BadValue(why, f"the same options with {', '.join(f'{other}=' for other in suggested)} instead")
     if not schema.rules[key].accepts(value):
         subject = f"--{name}" if key == schema.main else f"{key} in --{name}"
         raise BadValue(f"{subject} has an invalid value", f"options where {subject} is {schema.rules[key].wanted}")

@@ -127,13 +127,14 @@ class _Checker:
         self.secrets: list[Secret] = []
         self.tls_files: list[str] = []
         self.notices: dict[int, tuple[str, str]] = {}
+        """The reason and the cure, by line number."""
         self._checked: set[tuple[yaml.Node, int]] = set()
 
     def check_text(self) -> None:
         """Raise InvalidFile if k3s would not start with this text, or would find nothing of its own in it."""
         try:
             documents = _compose(self._text)
-            for root in documents[:1]:
+            for root in documents[:1]:  # k3s reads only the first document, and a file of comments has none
                 self._check(root, SECTIONS)
                 keys = [key for key, _ in root.value] if isinstance(root, yaml.MappingNode) else []
                 if keys and not any(key.value in SECTIONS or key.tag == MERGE_TAG for key in keys):
@@ -145,18 +146,22 @@ class _Checker:
             raise InvalidFile(f"line {line} contains a control character", "Type that line again.") from None
         except RecursionError:
             raise InvalidFile("it is nested too deeply, or an anchor contains itself", FORMAT_HINT) from None
+
         for ignored in documents[1:]:
             if ignored.tag != NULL_TAG:
                 self.notices[_line_of(ignored)] = ("k3s ignores everything after `---`", "Merge the two parts.")
 
     def _check(self, node: yaml.Node, shape: Shape) -> None:
+        """Raise InvalidFile unless the node and everything below it have this shape."""
         if (node, id(shape)) in self._checked:  # aliases can repeat a node millions of times
             return
         if UNKNOWN_TAG.match(self._text, node.start_mark.index):
             why = f"the value in line {_line_of(node)} begins with `!`, which YAML takes for a tag"
             raise InvalidFile(why, "Put the value in single quotes.")
+        # Any value may be empty, but an empty secret gets a notice from _check_scalar.
         if isinstance(node, yaml.ScalarNode) and node.tag == NULL_TAG and shape != SECRET:
             return
+
         if not isinstance(shape, str):
             for value, value_shape in self._list_entries(node, shape):
                 self._check(value, value_shape)
@@ -175,25 +180,29 @@ class _Checker:
             raise _wrong_kind(node, "`key: value`")
         for key, value in node.value:
             yield key, TEXT
-            if key.tag == MERGE_TAG:
-                yield from ((one, shape) for one in (value.value if isinstance(value, yaml.SequenceNode) else [value]))
-            elif known := shape.get(ANY_KEY) or shape.get(key.value):
-                yield value, known
+            if key.tag == MERGE_TAG:  # `<<:` merges one mapping, or a list of them, into this one
+                merged = value.value if isinstance(value, yaml.SequenceNode) else [value]
+                yield from ((mapping, shape) for mapping in merged)
+            elif value_shape := shape.get(ANY_KEY) or shape.get(key.value):
+                yield value, value_shape
             else:
                 cure = f"Check its spelling and indentation. The keys at that level are {', '.join(shape)}."
                 self.notices[_line_of(key)] = ("k3s ignores a key that it does not know", cure)
 
     def _check_scalar(self, node: yaml.Node, kind: str) -> None:
+        """Check a single value, and collect it if it is a file or a secret. An unquoted value has no `style`."""
         if not isinstance(node, yaml.ScalarNode):
             raise _wrong_kind(node, "a single value, which may need quotes,")
         if node.style == '"' and ESCAPED_SLASH.search(self._text, node.start_mark.index, node.end_mark.index):
             raise _wrong_kind(node, "no backslash before a slash")
         if kind == SWITCH and (node.style or not BOOLEAN.fullmatch(node.value)):
             raise _wrong_kind(node, "true or false, without quotes,")
+
         if kind == FILE and node.value.startswith("/") and node.value.isprintable():
             self.tls_files.append(node.value)
         if kind == SECRET and node.value:
             self.secrets.append(Secret(node.value))
+
         if kind == SECRET and not (node.value or node.style):  # as for a password that begins with # or &
             self.notices[_line_of(node)] = ("k3s reads its value as empty", "Put the value in single quotes.")
         elif not node.style and node.value.startswith(CURLY_QUOTES):

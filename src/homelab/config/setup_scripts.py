@@ -68,15 +68,17 @@ def normalize(data: bytes) -> bytes:
         data = files.decode_text(data).encode("utf-8", "surrogateescape")
     if b"\0" in data:
         raise ValueError("the file is binary, UTF-32, or UTF-16 without a byte-order mark; save it as UTF-8 text")
+
     while data.startswith(codecs.BOM_UTF8):
         data = data.removeprefix(codecs.BOM_UTF8)
     data = re.sub(rb"\r+\n", b"\n", data) if b"\n" in data else data.replace(b"\r", b"\n")
-    start = data.lstrip()
-    if not start:
+
+    stripped = data.lstrip()
+    if not stripped:
         raise ValueError("the file is empty")
-    if start.startswith(b"#cloud-config"):
+    if stripped.startswith(b"#cloud-config"):
         raise ValueError("the file is cloud-init configuration; write its steps as a shell script")
-    return start if start.startswith(b"#!") else data
+    return stripped if stripped.startswith(b"#!") else data
 
 
 def _read_bytes(source: ScriptSource) -> bytes:

@@ -61,19 +61,22 @@ def find_unknown_keys(
 ) -> Iterator[Problem]:
     """Yield a problem for each unknown key that no value refers to, except those that are already `reported`.
 
-    Other programs may share any file but homelab's own, so there a key must also look like one of homelab's.
+    Unless the file is in homelab's own directory, other programs may share it. An unknown key is then reported only if
+    it looks like one of homelab's.
     """
     referenced = {name for line in lines for name in re.findall(r"\$\{([\w.-]+)", line.value) if name != line.key}
-    for key, line in {line.key: line for line in lines}.items():
+    for key, line in {line.key: line for line in lines}.items():  # a repeated key is reported once
         if is_known(key) or key in referenced or key in reported:
             continue
+
         stem = key.upper().rstrip("0123456789")
         number = key.upper().removeprefix(stem)
         intended = _find_intended_key(stem.removesuffix("_"))
         is_specific = intended and (number or not intended.endswith("_n"))  # MEMORY or IP alone may be anyone's
         if is_own_file or is_specific or re.match(OWN_PREFIX, key.upper()):
-            is_name = line.value.strip("=") and re.fullmatch(r"[\w.-]{1,64}", key)  # otherwise, it may be a secret
-            what = f"{path}: unknown key {key if is_name else f'in line {line.number}'}"
+            # A secret on a line of its own is read as a key without a value, and must not be printed.
+            may_show = line.value.strip("=") and re.fullmatch(r"[\w.-]{1,64}", key)
+            what = f"{path}: unknown key {key if may_show else f'in line {line.number}'}"
             yield Problem(what, "homelab ignores it", _suggest(intended, number))
 
 

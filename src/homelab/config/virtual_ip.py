@@ -10,6 +10,7 @@ from homelab.errors import Problem
 WANTED = "a free IPv4 address in the subnet of the k3s servers, such as 192.168.4.50"
 FREE_ADDRESS_CURE = "Set K3S_VIP to a free address in the subnet of the k3s servers, outside the DHCP range."
 MACHINE_KEYS = re.compile(r"CLOUD_IP_CONFIG(_\d+)?|NODE_(HOST_)?\d+|PVE_IPS|CLOUD_NAMESERVER")
+"""The keys that contain the address of a host, a VM, a gateway or a DNS server."""
 JOIN_CURES = {
     "K3S_SERVER_URL": "Remove K3S_SERVER_URL. If kube-vip or your own keepalived holds it, remove K3S_VIP instead.",
     "K3S_EXISTING_NODE_IP": "List the servers' own addresses in K3S_EXISTING_NODE_IP, and use another for K3S_VIP.",

@@ -84,6 +84,7 @@ def _write(path: Path, old: bytes, new: bytes, backup_suffix: str) -> Path:
     bind-mounted into a container.
     """
     activity.mark_change()
+
     # Backups that are made within the same second have the same suffix, so the later ones are numbered.
     name = f"{path.name}.{backup_suffix}"
     names = [name, *(f"{name}-{number}" for number in range(1, 100))]
@@ -92,6 +93,7 @@ def _write(path: Path, old: bytes, new: bytes, backup_suffix: str) -> Path:
     with path.open("r+b"):  # Fail before creating a backup if the file is not writable.
         private_files.create_directory(directory)
         os.close(os.open(backup, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+
     try:
         _overwrite(backup, old)
         _overwrite(path, new)
@@ -140,10 +142,12 @@ def with_key(text: str, key: str, value: str) -> str:
     lines = text.splitlines(keepends=True)
     assigned = re.compile(rf"(?P<before>\s*(?:export\s+)?{key}\s*=)[^#\r\n]*?(?P<after>(?:\s+#.*)?\s*)")
     commented = re.compile(rf"\s*#\s*{key}\s*=.*\s*")
+
     for index in reversed(range(len(lines))):
         if match := assigned.fullmatch(lines[index]):
             lines[index] = f"{match['before']}{value}{match['after']}"
             return "".join(lines)
+
     insert_at = next(
         (index + 1 for index in reversed(range(len(lines))) if commented.fullmatch(lines[index])), len(lines)
     )
