@@ -1,6 +1,7 @@
 """Reads a VM's running tasks, and asks planning/schedule/signs.py whether someone is at work on it.
 
-Ask only when a step has work to do, because each question costs a scheduled run requests. Other runs read nothing.
+Ask only when a step has work to do, because a scheduled run sends requests for each question. In any other run, the
+answer is always that nobody is at work.
 """
 
 from homelab.context.lifecycle import Context
@@ -21,7 +22,7 @@ class LeftAlone(Blocked):
 
 
 def ask_who_is_at_work(context: Context, step: ScheduledStep, scene: Scene) -> Reason | None:
-    """Return why this run must not take the step now, or None if it may. Read-only."""
+    """Return why this run must not take the step now, or None if it may. A held repair is noted in the run's result."""
     vm = scene.node.vm
     if vm is None or not context.config.request.is_unattended:
         return None
