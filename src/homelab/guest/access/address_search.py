@@ -21,7 +21,7 @@ class AddressSearch:
     ask_agent_at: float = 0.0
     """The guest agent is skipped until this time."""
     refused: LoginRefused | None = None
-    """The last rejected login, unless the last source has answered since."""
+    """The most recent rejected login. It is forgotten once the final source in the list answers."""
     has_answered: bool = False
     """Whether a source answered in the last poll, though without an address."""
 

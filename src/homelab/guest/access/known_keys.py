@@ -1,4 +1,7 @@
-"""Knows which SSH host key a VM should have: from this machine's store, from its notes, or from its guest agent."""
+"""Knows which SSH host key a VM should have: from this machine's store, from its notes, or from its guest agent.
+
+A key belongs to one OS of a VM, which a system ID names. That is the VM's UUID, or `UUID on VOLUME` with the OS disk.
+"""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -60,8 +63,8 @@ class KnownKeys:
         record = vm_notes.read(vm.config)
         text = str(key)
         system_id = record.system_id
-        is_recorded = record.host_key == text
-        if is_recorded or self._recorded_keys.get(system_id) == text or not (vm.is_ours and system_id):
+        is_recorded = record.host_key == text or self._recorded_keys.get(system_id) == text
+        if is_recorded or not (vm.is_ours and system_id):
             return
 
         try:
@@ -104,13 +107,15 @@ class KnownKeys:
         """
         record = vm_notes.read(vm.config)
         rebuild = record.rebuild if find_data_drive(vm.config) else None
-        known = [self._load_key(record.system_id) or record.host_key or _key_of_renamed_disk(record)]
-        if known[0] and rebuild:  # an earlier run may have restored the host keys of the previous OS
-            known.append(self._store.load(f"{vm.config.uuid} on {rebuild.volume}") or rebuild.host_key)
+        current_key = self._load_key(record.system_id) or record.host_key or _key_of_renamed_disk(record)
+        previous_key = ""
+        if current_key and rebuild:  # an earlier run may have restored the host keys of the previous OS
+            previous_key = self._store.load(f"{vm.config.uuid} on {rebuild.volume}") or rebuild.host_key
+        keys = [current_key, previous_key] if previous_key else [current_key]
 
         try:
-            return PinnedKey(tuple(HostKey.parse(key) for key in known if key or not known[0]))
-        except ValueError:
+            return PinnedKey(tuple(HostKey.parse(key) for key in keys))
+        except ValueError:  # no key is stored, or it is damaged
             return TrustOnFirstUse() if is_first_login(vm) else None
 
     def read_via_agent(self, vm: VmFacts, timeout_s: float, fallback: Callable[[], HostKey | None]) -> HostKey:

@@ -50,6 +50,7 @@ def _may_add_key(config: Config, vm: VmFacts, user: str) -> bool:
     block = next((block for block in config.nodes if block.vm_name == vm.config.name.lower()), None)
     if block is None or not block.is_enabled or not vm.is_ours:
         return False
+    # The notes name an image once homelab has rebuilt an adopted VM.
     is_adopted = block.is_adopted and vm_notes.read(vm.config).image is None
     return not is_adopted and vm.config.values.get("ciuser") == user
 

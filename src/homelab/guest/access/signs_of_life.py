@@ -11,8 +11,10 @@ from homelab.state.records import hangs, silent_boots
 
 def record_alive(context: Context, vm: VmFacts, agent: AgentStatus) -> None:
     """Record that the VM does not hang, and whether it has a guest agent whose silence would mean something."""
+    # `query_agent` skips the VMs that homelab does not manage, so a scheduled run has to ask their agents here.
     is_unasked = context.config.request.is_unattended and not vm.is_ours and has_agent_enabled(vm)
     must_ask = is_unasked and hangs.is_agent_record_due(context.journal, vm)
+
     with suppress(Failed):  # a healthy run does not depend on a writable journal
         hangs.record_state(context.journal, vm, is_hung=False)
         silent_boots.record_answer(context.journal, vm)
@@ -27,7 +29,9 @@ def record_failure(context: Context, facts: NodeFacts, vm: VmFacts, *, is_unansw
     """
     is_interrupted = context.interruption.is_requested
     is_hung = is_unanswered and (facts.is_silent or facts.has_blocked_disks) and not vm.status.is_qemu_blocked
+
     with suppress(Failed):  # the failure may be that the journal cannot be written
         hangs.record_state(context.journal, vm, is_hung=is_hung)
+        # A VM with blocked disks has accepted a login, so its OS has booted. An interrupted run proves nothing.
         if facts.has_blocked_disks or not (is_unanswered or is_interrupted):
             silent_boots.record_answer(context.journal, vm)

@@ -45,7 +45,10 @@ def _read_default_routes(machine: Machine, family: str) -> str:
 
 
 def _probe_gateway(machine: Machine, routes: str) -> Neighbour | None:
-    """Make the VM look for the MAC address of its gateway, if it has one. A router may well ignore pings."""
+    """Return the gateway's entry in the VM's neighbour table, or None if these routes have no gateway.
+
+    A router may ignore pings, so the test is whether the VM finds its MAC address. Any packet starts that lookup.
+    """
     route = re.search(r"\bvia (\S+) dev (\S+)", routes)
     if route is None:
         return None
@@ -53,7 +56,8 @@ def _probe_gateway(machine: Machine, routes: str) -> Neighbour | None:
     gateway = read_neighbour(machine, address)
     if gateway.state == "REACHABLE":
         return gateway
-    host = f"[{address}%25{device}]" if ":" in address else address
+
+    host = f"[{address}%25{device}]" if ":" in address else address  # in a URL, %25 introduces the IPv6 zone
     machine.run(["curl", "-s", "--noproxy", "*", "--max-time", "1", f"http://{host}:{DISCARD_PORT}"])
     return read_neighbour(machine, address)
 
@@ -92,7 +96,7 @@ def is_port_open(machine: Machine, address: str, port: int) -> bool:
     """Return whether the VM gets a TCP connection, however the server then responds."""
     result = _curl(machine, "-o", "/dev/null", "-w", "%{remote_ip}", f"http://{address}:{port}")
     if result.exit_code == CURL_TIMED_OUT:
-        return result.stdout != ""
+        return result.stdout != ""  # curl prints the remote address only if it has connected
     return result.exit_code != CURL_REFUSED
 
 

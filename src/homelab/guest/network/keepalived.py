@@ -200,10 +200,12 @@ def start(shell: MountedShell, instance: Instance) -> None:
         K3S_UNIT_DROP_IN: read_file("homelab-vip.conf"),
     }
     put_short_files(root, files)
+
     error = _vip_error(shell)
     # The drop-in that releases the address must not be lost in a power cut.
     checked.output(root, ["sync", *files], error, timeout_s=STEP_TIMEOUT_S)
     checked.output(root, ["systemctl", "daemon-reload"], error, timeout_s=STEP_TIMEOUT_S)
+
     put_private_file(root, CONFIG_FILE, render_config(instance).encode())
     checked.output(root, ["systemctl", "restart", UNIT], error, timeout_s=STEP_TIMEOUT_S)
 

@@ -41,10 +41,13 @@ def ping_peers(shell: Shell, peers: Sequence[FlannelPeer]) -> Pings:
         lambda failure: Misunderstood(what, failure.why),
         stdin=read_file("ping_nodes.py").encode(),
     )
+
     try:
         answer = json.loads(output)
         targets = [peer.pod_address for peer in peers]
         targets.remove(answer["source"])
-        return Pings(answer["source"], int(answer["mtu"]), {one: Reach(answer["reach"][one]) for one in targets})
+        return Pings(
+            answer["source"], int(answer["mtu"]), {target: Reach(answer["reach"][target]) for target in targets}
+        )
     except (ValueError, KeyError, TypeError) as error:
         raise Misunderstood(what, "the check printed no valid result") from error

@@ -41,6 +41,7 @@ def wait_for_cloud_init(name: str, shell: Shell, clock: Clock) -> Problem | None
     )
 
     def poll() -> tuple[int, str]:
+        """Return the exit code and the output, or -1 and the error while the VM does not answer."""
         try:
             return _read_status(shell)
         except ChangedHostKey:
@@ -64,6 +65,8 @@ def wait_for_cloud_init(name: str, shell: Shell, clock: Clock) -> Problem | None
         )
     except TimedOut as error:
         raise TimedOut(error.what, f"{error.why}; its log ends with: {_read_log_tail(shell)}", error.cure) from error
+
+    # cloud-init exits with 1 after a failure, and with 2 after recoverable errors.
     errors = describe_errors(text)
     if exit_code == 1 and not has_failed_only_packages(text):
         why = "; ".join(filter(None, (errors, f"its log ends with: {_read_log_tail(shell)}")))
@@ -82,12 +85,14 @@ def keep_os_settings(shell: Shell, *, replaces_older: bool = False) -> bool:
     root = SudoRunner(shell)
     search = ["grep", "-rls", "--include=*.cfg", "^bootcmd:", "/etc/cloud"]
     with_bootcmd = checked.query(root, search, accept=checked.exit_codes(1, 2)).stdout.splitlines()
-    is_free = set(with_bootcmd) <= {CONFIG_FILE}
+    may_set_bootcmd = set(with_bootcmd) <= {CONFIG_FILE}
+
     text = read_file("homelab-cloud-init.cfg")
-    content = (text if is_free else text.partition("bootcmd:")[0]).encode()
-    if replaces_older or with_bootcmd != [CONFIG_FILE]:
+    content = (text if may_set_bootcmd else text.partition("bootcmd:")[0]).encode()
+    is_installed = with_bootcmd == [CONFIG_FILE]
+    if replaces_older or not is_installed:
         put_file(root, FileTarget(CONFIG_FILE, hashlib.sha256(content).hexdigest(), "0644", 30), content)
-    return is_free
+    return may_set_bootcmd
 
 
 def _read_status(shell: Shell) -> tuple[int, str]:

@@ -26,6 +26,7 @@ def apply_defaults(shell: Shell) -> None:
         INOTIFY_FILE: drop_exceeded_limits(minimums, current),
     }
     put_short_files(root, files)
+
     commands = [["sysctl", "-p", INOTIFY_FILE]]
     if systemd.is_active(root, "multipathd"):
         commands.append(["systemctl", "reload", "multipathd"])

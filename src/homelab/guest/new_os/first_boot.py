@@ -58,11 +58,13 @@ def _log_in_or_boot_again(
         is_untouched = vm.is_running and has_new_os(vm) and is_first_login(vm)
         if not is_untouched or second_boots.has_had(context.journal, vm):
             raise
+
         context.interruption.check()
         pve.require_quorum(vm.node)
         context.report.note(f"{vm.title} does not answer at {address} after its first boot, so it is started once more")
         if not pve.request_shutdown(vm.node, vm.vmid, SHUTDOWN_TIMEOUT_S):
             raise error.reworded(error.what, error.why, join_hints(NO_SHUTDOWN_HINT, error.cure)) from error
+
     second_boots.record(context.journal, vm)
     pve.start_vm(vm.node, vm.vmid, timeout_s=context.config.guest.start_timeout_s)
     return login(node, pve.vm(vm.node, vm.vmid))

@@ -102,23 +102,28 @@ class Provisioner:
             return None
 
     def _provision(self, plan: NodePlan, vm: VmFacts, guest: ConnectedGuest) -> tuple[Outcome, ...]:
+        """Take the steps that remain once the data disk is mounted, and return the warnings."""
         # An earlier version restored k3s before the script, so a reboot may have started it. In a rebuild, that OS
         # still needs everything but the marker.
         has_run_k3s = not guest.disk.needs_takeover and _has_run_k3s(guest.shell)
         if _has_marker(guest.shell) or (has_run_k3s and vm_notes.read(vm.config).rebuild is None):
             self._data_disks.take_over(plan.config, vm, guest)
             return ()
+
         if not self._context.config.request.skips_setup_script:
             self._context.config.require(Step.SETUP_SCRIPT, plan.config.number)
         scripts = setup_scripts.read_scripts(self._script_sources(plan))
+
         guest = self._data_disks.restore_host_keys(vm, guest)
         problem = None
         if not has_run_k3s:  # cloud-init's last stage would wait for k3s
             problem = cloud_init.wait_for_cloud_init(plan.config.vm_name, guest.shell, self._context.clock)
+
         self._install(plan, vm, guest.shell, scripts)
         if scripts:  # the VM may have rebooted
             guest = self._data_disks.mount_disk(plan.config, vm)
         self._record_scripts(vm, setup_scripts.combined_digest(scripts))
+
         if not has_run_k3s and _is_recent(guest.shell):
             _write_marker(guest.shell)
         self._data_disks.take_over(plan.config, vm, guest)
@@ -127,13 +132,17 @@ class Provisioner:
     def _install(
         self, plan: NodePlan, vm: VmFacts, shell: Shell, scripts: tuple[setup_scripts.SetupScript, ...]
     ) -> None:
-        """Install everything up to step 3. Without scripts or CLOUD_PACKAGES, packages follow beside the join."""
+        """Mount the local disks, install the defaults and the packages, and run the scripts.
+
+        Without scripts or CLOUD_PACKAGES, only the defaults are needed now. The packages are installed while k3s joins.
+        """
         setup = os_setup.OsSetup(self._context, shell, plan.config.vm_name)
         if scripts:
             setup.runner.wait_for_earlier_script()
-        elif plan.config.setup_scripts:
+        elif plan.config.setup_scripts:  # they are skipped, but an earlier run may have left one running
             setup.runner.stop()
             self._context.report.warn(Problem(f"{plan.config.vm_name}: the setup script was skipped"))
+
         defaults.apply_defaults(shell)
         if scripts or plan.config.packages:
             restore_mounts.mount_local_disks(shell)
@@ -158,7 +167,7 @@ def _has_marker(shell: Shell) -> bool:
 
 
 def _has_run_k3s(shell: Shell) -> bool:
-    """Check the journal, which is the only trace of k3s that is on the OS disk and not copied to the next OS."""
+    """Return whether k3s has run on this OS. Its systemd journal is the only trace that the next OS does not get."""
     command = ["journalctl", "-u", "k3s", "-u", "k3s-agent", "-n", "1", "-o", "cat", "--no-pager"]
     output = checked.query(SudoRunner(shell), command, _provisioning_error(shell), timeout_s=STEP_TIMEOUT_S).stdout
     return output.strip() not in ("", "-- No entries --")

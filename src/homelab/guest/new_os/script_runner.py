@@ -116,12 +116,14 @@ class ScriptRunner:
         directory = f"{SCRIPTS_DIR}/{script.digest}"
         if self._exit_code(directory) == "0":
             return
+
         path = format_for_shell(script.source.path)
         self._progress(f"running the setup script {path}")
         self._start(script, directory)
         output = ScriptOutput(self._vm_name)
         has_ended = self._wait(lambda: self._read_output(directory, output))
         output.flush()
+
         exit_code = self._exit_code(directory) if has_ended else TIMED_OUT
         if exit_code != "0":
             cure = join_hints(
@@ -136,10 +138,12 @@ class ScriptRunner:
         command = path if script.content.startswith(b"#!") else f"bash {path}"
         wrapper = WRAPPER.format(environment=ENVIRONMENT, dir=directory, limit_s=TIME_LIMIT_S, command=command)
         error = checked.node_failed("cannot start the setup script", "Run again.")
+
         checked.output(self._root, ["rm", "-rf", directory], error)
         put_private_file(self._root, path, script.content)
         checked.output(self._root, ["chmod", "700", path], error)
         put_short_files(self._root, {f"{directory}/run.sh": wrapper, f"{directory}/apt.conf": APT_CONFIG})
+
         with suppress(Undecided):  # the script may have cut the connection, and its exit code shows whether it ran
             checked.output(
                 self._root, ["systemd-run", f"--unit={UNIT}", "--collect", "sh", f"{directory}/run.sh"], error
@@ -173,7 +177,7 @@ class ScriptRunner:
         self._shell.stream(command, output.add)
 
     def _exit_code(self, directory: str) -> str:
-        """Return an empty string if the script has not run to its end."""
+        """Return the script's exit code, or "" if it has not run to its end."""
         return (get_text(self._shell, f"{directory}/exit-code") or "").strip()
 
 

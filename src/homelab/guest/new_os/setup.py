@@ -35,6 +35,7 @@ class OsSetup:
         self._shell = shell
         self._name = vm_name
         self._boot_id = ""
+        """The boot that `check_boot` expects. While it is empty, nothing is checked."""
         self.runner = ScriptRunner(shell, vm_name, context.clock, context.report)
 
     def run(self, scripts: Sequence[SetupScript]) -> None:
@@ -42,6 +43,7 @@ class OsSetup:
         shell = self._shell
         self._require_local_disks()
         self._boot_id = os_update.read_boot_id(shell)
+
         script_files.before_script(shell, combined_digest(scripts))
         for script in scripts:
             self.runner.run(script)
@@ -50,6 +52,7 @@ class OsSetup:
             self._context.report.warn(
                 UNUSED_CONFIG_WARNING._replace(what=f"{self._name}: {UNUSED_CONFIG_WARNING.what}")
             )
+
         if os_update.needs_reboot(shell) or checked.exists(shell, SCHEDULED_SHUTDOWN):
             self._reboot()
 
@@ -82,6 +85,7 @@ class OsSetup:
         self._context.report.progress("rebooting after the setup script")
         self._boot_id = ""
         old_boot_id = os_update.reboot(self._shell)
+
         cure = join_hints(
             "Check what the script changes in the kernel, the network and fstab, then run again.",
             f"To rebuild the VM without the script, add {SKIP_OPTION}.",
@@ -97,7 +101,7 @@ class OsSetup:
         wait_for_cloud_init(self._name, self._shell, clock)
 
     def _read_boot_id(self) -> str:
-        """Return STOPPING while the VM is shutting down, and "" if it does not answer."""
+        """Return the VM's boot ID, STOPPING while it is shutting down, or "" if it does not answer."""
         try:
             state = self._shell.run(["systemctl", "is-system-running"]).stdout.strip()
             return state if state in ("", STOPPING) else os_update.read_boot_id(self._shell)

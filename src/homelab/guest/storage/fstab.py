@@ -125,7 +125,7 @@ def list_host_paths(text: str) -> tuple[str, ...]:
 
 
 def misplaced_host_paths(text: str) -> tuple[str, ...]:
-    """Return the directories that are mounted from the data disk over a mount of the user, which they hide.
+    """Return the directories of the data disk that are mounted over a mount of the user, and so hide it.
 
     Versions up to 1.4.2 wrote such lines if the user's share was offline during a rebuild.
     """
@@ -157,7 +157,7 @@ def list_data_directories(text: str) -> tuple[str, ...]:
 
 
 def has_longhorn_conflict(text: str) -> bool:
-    """Check whether the user has an entry for Longhorn's directory that loses to homelab's at each boot."""
+    """Check whether the user's entry for Longhorn's directory loses to homelab's, because systemd uses the first."""
     entries = [line for line in parse_fstab(text) if line.place == LONGHORN_DIR]
     return any(line.is_user_entry for line in entries) and entries[0].is_ours
 

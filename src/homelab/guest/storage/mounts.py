@@ -50,11 +50,13 @@ def remove_misplaced_mounts(shell: Shell, fstab: str) -> str:
     misplaced = misplaced_host_paths(fstab)
     if not misplaced:
         return fstab
+
     repaired = without_misplaced_host_paths(fstab)
     write_fstab(shell, repaired)
     # Reload first, or systemd would stop k3s together with a mount that it still requires.
     error = checked.refused(f"{shell.where}: cannot reload {FSTAB}", "Run again.")
     checked.output(SudoRunner(shell), ["systemctl", "daemon-reload"], error, timeout_s=STEP_TIMEOUT_S)
+
     devices = read_mounts(shell)
     for path in misplaced:
         is_mounted = path in devices and devices[path] == devices.get(DATA_MOUNT)

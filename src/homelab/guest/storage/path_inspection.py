@@ -63,6 +63,7 @@ def inspect_paths(shell: Shell, paths: Collection[str], root: str = "") -> dict[
     """
     if not paths:
         return {}
+
     mounts = user_mounts(get_text(shell, f"{root}{FSTAB}") or "", with_disabled=True)
     resolved, entries = _resolve(shell, paths, root, [line.place for line in mounts])
     directories = {path for path in resolved.values() if path in entries and entries[path].kind == "d"}
@@ -72,15 +73,17 @@ def inspect_paths(shell: Shell, paths: Collection[str], root: str = "") -> dict[
         real = resolved[path]
         if mount := _innermost_mount(real, mounts):
             is_share = NETWORK_FILE_SYSTEM.fullmatch(mount.kind) is not None
-            finding = PathKind.NETWORK_SHARE if is_share else PathKind.USER_MOUNT
+            kind = PathKind.NETWORK_SHARE if is_share else PathKind.USER_MOUNT
         elif is_system_path(real) or real in packaged:
             return PathKind.SYSTEM
         elif real in entries and entries[real].kind not in ("d", "l"):
             return PathKind.FILE
         else:
-            finding = PathKind.DIRECTORY if real in directories else PathKind.MISSING
+            kind = PathKind.DIRECTORY if real in directories else PathKind.MISSING
+
+        # A path is still a link here if resolving it has not reached an end, as in a loop of links.
         is_linked = real != path or (real in entries and entries[real].kind == "l")
-        return PathKind.BEHIND_LINK if is_linked else finding
+        return PathKind.BEHIND_LINK if is_linked else kind
 
     return {path: classify(path) for path in paths}
 
@@ -111,6 +114,7 @@ def _resolve(
 
 
 def _follow_first_link(path: str, entries: Mapping[str, _Entry]) -> str:
+    """Return the path with its outermost symbolic link replaced by the link's target, or unchanged if it has none."""
     for part in sorted(with_parents(path), key=len):
         if part in entries and entries[part].kind == "l":
             target = posixpath.join(posixpath.dirname(part), entries[part].target)
@@ -119,6 +123,7 @@ def _follow_first_link(path: str, entries: Mapping[str, _Entry]) -> str:
 
 
 def _entries(shell: Shell, paths: Sequence[str], root: str) -> dict[str, _Entry]:
+    """Return the directory entry of each of these paths that exists."""
     if not paths:
         return {}
     command = ["find", *(f"{root}{path}" for path in paths), "-maxdepth", "0", "-printf", r"%p\0%y\0%l\0"]
@@ -129,6 +134,8 @@ def _entries(shell: Shell, paths: Sequence[str], root: str) -> dict[str, _Entry]
         accept=checked.missing_paths,
         timeout_s=TIMEOUT_S,
     )
+
+    # Each entry has three fields, and each field ends with a zero byte.
     fields = result.stdout.split("\0")[:-1]
     rows = zip(fields[0::3], fields[1::3], fields[2::3], strict=False)
     return {path.removeprefix(root): _Entry(kind, target) for path, kind, target in rows}
@@ -142,6 +149,7 @@ def _packaged(shell: Shell, directories: Collection[str], root: str) -> set[str]
     """
     if not directories:
         return set()
+
     patterns = []
     for path in sorted(directories):
         unmerged = path.removeprefix("/usr")
@@ -150,6 +158,7 @@ def _packaged(shell: Shell, directories: Collection[str], root: str) -> set[str]
     result = checked.query(
         SudoRunner(shell), command, _failure(shell), accept=checked.exit_codes(1), timeout_s=TIMEOUT_S
     )
+
     owned = {canonicalize(line) for line in result.stdout.split("\n") if line}
     return {path for path in directories if any(f"{owned_path}/".startswith(f"{path}/") for owned_path in owned)}
 

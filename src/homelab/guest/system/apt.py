@@ -63,6 +63,7 @@ class AptGet:
             result = self._shell.run([*APT, *args], timeout_s=self._timeout_s)
             if result.exit_code == 0 or not LOCKED.search(result.stderr):
                 return result
+
             if self._waited_s >= self._lock_timeout_s:
                 raise self._locked_error(result)
             if not self._waited_s:
@@ -102,6 +103,7 @@ def install(
             result = apt_get.run(*options, "install", package)
             if result.exit_code:
                 missing[package] = extract_error(updated, result)
+
     for package in packages:
         service = SERVICES.get(package.partition("=")[0])
         if service and package not in missing:

@@ -65,7 +65,8 @@ def install_updates(shell: Shell, clock: Clock, say: Callable[[str], None]) -> O
         raise Failed(f"{shell.where}: cannot install the updates", extract_error(result), cure)
 
     counts = COUNTS.search(result.stdout)
-    return OsUpdateResult(is_repaired or counts is None or counts.groups() != ("0", "0"), needs_reboot(shell))
+    has_changed = is_repaired or counts is None or counts.groups() != ("0", "0")
+    return OsUpdateResult(has_changed, needs_reboot(shell))
 
 
 def needs_reboot(shell: Shell) -> bool:
@@ -78,7 +79,8 @@ def needs_reboot(shell: Shell) -> bool:
 def read_reboot_request_time(shell: Shell) -> int | None:
     """Return the Unix time since which a reboot is required, or None if none is. Raises Failed.
 
-    Each further update writes the file again, so its creation counts. A kernel that does not record that reports 0.
+    Each further update writes the file again, so its creation time (%W) counts. If the kernel does not record that
+    time, stat prints 0 for it, and the time of the last change (%Y) is used instead.
     """
     result = checked.query(SudoRunner(shell), ["stat", "-c", "%W %Y", REBOOT_REQUIRED], accept=checked.missing_paths)
     return min(map(int, re.findall(r"\b[1-9][0-9]{0,11}\b", result.stdout)), default=None)

@@ -11,7 +11,7 @@ from homelab.runtime.clock import Clock
 
 PACKAGES = ("rsync", "cron")
 CRONTAB = "/usr/bin/crontab"
-"""Every replacement for cron has this program too, and apt would remove it to install cron."""
+"""Shows that the VM has cron or a replacement for it. apt would remove such a replacement to install cron."""
 
 
 def list_missing(shell: Shell) -> list[str]:
@@ -29,6 +29,6 @@ def install_missing(shell: Shell, clock: Clock, say: Callable[[str], None] = lam
 
 
 def require_rsync(shell: Shell, clock: Clock) -> None:
-    """Install what the VM lacks. Raises NodeFailed if it then has no rsync, and otherwise Failed."""
+    """Install what the VM lacks. Raises NodeFailed if it still has no rsync, or Failed if a command cannot run."""
     if why := install_missing(shell, clock).get("rsync"):
         raise NodeFailed("cannot install rsync", why, f"{apt.DOWNLOAD_CURE} Then run again.")

@@ -31,9 +31,11 @@ class SavedFstab(NamedTuple):
     def entries(self) -> dict[str, FstabEntry]:
         """Return the user's entry for each mount point. What was mounted counts for more than what fstab says."""
         entries: dict[str, FstabEntry] = {}
-        for entry in self.listed():
+        for entry in self.listed():  # the first entry wins, unless a later one names the disk that was mounted
             if entry.place not in entries or entry.source == self.other_disk_at(entry.place):
                 entries[entry.place] = entry
+
+        # If an entry names another UUID than the one that was mounted, replace it with a plain entry for that disk.
         for place, entry in entries.items():
             disk = self.other_disk_at(place)
             if disk and entry.source.startswith("UUID=") and entry.source.replace('"', "") != disk:
@@ -54,10 +56,15 @@ class SavedFstab(NamedTuple):
         entries = [entry for entry in parse_fstab(self.text) if entry.place == place]
         if not any(entry.is_user_entry for entry in entries):
             return False
-        is_own_bind = entries[0].is_user_entry and entries[0].has("bind")
-        if place == LONGHORN_DIR and place in self.mounted and not is_own_bind:
+        if place != LONGHORN_DIR:
+            return True
+
+        # Here, the user's entry competes with homelab's, and the UUID that was mounted shows which one has won. It does
+        # not show that for a bind mount of the user, whose source may be on the data disk too.
+        is_user_bind = entries[0].is_user_entry and entries[0].has("bind")
+        if place in self.mounted and not is_user_bind:
             return self.mounted[place] != self.mounted.get(DATA_MOUNT)
-        return place != LONGHORN_DIR or entries[0].is_user_entry
+        return entries[0].is_user_entry
 
     def local_disks(self) -> tuple[list[FstabEntry], list[SavedMount]]:
         """Return the entries for local disks and for directories on them, and such entries that are commented out."""
@@ -105,24 +112,31 @@ def choose_entries(
     """
     saved_entries = saved.entries()
     script_entries = script.entries(uuids)
-    own_entries = {entry.place: with_uuid_source(entry, uuids) for entry in reversed(list_user_entries(present))}
+    # The list is reversed, so that the first entry for a mount point wins, as it does in systemd.
+    present_entries = {entry.place: with_uuid_source(entry, uuids) for entry in reversed(list_user_entries(present))}
+
     choices = {}
-    for place in saved_entries | script_entries | own_entries:
-        old = saved_entries.get(place)
-        new = script_entries.get(place)
-        own = own_entries.get(place)
+    for place in saved_entries | script_entries | present_entries:
+        previous = saved_entries.get(place)
+        scripted = script_entries.get(place)
+        current = present_entries.get(place)
         if place in occupied:
-            choices[place] = Choice(None, tuple(SavedMount(entry, HIDES_DATA) for entry in (old, new or own) if entry))
-        elif new:
-            choices[place] = _choose(old, new, parse_fstab(script.outdated.get(place, "")))
-        elif old and own and _is_other_disk(old, own):
-            choices[place] = Choice(old, (SavedMount(own, OTHER_DISK),))
-        elif own is None or place == LONGHORN_DIR:  # homelab's own entry for Longhorn has to go
-            choices[place] = Choice(own or old)
+            hiding = (previous, scripted or current)
+            choices[place] = Choice(None, tuple(SavedMount(entry, HIDES_DATA) for entry in hiding if entry))
+        elif scripted:
+            choices[place] = _choose(previous, scripted, parse_fstab(script.outdated.get(place, "")))
+        elif previous and current and _is_other_disk(previous, current):
+            choices[place] = Choice(previous, (SavedMount(current, OTHER_DISK),))
+        elif current is None or place == LONGHORN_DIR:  # homelab's own entry for Longhorn has to go
+            choices[place] = Choice(current or previous)
     return choices
 
 
 def _choose(saved: FstabEntry | None, script: FstabEntry, outdated: Collection[FstabEntry]) -> Choice:
+    """Choose between the saved entry and the script's.
+
+    If they conflict, the saved one wins, unless the previous script wrote it and the files would stay the same.
+    """
     if saved is None or script.kind == "swap" or saved.is_same_mount(script):
         return Choice(script)
     if _is_other_disk(saved, script):
@@ -147,6 +161,7 @@ def is_bind_from(entry: FstabEntry, directories: Collection[str]) -> bool:
 
 
 def with_uuid_source(entry: FstabEntry, uuids: Mapping[str, str]) -> FstabEntry:
+    """Return the entry with `UUID=...` in place of a device name such as /dev/sdb1, if that UUID is known."""
     uuid = uuids.get(entry.source) if NUMBERED_DISK.fullmatch(entry.source) and entry.kind != "swap" else None
     return entry._replace(source=f"UUID={uuid}") if uuid else entry
 
@@ -163,6 +178,8 @@ def with_mounts(fstab: str, mounts: Collection[SavedMount], replacing: Collectio
     ]
     for entry in (mount.line for mount in mounts if not mount.obstacle):
         rows.append(str(entry if entry.kind == "swap" else entry.with_options("nofail", *BEFORE_K3S)))
+
+    # Every other mount follows as a comment, including those that were commented out before.
     written = parse_fstab("\n".join(rows))
     for mount in (*mounts, *list_disabled_mounts(fstab)):
         if not any(map(mount.line.is_same_mount, written)):

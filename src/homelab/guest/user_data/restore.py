@@ -29,7 +29,7 @@ SAVED_HOME = f"{USER_DATA_DIR}/home"
 UNREADABLE = "/home/"
 """In the list of omitted paths, this means that some files could not be copied."""
 NO_COPY = "the old OS made no copy, probably because it had no rsync"
-"""The reason if the hourly job has recorded none, as that of homelab 1.13 and earlier never does."""
+"""Why there is no copy, if the hourly job has recorded no reason. Up to homelab 1.13, it never recorded one."""
 RSYNC = ("rsync", "-aHAXSx")
 FREE_SPACE_FACTOR = 2
 """The OS disk needs this multiple of the copy's size as free space."""
@@ -126,6 +126,7 @@ def restore_home(shell: Shell, clock: Clock) -> RestoredUserData:
     saved_at = (get_text(shell, f"{USER_DATA_DIR}/saved-at") or "").strip()
     if not saved_at.isdigit():
         return RestoredUserData()
+
     root = SudoRunner(shell)
     is_final = checked.are_identical(root, f"{USER_DATA_DIR}/final", DATA_ID)
     left_out = _read_lines(root, "left-out")
@@ -134,6 +135,7 @@ def restore_home(shell: Shell, clock: Clock) -> RestoredUserData:
         result = result._replace(home_error=next(iter(_read_lines(root, "copy-errors")), ""))
         if not _ensure_copy_in_place(root, result):
             return result._replace(home_error=result.home_error or NO_COPY)
+
     try:
         tools.require_rsync(shell, clock)
     except (NodeFailed, AptLocked) as error:  # the mirror may be unreachable until this VM runs its pods again
@@ -182,6 +184,7 @@ def _copy_home(root: SudoRunner, result: RestoredUserData) -> RestoredUserData:
     home = "/home/"
     copy = f"{SAVED_HOME}/"
     copy_newer = [*RSYNC, "--update", "--backup", f"--suffix={suffix}"]
+    # First give the directories in the copy the modes of those in /home, so that copying them back changes nothing.
     commands = [[*RSYNC, "--existing", "--include=*/", "--exclude=*", home, copy]]
     commands += (["cp", "-p", _locate_in_copy(path), new_path] for path, new_path in renamed.items())
     if result.is_final:
@@ -194,6 +197,7 @@ def _copy_home(root: SudoRunner, result: RestoredUserData) -> RestoredUserData:
         if (copied := root.run(argv, timeout_s=SAVE_TIMEOUT_S)).exit_code:
             return result._replace(restore_error=copied.stderr.strip().partition("\n")[0] or f"{argv[0]} failed")
 
+    # /home is listed as restored only if the copy has more than hidden files.
     has_files = _find(root, SAVED_HOME, "-type", "f", "!", "-path", f"{SAVED_HOME}/*/.*", last="-quit")
     return result._replace(restored=("/home",) if has_files else (), renamed=tuple(renamed.values()))
 
@@ -228,6 +232,7 @@ def _has_free_space(root: SudoRunner, size_bytes: int) -> bool:
 
 
 def _find(root: SudoRunner, directory: str, *tests: str, last: str = "") -> list[str]:
+    """Return the paths that pass find's `tests`. `last` is an action that follows the printing, such as -quit."""
     command = ["find", directory, "-xdev", *tests, "-print0", *filter(None, [last])]
     # find exits with 1 after it has listed the rest if it meets an unreachable share.
     result = checked.query(root, command, accept=checked.exit_codes(1), timeout_s=SAVE_TIMEOUT_S)
