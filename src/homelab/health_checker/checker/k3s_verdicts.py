@@ -32,12 +32,15 @@ class K3sJudge:
         self._config = context.config
 
     def list_stale_nodes(self, nodes: Sequence[NodeFacts], cluster: K3sFacts) -> list[str]:
-        """Return the Nodes that are Ready although their VM is off, or has been unresponsive since a restart."""
+        """Return the Nodes that are Ready although their VM is off, or has been unresponsive since a restart.
+
+        The list also has an empty string for each VM without a live copy.
+        """
         silent = list_silent_nodes(self._k3s, nodes, cluster)
         return [*(self._find_live_copy(node, cluster) for node in nodes), *silent]
 
     def judge(self, node: NodeFacts, cluster: K3sFacts, inventory: VmInventory, etcd: Judgement | None) -> NodeFacts:
-        """Return the node's facts with its final verdict, taking k3s into account."""
+        """Return the node's facts with its final verdict. `etcd` is the judgement on restored servers, if any."""
         if node.vm:
             return self._judge_existing(node, cluster, inventory, etcd)
         if node.verdict in (Verdict.UNREACHABLE, Verdict.UNKNOWN):
@@ -59,8 +62,8 @@ class K3sJudge:
         if copy := self._find_live_copy(node, cluster):
             return _with_live_copy(node, copy)
 
-        known = None if _has_trusted_data(node, etcd) else node.past.data_disk
-        if known and (problem := self._find_data_disk_problem(node, known, cluster)):
+        recorded_disk = None if _has_trusted_data(node, etcd) else node.past.data_disk
+        if recorded_disk and (problem := self._find_data_disk_problem(node, recorded_disk, cluster)):
             return node._replace(verdict=Verdict.UNKNOWN, reason=str(problem), cure=problem.cure, obstacle=None)
 
         if node.verdict is Verdict.HEALTHY and (reason := why_not_member(node.found, cluster)):
@@ -89,7 +92,8 @@ class K3sJudge:
     def _find_k3s_name(self, vm: VmFacts, cluster: K3sFacts) -> str:
         """Return the name of the VM's Node, or "". While k3s is down, earlier runs provide the names of its servers."""
         if cluster.problem and vm.config.uuid in cluster.known_servers and (known := self._k3s.servers.known):
-            return next((server.name for server in known.servers if server.uuid == vm.config.uuid != ""), "")
+            uuid = vm.config.uuid
+            return next((server.name for server in known.servers if server.uuid == uuid and uuid != ""), "")
         member = cluster.node_of(vm)
         return member.name if member else ""
 
@@ -107,7 +111,7 @@ class K3sJudge:
         return clones.find_clone_problem(self._pve, vm, inventory)
 
     def _find_data_disk_problem(self, node: NodeFacts, known: DataDisk, cluster: K3sFacts) -> Problem | None:
-        """Return the problem with the VM's data disk, if there is one to report.
+        """Return the problem with the VM's data disk, if there is one to report. `known` is the disk as last seen.
 
         Return None for a VM that this run must rebuild, and for one whose k3s is healthy again. A healthy VM that was
         restored without its data disk is still reported, because it would be kept off after its next stop.
@@ -119,6 +123,7 @@ class K3sJudge:
         if is_resumed or is_named or self._config.request.for_vm(node.config.number).force:
             return None
 
+        # Check without the time of a restore first, which costs requests.
         is_healthy = vm.is_running and not why_not_member(vm, cluster) and not is_shared
         has_problem = data_disk.find_data_problem(vm, known, None, is_shared=is_shared) is not None
         if not has_problem or (is_healthy and data_disk.find_data_drive(vm.config)):
@@ -166,11 +171,13 @@ def _mark_stale_etcd_data(node: NodeFacts, cluster: K3sFacts, etcd: Judgement | 
     """Mark a restored server whose etcd data may disagree with that of the other servers."""
     if etcd and node.config.vm_name in etcd.held:
         return node._replace(has_stale_etcd_data=True)
+
     is_accepted = etcd is not None and etcd.way is Way.ACCEPT and _has_trusted_data(node, etcd)
     if is_accepted or not is_restored(node):
         return node
-    is_shared = cluster.is_shared_by(node.found) or (etcd is not None and is_server(node, cluster))
-    return node._replace(has_stale_etcd_data=is_shared)
+
+    has_other_members = cluster.is_shared_by(node.found) or (etcd is not None and is_server(node, cluster))
+    return node._replace(has_stale_etcd_data=has_other_members)
 
 
 def _with_live_copy(node: NodeFacts, k3s_name: str) -> NodeFacts:

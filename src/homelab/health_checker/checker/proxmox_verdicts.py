@@ -26,7 +26,8 @@ def power_verdict(vm: VmFacts) -> tuple[Verdict, str, str]:
         return Verdict.UNFINISHED, f"left unfinished by an earlier run ({status.qmpstatus})", ""
     if vm.is_running:
         return Verdict.HEALTHY, "running", ""
-    if is_parked(vm) or (not status.lock and status.status == status.qmpstatus == "stopped"):
+    is_plainly_stopped = not status.lock and status.status == status.qmpstatus == "stopped"
+    if is_parked(vm) or is_plainly_stopped:  # a parked VM is off and tagged homelab-keep
         if (duplicate_disk := next(duplicate_disk_guards(vm), None)) and not is_parked(vm):
             return Verdict.UNKNOWN, f"VM is stopped, and cannot start: {duplicate_disk.sentence}", duplicate_disk.cure
         return Verdict.STOPPED, "VM is stopped", ""
@@ -103,7 +104,7 @@ class VmObserver:
         request = self._config.request.for_vm(node.number)
         vm = self._pve.vm(row.node, row.vmid)._replace(pool=row.pool)
         if vm_notes.read(vm.config).rebuild or request.operation is Operation.UNDO:
-            vm = DiskIdentifier(self._context, vm).vm
+            vm = DiskIdentifier(self._context, vm).vm  # a migration may have renamed its old OS disks
         verdict, reason, cure = power_verdict(vm)
         facts = NodeFacts(node, verdict, reason, cure, vm)
 

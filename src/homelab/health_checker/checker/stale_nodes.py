@@ -17,7 +17,8 @@ RECENT_BOOT_S = 300
 def find_live_copy(vm: VmFacts, cluster: K3sFacts) -> str:
     """Return the name of a stopped VM's Node if it is Ready, which means that a copy runs elsewhere, or "".
 
-    A copy has the same Node because a restored backup keeps the system UUID. Its boot would void the mark of `stop`.
+    A copy has the same Node because a restored backup keeps the system UUID. A Node that `stop` has marked as stopped
+    does not count, because that mark would no longer apply if a copy had booted.
     """
     nodes = [node for node in cluster.nodes_of(vm) if node.stopped_at is None and not vm.is_running]
     return next((node.name for node in nodes if node.is_ready), "")
@@ -45,7 +46,7 @@ def wait_for_node_status(
 ) -> K3sFacts:
     """Wait until k3s has noticed which VMs are down, and return its facts.
 
-    The Node of a stopped VM stays Ready for up to a minute.
+    The Node of a stopped VM stays Ready for up to a minute. `seemingly_ready` names such Nodes.
     """
     started_at = context.clock.now()
     deadline = started_at + NOT_READY_DELAY_S

@@ -51,9 +51,12 @@ class DiskIdentifier:
 
     def is_traced(self, old: PreviousOs) -> bool:
         """Return whether no migration can have changed the disk's name unnoticed."""
-        is_guessed = all(old.volume != recorded.volume for recorded in self.record.old_systems)  # a renamed storage
+        # If a storage was renamed, `VmRecord.previous_system` guesses the disk's new name, which the record lacks.
+        is_guessed = all(old.volume != recorded.volume for recorded in self.record.old_systems)
         if self._dated_history.covers(self.record, old) and not (is_guessed and self._history.migrations):
             return True
+
+        # A migration does not copy a disk on a shared storage, so its name stays.
         storages = or_none(lambda: self._pve.storages(self._vm.node)) or ()
         return any(storage.is_shared and old.volume.startswith(f"{storage.name}:") for storage in storages)
 
@@ -66,6 +69,7 @@ class DiskIdentifier:
         match = self.match(old)
         if match.allows_boot:
             return
+
         vm = self._vm
         if match is Match.MISSING:
             why = f"its previous OS disk is missing from its storage ({old.volume})"
@@ -83,12 +87,14 @@ class DiskIdentifier:
         # An interrupted deletion lists the disks that it has detached itself, without a time.
         matches = {old.volume: self.match(old) for old in self.list_unused() if old.replaced_at}
         unknown = {volume for volume, match in matches.items() if not (match.allows_deletion or match is Match.MISSING)}
+
         record = self.record.without_old_disks(unknown) if unknown else self.record
         if record.rebuild and record.rebuild.volume in unknown:
             return record._replace(rebuild=record.rebuild._replace(disk=NO_DISK))
         return record
 
     def _has_same_bytes(self, old: PreviousOs) -> bool | None:
+        """Return whether the ZFS volume holds as much data as was recorded for this disk, or None if nothing was."""
         for disk in self.record.redundant_disks:
             if disk.written_bytes and (disk.volume, disk.replaced_at) == (old.volume, int(old.replaced_at)):
                 return or_none(lambda: self._pve.zvol_written_bytes(self._vm.node, old.volume)) == disk.written_bytes

@@ -50,6 +50,7 @@ def find_missing_storage(pve: Proxmox, vm: VmFacts) -> Problem | None:
         cloud_init_drives = {drive.key: f"{system.storage}:cloudinit" for drive in drives if drive.is_cdrom}
         return Problem(what, "", _qm_set_hint(vm, cloud_init_drives))
 
+    # A storage that has all of these disks under the same names is probably the missing one, renamed.
     for storage, volumes in _unreferenced_volumes(pve, vm).items():
         matching = [drive for drive in drives if drive.volume.replace(f"{missing}:", f"{storage}:", 1) in volumes]
         if all(disk in matching for disk in disks):
