@@ -30,17 +30,17 @@ def find_lost_quorum(inspection: Inspection) -> Iterator[Evidence]:
         return
 
     cluster = inspection.cluster._replace(nodes=or_none(servers.nodes) or inspection.cluster.nodes)
-    if sum(node.is_etcd for node in cluster.nodes) == 1:
+    if sum(node.is_etcd for node in cluster.nodes) == 1:  # the only server never has a better time to go down
         return
 
-    known = [node.vm for node in context.result.plan.all_facts if node.vm] if context.result.plan else []
-    vms = or_none(lambda: read_server_vms(context, cluster, known)) or []
-    checked = or_none(lambda: mark_down_nodes(context, cluster, vms, counts_unreached=False)) or cluster
+    planned_vms = [node.vm for node in context.result.plan.all_facts if node.vm] if context.result.plan else []
+    server_vms = or_none(lambda: read_server_vms(context, cluster, planned_vms)) or []
+    corrected = or_none(lambda: mark_down_nodes(context, cluster, server_vms, counts_unreached=False)) or cluster
 
     leftovers = members_without_node(or_none(lambda: servers.ask(K3sServer.etcd_members)) or (), cluster.nodes)
-    off = {vm.config.name.lower() for vm in vms if not vm.is_running}
-    startable = off & {block.vm_name for block in context.config.nodes}
-    if evidence := find_quorum_loss(member.system_uuid, checked, leftovers, startable):
+    stopped_names = {vm.config.name.lower() for vm in server_vms if not vm.is_running}
+    startable = stopped_names & {block.vm_name for block in context.config.nodes}
+    if evidence := find_quorum_loss(member.system_uuid, corrected, leftovers, startable):
         yield evidence
 
 
@@ -53,9 +53,11 @@ def find_last_replicas(inspection: Inspection) -> Iterator[Evidence]:
     is_deletion = inspection.step.effect is Effect.DELETE
     if member is None or len(inspection.cluster.nodes) == 1 or not (member.is_ready or is_deletion):
         return
+
     if names := read_volumes_going_offline(inspection.k3s.servers, {member.name}, only_attached=not is_deletion):
         why = f"it has the last replica of these Longhorn volumes: {', '.join(names)}"
         yield Evidence(why, "Give those volumes a second replica.")
+
     others = [node for node in inspection.cluster.nodes if node.name != member.name]
     shortages = inspection.k3s.servers.ask(lambda server: read_shortages(server, others))
     if names := [shortage.volume for shortage in shortages if member.name in shortage.holders]:
@@ -64,7 +66,7 @@ def find_last_replicas(inspection: Inspection) -> Iterator[Evidence]:
 
 
 def find_stranded_pods(inspection: Inspection) -> Iterator[Evidence]:
-    """Yield the pods that a taint would keep from returning. Those in `.env` count, because the run may set them."""
+    """Yield the pods that a taint would keep from returning. The taints in `.env` count, since the run may set them."""
     member = inspection.member
     if member is None or not (member.is_ready and inspection.step.drains):
         return

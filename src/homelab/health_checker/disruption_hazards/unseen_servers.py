@@ -26,7 +26,7 @@ def find_unseen_voter(inspection: Inspection) -> Iterator[Evidence]:
         return
 
     nodes = _read_own_view(inspection, inspection.block)
-    if nodes is None and cluster.is_known:
+    if nodes is None and cluster.is_known:  # the cluster answers, and nothing shows that the VM is a server
         return
 
     cure = "Set K3S_EXISTING_NODE_IP to a server of the VM's cluster."
@@ -35,22 +35,25 @@ def find_unseen_voter(inspection: Inspection) -> Iterator[Evidence]:
     elif (own := find_node(nodes, vm.config.uuid)) and own.is_etcd and sum(node.is_etcd for node in nodes) > 1:
         last_hint = f"To query the cluster through this VM, set K3S_EXISTING_NODE_IP={own.ip_address}."
         last_hint = "" if own.ip_address in cluster.listed else last_hint
-    else:
+    else:  # its k3s does not work, or it is not one of several etcd members
         return
 
     if cluster.problem:
-        blindness = f"k3s cannot be queried: {cluster.problem.why}"
+        why_unseen = f"k3s cannot be queried: {cluster.problem.why}"
         cure = cluster.problem.cure
     elif cluster.is_wanted:
-        blindness = f"the cluster at {cluster.server_address} does not know it"
+        why_unseen = f"the cluster at {cluster.server_address} does not know it"
     else:
-        blindness = "K3S_EXISTING_NODE_IP is not set"
-    yield Evidence(f"etcd may lose quorum without it, and {blindness}", join_hints(cure, last_hint))
+        why_unseen = "K3S_EXISTING_NODE_IP is not set"
+    yield Evidence(f"etcd may lose quorum without it, and {why_unseen}", join_hints(cure, last_hint))
 
 
 @no_retries()
 def _read_own_view(inspection: Inspection, block: NodeConfig) -> tuple[K3sNode, ...] | None:
-    """Return the Nodes that k3s in the VM lists. There are none if it hangs or k3s fails, and None means unknown."""
+    """Return the Nodes that k3s in the VM lists, asking over SSH, and then through the guest agent.
+
+    The result is empty if the VM hangs or its k3s fails, and None if the VM cannot be asked.
+    """
     vm = inspection.step.vm
     pve = inspection.context.pve
     try:
@@ -60,6 +63,7 @@ def _read_own_view(inspection: Inspection, block: NodeConfig) -> tuple[K3sNode, 
     except Failed as error:
         if not is_agent_responding(pve, vm):
             return () if isinstance(error, NoSshResponse) else None
+
     try:
         return K3sServer(GuestAgentShell(pve, vm.node, vm.vmid), "").nodes()
     except Failed as error:

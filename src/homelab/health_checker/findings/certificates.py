@@ -38,23 +38,24 @@ def find_expiring(
     now = context.clock.now()
     if all(node.created_at and now - node.created_at < YOUNG_S for node in nodes):
         return []
+
     vms_by_uuid = {facts.vm.config.uuid: facts for facts in vms if facts.vm}
-    checked = [node for node in nodes if node.is_ready and (node.is_server or node.system_uuid in vms_by_uuid)]
+    nodes_to_check = [node for node in nodes if node.is_ready and (node.is_server or node.system_uuid in vms_by_uuid)]
 
     def check(node: K3sNode) -> HealthFinding | None:
-        vm = vms_by_uuid.get(node.system_uuid)
-        if vm and not vm.found.is_running:  # its Node is still Ready for a while
+        facts = vms_by_uuid.get(node.system_uuid)
+        if facts and not facts.found.is_running:  # its Node is still Ready for a while
             return None
         try:
-            shell = log_in_to_node(context, connect, node, vm)
+            shell = log_in_to_node(context, connect, node, facts)
             finding = judge_expiry(node, read_expiry(shell, node), now, shell.login)
         except Failed as error:
             problem = Problem(f"Cannot check when the k3s certificates on {node.name} expire", f"{error}.", "")
             finding = HealthFinding(HealthKind.CERTIFICATES, node.name, Severity.UNKNOWN, problem)
-        return finding._replace(label=vm.label) if finding and vm else finding
+        return finding._replace(label=facts.label) if finding and facts else finding
 
     with ThreadPool() as pool:
-        return list(filter(None, pool.map(check, checked)))
+        return list(filter(None, pool.map(check, nodes_to_check)))
 
 
 def read_expiry(shell: Shell, node: K3sNode) -> float:

@@ -15,15 +15,18 @@ from homelab.planning.specification.data_disk import SERIAL, list_data_drives
 
 
 def find_copies_by_serial(survey: Survey) -> Iterator[HealthFinding]:
-    """Check what Proxmox shows. A VM without a copy takes no request."""
+    """Yield a finding for each VM in which several drives have the data disk's serial. Other VMs take no request."""
     for node in survey.nodes:
         drives = list_data_drives(node.found.config)
-        if drives[1:]:
+        if len(drives) > 1:
             yield _describe(survey, node, drives)
 
 
 def find_copies_by_label(survey: Survey) -> Iterator[HealthFinding]:
-    """Ask the VMs that have extra disks, because a copy loses its serial when it is detached and attached again."""
+    """Yield a finding for each VM with an extra disk whose file system has the label of the data disk.
+
+    The guest has to be asked, because a copy loses its serial when it is detached and attached again.
+    """
     for node in survey.running:
         drives = list_data_drives(node.found.config)
         if len(drives) == 1 and (copies := _list_labelled_drives(survey, node)):
@@ -39,6 +42,7 @@ def read_mounted_slot(pve: Proxmox, vm: VmFacts) -> str:
 
 
 def _list_labelled_drives(survey: Survey, node: NodeFacts) -> list[Drive]:
+    """Return the extra drives with the data disk's label, which is the same word as its serial."""
     extra = attached_os.list_extra_drives(node.found.config)
     if not (extra and survey.may_ask(node)):
         return []

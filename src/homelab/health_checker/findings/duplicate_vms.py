@@ -28,7 +28,10 @@ def find_duplicate_vms(survey: Survey) -> Iterator[HealthFinding]:
 
 
 def _list_candidates(survey: Survey) -> Iterator[VmRow]:
-    """Leave out the VMs that have the name of a block, which have their own warning, and those that are k3s nodes."""
+    """Yield the VMs with homelab's tags that may be copies.
+
+    This leaves out the VMs that are k3s nodes, and those with the name of a block, which have their own warning.
+    """
     context = survey.context
     names = {block.vm_name for block in context.config.nodes} | {node.name for node in survey.plan.k3s.nodes}
     for row in context.pve.listed_vms:

@@ -91,7 +91,7 @@ class Survey:
         try:
             return self.log_in(node)
         except Failed:
-            if vm.config.uuid in self.k3s.guests.without_ssh:
+            if vm.config.uuid in self.k3s.guests.without_ssh:  # the failed login may just have added it
                 return agent
             raise
 

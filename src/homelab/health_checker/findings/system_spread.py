@@ -25,11 +25,12 @@ def read_spreads(survey: Survey) -> list[Spread]:
 
 
 def find_lacking_spread(survey: Survey) -> Iterator[HealthFinding]:
-    """Yield a finding for each component that falls short of the key in a way that only the owner can change."""
+    """Yield a finding for each component that falls short of K3S_SYSTEM_REPLICAS, if only the owner can change that."""
     eligible = list_eligible_nodes(survey.plan.k3s.nodes)
     wanted = choose_target(survey.context.config.k3s.system_replicas, len(eligible), survey.plan.k3s.nodes)
     if wanted.replicas <= 1:
         return
+
     hosts = _map_hosts(survey.plan)
     pods = survey.list_objects(SYSTEM_PODS)
     for group in (spread.group for spread in read_spreads(survey)):

@@ -42,6 +42,7 @@ def find_unanswered(survey: Survey) -> list[HealthFinding]:
 
 
 def _try_address(survey: Survey, servers: Sequence[Member], address: str) -> HealthFinding | None:
+    """Try the API and then ingress once, and return the first finding. Raises Failed unless there is one holder."""
     names = read_holders(survey, servers, address).names
     holder = next((server.facts for server in servers if names == (server.name,)), None)
     if holder is None or not survey.may_ask(holder):
@@ -50,7 +51,10 @@ def _try_address(survey: Survey, servers: Sequence[Member], address: str) -> Hea
 
 
 def _try_api(survey: Survey, holder: NodeFacts, address: str) -> HealthFinding | None:
-    """Compare the CA that the holder and another VM get there, because another k3s cluster would answer too."""
+    """Return a finding unless both the holder and another VM, the witness, reach this cluster's API at the address.
+
+    The CAs that the two get are compared, because another k3s cluster would answer too.
+    """
 
     def read_ca(node: NodeFacts) -> frozenset[str]:
         return ca.fingerprints(connectivity.fetch(survey.reach(node), f"{build_api_url(address)}/cacerts"))
@@ -61,9 +65,11 @@ def _try_api(survey: Survey, holder: NodeFacts, address: str) -> HealthFinding |
         what = f"the Kubernetes API does not answer at the virtual IP {address}"
         cure = f"Check the firewall in {name}, and that k3s has no --bind-address."
         return _to_finding(address, Problem(what, f"not even its holder {name} gets an answer", cure))
+
     witness = _choose_witness(survey, holder)
     if witness is None or read_ca(witness) & own_ca:
         return None
+
     mac = connectivity.read_neighbour(survey.reach(witness), address).mac
     if mac and not any(mac.upper() in vm.config.macs.values() for vm in survey.vms):
         what = f"another device has taken the virtual IP {address}"
@@ -77,17 +83,21 @@ def _try_api(survey: Survey, holder: NodeFacts, address: str) -> HealthFinding |
 
 
 def _choose_witness(survey: Survey, holder: NodeFacts) -> NodeFacts | None:
-    """Return another Ready VM. A server is best, because it is in the subnet of the address."""
-    k3s = survey.plan.k3s
-    servers = {node.name for node in k3s.nodes if node.is_server}
-    others = [node for node in survey.running if node.label != holder.label and k3s.has_ready(node.found)]
+    """Return another Ready VM. A server is preferred, because it is in the subnet of the address."""
+    cluster = survey.plan.k3s
+    servers = {node.name for node in cluster.nodes if node.is_server}
+    others = [node for node in survey.running if node.label != holder.label and cluster.has_ready(node.found)]
     return min(filter(survey.may_ask, others), key=lambda node: node.k3s_name not in servers, default=None)
 
 
 def _try_ingress(survey: Survey, holder: NodeFacts, address: str) -> HealthFinding | None:
-    """Connect to k3s' own Traefik, unless it or ServiceLB has no ready pod, which is intended or another finding."""
+    """Return a finding if the holder cannot connect to k3s' own Traefik at the address.
+
+    Nothing is tried if Traefik or ServiceLB has no ready pod, because that is either intended or another finding.
+    """
     nodes = survey.plan.k3s.nodes
     pods = survey.list_objects(SYSTEM_PODS)
+    # Each Ready node is given as its own host, so that the spreads name the nodes on which the pods run.
     spreads = list_spreads(pods, {node.name: node.name for node in nodes if node.is_ready})
     ready_on = {spread.group: set(spread.hosts_by_pod.values()) for spread in spreads}
 

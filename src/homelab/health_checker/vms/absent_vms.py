@@ -40,7 +40,7 @@ def confirm_absence(context: Context, node: NodeFacts, cluster: K3sFacts, invent
 
 
 def _list_unlisted_vms(context: Context, node: NodeFacts, cluster: K3sFacts, inventory: VmInventory) -> list[VmFacts]:
-    """Return the managed VMs on the Proxmox host whose names are not in `.env`."""
+    """Return the host's VMs that `.env` does not name, if they are k3s nodes, or homelab's own and not parked."""
     unlisted = []
     for row in unassigned_vms(node.pve_host, context.config, inventory):
         with suppress(NotThere):

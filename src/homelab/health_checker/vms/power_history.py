@@ -53,12 +53,15 @@ def find_clock_problem(
     """
     if now is None:
         return ""
+
     ahead_s = now - our_now
     if abs(ahead_s) > MAX_CLOCK_SKEW_S:
         difference = format_duration(round(abs(ahead_s) / 60) * 60)
         return f"the clock of {vm.node} is {difference} {'ahead of' if ahead_s > 0 else 'behind'} this machine"
     if max([vm.config.created_at, *(task.start_time for task in tasks)]) > now + MAX_CLOCK_SKEW_S:
         return f"{vm.node} has tasks with a date in the future"
+
+    # A start that is dated after the host's boot must belong to that boot.
     last = _newest(task for task in tasks if task.kind == START_TASK)
     if last and host_boot_time and last.start_time > host_boot_time and not is_same_boot(last, host_boot_time):
         return f"the clock of {vm.node} was changed after the VM was last started"

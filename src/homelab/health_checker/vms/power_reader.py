@@ -50,10 +50,12 @@ class PowerReader:
             uptime = pool.submit(or_none, lambda: self._pve.host(vm.node).uptime_s)
             clock = pool.submit(or_none, lambda: self._pve.host_time(vm.node))
             tasks = () if vm.is_running else self._pve.tasks(vm.node, vmid=vm.vmid, limit=TASK_HISTORY_LIMIT)
+
         uptime_s = uptime.result()
         host_now = clock.result()
         local_now = self._context.clock.now()
 
+        # `tasks` are those on the VM's present host. `all_tasks` also has those on the hosts that it has left.
         all_tasks = tasks if vm.is_running else self.add_tasks_of_earlier_hosts(vm, tasks)
         started = last_start(vm, host_now, all_tasks)
         booted_at = boot_time(host_now, uptime_s, local_now)
@@ -73,10 +75,10 @@ class PowerReader:
 
     def add_tasks_of_earlier_hosts(self, vm: VmFacts, tasks: Sequence[TaskRow]) -> Sequence[TaskRow]:
         """Return the VM's tasks on its present host and, if it was ever migrated, on the others that respond."""
-        is_away = any(
-            node.is_migrated and node.vm_name == vm.config.name.lower() for node in self._context.config.nodes
+        is_away_from_home = any(
+            block.is_migrated and block.vm_name == vm.config.name.lower() for block in self._context.config.nodes
         )
-        if self._context.cluster is None or not (is_away or any(task.kind == MIGRATE_TASK for task in tasks)):
+        if self._context.cluster is None or not (is_away_from_home or any(task.kind == MIGRATE_TASK for task in tasks)):
             return tasks
 
         others = [

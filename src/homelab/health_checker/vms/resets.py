@@ -16,9 +16,10 @@ def add_reset(context: Context, vm: VmFacts, boot: SilentBoot) -> SilentBoot:
         resets = [task for task in context.pve.tasks(vm.node, vmid=vm.vmid, kind=RESET_TASK) if task.succeeded]
         if not resets:
             return boot
-        since_reset_s = context.pve.host_time(vm.node) - resets[0].start_time
+        since_reset_s = context.pve.host_time(vm.node) - resets[0].start_time  # the newest task is first
     except Failed:
         return boot._replace(are_resets_known=False)
+
     reset_at = context.clock.now() - since_reset_s
     if since_reset_s < 0 or reset_at < boot.booted_at:
         return boot
