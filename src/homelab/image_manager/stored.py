@@ -24,7 +24,7 @@ class StoredImage(NamedTuple):
 
 
 def find_stored_image(pve: Proxmox, config: Config, node: NodeConfig) -> StoredImage | None:
-    """Return the newest image of the cluster's VMs of which the host has an intact copy. Raises Failed."""
+    """Return the newest image that a VM was installed from, and that is intact on this block's host. Raises Failed."""
     host = node.pve_host
     storages = pve.storages(host)
     for known in _list_installed_images(pve, config):
@@ -41,8 +41,8 @@ def _list_installed_images(pve: Proxmox, config: Config) -> list[KnownImage]:
     names = {block.vm_name for block in config.nodes}
     images = set()
     for row in pve.cluster_vms():
-        vm = or_none(partial(pve.vm_config, row.node, row.vmid)) if row.name in names else None
-        image = vm_notes.read(vm).image if vm else None
+        vm_config = or_none(partial(pve.vm_config, row.node, row.vmid)) if row.name in names else None
+        image = vm_notes.read(vm_config).image if vm_config else None
         if image and image.name in ("", config.image.source_name):  # earlier versions recorded no name
             images.add(image)
     return sorted(images, key=lambda image: image.published_at or 0, reverse=True)
