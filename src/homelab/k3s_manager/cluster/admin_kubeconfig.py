@@ -79,6 +79,7 @@ def update_kubeconfigs(context: Context, servers: ServerPool) -> Iterator[tuple[
     paths = dict.fromkeys((file_path(kubeconfig.DEFAULT_OUTPUT), *config.k3s.kubeconfigs, default.path))
     if not any(map(is_file, paths)):
         return
+
     secret, url = fetch_admin_access(context, servers)
     text = secret.reveal()
     for path in paths:

@@ -62,9 +62,10 @@ class ApiReader:
         return self.servers.ask(lambda server: server.list_objects(path))
 
     def _query_endpoints(self, access: Credentials) -> tuple[str, ServerState]:
-        """Query the first endpoint that responds.
+        """Return the address of the first endpoint that responds, and the state that it reports.
 
-        Raise at once if it is not in both our cluster and the kubeconfig's.
+        Raise without trying the others if an endpoint belongs to another cluster than ours or the kubeconfig's, or if
+        it rejects the kubeconfig's certificate.
         """
         failures: dict[str, HomelabError] = {}
         api = KubernetesApi(access, self.servers.clock)

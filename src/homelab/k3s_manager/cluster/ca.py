@@ -29,6 +29,8 @@ def cluster_ids(pem: str) -> tuple[str, ...]:
     digests = _fingerprints(pem)
     if len(digests) != 1:
         return tuple(reversed(digests))
+
+    # The token of a single certificate has the hash of its PEM text, so restore the standard line breaks.
     lines = textwrap.wrap("".join(CERTIFICATE.findall(pem)[0].split()), 64)
     text = "\n".join(["-----BEGIN CERTIFICATE-----", *lines, "-----END CERTIFICATE-----", ""])
     return (hashlib.sha256(text.encode()).hexdigest(), *digests)

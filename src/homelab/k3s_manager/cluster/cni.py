@@ -46,8 +46,8 @@ def find_tunnel(nodes: Sequence[K3sNode]) -> Tunnel | None:
 
     The annotations alone do not tell: they stay after a move to another CNI, and the user's own flannel sets them too.
     """
-    settings = [node.settings or {} for node in nodes]
-    if any(one.get("flannel-backend") == "none" or one.get("flannel-conf") for one in settings):
+    all_settings = [node.settings or {} for node in nodes]
+    if any(settings.get("flannel-backend") == "none" or settings.get("flannel-conf") for settings in all_settings):
         return None
     backends = {node.flannel.backend for node in nodes if node.flannel}
     return TUNNELS.get(backends.pop()) if len(backends) == 1 else None

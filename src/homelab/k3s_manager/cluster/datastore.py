@@ -44,6 +44,7 @@ def save_etcd(server: K3sServer, settings: k3s_config.K3sSettings, name: str = K
     result = server.attempt(argv, timeout_s=SAVE_TIMEOUT_S)
     if result.exit_code == 0:
         return ""
+
     output = result.stdout + result.stderr or "no message"
     if error_id := ERROR_ID.search(output):
         search = ["journalctl", "-u", "k3s", "--grep", f"{error_id[0]}: ", "-n", "1", "--reverse", "--no-pager"]
@@ -89,7 +90,8 @@ def fetch_etcd(shell: Shell, settings: k3s_config.K3sSettings, write: OutputSink
         download(shell, f"{snapshot_dir}/{saved[0]}", write)
     finally:
         with suppress(Failed):  # the next backup deletes what is left
-            if not is_busy and (leftovers := list_snapshots()):  # another backup has yet to download its own
+            # While the server is busy, a snapshot may belong to another backup that has yet to download it.
+            if not is_busy and (leftovers := list_snapshots()):
                 server.attempt(
                     [*K3S, "etcd-snapshot", "delete", *_snapshot_flags(settings), *leftovers], timeout_s=SAVE_TIMEOUT_S
                 )

@@ -123,13 +123,17 @@ def _parse_node(item: Mapping[str, Any]) -> K3sNode:
 
 
 def _parse_cordon_time(spec: Mapping[str, Any]) -> float | None:
-    """Kubernetes gives a cordoned node a taint, and notes when it did. Source: SwapNodeControllerTaint."""
+    """Return when the node was cordoned, or None if it is not cordoned or the time is unknown.
+
+    Kubernetes gives a cordoned node a taint, and notes when it did. Source: SwapNodeControllerTaint.
+    """
     taints = (taint for taint in spec.get("taints") or () if taint["key"] == "node.kubernetes.io/unschedulable")
     taint = next(taints, None)
     return parse_time(str(taint.get("timeAdded"))) if taint and spec.get("unschedulable") else None
 
 
 def _is_cordon_marked(mark: str, spec: Mapping[str, Any]) -> bool:
+    """Return whether the node's present cordon is the one that homelab announced with CORDON_MARK."""
     marked_at = parse_time(mark)
     if marked_at is None or not spec.get("unschedulable"):
         return False

@@ -61,8 +61,8 @@ class ServerAddresses:
     def last_known(self, vm: VmFacts, cluster: K3sFacts) -> tuple[str, ...]:
         """Return the IP addresses of the VM's Node or, without one, those that earlier runs saw if it is a server."""
         earlier = (server for server in self._known_servers if server.uuid == vm.config.uuid)
-        known = cluster.node_of(vm) or next(earlier, None)
-        return tuple(filter(is_address, known.addresses)) if known else ()
+        machine = cluster.node_of(vm) or next(earlier, None)
+        return tuple(filter(is_address, machine.addresses)) if machine else ()
 
     @property
     def _known_servers(self) -> tuple[KnownServer, ...]:

@@ -18,10 +18,11 @@ def list_unparsable_files(machine: K3sServer, node: K3sNode, replaced: Container
     settings = node.settings or {}
     config = str(settings.get("config") or k3s_config.CONFIG_FILE)
     registries = str(settings.get("private-registry") or REGISTRIES)
-    problems = []
     paths = [config]
     with suppress(Refused):
         paths = k3s_config.list_config_files(config, machine.list_directory)
+
+    problems = []
     for path in (*paths, registries):
         text = None
         with suppress(Refused):

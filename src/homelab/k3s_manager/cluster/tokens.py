@@ -70,6 +70,7 @@ def read_tokens(
             status=result.exit_code,
         )
 
+    # Without an agent token, the first line serves for both. Otherwise a missing line is parsed as "", which fails.
     lines = result.stdout.splitlines()[:1] * 2 if lacks_agent_token else [*result.stdout.splitlines(), "", ""]
     hashes = ca.token_hashes(authority_pem)
     for_servers, for_agents = (
@@ -83,7 +84,8 @@ def create_token(server: K3sServer, name: str, permanent: JoinTokens, hide: Hide
     command = [*K3S, "token", "create", "--ttl", BOOTSTRAP_TTL, "--description", _description(name)]
     output = server.run(command).stdout
     _hide_tokens(output, hide)
-    return _parse_token(server, "k3s token create", output, frozenset({permanent.server.reveal()[3:67]}))
+    ca_hash = permanent.server.reveal()[3:67]  # the 64 digits after "K10"
+    return _parse_token(server, "k3s token create", output, frozenset({ca_hash}))
 
 
 def delete_token(server: K3sServer, name: str) -> None:

@@ -46,6 +46,7 @@ def etcd_version_of(release: str) -> Version:
     """Return the etcd version in a release, or the oldest version that it may have."""
     version = parse_version(release)
     changes = [(parse_version(k3s_release), etcd) for k3s_release, etcd in ETCD.items()]
+    # The latest change up to this release decides. A release before all of them counts as having etcd 3.4.
     return max((change for change in changes if change[0] <= version), default=(version, (3, 4, 0)))[1]
 
 
@@ -86,6 +87,7 @@ def resolve_target_release(servers: Collection[str], newest: Mapping[str, str], 
     highest = max(servers, key=parse_version)
     if not wanted:
         return max(newest.get(minor_version_of(highest), highest), highest, key=parse_version)
+
     target = newest.get(wanted, "") if wanted == minor_version_of(wanted) else wanted
     if not target:
         raise NodeFailed(
@@ -135,12 +137,15 @@ def find_upgrade_path(servers: Collection[str], goal: str, newest: Mapping[str, 
 
 
 def _next_release(current: str, target: str, newest: Mapping[str, str]) -> str:
+    """Return the release that follows `current` on the way to `target`. Raises NodeFailed."""
     next_minor = next_minor_version(minor_version_of(current))
     following = (
         target if minor_version_of(target) in (minor_version_of(current), next_minor) else newest.get(next_minor, "")
     )
     if following and is_etcd_compatible(following, current):
         return following
+
+    # The etcd of `current` is too old for that step, so a newer release of the same minor version comes first.
     intermediate = _last_with_same_etcd(current, newest)
     if not following or intermediate == current or not is_etcd_compatible(following, intermediate):
         raise NodeFailed(

@@ -87,9 +87,11 @@ def has_started_over(cluster: KnownCluster, nodes: Sequence[K3sNode], vms: Seque
     """Check whether `cluster` consists of one server that has left a cluster whose other servers are a majority."""
     if len(nodes) != 1:
         return False
+
+    # The only node must be among the servers that record another cluster, and at least two more must record that one.
     servers = [vm for vm in vms if vm.has_server_tag and vm.ca_hash and not cluster.has_ca_prefix(vm.ca_hash)]
-    founder = next((vm for vm in servers if vm.uuid == nodes[0].system_uuid), None)
-    return founder is not None and sum(vm.ca_hash == founder.ca_hash for vm in servers if vm != founder) > 1
+    only_node = next((vm for vm in servers if vm.uuid == nodes[0].system_uuid), None)
+    return only_node is not None and sum(vm.ca_hash == only_node.ca_hash for vm in servers if vm != only_node) > 1
 
 
 def is_cluster_of_vms(

@@ -70,6 +70,8 @@ def move_to_data_disk(
         SudoRunner(shell).run(
             ["rm", "-rf", *(f"{save.USER_DATA_DIR}{path}" for path in on_disk)], timeout_s=STEP_TIMEOUT_S
         )
+
+        # A new OS learns of the mounts from the copy of fstab on the data disk.
         save.save(shell)
         if not set(on_disk) <= set(list_host_paths(get_text(shell, f"{save.USER_DATA_DIR}/fstab") or "")):
             cure = run_hint(
@@ -91,10 +93,11 @@ def find_symlink_blockers(findings: Mapping[str, PathKind]) -> Iterator[str]:
 
 
 def _find_blockers(shell: Shell, directories: Sequence[str], already_moved: Collection[str]) -> Iterator[str]:
+    """Yield each reason why the directories cannot move: a mount point in the way, an earlier move, or no space."""
     mount_points = sorted(read_mounts(shell).keys() - {"/"})
     paths = {path for directory in directories for path in with_parents(directory)}
     for mount_point in mount_points:
-        if mount_point in paths or with_parents(mount_point) & set(directories):
+        if mount_point in paths or with_parents(mount_point) & set(directories):  # above, at or below a directory
             yield f"{mount_point} is a separate mount point"
     for directory in directories:
         if directory in already_moved:
