@@ -42,11 +42,12 @@ def find_live_servers(servers: ServerPool, known: KnownCluster | None, listed: K
         _query_member_vms(servers, listed, result)
     elif listed is None or not _is_same(known, listed):
         pve = servers.memberships.pve
-        vms = {pve.vm_config(row.node, row.vmid).uuid: row for row in servers.memberships.rows()}
+        rows_by_uuid = {pve.vm_config(row.node, row.vmid).uuid: row for row in servers.memberships.rows()}
         for server in known.servers:
             _query_server(servers, known, server, result)
-            if server.name not in (*result.living.values(), *result.silent) and (vm := vms.get(server.uuid)):
-                result.unclear[server.name] = _server_down_error(vm)
+            has_answered = server.name in (*result.living.values(), *result.silent)
+            if not has_answered and (row := rows_by_uuid.get(server.uuid)):
+                result.unclear[server.name] = _server_down_error(row)
     return result
 
 
@@ -65,6 +66,7 @@ def _query_server(servers: ServerPool, known: KnownCluster, server: KnownServer,
         except Failed as error:
             errors[connection.address] = error
             continue
+
         if cluster and _is_same(known, cluster):
             result.living[connection.address] = server.name
             return
@@ -115,7 +117,7 @@ def _query_member_vms(servers: ServerPool, listed: KnownCluster | None, result: 
         try:
             text = checked.query(guest, ["cat", CONFIG], accept=checked.missing_paths).stdout
             joined_at = k3s_config.parse_config_file(CONFIG, text).get("server")
-            urls = [API, str(joined_at)] if joined_at else [API]
+            urls = [API, str(joined_at)] if joined_at else [API]  # API is the server in the VM itself
             for url in urls:
                 cluster = _identify_cluster_at(guest, url)
                 if cluster and not (listed and _is_same(listed, cluster)):

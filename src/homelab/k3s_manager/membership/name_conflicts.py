@@ -17,11 +17,13 @@ def find_name_conflict(context: Context, plan: NodePlan, k3s_facts: K3sFacts) ->
     The plan already handles a Ready Node with that name. The Node of a VM that was just deleted soon stops being Ready.
     """
     node = k3s_facts.node(plan.config.vm_name)
-    old = plan.facts.vm
+    old_vm = plan.facts.vm
     replacing = plan.facts.past.replacing
     if node is None or node.is_ready or plan.facts.is_unread:
         return None
-    previous_uuids = {old.config.uuid if old else "", replacing.uuid if replacing else ""}
+
+    # The Node of the VM that the new one replaces is no conflict.
+    previous_uuids = {old_vm.config.uuid if old_vm else "", replacing.uuid if replacing else ""}
     if node.system_uuid and node.system_uuid in previous_uuids:
         return None
     try:
@@ -81,6 +83,7 @@ def _check_no_vm_has_uuid(pve: Proxmox, node: K3sNode, vm: VmFacts | None) -> No
         if row.is_container or row.is_abandoned:
             continue
         identity = identify_vm(pve, row, offline)
+        # A VM that was not found where it was listed has either been deleted or is being migrated.
         if identity is None and any(current.vmid == row.vmid for current in pve.cluster_vms()):
             raise NodeFailed(
                 f"cannot check VM {row.vmid}",

@@ -1,4 +1,4 @@
-"""Knows whether a k3s server may be starting, and so whether a cluster that does not respond is worth a long wait."""
+"""Tracks whether a k3s server may be starting, and so whether a cluster that does not respond is worth a long wait."""
 
 import threading
 from collections.abc import Callable, Iterator, Sequence
