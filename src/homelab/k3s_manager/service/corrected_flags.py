@@ -23,6 +23,7 @@ def correct_flags(context: Context, node: NodeSession, label: str) -> bool:
     flags = choose_flags(current, context.config.k3s.args_for(role))
     if args_file.digest_of(flags) == args_file.digest_of(current):
         return False
+
     args_file.check_names(node.shell, node.name, role, flags)
     edit = NewOptions(args_file.PATH, args_file.key_of(role), stale_files=list_stale_files({*current} ^ {*flags}))
     DropInFiles(node, edit).write({edit.path: args_file.render(flags)})
@@ -31,7 +32,10 @@ def correct_flags(context: Context, node: NodeSession, label: str) -> bool:
 
 
 def choose_flags(current: Flags, wanted: Flags) -> Flags:
-    """Return the wanted flags, but leave those that shape the whole cluster to a run that checks them and asks."""
+    """Return the `wanted` flags, except that those which affect the whole cluster stay as they are in `current`.
+
+    Changing those is left to a run that checks them and asks.
+    """
     return (*filter(_shapes_cluster, current), *(flag for flag in wanted if not _shapes_cluster(flag)))
 
 

@@ -28,5 +28,6 @@ def forget_node(shell: MountedShell, name: str, data_dir: str, has_node: Callabl
     stop_with_pods(root, read_unit_states(shell, name))
     if any(state in RUNNING_STATES for state in read_unit_states(shell, name).values()):
         raise NodeFailed(what, "k3s is still running", cure)
+
     certificates = [] if has_node() else [f"{data_dir}/{KUBELET_CERTIFICATE}"]
     checked.output(root, ["rm", "-f", FLANNEL_SUBNET_FILE, *certificates], checked.node_failed(what, cure))

@@ -215,12 +215,13 @@ def parse_checksums(text: str) -> Mapping[str, str]:
 
 def parse_newest_releases(url: str, text: str) -> Mapping[str, str]:
     """Return the newest release of each minor version in the channel list, oldest first. Raises NodeFailed."""
-    parse_stable_release(url, text)
+    parse_stable_release(url, text)  # raises if the text is not a channel list
     by_minor = {name: release for name, release in _parse_channels(text).items() if re.fullmatch(r"v1\.\d+", name)}
     return dict(sorted(by_minor.items(), key=lambda item: parse_version(item[1])))
 
 
 def _parse_channels(text: str) -> Mapping[str, str]:
+    """Return the latest release of each channel, such as `stable` or `v1.33`."""
     return {
         str(channel["name"]): str(channel["latest"])
         for channel in safe_json.read(text)["data"]
@@ -262,7 +263,7 @@ def _detect_architecture(shell: Shell, name: str) -> str:
 
 def _check_version(shell: Shell, name: str, version: str) -> None:
     """Raise NodeFailed unless the copied binary runs in the VM and reports this version."""
-    # as root, since releases before v1.27.3 read config.yaml first
+    # This runs as root, because releases before v1.27.3 read config.yaml first.
     result = shell.run(["sudo", "-n", BINARY, "--version"])
     if result.exit_code or version not in result.stdout.split():
         raise NodeFailed(

@@ -53,21 +53,23 @@ def note_other_os(context: Context, vm: VmFacts, before: K3sFacts) -> None:
 def protect(
     context: Context, servers: ServerPool, guests: GuestAccess, ready: Sequence[tuple[NodeFacts, VmFacts]]
 ) -> None:
-    """Give the first server one to join, if it was rebuilt or another server has joined.
+    """Give the first server the address of another server to join, if it was rebuilt or another one has joined.
 
-    `ready` are the VMs that can be logged in to, each as observed and as it is now. What cannot be done
-    yet stays due for later runs.
+    `ready` are the VMs that can be logged in to, each as observed and as it is now. What cannot be done yet stays due
+    for later runs.
     """
     if not record.is_check_due(context.journal):
         return
+
     vm_names = {block.vm_name for block in context.config.nodes if block.is_enabled}
     reachable = {facts.config.vm_name: (facts, vm) for facts, vm in ready}
     with suppress(Failed):
         nodes = servers.nodes()
-        names = {node.name for node in nodes if node.name in vm_names and may_create_cluster(node)}
+        unprotected = {node.name for node in nodes if node.name in vm_names and may_create_cluster(node)}
         for name, (facts, vm) in reachable.items():
-            if name in names and TAG_SERVER in vm.config.tags and not facts.is_adopted:
+            if name in unprotected and TAG_SERVER in vm.config.tags and not facts.is_adopted:
                 require_nobody_at_work(context, ScheduledStep.CHANGE, Scene(facts._replace(vm=vm)))
                 point_to_other_server(guests.session(vm) or guests.connect(facts.config, vm), name, nodes)
-        if names <= reachable.keys() and not awaits_second_voter(nodes):
+
+        if unprotected <= reachable.keys() and not awaits_second_voter(nodes):
             record.record_checked(context.journal)

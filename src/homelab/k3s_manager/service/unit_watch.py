@@ -39,6 +39,7 @@ class UnitWatch:
         self._latest: ServiceState | None = None
         self._changed_at = clock.now()
         self._fewest_restarts: int | None = None
+        """The lowest count of restarts in any reading, from which exits are counted. systemd may reset that count."""
 
     def poll(self) -> None:
         """Take a new reading. Raises what `read` raises."""
