@@ -33,7 +33,11 @@ def read_crds(server: K3sServer) -> list[KubeObject]:
     """Read only the CRDs of the Gateway API, because all of a cluster's CRDs can be many megabytes."""
     defined = server.kubectl("get", "customresourcedefinitions", "-o", "name").stdout.split()
     selectors = [f"metadata.name={name.partition('/')[2]}" for name in defined if name.endswith(f".{GROUP}")]
-    return [crd for one in selectors for crd in server.objects("customresourcedefinitions", "--field-selector", one)]
+    return [
+        crd
+        for selector in selectors
+        for crd in server.objects("customresourcedefinitions", "--field-selector", selector)
+    ]
 
 
 def check_crds(crds: Sequence[KubeObject], goal: str) -> tuple[Problem, ...]:
@@ -47,7 +51,10 @@ def check_crds(crds: Sequence[KubeObject], goal: str) -> tuple[Problem, ...]:
 
 
 def _is_from_k3s(crd: KubeObject) -> bool:
-    """Helm's annotations remain if the user applies the experimental channel over the standard one that k3s ships."""
+    """Check whether one of k3s' charts has installed the CRD, and the user has not replaced it.
+
+    Helm's annotations remain if the user applies the experimental channel over the standard one that k3s ships.
+    """
     annotations = crd["metadata"].get("annotations") or {}
     return (
         annotations.get("meta.helm.sh/release-name") in K3S_CHARTS

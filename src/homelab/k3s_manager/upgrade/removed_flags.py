@@ -157,14 +157,17 @@ def find_removed_settings(settings: Mapping[str, object], running: str, goal: st
 
 
 def _refused_in(minor: str, settings: Mapping[str, object]) -> Iterator[str]:
-    flags = FLAGS.get(minor, {})
+    """Yield each flag, argument or name in a list that the settings use, and that this minor version has removed."""
+    refused_by_flag = FLAGS.get(minor, {})
     for flag, value in settings.items():
-        if flag in flags and not flags[flag] and value not in (None, False):
+        is_flag_removed = refused_by_flag.get(flag) == ""
+        if is_flag_removed and value not in (None, False):
             yield flag
+
         entries = value if isinstance(value, list) else [value]
         for entry in entries:
             argument, _, argument_value = str(entry).lstrip("-").partition("=")
-            if argument in flags.get(flag, "").split():
+            if argument in refused_by_flag.get(flag, "").split():
                 yield f"{flag} {argument}"
             if flag.endswith("-arg") and argument in LIST_ARGUMENTS:
                 names = [item.partition("=")[0].strip() for item in argument_value.split(",")]
@@ -174,10 +177,10 @@ def _refused_in(minor: str, settings: Mapping[str, object]) -> Iterator[str]:
 
 def unchecked_minor_versions(running: str, goal: str) -> tuple[str, ...]:
     """Return the minor versions between `running` and `goal` whose removals the tables do not cover."""
-    first = parse_version(FIRST_KNOWN)[1]
-    last = max(parse_version(version)[1] for version in FEATURE_GATES)
+    first_covered = parse_version(FIRST_KNOWN)[1]
+    last_covered = max(parse_version(version)[1] for version in FEATURE_GATES)
     minors = range(parse_version(running)[1] + 1, parse_version(goal)[1] + 1)
-    return tuple(f"v1.{minor}" for minor in minors if not first <= minor <= last)
+    return tuple(f"v1.{minor}" for minor in minors if not first_covered <= minor <= last_covered)
 
 
 def check_removed_settings(nodes: Sequence[K3sNode], goal: str) -> tuple[Problem, ...]:

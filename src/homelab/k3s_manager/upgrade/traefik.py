@@ -48,13 +48,15 @@ def upgrades_to_traefik_3(running: str, goal: str) -> bool:
 def read_objects(server: K3sServer) -> Traefik2Objects:
     """Read the user's Traefik objects. The result has no chart values."""
     crd_names = server.kubectl("get", "customresourcedefinitions", "-o", "name").stdout.split()
-    defined = [name.partition("/")[2] for name in crd_names]
+    defined = [name.partition("/")[2] for name in crd_names]  # such as middlewares.traefik.containo.us
     old_kinds = [kind for kind in defined if kind.endswith(f".{OLD_GROUP}")]
     kinds = [*old_kinds, *(kind for kind in ROUTES if kind in defined)]
+
     user_objects = (
         [item for item in server.objects(",".join(kinds), "-A") if not _is_managed_by_chart(item)] if kinds else []
     )
     old_objects = [item for item in user_objects if str(item.get("apiVersion")).startswith(f"{OLD_GROUP}/")]
+
     return Traefik2Objects(
         kinds=tuple(
             kind for kind in old_kinds if any(kind.startswith(f"{item['kind']}s.".lower()) for item in old_objects)
@@ -97,12 +99,10 @@ def find_v2_matchers(rule: str) -> Iterator[str]:
     for matcher in MATCHER.finditer(rule):
         name = matcher["name"].lower()
         values = TEXT.findall(matcher["values"])
-        if (
-            name in REMOVED_MATCHERS
-            or (len(values) > 1 and name not in WITH_TWO_VALUES)
-            or (name in WITH_PLACEHOLDERS and any(map(PLACEHOLDER.search, values)))
-            or (name == "query" and any("=" in key for key in values[:1]))
-        ):
+        has_too_many_values = len(values) > 1 and name not in WITH_TWO_VALUES
+        has_placeholder = name in WITH_PLACEHOLDERS and any(map(PLACEHOLDER.search, values))
+        has_value_in_key = name == "query" and any("=" in key for key in values[:1])  # as in Query(`key=value`)
+        if name in REMOVED_MATCHERS or has_too_many_values or has_placeholder or has_value_in_key:
             yield matcher[0]
 
 
@@ -167,7 +167,10 @@ def _rule_problems(setup: Traefik2Objects, traefik_3: str) -> Iterator[Problem]:
 
 
 def _chart_value_problems(values: Mapping[str, Any], traefik_3: str) -> Iterator[Problem]:
-    """Report values that keep the new chart from installing. Cures use arguments, which both charts accept."""
+    """Yield a problem if some values keep the new chart from installing.
+
+    The cures suggest additionalArguments, because both the old and the new chart accept those.
+    """
     cures = {}
 
     tag = str(get_nested(values, "image", "tag") or "")

@@ -64,6 +64,7 @@ class ChartConfig(NamedTuple):
 
 
 def read_config(server: K3sServer) -> ChartConfig:
+    """Read the user's values for Traefik. Those that homelab has written itself count as no values."""
     configs = [item for item in server.objects(CONFIGS, "-n", "kube-system") if item["metadata"]["name"] == TRAEFIK]
     if not configs:
         return ChartConfig()
@@ -116,9 +117,11 @@ def edit_values_cure(*changes: str) -> str:
 
 def has_chart(release: str, chart: int) -> bool:
     """Check whether a k3s release includes this version of the chart, or a later one."""
-    firsts = FIRST_RELEASES[chart]
-    first = next((first for first in firsts if minor_version_of(first) == minor_version_of(release)), firsts[-1])
-    return parse_version(release) >= parse_version(first)
+    first_releases = FIRST_RELEASES[chart]
+    same_minor = (first for first in first_releases if minor_version_of(first) == minor_version_of(release))
+    # A minor version that is not listed has the chart only if it is newer than all that are.
+    threshold = next(same_minor, first_releases[-1])
+    return parse_version(release) >= parse_version(threshold)
 
 
 def check_values(values: Mapping[str, Any], running: str, goal: str) -> tuple[Problem, ...]:
@@ -144,7 +147,9 @@ def _find_lost(values: Mapping[str, Any], move: MovedValue) -> Iterator[tuple[st
         new_path = [port if key == EACH_PORT else key for key in move.new.split(".")]
         old = get_nested(values, *old_path)
         new = get_nested(values, *new_path)
-        if old and old != move.default and not (new and (move.is_restructured or _includes(new, old))):
+        has_effect = old and old != move.default
+        is_repeated = new and (move.is_restructured or _includes(new, old))
+        if has_effect and not is_repeated:
             yield ".".join(map(str, old_path)), ".".join(map(str, new_path))
 
 
