@@ -33,6 +33,7 @@ def refuses_eviction(budget: KubeObject, pod: KubeObject) -> bool:
     """Check whether the pod's only budget forbids its eviction now."""
     status = budget.get("status", {})
     is_met = status.get("currentHealthy", 0) >= status.get("desiredHealthy", 0) > 0
+    # A pod that is not ready may go without using up the budget, if enough others are healthy or the policy says so.
     if not _is_ready(pod) and (is_met or budget["spec"].get("unhealthyPodEvictionPolicy") == "AlwaysAllow"):
         return False
     return not status.get("disruptionsAllowed")
@@ -62,10 +63,12 @@ def is_refusal_final(budget: KubeObject, pod: KubeObject, pods: Sequence[KubeObj
     operators = budget["metadata"].get("ownerReferences", [])
     if not all(operator["apiVersion"].startswith(CLOUDNATIVE_PG) for operator in operators):
         return False
+
+    # A sibling that the budget does not select is a standby, which may take over the protected role.
     siblings = (other for other in pods if owners_of(other) & owners_of(pod) and not _is_gone_for_good(other))
     has_standby = not all(_selects(budget, sibling) for sibling in siblings)
-    is_counted = bool(budget.get("status", {}).get("expectedPods"))
-    return is_counted and not has_standby and not may_recover(budget, pods)
+    has_pod_count = bool(budget.get("status", {}).get("expectedPods"))
+    return has_pod_count and not has_standby and not may_recover(budget, pods)
 
 
 def describe_blocking_budgets(

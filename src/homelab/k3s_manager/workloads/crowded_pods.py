@@ -33,21 +33,26 @@ class Crowding(NamedTuple):
 def find_crowding(
     group: PodGroup, pods: Sequence[KubeObject], nodes: Sequence[K3sNode], hosts: Mapping[str, str]
 ) -> Crowding | None:
-    """Look for pods that share a node or host while another has none. `hosts` has the host of each node that works.
+    """Return the crowding of pods that share a node or host while another has none, or None if they are spread.
 
-    A pod that is still starting counts, but a ready one is kept in preference to it.
+    `hosts` has the host of each node that works. A pod that is still starting counts, but a ready one is kept in
+    preference to it.
     """
     with parse_errors_for("a pod"):
         placed = [pod for pod in group.select(pods) if pod["spec"].get("nodeName") in hosts]
         nodes_by_pod = {pod["metadata"]["name"]: pod["spec"]["nodeName"] for pod in sorted(placed, key=is_ready)}
         ready = {pod["metadata"]["name"] for pod in placed if is_ready(pod)}
+
+    # Each node keeps its last pod, and the ready pods were sorted last.
     kept_by_node = {node: pod for pod, node in nodes_by_pod.items()}
     spare = sorted(nodes_by_pod.keys() - kept_by_node.values())
-    free = [node.name for node in list_eligible_nodes(nodes) if node.name not in kept_by_node]
-    if spare and free:
-        return Crowding(f"{free[0]} has no {group.title} pod, while another node has several", spare)
+    free_nodes = [node.name for node in list_eligible_nodes(nodes) if node.name not in kept_by_node]
+    if spare and free_nodes:
+        return Crowding(f"{free_nodes[0]} has no {group.title} pod, while another node has several", spare)
+
     used_hosts = {hosts[node] for node in kept_by_node}
-    if len(ready) > 1 and len(used_hosts) == 1 and any(hosts[node] not in used_hosts for node in free):
+    if len(ready) > 1 and len(used_hosts) == 1 and any(hosts[node] not in used_hosts for node in free_nodes):
+        # There is only one host to name, and deleting any one of the ready pods will do.
         return Crowding(f"all ready pods of {group.title} are on the host {min(used_hosts)}", [max(ready)])
     return None
 

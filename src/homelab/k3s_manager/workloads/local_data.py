@@ -86,6 +86,7 @@ def place_pods(
 
         owners = owners_of(pod)
         is_per_node = any(kind in PER_NODE_OWNERS for kind, _ in owners)
+        # A pod is pinned if it fits no other node, gets no replacement at all, or its owner binds it to this node.
         is_pinned = set(eligible) <= {node} or not owners or is_per_node or bool(owners & with_node_name)
         mounted = host_paths_of(spec, only_writable=False)
         placed.append(PlacedPod(name_of(pod), node, is_pinned, claims, host_paths_of(spec), mounted))
@@ -107,8 +108,10 @@ def _placed_templates(
     if spec.get("nodeName"):
         eligible = [spec["nodeName"]] if spec["nodeName"] in nodes else []
     is_pinned = kind == "DaemonSet" or len(eligible) == 1
-    if not (is_dormant(workload) or (is_pinned and kind != "Job")):
+    may_have_unseen_data = is_dormant(workload) or (is_pinned and kind != "Job")
+    if not may_have_unseen_data:
         return
+
     for node in eligible:
         covered = {item for pod in pods if pod.node == node for item in (*pod.claims, *pod.directories)}
         new_claims = tuple(claim for claim in claims if claim not in covered)
@@ -120,8 +123,8 @@ def _placed_templates(
 def _is_active(pod: KubeObject) -> bool:
     """Check whether a pod is meant to keep running. Terminating pods and pods of storage systems also count.
 
-    A node shutdown also ends pods. They then have the reason Terminated or appear to have completed, although only a
-    Job's pod can really complete.
+    A finished pod counts too, unless it is meant to run only once, because a node shutdown also ends pods. They then
+    have the reason Terminated or appear to have completed, although only a Job's pod can really complete.
     """
     if any(is_below(path, STORAGE_SYSTEM_DIRS) for path in host_paths_of(pod["spec"])):
         return True
@@ -221,6 +224,7 @@ def find_local_data(
             node_data.append(data)
         elif "hostPath" in volume["spec"] and not _terms_of(volume):
             node_data += [_used_by(pod, data) for pod in node_pods if claim_of(volume) in pod.claims]
+
     for pod in node_pods:
         consumer = f"{pod.template_of or 'pod'} {pod.name}"
         node_data += [_used_by(pod, LocalData(path, f"host path {path} ({consumer})")) for path in pod.directories]
@@ -228,6 +232,7 @@ def find_local_data(
 
 
 def _used_by(pod: PlacedPod, data: LocalData) -> LocalData:
+    """Return the data, marked as presumed if `pod` is only a template, or with its name if it could move away."""
     if pod.template_of:  # there is no pod that a drain could send elsewhere
         return data._replace(is_presumed=True)
     return data._replace(unpinned_pod="" if pod.is_pinned else pod.name)
@@ -260,6 +265,8 @@ def assess_data_loss(
     """
     at_risk = [item for item in data if not is_below(item.path, kept)]
     unpinned = [item for item in at_risk if item.unpinned_pod and is_drained]
+
+    # Without `kept` directories, there is no data disk to move anything to.
     movable = {
         item.path
         for item in at_risk
@@ -268,6 +275,7 @@ def assess_data_loss(
         and can_move(item.path)
         and not any(is_below(other.path, [item.path]) for other in unpinned)
     }
+
     lost = [item for item in at_risk if item in unpinned or not (may_move and item.path in movable)]
     return DeletionRisks(
         data=tuple(dict.fromkeys(item.description for item in lost)),
@@ -328,9 +336,11 @@ def read_deletion_risks(
         return DeletionRisks()
     if servers.cluster and not membership.is_in(servers.cluster, k3s_facts.nodes):
         return DeletionRisks(other_cluster=membership.ca_hash or None)
+
     names = [node.name for node in vm_nodes]
     if name not in names and not any(node.name == name and node.is_ready for node in k3s_facts.nodes):
         names.append(name)  # its Node is gone, or was that of the VM from which this one was cloned
+
     is_server = TAG_SERVER in vm.config.tags or any(node.is_server for node in vm_nodes)
     has_etcd = any(node.is_etcd for node in k3s_facts.nodes)
     risks = _read_data_risks(servers, names, k3s_facts.nodes, survival, inspect)
@@ -347,10 +357,12 @@ def _read_data_risks(
     survival: DataSurvival,
     inspect: PathInspector | None,
 ) -> DeletionRisks:
+    """Return the risks to the data on the Nodes with these `names`. Their `data` is None if it cannot be read."""
     # For a deleted Node, the host name is the only known label.
     labels = {name: {HOST_NAME_LABEL: name} for name in names} | {node.name: node.labels for node in nodes}
 
     def read(server: K3sServer) -> tuple[list[LocalData], set[str]]:
+        """Return the local data of the Nodes, and all host paths that their pods mount."""
         volumes = server.objects("pv")
         selectors = (f"spec.nodeName={name}" for name in ("", *names))  # the empty name selects Pending pods
         pods = [pod for selector in selectors for pod in server.pods(field_selector=selector)]
@@ -367,6 +379,7 @@ def _read_data_risks(
         data, mounted = servers.ask(read)
     except Failed:
         return DeletionRisks(data=None)
+
     paths_to_inspect = {item.path for item in data if item.is_presumed or not item.is_volume}
     unconfirmed = assessed(data)
     if inspect and paths_to_inspect and (unconfirmed.data or unconfirmed.movable):

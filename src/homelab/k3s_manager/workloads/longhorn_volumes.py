@@ -26,6 +26,7 @@ def describe_unsafe_volumes(objects: Sequence[KubeObject], nodes: Collection[str
     replicas = [item["spec"] for item in objects if item["kind"] == "Replica"]
     claims_by_state: dict[str, list[str]] = {state: [] for state in ROBUSTNESS}
     volumes = [item for item in objects if item["kind"] == "Volume"] if len(nodes) > 1 else []
+
     for volume in volumes:
         status = volume.get("status")
         name = volume["metadata"]["name"]
@@ -34,6 +35,7 @@ def describe_unsafe_volumes(objects: Sequence[KubeObject], nodes: Collection[str
         volume_replicas = [replica for replica in replicas if replica["volumeName"] == name]
         if status["robustness"] != "degraded" or _will_gain_replicas(volume, volume_replicas, nodes):
             claims_by_state[status["robustness"]].append(name_volume(volume))
+
     return tuple(
         f"Longhorn {ROBUSTNESS[state]} {summarize_volumes(names)}" for state, names in claims_by_state.items() if names
     )

@@ -61,6 +61,7 @@ def host_paths_of(spec: KubeObject, *, only_writable: bool = True) -> tuple[str,
 
 
 def _host_paths(spec: KubeObject, *, only_writable: bool) -> Iterator[str]:
+    """Yield the hostPath directories of a pod spec and, for a system path, also the subPaths that are mounted."""
     containers = (*spec.get("containers", []), *spec.get("initContainers", []))
     all_mounts = [mount for container in containers for mount in container.get("volumeMounts", [])]
     for volume in spec.get("volumes", []):
@@ -68,8 +69,9 @@ def _host_paths(spec: KubeObject, *, only_writable: bool) -> Iterator[str]:
             continue
         mounts = [mount for mount in all_mounts if mount["name"] == volume["name"]]
         relevant = [mount for mount in mounts if not (only_writable and mount.get("readOnly"))]
-        if mounts and not relevant:
+        if mounts and not relevant:  # every mount is read-only
             continue
+
         path = canonicalize(volume["hostPath"].get("path", "/"))
         yield path
         if is_system_path(path):  # such as /var/lib with the subPath grafana

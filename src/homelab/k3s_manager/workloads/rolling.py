@@ -50,11 +50,12 @@ def run_rolling(
         try:
             context.interruption.check()
             _wait_until_healthy(context, step, wait, steady_s if index else 0)
-            while context.boot_checks:
+            while context.boot_checks:  # each raises if a VM has rebooted after its setup script
                 _, check_boot = context.boot_checks.popitem()
                 check_boot()
         except HomelabError as error:
             return RollingResult(index, error)
+
         with context.report.numbered(index + 1, len(steps)):
             if not step.work():
                 return RollingResult(index + 1)
@@ -62,6 +63,7 @@ def run_rolling(
 
 
 def _wait_until_healthy(context: Context, step: RollingStep, wait: Wait, steady_s: float) -> None:
+    """Wait until the step has no reason to wait, and again after `steady_s`. Raise TimedOut with the last reasons."""
     if (reasons_to_wait := step.reasons_to_wait) is None:
         return
     reasons = ""

@@ -32,7 +32,8 @@ def _delete_spare_pods(context: Context, server: K3sServer, plan: Plan) -> None:
     added = {node.uid for node in nodes} - {node.uid for node in plan.k3s.nodes}
     if not (added or context.config.request.is_restore):  # a resumed restore may find all of them joined
         return
-    hosts = map_hosts(nodes, {vm.k3s_name: vm.config.pve_host for vm in plan.all_facts})
+
+    hosts = map_hosts(nodes, {facts.k3s_name: facts.config.pve_host for facts in plan.all_facts})
     pods = server.list_objects(SYSTEM_PODS)
     for group in (COREDNS_PODS, TRAEFIK_PODS):
         if crowding := find_crowding(group, pods, nodes, hosts):

@@ -1,7 +1,8 @@
 """Gives the CoreDNS and the Traefik that k3s ships more pods, and lets each node prefer its own.
 
-k3s' manifest for CoreDNS states neither, so k3s keeps both changes. For Traefik, they are values of its Helm chart. A
-chart has only one HelmChartConfig, which homelab leaves to the owner unless it has written all of its values.
+k3s' manifest for CoreDNS sets neither the number of pods nor that preference, so k3s keeps both changes. For Traefik,
+they are values of its Helm chart. A chart has only one HelmChartConfig, which homelab leaves to the owner unless it has
+written all of its values.
 """
 
 import json
@@ -92,7 +93,7 @@ class Scale(NamedTuple):
         return step if step.replicas != self.replicas or step.prefers_same_node else None
 
     def find_step(self, wanted: Target) -> Target | None:
-        """Return the same, if homelab may set it. A component without pods has been switched off."""
+        """Return what `find_lacking` does, or None if the owner has configured the component or scaled it to 0."""
         return None if self.is_set_by_owner or self.replicas == 0 else self.find_lacking(wanted)
 
 
@@ -121,7 +122,10 @@ class Component(NamedTuple):
 
 
 def choose_target(replicas: int | None, eligible_count: int, nodes: Sequence[K3sNode]) -> Target:
-    """Return what a value of the key asks for. A second pod on the same node would add nothing, or stay Pending."""
+    """Return the target for this value of K3S_SYSTEM_REPLICAS, with at most one pod for each eligible node.
+
+    A second pod on the same node would add nothing, or stay Pending.
+    """
     count = min(replicas or 0, eligible_count)
     limit = find_limit([node.taints for node in nodes])
     if count < SAME_NODE_MIN_REPLICAS:
@@ -144,7 +148,7 @@ def find_limit(taints_of_nodes: Collection[Iterable[str]]) -> int | None:
 
 
 def _read_version(node: K3sNode) -> tuple[int, ...]:
-    """A version that cannot be read counts as older than any other."""
+    """Return the node's k3s version. One that cannot be parsed is (), which counts as older than any other."""
     return or_none(lambda: parse_version(node.version)) or ()
 
 
@@ -182,10 +186,11 @@ def parse_own_replicas(config: KubeObject) -> Target | None:
     count = re.search(r"replicas: (\d{1,4})", text)
     if count is None or spec.get("values") or spec.get("valuesSecrets") or _manifest_of(config):
         return None
+
     target = Target(int(count[1]), prefers_same_node=SAME_NODE in text)
-    current = _format_own_values(target)
-    until_1_18 = current.replace(UPDATE_VALUES, "")
-    return target if text in (current, until_1_18) else None
+    current_text = _format_own_values(target)
+    older_text = current_text.replace(UPDATE_VALUES, "")  # as versions up to 1.18 wrote it
+    return target if text in (current_text, older_text) else None
 
 
 def _read_coredns(list_objects: ListObjects) -> Scale | None:
@@ -207,7 +212,7 @@ def _read_coredns(list_objects: ListObjects) -> Scale | None:
 
 def _is_spread_by_node(deployment: KubeObject) -> bool:
     constraints = deployment["spec"].get("template", {}).get("spec", {}).get("topologySpreadConstraints", [])
-    return any(one["topologyKey"] == SPREAD_EACH_REVISION["topologyKey"] for one in constraints)
+    return any(constraint["topologyKey"] == SPREAD_EACH_REVISION["topologyKey"] for constraint in constraints)
 
 
 def _write_coredns(server: K3sServer, scale: Scale, step: Target) -> None:
@@ -226,12 +231,14 @@ def _read_traefik(list_objects: ListObjects) -> Scale | None:
         chart = _find(list_objects(CHARTS), "traefik")
         if chart is None or not _is_packaged_chart(chart):
             return None
+
         deployment = _find(list_objects(DEPLOYMENTS), "traefik")
         replicas = int(deployment["spec"]["replicas"]) if deployment else 1  # Helm may still be installing it
         config = _find(list_objects(CHART_CONFIGS), "traefik")
         scale = Scale(replicas, _lack_distribution(chart, config, _find(list_objects(SERVICES), "traefik")))
         if config is None:
             return scale._replace(failure_policy=chart["spec"].get("failurePolicy", ""))
+
         written = parse_own_replicas(config)
         if written is None or replicas == 0:
             is_spread = deployment is not None and _is_spread_by_node(deployment)
@@ -256,7 +263,8 @@ def _write_traefik(server: K3sServer, scale: Scale, step: Target) -> None:
     spec = {"valuesContent": _format_own_values(step)}
     if scale.failure_policy:
         spec["failurePolicy"] = scale.failure_policy
-    if scale.version:
+
+    if scale.version:  # the HelmChartConfig exists
         _patch(server, "helmchartconfig", "traefik", scale.version, spec)
     else:
         metadata = {"name": "traefik", "namespace": "kube-system"}

@@ -23,13 +23,18 @@ def tolerates(pod: KubeObject, taint: str) -> bool:
 
 
 def describe_repelled_pods(servers: ServerPool, cluster: K3sFacts, name: str, taints: Iterable[str]) -> list[str]:
-    """Return a clause for each such pod on the Node `name`. Without a taint, nothing is read. Raises Failed."""
+    """Return a clause for each pod that needs its data on the Node `name`, but does not tolerate these taints.
+
+    Nothing is read if none of the taints repels pods. Raises Failed.
+    """
     repelling = sorted({taint for taint in taints if repel_pods([taint])})
     if not repelling:
         return []
+
     pods = servers.ask(lambda server: server.pods(field_selector=f"spec.nodeName={name}"))
     volumes = servers.ask(lambda server: server.objects("pv"))
     labels = {node.name: node.labels for node in cluster.nodes}
+
     clauses = []
     with parse_errors_for(f"a pod on {name}"):
         for pod in filter(needs_eviction, pods):
