@@ -20,13 +20,14 @@ def can_keep_identity(context: Context, k3s: K3sManager, node: NodeConfig, vm: V
     """
     cluster = k3s.last_facts
     tag = cluster.role_tag(vm) or (TAG_AGENT if cluster.has_member(vm) else "")
-    role = {TAG_SERVER: Role.SERVER, TAG_AGENT: Role.AGENT}.get(tag, node.role)
-    if node.role not in (Role.AUTO, role):
+    current_role = {TAG_SERVER: Role.SERVER, TAG_AGENT: Role.AGENT}.get(tag, node.role)
+    if node.role not in (Role.AUTO, current_role):
         return False
-    if role is not Role.SERVER:
+    if current_role is not Role.SERVER:
         return True
-    has_old_data = is_restored(vm.config) and k3s.observe().is_shared_by(vm)
-    has_bad_data = has_old_data or node.vm_name in k3s.outvoted_servers or _is_damaged(context, k3s, node, vm)
+
+    has_stale_data = is_restored(vm.config) and k3s.observe().is_shared_by(vm)
+    has_bad_data = has_stale_data or node.vm_name in k3s.outvoted_servers or _is_damaged(context, k3s, node, vm)
     return not (has_bad_data or _has_new_address(context, k3s, node, vm))
 
 

@@ -12,10 +12,14 @@ from homelab.state.journal import find_bootstrap_uuid
 
 
 def accept_restored(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
-    """Clear the mark of a restored agent, of the only server, or of a server that agrees with all others."""
+    """Stop treating a VM as restored from a Proxmox backup or snapshot, unless its etcd data is stale.
+
+    Return an outcome only if the VM is one of several servers.
+    """
     if not is_restored(vm.config) or plan.facts.has_stale_etcd_data or vm.status.lock:
         return ()
     k3s.data_disks.accept_restored(vm)
+
     cluster = k3s.last_facts
     if not cluster.is_shared_by(vm):
         return ()
@@ -34,14 +38,15 @@ def record_new(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) -
     k3s.joining.join_configs.delete_agent_token(plan.config.vm_name)
     try:
         node = k3s.servers.node(vm.config.name.lower())
-        installed = k3s.joining.installed_roles.get(vm.config.uuid)
-        role = vm_tags.ROLE_TAGS[installed] if installed else vm_tags.role_tag(node)
+        installed_role = k3s.joining.installed_roles.get(vm.config.uuid)
+        role_tag = vm_tags.ROLE_TAGS[installed_role] if installed_role else vm_tags.role_tag(node)
         if node and node.is_server:
             k3s.guests.trust_by_address(vm, node.addresses)
-        vm_tags.record_membership(context.pve, vm, role, k3s.servers.ca_hash)
+        vm_tags.record_membership(context.pve, vm, role_tag, k3s.servers.ca_hash)
     except HomelabError as error:
         what = f"VM {vm.config.name} has joined, but could not be tagged with its role"
         return (Outcome(plan.label, Status.FAILED, what, str(error), error.cure or RETRY_CURE),)
+
     if not (node and node.is_server) or node.ip_address in k3s.addresses.remembered(node):
         return ()
     if find_bootstrap_uuid(context.journal):  # create-cluster lists all addresses at its end
@@ -56,10 +61,12 @@ def repair(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) -> tu
         k3s.data_disks.repair_use_record(plan, vm)
     if plan.facts.is_adopted and not find_data_drive(vm.config):  # even its notes stay as they are
         return ()
+
     is_server = k3s.last_facts.knows_as_server(vm)
     if vm.is_ours and not (is_server or MEMBER_TAGS & vm.config.tags):  # a run was killed during the join
         k3s.joining.join_configs.delete_agent_token(plan.config.vm_name)
+
     if not vm_tags.repair_membership_record(context, k3s.servers, vm, is_server=is_server):
-        return ()
+        return ()  # no tag was corrected
     what = f"{plan.config.vm_name} is a k3s server, so its tag was changed from {TAG_AGENT} to {TAG_SERVER}"
     return (Outcome(plan.label, Status.CHANGED, what),)

@@ -27,6 +27,7 @@ def record_failure(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFact
     is_started_now = len(starts) > len(plan.facts.past.unattended_starts)
     if not is_started_now or isinstance(error, LeftAlone | ChangedIdentity | UnknownHostKey):
         return
+
     with suppress(Failed):  # without the record, the VM is only started again
         cluster = k3s.observe()
         if not cluster.is_wanted or cluster.has_ready(vm):

@@ -72,9 +72,11 @@ def render(flags: Flags) -> str:
     """
     if not flags:
         return ""
+
     values: dict[str, list[str]] = {}
     for name, value in (*flags, Flag("node-label", DIGEST_LABEL + digest_of(flags))):
         values.setdefault(name, []).append(value)
+
     lines = [HEADER]
     for name, items in values.items():
         if is_repeatable(name) and name not in NETWORK_FLAGS:
@@ -151,16 +153,19 @@ def check_names(shell: Shell, name: str, role: Role, flags: Flags) -> None:
     if not flags:
         return
     result = shell.run([*K3S, role.value, "--help"], timeout_s=HELP_TIMEOUT_S)
-    known = parse_help(result.stdout)
-    if result.exit_code or "token" not in known:
+    takes_value = parse_help(result.stdout)
+    if result.exit_code or "token" not in takes_value:  # both roles have --token
         why = f"`k3s {role.value} --help` printed no list of flags on {name}"
         if message := result.stderr.strip()[-200:]:
             why += f": {message}"
         cure = run_hint("To see its output, run:", f"{shell.login} 'sudo k3s {role.value} --help'")
         raise Misunderstood(f"cannot check {key_of(role)}", why, cure)
-    if mistakes := dict(find_mistakes(flags, role, known | dict.fromkeys(HIDDEN_FLAGS[role], True))):
+
+    takes_value |= dict.fromkeys(HIDDEN_FLAGS[role], True)
+    if hints_by_mistake := dict(find_mistakes(flags, role, takes_value)):
         list_hint = run_hint("To list the valid flags, run:", f"{shell.login} 'sudo k3s {role.value} --help'")
-        raise NodeFailed(f"{key_of(role)} is invalid", "; ".join(mistakes), join_hints(*mistakes.values(), list_hint))
+        cure = join_hints(*hints_by_mistake.values(), list_hint)
+        raise NodeFailed(f"{key_of(role)} is invalid", "; ".join(hints_by_mistake), cure)
 
 
 def parse_help(text: str) -> dict[str, bool]:
@@ -173,7 +178,10 @@ def parse_help(text: str) -> dict[str, bool]:
 
 
 def find_mistakes(flags: Flags, role: Role, known: Mapping[str, bool]) -> Iterator[tuple[str, str]]:
-    """Yield the reason and a hint for each flag that is unknown, lacks a value or must not have one."""
+    """Yield the reason and a hint for each flag that is unknown, lacks a value or must not have one.
+
+    `known` maps each valid flag to whether it takes a value. A flag that was given without one has the value `true`.
+    """
     for name, value in flags:
         if name not in known:
             similar = "".join(difflib.get_close_matches(name, known, 1, 0.75))
@@ -192,12 +200,13 @@ def find_mistakes(flags: Flags, role: Role, known: Mapping[str, bool]) -> Iterat
 def find_conflict(before: Mapping[str, object], after: K3sSettings, others: Sequence[K3sNode]) -> Problem | None:
     """Return why a server cannot go from the settings `before` to `after` while the servers `others` keep theirs.
 
-    k3s compares its critical settings only when a server joins, and the others never.
+    k3s would not notice the conflict. It compares its critical settings only when a server joins, and never compares
+    the remaining settings.
     """
     what = f"cannot apply {key_of(Role.SERVER)}"
     changed = _list_differences(before, after)
 
-    if fixed := [name for name in changed if name in DEFAULTS]:
+    if fixed := [name for name in changed if name in DEFAULTS]:  # these are fixed when the cluster is created
         changes = (f"--{name} from {_value_of(before, name)} to {_value_of(after, name)}" for name in fixed)
         change = f"it changes {' and '.join(changes)}"
         is_about_encryption = all(name.startswith("secrets-encryption") for name in fixed)
@@ -225,6 +234,7 @@ def find_conflict(before: Mapping[str, object], after: K3sSettings, others: Sequ
 
 
 def _value_of(settings: Mapping[str, object], name: str) -> str:
+    """Return the value of one of the settings in DEFAULTS, or its default if it is not set."""
     return ",".join(flag.value for flag in list_flags(settings) if flag.name == name) or DEFAULTS[name]
 
 

@@ -43,14 +43,19 @@ def find_digest(settings: Mapping[str, object] | None) -> str:
 
 
 def plan_replacement(machine: K3sServer, text: str) -> Replacement:
-    """Return how the node gets this text, or loses homelab's file if it is empty. Read-only. Raises Failed."""
+    """Return the files to write so that the node has this registries.yaml. Read-only. Raises Failed.
+
+    An empty `text` removes homelab's file. The user's own file is kept then, and saved under another name otherwise.
+    """
     current = machine.file(REGISTRIES) or ""
-    is_users = current not in ("", text) and LABEL + digest_of(current) not in (machine.file(DROP_IN) or "")
+    has_users_file = current not in ("", text) and LABEL + digest_of(current) not in (machine.file(DROP_IN) or "")
     if not text:
-        return Replacement({DROP_IN: ""} if is_users else {REGISTRIES: "", DROP_IN: ""})
+        return Replacement({DROP_IN: ""} if has_users_file else {REGISTRIES: "", DROP_IN: ""})
+
     texts = {REGISTRIES: text, DROP_IN: f'{HEADER}node-label+: ["{LABEL}{digest_of(text)}"]\n'}
-    if not is_users:
+    if not has_users_file:
         return Replacement(texts)
+
     taken = machine.list_directory(posixpath.dirname(REGISTRIES))
     paths = (f"{REGISTRIES}.saved-{number}" for number in count(1))
     saved_as = next(path for path in paths if posixpath.basename(path) not in taken)

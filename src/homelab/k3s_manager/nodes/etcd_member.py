@@ -80,18 +80,19 @@ def compare_members(members: Mapping[str, LocalMember], clock: Clock) -> dict[st
     the others are therefore compared at their own.
     """
     hashes = _read_hashes(members, clock)
-    others = {name: member for name, member in members.items() if name not in hashes}
-    if 0 < len(hashes) < len(others):
-        hashes |= compare_members(others, clock)
+    without_hash = {name: member for name, member in members.items() if name not in hashes}
+    if 0 < len(hashes) < len(without_hash):
+        hashes |= compare_members(without_hash, clock)
     return hashes
 
 
 def _read_hashes(members: Mapping[str, LocalMember], clock: Clock) -> dict[str, str]:
+    """Return the members' hashes at the highest revision of any. Try again unless all of them answer and agree."""
     hashes: dict[str, str] = {}
     for _ in range(ATTEMPTS):
         revisions = {name: revision for name, member in members.items() if (revision := member.read_revision())}
         clock.sleep(CATCH_UP_S)
-        hashes = {name: found for name in revisions if (found := members[name].read_hash(max(revisions.values())))}
+        hashes = {name: digest for name in revisions if (digest := members[name].read_hash(max(revisions.values())))}
         if len(hashes) == len(members) and len(set(hashes.values())) <= 1:
             break
     return hashes

@@ -32,7 +32,7 @@ def role_tag(node: K3sNode | None) -> str:
 
 
 def record_membership(pve: Proxmox, vm: VmFacts, role: str, ca_hash: str) -> None:
-    """Write a member's cluster and role to the VM's notes and tags, and mark the VM finished."""
+    """Write a member's cluster and role to the VM's notes and tags, and mark the VM finished. `role` is a tag or ""."""
     record = _finished(vm_notes.load(pve, vm))
     vm_notes.save(pve, vm, record._replace(cluster=ca_hash, tags=(record.tags - MEMBER_TAGS) | ({role} - {""})))
 
@@ -57,6 +57,7 @@ def repair_membership_record(context: Context, servers: ServerPool, vm: VmFacts,
     is_mistagged = is_server and TAG_AGENT in vm.config.tags
     if vm.status.lock or (vm_notes.read(vm.config).cluster == servers.ca_hash and not is_mistagged):
         return False
+
     with suppress(Failed):
         needs_role = is_mistagged or (vm.is_ours and not MEMBER_TAGS & vm.config.tags)
         role = role_tag(servers.node(vm.config.name.lower())) if needs_role else ""
