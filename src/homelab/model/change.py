@@ -39,7 +39,7 @@ class Approval(Enum):
 
 
 class VmEdit(NamedTuple):
-    """The `detail` of a change that is written to Proxmox while the VM is off. One restart applies all of a VM's."""
+    """The `detail` of a change that is written to Proxmox while the VM is off. A VM's edits share one restart."""
 
     values: Mapping[str, str]
     """The complete value of each Proxmox option."""

@@ -57,7 +57,9 @@ class Flag(NamedTuple):
     @property
     def secret(self) -> str:
         """The part of the value that must not be shown, or an empty string."""
+        # A flag such as --kubelet-arg has another flag as its value, whose name is the one that counts.
         name, _, value = self.value.partition("=") if self.name.endswith("-arg") else (self.name, "", self.value)
+        # The value of etcd-s3-config-secret is only the name of a Kubernetes Secret.
         return value if SECRET_NAME.search(name) and name != "etcd-s3-config-secret" else ""
 
     def __str__(self) -> str:

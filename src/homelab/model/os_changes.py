@@ -37,7 +37,8 @@ class OsChange(NamedTuple):
     def is_customization(self) -> bool:
         """False for unrecognized files below /var/lib, which are often state that Ubuntu itself generates."""
         is_state = self.kind is OsChangeKind.FILE and self.name.startswith("/var/lib/")
-        return not is_state or "/".join(self.name.split("/")[:4]) in CONTAINER_STORAGE
+        top_directory = "/".join(self.name.split("/")[:4])  # such as /var/lib/docker
+        return not is_state or top_directory in CONTAINER_STORAGE
 
 
 class OsScan(NamedTuple):
