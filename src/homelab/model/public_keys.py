@@ -21,7 +21,7 @@ def get_data(line: str) -> str:
 
 def select_missing(keys: Iterable[str], present: Iterable[str]) -> list[str]:
     """Return one line for each of the keys that is not among the `present` lines."""
-    seen = {"", *map(get_data, present)}
+    seen = {"", *map(get_data, present)}  # "" skips the lines that have no key
     missing = []
     for line in keys:
         if get_data(line) not in seen:

@@ -13,6 +13,7 @@ def parse_size(text: str) -> int:
     match = re.fullmatch(r"([0-9]{1,18})(?:\.([0-9]{1,18}))?([KMGT]?)", text)
     if match is None:
         raise Misunderstood("cannot parse a disk size", f"{text[:80]!r} is not a size", NOT_PROXMOX)
+    # Integers keep the result exact: 1.5G is computed as 15G divided by 10.
     fraction = match[2] or ""
     divisor: int = 10 ** len(fraction)
     return int(match[1] + fraction) * UNITS[match[3]] // divisor
@@ -22,6 +23,7 @@ def format_bytes(size_bytes: float, *, is_setting: bool = False) -> str:
     """Format a size for people, such as `16 GiB`. A setting is always in GiB, and exact enough to show any edit."""
     if is_setting:
         return f"{round(size_bytes / UNITS['G'], 3):g} GiB"
+    # Use the largest unit that the size reaches. Zero is shown in GiB.
     unit = next((unit for unit in "GM" if abs(size_bytes) >= UNITS[unit] or not size_bytes), "K")
     return f"{round(size_bytes / UNITS[unit], 1):g} {unit}iB"
 

@@ -16,6 +16,7 @@ class ValueRule(NamedTuple):
 
     pattern: str
     wanted: str
+    """The valid values in words, for an error message."""
     default: str = ""
     """What Proxmox uses if the value is not set."""
     limits: tuple[float, float] | None = None
@@ -27,7 +28,7 @@ class ValueRule(NamedTuple):
 
     def normalize(self, text: str) -> str:
         """Return one spelling for each boolean and number."""
-        if self.pattern == OFF.pattern:
+        if self.pattern == OFF.pattern:  # the rule of any boolean
             return BOOLEANS.get(text.lower(), text)
         return f"{float(text):.15g}" if self.limits and self.accepts(text) else text
 
@@ -42,6 +43,7 @@ class Schema(NamedTuple):
     main: str = ""
     """The property whose name may be left out."""
     slots: int = 0
+    """How many numbered options the family has, or 0 for a single option."""
     since: tuple[int, int] = (0, 0)
     """The first release of Proxmox VE that has the option."""
 
@@ -56,6 +58,7 @@ def _integer(low: int = 0, high: float = inf, default: str = "") -> ValueRule:
 
 
 def _plain(area: str, rule: ValueRule, slots: int = 0) -> Schema:
+    """Return the schema of an option that has a single value instead of properties."""
     return Schema(area, {"": rule}, slots=slots)
 
 
@@ -63,6 +66,7 @@ BOOLEANS = dict.fromkeys(("on", "yes", "true"), "1") | dict.fromkeys(("off", "no
 OFF = ValueRule("[01]", "1 or 0", "0")
 ON = OFF._replace(default="1")
 FLAG = OFF._replace(default="")
+"""OFF, ON and FLAG are booleans that default to 0, to 1 and to no value."""
 NUMBER = ValueRule(r"\d{1,12}(\.\d{1,3})?", "a number", limits=(0, inf))
 TEXT = ValueRule(".+", "text")
 NAME = ValueRule(r"[A-Za-z][\w-]+", "a name made of letters, digits, - and _")
@@ -227,10 +231,11 @@ def parse_value(name: str, text: str) -> dict[str, str]:
     schema = SCHEMAS[name]
     if "" in schema.rules:
         return {"": schema.rules[""].normalize(text)} if text else {}
+
     properties: dict[str, str] = {}
     for written, value in parse_property_string(text).items():
         key = {"": schema.main, "volume": "file"}.get(written, written)
-        if family_of(name) == "net" and CARD_MODEL.accepts(key):
+        if family_of(name) == "net" and CARD_MODEL.accepts(key):  # written as virtio=MAC
             properties |= {"model": key, "macaddr": value}
         else:
             properties[key] = schema.rules.get(key, TEXT).normalize(value)
@@ -240,7 +245,9 @@ def parse_value(name: str, text: str) -> dict[str, str]:
 def format_value(name: str, properties: Mapping[str, str]) -> str:
     """Return the properties as the web interface of Proxmox writes them. The inverse of `parse_value`."""
     others = dict(properties)
-    first = "" if family_of(name) in ("usb", "startup", "rng", "watchdog") else others.pop(SCHEMAS[name].main, "")
+    # The main property comes first and without its name, except in these families.
+    names_main_property = family_of(name) in ("usb", "startup", "rng", "watchdog")
+    first = "" if names_main_property else others.pop(SCHEMAS[name].main, "")
     if first and "macaddr" in others:
         first += f"={others.pop('macaddr')}"
     return ",".join(filter(None, (first, *(f"{key}={value}" for key, value in others.items()))))
