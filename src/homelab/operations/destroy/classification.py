@@ -50,7 +50,7 @@ def group_vms(vms: Sequence[VmFacts], possible_copies: Collection[VmFacts], setu
     classified = [(vm, classify(vm, names, may_be_copy=vm in possible_copies)) for vm in vms]
     managed = [vm for vm, kind in classified if kind in (VmKind.CREATED, VmKind.JOINED)]
     excluded = tuple(find_excluded(managed, setup))
-    left_alone = [one.vm for one in excluded]
+    left_alone = [excluded_vm.vm for excluded_vm in excluded]
 
     def select(*kinds: VmKind) -> tuple[VmFacts, ...]:
         return tuple(vm for vm, kind in classified if kind in kinds and vm not in left_alone)
@@ -59,7 +59,7 @@ def group_vms(vms: Sequence[VmFacts], possible_copies: Collection[VmFacts], setu
         own=select(VmKind.CREATED),
         copies=select(VmKind.COPY),
         others=select(VmKind.JOINED, VmKind.CLONE, VmKind.LOOKALIKE),
-        # A clone may be that of an excluded VM.
+        # If any VM is excluded, clones keep their marks, because they may be clones of that VM.
         marked=select(VmKind.JOINED) if excluded else select(VmKind.JOINED, VmKind.CLONE),
         excluded=excluded,
     )

@@ -52,6 +52,7 @@ def find_files(context: Context, storages: Mapping[str, Sequence[StorageState]])
             except Failed as error:
                 yield _unreadable_problem(node, error)
                 continue
+
             for row in rows:
                 image = IMAGE.fullmatch(row.volume)
                 if image and (image["name"] == configured_image or UBUNTU in image["name"]):
@@ -65,6 +66,7 @@ def delete_file(context: Context, file: StorageFile) -> None:
     pve = context.pve
     what = f"cannot delete {file.volume}"
     cure = run_hint(f"If you no longer need it, run on {file.node}:", f"pvesm free {file.volume}")
+
     if has_root := pve.has_root(file.node):
         if pve.is_used_by_vms(file.node, file.volume):
             raise NodeFailed(what, "a VM uses it", cure)
@@ -73,15 +75,16 @@ def delete_file(context: Context, file: StorageFile) -> None:
             raise NodeFailed(what, "its checksum does not match the one in its name", cure)
     elif ":import/" not in file.volume:  # VMs are created from import files, but never use them
         raise NodeFailed(what, f"homelab needs SSH access to {file.node} to check whether a VM uses it", cure)
+
     title = f"{file.volume} on {file.node}"
     with context.report.phase(f"Deleting {title}", f"Deleted {title}", is_result=True):
         pve.delete_volume(file.node, file.volume, as_root=has_root)
 
 
 def find_newest_backup(context: Context, vm: VmFacts) -> str | None:
-    """Describe the VM's newest backup, as `plan.describe_newest_backup` does.
+    """Describe the VM's newest backup by its time, or by its volume if the name has no time.
 
-    Return None if one may exist but is not visible.
+    Return "" if it has none, and None if one may exist but is not visible.
     """
     last = find_last_backup(context.pve, vm)
     return plan.describe_newest_backup([last.volume]) or last.volume or (None if last.uncertainty else "")

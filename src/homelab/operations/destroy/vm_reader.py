@@ -47,6 +47,7 @@ def _read_vm(context: Context, row: VmRow) -> VmFacts | Problem | None:
 
 
 def _sort_unread(context: Context, failures: Mapping[VmRow, Problem]) -> UnreadVms:
+    """Group the unreadable VMs by whether `.env` has a block for them or their host, and whether that host responds."""
     names = {node.vm_name for node in context.config.nodes}
     without_block = tuple(row for row in failures if row.name.lower() not in names)
     hidden = []
@@ -70,7 +71,7 @@ def find_possible_copies(context: Context, vms: Sequence[VmFacts]) -> tuple[list
     created = [vm for vm in vms if plan.is_created_by_homelab(vm.config, names)]
     with ThreadPool() as pool:
         results = list(pool.map(partial(_is_copy, context, vms), created))
-    copies = [vm for vm, result in zip(created, results, strict=True) if result]
+    copies = [vm for vm, result in zip(created, results, strict=True) if result]  # True or a Problem
     return copies, [result for result in results if isinstance(result, Problem)]
 
 
