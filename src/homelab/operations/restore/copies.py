@@ -35,10 +35,11 @@ def offer(context: Context, inventory: RestoreInventory) -> list[Problem]:
 
 def _find_blockers(context: Context, deleted: Sequence[DeletedVm]) -> Iterator[Problem]:
     """Yield a problem for each VM that Proxmox would refuse to create, because its cloud-init drive still exists."""
-    listed = {row.vmid for row in context.pve.listed_vms}
-    free_vmid = max(listed | {one.vm.vmid for one in deleted})
+    listed_vmids = {row.vmid for row in context.pve.listed_vms}
+    free_vmid = max(listed_vmids | {deleted_vm.vm.vmid for deleted_vm in deleted})
     for block, vm, copies, stand_in in deleted:
-        keeps_vmid = stand_in is None and vm.vmid not in listed and block.vmid in (None, vm.vmid)
+        # The new VM collides with the old disks only if it gets the old VMID.
+        keeps_vmid = stand_in is None and vm.vmid not in listed_vmids and block.vmid in (None, vm.vmid)
         on_storage = (volume for volume in copies.left_volumes if volume.startswith(f"{block.disk_storage}:"))
         if keeps_vmid and any(map(is_cloud_init_volume, on_storage)):
             free_vmid += 1

@@ -13,9 +13,9 @@ from homelab.runtime.invocation import command
 
 
 def allow_missing_file(settings: Config, report: Report) -> Config:
-    """Warn about a missing file, and return settings in which it blocks no node.
+    """Warn if K3S_REGISTRIES_FILE is missing, and return settings in which that blocks no node.
 
-    An invalid one raises CannotBegin.
+    Raises CannotBegin if the file exists but is invalid.
     """
     problem = settings.find_blocker(Step.REGISTRIES)
     if problem is None:
@@ -23,9 +23,14 @@ def allow_missing_file(settings: Config, report: Report) -> Config:
     path = settings.k3s.registries_file
     if path is None or files.is_file(path):
         raise CannotBegin(*problem)
-    unusable = tuple(one._replace(steps=(Step.REGISTRIES,)) if one.key == KEY else one for one in settings.unusable)
-    outdated = [to_notice(one) for one in settings.unusable if one.key == KEY]
+
+    # The key goes on blocking only changes of registries.yaml, and the warning below replaces its notice.
+    unusable = tuple(
+        setting._replace(steps=(Step.REGISTRIES,)) if setting.key == KEY else setting for setting in settings.unusable
+    )
+    outdated = [to_notice(setting) for setting in settings.unusable if setting.key == KEY]
     notices = tuple(notice for notice in settings.notices if notice not in outdated)
+
     warning = run_hint(
         f"The file in {KEY} is not on this machine, so the nodes get their registries.yaml from the backup. "
         "Later runs need the file. To copy it from a restored VM, run:",

@@ -99,12 +99,15 @@ def _select(
     """Return the replicas whose paths `find` returns on their nodes."""
     selected = []
     for name, shell in shells.items():
-        by_path = {one.path: one for one in replicas if one.node == name and may_be_blocked(one.path)}
+        by_path = {
+            replica.path: replica for replica in replicas if replica.node == name and may_be_blocked(replica.path)
+        }
         selected += [by_path[path] for path in find(shell, name, by_path)]
     return selected
 
 
 def _describe_missing(replicas: Sequence[Replica], missing: Sequence[Replica]) -> Iterator[Problem]:
+    """Yield one warning for the volumes that still have a healthy replica, and one for those that have none."""
     intact = {replica.volume for replica in replicas if replica not in missing and not replica.has_failed}
     if replaceable := [replica for replica in missing if replica.volume in intact]:
         yield Problem(

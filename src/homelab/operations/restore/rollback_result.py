@@ -18,7 +18,7 @@ from homelab.state.records.upgrade_progress import record_upgrade_end
 
 
 def conclude(context: Context, rollback: ClusterRollback, data: str) -> int:
-    """End the rollback, report that the cluster runs with this `data`, and return the exit code."""
+    """End the rollback, report the result, and return the exit code. `data` says whose data the cluster now has."""
     report = context.report
     point = rollback.point
     machines = sorted(rollback.machines, key=lambda machine: machine.name)

@@ -17,11 +17,11 @@ def with_backup_copies(settings: Config, backup: Backup, backup_file: Path) -> t
 
     Scripts are matched by the path in `.env`. Nothing is written, because that path may come from the backup too.
     """
-    saved_keys = {backup.env.get(key, "").strip(): key for key in backup.setup_scripts}
+    saved_keys_by_path = {backup.env.get(key, "").strip(): key for key in backup.setup_scripts}
     warnings: dict[Path, Problem] = {}
 
     def with_copy(source: ScriptSource) -> ScriptSource:
-        saved_key = saved_keys.get(settings.texts.get(source.key, "").strip())
+        saved_key = saved_keys_by_path.get(settings.texts.get(source.key, "").strip())
         if saved_key is None or files.is_file(source.path):
             return source
         warnings[source.path] = _warning(source, backup_file, f"{SETUP_SCRIPTS}/{saved_key}")
@@ -32,6 +32,7 @@ def with_backup_copies(settings: Config, backup: Backup, backup_file: Path) -> t
 
 
 def _warning(source: ScriptSource, backup_file: Path, member: str) -> Problem:
+    """Return the warning that a script is missing, with the command that extracts `member` from the backup."""
     path = files.format_for_shell(source.path)
     archive_file = files.format_for_shell(backup_file.absolute())
     is_encrypted = encryption.is_encrypted(Path(backup_file))
@@ -39,6 +40,7 @@ def _warning(source: ScriptSource, backup_file: Path, member: str) -> Problem:
     extract = f"{unpack} {shlex.quote(member)} > {path}"
     if backup_file.is_dir():
         extract = f"cp {files.format_for_shell(backup_file.absolute() / member)} {path}"
+
     what = f"The setup script {path} ({source.key}) is not on this machine, so the copy in the backup is used."
     cure = run_hint(
         "Later rebuilds need the file. To extract it, run:",
