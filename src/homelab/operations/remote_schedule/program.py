@@ -22,6 +22,7 @@ def pack() -> bytes:
     pip = util.find_spec("pip")
     if pip is None:
         raise Failed("cannot pack homelab", "its dependency pip is missing", "Install homelab again.")
+
     lock = (PROJECT if IS_CHECKOUT else PACKAGE) / "poetry.lock"
     files = {
         "requirements.txt": pin(metadata.requires("homelab") or (), lock.read_text(encoding="utf-8")).encode(),
@@ -31,6 +32,7 @@ def pack() -> bytes:
         for path in sorted(package.rglob("*")):
             if path.is_file() and not NOT_PACKED.fullmatch(path.name):
                 files[str(path.relative_to(package.parent))] = path.read_bytes()
+
     buffer = io.BytesIO()
     with zipfile.ZipFile(buffer, "w") as archive:
         for name, content in files.items():
@@ -41,12 +43,15 @@ def pack() -> bytes:
 def pin(requirements: Iterable[str], lock: str) -> str:
     """Return a requirements.txt with these packages and all that they need, with the hashes in `poetry.lock`. Pure."""
     packages = [package for package in tomllib.loads(lock)["package"] if "main" in package["groups"]]
+
+    # Follow the dependencies until no new package turns up.
     needed: set[str] = set()
-    found = set(map(_parse_name, requirements)) - NOT_INSTALLED
-    while found:
-        needed |= found
-        dependencies = (package.get("dependencies", ()) for package in packages if package["name"] in found)
-        found = {_parse_name(name) for names in dependencies for name in names} - needed
+    newly_needed = set(map(_parse_name, requirements)) - NOT_INSTALLED
+    while newly_needed:
+        needed |= newly_needed
+        dependencies = (package.get("dependencies", ()) for package in packages if package["name"] in newly_needed)
+        newly_needed = {_parse_name(name) for names in dependencies for name in names} - needed
+
     lines = []
     for package in (package for package in packages if package["name"] in needed):
         markers = package.get("markers")
@@ -60,5 +65,6 @@ def pin(requirements: Iterable[str], lock: str) -> str:
 
 
 def _parse_name(requirement: str) -> str:
+    """Return the normalized package name of a requirement such as `Foo_Bar>=1`."""
     name = re.split(r"[^\w.-]", requirement)[0]
     return re.sub(r"[-_.]+", "-", name).lower()
