@@ -21,9 +21,9 @@ SCHEDULE = ""
 
 @contextmanager
 def giving_way(context: Context) -> Iterator[None]:
-    """Run the block, unless this is a scheduled run and another one holds the lock. Then only look at the VMs.
+    """Run the block, unless this is a scheduled run and another run holds the lock.
 
-    Whatever a scheduled run finds at such a time may be the other run's work. Raises LockedOut.
+    In that case, only look at the VMs and raise LockedOut, because whatever looks broken may be the other run's work.
     """
     if not context.report.is_cron:
         yield
@@ -33,16 +33,16 @@ def giving_way(context: Context) -> Iterator[None]:
         if context.other_run:
             plan = phases.make_plan(context, K3sManager(context))
             _record_hangs(context, plan)
-            context.give_way()  # that run may have ended by now
+            context.give_way()  # raises LockedOut, unless that run has ended by now
         yield
     except LockedOut as error:
         _excuse_or_explain(context, context.result.plan or plan, error)
         raise
-    _record_waits(context, [])
+    _record_waits(context, [])  # nothing is waiting any more
 
 
 def _record_hangs(context: Context, plan: Plan) -> None:
-    """Let a hung VM's time to recover pass, so that it is restarted as soon as the lock is free."""
+    """Record which VMs hang, so that their time to recover passes, and they are restarted once the lock is free."""
     with suppress(Failed):
         for node in plan.all_facts:
             if node.vm and (node.is_hung or node.verdict is Verdict.HEALTHY):
@@ -55,7 +55,7 @@ def _excuse_or_explain(context: Context, plan: Plan | None, error: LockedOut) ->
     waited_s = _record_waits(context, [SCHEDULE, *(list_waiting_vms(plan) if plan else ())])
     overdue = [name for name, seconds in waited_s.items() if name != SCHEDULE and seconds >= OUTAGE_GRACE_S]
     if overdue:
-        what = f"{', '.join(overdue)} {'are' if overdue[1:] else 'is'} waiting for a repair"
+        what = f"{', '.join(overdue)} {'are' if len(overdue) > 1 else 'is'} waiting for a repair"
     elif waited_s[SCHEDULE] >= DAY_S:
         what = f"scheduled runs have been locked out for {format_rough_duration(waited_s[SCHEDULE])}"
     else:
@@ -69,7 +69,7 @@ def _record_waits(context: Context, names: Sequence[str]) -> dict[str, float]:
     now = context.clock.now()
     known = delays.read(context.state_dir, now)
     waits = {KEY_PREFIX + name: known.get(KEY_PREFIX + name, Delay(now)) for name in names}
-    ended = dict.fromkeys(key for key in known if key.startswith(KEY_PREFIX))
+    ended = dict.fromkeys(key for key in known if key.startswith(KEY_PREFIX))  # None removes a delay
     with suppress(Failed):  # the notification says that nothing can be saved
         delays.update(context.state_dir, now, {**ended, **waits})
     return {name: now - waits[KEY_PREFIX + name].since for name in names}

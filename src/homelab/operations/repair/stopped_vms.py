@@ -12,9 +12,10 @@ from homelab.vm_manager.rebuild import os_changes
 
 
 def count_down(context: Context, k3s: K3sManager, plan: Plan) -> Plan:
-    """Show what such a VM would lose, and count down. Raise Interrupted if the user cancels.
+    """For each VM that is rebuilt because someone shut it down, show what it would lose, and count down.
 
-    The returned plan has the previews, so that these rebuilds are not announced again.
+    Raise Interrupted if the user cancels. The returned plan has the previews, so that these rebuilds are not announced
+    again.
     """
     if context.is_dry_run or not Prompter(context.report).can_prompt:
         return plan
@@ -27,6 +28,7 @@ def _count_down_for(context: Context, k3s: K3sManager, node: NodePlan) -> NodePl
     task = find_user_stop_task(node.facts, context.config.api.token)
     if task is None:  # it has crashed
         return node
+
     now = context.clock.now()
     preview = os_changes.preview(context, k3s, node)
     node = node._replace(preview=tuple(preview), alternative="")
