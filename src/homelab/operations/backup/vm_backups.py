@@ -54,7 +54,8 @@ def read_statuses_with_jobs(survey: Survey, vms: Sequence[VmFacts]) -> list[VmBa
 
 
 def _with_estimate(pve: Proxmox, status: VmBackupStatus) -> VmBackupStatus:
-    if status.jobs != ():
+    """Add the size of one backup if a job could be suggested, because none covers the VM and a storage suits it."""
+    if status.jobs != ():  # a job covers the VM, or the jobs are unknown
         return status
     vm = status.vm
     if not any(storage.is_shared for storage in status.last.places):
@@ -65,10 +66,12 @@ def _with_estimate(pve: Proxmox, status: VmBackupStatus) -> VmBackupStatus:
     drives = [drive for drive in vm.config.drives if drive.is_backed_up]
     allocated = sum(or_none(partial(pve.allocated_bytes, vm.node, drive.volume)) or 0 for drive in drives)
     used = sum(fs.used_bytes for fs in query_agent(pve, vm).file_systems if fs.mount_point in ("/", DATA_MOUNT))
+    # If neither Proxmox nor the guest agent reports the usage, assume that the disks are full.
     return status._replace(estimated_bytes=max(allocated, used) or sum(map(get_size_bytes, drives)))
 
 
 def _list_places_on_other_disks(pve: Proxmox, status: VmBackupStatus) -> frozenset[str]:
+    """Return the storages for backups that share no physical disk with the VM's data."""
     config = status.vm.config
     drive = find_data_drive(config) or config.system_drive
     candidates = frozenset(storage.name for storage in status.last.places) - {"local"}
@@ -87,8 +90,8 @@ def describe_downtime(context: Context, vms: Sequence[VmFacts], downtime: str, r
 def format_ages(statuses: Sequence[VmBackupStatus], now: float) -> str:
     """Return the ages of the backups, such as `5h ago on nas for k3s-vm-pve1; none for k3s-vm-pve2`."""
     names_by_age: dict[str, list[str]] = {}
-    for vm, last, *_ in statuses:
-        names_by_age.setdefault(_format_age(last, now), []).append(vm.config.name)
+    for status in statuses:
+        names_by_age.setdefault(_format_age(status.last, now), []).append(status.vm.config.name)
     return "; ".join(f"{age} for {', '.join(names)}" for age, names in names_by_age.items())
 
 
@@ -105,10 +108,12 @@ def describe(statuses: Sequence[VmBackupStatus], now: float) -> tuple[str, str]:
     sentences = ["none." if has_none else f"{format_ages(statuses, now)}."]
     if any(status.jobs is None for status in statuses):
         sentences.append("The Proxmox backup jobs cannot be read, so it is unknown whether one covers the VMs.")
+
     uncovered = [status.vm.config.name for status in statuses if status.jobs == ()]
     is_any_covered = len(uncovered) < len(statuses)
     if uncovered:
         sentences.append(f"No Proxmox backup job covers {', '.join(uncovered) if is_any_covered else 'these VMs'}.")
+
     if excluded := [status.vm.config.name for status in statuses if find_excluded_drive(status.vm.config)]:
         sentences.append(f"Backups exclude the volumes of {', '.join(excluded)} (backup=0).")
     return " ".join(sentences), join_hints(*(job.advice for job in _suggest_jobs(statuses)))
@@ -131,6 +136,7 @@ def to_json(statuses: Sequence[VmBackupStatus]) -> Mapping[int, Mapping[str, obj
 
 
 def _backup_exists(last: LastBackup) -> bool | None:
+    """Return whether the VM has a backup, or None if that is unknown."""
     if last.volume:
         return True
     return None if last.uncertainty else False
@@ -139,5 +145,6 @@ def _backup_exists(last: LastBackup) -> bool | None:
 def _suggest_jobs(statuses: Sequence[VmBackupStatus]) -> list[SuggestedJob]:
     uncovered = (status for status in statuses if status.jobs == ())
     return suggest_jobs(
-        UncoveredVm(one.vm, one.last.places, one.estimated_bytes, one.on_other_disks) for one in uncovered
+        UncoveredVm(status.vm, status.last.places, status.estimated_bytes, status.on_other_disks)
+        for status in uncovered
     )

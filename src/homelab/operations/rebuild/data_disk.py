@@ -27,6 +27,7 @@ def move_to_data_disk(context: Context) -> int:
 def _plan_move(context: Context) -> Procedure:
     nodes = VMHealthChecker(context, K3sManager(context)).observe().nodes
     named_vms = [node.vm for node in nodes if node.vm and node.config.number in context.config.request.vms]
+    # Only a running VM that does not use a data disk yet has any downtime.
     vms = [vm for vm in named_vms if vm.is_running and not is_in_use(vm.config)]
     plan = [backup_status.describe_downtime(context, vms, DOWNTIME, ROLLBACK)] if vms else []
     return Procedure(partial(reconcile, context), plan, preview=partial(_preview, context), protects_itself=True)
