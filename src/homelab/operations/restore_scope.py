@@ -13,7 +13,11 @@ from homelab.state.records.restore_progress import find_unfinished_backup
 
 
 def scope(context: Context, *, server: str = "", numbers: frozenset[int] | None = None) -> Context:
-    """Return a context for these VMs, or for all, whose cluster is at `server` or does not run yet."""
+    """Return the context for work during a restore, which ignores the servers, K3S_VERSION and STOPPED_VM in `.env`.
+
+    `server` is the address of the restored cluster, or "" while that does not run yet. `numbers` selects the VMs, and
+    None means all of them.
+    """
     config = context.config
     k3s = config.k3s._replace(existing_servers=(server,) if server else (), is_new_cluster=not server, version=None)
     policy = config.policy._replace(stopped_vm=StoppedVm.START)
@@ -28,6 +32,7 @@ def run_repair(context: Context, repair: Callable[[Context], int]) -> int:
     """
     if not find_unfinished_backup(context.journal):
         return repair(context)
+
     exit_code = repair(scope(context, numbers=context.config.request.only))
     if exit_code == ExitCode.OK:
         for work in list_unfinished(context):
