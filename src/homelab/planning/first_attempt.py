@@ -23,16 +23,22 @@ def takes_corrections(node: NodePlan, k3s_facts: K3sFacts, request: Request) -> 
     facts = node.facts
     if not is_first_attempt(facts) or node.action not in (Action.FINISH, Action.KEEP) or not node.ends_running:
         return False
+
     vm = facts.found
     is_left_alone = node.problem or vm.status.lock or vm.status.is_ha_managed or TAG_KEEP in vm.config.tags
     has_other_work = request.is_restore or request.for_vm(node.config.number).has_operation
     if is_left_alone or has_other_work or request.is_unattended:
         return False
+
+    # While k3s cannot be asked, any VM that homelab has logged in to may be a Ready node.
     may_be_ready = k3s_facts.has_ready(vm) or (k3s_facts.problem is not None and not has_never_answered(vm.config))
     return not may_be_ready
 
 
 def with_removed_keys(block: NodeConfig) -> NodeConfig:
-    """Return a block that states the default of each key that was removed, which a VM in service would not get."""
+    """Return the block as if it stated the default for each key that was removed from `.env`.
+
+    A VM that is in service would keep its own value instead.
+    """
     removed = [(name, "") for name in RESET_WHEN_REMOVED if block.last_applied(name) and not block.states(name)]
     return block._replace(stated=(*block.stated, *removed))

@@ -52,13 +52,17 @@ def describe_pruning(vm_name: str, host: str, volume: str) -> Problem:
 
 
 def suggest_jobs(uncovered: Iterable[UncoveredVm]) -> list[SuggestedJob]:
-    """Return one job for each storage. A shared one survives the VM's host, and another disk at least the VM's disk."""
+    """Return one job for each group of VMs that have the same best storage, and one for the VMs that have none.
+
+    A shared storage is best, because it survives the loss of the host. One on another disk survives a dead disk.
+    """
     groups: dict[tuple[str, str], tuple[StorageState | None, list[UncoveredVm]]] = {}
     for member in uncovered:
         suitable = (
             storage for storage in member.storages if storage.is_shared or storage.name in member.on_other_disks
         )
         best = max(suitable, key=lambda storage: (storage.is_shared, _capacity_bytes(storage)), default=None)
+        # The name of a local storage means another disk on each host, so the host is part of the key.
         place = (best.name, "" if best.is_shared else member.vm.node) if best else ("", "")
         _, members = groups.setdefault(place, (best, []))
         members.append(member)
@@ -66,11 +70,15 @@ def suggest_jobs(uncovered: Iterable[UncoveredVm]) -> list[SuggestedJob]:
 
 
 def _count_copies(storage: StorageState, kept: int = KEPT_BACKUPS) -> int:
-    """Proxmox prunes only after it has written the new backup. A Proxmox Backup Server stores unchanged data once."""
+    """Return how many full backups the storage needs room for, if a job keeps `kept` of them.
+
+    Proxmox prunes only after it has written the new backup. A Proxmox Backup Server stores unchanged data once.
+    """
     return 1 if storage.kind == "pbs" else kept + 1
 
 
 def _capacity_bytes(storage: StorageState) -> int:
+    """Return the size of the largest backup for which a job has room on this storage."""
     return storage.free_bytes // _count_copies(storage)
 
 

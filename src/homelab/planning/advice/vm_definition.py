@@ -8,7 +8,7 @@ from homelab.model import DRIVE_KEY, PASSTHROUGH_KEY, VmFacts
 from homelab.model.settings import NodeConfig
 
 OMITTED = frozenset({"meta", "lock", "parent", "digest", "args", "hookscript", "cicustom"})
-"""What Proxmox sets itself, and what runs code from the old host. Host devices may have changed with it too."""
+"""The settings that are not copied, because Proxmox sets them itself or they run code from the old host."""
 NEW_OS_DISK_GIB = 1
 """The size of an empty disk that only holds the place of the OS until a rebuild."""
 
@@ -28,6 +28,7 @@ def list_definition_commands(
     gets a new vmgenid, which marks it as restored.
     """
     config = vm.config
+    # The drives are added below. Passthrough devices are left out, because the host may have other devices now.
     values = {
         key: value
         for key, value in config.values.items()
@@ -35,7 +36,7 @@ def list_definition_commands(
     }
     values |= cards
     if is_stale:
-        values["vmgenid"] = "1"
+        values["vmgenid"] = "1"  # Proxmox then generates a new one
 
     for drive in config.drives:
         if drive.key in drives:

@@ -16,12 +16,14 @@ def find_quorum_loss(
     The only server, and one of two healthy ones, do not count, because no better time for them will ever come.
     `leftover_members` vote without having a Node. `startable` names the servers that `homelab start` can start.
     """
-    node = next((voter for voter in cluster.voters if voter.system_uuid == uuid != "" and voter.is_ready), None)
+    node = next((voter for voter in cluster.voters if uuid and voter.system_uuid == uuid and voter.is_ready), None)
     if node is None or cluster.has_quorum_while_off(node, extra_voters=len(leftover_members)):
         return None
+
     down = [other.name for other in cluster.nodes if other.is_etcd and other not in (node, *cluster.healthy_voters)]
     if not (down or leftover_members):
         return None
+
     why = f"etcd would lose quorum, because these servers are already down: {', '.join((*down, *leftover_members))}"
     if not down:
         return Evidence(

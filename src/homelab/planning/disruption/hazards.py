@@ -29,6 +29,7 @@ class Hazard(Enum):
     """A condition under which a step does more harm than the user expects."""
 
     OWN_VM = auto()
+    """homelab itself runs in the VM."""
     ETCD_QUORUM = auto()
     CANNOT_START = auto()
     UNPARSABLE_CONFIG = auto()
@@ -84,7 +85,9 @@ class Disruption(NamedTuple):
     action: str = ""
     """What a refusal says that homelab cannot do. By default, that is the effect's verb and the VM's title."""
     drains: bool = True
+    """The step first evicts the pods from the VM."""
     keeps_added_disks: bool = False
+    """The step is a deletion that spares the disks that the user has added."""
     is_rebuild: bool = False
     """Unlike an undo, which has the same effect, a rebuild can be forced."""
 
@@ -234,9 +237,11 @@ POLICY: Mapping[Hazard, Mapping[Effect, Response | Exempt]] = {
 
 def choose_response(hazard: Hazard, step: Disruption, *, is_unattended: bool) -> Response | None:
     """Return what the hazard would mean for this step in this run, or None if there is no need to look for it."""
+    # A VM that is off already cannot be taken down, so a step that leaves it running is only a start.
     is_start = step.vm.status.status == "stopped" and step.effect not in (Effect.STOP, Effect.DELETE)
     if hazard in (Hazard.SECOND_OS, Hazard.SECOND_DATA_DISK) and step.effect is Effect.SWAP_OS:
-        is_start = False  # a stopped VM is started as it is, since a new OS could meet the wrong disk
+        is_start = False  # even a stopped VM has to keep its OS, since a new one could meet the wrong disk
+
     response = POLICY[hazard][Effect.START if is_start else step.effect]
     if isinstance(response, Exempt):
         return None

@@ -32,12 +32,14 @@ def find_blockers(facts: DeletionFacts, *, is_forced: bool, accepts_data_loss: b
     guards = tuple(_list_guards(facts))
     if accepts_data_loss:
         guards = respected_by_allow_data_loss(guards)
-    # The other cluster guards would repeat what `guards` says, so they are shown only in its place.
+
+    # A cluster guard that is not absolute would repeat what `guards` says, so it is left out of `reasons`.
+    # It still blocks the deletion through `unforceable`.
     reasons = (*guards, *(guard for guard in facts.cluster_guards if guard.is_absolute))
     unforceable = tuple(dict.fromkeys((*respected_by_force_delete(reasons), *facts.cluster_guards)))
     if is_forced or not reasons:
         return unforceable
-    if unforceable:
+    if unforceable:  # --force would not help, so it is not suggested
         return reasons
     *others, last = reasons
     return (*others, last._replace(cure=join_hints(last.cure, FORCE_HINT)))

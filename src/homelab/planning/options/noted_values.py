@@ -25,16 +25,18 @@ def keep_harmless(noted: Mapping[str, str], vm_config: VmConfig, declared: Conta
 
 
 def _is_harmless(name: str, text: str, vm_config: VmConfig, *, is_declared: bool) -> bool:
+    """Return whether a rollback may set `name` to `text`. An empty text deletes the setting."""
     if name not in SCHEMAS:
         return HARMLESS_KEYS.fullmatch(name) is not None
     if DRIVE_KEY.fullmatch(name):
         return _is_own_drive(name, text, vm_config) if text else _may_detach(name, vm_config, is_declared=is_declared)
     if not text:
-        return is_declared or SCHEMAS[name].area != ""
+        return is_declared or SCHEMAS[name].area != ""  # only root may change a setting without an area
     return family_of(name) not in USES_HOST and not needs_root({name: text}, vm_config)
 
 
 def _is_own_drive(slot: str, text: str, vm_config: VmConfig) -> bool:
+    """Return whether the value names the volume that is in this slot already, or a cloud-init drive for a free slot."""
     noted = VmConfig({slot: text})
     properties = parse_value(slot, text)
     if (
@@ -43,12 +45,14 @@ def _is_own_drive(slot: str, text: str, vm_config: VmConfig) -> bool:
         or needs_root(noted.values, vm_config)
     ):
         return False
+
     if slot in vm_config.values:
         return noted.volume(slot) == vm_config.volume(slot)
     return CLOUD_INIT_VOLUME.fullmatch(noted.volume(slot)) is not None  # a rollback allocates a new one
 
 
 def _may_detach(slot: str, vm_config: VmConfig, *, is_declared: bool) -> bool:
+    """Return whether the slot is empty, or has the cloud-init drive or an additional drive from VM_OPTIONS."""
     drive = vm_config.drive(slot)
     if drive is None or drive == find_cloud_init_drive(vm_config):
         return True

@@ -16,7 +16,8 @@ from homelab.state import vm_notes
 def is_on_original(vm: VmFacts, drives: Sequence[Drive], mounted_slot: str) -> bool:
     """Return whether the VM has mounted the first of these disks, and that is certainly not the copy.
 
-    Versions before 1.20 could write a copy into the notes, so those do not count against the usual slot.
+    The notes have to name it. Versions before 1.20 could write a copy into the notes, so they are not trusted if
+    another of these disks is in the data disk's usual slot.
     """
     first, *others = drives
     noted = vm_notes.read(vm.config).data_disk

@@ -14,7 +14,7 @@ from homelab.model.sizes import format_size
 from homelab.model.vm_record import NO_DISK
 
 SHUTDOWN_S = 3_600
-"""For a file, a storage reports the last write, and the old OS kept writing until it had shut down."""
+"""How long the old OS may have kept writing while it shut down. For a file, a storage reports the last write."""
 EXTENT_MIB = 4
 """LVM rounds a volume up to whole extents, while the VM's config has the size that was asked for."""
 
@@ -43,6 +43,7 @@ class MigrationHistory(NamedTuple):
         return record.migrated_at(old) or old.replaced_at + self.clock_offset_s
 
     def covers(self, record: VmRecord, old: PreviousOs) -> bool:
+        """Return whether the history goes back far enough to have every migration that could have renamed the disk."""
         return self.known_since <= self.named_at(record, old)
 
 
@@ -52,14 +53,16 @@ def follow_migrations(record: VmRecord, history: MigrationHistory) -> VmRecord:
     migrated_disks = dict(record.migrated_disks)
     for old in record.old_systems:
         volume, migrated_at = _trace(record, old, history)
-        names.setdefault(old.volume, NO_DISK if volume in names.values() else volume)  # a newer disk has taken the name
+        is_taken = volume in names.values()  # by a newer disk, because those come first
+        names.setdefault(old.volume, NO_DISK if is_taken else volume)
         migrated_disks[int(old.replaced_at)] = migrated_at
 
     def rename(volume: str) -> str:
         return names.get(volume, volume)
 
     if (rebuild := record.rebuild) and rename(rebuild.volume) != rebuild.volume:
-        options = [option for option in rebuild.disk.split(",")[1:] if not option.startswith("format=")]
+        _, *old_options = rebuild.disk.split(",")
+        options = [option for option in old_options if not option.startswith("format=")]
         record = record._replace(rebuild=rebuild._replace(disk=",".join((rename(rebuild.volume), *options))))
     return record._replace(
         replaced_systems=tuple(old._replace(volume=rename(old.volume)) for old in record.replaced_systems),
@@ -75,7 +78,7 @@ def _trace(record: VmRecord, old: PreviousOs, history: MigrationHistory) -> tupl
     migrated_at = record.migrated_at(old)
     for migration in history.migrations if history.covers(record, old) else ():
         if migration.started_at < history.named_at(record, old) or migration.ended_at <= record.migrated_at(old):
-            continue
+            continue  # the name in the record is newer than this migration
         if volume in migration.new_names:
             volume = migration.new_names[volume]
             migrated_at = migration.ended_at
@@ -115,7 +118,9 @@ class VolumeEvidence(NamedTuple):
     is_traced: bool
     """No migration can have changed the name unnoticed."""
     named_at: float
+    """The hosts' time at which the old OS disk had this name."""
     was_copied: bool = False
+    """A migration has copied the disk since the rebuild, so the volume is newer than the OS on it."""
     has_same_bytes: bool | None = None
     """Whether a ZFS volume holds exactly as much data as after the rebuild. Proxmox does not report its age."""
 
@@ -124,12 +129,15 @@ def judge(old: PreviousOs, evidence: VolumeEvidence) -> Match:
     """Return whether the volume with this name is still the old OS disk."""
     if evidence.unused is None:
         return Match.UNCERTAIN if evidence.is_traced else Match.AMBIGUOUS
+
     row = next((row for row in evidence.unused if row.volume == old.volume), None)
     if row is None:
         return Match.MISSING
-    if old.size != "?" and not _has_size_of(old, row):
+    if old.size != "?" and not _has_size_of(old, row):  # "?" is an unknown size
         return Match.OTHER
-    if not (evidence.has_same_bytes or evidence.is_traced) and _may_be_swapped(old, row, evidence.unused):
+
+    is_swap_ruled_out = evidence.has_same_bytes or evidence.is_traced
+    if not is_swap_ruled_out and _may_be_swapped(old, row, evidence.unused):
         return Match.AMBIGUOUS
     if evidence.has_same_bytes or (is_disk_of(old, row) and not evidence.was_copied):
         return Match.PROVEN
@@ -150,10 +158,12 @@ def identify_spare(spare: SpareDisk, history: MigrationHistory, unused: Sequence
 
 
 def _judge_unproven(old: PreviousOs, row: VolumeRow, evidence: VolumeEvidence) -> Match:
-    if row.changed_at is None:
+    """Judge a volume that has the right name and size by its age, when nothing proves that it is unchanged."""
+    if row.changed_at is None:  # ZFS and Ceph report no time
         return Match.UNCERTAIN if evidence.has_same_bytes is False and not evidence.was_copied else Match.LIKELY
     if row.changed_at <= evidence.named_at + (0 if evidence.was_copied else _slack_s(old)):
         return Match.LIKELY
+    # The volume is too new. A file may only have been written to, but any other volume was created at that time.
     return Match.OTHER if evidence.is_traced and not _is_file(old) else Match.UNCERTAIN
 
 
@@ -173,6 +183,7 @@ def is_disk_of(old: PreviousOs, row: VolumeRow) -> bool:
 
 
 def _has_size_of(old: PreviousOs, row: VolumeRow) -> bool:
+    """Return whether the volume has the size of the old OS disk. Unless it is a file, it may have been rounded up."""
     roundings_mib = range(1 if _is_file(old) else EXTENT_MIB)
     return old.size in {format_size(row.size_bytes - added_mib * MIB) for added_mib in roundings_mib}
 

@@ -10,7 +10,7 @@ from homelab.model.settings import ImageConfig
 
 UBUNTU_CODE_NAMES = {"jammy": "22.04", "noble": "24.04", "plucky": "25.04", "questing": "25.10", "resolute": "26.04"}
 NUMBERED = re.compile(r"(ubuntu|debian)(?: GNU/Linux)?[- ](\d\d\.\d\d|\d\d\b)", re.IGNORECASE)
-"""Matches the start of a name such as debian-13-genericcloud-amd64.qcow2, or `Ubuntu 24.04.3 LTS`."""
+"""Captures the distribution and its version in debian-13-genericcloud-amd64.qcow2 or `Ubuntu 24.04.3 LTS`."""
 
 
 class ReleaseChange(NamedTuple):
@@ -21,6 +21,7 @@ class ReleaseChange(NamedTuple):
 
     @property
     def is_downgrade(self) -> bool:
+        """Whether both are releases of the same distribution, and the installed one is newer."""
         installed, wanted = map(NUMBERED.fullmatch, self)
         return bool(installed and wanted and installed[1] == wanted[1] and installed[2] > wanted[2])
 
@@ -40,14 +41,17 @@ def parse_release(name: str) -> str:
 def find_release_change(node: NodeFacts, k3s_facts: K3sFacts, image: ImageConfig) -> ReleaseChange | None:
     """Return how the OS that homelab has installed in the VM differs from ISO_URL. None if it is the same or unknown.
 
-    The k3s node knows best, because the owner may have upgraded the OS from inside. It cannot tell custom images apart.
+    What the k3s node reports comes before the recorded image, because the owner may have upgraded the OS from inside.
+    A custom image is the exception, because only its file name tells it from others.
     """
     if node.vm is None or not node.vm.is_ours or node.is_adopted or not image.source_name:
         return None
+
     wanted = parse_release(image.source_name)
     member = k3s_facts.node_of(node.vm)
     reported = parse_release(member.os_name) if member and wanted else ""
     recorded = node.past.image.name if node.past.image else ""
+
     is_custom = bool(recorded) and not parse_release(recorded)
     installed = recorded if is_custom else reported or parse_release(recorded)
     change = ReleaseChange(installed, wanted or image.source_name)

@@ -36,6 +36,7 @@ class RenewalStep(NamedTuple):
     is_named: bool = False
     """The user named this VM on the command line."""
     release: ReleaseChange | None = None
+    """How a rebuild would change the release of the OS, or None if that stays the same or is unknown."""
     has_newest_image: bool = False
 
     @property
@@ -75,13 +76,15 @@ def plan_renewal(
     if step.is_begun:
         return step._replace(work=RenewalKind.FRESH)
     if blocker := _find_blocker(node, is_named=is_named):
-        return step._replace(why=blocker[0], cure=blocker[1])
+        why, cure = blocker
+        return step._replace(why=why, cure=cure)
 
     absolute_guards = tuple(guard for guard in node.facts.guards if guard.is_absolute)
     if absolute_guards:
         why, cure = combine_guards(absolute_guards)
         return step._replace(why=why, cure=cure)
 
+    # Unless the user has named the VM, it is rebuilt only from an image that is known to be an improvement.
     record = vm_notes.read(node.facts.found.config)
     current_image = node.facts.past.image
     renew_cure = run_hint("To rebuild it anyway, run:", command("renew", node.config.vm_name))
@@ -112,7 +115,10 @@ def is_just_renewed(step: RenewalStep, now: float) -> bool:
 
 
 def describe_refusal(nodes: Sequence[NodeFacts], newest: KnownImage) -> Problem | None:
-    """Return why scheduled runs renew nothing, if any VM has refused the newest image. The next would fail too."""
+    """Return why scheduled runs renew nothing, if a rebuild from the newest image has failed or was undone.
+
+    The rebuild of the next VM would probably fail too.
+    """
     names = [node.config.vm_name for node in nodes if node.vm and vm_notes.read(node.vm.config).refuses(newest)]
     if not names:
         return None

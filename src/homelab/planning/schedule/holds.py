@@ -19,7 +19,11 @@ SHOWN_BY_FACTS = CORDONS | {Sign.SHUT_DOWN.name, Sign.LOCK.name}
 def follow_hold(
     earlier: Hold | None, met: Mapping[str, Hold | None], scene: Scene, config: Config, now: float
 ) -> Hold | None:
-    """Return what holds back the work on the VM now. `met` is `RunResult.holds`."""
+    """Return what holds back the work on the VM now and since when, or None if nothing does.
+
+    `earlier` is the hold that an earlier run has stored. `met` has the holds that the steps of this run have met, by VM
+    name, and None for a VM whose work was free to go ahead.
+    """
     node = scene.node
     name = node.config.vm_name
     uptime_s = max((other.vm.status.uptime_s for other in scene.others if other.vm and other.vm.is_running), default=0)
@@ -27,7 +31,7 @@ def follow_hold(
         return None
 
     current = _find_held_start(scene, config, now)
-    if current is None:
+    if current is None:  # no start is held back, but a repair or a renewal may be
         current = met.get(name)
         went_ahead = name in met and current is None
         is_same = earlier is not None and current is not None and earlier.sign == current.sign
@@ -37,6 +41,7 @@ def follow_hold(
         if current is None or _has_ended(current, scene, config):
             return None
 
+    # Decide when the current hold began.
     if earlier is None:  # the time during which the whole cluster was off does not count
         return current._replace(since=max(current.since, now - uptime_s))
     if earlier.sign != current.sign:
@@ -52,10 +57,12 @@ def _find_held_start(scene: Scene, config: Config, now: float) -> Hold | None:
         if not (node.is_stopped_on_purpose and node.may_be_off):  # any other outage of a host fails the run
             return None
         return Hold(HeldWork.START, SILENT_HOST, "its host does not respond", start_hint([node]), since, now)
+
     is_tagged_by_user = node.is_kept_off and not (node.downtime and node.downtime.owns_tag)
     is_unmanaged = is_tagged_by_user or node.vm.status.is_ha_managed or config.policy.stopped_vm is StoppedVm.KEEP
     if is_unmanaged or not node.is_down or node.vm.is_running:
         return None
+
     reasons = (reason for reason in list_reasons(scene, config) if ScheduledStep.START in HELD_STEPS[reason.sign])
     reason = next(reasons, None)
     if reason is None:
@@ -70,11 +77,11 @@ def _has_ended(hold: Hold, scene: Scene, config: Config) -> bool:
     node = scene.node
     if node.vm is None:
         return node.verdict is Verdict.ABSENT
-    if hold.sign == SILENT_HOST:
+    if hold.sign == SILENT_HOST:  # the VM could be read, so its host responds again
         return True
     if node.verdict is Verdict.UNKNOWN or (hold.sign in CORDONS and scene.k3s.problem):
-        return False
-    if hold.work is HeldWork.START:
+        return False  # the facts that would show the sign could not be read
+    if hold.work is HeldWork.START:  # the caller has found that no start is held back any more
         return True
     if hold.work is HeldWork.REPAIR and node.verdict is Verdict.HEALTHY:
         return True

@@ -142,25 +142,24 @@ def _find_shutdown(node: NodeFacts, config: Config) -> TaskRow | None:
 
 
 def _is_always_started(node: NodeFacts, config: Config) -> bool:
+    """Return whether the VM is down and STOPPED_VM=start applies, which overrides a user's shutdown or cordon."""
     return node.is_down and config.policy.stopped_vm is StoppedVm.START
 
 
 def _find_cordons(scene: Scene, config: Config) -> Iterator[Reason]:
+    """Yield the cordons that homelab has not set: that of the VM, and for a server also those of the other servers."""
     node = scene.node
     token = config.api.token
     if is_cordoned_by_others(node, scene.k3s, token) and not _is_always_started(node, config):
         until = f", so it stays off until you run `kubectl uncordon {node.k3s_name}`" if node.is_down else ""
         yield Reason(Sign.CORDON, f"its k3s node is cordoned{until}")
+
     if is_server(node, scene.k3s):
-        own = {other.vm.config.uuid for other in scene.others if other.vm and _has_own_cordon(other, token)}
+        own_uuids = {other.vm.config.uuid for other in scene.others if other.vm and _has_own_cordon(other, token)}
         for member in scene.k3s.nodes:
             is_other_server = (member.is_server or member.is_etcd) and member.system_uuid != node.found.config.uuid
-            if (
-                is_other_server
-                and member.is_cordoned
-                and not member.has_marked_cordon
-                and member.system_uuid not in own
-            ):
+            is_own_cordon = member.has_marked_cordon or member.system_uuid in own_uuids
+            if is_other_server and member.is_cordoned and not is_own_cordon:
                 why = f"the server {member.name} is cordoned, and may be about to reboot"
                 yield Reason(Sign.OTHER_SERVER_CORDONED, why)
 

@@ -75,24 +75,30 @@ def delay_new_os(node: NodePlan, lasted_s: float) -> NodePlan:
 
 
 def is_repair(node: NodePlan, k3s_facts: K3sFacts) -> bool:
-    """Return whether the pass changes the VM or its k3s. It only watches a hung VM, which every run has to do."""
+    """Return whether the pass changes the VM or its k3s. Watching a hung VM is no repair, since every run has to."""
     is_joining = node.facts.verdict is Verdict.JOINING and node.ends_running and k3s_facts.is_known
     return node.is_write or (is_joining and not node.facts.is_hung)
 
 
 def list_waiting_vms(plan: Plan) -> list[str]:
-    """Return the names of the VMs that need a repair, without those that may only be waiting for one of the others."""
+    """Return the names of the VMs that hang or need a repair. If there are none, return those that wait for k3s.
+
+    A VM of the second kind may only be waiting for one of the first.
+    """
     broken = [node for node in plan.nodes if node.facts.is_hung or is_repair(node, plan.k3s)]
     return [node.config.vm_name for node in broken or [node for node in plan.nodes if node.awaits_k3s]]
 
 
 def delay_retry(node: NodePlan, failed_action: str, failures: Sequence[Outcome]) -> NodePlan:
-    """Return a plan that only repeats the errors of the last repair. A start goes ahead, unless a start has failed.
+    """Return a plan that only repeats the errors of the last repair, instead of trying again.
 
-    So does the rebuild of a VM that is stuck on boot, which has a delay of its own.
+    Two repairs go ahead: a start, unless it was a start that failed, and the rebuild of a VM that is stuck on boot,
+    which has a delay of its own.
     """
-    if not failures or node.rule is Rule.STUCK or (node.action is Action.START and failed_action != Action.START.value):
+    is_untried_start = node.action is Action.START and failed_action != Action.START.value
+    if not failures or node.rule is Rule.STUCK or is_untried_start:
         return node
+
     first, *more = (Problem(failure.what, failure.why, failure.cure) for failure in failures)
     reason = f"its repair failed less than {DELAY_S // 60} minutes ago"
     return NodePlan(node.facts, Action.NOTHING, reason, first, more=tuple(more))

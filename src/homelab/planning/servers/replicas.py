@@ -23,7 +23,7 @@ def find_former_host(vm: VmFacts, last: LastHost | None, k3s_facts: K3sFacts, ho
     """
     member = k3s_facts.node_of(vm)
     zone = member.labels.get(ZONE_LABEL, "") if member else ""
-    if zone == vm.node:
+    if zone == vm.node:  # a run has already seen the VM on this host
         return ""
     if last is None:
         return zone if zone in hosts else ""
@@ -31,7 +31,7 @@ def find_former_host(vm: VmFacts, last: LastHost | None, k3s_facts: K3sFacts, ho
 
 
 def could_be_replica(vm: VmFacts, k3s_facts: K3sFacts, storages: Iterable[StorageUsage]) -> bool:
-    """Return whether the VM is one of several servers, with its etcd data on a local disk and without a mark."""
+    """Return whether the VM is one of several servers, has its etcd data on a local disk, and is not marked yet."""
     drive = find_data_drive(vm.config)
     if drive is None or not is_in_use(vm.config) or is_restored(vm.config) or is_migrating(vm):
         return False

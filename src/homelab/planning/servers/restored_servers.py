@@ -71,7 +71,11 @@ def is_restored(node: NodeFacts) -> bool:
 
 
 def list_servers(nodes: Sequence[NodeFacts], k3s_facts: K3sFacts, remembered: Iterable[KnownServer]) -> list[Server]:
-    """Return the members of etcd. Tags and earlier runs count too, unless an unrestored member has listed them."""
+    """Return the machines that are or may be members of etcd.
+
+    If k3s does not answer, the servers that earlier runs have seen take the place of its list. VMs with the server tag
+    are added in that case, and also if k3s lists only restored servers, because its list is then as old as they are.
+    """
     by_name = {node.config.vm_name: node for node in nodes}
     names = {member.name for member in k3s_facts.nodes if member.is_etcd}
     if not k3s_facts.is_known:
@@ -79,6 +83,7 @@ def list_servers(nodes: Sequence[NodeFacts], k3s_facts: K3sFacts, remembered: It
             name for name, node in by_name.items() if node.verdict is Verdict.ABSENT and not node.config.is_enabled
         }
         names = {server.name for server in remembered} - removed
+
     if not k3s_facts.is_known or (names and all(name in by_name and is_restored(by_name[name]) for name in names)):
         names |= {name for name, node in by_name.items() if _is_tagged_server(node)}
     return [_describe_server(name, by_name.get(name), k3s_facts) for name in sorted(names)]
@@ -95,6 +100,7 @@ def _describe_server(name: str, node: NodeFacts | None, k3s_facts: K3sFacts) -> 
     if node is None or node.vm is None:
         missing = State.DELETED if node and node.verdict is Verdict.ABSENT else State.UNREACHABLE
         return Server(name, State.WORKING if is_ready else missing)
+
     if not node.vm.is_running:
         state = State.OFF
     elif is_ready or not k3s_facts.is_known:
@@ -111,12 +117,17 @@ def find_majority(hashes: Mapping[str, str], server_count: int) -> set[str]:
 
 
 def judge(servers: Sequence[Server], hashes: Mapping[str, str]) -> Judgement:
-    """Decide about several servers, of which at least one is restored. `hashes` lacks those that are unknown."""
+    """Return the way out for several servers, of which at least one is restored.
+
+    `hashes` has the hash of each server's etcd data by name, and lacks those that are unknown.
+    """
     agreeing = find_majority(hashes, len(servers))
     if len(agreeing) == len(servers):
         return Judgement(Way.ACCEPT, agreeing, {})
     if working := _find_current_majority(servers, hashes):
         return Judgement(Way.REJOIN, working, {})
+
+    # A majority that includes restored servers counts only if each of the others is a VM that was read, or is deleted.
     others = [server for server in servers if server.name not in agreeing]
     if agreeing and all(server.vm or server.state is State.DELETED for server in others):
         outsiders = (server.name for server in others if server.vm and not server.is_restored)
@@ -138,10 +149,12 @@ def _judge_without_majority(servers: Sequence[Server]) -> Judgement:
     is_restored_running = any(server.is_running for server in restored)
     available = [server for server in current if server.is_running or server.state is State.OFF]
     may_have_mixed = is_restored_running and any(server.state in (State.WORKING, State.NOT_READY) for server in current)
+
     if 2 * len(available) > len(servers) and not may_have_mixed:
         way, cure = Way.START_OTHERS, _suggest_start(restored, available)
     else:
         way, cure = Way.ROLL_BACK, _suggest_rollback(servers)
+
     verb = "was" if len(restored) == 1 else "were"
     why = f"{_join_names(restored)} {verb} restored from a backup, snapshot or replica, and stale data can corrupt etcd"
     problem = Problem("the k3s servers may have different data", why, cure)
@@ -153,6 +166,7 @@ def rollback_hint() -> str:
 
 
 def _describe_outsider(name: str) -> Problem:
+    """Return the problem of a server that was not restored, and is outside the majority that runs on restored data."""
     cure = join_hints(
         run_hint(f"To return the cluster to the data of {name}, run:", command(FROM_SERVER, name)),
         run_hint("To keep the data of the other servers instead, run:", command("rebuild", name)),
@@ -169,9 +183,10 @@ def _suggest_start(restored: Sequence[Server], current: Sequence[Server]) -> str
             for vm in running
         ),
         run_hint(
-            "Start the servers that have current data:", command("start", *(one.name for one in current if one.vm))
+            "Start the servers that have current data:",
+            command("start", *(server.name for server in current if server.vm)),
         ),
-        run_hint("Then let each restored server join them:", *(command("rebuild", one.name) for one in restored)),
+        run_hint("Then let each restored server join them:", *(command("rebuild", server.name) for server in restored)),
     )
 
 

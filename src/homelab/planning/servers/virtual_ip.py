@@ -120,11 +120,13 @@ def plan_virtual_ip(address: str, members: Sequence[Member], limit: str, include
     on all servers or on none.
     """
     needed = _plan_all_changes(address, members)
+
     obstacle = limit
     if address and not obstacle:
         obstacle = _describe_unavailable(needed.servers)
     if needed.is_disruptive and obstacle:
         return VirtualIpPlan(address, needed.servers, deferred=(*needed.set_up, *needed.remove), why_deferred=obstacle)
+
     return needed._replace(
         set_up=tuple(server for server in needed.set_up if server.is_available and server.config.number in included),
         update=tuple(server for server in needed.update if server.is_available and server.config.number in included),
@@ -138,13 +140,15 @@ def _plan_all_changes(address: str, members: Sequence[Member]) -> VirtualIpPlan:
     recorded = tuple(member for member in members if member.record)
     if not address:
         return VirtualIpPlan(address, servers, remove=recorded, is_disruptive=bool(recorded))
+
     outdated = tuple(server for server in servers if not server.is_set_up(address))
     agents = tuple(member for member in recorded if member.node and not member.is_server)
+    update = tuple(server for server in servers if server.is_set_up(address) and server.has_old_files)
+
     restarts_k3s = any(not server.has_certificate(address) for server in outdated)
     gives_up_address = any(server.record and not server.is_recorded(address) for server in outdated)
     is_disruptive = restarts_k3s or gives_up_address
-    update = tuple(server for server in servers if server.is_set_up(address) and server.has_old_files)
-    return VirtualIpPlan(address, servers, outdated, agents, is_disruptive=is_disruptive, update=update)
+    return VirtualIpPlan(address, servers, set_up=outdated, remove=agents, is_disruptive=is_disruptive, update=update)
 
 
 def _describe_unavailable(servers: Sequence[Member]) -> str:
@@ -160,4 +164,4 @@ def choose_router_id(address: str, taken: Iterable[int]) -> int | None:
     """
     first = int(address.rpartition(".")[2])
     free = set(ROUTER_IDS).difference(taken)
-    return min(free, key=lambda number: (number < first, number), default=None)
+    return min(free, key=lambda number: (number < first, number), default=None)  # after 255, it continues at 1

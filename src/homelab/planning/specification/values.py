@@ -28,6 +28,7 @@ def choose_values(
     block = block._replace(applied=applied)
     storage = get_os_storage(vm_config)
     keeps_storage = storage not in ("", block.disk_storage) and not _is_due(block, "STORAGE")
+
     return block._replace(
         kept_cores=None if block.cores or _is_due(block, "CPU_RATIO") else vm_config.cores,
         kept_memory_mib=None if block.memory_mib or _is_due(block, "MEMORY_RATIO") else vm_config.memory_bytes // MIB,
@@ -82,6 +83,7 @@ def _resolve_ip_config(block: NodeConfig, current: str) -> str:
     """Return the `ipconfig0` setting. IPv4 or IPv6 stays as it is, unless `.env` mentions it or used to."""
     if not block.states("CLOUD_IP_CONFIG"):
         return current or block.ip_config
+
     wanted = parse_property_string(block.ip_config)
     mentioned = {*wanted, *parse_property_string(block.last_applied("CLOUD_IP_CONFIG"))}
     existing = parse_property_string(current)
@@ -99,7 +101,7 @@ def _measure_disks(vm_config: VmConfig) -> int:
 
 
 def settle(block: NodeConfig, pending: Container[str]) -> StatedValues:
-    """Return the VM's next record: what `.env` states, except for the edits that are still `pending`."""
+    """Return the values to record as applied: what `.env` states, but the old value for each key that is `pending`."""
     if block.applied is None:
         return block.stated
     done = [(name, text) for name, text in block.stated if name not in pending]
@@ -143,20 +145,22 @@ def find_card_edits(block: NodeConfig, vm_config: VmConfig) -> dict[str, str]:
     A card keeps its model and MAC address. It also keeps its VLAN on the same bridge, unless `.env` used to state it.
     The values can be written only if the block has been through `resolve_vlans`.
     """
-    earlier = dict(
+    earlier_networks = dict(
         enumerate(block.last_applied("NETWORK_IFACES").split(",") if block.is_edited("NETWORK_IFACES") else ())
     )
+
     edits = {}
     for position, network in enumerate(block.bridges):
         text = vm_config.values.get(f"net{position}", "virtio")
         if network == name_network(text):
             continue
+
         current = parse_property_string(text)
         wanted = parse_property_string(f"bridge={network}")
         card = dict(current)
         if current.get("bridge") != wanted["bridge"]:
             card = {name: value for name, value in current.items() if name not in BRIDGE_PROPERTIES}
-        elif earlier.get(position) == name_network(text):
+        elif earlier_networks.get(position) == name_network(text):  # its VLAN came from `.env`, which has changed
             card.pop("tag", None)
         if card | wanted != current:
             edits[f"net{position}"] = format_properties(card | wanted)
