@@ -50,7 +50,7 @@ def summarize(changes: Iterable[Change]) -> str:
 def describe_downtime(plan: Plan) -> str:
     """Say what the restarts mean for apps, with a leading space. The text is empty if no VM restarts."""
     restarts = plan.select(lambda change: change.is_applicable and change.impact is Impact.VM_RESTART)
-    names = {vm.config.vm_name for vm in restarts.changed_vms}
+    names = {node.config.vm_name for node in restarts.changed_vms}
     if not names:
         return ""
     where = min(names) if len(names) == 1 else "each VM"
@@ -87,8 +87,8 @@ def _format_values(change: Change) -> str:
 def format_confirmation(changes: Iterable[VmChange]) -> Iterator[str]:
     """Yield the lines that precede a question: the changes of each VM, and then their consequences."""
     groups = _group(changes)
-    for shared, vms in groups.items():
-        yield f"Changes to {_name_target(shared, vms)}:"
+    for shared, nodes in groups.items():
+        yield f"Changes to {_name_target(shared, nodes)}:"
         yield from (f"  {line}" for line in format_table(shared))
     yield from list_notes(change for shared in groups for change in shared)
 
@@ -100,24 +100,27 @@ def list_pending(plan: Plan) -> list[Outcome]:
 
 def list_unapplied(changes: Sequence[VmChange]) -> Iterator[Outcome]:
     """Yield the outcomes for changes that stay pending: an error for a refusal, and otherwise how to apply them."""
+    # An error that has also prevented the VM's rebuild is left out, because the VM's own row reports it.
     errors = (
-        change.error for vm, change in changes if change.error and (vm.is_write or change.error not in vm.problems)
+        change.error
+        for node, change in changes
+        if change.error and (node.is_write or change.error not in node.problems)
     )
-    for error in dict.fromkeys(errors):  # the VM's own row has the error that also prevented its rebuild
+    for error in dict.fromkeys(errors):
         yield Outcome.failed(CLUSTER, error)
 
     by_cure: dict[str, list[VmChange]] = {}
-    for vm, change in changes:
+    for node, change in changes:
         if not change.error:
-            by_cure.setdefault(change.cure, []).append((vm, change))
+            by_cure.setdefault(change.cure, []).append((node, change))
 
     for cure, with_cure in by_cure.items():
-        for shared, vms in _group(with_cure).items():
+        for shared, nodes in _group(with_cure).items():
             keys = list(dict.fromkeys(change.key for change in shared))
             difference = describe(shared) if cure else describe_with_impact(shared)
-            target = _name_target(shared, vms)
+            target = _name_target(shared, nodes)
             yield Outcome(
-                vms[0].label if len(vms) == 1 and not shared[0].is_cluster_wide else CLUSTER,
+                nodes[0].label if len(nodes) == 1 and not shared[0].is_cluster_wide else CLUSTER,
                 Status.SKIPPED,
                 f"{' and '.join(keys)} {'is' if len(keys) == 1 else 'are'} not applied to {target} yet",
                 " ".join((f"{difference}.", *list_notes(shared))).removesuffix("."),
@@ -128,15 +131,17 @@ def list_unapplied(changes: Sequence[VmChange]) -> Iterator[Outcome]:
 
 
 def _group(changes: Iterable[VmChange]) -> dict[tuple[Change, ...], list[NodePlan]]:
-    """Return each distinct list of changes with the VMs that have it. Those of the cluster are a list apart."""
+    """Return each distinct list of changes with the VMs that have it. Cluster-wide changes form a separate list."""
     by_vm: dict[tuple[str, bool], tuple[NodePlan, list[Change]]] = {}
-    for vm, change in changes:
-        by_vm.setdefault((vm.label, change.is_cluster_wide), (vm, []))[1].append(change._replace(detail=None))
+    for node, change in changes:
+        _, own_changes = by_vm.setdefault((node.label, change.is_cluster_wide), (node, []))
+        own_changes.append(change._replace(detail=None))  # changes that differ only in their detail count as equal
+
     groups: dict[tuple[Change, ...], list[NodePlan]] = {}
-    for vm, own in by_vm.values():
-        groups.setdefault(tuple(own), []).append(vm)
+    for node, own_changes in by_vm.values():
+        groups.setdefault(tuple(own_changes), []).append(node)
     return groups
 
 
-def _name_target(changes: Sequence[Change], vms: Sequence[NodePlan]) -> str:
-    return "the cluster" if changes[0].is_cluster_wide else ", ".join(vm.config.vm_name for vm in vms)
+def _name_target(changes: Sequence[Change], nodes: Sequence[NodePlan]) -> str:
+    return "the cluster" if changes[0].is_cluster_wide else ", ".join(node.config.vm_name for node in nodes)

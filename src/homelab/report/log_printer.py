@@ -28,10 +28,12 @@ class _Printer(logging.Handler):
 
 
 def _is_unprinted(record: logging.LogRecord) -> bool:
+    """Return False for a record of the transcript, which must not be printed again. Steps are the exception."""
     return record.name == activity.steps.name or not record.name.startswith(activity.transcript.name)
 
 
 _printers: list[_Printer | None] = [None]
+"""The printers of the open blocks, innermost last. The None keeps the list from ever being empty."""
 
 
 @contextmanager

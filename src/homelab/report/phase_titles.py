@@ -30,6 +30,7 @@ def describe_pass(plan: Plan) -> PhaseTitle | None:
     nodes = [node for node in plan.nodes if node.is_write or _joins(node, plan)]
     if not nodes:
         return None
+
     running = []
     finished = []
     for action, (present, past) in TITLES.items():

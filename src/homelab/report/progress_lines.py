@@ -36,7 +36,8 @@ class Phase:
         """Record a failure of one VM, or of the whole phase."""
         if node in self.nodes:
             self.failed_nodes.add(node)
-        if node in self.nodes or not (node and self.nodes):
+        is_for_other_vm = bool(node and self.nodes) and node not in self.nodes
+        if not is_for_other_vm:
             self.has_failed = True
 
     def describe_end(self, *, is_interrupted: bool) -> str:
@@ -93,30 +94,34 @@ def render_end(phase: Phase, text: str, time: str, columns: int) -> list[Row]:
 def render_live(phases: Sequence[LiveLine], tasks: Sequence[LiveLine], columns: int, height: int) -> list[Row]:
     """Return the running phases with the tasks below them, in at most `height` lines of `columns` columns."""
     rows = [row for phase in phases for row in _fit(phase, "bold", columns, 1)]
-    indent = (" " * len(phases[0][0]) or GAP) if phases else ""
+
+    indent = (" " * len(phases[0][0]) or GAP) if phases else ""  # the width of the first phase's counter, if it has one
     room = height - len(rows)
-    shown = tasks if len(tasks) <= room else tasks[: max(room - 1, 0)]
+    shown = tasks if len(tasks) <= room else tasks[: max(room - 1, 0)]  # one line is needed to count the others
     width = max((len(node) for node, _, _ in shown), default=0)
     for node, text, time in shown:
         prefix = f"{indent}{node:<{width}}{GAP}" if node else indent
         rows += _fit((prefix, text, time), "", columns, min(room // len(tasks) or 1, MAX_TASK_LINES))
+
     if len(shown) < len(tasks):
         rows.append(((truncate(f"{indent}and {len(tasks) - len(shown)} more", columns), "dim"),))
     return rows[:height]
 
 
 def _fit(line: LiveLine, style: str, columns: int, max_lines: int) -> list[Row]:
-    """Return rows that the terminal does not have to wrap, because it could not redraw those."""
+    """Return the line as at most `max_lines` rows that fit. A row that the terminal wraps could not be redrawn."""
     prefix, text, time = line
     room = columns - display_width(prefix + GAP + time)
-    if room < MIN_TEXT_COLUMNS:
+    if room < MIN_TEXT_COLUMNS:  # the time goes below the text
         narrow = (prefix + text, " " * len(prefix) + time)
         return [((truncate(part, columns), style),) for part in narrow[:max_lines]]
+
     lines = wrap(text, room, max_lines=max_lines, placeholder=ELLIPSIS, break_on_hyphens=False) or [""]
     first, *rest = (truncate(part, room) for part in lines)
     return [_align(prefix, first, style, time, columns), *(((" " * len(prefix) + part, style),) for part in rest)]
 
 
 def _align(prefix: str, text: str, style: str, time: str, columns: int) -> Row:
+    """Return a row with the time aligned at its right end."""
     padding = " " * max(min(columns, TIME_COLUMN) - display_width(prefix + text + time), len(GAP))
     return (prefix, "dim"), (text, style), (padding, ""), (time, "dim")

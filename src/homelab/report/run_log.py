@@ -34,7 +34,7 @@ class RunLog(logging.Handler):
         self._kind = kind
         self._header = header
         self._secrets = secrets
-        self._started = logging.makeLogRecord({})
+        self._started = logging.makeLogRecord({})  # it only holds the time, in the form that the formatter needs
         self._is_kept = False
         self._file: BinaryIO | None = None
         self._pending: list[str] = []
@@ -48,9 +48,11 @@ class RunLog(logging.Handler):
             self._add(record)
 
     def _add(self, record: logging.LogRecord) -> None:
-        if record.name == activity.changes.name:
+        """Write the record, or hold it back while there is no file or once the head of the log is full."""
+        if record.name == activity.changes.name:  # this is no entry, but the signal to create the file
             self._keep(self._kind + getattr(record, "log_suffix", ""))
             return
+
         entry = self._format_entry(record)
         size = len(entry.encode())
         self._head_bytes += size
@@ -99,6 +101,7 @@ class RunLog(logging.Handler):
             self.path, self._file = log_files.create(
                 self._directory, format_time(self._started, "%Y-%m-%dT%H-%M-%S"), kind
             )
+
         header = make_printable(redact_text(self._header(), self._secrets()))
         self._write(f"{header}\nStarted: {format_time(self._started, '%Y-%m-%d %H:%M:%S %z')}\n\n")
         # Redact again, because more secrets may have become known since the entries were collected.

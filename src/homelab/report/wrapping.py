@@ -20,8 +20,10 @@ MIN_TEXT_COLUMNS = 20
 INDENTED_SENTENCE = re.compile(r" +(?:[A-Z][a-z]*:? [a-z0-9]|[^# ].*[\w)]\.$)")
 """It starts with a capitalized word or ends with a period. Other indented lines are commands, settings or rows."""
 LABEL = re.compile(r"\S+: ")
+"""The start of a line such as `pve1: ...`."""
 TOPIC_WIDTH = 14
 TOPIC = re.compile(rf"[A-Z][\w ]{{{TOPIC_WIDTH - 3}}}  (?=\S)")
+"""The first column of a line from `format_topic`."""
 
 
 def format_topic(label: str, text: str) -> str:
@@ -36,6 +38,7 @@ def wrap_line(prefix: str, text: str, width: int | None, indent: str | None = No
     """
     if width is None or len(prefix) + len(text) <= width:
         return [f"{prefix}{text}".rstrip()]
+
     indent = " " * len(prefix) if indent is None else indent
     glued = UNBREAKABLE.sub(lambda match: match[0].replace(" ", GLUE), text)
     lines = wrap(
@@ -58,7 +61,7 @@ def format_cure(cure: str, width: int | None, indent: str = CURE_INDENT) -> list
             lines += wrap_line(indent + line.removesuffix(sentence), sentence, width)
         elif topic := TOPIC.match(line):
             lines += wrap_line(indent + topic[0], line[topic.end() :], width)
-        elif line.startswith(COMMAND_INDENT):
+        elif line.startswith(COMMAND_INDENT):  # a command
             lines.append(indent + line)
         else:
             lines += wrap_line(indent, line, width, CURE_INDENT if LABEL.match(line) and not indent else None)

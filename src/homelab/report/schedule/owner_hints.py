@@ -13,12 +13,17 @@ from homelab.state.schedule import installation
 
 
 def adapt(hints: Sequence[Hint]) -> list[Hint]:
-    """Say where a command about the schedule's own files runs, and how an edit of `.env` gets to the schedule."""
+    """Return the hints as the owner needs them. They stay as they are unless this is a schedule's installation.
+
+    A command about the schedule's own files says where to run it, and an edit of `.env` gets the command that sends it.
+    """
     root = installation.find_own()
     if root is None:
         return list(hints)
+
     hints = [_use_owners_key(hint, root / installation.KEY_FILE) for hint in hints]
     adapted = [_locate(hint) if any(root.name in line for line in hint.commands) else hint for hint in hints]
+
     send = command("schedule")
     if any(map(_names_setting, hints)) and not any(send in hint.commands for hint in hints):
         adapted.append(Hint("After an edit of .env, run:", (send,)))
@@ -28,7 +33,7 @@ def adapt(hints: Sequence[Hint]) -> list[Hint]:
 def _use_owners_key(hint: Hint, own_key: Path) -> Hint:
     """Return the hint with the owner's SSH_KEY_PATH in its logins, because the schedule's key stays on its machine."""
     path = installation.read_owner_texts().get("SSH_KEY_PATH", "").strip()
-    home = "~/" if path.startswith("~/") else ""
+    home = "~/" if path.startswith("~/") else ""  # it stays outside the quotes, so that the shell expands it
     owners_login = f"ssh -i {home}{shlex.quote(path.removeprefix(home))} " if path else "ssh "
     own_login = f"ssh -i {shlex.quote(str(own_key))} "
     return hint._replace(commands=tuple(line.replace(own_login, owners_login) for line in hint.commands))
