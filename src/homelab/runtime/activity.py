@@ -25,7 +25,10 @@ _request_numbers = itertools.count(1)
 
 
 def mark_change(log_suffix: str = "") -> None:
-    """Note that the run is changing something. From now on its log is written to disk. The first call names that."""
+    """Note that the run is changing something, so that its log is written to disk from now on.
+
+    The `log_suffix` of the first call becomes part of the name of the log file.
+    """
     changes.info("change", extra={"log_suffix": log_suffix})
 
 

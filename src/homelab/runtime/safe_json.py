@@ -14,7 +14,7 @@ def read(text: str | bytes) -> Any:
     try:
         text = text.decode("utf-8") if isinstance(text, bytes) else text
         document = json.loads(text, parse_constant=_reject, parse_float=_parse_finite_float)
-        if "\\u" in text:
+        if "\\u" in text:  # encoding the document raises a ValueError if an escape is an unpaired surrogate
             json.dumps(document, ensure_ascii=False).encode("utf-8")
     except RecursionError as error:
         raise ValueError("it is nested too deeply") from error
