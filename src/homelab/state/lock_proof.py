@@ -29,15 +29,17 @@ def has_ended(state_dir: Path, run: str) -> bool:
 
 
 def _list_proofs(state_dir: Path, run: str) -> list[str]:
-    """Return hashes that tie the run to this lock file. Either one is enough to recognize the file.
+    """Return one or two hashes that tie the run to this lock file, or none if the file cannot be read.
 
-    The running kernel identifies it across containers, whose names change. The machine identifies it across a reboot,
-    and on macOS. A clone of the whole disk has the same inode, but neither the kernel nor the network cards.
+    Either hash is enough to recognize the file. The one with the kernel's boot ID works across containers, whose names
+    change. The one with the machine's description works across a reboot, and on macOS. A clone of the whole disk has
+    the same inode, but matches neither, because it has another kernel and other network cards.
     """
     try:
         file = (state_dir / directory.LOCK_FILE).stat()
     except OSError:
         return []
+
     places = [f"machine {_describe_machine()}"]
     if boot_id := read_text_or_empty(BOOT_ID).strip():
         places.append(f"boot {boot_id} device {file.st_dev}")

@@ -46,7 +46,7 @@ class ClusterStore(NamedTuple):
                 KnownServer(str(server["name"]), str(server["uuid"]), tuple(map(str, server["addresses"])))
                 for server in document["servers"]
             )
-            first, *others = map(str, document["authorities"])
+            first, *others = map(str, document["authorities"])  # an empty list raises ValueError, and counts as damage
             return KnownCluster((first, *others), servers, str(document.get("uid", "")))
         except FileNotFoundError:
             return None
@@ -86,6 +86,7 @@ class ClusterStore(NamedTuple):
 
 GUESTS_FILE = "guests.json"
 DATA_DISK_OF = "data disk of "
+"""The prefix of an entry that has a VM's data disk in place of its host key."""
 MAX_KEYS = 200
 
 
@@ -111,7 +112,7 @@ class GuestKeyStore:
             keys = self._read()
             if self.is_read_only or not uuid or keys.get(uuid) == key:
                 return
-            keys.pop(uuid, None)
+            keys.pop(uuid, None)  # so that the entry moves to the end, and counts as the newest
             self._write({**keys, uuid: key})
 
     def save_data_disk(self, uuid: str, disk: DataDisk) -> None:

@@ -48,7 +48,7 @@ def parse_time(text: str) -> float | None:
         parsed = datetime.fromisoformat(text)
     except ValueError:
         return None
-    return parsed.timestamp() if parsed.strftime(FORMAT) == text else None
+    return parsed.timestamp() if parsed.strftime(FORMAT) == text else None  # only FORMAT itself is accepted
 
 
 def describe_old_disk(old: PreviousOs) -> str:
@@ -174,6 +174,8 @@ def render_notes(record: VmRecord) -> str:
     before = [*_record_lines(_parse_notes(text))]
     after = [*_record_lines(record)]
     changed_lines = [line for line in (*after, *before) if after.count(line) != before.count(line)]
+
+    # A line's kind is its pattern. If one line has changed, all lines of its kind are removed and written again.
     for kind in dict.fromkeys(changed_kind for changed_kind, _ in changed_lines):
         lines = (f"homelab: {content}" for line_kind, content in after if line_kind is kind)
         text = "\n\n".join([kind.sub("", text).strip(), *lines])
@@ -300,36 +302,40 @@ def _parse_notes(text: str) -> VmRecord:
         return line.groupdict("") if line else dict.fromkeys(kind.groupindex, "")
 
     def dated(kind: re.Pattern[str]) -> list[tuple[re.Match[str], float]]:
+        """Return each matching line with its time, and skip the lines whose time is invalid."""
         return [(line, at) for line in kind.finditer(text) if (at := parse_time(line["when"])) is not None]
 
     def named(image: KnownImage | None) -> KnownImage | None:
-        return image and image._replace(name=names.get(image.sha256[:IMAGE_DIGITS], ""))
+        """Return the image with its name, which is on a line of its own."""
+        return image and image._replace(name=image_names.get(image.sha256[:IMAGE_DIGITS], ""))
 
-    names = {line["sum"]: line["name"] for line in IMAGE_NAME.finditer(text)}
+    image_names = {line["sum"]: line["name"] for line in IMAGE_NAME.finditer(text)}
     claim = first(CLAIM)
     cluster = first(CLUSTER)
-    key = first(HOST_KEY)
-    data = first(DATA_DISK)
+    host_key = first(HOST_KEY)
+    data_disk = first(DATA_DISK)
     due = first(DUE)
-    until = parse_time(claim["when"])
-    used_since = parse_time(data["when"])
+
+    claimed_until = parse_time(claim["when"])
+    used_since = parse_time(data_disk["when"])
     due_since = parse_time(due["when"])
-    images = {line["volume"]: named(_read_image(line.groupdict(""))) for line in IMAGE_ON.finditer(text)}
-    scripts = {line["volume"]: line["digest"] for line in SETUP_SCRIPT_ON.finditer(text)}
+    images_by_volume = {line["volume"]: named(_read_image(line.groupdict(""))) for line in IMAGE_ON.finditer(text)}
+    scripts_by_volume = {line["volume"]: line["digest"] for line in SETUP_SCRIPT_ON.finditer(text)}
     job = first(HOURLY_JOB)
+
     record = VmRecord(
         config=VmConfig({"description": text}),
-        claim=None if until is None else Claim(claim["owner"], until),
+        claim=None if claimed_until is None else Claim(claim["owner"], claimed_until),
         cluster=cluster["joined"],
         forgotten_cluster=cluster["left"],
         image=named(_read_image(first(IMAGE))),
         setup_script=first(SETUP_SCRIPT)["digest"],
         refused_image=first(REFUSED_IMAGE)["sum"],
         updated_at=parse_time(first(UPDATED)["when"]),
-        noted_key=RecordedHostKey(key["system"], key["key"]) if key["key"] else None,
-        is_key_unseen=key["unseen"] != "",
-        data_disk=None if used_since is None else DataDisk(data["volume"], used_since, _generation(data)),
-        is_data_disk_new=data["new"] != "",
+        noted_key=RecordedHostKey(host_key["system"], host_key["key"]) if host_key["key"] else None,
+        is_key_unseen=host_key["unseen"] != "",
+        data_disk=None if used_since is None else DataDisk(data_disk["volume"], used_since, _generation(data_disk)),
+        is_data_disk_new=data_disk["new"] != "",
         is_disk_by_uuid=DISK_BY_UUID.search(text) is not None,
         host_paths=frozenset(first(HOST_PATHS)["folders"].split()).union(
             map(unquote, first(ENCODED_HOST_PATHS)["folders"].split())
@@ -338,7 +344,13 @@ def _parse_notes(text: str) -> VmRecord:
         due=None if due_since is None else RebuildDue(due_since, _generation(due)),
         rebuild=_rebuild_or_none(first(REBUILD)["fields"]),
         replaced_systems=tuple(
-            PreviousOs(line["volume"], line["size"], at, images.get(line["volume"]), scripts.get(line["volume"], ""))
+            PreviousOs(
+                line["volume"],
+                line["size"],
+                at,
+                images_by_volume.get(line["volume"]),
+                scripts_by_volume.get(line["volume"], ""),
+            )
             for line, at in dated(OLD_SYSTEM)
         ),
         migrated_disks={int(at): int(parse_time(line["migrated"]) or 0) for line, at in dated(MIGRATED_DISK)},
@@ -388,7 +400,10 @@ def _downtime_to_json(downtime: Downtime) -> dict[str, object]:
 
 
 def _downtime_or_none(line: Mapping[str, str]) -> Downtime | None:
-    """Parse the line. If its details are damaged, it still protects the VM from a rebuild."""
+    """Return the downtime, or None if the line has no valid time.
+
+    If only its details are damaged, a bare downtime is returned, which still protects the VM from a rebuild.
+    """
     since = parse_time(line["when"])
     if since is None:
         return None

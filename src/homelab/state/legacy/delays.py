@@ -19,20 +19,23 @@ STOP = "stop:"
 
 
 def read_holds(state_dir: Path) -> dict[str, Hold]:
-    """Return the holds by VM name. A damaged one is left out."""
+    """Return the holds by VM name. A damaged one is left out.
+
+    Each hold has two entries: one for its beginning, and one for the latest run that saw it.
+    """
     entries = read_entries(state_dir / FILE)
     holds = {}
-    for name, first in _select(entries, HOLD_BEGINNING).items():
+    for name, beginning in _select(entries, HOLD_BEGINNING).items():
         with suppress(*DAMAGED):
-            latest = entries[HOLD_SIGHTING + name]
-            (reason,) = latest["problems"]
+            sighting = entries[HOLD_SIGHTING + name]
+            (reason,) = sighting["problems"]
             holds[name] = Hold(
-                work=HeldWork(first["kind"]),
-                sign=str(latest["kind"]),
+                work=HeldWork(beginning["kind"]),
+                sign=str(sighting["kind"]),
                 why=str(reason["why"]),
                 cure=str(reason["cure"]),
-                since=float(first["since"]),
-                seen_at=float(latest["since"]),
+                since=float(beginning["since"]),
+                seen_at=float(sighting["since"]),
             )
     return holds
 
@@ -57,6 +60,7 @@ def remove_stops(state_dir: Path) -> None:
 
 
 def _select(entries: dict[str, Any], prefix: str) -> dict[str, Any]:
+    """Return the entries whose key has this prefix, by the rest of the key."""
     return {key.removeprefix(prefix): fields for key, fields in entries.items() if key.startswith(prefix)}
 
 

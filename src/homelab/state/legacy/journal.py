@@ -31,13 +31,19 @@ def _k3s_node_fields(old: LegacyEntry) -> LegacyEntry:
 
 
 def _successors(start: LegacyEntry, later: Sequence[LegacyEntry]) -> list[LegacyEntry]:
-    """Return the VMs that inherit from the old k3s node: by name until the recreation has ended, and then by UUID."""
+    """Return the fields that identify each VM that inherits from the old k3s node.
+
+    Until the recreation that began with `start` has ended, that is the VM of the same name. After that, the entry that
+    ended it lists the VMs by UUID.
+    """
     name = start.get("vm")
     end = next(
         (entry for entry in later if entry["event"] in ("replaced", "given-up") and entry.get("vm") == name), None
     )
     if end is None:
         return [{"vm": name}]
+
+    # If the recreation was given up, the old VM is not its own successor.
     kept_uuid = start["carried"].get("uuid") if end["event"] == "given-up" else None
     uuids = end.get("uuids")
     return [{"uuid": uuid} for uuid in uuids if uuid != kept_uuid] if isinstance(uuids, list) else []

@@ -17,16 +17,20 @@ class ArgsBackup(NamedTuple):
 
 
 def record(journal: Journal, goal: Sequence[str], path: Path, nodes: Collection[str]) -> None:
+    """Record the backup. `goal` identifies the change, and `nodes` names the VMs that it has yet to reach."""
     journal.note(EVENT, goal=list(goal), file=str(path), nodes=sorted(nodes), is_open=True)
 
 
 def close(journal: Journal) -> None:
-    """Record that the change is complete, so that no later one takes its backup for its own."""
+    """Record that the change is complete, so that no later change reuses its backup."""
     journal.note(EVENT, goal=[], file="", nodes=[])
 
 
 def list_open_nodes(journal: Journal) -> frozenset[str]:
-    """Return the nodes of a change that is still open. Versions up to 1.8.1 closed none, so theirs are ignored."""
+    """Return the nodes of a change that is still open.
+
+    Versions up to 1.8.1 never closed a change, so their entries, which lack `is_open`, are ignored.
+    """
     entry = journal.latest((EVENT,))
     return frozenset(entry["nodes"] if entry and entry.get("is_open") else ())
 

@@ -16,11 +16,11 @@ class DestroyRecord(NamedTuple):
     unseen_names: frozenset[str] = frozenset()
     """The VMs in `.env` that may exist but could not be read."""
     names: frozenset[str] | None = None
-    """The names of the enabled VMs in `.env`."""
+    """The names of the enabled VMs in `.env`, or None if they were not recorded."""
     env_file: str = ""
 
     def concerns(self, config: Config) -> bool:
-        """Return False if it belongs to a `.env` with other VMs, which shares the state directory."""
+        """Return whether the record may be about this `.env`. Another one may share the state directory."""
         return not self.names or any(node.vm_name in self.names for node in config.nodes)
 
 
@@ -48,7 +48,10 @@ def find_unfinished_destroy(journal: Journal) -> DestroyRecord | None:
 
 
 def record_destroy_start(journal: Journal, record: DestroyRecord) -> None:
-    """Record that VMs are about to be deleted. A resumed `destroy` keeps the VMs that it recorded before."""
+    """Record that VMs are about to be deleted.
+
+    A resumed `destroy` adds its UUIDs to those that it recorded before. The other fields keep their first values.
+    """
     earlier = find_unfinished_destroy(journal) or DestroyRecord()
     journal.note(
         DESTROYING,

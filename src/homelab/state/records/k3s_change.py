@@ -86,6 +86,7 @@ def record_change(journal: Journal, change: K3sChange) -> None:
 def list_unfinished_changes(journal: Journal) -> list[K3sChange]:
     """Return the changes that were begun and not finished, newest first. A machine has at most one."""
     latest: dict[str, JournalEntry] = {}
+    # Each round finds the newest entry of a machine that has not been seen yet.
     while entry := journal.latest((RECONFIGURING, RECONFIGURED), lambda other: other["uuid"] not in latest):
         latest[entry["uuid"]] = entry
     return [_parse(entry) for entry in latest.values() if entry["event"] == RECONFIGURING]

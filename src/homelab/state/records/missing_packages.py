@@ -17,11 +17,14 @@ class MissingPackages(NamedTuple):
     reasons: Mapping[str, str] = {}
     """Why each package is missing from the current OS. homelab 1.13 and earlier did not record that."""
     is_since_renewal: bool = False
+    """One of the failed attempts was part of a renewal."""
 
 
 def find(journal: Journal, vm: VmFacts) -> MissingPackages:
+    """Return what the VM lacks. The result is empty if nothing has failed since the last success."""
     entry = journal.latest((NOT_INSTALLED, INSTALLED), uuid=vm.config.uuid) or {}
-    reasons = entry.get("missing") if entry.get("os") == vm_notes.read(vm.config).disk_id else None
+    is_about_current_os = entry.get("os") == vm_notes.read(vm.config).disk_id
+    reasons = entry.get("missing") if is_about_current_os else None
     return MissingPackages(reasons if isinstance(reasons, dict) else {}, bool(entry.get("since_renewal")))
 
 
@@ -43,5 +46,6 @@ def record_failure(journal: Journal, vm: VmFacts, reasons: Mapping[str, str], *,
 
 
 def record_success(journal: Journal, vm: VmFacts) -> None:
+    """Record that the packages are installed. Nothing is written unless a failure is on record."""
     if find(journal, vm) != MissingPackages():
         journal.note(INSTALLED, uuid=vm.config.uuid)

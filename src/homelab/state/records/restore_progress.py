@@ -94,18 +94,19 @@ class RestoreProgress(NamedTuple):
         booted_at = self.journal.now - vm.status.uptime_s
         this_vm = {"name": name, "disks": _disks_id(vm.config)}
 
-        changed = self._latest(RestoreStep.PREPARED, RestoreStep.LOADED, **this_vm)
-        if changed and changed["at"] >= booted_at:
-            return self._state_after_change(changed)
+        last_change = self._latest(RestoreStep.PREPARED, RestoreStep.LOADED, **this_vm)
+        if last_change and last_change["at"] >= booted_at:
+            return self._state_after_change(last_change)
 
-        last = self._latest(RestoreStep.TAKEN, RestoreStep.PREPARED, RestoreStep.LOADED, **this_vm)
-        if last and last["step"] == RestoreStep.TAKEN.value and _explains_boot(last, booted_at):
-            # An old VM starts its k3s when it boots.
-            return VmRestoreState(RestoreStep.TAKEN, may_run_k3s=self._is_recent(last))
+        # The restore has changed nothing in this boot, but it may have started the VM or found it running.
+        last_step = self._latest(RestoreStep.TAKEN, RestoreStep.PREPARED, RestoreStep.LOADED, **this_vm)
+        if last_step and last_step["step"] == RestoreStep.TAKEN.value and _explains_boot(last_step, booted_at):
+            # A VM that already has k3s starts it when it boots.
+            return VmRestoreState(RestoreStep.TAKEN, may_run_k3s=self._is_recent(last_step))
         return None
 
     def _state_after_change(self, entry: JournalEntry) -> VmRestoreState:
-        """Return the state of a VM that was prepared or loaded. With another backup, that has to be done again."""
+        """Return the state of a VM that was prepared or loaded. With another backup, it only counts as TAKEN."""
         step = RestoreStep(entry["step"])
         is_loaded = step is RestoreStep.LOADED
         if entry.get("backup") == self.backup:
@@ -144,7 +145,10 @@ class RestoreProgress(NamedTuple):
 
 
 def _explains_boot(taken: JournalEntry, booted_at: float) -> bool:
-    """Return whether the VM's present boot is the one that the restore found or caused, and not a later one."""
+    """Return whether the VM's present boot is the one that the restore found or caused, and not a later one.
+
+    `taken` is the entry of RestoreStep.TAKEN, which says whether the VM was already running.
+    """
     allowance_s = ROUNDING_S if taken.get("is_running") else START_S
     return bool(booted_at <= taken["at"] + allowance_s)
 

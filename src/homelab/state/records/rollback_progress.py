@@ -64,22 +64,23 @@ def record_rollback_start(
     options: Sequence[str] = (),
     from_server: ServerChoice | None = None,
 ) -> None:
-    documents = [
+    """Record that a rollback has begun, or update that record. UnfinishedRollback describes the fields."""
+    stored_nodes = [
         {"name": node.name, "is_server": node.is_server, "uuid": node.system_uuid, "addresses": list(node.addresses)}
         for node in nodes
     ]
+    server_fields: dict[str, object] = {}
+    if from_server:
+        server_fields = {"from_server": from_server.name, "copies": list(map(_format_copy, from_server.copies))}
+
     journal.note(
         RESTORING,
         file=str(file),
         rollback=database_sha256,
-        nodes=documents,
+        nodes=stored_nodes,
         started_at=started_at,
         options=list(options),
-        **(
-            {"from_server": from_server.name, "copies": list(map(_format_copy, from_server.copies))}
-            if from_server
-            else {}
-        ),
+        **server_fields,
     )
 
 
@@ -96,7 +97,7 @@ def _format_copy(copy: ServerCopy) -> JournalEntry:
 
 
 def _parse_copy(stored: JournalEntry) -> ServerCopy:
-    keys = ("name", "release", "restored", "revision", "database", "foreign", "outvoted")
+    keys = ("name", "release", "restored", "revision", "database", "foreign", "outvoted")  # in the order of the fields
     return ServerCopy(*(stored[key] for key in keys))
 
 
@@ -106,14 +107,15 @@ def record_database_loaded(journal: Journal, server: str) -> None:
 
 def find_unfinished_rollback(journal: Journal) -> UnfinishedRollback | None:
     start = find_open(journal, RESTORING, RESTORED)
-    if "rollback" not in start:
+    if "rollback" not in start:  # nothing is unfinished, or it is an ordinary restore
         return None
+
     nodes = (
         RollbackNode(node["name"], node["is_server"], node["uuid"], tuple(node["addresses"])) for node in start["nodes"]
     )
-    last = journal.latest((RESTORING, LOADED)) or start
+    last_entry = journal.latest((RESTORING, LOADED)) or start  # only a LOADED entry has a name
     started_at = start.get("started_at", start["at"])
     choice = ServerChoice(start["from_server"], tuple(map(_parse_copy, start["copies"]))) if "copies" in start else None
     return UnfinishedRollback(
-        Path(start["file"]), start["rollback"], tuple(nodes), last.get("name", ""), started_at, choice
+        Path(start["file"]), start["rollback"], tuple(nodes), last_entry.get("name", ""), started_at, choice
     )

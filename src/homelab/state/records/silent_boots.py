@@ -24,24 +24,30 @@ def read(journal: Journal, vm: VmFacts) -> SilentBoot:
     booted_at = journal.now - vm.status.uptime_s
 
     def find_boot(earliest: float, latest: float, *causes: BootCause) -> JournalEntry:
+        """Return the newest boot with one of these causes in this period. It is empty if the VM has answered since."""
+
         def fits(entry: JournalEntry) -> bool:
             has_cause = any(entry.get("cause") == cause.value for cause in causes)
             return entry["event"] == ANSWERED or (has_cause and earliest <= entry["at"] <= latest)
 
         return find_open(journal, BOOTED, ANSWERED, fits=fits, uuid=uuid)
 
-    present = find_boot(booted_at - BOOT_TOLERANCE_S, booted_at + BOOT_TOLERANCE_S, BootCause.START, BootCause.RESTART)
-    restart = find_boot(0, booted_at + BOOT_TOLERANCE_S, BootCause.RESTART)
+    # `present_boot` is empty unless the schedule has caused this boot. `failed_restart` may be an earlier boot.
+    present_boot = find_boot(
+        booted_at - BOOT_TOLERANCE_S, booted_at + BOOT_TOLERANCE_S, BootCause.START, BootCause.RESTART
+    )
+    failed_restart = find_boot(0, booted_at + BOOT_TOLERANCE_S, BootCause.RESTART)
     replaced_at = vm_notes.read(vm.config).replaced_at or 0
-    busy = find_open(journal, BUSY, BOOTED, ANSWERED, ANNOUNCED, uuid=uuid)
+    busy_disks = find_open(journal, BUSY, BOOTED, ANSWERED, ANNOUNCED, uuid=uuid)
+
     return SilentBoot(
-        cause=BootCause(present["cause"]) if present else BootCause.OTHER,
+        cause=BootCause(present_boot["cause"]) if present_boot else BootCause.OTHER,
         booted_at=booted_at,
-        follows_crash=present.get("crashed") is True,
-        has_failed_restart=bool(restart),
-        has_failed_rebuild=bool(restart) and restart["at"] < replaced_at < booted_at,
+        follows_crash=present_boot.get("crashed") is True,
+        has_failed_restart=bool(failed_restart),
+        has_failed_rebuild=bool(failed_restart) and failed_restart["at"] < replaced_at < booted_at,
         announced_at=find_open(journal, ANNOUNCED, WITHDRAWN, BOOTED, ANSWERED, uuid=uuid).get("at"),
-        has_busy_disks=busy.get("at", 0) > max(booted_at, journal.now - BUSY_VALID_S),
+        has_busy_disks=busy_disks.get("at", 0) > max(booted_at, journal.now - BUSY_VALID_S),
         silent_for_s=min(vm.status.uptime_s, hangs.read_history(journal, vm).hung_for_s + UNNOTICED_S),
     )
 

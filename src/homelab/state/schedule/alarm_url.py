@@ -1,4 +1,4 @@
-"""Stores the URL of the silence alarm, because cancelling it takes that URL after `.env` has got another one."""
+"""Stores the URL of the silence alarm, so that the old alarm can still be cancelled after `.env` names another URL."""
 
 from contextlib import suppress
 from pathlib import Path
@@ -17,7 +17,10 @@ def read(directory: Path, env_id: str) -> AlarmUrl | None:
 
 
 def write(directory: Path, env_id: str, url: AlarmUrl | None) -> bool:
-    """Forget the previous URL, and return whether that was possible. Store this one if there is space."""
+    """Replace the stored URL, or only delete it if `url` is None. Return whether the previous URL is gone.
+
+    A failure to store the new URL, as on a full disk, is ignored.
+    """
     path = _locate(directory, env_id)
     try:
         path.unlink(missing_ok=True)

@@ -23,6 +23,7 @@ def keep(env_id: str, run: ScheduledRun | None) -> None:
 
 
 def read(env_id: str) -> int | None:
+    """Return the interval in minutes, or None unless the file has one that divides an hour."""
     with suppress(OSError, ValueError):
         minutes = int(_path(env_id).read_bytes())
         if minutes > 0 and 60 % minutes == 0:

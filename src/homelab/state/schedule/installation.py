@@ -22,6 +22,7 @@ class Receipt(NamedTuple):
     """Identifies the computer and the `.env` that last changed the settings."""
     settings_digest: str = ""
     knowledge_digest: str = ""
+    """Covers the trusted host keys and certificates, the abandoned VMs, and `replaced_at`."""
     awaits_host: bool = False
     """A Proxmox host was off, so it may lack the schedule's key."""
     replaced_at: float = 0
@@ -40,7 +41,10 @@ def find_own() -> Path | None:
 
 
 def get_trial_suffix() -> str:
-    """Return the suffix of the settings and the receipt of a version that is on trial, and otherwise ""."""
+    """Return the suffix of the settings and the receipt while a new version is on trial, and otherwise "".
+
+    A newly installed version has its own copies of these files until the launcher accepts it.
+    """
     return os.environ.get("HOMELAB_SCHEDULE_SUFFIX", "")
 
 
@@ -78,7 +82,10 @@ def read_receipt(root: Path) -> Receipt:
 
 
 def read_owner_texts() -> dict[str, str]:
-    """Return the settings with the owner's paths, which are those that a backup needs. Elsewhere, return none."""
+    """Return the settings as the owner's `.env` has them, because a backup needs the paths on that computer.
+
+    The result is empty unless this process runs from the schedule's directory.
+    """
     root = find_own()
     try:
         return dict(read_json(_locate_new_receipt(root))["owner_texts"]) if root else {}
@@ -87,4 +94,5 @@ def read_owner_texts() -> dict[str, str]:
 
 
 def _locate_new_receipt(root: Path) -> Path:
+    """Return the path of the running version's receipt, which has a suffix while that version is on trial."""
     return root / f"{RECEIPT_FILE}{get_trial_suffix()}"

@@ -24,7 +24,7 @@ class ScheduledRun(NamedTuple):
     """The value of --every, if the run had one."""
     has_seen_vms: bool = True
     repair_limit: str = ""
-    """See RunResult."""
+    """Why the run's settings keep it from repairing some VMs."""
     open_problems: tuple[HealthFinding, ...] = ()
 
 
