@@ -23,7 +23,7 @@ PRIVILEGES = {
     "memory": ("VM.Config.Memory",),
     r"net\d+|ipconfig\d+|nameserver": ("VM.Config.Network", "SDN.Use"),
 }
-"""Those privileges of a new VM that it also takes to change a setting, by a pattern for its key."""
+"""The privileges that it takes to change a setting, by a pattern for its key. They are among those for a new VM."""
 
 
 class RestartPreflight:
@@ -33,6 +33,7 @@ class RestartPreflight:
         self._context = context
         self._pve = context.pve
         self._added_bytes: Counter[str] = Counter()
+        """How much more memory the restarts that were checked so far may use, by host."""
 
     def check(self, node: NodePlan, current: VmConfig, upcoming: VmConfig, values: Mapping[str, str]) -> None:
         """Raise Failed unless the VM can get the values. `upcoming` includes its pending changes."""
@@ -41,10 +42,12 @@ class RestartPreflight:
         vm = node.facts.found._replace(config=after)
         host = self._pve.host(vm.node)
         size = VmSize(after.cores, after.memory_bytes // MIB, 0)
-        compute_cores(block._replace(cores=size.cores, kept_cores=None), host)
+
+        compute_cores(block._replace(cores=size.cores, kept_cores=None), host)  # raises if the host has too few
         vm_config.check_sockets(block, vm, size, host)
         vm_config.check_vcpus(block, vm, size)
         vm_config.check_balloon(block, vm, size)
+
         self._check_privileges(vm, current, values)
         if "cpu" in values:
             self._check_cpu_type(vm, get_cpu_type(values["cpu"]))
@@ -56,13 +59,14 @@ class RestartPreflight:
         self._check_memory(block, vm, current.memory_bytes, host)
 
     def _check_cpu_type(self, vm: VmFacts, name: str) -> None:
-        known = or_none(lambda: self._pve.cpu_types(vm.node))
-        if known and name not in known and not name.startswith("custom-"):
-            example = next(iter(get_close_matches(name, known)), "host")
+        cpu_types = or_none(lambda: self._pve.cpu_types(vm.node))
+        if cpu_types and name not in cpu_types and not name.startswith("custom-"):
+            example = next(iter(get_close_matches(name, cpu_types)), "host")
             cure = f"Set VM_CPU_TYPE to a type that Proxmox lists, such as {example}."
             raise NodeFailed(f"cannot use the CPU type {name}", "Proxmox has no such type", cure)
 
     def _check_memory(self, block: NodeConfig, vm: VmFacts, current_bytes: int, host: HostStatus) -> None:
+        """Raise NodeFailed if the VM grows beyond what its host has available. `vm` has the new configuration."""
         wanted_bytes = vm.config.memory_bytes
         reserve_bytes = self._context.config.policy.host_reserve_mib * MIB
         available_bytes = host.memory_free_bytes + vm.status.memory_bytes - reserve_bytes - self._added_bytes[vm.node]
@@ -85,12 +89,14 @@ class RestartPreflight:
         token = self._context.config.api.token
         if token is None or self._pve.uses_ssh(vm.node):
             return
+
         needed = {
             name
             for keys, names in PRIVILEGES.items()
             if any(re.fullmatch(keys, key) for key in values)
             for name in names
         }
+
         missing = []
         for config in (vm.config, current):
             cpu_type = config.values.get("cpu", "") if "cpu" in values else ""
