@@ -32,10 +32,13 @@ def follow(plan: Plan, known: Mapping[str, AnnouncedStop]) -> dict[str, Announce
 
 
 def _follow(node: NodeFacts, k3s_facts: K3sFacts, earlier: AnnouncedStop | None) -> AnnouncedStop | None:
+    """Return the VM's stop, or None if it is not stopped. If the run cannot see the VM, the earlier record stands."""
     member = k3s_facts.node(node.k3s_name)
     if node.stopped_at is not None:
-        uuid = node.vm.config.uuid if node.vm else member.system_uuid if member else ""
+        member_uuid = member.system_uuid if member else ""
+        uuid = node.vm.config.uuid if node.vm else member_uuid
         return earlier or AnnouncedStop(node.stopped_at, uuid)
+
     is_in_sight = node.vm or node.verdict is Verdict.ABSENT or (member and member.is_ready)
     return None if is_in_sight else earlier
 
@@ -56,7 +59,9 @@ def find_expected_outage(plan: Plan, records: Mapping[str, AnnouncedStop | None]
     is_all_stopped = len(stopped) == len(enabled)
     if not is_all_stopped:
         stopped = {label: stop for label, stop in stopped.items() if now - stop.since < DAY_S}
-    away = [vm.label for vm in plan.nodes if vm.problem and find_condition(vm) is Condition.AWAY]
+
+    away = [planned.label for planned in plan.nodes if planned.problem and find_condition(planned) is Condition.AWAY]
     servers = plan.k3s.known_servers
-    stopped_count = sum(stop.uuid in servers for stop in stopped.values())
-    return [label for label in away if label in stopped], is_all_stopped or 0 < len(servers) <= 2 * stopped_count
+    stopped_server_count = sum(stop.uuid in servers for stop in stopped.values())
+    stops_cost_quorum = 0 < len(servers) <= 2 * stopped_server_count
+    return [label for label in away if label in stopped], is_all_stopped or stops_cost_quorum

@@ -1,4 +1,4 @@
-"""Keeps the record of what has been applied to each VM up to date."""
+"""Records which values of `.env` have been applied to each VM, so that a later run can tell what was edited."""
 
 from collections.abc import Iterable, Mapping
 
@@ -14,15 +14,21 @@ GROWING = "growing"
 
 
 def record_pass(context: Context, node: NodePlan, running: VmFacts | None) -> None:
-    """Make the VM's first record, or record the edits that it has now. `running` is the VM after its action."""
+    """Record the values of `.env` that the VM has after a pass. `running` is the VM after its action, if it runs.
+
+    That is done if its new OS got them, if the pass has compared it with `.env`, or if it has no record yet. An edit
+    that is still pending keeps its earlier value in the record.
+    """
     vm = running or node.facts.vm
     if vm is None or node.problem or context.config.find_blocker(Step.NEW_OS, node.config.number):
         return
+
     if node.gets_env_values:
         is_current = running is not None and TAG_UNFINISHED in running.config.tags  # a rollback removes the tag
     else:
         was_compared = node.action is Action.KEEP and node.facts.verdict is Verdict.HEALTHY
         is_current = was_compared or node.config.applied is None
+
     if is_current:
         pending = {change.source for change in node.changes if change.approval is not Approval.INCLUDED}
         applied_values.record(context.state_dir, vm.config, settle(node.config.as_in_env, pending))
@@ -40,6 +46,7 @@ def record_growth(context: Context, node: NodePlan) -> None:
 
 
 def _update(context: Context, node: NodePlan, texts: Mapping[str, str]) -> None:
-    vm = node.facts.found.config
-    record = {**dict(applied_values.read(context.state_dir, vm) or node.config.as_in_env.stated), **texts}
-    applied_values.record(context.state_dir, vm, tuple(record.items()))
+    """Change these values in the VM's record. A VM without a record starts from what `.env` states."""
+    vm_config = node.facts.found.config
+    record = {**dict(applied_values.read(context.state_dir, vm_config) or node.config.as_in_env.stated), **texts}
+    applied_values.record(context.state_dir, vm_config, tuple(record.items()))

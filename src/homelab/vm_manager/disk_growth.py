@@ -38,6 +38,7 @@ class DiskGrower:
         self._pve = context.pve
         self._k3s = k3s
         self._promised_bytes: Counter[tuple[str, str]] = Counter()
+        """The space that the checked disks will take, by host and storage. A shared storage has the host ""."""
 
     def check(self, node: NodePlan, size_bytes: int) -> tuple[str, ...]:
         """Raise NodeFailed if the storage has no room. Return a warning if a thin disk could outgrow it."""
@@ -81,15 +82,20 @@ class DiskGrower:
             config = self._pve.resize_disk(vm.node, vm.vmid, _require_data_drive(vm).key, size_bytes)
             size_bytes = get_size_bytes(find_data_drive(config))
             self._grow_file_system(vm, shell, size_bytes)
+
         context.journal.note(GROWN_EVENT, uuid=vm.config.uuid, size_bytes=size_bytes)
         applied.record_applied(context, node, ["VM_DISK_SIZE"])
-        grown = name_disk(node.config, DATA_MOUNT)
-        still_full = [full for full in context.result.full_disks.get(node.label, ()) if full.subject != grown]
+
+        # Withdraw any finding that this disk is full.
+        grown_disk = name_disk(node.config, DATA_MOUNT)
+        still_full = [full for full in context.result.full_disks.get(node.label, ()) if full.subject != grown_disk]
         context.result.note_full_disks(node.label, still_full)
+
         size = format_bytes(size_bytes)
         return Outcome(node.label, Status.CHANGED, f"the data disk of {node.config.vm_name} was grown to {size}")
 
     def _grow_file_system(self, vm: VmFacts, shell: Shell, size_bytes: int) -> None:
+        """Wait until the guest sees the new size of its data disk, and then grow the file system to fill it."""
         root = SudoRunner(shell)
         device = checked.query(root, ["findmnt", "-fno", "SOURCE", DATA_MOUNT]).stdout.strip()
         cure = run_hint("To make it notice, run:", command("restart", vm.config.name))

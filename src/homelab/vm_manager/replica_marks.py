@@ -37,10 +37,14 @@ def _save_mark(context: Context, node: NodeFacts, *, is_needed: bool) -> NodeFac
 
 
 def record_hosts(context: Context, k3s: K3sManager, plan: Plan, usable: Iterable[VmFacts]) -> None:
-    """Record where the servers are after a pass. `usable` adds the VMs that it has created."""
+    """Record the host of each server after a pass. `usable` adds the VMs that the pass has created.
+
+    Nothing is recorded for a single server, or without a Proxmox cluster.
+    """
     servers = {server.uuid for server in k3s.addresses.seen or (k3s.cluster.servers if k3s.cluster else ())}
     if len(servers) <= 1 or context.cluster is None:
         return
+
     vms = {vm.config.uuid: vm for vm in (*(node.vm for node in plan.all_facts if node.vm), *usable)}
     doubtful = (node for node in plan.all_facts if node.is_new_replica or node.verdict is Verdict.UNKNOWN)
     unsettled = {node.vm.config.uuid for node in doubtful if node.vm}

@@ -17,6 +17,7 @@ class OldDisk(NamedTuple):
 
     system: PreviousOs
     match: Match
+    """How certain it is that the volume is still that OS disk."""
     is_redundant: bool
     """Nothing existed only on this disk when its OS last ran."""
     obstacle: str
@@ -33,10 +34,12 @@ def assess(context: Context, identifier: DiskIdentifier) -> list[OldDisk]:
     systems = identifier.list_unused()
     if not systems:
         return []
+
     users = find_disk_users(context.pve, vm, [old.volume for old in systems])
     obstacles = {user.volume: f"{user.title} uses it" for user in users}
     for snapshot, volumes in context.pve.snapshot_volumes(vm.node, vm.vmid).items():
         obstacles |= dict.fromkeys(volumes, f"the snapshot {snapshot} contains it")
+
     redundant = find_redundant_systems(vm.config)
     return [
         OldDisk(old, identifier.match(old), old in redundant, _find_obstacle(vm) or obstacles.get(old.volume, ""))
@@ -45,6 +48,7 @@ def assess(context: Context, identifier: DiskIdentifier) -> list[OldDisk]:
 
 
 def _find_obstacle(vm: VmFacts) -> str:
+    """Return why none of the VM's disks can be deleted now, or ""."""
     if vm_notes.read(vm.config).rebuild:
         return "a rebuild of the VM is unfinished"
     if vm.status.lock:
@@ -58,13 +62,17 @@ def delete(
     """Check the VM again, delete the planned disks that still qualify, and yield each. Raises Failed."""
     pve = context.pve
     vm = pve.vm(seen.node, seen.vmid)
-    if vm.config.uuid != seen.config.uuid:
+    if vm.config.uuid != seen.config.uuid:  # another VM has the VMID now
         return
+
     identifier = DiskIdentifier(context, vm)
     record = identifier.record
     slots = {drive.volume: drive.key for drive in vm.config.unused_drives}
-    disks = [disk.system for disk in assess(context, identifier) if disk.may_delete(allows_data_loss=allows_data_loss)]
-    for old in reversed(disks):  # the one that `undo` needs goes last
+    deletable = [
+        disk.system for disk in assess(context, identifier) if disk.may_delete(allows_data_loss=allows_data_loss)
+    ]
+
+    for old in reversed(deletable):  # the one that `undo` needs goes last
         if old in planned and record.config.volume(slots[old.volume]) == old.volume:
             pve.require_quorum(vm.node)
             record = record.without_old_disks({old.volume})._replace(only_copies=record.only_copies - {old.volume})

@@ -22,9 +22,11 @@ def apply_corrections(context: Context, k3s: K3sManager, node: NodePlan) -> VmFa
     values = {key: text for change in node.corrections if change.vm_edit for key, text in change.vm_edit.values.items()}
     vm = pve.vm(node.facts.found.node, node.facts.found.vmid)
     vm_values.require_same_disks(node.facts.found, vm, values)
+
     is_on = vm.status.status != "stopped"
     step = describe_step(Effect.RESTART if is_on else Effect.START, node)
     Checkpoint(context, k3s).require(step._replace(vm=vm, values=values))
+
     if is_on:
         has_answered = not has_never_answered(vm.config)
         if has_answered and vm.is_running:  # otherwise cloud-init would replace the host key that homelab knows
@@ -32,6 +34,7 @@ def apply_corrections(context: Context, k3s: K3sManager, node: NodePlan) -> VmFa
         context.interruption.check()
         pve.require_quorum(vm.node)
         switch.shut_down(context, k3s, node.config, vm, logs_in=has_answered)
+
     vm = pve.vm(vm.node, vm.vmid)
     vm_values.write_values(pve, vm, vm_values.with_spare_disks(pve, vm, values))
     record_applied(context, node, [change.source for change in node.corrections if change.source])

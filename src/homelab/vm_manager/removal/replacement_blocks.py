@@ -16,17 +16,22 @@ from homelab.vm_manager.preflight.storage import accepts_vm_disks
 def plan_places(
     context: Context, blocks: Sequence[NodeConfig], old: str, places: Mapping[str, str]
 ) -> tuple[dict[str, str], set[str]]:
-    """Return the edits for these blocks of the host `old`, and the --place options used. Raises CannotBegin."""
+    """Return the edits for these blocks of the host `old`, and the keys of `places` that were used.
+
+    `places` has the --place options. Each gives the new name of a host, a storage or a bridge. Raises CannotBegin.
+    """
     new = places[old]
     if new == NONE:
         return {block.key("NODE_ENABLED"): "0" for block in blocks if block.is_enabled}, {old}
     target = _find_target(context, old, new)
+
+    # A storage or a bridge is given as NAME or, for one target only, as HOST:NAME. The latter takes precedence.
     names = {name for block in blocks for name in list_replaceable(block)}
-    keys = {name: key for name in names for key in (name, f"{new}:{name}") if key in places}
-    replacements = {name: places[key] for name, key in keys.items()}
+    key_by_name = {name: key for name in names for key in (name, f"{new}:{name}") if key in places}
+    replacements = {name: places[key] for name, key in key_by_name.items()}
     if any(replacements.get(block.bridges[0].partition(".")[0]) == NONE for block in blocks):
         raise CannotBegin("cannot use --place", "a VM needs its first network card", "Name a bridge for it.")
-    return plan_replacement(context, blocks, target, replacements), {old, *keys.values()}
+    return plan_replacement(context, blocks, target, replacements), {old, *key_by_name.values()}
 
 
 def list_devices(block: NodeConfig) -> list[str]:
@@ -38,14 +43,16 @@ def describe_edits(context: Context, block: NodeConfig, edits: Mapping[str, str]
     """Return a hint with the values that move the block. They drop its host devices, so they are safe to paste."""
     devices = list_devices(block)
     titles = ", ".join(f"--{name}" for name in devices)
-    if any(f"-{name}" in context.config.texts.get("VM_OPTIONS", "").lower() for name in devices):
+    if any(f"-{name}" in context.config.texts.get("VM_OPTIONS", "").lower() for name in devices):  # all VMs share it
         return (
             f"{purpose}, first move {titles} from VM_OPTIONS to the VM_OPTIONS_n of the other VMs, because it may "
             f"be another device on the new host. Then change {block.key('NODE')} and the other keys of that host."
         )
+
     lines = [f"{key}={text}" for key, text in edits.items()]
     if not devices:
         return run_hint(f"{purpose}, set these values in .env:", *lines)
+
     key = block.key("VM_OPTIONS")
     kept = [option for option in block.options if option.key == key and option.name not in devices]
     options = " ".join(f"--{option.name} {shlex.quote(option.value)}" for option in kept)
@@ -58,19 +65,21 @@ def plan_replacement(
 ) -> dict[str, str]:
     """Return the edits of `.env` that move the blocks to `target`. `chosen` has new names for storages and bridges.
 
-    By default, an additional card whose bridge is missing there is left out. A node without a block offers its largest
-    local storage in place of a missing one.
+    By default, an additional card whose bridge is missing there is left out. If the target has no block and lacks a
+    storage, its storage with the most free space is used instead, preferably a local one.
     """
     pve = context.pve
     defaults: dict[str, str] = {}
     if bridges := {bridge.name for bridge in or_none(lambda: pve.bridges(target.name)) or ()}:
         additional = {network.partition(".")[0] for block in blocks for network in block.bridges[1:]}
         defaults |= dict.fromkeys(additional - bridges, NONE)
+
     if all(block.home != target.name for block in context.config.nodes):
         storages = list(filter(accepts_vm_disks, or_none(lambda: pve.storages(target.name)) or ()))
         missing = {block.disk_storage for block in blocks} - {storage.name for storage in storages}
         if best := max(storages, key=lambda storage: (not storage.is_shared, storage.free_bytes), default=None):
             defaults |= dict.fromkeys(missing, best.name)
+
     enabled = {block.key("NODE_ENABLED"): "1" for block in blocks if not block.is_enabled}
     return plan_move(context.config, {block.number for block in blocks}, target, {**defaults, **chosen}) | enabled
 
