@@ -345,6 +345,20 @@ def test_lost_cluster_is_told_with_its_recovery_and_not_with_advice_about_power(
     ]
 
 
+def test_restored_servers_beside_an_offline_host_are_not_told_as_a_cluster_that_works():
+    restored = Cause(CauseKind.CLUSTER_LOST, ("cluster",), "Two servers were restored.", "Roll back.")
+    assessment = Assessment((offline("pve3"), restored), total_nodes=3)
+
+    assert read([RUNNING, AWAY[2]], [failure("pve1"), failure("pve3")], assessment) == [
+        "The cluster needs a recovery",
+        "Two servers were restored.",
+        "pve3 is not responding.",
+        "homelab has changed nothing, and keeps checking.",
+        "Check the key.",
+        DETAILS,
+    ]
+
+
 def test_outage_does_not_claim_that_nothing_was_changed_if_another_vm_was_started():
     outcomes = [Outcome("pve1", Status.CHANGED, "VM k3s-vm-pve1 (vmid=107) started"), failure("pve3")]
 
