@@ -94,7 +94,10 @@ class DiskIdentifier:
         return record
 
     def _has_same_bytes(self, old: PreviousOs) -> bool | None:
-        """Return whether the ZFS volume holds as much data as was recorded for this disk, or None if nothing was."""
+        """Return whether the ZFS volume holds as much data as was recorded for this disk, or None if nothing was.
+
+        An amount that cannot be read counts as different, because None would allow the disk's deletion.
+        """
         for disk in self.record.redundant_disks:
             if disk.written_bytes and (disk.volume, disk.replaced_at) == (old.volume, int(old.replaced_at)):
                 return or_none(lambda: self._pve.zvol_written_bytes(self._vm.node, old.volume)) == disk.written_bytes
