@@ -86,8 +86,8 @@ class Provisioner:
         try:
             if check and not isinstance(error, Interrupted):
                 check()
-        except Failed as cause:
-            return cause if isinstance(cause, NodeFailed) else error
+        except Failed as check_error:  # NodeFailed reports the reboot; any other error means that the check failed
+            return check_error if isinstance(check_error, NodeFailed) else error
         return error
 
     def _login(self, plan: NodePlan, vm: VmFacts) -> ConnectedGuest | None:
@@ -103,8 +103,9 @@ class Provisioner:
 
     def _provision(self, plan: NodePlan, vm: VmFacts, guest: ConnectedGuest) -> tuple[Outcome, ...]:
         """Take the steps that remain once the data disk is mounted, and return the warnings."""
-        # An earlier version restored k3s before the script, so a reboot may have started it. In a rebuild, that OS
-        # still needs everything but the marker.
+        # An OS is already provisioned if it has the marker, or if k3s has run on it. The exception is an unfinished
+        # rebuild: an earlier version restored k3s before the setup script, so a reboot may have started k3s too early.
+        # Such an OS still needs every step but the marker.
         has_run_k3s = not guest.disk.needs_takeover and _has_run_k3s(guest.shell)
         if _has_marker(guest.shell) or (has_run_k3s and vm_notes.read(vm.config).rebuild is None):
             self._data_disks.take_over(plan.config, vm, guest)

@@ -61,6 +61,7 @@ def follow_migrations(record: VmRecord, history: MigrationHistory) -> VmRecord:
         return names.get(volume, volume)
 
     if (rebuild := record.rebuild) and rename(rebuild.volume) != rebuild.volume:
+        # The copy may have another format than the original, so the recorded one is dropped.
         _, *old_options = rebuild.disk.split(",")
         options = [option for option in old_options if not option.startswith("format=")]
         record = record._replace(rebuild=rebuild._replace(disk=",".join((rename(rebuild.volume), *options))))
@@ -76,9 +77,14 @@ def _trace(record: VmRecord, old: PreviousOs, history: MigrationHistory) -> tupl
     """Return the disk's current name, and the end of the last migration that copied it, or 0."""
     volume = old.volume
     migrated_at = record.migrated_at(old)
-    for migration in history.migrations if history.covers(record, old) else ():
-        if migration.started_at < history.named_at(record, old) or migration.ended_at <= record.migrated_at(old):
-            continue  # the name in the record is newer than this migration
+    if not history.covers(record, old):  # a name cannot be traced across a gap
+        return volume, migrated_at
+
+    for migration in history.migrations:
+        is_older_than_name = migration.started_at < history.named_at(record, old)
+        is_already_followed = migration.ended_at <= record.migrated_at(old)
+        if is_older_than_name or is_already_followed:
+            continue
         if volume in migration.new_names:
             volume = migration.new_names[volume]
             migrated_at = migration.ended_at
@@ -160,7 +166,10 @@ def identify_spare(spare: SpareDisk, history: MigrationHistory, unused: Sequence
 def _judge_unproven(old: PreviousOs, row: VolumeRow, evidence: VolumeEvidence) -> Match:
     """Judge a volume that has the right name and size by its age, when nothing proves that it is unchanged."""
     if row.changed_at is None:  # ZFS and Ceph report no time
-        return Match.UNCERTAIN if evidence.has_same_bytes is False and not evidence.was_copied else Match.LIKELY
+        # Another amount of data suggests a write, unless a migration's copy explains it. None means unknown.
+        seems_written_to = evidence.has_same_bytes is False and not evidence.was_copied
+        return Match.UNCERTAIN if seems_written_to else Match.LIKELY
+
     if row.changed_at <= evidence.named_at + (0 if evidence.was_copied else _slack_s(old)):
         return Match.LIKELY
     # The volume is too new. A file may only have been written to, but any other volume was created at that time.
@@ -169,11 +178,15 @@ def _judge_unproven(old: PreviousOs, row: VolumeRow, evidence: VolumeEvidence) -
 
 def _may_be_swapped(old: PreviousOs, row: VolumeRow, unused: Sequence[VolumeRow]) -> bool:
     """Return whether a migration since the rebuild can have copied both this volume and another one of its size."""
-    copies = [other for other in unused if other.changed_at is None or other.changed_at > old.replaced_at]
-    rivals = (other for other in copies if other != row and other.size_bytes == row.size_bytes)
-    if is_disk_of(old, row):  # that migration would have followed the rebuild closely
+    # A migration's copy is newer than the rebuild, and a volume without a time may be.
+    possible_copies = [other for other in unused if other.changed_at is None or other.changed_at > old.replaced_at]
+    rivals = (other for other in possible_copies if other != row and other.size_bytes == row.size_bytes)
+
+    # If this volume is old enough to pass for the disk, it can only have been copied just after the rebuild. A rival
+    # from the same migration would then be old enough too.
+    if is_disk_of(old, row):
         rivals = (other for other in rivals if is_disk_of(old._replace(volume=other.volume), other))
-    return row in copies and any(rivals)
+    return row in possible_copies and any(rivals)
 
 
 def is_disk_of(old: PreviousOs, row: VolumeRow) -> bool:
@@ -184,8 +197,9 @@ def is_disk_of(old: PreviousOs, row: VolumeRow) -> bool:
 
 def _has_size_of(old: PreviousOs, row: VolumeRow) -> bool:
     """Return whether the volume has the size of the old OS disk. Unless it is a file, it may have been rounded up."""
-    roundings_mib = range(1 if _is_file(old) else EXTENT_MIB)
-    return old.size in {format_size(row.size_bytes - added_mib * MIB) for added_mib in roundings_mib}
+    max_added_mib = 0 if _is_file(old) else EXTENT_MIB - 1
+    sizes_before_rounding = {format_size(row.size_bytes - added_mib * MIB) for added_mib in range(max_added_mib + 1)}
+    return old.size in sizes_before_rounding
 
 
 def _slack_s(old: PreviousOs) -> int:
