@@ -9,6 +9,7 @@ from homelab.guest.access.login import NoSshResponse
 from homelab.health_checker.disruption_hazards.blocked_ssh import find_blocked_ssh
 from homelab.health_checker.disruption_hazards.inspection import Inspection
 from homelab.model import VmRow
+from homelab.planning.specification.data_disk import SERIAL
 from unit.builders import config, node_config, vm
 from unit.contexts import context
 
@@ -41,3 +42,13 @@ def test_ssh_counts_as_blocked_only_if_no_vm_responds(own_login, other_login, is
 def test_ctrl_c_is_not_taken_for_a_response():
     with pytest.raises(Interrupted):
         inspect(SILENT, Interrupted("interrupted"))
+
+
+@pytest.mark.parametrize(("disks", "is_blocked"), [({}, False), ({"scsi20": f"zfs:data,serial={SERIAL}"}, True)])
+def test_only_vm_is_held_back_only_if_force_would_keep_its_data(disks, is_blocked):
+    k3s = Mock(**{"guests.connect.side_effect": SILENT})
+    run = context(Mock(**{"cluster_vms.return_value": []}), config=config(node_config(1)))
+
+    evidence = list(find_blocked_ssh(Inspection(run, k3s, Mock(vm=vm(disks), is_rebuild=True))))
+
+    assert ["--force" in one.cure for one in evidence] == ([True] if is_blocked else [])

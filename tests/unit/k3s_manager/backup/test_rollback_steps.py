@@ -49,6 +49,15 @@ def test_token_in_the_configuration_is_replaced_only_if_its_password_differs(clu
     assert yaml.safe_load(server.read(CONFIG_FILE)) == {"token": expected, "disable": "traefik"}
 
 
+@pytest.mark.parametrize(("installed", "is_prepared"), [(RELEASE, True), ("v1.99.0+k3s1", False)])
+def test_interrupted_rollback_is_prepared_only_while_every_node_has_its_release(
+    cluster, context, installed, is_prepared
+):
+    rollback = plan_rollback(context, cluster.add_server("s1"), cluster.add_agent("a1", version=installed))
+
+    assert rollback.is_prepared() is is_prepared
+
+
 def test_every_agent_is_tried_and_each_failure_is_reported(cluster, context):
     agents = [cluster.add_agent(name) for name in ("a1", "a2", "a3")]
     cluster.nodes = {agent.node.name: agent.node for agent in agents}
