@@ -36,8 +36,8 @@ def read_services(shell: Shell, title: str) -> list[K3sService]:
 
         # A disabled unit that is off counts as stopped, because systemd forgets that it has run.
         is_stopped = state not in RUNNING_STATES and (is_disabled or was_stopped_by_others(shell, unit, state))
-        # So does a failed unit that awaits no restart: systemd restarts a k3s that crashes, but some releases exit
-        # with 1 when they are stopped.
+        # So does a failed unit that homelab has not stopped for a shutdown: systemd restarts a k3s that crashes, but
+        # some releases exit with 1 when they are stopped.
         is_stopped = is_stopped or (state == "failed" and not is_restart_due(shell))
         # While the switch to the data disk runs, homelab itself has stopped k3s.
         is_stopped = is_stopped and not systemd.is_active_or_starting(shell, SWITCH_UNIT)

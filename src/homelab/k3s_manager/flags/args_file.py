@@ -200,8 +200,7 @@ def find_mistakes(flags: Flags, role: Role, known: Mapping[str, bool]) -> Iterat
 def find_conflict(before: Mapping[str, object], after: K3sSettings, others: Sequence[K3sNode]) -> Problem | None:
     """Return why a server cannot go from the settings `before` to `after` while the servers `others` keep theirs.
 
-    k3s would not notice the conflict. It compares its critical settings only when a server joins, and never compares
-    the remaining settings.
+    k3s compares its critical settings only when a server joins, and never compares the remaining settings.
     """
     what = f"cannot apply {key_of(Role.SERVER)}"
     changed = _list_differences(before, after)

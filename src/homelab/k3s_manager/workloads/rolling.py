@@ -50,7 +50,7 @@ def run_rolling(
         try:
             context.interruption.check()
             _wait_until_healthy(context, step, wait, steady_s if index else 0)
-            while context.boot_checks:  # each raises if a VM has rebooted after its setup script
+            while context.boot_checks:  # each raises if a VM has rebooted unexpectedly since its setup script began
                 _, check_boot = context.boot_checks.popitem()
                 check_boot()
         except HomelabError as error:
