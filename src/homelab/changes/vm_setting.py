@@ -70,7 +70,8 @@ class VmSetting(Setting, ABC):
 def limit_to_edits(change: Change, block: NodeConfig, config: Config) -> Change:
     """Return the change so that scripts and scheduled runs neither apply nor fail over a value that nobody edited.
 
-    A refusal becomes a note if the value is unedited or the run is scheduled. An unedited value needs a terminal.
+    A refusal becomes a note if the value is unedited or the run is scheduled. A question about an unedited value is
+    asked only on a terminal.
     """
     if not change.source:
         return change

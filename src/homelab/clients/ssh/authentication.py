@@ -36,7 +36,7 @@ def authenticate(transport: paramiko.Transport, keys: KeyRing, timeout_s: float)
 
 
 def _try_key(transport: paramiko.Transport, keys: KeyRing, offer: Offer, timeout_s: float) -> KeyResult:
-    """Offer one key, and return what happened to it. Raises EOFError if the machine disconnects for another reason."""
+    """Offer one key, and return what happened to it. Raises EOFError if the machine disconnects at the first key."""
     signer = _Signer(offer)
     if signer.get_name().startswith("ssh-rsa") and not _accepts_rsa(transport):
         return KeyResult.RSA_FORBIDDEN
