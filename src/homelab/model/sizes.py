@@ -23,7 +23,7 @@ def format_bytes(size_bytes: float, *, is_setting: bool = False) -> str:
     """Format a size for people, such as `16 GiB`. A setting is always in GiB, and exact enough to show any edit."""
     if is_setting:
         return f"{round(size_bytes / UNITS['G'], 3):g} GiB"
-    # Use the largest unit that the size reaches. Zero is shown in GiB.
+    # Use the largest unit that the size reaches, up to GiB. Zero is shown in GiB.
     unit = next((unit for unit in "GM" if abs(size_bytes) >= UNITS[unit] or not size_bytes), "K")
     return f"{round(size_bytes / UNITS[unit], 1):g} {unit}iB"
 

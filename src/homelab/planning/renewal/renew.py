@@ -84,7 +84,8 @@ def plan_renewal(
         why, cure = combine_guards(absolute_guards)
         return step._replace(why=why, cure=cure)
 
-    # Unless the user has named the VM, it is rebuilt only from an image that is known to be an improvement.
+    # Unless the user has named the VM, it is not rebuilt from an older release, or from the same, a refused or
+    # an unknown image.
     record = vm_notes.read(node.facts.found.config)
     current_image = node.facts.past.image
     renew_cure = run_hint("To rebuild it anyway, run:", command("renew", node.config.vm_name))
