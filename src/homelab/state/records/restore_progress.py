@@ -106,7 +106,10 @@ class RestoreProgress(NamedTuple):
         return None
 
     def _state_after_change(self, entry: JournalEntry) -> VmRestoreState:
-        """Return the state of a VM that was prepared or loaded. With another backup, it only counts as TAKEN."""
+        """Return the state of a VM that was prepared or loaded.
+
+        With another backup, that has to be done again, so the VM only counts as TAKEN.
+        """
         step = RestoreStep(entry["step"])
         is_loaded = step is RestoreStep.LOADED
         if entry.get("backup") == self.backup:
