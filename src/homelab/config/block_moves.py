@@ -113,7 +113,7 @@ def _find_host_edits(config: Config, block: NodeConfig, wanted: HostValues, inhe
     edits: dict[str, str] = {}
     for name, wanted_text in wanted.items():
         inherited_text = inherited.get(name, "")
-        # A block that sets STORAGE_n does not inherit IMG_STORAGE_n. HOST_KEYS has STORAGE first, so its edit is known.
+        # A block that sets STORAGE_n does not inherit IMG_STORAGE_n. STORAGE comes earlier, so its edit is known.
         if name == "IMG_STORAGE" and edits.get(storage_key, config.texts.get(storage_key)):
             inherited_text = ""
 

@@ -1,7 +1,7 @@
 """Reads a VM's running tasks, and asks planning/schedule/signs.py whether someone is at work on it.
 
-Ask only when a step has work to do, because a scheduled run sends requests for each question. In any other run, the
-answer is always that nobody is at work.
+Ask only when a step has work to do, because a scheduled run sends requests for each question. Any other run reads
+nothing, and its answer is always that nobody is at work.
 """
 
 from homelab.context.lifecycle import Context

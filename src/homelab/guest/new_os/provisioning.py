@@ -168,7 +168,10 @@ def _has_marker(shell: Shell) -> bool:
 
 
 def _has_run_k3s(shell: Shell) -> bool:
-    """Return whether k3s has run on this OS. Its systemd journal is the only trace that the next OS does not get."""
+    """Return whether k3s has run on this OS.
+
+    The systemd journal is the only trace of k3s that is on the OS disk and not copied to the next OS.
+    """
     command = ["journalctl", "-u", "k3s", "-u", "k3s-agent", "-n", "1", "-o", "cat", "--no-pager"]
     output = checked.query(SudoRunner(shell), command, _provisioning_error(shell), timeout_s=STEP_TIMEOUT_S).stdout
     return output.strip() not in ("", "-- No entries --")

@@ -135,7 +135,8 @@ def choose_entries(
 def _choose(saved: FstabEntry | None, script: FstabEntry, outdated: Collection[FstabEntry]) -> Choice:
     """Choose between the saved entry and the script's.
 
-    If they conflict, the saved one wins, unless the previous script wrote it and the files would stay the same.
+    If they conflict, the saved one wins, unless the previous script wrote it and the files would stay the same. The
+    script's swap entry always wins.
     """
     if saved is None or script.kind == "swap" or saved.is_same_mount(script):
         return Choice(script)

@@ -123,7 +123,7 @@ class K3sJudge:
         if is_resumed or is_named or self._config.request.for_vm(node.config.number).force:
             return None
 
-        # Check without the time of a restore first, which costs requests.
+        # Check without the time of a restore first, because reading that time costs requests.
         is_healthy = vm.is_running and not why_not_member(vm, cluster) and not is_shared
         has_problem = data_disk.find_data_problem(vm, known, None, is_shared=is_shared) is not None
         if not has_problem or (is_healthy and data_disk.find_data_drive(vm.config)):

@@ -51,7 +51,7 @@ def _try_address(survey: Survey, servers: Sequence[Member], address: str) -> Hea
 
 
 def _try_api(survey: Survey, holder: NodeFacts, address: str) -> HealthFinding | None:
-    """Return a finding unless both the holder and another VM, the witness, reach this cluster's API at the address.
+    """Return a finding if the holder, or another VM as a witness, does not reach this cluster's API at the address.
 
     The CAs that the two get are compared, because another k3s cluster would answer too.
     """
