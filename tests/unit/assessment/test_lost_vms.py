@@ -8,9 +8,11 @@ from homelab.assessment import lost_vms, rules
 from homelab.assessment.causes import Situation
 from homelab.context.vm_inventory import VmInventory
 from homelab.errors import Problem, Unreachable
-from homelab.model import Action, K3sFacts, Plan, RunResult, Verdict, VmRow
+from homelab.health_checker.hosts.surviving_copies import SurvivingCopies
+from homelab.model import Action, K3sFacts, KnownServer, Plan, RunResult, Verdict, VmRow
 from homelab.model.assessment import Cause, CauseKind
 from homelab.state import abandoned_vms
+from homelab.vm_manager.removal.deleted_vms import DeletedVm
 from unit.builders import node_facts, node_plan, vm
 
 LOST = VmRow(107, "pve1", "k3s-vm-pve1", has_statistics=False)
@@ -68,3 +70,15 @@ def test_cure_of_a_lost_cluster_begins_with_the_copies_that_have_its_volumes(mon
 
     assert cause.text == "The cluster is gone. Proxmox has a backup."
     assert cause.cure.splitlines() == ["Use that.", rules.WITHOUT_COPIES, "Restore it."]
+
+
+@pytest.mark.parametrize(("server_count", "is_lost"), [(1, True), (2, True), (3, False)])
+def test_outage_with_a_deleted_server_is_a_loss_only_if_the_others_have_no_quorum(monkeypatch, server_count, is_lost):
+    deleted = node_facts(Verdict.ABSENT)
+    monkeypatch.setattr(lost_vms.deleted_vms, "find", lambda *_: [DeletedVm(deleted.config, vm(), SurvivingCopies())])
+    plan = Plan((node_plan(Action.NOTHING, deleted),), K3sFacts(is_wanted=True, problem=Problem("cannot query k3s")))
+    servers = [KnownServer(f"k3s-vm-pve{number}", f"uuid-{number}", ()) for number in range(1, server_count + 1)]
+
+    causes = lost_vms.describe_deleted(Mock(pve=Mock(listed_vms=[])), Situation(plan, None, 0, servers))
+
+    assert any("If Proxmox was reinstalled" in cause.text for cause in causes) is is_lost

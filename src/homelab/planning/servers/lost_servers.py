@@ -1,6 +1,6 @@
 """Decides which k3s servers cannot come back with their data. Pure."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from homelab.model import TAG_SERVER, KnownServer, NodeFacts, Verdict
 
@@ -9,6 +9,11 @@ def list_lost_servers(servers: Iterable[KnownServer], nodes: Iterable[NodeFacts]
     """Return the servers whose VM is gone, or was replaced by one that has never joined."""
     uuids = {server.name: server.uuid for server in servers}
     return [node for node in nodes if node.config.vm_name in uuids and _is_lost(node, uuids[node.config.vm_name])]
+
+
+def costs_quorum(missing: Sequence[NodeFacts], total: int) -> bool:
+    """Return whether a cluster of `total` servers has no majority without these."""
+    return bool(missing) and 2 * len(missing) >= total
 
 
 def _is_lost(node: NodeFacts, uuid: str) -> bool:
