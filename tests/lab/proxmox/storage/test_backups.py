@@ -181,14 +181,16 @@ def test_backup_that_fails_leaves_no_lock_and_no_archive(cluster, storage):
     assert (status(lab), backups(lab)) == (("running", None), [])
 
 
-def test_node_that_goes_down_during_a_backup_leaves_the_vm_locked(cluster):
+def test_node_that_goes_down_during_a_backup_leaves_the_vm_locked_until_it_boots(cluster):
     lab = cluster
     lab.fault("slow-imports", seconds=60)
     pve3(lab).vzdump.post(vmid=102)
     lab.shell("pve1", "sleep 10")
     lab.fault("node-down", node="pve3")
+    assert lab.snapshot()["vms"][102]["config"]["lock"] == "backup"
+
     lab.clear_faults()
-    assert (status(lab), backups(lab)) == (("stopped", "backup"), [])
+    assert (status(lab), backups(lab)) == (("running", None), [])
 
 
 def test_backup_privilege_allows_restoring_only_that_vm(cluster):
