@@ -271,6 +271,20 @@ class TestOneVm:
         home.assert_is_back(FIRST)
         home.save()  # which has to log in to the VM
 
+    def test_disks_that_outlived_proxmox_are_kept_and_the_suggested_vmid_gets_past_them(self, lab, homelab):
+        home = Home(lab, homelab)
+        lab.fault("reinstalled", spared="local-lvm")
+        old_disks = set(lab.shell("pve1", "pvesm list local-lvm").splitlines())
+
+        refused = home.restore(typed="y\n\n")
+        assert (refused.exit_code, lab.snapshot()["vms"]) == (1, {}), refused.text
+        assert "set VMID_1=101 in .env" in refused.err
+        home.env_file.write_text(f"{home.env_file.read_text()}\nVMID_1=101\n")
+        home.succeeds("restore", home.file, "--yes")
+
+        assert (list(lab.snapshot()["vms"]), ready_members(lab)) == ([101], {FIRST})
+        assert old_disks < set(lab.shell("pve1", "pvesm list local-lvm").splitlines())
+
     def test_place_that_contradicts_a_working_env_or_another_place_is_refused(self, lab, homelab):
         home = Home(lab, homelab)
         lab.fault("burnt-down")

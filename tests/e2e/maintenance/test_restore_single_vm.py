@@ -348,18 +348,3 @@ def test_file_of_another_setup_is_refused_with_the_fix(lab, home):
     assert_refused(home, noted, f"the cluster of VM {FIRST} (vmid=100)")
     assert_refused(home, renamed, f"its VMs are {FIRST}, and .env has none of them")
     assert lab.writes[written:] == []
-
-
-def test_restore_leaves_the_disks_of_a_deleted_vm_alone_and_works_with_the_vmid_that_it_suggests(lab, homelab):
-    home = with_seeded_etcd(lab, homelab).save()
-    old_disks = set(lab.shell("pve1", "pvesm list local-lvm").splitlines())
-    lab.shell("pve1", "qm stop 100")
-    lab.look(lambda world: world.vms.pop(100))  # only its configuration is lost
-
-    refused = home.restore()
-    assert (refused.exit_code, lab.snapshot()["vms"]) == (1, {}), refused.text
-    assert "set VMID_1=101 in .env" in refused.err
-    run = home.restore(VMID_1="101")
-
-    assert (run.exit_code, list(lab.snapshot()["vms"])) == (0, [101]), run.text
-    assert old_disks <= set(lab.shell("pve1", "pvesm list local-lvm").splitlines())
