@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from homelab.context.vm_inventory import VmInventory
-from homelab.health_checker.hosts.dead_hosts import add_advice
+from homelab.health_checker.hosts.dead_hosts import add_advice, list_places
 from homelab.health_checker.hosts.surviving_copies import CopyKind, list_copies
 from homelab.health_checker.vms.vms_without_block import list_warnings
 from homelab.model import GIB, ClusterStatus, K3sFacts, Plan, ProxmoxHost, Verdict, VmRow, VolumeRow
@@ -28,6 +28,7 @@ def test_block_of_a_dead_host_is_offered_a_new_place_only_on_a_host_that_is_onli
 
     assert "set NODE_ENABLED_1=0" in cure
     assert ("--place pve1=pve2" in cure) is has_spare
+    assert list_places(run, VmInventory(())) == ({"pve1": "--place pve1=pve2"} if has_spare else {})
 
 
 @pytest.mark.parametrize(("jobs", "copies"), [(("107-0",), [(CopyKind.REPLICA, "pve2", None)]), ((), [])])
