@@ -45,7 +45,7 @@ class StartedService:
 class BootingService:
     """The k3s service of a VM that may still be booting. Nothing is known about it until a login succeeds.
 
-    Unless there is a `shell`, logins are tried at growing intervals. The wait goes on if they fail.
+    Unless there is a `shell`, logins are tried at growing intervals. The wait continues if they fail.
     """
 
     def __init__(self, context: Context, node: NodeConfig, vm: VmFacts, shell: Shell | None = None) -> None:

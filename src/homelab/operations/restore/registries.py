@@ -24,7 +24,7 @@ def allow_missing_file(settings: Config, report: Report) -> Config:
     if path is None or files.is_file(path):
         raise CannotBegin(*problem)
 
-    # The key goes on blocking only changes of registries.yaml, and the warning below replaces its notice.
+    # From here on, the key blocks only changes of registries.yaml, and the warning below replaces its notice.
     unusable = tuple(
         setting._replace(steps=(Step.REGISTRIES,)) if setting.key == KEY else setting for setting in settings.unusable
     )
