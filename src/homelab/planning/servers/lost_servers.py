@@ -1,6 +1,6 @@
 """Decides which k3s servers cannot come back with their data. Pure."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Sized
 
 from homelab.model import TAG_SERVER, KnownServer, NodeFacts, Verdict
 
@@ -11,7 +11,7 @@ def list_lost_servers(servers: Iterable[KnownServer], nodes: Iterable[NodeFacts]
     return [node for node in nodes if node.config.vm_name in uuids and _is_lost(node, uuids[node.config.vm_name])]
 
 
-def costs_quorum(missing: Sequence[NodeFacts], total: int) -> bool:
+def costs_quorum(missing: Sized, total: int) -> bool:
     """Return whether a cluster of `total` servers has no majority without these."""
     return bool(missing) and 2 * len(missing) >= total
 
