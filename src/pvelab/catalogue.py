@@ -29,10 +29,12 @@ class Catalogue:
         """Register the decorated function. The emulator passes its first argument, and the others are options.
 
         If a dataclass is given as `plan`, its fields are the options, and the function receives an instance as `plan`.
+        An earlier entry of that name is replaced, with its options.
         """
 
         def added(function: RequestEffect) -> RequestEffect:
             self.things[name] = function
+            self.plans.pop(name, None)
             if plan:
                 self.plans[name] = plan
             return function

@@ -109,14 +109,14 @@ class QuickStart(ExitStack):
             elif key in self.settings:
                 unset_key(self.env, key)
 
-    def laptop(self, *words, typed=None, **variables):
-        """Run homelab on the laptop, and return its `Run`. `typed` has the answers at a terminal."""
+    def laptop(self, *words, typed=None, command="main", **variables):
+        """Run one of `commands` on the laptop, and return its `Run`. `typed` has the answers at a terminal."""
         out, err, screen = io.StringIO(), io.StringIO(), None
         environment = mock.patch.dict(os.environ, self.account | variables, clear=True)
         with environment, chdir(self.laptop_home), redirect_stdout(out), redirect_stderr(err), ExitStack() as stack:
             if typed is not None:
                 screen = stack.enter_context(terminal(typed, stack.enter_context(pytest.MonkeyPatch.context())))
-            exit_code = commands()["main"](list(map(str, words)), clock=self.clock)
+            exit_code = commands()[command](list(map(str, words)), clock=self.clock)
         return Run(exit_code, out.getvalue(), screen.text if screen else err.getvalue())
 
     def must(self, *words, **options):

@@ -10,7 +10,7 @@ from pvelab.admin import Admin
 from pvelab.catalogue import Catalogue, UnknownChoice
 from pvelab.faults import vms as vm_faults
 from pvelab.proxmox.rules import configs, power
-from pvelab.seeds import template_clones
+from pvelab.seeds import earlier_script, template_clones
 from pvelab.seeds.homelab_vms import HOURLY_JOB, HomelabVms
 from pvelab.seeds.k3s_servers import K3sServers, set_up
 from pvelab.spec import DAY_S, OLD_NODES, LabSpec, NodeSpec
@@ -122,6 +122,16 @@ async def cloned(site: Site, servers: int = 1, agent: int = 1, domain: str = "")
     if servers < 1:
         raise UnknownChoice(f"servers={servers}: give 1 or more")
     await template_clones.build(site, servers, domain, has_agent=bool(agent))
+
+
+@SEEDS.add("earlier-script", plan=earlier_script.EarlierScript)
+async def scripted(site: Site, plan: earlier_script.EarlierScript) -> None:
+    """A k3s cluster whose VMs an earlier script made. They have the names from the .env, but none of homelab's marks.
+
+    Each has one disk, DHCP, no onboot, and a cloud-init user snippet unless snippet=0. The first `vms` nodes have a
+    VM, and the first `servers` of those are k3s servers. datastore: etcd, or sqlite for one server.
+    """
+    await earlier_script.build(site, plan)
 
 
 @SEEDS.add("unjoined", plan=Unjoined)

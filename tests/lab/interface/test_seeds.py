@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from lab.lab_clients import api, ssh
-from pvelab.catalogue import UnknownChoice
+from pvelab.catalogue import Catalogue, UnknownChoice
 from pvelab.lab import Lab
+from pvelab.seeds.k3s_servers import K3sServers
 from pvelab.spec import NoSuchNode
 
 DAY_S = 86_400
@@ -187,17 +188,51 @@ def test_old_env_has_the_nodes_from_the_example_of_the_old_script(lab: Lab) -> N
 
 
 @pytest.mark.parametrize(
+    ("options", "roles", "snippet"),
+    [
+        ({"servers": 2}, ["server", "server", "agent"], "user=local:snippets/k3s-node.yaml"),
+        ({"servers": 1, "datastore": "sqlite", "vms": 2, "snippet": 0}, ["server", "agent"], None),
+    ],
+)
+def test_vms_of_an_earlier_script_are_ready_nodes_without_any_mark_of_homelab(lab, options, roles, snippet):
+    lab.reset("earlier-script", **options)
+
+    found = vms(lab)
+
+    assert ready(lab) == dict.fromkeys(found, True)
+    assert ["server" if name in lab.k3s_servers else "agent" for name in sorted(found)] == roles
+    assert bool(lab.snapshot()["k3s"][0]["members"]) == ("datastore" not in options)
+    for name, vm in found.items():
+        assert not {"tags", "description", "onboot", "scsi20"} & set(vm["config"])
+        assert vm["config"].get("cicustom") == snippet
+        assert "/etc/rancher/k3s/config.yaml" not in lab.files(name)
+
+
+@pytest.mark.parametrize(
     ("seed", "options", "said"),
     [
         ("healthy", {"without": "nobody"}, "no node 'nobody'"),
         ("stopped", {"by": "magic"}, "by=magic: give crash or stop"),
         ("unknown", {"state": "fine"}, "state=fine: give io-error"),
         ("fresh", {"extra": "1"}, "seed fresh has no option 'extra'"),
+        ("earlier-script", {"vms": "4"}, "vms=4: give 1 to 3"),
+        ("earlier-script", {"vms": "2"}, "servers=3: give 1 to 2"),
+        ("earlier-script", {"datastore": "sqlite"}, "give etcd, or sqlite with servers=1"),
     ],
 )
 def test_invalid_option_is_refused(lab: Lab, seed: str, options: dict[str, str], said: str) -> None:
     with pytest.raises((UnknownChoice, NoSuchNode), match=said):
         lab.reset(seed, **options)
+
+
+def test_seed_that_a_script_registers_replaces_the_one_of_that_name_with_its_options():
+    def own(_site, size=1): ...
+
+    seeds = Catalogue("seed")
+    seeds.add("home", plan=K3sServers)(print)
+    seeds.add("home")(own)
+
+    assert seeds.choose("home", {"size": 2}) == (own, {"size": 2})
 
 
 @pytest.mark.parametrize("seed", ["healthy", "self-founded", "half-built"])
