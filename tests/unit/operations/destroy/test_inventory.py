@@ -2,7 +2,7 @@
 
 import pytest
 
-from homelab.model import DataDisk, DeletionRisks, PreviousOs, VmRow
+from homelab.model import DataDisk, DeletionRisks, KnownCluster, KnownServer, PreviousOs, VmRow
 from homelab.model.proxmox import ABANDONED_NAME
 from homelab.model.settings import ApiToken, Secret
 from homelab.operations.destroy import inventory, messages
@@ -10,6 +10,7 @@ from homelab.operations.destroy.plan import changes_to_unmark
 from homelab.planning.disruption.hazards import Evidence, Hazard
 from homelab.planning.specification.vm_spec import DESCRIPTION
 from homelab.state.records.destroy_progress import DestroyRecord, record_destroy_start
+from homelab.state.trust_store import ClusterStore
 from support.changes import replace
 from unit.builders import CONFIG, OTHER_UUID, STOPPED, config, node_config
 from unit.operations.worlds import NO_ANSWER, World, k3s_with_servers, numbered_vm, with_notes
@@ -78,6 +79,27 @@ def test_token_that_cannot_see_all_vms_does_not_prove_that_nothing_is_left(world
 
     assert [problem.what for problem in found.unread] == ["some VMs may be hidden"]
     assert not found.is_empty
+
+
+@pytest.mark.parametrize(
+    ("listed", "vms", "ends_cluster"),
+    [
+        pytest.param(["192.0.2.5"], [], True, id="static address of a deleted VM"),
+        pytest.param(["192.0.2.6"], [], True, id="last address of a deleted VM"),
+        pytest.param(["192.0.2.5"], [numbered_vm(1, OURS)], True, id="VM that is deleted now"),
+        pytest.param(["192.0.2.5"], [numbered_vm(1, KEPT)], False, id="VM that is kept"),
+        pytest.param(["192.0.2.5", "192.0.2.7"], [], False, id="silent server outside Proxmox"),
+        pytest.param([], [], False, id="no cluster"),
+    ],
+)
+def test_silent_cluster_has_ended_if_only_deleted_vms_are_listed_as_its_servers(world, listed, vms, ends_cluster):
+    world.pve.vms = vms
+    servers = (KnownServer("k3s-vm-pve1", "uuid-1", ("192.0.2.6",)), KnownServer("pi", "uuid-2", ("192.0.2.7",)))
+    ClusterStore(world.state_dir).keep(KnownCluster(("0" * 64,), servers))
+    block = node_config(ip_config="ip=192.0.2.5/24,gw=192.0.2.1")
+    settings = replace(config(block), k3s=CONFIG.k3s._replace(existing_servers=tuple(listed)))
+
+    assert take(world, settings).ends_cluster is ends_cluster
 
 
 def test_vm_in_an_unknown_power_state_is_kept(world):
