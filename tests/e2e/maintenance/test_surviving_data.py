@@ -73,5 +73,12 @@ def test_vm_with_a_copy_of_its_data_disk_keeps_its_notes_and_is_not_restarted(la
     assert (run.exit_code, refused.exit_code) == (0, 1), run.text + refused.text
     assert vm_on(lab, "pve3")[1]["config"]["description"] == notes
     assert set(re.findall(r"qm set .*", run.err + refused.err)) == {"qm set 102 --delete scsi1"}
+
+    # The web interface attaches an unused disk without its serial.
+    copy = vm_on(lab, "pve3")[1]["config"]["scsi1"].partition(",")[0]
+    lab.shell("pve3", f"qm set 102 --delete scsi1; qm set 102 --scsi1 {copy}")
+    refused = homelab("restart", NAME, "--yes")
+    assert (refused.exit_code, re.findall(r"qm set .*", refused.err)) == (1, ["qm set 102 --delete scsi1"])
+
     lab.shell("pve3", "qm set 102 --delete scsi1")
     assert "old data" not in homelab("status").text

@@ -5,13 +5,13 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from homelab.context import Context
-from homelab.health_checker.findings.attached_os import find_attached_os
+from homelab.health_checker.findings.attached_os import find_attached_os, read_guest_disks
 from homelab.k3s_manager import K3sManager
 from homelab.model import K3sFacts, K3sNode, VmConfig
 from homelab.model.settings import NodeConfig
 from homelab.planning.disruption.hazards import Disruption, Effect
 from homelab.planning.options.option_rules import with_edits
-from homelab.planning.os_disks.attached_os import AttachedOs
+from homelab.planning.os_disks.attached_os import AttachedOs, GuestDisk
 
 
 @dataclass
@@ -64,10 +64,15 @@ class Inspection:
         return with_edits(self.step.vm.config, self.step.values)
 
     @cached_property
+    def guest_disks(self) -> Sequence[GuestDisk]:
+        """The disks as the VM's OS sees them, or none if it cannot be asked."""
+        return read_guest_disks(self.k3s, self.block, self.step.vm)
+
+    @cached_property
     def attached_systems(self) -> list[AttachedOs]:
         """The disks that could win the VM's next boot against its OS disk."""
         vm = self.step.vm
         # A rebuild's values remove the OS disk, and find_attached_os finds nothing in a VM that has none.
         values = {key: value for key, value in self.step.values.items() if key not in vm.config.boot_drives}
         config = self.running_config if self.step.effect is Effect.REBOOT else with_edits(vm.config, values)
-        return find_attached_os(self.context, self.k3s, self.block, vm._replace(config=config))
+        return find_attached_os(self.context, vm._replace(config=config), lambda: self.guest_disks)

@@ -11,7 +11,7 @@ from homelab.health_checker.findings.survey import Survey
 from homelab.model import Drive, NodeFacts, Severity, VmFacts
 from homelab.model.health import HealthFinding, HealthKind
 from homelab.planning.os_disks import attached_os, data_copies
-from homelab.planning.specification.data_disk import SERIAL, list_data_drives
+from homelab.planning.specification.data_disk import list_data_drives
 
 
 def find_copies_by_serial(survey: Survey) -> Iterator[HealthFinding]:
@@ -42,13 +42,11 @@ def read_mounted_slot(pve: Proxmox, vm: VmFacts) -> str:
 
 
 def _list_labelled_drives(survey: Survey, node: NodeFacts) -> list[Drive]:
-    """Return the extra drives with the data disk's label, which is the same word as its serial."""
-    extra = attached_os.list_extra_drives(node.found.config)
-    if not (extra and survey.may_ask(node)):
+    config = node.found.config
+    if not (attached_os.list_extra_drives(config) and survey.may_ask(node)):
         return []
     disks = or_none(lambda: read_disks(survey.log_in(node))) or ()
-    serials = {disk.serial for disk in disks if disk.serial and SERIAL in disk.labels}
-    return [drive for drive in extra if attached_os.get_expected_serial(drive) in serials]
+    return data_copies.list_labelled_drives(config, disks)
 
 
 def _describe(survey: Survey, node: NodeFacts, drives: Sequence[Drive]) -> HealthFinding:

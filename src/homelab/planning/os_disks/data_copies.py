@@ -6,11 +6,22 @@ A copy from a backup or a clone has the UUID by which the VM mounts its data dis
 from collections.abc import Sequence
 
 from homelab.errors import Problem, join_hints, run_hint
-from homelab.model import Drive, VmFacts
-from homelab.planning.os_disks.attached_os import list_detach_commands
-from homelab.planning.specification.data_disk import SLOTS
+from homelab.model import Drive, VmConfig, VmFacts
+from homelab.planning.os_disks.attached_os import (
+    GuestDisk,
+    get_expected_serial,
+    list_detach_commands,
+    list_extra_drives,
+)
+from homelab.planning.specification.data_disk import SERIAL, SLOTS
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
+
+
+def list_labelled_drives(config: VmConfig, disks: Sequence[GuestDisk]) -> list[Drive]:
+    """Return the extra drives in which the guest sees the data disk's label, which is the same word as its serial."""
+    serials = {disk.serial for disk in disks if disk.serial and SERIAL in disk.labels}
+    return [drive for drive in list_extra_drives(config) if get_expected_serial(drive) in serials]
 
 
 def is_on_original(vm: VmFacts, drives: Sequence[Drive], mounted_slot: str) -> bool:

@@ -46,6 +46,6 @@ def test_undo_is_refused_if_a_migration_that_cannot_be_ruled_out_may_have_swappe
 def test_attached_disk_is_reported_as_an_old_os_only_if_its_storage_agrees(volumes_gib, slots):
     found = vm({"scsi1": f"{OLD.volume},size=16G", "description": noted(replaced_systems=(OLD,))})
 
-    attached = find_attached_os(context_with(volumes_gib), Mock(), None, found)
+    attached = find_attached_os(context_with(volumes_gib), found, ask_guest=list)
 
     assert [one.drive.key for one in attached] == slots
