@@ -12,7 +12,7 @@ from homelab.planning.specification.data_disk import find_data_drive
 KEPT_BACKUPS = 3
 KEPT_WEEKS = 2
 """Weekly backups are added if they fit, because damage is often noticed late."""
-JOB_OPTIONS = f"--schedule 01:00 --mode snapshot --compress zstd --prune-backups keep-last={KEPT_BACKUPS}"
+JOB_OPTIONS = "--schedule 01:00 --mode snapshot --compress zstd"
 
 
 class UncoveredVm(NamedTuple):
@@ -102,13 +102,17 @@ def _suggest_job(storage: StorageState | None, members: Sequence[UncoveredVm]) -
 
     vmids = ",".join(str(vm.vmid) for vm in vms)
     command = f"pvesh create /cluster/backup --vmid {vmids} --storage {storage.name} {JOB_OPTIONS}"
-    if backup_bytes * _count_copies(storage, KEPT_BACKUPS + KEPT_WEEKS) <= storage.free_bytes:
-        command += f",keep-weekly={KEPT_WEEKS}"
+    if storage.kind != "pbs":  # the token that its manual recommends may not prune, which would fail the job
+        command += f" --prune-backups keep-last={KEPT_BACKUPS}"
+        if backup_bytes * _count_copies(storage, KEPT_BACKUPS + KEPT_WEEKS) <= storage.free_bytes:
+            command += f",keep-weekly={KEPT_WEEKS}"
     advice = join_hints(run_hint("To add a job, run on a Proxmox host:", command), *_list_cautions(storage, vms))
     return SuggestedJob(vms, advice, command)
 
 
 def _list_cautions(storage: StorageState, vms: Sequence[VmFacts]) -> Iterator[str]:
+    if storage.kind == "pbs":
+        yield "To delete old backups, add a prune job on the Proxmox Backup Server."
     if not storage.is_shared:
         yield (
             f"{storage.name} is on another disk of {vms[0].node}. Those backups survive a dead disk or a mistake, but "

@@ -42,6 +42,13 @@ def test_weekly_backups_are_kept_where_they_fit(gib, retention):
     assert job.command.endswith(f"--prune-backups {retention}")
 
 
+def test_backup_server_prunes_by_itself_because_the_token_of_the_hosts_may_not():
+    (job,) = suggest_jobs([UncoveredVm(vm(), [PBS], GIB)])
+
+    assert job.command.endswith("--storage pbs --schedule 01:00 --mode snapshot --compress zstd")
+    assert "add a prune job" in job.advice
+
+
 @pytest.mark.parametrize(("storages", "chosen"), [([LOCAL, HDD], ["hdd", "hdd"]), ([HDD, NAS], ["nas"])])
 def test_without_a_nas_each_host_is_offered_its_other_disk_with_a_caution(storages, chosen):
     jobs = suggest_jobs(UncoveredVm(vm(node=host), storages, GIB, {"hdd"}) for host in ("pve1", "pve2"))
