@@ -250,3 +250,12 @@ def test_longhorn_is_mentioned_as_a_possibility_only_if_a_vm_cannot_be_asked(ser
     servers.roll_back()
 
     assert ("If you use Longhorn" in capsys.readouterr().out) is bool(stopped)
+
+
+def test_only_server_is_not_waited_for_if_its_etcd_does_not_answer(servers):
+    facts = servers.observe()
+    servers.observe = lambda: facts._replace(nodes=facts.nodes[:1])
+    servers.machines[FIRST].answers[METRICS_URL] = done(exit_code=7)
+
+    assert (servers.roll_back(), servers.list_loaded()) == (ExitCode.OK, [FIRST])
+    assert sum(METRICS_URL in line for line in servers.machines[FIRST].commands) == 1
