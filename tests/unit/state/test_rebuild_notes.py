@@ -125,6 +125,14 @@ def test_only_a_disk_that_is_still_in_the_vm_can_come_back() -> None:
     assert vm_notes.read(config(text, unused3=OLD)).previous_system == PreviousOs(OLD, "32G", BEGUN.at)
 
 
+def test_empty_disk_that_held_the_place_of_the_os_cannot_come_back() -> None:
+    text = finished(config(noted("", rebuild=BEGUN._replace(disk=f"{OLD},size=1G"))))
+
+    record = vm_notes.read(config(text, unused3=OLD))
+
+    assert ([old.volume for old in record.old_systems], record.previous_system) == ([OLD], None)
+
+
 def test_each_os_of_a_vm_has_its_own_name_from_its_first_boot_on() -> None:
     before, during = config("rack 2", volume=OLD), config(noted("rack 2", rebuild=BEGUN))
     after = config(finished(during))

@@ -5,12 +5,11 @@ import shlex
 from collections.abc import Mapping, Sequence
 
 from homelab.model import DRIVE_KEY, PASSTHROUGH_KEY, VmFacts
+from homelab.model.history import PLACEHOLDER_GIB
 from homelab.model.settings import NodeConfig
 
 OMITTED = frozenset({"meta", "lock", "parent", "digest", "args", "hookscript", "cicustom"})
 """The settings that are not copied, because Proxmox sets them itself or they run code from the old host."""
-NEW_OS_DISK_GIB = 1
-"""The size of an empty disk that only holds the place of the OS until a rebuild."""
 
 
 def list_definition_commands(
@@ -44,7 +43,9 @@ def list_definition_commands(
         elif is_cloud_init_volume(drive.volume):
             values[drive.key] = f"{block.disk_storage}:cloudinit"
         elif drive == config.system_drive:
-            values[drive.key] = f"{block.disk_storage}:{NEW_OS_DISK_GIB}"
+            # The new OS disk inherits the options of this one.
+            kept = (f"{name}={value}" for name, value in drive.options.items() if name not in ("size", "format"))
+            values[drive.key] = ",".join((f"{block.disk_storage}:{PLACEHOLDER_GIB}", *kept))
     values["boot"] = f"order={';'.join(slot for slot in config.boot_drives if slot in values)}"
 
     # Proxmox writes the cloud-init drive at each start, and cannot create one while the old one exists.

@@ -78,7 +78,7 @@ CASES = {
         "may hold data too",
     ),
     "rebuilt since": ({"disks": [*DISKS, "local-zfs:vm-107-disk-2"]}, f"rebuild {FIRST}", f"--scsi0 {OS}"),
-    "old OS was pruned": ({"disks": [DATA]}, "--scsi0 local-zfs:1 ", "qm start"),
+    "old OS was pruned": ({"disks": [DATA]}, "--scsi0 local-zfs:1,discard=on,iothread=1 ", "qm start"),
     "no data disk": ({"disks": [OS]}, f"may hold data too: {OS}", "pvesh"),
     "extra disk is gone": ({"disks": DISKS, "values": {"scsi1": "hdd:vm-107-disk-0x"}}, "lacks scsi1", "--scsi1"),
     "host's code and devices": ({"disks": DISKS, "values": {"args": "secret", "usb0": "secret"}}, "pvesh", "secret"),
