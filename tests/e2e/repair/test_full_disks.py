@@ -37,8 +37,8 @@ def test_both_disks_are_reported_without_a_login(lab: Lab, homelab: Homelab, via
     assert (work_on(lab), [one for one in lab.requests if one.node == NAME]) == ([], [])
 
 
-def test_vm_with_one_disk_is_reported_once(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("healthy", disks=1)
+def test_only_disk_of_a_vm_from_an_earlier_script_is_reported_once(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("earlier-script")
     lab.fault("guest-disk-full", machine=NAME)
 
     run = homelab(**ONLY_PVE3)

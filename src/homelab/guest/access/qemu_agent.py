@@ -59,17 +59,19 @@ class AgentStatus(NamedTuple):
 
 
 def query_agent(pve: Proxmox, vm: VmFacts) -> AgentStatus:
-    """Query the guest agent once, provided that homelab manages the VM and the agent is enabled.
+    """Query the guest agent once, provided that it is enabled and the VM is not left alone.
 
     If the token may not query the agent, it counts as missing only in a new VM. If Proxmox gives no answer, the agent
     counts as present.
     """
     tags = vm.config.tags
-    if not vm.is_ours or TAG_KEEP in tags or not has_agent_enabled(vm):
+    if TAG_KEEP in tags or not has_agent_enabled(vm):
         return AgentStatus()
     try:
         return AgentStatus(file_systems=pve.agent_file_systems(vm.node, vm.vmid))
     except Refused as error:
+        if not vm.is_ours:  # a missing agent would be installed, but this OS is not homelab's
+            return AgentStatus()
         return AgentStatus(is_missing=error.status != FORBIDDEN or TAG_UNFINISHED in tags)
     except Failed as error:
         return AgentStatus(has_refused=isinstance(error, AgentRefusal))
