@@ -340,33 +340,32 @@ def test_running_member_is_kept_and_reported_as_running_when_it_could_not_rejoin
 # --- the server that the token comes from ------------------------------------------------------------------------
 
 
-def test_vm_that_holds_k3s_existing_node_ip_is_not_deleted(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_listed_server_is_deleted_through_another_one_by_the_very_first_command(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     vmid, _ = vm_on(lab, "pve1")
     trusting(homelab.home)
-    address = address_of(lab, "pve1")
+    settings = {"K3S_EXISTING_NODE_IP": address_of(lab, "pve1"), "SSH_KNOWN_HOSTS": None}
 
-    run = homelab.delete("pve1", str(vmid), "--yes", "--via", via, K3S_EXISTING_NODE_IP=address, SSH_KNOWN_HOSTS=None)
+    run = homelab.delete("pve1", str(vmid), "--yes", **settings)
 
-    assert run.exit_code == 1, run.text
-    assert f"it is the server at K3S_EXISTING_NODE_IP ({address}), and no other Ready server is listed" in run.err
-    assert "Set K3S_EXISTING_NODE_IP to another Ready server" in run.err
-    assert vmid in lab.snapshot()["vms"]
+    assert run.exit_code == 0, run.text
+    assert address_of(lab, "pve2") in run.out.partition("K3S_EXISTING_NODE_IP=")[2]
+    assert ready_members(lab) == ALL_MEMBERS - {"k3s-vm-pve1"}
+    assert homelab("status", NODE_ENABLED_1="0", **settings).exit_code == 0
 
 
-def test_vm_that_answers_under_the_name_in_k3s_existing_node_ip_is_not_deleted(
-    lab: Lab, homelab: Homelab, via: str
-) -> None:
+def test_listed_server_is_kept_if_no_other_one_accepts_a_login(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     vmid, _ = vm_on(lab, "pve1")
-    address = address_of(lab, "pve1")
-    trusting(homelab.home, "Host master", f"  HostName {address}")
+    trusting(homelab.home, "Host master", f"  HostName {address_of(lab, 'pve1')}")
+    for machine in ("k3s-server", "k3s-vm-pve2", "k3s-vm-pve3"):
+        lab.shell(machine, "rm /home/ubuntu/.ssh/authorized_keys; systemctl stop qemu-guest-agent || true")
 
-    run = homelab.delete("pve1", str(vmid), "--yes", "--via", via, K3S_EXISTING_NODE_IP="master", SSH_KNOWN_HOSTS=None)
+    run = homelab.delete("pve1", str(vmid), "--yes", K3S_EXISTING_NODE_IP="master", SSH_KNOWN_HOSTS=None)
 
     assert run.exit_code == 1, run.text
-    assert "it is the server at K3S_EXISTING_NODE_IP (master), and no other Ready server is listed" in run.err
-    assert vmid in lab.snapshot()["vms"]
+    assert "cannot query any k3s server" in run.err
+    assert (vmid in lab.snapshot()["vms"], ready_members(lab)) == (True, ALL_MEMBERS)
 
 
 def test_vm_is_not_rebuilt_with_a_k3s_that_is_too_old_for_the_cluster(lab: Lab, homelab: Homelab) -> None:

@@ -25,6 +25,8 @@ class DeletionFacts(NamedTuple):
     """The VM was abandoned with its dead host, and has not joined again."""
     may_have_lost_volumes: bool
     """Its disks may hold volumes that the cluster lost when it was abandoned."""
+    is_managed_node: bool = False
+    """It is a node of this cluster, and has a block in `.env` that does not mark it as adopted."""
 
 
 def find_blockers(facts: DeletionFacts, *, is_forced: bool, accepts_data_loss: bool) -> tuple[Guard, ...]:
@@ -56,7 +58,7 @@ def _list_guards(facts: DeletionFacts) -> Iterator[Guard]:
         yield from facts.guards
         if has_joined_k3s(vm) and not facts.is_cluster_known:
             yield _unknown_volumes_guard(vm)
-    if not vm.is_ours:
+    if not (vm.is_ours or facts.is_managed_node):
         why = "it lacks the tag homelab, so someone else may have created it"
         yield Guard(why, f"Check that {vm.vmid} is the right VM.")
 

@@ -1,5 +1,6 @@
 """What `delete-vm` refuses, and what it says before and after a deletion."""
 
+from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
@@ -7,7 +8,7 @@ import pytest
 from homelab.errors import ExitCode, NodeFailed, Problem, Unreachable
 from homelab.operations.delete import vm as delete_vm
 from homelab.operations.delete.vm import DeletionRequest
-from unit.builders import STOPPED, config, node_config
+from unit.builders import STOPPED, config, k3s_cluster, node_config
 from unit.operations.worlds import NO_ANSWER, World, k3s_with_servers, numbered_vm
 
 VM = numbered_vm(1, **STOPPED)
@@ -48,6 +49,28 @@ def test_vm_that_cannot_be_read_is_not_reported_as_missing(world):
         delete_vm.delete(world.context(), REQUEST, is_confirmed=True)
 
     assert world.pve.vms == [VM]
+
+
+@pytest.mark.parametrize(
+    ("block", "is_member", "is_deleted"),
+    [
+        pytest.param(node_config(), True, True, id="node in .env"),
+        pytest.param(node_config(), False, False, id="no node of this cluster"),
+        pytest.param(node_config(is_adopted=True), True, False, id="adopted"),
+        pytest.param(node_config(2), True, False, id="not in .env"),
+    ],
+)
+def test_vm_without_the_tag_needs_force_unless_runs_look_after_it(world, block, is_member, is_deleted):
+    untagged = numbered_vm(1, {"tags": ""}, **STOPPED)
+    world.pve.vms = [untagged]
+    own, *others = k3s_with_servers(untagged, *OTHERS).nodes
+    world.set_cluster(k3s_cluster(own._replace(is_ready=False), *others) if is_member else k3s_cluster(*others))
+    context = world.context(config(block))
+
+    with nullcontext() if is_deleted else pytest.raises(NodeFailed, match="lacks the tag homelab"):
+        delete_vm.delete(context, REQUEST._replace(is_forced=False), is_confirmed=True)
+
+    assert world.pve.vms == ([] if is_deleted else [untagged])
 
 
 @pytest.mark.usefixtures("server")

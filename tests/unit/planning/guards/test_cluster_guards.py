@@ -98,39 +98,20 @@ def test_stale_node_does_not_block_deletion() -> None:
     assert k3s_guards(vm(**STOPPED), cluster) == ()
 
 
-def test_server_used_to_reach_the_cluster_is_kept() -> None:
-    cluster = k3s_cluster(agent_node(NAME, addresses=("192.0.2.10",)))
+@pytest.mark.parametrize(
+    "answer",
+    [
+        pytest.param({"server_address": "192.0.2.1", "listed": ("192.0.2.1",)}, id="only-it-is-listed"),
+        pytest.param({"server_address": "192.0.2.1", "listed": ("192.0.2.1", "other-0")}, id="another-is-listed"),
+        pytest.param({"server_address": "k3s.lan", "answered_by": NAME}, id="it-answers-under-a-name"),
+        pytest.param({"server_address": "k3s.lan", "answered_by": "other-0"}, id="another-answers"),
+        pytest.param({"server_address": "k3s.lan", "answered_by": ""}, id="unknown-who-answers"),
+    ],
+)
+def test_server_in_k3s_existing_node_ip_is_not_special_while_the_others_are_ready(answer: dict[str, Any]) -> None:
+    cluster = replace(k3s_cluster(k3s_node(NAME, addresses=("192.0.2.1",)), *servers(3)), **answer)
 
-    (guard,) = k3s_guards(vm(), cluster)
-
-    assert "K3S_EXISTING_NODE_IP (192.0.2.10)" in guard.sentence
-    assert "another Ready server" in guard.cure
-
-
-def behind_a_name(answered_by: str) -> K3sFacts:
-    """A cluster with enough voters, whose K3S_EXISTING_NODE_IP is a host name or a shared address."""
-    return replace(k3s_cluster(k3s_node(NAME), *servers(3)), server_address="k3s.lan", answered_by=answered_by)
-
-
-@pytest.mark.parametrize(("answered_by", "is_kept"), [(NAME, True), ("other-0", False)])
-def test_server_that_responds_at_the_configured_hostname_is_kept(answered_by: str, is_kept: bool) -> None:
-    sentences = [guard.sentence for guard in k3s_guards(vm(), behind_a_name(answered_by))]
-
-    assert (
-        sentences
-        == ["it is the server at K3S_EXISTING_NODE_IP (k3s.lan), and no other Ready server is listed"] * is_kept
-    )
-
-
-@pytest.mark.parametrize("answered_by", ["", "unheard-of"])
-def test_every_server_is_kept_when_the_responding_machine_is_unknown(answered_by: str) -> None:
-    cluster = behind_a_name(answered_by)
-    (guard,) = k3s_guards(vm(), cluster)
-
-    assert "it may be the server at K3S_EXISTING_NODE_IP (k3s.lan)" in guard.sentence
-    assert "kubectl get nodes -o wide" in guard.cure
-    agent = replace(cluster, nodes=(agent_node(NAME), *cluster.nodes[1:]))
-    assert k3s_guards(vm(), agent) == ()
+    assert k3s_guards(vm(), cluster) == ()
 
 
 @pytest.mark.parametrize("is_ready", [True, False], ids=["still-looks-ready", "not-ready"])
@@ -274,17 +255,8 @@ def test_a_server_under_another_name_is_known_by_its_uuid() -> None:
     assert "etcd has only 2 of" in guard.sentence
 
 
-def test_listed_server_may_be_deleted_if_another_ready_one_is_listed() -> None:
-    holder, *others = k3s_node(NAME, addresses=("192.0.2.1",)), *servers(3)
-    cluster = replace(k3s_cluster(holder, *others), server_address="192.0.2.1")
-    named = others[0].name
-
-    assert len(k3s_guards(vm(), replace(cluster, listed=("192.0.2.1",)))) == 1
-    assert k3s_guards(vm(), replace(cluster, listed=("192.0.2.1", named))) == ()
-
-
 @pytest.mark.parametrize("other", [{"is_ready": False}, {"is_server": False}, {"system_uuid": UUID}])
-def test_unusable_alternative_does_not_allow_deleting_the_listed_server(other: dict[str, Any]) -> None:
+def test_listed_machine_that_is_no_other_ready_server_cannot_replace_the_first(other: dict[str, Any]) -> None:
     beside = k3s_node("beside", **{"system_uuid": OTHER_UUID, **other})
     cluster = K3sFacts(is_wanted=True, nodes=(beside,), server_address="192.0.2.1", listed=("192.0.2.1", "beside"))
 

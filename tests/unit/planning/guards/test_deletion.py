@@ -31,6 +31,12 @@ def decide(changes, options=()):
     [
         pytest.param({}, set(), id="plain"),
         pytest.param({"vm": vm({"tags": ""})}, {FORCE}, id="foreign"),
+        pytest.param({"vm": vm({"tags": ""}), "is_managed_node": True}, set(), id="older-than-homelab"),
+        pytest.param(
+            {"vm": vm({"tags": ""}), "is_managed_node": True, "guards": (VOLUMES,)},
+            {DATA_LOSS},
+            id="older-volumes",
+        ),
         pytest.param({"guards": (SNAPSHOTS,)}, {FORCE}, id="snapshots"),
         pytest.param({"guards": (VOTER,)}, {FORCE}, id="voter"),
         pytest.param({"guards": (VOLUMES,)}, {DATA_LOSS}, id="volumes"),

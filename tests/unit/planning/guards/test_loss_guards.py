@@ -68,11 +68,8 @@ def test_the_last_ready_server_is_kept() -> None:
     assert guard.sentence == "it is the last Ready server of the k3s cluster"
 
 
-def test_server_that_would_perform_its_own_removal_is_kept() -> None:
-    (guard,) = loss_guards(vm(), k3s_cluster(k3s_node(NAME, addresses=("192.0.2.10",)), *servers(3)))
-
-    assert "which is this VM" in guard.sentence
-    assert "another Ready server" in guard.cure
+def test_server_that_has_answered_may_go_because_another_one_can_remove_it() -> None:
+    assert loss_guards(vm(), k3s_cluster(k3s_node(NAME, addresses=("192.0.2.10",)), *servers(3))) == ()
 
 
 @pytest.mark.parametrize(("tags", "is_kept"), [("homelab", True), ("homelab;homelab-agent", False)])

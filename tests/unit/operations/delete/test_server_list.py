@@ -1,0 +1,39 @@
+"""What becomes of K3S_EXISTING_NODE_IP when `delete-vm` has deleted a server."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from homelab.operations.delete.server_list import offer_edit
+from support.changes import replace
+from support.terminal import terminal
+from unit.builders import CONFIG
+from unit.contexts import context
+from unit.operations.worlds import k3s_with_servers, numbered_vm
+
+VMS = [numbered_vm(number) for number in (1, 2, 3)]
+DELETED, SECOND, THIRD = "192.0.2.107", "192.0.2.108", "192.0.2.109"
+EDIT = f"K3S_EXISTING_NODE_IP={SECOND},{THIRD}"
+
+
+@pytest.mark.parametrize(
+    ("listed", "is_confirmed", "answer", "is_written", "is_printed"),
+    [
+        pytest.param((DELETED,), False, "y", True, False, id="agreed"),
+        pytest.param((DELETED,), False, "n", False, True, id="declined"),
+        pytest.param((DELETED,), True, "y", False, True, id="--yes asks nothing"),
+        pytest.param((DELETED, SECOND), False, "y", False, True, id="earlier versions asked nothing here"),
+        pytest.param((SECOND, DELETED), False, "y", False, False, id="it is not tried first"),
+    ],
+)
+def test_other_servers_are_listed_on_request(tmp_path, capsys, listed, is_confirmed, answer, is_written, is_printed):
+    file = tmp_path / ".env"
+    file.write_text(f"K3S_EXISTING_NODE_IP={','.join(listed)}\n")
+    cluster = k3s_with_servers(*VMS)._replace(listed=listed)
+
+    with pytest.MonkeyPatch.context() as patch, terminal(f"{answer}\n", patch):
+        run = context(Mock(), config=replace(CONFIG, file=file))
+        offer_edit(run, VMS[0], cluster, is_confirmed=is_confirmed)
+
+    assert (EDIT in file.read_text()) is is_written
+    assert (f"set this in .env:\n  {EDIT}" in capsys.readouterr().out) is is_printed
