@@ -1,24 +1,20 @@
-"""Records whether a VM's OS has responded in this run, from which scheduled runs tell how long it has hung."""
+"""Records whether a VM's OS has responded in this run, from which later runs tell how long it has hung."""
 
 from contextlib import suppress
 
 from homelab.context import Context
 from homelab.errors import Failed
-from homelab.guest.access.qemu_agent import AgentStatus, has_agent_enabled, is_agent_responding
+from homelab.guest.access.qemu_agent import AgentStatus
 from homelab.model import NodeFacts, VmFacts
 from homelab.state.records import hangs, silent_boots
 
 
 def record_alive(context: Context, vm: VmFacts, agent: AgentStatus) -> None:
     """Record that the VM does not hang, and whether it has a guest agent whose silence would mean something."""
-    # `query_agent` skips the VMs that homelab does not manage, so a scheduled run has to ask their agents here.
-    is_unasked = context.config.request.is_unattended and not vm.is_ours and has_agent_enabled(vm)
-    must_ask = is_unasked and hangs.is_agent_record_due(context.journal, vm)
-
     with suppress(Failed):  # a healthy run does not depend on a writable journal
         hangs.record_state(context.journal, vm, is_hung=False)
         silent_boots.record_answer(context.journal, vm)
-        if agent.file_systems or (must_ask and is_agent_responding(context.pve, vm)):
+        if agent.file_systems:
             hangs.record_agent(context.journal, vm)
 
 

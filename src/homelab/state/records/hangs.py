@@ -50,14 +50,14 @@ def _has_agent(journal: Journal, vm: VmFacts) -> bool:
     return is_set_up and not missing_packages.find(journal, vm).reasons
 
 
-def is_agent_record_due(journal: Journal, vm: VmFacts) -> bool:
+def _is_agent_record_due(journal: Journal, vm: VmFacts) -> bool:
     age_s = _find_agent_age_s(journal, vm)
     return age_s is None or age_s > AGENT_REFRESH_S
 
 
 def record_agent(journal: Journal, vm: VmFacts) -> None:
     """Record that the VM's present OS has a guest agent."""
-    if is_agent_record_due(journal, vm):
+    if _is_agent_record_due(journal, vm):
         journal.note(AGENT_SEEN, system=vm_notes.read(vm.config).system_id)
 
 

@@ -41,6 +41,7 @@ DUE = Hang(NODE, k3s_cluster(LOST), HISTORY, (), has_quorum=True, left_alone=Non
         {"full_storages": ["tank"]},
         {"node": BLOCKED, "history": HISTORY._replace(has_agent=False)},
         {"k3s": DOWN._replace(known_servers=(UUID,))},
+        {"k3s": DOWN._replace(known_servers=(UUID, OTHER_UUID))},
         {"history": HISTORY._replace(since_restart_s=DAY_S)},
     ],
 )
@@ -61,7 +62,7 @@ def test_vm_that_meets_every_condition_is_restarted(changes):
         ({"k3s": k3s_cluster()}, "does not confirm"),
         ({"k3s": DOWN}, "does not confirm"),
         ({"k3s": DOWN._replace(known_servers=(OTHER_UUID,))}, "does not confirm"),
-        ({"k3s": DOWN._replace(known_servers=(UUID, OTHER_UUID))}, "does not confirm"),
+        ({"k3s": DOWN._replace(known_servers=(UUID, OTHER_UUID, "third"))}, "does not confirm"),
         ({"node": NODE._replace(is_silent=False)}, "unreachable from this machine"),
         ({"node": NODE._replace(has_stale_etcd_data=True)}, "stale"),
         ({"node": NODE._replace(downtime=Downtime(0))}, "not finished"),
