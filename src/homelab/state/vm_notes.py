@@ -25,9 +25,11 @@ from homelab.model import (
     VmRecord,
 )
 from homelab.model.downtime import Downtime, SpareDisk
+from homelab.model.history import SnippetChange
 from homelab.model.settings import IMAGE_NAME_PATTERN
 from homelab.model.sizes import format_disk_size
 from homelab.model.vm_record import HourlyJob, RedundantDisk, VirtualIp
+from homelab.model.vm_schema import STORAGE
 from homelab.runtime import safe_json
 from homelab.state.legacy.vm_notes import complete_record
 
@@ -140,6 +142,9 @@ IMAGE_NAME = _line_pattern(rf"image (?P<sum>[0-9a-f]{{8,64}}) is named (?P<name>
 """A line of its own, because earlier versions would not recognize the other lines with a name in them."""
 SETUP_SCRIPT = _line_pattern(r"setup script (?P<digest>[0-9a-f+]+)")
 SETUP_SCRIPT_ON = _line_pattern(r"setup script (?P<digest>[0-9a-f+]+) ran on (?P<volume>\S+)")
+SNIPPET_PATTERN = rf"{STORAGE}:snippets/[^/,;=\n]+"
+"""Others may edit the notes, so nothing but a single snippet is accepted from them."""
+SNIPPET_ON = _line_pattern(rf"user snippet (?:none|(?P<snippet>{SNIPPET_PATTERN})) ran on (?P<volume>\S+)")
 UPDATED = _line_pattern(r"packages updated (?P<when>\S+)")
 DATA_DISK = _line_pattern(
     r"data disk (?:(?P<new>not used yet)|(?P<volume>\S+), in use since (?P<when>\S+), generation (?P<generation>\S+))"
@@ -225,6 +230,8 @@ def _old_disk_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
             yield IMAGE_ON, f"{_format_image(old.image)} is on {old.volume}"
         if old.setup_script:
             yield SETUP_SCRIPT_ON, f"setup script {old.setup_script} ran on {old.volume}"
+        if old.user_snippet is not None:
+            yield SNIPPET_ON, f"user snippet {old.user_snippet or 'none'} ran on {old.volume}"
     for old in record.old_systems:
         if migrated_at := record.migrated_at(old):
             yield MIGRATED_DISK, f"disk replaced {format_time(old.replaced_at)} was migrated {format_time(migrated_at)}"
@@ -321,6 +328,7 @@ def _parse_notes(text: str) -> VmRecord:
     due_since = parse_time(due["when"])
     images_by_volume = {line["volume"]: named(_read_image(line.groupdict(""))) for line in IMAGE_ON.finditer(text)}
     scripts_by_volume = {line["volume"]: line["digest"] for line in SETUP_SCRIPT_ON.finditer(text)}
+    snippets_by_volume = {line["volume"]: line["snippet"] or "" for line in SNIPPET_ON.finditer(text)}
     job = first(HOURLY_JOB)
 
     record = VmRecord(
@@ -350,6 +358,7 @@ def _parse_notes(text: str) -> VmRecord:
                 at,
                 images_by_volume.get(line["volume"]),
                 scripts_by_volume.get(line["volume"], ""),
+                snippets_by_volume.get(line["volume"]),
             )
             for line, at in dated(OLD_SYSTEM)
         ),
@@ -461,6 +470,7 @@ def _rebuild_to_json(rebuild: Rebuild) -> dict[str, object]:
         "setup_script": rebuild.setup_script,
         **({"image_name": rebuild.image.name} if rebuild.image and rebuild.image.name else {}),
         **({"keeps_values": True} if rebuild.keeps_values else {}),
+        **({"user_snippets": [change.old, change.new]} if (change := rebuild.snippet_change) else {}),
     }
 
 
@@ -488,4 +498,12 @@ def _rebuild_from_json(fields: Mapping[str, Any]) -> Rebuild:
         copies_host_paths=bool(fields.get("copies_folders")),
         setup_script=str(fields.get("setup_script", "")),
         keeps_values=bool(fields.get("keeps_values")),
+        snippet_change=_snippet_change_or_none(fields.get("user_snippets")),
     )
+
+
+def _snippet_change_or_none(pair: object) -> SnippetChange | None:
+    match pair:
+        case [str(old), str(new)] if all(re.fullmatch(SNIPPET_PATTERN, volume) for volume in (old, new) if volume):
+            return SnippetChange(old, new)
+    return None

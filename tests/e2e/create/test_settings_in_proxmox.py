@@ -54,7 +54,7 @@ def healthy(lab: Lab) -> None:
     lab.reset("healthy")
 
 
-def test_balloon_vcpus_and_own_user_data_each_block_a_rebuild_until_they_are_fixed(lab: Lab, homelab: Homelab) -> None:
+def test_balloon_and_vcpus_block_a_rebuild_and_user_data_without_the_login_is_left_out(lab, homelab) -> None:
     change(lab, 102, balloon="3072")
     assert_refused_and_apply_cure(lab, homelab, "its minimum memory is higher (balloon: 3072)", VM_MEMORY_3="2048")
 
@@ -64,10 +64,11 @@ def test_balloon_vcpus_and_own_user_data_each_block_a_rebuild_until_they_are_fix
     )
 
     own_file(lab, "user", "#cloud-config\nusers:\n- name: admin")
-    said = f"(cicustom): {FILE} lacks the user ubuntu and the SSH key of this machine"
-    assert_refused_and_apply_cure(lab, homelab, said)
+    said = f"{FILE} is left out, because it lacks the user ubuntu and the SSH key of this machine"
+    assert said in homelab("plan", *NEW_SYSTEM, VM_MEMORY_3="2048").text
 
     assert_rebuilt(lab, homelab, VM_MEMORY_3="2048")
+    assert "cicustom" not in vm_on(lab, "pve3")[1]["config"]
 
 
 def test_sockets_and_missing_vendor_data_each_block_a_rebuild_until_they_are_fixed(lab: Lab, homelab: Homelab) -> None:
@@ -114,13 +115,14 @@ def test_compatible_settings_survive_a_rebuild(lab: Lab, homelab: Homelab) -> No
     assert uuids(lab)[102] != old[102]
 
 
-def test_file_that_cannot_be_read_is_named_and_prevents_nothing(lab: Lab, homelab: Homelab) -> None:
+def test_user_snippet_that_cannot_be_read_is_left_out_and_prevents_nothing(lab: Lab, homelab: Homelab) -> None:
     own_file(lab, "user", "#cloud-config")
     lab.fault("on", do="error", command="pvesm path")
 
     plan = homelab("plan", *NEW_SYSTEM)
 
     assert "Plan: 1 to rebuild, 2 unchanged. " in plan.out
+    assert f"{FILE} is left out, because it cannot be read, and may install k3s" in plan.out
     assert f"cannot read the VM's custom cloud-init file (cicustom: user={FILE})" in plan.err
 
 

@@ -1,4 +1,4 @@
-"""Whether the custom cloud-init file of a VM would let homelab log in to a new OS."""
+"""Whether the custom cloud-init files of a VM would spoil a new OS."""
 
 from contextlib import nullcontext
 from unittest.mock import Mock
@@ -6,24 +6,78 @@ from unittest.mock import Mock
 import pytest
 
 from homelab.errors import NodeFailed
-from homelab.vm_manager.preflight.vm_config import check_custom_cloud_init_file
+from homelab.planning.specification.snippets import build_setting, installs_k3s
+from homelab.vm_manager.preflight.vm_config import check_custom_cloud_init_file, judge_user_snippet
 from support.fake_shell import done
 from support.fake_transport import FakeTransport
 from unit.builders import node_config, vm
 
+USER = "user=local:snippets/user.yaml"
+VENDOR = "vendor=local:snippets/vendor.yaml"
+INSTALL = "runcmd: ['curl -sfL https://get.k3s.io | sh -']"
+
 
 @pytest.mark.parametrize(
-    ("settings", "is_refused"),
+    ("settings", "cicustom", "joins_k3s", "objection"),
     [
-        pytest.param("users: [admin]", True, id="another user"),
-        pytest.param("users: [admin", False, id="invalid YAML"),
-        pytest.param("users: [{name: admin, expiredate: 2032-02-30}]", False, id="impossible date"),
+        pytest.param("ssh_authorized_keys: [KEY]", USER, True, "", id="harmless"),
+        pytest.param("packages: [git]", USER, True, "it lacks the SSH key of this machine", id="another key"),
+        pytest.param("users: [admin, KEY]", USER, True, "it lacks the user ubuntu", id="another user"),
+        pytest.param("users: [admin]", f"{USER},{VENDOR}", True, "", id="vendor data may add the login"),
+        pytest.param("users: [admin", USER, True, "", id="invalid YAML"),
+        pytest.param("users: [{name: admin, expiredate: 2032-02-30}]", USER, True, "", id="impossible date"),
+        pytest.param(INSTALL, f"{USER},{VENDOR}", True, "it installs k3s", id="installs k3s"),
+        pytest.param(f"{INSTALL}\nssh_authorized_keys: [KEY]", USER, False, "", id="homelab installs no k3s"),
     ],
 )
-def test_file_blocks_a_rebuild_only_if_it_is_known_to_lack_the_login(settings, is_refused):
+def test_user_snippet_is_left_out_only_if_it_is_known_to_do_harm(settings, cicustom, joins_k3s, objection):
+    text, found = f"#cloud-config\n{settings}\n", vm({"cicustom": cicustom})
+
+    assert judge_user_snippet(text, found, "ubuntu", ["KEY"], joins_k3s=joins_k3s) == objection
+
+
+@pytest.mark.parametrize(
+    ("line", "is_installer"),
+    [
+        ("- curl -sfL https://get.k3s.io | sh -s - server --cluster-init  # the first server", True),
+        ("- INSTALL_K3S_SKIP_DOWNLOAD=true /opt/setup.sh", True),
+        ("- [sh, /opt/install-k3s.sh]", True),
+        ("- curl -sfL https://rancher-mirror.rancher.cn/k3s/k3s-install.sh | sh -", True),
+        ("- k3sup join --local", True),
+        ("- wget https://github.com/k3s-io/k3s/releases/latest/download/k3s", True),
+        ("    ExecStart=/usr/local/bin/k3s agent", True),
+        ("# - curl -sfL https://get.k3s.io | sh -", False),
+        ("- apt-get install -y nfs-common  # before get.k3s.io", False),
+        ("hostname: k3s-vm-pve1", False),
+        ("- path: /etc/rancher/k3s/registries.yaml", False),
+        ("final_message: the k3s server has booted", False),
+    ],
+)
+def test_installer_of_k3s_is_told_from_other_mentions_of_k3s(line, is_installer):
+    assert installs_k3s(f"#cloud-config\nruncmd:\n{line}\n") is is_installer
+
+
+@pytest.mark.parametrize(
+    ("settings", "joins_k3s", "is_refused"), [(INSTALL, True, True), (INSTALL, False, False), ("a: b", True, False)]
+)
+def test_vendor_snippet_that_would_start_a_second_cluster_blocks_a_rebuild(settings, joins_k3s, is_refused):
     root = FakeTransport({})
     root.respond = lambda _: done(f"#cloud-config\n{settings}\n")
-    found = vm({"cicustom": "user=local:snippets/user.yaml"})
+    pve, found = Mock(root=lambda _: root), vm({"cicustom": VENDOR})
 
-    with pytest.raises(NodeFailed, match="lacks the user ubuntu") if is_refused else nullcontext():
-        check_custom_cloud_init_file(Mock(root=lambda _: root), node_config(), found, "user", "ubuntu", ())
+    with pytest.raises(NodeFailed, match="installs k3s") if is_refused else nullcontext():
+        check_custom_cloud_init_file(pve, node_config(), found, "vendor", joins_k3s=joins_k3s)
+
+
+@pytest.mark.parametrize(
+    ("cicustom", "snippet", "setting"),
+    [
+        (USER, "", {"cicustom": ""}),
+        (f"{USER},{VENDOR}", "", {"cicustom": VENDOR}),
+        (VENDOR, "local:snippets/user.yaml", {"cicustom": f"{VENDOR},{USER}"}),
+        (USER, "local:snippets/user.yaml", {}),
+        (VENDOR, "", {}),
+    ],
+)
+def test_only_the_user_snippet_is_changed_and_only_if_it_differs(cicustom, snippet, setting):
+    assert build_setting(vm({"cicustom": cicustom}).config, snippet) == setting
