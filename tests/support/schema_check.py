@@ -20,6 +20,7 @@ BEYOND_EXTRACT: Mapping[tuple[str, str], frozenset[str]] = {
     ("GET", "/cluster/replication"): frozenset(),
     ("GET", "/cluster/jobs/schedule-analyze"): frozenset({"schedule", "starttime", "iterations"}),
     ("GET", "/nodes/{node}/replication"): frozenset({"guest"}),
+    ("GET", "/nodes/{node}/vzdump/extractconfig"): frozenset({"volume"}),
     ("GET", "/access/acl"): frozenset(),
     ("GET", "/access/roles"): frozenset(),
     ("GET", "/cluster/options"): frozenset(),

@@ -32,6 +32,10 @@ def test_status_has_the_age_of_each_backup_and_the_command_for_a_job(lab: Lab, h
     lab.reset("healthy")
     save(lab, "pve1", 100, hours_ago=2)
     save(lab, "pve1", 100, hours_ago=3)
+    # Another host's VM 100 has the newest archive.
+    lab.shell("pve1", "qm create 300 --name home-assistant; vzdump 300 --storage local; qm destroy 300")
+    (foreign,) = re.findall(r"vzdump-qemu-300-\S+", lab.shell("pve1", "pvesm list local"))
+    lab.shell("pve1", f"cd /var/lib/vz/dump && mv {foreign} {foreign.replace('-300-', '-100-')}")
     lab.shell("pve1", "pvesh create /cluster/backup --id nightly --vmid 100 --storage local --schedule daily")
     lab.shell("pve1", "pvesm add dir nas --path /mnt/nas --content backup --shared 1")
 
@@ -146,7 +150,7 @@ def test_plain_run_asks_for_no_backups(lab: Lab, homelab: Homelab) -> None:
 
     assert homelab().exit_code == 0
 
-    assert [one.what for one in lab.requests if "backup" in one.what or "/content" in one.what] == []
+    assert [one.what for one in lab.requests if re.search("backup|/content|vzdump", one.what)] == []
 
 
 def test_job_that_stops_saving_is_notified_once_and_changes_no_exit_code(lab: Lab, homelab: Homelab) -> None:

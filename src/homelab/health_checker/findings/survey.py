@@ -18,6 +18,7 @@ from homelab.k3s_manager.workloads.pod_health import is_in_service
 from homelab.model import TAG_UNFINISHED, NodeFacts, Plan, VmFacts
 from homelab.runtime.shared_reads import SharedReads
 from homelab.runtime.thread_pool import ThreadPool
+from homelab.state import vm_notes
 
 Fault = TypeVar("Fault")
 
@@ -100,7 +101,8 @@ class Survey:
         return self.reads.get(path, lambda: self.k3s.list_objects(path))
 
     def read_last_backup(self, vm: VmFacts) -> LastBackup:
-        return self.reads.get(f"last backup of {vm.vmid}", lambda: find_last_backup(self.context.pve, vm))
+        data_disk = vm_notes.read(vm.config).data_disk
+        return self.reads.get(f"last backup of {vm.vmid}", lambda: find_last_backup(self.context.pve, vm, data_disk))
 
     def read_backup_jobs(self) -> dict[int, tuple[BackupJob, ...]] | None:
         """Return the jobs that back up each VM, by VMID, or None if they cannot be read."""

@@ -19,6 +19,7 @@ from homelab.planning.specification.values import get_size_bytes
 from homelab.report.wrapping import format_topic
 from homelab.runtime.durations import format_rough_duration
 from homelab.runtime.thread_pool import ThreadPool
+from homelab.state import vm_notes
 from homelab.state.vm_notes import format_time
 
 
@@ -37,8 +38,12 @@ class VmBackupStatus(NamedTuple):
 
 def read_statuses(context: Context, vms: Sequence[VmFacts]) -> list[VmBackupStatus]:
     """Return the last backup of each VM. The VMs are queried in parallel."""
+
+    def read(vm: VmFacts) -> VmBackupStatus:
+        return VmBackupStatus(vm, find_last_backup(context.pve, vm, vm_notes.read(vm.config).data_disk))
+
     with context.report.at_work(text="looking for backups"), ThreadPool() as pool:
-        return list(pool.map(lambda vm: VmBackupStatus(vm, find_last_backup(context.pve, vm)), vms))
+        return list(pool.map(read, vms))
 
 
 def read_statuses_with_jobs(survey: Survey, vms: Sequence[VmFacts]) -> list[VmBackupStatus]:

@@ -11,6 +11,7 @@ from homelab.context import Context
 from homelab.errors import Failed, HomelabError, NodeFailed, Problem, run_hint
 from homelab.model import StorageState, VmFacts
 from homelab.operations.destroy import plan
+from homelab.state import vm_notes
 from homelab.state.legacy.snippets import SNIPPET
 
 IMAGE = re.compile(r"[^:]+:(?:import|iso)/(?P<name>.+)-(?P<sum>[0-9a-f]{12})\.(?:qcow2|raw|img)")
@@ -86,7 +87,7 @@ def find_newest_backup(context: Context, vm: VmFacts) -> str | None:
 
     Return "" if it has none, and None if one may exist but is not visible.
     """
-    last = find_last_backup(context.pve, vm)
+    last = find_last_backup(context.pve, vm, vm_notes.read(vm.config).data_disk)
     return plan.describe_newest_backup([last.volume]) or last.volume or (None if last.uncertainty else "")
 
 

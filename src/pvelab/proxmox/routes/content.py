@@ -1,4 +1,4 @@
-"""/nodes/{node}/storage/{storage}/content."""
+"""/nodes/{node}/storage/{storage}/content, and the configuration in a backup."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 from pvelab.proxmox import workers
 from pvelab.proxmox.responses import Answer, ApiError, bad_parameter, refused
 from pvelab.proxmox.routes.call import Call, route
-from pvelab.proxmox.rules import access, images, permissions, storages, volume_names, volumes
+from pvelab.proxmox.rules import access, backups, images, permissions, storages, volume_names, volumes
 from pvelab.proxmox.rules.volumes import Listed, Log, Place
 from pvelab.proxmox.state import Storage, Task
 
@@ -81,6 +81,15 @@ def update(call: Call) -> None:
         volumes.protect(place, name, is_protected=call.flag("protected"))
 
 
+@route("GET", "/nodes/{node}/vzdump/extractconfig")
+def extract_config(call: Call) -> str:
+    """Source: PVE/API2/VZDump.pm. Datastore.Allocate is enough to list a backup, but not to read it."""
+    volid = call.params["volume"]
+    access.check_volume(call.world, call.caller, volid)
+    permissions.require(call.world, call.caller, f"/vms/{volumes.owner(call.world, volid)}", "VM.Backup")
+    return backups.extract_config(call.world, call.node, volid)
+
+
 @route("DELETE", VOLUME)
 async def delete(call: Call) -> str:
     volid, place, name = _volume(call)
@@ -146,5 +155,7 @@ def _shown(storage: Storage, listed: Listed) -> dict[str, Any]:
         else:
             shown["ctime"] = str(shown["ctime"])
     elif listed.vmid:
-        shown |= {"subtype": "qemu", "vmid": listed.vmid} | ({"protected": 1} if listed.is_protected else {})
+        shown |= {"subtype": listed.volid.split("/")[-1].split("-")[1], "vmid": listed.vmid} | (
+            {"protected": 1} if listed.is_protected else {}
+        )
     return shown

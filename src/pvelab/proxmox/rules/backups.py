@@ -172,13 +172,13 @@ def _write(node: Node, where: str, archive: Archive, began: float) -> None:
 
 
 def _prune(place: Place, vmid: int, rule: str, log: Log) -> None:
-    """Remove the oldest backups of a VMID, whichever VM they were made of. Protected ones do not count."""
+    """Remove the oldest backups of a VMID, whichever VM they are of. Protected ones and containers do not count."""
     if not rule:
         return
     kept = re.fullmatch(r"keep-last=([1-9]\d*)", rule)
     if kept is None:
         raise refused(f"pvelab does not implement the retention '{rule}'")
-    own = [one for one in volumes.listing(place, vmid) if one.content == "backup" and not one.is_protected]
+    own = [one for one in volumes.listing(place, vmid) if "/vzdump-qemu-" in one.volid and not one.is_protected]
     for listed in sorted(own, key=lambda one: one.created_at)[: -int(kept[1])]:
         log.append(f"INFO: removing backup '{listed.volid}'")
         volumes.remove(place, volume_names.split(listed.volid)[1], [])
@@ -194,6 +194,16 @@ def _leave(world: World, node: Node, vm: Vm, log: Log, *, was_on: bool) -> None:
     elif was_on and not vm.is_running:
         log.append("INFO: restarting vm")
         power.switch_on(world, node, vm, log)
+
+
+def extract_config(world: World, node: Node, volid: str) -> str:
+    """The configuration in an archive, with the line that vzdump adds for each disk. Raises ApiError."""
+    source = _find_file(world, node, volid)
+    archive = node.files.content(source)
+    if not isinstance(archive, Archive):
+        raise refused(f"command 'vma config {source}' failed: exit code 133")
+    maps = (f"#qmdump#map:{slot}:drive-{slot}:{disk.storage}:{disk.format}:\n" for slot, disk in archive.disks.items())
+    return configs.section(archive.config) + "".join(maps)
 
 
 # --- qmrestore --------------------------------------------------------------------------------------------------------

@@ -108,14 +108,14 @@ def require_lock(world: World, file: str, doing: str = "", *, node: Node | None 
 
 def text(vm: Vm) -> str:
     """The VM's file as Proxmox writes it."""
-    parts = [_section(vm.config)]
+    parts = [section(vm.config)]
     waiting = dict(vm.pending)
     if vm.unplug:
         waiting["delete"] = ",".join(("!" if forced else "") + name for name, forced in sorted(vm.unplug.items()))
     if waiting:
-        parts.append("[PENDING]\n" + _section(waiting))
+        parts.append("[PENDING]\n" + section(waiting))
     for name, kept in vm.snapshots.items():
-        parts.append(f"[{name}]\n" + _section(kept))
+        parts.append(f"[{name}]\n" + section(kept))
     return "\n".join(parts)
 
 
@@ -220,7 +220,8 @@ def check_sshkeys(encoded: str) -> None:
             raise ApiError(500, "SSH public key validation error")
 
 
-def _section(values: dict[str, str]) -> str:
+def section(values: Mapping[str, str]) -> str:
+    """These options as a configuration file has them."""
     notes = _as_comments(values.get("description", ""))
     return notes + "".join(f"{name}: {values[name]}\n" for name in sorted(values) if name != "description")
 

@@ -212,6 +212,32 @@ def test_backup_privilege_allows_restoring_only_that_vm(cluster):
         keeper.qemu.post(vmid=201, archive=archive)
 
 
+def test_archive_shows_its_configuration_only_with_the_privilege_to_back_up(cluster):
+    archive = back_up(cluster)
+    cluster.shell("pve3", "pveum user add lister@pve; pveum user token add lister@pve test --privsep 0")
+    cluster.shell("pve3", "pveum acl modify /storage --users lister@pve --roles PVEDatastoreAdmin")
+    lister = token_of(cluster, "lister@pve", "test").nodes("pve3")
+
+    lines = pve3(cluster).vzdump.extractconfig.get(volume=archive).splitlines()
+
+    assert {f"name: {VM}", "#qmdump#map:scsi0:drive-scsi0:vmdata:raw:"} <= set(lines)
+    assert [row["volid"] for row in lister.storage("local").content.get(content="backup")] == [archive]
+    with pytest.raises(ResourceException, match=r"VM\.Backup"):
+        lister.vzdump.extractconfig.get(volume=archive)
+    cluster.shell("pve3", f"echo damaged > /var/lib/vz/dump/{archive.partition('/')[2]}")
+    with pytest.raises(ResourceException, match="vma config"):
+        pve3(cluster).vzdump.extractconfig.get(volume=archive)
+
+
+def test_retention_spares_the_backups_of_a_container_with_the_vmid(cluster):
+    back_up(cluster)
+    cluster.shell("pve3", "echo files > /var/lib/vz/dump/vzdump-lxc-102-2025_03_01-01_00_00.tar.zst")
+
+    cluster.shell("pve3", "sleep 2; vzdump 102 --storage local --prune-backups keep-last=1")
+
+    assert sorted(row["subtype"] for row in backups(cluster)) == ["lxc", "qemu"]
+
+
 def test_retention_removes_the_oldest_backups_of_a_vmid_unless_they_are_protected(cluster):
     def save(rule="keep-last=1"):
         cluster.shell("pve3", f"sleep 2; vzdump 102 --storage local --prune-backups {rule}")

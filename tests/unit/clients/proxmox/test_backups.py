@@ -1,19 +1,136 @@
-"""A backup storage that cannot be read never means that a VM has no backup."""
+"""Which archive is a VM's last backup. What cannot be read never means that it has none."""
 
 from unittest.mock import Mock
 
 import pytest
 
 from homelab.clients.proxmox.backups import find_backup_jobs, find_last_backup
+from homelab.clients.proxmox.queries import ProxmoxQueries
 from homelab.errors import Interrupted, Refused
 from homelab.model import VolumeRow
+from homelab.model.history import DataDisk
 from unit.builders import STORAGE, vm
 
-STORAGES = [STORAGE._replace(name=name, content=frozenset({"backup"})) for name in ("nas", "usb")]
+NAS, USB = STORAGES = [STORAGE._replace(name=name, content=frozenset({"backup"})) for name in ("nas", "usb")]
+OWN = {}
+STRANGER = {"name": "home-assistant", "smbios1": "uuid=00000000-0000-4000-8000-000000000001"}
+UNREADABLE = None
 
 
 def proxmox(*listings):
-    return Mock(**{"storages.return_value": STORAGES, "storage_content.side_effect": listings})
+    pve = Mock(spec=ProxmoxQueries)
+    pve.storages.return_value = STORAGES
+    pve.storage_content.side_effect = listings
+    pve.backup_config.return_value = vm().config
+    return pve
+
+
+def with_archives(*configs):
+    """Return a Proxmox whose archives have these configs. They are named 0, 1 and so on, and 0 is the newest."""
+    rows = [VolumeRow(f"nas:{age}", "backup", 1, 107, changed_at=1000 - age) for age in range(len(configs))]
+    saved = {
+        row.volume: None if values is None else vm(values).config for row, values in zip(rows, configs, strict=True)
+    }
+    pve = proxmox(rows[::-1], [])
+    pve.backup_config.side_effect = lambda _node, volume: saved[volume]
+    return pve
+
+
+@pytest.mark.parametrize(
+    ("archives", "volume", "doubt", "requests"),
+    [
+        pytest.param([OWN] * 500, "nas:0", "", 1, id="own"),
+        pytest.param([STRANGER, OWN], "nas:1", "", 2, id="newer one of another guest"),
+        pytest.param([{"name": "old-name"}], "nas:0", "", 1, id="renamed since"),
+        pytest.param([STRANGER | {"name": "K3S-vm-pve1"}], "nas:0", "", 1, id="same name"),
+        pytest.param([{"tags": "homelab-unfinished"}, OWN], "nas:1", "", 2, id="empty VM stood in"),
+        pytest.param([{"tags": "homelab-unfinished;homelab-agent"}], "nas:0", "", 1, id="saved during a rebuild"),
+        pytest.param([STRANGER] * 10, "", "", 10, id="all are of another guest"),
+        pytest.param([STRANGER] * 500, "", "older ones were not read", 10, id="too many to ask"),
+        pytest.param([UNREADABLE, OWN], "nas:1", "the archive nas:0 cannot be read", 2, id="damaged archive"),
+        pytest.param([UNREADABLE] * 500, "", "the archive nas:0 cannot be read", 2, id="none can be read"),
+    ],
+)
+def test_archives_are_asked_whose_they_are(archives, volume, doubt, requests):
+    pve = with_archives(*archives)
+
+    last = find_last_backup(pve, vm())
+
+    assert (last.volume, pve.backup_config.call_count) == (volume, requests)
+    assert last.uncertainty.endswith(doubt)
+    assert bool(last.uncertainty) == bool(last.unidentified) == bool(doubt)
+
+
+def test_two_vms_without_a_uuid_are_not_the_same():
+    assert find_last_backup(with_archives(STRANGER | {"smbios1": ""}), vm({"smbios1": ""})).volume == ""
+
+
+@pytest.mark.parametrize(
+    ("data_since", "saved", "is_own"),
+    [
+        pytest.param(500, {"vmgenid": "other"}, True, id="older data disk"),
+        pytest.param(2000, OWN, False, id="new data disk"),
+        pytest.param(None, {"vmgenid": "same"}, True, id="one disk and the same generation"),
+        pytest.param(None, {"vmgenid": "other"}, False, id="empty VM with the old UUID"),
+        pytest.param(None, UNREADABLE, False, id="unreadable"),
+    ],
+)
+def test_backup_from_before_the_vm_counts_if_it_was_created_around_its_old_disks(data_since, saved, is_own):
+    data_disk = data_since and DataDisk("local-zfs:vm-107-disk-1", data_since)
+
+    last = find_last_backup(with_archives(saved), vm({"meta": "ctime=2000", "vmgenid": "same"}), data_disk)
+
+    assert (bool(last.volume), bool(last.inherited)) == (is_own, not is_own)
+
+
+@pytest.mark.parametrize("name", ["vzdump-lxc-107-2027_01_02-18_53_42.tar.zst", "ct/107/2027-01-02T18:53:42Z"])
+@pytest.mark.parametrize("saved_at", [1000, 3000], ids=["earlier", "later"])
+def test_backup_of_a_container_is_ignored(name, saved_at):
+    pve = proxmox([VolumeRow(f"nas:backup/{name}", "backup", 1, 107, changed_at=saved_at)], [])
+
+    last = find_last_backup(pve, vm({"meta": "ctime=2000"}))
+
+    assert (last.volume, last.uncertainty, last.inherited) == ("", "", ())
+    pve.backup_config.assert_not_called()
+
+
+@pytest.mark.parametrize(
+    ("settings", "doubt"),
+    [
+        pytest.param([[{"storage": "nas", "disable": 1}]], "the storage nas is disabled", id="disabled"),
+        pytest.param([[{"storage": "nas", "nodes": "pve2,pve1"}]], "the storage nas is disabled", id="restricted"),
+        pytest.param([[{"storage": "nas", "nodes": "pve2,pve10"}]], "", id="of other nodes"),
+        pytest.param(Refused("GET /storage", "timeout", status=500), "the storage nas is disabled", id="unknown"),
+    ],
+)
+def test_disabled_storage_is_named_unless_it_belongs_to_another_node(settings, doubt):
+    pve = proxmox([])
+    pve.storages.return_value = [NAS._replace(is_enabled=False, is_active=False), USB]
+    pve.storage_settings.side_effect = settings
+
+    assert find_last_backup(pve, vm()).uncertainty == doubt
+
+
+@pytest.mark.parametrize(
+    ("response", "values"),
+    [
+        (
+            "#my notes\ncipassword: $5$hash\nname: a\n#qmdump#map:scsi0:drive-scsi0:tank:raw:\n",
+            {"name": "a", "description": "my notes"},
+        ),
+        ("", None),
+        ({}, None),
+        (Refused("GET extractconfig", "Permission check failed", status=403), None),
+    ],
+    ids=["config", "empty", "no text", "forbidden"],
+)
+def test_archive_is_asked_once_and_shows_no_password(response, values):
+    link = Mock(node="pve1", **{"call.side_effect": [response]})
+    pve = ProxmoxQueries({"pve1": link}, Mock(now=lambda: 0))
+
+    configs = [pve.backup_config("pve1", "nas:backup/a") for _ in range(2)]
+
+    assert [config and config.values for config in configs] == [values, values]
 
 
 def test_unreadable_storage_is_named_beside_the_backup_on_another():

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from homelab.clients.proxmox.parsers import parse_backup_jobs
 from homelab.errors import TimedOut
 from homelab.k3s_manager.backup.manifest import SavedVm
 from homelab.model import Action, K3sFacts, Plan, PreservedSettings, Verdict, VmRow, VolumeRow
@@ -34,6 +35,8 @@ DEFAULTS = {
     "disks": [],
     "backups": [],
     "storages": [STORAGE, NAS],
+    "archived": {},
+    "jobs": [],
     "listed": [],
     "snapshots": "",
     "servers": {FIRST},
@@ -45,7 +48,7 @@ def proxmox(case):
     def list_disks(_node, storage, _vmid):
         if isinstance(case.disks, Exception):
             raise case.disks
-        return [VolumeRow(volume, "images", 1, 107) for volume in case.disks if volume.startswith(f"{storage}:")]
+        return [VolumeRow(volume, "images", 50 << 30, 107) for volume in case.disks if volume.startswith(f"{storage}:")]
 
     pve = Mock(links={"pve1": Mock()}, listed_vms=case.listed, list_vm_disks=list_disks, login=lambda _: "ssh")
     pve.storages.return_value = case.storages
@@ -58,6 +61,9 @@ def proxmox(case):
         {"scsi0": "local-zfs:vm-107-disk-2", "ide2": "", "meta": f"ctime={int(NOW)}"}
     ).config
     pve.cluster_vms.return_value = case.listed
+    pve.backup_config.return_value = None if case.archived is None else vm(case.archived).config
+    pve.backup_jobs.return_value = parse_backup_jobs(case.jobs)
+    pve.storage_settings.return_value = []
     return pve
 
 
@@ -85,10 +91,26 @@ CASES = {
     "missing bridge": ({"disks": DISKS, "values": {"net0": "virtio=BC:24:11:00:00:01,bridge=old"}}, "=vmbr0", "=old"),
     "replica": (REPLICA, "--vmgenid 1 ", "latest data"),
     "VMID has a new owner": (
-        {"disks": [DATA, "local-zfs:vm-107-disk-2"], "listed": [VmRow(107, "pve1", "nas")], "backups": [ARCHIVE]},
-        f"may hold data too: {DATA}.",
+        {
+            "disks": [DATA, "local-zfs:vm-107-disk-2"],
+            "listed": [VmRow(107, "pve1", "nas")],
+            "backups": [ARCHIVE],
+            "archived": {"name": "nas", "smbios1": ""},
+        },
+        f"is probably on {DATA}, but another guest",
         "qmrestore",
     ),
+    "container has the VMID": (
+        {"disks": DISKS, "listed": [VmRow(107, "pve1", "pi-hole", is_container=True)]},
+        f"is probably on {OS}, {DATA}, but another guest",
+        "pvesh create",
+    ),
+    "backup is newer than the guest that has its VMID": (
+        {"listed": [VmRow(107, "pve1", "nas")], "backups": [ARCHIVE]},
+        ".vma 108 --storage local-zfs",
+        "No Proxmox backup",
+    ),
+    "unreadable archive": ({"backups": [ARCHIVE], "archived": None}, f"{ARCHIVE.volume} cannot be read", "qmrestore"),
     "backup takes a free VMID": (
         {"listed": [VmRow(107, "pve1", "nas")], "backups": [ARCHIVE._replace(changed_at=5)]},
         ".vma 108 --storage local-zfs",
@@ -120,6 +142,15 @@ def test_advice_fits_what_is_left(changes, expected, unexpected):
 
     assert expected in text
     assert unexpected not in text
+
+
+def test_proxmox_backup_describes_the_disks_if_no_backup_of_homelab_can_be_read(monkeypatch):
+    monkeypatch.setattr(seen_vms, "read_vmid", lambda *_: 107)
+    changes = {"disks": DISKS, "backups": [ARCHIVE], "archived": {"scsi20": f"{DATA},{OPTIONS}"}}
+
+    (deleted,) = deleted_vms.find(context(proxmox(SimpleNamespace(**DEFAULTS | changes))), [ABSENT])
+
+    assert deleted.copies.newest.drives == {"scsi0": OS, "scsi20": DATA}
 
 
 def test_block_that_has_its_vm_or_never_had_one_costs_no_request():
@@ -203,3 +234,25 @@ def test_plan_names_the_backup_and_protects_it_where_the_vmid_is_fixed(monkeypat
     assert all(ARCHIVE.volume in warning.text for warning in warnings)
     protections = [shlex.split(warning.cure.splitlines()[-1]) for warning in warnings if "will delete" in warning.what]
     assert all(words[-2:] == ["--protected", "1"] for words in protections)
+
+
+@pytest.mark.parametrize(
+    ("nas", "job_storage", "said"),
+    [
+        pytest.param(NAS, "nas", [f"will delete {ARCHIVE.volume}"], id="job prunes it"),
+        pytest.param(NAS, "usb", [], id="job writes elsewhere"),
+        pytest.param(
+            NAS._replace(is_enabled=False, is_active=False), "nas", ["nas could not be searched"], id="disabled"
+        ),
+    ],
+)
+def test_plan_warns_only_about_the_storage_of_the_job_even_if_it_cannot_be_searched(nas, job_storage, said):
+    changes = {"storages": [nas, NAS._replace(name="usb")], "jobs": [{"all": 1, "storage": job_storage}]}
+    pve = proxmox(SimpleNamespace(**DEFAULTS | changes))
+    pve.storage_content.side_effect = lambda _node, storage, **_: [ARCHIVE] if storage == "nas" else []
+    facts = ABSENT._replace(past=VmHistory(replacing=PreservedSettings(107)))
+    plan = Plan((node_plan(Action.CREATE, facts),), K3sFacts(is_wanted=False))
+
+    warnings = deleted_vms.list_warnings(context(pve), Mock(), plan)
+
+    assert all(words in warning.text for words, warning in zip(said, warnings, strict=True))

@@ -1,0 +1,40 @@
+"""Says where a search of a host's storages has to look, and which of those places may only seem to be empty."""
+
+from collections.abc import Sequence
+from functools import partial
+
+from homelab.clients.proxmox.parsers import get_text
+from homelab.clients.proxmox.queries import ProxmoxQueries
+from homelab.errors import or_none
+from homelab.model import StorageState
+
+BOOT_STORAGE = "local"
+
+
+def list_places(pve: ProxmoxQueries, node: str, storages: Sequence[StorageState], content: str) -> list[StorageState]:
+    """Return those of the node's `storages` that can hold this content, including the disabled ones."""
+    places = [storage for storage in storages if content in storage.content]
+    if all(storage.is_enabled for storage in places):
+        return places
+
+    # Proxmox also lists the storages of the other nodes as disabled.
+    settings = or_none(lambda: pve.storage_settings(node)) or ()
+    elsewhere = {get_text(row, "storage") for row in settings if node not in get_text(row, "nodes", node).split(",")}
+    return [storage for storage in places if storage.name not in elsewhere]
+
+
+def describe_obstacle(storage: StorageState) -> str:
+    """Return why a storage was not read, as the predicate of a sentence."""
+    return "cannot be read" if storage.is_enabled else "is disabled"
+
+
+def list_unmounted(pve: ProxmoxQueries, node: str, storages: Sequence[StorageState]) -> list[str]:
+    """Return the names of the directory storages whose disk may not be mounted.
+
+    Proxmox then creates an empty folder on the boot disk, and reports it as active and with the size of that disk.
+    """
+    boot_bytes = next((storage.total_bytes for storage in storages if storage.name == BOOT_STORAGE), None)
+    folders = [storage for storage in storages if storage.kind == "dir" and storage.content & {"images", "backup"}]
+    on_boot_disk = [folder.name for folder in folders if folder.is_active and folder.total_bytes == boot_bytes]
+    others = [name for name in on_boot_disk if name != BOOT_STORAGE]
+    return [name for name in others if not or_none(partial(pve.storage_content, node, name))]
