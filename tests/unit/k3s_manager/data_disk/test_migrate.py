@@ -66,6 +66,16 @@ def test_vm_whose_systemd_gives_no_answer_is_not_reported_as_unresponsive():
     assert clock.now() >= START + MAX_UNRESPONSIVE_S
 
 
+@pytest.mark.parametrize("state", ["activating", "failed"])
+def test_move_ends_without_a_k3s_that_could_not_start_before_so_that_a_rebuild_can_follow(state):
+    broken = {"LoadState": done(f"Id=k3s.service\nLoadState=loaded\nActiveState={state}\n")}
+    shell = machine({KILLALL: ""}, broken, mounted=MOUNTED_DIRS)
+
+    migrator(shell).move(GIB)
+
+    assert not any("is-active k3s" in line for line in shell.commands)
+
+
 def test_lost_connection_does_not_end_the_wait_for_k3s():
     read_state = Mock(side_effect=[Unreachable("SSH to the VM"), done("active\n")])
     shell = machine({KILLALL: ""}, {**RUNS_K3S, "is-active k3s": read_state}, mounted=MOUNTED_DIRS)
