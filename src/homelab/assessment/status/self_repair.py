@@ -39,6 +39,8 @@ class Schedule(NamedTuple):
     interval_minutes: int | None = None
     """The interval that follows from the times of a crontab line, which may lack --every."""
     last_run: ScheduledRun | None = None
+    has_plain_cron_line: bool = False
+    """The user's own crontab line runs homelab without --cron."""
 
     def measure_idle_s(self, now: float) -> float:
         """Return the time since the last run or the installation, whichever is later."""
@@ -84,6 +86,8 @@ def judge(schedule: Schedule, limit: str, now: float, left_out: Sequence[str] = 
     # Only a scheduler passes --every, and it may be one that homelab cannot see.
     was_started_by_scheduler = run and run.interval_minutes and is_recent
     if not (schedule.is_installed or was_started_by_scheduler):
+        if schedule.has_plain_cron_line:
+            return SelfRepair(text="your cron line lacks --cron: no backups or alerts", schedule=schedule)
         return SelfRepair(schedule=schedule)
 
     if run is None or not is_recent:
