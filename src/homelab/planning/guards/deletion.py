@@ -27,10 +27,15 @@ class DeletionFacts(NamedTuple):
     """Its disks may hold volumes that the cluster lost when it was abandoned."""
     is_managed_node: bool = False
     """It is a node of this cluster, and has a block in `.env` that does not mark it as adopted."""
+    may_be_stuck: bool = False
+    """It has a block in `.env` and is running, but neither k3s nor its guest agent answers."""
 
 
 def find_blockers(facts: DeletionFacts, *, is_forced: bool, accepts_data_loss: bool) -> tuple[Guard, ...]:
     """Return the reasons to refuse the deletion. The VM may be deleted only if there are none."""
+    if facts.may_be_stuck and facts.cluster_guards:  # the other guards would suggest options that cannot help
+        return (_stuck_guard(facts.vm), *facts.cluster_guards)
+
     guards = tuple(_list_guards(facts))
     if accepts_data_loss:
         guards = respected_by_allow_data_loss(guards)
@@ -61,6 +66,12 @@ def _list_guards(facts: DeletionFacts) -> Iterator[Guard]:
     if not (vm.is_ours or facts.is_managed_node):
         why = "it lacks the tag homelab, so someone else may have created it"
         yield Guard(why, f"Check that {vm.vmid} is the right VM.")
+
+
+def _stuck_guard(vm: VmFacts) -> Guard:
+    rebuild = command("rebuild", vm.config.name.lower())
+    cure = run_hint("To give it a fresh OS, and keep its k3s data and volumes, run:", rebuild)
+    return Guard("it may hang or be stuck on boot, because its guest agent does not answer", cure)
 
 
 def _lost_volumes_guard(vm: VmFacts) -> Guard:
