@@ -11,6 +11,7 @@ ANSWERED = "boot-answered"
 ANNOUNCED = "rebuild-announced"
 WITHDRAWN = "rebuild-withdrawn"
 BUSY = "boot-busy"
+REBUILD_FAILED = "rebuild-failed"
 BUSY_VALID_S = 1800
 BOOT_TOLERANCE_S = 300
 """How far an entry may be from the start that it describes. A restart is recorded before the shutdown."""
@@ -39,6 +40,8 @@ def read(journal: Journal, vm: VmFacts) -> SilentBoot:
     failed_restart = find_boot(0, booted_at + BOOT_TOLERANCE_S, BootCause.RESTART)
     replaced_at = vm_notes.read(vm.config).replaced_at or 0
     busy_disks = find_open(journal, BUSY, BOOTED, ANSWERED, ANNOUNCED, uuid=uuid)
+    failure = journal.latest((REBUILD_FAILED,), uuid=uuid) or {}
+    is_of_latest_rebuild = bool(failure) and failure["at"] >= replaced_at
 
     return SilentBoot(
         cause=BootCause(present_boot["cause"]) if present_boot else BootCause.OTHER,
@@ -46,6 +49,7 @@ def read(journal: Journal, vm: VmFacts) -> SilentBoot:
         follows_crash=present_boot.get("crashed") is True,
         has_failed_restart=bool(failed_restart),
         has_failed_rebuild=bool(failed_restart) and failed_restart["at"] < replaced_at < booted_at,
+        rebuild_failure=str(failure.get("what", "")) if is_of_latest_rebuild else "",
         announced_at=find_open(journal, ANNOUNCED, WITHDRAWN, BOOTED, ANSWERED, uuid=uuid).get("at"),
         has_busy_disks=busy_disks.get("at", 0) > max(booted_at, journal.now - BUSY_VALID_S),
         silent_for_s=min(vm.status.uptime_s, hangs.read_history(journal, vm).hung_for_s + UNNOTICED_S),
@@ -71,6 +75,11 @@ def record_answer(journal: Journal, vm: VmFacts) -> None:
 
 def record_busy_disks(journal: Journal, vm: VmFacts) -> None:
     journal.note(BUSY, uuid=vm.config.uuid)
+
+
+def record_rebuild_failure(journal: Journal, vm: VmFacts, what: str) -> None:
+    """Record what has failed on a new OS that had accepted a login."""
+    journal.note(REBUILD_FAILED, uuid=vm.config.uuid, what=what)
 
 
 def record_announcement(journal: Journal, vm: VmFacts, *, is_valid: bool) -> None:

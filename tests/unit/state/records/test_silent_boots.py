@@ -28,12 +28,21 @@ def play(tmp_path, steps, uptime_steps):
         "rebuild": lambda: notes.update(description=f"homelab: replaced {vm_notes.format_time(clock.now())}"),
         "old-restart": lambda: hangs.record_restart(journal, vm()),
         "hang": lambda: hangs.record_state(journal, vm(), is_hung=True),
+        "fail": lambda: silent_boots.record_rebuild_failure(journal, vm(), "the setup script failed"),
         "wait": lambda: None,
     }
     for step in steps.split():
         actions[step]()
         clock.advance(600)
     return silent_boots.read(Journal(tmp_path / "journal", clock), vm(notes, uptime_s=600 * uptime_steps - 30))
+
+
+@pytest.mark.parametrize(
+    ("steps", "failure"),
+    [("restart rebuild fail", "the setup script failed"), ("rebuild fail restart rebuild", ""), ("restart", "")],
+)
+def test_failure_is_remembered_only_until_the_next_rebuild(tmp_path, steps, failure):
+    assert play(tmp_path, steps, 1).rebuild_failure == failure
 
 
 @pytest.mark.parametrize(
