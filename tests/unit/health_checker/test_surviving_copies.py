@@ -5,6 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from homelab.clients.proxmox.queries import ProxmoxQueries
+from homelab.errors import TimedOut
 from homelab.health_checker.hosts.surviving_copies import list_copies_of_deleted
 from homelab.model import VmConfig, VolumeRow
 from homelab.planning.specification.data_disk import OPTIONS
@@ -108,3 +109,13 @@ def test_backup_is_judged_by_the_disks_that_were_excluded_at_its_time():
     copies = list_copies_of_deleted(pve, saved_vm(), "pve1", None)
 
     assert (copies.found, "its data disk was excluded" in copies.notes[0]) == ((), True)
+
+
+def test_host_whose_storages_cannot_be_listed_may_have_disks_and_backups():
+    pve = proxmox([])
+    pve.storages.side_effect = TimedOut("GET storage", "no answer")
+
+    disks_note, backups_note = list_copies_of_deleted(pve, saved_vm(), "pve1", None).notes
+
+    assert "may still exist" in disks_note
+    assert "may have a backup" in backups_note
