@@ -1,6 +1,7 @@
 """Test recovery from crashes, faults and random sequences of events (worlds and lives), using all cores.
 
-The lives 10 to 19, 30 to 39 and so on are in the quick start's home, where the schedule runs on pve1.
+The lives 10 to 19, 30 to 39 and so on are in the quick start's home, where the schedule runs on pve1. The lives 40
+to 49, 100 to 109 and so on are in a cluster that an earlier script made.
 """
 
 from __future__ import annotations

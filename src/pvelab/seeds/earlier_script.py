@@ -30,6 +30,7 @@ class EarlierScript:
     snippet: int = 1
     datastore: str = "etcd"
     vms: int = 3
+    prefix: str = ""
 
     def check(self, node_count: int) -> None:
         """Raises UnknownChoice."""
@@ -46,7 +47,8 @@ async def build(site: Site, plan: EarlierScript) -> None:
     plan.check(len(site.spec.nodes))
     admin, variables = Admin(site), "INSTALL_K3S_SKIP_DOWNLOAD=true"
     for number, node in enumerate(site.spec.nodes[: plan.vms], start=1):
-        vm = await _start_vm(admin, node, has_snippet=bool(plan.snippet))
+        name = f"{plan.prefix}{number}" if plan.prefix else f"k3s-vm-{node.name}"
+        vm = await _start_vm(admin, node, name, has_snippet=bool(plan.snippet))
         is_server = number <= plan.servers
         words = f"server {SERVER_FLAGS}" if is_server else "agent"
         if number == 1 and plan.datastore == "etcd":
@@ -65,8 +67,8 @@ async def build(site: Site, plan: EarlierScript) -> None:
     await admin.wait_for_pods()
 
 
-async def _start_vm(admin: Admin, node: NodeSpec, *, has_snippet: bool) -> Vm:
-    site, name, storage = admin.site, f"k3s-vm-{node.name}", node.disk_storage or node.storage
+async def _start_vm(admin: Admin, node: NodeSpec, name: str, *, has_snippet: bool) -> Vm:
+    site, storage = admin.site, node.disk_storage or node.storage
     host, key = site.world.nodes[node.name], site.identity.person.public_line
     vmid, image = FIRST_VMID + len(site.world.vms), f"/var/lib/vz/template/iso/{site.spec.image_name}"
     host.files.provide(image, site.image)

@@ -129,7 +129,8 @@ async def scripted(site: Site, plan: earlier_script.EarlierScript) -> None:
     """A k3s cluster whose VMs an earlier script made. They have the names from the .env, but none of homelab's marks.
 
     Each has one disk, DHCP, no onboot, and a cloud-init user snippet unless snippet=0. The first `vms` nodes have a
-    VM, and the first `servers` of those are k3s servers. datastore: etcd, or sqlite for one server.
+    VM, and the first `servers` of those are k3s servers. datastore: etcd, or sqlite for one server. With a prefix,
+    the VMs are named PREFIX1, PREFIX2 and so on.
     """
     await earlier_script.build(site, plan)
 

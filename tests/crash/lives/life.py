@@ -31,7 +31,7 @@ class Skipped(Exception):
 
 def play(stage: Stage, shape: Shape, steps: Sequence[Step]) -> Failure | None:
     """Play a life, and return the first invariant that it breaks."""
-    stage.clear()
+    stage.clear(shape)
     played = 0
     try:
         life = Life(Home(stage, shape))
@@ -61,9 +61,9 @@ class Life:
         self._image_count = 0
 
     def begin(self) -> None:
-        """Create a cluster with data on each node, and let the schedule see it."""
+        """Create or join a cluster, put data on each node, and let the schedule see it."""
         self.oracle.secrets.append(self.lab.env["API_TOKEN"].rpartition("=")[2])
-        created = self.oracle.homelab("create-cluster")
+        created = self.oracle.homelab("" if self.home.shape.is_joined else "create-cluster")
         assert created.exit_code == 0, created.text
         token = self.lab.shell("vm1", "cat /var/lib/rancher/k3s/server/token")
         self.oracle.secrets.append(token.strip().rpartition(":")[2])
@@ -187,7 +187,9 @@ class Life:
         if name not in self.home.list_working():
             raise Skipped(f"{name} is down")
         text = f"written at {self.stage.arena.clock.now():.0f}"
-        notes = [path for path in (FIRST_NOTE, LATER_NOTE) if (name, path) not in files]
+        has_hourly_job = "scsi20" in self._find_vm(step)["config"]  # it copies /home to the data disk
+        paths = (FIRST_NOTE, LATER_NOTE) if has_hourly_job else (LATER_NOTE,)
+        notes = [path for path in paths if (name, path) not in files]
         for path in (f"/var/lib/rancher/k3s/storage/pvc-app-{name}-data/db", *notes[:1]):
             self._shell(name, f"mkdir -p {PurePosixPath(path).parent} && echo {text} > {path}")
             files[name, path] = text

@@ -19,7 +19,7 @@ from unittest.mock import patch
 import pytest
 
 from crash.arena import Arena
-from crash.lives.steps import DAY_S, HOSTS, SCHEDULE_HOST
+from crash.lives.steps import DAY_S, HOSTS, SCHEDULE_HOST, Shape
 from crash.points import Moment, OrdinalKiller
 from crash.worlds import WORLD_SPEC
 from support.always_on import AlwaysOn
@@ -59,14 +59,17 @@ class Stage(ExitStack):
         self._patches_of_life = self.enter_context(pytest.MonkeyPatch.context())
         return self
 
-    def clear(self) -> None:
-        """Start again with empty hosts."""
+    def clear(self, shape: Shape) -> None:
+        """Start again with empty hosts, or with the VMs of an earlier script."""
         self.transcript, self.events, self.on_time = [], Counter(), lambda: None
         self._patches_of_life.undo()
         self.arena.tool.schedule_host = ""
         self.arena.clear_faults()
         self.arena.clock.restart()
-        self.arena.begin("bare")
+        if shape.is_joined:
+            self.arena.begin("earlier-script", {"servers": shape.layout.server_count, "prefix": "vm"})
+        else:
+            self.arena.begin("bare")
         self.receiver.taken()
 
     def add_schedule_host(self) -> AlwaysOn:

@@ -23,6 +23,11 @@ class Layout(Enum):
     THREE_SERVERS = "three servers"
     ONE_SERVER = "one server and two agents"
     ONE_HOST = "three VMs on one host"
+    TWO_SERVERS = "two servers and an agent"
+
+    @property
+    def server_count(self) -> int:
+        return {Layout.ONE_SERVER: 1, Layout.TWO_SERVERS: 2}.get(self, 3)
 
 
 class Laptop(NamedTuple):
@@ -46,12 +51,18 @@ class Shape(NamedTuple):
     """Further lines of `.env`."""
     is_quick_start: bool = False
     """The owner has one computer, and the schedule runs on SCHEDULE_HOST."""
+    is_joined: bool = False
+    """An earlier script made the cluster, and the owner has one computer."""
+    has_installing_snippets: bool = False
+    """In such a home, the cloud-init snippet of each VM installs k3s."""
 
     def __str__(self) -> str:
         parts = [self.layout.value, "static addresses" if self.is_static else "DHCP", *["virtual IP"] * self.has_vip]
         parts += self.settings
         if self.is_quick_start:
             parts.append(f"the schedule on {SCHEDULE_HOST}")
+        if self.is_joined:
+            parts += ["VMs of an earlier script", *["snippets that install k3s"] * self.has_installing_snippets]
         if self.laptop:
             traits = [name.replace("_", " ") for name, is_so in self.laptop._asdict().items() if is_so]
             parts.append(f"a laptop ({', '.join(traits) or 'plain'})")
@@ -203,6 +214,10 @@ def draw_life(seed: int) -> tuple[Shape, list[Step]]:
     steps += [Step("mend"), *[Step("schedule", value=9)] * (random.random() < 0.5)]
     if is_quick_start(seed):
         return shape._replace(laptop=None, is_quick_start=True), [step._replace(is_on_laptop=False) for step in steps]
+    if is_joined(seed):
+        layout = (Layout.TWO_SERVERS, Layout.THREE_SERVERS, Layout.TWO_SERVERS, Layout.ONE_SERVER)[seed % 4]
+        shape = Shape(layout, is_static=False, is_joined=True, has_installing_snippets=seed % 3 != 0)
+        return shape, [_move_to_joined_home(step) for step in steps]
     return shape, steps
 
 
@@ -211,8 +226,20 @@ def is_quick_start(seed: int) -> bool:
     return seed // 10 % 2 == 1
 
 
+def is_joined(seed: int) -> bool:
+    """Return whether an earlier script made the life's cluster. That home takes every sixth turn."""
+    return seed // 10 % 6 == 4
+
+
+def _move_to_joined_home(step: Step) -> Step:
+    """Its owner also has a plain cron line, which starts homelab without an option."""
+    if step == Step("schedule", value=1):
+        return Step("command")
+    return step._replace(is_on_laptop=False, schedule_at=0)
+
+
 def _draw_shape(random: Random) -> Shape:
-    layout = random.choice((Layout.THREE_SERVERS, *Layout))
+    layout = random.choice((Layout.THREE_SERVERS, Layout.THREE_SERVERS, Layout.ONE_SERVER, Layout.ONE_HOST))
     has_own_key = random.random() < 0.5
     laptop = Laptop(random.random() < 0.7, random.random() < 0.5, has_own_key, has_own_key and random.random() < 0.5)
     shape = Shape(layout, random.random() < 0.6, random.random() < 0.4, laptop if random.random() < 0.4 else None)

@@ -53,6 +53,26 @@ def list_unwritten_keys(lab, block_count=3):
     return dict.fromkeys(keys)
 
 
+def edit_snippet(lab, host, edit):
+    """Pass the text of this host's snippet through a function. The snippet ends with its list `runcmd`."""
+    path = f"/var/lib/vz/{SNIPPET}"
+    text = edit(lab.shell(host, f"cat {path}"))
+    lab.look(lambda state: state.nodes[host].files.provide(path, text.encode()))
+
+
+def add_install_line(lab, host, words, *, joins=""):
+    """Let this host's snippet install k3s with these arguments. `joins` names the server that it joins."""
+    binary = f"{lab.env['K3S_ARTIFACT_URL']}/{lab.spec.k3s_version}/k3s"
+    variables = "INSTALL_K3S_SKIP_DOWNLOAD=true"
+    if joins:
+        token = lab.shell(joins, "cat /var/lib/rancher/k3s/server/token").strip()
+        variables += f" K3S_URL=https://{world.address(lab, joins)}:6443 K3S_TOKEN={token}"
+
+    download = f"curl -sfL -o {BINARY} {binary} && chmod 755 {BINARY}"
+    line = f"- {download} && {variables} pvelab-k3s-install {words}  # the emulator's get.k3s.io\n"
+    edit_snippet(lab, host, lambda text: text + line)
+
+
 class JoinedHome(QuickStart):
     """The owner's laptop in that home. Methods name a VM by its host."""
 
@@ -83,22 +103,6 @@ class JoinedHome(QuickStart):
         """Leave the VM running, but stuck in the boot of an OS that never comes up again."""
         self.break_os(host)
         self.lab.shell(host, f"qm start {self.vmid(host)}")
-
-    def edit_snippet(self, host, edit):
-        """Pass the text of this host's snippet through a function. The snippet ends with its list `runcmd`."""
-        path = f"/var/lib/vz/{SNIPPET}"
-        text = edit(self.lab.shell(host, f"cat {path}"))
-        self.lab.look(lambda state: state.nodes[host].files.provide(path, text.encode()))
-
-    def install_line(self, flags, *, joins=""):
-        """Return an entry of `runcmd` that installs k3s. `joins` names the host whose VM it joins."""
-        binary = f"{self.settings['K3S_ARTIFACT_URL']}/{self.lab.spec.k3s_version}/k3s"
-        variables = "INSTALL_K3S_SKIP_DOWNLOAD=true"
-        if joins:
-            token = self.lab.shell(f"k3s-vm-{joins}", "cat /var/lib/rancher/k3s/server/token").strip()
-            variables += f" K3S_URL=https://{world.address_of(self.lab, joins)}:6443 K3S_TOKEN={token}"
-        download = f"curl -sfL -o {BINARY} {binary} && chmod 755 {BINARY}"
-        return f"- {download} && {variables} pvelab-k3s-install {flags}  # the emulator's get.k3s.io\n"
 
     def add_photo(self, host):
         """Give the VM an app with a local volume, which holds a photo."""
