@@ -1,4 +1,7 @@
-"""Inject each fault into a cluster on one host and on three, and compare `status`, `doctor` and the notifications.
+"""Inject each fault into three homes, and compare `status`, `doctor` and the notifications.
+
+homelab has made the clusters on one host and on three. In the joined home, an earlier script made the VMs, and the
+fault hits the server at K3S_EXISTING_NODE_IP.
 
 They agree if `doctor` prints every cause that `status` has, and if the schedule then either repairs the cluster and
 says so, or sends a message about the first cause. A cluster that `status` calls healthy must raise no alarm, unless
@@ -27,6 +30,7 @@ from support.direct import send_requests_directly
 from support.homes import with_imports
 from support.quiet_ssh import asking_ssh_once, leave_packets_unlogged
 from support.reusable_lab import ReusableLab
+from support.scenarios import joined_home
 from support.scenarios.messages import Message, Receiver, receiving
 from support.scenarios.world import ready_members, vm_on
 from support.server_faults import SERVER_FAULTS, START_ADVICE, Server, break_server, shorten_waits_for_stalled_ports
@@ -57,7 +61,7 @@ OPTIONS: dict[str, dict[str, object]] = {
     "task-runs": {"kind": "vzdump"},
     "token-lacks": {"privileges": "VM.PowerMgmt"},
 }
-"""What a fault needs besides its target, which is the last host or its VM."""
+"""What a fault needs besides its target, which is a host or its VM."""
 SEEDS = {"server-off": "healthy"}
 """The faults that need another seed than `self-founded`. In `healthy`, one of the servers is outside Proxmox."""
 PREPARATIONS = {
@@ -76,6 +80,8 @@ LEFT_OUT = {
     "at": "hits a request of a run, which --fault-matrix covers",
     "on": "hits the requests of a run, which --fault-matrix covers",
 }
+NOT_IN_JOINED_HOME = re.compile(r".*data-disk.*|boot-with-(damaged|unreadable)-disk|server-off")
+"""These faults need a data disk, or a server outside Proxmox."""
 NOTICED_AFTER_S = 1200
 """Long enough for k3s to notice a dead node, and for every finding that needs time."""
 STEP_S = 30
@@ -86,6 +92,30 @@ ALARM = "needs attention"
 
 Command = Callable[..., str]
 """Runs homelab with these arguments and with NOTIFY_URL, and returns what it has printed."""
+
+
+class Home(NamedTuple):
+    """A cluster on `host_count` hosts. If it has `joined_servers`, an earlier script made it."""
+
+    host_count: int
+    joined_servers: int = 0
+
+    @property
+    def target(self) -> str:
+        """The host that the faults hit."""
+        return "pve1" if self.joined_servers else f"pve{self.host_count}"
+
+    def explain_omission(self, fault: str) -> str:
+        """Return why the fault is not tried here, or an empty string."""
+        if self.joined_servers and NOT_IN_JOINED_HOME.fullmatch(fault):
+            return "this home lacks what it would hit"
+        return LEFT_OUT.get(fault, "")
+
+    def __str__(self) -> str:
+        return f"--joined {self.joined_servers}" if self.joined_servers else f"--hosts {self.host_count}"
+
+
+HOMES = (Home(1), Home(3), Home(3, joined_servers=2))
 
 
 class Views(NamedTuple):
@@ -165,7 +195,7 @@ def _is_about(message: Message, cause: dict[str, Any]) -> bool:
 def choose_options(server: Server, fault: str) -> dict[str, object]:
     """Return the options that aim the fault at the server or its host."""
     vmid, vm = vm_on(server.lab, server.host)
-    volume = vm["config"]["scsi20"].partition(",")[0]
+    volume = vm["config"].get("scsi20", vm["config"]["scsi0"]).partition(",")[0]
     targets = {"machine": server.name, "vm": server.name, "node": server.host, "vmid": vmid, "volume": volume}
     targets["storage"] = volume.partition(":")[0]
     (description,) = (text for text, _ in FAULTS.described() if text.partition(":")[0] == fault)
@@ -176,8 +206,8 @@ def choose_options(server: Server, fault: str) -> dict[str, object]:
     return options
 
 
-def observe(lab: Lab, clock: SteppingClock, receiver: Receiver, homelab: Command, fault: str) -> Views:
-    """Inject the fault into a cluster that homelab knows, and return what each command then says."""
+def observe(lab: Lab, clock: SteppingClock, receiver: Receiver, homelab: Command, fault: str, host: str = "") -> Views:
+    """Aim the fault at a host, by default the last, in a cluster that homelab knows. Return what each command says."""
 
     def wait() -> None:
         for _ in range(NOTICED_AFTER_S // STEP_S):
@@ -187,7 +217,7 @@ def observe(lab: Lab, clock: SteppingClock, receiver: Receiver, homelab: Command
         printed = homelab("status", "--json")
         return dict(json.JSONDecoder().raw_decode(printed, re.search(r"^\{", printed, re.MULTILINE).start())[0])
 
-    server = Server(lab, clock, lab.spec.nodes[-1].name)
+    server = Server(lab, clock, host or lab.spec.nodes[-1].name)
     homelab()
     if fault in SERVER_FAULTS:
         homelab("--cron", "--every", "20")  # takes the backup that a cure may need
@@ -206,7 +236,7 @@ def observe(lab: Lab, clock: SteppingClock, receiver: Receiver, homelab: Command
 
     messages = receiver.taken()
     is_quiet = status.get("is_healthy") and not messages
-    true_cause = SERVER_FAULTS[fault][0] if fault in SERVER_FAULTS and len(lab.spec.nodes) == 1 else ""
+    true_cause = SERVER_FAULTS[fault][0] if fault in SERVER_FAULTS and len(lab.k3s_servers) == 1 else ""
     is_restarting = was_restarting and server.is_restarting
     return Views(status, doctor, messages, status if is_quiet else read_status(), is_restarting, true_cause)
 
@@ -230,49 +260,68 @@ def _describe(fault: str, views: Views) -> str:
     )
 
 
-def _set_up_cluster(lab: Lab, fault: str) -> None:
+def _set_up_cluster(lab: Lab, home: Home, fault: str) -> None:
     """Reset the lab to a healthy cluster that has what the fault needs."""
-    if fault in SEEDS:
+    if home.joined_servers:
+        lab.reset(joined_home.SEED, servers=home.joined_servers)
+    elif fault in SEEDS:
         lab.reset(SEEDS[fault])
     else:
-        lab.reset("self-founded", servers=len(lab.spec.nodes))
+        lab.reset("self-founded", servers=home.host_count)
+
     if fault in PREPARATIONS:
-        host = lab.spec.nodes[-1].name
-        vmid, _ = vm_on(lab, host)
-        for line in ("qm shutdown {vmid}", *PREPARATIONS[fault], "qm start {vmid}"):
+        host = home.target
+        vmid, vm = vm_on(lab, host)
+        lines = [line for line in PREPARATIONS[fault] if "scsi20" in vm["config"] or "scsi20" not in line]
+        for line in ("qm shutdown {vmid}", *lines, "qm start {vmid}"):
             lab.shell(host, line.format(vmid=vmid, host=host))
-        lab.wait_until(lambda: f"k3s-vm-{host}" in ready_members(lab))
+        lab.wait_until(lambda: f"k3s-vm-{host}" in ready_members(lab) and lab.vitals().has_quorum)
 
 
-def _try_fault(lab: ReusableLab, clock: SteppingClock, receiver: Receiver, home: Path, fault: str) -> Views:
+def _try_fault(lab: ReusableLab, clock: SteppingClock, home: Home, folder: Path, fault: str) -> Views:
     clock.restart()
     lab.reset_on_first_use(may_restore=True)
-    _set_up_cluster(lab, fault)
-    home.mkdir()
-    lab.write_env(home / ".env", NOTIFY_URL=f"{receiver.url}/notify")
-    return observe(lab, clock, receiver, lambda *words: run_homelab(home, clock, *words, may_fail=True), fault)
+    _set_up_cluster(lab, home, fault)
+    folder.mkdir()
+    if home.joined_servers:
+        with joined_home.JoinedHome(lab, clock, folder, is_exact=True) as owner:
+            owner.move_in(has_run=False)
+            owner.laptop(
+                "--cron", "--every", "20"
+            )  # its message about two servers must not pass for one about the fault
+            owner.taken()
+            return observe(lab, clock, owner.receiver, lambda *words: owner.laptop(*words).text, fault, home.target)
+
+    with receiving() as receiver:
+        lab.write_env(folder / ".env", NOTIFY_URL=f"{receiver.url}/notify")
+        return observe(lab, clock, receiver, lambda *words: run_homelab(folder, clock, *words, may_fail=True), fault)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--only", metavar="REGEX", default=".*", help="try only the faults with such a name")
-    parser.add_argument("--hosts", type=int, choices=(1, 3), help="only the home of this size")
+    homes = parser.add_mutually_exclusive_group()
+    homes.add_argument("--hosts", type=int, choices=(1, 3), help="only homelab's own cluster of this size")
+    homes.add_argument("--joined", type=int, choices=(1, 2, 3), help="only the joined home, with this many servers")
     parser.add_argument("--verbose", action="store_true", help="also print doctor's output and the messages")
 
 
 def main(arguments: argparse.Namespace) -> int:
     """Print one row for each fault. Return 0 if the three agree on all of them."""
     leave_packets_unlogged()
-    results = [_try_home(count, arguments) for count in ([arguments.hosts] if arguments.hosts else [1, 3])]
+    homes: Sequence[Home] = HOMES
+    if arguments.hosts or arguments.joined:
+        homes = [Home(arguments.hosts or 3, arguments.joined or 0)]
+    results = [_try_home(home, arguments) for home in homes]
     return int(not all(results))
 
 
-def _try_home(host_count: int, arguments: argparse.Namespace) -> bool:
+def _try_home(home: Home, arguments: argparse.Namespace) -> bool:
+    spec = with_imports(LabSpec(nodes=nodes_called(str(home.host_count))))
     clock = SteppingClock()
     do_agree = True
     with (
         tempfile.TemporaryDirectory(prefix="homelab-agreement-") as directory,
-        ReusableLab(with_imports(LabSpec(nodes=nodes_called(str(host_count)))), Path(directory) / "lab", clock) as lab,
-        receiving() as receiver,
+        ReusableLab(spec, Path(directory) / "lab", clock) as lab,
         pytest.MonkeyPatch.context() as patch,
     ):
         send_requests_directly(patch)
@@ -280,14 +329,12 @@ def _try_home(host_count: int, arguments: argparse.Namespace) -> bool:
         patch.setattr(subprocess, "run", asking_ssh_once(subprocess.run, Path(directory)))
         patch.setattr("homelab.guest.access.login.SUDO_TIMEOUT_S", 2)  # this timeout is in real time
         shorten_waits_for_stalled_ports(patch)
-        sys.stdout.write(
-            f"fault, --hosts {host_count} | result | status | doctor | notifications | status afterwards\n"
-        )
+        sys.stdout.write(f"fault, {home} | result | status | doctor | notifications | status afterwards\n")
         for fault in sorted(name for name in (*FAULTS.things, *SERVER_FAULTS) if re.fullmatch(arguments.only, name)):
-            if fault in LEFT_OUT:
-                sys.stdout.write(f"{fault} | not tried: {LEFT_OUT[fault]}\n")
+            if reason := home.explain_omission(fault):
+                sys.stdout.write(f"{fault} | not tried: {reason}\n")
                 continue
-            views = _try_fault(lab, clock, receiver, Path(directory) / fault, fault)
+            views = _try_fault(lab, clock, home, Path(directory) / fault, fault)
             details = [views.doctor, *(f"{message.title}\n{message.text}\n" for message in views.messages)]
             sys.stdout.write("\n".join((_describe(fault, views), *(details if arguments.verbose else ()))) + "\n")
             sys.stdout.flush()
