@@ -225,9 +225,17 @@ def test_restore_names_lost_longhorn_volumes_and_stops_until_the_new_vm_has_tail
     assert "canary" not in stopped.text + run.text
 
 
+def create_empty_vm(home):
+    """Run homelab as a computer that has never seen the cluster, which cannot know that it is lost."""
+    memory = home.homelab.state_folder() / "k3s.json"
+    hidden = memory.rename(home.homelab.home / memory.name)
+    assert home().exit_code == 3
+    hidden.rename(memory)
+
+
 def test_vm_created_by_a_manual_run_does_not_count_as_a_live_server(lab, home):
     lab.fault("burnt-down")
-    assert home().exit_code == 3
+    create_empty_vm(home)
 
     dry = home.restore("--dry-run")
 
@@ -238,16 +246,18 @@ def test_vm_created_by_a_manual_run_does_not_count_as_a_live_server(lab, home):
     home.assert_is_back()
 
 
-def test_proxmox_backup_is_offered_in_place_of_the_empty_vm_that_only_a_manual_run_creates(lab, homelab):
+def test_proxmox_backup_is_offered_in_place_of_an_empty_vm_and_no_run_that_knows_the_loss_creates_one(lab, homelab):
     home = with_seeded_etcd(lab, homelab)
     home.add_volume(FIRST, "db-0")
     home.save_vms("pve1")
     home.save()
     lab.fault("burnt-down")
-    scheduled = home("--cron")
+    runs = [home(*words) for words in (["--cron"], [], ["plan"], ["create-cluster"])]
     assert lab.snapshot()["vms"] == {}
-    for run in (scheduled, home(), home("plan")):
-        assert re.search(f"backup, run:\n.* restore .*/{home.file.name}\n", run.err)
+    assert [(run.exit_code, " status\n" in run.err) for run in runs] == [(1, True)] * 4
+    assert all(f"Proxmox has a backup of {FIRST}" in run.err for run in runs[1:])
+    assert " forget-cluster\n" in runs[-1].text
+    create_empty_vm(home)
     home.save_vms("pve1")  # the nightly job saves the empty one too
 
     offer = home.restore("--dry-run").out

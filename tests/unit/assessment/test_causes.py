@@ -1,4 +1,4 @@
-"""Which cause `status` names first, and which commands it suggests."""
+"""Which cause `status` names first, and which commands it suggests. test_recovery.py has those after a loss."""
 
 import re
 from pathlib import Path
@@ -83,18 +83,11 @@ def situation(states, k3s, *, servers=3, is_quorate=True, backup="b.tar.gz", wor
         ("ok ok blocked", UP, {"is_quorate": False}, ["no quorum"], ["pvecm status", "pvecm expected 1"]),
         ("ok ok ok", DOWN, {}, ["connection refused"], ["journalctl"]),
         ("ok ok gone", DOWN, {}, ["connection refused"], ["journalctl"]),
-        ("gone gone gone", DOWN, {}, ["cluster is gone"], ["restore latest"]),
+        ("gone gone gone", DOWN, {}, ["cluster is gone"], []),
         ("gone gone gone", DOWN, {"servers": 0}, ["none of the VMs"], ["restore FILE", "journalctl"]),
-        ("recreated gone gone", DOWN, {}, ["cluster is gone"], ["restore latest"]),
-        ("gone gone gone", DOWN, {"backup": "b.tar.gz.age"}, ["is gone"], ["restore latest --identity KEY_FILE"]),
-        ("gone ok ok", DOWN, {"servers": 1, "backup": ""}, ["only server"], ["restore FILE", "forget-cluster"]),
-        (
-            "gone gone ok",
-            DOWN,
-            {},
-            ["lost its quorum"],
-            ["restore --rollback --from-server", "qm shutdown 3", "restore latest"],
-        ),
+        ("recreated gone gone", DOWN, {}, ["cluster is gone"], []),
+        ("gone ok ok", DOWN, {"servers": 1}, ["only server"], []),
+        ("gone gone ok", DOWN, {}, ["lost its quorum"], []),
         ("gone stopped ok", DOWN, {}, ["etcd has no quorum", "is stopped"], ["start k3s-vm-pve2"]),
         ("successor successor ok", DOWN, {}, ["etcd has no quorum", "are stopped"], ["start k3s-vm-pve1 k3s-vm-pve2"]),
         ("stopped kept ok", DOWN, {}, ["etcd has no quorum", "are stopped"], ["start k3s-vm-pve1 k3s-vm-pve2"]),

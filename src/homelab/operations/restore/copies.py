@@ -19,7 +19,7 @@ def offer(context: Context, inventory: RestoreInventory) -> list[Problem]:
         return []
 
     servers = {member.name for member in manifest.members if member.is_server}
-    recovery = DeletedVmRecovery(context, deleted, servers, is_cluster_lost=True)
+    recovery = DeletedVmRecovery(context, deleted, servers)
     steps = recovery.describe_steps("Leave the VMs stopped and run this command again. They then keep their volumes.")
     context.report.say(recovery.summarize())
     context.report.say_cure(steps, indent="")

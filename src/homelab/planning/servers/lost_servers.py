@@ -11,6 +11,13 @@ def list_lost_servers(servers: Iterable[KnownServer], nodes: Iterable[NodeFacts]
     return [node for node in nodes if node.config.vm_name in uuids and _is_lost(node, uuids[node.config.vm_name])]
 
 
+def without_removed(servers: Iterable[KnownServer], nodes: Iterable[NodeFacts]) -> list[KnownServer]:
+    """Leave out the servers that were deleted on purpose. They are remembered while `.env` lists their addresses."""
+    absent = (node.config for node in nodes if node.verdict is Verdict.ABSENT)
+    removed = {block.vm_name for block in absent if not block.is_enabled}
+    return [server for server in servers if server.name not in removed]
+
+
 def costs_quorum(missing: Sized, total: int) -> bool:
     """Return whether a cluster of `total` servers has no majority without these."""
     return bool(missing) and 2 * len(missing) >= total

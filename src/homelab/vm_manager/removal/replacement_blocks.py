@@ -1,14 +1,16 @@
-"""Plans the edits of `.env` that move the blocks of a dead host to another one. Read-only."""
+"""Plans the edits of `.env` that give the place of a lost machine to a VM on another host. Read-only."""
 
 import json
 import shlex
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from ipaddress import ip_address, ip_interface
 
 from homelab.config.block_moves import NONE, list_replaceable, plan_move
 from homelab.context import Context
 from homelab.errors import CannotBegin, or_none, run_hint
-from homelab.model import EMPTY_MAPPING, ProxmoxHost
-from homelab.model.settings import NodeConfig
+from homelab.model import EMPTY_MAPPING, BridgeState, ProxmoxHost
+from homelab.model.settings import Config, NodeConfig
 from homelab.planning.options.option_rules import list_host_devices
 from homelab.vm_manager.preflight.storage import accepts_vm_disks
 
@@ -75,13 +77,42 @@ def plan_replacement(
         defaults |= dict.fromkeys(additional - bridges, NONE)
 
     if all(block.home != target.name for block in context.config.nodes):
-        storages = list(filter(accepts_vm_disks, or_none(lambda: pve.storages(target.name)) or ()))
-        missing = {block.disk_storage for block in blocks} - {storage.name for storage in storages}
-        if best := max(storages, key=lambda storage: (not storage.is_shared, storage.free_bytes), default=None):
-            defaults |= dict.fromkeys(missing, best.name)
+        wanted = {block.disk_storage for block in blocks}
+        defaults |= {name: other for name in wanted if (other := find_other_storage(context, target.name, name))}
 
     enabled = {block.key("NODE_ENABLED"): "1" for block in blocks if not block.is_enabled}
     return plan_move(context.config, {block.number for block in blocks}, target, {**defaults, **chosen}) | enabled
+
+
+def find_other_storage(context: Context, host: str, name: str) -> str:
+    """Return the storage to use because the host lacks the storage `name`, or "" if it has that one or no other."""
+    storages = list(filter(accepts_vm_disks, or_none(lambda: context.pve.storages(host)) or ()))
+    if not storages or any(storage.name == name for storage in storages):
+        return ""
+    return max(storages, key=lambda storage: (not storage.is_shared, storage.free_bytes)).name
+
+
+def describe_new_block(config: Config, name: str, ip_config: str) -> str:
+    """Return the hint with a block for a VM that takes the place of the outside server `name`."""
+    number = max(node.number for node in config.nodes) + 1
+    settings = {
+        "NODE": next(iter(config.nodes_in_run or config.nodes)).pve_host,
+        "VM_NAME": name,
+        "VM_MEMORY": "4G",
+        "CLOUD_IP_CONFIG": ip_config,
+    }
+    lines = (f"{key}_{number}={value}" for key, value in settings.items())
+    return run_hint(f"To create a VM that replaces {name}, add these lines to .env:", *lines)
+
+
+def guess_ip_config(address: str, bridges: Sequence[BridgeState]) -> str:
+    """Return the CLOUD_IP_CONFIG for this address, with placeholders if no bridge is in its network."""
+    for bridge in bridges:
+        with suppress(ValueError):
+            network = ip_interface(bridge.cidr).network
+            if bridge.gateway and ip_address(address) in network:
+                return f"ip={address}/{network.prefixlen},gw={bridge.gateway}"
+    return f"ip={address}/PREFIX,gw=ROUTER"
 
 
 def _find_target(context: Context, old: str, new: str) -> ProxmoxHost:

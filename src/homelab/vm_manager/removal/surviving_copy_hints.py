@@ -4,19 +4,16 @@ import re
 import shlex
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
-from enum import Enum
 from functools import cached_property
 
 from homelab.context import Context
 from homelab.context.vm_inventory import VmInventory
-from homelab.errors import Problem, join_hints, or_none, run_hint
+from homelab.errors import or_none, run_hint
 from homelab.health_checker.hosts import dead_hosts
 from homelab.health_checker.hosts.surviving_copies import CopyKind, SurvivingCopies, VmCopy, describe_copy, list_copies
 from homelab.model import DRIVE_KEY, TAG_SERVER, K3sFacts, ProxmoxHost, VmConfig, VmFacts
 from homelab.model.settings import NodeConfig
-from homelab.planning.advice.schedule_pause import suggest_pause, suggest_resuming
 from homelab.planning.options.option_rules import list_host_devices
-from homelab.planning.schedule import placement
 from homelab.planning.specification.data_disk import is_in_use
 from homelab.runtime.invocation import command
 from homelab.vm_manager.removal import replacement_blocks
@@ -51,17 +48,21 @@ def format_qm_set(vmid: int, changes: dict[str, str]) -> str:
     return shlex.join(["qm", "set", str(vmid), *words])
 
 
-class Removal(Enum):
-    """How far `delete-vm --host-is-gone` has come."""
+def describe_rejoin(context: Context, vm: VmFacts) -> str:
+    """Return the step that makes a server's copy, which is off, a new etcd member. `vm` has its new host and VMID."""
+    name = vm.config.name.lower()
+    text = f"To join {name} as a new etcd member with its volumes, run:"
+    if is_in_use(vm.config) or not vm.config.disks:
+        return run_hint(text, command("rebuild", name))
 
-    NOT_BEGUN = "not begun"
-    RUNNING = "running"
-    DONE = "done"
+    # A rebuild would be refused, because the volumes are on the OS disk.
+    start = f"{context.pve.login(vm.node)} qm start {vm.vmid}"
+    return run_hint(text, f"kubectl delete node {name} --ignore-not-found", start, "sleep 60", command("run", name))
 
 
 @dataclass
 class CopyRecovery:
-    """The copies of one VM and the way back from each, as `status`, `restore` and `delete-vm` show them."""
+    """The copies of one VM and the steps that bring each of them back."""
 
     context: Context
     vm: VmFacts
@@ -71,90 +72,76 @@ class CopyRecovery:
 
     @cached_property
     def copies(self) -> SurvivingCopies:
-        spare = self._hosts.get(self.preferred_host) or dead_hosts.choose_spare_host(self.context)
+        spare = self.hosts.get(self.preferred_host) or dead_hosts.choose_spare_host(self.context)
         if spare is None or self.inventory.numbered(self.vm.vmid) is None:
             return SurvivingCopies()
-        hosts = [spare.name, *sorted(self._hosts.keys() - {spare.name})]
+        hosts = [spare.name, *sorted(self.hosts.keys() - {spare.name})]
         with self.context.report.at_work(text=f"looking for copies of {self._name}"):
             return list_copies(self.context.pve, self.vm, hosts, self.inventory.storages)
 
-    def list_options(self, removal: Removal = Removal.NOT_BEGUN) -> list[Problem]:
-        """Return a description of each copy, with the cure that brings it back. A note about the search has no cure."""
+    def describe(self) -> list[str]:
+        """Return a sentence for each copy and each note about the search, and where to find the steps."""
         now = self.context.clock.now()
-        options = [
-            Problem(describe_copy(copy, self._name, now), cure=join_hints(*self._list_steps(copy, removal)))
-            for copy in self.copies.found
-        ]
-        return [*options, *map(Problem, self.copies.notes)]
+        found = [describe_copy(copy, self._name, now) for copy in self.copies.found]
+        pointer = run_hint("To see the steps that bring a copy back, run:", command("status"))
+        return [*self.copies.notes, *found, *([pointer] if found else [])]
 
-    def list_hints(self, removal: Removal = Removal.NOT_BEGUN) -> list[str]:
-        """Return each option as one text."""
-        return [option.text for option in self.list_options(removal)]
+    @property
+    def block(self) -> NodeConfig | None:
+        return next((block for block in self.context.config.nodes if block.vm_name == self._name), None)
+
+    @property
+    def hosts(self) -> dict[str, ProxmoxHost]:
+        members = self.context.cluster.members if self.context.cluster else ()
+        return {host.name: host for host in members if host.is_online}
 
     @property
     def _name(self) -> str:
         return self.vm.config.name.lower()
 
     @property
-    def _hosts(self) -> dict[str, ProxmoxHost]:
-        members = self.context.cluster.members if self.context.cluster else ()
-        return {host.name: host for host in members if host.is_online}
+    def _is_given_up(self) -> bool:
+        return any(row.is_abandoned for row in self.inventory.rows if row.vmid == self.vm.vmid)
 
-    def _list_steps(self, copy: VmCopy, removal: Removal) -> Iterator[str]:
-        context = self.context
-        # An etcd member that starts with old data can corrupt the others, and one that was removed can found a cluster.
-        stays_off = self.has_etcd_peers and (removal is Removal.DONE or copy.kind is not CopyKind.SHARED)
-        needs_rollback = (
-            stays_off and removal is Removal.NOT_BEGUN and dead_hosts.has_lost_etcd_quorum(context, self.inventory)
-        )
+    def must_rejoin(self, copy: VmCopy) -> bool:
+        """Return whether the copy must not start as the etcd member that it was.
 
-        if context.cluster and not context.cluster.is_quorate:  # turning off a schedule needs a quorum too
-            text = f"To regain Proxmox's quorum, make sure that {self.vm.node} is off, and run on {copy.host}:"
-            yield run_hint(text, f"pvecm expected {len(self._hosts)}")
-        yield suggest_pause()
+        A member that starts with old data can corrupt the others, and one that was removed can found a cluster.
+        """
+        return self.has_etcd_peers and (self._is_given_up or copy.kind is not CopyKind.SHARED)
 
-        if stays_off and removal is Removal.RUNNING:
-            yield "To use it, first let this command remove the old etcd member."
-        elif stays_off and removal is Removal.NOT_BEGUN and not needs_rollback:
-            yield run_hint(
-                "To use it, first remove the old etcd member:",
-                command("delete-vm", self._name, dead_hosts.HOST_IS_GONE),
-            )
+    def list_returns(self, copy: VmCopy, *, needs_database: bool) -> Iterator[str]:
+        """Yield the steps that give the VM to the copy's host. With `needs_database`, k3s is down until a restore."""
+        if self.must_rejoin(copy) and not (needs_database or self._is_given_up):
+            removal = command("delete-vm", self._name, dead_hosts.HOST_IS_GONE)
+            yield run_hint(f"Remove the old etcd member of {self._name}:", removal)
 
-        block = next((block for block in context.config.nodes if block.vm_name == self._name), None)
-        edits = replacement_blocks.plan_replacement(context, [block], self._hosts[copy.host]) if block else {}
-        commands = self._list_commands(copy, self._choose_storage(copy, block, edits), stays_off=stays_off)
-        purpose = "To bring it back" if stays_off else "To keep the VM instead"
-        yield run_hint(f"{purpose}, make sure that {self.vm.node} is off, and run on {copy.host}:", *commands)
-        if block and edits:
-            yield replacement_blocks.describe_edits(context, block, edits, f"To move its block to {copy.host}")
-
+        stays_off = needs_database or self.must_rejoin(copy)
+        text = f"To bring {self._name} back, run on {copy.host}:"
         if stays_off:
-            reboot = (
-                f", or reboot {copy.host}, which would start it (onboot=1)" if self.vm.config.starts_on_boot else ""
-            )
-            yield f"Do not start the VM{reboot}."
-        if needs_rollback:
-            text = "When the copies of all lost servers are back, run:"
-            yield run_hint(text, command("restore", "--rollback", "--from-server"))
-        elif stays_off:
-            text = "To join it as a new etcd member with its volumes, run:"
-            yield run_hint(text, command("rebuild", self._name))
-        elif copy.kind is CopyKind.BACKUP and is_in_use(self.vm.config):
-            yield run_hint("When it has booted, accept its older data:", command("data-disk", self._name))
+            reboot = f" A reboot of {copy.host} would start it." if self.vm.config.starts_on_boot else ""
+            text = f"Bring {self._name} back, and leave it off.{reboot} Run on {copy.host}:"
+        yield run_hint(text, *self._list_commands(copy, self._choose_storage(copy), stays_off=stays_off))
 
-        schedule_host = placement.find_host(context.config, context.config.schedule.machine or "")
-        yield suggest_resuming(copy.host if schedule_host == self.vm.node else "")
+    def describe_last_step(self, copy: VmCopy) -> str:
+        """Return the step that puts the copy into service while k3s works, or "" if it needs none."""
+        if self.must_rejoin(copy):
+            return describe_rejoin(self.context, self.vm._replace(node=copy.host))
+        if copy.kind is CopyKind.BACKUP and is_in_use(self.vm.config):
+            return run_hint(f"When {self._name} has booted, accept its older data:", command("data-disk", self._name))
+        return ""
 
     def _find_host_block(self, copy: VmCopy) -> NodeConfig | None:
         return next((block for block in self.context.config.nodes if block.home == copy.host), None)
 
-    def _choose_storage(self, copy: VmCopy, block: NodeConfig | None, edits: dict[str, str]) -> str:
+    def _choose_storage(self, copy: VmCopy) -> str:
         """Return the storage that the block has after the edits, or "" to keep that of the backup."""
         if host_block := self._find_host_block(copy):
             return host_block.disk_storage
+        block = self.block
         if block is None:
             return ""
+        edits = replacement_blocks.plan_replacement(self.context, [block], self.hosts[copy.host])
         return edits.get(block.key("IMG_STORAGE")) or edits.get(block.key("STORAGE")) or block.disk_storage
 
     def _list_commands(self, copy: VmCopy, storage: str, *, stays_off: bool) -> Iterator[str]:
@@ -162,6 +149,10 @@ class CopyRecovery:
         vm = self.vm
         file = f"/etc/pve/nodes/{vm.node}/qemu-server/{vm.vmid}.conf"
         changes = dict.fromkeys([*list_host_devices(vm.config.values), *copy.missing_disks], "")
+        # On the new host, a local snippet is missing or is that of another VM, whose name the copy would then take.
+        shared = {storage.name for storage in self.inventory.storages if storage.is_shared}
+        if not shared.issuperset(re.findall(r"=([^:,]+):", vm.config.values.get("cicustom", ""))):
+            changes["cicustom"] = ""
 
         # `mv` and the command after it share a line, so that no run of homelab comes between them. That run would
         # recreate the missing VM, or start a VM that is not yet marked as restored.

@@ -12,13 +12,13 @@ from homelab.k3s_manager.backup import archive, create, directory, retention
 from homelab.k3s_manager.backup.create import BackupWriter
 from homelab.k3s_manager.backup.node_files import NodeFiles
 from homelab.k3s_manager.backup.safety import take_safety_backup
-from homelab.model import DAY_S, GIB, MIB, Action, Facts, K3sFacts, KnownServer, Plan, Status
+from homelab.model import DAY_S, GIB, MIB, Facts, K3sFacts, KnownServer, Plan, Status
 from homelab.model.settings import BackupConfig, Request, Secret
 from homelab.operations.backup import workflow
 from homelab.report import Report
 from homelab.state.trust_store import ClusterStore
 from support.fake_shell import done
-from unit.builders import UUID, agent_node, config, k3s_node, node_config, node_plan
+from unit.builders import UUID, agent_node, config, k3s_node, node_config
 from unit.k3s_manager.backup.fake_nodes import CLUSTER, OTHER_PEM, SNAPSHOT, FakeCluster, context_with_state
 
 SERVER = k3s_node("k3s-vm-pve1")
@@ -305,17 +305,6 @@ def test_backup_that_finds_no_disk_space_is_reported_at_once(context, monkeypatc
     workflow.create_backup_if_due(context)
 
     assert context.result.urgent == urgent
-
-
-@pytest.mark.parametrize("has_backup", [True, False])
-def test_restore_is_suggested_for_lost_servers_only_if_there_is_a_backup(context, has_backup):
-    if has_backup:
-        retention.series_of(context, CLUSTER).path_at(context.clock.now()).touch()
-    context.result.add_plan(Plan((node_plan(Action.NOTHING),), DOWN))
-
-    workflow.suggest_restore_if_servers_are_lost(context)
-
-    assert ["All k3s servers are lost" in warning for warning in context.report.warnings] == [True] * has_backup
 
 
 def test_status_is_unknown_if_the_only_backup_is_encrypted_and_does_not_name_its_cluster(context, share):

@@ -24,7 +24,7 @@ def context(request, monkeypatch):
     world.pve.vms = [numbered_vm(1), numbered_vm(3)]
     del world.pve.links["pve3"]
     monkeypatch.setattr(lost_vms, "refuse_if_alive", Mock())
-    monkeypatch.setattr(relocation.CopyRecovery, "list_hints", lambda _: [])
+    monkeypatch.setattr(relocation.CopyRecovery, "describe", lambda _: [])
     return world.context(config(node_config(1), node_config(3)))
 
 

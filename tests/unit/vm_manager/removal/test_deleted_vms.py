@@ -116,6 +116,11 @@ CASES = {
         ".vma 108 --storage local-zfs",
         "qm start 107",
     ),
+    "cloud-init drive is left": (
+        {"backups": [ARCHIVE], "disks": [CLOUD_INIT]},
+        f"{CLOUD_INIT}\n  ssh qmrestore",
+        "pvesh",
+    ),
     "backup": ({"backups": [ARCHIVE]}, f"data-disk {FIRST}", "reinstalled"),
     "nothing": ({}, "was found on nas. If Proxmox was reinstalled", "schedule --off"),
     "storage is not added yet": ({"storages": [NAS]}, "were on the storage local-zfs, which pve1 does not", "pvesh"),
@@ -124,7 +129,7 @@ CASES = {
     "one of several servers": ({"disks": DISKS, "servers": {FIRST, "b"}}, "Leave them off", "qm start"),
     "server of a working cluster": (
         {"disks": DISKS, "servers": {FIRST, "b"}, "is_cluster_lost": False},
-        "whose etcd data is old",
+        "as a new etcd member",
         "--vmgenid first",
     ),
     "agent": ({"backups": [ARCHIVE], "servers": {"b"}, "is_cluster_lost": False}, "qm start 107", "Leave them off"),
@@ -137,8 +142,10 @@ def test_advice_fits_what_is_left(changes, expected, unexpected):
     run = context(proxmox(case))
 
     deleted = deleted_vms.find(run, [ABSENT], saved_backup(case).manifest)
-    recovery = DeletedVmRecovery(run, deleted, case.servers, case.is_cluster_lost)
-    text = f"{recovery.summarize()}\n{recovery.describe_steps('Leave them off.')}"
+    recovery = DeletedVmRecovery(run, deleted, case.servers)
+    in_working_cluster = "\n".join((*recovery.list_returns(), *recovery.list_starts()))
+    steps = recovery.describe_steps("Leave them off.") if case.is_cluster_lost else in_working_cluster
+    text = f"{recovery.summarize()}\n{steps}"
 
     assert expected in text
     assert unexpected not in text

@@ -1,6 +1,7 @@
 """Which copies of a dead host's VM are found, and what the user is told to do with them."""
 
 from contextlib import nullcontext
+from itertools import chain
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -10,13 +11,13 @@ import pytest
 from homelab.clients.proxmox.backups import LastBackup
 from homelab.context.vm_inventory import VmInventory
 from homelab.errors import Unreachable
-from homelab.health_checker.hosts import dead_hosts, surviving_copies
+from homelab.health_checker.hosts import surviving_copies
 from homelab.model import ClusterStatus, ProxmoxHost, VmRow
-from homelab.model.proxmox import StorageUsage
+from homelab.model.proxmox import ABANDONED_NAME, StorageUsage
 from homelab.model.settings import VmOption
 from homelab.planning.specification.data_disk import OPTIONS
 from homelab.vm_manager.removal.replacement_blocks import describe_edits
-from homelab.vm_manager.removal.surviving_copy_hints import CopyRecovery, Removal
+from homelab.vm_manager.removal.surviving_copy_hints import CopyRecovery
 from support.fake_shell import FakeShell, done
 from unit import builders
 from unit.contexts import context as make_context
@@ -33,8 +34,8 @@ DEFAULTS = {
     "backup": LastBackup(),
     "is_shared": False,
     "has_peers": False,
-    "is_quorate": True,
-    "removal": Removal.NOT_BEGUN,
+    "needs_database": False,
+    "is_given_up": False,
 }
 CASES = {
     "age of the oldest disk": ({}, "from 10m ago", "vmgenid"),
@@ -49,23 +50,30 @@ CASES = {
     "hidden backups": ({"backup": LastBackup(uncertainty="nas is off")}, "nas is off", "qmrestore"),
     "backup=0": ({"backup": BACKUP, "values": {"scsi20": f"{DATA},{OPTIONS},backup=0"}}, "backup=0", "qmrestore"),
     "host devices": ({"values": {"hostpci0": "01:00", "scsi1": "/dev/sdb"}}, "--delete hostpci0,scsi1", "vmgenid"),
+    "local snippet": ({"values": {"cicustom": "user=local:snippets/k3s.yaml"}}, "--delete cicustom", "vmgenid"),
+    "shared snippet": ({"values": {"cicustom": "user=tank:snippets/a"}, "is_shared": True}, "qm start", "cicustom"),
     "missing bridge": ({"values": {"net0": "virtio=BC:24:11:00:00:01,bridge=old"}}, "bridge=vmbr0", "--delete"),
     "one of several servers": ({"has_peers": True}, "--host-is-gone", "qm start"),
-    "starts with its host": ({"has_peers": True}, "or reboot pve2", "qm start"),
-    "onboot=0": ({"has_peers": True, "values": {"onboot": "0"}}, "Do not start the VM.", "reboot"),
-    "no quorum": ({"has_peers": True, "is_quorate": False}, "--from-server", "qm start"),
+    "starts with its host": ({"has_peers": True}, "A reboot of pve2 would start it", "qm start"),
+    "onboot=0": ({"has_peers": True, "values": {"onboot": "0"}}, "leave it off.", "reboot"),
+    "lost cluster": ({"has_peers": True, "needs_database": True}, "leave it off", "--host-is-gone"),
     "marked as it moves": ({"has_peers": True}, "/pve2/qemu-server/ && qm set 107 --vmgenid 1", "qm start"),
     "restored as it leaves": ({"volumes": [], "backup": BACKUP}, ".conf && qmrestore", "vmgenid"),
     "member on shared storage": ({"has_peers": True, "is_shared": True}, "qm start", "vmgenid"),
-    "removed member": ({"has_peers": True, "is_shared": True, "removal": Removal.DONE}, "--vmgenid 1", "qm start"),
+    "removed member": ({"has_peers": True, "is_shared": True, "is_given_up": True}, "--vmgenid 1", "qm start"),
 }
+
+
+def describe(recovery, *, needs_database=False):
+    """Return what is said about the copies, and the steps of each."""
+    steps = (recovery.list_returns(copy, needs_database=needs_database) for copy in recovery.copies.found)
+    return " ".join(chain(recovery.describe(), *steps))
 
 
 @pytest.mark.parametrize(("changes", "expected", "unexpected"), CASES.values(), ids=list(CASES))
 def test_hints_fit_the_copies_and_the_role(monkeypatch, changes, expected, unexpected):
     case = SimpleNamespace(**DEFAULTS | changes)
     monkeypatch.setattr(surviving_copies, "find_last_backup", lambda *_: case.backup)
-    monkeypatch.setattr(dead_hosts, "has_lost_etcd_quorum", lambda *_: not case.is_quorate)
     context: Any = SimpleNamespace(
         pve=SimpleNamespace(
             links=["pve2"],
@@ -74,23 +82,21 @@ def test_hints_fit_the_copies_and_the_role(monkeypatch, changes, expected, unexp
             root=lambda _: FakeShell(lambda *_: done(case.snapshots)),
             bridges=lambda _: [SimpleNamespace(name="vmbr0")],
         ),
-        cluster=SimpleNamespace(members=[SimpleNamespace(name="pve2", is_online=True)], is_quorate=case.is_quorate),
+        cluster=SimpleNamespace(members=[SimpleNamespace(name="pve2", is_online=True)]),
         config=SimpleNamespace(nodes=(), hosts=(), schedule=SimpleNamespace(machine=None)),
         clock=SimpleNamespace(now=lambda: 10_000),
         report=SimpleNamespace(at_work=lambda **_: nullcontext()),
     )
     vm = builders.vm({"scsi0": OS, "scsi20": f"{DATA},{OPTIONS}", "ide2": f"{CLOUD_INIT},media=cdrom", **case.values})
     storage = StorageUsage("pve2", "tank", "zfspool", case.is_shared, 0, 1)
-    inventory = VmInventory((VmRow(107, "pve1", vm.config.name),), storages=(storage,))
+    inventory = VmInventory(
+        (VmRow(107, "pve1", ABANDONED_NAME if case.is_given_up else vm.config.name),), storages=(storage,)
+    )
 
-    text = " ".join(CopyRecovery(context, vm, inventory, case.has_peers, "pve2").list_hints(case.removal))
+    text = describe(CopyRecovery(context, vm, inventory, case.has_peers, "pve2"), needs_database=case.needs_database)
 
     assert expected in text
     assert unexpected not in text
-    if "mv /etc/pve" in text:
-        commands = (line.strip() for line in text.splitlines() if line.startswith(" "))
-        assert case.is_quorate or next(commands) == "pvecm expected 1"
-        assert next(commands).endswith(" schedule --off")
 
 
 @pytest.mark.parametrize(
@@ -122,6 +128,6 @@ def test_backup_is_restored_to_a_storage_of_a_host_that_has_no_block(monkeypatch
     vm = builders.vm()
     inventory = VmInventory((VmRow(107, "pve1", vm.config.name),))
 
-    (hint,) = CopyRecovery(make_context(pve, cluster=cluster), vm, inventory, False, "pve2").list_hints()
+    hint = describe(CopyRecovery(make_context(pve, cluster=cluster), vm, inventory, False, "pve2"))
 
     assert f"qmrestore nas:backup/b 107 --storage {storage}\n  qm start 107" in hint  # no card is changed blindly

@@ -82,6 +82,7 @@ STORIES = {
     "idle": [(IDLE, None), (CHANGE, UPDATE), (IDLE, None)],
     "recovery": [(FAILURE, ALERT), (FAILING, None), (IDLE, CLEAR), (IDLE, None)],
     "repair": [(FAILURE, ALERT), (CHANGE, CLEAR)],
+    "repair-without-the-volumes": [(FAILURE, ALERT), (CHANGE._replace(has_lost_volumes=True), UPDATE), (IDLE, None)],
     "renewal": [(RENEWAL, ROUTINE)],
     "renewal-and-other-news": [(IDLE._replace(stories=[*RENEWAL.stories, *CHANGE.stories]), UPDATE)],
     "renewal-and-failure": [(FAILING._replace(stories=[*FAILURE.stories, *RENEWAL.stories]), ALERT)],

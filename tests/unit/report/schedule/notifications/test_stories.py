@@ -1,10 +1,12 @@
 """What a notification says about a run."""
 
+import re
+
 import pytest
 
 from homelab.errors import RETRY_CURE, ErrorKind, Hint, Problem, Refused, join_hints, run_hint
 from homelab.model import Action, K3sFacts, Outcome, OutcomeKind, Plan, Rule, RunResult, Severity, Status, Verdict
-from homelab.model.assessment import Assessment, Cause, CauseKind
+from homelab.model.assessment import Assessment, Cause, CauseKind, Recovery
 from homelab.model.downtime import Downtime
 from homelab.model.health import Health, HealthFinding, HealthKind
 from homelab.model.notice import News
@@ -342,6 +344,21 @@ def test_lost_cluster_is_told_with_its_recovery_and_not_with_advice_about_power(
         "pve3 is not responding.",
         "homelab has changed nothing, and keeps checking.",
         "Restore the backup.",
+    ]
+
+
+@pytest.mark.parametrize("is_lost", [True, False], ids=["lost cluster", "deleted agent"])
+def test_alert_names_the_best_way_back_and_leaves_its_steps_to_status(is_lost):
+    pointer = run_hint("To see the steps, run:", "homelab status")
+    recovery = Recovery(("k3s-vm-pve1",), (("k3s-vm-pve1", "It has a copy."),), "It has a copy.", pointer, "1. Use it.")
+    causes = (Cause(CauseKind.CLUSTER_LOST, ("cluster",), "It is gone.", recovery.cure),) if is_lost else ()
+    missing = node_plan(Action.NOTHING, node_facts(Verdict.ABSENT))
+
+    lines = read([missing], [failure("pve1")], Assessment(causes, recovery=recovery))
+
+    assert "It has a copy." in lines
+    assert [line for line in lines if re.search("run:|Use it|Fix it", line)] == [
+        "To see the steps, run: homelab status"
     ]
 
 

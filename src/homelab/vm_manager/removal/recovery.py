@@ -1,0 +1,111 @@
+"""Puts the ranked ways back into words, for `status`, `doctor`, a run, the alert and the refusals. Read-only."""
+
+from collections.abc import Iterator
+
+from homelab.context import Context
+from homelab.errors import Problem, join_hints, run_hint
+from homelab.health_checker import VMHealthChecker
+from homelab.health_checker.hosts.dead_hosts import point_to_status
+from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.backup import directory
+from homelab.model import DAILY_S, Plan
+from homelab.model.assessment import Recovery
+from homelab.planning.servers.ways_back import Offer, Way, complete, rank
+from homelab.runtime.durations import format_rough_duration
+from homelab.runtime.invocation import command
+from homelab.vm_manager.removal.deleted_vm_hints import ADD_STORAGES
+from homelab.vm_manager.removal.recovery_steps import describe_steps
+from homelab.vm_manager.removal.remains import Remains, search
+
+
+def advise(context: Context, plan: Plan) -> Recovery | None:
+    """Return the ways back, or None if no machine is missing."""
+    remains = search(context, plan)
+    if remains is None:
+        return None
+
+    offers = list(rank(remains.loss))
+    best = next(offer for offer in offers if offer.is_found)
+    copies, then = complete(remains.loss, best)
+    others = [offer for offer in offers if offer.is_found and offer != best and offer.copy not in copies]
+    named = [offer.copy for offer in offers if offer.copy and offer not in others]
+    lines = {offer: _describe(context, remains, offer) for offer in (best, *others)}
+
+    names = [block.vm_name for block in remains.blocks]
+    outside = remains.machines.outside
+    hosts = {host for name, host in remains.machines.dead_hosts.items() if name in names}
+    gone = [*sorted(hosts), *(server.name for server in outside)]  # these may only be off
+    condition = f"{' and '.join(gone)} {'is' if len(gone) == 1 else 'are'} gone for good"
+    silent = " and ".join(server.title for server in outside)
+
+    best_line = "" if copies else lines[best]  # copies are named as causes
+    cure = join_hints(
+        f"Check the power and the network of {silent}, and the address in K3S_EXISTING_NODE_IP." if silent else "",
+        *_list_doubts(context, remains, then),
+        best_line,
+        f"Take these steps only if {condition}, and will stay off:" if gone else "",
+        describe_steps(context, remains, best),
+        f"There are other ways, whose steps `{command('status --details')}` shows:" if others else "",
+        *(f"- {lines[offer]}" for offer in others),
+    )
+    return Recovery(
+        names=tuple(names),
+        copies=tuple((copy.name, copy.text) for copy in named),
+        summary=" ".join(filter(None, (*(copy.text for copy in named), best_line))),
+        pointer=point_to_status(gone) if gone else run_hint("To see the steps, run:", command("status")),
+        cure=cure,
+        details=join_hints(*(join_hints(lines[offer], describe_steps(context, remains, offer)) for offer in others)),
+        is_cluster_lost=remains.loss.is_cluster_lost,
+        has_copy=bool(copies),
+    )
+
+
+def list_warnings(context: Context, plan: Plan) -> Iterator[Problem]:
+    """Yield the best way back for a run. A scheduled run has it in its alert, and a new VM has its own warning."""
+    request = context.config.request
+    if request.is_unattended or request.is_restore:
+        return
+    left = tuple(node for node in plan.nodes if not node.is_write)
+    changed = tuple(node.facts for node in plan.nodes if node.is_write)
+    if recovery := advise(context, plan._replace(nodes=left, others=(*plan.others, *changed))):
+        yield Problem(recovery.summary, cure=recovery.pointer)
+
+
+def name_best_way(context: Context, k3s: K3sManager) -> str:
+    """Observe the cluster, and return the hints that name its best way back if it is lost, or else ""."""
+    with k3s.servers.expecting_outages():
+        facts = VMHealthChecker(context, k3s).observe()
+    recovery = advise(context, Plan((), facts.k3s, others=facts.nodes))
+    return join_hints(recovery.summary, recovery.pointer) if recovery else ""
+
+
+def _describe(context: Context, remains: Remains, offer: Offer) -> str:
+    """Return the sentence that names this way."""
+    if offer.copy:
+        return offer.copy.text
+    if offer.way is Way.SURVIVING_SERVER:
+        survivors = " or ".join(sorted(remains.loss.survivors))
+        return f"The cluster can continue from the database of {survivors}, without the lost volumes."
+    if offer.way is Way.EMPTY_VM:
+        return f"An empty VM can replace {' and '.join(block.vm_name for block in remains.blocks)}."
+    if remains.backup:
+        age = format_rough_duration(context.clock.now() - remains.backup.created_at)
+        return f"The cluster can be restored from the backup of {age} ago, without the lost volumes."
+    return "No backup was found on this machine, and no server is left."
+
+
+def _list_doubts(context: Context, remains: Remains, then: Way) -> Iterator[str]:
+    """Yield where a lost cluster may have more left than was found."""
+    if not remains.loss.is_cluster_lost:
+        return
+    if bare := [vm for vm in remains.deleted if not vm.copies.found]:
+        yield " ".join((*(vm.copies.describe_failure(vm.block.vm_name) for vm in bare), ADD_STORAGES))
+    if then not in (Way.HOMELAB_BACKUP, Way.NEW_CLUSTER):
+        return
+
+    if remains.backup_uncertainty:
+        yield f"Not all backups could be checked: {remains.backup_uncertainty}."
+    if remains.backup is None or context.clock.now() - remains.backup.created_at >= DAILY_S:
+        yield directory.describe_share(context.config)
+    if then is Way.NEW_CLUSTER:
+        yield run_hint("To restore the cluster from a backup that you have, run:", command("restore", "FILE"))

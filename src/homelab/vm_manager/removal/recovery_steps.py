@@ -1,0 +1,149 @@
+"""Joins the steps of a way back into one numbered procedure. homelab never runs these commands."""
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from homelab.config.files import format_for_shell
+from homelab.config.keys import SERVERS_KEY
+from homelab.context import Context
+from homelab.errors import join_hints, or_none, run_hint, split_hints
+from homelab.health_checker.hosts import dead_hosts
+from homelab.health_checker.hosts.surviving_copies import VmCopy
+from homelab.k3s_manager.backup.retention import identity_hint
+from homelab.model.settings import NodeConfig, is_address
+from homelab.planning.schedule import placement
+from homelab.planning.servers.restored_servers import FROM_SERVER
+from homelab.planning.servers.ways_back import Offer, Way, complete
+from homelab.runtime.invocation import command
+from homelab.vm_manager.removal import replacement_blocks
+from homelab.vm_manager.removal.deleted_vm_hints import DeletedVmRecovery, surround_with_pause
+from homelab.vm_manager.removal.remains import Remains
+from homelab.vm_manager.removal.surviving_copy_hints import CopyRecovery
+
+
+def describe_steps(context: Context, remains: Remains, offer: Offer) -> str:
+    """Return everything that the owner has to do to take this way."""
+    copies, then = complete(remains.loss, offer)
+    sources = {copy.name: remains.sources[copy] for copy in copies}
+    steps = split_hints(join_hints(*_list_steps(context, remains, sources, then)))
+    if len(steps) == 1:
+        return str(steps[0])
+    return join_hints(*(f"{number}. {step}" for number, step in enumerate(steps, start=1)))
+
+
+def _list_steps(context: Context, remains: Remains, copies: Mapping[str, VmCopy], then: Way) -> Iterator[str]:
+    """Yield the steps that bring back these copies, by the names of their VMs, and continue with `then`."""
+    machines = remains.machines
+    bare = [block for block in remains.blocks if block.vm_name not in copies]
+    moved = [(recovery, copies[name]) for name, recovery in remains.on_dead_hosts.items() if name in copies]
+    chosen = [
+        vm._replace(copies=vm.copies._replace(found=(copy,)))
+        for vm in remains.deleted
+        if (copy := copies.get(vm.block.vm_name))
+    ]
+    deleted = DeletedVmRecovery(context, chosen, remains.loss.servers)
+
+    if machines.dead_hosts and context.cluster and not context.cluster.is_quorate:  # `schedule --off` needs it too
+        online = sorted(context.cluster.online_names)
+        yield run_hint(f"To regain Proxmox's quorum, run on {online[0]}:", f"pvecm expected {len(online)}")
+    pause, resume = surround_with_pause(context, _choose_schedule_host(context, copies)) if copies else ("", "")
+    yield pause
+
+    # Removing an etcd member needs k3s, which may need the copies that can simply be started.
+    for recovery, copy in sorted(moved, key=lambda pair: pair[0].must_rejoin(pair[1])):
+        yield from recovery.list_returns(copy, needs_database=then is not Way.EMPTY_VM)
+    yield from deleted.list_returns()
+
+    dead_servers = remains.loss.servers.intersection(machines.dead_hosts)
+    left_out = [block for block in bare if block.vm_name in dead_servers and then is Way.SURVIVING_SERVER]
+    edits = {block.key("NODE_ENABLED"): "0" for block in left_out if block.is_enabled}
+    if then is Way.SURVIVING_SERVER:
+        edits |= _plan_server_list(context, remains)
+    yield from _list_edits(context, moved, edits)
+
+    off = [f"--off {block.vm_name}" for block in left_out] + [f"--off {server.name}" for server in machines.outside]
+    if then is Way.EMPTY_VM:
+        yield from deleted.list_starts()
+        yield from (recovery.describe_last_step(copy) for recovery, copy in moved)
+        yield from _replace_with_empty(context, remains, bare)
+    elif then is Way.SURVIVING_SERVER:
+        yield run_hint("To continue from the server that has the newest data, run:", command(FROM_SERVER, *off))
+        yield from _replace_with_empty(context, remains, bare)
+    elif then is Way.HOMELAB_BACKUP:
+        yield from _restore_backup(context, remains, bare, off)
+    else:
+        yield from _start_over(remains)
+    yield resume
+
+
+def _choose_schedule_host(context: Context, copies: Mapping[str, VmCopy]) -> str:
+    """Return a host for the schedule if its own is dead, and otherwise ""."""
+    host = placement.find_host(context.config, context.config.schedule.machine or "")
+    return next(iter(copies.values())).host if host and context.is_offline(host) else ""
+
+
+def _plan_server_list(context: Context, remains: Remains) -> dict[str, str]:
+    """Return the edit that lists the surviving servers, if K3S_EXISTING_NODE_IP has none of them."""
+    known = remains.machines.cluster.servers if remains.machines.cluster else ()
+    survivors = [server for server in known if server.name in remains.loss.survivors and server.addresses]
+    listed = set(context.config.k3s.existing_servers)
+    if not survivors or any(listed & {server.name, *server.addresses} for server in survivors):
+        return {}
+    return {SERVERS_KEY: ",".join(server.addresses[0] for server in survivors)}
+
+
+def _list_edits(context: Context, moved: Sequence[tuple[CopyRecovery, VmCopy]], edits: dict[str, str]) -> Iterator[str]:
+    """Yield these edits of `.env`, together with those that move the blocks to the hosts of their copies."""
+    for host, target in {copy.host: recovery.hosts[copy.host] for recovery, copy in moved}.items():
+        blocks = [recovery.block for recovery, copy in moved if recovery.block and copy.host == host]
+        edits |= replacement_blocks.plan_replacement(context, blocks, target)  # they inherit from each other
+    if edits:
+        yield run_hint("Set these values in .env:", *(f"{key}={text}" for key, text in edits.items()))
+
+    for recovery, copy in moved:
+        if recovery.block and replacement_blocks.list_devices(recovery.block):
+            purpose = f"To move the block of {recovery.block.vm_name} to {copy.host}"
+            yield replacement_blocks.describe_edits(context, recovery.block, {}, purpose)
+
+
+def _replace_with_empty(context: Context, remains: Remains, blocks: Sequence[NodeConfig]) -> Iterator[str]:
+    for block in blocks:
+        host = remains.machines.dead_hosts.get(block.vm_name)
+        if host == block.pve_host and (spare := dead_hosts.choose_spare_host(context)):
+            yield dead_hosts.suggest_place(block, spare.name)
+        elif host:  # the block has already been moved
+            removal = command("delete-vm", block.vm_name, dead_hosts.HOST_IS_GONE)
+            yield run_hint(f"To remove {block.vm_name} from k3s, run:", removal)
+    if names := [block.vm_name for block in blocks]:
+        yield run_hint(f"To create an empty {' and '.join(names)}, run:", command("run", *names))
+
+
+def _restore_backup(context: Context, remains: Remains, bare: Sequence[NodeConfig], off: list[str]) -> Iterator[str]:
+    machines = remains.machines
+    for node in remains.nodes:
+        if node.config.vm_name in remains.loss.survivors and node.found.is_running:
+            text = f"To shut down {node.config.vm_name}, run on {node.found.node}:"
+            yield run_hint(text, f"qm shutdown {node.found.vmid}")
+
+    if machines.outside and remains.loss.servers.isdisjoint(node.config.vm_name for node in remains.nodes):
+        server = machines.outside[0]
+        bridges = or_none(lambda: context.pve.bridges(remains.nodes[0].pve_host)) or ()
+        ip_config = replacement_blocks.guess_ip_config(next(filter(is_address, server.addresses), "ADDRESS"), bridges)
+        yield replacement_blocks.describe_new_block(context.config, server.name, ip_config)
+
+    # A host whose VMs have all come back has nothing left to place.
+    vacated = set(machines.dead_hosts.values()) - {machines.dead_hosts.get(block.vm_name) for block in bare}
+    places = dead_hosts.list_places(context, machines.inventory) if machines.dead_hosts else {}
+    options = [*(place for host, place in places.items() if host not in vacated), *off]
+
+    file = ["FILE"]
+    if backup := remains.backup:
+        file = [format_for_shell(backup.path) if remains.backup_uncertainty else "latest", *identity_hint(backup.path)]
+    yield run_hint("To restore the cluster, run:", command("restore", *file, *options))
+
+
+def _start_over(remains: Remains) -> Iterator[str]:
+    if hosts := sorted(set(remains.machines.dead_hosts.values())):
+        yield f"Remove the settings of {' and '.join(hosts)} from .env."
+    yield run_hint("To give the cluster up, run:", command("forget-cluster"))
+    yield run_hint("Set this value in .env:", f"{SERVERS_KEY}=")
+    yield run_hint("To create a new cluster, run:", command("create-cluster"))

@@ -1,0 +1,102 @@
+"""Searches for what is left of the missing machines: the copies of their VMs, and homelab's backup. Read-only."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from homelab.context import Context
+from homelab.errors import Failed
+from homelab.health_checker.hosts.surviving_copies import CopyKind, SurvivingCopies, VmCopy, describe_copy
+from homelab.k3s_manager.backup import catalog
+from homelab.k3s_manager.backup.retention import BackupFile
+from homelab.model import NodeFacts, Plan, VmRow
+from homelab.model.settings import NodeConfig
+from homelab.planning.servers.ways_back import Copy, Loss
+from homelab.state import abandoned_vms
+from homelab.vm_manager.removal import deleted_vms, missing_machines
+from homelab.vm_manager.removal.deleted_vms import DeletedVm
+from homelab.vm_manager.removal.lost_vms import read_lost_vm
+from homelab.vm_manager.removal.missing_machines import MissingMachines
+from homelab.vm_manager.removal.surviving_copy_hints import CopyRecovery, has_etcd_peers
+
+
+class Remains(NamedTuple):
+    loss: Loss
+    machines: MissingMachines
+    nodes: Sequence[NodeFacts]
+    blocks: Sequence[NodeConfig]
+    """The blocks whose VM has existed, and is missing."""
+    sources: Mapping[Copy, VmCopy]
+    """Where each copy that was found is."""
+    deleted: Sequence[DeletedVm]
+    on_dead_hosts: Mapping[str, CopyRecovery]
+    backup: BackupFile | None
+    backup_uncertainty: str
+    """Why a backup, or a newer one, may exist although it was not found."""
+
+
+def search(context: Context, plan: Plan) -> Remains | None:
+    """Return what is left, or None if nothing is missing. Unless the cluster is lost, only the plan's VMs count."""
+    machines = missing_machines.find(context, plan)
+    loss = machines.loss
+    nodes = plan.all_facts
+    if not loss.is_cluster_lost:
+        nodes = tuple(node.facts for node in plan.nodes if node.config.is_enabled)
+        machines = machines._replace(outside=())
+
+    deleted = deleted_vms.find(context, nodes)
+    results = {vm.block.vm_name: vm.copies for vm in deleted}
+    on_dead_hosts = {}
+    for name, row in _list_rows_on_dead_hosts(context, machines, nodes):
+        try:
+            vm = read_lost_vm(context, row)
+        except Failed as error:
+            note = f"{name} may have a replica or a Proxmox backup, which could not be checked: {error}"
+            results[name] = SurvivingCopies(notes=(note,))
+            continue
+        recovery = CopyRecovery(context, vm, machines.inventory, has_etcd_peers(vm, plan.k3s, machines.inventory))
+        on_dead_hosts[name] = recovery
+        results[name] = recovery.copies
+
+    names = {*machines.dead_hosts, *(name for name, result in results.items() if result.may_exist)}
+    names |= {vm.block.vm_name for vm in deleted if vm.stand_in is None}
+    if loss.is_cluster_lost:
+        names |= (loss.missing & loss.servers) - loss.survivors
+    blocks = [node.config for node in nodes if node.config.vm_name in names]
+    if not (blocks or machines.outside):
+        return None
+
+    possible = [Copy(name, note, is_found=False) for name, result in results.items() for note in result.notes]
+    sources = {
+        _to_copy(context, name, source, on_dead_hosts.get(name)): source
+        for name, result in results.items()
+        for source in result.found
+    }
+    backup, uncertainty = catalog.find_restorable(context, machines.cluster) if loss.is_cluster_lost else (None, "")
+    loss = loss._replace(copies=(*possible, *sources), backup_at=backup.created_at if backup else None)
+    return Remains(loss, machines, nodes, blocks, sources, deleted, on_dead_hosts, backup, uncertainty)
+
+
+def _list_rows_on_dead_hosts(
+    context: Context, machines: MissingMachines, nodes: Sequence[NodeFacts]
+) -> Iterator[tuple[str, VmRow]]:
+    """Yield the name and the row of each VM on a dead host, including those that were given up and not replaced."""
+    unseen = {node.config.vm_name for node in nodes if node.vm is None}
+    given_up = {record.vmid: record.name for record in abandoned_vms.load(context.state_dir)}
+    for row in machines.inventory.rows:
+        name = given_up.get(row.vmid, "") if row.is_abandoned else row.name.lower()
+        if name not in unseen or not context.is_offline(row.node):
+            continue
+        if row.is_ha_resource:  # HA restarts it on another host
+            continue
+        if row.is_abandoned or name in machines.dead_hosts:
+            yield name, row
+
+
+def _to_copy(context: Context, name: str, source: VmCopy, recovery: CopyRecovery | None) -> Copy:
+    return Copy(
+        name,
+        describe_copy(source, name, context.clock.now()),
+        is_current=source.kind in (CopyKind.DISKS, CopyKind.SHARED),
+        saved_at=source.saved_at,
+        is_member=recovery is not None and not recovery.must_rejoin(source),
+    )

@@ -1,0 +1,340 @@
+"""The one procedure that `status` prints after a loss, and what a run says and creates."""
+
+import re
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from homelab.assessment.causes import Situation
+from homelab.assessment.rules import assess
+from homelab.context.vm_inventory import VmInventory
+from homelab.errors import Problem, Unreachable
+from homelab.health_checker.hosts.dead_hosts import point_to_status
+from homelab.health_checker.hosts.surviving_copies import CopyKind, SurvivingCopies, VmCopy
+from homelab.k3s_manager.backup import catalog
+from homelab.model import (
+    Action,
+    ClusterStatus,
+    Facts,
+    K3sFacts,
+    KnownCluster,
+    KnownServer,
+    Obstacle,
+    PreservedSettings,
+    ProxmoxHost,
+    Verdict,
+    VmRow,
+)
+from homelab.model.history import VmHistory
+from homelab.model.proxmox import ABANDONED_NAME
+from homelab.model.settings import Request, VmOption
+from homelab.model.unfinished import UnfinishedWork, WorkKind
+from homelab.planning import planner
+from homelab.planning.specification.data_disk import OPTIONS
+from homelab.runtime.invocation import TYPED_AS
+from homelab.state import abandoned_vms
+from homelab.state.trust_store import ClusterStore
+from homelab.vm_manager.removal import deleted_vms, missing_machines, recovery, surviving_copy_hints
+from homelab.vm_manager.removal.deleted_vms import DeletedVm
+from support.changes import replace
+from support.clock import SteppingClock
+from unit.builders import HOST, NOW, STORAGE, config, k3s_cluster, k3s_node, node_config, node_facts, vm
+from unit.contexts import context
+
+DOWN = K3sFacts(is_wanted=True, problem=Problem("cannot query k3s", "connection refused", "Run:\n  journalctl"))
+OUTSIDE = KnownServer("attic", "uuid-attic", ("192.0.2.50",))
+ON_DEAD_HOST = ("dead", "disabled", "rebooting", "ha", "given-up", "gpu", "unreadable")
+COPIES = {
+    "backup": VmCopy(CopyKind.BACKUP, "pve1", int(NOW) - 7200, volume="nas:b"),
+    "replica": VmCopy(CopyKind.REPLICA, "pve1", int(NOW) - 600),
+    "shared": VmCopy(CopyKind.SHARED, "pve1"),
+}
+
+
+def numbered_vm(number, *, has_data_disk=True):
+    disk = {"scsi20": f"local-zfs:vm-107-disk-1,{OPTIONS}"} if has_data_disk else {}
+    return vm({"smbios1": f"uuid=uuid-{number}", **disk}, node=f"pve{number}", vmid=100 + number)
+
+
+def observe(number, state):
+    running = node_facts(Verdict.HEALTHY, numbered_vm(number), number=number)
+    away = node_facts(Verdict.UNREACHABLE, number=number, cure=f"Check the power.\n{point_to_status(['it'])}")
+    absent = node_facts(Verdict.ABSENT, number=number)
+    gpu = (VmOption("hostpci0", "01:00", f"VM_OPTIONS_{number}"),)
+    return {
+        "ok": running,
+        "restored": running._replace(verdict=Verdict.UNKNOWN, obstacle=Obstacle.RESTORED_SERVERS, cure="Roll back."),
+        "recreated": running._replace(vm=vm({"smbios1": "uuid=new"}, node=f"pve{number}")),
+        "deleted": absent,
+        "new": absent,
+        "replacing": absent._replace(past=VmHistory(replacing=PreservedSettings(107))),
+        "rebooting": away._replace(cure="Check the power."),
+        "disabled": away._replace(config=node_config(number, is_enabled=False), cure=""),
+        "gpu": away._replace(config=node_config(number, options=gpu)),
+    }.get(state, away)
+
+
+@pytest.fixture
+def lose(tmp_path, monkeypatch):
+    """Return a function that builds a home. Each word is the state of a host's VM, followed by its copies."""
+    monkeypatch.setenv(TYPED_AS, "homelab")
+
+    def build(words, servers=(1, 2, 3), *, is_down=True, backup="b.tar.gz", doubt="", outside="", **options):
+        cases = {number: word.split("+") for number, word in enumerate(words.split(), start=1)}
+        nodes = tuple(observe(number, state) for number, (state, *_) in cases.items())
+        dead = {number: state for number, (state, *_) in cases.items() if state in ON_DEAD_HOST}
+
+        def search(number):
+            found = tuple(COPIES[name] for name in cases[number][1:] if name in COPIES)
+            return SurvivingCopies(found, ("The NAS cannot be read.",) * ("hidden" in cases[number]))
+
+        def find_deleted(_context, asked):
+            numbers = (node.config.number for node in asked if cases[node.config.number][0] == "deleted")
+            return [DeletedVm(node_config(number), numbered_vm(number), search(number)) for number in numbers]
+
+        def read_config(_host, vmid):
+            if dead[vmid - 100] == "unreadable":
+                raise Unreachable("SSH", "no route")
+            return numbered_vm(vmid - 100, has_data_disk="one-disk" not in cases[vmid - 100]).config
+
+        rows = tuple(
+            VmRow(
+                100 + number, f"pve{number}", ABANDONED_NAME if state == "given-up" else f"k3s-vm-pve{number}"
+            )._replace(has_statistics=state == "rebooting", is_ha_resource=state == "ha")
+            for number, state in dead.items()
+        )
+        given_up = [
+            abandoned_vms.AbandonedVm(f"k3s-vm-{row.node}", row.node, row.vmid, "", True)
+            for row in rows
+            if row.is_abandoned
+        ]
+        abandoned_vms.save(tmp_path, given_up)
+        known = [KnownServer(f"k3s-vm-pve{number}", f"uuid-{number}", (f"192.0.2.{number}",)) for number in servers]
+        known += [OUTSIDE] if outside else []
+        file = SimpleNamespace(path=Path(backup), created_at=NOW - 3600) if backup else None
+        listening = {("192.0.2.50", 6443)} if outside == "up" else set()
+
+        monkeypatch.setattr(ClusterStore, "load", lambda _: KnownCluster(("ca",), tuple(known), "uid"))
+        monkeypatch.setattr(catalog, "find_restorable", lambda *_: (file, doubt))
+        monkeypatch.setattr(missing_machines, "read_inventory", lambda _: VmInventory(rows))
+        monkeypatch.setattr(missing_machines, "find_listening", listening.intersection)
+        monkeypatch.setattr(surviving_copy_hints, "list_copies", lambda _, lost, *__: search(lost.vmid - 100))
+        monkeypatch.setattr(deleted_vms, "find", find_deleted)
+
+        links = {f"pve{number}": Mock() for number in cases if number not in dead}
+        pve = Mock(links=links, listed_vms=[], abandoned=frozenset(), offline_vm_config=read_config)
+        pve.configure_mock(**{"host.return_value": HOST, "bridges.return_value": (), "login.return_value": "ssh"})
+        pve.storages.return_value = [STORAGE._replace(name=options.get("storage", STORAGE.name))]
+        hosts = tuple(ProxmoxHost(f"pve{number}", "", number not in dead, is_local=False) for number in cases)
+        settings = config(*(node.config for node in nodes), request=options.get("request", Request()))
+        settings = replace(settings, texts={f"NODE_{number}": f"pve{number}" for number in cases})
+        listed = options.get("listed", ("192.0.2.1", "192.0.2.2"))
+        settings = replace(settings, k3s=settings.k3s._replace(existing_servers=listed))
+        cluster = ClusterStatus(hosts, is_quorate=2 * len(dead) < len(hosts))
+        run = context(pve, config=settings, cluster=cluster, state_dir=tmp_path, clock=SteppingClock(NOW))
+
+        members = (k3s_node(node.config.vm_name, is_ready=options.get("is_ready", bool(node.vm))) for node in nodes)
+        k3s = DOWN._replace(known_servers=tuple(one.uuid for one in known)) if is_down else k3s_cluster(*members)
+        plan = missing_machines.hold_back_new_vms(run, planner.plan(settings, Facts(nodes, k3s)))
+        situation = Situation(plan, cluster, NOW, known, recovery=recovery.advise(run, plan))
+        return SimpleNamespace(run=run, plan=plan, situation=situation, causes=assess(situation).causes)
+
+    return build
+
+
+def list_commands(cure):
+    """Return the commands and the settings, without their paths and with short names."""
+    lines = re.findall(r"(?m)^ +(?:homelab |ssh )?(?:mv \S+ \S+ && )?(.*)", cure)
+    shortened = (re.sub(r"k3s-vm-| --storage \S+|(?<=^mv) .*", "", line) for line in lines)
+    return [line for line in shortened if not re.match(r"VM_NAME|NODE_HOST|sleep|cat ", line)]
+
+
+UP = {"is_down": False}
+ROLLBACK = "restore --rollback --from-server"
+OFF = "schedule --off"
+GIVE_UP_3 = "delete-vm pve3 --host-is-gone"
+START_OVER = ["restore FILE", "forget-cluster", "K3S_EXISTING_NODE_IP=", "create-cluster"]
+PROCEDURES = [
+    ("ok ok ok", UP, []),
+    ("ok ok new", UP, ["plan"]),
+    ("ok ok deleted", UP, ["run pve3"]),
+    ("ok ok deleted", {**UP, "is_ready": True}, ["kubectl get node pve3 -o wide"]),
+    ("ok ok deleted+hidden", UP, ["run pve3"]),
+    ("ok ok deleted+backup", UP, [OFF, "qmrestore nas:b 103", "rebuild pve3"]),
+    ("ok ok rebooting+backup", UP, []),
+    ("ok ok disabled+backup", UP, ["kubectl describe node pve3"]),
+    ("ok ok dead", UP, [f"{GIVE_UP_3} --place pve3=pve1", "run pve3"]),
+    ("ok ok ha+replica", UP, [f"{GIVE_UP_3} --place pve3=pve1", "run pve3"]),
+    ("ok ok dead+shared", UP, [OFF, "mv", "qm start 103", "NODE_3=pve1"]),
+    ("ok ok gpu+shared", UP, [OFF, "mv", "qm start 103", "NODE_3=pve1", "VM_OPTIONS_3="]),
+    ("ok ok dead+backup+replica", UP, [OFF, GIVE_UP_3, "qm set 103 --vmgenid 1", "NODE_3=pve1", "rebuild pve3"]),
+    ("ok ok given-up+shared", UP, [OFF, "qm set 103 --vmgenid 1", "NODE_3=pve1", "rebuild pve3"]),
+    (
+        "ok ok dead+one-disk+backup",
+        UP,
+        [
+            *(OFF, GIVE_UP_3, "qmrestore nas:b 103", "NODE_3=pve1"),
+            *("kubectl delete node pve3 --ignore-not-found", "qm start 103", "run pve3"),
+        ],
+    ),
+    ("ok deleted deleted", {"listed": ["192.0.2.3"]}, ["K3S_EXISTING_NODE_IP=192.0.2.1", ROLLBACK, "run pve2 pve3"]),
+    ("deleted deleted deleted", {}, ["restore latest"]),
+    ("recreated deleted deleted", {}, ["restore latest"]),
+    ("deleted deleted deleted", {"backup": "b.tar.gz.age"}, ["restore latest --identity KEY_FILE"]),
+    ("deleted deleted deleted", {"doubt": "the share is gone"}, ["restore b.tar.gz"]),
+    ("deleted ok ok", {"servers": [1], "backup": ""}, START_OVER),
+    ("ok ok dead", {"servers": [3], "backup": ""}, START_OVER),
+    ("deleted+backup ok ok", {"servers": [1]}, [OFF, "qmrestore nas:b 101", "qm start 101", "data-disk pve1"]),
+    (
+        "deleted+backup",
+        {"servers": [1], "storage": "tank"},
+        [OFF, "STORAGE_1=tank", "qmrestore nas:b 101", "qm start 101", "data-disk pve1"],
+    ),
+    ("ok deleted deleted", {}, [ROLLBACK, "run pve2 pve3"]),
+    ("ok ok dead", {"servers": [3]}, ["restore latest --place pve3=pve1"]),
+    (
+        "ok ok dead",
+        {"servers": [2, 3]},
+        ["NODE_ENABLED_3=0", f"{ROLLBACK} --off pve3", f"{GIVE_UP_3} --place pve3=pve1", "run pve3"],
+    ),
+    ("ok ok disabled", {"servers": [2, 3]}, [f"{ROLLBACK} --off pve3", f"{GIVE_UP_3} --place pve3=pve1", "run pve3"]),
+    (
+        "ok dead+backup dead+backup",
+        {},
+        ["pvecm expected 1", OFF, "qmrestore nas:b 102", "qmrestore nas:b 103", "NODE_2=pve1", "NODE_3=pve1", ROLLBACK],
+    ),
+    ("ok restored dead+backup", {}, [OFF, "qmrestore nas:b 103", "NODE_3=pve1", ROLLBACK]),
+    (
+        "ok dead+backup dead+shared",
+        {},
+        [
+            *("pvecm expected 1", OFF, "mv", "qm start 103", "delete-vm pve2 --host-is-gone", "qmrestore nas:b 102"),
+            *("NODE_2=pve1", "NODE_3=pve1", "rebuild pve2"),
+        ],
+    ),
+    (
+        "ok dead+backup dead",
+        {"servers": [2, 3]},
+        ["pvecm expected 1", OFF, "qmrestore nas:b 102", "NODE_2=pve1", "restore latest --place pve3=pve1"],
+    ),
+    ("ok", {"servers": [], "outside": "up"}, ["journalctl"]),
+    ("ok", {"servers": [1], "outside": "off"}, [f"{ROLLBACK} --off attic"]),
+    (
+        "ok",
+        {"servers": [], "outside": "off"},
+        [
+            "NODE_2=pve1",
+            "VM_MEMORY_2=4G",
+            "CLOUD_IP_CONFIG_2=ip=192.0.2.50/PREFIX,gw=ROUTER",
+            "restore latest --off attic",
+        ],
+    ),
+]
+
+
+@pytest.mark.parametrize(("words", "options", "commands"), PROCEDURES, ids=[row[0] for row in PROCEDURES])
+def test_status_prints_each_step_of_the_best_way_once(lose, words, options, commands):
+    causes = lose(words, **options).causes
+
+    assert list_commands("\n".join(cause.cure for cause in causes)) == commands
+
+
+def test_procedure_is_numbered_and_follows_the_advice_to_power_on_and_the_copies(lose):
+    causes = lose("ok dead+hidden+backup dead+backup+replica").causes
+
+    kinds = ["cluster-down", "proxmox-quorum", "host-offline", "vm-copy", "vm-copy", "vm-copy"]
+    assert [cause.kind.value for cause in causes] == kinds
+    assert [cause.cure for cause in causes[:-1]] == ["", "", "Check the power.", "", ""]
+    assert [cause.text.split()[:3] for cause in causes[3:]] == [
+        ["The", "NAS", "cannot"],
+        ["pve1", "has", "a"],
+        ["Proxmox", "has", "a"],
+    ]
+    assert causes[-1].cure.startswith("Take these steps only if pve2 and pve3 are gone for good")
+    assert re.findall(r"(?m)^(\d)\. ", causes[-1].cure) == list("1234567")
+
+
+def test_other_ways_get_one_line_each_and_their_steps_are_in_the_details(lose):
+    last = lose("ok ok dead+backup+replica", [2, 3]).causes[-1]
+
+    others = re.findall(r"(?m)^- (.*)", last.cure)
+    assert [" ".join(line.split()[:4]) for line in others] == [
+        "Proxmox has a backup",
+        "The cluster can continue",
+        "The cluster can be",
+    ]
+    assert all(line in last.details for line in others)
+    assert "qmrestore" in last.details and "qmrestore" not in last.cure
+    assert list_commands(last.details)[-2:] == ["qm shutdown 102", "restore latest --place pve3=pve1"]
+
+
+def test_copy_that_cannot_be_checked_is_named(lose):
+    assert "which could not be checked: SSH: no route" in lose("ok ok unreadable", **UP).causes[-1].text
+
+
+@pytest.mark.parametrize(("server_count", "is_lost"), [(1, True), (2, True), (3, False)])
+def test_outage_with_a_deleted_server_is_a_loss_only_if_the_others_have_no_quorum(lose, server_count, is_lost):
+    causes = lose("deleted ok ok", range(1, server_count + 1)).causes
+
+    assert any("If Proxmox was reinstalled" in cause.cure for cause in causes) is is_lost
+
+
+def test_older_copy_of_the_only_server_is_started_only_after_a_warning_about_longhorn(lose):
+    cure = lose("deleted+backup ok", [1]).causes[-1].cure
+
+    assert cure.index("Longhorn") < cure.index("qm start")
+    assert "Longhorn" not in lose("deleted+backup", [1]).causes[-1].cure
+
+
+def test_unfinished_restore_is_the_only_advice(lose):
+    restore = UnfinishedWork(WorkKind.RESTORE, "the restore", "homelab restore b.tar.gz")
+
+    assessment = assess(lose("deleted+backup", [1]).situation._replace(unfinished=[restore]))
+
+    assert ([cause.kind.value for cause in assessment.causes], assessment.recovery) == (["unfinished"], None)
+
+
+@pytest.mark.parametrize(
+    ("words", "options", "is_created"),
+    [
+        pytest.param("ok ok deleted", UP, True, id="k3s works"),
+        pytest.param("ok ok deleted", {}, True, id="the others have a quorum"),
+        pytest.param("ok deleted deleted", {}, False, id="servers were deleted"),
+        pytest.param("ok dead new", {"servers": [2]}, False, id="host of the server is dead"),
+        pytest.param("new", {"servers": [], "outside": "off"}, True, id="outside server is silent"),
+        pytest.param("replacing", {"servers": [1]}, True, id="replacement has begun"),
+        pytest.param("deleted", {"servers": [1], "request": Request(is_restore=True)}, True, id="restore"),
+    ],
+)
+def test_no_vm_is_created_for_a_cluster_that_has_lost_its_server_vms(lose, words, options, is_created):
+    last = lose(words, **options).plan.nodes[-1]
+
+    assert (last.action is Action.CREATE, last.problem is None) == (is_created, is_created)
+
+
+@pytest.mark.parametrize(
+    ("words", "options", "named"),
+    [
+        ("ok ok ok", UP, ""),
+        ("ok ok deleted+backup", UP, ""),  # its creation has its own warning
+        ("ok ok dead", UP, "An empty VM can replace k3s-vm-pve3."),
+        ("ok ok dead+backup+replica", UP, "pve1 has a ZFS replica of k3s-vm-pve3 from 10m ago, with its volumes."),
+        ("ok deleted deleted", {}, "The cluster can continue from the database of k3s-vm-pve1,"),
+        ("deleted", {"servers": [1]}, "The cluster can be restored from the backup of 1h ago,"),
+        ("deleted", {"servers": [1], "backup": ""}, "No backup was found on this machine,"),
+        ("deleted", {"servers": [1], "request": Request(is_unattended=True)}, ""),
+    ],
+)
+def test_run_names_only_the_best_way_and_points_to_status(lose, words, options, named):
+    home = lose(words, **options)
+
+    warnings = list(recovery.list_warnings(home.run, home.plan))
+
+    assert [warning.what[: len(named)] for warning in warnings] == [named] * bool(named)
+    assert all(list_commands(warning.cure) == ["status"] for warning in warnings)
+
+
+def test_healthy_home_costs_no_request(lose):
+    assert lose("ok ok ok", **UP).run.pve.mock_calls == []
