@@ -1,20 +1,24 @@
-"""Restore or damage k3s servers, or kill the only host's boot disk, and then do only what homelab says.
+"""Restore or damage k3s servers, lose machines, or kill the only host's boot disk, and then do only what homelab says.
 
-The owner works on a laptop. The schedule runs on pve1, and finds each disaster first if it has survived.
+The owner works on a laptop. The schedule runs on a host, and finds each disaster first if it has survived.
+A loss is called loss-WHAT+COPIES. It is RIGHT if `status`, `plan`, a run and the alert all offer the way to the newest
+data, SAFE if `status` does and the others lead there, and otherwise WRONG. A step is a command or a line of `.env`.
 """
 
 import argparse
 import re
 import sys
 
-from crash import only_host
+from crash import losses, only_host
 from crash.arena import Arena
 from crash.disasters import list_disasters, recover
+from crash.loss_rows import ROWS, Row
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--only", default="", metavar="REGEX", help="select disasters by their printed name")
-    parser.add_argument("--steps", action="store_true", help="list the steps that recover the only host")
+    parser.add_argument("--steps", action="store_true", help="list the steps that recover a loss or the only host")
+    parser.add_argument("--output", action="store_true", help="print homelab's output for each loss")
 
 
 def main(arguments: argparse.Namespace) -> int:
@@ -35,4 +39,20 @@ def main(arguments: argparse.Namespace) -> int:
             name = f"only-host-{day}, in {len(steps)} steps"
             sys.stdout.write(f"FAILED  {name}\n{wrong}\n" if wrong else f"ok      {name}\n")
             sys.stdout.writelines(f"          {step}\n" for step in steps if arguments.steps)
+
+    for row in (one for one in ROWS if re.search(only, f"loss-{one}")):
+        result = losses.play(row)
+        exit_code |= bool(result.problems)
+        _report_loss(row, result, arguments)
     return exit_code
+
+
+def _report_loss(row: Row, result: losses.Result, arguments: argparse.Namespace) -> None:
+    summary = f"{result.verdict} ({row.way}), in {len(result.steps)} steps, file: {result.file}, claim: {result.claim}"
+    lines = [f"{'FAILED' if result.problems else 'ok':<7} loss-{row}: {summary}", *result.problems]
+    if arguments.steps:
+        lines += [f"          {step}" for step in result.steps]
+    if arguments.output:
+        lines += result.transcript
+    sys.stdout.writelines(f"{line}\n" for line in lines)
+    sys.stdout.flush()

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import pytest
 
 from crash.arena import Arena
-from crash.hints import OFFERS, find_hints
+from crash.hints import HEALTHY, OFFERS, find_hints
 from support.direct import send_requests_directly
 from support.laptop_rules import list_broken_commands, list_computers, list_hidden_problems
 from support.quick_start import QuickStart
@@ -28,7 +28,6 @@ DAMAGES = {
 }
 MAX_STEPS = 8
 HOSTS = ("pve1", "pve2", "pve3")
-HEALTHY = re.compile(r"^Cluster +healthy", re.MULTILINE)
 INLINE_COMMAND = re.compile(r": (?=(?:homelab|qm|kubectl|ssh)\b)")
 """A notification has each command on the line of its hint."""
 LOOKS = ("ssh ", "homelab ssh ", "homelab status", "homelab logs", "homelab schedule")
@@ -130,7 +129,7 @@ def recover(arena: Arena, disaster: Disaster, *, is_schedule_first: bool = True)
         return (
             wrong
             or _follow_hints(arena, home, alert)
-            or _check_schedule(home)  # its run accepts restored servers whose data is identical
+            or check_schedule(home)  # its run accepts restored servers whose data is identical
             or _check_cluster(arena, disaster, newest)
         )
 
@@ -147,12 +146,12 @@ def _check_alert(home: QuickStart, text: str) -> str:
     return "\n".join([*wrong, text, *(computer("status")[1] for computer in computers)]) if wrong else ""
 
 
-def _check_schedule(home: QuickStart) -> str:
+def check_schedule(home: QuickStart) -> str:
     """Return the evidence if self-repair is not back after the recovery."""
-    (run,) = home.tick()
+    runs = home.tick()
     status = home.laptop("status", "--json")
-    is_back = run.exit_code == 0 and json.loads(status.out)["self_repair"]["state"] == "on"
-    return "" if is_back else f"Self-repair is not back:\n{run.text}{status.text}"
+    is_back = [run.exit_code for run in runs] == [0] and json.loads(status.out)["self_repair"]["state"] == "on"
+    return "" if is_back else "\n".join(["Self-repair is not back:", *(run.text for run in runs), status.text])
 
 
 def _follow_hints(arena: Arena, home: QuickStart, alert: str) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+HEALTHY = re.compile(r"^Cluster +healthy", re.MULTILINE)
 OFFERS = re.compile(r"^(?:Updates|Backups|VM backups|Old disks|Self-repair) .*(?:\n  .*)*", re.MULTILINE)
 """The rows of `status` whose commands are no repair."""
 _HINT = re.compile(

@@ -77,7 +77,7 @@ class Owner:
             self.type(line)
 
         first, schedule, details = re.findall(r"`(homelab .*?)`", PROCEDURE)
-        advice = self.type(first).partition("If that fails")[0]
+        advice = self.type(first)
         for line in re.findall(r"^    (\S.*)", advice, re.MULTILINE):
             self.type(line)
         if schedule not in self.steps:
@@ -102,13 +102,14 @@ class Owner:
     def _run_homelab(self, words: list[str]) -> str:
         run = self.home.laptop(*words, typed="y\n" * 3)
         may_fail = words in (["trust"], ["status"])  # both report that the VM is gone
-        if run.exit_code and not may_fail:
+        offers_undo = "homelab undo" in run.text  # after a rebuild, the previous OS disk is only an empty one
+        if (run.exit_code and not may_fail) or offers_undo:
             raise WrongTurn(f"$ homelab {' '.join(words)}\n{run.text}")
         return run.out
 
 
 def _check(home: QuickStart, newest: str) -> str:
-    """Return the evidence unless the app's file, the schedule and the backup job are back."""
+    """Return the evidence unless the app's file, the schedule, the backup job and the disk's options are back."""
     runs = home.tick()
     status = home.laptop("status", "--json")
     state = json.loads(status.out)
@@ -118,5 +119,6 @@ def _check(home: QuickStart, newest: str) -> str:
         state["self_repair"]["state"],
         state["is_healthy"],
         all(node["backup"]["jobs"] for node in state["nodes"]),
+        all("discard=on" in vm["config"]["scsi0"] for vm in home.lab.snapshot()["vms"].values()),
     )
-    return "" if found == (newest, [0], "on", True, True) else f"{found}\n{home.laptop('status').text}"
+    return "" if found == (newest, [0], "on", True, True, True) else f"{found}\n{home.laptop('status').text}"

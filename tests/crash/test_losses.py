@@ -1,0 +1,31 @@
+"""One of the losses that `scripts/bench --disasters` tries, and how their answers are judged."""
+
+import pytest
+
+from crash import losses
+from crash.loss_rows import ROWS
+from crash.ways_back import Offers
+
+
+def test_every_answer_leads_to_the_proxmox_backup_of_a_deleted_only_server() -> None:
+    (row,) = (row for row in ROWS if str(row) == "only-server-deleted+homelab+proxmox")
+
+    result = losses.play(row)
+
+    assert not result.problems, "\n".join([*result.problems, *result.transcript])
+
+
+@pytest.mark.parametrize(
+    ("offers", "verdict"),
+    [
+        (Offers("replica", "replica", "replica", "replica"), "RIGHT"),
+        (Offers("replica", "replica*", "replica*", "(status)"), "SAFE"),
+        (Offers("(status)", "replica", "replica", "replica"), "WRONG"),
+        (Offers("replica", "replica", "empty-vm", "replica"), "WRONG"),
+        (Offers("replica", "replica", "replica", "no alert"), "WRONG"),
+    ],
+)
+def test_answers_are_wrong_unless_status_has_the_right_way_and_the_others_lead_there(
+    offers: Offers, verdict: str
+) -> None:
+    assert offers.judge("replica") == verdict
