@@ -8,6 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from homelab.clients.proxmox.parsers import parse_backup_jobs
+from homelab.context import Context
 from homelab.errors import TimedOut
 from homelab.k3s_manager.backup.manifest import SavedVm
 from homelab.model import Action, K3sFacts, Plan, PreservedSettings, Verdict, VmRow, VolumeRow
@@ -263,3 +264,15 @@ def test_plan_warns_only_about_the_storage_of_the_job_even_if_it_cannot_be_searc
     warnings = deleted_vms.list_warnings(context(pve), Mock(), plan)
 
     assert all(words in warning.text for words, warning in zip(said, warnings, strict=True))
+
+
+@pytest.mark.parametrize("is_dry_run", [True, False])
+def test_plan_points_to_the_way_back_and_a_run_that_creates_the_empty_vm_to_its_volumes(monkeypatch, is_dry_run):
+    monkeypatch.setattr(seen_vms, "read_vmid", lambda *_: 107)
+    monkeypatch.setattr(Context, "is_dry_run", is_dry_run)
+    run = context(proxmox(SimpleNamespace(**DEFAULTS | {"backups": [ARCHIVE]})))
+    plan = Plan((node_plan(Action.CREATE, ABSENT),), K3sFacts(is_wanted=False))
+
+    (warning,) = deleted_vms.list_warnings(run, Mock(), plan)
+
+    assert (warning.cure.endswith(" status"), "Get one volume back" in warning.cure) == (is_dry_run, not is_dry_run)
