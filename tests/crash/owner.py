@@ -22,6 +22,8 @@ QUOTED_IN_STEP = re.compile(r" *\d+\. .*`(homelab [^`]+)`")
 SETTING = re.compile(r"[A-Z][A-Z0-9_]+=.*")
 HOST = re.compile(r"\b[Oo]n (pve\d)\b[^.]*:$")
 ONLY_LOOKS = ("homelab status", "homelab logs", "homelab help", "homelab doctor")
+NEEDS_OWN_BACKUP = "homelab restore FILE"
+"""The owner has no backup besides those that homelab finds."""
 ASKS_FIRST = ("restore", "rebuild", "delete-vm", "schedule", "stop")
 TWO_SERVERS = "error: the cluster has only two voting servers"
 """A run that brings a cluster back to two servers reports that as a failure, which is none of the recovery."""
@@ -48,7 +50,7 @@ def list_steps(screen: str) -> Iterator[Step]:
             host = named[1] if named else ""
             if quoted := QUOTED_IN_STEP.match(line):
                 yield Step(quoted[1], host)
-        elif not command[1].startswith(ONLY_LOOKS):
+        elif not command[1].startswith((*ONLY_LOOKS, NEEDS_OWN_BACKUP)):
             yield Step(command[1], host)
 
 
