@@ -6,18 +6,18 @@ benchmark enters `JoinedHome`, and calls `move_in`.
 
 from contextlib import ExitStack
 from pathlib import Path, PurePosixPath
+from shlex import quote
 
 import pytest
 
-from pvelab.k3s.installer import BINARY
 from pvelab.lab import GIB, LOCAL, LOCAL_ZFS, LabSpec, NodeSpec, StorageSpec
-from pvelab.seeds.earlier_script import SNIPPET
-from pvelab.workstation.env_file import node_environment
 from support.names import without_name_server
 from support.quick_start import QuickStart
 from support.scenarios import world
 
 SEED = "earlier-script"
+SNIPPET_FILE = "/var/lib/vz/snippets/k3s-node.yaml"
+BINARY = "/usr/local/bin/k3s"
 BIG_ZFS = StorageSpec("local-2TB-zfs", "zfspool", ("images", "rootdir"), 1800 * GIB, disk="nvme")
 FOUR_HOSTS = LabSpec(
     nodes=(
@@ -45,9 +45,8 @@ def name_hosts(lab, patch):
 
 def list_unwritten_keys(lab, block_count=3):
     """Return the keys of the emulator's `.env` that this home's lacks, each with the value None."""
-    keys = [key for key in lab.env if key.startswith("NODE_HOST_")]
-    for number, node in list(enumerate(lab.spec.nodes, start=1))[block_count:]:
-        keys += node_environment(number, node, "")
+    unused_blocks = tuple(f"_{number}" for number in range(block_count + 1, len(lab.spec.nodes) + 1))
+    keys = [key for key in lab.env if key.startswith("NODE_HOST_") or key.endswith(unused_blocks)]
     if lab.spec.disk_size == "200G":  # homelab's default
         keys.append("VM_DISK_SIZE")
     return dict.fromkeys(keys)
@@ -55,9 +54,8 @@ def list_unwritten_keys(lab, block_count=3):
 
 def edit_snippet(lab, host, edit):
     """Pass the text of this host's snippet through a function. The snippet ends with its list `runcmd`."""
-    path = f"/var/lib/vz/{SNIPPET}"
-    text = edit(lab.shell(host, f"cat {path}"))
-    lab.look(lambda state: state.nodes[host].files.provide(path, text.encode()))
+    text = edit(lab.shell(host, f"cat {SNIPPET_FILE}"))
+    lab.shell(host, f"echo {quote(text.rstrip())} > {SNIPPET_FILE}")
 
 
 def add_install_line(lab, host, words, *, joins=""):
