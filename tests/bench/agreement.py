@@ -84,6 +84,7 @@ NOT_IN_JOINED_HOME = re.compile(r".*data-disk.*|boot-with-(damaged|unreadable)-d
 """These faults need a data disk, or a server outside Proxmox."""
 NOTICED_AFTER_S = 1200
 """Long enough for k3s to notice a dead node, and for every finding that needs time."""
+DAY_S = 86_400
 STEP_S = 30
 """Time passes in steps, so that whatever the fault has set off can run its course."""
 SCHEDULED_RUNS = 2
@@ -163,11 +164,8 @@ class Views(NamedTuple):
         causes = self.status["causes"]
         if ("the cluster is not healthy" in doctor) == self.status["is_healthy"]:
             yield "the last line of doctor differs from status"
-        for cause in causes:
-            if _without_numbers(cause["what"]).removeprefix("Not healthy: ").rstrip(".") not in _without_numbers(
-                doctor
-            ):
-                yield f"doctor lacks {cause['kind']}"
+        for kind in list_missing_causes(self.status, doctor):
+            yield f"doctor lacks {kind}"
         remaining = self.status_after.get("causes", [])
         if causes and not self.messages:
             yield "no message"
@@ -179,6 +177,15 @@ class Views(NamedTuple):
             yield "a false all-clear"
         if has_alarm and not (causes or remaining) and "no problems found" in doctor:
             yield "only the schedule finds a problem"
+
+
+def list_missing_causes(status: dict[str, Any], doctor: str) -> list[str]:
+    """Return the kinds of the causes that `status` has, and `doctor` does not print."""
+    return [
+        cause["kind"]
+        for cause in status.get("causes", [])
+        if _without_numbers(cause["what"]).removeprefix("Not healthy: ").rstrip(".") not in _without_numbers(doctor)
+    ]
 
 
 def _without_numbers(text: str) -> str:
@@ -230,6 +237,8 @@ def observe(lab: Lab, clock: SteppingClock, receiver: Receiver, homelab: Command
     was_restarting = server.is_restarting
     status = read_status()
     doctor = homelab("doctor")
+    if was_restarting and list_missing_causes(status, doctor):  # the cluster answers between two exits of k3s
+        status = read_status()
     for _ in range(SCHEDULED_RUNS):
         homelab("--cron", "--every", "20")
         wait()
@@ -290,6 +299,7 @@ def _try_fault(lab: ReusableLab, clock: SteppingClock, home: Home, folder: Path,
                 "--cron", "--every", "20"
             )  # its message about two servers must not pass for one about the fault
             owner.taken()
+            clock.advance(DAY_S)  # the daily checks are due again, as in the other homes
             return observe(lab, clock, owner.receiver, lambda *words: owner.laptop(*words).text, fault, home.target)
 
     with receiving() as receiver:
