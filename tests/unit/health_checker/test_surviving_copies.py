@@ -72,6 +72,10 @@ def test_disks_are_identified_by_name_only_if_their_sizes_agree(saved, sizes, nu
     assert copies.may_exist
 
 
+def test_volume_of_a_container_is_no_leftover_disk_that_a_hint_could_offer_to_delete():
+    assert proxmox(disks(16, content="rootdir")).list_vm_disks("pve1", "tank", 107) == ()
+
+
 def test_disks_are_named_as_the_latest_data_while_a_container_has_their_vmid():
     rows = [*disks(16, 44, content="rootdir"), VolumeRow("tank:subvol-107-disk-2", "rootdir", GIB, 107)]
 
