@@ -23,6 +23,7 @@ class RealClock(SteppingClock):
 
     def advance(self, seconds: float) -> None:
         time.sleep(seconds)
+        super().advance(0)  # a run in another process learns the time only from a listener
 
 
 class RealLab(Lab):

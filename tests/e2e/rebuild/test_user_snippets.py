@@ -23,7 +23,7 @@ def give_snippet(lab, homelab):
     key = lab.shell(NAME, "cat /home/ubuntu/.ssh/authorized_keys").strip()
 
     def give(command):
-        text = f"#cloud-config\nssh_authorized_keys:\n- {key}\nruncmd:\n- {command}"
+        text = f"#cloud-config\nmanage_etc_hosts: true\nssh_authorized_keys:\n- {key}\nruncmd:\n- {command}"
         lab.shell("pve3", "pvesm set local --content iso,vztmpl,backup,snippets,import; mkdir -p /var/lib/vz/snippets")
         lab.shell("pve3", f"echo {quote(text)} > /var/lib/vz/snippets/own.yaml")
         change(lab, vm_on(lab, "pve3")[0], cicustom=f"user={SNIPPET}")
@@ -50,9 +50,12 @@ def test_harmless_snippet_runs_and_the_node_keeps_its_name_although_the_os_has_a
     assert ready_members(lab) == members
 
 
-def test_snippet_that_installs_k3s_stays_with_the_old_os_even_if_runs_are_killed(lab, homelab, give_snippet):
+def test_snippet_that_installs_k3s_stays_with_the_old_os_even_if_runs_are_killed(
+    lab, homelab, shared_clock, give_snippet
+):
     give_snippet(f"INSTALL_K3S_SKIP_START=true touch {MARK}")
 
+    shared_clock.advance(0)  # with real guests, a killed run would otherwise begin in the past
     with killed("POST", ".*/status/start"):
         homelab("rebuild", NAME, "--yes", **ONLY_PVE3)
     assert read_cicustom(lab) is None
@@ -63,6 +66,7 @@ def test_snippet_that_installs_k3s_stays_with_the_old_os_even_if_runs_are_killed
     assert f"its snippet {SNIPPET} is left out, because it installs k3s" in text
     assert (read_cicustom(lab), has_snippet_run(lab)) == (None, False)
 
+    shared_clock.advance(0)
     with killed("POST", ".*/config", after=True):  # the old disk is attached, but the snippet is not back yet
         homelab("undo", NAME, "--yes", **ONLY_PVE3)
     assert read_cicustom(lab) is None

@@ -3,16 +3,17 @@
 import pytest
 
 from homelab.assessment.status.kept_disks import KeptDisk
-from homelab.assessment.status.rows import StatusRow
+from homelab.assessment.status.rows import StatusRow, build_node_row
 from homelab.assessment.status.snapshot import StatusSnapshot
 from homelab.cli.commands.status.summary import list_topics
 from homelab.errors import Problem
 from homelab.k3s_manager.workloads.system_pods import TRAEFIK_PODS, Spread
-from homelab.model import K3sFacts
+from homelab.model import Action, K3sFacts, Verdict
 from homelab.model.assessment import Assessment, Cause, CauseKind
+from homelab.model.settings import VmOption
 from homelab.planning.servers.virtual_ip import VirtualIpPlan
 from homelab.vm_manager.virtual_ip.summary import VirtualIpStatus
-from unit.builders import NOW, k3s_cluster, k3s_node
+from unit.builders import NOW, k3s_cluster, k3s_node, node_config, node_facts, node_plan, vm
 
 
 @pytest.mark.parametrize(("size", "text"), [("512M", "2, 10.5 GiB"), ("?", "2"), ("10GB", "2")])
@@ -32,6 +33,26 @@ def test_problem_of_the_virtual_ip_is_left_to_the_causes_if_it_has_a_cure(cure, 
     topics = list_topics(StatusSnapshot((), K3sFacts(is_wanted=False), (), NOW, virtual_ip=virtual_ip))
 
     assert [topic.text for topic in topics if topic.label == "Virtual IP"] == lines
+
+
+@pytest.mark.parametrize(
+    ("found", "block", "is_shown"),
+    [
+        pytest.param(vm({"onboot": ""}), node_config(), True, id="not set"),
+        pytest.param(vm({"onboot": "1"}), node_config(), False, id="on"),
+        pytest.param(vm({"onboot": "0"}), node_config(), False, id="off on purpose"),
+        pytest.param(vm({"onboot": ""}), node_config(options=(VmOption("onboot", "", ""),)), False, id="in VM_OPTIONS"),
+        pytest.param(vm({"onboot": ""}, is_ha_managed=True), node_config(), False, id="HA starts it"),
+        pytest.param(vm({"onboot": ""}), node_config(is_enabled=False), False, id="disabled"),
+    ],
+)
+def test_vm_that_would_stay_off_after_a_reboot_of_its_host_is_mentioned(found, block, is_shown):
+    no_k3s = K3sFacts(is_wanted=False)
+    row = build_node_row(node_plan(Action.KEEP, node_facts(Verdict.HEALTHY, found, config=block)), no_k3s, "")
+
+    details = [topic.details for topic in list_topics(StatusSnapshot((row,), no_k3s, (), NOW))]
+
+    assert any("qm set 107 --onboot 1" in text for text in details) is is_shown
 
 
 def test_other_problem_does_not_hide_that_ingress_is_down():
