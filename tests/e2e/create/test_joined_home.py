@@ -10,10 +10,10 @@ from support.scenarios.joined_home import JoinedHome
     ("case", "cures"),
     [
         (Case("2 stuck on boot", servers=2, is_first_run=True), ["restart", "rebuild"]),
+        (Case("2 stuck on boot", servers=2, number=2), []),
         (Case("override when stuck with a volume", servers=2, number=2), ["rebuild"]),
-        (Case("override", servers=1, number=2), []),
     ],
-    ids=["stuck-server-in-the-first-run", "override-of-a-stuck-server", "override-of-an-agent"],
+    ids=["stuck-server-in-the-first-run", "stuck-server-that-the-others-wait-for", "override-of-a-stuck-server"],
 )
 def test_runbook_and_the_printed_cures_replace_the_os_and_keep_the_volumes(
     lab, shared_clock, tmp_path, monkeypatch, case, cures

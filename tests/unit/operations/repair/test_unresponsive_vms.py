@@ -133,7 +133,11 @@ def test_offer_to_rebuild_an_unfinished_vm_says_that_it_is_deleted(world):
 
 
 def test_no_repair_of_another_vm_is_offered_after_a_failed_rebuild(world):
-    world.reconcile.side_effect = lambda context: context.report.add([Outcome.failed("pve1", Problem("no boot"))])
+    def fail(context):
+        context.report.add([Outcome.failed("pve1", Problem("no boot"))])
+        return UNRESPONSIVE
+
+    world.reconcile.side_effect = fail
     second = node_facts(Verdict.JOINING, numbered_vm(2), number=2, is_hung=True)
 
     world.repair(HUNG._replace(has_stale_etcd_data=True), second, agrees_to=[REBUILD])
