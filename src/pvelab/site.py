@@ -229,8 +229,12 @@ class Site:
         return self.world.nodes[hostname] if hostname in self.world.nodes else self.guest(hostname)
 
     def guest(self, hostname: str) -> GuestMachine:
-        """Return the external k3s server or guest with this name. Raises KeyError."""
-        if hostname in self.guests.outsiders:
+        """Return the external k3s server or guest with this name. Raises KeyError.
+
+        A running VM comes first, because one that replaces an external server has its name.
+        """
+        is_running_vm = any(vm.name == hostname and vm.is_running for vm in self.world.vms.values())
+        if hostname in self.guests.outsiders and not is_running_vm:
             return self.guests.outside(hostname)
         running_last = sorted(self.world.vms.values(), key=lambda vm: vm.is_running)
         return self.guests.machine_in({vm.name: vm for vm in running_last}[hostname])

@@ -20,7 +20,6 @@ from crash.loss_rows import LATEST, NOTHING, Loss, Row
 from crash.owner import Owner, WrongTurn, run_kubectl
 from crash.ways_back import Offers, find_way, find_way_of_run
 from pvelab.lab import GIB, LOCAL, LOCAL_ZFS, LabSpec, NodeSpec, StorageSpec
-from pvelab.proxmox.rules import configs
 from support.direct import send_requests_directly
 from support.quick_start import QuickStart
 from support.scenarios import joined_home, world
@@ -140,8 +139,7 @@ def _strike(home: QuickStart, loss: Loss) -> None:
         elif loss.fate == "deleted":
             lab.shell(host, f"qm stop {vmid}; qm destroy {vmid}")
         else:
-            lab.power_off(vmid)
-            lab.look(lambda state, vmid=vmid: configs.remove(state, state.vms[vmid]))
+            lab.fault("burnt-down", nodes=host, spared="local-zfs")
 
 
 def _wait_for_alert(home: QuickStart) -> str:

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Coroutine, Iterator
-from typing import Any, NamedTuple
+from collections.abc import Iterator
+from typing import NamedTuple
 
 from crash.hints import HEALTHY, OFFERS
-from pvelab.admin import Admin, SeedFailed
-from pvelab.lab import Lab
+from pvelab.lab import Lab, SeedFailed
 from support.quick_start import QuickStart
 from support.scenarios import world
 from support.scenarios.harness import Run
@@ -56,15 +55,7 @@ def list_steps(screen: str) -> Iterator[Step]:
 
 def run_kubectl(lab: Lab, line: str) -> str:
     """Run a command line on a Ready server, which stands in for the owner's kubeconfig."""
-    name = min(world.servers(lab) & world.ready_members(lab))
-
-    def run(admin: Admin) -> Coroutine[Any, Any, str]:
-        site = admin.site
-        # A VM that has replaced an outside server has its name, by which the emulator finds the dead machine.
-        vm = next((vm for vm in site.world.vms.values() if vm.name == name and vm.is_running), None)
-        return admin.shell(site.guests.machine_in(vm) if vm else site.machine(name), line)
-
-    return lab.as_admin(run)
+    return lab.shell(min(world.servers(lab) & world.ready_members(lab)), line)
 
 
 class Owner:

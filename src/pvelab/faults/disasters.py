@@ -17,14 +17,17 @@ FAULTS = Catalogue("fault")
 
 
 @FAULTS.add("burnt-down")
-def burnt_down(site: Site, nodes: str = "") -> None:
-    """All VMs and their disks are destroyed, or only those on `nodes` (separated by +). Backups are kept."""
+def burnt_down(site: Site, nodes: str = "", spared: str = "") -> None:
+    """All VMs and their disks are destroyed, or only those on `nodes` (separated by +). Backups are kept.
+
+    spared: a storage that keeps the disks of these VMs.
+    """
     world = site.world
     names = nodes.split("+") if nodes else list(world.nodes)
     if unknown := [name for name in names if name not in world.nodes]:
         raise UnknownChoice(f"no node {unknown[0]!r}; there are: {', '.join(world.nodes)}")
     for vm in [one for one in world.vms.values() if one.node in names]:
-        _destroy(world, vm)
+        _destroy(world, vm, spared)
 
 
 def _destroy(world: World, vm: Vm, spared: str = "") -> None:
