@@ -97,8 +97,9 @@ class Owner:
     def run_until_whole(self) -> None:
         """Run homelab, and follow its cures until every VM in `.env` is a Ready node."""
         run = self.type()
-        while run.exit_code or not self._is_whole():
+        while not self._is_whole():
             run = self.follow_cure(run)
+        assert run.exit_code == 0, "the last command fails, although the cluster is whole"
 
     def _is_whole(self) -> bool:
         names = {f"k3s-vm-{host}" for host in self.hosts}
