@@ -192,6 +192,12 @@ PROCEDURES = [
         {"servers": [1], "storage": "tank"},
         [OFF, "STORAGE_1=tank", "qmrestore nas:b 101", "qm start 101", "data-disk pve1"],
     ),
+    ("ok deleted+backup deleted", {"servers": [3], "backup": ""}, [OFF, "qmrestore nas:b 102", "restore FILE"]),
+    (
+        "ok ok disabled+backup ok dead",
+        UP,
+        ["delete-vm pve5 --host-is-gone --place pve5=pve1", "run pve5", "kubectl describe node pve3"],
+    ),
     ("ok deleted deleted", {}, [ROLLBACK, "run pve2 pve3"]),
     ("ok ok dead", {"servers": [3]}, ["restore latest --place pve3=pve1"]),
     (
