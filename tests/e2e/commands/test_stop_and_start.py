@@ -111,6 +111,76 @@ def test_whole_cluster_stays_off_and_can_be_started_in_parts(lab, homelab):
     assert lasting_state(lab) == before
 
 
+def stop_and_boot_with_a_failed_start(lab, homelab, clock):
+    assert homelab("stop", "pve1", "--yes").exit_code == 0
+    power_on = lab.lasting_fault("node-down", node="pve1")
+    clock.advance(600)
+    with lab.passing_fault("bad-config", option="onboot"):
+        power_on()
+        clock.advance(120)
+
+
+def test_stop_ends_with_the_boot_of_the_host_although_proxmox_fails_to_start_the_vm(lab, homelab, shared_clock):
+    def is_running_after(minutes):
+        shared_clock.advance(60 * minutes)
+        homelab("--cron", BACKUP_DIR="off")
+        return "pve1" in nodes_with_running_vm(lab)
+
+    lab.reset("self-founded", servers=1)
+    before = lasting_state(lab)
+    stop_and_boot_with_a_failed_start(lab, homelab, shared_clock)
+
+    assert not is_running_after(0)  # Proxmox may still start it
+    status = homelab("status").text
+    assert ("on purpose" in status, "marked as stopped" in status) == (False, False), status
+    assert is_running_after(10)
+    assert lasting_state(lab) == before
+
+
+@with_sparse_polling
+def test_only_server_that_hangs_in_the_boot_after_a_stop_is_restarted(lab, homelab, shared_clock):
+    def run_after(minutes):
+        shared_clock.advance(60 * minutes)
+        return homelab("--cron", "--every", "2", BACKUP_DIR="off", VM_START_TIMEOUT="60")
+
+    lab.reset("self-founded", servers=1)
+    run_after(0)
+    assert homelab("stop", "pve1", "--yes").exit_code == 0
+    power_on = lab.lasting_fault("node-down", node="pve1")
+    shared_clock.advance(600)
+    with lab.passing_fault("stuck-boot"):
+        power_on()
+        shared_clock.advance(120)
+
+    text = run_after(2).text + run_after(10).text
+
+    assert ("k3s-vm-pve1 was restarted" in text, all_ready(lab)) == (True, True), text
+    assert "homelab-keep" not in vm_on(lab, "pve1")[1]["config"]["tags"]
+
+
+def test_stop_after_the_boot_of_the_host_lasts_again(lab, homelab, shared_clock):
+    lab.reset("self-founded", servers=1)
+    stop_and_boot_with_a_failed_start(lab, homelab, shared_clock)
+
+    assert homelab("stop", "pve1", "--yes").exit_code == 0
+    shared_clock.advance(3600)
+
+    assert homelab("--cron").exit_code == 0
+    assert "pve1" not in nodes_with_running_vm(lab)
+
+
+@with_sparse_polling
+def test_vm_whose_stop_has_ended_is_rebuilt_on_request_although_proxmox_has_the_tag(lab, homelab, shared_clock):
+    lab.reset("self-founded", servers=1)
+    stop_and_boot_with_a_failed_start(lab, homelab, shared_clock)
+    shared_clock.advance(600)
+
+    run = homelab("rebuild", "pve1", "--yes")
+
+    assert (run.exit_code, all_ready(lab)) == (0, True), run.text
+    assert "homelab-keep" not in vm_on(lab, "pve1")[1]["config"]["tags"]
+
+
 def test_restart_of_an_agent_without_a_node_says_how_it_joins_again(lab, homelab, shared_clock):
     lab.reset("healthy")
     lab.shell("k3s-server", f"k3s kubectl delete node {NAME}")

@@ -3,10 +3,16 @@
 import pytest
 
 from homelab.errors import Problem
-from homelab.model import Action, Facts, K3sFacts, Verdict, VmConfig
+from homelab.model import Action, Facts, K3sFacts, PowerHistory, Rule, TaskRow, Verdict, VmConfig
 from homelab.model.downtime import Downtime, SpareDisk
 from homelab.model.settings import Request, StoppedVm
-from homelab.planning.downtime import describe_outage, note_downtime
+from homelab.planning.downtime import (
+    describe_outage,
+    has_booted_since_stop,
+    has_stop_until_boot,
+    hide_tag_of_stop,
+    note_downtime,
+)
 from homelab.state import vm_notes
 from homelab.vm_manager import plan
 from unit.builders import (
@@ -48,6 +54,53 @@ def test_no_policy_rebuilds_a_vm_with_a_record(notes, action, is_unattended, sto
     (planned,) = plan(settings, note_downtime(facts(node))).nodes
 
     assert (planned.action, planned.problem) == (action, None)
+
+
+STOPPED_AT = vm_notes.read(VmConfig({"description": STOP})).downtime.since
+SHUTDOWN = TaskRow("UPID", "qmshutdown", "107", "root@pam", 1200, 1210, "OK")
+
+
+@pytest.mark.parametrize(
+    ("notes", "onboot", "is_until_boot"),
+    [(STOP, "1", True), (STOP, "0", False), (RESTART, "1", False), ("", "1", False)],
+)
+def test_boot_of_the_host_ends_only_the_stop_of_a_vm_that_starts_with_it(notes, onboot, is_until_boot):
+    assert has_stop_until_boot(vm({"description": notes, "onboot": onboot})) is is_until_boot
+
+
+@pytest.mark.parametrize(
+    ("power", "has_booted"),
+    [
+        pytest.param(PowerHistory(host_uptime_s=3590), True, id="booted after the stop"),
+        pytest.param(PowerHistory(host_uptime_s=3610), False, id="booted before the stop"),
+        pytest.param(PowerHistory(), False, id="uptime unknown"),
+        pytest.param(
+            PowerHistory(3590, host_boot_time=1000, last_power_task=SHUTDOWN),
+            False,
+            id="the clock of the machine that stopped it is behind",
+        ),
+    ],
+)
+def test_stop_lasts_unless_the_host_is_known_to_have_booted_since(power, has_booted):
+    assert has_booted_since_stop(vm({"description": STOP}), power, STOPPED_AT + 3600) is has_booted
+
+
+@pytest.mark.parametrize(
+    ("fields", "uptime_s", "action", "rule"),
+    [
+        pytest.param('{"tag": true}', 540, Action.KEEP, Rule.GRACE, id="Proxmox may still start it"),
+        pytest.param('{"tag": true}', 660, Action.START, Rule.POWER_CUT, id="Proxmox has not started it"),
+        pytest.param("{}", 660, Action.KEEP, Rule.CHOICE, id="the tag is the user's"),
+    ],
+)
+def test_vm_whose_stop_has_ended_is_planned_like_any_other_after_a_boot(fields, uptime_s, action, rule):
+    notes = f"homelab: stopped on purpose since 2026-01-02T03:04:05Z {fields}"
+    node = stopped(values={"description": notes, "tags": "homelab;homelab-keep", "onboot": "1"})
+    node = node._replace(vm=hide_tag_of_stop(node.vm), has_stop_ended=True, power=PowerHistory(uptime_s))
+
+    (planned,) = plan(config(node.config, request=Request(is_unattended=True)), note_downtime(facts(node))).nodes
+
+    assert (planned.action, planned.rule, planned.facts.is_stopped_on_purpose) == (action, rule, False)
 
 
 @pytest.mark.parametrize(("second_mark", "may_be_off"), [(1.0, True), (None, False)])

@@ -6,7 +6,7 @@ from homelab.clients.proxmox.queries import find_creation_task
 from homelab.context import Context
 from homelab.context.quorum import find_quorum_problem
 from homelab.context.vm_inventory import VmInventory, find_node_vm
-from homelab.errors import Failed, Problem, join_hints, run_hint
+from homelab.errors import Failed, Problem, join_hints, or_none, run_hint
 from homelab.health_checker.disk_facts import missing_storage
 from homelab.health_checker.disk_facts.disk_identifier import DiskIdentifier
 from homelab.health_checker.vms.power_reader import PowerReader
@@ -14,6 +14,7 @@ from homelab.health_checker.vms.vm_lookup import is_parked, unknown_node
 from homelab.model import TAG_UNFINISHED, NodeFacts, Obstacle, TaskRow, Verdict, VmFacts, VmRow
 from homelab.model.proxmox import STOP_ALL_TASK
 from homelab.model.settings import ApiToken, NodeConfig, Operation
+from homelab.planning.downtime import has_booted_since_stop, has_stop_until_boot, hide_tag_of_stop
 from homelab.planning.guards.proxmox import duplicate_disk_guards, unlock_cure
 from homelab.planning.specification import data_disk
 from homelab.state import vm_notes
@@ -105,8 +106,11 @@ class VmObserver:
         vm = self._pve.vm(row.node, row.vmid)._replace(pool=row.pool)
         if vm_notes.read(vm.config).rebuild or request.operation is Operation.UNDO:
             vm = DiskIdentifier(self._context, vm).vm  # a migration may have renamed its old OS disks
+        has_stop_ended = self._has_stop_ended(vm)
+        if has_stop_ended:
+            vm = hide_tag_of_stop(vm)
         verdict, reason, cure = power_verdict(vm)
-        facts = NodeFacts(node, verdict, reason, cure, vm)
+        facts = NodeFacts(node, verdict, reason, cure, vm, has_stop_ended=has_stop_ended)
 
         is_left_alone = verdict is Verdict.HEALTHY or (verdict is Verdict.STOPPED and is_parked(vm))
         is_due = verdict is Verdict.HEALTHY and vm_notes.read(vm.config).is_due(self._context.journal.now)
@@ -116,6 +120,13 @@ class VmObserver:
         if row.node != node.pve_host:
             return _on_unexpected_host(facts, row.node)
         return self._observe_for_change(facts, vm)
+
+    def _has_stop_ended(self, vm: VmFacts) -> bool:
+        """Return whether a boot of the VM's host has ended its stop. If that cannot be read, the stop lasts."""
+        if not has_stop_until_boot(vm):
+            return False
+        power = or_none(lambda: self._power.read_history(vm))
+        return power is not None and has_booted_since_stop(vm, power, self._context.clock.now())
 
     def _observe_for_change(self, facts: NodeFacts, vm: VmFacts) -> NodeFacts:
         """Add what is needed to decide on starting or deleting: quorum, running tasks, uptimes."""
