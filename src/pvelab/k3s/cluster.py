@@ -179,6 +179,8 @@ class Cluster:
     _pod_number: int = 0
     _missed: dict[str, object] = field(default_factory=dict)
     """The last stop of each kubelet whose Node may still count as Ready."""
+    _watching: set[str] = field(default_factory=set)
+    """The addresses of the servers whose last start has lasted for GRACE_S."""
 
     def __post_init__(self) -> None:
         self.store = ObjectStore(self.timer.now)
@@ -288,10 +290,17 @@ class Cluster:
     def server_started(self, server: Server) -> None:
         """A server's process answers on 6443."""
         self.servers[server.address] = server
+        self._watching.discard(server.address)
         if self.has_etcd and any(brings_back_members(server.version, one.version) for one in self.servers.values()):
             self._bring_back_removed()
         self.etcd.agree_on_version({address: etcd_in(one.version) for address, one in self.servers.items()})
-        self.timer.after(GRACE_S, self._mark_silent_nodes)
+        self.timer.after(GRACE_S, lambda: self._watch_nodes(server))
+
+    def _watch_nodes(self, server: Server) -> None:
+        """Let a server that has stayed up mark silent Nodes. Its controller gives each a new grace period at first."""
+        if self.servers.get(server.address) is server:
+            self._watching.add(server.address)
+            self._mark_silent_nodes()
 
     def _bring_back_removed(self) -> None:
         for member in self._removed:
@@ -489,7 +498,9 @@ class Cluster:
         self._mark_silent_nodes()
 
     def _mark_silent_nodes(self) -> None:
-        for node in self.store.list("nodes") if self.is_available else []:
+        if not (self.is_available and self._watching & self.servers.keys()):
+            return
+        for node in self.store.list("nodes"):
             name = node["metadata"]["name"]
             was_reporting = kube_nodes.is_ready(node) or self._awaits_cni(node)
             if name not in self.kubelets and name not in self._missed and was_reporting:

@@ -90,3 +90,24 @@ def test_start_of_the_server_is_confirmed_and_an_os_that_no_longer_boots_is_urge
     assert (alert.priority, "The cluster is down" in alert.title) == ("high", True)
     assert f"rebuild {NAME}" in alert.text
     assert "is not running" not in alert.text
+
+
+def test_server_that_answers_between_its_exits_is_not_taken_for_ready(lab, homelab, server, schedule, shared_clock):
+    def wait_until_it_answers():
+        while "Ready" not in lab.shell(NAME, "k3s kubectl get nodes || true"):
+            shared_clock.advance(2)
+
+    schedule(10)
+    break_server(server, "config-flag")
+    for _ in range(100):  # systemd restarts k3s only once for each step of the clock
+        shared_clock.advance(3)
+
+    wait_until_it_answers()
+    assert NAME in ready_members(lab)
+    status = homelab("status")
+    wait_until_it_answers()
+    run = homelab()
+
+    assert (status.exit_code, "unknown flag: --max-pod" in status.text) == (1, True), status.text
+    assert (run.exit_code != 0, "unknown flag: --max-pod" in run.text) == (True, True), run.text
+    assert "other k3s servers" not in status.text + run.text

@@ -3,12 +3,12 @@
 from collections.abc import Sequence
 from concurrent.futures import Future, as_completed
 from dataclasses import replace
-from functools import partial
 
 from homelab.compat import OPENED, deprecated, shows_call
 from homelab.context import Context
 from homelab.context.vm_inventory import VmInventory, read_inventory
 from homelab.health_checker.checker.k3s_verdicts import K3sJudge
+from homelab.health_checker.checker.only_server import OnlyServerWatch
 from homelab.health_checker.checker.proxmox_verdicts import VmObserver
 from homelab.health_checker.checker.stale_nodes import RECENT_BOOT_S, wait_for_node_status
 from homelab.health_checker.hosts import dead_hosts, host_warnings
@@ -53,10 +53,7 @@ class VMHealthChecker:
             inventory = self.inventory()
             nodes = self._observe_vms(pool, inventory, cluster_read)
 
-            # A VM that has just gone down must not be judged by a status that k3s has yet to update.
-            list_stale = partial(self._judge.list_stale_nodes, nodes)
-            cluster = wait_for_node_status(self._context, self._k3s, cluster_read.result(), list_stale)
-
+            cluster = self._wait_for_current_status(nodes, cluster_read.result())
             nodes = self._judge_vms(pool, inventory, nodes, cluster)
 
         self._context.cluster_lock.note_pools(inventory.pools)
@@ -74,6 +71,17 @@ class VMHealthChecker:
 
         nodes = [self._add_earlier_runs(read.result(), inventory) for read in reads]
         return [with_resolved_block(self._context, node, cluster_read.result()) for node in nodes]
+
+    def _wait_for_current_status(self, nodes: Sequence[NodeFacts], cluster: K3sFacts) -> K3sFacts:
+        """Return the cluster once k3s has updated the status of the VMs that have gone down, or has failed to."""
+        only_server = OnlyServerWatch(self._k3s, nodes, self._context.clock)
+
+        def list_stale(seen: K3sFacts) -> list[str]:
+            return list({*self._judge.list_stale_nodes(nodes, seen), *only_server.list_silent(seen)})
+
+        cluster = only_server.judge(wait_for_node_status(self._context, self._k3s, cluster, list_stale))
+        self._k3s.last_facts = cluster
+        return cluster
 
     def _add_earlier_runs(self, node: NodeFacts, inventory: VmInventory) -> NodeFacts:
         """Add what earlier runs have recorded about the VM, and the test VMs that they have left behind."""

@@ -48,6 +48,13 @@ def parse_items(text: str | bytes, where: str) -> list[KubeObject]:
         return [dict(item) for item in safe_json.read(text)["items"]]
 
 
+def parse_heartbeat(leases: Sequence[KubeObject], node: str) -> float | None:
+    """Return when the Node's kubelet last renewed its Lease, in Unix seconds by its own clock, or None if unknown."""
+    with parse_errors_for("the Leases of the k3s nodes"):
+        renewed = next((lease["spec"].get("renewTime") for lease in leases if lease["metadata"]["name"] == node), None)
+        return parse_time(f"{renewed[:19]}Z") if renewed else None  # without the microseconds
+
+
 def parse_pod_page(text: str | bytes, where: str) -> tuple[list[KubeObject], str]:
     """Parse one page of a PodList from the API. Return its pods and the token of the next page, or "" for the last."""
     with parse_errors_for(f"the list of pods from {where}"):

@@ -238,6 +238,15 @@ def test_server_that_cannot_list_nodes_is_reported_in_the_words_of_k3s_with_a_fi
     assert cure in refused.value.cure
 
 
+def test_only_server_that_is_unavailable_gets_no_advice_to_start_the_others() -> None:
+    machine = FakeShell(lambda *_: done(stderr="Error from server (ServiceUnavailable): no\n", exit_code=1), "one")
+
+    with pytest.raises(Refused) as refused:
+        K3sServer(machine, ONE, is_only=True).read_state()
+
+    assert ("journalctl" in refused.value.cure, "other k3s servers" in refused.value.cure) == (True, False)
+
+
 @pytest.mark.parametrize("wants", ["a password", "a terminal", "interactive authentication"])
 def test_sudo_prompt_is_reported_with_the_sudoers_line(wants: str) -> None:
     machine = FakeShell(lambda *_: done(stderr=f"sudo: {wants} is required\n", exit_code=1), "one")

@@ -1,0 +1,10 @@
+"""Says how to read the log of k3s in a VM. Pure."""
+
+import shlex
+
+from homelab.errors import run_hint
+from homelab.runtime.invocation import command
+
+
+def suggest_log(name: str, unit: str) -> str:
+    return run_hint("To read its log, run:", command("ssh", name, shlex.quote(f"sudo journalctl -u {unit} -n 200")))
