@@ -64,6 +64,19 @@ def test_full_data_disk_grows_while_k3s_is_down(lab, homelab, server, schedule):
 
 
 @with_sparse_polling
+def test_command_that_a_run_prints_for_an_unreadable_image_store_brings_the_node_back(lab, homelab, server):
+    folder = "/var/lib/rancher/k3s/agent/containerd/io.containerd.metadata.v1.bolt"
+    lab.shell(server.name, f"mkdir -p {folder}; echo torn > {folder}/meta.db; sync; systemctl restart k3s")
+    lab.wait_until(lambda: NAME not in ready_members(lab))
+
+    run = homelab()
+    lab.shell(NAME, re.search(r"ssh \S+ '(sudo mv .*)'", run.err)[1])
+
+    assert "containerd has not loaded its plugins" in run.err
+    lab.wait_until(lambda: NAME in ready_members(lab))
+
+
+@with_sparse_polling
 def test_starved_server_gets_more_memory_while_k3s_is_down(lab, homelab, server, shared_clock, monkeypatch):
     homelab()
     shared_clock.advance(600)
