@@ -11,13 +11,14 @@ from support.scenarios.messages import Message
 
 SILENCE_S = 20 * 60
 MOST_URGENT_PER_HOUR = 2
+MOST_URGENT_PER_DAY = 6
 
 
 @dataclass
 class Phone:
     newest_title: str = ""
     _urgent_at: dict[str, list[float]] = field(default_factory=dict)
-    """When each cause has sent an urgent message within the last hour."""
+    """When each cause has sent an urgent message within the last day."""
     _untold_at: dict[str, list[float]] = field(default_factory=dict)
     """When each present error has outlived a scheduled run, while the newest message was an all-clear."""
 
@@ -29,8 +30,10 @@ class Phone:
 
         first_line = re.sub(r"\b\d+[dhms]\b", "#", message.text.partition("\n")[0])
         cause = f"{message.title}: {first_line}"
-        self._urgent_at[cause] = [*(at for at in self._urgent_at.get(cause, ()) if now - at < 3600), now]
-        return cause if len(self._urgent_at[cause]) > MOST_URGENT_PER_HOUR else ""
+        self._urgent_at[cause] = [*(at for at in self._urgent_at.get(cause, ()) if now - at < 86_400), now]
+        if len(self._urgent_at[cause]) > MOST_URGENT_PER_DAY:
+            return f"{cause} (or more than {MOST_URGENT_PER_DAY} within a day)"
+        return cause if sum(now - at < 3600 for at in self._urgent_at[cause]) > MOST_URGENT_PER_HOUR else ""
 
     def list_untold(self, errors: Collection[str], now: float) -> list[str]:
         """Take the errors after a scheduled run, and return those that an all-clear has covered for too long.

@@ -17,7 +17,12 @@ def read(state_dir: Path, now: float) -> dict[str, FailureHistory]:
         with suppress(*DAMAGED):
             began_at = tuple(map(float, fields["began_at"]))
             if began_at and all(time <= now for time in began_at):
-                histories[subject] = FailureHistory(began_at, bool(fields["is_failing"]), bool(fields["is_reported"]))
+                histories[subject] = FailureHistory(
+                    began_at,
+                    bool(fields["is_failing"]),
+                    bool(fields["is_reported"]),
+                    float(fields.get("flapping_reported_at", 0)),  # earlier versions did not store it
+                )
     return histories
 
 
@@ -30,4 +35,9 @@ def update(state_dir: Path, now: float, changes: Mapping[str, FailureHistory]) -
 
 
 def _to_json(history: FailureHistory) -> dict[str, object]:
-    return {"began_at": history.began_at, "is_failing": history.is_failing, "is_reported": history.is_reported}
+    return {
+        "began_at": history.began_at,
+        "is_failing": history.is_failing,
+        "is_reported": history.is_reported,
+        "flapping_reported_at": history.flapping_reported_at,
+    }

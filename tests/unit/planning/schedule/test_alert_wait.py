@@ -4,6 +4,7 @@ import pytest
 
 from homelab.model.failure_history import FailureHistory
 from homelab.planning.schedule import alert_wait
+from homelab.state.schedule import failures
 from support.clock import START
 
 
@@ -25,3 +26,9 @@ def test_three_short_failures_in_an_hour_or_six_in_a_day_are_due_at_once(count, 
         history = alert_wait.follow(alert_wait.follow(history, now, is_failing=False), now, is_failing=True)
 
     assert (alert_wait.describe_flapping(history, now), alert_wait.is_due(history, now)) == (how_often, bool(how_often))
+
+
+def test_history_that_an_earlier_version_stored_is_read(tmp_path):
+    (tmp_path / failures.FILE).write_text('{"pve1": {"began_at": [5], "is_failing": true, "is_reported": true}}')
+
+    assert failures.read(tmp_path, START) == {"pve1": FailureHistory((5,), is_failing=True, is_reported=True)}
