@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from concurrent.futures import Future, as_completed
 from dataclasses import replace
 
-from homelab.compat import OPENED, deprecated, shows_call
+from homelab.compat import OPENED, also_named, deprecated, shows_call
 from homelab.context import Context
 from homelab.context.vm_inventory import VmInventory, read_inventory
 from homelab.health_checker.checker.k3s_verdicts import K3sJudge
@@ -128,10 +128,12 @@ class VMHealthChecker:
         return PowerReader(self._context).read_history(vm)
 
     @deprecated
+    @also_named("k3s_facts", earlier="k3s")
     def reasons_against_deleting(self, vm: VmFacts, expected_name: str, k3s_facts: K3sFacts) -> tuple[Guard, ...]:
         return self._assessor.reasons_against_deleting(vm, expected_name, k3s_facts)
 
     @deprecated
+    @also_named("k3s_facts", earlier="k3s")
     def reasons_against_rebuilding(self, vm: VmFacts, node: NodeConfig, k3s_facts: K3sFacts) -> tuple[Guard, ...]:
         return self._assessor.reasons_against_rebuilding(vm, node, k3s_facts)
 
