@@ -9,6 +9,7 @@ from homelab.model import Action, NodePlan, Plan, VmConfig
 from homelab.model.change import Approval, Change, Impact
 from homelab.model.plan import VmChange
 from homelab.model.settings import Config, NodeConfig, Step
+from homelab.planning.downtime import find_rolling_blocker
 from homelab.runtime.invocation import command
 
 
@@ -24,7 +25,7 @@ class VmSetting(Setting, ABC):
         return any(map(node_plan.config.is_edited, self.keys))
 
     def find(self, plan: Plan) -> list[VmChange]:
-        return [(vm, change) for vm in plan.nodes if self._is_comparable(vm) for change in self._find_for(vm)]
+        return [(vm, change) for vm in plan.nodes if self._is_comparable(vm) for change in self._find_for(vm, plan)]
 
     def _is_comparable(self, node_plan: NodePlan) -> bool:
         if node_plan.facts.vm is None or node_plan.action is Action.NOTHING:
@@ -34,7 +35,7 @@ class VmSetting(Setting, ABC):
             return False  # in both cases, the run gives it the values in .env
         return not self.context.config.find_blocker(Step.NEW_OS, node_plan.config.number)
 
-    def _find_for(self, node_plan: NodePlan) -> Iterator[Change]:
+    def _find_for(self, node_plan: NodePlan, plan: Plan) -> Iterator[Change]:
         """Yield the changes of one VM, with an approval that fits what this run does to it."""
         vm = node_plan.facts.found
         changes = self._list_relevant(node_plan, vm.config)  # this configuration includes the pending changes
@@ -47,7 +48,7 @@ class VmSetting(Setting, ABC):
             if node_plan.gets_env_values and change.impact > Impact.NONE:
                 yield change._replace(impact=Impact.REBUILD, approval=Approval.INCLUDED, notes=())
             elif change.is_applicable and not node_plan.ends_running:
-                yield change._replace(approval=Approval.OTHER_COMMAND, cure="Start the VM first, then run again.")
+                yield change._replace(approval=Approval.OTHER_COMMAND, cure=_suggest_start(node_plan, change, plan))
             else:
                 yield change
 
@@ -65,6 +66,14 @@ class VmSetting(Setting, ABC):
             or change.source in ("VM_CORES", "VM_MEMORY")
             or change.key == node_plan.config.key("VM_OPTIONS")
         ]
+
+
+def _suggest_start(node_plan: NodePlan, change: Change, plan: Plan) -> str:
+    """Return how to apply a change to a VM that stays off. It may not even start without the change."""
+    others = (node for node in plan.all_facts if node.label != node_plan.label)
+    if change.vm_edit and find_rolling_blocker(others) is None:
+        return run_hint("To start the VM with this change, run:", command("restart", node_plan.config.vm_name))
+    return "Start the VM first, then run again."
 
 
 def limit_to_edits(change: Change, block: NodeConfig, config: Config) -> Change:

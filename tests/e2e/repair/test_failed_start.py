@@ -1,6 +1,8 @@
 """A VM whose last start failed gets another start before it gets another OS."""
 
-from support.scenarios.world import ALL_MEMBERS, ready_members
+import pytest
+
+from support.scenarios.world import ALL_MEMBERS, NAME, power_off, ready_members, vm_on
 
 
 def test_vm_keeps_its_os_if_the_next_start_works_or_fails_on_the_host(lab, homelab):
@@ -18,3 +20,24 @@ def test_vm_keeps_its_os_if_the_next_start_works_or_fails_on_the_host(lab, homel
 
     assert (run.exit_code, lab.system_disk(102), ready_members(lab)) == (0, disk, ALL_MEMBERS), run.text
     assert "Rebuilt" not in run.text
+
+
+@pytest.mark.parametrize("is_stopped_on_purpose", [True, False])
+def test_vm_that_cannot_start_without_an_edit_is_started_with_it_by_the_printed_command(
+    lab, homelab, is_stopped_on_purpose
+):
+    edit = {"VM_MEMORY_3": "5G", "STOPPED_VM": "start"}
+    lab.reset("healthy")
+    disk = lab.system_disk(102)
+    if is_stopped_on_purpose:
+        assert homelab("stop", NAME).exit_code == 0
+    else:
+        power_off(lab, "pve3")
+    lab.fault("bad-config", option="memory", value=vm_on(lab, "pve3")[1]["config"]["memory"], vmid=102)
+
+    assert f"restart {NAME}" in homelab("--yes", **edit).text
+    restart = homelab("restart", NAME, **edit)
+
+    assert (restart.exit_code, lab.system_disk(102), ready_members(lab)) == (0, disk, ALL_MEMBERS), restart.text
+    config = vm_on(lab, "pve3")[1]["config"]
+    assert (config["memory"], "homelab-keep" in config["tags"]) == ("5120", False)

@@ -139,6 +139,14 @@ def test_size_of_a_vm_that_stays_off_is_not_changed(run):
 
     ((_, change),) = Size(run, Mock()).find(Plan((node,), k3s_cluster()))
 
+    assert (change.is_applicable, change.cure.endswith(f" restart {NAME}")) == (False, True)
+
+
+def test_restart_is_not_suggested_for_a_vm_that_stays_off_while_another_stop_forbids_it(run):
+    node = node_plan(Action.KEEP, stopped(config=node_config(memory_mib=4096)))
+
+    ((_, change),) = Size(run, Mock()).find(Plan((node,), k3s_cluster(), others=(stopped(2, stopped_at=1.0),)))
+
     assert (change.is_applicable, change.cure) == (False, "Start the VM first, then run again.")
 
 
