@@ -104,3 +104,4 @@ def test_vm_that_does_not_start_is_not_rebuilt_if_its_address_is_taken(homelab, 
 
     assert run.exit_code == 3, run.text
     assert uuids(lab) == before
+    assert "Give that device another address" in homelab("doctor", **static(lab, address), **NO_JOIN).text

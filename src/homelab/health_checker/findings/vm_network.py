@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 
+from homelab.clients.proxmox.neighbours import find_answering_macs
 from homelab.clients.ssh.checked import Machine
 from homelab.errors import Failed, Problem, or_none
 from homelab.guest.network import connectivity
@@ -9,6 +10,8 @@ from homelab.health_checker.checker import RECENT_BOOT_S
 from homelab.health_checker.findings.survey import Survey, check_each_vm
 from homelab.model import NodeFacts, Severity
 from homelab.model.health import HealthFinding, HealthKind
+from homelab.planning.advice.new_address import suggest_moving_other_device
+from homelab.planning.specification.vm_spec import configured_address
 from homelab.runtime.clock import pause
 
 ROUTER_RESTART_S = 60
@@ -21,13 +24,39 @@ FindFault = Callable[[Machine], str]
 
 
 def find_cut_off_vms(survey: Survey) -> list[HealthFinding]:
-    """Return a finding for each VM without a working gateway. Without any, raise if a VM could not be asked."""
-    findings = []
+    """Return a finding for each VM that has lost its address or its gateway.
+
+    Without any, raise if a VM could not be asked.
+    """
+    findings = _find_taken_addresses(survey)
+    if findings:
+        return findings
     for node, why in _read_gateway_faults(survey):
         name = node.config.vm_name
         cure = f"Check the router, and the bridge and VLAN of the VM on {node.pve_host}."
         problem = Problem(f"{name} is cut off from the network", why, cure)
         findings.append(HealthFinding(HealthKind.VM_NETWORK, name, Severity.ERROR, problem, label=node.label))
+    return findings
+
+
+def _find_taken_addresses(survey: Survey) -> list[HealthFinding]:
+    """Return a finding for each VM at whose static address another device answers its host."""
+    if not survey.relies_on_guest_agent:  # the VMs answer at their addresses, so the hosts need no login
+        return []
+
+    findings = []
+    for node in survey.running:
+        vm = node.found
+        address = configured_address(node.config, vm.config)
+        if not address:
+            continue
+        own_macs = set(vm.config.macs.values())
+        macs = find_answering_macs(address, survey.context.pve, vm.node, survey.context.config.ssh.guest_port, own_macs)
+        if others := sorted(mac for mac in macs if mac and mac not in own_macs):
+            name = node.config.vm_name
+            what = f"another device has taken the address of {name}"
+            problem = Problem(what, f"{others[0]} answers at {address}", suggest_moving_other_device(address))
+            findings.append(HealthFinding(HealthKind.VM_NETWORK, name, Severity.ERROR, problem, label=node.label))
     return findings
 
 

@@ -91,3 +91,28 @@ def test_failed_login_is_no_outage(without_ssh, checked):
     health = collect(survey, Tier.ASKED, BOTH)
 
     assert (health.findings, health.checked) == ((), checked)
+
+
+OWN_MAC, PHONE = "BC:24:11:00:00:01", "3C:22:FB:11:22:33"
+STATIC = "ip=192.0.2.7/24,gw=192.0.2.1"
+
+
+@pytest.mark.parametrize(
+    ("ip_config", "lacks_ssh", "neighbour", "is_taken"),
+    [
+        pytest.param(STATIC, True, f"lladdr {PHONE.lower()} REACHABLE", True, id="another device"),
+        pytest.param(STATIC, True, f"lladdr {OWN_MAC.lower()} REACHABLE", False, id="only SSH is down"),
+        pytest.param(STATIC, True, "", False, id="behind a router"),
+        pytest.param(STATIC, False, f"lladdr {PHONE} REACHABLE", False, id="SSH works, so the host is not asked"),
+        pytest.param("ip=dhcp", True, f"lladdr {PHONE} REACHABLE", False, id="no static address"),
+    ],
+)
+def test_device_that_answers_in_place_of_a_vm_is_named_and_told_to_move(ip_config, lacks_ssh, neighbour, is_taken):
+    survey = survey_with(values={"ipconfig0": ip_config, "net0": f"virtio={OWN_MAC},bridge=vmbr0"})
+    survey.k3s.servers.uses_guest_agent = lacks_ssh
+    survey.context.pve.root.return_value = FakeShell(lambda *_: done(neighbour))
+
+    problems = [finding.problem for finding in collect(survey, Tier.ASKED, BOTH).findings]
+
+    expected = (f"{PHONE} answers at 192.0.2.7", True)
+    assert [(one.why, "Give that device" in one.cure) for one in problems] == ([expected] if is_taken else [])
