@@ -113,3 +113,20 @@ def test_failed_unit_counts_against_the_os_only_if_it_is_enabled(is_enabled: boo
 @pytest.mark.parametrize("printed", ["", "ActiveState=active\nNRestarts=[not set]\n"])
 def test_state_of_the_unit_is_unknown_if_systemd_gives_no_usable_answer(printed: str) -> None:
     assert read_service_state(FakeShell(lambda *_: done(printed)), "k3s") is None
+
+
+@pytest.mark.parametrize(("exits_for_s", "is_failure"), [(60, False), (3600, True)])
+def test_k3s_gets_a_minute_in_which_its_node_still_has_the_old_address(exits_for_s: int, is_failure: bool) -> None:
+    reason = "unable to initialize network policy controller: failed to find interface with specified node ip"
+    clock = SteppingClock(0)
+
+    def respond(line: str, _typed: bytes):
+        if "journalctl" in line:
+            return done(FATAL.format(reason))
+        if "is-enabled" in line:
+            return done("enabled\n")
+        restarts = int(min(clock.now(), exits_for_s) // 5)
+        unit = "Id=k3s-agent.service\nLoadState=loaded\nActiveState=active"
+        return done(f"{unit}\nNRestarts={restarts}\nInvocationID={restarts}\n")
+
+    assert detect_start_failure(FakeShell(respond), "VM", "@0", clock) == (reason if is_failure else "")
