@@ -381,7 +381,7 @@ def test_unlisted_servers_with_an_unknown_host_key_are_offered_and_not_blamed(la
 
 @pytest.mark.parametrize("listed", ["address", "name"])
 @with_one_disk
-def test_only_listed_server_is_started_not_rebuilt(
+def test_only_listed_server_is_rebuilt_through_a_remembered_one(
     lab: Lab, homelab: Homelab, remembered: list[str], listed: str
 ) -> None:
     first, before = remembered[0], uuids(lab)
@@ -394,9 +394,9 @@ def test_only_listed_server_is_started_not_rebuilt(
     )
 
     assert run.exit_code == 0, run.text
-    assert uuids(lab) == before
+    assert [vmid for vmid, system in uuids(lab).items() if system != before[vmid]] == [100]
     assert ready_members(lab) == {"k3s-vm-pve1", "k3s-vm-pve2", NAME}
-    assert "the server at K3S_EXISTING_NODE_IP" in run.out
+    assert homelab(SSH_KNOWN_HOSTS=None, K3S_EXISTING_NODE_IP=first if listed == "address" else "master").exit_code == 0
 
 
 def test_vm_of_the_only_server_listed_is_created_again_and_joins_a_remembered_one(
