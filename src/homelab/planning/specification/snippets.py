@@ -11,7 +11,8 @@ DEFAULT_USER = "ubuntu"
 K3S_INSTALLER = re.compile(
     r"get\.k3s\.io|k3s[-_]?install|install[-_]?k3s|k3sup|k3s-io/k3s/|bin/k3s +(server|agent)", re.IGNORECASE
 )
-COMMENT = re.compile(r"(^|\s)#.*")
+COMMENT_LINE = re.compile(r"^\s*#.*", re.MULTILINE)
+"""A # later in a line may be part of a quoted text, with the installer after it."""
 
 
 def get_user_snippet(config: VmConfig) -> str:
@@ -28,8 +29,8 @@ def build_setting(config: VmConfig, user_snippet: str) -> dict[str, str]:
 
 
 def installs_k3s(text: str) -> bool:
-    """Return whether the snippet names an installer of k3s outside its comments."""
-    return K3S_INSTALLER.search(COMMENT.sub("", text)) is not None
+    """Return whether the snippet names an installer of k3s outside its lines of comment."""
+    return K3S_INSTALLER.search(COMMENT_LINE.sub("", text)) is not None
 
 
 def describe_missing_login(user_data: str, user: str, keys: Collection[str]) -> str:

@@ -36,6 +36,13 @@ def test_user_snippet_is_left_out_only_if_it_is_known_to_do_harm(settings, cicus
     assert judge_user_snippet(text, found, "ubuntu", ["KEY"], joins_k3s=joins_k3s) == objection
 
 
+@pytest.mark.parametrize("joins_k3s", [True, False])
+def test_user_snippet_that_only_includes_other_files_may_install_k3s(joins_k3s):
+    text = "#include\nhttps://example.com/node.yaml\n"
+
+    assert bool(judge_user_snippet(text, vm({"cicustom": USER}), "ubuntu", ["KEY"], joins_k3s=joins_k3s)) is joins_k3s
+
+
 @pytest.mark.parametrize(
     ("line", "is_installer"),
     [
@@ -47,7 +54,7 @@ def test_user_snippet_is_left_out_only_if_it_is_known_to_do_harm(settings, cicus
         ("- wget https://github.com/k3s-io/k3s/releases/latest/download/k3s", True),
         ("    ExecStart=/usr/local/bin/k3s agent", True),
         ("# - curl -sfL https://get.k3s.io | sh -", False),
-        ("- apt-get install -y nfs-common  # before get.k3s.io", False),
+        ('- echo "step #1" && curl -sfL https://get.k3s.io | sh -', True),
         ("hostname: k3s-vm-pve1", False),
         ("- path: /etc/rancher/k3s/registries.yaml", False),
         ("final_message: the k3s server has booted", False),
