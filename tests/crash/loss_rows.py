@@ -67,7 +67,7 @@ JOINED_ONLY_DELETED = Loss("joined-only-server-deleted", "saa", "deleted", ("pve
 JOINED_ONLY_DEAD = Loss("joined-only-server-host-dead", "saa", "dead", ("pve1",), is_joined=True)
 JOINED_HALF_DELETED = Loss("joined-1-of-2-deleted", "ssa", "deleted", ("pve1",), is_joined=True)
 JOINED_HALF_DEAD = Loss("joined-1-of-2-host-dead", "ssa", "dead", ("pve2",), is_joined=True)
-JOINED_ONE_DELETED = Loss("joined-1-of-3-deleted", "sss", "deleted", ("pve3",), is_joined=True)
+JOINED_ONE_DELETED = Loss("joined-1-of-3-deleted", "sss", "deleted", ("pve1",), is_joined=True)
 
 ROWS = (
     Row(ONLY_DELETED, "", "forget", NOTHING, NOTHING),

@@ -60,7 +60,8 @@ def proxmox(rows, storages=(TANK,)):
         pytest.param(saved_vm(data=(1, 16)), (16, 8), None, False, id="one disk fits both slots"),
         pytest.param(saved_vm(data=(1, 16)), (16, 16), {"scsi0": 0, "scsi20": 1}, False, id="equal and in order"),
         pytest.param(saved_vm(data=(1, 16)), (16, 16, 16), {"scsi20": 1}, True, id="equal after a rebuild"),
-        pytest.param(saved_vm(data=""), (16, 16), {"scsi0": 0}, False, id="no data disk"),
+        pytest.param(saved_vm(data=""), (16,), {"scsi0": 0}, False, id="no data disk"),
+        pytest.param(saved_vm(data=""), (16, 16), None, False, id="may have got a data disk since"),
     ],
 )
 def test_disks_are_identified_by_name_only_if_their_sizes_agree(saved, sizes, numbers, is_doubted):

@@ -62,8 +62,9 @@ def find(context: Context, plan: Plan) -> MissingMachines:
     in_env = {node.k3s_name for node in nodes}
     # If no host responds either, this machine may be the one that is cut off.
     others = [server for server in servers if server.name not in in_env and is_k3s_down and context.pve.links]
-    outside = _list_silent(context, others)
-    responding = {server.name for server in others if server not in outside}
+    silent = _list_silent(context, others)
+    responding = {server.name for server in others if server not in silent}
+    outside = [server for server in silent if _is_known_to_be_outside(context, server)]
 
     # A restored server has a database, but does not count towards the quorum until one was chosen.
     restored = {node.config.vm_name for node in nodes if node.obstacle is Obstacle.RESTORED_SERVERS}
@@ -79,6 +80,12 @@ def _list_silent(context: Context, servers: Sequence[KnownServer]) -> list[Known
     addresses = [address for server in servers for address in server.addresses if is_address(address)]
     listening = {address for address, _ in find_listening([(address, port) for address in addresses for port in ports])}
     return [server for server in servers if listening.isdisjoint(server.addresses)]
+
+
+def _is_known_to_be_outside(context: Context, server: KnownServer) -> bool:
+    """Return False for a server that had no address to try, or that is a VM without a usable block in `.env`."""
+    is_vm = any(row.name.lower() == server.name for row in context.pve.listed_vms)
+    return any(map(is_address, server.addresses)) and not is_vm
 
 
 def hold_back_new_vms(context: Context, plan: Plan) -> Plan:

@@ -88,9 +88,12 @@ def _describe(context: Context, remains: Remains, offer: Offer) -> str:
         return f"The cluster can continue from the database of {survivors}, without the lost volumes."
     if offer.way is Way.EMPTY_VM:
         return f"An empty VM can replace {' and '.join(block.vm_name for block in remains.blocks)}."
+
     if remains.backup:
         age = format_rough_duration(context.clock.now() - remains.backup.created_at)
         return f"The cluster can be restored from the backup of {age} ago, without the lost volumes."
+    if remains.backup_uncertainty:
+        return "No server is left, and it is unknown whether a backup exists."
     return "No backup was found on this machine, and no server is left."
 
 

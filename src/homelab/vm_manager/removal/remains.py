@@ -47,6 +47,10 @@ def search(context: Context, plan: Plan) -> Remains | None:
     results = {vm.block.vm_name: vm.copies for vm in deleted}
     on_dead_hosts = {}
     for name, row in _list_rows_on_dead_hosts(context, machines, nodes):
+        if row.is_ha_resource:
+            note = f"Proxmox HA manages {name}. With a quorum, it starts the VM on another host that has its disks."
+            results[name] = SurvivingCopies(notes=(note,))
+            continue
         try:
             vm = read_lost_vm(context, row)
         except Failed as error:
@@ -85,8 +89,6 @@ def _list_rows_on_dead_hosts(
     for row in machines.inventory.rows:
         name = given_up.get(row.vmid, "") if row.is_abandoned else row.name.lower()
         if name not in unseen or not context.is_offline(row.node):
-            continue
-        if row.is_ha_resource:  # HA restarts it on another host
             continue
         if row.is_abandoned or name in machines.dead_hosts:
             yield name, row

@@ -8,7 +8,7 @@ from functools import cached_property
 
 from homelab.context import Context
 from homelab.context.vm_inventory import VmInventory
-from homelab.errors import or_none, run_hint
+from homelab.errors import join_hints, or_none, run_hint
 from homelab.health_checker.hosts import dead_hosts
 from homelab.health_checker.hosts.surviving_copies import CopyKind, SurvivingCopies, VmCopy, describe_copy, list_copies
 from homelab.model import DRIVE_KEY, TAG_SERVER, K3sFacts, ProxmoxHost, VmConfig, VmFacts
@@ -51,13 +51,22 @@ def format_qm_set(vmid: int, changes: dict[str, str]) -> str:
 def describe_rejoin(context: Context, vm: VmFacts) -> str:
     """Return the step that makes a server's copy, which is off, a new etcd member. `vm` has its new host and VMID."""
     name = vm.config.name.lower()
-    text = f"To join {name} as a new etcd member with its volumes, run:"
     if is_in_use(vm.config) or not vm.config.disks:
-        return run_hint(text, command("rebuild", name))
+        return run_hint(f"To join {name} as a new etcd member with its volumes, run:", command("rebuild", name))
 
     # A rebuild would be refused, because the volumes are on the OS disk.
     start = f"{context.pve.login(vm.node)} qm start {vm.vmid}"
-    return run_hint(text, f"kubectl delete node {name} --ignore-not-found", start, "sleep 60", command("run", name))
+    removal = f"kubectl delete node {name} --ignore-not-found"
+    return join_hints(
+        run_hint(f"With a kubectl that uses a working server, remove the old etcd member of {name}:", removal),
+        run_hint(
+            "Only if that has succeeded, join it as a new member with its volumes. Its old data could otherwise undo "
+            "writes to the cluster:",
+            start,
+            "sleep 60",
+            command("run", name),
+        ),
+    )
 
 
 @dataclass

@@ -276,6 +276,30 @@ def test_other_ways_get_one_line_each_and_their_steps_are_in_the_details(lose):
     assert list_commands(last.details)[-2:] == ["qm shutdown 102", "restore latest --place pve3=pve1"]
 
 
+def test_vm_that_ha_may_restart_is_named_before_any_step_gives_it_up(lose):
+    assert "Proxmox HA manages k3s-vm-pve3" in lose("ok ok ha", **UP).situation.recovery.summary
+
+
+def test_backup_that_could_not_be_checked_is_unknown_also_in_the_alert(lose):
+    summary = lose("deleted", [1], backup="", doubt="the share is gone").situation.recovery.summary
+
+    assert "unknown whether a backup exists" in summary
+
+
+@pytest.mark.parametrize("unknown", ["a VM without a block", "no address"])
+def test_silent_server_is_not_missing_unless_it_is_known_to_be_outside_proxmox(lose, monkeypatch, unknown):
+    home = lose("ok", [], outside="off")
+    if unknown == "no address":
+        cluster = KnownCluster(("ca",), (OUTSIDE._replace(addresses=("attic",)),), "uid")
+        monkeypatch.setattr(ClusterStore, "load", lambda _: cluster)
+    else:
+        home.run.pve.listed_vms = [VmRow(120, "pve1", "attic")]
+
+    loss = missing_machines.find(home.run, home.plan).loss
+
+    assert (loss.missing, loss.survivors) == (frozenset(), frozenset())
+
+
 def test_copy_that_cannot_be_checked_is_named(lose):
     assert "which could not be checked: SSH: no route" in lose("ok ok unreadable", **UP).causes[-1].text
 
