@@ -177,16 +177,16 @@ def test_node_may_be_named_as_in_env(lab: Lab, homelab: Homelab, name: str) -> N
     assert f"Deleted VM k3s-vm-pve3 (vmid={vmid}) on pve3.\n" in run.out
 
 
-def test_vm_not_created_by_homelab_needs_force(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_adopted_vm_needs_force(lab: Lab, homelab: Homelab, via: str) -> None:
     vmid, _ = vm_on(lab, "pve3")
     change(lab, vmid, tags="web")
 
-    refused = homelab.delete("pve3", str(vmid), "--yes", "--via", via)
+    refused = homelab.delete("pve3", str(vmid), "--yes", "--via", via, VM_ADOPTED_3="1")
     assert refused.exit_code == 1
     assert "--force" in refused.err
     assert lab.writes == []
 
-    assert homelab.delete("pve3", str(vmid), "--yes", "--force", "--via", via).exit_code == 0
+    assert homelab.delete("pve3", str(vmid), "--yes", "--force", "--via", via, VM_ADOPTED_3="1").exit_code == 0
     assert vmid not in lab.snapshot()["vms"]
 
 

@@ -229,6 +229,7 @@ def test_agents_follow_the_only_server_to_its_new_address(lab, homelab, shared_c
     lab.fault("new-address", machine="k3s-server")
     lab.shell(NAME, "systemctl restart --no-block k3s-agent")
     shared_clock.advance(120)
+    lab.wait_until(lambda: NAME not in ready_members(lab))  # the server marks it only after it has been up for a while
     trusting(homelab.home)
     new = lab.network.moved(1)
 
