@@ -1,0 +1,120 @@
+"""Plans or refuses an operation that was requested for one VM: a rebuild, `undo` or `data-disk`. Pure."""
+
+from homelab.errors import Problem, join_hints, run_hint
+from homelab.model import (
+    GRACE_AFTER_BOOT_S,
+    TAG_KEEP,
+    Action,
+    Guard,
+    NodeFacts,
+    NodePlan,
+    Rule,
+    Verdict,
+)
+from homelab.planning.actions.down_vm import describe_overridden, describe_uptime, has_just_booted
+from homelab.planning.downtime import start_hint
+from homelab.planning.guards.rules import combine_guards
+from homelab.planning.os_disks.attached_os import describe_detaching, find_attached
+from homelab.planning.specification.data_disk import is_in_use, is_restored
+from homelab.runtime.invocation import command
+from homelab.state import vm_notes
+
+
+def plan_requested_rebuild(node: NodeFacts, asked: str = "rebuild requested", *, is_forced: bool) -> NodePlan:
+    """Plan --replace or --force-replace. The guards apply, but the rules for VMs that are down do not."""
+    blockers = node.guards if is_forced else (*_find_overridable_guards(node), *node.guards)
+    if not node.is_changeable:
+        return _plan_refusal(node, node.reason, node.cure)
+    if blockers:
+        return _plan_refusal(node, *combine_guards(blockers))
+    rule = Rule.FORCED if is_forced else Rule.ASKED
+    return NodePlan(node, Action.REPLACE, f"{node.reason}; {asked}{describe_overridden(node)}", rule=rule)
+
+
+def _find_overridable_guards(node: NodeFacts) -> tuple[Guard, ...]:
+    """Return the reasons to keep the VM that only --force-replace overrides."""
+    soft_guards = []
+    force_hint = run_hint("To rebuild the VM anyway, run:", command("rebuild", node.config.vm_name, "--force"))
+    can_start = not (node.has_stale_etcd_data or is_restored(node.found.config))
+    if node.is_stopped_on_purpose and can_start:
+        soft_guards.append(Guard(f"it was {node.reason}", join_hints(node.cure, force_hint)))
+    elif TAG_KEEP in vm_notes.read(node.found.config).tags_without_stop:
+        cure = join_hints(f"Remove the tag {TAG_KEEP} from VM {node.found.vmid} in Proxmox.", force_hint)
+        soft_guards.append(Guard(f"it has the tag {TAG_KEEP}", cure))
+    if node.is_down and has_just_booted(node):
+        minutes = GRACE_AFTER_BOOT_S // 60
+        cure = join_hints(f"Wait until the host has been up for {minutes} minutes.", force_hint)
+        soft_guards.append(Guard(f"its host has just booted ({describe_uptime(node)})", cure))
+    return tuple(soft_guards)
+
+
+def plan_stuck(node: NodeFacts) -> NodePlan:
+    """Plan the rebuild of a VM that is stuck on boot, unless its state has changed since the run decided on that."""
+    if node.verdict is not Verdict.JOINING:
+        return NodePlan(node, Action.KEEP if node.verdict is Verdict.HEALTHY else Action.NOTHING, node.reason)
+    node_plan = plan_requested_rebuild(node, is_forced=False)
+    if node_plan.action is not Action.REPLACE:
+        return node_plan
+    return NodePlan(node, Action.REPLACE, "it was stuck on boot, and a restart did not help", rule=Rule.STUCK)
+
+
+def plan_undo(node: NodeFacts) -> NodePlan:
+    """Plan to boot the VM from its most recent previous OS disk, unless a guard prevents it.
+
+    A pending rebuild that has not changed the VM yet is abandoned.
+    """
+    previous_os = vm_notes.read(node.found.config).previous_system
+    pending = node.past.rebuild
+    if pending and (pending.reads_old_disk or node.found.config.volume(pending.drive) == pending.volume):
+        return NodePlan(node, Action.UNDO, "an earlier rebuild is unfinished")
+
+    if previous_os is None and (attached := find_attached(vm_notes.read(node.found.config), disks=())):
+        why = f"its previous OS disk seems to be attached as {attached[0].drive.key}"
+        return _plan_refusal(node, why, describe_detaching(node.found, attached), "roll back")
+    if previous_os is None:
+        return _plan_refusal(node, "it has no previous OS disk", "", "roll back")
+
+    if node.has_stale_etcd_data:
+        why = "it was restored from a backup or snapshot, and its previous OS would start k3s with stale etcd data"
+        cure = run_hint(
+            "To rebuild it so that it joins as a new etcd member, run:", command("rebuild", node.config.vm_name)
+        )
+        return _plan_refusal(node, why, cure, "roll back")
+    if node.guards or not node.is_changeable:
+        why, cure = combine_guards(node.guards) if node.guards else (node.reason, node.cure)
+        return _plan_refusal(node, why, cure, "roll back")
+    return NodePlan(node, Action.UNDO, "it returns to its previous OS")
+
+
+def plan_data_disk(node: NodeFacts) -> NodePlan:
+    """Plan to move the k3s data of a running VM to a data disk while the VM keeps running."""
+    verb = "add a data disk to"
+    is_held = node.has_stale_etcd_data and not node.is_changeable
+    if node.verdict is Verdict.UNKNOWN and (is_held or not node.found.is_running):  # starting it may be unsafe
+        return _plan_refusal(node, node.reason, node.cure, verb)
+    if is_in_use(node.found.config):
+        reason = "its k3s data is already on a data disk"
+        is_joining = node.verdict is Verdict.JOINING
+        return NodePlan(node, Action.KEEP, node.reason if is_joining else reason, note="it has a data disk")
+    if not node.found.is_running:
+        return _plan_refusal(node, node.reason, join_hints(start_hint([node]), "Then try again."), verb)
+    if not node.is_changeable:
+        return _plan_refusal(node, node.reason, node.cure, verb)
+    return NodePlan(node, Action.MOVE_DATA, "its k3s data moves to a separate data disk")
+
+
+def plan_nothing_to_change(node: NodeFacts, verb: str) -> NodePlan:
+    """Refuse an operation that needs an existing VM, instead of creating the VM as an ordinary run would."""
+    name = node.config.vm_name
+    problem = Problem(f"cannot {verb} VM {name}", node.reason, run_hint("To create it, run:", command("run", name)))
+    return NodePlan(node, Action.NOTHING, node.reason, problem, rule=Rule.ASKED)
+
+
+def _plan_refusal(node: NodeFacts, why: str, cure: str, verb: str = "rebuild") -> NodePlan:
+    """Refuse a requested operation. A running VM is kept, and so may still join k3s, unless joining would do harm."""
+    problem = Problem(f"cannot {verb} {node.vm_title}", why, cure)
+    # A VM with another name would join under that name.
+    has_configured_name = node.found.config.name.lower() == node.config.vm_name
+    may_join = has_configured_name and not node.has_stale_etcd_data
+    action = Action.KEEP if node.found.is_running and may_join else Action.NOTHING
+    return NodePlan(node, action, why, problem, rule=Rule.ASKED)
