@@ -4,7 +4,7 @@ from homelab.context import Context
 from homelab.context.prompts import Countdown, Prompter
 from homelab.errors import Interrupted, join_hints, run_hint
 from homelab.k3s_manager import K3sManager
-from homelab.model import Action, NodePlan, Plan, Rule, TaskRow
+from homelab.model import Action, NodePlan, Plan, TaskRow
 from homelab.planning.schedule.signs import find_user_stop_task
 from homelab.runtime.durations import format_rough_duration
 from homelab.runtime.invocation import command
@@ -23,7 +23,7 @@ def count_down(context: Context, k3s: K3sManager, plan: Plan) -> Plan:
 
 
 def _count_down_for(context: Context, k3s: K3sManager, node: NodePlan) -> NodePlan:
-    if node.action is not Action.REPLACE or node.rule in (None, Rule.ASKED, Rule.FORCED):
+    if node.action is not Action.REPLACE or not node.is_decided_by_rule:
         return node
     task = find_user_stop_task(node.facts, context.config.api.token)
     if task is None:  # it has crashed

@@ -28,7 +28,7 @@ def plan_down_vm(node: NodeFacts, config: Config, k3s_facts: K3sFacts, *, is_pow
     token = config.api.token
 
     if node.downtime and not node.downtime.is_stop:
-        return plan_start(node, f"{node.reason}, because its restart was interrupted", None)
+        return plan_start(node, f"{node.reason}, because its restart was interrupted")
     if keep_reason := _keep_reason(node, stopped_vm):
         return NodePlan(node, Action.KEEP, keep_reason, rule=Rule.CHOICE)
     if has_just_booted(node):
@@ -109,18 +109,18 @@ def _plan_start_first(node: NodeFacts, reason: str, rule: Rule, *, is_interactiv
     """Plan to start the VM. If its last start failed and this one does too, an interactive run may rebuild it."""
     may_replace = is_interactive and not node.guards and not node.past.was_replaced_recently
     if may_replace and node.power.start_failure:
-        return _replace(node, reason, rule)._replace(tries_start_first=True)
+        return _plan_rebuild(node, reason, rule)._replace(tries_start_first=True)
     return plan_start(node, reason, rule)
 
 
 def _plan_unattended(node: NodeFacts, k3s_facts: K3sFacts) -> NodePlan:
     """Return the plan of an unattended run for a VM that is down: start it, and rebuild it only if that is no cure."""
     if repeated_stops.cannot_start(node):
-        node_plan = _replace(node, node.reason, Rule.UNATTENDED_REPLACE)
+        node_plan = _plan_rebuild(node, node.reason, Rule.UNATTENDED_REPLACE)
         return node_plan._replace(tries_start_first=node_plan.action is Action.REPLACE)
     if repeated_stops.has_stopped_before_ready(node, k3s_facts):
         reason = f"{node.reason} again, and did not become Ready after an automatic start"
-        return _replace(node, reason, Rule.UNATTENDED_REPLACE)
+        return _plan_rebuild(node, reason, Rule.UNATTENDED_REPLACE)
     return plan_start(node, f"{node.reason}; an unattended run tries to start it first", Rule.UNATTENDED_START)
 
 
@@ -131,8 +131,8 @@ def _plan_interactive(node: NodeFacts, token: ApiToken | None) -> NodePlan:
     """
     task = find_user_stop_task(node, token)
     if task is None:
-        return _replace(node, node.reason, Rule.BY_HAND)
-    node_plan = _replace(
+        return _plan_rebuild(node, node.reason, Rule.BY_HAND)
+    node_plan = _plan_rebuild(
         node, f"{node.reason}; stopped by {format_user(task)} at {format_time(task.start_time)}", Rule.BY_HAND
     )
     name = node.config.vm_name
@@ -140,7 +140,7 @@ def _plan_interactive(node: NodeFacts, token: ApiToken | None) -> NodePlan:
     return node_plan._replace(alternative=keep_hint) if node_plan.action is Action.REPLACE else node_plan
 
 
-def _replace(node: NodeFacts, reason: str, rule: Rule) -> NodePlan:
+def _plan_rebuild(node: NodeFacts, reason: str, rule: Rule) -> NodePlan:
     """Plan a rebuild, or a start if that is ruled out.
 
     It is ruled out if the VM is adopted or guarded, has failed to start for a cause outside itself, or was rebuilt in
@@ -168,7 +168,7 @@ def _replace(node: NodeFacts, reason: str, rule: Rule) -> NodePlan:
     return plan_start(node, problem.why, Rule.HELD)._replace(problem=problem)
 
 
-def plan_start(node: NodeFacts, reason: str, rule: Rule | None) -> NodePlan:
+def plan_start(node: NodeFacts, reason: str, rule: Rule | None = None) -> NodePlan:
     if not _may_start(node):
         return plan_guarded(node, rule)
     return NodePlan(node, Action.START, f"{reason}{_describe_start_failure(node)}", rule=rule)
