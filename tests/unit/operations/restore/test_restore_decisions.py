@@ -104,7 +104,8 @@ def test_backup_warns_if_it_could_not_be_restored_with_the_current_settings(sett
     assert [said in warning for warning in find_warnings(backup, config.nodes)] == ([True] if said else [])
 
 
-def test_missing_setup_script_is_copied_from_an_unpacked_backup(tmp_path):
+def test_missing_setup_script_is_copied_from_an_unpacked_backup(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))  # a path inside it would be written with ~
     values = {"NODE_1": "pve1", "STORAGE_1": "local", "VM_SETUP_SCRIPT": str(tmp_path / "new" / "setup.sh")}
     config = replace(build(RawValues(values), Via.SSH), texts=values)
     backup = Backup(MANIFEST, Secret(""), (), values, {"VM_SETUP_SCRIPT": b"true"})
