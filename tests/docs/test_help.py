@@ -11,7 +11,8 @@ from homelab.cli.commands.help.search import search
 from homelab.cli.help_topics import TOPICS
 from homelab.config.keys import NAMES
 from homelab.main import main
-from support.manual import MANUAL
+from homelab.runtime.invocation import cite_help
+from support.manual import MANUAL, SOURCE
 
 
 @pytest.fixture
@@ -209,6 +210,43 @@ def test_rule_of_the_ranking(question, worse, better):
     sections = [Section(".env" if "_" in title else "k3s", 2, title, body) for title, body in (worse, better, *others)]
 
     assert search(sections, question)[0].title == better[0]
+
+
+def test_every_section_that_a_message_cites_opens(show):
+    cited = re.findall(r"""cite_help\((?:"\w+", )?["'](.+?)["']\)""", SOURCE)
+    assert len(cited) == len(re.findall(r"(?<!def )(?<!invocation\.)cite_help\(", SOURCE)) > 0
+
+    for heading in set(cited):
+        assert cite_help(heading) == f"`homelab help {heading}`"
+        assert show(heading).startswith(f"{heading} (")
+
+
+def test_every_link_becomes_a_command_with_a_topic_or_the_title_of_one_section(monkeypatch):
+    """An exact title always wins, and a search for each link would take too long."""
+    monkeypatch.setenv("HOMELAB_TYPED_AS", "homelab")
+    sections = [section for section in read_sections() if section.body.strip()]
+    titles = [section.title.lower() for section in sections]
+    references = set(re.findall(r"\(see `homelab help ([^`]+)`\)", "\n".join(section.body for section in sections)))
+
+    assert len(references) > len(TOPICS)
+    for reference in references - set(TOPICS):
+        assert re.fullmatch(r'[\w ,.:-]+|"[^"$!]+"', reference), "a shell would act on it"
+        assert titles.count(reference.strip('"').lower()) == 1, reference
+
+
+@pytest.mark.parametrize(
+    ("words", "reference"),
+    [
+        pytest.param("readme", "(see `homelab help I have only one host`)", id="section of another page"),
+        pytest.param("repairs", "(see `homelab help self-repair`)", id="whole page"),
+        pytest.param("a data disk is damaged", "(see `homelab help You have a Proxmox backup`)", id="same page"),
+        pytest.param("first-month", '(see `homelab help "The virtual IP (VIP)"`)', id="title that needs quotes"),
+        pytest.param("runbook", "If the repair fails, restore the VM. ", id="same page, which is shown"),
+        pytest.param("readme", "(see `tests/README.md` in the repository)", id="file outside the manual"),
+    ],
+)
+def test_link_says_where_to_read_on(show, words, reference):
+    assert reference in " ".join(show(words).split())
 
 
 def test_every_key_is_a_section():

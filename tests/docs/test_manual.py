@@ -7,11 +7,11 @@ import pytest
 
 from homelab.cli import parser
 from homelab.cli.command_table import COMMANDS
-from homelab.cli.commands.help.pages import find_page, read_page
+from homelab.cli.commands.help.pages import find_page
 from homelab.cli.help_topics import TOPICS
 from homelab.config.keys import NAMES
 from homelab.errors import ExitCode
-from support.manual import HELP_PAGES, MANUAL, PAGES, PROJECT
+from support.manual import HELP_PAGES, MANUAL, PAGES, PROJECT, SOURCE
 
 CODE = re.compile(r"^ *```(?:bash|console)\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
 PROMISED = (
@@ -130,10 +130,5 @@ def test_keys_in_the_manual_exist():
     assert keys - NAMES == {"HTTPS_PROXY", "NO_COLOR", "REQUESTS_CA_BUNDLE"}
 
 
-def test_sections_that_messages_refer_to_exist():
-    source = "\n".join(file.read_text(encoding="utf-8") for file in (PROJECT / "src").rglob("*.py"))
-    cited = re.findall(r"""cite_help\(["'](.+?)["'], ["'](.+?)["']\)""", source)
-
-    assert " RUNBOOK.md" not in source, "an installation has no such file for the user to open"
-    assert len(cited) == len(re.findall(r"(?<!def )cite_help\(", source)) > 0
-    assert [(topic, title) for topic, title in cited if title not in headings(read_page(topic))] == []
+def test_no_message_names_the_file_of_the_runbook():
+    assert " RUNBOOK.md" not in SOURCE, "an installation has no such file for the user to open"

@@ -39,7 +39,7 @@ def home(lab: Lab, homelab: Homelab, shared_clock: SteppingClock) -> dict[str, s
 
 def type_what_the_manual_shows(lab: Lab, message: str, machine: str) -> None:
     """Run the commands in the runbook section that a message names."""
-    (title,) = re.findall(r'"([^"]+)" in `.* help runbook`', message)
+    (title,) = re.findall(r"`[^`]* help ([^`]+)`", message)
     section = RUNBOOK.read_text(encoding="utf-8").partition(f"### {title}\n")[2].partition("\n### ")[0]
     for line in section.partition("```bash\n")[2].partition("```")[0].splitlines():
         lab.shell(machine, line)
@@ -123,7 +123,7 @@ def test_other_servers_are_asked_and_no_reset_is_advised_if_only_the_named_one_h
     assert run.exit_code == 3, run.text
     assert run.out.count("already in cluster, skipping") == 2
     assert "k3s-vm-pve1 is not Ready: the address of the VM has changed since it joined etcd" in run.err
-    assert "help runbook" not in run.err
+    assert "help All k3s servers" not in run.err
 
 
 def test_server_that_is_listed_by_a_name_has_not_moved_when_its_k3s_stops(lab: Lab, homelab: Homelab) -> None:
@@ -138,5 +138,5 @@ def test_server_that_is_listed_by_a_name_has_not_moved_when_its_k3s_stops(lab: L
 
     assert run.exit_code == 3, run.text
     assert "the address has changed" not in run.text
-    assert "help runbook" not in run.text
+    assert "help All k3s servers" not in run.text
     assert "'sudo systemctl start --no-block k3s'" in run.err

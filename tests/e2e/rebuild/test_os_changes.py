@@ -255,4 +255,4 @@ def test_new_vm_that_is_paused_within_its_first_hour_has_a_copy_whose_age_the_pl
     before = re.search(r"Not kept: any change to the OS in the last (\d+)m", planned)[1]
     after = re.fullmatch(r"any change to its OS or /home in the last (\d+)m", not_kept(output))[1]
     assert 0 < int(before) <= int(after) < 60
-    assert ("help rebuilds`" in output, "--yes" in output) == (True, False), output
+    assert ("help Get a file back after a rebuild`" in output, "--yes" in output) == (True, False), output

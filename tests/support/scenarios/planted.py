@@ -84,14 +84,14 @@ FAULTS: tuple[Fault, ...] = (
         broken("token-lacks", privileges="Sys.Audit"),
         [],
         "the API token lacks privileges",
-        "help security",
+        "help Create a least-privilege API token",
     ),
     Fault(
         "token-without-config",
         broken("token-lacks", privileges="VM.Config.Disk", path="/vms"),
         ["pve2"],
         "the API token lacks privileges",
-        "help security",
+        "help Create a least-privilege API token",
         ONLY_PVE2,
     ),
     Fault(
@@ -99,21 +99,21 @@ FAULTS: tuple[Fault, ...] = (
         broken("token-lacks", privileges="Datastore.AllocateSpace", path="/storage/local-zfs"),
         ["pve2"],
         "the API token lacks privileges",
-        "help security",
+        "help Create a least-privilege API token",
     ),
     Fault(
         "token-without-bridge",
         broken("token-lacks", privileges="SDN.Use+SDN.Audit", path="/sdn/zones/localnetwork/vmbr1"),
         ["pve1"],
         "the API token lacks privileges",
-        "help security",
+        "help Create a least-privilege API token",
     ),
     Fault(
         "token-sees-no-vms",
         broken("token-lacks", privileges="VM.Audit", path="/vms"),
         EVERY,
         "the API token lacks privileges",
-        "help security",
+        "help Create a least-privilege API token",
     ),
     # --- the host
     Fault(

@@ -17,7 +17,7 @@ TOKEN = ApiToken("svc@pve", "home", Secret("5ecret"))
 WANTED = VmScope("pve1", 107, "local-zfs", "local", ("vmbr0", "vmbr1"))
 NO_SSH = Unreachable("SSH to node pve1", "no SSH address of it answers")
 FORBIDDEN = Refused("GET /cluster/status", "Permission check failed (/, Sys.Audit)", status=403)
-RECIPE = f"To grant individual privileges, see {cite_help('security', 'Create a least-privilege API token')}."
+RECIPE = f"To grant individual privileges, see {cite_help('Create a least-privilege API token')}."
 
 
 def said(answer):

@@ -174,4 +174,4 @@ def with_lines(text: str, *lines: str) -> str:
 
 
 def move_longhorn_hint() -> str:
-    return f"To use your own disk, follow {cite_help('disks', 'Move Longhorn to its own disk')}."
+    return f"To use your own disk, follow {cite_help('Move Longhorn to its own disk')}."

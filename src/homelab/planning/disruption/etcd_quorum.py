@@ -26,9 +26,7 @@ def find_quorum_loss(
 
     why = f"etcd would lose quorum, because these servers are already down: {', '.join((*down, *leftover_members))}"
     if not down:
-        return Evidence(
-            why, f"To remove a leftover member, see {cite_help('k3s', 'etcd has a member without a k3s node')}."
-        )
+        return Evidence(why, f"To remove a leftover member, see {cite_help('etcd has a member without a k3s node')}.")
     if all(name in startable for name in down):
         return Evidence(why, run_hint("Start the servers that are down, then try again:", command("start", *down)))
     check = run_hint("To see why they are down, run:", command("status"))

@@ -11,7 +11,9 @@ from homelab.runtime import invocation
 
 _TABLES_OF_CONTENTS = ("I want to…", "Reference", "Documentation")
 _IMAGE = re.compile(r"^!\[.*\n", re.MULTILINE)
-_LOCAL_LINK = re.compile(r"\[([^\[\]]+)\]\((?!https:)([^)#]*)[^)]*\)")
+_LOCAL_LINK = re.compile(r"\[([^\[\]]+)\]\((?!https:)([^)#]*)#?([^)]*)\)")
+"""A link within the project: its label, its path and its anchor."""
+_HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
 _SECTION = re.compile(r"(#+) (.+)\n((?s:.*?))(?=^##+ |\Z)", re.MULTILINE)
 _TABLE_ROW = re.compile(r"^\| (.+?) \| (.+) \|$", re.MULTILINE)
 _KEY = re.compile(r"((?:^#.*\n)+)(# )?(\w+?)(_1)?=(.*)\n$", re.MULTILINE)
@@ -36,8 +38,8 @@ def find_page(topic: str) -> Path:
 
 
 def read_page(topic: str) -> str:
-    """Return a page for a terminal, where a link to another page becomes the command that shows it."""
-    return _LOCAL_LINK.sub(_replace_link, _IMAGE.sub("", find_page(topic).read_text(encoding="utf-8")))
+    """Return a page for a terminal, where a link to another page becomes the command that opens its target."""
+    return _replace_links(topic, is_shown_whole=True)
 
 
 def read_sections() -> Iterator[Section]:
@@ -46,7 +48,7 @@ def read_sections() -> Iterator[Section]:
     Each row of the troubleshooting table and each key of `.env` is a section too.
     """
     for topic in TOPICS:
-        for marks, title, body in _SECTION.findall(read_page(topic)):
+        for marks, title, body in _SECTION.findall(_replace_links(topic, is_shown_whole=False)):
             section = Section(topic, len(marks), title, body)
             if title not in _TABLES_OF_CONTENTS and (topic != RELEASE_NOTES or section.level == 1):
                 yield section
@@ -61,9 +63,34 @@ def read_sections() -> Iterator[Section]:
         yield Section(".env", 1, f"{name}_n" if number else name, text + default)
 
 
-def _replace_link(link: re.Match[str]) -> str:
-    label = link[1]
-    topic = Path(link[2]).stem.lower()
-    if topic not in TOPICS or label.lower() == topic or "homelab help" in label:
-        return label
-    return f"{label} (see `homelab help {topic}`)"
+def _replace_links(topic: str, *, is_shown_whole: bool) -> str:
+    """Return a page with commands in place of its links. A whole page needs none for its own sections."""
+
+    def replace(link: re.Match[str]) -> str:
+        label, path, anchor = link.groups()
+        if not path and is_shown_whole:
+            return label
+
+        target = _find_topic(path) if path else topic
+        if target is None:
+            return label if label == path else f"{label} (see `{path}` in the repository)"
+
+        if "homelab help" in label or label.lower() == target:
+            return label
+        return f"{label} (see {invocation.cite_help(_find_heading(target, anchor) if anchor else target)})"
+
+    return _LOCAL_LINK.sub(replace, _IMAGE.sub("", find_page(topic).read_text(encoding="utf-8")))
+
+
+def _find_topic(path: str) -> str | None:
+    """Return the topic that a link leads to, or None if its file is no part of the manual."""
+    if path.endswith("/README.md") and not path.startswith("../"):  # that of a folder, such as tests/
+        return None
+    topic = Path(path).stem.lower()
+    return topic if topic in TOPICS else None
+
+
+def _find_heading(topic: str, anchor: str) -> str:
+    """Return the heading to which GitHub gives this anchor."""
+    headings = _HEADING.findall(find_page(topic).read_text(encoding="utf-8"))
+    return next(heading for heading in headings if re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") == anchor)

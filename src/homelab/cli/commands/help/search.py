@@ -15,6 +15,8 @@ _FILLER = re.compile(
     r"|which|why|will|with|would|you|your)\b"
 )
 """Words that say nothing about the subject. Many are rare in a manual, so they would count the most."""
+_REFERENCE = re.compile(r" \(see `[^`]+`\)")
+"""What a link has become. Its words are the title of another section."""
 _SYNONYMS = {
     "host": "proxmox (host|node|server|machine|box)|hypervisor",
     "vm": "(k3s |worker )?node|worker|virtual machine",
@@ -54,7 +56,7 @@ def _describe_subject(section: Section) -> str:
 
 
 def _normalize(text: str) -> str:
-    text = text.lower()
+    text = _REFERENCE.sub("", text).lower()
     for term, synonyms in _SYNONYMS.items():
         text = re.sub(rf"\b({synonyms})s?\b", term, text)
     return _FILLER.sub("", text)
