@@ -180,7 +180,7 @@ def test_question_in_an_owners_words_finds_its_section_first(show, question, tit
         ("SSH says permission denied", "ssh-copy-id"),
         ("what does --host-is-gone do", "removes the VM from k3s and etcd"),
         ("how do I get started", "uv tool install"),
-        ("ssh into a node", "homelab ssh pve1"),
+        ("ssh into a node", "homelab ssh k3s-vm-pve1"),
         ("add a second proxmox server", "find the host and add it"),
         ("the power went out", "each host starts its VMs"),
         ("move a vm to another ssd", "Move Storage"),
