@@ -2,27 +2,58 @@
 
 import shlex
 import subprocess
+from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
 from homelab.clients.proxmox.parsers import parse_backup_jobs
-from homelab.context import Context
+from homelab.context import Context, schedule_control
 from homelab.errors import TimedOut
+from homelab.health_checker.hosts.surviving_copies import SurvivingCopies
+from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.backup import archive, catalog
 from homelab.k3s_manager.backup.manifest import SavedVm
-from homelab.model import Action, K3sFacts, Plan, PreservedSettings, Verdict, VmRow, VolumeRow
+from homelab.model import (
+    Action,
+    ClusterStatus,
+    K3sFacts,
+    Plan,
+    PreservedSettings,
+    Verdict,
+    VmRow,
+    VolumeRow,
+    public_keys,
+)
 from homelab.model.history import VmHistory
+from homelab.model.settings import ScheduleConfig
 from homelab.operations.restore import copies
 from homelab.planning.advice.vm_definition import quote_as_one_line
 from homelab.planning.specification.data_disk import OPTIONS
 from homelab.state.records import seen_vms
+from homelab.state.trust_store import ClusterStore
 from homelab.vm_manager.provision import VmidPool
 from homelab.vm_manager.removal import deleted_vms
-from homelab.vm_manager.removal.deleted_vm_hints import DeletedVmRecovery
+from homelab.vm_manager.removal.deleted_vm_hints import DeletedVmRecovery, surround_with_pause
+from support.changes import replace
 from support.fake_shell import FakeShell, done
-from unit.builders import NOW, STORAGE, config, node_config, node_facts, node_plan, vm
+from unit.builders import (
+    CONFIG,
+    GUEST,
+    NOW,
+    OTHER_UUID,
+    STORAGE,
+    agent_node,
+    config,
+    k3s_cluster,
+    node_config,
+    node_facts,
+    node_plan,
+    vm,
+)
 from unit.contexts import context
+from unit.k3s_manager.backup.fake_nodes import CLUSTER
 from unit.operations.restore.inventories import FIRST, backup, inventory, member
 
 OS, DATA, CLOUD_INIT = DISKS = [f"local-zfs:vm-107-{name}" for name in ("disk-0", "disk-1", "cloudinit")]
@@ -30,7 +61,11 @@ NAS = STORAGE._replace(name="nas", kind="nfs", content=frozenset({"backup"}), is
 ARCHIVE = VolumeRow("nas:backup/vzdump-qemu-107.vma", "backup", 1, 107, changed_at=int(NOW))
 ABSENT = node_facts(Verdict.ABSENT)
 SLOW = TimedOut("GET content", "no answer within 30s")
+STAND_IN = vm({"tags": "homelab;homelab-unfinished", "smbios1": f"uuid={OTHER_UUID}"})
+WITH_KEY_FILE = replace(CONFIG, guest=GUEST._replace(public_keys_file=Path("/keys/id.pub")))
 DEFAULTS = {
+    "node": ABSENT,
+    "config": CONFIG,
     "values": {},
     "host": "pve1",
     "disks": [],
@@ -134,15 +169,56 @@ CASES = {
         "--vmgenid first",
     ),
     "agent": ({"backups": [ARCHIVE], "servers": {"b"}, "is_cluster_lost": False}, "qm start 107", "Leave them off"),
+    "copy of an agent does not bring the server back": (
+        {"disks": DISKS, "servers": {"b"}},
+        "Leave them off",
+        "qm start",
+    ),
+    "agent has no etcd data, however many servers there are": (
+        {"disks": DISKS, "servers": {"b", "c"}, "is_cluster_lost": False},
+        "qm start 107",
+        "etcd member",
+    ),
+    "older agent leaves Longhorn's database alone": (
+        {"backups": [ARCHIVE], "servers": {"b"}, "is_cluster_lost": False, "config": config(*map(node_config, (1, 2)))},
+        "qm start 107",
+        "Longhorn",
+    ),
+    "server that rejoins gets its new OS from that one rebuild": (
+        {"disks": [DATA], "servers": {FIRST, "b"}, "is_cluster_lost": False},
+        "as a new etcd member",
+        "To install a new OS",
+    ),
+    "backup gets the VMID that .env sets": (
+        {"backups": [ARCHIVE], "node": ABSENT._replace(config=node_config(vmid=200))},
+        ".vma 200 --storage",
+        "qm start 107",
+    ),
+    "empty VM of a later run gives its VMID back": (
+        {"backups": [ARCHIVE], "node": node_facts(Verdict.HEALTHY, STAND_IN), "listed": [VmRow(107, "pve1", FIRST)]},
+        "qm destroy 107",
+        ".vma 108",
+    ),
+    "disk of the guest that has the VMID is no leftover": (
+        {"disks": [DATA, "local-zfs:vm-107-disk-2"], "listed": [VmRow(107, "pve1", "nas")]},
+        f"is probably on {DATA},",
+        "disk-2",
+    ),
+    "copy lacks the key of this machine": ({"disks": DISKS, "config": WITH_KEY_FILE}, "< /keys/id.pub", "rebuild"),
+    "copy has the key of this machine": (
+        {"disks": DISKS, "config": WITH_KEY_FILE, "values": {"sshkeys": public_keys.encode([GUEST.public_keys])}},
+        "qm start 107",
+        "qm guest exec",
+    ),
 }
 
 
 @pytest.mark.parametrize(("changes", "expected", "unexpected"), CASES.values(), ids=list(CASES))
 def test_advice_fits_what_is_left(changes, expected, unexpected):
     case = SimpleNamespace(**DEFAULTS | changes)
-    run = context(proxmox(case))
+    run = context(proxmox(case), config=case.config)
 
-    deleted = deleted_vms.find(run, [ABSENT], saved_backup(case).manifest)
+    deleted = deleted_vms.find(run, [case.node], saved_backup(case).manifest)
     recovery = DeletedVmRecovery(run, deleted, case.servers)
     in_working_cluster = "\n".join((*recovery.list_returns(), *recovery.list_starts()))
     steps = recovery.describe_steps("Leave them off.") if case.is_cluster_lost else in_working_cluster
@@ -150,6 +226,102 @@ def test_advice_fits_what_is_left(changes, expected, unexpected):
 
     assert expected in text
     assert unexpected not in text
+
+
+def find_with_backup(**changes):
+    """Return a run, and the former VM of the first block."""
+    case = SimpleNamespace(**DEFAULTS | changes)
+    run = context(proxmox(case), cluster=ClusterStatus((), is_quorate=True))
+    return run, deleted_vms.find(run, [case.node], saved_backup(case).manifest)
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_deleted"),
+    [
+        pytest.param({"node": ABSENT._replace(config=node_config(is_enabled=False))}, False, id="block is disabled"),
+        pytest.param({"node": node_facts(Verdict.HEALTHY, STAND_IN)}, True, id="an empty VM stands in"),
+        pytest.param(
+            {
+                "node": node_facts(
+                    Verdict.HEALTHY, vm({**STAND_IN.config.values, "tags": "homelab-unfinished;homelab-agent"})
+                )
+            },
+            False,
+            id="the new VM has joined, so it may have data",
+        ),
+        pytest.param(
+            {"node": node_facts(Verdict.HEALTHY, vm({"tags": "homelab-unfinished"}))},
+            False,
+            id="the unfinished VM is the one in the backup",
+        ),
+        pytest.param({"listed": [VmRow(107, "pve9", FIRST)]}, False, id="a dead host still has it"),
+        pytest.param({"listed": [VmRow(300, "pve9", "nas")]}, True, id="a dead host has another VM"),
+    ],
+)
+def test_vm_in_the_backup_counts_as_deleted_only_if_nothing_has_it_or_its_place(changes, is_deleted):
+    _, deleted = find_with_backup(**changes)
+
+    assert len(deleted) == is_deleted
+
+
+def test_vmid_in_the_journal_does_not_make_an_unfinished_vm_its_own_predecessor(monkeypatch):
+    monkeypatch.setattr(seen_vms, "read_vmid", lambda *_: 107)
+    run = context(proxmox(SimpleNamespace(**DEFAULTS)))
+
+    assert deleted_vms.find(run, [node_facts(Verdict.HEALTHY, STAND_IN)]) == []
+
+
+def test_newest_backup_of_homelab_describes_the_vm_if_the_caller_has_none(monkeypatch):
+    case = SimpleNamespace(**DEFAULTS | {"disks": DISKS})
+    monkeypatch.setattr(ClusterStore, "load", lambda _: CLUSTER)
+    monkeypatch.setattr(catalog, "find_newest", lambda *_: [SimpleNamespace(file=SimpleNamespace(path="b.tar.gz"))])
+    monkeypatch.setattr(archive, "read_manifest", lambda _: saved_backup(case).manifest)
+
+    (deleted,) = deleted_vms.find(context(proxmox(case)), [ABSENT])
+
+    assert deleted.copies.newest.drives == {"scsi0": OS, "scsi20": DATA}
+
+
+def test_copies_of_several_servers_stay_off_even_if_every_server_has_one():
+    run, (first,) = find_with_backup(backups=[ARCHIVE])
+    second = first._replace(block=node_config(2))
+
+    steps = DeletedVmRecovery(run, [first, second], {FIRST, second.block.vm_name}).describe_steps("Leave them off.")
+
+    assert ("Leave them off." in steps, "rebuild" in steps) == (True, False)
+
+
+def test_empty_vm_that_has_no_copy_to_make_way_for_keeps_its_vmid():
+    run, (first,) = find_with_backup(backups=[ARCHIVE], listed=[VmRow(107, "pve1", "k3s-vm-pve2")])
+    second = first._replace(block=node_config(2), copies=SurvivingCopies(), stand_in=STAND_IN)
+
+    steps = "\n".join(DeletedVmRecovery(run, [first, second], {FIRST}).list_returns())
+
+    assert (".vma 108" in steps, "qm destroy" in steps) == (True, False)
+
+
+def test_copy_keeps_its_network_cards_if_the_bridges_cannot_be_listed():
+    run, deleted = find_with_backup(disks=DISKS, values={"net0": "virtio=BC:24:11:00:00:01,bridge=old"})
+    run.pve.bridges.side_effect = SLOW
+
+    assert "bridge=old" in "\n".join(DeletedVmRecovery(run, deleted, {FIRST}).list_returns())
+
+
+@pytest.mark.parametrize(
+    ("machine", "new_host", "is_revoked", "ending"),
+    [
+        pytest.param("pve1", "", False, " schedule --on pve1`.", id="its host is alive"),
+        pytest.param("pve1", "pve2", False, " schedule --on pve2`.", id="its host is dead"),
+        pytest.param(None, "", True, " schedule --on", id="Proxmox was reinstalled, and .env names no machine"),
+    ],
+)
+def test_last_step_turns_the_schedule_on_where_it_can_run(monkeypatch, machine, new_host, is_revoked, ending):
+    monkeypatch.setattr(schedule_control, "is_revoked", lambda _: is_revoked)
+    run = context(None, config=replace(CONFIG, schedule=ScheduleConfig(machine)))
+
+    _, last_step = surround_with_pause(run, new_host)
+
+    assert last_step.rstrip().endswith(ending)
 
 
 def test_proxmox_backup_describes_the_disks_if_no_backup_of_homelab_can_be_read(monkeypatch):
@@ -276,3 +448,45 @@ def test_plan_points_to_the_way_back_and_a_run_that_creates_the_empty_vm_to_its_
     (warning,) = deleted_vms.list_warnings(run, Mock(), plan)
 
     assert (warning.cure.endswith(" status"), "Get one volume back" in warning.cure) == (is_dry_run, not is_dry_run)
+
+
+def persistent_volume(claim, node, **source):
+    terms = [{"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]}]
+    spec = {
+        "claimRef": {"namespace": "home", "name": claim},
+        "nodeAffinity": {"required": {"nodeSelectorTerms": terms}},
+    }
+    return {"metadata": {"name": f"pvc-{claim}"}, "spec": spec | source}
+
+
+@pytest.mark.parametrize(
+    ("volumes", "is_lost"),
+    [
+        pytest.param([persistent_volume("photos", FIRST, local={"path": "/data"})], True, id="on its own disk"),
+        pytest.param([persistent_volume("photos", "outside", local={"path": "/data"})], False, id="on another node"),
+        pytest.param([persistent_volume("photos", FIRST, csi={"driver": "nas"})], False, id="kept by a driver"),
+        pytest.param(SLOW, False, id="k3s cannot list them"),
+    ],
+)
+def test_plan_names_the_volumes_that_were_on_a_vm_of_which_nothing_is_left(monkeypatch, volumes, is_lost):
+    monkeypatch.setattr(seen_vms, "read_vmid", lambda *_: 107)
+    monkeypatch.setattr(Context, "is_dry_run", True)
+    run = context(proxmox(SimpleNamespace(**DEFAULTS)))
+    k3s = Mock(K3sManager, **{"list_objects.side_effect": [volumes]})
+    plan = Plan((node_plan(Action.CREATE, ABSENT),), k3s_cluster(agent_node(FIRST, is_ready=False)))
+
+    warnings = [(warning.what, warning.cure) for warning in deleted_vms.list_warnings(run, k3s, plan)]
+
+    assert warnings == [(f"the new {FIRST} is empty, and lacks the data of home/photos", "")] * is_lost
+    assert run.result.has_lost_volumes is is_lost
+
+
+def test_any_backup_with_the_vmid_is_at_risk_if_the_jobs_cannot_be_read():
+    pve = proxmox(SimpleNamespace(**DEFAULTS | {"backups": [ARCHIVE]}))
+    pve.backup_jobs.side_effect = SLOW
+    facts = ABSENT._replace(past=VmHistory(replacing=PreservedSettings(107)))
+    plan = Plan((node_plan(Action.CREATE, facts),), K3sFacts(is_wanted=False))
+
+    (warning,) = deleted_vms.list_warnings(context(pve), Mock(K3sManager), plan)
+
+    assert f"will delete {ARCHIVE.volume}" in warning.text

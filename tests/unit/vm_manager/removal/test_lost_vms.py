@@ -10,7 +10,7 @@ from homelab.errors import NodeFailed
 from homelab.model import ClusterStatus, ProxmoxHost, VmRow
 from homelab.state import abandoned_vms
 from homelab.vm_manager.removal import lost_vms
-from unit.builders import CONFIG, UUID, vm
+from unit.builders import CONFIG, UUID, config, node_config, vm
 from unit.contexts import context
 from unit.vm_manager.one_vm import writing_context
 
@@ -80,3 +80,29 @@ def test_steps_that_remove_a_dead_host_keep_the_quorum_of_proxmox(online, lowers
     advice = lost_vms.advise_on_node_removal(run, "pve3", is_still_needed=False)
 
     assert ("pvecm expected 1" in advice) is lowers_votes
+
+
+@pytest.mark.parametrize(
+    ("address", "why"),
+    [
+        pytest.param("192.0.2.99", "its address 192.0.2.99 answers", id="only .env still has its address"),
+        pytest.param(None, "its VM's address 192.0.2.5 answers", id="only its VM has an address"),
+    ],
+)
+def test_host_that_was_removed_from_the_proxmox_cluster_is_still_probed(monkeypatch, address, why):
+    monkeypatch.setattr(lost_vms, "connect_extra_hosts", lambda context, _hosts: context)
+    monkeypatch.setattr(lost_vms, "find_answering_macs", lambda *_: True)
+    pve = Mock(Proxmox, links={"pve1": None}, **{"members.return_value": []})
+    run = SimpleNamespace(pve=pve, config=config(node_config(3, host=address)), silent=set())
+
+    with pytest.raises(NodeFailed, match=why):
+        lost_vms.refuse_if_alive(run, "pve3", ["192.0.2.5"])
+
+
+def test_host_that_has_already_left_the_proxmox_cluster_is_not_removed_again():
+    hosts = (ProxmoxHost("pve1", "", is_online=True, is_local=True),)
+    run = context(None, cluster=ClusterStatus(hosts, is_quorate=True))
+
+    advice = lost_vms.advise_on_node_removal(run, "pve3", is_still_needed=False)
+
+    assert ("pvecm" in advice, "rm -r /etc/pve/nodes/pve3" in advice) == (False, True)

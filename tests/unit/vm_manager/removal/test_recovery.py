@@ -16,6 +16,7 @@ from homelab.health_checker.hosts.surviving_copies import CopyKind, SurvivingCop
 from homelab.k3s_manager.backup import catalog
 from homelab.model import (
     Action,
+    BridgeState,
     ClusterStatus,
     Facts,
     K3sFacts,
@@ -29,7 +30,7 @@ from homelab.model import (
 )
 from homelab.model.history import VmHistory
 from homelab.model.proxmox import ABANDONED_NAME
-from homelab.model.settings import Request, VmOption
+from homelab.model.settings import Request, ScheduleConfig, VmOption
 from homelab.model.unfinished import UnfinishedWork, WorkKind
 from homelab.planning import planner
 from homelab.planning.specification.data_disk import OPTIONS
@@ -40,15 +41,17 @@ from homelab.vm_manager.removal import deleted_vms, missing_machines, recovery, 
 from homelab.vm_manager.removal.deleted_vms import DeletedVm
 from support.changes import replace
 from support.clock import SteppingClock
-from unit.builders import HOST, NOW, STORAGE, config, k3s_cluster, k3s_node, node_config, node_facts, vm
+from unit.builders import DAY_S, HOST, NOW, STOPPED, STORAGE, config, k3s_cluster, k3s_node, node_config, node_facts, vm
 from unit.contexts import context
 
 DOWN = K3sFacts(is_wanted=True, problem=Problem("cannot query k3s", "connection refused", "Run:\n  journalctl"))
 OUTSIDE = KnownServer("attic", "uuid-attic", ("192.0.2.50",))
-ON_DEAD_HOST = ("dead", "disabled", "rebooting", "ha", "given-up", "gpu", "unreadable")
+ON_DEAD_HOST = ("dead", "disabled", "rebooting", "ha", "given-up", "gpu", "unreadable", "moved", "replaced")
+GIVEN_UP = ("given-up", "moved", "replaced", "returned")
 COPIES = {
     "backup": VmCopy(CopyKind.BACKUP, "pve1", int(NOW) - 7200, volume="nas:b"),
     "replica": VmCopy(CopyKind.REPLICA, "pve1", int(NOW) - 600),
+    "far": VmCopy(CopyKind.SHARED, "pve2"),
     "shared": VmCopy(CopyKind.SHARED, "pve1"),
 }
 
@@ -63,8 +66,13 @@ def observe(number, state):
     away = node_facts(Verdict.UNREACHABLE, number=number, cure=f"Check the power.\n{point_to_status(['it'])}")
     absent = node_facts(Verdict.ABSENT, number=number)
     gpu = (VmOption("hostpci0", "01:00", f"VM_OPTIONS_{number}"),)
+    on_first_host = node_config(number, name="pve1")
     return {
         "ok": running,
+        "stopped": running._replace(verdict=Verdict.STOPPED, vm=running.vm._replace(status=vm(**STOPPED).status)),
+        "moved": absent._replace(config=on_first_host),
+        "replaced": running._replace(config=on_first_host),
+        "returned": absent,
         "restored": running._replace(verdict=Verdict.UNKNOWN, obstacle=Obstacle.RESTORED_SERVERS, cure="Roll back."),
         "recreated": running._replace(vm=vm({"smbios1": "uuid=new"}, node=f"pve{number}")),
         "deleted": absent,
@@ -95,15 +103,16 @@ def lose(tmp_path, monkeypatch):
             return [DeletedVm(node_config(number), numbered_vm(number), search(number)) for number in numbers]
 
         def read_config(_host, vmid):
-            if dead[vmid - 100] == "unreadable":
+            if "unreadable" in cases[vmid - 100]:
                 raise Unreachable("SSH", "no route")
             return numbered_vm(vmid - 100, has_data_disk="one-disk" not in cases[vmid - 100]).config
 
         rows = tuple(
             VmRow(
-                100 + number, f"pve{number}", ABANDONED_NAME if state == "given-up" else f"k3s-vm-pve{number}"
+                100 + number, f"pve{number}", ABANDONED_NAME if state in GIVEN_UP else f"k3s-vm-pve{number}"
             )._replace(has_statistics=state == "rebooting", is_ha_resource=state == "ha")
-            for number, state in dead.items()
+            for number, (state, *_) in cases.items()
+            if state in (*ON_DEAD_HOST, *GIVEN_UP)
         )
         given_up = [
             abandoned_vms.AbandonedVm(f"k3s-vm-{row.node}", row.node, row.vmid, "", True)
@@ -113,7 +122,7 @@ def lose(tmp_path, monkeypatch):
         abandoned_vms.save(tmp_path, given_up)
         known = [KnownServer(f"k3s-vm-pve{number}", f"uuid-{number}", (f"192.0.2.{number}",)) for number in servers]
         known += [OUTSIDE] if outside else []
-        file = SimpleNamespace(path=Path(backup), created_at=NOW - 3600) if backup else None
+        file = SimpleNamespace(path=Path(backup), created_at=NOW - options.get("age_s", 3600)) if backup else None
         listening = {("192.0.2.50", 6443)} if outside == "up" else set()
 
         monkeypatch.setattr(ClusterStore, "load", lambda _: KnownCluster(("ca",), tuple(known), "uid"))
@@ -124,15 +133,17 @@ def lose(tmp_path, monkeypatch):
         monkeypatch.setattr(deleted_vms, "find", find_deleted)
 
         links = {f"pve{number}": Mock() for number in cases if number not in dead}
-        pve = Mock(links=links, listed_vms=[], abandoned=frozenset(), offline_vm_config=read_config)
-        pve.configure_mock(**{"host.return_value": HOST, "bridges.return_value": (), "login.return_value": "ssh"})
+        pve = Mock(links=links, listed_vms=rows, abandoned=frozenset(), offline_vm_config=read_config)
+        pve.configure_mock(**{"host.return_value": HOST, "login.return_value": "ssh"})
+        pve.bridges = Mock(**options.get("bridges", {"return_value": ()}))
         pve.storages.return_value = [STORAGE._replace(name=options.get("storage", STORAGE.name))]
         hosts = tuple(ProxmoxHost(f"pve{number}", "", number not in dead, is_local=False) for number in cases)
         settings = config(*(node.config for node in nodes), request=options.get("request", Request()))
         settings = replace(settings, texts={f"NODE_{number}": f"pve{number}" for number in cases})
         listed = options.get("listed", ("192.0.2.1", "192.0.2.2"))
         settings = replace(settings, k3s=settings.k3s._replace(existing_servers=listed))
-        cluster = ClusterStatus(hosts, is_quorate=2 * len(dead) < len(hosts))
+        settings = replace(settings, schedule=options.get("schedule", settings.schedule))
+        cluster = options.get("cluster", ClusterStatus(hosts, is_quorate=2 * len(dead) < len(hosts)))
         run = context(pve, config=settings, cluster=cluster, state_dir=tmp_path, clock=SteppingClock(NOW))
 
         members = (k3s_node(node.config.vm_name, is_ready=options.get("is_ready", bool(node.vm))) for node in nodes)
@@ -247,6 +258,119 @@ def test_status_prints_each_step_of_the_best_way_once(lose, words, options, comm
     assert list_commands("\n".join(cause.cure for cause in causes)) == commands
 
 
+LAN = BridgeState("vmbr0", is_active=True, cidr="192.0.2.11/24", gateway="192.0.2.254")
+NO_QUORUM = ClusterStatus((ProxmoxHost("pve1", "", is_online=True, is_local=True),), is_quorate=False)
+ONLY_OUTSIDE = {"servers": [], "outside": "off"}
+DAILY_BACKUPS = ScheduleConfig("pve1", backup_dir="/mnt/nas")
+REASONS = {
+    "best way is not also another way": ("ok ok dead", UP, "run k3s-vm-pve3", "other ways"),
+    "host without a Proxmox cluster has no quorum to regain": (
+        "deleted",
+        {"servers": [1], "cluster": None},
+        "restore",
+        "pvecm",
+    ),
+    "quorum is forced only for a host that is given up": (
+        "deleted",
+        {"servers": [1], "cluster": NO_QUORUM},
+        "restore",
+        "pvecm",
+    ),
+    "schedule leaves its dead host": (
+        "ok ok dead+shared",
+        {**UP, "schedule": ScheduleConfig("pve3")},
+        "--on pve1",
+        "--on pve3",
+    ),
+    "schedule stays on its living host": (
+        "ok ok dead+shared",
+        {**UP, "schedule": ScheduleConfig("pve2")},
+        "--on pve2",
+        "--on pve1",
+    ),
+    "schedule stays outside Proxmox": (
+        "ok ok dead+shared",
+        {**UP, "schedule": ScheduleConfig("me@nas")},
+        "--on me@nas",
+        "--on pve1",
+    ),
+    "old backup may have a newer one on the share": (
+        "deleted",
+        {"servers": [1], "schedule": DAILY_BACKUPS, "age_s": 2 * DAY_S},
+        "/mnt/nas",
+        "forget-cluster",
+    ),
+    "recent backup is the daily one": (
+        "deleted",
+        {"servers": [1], "schedule": DAILY_BACKUPS},
+        "restore latest",
+        "/mnt/nas",
+    ),
+    "each block follows its own copy": (
+        "ok ok dead+shared dead+far ok",
+        {**UP, "servers": [1]},
+        "NODE_3=pve1",
+        "NODE_4=pve1",
+    ),
+    "outside server needs no new block beside a server VM": (
+        "deleted",
+        {"servers": [1], "outside": "off"},
+        "restore latest --off attic",
+        "add these lines",
+    ),
+    "new block takes the router of its bridge": (
+        "ok",
+        {**ONLY_OUTSIDE, "bridges": {"return_value": [LAN]}},
+        "ip=192.0.2.50/24,gw=192.0.2.254",
+        "ROUTER",
+    ),
+    "bridges cannot be listed": (
+        "ok",
+        {**ONLY_OUTSIDE, "bridges": {"side_effect": Unreachable("pve1", "no route")}},
+        "gw=ROUTER",
+        "/24",
+    ),
+    "given-up VM has a copy until it is replaced": (
+        "ok ok moved+shared",
+        UP,
+        "qm set 103 --vmgenid 1",
+        "--host-is-gone",
+    ),
+    "copy of a VM that was replaced is not offered": ("ok replaced+shared dead", UP, "run k3s-vm-pve3", "102"),
+    "given-up VM on a host that is back is not moved away": ("ok returned+shared dead", UP, "run k3s-vm-pve3", "102"),
+}
+
+
+@pytest.mark.parametrize(("words", "options", "expected", "unexpected"), REASONS.values(), ids=list(REASONS))
+def test_procedure_has_only_the_steps_that_the_situation_needs(lose, words, options, expected, unexpected):
+    advice = lose(words, **options).situation.recovery
+
+    assert expected in advice.cure
+    assert unexpected not in advice.summary + advice.cure
+
+
+def test_survivor_that_is_off_is_not_shut_down_before_a_restore(lose):
+    details = lose("ok stopped deleted", [2, 3]).situation.recovery.details
+
+    assert list_commands(details) == ["restore latest"]
+
+
+@pytest.mark.parametrize(
+    ("addresses", "edits"),
+    [
+        pytest.param([("192.0.2.1",), ()], ["K3S_EXISTING_NODE_IP=192.0.2.1"], id="one has no address"),
+        pytest.param([(), ()], [], id="the list is not emptied"),
+    ],
+)
+def test_only_survivors_with_a_known_address_are_listed_as_servers(lose, monkeypatch, addresses, edits):
+    home = lose("ok ok deleted deleted", [1, 2, 3, 4], listed=["192.0.2.3"])
+    first, second, *lost = home.situation.servers
+    servers = (first._replace(addresses=addresses[0]), second._replace(addresses=addresses[1]), *lost)
+    monkeypatch.setattr(ClusterStore, "load", lambda _: KnownCluster(("ca",), servers, "uid"))
+
+    assert list_commands(recovery.advise(home.run, home.plan).cure) == [*edits, ROLLBACK, "run pve3 pve4"]
+
+
 def test_procedure_is_numbered_and_follows_the_advice_to_power_on_and_the_copies(lose):
     causes = lose("ok dead+hidden+backup dead+backup+replica").causes
 
@@ -355,6 +479,7 @@ def test_no_vm_is_created_for_a_cluster_that_has_lost_its_server_vms(lose, words
         ("deleted", {"servers": [1]}, "The cluster can be restored from the backup of 1h ago,"),
         ("deleted", {"servers": [1], "backup": ""}, "No backup was found on this machine,"),
         ("deleted", {"servers": [1], "request": Request(is_unattended=True)}, ""),
+        ("ok ok dead", {"servers": [3], "request": Request(is_restore=True)}, ""),  # the owner has chosen a way
     ],
 )
 def test_run_names_only_the_best_way_and_points_to_status(lose, words, options, named):

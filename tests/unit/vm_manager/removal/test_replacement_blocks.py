@@ -4,9 +4,17 @@ from unittest.mock import Mock
 
 import pytest
 
+from homelab.clients.proxmox.client import Proxmox
 from homelab.errors import CannotBegin, Unreachable
-from homelab.model import ProxmoxHost
-from homelab.vm_manager.removal.replacement_blocks import plan_places
+from homelab.model import BridgeState, ProxmoxHost
+from homelab.model.settings import VmOption
+from homelab.vm_manager.removal.replacement_blocks import (
+    describe_edits,
+    describe_new_block,
+    plan_places,
+    plan_replacement,
+)
+from support.changes import replace
 from unit.builders import config, node_config
 from unit.contexts import context
 
@@ -47,3 +55,34 @@ def test_place_that_cannot_work_is_refused(places, why, cure):
         place(places)
 
     assert (refusal.value.why, refusal.value.cure) == (why, cure)
+
+
+def test_additional_card_is_left_out_if_the_new_host_lacks_its_bridge():
+    pve = Mock(Proxmox, **{"bridges.return_value": [BridgeState("vmbr0", is_active=True)], "storages.return_value": []})
+    settings = replace(config(BLOCK), texts={"NODE_1": "pve1", "NETWORK_IFACES_1": "vmbr0,vmbr1"})
+    target = ProxmoxHost("pve2", "192.0.2.12", is_online=True, is_local=True)
+
+    edits = plan_replacement(context(pve, config=settings), [BLOCK], target)
+
+    assert edits["NETWORK_IFACES_1"] == "vmbr0"
+
+
+def test_option_that_all_vms_share_is_not_copied_into_the_moved_block():
+    options = (VmOption("machine", "q35", "VM_OPTIONS"), VmOption("hostpci0", "01:00", "VM_OPTIONS_1"))
+
+    hint = describe_edits(context(None), node_config(options=options), {}, "To move it")
+
+    assert hint.endswith("VM_OPTIONS_1=")
+
+
+@pytest.mark.parametrize(
+    ("is_second_enabled", "host"),
+    [
+        pytest.param(True, "pve2", id="the host of a disabled block may be gone"),
+        pytest.param(False, "pve1", id="every block is disabled"),
+    ],
+)
+def test_vm_that_replaces_an_outside_server_goes_to_the_first_host_in_use(is_second_enabled, host):
+    settings = config(node_config(1, is_enabled=False), node_config(2, is_enabled=is_second_enabled))
+
+    assert f"NODE_3={host}" in describe_new_block(settings, "attic", "ip=dhcp")
