@@ -295,3 +295,20 @@ def test_server_that_has_to_leave_etcd_only_for_its_new_address_is_told_so() -> 
         "CLOUD_IP_CONFIG_1 changes its address, so it has to join the cluster again, but it is or was a k3s server"
     )
     assert "another etcd member is unhealthy" in guard.sentence
+
+
+def test_resumed_removal_still_guards_the_data_of_a_node_that_has_not_left() -> None:
+    cluster = k3s_cluster(agent_node(NAME), *servers(1))
+
+    (guard,) = k3s_guards(vm(**STOPPED), cluster, DeletionRisks(data=("db",)), is_resumed=True)
+
+    assert guard.is_data
+
+
+def test_stale_server_node_with_the_name_of_the_vm_counts_as_its_own() -> None:
+    """Removing the VM removes that Node and its etcd member too."""
+    stale = k3s_node(NAME, system_uuid=OTHER_UUID, is_ready=False)
+
+    (guard,) = k3s_guards(vm(**STOPPED), k3s_cluster(stale, *servers(1)))
+
+    assert "etcd has only 2 of" in guard.sentence

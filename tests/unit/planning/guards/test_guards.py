@@ -222,3 +222,20 @@ def test_disk_that_is_plugged_in_twice_stays_where_the_vm_needs_it(values: dict[
     found = [guard.cure for guard in duplicate_disk_guards(vm(values))]
 
     assert found == [f"To detach the duplicate, run on pve1:\n  qm set 107 --delete {slot}" for slot in slots]
+
+
+def test_unused_disk_does_not_block_a_rebuild_because_no_os_sees_it() -> None:
+    assert rebuild_guards(vm({"unused0": "tank:vm-107-disk-3"}), NAME, Attachments()) == ()
+
+
+@pytest.mark.parametrize(("tags", "is_kept"), [("homelab-unfinished", False), ("homelab", True)])
+def test_lock_of_a_creation_blocks_deletion_unless_homelab_has_left_it(tags: str, is_kept: bool) -> None:
+    assert bool(guards_of(vm({"tags": tags}, lock="create"))) is is_kept
+
+
+def test_disk_that_is_detached_only_at_the_next_start_is_to_be_moved_to_another_vm() -> None:
+    present = VmConfig({**vm().config.values, "scsi1": "tank:vm-107-disk-1"})
+
+    (guard,) = guards_of(vm(), current_config=present)
+
+    assert "qm disk move 107 scsi1" in guard.cure

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from homelab.errors import Problem
-from homelab.model import K3sFacts, K3sNode
+from homelab.model import DeletionRisks, K3sFacts, K3sNode
 from homelab.planning.guards.k3s import loss_guards, must_leave_etcd_before_stop
 from unit.builders import OTHER_UUID, STOPPED, agent_node, k3s_cluster, k3s_node, servers, vm
 
@@ -78,3 +78,55 @@ def test_only_an_agent_is_a_known_non_voter_while_the_cluster_is_unreachable(tag
 
     assert bool(sentences) is is_kept
     assert all("etcd may lose its quorum" in sentence for sentence in sentences)
+
+
+@pytest.mark.parametrize(
+    ("tags", "cluster", "is_kept"),
+    [
+        pytest.param("homelab;homelab-server", K3sFacts(is_wanted=False), True, id="server"),
+        pytest.param("homelab;homelab-agent", K3sFacts(is_wanted=False), False, id="agent"),
+        pytest.param("homelab;homelab-server", k3s_cluster(k3s_node(NAME), *servers(2)), False, id="cluster-in-env"),
+    ],
+)
+def test_server_is_kept_while_env_does_not_name_its_cluster(tags: str, cluster: K3sFacts, is_kept: bool) -> None:
+    assert bool(loss_guards(vm({"tags": tags}), cluster)) is is_kept
+
+
+@pytest.mark.parametrize(
+    ("nodeless_members", "is_needed"),
+    [
+        pytest.param((), False, id="none"),
+        pytest.param(("gone-1234abcd",), True, id="one"),
+        pytest.param(None, False, id="unreadable-list-has-a-guard-that-force-overrides"),
+    ],
+)
+def test_etcd_member_without_a_node_counts_as_a_voter_that_is_down(
+    nodeless_members: tuple[str, ...] | None, is_needed: bool
+) -> None:
+    cluster = k3s_cluster(k3s_node(NAME), *servers(2))
+    risks = DeletionRisks(nodeless_members=nodeless_members)
+
+    assert bool(loss_guards(vm(**STOPPED), cluster, risks)) is is_needed
+    assert must_leave_etcd_before_stop(vm(), cluster, risks) is is_needed
+
+
+@pytest.mark.parametrize("others", [[], servers(2, is_ready=False)], ids=["external-database", "etcd-lacks-quorum"])
+def test_server_without_a_vote_costs_no_quorum(others: list[K3sNode]) -> None:
+    cluster = k3s_cluster(k3s_node(NAME, is_etcd=False, is_etcd_voter=False), *others)
+
+    assert loss_guards(vm(**STOPPED), cluster) == ()
+    assert not must_leave_etcd_before_stop(vm(), cluster)
+
+
+def test_agent_costs_no_quorum_even_if_no_server_is_ready() -> None:
+    cluster = K3sFacts(is_wanted=True, nodes=(agent_node(NAME), *servers(1, is_ready=False)))
+
+    assert loss_guards(vm(), cluster) == ()
+
+
+def test_vm_without_a_uuid_may_be_the_last_server_if_that_has_none_either() -> None:
+    cluster = K3sFacts(is_wanted=True, nodes=(k3s_node("first", system_uuid=""),))
+
+    (guard,) = loss_guards(vm({"smbios1": ""}), cluster)
+
+    assert guard.sentence == "it is the last Ready server of the k3s cluster"
