@@ -199,7 +199,7 @@ def test_new_os_can_copy_directories_from_the_old_disk(situation, expected):
     new_node_has_the_guard_for_an_unreachable_cluster=({"block": node_config(role=Role.SERVER)}, False),
     rebuild_of_a_server_may_bring_k3s_back=({"values": {**DATA_DISK, **SERVER_TAG}}, False),
     it_hangs=({"failing": {"agent": NO_ANSWER}}, False),
-    it_is_off=({"is_running": False}, False),
+    it_is_off_so_its_agent_is_not_asked=({"is_running": False}, False),
 )
 def test_data_of_a_working_agent_is_unknown_while_k3s_is_down(situation, expected):
     working_agent = {"values": {**DATA_DISK, **AGENT_TAG}, "cluster": NEVER_SEEN, "is_running": True}

@@ -306,9 +306,10 @@ def test_resumed_removal_still_guards_the_data_of_a_node_that_has_not_left() -> 
 
 
 def test_stale_server_node_with_the_name_of_the_vm_counts_as_its_own() -> None:
-    """Removing the VM removes that Node and its etcd member too."""
+    """That Node is not "another" unhealthy member, which the owner would have to bring back first."""
     stale = k3s_node(NAME, system_uuid=OTHER_UUID, is_ready=False)
 
     (guard,) = k3s_guards(vm(**STOPPED), k3s_cluster(stale, *servers(1)))
 
     assert "etcd has only 2 of" in guard.sentence
+    assert k3s_guards(vm(**STOPPED), k3s_cluster(stale, *servers(2))) == ()

@@ -239,3 +239,7 @@ def test_disk_that_is_detached_only_at_the_next_start_is_to_be_moved_to_another_
     (guard,) = guards_of(vm(), current_config=present)
 
     assert "qm disk move 107 scsi1" in guard.cure
+
+
+def test_protection_does_not_block_a_rebuild_because_no_disk_is_deleted() -> None:
+    assert rebuild_guards(vm({"protection": "1"}), NAME, Attachments()) == ()

@@ -130,3 +130,20 @@ def test_vm_without_a_uuid_may_be_the_last_server_if_that_has_none_either() -> N
     (guard,) = loss_guards(vm({"smbios1": ""}), cluster)
 
     assert guard.sentence == "it is the last Ready server of the k3s cluster"
+
+
+def test_server_that_is_not_ready_cannot_take_over() -> None:
+    cluster = K3sFacts(is_wanted=True, nodes=(k3s_node(NAME), *servers(1, is_ready=False)))
+
+    (guard,) = loss_guards(vm(), cluster)
+
+    assert guard.sentence == "it is the last Ready server of the k3s cluster"
+
+
+def test_server_that_has_left_a_node_under_an_earlier_name_is_judged_by_its_present_node() -> None:
+    earlier = k3s_node("earlier", is_ready=False, is_etcd=False, is_etcd_voter=False)
+    cluster = K3sFacts(is_wanted=True, nodes=(earlier, k3s_node(NAME)))
+
+    (guard,) = loss_guards(vm(), cluster)
+
+    assert guard.sentence == "it is the last Ready server of the k3s cluster"
