@@ -50,6 +50,7 @@ ONLY_SERVER_DOWN = NEVER_SEEN._replace(known_servers=(UUID,))
 OTHER_SERVER_DOWN = NEVER_SEEN._replace(known_servers=(OTHER_UUID,))
 BOTH_SERVERS_DOWN = NEVER_SEEN._replace(known_servers=(UUID, OTHER_UUID))
 LOST_SERVER = k3s_cluster(k3s_node(NAME, is_ready=False, not_ready_since=NOW), *servers(2))
+RENAMED_SERVER = k3s_cluster(k3s_node("earlier-name", is_ready=False, not_ready_since=NOW), *servers(2))
 
 
 @dataclass
@@ -267,6 +268,7 @@ RESTORED_AND_STARTED = {"task_rows": restored_at(NOW + 60)}
     never_restored=({}, True),
     just_restored=(JUST_RESTORED, False),
     restored_and_started=(RESTORED_AND_STARTED, False),
+    restored_and_started_while_its_node_has_another_name=({"cluster": RENAMED_SERVER, **RESTORED_AND_STARTED}, False),
     restored_before_its_last_report=({"task_rows": restored_at(NOW - 3600)}, True),
     restored_before_k3s_noticed_its_silence=({"task_rows": restored_at(NOW - 60)}, False),
     tasks_are_unreadable=({"failing": {"tasks": NO_ANSWER}}, False),
