@@ -44,7 +44,7 @@ REBUILD = VmRequest(Operation.REBUILD)
 FORCE = VmRequest(Operation.REBUILD, force=True)
 UNDO = VmRequest(Operation.UNDO)
 
-WITH_AGENT = k3s_cluster(agent_node(NAME), *servers(1))
+WITH_AGENT = k3s_cluster(agent_node(NAME, is_started_as_agent=True), *servers(1))
 NEVER_SEEN = K3sFacts(is_wanted=True, problem=Problem("k3s cannot be asked", "no route"))
 ONLY_SERVER_DOWN = NEVER_SEEN._replace(known_servers=(UUID,))
 OTHER_SERVER_DOWN = NEVER_SEEN._replace(known_servers=(OTHER_UUID,))
@@ -59,8 +59,8 @@ class Host(ProxmoxReads):
 
     lost_disks: tuple[str, ...] | None = ()
 
-    def missing_disks(self, _node, _vmid, _volumes):
-        return self.lost_disks
+    def missing_disks(self, _node, _vmid, volumes):
+        return self.lost_disks and tuple(volume for volume in volumes if volume in self.lost_disks)
 
     def agent_interfaces(self, node, vmid):
         self._ask("agent", node, vmid)
@@ -89,7 +89,7 @@ def assess(values=None, cluster=WITH_AGENT, *, is_running=False, rebuild=None, f
     if rebuild:
         found = vm_notes.preview(found, vm_notes.read(found.config)._replace(rebuild=rebuild))
     verdict = Verdict.HEALTHY if is_running else Verdict.STOPPED
-    node = node_facts(verdict, found, config=setup.get("block", node_config()), **facts or {})
+    node = node_facts(verdict, found, config=setup.get("block", node_config()))._replace(**facts or {})
     assessor = make_assessor(found, cluster, **setup)
     return assessor.of_node(node, cluster)
 
@@ -145,10 +145,22 @@ def test_loss_of_data_is_accepted_by_vmid_unless_env_has_the_name_of_the_vm(name
     nothing_has_begun=({}, (OS_DISK,)),
     resumed_rebuild_lacks_the_force_that_began_it=({"rebuild": BEGUN}, ()),
     interrupted_deletion_has_destroyed_the_disk=({"entry": deletion_of(UUID)}, ()),
+    creation_was_never_finished=({"values": {"tags": "homelab-unfinished"}}, ()),
     deletion_was_of_an_earlier_vm_with_that_name=({"entry": deletion_of(OTHER_UUID)}, (OS_DISK,)),
 )
 def test_missing_disk_counts_only_until_a_run_has_passed_the_guards(situation, expected):
     assert assess(lost_disks=(OS_DISK,), **situation).stakes.attached.missing_disks == expected
+
+
+@pytest.mark.parametrize("volume", ["/dev/disk/by-id/usb-Disk-0:0", "none"])
+def test_drive_that_is_on_no_storage_is_not_missing(volume):
+    assert assess({"scsi1": volume}, lost_disks=(volume,)).stakes.attached.has_all_disks
+
+
+def test_vm_that_was_never_finished_is_assessed_for_a_deletion():
+    node = assess(facts={"verdict": Verdict.UNFINISHED}, volumes=("db",))
+
+    assert (node.moves_data, node.stakes.risks.data) == (False, ("db",))
 
 
 @situations(
@@ -279,6 +291,8 @@ RESTORED_AND_STARTED = {"task_rows": restored_at(NOW + 60)}
     ),
     last_report_is_unknown=({"cluster": BOTH_SERVERS_DOWN, "task_rows": restored_at(NOW - 3600)}, False),
     only_server_has_nobody_to_contradict=({"cluster": ONLY_SERVER_DOWN, **JUST_RESTORED}, True),
+    only_etcd_member=({"cluster": k3s_cluster(k3s_node(NAME)), **JUST_RESTORED}, True),
+    untagged_agent=({"cluster": WITH_AGENT, **JUST_RESTORED}, True),
     agent_has_no_etcd_data=({"cluster": WITH_AGENT, "values": AGENT_TAG, **JUST_RESTORED}, True),
     other_servers_are_unknown=({"cluster": NEVER_SEEN, **HANGS, **RESTORED_AND_STARTED}, False),
 )
