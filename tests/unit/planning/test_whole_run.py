@@ -2,12 +2,17 @@
 
 import pytest
 
-from homelab.model import Action, Guard, Rule, Verdict
+from homelab.model import Action, Facts, Guard, Rule, StartFailure, Verdict
 from homelab.model.settings import Operation
+from homelab.planning.planner import plan
+from support.changes import replace
 from unit.builders import (
+    LONG_UP,
     NOW,
     OTHER_UUID,
     STOPPED,
+    config,
+    facts,
     futile_start,
     k3s_cluster,
     k3s_node,
@@ -82,6 +87,26 @@ def test_schedule_does_not_complain_that_it_cannot_start_a_vm_that_a_user_has_st
     assert (decided.action, decided.rule, decided.problem) == (Action.KEEP, Rule.PARKED, None)
 
 
+def test_schedule_does_not_take_a_crash_beside_a_drained_vm_for_a_power_cut():
+    k3s = k3s_cluster(k3s_node("k3s-vm-pve2", system_uuid=OTHER_UUID, is_cordoned=True))
+    drained = stopped(2, {"smbios1": f"uuid={OTHER_UUID}"})
+
+    assert decide(stopped(), drained, request=SCHEDULED, k3s=k3s).rule is Rule.UNATTENDED_START
+    assert decide(stopped(), drained, k3s=k3s).rule is Rule.POWER_CUT
+
+
+# --- MAX_REPLACEMENTS ------------------------------------------------------------------------------------------------
+
+
+def test_vm_that_is_not_rebuilt_does_not_count_towards_the_limit_for_rebuilds():
+    node = stopped(past=past(unattended_starts=futile_start(NOW - 60)), number=2)
+    kept_off = stopped(1, {"tags": "homelab-keep"})
+
+    decided = plan(config(kept_off.config, node.config, request=SCHEDULED), facts(kept_off, node))
+
+    assert [each.action for each in decided.nodes] == [Action.KEEP, Action.REPLACE]
+
+
 # --- a VM whose k3s node has another name ----------------------------------------------------------------------------
 
 
@@ -114,6 +139,34 @@ def test_renamed_vm(node, action, is_refused):
 )
 def test_stopped_server_is_started_instead_of_rebuilt_only_if_it_may_be_one_of_several(beside, k3s, action):
     assert decide(stopped(1, SERVER), beside, k3s=k3s).action is action
+
+
+def test_server_that_a_guard_only_lets_start_is_not_planned_as_a_rebuild_after_a_failed_start():
+    node = stopped(
+        1, SERVER, guards=GUARDS, power=replace(LONG_UP, start_failure=StartFailure("x", is_outside_vm=False))
+    )
+
+    decided = decide(node, second_vm(values=SERVER), k3s=K3S_DOWN)
+
+    assert (decided.action, decided.tries_start_first) == (Action.START, False)
+
+
+@pytest.mark.parametrize(
+    ("values", "k3s", "is_k3s_started"),
+    [
+        pytest.param(SERVER, K3S_DOWN, True, id="a server"),
+        pytest.param(SERVER, k3s_cluster(), False, id="k3s works already"),
+        pytest.param({"tags": "homelab;homelab-agent"}, K3S_DOWN, False, id="an agent"),
+    ],
+)
+def test_start_of_a_vm_is_offered_as_the_cure_for_k3s_only_if_it_is_a_server(values, k3s, is_k3s_started):
+    node = stopped(1, values, power=POWER_CUT)
+
+    decided = plan(config(node.config), Facts((node,), k3s))
+
+    assert decided.is_k3s_started is is_k3s_started
+    assert decided.nodes[0].reason.endswith("; it is the k3s server") is is_k3s_started
+    assert (decided.k3s.problem != k3s.problem) is is_k3s_started
 
 
 JOINED = noted(stopped(), cluster="ab" * 32).vm.config.values

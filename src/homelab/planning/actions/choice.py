@@ -81,7 +81,9 @@ def _plan_disk_operation(node: NodeFacts, request: VmRequest) -> NodePlan | None
     match request.operation:
         case Operation.UNDO if node.verdict is Verdict.ABSENT:
             return plan_nothing_to_change(node, "roll back")
-        case Operation.UNDO if node.vm and (pending_rebuild is None or pending_rebuild.is_new):
+        case Operation.UNDO if pending_rebuild and not pending_rebuild.is_new:
+            return None  # finishing the interrupted undo is what the user wants
+        case Operation.UNDO if node.vm:
             return plan_undo(node)
         case Operation.ADD_DATA_DISK if node.verdict is Verdict.ABSENT:
             return plan_nothing_to_change(node, "add a data disk to")
@@ -92,23 +94,31 @@ def _plan_disk_operation(node: NodeFacts, request: VmRequest) -> NodePlan | None
 
 def _plan_resumption(node: NodeFacts, request: VmRequest, k3s_facts: K3sFacts) -> NodePlan | None:
     """Plan the rest of an interrupted rebuild or rollback. Return None if there is none."""
-    pending_rebuild = _find_pending_rebuild(node)
-    is_due = not request.has_operation and _is_still_due(node)
-    if is_due or (pending_rebuild and _is_copying(node, pending_rebuild, k3s_facts)):
+    if not request.has_operation and _is_still_due(node):  # a new request replaces the earlier run's intention
         return NodePlan(node, Action.REPLACE, "an earlier rebuild is unfinished")
-    if pending_rebuild:
-        operation = "rebuild" if pending_rebuild.is_new else "rollback"
-        return NodePlan(node, Action.FINISH, f"an earlier {operation} is unfinished")
-    return None
+
+    pending_rebuild = _find_pending_rebuild(node)
+    if pending_rebuild is None:
+        return None
+    if _is_copying(node, pending_rebuild, k3s_facts):
+        return NodePlan(node, Action.REPLACE, "an earlier rebuild is unfinished")
+    operation = "rebuild" if pending_rebuild.is_new else "rollback"
+    return NodePlan(node, Action.FINISH, f"an earlier {operation} is unfinished")
 
 
 def _is_still_due(node: NodeFacts) -> bool:
     """Return True if the VM runs its old OS only because a run was interrupted during or after data migration."""
-    if not (node.past.is_due and node.found.is_running and node.is_changeable) or node.verdict is Verdict.UNKNOWN:
+    if not node.past.is_due:
         return False
+    if not node.found.is_running:  # the rules for a VM that is down decide
+        return False
+    if node.verdict is Verdict.UNKNOWN or not node.is_changeable:  # its guards may not have been assessed
+        return False
+    if node.guards or keep_tag_reason(node):  # something has come to speak against the rebuild
+        return False
+
     pending_rebuild = node.past.rebuild
-    has_old_os = pending_rebuild is None or node.found.config.volume(pending_rebuild.drive) == pending_rebuild.volume
-    return has_old_os and not node.guards and not keep_tag_reason(node)
+    return pending_rebuild is None or node.found.config.volume(pending_rebuild.drive) == pending_rebuild.volume
 
 
 def _is_copying(node: NodeFacts, rebuild: Rebuild, k3s_facts: K3sFacts) -> bool:
@@ -117,8 +127,11 @@ def _is_copying(node: NodeFacts, rebuild: Rebuild, k3s_facts: K3sFacts) -> bool:
     The VM may have to restart in that case. If someone has repaired the old OS and its Node is Ready, that OS is kept.
     """
     config = node.found.config
-    is_repaired = config.volume(rebuild.drive) == rebuild.volume and k3s_facts.has_ready(node.found)
-    return not is_repaired and (rebuild.copies_host_paths or (rebuild.copies_data and not is_in_use(config)))
+    if config.volume(rebuild.drive) == rebuild.volume and k3s_facts.has_ready(node.found):
+        return False
+    if rebuild.copies_host_paths:
+        return True
+    return rebuild.copies_data and not is_in_use(config)  # the data disk is in use once the copy is complete
 
 
 def _plan_by_verdict(node: NodeFacts, config: Config, k3s_facts: K3sFacts, *, is_power_cut: bool) -> NodePlan:

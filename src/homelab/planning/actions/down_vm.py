@@ -25,7 +25,7 @@ from homelab.state.vm_notes import format_time
 def plan_down_vm(node: NodeFacts, config: Config, k3s_facts: K3sFacts, *, is_power_cut: bool) -> NodePlan:
     """Return the plan for a stopped or paused VM. The first rule that applies decides."""
     stopped_vm = config.policy.stopped_vm
-    token = config.api.token
+    is_interactive = not config.request.is_unattended
 
     if node.downtime and not node.downtime.is_stop:
         return plan_start(node, f"{node.reason}, because its restart was interrupted")
@@ -33,23 +33,13 @@ def plan_down_vm(node: NodeFacts, config: Config, k3s_facts: K3sFacts, *, is_pow
         return NodePlan(node, Action.KEEP, keep_reason, rule=Rule.CHOICE)
     if has_just_booted(node):
         return _plan_after_boot(node, config)
-
-    is_interactive = not config.request.is_unattended
-    went_down_with_host = node.power.host_booted_after_vm and (is_interactive or not node.power.was_stopped_since_boot)
-    if is_power_cut or went_down_with_host:
-        clock_problem = node.power.clock_trouble
-        cause = (
-            f"; {clock_problem}, so there may have been a power cut"
-            if clock_problem
-            else ", probably after a power cut"
-        )
-        return _plan_start_first(node, f"{node.reason}{cause}", Rule.POWER_CUT, is_interactive=is_interactive)
-
+    if is_power_cut or _may_have_gone_down_with_host(node, is_interactive=is_interactive):
+        return _plan_start_first(node, _describe_power_cut(node), Rule.POWER_CUT, is_interactive=is_interactive)
     if stopped_vm is StoppedVm.START:
         return _plan_start_first(node, f"{node.reason}; STOPPED_VM=start", Rule.START, is_interactive=is_interactive)
-    if not is_interactive:
-        return _plan_unattended(node, k3s_facts)
-    return _plan_interactive(node, token)
+    if is_interactive:
+        return _plan_interactive(node, config.api.token)
+    return _plan_unattended(node, k3s_facts)
 
 
 def _keep_reason(node: NodeFacts, stopped_vm: StoppedVm) -> str:
@@ -90,7 +80,7 @@ def _plan_after_boot(node: NodeFacts, config: Config) -> NodePlan:
     """
     uptime = describe_uptime(node)
     is_wanted_up = config.policy.stopped_vm is StoppedVm.START or not node.power.was_switched_off
-    if is_wanted_up and not node.power.host_booted_after_vm:
+    if is_wanted_up and not node.power.host_booted_after_vm:  # it has had its one automatic start
         rule = Rule.UNATTENDED_START if config.request.is_unattended else Rule.GRACE
         return plan_start(node, f"{node.reason}, although it has run since its host booted ({uptime})", rule)
     if not node.found.config.starts_on_boot:
@@ -105,12 +95,31 @@ def _plan_after_boot(node: NodeFacts, config: Config) -> NodePlan:
     return NodePlan(node, Action.KEEP, problem.why, problem, rule=Rule.GRACE)
 
 
+def _may_have_gone_down_with_host(node: NodeFacts, *, is_interactive: bool) -> bool:
+    """Return True if the VM is not known to have run since its host booted.
+
+    A VM that a user has stopped and then restored from a backup looks the same, because it has no recorded start. A
+    scheduled run tells it apart by that stop, and leaves it off. A manual run does not, because it would then rebuild
+    the VM that was just restored.
+    """
+    if not node.power.host_booted_after_vm:
+        return False
+    return is_interactive or not node.power.was_stopped_since_boot
+
+
+def _describe_power_cut(node: NodeFacts) -> str:
+    if clock_problem := node.power.clock_trouble:
+        return f"{node.reason}; {clock_problem}, so there may have been a power cut"
+    return f"{node.reason}, probably after a power cut"
+
+
 def _plan_start_first(node: NodeFacts, reason: str, rule: Rule, *, is_interactive: bool) -> NodePlan:
     """Plan to start the VM. If its last start failed and this one does too, an interactive run may rebuild it."""
-    may_replace = is_interactive and not node.guards and not node.past.was_replaced_recently
-    if may_replace and node.power.start_failure:
-        return _plan_rebuild(node, reason, rule)._replace(tries_start_first=True)
-    return plan_start(node, reason, rule)
+    if not is_interactive or not node.power.start_failure:
+        return plan_start(node, reason, rule)
+    if node.guards or node.past.was_replaced_recently:  # no rebuild was due, so there is no refusal to warn of
+        return plan_start(node, reason, rule)
+    return _plan_rebuild(node, reason, rule)._replace(tries_start_first=True)
 
 
 def _plan_unattended(node: NodeFacts, k3s_facts: K3sFacts) -> NodePlan:
@@ -169,6 +178,7 @@ def _plan_rebuild(node: NodeFacts, reason: str, rule: Rule) -> NodePlan:
 
 
 def plan_start(node: NodeFacts, reason: str, rule: Rule | None = None) -> NodePlan:
+    """Plan to start the VM, unless that is forbidden. There is no `rule` if the start resumes earlier work."""
     if not _may_start(node):
         return plan_guarded(node, rule)
     return NodePlan(node, Action.START, f"{reason}{_describe_start_failure(node)}", rule=rule)

@@ -22,9 +22,11 @@ from homelab.state import vm_notes
 
 def plan_requested_rebuild(node: NodeFacts, asked: str = "rebuild requested", *, is_forced: bool) -> NodePlan:
     """Plan --replace or --force-replace. The guards apply, but the rules for VMs that are down do not."""
-    blockers = node.guards if is_forced else (*_find_overridable_guards(node), *node.guards)
     if not node.is_changeable:
         return _plan_refusal(node, node.reason, node.cure)
+
+    # `evaluate_guards` has already taken out the guards that --force overrides. The rest, such as etcd's quorum, stay.
+    blockers = node.guards if is_forced else (*_find_overridable_guards(node), *node.guards)
     if blockers:
         return _plan_refusal(node, *combine_guards(blockers))
     rule = Rule.FORCED if is_forced else Rule.ASKED
@@ -35,13 +37,16 @@ def _find_overridable_guards(node: NodeFacts) -> tuple[Guard, ...]:
     """Return the reasons to keep the VM that only --force-replace overrides."""
     soft_guards = []
     force_hint = run_hint("To rebuild the VM anyway, run:", command("rebuild", node.config.vm_name, "--force"))
+
+    # The cure for a stop is to start the VM first. A restored VM must not start, and its cure is this rebuild.
     can_start = not (node.has_stale_etcd_data or is_restored(node.found.config))
     if node.is_stopped_on_purpose and can_start:
         soft_guards.append(Guard(f"it was {node.reason}", join_hints(node.cure, force_hint)))
     elif TAG_KEEP in vm_notes.read(node.found.config).tags_without_stop:
         cure = join_hints(f"Remove the tag {TAG_KEEP} from VM {node.found.vmid} in Proxmox.", force_hint)
         soft_guards.append(Guard(f"it has the tag {TAG_KEEP}", cure))
-    if node.is_down and has_just_booted(node):
+
+    if node.is_down and has_just_booted(node):  # Proxmox may be about to start it
         minutes = GRACE_AFTER_BOOT_S // 60
         cure = join_hints(f"Wait until the host has been up for {minutes} minutes.", force_hint)
         soft_guards.append(Guard(f"its host has just booted ({describe_uptime(node)})", cure))
@@ -61,37 +66,46 @@ def plan_stuck(node: NodeFacts) -> NodePlan:
 def plan_undo(node: NodeFacts) -> NodePlan:
     """Plan to boot the VM from its most recent previous OS disk, unless a guard prevents it.
 
-    A pending rebuild that has not changed the VM yet is abandoned.
+    A pending rebuild is abandoned if it has not swapped the OS disk yet, or is still copying from the old one.
     """
-    previous_os = vm_notes.read(node.found.config).previous_system
+    verb = "roll back"
     pending = node.past.rebuild
     if pending and (pending.reads_old_disk or node.found.config.volume(pending.drive) == pending.volume):
         return NodePlan(node, Action.UNDO, "an earlier rebuild is unfinished")
 
-    if previous_os is None and (attached := find_attached(vm_notes.read(node.found.config), disks=())):
-        why = f"its previous OS disk seems to be attached as {attached[0].drive.key}"
-        return _plan_refusal(node, why, describe_detaching(node.found, attached), "roll back")
-    if previous_os is None:
-        return _plan_refusal(node, "it has no previous OS disk", "", "roll back")
+    record = vm_notes.read(node.found.config)
+    if record.previous_system is None:
+        if attached := find_attached(record, disks=()):  # only a detached disk counts as the previous OS
+            why = f"its previous OS disk seems to be attached as {attached[0].drive.key}"
+            return _plan_refusal(node, why, describe_detaching(node.found, attached), verb)
+        return _plan_refusal(node, "it has no previous OS disk", "", verb)
 
     if node.has_stale_etcd_data:
         why = "it was restored from a backup or snapshot, and its previous OS would start k3s with stale etcd data"
         cure = run_hint(
             "To rebuild it so that it joins as a new etcd member, run:", command("rebuild", node.config.vm_name)
         )
-        return _plan_refusal(node, why, cure, "roll back")
-    if node.guards or not node.is_changeable:
-        why, cure = combine_guards(node.guards) if node.guards else (node.reason, node.cure)
-        return _plan_refusal(node, why, cure, "roll back")
+        return _plan_refusal(node, why, cure, verb)
+    if node.guards:
+        why, cure = combine_guards(node.guards)
+        return _plan_refusal(node, why, cure, verb)
+    if not node.is_changeable:
+        return _plan_refusal(node, node.reason, node.cure, verb)
     return NodePlan(node, Action.UNDO, "it returns to its previous OS")
 
 
 def plan_data_disk(node: NodeFacts) -> NodePlan:
-    """Plan to move the k3s data of a running VM to a data disk while the VM keeps running."""
+    """Plan to move the k3s data of a running VM to a data disk while the VM keeps running.
+
+    The verdict UNKNOWN alone is no reason to refuse. A restored VM has it, and this command is how the user keeps it.
+    """
     verb = "add a data disk to"
-    is_held = node.has_stale_etcd_data and not node.is_changeable
-    if node.verdict is Verdict.UNKNOWN and (is_held or not node.found.is_running):  # starting it may be unsafe
-        return _plan_refusal(node, node.reason, node.cure, verb)
+    if node.verdict is Verdict.UNKNOWN:
+        if not node.found.is_running:  # starting it may be unsafe
+            return _plan_refusal(node, node.reason, node.cure, verb)
+        if node.has_stale_etcd_data and not node.is_changeable:  # a restored server that must not join as it is
+            return _plan_refusal(node, node.reason, node.cure, verb)
+
     if is_in_use(node.found.config):
         reason = "its k3s data is already on a data disk"
         is_joining = node.verdict is Verdict.JOINING
@@ -113,8 +127,13 @@ def plan_nothing_to_change(node: NodeFacts, verb: str) -> NodePlan:
 def _plan_refusal(node: NodeFacts, why: str, cure: str, verb: str = "rebuild") -> NodePlan:
     """Refuse a requested operation. A running VM is kept, and so may still join k3s, unless joining would do harm."""
     problem = Problem(f"cannot {verb} {node.vm_title}", why, cure)
-    # A VM with another name would join under that name.
-    has_configured_name = node.found.config.name.lower() == node.config.vm_name
-    may_join = has_configured_name and not node.has_stale_etcd_data
-    action = Action.KEEP if node.found.is_running and may_join else Action.NOTHING
+    action = Action.KEEP if _may_join(node) else Action.NOTHING
     return NodePlan(node, action, why, problem, rule=Rule.ASKED)
+
+
+def _may_join(node: NodeFacts) -> bool:
+    if not node.found.is_running:
+        return False
+    if node.has_stale_etcd_data:  # it would undo writes to the cluster
+        return False
+    return node.found.config.name.lower() == node.config.vm_name  # otherwise it would join under the wrong name

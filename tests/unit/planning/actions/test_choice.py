@@ -3,9 +3,9 @@
 import pytest
 
 from homelab.model import Action, Guard, PreservedSettings, Rule, Verdict
-from homelab.model.settings import Operation
+from homelab.model.settings import Operation, VmOption
 from support.changes import replace
-from unit.builders import LONG_UP, NOW, STOPPED, k3s_cluster, k3s_node, node_facts, past, stopped, vm
+from unit.builders import LONG_UP, NOW, STOPPED, k3s_cluster, k3s_node, node_config, node_facts, past, stopped, vm
 from unit.planning.situations import (
     DATA_DISK,
     K3S_DOWN,
@@ -90,6 +90,18 @@ def test_unfinished_vm_with_the_tag_homelab_keep(status, action):
     node = node_facts(Verdict.UNFINISHED, found, power=replace(LONG_UP, has_never_run=True))
 
     assert decide(node).action is action
+
+
+def test_vm_that_never_ran_is_finished_if_its_own_options_forbid_deleting_it():
+    node = node_facts(
+        Verdict.UNFINISHED,
+        vm({"protection": "1"}, **STOPPED),
+        config=node_config(options=(VmOption("protection", "1", "VM_OPTIONS"),)),
+        power=replace(LONG_UP, has_never_run=True),
+        guards=(Guard("its protection is on", ""),),
+    )
+
+    assert decide(node).action is Action.FINISH
 
 
 @pytest.mark.parametrize(

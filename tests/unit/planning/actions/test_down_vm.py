@@ -5,7 +5,7 @@ import pytest
 from homelab.model import Action, Rule, StartFailure
 from homelab.model.settings import StoppedVm
 from support.changes import replace
-from unit.builders import NOW, past, stopped
+from unit.builders import LONG_UP, NOW, node_config, past, stopped
 from unit.planned import POWER_CUT
 from unit.planning.situations import MANUAL, SCHEDULED, STOPPED_BY_USER, decide
 
@@ -42,6 +42,17 @@ def test_start_after_a_power_cut_does_not_warn_of_the_daily_limit_for_rebuilds()
     decided = decide(stopped(power=power, past=past(replaced_at=NOW - 60)))
 
     assert (decided.action, decided.rule, decided.problem) == (Action.START, Rule.POWER_CUT, None)
+
+
+def test_adopted_vm_is_started_instead_of_rebuilt():
+    assert decide(stopped(config=node_config(is_adopted=True))).action is Action.START
+
+
+def test_vm_is_started_and_the_clock_is_named_if_a_power_cut_cannot_be_ruled_out():
+    decided = decide(stopped(power=replace(LONG_UP, clock_trouble="its clock is wrong")))
+
+    assert decided.action is Action.START
+    assert decided.reason == "VM is stopped; its clock is wrong, so there may have been a power cut"
 
 
 def test_server_with_stale_etcd_data_is_not_started_after_a_power_cut():
