@@ -12,6 +12,13 @@ from unit.builders import CONFIG
 from unit.contexts import context
 
 TOKEN = ApiToken("root@pam", "homelab", Secret("canary"))
+COMMENT = "# API token made for this file; to remove it, on a node: pveum user token remove root@pam homelab"
+SETTING = "API_TOKEN=root@pam!homelab=canary"
+
+
+def with_tokens(*names, config):
+    link = Mock(["call"], **{"call.return_value": [{"tokenid": name} for name in names]})
+    return context(Mock(["links"], links={"pve1": link}), config=config)
 
 
 def failing(why):
@@ -33,3 +40,31 @@ def test_failed_deletion_is_an_error_unless_the_token_is_already_gone():
         api_token.delete(failing("cfs lock timeout"), TOKEN)
 
     assert "pveum user token remove root@pam homelab" in raised.value.cure
+
+
+@pytest.mark.parametrize(
+    ("token", "lines", "existing", "is_deleted"),
+    [
+        pytest.param(TOKEN, [COMMENT, SETTING], "homelab", True, id="created-by-init"),
+        pytest.param(TOKEN, [COMMENT, SETTING], "other", False, id="already-deleted"),
+        pytest.param(TOKEN, ["# also used by Terraform", SETTING], "homelab", False, id="comment-of-the-user"),
+        pytest.param(TOKEN, [f"NODE_1=pve1 {COMMENT}", SETTING], "homelab", False, id="comment-of-another-setting"),
+        pytest.param(TOKEN, [COMMENT, f"# {SETTING}"], "homelab", False, id="set-outside-the-file"),
+        pytest.param(None, [COMMENT, f"# {SETTING}"], "homelab", False, id="no-longer-used"),
+    ],
+)
+def test_token_is_deleted_only_if_it_exists_and_has_the_comment_of_init(tmp_path, token, lines, existing, is_deleted):
+    env_file = tmp_path / ".env"
+    env_file.write_text("\n".join(lines))
+    run = with_tokens(existing, config=replace(CONFIG, api=replace(CONFIG.api, token=token), file=env_file))
+
+    assert api_token.is_created_by_init(run.config) is (lines == [COMMENT, SETTING])
+    assert api_token.find_token_to_delete(run) == (TOKEN if is_deleted else None)
+
+
+def test_token_of_another_env_is_listed_as_kept_but_the_one_in_use_is_not():
+    run = with_tokens("homelab", "homelab-2", config=replace(CONFIG, api=replace(CONFIG.api, token=TOKEN)))
+
+    kept, _hint = api_token.describe_other_tokens(run)
+
+    assert kept == "KEEP: API token root@pam!homelab-2, which another .env may use"

@@ -12,7 +12,8 @@ from unit.contexts import context
 from unit.operations.worlds import NO_ANSWER, FakeProxmox
 
 SETUP = Setup(CONFIG, cluster=None, k3s=K3sFacts(is_wanted=False), record=None, unread=())
-CREATED = {"description": f"{DESCRIPTION}\n\nhomelab: SSH host key of {UUID}: ssh-ed25519 AAAA"}
+HOST_KEY = f"homelab: SSH host key of {UUID}: ssh-ed25519 AAAA"
+CREATED = {"description": f"{DESCRIPTION}\n\n{HOST_KEY}"}
 JOINED = {"tags": "homelab-agent"}
 NOT_IN_ENV = {"name": "web"}
 CLONE = {**CREATED, **NOT_IN_ENV, "smbios1": f"uuid={OTHER_UUID}"}
@@ -31,6 +32,7 @@ def list_filled_fields(result):
         (CREATED, True, VmKind.COPY, {"copies"}),
         (CREATED | NOT_IN_ENV, True, VmKind.COPY, {"copies"}),
         (JOINED, False, VmKind.JOINED, {"others", "marked"}),
+        (JOINED | {"description": HOST_KEY}, False, VmKind.JOINED, {"others", "marked"}),
         (JOINED | NOT_IN_ENV, False, VmKind.JOINED, {"excluded"}),
         (CLONE, False, VmKind.CLONE, {"others", "marked"}),
         ({"tags": ""}, False, VmKind.LOOKALIKE, {"others"}),

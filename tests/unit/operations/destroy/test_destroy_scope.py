@@ -4,18 +4,36 @@ from pathlib import Path
 
 import pytest
 
-from homelab.operations.destroy.scope import Candidate, Exclusion, find_exclusion, find_exclusion_on_resume
+from homelab.model import K3sFacts, KnownCluster, VmRow
+from homelab.model.settings import DroppedNode
+from homelab.operations.destroy.scope import (
+    Candidate,
+    Exclusion,
+    Setup,
+    find_excluded,
+    find_exclusion,
+    find_exclusion_on_resume,
+)
 from homelab.state import destroyed
 from homelab.state.journal import Journal
 from homelab.state.records.destroy_progress import DestroyRecord, find_unfinished_destroy, record_destroy_start
+from support.changes import replace
 from support.clock import SteppingClock
-from unit.builders import vm
+from unit.builders import CONFIG, node_config, vm
+from unit.operations.worlds import NO_ANSWER, k3s_with_servers, numbered_vm, with_notes
 
 NAMED = Candidate(vm({"name": "one", "smbios1": "uuid=1"}), "ours", is_named=True, is_enabled=True)
 DISABLED = NAMED._replace(is_enabled=False)
 UNNAMED = DISABLED._replace(is_named=False)
 RECORD = DestroyRecord(frozenset("2"), frozenset("2"), names=frozenset({"one"}))
 OLD_RECORD = RECORD._replace(names=None)
+SETUP = Setup(
+    replace(CONFIG, nodes=(node_config(1), node_config(2)), k3s=replace(CONFIG.k3s, existing_servers=("192.0.2.107",))),
+    KnownCluster(("a" * 64,)),
+    k3s_with_servers(*map(numbered_vm, (1, 2, 3, 4))),
+    record=None,
+    unread=(),
+)
 
 
 @pytest.mark.parametrize(
@@ -46,6 +64,7 @@ def test_vm_without_a_block_is_covered_only_if_env_names_most_of_its_cluster(can
         (NAMED, RECORD._replace(unseen_names=frozenset({"one"})), "", None),
         (UNNAMED, OLD_RECORD, "", Exclusion.NO_BLOCK),
         (NAMED, OLD_RECORD, "12", None),
+        pytest.param(NAMED, OLD_RECORD, "", None, id="no-known-member-suggests-another-cluster"),
         (NAMED, OLD_RECORD, "1", Exclusion.NOT_RECORDED),
         (NAMED, DestroyRecord(), "1", None),
     ],
@@ -69,3 +88,48 @@ def test_limited_marker_does_not_block_an_env_with_other_vms(tmp_path: Path, onl
     destroyed.write_marker(tmp_path, only_names)
 
     assert destroyed.is_blocked(tmp_path, ["a", "b"]) is is_blocked
+
+
+def member(number, ca_hash="a" * 12):
+    return with_notes(numbered_vm(number), cluster=ca_hash)
+
+
+def list_excluded(vms, **changes):
+    return list(find_excluded(vms, SETUP._replace(**changes)))
+
+
+@pytest.mark.parametrize(
+    ("name", "k3s_facts", "is_kept"),
+    [
+        pytest.param("web", SETUP.k3s, False, id="no-node-has-its-name"),
+        pytest.param("K3s-VM-pve4", SETUP.k3s, True, id="a-node-has-its-name"),
+        pytest.param("", SETUP.k3s, True, id="its-name-is-unknown"),
+        pytest.param("web", K3sFacts(is_wanted=True, problem=NO_ANSWER.problem), True, id="k3s-is-silent"),
+    ],
+)
+def test_unreadable_vm_counts_against_the_majority_of_env_unless_it_is_no_member(name, k3s_facts, is_kept):
+    excluded = list_excluded([member(1), member(2), member(3)], k3s=k3s_facts, unread=[VmRow(110, "pve4", name)])
+
+    assert [(each.vm, each.reason) for each in excluded] == ([(member(3), Exclusion.MINORITY)] if is_kept else [])
+
+
+@pytest.mark.parametrize(
+    ("found", "reason", "needs_other_env"),
+    [
+        pytest.param(member(9), Exclusion.MINORITY, False, id="member-of-this-cluster"),
+        pytest.param(member(9, "b" * 12), Exclusion.OTHER_CLUSTER, True, id="member-of-another-cluster"),
+        pytest.param(numbered_vm(9), Exclusion.NO_BLOCK, False, id="never-joined"),
+    ],
+)
+def test_only_a_member_of_another_cluster_needs_another_env_for_its_deletion(found, reason, needs_other_env):
+    assert list_excluded([member(1), found]) == [(found, reason, needs_other_env)]
+
+
+def test_vm_whose_block_is_invalid_is_still_in_env():
+    dropped = DroppedNode(9, "pve9", (), vm_name="k3s-vm-pve9")
+
+    assert list_excluded([numbered_vm(9)], config=replace(SETUP.config, dropped=(dropped,))) == []
+
+
+def test_vms_in_env_are_not_set_aside_for_a_remembered_cluster_that_has_none_of_them():
+    assert list_excluded([member(1, "b" * 12), member(2, "b" * 12)]) == []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -9,14 +10,15 @@ import pytest
 from homelab.cli.commands.schedule import crontab, systemd
 from homelab.cli.commands.schedule.command_line import ScheduledCommand
 from homelab.errors import Problem
-from homelab.model import K3sFacts, TaskRow, VmConfig
+from homelab.model import Guard, K3sFacts, KnownServer, TaskRow, VmConfig
 from homelab.operations.destroy import messages, plan
 from homelab.planning.specification.vm_spec import DESCRIPTION
-from unit.builders import agent_node, k3s_node, vm
+from unit.builders import STOPPED, agent_node, k3s_node, vm
 
 NAMES = {"k3s-vm-pve1"}
 KEY = "homelab: SSH host key of"
 MADE_AT = 1_760_000_000
+OLD_DISK = "homelab: old system disk local-zfs:vm-107-disk-1 (16G), replaced 2026-01-01T00:00:00Z"
 
 
 @pytest.mark.parametrize(
@@ -35,8 +37,25 @@ MADE_AT = 1_760_000_000
             False,
         ),
         ({"name": "homelab-start-test", "tags": "homelab-unfinished"}, True),
+        (
+            {
+                "name": "renamed",
+                "tags": "homelab",
+                "description": f"{DESCRIPTION}\n\nhomelab: SSH host key not seen yet",
+            },
+            True,
+        ),
     ],
-    ids=["named", "untagged", "not-said-to-be-made", "only-tagged", "renamed", "clone", "unfinished"],
+    ids=[
+        "named",
+        "untagged",
+        "not-said-to-be-made",
+        "only-tagged",
+        "renamed",
+        "clone",
+        "unfinished",
+        "renamed-before-the-first-login",
+    ],
 )
 def test_vm_is_owned_if_its_tag_and_notes_match_along_with_its_name_or_host_key(
     values: dict[str, str], is_ours: bool
@@ -207,9 +226,46 @@ def test_only_members_are_kept_for_the_cluster_and_agents_are_deleted_first() ->
 
 @pytest.mark.parametrize(("notes", "is_kept"), [("my NAS", True), (DESCRIPTION, False)])
 def test_vm_with_an_unfinished_rebuild_is_kept_unless_homelab_created_it(notes: str, is_kept: bool) -> None:
-    old_disk = "homelab: old system disk local-zfs:vm-107-disk-1 (16G), replaced 2026-01-01T00:00:00Z"
-    found = vm({"tags": "homelab;homelab-unfinished", "description": f"{notes}\n\n{old_disk}"})
+    found = vm({"tags": "homelab;homelab-unfinished", "description": f"{notes}\n\n{OLD_DISK}"})
 
     reasons = [guard.sentence for guard in plan.config_guards(found)]
 
     assert reasons == (["someone else may have created it, and its rebuild is unfinished"] if is_kept else [])
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        pytest.param({"description": f"my NAS\n\n{OLD_DISK}"}, id="rebuild-is-finished"),
+        pytest.param({"tags": "homelab-unfinished", "scsi0": "", "boot": ""}, id="creation-ended-before-the-disk"),
+    ],
+)
+def test_config_gives_no_reason_to_keep_the_vm(values: dict[str, str]) -> None:
+    assert plan.config_guards(vm(values)) == ()
+
+
+def test_silent_cluster_suggests_starting_only_its_own_servers_that_are_off() -> None:
+    vms = [
+        vm({"smbios1": "uuid=1"}, vmid=101, **STOPPED),
+        vm({"smbios1": "uuid=2"}, vmid=102),
+        vm({"smbios1": "uuid=9"}, vmid=109, **STOPPED),
+    ]
+    start_cure = plan.server_start_cure(vms, [KnownServer("one", "1", ()), KnownServer("two", "2", ())])
+
+    obstacle = plan.plan_cluster_removal(SILENT, ["1", "2"], start_cure=start_cure).obstacle
+
+    assert obstacle
+    assert re.findall(r"qm start (\d+)", obstacle.cure) == ["101"]
+
+
+def test_member_with_a_guard_of_its_own_keeps_that_reason() -> None:
+    protected = plan.ManagedVm(vm({"tags": "homelab-server"}), (Guard("it is protected", ""),))
+
+    assert plan.apply_cluster_blocker(protected, plan.plan_cluster_removal(SILENT, []), SILENT) == protected
+
+
+def test_server_that_is_kept_still_counts_for_those_that_leave_after_it() -> None:
+    protected = plan.ManagedVm(vm({"smbios1": "uuid=1"}), (Guard("it is protected", ""),))
+    other = plan.ManagedVm(vm({"smbios1": "uuid=2"}))
+
+    assert list(plan.apply_quorum_guards([protected, other], cluster(ONE, TWO))) == [protected, other]

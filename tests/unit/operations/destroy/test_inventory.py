@@ -2,7 +2,7 @@
 
 import pytest
 
-from homelab.model import DataDisk, DeletionRisks, KnownCluster, KnownServer, PreviousOs, VmRow
+from homelab.model import DataDisk, DeletionRisks, K3sFacts, KnownCluster, KnownServer, PreviousOs, VmRow, VolumeRow
 from homelab.model.proxmox import ABANDONED_NAME
 from homelab.model.settings import ApiToken, Secret
 from homelab.operations.destroy import inventory, messages
@@ -12,11 +12,16 @@ from homelab.planning.specification.vm_spec import DESCRIPTION
 from homelab.state.records.destroy_progress import DestroyRecord, record_destroy_start
 from homelab.state.trust_store import ClusterStore
 from support.changes import replace
-from unit.builders import CONFIG, OTHER_UUID, STOPPED, config, node_config
+from unit.builders import CONFIG, OTHER_UUID, STOPPED, STORAGE, UUID, config, node_config
 from unit.operations.worlds import NO_ANSWER, World, k3s_with_servers, numbered_vm, with_notes
 
 OURS = {"description": DESCRIPTION}
 KEPT = {**OURS, "tags": "homelab;homelab-keep"}
+SERVER = {**OURS, "tags": "homelab;homelab-server"}
+ADDED_DISK = {"scsi3": "local-zfs:vm-107-disk-3,size=1T"}
+OF_ANOTHER_ENV = numbered_vm(3, {"name": "test", "tags": "homelab-unfinished"})
+SILENT = K3sFacts(is_wanted=True, problem=NO_ANSWER.problem)
+CLUSTER_A = KnownCluster(("a" * 64,))
 
 
 @pytest.fixture
@@ -249,3 +254,138 @@ def test_rebuilt_vm_of_the_user_keeps_the_location_of_its_old_os(world):
     notes = changes_to_unmark(found.marked[0].config)["description"]
     assert (old.volume in notes, deleted.volume in notes) == (True, False)
     assert f"Its previous OS is on {old.volume}" in "\n".join(messages.describe_inventory(found))
+
+
+def with_listed_server():
+    block = node_config(ip_config="ip=192.0.2.5/24,gw=192.0.2.1")
+    return replace(config(block), k3s=CONFIG.k3s._replace(existing_servers=("192.0.2.5",)))
+
+
+@pytest.mark.parametrize(
+    ("vms", "cluster"),
+    [
+        pytest.param([], k3s_with_servers(numbered_vm(2)), id="another-server-responds"),
+        pytest.param([OF_ANOTHER_ENV], SILENT, id="vm-of-another-env-may-be-a-server"),
+    ],
+)
+def test_cluster_may_outlive_its_only_listed_server(world, vms, cluster):
+    world.pve.vms = vms
+    world.set_cluster(cluster)
+
+    assert not take(world, with_listed_server()).ends_cluster
+
+
+def test_vm_of_the_user_that_still_has_homelabs_tag_leaves_something_to_do(world):
+    world.pve.vms = [numbered_vm(1, {"tags": "homelab-agent"})]
+
+    assert not take(world).is_empty
+
+
+@pytest.mark.parametrize(
+    ("vms", "failing", "file_count"),
+    [
+        pytest.param([], {}, 1, id="no-other-setup"),
+        pytest.param([OF_ANOTHER_ENV], {}, 0, id="vm-of-another-env"),
+        pytest.param([OF_ANOTHER_ENV], {"vm_status": NO_ANSWER}, 0, id="unreadable-host-without-a-block"),
+    ],
+)
+def test_images_are_deleted_only_if_no_other_setup_may_need_them(world, vms, failing, file_count):
+    world.pve.vms = vms
+    world.pve.failing = failing
+    del world.pve.links["pve3"]
+    world.pve.storages = lambda _node: [STORAGE._replace(content=frozenset({"import"}), is_shared=True)]
+    world.pve.storage_content = lambda *_: [VolumeRow("nas:import/noble-0123456789ab.qcow2", "import", 1, None)]
+
+    assert len(take(world).files) == file_count
+
+
+def test_resumed_destroy_still_sees_the_nodes_that_its_own_cluster_has_gained(world):
+    record_destroy_start(world.context().journal, DestroyRecord(ending_uuids=frozenset({UUID})))
+    world.set_cluster(k3s_with_servers(numbered_vm(1), numbered_vm(2)))
+
+    assert not take(world).member_removal.is_whole_cluster
+
+
+def test_token_that_sees_all_vms_proves_that_nothing_is_left(world):
+    world.pve.vms = []
+    token = ApiToken("root@pam", "homelab", Secret("secret"))
+
+    assert take(world, replace(CONFIG, api=replace(CONFIG.api, token=token))).is_empty
+
+
+def test_lock_of_a_stopped_vm_is_given_as_a_reason_once(world):
+    world.pve.vms = [numbered_vm(1, OURS, lock="backup", **STOPPED)]
+
+    assert list_reasons(take(world)) == ["it is locked (backup)"]
+
+
+def test_disk_that_the_user_has_added_does_not_keep_the_vm(world):
+    world.pve.vms = [numbered_vm(1, OURS | ADDED_DISK)]
+
+    assert len(take(world).going) == 1
+
+
+@pytest.mark.parametrize(
+    ("values", "suggests_force"),
+    [
+        pytest.param({}, [True], id="only-snapshots"),
+        pytest.param({"protection": "1"}, [False, True], id="force-does-not-override-protection"),
+        pytest.param(ADDED_DISK, [False], id="force-would-delete-an-added-disk"),
+    ],
+)
+def test_force_is_suggested_only_where_it_works_and_loses_no_more_than_destroy(world, values, suggests_force):
+    world.pve.vms = [numbered_vm(1, OURS | values)]
+    world.pve.has_snapshots = lambda *_: True
+
+    (kept,) = take(world).staying
+
+    assert ["--force" in guard.cure for guard in kept.reasons] == suggests_force
+
+
+@pytest.mark.parametrize(
+    ("ca_hash", "known", "is_ending", "is_kept"),
+    [
+        pytest.param("b" * 12, CLUSTER_A, False, True, id="notes-name-another-cluster"),
+        pytest.param("a" * 12, CLUSTER_A, False, False, id="notes-name-this-cluster"),
+        pytest.param("", CLUSTER_A, False, False, id="never-joined"),
+        pytest.param("b" * 12, None, False, False, id="no-cluster-is-remembered"),
+        pytest.param("b" * 12, CLUSTER_A, True, False, id="its-cluster-is-already-half-deleted"),
+    ],
+)
+def test_notes_show_a_member_of_another_cluster_while_k3s_is_silent(world, ca_hash, known, is_ending, is_kept):
+    world.pve.vms = [with_notes(numbered_vm(1, OURS), cluster=ca_hash)]
+    world.k3s.cluster = known
+    world.set_cluster(SILENT)
+    if is_ending:
+        record_destroy_start(world.context().journal, DestroyRecord(ending_uuids=frozenset({UUID})))
+
+    found = take(world)
+
+    assert len(found.own) == 1
+    assert any("member of another k3s cluster" in reason for reason in list_reasons(found)) is is_kept
+
+
+@pytest.mark.parametrize(
+    ("values", "cluster", "data", "is_deleted"),
+    [
+        pytest.param(SERVER, k3s_with_servers(numbered_vm(1)), (), True, id="member-and-k3s-responds"),
+        pytest.param(SERVER, SILENT, None, False, id="member-and-k3s-is-silent"),
+        pytest.param(OURS, SILENT, (), True, id="never-joined"),
+    ],
+)
+def test_only_a_member_needs_k3s_to_list_its_volumes_and_to_be_deleted(world, values, cluster, data, is_deleted):
+    world.pve.vms = [numbered_vm(1, values)]
+    world.set_cluster(cluster)
+
+    (managed,) = take(world).own
+
+    assert (managed.data, not managed.reasons) == (data, is_deleted)
+
+
+@pytest.mark.parametrize(("nodeless_members", "is_deleted"), [((), True), (("gone-1", "gone-2"), False)])
+def test_etcd_members_without_a_node_count_against_the_quorum_that_is_left(world, nodeless_members, is_deleted):
+    world.pve.vms = [numbered_vm(1, SERVER), numbered_vm(2, KEPT), numbered_vm(3, KEPT)]
+    world.set_cluster(k3s_with_servers(*world.pve.vms))
+    world.k3s.risks.assess_deletion.return_value = DeletionRisks(nodeless_members=nodeless_members)
+
+    assert bool(take(world, config(*map(node_config, (1, 2, 3)))).going) is is_deleted

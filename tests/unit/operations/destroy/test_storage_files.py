@@ -4,10 +4,12 @@ from unittest.mock import Mock
 
 import pytest
 
+from homelab.clients.proxmox.backups import LastBackup
 from homelab.errors import NodeFailed, Problem, Refused
 from homelab.model import VolumeRow
+from homelab.operations.destroy import storage_files
 from homelab.operations.destroy.storage_files import StorageFile, delete_file, find_files, list_usable_storages
-from unit.builders import STORAGE
+from unit.builders import STORAGE, vm
 from unit.contexts import context
 
 CHECKSUM = "0123456789ab"
@@ -75,3 +77,40 @@ def test_import_file_is_deleted_without_ssh():
     delete_file(context(pve), StorageFile("pve1", IMPORT, 1, CHECKSUM))
 
     pve.delete_volume.assert_called_once_with("pve1", IMPORT, as_root=False)
+
+
+@pytest.mark.parametrize(
+    "file", [StorageFile("pve1", ISO, 1, CHECKSUM), StorageFile("pve1", SNIPPET, 1)], ids=["image", "snippet"]
+)
+def test_unused_file_is_deleted_and_only_an_image_needs_a_matching_checksum(file):
+    pve = Mock(["has_root", "is_used_by_vms", "image_path", "hash_file", "delete_volume"])
+    pve.has_root.return_value = True
+    pve.is_used_by_vms.return_value = False
+    pve.hash_file.return_value = CHECKSUM.ljust(64, "0")
+
+    delete_file(context(pve), file)
+
+    pve.delete_volume.assert_called_once_with("pve1", file.volume, as_root=True)
+    assert pve.hash_file.called is (file.volume == ISO)
+
+
+def test_storage_that_is_offline_or_disabled_is_not_searched():
+    offline = LOCAL._replace(name="nas", is_active=False)
+    pve = Mock(["storages"], **{"storages.return_value": [LOCAL, offline, offline._replace(is_enabled=False)]})
+
+    assert list_usable_storages(context(pve), "pve1") == (LOCAL,)
+
+
+@pytest.mark.parametrize(
+    ("last", "described"),
+    [
+        pytest.param(LastBackup("pbs:backup/vm/107/2026-12-01T04:30:05Z"), "2026-12-01 04:30 on pbs", id="dated"),
+        pytest.param(LastBackup("nas:backup/mine.vma"), "nas:backup/mine.vma", id="renamed"),
+        pytest.param(LastBackup(uncertainty="the storage nas is disabled"), None, id="may-exist"),
+        pytest.param(LastBackup(), "", id="none"),
+    ],
+)
+def test_vm_has_no_backup_only_if_none_can_exist(monkeypatch, last, described):
+    monkeypatch.setattr(storage_files, "find_last_backup", lambda *_: last)
+
+    assert storage_files.find_newest_backup(context(None), vm()) == described

@@ -125,3 +125,19 @@ def test_disk_does_not_expire_while_its_vm_has_trouble_or_a_snapshot_contains_it
     run = context(pve, config=config(NODE, keep_old_disk_days=7))
 
     assert disk_retention.list_expired(run, plan_for(REBUILT)._replace(**changes), fake_k3s().last_facts) == []
+
+
+def test_attached_old_disk_stays_available_for_undo_if_disks_never_expire():
+    found = noted(vm({"scsi0": SWAPPED["scsi0"], "scsi1": OLD_OS}), replaced_systems=(OLD,))
+    pve = OneVm(found)
+    run = context(pve, config=config(NODE, keep_old_disk_days=None))
+
+    assert list(disk_retention.forget_reattached(run, plan_for(found), found)) == []
+
+    assert (pve.record.only_copies, pve.record.old_systems) == ({OLD_OS}, (OLD,))
+
+
+def test_no_request_is_sent_while_no_disk_is_old_enough():
+    run = context(Mock([]), config=config(NODE, keep_old_disk_days=31))  # any request fails the test
+
+    assert disk_retention.list_expired(run, plan_for(REBUILT), fake_k3s().last_facts) == []

@@ -88,3 +88,12 @@ def test_only_a_request_for_a_new_disk_in_the_options_needs_a_free_name():
     values = {"scsi1": "tank:50,ssd=1", "scsi2": "slow:vm-107-disk-3", "scsi3": "", "ide2": "x:cloudinit", "cores": "2"}
 
     assert list_new_disk_storages(values) == ["tank"]
+
+
+def test_unreadable_list_of_jobs_does_not_block_the_new_disk():
+    context = with_copies(1)
+    context.pve.replication_targets.side_effect = Unreachable("pve1", "no route to host", "")
+
+    free_next_disk_name(context, NODE, "tank", can_wait=True)
+
+    assert not context.pve.storage_content.called
