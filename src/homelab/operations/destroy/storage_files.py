@@ -33,7 +33,7 @@ class StorageFile(NamedTuple):
 def list_usable_storages(context: Context, node: str) -> tuple[StorageState, ...] | Problem:
     """Return the storages that the node can read now, or the problem if they cannot be listed."""
     try:
-        return tuple(storage for storage in context.pve.storages(node) if storage.is_active and storage.is_enabled)
+        return tuple(storage for storage in context.pve.storages(node) if storage.is_active)
     except Failed as error:
         return _unreadable_problem(node, error)
 

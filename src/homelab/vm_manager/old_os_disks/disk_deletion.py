@@ -24,8 +24,13 @@ class OldDisk(NamedTuple):
     """Why the disk cannot be deleted now, or empty."""
 
     def may_delete(self, *, allows_data_loss: bool = False) -> bool:
-        is_safe = self.is_redundant and self.match is Match.PROVEN
-        return not self.obstacle and self.match.allows_deletion and (is_safe or allows_data_loss)
+        if self.obstacle:
+            return False
+        if not self.match.allows_deletion:  # it may be another disk
+            return False
+        if allows_data_loss:
+            return True
+        return self.is_redundant and self.match is Match.PROVEN
 
 
 def assess(context: Context, identifier: DiskIdentifier) -> list[OldDisk]:
@@ -73,9 +78,14 @@ def delete(
     ]
 
     for old in reversed(deletable):  # the one that `undo` needs goes last
-        if old in planned and record.config.volume(slots[old.volume]) == old.volume:
-            pve.require_quorum(vm.node)
-            record = record.without_old_disks({old.volume})._replace(only_copies=record.only_copies - {old.volume})
-            vm = vm_notes.save(pve, vm, record, delete=[slots[old.volume]])
-            record = vm_notes.read(vm.config)
-            yield old
+        if old not in planned:
+            continue
+        slot = slots[old.volume]
+        if record.config.volume(slot) != old.volume:  # Proxmox destroys whichever volume is in the slot by now
+            continue
+
+        pve.require_quorum(vm.node)
+        record = record.without_old_disks({old.volume})._replace(only_copies=record.only_copies - {old.volume})
+        vm = vm_notes.save(pve, vm, record, delete=[slot])
+        record = vm_notes.read(vm.config)
+        yield old

@@ -7,7 +7,7 @@ import pytest
 from homelab.errors import Interrupted, Problem, Unreachable
 from homelab.model import DAY_S, Action, DataDisk, PreviousOs, Status, Verdict
 from homelab.model.change import Change
-from homelab.model.vm_record import RedundantDisk
+from homelab.model.vm_record import NO_DISK, RedundantDisk
 from homelab.planning.specification.vm_spec import DESCRIPTION
 from homelab.vm_manager import VmManager
 from homelab.vm_manager.old_os_disks import disk_retention
@@ -135,6 +135,17 @@ def test_attached_old_disk_stays_available_for_undo_if_disks_never_expire():
     assert list(disk_retention.forget_reattached(run, plan_for(found), found)) == []
 
     assert (pve.record.only_copies, pve.record.old_systems) == ({OLD_OS}, (OLD,))
+
+
+def test_vm_keeps_the_identity_of_its_os_if_the_attached_old_disk_is_gone_when_it_is_read_again():
+    seen = noted(vm({"scsi0": SWAPPED["scsi0"], "scsi1": OLD_OS}), replaced_systems=(OLD,))
+    pve = OneVm(noted(vm({"scsi0": SWAPPED["scsi0"]}), replaced_systems=(OLD._replace(volume=NO_DISK),)))
+    system_id = pve.record.system_id
+    run = context(pve, config=config(NODE, keep_old_disk_days=7))
+
+    assert list(disk_retention.forget_reattached(run, plan_for(seen), seen)) == []
+
+    assert pve.record.system_id == system_id
 
 
 def test_no_request_is_sent_while_no_disk_is_old_enough():
