@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -77,7 +78,7 @@ def _replace_links(topic: str, *, is_shown_whole: bool) -> str:
 
         if "homelab help" in label or label.lower() == target:
             return label
-        return f"{label} (see {invocation.cite_help(_find_heading(target, anchor) if anchor else target)})"
+        return f"{label} (see {invocation.cite_help(_read_headings(target)[anchor] if anchor else target)})"
 
     return _LOCAL_LINK.sub(replace, _IMAGE.sub("", find_page(topic).read_text(encoding="utf-8")))
 
@@ -90,7 +91,8 @@ def _find_topic(path: str) -> str | None:
     return topic if topic in TOPICS else None
 
 
-def _find_heading(topic: str, anchor: str) -> str:
-    """Return the heading to which GitHub gives this anchor."""
+@cache
+def _read_headings(topic: str) -> dict[str, str]:
+    """Return the headings of a page, by the anchor that GitHub gives them."""
     headings = _HEADING.findall(find_page(topic).read_text(encoding="utf-8"))
-    return next(heading for heading in headings if re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") == anchor)
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-"): heading for heading in headings}
