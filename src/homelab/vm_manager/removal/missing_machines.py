@@ -12,7 +12,7 @@ from homelab.context.vm_inventory import VmInventory, read_inventory
 from homelab.errors import Problem, or_none, run_hint
 from homelab.health_checker.hosts import dead_hosts
 from homelab.k3s_manager.membership.bootstrap import K3S_PORT
-from homelab.model import Action, KnownCluster, KnownServer, Obstacle, Plan, Verdict
+from homelab.model import Action, KnownCluster, KnownServer, NodeFacts, Obstacle, Plan, Verdict
 from homelab.model.settings import is_address
 from homelab.planning.servers.lost_servers import list_lost_servers, without_removed
 from homelab.planning.servers.ways_back import Loss
@@ -39,15 +39,14 @@ def find(context: Context, plan: Plan) -> MissingMachines:
     cluster = or_none(ClusterStore(context.state_dir).load)
     remembered = without_removed(cluster.servers if cluster else (), nodes)
     servers = [server for server in remembered if not has_left_k3s(context.journal, server.uuid)]
-    # If the plan starts a server although the only one is gone, another computer has added it.
-    is_k3s_down = plan.k3s.problem is not None and not (len(servers) == 1 and plan.is_k3s_started)
+    is_k3s_down = _is_k3s_down(plan, servers)
 
-    # A disabled server still counts towards the quorum of a cluster that is down.
-    unseen = [node for node in nodes if not (node.vm or node.may_be_off) and (node.config.is_enabled or is_k3s_down)]
+    unseen = [node for node in nodes if _is_unseen(node, is_k3s_down=is_k3s_down)]
     # Proxmox lists the VMs of a host even after its removal from the cluster.
     hosts = [*(node.pve_host for node in unseen), *(row.node for row in context.pve.listed_vms)] if unseen else []
     is_any_offline = any(map(context.is_offline, hosts))
     inventory = read_inventory(context.pve) if is_any_offline else VmInventory(())
+    # A new computer remembers no servers, and has only the tags of the VMs.
     names = {server.name for server in servers} or dead_hosts.list_tagged_servers(context, inventory)
 
     dead = {}
@@ -61,7 +60,8 @@ def find(context: Context, plan: Plan) -> MissingMachines:
 
     in_env = {node.k3s_name for node in nodes}
     # If no host responds either, this machine may be the one that is cut off.
-    others = [server for server in servers if server.name not in in_env and is_k3s_down and context.pve.links]
+    probes_others = is_k3s_down and bool(context.pve.links)
+    others = [server for server in servers if server.name not in in_env] if probes_others else []
     silent = _list_silent(context, others)
     responding = {server.name for server in others if server not in silent}
     outside = [server for server in silent if _is_known_to_be_outside(context, server)]
@@ -72,6 +72,23 @@ def find(context: Context, plan: Plan) -> MissingMachines:
     missing = frozenset((*dead, *deleted, *restored, *(server.name for server in outside)))
     loss = Loss(missing, frozenset(names), frozenset(names & (present | responding)), is_k3s_down)
     return MissingMachines(loss, cluster, dead, outside, inventory)
+
+
+def _is_k3s_down(plan: Plan, servers: Sequence[KnownServer]) -> bool:
+    """Return whether k3s does not respond, and the plan is not about to start the only server."""
+    if plan.k3s.problem is None:
+        return False
+    # If the plan starts a server although the only remembered one is gone, another computer has added it.
+    return not (len(servers) == 1 and plan.is_k3s_started)
+
+
+def _is_unseen(node: NodeFacts, *, is_k3s_down: bool) -> bool:
+    """Return whether the block's VM was not found, although it should be there."""
+    if node.vm or node.may_be_off:
+        return False
+    if is_k3s_down:  # a disabled server still counts towards the quorum
+        return True
+    return node.config.is_enabled
 
 
 def _list_silent(context: Context, servers: Sequence[KnownServer]) -> list[KnownServer]:
@@ -94,7 +111,9 @@ def hold_back_new_vms(context: Context, plan: Plan) -> Plan:
     Such a VM could not join, and would take the name and the VMID that a copy or a restore needs.
     """
     new = [node for node in plan.nodes if node.action is Action.CREATE and not node.facts.past.replacing]
-    if not (new and plan.k3s.problem) or context.config.request.is_restore:
+    if context.config.request.is_restore:
+        return plan
+    if not (new and plan.k3s.problem):  # nothing can be held back, so the requests of the search are saved
         return plan
 
     machines = find(context, plan)

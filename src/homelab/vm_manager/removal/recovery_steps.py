@@ -42,7 +42,8 @@ def _list_steps(context: Context, remains: Remains, copies: Mapping[str, VmCopy]
     ]
     deleted = DeletedVmRecovery(context, chosen, remains.loss.servers)
 
-    if machines.dead_hosts and context.cluster and not context.cluster.is_quorate:  # `schedule --off` needs it too
+    # Forcing a quorum is safe only if the offline hosts stay off. It comes first, because `schedule --off` needs it.
+    if context.cluster and not context.cluster.is_quorate and machines.dead_hosts:
         online = sorted(context.cluster.online_names)
         yield run_hint(f"To regain Proxmox's quorum, run on {online[0]}:", f"pvecm expected {len(online)}")
     pause, resume = surround_with_pause(context, _choose_schedule_host(context, copies)) if copies else ("", "")
@@ -86,7 +87,9 @@ def _plan_server_list(context: Context, remains: Remains) -> dict[str, str]:
     known = remains.machines.cluster.servers if remains.machines.cluster else ()
     survivors = [server for server in known if server.name in remains.loss.survivors and server.addresses]
     listed = set(context.config.k3s.existing_servers)
-    if not survivors or any(listed & {server.name, *server.addresses} for server in survivors):
+    if not survivors:  # none has a known address, and an empty list would mean that there is no cluster
+        return {}
+    if any(listed & {server.name, *server.addresses} for server in survivors):
         return {}
     return {SERVERS_KEY: ",".join(server.addresses[0] for server in survivors)}
 
@@ -124,7 +127,8 @@ def _restore_backup(context: Context, remains: Remains, bare: Sequence[NodeConfi
             text = f"To shut down {node.config.vm_name}, run on {node.found.node}:"
             yield run_hint(text, f"qm shutdown {node.found.vmid}")
 
-    if machines.outside and remains.loss.servers.isdisjoint(node.config.vm_name for node in remains.nodes):
+    # A restore needs a server VM. If no server has a block, the lost ones were outside Proxmox.
+    if remains.loss.servers.isdisjoint(node.config.vm_name for node in remains.nodes):
         server = machines.outside[0]
         bridges = or_none(lambda: context.pve.bridges(remains.nodes[0].pve_host)) or ()
         ip_config = replacement_blocks.guess_ip_config(next(filter(is_address, server.addresses), "ADDRESS"), bridges)

@@ -88,8 +88,11 @@ def _list_rows_on_dead_hosts(
     given_up = {record.vmid: record.name for record in abandoned_vms.load(context.state_dir)}
     for row in machines.inventory.rows:
         name = given_up.get(row.vmid, "") if row.is_abandoned else row.name.lower()
-        if name not in unseen or not context.is_offline(row.node):
+        if name not in unseen:  # it is another guest, or its block has a VM again
             continue
+        if not context.is_offline(row.node):  # the host of a VM that was given up has come back
+            continue
+        # The block of a VM that was given up may have moved, and is then not in `dead_hosts`.
         if row.is_abandoned or name in machines.dead_hosts:
             yield name, row
 

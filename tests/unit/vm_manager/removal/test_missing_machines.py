@@ -18,6 +18,7 @@ UP = k3s_cluster()
 DOWN = K3sFacts(is_wanted=True, problem=Problem("cannot query k3s", "connection refused"))
 RUNNING = node_facts(Verdict.HEALTHY, vm())
 AWAY = node_facts(Verdict.UNREACHABLE, number=2)
+DISABLED = AWAY._replace(config=AWAY.config._replace(is_enabled=False))
 DELETED = node_facts(Verdict.ABSENT, number=2)
 ROW = VmRow(102, "pve2", SECOND, has_statistics=False)
 
@@ -47,6 +48,8 @@ def home(monkeypatch):
         pytest.param({"rows": [ROW]}, {SECOND}, id="Proxmox lists it"),
         pytest.param({"k3s": k3s_cluster(k3s_node(SECOND))}, {SECOND}, id="k3s has its node"),
         pytest.param({"second": AWAY._replace(may_be_off=True), "rows": [ROW]}, set(), id="its host may be off"),
+        pytest.param({"second": DISABLED, "rows": [ROW]}, set(), id="its block is disabled"),
+        pytest.param({"second": DISABLED, "rows": [ROW], "k3s": DOWN}, {SECOND}, id="k3s may need a disabled VM"),
         pytest.param({"k3s": DOWN, "servers": ["attic"]}, {"attic"}, id="an outside server is silent"),
         pytest.param({"servers": ["attic"]}, set(), id="outside servers are not probed while k3s works"),
         pytest.param({"k3s": DOWN, "servers": ["attic"], "online": ()}, set(), id="this machine may be cut off"),
