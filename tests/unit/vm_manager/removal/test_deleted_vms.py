@@ -194,6 +194,11 @@ CASES = {
         ".vma 200 --storage",
         "qm start 107",
     ),
+    "disks keep the VMID in their names": (
+        {"disks": DISKS, "node": ABSENT._replace(config=node_config(vmid=200))},
+        "qm start 107",
+        "qm start 200",
+    ),
     "empty VM of a later run gives its VMID back": (
         {"backups": [ARCHIVE], "node": node_facts(Verdict.HEALTHY, STAND_IN), "listed": [VmRow(107, "pve1", FIRST)]},
         "qm destroy 107",
@@ -239,6 +244,7 @@ def find_with_backup(**changes):
     ("changes", "is_deleted"),
     [
         pytest.param({"node": ABSENT._replace(config=node_config(is_enabled=False))}, False, id="block is disabled"),
+        pytest.param({"node": node_facts(Verdict.ABSENT, number=2)}, False, id="the block never had a VM"),
         pytest.param({"node": node_facts(Verdict.HEALTHY, STAND_IN)}, True, id="an empty VM stands in"),
         pytest.param(
             {

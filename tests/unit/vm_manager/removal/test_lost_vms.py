@@ -93,7 +93,9 @@ def test_host_that_was_removed_from_the_proxmox_cluster_is_still_probed(monkeypa
     monkeypatch.setattr(lost_vms, "connect_extra_hosts", lambda context, _hosts: context)
     monkeypatch.setattr(lost_vms, "find_answering_macs", lambda *_: True)
     pve = Mock(Proxmox, links={"pve1": None}, **{"members.return_value": []})
-    run = SimpleNamespace(pve=pve, config=config(node_config(3, host=address)), silent=set())
+    run = SimpleNamespace(
+        pve=pve, config=config(node_config(1, host="192.0.2.11"), node_config(3, host=address)), silent=set()
+    )
 
     with pytest.raises(NodeFailed, match=why):
         lost_vms.refuse_if_alive(run, "pve3", ["192.0.2.5"])

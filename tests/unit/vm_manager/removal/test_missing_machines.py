@@ -81,6 +81,12 @@ def test_cluster_is_lost_only_if_no_server_can_bring_it_back(home, situation, is
     assert missing_machines.find(*home(**{"second": DELETED} | situation)).loss.is_cluster_lost is is_lost
 
 
+def test_server_that_homelab_has_removed_from_k3s_is_not_missing(home, monkeypatch):
+    monkeypatch.setattr(missing_machines, "has_left_k3s", lambda _journal, uuid: uuid == UUID)
+
+    assert not missing_machines.find(*home(k3s=DOWN, servers=["attic"])).loss.missing
+
+
 def test_offline_host_with_other_guests_costs_no_request_while_every_vm_is_in_reach(home):
     run, plan = home(node_facts(Verdict.HEALTHY, vm(node="pve2"), number=2), rows=[VmRow(300, "pve9", "nas")])
 

@@ -105,6 +105,8 @@ def lose(tmp_path, monkeypatch):
         def read_config(_host, vmid):
             if "unreadable" in cases[vmid - 100]:
                 raise Unreachable("SSH", "no route")
+            if "renamed" in cases[vmid - 100]:
+                return vm({"name": "old"}).config
             return numbered_vm(vmid - 100, has_data_disk="one-disk" not in cases[vmid - 100]).config
 
         rows = tuple(
@@ -336,6 +338,7 @@ REASONS = {
         "qm set 103 --vmgenid 1",
         "--host-is-gone",
     ),
+    "given-up VM with another name has no block to move": ("ok ok given-up+renamed+shared", UP, "103.conf", "NODE_3"),
     "copy of a VM that was replaced is not offered": ("ok replaced+shared dead", UP, "run k3s-vm-pve3", "102"),
     "given-up VM on a host that is back is not moved away": ("ok returned+shared dead", UP, "run k3s-vm-pve3", "102"),
 }

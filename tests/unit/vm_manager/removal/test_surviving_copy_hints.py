@@ -9,15 +9,18 @@ from unittest.mock import Mock
 import pytest
 
 from homelab.clients.proxmox.backups import LastBackup
+from homelab.clients.proxmox.client import Proxmox
 from homelab.context.vm_inventory import VmInventory
 from homelab.errors import Unreachable
 from homelab.health_checker.hosts import surviving_copies
-from homelab.model import ClusterStatus, ProxmoxHost, VmRow
+from homelab.health_checker.hosts.surviving_copies import CopyKind, VmCopy
+from homelab.model import TAG_SERVER, ClusterStatus, K3sFacts, ProxmoxHost, VmRow
 from homelab.model.proxmox import ABANDONED_NAME, StorageUsage
 from homelab.model.settings import VmOption
 from homelab.planning.specification.data_disk import OPTIONS
 from homelab.vm_manager.removal.replacement_blocks import describe_edits
-from homelab.vm_manager.removal.surviving_copy_hints import CopyRecovery
+from homelab.vm_manager.removal.surviving_copy_hints import CopyRecovery, describe_rejoin, has_etcd_peers
+from support.changes import replace
 from support.fake_shell import FakeShell, done
 from unit import builders
 from unit.contexts import context as make_context
@@ -26,6 +29,7 @@ OS, DATA = REPLICAS = ("tank:vm-107-disk-0", "tank:vm-107-disk-1")
 CLOUD_INIT = "tank:vm-107-cloudinit"
 SNAPSHOTS = "rpool/vm-107-disk-0@__replicate_107-0_9700__\nrpool/vm-107-disk-1@__replicate_107-0_9400__\n"
 BACKUP = LastBackup("nas:backup/b", 2800)
+WITH_SPARE_HOST = ClusterStatus((ProxmoxHost("pve2", "192.0.2.12", is_online=True, is_local=True),), is_quorate=True)
 DEFAULTS = {
     "values": {},
     "volumes": REPLICAS,
@@ -53,6 +57,8 @@ CASES = {
     "local snippet": ({"values": {"cicustom": "user=local:snippets/k3s.yaml"}}, "--delete cicustom", "vmgenid"),
     "shared snippet": ({"values": {"cicustom": "user=tank:snippets/a"}, "is_shared": True}, "qm start", "cicustom"),
     "missing bridge": ({"values": {"net0": "virtio=BC:24:11:00:00:01,bridge=old"}}, "bridge=vmbr0", "--delete"),
+    "existing bridge": ({}, "qm start", "--net0"),
+    "agent of a lost cluster": ({"needs_database": True}, "leave it off", "qm start"),
     "one of several servers": ({"has_peers": True}, "--host-is-gone", "qm start"),
     "starts with its host": ({"has_peers": True}, "A reboot of pve2 would start it", "qm start"),
     "onboot=0": ({"has_peers": True, "values": {"onboot": "0"}}, "leave it off.", "reboot"),
@@ -117,17 +123,64 @@ def test_printed_values_never_give_the_replacement_a_device_of_its_new_host(opti
     assert [line.strip() for line in hint.splitlines()[1:]] == lines
 
 
-@pytest.mark.parametrize("storage", ["local-zfs", "tank"], ids=["same-storage", "other-storage"])
-def test_backup_is_restored_to_a_storage_of_a_host_that_has_no_block(monkeypatch, storage):
+@pytest.mark.parametrize(
+    ("storage", "texts"),
+    [("local-zfs", {}), ("tank", {}), ("tank", {"STORAGE_1": "local", "IMG_STORAGE_1": "local-zfs"})],
+    ids=["same-storage", "other-storage", "IMG_STORAGE overrides STORAGE"],
+)
+def test_backup_is_restored_to_a_storage_of_a_host_that_has_no_block(monkeypatch, storage, texts):
     monkeypatch.setattr(surviving_copies, "find_last_backup", lambda *_: BACKUP)
     pve = Mock(links=["pve2"])
     pve.replication_jobs.return_value = ()
     pve.storages.return_value = [builders.STORAGE._replace(name=storage)]
     pve.bridges.side_effect = Unreachable("pve2", "no route")
-    cluster = ClusterStatus((ProxmoxHost("pve2", "192.0.2.12", is_online=True, is_local=True),), is_quorate=True)
+    run = make_context(pve, cluster=WITH_SPARE_HOST, config=replace(builders.CONFIG, texts=texts))
     vm = builders.vm()
     inventory = VmInventory((VmRow(107, "pve1", vm.config.name),))
 
-    hint = describe(CopyRecovery(make_context(pve, cluster=cluster), vm, inventory, False, "pve2"))
+    hint = describe(CopyRecovery(run, vm, inventory, False, "pve2"))
 
     assert f"qmrestore nas:backup/b 107 --storage {storage}\n  qm start 107" in hint  # no card is changed blindly
+
+
+@pytest.mark.parametrize(
+    ("cluster", "rows"),
+    [
+        pytest.param(None, (VmRow(107, "pve1", "k3s-vm-pve1"),), id="no other host could run it"),
+        pytest.param(WITH_SPARE_HOST, (), id="Proxmox no longer has the configuration that the steps move"),
+    ],
+)
+def test_no_copy_is_offered_if_its_steps_cannot_work(monkeypatch, cluster, rows):
+    monkeypatch.setattr(surviving_copies, "find_last_backup", lambda *_: BACKUP)
+    run = make_context(Mock(Proxmox, **{"replication_jobs.return_value": ()}), cluster=cluster)
+
+    assert CopyRecovery(run, builders.vm(), VmInventory(rows), False, "pve2").describe() == []
+
+
+@pytest.mark.parametrize(
+    ("own_tag", "server_count", "has_peers"),
+    [
+        pytest.param(TAG_SERVER, 2, True, id="one of two servers"),
+        pytest.param(TAG_SERVER, 1, False, id="the only server"),
+        pytest.param("homelab", 2, False, id="an agent beside two servers"),
+    ],
+)
+def test_tags_tell_a_new_computer_whether_a_copy_has_etcd_peers(own_tag, server_count, has_peers):
+    rows = tuple(VmRow(100 + number, "pve1", "k3s", tags=frozenset({TAG_SERVER})) for number in range(server_count))
+
+    assert has_etcd_peers(builders.vm({"tags": own_tag}), K3sFacts(is_wanted=False), VmInventory(rows)) is has_peers
+
+
+def test_server_whose_disks_are_unknown_rejoins_by_a_rebuild_and_is_not_started_with_its_old_data():
+    step = describe_rejoin(make_context(Mock(Proxmox)), builders.vm({"scsi0": "", "ide2": ""}))
+
+    assert ("rebuild k3s-vm-pve1" in step, "qm start" in step) == (True, False)
+
+
+@pytest.mark.parametrize("data_disk", [f"{DATA},{OPTIONS}", ""], ids=["data disk", "one disk"])
+def test_older_data_of_a_backup_has_to_be_accepted_only_on_a_data_disk(data_disk):
+    recovery = CopyRecovery(make_context(None), builders.vm({"scsi20": data_disk}), VmInventory(()), False)
+
+    step = recovery.describe_last_step(VmCopy(CopyKind.BACKUP, "pve2"))
+
+    assert ("data-disk k3s-vm-pve1" in step) is bool(data_disk)
