@@ -245,6 +245,11 @@ def find_with_backup(**changes):
     [
         pytest.param({"node": ABSENT._replace(config=node_config(is_enabled=False))}, False, id="block is disabled"),
         pytest.param({"node": node_facts(Verdict.ABSENT, number=2)}, False, id="the block never had a VM"),
+        pytest.param(
+            {"node": node_facts(Verdict.HEALTHY, vm({"smbios1": f"uuid={OTHER_UUID}"}))},
+            False,
+            id="a finished VM may have data",
+        ),
         pytest.param({"node": node_facts(Verdict.HEALTHY, STAND_IN)}, True, id="an empty VM stands in"),
         pytest.param(
             {

@@ -261,6 +261,8 @@ def test_status_prints_each_step_of_the_best_way_once(lose, words, options, comm
 
 
 LAN = BridgeState("vmbr0", is_active=True, cidr="192.0.2.11/24", gateway="192.0.2.254")
+WITHOUT_ROUTER = LAN._replace(gateway="")
+OTHER_NETWORK = LAN._replace(cidr="198.51.100.11/24", gateway="198.51.100.1")
 NO_QUORUM = ClusterStatus((ProxmoxHost("pve1", "", is_online=True, is_local=True),), is_quorate=False)
 ONLY_OUTSIDE = {"servers": [], "outside": "off"}
 DAILY_BACKUPS = ScheduleConfig("pve1", backup_dir="/mnt/nas")
@@ -322,7 +324,7 @@ REASONS = {
     ),
     "new block takes the router of its bridge": (
         "ok",
-        {**ONLY_OUTSIDE, "bridges": {"return_value": [LAN]}},
+        {**ONLY_OUTSIDE, "bridges": {"return_value": [WITHOUT_ROUTER, OTHER_NETWORK, LAN]}},
         "ip=192.0.2.50/24,gw=192.0.2.254",
         "ROUTER",
     ),
