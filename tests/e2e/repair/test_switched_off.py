@@ -36,6 +36,21 @@ def test_terminal_shows_the_loss_and_counts_down_before_a_vm_that_was_shut_down_
     assert [vmid for vmid, uuid in uuids(lab).items() if uuid != before[vmid]] == [102]
 
 
+def test_terminal_counts_down_for_a_paused_vm_too_and_names_a_start_that_works(lab, homelab):
+    lab.reset("paused")
+    before = uuids(lab)
+
+    cancelled = homelab.at_terminal("no\n")
+
+    assert (cancelled.exit_code, lab.writes) == (130, []), cancelled.text
+    assert re.search(r"(?s)VM is paused.* start k3s-vm-pve3.*Rebuilding in 10s", cancelled.err)
+
+    started = homelab("start", "k3s-vm-pve3")
+
+    assert (started.exit_code, uuids(lab)) == (0, before), started.text
+    assert "k3s-vm-pve3" in ready_members(lab)
+
+
 @pytest.mark.core
 def test_under_cron_a_vm_that_a_user_switched_off_stays_off_when_another_one_crashes(lab, homelab):
     lab.reset("stopped")

@@ -1,10 +1,10 @@
-"""Gives a user at a terminal the chance to cancel the rebuild of a VM that someone shut down."""
+"""Gives a user at a terminal the chance to cancel the rebuild of a VM that is stopped or paused."""
 
 from homelab.context import Context
 from homelab.context.prompts import Countdown, Prompter
 from homelab.errors import Interrupted, join_hints, run_hint
 from homelab.k3s_manager import K3sManager
-from homelab.model import Action, NodePlan, Plan, TaskRow
+from homelab.model import Action, NodePlan, Plan
 from homelab.planning.schedule.signs import find_user_stop_task
 from homelab.runtime.durations import format_rough_duration
 from homelab.runtime.invocation import command
@@ -12,7 +12,7 @@ from homelab.vm_manager.rebuild import os_changes
 
 
 def count_down(context: Context, k3s: K3sManager, plan: Plan) -> Plan:
-    """For each VM that is rebuilt because someone shut it down, show what it would lose, and count down.
+    """For each VM that is rebuilt although nobody has asked for that, show what it would lose, and count down.
 
     Raise Interrupted if the user cancels. The returned plan has the previews, so that these rebuilds are not announced
     again.
@@ -25,14 +25,10 @@ def count_down(context: Context, k3s: K3sManager, plan: Plan) -> Plan:
 def _count_down_for(context: Context, k3s: K3sManager, node: NodePlan) -> NodePlan:
     if node.action is not Action.REPLACE or not node.is_decided_by_rule:
         return node
-    task = find_user_stop_task(node.facts, context.config.api.token)
-    if task is None:  # it has crashed
-        return node
 
-    now = context.clock.now()
     preview = os_changes.preview(context, k3s, node)
     node = node._replace(preview=tuple(preview), alternative="")
-    context.report.note(_describe(node, task, now))
+    context.report.note(_describe(context, node))
     count_down_to_rebuild(context, node.config.vm_name)
     return node
 
@@ -47,10 +43,16 @@ def count_down_to_rebuild(context: Context, vm_name: str) -> None:
         raise Interrupted("the run was cancelled", f"{vm_name} was not rebuilt")
 
 
-def _describe(node: NodePlan, task: TaskRow, now: float) -> str:
+def _describe(context: Context, node: NodePlan) -> str:
     name = node.config.vm_name
+    state = f"{name}: {node.reason}."
+    if task := find_user_stop_task(node.facts, context.config.api.token):
+        age = format_rough_duration(max(context.clock.now() - task.start_time, 0))
+        state = f"{name} is off: {task.user} shut it down {age} ago."
+
     return join_hints(
-        f"{name} is off: {task.user} shut it down {format_rough_duration(max(now - task.start_time, 0))} ago.",
+        state,
+        "It is rebuilt only if one more start fails." if node.tries_start_first else "",
         "A rebuild installs a fresh OS.",
         *map(str, node.preview),
         run_hint("To start it as it is, cancel and run:", command("start", name)) if node.facts.is_startable else "",
