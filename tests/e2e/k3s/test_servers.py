@@ -75,7 +75,7 @@ def test_each_reason_is_reported_if_no_server_responds(lab: Lab, homelab: Homela
     assert run.exit_code == 3, run.text
     assert "cannot query any k3s server in K3S_EXISTING_NODE_IP" in run.err
     assert f"SSH to ubuntu@{one}" in run.err
-    assert f"SSH to ubuntu@{two}" in run.err
+    assert f"connection refused (the same for {two})" in run.err
     assert ready_members(lab) == {OUTSIDE}
 
 

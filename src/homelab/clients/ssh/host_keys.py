@@ -29,7 +29,11 @@ class UnknownHostKey(Unreachable):
 
 
 class ChangedHostKey(ChangedIdentity):
-    """The machine presents a different host key than the known one."""
+    """The machine presents a different host key than the known one. `key` is set if `trust` could accept it."""
+
+    def __init__(self, what: str, why: str = "", cure: str = "", *, key: HostKey | None = None) -> None:
+        super().__init__(what, why, cure)
+        self.key = key
 
 
 class RevokedHostKey(ChangedHostKey):
@@ -312,6 +316,7 @@ class KnownHosts:
                     f"{_keyscan_command(host, port)} >> {quote(str(self.writable))}",
                 ),
             ),
+            key=key,
         )
 
     def _file_containing(self, name: str) -> Path:

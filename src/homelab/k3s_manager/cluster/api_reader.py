@@ -4,6 +4,7 @@ import shlex
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
+from http import HTTPStatus
 
 from homelab.clients.kubeconfig import Credentials, add_context
 from homelab.clients.kubernetes import KubernetesApi, UntrustedServer, build_api_url
@@ -47,7 +48,8 @@ class ApiReader:
             response = self._query_endpoints(access) if access else None
         except Failed as error:
             report = partial(self.note, f"{error}; querying the cluster over SSH instead")
-            if isinstance(error, Unreachable) and not isinstance(error, UntrustedServer):
+            is_unavailable = isinstance(error, Refused) and error.status == HTTPStatus.SERVICE_UNAVAILABLE
+            if is_unavailable or (isinstance(error, Unreachable) and not isinstance(error, UntrustedServer)):
                 self.servers.report_outage(self.config.existing_servers[0], report)
             else:
                 report()

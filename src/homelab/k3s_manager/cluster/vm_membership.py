@@ -25,8 +25,6 @@ class VmMembership(NamedTuple):
     forgotten_ca_hash: str = ""
     """The CA hash of a cluster that it was told to forget, if any."""
     has_role_tag: bool = False
-    is_rejoining: bool = False
-    """It has an unfinished rebuild, after which it joins as a new node."""
     has_server_tag: bool = False
 
     @property
@@ -51,13 +49,11 @@ class VmMembership(NamedTuple):
 
 def membership_of(config: VmConfig) -> VmMembership:
     record = vm_notes.read(config)
-    is_rejoining = record.rebuild is not None and record.rebuild.boot_id != ""
     return VmMembership(
         config.uuid,
         record.cluster,
         record.forgotten_cluster,
         bool(MEMBER_TAGS & config.tags),
-        is_rejoining,
         TAG_SERVER in config.tags,
     )
 

@@ -8,7 +8,6 @@ import shlex
 import textwrap
 from collections.abc import Callable
 from contextlib import nullcontext
-from types import SimpleNamespace
 from typing import cast
 from unittest.mock import Mock
 
@@ -26,6 +25,7 @@ from homelab.k3s_manager.cluster import ca
 from homelab.k3s_manager.cluster.agent_discovery import GuestAgentDiscovery
 from homelab.k3s_manager.cluster.parsers import ETCD
 from homelab.k3s_manager.cluster.server import K3sFailed, K3sServer, ServerState
+from homelab.k3s_manager.cluster.server_failures import KeyOfUnfinishedOs
 from homelab.k3s_manager.cluster.server_pool import SILENCE_VALID_S, NoServerLeft, ServerPool
 from homelab.k3s_manager.cluster.tokens import delete_token
 from homelab.k3s_manager.cluster.vm_membership import (
@@ -92,6 +92,8 @@ class NoGuests:
 
 class NoMemberships:
     """No VM has a record of its cluster."""
+
+    nodes = ()
 
     def read(self):
         return ()
@@ -338,10 +340,9 @@ def test_remembered_server_replaces_a_listed_one_that_has_lost_its_data() -> Non
 
 
 def test_remembered_server_replaces_a_listed_one_whose_rebuild_has_changed_its_host_key() -> None:
-    machines = {ONE: Machine("one", failure=ChangedHostKey("SSH", "another host key")), THREE: Machine("three")}
+    machines = {ONE: Machine("one", failure=KeyOfUnfinishedOs("SSH", "another host key")), THREE: Machine("three")}
     known = (KnownServer("one", "uuid-1", (ONE,)), KnownServer("three", "uuid-3", (THREE,)))
     pool = servers(machines, known=REMEMBERED._replace(servers=known))
-    pool.memberships = cast(MembershipReader, SimpleNamespace(read=lambda: [VmMembership("uuid-1", is_rejoining=True)]))
 
     assert pool.read_state()[1].host_name == "three"
 
