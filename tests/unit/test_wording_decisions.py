@@ -19,6 +19,7 @@ EXCEPTIONS = {
     "`what` is a key of the journal, whose old values are a stored format.": ["state/legacy/journal.py"],
     "A cure is divided into its lines, whatever they say.": ["errors.py::split_hints", "report/wrapping.py"],
     "A hint that is given twice is shown once, whatever it says.": ["report/text.py::list_problems"],
+    "An error that the schedule has also seen is shown once.": ["assessment/causes.py::list_schedule_reports"],
     "KEY_n is a placeholder in the cures of code that does not know the VM's number.": [
         "clients/proxmox/discovery.py::substitute_node_keys"
     ],

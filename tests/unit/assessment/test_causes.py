@@ -42,6 +42,7 @@ def observed(number, state):
         "blocked": stopped(number, identity)._replace(
             verdict=Verdict.UNKNOWN, cure=NO_QUORUM.cure, obstacle=Obstacle.NO_QUORUM
         ),
+        "unread": node_facts(Verdict.UNKNOWN, number=number, cure="Run:\n  homelab trust"),
         "gone": absent,
         "removed": absent._replace(config=node_config(number, is_enabled=False)),
         "offline": unreachable,
@@ -93,6 +94,8 @@ def situation(states, k3s, *, servers=3, is_quorate=True, backup="b.tar.gz", wor
         ("stopped kept ok", DOWN, {}, ["etcd has no quorum", "are stopped"], ["start k3s-vm-pve1 k3s-vm-pve2"]),
         ("offline offline ok", DOWN, {"is_quorate": False}, ["etcd has no", "Proxmox cluster", "offline"], ["ping"]),
         ("unreachable unreachable ok", DOWN, {}, ["connection refused", "pve1, pve2: "], ["journalctl", "ping"]),
+        ("unread unread ok", DOWN, {}, ["connection refused", "pve1, pve2: "], ["trust"]),
+        ("unread ok ok", DOWN, {}, ["connection refused", "pve1: "], ["journalctl", "trust"]),
         ("stopped ok ok", DOWN, {"servers": 1}, ["only server", "is stopped"], ["start k3s-vm-pve1"]),
         ("stopped removed removed", DOWN, {}, ["only server", "is stopped"], ["start k3s-vm-pve1"]),
         ("kept ok ok", OFF, {"servers": 1}, ["cluster is off"], ["start --all"]),

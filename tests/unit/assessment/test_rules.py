@@ -147,3 +147,30 @@ def test_problem_of_the_virtual_ip_is_a_cause_unless_k3s_is_down(outage, texts):
     causes = assess(Situation(plan, None, NOW, virtual_ip_problems=[PROBLEM])).causes
 
     assert [cause.text for cause in causes if cause.kind is HealthKind.VIRTUAL_IP] == texts
+
+
+NOT_READY = RUNNING._replace(verdict=Verdict.JOINING)
+UP = cluster(is_ready=False)
+DOWN = K3sFacts(is_wanted=True, problem=Problem("", "it hangs", "Restart it."), is_diagnosed=True)
+DOWN = DOWN._replace(known_servers=(vm().config.uuid,))
+
+
+@pytest.mark.parametrize(
+    ("node", "action", "k3s", "label", "is_added"),
+    [
+        pytest.param(HUNG, Action.KEEP, UP, "pve1", True, id="only the schedule knows that a restart has failed"),
+        pytest.param(HUNG, Action.KEEP, DOWN, "pve1", True, id="the same for the only server"),
+        pytest.param(NOT_READY, Action.KEEP, UP, "pve1", True, id="it has found out why a node is not Ready"),
+        pytest.param(stopped(1), Action.START, UP, "pve1", True, id="it says why it has left a VM off"),
+        pytest.param(HUNG, Action.KEEP, UP, "pve2", False, id="the report is about another VM"),
+        pytest.param(node_facts(Verdict.ABSENT), Action.CREATE, UP, "pve1", False, id="a missing VM has a recovery"),
+    ],
+)
+def test_cause_that_only_names_a_state_gets_the_reason_and_the_cure_of_the_schedule(node, action, k3s, label, is_added):
+    report = HealthFinding(HealthKind.REPAIR_PENDING, NAME, Severity.WARNING, PROBLEM, label=label)
+    plan = Plan((NodePlan(node, action, ""),), k3s)
+
+    cause = assess(Situation(plan, None, NOW, health=Health((report,)))).causes[0]
+
+    assert cause.text.endswith(". It failed: for a reason.") is is_added
+    assert (cause.cure == PROBLEM.cure) is is_added
