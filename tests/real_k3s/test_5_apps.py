@@ -134,6 +134,6 @@ def test_owners_traefik_config_replaces_homelabs_and_is_left_alone(three_servers
     cluster.succeeds("--yes")
 
     assert cluster.get(*TRAEFIK_CONFIG) == theirs
-    assert "HelmChartConfig" in cluster.succeeds("status")
+    assert "HelmChartConfig" in cluster.succeeds("status", "--details")
     cluster.shell(FIRST, f"rm -f {OWNERS_FILE}")
     cluster.kubectl("delete", *TRAEFIK_CONFIG)

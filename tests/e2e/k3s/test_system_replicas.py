@@ -108,7 +108,7 @@ def test_manual_run_scales_an_existing_cluster_until_the_owner_replaces_the_valu
     earlier = len(lab.requests)
     assert "warning" not in homelab("--cron", BACKUP_DIR="off", **TWO).text
     assert [request for request in lab.requests[earlier:] if request.via == "ssh"] == []
-    status, doctor = homelab("status", **TWO), homelab("doctor", **TWO)
+    status, doctor = homelab("status", "--details", **TWO), homelab("doctor", **TWO)
     assert (status.exit_code, doctor.exit_code, "ingress does not" in status.out) == (0, 0, True)
     values, from_doctor = (read_suggested_values(run.text) for run in (status, doctor))
     assert yaml.safe_load(values) == yaml.safe_load(from_doctor)

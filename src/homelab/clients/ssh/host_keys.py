@@ -14,7 +14,7 @@ from pathlib import Path
 from shlex import quote
 from typing import NamedTuple, Protocol
 
-from homelab.errors import ChangedIdentity, HomelabError, Unreachable, join_hints, run_hint
+from homelab.errors import ALTERNATIVELY, ChangedIdentity, HomelabError, Unreachable, join_hints, run_hint
 from homelab.runtime.invocation import command
 
 # --- keys -------------------------------------------------------------------------------------------------------------
@@ -311,7 +311,7 @@ class KnownHosts:
                 run_hint("Verify the fingerprint on the console of that machine:", f"ssh-keygen -lf {key.file}"),
                 run_hint("If the machine was reinstalled, trust the new key:", command("trust")),
                 run_hint(
-                    "Alternatively, replace the key in known_hosts:",
+                    f"{ALTERNATIVELY}, replace the key in known_hosts:",
                     f"ssh-keygen -R '{name}' -f {old_key_file}",
                     f"{_keyscan_command(host, port)} >> {quote(str(self.writable))}",
                 ),
@@ -331,7 +331,7 @@ class KnownHosts:
             join_hints(
                 run_hint("To review and trust the key, run:", command("trust")),
                 run_hint(
-                    f"Alternatively, run `ssh-keygen -lf {key.file}` on the console of that machine. If the "
+                    f"{ALTERNATIVELY}, run `ssh-keygen -lf {key.file}` on the console of that machine. If the "
                     "fingerprints match, add the key to known_hosts:",
                     f"{_keyscan_command(host, port)} >> {quote(str(self.writable))}",
                 ),

@@ -1,0 +1,157 @@
+"""What `status` leaves out, so that the cause stays on the screen. `scripts/bench --agreement` measures its height."""
+
+import re
+
+import pytest
+
+from homelab.assessment.status.rows import StatusRow
+from homelab.assessment.status.snapshot import StatusSnapshot
+from homelab.cli.commands.status.screen import print_status
+from homelab.errors import REPAIR_STEP, Problem, join_hints, run_hint
+from homelab.guest.access.login import describe_console
+from homelab.model import Severity
+from homelab.model.assessment import Assessment, Cause, CauseKind
+from homelab.model.health import Health, HealthFinding, HealthKind
+from homelab.operations.backup.workflow import ClusterBackupStatus
+from homelab.planning.advice.k3s_log import suggest_log
+from homelab.report import Report
+from unit.builders import NOW, k3s_cluster, k3s_node, vm
+
+HUNG = Cause(CauseKind.VM_HUNG, ("vm1",), "vm1 hangs.", "Restart it.", ("pve1",))
+DOWN = Cause(CauseKind.CLUSTER_DOWN, ("cluster",), "The cluster is down.")
+TWO_SERVERS = Problem("two servers are too few", "either stops etcd", "Add a third.")
+STALE_LOCK = Problem("a lock is stale", "its backup has ended", "Unlock the VM.")
+NO_NAS = Problem("the backups would be lost with pve1", "it has every server", "Use a share.")
+LOG = suggest_log("vm1", "k3s")
+CONSOLE = describe_console(vm({"serial0": "socket"}))
+
+
+@pytest.fixture
+def show(capsys, tmp_path):
+    def print_screen(*causes, shows_details=False, findings=(), **fields):
+        status = StatusSnapshot(
+            (StatusRow("pve1", "Ready", "", is_in_desired_state=False),),
+            k3s_cluster(k3s_node("vm1")),
+            (TWO_SERVERS, STALE_LOCK),
+            NOW,
+            assessment=Assessment(causes, health=Health(tuple(findings))),
+            cluster_backup=ClusterBackupStatus(tmp_path, None),
+            backup_advice=NO_NAS,
+            standing_warnings=(TWO_SERVERS,),
+        )
+        print_status(status._replace(**fields), Report(), shows_details=shows_details)
+        return "".join(capsys.readouterr())
+
+    return print_screen
+
+
+def test_cause_leaves_the_precautions_to_the_details_and_counts_the_warnings(show):
+    screen = show(HUNG)
+
+    assert screen.startswith("vm1 hangs.\n  Restart it.\n\nHOST ")
+    assert [line.split()[0] for line in screen.splitlines()[-3:]] == ["Cluster", "Self-repair", "Add"]
+    assert screen.endswith("\nAdd --details to see 2 warnings and more.\n")
+
+
+def test_outage_is_not_repeated_below_the_table(show):
+    down = k3s_cluster()._replace(problem=Problem("cannot query k3s"))
+
+    assert "Cluster " not in show(DOWN, k3s=down)
+
+
+def test_node_without_a_row_is_named_beside_a_cause(show):
+    outside = Cause(CauseKind.NODE_NOT_READY, ("pi",), "pi is not Ready.", "Describe it.", severity=Severity.WARNING)
+
+    assert "\npi is not Ready.\nCluster " in show(HUNG, outside)
+
+
+def test_hint_that_two_causes_share_is_printed_once(show):
+    full = HUNG._replace(text="A disk is full.", cure="See what fills it.\nEnlarge it.")
+
+    screen = show(full, HUNG._replace(text="k3s exits.", cure="Enlarge it."))
+
+    assert screen.startswith("A disk is full.\n  See what fills it.\nk3s exits.\n  Enlarge it.\n\n")
+
+
+READ_ONLY = HealthFinding(HealthKind.DISK_READ_ONLY, "vm1", Severity.WARNING, Problem("cannot write", "", "Restart."))
+NO_BACKUP = HealthFinding(HealthKind.SCHEDULE_FAILS, "vm1", Severity.WARNING, Problem("no backup", "", "Retry."))
+LESSER = Cause(READ_ONLY.kind, ("vm1",), "", severity=Severity.WARNING, warning=READ_ONLY.problem)
+
+
+@pytest.mark.parametrize(
+    ("causes", "shown"),
+    [
+        pytest.param([], ["no backup"], id="a failure of the schedule is the only news"),
+        pytest.param([LESSER], ["cannot write"], id="a lesser cause may explain that failure"),
+        pytest.param([HUNG, LESSER], [], id="a headline has to be cured first"),
+    ],
+)
+def test_most_important_warning_stands_in_for_a_headline(show, causes, shown):
+    screen = show(*causes, findings=[READ_ONLY, NO_BACKUP], warnings=(READ_ONLY.problem, NO_BACKUP.problem))
+
+    assert re.findall("warning: (.*)", screen) == shown
+    assert "Backups " not in screen
+
+
+def test_healthy_cluster_gives_a_standing_precaution_one_line_and_a_new_problem_its_cure(show):
+    screen = show()
+
+    assert f"             {NO_NAS.what}\nSelf-repair" in screen
+    assert screen.endswith(f"warning: {TWO_SERVERS.what}\nwarning: {STALE_LOCK}\n  {STALE_LOCK.cure}\n")
+
+
+@pytest.mark.parametrize("causes", [(), (HUNG._replace(cure=join_hints(HUNG.cure, LOG), details="Or restore it."),)])
+def test_details_have_whatever_has_left_the_screen(show, causes):
+    screen = show(*causes, shows_details=True)
+
+    expected = [*TWO_SERVERS, *STALE_LOCK, *NO_NAS, "Backups ", "Settings "]
+    expected += ["journalctl", "Or restore it."] if causes else []
+    assert [words for words in expected if words not in screen] == []
+    assert "--details" not in screen
+
+
+@pytest.mark.parametrize(
+    ("cure", "best"),
+    [
+        pytest.param(join_hints("Correct the flag.", LOG), "Correct the flag.", id="the log adds nothing to a cure"),
+        pytest.param(LOG, LOG, id="only the log can tell"),
+        pytest.param(join_hints("Wait.", CONSOLE, "Or rebuild."), "Wait.\nOr rebuild.", id="a cure after the console"),
+        pytest.param("Trust it.\nAlternatively, edit a file.", "Trust it.", id="a second way"),
+    ],
+)
+def test_closer_look_is_offered_only_if_no_cure_is_known(show, cure, best):
+    printed = show(HUNG._replace(cure=cure)).partition("\n\n")[0]
+
+    assert printed.split() == f"{HUNG.text} {best}".split()
+
+
+@pytest.mark.parametrize("last_step", ["2. Restore it:", REPAIR_STEP])
+def test_procedure_comes_last_since_it_may_be_higher_than_the_terminal(show, last_step):
+    lost = Cause(CauseKind.VM_MISSING, ("vm2",), "vm2 is lost.", run_hint(last_step, "do it"))
+
+    screen = show(lost, HUNG)
+
+    assert screen.startswith("HOST ")
+    assert screen.endswith(f"more.\n\nvm1 hangs.\n  Restart it.\nvm2 is lost.\n  {last_step}\n    do it\n")
+
+
+EXITS = HealthFinding(HealthKind.K3S_RESTARTS, "vm1", Severity.ERROR, Problem("k3s exits"), label="pve1")
+MISSING = Cause(CauseKind.VM_MISSING, ("vm1",), "vm1 does not exist.", vms=("pve1",))
+
+
+@pytest.mark.parametrize(
+    ("causes", "is_counted"),
+    [
+        pytest.param([Cause(EXITS.kind, ("vm1",), "k3s exits.", finding=EXITS)], False, id="a finding has the reason"),
+        pytest.param([DOWN], False, id="the VM only waits for the cluster"),
+        pytest.param([DOWN._replace(vms=("pve1",))], False, id="the VM is the reason for the outage"),
+        pytest.param([MISSING], True, id="only the schedule knows why it cannot create the VM"),
+        pytest.param([DOWN, MISSING], True, id="the same during an outage"),
+    ],
+)
+def test_report_of_the_schedule_is_no_warning_if_it_repeats_a_cause(show, causes, is_counted):
+    report = HealthFinding(HealthKind.REPAIR_PENDING, "vm1", Severity.WARNING, Problem("not Ready"), label="pve1")
+
+    screen = show(*causes, findings=[report], warnings=(report.problem,))
+
+    assert screen.endswith("see 1 warning and more.\n" if is_counted else "see more.\n")
