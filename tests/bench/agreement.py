@@ -8,15 +8,20 @@ says so, or sends a message about the first cause. A cluster that `status` calls
 `doctor` has found a problem that hinders a run. No advice may start a k3s that systemd is already restarting.
 
 If a fault of the only server lasts, `status` and an alert must both name its true cause, and give the same cure.
+
+`status` must fit into 23 rows of 80 columns, before the schedule has run and afterwards, unless it ends with a recovery
+procedure. Each home's last line has the median and the greatest height.
 """
 
 import argparse
 import json
+import os
 import re
+import statistics
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -34,6 +39,7 @@ from support.scenarios import joined_home
 from support.scenarios.messages import Message, Receiver, receiving
 from support.scenarios.world import ready_members, vm_on
 from support.server_faults import SERVER_FAULTS, START_ADVICE, Server, break_server, shorten_waits_for_stalled_ports
+from support.terminal import read_screen
 
 OPTIONS: dict[str, dict[str, object]] = {
     "bad-config": {"option": "memory"},
@@ -90,9 +96,13 @@ STEP_S = 30
 SCHEDULED_RUNS = 2
 """The first run may wait for an outage to end."""
 ALARM = "needs attention"
+MOST_ROWS = 23
+"""The prompt takes the last row of a default terminal."""
 
 Command = Callable[..., str]
 """Runs homelab with these arguments and with NOTIFY_URL, and returns what it has printed."""
+Rows = Sequence[str]
+"""What `status` has left on a terminal."""
 
 
 class Home(NamedTuple):
@@ -131,10 +141,15 @@ class Views(NamedTuple):
     """systemd was restarting k3s before the schedule ran, and afterwards."""
     true_cause: str = ""
     """A pattern for the words that must explain a lasting fault of the only server."""
+    screens: Sequence[Rows] = ()
+    """Before the schedule has run, and afterwards."""
 
     def list_disagreements(self) -> Iterator[str]:
         yield from self._compare_causes()
         yield from self._check_advice()
+        for rows in self.screens:
+            if len(rows) > MOST_ROWS and not ends_with_procedure(rows):
+                yield f"status takes {len(rows)} rows"
 
     def _check_advice(self) -> Iterator[str]:
         alerts = "\n".join(f"{message.title}\n{message.text}" for message in self.messages)
@@ -179,6 +194,12 @@ class Views(NamedTuple):
             yield "only the schedule finds a problem"
 
 
+def ends_with_procedure(rows: Rows) -> bool:
+    """Return whether the last paragraph has numbered steps, or those that repair a file system."""
+    last_paragraph = "\n".join(rows).rpartition("\n\n")[2]
+    return "\n  1. " in last_paragraph or "Then repair the file system:" in last_paragraph
+
+
 def list_missing_causes(status: dict[str, Any], doctor: str) -> list[str]:
     """Return the kinds of the causes that `status` has, and `doctor` does not print."""
     return [
@@ -213,8 +234,19 @@ def choose_options(server: Server, fault: str) -> dict[str, object]:
     return options
 
 
-def observe(lab: Lab, clock: SteppingClock, receiver: Receiver, homelab: Command, fault: str, host: str = "") -> Views:
-    """Aim the fault at a host, by default the last, in a cluster that homelab knows. Return what each command says."""
+def observe(
+    lab: Lab,
+    clock: SteppingClock,
+    receiver: Receiver,
+    homelab: Command,
+    environment: Mapping[str, str],
+    fault: str,
+    host: str = "",
+) -> Views:
+    """Aim the fault at a host, by default the last, in a cluster that homelab knows. Return what each command says.
+
+    In `environment`, a plain `homelab status` finds the same `.env` and state as `homelab`.
+    """
 
     def wait() -> None:
         for _ in range(NOTICED_AFTER_S // STEP_S):
@@ -239,6 +271,7 @@ def observe(lab: Lab, clock: SteppingClock, receiver: Receiver, homelab: Command
     doctor = homelab("doctor")
     if was_restarting and list_missing_causes(status, doctor):  # the cluster answers between two exits of k3s
         status = read_status()
+    screens = [read_screen(environment, clock, "status")]
     for _ in range(SCHEDULED_RUNS):
         homelab("--cron", "--every", "20")
         wait()
@@ -247,7 +280,9 @@ def observe(lab: Lab, clock: SteppingClock, receiver: Receiver, homelab: Command
     is_quiet = status.get("is_healthy") and not messages
     true_cause = SERVER_FAULTS[fault][0] if fault in SERVER_FAULTS and len(lab.k3s_servers) == 1 else ""
     is_restarting = was_restarting and server.is_restarting
-    return Views(status, doctor, messages, status if is_quiet else read_status(), is_restarting, true_cause)
+    status_after = status if is_quiet else read_status()
+    screens.append(read_screen(environment, clock, "status"))
+    return Views(status, doctor, messages, status_after, is_restarting, true_cause, screens)
 
 
 def _describe(fault: str, views: Views) -> str:
@@ -265,6 +300,7 @@ def _describe(fault: str, views: Views) -> str:
             doctor[1] if doctor else "refuses to start",
             " / ".join(re.sub(r"^\[.*?\] ", "", message.title) for message in views.messages) or "none",
             list_kinds(views.status_after),
+            ", ".join(str(len(rows)) for rows in views.screens),
         )
     )
 
@@ -300,11 +336,16 @@ def _try_fault(lab: ReusableLab, clock: SteppingClock, home: Home, folder: Path,
             )  # its message about two servers must not pass for one about the fault
             owner.taken()
             clock.advance(DAY_S)  # the daily checks are due again, as in the other homes
-            return observe(lab, clock, owner.receiver, lambda *words: owner.laptop(*words).text, fault, home.target)
+            return observe(
+                lab, clock, owner.receiver, lambda *words: owner.laptop(*words).text, owner.account, fault, home.target
+            )
 
     with receiving() as receiver:
         lab.write_env(folder / ".env", NOTIFY_URL=f"{receiver.url}/notify")
-        return observe(lab, clock, receiver, lambda *words: run_homelab(folder, clock, *words, may_fail=True), fault)
+        environment = {"HOME": str(folder), "PATH": os.environ["PATH"]}
+        return observe(
+            lab, clock, receiver, lambda *words: run_homelab(folder, clock, *words, may_fail=True), environment, fault
+        )
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -312,7 +353,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     homes = parser.add_mutually_exclusive_group()
     homes.add_argument("--hosts", type=int, choices=(1, 3), help="only homelab's own cluster of this size")
     homes.add_argument("--joined", type=int, choices=(1, 2, 3), help="only the joined home, with this many servers")
-    parser.add_argument("--verbose", action="store_true", help="also print doctor's output and the messages")
+    parser.add_argument("--verbose", action="store_true", help="also print status, doctor and the messages")
 
 
 def main(arguments: argparse.Namespace) -> int:
@@ -329,6 +370,7 @@ def _try_home(home: Home, arguments: argparse.Namespace) -> bool:
     spec = with_imports(LabSpec(nodes=nodes_called(str(home.host_count))))
     clock = SteppingClock()
     do_agree = True
+    heights: list[int] = []
     with (
         tempfile.TemporaryDirectory(prefix="homelab-agreement-") as directory,
         ReusableLab(spec, Path(directory) / "lab", clock) as lab,
@@ -339,14 +381,18 @@ def _try_home(home: Home, arguments: argparse.Namespace) -> bool:
         patch.setattr(subprocess, "run", asking_ssh_once(subprocess.run, Path(directory)))
         patch.setattr("homelab.guest.access.login.SUDO_TIMEOUT_S", 2)  # this timeout is in real time
         shorten_waits_for_stalled_ports(patch)
-        sys.stdout.write(f"fault, {home} | result | status | doctor | notifications | status afterwards\n")
+        sys.stdout.write(f"fault, {home} | result | status | doctor | notifications | status afterwards | rows\n")
         for fault in sorted(name for name in (*FAULTS.things, *SERVER_FAULTS) if re.fullmatch(arguments.only, name)):
             if reason := home.explain_omission(fault):
                 sys.stdout.write(f"{fault} | not tried: {reason}\n")
                 continue
             views = _try_fault(lab, clock, home, Path(directory) / fault, fault)
-            details = [views.doctor, *(f"{message.title}\n{message.text}\n" for message in views.messages)]
+            heights += map(len, views.screens)
+            details = ["\n".join(("$ homelab status", *rows)) for rows in views.screens]
+            details += ["$ homelab doctor", views.doctor, *(f"{one.title}\n{one.text}\n" for one in views.messages)]
             sys.stdout.write("\n".join((_describe(fault, views), *(details if arguments.verbose else ()))) + "\n")
             sys.stdout.flush()
             do_agree = do_agree and not any(views.list_disagreements())
+    if heights:
+        sys.stdout.write(f"rows of status, {home}: median {statistics.median(heights):g}, greatest {max(heights)}\n")
     return do_agree

@@ -10,11 +10,15 @@ import struct
 import sys
 import termios
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator, Mapping
+from contextlib import chdir, contextmanager, suppress
 from dataclasses import dataclass, field
+from unittest import mock
 
 import pytest
+
+from support.clock import SteppingClock
+from support.commands import commands
 
 END_OF_INPUT = b"\x04"
 MOST_QUESTIONS = 40
@@ -29,6 +33,12 @@ class Screen:
     @property
     def text(self) -> str:
         return self.shown.decode().replace("\r\n", "\n")
+
+    @property
+    def rows(self) -> list[str]:
+        """Return what is left on a terminal of 80 columns, with what has scrolled off. Long lines take several rows."""
+        *lines, _prompt = Screen(self.shown + b"\x1b[J").frames[-1]
+        return [line[start : start + 80] for line in lines for start in range(0, len(line) or 1, 80)]
 
     @property
     def frames(self) -> list[list[str]]:
@@ -84,3 +94,17 @@ def _read(master: int, screen: Screen) -> None:
     with suppress(OSError):
         while chunk := os.read(master, 1 << 16):
             screen.shown += chunk
+
+
+def read_screen(environment: Mapping[str, str], clock: SteppingClock, *words: str) -> list[str]:
+    """Type `homelab WORDS` into a terminal of 80 columns, and return the rows that it has printed on both streams."""
+    variables = {**environment, "HOMELAB_TYPED_AS": "homelab", "TERM": "xterm", "COLUMNS": "80"}
+    with (
+        mock.patch.dict(os.environ, variables, clear=True),
+        chdir(variables["HOME"]),
+        pytest.MonkeyPatch.context() as patch,
+        terminal("", patch) as screen,
+    ):
+        patch.setattr(sys, "stdout", sys.stderr)
+        commands()["main"](list(words), clock=clock)
+    return screen.rows

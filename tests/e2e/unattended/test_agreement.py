@@ -16,10 +16,14 @@ def test_status_doctor_and_the_notification_agree(lab, homelab, shared_clock, re
     def run(*words):
         return homelab(*words, NOTIFY_URL=f"{receiver.url}/notify", BACKUP_DIR="off").text
 
-    views = observe(lab, shared_clock, receiver, run, fault)
+    environment = {"HOME": str(homelab.home), "PATH": "/usr/bin:/bin", "XDG_STATE_HOME": str(homelab.home / "state")}
+    environment["HOMELAB_ENV"] = str(homelab.home / "lab.env")
+
+    views = observe(lab, shared_clock, receiver, run, environment, fault)
 
     assert list(views.list_disagreements()) == [], views
     assert [cause["kind"] for cause in views.status["causes"]] == before
     assert [cause["kind"] for cause in views.status_after["causes"]] == after
     assert views.doctor.startswith(views.status["causes"][0]["what"])
+    assert views.status["causes"][0]["what"].startswith(views.screens[0][0])
     assert "pve3  ok" not in views.doctor
