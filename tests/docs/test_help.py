@@ -213,7 +213,7 @@ def test_rule_of_the_ranking(question, worse, better):
 
 
 def test_every_section_that_a_message_cites_opens(show):
-    cited = re.findall(r"""cite_help\((?:"\w+", )?["'](.+?)["']\)""", SOURCE)
+    cited = re.findall(r"""cite_help\(["'](.+?)["']\)""", SOURCE)
     assert len(cited) == len(re.findall(r"(?<!def )(?<!invocation\.)cite_help\(", SOURCE)) > 0
 
     for heading in set(cited):
