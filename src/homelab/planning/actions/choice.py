@@ -41,13 +41,13 @@ def plan_node(node: NodeFacts, config: Config, k3s_facts: K3sFacts, *, is_power_
     if request.has_operation and node.vm:
         request_reason = "rebuild requested" if request.is_named else "a newer image is available"
         return plan_requested_rebuild(node, request_reason, is_forced=request.force)
-    if k3s_facts.is_stopped_on_purpose and not node.is_stopped_on_purpose:
+    if k3s_facts.is_stopped_on_purpose and not node.is_stopped_on_purpose:  # a stopped VM has its own reason
         return NodePlan(node, Action.NOTHING, "the k3s servers that it needs are stopped on purpose")
     return _plan_by_verdict(node, config, k3s_facts, is_power_cut=is_power_cut)
 
 
 def _plan_disabled(node: NodeFacts, *, is_named: bool) -> NodePlan:
-    """Leave a disabled node alone. That is a problem only if --replace names it."""
+    """Leave a disabled node alone. That is a problem only if a command asks for work on its VM."""
     setting = f"{node.config.key('NODE_ENABLED')}=0"
     reason = f"{node.reason}; {setting}" if node.vm else f"disabled in .env ({setting})"
     node_plan = NodePlan(node, Action.NOTHING, reason)
@@ -193,6 +193,7 @@ def _plan_unfinished(node: NodeFacts) -> NodePlan:
         return NodePlan(node, Action.FINISH, node.reason)  # it already has VM_OPTIONS that forbid deleting it
     if node.guards:
         return plan_guarded(node)
+    # The only lock that passes the guards is that of an interrupted creation, and such a VM cannot start.
     if has_just_booted(node) and not node.found.status.lock:
         return NodePlan(node, Action.FINISH, f"{node.reason}; nothing is deleted on a host that has just booted")
     return NodePlan(node, Action.REPLACE, f"{node.reason}; it never booted, so it is deleted and created again")

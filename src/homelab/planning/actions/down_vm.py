@@ -27,7 +27,7 @@ def plan_down_vm(node: NodeFacts, config: Config, k3s_facts: K3sFacts, *, is_pow
     stopped_vm = config.policy.stopped_vm
     is_interactive = not config.request.is_unattended
 
-    if node.downtime and not node.downtime.is_stop:
+    if node.downtime and not node.downtime.is_stop:  # homelab has shut it down, so no rule for the user's stops applies
         return plan_start(node, f"{node.reason}, because its restart was interrupted")
     if keep_reason := _keep_reason(node, stopped_vm):
         return NodePlan(node, Action.KEEP, keep_reason, rule=Rule.CHOICE)
@@ -81,6 +81,7 @@ def _plan_after_boot(node: NodeFacts, config: Config) -> NodePlan:
     uptime = describe_uptime(node)
     is_wanted_up = config.policy.stopped_vm is StoppedVm.START or not node.power.was_switched_off
     if is_wanted_up and not node.power.host_booted_after_vm:  # it has had its one automatic start
+        # With the rule UNATTENDED_START, `repeated_stops` treats this as a crash.
         rule = Rule.UNATTENDED_START if config.request.is_unattended else Rule.GRACE
         return plan_start(node, f"{node.reason}, although it has run since its host booted ({uptime})", rule)
     if not node.found.config.starts_on_boot:

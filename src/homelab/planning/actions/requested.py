@@ -21,7 +21,7 @@ from homelab.state import vm_notes
 
 
 def plan_requested_rebuild(node: NodeFacts, asked: str = "rebuild requested", *, is_forced: bool) -> NodePlan:
-    """Plan --replace or --force-replace. The guards apply, but the rules for VMs that are down do not."""
+    """Plan `rebuild`, with or without --force. The guards apply, but the rules for VMs that are down do not."""
     if not node.is_changeable:
         return _plan_refusal(node, node.reason, node.cure)
 
@@ -34,7 +34,7 @@ def plan_requested_rebuild(node: NodeFacts, asked: str = "rebuild requested", *,
 
 
 def _find_overridable_guards(node: NodeFacts) -> tuple[Guard, ...]:
-    """Return the reasons to keep the VM that only --force-replace overrides."""
+    """Return the reasons to keep the VM that only --force overrides."""
     soft_guards = []
     force_hint = run_hint("To rebuild the VM anyway, run:", command("rebuild", node.config.vm_name, "--force"))
 
@@ -66,7 +66,8 @@ def plan_stuck(node: NodeFacts) -> NodePlan:
 def plan_undo(node: NodeFacts) -> NodePlan:
     """Plan to boot the VM from its most recent previous OS disk, unless a guard prevents it.
 
-    A pending rebuild is abandoned if it has not swapped the OS disk yet, or is still copying from the old one.
+    A pending rebuild is abandoned if it has not swapped the OS disk yet, or is still copying from the old one. No
+    guard applies to that, because the VM only returns to the state that it was in before.
     """
     verb = "roll back"
     pending = node.past.rebuild
