@@ -16,6 +16,10 @@ SNAPSHOT_HEAD = b"pvelab stand-in for an etcd snapshot\n"
 _SNAPSHOT_BYTES = 32 << 10
 _PAGE_BYTES = 4096
 _BLOCK_BYTES, _HASH_BYTES = 512, 32
+_NO_CLIENT = (
+    "Error: preparing server: failed to bootstrap cluster data: failed to reconcile with local datastore: "
+    "failed to create temporary datastore client: "
+)
 _KINE = (
     "CREATE TABLE kine (id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT, created INTEGER, deleted INTEGER, "
     "create_revision INTEGER, prev_revision INTEGER, lease INTEGER, value BLOB, old_value BLOB)"
@@ -24,6 +28,14 @@ _KINE = (
 
 class Damaged(Exception):
     """A file is invalid. The message is that of the real program that reads it."""
+
+
+class Unreadable(Damaged):
+    """etcd data about which k3s logs one fatal line, instead of a panic."""
+
+
+class CutShort(Damaged):
+    """etcd's database ends before its last page, so that the process dies when it reads the mapped file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +69,29 @@ def read_database(pages: bytes) -> Saved:
     if not pages.startswith(SNAPSHOT_HEAD) or len(pages) % _PAGE_BYTES:
         raise Damaged("invalid database")
     return _unpacked(pages.removeprefix(SNAPSHOT_HEAD).rstrip(b"\0"))
+
+
+def open_database(pages: bytes | None, path: str) -> Saved:
+    """Read a member's database as a starting k3s does, from a copy at `path`. None is a missing file.
+
+    Raises Damaged. Source: tests/data/k3s-1.36-damage.
+    """
+    if pages is None:
+        raise Unreadable(
+            f"{_NO_CLIENT}failed to stat MVCC KV store backend path: stat {path}: no such file or directory"
+        )
+    if not pages:
+        raise Unreadable(f"{_NO_CLIENT}failed to read consistent index")
+    if not pages.startswith(SNAPSHOT_HEAD):
+        raise Damaged("failed to open database")
+    if len(pages) % _PAGE_BYTES:
+        raise CutShort("unexpected fault address")
+    try:
+        return read_database(pages)
+    except ValueError:
+        raise Unreadable(
+            f"{_NO_CLIENT}panic: assertion failed: Page expected to be: 3, but self identifies as 0"
+        ) from None
 
 
 def snapshot_file(saved: Saved) -> bytes:

@@ -17,6 +17,18 @@ _GOROUTINES = 12
 def panic_lines(reason: str) -> Iterator[str]:
     """The lines for the journal, some 130 of them."""
     yield f"panic: {reason}"
+    yield from _stacks()
+
+
+def bus_error_lines() -> Iterator[str]:
+    """The lines of a program that has read past the end of a mapped file."""
+    yield "unexpected fault address 0x7f9fd4444000"
+    yield "fatal error: fault"
+    yield "[signal SIGBUS: bus error code=0x2 addr=0x7f9fd4444000 pc=0x2b350b3]"
+    yield from _stacks()
+
+
+def _stacks() -> Iterator[str]:
     for number in range(1, _GOROUTINES + 1):
         yield f"goroutine {number * 37} [{'running' if number == 1 else 'select'}]:"
         for call, place in _CALLS:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+from collections.abc import Callable
 
 import pytest
 
@@ -12,6 +14,7 @@ from pvelab.lab import Lab
 
 FIRST, SECOND, THIRD = "k3s-vm-pve1", "k3s-vm-pve2", "k3s-vm-pve3"
 ETCD, SQLITE = (f"/var/lib/rancher/k3s/server/db/{path}" for path in ("etcd/member/snap/db", "state.db"))
+WAL = ETCD.replace("snap/db", "wal/0000000000000000-0000000000000000.wal")
 
 
 def make(lab: Lab, name: str, machine: str = FIRST) -> None:
@@ -106,13 +109,35 @@ def test_copies_of_all_servers_agree_only_if_all_were_off(lab: Lab, are_off: boo
     assert (k3s(lab)["diverged"], all_ready(lab), "configmap/late" in made(lab)) == (diverged, True, False)
 
 
-@pytest.mark.parametrize(("file", "message"), [("snap/db", "failed to open database"), ("wal/*", "none as id")])
-def test_member_with_a_damaged_file_exits(lab: Lab, file: str, message: str) -> None:
+@pytest.mark.parametrize(
+    ("path", "damage", "message"),
+    [
+        (ETCD, lambda _: b"other", "panic: failed to open database"),
+        (WAL, lambda _: b"other", "panic: cannot use none as id"),
+        (ETCD, lambda pages: pages[:100], "fatal error: fault\n.signal SIGBUS"),
+        (ETCD, lambda pages: pages[:60].ljust(len(pages), b"\0"), "level=fatal .* Page expected"),
+        (ETCD, lambda _: b"", "level=fatal .* failed to read consistent index"),
+        (ETCD, None, "level=fatal .* failed to stat MVCC KV store backend path"),
+        (WAL, lambda records: records + b"torn", "level=fatal .* walpb: crc mismatch"),
+    ],
+    ids=["other database", "other log", "cut short", "zeroed pages", "empty", "missing", "torn record"],
+)
+def test_member_with_a_damaged_file_exits(
+    lab: Lab, path: str, damage: Callable[[bytes], bytes] | None, message: str
+) -> None:
+    async def edit(admin):
+        files = admin.site.machine(THIRD).files
+        files.write(path, damage(files.read(path)))
+
     lab.reset("self-founded")
-    damage = f"cp /etc/hostname {ETCD.replace('snap/db', file)}"
-    lab.shell(THIRD, f"systemctl stop k3s; {damage}; systemctl start --no-block k3s")
+    lab.shell(THIRD, "systemctl stop k3s")
+    if damage:
+        lab.as_admin(edit)
+    else:
+        lab.shell(THIRD, f"rm {path}")
+    lab.shell(THIRD, "systemctl start --no-block k3s")
     passes(lab, 60)
-    assert message in lab.shell(THIRD, "journalctl -u k3s -o cat --no-pager") and not all_ready(lab)
+    assert re.search(message, lab.shell(THIRD, "journalctl -u k3s -o cat --no-pager")) and not all_ready(lab)
 
 
 def test_server_with_a_tombstone_founds_an_empty_cluster_if_its_server_is_off(lab: Lab) -> None:
