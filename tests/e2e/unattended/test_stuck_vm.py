@@ -162,6 +162,25 @@ def test_boot_with_busy_disks_is_left_alone_and_causes_an_alert_after_an_hour(la
     assert count_shutdowns(lab) == 0
 
 
+def test_alert_advises_no_restart_while_the_only_server_checks_its_disks(lab, homelab, receiver, shared_clock):
+    def run():
+        homelab("--cron", "--every", "2", BACKUP_DIR="off", NOTIFY_URL=receiver.url, **QUICK)
+        return [message.text for message in receiver.taken()]
+
+    lab.reset("self-founded", servers=1)
+    run()
+    lab.fault("slow-boot", machine="k3s-vm-pve1", seconds=7200)
+    lab.shell("pve1", "qm stop 100; qm start 100")
+
+    alerts = []
+    for _ in range(3):
+        shared_clock.advance(120)
+        alerts += run()
+
+    assert "may be checking a file system" in alerts[-1]
+    assert [text for text in alerts if "restart k3s-vm-pve1" in text] == []
+
+
 def test_vm_that_lacked_memory_is_rebuilt_only_with_hung_vm_rebuild(lab, homelab, run_later, systems):
     lab.fault("broken-system", vm=NAME)
     lab.fault("oom-kill", vmid=102)
