@@ -30,6 +30,8 @@ RENEWAL_S = 10
 CONTROLLER_S = 1.0
 RETRY_S = 5.0
 PROMOTION_S = 15.0
+ADDRESS_S = 45.0
+"""From the first report of a kubelet at a new address until the cloud controller writes that into its Node."""
 ROLE_S = 35.0
 """From the registration of a joining server's Node, which is Ready 5 s later, until k3s labels it as a server."""
 VOTE_S = 10.0
@@ -179,6 +181,8 @@ class Cluster:
     _pod_number: int = 0
     _missed: dict[str, object] = field(default_factory=dict)
     """The last stop of each kubelet whose Node may still count as Ready."""
+    _reported_addresses: dict[str, str] = field(default_factory=dict)
+    """The address that each kubelet has last reported, by the name of its Node."""
     _watching: set[str] = field(default_factory=set)
     """The addresses of the servers whose last start has lasted for GRACE_S."""
 
@@ -335,6 +339,7 @@ class Cluster:
             if self.store.find("nodes", name):
                 self._change_node(name, partial(kube_nodes.report, kubelet=running.kubelet))
                 self._change_node(name, partial(kube_nodes.describe, kubelet=running.kubelet))
+                self._note_address(running.kubelet)
                 self.kubelet_ready(running.kubelet)
 
     def server_stopped(self, address: str) -> None:
@@ -399,6 +404,7 @@ class Cluster:
             self.store.create("nodes", kube_nodes.new_node(kubelet, self._pod_number, self.timer.now()))
             self._pod_number += 1
         self._change_node(name, lambda node: kube_nodes.report(node, kubelet))
+        self._note_address(kubelet)
         if not self.store.find("leases", name, LEASES):
             metadata = {"name": name, "namespace": LEASES}
             lease = {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata, "spec": {}}
@@ -409,6 +415,25 @@ class Cluster:
             self.timer.after(ROLE_S, lambda: self._describe_joined(kubelet))
         elif member := self._describe(kubelet):
             self._publish_vote(member)
+
+    def has_old_address(self, name: str) -> bool:
+        """Has the Node another address than its kubelet has last reported?"""
+        node = self.store.find("nodes", name)
+        return node is not None and kube_nodes.address_of(node) != self._reported_addresses[name]
+
+    def _note_address(self, kubelet: Kubelet) -> None:
+        self._reported_addresses[kubelet.node_name] = kubelet.address
+        if self.has_old_address(kubelet.node_name):
+            self.timer.after(ADDRESS_S, partial(self._update_address, kubelet.node_name, kubelet.address))
+
+    def _update_address(self, name: str, address: str) -> None:
+        """Do the work of the cloud controller, which runs only in a server that has stayed up."""
+        if address != self._reported_addresses[name] or not self.has_old_address(name):
+            return
+        if self.is_available and self._watching & self.servers.keys():
+            self._change_node(name, partial(kube_nodes.set_address, address=address))
+        elif name in self.kubelets:  # otherwise its next start asks again
+            self.timer.after(RETRY_S, partial(self._update_address, name, address))
 
     def _describe_joined(self, kubelet: Kubelet) -> None:
         """Mark a joined server's Node as a server. Until then, it looks like an agent."""

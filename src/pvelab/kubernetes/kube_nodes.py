@@ -86,10 +86,8 @@ def report(node: Document, kubelet: Kubelet) -> None:
     """Write into the Node what its kubelet knows of the machine."""
     labels = node["metadata"]["labels"]
     labels |= {"kubernetes.io/arch": "amd64", "kubernetes.io/os": "linux", "kubernetes.io/hostname": kubelet.node_name}
-    node["status"]["addresses"] = [
-        {"address": kubelet.address, "type": "InternalIP"},
-        {"address": kubelet.node_name, "type": "Hostname"},
-    ]
+    if node["status"].get("nodeInfo", {}).get("systemUUID") != kubelet.system_uuid:
+        set_address(node, kubelet.address)  # that of a machine which has moved is left to the cloud controller
     node["status"]["nodeInfo"] = {
         "architecture": "amd64",
         "bootID": kubelet.boot_id,
@@ -101,6 +99,19 @@ def report(node: Document, kubelet: Kubelet) -> None:
         "osImage": _read_os_name(kubelet.files),
         "systemUUID": kubelet.system_uuid,
     }
+
+
+def set_address(node: Document, address: str) -> None:
+    """Write the addresses, as k3s's cloud controller does."""
+    node["status"]["addresses"] = [
+        {"address": address, "type": "InternalIP"},
+        {"address": node["metadata"]["name"], "type": "Hostname"},
+    ]
+
+
+def address_of(node: Document) -> str:
+    """Its internal address."""
+    return str(node["status"]["addresses"][0]["address"])
 
 
 def _read_os_name(files: FileSystem | None) -> str:

@@ -50,17 +50,19 @@ def test_printed_procedure_moves_the_only_server_and_its_agent(lab, homelab, sha
     assert "CLOUD_IP_CONFIG_1 changes its address" in homelab("--replace", SERVER, **env).err
 
     succeeds(homelab, "backup", **env)
-    for machine, program in (("pve1", r"qm \w+ 100"), ("pve3", r"qm \w+ 101"), (SERVER, "sudo ")):
-        for line in re.findall(rf"^ +({program}.*)", advice, re.MULTILINE):
+    for machine, program in (("pve1", r"qm \w+ 100"), ("pve3", r"qm \w+ 101"), (SERVER, "sudo |echo |sleep ")):
+        for line in re.findall(rf"^ +((?:{program}).*)", advice, re.MULTILINE):
             lab.shell(machine, line)
         shared_clock.advance(120)
     (env["K3S_EXISTING_NODE_IP"],) = re.findall(r"Set K3S_EXISTING_NODE_IP to (\S+)", advice)
     for words in ([], ["kubeconfig"], ["status"]):
         succeeds(homelab, *words, **env)
+    shared_clock.advance(60)  # the cloud controller updates the agent's Node
 
     assert lab.network.guest(151) in list_nodes(lab)
     assert lab.network.guest(152) in list_nodes(lab)
     assert (all_ready(lab), uuids(lab)) == (True, systems)
+    assert "disable-network-policy" not in lab.shell(SERVER, "grep -r . /etc/rancher/k3s")
 
 
 def test_server_whose_address_was_changed_in_proxmox_returns_by_the_advised_restart(lab, homelab, shared_clock, env):

@@ -195,6 +195,7 @@ def test_unknown_host_key_of_a_server_that_was_started_is_reported_without_waiti
 def move(lab: Lab) -> str:
     """Restart the server with a new address, and return that address."""
     address = lab.network.moved(1)
+    lab.shell(OUTSIDE, "echo 'disable-network-policy: true' >> /etc/rancher/k3s/config.yaml")  # or it would exit
     lab.shell("pve1", f"qm set 100 --ipconfig0 ip={address}/16,gw={lab.network.gateway}")
     lab.shell("pve1", "qm stop 100 && qm start 100")
     while address not in lab.shell(OUTSIDE, "kubectl get nodes -o wide || true"):

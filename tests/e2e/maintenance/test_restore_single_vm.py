@@ -201,6 +201,8 @@ def test_restore_at_a_new_address_is_tried_on_request_and_for_a_limited_time(lab
 
     assert run.exit_code == 0, run.text
     assert ready_members(lab) == {FIRST} and f"{KEY}={new}\n" in home.env_file.read_text()
+    assert not [path for path in lab.files(FIRST) if "zz-move" in path]
+    assert lab.shell(FIRST, "journalctl -u k3s -o cat --no-pager").count("with specified node ip") == 0
 
 
 def test_restore_names_lost_longhorn_volumes_and_stops_until_the_new_vm_has_tailscale(lab, homelab):

@@ -226,6 +226,7 @@ def test_disk_that_holds_volumes_of_the_clusters_own_storage_is_not_deleted(lab,
 
 def test_agents_follow_the_only_server_to_its_new_address(lab, homelab, shared_clock):
     lab.reset("healthy", datastore="sqlite", without="pve1+pve2")
+    lab.shell("k3s-server", "echo 'disable-network-policy: true' >> /etc/rancher/k3s/config.yaml")  # or it would exit
     lab.fault("new-address", machine="k3s-server")
     lab.shell(NAME, "systemctl restart --no-block k3s-agent")
     shared_clock.advance(120)

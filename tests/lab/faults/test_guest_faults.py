@@ -279,10 +279,17 @@ def test_server_with_a_new_address_is_not_a_member_of_its_etcd(lab: Lab, servers
         assert "NotReady" not in lab.shell("k3s-server", "k3s kubectl get nodes k3s-server2")
 
 
-def test_sqlite_server_with_a_new_address_continues_there(lab: Lab) -> None:
+def test_sqlite_server_with_a_new_address_exits_until_it_has_started_without_network_policies(lab: Lab) -> None:
     lab.reset("fresh", datastore="sqlite")
     lab.fault("new-address", machine="k3s-server")
-    passes(lab, 30)
+    passes(lab, 120)
+    assert "with specified node ip" in lab.shell("k3s-server", "journalctl -u k3s -n 12 -o cat --no-pager")
+
+    lab.shell(
+        "k3s-server", "echo 'disable-network-policy: true' >> /etc/rancher/k3s/config.yaml; systemctl restart k3s"
+    )
+    passes(lab, 60)
+
     shown = lab.shell("k3s-server", "k3s kubectl get node k3s-server -o wide --no-headers").split()
     assert (shown[1], shown[5]) == ("Ready", lab.network.moved(1))
 

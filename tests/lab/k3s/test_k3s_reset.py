@@ -10,6 +10,7 @@ from pvelab.lab import Lab
 
 CONFIG = "/etc/rancher/k3s/config.yaml"
 WITHOUT_SERVER = f"sed -i '/^server:/d' {CONFIG}"
+CONFIG = "/etc/rancher/k3s/config.yaml"
 RESET = "k3s server --cluster-reset"
 FIRST, SECOND, THIRD = "k3s-vm-pve1", "k3s-vm-pve2", "k3s-vm-pve3"
 
@@ -45,7 +46,9 @@ def test_server_that_was_reset_continues_alone_and_the_others_join_again(moved: 
     assert "Managed etcd cluster membership has been reset, restart without --cluster-reset flag now." in done
     assert done.endswith("\n0\n")
     assert "you must first manually delete the /var/lib/rancher/k3s/server/db/reset-flag" in said(moved, SECOND, RESET)
-    moved.shell(SECOND, "systemctl start k3s")
+    moved.shell(SECOND, f"echo 'disable-network-policy: true' >> {CONFIG}; systemctl start k3s")
+    passes(moved, 60)
+    moved.shell(SECOND, f"sed -i '/^disable-network-policy:/d' {CONFIG}; systemctl restart k3s")
     moved.wait_until(lambda: is_ready(moved, SECOND))
     assert voters(moved) == [SECOND]
     assert set(k3s(moved)["nodes"]) == {FIRST, SECOND, THIRD}

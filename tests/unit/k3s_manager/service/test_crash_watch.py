@@ -156,3 +156,17 @@ def test_rejected_certificate_ends_the_wait_after_a_boot_only_if_the_node_is_kno
 
     assert ended.value.cure.endswith(" run a")
     assert (clock.now() - began < 60) == is_cluster_up
+
+
+@pytest.mark.parametrize("options", [JOIN, BOOT], ids=["join", "boot"])
+def test_exits_are_waited_out_while_the_node_still_has_its_old_address(options: dict[str, bool]) -> None:
+    clock = SteppingClock()
+    began = clock.now()
+
+    wait(
+        clock,
+        ['level=fatal msg="network policy controller: failed to find interface with specified node ip"'],
+        **options,
+    )
+
+    assert clock.now() - began >= READY_AT_S

@@ -35,6 +35,13 @@ def test_first_command_of_the_cure_works_with_the_servers_that_remain(line, clus
     assert commands[0].endswith(first_command)
 
 
+@pytest.mark.parametrize(("cluster", "is_advised"), [(ALONE, True), (MAJORITY, False)])
+def test_start_without_network_policies_is_advised_only_if_no_other_server_can_update_the_node(cluster, is_advised):
+    cure = known_errors.choose_cure(known_errors.OLD_NODE_ADDRESS, NAME, vm(), cluster)
+
+    assert ("disable-network-policy: true" in cure) is is_advised
+
+
 @pytest.mark.parametrize(
     ("line", "cause"),
     [

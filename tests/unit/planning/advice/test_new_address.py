@@ -23,6 +23,13 @@ def test_server_that_k3s_already_knows_by_the_new_address_is_only_restarted():
     assert "--cluster-reset" not in cure
 
 
+@pytest.mark.parametrize("is_etcd", [True, False])
+def test_moved_server_starts_once_without_network_policies_whatever_its_datastore(is_etcd):
+    cure = advise_move(K3sFacts(is_wanted=True, nodes=(k3s_node(NAME, is_etcd=is_etcd),)))
+
+    assert ("disable-network-policy: true" in cure, "--cluster-reset" in cure) == (True, is_etcd)
+
+
 def test_move_does_not_begin_with_a_backup_while_k3s_is_down():
     cure = advise_move(K3sFacts(is_wanted=True, problem=Problem("cannot query k3s")))
 
