@@ -2,7 +2,7 @@
 
 import pytest
 
-from support.scenarios.world import ALL_MEMBERS, NAME, power_off, ready_members, vm_on
+from support.scenarios.world import ALL_MEMBERS, NAME, ONLY_PVE3, power_off, ready_members, vm_on
 
 
 def test_vm_keeps_its_os_if_the_next_start_works_or_fails_on_the_host(lab, homelab):
@@ -22,22 +22,40 @@ def test_vm_keeps_its_os_if_the_next_start_works_or_fails_on_the_host(lab, homel
     assert "Rebuilt" not in run.text
 
 
-@pytest.mark.parametrize("is_stopped_on_purpose", [True, False])
-def test_vm_that_cannot_start_without_an_edit_is_started_with_it_by_the_printed_command(
-    lab, homelab, is_stopped_on_purpose
-):
+@pytest.mark.parametrize(
+    ("is_stopped_on_purpose", "words"),
+    [(True, ["restart", NAME]), (False, ["restart", NAME]), (True, ["start", NAME]), (False, ["--yes"])],
+)
+def test_vm_that_cannot_start_without_an_edit_is_started_with_it(lab, homelab, is_stopped_on_purpose, words):
     edit = {"VM_MEMORY_3": "5G", "STOPPED_VM": "start"}
     lab.reset("healthy")
     disk = lab.system_disk(102)
+    is_recorded = "restart" not in words  # without a record of the old value, only `restart` applies the new one
+    if is_recorded:
+        assert homelab().exit_code == 0
     if is_stopped_on_purpose:
         assert homelab("stop", NAME).exit_code == 0
     else:
         power_off(lab, "pve3")
     lab.fault("bad-config", option="memory", value=vm_on(lab, "pve3")[1]["config"]["memory"], vmid=102)
 
-    assert f"restart {NAME}" in homelab("--yes", **edit).text
-    restart = homelab("restart", NAME, **edit)
+    if not is_recorded:
+        assert f"restart {NAME}" in homelab("--yes", **edit).text
+    run = homelab(*words, **edit)
 
-    assert (restart.exit_code, lab.system_disk(102), ready_members(lab)) == (0, disk, ALL_MEMBERS), restart.text
+    assert (run.exit_code, lab.system_disk(102), ready_members(lab)) == (0, disk, ALL_MEMBERS), run.text
     config = vm_on(lab, "pve3")[1]["config"]
     assert (config["memory"], "homelab-keep" in config["tags"]) == ("5120", False)
+
+
+def test_start_takes_back_an_edit_that_does_not_help(lab, homelab):
+    lab.reset("healthy")
+    assert homelab(**ONLY_PVE3).exit_code == 0
+    power_off(lab, "pve3")
+    before = vm_on(lab, "pve3")[1]["config"]
+    lab.fault("bad-config", option="cores", value=before["cores"], vmid=102)
+
+    start = homelab("start", NAME, VM_MEMORY_3="5G", **ONLY_PVE3)
+
+    assert (start.exit_code, "with its new settings" in start.text) == (1, True), start.text
+    assert vm_on(lab, "pve3")[1]["config"]["memory"] == before["memory"]
