@@ -41,6 +41,9 @@ def test_vm_that_cannot_start_without_an_edit_is_started_with_it(lab, homelab, i
 
     if not is_recorded:
         assert f"restart {NAME}" in homelab("--yes", **edit).text
+    if not (is_recorded or is_stopped_on_purpose):  # that run has failed to start it
+        status = homelab("status", **edit).text
+        assert (f"restart {NAME}" in status, "To rebuild" in status) == (True, False), status
     run = homelab(*words, **edit)
 
     assert (run.exit_code, lab.system_disk(102), ready_members(lab)) == (0, disk, ALL_MEMBERS), run.text
