@@ -267,6 +267,8 @@ def test_any_number_of_invalid_settings_fits_into_one_story():
         (join_hints(run_hint("To restart it, run:", "a b"), "Or wait."), ("To restart it, run: a b", DETAILS)),
         (join_hints(run_hint("To see why, run:", "homelab status"), "Or wait."), ("To see why, run: homelab status",)),
         (run_hint("Run:", "first", "second"), (DETAILS,)),
+        (run_hint("Run:", "homelab stop a", "homelab start a"), (DETAILS,)),
+        (run_hint("Run:", "homelab restart a", "homelab restart b"), ("Run: homelab restart a", DETAILS)),
     ],
 )
 def test_advice_is_never_half_a_procedure_and_points_to_status_for_what_it_leaves_out(cure, expected):
