@@ -91,7 +91,7 @@ class Oracle:
         home.stage.events["comparison of the two machines"] += 1
         if hidden := list_hidden_problems(home.main.run, home.scheduler.run):
             self.observe("status (on the schedule's host)", lambda: home.scheduler.run("status"))
-            if UNSENT_EDITS not in self.homelab("status").text:  # other settings have other problems
+            if UNSENT_EDITS not in self.homelab("status --details").text:  # other settings have other problems
                 raise Failure("hidden problem", f"only the schedule's host reports {hidden}")
 
     @contextmanager

@@ -10,7 +10,7 @@ def test_daily_backups_beside_the_only_server_are_pointed_out_and_can_be_restore
     installation = home.must("schedule", "--on", "pve1", "--yes")
     home.tick(2 * DAY, every=DAY)
 
-    for run in (installation, home.must("status")):
+    for run in (installation, home.must("status", "--details")):
         assert run.text.count("would be lost with") == 1, run.text
         assert ["schedule", "--on", "pve2"] in home.hints(run.text)
     assert not any("would be lost" in message.text for message in home.taken())

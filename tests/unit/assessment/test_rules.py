@@ -173,4 +173,47 @@ def test_cause_that_only_names_a_state_gets_the_reason_and_the_cure_of_the_sched
     cause = assess(Situation(plan, None, NOW, health=Health((report,)))).causes[0]
 
     assert cause.text.endswith(". It failed: for a reason.") is is_added
-    assert (cause.cure == PROBLEM.cure) is is_added
+    assert (PROBLEM.cure in (cause.cure, cause.details)) is is_added
+
+
+@pytest.mark.parametrize(
+    ("node", "action", "schedule_cure", "cure", "details"),
+    [
+        pytest.param(HUNG, Action.KEEP, "Rebuild.", "Rebuild.", "", id="the restart has been tried"),
+        pytest.param(NOT_READY, Action.KEEP, "Rebuild.", "Rebuild.", f"run {NAME}", id="a run has failed"),
+        pytest.param(NOT_READY, Action.KEEP, "", f"run {NAME}", "", id="the schedule has no cure"),
+        pytest.param(stopped(1), Action.START, "Wait.", f"start {NAME}", "Wait.", id="the owner may have fixed it"),
+    ],
+)
+def test_better_cure_is_printed_and_the_other_is_a_detail(node, action, schedule_cure, cure, details):
+    report = HealthFinding(HealthKind.REPAIR_PENDING, NAME, Severity.WARNING, Problem("", "", schedule_cure), 0, "pve1")
+    plan = Plan((NodePlan(node, action, ""),), UP)
+
+    (cause,) = assess(Situation(plan, None, NOW, health=Health((report,)))).causes
+
+    assert cause.cure.endswith(cure)
+    assert cause.details.endswith(details)
+    assert bool(cause.details) is bool(details)
+
+
+EXITS = HealthFinding(HealthKind.K3S_RESTARTS, NAME, Severity.ERROR, PROBLEM, label="pve1")
+
+
+@pytest.mark.parametrize(
+    ("node", "k3s", "findings", "why", "is_repeated"),
+    [
+        pytest.param(NOT_READY, UP, [EXITS], "", True, id="a finding has the reason"),
+        pytest.param(NOT_READY, UP, [EXITS._replace(severity=Severity.WARNING)], "", False, id="k3s exited earlier"),
+        pytest.param(NOT_READY, DOWN, [], "", True, id="the VM only waits for the cluster"),
+        pytest.param(HUNG, DOWN, [], "k3s: it hangs", True, id="the schedule has seen the same outage"),
+        pytest.param(HUNG, DOWN, [], "a restart has not helped", False, id="it knows more about the hung server"),
+        pytest.param(node_facts(Verdict.ABSENT), UP, [], "", False, id="only it knows why the VM cannot be created"),
+    ],
+)
+def test_report_of_the_schedule_is_left_out_if_it_adds_nothing(node, k3s, findings, why, is_repeated):
+    report = HealthFinding(HealthKind.REPAIR_PENDING, NAME, Severity.WARNING, Problem("failed", why), label="pve1")
+    plan = Plan((NodePlan(node, Action.KEEP, ""),), k3s)
+
+    assessment = assess(Situation(plan, None, NOW, health=Health((*findings, report))))
+
+    assert (report.problem in assessment.repeated_reports) is is_repeated

@@ -14,7 +14,9 @@ from homelab.model.assessment import Assessment, Cause, CauseKind
 from homelab.model.health import Health, HealthFinding, HealthKind
 from homelab.operations.backup.workflow import ClusterBackupStatus
 from homelab.planning.advice.k3s_log import suggest_log
+from homelab.planning.servers.virtual_ip import VirtualIpPlan
 from homelab.report import Report
+from homelab.vm_manager.virtual_ip.summary import VirtualIpStatus
 from unit.builders import NOW, k3s_cluster, k3s_node, vm
 
 HUNG = Cause(CauseKind.VM_HUNG, ("vm1",), "vm1 hangs.", "Restart it.", ("pve1",))
@@ -79,15 +81,18 @@ LESSER = Cause(READ_ONLY.kind, ("vm1",), "", severity=Severity.WARNING, warning=
 
 
 @pytest.mark.parametrize(
-    ("causes", "shown"),
+    ("causes", "findings", "shown"),
     [
-        pytest.param([], ["no backup"], id="a failure of the schedule is the only news"),
-        pytest.param([LESSER], ["cannot write"], id="a lesser cause may explain that failure"),
-        pytest.param([HUNG, LESSER], [], id="a headline has to be cured first"),
+        pytest.param([], [NO_BACKUP], ["no backup", "a twin runs"], id="the schedule has failed"),
+        pytest.param([LESSER], [], ["cannot write", "a twin runs"], id="a lesser cause"),
+        pytest.param([HUNG, LESSER], [NO_BACKUP], ["a twin runs"], id="only an urgent one may explain a headline"),
     ],
 )
-def test_most_important_warning_stands_in_for_a_headline(show, causes, shown):
-    screen = show(*causes, findings=[READ_ONLY, NO_BACKUP], warnings=(READ_ONLY.problem, NO_BACKUP.problem))
+def test_warnings_that_matter_now_replace_the_summary(show, causes, findings, shown):
+    twin = Problem("a twin runs")
+    warnings = (TWO_SERVERS, *(one.problem for one in findings), *(one.warning for one in causes if one.warning), twin)
+
+    screen = show(*causes, findings=findings, warnings=warnings, urgent_warnings=[twin])
 
     assert re.findall("warning: (.*)", screen) == shown
     assert "Backups " not in screen
@@ -135,23 +140,15 @@ def test_procedure_comes_last_since_it_may_be_higher_than_the_terminal(show, las
     assert screen.endswith(f"more.\n\nvm1 hangs.\n  Restart it.\nvm2 is lost.\n  {last_step}\n    do it\n")
 
 
-EXITS = HealthFinding(HealthKind.K3S_RESTARTS, "vm1", Severity.ERROR, Problem("k3s exits"), label="pve1")
-MISSING = Cause(CauseKind.VM_MISSING, ("vm1",), "vm1 does not exist.", vms=("pve1",))
+def test_report_of_the_schedule_that_repeats_a_cause_is_not_counted(show):
+    assessment = Assessment((HUNG,), repeated_reports=(STALE_LOCK,))
+
+    assert show(assessment=assessment).endswith("see 1 warning and more.\n")
 
 
-@pytest.mark.parametrize(
-    ("causes", "is_counted"),
-    [
-        pytest.param([Cause(EXITS.kind, ("vm1",), "k3s exits.", finding=EXITS)], False, id="a finding has the reason"),
-        pytest.param([DOWN], False, id="the VM only waits for the cluster"),
-        pytest.param([DOWN._replace(vms=("pve1",))], False, id="the VM is the reason for the outage"),
-        pytest.param([MISSING], True, id="only the schedule knows why it cannot create the VM"),
-        pytest.param([DOWN, MISSING], True, id="the same during an outage"),
-    ],
-)
-def test_report_of_the_schedule_is_no_warning_if_it_repeats_a_cause(show, causes, is_counted):
-    report = HealthFinding(HealthKind.REPAIR_PENDING, "vm1", Severity.WARNING, Problem("not Ready"), label="pve1")
+@pytest.mark.parametrize(("ready_nodes", "is_shown"), [(2, True), (3, False)])
+def test_holder_of_the_virtual_ip_matters_while_a_node_is_down(show, ready_nodes, is_shown):
+    virtual_ip = VirtualIpStatus(VirtualIpPlan("10.0.0.9"), None, (Problem("it is held by vm2"),))
+    assessment = Assessment((HUNG,), ready_nodes=ready_nodes, total_nodes=3)
 
-    screen = show(*causes, findings=[report], warnings=(report.problem,))
-
-    assert screen.endswith("see 1 warning and more.\n" if is_counted else "see more.\n")
+    assert ("it is held by vm2" in show(assessment=assessment, virtual_ip=virtual_ip)) is is_shown
