@@ -1,5 +1,6 @@
 """Reads the state of the cluster through the Kubernetes API."""
 
+import logging
 import shlex
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -19,6 +20,8 @@ from homelab.state.schedule import installation
 REJECTED = "k3s rejected the kubeconfig"
 NODES = "/api/v1/nodes"
 KUBE_SYSTEM = "/api/v1/namespaces/kube-system"
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
@@ -48,8 +51,9 @@ class ApiReader:
             response = self._query_endpoints(access) if access else None
         except Failed as error:
             report = partial(self.note, f"{error}; querying the cluster over SSH instead")
-            is_unavailable = isinstance(error, Refused) and error.status == HTTPStatus.SERVICE_UNAVAILABLE
-            if is_unavailable or (isinstance(error, Unreachable) and not isinstance(error, UntrustedServer)):
+            if isinstance(error, Refused) and error.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+                logger.debug("%s", error)  # the server itself is unwell, which the query over SSH will report
+            elif isinstance(error, Unreachable) and not isinstance(error, UntrustedServer):
                 self.servers.report_outage(self.config.existing_servers[0], report)
             else:
                 report()

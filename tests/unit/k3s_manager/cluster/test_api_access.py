@@ -22,7 +22,9 @@ def serve_api(monkeypatch, get):
 
 
 @pytest.mark.parametrize(("status", "uses_ssh"), [(403, False), (500, True)])
-def test_user_who_may_only_list_nodes_needs_no_ssh_but_a_failing_api_does(tmp_path, monkeypatch, status, uses_ssh):
+def test_user_who_may_only_list_nodes_needs_no_ssh_but_a_failing_api_does(
+    tmp_path, monkeypatch, capsys, status, uses_ssh
+):
     cluster = Cluster()
 
     def get(url, path):
@@ -37,6 +39,7 @@ def test_user_who_may_only_list_nodes_needs_no_ssh_but_a_failing_api_does(tmp_pa
 
     assert [node.name for node in facts.nodes] == ["server", "agent"]
     assert bool(cluster.server.commands) is uses_ssh
+    assert "over SSH instead" not in capsys.readouterr().err  # if the server is unwell, a cause says so
 
 
 def test_kubeconfig_gets_the_preferred_url_and_a_warning_if_no_url_responds(tmp_path, monkeypatch):
