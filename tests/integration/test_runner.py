@@ -107,7 +107,7 @@ def test_resumed_operation_keeps_its_first_backup_and_warns_if_that_is_gone(open
     context = open_context()
     backup = SafetyBackup("test", K3sManager(context), lambda: tmp_path / "gone.tar", must_not_run)
 
-    assert runner.carry_out(context, Procedure(lambda: None, backup=backup))
+    assert runner.confirm_and_run(context, Procedure(lambda: None, backup=backup))
     assert "gone.tar is not available" in context.report.warnings[0]
 
 
@@ -132,6 +132,6 @@ def test_ctrl_c_lets_the_current_step_end_and_starts_no_other(open_context, monk
         ended.append(is_noticed.wait(60))  # the limit only keeps a failing test from hanging
 
     with handle_termination_signals(), pytest.raises(Interrupted):
-        runner.carry_out(context, Procedure(must_not_run, prepare=prepare))
+        runner.confirm_and_run(context, Procedure(must_not_run, prepare=prepare))
 
     assert ended == [True]

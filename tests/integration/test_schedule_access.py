@@ -137,7 +137,7 @@ def test_nothing_is_installed_after_destroy_or_without_an_editable_file(context,
     monkeypatch.setattr(workflow, "list_unfinished", lambda _: [harmless])
     destroyed.write_marker(context.state_dir, [])
     with pytest.raises(Failed, match="has deleted the VMs"):
-        workflow.install(context, context.config, "pve1", None, is_confirmed=True)
+        workflow.install(context, context.config, "pve1", None, assume_yes=True)
     monkeypatch.setenv("SCHEDULE_ON", "pve1")
     with pytest.raises(Failed, match="environment variables"):
-        workflow.install(context, context.config, "pve1", None, is_confirmed=True)
+        workflow.install(context, context.config, "pve1", None, assume_yes=True)

@@ -24,7 +24,7 @@ def list_calls(function):
 def test_operations_run_the_same_steps_as_a_run_in_the_same_order():
     run = list_calls(main.run)
     start = run.index("resumption.settle_unfinished(context, resumption.RUN)") + 1
-    end = run.index("unresponsive_vms.repair(context, plan, found, is_confirmed=is_confirmed)")
+    end = run.index("unresponsive_vms.repair(context, plan, found, assume_yes=assume_yes)")
 
     assert list_calls(phases.reconcile) == run[start:end]
 

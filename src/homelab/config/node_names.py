@@ -133,7 +133,7 @@ def with_request(config: Config, by_name: RequestByName, vmids: Mapping[int, int
     request = Request(
         is_unattended=by_name.is_unattended,
         is_frequent=by_name.is_frequent,
-        only=only,
+        only_numbers=only,
         vms=vms,
         data_storage=by_name.data_storage,
         skips_setup_script=by_name.skips_setup_script,

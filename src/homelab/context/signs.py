@@ -8,7 +8,14 @@ from homelab.context.lifecycle import Context
 from homelab.errors import Blocked, or_none
 from homelab.model import CONSOLE_TASKS, TaskRow, VmFacts
 from homelab.model.hold import HeldWork, Hold
-from homelab.planning.schedule.signs import HELD_STEPS, Reason, Scene, ScheduledStep, Sign, find_reason_to_leave_alone
+from homelab.planning.schedule.signs import (
+    HELD_STEPS,
+    Reason,
+    ScheduledStep,
+    Sign,
+    VmActivity,
+    find_reason_to_leave_alone,
+)
 
 REPAIRS = frozenset({ScheduledStep.RESET, ScheduledStep.THAW, ScheduledStep.MOUNT})
 
@@ -21,29 +28,29 @@ class LeftAlone(Blocked):
         self.sign = reason.sign
 
 
-def ask_who_is_at_work(context: Context, step: ScheduledStep, scene: Scene) -> Reason | None:
+def ask_who_is_at_work(context: Context, step: ScheduledStep, activity: VmActivity) -> Reason | None:
     """Return why this run must not take the step now, or None if it may. A held repair is noted in the run's result."""
-    vm = scene.node.vm
+    vm = activity.node.vm
     if vm is None or not context.config.request.is_unattended:
         return None
     tasks = or_none(lambda: _read_tasks(context, step, vm))
-    reason = find_reason_to_leave_alone(step, scene._replace(tasks=tasks), context.config)
+    reason = find_reason_to_leave_alone(step, activity._replace(tasks=tasks), context.config)
     if reason and step in REPAIRS:
-        note_hold(context, HeldWork.REPAIR, scene, reason)
+        note_hold(context, HeldWork.REPAIR, activity, reason)
     return reason
 
 
-def note_hold(context: Context, work: HeldWork, scene: Scene, reason: Reason | None) -> None:
+def note_hold(context: Context, work: HeldWork, activity: VmActivity, reason: Reason | None) -> None:
     """Add to the run's result whether the work was held back, so that a sign that lasts is reported."""
     now = context.clock.now()
     hold = Hold(work, reason.sign.name, reason.why, reason.cure, now, now) if reason else None
-    context.result.holds[scene.node.config.vm_name] = hold
+    context.result.holds[activity.node.config.vm_name] = hold
 
 
-def require_nobody_at_work(context: Context, step: ScheduledStep, scene: Scene) -> None:
+def require_nobody_at_work(context: Context, step: ScheduledStep, activity: VmActivity) -> None:
     """Raise LeftAlone if this run must not take the step now. Read-only."""
-    if reason := ask_who_is_at_work(context, step, scene):
-        raise LeftAlone(scene.node.config.vm_name, reason)
+    if reason := ask_who_is_at_work(context, step, activity):
+        raise LeftAlone(activity.node.config.vm_name, reason)
 
 
 def _read_tasks(context: Context, step: ScheduledStep, vm: VmFacts) -> list[TaskRow]:

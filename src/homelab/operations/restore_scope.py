@@ -21,7 +21,7 @@ def scope(context: Context, *, server: str = "", numbers: frozenset[int] | None 
     config = context.config
     k3s = config.k3s._replace(existing_servers=(server,) if server else (), is_new_cluster=not server, version=None)
     policy = config.policy._replace(stopped_vm=StoppedVm.START)
-    request = config.request._replace(only=numbers, is_restore=True)
+    request = config.request._replace(only_numbers=numbers, is_restore=True)
     return replace(context, config=replace(config, k3s=k3s, policy=policy, request=request))
 
 
@@ -33,7 +33,7 @@ def run_repair(context: Context, repair: Callable[[Context], int]) -> int:
     if not find_unfinished_backup(context.journal):
         return repair(context)
 
-    exit_code = repair(scope(context, numbers=context.config.request.only))
+    exit_code = repair(scope(context, numbers=context.config.request.only_numbers))
     if exit_code == ExitCode.OK:
         for work in list_unfinished(context):
             context.report.note(run_hint("To bring the cluster back, run:", work.command))

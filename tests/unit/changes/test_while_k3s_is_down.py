@@ -38,7 +38,7 @@ def with_change(change):
 def test_change_is_applied_or_has_other_advice_than_the_same_command(change, cluster, is_running, cure):
     run = context(None)
     if is_running:
-        run.result.running[1] = vm().vmid
+        run.result.running_vmids[1] = vm().vmid
     k3s = Mock(last_facts=K3sFacts(is_wanted=True), observe=lambda: cluster)
 
     ((_, refreshed),) = ChangeManager(run, k3s).refresh(Plan((with_change(change),), cluster)).changes

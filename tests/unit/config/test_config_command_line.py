@@ -43,7 +43,7 @@ def test_unattended_flag_is_passed_on() -> None:
 def test_node_is_selected_by_name_or_address_even_with_invalid_keys(name: str, number: int) -> None:
     only_this = request(name)
 
-    assert only_this == Request(only=frozenset({number}))
+    assert only_this == Request(only_numbers=frozenset({number}))
     assert [one for one in (1, 2, 3, 4) if only_this.includes_vm(one)] == [number]
 
 

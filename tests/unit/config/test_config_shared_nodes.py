@@ -95,7 +95,7 @@ def test_state_directory_does_not_depend_on_the_blocks_of_a_node() -> None:
 
 @pytest.mark.parametrize(("name", "selected"), [("pve", {1, 2}), ("10.0.0.1", {1, 2}), ("SECOND", {2}), ("other", {3})])
 def test_node_name_selects_all_its_vms(name: str, selected: set[int]) -> None:
-    assert with_request(read(), RequestByName(nodes=(name,))).request.only == selected
+    assert with_request(read(), RequestByName(nodes=(name,))).request.only_numbers == selected
 
 
 @pytest.mark.parametrize("field", ["replaced", "forced", "data_loss", "undone", "moved", "renewed"])

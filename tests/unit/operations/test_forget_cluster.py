@@ -22,7 +22,7 @@ def test_damaged_record_of_the_cluster_is_deleted(context, capsys):
     path = ClusterStore(context.state_dir).path
     path.write_text("{")
 
-    assert forget_cluster(context, is_confirmed=True) == 0
+    assert forget_cluster(context, assume_yes=True) == 0
     assert not path.exists()
     assert "the file is damaged" in " ".join(capsys.readouterr().out.split())
 
@@ -31,12 +31,12 @@ def test_vm_that_was_never_a_member_is_not_changed(context):
     context.pve.cluster_vms.return_value = [VmRow(107, "pve1", "k3s-vm-pve1")]
     context.pve.vm_config.return_value = vm().config
 
-    assert forget_cluster(context, is_confirmed=True) == 0
+    assert forget_cluster(context, assume_yes=True) == 0
     context.pve.set_vm.assert_not_called()
 
 
 def test_json_is_the_only_output(context, capsys):
-    forget_cluster(replace(context, report=Report(is_json=True)), is_confirmed=True)
+    forget_cluster(replace(context, report=Report(is_json=True)), assume_yes=True)
 
     result = json.loads(capsys.readouterr().out)
     assert (result["exit_code"], result["remembered"]) == (0, "none on this machine")

@@ -41,7 +41,7 @@ def cluster(monkeypatch):
 
 def test_upgrade_without_a_cluster_names_the_missing_key(cluster, tmp_path):
     with pytest.raises(NodeFailed, match="K3S_EXISTING_NODE_IP is not set"):
-        upgrade.upgrade_cluster(cluster.open_context(tmp_path, existing_servers=()), "", is_confirmed=True)
+        upgrade.upgrade_cluster(cluster.open_context(tmp_path, existing_servers=()), "", assume_yes=True)
 
 
 def test_dry_run_with_nothing_to_upgrade_neither_uncordons_nor_probes(cluster, tmp_path, capsys):
@@ -50,7 +50,7 @@ def test_dry_run_with_nothing_to_upgrade_neither_uncordons_nor_probes(cluster, t
     context.journal.note(journal.CORDONED, uuid=cluster.agent.uuid)
     pod_probes.record_due(context.journal, cluster.agent.uuid)
 
-    assert upgrade.upgrade_cluster(context, "", is_confirmed=False) == 0
+    assert upgrade.upgrade_cluster(context, "", assume_yes=False) == 0
     assert f"All nodes already run k3s {OLD}." in capsys.readouterr().out
     assert all("kubectl get" in line for line in cluster.server.commands if "kubectl" in line)
     assert cluster.agent.commands == []
@@ -61,7 +61,7 @@ def test_release_that_is_newer_than_the_table_of_removals_gets_a_warning(cluster
         machine.running = FUTURE
     context = cluster.open_context(tmp_path, is_dry_run=True)
 
-    assert upgrade.upgrade_cluster(context, "v1.99", is_confirmed=False) == 0
+    assert upgrade.upgrade_cluster(context, "v1.99", assume_yes=False) == 0
     assert any("not checked for settings that Kubernetes v1.99 removed" in one for one in context.report.warnings)
 
 
@@ -79,7 +79,7 @@ def test_no_release_is_installed_if_the_corrected_flags_cannot_be_applied(cluste
     monkeypatch.setattr(safety, "take_safety_backup", Mock(return_value=tmp_path / "backup.tar"))
     monkeypatch.setattr(Transaction, "install_release", install := Mock())
 
-    assert upgrade.upgrade_cluster(context, PATCH, is_confirmed=True) == 1
+    assert upgrade.upgrade_cluster(context, PATCH, assume_yes=True) == 1
     assert FAILED in context.result.outcomes
     assert not find_last_upgrade(context.journal).is_finished
     install.assert_not_called()

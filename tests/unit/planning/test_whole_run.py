@@ -189,7 +189,7 @@ def test_start_may_bring_k3s_back_only_if_the_vm_may_be_a_server(values, known_s
 
 # --- all VMs are off -------------------------------------------------------------------------------------------------
 
-ONLY_THE_FIRST = SCHEDULED._replace(only=frozenset({1}))
+ONLY_THE_FIRST = SCHEDULED._replace(only_numbers=frozenset({1}))
 HOST_IS_OFF = node_facts(Verdict.UNREACHABLE, number=2, may_be_off=True)
 
 

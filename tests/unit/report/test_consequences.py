@@ -45,7 +45,7 @@ def test_agent_fails_only_if_no_failure_of_a_server_explains_it(server, fate, k3
     result = RunResult(Plan((node_plan(Action.KEEP, server), node_plan(Action.KEEP, AGENT)), k3s))
     result.add([CONSEQUENCE, *([Outcome("pve1", Status.FAILED, "it is down")] if fate == "failed" else [])])
     if fate == "started":
-        result.running[1] = 107
+        result.running_vmids[1] = 107
 
     assert dict(revise_consequences(result)) == ({CONSEQUENCE: expected} if expected else {})
 

@@ -96,7 +96,7 @@ def test_stdout_has_only_json(capsys: Captured) -> None:
     report = Report(is_json=True)
     report.show_plan(plan(HEALTHY, ABSENT, warnings=("NODE_3 is missing",)))
     report.add([OK, FAILED])
-    report.result.running[1] = None
+    report.result.running_vmids[1] = None
     code = report.finish()
 
     assert json.loads(capsys.readouterr().out) == {

@@ -5,7 +5,7 @@ from homelab.model import Outcome, RunResult, Status
 
 
 def test_successful_retry_replaces_only_the_failure_of_its_own_node():
-    result = RunResult(running={1: 100})
+    result = RunResult(running_vmids={1: 100})
     result.add(Outcome.failed(node, Problem("no answer", "", "")) for node in ("pve1", "pve2"))
 
     result.drop_failures("pve1")

@@ -77,7 +77,7 @@ def start_lookup(config: Config, clock: Clock) -> Callable[[], LatestReleases]:
 def _select_lookups(config: Config, clock: Clock) -> Mapping[str, Callable[[], object]]:
     """Return the lookups for this setup, by field of LatestReleases. A version that the user has pinned needs none."""
     lookups: dict[str, Callable[[], object]] = {}
-    if config.request.only is not None:  # the user selected nodes, not the whole setup
+    if config.request.only_numbers is not None:  # the user selected nodes, not the whole setup
         return lookups
     if _follows_channels(config.k3s):
         lookups["releases"] = lambda: _fetch_releases(config.k3s.channel_url, clock)

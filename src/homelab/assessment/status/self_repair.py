@@ -8,7 +8,7 @@ from homelab.errors import ExitCode, Problem, join_hints, run_hint
 from homelab.model import DAY_S, TAG_KEEP, K3sFacts, NodeFacts, Severity
 from homelab.model.health import HealthFinding, HealthKind
 from homelab.model.settings import Config
-from homelab.planning.schedule.signs import HELD_STEPS, Scene, ScheduledStep, Sign, list_reasons
+from homelab.planning.schedule.signs import HELD_STEPS, ScheduledStep, Sign, VmActivity, list_reasons
 from homelab.runtime.durations import format_rough_duration
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
@@ -66,7 +66,7 @@ def find_obstacle(node: NodeFacts, k3s_facts: K3sFacts, config: Config) -> str:
         return f"tagged {TAG_KEEP}"
     if node.vm.status.is_ha_managed:
         return "managed by HA"
-    reasons = list_reasons(Scene(node, k3s_facts), config)
+    reasons = list_reasons(VmActivity(node, k3s_facts), config)
     holding = [reason for reason in reasons if ScheduledStep.START in HELD_STEPS[reason.sign]]
     return SIGN_WORDS.get(holding[0].sign, holding[0].why) if holding else ""
 

@@ -20,4 +20,4 @@ def add_arguments(parser: CommandParser) -> None:
 def run(args: argparse.Namespace, app: App) -> int:
     """Forget the remembered cluster."""
     with app.open_context(read_request(args)) as context:
-        return forget_cluster(context, is_confirmed=args.yes)
+        return forget_cluster(context, assume_yes=args.yes)

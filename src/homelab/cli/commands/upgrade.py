@@ -29,7 +29,7 @@ def add_arguments(parser: CommandParser) -> None:
 def run(args: argparse.Namespace, app: App) -> int:
     """Upgrade k3s, or with --dry-run only list the releases that would be installed."""
     with app.open_context(is_dry_run=args.dry_run) as context:
-        return upgrade_cluster(context, args.to or "", is_confirmed=args.yes)
+        return upgrade_cluster(context, args.to or "", assume_yes=args.yes)
 
 
 def _parse_target_version(text: str) -> str:

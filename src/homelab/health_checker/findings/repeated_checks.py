@@ -20,7 +20,7 @@ KEYS = {check.kind: f"check:{check.kind.value}" for check in CHECKS if check.tie
 
 def list_checks(context: Context) -> list[Check]:
     """Return all checks. In a scheduled run, those whose repetition is due do not wait for the next day."""
-    if not context.report.is_cron or ALL_NODES in context.result.excused:
+    if not context.report.is_cron or ALL_NODES in context.result.muted_labels:
         return list(CHECKS)
 
     now = context.clock.now()

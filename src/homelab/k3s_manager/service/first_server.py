@@ -14,7 +14,7 @@ from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.k3s_manager.service import install
 from homelab.model import TAG_SERVER, K3sFacts, K3sNode, NodeFacts, VmFacts
-from homelab.planning.schedule.signs import Scene, ScheduledStep
+from homelab.planning.schedule.signs import ScheduledStep, VmActivity
 from homelab.state.records import first_server as record
 
 
@@ -68,7 +68,7 @@ def protect(
         unprotected = {node.name for node in nodes if node.name in vm_names and may_create_cluster(node)}
         for name, (facts, vm) in reachable.items():
             if name in unprotected and TAG_SERVER in vm.config.tags and not facts.is_adopted:
-                require_nobody_at_work(context, ScheduledStep.CHANGE, Scene(facts._replace(vm=vm)))
+                require_nobody_at_work(context, ScheduledStep.CHANGE, VmActivity(facts._replace(vm=vm)))
                 point_to_other_server(guests.session(vm) or guests.connect(facts.config, vm), name, nodes)
 
         if unprotected <= reachable.keys() and not awaits_second_voter(nodes):

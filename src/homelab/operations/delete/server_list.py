@@ -21,7 +21,7 @@ def describe_edit(edit: dict[str, str]) -> str:
     return run_hint("To stop trying the former server, set this in .env:", *env_edits.format_lines(edit))
 
 
-def offer_edit(context: Context, vm: VmFacts, cluster: K3sFacts, *, is_confirmed: bool) -> None:
+def offer_edit(context: Context, vm: VmFacts, cluster: K3sFacts, *, assume_yes: bool) -> None:
     """Ask whether to list the other servers in place of the deleted VM, or else print that edit.
 
     There is no question with --yes, or while another listed server works, because scripts do not expect one then.
@@ -30,7 +30,7 @@ def offer_edit(context: Context, vm: VmFacts, cluster: K3sFacts, *, is_confirmed
     if not edit:
         return
 
-    may_ask = not (is_confirmed or cluster.has_other_join_server(vm.config.uuid))
+    may_ask = not (assume_yes or cluster.has_other_join_server(vm.config.uuid))
     question = "Set this in .env, so that runs use the remaining servers?"
     if not (may_ask and env_edits.offer(context, edit, question, env_edits.format_lines(edit))):
         context.report.say(describe_edit(edit))

@@ -10,7 +10,7 @@ class RestoreRequest(NamedTuple):
     """The options of a restore or a rollback."""
 
     keyring: Keyring
-    is_confirmed: bool = False
+    assume_yes: bool = False
     off: tuple[str, ...] = ()
     """The k3s nodes that are off and will stay off, according to the user."""
     allows_new_address: bool = False

@@ -36,7 +36,7 @@ def plan_node(node: NodeFacts, config: Config, k3s_facts: K3sFacts, *, is_power_
         return disk_operation
     if resumption := _plan_resumption(node, request, k3s_facts):
         return resumption
-    if request.operation is Operation.REPAIR:
+    if request.operation is Operation.REBUILD_STUCK:
         return plan_stuck(node)
     if request.has_operation and node.vm:
         request_reason = "rebuild requested" if request.is_named else "a newer image is available"

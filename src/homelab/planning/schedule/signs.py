@@ -74,7 +74,7 @@ class K3sService(NamedTuple):
     is_disabled: bool
 
 
-class Scene(NamedTuple):
+class VmActivity(NamedTuple):
     """A VM, and what a step has seen around it."""
 
     node: NodeFacts
@@ -95,20 +95,20 @@ class Reason(NamedTuple):
     cure: str = ""
 
 
-def find_reason_to_leave_alone(step: ScheduledStep, scene: Scene, config: Config) -> Reason | None:
+def find_reason_to_leave_alone(step: ScheduledStep, activity: VmActivity, config: Config) -> Reason | None:
     """Return why a scheduled run must not take this step now, or None if it may. No other run is held back."""
-    if not config.request.is_unattended or scene.node.vm is None:
+    if not config.request.is_unattended or activity.node.vm is None:
         return None
-    return next((reason for reason in list_reasons(scene, config) if step in HELD_STEPS[reason.sign]), None)
+    return next((reason for reason in list_reasons(activity, config) if step in HELD_STEPS[reason.sign]), None)
 
 
-def list_reasons(scene: Scene, config: Config) -> tuple[Reason, ...]:
-    """Return every sign that the scene shows, whichever command asks. Its VM must exist."""
-    return (*_find_in_proxmox(scene, config), *_find_cordons(scene, config), *_find_stopped_k3s(scene))
+def list_reasons(activity: VmActivity, config: Config) -> tuple[Reason, ...]:
+    """Return every sign that the activity shows, whichever command asks. Its VM must exist."""
+    return (*_find_in_proxmox(activity, config), *_find_cordons(activity, config), *_find_stopped_k3s(activity))
 
 
-def _find_in_proxmox(scene: Scene, config: Config) -> Iterator[Reason]:
-    node = scene.node
+def _find_in_proxmox(activity: VmActivity, config: Config) -> Iterator[Reason]:
+    node = activity.node
     vm = node.found
     if not vm.is_running:
         if node.is_stopped_on_purpose:
@@ -117,9 +117,9 @@ def _find_in_proxmox(scene: Scene, config: Config) -> Iterator[Reason]:
             yield Reason(Sign.SHUT_DOWN, f"stopped by {format_user(task)} ({task.kind})")
     if vm.status.lock:
         yield Reason(Sign.LOCK, f"it is locked ({vm.status.lock})", unlock_cure(vm))
-    if scene.tasks is None:
+    if activity.tasks is None:
         yield Reason(Sign.TASK, "its Proxmox tasks cannot be read")
-    for task in scene.tasks or ():
+    for task in activity.tasks or ():
         if task.kind in CONSOLE_TASKS:
             since = format_time(task.start_time)
             why = f"{format_user(task)} has had its console open since {since}, which may be a forgotten browser tab"
@@ -146,17 +146,17 @@ def _is_always_started(node: NodeFacts, config: Config) -> bool:
     return node.is_down and config.policy.stopped_vm is StoppedVm.START
 
 
-def _find_cordons(scene: Scene, config: Config) -> Iterator[Reason]:
+def _find_cordons(activity: VmActivity, config: Config) -> Iterator[Reason]:
     """Yield the cordons that homelab has not set: that of the VM, and for a server also those of the other servers."""
-    node = scene.node
+    node = activity.node
     token = config.api.token
-    if is_cordoned_by_others(node, scene.k3s, token) and not _is_always_started(node, config):
+    if is_cordoned_by_others(node, activity.k3s, token) and not _is_always_started(node, config):
         until = f", so it stays off until you run `kubectl uncordon {node.k3s_name}`" if node.is_down else ""
         yield Reason(Sign.CORDON, f"its k3s node is cordoned{until}")
 
-    if is_server(node, scene.k3s):
-        own_uuids = {other.vm.config.uuid for other in scene.others if other.vm and _has_own_cordon(other, token)}
-        for member in scene.k3s.nodes:
+    if is_server(node, activity.k3s):
+        own_uuids = {other.vm.config.uuid for other in activity.others if other.vm and _has_own_cordon(other, token)}
+        for member in activity.k3s.nodes:
             is_other_server = (member.is_server or member.is_etcd) and member.system_uuid != node.found.config.uuid
             is_own_cordon = member.has_marked_cordon or member.system_uuid in own_uuids
             if is_other_server and member.is_cordoned and not is_own_cordon:
@@ -164,9 +164,9 @@ def _find_cordons(scene: Scene, config: Config) -> Iterator[Reason]:
                 yield Reason(Sign.OTHER_SERVER_CORDONED, why)
 
 
-def _find_stopped_k3s(scene: Scene) -> Iterator[Reason]:
-    block = scene.node.config
-    for service in scene.services:
+def _find_stopped_k3s(activity: VmActivity) -> Iterator[Reason]:
+    block = activity.node.config
+    for service in activity.services:
         if service.is_stopped or service.is_disabled:
             state = "stopped" if service.is_stopped else "disabled"
             enable = command("ssh", block.vm_name, shlex.quote(f"sudo systemctl enable --now {service.unit}"))

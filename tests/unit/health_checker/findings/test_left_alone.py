@@ -14,7 +14,7 @@ from homelab.model import DAY_S, TAG_KEEP, K3sFacts, NodeFacts, Plan, RunResult,
 from homelab.model.downtime import Downtime
 from homelab.model.hold import HeldWork
 from homelab.model.settings import Request, StoppedVm
-from homelab.planning.schedule.signs import K3sService, Reason, Scene, ScheduledStep, Sign
+from homelab.planning.schedule.signs import K3sService, Reason, ScheduledStep, Sign, VmActivity
 from support.changes import replace
 from unit.builders import (
     LONG_UP,
@@ -78,13 +78,13 @@ def play(state_dir, runs):
         context.pve.tasks.return_value = []
         if run.renewal_meets or run.renews:
             note_hold(
-                context, HeldWork.RENEWAL, Scene(run.node), run.renewal_meets and Reason(run.renewal_meets, "why")
+                context, HeldWork.RENEWAL, VmActivity(run.node), run.renewal_meets and Reason(run.renewal_meets, "why")
             )
         if run.other_renewal_meets:
-            note_hold(context, HeldWork.RENEWAL, Scene(run.other), Reason(run.other_renewal_meets, "why"))
+            note_hold(context, HeldWork.RENEWAL, VmActivity(run.other), Reason(run.other_renewal_meets, "why"))
         if run.has_stopped_k3s:
             service = K3sService("k3s", is_stopped=True, is_disabled=False)
-            ask_who_is_at_work(context, ScheduledStep.MOUNT, Scene(run.node, services=[service]))
+            ask_who_is_at_work(context, ScheduledStep.MOUNT, VmActivity(run.node, services=[service]))
         survey = Survey(context, Mock(), Plan((), run.k3s, others=(run.node, run.other)))
         findings = list(find_forgotten_vms(survey))
         record_holds(survey)

@@ -67,7 +67,7 @@ def test_only_a_frequent_schedule_waits_and_only_a_schedule_repeats(tmp_path, op
 def test_no_check_is_repeated_while_a_host_may_be_rebooting(tmp_path):
     repeated_checks.record(run_at(0, tmp_path), FAILED)
     context = run_at(5, tmp_path)
-    context.result.excused.add(ALL_NODES)
+    context.result.muted_labels.add(ALL_NODES)
 
     assert list_repeated(context) == []
 

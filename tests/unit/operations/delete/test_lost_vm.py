@@ -33,7 +33,7 @@ def world(request):
 
 def give_up(world, request=BY_VMID, **options):
     context = world.context(CONFIG, unreached={"pve1": NO_ANSWER.problem}, silent=frozenset({"pve1"}), **options)
-    return lost_vm.delete(context, request, is_confirmed=True)
+    return lost_vm.delete(context, request, assume_yes=True)
 
 
 def assert_nothing_was_given_up(world):
@@ -46,7 +46,7 @@ def test_k3s_node_without_a_vm_is_kept_if_its_host_is_online(world):
     world.pve.links["pve1"] = object()
 
     with pytest.raises(NodeFailed, match="pve1 is not gone"):
-        lost_vm.delete(world.context(CONFIG), BY_NAME, is_confirmed=True)
+        lost_vm.delete(world.context(CONFIG), BY_NAME, assume_yes=True)
 
     assert_nothing_was_given_up(world)
 

@@ -17,7 +17,7 @@ EDIT = f"K3S_EXISTING_NODE_IP={SECOND},{THIRD}"
 
 
 @pytest.mark.parametrize(
-    ("listed", "is_confirmed", "answer", "is_written", "is_printed"),
+    ("listed", "assume_yes", "answer", "is_written", "is_printed"),
     [
         pytest.param((DELETED,), False, "y", True, False, id="agreed"),
         pytest.param((DELETED,), False, "n", False, True, id="declined"),
@@ -26,14 +26,14 @@ EDIT = f"K3S_EXISTING_NODE_IP={SECOND},{THIRD}"
         pytest.param((SECOND, DELETED), False, "y", False, False, id="it is not tried first"),
     ],
 )
-def test_other_servers_are_listed_on_request(tmp_path, capsys, listed, is_confirmed, answer, is_written, is_printed):
+def test_other_servers_are_listed_on_request(tmp_path, capsys, listed, assume_yes, answer, is_written, is_printed):
     file = tmp_path / ".env"
     file.write_text(f"K3S_EXISTING_NODE_IP={','.join(listed)}\n")
     cluster = k3s_with_servers(*VMS)._replace(listed=listed)
 
     with pytest.MonkeyPatch.context() as patch, terminal(f"{answer}\n", patch):
         run = context(Mock(), config=replace(CONFIG, file=file))
-        offer_edit(run, VMS[0], cluster, is_confirmed=is_confirmed)
+        offer_edit(run, VMS[0], cluster, assume_yes=assume_yes)
 
     assert (EDIT in file.read_text()) is is_written
     assert (f"set this in .env:\n  {EDIT}" in capsys.readouterr().out) is is_printed

@@ -36,7 +36,7 @@ def test_vm_on_an_unreached_host_is_kept_and_the_error_is_that_of_the_host(world
     world.pve.failing = failing
 
     with pytest.raises(NodeFailed) as raised:
-        delete_vm.delete(world.context(unreached={"pve1": REFUSED_LOGIN}), REQUEST, is_confirmed=True)
+        delete_vm.delete(world.context(unreached={"pve1": REFUSED_LOGIN}), REQUEST, assume_yes=True)
 
     assert raised.value.problem == REFUSED_LOGIN
     assert world.pve.vms == [VM]
@@ -46,7 +46,7 @@ def test_vm_that_cannot_be_read_is_not_reported_as_missing(world):
     world.pve.failing = {"vm_status": NO_ANSWER}
 
     with pytest.raises(Unreachable, match="connection refused"):
-        delete_vm.delete(world.context(), REQUEST, is_confirmed=True)
+        delete_vm.delete(world.context(), REQUEST, assume_yes=True)
 
     assert world.pve.vms == [VM]
 
@@ -68,7 +68,7 @@ def test_vm_without_the_tag_needs_force_unless_runs_look_after_it(world, block, 
     context = world.context(config(block))
 
     with nullcontext() if is_deleted else pytest.raises(NodeFailed, match="lacks the tag homelab"):
-        delete_vm.delete(context, REQUEST._replace(is_forced=False), is_confirmed=True)
+        delete_vm.delete(context, REQUEST._replace(is_forced=False), assume_yes=True)
 
     assert world.pve.vms == ([] if is_deleted else [untagged])
 
@@ -78,7 +78,7 @@ def test_vm_without_the_tag_needs_force_unless_runs_look_after_it(world, block, 
 def test_deleted_member_gets_advice_on_longhorn_only_if_that_is_installed(world, has_longhorn):
     world.k3s.servers.ask.return_value = has_longhorn
 
-    assert delete_vm.delete(world.context(), REQUEST, is_confirmed=True) == ExitCode.OK
+    assert delete_vm.delete(world.context(), REQUEST, assume_yes=True) == ExitCode.OK
 
     assert world.pve.vms == []
     assert ("delete nodes.longhorn.io k3s-vm-pve1" in world.read_output()) is has_longhorn
@@ -89,7 +89,7 @@ def test_deleted_member_gets_advice_on_longhorn_only_if_that_is_installed(world,
 def test_user_is_told_if_kubectl_uses_the_deleted_server(world, address, is_stale):
     world.point_kubectl_at(address)
 
-    assert delete_vm.delete(world.context(), REQUEST, is_confirmed=True) == ExitCode.OK
+    assert delete_vm.delete(world.context(), REQUEST, assume_yes=True) == ExitCode.OK
 
     assert ("kubectl still connects to k3s-vm-pve1" in world.read_output()) is is_stale
 
@@ -98,7 +98,7 @@ def test_vm_named_after_a_misspelled_host_is_created_again_only_if_env_has_its_n
     world.pve.vms = [numbered_vm(1, {"name": "k3s-vm-pev1"}, **STOPPED)]
     block = node_config(vm_name="k3s-vm-pev1", vm_named_after="pev1")
 
-    assert delete_vm.delete(world.context(config(block)), REQUEST, is_confirmed=True) == ExitCode.OK
+    assert delete_vm.delete(world.context(config(block)), REQUEST, assume_yes=True) == ExitCode.OK
 
     output = world.read_output()
     assert "To have the next run create it again, set VM_NAME_1=k3s-vm-pev1." in output
@@ -110,7 +110,7 @@ def test_advice_to_disable_the_block_names_the_command_that_tells_a_remote_sched
     settings = config(node_config())
     schedule = settings.schedule._replace(machine=machine, public_key="ssh-ed25519 AAAA homelab-schedule-1")
 
-    assert delete_vm.delete(world.context(replace(settings, schedule=schedule)), REQUEST, is_confirmed=True) == 0
+    assert delete_vm.delete(world.context(replace(settings, schedule=schedule)), REQUEST, assume_yes=True) == 0
 
     assert (" schedule\n" in world.read_output().partition("NODE_ENABLED_1=0")[2]) is bool(machine)
 

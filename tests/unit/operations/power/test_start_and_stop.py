@@ -110,7 +110,7 @@ def test_second_stop_changes_nothing(world, shut_down):
     world.set_observation(stopped(stopped_at=world.clock.now() - 60))
     context = world.context()
 
-    assert stop.stop_vms(context, [NAME], is_confirmed=False) == ExitCode.OK
+    assert stop.stop_vms(context, [NAME], assume_yes=False) == ExitCode.OK
 
     assert list_outcomes(context) == [(Status.OK, f"{NAME} is already off")]
     assert vm_notes.read(world.pve.vms[0].config).downtime is None
@@ -120,7 +120,7 @@ def test_second_stop_changes_nothing(world, shut_down):
 def test_stop_of_a_host_without_a_vm_succeeds(world):
     world.set_observation(HEALTHY[0])
 
-    assert stop.stop_vms(world.context(), ["pve2"], is_confirmed=False) == ExitCode.OK
+    assert stop.stop_vms(world.context(), ["pve2"], assume_yes=False) == ExitCode.OK
 
     assert "Nothing to stop" in world.read_output()
 
@@ -130,7 +130,7 @@ def test_stop_says_so_if_it_cannot_check_the_volumes_of_longhorn(world):
     world.set_observation(*HEALTHY)
     world.k3s.servers.ask.side_effect = NO_ANSWER
 
-    assert stop.stop_vms(world.context(CONFIG, is_dry_run=True), [NAME], is_confirmed=False) == ExitCode.OK
+    assert stop.stop_vms(world.context(CONFIG, is_dry_run=True), [NAME], assume_yes=False) == ExitCode.OK
 
     assert f"Longhorn's volumes could not be checked: {NO_ANSWER}" in world.read_output()
 
@@ -145,7 +145,7 @@ def test_stop_is_cancelled_if_another_server_crashes_during_the_drain(world, shu
     world.k3s.changes.evict_pods.side_effect = crash_third_server
 
     with pytest.raises(NodeFailed, match="etcd would lose quorum") as raised:
-        stop.stop_vms(world.context(CONFIG), [NAME], is_confirmed=False)
+        stop.stop_vms(world.context(CONFIG), [NAME], assume_yes=False)
 
     assert f"stop {NAME} --yes" in raised.value.cure
     shut_down.assert_not_called()
@@ -162,7 +162,7 @@ def test_failed_shutdown_does_not_hold_up_the_other_vms_and_no_reboot_is_suggest
     world.set_observation(*HEALTHY[:2])
     context = world.context(CONFIG)
 
-    assert stop.stop_vms(context, [], is_confirmed=True) == ExitCode.FAILED
+    assert stop.stop_vms(context, [], assume_yes=True) == ExitCode.FAILED
 
     assert set(list_outcomes(context)) == {(Status.FAILED, "no answer"), (Status.CHANGED, "k3s-vm-pve2 is off")}
     assert list(stops.read(world.state_dir, world.clock.now())) == ["k3s-vm-pve2"]
@@ -173,7 +173,7 @@ def test_stop_first_rolls_back_the_untried_settings_of_an_interrupted_restart(wo
     off = with_notes(stopped().vm, downtime=RESTARTING)
     world.set_observation(stopped(downtime=RESTARTING)._replace(vm=off))
 
-    assert stop.stop_vms(world.context(), [NAME], is_confirmed=True) == ExitCode.OK
+    assert stop.stop_vms(world.context(), [NAME], assume_yes=True) == ExitCode.OK
 
     after = world.pve.vms[0].config
     assert after.values["memory"] == "4096"
@@ -186,7 +186,7 @@ def test_stop_that_cannot_roll_back_an_interrupted_restart_keeps_its_record_for_
     world.hazards[Hazard.ETCD_QUORUM] = [Evidence("another server is down")]
 
     with pytest.raises(Blocked, match="another server is down"):
-        stop.stop_vms(world.context(), [NAME], is_confirmed=True)
+        stop.stop_vms(world.context(), [NAME], assume_yes=True)
 
     assert vm_notes.read(world.pve.vms[0].config).downtime == unverified
     shut_down.assert_not_called()
@@ -201,6 +201,6 @@ def test_healthy_vm_is_not_restarted_if_its_new_settings_are_refused(world):
     world.set_observation(HEALTHY[0])
 
     with pytest.raises(NodeFailed) as raised:
-        restart.restart_vms(world.context(), [NAME], is_confirmed=True)
+        restart.restart_vms(world.context(), [NAME], assume_yes=True)
 
     assert raised.value.problem == refusal

@@ -39,7 +39,7 @@ def decline_rebuild(world, plan):
     """Return the question, and what was shown before it."""
     set_plan(world, plan)
     ask = Mock(return_value="n")
-    assert workflow.rebuild_vms(world.context(ask=ask), is_confirmed=False) == ExitCode.FAILED
+    assert workflow.rebuild_vms(world.context(ask=ask), assume_yes=False) == ExitCode.FAILED
     return ask.call_args.args[0], world.read_output()
 
 
@@ -76,7 +76,7 @@ def test_dry_run_of_undo_leaves_the_old_disk_of_an_unfinished_rebuild_to_its_rol
     set_plan(world, plan_of(node_plan(Action.UNDO, node_facts(Verdict.HEALTHY, found, past=past(rebuild=rebuild)))))
     context = world.context(is_dry_run=True)
 
-    undo.undo_rebuild(context, is_confirmed=False)
+    undo.undo_rebuild(context, assume_yes=False)
 
     assert [outcome.status for outcome in context.result.outcomes] == [status]
 
@@ -86,7 +86,7 @@ def test_rebuild_that_the_plan_refuses_asks_nothing_and_leaves_the_report_to_the
     reconcile = Mock()
     world.patch.setattr(workflow, "reconcile", reconcile)
 
-    workflow.rebuild_vms(world.context(ask=lambda _: pytest.fail("there is nothing to confirm")), is_confirmed=False)
+    workflow.rebuild_vms(world.context(ask=lambda _: pytest.fail("there is nothing to confirm")), assume_yes=False)
 
     reconcile.assert_called_once()
 

@@ -21,7 +21,7 @@ def world(request):
 
 
 def run_prune(context, *, allows_data_loss=True):
-    return prune.prune_old_disks(context, allows_data_loss=allows_data_loss, is_confirmed=context.report.ask is None)
+    return prune.prune_old_disks(context, allows_data_loss=allows_data_loss, assume_yes=context.report.ask is None)
 
 
 def has_old_disk(world):

@@ -30,7 +30,7 @@ def test_no_change_is_applied_while_a_node_could_not_be_rolled_back(request, is_
     taint = Change("K3S_TAINTS_1", "taint", "", "gpu:NoSchedule")
     node = node_plan(Action.KEEP, node_facts(Verdict.HEALTHY, vm()), changes=(taint,))
 
-    changes.confirm_and_apply(context, Plan((node,), facts().k3s), is_confirmed=True)
+    changes.confirm_and_apply(context, Plan((node,), facts().k3s), assume_yes=True)
 
     assert apply.called is not (is_unfinished and has_failed)
 
@@ -49,6 +49,6 @@ def test_pass_is_repeated_only_for_failed_vms_and_if_the_change_has_brought_k3s_
     if has_failed:
         context.report.add([Outcome.failed("pve1", Problem("k3s does not start"))])
 
-    changes.apply_remaining_changes(context, is_confirmed=True)
+    changes.apply_remaining_changes(context, assume_yes=True)
 
     assert reconcile.called is (has_failed and is_back)

@@ -202,7 +202,7 @@ def test_announced_rebuild_is_not_due_unless_the_disks_are_known_to_be_idle(worl
     hang = Hang(HUNG._replace(boot=boot), NOT_READY, HangHistory(has_agent=True), (), True, None, ())
     world.clock.advance(NOTICE_S)
 
-    assert not stuck_vms.is_rebuild_due(context, hang, is_confirmed=False)
+    assert not stuck_vms.is_rebuild_due(context, hang, assume_yes=False)
 
     (outcome,) = context.result.outcomes
     assert why in outcome.why

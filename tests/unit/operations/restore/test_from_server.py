@@ -59,7 +59,7 @@ class Servers:
         return Facts(tuple(nodes), K3sFacts(is_wanted=False))
 
     def roll_back(self, name="", off=()):
-        return from_server.run(self.context, name, RestoreRequest(None, is_confirmed=True, off=off))
+        return from_server.run(self.context, name, RestoreRequest(None, assume_yes=True, off=off))
 
     def list_loaded(self):
         """Return the name of a server for each time that it has loaded a database."""

@@ -25,7 +25,7 @@ from unit.operations.restore.inventories import ADDRESS, FIRST, backup, inventor
 
 FILE = Path("/backups/new.tar.gz")
 REQUEST = RestoreRequest(Keyring([], Report()))
-CONFIRMED = REQUEST._replace(is_confirmed=True)
+CONFIRMED = REQUEST._replace(assume_yes=True)
 
 
 @pytest.fixture

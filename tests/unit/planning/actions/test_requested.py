@@ -158,4 +158,4 @@ def test_data_disk(node, action, why):
     }
 )
 def test_repair_of_a_vm_that_was_stuck_on_boot(node, action, why):
-    assert outcome(node, Operation.REPAIR) == (action, why)
+    assert outcome(node, Operation.REBUILD_STUCK) == (action, why)

@@ -6,7 +6,7 @@ from homelab.model import Action, Facts, Guard, PreservedSettings, Rebuild, Rule
 from homelab.model.downtime import Downtime
 from homelab.model.settings import ApiToken, Operation, Request, Secret, StoppedVm, VmRequest
 from homelab.planning.planner import plan
-from homelab.planning.schedule.signs import K3sService, Scene, ScheduledStep, Sign, find_reason_to_leave_alone
+from homelab.planning.schedule.signs import K3sService, ScheduledStep, Sign, VmActivity, find_reason_to_leave_alone
 from support.changes import replace
 from unit.builders import (
     LONG_UP,
@@ -48,18 +48,21 @@ CORDONED_SECOND = k3s_node("k3s-vm-pve2", system_uuid=OTHER_UUID, is_cordoned=Tr
 REBUILD = Rebuild(NOW, "scsi0", "local-zfs:vm-107-disk-0", was_running=True)
 
 SCENES = {
-    "homelab-stop": (Sign.SHUT_DOWN, Scene(stopped(stopped_at=NOW))),
-    "shutdown": (Sign.SHUT_DOWN, Scene(stopped(power=after("qmshutdown")))),
-    "lock": (Sign.LOCK, Scene(RUNNING._replace(vm=vm(lock="backup")))),
-    "task": (Sign.TASK, Scene(RUNNING, tasks=[task("qmmove")])),
-    "console": (Sign.CONSOLE, Scene(RUNNING, tasks=[task("vncproxy")])),
-    "cordon": (Sign.CORDON, Scene(RUNNING, CORDONED)),
-    "k3s-stopped": (Sign.K3S_STOPPED, Scene(RUNNING, services=[K3sService("k3s", is_stopped=True, is_disabled=False)])),
+    "homelab-stop": (Sign.SHUT_DOWN, VmActivity(stopped(stopped_at=NOW))),
+    "shutdown": (Sign.SHUT_DOWN, VmActivity(stopped(power=after("qmshutdown")))),
+    "lock": (Sign.LOCK, VmActivity(RUNNING._replace(vm=vm(lock="backup")))),
+    "task": (Sign.TASK, VmActivity(RUNNING, tasks=[task("qmmove")])),
+    "console": (Sign.CONSOLE, VmActivity(RUNNING, tasks=[task("vncproxy")])),
+    "cordon": (Sign.CORDON, VmActivity(RUNNING, CORDONED)),
+    "k3s-stopped": (
+        Sign.K3S_STOPPED,
+        VmActivity(RUNNING, services=[K3sService("k3s", is_stopped=True, is_disabled=False)]),
+    ),
     "k3s-disabled": (
         Sign.K3S_STOPPED,
-        Scene(RUNNING, services=[K3sService("k3s", is_stopped=False, is_disabled=True)]),
+        VmActivity(RUNNING, services=[K3sService("k3s", is_stopped=False, is_disabled=True)]),
     ),
-    "other-server": (Sign.OTHER_SERVER_CORDONED, Scene(RUNNING, k3s_cluster(SERVER, CORDONED_SECOND), [SECOND])),
+    "other-server": (Sign.OTHER_SERVER_CORDONED, VmActivity(RUNNING, k3s_cluster(SERVER, CORDONED_SECOND), [SECOND])),
 }
 TABLE = """
 step     homelab-stop shutdown lock  task  console cordon k3s-stopped k3s-disabled other-server
@@ -78,18 +81,18 @@ HEADER, *ROWS = (line.split() for line in TABLE.strip().splitlines())
 CELLS = {(row[0], name): cell for row in ROWS for name, cell in zip(HEADER[1:], row[1:], strict=True)}
 
 
-def find_sign(step, scene, **policy):
-    reason = find_reason_to_leave_alone(step, scene, scheduled(**policy))
+def find_sign(step, activity, **policy):
+    reason = find_reason_to_leave_alone(step, activity, scheduled(**policy))
     return reason and reason.sign
 
 
 @pytest.mark.parametrize("name", SCENES)
 @pytest.mark.parametrize("step", ScheduledStep, ids=lambda step: step.name)
 def test_step_against_sign(step, name):
-    sign, scene = SCENES[name]
+    sign, activity = SCENES[name]
 
-    assert find_sign(step, scene) is (sign if CELLS[step.name, name] == "waits" else None)
-    assert find_reason_to_leave_alone(step, scene, config()) is None, "a manual run is never held back"
+    assert find_sign(step, activity) is (sign if CELLS[step.name, name] == "waits" else None)
+    assert find_reason_to_leave_alone(step, activity, config()) is None, "a manual run is never held back"
 
 
 def test_table_has_every_sign():
@@ -97,61 +100,73 @@ def test_table_has_every_sign():
 
 
 @pytest.mark.parametrize(
-    "scene",
+    "activity",
     [
-        pytest.param(Scene(RUNNING, k3s_cluster(SERVER)), id="healthy"),
-        pytest.param(Scene(node_facts(Verdict.ABSENT), CORDONED), id="no-vm"),
-        pytest.param(Scene(stopped()), id="crashed"),
-        pytest.param(Scene(stopped(power=after("qmshutdown", host_boot_time=2_000_000))), id="host-rebooted"),
-        pytest.param(Scene(RUNNING._replace(downtime=Downtime(NOW, is_stop=True))), id="started-after-stop"),
-        pytest.param(Scene(stopped(power=after("qmstop", "homelab")), CORDONED), id="own-stop-and-cordon"),
-        pytest.param(Scene(stopped(power=after("qmstop"), past=past(rebuild=REBUILD))), id="own-rebuild-over-ssh"),
-        pytest.param(Scene(stopped(power=after("qmstop"), downtime=Downtime(NOW))), id="own-restart-over-ssh"),
-        pytest.param(Scene(stopped(power=after("qmstop"), past=past(replacing=PreservedSettings(107)))), id="replaced"),
-        pytest.param(Scene(node_facts(Verdict.PAUSED, vm(**PAUSED), power=after("qmpause"))), id="first-pause"),
-        pytest.param(Scene(RUNNING._replace(past=past(has_cordoned=True)), CORDONED), id="own-cordon"),
-        pytest.param(Scene(RUNNING._replace(downtime=Downtime(NOW, owns_cordon=True)), CORDONED), id="noted-cordon"),
-        pytest.param(Scene(stopped(), k3s_cluster(SERVER._replace(**MARKED))), id="marked-cordon"),
-        pytest.param(Scene(RUNNING, k3s_cluster(SERVER, CORDONED_SECOND._replace(**MARKED))), id="marked-on-another"),
-        pytest.param(Scene(RUNNING, services=[K3sService("k3s", is_stopped=False, is_disabled=False)]), id="k3s-runs"),
-        pytest.param(Scene(RUNNING, k3s_cluster(agent_node("k3s-vm-pve1"), CORDONED_SECOND)), id="agent-beside-server"),
+        pytest.param(VmActivity(RUNNING, k3s_cluster(SERVER)), id="healthy"),
+        pytest.param(VmActivity(node_facts(Verdict.ABSENT), CORDONED), id="no-vm"),
+        pytest.param(VmActivity(stopped()), id="crashed"),
+        pytest.param(VmActivity(stopped(power=after("qmshutdown", host_boot_time=2_000_000))), id="host-rebooted"),
+        pytest.param(VmActivity(RUNNING._replace(downtime=Downtime(NOW, is_stop=True))), id="started-after-stop"),
+        pytest.param(VmActivity(stopped(power=after("qmstop", "homelab")), CORDONED), id="own-stop-and-cordon"),
+        pytest.param(VmActivity(stopped(power=after("qmstop"), past=past(rebuild=REBUILD))), id="own-rebuild-over-ssh"),
+        pytest.param(VmActivity(stopped(power=after("qmstop"), downtime=Downtime(NOW))), id="own-restart-over-ssh"),
         pytest.param(
-            Scene(RUNNING, k3s_cluster(SERVER, agent_node("other", system_uuid=OTHER_UUID, is_cordoned=True))),
+            VmActivity(stopped(power=after("qmstop"), past=past(replacing=PreservedSettings(107)))), id="replaced"
+        ),
+        pytest.param(VmActivity(node_facts(Verdict.PAUSED, vm(**PAUSED), power=after("qmpause"))), id="first-pause"),
+        pytest.param(VmActivity(RUNNING._replace(past=past(has_cordoned=True)), CORDONED), id="own-cordon"),
+        pytest.param(
+            VmActivity(RUNNING._replace(downtime=Downtime(NOW, owns_cordon=True)), CORDONED), id="noted-cordon"
+        ),
+        pytest.param(VmActivity(stopped(), k3s_cluster(SERVER._replace(**MARKED))), id="marked-cordon"),
+        pytest.param(
+            VmActivity(RUNNING, k3s_cluster(SERVER, CORDONED_SECOND._replace(**MARKED))), id="marked-on-another"
+        ),
+        pytest.param(
+            VmActivity(RUNNING, services=[K3sService("k3s", is_stopped=False, is_disabled=False)]), id="k3s-runs"
+        ),
+        pytest.param(
+            VmActivity(RUNNING, k3s_cluster(agent_node("k3s-vm-pve1"), CORDONED_SECOND)), id="agent-beside-server"
+        ),
+        pytest.param(
+            VmActivity(RUNNING, k3s_cluster(SERVER, agent_node("other", system_uuid=OTHER_UUID, is_cordoned=True))),
             id="server-beside-agent",
         ),
         pytest.param(
-            Scene(RUNNING, k3s_cluster(SERVER, CORDONED_SECOND), [SECOND._replace(past=past(has_cordoned=True))]),
+            VmActivity(RUNNING, k3s_cluster(SERVER, CORDONED_SECOND), [SECOND._replace(past=past(has_cordoned=True))]),
             id="own-cordon-on-other-server",
         ),
     ],
 )
-def test_scene_without_a_person_holds_nothing_back(scene):
-    assert [step for step in ScheduledStep if find_sign(step, scene)] == []
+def test_scene_without_a_person_holds_nothing_back(activity):
+    assert [step for step in ScheduledStep if find_sign(step, activity)] == []
 
 
 @pytest.mark.parametrize(
-    ("scene", "words"),
+    ("activity", "words"),
     [
         (SCENES["console"][1], "root@pam has had its console open since"),
         (SCENES["lock"][1], "locked (backup)"),
         (SCENES["task"][1], "task is running on it (qmmove)"),
         (SCENES["cordon"][1], "cordoned"),
-        (Scene(RUNNING, tasks=None), "tasks cannot be read"),
+        (VmActivity(RUNNING, tasks=None), "tasks cannot be read"),
     ],
 )
-def test_reason_against_a_reset_names_the_sign(scene, words):
-    assert words in find_reason_to_leave_alone(ScheduledStep.RESET, scene, scheduled()).why
+def test_reason_against_a_reset_names_the_sign(activity, words):
+    assert words in find_reason_to_leave_alone(ScheduledStep.RESET, activity, scheduled()).why
 
 
 def test_server_outside_env_counts_as_another_server():
-    scene = Scene(RUNNING, k3s_cluster(SERVER, CORDONED_SECOND))
+    activity = VmActivity(RUNNING, k3s_cluster(SERVER, CORDONED_SECOND))
 
-    assert find_sign(ScheduledStep.RENEW, scene) is Sign.OTHER_SERVER_CORDONED
+    assert find_sign(ScheduledStep.RENEW, activity) is Sign.OTHER_SERVER_CORDONED
 
 
-@pytest.mark.parametrize("scene", [SCENES["shutdown"][1], Scene(stopped(), CORDONED)], ids=["shutdown", "cordon"])
-def test_stopped_vm_start_overrides_the_sign(scene):
-    assert find_sign(ScheduledStep.START, scene, stopped_vm=StoppedVm.START) is None
+@pytest.mark.parametrize(
+    "activity", [SCENES["shutdown"][1], VmActivity(stopped(), CORDONED)], ids=["shutdown", "cordon"]
+)
+def test_stopped_vm_start_overrides_the_sign(activity):
+    assert find_sign(ScheduledStep.START, activity, stopped_vm=StoppedVm.START) is None
 
 
 # --- the plan asks ----------------------------------------------------------------------------------------------------

@@ -53,7 +53,7 @@ def run(told: Told | None, *outcomes: Outcome, plan: Sequence[NodePlan] = (HEALT
     report.fallback("pve1", "connection refused")
     report.show_plan(Plan(tuple(plan), facts().k3s, ("NODE_3 is missing",)))
     report.add(outcomes)
-    report.result.running[1] = None
+    report.result.running_vmids[1] = None
     report.finish()
     return report
 

@@ -20,4 +20,4 @@ def add_arguments(parser: CommandParser) -> None:
 def run(args: argparse.Namespace, app: App) -> int:
     """Restart the named VMs, or all of them."""
     with app.open_context(is_dry_run=args.dry_run) as context:
-        return restart_vms(context, args.node, is_confirmed=args.yes)
+        return restart_vms(context, args.node, assume_yes=args.yes)

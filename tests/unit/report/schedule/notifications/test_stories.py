@@ -225,7 +225,7 @@ def test_skipped_step_of_a_working_vm_is_told_with_its_reason_and_is_no_alert():
 
 def test_start_that_has_not_helped_yet_is_no_alert_while_a_restart_is_pending():
     outcomes = [Outcome("pve1", Status.CHANGED, "started", kind=OutcomeKind.STARTED), failure("pve1")]
-    result = RunResult(Plan(tuple(STARTED), NO_K3S), excused={"pve1"})
+    result = RunResult(Plan(tuple(STARTED), NO_K3S), muted_labels={"pve1"})
     result.add(outcomes)
 
     (story,) = tell_news(News(outcomes), result, 3, NOW)
