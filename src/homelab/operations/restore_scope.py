@@ -52,7 +52,7 @@ def require_broken(context: Context, nodes: Sequence[NodeFacts]) -> None:
 
 def _is_broken(context: Context, node: NodeFacts) -> bool:
     """Return whether the VM runs without answering, or an earlier repair of it was interrupted."""
-    if node.past.rebuild:
+    if node.past.unfinished_rebuild:
         return True
     if node.vm is None or not node.vm.is_running:
         return False

@@ -210,7 +210,7 @@ def _record_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
     yield from _downtime_lines(record)
     if due := record.due:
         yield DUE, f"due for a new system since {format_time(due.since)}, generation {due.generation or 'none'}"
-    if rebuild := record.rebuild:
+    if rebuild := record.unfinished_rebuild:
         yield REBUILD, f"rebuilding {json.dumps(_rebuild_to_json(rebuild))}"
     if record.claim:
         yield CLAIM, f"being made by {record.claim.owner} until {format_time(record.claim.until)}"
@@ -350,7 +350,7 @@ def _parse_notes(text: str) -> VmRecord:
         ),
         replaced_at=max((at for _, at in dated(REPLACED)), default=None),
         due=None if due_since is None else RebuildDue(due_since, _generation(due)),
-        rebuild=_rebuild_or_none(first(REBUILD)["fields"]),
+        unfinished_rebuild=_rebuild_or_none(first(REBUILD)["fields"]),
         replaced_systems=tuple(
             PreviousOs(
                 line["volume"],
@@ -454,15 +454,15 @@ def _image_from_json(pair: Sequence[Any], name: str) -> KnownImage:
 
 def _rebuild_to_json(rebuild: Rebuild) -> dict[str, object]:
     return {
-        "at": format_time(rebuild.at),
-        "drive": rebuild.drive,
-        "disk": rebuild.disk,
+        "at": format_time(rebuild.started_at),
+        "drive": rebuild.slot,
+        "disk": rebuild.old_slot_value,
         "was_running": rebuild.was_running,
-        "is_new": rebuild.is_new,
+        "is_new": rebuild.installs_new_os,
         "boot_id": rebuild.boot_id,
         "settings": dict(rebuild.settings),
         "image": _image_to_json(rebuild.image) if rebuild.image else None,
-        "is_lost": rebuild.is_lost,
+        "is_lost": rebuild.is_old_disk_lost,
         "generation": rebuild.generation,
         "host_key": rebuild.host_key,
         "copies_data": rebuild.copies_data,
@@ -483,15 +483,15 @@ def _rebuild_from_json(fields: Mapping[str, Any]) -> Rebuild:
         raise ValueError("it names no disk slot")
 
     return Rebuild(
-        at=at,
-        drive=str(fields["drive"]),
-        disk=str(fields["disk"]),
+        started_at=at,
+        slot=str(fields["drive"]),
+        old_slot_value=str(fields["disk"]),
         was_running=bool(fields["was_running"]),
-        is_new=bool(fields["is_new"]),
+        installs_new_os=bool(fields["is_new"]),
         boot_id=str(fields["boot_id"]),
         settings={str(key): None if text is None else str(text) for key, text in fields["settings"].items()},
         image=_image_from_json(image, str(fields.get("image_name", ""))) if image else None,
-        is_lost=bool(fields["is_lost"]),
+        is_old_disk_lost=bool(fields["is_lost"]),
         generation=str(fields.get("generation", "")),
         host_key=str(fields.get("host_key", "")),
         copies_data=bool(fields.get("copies_data")),

@@ -25,10 +25,10 @@ BEGUN = Rebuild(NOW - 60, "scsi0", VM_CONFIG["scsi0"], was_running=True)
 RESTART = {"downtime": Downtime(NOW - 60), "past": past()}
 UNTOUCHED = node_facts(Verdict.HEALTHY, vm())
 SECOND = node_facts(Verdict.HEALTHY, vm(node="pve2"), number=2)
-ON_OLD_OS = UNTOUCHED._replace(past=past(rebuild=BEGUN))
+ON_OLD_OS = UNTOUCHED._replace(past=past(unfinished_rebuild=BEGUN))
 ON_NEW_OS = ON_OLD_OS._replace(vm=vm({"scsi0": "local-zfs:vm-107-disk-2"}))
-OFF_FOR_REBUILD = stopped(past=past(rebuild=BEGUN))
-OFF_FOR_UNDO = stopped(past=past(rebuild=BEGUN._replace(is_new=False)))
+OFF_FOR_REBUILD = stopped(past=past(unfinished_rebuild=BEGUN))
+OFF_FOR_UNDO = stopped(past=past(unfinished_rebuild=BEGUN._replace(installs_new_os=False)))
 RUN = "homelab --node pve1"
 
 

@@ -32,7 +32,7 @@ def test_outvoted_server_resumes_its_rebuild_only_if_that_makes_it_a_new_node(mo
     judgement = Judgement(Way.REJOIN, (), {NAME: Problem("it may have the only current etcd data")})
     monkeypatch.setattr(restored_servers, "judge_servers", lambda *_: judgement)
     rebuild = Rebuild(NOW, "scsi0", "local-zfs:vm-107-disk-5,size=50G", was_running=True, boot_id=boot_id)
-    pve = ProxmoxReads([vm({"tags": "homelab;homelab-unfinished", "description": noted(rebuild=rebuild)})])
+    pve = ProxmoxReads([vm({"tags": "homelab;homelab-unfinished", "description": noted(unfinished_rebuild=rebuild)})])
     pve.members = tuple
 
     found = observed(pve, k3s=CLUSTER)

@@ -38,7 +38,7 @@ OS_DISK = "local-zfs:vm-107-disk-0"
 DATA_DISK = {"scsi20": f"local-zfs:vm-107-disk-1,{OPTIONS}"}
 AGENT_TAG = {"tags": "homelab;homelab-agent"}
 SERVER_TAG = {"tags": "homelab;homelab-server"}
-BEGUN = Rebuild(at=NOW, drive="scsi0", disk=OS_DISK, was_running=False)
+BEGUN = Rebuild(started_at=NOW, slot="scsi0", old_slot_value=OS_DISK, was_running=False)
 
 REBUILD = VmRequest(Operation.REBUILD)
 FORCE = VmRequest(Operation.REBUILD, force=True)
@@ -87,7 +87,7 @@ def assess(values=None, cluster=WITH_AGENT, *, is_running=False, rebuild=None, f
     """Return the facts of a VM with its risks. By default, it is a stopped agent with a single disk."""
     found = vm(values) if is_running else vm(values, **STOPPED)
     if rebuild:
-        found = vm_notes.preview(found, vm_notes.read(found.config)._replace(rebuild=rebuild))
+        found = vm_notes.preview(found, vm_notes.read(found.config)._replace(unfinished_rebuild=rebuild))
     verdict = Verdict.HEALTHY if is_running else Verdict.STOPPED
     node = node_facts(verdict, found, config=setup.get("block", node_config()))._replace(**facts or {})
     assessor = make_assessor(found, cluster, **setup)
@@ -201,7 +201,7 @@ def test_rebuild_keeps_the_node_and_its_volumes_only_with_a_data_disk(situation,
     undo_installs_no_new_os=({"request": UNDO}, False),
 )
 def test_new_os_can_copy_directories_from_the_old_disk(situation, expected):
-    assert assess(**{"values": DATA_DISK, **situation}).stakes.may_read_old_disk is expected
+    assert assess(**{"values": DATA_DISK, **situation}).stakes.may_copy_from_old_disk is expected
 
 
 @situations(
@@ -227,7 +227,7 @@ def test_data_of_a_working_agent_is_unknown_while_k3s_is_down(situation, expecte
     node_of_the_cluster=({}, True),
     it_has_a_data_disk_already=({"values": DATA_DISK}, False),
     undo_returns_to_the_old_disk=({"request": UNDO}, False),
-    rebuild_as_a_new_node_has_begun=({"facts": {"past": past(rebuild=BEGUN)}}, False),
+    rebuild_as_a_new_node_has_begun=({"facts": {"past": past(unfinished_rebuild=BEGUN)}}, False),
     replacement_has_begun=({"facts": {"past": past(replacing=PreservedSettings(107, UUID))}}, False),
     it_is_no_node=({"cluster": k3s_cluster(*servers(1))}, False),
     new_role_needs_a_new_node=({"block": node_config(role=Role.SERVER)}, False),
@@ -250,7 +250,7 @@ def test_forced_rebuild_moves_data_only_to_save_volumes(situation, expected):
 
 
 HANGS = {"is_running": True, "failing": {"agent": NO_ANSWER}}
-MOVE_HAS_BEGUN = {"is_running": True, "request": VmRequest(), "facts": {"past": past(is_due=True)}}
+MOVE_HAS_BEGUN = {"is_running": True, "request": VmRequest(), "facts": {"past": past(is_moving_data_for_rebuild=True)}}
 
 
 @situations(

@@ -17,7 +17,7 @@ REBUILD = Rebuild(NOW, "scsi0", "local-zfs:vm-107-disk-0", was_running=True)
     [(Action.FINISH, None, (MEMORY,)), (Action.FINISH, REBUILD, ()), (Action.REPLACE, None, ())],
 )
 def test_vm_that_gets_its_settings_with_a_new_os_is_not_also_restarted_for_them(action, rebuild, corrections):
-    facts = node_facts(Verdict.UNFINISHED, vm(), past=past(rebuild=rebuild))
+    facts = node_facts(Verdict.UNFINISHED, vm(), past=past(unfinished_rebuild=rebuild))
 
     assert node_plan(action, facts, changes=(MEMORY,)).corrections == corrections
 

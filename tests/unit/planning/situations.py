@@ -48,8 +48,8 @@ def half_rebuilt(values=None, *, is_off=False, is_due=False, **of_the_rebuild):
     """Build a VM whose rebuild was interrupted. It still has its old OS disk, unless `values` has NEW_OS_DISK."""
     rebuild = Rebuild(NOW, "scsi0", VM_CONFIG["scsi0"], was_running=True, **of_the_rebuild)
     found = vm(values, **(STOPPED if is_off else {}))
-    history = past(rebuild=rebuild, is_due=is_due)
-    return noted(node_facts(Verdict.UNFINISHED, found, is_changeable=True, past=history), rebuild=rebuild)
+    history = past(unfinished_rebuild=rebuild, is_moving_data_for_rebuild=is_due)
+    return noted(node_facts(Verdict.UNFINISHED, found, is_changeable=True, past=history), unfinished_rebuild=rebuild)
 
 
 def decide(node, *beside, request=MANUAL, k3s=NO_K3S, **policy):

@@ -11,9 +11,9 @@ from unit.recorded import noted, record_in
 OLD = "local-zfs:vm-107-disk-0"
 NEW = "local-zfs:vm-107-disk-1"
 BEGUN = Rebuild(
-    at=1_798_000_000.0,
-    drive="scsi0",
-    disk=f"{OLD},discard=on,size=32G",
+    started_at=1_798_000_000.0,
+    slot="scsi0",
+    old_slot_value=f"{OLD},discard=on,size=32G",
     was_running=True,
     boot_id="3f5c",
     settings={"cores": "2", "nameserver": None},
@@ -33,15 +33,15 @@ def finished(config: VmConfig) -> str:
 
 
 def test_rebuild_record_round_trips_beside_user_notes() -> None:
-    text = noted("rack 2\n\nhomelab: replaced 2026-01-01T00:00:00Z", rebuild=BEGUN)
+    text = noted("rack 2\n\nhomelab: replaced 2026-01-01T00:00:00Z", unfinished_rebuild=BEGUN)
 
-    assert record_in(text).rebuild == BEGUN
-    assert noted(text, rebuild=None) == "rack 2\n\nhomelab: replaced 2026-01-01T00:00:00Z"
+    assert record_in(text).unfinished_rebuild == BEGUN
+    assert noted(text, unfinished_rebuild=None) == "rack 2\n\nhomelab: replaced 2026-01-01T00:00:00Z"
 
 
 def test_names_of_the_images_follow_them_through_a_rebuild() -> None:
     old, new = KnownImage("a" * 12, name="noble.img"), KnownImage("b" * 64, name="resolute.img")
-    text = noted("", image=old, rebuild=BEGUN._replace(image=new))
+    text = noted("", image=old, unfinished_rebuild=BEGUN._replace(image=new))
 
     record = record_in(finished(config(text)))
 
@@ -50,9 +50,9 @@ def test_names_of_the_images_follow_them_through_a_rebuild() -> None:
 
 def test_rebuild_that_is_rolled_back_leaves_no_name_behind() -> None:
     before = noted("", image=BEGUN.image)
-    begun = noted(before, rebuild=BEGUN._replace(image=KnownImage("0123456789ab", name="noble.img")))
+    begun = noted(before, unfinished_rebuild=BEGUN._replace(image=KnownImage("0123456789ab", name="noble.img")))
 
-    assert noted(begun, rebuild=None) == before
+    assert noted(begun, unfinished_rebuild=None) == before
 
 
 def test_name_does_not_pass_to_an_image_that_an_earlier_version_has_installed_since() -> None:
@@ -63,7 +63,7 @@ def test_name_does_not_pass_to_an_image_that_an_earlier_version_has_installed_si
 
 @pytest.mark.parametrize("line", ["{}", '{"at": "soon"}', '{"at": null, "drive": 1}', "{broken}", "[]"])
 def test_edited_line_is_not_read_as_a_rebuild(line: str) -> None:
-    assert record_in(f"homelab: rebuilding {line}").rebuild is None
+    assert record_in(f"homelab: rebuilding {line}").unfinished_rebuild is None
 
 
 SINCE_1 = DataDisk("local-zfs:vm-107-disk-2", 1_797_000_000.0, "1")
@@ -85,48 +85,50 @@ SINCE_1 = DataDisk("local-zfs:vm-107-disk-2", 1_797_000_000.0, "1")
 def test_rebuild_is_over_once_the_vm_has_come_back_from_a_backup(
     rebuild: Rebuild, data: DataDisk | None, now: str, *, is_over: bool
 ) -> None:
-    text = noted(data_disk=data, rebuild=rebuild)
+    text = noted(data_disk=data, unfinished_rebuild=rebuild)
 
     assert vm_notes.read(config(text, vmgenid=now)).is_rebuild_stale is is_over
 
 
 def test_finished_vm_names_its_old_disk_and_the_image_of_its_new_os() -> None:
-    text = finished(config(noted("rack 2", rebuild=BEGUN)))
+    text = finished(config(noted("rack 2", unfinished_rebuild=BEGUN)))
 
-    assert record_in(text).old_systems == (PreviousOs(OLD, "32G", BEGUN.at),)
+    assert record_in(text).old_systems == (PreviousOs(OLD, "32G", BEGUN.started_at),)
     assert record_in(text).image == BEGUN.image
     assert text.startswith("rack 2\n\nhomelab: old system disk local-zfs:vm-107-disk-0 (32G), replaced 2026-12-23T")
-    assert record_in(text).rebuild is None
+    assert record_in(text).unfinished_rebuild is None
 
 
 def test_disk_that_is_lost_is_not_an_old_os_though_the_new_one_has_its_name() -> None:
-    begun = BEGUN._replace(is_lost=True)
-    assert record_in(noted(rebuild=begun)).rebuild == begun
+    begun = BEGUN._replace(is_old_disk_lost=True)
+    assert record_in(noted(unfinished_rebuild=begun)).unfinished_rebuild == begun
 
-    after = config(finished(config(noted("", rebuild=begun), volume=OLD)), volume=OLD, unused0=OLD)
+    after = config(finished(config(noted("", unfinished_rebuild=begun), volume=OLD)), volume=OLD, unused0=OLD)
 
     assert vm_notes.read(after).previous_system is None
     assert vm_notes.read(after).system_id != after.uuid
 
 
 def test_restored_os_is_no_longer_listed_as_old() -> None:
-    first = finished(config(noted("", rebuild=BEGUN)))
-    undone = BEGUN._replace(at=BEGUN.at + 60, disk=f"{NEW},size=32G", is_new=False, image=None)
+    first = finished(config(noted("", unfinished_rebuild=BEGUN)))
+    undone = BEGUN._replace(
+        started_at=BEGUN.started_at + 60, old_slot_value=f"{NEW},size=32G", installs_new_os=False, image=None
+    )
 
-    text = finished(config(noted(first, rebuild=undone), volume=OLD))
+    text = finished(config(noted(first, unfinished_rebuild=undone), volume=OLD))
 
     assert [old.volume for old in record_in(text).old_systems] == [NEW]
 
 
 def test_only_a_disk_that_is_still_in_the_vm_can_come_back() -> None:
-    text = finished(config(noted("", rebuild=BEGUN)))
+    text = finished(config(noted("", unfinished_rebuild=BEGUN)))
 
     assert vm_notes.read(config(text)).previous_system is None
-    assert vm_notes.read(config(text, unused3=OLD)).previous_system == PreviousOs(OLD, "32G", BEGUN.at)
+    assert vm_notes.read(config(text, unused3=OLD)).previous_system == PreviousOs(OLD, "32G", BEGUN.started_at)
 
 
 def test_empty_disk_that_held_the_place_of_the_os_cannot_come_back() -> None:
-    text = finished(config(noted("", rebuild=BEGUN._replace(disk=f"{OLD},size=1G"))))
+    text = finished(config(noted("", unfinished_rebuild=BEGUN._replace(old_slot_value=f"{OLD},size=1G"))))
 
     record = vm_notes.read(config(text, unused3=OLD))
 
@@ -134,7 +136,7 @@ def test_empty_disk_that_held_the_place_of_the_os_cannot_come_back() -> None:
 
 
 def test_each_os_of_a_vm_has_its_own_name_from_its_first_boot_on() -> None:
-    before, during = config("rack 2", volume=OLD), config(noted("rack 2", rebuild=BEGUN))
+    before, during = config("rack 2", volume=OLD), config(noted("rack 2", unfinished_rebuild=BEGUN))
     after = config(finished(during))
     rolled_back = config(finished(during), volume=OLD)
 
@@ -144,6 +146,6 @@ def test_each_os_of_a_vm_has_its_own_name_from_its_first_boot_on() -> None:
 
 
 def test_rebuild_record_without_a_valid_time_is_ignored() -> None:
-    text = noted(rebuild=BEGUN)
+    text = noted(unfinished_rebuild=BEGUN)
 
-    assert record_in(text.replace(vm_notes.format_time(BEGUN.at), "yesterday")).rebuild is None
+    assert record_in(text.replace(vm_notes.format_time(BEGUN.started_at), "yesterday")).unfinished_rebuild is None

@@ -23,7 +23,7 @@ NEW_OS = "local-zfs:vm-107-disk-2"
 DATA = "local-zfs:vm-107-disk-1"
 WITH_DATA_DISK = {"scsi20": f"{DATA},{OPTIONS},size=50G"}
 SWAPPED = {"scsi0": f"{NEW_OS},size=50G", "unused0": OLD_OS}
-REBUILD = Rebuild(at=START - 60, drive="scsi0", disk=f"{OLD_OS},size=50G", was_running=False)
+REBUILD = Rebuild(started_at=START - 60, slot="scsi0", old_slot_value=f"{OLD_OS},size=50G", was_running=False)
 CREATION = TaskRow("UPID:pve1", "qmcreate", "107", "root@pam", 0, 1, "OK")
 
 
@@ -175,7 +175,7 @@ def noted(found, **fields):
 def plan_for(found, action=Action.KEEP, verdict=Verdict.HEALTHY, **facts):
     """Return the plan for a VM, with the rebuild and the downtime that its notes record."""
     record = vm_notes.read(found.config)
-    history = builders.past(rebuild=record.rebuild)
+    history = builders.past(unfinished_rebuild=record.unfinished_rebuild)
     return builders.node_plan(
         action, builders.node_facts(verdict, found, past=history, downtime=record.downtime, **facts)
     )

@@ -46,7 +46,7 @@ def read_kept_disks(context: Context, vm: VmFacts) -> tuple[KeptDisk, ...]:
     record = vm_notes.read(vm.config)
     drive_keys = {drive.volume: drive.key for drive in vm.config.unused_drives}
     remaining = [old for old in record.old_systems if old.volume in drive_keys]
-    if record.rebuild or not remaining:
+    if record.unfinished_rebuild or not remaining:
         return ()
 
     snapshots = or_none(lambda: pve.snapshot_volumes(vm.node, vm.vmid)) or {}

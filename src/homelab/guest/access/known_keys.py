@@ -27,7 +27,7 @@ Verifier = PinnedKey | TrustOnFirstUse
 def is_first_login(vm: VmFacts) -> bool:
     """Check whether homelab has never logged in to the VM's OS from any machine. If so, any host key is accepted."""
     record = vm_notes.read(vm.config)
-    if record.rebuild:
+    if record.unfinished_rebuild:
         return TAG_UNFINISHED in record.tags and not record.host_key
     return not MEMBER_TAGS & record.tags and (record.is_key_unseen or host_keys.is_key_unseen(record))
 
@@ -83,7 +83,7 @@ class KnownKeys:
         """
         record = vm_notes.read(vm.config)
         stored = self._load_key(record.system_id)
-        if record.rebuild or "" in (stored, record.host_key) or stored == record.host_key:
+        if record.unfinished_rebuild or "" in (stored, record.host_key) or stored == record.host_key:
             return
 
         with suppress(TimedOut):
@@ -106,11 +106,11 @@ class KnownKeys:
         If no key is stored, return one that trusts the first key for a new VM, and None for any other VM.
         """
         record = vm_notes.read(vm.config)
-        rebuild = record.rebuild if find_data_drive(vm.config) else None
+        rebuild = record.unfinished_rebuild if find_data_drive(vm.config) else None
         current_key = self._load_key(record.system_id) or record.host_key or _key_of_renamed_disk(record)
         previous_key = ""
         if current_key and rebuild:  # an earlier run may have restored the host keys of the previous OS
-            previous_key = self._store.load(f"{vm.config.uuid} on {rebuild.volume}") or rebuild.host_key
+            previous_key = self._store.load(f"{vm.config.uuid} on {rebuild.old_volume}") or rebuild.host_key
         keys = [current_key, previous_key] if previous_key else [current_key]
 
         try:
@@ -148,7 +148,7 @@ class KnownKeys:
 
 def _key_of_renamed_disk(record: VmRecord) -> str:
     """Return the key that the notes have for this VM under a disk name that a migration has changed, or ""."""
-    if record.noted_key is None or record.rebuild:
+    if record.noted_key is None or record.unfinished_rebuild:
         return ""
     uuid, _, volume = record.noted_key.system.partition(" on ")
     is_other_os = not volume or volume in record.config.unused_volumes

@@ -95,7 +95,7 @@ class Provisioner:
         try:
             return first_boot.log_in(self._context, plan.config, vm, self._data_disks.mount_disk)
         except Failed as error:
-            is_rebuild = vm_notes.read(vm.config).rebuild is not None
+            is_rebuild = vm_notes.read(vm.config).unfinished_rebuild is not None
             if is_rebuild or self._context.config.k3s.are_members_wanted or self._script_sources(plan):
                 raise
             self._packages.skip(plan, vm, error)
@@ -107,7 +107,7 @@ class Provisioner:
         # rebuild: an earlier version restored k3s before the setup script, so a reboot may have started k3s too early.
         # Such an OS still needs every step but the marker.
         has_run_k3s = not guest.disk.needs_takeover and _has_run_k3s(guest.shell)
-        if _has_marker(guest.shell) or (has_run_k3s and vm_notes.read(vm.config).rebuild is None):
+        if _has_marker(guest.shell) or (has_run_k3s and vm_notes.read(vm.config).unfinished_rebuild is None):
             self._data_disks.take_over(plan.config, vm, guest)
             return ()
 

@@ -99,8 +99,8 @@ class K3sJudge:
 
     def _is_rejoin_requested(self, node: NodeFacts) -> bool:
         """Return whether the user asks, or has asked, for a rebuild after which the VM joins as a new node."""
-        if node.past.rebuild:
-            return node.past.rebuild.boot_id != ""
+        if node.past.unfinished_rebuild:
+            return node.past.unfinished_rebuild.boot_id != ""
         return self._config.request.for_vm(node.config.number).operation is Operation.REBUILD
 
     def _find_clone_problem(self, vm: VmFacts, cluster: K3sFacts, inventory: VmInventory) -> Problem | None:
@@ -119,7 +119,9 @@ class K3sJudge:
         vm = node.found
         is_shared = node.has_stale_etcd_data or cluster.is_shared_by(vm)
         is_named = self._is_replacement_requested(node.config) and data_disk.is_restored(vm.config)
-        is_resumed = node.verdict is Verdict.UNFINISHED and (node.past.rebuild or not node.has_stale_etcd_data)
+        is_resumed = node.verdict is Verdict.UNFINISHED and (
+            node.past.unfinished_rebuild or not node.has_stale_etcd_data
+        )
         if is_resumed or is_named or self._config.request.for_vm(node.config.number).force:
             return None
 
@@ -156,7 +158,10 @@ class K3sJudge:
         return (
             node.is_down
             or node.verdict is Verdict.UNFINISHED
-            or (node.is_changeable and (node.past.is_due or self._is_replacement_requested(node.config)))
+            or (
+                node.is_changeable
+                and (node.past.is_moving_data_for_rebuild or self._is_replacement_requested(node.config))
+            )
         )
 
 

@@ -104,7 +104,7 @@ class VmObserver:
         """Return the facts for a listed VM. One that this run leaves alone needs no further requests."""
         request = self._config.request.for_vm(node.number)
         vm = self._pve.vm(row.node, row.vmid)._replace(pool=row.pool)
-        if vm_notes.read(vm.config).rebuild or request.operation is Operation.UNDO:
+        if vm_notes.read(vm.config).unfinished_rebuild or request.operation is Operation.UNDO:
             vm = DiskIdentifier(self._context, vm).vm  # a migration may have renamed its old OS disks
         has_stop_ended = self._has_stop_ended(vm)
         if has_stop_ended:
@@ -113,8 +113,9 @@ class VmObserver:
         facts = NodeFacts(node, verdict, reason, cure, vm, has_stop_ended=has_stop_ended)
 
         is_left_alone = verdict is Verdict.HEALTHY or (verdict is Verdict.STOPPED and is_parked(vm))
-        is_due = verdict is Verdict.HEALTHY and vm_notes.read(vm.config).is_due(self._context.journal.now)
-        if is_left_alone and not (is_due or request.has_operation):
+        record = vm_notes.read(vm.config)
+        is_moving = verdict is Verdict.HEALTHY and record.is_moving_data_for_rebuild(self._context.journal.now)
+        if is_left_alone and not (is_moving or request.has_operation):
             return facts
 
         if row.node != node.pve_host:

@@ -89,8 +89,8 @@ class DiskIdentifier:
         unknown = {volume for volume, match in matches.items() if not (match.allows_deletion or match is Match.MISSING)}
 
         record = self.record.without_old_disks(unknown) if unknown else self.record
-        if record.rebuild and record.rebuild.volume in unknown:
-            return record._replace(rebuild=record.rebuild._replace(disk=NO_DISK))
+        if record.unfinished_rebuild and record.unfinished_rebuild.old_volume in unknown:
+            return record._replace(unfinished_rebuild=record.unfinished_rebuild._replace(old_slot_value=NO_DISK))
         return record
 
     def _has_same_bytes(self, old: PreviousOs) -> bool | None:

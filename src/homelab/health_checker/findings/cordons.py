@@ -19,7 +19,9 @@ def find_cordoned_cluster(plan: Plan, unfinished: Sequence[UnfinishedWork], now:
         return []
 
     is_stopped = any(node.stopped_at is not None for node in nodes)
-    is_at_work = any(facts.downtime or facts.past.rebuild or facts.past.has_cordoned for facts in plan.all_facts)
+    is_at_work = any(
+        facts.downtime or facts.past.unfinished_rebuild or facts.past.has_cordoned for facts in plan.all_facts
+    )
     is_at_work = is_at_work or any(node.has_marked_cordon for node in nodes)
     if is_stopped or is_at_work or unfinished:
         return []

@@ -32,7 +32,7 @@ def explain(error: HomelabError, pve: Proxmox, server: KnownServer, block: NodeC
 
 def _explain_by_vm(error: HomelabError, vm: VmFacts, block: NodeConfig) -> HomelabError:
     record = vm_notes.read(vm.config)
-    rebuild = record.rebuild
+    rebuild = record.unfinished_rebuild
     unfinished = f"the server {block.vm_name} is getting another OS"
     resume = run_hint("To resume, run:", command("--node", block.label))
 
@@ -43,7 +43,7 @@ def _explain_by_vm(error: HomelabError, vm: VmFacts, block: NodeConfig) -> Homel
 
     if error.key is None or not vm.is_running:  # the key is revoked, or comes from another machine
         return error
-    if rebuild and (rebuild.is_lost or vm.config.volume(rebuild.drive) != rebuild.volume):
+    if rebuild and (rebuild.is_old_disk_lost or vm.config.volume(rebuild.slot) != rebuild.old_volume):
         return KeyOfUnfinishedOs(unfinished, f"its host key {error.key.fingerprint} is not trusted yet", resume)
     if record.host_key == str(error.key):
         why = f"{error.why}, which homelab has noted for {block.vm_name}, as it does after a rebuild or a restore"

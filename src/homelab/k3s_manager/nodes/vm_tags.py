@@ -78,5 +78,5 @@ def release_claim(context: Context, vm: VmFacts) -> None:
 
 def _finished(record: VmRecord) -> VmRecord:
     """Return the record of a VM whose OS is ready. A rebuilt VM becomes managed by homelab, whoever created it."""
-    added_tags = {TAG} if record.rebuild and record.rebuild.is_new else set()
+    added_tags = {TAG} if record.unfinished_rebuild and record.unfinished_rebuild.installs_new_os else set()
     return record.finished()._replace(tags=(record.tags | added_tags) - {TAG_UNFINISHED})

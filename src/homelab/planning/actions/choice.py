@@ -72,7 +72,7 @@ def _plan_claimed(node: NodeFacts) -> NodePlan:
 
 
 def _find_pending_rebuild(node: NodeFacts) -> Rebuild | None:
-    return node.past.rebuild if node.verdict is Verdict.UNFINISHED else None
+    return node.past.unfinished_rebuild if node.verdict is Verdict.UNFINISHED else None
 
 
 def _plan_disk_operation(node: NodeFacts, request: VmRequest) -> NodePlan | None:
@@ -81,7 +81,7 @@ def _plan_disk_operation(node: NodeFacts, request: VmRequest) -> NodePlan | None
     match request.operation:
         case Operation.UNDO if node.verdict is Verdict.ABSENT:
             return plan_nothing_to_change(node, "roll back")
-        case Operation.UNDO if pending_rebuild and not pending_rebuild.is_new:
+        case Operation.UNDO if pending_rebuild and not pending_rebuild.installs_new_os:
             return None  # finishing the interrupted undo is what the user wants
         case Operation.UNDO if node.vm:
             return plan_undo(node)
@@ -102,13 +102,13 @@ def _plan_resumption(node: NodeFacts, request: VmRequest, k3s_facts: K3sFacts) -
         return None
     if _is_copying(node, pending_rebuild, k3s_facts):
         return NodePlan(node, Action.REPLACE, "an earlier rebuild is unfinished")
-    operation = "rebuild" if pending_rebuild.is_new else "rollback"
+    operation = "rebuild" if pending_rebuild.installs_new_os else "rollback"
     return NodePlan(node, Action.FINISH, f"an earlier {operation} is unfinished")
 
 
 def _is_still_due(node: NodeFacts) -> bool:
     """Return True if the VM runs its old OS only because a run was interrupted during or after data migration."""
-    if not node.past.is_due:
+    if not node.past.is_moving_data_for_rebuild:
         return False
     if not node.found.is_running:  # the rules for a VM that is down decide
         return False
@@ -117,8 +117,8 @@ def _is_still_due(node: NodeFacts) -> bool:
     if node.guards or keep_tag_reason(node):  # something has come to speak against the rebuild
         return False
 
-    pending_rebuild = node.past.rebuild
-    return pending_rebuild is None or node.found.config.volume(pending_rebuild.drive) == pending_rebuild.volume
+    pending_rebuild = node.past.unfinished_rebuild
+    return pending_rebuild is None or node.found.config.volume(pending_rebuild.slot) == pending_rebuild.old_volume
 
 
 def _is_copying(node: NodeFacts, rebuild: Rebuild, k3s_facts: K3sFacts) -> bool:
@@ -127,7 +127,7 @@ def _is_copying(node: NodeFacts, rebuild: Rebuild, k3s_facts: K3sFacts) -> bool:
     The VM may have to restart in that case. If someone has repaired the old OS and its Node is Ready, that OS is kept.
     """
     config = node.found.config
-    if config.volume(rebuild.drive) == rebuild.volume and k3s_facts.has_ready(node.found):
+    if config.volume(rebuild.slot) == rebuild.old_volume and k3s_facts.has_ready(node.found):
         return False
     if rebuild.copies_host_paths:
         return True

@@ -70,8 +70,8 @@ def plan_undo(node: NodeFacts) -> NodePlan:
     guard applies to that, because the VM only returns to the state that it was in before.
     """
     verb = "roll back"
-    pending = node.past.rebuild
-    if pending and (pending.reads_old_disk or node.found.config.volume(pending.drive) == pending.volume):
+    pending = node.past.unfinished_rebuild
+    if pending and (pending.copies_from_old_disk or node.found.config.volume(pending.slot) == pending.old_volume):
         return NodePlan(node, Action.UNDO, "an earlier rebuild is unfinished")
 
     record = vm_notes.read(node.found.config)

@@ -60,11 +60,13 @@ def follow_migrations(record: VmRecord, history: MigrationHistory) -> VmRecord:
     def rename(volume: str) -> str:
         return names.get(volume, volume)
 
-    if (rebuild := record.rebuild) and rename(rebuild.volume) != rebuild.volume:
+    if (rebuild := record.unfinished_rebuild) and rename(rebuild.old_volume) != rebuild.old_volume:
         # The copy may have another format than the original, so the recorded one is dropped.
-        _, *old_options = rebuild.disk.split(",")
+        _, *old_options = rebuild.old_slot_value.split(",")
         options = [option for option in old_options if not option.startswith("format=")]
-        record = record._replace(rebuild=rebuild._replace(disk=",".join((rename(rebuild.volume), *options))))
+        record = record._replace(
+            unfinished_rebuild=rebuild._replace(old_slot_value=",".join((rename(rebuild.old_volume), *options)))
+        )
     return record._replace(
         replaced_systems=tuple(old._replace(volume=rename(old.volume)) for old in record.replaced_systems),
         only_copies=frozenset(map(rename, record.only_copies)),

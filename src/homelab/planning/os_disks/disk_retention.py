@@ -12,7 +12,12 @@ def find_redundant_systems(config: VmConfig) -> tuple[PreviousOs, ...]:
     None qualifies if someone else created the VM, or if it once had a single disk that may still hold volumes.
     """
     record = vm_notes.read(config)
-    if record.data_disk is None or not data_disk.is_in_use(config) or record.rebuild or data_disk.is_restored(config):
+    if (
+        record.data_disk is None
+        or not data_disk.is_in_use(config)
+        or record.unfinished_rebuild
+        or data_disk.is_restored(config)
+    ):
         return ()
     had_one_disk = record.data_disk.since - config.created_at > DAY_S
     if had_one_disk or DESCRIPTION not in config.notes:

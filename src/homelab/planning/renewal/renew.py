@@ -46,7 +46,7 @@ class RenewalStep(NamedTuple):
     @property
     def is_begun(self) -> bool:
         """Return True if an earlier run started to rebuild the VM."""
-        return self.node.action is Action.FINISH and self.node.facts.past.rebuild is not None
+        return self.node.action is Action.FINISH and self.node.facts.past.unfinished_rebuild is not None
 
     @property
     def moves_data(self) -> bool:

@@ -135,7 +135,7 @@ def _find_shutdown(node: NodeFacts, config: Config) -> TaskRow | None:
     a rebuild or a restart looks like a user's, so only the record of that work tells them apart.
     """
     went_down_with_host = node.power.host_booted_after_vm and not node.power.was_stopped_since_boot
-    if went_down_with_host or node.past.rebuild or node.downtime or _is_always_started(node, config):
+    if went_down_with_host or node.past.unfinished_rebuild or node.downtime or _is_always_started(node, config):
         return None
     kinds = STOP_TASKS | PAUSE_TASKS if node.past.had_unattended_start else STOP_TASKS
     return find_user_stop_task(node, config.api.token, kinds)

@@ -64,5 +64,5 @@ def with_replica_mark(record: VmRecord, former_host: str) -> VmRecord:
     mark = f"{REPLICA_OF}{former_host}"
     return record._replace(
         data_disk=record.data_disk and record.data_disk._replace(generation=mark),
-        rebuild=record.rebuild and record.rebuild._replace(generation=mark),
+        unfinished_rebuild=record.unfinished_rebuild and record.unfinished_rebuild._replace(generation=mark),
     )

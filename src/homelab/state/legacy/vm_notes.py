@@ -8,8 +8,8 @@ def complete_record(record: VmRecord) -> VmRecord:
 
     The data disk's generation is equivalent, unless the VM was going to leave the cluster and join it again.
     """
-    rebuild = record.rebuild
+    rebuild = record.unfinished_rebuild
     data_disk = record.data_disk
     if rebuild is None or rebuild.generation or rebuild.boot_id or data_disk is None:
         return record
-    return record._replace(rebuild=rebuild._replace(generation=data_disk.generation))
+    return record._replace(unfinished_rebuild=rebuild._replace(generation=data_disk.generation))

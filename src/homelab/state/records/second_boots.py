@@ -17,5 +17,5 @@ def record(journal: Journal, vm: VmFacts) -> None:
 
 def _identify_os(vm: VmFacts) -> str:
     """Return a name for this installation. After a rollback, the next one has the same UUID and volume name."""
-    rebuild = vm_notes.read(vm.config).rebuild
-    return f"{vm.config.uuid} since {int(rebuild.at if rebuild else vm.config.created_at)}"
+    rebuild = vm_notes.read(vm.config).unfinished_rebuild
+    return f"{vm.config.uuid} since {int(rebuild.started_at if rebuild else vm.config.created_at)}"

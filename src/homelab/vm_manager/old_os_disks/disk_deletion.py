@@ -54,7 +54,7 @@ def assess(context: Context, identifier: DiskIdentifier) -> list[OldDisk]:
 
 def _find_obstacle(vm: VmFacts) -> str:
     """Return why none of the VM's disks can be deleted now, or ""."""
-    if vm_notes.read(vm.config).rebuild:
+    if vm_notes.read(vm.config).unfinished_rebuild:
         return "a rebuild of the VM is unfinished"
     if vm.status.lock:
         return f"the VM is locked ({vm.status.lock})"

@@ -27,7 +27,7 @@ def context_with(volumes_gib):
 @pytest.mark.parametrize(("size_gib", "old_disk"), [(16, OLD.volume), (500, NO_DISK)])
 def test_deletion_during_a_rebuild_leaves_another_disk_with_the_old_name_to_the_user(size_gib, old_disk):
     rebuild = Rebuild(NOW, "scsi0", f"{OLD.volume},size=16G", was_running=True)
-    found = vm({"unused0": OLD.volume, "description": noted(rebuild=rebuild)})
+    found = vm({"unused0": OLD.volume, "description": noted(unfinished_rebuild=rebuild)})
 
     record = DiskIdentifier(context_with({OLD.volume: size_gib}), found).disown_unidentified()
 

@@ -37,7 +37,7 @@ SILENT = {
     "stop, with the host off": {"nodes": (SERVER, AGENT._replace(stopped_at=NOW - 3600))},
     "stop": {"downtime": Downtime(NOW - 3600, is_stop=True)},
     "a restart": {"downtime": Downtime(NOW - 3600)},
-    "a rebuild": {"past": past(rebuild=Mock())},
+    "a rebuild": {"past": past(unfinished_rebuild=Mock())},
     "homelab's own cordon": {"past": past(has_cordoned=True)},
     "an upgrade": {"unfinished": (UnfinishedWork(WorkKind.UPGRADE, "an upgrade", "homelab upgrade"),)},
 }

@@ -21,7 +21,7 @@ RUNNING = builders.vm()
 STOPPED = builders.vm(**builders.STOPPED)
 SERVER = KnownServer("k3s-vm-pve1", RUNNING.config.uuid, ("192.0.2.1",))
 BEGUN = Rebuild(builders.NOW, "scsi0", RUNNING.config.values["scsi0"], was_running=True)
-SWITCHED = BEGUN._replace(disk="local-zfs:vm-107-disk-9")
+SWITCHED = BEGUN._replace(old_slot_value="local-zfs:vm-107-disk-9")
 
 
 def noted(vm, **changes):
@@ -41,21 +41,21 @@ def proxmox(vm, *, is_online=True):
 
 
 EXPLAINED = {
-    "key-of-a-new-os": (CHANGED, proxmox(noted(RUNNING, rebuild=SWITCHED)), KEY.fingerprint, "--node pve1"),
+    "key-of-a-new-os": (CHANGED, proxmox(noted(RUNNING, unfinished_rebuild=SWITCHED)), KEY.fingerprint, "--node pve1"),
     "key-during-an-undo": (
         CHANGED,
-        proxmox(noted(RUNNING, rebuild=SWITCHED._replace(is_new=False))),
+        proxmox(noted(RUNNING, unfinished_rebuild=SWITCHED._replace(installs_new_os=False))),
         "another OS",
         "--node pve1",
     ),
     "new-disk-has-the-name-of-the-lost-one": (
         CHANGED,
-        proxmox(noted(RUNNING, rebuild=BEGUN._replace(is_lost=True))),
+        proxmox(noted(RUNNING, unfinished_rebuild=BEGUN._replace(is_old_disk_lost=True))),
         "another OS",
         "--node pve1",
     ),
     "rebuilt-from-another-computer": (CHANGED, proxmox(with_key(str(KEY))), "has changed, which homelab", "trust"),
-    "off-during-a-rebuild": (SILENT, proxmox(noted(STOPPED, rebuild=BEGUN)), "another OS", "--node pve1"),
+    "off-during-a-rebuild": (SILENT, proxmox(noted(STOPPED, unfinished_rebuild=BEGUN)), "another OS", "--node pve1"),
     "stopped": (SILENT, proxmox(STOPPED), "is not running", "plan"),
     "deleted": (SILENT, proxmox(None), "lists no VM", "plan"),
     "host-is-offline": (SILENT, proxmox(RUNNING, is_online=False), "is offline", "plan"),
@@ -64,10 +64,10 @@ EXPLAINED = {
 UNEXPLAINED = {
     "key-without-a-rebuild": (CHANGED, proxmox(RUNNING)),
     "notes-have-another-key": (CHANGED, proxmox(with_key("ssh-ed25519 BBBB"))),
-    "old-os-is-still-in-place": (CHANGED, proxmox(noted(RUNNING, rebuild=BEGUN))),
-    "vm-that-is-off-presents-no-key": (CHANGED, proxmox(noted(STOPPED, rebuild=SWITCHED))),
+    "old-os-is-still-in-place": (CHANGED, proxmox(noted(RUNNING, unfinished_rebuild=BEGUN))),
+    "vm-that-is-off-presents-no-key": (CHANGED, proxmox(noted(STOPPED, unfinished_rebuild=SWITCHED))),
     "deleted-vm-presents-no-key": (CHANGED, proxmox(None)),
-    "revoked-key": (REVOKED, proxmox(noted(RUNNING, rebuild=SWITCHED))),
+    "revoked-key": (REVOKED, proxmox(noted(RUNNING, unfinished_rebuild=SWITCHED))),
     "running-vm-without-ssh": (SILENT, proxmox(RUNNING)),
     "another-vm-has-the-name": (SILENT, proxmox(builders.vm({"smbios1": "uuid=other"}, **builders.STOPPED))),
     "proxmox-does-not-answer": (SILENT, Mock(spec=Proxmox, cluster_vms=Mock(side_effect=Unreachable("Proxmox")))),

@@ -54,7 +54,7 @@ def test_new_os_does_not_take_over_the_disk_before_its_rebuild_is_ready(run, tex
     guests = logins_to(shell)
 
     with pytest.raises(UnusableDisk, match=f"is unfinished: {why}"):
-        DataDisks(run, guests).ensure_mounted(node, vm_with_data_disk(TAG_UNFINISHED, rebuild=rebuild))
+        DataDisks(run, guests).ensure_mounted(node, vm_with_data_disk(TAG_UNFINISHED, unfinished_rebuild=rebuild))
 
     assert not shell.files.exists(SYSTEM_ID)
     guests.keep_session.assert_not_called()

@@ -30,21 +30,21 @@ def test_host_path_counts_as_data_if_the_vm_cannot_be_asked():
 
 
 @pytest.mark.parametrize(
-    ("found", "may_read_old_disk", "may_move", "is_drained"),
+    ("found", "may_copy_from_old_disk", "may_move", "is_drained"),
     [
         pytest.param(vm(WITH_DATA_DISK), False, True, True, id="running"),
         pytest.param(vm(**STOPPED), False, True, True, id="started-to-get-a-data-disk"),
         pytest.param(vm(WITH_DATA_DISK, **STOPPED), True, True, False, id="read-by-the-next-os"),
         pytest.param(vm(WITH_DATA_DISK, **STOPPED), False, False, True, id="unreadable"),
-        pytest.param(noted(vm(WITH_DATA_DISK), rebuild=REBUILD), False, True, False, id="resumed"),
+        pytest.param(noted(vm(WITH_DATA_DISK), unfinished_rebuild=REBUILD), False, True, False, id="resumed"),
     ],
 )
-def test_directory_is_either_moved_or_stays_a_risk(mocker, found, may_read_old_disk, may_move, is_drained):
+def test_directory_is_either_moved_or_stays_a_risk(mocker, found, may_copy_from_old_disk, may_move, is_drained):
     paths = ("/opt/app",)
     read = mocker.patch.object(local_data, "read_deletion_risks", return_value=DeletionRisks(movable=paths))
     assessor = DataRiskAssessor(context(None), Mock([]), Mock([]))
 
-    risks = assessor.assess_rebuild(found, k3s_cluster(), may_read_old_disk=may_read_old_disk)
+    risks = assessor.assess_rebuild(found, k3s_cluster(), may_copy_from_old_disk=may_copy_from_old_disk)
 
     assert (assessor.host_paths_to_migrate(found), risks.movable) == ((paths, ()) if may_move else ((), paths))
     assert read.call_args.args[3].is_drained is is_drained
@@ -57,7 +57,7 @@ def test_directory_is_either_moved_or_stays_a_risk(mocker, found, may_read_old_d
         pytest.param(vm(), True, {"/opt/app/db": "only copy"}, False, id="has-data"),
         pytest.param(vm(), False, A_FILE, False, id="not-ready"),
         pytest.param(vm(**STOPPED), True, A_FILE, False, id="stopped"),
-        pytest.param(noted(vm(), rebuild=REBUILD), True, A_FILE, False, id="on-the-other-os-disk"),
+        pytest.param(noted(vm(), unfinished_rebuild=REBUILD), True, A_FILE, False, id="on-the-other-os-disk"),
     ],
 )
 def test_host_path_is_dismissed_only_if_the_working_os_of_that_vm_shows_no_directory(

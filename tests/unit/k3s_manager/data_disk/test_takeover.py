@@ -66,7 +66,11 @@ def test_directories_are_not_mounted_over_files_that_could_not_be_copied():
 
 @pytest.mark.parametrize(
     ("found", "is_rollback"),
-    [(vm(), True), (vm({"tags": TAG_UNFINISHED}), False), (noted(vm(), rebuild=REBUILD._replace(is_new=False)), False)],
+    [
+        (vm(), True),
+        (vm({"tags": TAG_UNFINISHED}), False),
+        (noted(vm(), unfinished_rebuild=REBUILD._replace(installs_new_os=False)), False),
+    ],
     ids=["rollback", "new-os", "undo"],
 )
 def test_later_os_restores_the_mounts_and_records_what_it_could_not_restore(mocker, found, is_rollback):

@@ -73,7 +73,10 @@ def test_dry_run_of_undo_leaves_the_old_disk_of_an_unfinished_rebuild_to_its_rol
     old = PreviousOs("local-zfs:vm-107-disk-1", "16G", world.clock.now() - 3600)
     found = with_notes(vm({"unused0": old.volume}), replaced_systems=(old,))  # the storage lists another size
     rebuild = Rebuild(old.replaced_at, "scsi0", old.volume, was_running=True) if is_unfinished else None
-    set_plan(world, plan_of(node_plan(Action.UNDO, node_facts(Verdict.HEALTHY, found, past=past(rebuild=rebuild)))))
+    set_plan(
+        world,
+        plan_of(node_plan(Action.UNDO, node_facts(Verdict.HEALTHY, found, past=past(unfinished_rebuild=rebuild)))),
+    )
     context = world.context(is_dry_run=True)
 
     undo.undo_rebuild(context, assume_yes=False)

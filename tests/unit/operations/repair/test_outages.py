@@ -31,7 +31,7 @@ def running(action=Action.KEEP, rule=None, uptime_s=3600, **facts):
 
 def half_rebuilt(*, is_scheduled):
     rebuild = Rebuild(NOW - 60, "scsi0", "local:vm-107-disk-0", was_running=True, keeps_values=is_scheduled)
-    return node_plan(Action.FINISH, node_facts(Verdict.UNFINISHED, vm(), past=past(rebuild=rebuild)))
+    return node_plan(Action.FINISH, node_facts(Verdict.UNFINISHED, vm(), past=past(unfinished_rebuild=rebuild)))
 
 
 def news(node, *kinds, earlier=None, is_back=True, k3s=CLUSTER):

@@ -82,7 +82,9 @@ def test_vm_that_cannot_be_created_stops_the_restore(context, monkeypatch):
 
 def being_rebuilt():
     server = vm({"tags": "homelab;homelab-server"})
-    record = vm_notes.read(server.config)._replace(rebuild=Rebuild(1, "scsi0", "local-zfs:vm-107-disk-0", True))
+    record = vm_notes.read(server.config)._replace(
+        unfinished_rebuild=Rebuild(1, "scsi0", "local-zfs:vm-107-disk-0", True)
+    )
     return node_facts(Verdict.HEALTHY, vm_notes.preview(server, record))
 
 

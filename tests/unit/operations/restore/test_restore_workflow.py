@@ -141,7 +141,7 @@ def test_vms_of_a_dead_host_are_not_given_up_while_the_list_of_vms_is_incomplete
 def test_stopped_vm_may_be_repaired_during_a_restore_only_if_its_rebuild_was_interrupted(context):
     RestoreProgress(context.journal, "new").begin(str(FILE))
 
-    require_broken(context, [stopped(past=past(rebuild=Rebuild(0, "scsi0", "old", True)))])
+    require_broken(context, [stopped(past=past(unfinished_rebuild=Rebuild(0, "scsi0", "old", True)))])
     with pytest.raises(Failed, match="is not finished"):
         require_broken(context, [stopped()])
 

@@ -17,7 +17,7 @@ from unit.planning.situations import (
     running,
 )
 
-DUE = running(past=past(is_due=True))
+DUE = running(past=past(is_moving_data_for_rebuild=True))
 READY = k3s_cluster(k3s_node("k3s-vm-pve1"))
 NOT_READY = k3s_cluster(k3s_node("k3s-vm-pve1", is_ready=False))
 
@@ -39,7 +39,7 @@ def test_running_vm_whose_data_was_moved_for_a_rebuild(node, action):
 
 
 def test_vm_that_has_stopped_since_its_data_was_moved_follows_the_rules_for_stopped_vms():
-    decided = decide(stopped(is_changeable=True, past=past(is_due=True)), request=SCHEDULED)
+    decided = decide(stopped(is_changeable=True, past=past(is_moving_data_for_rebuild=True)), request=SCHEDULED)
 
     assert (decided.action, decided.rule) == (Action.START, Rule.UNATTENDED_START)
 

@@ -103,7 +103,11 @@ OLDER_OS = OLD_OS._replace(volume="local-zfs:vm-107-disk-7", replaced_at=NOW - 6
             Action.KEEP,
             "it has snapshots",
         ),
-        "an interrupted undo is finished, not undone": (half_rebuilt(NEW_OS_DISK, is_new=False), Action.FINISH, None),
+        "an interrupted undo is finished, not undone": (
+            half_rebuilt(NEW_OS_DISK, installs_new_os=False),
+            Action.FINISH,
+            None,
+        ),
         "deleted, and not created for this": (node_facts(Verdict.ABSENT), Action.NOTHING, "VM is absent"),
         "on a dead host": (ON_DEAD_HOST, Action.NOTHING, "pve1 does not respond"),
     }

@@ -22,9 +22,11 @@ OLD, DECLARED = "tank:vm-107-disk-0", "tank:vm-900-disk-0"
     ],
 )
 def test_resumed_step_names_the_disks_that_the_vm_has_yet_to_get(action, status, opened):
-    rebuild = Rebuild(builders.NOW, "scsi0", OLD, was_running=True, is_new=True, copies_data=action is Action.REPLACE)
+    rebuild = Rebuild(
+        builders.NOW, "scsi0", OLD, was_running=True, installs_new_os=True, copies_data=action is Action.REPLACE
+    )
     vm = builders.vm({"scsi0": "tank:vm-107-disk-2"}, status=status, qmpstatus=status)
-    facts = builders.node_facts(Verdict.UNFINISHED, vm, past=builders.past(rebuild=rebuild))
+    facts = builders.node_facts(Verdict.UNFINISHED, vm, past=builders.past(unfinished_rebuild=rebuild))
     facts = facts._replace(config=builders.node_config(options=(VmOption("scsi1", DECLARED, "VM_OPTIONS"),)))
 
     step = describe_action(builders.node_plan(action, facts), builders.NO_REQUEST)

@@ -58,9 +58,11 @@ def test_value_that_reaches_beyond_the_vm_or_takes_a_disk_is_dropped(name, text)
 
 @pytest.mark.parametrize(("slot", "is_read"), [("scsi0", True), ("args", False)])
 def test_rebuild_is_read_only_if_it_names_a_disk_slot(slot, is_read):
-    rebuild = Rebuild(at=1e9, drive=slot, disk="tank:vm-100-disk-4", was_running=True, is_new=True)
-    notes = vm_notes.render_notes(vm_notes.read(VM)._replace(rebuild=rebuild))
+    rebuild = Rebuild(
+        started_at=1e9, slot=slot, old_slot_value="tank:vm-100-disk-4", was_running=True, installs_new_os=True
+    )
+    notes = vm_notes.render_notes(vm_notes.read(VM)._replace(unfinished_rebuild=rebuild))
 
     noted = VmConfig({"description": notes, "tags": TAG_UNFINISHED})
 
-    assert (vm_notes.read(noted).rebuild is not None) is is_read
+    assert (vm_notes.read(noted).unfinished_rebuild is not None) is is_read

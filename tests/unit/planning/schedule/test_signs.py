@@ -108,7 +108,9 @@ def test_table_has_every_sign():
         pytest.param(VmActivity(stopped(power=after("qmshutdown", host_boot_time=2_000_000))), id="host-rebooted"),
         pytest.param(VmActivity(RUNNING._replace(downtime=Downtime(NOW, is_stop=True))), id="started-after-stop"),
         pytest.param(VmActivity(stopped(power=after("qmstop", "homelab")), CORDONED), id="own-stop-and-cordon"),
-        pytest.param(VmActivity(stopped(power=after("qmstop"), past=past(rebuild=REBUILD))), id="own-rebuild-over-ssh"),
+        pytest.param(
+            VmActivity(stopped(power=after("qmstop"), past=past(unfinished_rebuild=REBUILD))), id="own-rebuild-over-ssh"
+        ),
         pytest.param(VmActivity(stopped(power=after("qmstop"), downtime=Downtime(NOW))), id="own-restart-over-ssh"),
         pytest.param(
             VmActivity(stopped(power=after("qmstop"), past=past(replacing=PreservedSettings(107)))), id="replaced"
@@ -203,8 +205,12 @@ def test_plan_leaves_a_vm_off_whichever_rule_would_start_it(node, others, k3s):
     ("node", "k3s", "action"),
     [
         (node_facts(Verdict.UNFINISHED, vm(**STOPPED), power=SHUT_DOWN), NO_CORDON, Action.NOTHING),
-        (node_facts(Verdict.UNFINISHED, vm(lock="backup"), past=past(rebuild=REBUILD)), NO_CORDON, Action.NOTHING),
-        (node_facts(Verdict.UNFINISHED, vm(**STOPPED), past=past(rebuild=REBUILD)), CORDONED, Action.FINISH),
+        (
+            node_facts(Verdict.UNFINISHED, vm(lock="backup"), past=past(unfinished_rebuild=REBUILD)),
+            NO_CORDON,
+            Action.NOTHING,
+        ),
+        (node_facts(Verdict.UNFINISHED, vm(**STOPPED), past=past(unfinished_rebuild=REBUILD)), CORDONED, Action.FINISH),
         (stopped(downtime=Downtime(NOW)), CORDONED, Action.START),
     ],
     ids=["shut-down", "locked", "cordoned-rebuild", "cordoned-restart"],

@@ -79,7 +79,7 @@ def test_newest_start_or_migration_on_a_host_decides(history, has_left, still_ru
 def test_mark_is_read_back_as_a_restore_and_voids_an_unfinished_rebuild():
     found = server()
     rebuild = Rebuild(DISK.since, "scsi0", "tank:vm-107-disk-0", was_running=True, generation="first")
-    record = replicas.with_replica_mark(vm_notes.read(found.config)._replace(rebuild=rebuild), "pve3")
+    record = replicas.with_replica_mark(vm_notes.read(found.config)._replace(unfinished_rebuild=rebuild), "pve3")
 
     marked = vm_notes.read(vm_notes.preview(found, record).config)
 

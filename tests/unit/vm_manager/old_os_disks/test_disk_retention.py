@@ -95,7 +95,7 @@ def test_disk_does_not_expire_while_it_may_still_be_needed(is_ready, uptime_s, h
 
 @pytest.mark.parametrize(
     ("notes", "is_users"),
-    [({"replaced_systems": (OLD,)}, True), ({"rebuild": REBUILD}, False)],
+    [({"replaced_systems": (OLD,)}, True), ({"unfinished_rebuild": REBUILD}, False)],
     ids=["by-the-user", "by-a-rebuild"],
 )
 def test_attached_old_disk_counts_as_the_users_unless_a_rebuild_reads_it(notes, is_users):

@@ -420,7 +420,9 @@ def test_unfinished_vm_is_finished_with_a_warning_if_its_setup_script_is_missing
 def test_option_that_cannot_work_blocks_a_rebuild_only_before_it_has_begun() -> None:
     block = node_config(options=(VmOption("hugepages", "2", "VM_OPTIONS"),))
     planned = node_facts(Verdict.HEALTHY, vm(), config=block)
-    begun = planned._replace(past=past(rebuild=Rebuild(NOW, "scsi0", "local-zfs:vm-107-disk-0", was_running=True)))
+    begun = planned._replace(
+        past=past(unfinished_rebuild=Rebuild(NOW, "scsi0", "local-zfs:vm-107-disk-0", was_running=True))
+    )
 
     (refusal,) = findings(Cluster(), node_plan(Action.REPLACE, planned))
 

@@ -15,7 +15,7 @@ from unit.contexts import context
 from unit.vm_manager.one_vm import OLD_OS, REBUILD, SWAPPED, WITH_DATA_DISK, OneVm, fake_k3s, noted, plan_for
 
 COPYING = REBUILD._replace(copies_host_paths=True)
-FOUND = noted(vm({**SWAPPED, **WITH_DATA_DISK}), rebuild=COPYING)
+FOUND = noted(vm({**SWAPPED, **WITH_DATA_DISK}), unfinished_rebuild=COPYING)
 OLD_SLOT = "scsi22"
 
 
@@ -74,7 +74,7 @@ def test_copy_does_not_count_while_the_old_disk_cannot_be_detached(guest):
         copy_pod_directory(pve)
 
     guest.commit_copy.assert_not_called()
-    assert pve.record.rebuild.copies_host_paths
+    assert pve.record.unfinished_rebuild.copies_host_paths
 
 
 def test_copied_directories_are_recorded_even_if_the_notes_were_cleared_during_the_copy(guest):
@@ -83,13 +83,13 @@ def test_copied_directories_are_recorded_even_if_the_notes_were_cleared_during_t
 
     copy_pod_directory(pve)
 
-    assert (pve.record.host_paths, pve.record.rebuild) == ({"/srv/db"}, None)
+    assert (pve.record.host_paths, pve.record.unfinished_rebuild) == ({"/srv/db"}, None)
     assert pve.vm_config().unused_volumes == {OLD_OS}
 
 
 @pytest.mark.parametrize("pending", [{}, {OLD_SLOT: ""}], ids=["attached", "detached-by-the-shutdown"])
 def test_old_disk_that_an_interrupted_copy_left_attached_is_detached_and_kept(pending):
-    found = noted(vm({"scsi0": SWAPPED["scsi0"], OLD_SLOT: OLD_OS}), rebuild=COPYING)
+    found = noted(vm({"scsi0": SWAPPED["scsi0"], OLD_SLOT: OLD_OS}), unfinished_rebuild=COPYING)
     pve = OneVm(found)
     pve.pending |= pending
 
@@ -106,5 +106,5 @@ def test_finished_copy_is_committed_so_that_no_later_run_overwrites_newer_files(
     k3s = copy_pod_directory(pve)
 
     assert [name for name, *_ in guest.mock_calls[-3:]] == ["copy", "unmount", "commit_copy"]
-    assert not pve.record.rebuild.copies_host_paths
+    assert not pve.record.unfinished_rebuild.copies_host_paths
     k3s.risks.dismiss.assert_called_once_with(FOUND, [])

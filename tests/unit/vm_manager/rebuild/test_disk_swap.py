@@ -27,10 +27,12 @@ def test_vm_that_boots_from_no_disk_is_not_rebuilt():
 
 
 @pytest.mark.parametrize(
-    ("rebuild", "unused"), [(REBUILD, ""), (REBUILD._replace(is_lost=True), OLD_OS)], ids=["deleted", "name-reused"]
+    ("rebuild", "unused"),
+    [(REBUILD, ""), (REBUILD._replace(is_old_disk_lost=True), OLD_OS)],
+    ids=["deleted", "name-reused"],
 )
 def test_new_os_keeps_running_if_the_old_disk_no_longer_exists(rebuild, unused):
-    found = noted(vm({**SWAPPED, "unused0": unused}), rebuild=rebuild)
+    found = noted(vm({**SWAPPED, "unused0": unused}), unfinished_rebuild=rebuild)
     pve = OneVm(found)
 
     with pytest.raises(NodeFailed, match=f"its old OS disk {OLD_OS} no longer exists"):
@@ -44,7 +46,7 @@ def resume_rollback(pve):
     run = context(pve)
     record_detached_disk(run.journal, "pve1", 107, NEW_OS)
     DiskSwapper(run, fake_k3s()).roll_back(pve.vm(), REBUILD)
-    assert pve.record.rebuild is None
+    assert pve.record.unfinished_rebuild is None
 
 
 @pytest.mark.parametrize(
@@ -53,7 +55,7 @@ def resume_rollback(pve):
     ids=["unused", "may-have-migrated", "attached-by-the-user"],
 )
 def test_resumed_rollback_deletes_the_failed_disk_only_if_it_is_identified_and_unused(slot, has_history, deleted):
-    pve = OneVm(noted(vm({slot: NEW_OS}), rebuild=REBUILD))
+    pve = OneVm(noted(vm({slot: NEW_OS}), unfinished_rebuild=REBUILD))
     if not has_history:
         pve.task_list = []
 
@@ -64,7 +66,7 @@ def test_resumed_rollback_deletes_the_failed_disk_only_if_it_is_identified_and_u
 
 
 def test_failed_disk_that_cannot_be_deleted_does_not_fail_the_rollback(capsys):
-    pve = OneVm(noted(vm({"unused0": NEW_OS}), rebuild=REBUILD))
+    pve = OneVm(noted(vm({"unused0": NEW_OS}), unfinished_rebuild=REBUILD))
     pve.busy_slots = {"unused0"}
 
     resume_rollback(pve)
@@ -73,7 +75,7 @@ def test_failed_disk_that_cannot_be_deleted_does_not_fail_the_rollback(capsys):
 
 
 def test_resumed_rollback_keeps_an_unused_disk_of_the_user():
-    pve = OneVm(noted(vm({"unused0": "tank:vm-107-disk-5", "unused1": NEW_OS}), rebuild=REBUILD))
+    pve = OneVm(noted(vm({"unused0": "tank:vm-107-disk-5", "unused1": NEW_OS}), unfinished_rebuild=REBUILD))
 
     resume_rollback(pve)
 
@@ -82,7 +84,7 @@ def test_resumed_rollback_keeps_an_unused_disk_of_the_user():
 
 def test_rollback_starts_a_vm_that_was_running_on_its_old_disk():
     rebuild = REBUILD._replace(was_running=True)
-    pve = OneVm(noted(vm(SWAPPED), rebuild=rebuild))
+    pve = OneVm(noted(vm(SWAPPED), unfinished_rebuild=rebuild))
 
     DiskSwapper(context(pve), fake_k3s()).roll_back(pve.vm(), rebuild)
 
@@ -93,12 +95,12 @@ def test_rollback_starts_a_vm_that_was_running_on_its_old_disk():
     ("rebuild", "why"),
     [
         (REBUILD._replace(copies_data=True), "k3s now uses the data disk"),
-        (REBUILD._replace(disk=f"{OLD_OS},size=16G"), f"its previous OS disk was {OLD_OS}, but"),
+        (REBUILD._replace(old_slot_value=f"{OLD_OS},size=16G"), f"its previous OS disk was {OLD_OS}, but"),
     ],
     ids=["stale-k3s-data", "other-disk-with-that-name"],
 )
 def test_rollback_to_a_disk_that_must_not_boot_is_refused(rebuild, why):
-    found = noted(vm({**SWAPPED, **WITH_DATA_DISK}), rebuild=rebuild)
+    found = noted(vm({**SWAPPED, **WITH_DATA_DISK}), unfinished_rebuild=rebuild)
     pve = OneVm(found)
 
     with pytest.raises(NodeFailed, match=why):
@@ -110,7 +112,7 @@ def test_rollback_to_a_disk_that_must_not_boot_is_refused(rebuild, why):
 @pytest.mark.parametrize("previous", [None, "none"])
 def test_edited_notes_cannot_make_a_rollback_remove_a_disk(previous):
     rebuild = REBUILD._replace(settings={"unused5": previous})
-    pve = OneVm(noted(vm({"unused5": "tank:vm-107-disk-5"}), rebuild=rebuild))
+    pve = OneVm(noted(vm({"unused5": "tank:vm-107-disk-5"}), unfinished_rebuild=rebuild))
 
     DiskSwapper(context(pve), fake_k3s()).roll_back(pve.vm(), rebuild)
 
@@ -118,7 +120,7 @@ def test_edited_notes_cannot_make_a_rollback_remove_a_disk(previous):
 
 
 def boot_new_os(rebuild):
-    found = noted(vm({**SWAPPED, **WITH_DATA_DISK}), rebuild=rebuild)
+    found = noted(vm({**SWAPPED, **WITH_DATA_DISK}), unfinished_rebuild=rebuild)
     swapper = DiskSwapper(context(OneVm(found)), fake_k3s())
     swapper.boot_from_disk(plan_for(found, Action.FINISH), rebuild, SystemDisk(NEW_OS, is_new=True))
 
@@ -147,12 +149,12 @@ def test_data_disk_is_recorded_before_the_swap_so_that_undo_accepts_the_old_os()
 
     rebuild = DiskSwapper(context(pve), fake_k3s()).begin(node, SystemDisk("tank:0"), "", copies_host_paths=False)
 
-    assert pve.record.data_disk.since <= rebuild.at
+    assert pve.record.data_disk.since <= rebuild.started_at
 
 
 def test_rollback_restores_changed_settings_and_removes_only_added_ones():
     rebuild = REBUILD._replace(settings={"cores": "2", "memory": "8192", "serial0": None})
-    pve = OneVm(noted(vm(), rebuild=rebuild))
+    pve = OneVm(noted(vm(), unfinished_rebuild=rebuild))
 
     DiskSwapper(context(pve), fake_k3s()).roll_back(pve.vm(), rebuild)
 

@@ -20,7 +20,7 @@ def test_killed_check_gives_up_no_directory_even_if_data_loss_is_allowed():
     k3s.data_disks.ensure_mounted.side_effect = CheckKilled(NAME, Failure(["findmnt"], done(exit_code=137)))
 
     with pytest.raises(CheckKilled):
-        host_paths.migrate_host_paths(run, k3s, plan_for(found, Action.REPLACE), may_read_old_disk=False)
+        host_paths.migrate_host_paths(run, k3s, plan_for(found, Action.REPLACE), may_copy_from_old_disk=False)
 
     assert run.report.warnings == ()
 
@@ -44,6 +44,6 @@ def test_no_directory_is_moved_in_a_vm_without_a_data_disk():
     k3s = fake_k3s()
     k3s.risks.host_paths_to_migrate.return_value = ("/srv/db",)
 
-    host_paths.migrate_host_paths(context(pve), k3s, plan_for(vm(), Action.REPLACE), may_read_old_disk=False)
+    host_paths.migrate_host_paths(context(pve), k3s, plan_for(vm(), Action.REPLACE), may_copy_from_old_disk=False)
 
     assert (k3s.data_disks.ensure_mounted().commands, pve.record.host_paths) == ([], set())

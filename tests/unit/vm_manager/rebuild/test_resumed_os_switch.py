@@ -22,7 +22,9 @@ def test_resumed_rebuild_does_not_take_down_a_server_that_etcd_needs(mocker):
     k3s.servers.nodes.return_value = servers
     node.action = Action.FINISH
     node.facts.found = VmFacts("pve1", 100, RUNNING, VmConfig({"smbios1": "uuid=a", "scsi1": OLD_DISK}))
-    node.facts.past.rebuild = SimpleNamespace(volume=OLD_DISK, reads_old_disk=True, copies_data=True)
+    node.facts.past.unfinished_rebuild = SimpleNamespace(
+        old_volume=OLD_DISK, copies_from_old_disk=True, copies_data=True
+    )
 
     with pytest.raises(Blocked, match="already down: c"):
         OsSwitcher(context, k3s, swapper).change(node, SystemDisk("tank:0", is_new=True), lambda: None)

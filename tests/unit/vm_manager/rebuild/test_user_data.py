@@ -53,11 +53,11 @@ def test_old_disk_may_expire_only_if_nothing_exists_only_there(
     monkeypatch, tmp_path, copy_age_s, old_script, is_lost, may_expire
 ):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    saved_at = REBUILD.at - copy_age_s
+    saved_at = REBUILD.started_at - copy_age_s
     result = restore.RestoredUserData(saved_at, is_final=True, scan=OsScan(saved_at, version=VERSION))
     monkeypatch.setattr(restore, "read_restore_result", lambda _shell: result)
-    rebuild = REBUILD._replace(was_running=True, is_lost=is_lost)
-    found = noted(vm({**SWAPPED, **WITH_DATA_DISK}), rebuild=rebuild, setup_script=old_script)
+    rebuild = REBUILD._replace(was_running=True, is_old_disk_lost=is_lost)
+    found = noted(vm({**SWAPPED, **WITH_DATA_DISK}), unfinished_rebuild=rebuild, setup_script=old_script)
     pve = OneVm(found)
     pve.zvol_written_bytes = lambda *_: 0
 

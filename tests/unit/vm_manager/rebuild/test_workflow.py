@@ -50,7 +50,7 @@ def workflow(pve, k3s=None, *, error=None):
 
 
 def test_undo_of_an_unfinished_rebuild_as_a_new_node_boots_the_old_os_and_keeps_the_new_disk():
-    found = noted(vm({**SWAPPED, **UNFINISHED}, **STOPPED), rebuild=REBUILD._replace(boot_id="boot-1"))
+    found = noted(vm({**SWAPPED, **UNFINISHED}, **STOPPED), unfinished_rebuild=REBUILD._replace(boot_id="boot-1"))
     pve = OneVm(found)
 
     result = workflow(pve).undo(plan_for(found, Action.UNDO, Verdict.UNFINISHED))
@@ -70,17 +70,17 @@ def test_undo_is_refused_if_the_previous_disk_no_longer_exists():
 
 
 def test_resumed_rebuild_that_fails_before_the_swap_is_cancelled_and_the_vm_is_started():
-    found = noted(vm(UNFINISHED, **STOPPED), rebuild=REBUILD)
+    found = noted(vm(UNFINISHED, **STOPPED), unfinished_rebuild=REBUILD)
     pve = OneVm(found)
 
     result = workflow(pve, error=NO_BRIDGE).finish(plan_for(found, Action.FINISH, Verdict.UNFINISHED), REBUILD)
 
     assert result.outcomes[0].what == f"{TITLE} started (not rebuilt, because {NO_BRIDGE})"
-    assert (pve.record.rebuild, pve.record.tags, pve.events) == (None, {"homelab"}, ["start"])
+    assert (pve.record.unfinished_rebuild, pve.record.tags, pve.events) == (None, {"homelab"}, ["start"])
 
 
 def test_resumed_rebuild_that_fails_after_the_swap_is_left_to_the_next_run():
-    found = noted(vm({**SWAPPED, **UNFINISHED}, **STOPPED), rebuild=REBUILD)
+    found = noted(vm({**SWAPPED, **UNFINISHED}, **STOPPED), unfinished_rebuild=REBUILD)
     pve = OneVm(found)
 
     with pytest.raises(HalfRebuilt) as failure:
@@ -107,7 +107,7 @@ def test_vm_is_not_stopped_to_become_a_new_node_if_k3s_no_longer_answers():
     (outcome,) = workflow(pve, k3s).replace(plan_for(vm(), Action.REPLACE)).outcomes
 
     assert (outcome.status, outcome.why) == (Status.FAILED, "cannot reach k3s: no route")
-    assert (pve.record.rebuild, pve.events) == (None, [])
+    assert (pve.record.unfinished_rebuild, pve.events) == (None, [])
     k3s.changes.remove.assert_not_called()
 
 
@@ -130,7 +130,7 @@ def assert_os_is_kept(pve, result, why):
     (outcome,) = result.outcomes
     assert outcome.status is Status.FAILED
     assert why in outcome.why
-    assert (pve.record.rebuild, pve.events) == (None, [])
+    assert (pve.record.unfinished_rebuild, pve.events) == (None, [])
 
 
 def test_vm_keeps_its_os_if_a_guard_has_arisen_since_the_plan(guards):
@@ -164,7 +164,7 @@ def test_running_vm_is_not_shut_down_on_a_host_that_cannot_start_vms():
 
 
 def test_undo_does_not_boot_another_disk_that_has_the_name_of_the_previous_one():
-    found = noted(vm(SWAPPED), replaced_systems=(PreviousOs(OLD_OS, "16G", REBUILD.at),))
+    found = noted(vm(SWAPPED), replaced_systems=(PreviousOs(OLD_OS, "16G", REBUILD.started_at),))
     pve = OneVm(found)
 
     assert_os_is_kept(pve, workflow(pve).undo(plan_for(found, Action.UNDO)), f"its previous OS disk was {OLD_OS}, but")
@@ -177,7 +177,7 @@ def test_vm_that_recovers_at_its_last_start_is_not_rebuilt():
 
     result = rebuilds.replace(plan_for(pve.vm(), Action.REPLACE, Verdict.STOPPED)._replace(tries_start_first=True))
 
-    assert (result, pve.record.rebuild) == (rebuilds.starter.start_once_more.return_value, None)
+    assert (result, pve.record.unfinished_rebuild) == (rebuilds.starter.start_once_more.return_value, None)
 
 
 def test_vm_keeps_its_os_while_the_name_of_the_new_disk_would_break_its_replication(monkeypatch):
@@ -190,8 +190,8 @@ def test_vm_keeps_its_os_while_the_name_of_the_new_disk_would_break_its_replicat
 
 
 def test_undo_that_was_interrupted_after_the_swap_is_finished_and_not_reversed():
-    undo = REBUILD._replace(is_new=False)
-    pve = OneVm(noted(vm({**SWAPPED, **UNFINISHED}, **STOPPED), rebuild=undo))
+    undo = REBUILD._replace(installs_new_os=False)
+    pve = OneVm(noted(vm({**SWAPPED, **UNFINISHED}, **STOPPED), unfinished_rebuild=undo))
 
     workflow(pve).finish(plan_for(pve.vm(), Action.FINISH, Verdict.UNFINISHED), undo)
 

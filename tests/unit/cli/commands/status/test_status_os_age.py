@@ -18,7 +18,10 @@ RECORDS = {
     "pruned": (TWICE.without_old_disks({"local:disk-2"}).without_old_disks({"local:disk-0"}), 300),
     "after-a-failed-rebuild": (REBUILT._replace(replaced_at=300, refused_image="cc"), 200),
     "after-undo": (REBUILT._replace(refused_image="aa"), None),
-    "during-a-rebuild": (NEW._replace(rebuild=Rebuild(200, "scsi0", "local:disk-0", was_running=True)), None),
+    "during-a-rebuild": (
+        NEW._replace(unfinished_rebuild=Rebuild(200, "scsi0", "local:disk-0", was_running=True)),
+        None,
+    ),
 }
 
 
