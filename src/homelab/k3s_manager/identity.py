@@ -8,7 +8,7 @@ from homelab.k3s_manager.manager import K3sManager
 from homelab.k3s_manager.membership.rejoin import find_damage
 from homelab.model import TAG_AGENT, TAG_SERVER, VmFacts
 from homelab.model.settings import NodeConfig, Role
-from homelab.planning.specification.data_disk import is_restored
+from homelab.planning.specification.data_disk import has_restored_data_disk
 from homelab.planning.specification.vm_spec import changes_address
 
 
@@ -26,7 +26,7 @@ def can_keep_identity(context: Context, k3s: K3sManager, node: NodeConfig, vm: V
     if current_role is not Role.SERVER:
         return True
 
-    has_stale_data = is_restored(vm.config) and k3s.observe().is_shared_by(vm)
+    has_stale_data = has_restored_data_disk(vm.config) and k3s.observe().is_shared_by(vm)
     has_bad_data = has_stale_data or node.vm_name in k3s.outvoted_servers or _is_damaged(context, k3s, node, vm)
     return not (has_bad_data or _has_new_address(context, k3s, node, vm))
 

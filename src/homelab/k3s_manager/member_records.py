@@ -6,7 +6,7 @@ from homelab.k3s_manager.manager import K3sManager
 from homelab.k3s_manager.nodes import vm_tags
 from homelab.k3s_manager.nodes.node_sync import dhcp_reservation_advice
 from homelab.model import MEMBER_TAGS, TAG_AGENT, TAG_SERVER, NodePlan, Outcome, Status, VmFacts
-from homelab.planning.specification.data_disk import find_data_drive, is_restored, is_use_recorded
+from homelab.planning.specification.data_disk import find_data_drive, has_restored_data_disk, is_use_recorded
 from homelab.runtime.invocation import command
 from homelab.state.journal import find_bootstrap_uuid
 
@@ -16,7 +16,7 @@ def accept_restored(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFac
 
     Return an outcome only if the VM is one of several servers.
     """
-    if not is_restored(vm.config) or plan.facts.has_stale_etcd_data or vm.status.lock:
+    if not has_restored_data_disk(vm.config) or plan.facts.has_stale_etcd_data or vm.status.lock:
         return ()
     k3s.data_disks.accept_restored(vm)
 

@@ -232,11 +232,11 @@ def _old_disk_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
             yield SETUP_SCRIPT_ON, f"setup script {old.setup_script} ran on {old.volume}"
         if old.user_snippet is not None:
             yield SNIPPET_ON, f"user snippet {old.user_snippet or 'none'} ran on {old.volume}"
-    for old in record.old_systems:
+    for old in record.old_os_disks:
         if migrated_at := record.migrated_at(old):
             yield MIGRATED_DISK, f"disk replaced {format_time(old.replaced_at)} was migrated {format_time(migrated_at)}"
-    if record.only_copies:
-        yield ONLY_COPIES, f"files that did not come along are on {' '.join(sorted(record.only_copies))}"
+    if record.disks_with_unsaved_files:
+        yield ONLY_COPIES, f"files that did not come along are on {' '.join(sorted(record.disks_with_unsaved_files))}"
     for disk in sorted(record.redundant_disks):
         yield REDUNDANT_DISK, _format_redundant_disk(disk)
 
@@ -363,7 +363,7 @@ def _parse_notes(text: str) -> VmRecord:
             for line, at in dated(OLD_SYSTEM)
         ),
         migrated_disks={int(at): int(parse_time(line["migrated"]) or 0) for line, at in dated(MIGRATED_DISK)},
-        only_copies=frozenset(first(ONLY_COPIES)["volumes"].split()),
+        disks_with_unsaved_files=frozenset(first(ONLY_COPIES)["volumes"].split()),
         redundant_disks=frozenset(
             RedundantDisk(line["volume"], int(at), int(line["written"] or 0), int(line["scan"] or 1))
             for line, at in dated(REDUNDANT_DISK)

@@ -93,7 +93,7 @@ def test_rebuild_is_over_once_the_vm_has_come_back_from_a_backup(
 def test_finished_vm_names_its_old_disk_and_the_image_of_its_new_os() -> None:
     text = finished(config(noted("rack 2", unfinished_rebuild=BEGUN)))
 
-    assert record_in(text).old_systems == (PreviousOs(OLD, "32G", BEGUN.started_at),)
+    assert record_in(text).old_os_disks == (PreviousOs(OLD, "32G", BEGUN.started_at),)
     assert record_in(text).image == BEGUN.image
     assert text.startswith("rack 2\n\nhomelab: old system disk local-zfs:vm-107-disk-0 (32G), replaced 2026-12-23T")
     assert record_in(text).unfinished_rebuild is None
@@ -105,8 +105,8 @@ def test_disk_that_is_lost_is_not_an_old_os_though_the_new_one_has_its_name() ->
 
     after = config(finished(config(noted("", unfinished_rebuild=begun), volume=OLD)), volume=OLD, unused0=OLD)
 
-    assert vm_notes.read(after).previous_system is None
-    assert vm_notes.read(after).system_id != after.uuid
+    assert vm_notes.read(after).os_disk_for_undo is None
+    assert vm_notes.read(after).os_id != after.uuid
 
 
 def test_restored_os_is_no_longer_listed_as_old() -> None:
@@ -117,14 +117,14 @@ def test_restored_os_is_no_longer_listed_as_old() -> None:
 
     text = finished(config(noted(first, unfinished_rebuild=undone), volume=OLD))
 
-    assert [old.volume for old in record_in(text).old_systems] == [NEW]
+    assert [old.volume for old in record_in(text).old_os_disks] == [NEW]
 
 
 def test_only_a_disk_that_is_still_in_the_vm_can_come_back() -> None:
     text = finished(config(noted("", unfinished_rebuild=BEGUN)))
 
-    assert vm_notes.read(config(text)).previous_system is None
-    assert vm_notes.read(config(text, unused3=OLD)).previous_system == PreviousOs(OLD, "32G", BEGUN.started_at)
+    assert vm_notes.read(config(text)).os_disk_for_undo is None
+    assert vm_notes.read(config(text, unused3=OLD)).os_disk_for_undo == PreviousOs(OLD, "32G", BEGUN.started_at)
 
 
 def test_empty_disk_that_held_the_place_of_the_os_cannot_come_back() -> None:
@@ -132,7 +132,7 @@ def test_empty_disk_that_held_the_place_of_the_os_cannot_come_back() -> None:
 
     record = vm_notes.read(config(text, unused3=OLD))
 
-    assert ([old.volume for old in record.old_systems], record.previous_system) == ([OLD], None)
+    assert ([old.volume for old in record.old_os_disks], record.os_disk_for_undo) == ([OLD], None)
 
 
 def test_each_os_of_a_vm_has_its_own_name_from_its_first_boot_on() -> None:
@@ -140,9 +140,9 @@ def test_each_os_of_a_vm_has_its_own_name_from_its_first_boot_on() -> None:
     after = config(finished(during))
     rolled_back = config(finished(during), volume=OLD)
 
-    assert vm_notes.read(before).system_id == before.uuid
-    assert vm_notes.read(during).system_id == vm_notes.read(after).system_id != before.uuid
-    assert vm_notes.read(rolled_back).system_id == vm_notes.read(before).disk_id != vm_notes.read(after).system_id
+    assert vm_notes.read(before).os_id == before.uuid
+    assert vm_notes.read(during).os_id == vm_notes.read(after).os_id != before.uuid
+    assert vm_notes.read(rolled_back).os_id == vm_notes.read(before).disk_id != vm_notes.read(after).os_id
 
 
 def test_rebuild_record_without_a_valid_time_is_ignored() -> None:

@@ -41,7 +41,7 @@ LINES = [
         f"nothing exists only on a:b, replaced {WHEN} with 4096 bytes, scan version 2",
     ),
     ("due", RebuildDue(AT, ""), f"due for a new system since {WHEN}, generation none"),
-    ("only_copies", frozenset({"a:c", "a:b"}), "files that did not come along are on a:b a:c"),
+    ("disks_with_unsaved_files", frozenset({"a:c", "a:b"}), "files that did not come along are on a:b a:c"),
     (
         "replaced_systems",
         (PreviousOs("a:b", "32G", AT, KnownImage(SUM)),),

@@ -45,7 +45,7 @@ def read_kept_disks(context: Context, vm: VmFacts) -> tuple[KeptDisk, ...]:
     vm = DiskIdentifier(context, vm).vm
     record = vm_notes.read(vm.config)
     drive_keys = {drive.volume: drive.key for drive in vm.config.unused_drives}
-    remaining = [old for old in record.old_systems if old.volume in drive_keys]
+    remaining = [old for old in record.old_os_disks if old.volume in drive_keys]
     if record.unfinished_rebuild or not remaining:
         return ()
 
@@ -57,7 +57,7 @@ def read_kept_disks(context: Context, vm: VmFacts) -> tuple[KeptDisk, ...]:
             volume=old.volume,
             size=old.size,
             replaced_at=old.replaced_at,
-            is_next=old == record.previous_system,
+            is_next=old == record.os_disk_for_undo,
             digest=vm.config.digest,
             is_redundant=record.is_redundant(old),
             used_bytes=_read_used_bytes(pve, vm, old.volume),

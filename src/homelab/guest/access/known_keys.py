@@ -62,7 +62,7 @@ class KnownKeys:
         """
         record = vm_notes.read(vm.config)
         text = str(key)
-        system_id = record.system_id
+        system_id = record.os_id
         is_recorded = record.host_key == text or self._recorded_keys.get(system_id) == text
         if is_recorded or not (vm.is_ours and system_id):
             return
@@ -82,16 +82,16 @@ class KnownKeys:
         A restore on another machine gives the same UUID a new key. The notes alone never overrule the stored one.
         """
         record = vm_notes.read(vm.config)
-        stored = self._load_key(record.system_id)
+        stored = self._load_key(record.os_id)
         if record.unfinished_rebuild or "" in (stored, record.host_key) or stored == record.host_key:
             return
 
         with suppress(TimedOut):
             key = str(self.read_via_agent(vm, timeout_s, lambda: None))
             if stores_key:
-                self._store.keep(record.system_id, key)
+                self._store.keep(record.os_id, key)
             else:
-                self._confirmed_keys[record.system_id] = key
+                self._confirmed_keys[record.os_id] = key
 
     def forget_confirmed(self, system_id: str) -> None:
         """Forget what the guest agent has confirmed, before work that may change the host key."""
@@ -107,7 +107,7 @@ class KnownKeys:
         """
         record = vm_notes.read(vm.config)
         rebuild = record.unfinished_rebuild if find_data_drive(vm.config) else None
-        current_key = self._load_key(record.system_id) or record.host_key or _key_of_renamed_disk(record)
+        current_key = self._load_key(record.os_id) or record.host_key or _key_of_renamed_disk(record)
         previous_key = ""
         if current_key and rebuild:  # an earlier run may have restored the host keys of the previous OS
             previous_key = self._store.load(f"{vm.config.uuid} on {rebuild.old_volume}") or rebuild.host_key

@@ -10,7 +10,7 @@ from typing import TypeVar
 from homelab.context import Context
 from homelab.errors import join_hints
 from homelab.guest.access.known_keys import is_first_login
-from homelab.guest.access.login import AtOtherAddress, NoSshResponse, VmUnresponsive, has_new_os
+from homelab.guest.access.login import AtOtherAddress, NoSshResponse, VmUnresponsive, has_unfinished_os
 from homelab.model import VmFacts
 from homelab.model.settings import NodeConfig
 from homelab.planning.first_attempt import has_never_answered
@@ -55,7 +55,7 @@ def _log_in_or_boot_again(
         if address is None:
             raise
         vm = pve.vm(vm.node, vm.vmid)
-        is_untouched = vm.is_running and has_new_os(vm) and is_first_login(vm)
+        is_untouched = vm.is_running and has_unfinished_os(vm) and is_first_login(vm)
         if not is_untouched or second_boots.has_had(context.journal, vm):
             raise
 

@@ -12,7 +12,7 @@ from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
 from homelab.context.signs import LeftAlone
 from homelab.errors import Failed, HomelabError, Interrupted, Problem, join_hints, or_none, run_hint
-from homelab.guest.access.login import EnsureMounted, VmUnresponsive, has_new_os
+from homelab.guest.access.login import EnsureMounted, VmUnresponsive, has_unfinished_os
 from homelab.guest.access.qemu_agent import AgentStatus, has_agent_enabled, query_agent
 from homelab.guest.new_os import cloud_init
 from homelab.guest.system import tools
@@ -38,7 +38,7 @@ def needs_packages(context: Context, node: NodeConfig, vm: VmFacts, agent: Agent
 
     With --cron, the installation of a needed package is retried after RETRY_S, and any other failure after a day.
     """
-    if has_new_os(vm):
+    if has_unfinished_os(vm):
         return True
 
     journal = context.journal
@@ -72,7 +72,7 @@ def _may_have_just_hung(context: Context, vm: VmFacts) -> bool:
     moment, and the next run handles the hang. A VM that stays Ready is reported a day later.
     """
     journal = context.journal
-    if not context.config.request.is_unattended or has_new_os(vm) or lacks_packages_since_renewal(journal, vm):
+    if not context.config.request.is_unattended or has_unfinished_os(vm) or lacks_packages_since_renewal(journal, vm):
         return False
 
     had_agent = hangs.read_history(journal, vm).has_agent
@@ -95,7 +95,7 @@ class PackageInstaller:
     @contextmanager
     def installing(self, plan: NodePlan, vm: VmFacts, shell: Shell) -> Iterator[None]:
         """Install the packages of a new OS in the background while the block runs, unless this run has tried."""
-        if not has_new_os(vm) or self._has_tried(vm):
+        if not has_unfinished_os(vm) or self._has_tried(vm):
             yield
             return
 
@@ -116,7 +116,9 @@ class PackageInstaller:
         try:
             shell = self._ensure_mounted(plan.config, vm)
             # The guest agent may have started since it was last queried.
-            if has_new_os(vm) or needs_packages(self._context, plan.config, vm, query_agent(self._context.pve, vm)):
+            if has_unfinished_os(vm) or needs_packages(
+                self._context, plan.config, vm, query_agent(self._context.pve, vm)
+            ):
                 with suppress(AptLocked):
                     self.install(plan, vm, shell)
         except LeftAlone:

@@ -17,7 +17,7 @@ from homelab.clients.ssh.shell import Shell
 from homelab.config import setup_scripts
 from homelab.context import Context
 from homelab.errors import Failed, HomelabError, Interrupted, NodeFailed, Problem
-from homelab.guest.access.login import MountedShell, has_new_os
+from homelab.guest.access.login import MountedShell, has_unfinished_os
 from homelab.guest.files import scan_os_disk
 from homelab.guest.new_os import cloud_init, defaults, first_boot
 from homelab.guest.new_os import setup as os_setup
@@ -67,7 +67,7 @@ class Provisioner:
 
         Raises Failed if k3s must not start on this OS. The next run then resumes the provisioning.
         """
-        if not has_new_os(vm):
+        if not has_unfinished_os(vm):
             return ()
         if vm.config.uuid not in self._warnings:
             self._context.report.progress("setting up the OS")

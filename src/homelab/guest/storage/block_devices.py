@@ -49,7 +49,7 @@ def require_own_os(shell: Shell, vm: VmFacts) -> None:
     """
     disks = or_none(lambda: read_disks(shell)) or []
     is_own = attached_os.is_root_on_boot_drive(vm.config, disks)
-    old_disks = attached_os.find_attached(vm_notes.read(vm.config), disks)
+    old_disks = attached_os.find_attached_os_disks(vm_notes.read(vm.config), disks)
     if is_own is False or (is_own is None and old_disks):
         why = "; ".join(old.why for old in old_disks) or "it is running from a disk that is not in its boot slot"
         raise WrongOs(f"{vm.title}: cannot set up k3s on this OS", why, attached_os.describe_returning(vm, old_disks))

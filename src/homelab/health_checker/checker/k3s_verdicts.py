@@ -118,7 +118,7 @@ class K3sJudge:
         """
         vm = node.found
         is_shared = node.has_stale_etcd_data or cluster.is_shared_by(vm)
-        is_named = self._is_replacement_requested(node.config) and data_disk.is_restored(vm.config)
+        is_named = self._is_replacement_requested(node.config) and data_disk.has_restored_data_disk(vm.config)
         is_resumed = node.verdict is Verdict.UNFINISHED and (
             node.past.unfinished_rebuild or not node.has_stale_etcd_data
         )

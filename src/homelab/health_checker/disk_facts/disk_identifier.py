@@ -21,7 +21,7 @@ class DiskIdentifier:
         self._pve = context.pve
         self._vm = vm
         record = vm_notes.read(vm.config)
-        has_old_disks = any(old.volume != NO_DISK for old in record.old_systems)
+        has_old_disks = any(old.volume != NO_DISK for old in record.old_os_disks)
         self._history = read_history(self._pve, vm) if has_old_disks else MigrationHistory()
         self.record = follow_migrations(record, self._dated_history) if self._history.migrations else record
         """The VM's record with the current names of its disks. Saving it stores them."""
@@ -33,7 +33,7 @@ class DiskIdentifier:
 
     def list_unused(self) -> list[PreviousOs]:
         """Return the old OS disks whose names are among the VM's unused disks, newest first."""
-        return [old for old in self.record.old_systems if old.volume in self._vm.config.unused_volumes]
+        return [old for old in self.record.old_os_disks if old.volume in self._vm.config.unused_volumes]
 
     def match(self, old: PreviousOs, *, may_be_attached: bool = False) -> Match:
         """Return whether the volume with this name is the old OS disk. By default, only an unused disk can be."""
@@ -51,8 +51,8 @@ class DiskIdentifier:
 
     def is_traced(self, old: PreviousOs) -> bool:
         """Return whether no migration can have changed the disk's name unnoticed."""
-        # If a storage was renamed, `VmRecord.previous_system` guesses the disk's new name, which the record lacks.
-        is_guessed = all(old.volume != recorded.volume for recorded in self.record.old_systems)
+        # If a storage was renamed, `VmRecord.os_disk_for_undo` guesses the disk's new name, which the record lacks.
+        is_guessed = all(old.volume != recorded.volume for recorded in self.record.old_os_disks)
         if self._dated_history.covers(self.record, old) and not (is_guessed and self._history.migrations):
             return True
 
@@ -82,7 +82,7 @@ class DiskIdentifier:
             )
         raise NodeFailed(f"cannot roll back {vm.title}", why, cure, is_refusal=True)
 
-    def disown_unidentified(self) -> VmRecord:
+    def record_without_unidentified_disks(self) -> VmRecord:
         """Return the record for deleting the VM. A disk that may not be an old OS disk counts as the user's in it."""
         # An interrupted deletion lists the disks that it has detached itself, without a time.
         matches = {old.volume: self.match(old) for old in self.list_unused() if old.replaced_at}

@@ -6,7 +6,7 @@ from homelab.k3s_manager.membership import rejoin
 from homelab.k3s_manager.nodes.etcd_member import DATABASE, LocalMember
 from homelab.k3s_manager.service import server_data
 from homelab.model import VmConfig
-from homelab.planning.specification.data_disk import is_restored
+from homelab.planning.specification.data_disk import has_restored_data_disk
 
 CLUSTER_KEYS = ("/bootstrap/", "/minions/")
 """Parts of the etcd keys for k3s' bootstrap data and for Nodes. Every cluster that has been Ready has both."""
@@ -19,7 +19,7 @@ def set_unused_database_aside(shell: MountedShell, config: VmConfig, data_dir: s
     it recorded that the server was Ready. Raises Failed, also if the database cannot be read.
     """
     member = LocalMember(shell, data_dir)
-    if membership_of(config).is_member or is_restored(config):
+    if membership_of(config).is_member or has_restored_data_disk(config):
         return ""
     if not member.has_file(DATABASE) or member.contains_any(*CLUSTER_KEYS):
         return ""

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 from homelab.model import Action, NodePlan
-from homelab.planning.specification.data_disk import is_in_use
+from homelab.planning.specification.data_disk import uses_data_disk
 
 
 class ServerStarts:
@@ -73,4 +73,4 @@ def _starts_existing_vm(plan: NodePlan) -> bool:
 
 
 def _has_data_disk(plan: NodePlan) -> bool:
-    return plan.facts.vm is not None and is_in_use(plan.facts.vm.config)
+    return plan.facts.vm is not None and uses_data_disk(plan.facts.vm.config)

@@ -12,7 +12,7 @@ from homelab.operations.backup import vm_backups as backup_status
 from homelab.operations.rebuild.pass_preview import preview_pass
 from homelab.operations.runner import Procedure
 from homelab.phases import make_plan, reconcile
-from homelab.planning.specification.data_disk import find_data_drive, is_in_use
+from homelab.planning.specification.data_disk import find_data_drive, uses_data_disk
 from homelab.vm_manager.rebuild.add_data_disk import choose_storage
 
 DOWNTIME = "The apps in this VM will be down for about a minute after the copy"
@@ -28,7 +28,7 @@ def _plan_move(context: Context) -> Procedure:
     nodes = VMHealthChecker(context, K3sManager(context)).observe().nodes
     named_vms = [node.vm for node in nodes if node.vm and node.config.number in context.config.request.vms]
     # Only a running VM that does not use a data disk yet has any downtime.
-    vms = [vm for vm in named_vms if vm.is_running and not is_in_use(vm.config)]
+    vms = [vm for vm in named_vms if vm.is_running and not uses_data_disk(vm.config)]
     plan = [backup_status.describe_downtime(context, vms, DOWNTIME, ROLLBACK)] if vms else []
     return Procedure(partial(reconcile, context), plan, preview=partial(_preview, context), protects_itself=True)
 

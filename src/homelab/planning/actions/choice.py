@@ -20,7 +20,7 @@ from homelab.planning.actions.requested import (
     plan_undo,
 )
 from homelab.planning.guards.proxmox import describe_user_hardware
-from homelab.planning.specification.data_disk import is_in_use
+from homelab.planning.specification.data_disk import uses_data_disk
 from homelab.runtime.invocation import command
 from homelab.state.legacy.replacements import resume_recreation
 
@@ -131,7 +131,7 @@ def _is_copying(node: NodeFacts, rebuild: Rebuild, k3s_facts: K3sFacts) -> bool:
         return False
     if rebuild.copies_host_paths:
         return True
-    return rebuild.copies_data and not is_in_use(config)  # the data disk is in use once the copy is complete
+    return rebuild.copies_data and not uses_data_disk(config)  # the data disk is in use once the copy is complete
 
 
 def _plan_by_verdict(node: NodeFacts, config: Config, k3s_facts: K3sFacts, *, is_power_cut: bool) -> NodePlan:

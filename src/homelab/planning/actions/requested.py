@@ -14,8 +14,8 @@ from homelab.model import (
 from homelab.planning.actions.down_vm import describe_overridden, describe_uptime, has_just_booted
 from homelab.planning.downtime import start_hint
 from homelab.planning.guards.rules import combine_guards
-from homelab.planning.os_disks.attached_os import describe_detaching, find_attached
-from homelab.planning.specification.data_disk import is_in_use, is_restored
+from homelab.planning.os_disks.attached_os import describe_detaching, find_attached_os_disks
+from homelab.planning.specification.data_disk import has_restored_data_disk, uses_data_disk
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
 
@@ -39,7 +39,7 @@ def _find_overridable_guards(node: NodeFacts) -> tuple[Guard, ...]:
     force_hint = run_hint("To rebuild the VM anyway, run:", command("rebuild", node.config.vm_name, "--force"))
 
     # The cure for a stop is to start the VM first. A restored VM must not start, and its cure is this rebuild.
-    can_start = not (node.has_stale_etcd_data or is_restored(node.found.config))
+    can_start = not (node.has_stale_etcd_data or has_restored_data_disk(node.found.config))
     if node.is_stopped_on_purpose and can_start:
         soft_guards.append(Guard(f"it was {node.reason}", join_hints(node.cure, force_hint)))
     elif TAG_KEEP in vm_notes.read(node.found.config).tags_without_stop:
@@ -75,8 +75,8 @@ def plan_undo(node: NodeFacts) -> NodePlan:
         return NodePlan(node, Action.UNDO, "an earlier rebuild is unfinished")
 
     record = vm_notes.read(node.found.config)
-    if record.previous_system is None:
-        if attached := find_attached(record, disks=()):  # only a detached disk counts as the previous OS
+    if record.os_disk_for_undo is None:
+        if attached := find_attached_os_disks(record, disks=()):  # only a detached disk counts as the previous OS
             why = f"its previous OS disk seems to be attached as {attached[0].drive.key}"
             return _plan_refusal(node, why, describe_detaching(node.found, attached), verb)
         return _plan_refusal(node, "it has no previous OS disk", "", verb)
@@ -107,7 +107,7 @@ def plan_data_disk(node: NodeFacts) -> NodePlan:
         if node.has_stale_etcd_data and not node.is_changeable:  # a restored server that must not join as it is
             return _plan_refusal(node, node.reason, node.cure, verb)
 
-    if is_in_use(node.found.config):
+    if uses_data_disk(node.found.config):
         reason = "its k3s data is already on a data disk"
         is_joining = node.verdict is Verdict.JOINING
         return NodePlan(node, Action.KEEP, node.reason if is_joining else reason, note="it has a data disk")

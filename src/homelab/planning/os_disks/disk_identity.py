@@ -51,7 +51,7 @@ def follow_migrations(record: VmRecord, history: MigrationHistory) -> VmRecord:
     """Return the record with the names that its old OS disks have after these migrations. Safe to repeat."""
     names: dict[str, str] = {}
     migrated_disks = dict(record.migrated_disks)
-    for old in record.old_systems:
+    for old in record.old_os_disks:
         volume, migrated_at = _trace(record, old, history)
         is_taken = volume in names.values()  # by a newer disk, because those come first
         names.setdefault(old.volume, NO_DISK if is_taken else volume)
@@ -69,7 +69,7 @@ def follow_migrations(record: VmRecord, history: MigrationHistory) -> VmRecord:
         )
     return record._replace(
         replaced_systems=tuple(old._replace(volume=rename(old.volume)) for old in record.replaced_systems),
-        only_copies=frozenset(map(rename, record.only_copies)),
+        disks_with_unsaved_files=frozenset(map(rename, record.disks_with_unsaved_files)),
         redundant_disks=frozenset(disk._replace(volume=rename(disk.volume)) for disk in record.redundant_disks),
         migrated_disks=migrated_disks,
     )

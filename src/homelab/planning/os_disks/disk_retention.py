@@ -6,7 +6,7 @@ from homelab.planning.specification.vm_spec import DESCRIPTION
 from homelab.state import vm_notes
 
 
-def find_redundant_systems(config: VmConfig) -> tuple[PreviousOs, ...]:
+def find_redundant_os_disks(config: VmConfig) -> tuple[PreviousOs, ...]:
     """Return the old OS disks on which a scan, made after their OS last ran, found nothing that exists only there.
 
     None qualifies if someone else created the VM, or if it once had a single disk that may still hold volumes.
@@ -14,15 +14,15 @@ def find_redundant_systems(config: VmConfig) -> tuple[PreviousOs, ...]:
     record = vm_notes.read(config)
     if (
         record.data_disk is None
-        or not data_disk.is_in_use(config)
+        or not data_disk.uses_data_disk(config)
         or record.unfinished_rebuild
-        or data_disk.is_restored(config)
+        or data_disk.has_restored_data_disk(config)
     ):
         return ()
     had_one_disk = record.data_disk.since - config.created_at > DAY_S
     if had_one_disk or DESCRIPTION not in config.notes:
         return ()
-    return tuple(old for old in record.old_systems if old.volume in config.unused_volumes and record.is_redundant(old))
+    return tuple(old for old in record.old_os_disks if old.volume in config.unused_volumes and record.is_redundant(old))
 
 
 def find_expired_systems(config: VmConfig, now: float, keep_days: int | None) -> tuple[PreviousOs, ...]:
@@ -30,4 +30,4 @@ def find_expired_systems(config: VmConfig, now: float, keep_days: int | None) ->
     has_snapshot = "parent" in config.values
     if keep_days is None or config.is_protected or has_snapshot:
         return ()
-    return tuple(old for old in find_redundant_systems(config) if now - old.replaced_at >= keep_days * DAY_S)
+    return tuple(old for old in find_redundant_os_disks(config) if now - old.replaced_at >= keep_days * DAY_S)

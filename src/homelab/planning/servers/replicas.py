@@ -10,7 +10,7 @@ from homelab.model import START_TASK, STOP_TASKS, K3sFacts, TaskRow, VmFacts, Vm
 from homelab.model.history import REPLICA_OF
 from homelab.model.proxmox import MIGRATE_TASK, StorageUsage
 from homelab.model.settings import ZONE_LABEL
-from homelab.planning.specification.data_disk import find_data_drive, is_in_use, is_restored
+from homelab.planning.specification.data_disk import find_data_drive, has_restored_data_disk, uses_data_disk
 from homelab.state.records.server_hosts import LastHost
 
 MOVED_WITH_ERRORS = "migration problems"
@@ -33,7 +33,7 @@ def find_former_host(vm: VmFacts, last: LastHost | None, k3s_facts: K3sFacts, ho
 def could_be_replica(vm: VmFacts, k3s_facts: K3sFacts, storages: Iterable[StorageUsage]) -> bool:
     """Return whether the VM is one of several servers, has its etcd data on a local disk, and is not marked yet."""
     drive = find_data_drive(vm.config)
-    if drive is None or not is_in_use(vm.config) or is_restored(vm.config) or is_migrating(vm):
+    if drive is None or not uses_data_disk(vm.config) or has_restored_data_disk(vm.config) or is_migrating(vm):
         return False
     is_local = not any(storage.is_shared for storage in storages if storage.name == drive.storage)
     return is_local and k3s_facts.knows_as_server(vm) and k3s_facts.is_shared_by(vm)

@@ -58,7 +58,7 @@ def _is_agent_record_due(journal: Journal, vm: VmFacts) -> bool:
 def record_agent(journal: Journal, vm: VmFacts) -> None:
     """Record that the VM's present OS has a guest agent."""
     if _is_agent_record_due(journal, vm):
-        journal.note(AGENT_SEEN, system=vm_notes.read(vm.config).system_id)
+        journal.note(AGENT_SEEN, system=vm_notes.read(vm.config).os_id)
 
 
 def record_state(journal: Journal, vm: VmFacts, *, is_hung: bool) -> None:
@@ -89,7 +89,7 @@ def record_restart(journal: Journal, vm: VmFacts) -> None:
 
 
 def _find_agent_age_s(journal: Journal, vm: VmFacts) -> float | None:
-    entry = journal.latest((AGENT_SEEN,), system=vm_notes.read(vm.config).system_id)
+    entry = journal.latest((AGENT_SEEN,), system=vm_notes.read(vm.config).os_id)
     return journal.now - entry["at"] if entry else None
 
 

@@ -8,14 +8,14 @@ from homelab.health_checker.disk_facts.disk_identifier import DiskIdentifier
 from homelab.health_checker.disk_facts.disk_users import find_disk_users
 from homelab.model import PreviousOs, VmFacts
 from homelab.planning.os_disks.disk_identity import Match
-from homelab.planning.os_disks.disk_retention import find_redundant_systems
+from homelab.planning.os_disks.disk_retention import find_redundant_os_disks
 from homelab.state import vm_notes
 
 
 class OldDisk(NamedTuple):
     """An old OS disk under its current name, and what speaks against deleting it."""
 
-    system: PreviousOs
+    os_disk: PreviousOs
     match: Match
     """How certain it is that the volume is still that OS disk."""
     is_redundant: bool
@@ -45,7 +45,7 @@ def assess(context: Context, identifier: DiskIdentifier) -> list[OldDisk]:
     for snapshot, volumes in context.pve.snapshot_volumes(vm.node, vm.vmid).items():
         obstacles |= dict.fromkeys(volumes, f"the snapshot {snapshot} contains it")
 
-    redundant = find_redundant_systems(vm.config)
+    redundant = find_redundant_os_disks(vm.config)
     return [
         OldDisk(old, identifier.match(old), old in redundant, _find_obstacle(vm) or obstacles.get(old.volume, ""))
         for old in systems
@@ -74,7 +74,7 @@ def delete(
     record = identifier.record
     slots = {drive.volume: drive.key for drive in vm.config.unused_drives}
     deletable = [
-        disk.system for disk in assess(context, identifier) if disk.may_delete(allows_data_loss=allows_data_loss)
+        disk.os_disk for disk in assess(context, identifier) if disk.may_delete(allows_data_loss=allows_data_loss)
     ]
 
     for old in reversed(deletable):  # the one that `undo` needs goes last
@@ -85,7 +85,9 @@ def delete(
             continue
 
         pve.require_quorum(vm.node)
-        record = record.without_old_disks({old.volume})._replace(only_copies=record.only_copies - {old.volume})
+        record = record.without_old_disks({old.volume})._replace(
+            disks_with_unsaved_files=record.disks_with_unsaved_files - {old.volume}
+        )
         vm = vm_notes.save(pve, vm, record, delete=[slot])
         record = vm_notes.read(vm.config)
         yield old

@@ -14,7 +14,7 @@ from homelab.health_checker.hosts.surviving_copies import CopyKind, SurvivingCop
 from homelab.model import DRIVE_KEY, TAG_SERVER, K3sFacts, ProxmoxHost, VmConfig, VmFacts
 from homelab.model.settings import NodeConfig
 from homelab.planning.options.option_rules import list_host_devices
-from homelab.planning.specification.data_disk import is_in_use
+from homelab.planning.specification.data_disk import uses_data_disk
 from homelab.runtime.invocation import command
 from homelab.vm_manager.removal import replacement_blocks
 
@@ -51,7 +51,7 @@ def format_qm_set(vmid: int, changes: dict[str, str]) -> str:
 def describe_rejoin(context: Context, vm: VmFacts) -> str:
     """Return the step that makes a server's copy, which is off, a new etcd member. `vm` has its new host and VMID."""
     name = vm.config.name.lower()
-    if is_in_use(vm.config) or not vm.config.disks:
+    if uses_data_disk(vm.config) or not vm.config.disks:
         return run_hint(f"To join {name} as a new etcd member with its volumes, run:", command("rebuild", name))
 
     # A rebuild would be refused, because the volumes are on the OS disk.
@@ -136,7 +136,7 @@ class CopyRecovery:
         """Return the step that puts the copy into service while k3s works, or "" if it needs none."""
         if self.must_rejoin(copy):
             return describe_rejoin(self.context, self.vm._replace(node=copy.host))
-        if copy.kind is CopyKind.BACKUP and is_in_use(self.vm.config):
+        if copy.kind is CopyKind.BACKUP and uses_data_disk(self.vm.config):
             return run_hint(f"When {self._name} has booted, accept its older data:", command("data-disk", self._name))
         return ""
 

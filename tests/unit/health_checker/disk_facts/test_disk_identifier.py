@@ -29,9 +29,9 @@ def test_deletion_during_a_rebuild_leaves_another_disk_with_the_old_name_to_the_
     rebuild = Rebuild(NOW, "scsi0", f"{OLD.volume},size=16G", was_running=True)
     found = vm({"unused0": OLD.volume, "description": noted(unfinished_rebuild=rebuild)})
 
-    record = DiskIdentifier(context_with({OLD.volume: size_gib}), found).disown_unidentified()
+    record = DiskIdentifier(context_with({OLD.volume: size_gib}), found).record_without_unidentified_disks()
 
-    assert [old.volume for old in record.old_systems] == [old_disk]
+    assert [old.volume for old in record.old_os_disks] == [old_disk]
 
 
 def test_undo_is_refused_if_a_migration_that_cannot_be_ruled_out_may_have_swapped_two_disks():

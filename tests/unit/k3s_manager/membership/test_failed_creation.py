@@ -55,7 +55,7 @@ def test_database_without_a_cluster_is_moved_and_not_deleted() -> None:
 def test_server_that_may_hold_a_cluster_is_not_touched(
     monkeypatch: pytest.MonkeyPatch, database: bytes | None, tags: str, is_restored: bool
 ) -> None:
-    monkeypatch.setattr(failed_creation, "is_restored", lambda _: is_restored)
+    monkeypatch.setattr(failed_creation, "has_restored_data_disk", lambda _: is_restored)
     shell = machine(database)
 
     assert set_aside(shell, tags) == ""

@@ -5,7 +5,7 @@ import pytest
 from homelab.errors import UnusableDisk
 from homelab.guest.storage.block_devices import parse_disks, require_own_os
 from homelab.model import PreviousOs
-from homelab.planning.os_disks.attached_os import Use, describe_detaching, find_attached
+from homelab.planning.os_disks.attached_os import Use, describe_detaching, find_attached_os_disks
 from homelab.state import vm_notes
 from support.fake_shell import FakeShell, done
 from unit import builders
@@ -26,7 +26,7 @@ def disk(name, serial, root="", boot="", contents="ext4 cloudimg-rootfs"):
 
 
 def find(vm, listing):
-    return find_attached(vm_notes.read(vm.config), parse_disks(listing))
+    return find_attached_os_disks(vm_notes.read(vm.config), parse_disks(listing))
 
 
 OWN = disk("sdb", "drive-scsi0", r"/var/lib/kubelet/pods/a\x20b\x0a/")

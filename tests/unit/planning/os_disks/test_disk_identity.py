@@ -44,7 +44,7 @@ def test_each_migration_renames_a_disk_once(migrations, options, expected):
         notes = vm_notes.render_notes(record)
 
         assert [old.volume for old in record.replaced_systems] == expected
-        assert record.only_copies == {expected[0]}
+        assert record.disks_with_unsaved_files == {expected[0]}
 
 
 @pytest.mark.parametrize(

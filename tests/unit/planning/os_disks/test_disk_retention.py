@@ -54,7 +54,7 @@ def test_old_disk_is_deleted_when_it_expires() -> None:
         pytest.param(notes(scanned_days_ago=0), 30, {}, id="never-scanned"),
         pytest.param(notes().replace(", scan version 2", ""), 30, {}, id="scanned-by-1.8.1"),
         pytest.param(notes(scanned_days_ago=40), 30, {}, id="ran-again-after-the-scan"),
-        pytest.param(noted(notes(), only_copies=frozenset({OLD})), 30, {}, id="has-data-of-pods"),
+        pytest.param(noted(notes(), disks_with_unsaved_files=frozenset({OLD})), 30, {}, id="has-data-of-pods"),
         pytest.param(notes(), 32, {}, id="kept-longer"),
         pytest.param(notes(), None, {}, id="kept-forever"),
         pytest.param(notes(data_since_days_ago=32), 30, {}, id="vm-that-once-had-one-disk"),
@@ -79,7 +79,7 @@ def test_next_disk_of_that_name_is_not_an_old_os() -> None:
     left = render_notes(record_in(notes()).without_old_disks({OLD}))
 
     assert OLD not in left
-    assert [old.volume for old in record_in(left).old_systems] == ["none"]
+    assert [old.volume for old in record_in(left).old_os_disks] == ["none"]
     assert found(left) == []
 
 

@@ -6,7 +6,7 @@ from homelab.model import DataDisk, Rebuild, TaskRow
 from homelab.model.proxmox import StorageUsage
 from homelab.model.settings import ZONE_LABEL
 from homelab.planning.servers import replicas
-from homelab.planning.specification.data_disk import OPTIONS, is_restored
+from homelab.planning.specification.data_disk import OPTIONS, has_restored_data_disk
 from homelab.state import vm_notes
 from homelab.state.records.server_hosts import LastHost
 from unit.builders import agent_node, k3s_cluster, k3s_node, servers, vm
@@ -83,6 +83,6 @@ def test_mark_is_read_back_as_a_restore_and_voids_an_unfinished_rebuild():
 
     marked = vm_notes.read(vm_notes.preview(found, record).config)
 
-    assert (is_restored(marked.config), marked.is_rebuild_stale) == (True, True)
+    assert (has_restored_data_disk(marked.config), marked.is_rebuild_stale) == (True, True)
     assert marked.data_disk
     assert (marked.data_disk.replica_of, DISK.replica_of) == ("pve3", "")

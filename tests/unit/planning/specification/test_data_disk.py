@@ -55,8 +55,8 @@ def test_notes_name_the_disk_once_and_keep_other_content(text: str) -> None:
 def test_disk_that_nothing_is_known_of_counts_as_used_and_is_never_formatted() -> None:
     assert not record_in("").is_data_disk_new
     assert not record_in("homelab: data disk vmdata:x, in use since yesterday, generation none").is_data_disk_new
-    assert data_disk.is_in_use(config(scsi20=DISK))
-    assert not data_disk.is_in_use(config(scsi20=DISK, description=noted("", is_data_disk_new=True)))
+    assert data_disk.uses_data_disk(config(scsi20=DISK))
+    assert not data_disk.uses_data_disk(config(scsi20=DISK, description=noted("", is_data_disk_new=True)))
 
 
 def test_vm_is_rechecked_if_its_os_may_not_find_the_data_disk_by_uuid() -> None:

@@ -105,8 +105,8 @@ def test_attached_old_disk_counts_as_the_users_unless_a_rebuild_reads_it(notes, 
 
     assert list(disk_retention.forget_reattached(run, plan_for(found), found)) == []
 
-    assert (OLD_OS in pve.record.only_copies) is is_users
-    assert any(old.volume == OLD_OS for old in pve.record.old_systems) is not is_users
+    assert (OLD_OS in pve.record.disks_with_unsaved_files) is is_users
+    assert any(old.volume == OLD_OS for old in pve.record.old_os_disks) is not is_users
 
 
 @pytest.mark.parametrize(
@@ -134,18 +134,18 @@ def test_attached_old_disk_stays_available_for_undo_if_disks_never_expire():
 
     assert list(disk_retention.forget_reattached(run, plan_for(found), found)) == []
 
-    assert (pve.record.only_copies, pve.record.old_systems) == ({OLD_OS}, (OLD,))
+    assert (pve.record.disks_with_unsaved_files, pve.record.old_os_disks) == ({OLD_OS}, (OLD,))
 
 
 def test_vm_keeps_the_identity_of_its_os_if_the_attached_old_disk_is_gone_when_it_is_read_again():
     seen = noted(vm({"scsi0": SWAPPED["scsi0"], "scsi1": OLD_OS}), replaced_systems=(OLD,))
     pve = OneVm(noted(vm({"scsi0": SWAPPED["scsi0"]}), replaced_systems=(OLD._replace(volume=NO_DISK),)))
-    system_id = pve.record.system_id
+    system_id = pve.record.os_id
     run = context(pve, config=config(NODE, keep_old_disk_days=7))
 
     assert list(disk_retention.forget_reattached(run, plan_for(seen), seen)) == []
 
-    assert pve.record.system_id == system_id
+    assert pve.record.os_id == system_id
 
 
 def test_no_request_is_sent_while_no_disk_is_old_enough():

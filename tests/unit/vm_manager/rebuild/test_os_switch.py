@@ -182,12 +182,12 @@ def test_server_is_not_drained_to_become_a_new_node_if_no_other_server_could_rem
 
 
 def test_undo_to_a_disk_with_the_only_copy_of_files_mounts_nothing_over_them(switch):
-    switch.pve = OneVm(noted(vm({**WITH_DATA_DISK, "unused0": NEW_OS}), only_copies=frozenset({NEW_OS})))
+    switch.pve = OneVm(noted(vm({**WITH_DATA_DISK, "unused0": NEW_OS}), disks_with_unsaved_files=frozenset({NEW_OS})))
 
     switch.run(SystemDisk(NEW_OS))
 
     assert "move" not in switch.steps
-    assert OLD_OS in switch.pve.record.only_copies
+    assert OLD_OS in switch.pve.record.disks_with_unsaved_files
 
 
 @pytest.mark.parametrize(("step", "may_roll_back"), [("swap", True), ("reset k3s", False)])

@@ -35,7 +35,7 @@ def test_undo_marks_the_disk_that_it_leaves_only_if_pods_have_files_on_it(moved,
 
     host_paths.skip_host_paths(run, k3s, plan_for(found, Action.UNDO))
 
-    assert pve.record.only_copies == only_copies
+    assert pve.record.disks_with_unsaved_files == only_copies
     assert len(run.report.warnings) == len(only_copies)
 
 

@@ -12,7 +12,7 @@ from homelab.health_checker.disruption_hazards.checkpoint import Checkpoint
 from homelab.health_checker.risks import RiskAssessor
 from homelab.model import GIB, Action, DataMigration, Guard
 from homelab.model.settings import Operation, Request, VmRequest
-from homelab.planning.specification.data_disk import is_in_use
+from homelab.planning.specification.data_disk import uses_data_disk
 from homelab.state import vm_notes
 from homelab.vm_manager.rebuild import add_data_disk, single_disk
 from support.fake_shell import done
@@ -69,7 +69,7 @@ def test_rebuild_continues_if_k3s_fails_after_its_data_was_moved(capsys, move):
 
     node = prepare(pve, fake_k3s())
 
-    assert is_in_use(node.facts.found.config)
+    assert uses_data_disk(node.facts.found.config)
     assert node.facts.data_migration is DataMigration.LIVE
     assert "its data was moved, but a later step failed: k3s keeps crashing" in capsys.readouterr().err
 

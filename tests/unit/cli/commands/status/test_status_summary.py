@@ -19,7 +19,7 @@ from unit.builders import NOW, k3s_cluster, k3s_node, node_config, node_facts, n
 @pytest.mark.parametrize(("size", "text"), [("512M", "2, 10.5 GiB"), ("?", "2"), ("10GB", "2")])
 def test_old_disks_have_a_total_only_if_the_notes_give_every_size(size, text):
     disk = KeptDisk("pve1", "unused0", "local:vm-100-disk-0", "10G", NOW, is_next=True, digest="", is_redundant=True)
-    row = StatusRow("pve1", "Ready", "", is_in_desired_state=True, old_systems=(disk, disk._replace(size=size)))
+    row = StatusRow("pve1", "Ready", "", is_in_desired_state=True, old_os_disks=(disk, disk._replace(size=size)))
 
     topics = list_topics(StatusSnapshot((row,), K3sFacts(is_wanted=False), (), NOW))
 
