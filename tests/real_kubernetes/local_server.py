@@ -18,7 +18,7 @@ class LocalServer:
     """Acts as both the pool of servers and the shell of its only server. It keeps the result of every command."""
 
     where = "the server"
-    login = "ssh server"
+    ssh_command = "ssh server"
     config = SimpleNamespace(is_join_wanted=True)
 
     def __init__(self, plane: ControlPlane, *, is_patient: bool = True) -> None:

@@ -106,7 +106,7 @@ class DiskGrower:
         )
 
         def error(failure: checked.Failure) -> NodeFailed:
-            log_hint = run_hint("To see the kernel's log, run:", f"{shell.login} 'sudo dmesg'")
+            log_hint = run_hint("To see the kernel's log, run:", f"{shell.ssh_command} 'sudo dmesg'")
             why = " ".join(failure.result.stderr.split())
             return NodeFailed(
                 f"cannot grow the file system of {vm.title}", why, join_hints("The next run tries again.", log_hint)

@@ -64,9 +64,9 @@ class NodeConnection:
             return self._connected_ssh()
 
     @property
-    def login(self) -> str:
+    def ssh_command(self) -> str:
         """Return the command prefix with which a user runs a command as root on the node."""
-        return self._ssh.login if self._ssh else f"ssh root@{self.node}"
+        return self._ssh.ssh_command if self._ssh else f"ssh root@{self.node}"
 
     def call(self, method: str, path: str, params: Params | None = None, *, timeout_s: float = 30) -> Any:
         """Send one request and return the response data.

@@ -35,7 +35,7 @@ def is_first_login(vm: VmFacts) -> bool:
 def read_host_key(shell: Shell, vm: VmFacts) -> HostKey:
     """Return the host key that the VM has on its disk. Raises Failed."""
     what = f"cannot read the SSH host key of {vm.title}"
-    cure = run_hint("To log in manually, run:", shell.login)
+    cure = run_hint("To log in manually, run:", shell.ssh_command)
     result = checked.query(shell, ["cat", HOST_KEY_FILE], checked.refused(what, cure))
     try:
         return HostKey.parse(result.stdout)

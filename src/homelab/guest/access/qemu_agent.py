@@ -108,8 +108,8 @@ class GuestAgentShell:
         return f"VM {self.vmid} on {self.node} (through the guest agent)"
 
     @property
-    def login(self) -> str:
-        return f"{self.pve.login(self.node)} qm guest exec {self.vmid} --"
+    def ssh_command(self) -> str:
+        return f"{self.pve.ssh_command(self.node)} qm guest exec {self.vmid} --"
 
     def run(
         self, command: Sequence[str], *, stdin: bytes | Readable | None = None, timeout_s: float = 30

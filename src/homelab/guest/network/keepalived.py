@@ -139,7 +139,7 @@ def _read_interfaces(shell: Shell, name: str) -> list[Interface]:
             if entry["family"] == "inet" and not entry.get("label", "").endswith(VIRTUAL_IP_LABEL)
         ]
     except (ValueError, KeyError, TypeError) as error:
-        cure = run_hint("To see its output, run:", f"{shell.login} ip -j address show")
+        cure = run_hint("To see its output, run:", f"{shell.ssh_command} ip -j address show")
         raise Misunderstood(f"cannot read the addresses of {name}", "ip printed no valid JSON", cure) from error
 
 
@@ -160,7 +160,7 @@ def refuse_other_keepalived(shell: Shell, name: str) -> None:
                 "To keep using your own keepalived, remove K3S_VIP and set K3S_SERVER_URL to its address.",
                 run_hint(
                     "To let homelab manage the address, run:",
-                    f"{shell.login} 'sudo systemctl disable --now keepalived; "
+                    f"{shell.ssh_command} 'sudo systemctl disable --now keepalived; "
                     f"sudo mv {USER_CONFIG_FILE} {USER_CONFIG_FILE}.old'",
                 ),
             ),
@@ -185,7 +185,8 @@ def install(shell: Shell, name: str, clock: Clock) -> None:
     put_short_files(SudoRunner(shell), {SCAN_PROGRAM: read_file("scan_os_disk.py"), KEEPALIVED_FLAG: flag})
     if missing := apt.install(shell, [PACKAGE], clock):
         cure = run_hint(
-            "Check that the VM can reach the Ubuntu archive, then run again:", f"{shell.login} sudo apt-get update"
+            "Check that the VM can reach the Ubuntu archive, then run again:",
+            f"{shell.ssh_command} sudo apt-get update",
         )
         raise NodeFailed(f"cannot install keepalived in {name}", missing[PACKAGE], cure)
 
@@ -213,7 +214,7 @@ def start(shell: MountedShell, instance: Instance) -> None:
 def require_running(shell: Shell, name: str) -> None:
     """Raise NodeFailed if keepalived has exited since `start`."""
     if not systemd.is_active(shell, UNIT):
-        raise NodeFailed(f"cannot update keepalived on {name}", "it does not keep running", log_hint(shell.login))
+        raise NodeFailed(f"cannot update keepalived on {name}", "it does not keep running", log_hint(shell.ssh_command))
 
 
 def remove(shell: MountedShell) -> None:
@@ -228,9 +229,9 @@ def remove(shell: MountedShell) -> None:
     checked.output(root, ["systemctl", "daemon-reload"], error, timeout_s=STEP_TIMEOUT_S)
 
 
-def log_hint(login: str) -> str:
-    return run_hint("To see the log of keepalived, run:", f"{login} sudo journalctl -u {UNIT}")
+def log_hint(ssh_command: str) -> str:
+    return run_hint("To see the log of keepalived, run:", f"{ssh_command} sudo journalctl -u {UNIT}")
 
 
 def _vip_error(shell: Shell) -> checked.BuildError:
-    return checked.node_failed(f"{shell.where}: cannot manage the virtual IP", log_hint(shell.login))
+    return checked.node_failed(f"{shell.where}: cannot manage the virtual IP", log_hint(shell.ssh_command))

@@ -34,10 +34,10 @@ def wait_for_cloud_init(name: str, shell: Shell, clock: Clock) -> Problem | None
 
     Raises NodeFailed if cloud-init failed, and TimedOut if it does not finish.
     """
-    login = shell.machine.login
+    ssh_command = shell.machine.ssh_command
     cure = join_hints(
-        run_hint("To see the details, run:", f"{login} 'cloud-init status --long'"),
-        run_hint("After you have fixed the problem, reboot the VM and run again:", f"{login} 'sudo reboot'"),
+        run_hint("To see the details, run:", f"{ssh_command} 'cloud-init status --long'"),
+        run_hint("After you have fixed the problem, reboot the VM and run again:", f"{ssh_command} 'sudo reboot'"),
     )
 
     def poll() -> tuple[int, str]:

@@ -164,5 +164,5 @@ def _packaged(shell: Shell, directories: Collection[str], root: str) -> set[str]
 
 
 def _failure(shell: Shell) -> checked.BuildError:
-    cure = run_hint("Check the VM for disk errors, then run again:", f"{shell.login} 'sudo dmesg | tail'")
+    cure = run_hint("Check the VM for disk errors, then run again:", f"{shell.ssh_command} 'sudo dmesg | tail'")
     return checked.node_failed(f"{shell.where}: cannot examine the host paths of pods", cure)

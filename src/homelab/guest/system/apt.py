@@ -76,7 +76,7 @@ class AptGet:
         why = f"timed out after {format_duration(self._lock_timeout_s)}; last seen: {extract_error(result)}"
         cure = run_hint(
             "Check which process holds the lock, then run again:",
-            f"{self._shell.login} \"pgrep -a 'apt|dpkg|unattended'\"",
+            f"{self._shell.ssh_command} \"pgrep -a 'apt|dpkg|unattended'\"",
         )
         return AptLocked("apt is locked by another process", why, cure)
 

@@ -44,7 +44,7 @@ def install_updates(shell: Shell, clock: Clock, say: Callable[[str], None]) -> O
     updated = apt("update")
     if not FETCHED.search(updated.stdout):
         cure = run_hint(
-            "Check that the VM can reach the internet, then run again:", f"{shell.login} 'sudo apt-get update'"
+            "Check that the VM can reach the internet, then run again:", f"{shell.ssh_command} 'sudo apt-get update'"
         )
         raise Failed(f"{shell.where}: cannot download the package lists", extract_error(updated), cure)
     if "Failed to fetch" in updated.stderr or updated.exit_code:
@@ -60,7 +60,7 @@ def install_updates(shell: Shell, clock: Clock, say: Callable[[str], None]) -> O
     if result.exit_code:
         cure = run_hint(
             "Check the disk space and the packages, then run again:",
-            f"{shell.login} 'df -h / /boot; sudo apt-get check'",
+            f"{shell.ssh_command} 'df -h / /boot; sudo apt-get check'",
         )
         raise Failed(f"{shell.where}: cannot install the updates", extract_error(result), cure)
 
@@ -71,7 +71,7 @@ def install_updates(shell: Shell, clock: Clock, say: Callable[[str], None]) -> O
 
 def needs_reboot(shell: Shell) -> bool:
     """Check whether an update requires a reboot to take effect. Raises Failed."""
-    cure = run_hint("Check the file, then run again:", f"{shell.login} ls {REBOOT_REQUIRED}")
+    cure = run_hint("Check the file, then run again:", f"{shell.ssh_command} ls {REBOOT_REQUIRED}")
     error = checked.refused(f"{shell.where}: cannot check whether a reboot is required", cure)
     return checked.exists(SudoRunner(shell), REBOOT_REQUIRED, error)
 
@@ -97,7 +97,7 @@ def reboot(shell: Shell) -> str:
     except (TimedOut, Undecided):  # the reboot closes the connection
         return before
     if result.exit_code and not result.is_inconclusive:
-        cure = run_hint("Reboot the VM manually, then run again:", f"{shell.login} sudo reboot")
+        cure = run_hint("Reboot the VM manually, then run again:", f"{shell.ssh_command} sudo reboot")
         raise Refused(f"cannot reboot {shell.where}", extract_error(result), cure, status=result.exit_code)
     return before
 
@@ -106,6 +106,6 @@ def read_boot_id(shell: Shell) -> str:
     """Return the kernel's boot ID, which changes at each boot. Raises Failed."""
     value = shell.run(["cat", BOOT_ID]).stdout.strip()
     if not re.fullmatch(r"[0-9a-f-]{36}", value):
-        cure = run_hint("Check the file, then run again:", f"{shell.login} cat {BOOT_ID}")
+        cure = run_hint("Check the file, then run again:", f"{shell.ssh_command} cat {BOOT_ID}")
         raise Misunderstood(f"{shell.where}: cannot read the boot ID", f"{BOOT_ID} contains {value[:80]!r}", cure)
     return value

@@ -81,7 +81,7 @@ def _run_program(shell: Shell, name: str, *arguments: str) -> str:
         code = failure.result.exit_code
         last_line = failure.result.stderr.strip().rpartition("\n")[2][-300:]
         why = last_line or f"the scan was stopped or took more than {format_duration(TIMEOUT_S)} (exit code {code})"
-        cure = run_hint("Check the disk, then run again:", f"{shell.login} 'df -hT /; sudo dmesg | tail'")
+        cure = run_hint("Check the disk, then run again:", f"{shell.ssh_command} 'df -hT /; sudo dmesg | tail'")
         return Refused("cannot scan the OS disk", why, cure, status=code)
 
     command = ["timeout", str(TIMEOUT_S), "python3", "-I", "-", *arguments]

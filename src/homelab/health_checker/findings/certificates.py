@@ -48,7 +48,7 @@ def find_expiring(
             return None
         try:
             shell = log_in_to_node(context, connect, node, facts)
-            finding = judge_expiry(node, read_expiry(shell, node), now, shell.login)
+            finding = judge_expiry(node, read_expiry(shell, node), now, shell.ssh_command)
         except Failed as error:
             problem = Problem(f"Cannot check when the k3s certificates on {node.name} expire", f"{error}.", "")
             finding = HealthFinding(HealthKind.CERTIFICATES, node.name, Severity.UNKNOWN, problem)
@@ -73,14 +73,14 @@ def read_expiry(shell: Shell, node: K3sNode) -> float:
     return min(certificate.not_valid_after_utc.timestamp() for certificate in certificates)
 
 
-def judge_expiry(node: K3sNode, expires_at: float, now: float, login: str) -> HealthFinding | None:
+def judge_expiry(node: K3sNode, expires_at: float, now: float, ssh_command: str) -> HealthFinding | None:
     """Return a finding if the certificates expire soon. Its level is above that of unreadable certificates."""
     if expires_at - now > WARN_BEFORE_S:
         return None
     verb = "expired" if expires_at < now else "expire"
     cure = run_hint(
         "To renew them, restart k3s on one node at a time. Pods keep running.",
-        f"{login} 'sudo systemctl restart {k3s_config.unit_name(is_server=node.is_server)}'",
+        f"{ssh_command} 'sudo systemctl restart {k3s_config.unit_name(is_server=node.is_server)}'",
     )
     problem = Problem(f"The k3s certificates on {node.name} {verb} on {format_time(expires_at)[:10]}.", "", cure)
     severity = Severity.WARNING if expires_at - now > ERROR_BEFORE_S else Severity.ERROR

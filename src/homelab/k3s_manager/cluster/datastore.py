@@ -117,7 +117,7 @@ def fetch_sqlite(shell: Shell, settings: k3s_config.K3sSettings, write: OutputSi
                 f"{server.where}: {last_line(result.stderr or result.stdout)}",
                 run_hint(
                     "The server needs python3 and enough free space for a copy. To check both, run:",
-                    f"{shell.login} 'python3 -V; sudo df -h' {quote_for_ssh(server_dir)}",
+                    f"{shell.ssh_command} 'python3 -V; sudo df -h' {quote_for_ssh(server_dir)}",
                 ),
             )
         download(shell, copy, write)

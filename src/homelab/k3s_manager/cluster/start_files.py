@@ -31,6 +31,6 @@ def list_unparsable_files(machine: K3sServer, node: K3sNode, replaced: Container
             k3s_config.check_syntax(path, text or "")
         except Misunderstood as error:
             why = f"k3s could not start again, because it {error.what} ({error.why})"
-            cure = run_hint(f"Correct that file in {node.name}. To log in, run:", machine.remote.login)
+            cure = run_hint(f"Correct that file in {node.name}. To log in, run:", machine.remote.ssh_command)
             problems.append(Problem(f"cannot restart k3s on {node.name}", why, cure))
     return problems

@@ -65,7 +65,7 @@ def read_tokens(
             f"{server.where}: {last_line(result.stderr)}",
             run_hint(
                 "Check that K3S_EXISTING_NODE_IP is a k3s server and that the user can run sudo without a password:",
-                f"{server.remote.login} {shlex.quote(shlex.join(read_files))}",
+                f"{server.remote.ssh_command} {shlex.quote(shlex.join(read_files))}",
             ),
             status=result.exit_code,
         )

@@ -75,7 +75,8 @@ def move_to_data_disk(
         save.save(shell)
         if not set(on_disk) <= set(list_host_paths(get_text(shell, f"{save.USER_DATA_DIR}/fstab") or "")):
             cure = run_hint(
-                "Find the cause with this command, then run again:", f"{shell.login} sudo sh -x {save.SCRIPT_FILE}"
+                "Find the cause with this command, then run again:",
+                f"{shell.ssh_command} sudo sh -x {save.SCRIPT_FILE}",
             )
             raise NodeFailed(
                 "a new OS would not mount the host paths", f"{FSTAB} was not copied to the data disk", cure

@@ -158,12 +158,12 @@ def check_names(shell: Shell, name: str, role: Role, flags: Flags) -> None:
         why = f"`k3s {role.value} --help` printed no list of flags on {name}"
         if message := result.stderr.strip()[-200:]:
             why += f": {message}"
-        cure = run_hint("To see its output, run:", f"{shell.login} 'sudo k3s {role.value} --help'")
+        cure = run_hint("To see its output, run:", f"{shell.ssh_command} 'sudo k3s {role.value} --help'")
         raise Misunderstood(f"cannot check {key_of(role)}", why, cure)
 
     takes_value |= dict.fromkeys(HIDDEN_FLAGS[role], True)
     if hints_by_mistake := dict(find_mistakes(flags, role, takes_value)):
-        list_hint = run_hint("To list the valid flags, run:", f"{shell.login} 'sudo k3s {role.value} --help'")
+        list_hint = run_hint("To list the valid flags, run:", f"{shell.ssh_command} 'sudo k3s {role.value} --help'")
         cure = join_hints(*hints_by_mistake.values(), list_hint)
         raise NodeFailed(f"{key_of(role)} is invalid", "; ".join(hints_by_mistake), cure)
 

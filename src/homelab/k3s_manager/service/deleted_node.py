@@ -24,7 +24,7 @@ def forget_node(shell: MountedShell, name: str, data_dir: str, has_node: Callabl
     """
     root = SudoRunner(shell)
     what = f"cannot prepare {name} to join again"
-    cure = run_hint("To investigate, log in to the VM:", shell.login)
+    cure = run_hint("To investigate, log in to the VM:", shell.ssh_command)
     stop_with_pods(root, read_unit_states(shell, name))
     if any(state in RUNNING_STATES for state in read_unit_states(shell, name).values()):
         raise NodeFailed(what, "k3s is still running", cure)

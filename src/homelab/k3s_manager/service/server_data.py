@@ -63,5 +63,5 @@ def _old_database_path(stamp: str, data_dir: str) -> str:
 
 
 def _run(shell: Shell, name: str, *argv: str) -> None:
-    cure = run_hint("To investigate, log in to the VM:", shell.login)
+    cure = run_hint("To investigate, log in to the VM:", shell.ssh_command)
     checked.output(SudoRunner(shell), argv, checked.node_failed(f"cannot move the k3s data of {name} aside", cure))

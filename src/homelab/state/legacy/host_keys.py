@@ -20,5 +20,5 @@ def format_trust_cure(pve: Proxmox, vm: VmFacts) -> str:
     if not vm.is_ours or MEMBER_TAGS & vm.config.tags:
         return ""
     tags = ",".join(sorted(vm.config.tags | {TAG_UNFINISHED}))
-    trust_command = f"{pve.login(vm.node)} qm set {vm.vmid} --tags {tags}"
+    trust_command = f"{pve.ssh_command(vm.node)} qm set {vm.vmid} --tags {tags}"
     return run_hint("If the VM is new, run this command so that the next run trusts its host key:", trust_command)

@@ -55,7 +55,7 @@ def describe_rejoin(context: Context, vm: VmFacts) -> str:
         return run_hint(f"To join {name} as a new etcd member with its volumes, run:", command("rebuild", name))
 
     # A rebuild would be refused, because the volumes are on the OS disk.
-    start = f"{context.pve.login(vm.node)} qm start {vm.vmid}"
+    start = f"{context.pve.ssh_command(vm.node)} qm start {vm.vmid}"
     removal = f"kubectl delete node {name} --ignore-not-found"
     return join_hints(
         run_hint(f"With a kubectl that uses a working server, remove the old etcd member of {name}:", removal),

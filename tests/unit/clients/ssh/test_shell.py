@@ -311,7 +311,7 @@ def test_connect_time_out_is_named(shells: SshPool, monkeypatch: pytest.MonkeyPa
     ],
 )
 def test_machine_is_named_and_its_login_is_what_openssh_accepts(machine: SshTarget, where: str, login: str) -> None:
-    assert (machine.where, machine.login) == (where, login)
+    assert (machine.where, machine.ssh_command) == (where, login)
 
 
 def test_wrong_key_is_a_refused_login_with_the_command_to_fix_it(tmp_path: Path, server: SshServer) -> None:
@@ -503,7 +503,7 @@ def test_guest_behind_a_node_is_reached_through_its_connection(shells, server, t
     assert server.forwarded == [("127.0.0.1", inner.port)] * 2
     assert server.logins == 1
     through = f"-J root@127.0.0.1:{server.port}"
-    assert guest.login == f"ssh -i {key} {through} -p {inner.port} ubuntu@127.0.0.1"
+    assert guest.ssh_command == f"ssh -i {key} {through} -p {inner.port} ubuntu@127.0.0.1"
 
 
 def test_guest_can_be_closed_while_the_connection_to_its_node_breaks(shells, server, monkeypatch):

@@ -42,5 +42,5 @@ def test_failed_command_is_named_and_the_next_one_does_not_run():
         restore.run_as_root(shell, "one", ["mkdir", "-p", "/data"], ["touch", "/data/a"])
 
     assert str(failed.value) == "`mkdir -p` failed on one: mkdir: No space left on device"
-    assert shell.login in failed.value.cure
+    assert shell.ssh_command in failed.value.cure
     assert shell.commands == ["sudo -n mkdir -p /data"]

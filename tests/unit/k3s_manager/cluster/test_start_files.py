@@ -44,7 +44,7 @@ def test_only_a_file_that_k3s_will_read_counts_and_its_content_is_not_shown(path
     machine: Any = SimpleNamespace(
         file={path: text}.get,
         list_directory=lambda listed: [name] if listed == directory else [],
-        remote=SimpleNamespace(login="ssh node"),
+        remote=SimpleNamespace(ssh_command="ssh node"),
     )
 
     problems = list_unparsable_files(machine, k3s_node("node", settings=settings), replaced=[OWN_DROP_IN])
@@ -60,7 +60,7 @@ def test_file_that_cannot_be_read_is_skipped_and_hides_no_mistake_in_another():
         return TYPO
 
     machine: Any = SimpleNamespace(
-        file=read, list_directory=lambda _: ["mine.yaml"], remote=SimpleNamespace(login="ssh node")
+        file=read, list_directory=lambda _: ["mine.yaml"], remote=SimpleNamespace(ssh_command="ssh node")
     )
 
     (problem,) = list_unparsable_files(machine, k3s_node("node", settings={}))

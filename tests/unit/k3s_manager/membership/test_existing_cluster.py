@@ -24,7 +24,7 @@ def find_obstacles(monkeypatch, tmp_path):
             cluster_vms=lambda: [VmRow(107, "pve1", NODE.vm_name, is_running=is_running)],
             vm_config=lambda *_: vm({"ipconfig0": f"ip={ADDRESS}/24"}).config,
         )
-        shells = Mock(server=lambda address, *_, **__: SimpleNamespace(login=f"ssh {address}"))
+        shells = Mock(server=lambda address, *_, **__: SimpleNamespace(ssh_command=f"ssh {address}"))
         return bootstrap.ClusterCreator(context(pve, shells=shells, state_dir=tmp_path)).obstacles()
 
     return find

@@ -63,7 +63,7 @@ class Cluster:
     """By default, Terminating pods have a second of their grace period left."""
     ran: list[str] = field(default_factory=list)
     where = "the server"
-    login = "ssh server"
+    ssh_command = "ssh server"
     config = SimpleNamespace(is_join_wanted=True)
 
     def nodes(self) -> tuple[K3sNode, ...]:

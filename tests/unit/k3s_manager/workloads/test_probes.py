@@ -33,7 +33,7 @@ class Cluster:
     """A node called `a` whose probe is due. This is also the pool of servers, and the shell of every machine."""
 
     where = "a"
-    login = "ssh a"
+    ssh_command = "ssh a"
 
     def __init__(self, journal_path):
         self.node = k3s_node("a", boot_id="first", settings={"data-dir": "/srv/k3s"})

@@ -86,7 +86,7 @@ def proxmox(case):
             raise case.disks
         return [VolumeRow(volume, "images", 50 << 30, 107) for volume in case.disks if volume.startswith(f"{storage}:")]
 
-    pve = Mock(links={"pve1": Mock()}, listed_vms=case.listed, list_vm_disks=list_disks, login=lambda _: "ssh")
+    pve = Mock(links={"pve1": Mock()}, listed_vms=case.listed, list_vm_disks=list_disks, ssh_command=lambda _: "ssh")
     pve.storages.return_value = case.storages
     pve.storage_content.side_effect = (
         case.backups if isinstance(case.backups, Exception) else lambda *_, **__: case.backups

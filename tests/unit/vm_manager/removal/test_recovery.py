@@ -136,7 +136,7 @@ def lose(tmp_path, monkeypatch):
 
         links = {f"pve{number}": Mock() for number in cases if number not in dead}
         pve = Mock(links=links, listed_vms=rows, abandoned=frozenset(), offline_vm_config=read_config)
-        pve.configure_mock(**{"host.return_value": HOST, "login.return_value": "ssh"})
+        pve.configure_mock(**{"host.return_value": HOST, "ssh_command.return_value": "ssh"})
         pve.bridges = Mock(**options.get("bridges", {"return_value": ()}))
         pve.storages.return_value = [STORAGE._replace(name=options.get("storage", STORAGE.name))]
         hosts = tuple(ProxmoxHost(f"pve{number}", "", number not in dead, is_local=False) for number in cases)

@@ -105,7 +105,7 @@ class FirstNodeConnector:
                 return self._connect_by_ssh(host, shell)
             except UnknownHostKey as unknown:
                 cure = join_hints(
-                    run_hint(f"Log in once manually and verify the host key, then {self.again}:", shell.login),
+                    run_hint(f"Log in once manually and verify the host key, then {self.again}:", shell.ssh_command),
                     "Alternatively, set SSH_KNOWN_HOSTS to a known_hosts file that contains the key.",
                 )
                 raise UnknownHostKey(unknown.what, unknown.why, cure) from None

@@ -76,7 +76,7 @@ def test_unknown_host_key_gets_a_cure_that_works_without_an_env_file():
     shell = server(UnknownHostKey("unknown key", "", "Run homelab trust."))
 
     assert K3sSearch(discovery(Mock(), said, shell)).log_in("192.0.2.1", "ubuntu", None) is None
-    assert shell.login in said[-1]
+    assert shell.ssh_command in said[-1]
     assert "homelab trust" not in said[-1]
 
 
@@ -91,7 +91,7 @@ def test_no_cluster_is_chosen_if_the_servers_belong_to_several():
 
 def test_refused_key_gets_the_command_that_adds_it_through_the_guest_agent():
     said = []
-    pve = Mock(**{"agent_file_read.return_value": "ssh-ed25519 AAAA", "login.return_value": "ssh root@pve1"})
+    pve = Mock(**{"agent_file_read.return_value": "ssh-ed25519 AAAA", "ssh_command.return_value": "ssh root@pve1"})
     shell = server(KeyRefused("login refused", "", "Run ssh-copy-id.", user="ubuntu", public_key="id.pub", commands=()))
 
     assert K3sSearch(discovery(pve, said, shell)).log_in("192.0.2.1", "ubuntu", vm()) is None
