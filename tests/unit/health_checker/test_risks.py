@@ -134,7 +134,7 @@ def test_loss_of_data_is_accepted_by_vmid_unless_env_has_the_name_of_the_vm(name
 
     guards = assessor.reasons_against_deleting(found, expected_name, WITH_AGENT)
 
-    (cure,) = (guard.cure for guard in guards if guard.is_data)
+    (cure,) = (guard.cure for guard in guards if guard.protects_data)
     assert cure.endswith(f"delete-vm pve1 107 --allow-data-loss {accepted_as}")
 
 
@@ -149,18 +149,18 @@ def test_loss_of_data_is_accepted_by_vmid_unless_env_has_the_name_of_the_vm(name
     deletion_was_of_an_earlier_vm_with_that_name=({"entry": deletion_of(OTHER_UUID)}, (OS_DISK,)),
 )
 def test_missing_disk_counts_only_until_a_run_has_passed_the_guards(situation, expected):
-    assert assess(lost_disks=(OS_DISK,), **situation).stakes.attached.missing_disks == expected
+    assert assess(lost_disks=(OS_DISK,), **situation).risk_assessment.attachments.missing_disks == expected
 
 
 @pytest.mark.parametrize("volume", ["/dev/disk/by-id/usb-Disk-0:0", "none"])
 def test_drive_that_is_on_no_storage_is_not_missing(volume):
-    assert assess({"scsi1": volume}, lost_disks=(volume,)).stakes.attached.has_all_disks
+    assert assess({"scsi1": volume}, lost_disks=(volume,)).risk_assessment.attachments.has_all_disks
 
 
 def test_vm_that_was_never_finished_is_assessed_for_a_deletion():
     node = assess(facts={"verdict": Verdict.UNFINISHED}, volumes=("db",))
 
-    assert (node.moves_data, node.stakes.risks.data) == (False, ("db",))
+    assert (node.moves_data, node.risk_assessment.k3s_risks.data) == (False, ("db",))
 
 
 @situations(
@@ -171,7 +171,7 @@ def test_vm_that_was_never_finished_is_assessed_for_a_deletion():
 def test_vm_is_the_first_server_of_a_new_cluster(situation, expected):
     node = assess(entry=lambda journal: journal.note(BOOTSTRAPPING, uuid=UUID), **situation)
 
-    assert node.stakes.is_bootstrapping is expected
+    assert node.risk_assessment.is_bootstrapping is expected
 
 
 @situations(
@@ -186,7 +186,7 @@ def test_vm_is_the_first_server_of_a_new_cluster(situation, expected):
 def test_rebuild_keeps_the_node_and_its_volumes_only_with_a_data_disk(situation, expected):
     node = assess(volumes=("db",), **situation)
 
-    assert (node.keeps_member, node.stakes.risks.data) == expected
+    assert (node.keeps_member, node.risk_assessment.k3s_risks.data) == expected
 
 
 @situations(
@@ -201,7 +201,7 @@ def test_rebuild_keeps_the_node_and_its_volumes_only_with_a_data_disk(situation,
     undo_installs_no_new_os=({"request": UNDO}, False),
 )
 def test_new_os_can_copy_directories_from_the_old_disk(situation, expected):
-    assert assess(**{"values": DATA_DISK, **situation}).stakes.may_copy_from_old_disk is expected
+    assert assess(**{"values": DATA_DISK, **situation}).risk_assessment.may_copy_from_old_disk is expected
 
 
 @situations(
@@ -217,7 +217,7 @@ def test_new_os_can_copy_directories_from_the_old_disk(situation, expected):
 def test_data_of_a_working_agent_is_unknown_while_k3s_is_down(situation, expected):
     working_agent = {"values": {**DATA_DISK, **AGENT_TAG}, "cluster": NEVER_SEEN, "is_running": True}
 
-    assert assess(**working_agent | situation).stakes.risks.is_data_unknown is expected
+    assert assess(**working_agent | situation).risk_assessment.k3s_risks.is_data_unknown is expected
 
 
 # --- moving the data of a single-disk VM -------------------------------------------------------------------------
@@ -272,7 +272,7 @@ def test_vm_without_a_visible_node_takes_its_data_along_only_if_k3s_may_be_down_
     assert assess(**situation).moves_data is expected
 
 
-JUST_RESTORED = {"facts": {"power": LONG_UP._replace(has_old_disks=True)}}
+JUST_RESTORED = {"facts": {"power": LONG_UP._replace(is_freshly_restored=True)}}
 RESTORED_AND_STARTED = {"task_rows": restored_at(NOW + 60)}
 
 

@@ -87,7 +87,10 @@ class K3sJudge:
 
     def _add_risks(self, node: NodeFacts, cluster: K3sFacts, inventory: VmInventory) -> NodeFacts:
         node = self._assessor.of_node(node, cluster)
-        return node._replace(stakes=node.stakes and node.stakes._replace(name_lookup_problem=inventory.unread))
+        return node._replace(
+            risk_assessment=node.risk_assessment
+            and node.risk_assessment._replace(name_lookup_problem=inventory.name_problem)
+        )
 
     def _find_k3s_name(self, vm: VmFacts, cluster: K3sFacts) -> str:
         """Return the name of the VM's Node, or "". While k3s is down, earlier runs provide the names of its servers."""

@@ -89,8 +89,8 @@ class VmObserver:
         """
         if problem := find_quorum_problem(self._context.cluster):
             return unknown_node(node, problem, Obstacle.NO_QUORUM)
-        if inventory.unread:
-            return unknown_node(node, inventory.unread, error_kind=inventory.error_kind)
+        if inventory.name_problem:
+            return unknown_node(node, inventory.name_problem, error_kind=inventory.error_kind)
         if not self._pve.sees_all_vms():
             return unknown_node(node, _token_problem(self._config.api.token), Obstacle.HIDDEN_VMS)
         if creation := find_creation_task(self._pve, node.pve_host, inventory.rows):

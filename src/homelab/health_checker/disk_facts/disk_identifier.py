@@ -21,8 +21,8 @@ class DiskIdentifier:
         self._pve = context.pve
         self._vm = vm
         record = vm_notes.read(vm.config)
-        has_old_disks = any(old.volume != NO_DISK for old in record.old_os_disks)
-        self._history = read_history(self._pve, vm) if has_old_disks else MigrationHistory()
+        is_freshly_restored = any(old.volume != NO_DISK for old in record.old_os_disks)
+        self._history = read_history(self._pve, vm) if is_freshly_restored else MigrationHistory()
         self.record = follow_migrations(record, self._dated_history) if self._history.migrations else record
         """The VM's record with the current names of its disks. Saving it stores them."""
 

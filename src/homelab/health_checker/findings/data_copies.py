@@ -43,7 +43,7 @@ def read_mounted_slot(pve: Proxmox, vm: VmFacts) -> str:
 
 def _list_labelled_drives(survey: Survey, node: NodeFacts) -> list[Drive]:
     config = node.found.config
-    if not (attached_os.list_extra_drives(config) and survey.may_ask(node)):
+    if not (attached_os.list_extra_drives(config) and survey.may_run_commands_in(node)):
         return []
     disks = or_none(lambda: read_disks(survey.log_in(node))) or ()
     return data_copies.list_labelled_drives(config, disks)

@@ -23,7 +23,7 @@ def find_read_only_disks(survey: Survey) -> list[HealthFinding]:
 
 
 def _check(survey: Survey, node: NodeFacts) -> HealthFinding | None:
-    if survey.context.is_dry_run or not survey.may_ask(node):
+    if survey.context.is_dry_run or not survey.may_run_commands_in(node):
         return None
 
     vm = node.found

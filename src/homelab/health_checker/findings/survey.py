@@ -66,7 +66,7 @@ class Survey:
         """Whether a VM has answered this command through its guest agent, but not over SSH."""
         return self.k3s.servers.uses_guest_agent or bool(self.k3s.guests.without_ssh)
 
-    def may_ask(self, node: NodeFacts) -> bool:
+    def may_run_commands_in(self, node: NodeFacts) -> bool:
         """Return whether a check may run commands in this VM: it is in the cluster, responds, and is not busy."""
         vm = node.found
         cluster = self.plan.k3s

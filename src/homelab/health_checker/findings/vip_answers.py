@@ -45,7 +45,7 @@ def _try_address(survey: Survey, servers: Sequence[Member], address: str) -> Hea
     """Try the API and then ingress once, and return the first finding. Raises Failed unless there is one holder."""
     names = read_holders(survey, servers, address).names
     holder = next((server.facts for server in servers if names == (server.name,)), None)
-    if holder is None or not survey.may_ask(holder):
+    if holder is None or not survey.may_run_commands_in(holder):
         raise Failed("the virtual IP has no single holder that can be asked")
     return _try_api(survey, holder, address) or _try_ingress(survey, holder, address)
 
@@ -87,7 +87,7 @@ def _choose_witness(survey: Survey, holder: NodeFacts) -> NodeFacts | None:
     cluster = survey.plan.k3s
     servers = {node.name for node in cluster.nodes if node.is_server}
     others = [node for node in survey.running if node.label != holder.label and cluster.has_ready(node.found)]
-    return min(filter(survey.may_ask, others), key=lambda node: node.k3s_name not in servers, default=None)
+    return min(filter(survey.may_run_commands_in, others), key=lambda node: node.k3s_name not in servers, default=None)
 
 
 def _try_ingress(survey: Survey, holder: NodeFacts, address: str) -> HealthFinding | None:

@@ -97,7 +97,7 @@ def _find_lasting_faults(survey: Survey, find: FindFault, retry_s: float) -> lis
 
 def _find_faults(survey: Survey, find: FindFault, nodes: Sequence[NodeFacts]) -> list[tuple[NodeFacts, str]]:
     def ask(node: NodeFacts) -> tuple[NodeFacts, str] | None:
-        if survey.may_ask(node) and (why := find(survey.reach(node))):
+        if survey.may_run_commands_in(node) and (why := find(survey.reach(node))):
             return node, why
         return None
 

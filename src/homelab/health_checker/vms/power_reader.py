@@ -70,7 +70,7 @@ class PowerReader:
             is_unused=started is None and any(task.succeeded and task.kind in NEW_VM_TASKS for task in tasks),
             start_failure=self._start_failure(vm.node, None if clock_problem else failed_start(vm, tasks, booted_at)),
             clock_trouble=clock_problem,
-            has_old_disks=was_restored_since(all_tasks, started),
+            is_freshly_restored=was_restored_since(all_tasks, started),
         )
 
     def add_tasks_of_earlier_hosts(self, vm: VmFacts, tasks: Sequence[TaskRow]) -> Sequence[TaskRow]:

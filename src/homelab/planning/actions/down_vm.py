@@ -210,4 +210,6 @@ def _describe_start_failure(node: NodeFacts) -> str:
 
 def describe_overridden(node: NodeFacts) -> str:
     """Return a suffix for the reason that lists the guards overridden by an option."""
-    return f", although {'; '.join(guard.sentence for guard in node.overridden)}" if node.overridden else ""
+    return (
+        f", although {'; '.join(guard.sentence for guard in node.overridden_guards)}" if node.overridden_guards else ""
+    )

@@ -56,7 +56,7 @@ def _list_guards(facts: DeletionFacts) -> Iterator[Guard]:
     """Yield the guards that apply without any option, apart from the cluster guards."""
     vm = facts.vm
     if facts.has_left_k3s:
-        yield from (guard for guard in facts.guards if not guard.is_of_k3s)
+        yield from (guard for guard in facts.guards if not guard.protects_k3s)
         if facts.may_have_lost_volumes:
             yield _lost_volumes_guard(vm)
     else:
@@ -77,10 +77,10 @@ def _stuck_guard(vm: VmFacts) -> Guard:
 def _lost_volumes_guard(vm: VmFacts) -> Guard:
     consent = command(f"delete-vm {vm.node} {vm.vmid} --allow-data-loss {vm.vmid}")
     why = "its disks may hold the volumes that were lost with its host"
-    return Guard(why, run_hint("To accept the loss, run:", consent), is_data=True)
+    return Guard(why, run_hint("To accept the loss, run:", consent), protects_data=True)
 
 
 def _unknown_volumes_guard(vm: VmFacts) -> Guard:
     consent = command(f"delete-vm {vm.node} {vm.vmid} --force --allow-data-loss {vm.vmid}")
     why = "homelab cannot check which volumes exist only on this VM"
-    return Guard(why, run_hint("To accept their loss, run:", consent), is_data=True)
+    return Guard(why, run_hint("To accept their loss, run:", consent), protects_data=True)

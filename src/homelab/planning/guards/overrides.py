@@ -17,14 +17,17 @@ def respected_by_demotion(guards: tuple[Guard, ...]) -> tuple[Guard, ...]:
 
 def respected_by_force_replace(guards: tuple[Guard, ...]) -> tuple[Guard, ...]:
     """Return the guards that --force-replace cannot override: absolute ones, such as a lock, and k3s guards."""
-    return tuple(guard for guard in guards if guard.is_absolute or guard.is_of_k3s)
+    return tuple(guard for guard in guards if guard.is_absolute or guard.protects_k3s)
 
 
 def respected_by_force_delete(guards: tuple[Guard, ...]) -> tuple[Guard, ...]:
-    """Return the guards that `delete_vm --force` cannot override: absolute and data guards. See also loss_guards."""
-    return tuple(guard for guard in guards if guard.is_absolute or guard.is_data)
+    """Return the guards that `delete_vm --force` cannot override: absolute and data guards.
+
+    See also `cluster_loss_guards`.
+    """
+    return tuple(guard for guard in guards if guard.is_absolute or guard.protects_data)
 
 
 def respected_by_allow_data_loss(guards: tuple[Guard, ...]) -> tuple[Guard, ...]:
     """Return the guards that --allow-data-loss cannot override: all except those that protect local data."""
-    return tuple(guard for guard in guards if not guard.is_data)
+    return tuple(guard for guard in guards if not guard.protects_data)

@@ -7,7 +7,7 @@ import pytest
 from homelab.health_checker.vms.vm_lookup import wrong_name_problem
 from homelab.k3s_manager.cluster.server_addresses import ServerAddresses
 from homelab.model import K3sFacts
-from homelab.planning.guards.k3s import loss_guards
+from homelab.planning.guards.k3s import cluster_loss_guards
 from unit.builders import config, k3s_node, node_config, vm
 
 LIVE = k3s_node("k3s-vm-pve1", is_etcd=False, is_etcd_voter=False)
@@ -20,7 +20,7 @@ def cluster(request):
 
 
 def test_only_server_cannot_be_deleted(cluster):
-    assert [guard.sentence for guard in loss_guards(vm(), cluster)] == [
+    assert [guard.sentence for guard in cluster_loss_guards(vm(), cluster)] == [
         "it is the last Ready server of the k3s cluster"
     ]
 

@@ -95,7 +95,7 @@ def test_rebuild_that_the_plan_refuses_asks_nothing_and_leaves_the_report_to_the
 
 
 def test_question_follows_the_warnings_and_the_reason_of_a_forced_rebuild(world):
-    forced = RUNNING._replace(overridden=(Guard("it has snapshots", "Delete them."),))
+    forced = RUNNING._replace(overridden_guards=(Guard("it has snapshots", "Delete them."),))
     plan = plan_of(node_plan(Action.REPLACE, forced, reason="forced with --force")).with_warnings([WARNING])
 
     question, shown = decline_rebuild(world, plan)

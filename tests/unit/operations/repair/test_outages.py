@@ -59,7 +59,7 @@ DELIBERATE = {
     "shut down in Proxmox": (down(Action.REPLACE, Rule.BY_HAND, power=switched_off("qmshutdown")), NEW_OS),
     "paused in Proxmox": (down(power=switched_off("qmpause")), STARTED),
     "stopped or restarted by a command": (down(downtime=Downtime(NOW - 60)), STARTED),
-    "restored": (down(power=PowerHistory(has_old_disks=True)), STARTED),
+    "restored": (down(power=PowerHistory(is_freshly_restored=True)), STARTED),
     "renewed": (running(Action.REPLACE), NEW_OS),
     "renewal resumed": (half_rebuilt(is_scheduled=True), NEW_OS),
     "restarted for new settings": (running(), OutcomeKind.OTHER),

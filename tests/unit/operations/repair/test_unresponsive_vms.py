@@ -114,7 +114,7 @@ def test_rebuild_of_an_adopted_vm_is_not_offered(world):
 
 @pytest.mark.parametrize(
     "node",
-    [HUNG._replace(has_stale_etcd_data=True), HUNG._replace(boot=SilentBoot(has_failed_restart=True))],
+    [HUNG._replace(has_stale_etcd_data=True), HUNG._replace(silent_boot=SilentBoot(has_failed_restart=True))],
     ids=["stale-etcd-data", "restart-has-failed"],
 )
 def test_only_a_rebuild_is_offered_if_a_restart_cannot_help_and_it_can_be_declined(world, node):
@@ -162,7 +162,9 @@ def test_schedule_does_not_restart_a_vm_that_was_tagged_since_the_pass(world, is
 
 def test_later_run_reports_only_the_failed_rebuild_and_not_the_login(world):
     context = world.context(SCHEDULED)
-    node = node_plan(Action.KEEP, HUNG._replace(boot=SilentBoot(has_failed_restart=True, has_failed_rebuild=True)))
+    node = node_plan(
+        Action.KEEP, HUNG._replace(silent_boot=SilentBoot(has_failed_restart=True, has_failed_rebuild=True))
+    )
     context.report.add([Outcome.failed("pve1", NO_ANSWER.problem)])
 
     unresponsive_vms.repair(context, Plan((node,), NOT_READY), UNRESPONSIVE)
@@ -172,7 +174,9 @@ def test_later_run_reports_only_the_failed_rebuild_and_not_the_login(world):
 
 def test_run_whose_own_rebuild_has_failed_keeps_the_cause(world):
     context = world.context(SCHEDULED)
-    node = node_plan(Action.FINISH, HUNG._replace(boot=SilentBoot(has_failed_restart=True, has_failed_rebuild=True)))
+    node = node_plan(
+        Action.FINISH, HUNG._replace(silent_boot=SilentBoot(has_failed_restart=True, has_failed_rebuild=True))
+    )
     world.node = node.facts
     plan = Plan((node,), NOT_READY)
     context.result.add_plan(plan)
@@ -199,7 +203,7 @@ def test_announced_rebuild_is_not_due_unless_the_disks_are_known_to_be_idle(worl
     context = world.context(SCHEDULED)
     silent_boots.record_announcement(context.journal, VM, is_valid=True)
     boot = SilentBoot(BootCause.RESTART, world.clock.now(), has_failed_restart=True, announced_at=world.clock.now())
-    hang = Hang(HUNG._replace(boot=boot), NOT_READY, HangHistory(has_agent=True), (), True, None, ())
+    hang = Hang(HUNG._replace(silent_boot=boot), NOT_READY, HangHistory(has_agent=True), (), True, None, ())
     world.clock.advance(NOTICE_S)
 
     assert not stuck_vms.is_rebuild_due(context, hang, assume_yes=False)
@@ -229,7 +233,7 @@ def test_vm_that_was_reset_gets_its_time_to_boot(world, since_reset_s, is_restar
     hangs.record_agent(journal, VM)
     hangs.record_state(journal, VM, is_hung=True)
     world.clock.advance(2 * MIN_HANG_S)
-    world.node = HUNG._replace(boot=SilentBoot(since_reset_s=since_reset_s))
+    world.node = HUNG._replace(silent_boot=SilentBoot(since_reset_s=since_reset_s))
     world.patch.setattr(unresponsive_vms, "measure_stillness_s", lambda *_: DEAD_AFTER_S)
     world.patch.setattr(unresponsive_vms, "prove_dead", lambda *_: True)
 
@@ -243,13 +247,15 @@ def test_vm_that_was_reset_gets_its_time_to_boot(world, since_reset_s, is_restar
     [
         pytest.param({}, Action.REPLACE, "rebuild", id="stuck"),
         pytest.param({}, Action.KEEP, "rebuild after asking", id="guarded"),
-        pytest.param({"boot": SilentBoot(has_failed_restart=True)}, Action.REPLACE, "rebuild after asking", id="reset"),
-        pytest.param({"boot": SilentBoot()}, Action.REPLACE, "restart after asking", id="not-restarted-yet"),
+        pytest.param(
+            {"silent_boot": SilentBoot(has_failed_restart=True)}, Action.REPLACE, "rebuild after asking", id="reset"
+        ),
+        pytest.param({"silent_boot": SilentBoot()}, Action.REPLACE, "restart after asking", id="not-restarted-yet"),
         pytest.param({"config": node_config(is_adopted=True)}, Action.REPLACE, "keep", id="adopted"),
     ],
 )
 def test_plan_shows_what_a_run_does_with_a_hung_vm(world, changes, guarded_action, shown):
-    node = HUNG._replace(boot=SilentBoot(BootCause.RESTART, has_failed_restart=True))._replace(**changes)
+    node = HUNG._replace(silent_boot=SilentBoot(BootCause.RESTART, has_failed_restart=True))._replace(**changes)
     world.patch.setattr(phases, "make_plan", lambda *_: Plan((node_plan(guarded_action, node),), NOT_READY))
     hangs.record_agent(world.context().journal, VM)
     context = world.context(config(node.config, hung_vm=HungVm.REBUILD), is_dry_run=True)

@@ -129,7 +129,7 @@ def test_copy_of_a_setup_script_is_used_only_if_it_is_missing_and_not_skipped(tm
     assert (len(report.warnings), settings.request.skips_setup_script) == (uses_copy, are_skipped)
 
 
-@pytest.mark.parametrize("field", ["problem", "unread"])
+@pytest.mark.parametrize("field", ["problem", "name_problem"])
 def test_vms_of_a_dead_host_are_not_given_up_while_the_list_of_vms_is_incomplete(monkeypatch, field):
     incomplete = VmInventory((), **{field: Problem("cannot list the VMs", "timed out")})
     monkeypatch.setattr(relocation, "read_inventory", lambda _: incomplete)

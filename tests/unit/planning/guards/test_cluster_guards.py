@@ -274,9 +274,9 @@ def test_server_that_is_stopped_on_purpose_is_to_be_started(stopped_at: float | 
 
 @pytest.mark.parametrize(("tags", "offers_deletion"), [("homelab", True), ("homelab;homelab-server", False)])
 def test_first_server_of_a_new_cluster_may_be_abandoned_only_until_it_has_joined(tags, offers_deletion) -> None:
-    stakes = RiskAssessment(Attachments(), DeletionRisks(), is_bootstrapping=True)
+    risk_assessment = RiskAssessment(Attachments(), DeletionRisks(), is_bootstrapping=True)
 
-    guards = find_deletion_guards(vm({"tags": tags}), NAME, K3sFacts(is_wanted=False), stakes, "")
+    guards = find_deletion_guards(vm({"tags": tags}), NAME, K3sFacts(is_wanted=False), risk_assessment, "")
 
     (cure,) = (guard.cure for guard in guards if guard.sentence == "a k3s cluster is being created on it")
     assert "create-cluster" in cure
@@ -287,9 +287,9 @@ def test_server_that_has_to_leave_etcd_only_for_its_new_address_is_told_so() -> 
     found = vm({"ipconfig0": "ip=192.0.2.5/24", "scsi20": f"local-zfs:vm-107-disk-1,{OPTIONS}"})
     block = node_config(ip_config="ip=192.0.2.6/24")
     cluster = k3s_cluster(k3s_node(NAME), *servers(2, is_ready=False))
-    stakes = RiskAssessment(Attachments(), DeletionRisks())
+    risk_assessment = RiskAssessment(Attachments(), DeletionRisks())
 
-    (guard,) = find_rebuild_guards(found, block, cluster, stakes, VmRequest(Operation.REBUILD))
+    (guard,) = find_rebuild_guards(found, block, cluster, risk_assessment, VmRequest(Operation.REBUILD))
 
     assert guard.sentence.startswith(
         "CLOUD_IP_CONFIG_1 changes its address, so it has to join the cluster again, but it is or was a k3s server"
@@ -302,7 +302,7 @@ def test_resumed_removal_still_guards_the_data_of_a_node_that_has_not_left() -> 
 
     (guard,) = k3s_guards(vm(**STOPPED), cluster, DeletionRisks(data=("db",)), is_resumed=True)
 
-    assert guard.is_data
+    assert guard.protects_data
 
 
 def test_stale_server_node_with_the_name_of_the_vm_counts_as_its_own() -> None:

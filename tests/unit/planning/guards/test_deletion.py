@@ -8,8 +8,8 @@ from unit.builders import vm
 
 SNAPSHOTS = Guard("it has snapshots", "Delete them.")
 LOCK = Guard("it is locked", "Wait.", is_absolute=True)
-VOLUMES = Guard("it has volumes", "Move them.", is_of_k3s=True, is_data=True)
-VOTER = Guard("it is a voter", "Add a server.", is_of_k3s=True)
+VOLUMES = Guard("it has volumes", "Move them.", protects_k3s=True, protects_data=True)
+VOTER = Guard("it is a voter", "Add a server.", protects_k3s=True)
 QUORUM = Guard("etcd would lose its quorum", "Start the others.")
 TWIN = Guard("another VM has its UUID", "Delete that.", is_absolute=True)
 PLAIN_AGENT = DeletionFacts(

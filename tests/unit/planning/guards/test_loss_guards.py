@@ -6,7 +6,7 @@ import pytest
 
 from homelab.errors import Problem
 from homelab.model import DeletionRisks, K3sFacts, K3sNode
-from homelab.planning.guards.k3s import loss_guards, must_leave_etcd_before_stop
+from homelab.planning.guards.k3s import cluster_loss_guards, must_leave_etcd_before_stop
 from unit.builders import OTHER_UUID, STOPPED, agent_node, k3s_cluster, k3s_node, servers, vm
 
 NAME = "k3s-vm-pve1"
@@ -26,7 +26,7 @@ UNASKED = K3sFacts(is_wanted=True, problem=Problem("k3s cannot be asked", "no ro
     ids=["no-cluster", "no-member", "agent", "clone", "three-voters", "learner"],
 )
 def test_vm_that_the_cluster_does_not_need_may_be_deleted_running_or_stopped(cluster: K3sFacts) -> None:
-    assert [loss_guards(found, cluster) for found in (vm(), vm(**STOPPED))] == [(), ()]
+    assert [cluster_loss_guards(found, cluster) for found in (vm(), vm(**STOPPED))] == [(), ()]
     assert not must_leave_etcd_before_stop(vm(), cluster)
 
 
@@ -36,9 +36,9 @@ def test_voter_needed_for_quorum_can_leave_only_while_running(
 ) -> None:
     cluster = k3s_cluster(k3s_node(NAME), *others)
 
-    assert loss_guards(vm(), cluster) == ()
+    assert cluster_loss_guards(vm(), cluster) == ()
     assert must_leave_etcd_before_stop(vm(), cluster)
-    (guard,) = loss_guards(vm(**STOPPED), cluster)
+    (guard,) = cluster_loss_guards(vm(**STOPPED), cluster)
     assert guard.sentence == "etcd has no quorum without it, so it cannot be removed from etcd"
     assert guard.cure == "To start the VM, run on pve1:\n  qm start 107"
 
@@ -46,14 +46,14 @@ def test_voter_needed_for_quorum_can_leave_only_while_running(
 def test_running_voter_that_is_not_ready_is_not_advised_to_start() -> None:
     cluster = k3s_cluster(k3s_node(NAME, is_ready=False), *servers(1))
 
-    (guard,) = loss_guards(vm(), cluster)
+    (guard,) = cluster_loss_guards(vm(), cluster)
 
     assert guard.sentence == "etcd has no quorum without it, so it cannot be removed from etcd"
     assert "qm start" not in guard.cure
 
 
 def test_a_voter_without_which_the_others_have_no_majority_is_kept() -> None:
-    (guard,) = loss_guards(vm(), k3s_cluster(k3s_node(NAME), *servers(2, is_ready=False)))
+    (guard,) = cluster_loss_guards(vm(), k3s_cluster(k3s_node(NAME), *servers(2, is_ready=False)))
 
     assert guard.sentence == "etcd would lose its quorum: only 1 of the remaining voters is healthy"
     assert "kubectl get nodes" in guard.cure
@@ -63,18 +63,18 @@ def test_the_last_ready_server_is_kept() -> None:
     sqlite = {"is_etcd": False, "is_etcd_voter": False}
     alone = K3sFacts(is_wanted=True, nodes=(k3s_node(NAME, **sqlite), agent_node("a")), server_address="192.0.2.99")
 
-    (guard,) = loss_guards(vm(), alone)
+    (guard,) = cluster_loss_guards(vm(), alone)
 
     assert guard.sentence == "it is the last Ready server of the k3s cluster"
 
 
 def test_server_that_has_answered_may_go_because_another_one_can_remove_it() -> None:
-    assert loss_guards(vm(), k3s_cluster(k3s_node(NAME, addresses=("192.0.2.10",)), *servers(3))) == ()
+    assert cluster_loss_guards(vm(), k3s_cluster(k3s_node(NAME, addresses=("192.0.2.10",)), *servers(3))) == ()
 
 
 @pytest.mark.parametrize(("tags", "is_kept"), [("homelab", True), ("homelab;homelab-agent", False)])
 def test_only_an_agent_is_a_known_non_voter_while_the_cluster_is_unreachable(tags: str, is_kept: bool) -> None:
-    sentences = [guard.sentence for guard in loss_guards(vm({"tags": tags}), UNASKED)]
+    sentences = [guard.sentence for guard in cluster_loss_guards(vm({"tags": tags}), UNASKED)]
 
     assert bool(sentences) is is_kept
     assert all("etcd may lose its quorum" in sentence for sentence in sentences)
@@ -89,7 +89,7 @@ def test_only_an_agent_is_a_known_non_voter_while_the_cluster_is_unreachable(tag
     ],
 )
 def test_server_is_kept_while_env_does_not_name_its_cluster(tags: str, cluster: K3sFacts, is_kept: bool) -> None:
-    assert bool(loss_guards(vm({"tags": tags}), cluster)) is is_kept
+    assert bool(cluster_loss_guards(vm({"tags": tags}), cluster)) is is_kept
 
 
 @pytest.mark.parametrize(
@@ -106,7 +106,7 @@ def test_etcd_member_without_a_node_counts_as_a_voter_that_is_down(
     cluster = k3s_cluster(k3s_node(NAME), *servers(2))
     risks = DeletionRisks(nodeless_members=nodeless_members)
 
-    assert bool(loss_guards(vm(**STOPPED), cluster, risks)) is is_needed
+    assert bool(cluster_loss_guards(vm(**STOPPED), cluster, risks)) is is_needed
     assert must_leave_etcd_before_stop(vm(), cluster, risks) is is_needed
 
 
@@ -114,20 +114,20 @@ def test_etcd_member_without_a_node_counts_as_a_voter_that_is_down(
 def test_server_without_a_vote_costs_no_quorum(others: list[K3sNode]) -> None:
     cluster = k3s_cluster(k3s_node(NAME, is_etcd=False, is_etcd_voter=False), *others)
 
-    assert loss_guards(vm(**STOPPED), cluster) == ()
+    assert cluster_loss_guards(vm(**STOPPED), cluster) == ()
     assert not must_leave_etcd_before_stop(vm(), cluster)
 
 
 def test_agent_costs_no_quorum_even_if_no_server_is_ready() -> None:
     cluster = K3sFacts(is_wanted=True, nodes=(agent_node(NAME), *servers(1, is_ready=False)))
 
-    assert loss_guards(vm(), cluster) == ()
+    assert cluster_loss_guards(vm(), cluster) == ()
 
 
 def test_vm_without_a_uuid_may_be_the_last_server_if_that_has_none_either() -> None:
     cluster = K3sFacts(is_wanted=True, nodes=(k3s_node("first", system_uuid=""),))
 
-    (guard,) = loss_guards(vm({"smbios1": ""}), cluster)
+    (guard,) = cluster_loss_guards(vm({"smbios1": ""}), cluster)
 
     assert guard.sentence == "it is the last Ready server of the k3s cluster"
 
@@ -135,7 +135,7 @@ def test_vm_without_a_uuid_may_be_the_last_server_if_that_has_none_either() -> N
 def test_server_that_is_not_ready_cannot_take_over() -> None:
     cluster = K3sFacts(is_wanted=True, nodes=(k3s_node(NAME), *servers(1, is_ready=False)))
 
-    (guard,) = loss_guards(vm(), cluster)
+    (guard,) = cluster_loss_guards(vm(), cluster)
 
     assert guard.sentence == "it is the last Ready server of the k3s cluster"
 
@@ -144,6 +144,6 @@ def test_server_that_has_left_a_node_under_an_earlier_name_is_judged_by_its_pres
     earlier = k3s_node("earlier", is_ready=False, is_etcd=False, is_etcd_voter=False)
     cluster = K3sFacts(is_wanted=True, nodes=(earlier, k3s_node(NAME)))
 
-    (guard,) = loss_guards(vm(), cluster)
+    (guard,) = cluster_loss_guards(vm(), cluster)
 
     assert guard.sentence == "it is the last Ready server of the k3s cluster"

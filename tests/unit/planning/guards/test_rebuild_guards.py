@@ -53,9 +53,9 @@ def test_rebuild_waits_while_the_k3s_data_may_be_on_either_disk(values, is_guard
 
 
 def test_first_server_of_an_unfinished_cluster_is_guarded_even_with_a_data_disk():
-    stakes = NEW_NODE._replace(keeps_member=True, is_bootstrapping=True)
+    risk_assessment = NEW_NODE._replace(keeps_member=True, is_bootstrapping=True)
 
-    (guard,) = find_rebuild_guards(vm(DATA_DISK), node_config(), K3sFacts(is_wanted=False), stakes, REBUILD)
+    (guard,) = find_rebuild_guards(vm(DATA_DISK), node_config(), K3sFacts(is_wanted=False), risk_assessment, REBUILD)
 
     assert guard.sentence == "a k3s cluster is being created on it"
 
@@ -92,8 +92,8 @@ def test_one_of_two_running_voters_may_leave_etcd_for_a_demotion_or_an_undo(
 def test_new_address_is_blamed_only_for_the_guards_of_a_server_that_moves(own_node, address, data, blames_address):
     found = vm({**DATA_DISK, "ipconfig0": "ip=192.0.2.5/24"})
     block = node_config(ip_config=f"ip={address}/24")
-    stakes = NEW_NODE._replace(risks=DeletionRisks(data=data))
+    risk_assessment = NEW_NODE._replace(k3s_risks=DeletionRisks(data=data))
 
-    guards = find_rebuild_guards(found, block, k3s_cluster(own_node, *servers(2)), stakes, REBUILD)
+    guards = find_rebuild_guards(found, block, k3s_cluster(own_node, *servers(2)), risk_assessment, REBUILD)
 
     assert ["changes its address" in guard.sentence for guard in guards] == blames_address

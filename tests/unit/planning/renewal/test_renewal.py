@@ -36,7 +36,7 @@ def work(node, newest=NEW, *, is_named=False):
 
 KEPT = {"action": Action.KEEP, "problem": Problem("not replaced", "it uses host hardware", "--replace it")}
 HARDWARE = Guard("it uses host hardware", "--replace it")
-VOLUMES = Guard("data that exists only on this VM would be lost", "", is_of_k3s=True, is_data=True)
+VOLUMES = Guard("data that exists only on this VM would be lost", "", protects_k3s=True, protects_data=True)
 HA = Guard("it is managed by Proxmox HA", "ha-manager remove vm:107", is_absolute=True)
 
 

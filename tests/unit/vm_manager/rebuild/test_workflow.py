@@ -113,7 +113,7 @@ def test_vm_is_not_stopped_to_become_a_new_node_if_k3s_no_longer_answers():
 
 @pytest.mark.parametrize(
     ("guard", "suggests_force"),
-    [(Guard("it has volumes", "", is_data=True), True), (Guard("etcd needs it", "", is_of_k3s=True), False)],
+    [(Guard("it has volumes", "", protects_data=True), True), (Guard("etcd needs it", "", protects_k3s=True), False)],
     ids=["data", "etcd"],
 )
 def test_failed_copy_suggests_a_new_node_only_if_the_cluster_can_spare_the_old_one(guards, guard, suggests_force):
@@ -134,7 +134,7 @@ def assert_os_is_kept(pve, result, why):
 
 
 def test_vm_keeps_its_os_if_a_guard_has_arisen_since_the_plan(guards):
-    guards.append(Guard("it has volumes", "", is_data=True))
+    guards.append(Guard("it has volumes", "", protects_data=True))
     pve = OneVm(vm())
 
     assert_os_is_kept(pve, workflow(pve).replace(plan_for(vm(), Action.REPLACE)), "it has volumes")
