@@ -89,7 +89,7 @@ def delete_leftovers(context: Context) -> None:
     """Delete the test's VMs and image, in whatever state they are, and its lock. Raises Failed."""
     context.cluster_lock.note_pools(context.pve.resources().pools)
     finish_earlier_writes(context)
-    if context.journal.unfinished():
+    if context.journal.list_unanswered_writes():
         raise Failed("cannot delete everything yet", "a Proxmox task of the test has not ended")
     for vm in find_vms(context).values():
         delete_vm(context, vm)

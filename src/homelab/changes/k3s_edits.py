@@ -19,7 +19,9 @@ NOT_EDITED = "The cluster differs from this .env, which was not edited. Another 
 
 def require_terminal(change: Change) -> Change:
     """Return the change as one that `--yes` does not apply."""
-    return change._replace(approval=Approval.INTERACTIVE, cure=run_hint("To apply this, run on a terminal:", command()))
+    return change._replace(
+        approval=Approval.QUESTION_NEVER_YES, cure=run_hint("To apply this, run on a terminal:", command())
+    )
 
 
 def limit_to_edits(context: Context, plan: Plan, changes: Sequence[VmChange]) -> list[VmChange]:
@@ -37,7 +39,7 @@ def limit_to_edits(context: Context, plan: Plan, changes: Sequence[VmChange]) ->
     differing = [
         (vm.config.vm_name, change.key)
         for vm, change in changes
-        if change.key in env_digests and change.approval is not Approval.INCLUDED
+        if change.key in env_digests and change.approval is not Approval.PART_OF_ACTION
         if not (vm.label in agents and change.key == args_file.key_of(Role.SERVER))  # they only follow the servers
     ]
 
@@ -61,7 +63,7 @@ def record_matches(context: Context, plan: Plan) -> None:
     compared = [vm for vm, node in plan.members if node.settings is not None and not vm.problem]
     stated = _digest_stated(context)
     matches = [(vm, key) for vm in compared for key in stated if all(change.key != key for change in vm.changes)]
-    matches += [(vm, change.key) for vm, change in plan.changes if change.approval is Approval.INCLUDED]
+    matches += [(vm, change.key) for vm, change in plan.changes if change.approval is Approval.PART_OF_ACTION]
     _record(context, stated, matches)
 
 

@@ -26,7 +26,9 @@ def compare(block: NodeConfig, current: VmConfig) -> Iterator[Change]:
     for option, card in cards.items():
         if option != "net0" or "network" not in left_to_address:
             old = name_network(current.values.get(option, ""))
-            change = Change(block.key("NETWORK_IFACES"), "bridge", old, name_network(card), source="NETWORK_IFACES")
+            change = Change(
+                block.key("NETWORK_IFACES"), "bridge", old, name_network(card), env_value_name="NETWORK_IFACES"
+            )
             yield explain_unedited(_by_restart(change, option, card), block, ",".join(filter(None, current_networks)))
 
     for change in _compare_cloud_init(block, current, is_moving="address" in left_to_address):
@@ -44,17 +46,17 @@ def _compare_cloud_init(block: NodeConfig, current: VmConfig, *, is_moving: bool
         for name, subject in IP_SUBJECTS.items():
             old, new = (parse_property_string(text).get(name, "") for text in (ip_config, block.ip_config))
             if old != new:
-                change = Change(block.key("CLOUD_IP_CONFIG"), subject, old, new, source="CLOUD_IP_CONFIG")
+                change = Change(block.key("CLOUD_IP_CONFIG"), subject, old, new, env_value_name="CLOUD_IP_CONFIG")
                 yield explain_unedited(_by_restart(change, "ipconfig0", block.ip_config), block, ip_config)
 
     if servers := edits.get("nameserver"):
         old, new = (",".join(split_list(text)) for text in (current.values.get("nameserver", ""), servers))
-        change = Change("CLOUD_NAMESERVER", "DNS servers", old, new, source="CLOUD_NAMESERVER")
+        change = Change("CLOUD_NAMESERVER", "DNS servers", old, new, env_value_name="CLOUD_NAMESERVER")
         yield explain_unedited(_by_restart(change, "nameserver", servers), block, old)
 
 
 def _by_restart(change: Change, option: str, value: str) -> Change:
-    return change._replace(impact=Impact.VM_RESTART, detail=VmEdit({option: value}))
+    return change._replace(impact=Impact.VM_RESTART, payload=VmEdit({option: value}))
 
 
 class Network(VmSetting):

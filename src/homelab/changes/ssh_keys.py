@@ -25,7 +25,7 @@ OWN_KEY_CURE = f"This machine logs in with that key. Add it to the file in {KEY}
 
 
 class SshKeys(Setting):
-    """The keys that may log in to each VM. The `detail` of a change is the key's line."""
+    """The keys that may log in to each VM. The `payload` of a change is the key's line."""
 
     keys = (KEY,)
 
@@ -38,7 +38,7 @@ class SshKeys(Setting):
         for vm in filter(_is_comparable, plan.nodes):
             for change in self._compare(vm):
                 if vm.gets_new_os:
-                    yield vm, change._replace(approval=Approval.INCLUDED, cure="")
+                    yield vm, change._replace(approval=Approval.PART_OF_ACTION, cure="")
                 elif vm.ends_running:
                     yield vm, change
                 else:
@@ -64,12 +64,12 @@ class SshKeys(Setting):
         current = public_keys.list_in_vm(node_plan.facts.found.config)
         of_schedules = list(filter(public_keys.is_of_schedule, [*wanted, *current]))
         for key in public_keys.select_missing(wanted, [*current, *of_schedules]):
-            yield Change(KEY, SUBJECT, "", public_keys.describe(key), approval=Approval.ATTENDED, detail=key)
+            yield Change(KEY, SUBJECT, "", public_keys.describe(key), approval=Approval.ATTENDED, payload=key)
 
         if config.request.is_unattended:  # a key that another computer has added is no reason to notify anyone
             return
         for key in public_keys.select_missing(current, [*wanted, *of_schedules]):
-            removal = Change(KEY, SUBJECT, public_keys.describe(key), "", detail=key)
+            removal = Change(KEY, SUBJECT, public_keys.describe(key), "", payload=key)
             if public_keys.get_data(key) in self._own_keys:
                 yield removal._replace(approval=Approval.OTHER_COMMAND, cure=OWN_KEY_CURE)
             else:
@@ -83,8 +83,8 @@ class SshKeys(Setting):
         return keys.public if keys else frozenset()
 
     def _edit(self, node_plan: NodePlan) -> None:
-        added = [str(change.detail) for change in node_plan.changes if change.new]
-        removed = [str(change.detail) for change in node_plan.changes if change.old]
+        added = [str(change.payload) for change in node_plan.changes if change.new]
+        removed = [str(change.payload) for change in node_plan.changes if change.old]
 
         shell = self.k3s.guests.connect(node_plan.config, node_plan.facts.found)
         login_key = shell.find_used_key()

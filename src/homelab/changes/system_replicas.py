@@ -54,7 +54,7 @@ class SystemReplicas(Setting):
             return [
                 (listed_with, change)
                 for component in components
-                for change in _describe(component, 1, wanted, Approval.INCLUDED)
+                for change in _describe(component, 1, wanted, Approval.PART_OF_ACTION)
             ]
         return [(listed_with, change) for change in self._compare(components, wanted)] if plan.k3s.is_known else []
 
@@ -62,7 +62,9 @@ class SystemReplicas(Setting):
         return None if self.context.config.request.is_unattended else self._unreadable
 
     def apply(self, plan: Plan) -> bool:
-        components = dict.fromkeys(change.detail for _, change in plan.changes if isinstance(change.detail, Component))
+        components = dict.fromkeys(
+            change.payload for _, change in plan.changes if isinstance(change.payload, Component)
+        )
         problems = self._scale_up(list(components))
         self.context.report.add([Outcome.failed(CLUSTER, problem) for problem in problems])
         return not problems
@@ -120,7 +122,7 @@ def count_eligible_after(plan: Plan) -> int:
 
 def _describe(component: Component, current: int, step: Target, approval: Approval) -> Iterator[Change]:
     """Yield the changes that take a component from `current` replicas to the target `step`."""
-    change = partial(Change, KEY, approval=approval, detail=component, is_cluster_wide=True)
+    change = partial(Change, KEY, approval=approval, payload=component, is_cluster_wide=True)
     scaling = change(f"{component.title} replicas", str(current), str(step.replicas))
     if step.replicas > current:
         yield scaling

@@ -18,7 +18,7 @@ class VmSetting(Setting, ABC):
 
     @abstractmethod
     def compare(self, node_plan: NodePlan, current: VmConfig, /) -> Iterable[Change]:
-        """Return how this configuration differs from the VM's block. Each change needs a `source`."""
+        """Return how this configuration differs from the VM's block. Each change needs an `env_value_name`."""
 
     def may_be_pending(self, node_plan: NodePlan, /) -> bool:
         """Return True if a pending change in Proxmox may hide a difference, so that it is worth a request."""
@@ -46,7 +46,7 @@ class VmSetting(Setting, ABC):
 
         for change in changes:
             if node_plan.gets_env_values and change.impact > Impact.NONE:
-                yield change._replace(impact=Impact.REBUILD, approval=Approval.INCLUDED, notes=())
+                yield change._replace(impact=Impact.REBUILD, approval=Approval.PART_OF_ACTION, notes=())
             elif change.is_applicable and not node_plan.ends_running:
                 yield change._replace(approval=Approval.OTHER_COMMAND, cure=_suggest_start(node_plan, change, plan))
             else:
@@ -62,8 +62,8 @@ class VmSetting(Setting, ABC):
             for change in self.compare(node_plan, current)
             if node_plan.facts.found.is_ours
             or node_plan.gets_env_values
-            or node_plan.config.is_edited(change.source)
-            or change.source in ("VM_CORES", "VM_MEMORY")
+            or node_plan.config.is_edited(change.env_value_name)
+            or change.env_value_name in ("VM_CORES", "VM_MEMORY")
             or change.key == node_plan.config.key("VM_OPTIONS")
         ]
 
@@ -82,9 +82,9 @@ def limit_to_edits(change: Change, block: NodeConfig, config: Config) -> Change:
     A refusal becomes a note if the value is unedited or the run is scheduled. A question about an unedited value is
     asked only on a terminal.
     """
-    if not change.source:
+    if not change.env_value_name:
         return change
-    is_edited = block.is_edited(change.source)
+    is_edited = block.is_edited(change.env_value_name)
     if change.error and (config.request.is_unattended or not is_edited):
         note = f"This is not possible now, because {change.error.why or change.error.what}."
         return change._replace(error=None, notes=(note, *change.notes), cure=change.error.cure)
@@ -92,19 +92,19 @@ def limit_to_edits(change: Change, block: NodeConfig, config: Config) -> Change:
         cure = run_hint("To apply this, run on a terminal:", command("run", block.vm_name))
         if change.vm_edit:
             cure = run_hint("To apply this, run:", command("restart", block.vm_name))
-        return change._replace(approval=Approval.INTERACTIVE, cure=cure)
+        return change._replace(approval=Approval.QUESTION_NEVER_YES, cure=cure)
     return change
 
 
 def by_rebuild(change: Change, block: NodeConfig) -> Change:
     """Return the change as one that only a rebuild applies."""
     cure = run_hint("To apply this now, rebuild the VM:", command("rebuild", block.vm_name))
-    return change._replace(impact=Impact.REBUILD, approval=Approval.OTHER_COMMAND, cure=cure, detail=None)
+    return change._replace(impact=Impact.REBUILD, approval=Approval.OTHER_COMMAND, cure=cure, payload=None)
 
 
 def explain_unedited(change: Change, block: NodeConfig, keeping_value: str) -> Change:
     """If nobody has edited the value in `.env`, add the line that would keep the VM's own."""
-    if block.is_edited(change.source) or not keeping_value:
+    if block.is_edited(change.env_value_name) or not keeping_value:
         return change
     note = f"To keep the {change.subject} of {block.vm_name}, set {change.key}={keeping_value} in .env."
     return change._replace(notes=(*change.notes, note))

@@ -20,7 +20,7 @@ class Impact(IntEnum):
 class Approval(Enum):
     """Which run applies a change. `--yes` stands in for the terminal, the countdown and the question."""
 
-    INCLUDED = auto()
+    PART_OF_ACTION = auto()
     """The VM gets it by being created, joined or rebuilt in this run."""
     AUTOMATIC = auto()
     """Every run, including a scheduled one."""
@@ -30,7 +30,7 @@ class Approval(Enum):
     """Every manual run. On a terminal, the user has some seconds to cancel."""
     QUESTION = auto()
     """A manual run on a terminal, if the user agrees."""
-    INTERACTIVE = auto()
+    QUESTION_NEVER_YES = auto()
     """Like QUESTION, but never with `--yes`, because nobody has edited this value in `.env`."""
     POSTPONED = auto()
     """A later run, because this one cannot."""
@@ -39,7 +39,7 @@ class Approval(Enum):
 
 
 class VmEdit(NamedTuple):
-    """The `detail` of a change that is written to Proxmox while the VM is off. A VM's edits share one restart."""
+    """The `payload` of a change that is written to Proxmox while the VM is off. A VM's edits share one restart."""
 
     values: Mapping[str, str]
     """The complete value of each Proxmox option."""
@@ -66,9 +66,9 @@ class Change(NamedTuple):
     """Why the change is refused. This fails the run."""
     fails_status: bool = False
     """`status` exits with 1 while the change is pending. Scripts rely on that code, so new settings leave it False."""
-    detail: object = None
+    payload: object = None
     """Whatever else the setting needs in order to apply the change."""
-    source: str = ""
+    env_value_name: str = ""
     """The name of the value in `NodeConfig.stated`, if `--yes` is to apply it only after an edit."""
     is_first_value: bool = False
     """`new` is the value of something that was not set, and not an addition to a list."""
@@ -81,7 +81,7 @@ class Change(NamedTuple):
 
     @property
     def needs_approval(self) -> bool:
-        return self.approval in (Approval.ATTENDED, Approval.COUNTDOWN, Approval.QUESTION, Approval.INTERACTIVE)
+        return self.approval in (Approval.ATTENDED, Approval.COUNTDOWN, Approval.QUESTION, Approval.QUESTION_NEVER_YES)
 
     @property
     def is_applicable(self) -> bool:
@@ -94,7 +94,7 @@ class Change(NamedTuple):
 
     @property
     def vm_edit(self) -> VmEdit | None:
-        return self.detail if isinstance(self.detail, VmEdit) else None
+        return self.payload if isinstance(self.payload, VmEdit) else None
 
     def refused(self, error: Problem) -> "Change":
         return self._replace(approval=Approval.POSTPONED, error=error)

@@ -10,7 +10,9 @@ RESET_WHEN_REMOVED = ("NETWORK_IFACES", "CLOUD_IP_CONFIG", "VM_CPU_TYPE")
 def has_never_answered(vm_config: VmConfig) -> bool:
     """Return True if the VM's notes say that homelab created it and has never logged in, from any machine."""
     record = vm_notes.read(vm_config)
-    return record.is_key_unseen and not (record.unfinished_rebuild or record.cluster or MEMBER_TAGS & record.tags)
+    return record.is_key_unseen and not (
+        record.unfinished_rebuild or record.cluster_ca_hash or MEMBER_TAGS & record.tags
+    )
 
 
 def is_first_attempt(node: NodeFacts) -> bool:

@@ -135,7 +135,7 @@ def _group(changes: Iterable[VmChange]) -> dict[tuple[Change, ...], list[NodePla
     by_vm: dict[tuple[str, bool], tuple[NodePlan, list[Change]]] = {}
     for node, change in changes:
         _, own_changes = by_vm.setdefault((node.label, change.is_cluster_wide), (node, []))
-        own_changes.append(change._replace(detail=None))  # changes that differ only in their detail count as equal
+        own_changes.append(change._replace(payload=None))  # changes that differ only in their payload count as equal
 
     groups: dict[tuple[Change, ...], list[NodePlan]] = {}
     for node, own_changes in by_vm.values():

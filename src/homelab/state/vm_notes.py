@@ -95,7 +95,7 @@ def save(
     return vm._replace(config=config)
 
 
-def preview(vm: VmFacts, record: VmRecord) -> VmFacts:
+def as_if_saved(vm: VmFacts, record: VmRecord) -> VmFacts:
     """Return the VM as it would be after saving the record."""
     config = record.config
     return vm._replace(config=config._replace(values={**config.values, **changed_settings(record)}))
@@ -269,15 +269,15 @@ def _identity_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
         yield HOST_KEY, f"SSH host key of {record.noted_key.system}: {record.noted_key.key}"
     elif record.is_key_unseen:
         yield HOST_KEY, "SSH host key not seen yet"
-    if record.cluster:
-        yield CLUSTER, f"member of k3s cluster {record.cluster}"
+    if record.cluster_ca_hash:
+        yield CLUSTER, f"member of k3s cluster {record.cluster_ca_hash}"
     elif record.forgotten_cluster:
         yield CLUSTER, f"forgot k3s cluster {record.forgotten_cluster}"
 
 
 def _downtime_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
     if downtime := record.downtime:
-        state = "stopped on purpose" if downtime.is_stop else "restarting"
+        state = "stopped on purpose" if downtime.stays_off else "restarting"
         yield DOWNTIME, f"{state} since {format_time(downtime.since)} {json.dumps(_downtime_to_json(downtime))}"
     for spare in record.spare_disks:
         purpose = f"for {spare.slot}={spare.request}, detached {format_time(spare.detached_at)}"
@@ -334,7 +334,7 @@ def _parse_notes(text: str) -> VmRecord:
     record = VmRecord(
         config=VmConfig({"description": text}),
         claim=None if claimed_until is None else Claim(claim["owner"], claimed_until),
-        cluster=cluster["joined"],
+        cluster_ca_hash=cluster["joined"],
         forgotten_cluster=cluster["left"],
         image=named(_read_image(first(IMAGE))),
         setup_script=first(SETUP_SCRIPT)["digest"],
@@ -400,7 +400,7 @@ def _downtime_to_json(downtime: Downtime) -> dict[str, object]:
         "boot_id": downtime.boot_id,
         "cordon": downtime.owns_cordon,
         "tag": downtime.owns_tag,
-        "previous": dict(downtime.previous),
+        "previous": dict(downtime.old_settings),
         "pending": dict(downtime.pending),
         "new_disks": dict(downtime.new_disks),
         "verify": downtime.needs_verification,
@@ -416,14 +416,14 @@ def _downtime_or_none(line: Mapping[str, str]) -> Downtime | None:
     since = parse_time(line["when"])
     if since is None:
         return None
-    downtime = Downtime(since, is_stop=line["stop"] != "")
+    downtime = Downtime(since, stays_off=line["stop"] != "")
     try:
         fields = safe_json.read(line["fields"])
         return downtime._replace(
             boot_id=str(fields.get("boot_id", "")),
             owns_cordon=bool(fields.get("cordon")),
             owns_tag=bool(fields.get("tag")),
-            previous=_read_texts(fields.get("previous", {})),
+            old_settings=_read_texts(fields.get("previous", {})),
             pending=_read_texts(fields.get("pending", {})),
             new_disks=_read_texts(fields.get("new_disks", {})),
             needs_verification=bool(fields.get("verify")),

@@ -30,7 +30,7 @@ def record_pass(context: Context, node: NodePlan, running: VmFacts | None) -> No
         is_current = was_compared or node.config.applied is None
 
     if is_current:
-        pending = {change.source for change in node.changes if change.approval is not Approval.INCLUDED}
+        pending = {change.env_value_name for change in node.changes if change.approval is not Approval.PART_OF_ACTION}
         applied_values.record(context.state_dir, vm.config, settle(node.config.as_in_env, pending))
 
 

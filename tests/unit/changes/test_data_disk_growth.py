@@ -22,7 +22,7 @@ def test_suggested_size_makes_a_full_disk_less_than_85_percent_full(os_gib, data
 
     change = compare_size(node_config(disk_bytes=gib * GIB, stated=(("VM_DISK_SIZE", f"{gib}G"),)), config)
 
-    assert data_gib * GIB / change.detail < 0.85
+    assert data_gib * GIB / change.payload < 0.85
 
 
 @pytest.mark.parametrize(

@@ -39,9 +39,9 @@ TAGS = VmOption("tags", "gpu", "VM_OPTIONS")
 BLOCK = node_config(options=(TAGS,), stated=((TAGS.source, "gpu"), ("VM_DISK_SIZE", "100G")), applied=())
 SERVER = node_facts(Verdict.HEALTHY, vm({"scsi20": f"local-zfs:vm-107-disk-1,{OPTIONS},size=34G"}), config=BLOCK)
 
-NEW_TAG = Change("VM_OPTIONS", "tags", "", "gpu", approval=Approval.ATTENDED, source=TAGS.source)
-GROWTH = Change("VM_DISK_SIZE_1", "data disk", "34 GiB", "84 GiB", detail=84 * GIB, source="VM_DISK_SIZE")
-MEMORY = Change("VM_MEMORY_1", "memory", "8 GiB", "4 GiB", Impact.VM_RESTART, detail=VmEdit({"memory": "4096"}))
+NEW_TAG = Change("VM_OPTIONS", "tags", "", "gpu", approval=Approval.ATTENDED, env_value_name=TAGS.source)
+GROWTH = Change("VM_DISK_SIZE_1", "data disk", "34 GiB", "84 GiB", payload=84 * GIB, env_value_name="VM_DISK_SIZE")
+MEMORY = Change("VM_MEMORY_1", "memory", "8 GiB", "4 GiB", Impact.VM_RESTART, payload=VmEdit({"memory": "4096"}))
 FLAG = Change("K3S_SERVER_ARGS", "k3s flag", "", "--debug", Impact.K3S_RESTART)
 
 
@@ -83,7 +83,9 @@ def test_expired_disk_is_kept_if_the_run_has_failed_on_its_vm(run):
     failure = Outcome.failed("pve1", NO_ROUTE.problem)
     run.report.add([failure])
 
-    ChangeManager(run, Mock()).apply(plan_with(Change("KEEP_OLD_DISK_DAYS", "old OS disk", old.volume, "", detail=old)))
+    ChangeManager(run, Mock()).apply(
+        plan_with(Change("KEEP_OLD_DISK_DAYS", "old OS disk", old.volume, "", payload=old))
+    )
 
     assert (run.pve.mock_calls, run.result.outcomes) == ([], (failure,))
 

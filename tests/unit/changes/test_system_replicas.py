@@ -64,7 +64,7 @@ def setting_for(objects, *, is_unattended=False, **k3s):
 
 
 def titles(changes):
-    return [change.detail.title for _, change in changes]
+    return [change.payload.title for _, change in changes]
 
 
 def with_config(values=STORED_VALUES, traefik=2, **more):
@@ -147,7 +147,7 @@ def test_cluster_is_not_even_read(plan, settings):
 def test_plan_of_a_new_cluster_includes_both_components():
     setting, _ = setting_for({}, is_new_cluster=True)
 
-    assert [change.approval for _, change in setting.find(plan_of())] == [Approval.INCLUDED] * 2
+    assert [change.approval for _, change in setting.find(plan_of())] == [Approval.PART_OF_ACTION] * 2
 
 
 @pytest.mark.parametrize("is_unattended", [False, True])

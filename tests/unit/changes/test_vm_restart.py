@@ -18,7 +18,7 @@ from unit.builders import k3s_cluster, k3s_node, node_facts, node_plan, servers,
 from unit.contexts import context
 
 DNS = Change(
-    "CLOUD_NAMESERVER", "DNS server", "", "192.0.2.53", Impact.VM_RESTART, detail=VmEdit({"nameserver": "192.0.2.53"})
+    "CLOUD_NAMESERVER", "DNS server", "", "192.0.2.53", Impact.VM_RESTART, payload=VmEdit({"nameserver": "192.0.2.53"})
 )
 
 

@@ -15,8 +15,8 @@ from unit.contexts import context
 UNEXPLAINED = K3sFacts(is_wanted=True, problem=Problem("cannot query k3s"), known_servers=(vm().config.uuid,))
 DIAGNOSED = UNEXPLAINED._replace(is_diagnosed=True)
 THREE_SERVERS = DIAGNOSED._replace(known_servers=(*DIAGNOSED.known_servers, "second", "third"))
-DISK = Change("VM_DISK_SIZE_1", "data disk", "10 GiB", "20 GiB", source="VM_DISK_SIZE")
-MEMORY = Change("VM_MEMORY_1", "memory", "2", "4", Impact.VM_RESTART, source="VM_MEMORY", detail=VmEdit({}))
+DISK = Change("VM_DISK_SIZE_1", "data disk", "10 GiB", "20 GiB", env_value_name="VM_DISK_SIZE")
+MEMORY = Change("VM_MEMORY_1", "memory", "2", "4", Impact.VM_RESTART, env_value_name="VM_MEMORY", payload=VmEdit({}))
 LABEL = Change("K3S_LABELS_1", "label", "", "disk=ssd")
 
 

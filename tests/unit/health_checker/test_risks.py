@@ -87,7 +87,7 @@ def assess(values=None, cluster=WITH_AGENT, *, is_running=False, rebuild=None, f
     """Return the facts of a VM with its risks. By default, it is a stopped agent with a single disk."""
     found = vm(values) if is_running else vm(values, **STOPPED)
     if rebuild:
-        found = vm_notes.preview(found, vm_notes.read(found.config)._replace(unfinished_rebuild=rebuild))
+        found = vm_notes.as_if_saved(found, vm_notes.read(found.config)._replace(unfinished_rebuild=rebuild))
     verdict = Verdict.HEALTHY if is_running else Verdict.STOPPED
     node = node_facts(verdict, found, config=setup.get("block", node_config()))._replace(**facts or {})
     assessor = make_assessor(found, cluster, **setup)

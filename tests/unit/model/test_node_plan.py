@@ -7,7 +7,7 @@ from homelab.model.change import Approval, Change, VmEdit
 from unit.builders import NOW, node_facts, node_plan, past, vm
 
 MEMORY = Change(
-    "VM_MEMORY_1", "memory", "8 GiB", "4 GiB", approval=Approval.INCLUDED, detail=VmEdit({"memory": "4096"})
+    "VM_MEMORY_1", "memory", "8 GiB", "4 GiB", approval=Approval.PART_OF_ACTION, payload=VmEdit({"memory": "4096"})
 )
 REBUILD = Rebuild(NOW, "scsi0", "local-zfs:vm-107-disk-0", was_running=True)
 

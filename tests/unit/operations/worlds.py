@@ -51,7 +51,7 @@ def numbered_vm(number: int, values: dict[str, str] | None = None, **status: Any
 
 
 def with_notes(vm: VmFacts, **fields: Any) -> VmFacts:
-    return vm_notes.preview(vm, vm_notes.read(vm.config)._replace(**fields))
+    return vm_notes.as_if_saved(vm, vm_notes.read(vm.config)._replace(**fields))
 
 
 def k3s_with_servers(*vms: VmFacts) -> K3sFacts:

@@ -169,7 +169,7 @@ def test_start_of_a_vm_is_offered_as_the_cure_for_k3s_only_if_it_is_a_server(val
     assert (decided.k3s.problem != k3s.problem) is is_k3s_started
 
 
-JOINED = noted(stopped(), cluster="ab" * 32).vm.config.values
+JOINED = noted(stopped(), cluster_ca_hash="ab" * 32).vm.config.values
 
 
 @pytest.mark.parametrize(

@@ -107,7 +107,7 @@ def test_write_that_ended_long_after_it_began_does_not_end_a_later_one(path, clo
 
     Journal(path, clock).begin("later", "pve1")
 
-    assert [write.request for write in Journal(path, clock).unfinished()] == ["later"]
+    assert [write.request for write in Journal(path, clock).list_unanswered_writes()] == ["later"]
 
 
 def test_flood_of_one_kind_does_not_displace_a_record_within_a_year():
@@ -175,7 +175,7 @@ def test_journal_keeps_an_open_record_for_ten_years_and_then_stops_growing(path,
         sizes.append(path.stat().st_size)
         if year == 10:
             assert pod_probes.has_failed(journal, "a")
-            assert [write.request for write in journal.unfinished()] == ["never answered"]
+            assert [write.request for write in journal.list_unanswered_writes()] == ["never answered"]
         for month in range(12 * year, 12 * year + 12):
             use_for_a_month(journal, clock, month)
 

@@ -16,7 +16,7 @@ SUM = "0123456789ab"
 LINES = [
     ("replaced_at", AT, f"replaced {WHEN}"),
     ("claim", Claim("desk-2", AT), f"being made by desk-2 until {WHEN}"),
-    ("cluster", SUM, f"member of k3s cluster {SUM}"),
+    ("cluster_ca_hash", SUM, f"member of k3s cluster {SUM}"),
     ("forgotten_cluster", SUM, f"forgot k3s cluster {SUM}"),
     ("image", KnownImage(SUM, AT), f"image {SUM} of {WHEN}"),
     ("image", KnownImage(SUM, AT, "a.img"), f"image {SUM} of {WHEN}\n\nhomelab: image {SUM} is named a.img"),
@@ -66,7 +66,7 @@ def test_only_what_has_changed_is_written() -> None:
 
     assert vm_notes.changed_settings(record) == {}
     assert vm_notes.changed_settings(record._replace(tags=record.tags | {"new"})) == {"tags": "homelab;mine;new"}
-    assert vm_notes.changed_settings(record._replace(cluster=SUM)) == {
+    assert vm_notes.changed_settings(record._replace(cluster_ca_hash=SUM)) == {
         "description": f"{text}\nhomelab: member of k3s cluster {SUM}"
     }
 

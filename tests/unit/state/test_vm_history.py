@@ -185,7 +185,7 @@ def test_vm_that_an_earlier_version_did_not_delete_gets_the_noted_labels_only_wi
 def test_snippet_that_an_earlier_version_was_writing_is_an_upload(path: Path, clock: SteppingClock) -> None:
     Journal(path, clock).begin("snippet local:snippets/a.yaml", "pve1")
 
-    assert [one.request for one in Journal(path, clock).unfinished()] == ["upload of local:snippets/a.yaml"]
+    assert [one.request for one in Journal(path, clock).list_unanswered_writes()] == ["upload of local:snippets/a.yaml"]
 
 
 def test_abandoned_rebuild_is_ignored(path: Path, clock: SteppingClock) -> None:

@@ -169,7 +169,7 @@ class OneVm:
 
 def noted(found, **fields):
     """Return the VM with these fields of its record in its notes."""
-    return vm_notes.preview(found, vm_notes.read(found.config)._replace(**fields))
+    return vm_notes.as_if_saved(found, vm_notes.read(found.config)._replace(**fields))
 
 
 def plan_for(found, action=Action.KEEP, verdict=Verdict.HEALTHY, **facts):

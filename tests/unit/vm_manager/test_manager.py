@@ -12,7 +12,7 @@ from support.clock import START
 from unit.builders import vm
 from unit.vm_manager.one_vm import TITLE, OneVm, fake_k3s, noted, plan_for, writing_context
 
-STOP = Downtime(START, is_stop=True)
+STOP = Downtime(START, stays_off=True)
 STOPPING = noted(vm(), downtime=STOP)
 
 

@@ -44,8 +44,8 @@ def looked_at(path: Path, answers: Answers, what: str, vmid: int = 107, upid: st
     pve = Proxmox({"pve1": NodeConnection("pve1", transport, transport, Via.API, lambda *_: None)}, clock, NoLock())
     told: list[str] = []
     warn_of_removed_nodes(pve, journal, lambda problem: told.append(problem.text), {"pve1"})
-    assert "pve1" in {intent.node for intent in journal.unfinished()}
-    return told, "pve9" in {intent.node for intent in journal.unfinished()}
+    assert "pve1" in {intent.node for intent in journal.list_unanswered_writes()}
+    return told, "pve9" in {intent.node for intent in journal.list_unanswered_writes()}
 
 
 @pytest.mark.parametrize(

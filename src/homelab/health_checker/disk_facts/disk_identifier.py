@@ -29,7 +29,7 @@ class DiskIdentifier:
     @property
     def vm(self) -> VmFacts:
         """The VM as if `record` had been saved."""
-        return vm_notes.preview(self._vm, self.record)
+        return vm_notes.as_if_saved(self._vm, self.record)
 
     def list_unused(self) -> list[PreviousOs]:
         """Return the old OS disks whose names are among the VM's unused disks, newest first."""

@@ -51,7 +51,7 @@ def membership_of(config: VmConfig) -> VmMembership:
     record = vm_notes.read(config)
     return VmMembership(
         config.uuid,
-        record.cluster,
+        record.cluster_ca_hash,
         record.forgotten_cluster,
         bool(MEMBER_TAGS & config.tags),
         TAG_SERVER in config.tags,

@@ -34,7 +34,7 @@ def role_tag(node: K3sNode | None) -> str:
 def record_membership(pve: Proxmox, vm: VmFacts, role: str, ca_hash: str) -> None:
     """Write a member's cluster and role to the VM's notes and tags, and mark the VM finished. `role` is a tag or ""."""
     record = _finished(vm_notes.load(pve, vm))
-    vm_notes.save(pve, vm, record._replace(cluster=ca_hash, tags=(record.tags - MEMBER_TAGS) | ({role} - {""})))
+    vm_notes.save(pve, vm, record._replace(cluster_ca_hash=ca_hash, tags=(record.tags - MEMBER_TAGS) | ({role} - {""})))
 
 
 def mark_finished(pve: Proxmox, label: str, vm: VmFacts) -> tuple[Outcome, ...]:
@@ -55,7 +55,7 @@ def repair_membership_record(context: Context, servers: ServerPool, vm: VmFacts,
     is known to be a server. Errors are ignored, because the next run retries.
     """
     is_mistagged = is_server and TAG_AGENT in vm.config.tags
-    if vm.status.lock or (vm_notes.read(vm.config).cluster == servers.ca_hash and not is_mistagged):
+    if vm.status.lock or (vm_notes.read(vm.config).cluster_ca_hash == servers.ca_hash and not is_mistagged):
         return False
 
     with suppress(Failed):
@@ -63,7 +63,7 @@ def repair_membership_record(context: Context, servers: ServerPool, vm: VmFacts,
         role = role_tag(servers.node(vm.config.name.lower())) if needs_role else ""
         record = vm_notes.load(context.pve, vm)
         tags = (record.tags - MEMBER_TAGS) | {role} if role else record.tags
-        vm_notes.save(context.pve, vm, record._replace(cluster=servers.ca_hash, tags=tags))
+        vm_notes.save(context.pve, vm, record._replace(cluster_ca_hash=servers.ca_hash, tags=tags))
         return is_mistagged and role == TAG_SERVER
     return False
 

@@ -27,7 +27,8 @@ def plan_down_vm(node: NodeFacts, config: Config, k3s_facts: K3sFacts, *, is_pow
     stopped_vm = config.policy.stopped_vm
     is_interactive = not config.request.is_unattended
 
-    if node.downtime and not node.downtime.is_stop:  # homelab has shut it down, so no rule for the user's stops applies
+    if node.downtime and not node.downtime.stays_off:
+        # homelab has shut it down, so no rule for the user's stops applies.
         return plan_start(node, f"{node.reason}, because its restart was interrupted")
     if keep_reason := _keep_reason(node, stopped_vm):
         return NodePlan(node, Action.KEEP, keep_reason, rule=Rule.CHOICE)

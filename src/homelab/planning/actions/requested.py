@@ -42,7 +42,7 @@ def _find_overridable_guards(node: NodeFacts) -> tuple[Guard, ...]:
     can_start = not (node.has_stale_etcd_data or has_restored_data_disk(node.found.config))
     if node.is_stopped_on_purpose and can_start:
         soft_guards.append(Guard(f"it was {node.reason}", join_hints(node.cure, force_hint)))
-    elif TAG_KEEP in vm_notes.read(node.found.config).tags_without_stop:
+    elif TAG_KEEP in vm_notes.read(node.found.config).tags_before_stop:
         cure = join_hints(f"Remove the tag {TAG_KEEP} from VM {node.found.vmid} in Proxmox.", force_hint)
         soft_guards.append(Guard(f"it has the tag {TAG_KEEP}", cure))
 

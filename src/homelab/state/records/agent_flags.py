@@ -4,7 +4,7 @@ An agent's Node does not show these flags, so a later run could not tell otherwi
 """
 
 from homelab.model.k3s_args import Flag, Flags
-from homelab.state.journal import Journal, find_open
+from homelab.state.journal import Journal, find_unended_entry
 
 FETCHED = "agent-has-server-flags"
 RESTARTED = "agent-restarted"
@@ -12,7 +12,7 @@ RESTARTED = "agent-restarted"
 
 def find(journal: Journal, uuid: str) -> Flags | None:
     """Return the flags that the agent runs with, or None if it is not waiting for a restart."""
-    entry = find_open(journal, FETCHED, RESTARTED, uuid=uuid)
+    entry = find_unended_entry(journal, FETCHED, RESTARTED, uuid=uuid)
     return tuple(Flag(*pair) for pair in entry["flags"]) if entry else None
 
 

@@ -1,6 +1,6 @@
 """Records in the journal that a k3s cluster is about to be created, or no longer exists."""
 
-from homelab.state.journal import BOOTSTRAPPING, DESTROYING, RESTORED, Journal, end_cluster_creation, find_open
+from homelab.state.journal import BOOTSTRAPPING, DESTROYING, RESTORED, Journal, end_cluster_creation, find_unended_entry
 from homelab.state.records import args_backup
 from homelab.state.records.k3s_change import close_changes
 from homelab.state.records.restore_progress import record_restore_end
@@ -17,7 +17,7 @@ def record_vms_for_new_cluster(journal: Journal) -> None:
 
 def are_vms_for_new_cluster(journal: Journal) -> bool:
     """Return whether `create-cluster` has started to create VMs, and has not got as far as installing k3s."""
-    return bool(find_open(journal, VMS_FOR_NEW_CLUSTER, BOOTSTRAPPING, DESTROYING))
+    return bool(find_unended_entry(journal, VMS_FOR_NEW_CLUSTER, BOOTSTRAPPING, DESTROYING))
 
 
 def record_forgetting(journal: Journal) -> None:

@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from homelab.model.settings import Config
-from homelab.state.journal import DESTROYED, DESTROYING, Journal, find_open
+from homelab.state.journal import DESTROYED, DESTROYING, Journal, find_unended_entry
 
 
 class DestroyRecord(NamedTuple):
@@ -31,7 +31,7 @@ def format_env_path(config: Config) -> str:
 
 def find_unfinished_destroy(journal: Journal) -> DestroyRecord | None:
     """Return the record of a `destroy` that has started and not finished."""
-    entry = find_open(journal, DESTROYING, DESTROYED)
+    entry = find_unended_entry(journal, DESTROYING, DESTROYED)
     if not entry:
         return None
 

@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 from homelab.model import DAY_S, VmFacts
 from homelab.state import vm_notes
-from homelab.state.journal import Journal, find_open
+from homelab.state.journal import Journal, find_unended_entry
 from homelab.state.records import missing_packages
 
 AGENT_SEEN = "agent-seen"
@@ -94,5 +94,5 @@ def _find_agent_age_s(journal: Journal, vm: VmFacts) -> float | None:
 
 
 def _find_age_s(journal: Journal, vm: VmFacts, seen: str, ended: str) -> float | None:
-    entry = find_open(journal, seen, ended, uuid=vm.config.uuid)
+    entry = find_unended_entry(journal, seen, ended, uuid=vm.config.uuid)
     return journal.now - entry["at"] if entry else None

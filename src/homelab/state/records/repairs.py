@@ -4,7 +4,7 @@ from enum import Enum
 from typing import Any, NamedTuple
 
 from homelab.state.files import DAMAGED
-from homelab.state.journal import DESTROYED, Journal, JournalEntry, find_open
+from homelab.state.journal import DESTROYED, Journal, JournalEntry, find_unended_entry
 
 OUTAGE = "outage"
 OUTAGE_REPAIRED = "outage-repaired"
@@ -46,12 +46,12 @@ def record(journal: Journal, event: str, outage: Outage) -> None:
 
 
 def find_open_outage(journal: Journal, vm_name: str) -> Outage | None:
-    return parse_outage(find_open(journal, OUTAGE, OUTAGE_REPAIRED, OUTAGE_ENDED, vm=vm_name))
+    return parse_outage(find_unended_entry(journal, OUTAGE, OUTAGE_REPAIRED, OUTAGE_ENDED, vm=vm_name))
 
 
 def find_last_repair(journal: Journal) -> Outage | None:
     """Return the newest repair, unless the cluster has been destroyed since."""
-    return parse_outage(find_open(journal, OUTAGE_REPAIRED, DESTROYED))
+    return parse_outage(find_unended_entry(journal, OUTAGE_REPAIRED, DESTROYED))
 
 
 def format_outage(outage: Outage) -> dict[str, Any]:

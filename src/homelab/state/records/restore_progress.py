@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from homelab.model import VmConfig, VmFacts
 from homelab.model.settings import Role
-from homelab.state.journal import RESTORED, RESTORING, Journal, JournalEntry, find_open
+from homelab.state.journal import RESTORED, RESTORING, Journal, JournalEntry, find_unended_entry
 
 STEP = "restore-step"
 START_S = 120
@@ -45,7 +45,7 @@ class VmRestoreState(NamedTuple):
 
 def find_unfinished_backup(journal: Journal) -> str:
     """Return the path of the backup whose restore is unfinished, or an empty string."""
-    return str(find_open(journal, RESTORING, RESTORED).get("file", ""))
+    return str(find_unended_entry(journal, RESTORING, RESTORED).get("file", ""))
 
 
 def list_options(journal: Journal) -> list[str]:
@@ -69,7 +69,7 @@ class RestoreProgress(NamedTuple):
     @property
     def is_begun(self) -> bool:
         """True if the unfinished restore uses this backup."""
-        return find_open(self.journal, RESTORING, RESTORED).get("backup") == self.backup
+        return find_unended_entry(self.journal, RESTORING, RESTORED).get("backup") == self.backup
 
     def begin(self, file: str, options: Sequence[str] = ()) -> None:
         """Record that the restore of this file has begun, with the options that are needed to resume it."""

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from homelab.state.journal import RESTORED, RESTORING, Journal, JournalEntry, find_open
+from homelab.state.journal import RESTORED, RESTORING, Journal, JournalEntry, find_unended_entry
 
 LOADED = "rollback-loaded"
 
@@ -106,7 +106,7 @@ def record_database_loaded(journal: Journal, server: str) -> None:
 
 
 def find_unfinished_rollback(journal: Journal) -> UnfinishedRollback | None:
-    start = find_open(journal, RESTORING, RESTORED)
+    start = find_unended_entry(journal, RESTORING, RESTORED)
     if "rollback" not in start:  # nothing is unfinished, or it is an ordinary restore
         return None
 

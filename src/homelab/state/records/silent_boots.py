@@ -3,7 +3,7 @@
 from homelab.model import VmFacts
 from homelab.model.history import BootCause, SilentBoot
 from homelab.state import vm_notes
-from homelab.state.journal import Journal, JournalEntry, find_open
+from homelab.state.journal import Journal, JournalEntry, find_unended_entry
 from homelab.state.records import hangs
 
 BOOTED = "scheduled-boot"
@@ -31,7 +31,7 @@ def read(journal: Journal, vm: VmFacts) -> SilentBoot:
             has_cause = any(entry.get("cause") == cause.value for cause in causes)
             return entry["event"] == ANSWERED or (has_cause and earliest <= entry["at"] <= latest)
 
-        return find_open(journal, BOOTED, ANSWERED, fits=fits, uuid=uuid)
+        return find_unended_entry(journal, BOOTED, ANSWERED, fits=fits, uuid=uuid)
 
     # `present_boot` is empty unless the schedule has caused this boot. `failed_restart` may be an earlier boot.
     present_boot = find_boot(
@@ -39,7 +39,7 @@ def read(journal: Journal, vm: VmFacts) -> SilentBoot:
     )
     failed_restart = find_boot(0, booted_at + BOOT_TOLERANCE_S, BootCause.RESTART)
     replaced_at = vm_notes.read(vm.config).replaced_at or 0
-    busy_disks = find_open(journal, BUSY, BOOTED, ANSWERED, ANNOUNCED, uuid=uuid)
+    busy_disks = find_unended_entry(journal, BUSY, BOOTED, ANSWERED, ANNOUNCED, uuid=uuid)
     failure = journal.latest((REBUILD_FAILED,), uuid=uuid) or {}
     is_of_latest_rebuild = bool(failure) and failure["at"] >= replaced_at
 
@@ -50,7 +50,7 @@ def read(journal: Journal, vm: VmFacts) -> SilentBoot:
         has_failed_restart=bool(failed_restart),
         has_failed_rebuild=bool(failed_restart) and failed_restart["at"] < replaced_at < booted_at,
         rebuild_failure=str(failure.get("what", "")) if is_of_latest_rebuild else "",
-        announced_at=find_open(journal, ANNOUNCED, WITHDRAWN, BOOTED, ANSWERED, uuid=uuid).get("at"),
+        announced_at=find_unended_entry(journal, ANNOUNCED, WITHDRAWN, BOOTED, ANSWERED, uuid=uuid).get("at"),
         has_busy_disks=busy_disks.get("at", 0) > max(booted_at, journal.now - BUSY_VALID_S),
         silent_for_s=min(vm.status.uptime_s, hangs.read_history(journal, vm).hung_for_s + UNNOTICED_S),
     )
@@ -62,14 +62,14 @@ def record_boot(journal: Journal, vm: VmFacts, cause: BootCause, *, follows_cras
 
 def record_resumed_restart(journal: Journal, vm: VmFacts) -> None:
     """Record that the VM was started now, if an interrupted run has shut it down for a scheduled restart."""
-    entry = find_open(journal, BOOTED, ANSWERED, uuid=vm.config.uuid)
+    entry = find_unended_entry(journal, BOOTED, ANSWERED, uuid=vm.config.uuid)
     if entry.get("cause") == BootCause.RESTART.value:
         record_boot(journal, vm, BootCause.RESTART, follows_crash=entry.get("crashed") is True)
 
 
 def record_answer(journal: Journal, vm: VmFacts) -> None:
     """Record that the VM has shown a sign of life, so that no earlier start or restart counts against it."""
-    if find_open(journal, BOOTED, ANSWERED, uuid=vm.config.uuid):
+    if find_unended_entry(journal, BOOTED, ANSWERED, uuid=vm.config.uuid):
         journal.note(ANSWERED, uuid=vm.config.uuid)
 
 

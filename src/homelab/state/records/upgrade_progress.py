@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from homelab.state.journal import UPGRADED, UPGRADING, Journal, find_open
+from homelab.state.journal import UPGRADED, UPGRADING, Journal, find_unended_entry
 
 
 class UpgradeRecord(NamedTuple):
@@ -23,7 +23,7 @@ def record_upgrade_start(journal: Journal, backup: Path, goal: str, releases: Ma
 
 def record_upgrade_end(journal: Journal) -> None:
     """Record that the last upgrade is complete or was rolled back."""
-    if find_open(journal, UPGRADING, UPGRADED):
+    if find_unended_entry(journal, UPGRADING, UPGRADED):
         journal.note(UPGRADED)
 
 
@@ -31,11 +31,11 @@ def find_last_upgrade(journal: Journal) -> UpgradeRecord | None:
     entry = journal.latest((UPGRADING,))
     if entry is None:
         return None
-    is_finished = not find_open(journal, UPGRADING, UPGRADED)
+    is_finished = not find_unended_entry(journal, UPGRADING, UPGRADED)
     return UpgradeRecord(Path(entry["file"]), entry["goal"], entry["releases"], is_finished)
 
 
 def find_upgrade_without_steps(journal: Journal) -> UpgradeRecord | None:
     """Return an unfinished upgrade by version 1.8.1 or earlier, which did not record the node that it was changing."""
-    entry = find_open(journal, UPGRADING, UPGRADED)
+    entry = find_unended_entry(journal, UPGRADING, UPGRADED)
     return find_last_upgrade(journal) if entry and "has_steps" not in entry else None

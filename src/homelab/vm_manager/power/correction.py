@@ -37,5 +37,5 @@ def apply_corrections(context: Context, k3s: K3sManager, node: NodePlan) -> VmFa
 
     vm = pve.vm(vm.node, vm.vmid)
     vm_values.write_values(pve, vm, vm_values.with_spare_disks(pve, vm, values))
-    record_applied(context, node, [change.source for change in node.corrections if change.source])
+    record_applied(context, node, [change.env_value_name for change in node.corrections if change.env_value_name])
     return pve.vm(vm.node, vm.vmid)

@@ -35,7 +35,7 @@ SILENT = {
     "the time is unknown": {"nodes": (SERVER, AGENT._replace(cordoned_since=None))},
     "the cluster's clock is ahead": {"nodes": (SERVER, AGENT._replace(cordoned_since=NOW + 3600))},
     "stop, with the host off": {"nodes": (SERVER, AGENT._replace(stopped_at=NOW - 3600))},
-    "stop": {"downtime": Downtime(NOW - 3600, is_stop=True)},
+    "stop": {"downtime": Downtime(NOW - 3600, stays_off=True)},
     "a restart": {"downtime": Downtime(NOW - 3600)},
     "a rebuild": {"past": past(unfinished_rebuild=Mock())},
     "homelab's own cordon": {"past": past(has_cordoned=True)},

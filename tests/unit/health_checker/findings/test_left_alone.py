@@ -50,7 +50,7 @@ HEALTHY = node_facts(Verdict.HEALTHY, vm())
 NOT_READY = node_facts(Verdict.JOINING, vm())
 IN_BACKUP = node_facts(Verdict.UNKNOWN, vm(lock="backup"))
 HOST_OFF = node_facts(Verdict.UNREACHABLE, stopped_at=NOW, may_be_off=True)
-BY_STOP = stopped(1, {"tags": TAG_KEEP}, stopped_at=NOW, downtime=Downtime(NOW, is_stop=True, owns_tag=True))
+BY_STOP = stopped(1, {"tags": TAG_KEEP}, stopped_at=NOW, downtime=Downtime(NOW, stays_off=True, owns_tag=True))
 SHUTDOWN = TaskRow("", "qmshutdown", "107", "root@pam", LONG_UP.last_vm_start_time + 60, 1, "OK")
 IN_PROXMOX = stopped(power=replace(LONG_UP, last_power_task=SHUTDOWN))
 

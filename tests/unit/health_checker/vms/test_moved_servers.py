@@ -28,7 +28,9 @@ MIGRATION = TaskRow("", "qmigrate", "107", "", 0, 1, "OK")
 def server(verdict=Verdict.STOPPED, **changes):
     status = STOPPED if verdict is Verdict.STOPPED else {}
     bare = vm({"scsi20": f"{DISK.volume},{OPTIONS}", "vmgenid": "first", "tags": "homelab"}, **status)
-    return node_facts(verdict, vm_notes.preview(bare, vm_notes.read(bare.config)._replace(data_disk=DISK)), **changes)
+    return node_facts(
+        verdict, vm_notes.as_if_saved(bare, vm_notes.read(bare.config)._replace(data_disk=DISK)), **changes
+    )
 
 
 @pytest.fixture

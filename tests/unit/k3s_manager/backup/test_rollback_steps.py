@@ -96,8 +96,8 @@ def test_ready_server_that_stays_an_etcd_learner_fails_the_rollback(cluster, con
 def test_node_that_was_stopped_during_the_backup_is_uncordoned_unless_the_user_cordoned_it(
     cluster, context, owns_cordon
 ):
-    record = vm_notes.read(vm().config)._replace(downtime=Downtime(1, is_stop=True, owns_cordon=owns_cordon))
-    member = SavedNode("s1", True, (), "", SavedVm(1, "pve1", 107, vm_notes.preview(vm(), record).config.values))
+    record = vm_notes.read(vm().config)._replace(downtime=Downtime(1, stays_off=True, owns_cordon=owns_cordon))
+    member = SavedNode("s1", True, (), "", SavedVm(1, "pve1", 107, vm_notes.as_if_saved(vm(), record).config.values))
     server = cluster.add_server("s1")
 
     plan_rollback(context, server, point=POINT._replace(members=(member,))).start_cluster()

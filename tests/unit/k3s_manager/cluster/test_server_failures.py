@@ -25,7 +25,7 @@ SWITCHED = BEGUN._replace(old_slot_value="local-zfs:vm-107-disk-9")
 
 
 def noted(vm, **changes):
-    return vm_notes.preview(vm, vm_notes.read(vm.config)._replace(**changes))
+    return vm_notes.as_if_saved(vm, vm_notes.read(vm.config)._replace(**changes))
 
 
 def with_key(text):

@@ -33,7 +33,7 @@ def run(tmp_path):
 
 def vm_with_data_disk(tags="homelab", **noted):
     found = vm({"tags": tags, "scsi20": f"local-zfs:vm-107-disk-1,{OPTIONS},size=34G"})
-    return vm_notes.preview(found, vm_notes.read(found.config)._replace(**noted))
+    return vm_notes.as_if_saved(found, vm_notes.read(found.config)._replace(**noted))
 
 
 def logins_to(shell):
@@ -125,7 +125,7 @@ def test_dry_run_sends_no_command_that_could_format_a_disk():
 def test_os_that_may_have_booted_from_an_attached_old_disk_does_not_take_over(run):
     old = PreviousOs("local-zfs:vm-107-disk-9", "16G", NOW)
     found = vm({"scsi1": f"{old.volume},size=16G", "scsi20": f"local-zfs:vm-107-disk-1,{OPTIONS},size=34G"})
-    found = vm_notes.preview(found, vm_notes.read(found.config)._replace(replaced_systems=(old,)))
+    found = vm_notes.as_if_saved(found, vm_notes.read(found.config)._replace(replaced_systems=(old,)))
 
     with pytest.raises(WrongOs):
         DataDisks(run, logins_to(machine({DATA_ID: "newer OS"}))).mount_disk(NODE, found)

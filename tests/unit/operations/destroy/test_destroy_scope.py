@@ -91,7 +91,7 @@ def test_limited_marker_does_not_block_an_env_with_other_vms(tmp_path: Path, onl
 
 
 def member(number, ca_hash="a" * 12):
-    return with_notes(numbered_vm(number), cluster=ca_hash)
+    return with_notes(numbered_vm(number), cluster_ca_hash=ca_hash)
 
 
 def list_excluded(vms, **changes):

@@ -353,7 +353,7 @@ def test_force_is_suggested_only_where_it_works_and_loses_no_more_than_destroy(w
     ],
 )
 def test_notes_show_a_member_of_another_cluster_while_k3s_is_silent(world, ca_hash, known, is_ending, is_kept):
-    world.pve.vms = [with_notes(numbered_vm(1, OURS), cluster=ca_hash)]
+    world.pve.vms = [with_notes(numbered_vm(1, OURS), cluster_ca_hash=ca_hash)]
     world.k3s.cluster = known
     world.set_cluster(SILENT)
     if is_ending:

@@ -23,7 +23,7 @@ NAME = "k3s-vm-pve1"
 VMS = [numbered_vm(number) for number in (1, 2, 3)]
 HEALTHY = [node_facts(Verdict.HEALTHY, vm, number=number) for number, vm in enumerate(VMS, 1)]
 CONFIG = config(*map(node_config, (1, 2, 3)))
-RESTARTING = Downtime(START - 60, previous={"memory": "4096"}, pending={"memory": "8192"})
+RESTARTING = Downtime(START - 60, old_settings={"memory": "4096"}, pending={"memory": "8192"})
 
 
 @pytest.fixture
@@ -177,7 +177,7 @@ def test_stop_first_rolls_back_the_untried_settings_of_an_interrupted_restart(wo
 
     after = world.pve.vms[0].config
     assert after.values["memory"] == "4096"
-    assert vm_notes.read(after).downtime.is_stop
+    assert vm_notes.read(after).downtime.stays_off
 
 
 def test_stop_that_cannot_roll_back_an_interrupted_restart_keeps_its_record_for_the_next_run(world, shut_down):

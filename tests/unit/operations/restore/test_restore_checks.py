@@ -117,7 +117,10 @@ def test_plan_says_that_a_vm_backup_may_exist_if_the_storages_cannot_be_listed(c
     [
         (inventory(saved=backup(member(2))), "its VMs are k3s-vm-pve2, and .env has none of them"),
         (inventory(known=KnownCluster(("f" * 64,))), "but the current cluster has ffff"),
-        (inventory(node_facts(Verdict.STOPPED, with_notes(vm(**STOPPED), cluster="f" * 12))), "but the cluster of VM"),
+        (
+            inventory(node_facts(Verdict.STOPPED, with_notes(vm(**STOPPED), cluster_ca_hash="f" * 12))),
+            "but the cluster of VM",
+        ),
     ],
     ids=["names", "remembered-cluster", "cluster-of-a-vm"],
 )

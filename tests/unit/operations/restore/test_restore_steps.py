@@ -85,7 +85,7 @@ def being_rebuilt():
     record = vm_notes.read(server.config)._replace(
         unfinished_rebuild=Rebuild(1, "scsi0", "local-zfs:vm-107-disk-0", True)
     )
-    return node_facts(Verdict.HEALTHY, vm_notes.preview(server, record))
+    return node_facts(Verdict.HEALTHY, vm_notes.as_if_saved(server, record))
 
 
 def test_rebuild_that_cannot_be_finished_stops_the_restore(context, monkeypatch):

@@ -17,7 +17,7 @@ OTHER = "tank:vm-107-disk-7,size=16G"
 def vm_with(boot="scsi0", **values):
     vm = builders.vm({"boot": f"order={boot}", boot: "tank:vm-107-disk-2", **values})
     old = PreviousOs("tank:vm-107-disk-0", "16G", builders.NOW)
-    return vm_notes.preview(vm, vm_notes.read(vm.config)._replace(replaced_systems=(old,)))
+    return vm_notes.as_if_saved(vm, vm_notes.read(vm.config)._replace(replaced_systems=(old,)))
 
 
 def disk(name, serial, root="", boot="", contents="ext4 cloudimg-rootfs"):

@@ -106,7 +106,7 @@ def test_table_has_every_sign():
         pytest.param(VmActivity(node_facts(Verdict.ABSENT), CORDONED), id="no-vm"),
         pytest.param(VmActivity(stopped()), id="crashed"),
         pytest.param(VmActivity(stopped(power=after("qmshutdown", host_boot_time=2_000_000))), id="host-rebooted"),
-        pytest.param(VmActivity(RUNNING._replace(downtime=Downtime(NOW, is_stop=True))), id="started-after-stop"),
+        pytest.param(VmActivity(RUNNING._replace(downtime=Downtime(NOW, stays_off=True))), id="started-after-stop"),
         pytest.param(VmActivity(stopped(power=after("qmstop", "homelab")), CORDONED), id="own-stop-and-cordon"),
         pytest.param(
             VmActivity(stopped(power=after("qmstop"), past=past(unfinished_rebuild=REBUILD))), id="own-rebuild-over-ssh"

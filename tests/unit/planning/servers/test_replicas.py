@@ -19,7 +19,7 @@ SEVERAL = k3s_cluster(k3s_node(NAME), *servers(2))
 
 def server(generation="first", **status):
     bare = vm({"scsi20": f"{DISK.volume},{OPTIONS}", "vmgenid": generation, "tags": "homelab"}, **status)
-    return vm_notes.preview(bare, vm_notes.read(bare.config)._replace(data_disk=DISK))
+    return vm_notes.as_if_saved(bare, vm_notes.read(bare.config)._replace(data_disk=DISK))
 
 
 def tasks(text):
@@ -81,7 +81,7 @@ def test_mark_is_read_back_as_a_restore_and_voids_an_unfinished_rebuild():
     rebuild = Rebuild(DISK.since, "scsi0", "tank:vm-107-disk-0", was_running=True, generation="first")
     record = replicas.with_replica_mark(vm_notes.read(found.config)._replace(unfinished_rebuild=rebuild), "pve3")
 
-    marked = vm_notes.read(vm_notes.preview(found, record).config)
+    marked = vm_notes.read(vm_notes.as_if_saved(found, record).config)
 
     assert (has_restored_data_disk(marked.config), marked.is_rebuild_stale) == (True, True)
     assert marked.data_disk

@@ -28,7 +28,7 @@ from unit.vm_manager.one_vm import (
 )
 
 OLD = PreviousOs(OLD_OS, "50G", START - 30 * DAY_S)
-EXPIRY = Change("KEEP_OLD_DISK_DAYS", "old OS disk", OLD_OS, "", detail=OLD)
+EXPIRY = Change("KEEP_OLD_DISK_DAYS", "old OS disk", OLD_OS, "", payload=OLD)
 REBUILT = noted(
     vm({**SWAPPED, **WITH_DATA_DISK, "description": DESCRIPTION}),
     data_disk=DataDisk(DATA, 0),

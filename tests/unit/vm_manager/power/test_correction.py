@@ -11,7 +11,9 @@ def test_vm_that_is_off_gets_its_corrections_and_stays_off(monkeypatch, tmp_path
     remove_hazards(monkeypatch)
     found = vm(**STOPPED)
     pve = OneVm(found)
-    edit = Change("VM_MEMORY_1", "memory", "8", "4", approval=Approval.INCLUDED, detail=VmEdit({"memory": "4096"}))
+    edit = Change(
+        "VM_MEMORY_1", "memory", "8", "4", approval=Approval.PART_OF_ACTION, payload=VmEdit({"memory": "4096"})
+    )
     node = plan_for(found, Action.FINISH, Verdict.UNFINISHED)._replace(changes=(edit,))
     run = writing_context(pve, tmp_path)
 

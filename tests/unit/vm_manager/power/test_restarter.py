@@ -14,7 +14,7 @@ from unit.contexts import context
 from unit.vm_manager.one_vm import NAME, TITLE, OneVm, fake_k3s, noted, plan_for, remove_hazards
 
 REFUSAL = Refused("cannot change the VM", "permission denied", status=403)
-RESIZE = Downtime(START, previous={"memory": "4096", "cores": "2"}, pending={"cores": "4"}, needs_verification=True)
+RESIZE = Downtime(START, old_settings={"memory": "4096", "cores": "2"}, pending={"cores": "4"}, needs_verification=True)
 
 
 @pytest.fixture(autouse=True)
@@ -31,7 +31,9 @@ def settle(pve):
 
 
 def test_interrupted_restart_is_not_rolled_back_to_a_device_that_only_the_notes_name():
-    pve = OneVm(noted(vm({"hostpci0": "02:00"}, **STOPPED), downtime=Downtime(START, previous={"hostpci0": "01:00"})))
+    pve = OneVm(
+        noted(vm({"hostpci0": "02:00"}, **STOPPED), downtime=Downtime(START, old_settings={"hostpci0": "01:00"}))
+    )
 
     report = settle(pve)
 
@@ -67,7 +69,7 @@ def test_vm_that_still_has_its_failed_settings_keeps_the_record_for_the_next_rol
         VmRestarter(context(pve), fake_k3s()).restart(Restart(plan_for(vm()), {"memory": "4096"}, verify=verify))
 
     assert pve.vm().is_running
-    assert pve.record.downtime.previous == {"memory": "8192"}
+    assert pve.record.downtime.old_settings == {"memory": "8192"}
 
 
 def test_restart_within_a_repair_does_not_wait_for_a_node_that_was_not_ready():

@@ -33,7 +33,7 @@ def row(volume, gib=300, created_at=None):
     ids=["partly-written", "new-disk", "disk-option", "detached", "rebuilt-since", "cloud-init-moved", "cd"],
 )
 def test_rollback_restores_settings_and_never_exchanges_a_disk(previous, now, written):
-    assert list_rollback_values(Downtime(0, previous=previous), VmConfig(now)) == written
+    assert list_rollback_values(Downtime(0, old_settings=previous), VmConfig(now)) == written
 
 
 @pytest.mark.parametrize(

@@ -40,7 +40,7 @@ def test_giving_up_a_vm_ends_only_the_interrupted_writes_to_it_and_its_host(tmp_
 
     lost_vms.abandon(run, vm(), may_have_data=True)
 
-    assert [(write.node, write.vmid) for write in run.journal.unfinished()] == [("pve1", 108), ("pve2", 0)]
+    assert [(write.node, write.vmid) for write in run.journal.list_unanswered_writes()] == [("pve1", 108), ("pve2", 0)]
     assert abandoned_vms.find(tmp_path, "pve1", 107, UUID).may_have_data
 
 

@@ -42,7 +42,7 @@ def recover(servers, vm_names=(), addresses=()):
 
     def read_config(_node, vmid):
         config = VmConfig({"tags": TAG_SERVER, "ipconfig0": f"ip=192.0.2.{vmid}/24"})
-        record = vm_notes.read(config)._replace(cluster=servers[vmid][0] * 64)
+        record = vm_notes.read(config)._replace(cluster_ca_hash=servers[vmid][0] * 64)
         return VmConfig({**config.values, **vm_notes.changed_settings(record)})
 
     pve = Mock(vm_config=read_config)

@@ -243,7 +243,7 @@ def test_warning_without_a_cure_is_only_a_line_in_the_story_of_its_vm(outcome):
 
 
 def test_end_of_a_stop_and_an_unapplied_edit_are_no_news():
-    back = RUNNING._replace(facts=RUNNING.facts._replace(downtime=Downtime(0, is_stop=True)))
+    back = RUNNING._replace(facts=RUNNING.facts._replace(downtime=Downtime(0, stays_off=True)))
     edit = Outcome("k3s", Status.SKIPPED, "not applied", cure="Apply it.", kind=OutcomeKind.UNAPPLIED)
 
     assert read([back], [Outcome("pve1", Status.CHANGED, "back in service"), edit]) == []
