@@ -63,7 +63,7 @@ class ClusterStore(NamedTuple):
             {"name": server.name, "uuid": server.uuid, "addresses": list(server.addresses)}
             for server in cluster.servers
         ]
-        fields = {"authorities": list(cluster.authorities), "servers": servers, "uid": cluster.uid}
+        fields = {"authorities": list(cluster.ca_hashes), "servers": servers, "uid": cluster.uid}
         write_json(self.path, fields)
 
     def forget(self) -> None:

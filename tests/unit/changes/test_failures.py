@@ -116,12 +116,12 @@ def test_agent_waits_for_the_new_server_flags_until_its_restart_succeeds(run, mo
 
 
 def test_zone_is_set_with_a_warning_if_it_cannot_be_stored_in_the_vm(run):
-    k3s = Mock(**{"guests.connect.side_effect": NO_ROUTE, "members.set_values.return_value": ()})
+    k3s = Mock(**{"guests.connect.side_effect": NO_ROUTE, "node_sync.set_values.return_value": ()})
     zone = Change("K3S_LABELS_1", "label", f"{ZONE_LABEL}=pve2", f"{ZONE_LABEL}=pve1")
 
     assert ChangeManager(run, k3s).apply(plan_with(zone))
 
-    assert k3s.members.set_values.call_args.args[1:] == ("label", [zone.new])
+    assert k3s.node_sync.set_values.call_args.args[1:] == ("label", [zone.new])
     (warning,) = run.report.warnings
     assert warning.startswith(f"{NAME} may return to its old zone when k3s restarts")
 

@@ -151,7 +151,7 @@ class World:
         self.k3s.guests.connect.side_effect = NO_ANSWER
         self.k3s.is_responsive.return_value = False
         self.k3s.servers.ask.return_value = False
-        self.k3s.changes.prepared.return_value.__enter__.return_value = False
+        self.k3s.changes.snapshot_and_drain.return_value.__enter__.return_value = False
         self.k3s.risks.assess_deletion.return_value = DeletionRisks()
         self.set_cluster(K3sFacts(is_wanted=False))
         for module in (runner, *modules):

@@ -92,7 +92,7 @@ class Manifest(NamedTuple):
     """The release that ran on that server."""
     etcd_version: str
     """For example 3.5.21. Empty for SQLite."""
-    authorities: tuple[str, ...]
+    ca_hashes: tuple[str, ...]
     """The CA hashes, as in KnownCluster."""
     cluster_uid: str
     """The UID, as in KnownCluster."""
@@ -143,7 +143,7 @@ def manifest_to_json(manifest: Manifest) -> dict[str, object]:
         "taken_on": manifest.taken_on,
         "k3s_release": manifest.k3s_release,
         "etcd_version": manifest.etcd_version,
-        "authorities": list(manifest.authorities),
+        "authorities": list(manifest.ca_hashes),
         "cluster_uid": manifest.cluster_uid,
         "members": [_member_to_json(member) for member in manifest.members],
         "volumes": [volume_to_json(volume) for volume in manifest.volumes],
@@ -161,7 +161,7 @@ def manifest_from_json(document: Mapping[str, Any]) -> Manifest:
         taken_on=_value(document, "taken_on", str),
         k3s_release=_value(document, "k3s_release", str),
         etcd_version=_value(document, "etcd_version", str),
-        authorities=_items(document, "authorities", str),
+        ca_hashes=_items(document, "authorities", str),
         cluster_uid=_value(document, "cluster_uid", str),
         members=tuple(map(_member_from_json, _items(document, "members", dict))),
         volumes=tuple(map(_volume_from_json, _items(document, "volumes", dict))),

@@ -41,14 +41,14 @@ class SnapshotInProgress(Locked):
 def save_etcd(server: K3sServer, settings: k3s_config.K3sSettings, name: str = KEPT_PREFIX) -> str:
     """Save a snapshot on the server's disk. Return a text that ends with the cause if it failed, otherwise ""."""
     argv = [*K3S, "etcd-snapshot", "save", "--name", name, *_snapshot_flags(settings)]
-    result = server.attempt(argv, timeout_s=SAVE_TIMEOUT_S)
+    result = server.run_unchecked(argv, timeout_s=SAVE_TIMEOUT_S)
     if result.exit_code == 0:
         return ""
 
     output = result.stdout + result.stderr or "no message"
     if error_id := ERROR_ID.search(output):
         search = ["journalctl", "-u", "k3s", "--grep", f"{error_id[0]}: ", "-n", "1", "--reverse", "--no-pager"]
-        logged = server.attempt(["sudo", "-n", *search, "-o", "cat"])
+        logged = server.run_unchecked(["sudo", "-n", *search, "-o", "cat"])
         return logged.stdout if error_id[0] in logged.stdout else output
     return output
 
@@ -92,7 +92,7 @@ def fetch_etcd(shell: Shell, settings: k3s_config.K3sSettings, write: OutputSink
         with suppress(Failed):  # the next backup deletes what is left
             # While the server is busy, a snapshot may belong to another backup that has yet to download it.
             if not is_busy and (leftovers := list_snapshots()):
-                server.attempt(
+                server.run_unchecked(
                     [*K3S, "etcd-snapshot", "delete", *_snapshot_flags(settings), *leftovers], timeout_s=SAVE_TIMEOUT_S
                 )
 
@@ -110,7 +110,7 @@ def fetch_sqlite(shell: Shell, settings: k3s_config.K3sSettings, write: OutputSi
     server.run(remove_copy)
     try:
         argv = ["sudo", "-n", "python3", "-c", COPY_SQLITE, f"{server_dir}/db/state.db", copy]
-        result = server.attempt(argv, timeout_s=COPY_TIMEOUT_S)
+        result = server.run_unchecked(argv, timeout_s=COPY_TIMEOUT_S)
         if result.exit_code or result.stdout.strip() != "ok":
             raise NodeFailed(
                 "cannot copy the k3s SQLite database",
@@ -123,7 +123,7 @@ def fetch_sqlite(shell: Shell, settings: k3s_config.K3sSettings, write: OutputSi
         download(shell, copy, write)
     finally:
         with suppress(Failed):
-            server.attempt(remove_copy)
+            server.run_unchecked(remove_copy)
 
 
 # --- copying ----------------------------------------------------------------------------------------------------------

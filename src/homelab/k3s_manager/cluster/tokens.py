@@ -55,7 +55,7 @@ def read_tokens(
     """
     files = tuple(f"{data_dir}/{name}" for name in TOKEN_FILES)
     read_files = ["sudo", "-n", "cat", *files]
-    result = server.attempt(read_files)
+    result = server.run_unchecked(read_files)
     _hide_tokens(result.stdout, hide)
 
     lacks_agent_token = result.stdout != "" and checked.missing_paths(result) and files[1] in result.stderr
@@ -91,7 +91,7 @@ def create_token(server: K3sServer, name: str, permanent: JoinTokens, hide: Hide
 def delete_token(server: K3sServer, name: str) -> None:
     """Delete the tokens that `create_token` created for this agent, including those from earlier runs."""
     command = [*K3S, "token", "list"]
-    result = server.attempt(command)
+    result = server.run_unchecked(command)
     if NO_SUCH_COMMAND in (result.stderr or result.stdout):  # an old release, not a server failure
         return
     for line in server.check_result(command, result).stdout.splitlines():

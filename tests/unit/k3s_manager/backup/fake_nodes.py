@@ -23,8 +23,8 @@ RELEASE = "v1.33.4+k3s1"
 PEM = "-----BEGIN CERTIFICATE-----\nb3Vycw==\n-----END CERTIFICATE-----\n"
 OTHER_PEM = "-----BEGIN CERTIFICATE-----\ndGhlaXJz\n-----END CERTIFICATE-----\n"
 CLUSTER = KnownCluster(ca.cluster_ids(PEM), uid="our-uid")
-TOKEN = f"K10{CLUSTER.authorities[0]}::server:server-word"
-AGENT_TOKEN = f"K10{CLUSTER.authorities[0]}::node:agent-word"
+TOKEN = f"K10{CLUSTER.ca_hashes[0]}::server:server-word"
+AGENT_TOKEN = f"K10{CLUSTER.ca_hashes[0]}::node:agent-word"
 SNAPSHOT = bytes(512) + hashlib.sha256(bytes(512)).digest()
 SERVER_DIR = f"{DEFAULT_DATA_DIR}/server"
 BOOT_ID = "00000000-0000-0000-0000-00000000b007"

@@ -45,7 +45,7 @@ def share(tmp_path, monkeypatch):
 def write(share, series_id, cluster, age_s, form="plain"):
     cluster_id = "" if form == "encrypted by 1.8" else retention.cluster_id_of(cluster)
     path = retention.BackupSeries(share, series_id, form != "plain", cluster_id).path_at(NOW - age_s)
-    manifest = Manifest(NOW - age_s, "one", "v1.33.5+k3s1", "3.5.21", cluster.authorities, cluster.uid, (), ())
+    manifest = Manifest(NOW - age_s, "one", "v1.33.5+k3s1", "3.5.21", cluster.ca_hashes, cluster.uid, (), ())
     backup = Backup(manifest, Secret("token"), (NodeFiles("one", Secret("unit"), ()),), {})
     if form == "plain":
         archive.write(path, backup, io.BytesIO(SNAPSHOT))

@@ -95,7 +95,7 @@ def test_node_that_cannot_be_drained_is_upgraded_with_a_note(cluster, upgrader, 
     cluster.server.running = NEXT_MINOR
     cluster.agent.answers["containerd/config.toml"] = done()
     refusal = StillMember("cannot drain agent", "a budget protects web/blog")
-    monkeypatch.setattr(MembershipChanges, "paused", Mock(side_effect=refusal))
+    monkeypatch.setattr(MembershipChanges, "drained_for_rebuild", Mock(side_effect=refusal))
 
     upgrader.upgrade_all(NEXT_MINOR)
 

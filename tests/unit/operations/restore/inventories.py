@@ -20,7 +20,7 @@ def member(number=1, values=None, **changes):
 
 def backup(*members, **changes):
     members = members or (member(),)
-    manifest = Manifest(0, members[0].name, RELEASE, "3.5.21", CLUSTER.authorities, CLUSTER.uid, members, ())
+    manifest = Manifest(0, members[0].name, RELEASE, "3.5.21", CLUSTER.ca_hashes, CLUSTER.uid, members, ())
     return Backup(manifest._replace(**changes), Secret(TOKEN), (NodeFiles(members[0].name, Secret(""), ()),), {})
 
 

@@ -27,9 +27,7 @@ from unit.k3s_manager.backup.fake_nodes import CLUSTER, OTHER_PEM, RELEASE, TOKE
 from unit.operations.worlds import World, k3s_with_servers, numbered_vm
 
 FIRST, SECOND = "k3s-vm-pve1", "k3s-vm-pve2"
-POINT = RollbackPoint(
-    Path("backup.tar.gz"), 0, RELEASE, True, Secret(TOKEN), "sha256", nullcontext, CLUSTER.authorities
-)
+POINT = RollbackPoint(Path("backup.tar.gz"), 0, RELEASE, True, Secret(TOKEN), "sha256", nullcontext, CLUSTER.ca_hashes)
 KEYRING = Mock(Keyring, options=[], decrypted=nullcontext)
 
 

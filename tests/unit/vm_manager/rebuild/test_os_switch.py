@@ -38,7 +38,9 @@ class Switch:
 
         self.k3s = fake_k3s(k3s_node(NAME, boot_id="old-boot"))
         self.k3s.risks.host_paths_to_migrate.return_value = ("/srv/db",)
-        self.k3s.changes.paused = self.k3s.changes.prepared = self._step("drain", nullcontext(enter_result=True))
+        self.k3s.changes.drained_for_rebuild = self.k3s.changes.snapshot_and_drain = self._step(
+            "drain", nullcontext(enter_result=True)
+        )
         self.k3s.changes.remove = self._step("leave")
         self.swapper = Mock(DiskSwapper, **{"has_new_disk.return_value": False})
         self.swapper.begin = lambda _node, _disk, boot_id, **_: REBUILD._replace(boot_id=boot_id)

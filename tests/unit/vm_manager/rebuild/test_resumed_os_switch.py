@@ -29,5 +29,5 @@ def test_resumed_rebuild_does_not_take_down_a_server_that_etcd_needs(mocker):
     with pytest.raises(Blocked, match="already down: c"):
         OsSwitcher(context, k3s, swapper).change(node, SystemDisk("tank:0", is_new=True), lambda: None)
 
-    k3s.changes.paused.assert_not_called()
+    k3s.changes.drained_for_rebuild.assert_not_called()
     swapper.begin.assert_not_called()
