@@ -24,7 +24,7 @@ def test_job_is_offered_on_a_local_storage_only_if_it_is_on_another_disk(monkeyp
     monkeypatch.setattr(vm_backups, "list_storages_on_other_disks", Mock(side_effect=separate))
     survey = MagicMock()
     survey.read_backup_jobs.return_value = {107: ()}
-    survey.read_last_backup.return_value = LastBackup(places=tuple(STORAGE._replace(name=name) for name in names))
+    survey.read_last_backup.return_value = LastBackup(storages=tuple(STORAGE._replace(name=name) for name in names))
     survey.context.pve.allocated_bytes.return_value = 1
 
     command = vm_backups.to_json(vm_backups.read_statuses_with_jobs(survey, [vm()]))[107]["command"]

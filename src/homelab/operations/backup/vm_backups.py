@@ -63,7 +63,7 @@ def _with_estimate(pve: Proxmox, status: VmBackupStatus) -> VmBackupStatus:
     if status.jobs != ():  # a job covers the VM, or the jobs are unknown
         return status
     vm = status.vm
-    if not any(storage.is_shared for storage in status.last.places):
+    if not any(storage.is_shared for storage in status.last.storages):
         status = status._replace(on_other_disks=_list_places_on_other_disks(pve, status))
         if not status.on_other_disks:
             return status
@@ -79,7 +79,7 @@ def _list_places_on_other_disks(pve: Proxmox, status: VmBackupStatus) -> frozens
     """Return the storages for backups that share no physical disk with the VM's data."""
     config = status.vm.config
     drive = find_data_drive(config) or config.system_drive
-    candidates = frozenset(storage.name for storage in status.last.places) - {"local"}
+    candidates = frozenset(storage.name for storage in status.last.storages) - {"local"}
     if not (drive and candidates):
         return frozenset()
     separate = or_none(lambda: list_storages_on_other_disks(pve, status.vm.node, drive.storage))
@@ -150,6 +150,6 @@ def _backup_exists(last: LastBackup) -> bool | None:
 def _suggest_jobs(statuses: Sequence[VmBackupStatus]) -> list[SuggestedJob]:
     uncovered = (status for status in statuses if status.jobs == ())
     return suggest_jobs(
-        UncoveredVm(status.vm, status.last.places, status.estimated_bytes, status.on_other_disks)
+        UncoveredVm(status.vm, status.last.storages, status.estimated_bytes, status.on_other_disks)
         for status in uncovered
     )

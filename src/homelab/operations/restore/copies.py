@@ -14,7 +14,7 @@ from homelab.vm_manager.removal.deleted_vms import DeletedVm
 def offer(context: Context, inventory: RestoreInventory) -> list[Problem]:
     """Print what is left of the missing VMs, and how to use it. Return the leftovers that prevent new VMs."""
     manifest = inventory.backup.manifest
-    deleted = deleted_vms.find(context, (target.facts for target in inventory.places if target.saved_vm), manifest)
+    deleted = deleted_vms.find(context, (target.facts for target in inventory.targets if target.saved_vm), manifest)
     if not deleted:
         return []
 

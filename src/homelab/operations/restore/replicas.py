@@ -50,8 +50,8 @@ def predict_missing(replicas: Sequence[Replica], shells: Shells) -> Iterator[Pro
 def list_restore_warnings(inventory: RestoreInventory) -> Iterator[Problem]:
     """Yield the risks of restoring a lost cluster. There are none if no disk with a replica is left."""
     manifest = inventory.backup.manifest
-    targets = {target.name for target in inventory.places}
-    lost = {target.name for target in inventory.places if target.needs_creation}
+    targets = {target.name for target in inventory.targets}
+    lost = {target.name for target in inventory.targets if target.needs_creation}
     kept = {member.name for member in manifest.members} - lost
     if manifest.replicas is None:
         if kept and may_use_longhorn(manifest.volumes):

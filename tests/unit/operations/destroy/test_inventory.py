@@ -42,7 +42,7 @@ def list_reasons(found):
 def test_vm_that_homelab_created_is_deleted(world):
     found = take(world)
 
-    assert [managed.vm.vmid for managed in found.going] == [107]
+    assert [managed.vm.vmid for managed in found.vms_to_delete] == [107]
     assert found.is_complete
 
 
@@ -65,14 +65,14 @@ def test_vm_that_cannot_be_inspected_is_not_deleted_and_leaves_the_destroy_unfin
     found = take(world)
 
     assert [(problem.what, problem.cure) for problem in found.unread] == [(what, NO_ANSWER.cure)]
-    assert not (found.going or found.is_complete)
+    assert not (found.vms_to_delete or found.is_complete)
 
 
 def test_vm_on_an_unreached_host_is_kept_although_other_hosts_report_on_it(world):
     found = take(world, unreached={"pve1": NO_ANSWER.problem})
 
     assert list_reasons(found) == [str(NO_ANSWER)]
-    assert not (found.going or found.copies)
+    assert not (found.vms_to_delete or found.copies)
 
 
 def test_token_that_cannot_see_all_vms_does_not_prove_that_nothing_is_left(world):
@@ -158,7 +158,7 @@ def test_vm_that_only_resembles_one_to_delete_is_listed_as_kept(world, values, b
 
     found = take(world, config(*blocks))
 
-    assert found.going == ()
+    assert found.vms_to_delete == ()
     assert sum(line.startswith("KEEP: VM ") for line in messages.describe_inventory(found)) == 1
 
 
@@ -177,7 +177,7 @@ def test_container_and_vm_that_was_given_up_with_its_host_are_ignored(world):
     found = take(world)
 
     assert found.is_empty
-    assert not found.is_shared
+    assert not found.has_other_setups
 
 
 def test_unreadable_vm_with_a_name_from_env_leaves_the_destroy_unfinished_on_any_host(world):
@@ -213,7 +213,7 @@ def test_servers_are_deleted_only_while_those_that_stay_keep_their_quorum(world,
 
     found = take(world, config(*map(node_config, servers)))
 
-    assert [managed.vm.vmid for managed in found.going] == going
+    assert [managed.vm.vmid for managed in found.vms_to_delete] == going
     assert found.member_removal.is_whole_cluster is is_whole_cluster
 
 
@@ -242,7 +242,7 @@ def test_running_copy_of_a_stopped_server_does_not_count_for_the_quorum(world):
 
     found = take(world, config(*map(node_config, (1, 2, 3))))
 
-    assert (found.going, [vm.vmid for vm in found.copies]) == ((), [900])
+    assert (found.vms_to_delete, [vm.vmid for vm in found.copies]) == ((), [900])
 
 
 def test_rebuilt_vm_of_the_user_keeps_the_location_of_its_old_os(world):
@@ -322,7 +322,7 @@ def test_lock_of_a_stopped_vm_is_given_as_a_reason_once(world):
 def test_disk_that_the_user_has_added_does_not_keep_the_vm(world):
     world.pve.vms = [numbered_vm(1, OURS | ADDED_DISK)]
 
-    assert len(take(world).going) == 1
+    assert len(take(world).vms_to_delete) == 1
 
 
 @pytest.mark.parametrize(
@@ -388,4 +388,4 @@ def test_etcd_members_without_a_node_count_against_the_quorum_that_is_left(world
     world.set_cluster(k3s_with_servers(*world.pve.vms))
     world.k3s.risks.assess_deletion.return_value = DeletionRisks(nodeless_members=nodeless_members)
 
-    assert bool(take(world, config(*map(node_config, (1, 2, 3)))).going) is is_deleted
+    assert bool(take(world, config(*map(node_config, (1, 2, 3)))).vms_to_delete) is is_deleted

@@ -31,5 +31,5 @@ def inventory(*nodes, saved=None, hold=None, **changes):
     first, *others = (
         RestoreTarget(node, members.get(node.config.vm_name)) for node in nodes or [node_facts(Verdict.ABSENT)]
     )
-    places = (first._replace(hold=hold), *others)
+    places = (first._replace(restore_state=hold), *others)
     return RestoreInventory(saved, None, places, cluster_from_backup(saved).servers, {}, {})._replace(**changes)

@@ -27,7 +27,7 @@ def target(number, word):
     role = {"s": Role.SERVER, "a": Role.AGENT}[word[0]] if "fixed" in word else Role.AUTO
     return SimpleNamespace(
         name=name,
-        member=None if word[0] == "n" else member(name, is_server=word[0] == "s"),
+        saved_node=None if word[0] == "n" else member(name, is_server=word[0] == "s"),
         is_new="kept" not in word,
         config=SimpleNamespace(role=role, pve_host="host0" if "shared" in word else f"host{number}"),
         facts=SimpleNamespace(vm=None),
@@ -55,7 +55,7 @@ def target(number, word):
 )
 def test_roles_of_new_vms_give_etcd_an_odd_number_of_members(vms, lost_servers, roles):
     targets = [target(number, word) for number, word in enumerate(vms.split())]
-    members = (*(one.member for one in targets if one.member), *[member("lost")] * lost_servers)
+    members = (*(one.saved_node for one in targets if one.saved_node), *[member("lost")] * lost_servers)
 
     chosen = choose_roles(MANIFEST._replace(members=members), targets, targets[0])
 
@@ -117,7 +117,7 @@ def test_missing_setup_script_is_copied_from_an_unpacked_backup(tmp_path, monkey
 
 def test_cluster_without_etcd_gets_no_further_server():
     targets = [target(number, word) for number, word in enumerate("snn")]
-    manifest = SimpleNamespace(has_etcd=False, members=(targets[0].member,))
+    manifest = SimpleNamespace(has_etcd=False, members=(targets[0].saved_node,))
 
     assert list(choose_roles(manifest, targets, targets[0]).values()) == [Role.SERVER, Role.AGENT, Role.AGENT]
 

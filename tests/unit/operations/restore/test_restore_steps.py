@@ -59,7 +59,7 @@ def create_vms(context, monkeypatch, found, created):
 def resume(context, *others, saved=None):
     """Resume a restore that has loaded the database. The backup's file does not exist, so it cannot do that again."""
     found = inventory(RUNNING, *others, saved=saved, hold=LOADED)
-    vms = {target.config.number: target.facts.vm for target in found.places}
+    vms = {target.config.number: target.facts.vm for target in found.targets}
     ClusterRestorer(context, found, Path("backup"), progress_of(context)).start_cluster(vms)
 
 

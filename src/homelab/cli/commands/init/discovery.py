@@ -39,7 +39,7 @@ class ClusterDiscovery:
     """The settings from the environment."""
     shells: SshPool
     trust_store: TrustStore
-    first: FirstNode
+    first_host: FirstNode
 
     # --- nodes -----------------------------------------------------------------------------------------------
 
@@ -71,14 +71,14 @@ class ClusterDiscovery:
                     f"  Skipping {member.name}, which is offline. To add it when it is back online, run:\n    "
                     f"{command('init')}"
                 )
-        if self.first.root and not self.prompts.uses_defaults:
-            self._confirm_host_keys([node for node in usable if node.name != self.first.name])
+        if self.first_host.root and not self.prompts.uses_defaults:
+            self._confirm_host_keys([node for node in usable if node.name != self.first_host.name])
         return usable
 
     def _inspect_node(self, member: ProxmoxHost) -> DiscoveredNode | None:
         """Inspect a node. Print the reason and return None if it cannot be read or has no suitable storage."""
-        pve = self.first.pve
-        host = self.first.host if member.is_local else member.address or member.name
+        pve = self.first_host.pve
+        host = self.first_host.host if member.is_local else member.address or member.name
         try:
             storages = tuple(pve.storages(member.name))
             bridges = pve.bridges(member.name)
@@ -114,7 +114,7 @@ class ClusterDiscovery:
     def read_fingerprint(self, node: DiscoveredNode) -> str:
         """Return the fingerprint of a node's API certificate, as reported by the first node."""
         path = f"/nodes/{node.name}/certificates/info"
-        certificates = expect_list(self.first.pve.link(self.first.name).call("GET", path), path)
+        certificates = expect_list(self.first_host.pve.link(self.first_host.name).call("GET", path), path)
         by_file = {get_text(row, "filename"): get_text(row, "fingerprint") for row in certificates}
         return next((by_file[file.name] for file in map(PurePosixPath, NODE_CERTIFICATES) if file.name in by_file), "")
 
@@ -125,7 +125,7 @@ class ClusterDiscovery:
         """
         default_name, unique_name = vm_names(node)
         name = node.vm_name or default_name
-        return (name.replace(default_name, unique_name, 1), name) if len(self.first.members) == 1 else (name,)
+        return (name.replace(default_name, unique_name, 1), name) if len(self.first_host.members) == 1 else (name,)
 
     # --- the k3s cluster -------------------------------------------------------------------------------------
 
@@ -177,7 +177,7 @@ class ClusterDiscovery:
         Omit servers whose address is unknown. Add the host keys in their notes to the trust store, as the run that
         created them did.
         """
-        running = [row for row in self.first.pve.cluster_vms() if row.is_running and not row.is_container]
+        running = [row for row in self.first_host.pve.cluster_vms() if row.is_running and not row.is_container]
         with ThreadPool() as pool:
             host_keys = dict(pool.map(self._address_and_key, sorted(running, key=lambda row: row.name)))
         for address, key in host_keys.items():
@@ -193,7 +193,7 @@ class ClusterDiscovery:
 
     def _address_and_key(self, row: VmRow) -> tuple[str, str]:
         """Return the address and host key of a managed k3s server. Each is empty if unknown, or for another VM."""
-        pve = self.first.pve
+        pve = self.first_host.pve
         with suppress(Failed):
             config = pve.vm_config(row.node, row.vmid)
             if TAG_SERVER in config.tags:

@@ -80,7 +80,7 @@ class Proposer:
 
     @cached_property
     def networks(self) -> HomeNetworks:
-        first = self.discovery.first
+        first = self.discovery.first_host
         return HomeNetworks(self.hosts, read_guest_networks(first.pve), len(first.members) == 1, self.others.nodes)
 
     @cached_property
@@ -117,13 +117,15 @@ class Proposer:
 
     def _has_vm(self, host: DiscoveredNode) -> bool:
         names = {*self.discovery.possible_vm_names(host), self.others.default_name_for(host)}
-        return host.name in self.configured or bool(names & vm_layout.list_vm_names(self.discovery.first.pve))
+        return host.name in self.configured or bool(names & vm_layout.list_vm_names(self.discovery.first_host.pve))
 
     # --- proposing -------------------------------------------------------------------------------------------
 
     def propose(self, choices: Choices) -> Proposal:
         """Return the VMs for these choices. Raise CannotBegin if there are too many, or BadValue for the address."""
-        existing = {row.name.lower(): row for row in self.discovery.first.pve.cluster_vms() if not row.is_container}
+        existing = {
+            row.name.lower(): row for row in self.discovery.first_host.pve.cluster_vms() if not row.is_container
+        }
         numbers = free_numbers((*self.others.values, *self.others.commented_out))
         nodes = {
             number: self._with_existing_vm(node, existing)
@@ -163,7 +165,9 @@ class Proposer:
 
         reserve_mib = self.discovery.general.policy.host_reserve_mib
         taken = self.others.taken_names if self.others.nodes else ()
-        shares = vm_layout.divide_node(self.discovery.first.pve, node, wanted.vm_count, reserve_mib, configured, taken)
+        shares = vm_layout.divide_node(
+            self.discovery.first_host.pve, node, wanted.vm_count, reserve_mib, configured, taken
+        )
         return [share._replace(memory_mib=wanted.memory_mib or share.memory_mib) for share in shares]
 
     def _find_row(self, node: DiscoveredNode, existing: VmsByName) -> VmRow | None:
@@ -173,7 +177,7 @@ class Proposer:
 
     def _with_existing_vm(self, node: DiscoveredNode, existing: VmsByName) -> DiscoveredNode:
         row = self._find_row(node, existing)
-        return node._replace(existing_vm=self.discovery.first.pve.vm_config(row.node, row.vmid) if row else None)
+        return node._replace(existing_vm=self.discovery.first_host.pve.vm_config(row.node, row.vmid) if row else None)
 
     # --- the blocks ------------------------------------------------------------------------------------------
 

@@ -212,7 +212,7 @@ def _explain_addresses(proposer: Proposer, proposal: Proposal, vms: Sequence[Pro
     if not static:
         return
     these = "this address" if len(static) == 1 else "these addresses"
-    first = proposer.discovery.first
+    first = proposer.discovery.first_host
     probing_host = next((host for host in proposer.hosts if host.name == first.name), proposer.hosts[0])
     if not first.root:
         yield f"Without SSH, init could not ping {these}. Check that no other device has {_pronoun(static)}."

@@ -87,7 +87,7 @@ class AddressChooser:
     @cached_property
     def taken(self) -> set[str]:
         """The addresses that are known to be in use without probing them."""
-        first = self.discovery.first
+        first = self.discovery.first_host
         taken = self.others.addresses | {member.address for member in first.members}
         taken |= {address for guest in self.networks.guests for address in guest.addresses}
         taken |= {address for host in self.hosts for address in host.addresses}
@@ -98,7 +98,7 @@ class AddressChooser:
 
     def find_holders(self, addresses: Sequence[str]) -> list[str]:
         """Return the machine that uses each address, or "" if it is free. Each address is probed only once."""
-        first = self.discovery.first
+        first = self.discovery.first_host
         port = self.discovery.general.ssh.guest_port
         guests = self.networks.guests
         unknown = [address for address in addresses if address not in self._holders]

@@ -171,7 +171,7 @@ def test_host_that_was_left_out_is_not_proposed_by_the_next_init(tmp_path):
     file.write_text(render_env(init.review.proposal.blocks, "2026-01-01"))
 
     new = find_new_hosts(
-        init.review.proposer.discovery.first.members, {"pve1"}, read_existing_settings(file).commented_out
+        init.review.proposer.discovery.first_host.members, {"pve1"}, read_existing_settings(file).commented_out
     )
 
     assert (new.members, new.commented_out) == ((), {"pve2": "NODE_2"})
