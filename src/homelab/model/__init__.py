@@ -31,7 +31,7 @@ from homelab.model.history import (
     VmCreation,
     VmHistory,
 )
-from homelab.model.k3s import CA_DIGITS, DeletionRisks, K3sFacts, K3sNode, KnownCluster, KnownServer
+from homelab.model.k3s import CA_DIGITS, NO_K3S_CLUSTER, DeletionRisks, K3sFacts, K3sNode, KnownCluster, KnownServer
 from homelab.model.plan import Action, ImageOnNode, NodePlan, Plan, Rule, VmSize, VmSpec
 from homelab.model.proxmox import (
     BACKUP_TASK,
@@ -100,6 +100,7 @@ __all__ = [
     "MEMBER_TAGS",
     "MIB",
     "NET_KEY",
+    "NO_K3S_CLUSTER",
     "PASSTHROUGH_KEY",
     "PAUSE_TASKS",
     "POWER_TASKS",

@@ -33,7 +33,7 @@ def takes_corrections(node: NodePlan, k3s_facts: K3sFacts, request: Request) -> 
         return False
 
     # While k3s cannot be asked, any VM that homelab has logged in to may be a Ready node.
-    may_be_ready = k3s_facts.has_ready(vm) or (k3s_facts.problem is not None and not has_never_answered(vm.config))
+    may_be_ready = k3s_facts.has_ready(vm) or (k3s_facts.failed_to_answer and not has_never_answered(vm.config))
     return not may_be_ready
 
 

@@ -94,7 +94,7 @@ class K3sJudge:
 
     def _find_k3s_name(self, vm: VmFacts, cluster: K3sFacts) -> str:
         """Return the name of the VM's Node, or "". While k3s is down, earlier runs provide the names of its servers."""
-        if cluster.problem and vm.config.uuid in cluster.known_servers and (known := self._k3s.servers.known):
+        if cluster.failed_to_answer and vm.config.uuid in cluster.known_servers and (known := self._k3s.servers.known):
             uuid = vm.config.uuid
             return next((server.name for server in known.servers if server.uuid == uuid and uuid != ""), "")
         member = cluster.node_of(vm)

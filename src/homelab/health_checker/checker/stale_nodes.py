@@ -20,7 +20,7 @@ def find_live_copy(vm: VmFacts, cluster: K3sFacts) -> str:
     A copy has the same Node because a restored backup keeps the system UUID. A Node that `stop` has marked as stopped
     does not count, because that mark would no longer apply if a copy had booted.
     """
-    nodes = [node for node in cluster.nodes_of(vm) if node.stopped_at is None and not vm.is_running]
+    nodes = [node for node in cluster.nodes_of(vm) if not node.is_stopped_on_purpose and not vm.is_running]
     return next((node.name for node in nodes if node.is_ready), "")
 
 

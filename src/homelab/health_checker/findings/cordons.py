@@ -18,7 +18,7 @@ def find_cordoned_cluster(plan: Plan, unfinished: Sequence[UnfinishedWork], now:
     if not nodes or len(cordon_times) < len(nodes) or now - max(cordon_times) < CORDONED_S:
         return []
 
-    is_stopped = any(node.stopped_at is not None for node in nodes)
+    is_stopped = any(node.is_stopped_on_purpose for node in nodes)
     is_at_work = any(
         facts.downtime or facts.past.unfinished_rebuild or facts.past.has_cordoned for facts in plan.all_facts
     )

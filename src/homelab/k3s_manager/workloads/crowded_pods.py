@@ -59,5 +59,5 @@ def find_crowding(
 
 def map_hosts(nodes: Sequence[K3sNode], hosts_of_vms: Mapping[str, str]) -> dict[str, str]:
     """Return the Proxmox host of each working k3s node. A machine that is not in `.env` is its own host."""
-    working = (node.name for node in nodes if node.is_ready and node.stopped_at is None)
+    working = (node.name for node in nodes if node.is_ready and not node.is_stopped_on_purpose)
     return {name: hosts_of_vms.get(name, name) for name in working}

@@ -96,7 +96,7 @@ def read_volumes_going_offline(
     """Name the Longhorn volumes whose last replica is on one of these Nodes. Raises Failed."""
     if not (objects := servers.ask(read_longhorn_objects)):
         return []
-    online = [node.name for node in servers.nodes() if node.is_ready and node.stopped_at is None]
+    online = [node.name for node in servers.nodes() if node.is_ready and not node.is_stopped_on_purpose]
     with parse_errors_for("a Longhorn volume"):
         relevant = [item for item in objects if not (only_attached and _is_detached_volume(item))]
         return list_volumes_going_offline(relevant, leaving, online)

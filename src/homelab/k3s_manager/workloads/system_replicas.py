@@ -159,7 +159,7 @@ def are_tolerated(taints: Iterable[str]) -> bool:
 
 def list_eligible_nodes(nodes: Iterable[K3sNode]) -> list[K3sNode]:
     """Return the nodes that would accept one of k3s' own pods now."""
-    working = (node for node in nodes if node.is_ready and not node.is_cordoned and node.stopped_at is None)
+    working = (node for node in nodes if node.is_ready and not node.is_cordoned and not node.is_stopped_on_purpose)
     return [node for node in working if are_tolerated(node.taints)]
 
 

@@ -81,7 +81,7 @@ def _has_ended(hold: Hold, activity: VmActivity, config: Config) -> bool:
         return node.verdict is Verdict.ABSENT
     if hold.sign == SILENT_HOST:  # the VM could be read, so its host responds again
         return True
-    if node.verdict is Verdict.UNKNOWN or (hold.sign in CORDONS and activity.k3s.problem):
+    if node.verdict is Verdict.UNKNOWN or (hold.sign in CORDONS and activity.k3s.failed_to_answer):
         return False  # the facts that would show the sign could not be read
     if hold.work is HeldWork.START:  # the caller has found that no start is held back any more
         return True

@@ -9,7 +9,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from homelab.errors import join_hints, run_hint
-from homelab.model import CONSOLE_TASKS, PAUSE_TASKS, STOP_TASKS, K3sFacts, NodeFacts, TaskRow
+from homelab.model import CONSOLE_TASKS, NO_K3S_CLUSTER, PAUSE_TASKS, STOP_TASKS, K3sFacts, NodeFacts, TaskRow
 from homelab.model.settings import ApiToken, Config, StoppedVm
 from homelab.planning.downtime import is_server
 from homelab.planning.guards.proxmox import unlock_cure
@@ -78,7 +78,7 @@ class VmActivity(NamedTuple):
     """A VM, and what a step has seen around it."""
 
     node: NodeFacts
-    k3s: K3sFacts = K3sFacts(is_wanted=False)
+    k3s: K3sFacts = NO_K3S_CLUSTER
     others: Sequence[NodeFacts] = ()
     """The VMs in `.env`, whose records show which cordons are homelab's own."""
     tasks: Sequence[TaskRow] | None = ()

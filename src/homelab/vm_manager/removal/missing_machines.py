@@ -76,7 +76,7 @@ def find(context: Context, plan: Plan) -> MissingMachines:
 
 def _is_k3s_down(plan: Plan, servers: Sequence[KnownServer]) -> bool:
     """Return whether k3s does not respond, and the plan is not about to start the only server."""
-    if plan.k3s.problem is None:
+    if not plan.k3s.failed_to_answer:
         return False
     # If the plan starts a server although the only remembered one is gone, another computer has added it.
     return not (len(servers) == 1 and plan.is_k3s_started)
@@ -113,7 +113,7 @@ def hold_back_new_vms(context: Context, plan: Plan) -> Plan:
     new = [node for node in plan.nodes if node.action is Action.CREATE and not node.facts.past.replacing]
     if context.config.request.is_restore:
         return plan
-    if not (new and plan.k3s.problem):  # nothing can be held back, so the requests of the search are saved
+    if not (new and plan.k3s.failed_to_answer):  # nothing can be held back, so the requests of the search are saved
         return plan
 
     machines = find(context, plan)
