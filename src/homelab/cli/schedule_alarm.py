@@ -33,7 +33,7 @@ def cancel(env_file: Path | None, report: Report, clock: Clock) -> None:
 
     This does nothing on the machine of `schedule --on`, because another machine may have taken over the schedule.
     """
-    if installation.find_own():
+    if installation.is_on_schedule_host():
         return
 
     current = parse_alarm_url(config.load_message_config(env_file).ping_url)

@@ -58,7 +58,7 @@ SITUATIONS = {
         State.FAILING,
         "not working: could not check the VMs 3m ago",
     ),
-    "a setting of that run": (installed(run(repair_limit="a key")), State.LIMITED, "limited: a key"),
+    "a setting of that run": (installed(run(why_no_repairs="a key")), State.LIMITED, "limited: a key"),
 }
 
 
@@ -103,7 +103,7 @@ def test_run_that_version_1_14_recorded_is_judged_by_its_exit_code(tmp_path, exi
 
 
 def test_run_is_read_as_it_was_written(tmp_path):
-    recorded = run(has_seen_vms=False, repair_limit="a key")
+    recorded = run(has_seen_vms=False, why_no_repairs="a key")
     last_scheduled_run.write(tmp_path, "id", recorded)
 
     assert last_scheduled_run.read(tmp_path, "id") == recorded

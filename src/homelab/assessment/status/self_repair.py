@@ -102,7 +102,7 @@ def judge(schedule: Schedule, limit: str, now: float, left_out: Sequence[str] = 
         return SelfRepair(State.FAILING, f"not working: .env was invalid {ago}", schedule)
     if not run.has_seen_vms:
         return SelfRepair(State.FAILING, f"not working: could not check the VMs {ago}", schedule)
-    if limit := run.repair_limit or limit:
+    if limit := run.why_no_repairs or limit:
         return SelfRepair(State.LIMITED, f"limited: {limit}", schedule)
     return SelfRepair(State.ON, f"on{_describe_exceptions(left_out)}, checked {ago}", schedule)
 

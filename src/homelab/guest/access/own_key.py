@@ -37,7 +37,7 @@ def authorize_own_key(context: Context, vm: VmFacts, user: str, address: str) ->
 
 
 def _report_added_key(context: Context, vm_name: str) -> None:
-    if installation.find_own():  # the owner may have removed the key on purpose
+    if installation.is_on_schedule_host():  # the owner may have removed the key on purpose
         what = f"{vm_name} refused the SSH key of the schedule, so the schedule has added it"
         cure = run_hint("If the schedule should no longer have access, run:", command("schedule --off"))
         context.report.warn(Problem(what, cure=cure))

@@ -104,7 +104,7 @@ class ApiReader:
 
     def _handle_expiry(self, access: Credentials, url: str) -> None:
         """Warn of a rejected kubeconfig. A schedule on another machine renews its own. Raises Failed."""
-        if not installation.find_own():
+        if not installation.is_on_schedule_host():
             self.servers.warn(_expiry_warning(access))
             return
         why = "its certificate is valid for one year. The schedule renews its own, but yours may have expired too"

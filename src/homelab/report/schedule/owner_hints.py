@@ -17,7 +17,7 @@ def adapt(hints: Sequence[Hint]) -> list[Hint]:
 
     A command about the schedule's own files says where to run it, and an edit of `.env` gets the command that sends it.
     """
-    root = installation.find_own()
+    root = installation.find_schedule_dir()
     if root is None:
         return list(hints)
 

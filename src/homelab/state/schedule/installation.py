@@ -34,10 +34,15 @@ def get_relative_path(name: str) -> str:
     return f".local/share/{name}"
 
 
-def find_own() -> Path | None:
+def find_schedule_dir() -> Path | None:
     """Return the directory if this process runs from one, and None on the owner's computer."""
     directory = os.environ.get("HOMELAB_SCHEDULE_DIR")
     return Path(directory) if directory else None
+
+
+def is_on_schedule_host() -> bool:
+    """Return whether this process is the installed schedule, and not a command on the owner's computer."""
+    return find_schedule_dir() is not None
 
 
 def get_trial_suffix() -> str:
@@ -86,7 +91,7 @@ def read_owner_texts() -> dict[str, str]:
 
     The result is empty unless this process runs from the schedule's directory.
     """
-    root = find_own()
+    root = find_schedule_dir()
     try:
         return dict(read_json(_locate_new_receipt(root))["owner_texts"]) if root else {}
     except UNREADABLE:

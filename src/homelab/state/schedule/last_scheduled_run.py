@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from homelab.errors import ExitCode
 from homelab.model.health import HealthFinding
+from homelab.model.run_result import SCHEDULE_PAUSED, TOKEN_REVOKED
 from homelab.runtime import private_files
 from homelab.state import log_files
 from homelab.state.files import UNREADABLE, read_json
@@ -23,9 +24,17 @@ class ScheduledRun(NamedTuple):
     interval_minutes: int | None = None
     """The value of --every, if the run had one."""
     has_seen_vms: bool = True
-    repair_limit: str = ""
-    """Why the run's settings keep it from repairing some VMs."""
+    why_no_repairs: str = ""
+    """As in RunResult."""
     open_problems: tuple[HealthFinding, ...] = ()
+
+    @property
+    def is_schedule_paused(self) -> bool:
+        return self.why_no_repairs == SCHEDULE_PAUSED
+
+    @property
+    def is_token_revoked(self) -> bool:
+        return self.why_no_repairs == TOKEN_REVOKED
 
 
 def write(directory: Path, env_id: str, run: ScheduledRun) -> None:
@@ -36,7 +45,7 @@ def write(directory: Path, env_id: str, run: ScheduledRun) -> None:
         "log": run.log.name if run.log else "",
         "every": run.interval_minutes or 0,
         "has_seen_vms": run.has_seen_vms,
-        "repair_limit": run.repair_limit,
+        "repair_limit": run.why_no_repairs,
         "open_problems": format_findings(run.open_problems),
     }
     with suppress(OSError):

@@ -12,10 +12,10 @@ from homelab import config
 from homelab.cli import remote_schedule
 from homelab.cli.app import main
 from homelab.cli.commands.schedule import remote_health
-from homelab.context.schedule_control import PAUSED, REVOKED
 from homelab.errors import Failed, TimedOut
 from homelab.k3s_manager.backup import directory, retention
 from homelab.model import DAY_S
+from homelab.model.run_result import SCHEDULE_PAUSED, TOKEN_REVOKED
 from homelab.model.settings import Via
 from homelab.operations.remote_schedule import backups, launcher, protocol
 from homelab.operations.remote_schedule.machine import BOOTSTRAP, Machine, connect
@@ -178,8 +178,12 @@ def test_only_a_complete_backup_displaces_old_ones(
         ({"version": "1.0"}, "", "runs homelab 1.0"),
         ({"is_scheduled": False}, "", "not scheduled"),
         ({"receipt": Receipt("other", "x")}, "", "from another computer"),
-        ({"last_run": ScheduledRun(NOW, 1, None, 2, False, REVOKED)}, "", "needs a new API token"),
-        ({"last_run": ScheduledRun(NOW, 1, None, 2, False, PAUSED)}, "", "Unless a restore is still in progress"),
+        ({"last_run": ScheduledRun(NOW, 1, None, 2, False, TOKEN_REVOKED)}, "", "needs a new API token"),
+        (
+            {"last_run": ScheduledRun(NOW, 1, None, 2, False, SCHEDULE_PAUSED)},
+            "",
+            "Unless a restore is still in progress",
+        ),
         ({}, "VM_SETUP_SCRIPT=missing.sh", "keeps its previous settings"),
     ],
 )
