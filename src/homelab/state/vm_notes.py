@@ -81,18 +81,23 @@ def load(pve: VmConfigs, vm: VmFacts) -> VmRecord:
 
 
 def save(
-    pve: VmConfigs, vm: VmFacts, record: VmRecord, *, settings: Mapping[str, str] = {}, delete: Sequence[str] = ()
+    pve: VmConfigs, vm: VmFacts, record: VmRecord, *, settings: Mapping[str, str] = {}, unset: Sequence[str] = ()
 ) -> VmFacts:
-    """Write the record's changes and return the updated VM. The same request sets `settings` and removes `delete`.
+    """Write the record's changes and return the updated VM. The same request sets `settings` and removes `unset`.
 
     Nothing is sent if there is nothing to change. Raises Failed on failure, or if the VM has changed since the
     record was read.
     """
     config = record.config
     values = {**settings, **changed_settings(record)}
-    if values or delete:
-        config = pve.set_vm(vm.node, vm.vmid, values, delete=delete, digest=config.digest)
+    if values or unset:
+        config = pve.set_vm(vm.node, vm.vmid, values, delete=unset, digest=config.digest)
     return vm._replace(config=config)
+
+
+def save_and_destroy_disk(pve: VmConfigs, vm: VmFacts, record: VmRecord, slot: str) -> VmFacts:
+    """Save the record, and in the same request destroy the disk in an `unusedN` slot. Raises Failed."""
+    return save(pve, vm, record, unset=[slot])
 
 
 def as_if_saved(vm: VmFacts, record: VmRecord) -> VmFacts:

@@ -69,6 +69,10 @@ class FakeProxmox(ProxmoxReads):
     links: dict[str, object] = field(default_factory=lambda: {name: Mock() for name in ("pve1", "pve2", "pve3")})
     volumes: Sequence[VolumeRow] = ()
 
+    @property
+    def any_connected_host(self) -> str:
+        return next(iter(self.links))
+
     def members(self) -> tuple[ProxmoxHost, ...]:
         names = ("pve1", "pve2", "pve3")
         return tuple(ProxmoxHost(name, "", is_online=name in self.links, is_local=False) for name in names)

@@ -62,7 +62,7 @@ def find_obstacle(node: NodeFacts, k3s_facts: K3sFacts, config: Config) -> str:
         return ""
     if not node.config.is_enabled:
         return f"{node.config.key('NODE_ENABLED')}=0"
-    if TAG_KEEP in vm_notes.read(node.vm.config).tags_before_stop:
+    if vm_notes.read(node.vm.config).is_kept_by_user:
         return f"tagged {TAG_KEEP}"
     if node.vm.status.is_ha_managed:
         return "managed by HA"

@@ -79,7 +79,7 @@ def _vmid_assigned_at(vm: VmFacts, tasks: Sequence[TaskRow]) -> int:
 
 def last_start(vm: VmFacts, now: int | None, tasks: Sequence[TaskRow]) -> int | None:
     """Return the host's Unix time of the VM's last start since it was created or restored, or None if unknown."""
-    if vm.status.status == "running":
+    if vm.status.is_running_or_paused:
         return None if now is None else now - vm.status.uptime_s
     created_at = max([_vmid_assigned_at(vm, tasks), *(task.start_time for task in tasks if task.kind == RESTORE_TASK)])
     starts = (task for task in tasks if task.kind == START_TASK and task.succeeded)
@@ -111,7 +111,7 @@ def failed_start(vm: VmFacts, tasks: Sequence[TaskRow], host_boot_time: int | No
 
     A start that failed while the host was booting does not count, because storages or bridges may not have been ready.
     """
-    if vm.status.status == "running" or host_boot_time is None:
+    if vm.status.is_running_or_paused or host_boot_time is None:
         return None
     since = max(_vmid_assigned_at(vm, tasks), host_boot_time + GRACE_AFTER_BOOT_S)
     ended = (task for task in tasks if task.end_time is not None and task.start_time >= since)

@@ -43,7 +43,7 @@ def _explain_by_vm(error: HomelabError, vm: VmFacts, block: NodeConfig) -> Homel
 
     if error.key is None or not vm.is_running:  # the key is revoked, or comes from another machine
         return error
-    if rebuild and (rebuild.is_old_disk_lost or vm.config.volume(rebuild.slot) != rebuild.old_volume):
+    if rebuild and (rebuild.is_old_disk_lost or not rebuild.is_old_disk_in_slot(vm.config)):
         return KeyOfUnfinishedOs(unfinished, f"its host key {error.key.fingerprint} is not trusted yet", resume)
     if record.host_key == str(error.key):
         why = f"{error.why}, which homelab has noted for {block.vm_name}, as it does after a rebuild or a restore"

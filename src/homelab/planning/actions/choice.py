@@ -118,7 +118,7 @@ def _is_still_due(node: NodeFacts) -> bool:
         return False
 
     pending_rebuild = node.past.unfinished_rebuild
-    return pending_rebuild is None or node.found.config.volume(pending_rebuild.slot) == pending_rebuild.old_volume
+    return pending_rebuild is None or pending_rebuild.is_old_disk_in_slot(node.found.config)
 
 
 def _is_copying(node: NodeFacts, rebuild: Rebuild, k3s_facts: K3sFacts) -> bool:
@@ -127,7 +127,7 @@ def _is_copying(node: NodeFacts, rebuild: Rebuild, k3s_facts: K3sFacts) -> bool:
     The VM may have to restart in that case. If someone has repaired the old OS and its Node is Ready, that OS is kept.
     """
     config = node.found.config
-    if config.volume(rebuild.slot) == rebuild.old_volume and k3s_facts.has_ready(node.found):
+    if rebuild.is_old_disk_in_slot(config) and k3s_facts.has_ready(node.found):
         return False
     if rebuild.copies_host_paths:
         return True
@@ -185,7 +185,7 @@ def _plan_unfinished(node: NodeFacts) -> NodePlan:
     """Plan a VM whose creation was interrupted. It is finished, or deleted and created again if it has never run."""
     if (keep_reason := keep_tag_reason(node)) and not node.found.is_running:
         return NodePlan(node, Action.NOTHING, keep_reason)
-    if node.found.status.status == "running" or not node.power.has_never_run:
+    if node.found.status.is_running_or_paused or not node.power.has_never_run:
         return NodePlan(node, Action.FINISH, node.reason)
 
     guarded_options = {*describe_user_hardware(node.found, None), "protection"} & node.found.config.values.keys()

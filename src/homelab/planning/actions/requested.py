@@ -42,7 +42,7 @@ def _find_overridable_guards(node: NodeFacts) -> tuple[Guard, ...]:
     can_start = not (node.has_stale_etcd_data or has_restored_data_disk(node.found.config))
     if node.is_stopped_on_purpose and can_start:
         soft_guards.append(Guard(f"it was {node.reason}", join_hints(node.cure, force_hint)))
-    elif TAG_KEEP in vm_notes.read(node.found.config).tags_before_stop:
+    elif vm_notes.read(node.found.config).is_kept_by_user:
         cure = join_hints(f"Remove the tag {TAG_KEEP} from VM {node.found.vmid} in Proxmox.", force_hint)
         soft_guards.append(Guard(f"it has the tag {TAG_KEEP}", cure))
 
@@ -71,7 +71,7 @@ def plan_undo(node: NodeFacts) -> NodePlan:
     """
     verb = "roll back"
     pending = node.past.unfinished_rebuild
-    if pending and (pending.copies_from_old_disk or node.found.config.volume(pending.slot) == pending.old_volume):
+    if pending and (pending.copies_from_old_disk or pending.is_old_disk_in_slot(node.found.config)):
         return NodePlan(node, Action.UNDO, "an earlier rebuild is unfinished")
 
     record = vm_notes.read(node.found.config)

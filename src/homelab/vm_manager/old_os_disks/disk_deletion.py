@@ -88,6 +88,6 @@ def delete(
         record = record.without_old_disks({old.volume})._replace(
             disks_with_unsaved_files=record.disks_with_unsaved_files - {old.volume}
         )
-        vm = vm_notes.save(pve, vm, record, delete=[slot])
+        vm = vm_notes.save_and_destroy_disk(pve, vm, record, slot)
         record = vm_notes.read(vm.config)
         yield old
