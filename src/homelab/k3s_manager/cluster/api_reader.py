@@ -5,8 +5,8 @@ import shlex
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from http import HTTPStatus
 
+from homelab.clients.http import SERVER_ERROR
 from homelab.clients.kubeconfig import Credentials, add_context
 from homelab.clients.kubernetes import KubernetesApi, UntrustedServer, build_api_url
 from homelab.errors import FORBIDDEN, UNAUTHORIZED, Failed, HomelabError, Problem, Refused, Unreachable, run_hint
@@ -51,7 +51,7 @@ class ApiReader:
             response = self._query_endpoints(access) if access else None
         except Failed as error:
             report = partial(self.note, f"{error}; querying the cluster over SSH instead")
-            if isinstance(error, Refused) and error.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+            if isinstance(error, Refused) and error.status >= SERVER_ERROR:
                 logger.debug("%s", error)  # the server itself is unwell, which the query over SSH will report
             elif isinstance(error, Unreachable) and not isinstance(error, UntrustedServer):
                 self.servers.report_outage(self.config.existing_servers[0], report)
