@@ -310,10 +310,8 @@ def test_suggested_commands_abandon_the_members_of_an_old_cluster(lab, homelab):
     for _ in range(2):
         founded = home("create-cluster")
         assert founded.exit_code == 3, founded.text
-        for command in (
-            *commands_in(founded),
-            *re.findall(r"(?s)To join this cluster, .*?/storage:\s+([^\n]+)", founded.err),
-        ):
+        uninstalls = re.findall(r"To join this cluster, .*/storage:\n((?: {4}.*\n)+)", founded.err)
+        for command in (*commands_in(founded), *re.findall(r"\S.*", "".join(uninstalls))):
             type_on_its_vm(lab, command)
 
     founded = home("create-cluster")

@@ -27,7 +27,7 @@ def test_cluster_that_was_rebuilt_is_joined_once_a_user_confirms_that(lab, homel
     run = homelab(**other)
     assert "points to another k3s cluster" not in run.text
     assert vms_in_the_other(lab) == {NAME}
-    assert "k3s-vm-pve1 is not joined: k3s in the VM belongs to another cluster" in run.err
+    assert "pve1, pve2: VM is not joined: k3s in the VM belongs to another cluster" in run.err
     assert homelab("--replace", "pve1", "--replace", "pve2", **other).exit_code == 0
     assert vms_in_the_other(lab) == {NAME, "k3s-vm-pve1", "k3s-vm-pve2"}
 

@@ -134,7 +134,8 @@ def test_vms_from_proxmox_backups_join_with_their_volumes_and_never_run_their_ol
     home.let_pods_try_again()
     assert [home.phase(pod) for pod in ("db-0", "web-0", "newer-0")] == ["Running", "Running", "Pending"]
     assert run.err.count("their volume is not on") == 1
-    assert run.err.count(f"their volume was on {AGENT}") == 3
+    assert run.err.count(f"their volume was on {AGENT}") == 1
+    assert [vm for vm in (FIRST, SECOND, THIRD) if f"ssh {vm} 'sudo rm /srv/files " not in run.err] == []
     assert lab.shell(SECOND, "ls /srv; stat -c %F /srv/files") == "files\nregular empty file\n"
     for vm, pod in ((FIRST, "db-0"), (AGENT, "web-0")):
         assert lab.shell(vm, f"cat {volume_of(pod)}/file") == "precious\n"
