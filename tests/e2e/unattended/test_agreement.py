@@ -3,6 +3,7 @@
 import pytest
 
 from bench.agreement import observe
+from support.output import unwrapped
 from support.scenarios.long_waits import with_sparse_polling
 
 
@@ -24,6 +25,7 @@ def test_status_doctor_and_the_notification_agree(lab, homelab, shared_clock, re
     assert list(views.list_disagreements()) == [], views
     assert [cause["kind"] for cause in views.status["causes"]] == before
     assert [cause["kind"] for cause in views.status_after["causes"]] == after
-    assert views.doctor.startswith(views.status["causes"][0]["what"])
-    assert views.status["causes"][0]["what"].startswith(views.screens[0][0])
+    position = -1 if fault == "node-down" else 0  # its cure is a procedure, which comes last
+    for screen in (views.doctor, "\n".join(views.screens[0])):
+        assert unwrapped(screen.split("\n\n")[position]).startswith(views.status["causes"][0]["what"])
     assert "pve3  ok" not in views.doctor

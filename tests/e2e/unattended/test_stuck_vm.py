@@ -133,7 +133,7 @@ def test_silent_new_os_is_rolled_back_and_the_vm_is_left_to_its_owner(lab, homel
     assert (uuids(lab), count_shutdowns(lab)) == (systems, shutdowns)
     status = homelab("status", **ONLY_PVE3).text
     assert "Neither a restart nor a new OS has helped" in status
-    assert "Last repair  none recorded" in status
+    assert "Last repair  none recorded" in homelab("status", "--details", **ONLY_PVE3).text
 
 
 @pytest.mark.usefixtures("systems")
