@@ -5,7 +5,8 @@ from unittest.mock import Mock
 import pytest
 
 from homelab.context.vm_inventory import VmInventory
-from homelab.health_checker.hosts.dead_hosts import add_advice, list_places
+from homelab.errors import split_hints
+from homelab.health_checker.hosts.dead_hosts import add_advice, list_places, suggest_if_gone
 from homelab.health_checker.hosts.surviving_copies import CopyKind, list_copies
 from homelab.health_checker.vms.vms_without_block import list_warnings
 from homelab.model import GIB, ClusterStatus, K3sFacts, Plan, ProxmoxHost, Verdict, VmRow, VolumeRow
@@ -50,3 +51,12 @@ def test_member_without_a_block_on_a_dead_host_is_offered_the_removal_that_works
 
     assert warning.cure.endswith(" delete-vm k3s-vm-pve2 --host-is-gone")
     assert "init --adopt" not in warning.cure
+
+
+@pytest.mark.parametrize(("is_quorate", "commands"), [(True, ["remove"]), (False, ["pvecm expected 1", "remove"])])
+def test_dead_host_can_be_removed_only_after_proxmox_has_its_quorum_again(is_quorate, commands):
+    run = context(Mock(spec=[]), cluster=hosts(pve1=False, pve2=True)._replace(is_quorate=is_quorate))
+
+    hints = split_hints(suggest_if_gone(run, ["pve1"], "run", "remove"))
+
+    assert [line for hint in hints for line in hint.commands] == commands

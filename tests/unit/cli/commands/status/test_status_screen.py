@@ -59,6 +59,7 @@ def test_outage_is_not_repeated_below_the_table(show):
     down = k3s_cluster()._replace(problem=Problem("cannot query k3s"))
 
     assert "Cluster " not in show(DOWN, k3s=down)
+    assert "Cluster      does not respond" in show(DOWN, k3s=down, shows_details=True)
 
 
 def test_node_without_a_row_is_named_beside_a_cause(show):
