@@ -1,1 +1,1 @@
-"""Chooses the action for one VM by itself. The planner then applies the rules that concern several VMs."""
+"""Chooses the action for each VM separately. The planner then applies the rules that concern several VMs."""

@@ -84,7 +84,7 @@ def _replace_links(topic: str, *, is_shown_whole: bool) -> str:
 
 
 def _find_topic(path: str) -> str | None:
-    """Return the topic that a link leads to, or None if its file is no part of the manual."""
+    """Return the topic that a link leads to, or None if its file is not part of the manual."""
     if path.endswith("/README.md") and not path.startswith("../"):  # that of a folder, such as tests/
         return None
     topic = Path(path).stem.lower()
