@@ -7,10 +7,10 @@ import pytest
 from homelab.context.vm_inventory import VmInventory
 from homelab.errors import split_hints
 from homelab.health_checker.hosts.dead_hosts import add_advice, list_places, suggest_if_gone
-from homelab.health_checker.hosts.surviving_copies import CopyKind, list_copies
 from homelab.health_checker.vms.vms_without_block import list_warnings
 from homelab.model import GIB, ClusterStatus, K3sFacts, Plan, ProxmoxHost, Verdict, VmRow, VolumeRow
 from homelab.model.proxmox import StorageUsage
+from homelab.recovery.surviving_copies import CopyKind, list_copies
 from unit.builders import HOST, k3s_cluster, k3s_node, node_facts, vm
 from unit.contexts import context
 

@@ -6,9 +6,9 @@ from homelab.context import Context
 from homelab.errors import Problem, join_hints
 from homelab.operations.restore.inventory import RestoreInventory
 from homelab.planning.advice.vm_definition import is_cloud_init_volume
-from homelab.vm_manager.removal import deleted_vms
-from homelab.vm_manager.removal.deleted_vm_hints import DeletedVmRecovery
-from homelab.vm_manager.removal.deleted_vms import DeletedVm
+from homelab.recovery import deleted_vms
+from homelab.recovery.deleted_vm_steps import DeletedVmRecovery
+from homelab.recovery.deleted_vms import DeletedVm
 
 
 def offer(context: Context, inventory: RestoreInventory) -> list[Problem]:

@@ -6,8 +6,9 @@ from homelab.errors import ExitCode, Failed, NodeFailed
 from homelab.model import DeletionRisks, K3sFacts
 from homelab.operations.delete import lost_block, lost_vm
 from homelab.operations.delete.vm import DeletionRequest
+from homelab.recovery import dead_host_steps
 from homelab.state import abandoned_vms
-from homelab.vm_manager.removal import lost_vms, surviving_copy_hints
+from homelab.vm_manager.removal import lost_vms
 from support.changes import replace
 from unit.builders import config, node_config
 from unit.operations.worlds import NO_ANSWER, World, k3s_with_servers, numbered_vm
@@ -27,7 +28,7 @@ def world(request):
     cluster = k3s_with_servers(LOST, *SURVIVORS)
     world.set_cluster(cluster._replace(nodes=(cluster.nodes[0]._replace(is_ready=False), *cluster.nodes[1:])))
     world.patch.setattr(lost_vms, "find_answering_macs", lambda *_: [])
-    world.patch.setattr(surviving_copy_hints, "list_copies", lambda *_: surviving_copy_hints.SurvivingCopies())
+    world.patch.setattr(dead_host_steps, "list_copies", lambda *_: dead_host_steps.SurvivingCopies())
     return world
 
 

@@ -7,17 +7,17 @@ from homelab.config.keys import SERVERS_KEY
 from homelab.context import Context
 from homelab.errors import join_hints, or_none, run_hint, split_hints
 from homelab.health_checker.hosts import dead_hosts
-from homelab.health_checker.hosts.surviving_copies import VmCopy
 from homelab.k3s_manager.backup.retention import identity_hint
 from homelab.model.settings import NodeConfig, is_address
 from homelab.planning.schedule import placement
 from homelab.planning.servers.restored_servers import FROM_SERVER
-from homelab.planning.servers.ways_back import Offer, Way, complete
+from homelab.recovery import replacement_blocks
+from homelab.recovery.dead_host_steps import CopyRecovery
+from homelab.recovery.deleted_vm_steps import DeletedVmRecovery, surround_with_pause
+from homelab.recovery.ranking import Offer, Way, complete
+from homelab.recovery.remains import Remains
+from homelab.recovery.surviving_copies import VmCopy
 from homelab.runtime.invocation import command
-from homelab.vm_manager.removal import replacement_blocks
-from homelab.vm_manager.removal.deleted_vm_hints import DeletedVmRecovery, surround_with_pause
-from homelab.vm_manager.removal.remains import Remains
-from homelab.vm_manager.removal.surviving_copy_hints import CopyRecovery
 
 
 def describe_steps(context: Context, remains: Remains, offer: Offer) -> str:

@@ -15,7 +15,7 @@ from homelab.k3s_manager.membership.bootstrap import K3S_PORT
 from homelab.model import Action, KnownCluster, KnownServer, NodeFacts, Obstacle, Plan, Verdict
 from homelab.model.settings import is_address
 from homelab.planning.servers.lost_servers import list_lost_servers, without_removed
-from homelab.planning.servers.ways_back import Loss
+from homelab.recovery.ranking import Loss
 from homelab.runtime.invocation import command
 from homelab.state.journal import has_left_k3s
 from homelab.state.trust_store import ClusterStore

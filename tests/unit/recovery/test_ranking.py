@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 
-from homelab.planning.servers.ways_back import Copy, Loss, Offer, Way, complete, rank
+from homelab.recovery.ranking import Copy, Loss, Offer, Way, complete, rank
 
 COPIES = {
     "disks": Copy("a", "disks", is_current=True),

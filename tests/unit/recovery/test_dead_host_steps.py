@@ -12,14 +12,14 @@ from homelab.clients.proxmox.backups import LastBackup
 from homelab.clients.proxmox.client import Proxmox
 from homelab.context.vm_inventory import VmInventory
 from homelab.errors import Unreachable
-from homelab.health_checker.hosts import surviving_copies
-from homelab.health_checker.hosts.surviving_copies import CopyKind, VmCopy
 from homelab.model import TAG_SERVER, ClusterStatus, K3sFacts, ProxmoxHost, VmRow
 from homelab.model.proxmox import ABANDONED_NAME, StorageUsage
 from homelab.model.settings import VmOption
 from homelab.planning.specification.data_disk import OPTIONS
-from homelab.vm_manager.removal.replacement_blocks import describe_edits
-from homelab.vm_manager.removal.surviving_copy_hints import CopyRecovery, describe_rejoin, has_etcd_peers
+from homelab.recovery import surviving_copies
+from homelab.recovery.dead_host_steps import CopyRecovery, describe_rejoin, has_etcd_peers
+from homelab.recovery.replacement_blocks import describe_edits
+from homelab.recovery.surviving_copies import CopyKind, VmCopy
 from support.changes import replace
 from support.fake_shell import FakeShell, done
 from unit import builders

@@ -6,9 +6,9 @@ import pytest
 
 from homelab.clients.proxmox.queries import ProxmoxQueries
 from homelab.errors import TimedOut
-from homelab.health_checker.hosts.surviving_copies import list_copies_of_deleted
 from homelab.model import VmConfig, VolumeRow
 from homelab.planning.specification.data_disk import OPTIONS
+from homelab.recovery.surviving_copies import list_copies_of_deleted
 from unit.builders import STORAGE, vm
 
 GIB = 1024**3

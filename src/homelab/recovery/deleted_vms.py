@@ -7,7 +7,6 @@ from typing import NamedTuple
 from homelab.clients.proxmox import backups
 from homelab.context import Context
 from homelab.errors import Problem, or_none, run_hint
-from homelab.health_checker.hosts.surviving_copies import SurvivingCopies, describe_copy, list_copies_of_deleted
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.backup import archive, catalog
 from homelab.k3s_manager.backup.manifest import Manifest
@@ -18,6 +17,7 @@ from homelab.model import TAG_UNFINISHED, Action, K3sFacts, NodeFacts, NodePlan,
 from homelab.model.settings import NodeConfig
 from homelab.planning.advice.backup_jobs import describe_pruning
 from homelab.planning.specification.vm_spec import choose_vmid
+from homelab.recovery.surviving_copies import SurvivingCopies, describe_copy, list_copies_of_deleted
 from homelab.runtime.invocation import cite_help, command
 from homelab.runtime.thread_pool import ThreadPool
 from homelab.state.records import seen_vms

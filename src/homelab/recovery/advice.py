@@ -10,12 +10,12 @@ from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.backup import directory
 from homelab.model import DAILY_S, Plan
 from homelab.model.assessment import Recovery
-from homelab.planning.servers.ways_back import Offer, Way, complete, rank
+from homelab.recovery.deleted_vm_steps import ADD_STORAGES
+from homelab.recovery.ranking import Offer, Way, complete, rank
+from homelab.recovery.remains import Remains, search
+from homelab.recovery.steps import describe_steps
 from homelab.runtime.durations import format_rough_duration
 from homelab.runtime.invocation import command
-from homelab.vm_manager.removal.deleted_vm_hints import ADD_STORAGES
-from homelab.vm_manager.removal.recovery_steps import describe_steps
-from homelab.vm_manager.removal.remains import Remains, search
 
 
 def advise(context: Context, plan: Plan) -> Recovery | None:

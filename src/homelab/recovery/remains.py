@@ -5,18 +5,18 @@ from typing import NamedTuple
 
 from homelab.context import Context
 from homelab.errors import Failed
-from homelab.health_checker.hosts.surviving_copies import CopyKind, SurvivingCopies, VmCopy, describe_copy
 from homelab.k3s_manager.backup import catalog
 from homelab.k3s_manager.backup.retention import BackupFile
 from homelab.model import NodeFacts, Plan, VmRow
 from homelab.model.settings import NodeConfig
-from homelab.planning.servers.ways_back import Copy, Loss
+from homelab.recovery import deleted_vms, missing_machines
+from homelab.recovery.dead_host_steps import CopyRecovery, has_etcd_peers
+from homelab.recovery.deleted_vms import DeletedVm
+from homelab.recovery.missing_machines import MissingMachines
+from homelab.recovery.ranking import Copy, Loss
+from homelab.recovery.surviving_copies import CopyKind, SurvivingCopies, VmCopy, describe_copy
 from homelab.state import abandoned_vms
-from homelab.vm_manager.removal import deleted_vms, missing_machines
-from homelab.vm_manager.removal.deleted_vms import DeletedVm
 from homelab.vm_manager.removal.lost_vms import read_lost_vm
-from homelab.vm_manager.removal.missing_machines import MissingMachines
-from homelab.vm_manager.removal.surviving_copy_hints import CopyRecovery, has_etcd_peers
 
 
 class Remains(NamedTuple):

@@ -12,7 +12,6 @@ from homelab.assessment.rules import assess
 from homelab.context.vm_inventory import VmInventory
 from homelab.errors import Problem, Unreachable
 from homelab.health_checker.hosts.dead_hosts import point_to_status
-from homelab.health_checker.hosts.surviving_copies import CopyKind, SurvivingCopies, VmCopy
 from homelab.k3s_manager.backup import catalog
 from homelab.model import (
     Action,
@@ -34,11 +33,12 @@ from homelab.model.settings import Request, ScheduleConfig, VmOption
 from homelab.model.unfinished import UnfinishedWork, WorkKind
 from homelab.planning import planner
 from homelab.planning.specification.data_disk import OPTIONS
+from homelab.recovery import advice, dead_host_steps, deleted_vms, missing_machines
+from homelab.recovery.deleted_vms import DeletedVm
+from homelab.recovery.surviving_copies import CopyKind, SurvivingCopies, VmCopy
 from homelab.runtime.invocation import TYPED_AS
 from homelab.state import abandoned_vms
 from homelab.state.trust_store import ClusterStore
-from homelab.vm_manager.removal import deleted_vms, missing_machines, recovery, surviving_copy_hints
-from homelab.vm_manager.removal.deleted_vms import DeletedVm
 from support.changes import replace
 from support.clock import SteppingClock
 from unit.builders import DAY_S, HOST, NOW, STOPPED, STORAGE, config, k3s_cluster, k3s_node, node_config, node_facts, vm
@@ -131,7 +131,7 @@ def lose(tmp_path, monkeypatch):
         monkeypatch.setattr(catalog, "find_restorable", lambda *_: (file, doubt))
         monkeypatch.setattr(missing_machines, "read_inventory", lambda _: VmInventory(rows))
         monkeypatch.setattr(missing_machines, "find_listening", listening.intersection)
-        monkeypatch.setattr(surviving_copy_hints, "list_copies", lambda _, lost, *__: search(lost.vmid - 100))
+        monkeypatch.setattr(dead_host_steps, "list_copies", lambda _, lost, *__: search(lost.vmid - 100))
         monkeypatch.setattr(deleted_vms, "find", find_deleted)
 
         links = {f"pve{number}": Mock() for number in cases if number not in dead}
@@ -151,7 +151,7 @@ def lose(tmp_path, monkeypatch):
         members = (k3s_node(node.config.vm_name, is_ready=options.get("is_ready", bool(node.vm))) for node in nodes)
         k3s = DOWN._replace(known_servers=tuple(one.uuid for one in known)) if is_down else k3s_cluster(*members)
         plan = missing_machines.hold_back_new_vms(run, planner.plan(settings, Facts(nodes, k3s)))
-        situation = Situation(plan, cluster, NOW, known, recovery=recovery.advise(run, plan))
+        situation = Situation(plan, cluster, NOW, known, recovery=advice.advise(run, plan))
         return SimpleNamespace(run=run, plan=plan, situation=situation, causes=assess(situation).causes)
 
     return build
@@ -373,7 +373,7 @@ def test_only_survivors_with_a_known_address_are_listed_as_servers(lose, monkeyp
     servers = (first._replace(addresses=addresses[0]), second._replace(addresses=addresses[1]), *lost)
     monkeypatch.setattr(ClusterStore, "load", lambda _: KnownCluster(("ca",), servers, "uid"))
 
-    assert list_commands(recovery.advise(home.run, home.plan).cure) == [*edits, ROLLBACK, "run pve3 pve4"]
+    assert list_commands(advice.advise(home.run, home.plan).cure) == [*edits, ROLLBACK, "run pve3 pve4"]
 
 
 def test_procedure_is_numbered_and_follows_the_advice_to_power_on_and_the_copies(lose):
@@ -490,7 +490,7 @@ def test_no_vm_is_created_for_a_cluster_that_has_lost_its_server_vms(lose, words
 def test_run_names_only_the_best_way_and_points_to_status(lose, words, options, named):
     home = lose(words, **options)
 
-    warnings = list(recovery.list_warnings(home.run, home.plan))
+    warnings = list(advice.list_warnings(home.run, home.plan))
 
     assert [warning.what[: len(named)] for warning in warnings] == [named] * bool(named)
     assert all(list_commands(warning.cure) == ["status"] for warning in warnings)

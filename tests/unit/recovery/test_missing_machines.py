@@ -8,8 +8,8 @@ from homelab.clients.proxmox.client import Proxmox
 from homelab.errors import Problem
 from homelab.model import TAG_SERVER, Action, ClusterStatus, K3sFacts, KnownCluster, KnownServer, Plan, Verdict, VmRow
 from homelab.model.proxmox import Resources
+from homelab.recovery import missing_machines
 from homelab.state.trust_store import ClusterStore
-from homelab.vm_manager.removal import missing_machines
 from unit.builders import UUID, config, k3s_cluster, k3s_node, node_facts, node_plan, vm
 from unit.contexts import context
 

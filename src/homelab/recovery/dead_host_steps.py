@@ -10,13 +10,13 @@ from homelab.context import Context
 from homelab.context.vm_inventory import VmInventory
 from homelab.errors import join_hints, or_none, run_hint
 from homelab.health_checker.hosts import dead_hosts
-from homelab.health_checker.hosts.surviving_copies import CopyKind, SurvivingCopies, VmCopy, describe_copy, list_copies
 from homelab.model import DRIVE_KEY, TAG_SERVER, K3sFacts, ProxmoxHost, VmConfig, VmFacts
 from homelab.model.settings import NodeConfig
 from homelab.planning.options.option_rules import list_host_devices
 from homelab.planning.specification.data_disk import uses_data_disk
+from homelab.recovery import replacement_blocks
+from homelab.recovery.surviving_copies import CopyKind, SurvivingCopies, VmCopy, describe_copy, list_copies
 from homelab.runtime.invocation import command
-from homelab.vm_manager.removal import replacement_blocks
 
 
 def has_etcd_peers(vm: VmFacts, k3s_facts: K3sFacts, inventory: VmInventory) -> bool:

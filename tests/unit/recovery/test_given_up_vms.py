@@ -4,9 +4,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from homelab.assessment import lost_vms
 from homelab.model import Action, K3sFacts, Plan, RunResult, Verdict
 from homelab.model.assessment import CauseKind
+from homelab.recovery import given_up_vms
 from homelab.state import abandoned_vms
 from unit.builders import node_facts, node_plan
 
@@ -18,6 +18,6 @@ def test_replacement_on_another_host_is_suggested_only_if_a_run_could_create_it(
     abandoned_vms.save(tmp_path, [abandoned_vms.AbandonedVm("k3s-vm-pve1", "pve9", 107, "a-uuid", may_have_data=False)])
     context = Mock(state_dir=tmp_path, result=RunResult(), is_offline=lambda host: host == "pve9")
 
-    causes = lost_vms.describe_unreplaced(context, PLAN._replace(nodes=(node_plan(action),)))
+    causes = given_up_vms.describe_unreplaced(context, PLAN._replace(nodes=(node_plan(action),)))
 
     assert [cause.kind for cause in causes] == kinds

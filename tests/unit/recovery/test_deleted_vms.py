@@ -11,7 +11,6 @@ import pytest
 from homelab.clients.proxmox.parsers import parse_backup_jobs
 from homelab.context import Context, schedule_control
 from homelab.errors import TimedOut
-from homelab.health_checker.hosts.surviving_copies import SurvivingCopies
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.backup import archive, catalog
 from homelab.k3s_manager.backup.manifest import SavedVm
@@ -31,11 +30,12 @@ from homelab.model.settings import ScheduleConfig
 from homelab.operations.restore import copies
 from homelab.planning.advice.vm_definition import quote_as_one_line
 from homelab.planning.specification.data_disk import OPTIONS
+from homelab.recovery import deleted_vms
+from homelab.recovery.deleted_vm_steps import DeletedVmRecovery, surround_with_pause
+from homelab.recovery.surviving_copies import SurvivingCopies
 from homelab.state.records import seen_vms
 from homelab.state.trust_store import ClusterStore
 from homelab.vm_manager.provision import VmidPool
-from homelab.vm_manager.removal import deleted_vms
-from homelab.vm_manager.removal.deleted_vm_hints import DeletedVmRecovery, surround_with_pause
 from support.changes import replace
 from support.fake_shell import FakeShell, done
 from unit.builders import (

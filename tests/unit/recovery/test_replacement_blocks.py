@@ -8,7 +8,7 @@ from homelab.clients.proxmox.client import Proxmox
 from homelab.errors import CannotBegin, Unreachable
 from homelab.model import BridgeState, ProxmoxHost
 from homelab.model.settings import VmOption
-from homelab.vm_manager.removal.replacement_blocks import (
+from homelab.recovery.replacement_blocks import (
     describe_edits,
     describe_new_block,
     plan_places,

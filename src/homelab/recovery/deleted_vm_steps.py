@@ -11,16 +11,16 @@ from homelab.config.files import format_for_shell
 from homelab.context import Context, schedule_control
 from homelab.errors import join_hints, or_none, run_hint
 from homelab.guest.access.login import build_authorize_key_command
-from homelab.health_checker.hosts.surviving_copies import CopyKind, VmCopy
 from homelab.planning.advice.schedule_pause import suggest_pause, suggest_resuming
 from homelab.planning.advice.vm_definition import is_cloud_init_volume, list_definition_commands
 from homelab.planning.specification.data_disk import uses_data_disk
 from homelab.planning.specification.vm_spec import merge_ssh_keys
+from homelab.recovery.dead_host_steps import describe_rejoin, format_qm_set, list_card_changes
+from homelab.recovery.deleted_vms import DeletedVm
+from homelab.recovery.replacement_blocks import find_other_storage
+from homelab.recovery.surviving_copies import CopyKind, VmCopy
 from homelab.runtime.invocation import command
 from homelab.state.vm_notes import format_time
-from homelab.vm_manager.removal.deleted_vms import DeletedVm
-from homelab.vm_manager.removal.replacement_blocks import find_other_storage
-from homelab.vm_manager.removal.surviving_copy_hints import describe_rejoin, format_qm_set, list_card_changes
 
 ADD_STORAGES = (
     "If Proxmox was reinstalled, it does not know your NAS, backup server or other disks yet. Add them under "
