@@ -6,11 +6,11 @@ The alarm is a delayed message at the ntfy server of PING_URL. It is delivered u
 from pathlib import Path
 
 from homelab import config
+from homelab.alerts import sender, silence_alarm
 from homelab.context.lifecycle import messages_dir
 from homelab.model.alerts import parse_alarm_url
 from homelab.model.settings import Secret
 from homelab.report import Report
-from homelab.report.schedule.notifications import sender, silence_alarm
 from homelab.runtime.clock import Clock
 from homelab.state.schedule import alarm_url, installation
 

@@ -1,4 +1,4 @@
-"""Everything that is printed or sent."""
+"""Everything that is printed."""
 
 from homelab.report.report import Report
 from homelab.report.text import Conclusion

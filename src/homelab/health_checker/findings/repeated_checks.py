@@ -4,8 +4,8 @@ from homelab.context import Context
 from homelab.errors import Failed
 from homelab.health_checker.findings.checks import CHECKS, Check, Tier
 from homelab.model import Outcome, Severity, Status
+from homelab.model.failure_history import WAIT_S
 from homelab.model.health import Health, HealthKind
-from homelab.planning.schedule.alert_wait import WAIT_S
 from homelab.report.text import ALL_NODES
 from homelab.state.schedule import delays
 from homelab.state.schedule.delays import Delay

@@ -2,9 +2,9 @@
 
 import pytest
 
+from homelab.alerts.advice import choose_advice
 from homelab.errors import UnusableDisk
 from homelab.k3s_manager.data_disk.check import check_file_system
-from homelab.report.schedule.notifications.advice import choose_advice
 from support.fake_shell import done
 from unit.builders import vm
 from unit.k3s_manager.data_disk.machines import list_mounts, machine

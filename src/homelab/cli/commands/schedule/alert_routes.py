@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from homelab import config
+from homelab.alerts import services, silence_alarm
 from homelab.cli import remote_schedule, run_history
 from homelab.cli.commands.schedule import crontab
 from homelab.context.lifecycle import messages_dir
@@ -13,7 +14,6 @@ from homelab.model.alerts import AlertRoutes, parse_alarm_url
 from homelab.model.settings import Config, NotificationConfig, Secret
 from homelab.operations.remote_schedule.protocol import RemoteState
 from homelab.report import Report
-from homelab.report.schedule.notifications import services, silence_alarm
 from homelab.runtime.clock import Clock
 from homelab.runtime.durations import format_duration
 from homelab.runtime.invocation import command

@@ -2,11 +2,11 @@
 
 import pytest
 
+from homelab.alerts import events
+from homelab.alerts.events import Event, describe, find_problem_topic, find_topic, trim
 from homelab.errors import Problem
 from homelab.model import Action, Outcome, OutcomeKind, Rule, Status, Verdict
 from homelab.model.facts import PowerHistory, StartFailure
-from homelab.report.schedule.notifications import events
-from homelab.report.schedule.notifications.events import Event, describe, find_problem_topic, find_topic, trim
 from unit.builders import NOW, futile_start, node_facts, node_plan, past, stopped, vm
 
 STARTED = Outcome("pve1", Status.CHANGED, "started", "a detail", "Check it.", kind=OutcomeKind.STARTED)

@@ -3,6 +3,10 @@
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
+from homelab.alerts import events
+from homelab.alerts.advice import abridge, choose_advice, point_to
+from homelab.alerts.events import Event, Topic
+from homelab.alerts.message import Story
 from homelab.errors import ExitCode, Hint, Problem, join_hints
 from homelab.model import Action, NodePlan, Outcome, OutcomeKind, RunResult, Severity, Status, Verdict
 from homelab.model.assessment import Assessment, Cause, CauseKind
@@ -10,10 +14,6 @@ from homelab.model.health import HealthFinding, HealthKind
 from homelab.model.notice import News
 from homelab.model.subjects import starts_with_name, with_pronoun
 from homelab.model.unfinished import UnfinishedWork, WorkKind
-from homelab.report.schedule.notifications import events
-from homelab.report.schedule.notifications.advice import abridge, choose_advice, point_to
-from homelab.report.schedule.notifications.events import Event, Topic
-from homelab.report.schedule.notifications.message import Story
 from homelab.report.text import count_of
 from homelab.runtime.durations import format_rough_duration
 

@@ -2,13 +2,13 @@
 
 from pathlib import Path
 
+from homelab.alerts import services
+from homelab.alerts.message import Message, Tone
 from homelab.clients import http
 from homelab.clients.http import Undelivered
 from homelab.errors import Problem
 from homelab.model.alerts import AlarmUrl, parse_alarm_url
 from homelab.model.settings import Secret
-from homelab.report.schedule.notifications import services
-from homelab.report.schedule.notifications.message import Message, Tone
 from homelab.runtime.clock import minute_of_day
 from homelab.runtime.durations import format_duration, format_rough_duration
 from homelab.runtime.invocation import command

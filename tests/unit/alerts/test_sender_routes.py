@@ -2,14 +2,14 @@
 
 import pytest
 
+from homelab.alerts import sender, services
+from homelab.alerts.message import Story, Tone
+from homelab.alerts.sender import RunSummary
 from homelab.clients.http import Undelivered
 from homelab.errors import Problem
 from homelab.model.assessment import Assessment, Cause, CauseKind
 from homelab.model.notice import Examined, Notice
 from homelab.model.settings import NotificationConfig, Secret
-from homelab.report.schedule.notifications import sender, services
-from homelab.report.schedule.notifications.message import Story, Tone
-from homelab.report.schedule.notifications.sender import RunSummary
 from homelab.state.journal import Journal
 from homelab.state.schedule import reported
 from support.clock import SteppingClock

@@ -4,10 +4,9 @@ A reboot or a backup looks like a failure for a few minutes, so a failure has to
 """
 
 from homelab.model import DAY_S, NodePlan
-from homelab.model.failure_history import FailureHistory
+from homelab.model.failure_history import WAIT_S, FailureHistory
 from homelab.planning.schedule.repeated_stops import HOUR_S, keeps_going_down
 
-WAIT_S = 5 * 60
 HOURLY_LIMIT = 3
 DAILY_LIMIT = 6
 """A failure that has begun this often is reported at once."""

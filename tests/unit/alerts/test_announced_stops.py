@@ -2,10 +2,10 @@
 
 import pytest
 
+from homelab.alerts.announced_stops import find_expected_outage, follow
 from homelab.errors import Problem
 from homelab.model import DAY_S, Action, K3sFacts, NodePlan, Plan, Verdict
 from homelab.model.announced_stop import AnnouncedStop
-from homelab.vm_manager.announced_stops import find_expected_outage, follow
 from unit.builders import UUID, k3s_cluster, k3s_node, node_facts, stopped, vm
 
 PROBLEM = Problem("cannot reach it", "", "")

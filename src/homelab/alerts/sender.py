@@ -5,14 +5,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from homelab.clients.http import SERVER_ERROR, Undelivered
-from homelab.errors import ExitCode, Failed, Problem
-from homelab.model import DAILY_S, DAY_S, Severity
-from homelab.model.alerts import parse_alarm_url
-from homelab.model.assessment import Assessment, CauseKind
-from homelab.model.settings import NotificationConfig, Secret
-from homelab.report.schedule.notifications import services, silence_alarm
-from homelab.report.schedule.notifications.message import (
+from homelab.alerts import services, silence_alarm
+from homelab.alerts.message import (
     MAX_HEADLINE_CHARS,
     Message,
     Story,
@@ -21,8 +15,14 @@ from homelab.report.schedule.notifications.message import (
     lay_out,
     shorten,
 )
-from homelab.report.schedule.notifications.silence_alarm import SilenceAlarm
-from homelab.report.schedule.notifications.stories import describe_state, tell_problem
+from homelab.alerts.silence_alarm import SilenceAlarm
+from homelab.alerts.stories import describe_state, tell_problem
+from homelab.clients.http import SERVER_ERROR, Undelivered
+from homelab.errors import ExitCode, Failed, Problem
+from homelab.model import DAILY_S, DAY_S, Severity
+from homelab.model.alerts import parse_alarm_url
+from homelab.model.assessment import Assessment, CauseKind
+from homelab.model.settings import NotificationConfig, Secret
 from homelab.runtime.clock import minute_of_day
 from homelab.runtime.durations import format_rough_duration
 from homelab.state.files import CANNOT_SAVE

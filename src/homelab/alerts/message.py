@@ -5,8 +5,8 @@ from collections.abc import Callable, Sequence
 from enum import Enum
 from typing import NamedTuple
 
+from homelab.alerts.advice import point_to
 from homelab.errors import Hint
-from homelab.report.schedule.notifications.advice import point_to
 
 MAX_HEADLINE_CHARS = 80
 MAX_LINE_CHARS = 400

@@ -6,12 +6,12 @@ from collections.abc import Callable
 from typing import Any
 from urllib.parse import parse_qsl, urlencode, urlsplit
 
+from homelab.alerts.message import Message
 from homelab.clients import http, mail
 from homelab.clients.http import Undelivered
 from homelab.errors import Problem, join_hints, run_hint
 from homelab.model.alerts import is_ntfy
 from homelab.model.settings import Secret
-from homelab.report.schedule.notifications.message import Message
 from homelab.runtime.invocation import command
 
 ROOT_MAIL = Secret("mailto:root")

@@ -2,11 +2,8 @@
 
 import re
 
-from homelab.errors import REBUILD_NOW, REPAIR_STEP, RESUME_CURE, RETRY_CURE, Hint, join_hints, split_hints
+from homelab.errors import NEEDLESS, REBUILD_NOW, REPAIR_STEP, Hint, join_hints, split_hints
 from homelab.runtime.invocation import command
-
-NEEDLESS = (Hint(RETRY_CURE), Hint(RESUME_CURE))
-"""The hints to run the command again. Nobody has to follow them, because the schedule retries automatically."""
 
 
 def choose_advice(*cures: str) -> tuple[Hint, ...]:

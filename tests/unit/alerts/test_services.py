@@ -4,9 +4,9 @@ from email.header import decode_header, make_header
 
 import pytest
 
+from homelab.alerts import services
+from homelab.alerts.message import Message, Tone
 from homelab.model.settings import Secret
-from homelab.report.schedule.notifications import services
-from homelab.report.schedule.notifications.message import Message, Tone
 from support.https_server import https_server, text_reply
 
 NTFY = "https://ntfy.sh/home"

@@ -2,8 +2,8 @@
 
 import pytest
 
+from homelab.alerts import wait
 from homelab.model.failure_history import FailureHistory
-from homelab.planning.schedule import alert_wait
 from homelab.state.schedule import failures
 from support.clock import START
 
@@ -23,9 +23,9 @@ def test_three_short_failures_in_an_hour_or_six_in_a_day_are_due_at_once(count, 
     history = FailureHistory()
     for number in range(count):
         now = START + 60 * gap_minutes * number
-        history = alert_wait.follow(alert_wait.follow(history, now, is_failing=False), now, is_failing=True)
+        history = wait.follow(wait.follow(history, now, is_failing=False), now, is_failing=True)
 
-    assert (alert_wait.describe_flapping(history, now), alert_wait.is_due(history, now)) == (how_often, bool(how_often))
+    assert (wait.describe_flapping(history, now), wait.is_due(history, now)) == (how_often, bool(how_often))
 
 
 def test_history_that_an_earlier_version_stored_is_read(tmp_path):

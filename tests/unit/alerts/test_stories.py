@@ -4,6 +4,9 @@ import re
 
 import pytest
 
+from homelab.alerts.advice import choose_advice
+from homelab.alerts.message import Story, Tone, lay_out
+from homelab.alerts.stories import tell_news
 from homelab.errors import RETRY_CURE, ErrorKind, Hint, Problem, Refused, join_hints, run_hint
 from homelab.model import Action, K3sFacts, Outcome, OutcomeKind, Plan, Rule, RunResult, Severity, Status, Verdict
 from homelab.model.assessment import Assessment, Cause, CauseKind, Recovery
@@ -14,9 +17,6 @@ from homelab.model.settings import Secret
 from homelab.model.unfinished import UnfinishedWork, WorkKind
 from homelab.model.warning import RunWarning
 from homelab.report import Report
-from homelab.report.schedule.notifications.advice import choose_advice
-from homelab.report.schedule.notifications.message import Story, Tone, lay_out
-from homelab.report.schedule.notifications.stories import tell_news
 from homelab.runtime.invocation import TYPED_AS
 from unit.builders import k3s_node, node_facts, node_plan, stopped, vm
 

@@ -7,11 +7,11 @@ from unittest import mock
 
 import pytest
 
+from homelab.alerts import sender
+from homelab.alerts.message import Story
 from homelab.clients import http
 from homelab.errors import ExitCode
 from homelab.model.settings import NotificationConfig, Secret
-from homelab.report.schedule.notifications import sender
-from homelab.report.schedule.notifications.message import Story
 from support.ntfy import serving_ntfy
 
 SILENT = "[pve1] Self-repair has been silent for 1h: needs attention"

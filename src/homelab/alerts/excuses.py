@@ -1,4 +1,4 @@
-"""Keeps a frequent schedule silent about new failures (see planning/schedule/alert_wait.py).
+"""Keeps a frequent schedule silent about failures that are new or explained.
 
 Such a failure is called excused. That affects the run's output, its notification and its ping, but neither its repairs
 nor its exit code.
@@ -7,21 +7,25 @@ nor its exit code.
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
+from homelab.alerts import announced_stops, wait
 from homelab.context import Context
+from homelab.context.quorum import find_quorum_problem
 from homelab.errors import Failed, Problem, or_none, run_hint
 from homelab.health_checker.checker import RECENT_BOOT_S
 from homelab.k3s_manager.backup import directory
-from homelab.model import RunResult, Status
+from homelab.model import K3sFacts, NodePlan, Plan, RunResult, Status, Verdict
+from homelab.model.announced_stop import AnnouncedStop
 from homelab.model.failure_history import FailureHistory
 from homelab.model.health import HealthKind
 from homelab.model.notice import PLAIN_WARNING
 from homelab.model.warning import API_SKIPPED
-from homelab.planning.schedule import alert_wait
 from homelab.planning.schedule.repeated_stops import HOUR_S
+from homelab.planning.schedule.throttle import DELAY_S, OUTAGE_GRACE_S, Condition, find_condition
 from homelab.report import Report
-from homelab.report.text import ALL_NODES
+from homelab.report.text import ALL_NODES, WHOLE_CLUSTER
+from homelab.state.records import seen_vms
 from homelab.state.schedule import failures
-from homelab.vm_manager.throttle import WHOLE_CLUSTER
+from homelab.state.schedule.delays import Delay
 
 PASSING_WARNINGS = {f"warning:{kind}": kind for kind in (HealthKind.VIRTUAL_IP.value, API_SKIPPED)}
 """The kinds of warnings that a reboot causes, keyed by the subject under which their history is stored.
@@ -66,9 +70,63 @@ def excuse_new_findings(context: Context) -> None:
     histories = failures.read(context.state_dir, now)
     warned_kinds = {warning.kind for warning in context.report.run_warnings}
     for subject, kind in PASSING_WARNINGS.items():
-        history = alert_wait.follow(histories.get(subject, FailureHistory()), now, is_failing=kind in warned_kinds)
-        if _store(context.state_dir, now, {subject: history}) and not alert_wait.is_due(history, now):
+        history = wait.follow(histories.get(subject, FailureHistory()), now, is_failing=kind in warned_kinds)
+        if _store(context.state_dir, now, {subject: history}) and not wait.is_due(history, now):
             context.result.excused_warnings.add(kind)
+
+
+def is_brief_outage(condition: Delay | None, now: float) -> bool:
+    return condition is not None and condition.kind == Condition.AWAY.value and now - condition.since < OUTAGE_GRACE_S
+
+
+def excuse_new_blocks(context: Context, plan: Plan, conditions: Mapping[str, Delay | None], now: float) -> None:
+    """Excuse the missing VM of each new block while the schedule waits to create it."""
+    for node in plan.nodes:
+        condition = conditions[node.label]
+        if condition and now - condition.since < DELAY_S and _is_new_block(context, node, plan.k3s):
+            context.result.muted_labels.add(node.label)
+
+
+def excuse_brief_outages(context: Context, plan: Plan, conditions: Mapping[str, Delay | None], now: float) -> None:
+    """Give more time to the failures of VMs that have only been away briefly, and to what follows from them."""
+    for node in plan.nodes:
+        if is_brief_outage(conditions[node.label], now):
+            context.result.waiting_longer.update([node.label], _list_affected(context, plan))
+
+
+def excuse_announced_stops(
+    context: Context, plan: Plan, stopped: Mapping[str, AnnouncedStop | None], now: float
+) -> None:
+    """In an unattended run, excuse the stopped VMs whose hosts are off, and the problems that follow from that."""
+    expected, explains_k3s = announced_stops.find_expected_outage(plan, stopped, now)
+    if expected and context.config.request.is_unattended:
+        context.result.muted_labels.update(expected, _list_affected(context, plan) if explains_k3s else ())
+
+
+def excuse_until_repair(context: Context, plan: Plan, node: NodePlan) -> None:
+    """Excuse a VM that a later run will repair, and what follows from it, unless it has been failing for too long."""
+    now = context.clock.now()
+    history = failures.read(context.state_dir, now).get(node.label, FailureHistory())
+    if wait.measure_duration_s(history, now) < OUTAGE_GRACE_S:
+        context.result.waiting_longer.update([node.label], _list_affected(context, plan))
+
+
+def _list_affected(context: Context, plan: Plan) -> list[str]:
+    """Return the labels whose problems follow from an outage, other than the VMs on hosts that are off."""
+    is_down = plan.k3s.problem or find_quorum_problem(context.cluster)
+    others = (node.label for node in plan.nodes if find_condition(node) is not Condition.AWAY)
+    return [*WHOLE_CLUSTER, *(others if is_down else ())]
+
+
+def _is_new_block(context: Context, node: NodePlan, k3s_facts: K3sFacts) -> bool:
+    """Return whether a frequent schedule waits to create a VM that, as far as anyone knows, has never existed."""
+    name = node.config.vm_name
+    is_waiting = context.config.request.is_frequent and node.facts.verdict is Verdict.ABSENT and not node.is_write
+    return (
+        is_waiting
+        and not (k3s_facts.failed_to_answer or k3s_facts.node(name))
+        and seen_vms.read_vmid(context.journal, name) is None
+    )
 
 
 def _count_own_boots(context: Context, now: float) -> None:
@@ -82,10 +140,10 @@ def _count_own_boots(context: Context, now: float) -> None:
 
     # Count the boot as a failure that began at the boot time and is already over.
     earlier = failures.read(context.state_dir, now).get(OWN_BOOTS, FailureHistory())
-    history = alert_wait.follow(earlier, now - status.uptime_s, is_failing=True)._replace(is_failing=False)
+    history = wait.follow(earlier, now - status.uptime_s, is_failing=True)._replace(is_failing=False)
     _store(context.state_dir, now, {OWN_BOOTS: history})
 
-    if how_often := alert_wait.describe_flapping(history, now):
+    if how_often := wait.describe_flapping(history, now):
         cure = run_hint(f"To see how its last boot ended, run this on {host}:", "journalctl -b -1 -e")
         context.report.warn(
             Problem(f"{host} keeps restarting", f"it has booted {how_often}", cure), PLAIN_WARNING, host
@@ -109,16 +167,16 @@ def _excuse(report: Report, state_dir: Path, now: float, failed: set[str], exami
     failed = failed - result.muted_labels  # what the owner has caused does not count
     stored = failures.read(state_dir, now)
     histories = {
-        label: alert_wait.follow(stored.get(label, FailureHistory()), now, is_failing=label in failed)
+        label: wait.follow(stored.get(label, FailureHistory()), now, is_failing=label in failed)
         for label in (*failed, *examined)
     }
 
     # Choose the failures that are due for an alert. If one of them keeps returning, none gets extra time.
-    flapping = {label for label in failed if alert_wait.describe_flapping(histories[label], now)}
+    flapping = {label for label in failed if wait.describe_flapping(histories[label], now)}
     waiting_longer = set() if flapping else result.waiting_longer
     candidates = failed - waiting_longer
-    urgent = result.urgent | result.started_k3s | {node.label for node in result.planned if alert_wait.is_urgent(node)}
-    due = {label for label in candidates if label in urgent or alert_wait.is_due(histories[label], now)}
+    urgent = result.urgent | result.started_k3s | {node.label for node in result.planned if wait.is_urgent(node)}
+    due = {label for label in candidates if label in urgent or wait.is_due(histories[label], now)}
     if any(not histories[label].is_reported for label in due):
         due = candidates  # an alert is sent anyway, and a second one would only add its consequences
 
@@ -130,7 +188,7 @@ def _excuse(report: Report, state_dir: Path, now: float, failed: set[str], exami
         return
 
     if unreported:
-        how_often = alert_wait.describe_flapping(histories[unreported[0]], now)
+        how_often = wait.describe_flapping(histories[unreported[0]], now)
         report.warn(Problem(FLAPPING, f"it has begun {how_often}"), PLAIN_WARNING, FLAPPING)
 
     result.muted_labels |= waiting_longer

@@ -2,15 +2,15 @@
 
 import pytest
 
+from homelab.alerts import sender
+from homelab.alerts.message import Story, Tone
+from homelab.alerts.sender import RunSummary
 from homelab.clients.http import Undelivered
 from homelab.errors import Problem
 from homelab.model import DAY_S, Severity
 from homelab.model.assessment import Assessment, Cause, CauseKind
 from homelab.model.health import Health, HealthFinding, HealthKind
 from homelab.model.settings import NotificationConfig, Secret
-from homelab.report.schedule.notifications import sender
-from homelab.report.schedule.notifications.message import Story, Tone
-from homelab.report.schedule.notifications.sender import RunSummary
 from homelab.state.schedule import notified
 from homelab.state.schedule.notified import NotificationState
 

@@ -1,1 +1,0 @@
-"""What a scheduled run prints and sends."""
