@@ -11,6 +11,7 @@ from homelab.context import Context
 from homelab.errors import Failed
 from homelab.model import DAY_S, K3sFacts, NodeFacts, Plan, Verdict
 from homelab.model.announced_stop import AnnouncedStop
+from homelab.model.k3s import has_quorum
 from homelab.model.settings import Config
 from homelab.planning.schedule.throttle import Condition, find_condition
 from homelab.state.schedule import stops
@@ -63,5 +64,5 @@ def find_expected_outage(plan: Plan, records: Mapping[str, AnnouncedStop | None]
     away = [planned.label for planned in plan.nodes if planned.problem and find_condition(planned) is Condition.AWAY]
     servers = plan.k3s.known_servers
     stopped_server_count = sum(stop.uuid in servers for stop in stopped.values())
-    stops_cost_quorum = 0 < len(servers) <= 2 * stopped_server_count
+    stops_cost_quorum = bool(servers) and not has_quorum(len(servers) - stopped_server_count, len(servers))
     return [label for label in away if label in stopped], is_all_stopped or stops_cost_quorum

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Sized
 
 from homelab.model import TAG_SERVER, KnownServer, NodeFacts, Verdict
+from homelab.model.k3s import has_quorum
 
 
 def list_lost_servers(servers: Iterable[KnownServer], nodes: Iterable[NodeFacts]) -> list[NodeFacts]:
@@ -20,7 +21,7 @@ def without_removed(servers: Iterable[KnownServer], nodes: Iterable[NodeFacts]) 
 
 def costs_quorum(missing: Sized, total: int) -> bool:
     """Return whether a cluster of `total` servers has no majority without these."""
-    return bool(missing) and 2 * len(missing) >= total
+    return bool(missing) and not has_quorum(total - len(missing), total)
 
 
 def _is_lost(node: NodeFacts, uuid: str) -> bool:

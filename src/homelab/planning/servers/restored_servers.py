@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from homelab.errors import Problem, join_hints, run_hint
 from homelab.model import TAG_SERVER, K3sFacts, KnownServer, NodeFacts, Verdict, VmFacts
+from homelab.model.k3s import has_quorum
 from homelab.planning.specification.data_disk import is_from_backup
 from homelab.runtime.invocation import command
 
@@ -113,7 +114,7 @@ def _describe_server(name: str, node: NodeFacts | None, k3s_facts: K3sFacts) -> 
 def find_majority(hashes: Mapping[str, str], server_count: int) -> set[str]:
     """Return the servers that have the same hash if they are a majority, and otherwise none."""
     counts = Counter(hashes.values())
-    return {name for name, value in hashes.items() if 2 * counts[value] > server_count}
+    return {name for name, value in hashes.items() if has_quorum(counts[value], server_count)}
 
 
 def judge(servers: Sequence[Server], hashes: Mapping[str, str]) -> Judgement:
@@ -139,7 +140,7 @@ def _find_current_majority(servers: Sequence[Server], hashes: Mapping[str, str])
     """Return the working servers that were not restored, if they are a majority that is not known to disagree."""
     working = {server.name for server in servers if server.state is State.WORKING and not server.is_restored}
     known_hashes = {hashes[name] for name in working if name in hashes}
-    return working if 2 * len(working) > len(servers) and len(known_hashes) <= 1 else set()
+    return working if has_quorum(len(working), len(servers)) and len(known_hashes) <= 1 else set()
 
 
 def _judge_without_majority(servers: Sequence[Server]) -> Judgement:
@@ -150,7 +151,7 @@ def _judge_without_majority(servers: Sequence[Server]) -> Judgement:
     available = [server for server in current if server.is_running or server.state is State.OFF]
     may_have_mixed = is_restored_running and any(server.state in (State.WORKING, State.NOT_READY) for server in current)
 
-    if 2 * len(available) > len(servers) and not may_have_mixed:
+    if has_quorum(len(available), len(servers)) and not may_have_mixed:
         way, cure = Way.START_OTHERS, _suggest_start(restored, available)
     else:
         way, cure = Way.ROLL_BACK, _suggest_rollback(servers)
