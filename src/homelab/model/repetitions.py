@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Sequence
 from itertools import chain, zip_longest
 
-from homelab.errors import Hint, Problem, join_hints, split_hints
+from homelab.errors import Hint, Problem, join_hints, join_unique, split_hints
 
 Names = Sequence[str]
 """The ways in which messages name one machine. The first is shown."""
@@ -32,7 +32,7 @@ def group_problems(problems: Iterable[tuple[Names, Problem]]) -> list[Problem]:
 def describe_once(problems: Iterable[tuple[Names, Problem]]) -> tuple[str, str]:
     """Return one clause and one cure for the problems of several machines."""
     merged = group_problems(problems)
-    return "; ".join(map(str, merged)), join_hints(*dict.fromkeys(problem.cure for problem in merged))
+    return "; ".join(map(str, merged)), join_unique(problem.cure for problem in merged)
 
 
 def merge_cures(cures: Sequence[str]) -> str:

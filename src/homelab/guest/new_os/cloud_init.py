@@ -10,7 +10,7 @@ from homelab.clients.ssh import checked
 from homelab.clients.ssh.files import FileTarget, SudoRunner, put_file
 from homelab.clients.ssh.host_keys import ChangedHostKey
 from homelab.clients.ssh.shell import Shell
-from homelab.errors import NodeFailed, Problem, TimedOut, join_hints, run_hint
+from homelab.errors import LOG_ENDS, NodeFailed, Problem, TimedOut, join_hints, run_hint
 from homelab.guest.access.login import CONNECTION_ERRORS
 from homelab.guest.files import read_file
 from homelab.runtime import safe_json
@@ -64,12 +64,12 @@ def wait_for_cloud_init(name: str, shell: Shell, clock: Clock) -> Problem | None
             describe=lambda status: describe_progress(status[1]),
         )
     except TimedOut as error:
-        raise TimedOut(error.what, f"{error.why}; its log ends with: {_read_log_tail(shell)}", error.cure) from error
+        raise TimedOut(error.what, f"{error.why}; {LOG_ENDS}{_read_log_tail(shell)}", error.cure) from error
 
     # cloud-init exits with 1 after a failure, and with 2 after recoverable errors.
     errors = describe_errors(text)
     if exit_code == 1 and not has_failed_only_packages(text):
-        why = "; ".join(filter(None, (errors, f"its log ends with: {_read_log_tail(shell)}")))
+        why = "; ".join(filter(None, (errors, f"{LOG_ENDS}{_read_log_tail(shell)}")))
         raise NodeFailed(f"VM {name}: cloud-init failed", why, cure)
     if exit_code in (1, 2) and errors:
         return Problem(f"VM {name}: cloud-init finished with errors", errors, cure)

@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable, Sequence
 
 from homelab.clients.ssh.shell import CommandResult, Shell
-from homelab.errors import TimedOut, run_hint
+from homelab.errors import LAST_SEEN, TimedOut, run_hint
 from homelab.runtime.clock import Clock, Timer, show_timer
 from homelab.runtime.durations import format_duration
 
@@ -73,7 +73,7 @@ class AptGet:
             self._waited_s += max(self._clock.now() - started_at, LOCK_POLL_S)
 
     def _locked_error(self, result: CommandResult) -> AptLocked:
-        why = f"timed out after {format_duration(self._lock_timeout_s)}; last seen: {extract_error(result)}"
+        why = f"timed out after {format_duration(self._lock_timeout_s)}; {LAST_SEEN}{extract_error(result)}"
         cure = run_hint(
             "Check which process holds the lock, then run again:",
             f"{self._shell.ssh_command} \"pgrep -a 'apt|dpkg|unattended'\"",
