@@ -11,7 +11,7 @@ import pytest
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the script needs Linux")
 
-PROJECT = Path(__file__).parents[2]
+PROJECT = Path(__file__).parents[3]
 WORKING = {"uname": "echo Linux x86_64", "id": "echo 0", "unshare": 'echo "$*"'} | dict.fromkeys(
     ("qemu-system-x86_64", "qemu-img", "genisoimage", "dnsmasq", "ip", "sfdisk"), ""
 )

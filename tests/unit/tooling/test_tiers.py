@@ -9,7 +9,7 @@ import pytest
 
 pytestmark = pytest.mark.slow
 
-PROJECT = Path(__file__).parents[2]
+PROJECT = Path(__file__).parents[3]
 SCENARIOS = PROJECT / "tests" / "e2e"
 MAX_CORE_SCENARIOS = 80
 MAX_QUICK_SCENARIOS = 15

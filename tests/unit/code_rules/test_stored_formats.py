@@ -56,7 +56,7 @@ from unit.contexts import context
 
 pytestmark = pytest.mark.slow
 
-SOURCE = Path(__file__).parents[2] / "src" / "homelab"
+SOURCE = Path(__file__).parents[3] / "src" / "homelab"
 NOW = 1_800_000_000.0
 PROBLEM = Problem("no VM", "storage is full", "free some space")
 IMAGE = KnownImage("ab12cd34ef56", NOW - 86_400)

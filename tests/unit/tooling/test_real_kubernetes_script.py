@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-SCRIPT = Path(__file__).parents[2] / "scripts" / "real-kubernetes"
+SCRIPT = Path(__file__).parents[3] / "scripts" / "real-kubernetes"
 WORKING = {"uname": "echo Linux", "unshare": "", "ip": "", "openssl": "", "micromamba": "exit 1"}
 
 

@@ -11,7 +11,7 @@ import pytest
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the script needs Linux")
 
-PROJECT = Path(__file__).parents[2]
+PROJECT = Path(__file__).parents[3]
 STATUS = "var/lib/dpkg/status"
 STUBS = {"uname": "echo Linux x86_64", "id": "echo 0"} | dict.fromkeys(
     ("mmdebstrap", "systemd-nspawn", "qemu-system-x86_64", "ip", "unshare"), ""

@@ -12,7 +12,7 @@ from packaging.utils import parse_wheel_filename
 import environment
 from support.macos import be_a_mac
 
-PROJECT = Path(__file__).parents[2]
+PROJECT = Path(__file__).parents[3]
 PACKAGE = PROJECT / "src" / "homelab"
 SCRIPTS = [PROJECT / "scripts" / name for name in ("setup", "environment.py", "test", "demo", "own_python.py")]
 ABOUT_THIS_MACHINE = [

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 from support import direct
 
-LOCK_FILE = Path(__file__).parents[2] / "poetry.lock"
+LOCK_FILE = Path(__file__).parents[3] / "poetry.lock"
 
 
 def test_locked_versions_have_been_reviewed():

@@ -22,7 +22,7 @@ from homelab.model.settings import NO_NOTIFICATIONS, Via
 from support.clock import SteppingClock
 from support.output import Text
 
-SCRIPT = Path(__file__).parents[2] / "scripts" / "acceptance"
+SCRIPT = Path(__file__).parents[3] / "scripts" / "acceptance"
 SECRET = "0c5e7f4a-1b2c-4d3e-8f90-a1b2c3d4e5f6"
 SETTINGS = f"""\
 API_TOKEN=root@pam!lab={SECRET}

@@ -1,4 +1,4 @@
-"""homelab decides on data. It neither examines nor edits its own messages, so that anyone may reword them."""
+"""No code examines a `what`, `why` or `cure` directly. This cannot see one that is parsed or has another name."""
 
 import ast
 from functools import cache
@@ -8,7 +8,7 @@ import pytest
 
 pytestmark = pytest.mark.slow
 
-PACKAGE = Path(__file__).parents[2] / "src" / "homelab"
+PACKAGE = Path(__file__).parents[3] / "src" / "homelab"
 MESSAGE_NAMES = {"what", "why", "cure", "sentence"}
 STRING_METHODS = {name for name in dir(str) if not name.startswith("_")} - {"format", "join", "encode"}
 """`format` and `join` build a message, and `encode` only sends it."""

@@ -19,7 +19,7 @@ from homelab.errors import Failed, HomelabError, Interrupted, Locked, LockedOut,
 pytestmark = pytest.mark.slow
 
 SOURCE = Path(homelab.__file__).parent
-SCRIPTS = Path(__file__).parents[2] / "scripts"
+SCRIPTS = Path(__file__).parents[3] / "scripts"
 
 REPORT_A_STOP = {
     "changes/manager.py:apply",

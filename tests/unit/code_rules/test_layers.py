@@ -11,7 +11,7 @@ import pytest
 
 pytestmark = pytest.mark.slow
 
-PROJECT = Path(__file__).parents[2]
+PROJECT = Path(__file__).parents[3]
 SOURCE = PROJECT / "src"
 
 NETWORK = frozenset({"socket", "ssl", "http", "requests", "requests_toolbelt", "urllib3", "paramiko", "proxmoxer"})

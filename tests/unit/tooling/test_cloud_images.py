@@ -22,7 +22,7 @@ from pvelab.guest.commands import GUEST_COMMANDS
 from pvelab.shell.coreutils import COMMANDS
 from real.lines import list_programs
 
-TESTS = Path(__file__).parents[1]
+TESTS = Path(__file__).parents[2]
 PROGRAMS = {
     "apt": "apt-get apt-mark",
     "bash": "bash",

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 pytestmark = pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")
-SCRIPT = Path(__file__).parents[2] / "scripts" / "check_version.py"
+SCRIPT = Path(__file__).parents[3] / "scripts" / "check_version.py"
 ENVIRONMENT = {"PATH": os.environ["PATH"], "GIT_CONFIG_NOSYSTEM": "1"}
 
 
