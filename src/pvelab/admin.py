@@ -98,10 +98,11 @@ class Admin:
         await self.shell(machine, f"apt-get update && apt-get install -y {' '.join((*packages, 'qemu-guest-agent'))}")
         await self.shell(machine, "systemctl start qemu-guest-agent")
 
-    async def install_k3s(self, machine: Machine, words: str) -> None:
-        """Install k3s. `words` is `server` or `agent`, followed by any flags."""
+    async def install_k3s(self, machine: Machine, words: str, variables: str = "") -> None:
+        """Install k3s. `words` is `server` or `agent` with any flags, and `variables` are set for the script."""
         machine.files.provide(BINARY, k3s_binary(self.site.spec.k3s_version), mode=0o755)
-        await self.shell(machine, f"INSTALL_K3S_SKIP_DOWNLOAD=true INSTALL_K3S_EXEC='{words}' pvelab-k3s-install")
+        install = f"INSTALL_K3S_SKIP_DOWNLOAD=true INSTALL_K3S_EXEC='{words}' pvelab-k3s-install"
+        await self.shell(machine, f"{variables} {install}".strip())
 
     async def shell(self, machine: Machine, line: str, stdin: bytes = b"") -> str:
         """Run a command line as root on a machine, and return its output. Raises SeedFailed."""

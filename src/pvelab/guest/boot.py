@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from pvelab.guest import apt, cloud_init, mounts, sysctl, ubuntu
+from pvelab.guest import apt, cloud_init, mounts, netplan, sysctl, ubuntu
 from pvelab.guest.cloud_init import Seed
 from pvelab.guest.defects import Defect
 
@@ -28,6 +28,8 @@ FIRST_BOOT = Pace(network_s=12.0, sshd_s=20.0, final_s=25.0)
 LATER_BOOT = Pace(network_s=6.0, sshd_s=10.0, final_s=12.0)
 AGENT_S = 3.0
 """At later boots, the time from the start of sshd until udev sees the guest agent's port and starts the agent."""
+CLOUD_INIT_OFF = "/etc/cloud/cloud-init.disabled"
+"""An OS with this file ignores its cloud-init drive."""
 
 
 @dataclass(slots=True, eq=False)
@@ -40,6 +42,10 @@ class Boot:
     up: Callable[[], None]
     """sshd listens from now on."""
     is_new: bool = False
+
+    def __post_init__(self) -> None:
+        if self.guest.files.is_file(CLOUD_INIT_OFF):
+            self.seed = None
 
     def start(self) -> None:
         """Schedule all stages. A power cut cancels them."""
@@ -65,9 +71,10 @@ class Boot:
         guest.files.mounted[0].total_bytes = max(guest.hardware.disk_bytes, ubuntu.LEAST_BYTES)
         if self.seed is None:
             guest.cloud_init.status = "disabled"
-            return
-        self.is_new = cloud_init.begin(guest, self.seed)
-        nics = tuple(self._with_address(nic, self.seed) for nic in guest.hardware.nics)
+            nics = tuple(netplan.configure(guest, nic, self.leases) for nic in guest.hardware.nics)
+        else:
+            self.is_new = cloud_init.begin(guest, self.seed)
+            nics = tuple(self._with_address(nic, self.seed) for nic in guest.hardware.nics)
         guest.hardware = replace(guest.hardware, nics=nics)
         guest.address = next((nic.address for nic in nics if nic.address), "")
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from pvelab.guest.defects import Defect
+from pvelab.guest.netplan import slot_of
 from pvelab.guest.pod_network import CARD_MTU, find_tunnel_end
 from pvelab.network import iproute
 from pvelab.network.iproute import LOOPBACK, Address, Link, link_local
@@ -18,8 +19,6 @@ if TYPE_CHECKING:
     from pvelab.network.machines import Process
 
 LEASE_S = 86_400
-_FIRST_SLOT = 18
-"""Where Proxmox puts net0 on the PCI bus, which systemd makes names of."""
 
 
 async def iptables(guest: GuestMachine, process: Process) -> int:
@@ -92,7 +91,8 @@ def _routes(guest: GuestMachine) -> Iterator[str]:
     """The IPv4 routes as `ip route` prints them."""
     with_address = [nic for nic in guest.hardware.nics if nic.address]
     for nic in with_address[:1] if not guest.defect_values(Defect.NO_ROUTE) else ():
-        yield f"default via {_gateway_of(nic)} dev {nic.name} proto dhcp src {nic.address} metric 100 "
+        origin = "static" if nic.gateway else f"dhcp src {nic.address} metric 100"
+        yield f"default via {_gateway_of(nic)} dev {nic.name} proto {origin} "
     for nic in with_address:
         network = ipaddress.ip_interface(f"{nic.address}/{nic.prefix}").network
         yield f"{network} dev {nic.name} proto kernel scope link src {nic.address} metric 100 "
@@ -107,10 +107,13 @@ def _card(guest: GuestMachine, nic: Nic) -> Link:
     left_s = LEASE_S - int(guest.clock.now() - guest.booted_at) % (LEASE_S // 2)
     lease = (100, True, True, left_s) if nic.is_dynamic else (0, False, True)
     own = (Address(nic.address, nic.prefix, "global", *lease),) if nic.address else ()
-    slot = _FIRST_SLOT + int(nic.card.removeprefix("net") or 0)
-    names = (f"enp0s{slot}", f"ens{slot}") if nic.card else ()
+    slot = slot_of(nic)
+    names = tuple(name for name in (f"enp0s{slot}", f"ens{slot}") if name != nic.name) if nic.card else ()
     masters = guest.surroundings.clusters.vrrp.held_by(guest) if nic.address == guest.address else []
-    virtual = (Address(master.address, 32, label=master.label) for master in masters)
+    virtual = [Address(master.address, 32, label=master.label) for master in masters]
+    kube_vip = guest.surroundings.clusters.kube_vip
+    if kube_vip and kube_vip.holder() == nic.address:
+        virtual.append(Address(kube_vip.address, 32))
     addresses = (*own, *virtual, *((link_local(nic.mac),) if nic.is_up else ()))
     return Link(nic.name, nic.mac, addresses, is_up=nic.is_up, other_names=names)
 

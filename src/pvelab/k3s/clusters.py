@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Protocol
 from urllib.parse import urlsplit
 
@@ -15,9 +16,10 @@ from pvelab.guest.keepalived import Vrrp
 from pvelab.k3s.cluster import Cluster, Timer
 from pvelab.k3s.etcd import Etcd, Member
 from pvelab.k3s.files import CERTIFICATE_S
+from pvelab.k3s.kube_vip import KubeVip
 from pvelab.k3s.tokens import Tokens, ca_hash
 from pvelab.kubernetes.kube_pods import PodController
-from pvelab.network.addresses import K3S_PORT
+from pvelab.network.addresses import K3S_PORT, SSH_PORT
 from pvelab.network.certs import Authority, Issued
 from pvelab.network.guest_listeners import GuestListeners
 from pvelab.network.listener import Listener, RunningServer
@@ -138,6 +140,8 @@ class Clusters:
     members: dict[str, Member | None] = field(default_factory=dict)
     """The etcd member of each endpoint, by address."""
     vrrp: Vrrp = field(default_factory=Vrrp)
+    kube_vip: KubeVip | None = None
+    _kube_vip_ssh: Listener | None = None
     _listeners: dict[str, Listener] = field(default_factory=dict)
     _virtual: dict[str, Cluster] = field(default_factory=dict)
 
@@ -225,19 +229,22 @@ class Clusters:
 
     def forward(self, virtual: str, choose: Callable[[], str | None]) -> None:
         """Pass each connection to a virtual address on to the server that `choose` names. The first call counts."""
-
-        async def serve(at: str, port: int) -> RunningServer:
-            forwarder = Forwarder(choose)
-            await forwarder.listen(at, port)
-            return forwarder
-
         if virtual not in self._listeners:
-            self._open(Listener(virtual, K3S_PORT, serve))
+            self._open(Listener(virtual, K3S_PORT, partial(_serve_forwarder, choose)))
+
+    def start_kube_vip(self, kube_vip: KubeVip) -> None:
+        """Let its address lead to the API and the sshd of the server that holds it."""
+        self.kube_vip = kube_vip
+        self.forward(kube_vip.address, kube_vip.holder)
+        self._kube_vip_ssh = Listener(kube_vip.address, SSH_PORT, partial(_serve_forwarder, kube_vip.holder))
+        self.guest_listeners.open(self._kube_vip_ssh, lambda: True, lambda _: None)
 
     def forget(self) -> None:
         """Close everything for a reset."""
         self._virtual.clear()
         self.vrrp.instances.clear()
+        if self._kube_vip_ssh:
+            self.guest_listeners.close(self._kube_vip_ssh)
         for address in list(self._listeners):
             self.close(address)
 
@@ -247,6 +254,14 @@ class Clusters:
         self.guest_listeners.open(listener, lambda: self._listeners.get(listener.address) is listener, lambda _: None)
 
     def _behind(self, virtual: str) -> Endpoint | None:
+        if self.kube_vip and self.kube_vip.address == virtual:
+            return self.endpoints.get(self.kube_vip.holder() or "")
         cluster = self._virtual.get(virtual)
         behind = (one for one in self.endpoints.values() if one.cluster is cluster)
         return next((one for one in behind if self._listeners[one.address].is_open), None)
+
+
+async def _serve_forwarder(choose: Callable[[], str | None], address: str, port: int) -> RunningServer:
+    forwarder = Forwarder(choose, port)
+    await forwarder.listen(address, port)
+    return forwarder

@@ -89,6 +89,8 @@ class Settings:
     critical: Mapping[str, str]
     for_agents: tuple[str, ...] = ()
     """The flags that an agent fetches from this server when it starts."""
+    node_ip: str = ""
+    flannel_interface: str = ""
     datastore_endpoint: str = ""
     is_saved_to_s3: bool = False
     is_saved_compressed: bool = False
@@ -142,6 +144,8 @@ def read_settings(files: FileSystem, hostname: str, argv: Sequence[str], env: Ma
         tls_sans=tuple(san for text in values.get("tls-san", []) for san in text.split(",")),
         critical=_critical(values),
         for_agents=_for_agents(values),
+        node_ip=_one(values, "node-ip").partition(",")[0],
+        flannel_interface=_one(values, "flannel-iface"),
         datastore_endpoint=_one(values, "datastore-endpoint"),
         is_saved_to_s3=_one(values, "etcd-s3") == "true",
         is_saved_compressed=_one(values, "etcd-snapshot-compress") == "true",

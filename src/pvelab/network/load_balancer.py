@@ -17,6 +17,7 @@ class Forwarder:
     """Listens until it is closed; `choose` names the server for the next connection, None if there is none."""
 
     choose: Callable[[], str | None]
+    port: int = K3S_PORT
     _server: asyncio.Server | None = None
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
 
@@ -47,7 +48,7 @@ class Forwarder:
         if chosen is None:
             return
         try:
-            answers, asks = await asyncio.open_connection(chosen, K3S_PORT)
+            answers, asks = await asyncio.open_connection(chosen, self.port)
         except OSError:
             return
         try:

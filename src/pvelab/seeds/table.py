@@ -112,16 +112,16 @@ async def self_founded(site: Site, servers: int = VOTERS, disks: int = DISKS) ->
     await Admin(site).wait_for_pods()
 
 
-@SEEDS.add("template-clones")
-async def cloned(site: Site, servers: int = 1, agent: int = 1, domain: str = "") -> None:
+@SEEDS.add("template-clones", plan=template_clones.TemplateClones)
+async def cloned(site: Site, plan: template_clones.TemplateClones) -> None:
     """A k3s cluster that homelab did not build. kube-1, kube-2 and so on are full or linked clones of templates.
 
     They differ in disk slot, user and cloud-init snippet. One server uses SQLite. agent=0 omits the guest agent.
-    With a domain, the names of the VMs and their k3s nodes end in it.
+    With a domain, the names of the VMs and their k3s nodes end in it. layout: the tool that installed k3s, which is
+    script, techno-tim (with kube-vip at 127.X.3.100), xanmanning, k3s-ansible or k3sup. installer=1: the VMs are as
+    Ubuntu's installer leaves them, without cloud-init and with the card ens18. Addresses are static unless dhcp=1.
     """
-    if servers < 1:
-        raise UnknownChoice(f"servers={servers}: give 1 or more")
-    await template_clones.build(site, servers, domain, has_agent=bool(agent))
+    await template_clones.build(site, plan)
 
 
 @SEEDS.add("earlier-script", plan=earlier_script.EarlierScript)

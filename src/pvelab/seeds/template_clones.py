@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from pvelab.admin import Admin
-from pvelab.network.addresses import K3S_PORT
+from pvelab.catalogue import UnknownChoice
+from pvelab.seeds import ubuntu_installer
+from pvelab.seeds.layouts import LAYOUTS, Target
 
 if TYPE_CHECKING:
     from pvelab.proxmox.state import Vm
@@ -32,27 +35,47 @@ STYLES = (
 )
 
 
-async def build(site: Site, servers: int, domain: str, *, has_agent: bool) -> None:
-    """Clone one VM on each node, and install k3s with its flags on the command line, as most guides do."""
+@dataclass(frozen=True, slots=True)
+class TemplateClones:
+    """The options of the seed."""
+
+    servers: int = 1
+    agent: int = 1
+    domain: str = ""
+    layout: str = "script"
+    installer: int = 0
+    dhcp: int = 0
+
+
+async def build(site: Site, plan: TemplateClones) -> None:
+    """Clone one VM on each node, and install k3s in it. Raises UnknownChoice."""
+    if plan.servers < 1:
+        raise UnknownChoice(f"servers={plan.servers}: give 1 or more")
+    if plan.layout not in LAYOUTS:
+        raise UnknownChoice(f"layout={plan.layout}: give one of {', '.join(LAYOUTS)}")
+
     admin = Admin(site)
-    flags = "--cluster-init" if servers > 1 else ""
+    token = ""
     for number, node in enumerate(site.spec.nodes, start=1):
-        vm = await _start_clone(admin, node, number, domain, has_agent=has_agent)
+        vm = await _start_clone(admin, node, number, plan)
+        if plan.installer:
+            await ubuntu_installer.convert(admin, vm)
         machine = site.guests.machine_in(vm)
-        if domain:
+        if plan.domain:
             await admin.shell(machine, f"hostnamectl set-hostname {vm.name}")
-        is_server = number <= servers
-        await admin.install_k3s(machine, f"server {flags} --disable servicelb" if is_server else f"agent {flags}")
-        await admin.wait_for_member(vm.name, is_server=is_server)
+
+        is_server = number <= plan.servers
         if is_server:
             site.k3s_machines.append(vm.name)
+        target = Target(machine, is_server, plan.servers > 1, site.first_server().address, token)
+        await LAYOUTS[plan.layout](admin, target)
+        await admin.wait_for_member(vm.name, is_server=is_server)
         if number == 1:
-            token = await admin.shell(machine, "cat /var/lib/rancher/k3s/server/token")
-            flags = f"--server https://{machine.address}:{K3S_PORT} --token {token.strip()}"
+            token = (await admin.shell(machine, "cat /var/lib/rancher/k3s/server/token")).strip()
     await admin.wait_for_pods()
 
 
-async def _start_clone(admin: Admin, node: NodeSpec, number: int, domain: str, *, has_agent: bool) -> Vm:
+async def _start_clone(admin: Admin, node: NodeSpec, number: int, plan: TemplateClones) -> Vm:
     site = admin.site
     style = STYLES[(number - 1) % len(STYLES)]
     template = await admin.create_vm(node, style.slot, name="ubuntu-template", cores="2", memory="4096")
@@ -61,12 +84,12 @@ async def _start_clone(admin: Admin, node: NodeSpec, number: int, domain: str, *
     await admin.task("POST", f"{vms}/{template.vmid}/template")
     await admin.task("POST", f"{vms}/{template.vmid}/clone", newid=str(vmid), full=str(int(not style.is_linked)))
     settings = {
-        "name": f"kube-{number}.{domain}" if domain else f"kube-{number}",
-        "agent": str(int(has_agent)),
+        "name": f"kube-{number}.{plan.domain}" if plan.domain else f"kube-{number}",
+        "agent": str(int(bool(plan.agent))),
         "ciuser": style.user,
         "description": "Managed by Terraform.",
         "tags": "terraform",
-        "ipconfig0": f"ip={site.network.gateway.rsplit('.', 2)[0]}.200.{number}/16,gw={site.network.gateway}",
+        "ipconfig0": "ip=dhcp" if plan.dhcp else f"ip={site.network.prefix}200.{number}/16,gw={site.network.gateway}",
     }
     if style.has_snippet:
         site.world.nodes[node.name].files.provide(f"/var/lib/vz/{SNIPPET}", VENDOR_DATA)
@@ -75,5 +98,5 @@ async def _start_clone(admin: Admin, node: NodeSpec, number: int, domain: str, *
     await admin.task("PUT", f"{vms}/{vmid}/resize", disk=style.slot, size="40G")
     await admin.task("POST", f"{vms}/{vmid}/status/start")
     vm = site.world.vms[vmid]
-    await (admin.wait_for_boot(vm) if has_agent else admin.wait_for_cloud_init(vm))
+    await (admin.wait_for_boot(vm) if plan.agent else admin.wait_for_cloud_init(vm))
     return vm
