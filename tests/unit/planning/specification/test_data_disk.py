@@ -116,3 +116,17 @@ def test_use_is_not_recorded_for_a_data_disk_that_has_been_detached() -> None:
     record = vm_notes.read(config(description=noted(is_data_disk_new=True), unused0="vmdata:vm-101-disk-1"))
 
     assert data_disk.with_use_recorded(record, 1_760_000_000.0) == record
+
+
+@pytest.mark.parametrize(
+    ("options", "inherited"),
+    [
+        (",aio=threads,cache=writeback,size=200G", ",aio=threads,cache=writeback"),
+        (",iops_wr=500,mbps_rd_max=80,ssd=1", ",iops_wr=500,mbps_rd_max=80,ssd=1"),
+        (",backup=0,format=qcow2,serial=os,wwn=0x5000c50015ea71ac", ""),
+    ],
+)
+def test_new_data_disk_gets_the_tuning_of_the_os_disk_and_nothing_else(options, inherited):
+    tuned = config(scsi0=f"vmdata:vm-101-disk-0{options}", scsihw="virtio-scsi-single")
+
+    assert data_disk.drive_options_for(tuned) == data_disk.OPTIONS + inherited
