@@ -7,7 +7,11 @@ import pytest
 
 from homelab.errors import NodeFailed
 from homelab.planning.specification.snippets import build_setting, installs_k3s
-from homelab.vm_manager.preflight.vm_config import check_custom_cloud_init_file, judge_user_snippet
+from homelab.vm_manager.preflight.vm_config import (
+    check_custom_cloud_init_file,
+    find_formatting_obstacle,
+    judge_user_snippet,
+)
 from support.fake_shell import done
 from support.fake_transport import FakeTransport
 from unit.builders import node_config, vm
@@ -15,6 +19,7 @@ from unit.builders import node_config, vm
 USER = "user=local:snippets/user.yaml"
 VENDOR = "vendor=local:snippets/vendor.yaml"
 INSTALL = "runcmd: ['curl -sfL https://get.k3s.io | sh -']"
+FORMAT = "runcmd: [mkfs.ext4 /dev/sdb]"
 
 
 @pytest.mark.parametrize(
@@ -27,6 +32,7 @@ INSTALL = "runcmd: ['curl -sfL https://get.k3s.io | sh -']"
         pytest.param("users: [admin", USER, True, "", id="invalid YAML"),
         pytest.param("users: [{name: admin, expiredate: 2032-02-30}]", USER, True, "", id="impossible date"),
         pytest.param(INSTALL, f"{USER},{VENDOR}", True, "it installs k3s", id="installs k3s"),
+        pytest.param(FORMAT, f"{USER},{VENDOR}", False, "it formats a disk", id="formats a disk"),
         pytest.param(f"{INSTALL}\nssh_authorized_keys: [KEY]", USER, False, "", id="homelab installs no k3s"),
     ],
 )
@@ -74,6 +80,18 @@ def test_vendor_snippet_that_would_start_a_second_cluster_blocks_a_rebuild(setti
 
     with pytest.raises(NodeFailed, match="installs k3s") if is_refused else nullcontext():
         check_custom_cloud_init_file(pve, node_config(), found, "vendor", joins_k3s=joins_k3s)
+
+
+@pytest.mark.parametrize(
+    ("settings", "cicustom", "is_refused"), [(FORMAT, VENDOR, True), (FORMAT, USER, False), ("a: b", VENDOR, False)]
+)
+def test_snippet_that_formats_blocks_a_rebuild_only_if_it_cannot_be_left_out(settings, cicustom, is_refused):
+    root = FakeTransport({})
+    root.respond = lambda _: done(f"#cloud-config\n{settings}\n")
+
+    problem = find_formatting_obstacle(Mock(["root"], root=lambda _: root), vm({"cicustom": cicustom}))
+
+    assert (problem is not None) is is_refused
 
 
 @pytest.mark.parametrize(

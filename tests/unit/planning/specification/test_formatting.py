@@ -1,0 +1,76 @@
+"""Which cloud-init snippets would erase a disk if they ran again."""
+
+import pytest
+import yaml
+
+from homelab.planning.specification.formatting import formats_disk
+
+ERASING = (
+    "mkfs.ext4 -q /dev/sdb",
+    "sudo /sbin/mkfs -t ext4 /dev/disk/by-id/scsi-0QEMU_QEMU_HARDDISK_drive-scsi1",
+    "mkfs.xfs -f /dev/vdb",
+    "mke2fs -t ext4 \\\n  /dev/sdb",
+    'DISK=/dev/sdb\nmkfs.ext4 "$DISK"',
+    "wipefs -af /dev/sdb",
+    "sgdisk --zap-all /dev/sdb || true",
+    "parted -s /dev/sdb mklabel gpt",
+    "pvcreate -ff -y /dev/sdb",
+    "zpool create -f tank /dev/sdb",
+    "cryptsetup -q luksFormat /dev/sdb /root/key",
+    "dd if=/dev/zero of=/dev/sdb bs=1M count=100",
+    "cloud-init-per once format mkfs.ext4 /dev/sdb",
+    "if [ -b /dev/sdb ]; then mkfs.ext4 /dev/sdb; fi",
+    "mountpoint -q /data || mkfs.ext4 /dev/sdb",
+    "blkid\nmkfs.ext4 /dev/sdb",
+    "mkfs.ext4 /dev/sdb && UUID=$(blkid -o value -s UUID /dev/sdb)",
+    "blkid /dev/sdb || mkfs.ext4 /dev/sdb\nmkfs.ext4 /dev/sdc",
+)
+HARMLESS = (
+    "blkid /dev/sdb >/dev/null 2>&1 || mkfs.ext4 /dev/sdb",
+    "blkid -L data || mkfs.ext4 -L data /dev/sdb",
+    'test -z "$(blkid /dev/sdb)" && mkfs.ext4 /dev/sdb',
+    "if ! sudo blkid /dev/sdb1; then\n  parted -s /dev/sdb mklabel gpt\n  mkfs.ext4 /dev/sdb1\nfi",
+    'TYPE=$(lsblk -no FSTYPE "$DISK")\nif [ -z "$TYPE" ]; then mkfs.ext4 "$DISK"; fi',
+    "file -sL /dev/sdb | grep -q ext4 || mkfs.ext4 /dev/sdb",
+    "mkfs.xfs /dev/sdb",
+    "pvcreate /dev/sdb",
+    "wipefs /dev/sdb",
+    "mkfs.ext4 /var/lib/scratch.img >/dev/null",
+    "mkfs.ext4 /dev/zram0",
+    "dd if=/dev/zero of=/swapfile bs=1M count=$SIZE",
+    "growpart /dev/sda 1",
+    "  # mkfs.ext4 /dev/sdb",
+)
+
+
+@pytest.mark.parametrize("script", [*ERASING, *HARMLESS])
+def test_commands_are_judged_alike_wherever_the_snippet_has_them(script):
+    settings = ({"runcmd": script.split("\n")}, {"bootcmd": [script]}, {"write_files": [{"content": script}]})
+    texts = [f"#!/bin/sh\n{script}\n", *(f"#cloud-config\n{yaml.safe_dump(one, width=30)}" for one in settings)]
+
+    for text in texts:
+        assert formats_disk(text) is (script in ERASING), text
+        assert formats_disk(text.replace("\n", "\r\n")) is (script in ERASING), text
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_erasing"),
+    [
+        ('runcmd: [[mkfs.xfs, "-f", /dev/sdb]]', True),
+        ("disk_setup: {/dev/sdb: {layout: true, overwrite: True}}", True),
+        ("disk_setup: {/dev/sdb: {layout: true, overwrite: false}}", False),
+        ("fs_setup: [{device: /dev/sdb, partition: 1, filesystem: ext4, 'overwrite': yes}]", True),
+        ("fs_setup: [{device: /dev/sdb, partition: none, filesystem: ext4, overwrite: false}]", True),
+        ("fs_setup: [{device: /dev/sdb, filesystem: ext4, cmd: mkfs -t ext4 /dev/sdb}]", False),
+        ("fs_setup: [{device: /dev/sdb, filesystem: swap, overwrite: true}]", False),
+        ("fs_setup: [null]\nruncmd:", False),
+        ("hostname: {{ v1.local_hostname }}\nfs_setup:\n- overwrite: true", True),
+        ("hostname: {{ v1.local_hostname }}\nruncmd:\n- mkfs.ext4 /dev/sdb", True),
+        ("hostname: {{ v1.local_hostname }}\n# overwrite: true", False),
+        ("write_files: [{path: /etc/app.yaml, content: 'overwrite: true'}]", False),
+        ("packages: [e2fsprogs]  # for mkfs.ext4 /dev/sdb", False),
+        ("", False),
+    ],
+)
+def test_settings_erase_a_disk_only_if_they_may_overwrite_it(settings, is_erasing):
+    assert formats_disk(f"#cloud-config\n{settings}\n") is is_erasing
