@@ -9,7 +9,7 @@ from homelab.k3s_manager.membership.rejoin import find_damage
 from homelab.model import TAG_AGENT, TAG_SERVER, VmFacts
 from homelab.model.settings import NodeConfig, Role
 from homelab.planning.specification.data_disk import has_restored_data_disk
-from homelab.planning.specification.vm_spec import changes_address
+from homelab.planning.specification.vm_spec import changes_address, static_address
 
 
 def can_keep_identity(context: Context, k3s: K3sManager, node: NodeConfig, vm: VmFacts) -> bool:
@@ -40,8 +40,8 @@ def _is_damaged(context: Context, k3s: K3sManager, node: NodeConfig, vm: VmFacts
 
 def _has_new_address(context: Context, k3s: K3sManager, node: NodeConfig, vm: VmFacts) -> bool:
     """Return whether a server's address differs, or will differ, from its Node's. Return False if unknown."""
-    if changes_address(node, vm.config):
-        return True
+    if changes_address(node, vm.config):  # `.env` may only state the address that k3s has always known
+        return static_address(node.ip_config) not in k3s.addresses.last_known(vm, k3s.last_facts)
     address = find_known_address(context.pve, vm.node, vm.vmid, vm.config, is_running=vm.is_running)
     k3s_node = or_none(lambda: k3s.servers.node_of(vm.config.uuid, vm.config.name)) if address else None
     return k3s_node is not None and address not in k3s_node.addresses

@@ -1,14 +1,17 @@
 """Tests what a VM reaches: its gateway, DNS and other addresses. A k3s node can be Ready without any of them."""
 
+import json
 import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
+from homelab.clients.proxmox.queries import LIST_INTERFACES
 from homelab.clients.ssh import checked
 from homelab.clients.ssh.checked import Machine
 from homelab.clients.ssh.shell import CommandResult, Shell
 from homelab.errors import NodeFailed, TimedOut
+from homelab.model import VmConfig
 from homelab.runtime.clock import Clock, happens_within
 
 TEST_NAME = "registry-1.docker.io"
@@ -42,6 +45,26 @@ def read_neighbour(machine: Machine, address: str) -> Neighbour:
 def _read_default_routes(machine: Machine, family: str) -> str:
     # ip exits with 2 if this family has no routing table.
     return checked.query(machine, ["ip", family, "route", "show", "default"], accept=checked.exit_codes(2)).stdout
+
+
+def read_ip_config(machine: Machine, vm_config: VmConfig) -> str:
+    """Return the IPv4 setting of the VM's first card as a value for CLOUD_IP_CONFIG_n. Raise Failed if unknown."""
+    try:
+        # The virtual IP of keepalived or kube-vip has the prefix length 32.
+        card, address, is_leased = next(
+            (row["ifname"], f"{entry['local']}/{entry['prefixlen']}", entry.get("dynamic"))
+            for row in json.loads(checked.query(machine, LIST_INTERFACES).stdout)
+            if row.get("address", "").upper() == vm_config.macs.get("net0")
+            for entry in row["addr_info"]
+            if entry["family"] == "inet" and entry["scope"] == "global" and entry["prefixlen"] < 32
+        )
+    except (StopIteration, ValueError, KeyError, TypeError, AttributeError) as error:
+        raise NodeFailed(f"cannot find the IPv4 address of {vm_config.name} on its first network card") from error
+    if is_leased:
+        return "ip=dhcp"
+
+    route = re.search(rf"\bvia ([\d.]+) dev {re.escape(card)}\s", _read_default_routes(machine, "-4"))
+    return f"ip={address},gw={route[1]}" if route else f"ip={address}"
 
 
 def _probe_gateway(machine: Machine, routes: str) -> Neighbour | None:
