@@ -25,7 +25,7 @@ AS_ROOT = ("sudo", "-n", "env", "LC_ALL=C", "DEBIAN_FRONTEND=noninteractive", "N
 APT = (
     *AS_ROOT,
     *("apt-get", "-q", "-y"),
-    *("-o", "DPkg::Lock::Timeout=10", "-o", "Acquire::Retries=0", "-o", "Acquire::http::Timeout=10"),
+    *("-o", "DPkg::Lock::Timeout=10", "-o", "Acquire::http::Timeout=10"),
 )
 DOWNLOAD_CURE = "Check that the VM can reach its package mirror."
 

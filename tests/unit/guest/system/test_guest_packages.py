@@ -40,6 +40,14 @@ def test_packages_are_installed_together_once_others_are_done_with_apt():
     assert missing == {}
 
 
+def test_apt_keeps_its_own_retries_for_a_busy_mirror_but_times_out_on_a_silent_one():
+    shell = FakeShell(lambda *_: done())
+
+    apt.install(shell, ("nfs-common",), SteppingClock())
+
+    assert [re.findall(r"Acquire::\S+", line) for line in shell.commands] == [["Acquire::http::Timeout=10"]] * 2
+
+
 def test_all_commands_together_wait_ten_minutes_for_the_lock_and_say_so_once():
     clock = SteppingClock()
     began = clock.now()
