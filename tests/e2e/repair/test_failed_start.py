@@ -62,3 +62,20 @@ def test_start_takes_back_an_edit_that_does_not_help(lab, homelab):
 
     assert (start.exit_code, "with its new settings" in start.text) == (1, True), start.text
     assert vm_on(lab, "pve3")[1]["config"]["memory"] == before["memory"]
+
+
+def test_servers_that_all_need_an_edit_are_started_with_it_and_return_to_service(lab, homelab):
+    lab.reset("self-founded")
+    assert homelab().exit_code == 0
+    assert homelab("stop", "k3s-vm-pve1").exit_code == 0  # this cordons it
+    assert homelab("stop", "--all", "--yes").exit_code == 0
+    for host in ("pve1", "pve2", "pve3"):
+        vmid, vm = vm_on(lab, host)
+        lab.fault("bad-config", option="memory", value=vm["config"]["memory"], vmid=vmid)
+    edits = {f"VM_MEMORY_{number}": "3G" for number in (1, 2, 3)}
+
+    start = homelab("start", "--all", **edits)
+
+    assert (start.exit_code, len(ready_members(lab))) == (0, 3), start.text
+    assert "SchedulingDisabled" not in lab.shell(NAME, "kubectl get nodes")
+    assert homelab("status", **edits).exit_code == 0

@@ -49,3 +49,20 @@ def test_change_is_applied_or_has_other_advice_than_the_same_command(change, clu
 @pytest.mark.parametrize(("cluster", "is_needed"), [(THREE_SERVERS, True), (DIAGNOSED, False)])
 def test_more_memory_is_not_rolled_back_for_lack_of_a_quorum(cluster, is_needed):
     assert needs_peers(with_change(MEMORY), cluster) is is_needed
+
+
+@pytest.mark.parametrize(
+    ("cluster", "is_needed"),
+    [
+        pytest.param(THREE_SERVERS, True, id="one of several servers"),
+        pytest.param(UNEXPLAINED._replace(known_servers=("other",)), True, id="an agent"),
+        pytest.param(UNEXPLAINED, False, id="the only server"),
+        pytest.param(THREE_SERVERS._replace(problem=None), False, id="k3s works"),
+    ],
+)
+def test_vm_that_is_off_keeps_any_edit_while_it_waits_for_other_servers(cluster, is_needed):
+    device = MEMORY._replace(subject="option hostpci0")
+
+    assert (
+        needs_peers(node_plan(Action.START, node_facts(Verdict.STOPPED, vm()), changes=(device,)), cluster) is is_needed
+    )
