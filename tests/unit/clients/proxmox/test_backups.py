@@ -33,6 +33,7 @@ def with_archives(*configs):
     }
     pve = proxmox(rows[::-1], [])
     pve.backup_config.side_effect = lambda _node, volume: saved[volume]
+    pve.explain_unreadable_backup.return_value = "no key"
     return pve
 
 
@@ -47,8 +48,8 @@ def with_archives(*configs):
         pytest.param([{"tags": "homelab-unfinished;homelab-agent"}], "nas:0", "", 1, id="saved during a rebuild"),
         pytest.param([STRANGER] * 10, "", "", 10, id="all are of another guest"),
         pytest.param([STRANGER] * 500, "", "older ones were not read", 10, id="too many to ask"),
-        pytest.param([UNREADABLE, OWN], "nas:1", "the archive nas:0 cannot be read", 2, id="damaged archive"),
-        pytest.param([UNREADABLE] * 500, "", "the archive nas:0 cannot be read", 2, id="none can be read"),
+        pytest.param([UNREADABLE, OWN], "nas:1", "the archive nas:0 cannot be read (no key)", 2, id="damaged archive"),
+        pytest.param([UNREADABLE] * 500, "", "the archive nas:0 cannot be read (no key)", 2, id="none can be read"),
     ],
 )
 def test_archives_are_asked_whose_they_are(archives, volume, doubt, requests):
@@ -131,6 +132,21 @@ def test_archive_is_asked_once_and_shows_no_password(response, values):
     configs = [pve.backup_config("pve1", "nas:backup/a") for _ in range(2)]
 
     assert [config and config.values for config in configs] == [values, values]
+
+
+@pytest.mark.parametrize(
+    ("status", "why", "reason"),
+    [
+        (403, "Permission check failed", "if the API token lacks VM.Backup, use --via ssh"),
+        (500, "Error: missing key\n", "Error: missing key"),
+    ],
+)
+def test_token_is_blamed_for_an_unreadable_archive_only_if_it_was_refused(status, why, reason):
+    link = Mock(node="pve1", **{"call.side_effect": [Refused("GET extractconfig", why, status=status)]})
+    pve = ProxmoxQueries({"pve1": link}, Mock(now=lambda: 0))
+
+    assert pve.backup_config("pve1", "pbs:backup/a") is None
+    assert pve.explain_unreadable_backup("pve1", "pbs:backup/a") == reason
 
 
 def test_unreadable_storage_is_named_beside_the_backup_on_another():
