@@ -22,7 +22,7 @@ def find_duplicate_vms(survey: Survey) -> Iterator[HealthFinding]:
         original = next((vm for vm in survey.vms if is_copy_of(other.config, vm.config)), None)
         is_running = not other.status.is_powered_off  # unlike the listing, this is not fooled by a backup
         if original and (is_running or other.config.starts_on_boot):
-            yield _describe(row._replace(is_running=is_running), original)
+            yield _describe(row._replace(name=other.config.name, is_running=is_running), original)
         elif not context.is_dry_run:
             seen_vms.record_harmless(context.journal, row)
 
@@ -34,8 +34,9 @@ def _list_candidates(survey: Survey) -> Iterator[VmRow]:
     """
     context = survey.context
     names = {block.vm_name for block in context.config.nodes} | {node.name for node in survey.plan.k3s.nodes}
+    own_vmids = {vm.vmid for vm in survey.vms}  # the listing may lack their names
     for row in context.pve.listed_vms:
-        is_other_member = MEMBER_TAGS & row.tags and row.name.lower() not in names
+        is_other_member = MEMBER_TAGS & row.tags and row.name.lower() not in names and row.vmid not in own_vmids
         is_readable = not (row.is_container or row.is_abandoned or context.is_offline(row.node))
         if is_other_member and is_readable and not seen_vms.was_harmless(context.journal, row):
             yield row

@@ -38,7 +38,7 @@ def summary(call: Call, node: Node) -> dict[str, Any]:
         "type": "node",
     }
     if not status.has_statistics(call.world, node):
-        return shown
+        return shown | {"status": "unknown" if is_online else "offline"}
     shown["level"] = ""
     if not call.may(f"/nodes/{node.hostname}", "Sys.Audit"):
         return shown

@@ -95,6 +95,29 @@ def test_cluster_lists_vms_and_containers_and_nothing_else() -> None:
     )
 
 
+NAMELESS = VmRow(100, "pve1", "", tags=frozenset("a"), has_statistics=False)
+ON_HOST = [{"vmid": 100, "name": "vm1", "status": "running", "maxmem": MIB}]
+
+
+@pytest.mark.parametrize(
+    ("status", "on_host", "row"),
+    [
+        pytest.param("unknown", ON_HOST, NAMELESS._replace(name="vm1", is_running=True, memory_bytes=MIB), id="asked"),
+        pytest.param("unknown", DOWN, NAMELESS, id="it does not answer"),
+        pytest.param("offline", ON_HOST, NAMELESS, id="an offline host is not asked"),
+        pytest.param("online", ON_HOST, NAMELESS, id="a new VM costs no request"),
+    ],
+)
+def test_host_without_pvestatd_is_asked_for_its_vms(status: str, on_host: Any, row: VmRow) -> None:
+    listed = [
+        {"type": "qemu", "vmid": 100, "node": "pve1", "tags": "a", "status": "unknown"},
+        {"type": "node", "node": "pve1", "status": status},
+    ]
+    pve, _ = proxmox({"GET /cluster/resources": listed, "GET /nodes/pve1/qemu": on_host})
+
+    assert pve.cluster_vms() == pve.resources().guests == (row,)
+
+
 def test_host_as_recorded() -> None:
     pve = read("/nodes/pve1/status", recorded("node.jsonl", "node.status"))
     assert pve.host("pve1") == HostStatus(7, 7, 7, 7, "9.2.11", 7)
@@ -114,7 +137,7 @@ def test_invalid_number_is_rejected() -> None:
 
 def test_list_of_vms() -> None:
     pve = read("/nodes/pve1/qemu", recorded("qemu-list.jsonl", "qemu.list.full"))
-    assert set(pve.vms("pve1")) == {VmRow(101, "pve1", "vm101"), VmRow(100, "pve1", "vm100")}
+    assert set(pve.vms("pve1")) == {VmRow(vmid, "pve1", f"vm{vmid}", memory_bytes=64 * MIB) for vmid in (100, 101)}
 
 
 def test_paused_vm_shows_in_qmpstatus_only() -> None:

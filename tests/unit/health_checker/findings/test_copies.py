@@ -126,3 +126,7 @@ def test_vm_that_is_deleted_meanwhile_or_has_no_tag_is_no_copy(tmp_path):
 
     assert [*find_duplicate_vms(deleted), *find_duplicate_vms(untagged)] == []
     assert untagged.context.pve.vm.call_count == 0
+
+
+def test_vm_that_is_listed_without_a_name_is_no_copy_of_itself(tmp_path):
+    assert list(find_duplicate_vms(survey_with(tmp_path, vm(), ROW._replace(vmid=vm().vmid, name="")))) == []
