@@ -5,7 +5,7 @@ from homelab.errors import RETRY_CURE, HomelabError, run_hint
 from homelab.k3s_manager.manager import K3sManager
 from homelab.k3s_manager.nodes import vm_tags
 from homelab.k3s_manager.nodes.node_sync import dhcp_reservation_advice
-from homelab.model import MEMBER_TAGS, TAG_AGENT, TAG_SERVER, NodePlan, Outcome, Status, VmFacts
+from homelab.model import MEMBER_TAGS, TAG_AGENT, TAG_SERVER, NodePlan, Outcome, OutcomeKind, Status, VmFacts
 from homelab.planning.specification.data_disk import find_data_drive, has_restored_data_disk, is_use_recorded
 from homelab.runtime.invocation import command
 from homelab.state.journal import find_bootstrap_uuid
@@ -69,4 +69,4 @@ def repair(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) -> tu
     if not vm_tags.repair_membership_record(context, k3s.servers, vm, is_server=is_server):
         return ()  # no tag was corrected
     what = f"{plan.config.vm_name} is a k3s server, so its tag was changed from {TAG_AGENT} to {TAG_SERVER}"
-    return (Outcome(plan.label, Status.CHANGED, what),)
+    return (Outcome(plan.label, Status.CHANGED, what, kind=OutcomeKind.AUTOMATIC_CHANGE),)
