@@ -88,6 +88,8 @@ LEFT_OUT = {
 }
 NOT_IN_JOINED_HOME = re.compile(r".*data-disk.*|boot-with-(damaged|unreadable)-disk|server-off")
 """These faults need a data disk, or a server outside Proxmox."""
+DELIBERATE = {"bulk-shutdown"}
+"""The faults that the owner causes on purpose. The schedule must mention them, but needs no alarm."""
 NOTICED_AFTER_S = 1200
 """Long enough for k3s to notice a dead node, and for every finding that needs time."""
 DAY_S = 86_400
@@ -143,6 +145,7 @@ class Views(NamedTuple):
     """A pattern for the words that must explain a lasting fault of the only server."""
     screens: Sequence[Rows] = ()
     """Before the schedule has run, and afterwards."""
+    is_deliberate: bool = False
 
     def list_disagreements(self) -> Iterator[str]:
         yield from self._compare_causes()
@@ -184,7 +187,7 @@ class Views(NamedTuple):
         remaining = self.status_after.get("causes", [])
         if causes and not self.messages:
             yield "no message"
-        elif any(cause["severity"] == "error" for cause in remaining) and not has_alarm:
+        elif any(cause["severity"] == "error" for cause in remaining) and not (has_alarm or self.is_deliberate):
             yield "no alarm"
         if remaining and not any(_is_about(message, remaining[0]) for message in self.messages):
             yield f"no message is about {remaining[0]['kind']}"
@@ -282,7 +285,7 @@ def observe(
     is_restarting = was_restarting and server.is_restarting
     status_after = status if is_quiet else read_status()
     screens.append(read_screen(environment, clock, "status"))
-    return Views(status, doctor, messages, status_after, is_restarting, true_cause, screens)
+    return Views(status, doctor, messages, status_after, is_restarting, true_cause, screens, fault in DELIBERATE)
 
 
 def _describe(fault: str, views: Views) -> str:

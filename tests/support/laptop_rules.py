@@ -11,6 +11,7 @@ import re
 import shlex
 from collections.abc import Callable
 
+from homelab.assessment.open_problems import NEED_RECORDS
 from support.quick_start import QuickStart
 from support.scenarios.harness import Run
 
@@ -27,6 +28,8 @@ CLAIM = "another run is creating it"
 """The same for the claim that a killed command has left in a VM's notes. Only its own machine knows that it is over."""
 STOP_THE_CLUSTER = {"unfinished rollback", "unfinished restore"}
 """The laptop names only such a cause, wherever the schedule runs. The other machine sees just its symptoms."""
+OVERDUE = "schedule-overdue schedule"
+"""A schedule that has stopped running passes on no problems, because they may be out of date."""
 WITH_SCHEDULE_PATH = re.compile(r"\b(?:homelab|ssh|kubectl) .*/homelab-schedule-.*[^.\n]$", re.MULTILINE)
 COMMAND = re.compile(r"(?:^ *|[.:] |`)(homelab(?: [^`\n]*[^`\n.:])?)(?:`|$)", re.MULTILINE)
 """A sentence can also begin with "homelab", but it ends with a full stop or a colon."""
@@ -52,10 +55,16 @@ def list_hidden_problems(laptop: Computer, scheduler: Computer) -> list[str]:
         reported = read_problems(laptop, command)
         if reported & STOP_THE_CLUSTER:
             continue
+        if OVERDUE in reported:
+            reported |= set(filter(_needs_records, problems))
         if missing := problems - reported:
             missing &= read_problems(scheduler, command)  # a problem may have ended while the laptop looked
             hidden += [f"{command}: {problem}" for problem in sorted(missing)]
     return hidden
+
+
+def _needs_records(problem: str) -> bool:
+    return any(problem.startswith(f"{kind.value} ") for kind in NEED_RECORDS)
 
 
 def list_broken_commands(notification: str, laptop: Computer, scheduler: Computer) -> list[str]:

@@ -73,3 +73,11 @@ def test_laptop_need_not_report_its_own_claim_but_must_not_call_the_cluster_heal
     scheduler = json.dumps({"is_healthy": False, "causes": [cause]})
 
     assert list_hidden_problems(lambda _line: (1, laptop), lambda _line: (1, scheduler)) == hidden
+
+
+def test_overdue_schedule_excuses_only_the_problems_that_need_its_records():
+    laptop = json.dumps({"is_healthy": True, "health": [{"kind": "schedule-overdue", "subject": "schedule"}]})
+
+    hidden = list_hidden_problems(lambda _line: (0, laptop), reporting("disk-full", "left-alone"))
+
+    assert hidden == ["status: disk-full vm1", "doctor: disk-full vm1"]
