@@ -29,6 +29,11 @@ def save_command(root: str) -> list[str]:
     return [*_RUN, "save", root]
 
 
+def find_binary_command(root: str) -> list[str]:
+    """Return the command that prints the path of the k3s binary of the OS mounted at `root`. It needs SCRIPTS."""
+    return [*_RUN, "binary", root]
+
+
 def restore_commands(part: Literal["all", "credentials", "host-keys"]) -> list[list[str]]:
     """Return the commands that restore a part of the saved files. The credentials are fstab's. They need SCRIPTS."""
     return [[*_RUN, "select", part], ["tar", "-xPf", SELECTION], ["rm", "-f", SELECTION]]

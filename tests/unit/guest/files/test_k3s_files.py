@@ -403,3 +403,21 @@ def test_program_reports_a_damaged_disk_in_one_line(root: Path, monkeypatch: pyt
 
     with pytest.raises(SystemExit, match=r"^cannot copy the files that k3s needs: .*Input/output error$"):
         runpy.run_path(k3s_files.__file__, damaged, "__main__")
+
+
+@pytest.mark.parametrize(
+    ("files", "path"),
+    [
+        ({k3s_files.BINARY: "binary"}, k3s_files.BINARY),
+        ({k3s_files.BINARY: "-> /opt/now/k3s", "/opt/now": "-> v1", "/opt/v1/k3s": "binary"}, "/opt/v1/k3s"),
+        ({k3s_files.BINARY: "-> /opt/gone"}, k3s_files.BINARY),
+    ],
+    ids=["file", "links", "dangling"],
+)
+def test_binary_of_a_mounted_os_is_found_on_its_own_disk(tmp_path, monkeypatch, capsys, files, path):
+    monkeypatch.setattr(os, "umask", lambda _: 0)
+    plant(tmp_path, files)
+
+    k3s_files.main(["binary", str(tmp_path)])
+
+    assert capsys.readouterr().out == f"{tmp_path}{path}\n"

@@ -102,8 +102,9 @@ def test_k3s_data_from_before_the_data_disk_is_never_guessed_to_be_a_host_path()
 def test_k3s_binary_is_copied_only_together_with_its_data(mocker, directories):
     mocker.patch.object(old_disk.os_scan, "scan_mounted_os", autospec=True)
     mover = Mock(DataMigrator)
+    shell = machine(answers={"k3s_files.py binary": done(f"{OLD_ROOT}{BINARY}\n")})
 
-    old_disk.copy(machine(), mover, old_disk.OldDiskContents(directories, (), (), 0, "", ""), NOW, None)
+    old_disk.copy(shell, mover, old_disk.OldDiskContents(directories, (), (), 0, "", ""), NOW, None)
 
     lines, _ = mover.run_all.call_args.args
     assert any(f"{OLD_ROOT}{BINARY}" in line for line in lines) == bool(directories)
