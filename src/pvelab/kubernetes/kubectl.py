@@ -406,6 +406,20 @@ async def _label(call: Call) -> None:
     call.process.print(f"{kind.shown}/{name} {'' if is_changed else 'not '}labeled")
 
 
+async def _set(call: Call) -> None:
+    """`set env KIND/NAME VARIABLE-`, which removes a variable from the containers of a workload."""
+    if len(call.words) != 3 or call.words[0] != "env" or not call.words[2].endswith("-"):
+        raise KubectlError("error: only `set env KIND/NAME VARIABLE-` is known here")
+    kind, (name, removal) = _target(call, call.words[1:])
+
+    def edit(workload: Document) -> None:
+        for container in workload["spec"]["template"]["spec"]["containers"]:
+            container["env"] = [entry for entry in container.get("env", ()) if f"{entry['name']}-" != removal]
+
+    call.cluster.store.change(kind.key, name, edit, call.place(kind))
+    call.process.print(f"{kind.shown}/{name} env updated")
+
+
 async def _taint(call: Call) -> None:
     """`taint node NAME KEY=VALUE:EFFECT KEY:EFFECT- KEY-`."""
     kind, (name, *texts) = _target(call, call.words)
@@ -575,6 +589,7 @@ _VERBS: dict[str, Callable[[Call], Awaitable[None]]] = {
     "label": _label,
     "patch": _patch,
     "scale": _scale,
+    "set": _set,
     "taint": _taint,
     "uncordon": _uncordon,
 }

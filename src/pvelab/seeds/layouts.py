@@ -10,7 +10,7 @@ import yaml
 
 from pvelab.guest.systemd import ADMIN_FOLDER
 from pvelab.k3s.installer import BINARY, KUBECTL
-from pvelab.k3s.kube_vip import KubeVip
+from pvelab.k3s.kube_vip import KubeVip, build_daemon_set
 from pvelab.k3s.release import k3s_binary
 from pvelab.k3s.settings import CONFIG_FILE
 from pvelab.network.addresses import K3S_PORT
@@ -132,7 +132,8 @@ async def _install_like_techno_tim(admin: Admin, target: Target) -> None:
     await admin.wait_for_member(machine.name, is_server=True)
     await _start_unit(admin, machine, "k3s", words)
     if target.is_first:
-        admin.site.guests.clusters.start_kube_vip(KubeVip(virtual, card, machine.surroundings.machines))
+        admin.site.first_cluster().store.create("daemonsets", build_daemon_set(virtual, card))
+        admin.site.guests.clusters.start_kube_vip(KubeVip(virtual, machine.surroundings.machines))
 
 
 async def _start_unit(admin: Admin, machine: GuestMachine, name: str, words: str) -> None:
