@@ -2,7 +2,7 @@
 
 import logging
 import shlex
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -11,7 +11,7 @@ from homelab.clients.kubeconfig import Credentials, add_context
 from homelab.clients.kubernetes import KubernetesApi, UntrustedServer, build_api_url
 from homelab.errors import FORBIDDEN, UNAUTHORIZED, Failed, HomelabError, Problem, Refused, Unreachable, run_hint
 from homelab.k3s_manager.cluster.parsers import KubeObject, parse_items, parse_nodes, parse_uid
-from homelab.k3s_manager.cluster.server import K3sServer, ServerState
+from homelab.k3s_manager.cluster.server import K3sServer, ServerState, stream_pods
 from homelab.k3s_manager.cluster.server_pool import DataLost, ServerPool
 from homelab.model.settings import K3sConfig
 from homelab.runtime.invocation import command
@@ -62,10 +62,18 @@ class ApiReader:
         return response
 
     def list_objects(self, path: str) -> list[KubeObject]:
-        """Return the objects at an API path. This uses SSH only if the state was read that way. Raises Failed."""
+        """Return the objects at an API path. Raises Failed."""
+        return parse_items(self._read_path(path), path)
+
+    def stream_pods(self) -> Iterator[KubeObject]:
+        """Yield all pods of the cluster. Raises Failed."""
+        return stream_pods(self._read_path, "the cluster")
+
+    def _read_path(self, path: str) -> str | bytes:
+        """Return the response for an API path. This uses SSH only if the state was read that way. Raises Failed."""
         if self._get and not self.is_disabled:
-            return parse_items(self._get(path), path)
-        return self.servers.ask(lambda server: server.list_objects(path))
+            return self._get(path)
+        return self.servers.ask(lambda server: server.read_path(path))
 
     def _query_endpoints(self, access: Credentials) -> tuple[str, ServerState]:
         """Return the address of the first endpoint that responds, and the state that it reports.
