@@ -42,3 +42,4 @@ def test_real_guest_lacks_the_capabilities_to_change_the_clock_and_the_kernel(la
         bounding_set = int(typed(real, f"grep CapBnd /proc/{process}/status").out.split()[1], 16)
 
         assert [name for name, bit in DROPPED_CAPABILITIES.items() if bounding_set >> bit & 1] == []
+    assert typed(real, "findmnt -no OPTIONS /sys/kernel/mm").out.startswith("ro,")

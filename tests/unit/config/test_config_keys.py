@@ -66,6 +66,7 @@ OTHER_VALUES = {
     "CLOUD_IP_CONFIG": "ip=192.0.2.2/24",
     "CLOUD_NAMESERVER": "192.0.2.1",
     "CLOUD_UPGRADE": "1",
+    "OOM_GUARD": "1",
     "CLOUD_PACKAGES": "cifs-utils",
     "CLOUD_PACKAGES_n": "cifs-utils",
     "VM_OPTIONS": "--balloon 0",

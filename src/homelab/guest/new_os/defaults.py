@@ -1,4 +1,4 @@
-"""The settings that every new OS gets: a multipath blacklist for Longhorn, and higher inotify limits."""
+"""The settings that every new OS gets: a multipath blacklist for Longhorn, higher inotify limits, and OOM_GUARD."""
 
 import logging
 import re
@@ -13,10 +13,11 @@ logger = logging.getLogger(__name__)
 
 MULTIPATH_FILE = "/etc/multipath/conf.d/homelab-longhorn.conf"
 INOTIFY_FILE = "/etc/sysctl.d/10-homelab-inotify.conf"
+OOM_GUARD_FILE = "/etc/tmpfiles.d/homelab-memory.conf"
 SYSCTL_LINE = re.compile(r"^(?P<key>[\w.]+) = (?P<value>\d+)\n", re.MULTILINE)
 
 
-def apply_defaults(shell: Shell) -> None:
+def apply_defaults(shell: Shell, *, has_oom_guard: bool = False) -> None:
     """Write the default settings and make them effective without a reboot. Raises Failed if that fails."""
     root = SudoRunner(shell)
     minimums = read_file("homelab-inotify.conf")
@@ -25,9 +26,12 @@ def apply_defaults(shell: Shell) -> None:
         MULTIPATH_FILE: read_file("homelab-multipath.conf"),
         INOTIFY_FILE: drop_exceeded_limits(minimums, current),
     }
+    commands = [["sysctl", "-p", INOTIFY_FILE]]
+    if has_oom_guard:
+        files[OOM_GUARD_FILE] = read_file("homelab-memory.conf")
+        commands.append(["systemd-tmpfiles", "--create", OOM_GUARD_FILE])
     put_short_files(root, files)
 
-    commands = [["sysctl", "-p", INOTIFY_FILE]]
     if systemd.is_active(root, "multipathd"):
         commands.append(["systemctl", "reload", "multipathd"])
     for command in commands:

@@ -144,7 +144,7 @@ class Provisioner:
             setup.runner.stop()
             self._context.report.warn(Problem(f"{plan.config.vm_name}: the setup script was skipped"))
 
-        defaults.apply_defaults(shell)
+        defaults.apply_defaults(shell, has_oom_guard=self._context.config.guest.has_oom_guard)
         if scripts or plan.config.packages:
             restore_mounts.mount_local_disks(shell)
             self._packages.install(plan, vm, shell)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from homelab.guest.new_os.defaults import apply_defaults, drop_exceeded_limits
+from homelab.guest.new_os.defaults import OOM_GUARD_FILE, apply_defaults, drop_exceeded_limits
 from support.fake_shell import FakeShell, done
 
 MINIMUMS = "# comment\na.instances = 1024\na.watches = 524288\n"
@@ -30,6 +30,15 @@ def test_multipathd_is_reloaded_only_if_it_runs(state: str, is_reloaded: bool) -
     apply_defaults(shell)
 
     assert ("sudo -n systemctl reload multipathd" in shell.commands) is is_reloaded
+
+
+@pytest.mark.parametrize("has_oom_guard", [True, False])
+def test_oom_guard_takes_effect_without_a_reboot_if_it_is_wanted(has_oom_guard: bool) -> None:
+    shell = FakeShell(lambda *_: done())
+
+    apply_defaults(shell, has_oom_guard=has_oom_guard)
+
+    assert (f"sudo -n systemd-tmpfiles --create {OOM_GUARD_FILE}" in shell.commands) is has_oom_guard
 
 
 def test_limits_that_cannot_be_applied_now_are_only_a_warning(caplog: pytest.LogCaptureFixture) -> None:
