@@ -41,6 +41,7 @@ from pvelab.network.sshd import SshHooks
 from pvelab.proxmox.commands.node import equip
 from pvelab.proxmox.installation import Blueprint, new_world
 from pvelab.proxmox.listeners import NodeListeners
+from pvelab.proxmox.rules import power
 from pvelab.proxmox.state import Hooks, World
 from pvelab.seeds import table as seeds
 from pvelab.spec import DAY_S, IMAGE_BYTES, K3S_RELEASES, K3S_VERSION, LabSpec
@@ -178,6 +179,7 @@ class Site:
         """Undo the newest faults, until `repairs` has this many entries."""
         while len(self.repairs) > kept_count:
             await _finished(self.repairs.pop()())
+            power.start_waiting_vms(self.world)  # the fault may have cost the quorum
 
     def begin(self, work: Coroutine[Any, Any, None]) -> None:
         """Apply a fault in the background, while the request that triggered it continues."""

@@ -2,6 +2,7 @@
 
 from pvelab.network.machines import Process
 from pvelab.proxmox.commands.tool import FAILED
+from pvelab.proxmox.rules import power
 from pvelab.proxmox.state import World
 
 
@@ -20,6 +21,7 @@ def _expect(world: World, process: Process, votes: int) -> int:
     if votes < sum(node.is_heard for node in world.members):
         return _fail(process, "Unable to set expected votes: CS_ERR_INVALID_PARAM", exit_code=1)
     world.expected_votes = votes
+    power.start_waiting_vms(world)
     return 0
 
 

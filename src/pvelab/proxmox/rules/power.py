@@ -246,14 +246,27 @@ def node_went_down(world: World, node: Node) -> None:
 
 
 def node_came_up(world: World, node: Node) -> None:
-    """After a node's boot, start each unlocked VM that has onboot, in a task owned by root.
-
-    A backup's lock is removed first, and any other lock stays. Source: `startall` in PVE/API2/Nodes.pm.
-    """
+    """Boot the node, which ends the effect of `pvecm expected`. Its VMs start as soon as it has a quorum."""
     node.is_up = True
     world.expected_votes = 0
     node.booted_at = world.clock.now()
+    node.awaits_quorum = True
+    start_waiting_vms(world)
 
+
+def start_waiting_vms(world: World) -> None:
+    """Finish the boot of each node that has waited for a quorum, and has one now."""
+    for node in world.nodes.values():
+        if node.awaits_quorum and node.is_heard and world.is_quorate:
+            node.awaits_quorum = False
+            _start_all(world, node)
+
+
+def _start_all(world: World, node: Node) -> None:
+    """Start each unlocked VM that has onboot, in a task owned by root.
+
+    A backup's lock is removed first, and any other lock stays. Source: `startall` in PVE/API2/Nodes.pm.
+    """
     for vm in [vm for vm in world.vms.values() if vm.node == node.hostname]:
         if vm.config.get("lock") == "backup":
             del vm.config["lock"]

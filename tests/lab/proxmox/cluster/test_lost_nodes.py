@@ -53,3 +53,37 @@ def test_last_node_regains_quorum_and_still_lists_the_vms_of_a_removed_node(lab)
     assert view_of(lab, "pve1") == (1, ["pve1"])
     assert [member["name"] for member in read(lab, "pve1", "/cluster/status")[1:]] == ["pve1", "pve2"]
     assert [row["node"] for row in read(lab, "pve1", "/cluster/resources") if row.get("vmid") == 200] == ["pve3"]
+
+
+def reboot_first_node(lab):
+    lab.lasting_fault("node-down", node="pve1")()
+
+
+@pytest.mark.parametrize("cure", ["another node boots", "the quorum is forced"])
+def test_boot_ends_a_forced_quorum_and_the_vms_wait_for_a_new_one(lab, cure):
+    lab.shell("pve1", "qm create 200 --onboot 1")
+    lab.fault("node-down", node="pve3")
+    boot_second_node = lab.lasting_fault("node-down", node="pve2")
+    lab.shell("pve1", "pvecm expected 1")
+
+    reboot_first_node(lab)
+    assert (view_of(lab, "pve1"), lab.snapshot()["vms"][200]["status"]) == ((0, ["pve1"]), "stopped")
+
+    if cure == "another node boots":
+        boot_second_node()
+    else:
+        lab.shell("pve1", "pvecm expected 1")
+    assert lab.snapshot()["vms"][200]["status"] == "running"
+
+
+def test_node_that_boots_while_it_is_cut_off_starts_its_vms_once_when_it_is_back(lab):
+    lab.shell("pve1", "qm create 200 --onboot 1")
+    with lab.passing_fault("cut-off", node="pve1"):
+        reboot_first_node(lab)
+        assert lab.snapshot()["vms"][200]["status"] == "stopped"
+    assert lab.snapshot()["vms"][200]["status"] == "running"
+
+    lab.shell("pve1", "qm stop 200")
+    lab.fault("no-quorum")
+    lab.clear_faults()
+    assert lab.snapshot()["vms"][200]["status"] == "stopped"
