@@ -68,6 +68,7 @@ class Machine(FakeShell):
             "kubectl get": done('{"items": []}'),
             "k3s --version": done(f"k3s version {self.installed} (abcdef)"),
             "LoadState": done(f"Id={self.unit}.service\nLoadState=loaded\nActiveState=active\n"),
+            "ExecStart": done(exit_code=1),
             "InvocationID": done("first-start\n"),
             "ls -d /usr/local/bin/k3s": done(),
             "/etc/rancher/k3s/": done(),

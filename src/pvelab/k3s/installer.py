@@ -84,7 +84,9 @@ async def _install(guest: GuestMachine, process: Process) -> None:
     if not files.exists(KUBECTL):
         files.make_link(KUBECTL, "k3s")
     name = "k3s" if words[0] == "server" else f"k3s-{words[0]}"
-    path = f"{_SYSTEMD}/{name}.service"
+    if suffix := env.get("INSTALL_K3S_NAME"):
+        name = f"k3s-{suffix}"
+    path = f"{env.get('INSTALL_K3S_SYSTEMD_DIR', _SYSTEMD)}/{name}.service"
     files.provide(_KILLALL_FILE, _KILLALL, mode=0o755)
     uninstall = _UNINSTALL.format(name=name).encode()
     files.provide(f"/usr/local/bin/{name}-uninstall.sh", uninstall, mode=0o755)

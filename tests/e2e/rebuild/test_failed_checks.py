@@ -30,12 +30,13 @@ def test_rebuild_that_may_lose_data_does_not_give_it_up_because_a_check_is_kille
     lab.reset("healthy", disks=1)
     lab.shell(name, f"mkdir -p {VOLUME}; echo kept > {VOLUME}/photo")
     old_disk = system_disk(vm_on(lab, "pve3")[1])
-    kill(lab, "ls */k3s-killall.sh", times=2)
+    kill(lab, "ls */k3s-killall.sh", times=0)
 
     failed = homelab("--replace", name, "--allow-data-loss", name)
 
     assert (failed.exit_code, system_disk(vm_on(lab, "pve3")[1])) == (3, old_disk), failed.text
 
+    lab.clear_faults()
     run = homelab("--replace", name, "--allow-data-loss", name)
 
     assert (run.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), run.text

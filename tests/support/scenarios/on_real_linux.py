@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+import shlex
 
 from pvelab.lab import Lab
 from support.scenarios.harness import Homelab
@@ -18,6 +20,14 @@ def succeeds(homelab: Homelab, *arguments: str, **settings: str | None) -> str:
     run = homelab(*arguments, **settings)
     assert run.exit_code == 0, run.text
     return run.text
+
+
+def paste_ssh_lines(lab: Lab, machine: str, output: str) -> int:
+    """Run the remote part of each printed ssh command on that machine, and return their number."""
+    lines = dict.fromkeys(re.findall(r"^ +(ssh .+)$", output, re.MULTILINE))
+    for line in lines:
+        lab.shell(machine, shlex.split(line)[-1])
+    return len(lines)
 
 
 def boot_of_member(lab: Lab) -> str:

@@ -12,6 +12,7 @@ from homelab.k3s_manager.flags.registries_file import LABEL, plan_replacement
 from homelab.model import Action, Plan, Verdict
 from homelab.model.settings import Registries, Secret
 from support.changes import replace
+from support.fake_shell import FakeShell, done
 from unit.builders import CONFIG, k3s_cluster, k3s_node, node_facts, node_plan, vm
 from unit.contexts import context
 
@@ -36,7 +37,9 @@ def check(monkeypatch):
         config = replace(CONFIG, k3s=replace(CONFIG.k3s, registries=Registries(Secret(text), (), tls_files)))
         node = k3s_node("k3s-vm-pve1", is_ready=is_ready, settings={"node-label": [f"{LABEL}0123456789ab"]})
         plan = Plan((node_plan(Action.KEEP, node_facts(Verdict.HEALTHY, vm())),), k3s_cluster(node))
-        k3s = Mock(**{"guests.connect.side_effect": login_error})
+        k3s = Mock(
+            **{"guests.connect.side_effect": login_error, "guests.connect.return_value": FakeShell(lambda *_: done())}
+        )
         ((_, change),) = RegistriesFile(context(None, config=config), k3s).check(plan)
         return change
 

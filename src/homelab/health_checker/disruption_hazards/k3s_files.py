@@ -1,4 +1,4 @@
-"""Looks for a mistake in the configuration of k3s, which a running k3s has not read yet."""
+"""Looks in a node's files for a mistake that k3s has not read yet, or an installation that homelab cannot handle."""
 
 from collections.abc import Iterator
 
@@ -8,6 +8,7 @@ from homelab.health_checker.disruption_hazards.inspection import Inspection
 from homelab.k3s_manager.cluster.node_login import log_in_to_node
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.cluster.start_files import list_unparsable_files
+from homelab.k3s_manager.service.obstacles import list_move_obstacles, list_rebuild_obstacles
 from homelab.model import K3sNode
 from homelab.planning.disruption.hazards import Evidence
 
@@ -19,6 +20,25 @@ def find_unparsable_files(inspection: Inspection) -> Iterator[Evidence]:
         return
     with no_retries():
         problems = list_unparsable_files(K3sServer.on(_log_in(inspection, member)), member)
+    for problem in problems:
+        yield Evidence(problem.why, problem.cure)
+
+
+def find_unsupported_k3s(inspection: Inspection) -> Iterator[Evidence]:
+    """Yield the obstacles to a rebuild or a move of the data. The move checks again, also if the node is not Ready."""
+    step = inspection.step
+    if not (step.moves_data or step.is_rebuild):
+        return
+    member = inspection.member
+    if member is None or not (member.is_ready and step.vm.is_running):
+        return
+
+    with no_retries():
+        shell = _log_in(inspection, member)
+        if step.moves_data:
+            problems = list_move_obstacles(shell, member.name, inspection.context.config.k3s.install_url)
+        else:
+            problems = list_rebuild_obstacles(shell, member.name)
     for problem in problems:
         yield Evidence(problem.why, problem.cure)
 

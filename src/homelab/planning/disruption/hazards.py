@@ -34,6 +34,8 @@ class Hazard(Enum):
     CANNOT_START = auto()
     UNPARSABLE_CONFIG = auto()
     """k3s works, but only until it reads its files again."""
+    UNSUPPORTED_K3S = auto()
+    """Another tool has installed k3s in such a way that homelab could not stop it, or keep it on a new OS."""
     SSH_BLOCKED = auto()
     """No VM answers over SSH, so a new OS would not either."""
     DEAD_NAME_SERVER = auto()
@@ -90,6 +92,8 @@ class Disruption(NamedTuple):
     """The step is a deletion that spares the disks that the user has added."""
     is_rebuild: bool = False
     """Unlike an undo, which has the same effect, a rebuild can be forced."""
+    moves_data: bool = False
+    """The step moves the k3s data to a data disk."""
 
     def accepting(self, *hazards: Hazard) -> "Disruption":
         return self._replace(accepted=self.accepted.union(hazards))
@@ -140,6 +144,16 @@ POLICY: Mapping[Hazard, Mapping[Effect, Response | Exempt]] = {
         Effect.RESTART: REFUSE,
         Effect.SWAP_OS: REFUSE,  # the new OS gets the same files
         Effect.STOP: WARN,
+        Effect.DELETE: IS_DELETED,
+    },
+    Hazard.UNSUPPORTED_K3S: {
+        Effect.START: IS_DOWN,
+        Effect.RESET: IS_DOWN,
+        Effect.STOP_PODS: REFUSE,
+        Effect.REBOOT: KEEPS_OS,
+        Effect.RESTART: REFUSE,  # only if that is part of a move to a data disk
+        Effect.SWAP_OS: REFUSE,
+        Effect.STOP: KEEPS_OS,
         Effect.DELETE: IS_DELETED,
     },
     Hazard.SSH_BLOCKED: {

@@ -171,6 +171,18 @@ def test_stopped_server_is_started_and_not_removed_while_etcd_does_not_answer(jo
     joiner.changes.remove.assert_not_called()
 
 
+@pytest.mark.parametrize(("tags", "is_refused"), [("terraform", True), ("homelab", False)])
+def test_agent_without_a_unit_gets_k3s_again_only_on_an_os_from_homelab(monkeypatch, joiner, servers, tags, is_refused):
+    member = k3s_node(NODE.vm_name, is_ready=False, is_server=False, is_etcd=False)
+    servers.nodes.return_value = (member,)
+    monkeypatch.setattr(join, "inspect_k3s", lambda *_: LocalK3s("", "", OUR_CA))
+
+    with pytest.raises(NodeFailed, match="cannot tell whether k3s is running") if is_refused else nullcontext():
+        joiner.keep_member(PLAN, vm({"tags": tags}), k3s_cluster(member))
+
+    assert joiner.changes.remove.called != is_refused
+
+
 def test_server_with_stale_etcd_data_is_not_started(joiner, servers):
     member = k3s_node(NODE.vm_name, is_ready=False)
     shell = joiner.data_disks.ensure_mounted.return_value = former_member()

@@ -121,7 +121,7 @@ def test_failing_script_is_reported_with_its_output(installed) -> None:
 def test_machine_that_joins_again_keeps_its_settings(before: str | None, kept: dict[str, str]) -> None:
     shell = joined({CONFIG: before} if before else {})
 
-    renew_token(shell, ORDER)
+    renew_token(shell, ORDER, "k3s-agent")
 
     told = {"server": ORDER.server_url, "token": "K10x::y", "node-name": "a"}
     assert yaml.safe_load(shell.files.read(CONFIG)) == {**kept, **told}
@@ -148,7 +148,7 @@ def test_service_environment_from_an_earlier_join_is_removed(before: str, after:
     path = "/etc/systemd/system/k3s-agent.service.env"
     shell = joined({path: before})
 
-    renew_token(shell, ORDER)
+    renew_token(shell, ORDER, "k3s-agent")
 
     assert (shell.files.read(path).decode(), shell.files.entry(path).mode) == (after, 0o600)
     assert any(path in line for line in shell.commands if " mv " in line) == (before != after)
@@ -159,7 +159,7 @@ def test_settings_that_cannot_be_read_are_not_written_over() -> None:
     shell = FakeShell(lambda *_: done(stderr="cat: Input/output error\n", exit_code=1))
 
     with pytest.raises(Refused, match=r"config\.yaml cannot be read: cat: Input/output error"):
-        renew_token(shell, ORDER)
+        renew_token(shell, ORDER, "k3s-agent")
 
     assert set(shell.commands) == {"sudo -n cat /etc/rancher/k3s/config.yaml"}
 
@@ -189,7 +189,7 @@ def test_registries_of_the_server_are_not_copied_if_env_names_a_file(installed) 
 def test_server_with_an_external_datastore_joins_again_without_a_server_address() -> None:
     shell = joined({CONFIG: "server: https://old:6443\ndatastore-endpoint: postgres://db\n"})
 
-    renew_token(shell, ORDER._replace(role=Role.SERVER, server_url=""))
+    renew_token(shell, ORDER._replace(role=Role.SERVER, server_url=""), "k3s")
 
     settings = yaml.safe_load(shell.files.read(CONFIG))
     assert settings == {"datastore-endpoint": "postgres://db", "token": "K10x::y", "node-name": "a"}

@@ -71,6 +71,20 @@ def test_node_that_was_installed_in_another_way_stops_the_upgrade_of_all(cluster
     assert installed == []
 
 
+def test_plan_has_the_rename_of_every_unit_with_another_name(cluster, upgrader):
+    for machine in cluster.machines:
+        machine.answers = {
+            "ExecStart": done("/etc/systemd/system/kube.service\n"),
+            "systemctl cat": done(f"ExecStart=/usr/local/bin/k3s {machine.name}\n"),
+            "systemctl is-": done("active\n"),
+            "ls -d /etc": done(stderr="ls: No such file or directory", exit_code=2),
+        }
+
+    needed = {problem.why.split()[-1] for problem in upgrader.obstacles(PATCH)}
+
+    assert needed == {"k3s.service", "k3s-agent.service"}
+
+
 def test_node_that_fails_during_the_download_stops_the_upgrade(cluster, download, upgrader, installed):
     download.side_effect = lambda _: setattr(cluster.agent, "is_ready", False)
 

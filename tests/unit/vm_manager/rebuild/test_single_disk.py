@@ -10,6 +10,7 @@ from homelab.clients.ssh.checked import CheckKilled, Failure
 from homelab.errors import Blocked, InUse, NodeFailed, Problem
 from homelab.health_checker.disruption_hazards.checkpoint import Checkpoint
 from homelab.health_checker.risks import RiskAssessor
+from homelab.k3s_manager.service.obstacles import UnsupportedInstallation
 from homelab.model import GIB, Action, DataMigration, Guard
 from homelab.model.settings import Operation, Request, VmRequest
 from homelab.planning.specification.data_disk import uses_data_disk
@@ -79,6 +80,16 @@ def test_vm_keeps_its_os_if_its_data_cannot_be_moved(move):
 
     with pytest.raises(NodeFailed, match="its k3s data cannot be preserved: rsync failed"):
         prepare(OneVm(FOUND), fake_k3s())
+
+
+@pytest.mark.parametrize("force", [False, True])
+def test_only_force_gives_up_data_that_a_rename_would_preserve(move, force):
+    move.side_effect = UnsupportedInstallation("k3s runs as k3s-node.service")
+    request = Request(vms={1: VmRequest(Operation.REBUILD, allow_data_loss=True, force=force)})
+
+    with nullcontext() if force else pytest.raises(UnsupportedInstallation):
+        node = prepare(OneVm(FOUND), fake_k3s(), config=config(NODE, request=request))
+        assert node.facts.data_migration is DataMigration.DISCARD
 
 
 def test_data_of_a_vm_that_has_changed_since_the_plan_is_not_moved(move):
