@@ -2,16 +2,19 @@
 
 import re
 from textwrap import fill
+from typing import NamedTuple
 
 from syrupy.extensions.single_file import SingleFileSnapshotExtension, WriteMode
 
 from pvelab.network.addresses import FIRST_PREFIX
-from support.terminal import read_screen
+from support.terminal import read_screen, run_on_screen
 
+PARTLY = 3
+"""The exit code of a run that has only partly succeeded."""
 VARYING = re.compile(
-    r"\d{4}-\d\d-\d\d(?:T[\d-]{8})?"  # a date, or the time in a file's name
+    r"\d{4}[-_]\d\d[-_]\d\d(?:[T-][\d_-]{8})?"  # a date, or the time in a file's name
     r"|<?\b\d+[dhms](?:\s+\d+[hms])?\b"  # a duration
-    r"|\bfe80:[\da-f:]+"  # an address that comes from a random MAC
+    r"|\bBC:24:11:[\dA-F:]{8}|\bfe80:[\da-f:]+"  # a random MAC, or the address that comes from it
 )
 
 
@@ -33,13 +36,30 @@ def _is_same_paragraph(seen, kept):
     return VARYING.sub("#", seen).split() == VARYING.sub("#", kept).split()
 
 
+class Day(NamedTuple):
+    """What the owner has seen."""
+
+    text: str
+    urgent_alerts: str
+    """The titles and bodies of the alerts with a high priority."""
+    exit_code: int
+    """That of the run."""
+
+
 def read_day(home):
-    """Return the alerts so far, and then the screens of `status` and of a run in which nothing is typed."""
-    parts = [_format_alert(message) for message in home.taken()] or ["(no alerts)"]
-    for words in (["status"], []):
-        rows = read_screen(home.account, home.clock, *words)
-        parts.append("\n".join((" ".join(("$ homelab", *words)), *map(str.rstrip, rows))))
-    return "\n\n".join(parts).replace(home.lab.network.prefix, FIRST_PREFIX) + "\n"
+    """Read the alerts so far, look at `status`, and then run homelab. Nothing is typed at its questions."""
+    messages = home.taken()
+    status = read_screen(home.account, home.clock, "status")
+    exit_code, run = run_on_screen(home.account, home.clock)
+
+    alerts = [_format_alert(message) for message in messages] or ["(no alerts)"]
+    text = "\n\n".join((*alerts, _format_screen("homelab status", status), _format_screen("homelab", run)))
+    urgent = "\n".join(f"{message.title}\n{message.text}" for message in messages if message.priority == "high")
+    return Day(text.replace(home.lab.network.prefix, FIRST_PREFIX) + "\n", urgent, exit_code)
+
+
+def _format_screen(command, rows):
+    return "\n".join((f"$ {command}", *map(str.rstrip, rows)))
 
 
 def _format_alert(message):

@@ -98,6 +98,11 @@ def _read(master: int, screen: Screen) -> None:
 
 def read_screen(environment: Mapping[str, str], clock: SteppingClock, *words: str) -> list[str]:
     """Type `homelab WORDS` into a terminal of 80 columns, and return the rows that it has printed on both streams."""
+    return run_on_screen(environment, clock, *words)[1]
+
+
+def run_on_screen(environment: Mapping[str, str], clock: SteppingClock, *words: str) -> tuple[int, list[str]]:
+    """Return the exit code with the rows of `read_screen`."""
     variables = {**environment, "HOMELAB_TYPED_AS": "homelab", "TERM": "xterm", "COLUMNS": "80"}
     with (
         mock.patch.dict(os.environ, variables, clear=True),
@@ -106,5 +111,5 @@ def read_screen(environment: Mapping[str, str], clock: SteppingClock, *words: st
         terminal("", patch) as screen,
     ):
         patch.setattr(sys, "stdout", sys.stderr)
-        commands()["main"](list(words), clock=clock)
-    return screen.rows
+        exit_code = commands()["main"](list(words), clock=clock)
+    return exit_code, screen.rows
