@@ -15,6 +15,7 @@ GIB = 1024**3
 TANK = STORAGE._replace(name="tank")
 LOCAL = STORAGE._replace(name="local", kind="dir", content=frozenset({"backup"}), total_bytes=70 * GIB)
 FOLDER = LOCAL._replace(name="vmdata", content=frozenset({"images"}))
+ON_ZFS_ROOT = FOLDER._replace(total_bytes=73 * GIB, free_bytes=LOCAL.free_bytes - 128 * 1024)
 
 
 def disk(number):
@@ -92,7 +93,8 @@ def test_disks_are_named_as_the_latest_data_while_a_container_has_their_vmid():
     [
         pytest.param(FOLDER, [], "vmdata is an empty folder on the boot disk", id="not mounted"),
         pytest.param(LOCAL._replace(name="usb"), [], "usb is an empty folder", id="disk for backups is not mounted"),
-        pytest.param(FOLDER._replace(total_bytes=200 * GIB), [], "", id="mounted"),
+        pytest.param(FOLDER._replace(total_bytes=200 * GIB, free_bytes=190 * GIB), [], "", id="mounted"),
+        pytest.param(ON_ZFS_ROOT, [], "vmdata is an empty folder", id="not mounted on a host with ZFS"),
         pytest.param(FOLDER, [VolumeRow("vmdata:9/vm-9-disk-0.raw", "images", 1, 9)], "", id="folder is in use"),
         pytest.param(FOLDER._replace(content=frozenset({"iso"})), [], "", id="folder for other files"),
         pytest.param(FOLDER, disks(16, 44), "", id="disks were found elsewhere"),

@@ -6,9 +6,11 @@ from functools import partial
 from homelab.clients.proxmox.parsers import get_text
 from homelab.clients.proxmox.queries import ProxmoxQueries
 from homelab.errors import or_none
-from homelab.model import StorageState
+from homelab.model import MIB, StorageState
 
 BOOT_STORAGE = "local"
+FREE_SPACE_DRIFT_BYTES = 64 * MIB
+"""How much a pool's free space may change while Proxmox measures one storage after another."""
 
 
 def list_places(pve: ProxmoxQueries, node: str, storages: Sequence[StorageState], content: str) -> list[StorageState]:
@@ -33,8 +35,15 @@ def list_unmounted(pve: ProxmoxQueries, node: str, storages: Sequence[StorageSta
 
     Proxmox then creates an empty folder on the boot disk, and reports it as active and with the size of that disk.
     """
-    boot_bytes = next((storage.total_bytes for storage in storages if storage.name == BOOT_STORAGE), None)
+    boot = next((storage for storage in storages if storage.name == BOOT_STORAGE), None)
     folders = [storage for storage in storages if storage.kind == "dir" and storage.content & {"images", "backup"}]
-    on_boot_disk = [folder.name for folder in folders if folder.is_active and folder.total_bytes == boot_bytes]
+    on_boot_disk = [folder.name for folder in folders if folder.is_active and boot and _share_disk(folder, boot)]
     others = [name for name in on_boot_disk if name != BOOT_STORAGE]
     return [name for name in others if not or_none(partial(pve.storage_content, node, name))]
+
+
+def _share_disk(first: StorageState, second: StorageState) -> bool:
+    if first.total_bytes == second.total_bytes:
+        return True
+    # On ZFS, `local` is a dataset of its own. The datasets of a pool differ in size, but share its free space.
+    return abs(first.free_bytes - second.free_bytes) <= FREE_SPACE_DRIFT_BYTES
