@@ -1,11 +1,10 @@
 """Corrects a --server flag in a k3s unit, which overrides the address that homelab writes to a configuration file."""
 
-import hashlib
 import re
 from collections.abc import Callable
 
 from homelab.clients.ssh import checked
-from homelab.clients.ssh.files import FileTarget, SudoRunner, get_text, put_file
+from homelab.clients.ssh.files import SudoRunner, get_text, replace_text
 from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
 from homelab.guest.system import systemd
@@ -40,9 +39,7 @@ def replace_dead_server(
     for path in list_files(systemd.read_unit(root, unit)):
         text = get_text(shell, path) or ""
         if flag.search(text):
-            content = flag.sub(lambda match: match[1] + url, text).encode()
-            mode = checked.query(root, ["stat", "-L", "-c", "%a", path]).stdout.strip()
-            put_file(root, FileTarget(path, hashlib.sha256(content).hexdigest(), mode, 60), content)
+            replace_text(root, path, flag.sub(lambda match: match[1] + url, text))
             context.report.note(f"{shell.where}: {path} now names {url}, because {old_url} does not answer")
     error = checked.node_failed(f"{shell.where}: cannot reload systemd", "Run again.")
     checked.output(root, ["systemctl", "daemon-reload"], error, timeout_s=60)
