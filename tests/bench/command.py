@@ -8,7 +8,20 @@ import sys
 from collections.abc import Sequence
 from types import ModuleType
 
-from bench import agreement, alerts, disasters, month, recovery, repair, resize, runbook, speed, unattended, week
+from bench import (
+    agreement,
+    alerts,
+    disasters,
+    layouts,
+    month,
+    recovery,
+    repair,
+    resize,
+    runbook,
+    speed,
+    unattended,
+    week,
+)
 
 BY_OPTION = {
     "--repair": repair,
@@ -19,6 +32,7 @@ BY_OPTION = {
     "--month": month,
     "--agreement": agreement,
     "--disasters": disasters,
+    "--layouts": layouts,
     "--runbook": runbook,
 }
 """The benchmarks that the first argument selects. `speed` takes no argument, and all others belong to `recovery`."""

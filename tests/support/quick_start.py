@@ -82,6 +82,14 @@ class QuickStart(ExitStack):
         self.must("create-cluster")
         self.schedule(on)
 
+    def adopt(self):
+        """Write `.env` with `init --adopt`, which has to find the users and servers by itself. Return that run."""
+        unknown = ("CLOUD_USER", "K3S_EXISTING_NODE_IP", "VM_DISK_SIZE")
+        first = {key: text for key, text in self.lab.env_before_init.items() if key not in unknown}
+        run = self.must("--env", self.env, "init", self.lab.network.node(1), "--adopt", "--yes", **first)
+        self._configure({key: text for key, text in first.items() if key not in self.settings})
+        return run
+
     def start_from(self, seed="self-founded", on="pve1", **settings):
         """Take over the cluster of a seed, which is much cheaper than `create`. None keeps the emulator as it is."""
         if seed:

@@ -19,8 +19,8 @@ from support.quiet_ssh import asking_ssh_once, leave_empty_packets_unsent, leave
 
 
 @contextmanager
-def open_home(host_count: int) -> Iterator[QuickStart]:
-    """Yield a laptop and bare hosts."""
+def open_home(host_count: int, *, is_exact: bool = True) -> Iterator[QuickStart]:
+    """Yield a laptop and bare hosts. Long waits poll sparsely unless `is_exact`."""
     leave_packets_unlogged()
     leave_empty_packets_unsent()
     clock = SteppingClock()
@@ -29,7 +29,7 @@ def open_home(host_count: int) -> Iterator[QuickStart]:
         tempfile.TemporaryDirectory(prefix="homelab-bench-") as directory,
         Lab(spec, Path(directory) / "lab", clock) as lab,
         pytest.MonkeyPatch.context() as patch,
-        QuickStart(lab, clock, Path(directory), is_exact=True, patch=patch) as home,
+        QuickStart(lab, clock, Path(directory), is_exact=is_exact, patch=patch) as home,
     ):
         send_requests_directly(patch)
         patch.setattr(subprocess, "run", asking_ssh_once(subprocess.run, Path(directory)))
