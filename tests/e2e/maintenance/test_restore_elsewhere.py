@@ -207,6 +207,7 @@ def test_vms_of_three_lost_hosts_are_restored_on_one_spare_machine(lab, homelab)
     assert {vm["config"]["name"]: vm["node"] for vm in lab.snapshot()["vms"].values()} == dict.fromkeys(VMS, "spare")
     blocks = [(home.settings[f"NODE_{number}"], home.settings[f"VM_NAME_{number}"]) for number in (1, 2, 3)]
     assert blocks == [("spare", name) for name in VMS]
+    assert {node["labels"]["topology.kubernetes.io/zone"] for node in k3s(lab)["nodes"].values()} == {"spare"}
     assert voters(lab) == list(VMS)
     home.assert_is_back(*VMS)
     saved = json.loads(home.succeeds("backup", "--json").out)
