@@ -306,6 +306,10 @@ def test_vm_keeps_its_os_if_the_directory_cannot_move(lab: Lab, homelab: Homelab
     reasons = {APP: f"{APP} depends on a symbolic link", "/opt/films": "/a is a separate mount point"}
     old = system_disk(vm_on(lab, "pve3")[1])
 
+    add_pod(lab, APP)
+    plan = homelab("plan", "rebuild", NAME, **ONLY_PVE3)
+    assert (reasons[APP] in plan.text, "Kept:" in plan.text) == (True, False), plan.text
+
     for path, why in reasons.items():
         add_pod(lab, path)
         run = homelab("--replace", NAME, **ONLY_PVE3)

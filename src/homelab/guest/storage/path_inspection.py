@@ -88,6 +88,16 @@ def inspect_paths(shell: Shell, paths: Collection[str], root: str = "") -> dict[
     return {path: classify(path) for path in paths}
 
 
+def explain_linked_paths(findings: Mapping[str, PathKind]) -> dict[str, str]:
+    """Explain each path that depends on a symbolic link, unless the link is in a directory that moves."""
+    moving = [path for path, finding in findings.items() if finding is PathKind.DIRECTORY]
+    return {
+        path: f"{path} depends on a symbolic link that a new OS would not have (use the real path as hostPath)"
+        for path, finding in findings.items()
+        if finding is PathKind.BEHIND_LINK and not is_below(path, moving)
+    }
+
+
 def _innermost_mount(path: str, mounts: Sequence[FstabEntry]) -> FstabEntry | None:
     above = [line for line in mounts if is_below(path, [line.place])]
     return max(above, key=lambda line: len(line.place), default=None)

@@ -3,7 +3,7 @@
 Unlike /home, they are not copied periodically, because a pod must never get an older state of its files back.
 """
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
 from homelab.clients.ssh import checked
@@ -13,7 +13,7 @@ from homelab.errors import NodeFailed, run_hint
 from homelab.guest.storage.fstab import DATA_MOUNT, FSTAB, list_host_paths
 from homelab.guest.storage.host_path_rules import select_outermost
 from homelab.guest.storage.mounts import read_mounts
-from homelab.guest.storage.path_inspection import PathKind, inspect_paths
+from homelab.guest.storage.path_inspection import PathKind, explain_linked_paths, inspect_paths
 from homelab.guest.storage.paths import is_below, with_parents
 from homelab.guest.user_data import save
 from homelab.k3s_manager.data_disk.migrate import DataMigrator, measure_used_bytes
@@ -54,7 +54,7 @@ def move_to_data_disk(
     ]
     to_move = select_outermost(data_paths)
 
-    blockers = list(find_symlink_blockers(findings))
+    blockers = list(explain_linked_paths(findings).values())
     if to_move:
         blockers += _find_blockers(shell, to_move, already_moved)
     if blockers:
@@ -83,14 +83,6 @@ def move_to_data_disk(
             )
 
     return MovedHostPaths(on_disk, [path for path in findings if path not in data_paths])
-
-
-def find_symlink_blockers(findings: Mapping[str, PathKind]) -> Iterator[str]:
-    """Explain each path that depends on a symbolic link, unless the link is in a directory that moves."""
-    moving = [path for path, finding in findings.items() if finding is PathKind.DIRECTORY]
-    for path, finding in findings.items():
-        if finding is PathKind.BEHIND_LINK and not is_below(path, moving):
-            yield f"{path} depends on a symbolic link that a new OS would not have (use the real path as hostPath)"
 
 
 def _find_blockers(shell: Shell, directories: Sequence[str], already_moved: Collection[str]) -> Iterator[str]:

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from homelab.errors import Failed, or_none
 from homelab.guest.storage.host_path_rules import can_move, canonicalize
-from homelab.guest.storage.path_inspection import PathKind
+from homelab.guest.storage.path_inspection import PathKind, explain_linked_paths
 from homelab.guest.storage.paths import is_below
 from homelab.k3s_manager.cluster.parsers import EtcdMember, KubeObject, parse_errors_for
 from homelab.k3s_manager.cluster.server import K3sServer
@@ -380,11 +380,21 @@ def _read_data_risks(
     except Failed:
         return DeletionRisks(data=None)
 
-    paths_to_inspect = {item.path for item in data if item.is_presumed or not item.is_volume}
     unconfirmed = assessed(data)
+    paths_to_inspect = {item.path for item in data if item.is_presumed or not item.is_volume}
+    paths_to_inspect.update(unconfirmed.movable)
+    linked: dict[str, str] = {}
     if inspect and paths_to_inspect and (unconfirmed.data or unconfirmed.movable):
-        data = filter_confirmed(data, inspect(paths_to_inspect))
-    return assessed(data)._replace(mounted=tuple(sorted(mounted | {item.path for item in data if item.path})))
+        findings = inspect(paths_to_inspect)
+        data = filter_confirmed(data, findings)
+        linked = explain_linked_paths(findings)
+
+    risks = assessed(data)
+    return risks._replace(
+        data=(*(risks.data or ()), *(linked[path] for path in risks.movable if path in linked)),
+        movable=tuple(path for path in risks.movable if path not in linked),
+        mounted=tuple(sorted(mounted | {item.path for item in data if item.path})),
+    )
 
 
 def members_without_node(members: Iterable[EtcdMember], nodes: Sequence[K3sNode]) -> tuple[str, ...]:

@@ -8,6 +8,7 @@ from homelab.errors import Unreachable
 from homelab.k3s_manager.data_disk.data_risks import DataRiskAssessor
 from homelab.k3s_manager.workloads import local_data
 from homelab.model import DeletionRisks
+from support.fake_shell import FileShell
 from unit.builders import NODE, STOPPED, agent_node, config, k3s_cluster, node_config, vm
 from unit.contexts import context
 from unit.k3s_manager.data_disk.machines import machine
@@ -70,3 +71,21 @@ def test_host_path_is_dismissed_only_if_the_working_os_of_that_vm_shows_no_direc
     assessor.assess_rebuild(found, k3s_cluster(agent_node(NODE.vm_name, is_ready=is_ready)))
 
     assert ("/opt/app" in assessor.dismissed(found)) is is_dismissed
+
+
+@pytest.mark.parametrize(("moved", "is_lost"), [((), True), (("/srv",), False)])
+def test_volume_behind_a_symbolic_link_is_kept_only_if_the_link_is_on_the_data_disk(moved, is_lost):
+    term = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [NODE.vm_name]}]}
+    spec = {"local": {"path": "/srv/link/db"}, "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}}
+    servers = Mock(cluster=None, ask=Cluster([], volumes=[{"metadata": {"name": "db"}, "spec": spec}]).ask)
+    shell = FileShell()
+    shell.run(["mkdir", "-p", "/srv/real"])
+    shell.run(["ln", "-s", "/srv/real", "/srv/link"])
+    found = noted(vm(WITH_DATA_DISK), host_paths=frozenset(moved))
+    node = agent_node(NODE.vm_name, labels={"kubernetes.io/hostname": NODE.vm_name})
+    assessor = DataRiskAssessor(context(None), servers, Mock(["connect"], connect=lambda *_: shell))
+
+    risks = assessor.assess_rebuild(found, k3s_cluster(node))
+
+    assert any("/srv/link/db depends on a symbolic link" in lost for lost in risks.data) is is_lost
+    assert assessor.host_paths_to_migrate(found) == (() if is_lost else ("/srv/link/db",))

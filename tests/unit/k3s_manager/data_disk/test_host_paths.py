@@ -6,13 +6,12 @@ import pytest
 
 from homelab.errors import NodeFailed
 from homelab.guest.storage.fstab import FSTAB, with_host_paths
-from homelab.guest.storage.path_inspection import PathKind
+from homelab.guest.storage.path_inspection import PathKind, explain_linked_paths
 from homelab.guest.user_data.save import USER_DATA_DIR
 from homelab.k3s_manager.data_disk.host_paths import (
     MAX_USAGE_PERCENT,
     MovedHostPaths,
     find_space_blockers,
-    find_symlink_blockers,
     move_to_data_disk,
 )
 from homelab.k3s_manager.data_disk.migrate import DataMigrator
@@ -90,4 +89,4 @@ def test_directory_with_another_mount_above_or_inside_it_is_not_moved(mount_poin
 def test_path_behind_a_link_blocks_the_move_unless_the_link_moves_too(linked, is_blocked):
     findings = {"/opt/app": PathKind.DIRECTORY, linked: PathKind.BEHIND_LINK}
 
-    assert any(find_symlink_blockers(findings)) is is_blocked
+    assert any(explain_linked_paths(findings)) is is_blocked
