@@ -10,6 +10,7 @@ from homelab.health_checker.risks import RiskAssessor
 from homelab.model import DeletionRisks, K3sFacts, PreservedSettings, Verdict
 from homelab.model.history import Rebuild
 from homelab.model.settings import Operation, Request, Role, VmRequest
+from homelab.planning.guards.rules import evaluate_guards
 from homelab.planning.specification.data_disk import OPTIONS
 from homelab.state import vm_notes
 from homelab.state.journal import BOOTSTRAPPING, record_deletion
@@ -67,10 +68,10 @@ class Host(ProxmoxReads):
         return ()
 
 
-def make_assessor(found, cluster, *, request=REBUILD, block=None, volumes=(), entry=None, **host):
+def make_assessor(found, cluster, *, request=REBUILD, block=None, volumes=(), entry=None, is_restore=False, **host):
     """Return an assessor. Only a deletion loses `volumes`, and `entry` writes to the journal."""
     pve = Host([found], **host)
-    run = context(pve, config=config(block or node_config(), request=Request(vms={1: request})))
+    run = context(pve, config=config(block or node_config(), request=Request(vms={1: request}, is_restore=is_restore)))
     if entry:
         entry(run.journal)
 
@@ -79,7 +80,8 @@ def make_assessor(found, cluster, *, request=REBUILD, block=None, volumes=(), en
         assess_rebuild=lambda _vm, _cluster, **_options: DeletionRisks(),
     )
     pool = SimpleNamespace(node_of=lambda _uuid, _name: None)
-    k3s = SimpleNamespace(last_facts=cluster, risks=risks, servers=pool, outvoted_servers=())
+    addresses = SimpleNamespace(last_known=lambda _vm, _cluster: ("192.0.2.99",))
+    k3s = SimpleNamespace(last_facts=cluster, risks=risks, servers=pool, addresses=addresses, outvoted_servers=())
     return RiskAssessor(run, k3s)
 
 
@@ -230,6 +232,24 @@ def test_data_of_a_working_agent_is_unknown_while_k3s_is_down(situation, expecte
     rebuild_as_a_new_node_has_begun=({"facts": {"past": past(unfinished_rebuild=BEGUN)}}, False),
     replacement_has_begun=({"facts": {"past": past(replacing=PreservedSettings(107, UUID))}}, False),
     it_is_no_node=({"cluster": k3s_cluster(*servers(1))}, False),
+    unfinished_rollback_needs_it=({"cluster": NO_K3S, "is_restore": True}, True),
+    restore_only_starts_it=({"cluster": NO_K3S, "is_restore": True, "request": VmRequest()}, False),
+    env_states_the_address_of_a_server=(
+        {
+            "cluster": LOST_SERVER,
+            "values": {"ipconfig0": "ip=dhcp"},
+            "block": node_config(ip_config="ip=192.0.2.99/24"),
+        },
+        True,
+    ),
+    env_moves_a_server=(
+        {
+            "cluster": LOST_SERVER,
+            "values": {"ipconfig0": "ip=dhcp"},
+            "block": node_config(ip_config="ip=192.0.2.98/24"),
+        },
+        False,
+    ),
     new_role_needs_a_new_node=({"block": node_config(role=Role.SERVER)}, False),
 )
 def test_single_disk_vm_takes_its_data_along_if_it_stays_the_same_node(situation, expected):
@@ -247,6 +267,15 @@ def test_single_disk_vm_takes_its_data_along_if_it_stays_the_same_node(situation
 )
 def test_forced_rebuild_moves_data_only_to_save_volumes(situation, expected):
     assert assess(**{"request": FORCE, "volumes": ("db",), **situation}).moves_data is expected
+
+
+def test_forced_rebuild_during_a_rollback_is_refused_for_its_true_reason():
+    node = assess(AGENT_TAG, NO_K3S, request=FORCE, is_restore=True, lost_disks=(OS_DISK,))
+
+    judged = evaluate_guards(node, NO_K3S, Request(vms={1: FORCE}, is_restore=True))
+
+    assert ["a restore is unfinished" in guard.sentence for guard in judged.guards] == [True]
+    assert [OS_DISK in guard.sentence for guard in judged.overridden_guards] == [True]
 
 
 HANGS = {"is_running": True, "failing": {"agent": NO_ANSWER}}
