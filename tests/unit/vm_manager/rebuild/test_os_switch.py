@@ -1,5 +1,6 @@
 """The last checks before a VM gets another OS, and what happens to its k3s node."""
 
+import json
 from contextlib import nullcontext
 from unittest.mock import Mock
 
@@ -13,6 +14,7 @@ from homelab.model.settings import Request
 from homelab.planning.disruption.hazards import Evidence, Hazard
 from homelab.vm_manager.rebuild import host_paths, membership
 from homelab.vm_manager.rebuild.disk_swap import DiskSwapper, HalfRebuilt, SystemDisk
+from support.fake_shell import FakeShell, done
 from unit.builders import NODE, config, k3s_cluster, k3s_node, servers, vm
 from unit.contexts import context
 from unit.vm_manager.one_vm import NAME, NEW_OS, OLD_OS, REBUILD, WITH_DATA_DISK, OneVm, fake_k3s, noted, plan_for
@@ -50,6 +52,7 @@ class Switch:
         monkeypatch.setattr(host_paths, "migrate_host_paths", self._step("move"))
         monkeypatch.setattr(membership, "start_k3s", self._step("start k3s"))
         monkeypatch.setattr(membership, "reset_k3s", self._step("reset k3s"))
+        monkeypatch.setattr(membership, "keep_os_settings", self._step("protect host keys"))
         monkeypatch.setattr(membership, "read_vm_time", lambda _shell: 0)
         monkeypatch.setattr(membership, "detect_start_failure", lambda *_: self.start_failure)
         monkeypatch.setattr(membership, "is_backup_running", lambda *_: self.is_backup_running)
@@ -138,6 +141,19 @@ def test_k3s_is_not_started_with_outdated_etcd_data(switch, is_restore, is_stale
     switch.request = Request(is_restore=is_restore)
 
     switch.run(has_stale_etcd_data=is_stale)
+
+    assert ("start k3s" in switch.steps) is starts_k3s
+
+
+@pytest.mark.parametrize(("address", "starts_k3s"), [("192.0.2.99", True), ("192.0.2.150", False)])
+def test_server_whose_address_was_not_in_proxmox_starts_k3s_only_at_that_address(switch, address, starts_k3s):
+    listing = json.dumps([{"ifname": "eth0", "addr_info": [{"local": address}]}])
+    switch.k3s.data_disks.ensure_mounted.return_value = FakeShell(lambda *_: done(listing))
+    switch.k3s.addresses.last_known.return_value = ("192.0.2.99",)
+    switch.swapper.begin = lambda *_, **__: REBUILD._replace(boot_id="", settings={"ipconfig0": None})
+
+    with nullcontext() if starts_k3s else pytest.raises(HalfRebuilt, match="k3s knows this server at"):
+        switch.run()
 
     assert ("start k3s" in switch.steps) is starts_k3s
 

@@ -1,0 +1,71 @@
+"""The first rebuild of a VM that another tool has set up."""
+
+import re
+
+from support.scenarios.interruptions import killed_at_command
+from support.scenarios.joined_home import edit_snippet
+from support.scenarios.long_waits import with_sparse_polling
+from support.scenarios.one_disk import AGENT, SERVER, member, with_photo
+from support.scenarios.world import address, ready_members, vm_on
+
+
+@with_sparse_polling
+def test_only_server_from_the_installer_ends_at_its_address_even_if_env_wrongly_says_dhcp(lab, quick_start):
+    lab.reset("template-clones", installer=1)
+    home = quick_start(None, "", VM_NAME_1="kube-1", VM_NAME_2="kube-2", VM_NAME_3="kube-3", CLOUD_USER="ops")
+    home.set(CLOUD_IP_CONFIG="dhcp")
+    with_photo(lab, "kube-1")
+    before = (address(lab, "kube-1"), member(lab, "kube-1"))
+    old_os = lab.system_disk(101)
+
+    refusal = home.laptop("rebuild", "kube-1", "--yes")
+    assert (refusal.exit_code, lab.system_disk(101)) == (3, old_os), refusal.text
+
+    lab.lasting_fault("broken-system", vm="kube-1")
+    lab.shell("pve1", "qm shutdown 101")  # nothing can tell any more that its address was static
+    failure = home.laptop("rebuild", "kube-1", "--yes")
+    assert f"CLOUD_IP_CONFIG_1=ip={before[0]}/" in failure.text, failure.text
+
+    home.set(CLOUD_IP_CONFIG_1=re.search(r"CLOUD_IP_CONFIG_1=(\S+)", refusal.text)[1])
+    lab.shell("pve1", re.search(r"qm shutdown \d+", failure.text)[0])
+    home.must(*home.hints(failure.text)[-1], "--yes")
+
+    assert (address(lab, "kube-1"), member(lab, "kube-1")) == before
+    assert "kube-1" in ready_members(lab)
+
+
+def test_snippet_does_not_format_the_extra_disk_again(lab, joined_home):
+    home = joined_home(servers=1)
+    lab.shell("pve3", f"qm set {home.vmid('pve3')} --scsi1 vmdata:20")
+    edit_snippet(lab, "pve3", lambda text: f"{text}- mkfs.ext4 -q /dev/sdb\n")
+    lab.shell(AGENT, "mkfs.ext4 -q /dev/sdb; echo '/dev/sdb /mnt ext4 defaults,nofail 0 2' >> /etc/fstab; mount /mnt")
+    lab.shell(AGENT, "echo precious > /mnt/photo; sync")
+    as_user_data = vm_on(lab, "pve3")[1]["config"]["cicustom"]
+
+    lab.shell("pve3", f"qm set {home.vmid('pve3')} --cicustom {as_user_data.replace('user=', 'vendor=')}")
+    refusal = home.laptop("rebuild", AGENT, "--yes")
+    assert (refusal.exit_code, "formats a disk" in refusal.err) == (3, True), refusal.text
+
+    lab.shell("pve3", f"qm set {home.vmid('pve3')} --cicustom {as_user_data}")
+    home.must("rebuild", AGENT, "--yes")
+    assert lab.shell(AGENT, "cat /mnt/photo") == "precious\n"
+
+
+@with_sparse_polling
+def test_server_with_one_disk_is_rebuilt_during_an_unfinished_rollback(lab, homelab):
+    lab.reset("earlier-script", servers=1)
+    with_photo(lab, SERVER)
+    before = member(lab, SERVER)[-1]
+    homelab()
+    homelab("backup")
+    with killed_at_command("--cluster-reset"):
+        homelab("restore", "--rollback", "latest", "--yes")
+    vmid = vm_on(lab, "pve1")[0]
+    lab.lasting_fault("broken-system", vm=SERVER)
+    lab.shell("pve1", f"qm shutdown {vmid}; qm start {vmid}")
+
+    for words in (("rebuild", SERVER), ("restore", "--rollback", "latest")):
+        run = homelab(*words, "--yes")
+        assert run.exit_code == 0, run.text
+
+    assert (member(lab, SERVER)[-1], len(ready_members(lab))) == (before, 3)
