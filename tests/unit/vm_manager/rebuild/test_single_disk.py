@@ -75,6 +75,15 @@ def test_rebuild_continues_if_k3s_fails_after_its_data_was_moved(capsys, move):
     assert "its data was moved, but a later step failed: k3s keeps crashing" in capsys.readouterr().err
 
 
+def test_data_is_not_moved_if_the_started_os_shows_an_address_that_would_be_lost(monkeypatch, move):
+    monkeypatch.setattr(single_disk, "find_address_obstacle", lambda *_: Problem("its address is static"))
+
+    with pytest.raises(NodeFailed, match="its address is static"):
+        prepare(OneVm(FOUND), fake_k3s())
+
+    move.assert_not_called()
+
+
 def test_vm_keeps_its_os_if_its_data_cannot_be_moved(move):
     move.side_effect = NodeFailed("rsync failed")
 
