@@ -17,11 +17,13 @@ from pvelab.k3s.service import AgentProgram
 from pvelab.lab import NotSettled
 from support.quick_start import QuickStart
 from support.scenarios import releases, world
+from support.scenarios.harness import Run
 from support.scenarios.one_disk import PHOTO
 
 TOOLS = ("techno-tim", "xanmanning", "k3s-ansible", "k3sup")
 SERVER = "kube-1"
 SETTLE_S = 300
+PRECIOUS = '{"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "precious"}}'
 WARNING = re.compile(r"^warning: .*\n(?: .*\n)*", re.MULTILINE)
 
 
@@ -146,14 +148,20 @@ class Owner:
         assert self._read_os_disks() == self._first_disks, "a VM was rebuilt instead of started"
 
     def backup(self) -> None:
-        self.lab.shell(SERVER, "kubectl create namespace precious")
-        self._run("backup", BACKUP_DIR=str(self.home.laptop_home / "saved"))
+        self.lab.shell(SERVER, f"echo '{PRECIOUS}' | kubectl create -f -")
+        self._run("backup")
 
     def rollback(self) -> None:
-        self.lab.shell(SERVER, "kubectl delete namespace precious")
-        (file,) = self.home.laptop_home.glob("saved/*.tar.gz")
-        self._run("restore", "--rollback", str(file), "--yes")
-        self.lab.shell(SERVER, "kubectl get namespace precious")
+        self.lab.shell(SERVER, "kubectl delete configmap precious")
+        self._run("restore", "--rollback", "latest", "--yes")
+        self.lab.shell(SERVER, "kubectl get configmap precious")
+
+        # The other servers had to join etcd again. They may have gained the flags for that, but have lost none.
+        joining = {("--server", f"https://{self._kept[SERVER].address}:6443"), ("--token", "********")}
+        now = self._read_vms()
+        for name in self._names[1 : self.row.servers]:
+            gained = joining.intersection(*now[name].flags)
+            self._kept[name] = self._kept[name]._replace(flags=[sorted(gained.union(*self._kept[name].flags))])
 
     def upgrade(self) -> None:
         self._run("upgrade", "--yes")
@@ -191,21 +199,24 @@ class Owner:
 
     # --- doing what is printed ---
 
-    def _run(self, *words: str, **variables: str) -> None:
-        """Run a command. It may be refused once, before it has changed a disk, with a cure after which it works."""
+    def _run(self, *words: str) -> None:
+        """Run a command. It may be refused once, before it has changed a disk, with a cure after which it works.
+
+        The cures of warnings are followed too.
+        """
         before = self._read_drives()
-        run = self._type(words, variables)
+        run = self._type(words)
         if run.exit_code == 0:
             self._follow("".join(WARNING.findall(run.text)))
             return
 
         assert self._read_drives() == before, f"it failed after it had changed a disk:\n{run.text}"
         assert self._follow(run.text), f"it printed no cure:\n{run.text}"
-        run = self._type(words, variables)
+        run = self._type(words)
         assert run.exit_code == 0, f"it failed after its cure:\n{run.text}"
 
-    def _type(self, words: Sequence[str], variables: dict[str, str]):
-        run = self.home.laptop(*words, **variables)
+    def _type(self, words: Sequence[str]) -> Run:
+        run = self.home.laptop(*words)
         self.transcript.append(f"$ homelab {shlex.join(words)}\n{run.text}")
         return run
 
