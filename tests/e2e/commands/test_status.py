@@ -89,7 +89,8 @@ def test_status_reads_no_more_than_an_idle_run_except_for_backups_and_health_che
 
 def moved(lab):
     lab.move_vm(102, "pve2")
-    lab.shell("k3s-server", f"kubectl label node {NAME} topology.kubernetes.io/zone=pve2 --overwrite")
+    zones = "topology.kubernetes.io/zone=pve2 failure-domain.beta.kubernetes.io/zone=pve2"
+    lab.shell("k3s-server", f"kubectl label node {NAME} {zones} --overwrite")
 
 
 def cordoned(lab):
