@@ -118,7 +118,7 @@ def pass_minutes(lab, count):
 SITUATIONS = {
     "stopped": (
         *("stopped", nothing, {}, 1),
-        *("stopped, not Ready 2d", f"Plan a run would rebuild {NAME}"),
+        *("stopped, not Ready 2d", f"Plan a manual run would rebuild {NAME}"),
     ),
     "stopped-by-choice": (
         *("stopped", nothing, {"STOPPED_VM": "keep"}, 0),
@@ -186,7 +186,7 @@ SITUATIONS = {
     ),
     "bare": (
         *("bare", nothing, {}, 1),
-        *("no VM", "a run would create 3 VMs"),
+        *("no VM", "a manual run would create 3 VMs"),
     ),
 }
 

@@ -10,7 +10,7 @@ from homelab.cli.commands.status.screen import print_status
 from homelab.errors import REPAIR_STEP, Problem, join_hints, run_hint
 from homelab.guest.access.login import describe_console
 from homelab.model import Severity
-from homelab.model.assessment import Assessment, Cause, CauseKind
+from homelab.model.assessment import Assessment, Cause, CauseKind, Recovery
 from homelab.model.health import Health, HealthFinding, HealthKind
 from homelab.operations.backup.workflow import ClusterBackupStatus
 from homelab.planning.advice.k3s_log import suggest_log
@@ -47,12 +47,12 @@ def show(capsys, tmp_path):
     return print_screen
 
 
-def test_cause_leaves_the_precautions_to_the_details_and_counts_the_warnings(show):
+def test_cause_leaves_standing_advice_to_the_details_and_gives_a_further_problem_one_line(show):
     screen = show(HUNG)
 
     assert screen.startswith("vm1 hangs.\n  Restart it.\n\nHOST ")
-    assert [line.split()[0] for line in screen.splitlines()[-3:]] == ["Cluster", "Self-repair", "Add"]
-    assert screen.endswith("\nAdd --details to see 2 warnings and more.\n")
+    assert [line.split()[0] for line in screen.splitlines()[-4:]] == ["Cluster", "Self-repair", "Add", "warning:"]
+    assert screen.endswith(f"\nAdd --details to see more.\nwarning: {STALE_LOCK.what}\n")
 
 
 def test_outage_is_not_repeated_below_the_table(show):
@@ -86,7 +86,7 @@ LESSER = Cause(READ_ONLY.kind, ("vm1",), "", severity=Severity.WARNING, warning=
     [
         pytest.param([], [NO_BACKUP], ["no backup", "a twin runs"], id="the schedule has failed"),
         pytest.param([LESSER], [], ["cannot write", "a twin runs"], id="a lesser cause"),
-        pytest.param([HUNG, LESSER], [NO_BACKUP], ["a twin runs"], id="only an urgent one may explain a headline"),
+        pytest.param([HUNG, LESSER], [NO_BACKUP], ["no backup", "cannot write", "a twin runs"], id="beside a headline"),
     ],
 )
 def test_warnings_that_matter_now_replace_the_summary(show, causes, findings, shown):
@@ -97,6 +97,10 @@ def test_warnings_that_matter_now_replace_the_summary(show, causes, findings, sh
 
     assert re.findall("warning: (.*)", screen) == shown
     assert "Backups " not in screen
+
+
+def test_urgent_warning_keeps_its_cure_since_it_may_explain_the_headline(show):
+    assert show(HUNG, urgent_warnings=[STALE_LOCK]).endswith(f"warning: {STALE_LOCK}\n  {STALE_LOCK.cure}\n")
 
 
 def test_healthy_cluster_gives_a_standing_precaution_one_line_and_a_new_problem_its_cure(show):
@@ -135,16 +139,16 @@ def test_closer_look_is_offered_only_if_no_cure_is_known(show, cure, best):
 def test_procedure_comes_last_since_it_may_be_higher_than_the_terminal(show, last_step):
     lost = Cause(CauseKind.VM_MISSING, ("vm2",), "vm2 is lost.", run_hint(last_step, "do it"))
 
-    screen = show(lost, HUNG)
+    screen = show(lost, HUNG, warnings=())
 
     assert screen.startswith("HOST ")
     assert screen.endswith(f"more.\n\nvm1 hangs.\n  Restart it.\nvm2 is lost.\n  {last_step}\n    do it\n")
 
 
-def test_report_of_the_schedule_that_repeats_a_cause_is_not_counted(show):
+def test_report_of_the_schedule_that_repeats_a_cause_is_left_out(show):
     assessment = Assessment((HUNG,), repeated_reports=(STALE_LOCK,))
 
-    assert show(assessment=assessment).endswith("see 1 warning and more.\n")
+    assert "warning" not in show(assessment=assessment)
 
 
 @pytest.mark.parametrize(("ready_nodes", "is_shown"), [(2, True), (3, False)])
@@ -153,3 +157,56 @@ def test_holder_of_the_virtual_ip_matters_while_a_node_is_down(show, ready_nodes
     assessment = Assessment((HUNG,), ready_nodes=ready_nodes, total_nodes=3)
 
     assert ("it is held by vm2" in show(assessment=assessment, virtual_ip=virtual_ip)) is is_shown
+
+
+STEPS = run_hint("1. Restore it:", "qmrestore")
+RECOVERY = Recovery(("vm2",), (), "", "", STEPS, has_copy=True, outlook="If pve2 is gone for good, restore vm2.")
+OFFLINE = Cause(CauseKind.HOST_OFFLINE, ("pve2",), "pve2 is offline.", "Check the power.")
+COPY = Cause(CauseKind.VM_COPY, ("vm2",), "The NAS may have vm2.", STEPS)
+NO_QUORUM = Cause(CauseKind.PROXMOX_QUORUM, ("cluster",), "Proxmox has no quorum.")
+
+
+@pytest.mark.parametrize("has_copy", [True, False])
+def test_offline_host_gets_one_sentence_on_a_terminal_and_keeps_a_doubt_about_its_copy(show, monkeypatch, has_copy):
+    monkeypatch.setattr(Report, "is_terminal", True)
+
+    screen = show(assessment=Assessment((HUNG, OFFLINE, COPY), recovery=RECOVERY._replace(has_copy=has_copy)))
+
+    assert screen.startswith(f"vm1 hangs.\n  Restart it.\npve2 is offline.\n  Check the power.\n  {RECOVERY.outlook}\n")
+    assert "status --details\n" in screen
+    assert "qmrestore" not in screen
+    assert (COPY.text in screen) is not has_copy
+
+
+@pytest.mark.parametrize(
+    ("is_terminal", "shows_details", "causes", "recovery"),
+    [
+        pytest.param(False, False, (OFFLINE, COPY), RECOVERY, id="in a pipe"),
+        pytest.param(True, True, (OFFLINE, COPY), RECOVERY, id="in the details"),
+        pytest.param(True, False, (OFFLINE, COPY), RECOVERY._replace(outlook=""), id="power alone would not help"),
+        pytest.param(True, False, (COPY,), RECOVERY, id="Proxmox no longer lists the host"),
+    ],
+)
+def test_steps_for_a_loss_are_printed_in_full(show, monkeypatch, is_terminal, shows_details, causes, recovery):
+    monkeypatch.setattr(Report, "is_terminal", is_terminal)
+
+    screen = show(assessment=Assessment(causes, recovery=recovery), warnings=(), shows_details=shows_details)
+
+    assert screen.endswith("  1. Restore it:\n    qmrestore\n")
+
+
+@pytest.mark.parametrize(
+    ("cause", "fields", "is_offered"),
+    [
+        pytest.param(OFFLINE, {}, True, id="its host is dead"),
+        pytest.param(OFFLINE, {"is_schedule_silent": False}, False, id="it answers"),
+        pytest.param(OFFLINE, {"suggested_host": ""}, False, id="its host is up"),
+        pytest.param(DOWN, {"k3s": k3s_cluster()._replace(problem=Problem("down"))}, False, id="k3s comes first"),
+        pytest.param(OFFLINE._replace(is_exclusive=True), {}, False, id="a recovery comes first"),
+        pytest.param(NO_QUORUM, {}, False, id="Proxmox could not create its token"),
+    ],
+)
+def test_row_of_the_schedule_says_how_to_move_it(show, cause, fields, is_offered):
+    screen = show(cause, **{"is_schedule_silent": True, "suggested_host": "pve3"} | fields)
+
+    assert ("schedule --on pve3" in screen) is is_offered
