@@ -33,9 +33,9 @@ def advise(context: Context, plan: Plan) -> Recovery | None:
 
     names = [block.vm_name for block in remains.blocks]
     outside = remains.machines.outside
-    hosts = {host for name, host in remains.machines.dead_hosts.items() if name in names}
-    gone = [*sorted(hosts), *(server.name for server in outside)]  # these may only be off
+    gone = [*remains.lost_hosts, *(server.name for server in outside)]  # these may only be off
     condition = f"{' and '.join(gone)} {'is' if len(gone) == 1 else 'are'} gone for good"
+    introduction = f"Take these steps only if {condition}, and will stay off:" if gone else ""
     silent = " and ".join(server.title for server in outside)
 
     best_line = "" if copies else lines[best]  # copies are named as causes
@@ -43,8 +43,7 @@ def advise(context: Context, plan: Plan) -> Recovery | None:
         f"Check the power and the network of {silent}, and the address in K3S_EXISTING_NODE_IP." if silent else "",
         *_list_doubts(context, remains, then),
         best_line,
-        f"Take these steps only if {condition}, and will stay off:" if gone else "",
-        describe_steps(context, remains, best),
+        describe_steps(context, remains, best, introduction),
         f"There are other ways, whose steps `{command('status --details')}` shows:" if others else "",
         *(f"- {lines[offer]}" for offer in others),
     )

@@ -2,7 +2,7 @@
 
 import re
 import shlex
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -119,8 +119,11 @@ class CopyRecovery:
         """
         return self.has_etcd_peers and (self._is_given_up or copy.kind is not CopyKind.SHARED)
 
-    def list_returns(self, copy: VmCopy, *, needs_database: bool) -> Iterator[str]:
-        """Yield the steps that give the VM to the copy's host. With `needs_database`, k3s is down until a restore."""
+    def list_returns(self, copy: VmCopy, size: Mapping[str, str], *, needs_database: bool) -> Iterator[str]:
+        """Yield the steps that give the VM to the copy's host, and set the options in `size`.
+
+        With `needs_database`, k3s is down until a restore.
+        """
         if self.must_rejoin(copy) and not (needs_database or self._is_given_up):
             removal = command("delete-vm", self._name, dead_hosts.HOST_IS_GONE)
             yield run_hint(f"Remove the old etcd member of {self._name}:", removal)
@@ -130,7 +133,7 @@ class CopyRecovery:
         if stays_off:
             reboot = f" A reboot of {copy.host} would start it." if self.vm.config.starts_on_boot else ""
             text = f"Bring {self._name} back, and leave it off.{reboot} Run on {copy.host}:"
-        yield run_hint(text, *self._list_commands(copy, self._choose_storage(copy), stays_off=stays_off))
+        yield run_hint(text, *self._list_commands(copy, self._choose_storage(copy), size, stays_off=stays_off))
 
     def describe_last_step(self, copy: VmCopy) -> str:
         """Return the step that puts the copy into service while k3s works, or "" if it needs none."""
@@ -153,7 +156,7 @@ class CopyRecovery:
         edits = replacement_blocks.plan_replacement(self.context, [block], self.hosts[copy.host])
         return edits.get(block.key("IMG_STORAGE")) or edits.get(block.key("STORAGE")) or block.disk_storage
 
-    def _list_commands(self, copy: VmCopy, storage: str, *, stays_off: bool) -> Iterator[str]:
+    def _list_commands(self, copy: VmCopy, storage: str, size: Mapping[str, str], *, stays_off: bool) -> Iterator[str]:
         """Yield the commands for the copy's host. The VM keeps its VMID. Source: pmxcfs.adoc, "Recovery"."""
         vm = self.vm
         file = f"/etc/pve/nodes/{vm.node}/qemu-server/{vm.vmid}.conf"
@@ -181,6 +184,7 @@ class CopyRecovery:
             host_block = self._find_host_block(copy)
             bridges = [network.partition(".")[0] for network in host_block.bridges] if host_block else available[:1]
             changes |= list_card_changes(vm.config, available, bridges)
+        changes |= size
         if changes:
             yield format_qm_set(vm.vmid, changes)
 

@@ -17,7 +17,8 @@ from homelab.planning.specification.data_disk import uses_data_disk
 from homelab.planning.specification.vm_spec import merge_ssh_keys
 from homelab.recovery.dead_host_steps import describe_rejoin, format_qm_set, list_card_changes
 from homelab.recovery.deleted_vms import DeletedVm
-from homelab.recovery.replacement_blocks import find_other_storage
+from homelab.recovery.replacement_blocks import describe_values, find_other_storage
+from homelab.recovery.sizes import Arrival, Fit, fit_to_hosts
 from homelab.recovery.surviving_copies import CopyKind, VmCopy
 from homelab.runtime.invocation import command
 from homelab.state.vm_notes import format_time
@@ -75,17 +76,26 @@ class DeletedVmRecovery:
             return ""
 
         pause, resume = surround_with_pause(self.context)
+        fit = fit_to_hosts(self.context, self.list_arrivals())
+        returns = join_hints(*fit.cautions, pause, *self.list_returns(fit), describe_values(fit.edits))
         # Only a single server can simply start, because no other etcd member has data that differs from its copy's.
         if set(self.servers) <= set(names) and len(self.servers) == 1:
             introduction = "That copy brings back the cluster with its volumes, so try it first."
-            return join_hints(introduction, pause, *self.list_returns(), *self.list_starts(), resume)
+            return join_hints(introduction, returns, *self.list_starts(), resume)
         introduction = "Only those copies contain the volumes, so bring them back first."
-        return join_hints(introduction, pause, *self.list_returns(), last_step, resume)
+        return join_hints(introduction, returns, last_step, resume)
 
-    def list_returns(self) -> Iterator[str]:
+    def list_arrivals(self) -> list[Arrival]:
+        """Return the VMs that have to fit. Their host may have been replaced by a smaller one."""
+        return [
+            Arrival(deleted.block, copy.host, copy.config or deleted.vm.config, deleted.stand_in)
+            for deleted, copy, _ in self._revivals
+        ]
+
+    def list_returns(self, fit: Fit) -> Iterator[str]:
         """Yield the steps that create the VMs again, and leave them off."""
         for revival in self._revivals:
-            yield from self._bring_back(*revival)
+            yield from self._bring_back(*revival, fit)
 
     @cached_property
     def _revivals(self) -> list[_Revival]:
@@ -113,7 +123,7 @@ class DeletedVmRecovery:
             return old_vmid
         return max(taken | {other.vm.vmid for other in self.deleted}) + 1  # the other VMs may need their old VMIDs
 
-    def _bring_back(self, deleted: DeletedVm, copy: VmCopy, vmid: int) -> Iterator[str]:
+    def _bring_back(self, deleted: DeletedVm, copy: VmCopy, vmid: int, fit: Fit) -> Iterator[str]:
         """Yield the steps that leave the VM stopped, with the storage and bridges of `.env`."""
         pve = self.context.pve
         name = deleted.block.vm_name
@@ -130,7 +140,8 @@ class DeletedVmRecovery:
 
         available = {bridge.name for bridge in or_none(lambda: pve.bridges(copy.host)) or ()}
         bridges = [network.partition(",")[0] for network in block.bridges]
-        cards = list_card_changes(deleted.vm.config, available, bridges) if available else {}
+        changes = list_card_changes(deleted.vm.config, available, bridges) if available else {}
+        changes |= fit.options.get(name, {})
 
         caution = " without starting it" if self._has_etcd_peers(deleted) else ""
         if copy.kind is CopyKind.BACKUP:
@@ -138,13 +149,13 @@ class DeletedVmRecovery:
             left = deleted.copies.left_volumes if vmid == deleted.vm.vmid else ()
             commands = [shlex.join(["pvesm", "free", volume]) for volume in left if is_cloud_init_volume(volume)]
             commands += [shlex.join(["qmrestore", copy.volume, str(vmid), "--storage", block.disk_storage])]
-            commands += [format_qm_set(vmid, cards)] if cards else []
+            commands += [format_qm_set(vmid, changes)] if changes else []
             text = f"Restore {name} as of {format_time(copy.saved_at or 0)}{caution}:"
             yield run_hint(text, *(f"{pve.ssh_command(copy.host)} {line}" for line in commands))
         else:
             is_stale = copy.kind is CopyKind.REPLICA or self._has_etcd_peers(deleted)
             commands = list_definition_commands(
-                deleted.vm, block, copy.drives, cards, left_volumes=deleted.copies.left_volumes, is_stale=is_stale
+                deleted.vm, block, copy.drives, changes, left_volumes=deleted.copies.left_volumes, is_stale=is_stale
             )
             yield run_hint(f"To create {name} again with its disks{caution}, run on {copy.host}:", *commands)
 

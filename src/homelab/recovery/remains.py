@@ -33,6 +33,12 @@ class Remains(NamedTuple):
     backup_uncertainty: str
     """Why a backup, or a newer one, may exist although it was not found."""
 
+    @property
+    def lost_hosts(self) -> list[str]:
+        """The dead hosts of `blocks`, which the owner gives up by taking the steps."""
+        names = {block.vm_name for block in self.blocks}
+        return sorted({host for name, host in self.machines.dead_hosts.items() if name in names})
+
 
 def search(context: Context, plan: Plan) -> Remains | None:
     """Return what is left, or None if nothing is missing. Unless the cluster is lost, only the plan's VMs count."""

@@ -41,6 +41,11 @@ def list_devices(block: NodeConfig) -> list[str]:
     return list_host_devices({option.name: option.value for option in block.options})
 
 
+def describe_values(edits: Mapping[str, str]) -> str:
+    """Return the step that makes these edits, or "" if there are none."""
+    return run_hint("Set these values in .env:", *(f"{key}={text}" for key, text in edits.items())) if edits else ""
+
+
 def describe_edits(context: Context, block: NodeConfig, edits: Mapping[str, str], purpose: str) -> str:
     """Return a hint with the values that move the block. They drop its host devices, so they are safe to paste."""
     devices = list_devices(block)

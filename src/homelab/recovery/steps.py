@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 
+from homelab.clients.proxmox.errors import FORCED_QUORUM_ENDS
 from homelab.config.files import format_for_shell
 from homelab.config.keys import SERVERS_KEY
 from homelab.context import Context
@@ -13,34 +14,53 @@ from homelab.planning.schedule import placement
 from homelab.planning.servers.restored_servers import FROM_SERVER
 from homelab.recovery import replacement_blocks
 from homelab.recovery.dead_host_steps import CopyRecovery
-from homelab.recovery.deleted_vm_steps import DeletedVmRecovery, surround_with_pause
+from homelab.recovery.deleted_vm_steps import LONGHORN_FIRST, DeletedVmRecovery, surround_with_pause
 from homelab.recovery.ranking import Offer, Way, complete
 from homelab.recovery.remains import Remains
-from homelab.recovery.surviving_copies import VmCopy
+from homelab.recovery.sizes import Arrival, Fit, fit_to_hosts
+from homelab.recovery.surviving_copies import CopyKind, VmCopy
 from homelab.runtime.invocation import command
+from homelab.vm_manager.removal import lost_vms
 
 
-def describe_steps(context: Context, remains: Remains, offer: Offer) -> str:
-    """Return everything that the owner has to do to take this way."""
+def describe_steps(context: Context, remains: Remains, offer: Offer, condition: str = "") -> str:
+    """Return everything that the owner has to do to take this way. `condition` introduces the first step."""
     copies, then = complete(remains.loss, offer)
     sources = {copy.name: remains.sources[copy] for copy in copies}
-    steps = split_hints(join_hints(*_list_steps(context, remains, sources, then)))
-    if len(steps) == 1:
-        return str(steps[0])
-    return join_hints(*(f"{number}. {step}" for number, step in enumerate(steps, start=1)))
-
-
-def _list_steps(context: Context, remains: Remains, copies: Mapping[str, VmCopy], then: Way) -> Iterator[str]:
-    """Yield the steps that bring back these copies, by the names of their VMs, and continue with `then`."""
-    machines = remains.machines
-    bare = [block for block in remains.blocks if block.vm_name not in copies]
-    moved = [(recovery, copies[name]) for name, recovery in remains.on_dead_hosts.items() if name in copies]
     chosen = [
         vm._replace(copies=vm.copies._replace(found=(copy,)))
         for vm in remains.deleted
-        if (copy := copies.get(vm.block.vm_name))
+        if (copy := sources.get(vm.block.vm_name))
     ]
     deleted = DeletedVmRecovery(context, chosen, remains.loss.servers)
+    fit = fit_to_hosts(context, [*deleted.list_arrivals(), *_list_arrivals(context, remains, sources, then)])
+
+    steps = split_hints(join_hints(*_list_steps(context, remains, sources, then, deleted, fit)))
+    if len(steps) == 1:
+        return join_hints(*fit.cautions, condition, *steps)
+    return join_hints(*fit.cautions, condition, *(f"{number}. {step}" for number, step in enumerate(steps, start=1)))
+
+
+def _list_arrivals(context: Context, remains: Remains, copies: Mapping[str, VmCopy], then: Way) -> Iterator[Arrival]:
+    """Yield the VMs that leave a dead host, as a copy or to be created again."""
+    if then is Way.NEW_CLUSTER:  # their blocks are removed
+        return
+    for block in remains.blocks:
+        recovery = remains.on_dead_hosts.get(block.vm_name)
+        if recovery and (copy := copies.get(block.vm_name)):
+            yield Arrival(block, copy.host, copy.config or recovery.vm.config)
+        elif block.vm_name in remains.machines.dead_hosts:
+            spare = dead_hosts.choose_spare_host(context) if context.is_offline(block.pve_host) else None
+            yield Arrival(block, spare.name if spare else block.pve_host)
+
+
+def _list_steps(
+    context: Context, remains: Remains, copies: Mapping[str, VmCopy], then: Way, deleted: DeletedVmRecovery, fit: Fit
+) -> Iterator[str]:
+    """Yield the steps that bring back these copies, by the names of their VMs, and continue with `then`."""
+    machines = remains.machines
+    bare = [block for block in remains.blocks if block.vm_name not in copies]
+    moved = {name: (recovery, copies[name]) for name, recovery in remains.on_dead_hosts.items() if name in copies}
 
     # Forcing a quorum is safe only if the offline hosts stay off. It comes first, because `schedule --off` needs it.
     if context.cluster and not context.cluster.is_quorate and machines.dead_hosts:
@@ -50,21 +70,25 @@ def _list_steps(context: Context, remains: Remains, copies: Mapping[str, VmCopy]
     yield pause
 
     # Removing an etcd member needs k3s, which may need the copies that can simply be started.
-    for recovery, copy in sorted(moved, key=lambda pair: pair[0].must_rejoin(pair[1])):
-        yield from recovery.list_returns(copy, needs_database=then is not Way.EMPTY_VM)
-    yield from deleted.list_returns()
+    rejoining = {name for name, (recovery, copy) in moved.items() if recovery.must_rejoin(copy)}
+    for name in sorted(moved, key=lambda name: name in rejoining):
+        recovery, copy = moved[name]
+        if _endangers_longhorn(remains, name, copy, context.config.nodes):
+            yield LONGHORN_FIRST
+        yield from recovery.list_returns(copy, fit.options.get(name, {}), needs_database=then is not Way.EMPTY_VM)
+    yield from deleted.list_returns(fit)
 
     dead_servers = remains.loss.servers.intersection(machines.dead_hosts)
     left_out = [block for block in bare if block.vm_name in dead_servers and then is Way.SURVIVING_SERVER]
     edits = {block.key("NODE_ENABLED"): "0" for block in left_out if block.is_enabled}
     if then is Way.SURVIVING_SERVER:
         edits |= _plan_server_list(context, remains)
-    yield from _list_edits(context, moved, edits)
+    yield from _list_edits(context, list(moved.values()), edits | fit.edits)
 
     off = [f"--off {block.vm_name}" for block in left_out] + [f"--off {server.name}" for server in machines.outside]
     if then is Way.EMPTY_VM:
         yield from deleted.list_starts()
-        yield from (recovery.describe_last_step(copy) for recovery, copy in moved)
+        yield from (recovery.describe_last_step(copy) for recovery, copy in moved.values())
         yield from _replace_with_empty(context, remains, bare)
     elif then is Way.SURVIVING_SERVER:
         yield run_hint("To continue from the server that has the newest data, run:", command(FROM_SERVER, *off))
@@ -74,6 +98,30 @@ def _list_steps(context: Context, remains: Remains, copies: Mapping[str, VmCopy]
     else:
         yield from _start_over(remains)
     yield resume
+    yield _describe_host_removal(context, remains)
+
+
+def _endangers_longhorn(remains: Remains, name: str, copy: VmCopy, blocks: Sequence[NodeConfig]) -> bool:
+    """Return whether this copy starts an older database of the only server beside other VMs."""
+    if copy.kind is CopyKind.SHARED:  # it has the current database
+        return False
+    return remains.loss.servers == {name} and len(blocks) > 1
+
+
+def _describe_host_removal(context: Context, remains: Remains) -> str:
+    """Return the step that makes a forced quorum last, or "". The owner may have forced it already."""
+    cluster = context.cluster
+    if cluster is None or not lost_vms.lacks_majority(cluster):
+        return ""
+
+    commands = list(lost_vms.list_removal_commands(cluster, remains.lost_hosts))
+    if not commands:
+        return ""
+    text = (
+        f"{FORCED_QUORUM_ENDS} To prevent that, remove each lost host. First recover its other guests, and remove its "
+        f"replication jobs and any QDevice. Then run on {min(cluster.online_names)}:"
+    )
+    return run_hint(text, *commands)
 
 
 def _choose_schedule_host(context: Context, copies: Mapping[str, VmCopy]) -> str:
@@ -99,8 +147,7 @@ def _list_edits(context: Context, moved: Sequence[tuple[CopyRecovery, VmCopy]], 
     for host, target in {copy.host: recovery.hosts[copy.host] for recovery, copy in moved}.items():
         blocks = [recovery.block for recovery, copy in moved if recovery.block and copy.host == host]
         edits |= replacement_blocks.plan_replacement(context, blocks, target)  # they inherit from each other
-    if edits:
-        yield run_hint("Set these values in .env:", *(f"{key}={text}" for key, text in edits.items()))
+    yield replacement_blocks.describe_values(edits)
 
     for recovery, copy in moved:
         if recovery.block and replacement_blocks.list_devices(recovery.block):

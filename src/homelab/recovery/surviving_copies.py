@@ -52,6 +52,8 @@ class VmCopy(NamedTuple):
     drives: Mapping[str, str] = MappingProxyType({})
     """The volume for each slot, if the VM's configuration is gone."""
     needs_new_os: bool = False
+    config: VmConfig | None = None
+    """The settings in a backup, which may be older than those of the VM."""
 
 
 class SurvivingCopies(NamedTuple):
@@ -177,7 +179,8 @@ def _list_backups(pve: ProxmoxQueries, vm: VmFacts, hosts: Sequence[str]) -> Sur
         disk = "data disk" if find_data_drive(saved.config) in excluded else "OS disk"
         notes.append(f"Cannot use the Proxmox backup {last.volume} of {name}: its {disk} was excluded (backup=0).")
     elif last.volume:
-        found.append(VmCopy(CopyKind.BACKUP, host, last.saved_at, tuple(disk.key for disk in excluded), last.volume))
+        slots = tuple(disk.key for disk in excluded)
+        found.append(VmCopy(CopyKind.BACKUP, host, last.saved_at, slots, last.volume, config=last.config))
     if uncertainty := next(filter(None, (backup.uncertainty for backup in backups.values())), ""):
         backup = "a newer backup" if last.volume else "a backup"
         notes.append(f"Proxmox may have {backup} of {name} that is not visible: {uncertainty}.")

@@ -5,8 +5,8 @@ from unittest.mock import Mock
 import pytest
 
 from homelab.context.vm_inventory import VmInventory
-from homelab.errors import split_hints
-from homelab.health_checker.hosts.dead_hosts import add_advice, list_places, suggest_if_gone
+from homelab.errors import Unreachable, split_hints
+from homelab.health_checker.hosts.dead_hosts import add_advice, choose_spare_host, list_places, suggest_if_gone
 from homelab.health_checker.vms.vms_without_block import list_warnings
 from homelab.model import GIB, ClusterStatus, K3sFacts, Plan, ProxmoxHost, Verdict, VmRow, VolumeRow
 from homelab.model.proxmox import StorageUsage
@@ -60,3 +60,18 @@ def test_dead_host_can_be_removed_only_after_proxmox_has_its_quorum_again(is_quo
     hints = split_hints(suggest_if_gone(run, ["pve1"], "run", "remove"))
 
     assert [line for hint in hints for line in hint.commands] == commands
+    assert ("pvecm delnode" in hints[-1].text) is not is_quorate
+
+
+@pytest.mark.parametrize(
+    ("status", "spare"),
+    [
+        pytest.param(HOST._replace(memory_free_bytes=4 * GIB), "pve2", id="it has room"),
+        pytest.param(HOST._replace(memory_free_bytes=3 * GIB), "pve1", id="it is full"),
+        pytest.param(Unreachable("pve2", "no route"), "pve2", id="its memory is unknown"),
+    ],
+)
+def test_host_without_a_vm_is_the_spare_one_unless_it_is_full(status, spare):
+    pve = Mock(spec=["host"], **{"host.side_effect": [HOST, status]})
+
+    assert choose_spare_host(context(pve, cluster=hosts(pve1=True, pve2=True))).name == spare

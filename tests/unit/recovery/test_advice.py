@@ -14,6 +14,7 @@ from homelab.errors import Problem, Unreachable
 from homelab.health_checker.hosts.dead_hosts import point_to_status
 from homelab.k3s_manager.backup import catalog
 from homelab.model import (
+    GIB,
     Action,
     BridgeState,
     ClusterStatus,
@@ -46,8 +47,9 @@ from unit.contexts import context
 
 DOWN = K3sFacts(is_wanted=True, problem=Problem("cannot query k3s", "connection refused", "Run:\n  journalctl"))
 OUTSIDE = KnownServer("attic", "uuid-attic", ("192.0.2.50",))
-ON_DEAD_HOST = ("dead", "disabled", "rebooting", "ha", "given-up", "gpu", "unreadable", "moved", "replaced")
+ON_DEAD_HOST = ("dead", "disabled", "rebooting", "ha", "given-up", "gpu", "unreadable", "moved", "replaced", "fixed")
 GIVEN_UP = ("given-up", "moved", "replaced", "returned")
+LARGE_HOST = HOST._replace(memory_total_bytes=128 * GIB, memory_free_bytes=126 * GIB)
 COPIES = {
     "backup": VmCopy(CopyKind.BACKUP, "pve1", int(NOW) - 7200, volume="nas:b"),
     "replica": VmCopy(CopyKind.REPLICA, "pve1", int(NOW) - 600),
@@ -80,6 +82,7 @@ def observe(number, state):
         "replacing": absent._replace(past=VmHistory(replacing=PreservedSettings(107))),
         "rebooting": away._replace(cure="Check the power."),
         "disabled": away._replace(config=node_config(number, is_enabled=False), cure=""),
+        "fixed": away._replace(config=node_config(number, cores=4, memory_mib=16_384)),
         "gpu": away._replace(config=node_config(number, options=gpu)),
     }.get(state, away)
 
@@ -136,7 +139,9 @@ def lose(tmp_path, monkeypatch):
 
         links = {f"pve{number}": Mock() for number in cases if number not in dead}
         pve = Mock(links=links, listed_vms=rows, abandoned=frozenset(), offline_vm_config=read_config)
-        pve.configure_mock(**{"host.return_value": HOST, "ssh_command.return_value": "ssh"})
+        pve.configure_mock(**{"host.return_value": options.get("host", LARGE_HOST), "ssh_command.return_value": "ssh"})
+        pve.cluster_vms.return_value = rows
+        pve.autostart_memory_bytes.return_value = 0
         pve.bridges = Mock(**options.get("bridges", {"return_value": ()}))
         pve.storages.return_value = [STORAGE._replace(name=options.get("storage", STORAGE.name))]
         hosts = tuple(ProxmoxHost(f"pve{number}", "", number not in dead, is_local=False) for number in cases)
@@ -169,6 +174,10 @@ ROLLBACK = "restore --rollback --from-server"
 OFF = "schedule --off"
 GIVE_UP_3 = "delete-vm pve3 --host-is-gone"
 START_OVER = ["restore FILE", "forget-cluster", "K3S_EXISTING_NODE_IP=", "create-cluster"]
+REMOVE_2_AND_3 = ["pvecm delnode pve2", "pvecm expected 1", "pvecm delnode pve3"]
+SMALL = {"host": HOST._replace(threads=2, memory_free_bytes=5 * GIB)}
+SHRINK_3 = "qm set 103 --cores 2 --memory 3072"
+SIZE_3 = ["VM_CORES_3=2", "VM_MEMORY_3=3G"]
 PROCEDURES = [
     ("ok ok ok", UP, []),
     ("ok ok new", UP, ["plan"]),
@@ -181,6 +190,12 @@ PROCEDURES = [
     ("ok ok dead", UP, [f"{GIVE_UP_3} --place pve3=pve1", "run pve3"]),
     ("ok ok ha+replica", UP, [f"{GIVE_UP_3} --place pve3=pve1", "run pve3"]),
     ("ok ok dead+shared", UP, [OFF, "mv", "qm start 103", "NODE_3=pve1"]),
+    ("ok ok fixed+shared", UP | SMALL, [OFF, "mv", SHRINK_3, "qm start 103", *SIZE_3, "NODE_3=pve1"]),
+    ("ok ok dead+backup", UP | SMALL, [OFF, GIVE_UP_3, "qmrestore nas:b 103", SHRINK_3, "NODE_3=pve1", "rebuild pve3"]),
+    ("ok ok deleted+backup", UP | SMALL, [OFF, "qmrestore nas:b 103", SHRINK_3, "rebuild pve3"]),
+    ("ok ok fixed", UP | SMALL, [*SIZE_3, f"{GIVE_UP_3} --place pve3=pve1", "run pve3"]),
+    ("ok ok fixed", {"servers": [3], **SMALL}, [*SIZE_3, "restore latest --place pve3=pve1"]),
+    ("ok ok fixed", {"servers": [3], "backup": "", **SMALL}, START_OVER),
     ("ok ok gpu+shared", UP, [OFF, "mv", "qm start 103", "NODE_3=pve1", "VM_OPTIONS_3="]),
     ("ok ok dead+backup+replica", UP, [OFF, GIVE_UP_3, "qm set 103 --vmgenid 1", "NODE_3=pve1", "rebuild pve3"]),
     ("ok ok given-up+shared", UP, [OFF, "qm set 103 --vmgenid 1", "NODE_3=pve1", "rebuild pve3"]),
@@ -222,7 +237,10 @@ PROCEDURES = [
     (
         "ok dead+backup dead+backup",
         {},
-        ["pvecm expected 1", OFF, "qmrestore nas:b 102", "qmrestore nas:b 103", "NODE_2=pve1", "NODE_3=pve1", ROLLBACK],
+        [
+            *("pvecm expected 1", OFF, "qmrestore nas:b 102", "qmrestore nas:b 103"),
+            *("NODE_2=pve1", "NODE_3=pve1", ROLLBACK, *REMOVE_2_AND_3),
+        ],
     ),
     ("ok restored dead+backup", {}, [OFF, "qmrestore nas:b 103", "NODE_3=pve1", ROLLBACK]),
     (
@@ -230,13 +248,16 @@ PROCEDURES = [
         {},
         [
             *("pvecm expected 1", OFF, "mv", "qm start 103", "delete-vm pve2 --host-is-gone", "qmrestore nas:b 102"),
-            *("NODE_2=pve1", "NODE_3=pve1", "rebuild pve2"),
+            *("NODE_2=pve1", "NODE_3=pve1", "rebuild pve2", *REMOVE_2_AND_3),
         ],
     ),
     (
         "ok dead+backup dead",
         {"servers": [2, 3]},
-        ["pvecm expected 1", OFF, "qmrestore nas:b 102", "NODE_2=pve1", "restore latest --place pve3=pve1"],
+        [
+            *("pvecm expected 1", OFF, "qmrestore nas:b 102", "NODE_2=pve1"),
+            *("restore latest --place pve3=pve1", *REMOVE_2_AND_3),
+        ],
     ),
     ("ok", {"servers": [], "outside": "up"}, ["journalctl"]),
     ("ok", {"servers": [1], "outside": "off"}, [f"{ROLLBACK} --off attic"]),
@@ -264,6 +285,7 @@ LAN = BridgeState("vmbr0", is_active=True, cidr="192.0.2.11/24", gateway="192.0.
 WITHOUT_ROUTER = LAN._replace(gateway="")
 OTHER_NETWORK = LAN._replace(cidr="198.51.100.11/24", gateway="198.51.100.1")
 NO_QUORUM = ClusterStatus((ProxmoxHost("pve1", "", is_online=True, is_local=True),), is_quorate=False)
+FORCED = ClusterStatus((*NO_QUORUM.members, ProxmoxHost("pve2", "", is_online=False, is_local=False)), is_quorate=True)
 ONLY_OUTSIDE = {"servers": [], "outside": "off"}
 DAILY_BACKUPS = ScheduleConfig("pve1", backup_dir="/mnt/nas")
 REASONS = {
@@ -280,6 +302,12 @@ REASONS = {
         "restore",
         "pvecm",
     ),
+    "quorum was forced already": ("ok dead", {**UP, "cluster": FORCED}, "pvecm delnode pve2", "pvecm expected"),
+    "host that is only rebooting stays a member": ("ok rebooting dead", UP, "delnode pve3", "delnode pve2"),
+    "no host is removed for a deleted VM": ("deleted", {"servers": [1], "cluster": FORCED}, "restore", "quorum"),
+    "current database cannot harm Longhorn": ("ok ok dead+shared", {"servers": [3]}, "qm start", "Longhorn"),
+    "agent has no database": ("ok ok dead+backup", {"servers": [1]}, "qm start", "Longhorn"),
+    "server that rejoins gets the current database": ("ok ok dead+backup", UP, "rebuild", "Longhorn"),
     "schedule leaves its dead host": (
         "ok ok dead+shared",
         {**UP, "schedule": ScheduleConfig("pve3")},
@@ -388,7 +416,7 @@ def test_procedure_is_numbered_and_follows_the_advice_to_power_on_and_the_copies
         ["Proxmox", "has", "a"],
     ]
     assert causes[-1].cure.startswith("Take these steps only if pve2 and pve3 are gone for good")
-    assert re.findall(r"(?m)^(\d)\. ", causes[-1].cure) == list("1234567")
+    assert re.findall(r"(?m)^(\d)\. ", causes[-1].cure) == list("12345678")
 
 
 def test_other_ways_get_one_line_each_and_their_steps_are_in_the_details(lose):
@@ -445,6 +473,22 @@ def test_older_copy_of_the_only_server_is_started_only_after_a_warning_about_lon
 
     assert cure.index("Longhorn") < cure.index("qm start")
     assert "Longhorn" not in lose("deleted+backup", [1]).causes[-1].cure
+
+
+@pytest.mark.parametrize("copy", ["backup", "replica"])
+def test_older_copy_from_a_dead_host_gets_the_same_warning_about_longhorn(lose, copy):
+    cure = lose(f"ok dead+{copy}", [2]).causes[-1].cure
+
+    assert cure.index("pvecm expected") < cure.index("Longhorn") < cure.index("qm start")  # a backup needs the quorum
+
+
+@pytest.mark.parametrize("servers", [[1], [3], [2, 3]], ids=["agent", "only server", "one of two"])
+def test_every_way_says_before_its_first_step_that_the_host_is_too_small(lose, servers):
+    recovery = lose("ok ok dead+backup", servers, host=HOST._replace(memory_free_bytes=3 * GIB)).situation.recovery
+
+    caution = "pve1 does not have enough memory"
+    assert recovery.cure.index(caution) < recovery.cure.index("Take these steps")
+    assert recovery.details.count(caution) == recovery.cure.count("\n- ") > 0
 
 
 def test_unfinished_restore_is_the_only_advice(lose):

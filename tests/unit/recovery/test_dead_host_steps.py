@@ -72,7 +72,7 @@ CASES = {
 
 def describe(recovery, *, needs_database=False):
     """Return what is said about the copies, and the steps of each."""
-    steps = (recovery.list_returns(copy, needs_database=needs_database) for copy in recovery.copies.found)
+    steps = (recovery.list_returns(copy, {}, needs_database=needs_database) for copy in recovery.copies.found)
     return " ".join(chain(recovery.describe(), *steps))
 
 

@@ -32,6 +32,7 @@ from homelab.planning.advice.vm_definition import quote_as_one_line
 from homelab.planning.specification.data_disk import OPTIONS
 from homelab.recovery import deleted_vms
 from homelab.recovery.deleted_vm_steps import DeletedVmRecovery, surround_with_pause
+from homelab.recovery.sizes import Fit
 from homelab.recovery.surviving_copies import SurvivingCopies
 from homelab.state.records import seen_vms
 from homelab.state.trust_store import ClusterStore
@@ -41,6 +42,7 @@ from support.fake_shell import FakeShell, done
 from unit.builders import (
     CONFIG,
     GUEST,
+    HOST,
     NOW,
     OTHER_UUID,
     STORAGE,
@@ -97,6 +99,8 @@ def proxmox(case):
         {"scsi0": "local-zfs:vm-107-disk-2", "ide2": "", "meta": f"ctime={int(NOW)}"}
     ).config
     pve.cluster_vms.return_value = case.listed
+    pve.host.return_value = HOST
+    pve.autostart_memory_bytes.return_value = 0
     pve.backup_config.return_value = None if case.archived is None else vm(case.archived).config
     pve.backup_jobs.return_value = parse_backup_jobs(case.jobs)
     pve.storage_settings.return_value = []
@@ -108,9 +112,12 @@ def saved_backup(case):
     return backup(member(vm=SavedVm(1, case.host, 107, values)))
 
 
+UNCHANGED = Fit({}, {}, [])
 REPLICA = {"host": "pve9", "disks": [OS, DATA], "snapshots": f"rpool/vm-107-disk-1@__replicate_107-0_{int(NOW)}__\n"}
 CASES = {
     "own disks": ({"disks": DISKS}, f"--scsi20 {DATA},", "data-disk"),
+    "host was replaced by a smaller one": ({"disks": DISKS, "values": {"cores": "12"}}, "--cores 8 ", "--cores 12"),
+    "VM was larger at its backup": ({"backups": [ARCHIVE], "archived": {"cores": "12"}}, "107 --cores 8", "--memory"),
     "they keep their generation": ({"disks": DISKS}, "--vmgenid first", "rebuild"),
     "old cloud-init drive": ({"disks": DISKS}, f"pvesm free {CLOUD_INIT}\n", f"pvesm free {DATA}"),
     "disks are newer than a backup": ({"disks": DISKS, "backups": [ARCHIVE]}, "pvesh create", "qmrestore"),
@@ -225,7 +232,7 @@ def test_advice_fits_what_is_left(changes, expected, unexpected):
 
     deleted = deleted_vms.find(run, [case.node], saved_backup(case).manifest)
     recovery = DeletedVmRecovery(run, deleted, case.servers)
-    in_working_cluster = "\n".join((*recovery.list_returns(), *recovery.list_starts()))
+    in_working_cluster = "\n".join((*recovery.list_returns(UNCHANGED), *recovery.list_starts()))
     steps = recovery.describe_steps("Leave them off.") if case.is_cluster_lost else in_working_cluster
     text = f"{recovery.summarize()}\n{steps}"
 
@@ -306,7 +313,7 @@ def test_empty_vm_that_has_no_copy_to_make_way_for_keeps_its_vmid():
     run, (first,) = find_with_backup(backups=[ARCHIVE], listed=[VmRow(107, "pve1", "k3s-vm-pve2")])
     second = first._replace(block=node_config(2), copies=SurvivingCopies(), stand_in=STAND_IN)
 
-    steps = "\n".join(DeletedVmRecovery(run, [first, second], {FIRST}).list_returns())
+    steps = "\n".join(DeletedVmRecovery(run, [first, second], {FIRST}).list_returns(UNCHANGED))
 
     assert (".vma 108" in steps, "qm destroy" in steps) == (True, False)
 
@@ -315,7 +322,7 @@ def test_copy_keeps_its_network_cards_if_the_bridges_cannot_be_listed():
     run, deleted = find_with_backup(disks=DISKS, values={"net0": "virtio=BC:24:11:00:00:01,bridge=old"})
     run.pve.bridges.side_effect = SLOW
 
-    assert "bridge=old" in "\n".join(DeletedVmRecovery(run, deleted, {FIRST}).list_returns())
+    assert "bridge=old" in "\n".join(DeletedVmRecovery(run, deleted, {FIRST}).list_returns(UNCHANGED))
 
 
 @pytest.mark.parametrize(

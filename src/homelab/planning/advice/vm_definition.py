@@ -16,14 +16,14 @@ def list_definition_commands(
     vm: VmFacts,
     block: NodeConfig,
     drives: Mapping[str, str],
-    cards: Mapping[str, str],
+    changes: Mapping[str, str],
     *,
     left_volumes: Sequence[str],
     is_stale: bool,
 ) -> list[str]:
     """Return the commands for the block's host. The VM keeps its identity and its notes, and stays off.
 
-    `drives` has the volume for each slot, and `cards` the network cards that have to change. With `is_stale`, the VM
+    `drives` has the volume for each slot, and `changes` the other options that must change. With `is_stale`, the VM
     gets a new vmgenid, which marks it as restored.
     """
     config = vm.config
@@ -33,7 +33,7 @@ def list_definition_commands(
         for key, value in config.values.items()
         if not (key in OMITTED or DRIVE_KEY.fullmatch(key) or PASSTHROUGH_KEY.fullmatch(key))
     }
-    values |= cards
+    values |= changes
     if is_stale:
         values["vmgenid"] = "1"  # Proxmox then generates a new one
 

@@ -80,6 +80,8 @@ def test_steps_that_remove_a_dead_host_keep_the_quorum_of_proxmox(online, lowers
     advice = lost_vms.advise_on_node_removal(run, "pve3", is_still_needed=False)
 
     assert ("pvecm expected 1" in advice) is lowers_votes
+    for text in (advice, lost_vms.advise_on_node_removal(run, "pve3", is_still_needed=True)):
+        assert ("ends at the next boot" in text) is lowers_votes
 
 
 @pytest.mark.parametrize(
