@@ -3,6 +3,10 @@
 The owner works on a laptop. The schedule runs on a host, and finds each disaster first if it has survived.
 A loss is called loss-WHAT+COPIES. It is RIGHT if `status`, `plan`, a run and the alert all offer the way to the newest
 data, SAFE if `status` does and the others lead there, and otherwise WRONG. A step is a command or a line of `.env`.
+
+The hosts of a loss differ in size. After a dead host, the owner runs homelab again, the other hosts reboot, and the
+schedule runs for an hour. The cluster has to return, the second half hour has to be silent, and each host has to keep
+its reserve of memory, unless `status` said before the first step that it cannot.
 """
 
 import argparse
@@ -50,6 +54,8 @@ def main(arguments: argparse.Namespace) -> int:
 def _report_loss(row: Row, result: losses.Result, arguments: argparse.Namespace) -> None:
     summary = f"{result.verdict} ({row.way}), in {len(result.steps)} steps, file: {result.file}, claim: {result.claim}"
     lines = [f"{'FAILED' if result.problems else 'ok':<7} loss-{row}: {summary}", *result.problems]
+    if result.aftermath:
+        lines.append(f"        afterwards: {result.aftermath}")
     if arguments.steps:
         lines += [f"          {step}" for step in result.steps]
     if arguments.output:

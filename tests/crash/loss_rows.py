@@ -3,6 +3,7 @@
 from typing import NamedTuple
 
 LATEST, NOTHING = "latest", "none"
+DEFAULT_RATIO = 0.5
 
 
 class Loss(NamedTuple):
@@ -18,6 +19,10 @@ class Loss(NamedTuple):
     """The cluster is older than homelab. Otherwise, it is that of the quick start."""
     outside: int = 0
     """The number of servers outside Proxmox. All of them die."""
+    ratio: float = DEFAULT_RATIO
+    """The share of its host's threads and memory that each VM has."""
+    has_fixed_sizes: bool = False
+    """`.env` states those shares as VM_CORES_n and VM_MEMORY_n."""
 
     @property
     def all_hosts(self) -> list[str]:
@@ -68,6 +73,10 @@ JOINED_ONLY_DEAD = Loss("joined-only-server-host-dead", "saa", "dead", ("pve1",)
 JOINED_HALF_DELETED = Loss("joined-1-of-2-deleted", "ssa", "deleted", ("pve1",), is_joined=True)
 JOINED_HALF_DEAD = Loss("joined-1-of-2-host-dead", "ssa", "dead", ("pve2",), is_joined=True)
 JOINED_ONE_DELETED = Loss("joined-1-of-3-deleted", "sss", "deleted", ("pve1",), is_joined=True)
+FIXED_ONE_DEAD = Loss("fixed-size-1-of-3-host-dead", "sss", "dead", ("pve3",), has_fixed_sizes=True)
+FIXED_ONLY_DEAD = Loss("fixed-size-only-server-host-dead", "sa", "dead", ("pve1",), has_fixed_sizes=True)
+LARGE_ONE_DEAD = Loss("ratio-0.8-1-of-3-host-dead", "sss", "dead", ("pve3",), is_joined=True, ratio=0.8)
+LARGE_ONLY_DEAD = Loss("ratio-0.8-only-server-host-dead", "sa", "dead", ("pve1",), ratio=0.8)
 
 ROWS = (
     Row(ONLY_DELETED, "", "forget", NOTHING, NOTHING),
@@ -96,4 +105,9 @@ ROWS = (
     Row(JOINED_HALF_DELETED, "homelab", "from-server", NOTHING, LATEST),
     Row(JOINED_HALF_DEAD, "homelab+proxmox", "proxmox-backup", "proxmox", LATEST),
     Row(JOINED_ONE_DELETED, "homelab+proxmox", "proxmox-backup", "proxmox", LATEST),
+    Row(FIXED_ONE_DEAD, "homelab", "empty-vm", NOTHING, LATEST),
+    Row(FIXED_ONLY_DEAD, "homelab", "homelab-backup", NOTHING, "homelab"),
+    Row(FIXED_ONLY_DEAD, "replica", "replica", "replica", "replica"),
+    Row(LARGE_ONE_DEAD, "proxmox", "proxmox-backup", "proxmox", LATEST),
+    Row(LARGE_ONLY_DEAD, "proxmox", "proxmox-backup", "proxmox", "proxmox"),
 )

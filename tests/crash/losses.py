@@ -1,7 +1,7 @@
 """Loses VMs, hosts or outside servers, and checks homelab's way back. See `scripts/bench --disasters`.
 
 `status`, `plan`, a run and the alert have to offer the same way, and an owner who follows only `status` has to end with
-the newest file and claim that have survived.
+the newest file and claim that have survived. After a dead host, the result has to last; see `aftermath.py`.
 """
 
 from __future__ import annotations
@@ -14,9 +14,10 @@ from dataclasses import dataclass
 
 import pytest
 
+from crash import aftermath
 from crash.arena import Arena
 from crash.disasters import check_schedule
-from crash.loss_rows import LATEST, NOTHING, Loss, Row
+from crash.loss_rows import DEFAULT_RATIO, LATEST, NOTHING, Loss, Row
 from crash.owner import Owner, WrongTurn, run_kubectl
 from crash.ways_back import Offers, find_way, find_way_of_run
 from pvelab.lab import GIB, LOCAL, LOCAL_ZFS, LabSpec, NodeSpec, StorageSpec
@@ -26,6 +27,8 @@ from support.scenarios import joined_home, world
 from support.scenarios.saved_home import volume_of
 
 NAS = StorageSpec("nas", "nfs", ("backup",), 2000 * GIB, path="/mnt/pve/nas")
+HARDWARE = {"pve1": (12, 32_768), "pve2": (4, 16_384), "pve3": (32, 65_536)}
+"""The threads and MiB of each host. No VM can start unchanged on a smaller host than its own."""
 
 
 @dataclass
@@ -39,22 +42,26 @@ class Result:
     claim: str
     problems: list[str]
     transcript: list[str]
+    aftermath: str = ""
+    """What was measured after a dead host."""
 
 
-def play(row: Row) -> Result:
-    """Compare the four answers to this loss, and then follow `status`."""
+def play(row: Row, interval_minutes: int = 2) -> Result:
+    """Compare the four answers to this loss, and then follow `status`. The interval is that of the last hour."""
+    ratios = {"cpu_ratio": row.loss.ratio, "memory_ratio": row.loss.ratio}
+    storages = (LOCAL, LOCAL_ZFS, NAS)
     nodes = (
-        NodeSpec(host, 8, 32_768, (LOCAL, LOCAL_ZFS, NAS), disk_storage="local-zfs") for host in row.loss.all_hosts
+        NodeSpec(host, *HARDWARE[host], storages, disk_storage="local-zfs", **ratios) for host in row.loss.all_hosts
     )
     with Arena(LabSpec(nodes=tuple(nodes))) as arena:
         with _lose(arena, row) as (home, alert):
             vmids = set(arena.lab.snapshot()["vms"])
             offers, transcript = _collect_offers(home, row.loss, alert)
             if set(arena.lab.snapshot()["vms"]) == vmids:
-                return _follow_status(home, row, offers, transcript)
+                return _follow_status(home, row, offers, transcript, interval_minutes)
 
         with _lose(arena, row) as (home, _):  # the run has replaced a VM, so the owner starts from the loss again
-            return _follow_status(home, row, offers, transcript)
+            return _follow_status(home, row, offers, transcript, interval_minutes)
 
 
 # --- Before the owner looks -------------------------------------------------------------------------------------------
@@ -88,8 +95,21 @@ def _build_home(arena: Arena, loss: Loss, patch: pytest.MonkeyPatch) -> Iterator
             arena.lab.reset("self-founded", servers=servers)
             home.start_from(None, loss.keeper, **roles)
         else:
-            home.create(loss.keeper, **roles)
+            home.create(loss.keeper, **roles, **dict(_list_size_keys(loss)))
         yield home
+
+
+def _list_size_keys(loss: Loss) -> Iterator[tuple[str, str | None]]:
+    """Yield the edits of the file from `init` that give the VMs their sizes."""
+    for number, host in enumerate(loss.all_hosts, start=1):
+        for fixed, ratio, total in zip(
+            ("VM_CORES", "VM_MEMORY"), ("CPU_RATIO", "MEMORY_RATIO"), HARDWARE[host], strict=True
+        ):
+            if loss.has_fixed_sizes:
+                yield f"{fixed}_{number}", str(int(total * loss.ratio))
+                yield f"{ratio}_{number}", None
+            elif loss.ratio != DEFAULT_RATIO:
+                yield f"{ratio}_{number}", str(loss.ratio)
 
 
 def _make_copies(home: QuickStart, row: Row) -> None:
@@ -172,7 +192,7 @@ def _collect_offers(home: QuickStart, loss: Loss, alert: str) -> tuple[Offers, l
     return offers, [f"The alert:\n{alert}", f"$ homelab plan\n{plan}", f"$ homelab\n{run}"]
 
 
-def _follow_status(home: QuickStart, row: Row, offers: Offers, transcript: list[str]) -> Result:
+def _follow_status(home: QuickStart, row: Row, offers: Offers, transcript: list[str], interval_minutes: int) -> Result:
     verdict = offers.judge(row.way)
     problems = [f"The right way is {row.way}, but homelab has {offers}."] if verdict == "WRONG" else []
     owner = Owner(home)
@@ -193,7 +213,11 @@ def _follow_status(home: QuickStart, row: Row, offers: Offers, transcript: list[
         problems.append(evidence)
 
     file = files[(row.loss.hosts or row.loss.all_hosts)[0]]
-    return Result(offers, verdict, owner.steps, file, claim, problems, [*transcript, *owner.transcript])
+    figures = ""
+    if row.loss.fate == "dead" and row.loss.hosts:
+        figures, later_problems = aftermath.play(owner, interval_minutes)
+        problems += later_problems
+    return Result(offers, verdict, owner.steps, file, claim, problems, [*transcript, *owner.transcript], figures)
 
 
 def _read_file(home: QuickStart, host: str) -> str:

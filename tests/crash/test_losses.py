@@ -1,4 +1,4 @@
-"""One of the losses that `scripts/bench --disasters` tries, and how their answers are judged."""
+"""Two of the losses that `scripts/bench --disasters` tries, and how their answers are judged."""
 
 import pytest
 
@@ -13,6 +13,15 @@ def test_every_answer_leads_to_the_proxmox_backup_of_a_deleted_only_server() -> 
     result = losses.play(row)
 
     assert not result.problems, "\n".join([*result.problems, *result.transcript])
+
+
+def test_replica_fits_a_smaller_host_and_starts_again_when_that_host_reboots_alone() -> None:
+    (row,) = (row for row in ROWS if str(row) == "fixed-size-only-server-host-dead+replica")
+
+    result = losses.play(row, interval_minutes=15)
+
+    assert not result.problems, "\n".join([*result.problems, *result.transcript])
+    assert "pve2 keeps 2048 MiB" in result.aftermath
 
 
 @pytest.mark.parametrize(
