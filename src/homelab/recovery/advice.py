@@ -14,8 +14,12 @@ from homelab.recovery.deleted_vm_steps import ADD_STORAGES
 from homelab.recovery.ranking import Offer, Way, complete, rank
 from homelab.recovery.remains import Remains, search
 from homelab.recovery.steps import describe_steps
+from homelab.recovery.surviving_copies import CopyKind
 from homelab.runtime.durations import format_rough_duration
 from homelab.runtime.invocation import command
+
+SOURCES = {CopyKind.SHARED: "shared storage", CopyKind.REPLICA: "a ZFS replica", CopyKind.BACKUP: "a Proxmox backup"}
+"""The copies that outlive a host."""
 
 
 def advise(context: Context, plan: Plan) -> Recovery | None:
@@ -47,26 +51,33 @@ def advise(context: Context, plan: Plan) -> Recovery | None:
         f"There are other ways, whose steps `{command('status --details')}` shows:" if others else "",
         *(f"- {lines[offer]}" for offer in others),
     )
+    # An empty VM saves nothing, so it is no news for an owner whose host may only be off.
+    news = "" if gone and best.way is Way.EMPTY_VM else best_line
     return Recovery(
         names=tuple(names),
         copies=tuple((copy.name, copy.text) for copy in named),
-        summary=" ".join(filter(None, (*(copy.text for copy in named), best_line))),
+        summary=" ".join(filter(None, (*(copy.text for copy in named), news))),
         pointer=point_to_status(gone) if gone else run_hint("To see the steps, run:", command("status")),
         cure=cure,
         details=join_hints(*(join_hints(lines[offer], describe_steps(context, remains, offer)) for offer in others)),
         is_cluster_lost=remains.loss.is_cluster_lost,
         has_copy=bool(copies),
+        outlook=f"If {condition}, {_describe_outlook(context, remains, best)}" if _may_only_be_off(remains) else "",
     )
 
 
 def list_warnings(context: Context, plan: Plan) -> Iterator[Problem]:
-    """Yield the best way back for a run. A scheduled run has it in its alert, and a new VM has its own warning."""
+    """Yield the best way back for a run, unless that is only an empty VM.
+
+    A scheduled run has it in its alert, and a new VM has its own warning.
+    """
     request = context.config.request
     if request.is_unattended or request.is_restore:
         return
     left = tuple(node for node in plan.nodes if not node.is_write)
     changed = tuple(node.facts for node in plan.nodes if node.is_write)
-    if recovery := advise(context, plan._replace(nodes=left, others=(*plan.others, *changed))):
+    recovery = advise(context, plan._replace(nodes=left, others=(*plan.others, *changed)))
+    if recovery and (recovery.copies or recovery.is_cluster_lost):
         yield Problem(recovery.summary, cure=recovery.pointer)
 
 
@@ -94,6 +105,30 @@ def _describe(context: Context, remains: Remains, offer: Offer) -> str:
     if remains.backup_uncertainty:
         return "No server is left, and it is unknown whether a backup exists."
     return "No backup was found on this machine, and no server is left."
+
+
+def _may_only_be_off(remains: Remains) -> bool:
+    """Return whether switching their hosts on would bring all missing machines back."""
+    machines = remains.machines
+    if machines.outside:
+        return False
+    if any(row.is_abandoned and row.node in remains.lost_hosts for row in machines.inventory.rows):
+        return False  # the owner has begun the steps
+    return all(block.is_enabled and block.vm_name in machines.dead_hosts for block in remains.blocks)
+
+
+def _describe_outlook(context: Context, remains: Remains, best: Offer) -> str:
+    """Return the end of a sentence that names the best way."""
+    copies, _then = complete(remains.loss, best)
+    if copies:
+        names = " and ".join(copy.name for copy in copies)
+        sources = " and ".join(dict.fromkeys(SOURCES[remains.sources[copy].kind] for copy in copies))
+        return f"{names} can be brought back from {sources}, including the volumes."
+    if best.way is Way.NEW_CLUSTER:
+        return "no server is left, so you need a backup or a new cluster."
+
+    sentence = _describe(context, remains, best)
+    return sentence[0].lower() + sentence[1:]
 
 
 def _list_doubts(context: Context, remains: Remains, then: Way) -> Iterator[str]:

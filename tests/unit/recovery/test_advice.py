@@ -522,7 +522,8 @@ def test_no_vm_is_created_for_a_cluster_that_has_lost_its_server_vms(lose, words
     [
         ("ok ok ok", UP, ""),
         ("ok ok deleted+backup", UP, ""),  # its creation has its own warning
-        ("ok ok dead", UP, "An empty VM can replace k3s-vm-pve3."),
+        ("ok ok dead", UP, ""),  # the error about its host points to status
+        ("ok ok dead+hidden", UP, "The NAS cannot be read."),
         ("ok ok dead+backup+replica", UP, "pve1 has a ZFS replica of k3s-vm-pve3 from 10m ago, with its volumes."),
         ("ok deleted deleted", {}, "The cluster can continue from the database of k3s-vm-pve1,"),
         ("deleted", {"servers": [1]}, "The cluster can be restored from the backup of 1h ago,"),
@@ -538,6 +539,40 @@ def test_run_names_only_the_best_way_and_points_to_status(lose, words, options, 
 
     assert [warning.what[: len(named)] for warning in warnings] == [named] * bool(named)
     assert all(list_commands(warning.cure) == ["status"] for warning in warnings)
+
+
+@pytest.mark.parametrize(
+    ("words", "options", "outlook"),
+    [
+        ("ok ok dead", UP, "If pve3 is gone for good, an empty VM can replace k3s-vm-pve3."),
+        ("ok ok dead+backup", UP, "k3s-vm-pve3 can be brought back from a Proxmox backup, including the volumes."),
+        ("ok dead+replica dead+backup", {}, "from a ZFS replica and a Proxmox backup, including the volumes."),
+        ("ok dead dead", {}, "If pve2 and pve3 are gone for good, the cluster can continue from the database of"),
+        ("ok ok dead", {"servers": [3], "backup": ""}, "no server is left, so you need a backup or a new cluster."),
+    ],
+)
+def test_host_that_may_only_be_off_gets_one_sentence_with_its_condition(lose, words, options, outlook):
+    home = lose(words, **options)
+
+    assert outlook in home.situation.recovery.outlook
+    assert "host-offline" in [cause.kind.value for cause in home.causes]
+
+
+@pytest.mark.parametrize(
+    ("words", "options"),
+    [
+        pytest.param("ok deleted dead", {}, id="a VM was deleted too"),
+        pytest.param("ok ok given-up+backup", UP, id="the owner has given the VM up"),
+        pytest.param("ok disabled dead", {}, id="the owner has disabled a block"),
+        pytest.param("ok dead", {"servers": [1, 2], "outside": "down"}, id="a server outside Proxmox is silent"),
+    ],
+)
+def test_steps_stay_on_the_screen_if_power_alone_would_not_help(lose, words, options):
+    assert lose(words, **options).situation.recovery.outlook == ""
+
+
+def test_alert_offers_no_empty_vm_for_a_host_that_may_only_be_off(lose):
+    assert lose("ok ok dead", **UP).situation.recovery.summary == ""
 
 
 def test_healthy_home_costs_no_request(lose):
