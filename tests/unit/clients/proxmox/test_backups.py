@@ -138,7 +138,7 @@ def test_archive_is_asked_once_and_shows_no_password(response, values):
     ("status", "why", "reason"),
     [
         (403, "Permission check failed", "if the API token lacks VM.Backup, use --via ssh"),
-        (500, "Error: missing key\n", "Error: missing key"),
+        (500, "Error: missing key", "Error: missing key"),
     ],
 )
 def test_token_is_blamed_for_an_unreadable_archive_only_if_it_was_refused(status, why, reason):
