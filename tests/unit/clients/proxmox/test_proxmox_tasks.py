@@ -51,6 +51,12 @@ def test_failed_task_says_why_with_its_log_and_a_fix() -> None:
     assert "NETWORK_IFACES_n" in failed.value.cure
 
 
+def test_snippet_that_a_migration_left_behind_is_not_taken_for_a_disk() -> None:
+    with pytest.raises(TaskFailed) as failed:
+        wait(stopped("volume 'local:snippets/node.yaml' does not exist"), [])
+    assert failed.value.cure.startswith("Copy the snippet local:snippets/node.yaml")
+
+
 def test_privilege_that_only_the_task_misses_is_named_with_its_fix() -> None:
     with pytest.raises(TaskFailed) as failed:
         wait(stopped("403 Permission check failed (/vms/100, VM.Config.Disk)"), [])
