@@ -27,7 +27,7 @@ from pvelab.seeds import k3s_servers
 from pvelab.seeds import table as seeds
 from pvelab.seeds.homelab_vms import HOURLY_JOB
 from pvelab.site import Setting, Site
-from pvelab.snapshot import Vitals, read_vitals, snapshot
+from pvelab.snapshot import Vitals, read_guest, read_vitals, snapshot
 from pvelab.spec import (
     GIB,
     K3S_VERSION,
@@ -363,6 +363,10 @@ class Lab:
     def snapshot(self) -> dict[str, Any]:
         """Return the current state as plain data, for comparisons."""
         return self.look(lambda world: snapshot(world, self._site.guests.clusters.left))
+
+    def guest(self, name: str) -> dict[str, Any]:
+        """Return the network and the k3s processes of a running guest as plain data. Raises KeyError."""
+        return self.look(lambda _: read_guest(self._site.guest(name)))
 
     def vitals(self) -> Vitals:
         """Return who uses the disks and who votes in etcd. Unlike a snapshot, this is cheap enough for each request."""

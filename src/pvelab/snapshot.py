@@ -9,7 +9,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from pvelab.guest.guests import Guests
+from pvelab.guest.machine import GuestMachine
 from pvelab.k3s.cluster import Cluster
+from pvelab.k3s.service import AgentProgram
 from pvelab.kubernetes import kube_nodes
 from pvelab.kubernetes.kube_objects import Document
 from pvelab.proxmox.rules import storages, volumes
@@ -67,6 +69,18 @@ def vms(world: World) -> dict[int, dict[str, Any]]:
     return {
         vmid: {"node": vm.node, "status": vm.qmp, "config": dict(vm.config), "pending": dict(vm.pending)}
         for vmid, vm in sorted(world.vms.items())
+    }
+
+
+def read_guest(machine: GuestMachine) -> dict[str, Any]:
+    """Return a machine's network, and the role and flags of each k3s that runs on it."""
+    programs = (program for program in machine.systemd.running() if isinstance(program, AgentProgram))
+    kube_vip = machine.surroundings.clusters.kube_vip
+    return {
+        "address": machine.address,
+        "macs": {nic.name: nic.mac for nic in machine.hardware.nics},
+        "k3s": [[program.run.argv[1], *program.settings.arguments] for program in programs],
+        "runs_kube_vip": kube_vip is not None and machine.address in kube_vip.list_candidates(),
     }
 
 

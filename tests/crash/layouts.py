@@ -11,10 +11,7 @@ from unittest import mock
 
 import paramiko
 
-from pvelab.admin import SeedFailed
-from pvelab.guest.machine import GuestMachine
-from pvelab.k3s.service import AgentProgram
-from pvelab.lab import NotSettled
+from pvelab.lab import Lab, NotSettled, SeedFailed
 from support.quick_start import QuickStart
 from support.scenarios import releases, world
 from support.scenarios.harness import Run
@@ -48,7 +45,8 @@ class Kept(NamedTuple):
     flags: list[list[tuple[str, str]]]
     """The role and flags of each k3s that runs in it. A network card counts by its MAC, whatever the OS calls it."""
     unit_count: int
-    photo: bytes
+    photo: str
+    runs_kube_vip: bool
 
 
 class Cell(NamedTuple):
@@ -59,17 +57,15 @@ class Cell(NamedTuple):
     problem: str = ""
 
 
-def _read_kept(machine: GuestMachine) -> Kept:
-    macs = {nic.name: nic.mac for nic in machine.hardware.nics}
+def _read_kept(lab: Lab, name: str) -> Kept:
+    guest = lab.guest(name)
     flags = []
-    for program in machine.systemd.running():
-        if isinstance(program, AgentProgram):
-            words = [macs.get(word, word) for word in program.settings.arguments]
-            flags.append(sorted({("role", program.run.argv[1]), *zip(words[::2], words[1::2], strict=True)}))
+    for role, *arguments in guest["k3s"]:
+        words = [guest["macs"].get(word, word) for word in arguments]
+        flags.append(sorted({("role", role), *zip(words[::2], words[1::2], strict=True)}))
 
-    units = [name for name in machine.files.names("/etc/systemd/system") if re.fullmatch(r"k3s.*\.service", name)]
-    photo = machine.files.read(PHOTO) if machine.files.is_file(PHOTO) else b""
-    return Kept(machine.address, flags, len(units), photo)
+    units = re.findall(r"(?m)^k3s.*\.service$", lab.shell(name, "ls /etc/systemd/system"))
+    return Kept(guest["address"], flags, len(units), lab.shell(name, f"cat {PHOTO} || true"), guest["runs_kube_vip"])
 
 
 class Owner:
@@ -91,6 +87,7 @@ class Owner:
             self.lab.fault("pod-on", node=name, kind="local-path", pod=name)
             self.lab.shell(name, f"mkdir -p {Path(PHOTO).parent}; echo {name} > {PHOTO}; sync")
         self._kept = self._read_vms()
+        assert all(kept.unit_count == len(kept.flags) == 1 for kept in self._kept.values()), self._kept
         self._first_disks = self._read_os_disks()
 
     def play(self, steps: Sequence[str]) -> Iterator[Cell]:
@@ -112,7 +109,7 @@ class Owner:
         role = "server" if self.row.servers > 1 else "agent"
         other_blocks = {key: None for key in self.lab.env if re.search(r"_[2-9]$", key)}
         self.lab.write_env(self.home.env, **other_blocks, K3S_ROLE_1=role, CLOUD_USER="ops")
-        if self._has_kube_vip:
+        if self._kept[SERVER].runs_kube_vip:
             known_hosts = Path(self.lab.env["SSH_KNOWN_HOSTS"])
             text = known_hosts.read_text()
             known_hosts.write_text(text.replace(self._kept[SERVER].address, self.lab.network.virtual))
@@ -221,10 +218,12 @@ class Owner:
         return run
 
     def _follow(self, text: str) -> bool:
-        """Make the first edit of `.env` and paste each ssh or kubectl command. Return whether there was any."""
-        if edit := re.search(r"Set (\w+)=(\S+) in \.env", text):
+        """Make each edit of `.env` and paste each ssh or kubectl command. Return whether there was any."""
+        edits = dict(re.findall(r"Set (\w+)=(\S+) in \.env", text))
+        edits |= dict.fromkeys(re.findall(r"set (\w+) to a free ID", text), "300")
+        if edits:
             self._verdict = "cure"
-            self.home.set(**{edit[1]: edit[2]})
+            self.home.set(**edits)
 
         lines = dict.fromkeys(re.findall(r"(?m)^ +((?:ssh|kubectl) .+)$", text))
         names = {kept.address: name for name, kept in self._kept.items()}
@@ -238,19 +237,12 @@ class Owner:
                 self.lab.shell(self._names[self.row.servers - 1], line)
             for _ in range(6):  # the owner needs half a minute, in which k3s starts
                 self.home.clock.advance(5)
-        return bool(edit or lines)
+        return bool(edits or lines)
 
     # --- the end of each step ---
 
-    @property
-    def _has_kube_vip(self) -> bool:
-        return self.row.layout == "techno-tim"
-
     def _read_vms(self) -> dict[str, Kept]:
-        def read(state) -> dict[str, Kept]:
-            return {name: _read_kept(state.guests.machine_in(state.vms[self._vmids[name]])) for name in self._names}
-
-        return self.lab.look(read)
+        return {name: _read_kept(self.lab, name) for name in self._names}
 
     def _read_drives(self) -> list[str]:
         return re.findall(r"vm-\d+-disk-\d+", str(self.lab.snapshot()["vms"]))
@@ -262,9 +254,6 @@ class Owner:
         self.lab.wait_until(lambda: world.ready_members(self.lab) >= set(self._names), SETTLE_S)
         for name, kept in self._read_vms().items():
             assert kept == self._kept[name], f"{name} had\n  {self._kept[name]}\nand now has\n  {kept}"
-        if self._has_kube_vip:
-            able = self.lab.look(lambda state: state.guests.clusters.kube_vip.list_candidates())
-            assert self._kept[SERVER].address in able, f"kube-vip no longer works on {SERVER}"
 
 
 STEPS: dict[str, Callable[[Owner], None]] = {
