@@ -227,7 +227,7 @@ def test_vm_marked_to_keep_is_rebuilt_when_forced(lab: Lab, homelab: Homelab, vi
     look = homelab("--via", via, "--force-replace", "pve3", "--dry-run", **NO_JOIN)
     run = homelab("--via", via, "--force-replace", "pve3", **NO_JOIN)
 
-    assert "[forced]" in look.out
+    assert "; forced" in look.out
     assert run.exit_code == 0, run.text
     assert uuids(lab)[102] != before[102]
     assert tags(lab)[102] == "homelab;homelab-keep"

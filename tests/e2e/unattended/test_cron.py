@@ -429,7 +429,7 @@ def test_dry_run_shows_what_cron_would_do(lab: Lab, cron: Cron) -> None:
 
     assert run.exit_code == 0, run.text
     assert "k3s-vm-pve3  start " in run.out
-    assert "an unattended run tries to start it first [unattended run]" in run.out
+    assert "an unattended run tries to start it first" in run.out
     assert lab.writes == []
 
 

@@ -71,9 +71,9 @@ def test_a_dry_run_says_how_large_a_vm_would_be_and_by_which_rule_and_says_it_on
     report.finish()
 
     out, err = capsys.readouterr()
-    assert "k3s-vm-pve1  rebuild  VM is stopped [interactive run]" in out
+    assert "k3s-vm-pve1  rebuild  VM is stopped; a manual run rebuilds a VM that is down" in out
     assert "(vmid=107) installs a fresh OS.\n  Size: 4 cores, memory 16 GiB, disk 200 GiB\n" in out
-    assert "pve2  FAILED   VM is held: it was replaced [limit of one rebuild in 24 hours]" in out
+    assert "pve2  FAILED   VM is held: it was replaced\n" in out
     assert "New VM k3s-vm-pve3:\n  Size: 1 core, memory 16 GiB, disk 200 GiB\n" in out
     assert "replace" not in err.replace("it was replaced", "")
 
