@@ -103,3 +103,12 @@ def test_owner_is_told_that_backup_dir_gets_no_daily_backups(own_dir, schedule_d
     settings = replace(config(ONE, TWO), backup=BackupConfig(own_dir), schedule=ScheduleConfig(backup_dir=schedule_dir))
 
     assert [problem.what for problem in placement.list_warnings(settings, servers_on(1), "pve2", ())] == said
+
+
+def test_installation_does_not_advise_the_command_that_is_running():
+    settings = replace(config(ONE), backup=BackupConfig(Path("/share")))
+
+    warnings = placement.list_warnings(settings, servers_on(1), "pve1", ())
+
+    assert ["--on pve1" in warning.cure for warning in warnings] == [False, False]
+    assert "--on pve1" in placement.check_backup_dir(settings, "pve1").cure
