@@ -91,7 +91,9 @@ def test_starved_server_gets_more_memory_while_k3s_is_down(lab, homelab, server,
 
 
 @with_sparse_polling
-def test_start_of_the_server_is_confirmed_and_an_os_that_no_longer_boots_is_urgent(lab, server, schedule):
+def test_start_of_the_server_is_confirmed_and_an_os_that_no_longer_boots_is_urgent(
+    lab, homelab, server, schedule, shared_clock
+):
     schedule(10)
     power_off(lab, "pve1")
 
@@ -103,6 +105,10 @@ def test_start_of_the_server_is_confirmed_and_an_os_that_no_longer_boots_is_urge
     assert (alert.priority, "The cluster is down" in alert.title) == ("high", True)
     assert f"rebuild {NAME}" in alert.text
     assert "is not running" not in alert.text
+
+    shared_clock.advance(1200)
+    error = homelab("kubeconfig").err
+    assert ("appears to hang" in error, "SSH log" in error) == (True, False)
 
 
 def test_server_that_answers_between_its_exits_is_not_taken_for_ready(lab, homelab, server, schedule, shared_clock):
