@@ -247,7 +247,7 @@ def test_offline_node_is_reported_and_does_not_affect_the_others(wired: Wired) -
     wired.lab.fault("node-down", node="pve3")
     with wired.find(Via.AUTO) as found:
         assert set(found.links) == {"pve1", "pve2"}
-        assert "connection refused" in found.problems["pve3"].why
+        assert found.problems["pve3"].why == "the cluster reports it as offline"
         assert found.status is not None
         assert found.status.is_quorate
 

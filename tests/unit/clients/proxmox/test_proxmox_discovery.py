@@ -20,7 +20,7 @@ from homelab.clients.ssh.host_keys import UnknownHostKey
 from homelab.clients.ssh.options import SshSettings
 from homelab.clients.ssh.shell import CommandResult, Shell, SshPool
 from homelab.errors import Refused
-from homelab.model.settings import ApiConfig, ApiToken, Config, NodeConfig, Secret, Via
+from homelab.model.settings import ApiConfig, ApiToken, Config, NodeConfig, Request, Secret, Via
 from homelab.runtime.invocation import command
 from support.changes import replace
 from support.clock import SteppingClock
@@ -190,6 +190,10 @@ def test_unreachable_node_is_a_problem_and_the_others_continue(net: Net) -> None
     server = net.api(says({"pve1": "127.0.0.1", "off": "127.0.0.7"}, "pve1"))
     found = net.find(named("pve1"), named("off"), server=server, fallback_addresses=("127.0.0.1",))
     assert list(found.links) == ["pve1"]
+    assert found.problems["off"].why == "the cluster reports it as offline"
+
+    scheduled = Request(is_unattended=True)  # its alerts are identified by the whole text
+    found = net.find(named("pve1"), named("off"), server=server, fallback_addresses=("127.0.0.1",), request=scheduled)
     problem = found.problems["off"]
     assert "off.invalid: name not known" in problem.why
     assert f"127.0.0.7 port {server.port}: connection refused" in problem.why
