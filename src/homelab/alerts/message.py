@@ -120,6 +120,7 @@ def capitalize(text: str) -> str:
     """Capitalize the first word if it is certainly not a name."""
     common = (
         r"(a|an|the|it|its|this|that|there|they|no|not|nothing|none|only|all|some|another|after|cannot|scheduled"
-        r"|storage|pods?|timed|running|change|add|remove|set|deleted|restarted|you|your|with|without|in|on|for|at|any) "
+        r"|storage|pods?|timed|running|change|add|remove|set|deleted|restarted|you|your|with|without|in|on|for|at|any"
+        r"|both) "
     )
     return text[0].upper() + text[1:] if re.match(common, text) else text

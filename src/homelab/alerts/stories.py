@@ -272,7 +272,7 @@ def _tell_outage(outages: Sequence[Cause], assessment: Assessment, result: RunRe
         lines = [f"{first.why}." if first.why else first.text, hosts.text]
     elif first.kind is CauseKind.CLUSTER_DOWN:
         headline = "The cluster does not respond"
-        lines = [first.text, hosts.text]
+        lines = [first.why or first.text, hosts.text]
     else:
         headline = hosts.text
         lines = [*hosts.reasons[:1], _describe_away(hosts.vms, result, now), _describe_impact(assessment, result)]
@@ -333,9 +333,9 @@ def _describe_impact(assessment: Assessment, result: RunResult) -> str:
 
 
 def _tell_failures(outcomes: Sequence[Outcome], vms: dict[str, NodePlan], assessment: Assessment) -> Iterator[_Draft]:
-    """Yield the story of each failure, with what else the run has done or left undone about its VM."""
+    """Yield one story for each failed VM, with what else the run has done about it, and one for each other failure."""
     state = describe_state(assessment) if assessment.ready_nodes < assessment.total_nodes else ""
-    for failure in (outcome for outcome in outcomes if outcome.status is Status.FAILED):
+    for failure, *further in _group_failures(outcomes, vms):
         vm = vms.get(failure.label)
         name, topic, story = _tell_outcome(failure, vm)
         others = [other for other in outcomes if other.label == failure.label and other.status is not Status.FAILED]
@@ -354,6 +354,15 @@ def _tell_failures(outcomes: Sequence[Outcome], vms: dict[str, NodePlan], assess
         elif vm and vm.facts.verdict is Verdict.UNKNOWN and vm.action is Action.NOTHING and failure.why:
             topic = Topic(Event.FOUND_IN_UNKNOWN_STATE, events.identify_quote(name, failure.why, done[0]))
             story = story._replace(headline=f"{name}: {failure.why}", lines=())
+        elif events.is_unanswered_login(failure) and [other.kind for other in others] == [OutcomeKind.STARTED]:
+            story = story._replace(headline=f"{_summarize(others[0], vm)}, but is not responding")
+            done = []
+
+        if further:
+            lines = [with_pronoun(str(events.trim(events.describe(other, vm))), name) for other in further]
+            cures = (other.cure for other in (failure, *further))
+            story = story._replace(lines=(*story.lines, *lines), advice=choose_advice(*cures))
+            topic = topic._replace(quote=topic.quote + events.identify_quote(name, *lines))
 
         recovery = assessment.recovery
         if recovery and recovery.copies and name in recovery.names:  # the failure's own cure creates an empty VM
@@ -361,6 +370,19 @@ def _tell_failures(outcomes: Sequence[Outcome], vms: dict[str, NodePlan], assess
 
         advice = story.advice or [point_to("logs")]
         yield _Draft(name, topic, story._replace(lines=(*story.lines, *done, state), advice=advice))
+
+
+def _group_failures(outcomes: Sequence[Outcome], vms: dict[str, NodePlan]) -> Iterator[list[Outcome]]:
+    """Yield the failures of each story. The first one gives it its headline and its advice."""
+    groups: dict[str | Outcome, list[Outcome]] = {}
+    for outcome in outcomes:
+        if outcome.status is Status.FAILED:
+            groups.setdefault(outcome.label if outcome.label in vms else outcome, []).append(outcome)
+
+    for failures in groups.values():
+        # An announced rebuild has a deadline, and an unanswered login adds nothing to an earlier failure.
+        first, *further = sorted(failures, key=lambda failure: failure.kind is not OutcomeKind.REBUILD_ANNOUNCED)
+        yield [first, *(failure for failure in further if not events.is_unanswered_login(failure))]
 
 
 def _tell_findings(findings: Sequence[HealthFinding]) -> list[Story]:

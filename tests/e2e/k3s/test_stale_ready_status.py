@@ -47,7 +47,7 @@ def test_vm_that_hangs_is_not_called_ready_just_after_the_other_servers_came_bac
     status = homelab("status")
 
     assert status.exit_code == 1, status.text
-    assert status.out.startswith("pve3: the VM is not responding")
+    assert status.out.startswith("k3s-vm-pve3 is not responding")
     assert "2 of 3 nodes Ready" in status.out
     assert "  restart after asking  " in homelab("plan").out
 

@@ -162,10 +162,10 @@ def test_failure_without_a_cure_points_to_the_logs():
     assert read([RUNNING], [failure("pve1")._replace(cure="")])[-1] == "For details, run: homelab logs"
 
 
-def test_outage_that_nothing_explains_is_told_in_full():
+def test_outage_that_nothing_explains_is_told_with_its_reason():
     lines = read([RUNNING], [failure("pve1")], Assessment((DOWN,)))
 
-    assert lines[:2] == ["The cluster does not respond", "The cluster is down: etcd has no quorum."]
+    assert lines[:2] == ["The cluster does not respond", "etcd has no quorum."]
 
 
 def test_different_warnings_without_a_reason_keep_their_own_cures():
@@ -406,3 +406,34 @@ def test_findings_share_a_story_only_if_they_are_the_same_and_it_names_their_vms
 
     assert "The same applies to vm-2." in lines
     assert "vm-2 is excluded" in " ".join(lines)
+
+
+def test_failures_of_one_vm_are_one_story():
+    outcomes = [
+        failure("pve1", "k3s-vm-pve1 was rolled back"),
+        failure("pve1", "k3s-vm-pve1 is not Ready")._replace(brief="it hangs"),
+        failure("pve1", "k3s-vm-pve1 is given up", ""),
+    ]
+
+    lines = read([RUNNING], outcomes)
+
+    assert lines == ["k3s-vm-pve1 was rolled back", "For a reason.", "It is given up.", "Fix it.", DETAILS]
+
+
+def test_announced_rebuild_leads_the_story_of_its_vm():
+    announced = failure("pve1", "k3s-vm-pve1 will be rebuilt")._replace(kind=OutcomeKind.REBUILD_ANNOUNCED)
+
+    assert read([RUNNING], [failure("pve1"), announced])[0] == "k3s-vm-pve1 will be rebuilt"
+
+
+def test_start_that_has_not_helped_is_told_in_the_order_of_events():
+    started = Outcome("pve1", Status.CHANGED, "started", kind=OutcomeKind.STARTED)
+
+    lines = read(STARTED[:1], [started, failure("pve1")._replace(brief="it hangs")])
+
+    assert lines == [
+        "k3s-vm-pve1 went down and was started, but is not responding",
+        "For a reason.",
+        "Fix it.",
+        DETAILS,
+    ]

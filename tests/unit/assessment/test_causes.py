@@ -31,7 +31,7 @@ def observed(number, state):
     identity = {"smbios1": f"uuid={uuid_of(99 if state in ('recreated', 'successor') else number)}"}
     running = node_facts(Verdict.HEALTHY, vm(identity, node=f"pve{number}", vmid=number), number=number)
     absent = node_facts(Verdict.ABSENT, number=number)
-    unreachable = node_facts(Verdict.UNREACHABLE, number=number, cure="Run:\n  ping")
+    unreachable = node_facts(Verdict.UNREACHABLE, number=number, cure="Run:\n  ping")._replace(reason="cannot reach it")
     return {
         "ok": running,
         "recreated": running,
@@ -93,7 +93,7 @@ def situation(states, k3s, *, servers=3, is_quorate=True, backup="b.tar.gz", wor
         ("successor successor ok", DOWN, {}, ["etcd has no quorum", "are stopped"], ["start k3s-vm-pve1 k3s-vm-pve2"]),
         ("stopped kept ok", DOWN, {}, ["etcd has no quorum", "are stopped"], ["start k3s-vm-pve1 k3s-vm-pve2"]),
         ("offline offline ok", DOWN, {"is_quorate": False}, ["etcd has no", "Proxmox cluster", "offline"], ["ping"]),
-        ("unreachable unreachable ok", DOWN, {}, ["connection refused", "pve1, pve2: "], ["journalctl", "ping"]),
+        ("unreachable unreachable ok", DOWN, {}, ["connection refused", "Cannot reach it."], ["journalctl", "ping"]),
         ("unread unread ok", DOWN, {}, ["connection refused", "pve1, pve2: "], ["trust"]),
         ("unread ok ok", DOWN, {}, ["connection refused", "pve1: "], ["journalctl", "trust"]),
         ("stopped ok ok", DOWN, {"servers": 1}, ["only server", "is stopped"], ["start k3s-vm-pve1"]),
@@ -121,6 +121,9 @@ def test_each_cause_is_named_once_with_its_commands(monkeypatch, states, k3s, op
     ("states", "k3s", "servers", "why"),
     [
         ("ok offline offline", DOWN, 3, "etcd has no quorum without 2 of its 3 servers"),
+        ("stopped stopped ok", DOWN, 2, "both k3s servers are down"),
+        ("stopped stopped stopped", DOWN, 3, "all 3 k3s servers are down"),
+        ("ok ok ok", DOWN, 3, "connection refused"),
         ("hung ok ok", HUNG, 1, "its server hangs"),
         ("offline ok ok", DOWN, 1, ""),
     ],
@@ -161,3 +164,22 @@ def test_recovery_is_described_if_no_host_responds_at_all(monkeypatch, states, s
     assert re.findall(r"\n +(?:homelab )?(.*)", cures) == commands
     guide = "Recover your only host" if states == "unreachable" else "Recover from a disaster"
     assert (guide in cures) is ("journalctl" not in commands)
+
+
+@pytest.mark.parametrize(
+    ("states", "k3s", "text"),
+    [
+        ("ok gone", UP, "k3s-vm-pve2 does not exist."),
+        ("gone gone", UP, "k3s-vm-pve1, k3s-vm-pve2 do not exist."),
+        ("ok hung", UP, "k3s-vm-pve2 is not responding to SSH or its guest agent, so it appears to hang."),
+        ("stopped stopped", DOWN, "Both k3s servers are down."),
+    ],
+)
+def test_cause_is_a_sentence_that_names_its_subject_once(states, k3s, text):
+    assert find_causes(situation(states, k3s))[0].text == text
+
+
+def test_outage_has_neither_reason_nor_cure_if_the_run_starts_a_server():
+    outage = find_causes(situation("stopped ok ok", DOWN))[0]
+
+    assert (outage.why, outage.cure) == ("", "")

@@ -4,6 +4,7 @@ import pytest
 
 from homelab.assessment.after_run import apply_result
 from homelab.assessment.causes import Situation
+from homelab.assessment.open_problems import attribute
 from homelab.assessment.rules import assess
 from homelab.cli.commands.doctor.checks import select_causes
 from homelab.errors import Problem
@@ -170,9 +171,9 @@ def test_cause_that_only_names_a_state_gets_the_reason_and_the_cure_of_the_sched
     report = HealthFinding(HealthKind.REPAIR_PENDING, NAME, Severity.WARNING, PROBLEM, label=label)
     plan = Plan((NodePlan(node, action, ""),), k3s)
 
-    cause = assess(Situation(plan, None, NOW, health=Health((report,)))).causes[0]
+    cause = assess(Situation(plan, None, NOW, health=Health((attribute(report),)))).causes[0]
 
-    assert cause.text.endswith(". It failed: for a reason.") is is_added
+    assert cause.text.endswith(". The schedule reports: it failed: for a reason.") is is_added
     assert (PROBLEM.cure in (cause.cure, cause.details)) is is_added
 
 
