@@ -181,7 +181,12 @@ def _list_backups(pve: ProxmoxQueries, vm: VmFacts, hosts: Sequence[str]) -> Sur
     elif last.volume:
         slots = tuple(disk.key for disk in excluded)
         found.append(VmCopy(CopyKind.BACKUP, host, last.saved_at, slots, last.volume, config=last.config))
-    if uncertainty := next(filter(None, (backup.uncertainty for backup in backups.values())), ""):
+
+    uncertain = [host for host in hosts if backups[host].uncertainty]
+    unconnected = [host for host in uncertain if host not in pve.links]
+    if unconnected:
+        notes.append(f"homelab cannot look for backups on {', '.join(unconnected)}.")
+    if uncertainty := next((backups[host].uncertainty for host in uncertain if host not in unconnected), ""):
         backup = "a newer backup" if last.volume else "a backup"
         notes.append(f"Proxmox may have {backup} of {name} that is not visible: {uncertainty}.")
 

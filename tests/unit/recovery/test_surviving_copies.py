@@ -120,6 +120,7 @@ def test_backup_is_judged_by_the_disks_that_were_excluded_at_its_time():
 
 def test_host_whose_storages_cannot_be_listed_may_have_disks_and_backups():
     pve = proxmox([])
+    pve.links = {"pve1": None}
     pve.storages.side_effect = TimedOut("GET storage", "no answer")
 
     disks_note, backups_note = list_copies_of_deleted(pve, saved_vm(), "pve1", None).notes

@@ -103,13 +103,22 @@ def test_plan_warns_about_the_volumes_of_a_node_that_is_removed():
     assert "will be removed from the cluster. Pods that use media/films will wait for a node with that name" in line
 
 
-def test_plan_says_that_a_vm_backup_may_exist_if_the_storages_cannot_be_listed(capsys):
-    pve = Mock(listed_vms=[], **{"storages.side_effect": Refused("cannot list storages", "denied", status=403)})
+@pytest.mark.parametrize(
+    ("links", "note"),
+    [
+        ({"pve1": None}, f"Proxmox may have a backup of {FIRST} that is not visible: cannot list storages: denied"),
+        ({}, "homelab cannot look for backups on pve1."),
+    ],
+)
+def test_plan_says_that_a_vm_backup_may_exist_if_the_storages_cannot_be_listed(capsys, links, note):
+    pve = Mock(
+        listed_vms=[], links=links, **{"storages.side_effect": Refused("cannot list storages", "denied", status=403)}
+    )
 
     assert copies.offer(context(pve), inventory()) == []
 
     said = capsys.readouterr().out
-    assert f"Proxmox may have a backup of {FIRST} that is not visible: cannot list storages: denied" in said
+    assert note in said
 
 
 @pytest.mark.parametrize(
