@@ -132,12 +132,12 @@ SITUATIONS = {
         *("healthy", k3s_stopped(minutes=7), {}, 1),
         *(
             "  not Ready 6m",
-            f"pve3: running; the k3s node {NAME} is not Ready",
+            f"{NAME} is not Ready. To repair it",
         ),
     ),
     "just-not-ready": (
         *("healthy", k3s_stopped(minutes=1), {}, 1),
-        *("not Ready ", f"the k3s node {NAME} is not Ready"),
+        *("not Ready ", f"{NAME} is not Ready."),
     ),
     "not-joined": (
         *("unjoined", nothing, {}, 1),
@@ -178,7 +178,7 @@ SITUATIONS = {
     ),
     "no-cluster": (
         *("healthy", broken("server-off", machine="k3s-server"), {}, 1),
-        *("running", "k3s: cannot query k3s: SSH to ubuntu@"),
+        *("running", "The cluster does not respond. SSH to ubuntu@"),
     ),
     "no-k3s-wanted": (
         *("healthy", nothing, NO_JOIN, 0),

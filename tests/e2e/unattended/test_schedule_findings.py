@@ -38,7 +38,7 @@ def test_status_shows_an_announced_rebuild_until_the_owner_stops_the_vm(quick_st
 
     status = home.laptop("status")
 
-    assert f"{NAME} is stuck on boot, and will be rebuilt in" in status.out
+    assert "The schedule reports: it is stuck on boot, and will be rebuilt in" in status.out
     assert ["restart", NAME] not in home.hints(status.text)
     home.must("stop", NAME, "--yes")
     assert "will be rebuilt" not in home.laptop("status").text
