@@ -20,6 +20,12 @@ from homelab.runtime.invocation import command
 
 SOURCES = {CopyKind.SHARED: "shared storage", CopyKind.REPLICA: "a ZFS replica", CopyKind.BACKUP: "a Proxmox backup"}
 """The copies that outlive a host."""
+OUTLOOKS = {
+    Way.SURVIVING_SERVER: "the cluster can continue from a surviving server, without the lost volumes.",
+    Way.HOMELAB_BACKUP: "the cluster can be restored from its backup, without the lost volumes.",
+    Way.EMPTY_VM: "each lost VM can be replaced with an empty one.",
+    Way.NEW_CLUSTER: "no server is left, so you need a backup or a new cluster.",
+}
 
 
 def advise(context: Context, plan: Plan) -> Recovery | None:
@@ -62,7 +68,7 @@ def advise(context: Context, plan: Plan) -> Recovery | None:
         details=join_hints(*(join_hints(lines[offer], describe_steps(context, remains, offer)) for offer in others)),
         is_cluster_lost=remains.loss.is_cluster_lost,
         has_copy=bool(copies),
-        outlook=f"If {condition}, {_describe_outlook(context, remains, best)}" if _may_only_be_off(remains) else "",
+        outlook=f"If {condition}, {_describe_outlook(remains, best)}" if _may_only_be_off(remains) else "",
     )
 
 
@@ -117,18 +123,14 @@ def _may_only_be_off(remains: Remains) -> bool:
     return all(block.is_enabled and block.vm_name in machines.dead_hosts for block in remains.blocks)
 
 
-def _describe_outlook(context: Context, remains: Remains, best: Offer) -> str:
+def _describe_outlook(remains: Remains, best: Offer) -> str:
     """Return the end of a sentence that names the best way."""
     copies, _then = complete(remains.loss, best)
     if copies:
         names = " and ".join(copy.name for copy in copies)
         sources = " and ".join(dict.fromkeys(SOURCES[remains.sources[copy].kind] for copy in copies))
         return f"{names} can be brought back from {sources}, including the volumes."
-    if best.way is Way.NEW_CLUSTER:
-        return "no server is left, so you need a backup or a new cluster."
-
-    sentence = _describe(context, remains, best)
-    return sentence[0].lower() + sentence[1:]
+    return OUTLOOKS[best.way]
 
 
 def _list_doubts(context: Context, remains: Remains, then: Way) -> Iterator[str]:

@@ -544,10 +544,11 @@ def test_run_names_only_the_best_way_and_points_to_status(lose, words, options, 
 @pytest.mark.parametrize(
     ("words", "options", "outlook"),
     [
-        ("ok ok dead", UP, "If pve3 is gone for good, an empty VM can replace k3s-vm-pve3."),
+        ("ok ok dead", UP, "If pve3 is gone for good, each lost VM can be replaced with an empty one."),
         ("ok ok dead+backup", UP, "k3s-vm-pve3 can be brought back from a Proxmox backup, including the volumes."),
         ("ok dead+replica dead+backup", {}, "from a ZFS replica and a Proxmox backup, including the volumes."),
-        ("ok dead dead", {}, "If pve2 and pve3 are gone for good, the cluster can continue from the database of"),
+        ("ok dead dead", {}, "If pve2 and pve3 are gone for good, the cluster can continue from a surviving server"),
+        ("ok ok dead", {"servers": [3]}, "the cluster can be restored from its backup, without the lost volumes."),
         ("ok ok dead", {"servers": [3], "backup": ""}, "no server is left, so you need a backup or a new cluster."),
     ],
 )
