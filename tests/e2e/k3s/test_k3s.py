@@ -203,7 +203,7 @@ def test_cluster_without_etcd_takes_agents_only(lab: Lab, homelab: Homelab) -> N
     assert servers(lab) == {"k3s-server"}
 
 
-def test_server_is_not_joined_to_a_cluster_without_etcd(lab: Lab, homelab: Homelab) -> None:
+def test_server_joins_a_cluster_on_sqlite_only_after_the_printed_conversion(lab: Lab, homelab: Homelab) -> None:
     lab.reset("fresh", datastore="sqlite")
 
     run = homelab(K3S_ROLE_3="server", **ONLY_PVE3)
@@ -213,6 +213,15 @@ def test_server_is_not_joined_to_a_cluster_without_etcd(lab: Lab, homelab: Homel
     assert "Set K3S_ROLE_3=agent" in run.err
     assert lab.writes == []
     assert ready_members(lab) == {"k3s-server"}
+
+    assert homelab("backup", **ONLY_PVE3).exit_code == 0
+    for line in run.err.splitlines():
+        if "sudo " in line:
+            lab.shell("k3s-server", line.strip())
+    run = homelab(K3S_ROLE_3="server", NODE_ENABLED_1="0")
+
+    assert run.exit_code == 0, run.text
+    assert servers(lab) == ready_members(lab) == {"k3s-server", "k3s-vm-pve2", NAME}
 
 
 def test_existing_vm_does_not_become_a_server_of_a_cluster_without_etcd(lab: Lab, homelab: Homelab) -> None:
