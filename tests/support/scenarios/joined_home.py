@@ -43,6 +43,14 @@ def name_hosts(lab, patch):
     known_hosts.write_text("".join(lines))
 
 
+def forget_unlisted_servers(lab):
+    """Leave only one k3s server in known_hosts, as `homelab trust` does: the one in K3S_EXISTING_NODE_IP."""
+    unlisted = tuple(f"[{address}]" for address in list(lab.k3s_servers.values())[1:])
+    known_hosts = Path(lab.env["SSH_KNOWN_HOSTS"])
+    lines = known_hosts.read_text().splitlines(keepends=True)
+    known_hosts.write_text("".join(line for line in lines if not line.startswith(unlisted)))
+
+
 def list_unwritten_keys(lab, block_count=3):
     """Return the keys of the emulator's `.env` that this home's lacks, each with the value None."""
     unused_blocks = tuple(f"_{number}" for number in range(block_count + 1, len(lab.spec.nodes) + 1))
@@ -80,6 +88,7 @@ class JoinedHome(QuickStart):
         `on` is where `homelab schedule` installs itself, as for `schedule`. By default, that is nowhere.
         """
         name_hosts(self.lab, self._patch)
+        forget_unlisted_servers(self.lab)
         self.lab.write_env(self.env, **list_unwritten_keys(self.lab, blocks))
         self._configure(settings)
         if has_run:

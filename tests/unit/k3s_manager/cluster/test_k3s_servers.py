@@ -398,6 +398,20 @@ def test_listing_a_remembered_server_is_suggested_only_if_it_helps(failure: Home
     )
 
 
+@pytest.mark.parametrize("error", [UnknownHostKey, ChangedHostKey])
+def test_guest_agent_replaces_ssh_to_a_remembered_server_only_if_its_key_is_unknown(error: type[HomelabError]) -> None:
+    known = REMEMBERED._replace(servers=(KnownServer("three", "its-uuid", (THREE,)),))
+    pool = servers({THREE: Machine("three", failure=error("SSH", "host key"))}, known=known)
+    through_agent = Mock(spec=K3sServer, address=THREE, uses_guest_agent=True)
+    through_agent.read_state.return_value = shown_by("the CA")
+    pool.guests = Mock(spec=GuestAgentDiscovery, find=lambda _, uuids: [through_agent] if "its-uuid" in uuids else [])
+
+    with pytest.raises(Unreachable) if error is ChangedHostKey else nullcontext():
+        assert pool.read_state()[0] is through_agent
+
+    assert not pool.uses_guest_agent  # doctor would blame sshd
+
+
 def test_departing_server_is_not_queried_at_its_other_address() -> None:
     asked = servers({ONE: Machine("one"), THREE: Machine("one")}, known=REMEMBERED)
 
