@@ -54,13 +54,25 @@ def test_adoption_and_the_first_runs_change_nothing(lab, run, env_file):
     offer = run("init", f"root@{lab.network.node(1)}", typed="\n\n")
     writes = list(lab.writes)
 
-    assert "Found 3 k3s VMs that homelab did not create. Add them as they are? [Y/n]" in offer.text
+    assert "Found 3 k3s VMs that homelab did not create." in offer.text
+    assert "What should homelab do? (adopt, join, new) [adopt]" in offer.text
     assert env_file.read_text().count("VM_ADOPTED_") == 3
     assert "Plan: 3 unchanged" in run("plan").text
     for words in (["--yes"], ["status"], ["renew"]):
         run(*words)
     assert lab.writes == writes
     assert lab.snapshot()["vms"] == before
+
+
+def test_join_adds_a_vm_beside_the_owners_server_and_leaves_their_vms_alone(lab, run):
+    lab.reset("template-clones")
+    before = {vmid: config_of(lab, vmid) for vmid in lab.snapshot()["vms"]}
+
+    assert "no problems found" in run("init", lab.network.node(1), typed="join\n\n\n", VM_DISK_SIZE="20G").text
+    run("run", "pve1", VM_DISK_SIZE="20G")
+
+    assert ready_members(lab) == {*NAMES, "k3s-vm-pve1"}
+    assert {vmid: config_of(lab, vmid) for vmid in before} == before
 
 
 def test_yes_alone_adopts_nothing_and_the_hint_does(lab, run, env_file):

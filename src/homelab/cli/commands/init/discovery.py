@@ -1,6 +1,6 @@
 """Discovers the Proxmox hosts, and finds or prompts for the k3s cluster to join."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import PurePosixPath
@@ -40,6 +40,8 @@ class ClusterDiscovery:
     shells: SshPool
     trust_store: TrustStore
     first_host: FirstNode
+    find_user: Callable[[str], str] | None = None
+    """Returns the user of the k3s server at an address. Without it, that is CLOUD_USER."""
 
     # --- nodes -----------------------------------------------------------------------------------------------
 
@@ -207,7 +209,7 @@ class ClusterDiscovery:
         A managed VM is accepted even if it lacks this machine's key, because a later command adds it.
         """
         ssh = self.general.ssh
-        user = self.general.guest.user
+        user = self.find_user(server) if self.find_user else self.general.guest.user
         try:
             self.shells.server(server, ssh.guest_port, user, lock=NoLock()).connect()
         except Failed as error:

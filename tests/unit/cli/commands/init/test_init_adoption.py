@@ -28,6 +28,8 @@ class Cluster:
         monkeypatch.setattr(K3sSearch, "vms", [vm({"name": "kube", "tags": "", "ciuser": "me", **values})])
         monkeypatch.setattr(K3sSearch, "find_nodes", lambda _search, servers, _vms: (node,) if servers else ())
         monkeypatch.setattr(K3sSearch, "log_in", self.log_in)
+        monkeypatch.setattr(K3sSearch, "find_vm", lambda search, address: search.vms[0] if address == SERVER else None)
+        monkeypatch.setattr(NewSetup, "choose_key", lambda *_: KeyChoice())
 
     def adoption(self):
         return Adoption(self.discovery, self.hosts, ExistingNodes(self.discovery.general), "")
@@ -66,10 +68,55 @@ def test_adopt_writes_no_file_if_no_vm_can_be_adopted(monkeypatch):
 
 
 def test_adoption_is_offered_once_the_owner_has_named_a_server(monkeypatch):
-    cluster = Cluster(monkeypatch, k3s_node("kube"), answers=["join", SERVER])
-    cluster.discovery.prompts.questions.agreed = Mock(return_value=True)
-    monkeypatch.setattr(NewSetup, "choose_key", lambda *_: KeyChoice())
+    cluster = Cluster(monkeypatch, k3s_node("kube"), answers=["join", SERVER, ""])
 
     chosen = NewSetup(cluster.discovery, cluster.hosts, {}, Path(".env")).choose_vms(1, adopts=False)
 
     assert (chosen.names, chosen.are_adopted) == ({"kube"}, True)
+
+
+def choose_beside(monkeypatch, name, answers):
+    """Answer `init` in a home whose server it finds by itself. Return the result, its settings and the screen."""
+    node = k3s_node(name, addresses=(SERVER,))
+    cluster = Cluster(monkeypatch, node, answers, name=name)
+    monkeypatch.setattr(K3sSearch, "find_nodes", lambda *_: (node,))
+    cluster.init.pve.next_vmid = lambda: 120
+
+    chosen = NewSetup(cluster.discovery, cluster.hosts, {}, Path(".env")).choose_vms(1, adopts=False)
+
+    assert not cluster.init.answers
+    return chosen, {setting.key: setting.value for block in chosen.blocks for setting in block}, cluster.init.text
+
+
+@pytest.mark.parametrize(
+    ("name", "answers", "servers", "are_adopted"),
+    [
+        ("kube", [""], SERVER, True),
+        ("kube", ["y"], SERVER, True),
+        ("kube", ["jion", '"Join"', ""], SERVER, False),
+        ("kube", ["new", ""], "", False),
+        ("kube", ["n", ""], "", False),
+        ("kube", ["n", "join", "", ""], SERVER, False),
+        ("kube", None, "", False),
+        ("k3s-vm-pve1", ["n", ""], SERVER, False),
+        ("k3s-vm-pve1", ["new", "join", ""], SERVER, False),
+        ("k3s-vm-pve1", None, SERVER, False),
+    ],
+)
+def test_answers_decide_what_becomes_of_the_found_cluster(monkeypatch, name, answers, servers, are_adopted):
+    chosen, values, text = choose_beside(monkeypatch, name, answers)
+
+    assert (chosen.servers, chosen.are_adopted) == (servers, are_adopted)
+    assert values.get("CLOUD_USER") == ("me" if servers else None)
+    assert (f"manages {name}, including automatic rebuilds" in text) == (name != "kube")
+
+
+@pytest.mark.parametrize(("changes", "vmid"), [([], None), (["addresses", "dhcp"], "120")])
+def test_vm_beside_the_owners_node_gets_an_id_if_it_has_no_address(monkeypatch, changes, vmid):
+    _, values, _ = choose_beside(monkeypatch, "kube", ["join", *changes, ""])
+
+    assert values.get("VMID_1") == vmid
+
+
+def test_server_outside_proxmox_keeps_the_usual_user(monkeypatch):
+    assert Cluster(monkeypatch, k3s_node("kube")).adoption().prepare_join(["192.0.2.77"]) == []
