@@ -29,14 +29,15 @@ def test_runbook_and_the_printed_cures_replace_the_os_and_keep_the_volumes(
         assert owner.cures == [f"homelab {verb} k3s-vm-{owner.host}" for verb in cures]
 
 
-def test_listed_server_is_rebuilt_without_a_terminal_although_the_other_host_keys_are_unknown(lab, joined_home):
+def test_listed_server_is_rebuilt_without_a_question_although_the_other_host_keys_are_unknown(lab, joined_home):
     home = joined_home()
     old_os = home.os_of("pve1")
     home.break_os("pve1")
     until_not_ready(lab, "k3s-vm-pve1")
 
-    run = home.cron()
+    run = home.laptop(typed="")
 
     assert run.exit_code == 0, run.text
+    assert "presented a host key" not in run.text
     assert home.os_of("pve1") != old_os
     assert ready_members(lab) == {"k3s-vm-pve1", "k3s-vm-pve2", "k3s-vm-pve3"}
