@@ -73,6 +73,7 @@ def patch(cluster: Cluster, kind: Kind, name: str, change: Document, namespace: 
         _merge(document, change)
         if kind.plural == "nodes":
             kube_nodes.keep_cordon(document, cluster.timer.now())
+            kube_nodes.reset_topology(document)
 
     return cluster.store.change(kind.key, name, edit, namespace)
 

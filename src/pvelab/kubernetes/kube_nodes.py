@@ -32,6 +32,10 @@ NODE_ARGUMENTS, NODE_VARIABLES = "k3s.io/node-args", "k3s.io/node-env"
 NOT_READY = "node.kubernetes.io/not-ready"
 UNREACHABLE = "node.kubernetes.io/unreachable"
 UNSCHEDULABLE = "node.kubernetes.io/unschedulable"
+_BETA_LABELS = {
+    "topology.kubernetes.io/zone": "failure-domain.beta.kubernetes.io/zone",
+    "topology.kubernetes.io/region": "failure-domain.beta.kubernetes.io/region",
+}
 _FIRST_MINOR_WITHOUT_MASTER = (1, 34)
 _FIRST_WITH_VOTE = (1, 27, 8)
 
@@ -77,6 +81,8 @@ def new_node(kubelet: Kubelet, pod_number: int, now: float) -> Document:
         },
         "status": {"conditions": []},
     }
+    labels = document["metadata"]["labels"]
+    labels |= {beta: labels[name] for name, beta in _BETA_LABELS.items() if name in labels}  # only for a new Node
     report(document, kubelet)
     mark_ready(document, ("False", "KubeletNotReady", "container runtime network not ready"), now)
     return document
@@ -127,11 +133,18 @@ def describe(node: Document, kubelet: Kubelet) -> None:
     annotations[NODE_ARGUMENTS] = json.dumps(kubelet.arguments, separators=(",", ":"))
     annotations[NODE_VARIABLES] = json.dumps(kubelet.variables, separators=(",", ":"))
     labels |= kubelet.labels  # at every start, unlike taints
+    reset_topology(node)
     labels["node.kubernetes.io/instance-type"] = "k3s"
     if kubelet.is_server:
         labels[CONTROL_PLANE_LABEL] = "true"
         if kubernetes_minor(kubelet.version) < _FIRST_MINOR_WITHOUT_MASTER:
             labels[MASTER_LABEL] = "true"
+
+
+def reset_topology(node: Document) -> None:
+    """Overwrite the zone and the region with their beta labels, as k3s's cloud controller does after every change."""
+    labels = node["metadata"]["labels"]
+    labels |= {name: labels[beta] for name, beta in _BETA_LABELS.items() if beta in labels}
 
 
 def mark_ready(node: Document, texts: tuple[str, str, str], now: float) -> None:

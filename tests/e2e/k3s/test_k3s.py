@@ -272,7 +272,7 @@ def labels_of(lab: Lab, name: str) -> dict[str, str]:
 
 def test_member_is_given_the_labels_that_it_lacks_once(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
-    lab.shell("k3s-server", f"kubectl label node {NAME} {ZONE}-")
+    lab.shell("k3s-server", f"kubectl label node {NAME} {ZONE}- failure-domain.beta.kubernetes.io/zone-")
 
     assert (
         f"Changes to {NAME}:\n  label  + disk=ssd  K3S_LABELS_3\n  label  + gpu=      K3S_LABELS_3"

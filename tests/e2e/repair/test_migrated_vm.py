@@ -133,9 +133,22 @@ def test_rebuilt_vm_without_a_guest_agent_is_recognized_after_its_disk_was_renam
 
 def test_new_zone_survives_a_restart_of_k3s(lab, homelab):
     migrate(lab)
+    assert k3s(lab)["nodes"][NAME]["labels"]["failure-domain.beta.kubernetes.io/zone"] == "pve3"
     assert homelab().exit_code == 0
 
     lab.shell(NAME, "systemctl restart k3s-agent")
 
     assert k3s(lab)["nodes"][NAME]["labels"]["topology.kubernetes.io/zone"] == "pve1"
     assert "zone=pve1" in lab.shell(NAME, "cat /etc/rancher/k3s/config.yaml")
+
+
+def test_label_that_something_keeps_removing_is_set_again_but_announced_once(lab, homelab, receiver):
+    settings = {"K3S_LABELS_3": "disk=ssd", "NOTIFY_URL": f"{receiver.url}/notify", "BACKUP_DIR": "off"}
+    homelab("--cron", **settings)
+    assert ["disk=ssd" in message.text for message in receiver.taken()] == [True]
+    lab.shell("k3s-server", f"kubectl label node {NAME} disk-")
+
+    run = homelab("--cron", **settings)
+
+    assert (run.exit_code, run.out, run.err, receiver.taken()) == (0, "", "", [])
+    assert k3s(lab)["nodes"][NAME]["labels"]["disk"] == "ssd"

@@ -180,6 +180,14 @@ def test_labels_are_set_and_removed(kubectl: Kubectl) -> None:
     assert (labels["homelab/zone"], "other" in labels) == ("b", False)
 
 
+@pytest.mark.parametrize("name", ["zone", "region"])
+def test_topology_label_is_reset_from_its_beta_label(kubectl: Kubectl, name: str) -> None:
+    kubectl.over_ssh("label", "node", AGENT, f"failure-domain.beta.kubernetes.io/{name}=old", "--overwrite")
+    kubectl.over_ssh("label", "node", AGENT, f"topology.kubernetes.io/{name}=new", "--overwrite")
+
+    assert kubectl.node(AGENT)["metadata"]["labels"][f"topology.kubernetes.io/{name}"] == "old"
+
+
 def test_annotate_and_patch_answer_as_kubectl_does(kubectl: Kubectl) -> None:
     assert kubectl.over_ssh("annotate", "node", AGENT, "a=1") == kubectl("annotate", "node", AGENT, "b=2")
     conflict = ("annotate", "node", AGENT, "a=2")
