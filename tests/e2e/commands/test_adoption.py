@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from support.scenarios.one_disk import member, with_photo
-from support.scenarios.world import ready_members, until_not_ready
+from support.scenarios.world import address, ready_members, until_not_ready
 
 NAMES = {"kube-1", "kube-2", "kube-3"}
 SERVER_VMID = 101
@@ -62,6 +62,24 @@ def test_adoption_and_the_first_runs_change_nothing(lab, run, env_file):
         run(*words)
     assert lab.writes == writes
     assert lab.snapshot()["vms"] == before
+
+
+def test_adoption_and_doctor_name_the_obstacles_without_failing(lab, run, env_file):
+    lab.reset("template-clones", layout="techno-tim", installer=1)
+
+    adoption = run("init", lab.network.node(1), "--adopt", "--yes")
+
+    assert f"ip={address(lab, 'kube-1')}/16,gw={lab.network.gateway}" in env_file.read_text()
+    for obstacle in ("kube-2 runs as k3s-node.service", "k3s-killall.sh", "kube-vip cannot hold its address"):
+        assert obstacle in adoption.text
+    assert "keep the address of kube-2" not in adoption.text
+
+    env_file.write_text(env_file.read_text().replace("CLOUD_IP_CONFIG_2", "# CLOUD_IP_CONFIG_2"))
+    lab.fault("guest-ssh", machine="kube-3")
+    doctor = run("doctor")
+
+    assert "a new OS would not keep the address of kube-2" in doctor.text
+    assert "cannot check how k3s is installed in kube-3" in doctor.text
 
 
 def test_join_adds_a_vm_beside_the_owners_server_and_leaves_their_vms_alone(lab, run):

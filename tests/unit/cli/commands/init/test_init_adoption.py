@@ -5,12 +5,14 @@ from unittest.mock import Mock
 
 import pytest
 
+from homelab.cli.commands.init import adoption as adoption_module
 from homelab.cli.commands.init.adoption import Adoption
 from homelab.cli.commands.init.first_file import NewSetup
 from homelab.cli.commands.init.k3s_search import K3sSearch
 from homelab.cli.commands.init.node_keys import ExistingNodes
 from homelab.cli.commands.init.prompts import Declined
 from homelab.cli.commands.init.ssh_key import KeyChoice
+from homelab.errors import Failed
 from unit.builders import agent_node, k3s_node, vm
 from unit.cli.commands.init.homes import Host, Init
 
@@ -24,7 +26,7 @@ class Cluster:
         self.init = Init(Host(), answers=answers)
         self.discovery = self.init.review.proposer.discovery
         self.hosts = self.init.review.proposer.hosts
-        self.log_in = Mock()
+        self.log_in = Mock(return_value=None)
         monkeypatch.setattr(K3sSearch, "vms", [vm({"name": "kube", "tags": "", "ciuser": "me", **values})])
         monkeypatch.setattr(K3sSearch, "find_nodes", lambda _search, servers, _vms: (node,) if servers else ())
         monkeypatch.setattr(K3sSearch, "log_in", self.log_in)
@@ -42,6 +44,26 @@ def test_address_that_env_cannot_express_is_left_out_of_the_block(monkeypatch):
 
     keys = [setting.key for setting in block]
     assert ("VM_ADOPTED_1" in keys, "CLOUD_IP_CONFIG_1" in keys) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("values", "in_os", "written"),
+    [
+        pytest.param({}, "ip=10.0.0.5/24,gw=10.0.0.1", "ip=10.0.0.5/24,gw=10.0.0.1", id="only the OS knows it"),
+        pytest.param({}, "ip=dhcp", "ip=dhcp", id="a broken OS could not say that it had a lease"),
+        pytest.param({}, Failed("no answer"), None, id="unknown is not DHCP"),
+        pytest.param({"ipconfig0": "ip=dhcp"}, "ip=10.0.0.5/24", "ip=dhcp", id="another value would restart the VM"),
+        pytest.param({"cicustom": "network=local:snippets/n"}, "ip=10.0.0.5/24", None, id="a snippet sets it"),
+    ],
+)
+def test_block_says_how_the_vm_gets_its_address(monkeypatch, values, in_os, written):
+    cluster = Cluster(monkeypatch, k3s_node("kube"), **{"ipconfig0": None} | values)
+    cluster.log_in.return_value = "a shell"
+    monkeypatch.setattr(adoption_module, "read_ip_config", Mock(side_effect=[in_os]))
+
+    (block,) = cluster.adoption().adopt_all(SERVER).blocks
+
+    assert {setting.key: setting.value for setting in block}.get("CLOUD_IP_CONFIG_1") == written
 
 
 def test_node_without_an_address_is_adopted_without_a_login(monkeypatch):
