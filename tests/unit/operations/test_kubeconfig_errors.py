@@ -14,9 +14,8 @@ def test_hints_of_ssh_are_replaced_only_by_a_known_fault_of_the_server(mocker, i
     mocker.patch.object(kubeconfig, "K3sManager")
     mocker.patch.object(kubeconfig, "VMHealthChecker", autospec=True)
     mocker.patch.object(kubeconfig, "diagnose", return_value=Facts((), k3s_facts))
-    mocker.patch.object(kubeconfig, "fetch_admin_access", side_effect=Unreachable("SSH", "", "Read the SSH log."))
 
-    with pytest.raises(Unreachable) as raised:
-        kubeconfig.read_admin_access(mocker.Mock(Context))
+    with pytest.raises(Unreachable) as raised, kubeconfig.explaining_server_fault(mocker.Mock(Context)):
+        raise Unreachable("SSH", "", "Read the SSH log.")
 
     assert raised.value.cure == cure

@@ -7,7 +7,8 @@ from homelab.cli.options import STDOUT, TASK_EXIT_CODES, CommandParser, add_shar
 from homelab.clients import kubeconfig
 from homelab.errors import ExitCode, NodeFailed
 from homelab.k3s_manager import K3sManager
-from homelab.operations.kubeconfig import fetch, read_admin_access
+from homelab.k3s_manager.cluster.admin_kubeconfig import fetch_admin_access
+from homelab.operations.kubeconfig import explaining_server_fault, fetch
 from homelab.report.plan_messages import configure_cluster_cure
 from homelab.vm_manager.resumption import explaining_outage
 
@@ -31,11 +32,14 @@ def run(args: argparse.Namespace, app: App) -> int:
         if not opened.config.k3s.is_join_wanted:
             cure = configure_cluster_cure(K3sManager(opened).observe())
             raise NodeFailed("cannot fetch a kubeconfig", "K3S_EXISTING_NODE_IP is not set", cure)
-        if args.output == STDOUT:
-            text, url = read_admin_access(opened)
-            report.say_secret(kubeconfig.render_standalone(text.reveal(), url).rstrip())
-            return ExitCode.OK
-        fetched = fetch(opened, args.output)
+
+        with explaining_server_fault(opened):
+            if args.output == STDOUT:
+                text, url = fetch_admin_access(opened, K3sManager(opened).servers)
+                report.say_secret(kubeconfig.render_standalone(text.reveal(), url).rstrip())
+                return ExitCode.OK
+            fetched = fetch(opened, args.output)
+
     if report.is_json:
         report.say_json({"exit_code": 0, "kubeconfig": str(fetched.path), "command": fetched.command})
     else:
