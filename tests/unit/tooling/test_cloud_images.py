@@ -46,7 +46,7 @@ PROGRAMS = {
     "rsync": "rsync",
     "sed": "sed",
     "sudo": "sudo",
-    "systemd": "hostnamectl journalctl systemctl systemd-run",
+    "systemd": "hostnamectl journalctl systemctl systemd-run systemd-tmpfiles",
     "systemd-sysv": "reboot",
     "tar": "tar",
     "util-linux": "blkid blockdev findmnt flock lsblk",
