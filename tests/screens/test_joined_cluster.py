@@ -64,6 +64,7 @@ def test_power_cut_leaves_the_vms_off(lab, joined_home, screens):
     day = read_day(home)
 
     assert (world.uuids(lab), world.ready_members(lab), day.exit_code) == (systems, VMS, 0)
+    assert "host key" not in day.text  # an unlisted server may answer a moment before the listed one
     assert day.text == screens
 
 
