@@ -12,7 +12,7 @@ from homelab.model import Action, NodePlan, Outcome, OutcomeKind, RunResult, Sev
 from homelab.model.assessment import Assessment, Cause, CauseKind
 from homelab.model.health import HealthFinding, HealthKind
 from homelab.model.notice import News
-from homelab.model.subjects import starts_with_name, with_pronoun
+from homelab.model.subjects import starts_with_name, with_pronoun, with_subject
 from homelab.model.unfinished import UnfinishedWork, WorkKind
 from homelab.report.text import count_of
 from homelab.runtime.durations import format_rough_duration
@@ -353,7 +353,7 @@ def _tell_failures(outcomes: Sequence[Outcome], vms: dict[str, NodePlan], assess
             story = story._replace(headline=f"{name} cannot be checked")
         elif vm and vm.facts.verdict is Verdict.UNKNOWN and vm.action is Action.NOTHING and failure.why:
             topic = Topic(Event.FOUND_IN_UNKNOWN_STATE, events.identify_quote(name, failure.why, done[0]))
-            story = story._replace(headline=f"{name}: {failure.why}", lines=())
+            story = story._replace(headline=with_subject(failure.why, name, otherwise=name), lines=())
         elif events.is_unanswered_login(failure) and [other.kind for other in others] == [OutcomeKind.STARTED]:
             story = story._replace(headline=f"{_summarize(others[0], vm)}, but is not responding")
             done = []

@@ -29,3 +29,15 @@ def test_only_the_given_name_is_recognized(function, message, expected):
 @pytest.mark.parametrize(("message", "expected"), [("web1 is off", "off"), ("web1 is a server", "is a server")])
 def test_row_of_a_vm_keeps_the_verb_before_a_noun(message, expected):
     assert subjects.without_subject(message, "pve1", "web1") == expected
+
+
+@pytest.mark.parametrize(
+    ("reason", "expected"),
+    [
+        ("VM is locked (backup)", "web1 is locked (backup)"),
+        ("VM was paused", "web1 was paused"),
+        ("VM state is prelaunch", "web1 is left unchanged: VM state is prelaunch"),
+    ],
+)
+def test_reason_about_a_vm_gets_its_name_as_the_subject(reason, expected):
+    assert subjects.with_subject(reason, "web1", otherwise="web1 is left unchanged") == expected
