@@ -6,6 +6,7 @@ import re
 
 import pytest
 
+from real_vm.memory import MIN_TTL_FILE, MemoryTrial
 from real_vm.network import GATEWAY
 from real_vm.vm import VMID, RealVm
 from support.manual import PAGES
@@ -321,3 +322,25 @@ def test_resize_restarts_the_same_os_with_more_cores_and_memory(vm: RealVm) -> N
     assert 2.7 < int(vm.shell("grep MemTotal /proc/meminfo").split()[1]) / 2**20 < 3
     assert (vm.system_id(), vm.shell(list_mounts)) == (system_id, mounts)
     assert_healthy(vm)
+
+
+def test_runaway_app_is_killed_by_the_guard_of_a_new_os(planned_vm: RealVm) -> None:
+    """Only the leak's death is asserted. Who else dies, and how long SSH waits, is printed for the manual."""
+    vm = planned_vm
+    has_older_os = vm.is_responding()
+    vm.settings |= {"VM_CORES_3": "2", "VM_MEMORY_3": "2G", "OOM_GUARD": "1"}
+    succeeds(vm.homelab, "--yes")
+    if has_older_os:
+        succeeds(vm.homelab, "rebuild", NAME, "--yes")
+    assert vm.shell(f"cat {MIN_TTL_FILE}") == "1000"
+
+    trial = MemoryTrial(vm)
+    trial.prepare()
+    print(f"\nLinux {vm.shell('uname -r')}", flush=True)  # noqa: T201
+    trial.run_file_loads()
+    guarded_leak = trial.run_leak()
+    trial.set_guard(0)
+    trial.run_leak()
+    trial.stop_apps()
+
+    assert "trial-leak" in guarded_leak.killed
