@@ -121,7 +121,12 @@ class Owner:
         assert ("k3s-vm-pve1" in world.servers(self.lab)) == (role == "server"), f"the new VM is no {role}"
 
     def adopt(self) -> None:
-        self.transcript.append(f"$ homelab init --adopt --yes\n{self.home.adopt().text}")
+        """Fix a login that init complains of. The other obstacles stay, so that each later step meets them."""
+        run = self.home.adopt()
+        self.transcript.append(f"$ homelab init --adopt --yes\n{run.text}")
+        for vmid, line in dict(re.findall(r"(?m)^ +ssh \S.* qm set (\d+) (--ciuser \w+)$", run.text)).items():
+            self._verdict = "cure"
+            self.lab.shell(self.lab.snapshot()["vms"][int(vmid)]["node"], f"qm set {vmid} {line}")
         assert self.home.env.read_text().count("VM_ADOPTED_") == len(self._names), "a VM was not adopted"
 
     def idle(self) -> None:
