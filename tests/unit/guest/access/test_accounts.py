@@ -6,7 +6,7 @@ import pytest
 
 from homelab.clients.proxmox.queries import ProxmoxQueries
 from homelab.errors import Unreachable
-from homelab.guest.access.accounts import find_first_account
+from homelab.guest.access.accounts import describe_other_user, find_first_account
 from homelab.model import VmConfig, VmFacts
 
 PASSWD = "root:x:0:0::/root:/bin/bash\nfirst:x:1000:1000::/home/first:/bin/bash\nops:x:1001:1001::/home/ops:/bin/sh\n"
@@ -28,3 +28,18 @@ def test_first_account_is_named_only_if_the_vm_is_known_to_lack_the_usual_user(a
     vm = Mock(VmFacts, is_running=True, config=VmConfig({"agent": agent}), node="pve1", vmid=100)
 
     assert find_first_account(pve, vm, unless_it_has=usual) == found
+
+
+@pytest.mark.parametrize(
+    ("snippets", "user", "command"),
+    [
+        pytest.param("", "ubuntu", "ssh root@pve1 qm set 100 --ciuser first", id="lacks-the-user"),
+        pytest.param("", "ops", "", id="only-lacks-the-key"),
+        pytest.param("user=local:snippets/user.yaml", "ubuntu", "", id="snippet-overrides-ciuser"),
+    ],
+)
+def test_ciuser_is_advised_only_where_it_would_help(snippets, user, command):
+    pve = Mock(ProxmoxQueries, agent_file_read=Mock(return_value=PASSWD), ssh_command=lambda host: f"ssh root@{host}")
+    vm = Mock(VmFacts, is_running=True, config=VmConfig({"agent": "1", "cicustom": snippets}), node="pve1", vmid=100)
+
+    assert describe_other_user(pve, vm, user).rpartition("\n")[2].strip() == command
