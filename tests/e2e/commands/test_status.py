@@ -154,7 +154,7 @@ SITUATIONS = {
     ),
     "locked": (
         *("stopped", typed("pve3", "qm set 102 --lock backup"), {}, 1),
-        *("stopped, not Ready 2d", "VM is locked (backup) Wait for the backup to finish."),
+        *("stopped, not Ready 2d", "(vmid=102) is locked (backup) Wait for the backup to finish."),
     ),
     "node-away": (
         *("healthy", node_away, {}, 1),

@@ -370,10 +370,11 @@ def test_unlisted_servers_with_an_unknown_host_key_are_offered_and_not_blamed(la
     lab.reset("healthy")
     homelab()
     lab.shell(OUTSIDE, "systemctl stop k3s")
+    lab.fault("agent-missing")  # otherwise those servers are asked through their guest agents
 
     run = homelab("doctor", KUBECONFIG=None)
 
-    assert re.search(r"k3s on \S+ failed: The connection to the server \S+ was refused\n", run.out), run.text
+    assert re.search(r"k3s on \S+ failed: The connection to the server \S+ was refused\.\n", run.out), run.text
     assert re.search(
         "(?s)systemctl start --no-block k3s'.* set K3S_EXISTING_NODE_IP to another server .*: k3s-vm-pve1 at ", run.out
     )

@@ -126,6 +126,7 @@ def test_server_from_a_snapshot_taken_during_its_rebuild_only_starts_as_a_new_me
     assert_server_stays_off(lab, homelab("--replace", "pve1", IMG_STORAGE_1="missing"))
 
     lab.fault("on", do="error", command="*kubectl delete node*", status=1, text="forbidden")
+    lab.fault("agent-missing")  # that error affects only SSH, so another server's guest agent would delete the Node
     assert_server_stays_off(lab, homelab("--replace", "pve1"))
     lab.clear_faults()
     assert_server_stays_off(lab, homelab())

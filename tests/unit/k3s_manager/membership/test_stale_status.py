@@ -4,7 +4,8 @@ from unittest.mock import Mock, create_autospec
 
 import pytest
 
-from homelab.errors import Problem
+from homelab.errors import Problem, Unreachable
+from homelab.guest.access.login import GuestAccess
 from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.k3s_manager.data_disk.access import DataDisks
 from homelab.k3s_manager.membership.join import Joiner
@@ -14,7 +15,8 @@ from unit.builders import UUID, k3s_node, node_facts, node_plan, vm
 from unit.contexts import context
 
 
-def test_only_server_that_stays_silent_is_not_ready_since_nothing_else_would_mark_its_node():
+def test_only_server_that_stays_silent_is_not_ready_since_nothing_else_would_mark_its_node(mocker):
+    mocker.patch.object(GuestAccess, "connect_once", side_effect=Unreachable("SSH does not respond"))
     run = context(Mock(spec=[]))
     plan = node_plan(Action.START, node_facts(Verdict.STOPPED, vm()))
     node = k3s_node(plan.config.vm_name)._replace(system_uuid=UUID)
