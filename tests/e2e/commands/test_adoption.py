@@ -57,6 +57,7 @@ def test_adoption_and_the_first_runs_change_nothing(lab, run, env_file):
     assert "Found 3 k3s VMs that homelab did not create." in offer.text
     assert "What should homelab do? (adopt, join, new) [adopt]" in offer.text
     assert env_file.read_text().count("VM_ADOPTED_") == 3
+    assert "OOM_GUARD" not in env_file.read_text()  # homelab does not know what runs in these VMs
     assert "Plan: 3 unchanged" in run("plan").text
     for words in (["--yes"], ["status"], ["renew"]):
         run(*words)
