@@ -113,7 +113,11 @@ def shorten(text: str, max_chars: int) -> str:
 
 def as_sentence(text: str) -> str:
     """Return the text with a period and a capital letter. A name, such as `pve2` or `etcd`, stays as it is."""
-    return capitalize(text) + ("" if text.endswith((".", "?", "!", ":")) else ".")
+    return with_period(capitalize(text))
+
+
+def with_period(text: str) -> str:
+    return text if text.endswith((".", "?", "!", ":")) else f"{text}."
 
 
 def capitalize(text: str) -> str:

@@ -21,6 +21,7 @@ UP = K3sFacts(is_wanted=True)
 DOWN = UP._replace(problem=Problem("cannot query k3s", "connection refused", "Run:\n  journalctl"))
 OFF = UP._replace(problem=Problem("", "it is stopped", "Run:\n  homelab start --all"), is_stopped_on_purpose=True)
 HUNG = UP._replace(problem=Problem("", "its server hangs", "Run:\n  homelab restart"), is_diagnosed=True)
+STEP = {"work": WorkKind.K3S_STEP}
 
 
 def uuid_of(number):
@@ -102,7 +103,11 @@ def situation(states, k3s, *, servers=3, is_quorate=True, backup="b.tar.gz", wor
         ("offline ok ok", DOWN._replace(is_diagnosed=True), {"servers": 1}, ["only server", "is offline"], ["ping"]),
         ("hung ok ok", HUNG, {"servers": 1}, ["its server hangs"], ["restart"]),
         ("gone gone gone", DOWN, {"work": WorkKind.RESTORE}, ["Unfinished"], ["resume"]),
-        ("ok ok ok", DOWN, {"work": WorkKind.K3S_STEP}, ["Unfinished"], ["resume"]),
+        ("ok ok ok", DOWN, STEP, ["Unfinished"], ["resume"]),
+        ("ok ok stopped", DOWN, STEP, ["Unfinished"], ["resume"]),
+        ("ok stopped stopped", DOWN, STEP, ["etcd", "are", "Unfinished"], ["start k3s-vm-pve2 k3s-vm-pve3", "resume"]),
+        ("offline ok", DOWN, {**STEP, "servers": 1}, ["only server", "is offline", "Unfinished"], ["ping", "resume"]),
+        ("gone ok", DOWN, {**STEP, "servers": 1}, ["cluster is gone"], []),
         ("ok ok offline", UP, {"work": WorkKind.UPGRADE}, ["offline", "Unfinished"], ["ping", "resume"]),
         ("ok ok hung", UP, {"work": WorkKind.UPGRADE}, ["to hang", "Unfinished"], ["restart", "resume"]),
     ],
@@ -172,11 +177,18 @@ def test_recovery_is_described_if_no_host_responds_at_all(monkeypatch, states, s
         ("ok gone", UP, "k3s-vm-pve2 does not exist."),
         ("gone gone", UP, "k3s-vm-pve1, k3s-vm-pve2 do not exist."),
         ("ok hung", UP, "k3s-vm-pve2 is not responding to SSH or its guest agent, so it appears to hang."),
+        ("ok unread", UP, "pve2: VM is unknown."),
         ("stopped stopped", DOWN, "Both k3s servers are down."),
     ],
 )
 def test_cause_is_a_sentence_that_names_its_subject_once(states, k3s, text):
     assert find_causes(situation(states, k3s))[0].text == text
+
+
+def test_interrupted_step_on_k3s_does_not_hide_that_no_host_responds():
+    silent = situation("unreachable", DOWN, servers=1, **STEP)._replace(proxmox=None, silent_hosts={"pve1"})
+
+    assert [cause.kind.value for cause in find_causes(silent)] == ["cluster-down", "host-unreachable", "unfinished"]
 
 
 def test_outage_has_neither_reason_nor_cure_if_the_run_starts_a_server():
