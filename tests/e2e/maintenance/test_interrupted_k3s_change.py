@@ -173,3 +173,16 @@ def test_agent_is_rolled_back_while_the_only_server_is_off(lab: Lab, homelab: Ho
 
     assert (run.exit_code, all_ready(lab)) == (0, True), run.text
     assert lab.shell("k3s-vm-pve2", "ls -A /etc/rancher/k3s/config.yaml.d") == ""
+
+
+def test_only_server_that_hangs_during_its_upgrade_can_be_restarted(one_node: Lab, small: Homelab) -> None:
+    small()
+    kill_upgrade(one_node, small)
+    one_node.fault("panic", machine=SERVER)
+    assert "appears to hang" in small("status").out
+
+    run = small("restart", SERVER, "--yes")
+
+    assert run.exit_code == 0, run.text
+    assert_runs(one_node, SERVER, PATCH)
+    assert json.loads(small("status", "--json").out)["unfinished"] == []
