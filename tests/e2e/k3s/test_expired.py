@@ -67,6 +67,7 @@ def test_kubeconfig_that_has_expired_is_named_with_the_command_that_renews_it(
     assert stuck.exit_code == 3, stuck.text
     assert "k3s certificates expire after one year. To renew them" in stuck.err
     assert "sudo systemctl restart k3s" in stuck.err
+    assert (NO_LONGER in stuck.err, "answered 401" in stuck.err) == (True, False)  # one message says it
     assert lab.writes == []
     for name in ready_members(lab):
         lab.shell(name, "systemctl restart k3s; sleep 60")

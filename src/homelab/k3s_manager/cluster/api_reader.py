@@ -75,11 +75,11 @@ class ApiReader:
             return self._get(path)
         return self.servers.ask(lambda server: server.read_path(path))
 
-    def _query_endpoints(self, access: Credentials) -> tuple[str, ServerState]:
+    def _query_endpoints(self, access: Credentials) -> tuple[str, ServerState] | None:
         """Return the address of the first endpoint that responds, and the state that it reports.
 
-        Raise without trying the others if an endpoint belongs to another cluster than ours or the kubeconfig's, or if
-        it rejects the kubeconfig's certificate.
+        Raise without trying the others if an endpoint belongs to another cluster than ours or the kubeconfig's. If it
+        rejects the kubeconfig's certificate, warn and return None.
         """
         failures: dict[str, HomelabError] = {}
         api = KubernetesApi(access, self.servers.clock)
@@ -95,7 +95,7 @@ class ApiReader:
             except Failed as error:
                 if isinstance(error, Refused) and error.status == UNAUTHORIZED and access.certificate_pem:
                     self._handle_expiry(access, url)
-                    raise
+                    return None
                 failures[address] = error
                 continue
 
