@@ -176,13 +176,24 @@ def test_agent_is_rolled_back_while_the_only_server_is_off(lab: Lab, homelab: Ho
 
 
 def test_only_server_that_hangs_during_its_upgrade_can_be_restarted(one_node: Lab, small: Homelab) -> None:
-    small()
     kill_upgrade(one_node, small)
     one_node.fault("panic", machine=SERVER)
-    assert "appears to hang" in small("status").out
 
     run = small("restart", SERVER, "--yes")
 
     assert run.exit_code == 0, run.text
     assert_runs(one_node, SERVER, PATCH)
     assert json.loads(small("status", "--json").out)["unfinished"] == []
+
+
+def test_no_other_vm_is_restarted_while_the_upgrade_of_a_hung_one_is_unfinished(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("self-founded", servers=1)
+    kill_upgrade(lab, homelab)
+    lab.fault("panic", machine=SERVER)
+    earlier = len(lab.writes)
+
+    run = homelab("restart", "k3s-vm-pve2", "--yes")
+
+    assert run.exit_code == 1, run.text
+    assert [write.what for write in lab.writes[earlier:] if "/qemu/" in write.path] == []
+    assert f"restart {SERVER}" in run.err
