@@ -69,22 +69,26 @@ def test_healthy_cluster_shows_one_line_per_node_and_nothing_to_do(homelab, lab,
 
 @pytest.mark.parametrize("settings", [{}, NO_JOIN], ids=["with-k3s", "without"])
 def test_status_reads_no_more_than_an_idle_run_except_for_backups_and_health_checks(homelab, lab, settings):
-    def at_home():
-        return sum(request.via != "http" for request in lab.requests)
+    def count_requests(*words):
+        earlier = len(lab.requests)
+        homelab(*words, **settings)
+        at_home = [request for request in lab.requests[earlier:] if request.via != "http"]
+
+        # Threads that miss the cache at the same moment each ask for the same permissions, so those count once.
+        asked_paths = [request.params.get("path") for request in at_home if request.path == "/access/permissions"]
+        return len(at_home) - len(asked_paths) + len(set(asked_paths))
 
     lab.reset("healthy")
     homelab(**settings)
-    before = at_home()
-    homelab(**settings)
-    by_run = at_home() - before
+    by_run = count_requests()
 
-    homelab("status", **settings)
+    by_status = count_requests("status")
 
     for_pods_etcd_and_disks = 0 if settings else 4 + len(NODES)
     for_restarts_of_k3s = 0 if settings else 4 * len(NODES)  # a login takes three
     for_network = 0 if settings else 3 * len(NODES)  # the route, the gateway and DNS
     allowed = by_run + 4 * len(NODES) + 1 + for_pods_etcd_and_disks + for_restarts_of_k3s + for_network
-    assert at_home() - before - by_run <= allowed
+    assert by_status <= allowed
 
 
 def moved(lab):
@@ -126,7 +130,7 @@ SITUATIONS = {
     ),
     "io-error": (
         *("unknown", nothing, {}, 1),
-        *("io-error, not Ready 2d", "could not write to its disk (io-error) Free up space on vmdata"),
+        *("io-error, not Ready 2d", "could not write to its disk (io-error). Free up space on vmdata"),
     ),
     "not-ready": (
         *("healthy", k3s_stopped(minutes=7), {}, 1),
@@ -154,7 +158,7 @@ SITUATIONS = {
     ),
     "locked": (
         *("stopped", typed("pve3", "qm set 102 --lock backup"), {}, 1),
-        *("stopped, not Ready 2d", "(vmid=102) is locked (backup) Wait for the backup to finish."),
+        *("stopped, not Ready 2d", "(vmid=102) is locked (backup). Wait for the backup to finish."),
     ),
     "node-away": (
         *("healthy", node_away, {}, 1),
