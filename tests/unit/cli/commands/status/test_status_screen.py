@@ -68,8 +68,8 @@ def test_node_without_a_row_is_named_beside_a_cause(show):
     assert "\npi is not Ready.\nCluster " in show(HUNG, outside)
 
 
-@pytest.mark.parametrize(("subject", "is_named"), [("nuc,pi", True), ("two-servers", False)])
-def test_server_without_a_row_is_named_once_and_replaces_the_summary(show, subject, is_named):
+@pytest.mark.parametrize(("subject", "has_summary"), [("nuc,pi", False), ("two-servers", True)])
+def test_warning_about_a_down_server_replaces_its_remark_and_the_summary(show, subject, has_summary):
     outside = Cause(CauseKind.NODE_NOT_READY, ("pi",), "pi is not Ready.", "Describe it.", severity=Severity.WARNING)
     finding = HealthFinding(
         HealthKind.REDUNDANCY, subject, Severity.WARNING, Problem("no server to spare", "", "Look.")
@@ -78,7 +78,8 @@ def test_server_without_a_row_is_named_once_and_replaces_the_summary(show, subje
     screen = show(outside, findings=[finding], warnings=[finding.problem])
 
     assert screen.endswith("warning: no server to spare\n  Look.\n")
-    assert (outside.text in screen, "Backups " in screen) == (not is_named, not is_named)
+    assert (outside.text in screen) is has_summary
+    assert ("Backups " in screen) is has_summary
 
 
 def test_hint_that_two_causes_share_is_printed_once(show):
