@@ -26,9 +26,10 @@ def pod(name="photos", owner="", ago_s=600, state="lastState", group="container"
     }
 
 
-def check(*pods, tier=Tier.DAILY):
+def check(*pods, tier=Tier.DAILY, has_oom_guard=False):
     survey = survey_of(k3s=K3sFacts(is_wanted=True, nodes=(k3s_node("a"),)))
     survey.context.clock.now = lambda: NOW
+    survey.context.config.guest.has_oom_guard = has_oom_guard
     survey.k3s.stream_pods = lambda: iter(pods)
     return collect(survey, tier, [one for one in CHECKS if one.kind is KIND])
 
@@ -72,6 +73,15 @@ def test_advice_depends_on_the_limit_of_the_killed_container(limits, advice):
     (finding,) = check(pod(limits=limits)).findings
 
     assert finding.problem.cure.startswith(advice)
+    assert "OOM_GUARD" not in finding.problem.cure
+
+
+def test_memory_guard_is_named_as_a_possible_cause_while_it_is_on():
+    (finding,) = check(pod(), has_oom_guard=True).findings
+
+    assert finding.problem.cure.startswith("OOM_GUARD may be the cause")
+    assert "help An app takes all memory`" in finding.problem.cure
+    assert "Give it a memory limit" in finding.problem.cure
 
 
 @pytest.mark.parametrize(
