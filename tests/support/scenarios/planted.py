@@ -286,7 +286,7 @@ FAULTS: tuple[Fault, ...] = (
         broken("sums-broken", how="other-key"),
         EVERY,
         "the signature of the image's checksums is invalid",
-        "Set ISO_URL",
+        "If the publisher has announced a new key",
     ),
     Fault(
         "image-storage-full",
