@@ -8,7 +8,7 @@ from homelab.health_checker.disruption_hazards.inspection import Inspection
 from homelab.k3s_manager.cluster.node_login import log_in_to_node
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.cluster.start_files import list_unparsable_files
-from homelab.k3s_manager.service.obstacles import list_move_obstacles, list_rebuild_obstacles
+from homelab.k3s_manager.service.obstacles import Need, list_obstacles
 from homelab.model import K3sNode
 from homelab.planning.disruption.hazards import Evidence
 
@@ -33,12 +33,10 @@ def find_unsupported_k3s(inspection: Inspection) -> Iterator[Evidence]:
     if member is None or not (member.is_ready and step.vm.is_running):
         return
 
+    needs = Need.MOVE if step.moves_data else Need.DATA_DISK
     with no_retries():
         shell = _log_in(inspection, member)
-        if step.moves_data:
-            problems = list_move_obstacles(shell, member.name, inspection.context.config.k3s.install_url)
-        else:
-            problems = list_rebuild_obstacles(shell, member.name)
+        problems = list_obstacles(shell, member.name, inspection.context.config.k3s.install_url, needs=needs)
     for problem in problems:
         yield Evidence(problem.why, problem.cure)
 

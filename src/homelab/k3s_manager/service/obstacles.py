@@ -4,6 +4,7 @@ The `why` of each problem names its node, so that one refusal can list those of 
 """
 
 from collections.abc import Sequence
+from enum import Flag, auto
 
 from homelab.clients.ssh import checked
 from homelab.clients.ssh.files import SudoRunner
@@ -28,25 +29,32 @@ class UnsupportedInstallation(Blocked):
     """The way in which k3s is installed rules out a step, until the user has changed it."""
 
 
-def list_obstacles(shell: Shell, name: str, install_url: str) -> list[Problem]:
-    """Return everything about the k3s of this node that some command would refuse."""
-    units = [unit for unit in find_units(shell) if unit.is_misnamed or not unit.suits_data_disk]
-    return [*(describe_rename(shell, name, unit) for unit in units), *_list_stop_obstacles(shell, name, install_url)]
+class Need(Flag):
+    """What a step needs of the k3s installation."""
+
+    USUAL_NAME = auto()
+    """An upgrade, a rollback and new settings take a unit's name for its role."""
+    DATA_DISK = auto()
+    """The unit has to wait for the data disk, and be restored on a new OS."""
+    STOPPED_PODS = auto()
+    MOVE = DATA_DISK | STOPPED_PODS
+    """The directories of k3s or its pods move to the data disk."""
+    ALL = USUAL_NAME | MOVE
+
+
+def list_obstacles(shell: Shell, name: str, install_url: str = INSTALL_URL, *, needs: Need = Need.ALL) -> list[Problem]:
+    """Return what keeps the k3s of this node from meeting these needs."""
+    problems = []
+    for unit in find_units(shell):
+        if (Need.USUAL_NAME in needs and unit.is_misnamed) or (Need.DATA_DISK in needs and not unit.suits_data_disk):
+            problems.append(describe_rename(shell, name, unit))
+    if Need.STOPPED_PODS in needs:
+        problems += _list_stop_obstacles(shell, name, install_url)
+    return problems
 
 
 def list_misnamed_units(shell: Shell, name: str) -> list[Problem]:
-    """Return the obstacles to an upgrade, a rollback or new settings, which take a unit's name for its role."""
-    return [describe_rename(shell, name, unit) for unit in find_units(shell) if unit.is_misnamed]
-
-
-def list_rebuild_obstacles(shell: Shell, name: str) -> list[Problem]:
-    """Return the obstacles to a new OS for a VM that has its data disk."""
-    return [describe_rename(shell, name, unit) for unit in find_units(shell) if not unit.suits_data_disk]
-
-
-def list_move_obstacles(shell: Shell, name: str, install_url: str) -> list[Problem]:
-    """Return the obstacles to moving the directories of k3s or its pods to the data disk."""
-    return [*list_rebuild_obstacles(shell, name), *_list_stop_obstacles(shell, name, install_url)]
+    return list_obstacles(shell, name, needs=Need.USUAL_NAME)
 
 
 def refuse_if_any(what: str, problems: Sequence[Problem]) -> None:

@@ -92,8 +92,8 @@ def test_role_is_what_the_unit_runs(unit, role):
 def test_obstacles_to_a_move_to_an_upgrade_and_in_all(texts, off, counts):
     shell = machine({KILLALL: "", **texts}, off)
 
-    to_move = obstacles.list_move_obstacles(shell, "a", URL)
-    to_upgrade = obstacles.list_misnamed_units(shell, "a")
+    to_move = obstacles.list_obstacles(shell, "a", URL, needs=obstacles.Need.MOVE)
+    to_upgrade = obstacles.list_obstacles(shell, "a", needs=obstacles.Need.USUAL_NAME)
 
     assert (len(to_move), len(to_upgrade), len(obstacles.list_obstacles(shell, "a", URL))) == counts
 
