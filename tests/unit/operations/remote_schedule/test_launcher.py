@@ -1,5 +1,7 @@
 """The launcher installs a tiny program, whose pip copies nothing from an index."""
 
+import email
+import email.policy
 import errno
 import fcntl
 import io
@@ -14,6 +16,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from homelab.clients import mail
 from homelab.operations.remote_schedule import launcher
 
 LAUNCHER_1_18 = Path(__file__).parents[3] / "data/schedule_1_18/launcher.py.txt"
@@ -29,6 +32,7 @@ def pack(work="print('first')", pip=PIP, requirements="", source=launcher.__file
     with zipfile.ZipFile(buffer, "w") as archive:
         archive.write(source, launcher.OWN_SOURCE)
         archive.writestr(f"{launcher.AGENT_MODULE.replace('.', '/')}.py", f"import os, sys\ndef start(): {work}")
+        archive.write(mail.__file__, launcher.MAIL_SOURCE)
         archive.writestr("pip/__main__.py", pip)
         archive.writestr("requirements.txt", requirements)
     return buffer.getvalue()
@@ -107,6 +111,74 @@ def test_run_has_its_libraries_and_settings_also_after_an_upgrade_of_python(root
 
     assert (seen, sys.path[1], libraries.exists()) == (["homelab", "--cron"], str(libraries), True)
     assert Path(os.environ["HOMELAB_ENV"]).parent == root
+
+
+@pytest.fixture
+def new_python(root, monkeypatch):
+    """An installation whose libraries pip cannot install again, on a machine with a mail server."""
+    (program,) = root.glob("program-*")
+    (program / "pip/__main__.py").write_text("raise SystemExit(1)")
+    next(root.glob("libraries-*")).rename(root / "libraries-of-an-older-python")
+    mailbox = root.parent / "mailbox"
+    mailbox.mkdir()
+    sendmail = root.parent / "sendmail"
+    sendmail.write_text(f"#!/bin/sh\n/bin/cat >'{mailbox}'/$$\n")
+    sendmail.chmod(0o700)
+    monkeypatch.setattr(os, "environ", dict(os.environ))
+    monkeypatch.setattr(sys, "path", sys.path[:])
+
+    def list_mails():
+        return [email.message_from_bytes(file.read_bytes(), policy=email.policy.default) for file in mailbox.iterdir()]
+
+    def start(word="--cron", error=SystemExit):
+        monkeypatch.setattr(sys, "argv", ["homelab", word])
+        with pytest.raises(error):
+            launcher.start(program)
+        return list_mails()
+
+    return SimpleNamespace(start=start, list_mails=list_mails, sendmail=sendmail, mark=program / "standstill-mailed")
+
+
+def test_scheduled_run_without_libraries_mails_root_with_the_standard_library_alone(root, new_python):
+    assert subprocess.call([root / "homelab", "--env", "FILE", "--cron"]) == launcher.NO_PACKAGES
+
+    (sent,) = new_python.list_mails()
+    assert sent["Subject"].endswith(": needs attention")
+    assert "Update homelab on your own computer, then run: homelab schedule\n" in sent.get_content()
+
+
+@pytest.mark.parametrize(("hours", "count"), [(23, 1), (25, 2), (-25, 2)], ids=["same-day", "next-day", "clock-reset"])
+def test_standstill_is_mailed_once_a_day(new_python, hours, count):
+    new_python.start()
+    mailed_at = new_python.mark.stat().st_mtime - hours * 3600
+    os.utime(new_python.mark, (mailed_at, mailed_at))
+
+    new_python.start()
+
+    assert len(new_python.start()) == count
+
+
+def test_standstill_is_not_mailed_while_the_owner_asks(new_python):
+    assert new_python.start("--agent") == []
+
+
+def test_mail_that_was_not_accepted_is_sent_by_the_next_run(new_python, capsys):
+    working = new_python.sendmail.read_text()
+    new_python.sendmail.write_text("#!/bin/sh\nexit 75\n")
+    assert new_python.start() == []
+    assert "cannot mail root: sendmail ended with code 75" in capsys.readouterr().err
+    new_python.sendmail.write_text(working)
+
+    assert len(new_python.start()) == 1
+
+
+def test_program_that_cannot_be_loaded_is_mailed_with_its_error(root, new_python, monkeypatch):
+    next(root.glob("program-*/pip/__main__.py")).write_text(PIP)
+    monkeypatch.setattr(launcher, "AGENT_MODULE", "removed_from_python")
+
+    (sent,) = new_python.start(error=ImportError)
+
+    assert "No module named 'removed_from_python'" in sent.get_content()
 
 
 @pytest.mark.parametrize(("action", "kept"), [("discard", "old"), ("accept", "new")])

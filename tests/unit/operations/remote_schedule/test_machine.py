@@ -83,6 +83,7 @@ def test_malformed_answer_is_an_error(machine, shell, answer):
             "Retrying\nERROR: No matching distribution",
             "nas: No matching distribution\nCheck that it reaches",
         ),
+        (launcher.NO_PACKAGES, "ERROR: No matching distribution", "Update homelab on this computer"),
         (launcher.NOT_WRITABLE, "[Errno 28] No space left", "nas: No space left\nCheck the free space"),
         (137, "", "ended with code 137"),
     ],
@@ -214,4 +215,5 @@ def test_failure_of_pip_after_a_change_of_python_names_the_command_that_installs
     with pytest.raises(Failed, match="its Python has changed") as raised:
         machine.read_state()
 
+    assert raised.value.cure.startswith("Update homelab on this computer")
     assert raised.value.cure.splitlines()[1].endswith(" schedule")
