@@ -4,6 +4,7 @@ import re
 from textwrap import wrap
 
 from homelab.errors import COMMAND_INDENT
+from homelab.model.subjects import as_sentence
 
 GREP_PHRASES = (
     "using CLI fallback",
@@ -50,6 +51,16 @@ def wrap_line(prefix: str, text: str, width: int | None, indent: str | None = No
         break_on_hyphens=False,
     )
     return [line.replace(GLUE, " ") for line in lines]
+
+
+def format_headline(what: str, why: str, width: int) -> str:
+    """Return what has failed and why. The cause gets its own line, if one line would wrap or have a second colon."""
+    if not why:
+        return what
+    line = f"{what}: {why}"
+    if len(line) <= width and line.count(": ") == 1:
+        return line
+    return f"{what}\n{as_sentence(why)}"
 
 
 def format_cure(cure: str, width: int | None, indent: str = CURE_INDENT) -> list[str]:

@@ -45,7 +45,7 @@ def test_stuck_vm_is_the_same_k3s_node_with_its_volumes_after_a_rebuild_and_an_u
 
     planned, run = homelab("plan"), homelab("--via", via)
 
-    assert "the VM is started first, and its k3s data (at most " in planned.out
+    assert "the VM is started first, to copy up to " in planned.out
     assert run.exit_code == 0, run.text
     assert ") rebuilt (" in run.out and "joined" not in run.out
     assert re.search(rf"keeps its old disk \({old_system}, \d+ GiB\), which may hold the only copy", run.out), run.out

@@ -43,7 +43,7 @@ def test_terminal_counts_down_for_a_paused_vm_too_and_names_a_start_that_works(l
     cancelled = homelab.at_terminal("no\n")
 
     assert (cancelled.exit_code, lab.writes) == (130, []), cancelled.text
-    assert re.search(r"(?s)VM is paused.* start k3s-vm-pve3.*Rebuilding in 10s", cancelled.err)
+    assert re.search(r"(?s)k3s-vm-pve3 is paused.* start k3s-vm-pve3.*Rebuilding in 10s", cancelled.err)
 
     started = homelab("start", "k3s-vm-pve3")
 
