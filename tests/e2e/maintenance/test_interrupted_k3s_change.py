@@ -175,11 +175,12 @@ def test_agent_is_rolled_back_while_the_only_server_is_off(lab: Lab, homelab: Ho
     assert lab.shell("k3s-vm-pve2", "ls -A /etc/rancher/k3s/config.yaml.d") == ""
 
 
-def test_only_server_that_hangs_during_its_upgrade_can_be_restarted(one_node: Lab, small: Homelab) -> None:
+@pytest.mark.parametrize("repair", ["restart", "rebuild"])
+def test_only_server_that_hangs_during_its_upgrade_can_be_repaired(one_node: Lab, small: Homelab, repair: str) -> None:
     kill_upgrade(one_node, small)
     one_node.fault("panic", machine=SERVER)
 
-    run = small("restart", SERVER, "--yes")
+    run = small(repair, SERVER, "--yes")
 
     assert run.exit_code == 0, run.text
     assert_runs(one_node, SERVER, PATCH)
