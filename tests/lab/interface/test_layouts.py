@@ -70,3 +70,17 @@ def test_k3s_fails_without_the_interface_or_address_in_its_settings(lab, setting
     lab.shell("kube-3", f"echo '{setting}' >> /etc/rancher/k3s/config.yaml; systemctl restart k3s || true")
 
     assert error in lab.shell("kube-3", "journalctl -u k3s")
+
+
+@pytest.mark.parametrize("vm", ["kube-1", "kube-3"], ids=["server", "agent"])
+def test_k3s_with_an_address_in_its_settings_waits_for_its_interface_and_runs_no_kubelet(lab, vm):
+    lab.reset("template-clones", layout="xanmanning", servers=2)
+    settings = f"flannel-iface: wg0\nnode-ip: {addresses(lab, vm)[1][0]}"
+
+    lab.shell(vm, f"echo '{settings}' >> /etc/rancher/k3s/config.yaml; systemctl restart --no-block k3s")
+    lab.wait_until(lambda: "NotReady" in lab.shell("kube-2", f"k3s kubectl get node {vm} || true"), 300)
+
+    assert "unable to find interface wg0" in lab.shell(vm, "journalctl -u k3s")
+    assert lab.shell(vm, "systemctl show -p NRestarts --value k3s") == "0\n"
+    lab.shell(vm, "mkdir /etc/wireguard; touch /etc/wireguard/wg0.conf")
+    lab.wait_until(lambda: " Ready" in lab.shell("kube-2", f"k3s kubectl get node {vm}"), 300)
