@@ -475,6 +475,7 @@ def _rebuild_to_json(rebuild: Rebuild) -> dict[str, object]:
         "setup_script": rebuild.setup_script,
         **({"image_name": rebuild.image.name} if rebuild.image and rebuild.image.name else {}),
         **({"keeps_values": True} if rebuild.keeps_values else {}),
+        **({"ready_boot_id": rebuild.ready_boot_id} if rebuild.ready_boot_id else {}),
         **({"user_snippets": [change.old, change.new]} if (change := rebuild.snippet_change) else {}),
     }
 
@@ -504,6 +505,7 @@ def _rebuild_from_json(fields: Mapping[str, Any]) -> Rebuild:
         setup_script=str(fields.get("setup_script", "")),
         keeps_values=bool(fields.get("keeps_values")),
         snippet_change=_snippet_change_or_none(fields.get("user_snippets")),
+        ready_boot_id=str(fields.get("ready_boot_id", "")),
     )
 
 

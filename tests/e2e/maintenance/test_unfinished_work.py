@@ -46,4 +46,5 @@ def test_upgrade_and_the_renewal_of_another_vm_wait_for_an_interrupted_rebuild(l
         refused = homelab(*words)
 
         assert (refused.exit_code, "rebuild of k3s-vm-pve3 is not finished" in refused.err) == (1, True), refused.text
-        assert refused.err.endswith("--node pve3\n")
+        assert "--node pve3\n" in refused.err
+        assert refused.err.endswith("undo k3s-vm-pve3\n")

@@ -87,7 +87,7 @@ def test_new_os_that_cannot_run_k3s_is_rolled_back_even_by_the_next_run(lab: Lab
     run = homelab()
 
     assert run.exit_code == 3, run.text
-    assert "k3s cannot start" in run.text
+    assert "on its new OS, k3s exited with" in run.text
     assert "/opt/licence: No such file" in run.text
     assert system_disk(vm_on(lab, "pve1")[1]) == old
     assert ready_members(lab) == ALL_MEMBERS, run.text

@@ -6,11 +6,19 @@ from itertools import chain, repeat
 
 import pytest
 
-from homelab.k3s_manager.service.first_start import detect_start_failure, find_os_failure, keeps_exiting
+from homelab.errors import Misunderstood, Unreachable
+from homelab.k3s_manager.service.first_start import (
+    detect_start_failure,
+    find_os_failure,
+    keeps_exiting,
+    wait_for_return,
+)
+from homelab.k3s_manager.service.readiness import WaitTarget
 from homelab.k3s_manager.service.unit_watch import ServiceState, read_service_state
 from support.clock import SteppingClock
 from support.fake_shell import FakeShell, done
-from support.k3s_service import find_known_problem
+from support.k3s_service import FakeService, find_known_problem
+from unit.builders import k3s_node
 
 SHUTDOWN = r'level=error msg="Shutdown request received: \"{}\""'
 FATAL = 'level=fatal msg="{}"'
@@ -130,3 +138,60 @@ def test_k3s_gets_a_minute_in_which_its_node_still_has_the_old_address(exits_for
         return done(f"{unit}\nNRestarts={restarts}\nInvocationID={restarts}\n")
 
     assert detect_start_failure(FakeShell(respond), "VM", "@0", clock) == (reason if is_failure else "")
+
+
+NO_INTERFACE = "unable to find interface wg0"
+NO_QUORUM = "Waiting for etcd server to become available"
+NO_SERVER = "failed to get CA certs: connection refused"
+NOT_READY = "k3s was still not Ready after 15m"
+NEVER = 10**6
+
+
+def wait_with(log="", state="activating", *, ready_at=NEVER, down_at=NEVER, error=Unreachable, is_only_server=False):
+    """Return the result of the wait and its duration. From `down_at` on, reading the Nodes raises `error`."""
+    clock = SteppingClock(0)
+
+    def read_nodes():
+        if clock.now() >= down_at:
+            raise error("cannot query k3s")
+        return [k3s_node("other"), k3s_node("rebuilt", is_ready=clock.now() >= ready_at)]
+
+    awaited = WaitTarget(
+        "rebuilt", None, FakeService(lambda: log, lambda: ServiceState(state, "a", 0)), trusts_log=False
+    )
+    return wait_for_return(read_nodes, awaited, clock, is_only_server=is_only_server), clock.now()
+
+
+@pytest.mark.parametrize(
+    ("log", "situation"),
+    [
+        pytest.param("", {}, id="silent"),
+        pytest.param("", {"down_at": 0}, id="silent-server-that-etcd-needs"),
+        pytest.param(NO_INTERFACE, {"state": "active"}, id="up-without-a-kubelet"),
+        pytest.param(NO_INTERFACE, {"state": "active", "down_at": 0}, id="own-fault-in-an-outage"),
+        pytest.param(NO_QUORUM, {}, id="cut-off-from-a-working-cluster"),
+        pytest.param(NO_QUORUM, {"down_at": 0, "is_only_server": True}, id="nobody-else-to-wait-for"),
+    ],
+)
+def test_node_that_was_ready_fails_after_15_minutes(log: str, situation: dict) -> None:
+    failure, _ = wait_with(log, **situation)
+
+    assert failure == (f'{NOT_READY}, and logged "{log}"' if log else NOT_READY)
+
+
+@pytest.mark.parametrize(
+    ("log", "situation", "takes_s"),
+    [
+        pytest.param("", {"ready_at": 0}, 0, id="ready"),
+        pytest.param(NO_INTERFACE, {"ready_at": 890}, 890, id="slow"),
+        pytest.param(NO_QUORUM, {"down_at": 0}, 0, id="server-without-quorum"),
+        pytest.param(NO_QUORUM, {"down_at": 100}, 900, id="quorum-lost-meanwhile"),
+        pytest.param(NO_SERVER, {"down_at": 0}, 0, id="agent-without-a-server"),
+        pytest.param("", {"state": "active", "down_at": 0}, 0, id="up-but-nobody-to-ask"),
+        pytest.param("", {"down_at": 0, "error": Misunderstood}, 0, id="garbled-answer"),
+        pytest.param("Node password rejected", {}, 900, id="needs-a-new-token"),
+        pytest.param("ContentLength=189 with Body length 0", {}, 900, id="node-was-deleted"),
+    ],
+)
+def test_new_os_is_kept_unless_it_is_to_blame(log: str, situation: dict, takes_s: int) -> None:
+    assert wait_with(log, **situation) == ("", pytest.approx(takes_s, abs=5))

@@ -10,8 +10,9 @@ from homelab.errors import Blocked, NodeFailed
 from homelab.health_checker.disruption_hazards import checkpoint
 from homelab.health_checker.risks import RiskAssessor
 from homelab.model import Action, DataMigration, Rule
-from homelab.model.settings import Request
+from homelab.model.settings import Request, VmRequest
 from homelab.planning.disruption.hazards import Evidence, Hazard
+from homelab.planning.schedule.signs import K3sService
 from homelab.vm_manager.rebuild import host_paths, membership
 from homelab.vm_manager.rebuild.disk_swap import DiskSwapper, HalfRebuilt, SystemDisk
 from support.fake_shell import FakeShell, done
@@ -161,8 +162,27 @@ def test_server_whose_address_was_not_in_proxmox_starts_k3s_only_at_that_address
 def test_new_os_on_which_k3s_cannot_start_is_not_accepted(switch):
     switch.start_failure = "no such file"
 
-    with pytest.raises(NodeFailed, match="k3s cannot start"):
+    with pytest.raises(NodeFailed, match='k3s exited with "no such file"'):
         switch.run()
+
+
+@pytest.mark.parametrize(
+    ("ready_boot_id", "is_stopped", "allows_data_loss", "goes_back"),
+    [("old", False, False, True), ("", False, False, False), ("old", True, False, False), ("old", False, True, False)],
+    ids=["was-ready", "was-not-ready", "stopped-by-someone", "allow-data-loss"],
+)
+def test_new_os_on_which_k3s_only_waits_is_rejected_if_the_old_one_was_better(
+    switch, monkeypatch, ready_boot_id, is_stopped, allows_data_loss, goes_back
+):
+    switch.request = Request(vms={NODE.number: VmRequest(allow_data_loss=allows_data_loss)})
+    switch.swapper.begin = lambda *_, **__: REBUILD._replace(ready_boot_id=ready_boot_id)
+    monkeypatch.setattr(membership, "read_services", lambda *_: [K3sService("k3s", is_stopped, is_disabled=False)])
+    monkeypatch.setattr(membership, "wait_for_return", lambda *_, **__: "k3s was still not Ready")
+
+    with pytest.raises(NodeFailed, match="k3s was still not Ready") if goes_back else nullcontext():
+        switch.run()
+
+    assert switch.steps[-1] == "start k3s"
 
 
 def test_vm_whose_data_is_copied_from_its_old_disk_stays_the_same_node(switch):
