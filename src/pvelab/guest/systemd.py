@@ -485,11 +485,12 @@ class Systemd:
         found: dict[str, list[str]] = {}
         for path in self.files_of(unit):
             section = ""
-            for line in re.sub(r"\\\n\s*", " ", self.guest.files.read(path).decode()).splitlines():
+            text = re.sub(r"(?m)^[ \t]*[#;].*\n?", "", self.guest.files.read(path).decode())  # also in a continued line
+            for line in re.sub(r"\\\r?\n", " ", text).splitlines():
                 name, sign, value = map(str.strip, line.partition("="))
                 if line.startswith("["):
                     section = line.strip("[] ")
-                elif sign and line[0] not in "#;" and section == _SECTIONS.get(name, "Service"):
+                elif sign and section == _SECTIONS.get(name, "Service"):
                     found[name] = [*found.get(name, []), value] if value else []
         return {name: values for name, values in found.items() if values}
 
