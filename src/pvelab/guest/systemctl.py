@@ -160,8 +160,12 @@ async def _do(guest: GuestMachine, process: Process, options: Options, job: tupl
             _show(process, options, systemd.properties(unit))
         case "cat":
             for number, path in enumerate(systemd.files_of(unit)):
+                try:
+                    text = guest.files.read(path, process.user)
+                except PermissionError:
+                    return _fail_with(process, f"Failed to cat {path}: Permission denied", 1)
                 process.print(f"\n# {path}" if number else f"# {path}")
-                process.out += guest.files.read(path)
+                process.out += text
         case _:
             return _fail_with(process, f"Unknown command verb '{verb}'.", 1)
     return 0

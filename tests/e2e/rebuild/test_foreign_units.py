@@ -1,9 +1,11 @@
 """k3s units that other tools have written: other names, no killall script, and a server's address as a flag."""
 
+import shlex
+
 import pytest
 
 from support.scenarios.on_real_linux import paste_ssh_lines
-from support.scenarios.world import all_ready, until_not_ready
+from support.scenarios.world import all_ready, ready_members, until_not_ready
 
 UNITS = "/etc/systemd/system"
 VOLUME = "/var/lib/rancher/k3s/storage/pvc-1"
@@ -67,6 +69,38 @@ def test_unit_of_a_broken_os_is_renamed_on_the_new_one(lab, run):
     run("rebuild", AGENT, "--yes", VM_START_TIMEOUT="120")
 
     assert_one_agent(lab, unit)
+
+
+def test_new_os_keeps_the_usual_unit_and_disables_another_that_starts_k3s(lab, run):
+    adopt(lab, run, "k3s-ansible")
+    unit = lab.shell(AGENT, f"cat {UNITS}/k3s-agent.service")
+    watchdog = "[Service]\nExecStart=/bin/sh -c 'pgrep k3s || exec k3s agent'\n[Install]\nWantedBy=multi-user.target"
+    lab.shell(AGENT, f"echo {shlex.quote(watchdog)} > {UNITS}/k3s-watchdog.service; systemctl enable k3s-watchdog")
+    lab.fault("broken-system", vm=AGENT)
+    lab.shell("pve3", "qm stop 105")
+    until_not_ready(lab, AGENT)
+
+    rebuild = run("rebuild", AGENT, "--yes", VM_START_TIMEOUT="120")
+
+    assert "disabled k3s-watchdog.service" in rebuild.text
+    assert lab.shell(AGENT, f"cat {UNITS}/k3s-agent.service") == unit
+    assert lab.shell(AGENT, "systemctl is-enabled k3s-agent k3s-watchdog | cat") == "enabled\ndisabled\n"
+    assert all_ready(lab)
+
+
+def test_deleted_node_gets_no_second_agent_beside_a_wrapper_script_or_a_unit_that_only_root_may_read(lab, run):
+    adopt(lab, run, "techno-tim")
+    path = f"{UNITS}/k3s-node.service"
+    lab.shell(AGENT, f"mv {path} /root/unit; printf '[Service]\\nExecStart=/opt/start.sh\\n' > {path}")
+    lab.shell("kube-1", f"kubectl delete node {AGENT}")
+
+    assert "no systemd unit that runs k3s" in run("run", AGENT, exit_code=3).text
+
+    lab.shell(AGENT, f"mv /root/unit {path}; chmod 600 {path}")
+    run("run", AGENT)
+
+    assert lab.shell(AGENT, f"ls {UNITS}/k3s*.service").split() == [path]
+    assert AGENT in ready_members(lab)
 
 
 def test_agent_called_k3s_is_started_rejoined_and_converted_without_a_rename(lab, run):

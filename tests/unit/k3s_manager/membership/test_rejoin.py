@@ -51,6 +51,7 @@ def joiner(monkeypatch, tmp_path, servers, roles):
     clock = SteppingClock()
     context = Mock(clock=clock, journal=Journal(tmp_path / "journal", clock))
     context.config.request.is_unattended = False
+    context.result.started_k3s = set()
     joiner = join.Joiner(context, servers, Mock(check_role=lambda *_: (), complete=lambda *_: ()), roles, Mock())
     joiner.changes = MagicMock()
     joiner.join_configs = MagicMock()
@@ -167,7 +168,7 @@ def test_stopped_server_is_started_and_not_removed_while_etcd_does_not_answer(jo
 
     (outcome,) = joiner.keep_member(PLAN, vm(), k3s_cluster(member))
 
-    assert outcome.what == "k3s-vm-pve1 is Ready again"
+    assert (outcome.what, outcome.brief) == ("k3s-vm-pve1 is Ready again", "started k3s; Ready again")
     joiner.changes.remove.assert_not_called()
 
 
@@ -262,3 +263,21 @@ def test_vm_that_can_never_be_a_server_joins_as_an_agent_and_says_why(
 
     assert (joined.what, note.why) == ("k3s-vm-pve1 joined cluster as agent", problem.why)
     assert ("K3S_ROLE_1=agent" in note.cure) is suggests_agent_role
+
+
+@pytest.mark.parametrize("was_interrupted", [False, True])
+def test_join_installs_no_agent_beside_unexplained_k3s_data_unless_it_has_removed_the_unit_itself(
+    mocker, joiner, servers, roles, was_interrupted
+):
+    roles.begin.return_value = Role.AGENT
+    servers.node.return_value = agent_node(NODE.vm_name)
+    mocker.patch.object(join, "inspect_k3s", return_value=LocalK3s("", "", OUR_CA))
+    mocker.patch.object(join, "forget_node")
+    mocker.patch.object(join_checks, "check_vm")
+    install_k3s = mocker.patch.object(install, "install_k3s")
+    mocker.patch.object(k3s_stops, "is_open", return_value=was_interrupted)
+
+    with nullcontext() if was_interrupted else pytest.raises(NodeFailed, match="cannot tell whether k3s is running"):
+        joiner.join(PLAN, vm({"tags": "terraform"}), FakeShell(lambda *_: done()))
+
+    assert install_k3s.called == was_interrupted

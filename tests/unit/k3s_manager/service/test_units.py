@@ -1,13 +1,15 @@
 """k3s units that another tool has written: how they are found, what they rule out, and their --server flag."""
 
+import re
 import shlex
 from unittest.mock import Mock
 
 import pytest
 
 from homelab.errors import NodeFailed
+from homelab.guest.files.k3s_files import unit_settings
 from homelab.k3s_manager.backup.read_node import Allowance, read_node_files
-from homelab.k3s_manager.cluster.k3s_config import role_of_unit
+from homelab.k3s_manager.cluster.k3s_config import merge_settings, role_of_unit
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.membership.unit_server import replace_dead_server
 from homelab.k3s_manager.service import install, obstacles
@@ -63,6 +65,20 @@ def machine(texts, off=()):
         ("ExecStart=/usr/local/bin/k3s-v1.34.1+k3s1 --debug --data-dir /srv/agent server", Role.SERVER),
         ("ExecStart=/bin/sh -c 'exec k3s agent'", Role.AGENT),
         ("ExecStart=/usr/local/bin/k3s server\nExecStart=\nExecStart=/usr/local/bin/k3s agent", Role.AGENT),
+        ("ExecStart=-/usr/bin/env GOGC=50 nice -n -5 taskset -c 0-3 k3s agent", Role.AGENT),
+        ("ExecStart=/bin/bash -e -c '. /etc/proxy && GOGC=50 /opt/k3s server --node-label \"a=b c\"'", Role.SERVER),
+        ("ExecStart=/bin/sh -c 'while true; do k3s agent; done'", Role.AGENT),
+        ("Type=oneshot\nRemainAfterExit=yes\nExecStart=/bin/sh -c 'nohup k3s agent &'", Role.AGENT),
+        ("ExecStart=/usr/local/bin/k3s \\\n# server \\\n agent", Role.AGENT),
+        ("Type=oneshot\nExecStart=/usr/local/bin/k3s server --cluster-reset", None),
+        ('ExecStart=/usr/bin/curl -s -d "k3s server is alive" https://push.example', None),
+        ('ExecStart=/usr/bin/curl -s -d "done; k3s server is alive" https://push.example', None),
+        ("ExecStart=/bin/sh -c 'pgrep -f \"/usr/local/bin/k3s server\" || systemctl restart k3s'", None),
+        ("ExecStart=/bin/sh -c 'sleep 60; echo k3s agent is up'", None),
+        ("ExecStart=/usr/bin/pgrep -fc 'k3s server'", None),
+        ("ExecStart=/usr/bin/nice /usr/bin/logger k3s server is up", None),
+        ("ExecStart=/usr/local/bin/watch-k3s server", None),
+        ("ExecStart=/usr/bin/docker run rancher/k3s server", None),
         ("ExecStart=/usr/local/bin/k3s kubectl drain server", None),
         ("ExecStart=/usr/local/bin/k3s-killall.sh", None),
         ("#ExecStart=/usr/local/bin/k3s server", None),
@@ -98,11 +114,38 @@ def test_obstacles_to_a_move_to_an_upgrade_and_in_all(texts, off, counts):
     assert (len(to_move), len(to_upgrade), len(obstacles.list_obstacles(shell, "a", URL))) == counts
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        "ExecStart=/usr/local/bin/k3s server \\\n#  --disable traefik \\\n  --config /opt/k3s.yaml\n",
+        "ExecStart=/usr/local/bin/k3s server \\\n\t; we don't want --log /old\n  --config /opt/k3s.yaml \\\n\n",
+        "ExecStart=/usr/local/bin/k3s server \\\r\n# --config /old \\\r\n  --config /opt/k3s.yaml\r\n",
+        "# the next line counts \\\nExecStart=/usr/local/bin/k3s server --config /opt/k3s.yaml \\",
+    ],
+)
+def test_comment_among_the_flags_is_skipped_by_homelab_and_by_the_program_in_the_vm(text):
+    assert merge_settings({}, text) == {"config": "/opt/k3s.yaml"}
+    assert [setting for setting in unit_settings(text) if setting[0]] == [("config", "/opt/k3s.yaml")]
+
+
+@pytest.mark.parametrize(
+    ("usual", "text"),
+    [(f"{ETC}/k3s.service", SERVER), (f"{LIB}/k3s.service", SERVER), (AGENT_UNIT, "ExecStart=/opt/wrapper\n")],
+)
+def test_no_rename_is_offered_beside_a_usual_unit_that_is_in_use(usual, text):
+    shell = machine({usual: text, NODE_UNIT: SERVER})
+
+    (problem,) = obstacles.list_obstacles(shell, "a", needs=obstacles.Need.USUAL_NAME)
+
+    assert problem.what == "a has two k3s units"
+    assert re.findall(r"sudo (\w+ \w+)", problem.cure) == ["systemctl cat"]
+
+
 def test_rename_keeps_what_systemd_finds_by_name_and_saves_a_second_agent():
     texts = {NODE_UNIT: AGENT, f"{NODE_UNIT}.d/my proxy.conf": "", "/etc/default/k3s-node": "", AGENT_UNIT: AGENT}
-    shell = machine(texts)
+    shell = machine(texts, off=["k3s-agent"])
 
-    commands = build_rename_commands(shell, find_units(shell)[1])
+    commands = build_rename_commands(shell, *find_units(shell))
 
     assert [argv[2:] for argv in commands if argv[0] == "cp"] == [
         [f"{NODE_UNIT}.d/my proxy.conf", f"{AGENT_UNIT}.d"],

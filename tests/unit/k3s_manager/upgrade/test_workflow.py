@@ -75,7 +75,8 @@ def test_plan_has_the_rename_of_every_unit_with_another_name(cluster, upgrader):
     for machine in cluster.machines:
         machine.answers = {
             "ExecStart": done("/etc/systemd/system/kube.service\n"),
-            "systemctl cat": done(f"ExecStart=/usr/local/bin/k3s {machine.name}\n"),
+            "systemctl cat kube": done(f"ExecStart=/usr/local/bin/k3s {machine.name}\n"),
+            "systemctl cat k3s": done(stderr="No files found for k3s.service.", exit_code=1),
             "systemctl is-": done("active\n"),
             "ls -d /etc": done(stderr="ls: No such file or directory", exit_code=2),
         }
