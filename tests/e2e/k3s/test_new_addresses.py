@@ -72,12 +72,13 @@ def test_manual_and_scheduled_runs_report_the_old_and_new_addresses_and_change_n
     lab: Lab, homelab: Homelab, home: dict[str, str | None]
 ) -> None:
     before, old, new = lab.snapshot()["vms"], str(home["K3S_EXISTING_NODE_IP"]).split(","), addresses(lab)
+    named = f"the addresses of {', '.join(SERVERS)} have changed"
 
-    for options, listed in ((["--cron"], old), ([], new)):
+    for options, listed, change in ((["--cron"], old, named), ([], new, "the address has changed")):
         run = homelab(*options, **{**home, "K3S_EXISTING_NODE_IP": ",".join(listed)})
 
         assert run.exit_code == 3, run.text
-        assert f"the address has changed (now {', '.join(new)}), and k3s does not respond at the new address" in run.err
+        assert f"{change} (now {', '.join(new)}), and k3s does not respond at the new address" in run.err
         assert ", ".join(f"{name} {one}" for name, one in zip(SERVERS, old, strict=True)) in run.err
         assert lab.snapshot()["vms"] == before
 
@@ -137,6 +138,6 @@ def test_server_that_is_listed_by_a_name_has_not_moved_when_its_k3s_stops(lab: L
     run = homelab(**settings)
 
     assert run.exit_code == 3, run.text
-    assert "the address has changed" not in run.text
+    assert "changed (now" not in run.text
     assert "help All k3s servers" not in run.text
     assert "'sudo systemctl start --no-block k3s'" in run.err
