@@ -72,3 +72,24 @@ def test_dry_run_of_create_cluster_shows_storage_network_and_role_and_changes_no
     assert "  Storage: vmdata\n  Network: bridge vmbr0, address from DHCP\n  Role: k3s server\n" in run.out
     assert run.out.endswith(" create-cluster\n")
     assert not homelab.state_folder().exists()
+
+
+def test_every_dry_run_says_once_that_nothing_was_changed(lab, homelab):
+    lab.reset("self-founded")
+    assert homelab("backup").exit_code == 0
+    check_backup = ("restore", "--rollback", "latest")
+    commands = [(), ("backup",), ("stop", "pve3"), ("delete-vm", "k3s-vm-pve3"), ("destroy",), check_backup]
+
+    runs = {words: homelab(*words, "--dry-run") for words in commands}
+
+    assert {words: run.text.count("Nothing was changed") for words, run in runs.items()} == dict.fromkeys(commands, 1)
+    assert runs[check_backup].out.endswith("The backup is intact, and it fits this cluster.\nNothing was changed.\n")
+
+
+def test_dry_run_adds_no_sentence_to_json_quiet_output_or_a_refusal(lab, homelab):
+    lab.reset("self-founded")
+
+    assert json.loads(homelab("backup", "--dry-run", "--json").out)["dry_run"] is True
+    assert homelab("stop", "pve3", "--dry-run", "--quiet").out == ""
+    refused = homelab("create-cluster", "--dry-run")
+    assert (refused.exit_code, refused.out) == (1, "")

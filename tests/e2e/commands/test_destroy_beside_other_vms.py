@@ -87,7 +87,8 @@ def test_vm_whose_block_was_removed_is_listed_last_and_deleted_even_after_a_kill
 
     run = homelab(*YES, **WITHOUT_THIRD)
 
-    assert re.search(r"not in \.env.*\n  VM k3s-vm-pve3 \(vmid=102\) on pve3\n.*homelab-keep.*\n$", shown.out)
+    last_lines = r"not in \.env.*\n  VM k3s-vm-pve3 \(vmid=102\) on pve3\n.*homelab-keep.*\nNothing was changed\.\n$"
+    assert re.search(last_lines, shown.out)
     assert run.exit_code == 0, run.text
     assert lab.snapshot()["vms"] == {}
 
