@@ -17,13 +17,20 @@ def pod(name="photos", owner="", ago_s=600, state="lastState", group="container"
     kind, _, owner_name = owner.partition("/")
     owners = [{"kind": kind, "name": owner_name}] if owner else []
     spec = {"nodeName": "a", "containers": [{"name": "proxy", "resources": {"limits": {"memory": "1Mi"}}}]}
-    spec.setdefault(f"{group}s", []).append({"name": "main", "resources": {"limits": limits} if limits else {}})
+    spec.setdefault(f"{group}s", []).append({"name": "main", "image": "main:1", "resources": {"limits": limits} if limits else {}})
     terminated = {"reason": "OOMKilled", "exitCode": 137, "finishedAt": format_time(NOW - ago_s), **end}
     return {
         "metadata": {"namespace": "media", "name": name, "ownerReferences": owners},
         "spec": spec,
         "status": {f"{group}Statuses": [{"name": "main", state: {"terminated": terminated}}]},
     }
+
+
+def one_off(name, owner="", image="photos", policy="Never"):
+    killed = pod(name, owner, state="state")
+    killed["spec"]["restartPolicy"] = policy
+    killed["spec"]["containers"][-1]["image"] = image
+    return killed
 
 
 def check(*pods, tier=Tier.DAILY, has_oom_guard=False):
@@ -43,6 +50,10 @@ def check(*pods, tier=Tier.DAILY, has_oom_guard=False):
         pytest.param(pod("photos-0", "StatefulSet/photos"), id="stateful-set"),
         pytest.param(pod("photos-1", "Cluster/photos"), id="operator"),
         pytest.param(pod("photos-29348640-x2x8k", "Job/photos-29348640", state="state"), id="cron-job"),
+        pytest.param(one_off("x-29348640-x2x8k", "Job/photos-29348640", "python:3"), id="cron-job-keeps-its-name"),
+        pytest.param(one_off("import-x7k2p-b2r6s", "Job/import-x7k2p", policy="OnFailure"), id="generated-job"),
+        pytest.param(one_off("runner-zx8-project-4-0", image="registry.lan:5000/ci/photos:3"), id="ci-runner"),
+        pytest.param(one_off("wf-9tbvw", "Workflow/wf-9tbvw", "photos@sha256:12ab"), id="workflow"),
         pytest.param(pod(group="initContainer"), id="init-container-or-sidecar"),
         pytest.param(pod(ago_s=1.5 * DAY_S), id="daily-kill-is-late"),
         pytest.param(pod(ago_s=-60), id="clock-of-the-node-is-ahead"),
