@@ -89,6 +89,11 @@ def killed_at_command(words: str) -> Any:
     return _killed(Killer(lambda arrival: words in arrival.command_line))
 
 
+def killed_after(fits: Callable[[Arrival], bool]) -> Any:
+    """Kill runs in this block just after the first request that fits."""
+    return _killed(Killer(fits, "reset-after"))
+
+
 @contextmanager
 def under_way(lab: Lab, homelab: Any) -> Iterator[None]:
     """Start a run in another process, which blocks while it inspects the VMs until it is killed."""
