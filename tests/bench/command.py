@@ -21,6 +21,7 @@ from bench import (
     speed,
     unattended,
     week,
+    years,
 )
 
 BY_OPTION = {
@@ -30,6 +31,7 @@ BY_OPTION = {
     "--alerts": alerts,
     "--week": week,
     "--month": month,
+    "--years": years,
     "--agreement": agreement,
     "--disasters": disasters,
     "--layouts": layouts,
