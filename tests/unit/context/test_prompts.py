@@ -83,6 +83,16 @@ def test_countdown_waits_ten_seconds_on_a_terminal_unless_it_is_answered(typed, 
     assert (decision, clock.now() - START) == (expected, waited_s)
 
 
+@pytest.mark.parametrize(("columns", "offers_enter"), [(80, True), (60, False)])
+def test_countdown_fits_one_row_so_that_it_can_be_redrawn(monkeypatch, columns, offers_enter):
+    monkeypatch.setenv("COLUMNS", str(columns))
+
+    _, shown = confirm(Countdown("Rebuilding", SteppingClock()), "")
+
+    assert max(map(len, shown.splitlines())) < columns
+    assert ("Enter" in shown, "Ctrl-C" in shown) == (offers_enter, True)
+
+
 def test_background_job_does_not_read_the_terminal(monkeypatch):
     monkeypatch.setattr(os, "tcgetpgrp", lambda _: os.getpgrp() + 1)
 
