@@ -46,7 +46,7 @@ def stopped(number, reason, rule=Rule.POWER_CUT, **power):
     ("nodes", "lines"),
     [
         (
-            [stopped(1, f"{POWER_CUT}; it is a k3s server"), stopped(2, POWER_CUT)],
+            [stopped(1, f"{POWER_CUT}; it is a server")._replace(server_role="it is a server"), stopped(2, POWER_CUT)],
             ["2 VMs are stopped, probably after a power cut."],
         ),
         (
@@ -174,3 +174,17 @@ def test_consequence_follows_its_cause_however_the_command_ends(capsys, end):
     report.exit_code_of(lambda: end(report))
 
     assert capsys.readouterr().err == "error: the cause\nwarning: the consequence\n"
+
+
+@pytest.mark.parametrize(
+    ("action", "before", "after"),
+    [(Action.REPLACE, "k3s-vm-pve1 is off.", ""), (Action.START, "pve1: start: VM is off", "k3s-vm-pve1 is off.\n")],
+)
+def test_reason_of_a_rebuild_is_not_repeated_after_its_question(capsys, action, before, after):
+    report = Report()
+    node = stopped(1, "VM is off", Rule.FORCED)._replace(action=action)
+
+    text = report.describe_in_advance(node)
+    report.show_plan(plan(node))
+
+    assert (text, capsys.readouterr().err) == (before, after)

@@ -35,7 +35,7 @@ def plan_down_vm(node: NodeFacts, config: Config, k3s_facts: K3sFacts, *, is_pow
     if has_just_booted(node):
         return _plan_after_boot(node, config)
     if is_power_cut or _may_have_gone_down_with_host(node, is_interactive=is_interactive):
-        return _plan_start_first(node, describe_power_cut(node), Rule.POWER_CUT, is_interactive=is_interactive)
+        return _plan_start_first(node, _describe_power_cut(node), Rule.POWER_CUT, is_interactive=is_interactive)
     if stopped_vm is StoppedVm.START:
         return _plan_start_first(node, f"{node.reason}; STOPPED_VM=start", Rule.START, is_interactive=is_interactive)
     if is_interactive:
@@ -109,7 +109,7 @@ def _may_have_gone_down_with_host(node: NodeFacts, *, is_interactive: bool) -> b
     return is_interactive or not node.power.was_stopped_since_boot
 
 
-def describe_power_cut(node: NodeFacts) -> str:
+def _describe_power_cut(node: NodeFacts) -> str:
     if clock_problem := node.power.clock_trouble:
         return f"{node.reason}; {clock_problem}, so there may have been a power cut"
     return f"{node.reason}, probably after a power cut"
