@@ -202,6 +202,12 @@ def late_address(site: Site, machine: str = ALL, boots: int = 1) -> None:
     _plant(site, machine, Defect.LATE_ADDRESS, boots)
 
 
+@FAULTS.add("endless-lease")
+def endless_lease(site: Site, machine: str = ALL) -> None:
+    """The router gives leases without an end. Linux shows such an address like a static one, but not its route."""
+    _plant(site, machine, Defect.ENDLESS_LEASE)
+
+
 @FAULTS.add("blocked-disks")
 def blocked_disks(site: Site, machine: str) -> None:
     """The disks of a running machine block until its next boot. Logins work, but sudo and k3s hang."""

@@ -32,6 +32,7 @@ class Defect(Enum):
     SLOW_BOOT = "for how many seconds it works on its disks before its network comes up"
     EMERGENCY_MODE = "its boot ends in an emergency shell"
     LATE_ADDRESS = "for how many boots an OS keeps a DHCP lease in place of its static address"
+    ENDLESS_LEASE = "its DHCP leases have no end"
     CLOUD_INIT = "error, degraded or hang"
     APT_LOCK = "until how many seconds after the boot something holds dpkg's lock; 0.0: for ever"
     APT_LISTS_LOCK = "the same for the lock of apt's package lists"

@@ -11,7 +11,7 @@ from pvelab.guest.defects import Defect
 from pvelab.guest.netplan import slot_of
 from pvelab.guest.pod_network import CARD_MTU, find_tunnel_end
 from pvelab.network import iproute
-from pvelab.network.iproute import LOOPBACK, Address, Link, link_local
+from pvelab.network.iproute import FOREVER_S, LOOPBACK, Address, Link, link_local
 from pvelab.network.machines import UsageError
 
 if TYPE_CHECKING:
@@ -91,7 +91,7 @@ def _routes(guest: GuestMachine) -> Iterator[str]:
     """The IPv4 routes as `ip route` prints them."""
     with_address = [nic for nic in guest.hardware.nics if nic.address]
     for nic in with_address[:1] if not guest.defect_values(Defect.NO_ROUTE) else ():
-        origin = "static" if nic.gateway else f"dhcp src {nic.address} metric 100"
+        origin = f"dhcp src {nic.address} metric 100" if nic.is_dynamic else "static"
         yield f"default via {_gateway_of(nic)} dev {nic.name} proto {origin} "
     for nic in with_address:
         network = ipaddress.ip_interface(f"{nic.address}/{nic.prefix}").network
@@ -105,7 +105,8 @@ def links(guest: GuestMachine) -> list[Link]:
 
 def _card(guest: GuestMachine, nic: Nic) -> Link:
     left_s = LEASE_S - int(guest.clock.now() - guest.booted_at) % (LEASE_S // 2)
-    lease = (100, True, True, left_s) if nic.is_dynamic else (0, False, True)
+    has_end = nic.is_dynamic and not guest.defect_values(Defect.ENDLESS_LEASE)
+    lease = (100 if nic.is_dynamic else 0, has_end, True, left_s if has_end else FOREVER_S)
     own = (Address(nic.address, nic.prefix, "global", *lease),) if nic.address else ()
     slot = slot_of(nic)
     names = tuple(name for name in (f"enp0s{slot}", f"ens{slot}") if name != nic.name) if nic.card else ()

@@ -34,6 +34,26 @@ def test_only_server_from_the_installer_ends_at_its_address_even_if_env_wrongly_
     assert "kube-1" in ready_members(lab)
 
 
+def test_further_card_keeps_its_address_and_an_endless_lease_counts_as_dhcp(lab, quick_start):
+    lab.reset("template-clones", installer=1, dhcp=1)
+    lab.fault("endless-lease")
+    lab.shell("kube-2", "echo 'network: {ethernets: {ens19: {addresses: [10.9.9.9/24]}}}' > /etc/netplan/60-nas.yaml")
+    cards = "--net1 virtio,bridge=vmbr0 --net2 virtio,bridge=vmbr0"
+    lab.shell("pve2", f"qm shutdown 103; qm set 103 {cards}; qm start 103")
+    home = quick_start(None, "", VM_NAME_1="kube-1", VM_NAME_2="kube-2", VM_NAME_3="kube-3", CLOUD_USER="ops")
+    lab.wait_until(lambda: lab.guest("kube-2")["k3s"] and "kube-2" in ready_members(lab))
+    old_os = lab.system_disk(103)
+
+    refusal = home.laptop("rebuild", "kube-2", "--yes")
+    assert (refusal.exit_code, lab.system_disk(103)) == (3, old_os), refusal.text
+
+    lab.shell("pve2", re.search(r"qm set .*", refusal.text)[0])
+    home.must("rebuild", "kube-2", "--yes")
+
+    routes = lab.shell("kube-2", "ip route")
+    assert ("dev eth0 proto dhcp" in routes, "10.9.9.0/24 dev eth1" in routes, "eth2" in routes) == (True, True, False)
+
+
 def test_snippet_does_not_format_the_extra_disk_again(lab, joined_home):
     home = joined_home(servers=1)
     lab.shell("pve3", f"qm set {home.vmid('pve3')} --scsi1 vmdata:20")

@@ -41,10 +41,10 @@ def user_data(vm: Vm) -> str:
 
 
 def network_data(world: World, vm: Vm) -> str:
-    """The network configuration, version 1."""
+    """The network configuration, version 1. It leaves out a card without ipconfigN, which stays unconfigured."""
     lines = ["version: 1", "config:"]
     for number in range(schema.COUNTS["net"]):
-        if f"net{number}" in vm.config:
+        if f"net{number}" in vm.config and vm.config.get(f"ipconfig{number}"):
             lines += _network_card(world, vm, number)
     servers = vm.config.get("nameserver", "").split() or name_servers(world.nodes[vm.node])
     lines += ["    - type: nameserver", "      address:", *(f"      - '{server}'" for server in servers)]
@@ -147,7 +147,7 @@ def _custom_file(world: World, node: Node, volid: str) -> str:
 
 def _network_card(world: World, vm: Vm, number: int) -> list[str]:
     mac = drives.parse_net(world, vm.config[f"net{number}"])["macaddr"].lower()
-    fields = schema.parse_properties(IPCONFIG, vm.config.get(f"ipconfig{number}", "ip=dhcp"))
+    fields = schema.parse_properties(IPCONFIG, vm.config[f"ipconfig{number}"])
     head = ["    - type: physical", f"      name: eth{number}", f"      mac_address: '{mac}'", "      subnets:"]
     return head + _subnets_v4(fields) + _subnets_v6(fields)
 

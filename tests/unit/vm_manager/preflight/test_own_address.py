@@ -40,6 +40,8 @@ def machine_with(*addresses, routes=ROUTE):
     [
         ([VIRTUAL, STATIC], ROUTE, SETTING),
         ([VIRTUAL, LEASED], ROUTE, "ip=dhcp"),
+        ([STATIC], "default via 192.0.2.1 dev ens18 proto dhcp src 192.0.2.99 metric 100 \n", "ip=dhcp"),
+        ([STATIC], f"{ROUTE}default via 192.0.2.1 dev ens19 proto dhcp src 192.0.2.9 metric 100 \n", SETTING),
         ([STATIC], "default via 10.8.0.1 dev wg0 \n", "ip=192.0.2.99/24"),
     ],
 )
@@ -86,6 +88,32 @@ def test_rebuild_is_refused_only_if_the_address_may_be_lost(monkeypatch, in_os, 
     )
 
     assert cure in problem.cure if cure else problem is None
+
+
+@pytest.mark.parametrize(
+    ("in_os", "values", "cluster", "is_adopted", "stored"),
+    [
+        pytest.param([STATIC], {}, MEMBER, False, SETTING, id="static"),
+        pytest.param([LEASED], {}, MEMBER, False, "ip=dhcp", id="DHCP"),
+        pytest.param([], {}, MEMBER, False, "", id="no address"),
+        pytest.param([STATIC], {"ipconfig1": SETTING}, MEMBER, False, "", id="Proxmox has it"),
+        pytest.param([STATIC], {"cicustom": "network=local:snippets/n"}, MEMBER, False, "", id="network snippet"),
+        pytest.param([STATIC], {}, SILENT, True, SETTING, id="k3s is down in an adopted VM"),
+        pytest.param([STATIC], {}, SILENT, False, "", id="an automatic repair is not held back"),
+    ],
+)
+def test_rebuild_is_refused_if_only_the_os_configures_a_further_card(
+    monkeypatch, in_os, values, cluster, is_adopted, stored
+):
+    guests = Mock(GuestAccess, **{"connect_once.return_value": machine_with(*in_os)})
+    monkeypatch.setattr(own_address, "GuestAccess", lambda _: guests)
+    cards = {"net0": "virtio=BC:24:11:00:00:01", "ipconfig0": OTHER_SETTING, "net1": INSTALLED["net0"]}
+    facts = node_facts(Verdict.HEALTHY, vm({**INSTALLED, **cards, **values}), config=node_config(is_adopted=is_adopted))
+    pve = Mock(ProxmoxQueries, ssh_command=lambda host: f"ssh {host}")
+
+    problem = own_address.find_address_obstacle(Mock(Context, pve=pve), facts, cluster)
+
+    assert problem.cure.endswith(f"ssh pve1 qm set 107 --ipconfig1 {stored}") if stored else problem is None
 
 
 def test_vm_behind_a_router_is_not_taken_for_another_machine_at_its_own_address():
