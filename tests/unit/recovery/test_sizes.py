@@ -90,6 +90,20 @@ def test_stopped_vm_that_does_not_start_at_boot_keeps_its_memory_only_if_it_is_i
     assert fit(copy(3, memory="8192"), guest_mib=0, name=name).options == {"k3s-vm-pve3": options}
 
 
+@pytest.mark.parametrize(
+    ("memory", "others", "options"),
+    [
+        pytest.param("12288", [], {}, id="it fitted before"),
+        pytest.param("32768", [], {"memory": "14336"}, id="the host was replaced by a smaller one"),
+        pytest.param("12288", [copy(3, memory="2048")], {"memory": "3840"}, id="a VM from another host arrives too"),
+    ],
+)
+def test_copy_on_its_own_host_does_not_shrink_for_the_guests_that_it_ran_beside(memory, others, options):
+    result = fit(copy(memory=memory)._replace(is_home=True), *others, free_mib=8000)
+
+    assert result.options["k3s-vm-pve1"] == options
+
+
 def test_empty_vm_that_the_steps_delete_makes_room():
     arrival = copy(memory="8192")._replace(stand_in=vm(node="pve2", memory_bytes=8 * GIB))
 
