@@ -58,6 +58,15 @@ def find_release_change(node: NodeFacts, k3s_facts: K3sFacts, image: ImageConfig
     return change if installed not in ("", change.wanted) else None
 
 
+def describe_other_distribution(os_name: str, image: ImageConfig) -> str:
+    """Return the line that says that a rebuild changes the distribution, or "" if it does not or that is unknown."""
+    wanted = parse_release(image.source_name)
+    distribution = wanted.partition(" ")[0]
+    if not os_name or not wanted or os_name.startswith(distribution):
+        return ""
+    return f"New OS: {wanted} in place of {os_name}"
+
+
 def list_downgrades(plan: Plan, image: ImageConfig) -> Iterator[Problem]:
     """Yield a warning for each VM that the plan rebuilds with an older release."""
     for node in plan.nodes:
