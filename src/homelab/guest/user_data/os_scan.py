@@ -1,15 +1,17 @@
 """Runs the scan of an OS disk in a VM, and reads and describes its result. The scan itself is files/scan_os_disk.py."""
 
 import json
+import posixpath
 from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
 from typing import Any
 
 from homelab.clients.ssh import checked
 from homelab.clients.ssh.files import SudoRunner
 from homelab.clients.ssh.shell import Shell
-from homelab.errors import Misunderstood, Refused, run_hint
+from homelab.errors import Failed, Misunderstood, Refused, run_hint
 from homelab.guest.files import read_file
-from homelab.guest.files.scan_os_disk import condense
+from homelab.guest.files.scan_os_disk import EXCUSED_FILE, condense
 from homelab.guest.files.select_home_files import MAX_ENTRY_MIB, MAX_TOTAL_MIB, to_lines
 from homelab.model import MIB, KnownImage
 from homelab.model.os_changes import OsChange, OsChangeKind, OsScan
@@ -35,9 +37,11 @@ def write_marker(shell: Shell) -> None:
     _run_program(shell, "scan_os_disk.py", "mark")
 
 
-def excuse_key_removal(shell: Shell, path: str, keys: Collection[str]) -> None:
-    """Record that homelab, and not the user, is about to remove the keys with this base64 data. Raises Failed."""
-    _run_program(shell, "scan_os_disk.py", "excuse", json.dumps({"path": path, "keys": sorted(keys)}))
+def excuse_key_edit(shell: Shell, path: str, removed: Collection[str] = ()) -> None:
+    """Record that homelab, and not the user, is about to edit an authorized_keys file. `removed` is base64 data."""
+    with suppress(Failed):  # granting or revoking a key matters more than a needless line in the scan
+        checked.query(SudoRunner(shell), ["mkdir", "-p", posixpath.dirname(EXCUSED_FILE)])
+        _run_program(shell, "scan_os_disk.py", "excuse", json.dumps({"path": path, "keys": sorted(removed)}))
 
 
 def scan_running_os(shell: Shell, image: KnownImage | None, preserved: Collection[str] = ()) -> OsScan:

@@ -418,6 +418,25 @@ def test_keys_that_homelab_removes_are_no_change_and_hide_none(image, monkeypatc
         assert image.changes() == expected
 
 
+@pytest.mark.parametrize("edited", ["never", "before", "after"])
+def test_key_that_homelab_adds_to_an_os_without_a_marker_is_no_change_and_hides_none(image, monkeypatch, edited):
+    monkeypatch.setattr(os, "umask", lambda _mask: 0)
+    keys = "/home/ubuntu/.ssh/authorized_keys"
+    image_time = image.path("/var/lib/dpkg/status").stat().st_ctime
+    image.write(keys, "one\n")
+    image.write("/var/lib/homelab/image-time", str(image_time))
+    image.write("/var/lib/cloud/instances/1/sem/config_ssh")
+    image.tick()
+
+    if edited == "before":
+        image.write(keys, "one\ntwo\n")
+    scan_os_disk.main("excuse", json.dumps({"root": str(image.root), "path": keys, "keys": []}))
+    own_keys = "one\n" if edited == "never" else "one\ntwo\n"
+    image.write(keys, f"{own_keys}three homelab-schedule-0123abcd\n")
+
+    assert (("file", keys) in image.changes()) is (edited != "never")
+
+
 def test_edited_apt_sources_are_reported_after_cloud_init_has_only_changed_the_network(image):
     image.provision()
     image.write("/etc/apt/sources.list", "mine")
