@@ -1,8 +1,9 @@
 """Join and adopt clusters that other tools built, and try each command on a server and an agent.
 
-A row is called TOOL-SERVERS-VM, where the VMs are clones of a cloud image or come from Ubuntu's installer. A step is
-`ok` if it works at once, and `cure` if it works after pasting what its first message prints. Every VM must then have
-its old address, flags and data, and one k3s. `idle` counts the requests of a scheduled run, which must not use SSH.
+A row is called TOOL-SERVERS-VM, where the VMs are clones of a cloud image or come from Ubuntu's installer. `plain`
+clones have no guest agent. A step is `ok` if it works at once, and `cure` if it works after pasting what its first
+message prints. Every VM must then have its old address, flags and data, and one k3s. `idle` counts the requests of a
+scheduled run on a host, which must not use SSH.
 """
 
 import argparse

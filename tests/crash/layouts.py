@@ -30,12 +30,15 @@ class Row(NamedTuple):
     layout: str
     servers: int
     is_from_installer: bool
+    has_guest_agent: bool = True
 
     def __str__(self) -> str:
-        return f"{self.layout}-{self.servers}-{'installer' if self.is_from_installer else 'clone'}"
+        kind = "installer" if self.is_from_installer else "clone"
+        return f"{self.layout}-{self.servers}-{kind if self.has_guest_agent else 'plain'}"
 
 
 ROWS = [Row(tool, servers, installer) for tool in TOOLS for servers in (1, 3) for installer in (False, True)]
+ROWS.append(Row("k3s-ansible", 3, is_from_installer=False, has_guest_agent=False))
 
 
 class Kept(NamedTuple):
@@ -78,7 +81,8 @@ class Owner:
         self.transcript: list[str] = []
         self._verdict = "ok"
 
-        self.lab.reset("template-clones", layout=row.layout, servers=row.servers, installer=int(row.is_from_installer))
+        kind = {"installer": int(row.is_from_installer), "agent": int(row.has_guest_agent)}
+        self.lab.reset("template-clones", layout=row.layout, servers=row.servers, **kind)
         self._names = sorted(world.ready_members(self.lab))
         self._agent = self._names[-1]
         self._tried = (self._agent, SERVER)
@@ -122,7 +126,7 @@ class Owner:
 
     def adopt(self) -> None:
         """Fix a login that init complains of. The other obstacles stay, so that each later step meets them."""
-        run = self.home.adopt()
+        run = self.home.adopt() if self.row.has_guest_agent else self._adopt_over_ssh()
         self.transcript.append(f"$ homelab init --adopt --yes\n{run.text}")
         for vmid, line in dict(re.findall(r"(?m)^ +ssh \S.* qm set (\d+) (--ciuser \w+)$", run.text)).items():
             self._verdict = "cure"
@@ -190,6 +194,14 @@ class Owner:
             self.lab.lasting_fault("broken-system", vm=name)
             self._power_off(name)
             self._rebuild(name)
+
+    def _adopt_over_ssh(self) -> Run:
+        """Without guest agents, the owner has logged in to each VM before, and names a server."""
+        with Path(self.lab.env["SSH_KNOWN_HOSTS"]).open("a") as file:
+            for name, kept in self._kept.items():
+                key = self.lab.shell(name, "cat /etc/ssh/ssh_host_ed25519_key.pub").strip()
+                file.write(f"[{kept.address}]:{self.lab.env['VM_SSH_PORT']} {key}\n")
+        return self.home.adopt(K3S_EXISTING_NODE_IP=self._kept[SERVER].address)
 
     def _rebuild(self, name: str) -> None:
         self._run("rebuild", name, "--yes")
