@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
 from homelab.clients.ssh.shell import CommandResult, Readable
-from homelab.errors import HomelabError, NodeFailed, Refused, Undecided
+from homelab.errors import HomelabError, NodeFailed, Refused, Undecided, run_hint
 
 NOT_FOUND = re.compile(r"No such file|Not a directory|Too many levels of symbolic links")
 SUDO_PASSWORD = re.compile(r"sudo(?:-rs)?: (a password|a terminal|interactive authentication) is required")
@@ -64,10 +64,7 @@ class CheckFailed(Undecided):
 
     def __init__(self, where: str, failure: Failure) -> None:
         line = " ".join(failure.command).removeprefix("sudo -n ")
-        if SUDO_PASSWORD.search(failure.result.stderr):
-            cure = "Allow the SSH user to run sudo without a password, then try again."
-        else:
-            cure = "Run again. If the check keeps failing, look for a lack of memory or disk errors on that machine."
+        cure = "Run again. If the check keeps failing, look for a lack of memory or disk errors on that machine."
         super().__init__(f"{where}: the check `{line}` failed", failure.why, cure)
         self.result = failure.result
 
@@ -96,7 +93,7 @@ def output(
     """Run a command once and return its standard output. If it fails, raise what `error` builds."""
     result = machine.run(command, stdin=stdin, timeout_s=timeout_s)
     if not _is_accepted(result, accept):
-        raise error(Failure(command, result))
+        raise _with_sudo_cure(error(Failure(command, result)), machine, result)
     return result.stdout
 
 
@@ -121,7 +118,7 @@ def query(
     failure = Failure(command, result)
     if result.exit_code in KILLED_FROM_OUTSIDE:
         raise CheckKilled(machine.where, failure)
-    raise error(failure) if error else CheckFailed(machine.where, failure)
+    raise _with_sudo_cure(error(failure) if error else CheckFailed(machine.where, failure), machine, result)
 
 
 def exists(machine: Machine, path: str, error: BuildError | None = None) -> bool:
@@ -142,6 +139,19 @@ def are_identical(machine: Machine, path: str, other_path: str) -> bool:
 
 def _is_accepted(result: CommandResult, accept: Accept | None) -> bool:
     return result.exit_code == 0 or (accept is not None and accept(result))
+
+
+def _with_sudo_cure(error: HomelabError, machine: Machine, result: CommandResult) -> HomelabError:
+    """Return the error, with another cure if sudo has asked for a password, because no other one can help then."""
+    if not SUDO_PASSWORD.search(result.stderr):
+        return error
+    advice = f"Allow sudo without a password, then run again. As {machine.where}, run:"
+    return error.reworded(error.what, error.why, run_hint(advice, passwordless_sudo_command(machine.where)))
+
+
+def passwordless_sudo_command(login: str) -> str:
+    """Build the command that grants passwordless sudo to the user in `login` (USER@HOST)."""
+    return f"echo '{login.partition('@')[0]} ALL=(ALL) NOPASSWD:ALL' | sudo tee /etc/sudoers.d/90-homelab"
 
 
 # --- values for `accept` ----------------------------------------------------------------------------------------------

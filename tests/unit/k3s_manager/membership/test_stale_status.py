@@ -24,7 +24,8 @@ def test_only_server_that_stays_silent_is_not_ready_since_nothing_else_would_mar
     servers.nodes.return_value = (node,)
     servers.node.return_value = node
     servers.is_silent.return_value = True
-    data_disks = create_autospec(DataDisks, instance=True, **{"find_session.return_value": None})
+    data_disks = create_autospec(DataDisks, instance=True)
+    data_disks.find_session.return_value = None
     roles = Mock(spec=["record_role", "list_plans"], **{"list_plans.return_value": ()})
     down = K3sFacts(is_wanted=True, problem=Problem("cannot query k3s"), known_servers=(UUID,))
 
