@@ -3,7 +3,7 @@
 import re
 
 from homelab.context import Context
-from homelab.errors import Problem, join_hints, or_none, run_hint
+from homelab.errors import Failed, Problem, join_hints, run_hint
 from homelab.k3s_manager.cluster.parsers import KubeObject
 from homelab.k3s_manager.data_disk.card_names import find_card
 from homelab.k3s_manager.manager import K3sManager
@@ -19,7 +19,7 @@ def check_kube_vip(context: Context, k3s: K3sManager, plan: Plan) -> Plan:
     """Return the plan without the rebuilds that would break kube-vip, and warn if `.env` uses its address for SSH."""
 
     def check(node: NodePlan) -> NodePlan:
-        problem = or_none(lambda: find_kube_vip_obstacle(k3s, node.facts, plan.k3s))  # a repair matters more
+        problem = find_obstacle_or_warn(context, k3s, node.facts, plan.k3s)
         return node.dropped(problem) if problem else node
 
     if not plan.k3s.is_known:
@@ -27,6 +27,18 @@ def check_kube_vip(context: Context, k3s: K3sManager, plan: Plan) -> Plan:
     if not context.config.request.is_unattended:
         plan = plan.with_warnings(list_virtual_ip_warnings(plan.k3s))
     return plan._replace(nodes=tuple(check(node) if node.makes_vm else node for node in plan.nodes))
+
+
+def find_obstacle_or_warn(
+    context: Context, k3s: K3sManager, node_facts: NodeFacts, k3s_facts: K3sFacts
+) -> Problem | None:
+    """Return the obstacle of `find_kube_vip_obstacle`. If that is unknown, only warn, because a repair matters more."""
+    try:
+        return find_kube_vip_obstacle(k3s, node_facts, k3s_facts)
+    except Failed as error:
+        what = f"cannot check whether kube-vip would work on a new OS of {node_facts.config.vm_name}"
+        context.report.warn(Problem(what, str(error), f"If you use kube-vip, remove {VARIABLE} from its manifest."))
+        return None
 
 
 def find_kube_vip_obstacle(k3s: K3sManager, node_facts: NodeFacts, k3s_facts: K3sFacts) -> Problem | None:
@@ -42,7 +54,7 @@ def find_kube_vip_obstacle(k3s: K3sManager, node_facts: NodeFacts, k3s_facts: K3
         if interface != "eth0" and find_card(interface) == "net0":
             metadata = daemon_set["metadata"]
             return Problem(
-                f"kube-vip cannot hold its address on a new OS of {node_facts.config.vm_name}",
+                "kube-vip cannot hold its address on a new OS",
                 f"it is set to the network card {interface}, which a new OS calls eth0",
                 run_hint(
                     f"To let kube-vip find the card, remove {VARIABLE} from any manifest that you keep, and run:",

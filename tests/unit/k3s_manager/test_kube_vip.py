@@ -7,8 +7,8 @@ import pytest
 from homelab.errors import Problem, Unreachable
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.finalize import Finalizer
-from homelab.k3s_manager.kube_vip import find_kube_vip_obstacle, list_virtual_ip_warnings
-from homelab.model import Action, K3sFacts, Verdict
+from homelab.k3s_manager.kube_vip import check_kube_vip, find_kube_vip_obstacle, list_virtual_ip_warnings
+from homelab.model import Action, K3sFacts, Plan, Verdict
 from unit.builders import k3s_cluster, k3s_node, node_facts, node_plan, vm
 from unit.k3s_machines import Cluster
 
@@ -47,8 +47,10 @@ def test_kube_vip_is_an_obstacle_only_if_a_new_os_would_rename_its_card(interfac
     assert CURE in problem.cure if is_obstacle else problem is None
 
 
-@pytest.mark.parametrize(("answer", "is_warned"), [(daemon_sets("ens18"), True), (Unreachable("still down"), False)])
-def test_rebuild_of_a_server_that_could_not_be_asked_ends_with_the_cure(mocker, tmp_path, answer, is_warned):
+@pytest.mark.parametrize(
+    ("answer", "said"), [(daemon_sets("ens18"), CURE), (Unreachable("still down"), "cannot check whether kube-vip")]
+)
+def test_rebuild_of_a_server_that_could_not_be_asked_ends_with_a_warning(mocker, tmp_path, answer, said):
     context = Cluster().open_context(tmp_path)
     warn = mocker.patch.object(type(context.report), "warn")
     mocker.patch.object(K3sManager, "list_objects", side_effect=[answer])
@@ -58,7 +60,17 @@ def test_rebuild_of_a_server_that_could_not_be_asked_ends_with_the_cure(mocker, 
 
     Finalizer(context, K3sManager(context)).finish(plan, vm(), K3sFacts(is_wanted=True, problem=Problem("down")))
 
-    assert any(CURE in call.args[0].cure for call in warn.call_args_list) == is_warned
+    assert any(said in call.args[0].what + call.args[0].cure for call in warn.call_args_list)
+
+
+def test_rebuild_goes_ahead_with_a_warning_if_the_check_fails(mocker, tmp_path):
+    context = Cluster().open_context(tmp_path)
+    warn = mocker.patch.object(type(context.report), "warn")
+    k3s = Mock(K3sManager, list_objects=Mock(side_effect=Unreachable("no answer")))
+    node = node_plan(Action.REPLACE, node_facts(Verdict.STOPPED, vm(FOREIGN)))
+
+    assert check_kube_vip(context, k3s, Plan((node,), AS_SERVER)).nodes == (node,)
+    assert warn.call_args.args[0].why == "no answer"
 
 
 @pytest.mark.parametrize(
