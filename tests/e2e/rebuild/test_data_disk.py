@@ -455,6 +455,23 @@ def test_k3s_with_its_data_elsewhere_gets_no_data_disk(lab: Lab, homelab: Homela
     assert (run.exit_code, "keeps its k3s data in /srv/k3s" in run.err) == (3, True), run.text
     assert "scsi20" not in vm_on(lab, "pve3")[1]["config"]
 
+    refused = homelab("plan", "rebuild", PVE3)
+    as_new_node = homelab("plan", "rebuild", PVE3, "--allow-data-loss", PVE3)
+
+    assert (refused.exit_code, "keeps its k3s data in /srv/k3s" in refused.text) == (3, True), refused.text
+    assert "Kept:" not in refused.text
+    assert as_new_node.exit_code == 0, as_new_node.text
+
+
+def test_rebuild_says_how_to_allow_sudo_if_that_keeps_it_from_moving_the_data(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", disks=1)
+    lab.fault("sudo-password", machine=PVE3)
+
+    run = homelab("rebuild", PVE3, "--yes")
+
+    assert run.exit_code == 3, run.text
+    assert "echo 'ubuntu ALL=(ALL) NOPASSWD:ALL' | sudo tee /etc/sudoers.d/90-homelab" in run.err
+
 
 def test_directory_on_a_disk_that_a_user_has_added_is_left_there(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy", disks=1)

@@ -4,10 +4,12 @@ from collections.abc import Iterator
 
 from homelab.clients.ssh.retry import no_retries
 from homelab.clients.ssh.shell import Shell
+from homelab.errors import NodeFailed
 from homelab.health_checker.disruption_hazards.inspection import Inspection
 from homelab.k3s_manager.cluster.node_login import log_in_to_node
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.cluster.start_files import list_unparsable_files
+from homelab.k3s_manager.preflight import check_data_dir
 from homelab.k3s_manager.service.obstacles import Need, list_obstacles
 from homelab.model import K3sNode
 from homelab.planning.disruption.hazards import Evidence
@@ -33,12 +35,25 @@ def find_unsupported_k3s(inspection: Inspection) -> Iterator[Evidence]:
     if member is None or not (member.is_ready and step.vm.is_running):
         return
 
+    if step.moves_data and not _may_join_anew(inspection):
+        try:
+            check_data_dir(member.name, member)
+        except NodeFailed as error:
+            yield Evidence(f"{error.what}, and {error.why}", error.cure)
+
     needs = Need.MOVE if step.moves_data else Need.DATA_DISK
     with no_retries():
         shell = _log_in(inspection, member)
         problems = list_obstacles(shell, member.name, inspection.context.config.k3s.install_url, needs=needs)
     for problem in problems:
         yield Evidence(problem.why, problem.cure)
+
+
+def _may_join_anew(inspection: Inspection) -> bool:
+    """Return whether the step is a rebuild that may go on as a new k3s node if the data cannot be moved."""
+    block = inspection.block
+    is_loss_accepted = block is not None and inspection.context.config.request.for_vm(block.number).allow_data_loss
+    return inspection.step.is_rebuild and (is_loss_accepted or inspection.step.vm.config.has_unusual_hardware)
 
 
 def _log_in(inspection: Inspection, member: K3sNode) -> Shell:
