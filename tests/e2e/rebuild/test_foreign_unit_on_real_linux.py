@@ -1,4 +1,4 @@
-"""A k3s unit of another name under real systemd, with an app that keeps writing. To run it:
+"""k3s units that others have written, under real systemd. To run it:
 
 scripts/real-guests stories tests/e2e/rebuild/test_foreign_unit_on_real_linux.py -n0 -s
 """
@@ -8,7 +8,7 @@ import shlex
 import pytest
 
 from support.scenarios.on_real_linux import paste_ssh_lines, succeeds
-from support.scenarios.world import NAME, ONLY_PVE3
+from support.scenarios.world import NAME, ONLY_PVE3, k3s, ready_members
 
 pytestmark = pytest.mark.skipif("not config.getoption('--real-guests')")
 
@@ -33,6 +33,28 @@ echo {shlex.quote(APP)} > /root/app.sh
 echo {shlex.quote(STARTS_APP)} > {UNITS}/k3s-node.service.d/app.conf
 systemctl daemon-reload
 systemctl enable --now k3s-node
+"""
+COMMENTED = """[Service]
+ExecStart=
+ExecStart=/usr/local/bin/k3s agent \\
+#   --data-dir /srv/old \\
+    ; don't remove the next flag
+    --node-label tier=edited
+"""
+WATCHDOG = """[Service]
+ExecStart=/bin/sh -c 'while sleep 60; do pgrep -f "k3s agent" || logger k3s agent is down; done'
+[Install]
+WantedBy=multi-user.target
+"""
+EDIT_AS_OWNER = f"""
+set -e
+systemctl disable --now k3s-agent
+mv {UNITS}/k3s-agent.service {UNITS}/k3s-node.service
+echo {shlex.quote(COMMENTED)} >> {UNITS}/k3s-node.service
+chmod 600 {UNITS}/k3s-node.service
+echo {shlex.quote(WATCHDOG)} > {UNITS}/k3s-watchdog.service
+systemctl daemon-reload
+systemctl enable --now k3s-node k3s-watchdog
 """
 
 
@@ -60,3 +82,24 @@ def test_move_is_refused_until_the_printed_rename_and_then_loses_no_write(lab, h
     lost = confirmed - set(lab.shell(NAME, f"cat {VOLUME}/written").split())
     print(f"{refused.text}\n{len(lost)} of {len(confirmed)} writes were lost")  # noqa: T201
     assert confirmed and not lost
+
+
+@pytest.mark.real_guests
+def test_private_unit_with_comments_is_read_as_systemd_reads_it_and_a_watchdog_is_not_k3s(lab, homelab):
+    lab.reset("healthy", disks=1, datastore="sqlite", without="pve1+pve2")
+    lab.shell(NAME, EDIT_AS_OWNER)
+    unit = lab.shell(NAME, f"cat {UNITS}/k3s-node.service")
+    assert "k3s agent --node-label tier=edited ;" in lab.shell(NAME, "systemctl show -p ExecStart k3s-node")
+    lab.shell(NAME, "systemctl stop k3s-node")
+    lab.shell("k3s-server", f"kubectl delete node {NAME}")
+    lab.wait_until(lambda: NAME not in k3s(lab)["nodes"])
+
+    assert "joined cluster again as agent" in succeeds(homelab, **ONLY_PVE3)
+    assert NAME in ready_members(lab)
+
+    refused = homelab("data-disk", NAME, **ONLY_PVE3)
+
+    assert (refused.exit_code, "watchdog" in refused.text) == (3, False), refused.text
+    assert paste_ssh_lines(lab, NAME, refused.text) == 1
+    assert lab.shell(NAME, f"cd {UNITS}; ls k3s*.service").split() == ["k3s-agent.service", "k3s-watchdog.service"]
+    assert lab.shell(NAME, f"cat {UNITS}/k3s-agent.service") == unit
