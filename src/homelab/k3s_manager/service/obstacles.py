@@ -53,10 +53,6 @@ def list_obstacles(shell: Shell, name: str, install_url: str = INSTALL_URL, *, n
     return problems
 
 
-def list_misnamed_units(shell: Shell, name: str) -> list[Problem]:
-    return list_obstacles(shell, name, needs=Need.USUAL_NAME)
-
-
 def refuse_if_any(what: str, problems: Sequence[Problem]) -> None:
     """Raise UnsupportedInstallation with all these problems and their cures, if there are any."""
     if problems:
