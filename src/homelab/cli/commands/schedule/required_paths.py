@@ -4,21 +4,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from homelab.config.files import file_path
+from homelab.config.files import INPUT_FILE_KEYS, file_path, locate
 from homelab.config.parsers import BadValue
 from homelab.k3s_manager.backup import directory
 from homelab.model.settings import Config
 from homelab.runtime.home_dir import state_root
 from homelab.runtime.invocation import PACKAGE
-
-_FILE_KEYS = (
-    "API_TOKEN_FILE",
-    "PROXMOX_CA_BUNDLE",
-    "SSH_KEY_PATH",
-    "SSH_KNOWN_HOSTS",
-    "SSH_PUBKEY_PATH",
-    "IMAGE_SIGNING_KEY",
-)
 
 
 def list_required_paths(settings: Config, program: Path, keys: Sequence[Path]) -> Iterator[tuple[str, Path]]:
@@ -34,9 +25,10 @@ def list_required_paths(settings: Config, program: Path, keys: Sequence[Path]) -
 
 def list_configured_paths(settings: Config) -> Iterator[tuple[str, Path]]:
     """Yield each path that a key of `.env` sets, with that key."""
-    for key in _FILE_KEYS:
+    assert settings.file is not None
+    for key in INPUT_FILE_KEYS:
         with suppress(KeyError, BadValue):  # --via ssh ignores an invalid API_TOKEN_FILE
-            yield key, file_path(settings.texts[key].strip())
+            yield key, file_path(locate(settings.texts[key], settings.file.absolute().parent).strip())
     yield from (("KUBECONFIG", path) for path in settings.k3s.kubeconfigs)
     yield from ((script.key, script.path) for node in settings.nodes for script in node.setup_scripts)
     if settings.k3s.registries_file:
