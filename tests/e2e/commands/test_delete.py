@@ -420,8 +420,8 @@ def test_invalid_key_of_the_named_node_is_given_as_the_reason(homelab: Homelab) 
     run = homelab.delete("pve3", "102", "--yes", CPU_RATIO_3="80%")
 
     assert run.exit_code == 1
-    assert "CPU_RATIO_3" in run.err
-    assert "not a configured node" not in run.err
+    (error,) = re.findall(r"^error: .*", run.err, re.MULTILINE)
+    assert "CPU_RATIO_3" in error
 
 
 @pytest.mark.parametrize("words", [[], ["pve3"], ["pve3", "abc"], ["pve3", "100", "--nonsense"]])

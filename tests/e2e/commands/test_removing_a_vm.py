@@ -1,8 +1,10 @@
 """A VM can be removed before or after its block."""
 
 import pytest
+from dotenv import dotenv_values
 
 from support.scenarios.world import voters
+from support.terminal import terminal
 
 SECOND = "k3s-vm-pve2"
 
@@ -42,3 +44,20 @@ def test_block_of_a_deleted_vm_is_disabled_only_if_the_user_agrees(homelab, type
     assert run.exit_code == 0, run.text
     assert "This leaves 2 servers, so the cluster stops if either fails." in run.out
     assert ("NODE_ENABLED_2=0" in (homelab.home / "lab.env").read_text()) == is_disabled
+
+
+@pytest.mark.parametrize("is_exported", [False, True], ids=["in-the-file", "in-the-environment"])
+def test_question_about_the_block_also_takes_the_server_out_of_the_list(lab, homelab, is_exported):
+    first, deleted, third = lab.k3s_servers.values()
+    listed = f"{first},{deleted},{third}"
+    file = lab.write_env(homelab.home / "own.env", K3S_EXISTING_NODE_IP=listed)
+    environment = {"K3S_EXISTING_NODE_IP": listed} if is_exported else {}
+
+    with pytest.MonkeyPatch.context() as patch, terminal(f"{SECOND}\n\n", patch):
+        run = homelab.with_file(file, environment, "delete-vm", SECOND)
+
+    assert run.exit_code == 0, run.text
+    values = dotenv_values(file)
+    assert values["NODE_ENABLED_2"] == "0"
+    assert values["K3S_EXISTING_NODE_IP"] == (listed if is_exported else f"{first},{third}")
+    assert ("To stop trying the former server" in run.text) is is_exported

@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from homelab.operations.delete.server_list import offer_edit
+from homelab.operations.delete.server_list import offer_edit, plan_edit
 from support.changes import replace
 from support.terminal import terminal
 from unit.builders import CONFIG
@@ -23,7 +23,8 @@ EDIT = f"K3S_EXISTING_NODE_IP={SECOND},{THIRD}"
         pytest.param((DELETED,), False, "n", False, True, id="declined"),
         pytest.param((DELETED,), True, "y", False, True, id="--yes asks nothing"),
         pytest.param((DELETED, SECOND), False, "y", False, True, id="earlier versions asked nothing here"),
-        pytest.param((SECOND, DELETED), False, "y", False, False, id="it is not tried first"),
+        pytest.param((SECOND, DELETED, THIRD), False, "y", False, True, id="it is not tried first"),
+        pytest.param((SECOND,), False, "y", False, False, id="it is not listed"),
     ],
 )
 def test_other_servers_are_listed_on_request(tmp_path, capsys, listed, assume_yes, answer, is_written, is_printed):
@@ -37,3 +38,9 @@ def test_other_servers_are_listed_on_request(tmp_path, capsys, listed, assume_ye
 
     assert (EDIT in file.read_text()) is is_written
     assert (f"set this in .env:\n  {EDIT}" in capsys.readouterr().out) is is_printed
+
+
+def test_only_the_deleted_server_leaves_a_list_whose_first_entry_stays():
+    cluster = k3s_with_servers(*VMS)._replace(listed=("k3s.example", DELETED))
+
+    assert plan_edit(VMS[0], cluster) == {"K3S_EXISTING_NODE_IP": "k3s.example"}
