@@ -61,6 +61,11 @@ def finish(monkeypatch, capsys):
             ["k3s-vm-pve1  FAILED   not Ready", ""],
             "error: pve1 broke\n",
         ),
+        (
+            [BROKEN._replace(what="k3s-vm-pve1 is not joined: pve1 broke", fault="pve1 broke")],
+            ["k3s-vm-pve1  FAILED   state unknown", ""],
+            "error: k3s-vm-pve1 is not joined: pve1 broke\n",
+        ),
     ],
 )
 def test_outcomes_of_a_vm_share_one_row(finish, outcomes, rows, problems):
