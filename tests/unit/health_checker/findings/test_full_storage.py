@@ -50,6 +50,22 @@ def test_storage_with_a_vm_disk_is_reported_when_nearly_full(storage: StorageUsa
     assert headlines == ([f"storage local-zfs on pve1 {state}"] if state else [])
 
 
+@pytest.mark.parametrize(
+    ("other", "is_shared", "says_to_free"),
+    [
+        (vm(qmpstatus="io-error"), False, False),
+        (vm(qmpstatus="paused"), False, True),
+        (vm(node="pve2", qmpstatus="io-error"), False, True),
+        (vm(node="pve2", qmpstatus="io-error"), True, False),
+    ],
+    ids=["paused by it", "paused by its owner", "paused by a namesake", "paused by it on another host"],
+)
+def test_advice_to_free_space_is_left_to_the_error_of_a_vm_that_the_storage_has_paused(other, is_shared, says_to_free):
+    (warning,) = find_warnings([usage(99, 100)._replace(is_shared=is_shared)], [vm(), other])
+
+    assert ("Free some space" in warning, "To see what it holds" in warning) == (says_to_free, True)
+
+
 def test_shared_storage_is_reported_once() -> None:
     shared = usage(91, 100, "nfs")._replace(is_shared=True)
 
