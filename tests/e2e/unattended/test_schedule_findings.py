@@ -31,7 +31,7 @@ def test_laptop_shows_failing_backups_lost_alerts_unsent_edits_and_a_schedule_th
     assert "does not have your latest edits" in home.must("plan").err
 
 
-def test_status_shows_an_announced_rebuild_until_the_owner_stops_the_vm(quick_start):
+def test_status_and_a_run_show_an_announced_rebuild_until_the_owner_stops_the_vm(quick_start):
     home = quick_start(HUNG_VM="rebuild")
     home.break_os("pve3")
     home.tick(45, every=10)
@@ -40,6 +40,9 @@ def test_status_shows_an_announced_rebuild_until_the_owner_stops_the_vm(quick_st
 
     assert "The schedule reports: it is stuck on boot, and will be rebuilt in" in status.out
     assert ["restart", NAME] not in home.hints(status.text)
+    run = home.laptop(typed="y\ny\n")
+    assert (run.exit_code, "will be rebuilt in" in run.text, "[y/N]" in run.text) == (3, True, False), run.text
+    assert ["restart", NAME] not in home.hints(run.text)
     home.must("stop", NAME, "--yes")
     assert "will be rebuilt" not in home.laptop("status").text
 

@@ -12,7 +12,7 @@ MAX_FINDINGS = 200
 MAX_TEXT_LENGTH = 2000
 
 
-def format_findings(findings: Sequence[HealthFinding]) -> list[dict[str, str]]:
+def format_findings(findings: Sequence[HealthFinding]) -> list[dict[str, str | bool]]:
     return [
         {
             "kind": finding.kind.value,
@@ -21,6 +21,8 @@ def format_findings(findings: Sequence[HealthFinding]) -> list[dict[str, str]]:
             "what": finding.problem.what,
             "why": finding.problem.why,
             "cure": finding.problem.cure,
+            "sequel": finding.sequel,
+            "has_failed_restart": finding.has_failed_restart,
         }
         for finding in findings[:MAX_FINDINGS]
     ]
@@ -38,7 +40,15 @@ def _parse_finding(row: Mapping[str, Any]) -> HealthFinding:
         kind = HealthKind.SCHEDULE_FAILS
         subject = f"{_parse_line(row['kind'])}/{subject}"
     problem = parse_problem(row["what"], row["why"], row["cure"])
-    return HealthFinding(kind, subject, Severity.WARNING, problem, label=_parse_line(row["vm"]))
+    return HealthFinding(
+        kind,
+        subject,
+        Severity.WARNING,
+        problem,
+        label=_parse_line(row["vm"]),
+        sequel=_parse_line(row.get("sequel", "")),
+        has_failed_restart=row.get("has_failed_restart") is True,
+    )
 
 
 def parse_problem(what: str, why: str, cure: str) -> Problem:
