@@ -130,3 +130,31 @@ def test_server_that_answers_between_its_exits_is_not_taken_for_ready(lab, homel
     assert (status.exit_code, "unknown flag: --max-pod" in status.text) == (1, True), status.text
     assert (run.exit_code != 0, "unknown flag: --max-pod" in run.text) == (True, True), run.text
     assert "other k3s servers" not in status.text + run.text
+
+
+@with_sparse_polling
+def test_agent_that_crashes_during_the_outage_is_an_alert_only_if_it_fails_once_the_server_is_back(lab, joined_home):
+    home = joined_home(on=None, servers=1, vms=2, HUNG_VM="report")
+    home.tick(20, every=20)
+    lab.fault("panic", machine=NAME)
+    home.tick(10, every=5)
+    assert [one.title for one in home.taken() if one.priority == "high"] != []
+
+    home.crash("pve2")
+    home.tick(15, every=5)
+
+    (update,) = home.taken()
+    assert (update.title.endswith("k3s-vm-pve2 went down and was started: update"), update.priority) == (
+        True,
+        "default",
+    )
+
+    lab.fault("k3s-trouble", kind="containerd", machine="k3s-vm-pve2")
+    lab.shell("k3s-vm-pve2", "systemctl restart --no-block k3s-agent")
+    lab.shell("pve1", f"qm reset {vm_on(lab, 'pve1')[0]}")
+    for _ in range(60):  # the server boots
+        home.clock.advance(5)
+    home.tick(20, every=10)
+
+    (alert,) = (one for one in home.taken() if one.priority == "high")
+    assert ("k3s-vm-pve2" in alert.title, "containerd" in alert.text, NAME in alert.text) == (True, True, False), alert
