@@ -459,7 +459,7 @@ def test_k3s_with_its_data_elsewhere_gets_no_data_disk(lab: Lab, homelab: Homela
     as_new_node = homelab("plan", "rebuild", PVE3, "--allow-data-loss", PVE3)
 
     assert (refused.exit_code, "keeps its k3s data in /srv/k3s" in refused.text) == (3, True), refused.text
-    assert "Kept:" not in refused.text
+    assert "Kept:" not in refused.text + as_new_node.text
     assert as_new_node.exit_code == 0, as_new_node.text
 
 
