@@ -265,9 +265,11 @@ def test_vm_that_can_never_be_a_server_joins_as_an_agent_and_says_why(
     assert ("K3S_ROLE_1=agent" in note.cure) is suggests_agent_role
 
 
-@pytest.mark.parametrize("was_interrupted", [False, True])
-def test_join_installs_no_agent_beside_unexplained_k3s_data_unless_it_has_removed_the_unit_itself(
-    mocker, joiner, servers, roles, was_interrupted
+@pytest.mark.parametrize(
+    ("was_interrupted", "has_data_disk", "joins"), [(False, False, False), (True, False, True), (False, True, True)]
+)
+def test_join_installs_no_agent_beside_k3s_data_without_a_unit_unless_homelab_may_have_removed_that(
+    mocker, joiner, servers, roles, was_interrupted, has_data_disk, joins
 ):
     roles.begin.return_value = Role.AGENT
     servers.node.return_value = agent_node(NODE.vm_name)
@@ -276,8 +278,9 @@ def test_join_installs_no_agent_beside_unexplained_k3s_data_unless_it_has_remove
     mocker.patch.object(join_checks, "check_vm")
     install_k3s = mocker.patch.object(install, "install_k3s")
     mocker.patch.object(k3s_stops, "is_open", return_value=was_interrupted)
+    mocker.patch.object(join, "uses_data_disk", return_value=has_data_disk)
 
-    with nullcontext() if was_interrupted else pytest.raises(NodeFailed, match="cannot tell whether k3s is running"):
+    with nullcontext() if joins else pytest.raises(NodeFailed, match="cannot tell whether k3s is running"):
         joiner.join(PLAN, vm({"tags": "terraform"}), FakeShell(lambda *_: done()))
 
-    assert install_k3s.called == was_interrupted
+    assert install_k3s.called == joins
