@@ -66,6 +66,17 @@ def test_default_of_yes_is_chosen_by_enter_but_not_by_the_end_of_input(typed, ex
     assert "[Y/n]" in screen.text
 
 
+@pytest.mark.parametrize(("notes", "start"), [([], "It hangs."), (["Hello."], "Hello.\n\nIt hangs.")])
+def test_question_is_set_off_only_from_earlier_output(notes, start):
+    report = Report()
+    with pytest.MonkeyPatch.context() as patch, terminal("y\n", patch) as screen:
+        for note in notes:
+            report.note(note)
+        Prompter(report).agreed(["It hangs."], "Restart it?")
+
+    assert screen.text.startswith(start)
+
+
 def test_passphrase_keeps_its_spaces():
     with pytest.MonkeyPatch.context() as patch, terminal(" two words \n", patch):
         assert Prompter(Report()).passphrase("Passphrase") == " two words "

@@ -9,6 +9,7 @@ from homelab.errors import Failed, Problem
 from homelab.model import Action, NodePlan, Outcome, Rule, Severity, Status, Verdict
 from homelab.model.health import TWO_SERVERS, Health, HealthFinding, HealthKind
 from homelab.report import Report
+from homelab.report.printer import Printer
 from homelab.report.terminal import Output
 from homelab.runtime.invocation import command
 from support.changes import replace
@@ -107,6 +108,12 @@ def test_error_is_a_headline_its_cause_and_its_cure(capsys, problem, lines):
     report.problem(problem)
 
     assert capsys.readouterr().err.splitlines() == lines
+
+
+def test_printer_that_knows_no_vms_keeps_their_vmids(capsys):
+    Printer().problem(Problem(f"{TITLE} broke"))
+
+    assert capsys.readouterr().err == f"error: {TITLE} broke\n"
 
 
 def tell_everything(report):

@@ -45,6 +45,7 @@ def finish(monkeypatch, capsys):
     ("outcomes", "rows", "problems"),
     [
         ([WELL, JOINED], ["k3s-vm-pve1  ok       healthy"], ""),
+        ([Outcome("k3s", Status.SKIPPED, "not set")], ["k3s  skipped  not set"], ""),
         ([NOT_READY], ["k3s-vm-pve1  ok       not Ready"], ""),
         ([NOT_READY, READY], ["k3s-vm-pve1  changed  Ready again"], ""),
         ([WELL, READY, KEPT], ["k3s-vm-pve1  changed  Ready again", " " * 22 + "kept /home"], ""),
