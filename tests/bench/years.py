@@ -51,9 +51,17 @@ class Years:
 
         self._began_at = self._measured_at = self.clock.now()
         self._was_up = True
+        self._is_measuring = False
         self.clock.subscribe(self._measure)
 
     def live(self) -> None:
+        self._is_measuring = True
+        try:
+            self._play_events()
+        finally:
+            self._is_measuring = False  # a test's clock outlives this emulator
+
+    def _play_events(self) -> None:
         for year in range(YEARS):
             if year == 1:
                 self._live_until(NEW_KEY_DAY)
@@ -102,6 +110,8 @@ class Years:
         self.titles += [f"day {day:4.0f}  {message.priority:<8} {message.title}" for message in self.home.taken()]
 
     def _measure(self) -> None:
+        if not self._is_measuring:
+            return
         now, is_up = self.clock.now(), self.lab.vitals().has_quorum
         if not (is_up and self._was_up):
             self.down_s += max(now - self._measured_at, 0)
