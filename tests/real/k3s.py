@@ -69,9 +69,11 @@ class K3sPlayer:
 
     guest: GuestMachine
     services: dict[K3sProcess, Program] = field(default_factory=dict)
+    connections: list[asyncio.StreamWriter] = field(default_factory=list)
 
     async def play(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Emulate one process until it exits."""
+        self.connections.append(writer)
         with closing(writer), suppress(ConnectionError):
             if not (line := await reader.readline()):
                 return
@@ -85,6 +87,11 @@ class K3sPlayer:
             argv = ["env", *variables, posixpath.basename(path), *words]
             done = await run_argv(self.guest, asked["user"], argv, bytes.fromhex(asked["stdin"]))
             process.tell(out=done.out.hex(), err=done.err.hex(), exit=done.exit_code)
+
+    def hang_up(self) -> None:
+        """The guest has lost power, so a command that is under way never ends and closes its connection."""
+        for writer in self.connections:
+            writer.close()
 
     def stop(self, process: K3sProcess) -> None:
         """A service has ended."""
