@@ -17,7 +17,9 @@ def pod(name="photos", owner="", ago_s=600, state="lastState", group="container"
     kind, _, owner_name = owner.partition("/")
     owners = [{"kind": kind, "name": owner_name}] if owner else []
     spec = {"nodeName": "a", "containers": [{"name": "proxy", "resources": {"limits": {"memory": "1Mi"}}}]}
-    spec.setdefault(f"{group}s", []).append({"name": "main", "image": "main:1", "resources": {"limits": limits} if limits else {}})
+    spec.setdefault(f"{group}s", []).append(
+        {"name": "main", "image": "main:1", "resources": {"limits": limits} if limits else {}}
+    )
     terminated = {"reason": "OOMKilled", "exitCode": 137, "finishedAt": format_time(NOW - ago_s), **end}
     return {
         "metadata": {"namespace": "media", "name": name, "ownerReferences": owners},
