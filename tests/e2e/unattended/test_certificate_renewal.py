@@ -84,6 +84,17 @@ def test_renewal_stops_at_the_server_on_which_k3s_does_not_start(lab, quick_star
     assert world.ready_members(lab) == {VMS[0], VMS[2]}
 
 
+def test_outage_of_two_servers_is_announced_with_the_reason_of_the_one_that_did_not_return(lab, joined_home):
+    home = joined_home("pve1", servers=2)
+    lab.fault("k3s-trouble", kind="memory-cgroup", machine=VMS[1])
+
+    _, (alert,) = skip(home, DUE_S)
+
+    assert ("The cluster is down" in alert.title, alert.priority) == (True, "high")
+    assert f"k3s on {VMS[1]} did not return after a restart" in alert.text
+    assert "failed to find memory cgroup" in alert.text
+
+
 def test_nodes_that_must_be_left_alone_get_one_warning_whose_command_renews_them(lab, quick_start):
     lab.reset("self-founded", servers=1)
     home = quick_start(None)
