@@ -50,7 +50,7 @@ def find_unsupported_k3s(inspection: Inspection) -> Iterator[Evidence]:
 
 
 def _may_join_anew(inspection: Inspection) -> bool:
-    """Return whether the step is a rebuild that may go on as a new k3s node if the data cannot be moved."""
+    """Return whether the step is a rebuild that may continue as a new k3s node if the data cannot be moved."""
     block = inspection.block
     is_loss_accepted = block is not None and inspection.context.config.request.for_vm(block.number).allow_data_loss
     return inspection.step.is_rebuild and (is_loss_accepted or inspection.step.vm.config.has_unusual_hardware)
