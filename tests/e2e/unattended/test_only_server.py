@@ -137,7 +137,7 @@ def test_agent_that_crashes_during_the_outage_is_an_alert_only_if_it_fails_once_
     home = joined_home(on=None, servers=1, vms=2, HUNG_VM="report")
     home.tick(20, every=20)
     lab.fault("panic", machine=NAME)
-    home.tick(10, every=5)
+    home.tick(12, every=6)  # an alert waits five minutes, and the runs differ in length by a poll
     assert [one.title for one in home.taken() if one.priority == "high"] != []
 
     home.crash("pve2")
