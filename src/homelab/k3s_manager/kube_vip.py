@@ -33,16 +33,21 @@ def find_obstacle_or_warn(
     context: Context, k3s: K3sManager, node_facts: NodeFacts, k3s_facts: K3sFacts
 ) -> Problem | None:
     """Return the obstacle of `find_kube_vip_obstacle`. If that is unknown, only warn, because a repair matters more."""
+    name = node_facts.config.vm_name
     try:
-        return find_kube_vip_obstacle(k3s, node_facts, k3s_facts)
+        problem = find_kube_vip_obstacle(k3s, node_facts, k3s_facts)
     except Failed as error:
-        what = f"cannot check whether kube-vip would work on a new OS of {node_facts.config.vm_name}"
+        what = f"cannot check whether kube-vip would work on a new OS of {name}"
         context.report.warn(Problem(what, str(error), f"If you use kube-vip, remove {VARIABLE} from its manifest."))
         return None
+    return problem._replace(what=f"{problem.what} of {name}") if problem else None
 
 
 def find_kube_vip_obstacle(k3s: K3sManager, node_facts: NodeFacts, k3s_facts: K3sFacts) -> Problem | None:
-    """Return a problem if kube-vip would stop working on this VM once homelab replaces its OS. Raises Failed."""
+    """Return a problem if kube-vip would stop working on this VM once homelab replaces its OS. Raises Failed.
+
+    It does not name the VM, so that `doctor` shows it once for all servers.
+    """
     vm = node_facts.vm
     if vm is None or (vm.is_ours and not node_facts.is_adopted) or not k3s_facts.may_be_server(vm):
         return None

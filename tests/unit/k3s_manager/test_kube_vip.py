@@ -63,6 +63,15 @@ def test_rebuild_of_a_server_that_could_not_be_asked_ends_with_a_warning(mocker,
     assert any(said in call.args[0].what + call.args[0].cure for call in warn.call_args_list)
 
 
+def test_refused_rebuild_names_its_vm_as_the_alerts_of_earlier_versions_do(tmp_path):
+    k3s = Mock(K3sManager, list_objects=Mock(return_value=daemon_sets("ens18")))
+    node = node_plan(Action.REPLACE, node_facts(Verdict.STOPPED, vm(FOREIGN)))
+
+    (refused,) = check_kube_vip(Cluster().open_context(tmp_path), k3s, Plan((node,), AS_SERVER)).nodes
+
+    assert f"kube-vip cannot hold its address on a new OS of {node.config.vm_name}: " in refused.reason
+
+
 def test_rebuild_goes_ahead_with_a_warning_if_the_check_fails(mocker, tmp_path):
     context = Cluster().open_context(tmp_path)
     warn = mocker.patch.object(type(context.report), "warn")
