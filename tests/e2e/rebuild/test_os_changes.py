@@ -104,7 +104,9 @@ def test_scan_that_fails_is_reported_as_unknown_and_the_old_disk_never_expires(
 ) -> None:
     lab.shell(NAME, "rm -r /var/lib/dpkg/info /var/lib/homelab/data/belongings/scan.json")
     old = system_disk(vm_on(lab, "pve3")[1])
-    assert "Not kept: unknown" in succeeds(homelab, "plan", "--replace", NAME)
+    assert "Not kept: your changes to the OS, which cannot be listed yet" in succeeds(
+        homelab, "plan", "--replace", NAME
+    )
 
     assert "could not be scanned" in not_kept(succeeds(homelab, "--replace", NAME))
 

@@ -56,6 +56,11 @@ def finish(monkeypatch, capsys):
         ),
         ([WELL, WARNING], ["k3s-vm-pve1  ok       healthy", ""], "warning: pve1 lost a package\n  Install it.\n"),
         ([WELL, HUNG], ["k3s-vm-pve1  FAILED   not responding", ""], "error: k3s-vm-pve1 hangs\n"),
+        (
+            [BROKEN._replace(state="rolled back"), READY._replace(kind=OutcomeKind.READY_AGAIN)],
+            ["k3s-vm-pve1  FAILED   rolled back; Ready again", ""],
+            "error: pve1 broke\n",
+        ),
         ([WELL, BROKEN._replace(node="k3s")], ["k3s-vm-pve1  ok       healthy", ""], "error: pve1 broke\n"),
         (
             [BROKEN._replace(what="k3s-vm-pve1 is not Ready: pve1 broke", fault="pve1 broke", state="not Ready")],
