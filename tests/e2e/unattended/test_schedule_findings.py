@@ -20,7 +20,7 @@ def test_laptop_shows_failing_backups_lost_alerts_unsent_edits_and_a_schedule_th
 
     status = home.must("status").text
     assert "the scheduled backup failed" in status
-    assert "If you edit .env, update the schedule's copy:" in status
+    assert "If you edit .env, send it to the schedule:" in status
     assert "NOTIFY_URL" in status
 
     home.clock.advance(2 * DAY * 60)
