@@ -165,6 +165,7 @@ def test_undo_does_not_restore_old_data_once_the_copy_is_committed(
 
     assert (refused.exit_code, "cannot roll back" in refused.text) == (3, True), refused.text
     assert (run.exit_code, member(lab, AGENT), ready_members(lab)) == (0, broken[0], ALL_MEMBERS), run.text
+    assert "may hold the only copy of some files" in run.text
 
 
 @pytest.mark.usefixtures("broken")

@@ -78,8 +78,11 @@ def test_renewal_stops_at_the_server_on_which_k3s_does_not_start(lab, quick_star
     assert "failed to find memory cgroup" in alert.text
     assert "homelab kubeconfig" in alert.text  # the first server has new certificates
 
-    skip(home, 2 * DAY_S)  # etcd still cannot spare the third server
+    skip(home, 600)  # a later run may yet repair it
+    skip(home, 2 * DAY_S)
 
+    logs = "".join(log.read_text() for log in home.machines["pve1"].folder.rglob("*.log"))
+    assert "The renewal of the k3s certificates has to wait: the cluster is not healthy: etcd would lose" in logs
     assert list_restarted(lab, before) == list(VMS[:2])
     assert world.ready_members(lab) == {VMS[0], VMS[2]}
 
