@@ -74,12 +74,16 @@ def test_manual_and_scheduled_runs_report_the_old_and_new_addresses_and_change_n
     before, old, new = lab.snapshot()["vms"], str(home["K3S_EXISTING_NODE_IP"]).split(","), addresses(lab)
     named = f"the addresses of {', '.join(SERVERS)} have changed"
 
-    for options, listed, change in ((["--cron"], old, named), ([], new, "the address has changed")):
+    for options, listed, change, to_reboot in (
+        (["--cron"], old, named, ", ".join(SERVERS)),
+        ([], new, "the address has changed", "each server that has moved"),
+    ):
         run = homelab(*options, **{**home, "K3S_EXISTING_NODE_IP": ",".join(listed)})
 
         assert run.exit_code == 3, run.text
         assert f"{change} (now {', '.join(new)}), and k3s does not respond at the new address" in run.err
         assert ", ".join(f"{name} {one}" for name, one in zip(SERVERS, old, strict=True)) in run.err
+        assert f"Then reboot {to_reboot}" in run.err
         assert lab.snapshot()["vms"] == before
 
 
