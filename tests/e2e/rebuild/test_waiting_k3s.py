@@ -26,7 +26,7 @@ def test_only_server_goes_back_with_its_volumes_even_if_the_run_is_killed(lab: L
     run = homelab()
 
     assert (run.exit_code, system_disk(vm_on(lab, "pve1")[1]), all_ready(lab)) == (3, old_os, True), run.text
-    assert "A rebuild does not keep your own changes to the OS: file /etc/wireguard." in run.err
+    assert "The new OS lacked your changes to the old one: file /etc/wireguard." in run.err
     assert lab.shell(SERVER, f"cat {VOLUME}/first") == "cat\n"
 
 
