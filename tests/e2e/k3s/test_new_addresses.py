@@ -83,7 +83,7 @@ def test_manual_and_scheduled_runs_report_the_old_and_new_addresses_and_change_n
         assert run.exit_code == 3, run.text
         assert f"{change} (now {', '.join(new)}), and k3s does not respond at the new address" in run.err
         assert ", ".join(f"{name} {one}" for name, one in zip(SERVERS, old, strict=True)) in run.err
-        assert f"Then reboot {to_reboot}" in run.err
+        assert f"Then reboot {to_reboot}." in run.err
         assert lab.snapshot()["vms"] == before
 
 
