@@ -144,8 +144,19 @@ def test_unusable_kubeconfig_is_reported_with_the_reason(tmp_path: Path, changes
     assert why in refusal(written(tmp_path, {**document(), **changes})).why
 
 
-def test_kubeconfig_with_an_impossible_date_is_reported(tmp_path: Path) -> None:
-    assert "it is not YAML" in refusal(written(tmp_path, "expires: 2032-02-30")).why
+def test_impossible_date_is_text_as_it_is_for_kubectl(tmp_path: Path) -> None:
+    assert refusal(written(tmp_path, "expires: 2032-02-30")).why == "it has no current context"
+
+
+def test_kubeconfig_beyond_the_limits_is_reported_with_the_limit(tmp_path: Path) -> None:
+    assert refusal(written(tmp_path, "[" * 200_000)).why == "it is nested more than 100 levels deep"
+
+
+def test_certificate_with_a_pasted_ellipsis_is_reported(tmp_path: Path) -> None:
+    content = document()
+    content["clusters"][0]["cluster"]["certificate-authority-data"] = "LS0t\u2026"
+
+    assert refusal(written(tmp_path, content)).why == "its certificate-authority is invalid"
 
 
 def test_cluster_that_skips_tls_verification_is_not_trusted(tmp_path: Path) -> None:

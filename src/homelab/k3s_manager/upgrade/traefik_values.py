@@ -7,13 +7,12 @@ and redirects would simply stop working. Sources: the upgrade notes of the Traef
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-import yaml
-
-from homelab.errors import Problem, join_hints, run_hint
+from homelab.errors import Misunderstood, Problem, join_hints, run_hint
 from homelab.k3s_manager.cluster.server import K3sServer, parse_version
 from homelab.k3s_manager.cluster.versions import minor_version_of
 from homelab.k3s_manager.upgrade.charts import TRAEFIK
 from homelab.k3s_manager.workloads.system_replicas import parse_own_replicas
+from homelab.runtime import safe_yaml
 
 CONFIGS = "helmchartconfigs.helm.cattle.io"
 FIRST_RELEASES: Mapping[int, Sequence[str]] = {
@@ -72,18 +71,13 @@ def read_config(server: K3sServer) -> ChartConfig:
     return ChartConfig({}) if has_only_own_values else parse_config(configs[0].get("spec") or {})
 
 
-class _ValuesLoader(yaml.SafeLoader):
-    """Reads dates as text, as Helm does. PyYAML raises ValueError for one that does not exist."""
-
-
-_ValuesLoader.add_constructor("tag:yaml.org,2002:timestamp", lambda _loader, node: node.value)
-
-
 def parse_config(spec: Mapping[str, Any]) -> ChartConfig:
     """Parse the spec of a HelmChartConfig. Invalid YAML counts as empty, since no chart is installed with it."""
     try:
-        content = yaml.load(spec.get("valuesContent") or "", _ValuesLoader)
-    except yaml.YAMLError:
+        content = safe_yaml.read(spec.get("valuesContent") or "")
+    except safe_yaml.BeyondLimits as error:
+        raise Misunderstood("cannot check Traefik's valuesContent", str(error), edit_values_cure()) from error
+    except ValueError:
         content = None
     values = _merge(content if isinstance(content, dict) else {}, spec.get("values") or {})
     return ChartConfig(values, bool(spec.get("valuesSecrets")))

@@ -3,6 +3,7 @@
 import pytest
 import yaml
 
+from homelab.errors import Misunderstood
 from homelab.k3s_manager.upgrade.traefik_values import (
     ChartConfig,
     check_values,
@@ -97,6 +98,11 @@ def test_values_are_read_from_both_fields(spec, values):
 )
 def test_values_are_not_checked_against_a_release_that_is_newer_than_the_table(values, goal, is_warned):
     assert ("not checked" in describe_unchecked(ChartConfig(values), f"{goal}+k3s1")) == is_warned
+
+
+def test_values_beyond_the_limits_do_not_count_as_empty():
+    with pytest.raises(Misunderstood, match="nested more than"):
+        parse_config({"valuesContent": "[" * 2000})
 
 
 def test_impossible_date_in_the_values_is_read_as_text():

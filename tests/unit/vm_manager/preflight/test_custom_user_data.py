@@ -20,6 +20,7 @@ USER = "user=local:snippets/user.yaml"
 VENDOR = "vendor=local:snippets/vendor.yaml"
 INSTALL = "runcmd: ['curl -sfL https://get.k3s.io | sh -']"
 FORMAT = "runcmd: [mkfs.ext4 /dev/sdb]"
+NESTED = f"a: {'[' * 2000}{']' * 2000}"
 
 
 @pytest.mark.parametrize(
@@ -30,7 +31,8 @@ FORMAT = "runcmd: [mkfs.ext4 /dev/sdb]"
         pytest.param("users: [admin, KEY]", USER, True, "it lacks the user ubuntu", id="another user"),
         pytest.param("users: [admin]", f"{USER},{VENDOR}", True, "", id="vendor data may add the login"),
         pytest.param("users: [admin", USER, True, "", id="invalid YAML"),
-        pytest.param("users: [{name: admin, expiredate: 2032-02-30}]", USER, True, "", id="impossible date"),
+        pytest.param("users: [KEY, {name: ubuntu, expiredate: 2032-02-30}]", USER, True, "", id="impossible date"),
+        pytest.param(NESTED, USER, False, "it is nested more than 100 levels deep, and may format a disk", id="nested"),
         pytest.param(INSTALL, f"{USER},{VENDOR}", True, "it installs k3s", id="installs k3s"),
         pytest.param(FORMAT, f"{USER},{VENDOR}", False, "it formats a disk", id="formats a disk"),
         pytest.param(f"{INSTALL}\nssh_authorized_keys: [KEY]", USER, False, "", id="homelab installs no k3s"),
@@ -83,7 +85,13 @@ def test_vendor_snippet_that_would_start_a_second_cluster_blocks_a_rebuild(setti
 
 
 @pytest.mark.parametrize(
-    ("settings", "cicustom", "is_refused"), [(FORMAT, VENDOR, True), (FORMAT, USER, False), ("a: b", VENDOR, False)]
+    ("settings", "cicustom", "is_refused"),
+    [
+        (FORMAT, VENDOR, True),
+        (FORMAT, USER, False),
+        ("a: b", VENDOR, False),
+        pytest.param(NESTED, VENDOR, True, id="too deep to tell"),
+    ],
 )
 def test_snippet_that_formats_blocks_a_rebuild_only_if_it_cannot_be_left_out(settings, cicustom, is_refused):
     root = FakeTransport({})
