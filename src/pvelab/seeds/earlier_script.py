@@ -11,6 +11,7 @@ from pvelab.catalogue import UnknownChoice
 from pvelab.k3s.installer import BINARY
 from pvelab.k3s.release import k3s_binary
 from pvelab.network.addresses import K3S_PORT
+from pvelab.spec import OLD_LOCAL
 
 if TYPE_CHECKING:
     from pvelab.proxmox.state import Vm
@@ -46,6 +47,9 @@ async def build(site: Site, plan: EarlierScript) -> None:
     """Create the VMs, and install k3s so that its flags and token are only in the systemd unit."""
     plan.check(len(site.spec.nodes))
     admin, variables = Admin(site), "INSTALL_K3S_SKIP_DOWNLOAD=true"
+    content = (*OLD_LOCAL.content, "snippets") if plan.snippet else OLD_LOCAL.content  # the hosts are old too
+    await admin.call("PUT", "/storage/local", content=",".join(content))
+
     for number, node in enumerate(site.spec.nodes[: plan.vms], start=1):
         name = f"{plan.prefix}{number}" if plan.prefix else f"k3s-vm-{node.name}"
         vm = await _start_vm(admin, node, name, has_snippet=bool(plan.snippet))
@@ -87,8 +91,6 @@ async def _start_vm(admin: Admin, node: NodeSpec, name: str, *, has_snippet: boo
     }
     settings |= {f"net{position}": f"virtio,bridge={bridge}" for position, bridge in enumerate(node.bridges)}
     if has_snippet:
-        local, _ = site.spec.storages["local"]
-        await admin.call("PUT", "/storage/local", content=",".join((*local.content, "snippets")))
         host.files.provide(f"/var/lib/vz/{SNIPPET}", _write_user_data(name, key).encode())
         settings["cicustom"] = f"user=local:{SNIPPET}"
 

@@ -24,7 +24,7 @@ HALF = [
 ]
 """An interrupted download, which the next run can resume."""
 CONTENT = "iso,vztmpl,backup"
-"""What `local` takes as the installer leaves it: root can import an image from there, the API cannot."""
+"""What `local` takes after an installer before version 9: root can import an image from there, the API cannot."""
 
 
 def image_requests(lab: Lab) -> list[str]:

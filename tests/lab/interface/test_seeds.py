@@ -208,6 +208,13 @@ def test_vms_of_an_earlier_script_are_ready_nodes_without_any_mark_of_homelab(la
         assert "/etc/rancher/k3s/config.yaml" not in lab.files(name)
 
 
+@pytest.mark.parametrize(("seed", "has_import"), [("bare", True), ("earlier-script", False)])
+def test_only_the_hosts_of_a_new_owner_allow_import_content(lab: Lab, seed: str, has_import: bool) -> None:
+    lab.reset(seed)
+
+    assert ("local " in lab.shell("pve1", "pvesm status --content import")) == has_import
+
+
 @pytest.mark.parametrize(
     ("seed", "options", "said"),
     [

@@ -1,7 +1,8 @@
 """A home whose k3s cluster is older than homelab: the seed `earlier-script`, and a `.env` that was written by hand.
 
-The hosts are found as NODE.maas, and a plain cron line starts homelab. A scenario calls the `joined_home` fixture. A
-benchmark enters `JoinedHome`, and calls `move_in`.
+The hosts are found as NODE.maas, and a plain cron line starts homelab. The storage `local` does not allow import
+content, so root imports each image over SSH. A scenario calls the `joined_home` fixture. A benchmark enters
+`JoinedHome`, and calls `move_in`.
 """
 
 from contextlib import ExitStack
