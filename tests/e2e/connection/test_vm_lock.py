@@ -1,4 +1,4 @@
-"""While another client changes a VM, Proxmox times out on its lock and applies nothing."""
+"""While another client changes a VM, Proxmox times out on its lock. A busy host may not start the task at all."""
 
 from support.scenarios.harness import over_api_and_ssh
 from support.scenarios.world import NO_JOIN, ONLY_PVE3, nodes_with_running_vm
@@ -41,3 +41,15 @@ def test_lock_that_stays_is_reported(lab, homelab, via):
     assert run.exit_code == 1, run.text
     assert TIMEOUT in run.err
     assert "Another task is working on VM 100" in run.err
+
+
+@over_api_and_ssh
+def test_each_change_whose_task_did_not_start_is_sent_again(lab, homelab, via):
+    for method, path, command in (WRITES["resize"], WRITES["start"]):
+        request = {"command": command} if via == "ssh" else {"method": method, "path": path}
+        lab.fault("on", do="error", times=2, text="got no worker upid - start worker failed", **request)
+
+    run = homelab("--via", via, **ONLY_PVE3, **NO_JOIN)
+
+    assert run.exit_code == 0, run.text
+    assert nodes_with_running_vm(lab) == ["pve3"]

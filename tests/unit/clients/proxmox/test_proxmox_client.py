@@ -10,6 +10,7 @@ import pytest
 
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.connection import NodeConnection
+from homelab.clients.proxmox.errors import build_refusal
 from homelab.clients.proxmox.transport import StorageLocation, Upload
 from homelab.clients.write_lock import NoLock
 from homelab.errors import Misunderstood, NodeFailed, NotThere, Refused, TaskFailed, TimedOut, Undecided, Unreachable
@@ -27,6 +28,7 @@ CONTENT = "GET /nodes/pve1/storage/local/content"
 UPID = "UPID:pve1:00000001:00000002:00000003:qmcreate:100:root@pam!home:"
 TASK_OK = {f"GET /nodes/pve1/tasks/{UPID}/status": {"status": "stopped", "exitstatus": "OK"}}
 LOST = Undecided("POST", "the connection was cut off", "look")
+NO_WORKER = build_refusal("POST", "got no worker upid - start worker failed", 500)
 RESOURCES = "GET /cluster/resources"
 OTHER = {"type": "qemu", "vmid": 101, "node": "pve2", "name": "x"}
 GONE = NotThere("GET", "Configuration file does not exist", status=500)
@@ -55,6 +57,28 @@ def test_created_vm_comes_back_as_its_config() -> None:
     pve, transport = proxmox({"POST /nodes/pve1/qemu": UPID, CONFIG: MADE, **TASK_OK})
     assert pve.create_vm("pve1", PARAMS).digest == "d"
     assert transport.calls[0] == ("POST /nodes/pve1/qemu", PARAMS)
+
+
+def test_creation_whose_task_did_not_start_is_not_repeated_because_it_has_reserved_the_vmid() -> None:
+    pve, transport = proxmox({"POST /nodes/pve1/qemu": NO_WORKER})
+
+    with pytest.raises(TaskFailed, match="got no worker upid") as failed:
+        pve.create_vm("pve1", PARAMS)
+
+    assert writes(transport) == ["POST /nodes/pve1/qemu"]
+    assert "busy host" in failed.value.cure, "there is no task whose log could be read"
+
+
+@pytest.mark.parametrize(
+    ("refusal", "attempts"), [(NO_WORKER, 6), (Refused("POST", "unable to parse worker upid", status=500), 1)]
+)
+def test_other_write_whose_task_did_not_start_is_repeated_a_few_times(refusal: Refused, attempts: int) -> None:
+    pve, transport = proxmox({"DELETE /nodes/pve1/storage/local/content/local:iso/x.img": refusal})
+
+    with pytest.raises(TaskFailed):
+        pve.delete_volume("pve1", "local:iso/x.img")
+
+    assert len(writes(transport)) == attempts
 
 
 def test_image_path_is_imported_by_root() -> None:

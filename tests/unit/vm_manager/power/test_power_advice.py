@@ -20,6 +20,7 @@ from unit.builders import vm
         ("Directory ID media does not exist.", True),
         ("could not activate storage 'tank', zfs error: cannot import 'tank': no such pool available", True),
         ("can't activate LV '/dev/pve/vm-101-disk-0'", True),
+        ("got no worker upid - start worker failed", True),
         ("kvm: -drive file=/images/101/vm-101-disk-0.qcow2: qcow2: Image is corrupt", False),
         ("MAX 8 vcpus allowed per VM on this node", False),
     ],
