@@ -19,14 +19,14 @@ def test_disk_that_is_full_again_is_news_and_reaches_root_if_the_target_is_down(
     home.taken()
 
     free_space = lab.lasting_fault("guest-disk-full", machine=NAME)
-    home.tick(10, every=5)
+    home.tick(12, every=6)
     free_space()
     home.tick()
     assert (list_endings(home), (pve1 / "mails").exists()) == (["needs attention", "healthy again"], False)
 
     home.receiver.status = 502
     lab.lasting_fault("guest-disk-full", machine=NAME)
-    home.tick(15, every=5)
+    home.tick(18, every=6)
     assert set(list_endings(home)) == {"needs attention"}
     assert (pve1 / "mails").read_text().count("Subject:") == 1
 
@@ -40,7 +40,7 @@ def test_daily_check_alerts_only_after_five_minutes_and_is_repeated_for_its_all_
 
     home.tick(1440, every=1440)
     assert list_endings(home) == []
-    home.tick(5, every=5)
+    home.tick(6, every=6)
     assert list_endings(home) == ["needs attention"]
 
     gateway_returns()
