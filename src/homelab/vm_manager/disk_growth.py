@@ -13,11 +13,12 @@ from homelab.k3s_manager import K3sManager
 from homelab.model import Drive, NodePlan, Outcome, Status, VmFacts
 from homelab.model.sizes import format_bytes
 from homelab.planning.specification.data_disk import find_data_drive
+from homelab.planning.specification.storage_space import reserved_bytes
 from homelab.planning.specification.values import get_size_bytes
 from homelab.runtime.clock import Wait, wait_for
 from homelab.runtime.invocation import command
 from homelab.vm_manager import applied
-from homelab.vm_manager.preflight.storage import is_thin, reserved_bytes
+from homelab.vm_manager.preflight.storage import is_thin
 
 NOTICE_TIMEOUT_S = 30
 RESIZE_TIMEOUT_S = 1800

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from homelab.clients.proxmox.parsers import parse_backup_jobs
-from homelab.health_checker.findings.full_storage import find_full_storages
+from homelab.health_checker.findings.full_storage import find_full_storages, judge_storage
 from homelab.model import GIB
 from homelab.model.proxmox import StorageUsage
 from homelab.model.settings import ScheduleConfig
@@ -37,15 +37,23 @@ def usage(used_gib: int, total_gib: int, kind: str = "zfspool") -> StorageUsage:
         (usage(950, 1000, "dir"), "is at least 95% full"),
         (usage(1000, 1000, "lvmthin"), "is at least 99% full"),
         (usage(3, 10), "has less than 8 GiB free"),
-        (usage(3, 11), None),
+        (usage(3, 11), "has less than 18 GiB free"),
+        (usage(95, 112), "has less than 18 GiB free"),
+        (usage(94, 112), None),
         (usage(3, 10, "lvmthin"), None),
+        (usage(45, 54, "lvmthin"), "has less than 10 GiB free"),
+        (usage(44, 54, "lvmthin"), None),
+        (usage(51, 100, "lvm"), "has less than 50 GiB free"),
+        (usage(50, 100, "lvm"), None),
+        (usage(17, 20, "dir"), "has less than 4 GiB free"),
+        (usage(16, 20, "dir"), None),
         (usage(0, 0), None),
         (usage(99, 100)._replace(name="backups"), None),
         (usage(99, 100)._replace(node="pve2"), None),
     ],
 )
 def test_storage_with_a_vm_disk_is_reported_when_nearly_full(storage: StorageUsage, state: str | None) -> None:
-    headlines = [warning.partition("\n")[0] for warning in find_warnings([storage], [vm()])]
+    headlines = [warning.partition("\n")[0].partition(":")[0] for warning in find_warnings([storage], [vm()])]
 
     assert headlines == ([f"storage local-zfs on pve1 {state}"] if state else [])
 
@@ -64,6 +72,25 @@ def test_advice_to_free_space_is_left_to_the_error_of_a_vm_that_the_storage_has_
     (warning,) = find_warnings([usage(99, 100)._replace(is_shared=is_shared)], [vm(), other])
 
     assert ("Free some space" in warning, "To see what it holds" in warning) == (says_to_free, True)
+
+
+def test_storage_without_room_is_no_finding_if_rebuilds_use_another_one():
+    elsewhere = vm({"scsi0": "tank:vm-107-disk-0,size=50G"})
+
+    assert find_warnings([usage(45, 54, "lvmthin")._replace(name="tank")], [elsewhere]) == []
+
+
+def test_only_the_early_warning_is_a_precaution_and_each_later_step_is_news():
+    findings = [judge_storage(usage(used_gib, 50), survey_of(vm()).nodes) for used_gib in (33, 43, 45)]
+
+    assert [finding.is_precaution for finding in findings] == [True, False, False]
+    assert [finding.level for finding in findings] == [-1, 0, 90], "earlier versions have stored 0 and 90"
+
+
+def test_unused_disk_that_is_no_old_os_disk_is_no_reason_to_prune():
+    (warning,) = find_warnings([usage(99, 100)], [vm({"unused0": "local-zfs:vm-107-disk-5"})])
+
+    assert "prune" not in warning
 
 
 def test_shared_storage_is_reported_once() -> None:

@@ -9,10 +9,12 @@ import pytest
 
 from homelab.clients.proxmox.client import Proxmox
 from homelab.errors import NodeFailed, Problem, Unreachable
-from homelab.model import GIB, StorageState, VmFacts, VolumeRow
+from homelab.health_checker.findings.full_storage import judge_storage
+from homelab.model import GIB, StorageState, Verdict, VmFacts, VolumeRow
+from homelab.model.proxmox import StorageUsage
 from homelab.vm_manager.preflight.storage import check_image_storage, check_space, check_storage, content_commands
 from support.changes import replace
-from unit.builders import STORAGE, node_config, vm
+from unit.builders import STORAGE, node_config, node_facts, vm
 
 LOCAL = replace(STORAGE, name="local", kind="dir", content=frozenset({"iso", "backup"}))
 TANK = replace(STORAGE, name="tank", kind="dir")
@@ -178,10 +180,13 @@ def test_zfs_pool_that_is_not_sparse_needs_room_for_the_whole_disk() -> None:
     space(storage, old=vm(), disks=Disks(size_bytes=GIB, is_sparse=False))
 
 
-def check_rebuild(kind: str, free_gib: int, *, is_sparse: bool, total_gib: int = 1000) -> Problem | None:
+def check_rebuild(
+    kind: str, free_gib: int, *, is_sparse: bool, total_gib: int = 1000, is_renewal: bool = True
+) -> Problem | None:
     """Check a rebuild that needs a 50 GiB disk."""
     storage = replace(STORAGE, kind=kind, free_bytes=free_gib * GIB, total_bytes=total_gib * GIB)
-    return check_space(cast(Proxmox, Disks(is_sparse=is_sparse)), node_config(1), storage, rebuilt=vm())
+    pve = cast(Proxmox, Disks(is_sparse=is_sparse))
+    return check_space(pve, node_config(1), storage, rebuilt=vm(), is_renewal=is_renewal)
 
 
 @pytest.mark.parametrize(("kind", "needed_gib"), [("zfspool", 55), ("lvm", 50)])
@@ -191,14 +196,42 @@ def test_rebuild_on_a_thick_storage_needs_only_room_for_the_new_disk(kind: str, 
         check_rebuild(kind, needed_gib - 1, is_sparse=False)
 
 
-@pytest.mark.parametrize(("total_gib", "headroom_gib"), [(15, 8), (50, 10), (114, 20), (1000, 50)])
-def test_rebuild_leaves_an_absolute_amount_free_on_sparse_zfs(total_gib: int, headroom_gib: int) -> None:
-    check_rebuild("zfspool", headroom_gib + 4, is_sparse=True, total_gib=total_gib)
+@pytest.mark.parametrize(
+    ("total_gib", "is_renewal", "headroom_gib"),
+    [
+        *((15, True, 8), (50, True, 10), (114, True, 20), (1000, True, 50)),
+        *((15, False, 8), (50, False, 8), (114, False, 10), (1000, False, 25)),
+    ],
+)
+def test_rebuild_leaves_an_absolute_amount_free_on_sparse_zfs(total_gib, is_renewal, headroom_gib) -> None:
+    check_rebuild("zfspool", headroom_gib + 4, is_sparse=True, total_gib=total_gib, is_renewal=is_renewal)
     with pytest.raises(NodeFailed, match=f"keeps {headroom_gib} GiB of this pool free"):
-        check_rebuild("zfspool", headroom_gib + 3, is_sparse=True, total_gib=total_gib)
+        check_rebuild("zfspool", headroom_gib + 3, is_sparse=True, total_gib=total_gib, is_renewal=is_renewal)
 
 
-def test_rebuild_may_not_fill_a_thin_pool_beyond_the_limit() -> None:
-    assert check_rebuild("lvmthin", 204, is_sparse=True) is None
-    with pytest.raises(NodeFailed, match="thin pool to at most 80%"):
-        check_rebuild("lvmthin", 203, is_sparse=True)
+@pytest.mark.parametrize(("is_renewal", "free_gib", "percent"), [(True, 204, 80), (False, 104, 90)])
+def test_rebuild_may_not_fill_a_thin_pool_beyond_the_limit(is_renewal: bool, free_gib: int, percent: int) -> None:
+    assert check_rebuild("lvmthin", free_gib, is_sparse=True, is_renewal=is_renewal) is None
+    with pytest.raises(NodeFailed, match=f"thin pool to at most {percent}%"):
+        check_rebuild("lvmthin", free_gib - 1, is_sparse=True, is_renewal=is_renewal)
+
+
+@pytest.mark.parametrize("total_gib", [20, 54, 112, 141, 226, 455, 1800])
+@pytest.mark.parametrize(
+    ("kind", "is_sparse"), [("lvmthin", True), ("zfspool", True), ("zfspool", False), ("lvm", False), ("dir", True)]
+)
+def test_storage_has_a_warning_whenever_it_refuses_a_repair(kind: str, is_sparse: bool, total_gib: int) -> None:
+    found = vm({"scsi20": "local-zfs:vm-107-disk-1,serial=homelab-data,size=34G"})
+    pve = cast(Proxmox, Disks(is_sparse=is_sparse))
+    refusals = 0
+
+    for free_bytes in range(0, min(total_gib, 200) * GIB, GIB // 4):
+        storage = replace(STORAGE, kind=kind, free_bytes=free_bytes, total_bytes=total_gib * GIB)
+        usage = StorageUsage("pve1", "local-zfs", kind, False, storage.total_bytes - free_bytes, storage.total_bytes)
+        try:
+            check_space(pve, node_config(1), storage, rebuilt=found)
+        except NodeFailed:
+            refusals += 1
+            assert judge_storage(usage, [node_facts(Verdict.HEALTHY, found)]), f"{free_bytes / GIB} GiB are free"
+
+    assert refusals

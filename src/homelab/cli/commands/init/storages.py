@@ -6,7 +6,8 @@ from homelab.cli.commands.init.hosts import UNKNOWN_DISKS
 from homelab.clients.proxmox.disks import DiskKind
 from homelab.model import GIB, StorageState
 from homelab.planning.specification.data_disk import split_disk_size
-from homelab.vm_manager.preflight.storage import DIRECTORY_KINDS, accepts_vm_disks, reserved_bytes
+from homelab.planning.specification.storage_space import reserved_bytes
+from homelab.vm_manager.preflight.storage import DIRECTORY_KINDS, accepts_vm_disks
 
 MIN_DISK_BYTES = 16 * GIB
 SIZE_STEP_GIB = 10
