@@ -3,18 +3,30 @@
 Each year has a crash and a broken OS. In the second, Ubuntu signs its images with a new key. Adopted VMs get no broken
 OS, because their rebuild needs the owner. The schedule runs every two minutes around the events, and otherwise every
 ten days. The cluster counts as down for each step of the clock that begins or ends without etcd's quorum.
+
+The mini PC has the storages of a 128 GB disk, and its VM's disks take as much space as real ones. Its owner runs
+`renew` each month, but never `prune`.
 """
 
 import argparse
 import json
 import sys
+from dataclasses import replace
 
 from bench.common.household import open_home
 from homelab.model import DAY_S
+from pvelab.lab import GIB, LOCAL, LOCAL_LVM, NodeSpec
+from pvelab.proxmox.state import World
 from support.quick_start import HOUR, QuickStart
 from support.scenarios import world
 
-HOST_COUNTS = {"one-host": 1, "three-hosts": 3, "adopted": 4}
+SMALL_STORAGES = (replace(LOCAL, size_bytes=39 * GIB), replace(LOCAL_LVM, size_bytes=54 * GIB))
+MINI_PC = NodeSpec("pve1", 4, 8_192, SMALL_STORAGES, disk_storage=LOCAL_LVM.name)
+HOSTS: dict[str, int | NodeSpec] = {"one-host": 1, "three-hosts": 3, "adopted": 4, "mini-pc": MINI_PC}
+OS_DISK_BYTES = 4 * GIB
+DATA_DISK_BYTES = 8 * GIB
+"""Estimates of what Ubuntu and k3s write. The emulator's own disks take less than 1 MiB."""
+MONTH_DAYS = 30
 YEARS = 3
 YEAR_DAYS = 365
 CRASH_DAY = 30
@@ -33,6 +45,7 @@ class Years:
         self.lab = home.lab
         self.clock = home.clock
         self.is_adopted = kind == "adopted"
+        self.is_mini_pc = kind == "mini-pc"
         self.titles: list[str] = []
         self.down_s = 0.0
         self._quiet_days = quiet_days
@@ -50,6 +63,7 @@ class Years:
         self.lab.shell(self._victim, f"mkdir -p {PHOTO.rpartition('/')[0]}; echo precious > {PHOTO}; sync")
 
         self._began_at = self._measured_at = self.clock.now()
+        self._renewed_on_day = 0
         self._was_up = True
         self._is_measuring = False
         self.clock.subscribe(self._measure)
@@ -65,8 +79,7 @@ class Years:
         for year in range(YEARS):
             if year == 1:
                 self._live_until(NEW_KEY_DAY)
-                self.lab.fault("image-renewed", days=NEW_KEY_DAY)
-                self.lab.fault("sums-broken", how="other-key")
+                self._publish_image(NEW_KEY_DAY)
 
             self._live_until(year * YEAR_DAYS + CRASH_DAY)
             self._crash(every=2)
@@ -91,6 +104,28 @@ class Years:
         while (left_s := end - self.clock.now()) > 1:
             minutes = min(self._quiet_days * DAY_S, left_s) / 60
             self._tick(minutes, minutes)
+            if self.is_mini_pc and self._day >= self._renewed_on_day + MONTH_DAYS:
+                self._renew()
+
+    @property
+    def _day(self) -> int:
+        return int((self.clock.now() - self._began_at) // DAY_S)
+
+    def _publish_image(self, day: int) -> None:
+        self.lab.fault("image-renewed", days=day)
+        if day >= NEW_KEY_DAY:
+            self.lab.fault("sums-broken", how="other-key")
+
+    def _renew(self) -> None:
+        """Publish a new image, and run `renew` on the laptop. The time that it takes counts as an outage."""
+        self._renewed_on_day += MONTH_DAYS
+        self._publish_image(self._day)
+        old_os = self.home.os_of(MINI_PC.name)
+
+        run = self.home.laptop("renew", "--yes")
+
+        result = "kept the OS" if self.home.os_of(MINI_PC.name) == old_os else "installed a new OS"
+        self.titles.append(f"day {self._day:4}  {'(owner)':<8} renew {result}, with exit code {run.exit_code}")
 
     def _crash(self, every: int) -> None:
         """Switch the VM off, and let the schedule run until it is Ready again, and once more for the all-clear."""
@@ -105,9 +140,11 @@ class Years:
         self._tick(every, every)
 
     def _tick(self, minutes: float, every: float) -> None:
+        if self.is_mini_pc:
+            self.lab.look(_weigh_disks)
         self.home.tick(minutes, every)
-        day = (self.clock.now() - self._began_at) // DAY_S
-        self.titles += [f"day {day:4.0f}  {message.priority:<8} {message.title}" for message in self.home.taken()]
+        day = self._day
+        self.titles += [f"day {day:4}  {message.priority:<8} {message.title}" for message in self.home.taken()]
 
     def _measure(self) -> None:
         if not self._is_measuring:
@@ -118,15 +155,23 @@ class Years:
         self._measured_at, self._was_up = now, is_up
 
 
+def _weigh_disks(state: World) -> None:
+    """Let each OS disk and data disk take its space in the pool. Only an OS disk has an image as its origin."""
+    for volumes in state.volumes.values():
+        for volume in volumes.values():
+            if "cloudinit" not in volume.name:
+                volume.used_bytes = OS_DISK_BYTES if volume.origin else DATA_DISK_BYTES
+
+
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--home", choices=HOST_COUNTS, help="only this home")
+    parser.add_argument("--home", choices=HOSTS, help="only this home")
 
 
 def main(arguments: argparse.Namespace) -> int:
     """Print each home's years, and return 1 unless all of them end healthy."""
     has_failed = False
-    for kind in [arguments.home] if arguments.home else HOST_COUNTS:
-        with open_home(HOST_COUNTS[kind], is_exact=False) as home:
+    for kind in [arguments.home] if arguments.home else HOSTS:
+        with open_home(HOSTS[kind], is_exact=False) as home:
             years = Years(home, kind)
             years.live()
             problems = years.list_problems()
