@@ -26,6 +26,7 @@ def test_pool_that_refuses_a_renewal_allows_a_rebuild_and_has_a_warning_before_i
     assert [homelab("--cron", **scheduled).exit_code for _ in range(2)] == [0, 0]
     (message,) = receiver.taken()
     assert "local-lvm on pve1 has less than 39 GiB free" in message.title
+    assert " prune" in message.text
 
     for command in ("status", "doctor"):
         run = homelab(command, "--json", **ONLY_PVE1)
