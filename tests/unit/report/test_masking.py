@@ -42,6 +42,24 @@ def test_secret_is_masked_but_text_that_merely_contains_a_short_one_is_not(text:
     assert redact_text(text, [Secret("8c1f-canary-77"), Secret("pw")]) == shown
 
 
+@pytest.mark.parametrize("password", ["homelab", "k3s", "root", "pve", "rancher", "schedule", "stop", "vm"])
+def test_password_that_is_one_of_homelabs_own_words_leaves_commands_whole(password: str) -> None:
+    commands = "homelab stop k3s-vm-pve1; homelab schedule; ssh root@pve1 ls /etc/pve /var/lib/rancher"
+
+    assert redact_text(commands, [Secret(password)]) == commands
+
+
+@pytest.mark.parametrize("password", ["homelab1", "Homelab", "my-homelab", "k3s root", "admin", "password"])
+def test_any_other_weak_password_is_masked(password: str) -> None:
+    assert redact_text(f"homelab: <{password}> is wrong", [Secret(password), Secret("homelab")]) == (
+        "homelab: <***> is wrong"
+    )
+
+
+def test_own_word_is_still_masked_where_only_a_secret_can_stand() -> None:
+    assert redact_text("http://me:homelab@proxy", [Secret("homelab")]) == "http://***@proxy"
+
+
 def test_empty_secret_hides_nothing() -> None:
     assert redact_text("all is well", [Secret("")]) == "all is well"
 

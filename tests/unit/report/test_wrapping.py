@@ -27,6 +27,14 @@ def test_a_pipe_gets_one_line_for_each_sentence(capsys: Captured) -> None:
     ]
 
 
+def test_command_with_the_longest_notes_and_twenty_rsa_keys_is_printed_whole(capsys: Captured) -> None:
+    line = f"pvesh create /nodes/pve1/qemu --description {'n' * 8192} --sshkeys {'k' * 20 * 800} --scsi20 local:disk"
+
+    Report().problem(Problem("the VM is missing", cure=run_hint("To create it again, run:", line)))
+
+    assert capsys.readouterr().err.splitlines()[-1] == f"    {line}"
+
+
 def test_cron_mail_wraps_sentences_at_80_columns_but_not_commands(capsys: Captured) -> None:
     Report(is_cron=True).problem(PROBLEM)
 
