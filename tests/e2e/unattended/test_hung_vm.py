@@ -70,7 +70,9 @@ def test_only_server_that_is_not_dead_is_restarted_after_ten_minutes_and_once_a_
     repair = run_later(10, NOTIFY_URL=receiver.url)
 
     assert (repair.exit_code, all_ready(lab), uuids(lab)) == (0, True, systems), repair.text
-    assert receiver.taken()[0].title.endswith("k3s-vm-pve1 stopped responding and was restarted: update")
+    message = receiver.taken()[0]
+    assert message.title.endswith("k3s-vm-pve1 stopped responding and was restarted: update")
+    assert message.text.splitlines()[-1] == "It is Ready again."
 
     hang(lab, "pve1")
     assert "already restarted" in run_later(30).text

@@ -126,6 +126,42 @@ def test_what_version_1_11_10_has_sent_is_not_sent_again_and_gets_its_all_clear(
     assert [message.title.rpartition(": ")[2] for message in receiver.taken()] == ["healthy again"]
 
 
+def test_vm_that_is_left_off_is_started_by_the_command_in_its_message_whatever_the_password_is(
+    lab: Lab, homelab: Homelab, receiver: Receiver
+) -> None:
+    lab.reset("healthy")
+    lab.shell("pve3", "qm shutdown 102")
+
+    homelab("--cron", NOTIFY_URL=receiver.url, BACKUP_DIR="off", CLOUD_PASSWORD="homelab")
+    (message,) = receiver.taken()
+    reason, advice = message.text.splitlines()
+    start = homelab(*advice.split()[-2:])
+
+    assert (message.title.partition("] ")[2], message.priority) == ("k3s-vm-pve3 is stopped: update", "default")
+    assert ("stopped by root@pam" in reason, "homelab" in advice, "***" in advice) == (True, True, False)
+    assert (start.exit_code, all_ready(lab)) == (0, True), start.text
+
+
+def test_what_version_1_24_7_has_sent_in_other_words_is_not_sent_again(
+    lab: Lab, homelab: Homelab, receiver: Receiver, shared_clock: SteppingClock
+) -> None:
+    """That version had the VMID in the title about a full disk, and no command for a VM that is left off."""
+    lab.reset("healthy")
+    settings = {"NOTIFY_URL": receiver.url, "BACKUP_DIR": "off"}
+    lab.shell("pve3", "qm shutdown 102")
+    lab.fault("guest-disk-full", machine="k3s-vm-pve2")
+    shared_clock.advance(900)
+    homelab("--cron", **settings)
+    (message,) = receiver.taken()
+    assert message.title.endswith("] The OS disk of k3s-vm-pve2 is full: needs attention")
+
+    stored = (OLD_STATE / "reported-1.24.7.json").read_text()
+    next(homelab.home.rglob("reported.json")).write_text(stored.replace(OLD_STATE_TIME, str(shared_clock.now())))
+    shared_clock.advance(3600)
+
+    assert (homelab("--cron", **settings).exit_code, receiver.taken()) == (3, [])
+
+
 def test_full_disk_of_this_machine_gets_one_alert_and_one_all_clear_and_is_shown_by_status_and_doctor(
     lab: Lab, homelab: Homelab, receiver: Receiver, shared_clock: SteppingClock
 ) -> None:

@@ -130,7 +130,7 @@ def test_each_cause_is_named_once_with_its_commands(monkeypatch, states, k3s, op
         ("stopped stopped stopped", DOWN, 3, "all 3 k3s servers are down"),
         ("ok ok ok", DOWN, 3, "connection refused"),
         ("hung ok ok", HUNG, 1, "its server hangs"),
-        ("offline ok ok", DOWN, 1, ""),
+        ("offline ok ok", DOWN, 1, "the only k3s server, k3s-vm-pve1, is unavailable"),
     ],
 )
 def test_outage_has_its_reason_apart_from_its_text(states, k3s, servers, why):
