@@ -116,6 +116,22 @@ def test_real_clock_advances_with_real_time() -> None:
     assert before + 0.009 < clock.now() <= time.time()
 
 
+@pytest.mark.parametrize(("handler", "interruptions"), [(signal.SIG_DFL, 1), (signal.SIG_IGN, 0)], ids=["tty", "nohup"])
+def test_closed_terminal_counts_as_one_ctrl_c_although_it_signals_twice(handler, interruptions) -> None:
+    previous = signal.signal(signal.SIGHUP, handler)
+    count = 0
+    try:
+        with handle_termination_signals():
+            for _ in range(2):
+                try:
+                    signal.raise_signal(signal.SIGHUP)
+                except KeyboardInterrupt:
+                    count += 1
+        assert (count, signal.getsignal(signal.SIGHUP)) == (interruptions, handler)
+    finally:
+        signal.signal(signal.SIGHUP, previous)
+
+
 def test_background_job_ignores_ctrl_c_but_still_stops_on_sigterm() -> None:
     previous = signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
