@@ -1,6 +1,8 @@
 """While another machine's run holds the lock, the schedule waits silently, and nothing counts as an attempt."""
 
-from support.scenarios.interruptions import killed
+import signal
+
+from support.scenarios.interruptions import Ending, killed
 from support.scenarios.long_waits import with_sparse_polling
 from support.scenarios.world import NAME, ONLY_PVE3, all_ready, before, until_not_ready
 
@@ -113,3 +115,17 @@ def test_locked_out_growth_of_a_disk_is_left_to_the_next_run(lab, homelab):
 
     assert locked_out.exit_code == 4, locked_out.text
     assert "was grown to" in run.text
+
+
+def test_schedule_is_silent_about_a_running_rebuild_and_finishes_it_soon_after_ctrl_c(lab, quick_start):
+    home = quick_start()
+    home.tick()
+    old_os = home.os_of("pve3")
+    before(lab, "POST /nodes/pve3/qemu/102/status/start", Ending(signal.SIGINT).give)
+    assert home.laptop("rebuild", NAME, "--yes").exit_code == 130
+
+    lock(lab)  # as if that run were still at work
+    assert ([run.exit_code for run in home.tick(20, every=5)], home.taken()) == ([4] * 4, [])
+    unlock(lab)
+
+    assert ([run.exit_code for run in home.tick()], all_ready(lab), home.os_of("pve3") != old_os) == ([0], True, True)
