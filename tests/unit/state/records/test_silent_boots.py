@@ -9,7 +9,8 @@ from homelab.state.records import hangs, silent_boots
 from support.clock import SteppingClock
 from unit.builders import vm
 
-START, RESTART, OTHER = BootCause
+START, RESTART, OTHER, ROLLBACK = BootCause
+FAILURE = "the setup script failed"
 
 
 def play(tmp_path, steps, uptime_steps):
@@ -28,7 +29,10 @@ def play(tmp_path, steps, uptime_steps):
         "rebuild": lambda: notes.update(description=f"homelab: replaced {vm_notes.format_time(clock.now())}"),
         "old-restart": lambda: hangs.record_restart(journal, vm()),
         "hang": lambda: hangs.record_state(journal, vm(), is_hung=True),
-        "fail": lambda: silent_boots.record_rebuild_failure(journal, vm(), "the setup script failed"),
+        "fail": lambda: silent_boots.record_rebuild_failure(journal, vm(), FAILURE, has_new_os_started=True),
+        "fail-early": lambda: silent_boots.record_rebuild_failure(journal, vm(), FAILURE, has_new_os_started=False),
+        "old-fail": lambda: journal.note("rebuild-failed", uuid=vm().config.uuid, what=FAILURE),
+        "rollback": lambda: silent_boots.record_rollback(journal, vm()),
         "wait": lambda: None,
     }
     for step in steps.split():
@@ -43,6 +47,28 @@ def play(tmp_path, steps, uptime_steps):
 )
 def test_failure_is_remembered_only_until_the_next_rebuild(tmp_path, steps, failure):
     assert play(tmp_path, steps, 1).rebuild_failure == failure
+
+
+@pytest.mark.parametrize(("step", "has_started"), [("fail", True), ("fail-early", False), ("old-fail", True)])
+def test_failure_says_whether_the_new_os_had_started(tmp_path, step, has_started):
+    boot = play(tmp_path, f"restart rebuild {step}", 1)
+
+    assert (boot.rebuild_failure, boot.has_new_os_started) == (FAILURE, has_started)
+
+
+@pytest.mark.parametrize(
+    ("steps", "hours"),
+    [
+        *((f"restart {'rollback ' * count}", hours) for count, hours in enumerate((1, 2, 4, 8, 16, 24, 24), start=1)),
+        pytest.param("restart rollback restart rollback", 2, id="restart-is-no-sign-of-life"),
+        pytest.param("restart rollback answer restart rollback", 1, id="responded-in-between"),
+    ],
+)
+def test_pause_doubles_up_to_a_day_and_ends_with_the_usual_notice(tmp_path, steps, hours):
+    boot = play(tmp_path, steps, 1)
+
+    assert boot.retry_at - boot.booted_at == pytest.approx(3600 * hours, abs=60)
+    assert boot.retry_at - boot.announced_at == silent_boots.NOTICE_S
 
 
 @pytest.mark.parametrize(
@@ -61,7 +87,12 @@ def test_failure_is_remembered_only_until_the_next_rebuild(tmp_path, steps, fail
         pytest.param("restart announce withdraw", 3, RESTART, "crash restart", id="withdrawn"),
         pytest.param("restart announce restart", 1, RESTART, "crash restart", id="announced-for-an-earlier-boot"),
         pytest.param("restart announce answer", 3, OTHER, "", id="responded-after-the-announcement"),
-        pytest.param("restart rebuild wait", 1, OTHER, "restart rebuild", id="rolled-back"),
+        pytest.param("restart rebuild wait", 1, OTHER, "crash restart rebuild", id="rolled-back-by-another"),
+        pytest.param("restart rebuild rollback", 1, ROLLBACK, "crash restart rebuild announced", id="rolled-back"),
+        pytest.param("restart rebuild rollback withdraw", 2, ROLLBACK, "crash restart rebuild", id="retry-held-back"),
+        pytest.param("restart rollback rebuild", 2, ROLLBACK, "crash restart rebuild announced", id="retry-was-killed"),
+        pytest.param("restart rebuild rollback answer", 2, OTHER, "", id="responded-after-the-rollback"),
+        pytest.param("rebuild rollback", 1, OTHER, "", id="renewal-was-rolled-back"),
         pytest.param("restart rebuild", 2, RESTART, "crash restart", id="rebuild-was-killed-before-the-shutdown"),
         pytest.param("rebuild restart", 1, RESTART, "crash restart", id="rebuilt-before"),
     ],
