@@ -5,7 +5,7 @@ OS, because their rebuild needs the owner. The schedule runs every two minutes a
 ten days. The cluster counts as down for each step of the clock that begins or ends without etcd's quorum.
 
 The mini PC has the storages of a 128 GB disk, and its VM's disks take as much space as real ones. Its owner runs
-`renew` each month, but never `prune`.
+`renew` each month, but never `prune`. It gets no new key, which that owner would add at once.
 """
 
 import argparse
@@ -27,6 +27,8 @@ OS_DISK_BYTES = 4 * GIB
 DATA_DISK_BYTES = 8 * GIB
 """Estimates of what Ubuntu and k3s write. The emulator's own disks take less than 1 MiB."""
 MONTH_DAYS = 30
+FIRST_RENEWAL_DAY = 15
+"""No OS breaks on the day of a renewal, because its repair would wait for a day, in which no runs are simulated."""
 YEARS = 3
 YEAR_DAYS = 365
 CRASH_DAY = 30
@@ -63,7 +65,7 @@ class Years:
         self.lab.shell(self._victim, f"mkdir -p {PHOTO.rpartition('/')[0]}; echo precious > {PHOTO}; sync")
 
         self._began_at = self._measured_at = self.clock.now()
-        self._renewed_on_day = 0
+        self._next_renewal_day = FIRST_RENEWAL_DAY
         self._was_up = True
         self._is_measuring = False
         self.clock.subscribe(self._measure)
@@ -77,9 +79,10 @@ class Years:
 
     def _play_events(self) -> None:
         for year in range(YEARS):
-            if year == 1:
+            if year == 1 and not self.is_mini_pc:
                 self._live_until(NEW_KEY_DAY)
-                self._publish_image(NEW_KEY_DAY)
+                self.lab.fault("image-renewed", days=NEW_KEY_DAY)
+                self.lab.fault("sums-broken", how="other-key")
 
             self._live_until(year * YEAR_DAYS + CRASH_DAY)
             self._crash(every=2)
@@ -104,22 +107,17 @@ class Years:
         while (left_s := end - self.clock.now()) > 1:
             minutes = min(self._quiet_days * DAY_S, left_s) / 60
             self._tick(minutes, minutes)
-            if self.is_mini_pc and self._day >= self._renewed_on_day + MONTH_DAYS:
+            if self.is_mini_pc and self._day >= self._next_renewal_day:
                 self._renew()
 
     @property
     def _day(self) -> int:
         return int((self.clock.now() - self._began_at) // DAY_S)
 
-    def _publish_image(self, day: int) -> None:
-        self.lab.fault("image-renewed", days=day)
-        if day >= NEW_KEY_DAY:
-            self.lab.fault("sums-broken", how="other-key")
-
     def _renew(self) -> None:
         """Publish a new image, and run `renew` on the laptop. The time that it takes counts as an outage."""
-        self._renewed_on_day += MONTH_DAYS
-        self._publish_image(self._day)
+        self._next_renewal_day += MONTH_DAYS
+        self.lab.fault("image-renewed", days=self._day)
         old_os = self.home.os_of(MINI_PC.name)
 
         run = self.home.laptop("renew", "--yes")
