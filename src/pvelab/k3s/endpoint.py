@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from pvelab.network.listener import RunningServer
 
 _NO_QUORUM_S = 10.0
+_NO_CHECK_TIME = 0x200000
+"""OpenSSL's X509_V_FLAG_NO_CHECK_TIME. A client's certificate has simulated dates, which `Endpoint.accepts` checks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,6 +172,7 @@ class K3sServing:
         client_ca = endpoint.authorities.client.certificate_pem.decode()
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cadata=client_ca)
         context.verify_mode = ssl.CERT_OPTIONAL
+        context.verify_flags |= _NO_CHECK_TIME
         # One curve and no session tickets make a handshake with OpenSSL 3.0 much cheaper.
         context.set_ecdh_curve("prime256v1")
         context.num_tickets = 0

@@ -51,7 +51,7 @@ def has_peers(guest: GuestMachine, cluster: Cluster) -> bool:
 
 def _find_certificate_error(guest: GuestMachine, endpoint: Endpoint, host: str) -> str:
     """Return why this machine rejects a server's certificate, or an empty string."""
-    now, begins, ends = guest.now(), endpoint.cluster.founded_at, endpoint.valid_until
+    now, begins, ends = guest.now(), endpoint.cluster.founded_at, endpoint.ends.first
     if not begins <= now <= ends:
         limit = f"before {timestamp(begins)}" if now < begins else f"after {timestamp(ends)}"
         return f"certificate has expired or is not yet valid: current time {timestamp(now)} is {limit}"

@@ -121,7 +121,7 @@ async def _connect(guest: GuestMachine, process: Process, patience_s: float) -> 
         raise KubectlError(
             "The connection to the server 127.0.0.1:6443 was refused - did you specify the right host or port?"
         )
-    if endpoint.now() > endpoint.valid_until:
+    if endpoint.now() > endpoint.ends.first:
         raise KubectlError("error: You must be logged in to the server (Unauthorized)")
     if endpoint.is_removed_from_etcd:
         raise KubectlError(f"Error from server: {ETCD_STOPPED}")
