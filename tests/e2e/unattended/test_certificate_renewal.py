@@ -82,7 +82,7 @@ def test_renewal_stops_at_the_server_on_which_k3s_does_not_start(lab, quick_star
     skip(home, 2 * DAY_S)
 
     logs = "".join(log.read_text() for log in home.machines["pve1"].folder.rglob("*.log"))
-    assert "The renewal of the k3s certificates has to wait: the cluster is not healthy: etcd would lose" in logs
+    assert f"The k3s certificates on {VMS[2]} are not renewed yet: etcd would lose" in logs
     assert list_restarted(lab, before) == list(VMS[:2])
     assert world.ready_members(lab) == {VMS[0], VMS[2]}
 
@@ -112,3 +112,46 @@ def test_nodes_that_must_be_left_alone_get_one_warning_whose_command_renews_them
     text = "".join(message.text for message in messages)
     assert (text.count("sudo systemctl restart k3s'"), text.count("sudo systemctl restart k3s-agent'")) == (1, 2), text
     assert "`homelab kubeconfig`" in text
+
+    skip(home, 42 * DAY_S)  # in the last 14 days, only the cordon gives way
+
+    assert list_restarted(lab, before) == [VMS[2]]
+
+
+def test_one_cordoned_server_holds_the_renewal_back_only_until_the_last_days(lab, quick_start):
+    home = quick_start()
+    lab.shell(VMS[0], f"k3s kubectl cordon {VMS[2]}")
+    before = read_starts(lab)
+
+    skip(home, 345 * DAY_S)
+    assert list_restarted(lab, before) == []
+
+    skip(home, 7 * DAY_S)
+    assert (list_restarted(lab, before), world.ready_members(lab)) == (list(VMS), set(VMS))
+
+
+def test_certificates_that_an_added_name_has_given_a_date_of_their_own_are_renewed_too(lab, quick_start):
+    lab.reset("self-founded", servers=1)
+    home = quick_start(None)
+    home.clock.advance(100 * DAY_S)
+    lab.shell(VMS[0], "echo 'tls-san: [vpn.example]' >> /etc/rancher/k3s/config.yaml; systemctl restart k3s; sleep 60")
+    skip(home, 190 * DAY_S)
+    before = read_starts(lab)
+
+    skip(home, 100 * DAY_S)
+
+    assert list_restarted(lab, before) == [VMS[0]]
+
+
+def test_failing_backups_do_not_prevent_the_renewal_or_make_every_run_read_certificates(lab, quick_start, tmp_path):
+    (tmp_path / "file").touch()
+    home = quick_start(on=None, BACKUP_DIR=tmp_path / "file/backups")
+    before = read_starts(lab)
+
+    run, _ = skip(home, DUE_S)
+    assert ("the scheduled backup failed" in run.text, list_restarted(lab, before)) == (True, list(VMS)), run.text
+
+    commands = []
+    with lab.listening(lambda arrival: commands.append(arrival.command_line)):
+        skip(home, 120)
+    assert [line for line in commands if "client-admin.crt" in line] == []
