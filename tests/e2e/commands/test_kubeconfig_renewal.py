@@ -1,0 +1,28 @@
+"""kubectl keeps working for an owner who runs homelab now and then. tests/screens has the day of the renewal."""
+
+DAY_S = 86_400
+
+
+def test_status_asks_for_a_kubeconfig_only_until_it_has_the_new_one_and_dry_runs_never(lab, quick_start):
+    lab.reset("self-founded", servers=1)
+    home = quick_start(None)
+    home.must("kubeconfig")
+    path = home.laptop_home / ".kube/config"
+
+    def run(*words):
+        """Return whether the command has read a server's kubeconfig, and whether it has changed the user's."""
+        before, commands = path.read_text(), []
+        with lab.listening(lambda arrival: commands.append(arrival.command_line)):
+            home.must(*words)
+        return any("cat /etc/rancher/k3s/k3s.yaml" in line for line in commands), path.read_text() != before
+
+    home.clock.advance(240 * DAY_S)
+    assert run("status") == (False, False)
+
+    home.clock.advance(50 * DAY_S)
+    assert run("status") == (True, False)  # k3s has not been restarted yet
+    home.scheduled_runs()
+
+    assert [run("--dry-run"), run("plan")] == [(False, False)] * 2
+    assert run("status", "--json") == (True, True)
+    assert run("status") == (False, False)
