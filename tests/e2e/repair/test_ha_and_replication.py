@@ -3,8 +3,55 @@
 import json
 import re
 
+from support.scenarios.long_waits import with_sparse_polling
+from support.scenarios.one_disk import member, with_photo
+from support.scenarios.pasting import list_commands, paste
 from support.scenarios.saved_home import SavedHome
-from support.scenarios.world import ALL_MEMBERS, ready_members, uuids, vm_on
+from support.scenarios.world import ALL_MEMBERS, all_ready, ready_members, uuids, vm_on, voters
+
+THIRD = "k3s-vm-pve3"
+
+
+def fail_over(home):
+    """Switch off pve3, whose server has local disks, until HA has moved the VM's configuration to pve1."""
+    home.lab.shell("pve1", "ha-manager add vm:102")
+    home.tick()
+    home.kill_host("pve3")
+    home.tick(10, every=5)
+
+
+@with_sparse_polling
+def test_server_that_ha_has_moved_without_its_disks_returns_to_them_by_the_printed_steps(lab, quick_start):
+    lab.reset("self-founded", servers=3)
+    home = quick_start(None)
+    with_photo(lab, THIRD)
+    lab.shell(THIRD, "sync")
+    before = member(lab, THIRD)
+    fail_over(home)
+    home.revive_host("pve3")
+    home.tick(10, every=10)
+
+    status = home.laptop("status")
+    refusal = home.laptop("rebuild", THIRD, "--yes")
+    assert (refusal.exit_code, list_commands(refusal.err)) == (3, list_commands(status.out)), refusal.text
+    paste(home, list_commands(status.out), host="pve1")
+
+    home.tick()
+    home.must("status")
+    assert (member(lab, THIRD), all_ready(lab)) == (before, True)
+
+
+@with_sparse_polling
+def test_server_that_ha_has_moved_off_a_host_that_is_gone_for_good_is_replaced_by_the_printed_steps(lab, quick_start):
+    lab.reset("self-founded", servers=3)
+    home = quick_start(None)
+    fail_over(home)
+
+    *way_back, _start, details = list_commands(home.laptop("status").out)
+    paste(home, way_back, host="pve1")
+    paste(home, list_commands(home.laptop(*details.split()[1:]).out)[:2])
+
+    assert (len(voters(lab)), all_ready(lab)) == (3, True)
 
 
 def test_vm_that_ha_has_stopped_is_left_to_it_and_comes_back_with_the_suggested_command(lab, homelab):

@@ -14,7 +14,7 @@ from homelab.health_checker.vms.power_history import TASK_HISTORY_LIMIT
 from homelab.health_checker.vms.power_reader import PowerReader
 from homelab.health_checker.vms.vm_lookup import unknown_node
 from homelab.k3s_manager import K3sManager
-from homelab.model import RESTORING_TASKS, TAG_KEEP, DataDisk, K3sFacts, NodeFacts, Verdict, VmFacts
+from homelab.model import RESTORING_TASKS, TAG_KEEP, DataDisk, K3sFacts, NodeFacts, Obstacle, Verdict, VmFacts
 from homelab.model.settings import NodeConfig, Operation, StoppedVm
 from homelab.planning.downtime import is_server
 from homelab.planning.servers.restored_servers import Judgement, Way, is_restored
@@ -54,6 +54,8 @@ class K3sJudge:
         node = node._replace(joined_as=self._find_k3s_name(node.found, cluster))
         if problem := self._find_clone_problem(node.found, cluster, inventory):
             return unknown_node(node.config, problem)
+        if node.obstacle is Obstacle.DISKS_ELSEWHERE:
+            return node
 
         node = _mark_stale_etcd_data(node, cluster, etcd)
         if etcd and self._must_be_held(node, etcd):

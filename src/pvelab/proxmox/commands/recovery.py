@@ -16,8 +16,8 @@ async def mv(world: World, node: Node, process: Process) -> int:
     if source and not world.is_writable_on(node):
         process.print_error(f"mv: cannot move '{source[0]}' to '{process.argv[-1]}': Permission denied")
         return 1
-    if source and world.nodes[source["node"]].is_up:
-        process.print_error("pvelab does not implement moving a configuration off a node that is running")
+    if source and world.nodes[source["node"]].is_up and world.vms[int(source["vmid"])].is_running:
+        process.print_error("pvelab does not implement moving the configuration of a VM that is running")
         return 1
     code = await COMMANDS["mv"](process)
     if source and code == 0:
