@@ -71,17 +71,18 @@ class Boot:
         guest.files.mounted[0].total_bytes = max(guest.hardware.disk_bytes, ubuntu.LEAST_BYTES)
         if self.seed is None:
             guest.cloud_init.status = "disabled"
-            nics = tuple(netplan.configure(guest, nic, self.leases) for nic in guest.hardware.nics)
         else:
             self.is_new = cloud_init.begin(guest, self.seed)
-            nics = tuple(self._with_address(nic, self.seed) for nic in guest.hardware.nics)
+            guest.disk.network_seed = self.seed
+        seed = guest.disk.network_seed if guest.files.is_file(CLOUD_INIT_OFF) else self.seed
+        nics = tuple(self._with_address(nic, seed) for nic in guest.hardware.nics)
         guest.hardware = replace(guest.hardware, nics=nics)
         guest.address = next((nic.address for nic in nics if nic.address), "")
 
-    def _with_address(self, nic: Nic, seed: Seed) -> Nic:
+    def _with_address(self, nic: Nic, seed: Seed | None) -> Nic:
         mac = nic.mac.lower()
-        if mac not in seed.addresses:
-            return nic
+        if seed is None or mac not in seed.addresses:
+            return netplan.configure(self.guest, nic, self.leases)
         address, prefix = seed.addresses[mac]
         if any(
             isinstance(boots, int) and self.guest.disk.boots <= boots

@@ -20,6 +20,7 @@ from pvelab.network.iproute import link_local
 
 if TYPE_CHECKING:
     from pvelab.clock import Callback, LabClock
+    from pvelab.guest.cloud_init import Seed
     from pvelab.k3s.clusters import Clusters
     from pvelab.network.machines import Account, Command, Process
     from pvelab.shell.files import FileSystem
@@ -71,6 +72,8 @@ class Disk:
     accounts: dict[str, Account] = field(default_factory=dict)
     instance_id: str = ""
     boots: int = 0
+    network_seed: Seed | None = None
+    """Stands for the netplan file that cloud-init wrote last, which still applies once cloud-init is disabled."""
 
     def copy(self) -> Disk:
         """Return a copy of the disk."""

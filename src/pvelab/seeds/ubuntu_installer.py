@@ -23,6 +23,7 @@ async def convert(admin: Admin, vm: Vm) -> None:
     network = {"version": 2, "ethernets": {"ens18": _describe(machine.hardware.nics[0])}}
     text = yaml.safe_dump({"network": network})
     machine.files.provide(f"{netplan.FOLDER}/50-cloud-init.yaml", text.encode(), mode=0o600)
+    machine.disk.network_seed = None
     machine.files.provide(CLOUD_INIT_OFF, b"Disabled by Ubuntu live installer after first boot.\n")
 
     base = f"/nodes/{vm.node}/qemu/{vm.vmid}"

@@ -6,6 +6,7 @@ from support.scenarios.interruptions import killed_at_command
 from support.scenarios.joined_home import edit_snippet
 from support.scenarios.long_waits import with_sparse_polling
 from support.scenarios.one_disk import AGENT, SERVER, member, with_photo
+from support.scenarios.pasting import list_commands, paste
 from support.scenarios.world import address, ready_members, vm_on
 
 
@@ -52,6 +53,35 @@ def test_further_card_keeps_its_address_and_an_endless_lease_counts_as_dhcp(lab,
 
     routes = lab.shell("kube-2", "ip route")
     assert ("dev eth0 proto dhcp" in routes, "10.9.9.0/24 dev eth1" in routes, "eth2" in routes) == (True, True, False)
+
+
+def test_advice_for_a_further_card_leaves_the_host_key_of_an_os_with_cloud_init(lab, quick_start, shared_clock):
+    def reboot(meanwhile="true"):
+        lab.shell("pve1", f"qm shutdown 101; {meanwhile}; qm start 101")
+        booted_at = shared_clock.now() + 90
+        lab.wait_until(lambda: shared_clock.now() > booted_at)
+
+    lab.reset("template-clones")
+    with_photo(lab, "kube-1")
+    lab.shell("kube-1", "mkdir -p /etc/netplan")
+    lab.shell("kube-1", "echo 'network: {ethernets: {ens19: {addresses: [10.9.9.9/24]}}}' > /etc/netplan/60-nas.yaml")
+    reboot("qm set 101 --net1 virtio,bridge=vmbr0")
+    home = quick_start(None, "")
+    home.env.unlink()
+    home.adopt(K3S_EXISTING_NODE_IP=address(lab, "kube-1"))
+    before = (address(lab, "kube-1"), member(lab, "kube-1"))
+
+    paste(home, list_commands(home.must("doctor").out))
+    reboot()
+
+    assert (address(lab, "kube-1"), member(lab, "kube-1")) == before
+    assert "10.9.9.0/24 dev ens19" in lab.shell("kube-1", "ip route")
+
+    home.must("rebuild", "kube-1", "--yes")
+
+    home.must("status")
+    assert (address(lab, "kube-1"), member(lab, "kube-1")) == before
+    assert "10.9.9.0/24 dev eth1" in lab.shell("kube-1", "ip route")
 
 
 def test_snippet_does_not_format_the_extra_disk_again(lab, joined_home):

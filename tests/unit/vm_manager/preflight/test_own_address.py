@@ -116,6 +116,19 @@ def test_rebuild_is_refused_if_only_the_os_configures_a_further_card(
     assert problem.cure.endswith(f"ssh pve1 qm set 107 --ipconfig1 {stored}") if stored else problem is None
 
 
+@pytest.mark.parametrize("drive", ["local-lvm:vm-107-cloudinit,media=cdrom", "none,media=cdrom"])
+def test_cloud_init_is_disabled_before_its_settings_change_if_the_vm_has_it(monkeypatch, drive):
+    guests = Mock(GuestAccess, **{"connect_once.return_value": machine_with(STATIC)})
+    monkeypatch.setattr(own_address, "GuestAccess", lambda _: guests)
+    cards = {"net0": "virtio=BC:24:11:00:00:01", "ipconfig0": OTHER_SETTING, "net1": INSTALLED["net0"]}
+    facts = node_facts(Verdict.HEALTHY, vm({**INSTALLED, **cards, "ide2": drive}))
+
+    problem = own_address.find_address_obstacle(Mock(Context, pve=Mock(ProxmoxQueries)), facts, MEMBER)
+
+    first_command = problem.cure.splitlines()[1]
+    assert first_command.endswith("touch /etc/cloud/cloud-init.disabled") is ("cloudinit" in drive)
+
+
 def test_vm_behind_a_router_is_not_taken_for_another_machine_at_its_own_address():
     pve = Mock(ProxmoxQueries, members=list, cluster_vms=list, root=lambda _: FakeShell(lambda *_: done()))
 
