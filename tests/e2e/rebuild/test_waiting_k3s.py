@@ -30,6 +30,24 @@ def test_only_server_goes_back_with_its_volumes_even_if_the_run_is_killed(lab: L
     assert lab.shell(SERVER, f"cat {VOLUME}/first") == "cat\n"
 
 
+def test_run_that_resumes_a_rebuild_hours_later_keeps_the_new_os_and_offers_undo(lab, homelab, shared_clock):
+    lab.reset("self-founded", servers=1)
+    depend_on_vpn(lab, AGENT)
+    old_os = system_disk(vm_on(lab, "pve3")[1])
+    with killed_at_command("NRestarts"):
+        homelab("rebuild", AGENT, "--yes")
+    shared_clock.advance(3 * 3600)
+
+    run = homelab()
+
+    assert (run.exit_code, system_disk(vm_on(lab, "pve3")[1]) != old_os) == (3, True), run.text
+    assert f"undo {AGENT}" in run.err
+
+    undo = homelab("undo", AGENT, "--yes")
+
+    assert (undo.exit_code, system_disk(vm_on(lab, "pve3")[1]), all_ready(lab)) == (0, old_os, True), undo.text
+
+
 def test_vm_that_was_not_ready_keeps_its_new_os_until_the_owner_undoes_the_rebuild(lab: Lab, homelab: Homelab) -> None:
     lab.reset("self-founded", servers=1)
     depend_on_vpn(lab, AGENT)

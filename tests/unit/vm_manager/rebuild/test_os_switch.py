@@ -185,6 +185,23 @@ def test_new_os_on_which_k3s_only_waits_is_rejected_if_the_old_one_was_better(
     assert switch.steps[-1] == "start k3s"
 
 
+@pytest.mark.parametrize(("minutes", "goes_back"), [(119, True), (121, False)])
+@pytest.mark.parametrize("start_failure", ["no such file", ""], ids=["exits", "waits"])
+def test_new_os_that_may_have_worked_for_hours_is_kept_when_k3s_fails(
+    switch, monkeypatch, start_failure, minutes, goes_back
+):
+    began_at = context(switch.pve).clock.now() - 60 * minutes
+    switch.swapper.begin = lambda *_, **__: REBUILD._replace(ready_boot_id="old", started_at=began_at)
+    switch.start_failure = start_failure
+    monkeypatch.setattr(membership, "read_services", lambda *_: [K3sService("k3s", False, is_disabled=False)])
+    monkeypatch.setattr(membership, "wait_for_return", lambda *_, **__: "k3s was still not Ready")
+
+    with pytest.raises(NodeFailed, match="k3s") if goes_back else nullcontext():
+        switch.run()
+
+    assert switch.steps[-1] == "start k3s"
+
+
 def test_vm_whose_data_is_copied_from_its_old_disk_stays_the_same_node(switch):
     switch.pve = OneVm(vm())
 
