@@ -238,6 +238,20 @@ def test_failed_renewal_pauses_the_scheduled_ones_and_says_so_once(
     assert "VM k3s-vm-pve1 (vmid=100) rebuilt" in homelab("--cron", **settings).out
 
 
+def test_renewal_that_fails_before_the_new_os_starts_takes_one_vm_down_once_a_night(
+    lab, homelab, shared_clock, old_home
+):
+    def count_shutdowns_after(hours):
+        shared_clock.advance(hours * 3600)
+        homelab("--cron", BACKUP_DIR="off", **UNATTENDED)
+        return sum("shutdown" in write.what for write in lab.writes)
+
+    lab.fault("task-fails", kind="resize")
+
+    assert [count_shutdowns_after(hours) for hours in (0, 2, 22)] == [1, 1, 2]
+    assert (systems(lab), ready_members(lab)) == (old_home, ALL_MEMBERS)
+
+
 def test_vm_whose_os_disk_cannot_be_scanned_is_not_renewed_on_schedule(
     lab: Lab, homelab: Homelab, old_home: dict[str, str]
 ) -> None:
