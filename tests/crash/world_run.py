@@ -363,7 +363,7 @@ BY_HAND = {
     Condition.UNFINISHED: "qm set {0} --tags 'homelab;homelab-unfinished'",
 }
 """The command that puts a VM into each condition."""
-STAYS_ON = frozenset({Condition.HEALTHY, Condition.PAUSED, Condition.IO_ERROR})
+STAYS_ON = frozenset({Condition.HEALTHY, Condition.PAUSED, Condition.INTERNAL_ERROR})
 
 
 def _bring_into(arena: Arena, node: str, condition: Condition) -> None:
@@ -372,8 +372,8 @@ def _bring_into(arena: Arena, node: str, condition: Condition) -> None:
     (vmid,) = (vmid for vmid, vm in arena.lab.snapshot()["vms"].items() if _name(vm) == OURS + node)
     if condition in BY_HAND:
         arena.lab.shell(node, BY_HAND[condition].format(vmid, arena.lab.spec.node(node).disk_storage))
-    if condition is Condition.IO_ERROR:
-        arena.lab.fault("vm-state", vmid=vmid, state="io-error")
+    if condition is Condition.INTERNAL_ERROR:
+        arena.lab.fault("vm-state", vmid=vmid, state="internal-error")
     if condition not in STAYS_ON:
         arena.lab.power_off(vmid)
 

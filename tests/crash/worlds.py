@@ -50,7 +50,7 @@ class Condition(Enum):
     UNTAGGED = "made by hand, and down"
     KEPT = "tagged homelab-keep, and down"
     MANAGED = "managed by HA, and down"
-    IO_ERROR = "with an I/O error"
+    INTERNAL_ERROR = "with an internal error of QEMU"
 
 
 MAY_BE_DELETED = frozenset(

@@ -31,7 +31,7 @@ def test_run_that_changes_something_logs_requests_results_and_output(homelab):
 
 
 def test_failing_scheduled_run_names_its_log_only_when_it_reports_the_problem(lab, homelab):
-    lab.reset("unknown")
+    lab.reset("unknown", state="guest-panicked")
 
     first = homelab("--cron")
     second = homelab("--cron")
@@ -40,7 +40,7 @@ def test_failing_scheduled_run_names_its_log_only_when_it_reports_the_problem(la
     assert first.log.startswith("~/state/homelab/logs/")
     assert "Log:" not in first.text
     assert (second.text, second.log) == ("", "")
-    assert ["io-error" in log.read_text() for log in logs(homelab)] == [True, True]
+    assert ["guest-panicked" in log.read_text() for log in logs(homelab)] == [True, True]
     status = homelab("status", "--details").out
     assert re.search(r"Last scheduled run: \w+ ago, finished with problems\n  Log: ~/", status)
 

@@ -130,7 +130,7 @@ SITUATIONS = {
     ),
     "io-error": (
         *("unknown", nothing, {}, 1),
-        *("io-error, not Ready 2d", "could not write to its disk (io-error). Free up space on vmdata"),
+        *("io-error, not Ready 2d", "could not write to its disk (io-error). Its storage has free space now"),
     ),
     "not-ready": (
         *("healthy", k3s_stopped(minutes=7), {}, 1),

@@ -339,26 +339,26 @@ def test_healthy_run_is_silent_and_backs_up_only_once_a_day(lab: Lab, cron: Cron
 
 
 def test_lasting_problem_is_reported_once_a_day_and_again_when_it_recurs(lab: Lab, cron: Cron) -> None:
-    lab.reset("unknown")
+    lab.reset("unknown", state="guest-panicked")
     said = [cron(is_joined=False) for _ in range(3)]
     assert [run.exit_code for run in said] == [3, 3, 3]
-    assert "could not write to its disk (io-error)" in said[0].out
+    assert "VM state is guest-panicked" in said[0].out
     assert "error: VM k3s-vm-pve3 (vmid=102) is left unchanged: " in said[0].err
     assert [run.text for run in said[1:]] == ["", ""]
 
-    assert "could not write to its disk (io-error)" in cron(after_s=24 * HOUR_S, is_joined=False).text
+    assert "VM state is guest-panicked" in cron(after_s=24 * HOUR_S, is_joined=False).text
 
     lab.shell("pve3", "qm resume 102")
     over = cron(is_joined=False)
     assert (over.exit_code, over.text) == (0, "")
-    lab.fault("vm-state", vmid=102, state="io-error")
-    assert "could not write to its disk (io-error)" in cron(is_joined=False).text
+    lab.fault("vm-state", vmid=102, state="guest-panicked")
+    assert "VM state is guest-panicked" in cron(is_joined=False).text
 
 
 def test_changed_problem_is_reported_at_once(lab: Lab, cron: Cron) -> None:
     cron.backs_up = True
-    lab.reset("unknown")
-    assert "io-error" in cron().text
+    lab.reset("unknown", state="guest-panicked")
+    assert "guest-panicked" in cron().text
 
     lab.fault("vm-state", vmid=102, state="internal-error")
 
@@ -367,7 +367,7 @@ def test_changed_problem_is_reported_at_once(lab: Lab, cron: Cron) -> None:
 
 
 def test_ongoing_problem_is_not_repeated_when_something_else_changes(lab: Lab, cron: Cron) -> None:
-    lab.reset("unknown")
+    lab.reset("unknown", state="guest-panicked")
     cron()
     lab.power_off(101)
 
@@ -375,7 +375,7 @@ def test_ongoing_problem_is_not_repeated_when_something_else_changes(lab: Lab, c
 
     assert run.exit_code == 3
     assert "VM k3s-vm-pve2 (vmid=101) started" in run.out
-    assert "io-error" not in run.text
+    assert "guest-panicked" not in run.text
 
 
 def test_offline_proxmox_node_is_reported_once(lab: Lab, cron: Cron) -> None:
@@ -403,7 +403,7 @@ def test_problem_of_the_whole_run_is_reported_once(lab: Lab, cron: Cron) -> None
 
 
 def test_cron_with_json_prints_one_object_even_when_nothing_changed(lab: Lab, cron: Cron) -> None:
-    lab.reset("unknown")
+    lab.reset("unknown", state="guest-panicked")
 
     first, second = cron("--json"), cron("--json")
 

@@ -48,11 +48,18 @@ def news(node, *kinds, earlier=None, is_back=True, k3s=CLUSTER):
         (running(is_hung=True), OutcomeKind.RESET, Symptom.HUNG, Remedy.RESTART),
         (running(is_silent=True), OutcomeKind.NEW_OS, Symptom.HUNG, Remedy.REBUILD),
         (running(), OutcomeKind.THAWED, Symptom.HUNG, Remedy.THAW),
+        (running(), OutcomeKind.RESUMED, Symptom.DOWN, Remedy.START),
     ],
 )
 def test_work_that_brings_a_failed_vm_back_is_a_repair(node, kind, symptom, remedy):
     assert news(node, kind, OutcomeKind.OTHER) == (OUTAGE_REPAIRED, symptom, remedy, 90)
     assert news(node, kind, is_back=False) == (OUTAGE, symptom, remedy, 90)
+
+
+def test_outage_begins_when_a_full_storage_pauses_the_vm():
+    paused = node_plan(Action.NOTHING, node_facts(Verdict.UNKNOWN, vm(qmpstatus="io-error"), past=past()))
+
+    assert news(paused, is_back=False) == (OUTAGE, Symptom.DOWN, Remedy.NONE, 90)
 
 
 DELIBERATE = {
