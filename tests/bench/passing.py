@@ -1,8 +1,8 @@
 """Measure how long a VM stays down after a trouble has passed, if its owner does nothing.
 
 Each row combines an accident with one failed request of its repair, or with a trouble that lasts three hours. The home
-is that of the quick start, and time is simulated. Scheduled runs come every two minutes at first. Later, the interval
-is a tenth of the time that the VM has waited, so a long time may be overstated.
+is that of the quick start, and time is simulated. For two hours after the trouble, scheduled runs come every two
+minutes. During the trouble and after those hours, they are rarer, so a long time may be overstated.
 """
 
 import argparse
@@ -38,6 +38,8 @@ class Step(NamedTuple):
     """The accidents whose repair sends it."""
     number: int = 1
     """Which of the matching requests fails."""
+    host_counts: tuple[int, ...] = (1, 3)
+    """The old disk is read only if no other server can say where the pods keep their files."""
 
 
 STEPS = {
@@ -53,9 +55,9 @@ STEPS = {
     "resize": Step("PUT .*/100/resize"),
     "start-new-os": Step("POST .*/100/status/start", number=3),
     "mount-data": Step("systemctl start /var/lib/homelab/data"),
-    "attach-old-disk": Step("serial=homelab-old"),
-    "read-old-disk": Step("mount -o ro"),
-    "detach-old-disk": Step("'delete': 'scsi"),
+    "attach-old-disk": Step("serial=homelab-old", host_counts=(1,)),
+    "read-old-disk": Step("mount -o ro", host_counts=(1,)),
+    "detach-old-disk": Step("'delete': 'scsi", host_counts=(1,)),
     "cloud-init": Step("cloud-init status"),
     "restore-home": Step("rsync .* /home/$"),
     "restore-k3s": Step("select all"),
@@ -117,7 +119,7 @@ def measure(home: QuickStart, row: Row) -> float | None:
         waited_minutes = (home.clock.now() - ended_at) / 60
         if waited_minutes > GIVE_UP_AFTER_MINUTES:
             return None
-        interval = max(waited_minutes / 10, 2)
+        interval = 2 if waited_minutes < 2 * HOUR else waited_minutes / 10
         home.tick(interval, every=interval)
     return (home.clock.now() - ended_at) / 60
 
@@ -154,7 +156,8 @@ def list_rows(arguments: argparse.Namespace) -> Iterator[Row]:
     for host_count in arguments.hosts:
         for accident in arguments.accident:
             for trouble in arguments.trouble:
-                if trouble in TROUBLES or accident in STEPS[trouble].accidents:
+                step = STEPS.get(trouble)
+                if step is None or (accident in step.accidents and host_count in step.host_counts):
                     yield Row(host_count, accident, trouble)
 
 
