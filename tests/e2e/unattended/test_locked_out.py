@@ -1,6 +1,7 @@
 """While another machine's run holds the lock, the schedule waits silently, and nothing counts as an attempt."""
 
 import signal
+import time
 
 from support.scenarios.interruptions import Ending, killed
 from support.scenarios.long_waits import with_sparse_polling
@@ -126,6 +127,13 @@ def test_schedule_is_silent_about_a_running_rebuild_and_finishes_it_soon_after_c
 
     lock(lab)  # as if that run were still at work
     assert ([run.exit_code for run in home.tick(20, every=5)], home.taken()) == ([4] * 4, [])
+    unlock(lab)
+
+    until = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(home.clock.now() + 1800))
+    lock(lab, f"homelab: run of {HOLDER} until {until}")  # as if it had been killed
+    assert (home.tick(10, every=10)[0].exit_code, home.taken()) == (4, [])
+    home.tick(4, every=4)
+    assert home.taken()[0].title.endswith(f"{NAME} is waiting for a repair: needs attention")
     unlock(lab)
 
     assert ([run.exit_code for run in home.tick()], all_ready(lab), home.os_of("pve3") != old_os) == ([0], True, True)

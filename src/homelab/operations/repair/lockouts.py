@@ -54,6 +54,10 @@ def _excuse_or_explain(context: Context, plan: Plan | None, error: LockedOut) ->
     """Keep the run silent, or make its error say what has waited for too long."""
     waited_s = _record_waits(context, [SCHEDULE, *(list_waiting_vms(plan) if plan else ())])
     overdue = [name for name, seconds in waited_s.items() if name != SCHEDULE and seconds >= OUTAGE_GRACE_S]
+    if plan and overdue and context.cluster_lock.is_kept_alive():  # a rebuild is then that run's work
+        rebuilding = {node.config.vm_name for node in plan.nodes if node.facts.past.unfinished_rebuild}
+        overdue = [name for name in overdue if name not in rebuilding]
+
     if overdue:
         what = f"{', '.join(overdue)} {'are' if len(overdue) > 1 else 'is'} waiting for a repair"
     elif waited_s[SCHEDULE] >= DAY_S:

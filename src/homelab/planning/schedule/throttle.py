@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from enum import Enum
 
 from homelab.errors import Problem, run_hint
-from homelab.model import CLAIM_DURATION_S, Action, K3sFacts, NodePlan, Outcome, Plan, Rule, Verdict
+from homelab.model import Action, K3sFacts, NodePlan, Outcome, Plan, Rule, Verdict
 from homelab.runtime.invocation import command
 
 DELAY_S = 30 * 60
@@ -85,15 +85,8 @@ def list_waiting_vms(plan: Plan) -> list[str]:
 
     A VM of the second kind may only be waiting for one of the first.
     """
-    nodes = [node for node in plan.nodes if not _may_be_under_rebuild(node)]
-    broken = [node for node in nodes if node.facts.is_hung or is_repair(node, plan.k3s)]
-    return [node.config.vm_name for node in broken or [node for node in nodes if node.awaits_k3s]]
-
-
-def _may_be_under_rebuild(node: NodePlan) -> bool:
-    """Return whether the VM's rebuild is so recent that the run which has the lock is probably still at it."""
-    past = node.facts.past
-    return past.unfinished_rebuild is not None and past.now - past.unfinished_rebuild.started_at < CLAIM_DURATION_S
+    broken = [node for node in plan.nodes if node.facts.is_hung or is_repair(node, plan.k3s)]
+    return [node.config.vm_name for node in broken or [node for node in plan.nodes if node.awaits_k3s]]
 
 
 def delay_retry(node: NodePlan, failed_action: str, failures: Sequence[Outcome]) -> NodePlan:
