@@ -23,7 +23,7 @@ def find_former_host(context: Context, node: NodeFacts, cluster: K3sFacts) -> st
 
 
 def hold_if_disks_stayed(context: Context, node: NodeFacts, cluster: K3sFacts) -> NodeFacts | None:
-    """Return the facts of a VM that has moved without its disks, with the way back. Return None for any other VM."""
+    """Return the facts of a VM that has moved without its disks, with the steps to move it back, or else None."""
     vm = node.vm
     if vm is None or vm.status.status != "stopped" or vm.status.lock:
         return None

@@ -1,4 +1,4 @@
-"""Decides whether a scheduled run resumes a VM that a full storage has paused, and what its owner is told. Pure."""
+"""Decides whether a scheduled run resumes a VM that a full storage has paused, and words the advice. Pure."""
 
 from collections.abc import Sequence
 
