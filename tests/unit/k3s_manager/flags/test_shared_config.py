@@ -4,7 +4,7 @@ from itertools import pairwise
 
 import pytest
 
-from homelab.errors import Misunderstood, Refused
+from homelab.errors import Refused, Undecided
 from homelab.guest.files.k3s_files import MAX_DEPTH
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.flags.shared_config import FileReference, read_files
@@ -31,7 +31,7 @@ def test_chain_of_references_is_followed_only_to_the_maximum_depth():
     [
         ("cat", done("rul"), Refused, "the transfer was incomplete"),
         ("cat", done(stderr="cat: Input/output error", exit_code=1), Refused, "Input/output error"),
-        ("stat", done(), Misunderstood, "stat returned no result for /etc/k3s/audit.yaml"),
+        ("stat", done(), Undecided, "stat returned no result for /etc/k3s/audit.yaml"),
     ],
     ids=["truncated", "unreadable", "no-answer"],
 )
