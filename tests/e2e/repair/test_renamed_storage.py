@@ -5,7 +5,7 @@ import re
 import pytest
 
 from support.scenarios.harness import over_api_and_ssh
-from support.scenarios.world import ALL_MEMBERS, ready_members, system_disk, uuids, vm_on, work_on
+from support.scenarios.world import ALL_MEMBERS, ready_members, system_disk, until_not_ready, uuids, vm_on, work_on
 
 RENAME = "pvesm remove vmdata; pvesm add dir ssd --path /mnt/pve/vmdata --content images,rootdir --nodes pve3"
 NEW_SSD = "pvesm add dir ssd --path /mnt/ssd --content images"
@@ -77,11 +77,23 @@ def test_vm_whose_storage_is_permanently_lost_is_created_again_with_the_suggeste
     run = homelab(**ON_SSD)
 
     assert (run.exit_code, uuids(lab)) == (3, before), run.text
-    (words,) = re.findall(r"If the disks are permanently lost, .*:\n.* (delete-vm .+)", run.err)
-    deleted = homelab(*words.split(), "--yes", **ON_SSD)
-    assert deleted.exit_code == 0, deleted.text
+    (move,) = re.findall(r"If the disks are permanently lost, .*:\n +(mv .+)", run.err)
+    lab.shell("pve3", move)
+    until_not_ready(lab, "k3s-vm-pve3")
+    (removal,) = re.findall(r"kubectl delete node .+", homelab(**ON_SSD).err)  # this computer has never seen the VM
+    lab.shell("k3s-server", f"k3s {removal}")
     again = homelab(**ON_SSD)
     assert (again.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), again.text
+
+
+def test_added_disk_on_a_removed_storage_is_only_detached(lab, homelab):
+    lab.shell("pve3", f"{NEW_SSD}; qm set 102 --scsi1 ssd:10; qm stop 102; pvesm remove ssd")
+    disks = lab.snapshot()["volumes"]
+
+    follow(lab, homelab("status").out)
+
+    run = homelab("start", "pve3")
+    assert (run.exit_code, ready_members(lab), lab.snapshot()["volumes"]) == (0, ALL_MEMBERS, disks), run.text
 
 
 def test_vm_whose_disks_were_moved_while_it_ran_stays_a_member_and_can_go_back(lab, homelab):

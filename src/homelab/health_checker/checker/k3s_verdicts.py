@@ -113,7 +113,7 @@ class K3sJudge:
         own_node = cluster.node(vm.config.name.lower())
         if own_node and own_node.system_uuid == vm.config.uuid:
             return None
-        return clones.find_clone_problem(self._pve, vm, inventory)
+        return clones.find_clone_problem(self._pve, vm, inventory, {block.vm_name for block in self._config.nodes})
 
     def _find_data_disk_problem(self, node: NodeFacts, known: DataDisk, cluster: K3sFacts) -> Problem | None:
         """Return the problem with the VM's data disk, if there is one to report. `known` is the disk as last seen.

@@ -10,6 +10,8 @@ from homelab.context import Context
 from homelab.errors import Failed, Problem, join_hints, run_hint
 from homelab.model import NodeFacts, Severity, VmFacts
 from homelab.model.health import HealthFinding, HealthKind
+from homelab.planning.advice.vm_definition import format_setting_aside
+from homelab.planning.specification.data_disk import find_data_drive
 from homelab.runtime.invocation import command
 from homelab.runtime.thread_pool import ThreadPool
 
@@ -60,12 +62,16 @@ def find_missing_storage(pve: Proxmox, vm: VmFacts) -> Problem | None:
             cure = f"If {missing} was renamed to {storage}, update the disks of the VM. {_qm_set_hint(vm, settings)}"
             return Problem(what, f"storage {storage} has disks with the same names", cure)
 
-    delete = command(f"delete-vm {vm.node} {vm.vmid} --force")
-    cure = join_hints(
-        f"Add storage {missing} again under Datacenter > Storage.",
-        run_hint("If the disks are permanently lost, delete the VM and then run homelab again:", delete),
-    )
-    return Problem(what, "", cure)
+    if vm.config.system_drive in disks or find_data_drive(vm.config) in disks:
+        text = (
+            f"If the disks are permanently lost, set the stopped VM aside, which keeps its other disks. On {vm.node}:"
+        )
+        aside = run_hint(text, format_setting_aside(vm.node, vm.vmid, vm.config.name))
+        last_resort = join_hints(aside, run_hint("Then see how to bring it back:", command("status")))
+    else:
+        detach = _qm_set_hint(vm, {"delete": ",".join(disk.key for disk in disks)})
+        last_resort = f"If the disks are permanently lost, detach them. {detach}"
+    return Problem(what, "", join_hints(f"Add storage {missing} again under Datacenter > Storage.", last_resort))
 
 
 def _is_gone(pve: Proxmox, vm: VmFacts, storage: str) -> bool:

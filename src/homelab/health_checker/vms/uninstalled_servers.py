@@ -85,7 +85,11 @@ def _suggest_proxmox_backups(context: Context, vms: Sequence[VmFacts]) -> str:
     return join_hints(
         f"Proxmox has a backup of {' and of '.join(found)}. Only such a backup has the volumes, so try it first.",
         suggest_pause(),
-        run_hint("Restore it over the VM. If k3s was already gone at that time, name an older one:", *commands),
+        run_hint(
+            "Restore it over the VM, or an older one if k3s was already gone at that time. This erases the VM's "
+            "snapshots and all newer files, even in Longhorn or a hostPath, so first copy what you need:",
+            *commands,
+        ),
         run_hint("Leave the VM off, and see how to start it:", command("status")),
         suggest_resuming(context.config.schedule.machine or ""),
     )

@@ -1,4 +1,4 @@
-"""Writes the commands that create a VM again from its saved configuration, around the disks that it has left. Pure."""
+"""Writes the commands that set a VM's configuration aside, or create the VM again around its surviving disks. Pure."""
 
 import re
 import shlex
@@ -52,6 +52,11 @@ def list_definition_commands(
     commands = [f"pvesm free {shlex.quote(volume)}" for volume in left_volumes if is_cloud_init_volume(volume)]
     options = " ".join(f"--{shlex.quote(key)} {quote_as_one_line(value)}" for key, value in values.items() if value)
     return [*commands, f"pvesh create /nodes/{block.pve_host}/qemu --vmid {vm.vmid} {options}"]
+
+
+def format_setting_aside(host: str, vmid: int, name: str) -> str:
+    """Return the command that takes a stopped VM out of Proxmox. Unlike `qm destroy`, it keeps all disks."""
+    return shlex.join(["mv", f"/etc/pve/nodes/{host}/qemu-server/{vmid}.conf", f"/root/{name}.conf"])
 
 
 def is_cloud_init_volume(volume: str) -> bool:
