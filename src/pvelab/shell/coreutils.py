@@ -323,7 +323,7 @@ async def stat(process: Process, options: Options, name: str) -> None:
     if "-c" not in options:
         raise OSError(EINVAL, "only -c FORMAT is known here", name)
     entry = process.machine.files.entry(process.path(name), process.user, follow="-L" in options)
-    size_bytes = entry.content.size_bytes if entry.content else 4096
+    size_bytes = entry.content.size_bytes if entry.content else len(entry.target) or 4096
     kind = "directory" if entry.is_folder else "regular file" if size_bytes else "regular empty file"
     kind = "symbolic link" if entry.target else kind
     values = {"F": kind, "a": f"{entry.mode:o}", "U": entry.owner, "n": name, "s": size_bytes}
