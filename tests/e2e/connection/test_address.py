@@ -104,6 +104,7 @@ def test_slow_first_boot_is_not_cut_off_for_a_second_one(lab, homelab):
 
     assert (run.exit_code, "The VM may still be booting" in run.text) == (3, True), run.text
     assert power_tasks(lab) == ["start", "shutdown"]
+    assert ("26.04" in run.text, "qemu-server" in run.text) == (False, False), run.text
 
 
 @pytest.mark.parametrize("has_agent", [True, False])

@@ -20,10 +20,6 @@ from homelab.state.records import second_boots
 T = TypeVar("T")
 
 SHUTDOWN_TIMEOUT_S = 120
-NO_SHUTDOWN_HINT = (
-    "Ubuntu 26.04 sets a static address only at its second boot, but the VM did not shut down for that. "
-    "Without a guest agent, a shutdown needs qemu-server 8.3.4 or later on the host."
-)
 
 
 def log_in(context: Context, node: NodeConfig, vm: VmFacts, login: Callable[[NodeConfig, VmFacts], T]) -> T:
@@ -50,7 +46,7 @@ def _log_in_or_boot_again(
     pve = context.pve
     try:
         return login(node, vm)
-    except (VmUnresponsive, AtOtherAddress) as error:
+    except (VmUnresponsive, AtOtherAddress):
         address = configured_address(node, vm.config)
         if address is None:
             raise
@@ -63,7 +59,7 @@ def _log_in_or_boot_again(
         pve.require_quorum(vm.node)
         context.report.note(f"{vm.title} does not answer at {address} after its first boot, so it is started once more")
         if not pve.request_shutdown(vm.node, vm.vmid, SHUTDOWN_TIMEOUT_S):
-            raise error.reworded(error.what, error.why, join_hints(NO_SHUTDOWN_HINT, error.cure)) from error
+            raise
 
     second_boots.record(context.journal, vm)
     pve.start_vm(vm.node, vm.vmid, timeout_s=context.config.guest.start_timeout_s)
