@@ -155,3 +155,14 @@ def test_failing_backups_do_not_prevent_the_renewal_or_make_every_run_read_certi
     with lab.listening(lambda arrival: commands.append(arrival.command_line)):
         skip(home, 120)
     assert [line for line in commands if "client-admin.crt" in line] == []
+
+
+def test_owners_backup_that_replaces_the_daily_one_does_not_prevent_the_renewal(lab, quick_start):
+    home = quick_start(on=None)
+    before = read_starts(lab)
+    home.clock.advance(DUE_S)
+    home.must("backup")
+
+    skip(home, 120)
+
+    assert list_restarted(lab, before) == list(VMS)
