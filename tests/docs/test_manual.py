@@ -11,6 +11,7 @@ from homelab.cli.commands.help.pages import find_page
 from homelab.cli.help_topics import TOPICS
 from homelab.config.keys import NAMES
 from homelab.errors import ExitCode
+from homelab.planning.advice.new_address import FIRST_START_COMMANDS, RESET_COMMANDS
 from support.manual import HELP_PAGES, MANUAL, PAGES, PROJECT, SOURCE
 
 CODE = re.compile(r"^ *```(?:bash|console)\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
@@ -84,6 +85,10 @@ def test_commands_have_no_comments_that_zsh_would_take_for_arguments(page):
     blocks = [block for block in CODE.findall(PAGES[page]) if not block.startswith("#!")]
 
     assert [line for block in blocks for line in block.splitlines() if "#" in line.split()] == []
+
+
+def test_runbook_resets_etcd_with_the_commands_that_homelab_prints():
+    assert "\n".join(["```bash", *RESET_COMMANDS, *FIRST_START_COMMANDS, "```"]) in PAGES["RUNBOOK.md"]
 
 
 def test_running_from_a_clone_is_explained_once():

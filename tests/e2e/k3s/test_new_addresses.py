@@ -15,6 +15,8 @@ from support.scenarios.world import address, ready_members, trusting, uuids, vot
 RUNBOOK = Path(__file__).parents[3] / "RUNBOOK.md"
 SERVERS = ["k3s-vm-pve1", "k3s-vm-pve2", "k3s-vm-pve3"]
 VOLUME = "/var/lib/rancher/k3s/storage/pvc-photos"
+DATABASE = "/var/lib/rancher/k3s/server/db"
+ETCD_FILE = "etcd/member/snap/db"
 
 
 def passes(clock: SteppingClock, seconds: int) -> None:
@@ -54,6 +56,7 @@ def test_cluster_whose_servers_all_moved_comes_back_with_all_vms_and_volumes(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock, via: str, home: dict[str, str | None]
 ) -> None:
     before = uuids(lab)
+    old_data = lab.shell("k3s-vm-pve2", f"cat {DATABASE}/{ETCD_FILE}")
     told = homelab("--via", via, **home)
     assert told.exit_code == 3, told.text
 
@@ -66,6 +69,7 @@ def test_cluster_whose_servers_all_moved_comes_back_with_all_vms_and_volumes(
     assert voters(lab) == SERVERS
     assert uuids(lab) == before
     assert [lab.shell(name, f"cat {VOLUME}/album").strip() for name in SERVERS] == SERVERS
+    assert lab.shell("k3s-vm-pve2", f"cat {DATABASE}.before-reset/{ETCD_FILE}") == old_data
 
 
 def test_manual_and_scheduled_runs_report_the_old_and_new_addresses_and_change_no_vm(
