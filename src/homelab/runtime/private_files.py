@@ -23,6 +23,19 @@ def write_atomically(path: Path, content: str | bytes) -> None:
         file.write(content.encode() if isinstance(content, str) else content)
 
 
+def replace_content(path: Path, text: str) -> None:
+    """Give an existing file other content, and keep its owner, group and mode. Raises OSError."""
+    before = path.stat()
+    try:
+        with open_atomically(path, path.with_name(f".{path.name}.new")) as file:
+            os.fchown(file.fileno(), before.st_uid, before.st_gid)
+            os.fchmod(file.fileno(), before.st_mode)
+            file.write(text.encode())
+    except PermissionError:  # only root may give a file away, so overwrite it in place, as kubectl does
+        with path.open("r+b") as file:
+            file.truncate(file.write(text.encode()))
+
+
 @contextmanager
 def open_atomically(path: Path, new: Path, check: Callable[[Path], object] = lambda _: None) -> Iterator[BinaryIO]:
     """Yield the temporary file `new` for writing.

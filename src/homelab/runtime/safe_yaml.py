@@ -18,9 +18,13 @@ class BeyondLimits(Exception):
 
 
 class _Constructor(yaml.SafeLoader):
-    """Reads dates as text, as kubectl and Helm do. PyYAML rejects one that does not exist, and rewrites the others."""
+    """Reads dates and times as text, as kubectl and Helm do. PyYAML rewrites dates, and takes 12:34 for 754."""
+
+    def construct_yaml_int(self, node: yaml.ScalarNode) -> Any:
+        return node.value if ":" in node.value else super().construct_yaml_int(node)
 
 
+_Constructor.add_constructor("tag:yaml.org,2002:int", _Constructor.construct_yaml_int)
 _Constructor.add_constructor("tag:yaml.org,2002:timestamp", lambda _loader, node: str(node.value))
 
 

@@ -26,3 +26,16 @@ def test_status_asks_for_a_kubeconfig_only_until_it_has_the_new_one_and_dry_runs
     assert [run("--dry-run"), run("plan")] == [(False, False)] * 2
     assert run("status", "--json") == (True, True)
     assert run("status") == (False, False)
+
+
+def test_kubeconfig_command_renews_a_file_that_has_the_cluster_without_removing_its_comments(lab, quick_start):
+    lab.reset("self-founded", servers=1)
+    home = quick_start(None)
+    path = home.laptop_home / "merged"
+    home.must("kubeconfig", "--output", path)
+    renewed = f"# mine\n{path.read_text()}"
+    path.write_text(renewed.replace("client-key-data: ", "client-key-data: b2xk"))
+
+    home.must("kubeconfig", "--output", path)
+
+    assert path.read_text() == renewed

@@ -55,3 +55,19 @@ def test_new_file_that_cannot_be_completed_is_removed(tmp_path, monkeypatch, err
         private_files.write_new(tmp_path / "new" / ".env", "API_TOKEN=canary\n")
 
     assert not list((tmp_path / "new").iterdir())
+
+
+@pytest.mark.parametrize("may_give_away", [True, False])
+def test_replaced_content_keeps_the_owner_and_the_mode(tmp_path, monkeypatch, may_give_away):
+    path = tmp_path / "config"
+    path.write_text("old and longer")
+    path.chmod(0o640)
+    owner = (1234, 5678) if os.geteuid() == 0 else (path.stat().st_uid, path.stat().st_gid)
+    os.chown(path, *owner)
+    if not may_give_away:
+        monkeypatch.setattr(os, "fchown", Mock(side_effect=PermissionError))
+
+    private_files.replace_content(path, "new\r\n")
+
+    assert (path.read_bytes(), mode(path), (path.stat().st_uid, path.stat().st_gid)) == (b"new\r\n", 0o640, owner)
+    assert list(tmp_path.iterdir()) == [path]

@@ -19,6 +19,7 @@ def chain(first, link, count):
         pytest.param("\ufeffa: 1\r\nb: [yes]\r\n", {"a": 1, "b": [True]}, id="saved on Windows"),
         pytest.param("a: &a {b: 1}\nc: {<<: *a, d: 2}", {"a": {"b": 1}, "c": {"b": 1, "d": 2}}, id="merged anchor"),
         pytest.param("[2032-02-30, 2027-01-04T10:00:00Z]", ["2032-02-30", "2027-01-04T10:00:00Z"], id="dates"),
+        pytest.param("[12:34, 1234]", ["12:34", 1234], id="time of day"),
         pytest.param("[echo, done:]", ["echo", {"done": None}], id="only cloud-init's parser accepts it"),
         pytest.param("a:\t1", {"a": 1}, id="only kubectl's parser accepts it"),
         pytest.param(f"a: {'0f' * 1000}", {"a": "0f" * 1000}, id="long text that begins like a number"),
