@@ -54,4 +54,14 @@ def list_in_vm(config: VmConfig) -> list[str]:
 
 def encode(keys: Iterable[str]) -> str:
     """Return the keys as a value for `sshkeys`."""
-    return quote("\n".join(keys) + "\n", safe="")
+    return quote("\n".join(map(make_yaml_safe, keys)) + "\n", safe="")
+
+
+def make_yaml_safe(line: str) -> str:
+    """Return the line without what would make cloud-init drop every key, as Proxmox copies it into YAML unquoted.
+
+    That is any tab or control character, and a colon that ends a word of the comment.
+    """
+    line = "".join(character if character.isprintable() else " " for character in line)
+    start, data, comment = line.partition(get_data(line) or " ")
+    return start + data + re.sub(r":+(?= |$)", "", comment)

@@ -146,6 +146,9 @@ def test_public_key_file_is_taken_whole_without_comments(tmp_path: Path) -> None
         (b"ssh-ed25519 AAA\n", "not an OpenSSH public key"),
         (b"ssh-ed25519 \xc3\xa4\xc3\xb6\n", "not an OpenSSH public key"),
         (public_key("ssh-rsa").replace("ssh-rsa", "ssh-ed25519").encode(), "not an OpenSSH public key"),
+        ((public_key() + public_key("ssh-rsa")).encode(), "two keys in the file are on one line"),
+        ((public_key(comment="") + public_key()).encode(), "two keys in the file are on one line"),
+        (f'command="echo a: b" {public_key()}'.encode(), "options have a colon before a space"),
         (b"\x7fELF\0\0", "not text"),
     ],
 )
@@ -154,6 +157,19 @@ def test_file_that_is_not_a_public_key_is_refused(tmp_path: Path, content: bytes
     refused = problem(SSH_PUBKEY_PATH="~/key.pub")
     assert why in refused.why
     assert refused.cure.startswith("Set SSH_PUBKEY_PATH to")
+
+
+@pytest.mark.parametrize(
+    "key",
+    [
+        public_key(comment="work: replaces ssh-rsa AAAAB3"),
+        f'from="fe80::1" {public_key()}',
+        public_key("sk-ecdsa-sha2-nistp256@openssh.com"),
+    ],
+)
+def test_line_with_one_key_is_accepted_whatever_its_comment_says(tmp_path: Path, key: str) -> None:
+    (tmp_path / "keys.pub").write_text(key)
+    assert read(SSH_PUBKEY_PATH="~/keys.pub").guest.public_keys == key
 
 
 def test_key_that_this_machine_logs_in_with_is_among_the_usual_ones(tmp_path):

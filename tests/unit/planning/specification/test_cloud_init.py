@@ -90,6 +90,7 @@ LAPTOP, SERVER = "ssh-ed25519 AAAAlap+/= me@laptop\n", "ssh-ed25519 AAAAsrv me@s
         pytest.param(SERVER + LAPTOP, LAPTOP, "", id="more than the listed key"),
         pytest.param(LAPTOP.replace("me@laptop", "renamed"), LAPTOP, "", id="same key with another comment"),
         pytest.param(SERVER, "", "", id="no listed key"),
+        pytest.param(LAPTOP.replace("@", ": "), LAPTOP, LAPTOP.replace("@", " "), id="colon that hides every key"),
     ],
 )
 def test_existing_vm_gets_each_listed_key_that_it_lacks_and_loses_none(in_vm, listed, merged) -> None:
