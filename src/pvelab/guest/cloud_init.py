@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import yaml
 
 from pvelab.guest import apt, ubuntu
+from pvelab.guest.bootcmd import CLOUD, SETTINGS, run_bootcmd
 from pvelab.guest.defects import Defect
 from pvelab.network.machines import UsageError
 from pvelab.shell.command_line import run
@@ -37,8 +38,11 @@ _DEPRECATED_USER = (
 """Proxmox writes `user: NAME`."""
 _KNOWN = frozenset(
     {"hostname", "fqdn", "manage_etc_hosts", "user", "password", "ssh_authorized_keys", "chpasswd", "users"}
-    | {"package_update", "package_upgrade", "packages", "runcmd"}
+    | {"package_update", "package_upgrade", "packages", "runcmd", "disable_root"}
 )
+_STEPS = ("users_groups", "ssh", "set_passwords", "runcmd", "scripts_vendor", "scripts_user")
+_PACKAGE_STEP = "package_update_upgrade_install"
+"""Unlike the other steps, it leaves no mark unless the data asks for it."""
 _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 """Uses libyaml if it is available, because a cluster of guests parses a dozen documents at each start."""
 
@@ -59,6 +63,7 @@ class Seed:
     warnings: list[str] = field(default_factory=list)
     gateways: dict[str, str] = field(default_factory=dict)
     name_servers: tuple[str, ...] = ()
+    documents: Mapping[str, str] = field(default_factory=dict)
 
 
 def read_seed(documents: Mapping[str, str]) -> Seed:
@@ -84,7 +89,8 @@ def read_seed(documents: Mapping[str, str]) -> Seed:
     addresses = {mac: _address(part) for mac, part in subnets}
     gateways = {mac: part.get("gateway", "") for mac, part in subnets if part["type"] == "static"}
     servers = tuple(server for one in network if one["type"] == "nameserver" for server in one.get("address") or ())
-    return Seed(str(read("meta").get("instance-id", "nocloud")), config, addresses, warnings, gateways, servers)
+    instance_id = str(read("meta").get("instance-id", "nocloud"))
+    return Seed(instance_id, config, addresses, warnings, gateways, servers, dict(documents))
 
 
 def _address(subnet: Mapping[str, Any]) -> tuple[str, int]:
@@ -98,7 +104,7 @@ def _address(subnet: Mapping[str, Any]) -> tuple[str, int]:
 
 
 def begin(guest: GuestMachine, seed: Seed) -> bool:
-    """Run the early stages. Return True if the instance is new to this disk, in which case every step runs."""
+    """Run the early stages. Return True if the disk has last booted as another instance, or never."""
     state, disk = guest.cloud_init, guest.disk
     state.status, state.detail, state.updated_at = "running", DATASOURCE, guest.clock.now()
     for warning in seed.warnings:
@@ -108,23 +114,45 @@ def begin(guest: GuestMachine, seed: Seed) -> bool:
     if hostname:
         ubuntu.set_hostname(disk, hostname)
         guest.hostname = hostname
+    for kind in ("user", "vendor"):
+        data = seed.documents.get(kind, "").encode()
+        disk.files.provide(f"{CLOUD}/instances/{seed.instance_id}/{kind}-data.txt", data, mode=0o600)
     if disk.instance_id == seed.instance_id:
         return False
     disk.instance_id = seed.instance_id
-    keys = [str(key) for key in seed.config.get("ssh_authorized_keys", [])]
-    ubuntu.add_account(disk, str(seed.config.get("user", "ubuntu")), keys, sudo=True)
-    if not disk.files.is_file(ubuntu.HOST_KEY) or deletes_host_keys(disk):
-        ubuntu.keep_host_key(disk)
-    disk.files.provide(f"/var/lib/cloud/instances/{seed.instance_id}/sem/config_ssh")
+    state.steps = _list_due_steps(guest, seed)
+
+    user = str(seed.config.get("user", "ubuntu"))
+    if "users_groups" in state.steps:
+        ubuntu.add_account(disk, user, [], sudo=True)
+    if "ssh" in state.steps:
+        keys = seed.config.get("ssh_authorized_keys", [])
+        if user in disk.accounts and all(isinstance(key, str) for key in keys):  # YAML reads `a: b` as a mapping
+            ubuntu.add_account(disk, user, keys, sudo=False)
+        if not disk.files.is_file(ubuntu.HOST_KEY) or deletes_host_keys(disk):
+            ubuntu.keep_host_key(disk)
+    for step in state.steps:
+        disk.files.provide(f"{CLOUD}/instances/{seed.instance_id}/sem/config_{step}")
     if "user" in seed.config:
         state.recovered("DEPRECATED", _DEPRECATED_USER)
     return True
 
 
+def _list_due_steps(guest: GuestMachine, seed: Seed) -> list[str]:
+    """Run `bootcmd`. Return the steps that have no mark after that."""
+    files, folder = guest.disk.files, f"{CLOUD}/instances/{seed.instance_id}"
+    if not run_bootcmd(files, seed.instance_id, seed.config):
+        guest.cloud_init.fail("bootcmd", "ProcessExecutionError('Unexpected error while running command.')")
+
+    has_packages = not seed.config.keys().isdisjoint(("packages", "package_update", "package_upgrade"))
+    wanted = (*_STEPS, _PACKAGE_STEP) if has_packages else _STEPS
+    return [step for step in wanted if not files.exists(f"{folder}/sem/config_{step}")]
+
+
 def deletes_host_keys(disk: Disk) -> bool:
     """Its option `ssh_deletekeys`, which is on unless a file turns it off."""
-    folder = "/etc/cloud/cloud.cfg.d"
-    return not any(b"ssh_deletekeys: false" in disk.files.read(f"{folder}/{name}") for name in disk.files.names(folder))
+    files = disk.files
+    return not any(b"ssh_deletekeys: false" in files.read(f"{SETTINGS}/{name}") for name in files.names(SETTINGS))
 
 
 def finish(guest: GuestMachine, seed: Seed, *, is_new: bool) -> None:
@@ -135,9 +163,9 @@ def finish(guest: GuestMachine, seed: Seed, *, is_new: bool) -> None:
 
 async def _finish(guest: GuestMachine, config: Mapping[str, Any]) -> None:
     state, has_failed = guest.cloud_init, "error" in guest.defect_values(Defect.CLOUD_INIT)
-    if config.get("packages") or config.get("package_upgrade"):
+    if _PACKAGE_STEP in state.steps and (config.get("packages") or config.get("package_upgrade")):
         await _install_packages(guest, list(config.get("packages", [])), upgrades=bool(config.get("package_upgrade")))
-    for command in config.get("runcmd", []):
+    for command in config.get("runcmd", []) if "scripts_user" in state.steps else ():
         line = shlex.join(map(str, command)) if isinstance(command, list) else str(command)
         result = await run(guest, "root", line)
         _say(guest, (result.out + result.err).decode(errors="replace"))

@@ -87,6 +87,8 @@ class CloudInit:
 
     status: str = "not started"
     detail: str = "Cloud-init enabled by systemd cloud-init-generator"
+    steps: list[str] = field(default_factory=list)
+    """The steps that run once for each instance, and that this boot does not skip."""
     errors: list[str] = field(default_factory=list)
     errors_of_stage: list[str] = field(default_factory=list)
     recoverable: dict[str, list[str]] = field(default_factory=dict)

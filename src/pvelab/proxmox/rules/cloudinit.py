@@ -27,6 +27,8 @@ def user_data(vm: Vm) -> str:
     lines = ["#cloud-config", f"hostname: {hostname}", "manage_etc_hosts: true", f"fqdn: {fqdn}"]
     if "ciuser" in config:
         lines.append(f"user: {config['ciuser']}")
+    if config.get("ciuser") == "root":
+        lines.append("disable_root: False")
     if "cipassword" in config:
         lines.append(f"password: {config['cipassword']}")
     keys = [key.strip() for key in unquote(config.get("sshkeys", "")).splitlines() if key.strip()]
