@@ -2,6 +2,7 @@
 
 import re
 
+from bench.common.household import wait_until
 from support.scenarios.interruptions import killed_at_command
 from support.scenarios.joined_home import edit_snippet
 from support.scenarios.long_waits import with_sparse_polling
@@ -82,6 +83,22 @@ def test_advice_for_a_further_card_leaves_the_host_key_of_an_os_with_cloud_init(
     home.must("status")
     assert (address(lab, "kube-1"), member(lab, "kube-1")) == before
     assert "10.9.9.0/24 dev eth1" in lab.shell("kube-1", "ip route")
+
+
+def test_undo_of_a_conversion_does_not_run_the_vendor_snippet_on_the_old_os_again(lab, quick_start, shared_clock):
+    lab.reset("template-clones")
+    lab.shell("pve2", "echo 'runcmd: [echo snippet > /etc/app.conf]' > /var/lib/vz/snippets/app.yaml")
+    options = "--cicustom vendor=local:snippets/app.yaml --delete ciupgrade"
+    lab.shell("pve2", f"qm shutdown 103; qm set 103 {options} --searchdomain lan; qm start 103")
+    wait_until(shared_clock, shared_clock.now() + 200)
+    assert lab.shell("kube-2", "cat /etc/app.conf; echo owner > /etc/app.conf; sync") == "snippet\n"
+    home = quick_start(None, "", VM_NAME_1="kube-1", VM_NAME_2="kube-2", VM_NAME_3="kube-3", CLOUD_USER="ops")
+    home.must("rebuild", "kube-2", "--yes")
+
+    home.must("undo", "kube-2", "--yes")
+
+    wait_until(shared_clock, shared_clock.now() + 200)
+    assert lab.shell("kube-2", "cat /etc/app.conf") == "owner\n"
 
 
 def test_snippet_does_not_format_the_extra_disk_again(lab, joined_home):

@@ -76,22 +76,22 @@ def wait_for_cloud_init(name: str, shell: Shell, clock: Clock) -> Problem | None
     return None
 
 
-def keep_os_settings(shell: Shell, *, replaces_older: bool = False) -> bool:
-    """Configure cloud-init to leave host keys, apt sources and the password alone when the VM gets a new instance ID.
+def keep_os_settings(shell: Shell) -> bool:
+    """Configure cloud-init not to set up the OS again when the VM gets a new instance ID.
 
-    Return False if the password cannot be protected, because that would override another file's `bootcmd`. Pass
-    `replaces_older` before a change of SSH keys, which the file of versions before 1.18 does not cover. Raises Failed.
+    Return False if the password cannot be protected, because that would override another file's `bootcmd`.
+    Raises Failed.
     """
     root = SudoRunner(shell)
     search = ["grep", "-rls", "--include=*.cfg", "^bootcmd:", "/etc/cloud"]
-    with_bootcmd = checked.query(root, search, accept=checked.exit_codes(1, 2)).stdout.splitlines()
-    may_set_bootcmd = set(with_bootcmd) <= {CONFIG_FILE}
+    found = checked.query(root, search, accept=checked.exit_codes(1, 2))
+    if found.exit_code == 2:  # the machine has no cloud-init
+        return True
+    may_set_bootcmd = set(found.stdout.splitlines()) <= {CONFIG_FILE}
 
     text = read_file("homelab-cloud-init.cfg")
     content = (text if may_set_bootcmd else text.partition("bootcmd:")[0]).encode()
-    is_installed = with_bootcmd == [CONFIG_FILE]
-    if replaces_older or not is_installed:
-        put_file(root, FileTarget(CONFIG_FILE, hashlib.sha256(content).hexdigest(), "0644", 30), content)
+    put_file(root, FileTarget(CONFIG_FILE, hashlib.sha256(content).hexdigest(), "0644", 30), content)
     return may_set_bootcmd
 
 

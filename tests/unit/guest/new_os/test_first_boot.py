@@ -130,3 +130,11 @@ def test_other_machine_that_shows_up_during_the_first_boot_ends_the_wait_at_once
 
     with pytest.raises(ChangedHostKey):
         waited_for(respond)
+
+
+def test_machine_without_cloud_init_gets_no_file_for_it():
+    lines = []
+    shell = FakeShell(lambda line, _: lines.append(line) or done(exit_code=2))
+
+    assert cloud_init.keep_os_settings(shell)
+    assert ["grep" in line for line in lines] == [True]

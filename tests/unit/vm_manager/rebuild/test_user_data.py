@@ -5,12 +5,14 @@ from pathlib import Path
 import pytest
 
 from homelab.context.signs import LeftAlone
+from homelab.errors import Failed
 from homelab.guest.files.scan_os_disk import VERSION
 from homelab.guest.user_data import restore
 from homelab.model import DAY_S, Action
 from homelab.model.os_changes import OsScan
 from homelab.model.settings import ScriptSource
 from homelab.planning.schedule.signs import Reason, Sign
+from homelab.report import Report
 from homelab.vm_manager.rebuild import user_data
 from unit.builders import node_config, vm
 from unit.contexts import context
@@ -27,6 +29,30 @@ def test_vm_that_is_left_alone_causes_no_warning_and_is_tried_again_by_the_next_
 
     assert outcomes == [(), ()]
     assert k3s.data_disks.ensure_mounted.call_count == 2
+
+
+@pytest.mark.parametrize("values", [WITH_DATA_DISK, {}], ids=["two disks", "one disk"])
+def test_old_os_is_prepared_for_an_undo_and_a_failure_of_that_does_not_cost_the_copy_of_home(mocker, values):
+    found = vm(values)
+    keep = mocker.patch.object(user_data, "keep_os_settings", autospec=True, side_effect=Failed("disk is full"))
+    save = mocker.patch.object(user_data.save, "save", autospec=True)
+    mocker.patch.object(user_data.tools, "install_missing", autospec=True)
+
+    user_data.save_before_shutdown(context(OneVm(found)), fake_k3s(), plan_for(found))
+
+    assert (keep.called, save.called) == (True, bool(values))
+
+
+@pytest.mark.parametrize("values", [WITH_DATA_DISK, {}], ids=["two disks", "one disk"])
+def test_failed_login_before_the_shutdown_is_noted_only_if_home_would_have_been_copied(mocker, values):
+    found = vm(values)
+    run = context(OneVm(found), report=mocker.Mock(spec=Report))
+    k3s = fake_k3s()
+    k3s.guests.connect.side_effect = Failed("no login")
+
+    user_data.save_before_shutdown(run, k3s, plan_for(found))
+
+    assert run.report.note.called is bool(values)
 
 
 def test_mount_of_a_setup_script_that_fails_in_a_new_vm_is_a_warning(monkeypatch):
