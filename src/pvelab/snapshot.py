@@ -29,7 +29,7 @@ def snapshot(world: World, clusters: Iterable[Cluster]) -> dict[str, Any]:
             f"{node.hostname}/{name}": _volumes(world, node, name)
             for node in world.nodes.values()
             for name, storage in storages.all_storages(world).items()
-            if storages.is_on(storage, node) and not storage.is_disabled
+            if storages.is_on(storage, node) and storages.is_active(world, storage, node)
         },
         "files": {node.hostname: _files(world, node) for node in world.nodes.values()},
         "pools": {name: pool.comment for name, pool in world.pools.items()},

@@ -334,6 +334,7 @@ def test_a_missing_agent_does_not_answer(lab: Lab) -> None:
         ("join-fails", {"how": "magic"}, "how=magic: give token-unreadable, server-down or k3s-crash"),
         ("task-fails", {}, "fault task-fails needs kind=..."),
         ("storage-offline", {"storage": "local"}, "no shared storage 'local'"),
+        ("drive-dies", {"node": "pve1", "storage": "nas"}, "no local storage 'nas'"),
         ("token-lacks", {"privileges": "VM.Fly"}, "no privilege 'VM.Fly' in Proxmox VE 9.2"),
     ],
 )

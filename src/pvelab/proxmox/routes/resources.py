@@ -90,7 +90,7 @@ def _storages(call: Call) -> Iterator[dict[str, Any]]:
                 "storage": storage.name,
                 "type": "storage",
             }
-            if status.has_statistics(call.world, node) and storage.name not in call.world.offline_storages:
+            if status.has_statistics(call.world, node) and storages.is_active(call.world, storage, node):
                 room = storages.room(call.world, storage, node)
                 shown |= {"disk": room.used_bytes, "maxdisk": room.total_bytes, "status": "available"}
             yield shown

@@ -114,7 +114,7 @@ def _is_wanted(call: Call, storage: Storage) -> bool:
 
 
 def _status(call: Call, storage: Storage) -> dict[str, Any]:
-    is_active = not storage.is_disabled and storage.name not in call.world.offline_storages
+    is_active = storages.is_active(call.world, storage, call.node)
     room = storages.room(call.world, storage, call.node) if is_active else storages.Room(0, 0)
     return {
         "active": int(is_active),

@@ -183,10 +183,30 @@ def usable(world: World, name: str, node: Node) -> Storage:
         raise refused(f"storage '{name}' is disabled")
     if not is_on(storage, node):
         raise refused(f"storage '{name}' is not available on node '{node.hostname}'")
-    if name in world.offline_storages:
-        raise refused(f"storage '{name}' is not online")
+    if not is_active(world, storage, node):
+        raise refused(_describe_failed_activation(storage))
     _mount_share(world, storage, node)
     return storage
+
+
+def is_active(world: World, storage: Storage, node: Node) -> bool:
+    """Return whether the node can activate the storage."""
+    is_gone = storage.name in world.offline_storages or (node.hostname, storage.name) in world.missing_drives
+    return not (storage.is_disabled or is_gone)
+
+
+def _describe_failed_activation(storage: Storage) -> str:
+    """Return the error of the storage's plugin in pve-storage. A directory is taken to have `is_mountpoint`."""
+    name, options = storage.name, storage.options
+    if storage.type == "lvmthin":
+        return f"no such logical volume {options['vgname']}/{options['thinpool']}"
+    if storage.type == "zfspool":
+        pool = options["pool"].partition("/")[0]
+        return f"could not activate storage '{name}', zfs error: cannot import '{pool}': no such pool available"
+    if storage.type == "dir":
+        why = f"directory is expected to be a mount point but is not mounted: '{storage.path}'"
+        return f"unable to activate storage '{name}' - {why}"
+    return f"storage '{name}' is not online"
 
 
 def is_on(storage: Storage, node: Node) -> bool:

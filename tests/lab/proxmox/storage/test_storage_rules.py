@@ -150,6 +150,41 @@ def test_a_shared_storage_whose_server_is_unavailable_is_not_online(lab: Lab, pv
     assert ended(lab, pve.nodes("pve1").qemu(100).status.start.post()) == "OK"
 
 
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        ({"type": "lvmthin", "vgname": "ssd", "thinpool": "data"}, "no such logical volume ssd/data"),
+        ({"type": "zfspool", "pool": "ssd/vms"}, "could not activate storage 'fast', zfs error: cannot import 'ssd'"),
+        ({"type": "dir", "path": "/mnt/ssd"}, "unable to activate storage 'fast' - directory is expected to be a"),
+    ],
+)
+def test_storage_on_a_dead_drive_is_inactive_on_its_host_alone(
+    lab: Lab, pve: ProxmoxAPI, options: dict[str, str], error: str
+) -> None:
+    pve.storage.post(storage="fast", content="images", **options)
+    assert make(lab, 100, scsi0="fast:0.01") == "OK"
+
+    lab.fault("drive-dies", node="pve1", storage="fast")
+
+    shown = pve.nodes("pve1").storage("fast").status.get()
+    assert (shown["active"], shown["total"], shown["enabled"]) == (0, 0, 1)
+    assert pve.nodes("pve2").storage("fast").status.get()["active"] == 1
+    with pytest.raises(ResourceException, match=error):
+        pve.nodes("pve1").storage("fast").content.get()
+    assert ended(lab, pve.nodes("pve1").qemu(100).status.start.post()).startswith(error)
+    lab.clear_faults()
+    assert ended(lab, pve.nodes("pve1").qemu(100).status.start.post()) == "OK"
+
+
+def test_storage_on_a_replaced_drive_is_empty_and_its_vm_is_off(lab: Lab, pve: ProxmoxAPI) -> None:
+    assert make(lab, 100, scsi0="local-lvm:1", start="1") == "OK"
+
+    lab.fault("drive-dies", node="pve1", storage="local-lvm", replaced=1)
+
+    assert pve.nodes("pve1").storage("local-lvm").content.get() == []
+    assert pve.nodes("pve1").qemu(100).status.current.get()["status"] == "stopped"
+
+
 @pytest.mark.parametrize(("storage", "kept"), [("local-lvm", {"images"}), ("share", {"images", "iso"})])
 def test_content_that_a_type_does_not_have_is_left_out(
     pve: ProxmoxAPI, share: str, storage: str, kept: set[str]
