@@ -8,6 +8,7 @@ import pytest
 
 from pvelab.lab import Lab
 from support.scenarios.harness import Homelab
+from support.scenarios.one_disk import PHOTO, with_photo
 from support.scenarios.releases import PRESENT, PREVIOUS
 from support.scenarios.world import (
     ALL_MEMBERS,
@@ -31,6 +32,7 @@ from support.scenarios.world import (
 def test_server_that_has_lost_only_its_unit_keeps_its_place_in_etcd(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     there = uuids(lab)
+    with_photo(lab, "k3s-vm-pve1")
     lab.shell("k3s-vm-pve1", "systemctl stop k3s && rm /etc/systemd/system/k3s.service")
     until_not_ready(lab, "k3s-vm-pve1")
 
@@ -40,6 +42,10 @@ def test_server_that_has_lost_only_its_unit_keeps_its_place_in_etcd(lab: Lab, ho
     assert "the k3s systemd unit is missing from the VM" in run.err
     assert "k3s-vm-pve1" in k3s(lab)["nodes"]
     assert uuids(lab) == there
+
+    assert "rebuild k3s-vm-pve1" in run.err
+    rebuilt = homelab("rebuild", "k3s-vm-pve1", "--yes")
+    assert (rebuilt.exit_code, lab.shell("k3s-vm-pve1", f"cat {PHOTO}")) == (0, "mine\n"), rebuilt.text
 
 
 @pytest.mark.parametrize(("disks", "said"), [(2, "cannot check the data disk"), (1, "/etc/default/k3s cannot be read")])
