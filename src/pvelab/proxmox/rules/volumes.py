@@ -126,7 +126,8 @@ def listing(place: Place, vmid: int = 0) -> Iterator[Listed]:
 def of_vm(world: World, node: Node, vmid: int) -> list[Listed]:
     """The disk images that are named after a VM, on every storage that the node may use."""
     known = storages.all_storages(world).values()
-    places = [Place(world, node, one) for one in known if not one.is_disabled and storages.is_on(one, node)]
+    usable = [one for one in known if storages.is_on(one, node) and storages.is_active(world, one, node)]
+    places = [Place(world, node, one) for one in usable]
     return [listed for place in places for listed in listing(place, vmid) if listed.content == "images"]
 
 
