@@ -132,4 +132,8 @@ class ProxmoxReads:
         volumes = [drive.volume for drive in self._vm(node, vmid).config.drives]
         return tuple(VolumeRow(volume, "images", 0, vmid) for volume in volumes if volume.startswith(f"{storage}:"))
 
+    def storages(self, node: str) -> tuple[()]:
+        self._ask("storages", node)
+        return ()
+
     missing_disks = ProxmoxQueries.missing_disks

@@ -34,6 +34,8 @@ class DeletedVm(NamedTuple):
     copies: SurvivingCopies
     stand_in: VmFacts | None = None
     """An empty VM that a later run created in its place, but could not join to the cluster."""
+    is_listed: bool = False
+    """Proxmox still lists the VM, which has only lost its data. The steps set it aside."""
 
     def describe_search(self, now: float) -> str:
         """Return the sentences that say which copies were found, and where the search could not look."""

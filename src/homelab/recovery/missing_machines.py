@@ -1,6 +1,6 @@
-"""Finds the machines that are missing: deleted, on a dead host, or outside Proxmox and silent. Read-only.
+"""Finds the machines that are missing: deleted, without their data, on a dead host, or outside Proxmox and silent.
 
-This sends no request while k3s responds and every VM is in reach.
+Read-only. This sends no request while k3s responds and every VM is in reach.
 """
 
 from collections.abc import Mapping, Sequence
@@ -30,7 +30,7 @@ class MissingMachines(NamedTuple):
     outside: Sequence[KnownServer]
     """The servers outside Proxmox that do not respond."""
     inventory: VmInventory
-    """Empty unless a host is offline."""
+    """Empty unless a host is offline, or a VM has lost its data."""
 
 
 def find(context: Context, plan: Plan) -> MissingMachines:
@@ -45,7 +45,8 @@ def find(context: Context, plan: Plan) -> MissingMachines:
     # Proxmox lists the VMs of a host even after its removal from the cluster.
     hosts = [*(node.pve_host for node in unseen), *(row.node for row in context.pve.listed_vms)] if unseen else []
     is_any_offline = any(map(context.is_offline, hosts))
-    inventory = read_inventory(context.pve) if is_any_offline else VmInventory(())
+    emptied = {node.config.vm_name for node in nodes if node.has_lost_data}
+    inventory = read_inventory(context.pve) if is_any_offline or emptied else VmInventory(())
     # A new computer remembers no servers, and has only the tags of the VMs.
     names = {server.name for server in servers} or dead_hosts.list_tagged_servers(context, inventory)
 
@@ -68,8 +69,8 @@ def find(context: Context, plan: Plan) -> MissingMachines:
 
     # A restored server has a database, but does not count towards the quorum until one was chosen.
     restored = {node.config.vm_name for node in nodes if node.obstacle is Obstacle.RESTORED_SERVERS}
-    present = {node.config.vm_name for node in nodes if node.vm} - deleted
-    missing = frozenset((*dead, *deleted, *restored, *(server.name for server in outside)))
+    present = {node.config.vm_name for node in nodes if node.vm} - deleted - emptied
+    missing = frozenset((*dead, *deleted, *emptied, *restored, *(server.name for server in outside)))
     loss = Loss(missing, frozenset(names), frozenset(names & (present | responding)), is_k3s_down)
     return MissingMachines(loss, cluster, dead, outside, inventory)
 
@@ -78,6 +79,8 @@ def _is_k3s_down(plan: Plan, servers: Sequence[KnownServer]) -> bool:
     """Return whether k3s does not respond, and the plan is not about to start the only server."""
     if not plan.k3s.failed_to_answer:
         return False
+    if any(node.has_lost_data for node in plan.all_facts):  # a start of that VM would fail
+        return True
     # If the plan starts a server although the only remembered one is gone, another computer has added it.
     return not (len(servers) == 1 and plan.is_k3s_started)
 

@@ -9,7 +9,7 @@ from homelab.k3s_manager.backup import catalog
 from homelab.k3s_manager.backup.retention import BackupFile
 from homelab.model import NodeFacts, Plan, VmRow
 from homelab.model.settings import NodeConfig
-from homelab.recovery import deleted_vms, missing_machines
+from homelab.recovery import deleted_vms, missing_machines, surviving_copies
 from homelab.recovery.dead_host_steps import CopyRecovery, has_etcd_peers
 from homelab.recovery.deleted_vms import DeletedVm
 from homelab.recovery.missing_machines import MissingMachines
@@ -28,7 +28,9 @@ class Remains(NamedTuple):
     sources: Mapping[Copy, VmCopy]
     """Where each copy that was found is."""
     deleted: Sequence[DeletedVm]
-    on_dead_hosts: Mapping[str, CopyRecovery]
+    """The VMs that were deleted, or have lost their data."""
+    movable: Mapping[str, CopyRecovery]
+    """The VMs whose configuration Proxmox still has, so that it can move to a host with a copy."""
     backup: BackupFile | None
     backup_uncertainty: str
     """Why a backup, or a newer one, may exist although it was not found."""
@@ -49,9 +51,15 @@ def search(context: Context, plan: Plan) -> Remains | None:
         nodes = tuple(node.facts for node in plan.nodes if node.config.is_enabled)
         machines = machines._replace(outside=())
 
-    deleted = deleted_vms.find(context, nodes)
+    deleted = deleted_vms.find(context, (node for node in nodes if not node.has_lost_data))
+    movable = {}
+    for node in (node for node in nodes if node.has_lost_data):
+        vm = node.found
+        recovery = CopyRecovery(context, vm, machines.inventory, has_etcd_peers(vm, plan.k3s, machines.inventory))
+        movable[node.config.vm_name] = recovery
+        deleted.append(DeletedVm(node.config, vm, _list_copies_of_emptied(node, recovery), is_listed=True))
+
     results = {vm.block.vm_name: vm.copies for vm in deleted}
-    on_dead_hosts = {}
     for name, row in _list_rows_on_dead_hosts(context, machines, nodes):
         if row.is_ha_resource:
             note = f"Proxmox HA manages {name}. With a quorum, it starts the VM on another host that has its disks."
@@ -64,7 +72,7 @@ def search(context: Context, plan: Plan) -> Remains | None:
             results[name] = SurvivingCopies(notes=(note,))
             continue
         recovery = CopyRecovery(context, vm, machines.inventory, has_etcd_peers(vm, plan.k3s, machines.inventory))
-        on_dead_hosts[name] = recovery
+        movable[name] = recovery
         results[name] = recovery.copies
 
     names = {*machines.dead_hosts, *(name for name, result in results.items() if result.may_exist)}
@@ -72,18 +80,29 @@ def search(context: Context, plan: Plan) -> Remains | None:
     if loss.is_cluster_lost:
         names |= (loss.missing & loss.servers) - loss.survivors
     blocks = [node.config for node in nodes if node.config.vm_name in names]
-    if not (blocks or machines.outside):
+    if not (blocks or machines.outside or any(node.lost_drives for node in nodes)):
         return None
 
     possible = [Copy(name, note, is_found=False) for name, result in results.items() for note in result.notes]
     sources = {
-        _to_copy(context, name, source, on_dead_hosts.get(name)): source
+        _to_copy(context, name, source, movable.get(name)): source
         for name, result in results.items()
         for source in result.found
     }
     backup, uncertainty = catalog.find_restorable(context, machines.cluster) if loss.is_cluster_lost else (None, "")
     loss = loss._replace(copies=(*possible, *sources), backup_at=backup.created_at if backup else None)
-    return Remains(loss, machines, nodes, blocks, sources, deleted, on_dead_hosts, backup, uncertainty)
+    return Remains(loss, machines, nodes, blocks, sources, deleted, movable, backup, uncertainty)
+
+
+def _list_copies_of_emptied(node: NodeFacts, recovery: CopyRecovery) -> SurvivingCopies:
+    """Return the copies of a VM that has lost its data, although its host works."""
+    pve, vm = recovery.context.pve, node.found
+    if node.is_uninstalled:
+        return surviving_copies.list_copies_of_uninstalled(pve, vm)
+    others = sorted(recovery.hosts.keys() - {vm.node})
+    # Only the local storages of the other hosts can have what the VM's own host has lost.
+    storages = [one for one in recovery.inventory.storages if one.node in others and not one.is_shared]
+    return surviving_copies.list_copies(pve, vm, [vm.node, *others], storages)
 
 
 def _list_rows_on_dead_hosts(

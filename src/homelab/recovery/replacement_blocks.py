@@ -97,6 +97,17 @@ def find_other_storage(context: Context, host: str, name: str) -> str:
     return max(storages, key=lambda storage: (not storage.is_shared, storage.free_bytes)).name
 
 
+def choose_storage(context: Context, block: NodeConfig, host: str) -> tuple[NodeConfig, str]:
+    """Return the block with a storage that the host can use, and the step that sets it in `.env` if it is another."""
+    storage = find_other_storage(context, host, block.disk_storage)
+    if not storage:
+        return block, ""
+    has_image_key = context.config.texts.get(block.key("IMG_STORAGE"))  # it overrides STORAGE_n
+    text = f"{host} has no storage {block.disk_storage} for {block.vm_name}, so set this value in .env:"
+    step = run_hint(text, f"{block.key('IMG_STORAGE' if has_image_key else 'STORAGE')}={storage}")
+    return block._replace(disk_storage=storage), step
+
+
 def describe_new_block(config: Config, name: str, ip_config: str) -> str:
     """Return the hint with a block for a VM that takes the place of the outside server `name`."""
     number = max(node.number for node in config.nodes) + 1

@@ -12,7 +12,7 @@ from homelab.k3s_manager.backup.retention import identity_hint
 from homelab.model.settings import NodeConfig, is_address
 from homelab.planning.schedule import placement
 from homelab.planning.servers.restored_servers import FROM_SERVER
-from homelab.recovery import replacement_blocks
+from homelab.recovery import lost_disk_steps, replacement_blocks
 from homelab.recovery.dead_host_steps import CopyRecovery
 from homelab.recovery.deleted_vm_steps import LONGHORN_FIRST, DeletedVmRecovery, surround_with_pause
 from homelab.recovery.ranking import Offer, Way, complete
@@ -27,10 +27,13 @@ def describe_steps(context: Context, remains: Remains, offer: Offer, condition: 
     """Return everything that the owner has to do to take this way. `condition` introduces the first step."""
     copies, then = complete(remains.loss, offer)
     sources = {copy.name: remains.sources[copy] for copy in copies}
+    # A copy on the VM's own host is restored like that of a deleted VM.
+    at_home = {name for name, one in remains.movable.items() if name in sources and sources[name].host == one.vm.node}
+    remains = remains._replace(movable={name: one for name, one in remains.movable.items() if name not in at_home})
     chosen = [
         vm._replace(copies=vm.copies._replace(found=(copy,)))
         for vm in remains.deleted
-        if (copy := sources.get(vm.block.vm_name))
+        if (copy := sources.get(vm.block.vm_name)) and vm.block.vm_name not in remains.movable
     ]
     deleted = DeletedVmRecovery(context, chosen, remains.loss.servers)
     fit = fit_to_hosts(context, [*deleted.list_arrivals(), *_list_arrivals(context, remains, sources, then)])
@@ -46,7 +49,7 @@ def _list_arrivals(context: Context, remains: Remains, copies: Mapping[str, VmCo
     if then is Way.NEW_CLUSTER:  # their blocks are removed
         return
     for block in remains.blocks:
-        recovery = remains.on_dead_hosts.get(block.vm_name)
+        recovery = remains.movable.get(block.vm_name)
         if recovery and (copy := copies.get(block.vm_name)):
             yield Arrival(block, copy.host, copy.config or recovery.vm.config)
         elif block.vm_name in remains.machines.dead_hosts:
@@ -60,14 +63,17 @@ def _list_steps(
     """Yield the steps that bring back these copies, by the names of their VMs, and continue with `then`."""
     machines = remains.machines
     bare = [block for block in remains.blocks if block.vm_name not in copies]
-    moved = {name: (recovery, copies[name]) for name, recovery in remains.on_dead_hosts.items() if name in copies}
+    moved = {name: (recovery, copies[name]) for name, recovery in remains.movable.items() if name in copies}
 
     # Forcing a quorum is safe only if the offline hosts stay off. It comes first, because `schedule --off` needs it.
     if context.cluster and not context.cluster.is_quorate and machines.dead_hosts:
         online = sorted(context.cluster.online_names)
         yield run_hint(f"To regain Proxmox's quorum, run on {online[0]}:", f"pvecm expected {len(online)}")
-    pause, resume = surround_with_pause(context, _choose_schedule_host(context, copies)) if copies else ("", "")
+    needs_pause = copies or any(node.has_lost_data and node.lost_drives for node in remains.nodes)
+    pause, resume = surround_with_pause(context, _choose_schedule_host(context, copies)) if needs_pause else ("", "")
     yield pause
+    for node in remains.nodes:
+        yield from lost_disk_steps.list_first_steps(context, node, copies.get(node.config.vm_name), then)
 
     # Removing an etcd member needs k3s, which may need the copies that can simply be started.
     rejoining = {name for name, (recovery, copy) in moved.items() if recovery.must_rejoin(copy)}
@@ -97,6 +103,7 @@ def _list_steps(
         yield from _restore_backup(context, remains, bare, off)
     else:
         yield from _start_over(remains)
+    yield from map(lost_disk_steps.describe_start, remains.nodes)
     yield resume
     yield _describe_host_removal(context, remains)
 
@@ -127,7 +134,7 @@ def _describe_host_removal(context: Context, remains: Remains) -> str:
 def _choose_schedule_host(context: Context, copies: Mapping[str, VmCopy]) -> str:
     """Return a host for the schedule if its own is dead, and otherwise ""."""
     host = placement.find_host(context.config, context.config.schedule.machine or "")
-    return next(iter(copies.values())).host if host and context.is_offline(host) else ""
+    return next(iter(copies.values())).host if copies and host and context.is_offline(host) else ""
 
 
 def _plan_server_list(context: Context, remains: Remains) -> dict[str, str]:
@@ -164,7 +171,8 @@ def _replace_with_empty(context: Context, remains: Remains, blocks: Sequence[Nod
             removal = command("delete-vm", block.vm_name, dead_hosts.HOST_IS_GONE)
             yield run_hint(f"To remove {block.vm_name} from k3s, run:", removal)
     if names := [block.vm_name for block in blocks]:
-        yield run_hint(f"To create an empty {' and '.join(names)}, run:", command("run", *names))
+        verb = "join" if any(node.is_uninstalled for node in remains.nodes) else "create"
+        yield run_hint(f"To {verb} an empty {' and '.join(names)}, run:", command("run", *names))
 
 
 def _restore_backup(context: Context, remains: Remains, bare: Sequence[NodeConfig], off: list[str]) -> Iterator[str]:
@@ -173,6 +181,9 @@ def _restore_backup(context: Context, remains: Remains, bare: Sequence[NodeConfi
         if node.config.vm_name in remains.loss.survivors and node.found.is_running:
             text = f"To shut down {node.config.vm_name}, run on {node.found.node}:"
             yield run_hint(text, f"qm shutdown {node.found.vmid}")
+
+    if names := [node.config.vm_name for node in remains.nodes if node.is_uninstalled and node.config in bare]:
+        yield run_hint(f"To shut down {' and '.join(names)}, run:", command("stop", *names))
 
     # A restore needs a server VM. If no server has a block, the lost ones were outside Proxmox.
     if remains.loss.servers.isdisjoint(node.config.vm_name for node in remains.nodes):

@@ -23,6 +23,7 @@ from homelab.planning.options.option_rules import find_cloud_init_drive
 from homelab.planning.specification.data_disk import find_data_drive
 from homelab.planning.specification.values import get_size_bytes
 from homelab.runtime.durations import format_rough_duration
+from homelab.runtime.invocation import cite_help
 from homelab.state import vm_notes
 
 CONTAINER_DISK = "subvol-"
@@ -151,6 +152,21 @@ def list_copies_of_deleted(pve: ProxmoxQueries, vm: VmFacts, host: str, successo
     return backups._replace(found=found, notes=(*notes, *backups.notes), left_volumes=tuple(left))
 
 
+def list_copies_of_uninstalled(pve: ProxmoxQueries, vm: VmFacts) -> SurvivingCopies:
+    """Return the newest backup, with a note if a snapshot is newer. A replica has followed the VM, and is no use."""
+    backups = _list_backups(pve, vm, [vm.node])
+    saved_at = backups.newest.saved_at if backups.newest else None
+    times = or_none(lambda: pve.snapshot_times(vm.node, vm.vmid)) or {}
+    if newer := [name for name, time in times.items() if time > (saved_at or 0)]:
+        guide = cite_help("You have a snapshot, or servers were rolled back")
+        note = (
+            f"{vm.config.name} has a snapshot that is newer than any backup ({', '.join(newer)}). If k3s was still "
+            f"installed then, follow {guide} instead. A rollback erases all newer files."
+        )
+        return backups._replace(notes=(note, *backups.notes))
+    return backups
+
+
 def describe_copy(copy: VmCopy, name: str, now: float) -> str:
     age = f"from {format_rough_duration(max(now - copy.saved_at, 0))} ago" if copy.saved_at else "of unknown age"
     text = {
@@ -230,7 +246,9 @@ def _identify_disks(config: VmConfig, left: Mapping[str, int]) -> dict[str, str]
     A restore in Proxmox can swap the names of a VM's disks, so names count only if the sizes agree with them.
     """
     # A disk is looked up by its full ID, and then without its storage, which may have a new name.
-    by_name = {volume.partition(":")[2]: volume for volume in left} | {volume: volume for volume in left}
+    # Disks on two storages can have the same name, so one that has kept its ID is not taken for another.
+    others = left.keys() - {disk.volume for disk in config.disks}
+    by_name = {volume.partition(":")[2]: volume for volume in sorted(others)} | {volume: volume for volume in left}
     matches = {
         disk.key: by_name.get(disk.volume) or by_name.get(disk.volume.partition(":")[2]) for disk in config.disks
     }

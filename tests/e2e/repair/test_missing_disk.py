@@ -16,6 +16,7 @@ from support.scenarios.world import (
 )
 
 DISKS = "/mnt/pve/vmdata/images/102"
+MISSING = "it has disks (scsi0, scsi20) on storage vmdata, which no longer has them"
 THIN_DISK = "local-lvm:vm-100-disk-0"
 """Its name is free again once it is lost, and the next new disk gets it."""
 
@@ -30,7 +31,7 @@ def test_vm_stays_until_its_storage_is_mounted_again(lab, homelab, via, seed):
         run = homelab("--via", via)
 
         assert run.exit_code == 3, run.text
-        assert "cannot start VM k3s-vm-pve3 (vmid=102): volume 'vmdata:102/vm-102-" in run.err
+        assert f"cannot start VM k3s-vm-pve3 (vmid=102): {MISSING}; volume 'vmdata:102/vm-102-" in run.err
         assert "Check that the storage is mounted on pve3" in run.err
         assert uuids(lab) == before
 
@@ -70,17 +71,19 @@ def test_vm_whose_disk_is_lost_twice_is_rebuilt_each_time_on_request(lab, homela
 
 
 def test_vm_that_has_lost_both_disks_stays_as_it_is_until_a_user_gives_up_its_data(lab, homelab):
-    lab.reset("stopped")
+    lab.reset("healthy")
+    assert homelab().exit_code == 0
+    power_off(lab, "pve3")
     lab.shell("pve3", f"rm -r {DISKS}")
     before = vm_on(lab, "pve3")
 
     refused = homelab("--force-replace", "pve3")
 
     assert (refused.exit_code, vm_on(lab, "pve3")) == (3, before), refused.text
-    (told,) = re.findall(
-        r"without that data, first run on pve3:\n +(.*)\n.*\n.* rebuild k3s-vm-pve3 --force", refused.err
-    )
-    lab.shell("pve3", told)
-    run = homelab("--force-replace", "pve3")
+    assert "If the disks are gone for good, see how to recover" in refused.err
+    (move,) = re.findall(r"root@\S+ (mv .*)", homelab("status").out)
+    lab.shell("pve3", move)
+    run = homelab("run", "k3s-vm-pve3")
     assert (run.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), run.text
     assert homelab().exit_code == 0
+    assert "serial=homelab-data" in vm_on(lab, "pve3")[1]["config"]["scsi20"]

@@ -24,6 +24,8 @@ def paste(home, commands, host=""):
                 home.must(verb, *words, "--yes")
             case ["homelab", *words]:
                 home.must(*words)
+            case ["sleep", seconds]:
+                home.clock.advance(int(seconds))
             case ["ssh", *_]:
                 address, remote = re.search(r"root@(\S+) (.*)", line).groups()
                 lab.shell(hosts[address], remote)

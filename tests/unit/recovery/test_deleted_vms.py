@@ -359,17 +359,29 @@ def test_block_that_has_its_vm_or_never_had_one_costs_no_request():
 
 
 @pytest.mark.parametrize(
-    ("disks", "vmid", "is_refused"),
-    [(DISKS, None, True), ([CLOUD_INIT], None, True), ([OS, DATA], None, False), (DISKS, 200, False)],
-    ids=["all disks", "only cloud-init", "works today", "another VMID"],
+    ("disks", "vmid", "way_on"),
+    [
+        pytest.param(DISKS, None, "set VMID_1=108", id="all disks"),
+        pytest.param([CLOUD_INIT], None, f"pvesm free {CLOUD_INIT}", id="only cloud-init"),
+        pytest.param([OS, DATA], None, "", id="works today"),
+        pytest.param(DISKS, 200, "", id="another VMID"),
+    ],
 )
-def test_restore_is_refused_only_where_proxmox_would_refuse_and_names_a_way_on(disks, vmid, is_refused):
+def test_restore_is_refused_only_where_proxmox_would_refuse_and_names_a_way_on(disks, vmid, way_on):
     case = SimpleNamespace(**DEFAULTS | {"disks": disks})
     lost = ABSENT._replace(config=node_config(vmid=vmid))
 
     problems = copies.offer(context(proxmox(case)), inventory(lost, saved=saved_backup(case)))
 
-    assert ["set VMID_1=108" in problem.cure for problem in problems] == [True] * is_refused
+    assert [way_on in problem.cure for problem in problems] == [True] * bool(way_on)
+
+
+def test_os_disk_is_not_taken_for_a_lost_data_disk_that_had_its_name_on_another_storage():
+    case = SimpleNamespace(**DEFAULTS | {"disks": [OS], "values": {"scsi20": f"fast:vm-107-disk-0,{OPTIONS}"}})
+
+    (deleted,) = deleted_vms.find(context(proxmox(case)), [ABSENT], saved_backup(case).manifest)
+
+    assert deleted.copies.found == ()
 
 
 @pytest.mark.parametrize("text", ["plain", "two words", "it's\n\n$(id) `id` \\n \\", "tab\there"])

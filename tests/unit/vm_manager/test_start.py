@@ -4,11 +4,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from homelab.errors import NodeFailed, TaskFailed, Unreachable
+from homelab.errors import NodeFailed, Problem, TaskFailed, Unreachable
 from homelab.model import Action, Guard
+from homelab.model.facts import LostDisks, StartFailure
 from homelab.vm_manager.start import VmStarter
 from homelab.vm_manager.start_probe import CannotStartVms
-from unit.builders import LONG_UP, node_plan, stopped
+from unit.builders import LONG_UP, node_plan, stopped, vm
 from unit.contexts import context
 from unit.vm_manager.one_vm import TITLE, OneVm
 
@@ -49,6 +50,28 @@ def test_rebuild_and_start_that_fail_for_one_reason_report_it_once():
     error = fail_to_start_instead(Unreachable(*outage.problem), outage)
 
     assert error.problem == ("cannot reach pve1", "no route; starting the VM also failed", "Check the network.")
+
+
+@pytest.mark.parametrize(
+    ("is_storage_active", "has_failed", "values", "is_tried"),
+    [
+        pytest.param(True, True, {}, False, id="the disks are still missing"),
+        pytest.param(True, False, {}, True, id="first start"),
+        pytest.param(False, True, {}, True, id="a start may activate the storage"),
+        pytest.param(True, True, {"hookscript": "local:snippets/mount"}, True, id="a hookscript may mount it"),
+    ],
+)
+def test_start_that_would_wait_for_missing_disks_is_not_repeated(is_storage_active, has_failed, values, is_tried):
+    lost = LostDisks(Problem("it lacks its disks", "", "Mount them."), is_storage_active=is_storage_active)
+    power = LONG_UP._replace(start_failure=StartFailure("timeout", is_outside_vm=True) if has_failed else None)
+    facts = STOPPED.facts._replace(lost_disks=lost, power=power, vm=vm(values, status="stopped"))
+    starter = failing_starter(TaskFailed("start", "timeout"))
+
+    with pytest.raises(NodeFailed) as failure:
+        starter.start(STOPPED._replace(facts=facts))
+
+    assert (failure.value.why, failure.value.cure) == ("it lacks its disks; timeout", "Mount them.")
+    assert starter.pve.start_vm.called is is_tried
 
 
 def test_missing_disk_is_named_even_if_the_start_fails_like_the_rebuild():

@@ -1,18 +1,19 @@
-"""Detects VM disks on a storage that Proxmox no longer has, and looks for that storage under a new name."""
+"""Detects the VM disks whose storage is inactive, removed or empty. `recovery` has the steps if they stay lost."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from shlex import join
 
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.errors import is_unknown_storage
 from homelab.context import Context
-from homelab.errors import Failed, Problem, join_hints, run_hint
-from homelab.model import NodeFacts, Severity, VmFacts
+from homelab.errors import Failed, Problem, join_hints, join_unique, or_none, run_hint
+from homelab.model import TAG_UNFINISHED, Drive, NodeFacts, Severity, VmFacts
+from homelab.model.facts import LostDisks
 from homelab.model.health import HealthFinding, HealthKind
-from homelab.planning.advice.vm_definition import format_setting_aside
-from homelab.planning.specification.data_disk import find_data_drive
-from homelab.runtime.invocation import command
+from homelab.planning.advice.vm_definition import is_cloud_init_volume
+from homelab.planning.guards.proxmox import VOLUME_OWNER, point_to_recovery
+from homelab.planning.specification.data_disk import find_data_drive, uses_data_disk
 from homelab.runtime.thread_pool import ThreadPool
 
 
@@ -32,25 +33,98 @@ def find_vms_without_storage(context: Context, running: Iterable[NodeFacts]) -> 
         return [finding for finding in pool.map(check, doubtful) if finding]
 
 
+def find_lost_disks(pve: Proxmox, vm: VmFacts) -> LostDisks | None:
+    """Return why the VM lacks disks that it needs to start. Return None if it has them, or if that is unknown."""
+    losses = []
+    for storage in sorted(vm.config.needed_storages):
+        attached = (drive for drive in vm.config.drives if drive.storage == storage and not drive.is_unused)
+        drives = [drive for drive in attached if is_cloud_init_volume(drive.volume) or not drive.is_cdrom]
+        if loss := _examine_storage(pve, vm, storage, drives):
+            losses.append(loss)
+    if not losses:
+        return None
+
+    what = "; ".join(str(loss.problem) for loss in losses)
+    cure = join_unique(loss.problem.cure for loss in losses)
+    lost = tuple(drive for loss in losses for drive in loss.drives)
+    holder = find_data_drive(vm.config) if uses_data_disk(vm.config) else vm.config.system_drive
+    return LostDisks(
+        Problem(what, "", join_hints(cure, point_to_recovery() if lost else "")),
+        lost,
+        has_k3s_data=holder in lost,
+        is_storage_removed=any(loss.is_storage_removed for loss in losses),
+        is_storage_active=any(loss.is_storage_active for loss in losses),
+    )
+
+
+def _examine_storage(pve: Proxmox, vm: VmFacts, storage: str, drives: Sequence[Drive]) -> LostDisks | None:
+    """Return what is lost of the VM's drives on one storage. This takes one request if nothing is."""
+    try:
+        volumes = pve.missing_disks(vm.node, vm.vmid, [drive.volume for drive in drives]) or ()
+    except Failed:
+        return _examine_activation(pve, vm, storage, drives)
+
+    missing = tuple(drive for drive in drives if drive.volume in volumes)
+    if missing and _is_gone(pve, vm, storage):
+        return _examine_removal(pve, vm, storage)
+
+    # A start creates a missing cloud-init drive. A volume without a VMID, such as an iSCSI LUN, is never listed.
+    disks = [drive for drive in missing if not drive.is_cdrom and VOLUME_OWNER.search(drive.volume)]
+    if not disks or TAG_UNFINISHED in vm.config.tags:  # an interrupted run may have deleted them itself
+        return None
+    what = f"{_name_disks(disks, storage)}, which no longer has them"
+    problem = Problem(what, "", f"Check that the storage is mounted on {vm.node}.")
+    lost = tuple(drive for drive in missing if drive in disks or drive.is_cdrom)
+    return LostDisks(problem, lost, is_storage_active=True)
+
+
+def _examine_activation(pve: Proxmox, vm: VmFacts, storage: str, drives: Sequence[Drive]) -> LostDisks | None:
+    """Return the loss if Proxmox cannot activate the storage. A loose cable looks the same as a dead drive."""
+    state = next((one for one in or_none(lambda: pve.storages(vm.node)) or () if one.name == storage), None)
+    if state is None or state.is_active or not state.is_enabled:
+        return None
+
+    what = f"{_name_disks(drives, storage)}, which is unavailable"
+    if state.is_shared:  # a NAS often comes up long after its hosts
+        cure = join_hints(
+            f"Check the server that provides storage {storage}, and its network.",
+            "If that storage is gone for good, remove it under Datacenter > Storage, and look again.",
+        )
+        return LostDisks(Problem(what, "", cure))
+    cure = f"Bring storage {storage} back on {vm.node}: check the cable of its drive, and mount or unlock it."
+    return LostDisks(Problem(what, "", cure), tuple(drives))
+
+
 def find_missing_storage(pve: Proxmox, vm: VmFacts) -> Problem | None:
     """Return why the VM cannot start if one of its storages was renamed or removed.
 
     Return None unless Proxmox itself reports the storage as unknown. Unused disks do not prevent a start.
     """
-    vm_drives = [drive for drive in vm.config.drives if f"vm-{vm.vmid}-" in drive.volume and ":" in drive.volume]
-    needed = sorted({drive.storage for drive in vm_drives if not drive.is_unused})
+    own = {drive.storage for drive in vm.config.drives if f"vm-{vm.vmid}-" in drive.volume and not drive.is_unused}
+    needed = sorted(own & vm.config.needed_storages)
     missing = next((storage for storage in needed if _is_gone(pve, vm, storage)), None)
     if missing is None:
         return None
 
-    drives = [drive for drive in vm_drives if drive.storage == missing]
-    slots = ", ".join(drive.key for drive in drives)
-    what = f"it has disks ({slots}) on storage {missing}, which no longer exists in Proxmox"
+    loss = _examine_removal(pve, vm, missing)
+    if not loss.drives:
+        return loss.problem
+    last_resort = (
+        f"If it is gone for good, copy what you need out of the VM, shut it down on {vm.node}, and look again."
+    )
+    return loss.problem._replace(cure=join_hints(loss.problem.cure, last_resort))
+
+
+def _examine_removal(pve: Proxmox, vm: VmFacts, missing: str) -> LostDisks:
+    """Return the loss of a storage that Proxmox no longer has. No drive is lost if it was only renamed."""
+    on_storage = (drive for drive in vm.config.drives if drive.storage == missing)
+    drives = [drive for drive in on_storage if is_cloud_init_volume(drive.volume) or not drive.is_cdrom]
+    what = f"{_name_disks(drives, missing)}, which no longer exists in Proxmox"
 
     disks = [drive for drive in drives if drive in vm.config.attached_disks]
     if not disks and (system := vm.config.system_drive):  # Proxmox fills a new cloud-init drive at the next start
         cloud_init_drives = {drive.key: f"{system.storage}:cloudinit" for drive in drives if drive.is_cdrom}
-        return Problem(what, "", _qm_set_hint(vm, cloud_init_drives))
+        return LostDisks(Problem(what, "", _qm_set_hint(vm, cloud_init_drives)), is_storage_removed=True)
 
     # A storage that has all of these disks under the same names is probably the missing one, renamed.
     for storage, volumes in _unreferenced_volumes(pve, vm).items():
@@ -60,18 +134,15 @@ def find_missing_storage(pve: Proxmox, vm: VmFacts) -> Problem | None:
                 drive.key: vm.config.values[drive.key].replace(f"{missing}:", f"{storage}:", 1) for drive in matching
             }
             cure = f"If {missing} was renamed to {storage}, update the disks of the VM. {_qm_set_hint(vm, settings)}"
-            return Problem(what, f"storage {storage} has disks with the same names", cure)
+            problem = Problem(what, f"storage {storage} has disks with the same names", cure)
+            return LostDisks(problem, is_storage_removed=True)
 
-    if vm.config.system_drive in disks or find_data_drive(vm.config) in disks:
-        text = (
-            f"If the disks are permanently lost, set the stopped VM aside, which keeps its other disks. On {vm.node}:"
-        )
-        aside = run_hint(text, format_setting_aside(vm.node, vm.vmid, vm.config.name))
-        last_resort = join_hints(aside, run_hint("Then see how to bring it back:", command("status")))
-    else:
-        detach = _qm_set_hint(vm, {"delete": ",".join(disk.key for disk in disks)})
-        last_resort = f"If the disks are permanently lost, detach them. {detach}"
-    return Problem(what, "", join_hints(f"Add storage {missing} again under Datacenter > Storage.", last_resort))
+    problem = Problem(what, "", f"Add storage {missing} again under Datacenter > Storage.")
+    return LostDisks(problem, tuple(drive for drive in drives if not drive.is_unused), is_storage_removed=True)
+
+
+def _name_disks(drives: Sequence[Drive], storage: str) -> str:
+    return f"it has disks ({', '.join(drive.key for drive in drives)}) on storage {storage}"
 
 
 def _is_gone(pve: Proxmox, vm: VmFacts, storage: str) -> bool:

@@ -43,7 +43,8 @@ def hold_if_disks_stayed(context: Context, node: NodeFacts, cluster: K3sFacts) -
     reason = f"it was moved from {former} to {vm.node} without its disks"
     cure = _describe_way_back(vm, node.config.vm_name, former, is_offline=is_offline)
     obstacle = Obstacle.DISKS_ELSEWHERE
-    return node._replace(verdict=Verdict.UNKNOWN, reason=reason, cure=cure, is_changeable=False, obstacle=obstacle)
+    node = node._replace(is_changeable=False, lost_disks=None)
+    return node._replace(verdict=Verdict.UNKNOWN, reason=reason, cure=cure, obstacle=obstacle)
 
 
 def _describe_way_back(vm: VmFacts, name: str, former: str, *, is_offline: bool) -> str:

@@ -110,6 +110,8 @@ def _may_have_gone_down_with_host(node: NodeFacts, *, is_interactive: bool) -> b
 
 
 def _describe_power_cut(node: NodeFacts) -> str:
+    if node.lost_disks:
+        return node.reason
     if clock_problem := node.power.clock_trouble:
         return f"{node.reason}; {clock_problem}, so there may have been a power cut"
     return f"{node.reason}, probably after a power cut"
@@ -197,6 +199,8 @@ def plan_guarded(node: NodeFacts, rule: Rule | None = None) -> NodePlan:
     if may_start:
         cure = join_hints("The following is only needed if you want the VM rebuilt.", cure)
     problem = Problem(what, f"{node.reason}, but {why}", cure)
+    if node.lost_disks:  # the start fails too
+        problem = Problem(what, node.reason, node.lost_disks.problem.cure)
     return NodePlan(node, Action.START if may_start else Action.NOTHING, problem.why, problem, rule=rule)
 
 

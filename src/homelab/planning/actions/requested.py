@@ -27,6 +27,8 @@ def plan_requested_rebuild(node: NodeFacts, asked: str = "rebuild requested", *,
 
     # `evaluate_guards` has already taken out the guards that --force overrides. The rest, such as etcd's quorum, stay.
     blockers = node.guards if is_forced else (*_find_overridable_guards(node), *node.guards)
+    if blockers and node.lost_disks and not is_forced:
+        return _plan_refusal(node, node.lost_disks.problem.what, node.lost_disks.problem.cure)
     if blockers:
         return _plan_refusal(node, *combine_guards(blockers))
     rule = Rule.FORCED if is_forced else Rule.ASKED

@@ -4,7 +4,7 @@ import re
 import shlex
 from collections.abc import Mapping, Sequence
 
-from homelab.model import DRIVE_KEY, PASSTHROUGH_KEY, VmFacts
+from homelab.model import DRIVE_KEY, PASSTHROUGH_KEY, Drive, VmFacts
 from homelab.model.history import PLACEHOLDER_GIB
 from homelab.model.settings import NodeConfig
 
@@ -43,15 +43,19 @@ def list_definition_commands(
         elif is_cloud_init_volume(drive.volume):
             values[drive.key] = f"{block.disk_storage}:cloudinit"
         elif drive == config.system_drive:
-            # The new OS disk inherits the options of this one.
-            kept = (f"{name}={value}" for name, value in drive.options.items() if name not in ("size", "format"))
-            values[drive.key] = ",".join((f"{block.disk_storage}:{PLACEHOLDER_GIB}", *kept))
+            values[drive.key] = format_placeholder(drive, block.disk_storage)
     values["boot"] = f"order={';'.join(slot for slot in config.boot_drives if slot in values)}"
 
     # Proxmox writes the cloud-init drive at each start, and cannot create one while the old one exists.
     commands = [f"pvesm free {shlex.quote(volume)}" for volume in left_volumes if is_cloud_init_volume(volume)]
     options = " ".join(f"--{shlex.quote(key)} {quote_as_one_line(value)}" for key, value in values.items() if value)
     return [*commands, f"pvesh create /nodes/{block.pve_host}/qemu --vmid {vm.vmid} {options}"]
+
+
+def format_placeholder(lost: Drive, storage: str) -> str:
+    """Return the value for an empty disk in place of a lost OS disk. A rebuild replaces it, and keeps its options."""
+    kept = (f"{name}={value}" for name, value in lost.options.items() if name not in ("size", "format"))
+    return ",".join((f"{storage}:{PLACEHOLDER_GIB}", *kept))
 
 
 def format_setting_aside(host: str, vmid: int, name: str) -> str:

@@ -1,11 +1,9 @@
-"""When an outage is put down to an uninstalled k3s, and which way back is then offered."""
+"""When an outage is put down to an uninstalled k3s."""
 
-from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
-from homelab.clients.proxmox.backups import LastBackup
 from homelab.errors import Problem, Unreachable
 from homelab.health_checker.vms import uninstalled_servers
 from homelab.model import DataDisk, K3sFacts, Verdict
@@ -14,7 +12,6 @@ from homelab.planning.specification.data_disk import OPTIONS
 from homelab.state import vm_notes
 from support.fake_shell import FakeShell, done
 from unit.builders import node_facts, vm
-from unit.contexts import context
 
 DISK = DataDisk("tank:vm-107-disk-1", 1_760_000_000.0, "")
 MOUNTS = "/dev/sdb /var/lib/homelab/data ext4 rw 0 0\n/dev/sdb /var/lib/rancher ext4 rw 0 0\n"
@@ -24,29 +21,21 @@ UNINSTALLED = {
 }
 
 
-def server_vm(options=OPTIONS):
-    bare = vm({"scsi20": f"{DISK.volume},{options}", "tags": "homelab"})
+def server_vm():
+    bare = vm({"scsi20": f"{DISK.volume},{OPTIONS}", "tags": "homelab"})
     return vm_notes.as_if_saved(bare, vm_notes.read(bare.config)._replace(data_disk=DISK))
 
 
-@pytest.fixture
-def explain(monkeypatch):
-    def explain(answers=None, *, total=1, in_proxmox=None, file="homelab.tar.gz"):
-        def respond(line, _):
-            answer = next((value for key, value in (UNINSTALLED | (answers or {})).items() if key in line), done())
-            if isinstance(answer, Exception):
-                raise answer
-            return answer
+def find(answers, total):
+    def respond(line, _):
+        answer = next((value for key, value in (UNINSTALLED | answers).items() if key in line), done())
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
 
-        backup = file and Mock(["path", "created_at"], path=Path(file), created_at=0)
-        monkeypatch.setattr(uninstalled_servers, "find_last_backup", lambda *_: in_proxmox or LastBackup())
-        monkeypatch.setattr(uninstalled_servers.catalog, "find_restorable", lambda *_: (backup, ""))
-        k3s = Mock(**{"guests.connect_once.return_value": FakeShell(respond)})
-        cluster = K3sFacts(is_wanted=True, problem=Problem("cannot query k3s"), known_servers=tuple("abc"[:total]))
-        servers = [node_facts(Verdict.JOINING, server_vm())]
-        return uninstalled_servers.explain_outage(context(Mock()), k3s, servers, cluster)
-
-    return explain
+    k3s = Mock(**{"guests.connect_once.return_value": FakeShell(respond)})
+    cluster = K3sFacts(is_wanted=True, problem=Problem("cannot query k3s"), known_servers=tuple("abc"[:total]))
+    return uninstalled_servers.find(k3s, [node_facts(Verdict.JOINING, server_vm())], cluster)
 
 
 @pytest.mark.parametrize(
@@ -64,28 +53,14 @@ def explain(monkeypatch):
         pytest.param({"ls -d": Unreachable("SSH", "timed out")}, 1, False, id="unknown"),
     ],
 )
-def test_restore_is_advised_only_if_the_data_of_a_quorum_is_known_to_be_gone(explain, answers, total, is_uninstalled):
-    assert (explain(answers, total=total) is not None) is is_uninstalled
+def test_restore_is_advised_only_if_the_data_of_a_quorum_is_known_to_be_gone(answers, total, is_uninstalled):
+    assert bool(find(answers, total)) is is_uninstalled
 
 
-def test_no_server_is_stopped_for_a_backup_that_does_not_exist(explain):
-    cure = explain(file=None).cure
-
-    assert ("Recover from a disaster" in cure, " stop " in cure) == (True, False)
-
-
-@pytest.mark.parametrize(("options", "is_offered"), [(OPTIONS, True), (f"{OPTIONS},backup=0", False)])
-def test_proxmox_backup_is_offered_only_if_it_has_the_data_disk(explain, options, is_offered):
-    backup = LastBackup()._replace(
-        volume="nas:backup/vzdump-qemu-107.vma", saved_at=1, config=server_vm(options).config
-    )
-
-    assert explain(in_proxmox=backup).cure.startswith("Proxmox has a backup") is is_offered
-
-
-def test_open_alert_about_the_outage_keeps_its_identity(explain):
+def test_open_alert_about_the_outage_keeps_its_identity():
     symptom = "k3s on ubuntu@192.0.2.1 failed: env: 'k3s': No such file or directory"
+    cause = "cannot query k3s: k3s was uninstalled from k3s-vm-pve1"
 
     former = identify_cause("pve1", f"k3s-vm-pve1 cannot be checked: {symptom}")
 
-    assert identify_cause("pve1", f"k3s-vm-pve1 cannot be checked: cannot query k3s: {explain()}; {symptom}") == former
+    assert identify_cause("pve1", f"k3s-vm-pve1 cannot be checked: {cause}; {symptom}") == former

@@ -1,0 +1,90 @@
+"""The steps for a VM that has lost disks or its data, and the copies of a server whose k3s was uninstalled."""
+
+import re
+from unittest.mock import Mock
+
+import pytest
+
+from homelab.clients.proxmox.backups import LastBackup
+from homelab.errors import Problem
+from homelab.model import Verdict
+from homelab.model.facts import LostDisks
+from homelab.planning.specification.data_disk import OPTIONS
+from homelab.recovery import surviving_copies
+from homelab.recovery.lost_disk_steps import describe_start, list_first_steps
+from homelab.recovery.ranking import Way
+from homelab.recovery.surviving_copies import CopyKind, VmCopy
+from unit.builders import STORAGE, node_config, node_facts, vm
+from unit.contexts import context
+
+DRIVES = {
+    "ide2": "local-zfs:vm-107-cloudinit,media=cdrom",
+    "scsi1": "usb:vm-107-disk-0",
+    "scsi20": f"local-zfs:vm-107-disk-1,{OPTIONS}",
+}
+ALL = ("ide2", "scsi0", "scsi20")
+BACKUP, REPLICA = VmCopy(CopyKind.BACKUP, "pve1"), VmCopy(CopyKind.REPLICA, "pve2")
+STEP = re.compile(r"qm \w+ 107.*|mv /etc|pvesm free \S+|[A-Z]+_1=\S+|remove --\w+|rebuild k3s|start k3s-vm-pve1$", re.M)
+
+
+def list_steps(slots, *, copy=None, then=Way.EMPTY_VM, status="stopped", storage="local-zfs", block=None):
+    found = vm(DRIVES, status=status)
+    drives = tuple(map(found.config.drive, slots))
+    lost = LostDisks(Problem("it lacks disks"), drives, has_k3s_data="scsi20" in slots)
+    node = node_facts(Verdict.STOPPED, found)._replace(lost_disks=lost, config=block or node_config())
+    pve = Mock(**{"storages.return_value": [STORAGE._replace(name=storage)], "ssh_command.return_value": "ssh"})
+    return "\n".join([*list_first_steps(context(pve), node, copy, then), describe_start(node)])
+
+
+@pytest.mark.parametrize(
+    ("slots", "situation", "expected"),
+    [
+        pytest.param(["scsi1"], {}, ["qm set 107 --delete scsi1", "start k3s-vm-pve1"], id="added disk"),
+        pytest.param(
+            ["ide2", "scsi0"],
+            {"storage": "ssd"},
+            ["STORAGE_1=ssd", "qm set 107 --ide2 ssd:cloudinit --scsi0 ssd:1,discard=on,iothread=1", "rebuild k3s"],
+            id="OS disk",
+        ),
+        pytest.param(ALL, {"storage": "ssd"}, ["STORAGE_1=ssd", "VMID_1=107", "mv /etc"], id="empty VM"),
+        pytest.param(ALL, {"block": node_config(vmid=107)}, ["mv /etc"], id="VMID is set already"),
+        pytest.param(ALL, {"then": Way.HOMELAB_BACKUP}, ["mv /etc"], id="a restore keeps the VMID"),
+        pytest.param(ALL, {"copy": BACKUP, "status": "running"}, ["qm stop 107", "mv /etc"], id="running VM"),
+        pytest.param(ALL, {"copy": REPLICA}, [], id="the replica needs the configuration"),
+        pytest.param(
+            ["scsi20"], {"copy": BACKUP}, ["mv /etc", "pvesm free local-zfs:vm-107-cloudinit"], id="only the data disk"
+        ),
+    ],
+)
+def test_lost_disk_decides_the_steps(slots, situation, expected):
+    assert STEP.findall(list_steps(slots, **situation)) == expected
+
+
+def test_disks_that_survive_are_named():
+    assert "the files on local-zfs:vm-107-disk-0 and usb:vm-107-disk-0," in list_steps(["scsi20"])
+
+
+def test_lost_disk_is_taken_out_of_vm_options_so_that_no_run_adds_it_again():
+    option = Mock(["name"])
+    option.name = "scsi1"
+
+    assert "remove --scsi1 from VM_OPTIONS" in list_steps(["scsi1"], block=node_config(options=(option,)))
+
+
+def list_copies(monkeypatch, options=OPTIONS, snapshots=()):
+    saved = vm({"scsi20": f"local-zfs:vm-107-disk-1,{options}"})
+    backup = LastBackup()._replace(volume="nas:backup/vzdump-qemu-107.vma", saved_at=1000, config=saved.config)
+    monkeypatch.setattr(surviving_copies, "find_last_backup", lambda *_: backup)
+    pve = Mock(**{"snapshot_times.return_value": dict(snapshots)})
+    return surviving_copies.list_copies_of_uninstalled(pve, saved)
+
+
+@pytest.mark.parametrize(("options", "is_offered"), [(OPTIONS, True), (f"{OPTIONS},backup=0", False)])
+def test_proxmox_backup_is_offered_only_if_it_has_the_data_disk(monkeypatch, options, is_offered):
+    assert bool(list_copies(monkeypatch, options).found) is is_offered
+
+
+def test_only_a_snapshot_that_is_newer_than_the_backup_is_named(monkeypatch):
+    (note,) = list_copies(monkeypatch, snapshots={"old": 999, "new": 1001}).notes
+
+    assert "newer than any backup (new)" in note
