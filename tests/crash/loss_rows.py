@@ -13,7 +13,10 @@ class Loss(NamedTuple):
     roles: str
     """A letter for the VM of each host: s for a server, and a for an agent."""
     fate: str
-    """The VMs are `deleted` or `undefined`, which leaves their disks, or their hosts are `dead`."""
+    """The VMs are `deleted` or `undefined`, which leaves their disks, or their hosts are `dead`.
+
+    After a dead drive, its storage is `inactive`, `removed` or `recreated`.
+    """
     hosts: tuple[str, ...]
     is_joined: bool = False
     """The cluster is older than homelab. Otherwise, it is that of the quick start."""
@@ -23,6 +26,8 @@ class Loss(NamedTuple):
     """The share of its host's threads and memory that each VM has."""
     has_fixed_sizes: bool = False
     """`.env` states those shares as VM_CORES_n and VM_MEMORY_n."""
+    on_drive: str = ""
+    """The disks on the drive that dies: `all`, or only the `os`, the `data` or an `added` disk."""
 
     @property
     def all_hosts(self) -> list[str]:
@@ -78,6 +83,27 @@ FIXED_ONLY_DEAD = Loss("fixed-size-only-server-host-dead", "sa", "dead", ("pve1"
 LARGE_ONE_DEAD = Loss("ratio-0.8-1-of-3-host-dead", "sss", "dead", ("pve3",), is_joined=True, ratio=0.8)
 LARGE_ONLY_DEAD = Loss("ratio-0.8-only-server-host-dead", "sa", "dead", ("pve1",), ratio=0.8)
 
+DRIVE_FATES = ("inactive", "removed", "recreated")
+
+
+def _drive(name: str, roles: str, fate: str, disks: str = "all", *, is_joined: bool = False) -> Loss:
+    """Return the death of a drive in the last host, or in the first one of a joined cluster, which has its server."""
+    host = "pve1" if is_joined else f"pve{len(roles)}"
+    return Loss(f"{name}-drive-{fate}", roles, fate, (host,), is_joined=is_joined, on_drive=disks)
+
+
+def _list_drive_rows(fate: str) -> list[Row]:
+    only, third = _drive("only-server", "s", fate), _drive("1-of-3", "sss", fate)
+    return [
+        Row(only, "homelab", "homelab-backup", NOTHING, "homelab"),
+        Row(only, "homelab+proxmox", "proxmox-backup", "proxmox", "proxmox"),
+        Row(third, "homelab", "empty-vm", NOTHING, LATEST),
+        Row(third, "homelab+proxmox", "proxmox-backup", "proxmox", LATEST),
+        Row(_drive("only-server-os", "s", fate, "os"), "homelab", "new-os", LATEST, LATEST),
+        Row(_drive("only-server-added", "s", fate, "added"), "homelab", "detach", LATEST, LATEST),
+    ]
+
+
 ROWS = (
     Row(ONLY_DELETED, "", "forget", NOTHING, NOTHING),
     Row(ONLY_DELETED, "homelab", "homelab-backup", NOTHING, "homelab"),
@@ -110,4 +136,15 @@ ROWS = (
     Row(FIXED_ONLY_DEAD, "replica", "replica", "replica", "replica"),
     Row(LARGE_ONE_DEAD, "proxmox", "proxmox-backup", "proxmox", LATEST),
     Row(LARGE_ONLY_DEAD, "proxmox", "proxmox-backup", "proxmox", "proxmox"),
+    *(row for fate in DRIVE_FATES for row in _list_drive_rows(fate)),
+    Row(_drive("only-server", "s", "recreated"), "", "forget", NOTHING, NOTHING),
+    Row(_drive("only-server-data", "s", "inactive", "data"), "homelab", "homelab-backup", NOTHING, "homelab"),
+    Row(_drive("agent-data", "sa", "inactive", "data"), "homelab", "empty-vm", NOTHING, LATEST),
+    Row(_drive("joined-1-of-2", "ssa", "inactive", is_joined=True), "homelab", "from-server", NOTHING, LATEST),
+    Row(_drive("1-of-3", "sss", "inactive"), "proxmox+replica", "replica", "replica", LATEST),
+    Row(_drive("1-of-3-os", "sss", "inactive", "os"), "homelab", "new-os", LATEST, LATEST),
+    Row(_drive("joined-one-disk", "saa", "inactive", is_joined=True), "homelab", "homelab-backup", NOTHING, "homelab"),
+    Row(
+        _drive("joined-one-disk", "saa", "inactive", is_joined=True), "proxmox", "proxmox-backup", "proxmox", "proxmox"
+    ),
 )

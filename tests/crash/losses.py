@@ -1,4 +1,4 @@
-"""Loses VMs, hosts or outside servers, and checks homelab's way back. See `scripts/bench --disasters`.
+"""Loses VMs, hosts, drives or outside servers, and checks homelab's way back. See `scripts/bench --disasters`.
 
 `status`, `plan`, a run and the alert have to offer the same way, and an owner who follows only `status` has to end with
 the newest file and claim that have survived. After a dead host, the result has to last; see `aftermath.py`.
@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from crash import aftermath
+from crash import aftermath, dead_drive
 from crash.arena import Arena
 from crash.disasters import check_schedule
 from crash.loss_rows import DEFAULT_RATIO, LATEST, NOTHING, Loss, Row
@@ -43,15 +43,16 @@ class Result:
     problems: list[str]
     transcript: list[str]
     aftermath: str = ""
-    """What was measured after a dead host."""
+    """What was measured after a dead host or drive."""
 
 
 def play(row: Row, interval_minutes: int = 2) -> Result:
     """Compare the four answers to this loss, and then follow `status`. The interval is that of the last hour."""
     ratios = {"cpu_ratio": row.loss.ratio, "memory_ratio": row.loss.ratio}
-    storages = (LOCAL, LOCAL_ZFS, NAS)
+    storages = {host: (LOCAL, LOCAL_ZFS, NAS, *dead_drive.list_storages(row, host)) for host in row.loss.all_hosts}
     nodes = (
-        NodeSpec(host, *HARDWARE[host], storages, disk_storage="local-zfs", **ratios) for host in row.loss.all_hosts
+        NodeSpec(host, *HARDWARE[host], storages[host], disk_storage="local-zfs", **ratios)
+        for host in row.loss.all_hosts
     )
     with Arena(LabSpec(nodes=tuple(nodes))) as arena:
         with _lose(arena, row) as (home, alert):
@@ -73,15 +74,21 @@ def _lose(arena: Arena, row: Row) -> Iterator[tuple[QuickStart, str]]:
     with pytest.MonkeyPatch.context() as patch:
         send_requests_directly(patch)
         with _build_home(arena, row.loss, patch) as home:
+            if row.loss.on_drive:
+                dead_drive.arrange_disks(home.lab, row.loss)
             _make_copies(home, row)
             _strike(home, row.loss)
-            yield home, _wait_for_alert(home)
+            alert = _wait_for_alert(home)
+            if row.loss.fate == "recreated":  # the first start waits five minutes for its ZFS volumes
+                home.tick(12, every=6)
+            yield home, alert
 
 
 @contextmanager
 def _build_home(arena: Arena, loss: Loss, patch: pytest.MonkeyPatch) -> Iterator[QuickStart]:
     servers = loss.roles.count("s")
     roles = {f"K3S_ROLE_{n}": "server" if role == "s" else "agent" for n, role in enumerate(loss.roles, start=1)}
+    roles |= dead_drive.choose_storages(loss)
     arena.begin("bare")
     kind = joined_home.JoinedHome if loss.is_joined else QuickStart
     with kind(arena.lab, arena.clock, arena.home, patch=patch) as home:
@@ -154,7 +161,9 @@ def _strike(home: QuickStart, loss: Loss) -> None:
         lab.lasting_fault("server-off", machine=name)
     for host in loss.hosts:
         vmid, _ = world.vm_on(lab, host)
-        if loss.fate == "dead":
+        if loss.on_drive:
+            dead_drive.strike(lab, loss)
+        elif loss.fate == "dead":
             home.kill_host(host)
         elif loss.fate == "deleted":
             lab.shell(host, f"qm stop {vmid}; qm destroy {vmid}")
@@ -195,6 +204,7 @@ def _collect_offers(home: QuickStart, loss: Loss, alert: str) -> tuple[Offers, l
 def _follow_status(home: QuickStart, row: Row, offers: Offers, transcript: list[str], interval_minutes: int) -> Result:
     verdict = offers.judge(row.way)
     problems = [f"The right way is {row.way}, but homelab has {offers}."] if verdict == "WRONG" else []
+    vmids, disks = dead_drive.find_vmids(home.lab), dead_drive.list_disks(home.lab)
     owner = Owner(home)
     try:
         owner.follow_status()
@@ -217,6 +227,9 @@ def _follow_status(home: QuickStart, row: Row, offers: Offers, transcript: list[
     if row.loss.fate == "dead" and row.loss.hosts:
         figures, later_problems = aftermath.play(owner, interval_minutes)
         problems += later_problems
+    if row.loss.on_drive:
+        problems += dead_drive.check_recovery(home, row, vmids, disks)
+        figures = f"the VMIDs are {sorted(dead_drive.find_vmids(home.lab).values())}"
     return Result(offers, verdict, owner.steps, file, claim, problems, [*transcript, *owner.transcript], figures)
 
 

@@ -1,4 +1,4 @@
-"""Two of the losses that `scripts/bench --disasters` tries, and how their answers are judged."""
+"""Some of the losses that `scripts/bench --disasters` tries, and how their answers are judged."""
 
 import pytest
 
@@ -22,6 +22,22 @@ def test_replica_fits_a_smaller_host_and_starts_again_when_that_host_reboots_alo
 
     assert not result.problems, "\n".join([*result.problems, *result.transcript])
     assert "pve2 keeps 2048 MiB" in result.aftermath
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "only-server-drive-inactive+homelab+proxmox",
+        "only-server-drive-recreated+homelab",
+        "1-of-3-drive-inactive+proxmox+replica",
+    ],
+)
+def test_vm_comes_back_from_a_dead_drive_with_its_vmid_and_no_disk_is_deleted(name: str) -> None:
+    (row,) = (row for row in ROWS if str(row) == name)
+
+    result = losses.play(row)
+
+    assert not result.problems, "\n".join([*result.problems, *result.transcript])
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,8 @@ COMMANDS = {
     "from-server": r"homelab restore .*--from-server",
     "homelab-backup": r"homelab restore (?!FILE|.*--from-server)",
     "empty-vm": r"homelab (run k3s-vm|delete-vm .*--place)",
+    "new-os": r"qm set \d+ .*--scsi0 ",
+    "detach": r"qm set \d+ --delete scsi",
     "forget": r"homelab forget-cluster",
 }
 COPIES = {

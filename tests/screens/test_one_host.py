@@ -1,5 +1,7 @@
 """The quick start on a single host, which also runs the schedule."""
 
+import shutil
+
 import pytest
 
 from pvelab.lab import Lab, LabSpec, nodes_called
@@ -72,6 +74,23 @@ def test_full_storage_pauses_the_vm(lab, home, screens):
 
     assert "local-lvm" in day.urgent_alerts
     assert (home.os_of("pve1"), day.exit_code) == (old_os, 1)
+    assert day.text == screens
+
+
+def test_dead_drive(lab, home, screens):
+    # The steps would name any other key by its path, which differs in each test.
+    (home.laptop_home / ".ssh").mkdir(exist_ok=True)
+    shutil.copy(home.settings["SSH_KEY_PATH"], home.laptop_home / ".ssh/id_ed25519")
+    home.set(SSH_KEY_PATH=None)
+    home.must()
+    lab.shell("pve1", "pvesm add dir spare --path /mnt/spare --content images")
+    lab.fault("drive-dies", node="pve1", storage="local-lvm")
+    home.tick(12, every=6)
+
+    day = read_day(home)
+
+    assert "storage local-lvm" in day.urgent_alerts
+    assert day.exit_code == 1
     assert day.text == screens
 
 
