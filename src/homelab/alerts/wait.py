@@ -5,7 +5,8 @@ A reboot or a backup looks like a failure for a few minutes, so a failure has to
 
 from homelab.model import DAY_S, NodePlan
 from homelab.model.failure_history import WAIT_S, FailureHistory
-from homelab.planning.schedule.repeated_stops import HOUR_S, keeps_going_down
+from homelab.model.history import HOUR_S
+from homelab.planning.schedule.repeated_stops import keeps_going_down
 
 HOURLY_LIMIT = 3
 DAILY_LIMIT = 6

@@ -337,3 +337,26 @@ def test_result_of_a_start_that_is_not_in_the_journal_is_ignored(path: Path, clo
     record_unattended_start(Journal(path, clock), "k3s-vm-pve1", "a-uuid")
 
     assert read_vm_history(Journal(path, clock), "k3s-vm-pve1").unattended_starts == (UnattendedStart(START),)
+
+
+@pytest.mark.parametrize(
+    ("seen", "hours", "was_cordoned", "entry_count"),
+    [
+        pytest.param([False, False], 0, False, 0, id="never"),
+        pytest.param([True, True], 23, True, 1, id="written-once-an-hour"),
+        pytest.param([True] * 4, 23.5, True, 2, id="counts-from-the-last-entry"),
+        pytest.param([True], 24, False, 1, id="a-day-ago"),
+        pytest.param([True, False, False], 0, False, 2, id="lifted"),
+        pytest.param([True, False, True], 0, True, 3, id="set-again"),
+    ],
+)
+def test_cordon_counts_for_a_day_after_k3s_last_showed_it(path, clock, seen, hours, was_cordoned, entry_count):
+    path.touch()
+    for is_cordoned in seen:
+        clock.advance(20 * 60)
+        journal.record_cordon(Journal(path, clock), "one", is_cordoned=is_cordoned)
+    clock.advance(hours * 3600)
+
+    assert read_vm_history(Journal(path, clock), "vm", machine("one")).was_cordoned is was_cordoned
+    assert not read_vm_history(Journal(path, clock), "vm", machine("other")).was_cordoned
+    assert path.read_text().count("cordon-") == entry_count

@@ -2,7 +2,8 @@
 
 import pytest
 
-from homelab.model import Action, Facts, Guard, PreservedSettings, Rebuild, Rule, TaskRow, Verdict
+from homelab.errors import Problem
+from homelab.model import Action, Facts, Guard, K3sFacts, PreservedSettings, Rebuild, Rule, TaskRow, Verdict
 from homelab.model.downtime import Downtime
 from homelab.model.settings import ApiToken, Operation, Request, Secret, StoppedVm, VmRequest
 from homelab.planning.planner import plan
@@ -156,6 +157,17 @@ def test_scene_without_a_person_holds_nothing_back(activity):
 )
 def test_reason_against_a_reset_names_the_sign(activity, words):
     assert words in find_reason_to_leave_alone(ScheduledStep.RESET, activity, scheduled()).why
+
+
+def test_remembered_cordon_counts_only_while_k3s_is_down_and_its_reason_needs_no_kubectl():
+    node = stopped(past=past(was_cordoned=True))
+    down = K3sFacts(is_wanted=True, problem=Problem("cannot query k3s"))
+
+    reason = find_reason_to_leave_alone(ScheduledStep.START, VmActivity(node, down), scheduled())
+
+    assert (reason.sign, "kubectl" in reason.why) == (Sign.CORDON, False)
+    assert find_sign(ScheduledStep.START, VmActivity(node, k3s_cluster(SERVER))) is None
+    assert find_sign(ScheduledStep.START, VmActivity(stopped(), down)) is None
 
 
 def test_server_outside_env_counts_as_another_server():
