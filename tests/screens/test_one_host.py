@@ -117,3 +117,17 @@ def test_full_data_disk_and_undelivered_alerts(lab, home, screens):
 
     assert day.exit_code == PARTLY
     assert day.text == screens
+
+
+def test_vm_that_keeps_hanging(lab, home, screens):
+    for minutes in (90, 90, 90, 21 * 60):
+        home.tick(minutes, every=minutes)
+        lab.fault("starved", machine="k3s-vm-pve1")
+        home.tick(20, every=10)
+    home.tick(60, every=60)
+
+    day = read_day(home)
+
+    assert day.urgent_alerts.count("keeps hanging") == 1
+    assert (day.text.count("ALERT"), day.exit_code) == (3, 0)
+    assert day.text == screens

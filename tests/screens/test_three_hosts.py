@@ -77,3 +77,31 @@ def test_failed_rebuild(lab, home, screens):
     assert "cgroup" in day.urgent_alerts
     assert (home.os_of("pve3"), day.exit_code) == (old_os, PARTLY)
     assert day.text == screens
+
+
+def test_two_hung_servers(lab, home, screens):
+    home.tick(20, every=20)
+    for name in ("k3s-vm-pve2", "k3s-vm-pve3"):
+        lab.fault("panic", machine=name)
+    home.tick(16, every=4)
+    during = read_day(home)
+    home.tick(30, every=30)
+
+    after = read_day(home)
+
+    assert "will be restarted" in during.urgent_alerts
+    assert (len(world.ready_members(lab)), after.urgent_alerts, after.exit_code) == (3, "", 0)
+    assert f"{during.text}\n{after.text}" == screens
+
+
+def test_hang_beside_a_dead_host(lab, home, screens):
+    home.kill_host("pve3")
+    home.tick(24, every=8)
+    world.hang(lab, "pve2", is_busy=True)
+    home.tick(30, every=4)
+
+    day = read_day(home)
+
+    assert "k3s-vm-pve2 is not responding" in day.urgent_alerts
+    assert world.ready_members(lab) == {"k3s-vm-pve1", "k3s-vm-pve2"}
+    assert day.text == screens

@@ -53,7 +53,9 @@ def test_vm_is_never_restarted_while_its_storage_blocks_qemu(lab, run_later):
 
 
 @with_sparse_polling
-def test_only_server_that_is_not_dead_is_restarted_after_ten_minutes_and_once_a_day(lab, homelab, receiver, run_later):
+def test_only_server_that_is_not_dead_is_restarted_after_ten_minutes_and_at_most_once_an_hour(
+    lab, homelab, receiver, run_later
+):
     lab.reset("self-founded", servers=1)
     run_later(0)
     systems = uuids(lab)
@@ -76,7 +78,14 @@ def test_only_server_that_is_not_dead_is_restarted_after_ten_minutes_and_once_a_
 
     hang(lab, "pve1")
     assert "already restarted" in run_later(30).text
-    assert run_later(30).exit_code == 3
+    assert run_later(15).exit_code == 3
+    again = run_later(15, NOTIFY_URL=receiver.url)
+
+    assert (again.exit_code, all_ready(lab)) == (0, True), again.text
+    (alert,) = receiver.taken()
+    assert alert.title.endswith("k3s-vm-pve1 keeps hanging: needs attention")
+    assert "ssh k3s-vm-pve1 'sudo journalctl -b -1 -n 50'" in alert.text
+    assert [homelab(name).exit_code for name in ("status", "plan")] == [0, 0]
 
 
 @with_sparse_polling
@@ -116,17 +125,17 @@ def test_wait_begins_again_after_a_boot_and_a_failed_restart_leads_to_no_rebuild
     assert uuids(lab) == systems
 
 
-def test_second_hung_vm_prevents_the_restart_even_if_the_run_leaves_it_out(lab, run_later):
+def test_second_hung_vm_delays_the_restart_even_if_the_run_leaves_it_out(lab, run_later):
     lab.reset("healthy")
     run_later(0)
     hang(lab, "pve2")
     hang(lab)
     until_not_ready(lab, NAME)
 
-    first, second = (run_later(30, "--node", "pve3") for _ in range(2))
+    first, second, third = (run_later(minutes, "--node", "pve3") for minutes in (30, 20, 10))
 
     assert "no response from k3s-vm-pve2 either" in first.text
-    assert second.exit_code == 3
+    assert (second.exit_code, third.exit_code) == (3, 0)
 
 
 def test_vm_that_hangs_while_booting_is_waited_for_once_and_its_stale_lock_is_named(lab, homelab, shared_clock):

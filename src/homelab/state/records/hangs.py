@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from homelab.model import DAY_S, VmFacts
+from homelab.model import DAILY_S, DAY_S, NodeFacts, VmFacts
 from homelab.state import vm_notes
 from homelab.state.journal import Journal, find_unended_entry
 from homelab.state.records import missing_packages
@@ -11,6 +11,7 @@ AGENT_SEEN = "agent-seen"
 HANG_SEEN = "hang-seen"
 HANG_ENDED = "hang-ended"
 HANG_RESTART = "hang-restart"
+HANG_CURED = "hang-cured"
 FREEZE_SEEN = "freeze-seen"
 FREEZE_ENDED = "freeze-ended"
 AGENT_REFRESH_S = 7 * DAY_S
@@ -28,6 +29,14 @@ class HangHistory(NamedTuple):
     """The time since a run first found it hung."""
     since_restart_s: float | None = None
     """The time since a scheduled run last restarted it."""
+
+
+class RepeatedHangs(NamedTuple):
+    """The hangs of one VM that scheduled restarts have cured within a day."""
+
+    restart_count: int
+    was_starved: bool
+    """The last of them looked like a lack of memory."""
 
 
 def read_history(journal: Journal, vm: VmFacts) -> HangHistory:
@@ -86,6 +95,20 @@ def _record_period(journal: Journal, vm: VmFacts, seen: str, ended: str, *, is_p
 def record_restart(journal: Journal, vm: VmFacts) -> None:
     """Record that a scheduled run is about to restart the VM."""
     journal.note(HANG_RESTART, uuid=vm.config.uuid)
+
+
+def record_cure(journal: Journal, node: NodeFacts) -> None:
+    """Record that a scheduled restart has brought the hung VM back."""
+    journal.note(HANG_CURED, vm=node.config.vm_name, uuid=node.found.config.uuid, starved=node.is_starved)
+
+
+def find_repeated_hangs(journal: Journal, node: NodeFacts) -> RepeatedHangs | None:
+    """Return the cured hangs of the day up to the last one, or None if that was the only one or is a day old."""
+    last = journal.find_recent(HANG_CURED, DAILY_S, uuid=node.found.config.uuid)  # it ends before its daily reminder
+    if last is None:
+        return None
+    count = sum(last["at"] - entry["at"] < DAY_S for entry in journal.select((HANG_CURED,), node.config.vm_name))
+    return RepeatedHangs(count, last.get("starved") is True) if count > 1 else None
 
 
 def _find_agent_age_s(journal: Journal, vm: VmFacts) -> float | None:

@@ -10,13 +10,16 @@ from homelab.errors import Problem, Refused, TimedOut
 from homelab.guest.access.qemu_agent import is_agent_silent
 from homelab.model import GIB, K3sFacts, Verdict
 from homelab.model.downtime import Downtime
+from homelab.model.history import BootCause, SilentBoot
 from homelab.model.settings import HungVm, StoppedVm
 from homelab.planning.schedule.hung_vm import (
     Hang,
+    find_objection_of_other,
     has_recovered,
     is_full,
     list_evidence,
     list_objections,
+    list_waits,
     measure_stillness_s,
 )
 from homelab.planning.schedule.signs import Reason, Sign
@@ -30,6 +33,10 @@ LOST = agent_node("k3s-vm-pve1", is_ready=False)
 DOWN = K3sFacts(is_wanted=True, problem=Problem("cannot query k3s", "", ""))
 HISTORY = HangHistory(has_agent=True, hung_for_s=600)
 DUE = Hang(NODE, k3s_cluster(LOST), HISTORY, (), has_quorum=True, left_alone=None, unavailable_storages=())
+SEVERAL = {"other_hung_vms": ["k3s-vm-pve2"], "history": HISTORY._replace(hung_for_s=1800)}
+THREE_SERVERS = DOWN._replace(known_servers=(UUID, OTHER_UUID, "third"))
+WITH_CD = NODE._replace(vm=vm({"ide0": "local:iso/grml.iso,media=cdrom"}))
+FAILED_RESTART = SilentBoot(BootCause.RESTART, NOW - 7200, has_failed_restart=True)
 
 
 @pytest.mark.parametrize(
@@ -43,6 +50,13 @@ DUE = Hang(NODE, k3s_cluster(LOST), HISTORY, (), has_quorum=True, left_alone=Non
         {"k3s": DOWN._replace(known_servers=(UUID,))},
         {"k3s": DOWN._replace(known_servers=(UUID, OTHER_UUID))},
         {"history": HISTORY._replace(since_restart_s=DAY_S)},
+        pytest.param({"k3s": THREE_SERVERS}, id="no-etcd-quorum"),
+        pytest.param(
+            {"k3s": DOWN, "node": NODE._replace(vm=vm({"tags": "homelab-server"}))}, id="tag-on-a-new-machine"
+        ),
+        pytest.param({"node": WITH_CD}, id="forgotten-cd"),
+        pytest.param(SEVERAL, id="several-agents"),
+        pytest.param(SEVERAL | {"k3s": THREE_SERVERS}, id="several-servers"),
     ],
 )
 def test_vm_that_meets_every_condition_is_restarted(changes):
@@ -52,17 +66,25 @@ def test_vm_that_meets_every_condition_is_restarted(changes):
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ({"history": HISTORY._replace(hung_for_s=539)}, "10 minutes"),
+        ({"history": HISTORY._replace(hung_for_s=539)}, "may still recover"),
         ({"node": BLOCKED, "full_storages": ["tank"]}, "tank, which is full"),
-        ({"node": BLOCKED, "other_hung_vms": ["k3s-vm-pve2"]}, "k3s-vm-pve2"),
+        (SEVERAL | {"node": BLOCKED}, "k3s-vm-pve2"),
+        (SEVERAL | {"node": WITH_CD}, "grml.iso"),
+        (SEVERAL | {"objection_of_others": "someone is there"}, "someone is there"),
+        pytest.param(SEVERAL | {"k3s": k3s_cluster(LOST._replace(is_server=True))}, "k3s-vm-pve2", id="etcd-was-reset"),
+        ({"node": WITH_CD._replace(silent_boot=FAILED_RESTART)}, "grml.iso"),
         ({"node": BLOCKED, "k3s": DOWN}, "does not confirm"),
         ({"history": HISTORY._replace(has_agent=False)}, "seen its guest agent"),
-        ({"history": HISTORY._replace(since_restart_s=DAY_S - 1)}, "24 hours"),
+        (
+            {"history": HISTORY._replace(since_restart_s=DAY_S - 1), "node": NODE._replace(silent_boot=FAILED_RESTART)},
+            "24 hours",
+        ),
+        ({"history": HISTORY._replace(since_restart_s=3599)}, "less than an hour"),
         ({"k3s": k3s_cluster(LOST._replace(is_ready=True))}, "does not confirm"),
         ({"k3s": k3s_cluster()}, "does not confirm"),
         ({"k3s": DOWN}, "does not confirm"),
         ({"k3s": DOWN._replace(known_servers=(OTHER_UUID,))}, "does not confirm"),
-        ({"k3s": DOWN._replace(known_servers=(UUID, OTHER_UUID, "third"))}, "does not confirm"),
+        ({"k3s": DOWN, "node": NODE._replace(vm=vm({"tags": "homelab-agent"}))}, "does not confirm"),
         ({"node": NODE._replace(is_silent=False)}, "unreachable from this machine"),
         ({"node": NODE._replace(has_stale_etcd_data=True)}, "stale"),
         ({"node": NODE._replace(downtime=Downtime(0))}, "not finished"),
@@ -80,8 +102,53 @@ def test_each_condition_alone_prevents_the_restart(changes, words):
     (objection,) = list_objections(DUE._replace(**changes), config())
 
     assert words in objection
-    if words != "10 minutes":
+    if words != "may still recover":
         assert list(list_objections(DUE._replace(**changes, is_dead=True), config())) == [objection]
+
+
+@pytest.mark.parametrize(
+    ("helped_minutes", "hung_minutes", "changes", "left_minutes"),
+    [
+        pytest.param(40, 10, {}, 10, id="helped"),
+        pytest.param(50, 10, {}, 0, id="helped-an-hour-ago"),
+        pytest.param(29, 61, {}, 90, id="may-run-a-long-job"),
+        pytest.param(29, 151, {}, 0, id="job-has-had-three-hours"),
+        pytest.param(5, 15, {"is_dead": True}, 40, id="dead-vm-runs-no-job"),
+        pytest.param(0, 120, {"node": NODE._replace(silent_boot=FAILED_RESTART)}, 22 * 60, id="has-not-helped"),
+        pytest.param(
+            60,
+            60,
+            {"node": NODE._replace(silent_boot=FAILED_RESTART), "k3s": k3s_cluster(LOST._replace(not_ready_since=NOW))},
+            0,
+            id="only-k3s-has-seen-it-help",
+        ),
+        pytest.param(600, 4, {}, 6, id="may-recover"),
+        pytest.param(600, 12, {"other_hung_vms": ["other"], "is_dead": True}, 18, id="one-of-several"),
+        pytest.param(600, 29, {"other_hung_vms": ["other"]}, 0, id="run-is-a-little-early"),
+    ],
+)
+def test_wait_depends_on_how_long_the_last_restart_has_helped(helped_minutes, hung_minutes, changes, left_minutes):
+    history = HISTORY._replace(hung_for_s=60 * hung_minutes, since_restart_s=60 * (helped_minutes + hung_minutes))
+
+    waits = list_waits(DUE._replace(history=history, **changes), config())
+
+    assert max((wait.left_s for wait in waits), default=0) == 60 * left_minutes
+
+
+@pytest.mark.parametrize(
+    ("other", "sign", "words"),
+    [
+        (NODE, None, ""),
+        (WITH_CD, None, ""),
+        (NODE, Reason(Sign.CONSOLE, "its console is open"), "at work"),
+        (NODE._replace(vm=vm({"tags": "homelab;homelab-keep"})), None, "at work"),
+        (BLOCKED, None, "storage fault"),
+    ],
+)
+def test_one_hung_vm_holds_back_the_others_if_someone_works_on_it_or_its_disks_are_blocked(other, sign, words):
+    objection = find_objection_of_other(other, sign)
+
+    assert (words in objection, "k3s-vm-pve1" in objection) == (True, bool(words))
 
 
 @pytest.mark.parametrize(
@@ -122,6 +189,7 @@ def test_stillness_does_not_count_within_a_long_start_timeout():
     [
         ({}, False, (1, 2, 3)),
         ({"running-qemu": None, "diskread": None, "diskwrite": None}, True, None),
+        pytest.param({"running-qemu": None, "diskread": 0, "diskwrite": 0}, True, None, id="older-release"),
         ({"status": "stopped", "running-qemu": None, "nics": None}, False, None),
         ({"nics": None}, False, None),
         ({"diskread": "many"}, False, None),

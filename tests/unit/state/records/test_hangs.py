@@ -1,14 +1,15 @@
-"""What shows that a VM's OS has a guest agent, so that its silence means something."""
+"""What earlier runs know about a VM's guest agent, its restarts and its hangs."""
 
 from pathlib import Path
 
 import pytest
 
+from homelab.model import Verdict
 from homelab.state import vm_notes
 from homelab.state.journal import Journal
 from homelab.state.records import hangs, missing_packages
 from support.clock import SteppingClock
-from unit.builders import vm
+from unit.builders import node_facts, vm
 
 SET_UP = {"agent": "1", "tags": "homelab", "boot": "order=scsi0", "scsi0": "local-zfs:vm-107-disk-0"}
 
@@ -48,3 +49,18 @@ def test_notes_of_1_18_show_the_guest_agent_before_the_job_is_updated():
     found = vm({**SET_UP, "description": f"homelab: hourly job 4 installed on {SET_UP['scsi0']}"})
 
     assert hangs.read_history(journal, found).has_agent
+
+
+@pytest.mark.parametrize(
+    ("hours_after_each_cure", "count"),
+    [([], 0), ([1], 0), ([3, 0], 2), ([23, 23], 2), ([3, 23.5], 0), ([25, 0], 0), ([20, 3, 3, 0], 3)],
+)
+def test_vm_keeps_hanging_from_its_second_restart_in_a_day_until_a_day_without_one(hours_after_each_cure, count):
+    clock = SteppingClock()
+    journal = Journal(Path("no-journal.jsonl"), clock, is_read_only=True)
+    node = node_facts(Verdict.JOINING, vm(), is_starved=True)
+    for hours in hours_after_each_cure:
+        hangs.record_cure(journal, node)
+        clock.advance(hours * 3600)
+
+    assert hangs.find_repeated_hangs(journal, node) == ((count, True) if count else None)

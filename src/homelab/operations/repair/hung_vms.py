@@ -1,0 +1,137 @@
+"""Decides when a scheduled run restarts a hung VM, and reports when it will, or why it does not."""
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from homelab.alerts import excuses
+from homelab.context import Context
+from homelab.context.quorum import find_quorum_problem
+from homelab.context.signs import ask_who_is_at_work
+from homelab.errors import or_none
+from homelab.guest.access.login import describe_restart
+from homelab.model import NodeFacts, NodePlan, Outcome, OutcomeKind, Plan, Status
+from homelab.model.run_result import PassResult
+from homelab.operations.repair import stuck_vms
+from homelab.operations.repair.dead_vms import watch_disks
+from homelab.planning.schedule.hung_vm import (
+    Hang,
+    find_objection_of_other,
+    has_had_time_to_boot,
+    is_full,
+    list_lasting_objections,
+    list_objections,
+    list_waits,
+)
+from homelab.planning.schedule.signs import Reason, ScheduledStep, VmActivity
+from homelab.planning.schedule.stuck_vm import advise_on_busy_disks, is_thrashing, may_be_checking_disks
+from homelab.runtime.durations import format_period
+from homelab.state.records import hangs
+
+
+def read_hang(context: Context, plan: Plan, found: PassResult, node: NodePlan) -> Hang:
+    """Return the facts that decide whether the unresponsive VM may be restarted or rebuilt."""
+    # Someone's work on the VM holds back a manual run too, because that has not named the VM.
+    request = context.config.request._replace(is_unattended=True)
+    unattended = replace(context, config=replace(context.config, request=request))
+
+    def find_sign(hung: NodeFacts) -> Reason | None:
+        return ask_who_is_at_work(unattended, ScheduledStep.RESET, VmActivity(hung, plan.k3s))
+
+    others = [other for other in plan.all_facts if other.vm and other.label != node.label]
+    others = [other for other in others if other.is_hung or other.config.number in found.unresponsive]
+    objections = (find_objection_of_other(other, find_sign(other)) for other in others)
+
+    vm = node.facts.found
+    storages = or_none(lambda: context.pve.storages(vm.node))
+    needed = vm.config.needed_storages
+    active = {storage.name for storage in storages or () if storage.is_active}
+    return Hang(
+        node.facts,
+        plan.k3s,
+        hangs.read_history(context.journal, vm),
+        other_hung_vms=[other.config.vm_name for other in others],
+        has_quorum=find_quorum_problem(context.cluster, vm.node) is None,
+        left_alone=find_sign(node.facts),
+        unavailable_storages=None if storages is None else sorted(needed - active),
+        full_storages=[storage.name for storage in storages or () if storage.name in needed and is_full(storage)],
+        objection_of_others=next(filter(None, objections), ""),
+    )
+
+
+def check_conditions(
+    context: Context, plan: Plan, found: PassResult, node: NodePlan, is_dead: Callable[[], bool]
+) -> Hang | None:
+    """Return the hang if a scheduled run may restart the VM, and report the reason if not.
+
+    `is_dead` may take minutes, so it is called only if nothing else is in the way.
+    """
+    boot = node.facts.silent_boot
+    hang = read_hang(context, plan, found, node)
+    hang_if_dead = hang._replace(is_dead=True)
+    is_due_if_dead = not any(list_objections(hang_if_dead, context.config))
+
+    # A VM that is provably dead need not wait as long as one that may still recover.
+    may_be_dead = node.facts.is_silent and has_had_time_to_boot(boot.since_reset_s, context.config)
+    if may_be_dead and is_due_if_dead and is_dead():
+        return hang_if_dead
+    if not any(list_objections(hang, context.config)):
+        return hang
+    if boot.has_failed_restart:  # the rebuild is the next step, and has its own report
+        return None
+
+    _report_next_step(context, hang)
+    if is_due_if_dead and not is_cluster_still_down(context, plan):
+        excuses.excuse_until_repair(context, plan, node)
+    if not any(list_lasting_objections(hang, context.config)):
+        excuses.excuse_until_restart(context, plan, node)
+    return None
+
+
+def do_disks_allow_restart(context: Context, hang: Hang) -> bool:
+    """Watch the disks of a VM whose restart is due, and report it if they speak against that. Takes two minutes."""
+    node = hang.node
+    if node.is_starved and hang.other_hung_vms and not watch_disks(context, node.found, is_thrashing):
+        _report_objection(context, node, "other VMs are slow too, and its disks do not show a lack of memory")
+        return False
+    if not may_be_checking_disks(node):
+        return True
+
+    is_busy = watch_disks(context, node.found)
+    if is_busy:  # it may be checking a file system, and then it must not be forced off
+        stuck_vms.report_busy_disks(context, node)
+        return False
+    is_reading_lost = is_busy is None and node.found.status.traffic_bytes is not None
+    return hang.is_dead or not is_reading_lost
+
+
+def report_silent_start(context: Context, plan: Plan, found: PassResult, node: NodePlan) -> None:
+    """Report what later runs will do about a VM that this run has started, if it stays silent."""
+    hang = read_hang(context, plan, found, node)
+    history = hang.history._replace(hung_for_s=0)  # an earlier hang has ended with its boot
+    _report_next_step(context, hang._replace(node=node.facts._replace(is_silent=True), history=history))
+
+
+def is_cluster_still_down(context: Context, plan: Plan) -> bool:
+    """Return whether k3s was down, and the pass has brought no VM back. Then no alert waits for a repair."""
+    return plan.k3s.failed_to_answer and all(context.result.has_failed(node.label) for node in plan.nodes)
+
+
+def _report_next_step(context: Context, hang: Hang) -> None:
+    """Report why the VM is not restarted, or else when it will be."""
+    node = hang.node
+    if objection := next(list_lasting_objections(hang, context.config), ""):
+        _report_objection(context, node, objection)
+        return
+
+    left_s, why = max(list_waits(hang, context.config))
+    what = f"{node.config.vm_name} will be restarted within {format_period(left_s)}"
+    _report(context, node, what, f"the schedule waits, because {why}")
+
+
+def _report_objection(context: Context, node: NodeFacts, objection: str) -> None:
+    _report(context, node, f"{node.config.vm_name} was not restarted automatically", objection)
+
+
+def _report(context: Context, node: NodeFacts, what: str, why: str) -> None:
+    cure = advise_on_busy_disks(node) if node.silent_boot.has_busy_disks else describe_restart(node.found)
+    context.report.add([Outcome(node.label, Status.SKIPPED, what, why, cure, kind=OutcomeKind.RESTART_HELD)])
