@@ -11,11 +11,10 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
+from bench.common.healing import is_ready, run_schedule_until
 from bench.common.household import open_home
-from pvelab.admin import SeedFailed
 from pvelab.lab import Action, Arrival
 from support.quick_start import DAY, HOUR, QuickStart
-from support.scenarios.world import ready_members
 
 HOST, VM = "pve1", "k3s-vm-pve1"
 TROUBLE_MINUTES = 3 * HOUR
@@ -103,7 +102,7 @@ def measure(home: QuickStart, row: Row) -> float | None:
     def is_back() -> bool:
         if row.accident == "broken-os" and home.os_of(HOST) == old_os:
             return False
-        return _is_ready(home)
+        return is_ready(home, VM)
 
     ACCIDENTS[row.accident](home)
     if row.trouble in STEPS:
@@ -115,22 +114,7 @@ def measure(home: QuickStart, row: Row) -> float | None:
         end_trouble()
         ended_at = home.clock.now()
 
-    while not is_back():
-        waited_minutes = (home.clock.now() - ended_at) / 60
-        if waited_minutes > GIVE_UP_AFTER_MINUTES:
-            return None
-        interval = 2 if waited_minutes < 2 * HOUR else waited_minutes / 10
-        home.tick(interval, every=interval)
-    return (home.clock.now() - ended_at) / 60
-
-
-def _is_ready(home: QuickStart) -> bool:
-    """Ask the VM itself as well, because Kubernetes takes a minute to notice that a node is gone."""
-    try:
-        home.lab.shell(VM, "systemctl is-active k3s")
-    except (KeyError, SeedFailed):  # the VM is off, or hangs
-        return False
-    return VM in ready_members(home.lab)
+    return run_schedule_until(home, is_back, ended_at, GIVE_UP_AFTER_MINUTES)
 
 
 def _fail_once(home: QuickStart, step: Step) -> float:
