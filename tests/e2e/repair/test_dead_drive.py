@@ -83,7 +83,11 @@ def test_server_that_hangs_without_its_storage_is_restored_from_the_backup_of_th
     status = home.laptop("status").out
     for text in (read_alerts(home), status, home.laptop(typed="y\n").text):
         assert "on storage ssd, which no longer exists" in " ".join(text.split())
-        assert not [word for word in ("homelab restart", "homelab rebuild", f"Restart {SERVER}?") if word in text], text
+        assert not [
+            word
+            for word in ("homelab restart", "homelab rebuild", "cannot rebuild", f"Restart {SERVER}?")
+            if word in text
+        ], text
 
     paste(home, list_commands(status))
     assert (vm_on(lab, "pve1")[0], all_ready(lab)) == (100, True)
