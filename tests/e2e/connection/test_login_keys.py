@@ -241,3 +241,19 @@ def test_key_that_may_not_be_read_is_named(homelab, monkeypatch):
 
     assert f"there is no SSH key to log in with: {key} cannot be read" in run.err
     assert f'sudo chown "$USER" {key}\n  To use another key, set SSH_KEY_PATH' in run.err
+
+
+def test_two_keys_on_one_line_block_a_rebuild_but_not_the_start_of_a_crashed_vm(lab, quick_start, foreign):
+    lab.reset("self-founded", servers=1)
+    home = quick_start(None)
+    own = Path(lab.env["SSH_PUBKEY_PATH"]).read_text().strip()
+    home.env.with_name("keys.pub").write_text(own + foreign.read_text())
+    home.set(SSH_PUBKEY_PATH="keys.pub")
+    old_os = lab.system_disk(102)
+
+    refusal = home.laptop("rebuild", NAME, "--yes")
+    assert ("two keys in the file are on one line" in refusal.text, lab.system_disk(102)) == (True, old_os)
+
+    home.crash("pve3")
+    home.tick(8)
+    assert NAME in ready_members(lab)
