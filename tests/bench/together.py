@@ -59,7 +59,7 @@ class Story:
             self.messages += [(self.home.clock.now(), message) for message in self.home.taken()]
             return is_done()
 
-        return run_schedule_until(self.home, look, self.home.clock.now(), limit_minutes, self.every)
+        return run_schedule_until(self.home, look, self.home.clock.now(), limit_minutes, self.every, is_aligned=True)
 
     def wait(self, minutes: float) -> None:
         end = self.home.clock.now() + minutes * 60
@@ -70,6 +70,10 @@ class Story:
 
     def is_whole(self) -> bool:
         return all(is_ready(self.home, name) for name in self.vms) and self.has_api()
+
+    def read_uptime_s(self, number: int) -> int:
+        path = f"/nodes/{self.hosts[number]}/qemu/{self.vmids[self.vms[number]]}/status/current"
+        return json.loads(self.lab.shell(self.hosts[number], f"pvesh get {path} --output-format json"))["uptime"]
 
     def list_losses(self) -> list[str]:
         lost = [f"the file on {name}" for name in self.vms if name not in ask(self.home, name, f"cat {VOLUME}/file")]
@@ -253,14 +257,21 @@ def measure(story: Story, accident: Accident) -> Result:
 
 def leak_memory(story: Story, minutes: float) -> float:
     """Let an app hang the only VM LEAK_MINUTES after each boot. Return for how many minutes the cluster was down."""
-    end = story.home.clock.now() + minutes * 60
+    clock = story.home.clock
+    end = clock.now() + minutes * 60
     down_minutes = 0.0
-    while (left_minutes := (end - story.home.clock.now()) / 60) > LEAK_MINUTES:
-        story.wait(LEAK_MINUTES)
+    while True:
+        hangs_at = clock.now() + max(60 * LEAK_MINUTES - story.read_uptime_s(0), 0)
+        if hangs_at >= end:
+            return down_minutes
+        story.run_until(lambda at=hangs_at: at - clock.now() < 60 * story.every, LEAK_MINUTES)
+        clock.advance(max(hangs_at - clock.now(), 0))
+
         story.hang(0, fault="starved")
-        waited_minutes = story.run_until(story.has_api, left_minutes - LEAK_MINUTES)
-        down_minutes += left_minutes - LEAK_MINUTES if waited_minutes is None else waited_minutes
-    return down_minutes
+        left_minutes = (end - clock.now()) / 60
+        down_minutes += story.run_until(story.has_api, left_minutes) or left_minutes
+        if clock.now() >= end:
+            return down_minutes
 
 
 def _report_leak() -> bool:

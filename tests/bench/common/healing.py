@@ -22,13 +22,23 @@ def is_ready(home: QuickStart, vm_name: str) -> bool:
 
 
 def run_schedule_until(
-    home: QuickStart, is_done: Callable[[], bool], since: float, limit_minutes: float, every: float = 2
+    home: QuickStart,
+    is_done: Callable[[], bool],
+    since: float,
+    limit_minutes: float,
+    every: float = 2,
+    *,
+    is_aligned: bool = False,
 ) -> float | None:
-    """Return the minutes from `since` until `is_done`, or None after the limit. After two hours, runs get rarer."""
+    """Return the minutes from `since` until `is_done`, or None after the limit. After two hours, runs get rarer.
+
+    If `is_aligned`, runs begin on the minute as cron's do. Otherwise the interval counts from the end of each run.
+    """
     while not is_done():
         waited_minutes = (home.clock.now() - since) / 60
         if waited_minutes > limit_minutes:
             return None
         interval = every if waited_minutes < 2 * HOUR else waited_minutes / 10
-        home.tick(interval, every=interval)
+        home.clock.advance(60 * interval - (home.clock.now() % (60 * interval) if is_aligned else 0))
+        home.scheduled_runs()
     return (home.clock.now() - since) / 60
