@@ -82,7 +82,7 @@ def check_conditions(
     _report_next_step(context, hang)
     if is_due_if_dead and not is_cluster_still_down(context, plan):
         excuses.excuse_until_repair(context, plan, node)
-    if not any(list_lasting_objections(hang, context.config)):
+    if not (hang.other_hung_vms or any(list_lasting_objections(hang, context.config))):  # those would be news
         excuses.excuse_until_restart(context, plan, node)
     return None
 
