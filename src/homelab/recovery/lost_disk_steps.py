@@ -4,7 +4,7 @@ import shlex
 from collections.abc import Iterator, Sequence
 
 from homelab.context import Context
-from homelab.errors import run_hint
+from homelab.errors import or_none, run_hint
 from homelab.model import Drive, NodeFacts, VmFacts
 from homelab.planning.advice.vm_definition import format_placeholder, format_setting_aside, is_cloud_init_volume
 from homelab.recovery.dead_host_steps import format_qm_set
@@ -12,6 +12,7 @@ from homelab.recovery.ranking import Way
 from homelab.recovery.replacement_blocks import choose_storage
 from homelab.recovery.surviving_copies import VmCopy
 from homelab.runtime.invocation import command
+from homelab.vm_manager.preflight.storage import accepts_vm_disks
 
 
 def list_first_steps(context: Context, node: NodeFacts, copy: VmCopy | None, then: Way) -> Iterator[str]:
@@ -29,6 +30,11 @@ def list_first_steps(context: Context, node: NodeFacts, copy: VmCopy | None, the
         yield run_hint(f"Turn {name} off:", f"{ssh} qm {'stop' if lost else 'shutdown'} {vm.vmid}")
     if copy and copy.host != vm.node:  # its configuration moves there
         return
+
+    storages = or_none(lambda: context.pve.storages(vm.node))
+    if storages and not any(map(accepts_vm_disks, storages)):
+        missing = node.config.disk_storage
+        yield f"{vm.node} has no storage left for VM disks. Add a drive, and create storage {missing} on it in Proxmox."
 
     block, storage_step = choose_storage(context, node.config, vm.node)
     if copy is None:  # the steps of a copy have this one

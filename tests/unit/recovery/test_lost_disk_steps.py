@@ -27,12 +27,14 @@ BACKUP, REPLICA = VmCopy(CopyKind.BACKUP, "pve1"), VmCopy(CopyKind.REPLICA, "pve
 STEP = re.compile(r"qm \w+ 107.*|mv /etc|pvesm free \S+|[A-Z]+_1=\S+|remove --\w+|rebuild k3s|start k3s-vm-pve1$", re.M)
 
 
-def list_steps(slots, *, copy=None, then=Way.EMPTY_VM, status="stopped", storage="local-zfs", block=None):
+def list_steps(slots, *, copy=None, then=Way.EMPTY_VM, status="stopped", storage="local-zfs", block=None, **state):
     found = vm(DRIVES, status=status)
     drives = tuple(map(found.config.drive, slots))
     lost = LostDisks(Problem("it lacks disks"), drives, has_k3s_data="scsi20" in slots)
     node = node_facts(Verdict.STOPPED, found)._replace(lost_disks=lost, config=block or node_config())
-    pve = Mock(**{"storages.return_value": [STORAGE._replace(name=storage)], "ssh_command.return_value": "ssh"})
+    pve = Mock(
+        **{"storages.return_value": [STORAGE._replace(name=storage, **state)], "ssh_command.return_value": "ssh"}
+    )
     return "\n".join([*list_first_steps(context(pve), node, copy, then), describe_start(node)])
 
 
@@ -58,6 +60,11 @@ def list_steps(slots, *, copy=None, then=Way.EMPTY_VM, status="stopped", storage
 )
 def test_lost_disk_decides_the_steps(slots, situation, expected):
     assert STEP.findall(list_steps(slots, **situation)) == expected
+
+
+@pytest.mark.parametrize("is_active", [False, True])
+def test_host_without_another_storage_first_needs_a_new_drive(is_active):
+    assert ("create storage local-zfs" in list_steps(ALL, is_active=is_active)) is not is_active
 
 
 def test_disks_that_survive_are_named():
