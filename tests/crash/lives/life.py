@@ -103,7 +103,7 @@ class Life:
     def end(self) -> None:
         """The printed commands must lead to a cluster that is healthy, has nothing to do, and is quiet."""
         self.take(Step("heed"))
-        if "vm-hangs" in self.oracle.homelab("status --json").text:  # that alert stays open for a day
+        if self.oracle.has_heard_of_repeated_hangs:  # that alert stays open for a day
             self._pass_time(DAY_S)
         for _ in range(8):  # time for an all-clear after a quiet hour, and for renewals that are due
             if self._run_schedule(HALF_AN_HOUR_AND_MORE_S).is_quiet and not self.oracle.has_open_alert:

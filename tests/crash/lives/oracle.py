@@ -60,6 +60,7 @@ class Oracle:
     secrets: list[str] = field(default_factory=lambda: [PASSWORD, TOPIC])
     envs_with_registries: set[Path] = field(default_factory=set)
     has_open_alert: bool = False
+    has_heard_of_repeated_hangs: bool = False
     phone: Phone = field(default_factory=Phone)
     _vitals: Vitals | None = None
     _damage: list[str] = field(default_factory=list)
@@ -135,6 +136,7 @@ class Oracle:
         for one in messages:
             is_over = one.title.endswith("healthy again") or "resolved" in f"{one.title} {one.text}".lower()
             self.has_open_alert = one.title.endswith("needs attention") or (self.has_open_alert and not is_over)
+            self.has_heard_of_repeated_hangs |= "keeps hanging" in f"{one.title} {one.text}"
             if cause := self.phone.receive(one, stage.arena.clock.now()):
                 raise Failure("flood", f"a third urgent message within an hour says: {cause}")
         if any(words in whole for words in NEVER_SAID):
