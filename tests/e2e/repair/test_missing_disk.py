@@ -87,3 +87,13 @@ def test_vm_that_has_lost_both_disks_stays_as_it_is_until_a_user_gives_up_its_da
     assert (run.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), run.text
     assert homelab().exit_code == 0
     assert "serial=homelab-data" in vm_on(lab, "pve3")[1]["config"]["scsi20"]
+
+
+def test_vm_whose_owner_detaches_its_lost_data_disk_is_rebuilt_and_accepted_by_later_runs(lab, homelab):
+    lab.reset("stopped")
+    lab.shell("pve3", f"rm -r {DISKS}; qm set 102 --delete scsi20")
+
+    run = homelab("--force-replace", "pve3")
+
+    assert (run.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), run.text
+    assert homelab().exit_code == 0
