@@ -123,7 +123,7 @@ def test_vm_that_keeps_hanging(lab, home, screens):
     for minutes in (90, 90, 90, 21 * 60):
         home.tick(minutes, every=minutes)
         lab.fault("starved", machine="k3s-vm-pve1")
-        home.tick(20, every=10)
+        home.tick(24, every=12)
     home.tick(60, every=60)
 
     day = read_day(home)

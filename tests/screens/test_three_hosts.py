@@ -98,7 +98,7 @@ def test_hang_beside_a_dead_host(lab, home, screens):
     home.kill_host("pve3")
     home.tick(24, every=8)
     world.hang(lab, "pve2", is_busy=True)
-    home.tick(30, every=4)
+    home.tick(30, every=5)
 
     day = read_day(home)
 
