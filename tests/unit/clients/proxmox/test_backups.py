@@ -4,7 +4,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from homelab.clients.proxmox.backups import find_backup_jobs, find_last_backup
+from homelab.clients.proxmox.backups import (
+    find_backup_jobs,
+    find_last_at_risk,
+    find_last_backup,
+    list_all_backups,
+    list_nightly,
+)
+from homelab.clients.proxmox.nightly_unit import parse_archive_name
+from homelab.clients.proxmox.parsers import parse_backup_jobs, parse_volumes
 from homelab.clients.proxmox.queries import ProxmoxQueries
 from homelab.errors import Interrupted, Refused
 from homelab.model import VolumeRow
@@ -162,3 +170,84 @@ def test_ctrl_c_is_not_taken_for_an_unreadable_storage_or_job():
         find_last_backup(proxmox(Interrupted("interrupted")), vm())
     with pytest.raises(Interrupted):
         find_backup_jobs(Mock(**{"backup_jobs.side_effect": Interrupted("interrupted")}), [vm()])
+
+
+NIGHTLY = f"local:backup/vzdump-qemu-107-2027_01_05-01_00_00-homelab-{vm().config.uuid[:8]}.vma.zst"
+NIGHTLY_AT = 1_799_110_800
+
+
+def three_hosts(contents):
+    """Return a Proxmox whose hosts have `local` and share `nas`. `contents` has the rows by host and storage."""
+
+    def list_content(host, storage, **_):
+        rows = contents.get((host, storage), contents.get(storage, []))
+        if isinstance(rows, Exception):
+            raise rows
+        return rows
+
+    pve = proxmox()
+    pve.storages.return_value = [NAS._replace(is_shared=True), USB._replace(name="local")]
+    pve.storage_content.side_effect = list_content
+    return pve
+
+
+def test_search_of_all_hosts_lists_each_storage_once_and_dates_a_nightly_archive_by_its_name():
+    by_hand = VolumeRow("nas:backup/vzdump-qemu-107.vma", "backup", 1, 107, changed_at=NIGHTLY_AT + 1)
+    copied_today = VolumeRow(NIGHTLY, "backup", 1, 107, changed_at=NIGHTLY_AT + 9000)
+    pve = three_hosts({"nas": [by_hand], ("pve3", "local"): [copied_today]})
+
+    listing = list_all_backups(pve, ["pve1", "pve2", "pve3"])
+
+    assert pve.storage_content.call_count == 4
+    assert [(row.volume, row.changed_at) for row in listing.rows] == [
+        (by_hand.volume, NIGHTLY_AT + 1),
+        (NIGHTLY, NIGHTLY_AT),
+    ]
+    assert [row.host for row in list_nightly(listing, vm().config.uuid)] == ["pve3"]
+    assert list_nightly(listing, "0123abcd-0000") == []
+    assert find_last_backup(pve, vm(node="pve2"), listing=listing).host == "pve2"
+
+
+def test_archive_on_another_host_is_read_there_and_an_unreadable_storage_is_named_with_its_host():
+    nightly = VolumeRow(NIGHTLY, "backup", 1, 107, changed_at=1)
+    pve = three_hosts({("pve3", "local"): [nightly], ("pve2", "local"): Refused("GET content", "timeout", status=500)})
+
+    last = find_last_backup(pve, vm(), listing=list_all_backups(pve, ["pve1", "pve2", "pve3"]))
+
+    assert (last.volume, last.host, last.uncertainty) == (NIGHTLY, "pve3", "the storage local on pve2 cannot be read")
+    assert {storage.host for storage in last.storages} == {"pve1"}
+    pve.backup_config.assert_called_once_with("pve3", NIGHTLY)
+
+
+@pytest.mark.parametrize(
+    "volume",
+    [
+        "local:backup/vzdump-qemu-107-2027_01_05-01_00_00.vma.zst",
+        NIGHTLY.replace(".vma", "-keep.vma"),
+        NIGHTLY.replace("2027_01", "2027_13"),
+        f"{NIGHTLY}.part",
+    ],
+    ids=["of a job", "renamed by the owner", "no date", "unfinished"],
+)
+def test_other_archives_are_not_taken_for_those_of_homelab(volume):
+    assert parse_archive_name(volume) is None
+
+
+def test_no_job_puts_a_nightly_archive_at_risk():
+    rows = [VolumeRow(volume, "backup", 1, 107) for volume in (NIGHTLY, "local:backup/vzdump-qemu-107.vma")]
+
+    assert find_last_at_risk(rows, ["local"]) == rows[1]
+
+
+def test_backup_that_has_failed_its_verification_is_not_listed():
+    rows = [{"volid": f"pbs:{state}", "verification": {"state": state}} for state in ("ok", "failed")]
+
+    assert [row.volume for row in parse_volumes([*rows, {"volid": "pbs:new"}], "pbs")] == ["pbs:ok", "pbs:new"]
+
+
+@pytest.mark.parametrize(
+    ("option", "has_fleecing"),
+    [({"enabled": 1, "storage": "a"}, True), ("1,storage=a", True), ({"enabled": "0"}, False), (None, False)],
+)
+def test_fleecing_of_a_job_is_read_in_both_forms(option, has_fleecing):
+    assert parse_backup_jobs([{"fleecing": option}])[0].has_fleecing is has_fleecing
