@@ -20,9 +20,8 @@ PVE = "/etc/pve"
 
 async def close_port(site: Site, node: Node, service: Service, mode: Literal["refused", "hang"] = "refused") -> None:
     """Nothing listens at a node's API or SSH, or with mode=hang connections time out."""
-    if service == "api":
-        node.api = "hangs" if mode == "hang" else "refuses"
-        site.repairs.append(lambda: setattr(node, "api", "answers"))
+    setattr(node, service, "hangs" if mode == "hang" else "refuses")
+    site.repairs.append(lambda: setattr(node, service, "answers"))
     await close_listener(site, (site.listeners.api if service == "api" else site.listeners.ssh)[node.hostname], mode)
 
 

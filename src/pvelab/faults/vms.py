@@ -8,7 +8,7 @@ from pvelab.catalogue import Catalogue, UnknownChoice
 from pvelab.faults import primitives
 from pvelab.proxmox import workers
 from pvelab.proxmox.responses import Caller
-from pvelab.proxmox.rules import backups, power
+from pvelab.proxmox.rules import power, vzdump
 from pvelab.shell.files import Mounted
 from pvelab.spec import DAY_S, GIB
 
@@ -96,11 +96,16 @@ async def task_runs(site: Site, node: str, kind: str, vmid: int) -> None:
 
 @FAULTS.add("backup-job")
 async def backup_job(site: Site, node: str, seconds: float = 600.0, vmids: str = "") -> None:
-    """A backup job for all guests of a node, or for `vmids` (separated by +), is busy with an unmanaged guest."""
+    """A backup job for all guests of a node, or for `vmids` (separated by +), is busy with an unmanaged guest.
+
+    If another backup runs on the node, the job first waits for it, for at most three hours.
+    """
     if node not in site.world.nodes:
         raise UnknownChoice(f"no node {node!r}; there are: {', '.join(site.world.nodes)}")
 
     async def work(task: Task) -> workers.Steps:
+        for delay_s in vzdump.wait_for_lock(site.world, task):
+            yield delay_s
         guests = vmids.replace("+", " ") or "--all 1"
         task.log.append(f"INFO: starting new backup job: vzdump {guests} --storage local --mode snapshot")
         yield float(seconds)
@@ -134,7 +139,7 @@ async def backup_begins(site: Site, vmid: int) -> None:
     vm = site.world.vms.get(int(vmid))
     if vm is None:
         raise UnknownChoice(f"vmid={vmid}: no such VM")
-    await backups.back_up(site.world, site.world.nodes[vm.node], {"vmid": str(vmid)}, Caller("root@pam"))
+    await vzdump.back_up(site.world, site.world.nodes[vm.node], {"vmid": str(vmid)}, Caller("root@pam"))
 
 
 @FAULTS.add("slow-tasks")

@@ -170,6 +170,12 @@ def _processor(value: str) -> None:
         raise FormatError("Property 'reported-model' not allowed in VM-specific CPU config.\n")
 
 
+def _fleecing(value: str) -> None:
+    fields = split_property_string(PROPERTY_FORMATS["backup-fleecing"], value)
+    if fields.get("enabled") == "1" and "storage" not in fields:
+        raise FormatError("'storage' parameter is required when 'enabled' is set\n")
+
+
 def _boot(value: str) -> None:
     if not value.strip() or re.fullmatch(r"(legacy=)?[acdn]{1,4}", value):
         return
@@ -224,12 +230,21 @@ CHECKS: dict[str, Callable[[str], None]] = {
     "CIDR": _parsed(ipaddress.ip_interface, "value does not look like a valid CIDR network"),
     "pve-ipv4-config": _interface(4, "dhcp"),
     "pve-ipv6-config": _interface(6, "dhcp", "auto"),
+    "backup-fleecing": _fleecing,
     "pve-qm-boot": _boot,
     "pve-vm-cpu-conf": _processor,
 }
 
 _CUSTOM_FILE = {"type": "string", "optional": 1, "format": "pve-volume-id"}
 PROPERTY_FORMATS: dict[str, Properties] = {
+    "backup-fleecing": {
+        "enabled": {"type": "boolean", "optional": 1, "default_key": 1},
+        "storage": {"type": "string", "optional": 1, "format": "pve-storage-id"},
+    },
+    "backup-performance": {
+        "max-workers": {"type": "integer", "optional": 1, "minimum": 1, "maximum": 256},
+        "pbs-entries-max": {"type": "integer", "optional": 1, "minimum": 1},
+    },
     "pve-qm-cicustom": dict.fromkeys(("meta", "network", "user", "vendor"), _CUSTOM_FILE),
     "pve-qm-ipconfig": {
         "ip": {"type": "string", "optional": 1, "format": "pve-ipv4-config"},

@@ -99,6 +99,7 @@ def _node(blueprint: Blueprint, number: int, spec: NodeSpec) -> Node:
         memory_bytes=spec.memory_mib << 20,
         booted_at=blueprint.clock.now() - blueprint.spec.host_uptime_s,
         fingerprint=identity.certificates[spec.name].fingerprint,
+        host_key=" ".join(identity.host_keys[spec.name].public_line.split()[:2]),
         accounts={"root": root},
         interfaces=_interfaces(spec, address),
         disks=_disks(spec),
@@ -197,10 +198,9 @@ def _storage(spec: StorageSpec, nodes: set[str], everywhere: set[str], release: 
 def _write_cluster_files(blueprint: Blueprint, world: World) -> None:
     identity = blueprint.identity
     world.pve.provide("/pve-root-ca.pem", identity.authority_pem, mode=0o640)
-    for name in world.nodes:
+    for name, node in world.nodes.items():
         folder = f"/nodes/{name}"
-        kind, key = identity.host_keys[name].public_line.split()[:2]
-        world.pve.provide(f"{folder}/ssh_known_hosts", f"{name} {kind} {key}".encode(), mode=0o640)
+        world.pve.provide(f"{folder}/ssh_known_hosts", f"{name} {node.host_key}".encode(), mode=0o640)
         world.pve.provide(f"{folder}/pve-ssl.pem", identity.certificates[name].certificate_pem, mode=0o640)
     world.pve.make_folder("/firewall")
     world.pve.provide("/datacenter.cfg", b"keyboard: en-us\n", mode=0o640)

@@ -20,8 +20,9 @@ from pvelab.proxmox.formats import (
     check_properties,
     split_property_string,
 )
-from pvelab.proxmox.schema_additions import BEYOND_SCHEMA
+from pvelab.proxmox.schema_additions import BEYOND_SCHEMA, vzdump_methods
 
+VZDUMP = "/nodes/{node}/vzdump"
 COUNTS = {
     "ide": 4, "sata": 6, "scsi": 31, "virtio": 16, "net": 32, "unused": 256, "serial": 4, "parallel": 3,
     "usb": 14, "hostpci": 16, "ipconfig": 32, "numa": 8, "virtiofs": 10,
@@ -48,7 +49,8 @@ class Schema:
     """The methods of one release."""
 
     def __init__(self, paths: Mapping[str, Mapping[str, Any]]) -> None:
-        self.paths = {**paths, **BEYOND_SCHEMA}
+        job_properties = paths["/cluster/backup"]["POST"]["parameters"]["properties"]
+        self.paths = {**paths, **BEYOND_SCHEMA, VZDUMP: vzdump_methods(job_properties)}
         self._by_length: dict[int, list[tuple[list[str], str]]] = {}
         for path in self.paths:
             parts = path.strip("/").split("/")

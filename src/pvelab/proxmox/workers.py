@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import partial
 from math import inf
 
 from pvelab.proxmox.responses import ApiError, Caller
@@ -137,13 +138,26 @@ def interrupt(task: Task) -> None:
     task.interrupted = task.is_running
 
 
+def interrupt_now(task: Task) -> None:
+    """Stop a running task, however long its current step would take."""
+    interrupt(task)
+    if task.wake:
+        task.wake()
+
+
 def cut_off(world: World, task: Task) -> None:
-    """End a task after a power cut. Its locks are released, its partial work remains, and its log is incomplete."""
+    """Kill a task, as a power cut does. Its file locks are released, its partial work remains, and its log ends."""
     if task.is_running:
-        task.endtime = int(world.clock.now())
-        task.exitstatus = CUT_OFF
+        _end(world, task, CUT_OFF)
         if task.id.isdigit():
             world.held.discard(int(task.id))
+
+
+def _end(world: World, task: Task, status: str) -> None:
+    task.endtime, task.exitstatus = int(world.clock.now()), status
+    on_end, task.on_end, task.wake = task.on_end, None, None
+    if on_end:
+        on_end()
 
 
 def upid_fields(upid: str) -> dict[str, str] | None:
@@ -189,6 +203,7 @@ class _Run:
     vmid: int
     waited_s: float = 0.0
     holds: bool = False
+    planned_count: int = 0
 
     async def start(self) -> None:
         """Begin as soon as nobody else holds the VM's lock."""
@@ -203,7 +218,15 @@ class _Run:
                 self.world.held.add(self.vmid)
             await self._advance(None)
 
-    async def _next(self) -> None:
+    def _plan(self, delay_s: float) -> None:
+        """Plan the next step, in place of any that is planned."""
+        self.planned_count += 1
+        self.task.wake = partial(self._plan, 0.0)
+        self.world.clock.after(delay_s, partial(self._next, self.planned_count))
+
+    async def _next(self, number: int) -> None:
+        if number != self.planned_count:
+            return
         if not self.task.is_running:
             await self.steps.aclose()
             return
@@ -212,7 +235,7 @@ class _Run:
         if self.task.interrupted:
             await self._advance(Interrupted())
         elif task_fault and not fault:
-            self.world.clock.after(STUCK_LOOK_S, self._next)
+            self._plan(STUCK_LOOK_S)
         else:
             await self._advance(ApiError(500, fault) if fault else None)
 
@@ -224,7 +247,7 @@ class _Run:
         except ApiError as failure:
             self._finish(failure.as_text)
         else:
-            self.world.clock.after(delay_s + self.world.hooks.task_delay_s(self.task), self._next)
+            self._plan(delay_s + self.world.hooks.task_delay_s(self.task))
 
     def _finish(self, failure: str) -> None:
         if self.holds:
@@ -232,5 +255,4 @@ class _Run:
         if failure and not self.task.tokenid:
             self.task.log.append("")
         self.task.log.append(f"TASK ERROR: {failure}" if failure else "TASK OK")
-        self.task.endtime = int(self.world.clock.now())
-        self.task.exitstatus = failure or "OK"
+        _end(self.world, self.task, failure or "OK")

@@ -1,8 +1,8 @@
 """A minimal shell, which runs programs with arguments, joined by `;` `&&` `||` and `|`.
 
-It supports the redirections `<` `>` `>>` `2>` and `2>&1`, `*` in file names, `$?`, and `$'\\n'`. It rejects
-variables, substitutions, loops and functions by name. A script may also use `cd` and `exit`, and under `timeout`, it
-may end in one `while true; do` loop.
+It supports the redirections `<` `>` `>>` `2>` `2>&1` and `< <(LINE)`, `*` in file names, `$?`, and `$'\\n'`. It
+rejects variables, other substitutions, loops and functions by name. A script may also use `cd` and `exit`, and under
+`timeout`, it may end in one `while true; do` loop.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import posixpath
 import re
 import shlex
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from functools import lru_cache, partial
 
@@ -20,9 +20,12 @@ from pvelab.shell.files import FileSystem, Writer
 
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 NOT_FOUND, NOT_EXECUTABLE, TIMED_OUT, REFUSED = 127, 126, 124, 2
+FROM_LINE = "< <("
+"""The sign of a redirection that reads the output of a command line."""
 _TOKEN = re.compile(
     r"""[ \t]*(?:
         (?P<sign> && | \|\| | [;|\n])
+        | < [ \t]+ <\( (?P<source> (?: '[^']*' | "(?:\\.|[^"\\])*" | \\. | [^'"\\()] )+ ) \)
         | (?P<to> 2>&1 | [12]?>>? | <)
         | (?P<comment> \#[^\n]*)
         | (?P<word> (?: \$'(?:\\.|[^'\\])*' | '[^']*' | "(?:\\.|[^"\\])*" | \\. | [^\s'"\\;&|<>()] )+ )
@@ -77,6 +80,9 @@ def parse(line: str) -> Sequence[tuple[str, Sequence[Simple]]]:
             else:
                 command.words.append(text)
             sign = ""
+        elif kind == "source":
+            parse(text)
+            command.redirections.append((FROM_LINE, text))
         elif kind == "to" and text == "2>&1":
             command.redirections.append((text, ""))
         elif kind == "to":
@@ -238,6 +244,9 @@ class Terminal:
                 if sign == "2>&1":
                     outputs["2"] = outputs["1"]
                     continue
+                if sign == FROM_LINE:
+                    process.stdin = Given(await self._capture(word))
+                    continue
                 name = _expanded(files, process.cwd, word, code)[0]
                 path, number = process.path(name), "2" if sign[0] == "2" else "1"
                 try:
@@ -258,6 +267,12 @@ class Terminal:
         finally:
             for writer in writers:
                 writer.close()
+
+    async def _capture(self, line: str) -> bytes:
+        """Run a line in a shell of its own, and return its output. Its exit code is lost."""
+        output = bytearray()
+        await replace(self, out=collect(output)).run(line)
+        return bytes(output)
 
     async def _start(self, code: int, process: Process) -> int:
         """Run a shell builtin or start a program. `code` is the previous exit code."""

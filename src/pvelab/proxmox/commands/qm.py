@@ -8,7 +8,7 @@ from urllib.parse import quote
 from pvelab.proxmox.commands.options import ARRAY_SEPARATOR, Properties
 from pvelab.proxmox.commands.tool import FAILED, Entry, Invocation, call_api, call_ignoring_task_failure, pretty
 from pvelab.proxmox.responses import ROOT_SSH, ApiError, bad_parameter, refused
-from pvelab.proxmox.rules import configs, transfers
+from pvelab.proxmox.rules import backups, configs, creation, transfers
 from pvelab.proxmox.rules.status import vms_on
 
 VMS = "/nodes/{node}/qemu"
@@ -207,7 +207,12 @@ async def rescan(run: Invocation) -> int:
 
 async def restore(run: Invocation) -> int:
     """qmrestore: it waits for the task."""
-    task = await run.follow((await run.call("POST", VMS.format(node=run.node.hostname), run.params)).data)
+    if run.params["archive"] == backups.STANDARD_INPUT:
+        piped = backups.from_stream(await run.process.read())
+        upid = await creation.create(run.api.world, run.node, run.params, ROOT_SSH, piped)
+    else:
+        upid = (await run.call("POST", VMS.format(node=run.node.hostname), run.params)).data
+    task = await run.follow(upid)
     return 0 if task.exitstatus == "OK" else FAILED
 
 

@@ -11,7 +11,6 @@ from pvelab.network.machines import AgentError, AgentSilent
 from pvelab.proxmox.responses import Answer, ApiError, Caller, refused
 from pvelab.proxmox.routes.call import Call, route
 from pvelab.proxmox.rules import (
-    backups,
     clones,
     cloudinit,
     configs,
@@ -24,6 +23,7 @@ from pvelab.proxmox.rules import (
     status,
     transfers,
     updates,
+    vzdump,
 )
 from pvelab.proxmox.state import Node, World
 
@@ -111,7 +111,7 @@ def _begin(call: Call, work: Callable[[World, Node, Mapping[str, str], Caller], 
 for method, path, work in (
     ("POST", QEMU, creation.create),
     ("DELETE", VM, creation.destroy),
-    ("POST", "/nodes/{node}/vzdump", backups.back_up),
+    ("POST", "/nodes/{node}/vzdump", vzdump.back_up),
     ("PUT", f"{VM}/resize", reshaping.resize),
     ("POST", f"{VM}/clone", clones.clone),
     ("POST", f"{VM}/template", reshaping.make_template),

@@ -1,31 +1,30 @@
-"""Backing up and restoring VMs.
+"""The archives of VMs, and restoring them.
 
-After VZDump.pm of pve-manager, and VZDump/QemuServer.pm and QemuServer.pm of qemu-server 9.2.
+After VZDump/QemuServer.pm and QemuServer.pm of qemu-server 9.2.
 """
 
 from __future__ import annotations
 
-import posixpath
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from weakref import WeakValueDictionary
 
 from pvelab.proxmox import workers
-from pvelab.proxmox.responses import ROOT_SSH, ApiError, Caller, WarningLine, bad_parameter, refused
+from pvelab.proxmox.responses import ApiError, Caller, WarningLine, refused
 from pvelab.proxmox.rules import configs, disks, drives, permissions, power, storages, transfers, volume_names, volumes
 from pvelab.proxmox.rules.access import ConfigAccess
 from pvelab.proxmox.rules.volumes import Log, Place
 from pvelab.proxmox.state import Node, Task, Vm, World
-from pvelab.shell.contents import Content, Hole
+from pvelab.shell.contents import Content, Hole, Memory
 
 HEAD_BYTES = 12_288
 """What an archive has before the data of the disks."""
-ENDINGS = {"gzip": ".gz", "1": ".lzo", "lzo": ".lzo", "zstd": ".zst"}
 NOT_SAVED = frozenset({"lock", "parent"})
 """What a backup leaves out of a configuration, beside unused disks."""
-LOOK_EVERY_S = 0.5
-STOP_TIMEOUT_S = 600
+STANDARD_INPUT = "-"
+_STREAM = re.compile(rb"pvelab archive (?P<number>\d+) vma(?P<compression>\S*)\n")
+_streamed: WeakValueDictionary[int, Archive] = WeakValueDictionary()
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,104 +40,50 @@ class SavedDisk:
 
 
 class Archive(Hole):
-    """The file of a backup: a VM's configuration and firewall, and its disks by option. To others it reads as zeros."""
+    """The file of a backup: a VM's configuration and firewall, and its disks by option.
 
-    __slots__ = ("config", "disks", "firewall")
+    A program that reads it gets one line that stands for all of that, and that `from_stream` turns back into it.
+    `compression` is the ending that the compressor adds, such as `.zst`. It saves no room.
+    """
+
+    __slots__ = ("__weakref__", "compression", "config", "disks", "firewall", "is_damaged")
 
     def __init__(
-        self, config: Mapping[str, str], firewall: Mapping[str, list[dict[str, str]]], saved: Mapping[str, SavedDisk]
+        self,
+        config: Mapping[str, str],
+        firewall: Mapping[str, list[dict[str, str]]],
+        saved: Mapping[str, SavedDisk],
+        compression: str = "",
+        *,
+        is_damaged: bool = False,
     ) -> None:
         super().__init__(HEAD_BYTES + sum(disk.used_bytes for disk in saved.values()))
         self.allocated_bytes = self.size_bytes
         self.config, self.firewall, self.disks = config, firewall, saved
+        self.compression, self.is_damaged = compression, is_damaged
+
+    def chunks(self) -> Iterator[bytes]:
+        yield self.as_stream(self.compression)
+
+    def as_stream(self, compression: str) -> bytes:
+        """Return what stands for the archive in a pipe."""
+        _streamed[id(self)] = self
+        return f"pvelab archive {id(self)} vma{compression}\n".encode()
 
 
-# --- vzdump -----------------------------------------------------------------------------------------------------------
+def from_stream(data: bytes) -> Content:
+    """Return the archive that has come through a pipe, or the data itself if it is none."""
+    found = _STREAM.fullmatch(data)
+    source = _streamed.get(int(found["number"])) if found else None
+    if found is None or source is None:
+        return Memory(data)
+    compression = found["compression"].decode()
+    if compression == source.compression:
+        return source
+    return Archive(source.config, source.firewall, source.disks, compression, is_damaged=source.is_damaged)
 
 
-async def back_up(world: World, node: Node, params: Mapping[str, str], caller: Caller) -> str:
-    """POST vzdump of one VM. Returns the UPID, or OK where the VM is on another node. Raises ApiError."""
-    if "vmid" not in params:
-        raise bad_parameter("vmid", "property is missing")
-    vmid, storage = int(params["vmid"]), params.get("storage", "local")
-    vm = world.vms.get(vmid)
-    if vm and vm.node != node.hostname:
-        return "OK"
-    if "storage" in params:
-        permissions.require(world, caller, f"/storage/{storage}", "Datastore.AllocateSpace")
-
-    async def work(task: Task) -> workers.Steps:
-        place, log, began = _target(world, node, storage), task.log, world.clock.now()
-        if vm:
-            permissions.require(world, caller, f"/vms/{vmid}", "VM.Backup")
-        log.append(f"INFO: starting new backup job: vzdump {_shown(params)}")
-        log.append(f"INFO: Starting Backup of VM {vmid} (qemu)")
-        log.append(f"INFO: Backup started at {_date(began)}")
-        was_on, is_locked, failure = vm is not None and vm.is_running, False, None
-        try:
-            if vm is None:
-                raise refused(f"unable to find VM '{vmid}'")
-            log.append(f"INFO: status = {'running' if was_on else 'stopped'}")
-            _lock(world, vm, "backup")
-            is_locked = True
-            mode = params.get("mode", "snapshot") if was_on else "stop"
-            log.append(f"INFO: backup mode: {mode}")
-            if was_on and mode == "stop":
-                log.append("INFO: stopping virtual guest")
-                asked = {"vmid": str(vmid), "skiplock": "1", "timeout": str(STOP_TIMEOUT_S)}
-                stopping = world.tasks[await power.shutdown(world, node, asked, ROOT_SSH)]
-                while stopping.is_running:
-                    yield LOOK_EVERY_S
-                if vm.is_running:
-                    command = f"qm shutdown {vmid} --skiplock --keepActive --timeout {STOP_TIMEOUT_S}"
-                    raise refused(f"command '{command}' failed: exit code 255")
-            archive = _packed(world, node, vm, log)
-            name = f"backup/vzdump-qemu-{vmid}-{_date(began, '%Y_%m_%d-%H_%M_%S')}.vma"
-            where = volume_names.path(place.storage, name + ENDINGS.get(params.get("compress", "0"), ""))
-            log.append(f"INFO: creating vzdump archive '{where}'")
-            if not vm.is_running:
-                log.append("INFO: starting kvm to execute backup task")
-                power.switch_on(world, node, vm, log, is_frozen=True)
-            if was_on and vm.qmp == "prelaunch":
-                log.append("INFO: resuming VM again")
-                power.unfreeze(world, vm)
-            for delay_s in disks.copy_parts(world, archive.size_bytes):
-                yield delay_s
-            _write(node, where, archive, began)
-            log.append(f"INFO: archive file size: {archive.size_bytes >> 20}MB")
-            _prune(place, vmid, params.get("prune-backups", ""), log)
-        except ApiError as error:
-            failure = error
-        if vm and is_locked:
-            _leave(world, node, vm, log, was_on=was_on)
-        if isinstance(failure, workers.Interrupted):
-            raise failure
-        if failure:
-            log.append(f"ERROR: Backup of VM {vmid} failed - {failure.reason}")
-            log.append(f"INFO: Failed at {_date(world.clock.now())}")
-            log.append("INFO: Backup job finished with errors")
-            raise refused("job errors") from failure
-        took = _date(world.clock.now() - began, "%H:%M:%S")
-        log.append(f"INFO: Finished Backup of VM {vmid} ({took})")
-        log.append(f"INFO: Backup finished at {_date(world.clock.now())}")
-        log.append("INFO: Backup job finished successfully")
-
-    return await workers.begin(world, workers.Job(node, "vzdump", str(vmid), caller), work)
-
-
-def _target(world: World, node: Node, name: str) -> Place:
-    """The storage for the archive. Raises ApiError."""
-    try:
-        place = volumes.at(world, node, name)
-    except ApiError as error:
-        raise refused(f"could not activate storage '{name}': {error.reason}") from error
-    if "backup" not in place.storage.content:
-        why = f"can't use storage '{name}' for backups - wrong content type"
-        raise refused(f"could not get storage information for '{name}': {why}")
-    return place
-
-
-def _packed(world: World, node: Node, vm: Vm, log: Log) -> Archive:
+def pack(world: World, node: Node, vm: Vm, compression: str, log: Log) -> Archive:
     """The VM as it is now, without snapshots, pending changes and disks that are not to be saved. Raises ApiError."""
     saved: dict[str, SavedDisk] = {}
     for option, drive in drives.of_config(world, vm.config):
@@ -158,42 +103,8 @@ def _packed(world: World, node: Node, vm: Vm, log: Log) -> Archive:
         log.append(f"INFO: skip unused drive '{volid}' (not included into backup)")
     left_out = NOT_SAVED | configs.unused(vm).keys()
     config = {option: value for option, value in vm.config.items() if option not in left_out}
-    return Archive(config, {part: [dict(row) for row in rows] for part, rows in vm.firewall.items()}, saved)
-
-
-def _write(node: Node, where: str, archive: Archive, began: float) -> None:
-    """Put the archive in place, with the time in its name."""
-    try:
-        node.files.make_folder(posixpath.dirname(where), parents=True)
-        node.files.write(where, archive)
-    except OSError as error:
-        raise refused(f"job failed with err -{error.errno} - {error.strerror}") from error
-    node.files.change(where, modified=began)
-
-
-def _prune(place: Place, vmid: int, rule: str, log: Log) -> None:
-    """Remove the oldest backups of a VMID, whichever VM they are of. Protected ones and containers do not count."""
-    if not rule:
-        return
-    kept = re.fullmatch(r"keep-last=([1-9]\d*)", rule)
-    if kept is None:
-        raise refused(f"pvelab does not implement the retention '{rule}'")
-    own = [one for one in volumes.listing(place, vmid) if "/vzdump-qemu-" in one.volid and not one.is_protected]
-    for listed in sorted(own, key=lambda one: one.created_at)[: -int(kept[1])]:
-        log.append(f"INFO: removing backup '{listed.volid}'")
-        volumes.remove(place, volume_names.split(listed.volid)[1], [])
-
-
-def _leave(world: World, node: Node, vm: Vm, log: Log, *, was_on: bool) -> None:
-    """Unlock the VM, and restore its power state from before the backup."""
-    vm.config.pop("lock", None)
-    configs.save(world, vm)
-    if not was_on and vm.qmp == "prelaunch":
-        log.append("INFO: stopping kvm after backup task")
-        power.switch_off(world, vm)
-    elif was_on and not vm.is_running:
-        log.append("INFO: restarting vm")
-        power.switch_on(world, node, vm, log)
+    firewall = {part: [dict(row) for row in rows] for part, rows in vm.firewall.items()}
+    return Archive(config, firewall, saved, compression)
 
 
 def extract_config(world: World, node: Node, volid: str) -> str:
@@ -210,19 +121,25 @@ def extract_config(world: World, node: Node, volid: str) -> str:
 
 
 async def restore(
-    world: World, node: Node, params: Mapping[str, str], caller: Caller, options: Mapping[str, str]
+    world: World,
+    node: Node,
+    params: Mapping[str, str],
+    caller: Caller,
+    options: Mapping[str, str],
+    piped: Content | None = None,
 ) -> str:
     """POST qemu with `archive`: create a VM, or overwrite one with `force`. Returns the UPID. Raises ApiError.
 
-    `options` replace those of the backup.
+    `options` replace those of the backup. `piped` is the standard input of `qmrestore -`, which does not decompress it.
     """
-    vmid, source = int(params["vmid"]), _find_file(world, node, params["archive"])
+    vmid = int(params["vmid"])
+    source = STANDARD_INPUT if piped else _find_file(world, node, params["archive"])
     vm, sorry = world.vms.get(vmid), f"unable to restore VM {vmid} - "
     if vm and (params.get("force") != "1" or vm.node != node.hostname):
         raise refused(f"{sorry}VM {vmid} already exists on node '{vm.node}'")
     vm = vm or Vm(vmid, node.hostname, {}, world.clock.now())
     try:
-        _lock(world, vm, "create")
+        lock(world, vm, "create")
     except ApiError as error:
         raise refused(f"{sorry}{error.reason}") from error
     world.vms[vmid] = vm
@@ -234,9 +151,9 @@ async def restore(
                 raise refused(f"{sorry}protection mode enabled")
             if vm.is_running:
                 raise refused(f"{sorry}vm is running")
-            archive = node.files.content(source)
+            archive = piped or node.files.content(source)
             task.log.append(f"restore vma archive: vma extract -v -r /var/tmp/vzdumptmp{task.pid}.fifo {source}")
-            if not isinstance(archive, Archive):
+            if not isinstance(archive, Archive) or (piped and archive.compression):
                 raise refused(f"command 'vma extract -v {source}' failed: exit code 133")
             ConfigAccess(world, caller, vmid).check_bridges({**archive.config, **options})
             targets = _targets(world, node, archive, params.get("storage", ""), caller)
@@ -245,6 +162,8 @@ async def restore(
                 made[option] = _new_disk(place, vmid, archive.disks.get(option), task.log)
             for delay_s in disks.copy_parts(world, archive.size_bytes):
                 yield delay_s
+            if archive.is_damaged:
+                raise refused(f"command 'vma extract -v {source}' failed: exit code 133")
         except ApiError:
             for volid in made.values():
                 _free(world, node, volid, task.log)
@@ -346,22 +265,9 @@ def copy_config(world: World, config: Mapping[str, str], made: Mapping[str, str]
     return found
 
 
-# --- both -------------------------------------------------------------------------------------------------------------
-
-
-def _lock(world: World, vm: Vm, lock: str) -> None:
+def lock(world: World, vm: Vm, reason: str) -> None:
     """Lock a VM that is not locked yet. Raises ApiError."""
     configs.check_lock(vm)
     configs.require_writable(world, vm)
-    vm.config["lock"] = lock
+    vm.config["lock"] = reason
     configs.save(world, vm)
-
-
-def _shown(params: Mapping[str, str]) -> str:
-    """The command line that a call stands for."""
-    given = [f"--{name} {params[name]}" for name in sorted(params.keys() - {"node", "vmid"})]
-    return " ".join([params["vmid"], *given])
-
-
-def _date(moment: float, form: str = "%Y-%m-%d %H:%M:%S") -> str:
-    return datetime.fromtimestamp(moment, UTC).strftime(form)

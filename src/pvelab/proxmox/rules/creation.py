@@ -10,17 +10,25 @@ from pvelab.proxmox.rules import backups, configs, disks, drives, permissions, p
 from pvelab.proxmox.rules.access import ConfigAccess, only_root
 from pvelab.proxmox.rules.volumes import Log
 from pvelab.proxmox.state import Node, Task, Vm, World
+from pvelab.shell.contents import Content
 
 
-async def create(world: World, node: Node, params: Mapping[str, str], caller: Caller) -> str:
-    """POST: check, reserve the VMID and start the task. Returns its UPID. Raises ApiError."""
+async def create(
+    world: World, node: Node, params: Mapping[str, str], caller: Caller, piped: Content | None = None
+) -> str:
+    """POST: check, reserve the VMID and start the task. Returns its UPID. Raises ApiError.
+
+    `piped` is the archive that `qmrestore -` has read.
+    """
     vmid, pool = int(params["vmid"]), params.get("pool", "")
     if pool and pool not in world.pools:
         raise forbidden(f"pool '{pool}' does not exist")
     access = ConfigAccess(world, caller, vmid, pool)
     access.check_creation(params)
     options = configs.options_of(params, configs.NOT_CONFIG)
-    if "archive" in params:
+    if params.get("archive") == backups.STANDARD_INPUT and piped is None:
+        raise refused("pipe requires cli environment")
+    if "archive" in params and piped is None:
         access.check_archive(params["archive"], options)
     wanted = access.check_drives(options)
     access.check_options(options)
@@ -29,7 +37,7 @@ async def create(world: World, node: Node, params: Mapping[str, str], caller: Ca
     plain = configs.normalised(world, {name: value for name, value in options.items() if name not in wanted})
     configs.require_quorum(world, node)
     if "archive" in params:
-        return await backups.restore(world, node, params, caller, plain)
+        return await backups.restore(world, node, params, caller, plain, piped)
     if vmid in world.vms:
         there = f"VM {vmid} already exists on node '{world.vms[vmid].node}'"
         raise refused(f"unable to create VM {vmid} - {there}")

@@ -237,6 +237,7 @@ def switch_off(world: World, vm: Vm) -> None:
 def node_went_down(world: World, node: Node) -> None:
     """The node lost power: its VMs and tasks are gone with it."""
     node.is_up, node.down_since = False, world.clock.now()
+    node.units.clear()
     for vm in world.vms.values():
         if vm.node == node.hostname:
             _lose_power(world, vm)
@@ -281,6 +282,7 @@ def _start_all(world: World, node: Node) -> None:
 def _lose_power(world: World, vm: Vm) -> None:
     _note_change(world, vm)
     vm.qmp, vm.pid = "stopped", 0
+    vm.open_fleecing_images.clear()
     world.guests.power_off(vm)
 
 

@@ -185,14 +185,30 @@ def usable(world: World, name: str, node: Node) -> Storage:
         raise refused(f"storage '{name}' is not available on node '{node.hostname}'")
     if not is_active(world, storage, node):
         raise refused(_describe_failed_activation(storage))
-    _mount_share(world, storage, node)
+    _activate(world, storage, node)
     return storage
 
 
 def is_active(world: World, storage: Storage, node: Node) -> bool:
     """Return whether the node can activate the storage."""
-    is_gone = storage.name in world.offline_storages or (node.hostname, storage.name) in world.missing_drives
-    return not (storage.is_disabled or is_gone)
+    return not (storage.is_disabled or _is_gone(world, storage, node))
+
+
+def is_path_gone(world: World, node: Node, path: str) -> bool:
+    """Return whether a file is on a share that is offline, or on a drive that is missing."""
+    holders = (one for one in all_storages(world).values() if in_folder(one) and path.startswith(f"{one.path}/"))
+    return any(_is_gone(world, storage, node) for storage in holders)
+
+
+def _is_gone(world: World, storage: Storage, node: Node) -> bool:
+    return storage.name in world.offline_storages or (node.hostname, storage.name) in world.missing_drives
+
+
+def activate_all(world: World, node: Node) -> None:
+    """Activate every storage of the node, as its status daemon does all the time."""
+    for storage in all_storages(world).values():
+        if is_on(storage, node) and is_active(world, storage, node):
+            _activate(world, storage, node)
 
 
 def _describe_failed_activation(storage: Storage) -> str:
@@ -227,7 +243,7 @@ def key(storage: Storage, node: Node) -> tuple[str, str]:
 def room(world: World, storage: Storage, node: Node) -> Room:
     """How full it is on that node."""
     if in_folder(storage):
-        _mount_share(world, storage, node)
+        _activate(world, storage, node)
         usage = node.files.usage(storage.path)
         return Room(usage.total_bytes, usage.used_bytes)
     capacity = world.capacities.setdefault(key(storage, node), Capacity())
@@ -254,6 +270,12 @@ def dataset(storage: Storage, volume_name: str) -> str:
 def is_thick(storage: Storage) -> bool:
     """Does a new volume take its whole size at once?"""
     return storage.type == "zfspool" and storage.options.get("sparse", "0") == "0"
+
+
+def _activate(world: World, storage: Storage, node: Node) -> None:
+    _mount_share(world, storage, node)
+    if "backup" in storage.content:
+        node.files.make_folder(f"{storage.path}/dump", parents=True)
 
 
 def _mount_share(world: World, storage: Storage, node: Node) -> None:

@@ -30,6 +30,8 @@ IMAGE_NAME = re.compile(r"[^/\s]+\.(raw|qcow2|vmdk|subvol)")
 BLOCK_NAME = re.compile(r"(?:vm|base)-(\d+)-\S+")
 BACKED_UP = re.compile(r"vzdump-(?:openvz|lxc|qemu)-(\d+)-.")
 """How the file of a backup begins, with the VMID."""
+STANDARD_BACKUP = re.compile(r"vzdump-\w+-\d+-\d{4}(?:_\d\d){2}-\d\d(?:_\d\d){2}\.(?:tgz|tar|vma)(?:\.\w+)?")
+"""A name as vzdump gives it, such as vzdump-qemu-100-2026_01_31-02_00_00.vma.zst."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +79,11 @@ def path(storage: Storage, name: str) -> str:
         return f"/dev/{storage.options.get('vgname', 'pve')}/{parsed.name}"
     below = f"images/{parsed.vmid}" if parsed.content == "images" else FOLDERS[parsed.content]
     return posixpath.join(storage.path, below, parsed.name)
+
+
+def is_renamed(backup: str) -> bool:
+    """Return whether a backup's file or volume has another name than vzdump gives. No job prunes such a backup."""
+    return not STANDARD_BACKUP.fullmatch(posixpath.basename(backup))
 
 
 def file_format(content: str, file: str) -> str:

@@ -217,6 +217,8 @@ def remove(place: Place, name: str, log: Log) -> None:
     where = volume_names.path(place.storage, name)
     if parsed.content == "images":
         _remove_image(place, name, where, log)
+    elif place.node.files.is_file(where + PROTECTION_MARK):
+        raise refused(f"cannot remove protected volume '{name}' on '{place.storage.name}'")
     elif place.node.files.is_file(where):
         place.node.files.remove(where)
 
@@ -285,12 +287,14 @@ def _files(place: Place, content: str) -> Iterator[Listed]:
     for file in place.node.files.names(folder):
         where = posixpath.join(folder, file)
         if place.node.files.is_file(where) and volume_names.NAMES[content].fullmatch(f"{content}/{file}"):
+            entry = place.node.files.entry(where)
+            is_renamed = content == "backup" and volume_names.is_renamed(file)
             yield Listed(
                 volid=f"{place.storage.name}:{content}/{file}",
                 content=content,
                 format=volume_names.file_format(content, file),
                 size_bytes=place.node.files.content(where).size_bytes,
-                created_at=place.node.files.entry(where).modified,
+                created_at=entry.changed if is_renamed else entry.modified,
                 vmid=volume_names.parse(place.storage, f"{content}/{file}").vmid,
                 is_protected=place.node.files.is_file(where + PROTECTION_MARK),
             )
@@ -384,8 +388,18 @@ def _taken_text(storage: Storage, where: str, name: str) -> str:
     return f'lvcreate \'{group}/{name}\' error:   Logical Volume "{name}" already exists in volume group "{group}"'
 
 
+def _is_busy(place: Place, name: str) -> bool:
+    """Return whether a volume cannot be removed. An open file can be, but an open block device cannot."""
+    volid = f"{place.storage.name}:{name}"
+    if volid in place.world.busy_volumes:
+        return True
+    if storages.in_folder(place.storage):
+        return False
+    return any(volid in vm.open_fleecing_images for vm in place.world.vms.values())
+
+
 def _remove_image(place: Place, name: str, where: str, log: Log) -> None:
-    if f"{place.storage.name}:{name}" in place.world.busy_volumes:
+    if _is_busy(place, name):
         if place.storage.type == "zfspool":
             raise refused(f"zfs error: cannot destroy '{storages.dataset(place.storage, name)}': dataset is busy")
         raise refused(f"unable to remove '{where}' - Device or resource busy")

@@ -37,9 +37,12 @@ def test_a_node_reports_its_links_and_what_the_emulator_does_not_have(lab: Lab) 
     assert shown["eno1"]["master"] == "vmbr0"
     assert shown["vmbr0"]["addr_info"][0]["local"] == lab.network.node(1)
     assert typed(lab, "ip route") == (1, 'Object "route" is unknown, try "ip help".\n')
-    for name in ("systemctl", "free"):
+    for name in ("top", "free"):
         assert typed(lab, name) == (127, f"sh: 1: {name}: not found\n")
-    assert typed(lab, "journalctl") == (1, "journalctl: only -u UNIT --since @UNIX_TIME -o cat is known here\n")
+    assert typed(lab, "journalctl") == (
+        1,
+        "journalctl: only -u UNIT [--since @UNIX_TIME] [-o cat] [-n LINES] is known here\n",
+    )
     assert typed(lab, "pvecm") == (255, "pvelab implements only `pvecm expected VOTES` and `pvecm delnode NODE`\n")
 
 

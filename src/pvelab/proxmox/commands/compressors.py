@@ -1,0 +1,31 @@
+"""zstd, gzip and lzop, which only test and unpack the archives of VMs."""
+
+from __future__ import annotations
+
+from pvelab.network.machines import Process, UsageError, read_options
+from pvelab.proxmox.rules import backups
+
+ENDINGS = {"zstd": ".zst", "gzip": ".gz", "lzop": ".lzo"}
+
+
+async def decompress(program: str, process: Process) -> int:
+    """PROGRAM [-q] (-t | -dc) [FILE]"""
+    options, names = read_options(process, "cdqt")
+    if options.keys() - {"-q"} not in ({"-t"}, {"-c", "-d"}) or len(names) > 1:
+        raise UsageError("pvelab implements only -t and -dc, of one file")
+    name = names[0] if names else "stdin"
+    try:
+        if names:
+            content = process.machine.files.content(process.path(name), process.user)
+        else:
+            content = backups.from_stream(await process.read())
+    except OSError as failed:
+        raise UsageError(f"{name}: {failed.strerror}") from None
+
+    if not isinstance(content, backups.Archive) or content.compression != ENDINGS[program]:
+        raise UsageError(f"{name}: unsupported format")
+    if content.is_damaged:
+        raise UsageError(f"{name}: data corruption detected")
+    if "-t" not in options:
+        process.out += content.as_stream(compression="")
+    return 0
