@@ -9,10 +9,10 @@ import pytest
 from homelab.assessment.causes import Situation, find_causes
 from homelab.clients.proxmox.errors import NO_QUORUM
 from homelab.errors import Problem
+from homelab.health_checker.findings.cluster_backup_status import ClusterBackupStatus
 from homelab.model import ClusterStatus, Facts, K3sFacts, KnownServer, Obstacle, ProxmoxHost, Severity, Verdict
 from homelab.model.health import Health, HealthFinding, HealthKind
 from homelab.model.unfinished import UnfinishedWork, WorkKind
-from homelab.operations.backup.workflow import ClusterBackupStatus
 from homelab.planning import planner
 from homelab.runtime.invocation import TYPED_AS
 from unit.builders import NOW, config, node_config, node_facts, stopped, vm

@@ -51,6 +51,8 @@ OTHER_VALUES = {
     "NODE_ENABLED_n": "0",
     "VM_ADOPTED_n": "1",
     "NODE_OFTEN_OFF_n": "1",
+    "VOLUME_BACKUPS_n": "on",
+    "VOLUME_BACKUPS": "off",
     "SSH_PORT_n": "2222",
     "PROXMOX_FINGERPRINT_n": "AB" * 32,
     "VM_NAME_TEMPLATE": "{node}-k3s",

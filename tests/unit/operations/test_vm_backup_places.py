@@ -6,7 +6,6 @@ import pytest
 
 from homelab.clients.proxmox.backups import LastBackup
 from homelab.errors import Refused
-from homelab.operations.backup import vm_backups
 from unit.builders import STORAGE, vm
 
 

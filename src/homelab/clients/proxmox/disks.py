@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
 from functools import partial
+from typing import NamedTuple
 
 from homelab.clients.proxmox.parsers import Row, expect_list, expect_object, get_int, get_text
 from homelab.clients.proxmox.queries import ProxmoxQueries
@@ -46,31 +47,48 @@ def read_disk_kinds(pve: ProxmoxQueries, node: str, storages: Iterable[StorageSt
     return kinds
 
 
-def list_storages_on_other_disks(pve: ProxmoxQueries, node: str, name: str) -> set[str]:
-    """Return the storages that are known to share no disk with the storage `name` or with the root file system.
+class StorageDisks(NamedTuple):
+    """The physical disks of a host's local storages. A storage is missing unless all of its disks are known."""
 
-    Raises Failed.
-    """
+    by_storage: Mapping[str, frozenset[str]]
+    of_root: frozenset[str]
+
+    def overlap(self, first: str, second: str) -> bool | None:
+        """Return whether two storages share a disk, or None if that is unknown."""
+        if first not in self.by_storage or second not in self.by_storage:
+            return None
+        return bool(self.by_storage[first] & self.by_storage[second])
+
+    def list_apart_from(self, name: str) -> set[str]:
+        """Return the storages that are known to share no disk with this one or with the root file system."""
+        apart = (other for other in self.by_storage if self.overlap(name, other) is False)
+        return {other for other in apart if not self.by_storage[other] & self.of_root}
+
+
+def read_storage_disks(pve: ProxmoxQueries, node: str) -> StorageDisks:
+    """Return the disks of the host's storages. Raises Failed."""
     disks = expect_list(pve.disks(node, "list", {"include-partitions": 1, "skipsmart": 1}), "disks")
     by_path = {get_text(row, "devpath"): row for row in disks}
     settings = {get_text(row, "storage"): row for row in pve.storage_settings(node)}
     storages = [storage for storage in pve.storages(node) if storage.is_active and not storage.is_shared]
 
-    def find_disks(storage: StorageState) -> set[str]:
+    def find_disks(storage: StorageState) -> frozenset[str]:
         """Return the paths of the storage's disks, with "" for a disk that cannot be identified."""
         devices = or_none(partial(_find_devices, pve, node, storage, settings.get(storage.name, {}), disks)) or ()
-        return {get_text(_find_disk(device, by_path), "devpath") for device in devices}
+        return frozenset(get_text(_find_disk(device, by_path), "devpath") for device in devices)
 
-    disks_by_storage = {storage.name: find_disks(storage) for storage in storages}
-    fully_known = {storage: paths for storage, paths in disks_by_storage.items() if paths and "" not in paths}
-    on_root = [storage for storage in storages if get_text(settings.get(storage.name, {}), "path") == SYSTEM_PATH]
-    if name not in fully_known or not on_root:
-        return set()
+    root = next((one for one in storages if get_text(settings.get(one.name, {}), "path") == SYSTEM_PATH), None)
+    if root is None:
+        return StorageDisks({}, frozenset())
 
-    excluded_disks = fully_known[name] | disks_by_storage[on_root[0].name]
     # A storage with the size of the root file system is taken for a directory on it, whatever its path is.
-    others = (storage.name for storage in storages if storage.total_bytes != on_root[0].total_bytes)
-    return {other for other in others if other in fully_known and not fully_known[other] & excluded_disks}
+    root_disks = find_disks(root)
+    found = {one.name: root_disks if _is_on_root(one, root) else find_disks(one) for one in storages}
+    return StorageDisks({name: paths for name, paths in found.items() if paths and "" not in paths}, root_disks)
+
+
+def _is_on_root(storage: StorageState, root: StorageState) -> bool:
+    return storage.kind in ("dir", "btrfs") and storage.total_bytes == root.total_bytes
 
 
 def _find_devices(

@@ -35,11 +35,16 @@ def list_unmounted(pve: ProxmoxQueries, node: str, storages: Sequence[StorageSta
 
     Proxmox then creates an empty folder on the boot disk, and reports it as active and with the size of that disk.
     """
+    others = list_on_boot_disk(storages)
+    return [name for name in others if not or_none(partial(pve.storage_content, node, name))]
+
+
+def list_on_boot_disk(storages: Sequence[StorageState]) -> list[str]:
+    """Return the names of the directory storages that are on the same disk as `local`, without `local` itself."""
     boot = next((storage for storage in storages if storage.name == BOOT_STORAGE), None)
     folders = [storage for storage in storages if storage.kind == "dir" and storage.content & {"images", "backup"}]
     on_boot_disk = [folder.name for folder in folders if folder.is_active and boot and _share_disk(folder, boot)]
-    others = [name for name in on_boot_disk if name != BOOT_STORAGE]
-    return [name for name in others if not or_none(partial(pve.storage_content, node, name))]
+    return [name for name in on_boot_disk if name != BOOT_STORAGE]
 
 
 def _share_disk(first: StorageState, second: StorageState) -> bool:

@@ -4,8 +4,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from homelab.clients.proxmox.backups import LastBackup, find_backup_jobs, find_last_backup
-from homelab.clients.proxmox.parsers import BackupJob
+from homelab.clients.proxmox.backups import LastBackup
 from homelab.clients.ssh.checked import Machine
 from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
@@ -15,10 +14,10 @@ from homelab.health_checker.checker import RECENT_BOOT_S
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.parsers import KubeObject
 from homelab.k3s_manager.workloads.pod_health import is_in_service
-from homelab.model import TAG_UNFINISHED, NodeFacts, Plan, VmFacts
+from homelab.model import TAG_UNFINISHED, Facts, NodeFacts, Plan, VmFacts
 from homelab.runtime.shared_reads import SharedReads
 from homelab.runtime.thread_pool import ThreadPool
-from homelab.state import vm_notes
+from homelab.volume_backups.reader import ArchiveReader, DataReader
 
 Fault = TypeVar("Fault")
 
@@ -100,14 +99,13 @@ class Survey:
         """Return the objects at a path of the Kubernetes API, which is read once for all checks. Raises Failed."""
         return self.reads.get(path, lambda: self.k3s.list_objects(path))
 
-    def read_last_backup(self, vm: VmFacts) -> LastBackup:
-        data_disk = vm_notes.read(vm.config).data_disk
-        return self.reads.get(f"last backup of {vm.vmid}", lambda: find_last_backup(self.context.pve, vm, data_disk))
+    @property
+    def data(self) -> DataReader:
+        """Reads the apps' data and its backups, once for all checks."""
+        return DataReader(ArchiveReader(self.context, self.reads), self.k3s, Facts(self.plan.all_facts, self.plan.k3s))
 
-    def read_backup_jobs(self) -> dict[int, tuple[BackupJob, ...]] | None:
-        """Return the jobs that back up each VM, by VMID, or None if they cannot be read."""
-        vms = [node.vm for node in self.plan.all_facts if node.vm]
-        return self.reads.get("backup jobs", lambda: find_backup_jobs(self.context.pve, vms))
+    def read_last_backup(self, vm: VmFacts) -> LastBackup:
+        return self.data.archives.find_last(vm)
 
 
 def check_each_vm(nodes: Iterable[NodeFacts], check: Callable[[NodeFacts], Fault | None]) -> list[Fault]:

@@ -4,11 +4,11 @@ from functools import partial
 
 from homelab.context import Context
 from homelab.health_checker import VMHealthChecker
+from homelab.health_checker.findings import vm_backup_status as backup_status
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.preflight import measure_data_bytes
 from homelab.model import NodePlan
 from homelab.operations import runner
-from homelab.operations.backup import vm_backups as backup_status
 from homelab.operations.rebuild.pass_preview import preview_pass
 from homelab.operations.runner import Procedure
 from homelab.phases import make_plan, reconcile

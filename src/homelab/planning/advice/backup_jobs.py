@@ -13,6 +13,7 @@ KEPT_BACKUPS = 3
 KEPT_WEEKS = 2
 """Weekly backups are added if they fit, because damage is often noticed late."""
 JOB_OPTIONS = "--schedule 01:00 --mode snapshot --compress zstd"
+ADD_STORAGE = "Connect a NAS under Datacenter > Storage, or add another disk as a directory."
 
 
 class UncoveredVm(NamedTuple):
@@ -24,6 +25,8 @@ class UncoveredVm(NamedTuple):
     backup_bytes: int
     on_other_disks: Collection[str] = ()
     """The names of the local storages that share no disk with its volumes, and are not on the root file system."""
+    thin_storage: str = ""
+    """The storage of its volumes, if a temporary disk there takes only the space that is written."""
 
 
 class SuggestedJob(NamedTuple):
@@ -33,6 +36,7 @@ class SuggestedJob(NamedTuple):
     advice: str
     command: str | None = None
     """None if no storage is suitable. The advice then says what is missing."""
+    is_for_backup_server: bool = False
 
 
 def find_excluded_drive(config: VmConfig) -> Drive | None:
@@ -56,17 +60,29 @@ def suggest_jobs(uncovered: Iterable[UncoveredVm]) -> list[SuggestedJob]:
 
     A shared storage is best, because it survives the loss of the host. One on another disk survives a dead disk.
     """
-    groups: dict[tuple[str, str], tuple[StorageState | None, list[UncoveredVm]]] = {}
+    groups: dict[tuple[str, ...], tuple[StorageState | None, list[UncoveredVm]]] = {}
     for member in uncovered:
         suitable = (
             storage for storage in member.storages if storage.is_shared or storage.name in member.on_other_disks
         )
         best = max(suitable, key=lambda storage: (storage.is_shared, _capacity_bytes(storage)), default=None)
         # The name of a local storage means another disk on each host, so the host is part of the key.
-        place = (best.name, "" if best.is_shared else member.vm.node) if best else ("", "")
+        place = (best.name, "" if best.is_shared else member.vm.node, member.thin_storage) if best else ()
         _, members = groups.setdefault(place, (best, []))
         members.append(member)
     return [_suggest_job(storage, members) for storage, members in groups.values()]
+
+
+def suggest_fleecing(job_id: str, thin_storage: str) -> str:
+    return run_hint(
+        f"The VMs' writes wait for the storage of the job {job_id}, which can stall etcd. To avoid that, run on a "
+        "Proxmox host:",
+        f"pvesh set {shlex.quote(f'/cluster/backup/{job_id}')} {_format_fleecing(thin_storage)}",
+    )
+
+
+def _format_fleecing(storage: str) -> str:
+    return f"--fleecing enabled=1,storage={storage}"
 
 
 def _count_copies(storage: StorageState, kept: int = KEPT_BACKUPS) -> int:
@@ -102,12 +118,14 @@ def _suggest_job(storage: StorageState | None, members: Sequence[UncoveredVm]) -
 
     vmids = ",".join(str(vm.vmid) for vm in vms)
     command = f"pvesh create /cluster/backup --vmid {vmids} --storage {storage.name} {JOB_OPTIONS}"
+    if thin_storage := members[0].thin_storage:  # on any other, it would reserve the size of each disk
+        command += f" {_format_fleecing(thin_storage)}"
     if storage.kind != "pbs":  # the token that its manual recommends may not prune, which would fail the job
         command += f" --prune-backups keep-last={KEPT_BACKUPS}"
         if backup_bytes * _count_copies(storage, KEPT_BACKUPS + KEPT_WEEKS) <= storage.free_bytes:
             command += f",keep-weekly={KEPT_WEEKS}"
     advice = join_hints(run_hint("To add a job, run on a Proxmox host:", command), *_list_cautions(storage, vms))
-    return SuggestedJob(vms, advice, command)
+    return SuggestedJob(vms, advice, command, is_for_backup_server=storage.kind == "pbs")
 
 
 def _list_cautions(storage: StorageState, vms: Sequence[VmFacts]) -> Iterator[str]:

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from homelab.clients.proxmox.disks import DiskKind, find_slowest, list_storages_on_other_disks, read_disk_kinds
+from homelab.clients.proxmox.disks import DiskKind, find_slowest, read_disk_kinds, read_storage_disks
 from homelab.clients.proxmox.parsers import parse_bridges, parse_vlans
 from homelab.errors import Refused
 from homelab.model import GIB, StorageState
@@ -149,4 +149,4 @@ def test_storage_is_on_another_disk_only_if_that_is_known(data_storage, changes,
     settings = [{"storage": name, **options} for name, (_, options) in known.items()]
     pve = SimpleNamespace(disks=disks, storage_settings=lambda _: settings, storages=lambda _: storages)
 
-    assert list_storages_on_other_disks(pve, "pve1", data_storage) == separate
+    assert read_storage_disks(pve, "pve1").list_apart_from(data_storage) == separate

@@ -8,6 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from homelab.errors import ExitCode, Failed, Interrupted, Problem
+from homelab.health_checker.findings.cluster_backup_status import read_cluster_backup_status
 from homelab.k3s_manager.backup import archive, create, directory, retention
 from homelab.k3s_manager.backup.create import BackupWriter
 from homelab.k3s_manager.backup.node_files import NodeFiles
@@ -311,7 +312,7 @@ def test_status_is_unknown_if_the_only_backup_is_encrypted_and_does_not_name_its
     path = retention.BackupSeries(share, "f" * 8, is_encrypted=True).path_at(context.clock.now())
     path.write_text("age-encryption.org/v1\n")
 
-    text, suggestion = workflow.read_cluster_backup_status(context, CLUSTER, K3S).finding(context.clock.now())
+    text, suggestion = read_cluster_backup_status(context, CLUSTER, K3S).finding(context.clock.now())
 
     assert text == f"unknown ({path.name} is encrypted, and may belong to this cluster)"
     assert suggestion.endswith(" backup")

@@ -9,10 +9,10 @@ from homelab.assessment.status.snapshot import StatusSnapshot
 from homelab.cli.commands.status.screen import print_status
 from homelab.errors import REPAIR_STEP, Problem, join_hints, run_hint
 from homelab.guest.access.login import describe_console
+from homelab.health_checker.findings.cluster_backup_status import ClusterBackupStatus
 from homelab.model import Severity
 from homelab.model.assessment import Assessment, Cause, CauseKind, Recovery
 from homelab.model.health import Health, HealthFinding, HealthKind
-from homelab.operations.backup.workflow import ClusterBackupStatus
 from homelab.planning.advice.k3s_log import suggest_log
 from homelab.planning.servers.virtual_ip import VirtualIpPlan
 from homelab.report import Report

@@ -1,0 +1,89 @@
+"""Records each VM's turns in the nightly backups: when one began, how it ended, and why one was skipped."""
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from homelab.errors import Problem
+from homelab.model import DAY_S
+from homelab.state.journal import Journal, find_unended_entry
+
+FIRST_SEEN = "volume-backup-awaited"
+SKIPPED = "volume-backup-skipped"
+STARTED = "volume-backup-started"
+ENDED = "volume-backup-ended"
+POOLS_CHECKED = "volume-backup-pools-checked"
+PAUSE_S = 7 * DAY_S
+POOL_CHECK_S = 15 * 60
+
+
+class Turn(NamedTuple):
+    """The last time that the schedule has considered a VM."""
+
+    at: float
+    is_first_sight: bool
+    has_failed: bool
+
+
+def find_last_turn(journal: Journal, vm_name: str) -> Turn:
+    """Return the VM's last turn. If it has had none, record that it is waiting from now on."""
+    entry = journal.latest((FIRST_SEEN, SKIPPED, STARTED), vm=vm_name)
+    if entry is None:
+        journal.note(FIRST_SEEN, vm=vm_name)
+        return Turn(journal.now, is_first_sight=True, has_failed=False)
+    return Turn(entry["at"], entry["event"] == FIRST_SEEN, find_last_problem(journal, vm_name) is not None)
+
+
+def record_skip(journal: Journal, vm_name: str, problem: Problem | None = None) -> None:
+    """Record a turn without a backup. Without a problem, the VM has needed none."""
+    journal.note(SKIPPED, vm=vm_name, **_format(problem))
+
+
+def record_start(journal: Journal, vm_name: str, pool_host: str) -> float:
+    """Return the time of the new entry. `pool_host` is set if the archive shares a pool with guests' disks there."""
+    journal.note(STARTED, vm=vm_name, pool_host=pool_host)
+    return find_unended_start(journal, vm_name)
+
+
+def record_end(journal: Journal, vm_name: str, problem: Problem | None = None, *, has_harmed: bool = False) -> None:
+    journal.note(ENDED, vm=vm_name, has_harmed=has_harmed, **_format(problem))
+
+
+def find_unended_start(journal: Journal, vm_name: str) -> float:
+    """Return when the VM's backup began if no run has seen its end, or else 0."""
+    return float(find_unended_entry(journal, STARTED, ENDED, vm=vm_name).get("at", 0))
+
+
+def has_running(journal: Journal, max_duration_s: float) -> bool:
+    """Return whether the backup of any VM may be running. One on a host that has died is over after this long."""
+    entry = journal.find_recent(STARTED, max_duration_s)
+    return entry is not None and find_unended_start(journal, entry.get("vm", "")) != 0
+
+
+def is_paused(journal: Journal, vm_name: str) -> bool:
+    return journal.find_recent(ENDED, PAUSE_S, vm=vm_name, has_harmed=True) is not None
+
+
+def find_last_problem(journal: Journal, vm_name: str) -> Problem | None:
+    """Return why the VM's last finished turn has made no archive, if it should have."""
+    entry = journal.latest((SKIPPED, ENDED), vm=vm_name) or {}
+    return Problem(str(entry["what"]), str(entry["why"]), str(entry["cure"])) if entry.get("what") else None
+
+
+def find_needed_since(journal: Journal, vm_name: str) -> float | None:
+    """Return when the VM was last seen without a need for a backup, or first seen. None if no run here has seen it."""
+    entry = journal.latest((FIRST_SEEN, SKIPPED), lambda entry: not entry.get("what"), vm=vm_name)
+    return entry["at"] if entry else None
+
+
+def claim_pool_check(journal: Journal, hosts: Collection[str]) -> bool:
+    """Return whether to look at the pools of these nearly full hosts now, and if so, record that."""
+    if not hosts or journal.find_recent(POOLS_CHECKED, POOL_CHECK_S):
+        return False
+    if journal.latest((STARTED,), lambda entry: entry.get("pool_host") in hosts) is None:
+        return False
+    journal.note(POOLS_CHECKED)
+    return True
+
+
+def _format(problem: Problem | None) -> dict[str, str]:
+    return {"what": problem.what, "why": problem.why, "cure": problem.cure} if problem else {}

@@ -1,0 +1,154 @@
+"""The step of a scheduled run that starts the next backup. The run does not wait for it."""
+
+from contextlib import suppress
+
+from homelab.clients.proxmox import nightly_unit
+from homelab.context import Context
+from homelab.context.quorum import find_quorum_problem
+from homelab.errors import Failed, Refused, or_none
+from homelab.k3s_manager import K3sManager
+from homelab.model import BACKUP_TASK, Facts, NodeFacts, Plan, VmFacts
+from homelab.planning.schedule.repair_state import is_repair_under_way
+from homelab.planning.specification.vm_spec import NO_FREEZE
+from homelab.runtime import activity
+from homelab.runtime.clock import minute_of_day
+from homelab.state.records import volume_backups as records
+from homelab.volume_backups import cleanup, planner
+from homelab.volume_backups.places import Place
+from homelab.volume_backups.reader import ArchiveReader, DataReader
+
+NIGHT_MINUTES = range(1 * 60, 6 * 60)
+NEXT_NIGHT_S = 6 * 3600
+"""After this long, a backup that began at night belongs to an earlier night."""
+RETRY_S = 2 * 3600
+"""A backup that has failed or yielded is tried again in the same night."""
+OVERDUE_S = 30 * 3600
+"""On a machine that sleeps at night, a VM gets its turn after this long."""
+
+
+def back_up_if_due(context: Context, k3s: K3sManager) -> None:
+    """Make room in a full pool, and start the backup of the VM that has waited longest, if one is due."""
+    plan = context.result.plan
+    if plan is None or not context.report.is_cron or context.is_dry_run or context.interruption.is_requested:
+        return
+
+    with suppress(Failed):  # whatever fails, the next run tries again, and the health check reports what is missing
+        cleanup.relieve_full_pools(context, plan)
+        if not _may_start(context, plan):
+            return
+        data = DataReader(ArchiveReader(context), k3s, Facts(plan.all_facts, plan.k3s))
+        for node in _list_due(context, plan):
+            if _take_turn(data, node):
+                return
+
+
+def _may_start(context: Context, plan: Plan) -> bool:
+    """One backup runs at a time, so that etcd always has its other members undisturbed."""
+    if not plan.k3s.is_known or context.result.unfinished or find_quorum_problem(context.cluster):
+        return False
+    if records.has_running(context.journal, nightly_unit.MAX_DURATION_S):
+        return False
+    return not is_repair_under_way(context.result, plan, context.clock.now())
+
+
+def _list_due(context: Context, plan: Plan) -> list[NodeFacts]:
+    now = context.clock.now()
+    is_night = minute_of_day(now) in NIGHT_MINUTES
+    due = []
+    for node in plan.all_facts:
+        if not (node.vm and node.config.is_enabled) or planner.find_opt_out(context.config, node.config):
+            continue
+
+        turn = records.find_last_turn(context.journal, node.config.vm_name)
+        wait_s = _choose_wait_s(turn) if is_night else OVERDUE_S
+        is_ready = node.vm.is_running and not node.vm.status.lock and plan.k3s.has_ready(node.vm)
+        if is_ready and not 0 <= now - turn.at < wait_s:
+            due.append((turn.at, node))
+    return [node for _, node in sorted(due, key=lambda pair: pair[0])]
+
+
+def _choose_wait_s(turn: records.Turn) -> int:
+    """Return how long after this turn the next one may come, at night."""
+    if turn.is_first_sight:
+        return 0
+    return RETRY_S if turn.has_failed else NEXT_NIGHT_S
+
+
+def _take_turn(data: DataReader, node: NodeFacts) -> bool:
+    """Start the VM's backup, or record why it gets none. Return whether one may be running now."""
+    context = data.context
+    vm = node.found
+    try:
+        if not _needs_backup(data, node):
+            records.record_skip(context.journal, node.config.vm_name)
+        elif not context.pve.tasks(vm.node, kind=BACKUP_TASK, is_active=True):
+            _start(data, node)
+    except Failed as error:
+        records.record_skip(context.journal, node.config.vm_name, error.problem)
+    return records.has_running(context.journal, nightly_unit.MAX_DURATION_S)
+
+
+def _needs_backup(data: DataReader, node: NodeFacts) -> bool:
+    """Return whether the VM has data that nothing else saves. Once a job does, homelab's archives may go."""
+    vm = node.found
+    if not any(drive is None or drive.is_backed_up for drive in data.locate(vm).values()):
+        return False
+    jobs = data.read_jobs()
+    if jobs is None:
+        raise Failed("the Proxmox backup jobs cannot be read")
+    if jobs[vm.vmid]:
+        cleanup.hand_over(data, vm)
+        return False
+    return not planner.find_owners_choice(data, node)
+
+
+def _start(data: DataReader, node: NodeFacts) -> None:
+    context = data.context
+    vm = node.found
+    context.pve.root(vm.node)  # a failed login is a better reason than a lack of places
+    reachable = [place for place in planner.list_allowed_places(data, vm) if _clear(data, vm, place)]
+
+    # The room is measured again, now that no partial archive takes any.
+    data = DataReader(ArchiveReader(context), data.k3s, data.facts)
+    names = {(place.storage.host, place.storage.name) for place in reachable}
+    places = [place for place in data.archives.list_places() if (place.storage.host, place.storage.name) in names]
+    if planner.would_freeze_longhorn(data, vm):  # it is refused until its next start
+        _turn_freeze_off(context, node)
+    choice, fleecing_storage = planner.plan_backup(data, node, places)
+
+    context.cluster_lock.acquire()
+    activity.mark_change("-backup")  # so that its log does not displace that of a repair
+    _turn_freeze_off(context, node)
+    cleanup.delete_archives(data.archives, choice.displaced)
+
+    place = choice.place
+    pool_host = place.storage.host if place.holds_guests else ""
+    began = records.record_start(context.journal, node.config.vm_name, pool_host)
+    destination = data.archives.reach(place, vm.node)
+    start = nightly_unit.format_start_command(
+        vm, destination, limit_bytes=choice.limit_bytes, fleecing_storage=fleecing_storage, now=began
+    )
+    try:
+        context.pve.run_backup_command(vm.node, start)
+    except Refused as error:  # after any other error, the backup may be running
+        records.record_end(context.journal, node.config.vm_name, error.problem)
+
+
+def _clear(data: DataReader, vm: VmFacts, place: Place) -> bool:
+    """Delete the partial archives that a crash has left in the place. Return False if the VM's host cannot reach it."""
+    names = [nightly_unit.format_partial_name(node.vm) for node in data.facts.nodes if node.vm]
+    removal = nightly_unit.format_removal(data.archives.reach(place, vm.node), names)
+    try:
+        data.context.pve.run_backup_command(vm.node, removal)
+    except Failed:
+        return False
+    return True
+
+
+def _turn_freeze_off(context: Context, node: NodeFacts) -> None:
+    """From the VM's next start, keep backups from freezing it, because a freeze can hang it for an hour."""
+    vm = node.found
+    is_owners_choice = planner.read_freeze_setting(vm.config) is not None or "agent" in node.config.option_names
+    if vm.config.has_agent_enabled and not is_owners_choice:
+        agent = f"{vm.config.values['agent']},{NO_FREEZE}=0"
+        or_none(lambda: context.pve.set_vm_options(vm.node, vm.vmid, {"agent": agent}))

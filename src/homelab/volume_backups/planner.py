@@ -1,0 +1,161 @@
+"""Decides whether the schedule backs up a VM, and how. It only reads, so `status` gives the schedule's reasons."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from homelab.clients.proxmox import backups
+from homelab.context import Context
+from homelab.errors import Failed, Problem, run_hint
+from homelab.guest.storage.fstab import LONGHORN_DIR
+from homelab.guest.storage.paths import is_below
+from homelab.k3s_manager import K3sManager
+from homelab.model import Facts, NodeFacts, VmConfig, VmFacts, parse_property_string
+from homelab.model.settings import Config, NodeConfig, Step
+from homelab.model.sizes import format_bytes
+from homelab.planning.advice.backup_jobs import find_excluded_drive
+from homelab.planning.specification.values import get_size_bytes
+from homelab.planning.specification.vm_spec import NO_FREEZE
+from homelab.runtime.invocation import command
+from homelab.state.records import volume_backups as records
+from homelab.volume_backups.app_data import find_main_drive
+from homelab.volume_backups.places import Choice, Place, choose_place, describe_storages, describe_survival
+from homelab.volume_backups.reader import ArchiveReader, DataReader
+
+KEY = "VOLUME_BACKUPS"
+FREEZE_OPTIONS = (NO_FREEZE, "freeze-fs")
+"""The second one is its name since qemu-server 9.1.6."""
+MIN_FLEECING_PERCENT = 10
+"""The free part of a thin pool that takes the blocks which the guest overwrites during its backup."""
+NO_ROOM_CURE = (
+    "Add a USB disk or a NAS as a storage for backups, or keep large media on an added disk with backup=0, which "
+    "backups leave out."
+)
+
+
+class NoBackup(Failed):
+    """The VM cannot be backed up until something changes. Any other error means that a fact could not be read."""
+
+
+class BackupPlan(NamedTuple):
+    """How a VM would be backed up now."""
+
+    choice: Choice
+    fleecing_storage: str
+
+
+def find_opt_out(config: Config, block: NodeConfig) -> str:
+    """Return the setting that turns the VM's nightly backups off, or ""."""
+    schedule = config.schedule
+    if not (config.backup.is_scheduled or (schedule.name and schedule.backup_dir)):
+        return "BACKUP_DIR=off"
+    if block.has_volume_backups is None:
+        return "" if config.backup.covers_volumes else f"{KEY}=off"
+    return "" if block.has_volume_backups else f"{block.key(KEY)}=off"
+
+
+def find_owners_choice(data: DataReader, node: NodeFacts) -> str:
+    """Return how the owner has ruled out nightly backups of a VM that no job covers, or "". Raises Failed."""
+    vm = node.found
+    if setting := find_opt_out(data.context.config, node.config):
+        return f"{setting} turns the nightly backups off"
+    if drive := find_excluded_drive(vm.config):
+        return f"the disk {drive.key} of {vm.config.name} has backup=0"
+    for job in data.context.pve.backup_jobs():
+        if job.is_enabled and str(vm.vmid) in job.excluded and not node.config.has_volume_backups:
+            return f"your backup job {job.id} excludes {vm.config.name}"
+    return ""
+
+
+def plan_backup(data: DataReader, node: NodeFacts, places: Sequence[Place]) -> BackupPlan:
+    """Return how to back up the VM to one of these places. Raises NoBackup with the reason and its cure."""
+    vm = node.found
+    if problem := next(_list_obstacles(data, node), None):
+        raise NoBackup(*problem)
+
+    needed_bytes = data.estimate_bytes(vm)
+    candidates = [(place, data.judge_survival(vm, place.storage)) for place in places]
+    choice = choose_place(candidates, data.archives.list_own(vm), needed_bytes)
+    if choice is None:
+        what = f"no storage for backups has room for the {format_bytes(needed_bytes)} of {vm.config.name}"
+        raise NoBackup(what, "", NO_ROOM_CURE)
+    return BackupPlan(choice, _choose_fleecing_storage(data, vm))
+
+
+def preview(context: Context, k3s: K3sManager, facts: Facts) -> str:
+    """Return a text that says where the nightly backups would go now, or "" if none would be made."""
+    data = DataReader(ArchiveReader(context), k3s, facts)
+    jobs = data.read_jobs() or {}
+    choices = []
+    for node in (node for node in facts.nodes if node.vm and node.config.is_enabled):
+        with suppress(Failed):  # `status` gives the reason, once the VM has data
+            if not (jobs.get(node.found.vmid) or find_owners_choice(data, node)):
+                choices.append(plan_backup(data, node, list_allowed_places(data, node.found)).choice)
+    if not choices:
+        return ""
+    places = describe_storages(choice.place.storage for choice in choices)
+    survival = describe_survival(min(choice.survival for choice in choices))
+    return f"Each VM with volumes is backed up nightly to {places}. There, {survival}."
+
+
+def list_allowed_places(data: DataReader, vm: VmFacts) -> list[Place]:
+    """Return the places that the VM's archives may go to. They are not encrypted, and hold the cluster's secrets."""
+    may_use_shares = not data.context.config.backup.recipients
+    places = data.archives.list_places()
+    return [one for one in places if not one.storage.is_shared or (may_use_shares and one.storage.host == vm.node)]
+
+
+def read_freeze_setting(config: VmConfig) -> str | None:
+    """Return the VM's own value for whether a backup freezes its file systems, or None if it has none."""
+    options = parse_property_string(config.values.get("agent", ""))
+    return next((options[name] for name in FREEZE_OPTIONS if name in options), None)
+
+
+def would_freeze_longhorn(data: DataReader, vm: VmFacts) -> bool:
+    member = data.facts.k3s.node_of(vm)
+    if not (member and any(is_below(item.path, [LONGHORN_DIR]) for item in data.list_on_node(member.name))):
+        return False
+    current = data.context.pve.vm_config(vm.node, vm.vmid, is_current=True)  # the option waits for the next start
+    return current.has_agent_enabled and read_freeze_setting(current) != "0"
+
+
+def _list_obstacles(data: DataReader, node: NodeFacts) -> Iterator[Problem]:
+    context = data.context
+    vm = node.found
+    name = vm.config.name
+    for step in (Step.BACKUP, Step.VOLUME_BACKUP):
+        if problem := context.config.find_blocker(step, node.config.number):
+            yield problem
+
+    if any(key.startswith("hostpci") for key in vm.config.values) and not node.config.has_volume_backups:
+        advice = f"To back it up anyway, set {node.config.key(KEY)}=on in .env, and run:"
+        yield Problem(f"a backup can crash {name}, which has a PCI device", "", run_hint(advice, command("schedule")))
+
+    if records.is_paused(context.journal, name):
+        yield Problem(f"the backups of {name} pause for a week, because it went down during one")
+
+    if would_freeze_longhorn(data, vm):
+        advice = f"Check that its option `agent` has {NO_FREEZE}=0. To restart it with that, run:"
+        cure = run_hint(advice, command("restart", name))
+        yield Problem(f"a backup would freeze Longhorn's volumes in {name}, which can hang it", "", cure)
+
+    if not backups.can_see_all_backups(context.pve, vm.node, vm.vmid):  # old archives would never be deleted
+        yield Problem(backups.HIDDEN_BACKUPS, "", "Give the token's role the privilege VM.Backup.")
+
+
+def _choose_fleecing_storage(data: DataReader, vm: VmFacts) -> str:
+    """Return a storage with room for the backup's temporary disks, preferably the VM's own. Raises NoBackup."""
+    disks_bytes = sum(get_size_bytes(drive) for drive in vm.config.drives if drive.is_backed_up)
+    main_drive = find_main_drive(vm.config)
+    own = main_drive.storage if main_drive else ""
+
+    storages = [one for one in data.archives.list_storages(vm.node) if "images" in one.content]
+    for storage in sorted(storages, key=lambda one: (one.is_shared, one.name != own)):
+        if storage.is_shared and storage.name != own:  # the guest's writes would wait for the network
+            continue
+        spare_bytes = storage.total_bytes * MIN_FLEECING_PERCENT // 100
+        if storage.free_bytes >= (spare_bytes if data.archives.is_thin(storage) else disks_bytes):
+            return storage.name
+
+    what = f"no storage on {vm.node} has room for the temporary disks of a backup"
+    raise NoBackup(what, "", f"Free a tenth of {own}, or {format_bytes(disks_bytes)} if it is not thin-provisioned.")

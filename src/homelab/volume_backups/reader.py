@@ -1,0 +1,219 @@
+"""Reads what the decisions about backups need: the apps' data, the archives, the storages and their drives."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+from homelab.clients.proxmox import backups
+from homelab.clients.proxmox.backups import BackupListing, LastBackup
+from homelab.clients.proxmox.disks import SYSTEM_PATH, StorageDisks, read_storage_disks
+from homelab.clients.proxmox.nightly_unit import LOCAL_SHELL, Destination, format_login, parse_archive_name
+from homelab.clients.proxmox.parsers import AgentFileSystem, BackupJob, Row, get_text
+from homelab.clients.proxmox.storage_places import list_on_boot_disk
+from homelab.context import Context
+from homelab.errors import or_none
+from homelab.guest.access.qemu_agent import query_agent
+from homelab.guest.storage.fstab import DATA_MOUNT
+from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.cluster.parsers import parse_errors_for
+from homelab.k3s_manager.workloads.pod_health import VOLUMES
+from homelab.model import Drive, Facts, StorageState, VmFacts, VolumeRow, parse_property_string
+from homelab.planning.os_disks.attached_os import list_extra_drives
+from homelab.planning.specification.storage_space import THIN_KINDS
+from homelab.planning.specification.values import get_size_bytes
+from homelab.runtime.shared_reads import SharedReads
+from homelab.runtime.thread_pool import ThreadPool
+from homelab.state import vm_notes
+from homelab.volume_backups.app_data import AppData, find_app_data, find_drive, find_main_drive, find_mounted_drive
+from homelab.volume_backups.places import Place, Survival
+
+GUEST_CONTENT = frozenset({"images", "rootdir"})
+ROOT_POOL = "rpool"
+"""The ZFS pool that Proxmox's installer creates. It holds both `local` and `local-zfs`."""
+
+
+@dataclass(frozen=True)
+class ArchiveReader:
+    """Reads the backups and storages of all hosts, each fact only once. It changes nothing."""
+
+    context: Context
+    reads: SharedReads = field(default_factory=SharedReads)
+
+    # --- archives ---
+
+    def list_all(self) -> BackupListing:
+        def read() -> BackupListing:
+            cluster = self.context.cluster
+            listing = backups.list_all_backups(self.context.pve, self.context.online_hosts)
+            offline = [f"{host} is offline" for host in sorted(cluster.offline_names if cluster else ())]
+            return listing._replace(uncertainties=(*listing.uncertainties, *offline))
+
+        return self.reads.get("all backups", read)
+
+    def find_last(self, vm: VmFacts) -> LastBackup:
+        def read() -> LastBackup:
+            return backups.find_last_backup(self.context.pve, vm, vm_notes.read(vm.config).data_disk, self.list_all())
+
+        return self.reads.get(f"last backup of {vm.vmid}", read)
+
+    def list_own(self, vm: VmFacts) -> list[VolumeRow]:
+        """Return homelab's archives of this very VM, newest first. An empty replacement may have the old UUID."""
+        inherited = {row.volume for row in self.find_last(vm).inherited}
+        nightly = backups.list_nightly(self.list_all(), vm.config.uuid)
+        return [row for row in nightly if row.vmid == vm.vmid and row.volume not in inherited]
+
+    # --- storages ---
+
+    def list_storages(self, host: str) -> Sequence[StorageState]:
+        """Return the active storages of a host. Raises Failed."""
+        storages = self.reads.get(f"storages of {host}", lambda: self.context.pve.storages(host))
+        return [storage._replace(host=host) for storage in storages if storage.is_active]
+
+    def find_storage(self, host: str, name: str) -> StorageState | None:
+        """Return a storage for backups, if it could be listed."""
+        return next((one for one in self.list_all().storages if (one.host, one.name) == (host, name)), None)
+
+    def is_thin(self, storage: StorageState) -> bool:
+        """Return whether a new disk on the storage takes only the space that is written. Raises Failed."""
+        if storage.kind == "zfspool":
+            return get_text(self._read_settings(storage), "sparse") == "1"
+        return storage.kind in THIN_KINDS
+
+    def read_disks(self, host: str) -> StorageDisks:
+        def read() -> StorageDisks:
+            return or_none(lambda: read_storage_disks(self.context.pve, host)) or StorageDisks({}, frozenset())
+
+        return self.reads.get(f"disks of {host}", read)
+
+    def list_places(self) -> list[Place]:
+        """Return the storages that are a mounted folder for backups. A shared one appears for each host."""
+
+        def read() -> list[Place]:
+            with ThreadPool() as pool:
+                places = pool.map(lambda one: or_none(partial(self._read_place, one)), self.list_all().storages)
+                return [place for place in places if place]
+
+        return self.reads.get("places", read)
+
+    def reach(self, place: Place, host: str) -> Destination:
+        """Return how root on this host gets to the place's folder."""
+        target = place.storage.host
+        if target == host:
+            return Destination(LOCAL_SHELL, place.folder)
+        members = self.context.cluster.members if self.context.cluster else ()
+        address = next((member.address for member in members if member.name == target), "")
+        return Destination(format_login(target, address or target), place.folder)
+
+    def _read_place(self, storage: StorageState) -> Place | None:
+        settings = self._read_settings(storage)
+        path = get_text(settings, "path")
+        neighbours = self.list_storages(storage.host)
+        if not path or storage.name in list_on_boot_disk(neighbours):  # Proxmox Backup Server has no path
+            return None
+
+        # A ZFS pool is mounted under its name. Each of its datasets reports its own usage, and the pool's free space.
+        pool = ROOT_POOL if path == SYSTEM_PATH else path.strip("/").partition("/")[0]
+        zfs_storages = (one for one in neighbours if one.kind == "zfspool")
+        datasets = [one for one in zfs_storages if get_text(self._read_settings(one), "pool").partition("/")[0] == pool]
+
+        rows = (row for row in self.list_all().rows if row.storage == storage.name and parse_archive_name(row.volume))
+        blocks = [block for block in self.context.config.nodes if block.home == storage.host and not storage.is_shared]
+        return Place(
+            storage,
+            folder=f"{path}/{parse_property_string(get_text(settings, 'content-dirs')).get('backup', 'dump')}",
+            pool_bytes=storage.total_bytes + sum(one.total_bytes - one.free_bytes for one in datasets),
+            holds_guests=any(map(self._holds_guests, [storage, *datasets])),
+            archives=[row for row in rows if storage.is_shared or row.host == storage.host],
+            is_often_off=any(block.is_often_off or not block.is_enabled for block in blocks),
+        )
+
+    def _holds_guests(self, storage: StorageState) -> bool:
+        if not storage.content & GUEST_CONTENT:
+            return False
+        key = f"content of {storage.name} on {'all hosts' if storage.is_shared else storage.host}"
+        rows = self.reads.get(key, lambda: self.context.pve.storage_content(storage.host, storage.name))
+        return any(row.content in GUEST_CONTENT for row in rows)
+
+    def _read_settings(self, storage: StorageState) -> Row:
+        rows = self.reads.get("storage settings", lambda: self.context.pve.storage_settings(""))
+        return next((row for row in rows if get_text(row, "storage") == storage.name), {})
+
+
+@dataclass(frozen=True)
+class DataReader:
+    """Reads what the VMs hold, and what protects it. It reads each fact only once, and changes nothing."""
+
+    archives: ArchiveReader
+    k3s: K3sManager
+    facts: Facts
+
+    @property
+    def context(self) -> Context:
+        return self.archives.context
+
+    def read_jobs(self) -> dict[int, tuple[BackupJob, ...]] | None:
+        """Return the owner's jobs that back up each VM, by VMID, or None if they cannot be read."""
+        vms = [node.vm for node in self.facts.nodes if node.vm]
+        return self.archives.reads.get("backup jobs", lambda: backups.find_backup_jobs(self.context.pve, vms))
+
+    def list_on_node(self, k3s_name: str) -> list[AppData]:
+        """Return the data on a k3s node, including the replicas of storage systems. Raises Failed."""
+
+        def read() -> dict[str, list[AppData]]:
+            labels = {node.name: node.labels for node in self.facts.k3s.nodes}
+            with parse_errors_for("the list of volumes"):
+                return find_app_data(labels, self.k3s.list_objects(VOLUMES), list(self.k3s.stream_pods()))
+
+        return self.archives.reads.get("app data", read).get(k3s_name, [])
+
+    def locate(self, vm: VmFacts) -> dict[AppData, Drive | None]:
+        """Return the VM's volumes and host paths, each with its disk. Raises Failed."""
+        member = self.facts.k3s.node_of(vm)
+        data = [item for item in self.list_on_node(member.name) if not item.is_replica] if member else []
+        is_plain = not list_extra_drives(vm.config) and all(disk.is_backed_up for disk in vm.config.attached_disks)
+        if is_plain:  # this saves a request
+            return dict.fromkeys(data, find_main_drive(vm.config))
+        return {item: find_drive(vm.config, self._read_file_systems(vm), item.path) for item in data}
+
+    def judge_survival(self, vm: VmFacts, storage: StorageState) -> Survival:
+        """Return the worst loss that all of the VM's data survives in an archive on this storage."""
+        drives = (or_none(lambda: self.locate(vm)) or {}).values() or [find_main_drive(vm.config)]
+        sources = {drive.storage for drive in drives if drive and drive.is_backed_up}
+        if storage.is_shared:
+            return Survival.MISTAKE if storage.name in sources else Survival.HOST
+        if storage.host != vm.node:
+            return Survival.HOST
+        if storage.name in sources:
+            return Survival.MISTAKE
+
+        shared = {one.name for one in or_none(lambda: self.archives.list_storages(vm.node)) or () if one.is_shared}
+        overlaps = {self.archives.read_disks(vm.node).overlap(storage.name, source) for source in sources - shared}
+        if True in overlaps:
+            return Survival.MISTAKE
+        return Survival.UNKNOWN if None in overlaps else Survival.DRIVE
+
+    def estimate_bytes(self, vm: VmFacts) -> int:
+        """Return the size of one backup of the VM, before compression."""
+        return self.archives.reads.get(f"size of {vm.vmid}", lambda: sum(self._estimate_parts(vm)))
+
+    def _estimate_parts(self, vm: VmFacts) -> Iterator[int]:
+        """Yield the size of each added disk, and that of the others together. An unknown usage counts as full."""
+        file_systems = self._read_file_systems(vm)
+        extra = list_extra_drives(vm.config)
+        allocated = {
+            drive.key: or_none(partial(self.context.pve.allocated_bytes, vm.node, drive.volume)) or 0
+            for drive in vm.config.drives
+            if drive.is_backed_up
+        }
+
+        for drive in (drive for drive in extra if drive.key in allocated):
+            used = {one.used_bytes for one in file_systems if find_mounted_drive(vm.config, one) == drive}
+            yield max(allocated[drive.key], sum(used)) or get_size_bytes(drive)
+
+        own = [drive for drive in vm.config.drives if drive.key in allocated and drive not in extra]
+        used_bytes = sum(one.used_bytes for one in file_systems if one.mount_point in ("/", DATA_MOUNT))
+        yield max(sum(allocated[drive.key] for drive in own), used_bytes) or sum(map(get_size_bytes, own))
+
+    def _read_file_systems(self, vm: VmFacts) -> Sequence[AgentFileSystem]:
+        key = f"file systems of {vm.vmid}"
+        return self.archives.reads.get(key, lambda: query_agent(self.context.pve, vm).file_systems)

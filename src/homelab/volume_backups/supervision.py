@@ -1,0 +1,95 @@
+"""Follows a nightly backup until it ends, and cancels it for whatever else needs its VM or its host."""
+
+from contextlib import suppress
+
+from homelab.clients.proxmox import nightly_unit
+from homelab.context import Context
+from homelab.errors import Failed, Problem, or_none, run_hint
+from homelab.model import BACKUP_TASK, POWER_TASKS, START_TASK, Facts, NodeFacts, Verdict, VmFacts
+from homelab.state.records import volume_backups as records
+from homelab.volume_backups import cleanup
+from homelab.volume_backups.reader import ArchiveReader
+
+
+def cancel_for_command(context: Context) -> bool:
+    """Cancel the nightly backup before a command that may take VMs down, and return whether one was running."""
+    has_cancelled = False
+    for row in context.pve.listed_vms:
+        if row.lock != "backup" or row.is_container:
+            continue
+        with suppress(Failed):  # the command then reports the lock
+            if not context.is_dry_run:
+                has_cancelled |= _cancel(context, row.node, row.vmid)
+            elif context.pve.has_nightly_backup(row.node, row.vmid):
+                context.report.note(f"A real run would first cancel the nightly backup that locks VM {row.vmid}.")
+    return has_cancelled
+
+
+def follow(context: Context, facts: Facts) -> bool:
+    """Cancel a backup that is in the way, and record how one has ended. Return True if that outdates the facts."""
+    if context.is_dry_run:
+        return False
+
+    is_outdated = False
+    for node in facts.nodes:
+        if node.vm is None:
+            continue
+        with suppress(Failed):  # the next run looks again
+            if began := records.find_unended_start(context.journal, node.config.vm_name):
+                is_outdated |= _follow_own(context, node, began)
+            elif node.vm.status.lock == "backup" and node.verdict is not Verdict.HEALTHY:  # another machine's, if any
+                is_outdated |= _cancel(context, node.vm.node, node.vm.vmid)
+    return is_outdated
+
+
+def _cancel(context: Context, host: str, vmid: int) -> bool:
+    has_cancelled = context.pve.cancel_nightly_backup(host, vmid)
+    if has_cancelled:
+        context.report.note(f"Cancelled the nightly backup of VM {vmid}. The schedule will repeat it.")
+    return has_cancelled
+
+
+def _follow_own(context: Context, node: NodeFacts, began: float) -> bool:
+    """Follow the backup that this machine has started. Return whether the VM is no longer locked by it."""
+    pve = context.pve
+    vm = node.found
+    name = node.config.vm_name
+    log_hint = run_hint(f"To see its log, run on {vm.node}:", f"journalctl -u {nightly_unit.format_unit(vm.vmid)}")
+    problem = Problem(f"the last backup of {name} has failed", "", log_hint)
+
+    if pve.has_nightly_backup(vm.node, vm.vmid):
+        if _keeps_another_waiting(context, vm):
+            problem = Problem(f"the last backup of {name} has made way for another backup on {vm.node}")
+        elif node.verdict is Verdict.HEALTHY:
+            return False
+        pve.cancel_nightly_backup(vm.node, vm.vmid)
+    else:
+        pve.remove_stale_backup_lock(vm.node, vm.vmid)
+
+    archives = ArchiveReader(context)
+    if any((row.changed_at or 0) >= int(began) for row in archives.list_own(vm)):
+        records.record_end(context.journal, name)
+        or_none(lambda: cleanup.prune(archives, vm))
+    elif node.is_hung or node.is_starved or _has_died_since(context, vm, began):
+        problem = Problem(f"{name} went down during its nightly backup", "its backups pause for a week", log_hint)
+        records.record_end(context.journal, name, problem, has_harmed=True)
+        context.report.warn(problem)
+    else:
+        records.record_end(context.journal, name, problem)
+    return vm.status.lock == "backup"
+
+
+def _keeps_another_waiting(context: Context, vm: VmFacts) -> bool:
+    """A host runs one vzdump at a time, and the task of the next one waits."""
+    return len(context.pve.tasks(vm.node, kind=BACKUP_TASK, is_active=True)) > 1
+
+
+def _has_died_since(context: Context, vm: VmFacts, began: float) -> bool:
+    """Return whether the VM's QEMU has ended since then, although nobody has stopped it or its host."""
+    elapsed_s = context.clock.now() - began
+    if vm.status.is_running_or_paused and vm.status.uptime_s >= elapsed_s:
+        return False
+    if context.pve.host(vm.node).uptime_s < elapsed_s:
+        return False
+    tasks = context.pve.tasks(vm.node, vmid=vm.vmid)
+    return not any(task.kind in POWER_TASKS - {START_TASK} and task.start_time >= int(began) for task in tasks)
