@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import getopt
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from errno import EFBIG
@@ -21,7 +22,9 @@ from pvelab.proxmox.state import Node, Task, World
 from pvelab.shell import command_line
 from pvelab.shell.contents import Hole
 
-PROPERTIES = frozenset({"RuntimeDirectory", "RuntimeMaxSec", "TimeoutStopSec"})
+PROPERTIES = frozenset({"ExecStop", "RuntimeDirectory", "RuntimeMaxSec", "TimeoutStopSec"})
+GENTLE_STOP = re.compile(r"sh -c '.*\bpkill -o -P \$MAINPID\b.*\btail --pid=\$MAINPID\b.*'")
+"""An ExecStop that signals only the shell's oldest child, which is vzdump, and then waits for the shell."""
 INACTIVE, NOT_LOADED, VZDUMP_FAILED = 4, 5, 255
 POLL_S = 0.5
 
@@ -50,7 +53,8 @@ async def systemd_run(world: World, node: Node, process: Process) -> int:
         return 1
     deadline = world.clock.now() + float(properties.get("RuntimeMaxSec", inf))
     folder = f"/run/{properties['RuntimeDirectory']}" if "RuntimeDirectory" in properties else ""
-    await BackupUnit(world, node, name, line, "pipefail" in command, deadline, folder).start()
+    unit = BackupUnit(world, node, name, line, "pipefail" in command, "ExecStop" in properties, deadline, folder)
+    await unit.start()
     if "--quiet" not in options:
         process.print_error(f"Running as unit: {name}")
     return 0
@@ -90,6 +94,8 @@ def _read_properties(assignments: list[str]) -> dict[str, str]:
         raise UsageError(f"pvelab does not implement the property {unknown[0]}")
     if not properties.get("RuntimeMaxSec", "0").isdigit():
         raise UsageError("pvelab implements RuntimeMaxSec only in seconds")
+    if "ExecStop" in properties and not GENTLE_STOP.fullmatch(properties["ExecStop"]):
+        raise UsageError("pvelab implements only an ExecStop that signals vzdump and waits for $MAINPID")
     return properties
 
 
@@ -121,6 +127,7 @@ class BackupUnit:
     name: str
     line: BackupLine
     has_pipefail: bool
+    stops_gently: bool
     deadline: float
     folder: str
     task: Task | None = None
@@ -131,6 +138,8 @@ class BackupUnit:
     checked_at: float = 0.0
     """When the commands after the pipe will have read the whole archive."""
     is_stopping: bool = False
+    is_killed: bool = False
+    """The shell has died with vzdump, so its trap does not run."""
     result: str = ""
     """How systemd describes the failure."""
 
@@ -155,12 +164,18 @@ class BackupUnit:
             await self._start_vzdump(params)
 
     def stop(self) -> None:
-        """Send SIGTERM to all of its processes."""
+        """Cancel the backup.
+
+        Without an ExecStop, systemd signals every process, and a second signal aborts vzdump's cleanup. In a real
+        trial, 11 of 12 such stops left the lock, the file or the fleecing images. The emulator leaves all of them.
+        """
         self.is_stopping = True
-        if self.task and self.task.is_running:
+        if self.task is None or not self.task.is_running:
+            self.world.clock.after(0, self._exit)
+        elif self.stops_gently:
             workers.interrupt_now(self.task)
         else:
-            self.world.clock.after(0, self._exit)
+            workers.cut_off(self.world, self.task)
 
     def receive(self, size_bytes: int) -> None:
         """See Pipe."""
@@ -172,8 +187,8 @@ class BackupUnit:
         try:
             self.file.grow(size_bytes)
         except OSError as error:
-            is_killed = error.errno == EFBIG
-            self._log("File size limit exceeded" if is_killed else f"dd: error writing: {error.strerror}")
+            if error.errno != EFBIG:  # at the size limit, the kernel kills dd, which says nothing
+                self._log(f"dd: error writing: {error.strerror}")
             self.file = None
             raise BrokenPipeError from error
 
@@ -218,6 +233,7 @@ class BackupUnit:
 
         async def end() -> None:
             self._log(*filter(None, task.log))
+            self.is_killed = not any(line.startswith("TASK ") for line in task.log)
             await self._end_pipe(0 if task.exitstatus == "OK" else VZDUMP_FAILED)
 
         if task.is_running:
@@ -258,7 +274,8 @@ class BackupUnit:
     async def _exit(self) -> None:
         if not self._is_active:
             return
-        await self._run(self.line.on_exit)
+        if not self.is_killed:
+            await self._run(self.line.on_exit)
         self.node.units.pop(self.name, None)
         if self.folder and self.node.files.is_folder(self.folder):
             self.node.files.remove_folder(self.folder, tree=True)

@@ -183,7 +183,7 @@ class _Backup:
         self._clean_up()
 
         if isinstance(failure, workers.Interrupted):
-            raise failure
+            raise refused("interrupted by signal") from failure
         if failure:
             log.append(f"ERROR: Backup of VM {vmid} failed - {failure.reason}")
             log.append(f"INFO: Failed at {_date(world.clock.now())}")
