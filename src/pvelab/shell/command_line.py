@@ -103,8 +103,13 @@ def _syntax_error(text: str) -> str:
 def _refuse_what_is_unknown(word: str, *, is_first: bool) -> None:
     if is_first and word in _GRAMMAR:
         raise Refused(f"{word}: the lab knows no conditions, loops and functions")
-    if found := _UNKNOWN.search(re.sub(r"\$'(?:\\.|[^'\\])*'|'[^']*'|\\.", "'", word, flags=re.DOTALL)):
+    if found := _UNKNOWN.search(_QUOTED.sub(_keep_expandable, word)):
         raise Refused(f"{found[0]}: the lab knows no variables and substitutions")
+
+
+def _keep_expandable(quoted: re.Match[str]) -> str:
+    """Return the part of a quotation in which the shell expands variables."""
+    return "'" + re.sub(r"\\.", "'", quoted["two"] or "", flags=re.DOTALL) + "'"
 
 
 def _expanded(files: FileSystem, cwd: str, word: str, last_code: int) -> list[str]:

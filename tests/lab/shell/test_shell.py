@@ -99,3 +99,13 @@ def test_write_to_a_full_disk_keeps_what_fitted() -> None:
 
 def test_quotes_of_bash_may_contain_line_breaks_and_other_quotes() -> None:
     assert run_on_plain_machine(r"echo $'it\'s\n`$x`'").out == b"it's\n`$x`\n"
+
+
+def test_input_may_come_from_a_line_whose_failure_is_not_noticed() -> None:
+    result = run_on_plain_machine("true && cat < <(echo 'a (b)'; exit 3); echo $?")
+    assert result.out == b"a (b)\n0\n"
+    assert run_on_plain_machine("cat <(echo a)").err == b'sh: 1: Syntax error: "(" unexpected\n'
+
+
+def test_dollar_is_plain_text_after_an_apostrophe_in_double_quotes() -> None:
+    assert run_on_plain_machine("""echo 'it'"'"'s $HOME'""").out == b"it's $HOME\n"
