@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING
 from pvelab.catalogue import Catalogue, UnknownChoice
 from pvelab.faults import primitives
 from pvelab.proxmox import workers
-from pvelab.proxmox.responses import Caller
-from pvelab.proxmox.rules import power, vzdump
+from pvelab.proxmox.responses import ApiError, Caller
+from pvelab.proxmox.rules import power, storages, volume_names, volumes, vzdump
+from pvelab.proxmox.rules.backups import Archive
 from pvelab.shell.files import Mounted
 from pvelab.spec import DAY_S, GIB
 
@@ -140,6 +141,42 @@ async def backup_begins(site: Site, vmid: int) -> None:
     if vm is None:
         raise UnknownChoice(f"vmid={vmid}: no such VM")
     await vzdump.back_up(site.world, site.world.nodes[vm.node], {"vmid": str(vmid)}, Caller("root@pam"))
+
+
+@FAULTS.add("backup-killed")
+def backup_killed(site: Site, node: str) -> None:
+    """The oldest vzdump of a node is killed. It leaves the VM's lock, its fleecing images and its temporary file."""
+    running = (task for task in site.world.tasks.values() if task.is_running and task.type == "vzdump")
+    task = next((task for task in running if task.node == node), None)
+    if task is None:
+        raise UnknownChoice(f"node={node}: no backup runs there")
+    workers.cut_off(site.world, task)
+
+
+@FAULTS.add("backup-damaged")
+def backup_damaged(site: Site, node: str, volume: str, verified: int = 1) -> None:
+    """A backup, such as local:backup/NAME, cannot be restored. Its configuration can still be read.
+
+    verified: with 1, it is listed as having failed its verification, as on a Proxmox Backup Server.
+    """
+    world, host = site.world, site.world.nodes[site.spec.node(node).name]
+    try:
+        volumes.require(world, host, volume)
+    except ApiError as error:
+        raise UnknownChoice(f"volume={volume}: {error.reason}") from None
+    name, file = volume_names.split(volume)
+    storage = storages.find(world, name)
+    path = volume_names.path(storage, file)
+    intact = host.files.content(path) if host.files.is_file(path) else None
+    if not isinstance(intact, Archive):
+        raise UnknownChoice(f"volume={volume}: it is not the backup of a VM")
+
+    entry, mark = host.files.entry(path), (storages.key(storage, host), volume)
+    entry.content = Archive(intact.config, intact.firewall, intact.disks, intact.compression, is_damaged=True)
+    site.repairs.append(lambda: setattr(entry, "content", intact))
+    if int(verified):
+        world.failed_verifications.add(mark)
+        site.repairs.append(lambda: world.failed_verifications.discard(mark))
 
 
 @FAULTS.add("slow-tasks")

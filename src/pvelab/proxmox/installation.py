@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from string import ascii_lowercase
 
@@ -10,6 +11,7 @@ from pvelab.clock import LabClock
 from pvelab.network.addresses import Network
 from pvelab.network.credentials import TOKEN_NAME, TOKEN_USER, Identity
 from pvelab.network.machines import Account, GuestSide
+from pvelab.proxmox.node_files import NodeFiles
 from pvelab.proxmox.rules import storages
 from pvelab.proxmox.state import Capacity, Disk, Interface, Node, Profile, Storage, Token, User, World
 from pvelab.shell.files import FileSystem, Mounted
@@ -64,7 +66,12 @@ def new_world(blueprint: Blueprint, guests: GuestSide) -> World:
         cluster_name=spec.cluster,
     )
     for number, node_spec in enumerate(spec.nodes, start=1):
-        node = world.nodes[node_spec.name] = _node(blueprint, number, node_spec)
+        files = _node_files(blueprint, node_spec, blueprint.network.node(number))
+        node = world.nodes[node_spec.name] = _node(blueprint, number, node_spec, files)
+        if node_spec.is_installed_on_zfs:
+            files.mounted.append(Mounted("rpool/var-lib-vz", "zfs", LOCAL.path, LOCAL.size_bytes))
+            files.fit_local = partial(storages.share_root_pool, world, node)
+            node.balance_pool = files.balance
         _share_cluster_files(node, world.pve)
         for storage in node_spec.storages:
             if storage.type != _IN_FOLDER:
@@ -86,14 +93,14 @@ def upgrade_hosts(world: World, release: str) -> None:
         node.files.provide("/etc/os-release", _OS_RELEASE[release[0]].encode())
 
 
-def _node(blueprint: Blueprint, number: int, spec: NodeSpec) -> Node:
+def _node(blueprint: Blueprint, number: int, spec: NodeSpec, files: FileSystem) -> Node:
     address, identity = blueprint.network.node(number), blueprint.identity
     root = Account("root", 0, "/root", [identity.person.public_line], sudo=True)
     return Node(
         hostname=spec.name,
         address=address,
         clock=blueprint.clock,
-        files=_node_files(blueprint, spec, address),
+        files=files,
         nodeid=number,
         cpus=spec.cpus,
         memory_bytes=spec.memory_mib << 20,
@@ -139,8 +146,8 @@ def _interfaces(spec: NodeSpec, address: str) -> dict[str, Interface]:
     return found
 
 
-def _node_files(blueprint: Blueprint, spec: NodeSpec, address: str) -> FileSystem:
-    files, domain = blueprint.files(), blueprint.spec.domain
+def _node_files(blueprint: Blueprint, spec: NodeSpec, address: str) -> NodeFiles:
+    files, domain = NodeFiles(blueprint.clock.now), blueprint.spec.domain
     files.mounted = [Mounted("/dev/mapper/pve-root", "ext4", "/", ROOT_DISK_BYTES, ROOT_FILES_BYTES)]
     own_disks = [one for one in spec.storages if one.path.startswith("/mnt/pve/") and one.type != "nfs"]
     files.mounted += [Mounted("/dev/sdb1", "ext4", one.path, one.size_bytes) for one in own_disks]

@@ -23,7 +23,7 @@ def list_content(call: Call) -> list[dict[str, Any]]:
     place = volumes.at(call.world, call.node, call.params["storage"])
     wanted = call.params.get("content")
     return [
-        _shown(place.storage, listed)
+        _shown(place.storage, listed) | _verification(place, listed)
         for listed in volumes.listing(place, int(call.params.get("vmid", 0)))
         if wanted in (None, listed.content) and _may_see(call, listed)
     ]
@@ -134,6 +134,13 @@ def _may_see(call: Call, listed: Listed) -> bool:
     except ApiError:
         return False
     return True
+
+
+def _verification(place: Place, listed: Listed) -> dict[str, Any]:
+    """Only a Proxmox Backup Server verifies backups. Source: list_volumes in PBSPlugin.pm."""
+    if (storages.key(place.storage, place.node), listed.volid) not in place.world.failed_verifications:
+        return {}
+    return {"verification": {"state": "failed", "upid": "UPID:pbs:0:0:0:0:verificationjob:store:root@pam:"}}
 
 
 def _shown(storage: Storage, listed: Listed) -> dict[str, Any]:

@@ -114,4 +114,6 @@ def _described(task: Task) -> dict[str, Any]:
 
 def _listed(task: Task) -> dict[str, Any]:
     shown = _described(task)
-    return shown if task.is_running else {**shown, "endtime": task.endtime, "status": task.exitstatus}
+    if task.is_running:
+        return {**shown, "saved": "0", "status": "RUNNING"}
+    return {**shown, "endtime": task.endtime, "status": task.exitstatus}

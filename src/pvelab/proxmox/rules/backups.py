@@ -12,7 +12,18 @@ from weakref import WeakValueDictionary
 
 from pvelab.proxmox import workers
 from pvelab.proxmox.responses import ApiError, Caller, WarningLine, refused
-from pvelab.proxmox.rules import configs, disks, drives, permissions, power, storages, transfers, volume_names, volumes
+from pvelab.proxmox.rules import (
+    configs,
+    disks,
+    drives,
+    images,
+    permissions,
+    power,
+    storages,
+    transfers,
+    volume_names,
+    volumes,
+)
 from pvelab.proxmox.rules.access import ConfigAccess
 from pvelab.proxmox.rules.volumes import Log, Place
 from pvelab.proxmox.state import Node, Task, Vm, World
@@ -87,12 +98,16 @@ def pack(world: World, node: Node, vm: Vm, compression: str, log: Log) -> Archiv
     """The VM as it is now, without snapshots, pending changes and disks that are not to be saved. Raises ApiError."""
     saved: dict[str, SavedDisk] = {}
     for option, drive in drives.of_config(world, vm.config):
-        if not drives.volume(drive) or drives.is_cdrom(drive):
+        if drive["file"] == "none" or drives.is_cdrom(drive):
             continue
         if drive.get("backup") == "0":
             log.append(f"INFO: exclude disk '{option}' '{drive['file']}' (backup=no)")
             continue
         log.append(f"INFO: include disk '{option}' '{drive['file']}' {drive.get('size', '')}".rstrip())
+        if not drives.volume(drive):  # a drive of the host, which is taken to be full
+            size_bytes = images.parse_size(drive.get("size", "0"))
+            saved[option] = SavedDisk("", "raw", size_bytes, size_bytes, None, None)
+            continue
         storage, name = volume_names.split(drive["file"])
         volume = volumes.find(volumes.at(world, node, storage), name)
         if volume is None:
@@ -204,7 +219,7 @@ def _targets(world: World, node: Node, archive: Archive, storage: str, caller: C
             wanted[option] = volume_names.split(drive["file"])[0]
     found: dict[str, Place] = {}
     for option, before in sorted(wanted.items()):
-        place = volumes.at(world, node, storage or before)
+        place = volumes.at(world, node, storage or before or "local")
         if "images" not in place.storage.content:
             raise refused(f"Content type 'images' is not available on storage '{place.storage.name}'")
         permissions.require(world, caller, f"/storage/{place.storage.name}", "Datastore.AllocateSpace")

@@ -6,7 +6,18 @@ from collections.abc import Mapping
 
 from pvelab.proxmox import workers
 from pvelab.proxmox.responses import ApiError, Caller, forbidden, refused
-from pvelab.proxmox.rules import backups, configs, disks, drives, permissions, power, replication, volume_names, volumes
+from pvelab.proxmox.rules import (
+    backups,
+    configs,
+    disks,
+    drives,
+    fleecing,
+    permissions,
+    power,
+    replication,
+    volume_names,
+    volumes,
+)
 from pvelab.proxmox.rules.access import ConfigAccess, only_root
 from pvelab.proxmox.rules.volumes import Log
 from pvelab.proxmox.state import Node, Task, Vm, World
@@ -96,6 +107,7 @@ async def destroy(world: World, node: Node, params: Mapping[str, str], caller: C
             configs.check_lock(vm)
         _check_no_linked_clones(world, vm)
         yield world.timings.destroy_s
+        fleecing.remove_left(world, node, vm, task.log)
         for volid in _own_volumes(world, vm):
             _free(world, node, volid, task.log)
         if params.get("destroy-unreferenced-disks") == "1":

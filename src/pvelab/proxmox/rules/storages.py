@@ -8,11 +8,12 @@ from functools import lru_cache
 
 from pvelab.proxmox.responses import ApiError, refused
 from pvelab.proxmox.state import MIB, Capacity, Node, Storage, World
-from pvelab.shell.files import FileSystem, Mounted
+from pvelab.shell.files import FileSystem, Mounted, Usage
 
 CONFIG = "/storage.cfg"
 RELEASE_BEFORE_IMPORT = "8.2"
 FLAGS = ("disable", "shared", "sparse")
+ROOT_POOL_DISKS = "rpool/data"
 DATASET_BYTES = 96 * 1024
 """What an empty ZFS dataset uses."""
 ZVOL_METADATA_BYTES = 2 * MIB
@@ -246,6 +247,24 @@ def room(world: World, storage: Storage, node: Node) -> Room:
         _activate(world, storage, node)
         usage = node.files.usage(storage.path)
         return Room(usage.total_bytes, usage.used_bytes)
+    if storage.type == "zfspool":
+        node.balance_pool()
+    return _block_room(world, storage, node)
+
+
+def share_root_pool(world: World, node: Node, local: Usage) -> None:
+    """Count the files of `local` in the pool of the installation, and give `local` what that pool has free."""
+    known = {**world.storages_seen, **all_storages(world)}.values()
+    storage = next((one for one in known if one.options.get("pool") == ROOT_POOL_DISKS), None)
+    if storage is None:
+        return
+    capacity = world.capacities.setdefault(key(storage, node), Capacity())
+    capacity.other_bytes += local.used_bytes - capacity.local_bytes
+    capacity.local_bytes = local.used_bytes
+    local.mounted.total_bytes = local.used_bytes + _block_room(world, storage, node).available_bytes
+
+
+def _block_room(world: World, storage: Storage, node: Node) -> Room:
     capacity = world.capacities.setdefault(key(storage, node), Capacity())
     volumes = world.volumes.get(key(storage, node), {}).values()
     held = sum(reserved_bytes(volume.size_bytes) if is_thick(storage) else volume.used_bytes for volume in volumes)

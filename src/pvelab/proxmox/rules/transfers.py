@@ -60,7 +60,7 @@ def rescan(world: World, node: Node, vm: Vm, log: Log, *, is_dry: bool) -> None:
             text = f"size of disk '{drive['file']}' updated from {drive.get('size', '0')} to {size}"
             log.append(f"VM {vm.vmid} ({option}): {text}")
             config[option] = drives.show(world, option, {**drive, "size": size})
-    for volid in sorted(held.keys() - named):
+    for volid in sorted(held.keys() - named - set(vm.fleecing_images)):
         option = drives.first_unused(config)
         config[option] = volid
         log.append(f"VM {vm.vmid} add unreferenced volume '{volid}' as '{option}' to config")
