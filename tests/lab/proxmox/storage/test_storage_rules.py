@@ -197,8 +197,8 @@ def test_content_that_a_type_does_not_have_is_left_out(
 def test_an_import_that_does_not_fit_says_why_in_its_log_only(lab: Lab, pve: ProxmoxAPI) -> None:
     """On LVM-thin the task succeeds; see lvmthin.import_does_not_fit in the recordings."""
     source = fetch_image(lab, "pve2")
-    lab.look(lambda world: setattr(world.capacities["pve2", "local-zfs"], "total_bytes", 1 << 20))
-    lab.look(lambda world: setattr(world.capacities["pve2", "local-zfs"], "other_bytes", (1 << 20) - 8192))
+    image_bytes = pve.nodes("pve2").storage("local").status.get()["used"]  # it is in the same pool
+    lab.look(lambda world: setattr(world.capacities["pve2", "local-zfs"], "total_bytes", image_bytes + 8192))
     upid = pve.nodes("pve2").qemu.post(vmid=100, scsi0=f"local-zfs:0,import-from={source}")
     command = (
         "/usr/bin/qemu-img convert -p -n -t none -f qcow2 -O raw /var/lib/vz/import/noble.qcow2 "
