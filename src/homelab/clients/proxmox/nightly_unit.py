@@ -13,6 +13,14 @@ from homelab.model import VmFacts
 
 MAX_DURATION_S = 6 * 3600
 LOCAL_SHELL = ("sh", "-c")
+STOP_COMMAND = (
+    """sh -c 'while test -n "$MAINPID" && pkill -o -P $MAINPID; """
+    """do timeout 20 tail --pid=$MAINPID -s 0.2 -f /dev/null; done; true'"""
+)
+"""Signals only the shell's oldest child, which is vzdump, and waits for the shell.
+
+systemd would signal every process at once. vzdump then gets a second signal, which aborts its cleanup.
+"""
 TIME_FORMAT = "%Y_%m_%d-%H_%M_%S"
 ARCHIVE = re.compile(r"[\w.-]+:backup/vzdump-qemu-\d+-([\d_]{10}-[\d_]{8})-homelab-([0-9a-f]{8})\.vma\.zst", re.ASCII)
 """Matches `nas:backup/vzdump-qemu-100-2027_01_05-01_00_00-homelab-5d1c07aa.vma.zst`.
@@ -95,7 +103,8 @@ def format_start_command(
     discard = shlex.join(format_removal(destination, [format_partial_name(vm)]))
     line = f"trap {shlex.quote(discard)} EXIT; {dump} | {write} && {finish}"
 
-    properties = [f"--property=RuntimeMaxSec={MAX_DURATION_S}", f"--property=RuntimeDirectory={unit}"]
+    settings = (f"RuntimeMaxSec={MAX_DURATION_S}", f"RuntimeDirectory={unit}", f"ExecStop={STOP_COMMAND}")
+    properties = [f"--property={setting}" for setting in settings]
     shell = ["bash", "-o", "pipefail", "-c", line.replace("$", "$$")]  # systemd would expand a single $
     return ["systemd-run", f"--unit={unit}", "--collect", "--quiet", "--nice=10", *properties, *shell]
 
