@@ -93,7 +93,7 @@ class Cluster:
         shells = SimpleNamespace(server=lambda address, *_, **__: by_address[address])
         settings = replace(CONFIG.k3s, **{"existing_servers": (self.server.machine.host,)} | k3s)
         clock = SteppingClock()
-        pve = Mock(**{"cluster_vms.return_value": []})
+        pve = Mock(listed_vms=(), **{"cluster_vms.return_value": []})
         usual = context(pve, config=replace(CONFIG, k3s=settings), shells=shells, state_dir=state_dir, clock=clock)
         journal = Journal(state_dir / "journal.jsonl", clock, is_read_only=is_dry_run)
         return replace(usual, journal=journal, cluster_lock=Mock())

@@ -14,7 +14,7 @@ from homelab.runtime import activity
 from homelab.runtime.clock import minute_of_day
 from homelab.state.records import volume_backups as records
 from homelab.volume_backups import cleanup, planner
-from homelab.volume_backups.places import Place
+from homelab.volume_backups.places import Place, describe_storage
 from homelab.volume_backups.reader import ArchiveReader, DataReader
 
 NIGHT_MINUTES = range(1 * 60, 6 * 60)
@@ -123,7 +123,7 @@ def _start(data: DataReader, node: NodeFacts) -> None:
 
     place = choice.place
     pool_host = place.storage.host if place.holds_guests else ""
-    began = records.record_start(context.journal, node.config.vm_name, pool_host)
+    began = records.record_start(context.journal, node.config.vm_name, describe_storage(place.storage), pool_host)
     destination = data.archives.reach(place, vm.node)
     start = nightly_unit.format_start_command(
         vm, destination, limit_bytes=choice.limit_bytes, fleecing_storage=fleecing_storage, now=began

@@ -1,6 +1,6 @@
 """Chooses the storage for a VM's next archive: the safest one that has room. Pure."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
@@ -84,15 +84,22 @@ def describe_survival(survival: Survival) -> str:
 
 
 def choose_place(
-    places: Iterable[tuple[Place, Survival]], archives: Sequence[VolumeRow], needed_bytes: int
+    places: Iterable[tuple[Place, Survival]],
+    archives: Sequence[VolumeRow],
+    needed_bytes: int,
+    failing: Collection[str] = (),
 ) -> Choice | None:
-    """Return the best place that has room, or gets it once some of the VM's `archives` are deleted. Newest first."""
+    """Return the best place that has room, or gets it once some of the VM's `archives`, newest first, are deleted.
+
+    The `failing` places come last, because a storage with room may still refuse every write.
+    """
 
     def rank(candidate: tuple[Place, Survival]) -> tuple[int, ...]:
         place, survival = candidate
         is_usual = any(row in place.archives for row in archives[:1])
         is_on_nas = place.storage.is_shared and survival is Survival.HOST
-        return survival, is_on_nas, not place.is_often_off, not place.holds_guests, is_usual, place.room_bytes
+        works = describe_storage(place.storage) not in failing
+        return works, survival, is_on_nas, not place.is_often_off, not place.holds_guests, is_usual, place.room_bytes
 
     for place, survival in sorted(places, key=rank, reverse=True):
         expendable = [row for row in list_expendable(archives) if row in place.archives]

@@ -75,7 +75,8 @@ def plan_backup(data: DataReader, node: NodeFacts, places: Sequence[Place]) -> B
 
     needed_bytes = data.estimate_bytes(vm)
     candidates = [(place, data.judge_survival(vm, place.storage)) for place in places]
-    choice = choose_place(candidates, data.archives.list_own(vm), needed_bytes)
+    failing = records.list_failing_places(data.context.journal, node.config.vm_name)
+    choice = choose_place(candidates, data.archives.list_own(vm), needed_bytes, failing)
     if choice is None:
         what = f"no storage for backups has room for the {format_bytes(needed_bytes)} of {vm.config.name}"
         raise NoBackup(what, "", NO_ROOM_CURE)
@@ -131,7 +132,7 @@ def _list_obstacles(data: DataReader, node: NodeFacts) -> Iterator[Problem]:
         advice = f"To back it up anyway, set {node.config.key(KEY)}=on in .env, and run:"
         yield Problem(f"a backup can crash {name}, which has a PCI device", "", run_hint(advice, command("schedule")))
 
-    if records.is_paused(context.journal, name):
+    if records.is_paused(context.journal, node.config.vm_name):
         yield Problem(f"the backups of {name} pause for a week, because it went down during one")
 
     if would_freeze_longhorn(data, vm):

@@ -21,7 +21,8 @@ def cancel_for_command(context: Context) -> bool:
             if not context.is_dry_run:
                 has_cancelled |= _cancel(context, row.node, row.vmid)
             elif context.pve.has_nightly_backup(row.node, row.vmid):
-                context.report.note(f"A real run would first cancel the nightly backup that locks VM {row.vmid}.")
+                context.pve.ignored_backups |= {row.vmid}
+                context.report.note(f"The nightly backup of VM {row.vmid} would be cancelled first.")
     return has_cancelled
 
 

@@ -42,7 +42,7 @@ def test_healthy_cluster_shows_one_line_per_node_and_nothing_to_do(homelab, lab,
 
     lab.write_env(homelab.home / ".env")
 
-    run = homelab.without_file({"COLUMNS": "84"}, "status", "--via", via)
+    run = homelab.without_file({"COLUMNS": "86"}, "status", "--via", via)
 
     assert (run.exit_code, run.err) == (0, "")
     assert re.sub(r" [23]d ", " 3d ", run.out).splitlines() == [
@@ -51,15 +51,15 @@ def test_healthy_cluster_shows_one_line_per_node_and_nothing_to_do(homelab, lab,
         f"pve2  k3s-vm-pve2  {second}    4  16 GiB  server v1.36.2  3d      Ready",
         f"pve3  k3s-vm-pve3  {third}    1   4 GiB  agent v1.36.2   3d      Ready",
         "",
-        "Cluster      healthy; the API survives the loss of one server",
-        "             DNS and ingress do not; set K3S_SYSTEM_REPLICAS=all in .env",
-        "Plan         nothing to do",
-        "Backups      none                         poetry run python -m homelab.main backup",
-        "VM backups   no Proxmox backup job",
-        "Updates      k3s v1.36.3                  poetry run python -m homelab.main upgrade",
-        "Self-repair  no schedule on this machine",
-        "             poetry run python -m homelab.main schedule --on pve1",
-        "Settings     ~/.env",
+        "Cluster        healthy; the API survives the loss of one server",
+        "               DNS and ingress do not; set K3S_SYSTEM_REPLICAS=all in .env",
+        "Plan           nothing to do",
+        "Cluster state  not backed up                poetry run python -m homelab.main backup",
+        "App data       no volumes yet",
+        "Updates        k3s v1.36.3                  poetry run python -m homelab.main upgrade",
+        "Self-repair    no schedule on this machine",
+        "               poetry run python -m homelab.main schedule --on pve1",
+        "Settings       ~/.env",
         "Add --details to see more.",
     ]
     assert lab.writes == []

@@ -42,15 +42,16 @@ def test_status_has_the_age_of_each_backup_and_the_command_for_a_job(lab: Lab, h
     run = homelab("status", "--details", "--via", via)
 
     assert run.exit_code == 0, run.text
-    assert "1 of 3 VMs backed up 3h ago; no Proxmox backup job for 2 VMs" in run.out
-    assert "Latest: 3h ago on local for k3s-vm-pve1; none for k3s-vm-pve2, k3s-vm-pve3." in run.out
+    assert "Latest VM backups: 3h ago on local for k3s-vm-pve1; none for k3s-vm-pve2, k3s-vm-pve3." in run.out
     told = re.search(r"covers\s+k3s-vm-pve2,\s+k3s-vm-pve3.\n.*\n +(pvesh .*)", run.out)
     assert told
-    first, second, _ = backups(homelab).values()
+    first, second, third = backups(homelab).values()
     assert (first["exists"], first["jobs"], first["command"]) == (True, ["nightly"], None)
     assert first["volume"].startswith("local:backup/vzdump-qemu-100-")
-    assert second == {"exists": False, "saved_at": None, "volume": None, "doubt": None, "jobs": [], "command": told[1]}
-    lab.shell("pve2", told[1])
+    unknown = dict.fromkeys(("saved_at", "volume", "host", "doubt"))
+    assert second == {"exists": False, **unknown, "jobs": [], "command": told[1]}
+    for line in (told[1], third["command"]):  # their disks are on different storages, which take the fleecing disks
+        lab.shell("pve2", line)
     assert "backup job" not in homelab("status", "--details", "--via", via).out
 
 
@@ -82,7 +83,7 @@ def test_backups_on_a_storage_that_is_unavailable_are_unknown_and_not_missing(la
     lab.reset("healthy")
     lab.shell("pve1", "pvesm add dir nas --path /mnt/nas --content backup --shared 1")
     save(lab, "pve1", 100, hours_ago=2)
-    assert "--vmid 100,101,102 --storage nas " in backups(homelab)["pve1"]["command"]
+    assert "--vmid 100 --storage nas " in backups(homelab)["pve1"]["command"]
     lab.fault("storage-offline", storage="nas")
 
     run = homelab("status", "--details")
@@ -164,4 +165,4 @@ def test_job_that_stops_saving_is_notified_once_and_changes_no_exit_code(lab: La
 
     told = [(run.exit_code, f"backup of {NAME} is overdue" in run.text) for run in runs]
     assert told == [(0, False), (0, True), (0, False), (0, True)]
-    assert "not backed up yet; no Proxmox backup job for 2 VMs; excluded for 1 VM (backup=0)" in runs[-1].out
+    assert f"Backups exclude the volumes of {NAME} (backup=0)." in homelab("status", "--details").out

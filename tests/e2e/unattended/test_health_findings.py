@@ -71,7 +71,8 @@ def test_volume_without_a_backup_job_is_sent_once_without_a_login_until_a_job_co
     assert [request for request in lab.requests[earlier:] if request.via == "ssh"] == []
     doctor = homelab("doctor", "--json")
     assert (doctor.exit_code, health_of(doctor)) == (0, ["volume-without-backup:cluster"])
-    lab.shell("pve3", "pvesh create /cluster/backup --all 1 --storage local --schedule 01:00")
+    lab.shell("pve3", "pvesm add nfs nas --server nas --export /backups --content backup")
+    lab.shell("pve3", "pvesh create /cluster/backup --all 1 --storage nas --schedule 01:00")
     assert health_of(homelab("status", "--json")) == []
 
 

@@ -53,7 +53,7 @@ def test_repair_is_found_after_a_daily_backup_and_remembered_when_its_machine_is
     home.tick()
     home.tick(DAY + 2, every=DAY + 2)
     home.kill_host("nas")
-    assert "Last repair  unknown" in home.must("status").out
+    assert "Last repair    unknown" in home.must("status").out
     assert "cannot tell whether the schedule has your latest edits" in home.must("plan").err
     home.revive_host("nas")
 

@@ -136,6 +136,12 @@ def test_key_changes_the_settings_and_fills_its_field_with_the_right_type(key):
     assert of_another_type(settings) == []
 
 
+def test_volume_backups_for_all_vms_is_not_the_consent_of_each():
+    settings = build(RawValues(SHORTEST | {"VOLUME_BACKUPS": "on"}), Via.AUTO)
+
+    assert (settings.backup.covers_volumes, settings.nodes[0].has_volume_backups) == (True, None)
+
+
 def of_another_type(settings):
     """The fields whose value is not what their annotation says; mypy does not see what the table fills."""
     hints = get_type_hints(type(settings))

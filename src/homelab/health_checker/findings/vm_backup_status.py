@@ -39,7 +39,7 @@ class VmBackupStatus(NamedTuple):
     """What is needed to suggest a job, if none covers the VM."""
     fleecing_advice: str = ""
     has_nightly_backups: bool = False
-    """The schedule backs it up once it has data, unless a job does."""
+    """The schedule backs it up once it has data."""
     is_data_known: bool = False
     protection: Protection | None = None
     excluded: Sequence[AppData] = ()
@@ -70,9 +70,10 @@ def _with_data(survey: Survey, node: NodeFacts, status: VmBackupStatus) -> VmBac
     vm = node.found
     protection = read_protection(survey, node)
     storage = protection.storage if protection else None
-    is_failing = protection is not None and protection.state is State.LACKING
+    is_lacking = protection is not None and protection.state is State.LACKING
+    is_left_out = status.jobs or is_lacking or find_owners_choice(survey.data, node)
     return status._replace(
-        has_nightly_backups=has_schedule(survey.context) and not (is_failing or find_owners_choice(survey.data, node)),
+        has_nightly_backups=has_schedule(survey.context) and not is_left_out,
         is_data_known=True,
         protection=protection,
         excluded=[item for item, drive in survey.data.locate(vm).items() if drive and not drive.is_backed_up],

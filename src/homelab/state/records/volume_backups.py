@@ -1,5 +1,6 @@
 """Records each VM's turns in the nightly backups: when one began, how it ended, and why one was skipped."""
 
+from collections import Counter
 from collections.abc import Collection
 from typing import NamedTuple
 
@@ -13,6 +14,7 @@ STARTED = "volume-backup-started"
 ENDED = "volume-backup-ended"
 POOLS_CHECKED = "volume-backup-pools-checked"
 PAUSE_S = 7 * DAY_S
+TRIES_PER_PLACE = 2
 POOL_CHECK_S = 15 * 60
 
 
@@ -38,9 +40,9 @@ def record_skip(journal: Journal, vm_name: str, problem: Problem | None = None) 
     journal.note(SKIPPED, vm=vm_name, **_format(problem))
 
 
-def record_start(journal: Journal, vm_name: str, pool_host: str) -> float:
+def record_start(journal: Journal, vm_name: str, place: str, pool_host: str) -> float:
     """Return the time of the new entry. `pool_host` is set if the archive shares a pool with guests' disks there."""
-    journal.note(STARTED, vm=vm_name, pool_host=pool_host)
+    journal.note(STARTED, vm=vm_name, place=place, pool_host=pool_host)
     return find_unended_start(journal, vm_name)
 
 
@@ -67,6 +69,17 @@ def find_last_problem(journal: Journal, vm_name: str) -> Problem | None:
     """Return why the VM's last finished turn has made no archive, if it should have."""
     entry = journal.latest((SKIPPED, ENDED), vm=vm_name) or {}
     return Problem(str(entry["what"]), str(entry["why"]), str(entry["cure"])) if entry.get("what") else None
+
+
+def list_failing_places(journal: Journal, vm_name: str) -> set[str]:
+    """Return the places to which the VM's backup was started twice since its last success."""
+    tries: Counter[str] = Counter()
+    for entry in journal.select((STARTED, ENDED), vm_name):
+        if entry["event"] == STARTED:
+            tries[str(entry.get("place"))] += 1
+        elif not entry.get("what"):
+            tries.clear()
+    return {place for place, count in tries.items() if count >= TRIES_PER_PLACE}
 
 
 def find_needed_since(journal: Journal, vm_name: str) -> float | None:

@@ -33,7 +33,7 @@ FILE_PROGRAMS = {"cat", "chmod", "cp", "dd", "find", "grep", "ls", "mkdir", "mkt
 
 def context_with_state(state_dir, pve=None, **changes):
     """Return a context that stores its state, and that always gets the cluster lock."""
-    plain = context(pve or Mock(abandoned=set()), state_dir=state_dir, **changes)
+    plain = context(pve or Mock(abandoned=set(), listed_vms=()), state_dir=state_dir, **changes)
     return replace(plain, journal=Journal(state_dir / "journal.jsonl", plain.clock), cluster_lock=Mock())
 
 

@@ -20,7 +20,7 @@ def test_no_change_is_applied_while_a_node_could_not_be_rolled_back(request, is_
     apply = Mock(return_value=True)
     world.patch.setattr(ChangeManager, "apply", apply)
     for step in ("refresh", "check"):
-        world.patch.setattr(ChangeManager, step, lambda _, plan: plan)
+        world.patch.setattr(ChangeManager, step, lambda _, plan, **__: plan)
     context = world.context()
     if is_unfinished:
         edit = NewOptions("/etc/rancher/k3s/config.yaml.d/50-homelab.yaml", "k3s flags")

@@ -52,7 +52,7 @@ def test_vm_boots_from_virtio_scsi_with_cloud_init_console_agent_and_onboot() ->
     assert given["scsihw"].startswith("virtio-scsi")
     assert given["boot"] == "order=scsi0"
     assert given["ide2"] == "local-zfs:cloudinit"
-    assert (given["serial0"], given["agent"], given["onboot"]) == ("socket", "1", "1")
+    assert (given["serial0"], given["agent"], given["onboot"]) == ("socket", "1,freeze-fs-on-backup=0", "1")
 
 
 def test_vm_has_the_planned_size_and_name() -> None:

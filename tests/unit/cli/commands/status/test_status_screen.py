@@ -59,7 +59,7 @@ def test_outage_is_not_repeated_below_the_table(show):
     down = k3s_cluster()._replace(problem=Problem("cannot query k3s"))
 
     assert "Cluster " not in show(DOWN, k3s=down)
-    assert "Cluster      does not respond" in show(DOWN, k3s=down, shows_details=True)
+    assert "Cluster        does not respond" in show(DOWN, k3s=down, shows_details=True)
 
 
 def test_node_without_a_row_is_named_beside_a_cause(show):
@@ -79,7 +79,7 @@ def test_warning_about_a_down_server_replaces_its_remark_and_the_summary(show, s
 
     assert screen.endswith("warning: no server to spare\n  Look.\n")
     assert (outside.text in screen) is has_summary
-    assert ("Backups " in screen) is has_summary
+    assert ("Cluster state " in screen) is has_summary
 
 
 def test_hint_that_two_causes_share_is_printed_once(show):
@@ -110,7 +110,7 @@ def test_warnings_that_matter_now_replace_the_summary(show, causes, findings, sh
     screen = show(*causes, findings=findings, warnings=warnings, urgent_warnings=[twin])
 
     assert re.findall("warning: (.*)", screen) == shown
-    assert "Backups " not in screen
+    assert "Cluster state " not in screen
 
 
 def test_urgent_warning_keeps_its_cure_since_it_may_explain_the_headline(show):
@@ -120,7 +120,7 @@ def test_urgent_warning_keeps_its_cure_since_it_may_explain_the_headline(show):
 def test_healthy_cluster_gives_a_standing_precaution_one_line_and_a_new_problem_its_cure(show):
     screen = show()
 
-    assert f"             {NO_NAS.what}\nSelf-repair" in screen
+    assert f"               {NO_NAS.what}\nSelf-repair" in screen
     assert screen.endswith(f"warning: {TWO_SERVERS.what}\nwarning: {STALE_LOCK}\n  {STALE_LOCK.cure}\n")
 
 
@@ -128,7 +128,7 @@ def test_healthy_cluster_gives_a_standing_precaution_one_line_and_a_new_problem_
 def test_details_have_whatever_has_left_the_screen(show, causes):
     screen = show(*causes, shows_details=True)
 
-    expected = [*TWO_SERVERS, *STALE_LOCK, *NO_NAS, "Backups ", "Settings "]
+    expected = [*TWO_SERVERS, *STALE_LOCK, *NO_NAS, "Cluster state ", "Settings "]
     expected += ["journalctl", "Or restore it."] if causes else []
     assert [words for words in expected if words not in screen] == []
     assert "--details" not in screen
