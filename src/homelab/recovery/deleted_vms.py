@@ -15,7 +15,6 @@ from homelab.k3s_manager.cluster.vm_membership import membership_of
 from homelab.k3s_manager.workloads.pod_health import VOLUMES
 from homelab.model import TAG_UNFINISHED, Action, K3sFacts, NodeFacts, NodePlan, Plan, Verdict, VmConfig, VmFacts
 from homelab.model.settings import NodeConfig
-from homelab.planning.advice.backup_jobs import describe_pruning
 from homelab.planning.specification.vm_spec import choose_vmid
 from homelab.recovery.surviving_copies import SurvivingCopies, describe_copy, list_copies_of_deleted
 from homelab.runtime.invocation import cite_help, command
@@ -110,7 +109,7 @@ def _search(context: Context, node: NodeFacts, vm: VmFacts) -> DeletedVm:
 
 
 def list_warnings(context: Context, k3s: K3sManager, plan: Plan) -> Iterator[Problem]:
-    """Yield what the VMs that the plan creates will lack, and the backups that they would push out."""
+    """Yield what the VMs that the plan creates will lack, and the backups that cannot be protected from them."""
     created = [node for node in plan.nodes if node.action is Action.CREATE]
     # A restore has shown the copies in its own plan.
     for deleted in find(context, (node.facts for node in created if node.facts.past.replacing is None)):
@@ -125,7 +124,7 @@ def list_warnings(context: Context, k3s: K3sManager, plan: Plan) -> Iterator[Pro
             yield warning
 
     for node in created:
-        if problem := _find_backup_at_risk(context, node):
+        if problem := _find_unsearched_storage(context, node):
             yield problem
 
 
@@ -146,8 +145,8 @@ def _describe_replacement(deleted: DeletedVm, claims: list[str], now: float) -> 
     return Problem(f"the new {deleted.block.vm_name} is empty, and lacks {lost}", results.removesuffix("."), cure)
 
 
-def _find_backup_at_risk(context: Context, node: NodePlan) -> Problem | None:
-    """Return a warning if the new VM's backups would push out a backup of an earlier VM with the same VMID.
+def _find_unsearched_storage(context: Context, node: NodePlan) -> Problem | None:
+    """Return a warning if a job's storage cannot be read, so that an earlier VM's backup there cannot be protected.
 
     Only a VMID that `.env` or a restore has fixed can have backups.
     """
@@ -161,9 +160,6 @@ def _find_backup_at_risk(context: Context, node: NodePlan) -> Problem | None:
     job_storages = {storage for _, storage in jobs}
     read = {storage.name for storage in listing.storages}
 
-    # Without a job, the one that the owner adds later can use any storage.
-    if backup := backups.find_last_at_risk(listing.of_vms, job_storages or read):
-        return describe_pruning(name, host, backup.volume)
     if unread := ", ".join(sorted(job_storages - read)):
         return Problem(
             f"a backup job for {name} may delete the backups of an earlier VM",

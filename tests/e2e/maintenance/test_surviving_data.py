@@ -42,20 +42,42 @@ def test_schedule_gives_a_deleted_agent_another_vmid_and_names_its_volume_and_ba
     assert "default/web-0-data" in f"{message.title} {message.text}" and archive in message.text
 
 
-def test_printed_command_protects_the_last_backup_of_a_fixed_vmid_and_a_failing_nas_blocks_nothing(lab, homelab):
+def test_last_backup_of_a_fixed_vmid_outlasts_the_backups_of_the_empty_vm(lab, homelab):
     lab.reset("healthy")
     homelab()
     archive = lose_vm_with_a_volume(lab)
 
-    (protection,) = re.findall(r"pvesh set .*", homelab("plan", VMID_3="102").err)
+    run = homelab(VMID_3="102")
+
+    assert (run.exit_code, vm_on(lab, "pve3")[0]) == (0, 102), run.text
+    assert f"Protected {archive}" in run.text and "pvesh set" not in run.text
+    assert archive in back_up(lab, 102, nights=4)
+
+
+def test_printed_command_protects_the_last_backup_if_the_nas_has_refused_that(lab, homelab):
+    lab.reset("healthy")
+    homelab()
+    archive = lose_vm_with_a_volume(lab)
+    lab.fault("on", do="error", method="PUT", path="/nodes/*/storage/nas/content/**", status=500, times=99)
+
+    run = homelab(VMID_3="102")
+
+    assert (run.exit_code, vm_on(lab, "pve3")[0]) == (0, 102), run.text
+    lab.clear_faults()
+    (protection,) = re.findall(r"pvesh set .*", run.text)
     lab.shell("pve3", protection)
-    assert "pvesh set" not in homelab("plan", VMID_3="102").err
+    assert archive in back_up(lab, 102, nights=4)
+
+
+def test_nas_that_cannot_be_read_does_not_block_a_vm_with_a_fixed_vmid(lab, homelab):
+    lab.reset("healthy")
+    homelab()
+    lose_vm_with_a_volume(lab)
     lab.fault("on", do="error", method="GET", path="/nodes/*/storage/nas/content", status=500, times=99)
     run = homelab(VMID_3="102")
 
     assert (run.exit_code, vm_on(lab, "pve3")[0]) == (0, 102), run.text
     assert "default/web-0-data" in run.err and "the storage nas cannot be read" in run.err
-    assert archive in back_up(lab, 102, nights=4)
 
 
 def test_vm_with_a_copy_of_its_data_disk_keeps_its_notes_and_is_not_restarted(lab, homelab):

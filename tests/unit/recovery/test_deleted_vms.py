@@ -1,6 +1,5 @@
 """What is found of a deleted VM, and what the user is told to do with it."""
 
-import shlex
 import subprocess
 from pathlib import Path
 from types import SimpleNamespace
@@ -89,6 +88,7 @@ def proxmox(case):
         return [VolumeRow(volume, "images", 50 << 30, 107) for volume in case.disks if volume.startswith(f"{storage}:")]
 
     pve = Mock(links={"pve1": Mock()}, listed_vms=case.listed, list_vm_disks=list_disks, ssh_command=lambda _: "ssh")
+    pve.abandoned = ()
     pve.storages.return_value = case.storages
     pve.storage_content.side_effect = (
         case.backups if isinstance(case.backups, Exception) else lambda *_, **__: case.backups
@@ -418,22 +418,12 @@ def test_new_vm_gets_no_vmid_that_may_have_backups(backups, former, chosen):
     ("facts", "backups", "said"),
     [
         pytest.param(ABSENT, [ARCHIVE], ["is empty"], id="free to choose"),
-        pytest.param(
-            ABSENT._replace(config=node_config(vmid=107)), [ARCHIVE], ["is empty", "will delete"], id="VMID_n"
-        ),
-        pytest.param(
-            ABSENT._replace(past=VmHistory(replacing=PreservedSettings(107))), [ARCHIVE], ["will delete"], id="restore"
-        ),
-        pytest.param(
-            ABSENT._replace(config=node_config(vmid=107)),
-            [ARCHIVE._replace(is_protected=True)],
-            ["is empty"],
-            id="protected",
-        ),
+        pytest.param(ABSENT._replace(config=node_config(vmid=107)), [ARCHIVE], ["is empty"], id="VMID_n"),
+        pytest.param(ABSENT._replace(past=VmHistory(replacing=PreservedSettings(107))), [ARCHIVE], [], id="restore"),
         pytest.param(ABSENT._replace(config=node_config(vmid=107)), [], [], id="nothing to lose"),
     ],
 )
-def test_plan_names_the_backup_and_protects_it_where_the_vmid_is_fixed(monkeypatch, facts, backups, said):
+def test_plan_names_the_backup_and_leaves_its_protection_to_the_run(monkeypatch, facts, backups, said):
     monkeypatch.setattr(seen_vms, "read_vmid", lambda *_: 107)
     run = context(proxmox(SimpleNamespace(**DEFAULTS | {"backups": backups})), config=config(facts.config))
     plan = Plan((node_plan(Action.CREATE, facts),), K3sFacts(is_wanted=False))
@@ -442,21 +432,19 @@ def test_plan_names_the_backup_and_protects_it_where_the_vmid_is_fixed(monkeypat
 
     assert [words in warning.what for words, warning in zip(said, warnings, strict=True)] == [True] * len(said)
     assert all(ARCHIVE.volume in warning.text for warning in warnings)
-    protections = [shlex.split(warning.cure.splitlines()[-1]) for warning in warnings if "will delete" in warning.what]
-    assert all(words[-2:] == ["--protected", "1"] for words in protections)
 
 
 @pytest.mark.parametrize(
     ("nas", "job_storage", "said"),
     [
-        pytest.param(NAS, "nas", [f"will delete {ARCHIVE.volume}"], id="job prunes it"),
-        pytest.param(NAS, "usb", [], id="job writes elsewhere"),
+        pytest.param(NAS, "nas", [], id="it can be protected"),
+        pytest.param(NAS._replace(is_enabled=False, is_active=False), "usb", [], id="job writes elsewhere"),
         pytest.param(
             NAS._replace(is_enabled=False, is_active=False), "nas", ["nas could not be searched"], id="disabled"
         ),
     ],
 )
-def test_plan_warns_only_about_the_storage_of_the_job_even_if_it_cannot_be_searched(nas, job_storage, said):
+def test_plan_warns_only_if_the_storage_of_the_job_cannot_be_searched(nas, job_storage, said):
     changes = {"storages": [nas, NAS._replace(name="usb")], "jobs": [{"all": 1, "storage": job_storage}]}
     pve = proxmox(SimpleNamespace(**DEFAULTS | changes))
     pve.storage_content.side_effect = lambda _node, storage, **_: [ARCHIVE] if storage == "nas" else []
@@ -509,14 +497,3 @@ def test_plan_names_the_volumes_that_were_on_a_vm_of_which_nothing_is_left(monke
 
     assert warnings == [(f"the new {FIRST} is empty, and lacks the data of home/photos", "")] * is_lost
     assert run.result.has_lost_volumes is is_lost
-
-
-def test_any_backup_with_the_vmid_is_at_risk_if_the_jobs_cannot_be_read():
-    pve = proxmox(SimpleNamespace(**DEFAULTS | {"backups": [ARCHIVE]}))
-    pve.backup_jobs.side_effect = SLOW
-    facts = ABSENT._replace(past=VmHistory(replacing=PreservedSettings(107)))
-    plan = Plan((node_plan(Action.CREATE, facts),), K3sFacts(is_wanted=False))
-
-    (warning,) = deleted_vms.list_warnings(context(pve), Mock(K3sManager), plan)
-
-    assert f"will delete {ARCHIVE.volume}" in warning.text
