@@ -16,7 +16,7 @@ from homelab.k3s_manager.workloads.pod_health import VOLUMES
 from homelab.model import TAG_UNFINISHED, Action, K3sFacts, NodeFacts, NodePlan, Plan, Verdict, VmConfig, VmFacts
 from homelab.model.settings import NodeConfig
 from homelab.planning.specification.vm_spec import choose_vmid
-from homelab.recovery.surviving_copies import SurvivingCopies, describe_copy, list_copies_of_deleted
+from homelab.recovery.surviving_copies import SurvivingCopies, describe_copy, find_backup, list_copies_of_deleted
 from homelab.runtime.invocation import cite_help, command
 from homelab.runtime.thread_pool import ThreadPool
 from homelab.state.records import seen_vms
@@ -96,13 +96,14 @@ def _search(context: Context, node: NodeFacts, vm: VmFacts) -> DeletedVm:
     """Look for the disks and backups that the former VM has left. Another guest may have its VMID by now."""
     pve = context.pve
     if not vm.config.disks:  # homelab's backup is missing or encrypted
-        vm = vm._replace(config=backups.find_last_backup(pve, vm).config or vm.config)
+        last, _ = find_backup(context, vm, node.pve_host)
+        vm = vm._replace(config=last.config or vm.config)
 
     successor = None
     if row := next((row for row in pve.listed_vms if row.vmid == vm.vmid), None):
         config = None if row.is_container else or_none(partial(pve.vm_config, row.node, row.vmid))
         successor = config or VmConfig({})
-    return DeletedVm(node.config, vm, list_copies_of_deleted(pve, vm, node.pve_host, successor), node.vm)
+    return DeletedVm(node.config, vm, list_copies_of_deleted(context, vm, node.pve_host, successor), node.vm)
 
 
 # --- before a run creates a VM ----------------------------------------------------------------------------------------

@@ -96,13 +96,13 @@ def search(context: Context, plan: Plan) -> Remains | None:
 
 def _list_copies_of_emptied(node: NodeFacts, recovery: CopyRecovery) -> SurvivingCopies:
     """Return the copies of a VM that has lost its data, although its host works."""
-    pve, vm = recovery.context.pve, node.found
+    context, vm = recovery.context, node.found
     if node.is_uninstalled:
-        return surviving_copies.list_copies_of_uninstalled(pve, vm)
+        return surviving_copies.list_copies_of_uninstalled(context, vm)
     others = sorted(recovery.hosts.keys() - {vm.node})
     # Only the local storages of the other hosts can have what the VM's own host has lost.
     storages = [one for one in recovery.inventory.storages if one.node in others and not one.is_shared]
-    return surviving_copies.list_copies(pve, vm, [vm.node, *others], storages)
+    return surviving_copies.list_copies(context, vm, [vm.node, *others], storages)
 
 
 def _list_rows_on_dead_hosts(

@@ -1,6 +1,6 @@
 """Lists the copies of a lost VM: its own disks, on shared storage or not, a ZFS replica and a Proxmox backup.
 
-A storage or an archive that was not read is named in a note, because it may hold a copy.
+A host, a storage or an archive that was not read is named in a note, because it may hold a copy.
 """
 
 import re
@@ -11,10 +11,11 @@ from math import inf
 from types import MappingProxyType
 from typing import NamedTuple
 
-from homelab.clients.proxmox.backups import find_last_backup
+from homelab.clients.proxmox.backups import LastBackup, find_last_backup, list_all_backups
 from homelab.clients.proxmox.queries import ProxmoxQueries
 from homelab.clients.proxmox.storage_places import describe_obstacle, list_places, list_unmounted
 from homelab.clients.ssh import checked
+from homelab.context import Context
 from homelab.errors import or_none
 from homelab.model import Drive, StorageState, VmConfig, VmFacts
 from homelab.model.proxmox import StorageUsage
@@ -22,11 +23,14 @@ from homelab.planning.advice.vm_definition import is_cloud_init_volume
 from homelab.planning.options.option_rules import find_cloud_init_drive
 from homelab.planning.specification.data_disk import find_data_drive
 from homelab.planning.specification.values import get_size_bytes
+from homelab.recovery.archive_streams import ArchiveStream, find_stream
 from homelab.runtime.durations import format_rough_duration
 from homelab.runtime.invocation import cite_help
 from homelab.state import vm_notes
 
 CONTAINER_DISK = "subvol-"
+FLEECING_DISK = re.compile(r"vm-\d+-fleece-\d+(?:\.\w+)?$")
+"""Matches `local-lvm:vm-100-fleece-0`, which an interrupted backup leaves behind. The VM has never used it."""
 
 
 class CopyKind(Enum):
@@ -55,6 +59,8 @@ class VmCopy(NamedTuple):
     needs_new_os: bool = False
     config: VmConfig | None = None
     """The settings in a backup, which may be older than those of the VM."""
+    stream: ArchiveStream | None = None
+    """How `host` reads a backup that only another host has."""
 
 
 class SurvivingCopies(NamedTuple):
@@ -91,12 +97,13 @@ class _HostStorages(NamedTuple):
 
 
 def list_copies(
-    pve: ProxmoxQueries, vm: VmFacts, hosts: Sequence[str], storages: Sequence[StorageUsage]
+    context: Context, vm: VmFacts, hosts: Sequence[str], storages: Sequence[StorageUsage]
 ) -> SurvivingCopies:
-    """Return the copies that the online `hosts` have of a dead host's VM. Whatever cannot be read becomes a note.
+    """Return the copies of a VM whose host or drive is dead. Whatever cannot be read becomes a note.
 
-    A copy that several hosts can use is listed for the first of them.
+    A copy that several of the online `hosts` can use is listed for the first of them.
     """
+    pve = context.pve
     name = vm.config.name
     jobs = or_none(lambda: pve.replication_jobs("", vm.vmid))
     by_host = (_find_disks(pve, vm, host, storages, may_be_replicated=jobs != ()) for host in hosts)
@@ -113,12 +120,13 @@ def list_copies(
             "was found. Check the job's target with `zfs list`."
         )
 
-    backups = _list_backups(pve, vm, hosts)
+    backups = _list_backups(context, vm, hosts[0])
     return backups._replace(found=(*found, *backups.found), notes=(*notes, *backups.notes))
 
 
-def list_copies_of_deleted(pve: ProxmoxQueries, vm: VmFacts, host: str, successor: VmConfig | None) -> SurvivingCopies:
-    """Search one host for a VM that Proxmox no longer has. `successor` is the guest that has its VMID now."""
+def list_copies_of_deleted(context: Context, vm: VmFacts, host: str, successor: VmConfig | None) -> SurvivingCopies:
+    """Return the copies that bring a deleted VM back on `host`. `successor` is the guest that has its VMID now."""
+    pve = context.pve
     name = vm.config.name
     storages = or_none(lambda: pve.storages(host))
     sizes, notes = _list_disks_with_vmid(pve, vm, host, storages, is_vmid_taken=successor is not None)
@@ -147,16 +155,16 @@ def list_copies_of_deleted(pve: ProxmoxQueries, vm: VmFacts, host: str, successo
     if others := ", ".join(volume for volume in left if not (volume in identified or is_cloud_init_volume(volume))):
         notes.append(f"These disks have the VMID of {name}, and may hold data too: {others}.")
 
-    backups = _list_backups(pve, vm, [host])
+    backups = _list_backups(context, vm, host)
     found = (copy, *backups.found) if copy else backups.found
     return backups._replace(found=found, notes=(*notes, *backups.notes), left_volumes=tuple(left))
 
 
-def list_copies_of_uninstalled(pve: ProxmoxQueries, vm: VmFacts) -> SurvivingCopies:
+def list_copies_of_uninstalled(context: Context, vm: VmFacts) -> SurvivingCopies:
     """Return the newest backup, with a note if a snapshot is newer. A replica has followed the VM, and is no use."""
-    backups = _list_backups(pve, vm, [vm.node])
+    backups = _list_backups(context, vm, vm.node)
     saved_at = backups.newest.saved_at if backups.newest else None
-    times = or_none(lambda: pve.snapshot_times(vm.node, vm.vmid)) or {}
+    times = or_none(lambda: context.pve.snapshot_times(vm.node, vm.vmid)) or {}
     if newer := [name for name, time in times.items() if time > (saved_at or 0)]:
         guide = cite_help("You have a snapshot, or servers were rolled back")
         note = (
@@ -169,11 +177,12 @@ def list_copies_of_uninstalled(pve: ProxmoxQueries, vm: VmFacts) -> SurvivingCop
 
 def describe_copy(copy: VmCopy, name: str, now: float) -> str:
     age = f"from {format_rough_duration(max(now - copy.saved_at, 0))} ago" if copy.saved_at else "of unknown age"
+    archive = f"{copy.volume} on {copy.stream.host}" if copy.stream else copy.volume
     text = {
         CopyKind.DISKS: f"The disks of {name} still exist, with its latest data: {', '.join(copy.drives.values())}.",
         CopyKind.SHARED: f"The disks of {name} are on shared storage, with its current data.",
         CopyKind.REPLICA: f"{copy.host} has a ZFS replica of {name} {age}, with its volumes.",
-        CopyKind.BACKUP: f"Proxmox has a backup of {name} {age}, with its volumes: {copy.volume}.",
+        CopyKind.BACKUP: f"Proxmox has a backup of {name} {age}, with its volumes: {archive}.",
     }[copy.kind]
     return f"{text} This copy lacks {', '.join(copy.missing_disks)}." if copy.missing_disks else text
 
@@ -181,12 +190,17 @@ def describe_copy(copy: VmCopy, name: str, now: float) -> str:
 # --- backups ----------------------------------------------------------------------------------------------------------
 
 
-def _list_backups(pve: ProxmoxQueries, vm: VmFacts, hosts: Sequence[str]) -> SurvivingCopies:
-    """Return the newest backup on these hosts."""
+def find_backup(context: Context, vm: VmFacts, host: str) -> tuple[LastBackup, tuple[str, ...]]:
+    """Return the VM's newest backup on any online host, preferably as `host` sees it, and the storages searched."""
+    listing = list_all_backups(context.pve, sorted({host, *context.online_hosts}), vm.vmid)
+    last = find_last_backup(context.pve, vm._replace(node=host), vm_notes.read(vm.config).data_disk, listing)
+    return last, tuple(sorted({storage.name for storage in listing.storages}))
+
+
+def _list_backups(context: Context, vm: VmFacts, host: str) -> SurvivingCopies:
+    """Return the newest backup on any host, for a VM that is to come back on `host`."""
     name = vm.config.name
-    data_disk = vm_notes.read(vm.config).data_disk
-    backups = {host: find_last_backup(pve, vm._replace(node=host), data_disk) for host in hosts}
-    host, last = max(backups.items(), key=lambda item: item[1].saved_at or 0)
+    last, searched = find_backup(context, vm, host)
 
     found, notes = [], []
     saved = vm._replace(config=last.config or vm.config)
@@ -196,18 +210,24 @@ def _list_backups(pve: ProxmoxQueries, vm: VmFacts, hosts: Sequence[str]) -> Sur
         notes.append(f"Cannot use the Proxmox backup {last.volume} of {name}: its {disk} was excluded (backup=0).")
     elif last.volume:
         slots = tuple(disk.key for disk in excluded)
-        found.append(VmCopy(CopyKind.BACKUP, host, last.saved_at, slots, last.volume, config=last.config))
+        copy = VmCopy(CopyKind.BACKUP, last.host, last.saved_at, slots, last.volume, config=last.config)
+        # An archive that cannot be streamed can still be restored where it is.
+        needs_stream = last.host != host and not context.is_offline(host)
+        stream = find_stream(context, last.host, last.volume) if needs_stream else None
+        found.append(copy._replace(host=host, stream=stream) if stream else copy)
 
-    uncertain = [host for host in hosts if backups[host].uncertainty]
-    unconnected = [host for host in uncertain if host not in pve.links]
-    if unconnected:
-        notes.append(f"homelab cannot look for backups on {', '.join(unconnected)}.")
-    if uncertainty := next((backups[host].uncertainty for host in uncertain if host not in unconnected), ""):
+    # Whatever was on the VM's own host, or on one that was given up, is lost and not out of reach.
+    lost_hosts = {vm.node, *(node for node, _ in context.pve.abandoned)}
+    doubts = [last.uncertainty, *(f"{other} is offline" for other in list_offline(context) if other not in lost_hosts)]
+    if uncertainty := "; ".join(filter(None, doubts)):
         backup = "a newer backup" if last.volume else "a backup"
         notes.append(f"Proxmox may have {backup} of {name} that is not visible: {uncertainty}.")
+    return SurvivingCopies(tuple(found), tuple(notes), searched)
 
-    searched = {storage.name for backup in backups.values() for storage in backup.storages}
-    return SurvivingCopies(tuple(found), tuple(notes), tuple(sorted(searched)))
+
+def list_offline(context: Context) -> list[str]:
+    """Return the hosts whose storages cannot be searched."""
+    return sorted(filter(context.is_offline, context.cluster.offline_names)) if context.cluster else []
 
 
 # --- the disks of a deleted VM ----------------------------------------------------------------------------------------
@@ -228,7 +248,8 @@ def _list_disks_with_vmid(
         rows = or_none(partial(pve.list_vm_disks, host, place.name, vm.vmid)) if place.is_active else None
         if rows == () and is_vmid_taken:  # while a container has the VMID, Proxmox lists the disks as that one's
             rows = or_none(partial(pve.storage_content, host, place.name, content="rootdir", vmid=vm.vmid))
-        sizes |= {row.volume: row.size_bytes for row in rows or () if CONTAINER_DISK not in row.volume}
+        disks = (row for row in rows or () if not (CONTAINER_DISK in row.volume or FLEECING_DISK.search(row.volume)))
+        sizes |= {row.volume: row.size_bytes for row in disks}
         if rows is None:
             obstacle = describe_obstacle(place)
             notes.append(f"The disks of {name} may still exist on the storage {place.name}, which {obstacle}.")

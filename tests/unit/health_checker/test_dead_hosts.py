@@ -34,10 +34,11 @@ def test_block_of_a_dead_host_is_offered_a_new_place_only_on_a_host_that_is_onli
 
 @pytest.mark.parametrize(("jobs", "copies"), [(("107-0",), [(CopyKind.REPLICA, "pve2", None)]), ((), [])])
 def test_volume_on_a_host_without_a_connection_is_a_replica_of_unknown_age_if_the_vm_has_a_job(jobs, copies):
-    pve = Mock(links={}, **{"replication_jobs.return_value": jobs, "storages.return_value": []})
+    pve = Mock(links={}, abandoned=(), **{"replication_jobs.return_value": jobs, "storages.return_value": []})
     pve.storage_content.return_value = [VolumeRow("local-zfs:vm-107-disk-0", "images", 50 * GIB, 107)]
+    storages = [StorageUsage("pve2", "local-zfs", "zfspool", False, 0, 0)]
 
-    found = list_copies(pve, vm(), ["pve2"], [StorageUsage("pve2", "local-zfs", "zfspool", False, 0, 0)]).found
+    found = list_copies(context(pve), vm(), ["pve2"], storages).found
 
     assert [(copy.kind, copy.host, copy.saved_at) for copy in found] == copies
 

@@ -28,7 +28,7 @@ from unit.contexts import context as make_context
 OS, DATA = REPLICAS = ("tank:vm-107-disk-0", "tank:vm-107-disk-1")
 CLOUD_INIT = "tank:vm-107-cloudinit"
 SNAPSHOTS = "rpool/vm-107-disk-0@__replicate_107-0_9700__\nrpool/vm-107-disk-1@__replicate_107-0_9400__\n"
-BACKUP = LastBackup("nas:backup/b", 2800)
+BACKUP = LastBackup("nas:backup/b", 2800, host="pve2")
 WITH_SPARE_HOST = ClusterStatus((ProxmoxHost("pve2", "192.0.2.12", is_online=True, is_local=True),), is_quorate=True)
 DEFAULTS = {
     "values": {},
@@ -79,16 +79,18 @@ def describe(recovery, *, needs_database=False):
 @pytest.mark.parametrize(("changes", "expected", "unexpected"), CASES.values(), ids=list(CASES))
 def test_hints_fit_the_copies_and_the_role(monkeypatch, changes, expected, unexpected):
     case = SimpleNamespace(**DEFAULTS | changes)
-    monkeypatch.setattr(surviving_copies, "find_last_backup", lambda *_: case.backup)
+    monkeypatch.setattr(surviving_copies, "find_backup", lambda *_: (case.backup, ()))
     context: Any = SimpleNamespace(
         pve=SimpleNamespace(
             links=["pve2"],
+            abandoned=(),
             replication_jobs=lambda *_: case.jobs,
             storage_content=lambda *_, **__: [SimpleNamespace(volume=volume) for volume in case.volumes],
             root=lambda _: FakeShell(lambda *_: done(case.snapshots)),
             bridges=lambda _: [SimpleNamespace(name="vmbr0")],
         ),
-        cluster=SimpleNamespace(members=[SimpleNamespace(name="pve2", is_online=True)]),
+        cluster=WITH_SPARE_HOST,
+        is_offline=lambda host: host != "pve2",
         config=SimpleNamespace(nodes=(), hosts=(), schedule=SimpleNamespace(machine=None)),
         clock=SimpleNamespace(now=lambda: 10_000),
         report=SimpleNamespace(at_work=lambda **_: nullcontext()),
@@ -129,8 +131,8 @@ def test_printed_values_never_give_the_replacement_a_device_of_its_new_host(opti
     ids=["same-storage", "other-storage", "IMG_STORAGE overrides STORAGE"],
 )
 def test_backup_is_restored_to_a_storage_of_a_host_that_has_no_block(monkeypatch, storage, texts):
-    monkeypatch.setattr(surviving_copies, "find_last_backup", lambda *_: BACKUP)
-    pve = Mock(links=["pve2"])
+    monkeypatch.setattr(surviving_copies, "find_backup", lambda *_: (BACKUP, ()))
+    pve = Mock(links=["pve2"], abandoned=())
     pve.replication_jobs.return_value = ()
     pve.storages.return_value = [builders.STORAGE._replace(name=storage)]
     pve.bridges.side_effect = Unreachable("pve2", "no route")
@@ -151,7 +153,7 @@ def test_backup_is_restored_to_a_storage_of_a_host_that_has_no_block(monkeypatch
     ],
 )
 def test_no_copy_is_offered_if_its_steps_cannot_work(monkeypatch, cluster, rows):
-    monkeypatch.setattr(surviving_copies, "find_last_backup", lambda *_: BACKUP)
+    monkeypatch.setattr(surviving_copies, "find_backup", lambda *_: (BACKUP, ()))
     run = make_context(Mock(Proxmox, **{"replication_jobs.return_value": ()}), cluster=cluster)
 
     assert CopyRecovery(run, builders.vm(), VmInventory(rows), False, "pve2").describe() == []

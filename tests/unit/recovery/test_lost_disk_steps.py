@@ -81,9 +81,9 @@ def test_lost_disk_is_taken_out_of_vm_options_so_that_no_run_adds_it_again():
 def list_copies(monkeypatch, options=OPTIONS, snapshots=()):
     saved = vm({"scsi20": f"local-zfs:vm-107-disk-1,{options}"})
     backup = LastBackup()._replace(volume="nas:backup/vzdump-qemu-107.vma", saved_at=1000, config=saved.config)
-    monkeypatch.setattr(surviving_copies, "find_last_backup", lambda *_: backup)
-    pve = Mock(**{"snapshot_times.return_value": dict(snapshots)})
-    return surviving_copies.list_copies_of_uninstalled(pve, saved)
+    monkeypatch.setattr(surviving_copies, "find_backup", lambda *_: (backup._replace(host=saved.node), ()))
+    pve = Mock(abandoned=(), **{"snapshot_times.return_value": dict(snapshots)})
+    return surviving_copies.list_copies_of_uninstalled(context(pve), saved)
 
 
 @pytest.mark.parametrize(("options", "is_offered"), [(OPTIONS, True), (f"{OPTIONS},backup=0", False)])

@@ -10,6 +10,7 @@ from homelab.model import VmConfig, VolumeRow
 from homelab.planning.specification.data_disk import OPTIONS
 from homelab.recovery.surviving_copies import list_copies_of_deleted
 from unit.builders import STORAGE, vm
+from unit.contexts import context
 
 GIB = 1024**3
 TANK = STORAGE._replace(name="tank")
@@ -41,7 +42,7 @@ def proxmox(rows, storages=(TANK,)):
         stored = (row for row in rows if row.volume.startswith(f"{storage}:"))
         return [row for row in stored if content in ("", row.content) and vmid in (None, row.vmid)]
 
-    pve = Mock(spec=ProxmoxQueries, links={}, storage_content=list_content)
+    pve = Mock(spec=ProxmoxQueries, links={}, abandoned=(), storage_content=list_content)
     pve.list_vm_disks = lambda *arguments: ProxmoxQueries.list_vm_disks(pve, *arguments)
     pve.storages.return_value = storages
     pve.storage_settings.return_value = []
@@ -66,12 +67,24 @@ def proxmox(rows, storages=(TANK,)):
     ],
 )
 def test_disks_are_identified_by_name_only_if_their_sizes_agree(saved, sizes, numbers, is_doubted):
-    copies = list_copies_of_deleted(proxmox(disks(*sizes)), saved, "pve1", None)
+    copies = list_copies_of_deleted(context(proxmox(disks(*sizes))), saved, "pve1", None)
 
     expected = numbers and {slot: disk(number) for slot, number in numbers.items()}
     assert (copies.newest and copies.newest.drives) == expected
     assert any("may be swapped" in note for note in copies.notes) == is_doubted
     assert copies.may_exist
+
+
+@pytest.mark.parametrize("saved", [saved_vm(), saved_vm(data="")], ids=["data disk", "one disk"])
+@pytest.mark.parametrize("volume", ["tank:vm-107-fleece-0", "tank:107/vm-107-fleece-1.qcow2"])
+def test_disk_that_a_killed_backup_has_left_is_no_disk_of_the_vm(saved, volume):
+    own = disks(16, 44)[: len(saved.config.disks)]
+    rows = [*own, VolumeRow(volume, "images", 44 * GIB, 107)]
+
+    copies = list_copies_of_deleted(context(proxmox(rows)), saved, "pve1", None)
+
+    assert list(copies.newest.drives.values()) == [row.volume for row in own]
+    assert (copies.newest.needs_new_os, copies.notes) == (False, ())
 
 
 def test_volume_of_a_container_is_no_leftover_disk_that_a_hint_could_offer_to_delete():
@@ -81,7 +94,7 @@ def test_volume_of_a_container_is_no_leftover_disk_that_a_hint_could_offer_to_de
 def test_disks_are_named_as_the_latest_data_while_a_container_has_their_vmid():
     rows = [*disks(16, 44, content="rootdir"), VolumeRow("tank:subvol-107-disk-2", "rootdir", GIB, 107)]
 
-    copies = list_copies_of_deleted(proxmox(rows), saved_vm(), "pve1", VmConfig({}))
+    copies = list_copies_of_deleted(context(proxmox(rows)), saved_vm(), "pve1", VmConfig({}))
 
     (note,) = copies.notes
     assert f"latest data of k3s-vm-pve1 is probably on {disk(0)}, {disk(1)}, but another guest" in note
@@ -104,7 +117,7 @@ def test_disks_are_named_as_the_latest_data_while_a_container_has_their_vmid():
     ],
 )
 def test_storage_that_only_seems_empty_is_named(storage, rows, words):
-    copies = list_copies_of_deleted(proxmox(rows, [LOCAL, TANK, storage]), saved_vm(), "pve1", None)
+    copies = list_copies_of_deleted(context(proxmox(rows, [LOCAL, TANK, storage])), saved_vm(), "pve1", None)
 
     assert [words in note for note in copies.notes] == [True] * bool(words)
 
@@ -113,7 +126,7 @@ def test_backup_is_judged_by_the_disks_that_were_excluded_at_its_time():
     pve = proxmox([VolumeRow("local:backup/a.vma", "backup", 1, 107, changed_at=1)], [LOCAL, TANK])
     pve.backup_config.return_value = vm({"scsi20": f"{disk(1)},{OPTIONS},backup=0"}).config
 
-    copies = list_copies_of_deleted(pve, saved_vm(), "pve1", None)
+    copies = list_copies_of_deleted(context(pve), saved_vm(), "pve1", None)
 
     assert (copies.found, "its data disk was excluded" in copies.notes[0]) == ((), True)
 
@@ -123,7 +136,7 @@ def test_host_whose_storages_cannot_be_listed_may_have_disks_and_backups():
     pve.links = {"pve1": None}
     pve.storages.side_effect = TimedOut("GET storage", "no answer")
 
-    disks_note, backups_note = list_copies_of_deleted(pve, saved_vm(), "pve1", None).notes
+    disks_note, backups_note = list_copies_of_deleted(context(pve), saved_vm(), "pve1", None).notes
 
     assert "may still exist" in disks_note
     assert "may have a backup" in backups_note

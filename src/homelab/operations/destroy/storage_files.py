@@ -5,13 +5,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import PurePosixPath
 from typing import NamedTuple
 
-from homelab.clients.proxmox.backups import find_last_backup
 from homelab.clients.proxmox.image_storage import has_checksum_prefix
 from homelab.context import Context
 from homelab.errors import Failed, HomelabError, NodeFailed, Problem, run_hint
 from homelab.model import StorageState, VmFacts
 from homelab.operations.destroy import plan
-from homelab.state import vm_notes
+from homelab.recovery.surviving_copies import find_backup, list_offline
 from homelab.state.legacy.snippets import SNIPPET
 
 IMAGE = re.compile(r"[^:]+:(?:import|iso)/(?P<name>.+)-(?P<sum>[0-9a-f]{12})\.(?:qcow2|raw|img)")
@@ -87,8 +86,11 @@ def find_newest_backup(context: Context, vm: VmFacts) -> str | None:
 
     Return "" if it has none, and None if one may exist but is not visible.
     """
-    last = find_last_backup(context.pve, vm, vm_notes.read(vm.config).data_disk)
-    return plan.describe_newest_backup([last.volume]) or last.volume or (None if last.uncertainty else "")
+    last, _ = find_backup(context, vm, vm.node)
+    if not last.volume:
+        return None if last.uncertainty or list_offline(context) else ""
+    backup = plan.describe_newest_backup([last.volume]) or last.volume
+    return backup if last.host == vm.node else f"{backup} of {last.host}"
 
 
 def _unreadable_problem(node: str, error: HomelabError) -> Problem:

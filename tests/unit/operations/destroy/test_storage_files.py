@@ -5,8 +5,9 @@ from unittest.mock import Mock
 import pytest
 
 from homelab.clients.proxmox.backups import LastBackup
+from homelab.clients.proxmox.client import Proxmox
 from homelab.errors import NodeFailed, Problem, Refused
-from homelab.model import VolumeRow
+from homelab.model import ClusterStatus, ProxmoxHost, VolumeRow
 from homelab.operations.destroy import storage_files
 from homelab.operations.destroy.storage_files import StorageFile, delete_file, find_files, list_usable_storages
 from unit.builders import STORAGE, vm
@@ -101,16 +102,22 @@ def test_storage_that_is_offline_or_disabled_is_not_searched():
     assert list_usable_storages(context(pve), "pve1") == (LOCAL,)
 
 
+PBS = LastBackup("pbs:backup/vm/107/2026-12-01T04:30:05Z", host="pve1")
+
+
 @pytest.mark.parametrize(
-    ("last", "described"),
+    ("last", "is_online", "described"),
     [
-        pytest.param(LastBackup("pbs:backup/vm/107/2026-12-01T04:30:05Z"), "2026-12-01 04:30 on pbs", id="dated"),
-        pytest.param(LastBackup("nas:backup/mine.vma"), "nas:backup/mine.vma", id="renamed"),
-        pytest.param(LastBackup(uncertainty="the storage nas is disabled"), None, id="may-exist"),
-        pytest.param(LastBackup(), "", id="none"),
+        pytest.param(PBS, True, "2026-12-01 04:30 on pbs", id="dated"),
+        pytest.param(PBS._replace(host="pve2"), True, "2026-12-01 04:30 on pbs of pve2", id="other-host"),
+        pytest.param(PBS._replace(volume="nas:backup/mine.vma"), True, "nas:backup/mine.vma", id="renamed"),
+        pytest.param(LastBackup(uncertainty="the storage nas is disabled"), True, None, id="may-exist"),
+        pytest.param(LastBackup(), False, None, id="offline-host"),
+        pytest.param(LastBackup(), True, "", id="none"),
     ],
 )
-def test_vm_has_no_backup_only_if_none_can_exist(monkeypatch, last, described):
-    monkeypatch.setattr(storage_files, "find_last_backup", lambda *_: last)
+def test_vm_has_no_backup_only_if_none_can_exist(monkeypatch, last, is_online, described):
+    monkeypatch.setattr(storage_files, "find_backup", lambda *_: (last, ()))
+    cluster = ClusterStatus((ProxmoxHost("pve2", "192.0.2.12", is_online, is_local=False),), is_quorate=True)
 
-    assert storage_files.find_newest_backup(context(None), vm()) == described
+    assert storage_files.find_newest_backup(context(Mock(Proxmox, links={}), cluster=cluster), vm()) == described

@@ -103,22 +103,15 @@ def test_plan_warns_about_the_volumes_of_a_node_that_is_removed():
     assert "will be removed from the cluster. Pods that use media/films will wait for a node with that name" in line
 
 
-@pytest.mark.parametrize(
-    ("links", "note"),
-    [
-        ({"pve1": None}, f"Proxmox may have a backup of {FIRST} that is not visible: cannot list storages: denied"),
-        ({}, "homelab cannot look for backups on pve1."),
-    ],
-)
-def test_plan_says_that_a_vm_backup_may_exist_if_the_storages_cannot_be_listed(capsys, links, note):
-    pve = Mock(
-        listed_vms=[], links=links, **{"storages.side_effect": Refused("cannot list storages", "denied", status=403)}
-    )
+@pytest.mark.parametrize("links", [{"pve1": None}, {}], ids=["connected", "not connected"])
+def test_plan_says_that_a_vm_backup_may_exist_if_the_storages_cannot_be_listed(capsys, links):
+    pve = Mock(listed_vms=[], links=links, abandoned=())
+    pve.storages.side_effect = Refused("cannot list storages", "denied", status=403)
 
     assert copies.offer(context(pve), inventory()) == []
 
     said = capsys.readouterr().out
-    assert note in said
+    assert f"Proxmox may have a backup of {FIRST} that is not visible: cannot list storages: denied" in said
 
 
 @pytest.mark.parametrize(

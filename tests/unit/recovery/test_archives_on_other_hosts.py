@@ -1,0 +1,140 @@
+"""Which host's archive brings a VM back, how it gets there, and which archives are listed as staying."""
+
+import os
+import shutil
+import subprocess
+from unittest.mock import Mock
+
+import pytest
+
+from homelab.clients.proxmox.client import Proxmox
+from homelab.model import GIB, ClusterStatus, ProxmoxHost, VolumeRow
+from homelab.recovery.dead_host_steps import format_restore
+from homelab.recovery.surviving_copies import describe_copy, list_copies, list_copies_of_deleted
+from homelab.recovery.surviving_copies import list_copies_of_uninstalled as list_uninstalled
+from unit.builders import NOW, OTHER_UUID, STORAGE, vm
+from unit.contexts import context
+
+HOSTS = ("pve1", "pve2", "pve3")
+LOCAL = STORAGE._replace(name="local", kind="dir", content=frozenset({"backup"}))
+NAS = LOCAL._replace(name="nas", kind="nfs", is_shared=True, total_bytes=1, free_bytes=1)
+SETTINGS = {"storage": "local", "path": "/var/lib/vz"}
+VM = vm()
+STRANGER = vm({"name": "other-cluster", "smbios1": f"uuid=ffffffff{OTHER_UUID[8:]}"})
+PREDECESSOR = vm({"smbios1": f"uuid=eeeeeeee{OTHER_UUID[8:]}"})
+
+
+def nightly(host, day, *, of=VM, storage="local", vmid=107):
+    name = f"vzdump-qemu-{vmid}-2037_01_0{day}-01_00_00-homelab-{of.config.uuid[:8]}.vma.zst"
+    return VolumeRow(f"{storage}:backup/{name}", "backup", GIB, vmid, host=host)
+
+
+def owners(ending):
+    return VolumeRow(f"local:backup/vzdump-qemu-107-a{ending}", "backup", GIB, 107, changed_at=int(NOW), host="pve2")
+
+
+def home(*rows, offline=(), settings=SETTINGS):
+    """Return the context of three hosts, each with `local` and a NAS."""
+
+    def list_content(host, storage, **_):
+        assert host not in offline
+        return [row for row in rows if row.storage == storage and row.host in (host, "")]
+
+    def read_config(_host, volume):
+        return next((one.config for one in (STRANGER, PREDECESSOR) if one.config.uuid[:8] in volume), VM.config)
+
+    pve = Mock(Proxmox, links={host: None for host in HOSTS if host not in offline}, abandoned=())
+    pve.storages.return_value = [LOCAL, NAS, STORAGE]
+    pve.storage_content.side_effect = list_content
+    pve.backup_config.side_effect = read_config
+    pve.storage_settings.return_value = [settings]
+    pve.list_vm_disks.return_value = pve.replication_jobs.return_value = ()
+    pve.snapshot_times.return_value = {}
+    members = (ProxmoxHost(host, f"192.0.2.{host[-1]}", host not in offline, is_local=False) for host in HOSTS)
+    return context(pve, cluster=ClusterStatus(tuple(members), is_quorate=True))
+
+
+SEARCHES = {
+    "deleted": lambda run: list_copies_of_deleted(run, VM, "pve1", None),
+    "uninstalled": lambda run: list_uninstalled(run, VM),
+    "dead drive": lambda run: list_copies(run, VM, run.online_hosts, ()),
+}
+
+
+@pytest.mark.parametrize("search", SEARCHES.values(), ids=list(SEARCHES))
+@pytest.mark.parametrize(
+    ("rows", "source"),
+    [
+        pytest.param([nightly("pve2", 2)], "pve2", id="on another host"),
+        pytest.param([nightly("pve3", 3), nightly("pve2", 2), nightly("pve1", 1)], "pve3", id="newest of three"),
+        pytest.param([nightly("pve1", 3), nightly("pve2", 2)], None, id="on its own host"),
+        pytest.param([nightly("", 3, storage="nas"), nightly("pve2", 2)], None, id="on a NAS"),
+        pytest.param([nightly("pve2", 2), nightly("pve3", 3, of=STRANGER)], "pve2", id="VMID was reused"),
+    ],
+)
+def test_vm_comes_back_on_its_own_host_from_the_newest_archive_of_any_host(search, rows, source):
+    (copy,) = search(home(*rows)).found
+
+    assert (copy.host, copy.volume, copy.stream and copy.stream.host) == ("pve1", rows[0].volume, source)
+    assert format_restore(copy, 107, "tank").startswith("qmrestore - 107 " if source else f"qmrestore {copy.volume} ")
+    assert describe_copy(copy, "vm", NOW).endswith(f"{copy.volume} on {source}." if source else f"{copy.volume}.")
+
+
+def test_vm_of_a_dead_host_comes_back_on_the_chosen_host_and_its_own_host_is_no_doubt():
+    copies = list_copies(home(nightly("pve2", 1), offline=["pve1"]), VM, ["pve3", "pve2"], ())
+
+    assert (copies.newest.host, copies.newest.stream.host, copies.notes) == ("pve3", "pve2", ())
+
+
+@pytest.mark.parametrize("search", SEARCHES.values(), ids=list(SEARCHES))
+@pytest.mark.parametrize(("rows", "words"), [([], "a backup"), ([nightly("pve2", 1)], "a newer backup")])
+def test_offline_host_may_have_a_backup_until_it_is_given_up(search, rows, words):
+    run = home(*rows, offline=["pve3"])
+
+    assert search(run).notes == (f"Proxmox may have {words} of k3s-vm-pve1 that is not visible: pve3 is offline.",)
+
+    run.pve.abandoned = {("pve3", 109)}
+    assert search(run).notes == ()
+
+
+@pytest.mark.parametrize(
+    ("row", "settings", "command"),
+    [
+        (owners(".vma.zst"), SETTINGS, "zstd -dc /var/lib/vz/dump/vzdump-qemu-107-a.vma.zst"),
+        (owners(".vma.gz"), SETTINGS, "gzip -dc /var/lib/vz/dump/vzdump-qemu-107-a.vma.gz"),
+        (owners(".vma.lzo"), SETTINGS, "lzop -dc /var/lib/vz/dump/vzdump-qemu-107-a.vma.lzo"),
+        (owners(".vma"), SETTINGS | {"content-dirs": "iso=cd,backup=b/c"}, "cat /var/lib/vz/b/c/vzdump-qemu-107-a.vma"),
+    ],
+)
+def test_stream_unpacks_the_file_where_its_storage_keeps_it(row, settings, command):
+    copy = list_uninstalled(home(row, settings=settings), VM).newest
+
+    assert f" root@192.0.2.2 {command} " in copy.stream.command
+
+
+@pytest.mark.parametrize("settings", [{"storage": "local", "type": "pbs"}, {}], ids=["no file", "hidden storage"])
+def test_archive_that_cannot_be_streamed_is_restored_where_it_is(settings):
+    copy = list_uninstalled(home(owners(".vma"), settings=settings), VM).newest
+
+    assert (copy.host, format_restore(copy, 107, "")) == ("pve2", f"qmrestore {copy.volume} 107")
+
+
+@pytest.mark.parametrize("shell", ["bash", *filter(shutil.which, ["zsh"])])
+def test_pasted_restore_gets_the_archive_and_leaves_the_next_line_to_the_shell(tmp_path, shell):
+    folder = tmp_path / "it's a $disk"
+    (folder / "dump").mkdir(parents=True)
+    (folder / "dump/vzdump-qemu-107-a.vma").write_text("archive\n")
+    programs = {
+        "ssh": 'until [ "$1" = root@192.0.2.2 ]; do shift; done; shift; cat >/dev/null; sh -c "$*"',
+        "qmrestore": 'echo "$@"; cat',
+    }
+    for name, script in programs.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / name).chmod(0o700)
+    copy = list_uninstalled(home(owners(".vma"), settings=SETTINGS | {"path": str(folder)}), VM).newest
+    pasted = f"{format_restore(copy, 107, 'tank')}\necho next\n"
+
+    environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    ended = subprocess.run([shell], input=pasted, env=environment, capture_output=True, text=True, check=True)
+
+    assert ended.stdout == "- 107 --storage tank\narchive\nnext\n"
