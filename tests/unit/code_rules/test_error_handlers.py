@@ -43,6 +43,7 @@ REPORT_A_STOP = {
 }
 """These turn a stop into a row of the result or into the exit code."""
 SKIP_OPTIONAL_WORK = {
+    "cli/commands/schedule/remote.py:_cancel_backup",
     "cli/remote_schedule.py:exchange_now",
     "guest/new_os/packages.py:installing",
     "image_manager/manager.py:remove_older_images",

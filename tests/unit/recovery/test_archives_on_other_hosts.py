@@ -8,7 +8,9 @@ from unittest.mock import Mock
 import pytest
 
 from homelab.clients.proxmox.client import Proxmox
+from homelab.errors import TimedOut, split_hints
 from homelab.model import GIB, ClusterStatus, ProxmoxHost, VolumeRow
+from homelab.recovery import kept_archives
 from homelab.recovery.dead_host_steps import format_restore
 from homelab.recovery.surviving_copies import describe_copy, list_copies, list_copies_of_deleted
 from homelab.recovery.surviving_copies import list_copies_of_uninstalled as list_uninstalled
@@ -138,3 +140,44 @@ def test_pasted_restore_gets_the_archive_and_leaves_the_next_line_to_the_shell(t
     ended = subprocess.run([shell], input=pasted, env=environment, capture_output=True, text=True, check=True)
 
     assert ended.stdout == "- 107 --storage tank\narchive\nnext\n"
+
+
+# --- the archives that stay -------------------------------------------------------------------------------------------
+
+
+OWN = [nightly("pve2", 1), nightly("pve3", 2)]
+EARLIER = nightly("pve2", 3, of=PREDECESSOR, vmid=100)
+OTHERS = [nightly("pve2", 4, of=STRANGER), owners(".vma.zst")]
+
+
+@pytest.mark.parametrize(
+    ("selection", "listed"),
+    [
+        pytest.param({"vms": [VM]}, OWN, id="one VM"),
+        pytest.param({"vms": [VM._replace(vmid=900)]}, [], id="a restored copy of it"),
+        pytest.param({"names": {"k3s-vm-pve1"}}, [*OWN, EARLIER], id="each VM of a block"),
+        pytest.param({"vms": [VM], "names": {"k3s-vm-pve1"}}, [*OWN, EARLIER], id="each only once"),
+    ],
+)
+def test_only_homelabs_archives_of_these_vms_are_offered_for_deletion_on_their_hosts(selection, listed):
+    text = kept_archives.describe(home(*OWN, EARLIER, *OTHERS), **selection)
+
+    hints = [str(hint).splitlines() for hint in split_hints(text)]
+    commands = [(hint[0].split()[-1], line.strip()) for hint in hints for line in hint[1:]]
+    assert sorted(commands) == sorted((f"{row.host}:", f"pvesm free {row.volume}") for row in listed)
+    assert f"{len(listed)} nightly backups ({len(listed)} GiB)" in text if listed else text == ""
+
+
+def test_archive_on_a_nas_is_listed_once_and_a_damaged_one_goes_with_the_others_of_its_vm():
+    run = home(nightly("", 1, storage="nas"), nightly("", 2, storage="nas"))
+    run.pve.backup_config.side_effect = [None, VM.config]
+
+    assert kept_archives.describe(run, names={"k3s-vm-pve1"}).count("pvesm free") == 2
+
+
+def test_places_that_cannot_be_searched_are_named():
+    run = home(offline=["pve3"])
+    run.pve.storages.return_value = [NAS]
+    run.pve.storage_content.side_effect = TimedOut("GET content", "no answer")
+
+    assert kept_archives.describe(run, vms=[VM]).endswith("look: the storage nas cannot be read; pve3 is offline.")
