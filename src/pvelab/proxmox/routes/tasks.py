@@ -19,6 +19,8 @@ UPID_PATH = "/nodes/{node}/tasks/{upid}"
 @route("GET", "/nodes/{node}/tasks")
 def list_tasks(call: Call) -> Answer:
     found = [task for task in _newest_first(call) if task.node == call.node.hostname and _is_wanted(call, task)]
+    if call.params.get("source") == "active":
+        found.reverse()  # Proxmox VE 9.2 lists these with the oldest first
     start, limit = int(call.params.get("start", 0)), int(call.params.get("limit", PAGE))
     shown = [_listed(task) for task in found[start : start + limit if limit else None]]
     return Answer(shown, beside={"total": len(found)})

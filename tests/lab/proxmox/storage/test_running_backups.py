@@ -47,7 +47,8 @@ def test_second_backup_of_a_host_has_a_task_and_waits_for_the_first(lab, pve2):
     upid = pve2.vzdump.post(vmid=100)
     wait(lab, HOUR_S - 60)
 
-    assert [task["status"] for task in pve2.tasks.get(source="active", typefilter="vzdump")] == ["RUNNING"] * 2
+    active = pve2.tasks.get(source="active", typefilter="vzdump")
+    assert [(task["id"], task["status"]) for task in active] == [("", "RUNNING"), ("100", "RUNNING")]
     assert log_of(pve2, upid) == ["INFO: trying to get global lock - waiting..."]
     assert "lock" not in pve2.qemu(100).config.get()
 
