@@ -76,13 +76,14 @@ class Owner:
         for line in storage_commands:
             self.type(line)
 
-        first, schedule, details = re.findall(r"`(homelab .*?)`", PROCEDURE)
+        first, schedule = re.findall(r"`(homelab .*?)`", PROCEDURE)
         advice = self.type(first)
         for line in re.findall(r"^    (\S.*)", advice, re.MULTILINE):
             self.type(line)
         if schedule not in self.steps:
             self.type(schedule)
-        self.type(re.findall(r"pvesh create /cluster/backup .*", self.type(details))[0])
+        state = json.loads(self.type("homelab status --json"))
+        self.type(state["nodes"][0]["backup"]["command"])  # the owner's own job
 
     def type(self, line: str) -> str:
         """Run a command where it belongs, and return its output. Raises WrongTurn."""
