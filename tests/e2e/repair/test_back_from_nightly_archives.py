@@ -5,8 +5,8 @@ import re
 import pytest
 
 from crash.owner import Owner, list_steps
-from support.quick_start import DAY, HOUR
 from support.scenarios.long_waits import with_sparse_polling
+from support.scenarios.nights import begin_night, is_locked, pass_nights
 from support.scenarios.one_disk import PHOTO, SERVER, with_photo
 from support.scenarios.world import all_ready, vm_on
 
@@ -22,15 +22,6 @@ def list_archives(lab):
     return re.findall(r"local:backup/\S+", "".join(lab.shell(host, "pvesm list local") for host in HOSTS))
 
 
-def is_locked(lab):
-    return "lock" in lab.snapshot()["vms"][VMID]["config"]
-
-
-def sleep_until_backup(home, until):
-    home.tick(DAY + HOUR, every=3 * HOUR, until=until)
-    assert until()
-
-
 @pytest.fixture
 def backed_up(lab, quick_start):
     """Return a function that builds a home in which one VM has a photo, and one nightly archive with it."""
@@ -40,7 +31,7 @@ def backed_up(lab, quick_start):
         home = quick_start(None, on)
         with_photo(lab, name)
         lab.shell(name, "sync")
-        sleep_until_backup(home, lambda: list_archives(lab))
+        pass_nights(home)
         return home
 
     return build
@@ -48,7 +39,9 @@ def backed_up(lab, quick_start):
 
 def begin_next_backup(home):
     home.lab.fault("slow-imports", seconds=3600)
-    sleep_until_backup(home, lambda: home.clock.advance(10) or is_locked(home.lab))
+    begin_night(home)
+    home.clock.advance(10)
+    assert is_locked(home.lab, "pve2")
 
 
 def paste_deletions(lab, text):
@@ -109,7 +102,7 @@ def test_turning_the_schedule_off_cancels_its_backup_and_prints_what_deletes_onl
     run = home.must("schedule", "--off")
 
     assert f"Cancelled the nightly backup of {NAME}." in run.out
-    assert not is_locked(lab)
+    assert not is_locked(lab, "pve2")
     paste_deletions(lab, run.out)
     assert list_archives(lab) == [owners]
 
@@ -122,7 +115,7 @@ def test_turning_the_schedule_off_leaves_the_owners_backup_running(lab, quick_st
 
     run = home.must("schedule", "--off")
 
-    assert is_locked(lab)
+    assert is_locked(lab, "pve2")
     assert "nightly backup" not in run.text
 
 
@@ -137,7 +130,7 @@ def test_schedule_is_turned_off_even_if_its_backup_cannot_be_cancelled(lab, back
     assert home.tick() == []
     lab.clear_faults()
     home.must(*home.hints(run.err)[0])
-    assert not is_locked(lab)
+    assert not is_locked(lab, "pve2")
 
 
 @pytest.mark.parametrize(
@@ -148,8 +141,9 @@ def test_schedule_is_turned_off_even_if_its_backup_cannot_be_cancelled(lab, back
 def test_deletion_does_not_wait_for_the_nightly_backup_and_lists_the_archives_that_stay(lab, backed_up, words):
     home = backed_up()
     (archive,) = list_archives(lab)
-    assert f"pvesm free {archive}" in home.must(*words, "--dry-run").out
     begin_next_backup(home)
+    assert f"pvesm free {archive}" in home.must(*words, "--dry-run").out
+    assert is_locked(lab, "pve2")
     began = home.clock.now()
 
     run = home.must(*words)
