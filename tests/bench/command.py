@@ -4,7 +4,9 @@ Each benchmark is a module in this folder. It has a docstring for the help, `mai
 """
 
 import argparse
+import os
 import sys
+import time
 from collections.abc import Sequence
 from types import ModuleType
 
@@ -46,6 +48,8 @@ BY_OPTION = {
 
 def main(argv: Sequence[str]) -> int:
     """Run the benchmark that the arguments select, and return its exit code."""
+    os.environ["TZ"] = "UTC"  # as in the tests, so that the nightly backups come at the same point everywhere
+    time.tzset()
     match argv:
         case ["-h" | "--help", *_]:
             sys.stdout.write(_describe_all())

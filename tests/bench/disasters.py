@@ -10,13 +10,17 @@ its reserve of memory, unless `status` said before the first step that it cannot
 
 After a dead drive, the VM has to keep its VMID and have a data disk. The drive then comes back if it was only inactive,
 and the VM crashes. The schedule has to repair it, and no disk may have been deleted.
+
+In the rows called default-HOME-LOSS-HOST, the owner has set up nothing beyond the quick start. The loss comes at 18:00.
+Each row says whether the app's file comes back, and how old it was then. It has to come back, and be at most a day old,
+unless the home's only drive has died.
 """
 
 import argparse
 import re
 import sys
 
-from crash import losses, only_host
+from crash import default_homes, losses, only_host
 from crash.arena import Arena
 from crash.disasters import list_disasters, recover
 from crash.loss_rows import ROWS, Row
@@ -51,6 +55,11 @@ def main(arguments: argparse.Namespace) -> int:
         result = losses.play(row)
         exit_code |= bool(result.problems)
         _report_loss(row, result, arguments)
+
+    for default in (one for one in default_homes.ROWS if re.search(only, f"default-{one}")):
+        outcome = default_homes.play(default)
+        exit_code |= bool(outcome.problems)
+        _report_default(default, outcome, arguments)
     return exit_code
 
 
@@ -59,6 +68,17 @@ def _report_loss(row: Row, result: losses.Result, arguments: argparse.Namespace)
     lines = [f"{'FAILED' if result.problems else 'ok':<7} loss-{row}: {summary}", *result.problems]
     if result.aftermath:
         lines.append(f"        afterwards: {result.aftermath}")
+    _write_lines(lines, result, arguments)
+
+
+def _report_default(row: default_homes.Row, result: default_homes.Result, arguments: argparse.Namespace) -> None:
+    file = "lost" if result.age_s is None else f"{result.age_s / 3600:.0f} h old, from {result.source}"
+    summary = f"in {len(result.steps)} steps, file: {file}"
+    lines = [f"{'FAILED' if result.problems else 'ok':<7} default-{row}: {summary}", *result.problems]
+    _write_lines(lines, result, arguments)
+
+
+def _write_lines(lines: list[str], result: losses.Result | default_homes.Result, arguments: argparse.Namespace) -> None:
     if arguments.steps:
         lines += [f"          {step}" for step in result.steps]
     if arguments.output:

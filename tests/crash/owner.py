@@ -19,7 +19,7 @@ COMMAND = re.compile(
 )
 QUOTED_IN_STEP = re.compile(r" *\d+\. .*`(homelab [^`]+)`")
 SETTING = re.compile(r"[A-Z][A-Z0-9_]+=.*")
-HOST = re.compile(r"\b[Oo]n (pve\d)\b[^.]*:$")
+HOST = re.compile(r"\b[Oo]n (pve\d?|fawn|piglet|horse)\b[^.]*:$")
 ONLY_LOOKS = ("homelab status", "homelab logs", "homelab help", "homelab doctor")
 NEEDS_OWN_BACKUP = "homelab restore FILE"
 """The owner has no backup besides those that homelab finds."""

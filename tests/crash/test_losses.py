@@ -2,7 +2,7 @@
 
 import pytest
 
-from crash import losses
+from crash import default_homes, losses
 from crash.loss_rows import ROWS
 from crash.ways_back import Offers
 
@@ -38,6 +38,15 @@ def test_vm_comes_back_from_a_dead_drive_with_its_vmid_and_no_disk_is_deleted(na
     result = losses.play(row)
 
     assert not result.problems, "\n".join([*result.problems, *result.transcript])
+
+
+def test_files_outlast_the_only_hosts_boot_drive_on_its_second_drive_although_the_owner_has_set_up_nothing() -> None:
+    (row,) = (row for row in default_homes.ROWS if str(row) == "ssd-and-hdd-dead-boot-drive-pve1")
+
+    result = default_homes.play(row)
+
+    assert not result.problems, "\n".join([*result.problems, *result.transcript])
+    assert result.source == "bulk on pve1"
 
 
 @pytest.mark.parametrize(
