@@ -5,10 +5,13 @@ from contextlib import suppress
 from homelab.clients.proxmox import nightly_unit
 from homelab.context import Context
 from homelab.errors import Failed, Problem, or_none, run_hint
-from homelab.model import BACKUP_TASK, POWER_TASKS, START_TASK, Facts, NodeFacts, Verdict, VmFacts
+from homelab.model import BACKUP_TASK, CREATE_TASKS, DAY_S, POWER_TASKS, START_TASK, Facts, NodeFacts, Verdict, VmFacts
 from homelab.state.records import volume_backups as records
 from homelab.volume_backups import cleanup
 from homelab.volume_backups.reader import ArchiveReader
+
+DELIBERATE_TASKS = (POWER_TASKS | CREATE_TASKS) - {START_TASK}
+"""The tasks that explain why a VM has not run all the time. A start only follows a crash."""
 
 
 def cancel_for_command(context: Context) -> bool:
@@ -38,9 +41,17 @@ def follow(context: Context, facts: Facts) -> bool:
         with suppress(Failed):  # the next run looks again
             if began := records.find_unended_start(context.journal, node.config.vm_name):
                 is_outdated |= _follow_own(context, node, began)
-            elif node.vm.status.lock == "backup" and node.verdict is not Verdict.HEALTHY:  # another machine's, if any
-                is_outdated |= _cancel(context, node.vm.node, node.vm.vmid)
+            elif node.vm.status.lock == "backup":
+                is_outdated |= _free_locked_vm(context, node)
     return is_outdated
+
+
+def _free_locked_vm(context: Context, node: NodeFacts) -> bool:
+    """Look after a VM that is locked although this machine has no backup running. Return whether it is free now."""
+    vm = node.found
+    if records.has_failed_within(context.journal, node.config.vm_name, DAY_S):  # a job may have kept us from unlocking
+        return context.pve.remove_stale_backup_lock(vm.node, vm.vmid)
+    return node.verdict is not Verdict.HEALTHY and _cancel(context, vm.node, vm.vmid)  # that of another machine
 
 
 def _cancel(context: Context, host: str, vmid: int) -> bool:
@@ -88,9 +99,11 @@ def _keeps_another_waiting(context: Context, vm: VmFacts) -> bool:
 def _has_died_since(context: Context, vm: VmFacts, began: float) -> bool:
     """Return whether the VM's QEMU has ended since then, although nobody has stopped it or its host."""
     elapsed_s = context.clock.now() - began
+    if elapsed_s > nightly_unit.MAX_DURATION_S:  # no run has seen it for so long that anything may have happened
+        return False
     if vm.status.is_running_or_paused and vm.status.uptime_s >= elapsed_s:
         return False
     if context.pve.host(vm.node).uptime_s < elapsed_s:
         return False
     tasks = context.pve.tasks(vm.node, vmid=vm.vmid)
-    return not any(task.kind in POWER_TASKS - {START_TASK} and task.start_time >= int(began) for task in tasks)
+    return not any(task.kind in DELIBERATE_TASKS and task.start_time >= int(began) for task in tasks)

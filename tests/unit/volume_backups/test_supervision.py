@@ -60,6 +60,7 @@ def test_backup_of_a_vm_that_is_not_ready_is_cancelled_and_a_hang_pauses_the_nex
         pytest.param({"uptime_s": 60}, 10**6, [task(LATER, kind="qmstart")], True, id="and was started again"),
         pytest.param(STOPPED, 10**6, [task(90, kind="qmstop")], True, id="and was once stopped"),
         pytest.param(STOPPED, 10**6, [task(LATER, kind="qmshutdown")], False, id="somebody has stopped it"),
+        pytest.param(STOPPED, 10**6, [task(LATER, kind="qmrestore")], False, id="it was restored elsewhere"),
         pytest.param({"uptime_s": 60}, 120, [], False, id="a power cut"),
         pytest.param({}, 10**6, [], False, id="only the backup was killed"),
     ],
@@ -72,6 +73,25 @@ def test_backups_pause_only_if_the_vm_has_died_during_one(home, status, host_upt
 
     assert (describe_end(home.follow()) == "paused") is is_paused
     home.pve.remove_stale_backup_lock.assert_called_once_with("pve1", 107)
+
+
+def test_vm_that_is_seen_again_only_days_later_is_not_blamed_on_its_backup(home):
+    home.pve.has_nightly_backup.return_value = False
+    home.change_vm(uptime_s=60)
+    home.go_to(NIGHT + 2)
+
+    assert describe_end(home.follow()) != "paused"
+
+
+def test_stale_lock_is_removed_once_the_job_that_waited_is_over(home):
+    home.active_tasks.append(task(LATER, vmid=""))
+    home.follow()
+    home.pve.remove_stale_backup_lock.return_value = True
+
+    home.follow()
+
+    assert home.is_outdated
+    home.pve.cancel_nightly_backup.assert_called_once()
 
 
 def test_pause_ends_after_a_week(home):

@@ -65,6 +65,11 @@ def is_paused(journal: Journal, vm_name: str) -> bool:
     return journal.find_recent(ENDED, PAUSE_S, vm=vm_name, has_harmed=True) is not None
 
 
+def has_failed_within(journal: Journal, vm_name: str, period_s: float) -> bool:
+    entry = journal.find_recent(ENDED, period_s, vm=vm_name)
+    return entry is not None and bool(entry.get("what"))
+
+
 def find_last_problem(journal: Journal, vm_name: str) -> Problem | None:
     """Return why the VM's last finished turn has made no archive, if it should have."""
     entry = journal.latest((SKIPPED, ENDED), vm=vm_name) or {}
