@@ -40,6 +40,16 @@ def list_leftovers(lab):
     return [word for word in f"{files} {disks}".split() if ".part" in word or "-fleece-" in word]
 
 
+@pytest.mark.parametrize("on", [("--on", "pve1", "--yes"), ()], ids=["on a host", "here"])
+def test_schedule_says_where_the_data_goes_and_what_it_survives(lab, quick_start, on):
+    home = quick_start("healthy", on="")
+    lab.shell("pve1", "pvesm add nfs nas --server nas --export /backups --content backup")
+
+    run = home.must("schedule", *on)
+
+    assert run.text.count("nightly to nas. There, the backups survive a dead drive or a dead host.") == 1
+
+
 def test_volume_is_backed_up_to_another_host_in_silence_and_old_archives_expire(lab, home):
     pass_nights(home, 6)
 
