@@ -20,11 +20,12 @@ class BeyondLimits(Exception):
 class _Constructor(yaml.SafeLoader):
     """Reads dates and times as text, as kubectl and Helm do. PyYAML rewrites dates, and takes 12:34 for 754."""
 
-    def construct_yaml_int(self, node: yaml.ScalarNode) -> Any:
-        return node.value if ":" in node.value else super().construct_yaml_int(node)
+    def construct_number(self, node: yaml.ScalarNode) -> Any:
+        return node.value if ":" in node.value else yaml.SafeLoader.yaml_constructors[node.tag](self, node)
 
 
-_Constructor.add_constructor("tag:yaml.org,2002:int", _Constructor.construct_yaml_int)
+_Constructor.add_constructor("tag:yaml.org,2002:int", _Constructor.construct_number)
+_Constructor.add_constructor("tag:yaml.org,2002:float", _Constructor.construct_number)
 _Constructor.add_constructor("tag:yaml.org,2002:timestamp", lambda _loader, node: str(node.value))
 
 

@@ -39,3 +39,19 @@ def test_kubeconfig_command_renews_a_file_that_has_the_cluster_without_removing_
     home.must("kubeconfig", "--output", path)
 
     assert path.read_text() == renewed
+
+
+def test_new_context_names_the_copy_with_the_comments_and_warns_only_of_a_public_file(lab, quick_start):
+    lab.reset("self-founded", servers=1)
+    home = quick_start(None)
+
+    for mode in (0o640, 0o644):
+        path = home.laptop_home / f"work-{mode}"
+        path.write_text("# token: for-emergencies\nclusters: []\n")
+        path.chmod(mode)
+
+        run = home.laptop("kubeconfig", "--output", path)
+
+        (backup,) = home.laptop_home.rglob(f"{path.name}.*")
+        assert (run.exit_code, backup.name in run.text, "for-emergencies" in backup.read_text()) == (0, True, True)
+        assert (path.stat().st_mode & 0o777, "chmod o-r" in run.text) == (mode, mode == 0o644)

@@ -20,6 +20,8 @@ def chain(first, link, count):
         pytest.param("a: &a {b: 1}\nc: {<<: *a, d: 2}", {"a": {"b": 1}, "c": {"b": 1, "d": 2}}, id="merged anchor"),
         pytest.param("[2032-02-30, 2027-01-04T10:00:00Z]", ["2032-02-30", "2027-01-04T10:00:00Z"], id="dates"),
         pytest.param("[12:34, 1234]", ["12:34", 1234], id="time of day"),
+        pytest.param("[12:34:56.7, 56.7]", ["12:34:56.7", 56.7], id="time with a fraction"),
+        pytest.param(f"{'1:' * 400}1.5", f"{'1:' * 400}1.5", id="too large for a float"),
         pytest.param("[echo, done:]", ["echo", {"done": None}], id="only cloud-init's parser accepts it"),
         pytest.param("a:\t1", {"a": 1}, id="only kubectl's parser accepts it"),
         pytest.param(f"a: {'0f' * 1000}", {"a": "0f" * 1000}, id="long text that begins like a number"),
@@ -29,9 +31,7 @@ def test_valid_document_is_read(text, document):
     assert safe_yaml.read(text) == document
 
 
-@pytest.mark.parametrize(
-    "text", ["a: [", "a: 'b", "a: *b", "a\n---\nb", "\0", "\ud800", "!!bool maybe", "!!int ''", f"{'1:' * 400}1.5"]
-)
+@pytest.mark.parametrize("text", ["a: [", "a: 'b", "a: *b", "a\n---\nb", "\0", "\ud800", "!!bool maybe", "!!int ''"])
 def test_invalid_document_raises_value_error(text):
     with pytest.raises(ValueError, match=r"not YAML|surrogate"):
         safe_yaml.read(text)
