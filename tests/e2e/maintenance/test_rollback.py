@@ -314,3 +314,33 @@ def test_reset_that_loses_a_race_in_k3s_is_tried_once_more(lab: Lab, homelab: Ho
 
     assert run.exit_code == 0, run.text
     assert_is_rolled_back(lab, {SERVER})
+
+
+def test_disks_in_the_directory_of_k3s_stay_in_use_even_with_an_old_killall(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("self-founded", servers=1)
+    name = "k3s-vm-pve1"
+    database = "/var/lib/rancher/k3s/server/db"
+    storage = "/var/lib/rancher/k3s/storage"
+    for number, place in enumerate((database, storage), start=1):
+        lab.shell("pve1", f"qm set 100 --scsi{number} {lab.system_disk(100).partition(':')[0]}:8,serial=own{number}")
+        device = f"/dev/sd{'bcd'[number]}"
+        lab.wait_until(lambda device=device: lab.shell(name, f"ls {device} || true") == f"{device}\n")
+        lab.shell(name, f"systemctl stop k3s; mkdir -p {place}; mv {place} /root/old; mkdir {place}")
+        lab.shell(name, f"mkfs.ext4 -q {device}; echo '{device} {place} ext4 nofail 0 2' >> /etc/fstab; mount {place}")
+        lab.shell(name, f"rsync -aHAXSx /root/old/ {place}/; rm -r /root/old; systemctl daemon-reload")
+    lab.shell(name, f"echo precious > {storage}/photo; systemctl start k3s")
+    killall = "/usr/local/bin/k3s-killall.sh"
+    lab.shell(
+        name, f"cp -p {killall} /root/killall; echo '#!/bin/sh' > {killall}; echo 'sh /root/killall' >> {killall}"
+    )
+    lab.shell(name, f"echo 'umount {storage} && rm -rf {storage}' >> {killall}")
+    lab.wait_until(lambda: name in ready_members(lab))
+    create_config_map(lab, "early", name)
+    assert homelab("backup").exit_code == 0
+    create_config_map(lab, "late", name)
+
+    run = homelab("restore", "--rollback", "latest", "--yes")
+
+    assert run.exit_code == 0, run.text
+    assert (config_maps(lab, name), lab.shell(name, f"cat {storage}/photo")) == (["configmap/early"], "precious\n")
+    assert f" {database} " in lab.shell(name, "cat /proc/mounts")

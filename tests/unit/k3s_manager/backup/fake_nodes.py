@@ -81,6 +81,7 @@ class FakeNode(FileShell):
             "ip -j address": done(json.dumps([{"ifname": "eth0", "addr_info": [{"local": node.addresses[0]}]}])),
         }
         self.write(BINARY, "")
+        self.write("/proc/mounts", "/dev/sda1 / ext4 rw 0 0\n")
         self.write(CONFIG_FILE, "")
         self.write(f"{DEFAULT_DATA_DIR}/agent/server-ca.crt", PEM)
 

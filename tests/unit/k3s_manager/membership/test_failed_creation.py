@@ -22,6 +22,7 @@ def machine(database: bytes | None, *, when_stopped: bytes | None = None, is_rea
         return done() if "systemctl" in line else None
 
     shell = FileShell(respond)
+    shell.files.provide("/proc/mounts")
     shell.files.provide(f"{DATA_DIR}/server/db/etcd/member/wal/0.wal", b"log")
     if database is not None:
         shell.files.provide(DATABASE, database)

@@ -5,6 +5,7 @@ import re
 import pytest
 
 from homelab.clients.ssh.files import SudoRunner
+from homelab.errors import NodeFailed
 from homelab.k3s_manager.backup.restore import stop_k3s
 from homelab.k3s_manager.service import install, stop
 from support.fake_shell import FakeShell, done
@@ -58,3 +59,33 @@ def test_k3s_keeps_running_if_its_restart_cannot_be_scheduled():
     stop.stop_for_shutdown(shell, "vm")
 
     assert not any("systemctl stop" in line or stop.KILLALL in line for line in shell.commands)
+
+
+STORAGE = "/var/lib/rancher/k3s/storage"
+
+
+def shell_with_old_killall(*, can_mount):
+    """Return a machine whose k3s-killall.sh unmounts everything in k3s' directory."""
+    mounted = {"/", STORAGE, "/var/lib/rancher/k3s/agent/containerd/tmpmounts/x"}
+
+    def respond(line, _):
+        if line.endswith(stop.KILLALL):
+            mounted.intersection_update({"/"})
+        elif "systemctl start" in line and can_mount:
+            mounted.add(line.split()[-1])
+        return done("".join(f"/dev/sdc {point} ext4 rw 0 0\n" for point in mounted))
+
+    return FakeShell(respond)
+
+
+def test_only_the_owners_disk_is_mounted_again_after_an_old_killall():
+    shell = shell_with_old_killall(can_mount=True)
+
+    stop.stop_with_pods(SudoRunner(shell), ["k3s"])
+
+    assert [line.split()[-1] for line in shell.commands if "systemctl start" in line] == [STORAGE]
+
+
+def test_stop_fails_if_k3s_would_start_again_without_the_disk_of_its_volumes():
+    with pytest.raises(NodeFailed, match=f"cannot mount {STORAGE} again"):
+        stop.stop_with_pods(SudoRunner(shell_with_old_killall(can_mount=False)), ["k3s"])
