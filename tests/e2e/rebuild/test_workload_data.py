@@ -86,8 +86,8 @@ def test_failed_move_is_undone_and_k3s_keeps_running(lab: Lab, homelab: Homelab)
     paths = ("/opt/a", "/srv/b")
     write_state(lab, NAME, paths, "first")
     add_pod(lab, *paths)
-    # systemd has to mount /srv before /srv/b, and cannot. The line is one that homelab does not take for the user's.
-    lab.shell(NAME, "echo 'UUID=0123 /srv ext4 nofail,comment=cloudconfig,x-systemd.device-timeout=1s' >> /etc/fstab")
+    # systemd has to mount this before the source of /srv/b, and cannot.
+    lab.shell(NAME, f"echo 'UUID=0123 {DATA}/srv ext4 nofail,x-systemd.device-timeout=1s' >> /etc/fstab")
     before = read(lab, "/etc/fstab")
 
     run = homelab("--replace", NAME, **ONLY_PVE3)

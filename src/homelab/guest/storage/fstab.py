@@ -26,6 +26,7 @@ LONGHORN_DIR = "/var/lib/longhorn"
 """The only one of MOUNTED_DIRS at which the user may mount a different disk."""
 BEFORE_K3S = ("x-systemd.before=k3s.service", "x-systemd.before=k3s-agent.service")
 """Makes k3s wait for a mount. With `nofail` alone, pods could write to the directory underneath it."""
+CLOUD_INIT_OPTION = re.compile(r"comment=cloudconfig|x-systemd\.(requires|after)=cloud-init[\w-]*\.service")
 DATA_DISK_SOURCE = re.compile(rf"^([ \t]*)[^#\s]\S*(?=[ \t]+{DATA_MOUNT}[ \t])", re.MULTILINE)
 """Matches the source of the entry for DATA_MOUNT, including any leading white space."""
 DISABLED = re.compile(r"^# (.+) # homelab: (?!it would hide ).*$", re.MULTILINE)
@@ -57,8 +58,14 @@ class FstabEntry(NamedTuple):
 
     @property
     def is_user_entry(self) -> bool:
-        """Check whether the entry was written by the user, and not by the image, cloud-init or homelab."""
-        return not (self.is_ours or self.place in IMAGE_MOUNTS or self.has("comment=cloudconfig"))
+        """Check whether the entry was written by the user or their snippet, and not by the image or homelab."""
+        is_swap_of_cloud_init = self.kind == "swap" and self.has("comment=cloudconfig")  # it has no files to keep
+        return not (self.is_ours or self.place in IMAGE_MOUNTS or is_swap_of_cloud_init)
+
+    def without_cloud_init(self) -> FstabEntry:
+        """Return the entry as the user's own, which cloud-init does not remove, and which needs none of its units."""
+        options = [option for option in self.options.split(",") if not CLOUD_INIT_OPTION.fullmatch(option)]
+        return self._replace(options=",".join(options) or "defaults")
 
     def has(self, option: str) -> bool:
         return option in self.options.split(",")

@@ -100,3 +100,24 @@ def test_first_of_two_entries_wins_unless_the_second_was_mounted(mounted: dict[s
 
     assert str(saved.entries()["/mnt"]) == DISK
     assert [str(mount.line) for mount in saved.unused()] == [OTHER_DISK]
+
+
+@pytest.mark.parametrize(
+    ("options", "restored"),
+    [
+        ("comment=cloudconfig", "defaults"),
+        ("noatime,x-systemd.requires=cloud-init.service,comment=cloudconfig", "noatime"),
+        ("nofail,x-systemd.after=cloud-init-network.service,_netdev,comment=cloudconfig", "nofail,_netdev"),
+        ("x-systemd.requires=iscsid.service,comment=cloudconfig", "x-systemd.requires=iscsid.service"),
+    ],
+)
+def test_mount_from_cloud_init_is_restored_as_the_users_own_unless_the_snippet_has_made_it_again(
+    options: str, restored: str
+) -> None:
+    text = f"/dev/sdb\t/mnt\text4\t{options}\t0\t2\n/swap.img none swap sw,comment=cloudconfig 0 0\n"
+    saved = SavedFstab(text, {"/dev/sdb": "a"})
+
+    choices = choose_entries(saved, "", ScriptFstab("", ""), {}, ())
+
+    assert [str(choice.entry) for choice in choices.values()] == [f"UUID=a /mnt ext4 {restored} 0 2"]
+    assert choose_entries(saved, text, ScriptFstab(text, text), {"/dev/sdb": "a"}, ()) == {}
