@@ -1,4 +1,4 @@
-"""Runs the `bootcmd` of homelab's cloud-init file, which decides what a new instance repeats.
+"""Applies homelab's cloud-init file, whose lists of modules and `bootcmd` decide what a new instance repeats.
 
 The emulator's shell has no loops or variables, so the real one runs it, on a copy of /var/lib/cloud. No other
 `bootcmd` is run, because it would be meant for the guest and act on this machine.
@@ -22,6 +22,14 @@ SETTINGS = "/etc/cloud/cloud.cfg.d"
 HOMELAB_FILE = "99-homelab.cfg"
 PROGRAMS = ("cp", "grep", "touch")
 """The only programs that the script finds."""
+
+
+def is_module_listed(files: FileSystem, module: str) -> bool:
+    """Return whether cloud-init has this module in its lists, which homelab's file may replace with shorter ones."""
+    path = f"{SETTINGS}/{HOMELAB_FILE}"
+    settings = yaml.safe_load(files.read(path)) if files.is_file(path) else {}
+    lists = [modules for key, modules in settings.items() if key.endswith("_modules")]
+    return not lists or any(module in modules for modules in lists)
 
 
 def run_bootcmd(files: FileSystem, instance_id: str, config: Mapping[str, Any]) -> bool:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import yaml
 
 from pvelab.guest import apt, ubuntu
-from pvelab.guest.bootcmd import CLOUD, SETTINGS, run_bootcmd
+from pvelab.guest.bootcmd import CLOUD, SETTINGS, is_module_listed, run_bootcmd
 from pvelab.guest.defects import Defect
 from pvelab.network.machines import UsageError
 from pvelab.shell.command_line import run
@@ -146,7 +146,8 @@ def _list_due_steps(guest: GuestMachine, seed: Seed) -> list[str]:
 
     has_packages = not seed.config.keys().isdisjoint(("packages", "package_update", "package_upgrade"))
     wanted = (*_STEPS, _PACKAGE_STEP) if has_packages else _STEPS
-    return [step for step in wanted if not files.exists(f"{folder}/sem/config_{step}")]
+    listed = (step for step in wanted if is_module_listed(files, step))
+    return [step for step in listed if not files.exists(f"{folder}/sem/config_{step}")]
 
 
 def deletes_host_keys(disk: Disk) -> bool:

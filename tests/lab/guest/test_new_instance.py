@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from homelab.guest.files import read_file
-from pvelab.guest.bootcmd import CLOUD, HOMELAB_FILE, SETTINGS, run_bootcmd
+from pvelab.guest.bootcmd import CLOUD, HOMELAB_FILE, SETTINGS, is_module_listed, run_bootcmd
 from pvelab.shell.files import FileSystem
 
 CURRENT = read_file("homelab-cloud-init.cfg")
@@ -30,7 +30,8 @@ def make_disk(before, after, settings=CURRENT, done=EVERYTHING):
 
 def list_due_steps(files, config=None):
     assert run_bootcmd(files, "new", config or {})
-    return {step for step in EVERYTHING if not files.exists(f"{CLOUD}/instances/new/sem/config_{step}")}
+    listed = (step for step in EVERYTHING if is_module_listed(files, step))
+    return {step for step in listed if not files.exists(f"{CLOUD}/instances/new/sem/config_{step}")}
 
 
 @pytest.mark.parametrize(
@@ -44,7 +45,7 @@ def list_due_steps(files, config=None):
         pytest.param(DATA, DATA + "password: $5$x\n", {"users_groups", "set_passwords"}, id="password"),
         pytest.param(DATA, DATA.replace("ops", "ubuntu"), LOGIN, id="user"),
         pytest.param(DATA.replace(USER, "user: root\ndisable_root: False\n"), DATA, LOGIN, id="user that was root"),
-        pytest.param(DATA + "runcmd: [a]\n", DATA + "runcmd: [b]\n", EVERYTHING, id="edited user snippet"),
+        pytest.param(DATA + "runcmd: [a]\n", DATA + "runcmd: [b]\n", LOGIN, id="edited user snippet"),
     ],
 )
 def test_only_the_steps_that_a_change_concerns_run_again(before, after, steps):
@@ -69,8 +70,8 @@ def test_upgrade_that_is_turned_on_after_the_first_boot_does_not_run():
 
 
 @pytest.mark.parametrize("done", [set(), {"write_files", "users_groups", "ssh"}], ids=["not begun", "cut off"])
-def test_steps_that_the_first_boot_has_not_reached_still_run(done):
-    assert list_due_steps(make_disk(DATA, DATA, done=done)) == EVERYTHING - done
+def test_steps_for_the_login_that_the_first_boot_has_not_reached_still_run(done):
+    assert list_due_steps(make_disk(DATA, DATA, done=done)) == LOGIN - done
 
 
 @pytest.mark.parametrize(
@@ -82,12 +83,12 @@ def test_file_of_an_earlier_version_still_covers_the_network_and_the_keys(after,
     assert list_due_steps(make_disk(DATA, after, OF_1_25)) == steps
 
 
-def test_bootcmd_of_a_snippet_or_a_later_file_replaces_that_of_homelab():
+def test_bootcmd_of_a_snippet_or_a_later_file_replaces_that_of_homelab_but_no_snippet_runs_again():
     files = make_disk(DATA, DATA)
-    assert list_due_steps(files, {"bootcmd": ["true"]}) == EVERYTHING
+    assert list_due_steps(files, {"bootcmd": ["true"]}) == LOGIN
 
     files.provide(f"{SETTINGS}/99-own.cfg", b"bootcmd: ['true']\n")
-    assert list_due_steps(files) == EVERYTHING
+    assert list_due_steps(files) == LOGIN
 
 
 def test_bootcmd_with_a_program_that_the_emulator_does_not_offer_fails_the_boot(lab):
