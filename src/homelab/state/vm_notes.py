@@ -149,7 +149,9 @@ SETUP_SCRIPT = _line_pattern(r"setup script (?P<digest>[0-9a-f+]+)")
 SETUP_SCRIPT_ON = _line_pattern(r"setup script (?P<digest>[0-9a-f+]+) ran on (?P<volume>\S+)")
 SNIPPET_PATTERN = rf"{STORAGE}:snippets/[^/,;=\n]+"
 """Others may edit the notes, so nothing but a single snippet is accepted from them."""
-SNIPPET_ON = _line_pattern(rf"user snippet (?:none|(?P<snippet>{SNIPPET_PATTERN})) ran on (?P<volume>\S+)")
+SNIPPET_ON = _line_pattern(
+    rf"(?P<kind>user|vendor) snippet (?:none|(?P<snippet>{SNIPPET_PATTERN})) ran on (?P<volume>\S+)"
+)
 UPDATED = _line_pattern(r"packages updated (?P<when>\S+)")
 DATA_DISK = _line_pattern(
     r"data disk (?:(?P<new>not used yet)|(?P<volume>\S+), in use since (?P<when>\S+), generation (?P<generation>\S+))"
@@ -235,8 +237,8 @@ def _old_disk_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
             yield IMAGE_ON, f"{_format_image(old.image)} is on {old.volume}"
         if old.setup_script:
             yield SETUP_SCRIPT_ON, f"setup script {old.setup_script} ran on {old.volume}"
-        if old.user_snippet is not None:
-            yield SNIPPET_ON, f"user snippet {old.user_snippet or 'none'} ran on {old.volume}"
+        for kind, snippet in old.snippets.items():
+            yield SNIPPET_ON, f"{kind} snippet {snippet or 'none'} ran on {old.volume}"
     for old in record.old_os_disks:
         if migrated_at := record.migrated_at(old):
             yield MIGRATED_DISK, f"disk replaced {format_time(old.replaced_at)} was migrated {format_time(migrated_at)}"
@@ -333,7 +335,7 @@ def _parse_notes(text: str) -> VmRecord:
     due_since = parse_time(due["when"])
     images_by_volume = {line["volume"]: named(_read_image(line.groupdict(""))) for line in IMAGE_ON.finditer(text)}
     scripts_by_volume = {line["volume"]: line["digest"] for line in SETUP_SCRIPT_ON.finditer(text)}
-    snippets_by_volume = {line["volume"]: line["snippet"] or "" for line in SNIPPET_ON.finditer(text)}
+    snippets = {(line["kind"], line["volume"]): line["snippet"] or "" for line in SNIPPET_ON.finditer(text)}
     job = first(HOURLY_JOB)
 
     record = VmRecord(
@@ -363,7 +365,8 @@ def _parse_notes(text: str) -> VmRecord:
                 at,
                 images_by_volume.get(line["volume"]),
                 scripts_by_volume.get(line["volume"], ""),
-                snippets_by_volume.get(line["volume"]),
+                snippets.get(("user", line["volume"])),
+                snippets.get(("vendor", line["volume"])),
             )
             for line, at in dated(OLD_SYSTEM)
         ),
@@ -477,6 +480,7 @@ def _rebuild_to_json(rebuild: Rebuild) -> dict[str, object]:
         **({"keeps_values": True} if rebuild.keeps_values else {}),
         **({"ready_boot_id": rebuild.ready_boot_id} if rebuild.ready_boot_id else {}),
         **({"user_snippets": [change.old, change.new]} if (change := rebuild.snippet_change) else {}),
+        **({"vendor_snippets": [change.old, change.new]} if (change := rebuild.vendor_change) else {}),
     }
 
 
@@ -506,6 +510,7 @@ def _rebuild_from_json(fields: Mapping[str, Any]) -> Rebuild:
         keeps_values=bool(fields.get("keeps_values")),
         snippet_change=_snippet_change_or_none(fields.get("user_snippets")),
         ready_boot_id=str(fields.get("ready_boot_id", "")),
+        vendor_change=_snippet_change_or_none(fields.get("vendor_snippets")),
     )
 
 

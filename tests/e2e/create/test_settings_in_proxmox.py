@@ -130,3 +130,28 @@ def test_file_that_may_fetch_the_key_prevents_nothing(lab: Lab, homelab: Homelab
     own_file(lab, "user", "#cloud-config\nssh_import_id: [gh:somebody]")
 
     assert "Plan: 1 to rebuild, 2 unchanged. " in homelab("plan", *NEW_SYSTEM).out
+
+
+@pytest.mark.parametrize(("command", "left_out"), [("date", 0), ("curl -sfL https://get.k3s.io | sh", 2)])
+def test_user_snippet_without_the_login_stays_only_beside_a_vendor_snippet_that_stays(lab, homelab, command, left_out):
+    own_file(lab, "vendor", f"{with_our_key(lab)}\nruncmd:\n- {command}")
+    lab.shell("pve3", "echo '#cloud-config' > /var/lib/vz/snippets/user.yaml")
+    lab.shell("pve3", "echo 'timezone: UTC' >> /var/lib/vz/snippets/user.yaml")
+    change(lab, 102, cicustom=f"user=local:snippets/user.yaml,vendor={FILE}")
+
+    plan = homelab("plan", *NEW_SYSTEM)
+
+    assert "Plan: 1 to rebuild" in plan.out
+    assert " ".join(plan.out.split()).count("is left out, because") == left_out
+
+
+def test_vendor_snippet_does_not_run_beside_a_disk_although_both_are_only_in_vm_options(lab, homelab) -> None:
+    own_file(lab, "vendor", "#cloud-config\nruncmd: [touch /var/lib/snippet-has-run]")
+    lab.shell("pve3", "qm set 102 --delete cicustom")
+    options = f"--cicustom vendor={FILE} --scsi1 {lab.system_disk(102).partition(':')[0]}:1"
+
+    run = homelab(*NEW_SYSTEM, VM_OPTIONS_3=options)
+
+    assert (run.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), run.text
+    assert "its snippet from VM_OPTIONS is left out, because it runs commands" in run.text
+    assert "snippet-has-run" not in lab.shell("k3s-vm-pve3", "ls /var/lib")

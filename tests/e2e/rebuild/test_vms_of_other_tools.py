@@ -2,6 +2,8 @@
 
 import re
 
+import pytest
+
 from bench.common.household import wait_until
 from support.scenarios.interruptions import killed_at_command
 from support.scenarios.joined_home import edit_snippet
@@ -87,7 +89,9 @@ def test_advice_for_a_further_card_leaves_the_host_key_of_an_os_with_cloud_init(
 
 def test_undo_of_a_conversion_does_not_run_the_vendor_snippet_on_the_old_os_again(lab, quick_start, shared_clock):
     lab.reset("template-clones")
-    lab.shell("pve2", "echo 'runcmd: [echo snippet > /etc/app.conf]' > /var/lib/vz/snippets/app.yaml")
+    lab.shell(
+        "pve2", "echo '{runcmd: [echo snippet > /etc/app.conf], bootcmd: [date]}' > /var/lib/vz/snippets/app.yaml"
+    )
     options = "--cicustom vendor=local:snippets/app.yaml --delete ciupgrade"
     lab.shell("pve2", f"qm shutdown 103; qm set 103 {options} --searchdomain lan; qm start 103")
     wait_until(shared_clock, shared_clock.now() + 200)
@@ -101,21 +105,22 @@ def test_undo_of_a_conversion_does_not_run_the_vendor_snippet_on_the_old_os_agai
     assert lab.shell("kube-2", "cat /etc/app.conf") == "owner\n"
 
 
-def test_snippet_does_not_format_the_extra_disk_again(lab, joined_home):
+@pytest.mark.parametrize("kind", ["user", "vendor"])
+def test_snippet_does_not_format_the_extra_disk_again(lab, joined_home, kind):
     home = joined_home(servers=1)
     lab.shell("pve3", f"qm set {home.vmid('pve3')} --scsi1 vmdata:20")
     edit_snippet(lab, "pve3", lambda text: f"{text}- mkfs.ext4 -q /dev/sdb\n")
     lab.shell(AGENT, "mkfs.ext4 -q /dev/sdb; echo '/dev/sdb /mnt ext4 defaults,nofail 0 2' >> /etc/fstab; mount /mnt")
     lab.shell(AGENT, "echo precious > /mnt/photo; sync")
-    as_user_data = vm_on(lab, "pve3")[1]["config"]["cicustom"]
+    cicustom = vm_on(lab, "pve3")[1]["config"]["cicustom"].replace("user=", f"{kind}=")
+    lab.shell("pve3", f"qm set {home.vmid('pve3')} --cicustom {cicustom}")
 
-    lab.shell("pve3", f"qm set {home.vmid('pve3')} --cicustom {as_user_data.replace('user=', 'vendor=')}")
-    refusal = home.laptop("rebuild", AGENT, "--yes")
-    assert (refusal.exit_code, "formats a disk" in refusal.err) == (3, True), refusal.text
+    run = home.laptop("rebuild", AGENT, "--yes")
 
-    lab.shell("pve3", f"qm set {home.vmid('pve3')} --cicustom {as_user_data}")
-    home.must("rebuild", AGENT, "--yes")
+    assert (run.exit_code, "is left out, because it names a disk" in run.text) == (0, True), run.text
     assert lab.shell(AGENT, "cat /mnt/photo") == "precious\n"
+    home.must("undo", AGENT, "--yes")
+    assert (vm_on(lab, "pve3")[1]["config"]["cicustom"], lab.shell(AGENT, "cat /mnt/photo")) == (cicustom, "precious\n")
 
 
 @with_sparse_polling

@@ -32,3 +32,12 @@ def test_notes_can_name_nothing_but_one_snippet(forged: str) -> None:
 
     assert record_in(text).unfinished_rebuild == BEGUN
     assert record_in(later).replaced_systems[0].user_snippet is None
+
+
+def test_vendor_snippet_is_recorded_apart_from_the_user_snippet() -> None:
+    user, vendor = "local:snippets/user.yaml", "local:snippets/vendor.yaml"
+    begun = BEGUN._replace(snippet_change=SnippetChange(user, ""), vendor_change=SnippetChange(vendor, ""))
+    text = noted("", unfinished_rebuild=begun)
+
+    assert record_in(text).unfinished_rebuild == begun
+    assert record_in(finished(text)).replaced_systems[0].snippets == {"user": user, "vendor": vendor}

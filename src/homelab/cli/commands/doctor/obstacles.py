@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from homelab.clients.ssh.retry import no_retries
 from homelab.context import Context
-from homelab.errors import Failed, Problem, or_none, run_hint
+from homelab.errors import Failed, Problem, run_hint
 from homelab.guest.access.qemu_agent import is_agent_silent
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.kube_vip import find_kube_vip_obstacle, list_virtual_ip_warnings
@@ -13,7 +13,6 @@ from homelab.model import Finding, K3sFacts, NodeFacts, Plan, Severity
 from homelab.runtime.invocation import command
 from homelab.runtime.thread_pool import ThreadPool
 from homelab.vm_manager.preflight.own_address import find_address_obstacle
-from homelab.vm_manager.preflight.vm_config import find_formatting_obstacle
 
 
 def find_obstacles(context: Context, k3s: K3sManager, plan: Plan) -> list[Finding]:
@@ -51,10 +50,7 @@ def _is_working(node_facts: NodeFacts, k3s_facts: K3sFacts) -> bool:
 
 def _examine(context: Context, k3s: K3sManager, node_facts: NodeFacts, k3s_facts: K3sFacts) -> Iterator[Finding]:
     block = node_facts.config
-    problems = [
-        find_address_obstacle(context, node_facts, k3s_facts),
-        or_none(lambda: find_formatting_obstacle(context.pve, node_facts.found)),  # a preflight check reports a failure
-    ]
+    problems = [find_address_obstacle(context, node_facts, k3s_facts)]
     try:
         problems.append(find_kube_vip_obstacle(k3s, node_facts, k3s_facts))
         with no_retries():
