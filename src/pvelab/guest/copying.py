@@ -102,7 +102,15 @@ async def rsync(guest: GuestMachine, process: Process) -> int:
     if "--existing" in options:
         wanted = {name for name in wanted if files.exists(target + name)}
     for path in reversed(copies.within(files, target)) if "--delete" in options else ():
-        if path[len(target) :] not in wanted and not files.mount_at(path):
+        name = path[len(target) :]
+        is_protected = "--delete-excluded" not in options and any(
+            is_excluded(f"{top}{part}", is_folder=files.is_folder(f"{target}{part}"))
+            for part in (name, *map(str, PurePosixPath(name).parents[:-1]))
+            if name
+        )
+        if name not in wanted and not is_protected and not files.mount_at(path):
+            if files.entry(path, follow=False).is_folder and files.names(path):
+                continue  # something in it is protected
             (files.remove_folder if files.entry(path, follow=False).is_folder else files.remove)(path)
     lost, pending_s = False, 0.0
     for name in sorted(wanted):
@@ -141,8 +149,6 @@ def _filter(process: Process, options: dict[str, str]) -> Callable[..., bool]:
     if "--exclude-from" in options:
         text = os.fsdecode(process.machine.files.read(process.path(options["--exclude-from"])))
         excluded += filter(None, text.split("\0" if "--from0" in options else "\n"))
-    if excluded and "--delete" in options and "--delete-excluded" not in options:
-        raise UsageError("--exclude with --delete is known here only with --delete-excluded")
 
     def matches(pattern: str, path: str, *, is_folder: bool) -> bool:
         if re.search(r"[*?\[]", pattern):  # only then is a backslash an escape character

@@ -94,10 +94,12 @@ def _unescaped(field: str) -> str:
 
 def attach(guest: GuestMachine, line: Line) -> None:
     """Mount an fstab entry. Raises MountFailed."""
-    if not guest.files.is_folder(line.point):
+    if not guest.files.exists(line.point):
         raise MountFailed(line, "mount point does not exist.")
     if not guest.files.exists(line.source):
         raise SourceMissing(line, f"special device {line.source} does not exist.")
+    if guest.files.is_file(line.point) != (line.is_bind and guest.files.is_file(line.source)):
+        raise MountFailed(line, "mount point is not a directory.")
     if line.is_bind:
         guest.files.bind(line.source, line.point)
     else:
@@ -127,8 +129,9 @@ def reach(guest: GuestMachine, path: str, lines: Sequence[Line]) -> None:
         reach(guest, line.point, others)
         if line.is_bind:
             reach(guest, line.source, others)
-            guest.files.make_folder(line.source, parents=True)
-        guest.files.make_folder(line.point, parents=True)
+        for place in (line.source, line.point) if line.is_bind else (line.point,):
+            if not guest.files.exists(place):  # only newer releases of systemd create a file as a mount point
+                guest.files.make_folder(place, parents=True)
         disk = _find_data_disk(guest, line.source)
         if line.is_checked and disk and disk.has_errors:
             raise CheckFailed(line, f"{disk.label}: {_INCONSISTENT}")

@@ -1,4 +1,4 @@
-"""The OCI specs that containerd keeps below /run for running containers. Only their mounts are emulated."""
+"""The OCI specs that containerd keeps below /run and in its database. Only their mounts are emulated."""
 
 from __future__ import annotations
 
@@ -15,6 +15,10 @@ if TYPE_CHECKING:
     from pvelab.shell.files import FileSystem
 
 TASKS = "/run/k3s/containerd/io.containerd.runtime.v2.task/k8s.io"
+DATABASE = "/var/lib/rancher/k3s/agent/containerd/io.containerd.metadata.v1.bolt/meta.db"
+"""It outlasts a reboot. Here it has only the containers with a host path, and keeps them as a free page would."""
+PAGE_START = b"\0\xed"
+_OF_KUBERNETES = ("proc", "/var/lib/kubelet/", "/var/lib/rancher/")
 
 
 def specs_on(store: ObjectStore, node_name: str) -> dict[str, Document]:
@@ -36,7 +40,11 @@ def write_specs(files: FileSystem, specs: Mapping[str, Document]) -> None:
         path = f"{TASKS}/{container_id}/config.json"
         if not files.exists(path):
             with suppress(OSError):  # the emulator's /run is on the OS disk, which a fault may have filled
-                files.provide(path, json.dumps(spec, separators=(",", ":")).encode())
+                text = json.dumps(spec, separators=(",", ":")).encode()
+                files.provide(path, text)
+                if any(not mount["source"].startswith(_OF_KUBERNETES) for mount in spec["mounts"]):
+                    earlier = files.read(DATABASE) if files.exists(DATABASE) else b""
+                    files.provide(DATABASE, earlier + PAGE_START + text)
 
 
 def list_mounts(store: ObjectStore, pod: Document, container: Document) -> list[Document]:

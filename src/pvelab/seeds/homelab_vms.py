@@ -125,7 +125,7 @@ class HomelabVms:
             uuid, volume = vm.config["smbios1"].removeprefix("uuid="), vm.config[SLOT].partition(",")[0]
             since = f"in use since {_stamp(self.site.clock.now())}, generation {vm.config['vmgenid']}"
             disk = (f"data disk {volume}, {since}", "data disk mounted by UUID")
-            job = f"hourly job 5 installed on {vm.config['scsi0'].partition(',')[0]}"
+            job = f"hourly job 6 installed on {vm.config['scsi0'].partition(',')[0]}"
             description = _notes(*self._image_lines, f"SSH host key of {uuid}: {key}", *disk, job)
         await self._note(vm, tags="homelab", description=description)
 

@@ -243,6 +243,8 @@ class FileSystem:
         where, found = self._to_change(path, user)
         if found.is_folder:
             raise _error(EISDIR, path)
+        if where in self._points:
+            raise _error(EBUSY, path)
         self._take(where)
 
     def remove_folder(self, path: str, user: str = "root", *, tree: bool = False) -> None:
@@ -273,7 +275,7 @@ class FileSystem:
             self._parent(target, user).need(user, WRITE | SEARCH, new)
         if target.startswith(_prefix(source)):
             raise _error(EINVAL, new)
-        if any(f"{mount.point}/".startswith(_prefix(source)) for mount in self.mounts):
+        if target in self._points or any(f"{point}/".startswith(_prefix(source)) for point in self._points):
             raise _error(EBUSY, old)
         if there and there.is_folder:
             raise _error(ENOTEMPTY if moved.is_folder else EISDIR, new)
@@ -325,7 +327,7 @@ class FileSystem:
         self._points = tuple(one.point for one in self.mounts)
 
     def bind(self, source: str, point: str) -> None:
-        """Bind-mount a directory. Raises OSError."""
+        """Bind-mount a directory or a file. Raises OSError."""
         self.mount(point, *self.holder(source))
 
     def unmount(self, point: str) -> None:

@@ -24,11 +24,13 @@ def one_agent(lab: Lab) -> None:
 
 
 def create_paths_that_are_not_data(lab: Lab, vm: str) -> None:
-    """Create two directories of a package, a link to one of them, and a single file."""
+    """Create two directories of a package, a link to one of them, and a link to a single file."""
     write_state(lab, vm, NOT_DATA[:2], "packaged")
     for line in ("/opt/vendor/state", "/lib/vendor/state"):
         lab.shell(vm, f"echo {line} >> /var/lib/dpkg/info/vendor.list")
-    lab.shell(vm, "ln -s /opt/vendor /srv/vendor-link; echo a > /srv/settings.yaml; sync")
+    lab.shell(
+        vm, "ln -s /opt/vendor /srv/vendor-link; echo a > /srv/real.yaml; ln -s real.yaml /srv/settings.yaml; sync"
+    )
 
 
 @pytest.mark.parametrize("is_stopped", [False, True], ids=["running", "stopped"])
@@ -47,6 +49,7 @@ def test_only_workload_data_moves_whatever_its_name_and_fstab_keeps_its_mode(
 
     assert system_disk(vm_on(lab, "pve3")[1]) != old
     assert (moved(lab), states(lab, NAME, AWKWARD)) == (set(AWKWARD), {"first"})
+    assert read(lab, "/srv/settings.yaml") == "a"
     assert lab.shell(NAME, f"stat -c %a /etc/fstab {DATA}/belongings/fstab").split() == ["600", "600"]
     write_state(lab, NAME, AWKWARD, "second")
     succeeds(homelab, "undo", NAME, "--yes")
@@ -72,7 +75,7 @@ def test_unpinned_pod_blocks_the_rebuild_only_for_its_data(lab: Lab, homelab: Ho
     create_paths_that_are_not_data(lab, NAME)
     write_state(lab, NAME, ("/etc/pihole",), "first")
     pod = a_replica("app")
-    paths = ("/etc/pihole", *NOT_DATA)
+    paths = ("/etc/pihole", "/srv/real.yaml", *NOT_DATA)
     pod["spec"]["volumes"] = [{"name": f"v{number}", "hostPath": {"path": path}} for number, path in enumerate(paths)]
     create(lab, pod)
 

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import json
+import posixpath
 import re
 from shlex import quote
 
 from pvelab.lab import Lab
+from support.scenarios.leaving_members import a_replica
 from support.scenarios.world import NAME
 
 AWKWARD = ("/etc/pihole", "/médias/.my films", '/var/lib/it\'s "[2020]" 100%')
@@ -32,3 +35,28 @@ def host_path_line(path: str) -> str:
     units = ("k3s.service", "k3s-agent.service")
     options = ",".join(f"x-systemd.{relation}={unit}" for relation in ("before", "required-by") for unit in units)
     return f"{DATA}{path} {path} none bind,nofail,{options} 0 0"
+
+
+def mount_in_pod(
+    lab: Lab, written: tuple[str, ...], read_only: tuple[str, ...], vm: str = NAME, server: str = "k3s-server"
+) -> None:
+    """Create or replace a pod that is pinned to the VM. A path with a dot in it is a single file."""
+    paths = (*written, *read_only)
+    kinds = ["FileOrCreate" if "." in path else "Directory" for path in paths]
+    volumes = [{"name": f"v{at}", "hostPath": {"path": path, "type": kinds[at]}} for at, path in enumerate(paths)]
+    mounts = [
+        {"name": f"v{at}", "mountPath": f"/v{at}", "readOnly": path in read_only} for at, path in enumerate(paths)
+    ]
+    pod = a_replica("app")
+    pod["spec"] |= {"nodeName": vm, "nodeSelector": {"kubernetes.io/hostname": vm}, "volumes": volumes}
+    pod["spec"]["containers"][0]["volumeMounts"] = mounts
+    lab.shell(server, f"k3s kubectl delete pod app || true; echo {quote(json.dumps(pod))} | k3s kubectl create -f -")
+
+
+def write_files(lab: Lab, paths: tuple[str, ...], text: str, vm: str = NAME) -> None:
+    for path in paths:
+        lab.shell(vm, f"mkdir -p {quote(posixpath.dirname(path))}; echo {text} > {quote(path)}; sync")
+
+
+def read_files(lab: Lab, paths: tuple[str, ...], vm: str = NAME) -> set[str]:
+    return {lab.shell(vm, f"cat {quote(path)} || true").strip() for path in paths}

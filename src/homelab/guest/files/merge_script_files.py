@@ -122,6 +122,8 @@ def find_script_wins(
         is_half_of_key = os.path.dirname(path) in key_dirs and PUBLIC_KEY.fullmatch(path)
         if saved[path] == NOT_A_FILE or path in keys or is_half_of_key or CLUSTER_IDENTITY.fullmatch(path):
             return False
+        if path in pod_dirs:  # a single file that is mounted from the data disk
+            return False
         if previous is None:
             return path not in personal and (is_below(path, K3S_DIRS) or UNIT_FILE.fullmatch(path) is not None)
         return digest != previous["digest"] and saved[path] == previous["files"].get(path)
@@ -164,10 +166,13 @@ class Files:
     def names(self, directory: str) -> list[str]:
         return sorted(os.listdir(f"{self.root}{directory}/")) if os.path.isdir(f"{self.root}{directory}/") else []
 
+    def mount_points(self) -> set[str]:
+        targets = (line.split(" ")[1] for line in self.read("/proc/mounts").splitlines())
+        return {re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), target) for target in targets}
+
     def walk(self, tops: Iterable[str]) -> dict[str, os.stat_result]:
         """Return the directories, files and links at and below these paths that are on the OS disk."""
-        targets = (line.split(" ")[1] for line in self.read("/proc/mounts").splitlines())
-        mount_points = {re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), target) for target in targets}
+        mount_points = self.mount_points()
         found = {}
         pending = [top for top in tops if not is_below(top, mount_points)]
         while pending:
@@ -510,7 +515,8 @@ def switch_files(files: Files, name: str, old: str, new: str) -> None:
     """
     record = read_last_merge(files, [name])
     installed = record["installed"] if record else {}
-    unedited = [path for path, versions in installed.items() if files.fingerprint(path) == versions[old]]
+    replaceable = sorted(installed.keys() - files.mount_points())  # a file may have moved to the data disk since
+    unedited = [path for path in replaceable if files.fingerprint(path) == installed[path][old]]
     for path in unedited:
         try:
             if installed[path][old]:

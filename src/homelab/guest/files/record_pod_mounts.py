@@ -1,7 +1,8 @@
-"""Records the host paths that pods have mounted writable, for a rebuild during which the cluster cannot be asked.
+"""Records the host paths that pods have mounted, for a rebuild during which the cluster cannot be asked.
 
 homelab installs this program in each VM, where it runs as root. It needs only the standard library of Python 3.10.
-A path stays on the list for as long as it exists, since its pod may be an idle job, or stopped for a shutdown.
+A path stays on its list, since its pod may be an idle job, or stopped for a shutdown. A writable one goes once it no
+longer exists. The read-only ones are not accessed, because they are often on a share, which may be down.
 """
 
 from __future__ import annotations
@@ -9,10 +10,12 @@ from __future__ import annotations
 import json
 import os
 import re
+from collections.abc import Iterable
 from typing import Any
 
 CONTAINERS = "/run/k3s/containerd/io.containerd.runtime.v2.task/k8s.io"
 POD_MOUNTS_FILE = "/var/lib/homelab/data/belongings/pod-mounts.json"
+READ_ONLY_FILE = "/var/lib/homelab/data/belongings/read-only-mounts.json"
 OF_KUBERNETES = ("/var/lib/kubelet/", "/var/lib/rancher/", "/run/")
 """Every container has mounts of its own below these, such as its hosts file."""
 
@@ -48,17 +51,23 @@ def read_mountinfo() -> str:
         return ""
 
 
+def write_paths(path: str, host_paths: Iterable[str]) -> None:
+    with open(f"{path}.new", "w") as file:
+        file.write(json.dumps(sorted(host_paths)))
+    os.replace(f"{path}.new", path)
+
+
 def main() -> None:
-    paths = set(read_json(POD_MOUNTS_FILE, []))
+    writable = set(read_json(POD_MOUNTS_FILE, []))
+    read_only = set(read_json(READ_ONLY_FILE, []))
     sources = bind_mount_sources(read_mountinfo())
     for container in os.listdir(CONTAINERS) if os.path.isdir(CONTAINERS) else ():
         for mount in read_json(f"{CONTAINERS}/{container}/config.json", {}).get("mounts", ()):
-            if mount.get("type") == "bind" and "ro" not in mount.get("options", ()):
-                paths.add(sources.get(mount["source"], mount["source"]))
-    host_paths = (path for path in paths if not path.startswith(OF_KUBERNETES) and os.path.exists(path))
-    with open(f"{POD_MOUNTS_FILE}.new", "w") as file:
-        file.write(json.dumps(sorted(host_paths)))
-    os.replace(f"{POD_MOUNTS_FILE}.new", POD_MOUNTS_FILE)
+            source = sources.get(mount["source"], mount["source"]) if mount.get("type") == "bind" else ""
+            if source and not source.startswith(OF_KUBERNETES):
+                (read_only if "ro" in mount.get("options", ()) else writable).add(source)
+    write_paths(READ_ONLY_FILE, read_only)
+    write_paths(POD_MOUNTS_FILE, filter(os.path.exists, writable))
 
 
 if __name__ == "__main__":

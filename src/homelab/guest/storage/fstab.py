@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Iterable
+from collections.abc import Collection
 from typing import NamedTuple
 
 from homelab.guest.storage.paths import is_below
@@ -141,20 +141,23 @@ def misplaced_host_paths(text: str) -> tuple[str, ...]:
 
 
 def without_misplaced_host_paths(text: str) -> str:
-    misplaced = misplaced_host_paths(text)
+    return _without_host_paths(text, misplaced_host_paths(text))
+
+
+def _without_host_paths(text: str, paths: Collection[str]) -> str:
     rows = text.splitlines(keepends=True)
-    return "".join(row for row in rows if not any(line.place in misplaced for line in _host_path_lines(row)))
+    return "".join(row for row in rows if not any(line.place in paths for line in _host_path_lines(row)))
 
 
 def _host_path_lines(text: str) -> list[FstabEntry]:
     return [line for line in parse_fstab(text) if line.is_ours and line.place not in (DATA_MOUNT, *MOUNTED_DIRS)]
 
 
-def with_host_paths(text: str, directories: Iterable[str]) -> str:
-    return with_lines(
-        text,
-        *(format_host_path_entry(directory) for directory in directories if directory not in list_host_paths(text)),
-    )
+def with_host_paths(text: str, paths: Collection[str]) -> str:
+    """Return the fstab with an entry for each path, and without the entries of host paths that they contain."""
+    added = [path for path in paths if path not in list_host_paths(text)]
+    contained = [path for path in list_host_paths(text) if is_below(path, added) and path not in paths]
+    return with_lines(_without_host_paths(text, contained), *map(format_host_path_entry, added))
 
 
 def list_data_directories(text: str) -> tuple[str, ...]:

@@ -7,11 +7,12 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from homelab.clients.ssh import checked
-from homelab.clients.ssh.files import SudoRunner, get_text
+from homelab.clients.ssh.files import SudoRunner, get_text, stat_paths
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import run_hint
+from homelab.guest.files.k3s_files import MAX_READ_ONLY_BYTES, is_system_path
 from homelab.guest.storage.fstab import FSTAB, FstabEntry, user_mounts
-from homelab.guest.storage.host_path_rules import MERGED_INTO_USR, canonicalize, is_system_path
+from homelab.guest.storage.host_path_rules import MERGED_INTO_USR, canonicalize
 from homelab.guest.storage.paths import is_below, with_parents
 
 PACKAGE_LISTS = "/var/lib/dpkg/info"
@@ -36,12 +37,14 @@ class PathKind(Enum):
     SYSTEM = auto()
     """It belongs to a package, the OS or k3s, or holds files that do."""
     FILE = auto()
-    """A file, socket or device."""
+    """A single file with workload data."""
+    OTHER = auto()
+    """A socket, a device, or a file behind a symbolic link, which is saved like one that pods only read."""
 
     @property
     def is_local_data(self) -> bool:
         """Tell whether a pod can keep data there that exists only in this VM."""
-        return self not in (PathKind.NETWORK_SHARE, PathKind.SYSTEM, PathKind.FILE)
+        return self not in (PathKind.NETWORK_SHARE, PathKind.SYSTEM, PathKind.OTHER)
 
     @property
     def has_to_move(self) -> bool:
@@ -66,8 +69,8 @@ def inspect_paths(shell: Shell, paths: Collection[str], root: str = "") -> dict[
 
     mounts = user_mounts(get_text(shell, f"{root}{FSTAB}") or "", with_disabled=True)
     resolved, entries = _resolve(shell, paths, root, [line.place for line in mounts])
-    directories = {path for path in resolved.values() if path in entries and entries[path].kind == "d"}
-    packaged = _packaged(shell, [path for path in directories if not is_system_path(path)], root)
+    existing = {path for path in resolved.values() if path in entries and entries[path].kind in ("d", "f")}
+    packaged = _packaged(shell, [path for path in existing if not is_system_path(path)], root)
 
     def classify(path: str) -> PathKind:
         real = resolved[path]
@@ -77,15 +80,35 @@ def inspect_paths(shell: Shell, paths: Collection[str], root: str = "") -> dict[
         elif is_system_path(real) or real in packaged:
             return PathKind.SYSTEM
         elif real in entries and entries[real].kind not in ("d", "l"):
-            return PathKind.FILE
+            return PathKind.FILE if real == path and real in existing else PathKind.OTHER
         else:
-            kind = PathKind.DIRECTORY if real in directories else PathKind.MISSING
+            kind = PathKind.DIRECTORY if real in existing else PathKind.MISSING
 
         # A path is still a link here if resolving it has not reached an end, as in a loop of links.
         is_linked = real != path or (real in entries and entries[real].kind == "l")
         return PathKind.BEHIND_LINK if is_linked else kind
 
     return {path: classify(path) for path in paths}
+
+
+def select_worth_moving(shell: Shell, read_only: Collection[str], root: str = "") -> dict[str, PathKind]:
+    """Return those of the paths that pods only read which belong on the data disk. Raises Failed.
+
+    These are the directories with files, and any file that is too large for the copy that k3s_files.py makes. A small
+    file stays where it is, because an editor could not replace a mount point.
+    """
+    findings = inspect_paths(shell, read_only, root)
+    sizes = stat_paths(shell, [f"{root}{path}" for path, kind in findings.items() if kind is PathKind.FILE])
+    large = [path.removeprefix(root) for path, stat in sizes.items() if stat.size_bytes > MAX_READ_ONLY_BYTES]
+    directories = [path for path, kind in findings.items() if kind is PathKind.DIRECTORY]
+    filled = [path for path in directories if has_files(SudoRunner(shell), f"{root}{path}")]
+    return {path: findings[path] for path in sorted([*filled, *large])}
+
+
+def has_files(root: SudoRunner, directory: str) -> bool:
+    command = ["find", directory, "-xdev", "-type", "f", "-print0", "-quit"]
+    # find exits with 1 for a missing directory and for an unreachable share. Neither has files that a mount could hide.
+    return checked.query(root, command, accept=checked.exit_codes(1)).stdout != ""
 
 
 def explain_linked_paths(findings: Mapping[str, PathKind]) -> dict[str, str]:
@@ -152,7 +175,7 @@ def _entries(shell: Shell, paths: Sequence[str], root: str) -> dict[str, _Entry]
 
 
 def _packaged(shell: Shell, directories: Collection[str], root: str) -> set[str]:
-    """Return the directories that a package owns or has files in. dpkg may list /usr/lib/x as /lib/x.
+    """Return the paths that a package owns or has files in. dpkg may list /usr/lib/x as /lib/x.
 
     For an old disk, the packages of the running OS count too: a mount would hide their files, and the old disk's
     package database may be incomplete.

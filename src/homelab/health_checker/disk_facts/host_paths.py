@@ -15,4 +15,6 @@ def pending_host_paths(k3s: K3sManager, vm: VmFacts) -> list[str]:
 def must_read_old_disk(k3s: K3sManager, vm: VmFacts) -> bool:
     """Return whether a VM that is off or unresponsive may have files to preserve that only its OS disk holds."""
     are_paths_unknown = k3s.last_facts.failed_to_answer
-    return are_paths_unknown or not vm_notes.read(vm.config).has_hourly_job or bool(pending_host_paths(k3s, vm))
+    if are_paths_unknown or not vm_notes.read(vm.config).has_hourly_job:
+        return True
+    return bool(pending_host_paths(k3s, vm) or k3s.risks.read_only_paths(vm))

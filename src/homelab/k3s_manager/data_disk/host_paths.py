@@ -1,4 +1,4 @@
-"""Moves hostPath directories, such as /opt/homeassistant, from a running VM's OS disk to its data disk.
+"""Moves the host paths of pods, such as /opt/homeassistant, from a running VM's OS disk to its data disk.
 
 Unlike /home, they are not copied periodically, because a pod must never get an older state of its files back.
 """
@@ -13,7 +13,7 @@ from homelab.errors import NodeFailed, run_hint
 from homelab.guest.storage.fstab import DATA_MOUNT, FSTAB, list_host_paths
 from homelab.guest.storage.host_path_rules import select_outermost
 from homelab.guest.storage.mounts import read_mounts
-from homelab.guest.storage.path_inspection import PathKind, explain_linked_paths, inspect_paths
+from homelab.guest.storage.path_inspection import PathKind, explain_linked_paths, inspect_paths, select_worth_moving
 from homelab.guest.storage.paths import is_below, with_parents
 from homelab.guest.user_data import save
 from homelab.k3s_manager.data_disk.migrate import DataMigrator, measure_used_bytes
@@ -28,18 +28,22 @@ class MovedHostPaths(NamedTuple):
     """The result of moving host paths to the data disk."""
 
     on_data_disk: list[str]
-    """All hostPath directories that are on the data disk now."""
+    """All host paths that are on the data disk now."""
     dismissed: list[str]
     """The paths that did not have to move."""
 
 
 def move_to_data_disk(
-    shell: Shell, mover: DataMigrator, paths: Sequence[str], already_moved: Collection[str]
+    shell: Shell,
+    mover: DataMigrator,
+    paths: Sequence[str],
+    already_moved: Collection[str],
+    read_only: Sequence[str] = (),
 ) -> MovedHostPaths:
     """Move those of the host paths that are workload data on the OS disk.
 
-    `already_moved` are the paths that the VM's notes list as moved. This can be repeated. If it raises Failed, no
-    data is lost.
+    `already_moved` are the paths that the VM's notes list as moved. Those that pods have mounted `read_only` move
+    only if nothing is in their way. This can be repeated. If it raises Failed, no data is lost.
     """
     mover.wait_for_switch()
 
@@ -50,22 +54,28 @@ def move_to_data_disk(
     data_paths = [
         path
         for path, finding in findings.items()
-        if finding is PathKind.DIRECTORY or (finding is PathKind.MISSING and path in already_moved)
+        if finding in (PathKind.DIRECTORY, PathKind.FILE) or (finding is PathKind.MISSING and path in already_moved)
     ]
     to_move = select_outermost(data_paths)
 
     blockers = list(explain_linked_paths(findings).values())
     if to_move:
-        blockers += _find_blockers(shell, to_move, already_moved)
+        blockers += _find_blockers(shell, to_move, already_moved, mounted)
     if blockers:
         raise NodeFailed(
             "cannot move the host paths to the data disk", "; ".join(blockers), "Fix this, then run again."
         )
 
-    if to_move:
-        mover.move_host_paths(to_move)
+    optional = select_worth_moving(shell, [path for path in read_only if not is_below(path, (*mounted, *to_move))])
+    for path in optional:
+        more = select_outermost((*to_move, path))
+        if not any(_find_blockers(shell, more, already_moved, mounted)):
+            to_move = more
 
-    if on_disk := [*mounted, *to_move]:
+    if to_move:
+        mover.move_host_paths(to_move, [path for path in to_move if (findings | optional)[path] is PathKind.FILE])
+
+    if on_disk := [*(path for path in mounted if not is_below(path, to_move)), *to_move]:
         # rsync -x never deletes below a mount point, so the copy of /home would keep outdated files there.
         SudoRunner(shell).run(
             ["rm", "-rf", *(f"{save.USER_DATA_DIR}{path}" for path in on_disk)], timeout_s=STEP_TIMEOUT_S
@@ -85,9 +95,14 @@ def move_to_data_disk(
     return MovedHostPaths(on_disk, [path for path in findings if path not in data_paths])
 
 
-def _find_blockers(shell: Shell, directories: Sequence[str], already_moved: Collection[str]) -> Iterator[str]:
-    """Yield each reason why the directories cannot move: a mount point in the way, an earlier move, or no space."""
-    mount_points = sorted(read_mounts(shell).keys() - {"/"})
+def _find_blockers(
+    shell: Shell, directories: Sequence[str], already_moved: Collection[str], mounted: Collection[str]
+) -> Iterator[str]:
+    """Yield each reason why the directories cannot move: a mount point in the way, an earlier move, or no space.
+
+    The host paths that are `mounted` from the data disk become part of a directory that contains them.
+    """
+    mount_points = sorted(read_mounts(shell).keys() - {"/", *mounted})
     paths = {path for directory in directories for path in with_parents(directory)}
     for mount_point in mount_points:
         if mount_point in paths or with_parents(mount_point) & set(directories):  # above, at or below a directory

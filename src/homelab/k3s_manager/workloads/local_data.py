@@ -12,6 +12,8 @@ from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.k3s_manager.cluster.vm_membership import membership_of
 from homelab.k3s_manager.workloads.pod_specs import (
+    DIRECTORY_TYPES,
+    FILE_TYPES,
     WORKLOAD_KINDS,
     claims_of,
     host_paths_of,
@@ -49,14 +51,16 @@ class PlacedPod(NamedTuple):
     claims: tuple[str, ...]
     """Its PersistentVolumeClaims, as NAMESPACE/NAME."""
     directories: tuple[str, ...]
-    """Its writable host paths that can hold workload data."""
+    """Its writable host paths that can hold workload data, apart from `files`."""
     mounted: tuple[str, ...] = ()
-    """The same host paths, plus the read-only ones."""
+    """All its host paths that can hold workload data, including the read-only ones."""
     template_of: str = ""
     """Empty for a real pod, otherwise the kind of the workload `name`.
 
     That workload currently has no pod with these directories on the node, but may have left data there.
     """
+    files: tuple[str, ...] = ()
+    """The writable host paths that it declares as single files."""
 
 
 def place_pods(
@@ -88,13 +92,20 @@ def place_pods(
         is_per_node = any(kind in PER_NODE_OWNERS for kind, _ in owners)
         # A pod is pinned if it fits no other node, gets no replacement at all, or its owner binds it to this node.
         is_pinned = set(eligible) <= {node} or not owners or is_per_node or bool(owners & with_node_name)
-        mounted = host_paths_of(spec, only_writable=False)
-        placed.append(PlacedPod(name_of(pod), node, is_pinned, claims, host_paths_of(spec), mounted))
+        placed.append(_place(pod, spec, node, is_pinned=is_pinned))
 
     templates = [
         template for workload in workloads for template in _placed_templates(workload, nodes, by_claim, placed)
     ]
     return placed + templates
+
+
+def _place(owner: KubeObject, spec: KubeObject, node: str, *, is_pinned: bool) -> PlacedPod:
+    """Describe a pod, or the pod template of a workload, on this node."""
+    claims = claims_of(spec, owner["metadata"]["namespace"])
+    mounted = host_paths_of(spec, DIRECTORY_TYPES | FILE_TYPES, only_writable=False)
+    files = host_paths_of(spec, FILE_TYPES)
+    return PlacedPod(name_of(owner), node, is_pinned, claims, host_paths_of(spec), mounted, files=files)
 
 
 def _placed_templates(
@@ -113,11 +124,22 @@ def _placed_templates(
         return
 
     for node in eligible:
-        covered = {item for pod in pods if pod.node == node for item in (*pod.claims, *pod.directories)}
-        new_claims = tuple(claim for claim in claims if claim not in covered)
-        new_paths = tuple(path for path in host_paths_of(spec) if path not in covered)
-        if new_claims or new_paths:
-            yield PlacedPod(name_of(workload), node, is_pinned, new_claims, new_paths, new_paths, kind)
+        present = [pod for pod in pods if pod.node == node]
+        template = _place(workload, spec, node, is_pinned=is_pinned)
+        template = template._replace(
+            claims=_select_new(template.claims, (pod.claims for pod in present)),
+            directories=_select_new(template.directories, (pod.directories for pod in present)),
+            files=_select_new(template.files, (pod.files for pod in present)),
+            mounted=_select_new(template.mounted, (pod.mounted for pod in present)),
+            template_of=kind,
+        )
+        if template.claims or template.directories or template.files or template.mounted:
+            yield template
+
+
+def _select_new(items: Sequence[str], known: Iterable[Sequence[str]]) -> tuple[str, ...]:
+    covered = {item for group in known for item in group}
+    return tuple(item for item in items if item not in covered)
 
 
 def _is_active(pod: KubeObject) -> bool:
@@ -204,6 +226,7 @@ class LocalData(NamedTuple):
     """A pod that uses the data and would start on another node without it."""
     is_presumed: bool = False
     """Only a pod template suggests that the data is on this node."""
+    is_file: bool = False
 
 
 def find_local_data(
@@ -227,7 +250,9 @@ def find_local_data(
 
     for pod in node_pods:
         consumer = f"{pod.template_of or 'pod'} {pod.name}"
-        node_data += [_used_by(pod, LocalData(path, f"host path {path} ({consumer})")) for path in pod.directories]
+        for path in (*pod.directories, *pod.files):
+            data = LocalData(path, f"host path {path} ({consumer})", is_file=path in pod.files)
+            node_data.append(_used_by(pod, data))
     return node_data
 
 
@@ -241,7 +266,7 @@ def _used_by(pod: PlacedPod, data: LocalData) -> LocalData:
 def filter_confirmed(data: Sequence[LocalData], findings: Mapping[str, PathKind]) -> list[LocalData]:
     """Drop the entries that inspection showed not to be local workload data. A path without a finding is kept."""
     return [
-        item
+        item._replace(is_file=True) if findings.get(item.path) is PathKind.FILE and not item.is_volume else item
         for item in data
         if (item.is_volume and not item.is_presumed)
         or may_hold_data(findings.get(item.path), is_presumed=item.is_presumed)
@@ -261,10 +286,10 @@ def assess_data_loss(
     """Return what is lost if only the `kept` directories survive, plus the movable ones if `may_move` is set.
 
     If the node is drained first (`is_drained`), an unpinned pod's directory cannot be moved, because the pod would
-    start elsewhere without it.
+    start elsewhere without it. A single file can, because it is often a setting that every node has.
     """
     at_risk = [item for item in data if not is_below(item.path, kept)]
-    unpinned = [item for item in at_risk if item.unpinned_pod and is_drained]
+    unpinned = [item for item in at_risk if item.unpinned_pod and is_drained and not item.is_file]
 
     # Without `kept` directories, there is no data disk to move anything to.
     movable = {

@@ -2,13 +2,15 @@
 
 from collections.abc import Iterator
 
-from homelab.guest.storage.host_path_rules import canonicalize, is_system_path
+from homelab.guest.files.k3s_files import is_system_path
+from homelab.guest.storage.host_path_rules import canonicalize
 from homelab.k3s_manager.cluster.parsers import KubeObject
 
 WORKLOAD_KINDS = "daemonsets,deployments,statefulsets,cronjobs,jobs"
 """The argument for `kubectl get` that lists the objects with a pod template."""
 DIRECTORY_TYPES = frozenset({"", "Directory", "DirectoryOrCreate"})
 """The hostPath types that can be a directory."""
+FILE_TYPES = frozenset({"File", "FileOrCreate"})
 
 
 def name_of(document: KubeObject) -> str:
@@ -54,18 +56,20 @@ def claims_of(spec: KubeObject, namespace: str) -> tuple[str, ...]:
     return tuple(f"{namespace}/{source['claimName']}" for source in sources if source)
 
 
-def host_paths_of(spec: KubeObject, *, only_writable: bool = True) -> tuple[str, ...]:
-    """Return the canonical host paths of a pod spec that can hold workload data."""
-    paths = _host_paths(spec, only_writable=only_writable)
+def host_paths_of(
+    spec: KubeObject, types: frozenset[str] = DIRECTORY_TYPES, *, only_writable: bool = True
+) -> tuple[str, ...]:
+    """Return the canonical host paths of these types in a pod spec that can hold workload data."""
+    paths = _host_paths(spec, types, only_writable=only_writable)
     return tuple(dict.fromkeys(path for path in paths if not is_system_path(path)))
 
 
-def _host_paths(spec: KubeObject, *, only_writable: bool) -> Iterator[str]:
-    """Yield the hostPath directories of a pod spec and, for a system path, also the subPaths that are mounted."""
+def _host_paths(spec: KubeObject, types: frozenset[str], *, only_writable: bool) -> Iterator[str]:
+    """Yield the host paths of a pod spec and, for a system path, also the subPaths that are mounted."""
     containers = (*spec.get("containers", []), *spec.get("initContainers", []))
     all_mounts = [mount for container in containers for mount in container.get("volumeMounts", [])]
     for volume in spec.get("volumes", []):
-        if "hostPath" not in volume or volume["hostPath"].get("type", "") not in DIRECTORY_TYPES:
+        if "hostPath" not in volume or volume["hostPath"].get("type", "") not in types:
             continue
         mounts = [mount for mount in all_mounts if mount["name"] == volume["name"]]
         relevant = [mount for mount in mounts if not (only_writable and mount.get("readOnly"))]

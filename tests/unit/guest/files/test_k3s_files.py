@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import io
+import json
 import os
 import runpy
 import sys
@@ -31,6 +32,8 @@ def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(k3s_files, "DATA", str(data))
     monkeypatch.setattr(k3s_files, "ARCHIVE", str(data / "system.tar"))
     monkeypatch.setattr(k3s_files, "SELECTION", str(data / "selection.tar"))
+    monkeypatch.setattr(k3s_files, "READ_ONLY_FILE", str(data / "read-only.json"))
+    monkeypatch.setattr(k3s_files, "POD_MOUNTS_FILE", str(data / "written.json"))
     plant(tmp_path / "os", {UNIT: "[Service]\nExecStart=/usr/local/bin/k3s server\n", "/usr/local/bin/k3s": "binary"})
     return tmp_path / "os"
 
@@ -421,3 +424,71 @@ def test_binary_of_a_mounted_os_is_found_on_its_own_disk(tmp_path, monkeypatch, 
     k3s_files.main(["binary", str(tmp_path)])
 
     assert capsys.readouterr().out == f"{tmp_path}{path}\n"
+
+
+# --- what pods only read ----------------------------------------------------------------------------------------------
+
+
+def mount_in_pods(*read_only: str, written: tuple[str, ...] = ()) -> None:
+    Path(k3s_files.READ_ONLY_FILE).write_text(json.dumps(read_only))
+    Path(k3s_files.POD_MOUNTS_FILE).write_text(json.dumps(written))
+
+
+@pytest.mark.parametrize(
+    ("mounted", "files", "expected"),
+    [
+        ("/srv/a.conf", {"/srv/a.conf": "", "/srv/other": ""}, {"/srv/a.conf"}),
+        ("/srv", {"/srv/a": "", "/srv/b/c": "", "/srv/d": "-> /opt/e", "/opt/e": ""}, {"/srv/a", "/srv/b/c", "/srv/d"}),
+        ("/srv/live.pem", {"/srv/live.pem": "-> all/1.pem", "/srv/all/1.pem": ""}, {"/srv/live.pem", "/srv/all/1.pem"}),
+        ("/srv", {"/srv/a": "", "/srv/written/db": ""}, {"/srv/a"}),
+        ("/srv/written", {"/srv/written/db": ""}, set()),
+        ("/srv/written", {"/srv/written": "a file that no pod writes to any more"}, {"/srv/written"}),
+        ("/mnt", {"/mnt/a": "", "/mnt/nas/b": "", "/etc/fstab": "nas:/ /mnt/nas nfs ro"}, {"/mnt/a"}),
+        ("/mnt/nas/b", {"/mnt/nas/b": "", "/etc/fstab": "nas:/ /mnt/nas nfs ro"}, set()),
+        ("/opt", {"/opt/a": "", "/opt/cni/bin/flannel": ""}, {"/opt/a"}),
+        ("/etc/apt", {"/etc/apt/own.list": "", DPKG_LIST: "/etc/apt\n"}, set()),
+        ("/var/log/syslog", {"/var/log/syslog": ""}, set()),
+        ("/home/me", {"/home/me/.bashrc": ""}, set()),
+        ("/home/me/.ssh/authorized_keys", {"/home/me/.ssh/authorized_keys": ""}, set()),
+        ("/srv/missing", {}, set()),
+    ],
+)
+def test_what_pods_only_read_is_saved_unless_it_belongs_elsewhere(
+    root: Path, mounted: str, files: dict[str, str], expected: set[str]
+) -> None:
+    plant(root, files)
+    mount_in_pods(mounted, written=("/srv/written",))
+
+    assert saved(root) == expected
+
+
+def test_directory_that_is_too_large_is_left_out_whole(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(k3s_files, "MAX_READ_ONLY_BYTES", 3 * k3s_files.BLOCK_BYTES)
+    plant(root, dict.fromkeys(("/small/a", "/small/b", "/large/a", "/large/b", "/large/c"), ""))
+    mount_in_pods("/small", "/large")
+
+    assert saved(root) == {"/small/a", "/small/b"}
+
+
+def test_damaged_list_of_pod_mounts_does_not_keep_the_files_of_k3s_from_being_saved(root: Path) -> None:
+    plant(root, {**registry("/opt/ca.crt"), "/opt/ca.crt": ""})
+    Path(k3s_files.READ_ONLY_FILE).write_text('["/srv')
+
+    assert saved(root) == {"/opt/ca.crt"}
+
+
+@pytest.mark.parametrize(
+    ("has_run", "age_s", "is_replaced"), [(True, -60, False), (True, 60, True), (False, -60, True)]
+)
+def test_copy_does_not_replace_a_later_edit_on_an_os_that_returns(
+    root: Path, has_run: bool, age_s: int, is_replaced: bool
+) -> None:
+    plant(root, {"/srv/a.conf": "", **({"/var/lib/homelab/system-id": "1"} if has_run else {})})
+    mount_in_pods("/srv/a.conf")
+    saved(root)
+    edited_at = (root / "srv/a.conf").stat().st_mtime - age_s
+    os.utime(root / "srv/a.conf", (edited_at, edited_at))
+
+    k3s_files.select(Disk(str(root)), "all")
+
+    assert ("/srv/a.conf" in files_in(k3s_files.SELECTION)) is is_replaced

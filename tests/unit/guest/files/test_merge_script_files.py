@@ -46,6 +46,7 @@ def record(digest: str, files: dict[str, str]) -> Merge:
         (REGISTRIES, EDITED, "", "", False),
         (REGISTRIES, SECRET, "v1", SECRET, True),
         (NOTES, SECRET, "v1", SECRET, False),
+        ("/opt/app", OLD, "v1", OLD, False),
         ("/opt/app/key", SECRET, "v1", SECRET, False),
         ("/var/lib/rancher/k3s/storage/pvc/key", SECRET, "v1", SECRET, False),
         ("/var/lib/rancher/k3s/server/tls/server-ca.crt", OLD, "v1", OLD, False),

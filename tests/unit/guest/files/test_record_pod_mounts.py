@@ -1,4 +1,4 @@
-"""The program that records which host paths pods write to, run on a directory that stands for a VM."""
+"""The program that records which host paths pods mount, run on a directory that stands for a VM."""
 
 import json
 import os
@@ -18,6 +18,7 @@ def root(tmp_path, monkeypatch):
     monkeypatch.setattr(program, "open", open_in_vm, raising=False)
     monkeypatch.setattr(program, "CONTAINERS", str(tmp_path / "containers"))
     monkeypatch.setattr(program, "POD_MOUNTS_FILE", str(tmp_path / "pod-mounts.json"))
+    monkeypatch.setattr(program, "READ_ONLY_FILE", str(tmp_path / "read-only.json"))
     monkeypatch.setattr(program, "OF_KUBERNETES", (f"{tmp_path}/kubelet/",))
     for name in ("photos", "music", "kubelet/volume"):
         (tmp_path / name).mkdir(parents=True)
@@ -50,6 +51,15 @@ def test_only_writable_host_paths_are_recorded(root, source, kind, access, recor
     start_container(root, "app", source, kind, access)
 
     assert record(root) == recorded
+
+
+def test_read_only_paths_have_a_list_of_their_own_and_are_not_accessed(root):
+    start_container(root, "app", "share-that-is-down", access="ro")
+    start_container(root, "other", "kubelet/volume", access="ro")
+
+    record(root)
+
+    assert json.loads((root / "read-only.json").read_text()) == [f"{root}/share-that-is-down"]
 
 
 def test_local_volume_is_recorded_by_the_directory_that_the_kubelet_has_mounted(root):

@@ -5,6 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from homelab.errors import Unreachable
+from homelab.guest.storage.fstab import FSTAB
 from homelab.k3s_manager.data_disk.data_risks import DataRiskAssessor
 from homelab.k3s_manager.workloads import local_data
 from homelab.model import DeletionRisks
@@ -16,6 +17,7 @@ from unit.k3s_manager.membership.test_k3s_draining import Cluster, with_host_pat
 from unit.vm_manager.one_vm import REBUILD, WITH_DATA_DISK, noted
 
 A_FILE = {"/opt/app": "settings"}
+ON_A_SHARE = {FSTAB: "nas:/opt /opt nfs defaults 0 0\n"}
 
 
 def test_host_path_counts_as_data_if_the_vm_cannot_be_asked():
@@ -54,18 +56,17 @@ def test_directory_is_either_moved_or_stays_a_risk(mocker, found, may_copy_from_
 @pytest.mark.parametrize(
     ("found", "is_ready", "files", "is_dismissed"),
     [
-        pytest.param(vm(), True, A_FILE, True, id="a-file"),
+        pytest.param(vm(), True, ON_A_SHARE, True, id="on-a-share"),
+        pytest.param(vm(), True, A_FILE, False, id="a-file"),
         pytest.param(vm(), True, {"/opt/app/db": "only copy"}, False, id="has-data"),
-        pytest.param(vm(), False, A_FILE, False, id="not-ready"),
-        pytest.param(vm(**STOPPED), True, A_FILE, False, id="stopped"),
-        pytest.param(noted(vm(), unfinished_rebuild=REBUILD), True, A_FILE, False, id="on-the-other-os-disk"),
+        pytest.param(vm(), False, ON_A_SHARE, False, id="not-ready"),
+        pytest.param(vm(**STOPPED), True, ON_A_SHARE, False, id="stopped"),
+        pytest.param(noted(vm(), unfinished_rebuild=REBUILD), True, ON_A_SHARE, False, id="on-the-other-os-disk"),
     ],
 )
-def test_host_path_is_dismissed_only_if_the_working_os_of_that_vm_shows_no_directory(
-    found, is_ready, files, is_dismissed
-):
+def test_host_path_is_dismissed_only_if_the_working_os_of_that_vm_shows_no_data(found, is_ready, files, is_dismissed):
     servers = Mock(cluster=None, ask=Cluster([with_host_path("/opt/app", nodeName=NODE.vm_name)]).ask)
-    guests = Mock(connect=lambda node, _vm: machine(files if node == NODE else A_FILE))
+    guests = Mock(connect=lambda node, _vm: machine(files if node == NODE else ON_A_SHARE))
     assessor = DataRiskAssessor(context(None, config=config(node_config(2), NODE)), servers, guests)
 
     assessor.assess_rebuild(found, k3s_cluster(agent_node(NODE.vm_name, is_ready=is_ready)))

@@ -5,6 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from homelab.errors import NodeFailed
+from homelab.guest.files.k3s_files import MAX_READ_ONLY_BYTES
 from homelab.guest.storage.fstab import FSTAB, with_host_paths
 from homelab.guest.storage.path_inspection import PathKind, explain_linked_paths
 from homelab.guest.user_data.save import USER_DATA_DIR
@@ -43,8 +44,9 @@ def test_outdated_directory_on_the_os_disk_is_not_copied_over_the_one_that_has_m
     mover.move_host_paths.assert_not_called()
 
 
-def test_nothing_is_moved_or_deleted_if_the_only_host_path_is_a_file():
-    shell = machine({"/opt/app.conf": "settings"})
+def test_nothing_is_moved_or_deleted_if_the_only_host_path_is_a_link_to_a_file():
+    shell = machine({"/opt/real.conf": "settings"})
+    shell.files.make_link("/opt/app.conf", "real.conf")
     mover = Mock()
 
     result = move_to_data_disk(shell, mover, ["/opt/app.conf"], already_moved=[])
@@ -69,7 +71,7 @@ def test_directory_moves_even_if_fstab_already_lists_it_and_a_missing_one_is_dis
     result = move_to_data_disk(shell, mover, ["/opt/app", "/opt/missing"], already_moved=[])
 
     assert result == MovedHostPaths(on_data_disk=["/opt/app"], dismissed=["/opt/missing"])
-    mover.move_host_paths.assert_called_once_with(("/opt/app",))
+    mover.move_host_paths.assert_called_once_with(("/opt/app",), [])
 
 
 def test_moved_directory_that_has_lost_its_mount_point_is_not_dismissed():
@@ -90,3 +92,24 @@ def test_path_behind_a_link_blocks_the_move_unless_the_link_moves_too(linked, is
     findings = {"/opt/app": PathKind.DIRECTORY, linked: PathKind.BEHIND_LINK}
 
     assert any(explain_linked_paths(findings)) is is_blocked
+
+
+def test_read_only_path_moves_only_if_it_is_worth_that_and_nothing_is_in_its_way():
+    moving = ["/opt/config", "/opt/db", "/opt/model", "/srv"]
+    texts = {
+        FSTAB: with_host_paths(DISK_FSTAB, ["/srv/moved"]),
+        f"{USER_DATA_DIR}/fstab": with_host_paths(DISK_FSTAB, moving),
+        "/proc/mounts": f"{list_mounts('/srv/moved')}/dev/sdc /media/usb ext4 rw 0 0\n",
+        **dict.fromkeys(("/opt/config/a", "/opt/db", "/opt/small", "/srv/moved/a", "/media/a"), "text"),
+    }
+    shell = machine(texts, {"flock": done()})
+    shell.files.allocate("/opt/model", MAX_READ_ONLY_BYTES + 1)
+    shell.files.make_folder("/opt/empty")
+    shell.files.make_link("/opt/link", "config")
+    read_only = ["/media", "/opt/config", "/opt/empty", "/opt/link", "/opt/missing", "/opt/model", "/opt/small", "/srv"]
+    mover = Mock(DataMigrator)
+
+    result = move_to_data_disk(shell, mover, ["/opt/db"], ["/srv/moved"], read_only)
+
+    assert result.on_data_disk == moving
+    mover.move_host_paths.assert_called_once_with(tuple(moving), ["/opt/db", "/opt/model"])

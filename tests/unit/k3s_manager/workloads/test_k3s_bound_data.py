@@ -9,6 +9,8 @@ from typing import Any
 import pytest
 
 from homelab.errors import Misunderstood
+from homelab.guest.files.k3s_files import is_system_path
+from homelab.guest.files.scan_os_disk import PLUGIN_DIRECTORIES
 from homelab.guest.storage.host_path_rules import select_outermost
 from homelab.guest.storage.path_inspection import PathKind
 from homelab.k3s_manager.cluster.parsers import parse_errors_for, parse_items
@@ -307,7 +309,8 @@ def test_only_writable_mounts_hold_data(path: str, mounts: list[dict[str, Any]],
         (PathKind.DIRECTORY, True, True),
         (PathKind.USER_MOUNT, True, True),
         (PathKind.MISSING, True, False),
-        (PathKind.FILE, False, False),
+        (PathKind.FILE, True, True),
+        (PathKind.OTHER, False, False),
         (PathKind.SYSTEM, False, False),
         (PathKind.NETWORK_SHARE, False, False),
     ],
@@ -346,3 +349,40 @@ def test_add_on_needs_no_move_and_no_look_at_the_disk_of_a_stopped_vm(name: str,
 
     assert assess_data_loss(data, MOUNTED_DIRS, may_move=False, is_drained=True) == DeletionRisks()
     assert [one.path for one in data] == (["/var/lib/longhorn"] if name == "longhorn-manager" else [])
+
+
+def with_file(kind: str, *, is_read_only: bool = False, path: str = "/srv/app.db") -> dict[str, Any]:
+    mounts = [{"name": "file", "readOnly": is_read_only}]
+    return {
+        "volumes": [{"name": "file", "hostPath": {"path": path, "type": kind}}],
+        "containers": [{"volumeMounts": mounts}],
+    }
+
+
+@pytest.mark.parametrize(
+    ("spec", "is_data", "is_mounted"),
+    [
+        (with_file("File"), True, True),
+        (with_file("FileOrCreate"), True, True),
+        (with_file("File", is_read_only=True), False, True),
+        (with_file("Socket"), False, False),
+        (with_file("File", path="/etc/passwd"), False, False),
+        (with_file("FileOrCreate", path="/run/xtables.lock"), False, False),
+    ],
+)
+def test_single_file_of_a_pod_or_an_idle_job_counts_and_moves_although_the_pod_is_not_pinned(spec, is_data, is_mounted):
+    running = pod()
+    running["spec"] |= spec
+    job = workload("CronJob")
+    job["spec"]["jobTemplate"]["spec"]["template"]["spec"] |= spec
+
+    for pods, workloads in (([running], []), ([], [job])):
+        risks = rebuilding("a", NODES, [], pods, workloads)
+
+        assert (risks.data, risks.movable) == ((), ("/srv/app.db",) * is_data)
+        assert bool(bound_to("a", NODES, [], pods, workloads)) is is_data
+        assert any(placed.mounted for placed in place_pods(NODES, pods, [], workloads)) is is_mounted
+
+
+def test_directories_of_network_plugins_are_no_workload_data() -> None:
+    assert all(map(is_system_path, PLUGIN_DIRECTORIES))

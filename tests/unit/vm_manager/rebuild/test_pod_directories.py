@@ -3,6 +3,7 @@
 import pytest
 
 from homelab.clients.ssh.checked import CheckKilled, Failure
+from homelab.errors import NodeFailed
 from homelab.model import Action
 from homelab.model.settings import Request, VmRequest
 from homelab.vm_manager.rebuild import host_paths
@@ -47,3 +48,21 @@ def test_no_directory_is_moved_in_a_vm_without_a_data_disk():
     host_paths.migrate_host_paths(context(pve), k3s, plan_for(vm(), Action.REPLACE), may_copy_from_old_disk=False)
 
     assert (k3s.data_disks.ensure_mounted().commands, pve.record.host_paths) == ([], set())
+
+
+@pytest.mark.parametrize(
+    ("action", "is_responsive", "is_tried"),
+    [(Action.REPLACE, True, True), (Action.REPLACE, False, False), (Action.UNDO, True, False)],
+)
+def test_read_only_directory_that_cannot_move_refuses_no_rebuild(action, is_responsive, is_tried):
+    found = vm(WITH_DATA_DISK)
+    k3s = fake_k3s()
+    k3s.is_responsive.return_value = is_responsive
+    k3s.risks.host_paths_to_migrate.return_value = ()
+    k3s.risks.dismissed.return_value = frozenset()
+    k3s.risks.read_only_paths.return_value = ["/srv/media"]
+    k3s.data_disks.ensure_mounted.side_effect = NodeFailed("cannot move the k3s data", "a write failed", "Run again.")
+
+    host_paths.migrate_host_paths(context(OneVm(found)), k3s, plan_for(found, action), may_copy_from_old_disk=False)
+
+    assert k3s.data_disks.ensure_mounted.called is is_tried
