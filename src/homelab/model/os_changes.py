@@ -3,10 +3,11 @@
 from enum import Enum
 from typing import NamedTuple
 
-SCAN_VERSION = 2
+SCAN_VERSION = 3
 """Only a scan of at least this version proves that a disk holds nothing unique.
 
-Version 1 missed directories that were moved, and what services wrote during the shutdown.
+Version 1 missed directories that were moved, and what services wrote during the shutdown. Version 2 missed the keys
+that the setup of the OS had generated.
 """
 CONTAINER_STORAGE = ("/var/lib/docker", "/var/lib/containers")
 
@@ -51,7 +52,7 @@ class OsScan(NamedTuple):
     """The parts of /home that exceed the limits for its copy."""
     has_home_files: bool = False
     archived_files: int = 0
-    """How many small files of `changes` are in an archive on the data disk."""
+    """How many small files of `changes`, and from the setup of the OS, are in an archive on the data disk."""
     may_have_covered_files: bool = False
     """A mount may hide files on the disk, which the scan cannot see."""
     is_cached: bool = False

@@ -5,6 +5,8 @@ The first scenario also runs on real Linux: scripts/real-guests stories THIS_FIL
 
 from __future__ import annotations
 
+import io
+import tarfile
 from pathlib import Path
 
 from pvelab.lab import Lab
@@ -200,3 +202,22 @@ def test_tailscale_is_checked_after_the_script(lab: Lab, homelab: Homelab, tmp_p
     succeeds(homelab, "--replace", NAME, **with_script(tmp_path, install))
 
     assert system_disk(vm_on(lab, "pve3")[1]) != old
+
+
+def test_password_that_the_script_has_generated_is_named_and_outlasts_a_prune(
+    lab: Lab, homelab: Homelab, tmp_path: Path
+) -> None:
+    lab.reset("fresh", datastore="sqlite")
+    settings = with_script(tmp_path, f"cat {BOOT_ID} > /etc/app.password", "echo same > /etc/app.conf")
+    succeeds(homelab, **settings)
+    password = read(lab, "/etc/app.password")
+
+    text = succeeds(homelab, "rebuild", NAME, "--yes", **settings)
+    succeeds(homelab, "prune", "--yes", **settings)
+
+    config = vm_on(lab, "pve3")[1]["config"]
+    assert ("not produced the same /etc/app.password:" in text, "unused0" in config) == (True, False), text
+    name = lab.shell(NAME, "ls /var/lib/homelab/data/os-changes").strip()
+    packed = lab.read_volume(config["scsi20"].partition(",")[0], f"/os-changes/{name}")
+    with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
+        assert archive.extractfile("etc/app.password").read().decode().strip() == password

@@ -37,7 +37,7 @@ LINES = [
     ),
     (
         "redundant_disks",
-        frozenset({RedundantDisk("a:b", int(AT), 4096)}),
+        frozenset({RedundantDisk("a:b", int(AT), 4096, 2)}),
         f"nothing exists only on a:b, replaced {WHEN} with 4096 bytes, scan version 2",
     ),
     ("due", RebuildDue(AT, ""), f"due for a new system since {WHEN}, generation none"),

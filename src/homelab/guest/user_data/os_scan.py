@@ -62,6 +62,15 @@ def scan_mounted_os(shell: Shell, root: str, image: KnownImage | None, preserved
     _run_program(shell, "scan_os_disk.py", "save", _options(root, image, preserved, now))
 
 
+def compare_setup_files(shell: Shell) -> dict[str, bool]:
+    """Return the files from the previous OS's setup that differ here, and whether each is archived. Raises Failed."""
+    output = _run_program(shell, "scan_os_disk.py", "compare")
+    try:
+        return dict(safe_json.read(output))
+    except (ValueError, TypeError) as error:
+        raise Misunderstood("cannot scan the OS disk", f"unexpected output {output[:80]!r}", "Run again.") from error
+
+
 def find_too_large_in_home(shell: Shell, root: str = "/") -> list[str]:
     """Return the parts of /home that its copy would leave out. Raises Failed."""
     output = _run_program(shell, "select_home_files.py", "print", root)

@@ -16,7 +16,7 @@ from homelab.guest.system import tools
 from homelab.guest.system.apt import AptLocked
 from homelab.guest.user_data import os_scan
 from homelab.guest.user_data.save import SAVE_TIMEOUT_S, USER_DATA_DIR, read_scan
-from homelab.model.os_changes import SCAN_VERSION, OsScan
+from homelab.model.os_changes import SCAN_VERSION, OsChange, OsChangeKind, OsScan
 from homelab.planning.specification.data_disk import MOUNTED_DIRS
 from homelab.runtime import safe_json
 from homelab.runtime.clock import Clock
@@ -75,6 +75,8 @@ class RestoredUserData(NamedTuple):
     """Why some files in /home could not be copied, if that is known."""
     restore_error: str = ""
     """Why the copy of /home could not be restored. It is then kept in `unrestored_home`."""
+    regenerated: tuple[str, ...] = ()
+    """The files from the setup of the previous OS that differ on this one. They are in `archive`."""
 
     @property
     def unrestored_home(self) -> str:
@@ -106,9 +108,19 @@ def record_result(shell: Shell, result: RestoredUserData) -> None:
     root = SudoRunner(shell)
     if result.restore_error and not checked.exists(root, result.unrestored_home):
         _move_copy(root, SAVED_HOME, result.unrestored_home)
-    scan = read_scan(shell)
-    result = result._replace(scan=scan, archive=_keep_archive(root, scan) if scan else "")
+    if scan := read_scan(shell):
+        result = _with_scan(shell, result, scan)
     put_short_files(root, {RESULT_FILE: json.dumps(_to_json(result))})
+
+
+def _with_scan(shell: Shell, result: RestoredUserData, scan: OsScan) -> RestoredUserData:
+    """Keep the scan's archive, and add both to the result. A generated file that has no copy counts as a change."""
+    differing = os_scan.compare_setup_files(shell) if scan.version >= SCAN_VERSION else {}
+    archive = _keep_archive(SudoRunner(shell), scan) if scan.changes or differing else ""
+    regenerated = tuple(path for path, is_archived in differing.items() if archive and is_archived)
+    lost = (OsChange(OsChangeKind.FILE, path) for path in differing if path not in regenerated)
+    scan = scan._replace(changes=(*scan.changes, *lost))
+    return result._replace(scan=scan, archive=archive, regenerated=regenerated)
 
 
 def _keep_archive(root: SudoRunner, scan: OsScan) -> str:
@@ -268,6 +280,7 @@ def _to_json(result: RestoredUserData) -> dict[str, object]:
         "unused_entries": result.unused_entries,
         "home_error": result.home_error,
         "restore_error": result.restore_error,
+        "regenerated": result.regenerated,
     }
 
 
@@ -286,6 +299,7 @@ def _from_json(document: Any) -> RestoredUserData:
         unused_entries=dict(document.get("unused_entries", {})),
         home_error=str(document.get("home_error", "")),
         restore_error=str(document.get("restore_error", "")),
+        regenerated=tuple(document.get("regenerated", ())),
     )
 
 

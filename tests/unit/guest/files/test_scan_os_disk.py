@@ -130,6 +130,7 @@ def any_image(tmp_path, request):
 
 @pytest.fixture
 def ubuntu(image):
+    image.write("/etc/machine-id")  # the first boot
     image.provision()
     return image
 
@@ -487,7 +488,7 @@ def test_archive_has_the_small_files_with_their_modes(ubuntu):
     ubuntu.write("/etc/pihole/large", "x" * (scan_os_disk.MAX_ARCHIVED_FILE_BYTES + 1))
     stream = io.BytesIO()
 
-    count = scan_os_disk.write_archive(ubuntu.scan(), ["/etc/pihole"], stream)
+    count = len(scan_os_disk.write_archive(ubuntu.scan(), ["/etc/pihole", "/etc/pihole/secret"], stream))
 
     with tarfile.open(fileobj=io.BytesIO(stream.getvalue())) as archive:
         assert (count, sorted(archive.getnames())) == (2, ["etc/pihole/link", "etc/pihole/secret"])
@@ -632,12 +633,12 @@ def test_mount_that_the_kubelet_created_is_traced_to_its_directory_on_the_os_dis
 
 
 @pytest.fixture
-def belongings(ubuntu, monkeypatch):
+def belongings(image, monkeypatch):
     """The directory on the data disk to which the program saves."""
-    directory = ubuntu.path("/var/lib/homelab/data/belongings")
+    directory = image.path("/var/lib/homelab/data/belongings")
     directory.mkdir(parents=True)
-    for name in ("RESULT_FILE", "ARCHIVE_FILE", "LEFT_OUT_FILE"):
-        monkeypatch.setattr(scan_os_disk, name, str(ubuntu.path(getattr(scan_os_disk, name))))
+    for name in ("RESULT_FILE", "ARCHIVE_FILE", "LEFT_OUT_FILE", "SETUP_FILES_FILE"):
+        monkeypatch.setattr(scan_os_disk, name, str(image.path(getattr(scan_os_disk, name))))
     monkeypatch.setattr(os, "umask", lambda _mask: 0)
     return directory
 
@@ -670,7 +671,7 @@ def test_full_disk_leaves_no_outdated_archive_and_the_changes_are_still_listed(u
     scan = save_scan(ubuntu, belongings)
 
     assert ([change.name for change in scan.changes], scan.archived_files) == (["/etc/cron.d/backup"], 0)
-    assert [path.name for path in belongings.iterdir()] == ["scan.json"]
+    assert {path.name for path in belongings.iterdir()} == {"scan.json", "setup-files.json"}
 
 
 def test_marking_an_os_again_does_not_hide_the_users_changes(ubuntu, monkeypatch):
@@ -782,7 +783,7 @@ def test_scan_without_changes_leaves_no_archive(ubuntu, belongings):
     scan = save_scan(ubuntu, belongings)
 
     assert (scan.changes, scan.archived_files) == ((), 0)
-    assert [path.name for path in belongings.iterdir()] == ["scan.json"]
+    assert {path.name for path in belongings.iterdir()} == {"scan.json", "setup-files.json"}
 
 
 def test_program_reports_a_disk_that_it_cannot_scan_in_one_line(tmp_path, monkeypatch, capsys):
@@ -793,3 +794,30 @@ def test_program_reports_a_disk_that_it_cannot_scan_in_one_line(tmp_path, monkey
         runpy.run_path(scan_os_disk.__file__, run_name="__main__")
 
     assert capsys.readouterr().out == ""
+
+
+@pytest.mark.parametrize(("max_files", "is_archived"), [(2000, True), (1, False)], ids=["room", "only-the-users-file"])
+def test_small_files_from_the_setup_are_archived_after_the_users_and_compared_with_the_next_os(
+    image, belongings, monkeypatch, capsys, max_files, is_archived
+):
+    monkeypatch.setattr(scan_os_disk, "MAX_ARCHIVED_FILES", max_files)
+    image.write("/etc/of-the-image")
+    image.tick()
+    image.write("/etc/machine-id")
+    for path in ("/etc/password", "/etc/same.conf", "/opt/token", "/opt/edited", "/opt/deleted", "/etc/locale.gen"):
+        image.write(path, "generated")
+    image.write("/opt/download", "x" * (scan_os_disk.MAX_ARCHIVED_FILE_BYTES + 1))
+    image.provision()
+    image.write("/opt/edited", "mine")
+    image.path("/opt/deleted").unlink()
+
+    assert [change.name for change in save_scan(image, belongings).changes] == ["/opt/edited"]
+
+    for path in ("/etc/of-the-image", "/etc/password", "/opt/download", "/etc/locale.gen"):
+        image.write(path, "of the next OS")
+    image.path("/opt/token").unlink()
+    scan_os_disk.main("compare", json.dumps({"root": str(image.root)}))
+
+    assert json.loads(capsys.readouterr().out) == {"/etc/password": is_archived, "/opt/token": is_archived}
+    with tarfile.open(belongings / "changes.tar.gz") as archive:
+        assert ("opt/edited" in archive.getnames(), "etc/password" in archive.getnames()) == (True, is_archived)

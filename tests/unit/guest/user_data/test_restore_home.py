@@ -1,11 +1,15 @@
 """A copy of /home that a new OS cannot restore."""
 
+import json
+
 import pytest
 
-from homelab.errors import NodeFailed
+from homelab.errors import Misunderstood, NodeFailed
+from homelab.guest.files.scan_os_disk import ARCHIVE_FILE, RESULT_FILE
 from homelab.guest.system import tools
-from homelab.guest.user_data import restore
+from homelab.guest.user_data import os_scan, restore
 from homelab.guest.user_data.save import USER_DATA_DIR
+from homelab.model.os_changes import OsScan
 from support.fake_shell import FileShell, done
 
 NOTES = "ubuntu/notes"
@@ -102,3 +106,37 @@ def test_incomplete_copy_is_restored_with_the_reason_for_what_it_lacks(shell):
 
     assert (result.home_error, result.restore_error) == ("rsync: Input/output error", "")
     assert any(line.endswith(f"{restore.SAVED_HOME}/ /home/") for line in shell.commands)
+
+
+def record_comparison(output, *, has_archive=True):
+    """Return what a new OS records if the program that compares the files from its setup prints this."""
+    shell = FileShell(lambda line, _: done(output) if "compare" in line else done() if "sync -f" in line else None)
+    shell.files.provide(RESULT_FILE, json.dumps(os_scan.to_json(OsScan(2.0, archived_files=1))).encode())
+    if has_archive:
+        shell.files.provide(ARCHIVE_FILE)
+    restore.record_result(shell, restore.RestoredUserData(1.0, is_final=True))
+    return restore.read_restore_result(shell)
+
+
+@pytest.mark.parametrize(
+    ("differing", "has_archive", "regenerated", "is_redundant"),
+    [
+        ({}, True, (), True),
+        ({"/etc/key": True}, True, ("/etc/key",), True),
+        ({"/etc/key": False}, True, (), False),
+        ({"/etc/key": True}, False, (), False),
+    ],
+    ids=["same", "archived", "no-room-in-the-archive", "archive-not-kept"],
+)
+def test_old_disk_is_redundant_only_if_each_generated_file_has_a_copy(
+    differing, has_archive, regenerated, is_redundant
+):
+    result = record_comparison(json.dumps(differing), has_archive=has_archive)
+
+    assert (result.regenerated, result.is_old_disk_redundant) == (regenerated, is_redundant)
+    assert bool(result.archive) is bool(differing and has_archive)
+
+
+def test_comparison_without_a_result_is_not_taken_for_one_without_differences():
+    with pytest.raises(Misunderstood, match="unexpected output"):
+        record_comparison("")

@@ -52,7 +52,8 @@ def test_old_disk_is_deleted_when_it_expires() -> None:
     [
         pytest.param(notes(replaced_days_ago=29), 30, {}, id="too-new"),
         pytest.param(notes(scanned_days_ago=0), 30, {}, id="never-scanned"),
-        pytest.param(notes().replace(", scan version 2", ""), 30, {}, id="scanned-by-1.8.1"),
+        pytest.param(notes().replace(", scan version 3", ""), 30, {}, id="scanned-by-1.8.1"),
+        pytest.param(notes().replace("scan version 3", "scan version 2"), 30, {}, id="scanned-by-1.26"),
         pytest.param(notes(scanned_days_ago=40), 30, {}, id="ran-again-after-the-scan"),
         pytest.param(noted(notes(), disks_with_unsaved_files=frozenset({OLD})), 30, {}, id="has-data-of-pods"),
         pytest.param(notes(), 32, {}, id="kept-longer"),
