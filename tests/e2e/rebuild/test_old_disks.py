@@ -103,3 +103,25 @@ def test_old_disk_that_was_attached_again_is_kept(lab: Lab, homelab: Homelab, sh
     run = homelab(**LIMITED)
 
     assert (run.exit_code, kept(lab, ON_LVM), kept(lab, IN_FILES)) == (0, {own}, {lent}), run.text
+
+
+@pytest.mark.parametrize("is_running", [True, False], ids=["running", "stopped"])
+def test_disk_of_the_owner_that_takes_the_name_of_a_deleted_one_is_not_pruned(
+    lab: Lab, homelab: Homelab, is_running: bool
+) -> None:
+    lab.reset("healthy", datastore="sqlite")
+    lab.shell("k3s-vm-pve2", "echo mine > /etc/mine.conf")
+    assert homelab("rebuild", ON_ZFS, "--yes").exit_code == 0
+    (old,) = kept(lab, ON_ZFS)
+    vmid = vm_on(lab, ON_ZFS)[0]
+    size_gib = config(lab, ON_ZFS)["scsi0"].rpartition("size=")[2].removesuffix("G")
+    if not is_running:
+        assert homelab("stop", ON_ZFS, "--yes").exit_code == 0
+    lab.shell(ON_ZFS, f"qm set {vmid} --delete unused0")
+    homelab("--cron")
+    lab.shell(ON_ZFS, f"qm set {vmid} --scsi1 {old.partition(':')[0]}:{size_gib}; qm set {vmid} --delete scsi1")
+    assert kept(lab, ON_ZFS) == {old}
+
+    run = homelab("prune", "--allow-data-loss", "--yes")
+
+    assert (run.exit_code, kept(lab, ON_ZFS)) == (0, {old}), run.text

@@ -50,7 +50,7 @@ SKIP_OPTIONAL_WORK = {
     "k3s_manager/finalize.py:finish",
     "operations/backup/workflow.py:create_backup_if_due",
     "vm_manager/old_os_disks/disk_retention.py:delete_expired",
-    "vm_manager/old_os_disks/disk_retention.py:forget_reattached",
+    "vm_manager/old_os_disks/disk_retention.py:record_users_changes",
 }
 """These leave work to the next run, so that this one can still print what it has done."""
 CLEAN_UP = {
