@@ -17,7 +17,7 @@ from homelab.model.change import Approval, Change, Impact
 from homelab.model.plan import VmChange
 from homelab.planning.first_attempt import is_first_attempt
 from homelab.report.change_messages import summarize
-from homelab.vm_manager.vm_keys import edit_keys
+from homelab.vm_manager.vm_keys import edit_keys, is_in_use
 
 KEY = "SSH_PUBKEY_PATH"
 SUBJECT = "SSH key"
@@ -87,11 +87,8 @@ class SshKeys(Setting):
         removed = [str(change.payload) for change in node_plan.changes if change.old]
 
         shell = self.k3s.guests.connect(node_plan.config, node_plan.facts.found)
-        login_key = shell.find_used_key()
         for key in removed:
-            # If the login was made with a certificate, no key is known, and any certificate authority may be in use.
-            is_in_use = public_keys.get_data(key) == login_key.base64 if login_key else "cert-authority" in key
-            if is_in_use:
+            if is_in_use(shell, key):
                 what = f"cannot remove the SSH key {public_keys.describe(key)} from {node_plan.config.vm_name}"
                 raise NodeFailed(what, "it is in use", OWN_KEY_CURE)
         edit_keys(self.context.pve, node_plan.facts.found, shell, added=added, removed=removed)

@@ -11,12 +11,18 @@ KEY = re.compile(r"(?:^|\s)(?:ssh|ecdsa|sk)-\S+\s+(?P<data>[A-Za-z0-9+/=]+)(?:\s
 ADDED_MARK = " (added by homelab)"
 """Tells people, and guest/files/scan_os_disk.py, that a line in a VM is not the user's own edit."""
 MAX_COMMENT_CHARS = 40
+ID_CHARS = 20
 
 
 def get_data(line: str) -> str:
     """Return the base64 data, which identifies a key whatever its options and comment are, or "" if there is none."""
     match = KEY.search(line.strip())
     return match["data"] if match and not line.lstrip().startswith("#") else ""
+
+
+def get_id(line: str) -> str:
+    """Return the end of the key's base64 data, which is enough to tell it from a VM's other keys."""
+    return get_data(line)[-ID_CHARS:]
 
 
 def select_missing(keys: Iterable[str], present: Iterable[str]) -> list[str]:
@@ -49,7 +55,11 @@ def describe(line: str) -> str:
 
 def list_in_vm(config: VmConfig) -> list[str]:
     """Return the lines of the VM's `sshkeys`, which cloud-init adds to authorized_keys."""
-    return unquote(config.values.get("sshkeys", "")).strip().splitlines()
+    return decode(config.values.get("sshkeys", ""))
+
+
+def decode(value: str) -> list[str]:
+    return unquote(value).strip().splitlines()
 
 
 def encode(keys: Iterable[str]) -> str:

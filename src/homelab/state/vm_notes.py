@@ -160,6 +160,7 @@ DISK_BY_UUID = _line_pattern("data disk mounted by UUID")
 HOST_PATHS = _line_pattern(r"data disk also has (?P<folders>/\S*(?: /\S*)*)")
 ENCODED_HOST_PATHS = _line_pattern(r"data disk also has, percent-encoded: (?P<folders>/\S*(?: /\S*)*)")
 HOST_KEY = _line_pattern(r"SSH host key (?:(?P<unseen>not seen yet)|of (?P<system>.+?): (?P<key>\S+ \S+))")
+REVOKED_KEYS = _line_pattern(r"revoked SSH keys (?P<ids>[\w+/=]+(?: [\w+/=]+)*)(?:, removed from (?P<volume>\S+))?")
 CLUSTER = _line_pattern(
     r"(?:member of k3s cluster (?P<joined>[0-9a-f]{12,64})|forgot k3s cluster (?P<left>[0-9a-f]{12,64}))"
 )
@@ -276,6 +277,9 @@ def _identity_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
         yield HOST_KEY, f"SSH host key of {record.noted_key.system}: {record.noted_key.key}"
     elif record.is_key_unseen:
         yield HOST_KEY, "SSH host key not seen yet"
+    if record.revoked_keys:
+        removed = f", removed from {record.revoked_on}" if record.revoked_on else ""
+        yield REVOKED_KEYS, f"revoked SSH keys {' '.join(sorted(record.revoked_keys))}{removed}"
     if record.cluster_ca_hash:
         yield CLUSTER, f"member of k3s cluster {record.cluster_ca_hash}"
     elif record.forgotten_cluster:
@@ -382,6 +386,8 @@ def _parse_notes(text: str) -> VmRecord:
         ),
         hourly_job=HourlyJob(int(job["version"]), job["volume"]) if job["volume"] else None,
         virtual_ip=_read_virtual_ip(first(VIRTUAL_IP), first(KEEPALIVED)),
+        revoked_keys=frozenset(first(REVOKED_KEYS)["ids"].split()),
+        revoked_on=first(REVOKED_KEYS)["volume"],
     )
     return complete_record(record)
 

@@ -40,6 +40,7 @@ LINES = [
         frozenset({RedundantDisk("a:b", int(AT), 4096, 2)}),
         f"nothing exists only on a:b, replaced {WHEN} with 4096 bytes, scan version 2",
     ),
+    ("revoked_keys", frozenset({"b/c=", "a+"}), "revoked SSH keys a+ b/c="),
     ("due", RebuildDue(AT, ""), f"due for a new system since {WHEN}, generation none"),
     ("disks_with_unsaved_files", frozenset({"a:c", "a:b"}), "files that did not come along are on a:b a:c"),
     (

@@ -35,10 +35,15 @@ def add_keys(machine: checked.SshMachine, user: str, keys: Iterable[str]) -> boo
     return True
 
 
+def list_keys(machine: checked.SshMachine, user: str) -> list[str]:
+    """Return the lines of the file. Raises Failed."""
+    return _read(machine, get_path(user)).splitlines()
+
+
 def remove_keys(machine: checked.SshMachine, user: str, keys: Iterable[str]) -> None:
     """Delete every line that has one of these keys. The file is replaced atomically. Raises Failed."""
     path = get_path(user)
-    present = set(map(public_keys.get_data, _read(machine, path).splitlines()))
+    present = set(map(public_keys.get_data, list_keys(machine, user)))
     unwanted = [data for data in map(public_keys.get_data, keys) if data and data in present]
     if unwanted:
         pattern = "|".join(re.escape(data).replace("/", r"\/") for data in unwanted)
