@@ -55,11 +55,7 @@ def describe(line: str) -> str:
 
 def list_in_vm(config: VmConfig) -> list[str]:
     """Return the lines of the VM's `sshkeys`, which cloud-init adds to authorized_keys."""
-    return decode(config.values.get("sshkeys", ""))
-
-
-def decode(value: str) -> list[str]:
-    return unquote(value).strip().splitlines()
+    return unquote(config.values.get("sshkeys", "")).strip().splitlines()
 
 
 def encode(keys: Iterable[str]) -> str:

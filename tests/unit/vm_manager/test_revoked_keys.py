@@ -7,7 +7,7 @@ import pytest
 
 from homelab.clients.ssh.private_keys import UsedKey
 from homelab.errors import Refused, Unreachable
-from homelab.model import PreviousOs, Status, public_keys
+from homelab.model import KnownImage, PreviousOs, Status, public_keys
 from homelab.model.settings import Request
 from homelab.vm_manager import vm_keys
 from support.fake_shell import FileShell, done
@@ -64,14 +64,26 @@ def test_revoked_key_is_removed_once_from_each_os(tmp_path, revoked, clean_disk,
     assert home.run() == []
 
 
-@pytest.mark.parametrize(("is_stated", "revoked"), [(True, {"AAAAanna"}), (False, set())])
-def test_key_that_a_rebuild_drops_is_revoked_only_if_the_file_lists_every_key(tmp_path, is_stated, revoked):
-    rebuild = REBUILD._replace(settings={"sshkeys": public_keys.encode([OWN, ANNA, SCHEDULE])})
-    home = Home(tmp_path, (OWN,), is_stated=is_stated, unfinished_rebuild=rebuild)
+@pytest.mark.parametrize(
+    ("is_stated", "image", "values", "removed"),
+    [
+        pytest.param(True, KnownImage("ab" * 32), {}, [ANNA], id="the-file-lists-every-key"),
+        pytest.param(False, KnownImage("ab" * 32), {}, [], id="each-computer-has-its-own"),
+        pytest.param(True, None, {}, [], id="another-tool-installed-the-os"),
+        pytest.param(True, KnownImage("ab" * 32), {"cicustom": "user=a:snippets/b"}, [], id="a-snippet-has-the-keys"),
+    ],
+)
+def test_undo_removes_the_keys_that_the_vm_has_lost_without_a_record(tmp_path, is_stated, image, values, removed):
+    returning = (PreviousOs(NEW_OS, "50G", 1.0, image),)
+    undo = REBUILD._replace(installs_new_os=False)
+    home = Home(tmp_path, (OWN,), is_stated=is_stated, replaced_systems=returning, unfinished_rebuild=undo)
+    home.pve.values |= {"ciuser": "root", **values}
+    user_data = f"ssh_authorized_keys:\n  - {OWN}\n  - {ANNA}\n  - {SCHEDULE}\n"
+    home.shell.files.provide("/var/lib/cloud/instances/1/user-data.txt", user_data.encode())
 
     home.run()
 
-    assert home.pve.record.revoked_keys == revoked
+    assert home.list_removed() == removed
 
 
 @pytest.mark.parametrize("obstacle", ["none", "host is off", "VM is locked"])
