@@ -72,7 +72,7 @@ def test_vm_keeps_its_identity_volumes_and_user_files(
     assert lab.shell(name, "cat /mnt/notes") == "notes\n"
     may_be_used = name == AGENT or seed == "self-founded"  # by a pod; or the cluster could not be asked
     assert lab.shell(name, f"cat {APP}/db || true") == "state\n" * may_be_used
-    assert (f"such as under /var or /etc, exist only on {old}" in run.err) == (seed == "self-founded")
+    assert (f"an app without a pod keeps elsewhere exist only on {old}" in run.err) == (seed == "self-founded")
     assert k3s(lab)["lost_writes"] == []
     assert "cannot roll back" in homelab("undo", name, "--yes").text
 
