@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from pvelab.faults.guests import POD_DATA
 from pvelab.lab import Lab
 from support.scenarios.harness import Homelab
 from support.scenarios.long_waits import with_sparse_polling
@@ -68,7 +67,7 @@ def test_vm_whose_old_disk_cannot_be_read_gets_what_pods_read_from_the_copy_but_
     change(lab, VMID, protection="1")
     write_files(lab, FILES, "first")
     lab.fault("pod-data", machine=NAME, gib=1)
-    lab.shell(NAME, f"mkdir /var/lib/films; mv {POD_DATA} /var/lib/films; sync")
+    lab.shell(NAME, "mkdir /var/lib/films; mv /var/lib/rancher/k3s/storage/pvc-*/data /var/lib/films; sync")
     mount_in_pod(lab, (), (*READ_ONLY, "/var/lib/films"))
     lab.wait_until(lambda: "Running" in lab.shell("k3s-server", "k3s kubectl get pod app"))
     hourly_job(lab)
