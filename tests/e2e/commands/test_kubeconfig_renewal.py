@@ -41,11 +41,11 @@ def test_kubeconfig_command_renews_a_file_that_has_the_cluster_without_removing_
     assert path.read_text() == renewed
 
 
-def test_new_context_names_the_copy_with_the_comments_and_warns_only_of_a_public_file(lab, quick_start):
+def test_new_context_names_the_copy_with_the_comments_and_warns_only_of_a_shared_file(lab, quick_start):
     lab.reset("self-founded", servers=1)
     home = quick_start(None)
 
-    for mode in (0o640, 0o644):
+    for mode in (0o600, 0o640):
         path = home.laptop_home / f"work-{mode}"
         path.write_text("# token: for-emergencies\nclusters: []\n")
         path.chmod(mode)
@@ -54,4 +54,4 @@ def test_new_context_names_the_copy_with_the_comments_and_warns_only_of_a_public
 
         (backup,) = home.laptop_home.rglob(f"{path.name}.*")
         assert (run.exit_code, backup.name in run.text, "for-emergencies" in backup.read_text()) == (0, True, True)
-        assert (path.stat().st_mode & 0o777, "chmod o-r" in run.text) == (mode, mode == 0o644)
+        assert (path.stat().st_mode & 0o777, "chmod 600" in run.text) == (mode, mode == 0o640)
