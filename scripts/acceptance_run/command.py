@@ -58,7 +58,9 @@ def _run(args: Namespace, clock: Clock, launch: Launch) -> int:
         finally:
             log.include(sorted(logs_dir().glob("*.log")))  # homelab's own logs end with the workspace
             if workspace.needs_cleanup:
-                left = f"The VMs or the image in {workspace.env_file} may still exist. To delete them, run:"
+                left = (
+                    f"The VMs, the archive or the image in {workspace.env_file} may still exist. To delete them, run:"
+                )
                 note(run_hint(left, f"{PROGRAM} --clean-up"))
 
 

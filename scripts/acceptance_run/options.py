@@ -12,10 +12,11 @@ DESCRIPTION = f"""\
 Test homelab on your own Proxmox host, with Ubuntu's image and the official k3s.
 
 The test creates a throwaway cluster of one server and one agent, writes to a
-volume, stops that VM and lets homelab rebuild it, upgrades k3s, takes a backup,
-deletes the server's VM, restores the backup, reads the volume through a service
-from the other node, and destroys the cluster. Each VM needs {CORES} cores, {MEMORY_GIB} GiB of
-memory, {DISK_GIB} GiB of disk and a free IPv4 address.
+volume, backs up that VM as the schedule does, deletes it and restores it. It
+then stops the VM and lets homelab rebuild it, upgrades k3s, backs up the
+cluster, deletes the server's VM, restores that backup, reads the volume through
+a service from the other node, and destroys the cluster. Each VM needs {CORES} cores,
+{MEMORY_GIB} GiB of memory, {DISK_GIB} GiB of disk and a free IPv4 address.
 
 It can run beside a cluster that you depend on. It takes only the host, the
 access, the storage, the network and the download sources from FILE, and no
@@ -54,6 +55,7 @@ def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
         help="the network's router (default: that in CLOUD_IP_CONFIG_n, or else that of the host)",
     )
     parser.add_argument("--via", choices=("auto", "ssh"), default="auto", help="with ssh, no API token is needed")
+    parser.add_argument("--no-vm-backup", action="store_true", help="do not back up and restore the agent's VM")
     parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
     parser.add_argument(
         "--clean-up", action="store_true", help="only delete what a killed test has left, as every test does first"

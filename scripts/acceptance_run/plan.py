@@ -23,6 +23,7 @@ class Plan(NamedTuple):
     agent: Vm
     releases: Releases
     proxmox_version: str
+    has_vm_backup: bool
 
 
 def make_plan(driver: Driver, user: UserSettings, args: Namespace) -> Plan:
@@ -45,7 +46,7 @@ def make_plan(driver: Driver, user: UserSettings, args: Namespace) -> Plan:
     release = {} if chosen.is_first_stable else {"K3S_VERSION": chosen.first}
     driver.workspace.write_settings(settings.derive(user, via, (server, agent)) | release)
     driver.run("create-cluster", "--dry-run")
-    return Plan(block, server, agent, chosen, version)
+    return Plan(block, server, agent, chosen, version, has_vm_backup=not args.no_vm_backup)
 
 
 def _choose_ip_configs(context: Context, user: UserSettings, args: Namespace) -> list[str]:
@@ -71,6 +72,7 @@ def describe(plan: Plan) -> list[str]:
     """Return the lines that the user confirms."""
     block = plan.block
     size = f"{CORES} cores, {MEMORY_GIB} GiB of memory and {DISK_GIB} GiB on {block.disk_storage}"
+    backup = f"It backs up the agent to a storage of {block.name} that has room, and deletes that archive at the end."
     return [
         f"This test creates two VMs on {block.name}, each with {size}:",
         *(f"  {vm.name:24}  vmid={vm.vmid}  {block.bridges[0]}  {vm.ip_config}" for vm in (plan.server, plan.agent)),
@@ -78,5 +80,6 @@ def describe(plan: Plan) -> list[str]:
         "with --addresses.",
         f"It also stores its own copy of the cloud image, and installs k3s {plan.releases.first}. At the end, it "
         "deletes the VMs and the image.",
+        *([backup] if plan.has_vm_backup else []),
         "While a step runs, other runs of homelab cannot change anything in this Proxmox cluster.",
     ]

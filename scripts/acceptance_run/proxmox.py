@@ -1,19 +1,24 @@
 """What the test does in Proxmox itself: the damage that homelab has to repair, and the final cleanup."""
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, redirect_stderr, redirect_stdout
+from contextlib import contextmanager, redirect_stderr, redirect_stdout, suppress
 from pathlib import PurePosixPath
 
 from acceptance_run.driver import Driver, Result
 from homelab import config
+from homelab.clients.proxmox import backups, nightly_unit
 from homelab.context import Context, opened
 from homelab.errors import Failed, NotThere, Problem
-from homelab.model import VmFacts
+from homelab.model import RESTORE_TASK, VmFacts
+from homelab.model.settings import Role
 from homelab.operations.destroy import storage_files
 from homelab.operations.destroy.inventory import create_k3s_manager, take_inventory
 from homelab.operations.destroy.storage_files import StorageFile
 from homelab.report import Report
 from homelab.vm_manager.unfinished_writes import finish_earlier_writes
+from homelab.volume_backups.reader import ArchiveReader
+
+RESTORE_TIMEOUT_S = 3600
 
 
 @contextmanager
@@ -86,20 +91,67 @@ def would_destroy_more(context: Context) -> bool:
 
 
 def delete_leftovers(context: Context) -> None:
-    """Delete the test's VMs and image, in whatever state they are, and its lock. Raises Failed."""
+    """Delete the test's VMs, archive and image, in whatever state they are, and its lock. Raises Failed."""
     context.cluster_lock.note_pools(context.pve.resources().pools)
     finish_earlier_writes(context)
     if context.journal.list_unanswered_writes():
         raise Failed("cannot delete everything yet", "a Proxmox task of the test has not ended")
+    host = context.config.nodes[0].home
+    if context.pve.has_root(host):  # otherwise the test has made no backup of a VM
+        _delete_vm_backup(context, host)
     for vm in find_vms(context).values():
         delete_vm(context, vm)
-    host = context.config.nodes[0].home
     storages = storage_files.list_usable_storages(context, host)
     for file in [storages] if isinstance(storages, Problem) else storage_files.find_files(context, {host: storages}):
         if isinstance(file, Problem):
             raise Failed(*file)
         if _is_own_image(context, file):
             storage_files.delete_file(context, file)
+
+
+def _delete_vm_backup(context: Context, host: str) -> None:
+    """End the backup or the restore of the agent's VM, and delete what either has left."""
+    pve = context.pve
+    block = next(block for block in context.config.nodes if block.role is Role.AGENT)
+    vmid = block.vmid
+    assert vmid is not None
+    context.cluster_lock.acquire()
+    _delete_failed_restore(context, host, vmid)
+
+    if vm := find_vms(context).get("agent"):
+        was_cancelled = pve.cancel_nightly_backup(host, vmid)
+        if was_cancelled or pve.remove_stale_backup_lock(host, vmid):
+            _delete_partial_archive(context, vm)
+
+    for row in backups.list_backups(pve, host, vmid).rows:
+        saved = pve.backup_config(host, row.volume)
+        if saved and saved.name == block.vm_name and nightly_unit.parse_archive_name(row.volume):
+            pve.delete_volume(host, row.volume, as_root=True)
+
+
+def _delete_partial_archive(context: Context, vm: VmFacts) -> None:
+    archives = ArchiveReader(context)
+    for place in archives.list_places():
+        if place.storage.host == vm.node:
+            names = [nightly_unit.format_partial_name(vm)]
+            context.pve.run_backup_command(vm.node, nightly_unit.format_removal(archives.reach(place, vm.node), names))
+
+
+def _delete_failed_restore(context: Context, host: str, vmid: int) -> None:
+    """Wait for qmrestore, and delete the VM without a name or a disk that it leaves if it fails."""
+    pve = context.pve
+
+    def is_restoring() -> bool:
+        return bool(pve.tasks(host, vmid=vmid, kind=RESTORE_TASK, is_active=True))
+
+    pve.wait_while(is_restoring, "the restore of the agent's VM", RESTORE_TIMEOUT_S)
+    if not pve.tasks(host, vmid=vmid, kind=RESTORE_TASK):
+        return
+    with suppress(NotThere):
+        left = pve.vm_config(host, vmid)
+        if not (left.name or left.drives):
+            pve.unlock_vm(host, vmid)
+            pve.delete_vm(host, vmid)
 
 
 def _is_own_image(context: Context, file: StorageFile) -> bool:

@@ -8,6 +8,7 @@ from acceptance_run import proxmox
 from acceptance_run.driver import Driver
 from acceptance_run.plan import Plan
 from acceptance_run.result import Skipped
+from acceptance_run.vm_backup import VmBackup
 from acceptance_run.workload import Workload
 from homelab.config.writer import set_key
 from homelab.context import Context
@@ -21,6 +22,7 @@ class Story:
         self._driver = driver
         self._plan = plan
         self._workload = Workload(driver, plan.server.name, plan.agent.name)
+        self._vm_backup = VmBackup(driver)
         self.versions = {"Proxmox": plan.proxmox_version}
         """The versions that have been seen so far."""
 
@@ -29,6 +31,8 @@ class Story:
         return [
             ("Create a cluster", self._create),
             ("Write to a volume", self._workload.write),
+            ("Back up its VM", self._back_up_vm),
+            ("Delete and restore its VM", self._vm_backup.restore),
             ("Stop and rebuild its VM", self._rebuild),
             ("Upgrade k3s", self._upgrade),
             ("Back up the cluster", partial(self._driver.run, "backup")),
@@ -54,6 +58,11 @@ class Story:
             set_key(self._driver.workspace.env_file, "K3S_VERSION", "", "old")
         self.versions["OS"] = self._require_release(releases.first)
         self.versions["k3s"] = releases.first
+
+    def _back_up_vm(self) -> None:
+        if not self._plan.has_vm_backup:
+            raise Skipped("--no-vm-backup was given")
+        self._vm_backup.save()
 
     def _rebuild(self) -> None:
         def stop(context: Context) -> str:

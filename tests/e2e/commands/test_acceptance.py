@@ -48,6 +48,10 @@ def read_everything(acceptance):
     return seen | {"home": {path: path.is_file() and path.read_bytes() for path in acceptance.home.rglob("*")}}
 
 
+def list_dumps(lab, host="pve1"):
+    return lab.shell(host, "ls /var/lib/vz/dump").split()
+
+
 def list_steps(run):
     return dict(re.findall(r"(?m)^(\S.*?)  +(ok|skipped|FAILED|interrupted) ", str(run.out)))
 
@@ -74,11 +78,12 @@ def test_whole_story_passes_and_leaves_the_users_cluster_alone(lab, acceptance):
     run = acceptance("--env", env, "--host", "pve2", "--yes", VM_NAME_2="k3s-vm-pve2", K3S_EXISTING_NODE_IP="nowhere")
 
     assert run.exit_code == 0, run.text
-    assert list(list_steps(run).values()) == ["ok"] * 11
+    assert list(list_steps(run).values()) == ["ok"] * 13
     assert re.search(r"(?s)homelab +\d.*Proxmox +9.*OS +Ubuntu.*Passed in", str(run.out))
     assert "v1.36.2+k3s1, upgraded to v1.36.3+k3s1" in run.out
     assert_can_be_pasted(lab, run)
     assert read_everything(acceptance) == before
+    assert list_dumps(lab, "pve2") == []
     written_vmids = set(re.findall(r"/qemu/(\d+)", " ".join(write.what for write in lab.writes[writes_before:])))
     assert written_vmids == set(re.findall(r"vmid=(\d+)", str(run.err))) and "102" not in written_vmids
     assert "Waiting for another run of homelab to end." in run.err
@@ -91,10 +96,12 @@ def test_steps_that_cannot_be_tried_are_skipped_and_the_image_of_missing_vms_is_
     env = write_env(acceptance)
     before = read_everything(acceptance)
 
-    run = acceptance("--env", env, "--yes")
+    run = acceptance("--env", env, "--no-vm-backup", "--yes")
 
     assert run.exit_code == 0, run.text
     assert [step for step, status in list_steps(run).items() if status != "ok"] == [
+        "Back up its VM",
+        "Delete and restore its VM",
         "Upgrade k3s",
         "Destroy the cluster",
     ]
@@ -119,6 +126,47 @@ def test_termination_while_a_vm_is_created_leaves_nothing_behind(lab, acceptance
     assert run.exit_code == 130, run.text
     assert list_steps(run) == {"Create a cluster": "interrupted", "Clean up": "ok"}
     assert read_everything(acceptance) == before
+
+
+@pytest.mark.parametrize("trouble", ["killed", "interrupted"])
+def test_backup_of_the_vm_that_does_not_finish_leaves_nothing_behind(lab, acceptance, trouble):
+    env = write_env(acceptance)
+    before = read_everything(acceptance)
+    troubles = {
+        "killed": lambda: lab.fault("backup-killed", node="pve1"),
+        "interrupted": lambda: os.kill(os.getpid(), signal.SIGTERM),
+    }
+
+    def disturb(arrival):
+        if "systemctl is-active homelab-backup-" in asked(arrival):
+            troubles.pop(trouble, lambda: None)()
+
+    lab.on_request(disturb)
+
+    run = acceptance("--env", env, "--yes")
+
+    outcome = "FAILED" if trouble == "killed" else "interrupted"
+    assert list(list_steps(run).items())[-2:] == [("Back up its VM", outcome), ("Clean up", "ok")], run.text
+    assert_can_be_pasted(lab, run)
+    assert read_everything(acceptance) == before
+    assert list_dumps(lab) == []
+
+
+def test_damaged_archive_fails_the_restore_and_leaves_nothing_behind(lab, acceptance):
+    env = write_env(acceptance)
+    before = read_everything(acceptance)
+
+    def damage(arrival):
+        if archive := re.search(r"qmrestore (\S+)", asked(arrival)):
+            lab.fault("backup-damaged", node="pve1", volume=archive[1], verified=0)
+
+    lab.on_request(damage)
+
+    run = acceptance("--env", env, "--yes")
+
+    assert list(list_steps(run).items())[-2:] == [("Delete and restore its VM", "FAILED"), ("Clean up", "ok")], run.text
+    assert read_everything(acceptance) == before
+    assert list_dumps(lab) == []
 
 
 def test_failed_step_is_named_and_a_later_run_finishes_a_failed_cleanup(lab, acceptance):
