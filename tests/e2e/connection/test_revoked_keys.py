@@ -51,6 +51,5 @@ def test_key_of_a_schedule_that_was_turned_off_is_removed_from_a_vm_that_was_sto
     home.must("schedule", "--off")
 
     home.must("start", NAME)
-    home.must()
 
     assert not accepts(lab, key)
