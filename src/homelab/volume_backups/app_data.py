@@ -57,7 +57,7 @@ def find_app_data(
         for home in homes:
             found[home].append(AppData(f"the volume {claim_of(volume)}", volume_path(volume), created_at))
 
-    for node, path in sorted({(pod.node, path) for pod in placed for path in pod.directories}):
+    for node, path in sorted({(pod.node, path) for pod in placed for path in (*pod.directories, *pod.files)}):
         found[node].append(AppData(f"the host path {path}", path))
     return dict(found)
 

@@ -70,6 +70,9 @@ def reason_of(home):
             True,
             id="a volume without node affinity",
         ),
+        pytest.param(
+            {"volumes": [], "pods": [pod({"hostPath": {"path": "/srv/db", "type": "File"}})]}, True, id="a file"
+        ),
         pytest.param({"volumes": []}, False, id="no data"),
         pytest.param({"volumes": [], "pods": [pod({"hostPath": {"path": "/var/log"}})]}, False, id="a system path"),
         pytest.param({"volumes": [], "pods": [LONGHORN]}, False, id="only Longhorn's replicas"),
