@@ -121,7 +121,9 @@ def test_only_server_that_rejects_a_flag_in_1_37_is_upgraded_once_it_is_correcte
 def test_acceptance_script_passes_and_leaves_nothing_behind(no_cluster):
     lab = no_cluster.lab
     addresses = f"{lab.network.guest(201)},{lab.network.guest(202)}"
-    command = lab.as_user([str(ACCEPTANCE), "--env", str(ENV_FILE), "--addresses", addresses, "--yes"])
+    command = lab.as_user(
+        [str(ACCEPTANCE), "--env", str(ENV_FILE), "--addresses", addresses, "--yes", "--no-vm-backup"]
+    )
 
     run = no_cluster.run(command, "scripts/acceptance")
 

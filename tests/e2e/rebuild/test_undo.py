@@ -263,7 +263,7 @@ def test_status_lists_the_old_disk_and_undo_asks_first_and_fails_after_a_prune(l
     status = homelab("status", "--details")
 
     assert re.search(rf"\({old},\s+10\s+GiB,\s+[\d.]+\s[KMG]iB\s+written\)", status.out), status.out
-    assert "Old disks    1, 10 GiB" in status.out
+    assert "Old disks      1, 10 GiB" in status.out
     assert "prune k3s-vm-pve3" in status.out
     (row,) = (row for row in json.loads(homelab("status", "--json").out)["nodes"] if row["node"] == "pve3")
     assert [(one["drive"], one["volume"], one["size"]) for one in row["old_systems"]] == [("unused0", old, "10G")]
