@@ -9,7 +9,7 @@ from homelab.clients.proxmox.backups import BackupListing, LastBackup
 from homelab.clients.proxmox.disks import SYSTEM_PATH, StorageDisks, read_storage_disks
 from homelab.clients.proxmox.nightly_unit import LOCAL_SHELL, Destination, format_login, parse_archive_name
 from homelab.clients.proxmox.parsers import AgentFileSystem, BackupJob, Row, get_text
-from homelab.clients.proxmox.storage_places import list_on_boot_disk
+from homelab.clients.proxmox.storage_places import find_backup_folder, list_on_boot_disk
 from homelab.context import Context
 from homelab.errors import or_none
 from homelab.guest.access.qemu_agent import query_agent
@@ -17,7 +17,7 @@ from homelab.guest.storage.fstab import DATA_MOUNT
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.parsers import parse_errors_for
 from homelab.k3s_manager.workloads.pod_health import VOLUMES
-from homelab.model import Drive, Facts, StorageState, VmFacts, VolumeRow, parse_property_string
+from homelab.model import Drive, Facts, StorageState, VmFacts, VolumeRow
 from homelab.planning.os_disks.attached_os import list_extra_drives
 from homelab.planning.specification.storage_space import THIN_KINDS
 from homelab.planning.specification.values import get_size_bytes
@@ -120,7 +120,7 @@ class ArchiveReader:
         blocks = [block for block in self.context.config.nodes if block.home == storage.host and not storage.is_shared]
         return Place(
             storage,
-            folder=f"{path}/{parse_property_string(get_text(settings, 'content-dirs')).get('backup', 'dump')}",
+            folder=find_backup_folder(settings),
             pool_bytes=storage.total_bytes + sum(one.total_bytes - one.free_bytes for one in datasets),
             holds_guests=any(map(self._holds_guests, [storage, *datasets])),
             archives=[row for row in rows if storage.is_shared or row.host == storage.host],

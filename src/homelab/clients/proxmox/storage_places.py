@@ -1,12 +1,13 @@
 """Says where a search of a host's storages has to look, and which of those places may only seem to be empty."""
 
+import posixpath
 from collections.abc import Sequence
 from functools import partial
 
-from homelab.clients.proxmox.parsers import get_text
+from homelab.clients.proxmox.parsers import Row, get_text
 from homelab.clients.proxmox.queries import ProxmoxQueries
 from homelab.errors import or_none
-from homelab.model import MIB, StorageState
+from homelab.model import MIB, StorageState, parse_property_string
 
 BOOT_STORAGE = "local"
 FREE_SPACE_DRIFT_BYTES = 64 * MIB
@@ -23,6 +24,13 @@ def list_places(pve: ProxmoxQueries, node: str, storages: Sequence[StorageState]
     settings = or_none(lambda: pve.storage_settings(node)) or ()
     elsewhere = {get_text(row, "storage") for row in settings if node not in get_text(row, "nodes", node).split(",")}
     return [storage for storage in places if storage.name not in elsewhere]
+
+
+def find_backup_folder(settings: Row) -> str:
+    """Return the folder for the backups of this entry of storage.cfg, or "" if it has none, as with PBS."""
+    path = get_text(settings, "path")
+    name = parse_property_string(get_text(settings, "content-dirs")).get("backup", "dump")
+    return posixpath.normpath(f"{path}/{name}") if path else ""
 
 
 def describe_obstacle(storage: StorageState) -> str:
