@@ -79,7 +79,7 @@ def test_simulating_the_past_is_instant_and_does_not_move_the_present(shared: bo
 @pytest.mark.parametrize("shared", [True, False])
 def test_event_scheduled_in_the_past_keeps_its_remaining_delay(shared: bool) -> None:
     async def story() -> list[str]:
-        clock = LabClock(asyncio.get_running_loop(), SteppingClock(50_000.0) if shared else None, pace=0.001)
+        clock = LabClock(asyncio.get_running_loop(), SteppingClock(50_000.0) if shared else None, pace=0.2)
         seen: list[str] = []
         clock.rewind(3600.0)
         clock.after(40.0, lambda: seen.append("later"))
@@ -87,7 +87,7 @@ def test_event_scheduled_in_the_past_keeps_its_remaining_delay(shared: bool) -> 
         clock.catch_up()
         await clock.sleep(9.0)
         seen.append("9 s")
-        await clock.sleep(30.0)
+        await clock.sleep(2.0)
         return seen
 
     assert asyncio.run(story()) == ["9 s", "later"]
