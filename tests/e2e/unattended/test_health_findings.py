@@ -69,11 +69,11 @@ def test_volume_without_a_backup_job_is_sent_once_without_a_login_until_a_job_co
 
     assert (first.exit_code, "default/db-0-data" in first.err, second.text.strip()) == (0, True, "")
     assert [request for request in lab.requests[earlier:] if request.via == "ssh"] == []
-    doctor = homelab("doctor", "--json")
+    doctor = homelab("doctor", "--json", BACKUP_DIR="off")
     assert (doctor.exit_code, health_of(doctor)) == (0, ["volume-without-backup:cluster"])
     lab.shell("pve3", "pvesm add nfs nas --server nas --export /backups --content backup")
     lab.shell("pve3", "pvesh create /cluster/backup --all 1 --storage nas --schedule 01:00")
-    assert health_of(homelab("status", "--json")) == []
+    assert health_of(homelab("status", "--json", BACKUP_DIR="off")) == []
 
 
 def test_cluster_whose_nodes_stay_cordoned_is_not_healthy_and_is_sent_once(lab, homelab, shared_clock):
