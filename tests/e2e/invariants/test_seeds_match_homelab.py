@@ -38,6 +38,8 @@ OF_SCAN = ".*/(provisioned|scan.json)$"
 """Files that differ in homelab's own packages, which the presets install before the marker and homelab after it."""
 MERGE_RECORDS = r"/run/homelab-merge.lock|/var/lib/homelab/(data/merges/|.*/(merges|script-output)\.json$)"
 """The seeds lack these, like every VM that homelab 1.8.1 built. A VM gets them with its next OS."""
+NO_FREEZE = ",freeze-fs-on-backup=0"
+"""The seeds lack this option of `agent`, like every VM that homelab 1.26 created. Its first nightly backup adds it."""
 
 
 def common(text):
@@ -51,7 +53,7 @@ def home(lab):
     found = {}
     for vm in lab.snapshot()["vms"].values():
         name = vm["config"]["name"]
-        found |= {f"{name}: {key}": common(text) for key, text in vm["config"].items()}
+        found |= {f"{name}: {key}": common(text).removesuffix(NO_FREEZE) for key, text in vm["config"].items()}
         if vm["status"] == "running":
             found |= files(lab, name)
     return found
