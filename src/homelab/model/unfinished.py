@@ -22,6 +22,8 @@ class WorkKind(Enum):
     UPGRADE = auto()
     OPTIONS = auto()
     """New k3s options that only some nodes have."""
+    VOLUME_SWAP = auto()
+    """A volume's directory may be missing, or its app may still use the files that were set aside."""
 
 
 BLOCKS_RUNS = frozenset({WorkKind.DESTROY, WorkKind.RESTORE, WorkKind.ROLLBACK})

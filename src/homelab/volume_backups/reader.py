@@ -76,7 +76,7 @@ class ArchiveReader:
     def is_thin(self, storage: StorageState) -> bool:
         """Return whether a new disk on the storage takes only the space that is written. Raises Failed."""
         if storage.kind == "zfspool":
-            return get_text(self._read_settings(storage), "sparse") == "1"
+            return get_text(self.read_settings(storage.name), "sparse") == "1"
         return storage.kind in THIN_KINDS
 
     def read_disks(self, host: str) -> StorageDisks:
@@ -90,7 +90,7 @@ class ArchiveReader:
 
         def read() -> list[Place]:
             with ThreadPool() as pool:
-                places = pool.map(lambda one: or_none(partial(self._read_place, one)), self.list_all().storages)
+                places = pool.map(lambda one: or_none(partial(self.read_place, one)), self.list_all().storages)
                 return [place for place in places if place]
 
         return self.reads.get("places", read)
@@ -100,12 +100,17 @@ class ArchiveReader:
         target = place.storage.host
         if target == host:
             return Destination(LOCAL_SHELL, place.folder)
-        members = self.context.cluster.members if self.context.cluster else ()
-        address = next((member.address for member in members if member.name == target), "")
-        return Destination(format_login(target, address or target), place.folder)
+        return Destination(self.format_login(target), place.folder)
 
-    def _read_place(self, storage: StorageState) -> Place | None:
-        settings = self._read_settings(storage)
+    def format_login(self, host: str) -> list[str]:
+        """Return the words with which root on any other host logs in to this one."""
+        members = self.context.cluster.members if self.context.cluster else ()
+        address = next((member.address for member in members if member.name == host), "")
+        return format_login(host, address or host)
+
+    def read_place(self, storage: StorageState) -> Place | None:
+        """Return None unless the storage is a mounted folder. Raises Failed."""
+        settings = self.read_settings(storage.name)
         path = get_text(settings, "path")
         neighbours = self.list_storages(storage.host)
         if not path or storage.name in list_on_boot_disk(neighbours):  # Proxmox Backup Server has no path
@@ -114,7 +119,9 @@ class ArchiveReader:
         # A ZFS pool is mounted under its name. Each of its datasets reports its own usage, and the pool's free space.
         pool = ROOT_POOL if path == SYSTEM_PATH else path.strip("/").partition("/")[0]
         zfs_storages = (one for one in neighbours if one.kind == "zfspool")
-        datasets = [one for one in zfs_storages if get_text(self._read_settings(one), "pool").partition("/")[0] == pool]
+        datasets = [
+            one for one in zfs_storages if get_text(self.read_settings(one.name), "pool").partition("/")[0] == pool
+        ]
 
         rows = (row for row in self.list_all().rows if row.storage == storage.name and parse_archive_name(row.volume))
         blocks = [block for block in self.context.config.nodes if block.home == storage.host and not storage.is_shared]
@@ -134,9 +141,10 @@ class ArchiveReader:
         rows = self.reads.get(key, lambda: self.context.pve.storage_content(storage.host, storage.name))
         return any(row.content in GUEST_CONTENT for row in rows)
 
-    def _read_settings(self, storage: StorageState) -> Row:
+    def read_settings(self, storage: str) -> Row:
+        """Return the entry of storage.cfg with this name. Raises Failed."""
         rows = self.reads.get("storage settings", lambda: self.context.pve.storage_settings(""))
-        return next((row for row in rows if get_text(row, "storage") == storage.name), {})
+        return next((row for row in rows if get_text(row, "storage") == storage), {})
 
 
 @dataclass(frozen=True)

@@ -1,0 +1,58 @@
+# Unpacks one drive of a Proxmox backup into a scratch image, and prints its progress. It runs in bash, as a systemd
+# unit on a Proxmox host. When it exits, systemd ends whatever it has started.
+#
+# Arguments: IMAGE SIZE_BYTES STORAGE RESERVE_KIB DRIVE BACKUP [REPOSITORY NAMESPACE FINGERPRINT]
+# The last three are for Proxmox Backup Server. The exit code is 28 if STORAGE may have no more than RESERVE_KIB free.
+set -eu -o pipefail
+umask 077
+image=$1 size_bytes=$2 storage=$3 reserve_kib=$4 drive=drive-$5 backup=$6
+repository=${7-} namespace=${8-} fingerprint=${9-}
+secrets=/etc/pve/priv/storage/${backup%%:*}
+
+# Both programs skip blocks of zeros, so the image has to be new.
+create_image() {
+    case $image in
+        /dev/*) test -b "$image" || udevadm wait --timeout=60 "$image" ;;
+        *) (set -o noclobber && : >"$image") && truncate -s "$size_bytes" "$image" ;;
+    esac
+}
+
+unpack_archive() {
+    archive=$(pvesm path "$backup")
+    case $archive in
+        *.zst) decompress=(zstd -dc) ;;
+        *.gz) decompress=(gzip -dc) ;;
+        *.lzo) decompress=(lzop -dc) ;;
+        *) decompress=(cat) ;;
+    esac
+
+    # A thin pool does not count what is still in the page cache.
+    cache=$(if test -b "$image"; then echo cache=none:; fi)
+    printf 'format=raw:%s0:%s=%s\n' "$cache" "$drive" "$image" >"$RUNTIME_DIRECTORY/map"
+    "${decompress[@]}" "$archive" | vma extract -v -d "$drive" -r "$RUNTIME_DIRECTORY/map" - "$RUNTIME_DIRECTORY/vm"
+}
+
+# Source: restore_proxmox_backup_archive in PVE/QemuServer.pm. The password and the key stay on the host.
+unpack_snapshot() {
+    options=(--verbose --format raw --skip-zero --repository "$repository")
+    if test -n "$namespace"; then options+=(--ns "$namespace"); fi
+    if test -e "$secrets.enc"; then options+=(--keyfile "$secrets.enc"); fi
+    if test -n "$fingerprint"; then export PBS_FINGERPRINT=$fingerprint; fi
+    PBS_PASSWORD=$(head -n 1 "$secrets.pw")
+    export PBS_PASSWORD
+    pbs-restore "${options[@]}" "${backup#*:backup/}" "$drive.img.fidx" "$image"
+}
+
+# The sixth column of `pvesm status` is the free space in KiB.
+watch_room() {
+    while read -r _ _ _ _ _ free_kib _ < <(timeout 30 pvesm status --storage "$storage" | tail -n 1); do
+        test "$free_kib" -gt "$reserve_kib" || break
+        sleep 2
+    done
+    exit 28
+}
+
+create_image
+watch_room &
+if test -n "$repository"; then unpack_snapshot; else unpack_archive; fi &
+wait -n

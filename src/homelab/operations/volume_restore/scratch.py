@@ -1,0 +1,209 @@
+"""Unpacks one drive of a backup into a scratch image on the backup's host, and removes that image again.
+
+A host has at most one image, under a fixed name. While it may exist, so does a resource pool that is named after the
+host. Every run sees that pool without a further request, so the schedule can clean up after a killed command.
+"""
+
+import posixpath
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from importlib import resources
+from typing import NamedTuple
+
+from homelab.clients.proxmox.parsers import Row, get_text
+from homelab.clients.ssh import checked
+from homelab.context import Context
+from homelab.errors import Failed, Problem
+from homelab.model import DAY_S, Drive, StorageState, VolumeRow
+from homelab.model.sizes import format_bytes
+from homelab.operations.volume_restore.host import COPY_TIMEOUT_S, Host, connect
+from homelab.operations.volume_restore.image import LVM_HEADER_FILE, Image
+from homelab.planning.specification.values import get_size_bytes
+from homelab.state.vm_notes import format_time, parse_time
+from homelab.volume_backups.places import MIN_FREE_BYTES
+from homelab.volume_backups.reader import ArchiveReader
+
+POOL_PREFIX = "homelab-scratch-"
+COMMENT_PREFIX = "homelab restore-volume has had a scratch image on this host since "
+UNIT = "homelab-unpack"
+FILE_NAME = "homelab-scratch.raw"
+NO_VM = "999999999"
+"""The highest VMID. Under the ID of a real VM, `qm rescan` would add the volume to that VM."""
+VOLUME_NAME = f"vm-{NO_VM}-homelab-scratch"
+VOLUME_KINDS = frozenset({"lvmthin", "zfspool"})
+MIN_FREE_PERCENT = 10
+NO_ROOM, UNIT_NOT_LOADED = 28, 5
+PROGRESS = re.compile(rb"progress (\d+)%")
+"""Both vma and pbs-restore print lines such as `progress 12% (read 4123262976 bytes, ...`."""
+PBS_PORT = "8007"
+
+
+class Site(NamedTuple):
+    """A storage that can hold the image: as a sparse `file`, or else as a thin volume."""
+
+    storage: StorageState
+    pool_bytes: int
+    file: str = ""
+
+    @property
+    def reserve_bytes(self) -> int:
+        return max(self.pool_bytes * MIN_FREE_PERCENT // 100, MIN_FREE_BYTES)
+
+    @property
+    def room_bytes(self) -> int:
+        return self.storage.free_bytes - self.reserve_bytes
+
+    @property
+    def volume(self) -> str:
+        return f"{self.storage.name}:{VOLUME_NAME}"
+
+
+def rank_sites(sites: list[Site], backup: VolumeRow, drive_bytes: int) -> list[Site]:
+    """Return the sites to try, the best first. Pure.
+
+    A backup's size says little about one of its drives, so it decides only the order. A share gets the files only if it
+    has the backup already.
+    """
+    likely_bytes = min(backup.size_bytes, drive_bytes)
+    allowed = [site for site in sites if not site.storage.is_shared or site.storage.name == backup.storage]
+
+    def rank(site: Site) -> tuple[int, ...]:
+        if site.room_bytes < likely_bytes:
+            return 0, site.room_bytes
+        return 1, site.file != "", not site.storage.is_shared, site.room_bytes
+
+    return sorted((site for site in allowed if site.room_bytes > 0), key=rank, reverse=True)
+
+
+@dataclass(frozen=True, slots=True)
+class Scratch:
+    """One command's use of a host's scratch image."""
+
+    context: Context
+    host: Host
+    comment: str
+
+    def unpack(self, backup: VolumeRow, drive: Drive) -> Image:
+        """Replace the image with this drive, on the first storage that turns out to have room. Raises Failed."""
+        self.require_own()
+        _remove_image(self.context, self.host)
+        reader = ArchiveReader(self.context)  # it measures the room again
+        what = f"cannot unpack {backup.volume} on {self.host.name}"
+
+        for site in rank_sites(_list_sites(reader, self.host.name), backup, get_size_bytes(drive)):
+            path = site.file or self._allocate(site, get_size_bytes(drive))
+            arguments = [path, str(get_size_bytes(drive)), site.storage.name, str(site.reserve_bytes // 1024)]
+            arguments += [drive.key, backup.volume, *_describe_backup_server(reader.read_settings(backup.storage))]
+            script = resources.files("homelab.clients.proxmox").joinpath("unpack_drive.sh").read_bytes()
+            result = self.host.stream(format_unpack_command(arguments), self._show_progress, script)
+            if result.exit_code == 0:
+                return Image(self.host, path)
+            if result.exit_code != NO_ROOM:
+                why = checked.Failure(["the unit"], result).why
+                raise Failed(what, why, "If this backup is damaged, choose another one with --from.")
+            _remove_image(self.context, self.host)
+
+        reserve = f"{MIN_FREE_PERCENT}% of a storage and at least {format_bytes(MIN_FREE_BYTES)} have to stay free"
+        cure = f"Free some space on {self.host.name}, or add a storage for backups there, such as a USB disk."
+        raise Failed(what, f"no storage there has room for the data on {drive.key}, because {reserve}", cure)
+
+    def require_own(self) -> None:
+        """Raise Failed if another command has taken the image over, because it may now be that of another backup."""
+        if self.context.pve.pool_comment(POOL_PREFIX + self.host.name) != self.comment:
+            why = f"another run has taken over the scratch image on {self.host.name}"
+            raise Failed("nothing was restored", why, "Run again.")
+
+    def _allocate(self, site: Site, size_bytes: int) -> str:
+        self.host.output(["pvesm", "alloc", site.storage.name, NO_VM, VOLUME_NAME, str(-(-size_bytes // 1024))])
+        return self.host.output(["pvesm", "path", site.volume]).strip()
+
+    def _show_progress(self, output: bytes) -> None:
+        self.context.cluster_lock.note_activity()
+        if percentages := PROGRESS.findall(output):
+            self.context.report.progress(f"{int(percentages[-1])}%")
+
+
+@contextmanager
+def reserve(context: Context, host_name: str) -> Iterator[Scratch]:
+    """Take over the host's scratch image inside the block, and remove it afterwards. Raises Failed."""
+    host = connect(ArchiveReader(context), host_name)
+    scratch = Scratch(context, host, COMMENT_PREFIX + format_time(context.clock.now()))
+    pool = POOL_PREFIX + host_name
+    if context.pve.pool_comment(pool) is None:
+        context.pve.create_pool(pool, scratch.comment)
+    else:
+        context.pve.set_pool_comment(pool, scratch.comment)
+
+    try:
+        yield scratch
+    finally:
+        try:
+            if context.pve.pool_comment(pool) == scratch.comment:
+                _clean_up(context, host)
+        except Failed as error:
+            context.report.warn(_describe_leftover(host_name, error))
+
+
+def remove_leftovers(context: Context) -> None:
+    """Remove the scratch images that were created over a day ago, on any host. Without one, it sends no request."""
+    hosts = [name for name in context.online_hosts if POOL_PREFIX + name in context.result.pools]
+    for name in () if context.is_dry_run else hosts:
+        with suppress(Failed):  # the next run tries again
+            created_at = parse_time((context.pve.pool_comment(POOL_PREFIX + name) or "").removeprefix(COMMENT_PREFIX))
+            if created_at and context.clock.now() - created_at >= DAY_S:
+                _clean_up(context, connect(ArchiveReader(context), name))
+
+
+def format_unpack_command(arguments: list[str]) -> list[str]:
+    """Return the command that runs unpack_drive.sh from its input. The unit watches the room even if SSH is cut."""
+    properties = (f"--property=RuntimeDirectory={UNIT}", f"--property=RuntimeMaxSec={COPY_TIMEOUT_S}")
+    escaped = [word.replace("$", "$$") for word in arguments]  # systemd would expand a single $
+    options = (f"--unit={UNIT}", "--collect", "--quiet", "--wait", "--pipe", *properties)
+    return ["systemd-run", *options, "bash", "-s", "--", *escaped]
+
+
+def _clean_up(context: Context, host: Host) -> None:
+    _remove_image(context, host)
+    context.pve.delete_pool(POOL_PREFIX + host.name)
+
+
+def _remove_image(context: Context, host: Host) -> None:
+    host.output(["systemctl", "stop", UNIT], checked.exit_codes(UNIT_NOT_LOADED))
+    sites = _list_sites(ArchiveReader(context), host.name)
+    host.output(["rm", "-f", LVM_HEADER_FILE, *(site.file for site in sites if site.file)])
+    for site in (site for site in sites if not site.file):
+        if site.volume in host.output(["pvesm", "list", site.storage.name, "--vmid", NO_VM]).split():
+            host.output(["pvesm", "free", site.volume])
+
+
+def _list_sites(reader: ArchiveReader, host: str) -> list[Site]:
+    """Return the host's folders for backups, and its own thin storages. Raises Failed."""
+    sites = []
+    for storage in reader.list_storages(host):
+        if "backup" in storage.content and (place := reader.read_place(storage)):
+            # A shared folder needs a file for each host.
+            sites.append(Site(storage, place.pool_bytes, f"{posixpath.dirname(place.folder)}/{host}-{FILE_NAME}"))
+        elif storage.kind in VOLUME_KINDS and "images" in storage.content and reader.is_thin(storage):
+            sites.append(Site(storage, storage.total_bytes))
+    return sites
+
+
+def _describe_backup_server(settings: Row) -> list[str]:
+    """Return the repository, namespace and fingerprint of a Proxmox Backup Server, or nothing for another storage.
+
+    Source: get_repository in PVE/PBSClient.pm.
+    """
+    if get_text(settings, "type") != "pbs":
+        return []
+    server = get_text(settings, "server")
+    address = f"[{server}]" if ":" in server else server
+    user = get_text(settings, "username", "root@pam")
+    repository = f"{user}@{address}:{settings.get('port', PBS_PORT)}:{get_text(settings, 'datastore')}"
+    return [repository, get_text(settings, "namespace"), get_text(settings, "fingerprint")]
+
+
+def _describe_leftover(host: str, error: Failed) -> Problem:
+    cure = "The next restore on that host removes it, and so does any run of homelab after a day."
+    return Problem(f"a scratch image may be left on {host}", str(error), cure)

@@ -1,0 +1,178 @@
+"""Puts the restored files in place of a volume's present ones, and restarts the pods that use the volume.
+
+A running pod keeps the directory that it has mounted, even if that is renamed. So the app may run until after the
+swap, and whatever it still writes goes to the directory that was set aside.
+"""
+
+import posixpath
+import shlex
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import partial
+from io import FileIO
+
+from homelab.clients.ssh import checked
+from homelab.clients.ssh.files import SudoRunner, run_as_root, stat_paths
+from homelab.clients.ssh.shell import Shell
+from homelab.context import Context
+from homelab.errors import CannotBegin, Failed, join_hints, run_hint
+from homelab.guest.files.k3s_files import is_system_path
+from homelab.guest.storage.disk_usage import FULL_PERCENT
+from homelab.guest.storage.mounts import read_mounts
+from homelab.guest.storage.paths import is_below
+from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.cluster.parsers import KubeObject, parse_errors_for
+from homelab.k3s_manager.cluster.server import K3sServer
+from homelab.k3s_manager.workloads.local_data import FINISHED_PHASES
+from homelab.k3s_manager.workloads.pod_specs import claims_of, condition_of, name_of, owners_of
+from homelab.model.sizes import format_bytes
+from homelab.operations.volume_restore.host import COPY_TIMEOUT_S, STEP_TIMEOUT_S
+from homelab.operations.volume_restore.image import TAR_OPTIONS
+from homelab.operations.volume_restore.volumes import Volume
+from homelab.runtime.clock import Wait, wait_while
+from homelab.runtime.invocation import command
+
+STAGING_NAME = "homelab-restore.new"
+"""Not PATH.new, which may be the owner's. One name for all volumes lets any restore clean up after a killed one."""
+ASIDE_MARK = ".before-"
+RESTART_TIMEOUT_S = 600
+
+
+def refuse(volume: Volume, why: str, cure: str = "") -> CannotBegin:
+    """Return the error for a volume whose directory cannot be replaced."""
+    copy = command("restore-volume", shlex.quote(volume.title), "--to old-files")
+    copy_hint = run_hint("To copy the old files to this computer instead, run:", copy)
+    return CannotBegin(f"cannot restore {volume.title}", why, join_hints(cure, copy_hint))
+
+
+@dataclass(frozen=True, slots=True)
+class LiveDirectory:
+    """The directory of a volume in its VM."""
+
+    volume: Volume
+    shell: Shell
+
+    @property
+    def parent(self) -> str:
+        return posixpath.dirname(self.volume.path)
+
+    @property
+    def staging(self) -> str:
+        return posixpath.join(self.parent, STAGING_NAME)
+
+    def require_replaceable(self) -> None:
+        """Raise CannotBegin if renaming the directory would fail, or would move more than the volume."""
+        path = self.volume.path
+        if is_system_path(path):
+            raise refuse(self.volume, f"{path} belongs to the system")
+        if mount_points := [point for point in read_mounts(self.shell) if is_below(point, [path])]:
+            raise refuse(self.volume, f"{mount_points[0]} is a mount point, which cannot be renamed")
+        if any(stat.kind == "symbolic link" for stat in stat_paths(self.shell, [path]).values()):
+            raise refuse(self.volume, f"{path} is a symbolic link")
+
+    def require_room(self, size_bytes: int) -> None:
+        """Raise CannotBegin if the old files do not fit beside the present ones, because k3s would evict pods."""
+        self.discard_staging()
+        self._run(["mkdir", "-p", self.parent])
+        usage = checked.query(SudoRunner(self.shell), ["df", "-B1", "--output=size,avail", self.parent]).stdout
+        total_bytes, free_bytes = map(int, usage.split()[-2:])
+        missing_bytes = size_bytes + total_bytes * (100 - FULL_PERCENT) // 100 - free_bytes
+        if missing_bytes > 0:
+            why = f"{self.volume.node} needs {format_bytes(missing_bytes)} more to hold the old and the present files"
+            raise refuse(self.volume, why, "Free some space in that VM, or raise its VM_DISK_SIZE.")
+
+    def receive(self, archive: FileIO) -> None:
+        """Unpack a tar archive into the staging directory, and flush it to the disk. Raises Failed."""
+        self._run(["mkdir", "-p", "-m", "700", self.staging])
+        error = checked.node_failed(f"cannot write the files in {self.volume.node}", "Run again.")
+        tar = ["tar", "-C", self.staging, *TAR_OPTIONS, "-xpf", "-"]
+        checked.output(SudoRunner(self.shell), tar, error, stdin=archive, timeout_s=COPY_TIMEOUT_S)
+        self._run(["sync", "-f", self.staging])
+
+    def discard_staging(self) -> None:
+        self._run(["rm", "-rf", "--one-file-system", self.staging])
+
+    def swap(self, now: float) -> str:
+        """Put the staging directory in the volume's place. Return where the present files are, or "" without any."""
+        path = self.volume.path
+        aside = ""
+        if stat_paths(self.shell, [path]):
+            aside = f"{path}{ASIDE_MARK}{datetime.fromtimestamp(now, UTC):%Y%m%d-%H%M%S}"
+            self._run(["mv", "-T", path, aside])
+        self._run(["mv", "-T", self.staging, path], ["sync", "-f", path])
+        return aside
+
+    def _run(self, *commands: Sequence[str]) -> None:
+        run_as_root(self.shell, self.volume.node, *commands, timeout_s=STEP_TIMEOUT_S)
+
+
+def list_set_aside(shell: Shell, parent: str) -> list[str]:
+    """Return what restores have left in this directory of a VM. Raises Failed."""
+    find = ["find", parent, "-mindepth", "1", "-maxdepth", "1", "-print0"]
+    paths = checked.query(SudoRunner(shell), find, accept=checked.missing_paths).stdout.split("\0")
+    return sorted(path for path in paths if ASIDE_MARK in posixpath.basename(path) or path.endswith(STAGING_NAME))
+
+
+# --- pods -------------------------------------------------------------------------------------------------------------
+
+
+def list_pods(k3s: K3sManager, claim: str) -> list[KubeObject]:
+    """Return the unfinished pods in the claim's namespace that are on a node. Raises Failed."""
+    namespace = claim.partition("/")[0]
+    pods = k3s.servers.ask(lambda server: server.pods(namespace=namespace))
+    with parse_errors_for("a pod"):
+        return [pod for pod in pods if pod["spec"].get("nodeName") and pod["status"]["phase"] not in FINISHED_PHASES]
+
+
+def list_claims(pod: KubeObject) -> tuple[str, ...]:
+    return claims_of(pod["spec"], pod["metadata"]["namespace"])
+
+
+def list_users(k3s: K3sManager, claim: str) -> list[KubeObject]:
+    """Return the pods that have the claim's volume mounted, or wait for it. Raises Failed."""
+    return [pod for pod in list_pods(k3s, claim) if claim in list_claims(pod)]
+
+
+def require_controllers(volume: Volume, pods: Sequence[KubeObject]) -> None:
+    if orphans := [name_of(pod) for pod in pods if not owners_of(pod)]:
+        why = f"the pod {orphans[0]} has to restart, and no controller would create it again"
+        raise refuse(volume, why, "Delete that pod, run this command again, and then create the pod.")
+
+
+def delete_pods(k3s: K3sManager, volume: Volume) -> list[KubeObject]:
+    """Delete the volume's pods, and return them. This changes no object that a GitOps tool would put back."""
+    pods = list_users(k3s, volume.claim)
+    if orphans := [name_of(pod) for pod in pods if not owners_of(pod)]:  # it was created during the copy
+        why = f"the pod {orphans[0]} still uses the earlier files, and has no controller"
+        raise Failed(f"the restore of {volume.claim} is not finished", why, "Delete that pod, and run again.")
+
+    for pod in pods:
+        k3s.servers.ask(partial(_delete_pod, pod))
+    return pods
+
+
+def wait_for_successors(context: Context, k3s: K3sManager, claim: str, deleted: Sequence[KubeObject]) -> None:
+    """Wait until the deleted pods are gone, and their successors are Ready. A Job's pod may have none."""
+    old_uids = {pod["metadata"]["uid"] for pod in deleted}
+    lasting = [pod for pod in deleted if "deletionTimestamp" not in pod["metadata"] and not _belongs_to_job(pod)]
+
+    def describe_obstacle() -> str:
+        pods = list_users(k3s, claim)
+        if old := [name_of(pod) for pod in pods if pod["metadata"]["uid"] in old_uids]:
+            return f"{old[0]} has not ended"
+        ready = [pod for pod in pods if condition_of(pod, "Ready").get("status") == "True"]
+        return f"{len(ready)} of {len(lasting)} pods are Ready" if len(ready) < len(lasting) else ""
+
+    cure = run_hint("To see why, run:", f"kubectl describe pods -n {claim.partition('/')[0]}")
+    what = f"the files of {claim} are restored, but its app has not started"
+    wait_while(describe_obstacle, Wait(what, RESTART_TIMEOUT_S, context.clock, cure))
+
+
+def _delete_pod(pod: KubeObject, server: K3sServer) -> None:
+    metadata = pod["metadata"]
+    server.kubectl("delete", "pod", metadata["name"], "-n", metadata["namespace"], "--ignore-not-found", "--wait=false")
+
+
+def _belongs_to_job(pod: KubeObject) -> bool:
+    return any(kind == "Job" for kind, _ in owners_of(pod))

@@ -1,0 +1,190 @@
+"""The steps of a restore: check the volume, unpack a backup, ask, copy, swap, and restart the app."""
+
+import shlex
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from homelab.context import Context
+from homelab.context.prompts import NO_TERMINAL, Prompter, Question
+from homelab.errors import CannotBegin, ExitCode, Failed, HomelabError, run_hint
+from homelab.k3s_manager.cluster.parsers import KubeObject
+from homelab.k3s_manager.workloads.pod_specs import name_of
+from homelab.model.sizes import format_bytes
+from homelab.operations import runner
+from homelab.operations.runner import Procedure
+from homelab.operations.volume_restore import scratch, search, swap, transfer
+from homelab.operations.volume_restore.search import Candidate, Found
+from homelab.operations.volume_restore.survey import Survey, take_survey
+from homelab.operations.volume_restore.swap import LiveDirectory
+from homelab.operations.volume_restore.volumes import Volume, read_volumes, select_volume
+from homelab.runtime import activity
+from homelab.runtime.durations import format_rough_duration
+from homelab.runtime.invocation import command
+from homelab.state.records import volume_swaps
+from homelab.state.vm_notes import format_time
+from homelab.vm_manager.resumption import settle_unfinished
+
+
+class Request(NamedTuple):
+    """What the user has asked for."""
+
+    name: str
+    """NAMESPACE/CLAIM or VM:/PATH."""
+    backup_id: str = ""
+    directory: Path | None = None
+    """Where to copy the files on this computer, instead of replacing the volume."""
+    assume_yes: bool = False
+
+
+def run(context: Context, request: Request) -> int:
+    """Restore the volume, or copy its old files to this computer. Return the exit code."""
+    if request.directory:
+        transfer.require_empty_directory(request.directory)
+    else:
+        settle_unfinished(context, "restore-volume")
+
+    survey = take_survey(context)
+    volume = select_volume(list(survey.volumes.values()), request.name, has_backup=request.backup_id != "")
+    live = None if request.directory else _open_live_directory(survey, volume)
+    candidates = search.list_candidates(survey, volume, request.backup_id)
+    context.require_quorum()
+    if context.is_dry_run:
+        return _preview(survey, volume, candidates[0], request.directory)
+    if live and not (request.assume_yes or Prompter(context.report).can_confirm):  # before hours of unpacking
+        raise CannotBegin("nothing was changed", NO_TERMINAL, "Add --yes to proceed without confirmation.")
+
+    activity.mark_change()
+    scratch.remove_leftovers(context)
+    with search.unpack_newest(survey, volume, candidates) as found:
+        context.cluster_lock.note_decision()
+        context.report.say(_describe_files(context, volume, found))
+        if live:
+            return _restore(survey, live, found, candidates, assume_yes=request.assume_yes)
+        return _copy_out(context, found, request.directory or Path())
+
+
+def _open_live_directory(survey: Survey, volume: Volume) -> LiveDirectory:
+    """Log in to the volume's node. Raise CannotBegin if the volume cannot be replaced."""
+    if not volume.claim:
+        raise swap.refuse(volume, "homelab replaces only the volumes of claims, and no host paths")
+    if not survey.facts.k3s.is_known:
+        raise swap.refuse(volume, "k3s does not answer", run_hint("To see why, run:", command("status")))
+    if not volume.exists:
+        cure = "Install the app again, wait until its pod runs, and repeat this command."
+        raise swap.refuse(volume, "the cluster has no such claim now", cure)
+    if not (volume.path and volume.node):
+        raise swap.refuse(volume, "its volume is not a directory on one k3s node")
+
+    swap.require_controllers(volume, swap.list_users(survey.k3s, volume.claim))
+    live = LiveDirectory(volume, survey.log_in(volume.node))
+    live.require_replaceable()
+    return live
+
+
+def _preview(survey: Survey, volume: Volume, first: Candidate, directory: Path | None) -> int:
+    say = survey.context.report.say
+    row = first.backup.row
+    age = format_rough_duration(survey.context.clock.now() - first.backup.saved_at)
+    say(f"Would look for {volume.title} in {row.volume} from {age} ago, by unpacking it on {row.host}.")
+    if directory:
+        say(f"Would copy the files to {directory}.")
+    else:
+        say(_describe_swap(volume, swap.list_users(survey.k3s, volume.claim)))
+    return ExitCode.OK
+
+
+def _copy_out(context: Context, found: Found, directory: Path) -> int:
+    found.scratch.require_own()
+    phase = context.report.phase("Copying the files", f"Copied the files to {directory}", is_result=True)
+    with phase, context.report.at_work():
+        transfer.copy(context, found.directory, found.size_bytes, partial(transfer.unpack_here, directory))
+    return ExitCode.OK
+
+
+def _restore(
+    survey: Survey, live: LiveDirectory, found: Found, candidates: Sequence[Candidate], *, assume_yes: bool
+) -> int:
+    context = survey.context
+    pods = swap.list_users(survey.k3s, live.volume.claim)
+    procedure = Procedure(
+        work=partial(_replace, survey, live, found),
+        plan=[*_list_cautions(live.volume, found, candidates, pods), _describe_swap(live.volume, pods)],
+        confirmation=Question(f"Restore {live.volume.claim}?"),
+        prepare=partial(_check_again, survey, live, found),
+    )
+    if runner.confirm_and_run(context, procedure, assume_yes=assume_yes):
+        return ExitCode.OK
+    context.report.say(runner.NOTHING_CHANGED)
+    return ExitCode.FAILED
+
+
+def _check_again(survey: Survey, live: LiveDirectory, found: Found) -> None:
+    """Raise Failed if anything has changed while the backup was unpacked or the question was open."""
+    volume = live.volume
+    found.scratch.require_own()
+    current = read_volumes(survey.context, survey.k3s, survey.facts.k3s).get(volume.claim)
+    if current is None or (current.exists, current.node, current.path) != (True, volume.node, volume.path):
+        raise Failed(f"cannot restore {volume.claim}", "the claim has changed in the meantime", "Run again.")
+
+    swap.require_controllers(volume, swap.list_users(survey.k3s, volume.claim))
+    live.require_replaceable()
+    live.require_room(found.size_bytes)
+
+
+def _replace(survey: Survey, live: LiveDirectory, found: Found) -> None:
+    context = survey.context
+    report = context.report
+    volume = live.volume
+    try:
+        with (
+            report.phase(f"Copying the files to {volume.node}", f"Copied the files to {volume.node}"),
+            report.at_work(),
+        ):
+            transfer.copy(context, found.directory, found.size_bytes, live.receive)
+        context.interruption.check()
+    except HomelabError:
+        with suppress(HomelabError):  # the next restore on this node removes it too
+            live.discard_staging()
+        raise
+
+    volume_swaps.record_start(context.journal, volume_swaps.Swap(volume.claim, found.backup.row.volume))
+    aside = live.swap(context.clock.now())
+    deleted = swap.delete_pods(survey.k3s, volume)
+    volume_swaps.record_end(context.journal, volume.claim)
+
+    try:
+        with report.phase("Restarting the app", f"Restored {volume.claim}", is_result=True), report.at_work():
+            swap.wait_for_successors(context, survey.k3s, volume.claim, deleted)
+    finally:
+        if aside:
+            report.say(f"The files that it had before are in {aside} on {volume.node}.")
+        if aside and volume.node in survey.vms:
+            removal = command("ssh", volume.node, shlex.quote(shlex.join(["sudo", "rm", "-rf", aside])))
+            report.say(run_hint("Once you no longer need them, delete them with:", removal))
+
+
+def _describe_files(context: Context, volume: Volume, found: Found) -> str:
+    saved_at = found.backup.saved_at
+    date = f"{format_time(saved_at)} ({format_rough_duration(context.clock.now() - saved_at)} ago)"
+    return f"Found {format_bytes(found.size_bytes)} of {volume.title} from {date} in {found.backup.row.volume}."
+
+
+def _describe_swap(volume: Volume, pods: Sequence[KubeObject]) -> str:
+    restart = f"Then {', '.join(map(name_of, pods))} will restart." if pods else "No pod uses them now."
+    return f"The present files on {volume.node} will be set aside, and the old ones put in their place. {restart}"
+
+
+def _list_cautions(
+    volume: Volume, found: Found, candidates: Sequence[Candidate], pods: Sequence[KubeObject]
+) -> Iterator[str]:
+    earlier = next((backup for backup, _ in candidates if backup.saved_at < volume.created_at), None)
+    if earlier and found.backup.saved_at >= volume.created_at:
+        yield (
+            "This claim is younger than some backups. If you have installed the app again, "
+            f"its earlier files may be in {earlier.row.volume}. Choose that one with --from."
+        )
+    if others := sorted({claim for pod in pods for claim in swap.list_claims(pod)} - {volume.claim}):
+        yield f"The app also uses {', '.join(others)}. If the files belong together, restore all from the same backup."
