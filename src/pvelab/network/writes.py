@@ -16,7 +16,7 @@ _READERS = frozenset(
     {"blkid", "cat", "cd", "cmp", "date", "df", "dpkg-query", "du", "echo", "exit", "false", "findmnt", "grep"}
     | {"hostname", "journalctl", "ls", "lsblk", "ping", "printf", "sleep", "stat", "sync", "tail"}
     | {"sha256sum", "sha512sum"}
-    | {"blockdev", "getent", "true", "uname", "whoami"}
+    | {"blockdev", "getent", "partx", "true", "uname", "whoami"}
 )
 _READING_VERBS: dict[str, frozenset[str]] = {
     "apt-mark": frozenset({"showmanual"}),

@@ -381,18 +381,20 @@ async def _run_script(path: str, name: str, process: Process) -> int:
     return code if shell.has_ended else TIMED_OUT
 
 
+def passed_on(process: Process, buffer: bytearray) -> Output:
+    """An output that a process sends on at once, through its `out` or `err`."""
+
+    async def write(data: bytes) -> None:
+        buffer.extend(data)
+        await process.flush()
+
+    return write
+
+
 def _inner_shell(process: Process) -> Terminal:
     """A shell that a program starts, with its streams, environment and folder."""
-
-    def into(buffer: bytearray) -> Output:
-        async def write(data: bytes) -> None:
-            buffer.extend(data)
-            await process.flush()
-
-        return write
-
-    out = into(process.out)
-    err = out if process.err is process.out else into(process.err)
+    out = passed_on(process, process.out)
+    err = out if process.err is process.out else passed_on(process, process.err)
     machine, user, executed = process.machine, process.user, process.executed
     return Terminal(machine, user, process.stdin, out, err, executed, process.env, process.cwd)
 

@@ -8,9 +8,9 @@ import random
 import re
 import shlex
 import string
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from datetime import UTC, datetime
-from errno import EINVAL
+from errno import EINVAL, EXDEV
 from fnmatch import fnmatchcase
 from functools import partial
 from types import MappingProxyType
@@ -18,8 +18,9 @@ from types import MappingProxyType
 from pvelab.network.machines import Command, Process, UsageError, read_options
 from pvelab.shell.command_line import env, sh, start, sudo
 from pvelab.shell.contents import Memory
-from pvelab.shell.copies import cmp, cp, du, sync, tar
+from pvelab.shell.copies import cmp, cp, du, sync, within
 from pvelab.shell.find import find
+from pvelab.shell.tar_streams import tar
 
 Options = Mapping[str, str]
 _XARGS_FAILED = 123
@@ -27,12 +28,17 @@ _ESCAPES = {"n": "\n", "t": "\t", "\\": "\\"}
 
 
 def _for_each(
-    run: Callable[[Process, Options, str], Awaitable[None]], doing: str, short: str = "", *, reads_input: bool = False
+    run: Callable[[Process, Options, str], Awaitable[None]],
+    doing: str,
+    short: str = "",
+    long: Sequence[str] = (),
+    *,
+    reads_input: bool = False,
 ) -> Command:
     """Build a program that applies one action to each file. `doing` names the action in errors."""
 
     async def command(process: Process) -> int:
-        options, names = read_options(process, short)
+        options, names = read_options(process, short, long)
         if not names and not reads_input:
             raise UsageError("missing operand")
         code = 0
@@ -208,18 +214,21 @@ async def ln(process: Process) -> int:
 
 
 async def mv(process: Process) -> int:
-    """mv [-f] SOURCE TARGET: into the target when that is a folder"""
-    _, words = read_options(process, "f")
+    """mv [-fT] SOURCE TARGET: without -T, into the target when that is a folder"""
+    options, words = read_options(process, "fT")
     if len(words) != 2:
         raise UsageError("only one file and its target are known here")
-    source, target = map(process.path, words)
+    files, (source, target) = process.machine.files, map(process.path, words)
     try:
-        process.machine.files.entry(source, process.user, follow=False)
-        is_folder = process.machine.files.is_folder(target)
-        place = posixpath.join(target, posixpath.basename(source)) if is_folder else target
-        process.machine.files.rename(source, place, process.user)
+        files.entry(source, process.user, follow=False)
     except OSError as failed:
         raise UsageError(f"cannot stat '{words[0]}': {failed.strerror}") from None
+    if "-T" not in options and files.is_folder(target):
+        target, words[1] = (posixpath.join(one, posixpath.basename(source)) for one in (target, words[1]))
+    try:
+        files.rename(source, target, process.user)
+    except OSError as failed:
+        raise UsageError(f"cannot move '{words[0]}' to '{words[1]}': {failed.strerror}") from None
     return 0
 
 
@@ -306,16 +315,31 @@ async def mktemp(process: Process, _options: Options, template: str) -> None:
 
 
 async def rm(process: Process, options: Options, name: str) -> None:
-    """rm [-f] [-r] NAME..."""
+    """rm [-f] [-r] [--one-file-system] NAME..."""
     files, path = process.machine.files, process.path(name)
     try:
         if "-r" in options and files.entry(path, process.user, follow=False).is_folder:
+            if "--one-file-system" in options:
+                _stop_at_other_file_systems(process, files.resolved(path))
             files.remove_folder(path, process.user, tree=True)
         else:
             files.remove(path, process.user)
     except FileNotFoundError:
         if "-f" not in options:
             raise
+
+
+def _stop_at_other_file_systems(process: Process, top: str) -> None:
+    """If another file system is mounted below a directory, remove everything else, and raise OSError."""
+    files = process.machine.files
+    paths = within(files, top)
+    others = [path for path in paths if files.mount_at(path) and files.holder(path)[0] is not files.holder(top)[0]]
+    if not others:
+        return
+    for path in reversed(paths):
+        if not any(f"{other}/".startswith(f"{path}/") for other in others):
+            (files.remove_folder if files.entry(path, follow=False).is_folder else files.remove)(path, process.user)
+    raise OSError(EXDEV, f"skipping '{others[0]}', since it's on a different device", top)
 
 
 async def stat(process: Process, options: Options, name: str) -> None:
@@ -433,7 +457,7 @@ COMMANDS: Mapping[str, Command] = MappingProxyType(
         "mktemp": _for_each(mktemp, "failed to create file via template '{}'"),
         "mv": mv,
         "printf": printf,
-        "rm": _for_each(rm, "cannot remove '{}'", "fr"),
+        "rm": _for_each(rm, "cannot remove '{}'", "fr", ["one-file-system"]),
         "sed": sed,
         "sh": sh,
         "sha256sum": _for_each(checksum, "{}", reads_input=True),

@@ -127,6 +127,8 @@ class FileSystem:
         """Called with the file system (this or a mounted one) and the number of bytes that `write` has added."""
         self.is_read_only = False
         """ext4 refuses writes after an error, although /proc/mounts still says rw."""
+        self.follows_links = True
+        """Whether a path may lead through a symlink, which the mount option nosymfollow forbids."""
         self._ever_written_bytes = 0
         """An upper bound for the used space, which usually avoids adding up the file sizes."""
 
@@ -265,7 +267,7 @@ class FileSystem:
             raise _error(EBUSY, path)
 
     def rename(self, old: str, new: str, user: str = "root") -> None:
-        """Move within the machine, replacing a file at new, as rename(2) does."""
+        """Move within the machine, replacing a file or an empty directory at new, as rename(2) does."""
         source, moved = self._to_change(old, user)
         target = self._resolved(new, user, follow=False)
         there = self._find(target)
@@ -277,10 +279,10 @@ class FileSystem:
             raise _error(EINVAL, new)
         if target in self._points or any(f"{point}/".startswith(_prefix(source)) for point in self._points):
             raise _error(EBUSY, old)
-        if there and there.is_folder:
-            raise _error(ENOTEMPTY if moved.is_folder else EISDIR, new)
-        if there and moved.is_folder:
-            raise _error(ENOTDIR, new)
+        if there and there.is_folder != moved.is_folder:
+            raise _error(ENOTDIR if moved.is_folder else EISDIR, new)
+        if there and there.is_folder and self.names(target):
+            raise _error(ENOTEMPTY, new)
         inside = self.below(source) if moved.is_folder else []
         for path in (source, *inside):
             entry = self._take(path)
@@ -549,7 +551,7 @@ class FileSystem:
                 done = step
                 continue
             links += 1
-            if links > MAX_LINKS:
+            if links > MAX_LINKS or not self.follows_links:
                 raise _error(ELOOP, path)
             left += found.target.split("/")[::-1]
             done = "/" if found.target.startswith("/") else done

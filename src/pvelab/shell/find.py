@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import errno
+import os
 import posixpath
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
+from functools import partial
 
 from pvelab.network.machines import Process, UsageError
-from pvelab.shell.files import Entry
+from pvelab.shell.files import Entry, FileSystem
 
 _ESCAPES = {"0": "\0", "n": "\n", "t": "\t", "\\": "\\"}
 _ACTIONS = frozenset({"-print", "-print0", "-printf", "-delete", "-quit"})
@@ -41,10 +43,10 @@ class Wanted:
 async def find(process: Process) -> int:
     """find FOLDER... [-xdev] [-mindepth N] [-maxdepth N] [[!] TEST]... [ACTION]...
 
-    Tests: -name GLOB, -path GLOB, -type f|d|l, -newerct @SECONDS. Actions: -print, -print0, -printf FORMAT, -delete,
-    -quit.
+    Tests: -name GLOB, -path GLOB, -type f|d|l, -newerct @SECONDS, -empty. Actions: -print, -print0, -printf FORMAT,
+    -delete, -quit.
     """
-    wanted, complaints = _read(process.argv[1:]), list[str]()
+    wanted, complaints = _read(process.argv[1:], process.machine.files), list[str]()
     for folder in wanted.folders or ["."]:
         inside = _below(process, wanted, folder, complaints)
         for found in reversed(list(inside)) if ("-delete", "") in wanted.actions else inside:
@@ -64,11 +66,11 @@ def _act(process: Process, wanted: Wanted, found: Found) -> bool:
         elif action == "-printf":
             process.out += _formatted(text, found).encode()
         else:
-            process.out += found.shown.encode() + (b"\0" if action == "-print0" else b"\n")
+            process.out += os.fsencode(found.shown) + (b"\0" if action == "-print0" else b"\n")
     return True
 
 
-def _read(words: list[str]) -> Wanted:
+def _read(words: list[str], files: FileSystem) -> Wanted:
     """Parse the arguments. Raises UsageError for any that are not emulated."""
     wanted, left, is_not = Wanted(), list(words), False
     while left and left[0] != "!" and not left[0].startswith("-"):
@@ -86,7 +88,7 @@ def _read(words: list[str]) -> Wanted:
         elif wanted.actions:
             raise UsageError("tests after an action are not known here")
         else:
-            test = _test(word, _value(word, left))
+            test = partial(_is_empty, files) if word == "-empty" else _test(word, _value(word, left))
             wanted.tests.append(_opposite(test) if is_not else test)
             is_not = False
     return wanted
@@ -108,6 +110,12 @@ def _test(word: str, value: str) -> Callable[[Found], bool]:
     if word == "-newerct" and re.fullmatch(r"@\d+(\.\d+)?", value):
         return lambda found: found.entry.changed > float(value[1:])
     raise UsageError(f"unknown predicate `{word} {value}'")
+
+
+def _is_empty(files: FileSystem, found: Found) -> bool:
+    if found.entry.is_folder:
+        return not files.names(found.path)
+    return found.entry.content is not None and found.entry.content.size_bytes == 0
 
 
 def _opposite(test: Callable[[Found], bool]) -> Callable[[Found], bool]:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from pvelab.network.machines import Process, UsageError
 from pvelab.proxmox.state import Node, World
-from pvelab.shell.command_line import Terminal, collect
+from pvelab.shell.command_line import Terminal, passed_on
 
 FAILED = 255
 OPTIONS = frozenset(
@@ -39,7 +39,7 @@ async def ssh(world: World, node: Node, process: Process) -> int:
     except NotConnected as failure:
         process.print_error(str(failure))
         return FAILED
-    terminal = Terminal(there, "root", process.stdin, collect(process.out), collect(process.err))
+    terminal = Terminal(there, "root", process.stdin, passed_on(process, process.out), passed_on(process, process.err))
     return await terminal.run(login.line)
 
 

@@ -1,4 +1,4 @@
-"""systemd-run and systemctl on a node, for the transient unit in which a backup streams its archive into a file."""
+"""systemd-run and systemctl on a node, and the transient unit in which a backup streams its archive into a file."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from pvelab.proxmox import schema, workers
 from pvelab.proxmox.commands import ssh
 from pvelab.proxmox.commands.backup_line import BackupLine, read_line
 from pvelab.proxmox.commands.options import UsageRefused, place_arguments, read_options
+from pvelab.proxmox.commands.unpack_unit import UnpackUnit, read_order
 from pvelab.proxmox.responses import ROOT_SSH, ApiError
 from pvelab.proxmox.rules import growing_files, storages, vzdump
 from pvelab.proxmox.rules.backups import Archive
@@ -30,29 +31,37 @@ POLL_S = 0.5
 
 
 async def systemd_run(world: World, node: Node, process: Process) -> int:
-    """systemd-run --unit=NAME --collect [--quiet] [--nice=N] [--property=NAME=VALUE...] bash [-o pipefail] -c LINE
+    """systemd-run --unit=NAME --collect [--quiet] [--nice=N] [--property=NAME=VALUE...] COMMAND
 
-    It succeeds as soon as the unit has started. Whatever fails later is only in the journal.
+    With `bash [-o pipefail] -c LINE`, it succeeds as soon as the unit has started. Whatever fails later is only in the
+    journal. With `--wait --pipe bash -s -- ARGUMENT...`, it has the output and the exit code of the unit's script.
     """
+    known = ["collect", "nice=", "pipe", "property=", "quiet", "unit=", "wait"]
     try:
-        given, command = getopt.getopt(process.argv[1:], "", ["collect", "nice=", "property=", "quiet", "unit="])
+        given, command = getopt.getopt(process.argv[1:], "", known)
     except getopt.GetoptError as refused:
         raise UsageError(f"pvelab does not implement the option {refused.opt}") from None
     options = dict(given)
     if not options.keys() >= {"--unit", "--collect"}:
         raise UsageError("pvelab implements only units with --unit and --collect")
     properties = _read_properties([value for option, value in given if option == "--property"])
+    name = full_name(options["--unit"])
+    deadline = world.clock.now() + float(properties.get("RuntimeMaxSec", inf))
+    folder = f"/run/{properties['RuntimeDirectory']}" if "RuntimeDirectory" in properties else ""
+
+    if options.keys() & {"--wait", "--pipe"}:
+        if not options.keys() >= {"--wait", "--pipe", "--quiet"} or command[:3] != ["bash", "-s", "--"]:
+            raise UsageError("pvelab implements --wait and --pipe only together, with --quiet and bash -s --")
+        order = read_order((await process.read()).decode(), [_expand(word) for word in command[3:]])
+        if name in node.units:
+            return _refuse_second(name, process)
+        return await UnpackUnit(world, node, name, order, deadline, folder).run(process)
+
     if command[:-1] not in (["bash", "-c"], ["bash", "-o", "pipefail", "-c"]):
         raise UsageError("pvelab implements only the command bash [-o pipefail] -c LINE")
     line = read_line(_expand(command[-1]))
-
-    name = full_name(options["--unit"])
     if name in node.units:
-        why = f"Unit {name} was already loaded or has a fragment file."
-        process.print_error(f"Failed to start transient service unit: {why}")
-        return 1
-    deadline = world.clock.now() + float(properties.get("RuntimeMaxSec", inf))
-    folder = f"/run/{properties['RuntimeDirectory']}" if "RuntimeDirectory" in properties else ""
+        return _refuse_second(name, process)
     unit = BackupUnit(world, node, name, line, "pipefail" in command, "ExecStop" in properties, deadline, folder)
     await unit.start()
     if "--quiet" not in options:
@@ -75,6 +84,12 @@ async def systemctl(node: Node, process: Process) -> int:
 def full_name(unit: str) -> str:
     """Return a unit's name with its type."""
     return unit if unit.endswith((".service", ".scope")) else f"{unit}.service"
+
+
+def _refuse_second(name: str, process: Process) -> int:
+    why = f"Unit {name} was already loaded or has a fragment file."
+    process.print_error(f"Failed to start transient service unit: {why}")
+    return 1
 
 
 async def _stop(node: Node, name: str, process: Process) -> int:
@@ -130,6 +145,7 @@ class BackupUnit:
     stops_gently: bool
     deadline: float
     folder: str
+    open_volid: str = ""
     task: Task | None = None
     file: GrowingFile | None = None
     """What the writer has open. It is None once the writer has failed."""

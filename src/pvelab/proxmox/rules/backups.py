@@ -122,12 +122,18 @@ def pack(world: World, node: Node, vm: Vm, compression: str, log: Log) -> Archiv
     return Archive(config, firewall, saved, compression)
 
 
-def extract_config(world: World, node: Node, volid: str) -> str:
-    """The configuration in an archive, with the line that vzdump adds for each disk. Raises ApiError."""
+def find_archive(world: World, node: Node, volid: str) -> Archive:
+    """Return the archive with this volume ID. Raises ApiError."""
     source = _find_file(world, node, volid)
     archive = node.files.content(source)
     if not isinstance(archive, Archive):
         raise refused(f"command 'vma config {source}' failed: exit code 133")
+    return archive
+
+
+def extract_config(world: World, node: Node, volid: str) -> str:
+    """The configuration in an archive, with the line that vzdump adds for each disk. Raises ApiError."""
+    archive = find_archive(world, node, volid)
     maps = (f"#qmdump#map:{slot}:drive-{slot}:{disk.storage}:{disk.format}:\n" for slot, disk in archive.disks.items())
     return configs.section(archive.config) + "".join(maps)
 

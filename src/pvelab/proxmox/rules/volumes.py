@@ -395,6 +395,8 @@ def _is_busy(place: Place, name: str) -> bool:
         return True
     if storages.in_folder(place.storage):
         return False
+    if any(unit.open_volid == volid for unit in place.node.units.values()):
+        return True
     return any(volid in vm.open_fleecing_images for vm in place.world.vms.values())
 
 

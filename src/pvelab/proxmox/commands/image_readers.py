@@ -1,0 +1,123 @@
+"""partx, blkid and a private mount, with which a node reads a guest's disk in a raw image.
+
+The messages and exit codes are those of util-linux 2.38. No image has LVM.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from pvelab.guest.disks import SYSTEM_PARTITIONS, SYSTEM_TYPES, DataDisk
+from pvelab.guest.machine import Disk
+from pvelab.network.machines import Process, UsageError
+from pvelab.proxmox.rules import raw_images
+from pvelab.proxmox.rules.raw_images import Image
+from pvelab.proxmox.state import MIB, Node, World
+from pvelab.shell.command_line import start
+from pvelab.shell.files import FileSystem
+
+SECTOR_BYTES = 512
+NOTHING_FOUND, MOUNT_FAILED = 2, 32
+MOUNT_LINE = 'mount -t ext4 -o "$1" "$2" /mnt && shift 2 && exec "$@"'
+MOUNT_OPTIONS = frozenset({"offset", "sizelimit", "nosymfollow", "nodev", "nosuid", "noexec", "noatime", "errors"})
+READERS = ("du", "find", "tar")
+_ORDER_ON_DISK = ("14", "15", "16", "1")
+_BACKUP_TABLE_BYTES = 33 * SECTOR_BYTES
+_NO_EXT4 = """wrong fs type, bad option, bad superblock on /dev/loop0, missing codepage or helper program, or other \
+error.
+       dmesg(1) may have more information after failed mount system call."""
+
+
+@dataclass(frozen=True, slots=True)
+class Area:
+    """A partition, or all of a disk that has none. `files` is None unless it has ext4."""
+
+    start_bytes: int
+    size_bytes: int
+    type: str
+    files: FileSystem | None
+
+
+async def partx(world: World, node: Node, process: Process) -> int:
+    """partx -g -o START,SECTORS IMAGE"""
+    if process.argv[1:-1] != ["-g", "-o", "START,SECTORS"]:
+        raise UsageError("only -g -o START,SECTORS IMAGE is known here")
+    name = process.argv[-1]
+    image = raw_images.find(world, node, process.path(name))
+    if image is None:
+        raise UsageError(f"stat of {name} failed: No such file or directory")
+    if not isinstance(image.contents, Disk):
+        raise UsageError(f"{name}: failed to read partition table")
+
+    rows = [(area.start_bytes // SECTOR_BYTES, area.size_bytes // SECTOR_BYTES) for area in _list_areas(node, image)]
+    widths = [len(str(max(column))) for column in zip(*rows, strict=True)]
+    for first, count in rows:
+        process.print(f"{first:>{widths[0]}} {count:>{widths[1]}}")
+    return 0
+
+
+async def blkid(world: World, node: Node, process: Process) -> int:
+    """blkid -p -O BYTES -s TYPE -o value IMAGE"""
+    match process.argv[1:]:
+        case ["-p", "-O", offset, "-s", "TYPE", "-o", "value", name] if offset.isdecimal():
+            image = raw_images.find(world, node, process.path(name))
+        case _:
+            raise UsageError("only -p -O BYTES -s TYPE -o value IMAGE is known here", 4)
+    if image is None:
+        return NOTHING_FOUND
+    if int(offset) == 0 and isinstance(image.contents, Disk):  # a partition table is a finding, but it has no TYPE
+        return 0
+    area = _find_area(node, image, int(offset))
+    if area is None or not area.type:
+        return NOTHING_FOUND
+    process.print(area.type)
+    return 0
+
+
+async def unshare(world: World, node: Node, process: Process) -> int:
+    """unshare -m sh -c MOUNT_LINE sh OPTIONS IMAGE PROGRAM [ARGUMENT...], for a program that only reads"""
+    match process.argv[1:]:
+        case ["-m", "sh", "-c", line, "sh", listed, name, program, *_] if line == MOUNT_LINE and program in READERS:
+            options = dict(one.partition("=")[::2] for one in listed.split(","))
+        case _:
+            raise UsageError(f"pvelab implements only -m sh -c '{MOUNT_LINE}', with {', '.join(READERS)}")
+    if unknown := sorted(options.keys() - MOUNT_OPTIONS):
+        raise UsageError(f"pvelab does not implement the mount option {unknown[0]}")
+
+    image = raw_images.find(world, node, process.path(name))
+    if image is None:
+        process.print_error(f"mount: /mnt: failed to setup loop device for {name}.")
+        return MOUNT_FAILED
+    area = _find_area(node, image, int(options.get("offset", "0")))
+    limit_bytes = int(options.get("sizelimit", "0")) or image.size_bytes
+    if area is None or area.files is None or limit_bytes < area.size_bytes:
+        process.print_error(f"mount: /mnt: {_NO_EXT4}")
+        return MOUNT_FAILED
+
+    view = node.files.copy()
+    view.make_folder("/mnt", parents=True)
+    view.mount("/mnt", area.files)
+    view.follows_links = "nosymfollow" not in options
+    process.machine, process.argv = replace(node, files=view), process.argv[8:]
+    return await start(process)
+
+
+def _find_area(node: Node, image: Image, start_bytes: int) -> Area | None:
+    return next((area for area in _list_areas(node, image) if area.start_bytes == start_bytes), None)
+
+
+def _list_areas(node: Node, image: Image) -> list[Area]:
+    """List the areas in the order of their numbers. In the cloud image, partition 1 lies last, so that it can grow."""
+    held = image.contents
+    if isinstance(held, DataDisk) and held.files:
+        return [Area(0, image.size_bytes, "ext4", held.files)]
+    if not isinstance(held, Disk):
+        return []
+
+    areas, start_bytes = {}, MIB
+    files = {"1": held.files, "16": FileSystem(node.clock.now)}
+    for number in _ORDER_ON_DISK:
+        size_bytes = SYSTEM_PARTITIONS[number] or image.size_bytes - start_bytes - _BACKUP_TABLE_BYTES
+        areas[number] = Area(start_bytes, size_bytes, SYSTEM_TYPES[number], files.get(number))
+        start_bytes += size_bytes
+    return [areas[number] for number in SYSTEM_PARTITIONS]
