@@ -7,6 +7,7 @@ import hashlib
 
 import pytest
 
+from lab.shell_machine import run_on_plain_machine
 from pvelab.shell.files import FileSystem, Mounted
 
 
@@ -144,3 +145,13 @@ def test_shared_files_are_the_same_on_every_machine_and_own_ones_hide_them(files
     assert not other.exists("/etc/pve/local/x")
     other.rename("/etc/pve/nodes", "/etc/moved")
     assert files.names("/etc/pve") == ["local"] and other.read("/etc/moved/a/x") == b"one"
+
+
+def test_directory_is_renamed_only_over_an_empty_one():
+    line = "mkdir -p new/sub full/sub empty; touch file; mv -T new full; mv -T new file; mv -T file empty; "
+
+    done = run_on_plain_machine(line + "mv -T new empty; find . -empty; du -sx -B1 none")
+
+    assert done.out.split() == [b"./empty/sub", b"./file", b"./full/sub"]
+    reasons = [line.rpartition(": ")[2] for line in done.err.decode().splitlines()]
+    assert reasons == ["Directory not empty", "Not a directory", "Is a directory", "No such file or directory"]

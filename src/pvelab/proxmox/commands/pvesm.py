@@ -70,7 +70,11 @@ async def path(run: Invocation) -> int:
     if not VOLUME_ID.fullmatch(volid):
         raise bad_parameter("volume", f"invalid format - unable to parse volume ID '{volid}'\n")
     storage, name = volume_names.split(volid)
-    run.process.print(volume_names.path(storages.find(run.api.world, storage), name))
+    found = storages.find(run.api.world, storage)
+    where = volume_names.path(found, name)
+    if found.type == "pbs":
+        where = f"pbs://{storages.repository(found)}/{name.removeprefix('backup/')}"
+    run.process.print(where)
     return 0
 
 

@@ -1,6 +1,6 @@
 """The transient unit in which a script unpacks one drive of a backup into a raw image.
 
-The emulated shell cannot run that script, so this is a model of its effect. After pve-qemu's `vma extract`.
+The emulated shell cannot run that script, so this is a model of its effect. After `vma` and `pbs-restore`.
 """
 
 from __future__ import annotations
@@ -105,7 +105,8 @@ class UnpackUnit:
         try:
             image = self._open_image()
             archive = self._open_archive()
-            self._check_size(image, archive)
+            self._check_server()
+            self._check_drive(image, archive)
         except Failure as failure:
             self._exit(FAILED, str(failure))
             return
@@ -135,9 +136,22 @@ class UnpackUnit:
         except ApiError as error:
             raise Failure(error.reason) from None
 
-    def _check_size(self, image: Image, archive: Archive) -> None:
+    def _check_server(self) -> None:
+        """Only a Proxmox Backup Server needs the last three arguments, and they must be its own. Raises Failure."""
+        storage = storages.find(self.world, self.order.backup.partition(":")[0])
+        given = self.order.server if any(self.order.server) else ()
+        wanted: tuple[str, ...] = ()
+        if storage.type == "pbs":
+            options = storage.options
+            wanted = (storages.repository(storage), options.get("namespace", ""), options.get("fingerprint", ""))
+        if given != wanted:
+            raise Failure(f"restore failed: no backup {self.order.backup} at {' '.join(given) or 'this path'}")
+
+    def _check_drive(self, image: Image, archive: Archive) -> None:
         """Raises Failure. vma accepts an image that is up to 4 MiB larger, because LVM rounds sizes up."""
         disk = archive.disks.get(self.order.drive)
+        if disk is None and any(self.order.server):
+            raise Failure(f"restore failed: manifest does not contain file 'drive-{self.order.drive}.img.fidx'")
         if disk and not 0 <= image.size_bytes - disk.size_bytes <= 4 << 20:
             why = f"unexpected size {image.size_bytes} != {disk.size_bytes}"
             raise Failure(f"vma: vma_reader_register_bs for stream drive-{self.order.drive} failed - {why}")
@@ -180,7 +194,7 @@ class UnpackUnit:
         return storages.room(self.world, storage, self.node).available_bytes > self.order.reserve_bytes
 
     def _write(self, image: Image, archive: Archive, share: float) -> None:
-        """Write this share of the drive. A drive that the archive lacks is no error. Raises Failure."""
+        """Write this share of the drive. A drive that a vma archive lacks is no error. Raises Failure."""
         disk = archive.disks.get(self.order.drive)
         if disk is None:
             return
@@ -202,7 +216,8 @@ class UnpackUnit:
         if int(share * 100) > self.percent:
             self.percent = int(share * 100)
             read = f"read {int(total_bytes * share)} bytes, duration {int(self.done_s)} sec"
-            self.out += f"progress {self.percent}% ({read})\n".encode()
+            stream = self.err if any(self.order.server) else self.out  # pbs-restore writes only to stderr
+            stream += f"progress {self.percent}% ({read})\n".encode()
 
     def _exit(self, code: int, message: str = "") -> None:
         self.exit_code = code

@@ -162,7 +162,6 @@ def _shown(storage: Storage, listed: Listed) -> dict[str, Any]:
         else:
             shown["ctime"] = str(shown["ctime"])
     elif listed.vmid:
-        shown |= {"subtype": listed.volid.split("/")[-1].split("-")[1], "vmid": listed.vmid} | (
-            {"protected": 1} if listed.is_protected else {}
-        )
+        subtype = "qemu" if storage.type == "pbs" else listed.volid.split("/")[-1].split("-")[1]
+        shown |= {"subtype": subtype, "vmid": listed.vmid} | ({"protected": 1} if listed.is_protected else {})
     return shown

@@ -58,6 +58,10 @@ def create(call: Call) -> dict[str, str]:
         raise refused(f"create storage failed: storage ID '{name}' already defined")
     if kind == "nfs":
         options.setdefault("path", f"/mnt/pve/{name}")
+    if kind == "pbs":
+        options.setdefault("content", "backup")
+        password = options.pop("password", "")
+        call.world.pve.provide(f"/priv/storage/{name}.pw", f"{password}\n".encode(), mode=0o600)
     if kind == "zfspool":
         options.setdefault("mountpoint", f"/{options['pool']}")
     made = storages.from_options(name, kind, options, call.world.profile.release)

@@ -36,9 +36,13 @@ _OF_FILES = _OF_EVERY | {
     *("content-dirs", "format", "max-protected-backups", "preallocation", "prune-backups", "snapshot-as-volume-chain"),
     *("create-base-path", "create-subdirs", "mkdir"),
 }
+_OF_BACKUP_SERVER = {"fingerprint", "namespace", "password", "port", "prune-backups", "username"}
+_DEFAULT_PATHS = {"nfs": "/mnt/pve/{}", "pbs": "/.pvelab-datastores/{}"}
+"""The emulator keeps the snapshots of a Proxmox Backup Server as files, in a directory that the API never names."""
 KINDS = {
     "dir": Kind(_FILES | {"none"}, frozenset({"path"}), _OF_FILES | {"is_mountpoint", "shared"}),
     "nfs": Kind(_FILES, frozenset({"server", "export"}), _OF_FILES | {"options", "path"}),
+    "pbs": Kind(frozenset({"backup", "none"}), frozenset({"datastore", "server"}), _OF_EVERY | _OF_BACKUP_SERVER),
     "lvmthin": Kind(_DISKS, frozenset({"thinpool", "vgname"}), _OF_EVERY),
     "zfspool": Kind(_DISKS, frozenset({"pool"}), _OF_EVERY | {"blocksize", "mountpoint", "sparse"}),
 }
@@ -121,12 +125,12 @@ def from_options(name: str, kind: str, options: dict[str, str], release: str) ->
     return Storage(
         name=name,
         type=kind,
-        path=options.get("path", f"/mnt/pve/{name}" if kind == "nfs" else ""),
+        path=options.get("path", _DEFAULT_PATHS.get(kind, "").format(name)),
         content=tuple(one for one in options.get("content", "images,rootdir").split(",") if one in possible),
         possible=possible,
         nodes=frozenset(filter(None, options.get("nodes", "").split(","))),
         is_disabled=options.get("disable", "0") != "0",
-        is_shared=kind == "nfs" or options.get("shared", "0") != "0",
+        is_shared=kind in ("nfs", "pbs") or options.get("shared", "0") != "0",
         options=options,
     )
 
@@ -233,7 +237,7 @@ def is_on(storage: Storage, node: Node) -> bool:
 
 def in_folder(storage: Storage) -> bool:
     """Does it keep its volumes as files?"""
-    return storage.type in ("dir", "nfs")
+    return storage.type in ("dir", "nfs", "pbs")
 
 
 def key(storage: Storage, node: Node) -> tuple[str, str]:
@@ -279,6 +283,14 @@ def _block_room(world: World, storage: Storage, node: Node) -> Room:
 def reserved_bytes(size_bytes: int) -> int:
     """Return what a thick ZFS volume of this size reserves with its metadata, on a pool without RAIDZ."""
     return size_bytes + size_bytes // ZVOL_METADATA_DIVISOR + ZVOL_METADATA_BYTES
+
+
+def repository(storage: Storage) -> str:
+    """Return the name by which Proxmox Backup Server's programs reach a datastore. Source: PVE/PBSClient.pm."""
+    options = storage.options
+    server = f"[{options['server']}]" if ":" in options["server"] else options["server"]
+    port = "" if options.get("port", "8007") == "8007" else f":{options['port']}"
+    return f"{options.get('username', 'root@pam')}@{server}{port}:{options['datastore']}"
 
 
 def dataset(storage: Storage, volume_name: str) -> str:

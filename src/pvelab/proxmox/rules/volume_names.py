@@ -32,6 +32,8 @@ BACKED_UP = re.compile(r"vzdump-(?:openvz|lxc|qemu)-(\d+)-.")
 """How the file of a backup begins, with the VMID."""
 STANDARD_BACKUP = re.compile(r"vzdump-\w+-\d+-\d{4}(?:_\d\d){2}-\d\d(?:_\d\d){2}\.(?:tgz|tar|vma)(?:\.\w+)?")
 """A name as vzdump gives it, such as vzdump-qemu-100-2026_01_31-02_00_00.vma.zst."""
+SNAPSHOT = re.compile(r"backup/vm/(\d+)/\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ")
+"""A backup on a Proxmox Backup Server, such as backup/vm/100/2026-01-31T02:00:00Z. Its file has `_` for each `/`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +56,8 @@ def split(volid: str) -> tuple[str, str]:
 
 def parse(storage: Storage, name: str) -> VolumeName:
     """A volume's name as the storage understands it. Raises ApiError."""
+    if storage.type == "pbs":
+        return _parse_snapshot_name(name)
     if not storages.in_folder(storage):
         return _parse_block_name(storage, name)
     match = re.fullmatch(r"(?:\d+/base-[^/\s]+/)?(\d+)/(\S+)", name)
@@ -83,7 +87,7 @@ def path(storage: Storage, name: str) -> str:
 
 def is_renamed(backup: str) -> bool:
     """Return whether a backup's file or volume has another name than vzdump gives. No job prunes such a backup."""
-    return not STANDARD_BACKUP.fullmatch(posixpath.basename(backup))
+    return not (STANDARD_BACKUP.fullmatch(posixpath.basename(backup)) or SNAPSHOT.search(backup))
 
 
 def file_format(content: str, file: str) -> str:
@@ -95,6 +99,13 @@ def file_format(content: str, file: str) -> str:
     if content == "vztmpl":
         return "t" + file.rpartition(".")[2].removeprefix("t")
     return file.partition(".")[2] if content == "backup" else file.rpartition(".")[2]
+
+
+def _parse_snapshot_name(name: str) -> VolumeName:
+    match = SNAPSHOT.fullmatch(name)
+    if not match:
+        raise refused(f"unable to parse PBS volume name '{name}'")
+    return VolumeName(name.replace("/", "_"), "backup", "pbs-vm", int(match[1]))
 
 
 def _parse_block_name(storage: Storage, name: str) -> VolumeName:

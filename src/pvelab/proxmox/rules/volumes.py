@@ -119,7 +119,7 @@ def listing(place: Place, vmid: int = 0) -> Iterator[Listed]:
     if storages.in_folder(place.storage):
         for content in place.storage.content:
             if content in volume_names.NAMES:
-                files = _files(place, content)
+                files = _snapshots(place) if place.storage.type == "pbs" else _files(place, content)
                 yield from (one for one in files if vmid in (0, one.vmid) or content in LISTED_WITHOUT_OWNER)
 
 
@@ -297,6 +297,23 @@ def _files(place: Place, content: str) -> Iterator[Listed]:
                 created_at=entry.changed if is_renamed else entry.modified,
                 vmid=volume_names.parse(place.storage, f"{content}/{file}").vmid,
                 is_protected=place.node.files.is_file(where + PROTECTION_MARK),
+            )
+
+
+def _snapshots(place: Place) -> Iterator[Listed]:
+    """List the backups on a Proxmox Backup Server."""
+    files, folder = place.node.files, posixpath.join(place.storage.path, volume_names.FOLDERS["backup"])
+    for file in files.names(folder) if files.is_folder(folder) else ():
+        if found := volume_names.SNAPSHOT.fullmatch(file.replace("_", "/")):
+            where = posixpath.join(folder, file)
+            yield Listed(
+                volid=f"{place.storage.name}:{found[0]}",
+                content="backup",
+                format="pbs-vm",
+                size_bytes=files.content(where).size_bytes,
+                created_at=files.entry(where).modified,
+                vmid=int(found[1]),
+                is_protected=files.is_file(where + PROTECTION_MARK),
             )
 
 

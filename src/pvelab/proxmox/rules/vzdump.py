@@ -226,6 +226,8 @@ class _Backup:
         """Write the archive to a temporary file, give it its name, and prune."""
         files, archive = self.node.files, self._pack(vm)
         name = f"backup/vzdump-qemu-{vm.vmid}-{_date(self.began, '%Y_%m_%d-%H_%M_%S')}.vma{archive.compression}"
+        if place.storage.type == "pbs":
+            name = f"backup/vm/{vm.vmid}/{_date(self.began, '%Y-%m-%dT%H:%M:%SZ')}"
         path = volume_names.path(place.storage, name)
         self.log.append(f"INFO: creating vzdump archive '{path}'")
         self._start_job(vm, archive)
@@ -358,7 +360,8 @@ def _prune(place: Place, vmid: int, rule: str, log: Log) -> None:
     kept = re.fullmatch(r"keep-last=([1-9]\d*)", rule)
     if kept is None:
         raise refused(f"pvelab does not implement the retention '{rule}'")
-    own = [one for one in volumes.listing(place, vmid) if "/vzdump-qemu-" in one.volid and not one.is_protected]
+    of_vm = (one for one in volumes.listing(place, vmid) if "/vzdump-qemu-" in one.volid or one.format == "pbs-vm")
+    own = [one for one in of_vm if not one.is_protected]
     counted = [one for one in own if not volume_names.is_renamed(one.volid)]
     for listed in sorted(counted, key=lambda one: one.created_at)[: -int(kept[1])]:
         log.append(f"INFO: removing backup '{listed.volid}'")

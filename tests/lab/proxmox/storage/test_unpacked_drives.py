@@ -1,5 +1,6 @@
 """One drive of a backup is unpacked into a scratch image on a host, which then reads files from it."""
 
+import re
 import shlex
 import subprocess
 import tarfile
@@ -7,6 +8,7 @@ from io import BytesIO
 
 import pytest
 
+from lab.lab_clients import api
 from pvelab.lab import GIB
 from pvelab.proxmox.commands.image_readers import MOUNT_LINE
 from pvelab.proxmox.rules import power
@@ -119,6 +121,21 @@ def test_files_come_back_through_a_sparse_file_that_takes_room(lab, backup, tmp_
     assert b"./link: Cannot write" in on(lab, NAME, f"touch /mnt/new/link; tar -C /mnt/new {EXACT} -xpf -", stream).err
 
 
+@pytest.mark.usefixtures("backup")
+def test_mount_point_is_neither_renamed_nor_emptied(lab):
+    lab.shell(NAME, "umount /mnt; sed -i /sdb/d /etc/fstab; mkdir -p /srv/a/disk /srv/a/sub /srv/b; touch /srv/a/f")
+    lab.shell(NAME, "echo '/dev/sdb /srv/a/disk ext4 defaults' >> /etc/fstab && mount /srv/a/disk")
+
+    assert b"Device or resource busy" in on(lab, NAME, "mv -T /srv/a/disk /srv/c").err
+    assert on(lab, NAME, "rm -rf --one-file-system /srv/a /srv/b").exit_code == 1
+
+    assert lab.shell(NAME, "ls -d /srv/* /srv/a/* /srv/a/disk/v/app").split() == [
+        "/srv/a",
+        "/srv/a/disk",
+        "/srv/a/disk/v/app",
+    ]
+
+
 def test_link_out_of_the_image_is_followed_only_without_nosymfollow(lab, backup):
     unpack(lab, backup)
 
@@ -191,6 +208,34 @@ def test_each_failure_has_a_message_and_a_missing_drive_has_none(lab, backup):
     path = lab.shell("pve1", f"rm /var/lib/vz/filler; pvesm path {backup}").strip()
     lab.look(lambda world: setattr(world.nodes["pve1"].files.content(path), "is_damaged", True))
     assert "restore failed - wrong vma" in complaint(backup)
+
+
+@pytest.mark.usefixtures("backup")
+def test_backup_server_lists_prunes_and_unpacks_its_snapshots(lab):
+    fingerprint = ":".join(["ab"] * 32)
+    login = f"--username me@pbs --password secret --fingerprint {fingerprint}"
+    lab.shell("pve1", f"pvesm add pbs vault --server fd00::9 --port 8008 --datastore store --namespace home {login}")
+    vmid = lab.look(lambda world: next(iter(world.vms)))
+    for _ in range(2):
+        lab.shell("pve1", f"vzdump {vmid} --storage vault --prune-backups keep-last=1")
+
+    (row,) = api(lab, "pve2").nodes("pve2").storage("vault").content.get()
+    (settings,) = api(lab, "pve2").storage.get(type="pbs")
+    backup, repository = row["volid"], "me@pbs@[fd00::9]:8008:store"
+    assert re.fullmatch(rf"vault:backup/vm/{vmid}/[-\d]{{10}}T[:\d]{{8}}Z", backup)
+    assert (row["format"], row["subtype"], row["vmid"]) == ("pbs-vm", "qemu", vmid)
+    assert settings["namespace"] == "home" and not settings.keys() & {"password", "path"}
+    assert "#qmdump#map:scsi20:" in api(lab, "pve1").nodes("pve1").vzdump.extractconfig.get(volume=backup)
+    assert lab.shell("pve1", f"pvesm path {backup}").startswith(f"pbs://{repository}/vm/{vmid}/")
+    assert b"unable to parse PBS" in on(lab, "pve1", "pvesm path vault:backup/a.vma").err
+
+    server = f"'{repository}' home {fingerprint}"
+    assert b"no backup" in unpack(lab, backup, image="/root/a").err
+    assert b"no backup" in unpack(lab, f"{backup} {server.replace('home', 'other')}", image="/root/b").err
+    assert b"does not contain" in unpack(lab, f"{backup} {server}", image="/root/c", drive="scsi7").err
+    done = unpack(lab, f"{backup} {server}")
+    assert done.exit_code == 0 and b"progress 100%" in done.err
+    assert b"albums" in mounted(lab, "find /mnt").out
 
 
 def test_unit_outlives_its_client_and_keeps_its_name_and_its_volume(lab, backup):
