@@ -29,7 +29,10 @@ unpack_archive() {
     # A thin pool does not count what is still in the page cache.
     cache=$(if test -b "$image"; then echo cache=none:; fi)
     printf 'format=raw:%s0:%s=%s\n' "$cache" "$drive" "$image" >"$RUNTIME_DIRECTORY/map"
-    "${decompress[@]}" "$archive" | vma extract -v -d "$drive" -r "$RUNTIME_DIRECTORY/map" - "$RUNTIME_DIRECTORY/vm"
+    extract=(vma extract -v -d "$drive" -r "$RUNTIME_DIRECTORY/map" - "$RUNTIME_DIRECTORY/vm")
+
+    # vma fails with a signal. Keep its own message, and drop bash's report of that signal.
+    { "${decompress[@]}" "$archive" 2>&3 | "${extract[@]}" 2>&3; } 3>&2 2>/dev/null
 }
 
 # Source: restore_proxmox_backup_archive in PVE/QemuServer.pm. The password and the key stay on the host.
@@ -40,7 +43,12 @@ unpack_snapshot() {
     if test -n "$fingerprint"; then export PBS_FINGERPRINT=$fingerprint; fi
     PBS_PASSWORD=$(head -n 1 "$secrets.pw")
     export PBS_PASSWORD
-    pbs-restore "${options[@]}" "${backup#*:backup/}" "$drive.img.fidx" "$image"
+    pbs-restore "${options[@]}" "${backup#*:backup/}" "$drive.img.fidx" "$image" 2>&1 | while read -r line; do
+        case $line in
+            progress*) echo "$line" ;;
+            *) echo "$line" >&2 ;;
+        esac
+    done
 }
 
 # The sixth column of `pvesm status` is the free space in KiB.

@@ -81,21 +81,25 @@ def rank_sites(sites: list[Site], backup: VolumeRow, drive_bytes: int) -> list[S
 class Scratch:
     """One command's use of a host's scratch image."""
 
-    context: Context
+    reader: ArchiveReader
     host: Host
     comment: str
+
+    @property
+    def context(self) -> Context:
+        return self.reader.context
 
     def unpack(self, backup: VolumeRow, drive: Drive) -> Image:
         """Replace the image with this drive, on the first storage that turns out to have room. Raises Failed."""
         self.require_own()
-        _remove_image(self.context, self.host)
-        reader = ArchiveReader(self.context)  # it measures the room again
+        _remove_image(self.reader, self.host)
+        server = _describe_backup_server(self.reader.read_settings(backup.storage))
         what = f"cannot unpack {backup.volume} on {self.host.name}"
 
-        for site in rank_sites(_list_sites(reader, self.host.name), backup, get_size_bytes(drive)):
+        for site in rank_sites(self._measure_sites(), backup, get_size_bytes(drive)):
             path = site.file or self._allocate(site, get_size_bytes(drive))
             arguments = [path, str(get_size_bytes(drive)), site.storage.name, str(site.reserve_bytes // 1024)]
-            arguments += [drive.key, backup.volume, *_describe_backup_server(reader.read_settings(backup.storage))]
+            arguments += [drive.key, backup.volume, *server]
             script = resources.files("homelab.clients.proxmox").joinpath("unpack_drive.sh").read_bytes()
             result = self.host.stream(format_unpack_command(arguments), self._show_progress, script)
             if result.exit_code == 0:
@@ -103,7 +107,7 @@ class Scratch:
             if result.exit_code != NO_ROOM:
                 why = checked.Failure(["the unit"], result).why
                 raise Failed(what, why, "If this backup is damaged, choose another one with --from.")
-            _remove_image(self.context, self.host)
+            _remove_image(self.reader, self.host)
 
         reserve = f"{MIN_FREE_PERCENT}% of a storage and at least {format_bytes(MIN_FREE_BYTES)} have to stay free"
         cure = f"Free some space on {self.host.name}, or add a storage for backups there, such as a USB disk."
@@ -114,6 +118,12 @@ class Scratch:
         if self.context.pve.pool_comment(POOL_PREFIX + self.host.name) != self.comment:
             why = f"another run has taken over the scratch image on {self.host.name}"
             raise Failed("nothing was restored", why, "Run again.")
+
+    def _measure_sites(self) -> list[Site]:
+        """Return the sites with the free space that they have now."""
+        storages = {storage.name: storage for storage in self.context.pve.storages(self.host.name)}
+        sites = _list_sites(self.reader, self.host.name)
+        return [site._replace(storage=storages[site.storage.name]) for site in sites if site.storage.name in storages]
 
     def _allocate(self, site: Site, size_bytes: int) -> str:
         self.host.output(["pvesm", "alloc", site.storage.name, NO_VM, VOLUME_NAME, str(-(-size_bytes // 1024))])
@@ -126,10 +136,11 @@ class Scratch:
 
 
 @contextmanager
-def reserve(context: Context, host_name: str) -> Iterator[Scratch]:
+def reserve(reader: ArchiveReader, host_name: str) -> Iterator[Scratch]:
     """Take over the host's scratch image inside the block, and remove it afterwards. Raises Failed."""
-    host = connect(ArchiveReader(context), host_name)
-    scratch = Scratch(context, host, COMMENT_PREFIX + format_time(context.clock.now()))
+    context = reader.context
+    host = connect(reader, host_name)
+    scratch = Scratch(reader, host, COMMENT_PREFIX + format_time(context.clock.now()))
     pool = POOL_PREFIX + host_name
     if context.pve.pool_comment(pool) is None:
         context.pve.create_pool(pool, scratch.comment)
@@ -141,7 +152,7 @@ def reserve(context: Context, host_name: str) -> Iterator[Scratch]:
     finally:
         try:
             if context.pve.pool_comment(pool) == scratch.comment:
-                _clean_up(context, host)
+                _clean_up(reader, host)
         except Failed as error:
             context.report.warn(_describe_leftover(host_name, error))
 
@@ -153,7 +164,8 @@ def remove_leftovers(context: Context) -> None:
         with suppress(Failed):  # the next run tries again
             created_at = parse_time((context.pve.pool_comment(POOL_PREFIX + name) or "").removeprefix(COMMENT_PREFIX))
             if created_at and context.clock.now() - created_at >= DAY_S:
-                _clean_up(context, connect(ArchiveReader(context), name))
+                reader = ArchiveReader(context)
+                _clean_up(reader, connect(reader, name))
 
 
 def format_unpack_command(arguments: list[str]) -> list[str]:
@@ -164,14 +176,14 @@ def format_unpack_command(arguments: list[str]) -> list[str]:
     return ["systemd-run", *options, "bash", "-s", "--", *escaped]
 
 
-def _clean_up(context: Context, host: Host) -> None:
-    _remove_image(context, host)
-    context.pve.delete_pool(POOL_PREFIX + host.name)
+def _clean_up(reader: ArchiveReader, host: Host) -> None:
+    _remove_image(reader, host)
+    reader.context.pve.delete_pool(POOL_PREFIX + host.name)
 
 
-def _remove_image(context: Context, host: Host) -> None:
+def _remove_image(reader: ArchiveReader, host: Host) -> None:
     host.output(["systemctl", "stop", UNIT], checked.exit_codes(UNIT_NOT_LOADED))
-    sites = _list_sites(ArchiveReader(context), host.name)
+    sites = _list_sites(reader, host.name)
     host.output(["rm", "-f", LVM_HEADER_FILE, *(site.file for site in sites if site.file)])
     for site in (site for site in sites if not site.file):
         if site.volume in host.output(["pvesm", "list", site.storage.name, "--vmid", NO_VM]).split():

@@ -67,7 +67,7 @@ def unpack_newest(survey: Survey, volume: Volume, candidates: Sequence[Candidate
     others: list[str] = []
     for backup, locations in candidates:
         title = f"the backup of {backup.node} from {format_rough_duration(context.clock.now() - backup.saved_at)} ago"
-        with scratch.reserve(context, backup.row.host) as reserved:
+        with scratch.reserve(survey.archives, backup.row.host) as reserved:
             for location in locations:
                 with context.report.phase(f"Unpacking {title}", f"Unpacked {title}"), context.report.at_work():
                     image = reserved.unpack(backup.row, location.drive)

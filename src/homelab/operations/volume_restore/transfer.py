@@ -8,13 +8,9 @@ from io import FileIO
 from pathlib import Path
 
 from homelab.clients.ssh import checked
-from homelab.context import Context
 from homelab.errors import CannotBegin, Failed
-from homelab.model.sizes import format_bytes
 from homelab.operations.volume_restore.image import SavedDirectory
 from homelab.runtime.thread_pool import ThreadPool
-
-PROGRESS_EVERY_S = 1
 
 Receive = Callable[[FileIO], None]
 """Unpacks a tar archive from a pipe. Raises Failed."""
@@ -24,11 +20,13 @@ class _ReceiverEnded(Exception):
     """The pipe was closed at its other end."""
 
 
-def copy(context: Context, source: SavedDirectory, size_bytes: int, receive: Receive) -> None:
-    """Raise Failed unless both ends have succeeded, because an archive that was cut short can look complete."""
+def copy(source: SavedDirectory, receive: Receive, on_progress: Callable[[int], None]) -> None:
+    """Raise Failed unless both ends have succeeded, because an archive that was cut short can look complete.
+
+    `on_progress` gets the number of bytes so far, and may end the copy by raising an error.
+    """
     read_end, write_end = os.pipe()
     sent_bytes = 0
-    shown_at = 0.0
 
     def read() -> None:
         with FileIO(read_end) as pipe:
@@ -36,7 +34,7 @@ def copy(context: Context, source: SavedDirectory, size_bytes: int, receive: Rec
             pipe.readall()  # tar may end before the padding of its archive
 
     def write(chunk: bytes) -> None:
-        nonlocal sent_bytes, shown_at
+        nonlocal sent_bytes
         try:
             pipe.write(chunk)
             pipe.flush()
@@ -44,11 +42,7 @@ def copy(context: Context, source: SavedDirectory, size_bytes: int, receive: Rec
             raise _ReceiverEnded from None
 
         sent_bytes += len(chunk)
-        if abs(context.clock.now() - shown_at) >= PROGRESS_EVERY_S:
-            shown_at = context.clock.now()
-            context.interruption.check()
-            context.cluster_lock.confirm()
-            context.report.progress(f"{format_bytes(min(sent_bytes, size_bytes))} of {format_bytes(size_bytes)}")
+        on_progress(sent_bytes)
 
     host = source.file_system.host
     with ThreadPool(1) as pool:

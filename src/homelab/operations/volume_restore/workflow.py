@@ -27,6 +27,8 @@ from homelab.state.records import volume_swaps
 from homelab.state.vm_notes import format_time
 from homelab.vm_manager.resumption import settle_unfinished
 
+PROGRESS_EVERY_S = 1
+
 
 class Request(NamedTuple):
     """What the user has asked for."""
@@ -100,7 +102,7 @@ def _copy_out(context: Context, found: Found, directory: Path) -> int:
     found.scratch.require_own()
     phase = context.report.phase("Copying the files", f"Copied the files to {directory}", is_result=True)
     with phase, context.report.at_work():
-        transfer.copy(context, found.directory, found.size_bytes, partial(transfer.unpack_here, directory))
+        _copy(context, found, partial(transfer.unpack_here, directory))
     return ExitCode.OK
 
 
@@ -143,7 +145,7 @@ def _replace(survey: Survey, live: LiveDirectory, found: Found) -> None:
             report.phase(f"Copying the files to {volume.node}", f"Copied the files to {volume.node}"),
             report.at_work(),
         ):
-            transfer.copy(context, found.directory, found.size_bytes, live.receive)
+            _copy(context, found, live.receive)
         context.interruption.check()
     except HomelabError:
         with suppress(HomelabError):  # the next restore on this node removes it too
@@ -164,6 +166,23 @@ def _replace(survey: Survey, live: LiveDirectory, found: Found) -> None:
         if aside and volume.node in survey.vms:
             removal = command("ssh", volume.node, shlex.quote(shlex.join(["sudo", "rm", "-rf", aside])))
             report.say(run_hint("Once you no longer need them, delete them with:", removal))
+
+
+def _copy(context: Context, found: Found, receive: transfer.Receive) -> None:
+    """Copy the files and show the progress. Meanwhile, keep the cluster's lock and react to Ctrl-C."""
+    shown_at = 0.0
+
+    def show(sent_bytes: int) -> None:
+        nonlocal shown_at
+        if abs(context.clock.now() - shown_at) < PROGRESS_EVERY_S:
+            return
+        shown_at = context.clock.now()
+        context.interruption.check()
+        context.cluster_lock.confirm()
+        done_bytes = min(sent_bytes, found.size_bytes)  # the archive also has a header for each file
+        context.report.progress(f"{format_bytes(done_bytes)} of {format_bytes(found.size_bytes)}")
+
+    transfer.copy(found.directory, receive, show)
 
 
 def _describe_files(context: Context, volume: Volume, found: Found) -> str:
